@@ -10,7 +10,7 @@ use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
 };
 use trunkline::os::machine::{checksum, memory};
-use trunkline::supervisor::config_file::ProcessSurroundings;
+use trunkline::supervisor::config_file::ProcessConfigEnv;
 use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file};
 
@@ -23,13 +23,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     memory::disable_huge_pages();
-    memory::save_address_space();
+    memory::limit_malloc_arenas();
     if let Some(function) = checksum::crc32c() {
         trunkline_log::install_crc32c(function);
     }
-    let words: Vec<OsString> = std::env::args_os().collect();
-    let (identity, arguments) = Identity::from_command_line(&words);
-    let action = match parse_command_line(&identity, arguments, &ProcessSurroundings) {
+    let args: Vec<OsString> = std::env::args_os().collect();
+    let (identity, arguments) = Identity::from_command_line(&args);
+    let action = match parse_command_line(&identity, arguments, &ProcessConfigEnv) {
         Ok(action) => action,
         Err(error) => {
             show_error(error);
@@ -67,8 +67,8 @@ fn main() -> ExitCode {
             store.as_deref(),
             config.as_deref(),
         ),
-        Action::Command { name, words } => {
-            ExitCode::from(command_line::run(&identity, &name, &words))
+        Action::Command { name, words: args } => {
+            ExitCode::from(command_line::run(&identity, &name, &args))
         }
         Action::Signal(request) => match signal::send_signal(&identity, &request) {
             Ok(()) => ExitCode::SUCCESS,
@@ -87,10 +87,13 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
     // Opening the inbox installs the signal handlers. Do that first, since signals may arrive while
     // the file is being read.
     let inbox = (!request.check_only).then(Inbox::open);
-    let configured = match request.configure(&ProcessSurroundings) {
+    let configured = match request.configure(&ProcessConfigEnv) {
         Ok(configured) => configured,
-        Err(faults) => {
-            show_error(format_args!("{program}: {}", config_file::lines(&faults)));
+        Err(errors) => {
+            show_error(format_args!(
+                "{program}: {}",
+                config_file::format_lines(&errors)
+            ));
             return ExitCode::FAILURE;
         }
     };

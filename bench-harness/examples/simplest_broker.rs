@@ -23,9 +23,9 @@ struct Broker {
     /// The recipients of each subject or pattern, by its [`key`].
     subscriptions: HashMap<Vec<u8>, Vec<Group>, foldhash::fast::FixedState>,
     wildcards: BTreeSet<Vec<u8>>,
-    gathering: Duration,
+    batch_delay: Duration,
     /// Whether this round had a message without headers that is neither a request nor a reply.
-    has_stream: bool,
+    saw_one_way: bool,
 }
 
 /// A queue group. A plain subscription is an unnamed group with one member.
@@ -34,33 +34,33 @@ struct Group {
     name: Vec<u8>,
     /// The connection of each member, and its subscription id with a space before it.
     members: Vec<(usize, Vec<u8>)>,
-    turn: usize,
+    next_member: usize,
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
     let port: u16 = arguments.next().ok_or("which port?")?.parse()?;
-    let gathering = arguments.next().map_or(Ok(0), |text| text.parse())?;
-    let gathering = Duration::from_micros(gathering);
+    let batch_delay = arguments.next().map_or(Ok(0), |text| text.parse())?;
+    let batch_delay = Duration::from_micros(batch_delay);
     rustix::thread::set_current_timer_slack(Some(std::num::NonZeroU64::MIN))?;
     simplest::serve(
         port,
         Broker {
-            gathering,
+            batch_delay,
             ..Broker::default()
         },
     )
 }
 
 impl Service for Broker {
-    fn subscribe(&mut self, number: usize, words: &[u8]) {
-        let words: Vec<&[u8]> = words.split(|byte| *byte == b' ').collect();
-        let [pattern, ref name @ .., id] = words[..] else {
+    fn subscribe(&mut self, connection: usize, args: &[u8]) {
+        let args: Vec<&[u8]> = args.split(|byte| *byte == b' ').collect();
+        let [pattern, ref name @ .., id] = args[..] else {
             return;
         };
         let groups = self.subscriptions.entry(key(pattern).to_vec()).or_default();
         let name = name.concat();
-        let member = (number, [b" ", id].concat());
+        let member = (connection, [b" ", id].concat());
         match groups
             .iter_mut()
             .find(|group| !name.is_empty() && group.name == name)
@@ -69,7 +69,7 @@ impl Service for Broker {
             None => groups.push(Group {
                 name,
                 members: vec![member],
-                turn: 0,
+                next_member: 0,
             }),
         }
         if pattern.contains(&b'*') || pattern.contains(&b'>') {
@@ -78,13 +78,13 @@ impl Service for Broker {
     }
 
     fn publish(&mut self, _connection: usize, message: &Publish<'_>, outgoing: &mut [Vec<u8>]) {
-        self.has_stream |= message.options.is_empty() && !message.subject.starts_with(INBOX);
+        self.saw_one_way |= message.options.is_empty() && !message.subject.starts_with(INBOX);
         self.forward(message, outgoing);
     }
 
-    fn after_writing(&mut self, may_pause: bool) {
-        if std::mem::take(&mut self.has_stream) && may_pause && !self.gathering.is_zero() {
-            std::thread::sleep(self.gathering);
+    fn after_writing(&mut self, may_sleep: bool) {
+        if std::mem::take(&mut self.saw_one_way) && may_sleep && !self.batch_delay.is_zero() {
+            std::thread::sleep(self.batch_delay);
         }
     }
 }
@@ -112,12 +112,12 @@ impl Broker {
             return self.forward(message, outgoing);
         };
         for group in groups {
-            let (number, id) = &group.members[group.turn];
-            group.turn += 1;
-            if group.turn == group.members.len() {
-                group.turn = 0;
+            let (connection, id) = &group.members[group.next_member];
+            group.next_member += 1;
+            if group.next_member == group.members.len() {
+                group.next_member = 0;
             }
-            let out = &mut outgoing[*number];
+            let out = &mut outgoing[*connection];
             if has_header {
                 out.push(b'H');
             }

@@ -21,28 +21,28 @@ fn main() -> Result<(), Box<dyn Error>> {
     let seconds: f64 = std::env::args()
         .nth(1)
         .map_or(Ok(3.0), |text| text.parse())?;
-    publishing(seconds)?;
-    receiving(seconds)?;
-    timing(seconds)
+    measure_publish(seconds)?;
+    measure_receive(seconds)?;
+    measure_latency(seconds)
 }
 
-fn publishing(seconds: f64) -> Result<(), Box<dyn Error>> {
+fn measure_publish(seconds: f64) -> Result<(), Box<dyn Error>> {
     let sink = Sink::start(SinkMode::Count, 0)?;
     for (name, is_stamped) in [("bare", false), ("stamped", true)] {
         let scenario = Scenario {
             subscribers: 0,
             verify: is_stamped,
             latency: is_stamped,
-            ..saturating(seconds)
+            ..saturating_scenario(seconds)
         };
         let run = measure(&scenario, &sink)?;
         let messages = run.published.messages;
-        let spent_ns = run.generator.user_ns + run.generator.system_ns;
+        let cpu_ns = run.generator.user_ns + run.generator.system_ns;
         println!(
             "publish 16 B, {name}: {:.1} ns of processor per message, {:.1} M messages per second of one core; {:.1} M/s \
              elapsed",
-            spent_ns as f64 / messages as f64,
-            messages as f64 * 1e3 / spent_ns as f64,
+            cpu_ns as f64 / messages as f64,
+            messages as f64 * 1e3 / cpu_ns as f64,
             run.published.messages_per_s / 1e6,
         );
     }
@@ -51,29 +51,31 @@ fn publishing(seconds: f64) -> Result<(), Box<dyn Error>> {
 
 /// Measures the CPU cost of receiving a message. The cost of publishing is measured separately and
 /// subtracted. With eight subscribers, it is only a small part of the total.
-fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
+fn measure_receive(seconds: f64) -> Result<(), Box<dyn Error>> {
     let sink = Sink::start(SinkMode::Echo, 0)?;
     for (name, verify, latency) in [
         ("counted", false, false),
         ("verified", true, false),
         ("verified and timed", true, true),
     ] {
-        let alone = Scenario {
+        let publish_only = Scenario {
             subscribers: 0,
             verify,
             latency,
-            ..saturating(seconds)
+            ..saturating_scenario(seconds)
         };
-        let counting = Sink::start(SinkMode::Count, 0)?;
-        let publish = measure(&alone, &counting)?.generator.ns_per_message;
-        let both = Scenario {
+        let count_sink = Sink::start(SinkMode::Count, 0)?;
+        let publish_ns_per_message = measure(&publish_only, &count_sink)?
+            .generator
+            .ns_per_message;
+        let with_subscribers = Scenario {
             subscribers: 8,
-            ..alone
+            ..publish_only
         };
-        let run = measure(&both, &sink)?;
-        let spent_ns = (run.generator.user_ns + run.generator.system_ns) as f64;
+        let run = measure(&with_subscribers, &sink)?;
+        let cpu_ns = (run.generator.user_ns + run.generator.system_ns) as f64;
         let messages = run.delivered.messages as f64;
-        let receive_ns = spent_ns - publish * run.published.messages as f64;
+        let receive_ns = cpu_ns - publish_ns_per_message * run.published.messages as f64;
         println!(
             "receive 16 B, {name}: {:.1} ns of processor per message ({:.1} ns in the kernel, the sending included)",
             receive_ns / messages,
@@ -85,13 +87,13 @@ fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
 
 /// Compares the median echo latencies of bare sockets and of the generator. The two are measured
 /// alternately, because machine speed drifts.
-fn timing(seconds: f64) -> Result<(), Box<dyn Error>> {
+fn measure_latency(seconds: f64) -> Result<(), Box<dyn Error>> {
     let rate = 2000.0;
     let sink = Sink::start(SinkMode::Echo, 0)?;
     let interval = Duration::from_secs_f64(1.0 / rate);
     let scenario = Scenario {
         rate: Rate::PerSecond(rate),
-        ..saturating(seconds / 2.0)
+        ..saturating_scenario(seconds / 2.0)
     };
     #[expect(
         clippy::cast_possible_truncation,
@@ -107,24 +109,24 @@ fn timing(seconds: f64) -> Result<(), Box<dyn Error>> {
         generator.push(latency.ok_or("nothing was delivered")?.service);
     }
     for (name, quantile) in [("tenth percentile", 0.1), ("median", 0.5)] {
-        let of = |turns: &[Histogram<u64>]| {
-            let mut values: Vec<u64> = turns
+        let median_us = |rounds: &[Histogram<u64>]| {
+            let mut values: Vec<u64> = rounds
                 .iter()
-                .map(|turn| turn.value_at_quantile(quantile))
+                .map(|round| round.value_at_quantile(quantile))
                 .collect();
             values.sort_unstable();
             values[values.len() / 2] as f64 / 1e3
         };
         println!(
             "echo of 16 B at {rate}/s, {name}: bare sockets {:.2} us, generator {:.2} us",
-            of(&bare),
-            of(&generator),
+            median_us(&bare),
+            median_us(&generator),
         );
     }
     Ok(())
 }
 
-fn saturating(seconds: f64) -> Scenario {
+fn saturating_scenario(seconds: f64) -> Scenario {
     Scenario {
         size: Size::Fixed(16),
         length: Length::Seconds(seconds),
@@ -141,12 +143,18 @@ fn measure(scenario: &Scenario, sink: &Sink) -> Result<Measurement, Box<dyn Erro
         ..Settings::default()
     };
     let stop = AtomicBool::new(false);
-    Ok(load::run(scenario, &target, &settings, &mut Quiet, &stop)?)
+    Ok(load::run(
+        scenario,
+        &target,
+        &settings,
+        &mut NoopObserver,
+        &stop,
+    )?)
 }
 
-struct Quiet;
+struct NoopObserver;
 
-impl Observer for Quiet {
+impl Observer for NoopObserver {
     fn on_measurement_start(&mut self) {}
     fn progress(&mut self, _progress: Progress<'_>) {}
     fn on_measurement_end(&mut self) {}

@@ -7,7 +7,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use trunkline::base::ids::{AccountId, Slot};
 use trunkline::base::keyed;
-use trunkline::interest::{Interest, Memo, NewSubscription, Recipients, Scope};
+use trunkline::interest::{CacheHint, Interest, NewSubscription, Recipients, Scope};
 use trunkline::subject::Pattern;
 
 const SEED: u64 = 7;
@@ -26,13 +26,13 @@ fn interest_with(patterns: impl Iterator<Item = String>) -> Interest {
     let mut interest = Interest::new(Arc::default(), SEED);
     for pattern in patterns {
         let pattern = Pattern::new(pattern.as_bytes()).expect("the pattern is valid");
-        let subscribed = interest.subscribe(&wish(pattern), &mut |_| {});
-        subscribed.expect("the subscription is within the limits");
+        let result = interest.subscribe(&new_subscription(pattern), &mut |_| {});
+        result.expect("the subscription is within the limits");
     }
     interest
 }
 
-fn wish(pattern: Pattern<'_>) -> NewSubscription<'_> {
+fn new_subscription(pattern: Pattern<'_>) -> NewSubscription<'_> {
     NewSubscription {
         account: AccountId::GLOBAL,
         slot: Slot(0),
@@ -48,21 +48,23 @@ impl LookupBench {
     fn new(interest: Interest, subjects: impl Iterator<Item = String>) -> LookupBench {
         let mut all: Vec<String> = subjects.take(WARM_UP + OPERATIONS).collect();
         let subjects = all.split_off(WARM_UP);
-        let mut asking = LookupBench {
+        let mut bench = LookupBench {
             interest,
             subjects: all,
         };
-        asking.ask();
-        assert_eq!(asking.interest.cached_count(), WARM_UP);
-        asking.subjects = subjects;
-        asking
+        bench.look_up_all();
+        assert_eq!(bench.interest.cached_count(), WARM_UP);
+        bench.subjects = subjects;
+        bench
     }
 
     /// Looks up each subject once.
-    fn ask(&mut self) {
-        let mut memo = Memo::default();
+    fn look_up_all(&mut self) {
+        let mut last_lookup = CacheHint::default();
         for subject in &self.subjects {
-            let answer = self.interest.answer(SCOPE, subject.as_bytes(), &mut memo);
+            let answer = self
+                .interest
+                .answer(SCOPE, subject.as_bytes(), &mut last_lookup);
             let answer = answer.expect("the subject is valid").answer;
             assert!(!matches!(answer.recipients(), Recipients::None));
             black_box(answer.recipients());
@@ -74,9 +76,9 @@ impl LookupBench {
 /// hits the main cache.
 fn cached() -> LookupBench {
     let interest = interest_with(traffic::subjects(WARM_UP + OPERATIONS));
-    let mut asking = LookupBench::new(interest, traffic::subjects(WARM_UP + OPERATIONS));
-    asking.ask();
-    asking
+    let mut bench = LookupBench::new(interest, traffic::subjects(WARM_UP + OPERATIONS));
+    bench.look_up_all();
+    bench
 }
 
 /// Uncached subjects, each matching one of 100,000 subscriptions.
@@ -94,8 +96,8 @@ fn wildcards() -> LookupBench {
         1 => format!("orders.{:06}.>", number - 1),
         _ => format!("orders.{number:06}.*"),
     });
-    let is_wanted = |number: &u32| number % 4 != 1;
-    let subjects = (0..10_000).filter(is_wanted);
+    let has_match = |number: &u32| number % 4 != 1;
+    let subjects = (0..10_000).filter(has_match);
     LookupBench::new(
         interest_with(patterns),
         subjects.map(|number| format!("orders.{number:06}.new")),
@@ -106,44 +108,46 @@ fn wildcards() -> LookupBench {
 #[bench::cached_literal(setup = cached)]
 #[bench::uncached_literal_of_100k(setup = uncached)]
 #[bench::uncached_wildcard_of_10k(setup = wildcards)]
-fn answer(mut asking: LookupBench) -> LookupBench {
-    asking.ask();
-    asking
+fn answer(mut bench: LookupBench) -> LookupBench {
+    bench.look_up_all();
+    bench
 }
 
 /// 10,000 permanent subscriptions, and subjects for temporary ones.
-fn crowd() -> LookupBench {
+fn churn_setup() -> LookupBench {
     let mut all: Vec<String> = traffic::subjects(10_000 + OPERATIONS).collect();
     let subjects = all.split_off(10_000);
-    let mut asking = LookupBench {
+    let mut bench = LookupBench {
         interest: interest_with(all.into_iter()),
         subjects,
     };
-    asking.subscribe_and_unsubscribe();
-    assert_eq!(asking.interest.subscription_count(), 10_000);
-    asking
+    bench.subscribe_and_unsubscribe();
+    assert_eq!(bench.interest.subscription_count(), 10_000);
+    bench
 }
 
 impl LookupBench {
     fn subscribe_and_unsubscribe(&mut self) {
         for subject in &self.subjects {
             let pattern = Pattern::new(subject.as_bytes()).expect("the pattern is valid");
-            let subscribed = self.interest.subscribe(&wish(pattern), &mut |wants| {
-                black_box(wants);
-            });
-            let id = subscribed.expect("the subscription is within the limits");
-            self.interest.unsubscribe(id, &mut |wants| {
-                black_box(wants);
+            let result = self
+                .interest
+                .subscribe(&new_subscription(pattern), &mut |change| {
+                    black_box(change);
+                });
+            let id = result.expect("the subscription is within the limits");
+            self.interest.unsubscribe(id, &mut |change| {
+                black_box(change);
             });
         }
     }
 }
 
 #[library_benchmark]
-#[bench::literal_come_and_gone(setup = crowd)]
-fn churn(mut asking: LookupBench) -> LookupBench {
-    asking.subscribe_and_unsubscribe();
-    asking
+#[bench::literal_come_and_gone(setup = churn_setup)]
+fn churn(mut bench: LookupBench) -> LookupBench {
+    bench.subscribe_and_unsubscribe();
+    bench
 }
 
 library_benchmark_group!(name = lookup, benchmarks = [answer]);

@@ -12,7 +12,7 @@ use trunkline::base::limits::LANE_PARCELS;
 use trunkline::interest::Scope;
 use trunkline::lanes::{self, Item, Lanes, Routing, Sender};
 use trunkline::protocol::message::UniformBatch;
-use trunkline::protocol::parser::{self, Limits, LineMemo};
+use trunkline::protocol::parser::{self, Limits, LineCache};
 
 const LIMITS: Limits = Limits {
     control_line: 4096,
@@ -20,29 +20,33 @@ const LIMITS: Limits = Limits {
     headers: true,
 };
 /// Messages per turn.
-const PUSH_EVERY: usize = 50;
+const MESSAGES_PER_PUSH: usize = 50;
 
-pub(crate) struct Crossing {
-    left: Lanes,
-    right: Lanes,
-    text: Vec<u8>,
+pub(crate) struct LaneBench {
+    sender: Lanes,
+    receiver: Lanes,
+    bytes: Vec<u8>,
 }
 
-impl Crossing {
-    fn new(payload_bytes: usize) -> Crossing {
+impl LaneBench {
+    fn new(payload_bytes: usize) -> LaneBench {
         let mut ends = lanes::build(2, LANE_PARCELS);
-        let (Some(right), Some(left)) = (ends.pop(), ends.pop()) else {
+        let (Some(receiver), Some(sender)) = (ends.pop(), ends.pop()) else {
             unreachable!("two were asked for");
         };
-        let text = traffic::publish(traffic::SUBJECT, payload_bytes);
-        let mut crossing = Crossing { left, right, text };
-        assert_eq!(crossing.cross(), OPERATIONS);
-        crossing
+        let bytes = traffic::publish(traffic::SUBJECT, payload_bytes);
+        let mut bench = LaneBench {
+            sender,
+            receiver,
+            bytes,
+        };
+        assert_eq!(bench.transfer(), OPERATIONS);
+        bench
     }
 
     /// Sends all messages across. Returns the number that arrived.
-    fn cross(&mut self) -> usize {
-        let (message, _) = parser::next_publish(&self.text, &LIMITS, &mut LineMemo::default())
+    fn transfer(&mut self) -> usize {
+        let (message, _) = parser::next_publish(&self.bytes, &LIMITS, &mut LineCache::default())
             .expect("the input is a well-formed PUB");
         let routing = Routing {
             scope: Scope::published(AccountId::GLOBAL),
@@ -50,52 +54,52 @@ impl Crossing {
                 ShardId(0),
                 ConnectionId {
                     slot: Slot(0),
-                    reuse: 0,
+                    generation: 0,
                 },
             ),
             plain: true,
             echo: true,
             hops: 0,
         };
-        let to = self.right.shard();
+        let to = self.receiver.shard();
         let mut received = 0;
-        for _ in 0..OPERATIONS / PUSH_EVERY {
-            for _ in 0..PUSH_EVERY {
+        for _ in 0..OPERATIONS / MESSAGES_PER_PUSH {
+            for _ in 0..MESSAGES_PER_PUSH {
                 let message = black_box(message);
-                self.left.send(
+                self.sender.send(
                     to,
-                    &UniformBatch::of_one(message),
+                    &UniformBatch::single(message),
                     None,
                     routing,
                     std::iter::empty(),
                 );
             }
-            self.left.push(|| Now::ZERO);
-            self.right.begin_drain(|| Now::NEVER);
-            while let Some((from, parcel)) = self.right.next_arrival() {
+            self.sender.push(|| Now::ZERO);
+            self.receiver.start_drain(|| Now::NEVER);
+            while let Some((from, parcel)) = self.receiver.next_arrival() {
                 for item in parcel.items() {
-                    if let Item::Messages(carried) = black_box(item) {
-                        black_box(carried.uniform);
+                    if let Item::Messages(messages) = black_box(item) {
+                        black_box(messages.uniform);
                         received += 1;
                     }
                 }
-                self.right.recycle(from, parcel);
+                self.receiver.recycle(from, parcel);
             }
         }
         received
     }
 }
 
-fn crossing(payload_bytes: usize) -> Crossing {
-    Crossing::new(payload_bytes)
+fn crossing(payload_bytes: usize) -> LaneBench {
+    LaneBench::new(payload_bytes)
 }
 
 #[library_benchmark]
 #[bench::cross_16(args = (16,), setup = crossing)]
 #[bench::cross_1024(args = (1024,), setup = crossing)]
-fn cross(mut crossing: Crossing) -> Crossing {
-    black_box(crossing.cross());
-    crossing
+fn cross(mut bench: LaneBench) -> LaneBench {
+    black_box(bench.transfer());
+    bench
 }
 
 library_benchmark_group!(name = lane, benchmarks = [cross]);

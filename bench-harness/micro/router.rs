@@ -10,10 +10,10 @@ use std::sync::Arc;
 use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline::base::keyed;
 use trunkline::base::secrets::Secrets;
-use trunkline::interest::{Memo, NewSubscription, Scope};
+use trunkline::interest::{CacheHint, NewSubscription, Scope};
 use trunkline::lanes;
 use trunkline::protocol::message::UniformBatch;
-use trunkline::protocol::parser::{self, Limits, LineMemo};
+use trunkline::protocol::parser::{self, Limits, LineCache};
 use trunkline::router::{OutboxLimits, Published, Publisher, Router, Sender};
 use trunkline::subject::Pattern;
 
@@ -24,23 +24,23 @@ const LIMITS: Limits = Limits {
 };
 const OUTBOX_LIMITS: OutboxLimits = OutboxLimits {
     pending: 64 << 20,
-    stall: true,
+    may_stall_publishers: true,
 };
 const PUBLISHER: ConnectionId = ConnectionId {
     slot: Slot(0),
-    reuse: 0,
+    generation: 0,
 };
 /// Messages between two sends.
-const SEND_EVERY: usize = 100;
+const MESSAGES_PER_SEND: usize = 100;
 
-pub(crate) struct Publishing {
+pub(crate) struct PublishBench {
     router: Router,
-    text: Vec<u8>,
+    bytes: Vec<u8>,
     subscribers: u32,
 }
 
-impl Publishing {
-    fn new(payload_bytes: usize, subscribers: u32, queue: &[u8]) -> Publishing {
+impl PublishBench {
+    fn new(payload_bytes: usize, subscribers: u32, queue: &[u8]) -> PublishBench {
         keyed::make_repeatable();
         let lanes = lanes::build(1, 1).pop().expect("one shard");
         let mut router = Router::new(
@@ -54,74 +54,74 @@ impl Publishing {
         for slot in (1..=subscribers).map(Slot) {
             router.outboxes.open(slot);
             let pattern = Pattern::new(traffic::SUBJECT.as_bytes()).expect("the pattern is valid");
-            let subscribed = router.subscribe(&NewSubscription {
+            let result = router.subscribe(&NewSubscription {
                 account: AccountId::GLOBAL,
                 slot,
                 pattern,
                 queue,
                 sid: b"1",
             });
-            subscribed.expect("the subscription is within the limits");
+            result.expect("the subscription is within the limits");
         }
-        let mut publishing = Publishing {
+        let mut bench = PublishBench {
             router,
-            text: traffic::publish(traffic::SUBJECT, payload_bytes),
+            bytes: traffic::publish(traffic::SUBJECT, payload_bytes),
             subscribers,
         };
-        publishing.publish();
+        bench.publish();
         let copies = if queue.is_empty() { subscribers } else { 1 };
         let expected = u64::from(copies) * OPERATIONS as u64;
-        assert_eq!(publishing.router.counters.delivered.messages, expected);
-        publishing
+        assert_eq!(bench.router.counters.delivered.messages, expected);
+        bench
     }
 
     fn publish(&mut self) {
-        let mut memo = Memo::default();
-        let text = std::mem::take(&mut self.text);
-        let (message, _) = parser::next_publish(&text, &LIMITS, &mut LineMemo::default())
+        let mut last_lookup = CacheHint::default();
+        let bytes = std::mem::take(&mut self.bytes);
+        let (message, _) = parser::next_publish(&bytes, &LIMITS, &mut LineCache::default())
             .expect("the input is a well-formed PUB");
-        for _ in 0..OPERATIONS / SEND_EVERY {
-            for _ in 0..SEND_EVERY {
+        for _ in 0..OPERATIONS / MESSAGES_PER_SEND {
+            for _ in 0..MESSAGES_PER_SEND {
                 let publisher = Publisher {
                     sender: Sender::new(ShardId(0), PUBLISHER),
                     scope: Scope::published(AccountId::GLOBAL),
                     echo: true,
-                    memo: &mut memo,
+                    hint: &mut last_lookup,
                 };
                 let message = black_box(message);
                 let published =
                     self.router
-                        .publish(publisher, &UniformBatch::of_one(message), None);
+                        .publish(publisher, &UniformBatch::single(message), None);
                 assert!(published == Published::Delivered);
             }
             self.send();
         }
-        self.text = text;
+        self.bytes = bytes;
     }
 
     /// Empties every subscriber's outbox, as if its batch had been written to a socket.
     fn send(&mut self) {
         for slot in (1..=self.subscribers).map(Slot) {
-            if let Some(batch) = self.router.outboxes.take(slot) {
+            if let Some(batch) = self.router.outboxes.take_batch(slot) {
                 let len = black_box(&batch).len();
-                self.router.outboxes.sent(slot, len);
-                self.router.outboxes.finished(slot, batch);
+                self.router.outboxes.record_sent(slot, len);
+                self.router.outboxes.finish_batch(slot, batch);
             }
         }
         while self.router.outboxes.next_dirty().is_some() {}
     }
 }
 
-fn to_one(payload_bytes: usize) -> Publishing {
-    Publishing::new(payload_bytes, 1, b"")
+fn to_one(payload_bytes: usize) -> PublishBench {
+    PublishBench::new(payload_bytes, 1, b"")
 }
 
-fn to_each_of_eight(payload_bytes: usize) -> Publishing {
-    Publishing::new(payload_bytes, 8, b"")
+fn to_each_of_eight(payload_bytes: usize) -> PublishBench {
+    PublishBench::new(payload_bytes, 8, b"")
 }
 
-fn to_one_of_a_group_of_eight(payload_bytes: usize) -> Publishing {
-    Publishing::new(payload_bytes, 8, b"workers")
+fn to_one_of_a_group_of_eight(payload_bytes: usize) -> PublishBench {
+    PublishBench::new(payload_bytes, 8, b"workers")
 }
 
 #[library_benchmark]
@@ -129,9 +129,9 @@ fn to_one_of_a_group_of_eight(payload_bytes: usize) -> Publishing {
 #[bench::one_128(args = (128,), setup = to_one)]
 #[bench::eight_128(args = (128,), setup = to_each_of_eight)]
 #[bench::queue_of_eight_16(args = (16,), setup = to_one_of_a_group_of_eight)]
-fn publish(mut publishing: Publishing) -> Publishing {
-    publishing.publish();
-    publishing
+fn publish(mut bench: PublishBench) -> PublishBench {
+    bench.publish();
+    bench
 }
 
 library_benchmark_group!(name = delivery, benchmarks = [publish]);

@@ -26,15 +26,15 @@ pub(crate) struct Load {
 struct Publisher {
     shard: usize,
     connection: ConnectionId,
-    read: Vec<u8>,
+    input: Vec<u8>,
 }
 
 impl Load {
     /// Warms up with an uncounted run, and asserts that it makes `deliveries` deliveries.
-    fn warmed_up(broker: Broker, publishers: Vec<Publisher>, deliveries: usize) -> Load {
+    fn warm_up(broker: Broker, publishers: Vec<Publisher>, deliveries: usize) -> Load {
         let mut load = Load { broker, publishers };
         load.publish();
-        load.broker.turns();
+        load.broker.run_turns();
         load.broker.assert_routed(deliveries);
         // Some messages of the last turn stay on the lanes (the queues between shards) until the
         // next turn. Starting and ending in that state makes the counted run include a full set of
@@ -49,19 +49,19 @@ impl Load {
         for _ in 0..rounds {
             for publisher in &self.publishers {
                 self.broker
-                    .receive(publisher.shard, publisher.connection, &publisher.read);
+                    .receive(publisher.shard, publisher.connection, &publisher.input);
             }
-            self.broker.turns_of_first(CLIENTS + 1);
+            self.broker.run_turns_of_first(CLIENTS + 1);
         }
     }
 }
 
 impl Publisher {
-    fn connected(broker: &mut Broker, shard: usize, subject: &str) -> Publisher {
+    fn connect(broker: &mut Broker, shard: usize, subject: &str) -> Publisher {
         Publisher {
             shard,
-            connection: broker.client(shard, ""),
-            read: traffic::publish(subject, PAYLOAD_BYTES).repeat(MESSAGES_PER_READ),
+            connection: broker.connect_client(shard, ""),
+            input: traffic::publish(subject, PAYLOAD_BYTES).repeat(MESSAGES_PER_READ),
         }
     }
 }
@@ -73,20 +73,20 @@ fn eight_streams(shards: u8) -> Load {
     let shards = usize::from(shards);
     let mut publishers = Vec::new();
     for (number, subject) in traffic::subjects(CLIENTS).enumerate() {
-        broker.client((number + 1) % shards, &format!("SUB {subject} 1\r\n"));
-        publishers.push(Publisher::connected(&mut broker, number % shards, &subject));
+        broker.connect_client((number + 1) % shards, &format!("SUB {subject} 1\r\n"));
+        publishers.push(Publisher::connect(&mut broker, number % shards, &subject));
     }
-    Load::warmed_up(broker, publishers, OPERATIONS)
+    Load::warm_up(broker, publishers, OPERATIONS)
 }
 
 /// One publisher and eight subscribers, which are spread evenly. Each subscriber gets all messages.
 fn one_to_eight(shards: u8) -> Load {
     let mut broker = Broker::new(shards);
     for number in 0..CLIENTS {
-        broker.client(number % usize::from(shards), &subscription(""));
+        broker.connect_client(number % usize::from(shards), &subscription(""));
     }
-    let publisher = Publisher::connected(&mut broker, 0, traffic::SUBJECT);
-    Load::warmed_up(broker, vec![publisher], CLIENTS * OPERATIONS)
+    let publisher = Publisher::connect(&mut broker, 0, traffic::SUBJECT);
+    Load::warm_up(broker, vec![publisher], CLIENTS * OPERATIONS)
 }
 
 #[library_benchmark]
@@ -111,10 +111,10 @@ fn messages(mut load: Load) -> Load {
 fn settled(shards: u8) -> Broker {
     let mut broker = Broker::new(shards);
     for (shard, subject) in traffic::subjects(usize::from(shards)).enumerate() {
-        broker.client(shard, &format!("SUB {subject} 1\r\n"));
+        broker.connect_client(shard, &format!("SUB {subject} 1\r\n"));
     }
-    broker.turns();
-    broker.turns();
+    broker.run_turns();
+    broker.run_turns();
     assert!(!broker.has_lane_work());
     broker
 }
@@ -125,7 +125,7 @@ fn settled(shards: u8) -> Broker {
 #[bench::idle_turn_on_64(args = (64,), setup = settled)]
 fn idle_turns(mut broker: Broker) -> Broker {
     for _ in 0..OPERATIONS {
-        broker.turns_of_first(1);
+        broker.run_turns_of_first(1);
         assert!(!broker.has_lane_work());
     }
     broker
@@ -140,11 +140,11 @@ pub(crate) struct Churn {
 
 fn churn(shards: u8) -> Churn {
     let mut broker = Broker::new(shards);
-    let client = broker.client(0, "");
+    let client = broker.connect_client(0, "");
     let subjects = traffic::subjects(OPERATIONS / 2).enumerate();
-    let begun = subjects.map(|(sid, subject)| format!("SUB {subject} {sid}\r\n"));
-    let ended = (0..OPERATIONS / 2).map(|sid| format!("UNSUB {sid}\r\n"));
-    let lines: Vec<String> = begun.chain(ended).collect();
+    let subs = subjects.map(|(sid, subject)| format!("SUB {subject} {sid}\r\n"));
+    let unsubs = (0..OPERATIONS / 2).map(|sid| format!("UNSUB {sid}\r\n"));
+    let lines: Vec<String> = subs.chain(unsubs).collect();
     let reads = lines.chunks(CHANGES_PER_READ).map(<[_]>::concat).collect();
     Churn {
         broker,
@@ -160,7 +160,7 @@ fn churn(shards: u8) -> Churn {
 fn changes(mut churn: Churn) -> Churn {
     for read in &churn.reads {
         churn.broker.receive(0, churn.client, read.as_bytes());
-        churn.broker.turns();
+        churn.broker.run_turns();
     }
     churn
 }

@@ -27,48 +27,48 @@ pub(crate) struct Broker {
     shards: Vec<Shard>,
     /// Connected to the first shard.
     publisher: ConnectionId,
-    sends: Vec<u8>,
-    read_bytes: usize,
-    connected: u64,
+    input: Vec<u8>,
+    read_size: usize,
+    client_count: u64,
 }
 
 impl Broker {
     /// Creates the shards, and connects a publisher to the first.
     pub(crate) fn new(shards: u8) -> Broker {
         keyed::make_repeatable();
-        let ends = lanes::build(shards, LANE_PARCELS);
-        let shards = ends
+        let lanes_per_shard = lanes::build(shards, LANE_PARCELS);
+        let shards = lanes_per_shard
             .into_iter()
             .map(|lanes| Shard::new(settings(), lanes, Secrets::from_seed(7)));
         let mut broker = Broker {
             shards: shards.collect(),
             publisher: ConnectionId {
                 slot: Slot(0),
-                reuse: 0,
+                generation: 0,
             },
-            sends: Vec::new(),
-            read_bytes: READ_BYTES,
-            connected: 0,
+            input: Vec::new(),
+            read_size: READ_BYTES,
+            client_count: 0,
         };
-        broker.publisher = broker.client(0, "");
+        broker.publisher = broker.connect_client(0, "");
         broker
     }
 
-    /// Connects a client, which sends the protocol lines in `says`.
-    pub(crate) fn client(&mut self, shard: usize, says: &str) -> ConnectionId {
-        self.connected += 1;
+    /// Connects a client, which sends the protocol lines in `commands`.
+    pub(crate) fn connect_client(&mut self, shard: usize, commands: &str) -> ConnectionId {
+        self.client_count += 1;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        let id = self.shards[shard].connect(ClientNumber(self.connected), address);
-        let text = format!("{}{says}PING\r\n", traffic::CONNECT);
+        let id = self.shards[shard].connect(ClientNumber(self.client_count), address);
+        let text = format!("{}{commands}PING\r\n", traffic::CONNECT);
         self.shards[shard].receive(id, text.as_bytes());
-        self.turns();
+        self.run_turns();
         id
     }
 
     /// Sets the publisher's traffic, warms up with an uncounted run, and asserts that it makes
     /// `deliveries` deliveries.
-    fn publishing(mut self, sends: Vec<u8>, deliveries: usize) -> Broker {
-        self.sends = sends;
+    fn with_input(mut self, input: Vec<u8>, deliveries: usize) -> Broker {
+        self.input = input;
         self.publish();
         self.assert_routed(deliveries);
         self
@@ -101,23 +101,23 @@ impl Broker {
     /// Feeds the publisher's traffic in read-sized chunks, and runs a turn of every shard after
     /// each.
     fn publish(&mut self) {
-        let sends = std::mem::take(&mut self.sends);
-        for read in sends.chunks(self.read_bytes) {
+        let input = std::mem::take(&mut self.input);
+        for read in input.chunks(self.read_size) {
             self.shards[0].receive(self.publisher, read);
-            self.turns();
+            self.run_turns();
         }
-        self.sends = sends;
+        self.input = input;
     }
 
     /// Runs a turn (one event loop iteration) of every shard, as the runtime would. Every send
     /// completes immediately.
-    pub(crate) fn turns(&mut self) {
-        self.turns_of_first(usize::MAX);
+    pub(crate) fn run_turns(&mut self) {
+        self.run_turns_of_first(usize::MAX);
     }
 
     /// Runs a turn of the first `shard_count` shards, while the others sleep.
-    pub(crate) fn turns_of_first(&mut self, shards: usize) {
-        for shard in self.shards.iter_mut().take(shards) {
+    pub(crate) fn run_turns_of_first(&mut self, shard_count: usize) {
+        for shard in self.shards.iter_mut().take(shard_count) {
             shard.drain_lanes(|| Now::NEVER);
             shard.push_parcels(|| Now::ZERO);
             while let Some(id) = shard.next_heavy().or_else(|| shard.next_dirty()) {
@@ -137,7 +137,8 @@ fn send(shard: &mut Shard, id: ConnectionId) {
 
 fn settings() -> Settings {
     let info = ServerInfo::new(&Options::default(), "MICRO");
-    Settings::new(&Options::default(), info, NonceKey::new([0; 32])).expect("the default accounts are valid")
+    Settings::new(&Options::default(), info, NonceKey::new([0; 32]))
+        .expect("the default accounts are valid")
 }
 
 pub(crate) fn subscription(queue: &str) -> String {
@@ -153,80 +154,80 @@ fn operation_bytes(payload_bytes: usize) -> usize {
 }
 
 fn no_interest(payload_bytes: usize) -> Broker {
-    Broker::new(1).publishing(publishes(payload_bytes), 0)
+    Broker::new(1).with_input(publishes(payload_bytes), 0)
 }
 
 /// Each read ends in the middle of an operation, 10 bytes later than the one before.
-fn no_interest_in_pieces(payload_bytes: usize) -> Broker {
+fn no_interest_in_chunks(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(1);
-    broker.read_bytes = operation_bytes(payload_bytes) + 10;
-    broker.publishing(publishes(payload_bytes), 0)
+    broker.read_size = operation_bytes(payload_bytes) + 10;
+    broker.with_input(publishes(payload_bytes), 0)
 }
 
 fn one_to_one(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(1);
-    broker.client(0, &subscription(""));
-    broker.publishing(publishes(payload_bytes), OPERATIONS)
+    broker.connect_client(0, &subscription(""));
+    broker.with_input(publishes(payload_bytes), OPERATIONS)
 }
 
 /// One message per read, and one turn for each, as at low load.
 fn one_to_one_singly(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(1);
-    broker.client(0, &subscription(""));
-    broker.read_bytes = operation_bytes(payload_bytes);
-    broker.publishing(publishes(payload_bytes), OPERATIONS)
+    broker.connect_client(0, &subscription(""));
+    broker.read_size = operation_bytes(payload_bytes);
+    broker.with_input(publishes(payload_bytes), OPERATIONS)
 }
 
 fn one_to_one_with_headers(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(1);
-    broker.client(0, &subscription(""));
-    let sends =
+    broker.connect_client(0, &subscription(""));
+    let input =
         traffic::repeated(|_| traffic::publish_with_headers(traffic::SUBJECT, payload_bytes));
-    broker.publishing(sends, OPERATIONS)
+    broker.with_input(input, OPERATIONS)
 }
 
 /// Cycles through 100 subjects, with one subscription each.
 fn one_to_one_of_many_subjects(payload_bytes: usize) -> Broker {
     let subjects: Vec<String> = traffic::subjects(100).collect();
     let lines = subjects.iter().zip(1..);
-    let says: String = lines
+    let commands: String = lines
         .map(|(subject, sid)| format!("SUB {subject} {sid}\r\n"))
         .collect();
     let mut broker = Broker::new(1);
-    broker.client(0, &says);
-    let sends =
+    broker.connect_client(0, &commands);
+    let input =
         traffic::repeated(|number| traffic::publish(&subjects[number % 100], payload_bytes));
-    broker.publishing(sends, OPERATIONS)
+    broker.with_input(input, OPERATIONS)
 }
 
 fn one_to_eight(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(1);
     for _ in 0..8 {
-        broker.client(0, &subscription(""));
+        broker.connect_client(0, &subscription(""));
     }
-    broker.publishing(publishes(payload_bytes), 8 * OPERATIONS)
+    broker.with_input(publishes(payload_bytes), 8 * OPERATIONS)
 }
 
 fn one_to_a_queue_of_eight(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(1);
     for _ in 0..8 {
-        broker.client(0, &subscription("workers"));
+        broker.connect_client(0, &subscription("workers"));
     }
-    broker.publishing(publishes(payload_bytes), OPERATIONS)
+    broker.with_input(publishes(payload_bytes), OPERATIONS)
 }
 
 /// The subscriber is on another shard. The instructions of both shards count.
 fn one_to_one_across(payload_bytes: usize) -> Broker {
     let mut broker = Broker::new(2);
-    broker.client(1, &subscription(""));
+    broker.connect_client(1, &subscription(""));
     // Let the publisher's shard learn of the subscription before publishing starts.
-    broker.turns();
-    broker.publishing(publishes(payload_bytes), OPERATIONS)
+    broker.run_turns();
+    broker.with_input(publishes(payload_bytes), OPERATIONS)
 }
 
 #[library_benchmark]
 #[bench::no_interest_16(args = (16,), setup = no_interest)]
-#[bench::no_interest_16_in_pieces(args = (16,), setup = no_interest_in_pieces)]
+#[bench::no_interest_16_in_chunks(args = (16,), setup = no_interest_in_chunks)]
 #[bench::one_to_one_16(args = (16,), setup = one_to_one)]
 #[bench::one_to_one_16_singly(args = (16,), setup = one_to_one_singly)]
 #[bench::one_to_one_128(args = (128,), setup = one_to_one)]

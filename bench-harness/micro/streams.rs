@@ -30,7 +30,7 @@ struct StreamBroker {
     /// The client input that is fed in while instructions are counted, one string per socket read.
     reads: Vec<String>,
     /// An API request, and a substring that its response must contain after the counted reads.
-    outcome: (&'static str, String),
+    expected_outcome: (&'static str, String),
 }
 
 impl StreamBroker {
@@ -46,7 +46,7 @@ impl StreamBroker {
             shard,
             client,
             reads: Vec::new(),
-            outcome: ("", String::new()),
+            expected_outcome: ("", String::new()),
         };
         broker.exchange(&format!("{}SUB inbox 1\r\n", traffic::CONNECT), |_| {});
 
@@ -54,22 +54,25 @@ impl StreamBroker {
             r#"{{"name":"S","subjects":["orders.*"],"storage":"memory",
             "retention":"{retention}","max_msgs":{messages_max}}}"#
         );
-        broker.assert_answer("STREAM.CREATE.S", &config, r#""did_create":true"#);
+        broker.assert_response("STREAM.CREATE.S", &config, r#""did_create":true"#);
         broker
     }
 
     fn create_consumer(&mut self) {
         let config = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
-        self.assert_answer("CONSUMER.CREATE.S.C", config, r#""num_pending":0"#);
+        self.assert_response("CONSUMER.CREATE.S.C", config, r#""num_pending":0"#);
     }
 
-    fn assert_answer(&mut self, subject: &str, body: &str, part: &str) {
-        let mut answer = Vec::new();
+    fn assert_response(&mut self, subject: &str, body: &str, expected: &str) {
+        let mut response = Vec::new();
         self.exchange(&request(&format!("$JS.API.{subject}"), body), |bytes| {
-            answer.extend_from_slice(bytes)
+            response.extend_from_slice(bytes)
         });
-        let answer = String::from_utf8_lossy(&answer);
-        assert!(answer.contains(part), "{part} is not in {answer}");
+        let response = String::from_utf8_lossy(&response);
+        assert!(
+            response.contains(expected),
+            "{expected} is not in {response}"
+        );
     }
 
     fn send(&mut self, reads: &[String]) {
@@ -81,23 +84,23 @@ impl StreamBroker {
     }
 
     /// Feeds in one read, and runs the shard's event loop until the shard is idle.
-    fn exchange(&mut self, read: &str, mut hear: impl FnMut(&[u8])) {
+    fn exchange(&mut self, read: &str, mut on_output: impl FnMut(&[u8])) {
         let shard = &mut self.shard;
         let mut rest = read.as_bytes();
-        while !rest.is_empty() || shard.has_chores() || shard.has_output() {
-            shard.grant(u32::MAX);
+        while !rest.is_empty() || shard.has_jobs() || shard.has_output() {
+            shard.set_budget(u32::MAX);
             shard.drain_lanes(|| Now::ZERO);
             if !rest.is_empty() {
                 rest = &rest[shard.receive(self.client, rest)..];
             }
             shard.run_timers();
-            shard.run_chores();
+            shard.run_jobs();
             shard.push_parcels(|| Now::ZERO);
 
             while let Some(id) = shard.next_heavy().or_else(|| shard.next_dirty()) {
                 while let Some(batch) = shard.take_batch(id) {
                     for slice in batch.slices(0) {
-                        hear(slice);
+                        on_output(slice);
                     }
                     shard.batch_progressed(id, batch.len());
                     shard.batch_finished(id, batch);
@@ -147,7 +150,7 @@ fn at_limit(retention: &str, has_consumer: bool) -> StreamBroker {
     }
     broker.send(&publishes(2 * OPERATIONS));
     broker.reads = publishes(OPERATIONS);
-    broker.outcome = (
+    broker.expected_outcome = (
         "STREAM.INFO.S",
         format!(r#""first_seq":{},"#, 2 * OPERATIONS + 1),
     );
@@ -163,7 +166,7 @@ fn with_backlog(retention: &str) -> StreamBroker {
     broker.send(&publishes(count));
     broker.send(&pulls_and_acks(1));
     broker.reads = pulls_and_acks(OPERATIONS + 1);
-    broker.outcome = (
+    broker.expected_outcome = (
         "CONSUMER.INFO.S.C",
         format!(r#""ack_floor":{{"consumer_seq":{count},"#),
     );
@@ -171,8 +174,8 @@ fn with_backlog(retention: &str) -> StreamBroker {
 }
 
 fn assert_outcome(mut broker: StreamBroker) {
-    let (subject, part) = broker.outcome.clone();
-    broker.assert_answer(subject, "", &part);
+    let (subject, expected) = broker.expected_outcome.clone();
+    broker.assert_response(subject, "", &expected);
 }
 
 #[library_benchmark(teardown = assert_outcome)]

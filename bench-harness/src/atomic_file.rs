@@ -12,17 +12,17 @@ use std::path::{Path, PathBuf};
 /// A result file that has not been renamed into place yet. Dropping it removes the temporary file.
 #[derive(Debug)]
 pub(crate) struct AtomicFile {
-    place: PathBuf,
+    final_path: PathBuf,
     file: File,
-    content: Content,
+    staging: Staging,
 }
 
 #[derive(Debug)]
-enum Content {
+enum Staging {
     /// The path of the temporary file.
-    Beside(PathBuf),
+    TempFile(PathBuf),
     /// Buffered content for a special file.
-    Kept(Vec<u8>),
+    Buffer(Vec<u8>),
 }
 
 impl AtomicFile {
@@ -31,29 +31,29 @@ impl AtomicFile {
     /// # Errors
     /// The file or its directory is not writable.
     pub(crate) fn open(path: &Path) -> io::Result<AtomicFile> {
-        let place = resolve_path(path);
-        if let Ok(existing) = fs::metadata(&place) {
+        let final_path = resolve_path(path);
+        if let Ok(existing) = fs::metadata(&final_path) {
             // A rename could replace a read-only file, so check that the file is writable.
-            let file = OpenOptions::new().append(true).open(&place)?;
+            let file = OpenOptions::new().append(true).open(&final_path)?;
             if !existing.is_file() {
                 return Ok(AtomicFile {
-                    place,
+                    final_path,
                     file,
-                    content: Content::Kept(Vec::new()),
+                    staging: Staging::Buffer(Vec::new()),
                 });
             }
         }
-        let beside = beside(&place)?;
+        let temp_path = temp_path_for(&final_path)?;
         Ok(AtomicFile {
-            file: File::create(&beside)?,
-            place,
-            content: Content::Beside(beside),
+            file: File::create(&temp_path)?,
+            final_path,
+            staging: Staging::TempFile(temp_path),
         })
     }
 
     /// The final path, with symbolic links resolved.
-    pub(crate) fn place(&self) -> &Path {
-        &self.place
+    pub(crate) fn final_path(&self) -> &Path {
+        &self.final_path
     }
 
     /// Writes the content and syncs it to disk. Call it once.
@@ -61,13 +61,13 @@ impl AtomicFile {
     /// # Errors
     /// The disk is full, or another error of the file system.
     pub(crate) fn write(&mut self, content: &[u8]) -> io::Result<()> {
-        match &mut self.content {
-            Content::Beside(_) => {
+        match &mut self.staging {
+            Staging::TempFile(_) => {
                 self.file.write_all(content)?;
                 self.file.sync_all()
             }
-            Content::Kept(kept) => {
-                kept.extend_from_slice(content);
+            Staging::Buffer(buffer) => {
+                buffer.extend_from_slice(content);
                 Ok(())
             }
         }
@@ -77,19 +77,19 @@ impl AtomicFile {
     ///
     /// # Errors
     /// The file cannot be renamed or written.
-    pub(crate) fn publish(mut self) -> io::Result<()> {
-        match &self.content {
-            Content::Beside(beside) => fs::rename(beside, &self.place),
-            Content::Kept(content) => self.file.write_all(content),
+    pub(crate) fn commit(mut self) -> io::Result<()> {
+        match &self.staging {
+            Staging::TempFile(temp_path) => fs::rename(temp_path, &self.final_path),
+            Staging::Buffer(content) => self.file.write_all(content),
         }
     }
 }
 
 impl Drop for AtomicFile {
     fn drop(&mut self) {
-        if let Content::Beside(beside) = &self.content {
+        if let Staging::TempFile(temp_path) = &self.staging {
             // After a successful rename, the temporary file no longer exists.
-            let _ = fs::remove_file(beside);
+            let _ = fs::remove_file(temp_path);
         }
     }
 }
@@ -97,28 +97,28 @@ impl Drop for AtomicFile {
 /// Follows symbolic links, so that the target is replaced and not the link.
 fn resolve_path(path: &Path) -> PathBuf {
     // If the file does not exist yet, only its directory can be canonicalized.
-    let in_real_folder = || {
-        let folder = match path.parent()? {
-            here if here.as_os_str().is_empty() => Path::new("."),
-            named => named,
+    let in_canonical_dir = || {
+        let dir = match path.parent()? {
+            parent if parent.as_os_str().is_empty() => Path::new("."),
+            parent => parent,
         };
-        Some(fs::canonicalize(folder).ok()?.join(path.file_name()?))
+        Some(fs::canonicalize(dir).ok()?.join(path.file_name()?))
     };
     fs::canonicalize(path)
         .ok()
-        .or_else(in_real_folder)
+        .or_else(in_canonical_dir)
         .unwrap_or_else(|| path.to_owned())
 }
 
 /// Returns a temporary path in the same directory, because a rename cannot cross file systems.
-fn beside(place: &Path) -> io::Result<PathBuf> {
-    let name = place
+fn temp_path_for(final_path: &Path) -> io::Result<PathBuf> {
+    let name = final_path
         .file_name()
         .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
-    let mut hidden = OsString::from(".");
-    hidden.push(name);
-    hidden.push(format!(".{}", std::process::id()));
-    Ok(place.with_file_name(hidden))
+    let mut temp_name = OsString::from(".");
+    temp_name.push(name);
+    temp_name.push(format!(".{}", std::process::id()));
+    Ok(final_path.with_file_name(temp_name))
 }
 
 #[cfg(test)]
@@ -139,13 +139,13 @@ mod tests {
     #[test]
     fn publishing_leaves_only_the_complete_file() {
         let directory = tempdir().unwrap();
-        let place = directory.path().join("result.json");
-        fs::write(&place, "an older one").unwrap();
-        let mut draft = AtomicFile::open(&place).unwrap();
+        let final_path = directory.path().join("result.json");
+        fs::write(&final_path, "an older one").unwrap();
+        let mut draft = AtomicFile::open(&final_path).unwrap();
         draft.write(b"{}").unwrap();
-        assert_eq!(fs::read_to_string(&place).unwrap(), "an older one");
-        draft.publish().unwrap();
-        assert_eq!(fs::read_to_string(&place).unwrap(), "{}");
+        assert_eq!(fs::read_to_string(&final_path).unwrap(), "an older one");
+        draft.commit().unwrap();
+        assert_eq!(fs::read_to_string(&final_path).unwrap(), "{}");
         assert_eq!(names(directory.path()), ["result.json"]);
     }
 
@@ -158,7 +158,7 @@ mod tests {
         std::os::unix::fs::symlink(&target, &link).unwrap();
         let mut draft = AtomicFile::open(&link).unwrap();
         draft.write(b"new").unwrap();
-        draft.publish().unwrap();
+        draft.commit().unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         assert_eq!(fs::read_to_string(&target).unwrap(), "new");
     }

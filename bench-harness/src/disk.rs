@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 /// Appends small blocks to a file in `directory`, and times an `fdatasync` after each.
 pub fn measure(directory: &Path) -> io::Result<Disk> {
     let path = directory.join("flush-time");
-    let measured = flush_times(&path);
+    let result = fsync_times(&path);
     fs::remove_file(&path)?;
-    let mut times_ns = measured?;
+    let mut times_ns = result?;
     times_ns.sort_unstable();
     Ok(Disk {
         flush_ns: times_ns[times_ns.len() / 2],
@@ -20,24 +20,24 @@ pub fn measure(directory: &Path) -> io::Result<Disk> {
     })
 }
 
-fn flush_times(path: &Path) -> io::Result<Vec<u64>> {
+fn fsync_times(path: &Path) -> io::Result<Vec<u64>> {
     let mut file = File::create(path)?;
     let block = [b'x'; BLOCK_BYTES];
     let mut times_ns = Vec::new();
-    let begun = Instant::now();
-    while times_ns.is_empty() || (times_ns.len() < FLUSHES && begun.elapsed() < TIME_MAX) {
+    let start = Instant::now();
+    while times_ns.is_empty() || (times_ns.len() < MAX_SAMPLES && start.elapsed() < MAX_DURATION) {
         file.write_all(&block)?;
-        let flushing = Instant::now();
+        let sync_start = Instant::now();
         file.sync_data()?;
-        let took_ns = flushing.elapsed().as_nanos();
-        times_ns.push(u64::try_from(took_ns).unwrap_or(u64::MAX));
+        let elapsed_ns = sync_start.elapsed().as_nanos();
+        times_ns.push(u64::try_from(elapsed_ns).unwrap_or(u64::MAX));
     }
     Ok(times_ns)
 }
 
 const BLOCK_BYTES: usize = 4096;
-const FLUSHES: usize = 100;
-const TIME_MAX: Duration = Duration::from_millis(200);
+const MAX_SAMPLES: usize = 100;
+const MAX_DURATION: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
 mod tests {

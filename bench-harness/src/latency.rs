@@ -46,11 +46,12 @@ impl Histograms {
     }
 
     pub fn merge(&mut self, other: &Histograms) {
-        for (own, others) in [
+        for (target, source) in [
             (&mut self.corrected, &other.corrected),
             (&mut self.service, &other.service),
         ] {
-            own.add(others)
+            target
+                .add(source)
                 .expect("all histograms here have the same bounds");
         }
     }
@@ -66,11 +67,12 @@ impl Histograms {
         let mut sum: Option<Histograms> = None;
         for latency in latencies {
             let sum = sum.get_or_insert_default();
-            for (own, recorded) in [
+            for (target, recorded) in [
                 (&mut sum.corrected, &latency.corrected),
                 (&mut sum.service, &latency.service),
             ] {
-                own.add(recorded.decode()?)
+                target
+                    .add(recorded.decode()?)
                     .map_err(|error| error.to_string())?;
             }
         }
@@ -113,14 +115,14 @@ impl Distribution {
 /// has empty histograms.
 pub fn write_hlog(
     timeline: &[Interval],
-    began: SystemTime,
+    start_time: SystemTime,
     out: &mut impl Write,
 ) -> io::Result<()> {
     let mut serializer = V2DeflateSerializer::new();
     let mut log = IntervalLogWriterBuilder::new()
         .add_comment("[Histogram log format version 1.3]")
-        .with_start_time(began)
-        .with_base_time(began)
+        .with_start_time(start_time)
+        .with_base_time(start_time)
         .with_max_value_divisor(1e6)
         .begin_log_with(out, &mut serializer)?;
     let duration = |seconds| Duration::try_from_secs_f64(seconds).map_err(io::Error::other);
@@ -142,12 +144,12 @@ pub fn write_hlog(
 
 /// Writes the percentile file of a histogram.
 pub fn write_hgrm(histogram: &Histogram<u64>, out: &mut impl Write) -> io::Result<()> {
-    let us = |ns: f64| ns / 1e3;
+    let to_us = |ns: f64| ns / 1e3;
     #[expect(
         clippy::cast_precision_loss,
         reason = "an hour in ns is far below 2^53"
     )]
-    let float = |value: u64| value as f64;
+    let to_f64 = |value: u64| value as f64;
     writeln!(
         out,
         "{:>12} {:>14} {:>10} {:>14}\n",
@@ -156,7 +158,7 @@ pub fn write_hgrm(histogram: &Histogram<u64>, out: &mut impl Write) -> io::Resul
     let mut count = 0;
     for step in histogram.iter_quantiles(TICKS_PER_HALF_DISTANCE) {
         count += step.count_since_last_iteration();
-        let value = us(float(step.value_iterated_to().min(histogram.max())));
+        let value = to_us(to_f64(step.value_iterated_to().min(histogram.max())));
         let quantile = step.quantile_iterated_to();
         write!(out, "{value:>12.3} {quantile:>14.12} {count:>10}")?;
         if quantile < 1.0 {
@@ -168,13 +170,13 @@ pub fn write_hgrm(histogram: &Histogram<u64>, out: &mut impl Write) -> io::Resul
     writeln!(
         out,
         "#[Mean    = {:>12.3}, StdDeviation   = {:>12.3}]",
-        us(histogram.mean()),
-        us(histogram.stdev())
+        to_us(histogram.mean()),
+        to_us(histogram.stdev())
     )?;
     writeln!(
         out,
         "#[Max     = {:>12.3}, Total count    = {:>12}]",
-        us(float(histogram.max())),
+        to_us(to_f64(histogram.max())),
         histogram.len()
     )?;
     writeln!(
@@ -196,12 +198,12 @@ fn distribution(histogram: &Histogram<u64>) -> Distribution {
         p999_ns: histogram.value_at_quantile(0.999),
         p9999_ns: histogram.value_at_quantile(0.9999),
         max_ns: histogram.max(),
-        histogram: text(histogram),
+        histogram: encode(histogram),
     }
 }
 
 /// Encodes the histogram like the last field of an interval log line.
-fn text(histogram: &Histogram<u64>) -> String {
+fn encode(histogram: &Histogram<u64>) -> String {
     let mut line = Vec::new();
     let mut serializer = V2DeflateSerializer::new();
     let mut log = IntervalLogWriterBuilder::new()
@@ -215,7 +217,8 @@ fn text(histogram: &Histogram<u64>) -> String {
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, HOUR_NS, SIGNIFICANT_DIGITS).expect("the constant bounds are valid")
+    Histogram::new_with_bounds(1, HOUR_NS, SIGNIFICANT_DIGITS)
+        .expect("the constant bounds are valid")
 }
 
 const HOUR_NS: u64 = 3_600_000_000_000;
@@ -272,14 +275,14 @@ mod tests {
     fn an_interval_log_reads_back() {
         let histograms = of(&[100, 2_000, 30_000]);
         let mut log = Vec::new();
-        let began = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+        let start_time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
         let interval = Interval {
             start_s: 0.0,
             duration_s: 1.0,
             counts: crate::timeline::Counts::default(),
             latency: Some(histograms.latency()),
         };
-        write_hlog(&[interval], began, &mut log).unwrap();
+        write_hlog(&[interval], start_time, &mut log).unwrap();
         let mut found = Vec::new();
         for entry in IntervalLogIterator::new(&log) {
             if let Ok(LogEntry::Interval(interval)) = entry {
@@ -288,8 +291,8 @@ mod tests {
             }
         }
         let expected = [
-            ("corrected".to_owned(), text(&histograms.corrected)),
-            ("service".to_owned(), text(&histograms.service)),
+            ("corrected".to_owned(), encode(&histograms.corrected)),
+            ("service".to_owned(), encode(&histograms.service)),
         ];
         assert_eq!(found, expected);
     }
@@ -307,8 +310,8 @@ mod tests {
         )
         .unwrap();
         let read: Histogram<u64> = Deserializer::new().deserialize(&mut &plain[..]).unwrap();
-        assert_eq!(text(&read), text(&histograms.corrected));
-        assert!(text(&read).starts_with("HISTFAAA"));
+        assert_eq!(encode(&read), encode(&histograms.corrected));
+        assert!(encode(&read).starts_with("HISTFAAA"));
     }
 
     #[test]
@@ -316,8 +319,8 @@ mod tests {
         let delays: Vec<u64> = (1..=1000).map(|us| us * 1000).collect();
         let mut file = Vec::new();
         write_hgrm(&of(&delays).corrected, &mut file).unwrap();
-        let text = String::from_utf8(file).unwrap();
-        let mut lines = text.lines();
+        let encode = String::from_utf8(file).unwrap();
+        let mut lines = encode.lines();
         let titles: Vec<&str> = lines.next().unwrap().split_whitespace().collect();
         assert_eq!(
             titles,
@@ -336,6 +339,6 @@ mod tests {
         let last = rows.last().unwrap();
         assert_eq!(last[2], 1000.0);
         assert!(rows.windows(2).all(|pair| pair[0][0] <= pair[1][0]));
-        assert!(text.contains("#[Max     =     1000."), "{text}");
+        assert!(encode.contains("#[Max     =     1000."), "{encode}");
     }
 }

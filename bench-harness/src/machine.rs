@@ -6,7 +6,7 @@ use std::thread;
 
 impl Machine {
     /// Describes the current machine.
-    pub fn here() -> Machine {
+    pub fn detect() -> Machine {
         let kernel = rustix::system::uname();
         Machine {
             processor: processor(),
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn this_machine_has_a_name_memory_and_a_kernel() {
-        let machine = Machine::here();
+        let machine = Machine::detect();
         assert!(!machine.processor.is_empty());
         assert!(machine.processors >= 1);
         assert!(machine.kernel.starts_with("Linux "), "{}", machine.kernel);

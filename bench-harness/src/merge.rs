@@ -36,12 +36,13 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
         part(Role::Subscribers),
         records.len(),
     ) {
-        (None, None, count) => multiplied(&first.scenario, count),
+        (None, None, count) => scale_scenario(&first.scenario, count),
         (Some(publishers), Some(subscribers), 2) => {
-            let judged = load::judge_parts(&first.scenario, publishers, subscribers, &mut warnings);
-            let judged =
-                judged.map_err(|error| format!("a record's `part` is damaged: {error}"))?;
-            verification::add(&mut verdict, &judged);
+            let delivery_verdict =
+                load::verify_split_run(&first.scenario, publishers, subscribers, &mut warnings);
+            let delivery_verdict = delivery_verdict
+                .map_err(|error| format!("a record's `part` is damaged: {error}"))?;
+            verification::add(&mut verdict, &delivery_verdict);
             if first.scenario.latency && first.scenario.exchange == Exchange::Publish {
                 warnings.push(
                     "the latencies compare the clocks of two processes. On two machines, they are \
@@ -53,17 +54,20 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
         }
         _ => return Err("a run with --role needs exactly one record of each role".to_owned()),
     };
-    let measured_s = records.iter().map(|it| it.measured_s).fold(0.0, f64::max);
-    let damaged = |error| format!("a histogram is damaged: {error}");
-    let mut timeline = merge_timelines(records, measured_s).map_err(damaged)?;
+    let measured_s = records
+        .iter()
+        .map(|entry| entry.measured_s)
+        .fold(0.0, f64::max);
+    let histogram_error = |error| format!("a histogram is damaged: {error}");
+    let mut timeline = merge_timelines(records, measured_s).map_err(histogram_error)?;
     let totals = timeline::totals(&timeline);
     // Some messages arrived before their send time, so the clocks disagree and all latencies are
     // invalid.
     if totals.early > 0 {
-        timeline.iter_mut().for_each(|it| it.latency = None);
+        timeline.iter_mut().for_each(|entry| entry.latency = None);
     }
-    let latencies = timeline.iter().filter_map(|it| it.latency.as_ref());
-    let latency = Histograms::decode(latencies).map_err(damaged)?;
+    let latencies = timeline.iter().filter_map(|entry| entry.latency.as_ref());
+    let latency = Histograms::decode(latencies).map_err(histogram_error)?;
     let stored = records.iter().map(|record| record.stored);
     Ok(Record {
         scenario,
@@ -86,7 +90,7 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
         disk: None,
         // The busiest generator is the one that may have limited the load.
         generator_cost: (records.iter().map(|record| record.generator_cost))
-            .max_by(|one, other| one.busiest_thread.total_cmp(&other.busiest_thread))
+            .max_by(|left, right| left.busiest_thread.total_cmp(&right.busiest_thread))
             .expect("there are records"),
         generator_cores: Vec::new(),
         warnings,
@@ -115,7 +119,7 @@ fn check(records: &[Record]) -> Result<(), String> {
 }
 
 /// The load of `count` processes that each ran the scenario.
-fn multiplied(scenario: &Scenario, count: usize) -> Scenario {
+fn scale_scenario(scenario: &Scenario, count: usize) -> Scenario {
     let count = u32::try_from(count).expect("the number of records fits in a u32");
     Scenario {
         publishers: scenario.publishers.saturating_mul(count),
@@ -137,7 +141,7 @@ fn merge_timelines(records: &[Record], measured_s: f64) -> Result<Vec<Interval>,
     for record in records {
         for (index, interval) in record.timeline.iter().enumerate() {
             match merged.get_mut(index) {
-                Some(sum) => sum.absorb(interval)?,
+                Some(sum) => sum.merge(interval)?,
                 None => merged.push(interval.clone()),
             }
         }
@@ -152,9 +156,9 @@ fn merge_timelines(records: &[Record], measured_s: f64) -> Result<Vec<Interval>,
     Ok(merged)
 }
 
-fn add_stored(one: Stored, other: Stored) -> Stored {
+fn add_stored(left: Stored, right: Stored) -> Stored {
     Stored {
-        messages: one.messages.saturating_add(other.messages),
-        unacknowledged: one.unacknowledged.saturating_add(other.unacknowledged),
+        messages: left.messages.saturating_add(right.messages),
+        unacknowledged: left.unacknowledged.saturating_add(right.unacknowledged),
     }
 }

@@ -38,35 +38,35 @@ pub struct Outcome {
 }
 
 impl Run<'_> {
-    /// Runs the scenario. Calls `show` once a second.
+    /// Runs the scenario. Calls `on_progress` once a second.
     pub fn measure(
         self,
-        show: &mut dyn FnMut(&Progress<'_>),
+        on_progress: &mut dyn FnMut(&Progress<'_>),
         stop: &AtomicBool,
     ) -> Result<Outcome, LoadError> {
         let started = now();
-        let (disk, slow_disk) = self.disk();
-        let mut watcher = Watcher::new(&self, show);
+        let (disk, disk_warning) = self.measure_disk();
+        let mut observer = ServerObserver::new(&self, on_progress);
         let measurement = load::run(
             self.scenario,
             &self.target,
             self.settings,
-            &mut watcher,
+            &mut observer,
             stop,
         )?;
         let messages = messages(self.scenario, measurement.published, measurement.delivered);
-        let (mut server_cost, mut complaints) = watcher.finish(messages);
-        if let Some(reason) = self.why_cost_is_partial(&measurement) {
+        let (mut server_cost, mut cost_warnings) = observer.finish(messages);
+        if let Some(reason) = self.partial_cost_reason(&measurement) {
             server_cost = None;
-            complaints = vec![format!("the server's cost is not shown: {reason}")];
+            cost_warnings = vec![format!("the server's cost is not shown: {reason}")];
         }
         let mut warnings = measurement.warnings;
-        warnings.extend(complaints);
-        warnings.extend(slow_disk);
+        warnings.extend(cost_warnings);
+        warnings.extend(disk_warning);
         let record = Record {
             schema: SCHEMA,
             started,
-            machine: Machine::here(),
+            machine: Machine::detect(),
             server: ServerIdentity {
                 version: measurement.server_version,
                 ..self.server
@@ -74,9 +74,9 @@ impl Run<'_> {
             scenario: self.scenario.clone(),
             interrupted: measurement.interrupted,
             aborted: measurement.aborted,
-            measurement_started: Timestamp::try_from(measurement.began)
+            measurement_started: Timestamp::try_from(measurement.started_at)
                 .ok()
-                .map(|it| it.to_string()),
+                .map(|time| time.to_string()),
             measured_s: measurement.measured_s,
             published: measurement.published,
             delivered: measurement.delivered,
@@ -100,9 +100,9 @@ impl Run<'_> {
 
     /// Returns the reason, if any, why the measured CPU time does not correspond to exactly this
     /// run's messages.
-    fn why_cost_is_partial(&self, measurement: &Measurement) -> Option<&'static str> {
+    fn partial_cost_reason(&self, measurement: &Measurement) -> Option<&'static str> {
         let counts = timeline::totals(&measurement.timeline) + measurement.warm_up;
-        let has_unnamed = measurement.cluster_size > self.target.servers().count();
+        let has_unlisted_servers = measurement.cluster_size > self.target.servers().count();
         if self.pids.is_empty() {
             None
         } else if self.settings.start_at.is_some() {
@@ -111,7 +111,7 @@ impl Run<'_> {
             Some("clients reconnected to other servers")
         } else if self.scenario.jetstream.is_some() && self.target.api_prefix != API_PREFIX {
             Some("the streams may be in another JetStream domain")
-        } else if has_unnamed && self.scenario.jetstream.is_some() {
+        } else if has_unlisted_servers && self.scenario.jetstream.is_some() {
             Some("the streams may be on servers that --server does not name")
         } else {
             None
@@ -120,7 +120,7 @@ impl Run<'_> {
 
     /// Measures the disk if the scenario uses file storage. Returns the result, or a warning if
     /// that failed.
-    fn disk(&self) -> (Option<Disk>, Option<String>) {
+    fn measure_disk(&self) -> (Option<Disk>, Option<String>) {
         let is_needed = |jetstream: &JetStream| jetstream.storage == Storage::File;
         let directory = match self.directory {
             Some(directory) if self.scenario.jetstream.as_ref().is_some_and(is_needed) => directory,
@@ -159,54 +159,54 @@ impl Record {
 }
 
 /// An `Observer` that samples the server processes at the phase boundaries of a run.
-struct Watcher<'a> {
+struct ServerObserver<'a> {
     /// One monitor per server. Empty if any server's process cannot be monitored.
-    watches: Vec<ProcessMonitor>,
+    monitors: Vec<ProcessMonitor>,
     calls: Option<CallCounter>,
     /// Warnings that explain why a metric is missing.
-    complaints: Vec<String>,
-    show: &'a mut dyn FnMut(&Progress<'_>),
+    warnings: Vec<String>,
+    on_progress: &'a mut dyn FnMut(&Progress<'_>),
 }
 
-impl<'a> Watcher<'a> {
-    fn new(run: &Run<'_>, show: &'a mut dyn FnMut(&Progress<'_>)) -> Watcher<'a> {
-        let mut watcher = Watcher {
-            watches: Vec::new(),
+impl<'a> ServerObserver<'a> {
+    fn new(run: &Run<'_>, on_progress: &'a mut dyn FnMut(&Progress<'_>)) -> ServerObserver<'a> {
+        let mut observer = ServerObserver {
+            monitors: Vec::new(),
             calls: None,
-            complaints: Vec::new(),
-            show,
+            warnings: Vec::new(),
+            on_progress,
         };
         let Some(&pid) = run.pids.first() else {
-            watcher.complaints.push(
+            observer.warnings.push(
                 "the server's process is not known or not on this machine, so its cost is not shown; --pid names it"
                     .to_owned(),
             );
-            return watcher;
+            return observer;
         };
-        let watch = |&pid: &u32| ProcessMonitor::new(pid).map_err(|error| (pid, error));
-        match run.pids.iter().map(watch).collect() {
-            Ok(watches) => watcher.watches = watches,
-            Err((pid, error)) => watcher.complaints.push(format!(
+        let monitor = |&pid: &u32| ProcessMonitor::new(pid).map_err(|error| (pid, error));
+        match run.pids.iter().map(monitor).collect() {
+            Ok(monitors) => observer.monitors = monitors,
+            Err((pid, error)) => observer.warnings.push(format!(
                 "the server's cost is not shown: /proc/{pid} cannot be read: {error}"
             )),
         }
         if run.is_counting_calls && run.pids.len() > 1 {
-            watcher.warn_calls_not_counted("this works only with a single server");
+            observer.warn_calls_not_counted("this works only with a single server");
         } else if run.is_counting_calls {
             let port = match &run.target.address {
-                Address::Port(address) => Some(address.port()),
+                Address::Tcp(address) => Some(address.port()),
                 Address::Unix(_) => None,
             };
             match CallCounter::new(pid, port) {
-                Ok(counter) => watcher.calls = Some(counter),
-                Err(reason) => watcher.warn_calls_not_counted(&reason),
+                Ok(counter) => observer.calls = Some(counter),
+                Err(reason) => observer.warn_calls_not_counted(&reason),
             }
         }
-        watcher
+        observer
     }
 
     fn warn_calls_not_counted(&mut self, reason: &str) {
-        self.complaints
+        self.warnings
             .push(format!("system calls are not counted: {reason}"));
     }
 
@@ -219,20 +219,20 @@ impl<'a> Watcher<'a> {
                 None
             }
         };
-        let watches = self.watches.iter();
-        let costs = watches.map(|watch| watch.cost(messages, calls.as_ref()));
+        let monitors = self.monitors.iter();
+        let costs = monitors.map(|monitor| monitor.cost(messages, calls.as_ref()));
         let cost = ServerCost::sum(costs).filter(|_| messages > 0);
-        if !self.watches.is_empty() && cost.is_none() {
-            self.complaints.push(
+        if !self.monitors.is_empty() && cost.is_none() {
+            self.warnings.push(
                 "the server's cost is not shown: its process ended, or nothing was measured"
                     .to_owned(),
             );
         }
-        (cost, self.complaints)
+        (cost, self.warnings)
     }
 }
 
-impl Observer for Watcher<'_> {
+impl Observer for ServerObserver<'_> {
     fn on_measurement_start(&mut self) {
         if let Some(counter) = &mut self.calls
             && let Err(error) = counter.on_measurement_start()
@@ -240,18 +240,18 @@ impl Observer for Watcher<'_> {
             self.calls = None;
             self.warn_calls_not_counted(&error.to_string());
         }
-        self.watches
+        self.monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_start);
     }
 
     fn progress(&mut self, progress: Progress<'_>) {
-        self.watches.iter_mut().for_each(ProcessMonitor::sample);
-        (self.show)(&progress);
+        self.monitors.iter_mut().for_each(ProcessMonitor::sample);
+        (self.on_progress)(&progress);
     }
 
     fn on_measurement_end(&mut self) {
-        self.watches
+        self.monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_end);
         if let Some(counter) = &mut self.calls
@@ -272,7 +272,7 @@ impl ServerIdentity {
             version: String::new(),
             address: address(target),
             command,
-            others: target.others.iter().map(address).collect(),
+            others: target.peers.iter().map(address).collect(),
             topology: Topology::Routes,
         }
     }
@@ -281,7 +281,7 @@ impl ServerIdentity {
     pub(crate) fn cluster_note(&self) -> String {
         match self.others.len() {
             0 => String::new(),
-            others => format!(", {}", self.topology.words(others + 1)),
+            others => format!(", {}", self.topology.describe(others + 1)),
         }
     }
 }
@@ -313,13 +313,13 @@ impl Verdict {
 /// The errors, such as `12 lost, 3 disordered`.
 impl fmt::Display for Verdict {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let wrong: Vec<String> = self
+        let errors: Vec<String> = self
             .errors()
-            .map(|(count, what)| format!("{count} {what}"))
+            .map(|(count, name)| format!("{count} {name}"))
             .collect();
-        if wrong.is_empty() {
+        if errors.is_empty() {
             return formatter.write_str("nothing wrong");
         }
-        formatter.write_str(&wrong.join(", "))
+        formatter.write_str(&errors.join(", "))
     }
 }

@@ -15,7 +15,7 @@ pub struct SequenceSet(RoaringBitmap);
 
 impl SequenceSet {
     /// The number of members in `range`.
-    pub fn count_within(&self, range: Range<u64>) -> u64 {
+    pub fn count_in_range(&self, range: Range<u64>) -> u64 {
         let clamp = |sequence| u32::try_from(sequence).unwrap_or(u32::MAX);
         self.0
             .range_cardinality(clamp(range.start)..clamp(range.end))
@@ -40,8 +40,8 @@ impl From<SequenceSet> for String {
     fn from(SequenceSet(mut bitmap): SequenceSet) -> String {
         bitmap.optimize();
         let mut bytes = Vec::new();
-        let written = bitmap.serialize_into(&mut bytes);
-        written.expect("writing to a Vec cannot fail");
+        let result = bitmap.serialize_into(&mut bytes);
+        result.expect("writing to a Vec cannot fail");
         BASE64_STANDARD.encode(bytes)
     }
 }
@@ -50,7 +50,9 @@ impl TryFrom<String> for SequenceSet {
     type Error = String;
 
     fn try_from(text: String) -> Result<SequenceSet, String> {
-        let bytes = BASE64_STANDARD.decode(text).map_err(|it| it.to_string())?;
+        let bytes = BASE64_STANDARD
+            .decode(text)
+            .map_err(|error| error.to_string())?;
         let bitmap = RoaringBitmap::deserialize_from(&bytes[..]);
         bitmap.map(SequenceSet).map_err(|error| error.to_string())
     }

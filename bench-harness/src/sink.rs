@@ -33,7 +33,7 @@ pub struct Sink {
 
 #[derive(Debug)]
 struct Shared {
-    manner: SinkMode,
+    mode: SinkMode,
     messages: AtomicU64,
     subscribers: Mutex<Vec<TcpStream>>,
 }
@@ -48,18 +48,18 @@ impl Shared {
 
 impl Sink {
     /// Starts listening. Port 0 selects any free port.
-    pub fn start(manner: SinkMode, port: u16) -> io::Result<Sink> {
+    pub fn start(mode: SinkMode, port: u16) -> io::Result<Sink> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
-            manner,
+            mode,
             messages: AtomicU64::new(0),
             subscribers: Mutex::default(),
         });
-        let of_threads = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let shared = Arc::clone(&of_threads);
+                let shared = Arc::clone(&thread_shared);
                 // A client that disconnects ends its thread.
                 thread::spawn(move || serve(stream, &shared));
             }
@@ -81,13 +81,13 @@ impl Sink {
 pub fn run(port: u16) -> io::Result<()> {
     let sink = Sink::start(SinkMode::Count, port)?;
     println!("counting publishes on {}", sink.address());
-    let mut before = 0;
+    let mut previous = 0;
     loop {
         thread::sleep(Duration::from_secs(1));
         let messages = sink.messages();
-        if messages != before {
-            println!("{messages} messages, {} more", messages - before);
-            before = messages;
+        if messages != previous {
+            println!("{messages} messages, {} more", messages - previous);
+            previous = messages;
         }
     }
 }
@@ -98,20 +98,20 @@ pub fn ping_pong(
     address: SocketAddr,
     count: u32,
     interval: Duration,
-    payload: usize,
+    payload_len: usize,
 ) -> io::Result<Histogram<u64>> {
-    let mut mouth = TcpStream::connect(address)?;
-    mouth.set_nodelay(true)?;
+    let mut publisher = TcpStream::connect(address)?;
+    publisher.set_nodelay(true)?;
     let mut poll = Poll::new()?;
-    let mut ears = ears(address)?;
+    let mut subscriber = open_subscriber(address)?;
     poll.registry()
-        .register(&mut ears, SUBSCRIBER, Interest::READABLE)?;
+        .register(&mut subscriber, SUBSCRIBER, Interest::READABLE)?;
     let mut timer = Timer::new(poll.registry(), TIMER)?;
-    let mut message = format!("PUB ping {payload}\r\n").into_bytes();
-    message.resize(message.len() + payload, b'x');
+    let mut message = format!("PUB ping {payload_len}\r\n").into_bytes();
+    message.resize(message.len() + payload_len, b'x');
     message.extend_from_slice(b"\r\n");
     // The `MSG` line is as long as the `PUB` line, plus the SID.
-    let answer = message.len() + b" 1".len();
+    let response_len = message.len() + b" 1".len();
     let mut buffer = vec![0; 64 << 10];
     let mut events = Events::with_capacity(8);
     let mut histogram = Histograms::default().service;
@@ -124,37 +124,37 @@ pub fn ping_pong(
             poll.poll(&mut events, None)?;
             is_due = events.iter().any(|event| event.token() == TIMER);
         }
-        timer.expired();
-        let began_ns = clock.now_ns();
-        mouth.write_all(&message)?;
+        timer.on_expired();
+        let start_ns = clock.now_ns();
+        publisher.write_all(&message)?;
         // Arm the timer for the next message before the response arrives, since the schedule does
         // not wait.
         timer.wake_at((ordinal + 1) * interval_ns, &clock)?;
-        let mut heard = 0;
-        while heard < answer {
+        let mut received_len = 0;
+        while received_len < response_len {
             poll.poll(&mut events, None)?;
             is_due |= events.iter().any(|event| event.token() == TIMER);
             if events.iter().any(|event| event.token() == SUBSCRIBER) {
-                heard += ears.read(&mut buffer)?;
+                received_len += subscriber.read(&mut buffer)?;
             }
         }
-        histogram.saturating_record(clock.now_ns() - began_ns);
+        histogram.saturating_record(clock.now_ns() - start_ns);
     }
     Ok(histogram)
 }
 
 /// Opens the subscribing connection.
-fn ears(address: SocketAddr) -> io::Result<mio::net::TcpStream> {
-    let mut ears = TcpStream::connect(address)?;
-    ears.write_all(b"SUB ping 1\r\nPING\r\n")?;
-    let mut said = Vec::new();
-    while !said.ends_with(b"PONG\r\n") {
+fn open_subscriber(address: SocketAddr) -> io::Result<mio::net::TcpStream> {
+    let mut socket = TcpStream::connect(address)?;
+    socket.write_all(b"SUB ping 1\r\nPING\r\n")?;
+    let mut response = Vec::new();
+    while !response.ends_with(b"PONG\r\n") {
         let mut byte = [0];
-        ears.read_exact(&mut byte)?;
-        said.extend_from_slice(&byte);
+        socket.read_exact(&mut byte)?;
+        response.extend_from_slice(&byte);
     }
-    ears.set_nonblocking(true)?;
-    Ok(mio::net::TcpStream::from_std(ears))
+    socket.set_nonblocking(true)?;
+    Ok(mio::net::TcpStream::from_std(socket))
 }
 
 const SUBSCRIBER: Token = Token(0);
@@ -166,46 +166,46 @@ fn serve(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
         b"INFO {\"version\":\"0\",\"trunkline\":\"sink\",\"max_payload\":67108864}\r\n",
     )?;
     let mut buffer = vec![0; 1 << 20];
-    let mut kept = 0;
-    let mut answers = Vec::new();
+    let mut partial_len = 0;
+    let mut responses = Vec::new();
     let mut deliveries = Vec::new();
     loop {
-        if kept == buffer.len() {
-            buffer.resize(2 * kept, 0);
+        if partial_len == buffer.len() {
+            buffer.resize(2 * partial_len, 0);
         }
-        let read = stream.read(&mut buffer[kept..])?;
+        let read = stream.read(&mut buffer[partial_len..])?;
         if read == 0 {
             return Ok(());
         }
-        let received = &buffer[..kept + read];
-        let mut taken = 0;
+        let received = &buffer[..partial_len + read];
+        let mut consumed = 0;
         let mut messages = 0;
-        while let Some((length, frame)) = frame(&received[taken..]) {
+        while let Some((length, frame)) = frame(&received[consumed..]) {
             match frame {
                 Frame::Publish { subject, payload } => {
                     messages += 1;
-                    if shared.manner == SinkMode::Echo {
-                        deliver(&mut deliveries, subject, payload);
+                    if shared.mode == SinkMode::Echo {
+                        write_msg(&mut deliveries, subject, payload);
                     }
                 }
-                Frame::Ping => answers.extend_from_slice(b"PONG\r\n"),
+                Frame::Ping => responses.extend_from_slice(b"PONG\r\n"),
                 Frame::Subscribe => shared.subscribers().push(stream.try_clone()?),
                 Frame::Other => {}
             }
-            taken += length;
+            consumed += length;
         }
         shared.messages.fetch_add(messages, Relaxed);
-        let end = kept + read;
-        buffer.copy_within(taken..end, 0);
-        kept = end - taken;
+        let end = partial_len + read;
+        buffer.copy_within(consumed..end, 0);
+        partial_len = end - consumed;
         if !deliveries.is_empty() {
             // Deliver to all subscribers, and remove those that have disconnected.
             let mut subscribers = shared.subscribers();
             subscribers.retain_mut(|subscriber| subscriber.write_all(&deliveries).is_ok());
             deliveries.clear();
         }
-        stream.write_all(&answers)?;
-        answers.clear();
+        stream.write_all(&responses)?;
+        responses.clear();
     }
 }
 
@@ -243,7 +243,7 @@ fn frame(received: &[u8]) -> Option<(usize, Frame<'_>)> {
     Some((end + length + 2, Frame::Publish { subject, payload }))
 }
 
-fn deliver(out: &mut Vec<u8>, subject: &[u8], payload: &[u8]) {
+fn write_msg(out: &mut Vec<u8>, subject: &[u8], payload: &[u8]) {
     out.extend_from_slice(b"MSG ");
     out.extend_from_slice(subject);
     // Writing to a `Vec` cannot fail.

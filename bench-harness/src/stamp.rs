@@ -54,19 +54,19 @@ impl Stamp {
     /// Reads a stamp and verifies the checksum of the whole payload.
     #[inline]
     pub fn read(payload: &[u8]) -> Result<Stamp, Damaged> {
-        let (first, second, rest) = words(payload).ok_or(Damaged)?;
-        let bare = second & (u64::MAX >> 16);
-        if second >> 48 != u64::from(checksum(first, bare, rest)) {
+        let (first, second, rest) = split_words(payload).ok_or(Damaged)?;
+        let without_checksum = second & (u64::MAX >> 16);
+        if second >> 48 != u64::from(checksum(first, without_checksum, rest)) {
             return Err(Damaged);
         }
-        Ok(stamp(first, second))
+        Ok(decode_stamp(first, second))
     }
 
     /// Reads a stamp without verifying the checksum.
     #[inline]
     pub fn read_unverified(payload: &[u8]) -> Option<Stamp> {
-        let (first, second, _) = words(payload)?;
-        Some(stamp(first, second))
+        let (first, second, _) = split_words(payload)?;
+        Some(decode_stamp(first, second))
     }
 
     /// Returns the corrected latency (since the intended send time) and the service latency (since
@@ -80,7 +80,7 @@ impl Stamp {
 }
 
 #[inline]
-fn words(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
+fn split_words(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
     let (first, rest) = payload.split_first_chunk::<8>()?;
     let (second, rest) = rest.split_first_chunk::<8>()?;
     Some((
@@ -95,7 +95,7 @@ fn words(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
     clippy::cast_possible_truncation,
     reason = "each field is cut out of its word"
 )]
-fn stamp(first: u64, second: u64) -> Stamp {
+fn decode_stamp(first: u64, second: u64) -> Stamp {
     let intended_ns = first & TIME_MASK;
     Stamp {
         publisher: (second >> 32) as u16,
@@ -108,24 +108,24 @@ fn stamp(first: u64, second: u64) -> Stamp {
 /// Encodes a delay as a 24-bit float: 5 bits of exponent and 19 of mantissa.
 #[inline]
 fn encode_lag(lag_ns: u64) -> u32 {
-    let exponent = (64 - lag_ns.leading_zeros()).saturating_sub(NUMBER_BITS);
+    let exponent = (64 - lag_ns.leading_zeros()).saturating_sub(MANTISSA_BITS);
     if exponent > EXPONENT_MAX {
-        return (EXPONENT_MAX << NUMBER_BITS) | NUMBER_MASK;
+        return (EXPONENT_MAX << MANTISSA_BITS) | MANTISSA_MASK;
     }
-    let number = u32::try_from(lag_ns >> exponent).unwrap_or(NUMBER_MASK);
-    (exponent << NUMBER_BITS) | number
+    let mantissa = u32::try_from(lag_ns >> exponent).unwrap_or(MANTISSA_MASK);
+    (exponent << MANTISSA_BITS) | mantissa
 }
 
 #[inline]
 fn decode_lag(lag: u32) -> u64 {
-    u64::from(lag & NUMBER_MASK) << (lag >> NUMBER_BITS)
+    u64::from(lag & MANTISSA_MASK) << (lag >> MANTISSA_BITS)
 }
 
 #[inline]
 fn checksum(first: u64, second: u64, rest: &[u8]) -> u16 {
     let mut sum = mix(mix(SEED ^ rest.len() as u64, first), second);
     if !rest.is_empty() {
-        sum = mix(sum, body(rest));
+        sum = mix(sum, hash_body(rest));
     }
     #[expect(clippy::cast_possible_truncation, reason = "folded")]
     let folded = (sum ^ (sum >> 16) ^ (sum >> 32) ^ (sum >> 48)) as u16;
@@ -133,7 +133,7 @@ fn checksum(first: u64, second: u64, rest: &[u8]) -> u16 {
 }
 
 /// Hashes the payload after the stamp. Four independent sums let the CPU multiply in parallel.
-fn body(bytes: &[u8]) -> u64 {
+fn hash_body(bytes: &[u8]) -> u64 {
     let mut sums = [1, 2, 3, 4];
     let (blocks, tail) = bytes.as_chunks::<32>();
     for block in blocks {
@@ -160,8 +160,8 @@ fn mix(sum: u64, word: u64) -> u64 {
 
 const TIME_BITS: u32 = 40;
 const TIME_MASK: u64 = (1 << TIME_BITS) - 1;
-const NUMBER_BITS: u32 = 19;
-const NUMBER_MASK: u32 = (1 << NUMBER_BITS) - 1;
+const MANTISSA_BITS: u32 = 19;
+const MANTISSA_MASK: u32 = (1 << MANTISSA_BITS) - 1;
 const EXPONENT_MAX: u32 = 31;
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 /// An odd factor makes the multiplication reversible. About half of its bits are set.
@@ -173,9 +173,9 @@ mod tests {
 
     use super::*;
 
-    fn payload(length: usize, stamp: Stamp) -> Vec<u8> {
+    fn payload(length: usize, decode_stamp: Stamp) -> Vec<u8> {
         let mut payload = vec![b'x'; length];
-        stamp.write(&mut payload);
+        decode_stamp.write(&mut payload);
         payload
     }
 
@@ -184,8 +184,8 @@ mod tests {
         fn a_stamp_is_read_as_it_was_written(
             publisher: u16, sequence: u32, intended_ns in 0..TIME_MASK, lag_ns in 0_u64..1 << 40, length in 16_usize..200,
         ) {
-            let stamp = Stamp { publisher, sequence, intended_ns, written_ns: intended_ns + lag_ns };
-            let read = Stamp::read(&payload(length, stamp)).unwrap();
+            let decode_stamp = Stamp { publisher, sequence, intended_ns, written_ns: intended_ns + lag_ns };
+            let read = Stamp::read(&payload(length, decode_stamp)).unwrap();
             prop_assert_eq!((read.publisher, read.sequence, read.intended_ns), (publisher, sequence, intended_ns));
             let found = read.written_ns - read.intended_ns;
             prop_assert!(found <= lag_ns && lag_ns - found <= lag_ns >> 18, "{} for {}", found, lag_ns);
@@ -197,8 +197,8 @@ mod tests {
         /// 1 in 65,536 changes goes undetected, so one of the three positions may be missed.
         #[test]
         fn notices_a_changed_bit(length in 16_usize..200, place: prop::sample::Index, bit in 0_u8..8) {
-            let stamp = Stamp { publisher: 3, sequence: 9, intended_ns: 7, written_ns: 8 };
-            let whole = payload(length, stamp);
+            let decode_stamp = Stamp { publisher: 3, sequence: 9, intended_ns: 7, written_ns: 8 };
+            let whole = payload(length, decode_stamp);
             let places: Vec<usize> = (0..length).collect();
             let mut unnoticed = 0;
             for place in [*place.get(&places), 0, length - 1] {
@@ -212,13 +212,13 @@ mod tests {
 
     #[test]
     fn notices_nearly_every_damage() {
-        let stamp = Stamp {
+        let decode_stamp = Stamp {
             publisher: 1,
             sequence: 2,
             intended_ns: 3,
             written_ns: 4,
         };
-        let whole = payload(64, stamp);
+        let whole = payload(64, decode_stamp);
         let mut unnoticed = 0;
         for place in 0..64 {
             for change in 1..=255 {
@@ -233,19 +233,19 @@ mod tests {
 
     #[test]
     fn notices_a_payload_that_was_cut_or_swapped() {
-        let stamp = Stamp {
+        let decode_stamp = Stamp {
             publisher: 1,
             sequence: 2,
             intended_ns: 3,
             written_ns: 4,
         };
         let mut long = vec![0; 100];
-        stamp.write(&mut long);
+        decode_stamp.write(&mut long);
         assert_eq!(Stamp::read(&long[..99]), Err(Damaged));
         assert_eq!(Stamp::read(&long[..15]), Err(Damaged));
-        let mut swapped = payload(80, stamp);
+        let mut swapped = payload(80, decode_stamp);
         swapped[16..24].fill(b'y');
-        stamp.write(&mut swapped);
+        decode_stamp.write(&mut swapped);
         swapped[16..24].fill(b'x');
         swapped[24..32].fill(b'y');
         assert_eq!(Stamp::read(&swapped), Err(Damaged));
@@ -253,13 +253,13 @@ mod tests {
 
     #[test]
     fn delays_are_counted_from_two_beginnings() {
-        let stamp = Stamp {
+        let decode_stamp = Stamp {
             publisher: 0,
             sequence: 0,
             intended_ns: 1_000,
             written_ns: 1_400,
         };
-        let read = Stamp::read(&payload(16, stamp)).unwrap();
+        let read = Stamp::read(&payload(16, decode_stamp)).unwrap();
         assert_eq!(read.delays(2_000), (1_000, 600));
     }
 }

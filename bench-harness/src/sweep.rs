@@ -2,7 +2,7 @@
 //!
 //! The caller performs each run. This module chooses the steps and judges them.
 
-use crate::compare::schedule::turns;
+use crate::compare::schedule::run_order;
 use crate::record::{Point, Record, Spread, Sweep};
 use crate::scenario::{Rate, Scenario};
 use crate::thresholds::Thresholds;
@@ -15,7 +15,7 @@ const REFINEMENTS: u32 = 3;
 const HALVINGS: u32 = 5;
 
 /// The result of one run. `Ok(None)` means that the user interrupted the sweep.
-pub type Attempt = Result<Option<Record>, String>;
+pub type RunResult = Result<Option<Record>, String>;
 
 /// Measures the given rates, or searches for the highest rate that meets `max_p99_ns`. The points
 /// are sorted by rate.
@@ -24,9 +24,9 @@ pub type Attempt = Result<Option<Record>, String>;
 /// If the first run fails. A later failure, such as a slow consumer, only marks its rate as missed.
 pub fn rates(
     scenario: &Scenario,
-    given: &[f64],
+    requested: &[f64],
     max_p99_ns: Option<f64>,
-    run: &mut dyn FnMut(&Scenario) -> Attempt,
+    run: &mut dyn FnMut(&Scenario) -> RunResult,
 ) -> Result<Vec<Point>, String> {
     let mut search = RateSearch {
         scenario,
@@ -38,27 +38,27 @@ pub fn rates(
         points: Vec::new(),
         is_interrupted: false,
     };
-    if given.is_empty() {
+    if requested.is_empty() {
         search.find_highest()?;
     }
-    for &rate in given {
-        search.step(rate);
+    for &rate in requested {
+        search.measure_rate(rate);
         // If the very first run failed, report its error instead of continuing.
-        if let [only] = &search.points[..]
-            && only.records.is_empty()
+        if let [point] = &search.points[..]
+            && point.records.is_empty()
         {
-            return Err(only.miss.clone().unwrap_or_default());
+            return Err(point.miss.clone().unwrap_or_default());
         }
     }
     let mut points = search.points;
-    points.sort_by(|one, other| one.rate().total_cmp(&other.rate()));
+    points.sort_by(|left, right| left.rate_or_zero().total_cmp(&right.rate_or_zero()));
     Ok(points)
 }
 
 struct RateSearch<'a> {
     scenario: &'a Scenario,
     thresholds: Thresholds,
-    run: &'a mut dyn FnMut(&Scenario) -> Attempt,
+    run: &'a mut dyn FnMut(&Scenario) -> RunResult,
     points: Vec<Point>,
     is_interrupted: bool,
 }
@@ -74,38 +74,46 @@ impl RateSearch<'_> {
         let step = saturated.published.messages_per_s / f64::from(STEPS);
         // Continue up to twice the saturation rate. A fixed rate can exceed it, because requests at
         // a fixed rate are not limited by a window.
-        let mut overloads = 0;
+        let mut consecutive_overloads = 0;
         for number in 1..=2 * STEPS {
-            let is_met = self.step(step * f64::from(number));
+            let passed = self.measure_rate(step * f64::from(number));
             let last = self.points.last().and_then(|point| point.records.first());
             let is_overloaded = last.is_none_or(|record| record.missed_rate().is_some());
-            overloads = if is_overloaded { overloads + 1 } else { 0 };
-            if overloads == 2 || number >= STEPS && !is_met {
+            consecutive_overloads = if is_overloaded {
+                consecutive_overloads + 1
+            } else {
+                0
+            };
+            if consecutive_overloads == 2 || number >= STEPS && !passed {
                 break;
             }
         }
         for halving in 1..=HALVINGS {
-            if highest(&self.points).is_none() {
-                self.step(step / f64::from(1 << halving));
+            if highest_rate(&self.points).is_none() {
+                self.measure_rate(step / f64::from(1 << halving));
             }
         }
         for _ in 0..REFINEMENTS {
-            let Some(low) = highest(&self.points) else {
+            let Some(low) = highest_rate(&self.points) else {
                 break;
             };
-            let above = self.points.iter().map(Point::rate).filter(|it| *it > low);
-            if let Some(high) = above.reduce(f64::min) {
-                self.step(f64::midpoint(low, high));
+            let higher_rates = self
+                .points
+                .iter()
+                .map(Point::rate_or_zero)
+                .filter(|rate| *rate > low);
+            if let Some(high) = higher_rates.reduce(f64::min) {
+                self.measure_rate(f64::midpoint(low, high));
             }
         }
         Ok(())
     }
 
     /// Measures one rate, rounded to three digits. Returns `true` if the run meets the limit.
-    fn step(&mut self, rate: f64) -> bool {
+    fn measure_rate(&mut self, rate: f64) -> bool {
         let unit = 10_f64.powf((rate.log10().floor() - 2.0).max(0.0));
         let rate = ((rate / unit).round() * unit).max(1.0);
-        if self.is_interrupted || self.points.iter().any(|point| point.rate() == rate) {
+        if self.is_interrupted || self.points.iter().any(|point| point.rate_or_zero() == rate) {
             return false;
         }
         let (record, miss) = match self.run_at(Rate::PerSecond(rate)) {
@@ -122,17 +130,17 @@ impl RateSearch<'_> {
             }
             Err(error) => (None, Some(error)),
         };
-        let is_met = miss.is_none();
+        let passed = miss.is_none();
         self.points.push(Point {
             rate_per_s: Some(rate),
             records: Vec::from_iter(record),
             miss,
             ..Point::default()
         });
-        is_met
+        passed
     }
 
-    fn run_at(&mut self, rate: Rate) -> Attempt {
+    fn run_at(&mut self, rate: Rate) -> RunResult {
         (self.run)(&Scenario {
             rate,
             ..self.scenario.clone()
@@ -141,30 +149,34 @@ impl RateSearch<'_> {
 }
 
 /// The highest rate whose run met the limit.
-pub fn highest(points: &[Point]) -> Option<f64> {
-    let met = points.iter().filter(|point| point.miss.is_none());
-    met.filter_map(|point| point.rate_per_s).reduce(f64::max)
+pub fn highest_rate(points: &[Point]) -> Option<f64> {
+    let passing = points.iter().filter(|point| point.miss.is_none());
+    passing
+        .filter_map(|point| point.rate_per_s)
+        .reduce(f64::max)
 }
 
 /// The CPUs of a machine on which both the server and the load generator run.
 #[derive(Debug, Clone, Copy)]
 pub struct Cpus {
     /// The CPUs that the server may use.
-    pub of_server: usize,
+    pub server_cpus: usize,
     /// The load threads that run on those CPUs too.
     pub load_threads: usize,
     /// Hardware threads per physical core.
-    pub per_core: usize,
+    pub threads_per_core: usize,
 }
 
 impl Cpus {
     /// Returns a remark for the report if this many shards have to share cores.
-    pub fn sharing(&self, shards: usize) -> Option<&'static str> {
-        if shards > self.of_server {
+    pub fn sharing_remark(&self, shards: usize) -> Option<&'static str> {
+        if shards > self.server_cpus {
             Some("shards share cores with each other")
-        } else if shards + self.load_threads > self.of_server {
+        } else if shards + self.load_threads > self.server_cpus {
             Some("shards share cores with the load generator")
-        } else if (shards + self.load_threads) * self.per_core > self.of_server.max(self.per_core) {
+        } else if (shards + self.load_threads) * self.threads_per_core
+            > self.server_cpus.max(self.threads_per_core)
+        {
             Some("shards share physical cores through SMT")
         } else {
             None
@@ -180,16 +192,16 @@ pub fn shards(
     counts: &[u16],
     rounds: usize,
     cpus: Cpus,
-    run: &mut dyn FnMut(u16) -> Attempt,
+    run: &mut dyn FnMut(u16) -> RunResult,
 ) -> Result<Vec<Point>, String> {
     let point = |&shards: &u16| Point {
         shards: Some(shards),
-        sharing: cpus.sharing(shards.into()).map(str::to_owned),
+        sharing: cpus.sharing_remark(shards.into()).map(str::to_owned),
         ..Point::default()
     };
     let mut points: Vec<Point> = counts.iter().map(point).collect();
     let indices: Vec<usize> = (0..counts.len()).collect();
-    for index in (0..rounds).flat_map(|round| turns(round, &indices)) {
+    for index in (0..rounds).flat_map(|round| run_order(round, &indices)) {
         let Some(record) = run(counts[index])? else {
             break;
         };
@@ -203,14 +215,14 @@ pub fn shards(
 }
 
 impl Point {
-    fn rate(&self) -> f64 {
+    fn rate_or_zero(&self) -> f64 {
         self.rate_per_s.unwrap_or_default()
     }
 
     /// Returns the median of a metric, over the runs that have it.
-    pub fn median(&self, figure: impl Fn(&Record) -> Option<f64>) -> Option<f64> {
-        let values: Vec<f64> = self.records.iter().filter_map(figure).collect();
-        Spread::of(&values).map(|spread| spread.median)
+    pub fn median(&self, metric: impl Fn(&Record) -> Option<f64>) -> Option<f64> {
+        let values: Vec<f64> = self.records.iter().filter_map(metric).collect();
+        Spread::from_values(&values).map(|spread| spread.median)
     }
 }
 
@@ -227,7 +239,7 @@ mod tests {
     use crate::latency::Histograms;
 
     /// A server that saturates at 1,000/s, and whose p99 in nanoseconds equals its rate.
-    fn fake(scenario: &Scenario) -> Attempt {
+    fn fake(scenario: &Scenario) -> RunResult {
         let rate = match scenario.rate {
             Rate::Saturate => 1000.0,
             Rate::PerSecond(rate) => rate.min(1000.0),
@@ -247,8 +259,8 @@ mod tests {
         Ok(Some(record))
     }
 
-    fn found(given: &[f64], max_p99_ns: Option<f64>) -> Option<f64> {
-        highest(&rates(&Scenario::default(), given, max_p99_ns, &mut fake).unwrap())
+    fn found(requested: &[f64], max_p99_ns: Option<f64>) -> Option<f64> {
+        highest_rate(&rates(&Scenario::default(), requested, max_p99_ns, &mut fake).unwrap())
     }
 
     #[test]
@@ -268,13 +280,13 @@ mod tests {
     #[test]
     fn shared_cores_are_named() {
         let cpus = Cpus {
-            of_server: 16,
+            server_cpus: 16,
             load_threads: 4,
-            per_core: 2,
+            threads_per_core: 2,
         };
         let last_word = |shards| {
-            cpus.sharing(shards)
-                .and_then(|it| it.split(' ').next_back())
+            cpus.sharing_remark(shards)
+                .and_then(|rate| rate.split(' ').next_back())
         };
         let expected = [None, Some("SMT"), Some("generator"), Some("other")];
         assert_eq!([4, 5, 13, 17].map(last_word), expected);

@@ -23,32 +23,36 @@ pub struct Thresholds {
     pub max_p99_ns: Option<f64>,
     pub max_server_ns_per_message: Option<f64>,
     /// Number of unanswered and uncertain messages to tolerate, such as those caused by a failover.
-    pub max_errors: Option<Allowance>,
+    pub max_errors: Option<ErrorBudget>,
 }
 
 /// A number of messages: `100` or `0.5%`.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Allowance {
+pub enum ErrorBudget {
     Messages(u64),
     /// A share of the messages sent.
     Share(f64),
 }
 
-impl FromStr for Allowance {
+impl FromStr for ErrorBudget {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Allowance, String> {
+    fn from_str(text: &str) -> Result<ErrorBudget, String> {
         if text.ends_with('%') {
-            return percentage(text).map(Allowance::Share);
+            return percentage(text).map(ErrorBudget::Share);
         }
-        let parsed = text.parse().map(|Count(count)| Allowance::Messages(count));
+        let parsed = text
+            .parse()
+            .map(|Count(count)| ErrorBudget::Messages(count));
         parsed.map_err(|_| format!("`{text}` is neither a count nor a percentage: write 100 or 1%"))
     }
 }
 
 /// Parses `5%` as 0.05.
 pub(crate) fn percentage(text: &str) -> Result<f64, String> {
-    let number = text.strip_suffix('%').and_then(|it| it.trim().parse().ok());
+    let number = text
+        .strip_suffix('%')
+        .and_then(|value| value.trim().parse().ok());
     match number {
         Some(percent) if (0.0..=100.0).contains(&percent) => Ok(percent / 100.0),
         _ => Err(format!("`{text}` is not a percentage up to 100: write 5%")),
@@ -78,11 +82,14 @@ impl Thresholds {
         // p99 is unknown.
         let has_p99 = record.verdict.unanswered <= record.published.messages / 100;
         let latency = record.latency.as_ref().filter(|_| has_p99);
-        let p99_ns = latency.map(|it| it.corrected.p99_ns as f64);
-        violations.extend(above("the p99 latency", p99_ns, self.max_p99_ns));
-        let cpu_ns = record.server_cost.as_ref().map(|it| it.ns_per_message);
+        let p99_ns = latency.map(|value| value.corrected.p99_ns as f64);
+        violations.extend(check_limit("the p99 latency", p99_ns, self.max_p99_ns));
+        let cpu_ns = record
+            .server_cost
+            .as_ref()
+            .map(|value| value.ns_per_message);
         let max_cpu_ns = self.max_server_ns_per_message;
-        violations.extend(above("the CPU time per message", cpu_ns, max_cpu_ns));
+        violations.extend(check_limit("the CPU time per message", cpu_ns, max_cpu_ns));
         violations
     }
 
@@ -93,14 +100,14 @@ impl Thresholds {
         let sent = record.published.messages.saturating_add(warm_up.sent);
         let is_tolerated = match self.max_errors {
             None => errors == 0,
-            Some(Allowance::Messages(max)) => errors <= max,
-            Some(Allowance::Share(max)) => errors as f64 <= max * sent as f64,
+            Some(ErrorBudget::Messages(max)) => errors <= max,
+            Some(ErrorBudget::Share(max)) => errors as f64 <= max * sent as f64,
         };
-        (verdict.has_faults() || !is_tolerated).then(|| format!("verification found {verdict}"))
+        (verdict.has_violations() || !is_tolerated).then(|| format!("verification found {verdict}"))
     }
 }
 
-fn above(name: &str, value_ns: Option<f64>, max_ns: Option<f64>) -> Option<String> {
+fn check_limit(name: &str, value_ns: Option<f64>, max_ns: Option<f64>) -> Option<String> {
     let max_ns = max_ns?;
     match value_ns {
         None => Some(format!("{name} is unknown")),
@@ -113,13 +120,13 @@ fn above(name: &str, value_ns: Option<f64>, max_ns: Option<f64>) -> Option<Strin
 
 impl Verdict {
     /// Whether the server violated a guarantee. Unanswered and uncertain messages do not count.
-    pub fn has_faults(&self) -> bool {
-        let faults = Verdict {
+    pub fn has_violations(&self) -> bool {
+        let violations = Verdict {
             unanswered: 0,
             uncertain: 0,
             ..*self
         };
-        !faults.is_clean()
+        !violations.is_clean()
     }
 }
 
@@ -128,8 +135,8 @@ impl Record {
     pub fn throughput_per_s(&self) -> f64 {
         let scenario = &self.scenario;
         let has_receivers = scenario.subscribers > 0 && self.role() != Some(Role::Publishers);
-        let is_answered = scenario.exchange != crate::scenario::Exchange::Publish;
-        if has_receivers || is_answered {
+        let is_request_reply = scenario.exchange != crate::scenario::Exchange::Publish;
+        if has_receivers || is_request_reply {
             self.delivered.messages_per_s
         } else {
             self.published.messages_per_s
@@ -150,8 +157,8 @@ impl Record {
         let Rate::PerSecond(offered) = self.scenario.rate else {
             return None;
         };
-        let is_cut_short = self.interrupted || self.aborted.is_some();
-        if is_cut_short || self.role() == Some(Role::Subscribers) {
+        let ended_early = self.interrupted || self.aborted.is_some();
+        if ended_early || self.role() == Some(Role::Subscribers) {
             return None;
         }
         let planned_s = match self.scenario.length {
@@ -159,9 +166,9 @@ impl Record {
             Length::Messages(messages) => messages as f64 / offered,
         };
         let sent = self.published.messages as f64;
-        let needed = (self.measured_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
+        let sent_min = (self.measured_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
         let unsent = self.totals().map_or(0, |totals| totals.unsent);
-        if unsent == 0 && sent >= needed.floor() {
+        if unsent == 0 && sent >= sent_min.floor() {
             return None;
         }
         let achieved = sent / self.measured_s.max(planned_s);

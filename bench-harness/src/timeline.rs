@@ -142,7 +142,7 @@ impl Interval {
     ///
     /// # Errors
     /// If a histogram cannot be decoded.
-    pub(crate) fn absorb(&mut self, other: &Interval) -> Result<(), String> {
+    pub(crate) fn merge(&mut self, other: &Interval) -> Result<(), String> {
         let latencies = [&self.latency, &other.latency].into_iter().flatten();
         self.latency = Histograms::decode(latencies)?.map(|sum| sum.latency());
         self.counts += other.counts;
@@ -161,12 +161,12 @@ pub fn totals(timeline: &[Interval]) -> Counts {
 /// A run notices its end only after waiting for missing deliveries. That wait is not part of the
 /// measurement. A last interval of less than half a second is also merged into the previous one,
 /// because its rates would be mostly noise.
-pub(crate) fn end_at(timeline: &mut Vec<Interval>, end_s: f64) {
+pub(crate) fn truncate_at(timeline: &mut Vec<Interval>, end_s: f64) {
     while let [.., previous, last] = &mut timeline[..]
         && last.start_s + 0.5 > end_s
     {
         previous
-            .absorb(last)
+            .merge(last)
             .expect("this process encoded both histograms");
         timeline.pop();
     }
@@ -201,7 +201,7 @@ mod tests {
             interval(2.0, 3, 900),
             interval(3.0, 0, 30),
         ];
-        end_at(&mut timeline, 2.25);
+        truncate_at(&mut timeline, 2.25);
         assert_eq!(totals(&timeline).sent, 123);
         let [_, last] = &timeline[..] else {
             panic!("{timeline:?}");
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_short_run_keeps_its_only_interval() {
         let mut timeline = vec![interval(0.0, 7, 10)];
-        end_at(&mut timeline, 0.25);
+        truncate_at(&mut timeline, 0.25);
         assert_eq!(timeline[0].per_s(7), 28.0);
     }
 }

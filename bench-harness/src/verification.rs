@@ -41,7 +41,7 @@ struct Anomalies {
 
 impl Track {
     #[inline]
-    pub fn note(&mut self, sequence: u32) {
+    pub fn record(&mut self, sequence: u32) {
         #[expect(clippy::cast_possible_truncation, reason = "the sequence's own width")]
         let is_next = sequence == self.next as u32;
         if is_next {
@@ -53,23 +53,23 @@ impl Track {
 
     #[cold]
     fn record_anomaly(&mut self, sequence: u32) {
-        let trouble = self.trouble.get_or_insert_default();
-        match unwrapped(self.next, sequence) {
-            Some(ahead) if ahead > self.next => {
-                trouble.jump(self.next, ahead);
-                self.next = ahead + 1;
+        let anomalies = self.trouble.get_or_insert_default();
+        match unwrap_sequence(self.next, sequence) {
+            Some(later) if later > self.next => {
+                anomalies.add_gap(self.next, later);
+                self.next = later + 1;
             }
-            Some(behind) => trouble.record_late(behind),
-            None => trouble.unexpected += 1,
+            Some(earlier) => anomalies.record_late(earlier),
+            None => anomalies.unexpected += 1,
         }
     }
 
     /// Like [`verdict`](Self::verdict), but the `optional` sequences need not have arrived.
     pub fn verdict_except(&self, sent: u64, optional: &SequenceSet, is_complete: bool) -> Verdict {
-        let gaps = self.trouble.iter().flat_map(|trouble| &trouble.gaps);
+        let gaps = self.trouble.iter().flat_map(|anomalies| &anomalies.gaps);
         let tail = is_complete.then_some(self.next..sent.max(self.next));
         let missing = gaps.map(|(first, end)| *first..*end).chain(tail);
-        let excused: u64 = missing.map(|range| optional.count_within(range)).sum();
+        let excused: u64 = missing.map(|range| optional.count_in_range(range)).sum();
         let mut verdict = self.verdict(sent, is_complete);
         verdict.lost = verdict.lost.saturating_sub(excused);
         verdict
@@ -79,29 +79,30 @@ impl Track {
     /// delivery do not count as lost.
     pub fn verdict(&self, sent: u64, is_complete: bool) -> Verdict {
         let mut verdict = Verdict::default();
-        let behind = sent.saturating_sub(self.next);
-        verdict.lost = if is_complete { behind } else { 0 };
+        let missing_tail = sent.saturating_sub(self.next);
+        verdict.lost = if is_complete { missing_tail } else { 0 };
         verdict.unexpected = self.next.saturating_sub(sent);
-        if let Some(trouble) = &self.trouble {
-            let gaps = trouble.gaps.iter().map(|(first, end)| end - first);
+        if let Some(anomalies) = &self.trouble {
+            let gaps = anomalies.gaps.iter().map(|(first, end)| end - first);
             // A sequence beyond `sent` opens a gap that includes messages that were never sent.
             // Those are not lost.
-            let beyond = trouble
+            let never_sent = anomalies
                 .gaps
                 .iter()
                 .map(|(first, end)| end.saturating_sub(sent.max(*first)));
-            let beyond = beyond.sum::<u64>();
-            verdict.lost += trouble.lost + gaps.sum::<u64>() - beyond;
-            verdict.unexpected = verdict.unexpected.saturating_sub(beyond) + trouble.unexpected;
-            verdict.duplicated = trouble.duplicated;
-            verdict.disordered = trouble.disordered;
+            let never_sent = never_sent.sum::<u64>();
+            verdict.lost += anomalies.lost + gaps.sum::<u64>() - never_sent;
+            verdict.unexpected =
+                verdict.unexpected.saturating_sub(never_sent) + anomalies.unexpected;
+            verdict.duplicated = anomalies.duplicated;
+            verdict.disordered = anomalies.disordered;
         }
         verdict
     }
 }
 
 impl Anomalies {
-    fn jump(&mut self, from: u64, to: u64) {
+    fn add_gap(&mut self, from: u64, to: u64) {
         self.gaps.insert(from, to);
         if self.gaps.len() > GAPS_MAX
             && let Some((first, end)) = self.gaps.pop_first()
@@ -149,8 +150,8 @@ pub struct GroupTrack {
 
 impl GroupTrack {
     #[inline]
-    pub fn note(&mut self, sequence: u32) {
-        let Some(sequence) = unwrapped(self.above, sequence) else {
+    pub fn record(&mut self, sequence: u32) {
+        let Some(sequence) = unwrap_sequence(self.above, sequence) else {
             self.unexpected += 1;
             return;
         };
@@ -182,14 +183,14 @@ impl GroupTrack {
         optional: &SequenceSet,
         is_complete: bool,
     ) -> Verdict {
-        let known = received.count_within(0..sent);
-        let missing = sent.saturating_sub(known + optional.difference_len(received));
+        let received_in_range = received.count_in_range(0..sent);
+        let missing = sent.saturating_sub(received_in_range + optional.difference_len(received));
         let duplicated = self.count.saturating_sub(received.len());
         Verdict {
             lost: u64::from(is_complete) * missing,
             duplicated,
             disordered: self.late.saturating_sub(duplicated),
-            unexpected: self.unexpected + received.len() - known,
+            unexpected: self.unexpected + received.len() - received_in_range,
             ..Verdict::default()
         }
     }
@@ -203,7 +204,7 @@ impl GroupTrack {
         };
         if is_complete {
             verdict.lost = sent.saturating_sub(self.count);
-            if self.count == sent && (self.sum, self.squares) != sums(sent) {
+            if self.count == sent && (self.sum, self.squares) != expected_sums(sent) {
                 verdict.lost = 1;
                 verdict.duplicated = 1;
             }
@@ -215,48 +216,48 @@ impl GroupTrack {
 }
 
 /// The sums of the numbers less than `count`, and of their squares, modulo 2^64.
-fn sums(count: u64) -> (u64, u64) {
+fn expected_sums(count: u64) -> (u64, u64) {
     let n = u128::from(count);
-    let before = n.saturating_sub(1);
-    let sum = n * before / 2;
+    let last = n.saturating_sub(1);
+    let sum = n * last / 2;
     // No overflow with less than 2^41 messages. The limit is 10^12.
-    let squares = before * n * (2 * n).saturating_sub(1) / 6;
+    let squares = last * n * (2 * n).saturating_sub(1) / 6;
     let low = |value: u128| u64::try_from(value & u128::from(u64::MAX)).unwrap_or(0);
     (low(sum), low(squares))
 }
 
 /// Tracks one requester's unanswered requests.
 #[derive(Debug, Clone, Default)]
-pub struct OpenRequests {
+pub struct PendingRequests {
     /// The oldest unanswered request. All earlier ones are answered.
     first: u64,
     /// For each request from `first` on, whether it is still unanswered.
-    waits: VecDeque<bool>,
+    is_pending: VecDeque<bool>,
     count: u64,
     /// Repeated responses, and responses to requests that do not exist.
     duplicated: u64,
     unexpected: u64,
 }
 
-impl OpenRequests {
+impl PendingRequests {
     /// Adds a request. Requests have consecutive sequences.
-    pub fn ask(&mut self) {
-        self.waits.push_back(true);
+    pub fn record_request(&mut self) {
+        self.is_pending.push_back(true);
         self.count += 1;
     }
 
     /// Records a response. Returns whether it was the first for its request.
-    pub fn answer(&mut self, sequence: u32) -> bool {
-        let place = unwrapped(self.first, sequence);
-        let Some(place) = place.and_then(|sequence| sequence.checked_sub(self.first)) else {
+    pub fn record_response(&mut self, sequence: u32) -> bool {
+        let offset = unwrap_sequence(self.first, sequence);
+        let Some(offset) = offset.and_then(|sequence| sequence.checked_sub(self.first)) else {
             self.duplicated += 1;
             return false;
         };
-        let wait = usize::try_from(place)
+        let pending = usize::try_from(offset)
             .ok()
-            .and_then(|place| self.waits.get_mut(place));
-        match wait {
-            Some(wait) if *wait => *wait = false,
+            .and_then(|offset| self.is_pending.get_mut(offset));
+        match pending {
+            Some(pending) if *pending => *pending = false,
             Some(_) => {
                 self.duplicated += 1;
                 return false;
@@ -267,8 +268,8 @@ impl OpenRequests {
             }
         }
         self.count -= 1;
-        while self.waits.front() == Some(&false) {
-            self.waits.pop_front();
+        while self.is_pending.front() == Some(&false) {
+            self.is_pending.pop_front();
             self.first += 1;
         }
         true
@@ -280,13 +281,15 @@ impl OpenRequests {
     }
 
     /// The number of requests without a response whose sequences are in `range`.
-    pub fn count_within(&self, range: Range<u64>) -> u64 {
+    pub fn count_in_range(&self, range: Range<u64>) -> u64 {
         let index = |sequence: u64| {
             let offset = sequence.saturating_sub(self.first);
-            usize::try_from(offset).map_or(self.waits.len(), |it| it.min(self.waits.len()))
+            usize::try_from(offset).map_or(self.is_pending.len(), |offset_index| {
+                offset_index.min(self.is_pending.len())
+            })
         };
-        let waits = self.waits.range(index(range.start)..index(range.end));
-        waits.filter(|is_waiting| **is_waiting).count() as u64
+        let flags = self.is_pending.range(index(range.start)..index(range.end));
+        flags.filter(|is_waiting| **is_waiting).count() as u64
     }
 
     /// The result. If the run was not complete, open requests do not count as unanswered.
@@ -302,7 +305,7 @@ impl OpenRequests {
 
 /// Adds another receiver's results. Saturates, because records come from files and may hold any
 /// numbers.
-pub fn add(whole: &mut Verdict, part: &Verdict) {
+pub fn add(total: &mut Verdict, part: &Verdict) {
     let Verdict {
         lost,
         duplicated,
@@ -312,22 +315,22 @@ pub fn add(whole: &mut Verdict, part: &Verdict) {
         unanswered,
         uncertain,
     } = part;
-    whole.lost = whole.lost.saturating_add(*lost);
-    whole.duplicated = whole.duplicated.saturating_add(*duplicated);
-    whole.disordered = whole.disordered.saturating_add(*disordered);
-    whole.damaged = whole.damaged.saturating_add(*damaged);
-    whole.unexpected = whole.unexpected.saturating_add(*unexpected);
-    whole.unanswered = whole.unanswered.saturating_add(*unanswered);
-    whole.uncertain = whole.uncertain.saturating_add(*uncertain);
+    total.lost = total.lost.saturating_add(*lost);
+    total.duplicated = total.duplicated.saturating_add(*duplicated);
+    total.disordered = total.disordered.saturating_add(*disordered);
+    total.damaged = total.damaged.saturating_add(*damaged);
+    total.unexpected = total.unexpected.saturating_add(*unexpected);
+    total.unanswered = total.unanswered.saturating_add(*unanswered);
+    total.uncertain = total.uncertain.saturating_add(*uncertain);
 }
 
 /// The sequence nearest to `reference` whose low 32 bits are `sequence`. `None` if it would be
 /// negative.
 #[inline]
-fn unwrapped(near: u64, sequence: u32) -> Option<u64> {
+fn unwrap_sequence(reference: u64, sequence: u32) -> Option<u64> {
     #[expect(clippy::cast_possible_truncation, reason = "the sequence's own width")]
-    let distance = sequence.wrapping_sub(near as u32).cast_signed();
-    near.checked_add_signed(i64::from(distance))
+    let distance = sequence.wrapping_sub(reference as u32).cast_signed();
+    reference.checked_add_signed(i64::from(distance))
 }
 
 /// Maximum number of gaps remembered per track.

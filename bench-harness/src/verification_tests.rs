@@ -63,7 +63,7 @@ proptest! {
         let arrivals = arrivals(sent, &mishaps);
         let mut track = Track::default();
         for &sequence in &arrivals {
-            track.note(sequence);
+            track.record(sequence);
         }
         prop_assert_eq!(track.verdict(u64::from(sent), true), naive(&arrivals, sent), "{:?}", arrivals);
     }
@@ -74,7 +74,7 @@ proptest! {
         let mut rng = crate::rng::Rng::new(seed);
         let mut shares = vec![GroupTrack::default(); members];
         for &sequence in &arrivals {
-            shares[usize::try_from(rng.number() % members as u64).expect("few")].note(sequence);
+            shares[usize::try_from(rng.next_u64() % members as u64).expect("few")].record(sequence);
         }
         let mut whole = GroupTrack::default();
         shares.iter().for_each(|share| whole.add(share));
@@ -89,14 +89,14 @@ proptest! {
 
     #[test]
     fn open_requests_agree_with_a_set(answers in prop::collection::vec(0_u32..40, 0..80), asked in 1_u32..30) {
-        let mut open = OpenRequests::default();
+        let mut open = PendingRequests::default();
         let mut waiting: std::collections::BTreeSet<u32> = (0..asked).collect();
-        (0..asked).for_each(|_| open.ask());
+        (0..asked).for_each(|_| open.record_request());
         let mut again = 0;
         let mut never = 0;
         for sequence in answers {
             let is_first = waiting.remove(&sequence);
-            prop_assert_eq!(open.answer(sequence), is_first);
+            prop_assert_eq!(open.record_response(sequence), is_first);
             if sequence < asked {
 again += u64::from(!is_first);
 } else {
@@ -114,7 +114,7 @@ never += 1;
 fn one_lost_and_another_doubled_do_not_cancel_out_in_a_group() {
     let mut share = GroupTrack::default();
     for sequence in [0, 1, 1, 3] {
-        share.note(sequence);
+        share.record(sequence);
     }
     let verdict = share.verdict(4, true);
     assert_eq!(
@@ -134,8 +134,8 @@ fn sequences_wrap() {
         ..GroupTrack::default()
     };
     for sequence in [u32::MAX - 1, u32::MAX, 0, 1] {
-        track.note(sequence);
-        share.note(sequence);
+        track.record(sequence);
+        share.record(sequence);
     }
     let sent = u64::from(u32::MAX) + 3;
     assert_eq!(track.verdict(sent, true), Verdict::default());
@@ -146,7 +146,7 @@ fn sequences_wrap() {
 fn messages_that_were_never_sent_are_unexpected_and_not_lost() {
     let mut track = Track::default();
     for sequence in [0, 1, 7] {
-        track.note(sequence);
+        track.record(sequence);
     }
     let verdict = track.verdict(2, true);
     assert_eq!((verdict.lost, verdict.unexpected), (0, 1));
@@ -156,7 +156,7 @@ fn messages_that_were_never_sent_are_unexpected_and_not_lost() {
 fn an_incomplete_run_has_no_losses_at_its_end() {
     let mut track = Track::default();
     for sequence in [0, 2] {
-        track.note(sequence);
+        track.record(sequence);
     }
     assert_eq!(
         track.verdict(10, false).lost,
@@ -171,7 +171,7 @@ fn more_gaps_than_are_kept_are_still_lost() {
     let mut track = Track::default();
     let gaps = u32::try_from(GAPS_MAX).unwrap() + 10;
     for gap in 1..=gaps {
-        track.note(2 * gap);
+        track.record(2 * gap);
     }
     let verdict = track.verdict(u64::from(gaps) * 2 + 1, true);
     // The first message is in the first gap, which was removed.

@@ -10,19 +10,19 @@ use serde::de::DeserializeOwned;
 pub trait ReadConfig: DeserializeOwned {
     /// # Errors
     /// Returns Go's error text for the first mistake.
-    fn read(body: &[u8], unknown: UnknownFields) -> Result<Self, String>;
+    fn read(body: &[u8], unknown_fields: UnknownFields) -> Result<Self, String>;
 }
 
 impl ReadConfig for StreamConfig {
     #[inline(never)]
-    fn read(body: &[u8], unknown: UnknownFields) -> Result<StreamConfig, String> {
-        read(body, unknown)
+    fn read(body: &[u8], unknown_fields: UnknownFields) -> Result<StreamConfig, String> {
+        read(body, unknown_fields)
     }
 }
 
 impl ReadConfig for ConsumerConfig {
     #[inline(never)]
-    fn read(body: &[u8], unknown: UnknownFields) -> Result<ConsumerConfig, String> {
-        read(body, unknown)
+    fn read(body: &[u8], unknown_fields: UnknownFields) -> Result<ConsumerConfig, String> {
+        read(body, unknown_fields)
     }
 }

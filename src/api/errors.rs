@@ -19,17 +19,17 @@ pub struct ApiError {
 
 impl ApiError {
     /// Whether this error is one of `errors`. Only `err_code` is compared.
-    pub(crate) fn is_among(&self, errors: &[ApiError]) -> bool {
-        errors.iter().any(|one| one.err_code == self.err_code)
+    pub(crate) fn is_one_of(&self, errors: &[ApiError]) -> bool {
+        errors.iter().any(|error| error.err_code == self.err_code)
     }
 
     /// Substitutes `detail` for the `{…}` placeholder in the description.
     #[must_use]
     pub fn with(&self, detail: impl fmt::Display) -> ApiError {
         let text = &*self.description;
-        let place = text.find('{').zip(text.find('}'));
-        debug_assert!(place.is_some(), "the text of {self:?} has no place");
-        let (start, end) = place.unwrap_or((text.len(), text.len() - 1));
+        let placeholder = text.find('{').zip(text.find('}'));
+        debug_assert!(placeholder.is_some(), "the text of {self:?} has no place");
+        let (start, end) = placeholder.unwrap_or((text.len(), text.len() - 1));
         ApiError {
             description: format!("{}{detail}{}", &text[..start], &text[end + 1..]).into(),
             ..*self
@@ -43,7 +43,7 @@ impl ApiError {
         let (start, rest) = self
             .description
             .split_at(self.description.find('}').map_or(0, |end| end + 1));
-        let part = |text: &str, detail| {
+        let fill = |text: &str, detail| {
             ApiError {
                 description: text.to_owned().into(),
                 ..*self
@@ -52,7 +52,7 @@ impl ApiError {
             .description
         };
         ApiError {
-            description: format!("{}{}", part(start, first), part(rest, second)).into(),
+            description: format!("{}{}", fill(start, first), fill(rest, second)).into(),
             ..*self
         }
     }
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn codes_are_unique_and_sorted() {
-        assert!(ALL.is_sorted_by(|one, next| one.err_code < next.err_code));
+        assert!(ALL.is_sorted_by(|error, next| error.err_code < next.err_code));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
 /// The prefix of every API response, which starts with its `type` field.
-pub const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
+pub const API_RESPONSE_PREFIX: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
 
 /// Errors that applications provoke in normal operation, and treat as a plain "no".
 const EXPECTED: &[ApiError] = &[
@@ -27,9 +27,9 @@ const EXPECTED: &[ApiError] = &[
 ];
 
 /// Errors that are expected in response to an info, delete or update request.
-const ABSENT: &[ApiError] = &[errors::CONSUMER_NOT_FOUND, errors::STREAM_NOT_FOUND];
+const NOT_FOUND_ERRORS: &[ApiError] = &[errors::CONSUMER_NOT_FOUND, errors::STREAM_NOT_FOUND];
 
-const NO_RESPONDERS: Reason = Reason::new(Outcome::RefusedRequest, "no_responders");
+const NO_RESPONDERS: Reason = Reason::new(Outcome::RejectedRequest, "no_responders");
 
 /// The failure for a message whose ID the stream has already stored. Publisher retries cause it.
 #[cold]
@@ -43,7 +43,7 @@ pub fn duplicate() -> Failure {
 
 /// The failure for a message that a stream with interest retention acks but does not keep.
 #[cold]
-pub fn unwanted() -> Failure {
+pub fn no_interest() -> Failure {
     let reason = Reason::new(Outcome::Dropped, "no_interest").expected_if(true);
     Failure::new(
         reason,
@@ -55,15 +55,15 @@ pub fn unwanted() -> Failure {
 pub fn attempt_of(reason: Reason) -> Option<Attempt> {
     match reason.outcome {
         _ if !reason.is_expected => None,
-        Outcome::RefusedPublish => Some(Attempt::Publish),
+        Outcome::RejectedPublish => Some(Attempt::Publish),
         _ if reason.name.starts_with("CONSUMER_") => Some(Attempt::ConsumerRequest),
         _ => None,
     }
 }
 
 /// Whether the request will keep failing until a user creates or changes the stream.
-pub fn is_about_existence(reason: Reason) -> bool {
-    is_for(
+pub fn is_existence_error(reason: Reason) -> bool {
+    matches_any(
         reason,
         &[errors::STREAM_NOT_FOUND, errors::STREAM_NAME_IN_USE],
     )
@@ -76,26 +76,26 @@ pub fn is_unavailability(reason: Reason) -> bool {
         errors::STREAM_IS_OFFLINE,
         errors::CONSUMER_IS_OFFLINE,
     ];
-    reason == NO_RESPONDERS || reason.name == "unavailable" || is_for(reason, &errors)
+    reason == NO_RESPONDERS || reason.name == "unavailable" || matches_any(reason, &errors)
 }
 
 /// Whether `reason` names one of `errors`. Case is ignored, because a status may use an error's
 /// name in lower case.
-fn is_for(reason: Reason, errors: &[ApiError]) -> bool {
+fn matches_any(reason: Reason, errors: &[ApiError]) -> bool {
     errors
         .iter()
         .any(|error| reason.name.eq_ignore_ascii_case(error.name()))
 }
 
 /// The failure for an operation that ended with an API error.
-pub fn of_error(outcome: Outcome, error: &ApiError) -> Failure {
-    let reason = Reason::new(outcome, error.name()).expected_if(error.is_among(EXPECTED));
+pub fn from_error(outcome: Outcome, error: &ApiError) -> Failure {
+    let reason = Reason::new(outcome, error.name()).expected_if(error.is_one_of(EXPECTED));
     Failure::new(reason, error.description.clone())
 }
 
 /// The failure for a rejected publish. If a stream limit is the cause, the text names it.
-pub fn of_publish(error: &ApiError, config: &StreamConfig) -> Failure {
-    let mut failure = of_error(Outcome::RefusedPublish, error);
+pub fn from_publish_error(error: &ApiError, config: &StreamConfig) -> Failure {
+    let mut failure = from_error(Outcome::RejectedPublish, error);
     let (key, limit) = match &*error.description {
         "maximum bytes exceeded" => ("max_bytes", config.max_bytes),
         "maximum messages exceeded" => ("max_msgs", config.max_msgs),
@@ -116,33 +116,35 @@ pub fn of_publish(error: &ApiError, config: &StreamConfig) -> Failure {
 
 /// Returns the failure that a response reports, if it is an API error or an error status.
 #[inline]
-pub fn of_answer(to: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
+pub fn from_response(reply: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
     let mut failure = match payload {
-        [] => of_status(headers).filter(|_| !to.is_empty())?,
-        _ => from_api_response(payload.strip_prefix(API_START)?)?,
+        [] => from_status(headers).filter(|_| !reply.is_empty())?,
+        _ => from_api_response(payload.strip_prefix(API_RESPONSE_PREFIX)?)?,
     };
     // A reply subject under `$JSC.` belongs to a mirror or source, which reports its own errors.
-    failure.reason = failure.reason.expected_if(to.starts_with(b"$JSC."));
-    Some(failure.of_message(b"", to))
+    failure.reason = failure.reason.expected_if(reply.starts_with(b"$JSC."));
+    Some(failure.with_message(b"", reply))
 }
 
 /// Parses the error of an API response. `response` is the text after `API_RESPONSE_PREFIX`: the
 /// rest of the `type` value, and then the `error` field if there is one.
-fn from_api_response(answer: &[u8]) -> Option<Failure> {
-    let (kind, rest) = answer.split_at(memchr::memchr(b'"', answer)?);
+fn from_api_response(response: &[u8]) -> Option<Failure> {
+    let (response_type, rest) = response.split_at(memchr::memchr(b'"', response)?);
     let rest = rest.strip_prefix(br#"","error":"#)?;
     let error = ApiError::deserialize(&mut serde_json::Deserializer::from_slice(rest)).ok()?;
-    let looks = ["_info_response", "_delete_response", "_update_response"];
-    let is_look = looks.iter().any(|end| kind.ends_with(end.as_bytes()));
-    let mut failure = of_error(Outcome::RefusedRequest, &error);
-    failure.reason = (failure.reason).expected_if(is_look && error.is_among(ABSENT));
+    let lookup_suffixes = ["_info_response", "_delete_response", "_update_response"];
+    let is_lookup = lookup_suffixes
+        .iter()
+        .any(|suffix| response_type.ends_with(suffix.as_bytes()));
+    let mut failure = from_error(Outcome::RejectedRequest, &error);
+    failure.reason = (failure.reason).expected_if(is_lookup && error.is_one_of(NOT_FOUND_ERRORS));
     Some(failure)
 }
 
-fn of_status(headers: &[u8]) -> Option<Failure> {
+fn from_status(headers: &[u8]) -> Option<Failure> {
     let status = headers.strip_prefix(b"NATS/1.0 ")?;
     let line = &status[..memchr::memchr(b'\r', status)?];
-    let reason = |name| Reason::new(Outcome::RefusedRequest, name);
+    let reason = |name| Reason::new(Outcome::RejectedRequest, name);
     let reason = match line {
         b"503" => return Some(no_responders()),
         [b'4', b'0', b'4', ..] => {
@@ -167,13 +169,13 @@ pub fn no_responders() -> Failure {
 }
 
 /// Attributes a failure to the stream and consumer named in an API request.
-pub fn of_call(mut failure: Failure, call: &Call<'_>) -> Failure {
+pub fn attribute_to_call(mut failure: Failure, call: &Call<'_>) -> Failure {
     if failure.reason == NO_RESPONDERS && !call.consumer.is_empty() {
         let text = "no responders (the consumer was deleted, possibly by its inactive_threshold, \
                     or its stream has no leader)";
         failure.text = text.into();
     }
-    failure.of_stream(call.stream, call.consumer)
+    failure.with_stream(call.stream, call.consumer)
 }
 
 /// Buffers the failures of a stream or account until the shard collects them.
@@ -184,7 +186,7 @@ impl Failures {
     #[cold]
     pub fn add(&mut self, failure: Failure) {
         match self.0.last_mut() {
-            Some(last) if (last.reason, &last.whom) == (failure.reason, &failure.whom) => {
+            Some(last) if (last.reason, &last.scope) == (failure.reason, &failure.scope) => {
                 last.count += failure.count;
             }
             _ => self.0.push(failure),
@@ -205,13 +207,13 @@ impl Failures {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::{Success, answer};
+    use crate::requests::{Success, serialize_response};
     use std::collections::BTreeSet;
 
-    fn refused(subject: &str, error: &ApiError) -> Failure {
-        let call = Call::of(subject.as_bytes()).expect("a request");
-        let refusal = answer(call.answer, Err::<Success, _>(error.clone()));
-        of_answer(b"inbox", b"", &refusal).expect("it is counted")
+    fn rejected(subject: &str, error: &ApiError) -> Failure {
+        let call = Call::parse(subject.as_bytes()).expect("a request");
+        let rejection = serialize_response(call.response_type, Err::<Success, _>(error.clone()));
+        from_response(b"inbox", b"", &rejection).expect("it is counted")
     }
 
     #[test]
@@ -219,9 +221,9 @@ mod tests {
         let mut names = BTreeSet::new();
         let mut expected = Vec::new();
         for error in errors::ALL {
-            let published = of_publish(error, &StreamConfig::default());
+            let published = from_publish_error(error, &StreamConfig::default());
             for request in ["STREAM.LIST", "STREAM.PURGE.S", "CONSUMER.CREATE.S.C"] {
-                let failure = refused(&format!("$JS.API.{request}"), error);
+                let failure = rejected(&format!("$JS.API.{request}"), error);
                 assert_eq!(failure.text, error.description);
                 assert_eq!(failure.example.inbox, "inbox");
                 assert_eq!(failure.reason.name, published.reason.name);
@@ -236,7 +238,7 @@ mod tests {
     #[test]
     fn a_missing_stream_is_expected_only_by_a_client_that_looks_for_it() {
         let is_expected = |subject| {
-            refused(subject, &errors::STREAM_NOT_FOUND)
+            rejected(subject, &errors::STREAM_NOT_FOUND)
                 .reason
                 .is_expected
         };
@@ -256,14 +258,14 @@ mod tests {
             ("599 Not Known Yet", Some(("unavailable", false))),
         ] {
             let headers = format!("NATS/1.0 {status}\r\n\r\n");
-            let reason = of_answer(b"inbox", headers.as_bytes(), b"").map(|it| it.reason);
+            let reason = from_response(b"inbox", headers.as_bytes(), b"").map(|it| it.reason);
             assert_eq!(reason.map(|it| (it.name, it.is_expected)), counted);
         }
     }
 
     #[test]
     fn an_error_inside_a_successful_answer_is_no_failure() {
-        let answer = br#"{"type":"io.nats.jetstream.api.v1.stream_info_response","mirror":{"error":{"code":404,"err_code":10059,"description":"x"}}}"#;
-        assert_eq!(of_answer(b"inbox", b"", answer), None);
+        let response = br#"{"type":"io.nats.jetstream.api.v1.stream_info_response","mirror":{"error":{"code":404,"err_code":10059,"description":"x"}}}"#;
+        assert_eq!(from_response(b"inbox", b"", response), None);
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::time::Duration;
 
 /// Losses that are further apart than this count as separate incidents.
-pub const LOSS_RECENT_FOR: Duration = Duration::from_secs(24 * 3600);
+pub const RECENT_LOSS_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// Why a message left a stream, or was never finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,15 +77,15 @@ impl Cause {
 
 /// A message count for each cause. Zero counts are omitted from the JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ByCause([u64; Cause::ALL.len()]);
+pub struct CauseCounts([u64; Cause::ALL.len()]);
 
-impl ByCause {
+impl CauseCounts {
     #[inline]
     pub fn add(&mut self, cause: Cause, messages: u64) {
         self.0[cause as usize] += messages;
     }
 
-    pub fn of(&self, cause: Cause) -> u64 {
+    pub fn get(&self, cause: Cause) -> u64 {
         self.0[cause as usize]
     }
 
@@ -94,11 +94,11 @@ impl ByCause {
     }
 }
 
-impl Serialize for ByCause {
+impl Serialize for CauseCounts {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        for cause in Cause::ALL.into_iter().filter(|cause| self.of(*cause) > 0) {
-            map.serialize_entry(&cause, &self.of(cause))?;
+        for cause in Cause::ALL.into_iter().filter(|cause| self.get(*cause) > 0) {
+            map.serialize_entry(&cause, &self.get(cause))?;
         }
         map.end()
     }
@@ -159,7 +159,7 @@ impl LostWork {
         serde_json::from_slice(state).ok()
     }
 
-    pub fn all(&self) -> &[LostTo] {
+    pub fn entries(&self) -> &[LostTo] {
         &self.0
     }
 
@@ -169,16 +169,16 @@ impl LostWork {
 
     #[inline]
     pub fn add(&mut self, cause: Cause, messages: u64, wall: u64) {
-        let Some(known) = self.0.iter_mut().find(|known| known.cause == cause) else {
+        let Some(entry) = self.0.iter_mut().find(|entry| entry.cause == cause) else {
             return self.add_first(cause, messages, wall);
         };
-        if u128::from(wall.saturating_sub(known.last_at)) >= LOSS_RECENT_FOR.as_nanos() {
-            known.recent = 0;
-            known.acknowledged_late = 0;
+        if u128::from(wall.saturating_sub(entry.last_at)) >= RECENT_LOSS_WINDOW.as_nanos() {
+            entry.recent = 0;
+            entry.acknowledged_late = 0;
         }
-        known.messages = known.messages.saturating_add(messages);
-        known.recent = known.recent.saturating_add(messages);
-        known.last_at = wall;
+        entry.messages = entry.messages.saturating_add(messages);
+        entry.recent = entry.recent.saturating_add(messages);
+        entry.last_at = wall;
     }
 
     #[cold]
@@ -194,7 +194,7 @@ impl LostWork {
     }
 
     /// Whether the sequences reused by the origin created at `created` have already been counted.
-    pub fn has_reuse(&self, created: Time) -> bool {
+    pub fn has_counted_reuse(&self, created: Time) -> bool {
         self.0
             .iter()
             .any(|lost| lost.origin_created == Some(created))
@@ -203,15 +203,15 @@ impl LostWork {
     /// Records that the latest `Cause::Origin` loss covers the sequences reused by the origin
     /// created at `created`.
     pub fn mark_reuse(&mut self, created: Time) {
-        if let Some(known) = self.0.iter_mut().find(|known| known.cause == Cause::Origin) {
-            known.origin_created = Some(created);
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.cause == Cause::Origin) {
+            entry.origin_created = Some(created);
         }
     }
 
     /// Records an ack for a message that was already counted as lost.
     pub fn acknowledge_late(&mut self, cause: Cause) {
-        if let Some(known) = self.0.iter_mut().find(|known| known.cause == cause) {
-            known.acknowledged_late = known.recent.min(known.acknowledged_late + 1);
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.cause == cause) {
+            entry.acknowledged_late = entry.recent.min(entry.acknowledged_late + 1);
         }
     }
 }
@@ -234,11 +234,11 @@ pub struct Attempts {
 
 impl Attempts {
     #[inline]
-    pub fn succeed(&mut self, attempt: Attempt, count: u64) {
+    pub fn record_success(&mut self, attempt: Attempt, count: u64) {
         self.succeeded[attempt as usize] += count;
     }
 
-    pub fn fail(&mut self, attempt: Attempt, count: u64) {
+    pub fn record_failure(&mut self, attempt: Attempt, count: u64) {
         self.failed[attempt as usize] += count;
     }
 }
@@ -251,7 +251,7 @@ pub struct StreamLedger {
     pub held_at_start: u64,
     pub accepted: u64,
     pub held: u64,
-    pub removed: ByCause,
+    pub removed: CauseCounts,
     /// Duplicate publishes, which were acked with the sequence of the earlier message.
     pub duplicates: u64,
     /// Origin sequences that an unfiltered mirror or source did not receive.
@@ -273,7 +273,7 @@ pub struct ConsumerLedger {
     pub terminated: u64,
     pub given_up: u64,
     /// Removed from the stream before the consumer finished them.
-    pub removed: ByCause,
+    pub removed: CauseCounts,
     /// Skipped because of a reset or a filter change.
     pub skipped: u64,
     pub pending: u64,
@@ -302,10 +302,16 @@ mod tests {
         let mut lost = LostWork::default();
         lost.add(Cause::MaxAge, 1000, DAY);
         lost.add(Cause::MaxAge, 5, 2 * DAY - 1);
-        assert_eq!((lost.all()[0].messages, lost.all()[0].recent), (1005, 1005));
+        assert_eq!(
+            (lost.entries()[0].messages, lost.entries()[0].recent),
+            (1005, 1005)
+        );
 
         lost.add(Cause::MaxAge, 2, 3 * DAY);
-        assert_eq!((lost.all()[0].messages, lost.all()[0].recent), (1007, 2));
+        assert_eq!(
+            (lost.entries()[0].messages, lost.entries()[0].recent),
+            (1007, 2)
+        );
     }
 
     #[test]

@@ -12,8 +12,8 @@
 
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use hashbrown::HashMap;
-use trunkline_base::budget::{Mark, Meter, price};
-use trunkline_base::keyed::Keyed;
+use trunkline_base::budget::{Meter, MeterLimit, price};
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::tokens;
 use trunkline_log::buffers::is_oversized;
@@ -31,26 +31,26 @@ const COMPARED_NODES_MAX: usize = 1 << 18;
 pub struct Patterns {
     nodes: Slab<Node>,
     /// The root node, or `None` if the set is empty.
-    top: Option<u32>,
+    root: Option<u32>,
 }
 
 #[derive(Debug, Default)]
 struct Node {
     /// The children by token, including `*` and `>`.
-    next: HashMap<Box<[u8]>, u32, Keyed>,
+    children: HashMap<Box<[u8]>, u32, KeyedHasher>,
     /// The owners of the pattern that ends at this node.
     owners: Vec<u32>,
     /// The children for `*` and `>`, cached because every search needs them.
-    any: Option<u32>,
-    open: Option<u32>,
+    star_child: Option<u32>,
+    tail_child: Option<u32>,
 }
 
 impl Node {
-    /// Keeps `any` and `open` in sync when the child for `token` changes.
+    /// Keeps `star_child` and `tail_child` in sync when the child for `token` changes.
     fn update_wildcard_child(&mut self, token: &[u8], child: Option<u32>) {
         match token {
-            b"*" => self.any = child,
-            b">" => self.open = child,
+            b"*" => self.star_child = child,
+            b">" => self.tail_child = child,
             _ => {}
         }
     }
@@ -68,31 +68,31 @@ pub struct Search {
 #[derive(Clone, Copy, Debug)]
 pub struct Comparison<'a> {
     meter: &'a Meter,
-    end: Mark,
+    limit: MeterLimit,
 }
 
 impl<'a> Comparison<'a> {
     /// Starts a comparison whose work is charged to `meter`.
     pub fn new(meter: &'a Meter) -> Comparison<'a> {
-        let end = meter.after(COMPARED_NODES_MAX * price::NODE);
-        Comparison { meter, end }
+        let limit = meter.limit_after(COMPARED_NODES_MAX * price::NODE);
+        Comparison { meter, limit }
     }
 
     /// Starts a comparison without a limit, for a configuration that was accepted before. A restart
     /// loads streams in a different order, so the same comparison could otherwise exceed the limit.
     pub fn unlimited(meter: &'a Meter) -> Comparison<'a> {
-        let end = meter.after(usize::MAX / 2);
-        Comparison { meter, end }
+        let limit = meter.limit_after(usize::MAX / 2);
+        Comparison { meter, limit }
     }
 
     /// Charges the cost of examining `bytes`.
     ///
     /// # Errors
     /// Fails once the limit is reached.
-    pub(super) fn look_at(&self, bytes: &[u8]) -> Result<(), ApiError> {
+    pub(super) fn charge(&self, bytes: &[u8]) -> Result<(), ApiError> {
         self.meter.count(node_cost(bytes));
-        if self.meter.has_reached(self.end) {
-            Err(unsupported("so many wildcards to compare"))
+        if self.meter.has_reached(self.limit) {
+            Err(unsupported_error("so many wildcards to compare"))
         } else {
             Ok(())
         }
@@ -101,9 +101,9 @@ impl<'a> Comparison<'a> {
 
 /// Rejects patterns with more than [`TOKENS_MAX`] tokens in total.
 pub(super) fn check_size<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<(), ApiError> {
-    let mut all = patterns.flat_map(|pattern| tokens(pattern.as_bytes()));
-    match all.nth(TOKENS_MAX) {
-        Some(_) => Err(unsupported(&format!(
+    let mut all_tokens = patterns.flat_map(|pattern| tokens(pattern.as_bytes()));
+    match all_tokens.nth(TOKENS_MAX) {
+        Some(_) => Err(unsupported_error(&format!(
             "subjects of more than {TOKENS_MAX} tokens in all"
         ))),
         None => Ok(()),
@@ -111,8 +111,8 @@ pub(super) fn check_size<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<
 }
 
 /// Builds the error for a configuration that exceeds a limit which nats-server does not have.
-pub(super) fn unsupported(what: &str) -> ApiError {
-    STREAM_INVALID_CONFIG.with(format_args!("{what} are not supported by this server"))
+pub(super) fn unsupported_error(feature: &str) -> ApiError {
+    STREAM_INVALID_CONFIG.with(format_args!("{feature} are not supported by this server"))
 }
 
 fn node_cost(token: &[u8]) -> usize {
@@ -121,7 +121,7 @@ fn node_cost(token: &[u8]) -> usize {
 
 impl Patterns {
     /// Builds a set in which each pattern's owner is its index in `list`.
-    pub(super) fn numbered<'a>(list: impl Iterator<Item = &'a str>) -> Patterns {
+    pub(super) fn from_indexed<'a>(list: impl Iterator<Item = &'a str>) -> Patterns {
         let mut patterns = Patterns::default();
         for (pattern, owner) in list.zip(0..) {
             patterns.insert(pattern.as_bytes(), owner);
@@ -130,62 +130,63 @@ impl Patterns {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.top.is_none()
+        self.root.is_none()
     }
 
     /// Returns the bytes of vacant slab slots, which stay allocated while other nodes remain.
     pub fn unused_bytes(&self) -> usize {
-        self.nodes
-            .further_capacity()
-            .saturating_sub(self.nodes.len())
-            * size_of::<Node>()
+        self.nodes.extra_capacity().saturating_sub(self.nodes.len()) * size_of::<Node>()
     }
 
     pub fn insert(&mut self, pattern: &[u8], owner: u32) {
         let nodes = &mut self.nodes;
-        let mut at = *self
-            .top
+        let mut node_id = *self
+            .root
             .get_or_insert_with(|| nodes.insert(Node::default()));
         for token in tokens(pattern) {
-            at = nodes[at].next.get(token).copied().unwrap_or_else(|| {
-                let child = nodes.insert(Node::default());
-                nodes[at].next.insert(token.into(), child);
-                nodes[at].update_wildcard_child(token, Some(child));
-                child
-            });
+            node_id = nodes[node_id]
+                .children
+                .get(token)
+                .copied()
+                .unwrap_or_else(|| {
+                    let child = nodes.insert(Node::default());
+                    nodes[node_id].children.insert(token.into(), child);
+                    nodes[node_id].update_wildcard_child(token, Some(child));
+                    child
+                });
         }
-        nodes[at].owners.push(owner);
+        nodes[node_id].owners.push(owner);
     }
 
     /// Removes one occurrence of `owner` from a pattern, and prunes the nodes that are no longer
     /// needed.
     pub fn remove(&mut self, pattern: &[u8], owner: u32) {
-        let Some(mut at) = self.top else { return };
+        let Some(mut node_id) = self.root else { return };
         let mut path = Vec::new();
         for token in tokens(pattern) {
-            let Some(child) = self.nodes[at].next.get(token) else {
+            let Some(child) = self.nodes[node_id].children.get(token) else {
                 return;
             };
-            path.push((at, token));
-            at = *child;
+            path.push((node_id, token));
+            node_id = *child;
         }
-        let owners = &mut self.nodes[at].owners;
-        if let Some(place) = owners.iter().position(|other| *other == owner) {
-            owners.remove(place);
+        let owners = &mut self.nodes[node_id].owners;
+        if let Some(index) = owners.iter().position(|other| *other == owner) {
+            owners.remove(index);
         }
-        while self.nodes[at].owners.is_empty() && self.nodes[at].next.is_empty() {
+        while self.nodes[node_id].owners.is_empty() && self.nodes[node_id].children.is_empty() {
             let Some((parent, token)) = path.pop() else {
                 *self = Patterns::default();
                 return;
             };
-            self.nodes.remove(at);
+            self.nodes.remove(node_id);
             self.nodes[parent].update_wildcard_child(token, None);
-            let next = &mut self.nodes[parent].next;
-            next.remove(token);
-            if is_oversized(next.len(), next.capacity()) {
-                next.shrink_to(next.len() * 2);
+            let children = &mut self.nodes[parent].children;
+            children.remove(token);
+            if is_oversized(children.len(), children.capacity()) {
+                children.shrink_to(children.len() * 2);
             }
-            at = parent;
+            node_id = parent;
         }
     }
 
@@ -200,32 +201,32 @@ impl Patterns {
     pub fn search<'a>(&self, subject: &[u8], search: &'a mut Search, meter: &Meter) -> &'a [u32] {
         let Search { branches, owners } = search;
         owners.clear();
-        let mut next = self.top.map(|top| (top, 0));
-        while let Some((at, from)) = next.take().or_else(|| branches.pop()) {
-            let node = &self.nodes[at];
+        let mut current = self.root.map(|root| (root, 0));
+        while let Some((node_id, offset)) = current.take().or_else(|| branches.pop()) {
+            let node = &self.nodes[node_id];
             // An offset past the end means that all tokens have matched.
-            let Some(rest) = subject.get(from..) else {
+            let Some(rest) = subject.get(offset..) else {
                 owners.extend(node.owners.iter().copied());
                 continue;
             };
             meter.count(price::NODE);
-            if let Some(open) = node.open {
-                owners.extend(self.nodes[open].owners.iter().copied());
+            if let Some(tail_child) = node.tail_child {
+                owners.extend(self.nodes[tail_child].owners.iter().copied());
             }
-            let others = node.next.len() - usize::from(node.open.is_some());
-            if others == 0 {
+            let non_tail_children = node.children.len() - usize::from(node.tail_child.is_some());
+            if non_tail_children == 0 {
                 continue;
             }
             let token = tokens(rest).next().unwrap_or_default();
             meter.count(token.len() / price::SUBJECT_BYTES);
-            let behind = from + token.len() + 1;
-            next = node.any.map(|any| (any, behind));
+            let next_offset = offset + token.len() + 1;
+            current = node.star_child.map(|star_child| (star_child, next_offset));
             // A subject may contain `*` and `>` as literal tokens.
-            if others > usize::from(node.any.is_some())
+            if non_tail_children > usize::from(node.star_child.is_some())
                 && !matches!(token, b"*" | b">")
-                && let Some(child) = node.next.get(token)
+                && let Some(child) = node.children.get(token)
             {
-                branches.extend(next.replace((*child, behind)));
+                branches.extend(current.replace((*child, next_offset)));
             }
         }
         if owners.len() > 1 {
@@ -244,38 +245,46 @@ impl Patterns {
         &self,
         pattern: &[u8],
         comparison: Comparison<'_>,
-        mut is_it: impl FnMut(u32) -> Result<bool, ApiError>,
+        mut predicate: impl FnMut(u32) -> Result<bool, ApiError>,
     ) -> Result<bool, ApiError> {
-        let wanted: Vec<&[u8]> = tokens(pattern).collect();
+        let query: Vec<&[u8]> = tokens(pattern).collect();
         // A trailing `>` also matches all further tokens.
-        let open_end = wanted.last().copied().filter(|last| *last == b">");
+        let tail_wildcard = query.last().copied().filter(|last| *last == b">");
         // The nodes to visit, each with the number of tokens of `pattern` consumed so far.
-        let mut waiting: Vec<(u32, usize)> = self.top.map(|top| (top, 0)).into_iter().collect();
-        while let Some((at, depth)) = waiting.pop() {
-            let Node { next, owners, .. } = &self.nodes[at];
-            let token = wanted.get(depth).copied();
-            comparison.look_at(token.unwrap_or_default())?;
+        let mut stack: Vec<(u32, usize)> = self.root.map(|root| (root, 0)).into_iter().collect();
+        while let Some((node_id, depth)) = stack.pop() {
+            let Node {
+                children, owners, ..
+            } = &self.nodes[node_id];
+            let token = query.get(depth).copied();
+            comparison.charge(token.unwrap_or_default())?;
             if token.is_none() {
                 for owner in owners {
-                    if is_it(*owner)? {
+                    if predicate(*owner)? {
                         return Ok(true);
                     }
                 }
             }
-            let Some(token) = token.or(open_end) else {
+            let Some(token) = token.or(tail_wildcard) else {
                 continue;
             };
             // A stored `>` matches all remaining tokens of `pattern`.
-            let step = |theirs: &[u8], child: u32| match theirs {
-                b">" => (child, wanted.len()),
+            let next_entry = |child_token: &[u8], child: u32| match child_token {
+                b">" => (child, query.len()),
                 _ => (child, depth + 1),
             };
             if matches!(token, b"*" | b">") {
-                comparison.meter.count(next.len());
-                waiting.extend(next.iter().map(|(theirs, child)| step(theirs, *child)));
+                comparison.meter.count(children.len());
+                stack.extend(
+                    children
+                        .iter()
+                        .map(|(child_token, child)| next_entry(child_token, *child)),
+                );
             } else {
                 let candidates = [token, b"*", b">"].into_iter();
-                waiting.extend(candidates.filter_map(|one| Some(step(one, *next.get(one)?))));
+                stack.extend(candidates.filter_map(|candidate| {
+                    Some(next_entry(candidate, *children.get(candidate)?))
+                }));
             }
         }
         Ok(false)
@@ -310,29 +319,29 @@ mod tests {
             subject in "(a|b|\\*|>)(\\.(a|b|\\*|>)){0,3}",
             pattern in PATTERN,
         ) {
-            let mut patterns = Patterns::numbered(list.iter().map(String::as_str));
-            let all = || list.iter().map(String::as_bytes).zip(0..);
-            all().take(removed as usize).for_each(|(one, owner)| patterns.remove(one, owner));
-            let expected = |is_it: &dyn Fn(&[u8]) -> bool| -> Vec<u32> {
-                let found = all().filter(|(one, owner)| *owner >= removed && is_it(one));
+            let mut patterns = Patterns::from_indexed(list.iter().map(String::as_str));
+            let all_tokens = || list.iter().map(String::as_bytes).zip(0..);
+            all_tokens().take(removed as usize).for_each(|(candidate, owner)| patterns.remove(candidate, owner));
+            let expected = |predicate: &dyn Fn(&[u8]) -> bool| -> Vec<u32> {
+                let found = all_tokens().filter(|(candidate, owner)| *owner >= removed && predicate(candidate));
                 found.map(|(_, owner)| owner).collect()
             };
             prop_assert_eq!(
                 patterns.matching(subject.as_bytes(), &Meter::default()),
-                expected(&|one| matches(one, subject.as_bytes()))
+                expected(&|candidate| matches(candidate, subject.as_bytes()))
             );
             prop_assert_eq!(
                 overlapping(&patterns, &pattern),
-                Ok(expected(&|one| intersection(one, pattern.as_bytes()).is_some()))
+                Ok(expected(&|candidate| intersection(candidate, pattern.as_bytes()).is_some()))
             );
-            all().for_each(|(one, owner)| patterns.remove(one, owner));
+            all_tokens().for_each(|(candidate, owner)| patterns.remove(candidate, owner));
             prop_assert!(patterns.is_empty());
         }
     }
 
     #[test]
     fn nodes_go_with_their_last_pattern() {
-        let mut patterns = Patterns::numbered(["a.b", "a.*.c.>"].into_iter());
+        let mut patterns = Patterns::from_indexed(["a.b", "a.*.c.>"].into_iter());
         patterns.remove(b"a.*.c.>", 1);
         assert_eq!(patterns.nodes.len(), 3);
     }
@@ -347,7 +356,7 @@ mod tests {
     #[test]
     fn a_comparison_ends_at_its_limit() {
         let list: Vec<String> = (0..COMPARED_NODES_MAX / 4).map(|n| n.to_string()).collect();
-        let patterns = Patterns::numbered(list.iter().map(String::as_str));
+        let patterns = Patterns::from_indexed(list.iter().map(String::as_str));
         let meter = Meter::default();
         let searches = |comparison| {
             let search = |_: &u32| patterns.any_overlapping(b"*.x", comparison, |_| Ok(false));

@@ -6,7 +6,7 @@ use crate::consumer_config::{ConsumerConfig, KeyRule};
 use crate::json::Time;
 use crate::progress::PortableProgress;
 use std::collections::BTreeMap;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_log::Sequence;
 
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ pub struct PortableStream {
     pub sources: SourcePositions,
     /// The saved states of the service that runs on this stream, such as MQTT sessions, keyed by
     /// name.
-    pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
+    pub service_states: BTreeMap<Box<[u8]>, Vec<u8>>,
     /// The last assigned sequence, and its timestamp.
     pub last: Sequence,
     pub last_time: u64,
@@ -44,7 +44,7 @@ impl PortableStream {
             created,
             consumers: BTreeMap::new(),
             sources: SourcePositions::default(),
-            sessions: BTreeMap::new(),
+            service_states: BTreeMap::new(),
             last: 0,
             last_time: 0,
         }
@@ -52,22 +52,25 @@ impl PortableStream {
 
     /// Returns the names of the consumers with per-key ordering.
     pub fn consumers_with_key_order(&self) -> impl Iterator<Item = &str> {
-        let all = self.consumers.iter();
-        all.filter_map(|(name, one)| KeyRule::of(&one.config).map(|_| name.as_str()))
+        let consumers = self.consumers.iter();
+        consumers.filter_map(|(name, consumer)| {
+            KeyRule::from_config(&consumer.config).map(|_| name.as_str())
+        })
     }
 
     /// Converts the progress of all consumers for a server that does not support per-key ordering.
-    pub fn forget_keys(&mut self) {
+    pub fn strip_keys(&mut self) {
         for progress in self.consumers.values_mut().flat_map(|it| &mut it.progress) {
             *progress = progress.without_keys();
         }
     }
 
-    /// Applies [`PortableProgress::fit`] to all consumers. Call this once `last` is known.
-    pub fn fit_consumers(&mut self) {
+    /// Applies [`PortableProgress::clamp_to_stream`] to all consumers. Call this once `last` is
+    /// known.
+    pub fn clamp_consumers(&mut self) {
         for consumer in self.consumers.values_mut() {
             if let Some(progress) = &mut consumer.progress {
-                progress.fit(&consumer.config, self.last);
+                progress.clamp_to_stream(&consumer.config, self.last);
             }
         }
     }
@@ -76,23 +79,23 @@ impl PortableStream {
 impl SourcePositions {
     /// Decodes and adds a series of (key, position, identity) records. Returns `None` if `encoded`
     /// is truncated.
-    pub fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
-        while !run.is_empty() {
-            let key = run.string()?;
-            let position = run.number()?;
-            let identity = run.string()?;
+    pub fn add_encoded(&mut self, mut encoded: &[u8]) -> Option<()> {
+        while !encoded.is_empty() {
+            let key = encoded.take_string()?;
+            let position = encoded.take_varint()?;
+            let identity = encoded.take_string()?;
             self.0.insert(key.to_vec(), (position, identity.to_vec()));
         }
         Some(())
     }
 
-    pub fn to_run(&self) -> Vec<u8> {
-        let mut run = Vec::new();
+    pub fn encode(&self) -> Vec<u8> {
+        let mut encoded = Vec::new();
         for (key, (position, identity)) in &self.0 {
-            run.string(key);
-            run.number(*position);
-            run.string(identity);
+            encoded.put_string(key);
+            encoded.put_varint(*position);
+            encoded.put_string(identity);
         }
-        run
+        encoded
     }
 }

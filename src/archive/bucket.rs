@@ -15,13 +15,13 @@ pub trait Bucket: fmt::Debug + Send + Sync {
 
     /// Reads a non-empty byte range of an object. The result is shorter if the object ends first.
     fn get_range(&self, name: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
-        let all = self.get(name)?;
-        Ok(all[range.start.min(all.len())..range.end.min(all.len())].to_vec())
+        let object = self.get(name)?;
+        Ok(object[range.start.min(object.len())..range.end.min(object.len())].to_vec())
     }
 
-    /// Lists the objects whose names start with `folder`, sorted by name. May stop after `enough`
+    /// Lists the objects whose names start with `folder`, sorted by name. May stop after `limit`
     /// results.
-    fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error>;
+    fn list(&self, folder: &str, limit: usize) -> Result<Vec<ListedObject>, Error>;
 
     /// Lists the immediate subfolders of `folder`, without slashes.
     fn folders(&self, folder: &str) -> Result<Vec<String>, Error>;
@@ -31,7 +31,7 @@ pub trait Bucket: fmt::Debug + Send + Sync {
 }
 
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct ListedObject {
     /// Relative to the listed folder.
     pub name: String,
     /// Nanoseconds since the Unix epoch, by the bucket's clock.
@@ -47,24 +47,24 @@ pub enum Error {
     /// The named object exists, but its content is invalid.
     Damaged(String),
     /// The bucket is reachable but rejects reads of an object. Holds the name and the reason.
-    Refused(String, String),
+    Rejected(String, String),
     /// The stream that is being archived could not supply its data.
     Stream(TapError),
 }
 
 impl Error {
     /// Whether the error concerns a single object, rather than the whole bucket or a stream.
-    pub fn is_of_object(&self) -> bool {
+    pub fn is_object_error(&self) -> bool {
         matches!(
             self,
-            Error::Missing(_) | Error::Damaged(_) | Error::Refused(..)
+            Error::Missing(_) | Error::Damaged(_) | Error::Rejected(..)
         )
     }
 }
 
 impl From<TapError> for Error {
-    fn from(refusal: TapError) -> Error {
-        Error::Stream(refusal)
+    fn from(error: TapError) -> Error {
+        Error::Stream(error)
     }
 }
 
@@ -77,22 +77,24 @@ impl From<Error> for String {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Unavailable(why) => f.write_str(why),
+            Error::Unavailable(reason) => f.write_str(reason),
             Error::Missing(name) => write!(f, "the object {name} is missing"),
             Error::Damaged(name) => write!(f, "the object {name} is damaged"),
-            Error::Refused(name, why) => write!(f, "the object {name} cannot be read: {why}"),
+            Error::Rejected(name, reason) => {
+                write!(f, "the object {name} cannot be read: {reason}")
+            }
             Error::Stream(TapError::Wait) => {
                 f.write_str("it is waiting for its disk or its replicas")
             }
-            Error::Stream(TapError::Elsewhere) => {
+            Error::Stream(TapError::NotServedHere) => {
                 f.write_str("it is offline, or has left this server")
             }
             Error::Stream(TapError::Detached) => {
                 f.write_str("it changes faster than the archive can follow")
             }
-            Error::Stream(TapError::Damaged(at)) => write!(
+            Error::Stream(TapError::Damaged(sequence)) => write!(
                 f,
-                "its message {at} is damaged, and must be deleted or repaired"
+                "its message {sequence} is damaged, and must be deleted or repaired"
             ),
         }
     }

@@ -7,7 +7,7 @@
 
 use crate::bucket::Error;
 use crate::deployment::Deployment;
-use crate::format::names::{CLAIMS, DISCARDED, join, split};
+use crate::format::names::{CLAIMS, DISCARDED, join_numbers, split_numbers};
 use crate::host::Host;
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub struct Claim {
 
 impl Claim {
     /// Loads the store's last claim, or creates its first.
-    pub(crate) fn saved(host: &dyn Host, writer: u64) -> Result<Claim, Error> {
+    pub(crate) fn load(host: &dyn Host, writer: u64) -> Result<Claim, Error> {
         let Some(text) = host.saved_claim()? else {
             return Claim {
                 store: host.random(),
@@ -44,16 +44,16 @@ impl Claim {
         writer: u64,
     ) -> Result<Claim, Error> {
         // Upload the last claim again, since it may have been persisted but never uploaded.
-        let last = Claim::saved(host, writer)?;
-        deployment.put_name(&last.path())?;
+        let last = Claim::load(host, writer)?;
+        deployment.put_empty(&last.path())?;
         let next = last.save_next(host, writer)?;
-        deployment.put_name(&next.path()).map(|()| next)
+        deployment.put_empty(&next.path()).map(|()| next)
     }
 
     fn save_next(self, host: &dyn Host, writer: u64) -> Result<Claim, Error> {
         let next = Claim {
             count: self.count.wrapping_add(1),
-            time: host.time_of_day(),
+            time: host.wall_clock(),
             writer,
             ..self
         };
@@ -61,11 +61,11 @@ impl Claim {
     }
 
     pub(crate) fn path(&self) -> String {
-        CLAIMS.to_owned() + &join(&[self.store, self.count, self.time, self.writer])
+        CLAIMS.to_owned() + &join_numbers(&[self.store, self.count, self.time, self.writer])
     }
 
     pub(crate) fn parse(name: &str) -> Option<Claim> {
-        split(name).map(|[store, count, time, writer]| Claim {
+        split_numbers(name).map(|[store, count, time, writer]| Claim {
             store,
             count,
             time,
@@ -75,14 +75,16 @@ impl Claim {
 }
 
 pub fn list(deployment: &Deployment) -> Result<BTreeSet<Claim>, Error> {
-    deployment.names(CLAIMS, Claim::parse)
+    deployment.list_names(CLAIMS, Claim::parse)
 }
 
 /// Returns the stores whose claims show a fork.
 pub fn forked_stores(claims: &BTreeSet<Claim>) -> BTreeSet<u64> {
     let pairs = claims.iter().zip(claims.iter().skip(1));
-    let breaks = pairs.filter(|(one, next)| one.store == next.store && next.count - one.count != 1);
-    breaks.map(|(one, _)| one.store).collect()
+    let breaks = pairs.filter(|(previous, next)| {
+        previous.store == next.store && next.count - previous.count != 1
+    });
+    breaks.map(|(previous, _)| previous.store).collect()
 }
 
 /// Ends a fork, and permanently records the discarded writers of `deployment` (the server runs
@@ -90,7 +92,7 @@ pub fn forked_stores(claims: &BTreeSet<Claim>) -> BTreeSet<u64> {
 /// missing, and compares its streams with the archive again.
 pub fn resolve(deployment: &Deployment) -> Result<(), Error> {
     for writer in &deployment.discarded {
-        deployment.put_name(&format!("{DISCARDED}{writer:016x}"))?;
+        deployment.put_empty(&format!("{DISCARDED}{writer:016x}"))?;
     }
     list(deployment)?
         .iter()

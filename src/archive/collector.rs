@@ -22,25 +22,25 @@
 
 use crate::bucket::Error;
 use crate::claims::{Claim, forked_stores};
-use crate::deployment::{Deployment, StreamObjects, tolerate};
+use crate::deployment::{Deployment, StreamObjects, tolerate_object_error};
 use crate::format::names::{
-    BUNDLES, BundleName, CLAIMS, CheckpointName, ManifestKind, ManifestName, checkpoints_of,
+    BUNDLES, BundleName, CLAIMS, CheckpointName, ManifestKind, ManifestName, checkpoints_folder,
 };
-use crate::format::points::Place;
+use crate::format::points::PointPosition;
 use crate::host::Settings;
 use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
-use crate::survey::Survey;
-use crate::upload::write_end;
+use crate::survey::CheckpointScan;
+use crate::upload::write_end_marker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
 use trunkline_log::tap::TappedStream;
 
 #[derive(Debug, Default)]
-pub struct Collection {
+pub struct GcReport {
     pub deleted: u64,
     /// Error messages about missing or damaged objects.
-    pub faults: BTreeSet<String>,
+    pub problems: BTreeSet<String>,
     /// Number, account and name of each archived stream that is gone from the deployment without a
     /// recorded deletion.
     pub absent: Vec<(u64, String, String)>,
@@ -50,78 +50,83 @@ pub struct Collection {
 
 struct Collector<'a> {
     deployment: &'a Deployment,
-    own: Claim,
+    claim: Claim,
     /// The start of the history.
     horizon: u64,
     /// The end of each kept manifest's window, keyed by writer and first bundle.
     windows: BTreeMap<(u64, u64), u64>,
     /// The times of the points that are kept because of a loss.
     kept_times: BTreeSet<u64>,
-    report: Collection,
+    report: GcReport,
 }
 
-/// Runs a collection. `own` is a recent claim of this server, and `streams` are the deployment's
+/// Runs a collection. `claim` is a recent claim of this server, and `streams` are the deployment's
 /// current streams.
 pub(crate) fn collect(
     deployment: &Deployment,
-    own: Claim,
+    claim: Claim,
     streams: &BTreeSet<u64>,
     settings: &Settings,
-) -> Result<Collection, Error> {
-    let claims = deployment.dated(CLAIMS, Claim::parse)?;
+) -> Result<GcReport, Error> {
+    let claims = deployment.list_with_times(CLAIMS, Claim::parse)?;
     let is_forked = !forked_stores(&claims.iter().map(|it| it.0).collect()).is_empty();
     // Collect nothing during a fork, or if this server's claim is gone.
-    let Some((_, uploaded)) = claims.iter().find(|it| it.0 == own).filter(|_| !is_forked) else {
-        return Ok(Collection::default());
+    let Some((_, uploaded_at)) = claims
+        .iter()
+        .find(|it| it.0 == claim)
+        .filter(|_| !is_forked)
+    else {
+        return Ok(GcReport::default());
     };
-    let horizon = own
+    let horizon = claim
         .time
-        .min(*uploaded)
+        .min(*uploaded_at)
         .saturating_sub(settings.history_nanos());
     let mut collector = Collector {
         deployment,
-        own,
+        claim,
         horizon,
         windows: BTreeMap::new(),
         kept_times: BTreeSet::new(),
-        report: Collection::default(),
+        report: GcReport::default(),
     };
-    let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
+    let scan = CheckpointScan::read(deployment, u64::MAX, &mut BTreeSet::new())?;
     for (stream, objects) in deployment.all_stream_objects()? {
         let manifests = &objects.manifests;
         collector.check_newest(&objects, streams.contains(&stream))?;
         let pinned = collector.manifests_before_losses(&objects)?;
-        let mut kept_from = 0;
-        if !collector.has_open_setback(stream, &objects, &survey)?
+        let mut first_kept = 0;
+        if !collector.has_undismissed_setback(stream, &objects, &scan)?
             && let Some(pinned) = &pinned
         {
             let result = collector.collect_stream(stream, &objects, pinned);
-            kept_from = tolerate(result, &mut collector.report.faults)?.unwrap_or(0);
+            first_kept =
+                tolerate_object_error(result, &mut collector.report.problems)?.unwrap_or(0);
         }
-        let kept = manifests[kept_from..].iter().map(|it| &it.0);
+        let kept = manifests[first_kept..].iter().map(|it| &it.0);
         for name in kept.chain(pinned.iter().flatten()) {
             collector
                 .windows
                 .insert((name.writer, name.window().start), name.window().end);
         }
     }
-    for (name, uploaded) in deployment.dated(BUNDLES, BundleName::parse)? {
+    for (name, uploaded_at) in deployment.list_with_times(BUNDLES, BundleName::parse)? {
         let mut windows = collector
             .windows
-            .range((name.writer, 0)..=(name.writer, name.number));
+            .range((name.writer, 0)..=(name.writer, name.parse_number));
         let is_needed = windows
             .next_back()
-            .is_some_and(|(_, end)| name.number < *end);
-        if !is_needed && name.time.max(uploaded) < horizon {
+            .is_some_and(|(_, end)| name.parse_number < *end);
+        if !is_needed && name.time.max(uploaded_at) < horizon {
             collector.delete(&name.path())?;
         }
     }
     for store in deployment.stores()? {
         collector.collect_checkpoints(store)?;
     }
-    for of_store in claims.chunk_by(|one, other| one.0.store == other.0.store) {
-        let older = of_store[..of_store.len() - 1].iter();
-        for (claim, _) in older.take_while(|(_, uploaded)| *uploaded < horizon) {
+    for store_claims in claims.chunk_by(|a, b| a.0.store == b.0.store) {
+        let older = store_claims[..store_claims.len() - 1].iter();
+        for (claim, _) in older.take_while(|(_, uploaded_at)| *uploaded_at < horizon) {
             collector.delete(&claim.path())?;
         }
     }
@@ -136,7 +141,7 @@ impl Collector<'_> {
         objects: &StreamObjects,
     ) -> Result<Option<BTreeSet<ManifestName>>, Error> {
         let manifests = objects.manifests.iter().map(|it| it.0);
-        let manifests: Vec<_> = manifests.filter(|it| self.counts(it)).collect();
+        let manifests: Vec<_> = manifests.filter(|it| self.is_not_discarded(it)).collect();
         let newest = manifests.iter().rfind(|it| it.kind != ManifestKind::End);
         let Some(newest) = newest.filter(|_| manifests.len() > 1) else {
             return Ok(Some(BTreeSet::new()));
@@ -144,65 +149,79 @@ impl Collector<'_> {
         // The deltas need not be read: a loss appears in a manifest within six hours, which is
         // shorter than any history.
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
-        let point = tolerate(self.deployment.manifest(newest), &mut reader.faults)?;
-        let mut found: Vec<ArchivedLoss> = Vec::new();
+        let point = tolerate_object_error(self.deployment.manifest(newest), &mut reader.problems)?;
+        let mut found_losses: Vec<ArchivedLoss> = Vec::new();
         if let Some(mut point) = point {
-            point.place = Some(Place {
+            point.position = Some(PointPosition {
                 manifest: *newest,
                 deltas: 0,
             });
-            found = losses::find(&mut reader, &manifests, &point)?;
-            if !found.is_empty() {
+            found_losses = losses::find(&mut reader, &manifests, &point)?;
+            if !found_losses.is_empty() {
                 let names = (point.inventory.account, point.inventory.stream);
                 self.report.with_losses.push(names);
             }
         }
-        self.kept_times.extend(found.iter().map(|it| it.before));
-        let is_known = reader.faults.is_empty();
-        self.report.faults.append(&mut reader.faults);
-        let mut pinned: BTreeSet<_> = found.into_iter().flat_map(|it| it.manifests).collect();
+        self.kept_times
+            .extend(found_losses.iter().map(|it| it.point_time));
+        let is_complete = reader.problems.is_empty();
+        self.report.problems.append(&mut reader.problems);
+        let mut pinned: BTreeSet<_> = found_losses
+            .into_iter()
+            .flat_map(|it| it.manifests)
+            .collect();
         // Pin the newest manifest too, even for a deleted stream, because the search for a loss
         // starts there.
         pinned.extend((!pinned.is_empty()).then_some(*newest));
-        Ok(is_known.then_some(pinned))
+        Ok(is_complete.then_some(pinned))
     }
 
-    fn has_open_setback(
+    fn has_undismissed_setback(
         &mut self,
         stream: u64,
         objects: &StreamObjects,
-        survey: &Survey,
+        scan: &CheckpointScan,
     ) -> Result<bool, Error> {
         let manifests = objects.manifests.iter().map(|it| it.0);
-        let manifests: Vec<_> = manifests.filter(|it| self.counts(it)).collect();
+        let manifests: Vec<_> = manifests.filter(|it| self.is_not_discarded(it)).collect();
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
-        let open = losses::of_setbacks(&mut reader, &manifests, &survey.setbacks(stream))?;
-        self.kept_times.extend(open.iter().map(|it| it.before));
-        if let Some(record) = survey.expected.get(&stream).filter(|_| !open.is_empty()) {
+        let open_setbacks =
+            losses::find_in_setbacks(&mut reader, &manifests, &scan.setbacks(stream))?;
+        self.kept_times
+            .extend(open_setbacks.iter().map(|it| it.point_time));
+        if let Some(record) = scan
+            .expected
+            .get(&stream)
+            .filter(|_| !open_setbacks.is_empty())
+        {
             let names = (record.account.clone(), record.name.clone());
             self.report.with_losses.push(names);
         }
-        Ok(!open.is_empty())
+        Ok(!open_setbacks.is_empty())
     }
 
     /// Checks a stream's newest manifest, and reports any segments that it lists but the bucket
     /// lacks. If the stream is gone without an end marker, also reports it as absent, and closes
     /// the manifest once that is older than the history.
-    fn check_newest(&mut self, objects: &StreamObjects, exists: bool) -> Result<(), Error> {
-        let mut all = objects.manifests.iter();
-        let newest = all.rfind(|it| self.counts(&it.0));
-        let Some((name, uploaded)) = newest.filter(|it| it.0.kind != ManifestKind::End) else {
+    fn check_newest(&mut self, objects: &StreamObjects, stream_exists: bool) -> Result<(), Error> {
+        let mut manifests = objects.manifests.iter();
+        let newest = manifests.rfind(|it| self.is_not_discarded(&it.0));
+        let Some((name, uploaded_at)) = newest.filter(|it| it.0.kind != ManifestKind::End) else {
             return Ok(());
         };
-        let Some(point) = tolerate(self.deployment.manifest(name), &mut self.report.faults)? else {
+        let Some(point) =
+            tolerate_object_error(self.deployment.manifest(name), &mut self.report.problems)?
+        else {
             return Ok(());
         };
         let listed = point.inventory.segments.iter();
-        for lost in listed.filter(|it| !objects.segments.contains(&it.name)) {
-            let fault = self.deployment.missing(&lost.name.path(name.stream));
-            self.report.faults.insert(fault.into());
+        for segment in listed.filter(|it| !objects.segments.contains(&it.name)) {
+            let problem = self
+                .deployment
+                .missing_error(&segment.name.path(name.stream));
+            self.report.problems.insert(problem.into());
         }
-        if exists || name.time > self.own.time {
+        if stream_exists || name.time > self.claim.time {
             return Ok(());
         }
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
@@ -211,29 +230,33 @@ impl Collector<'_> {
         };
         // Memory streams have no archived messages, and vanish whenever a standalone server
         // restarts.
-        if last.next == 1 && reader.faults.is_empty() {
+        if last.next_sequence == 1 && reader.problems.is_empty() {
             let ended = TappedStream::deleted(name.stream, Vec::new());
-            return write_end(&ended, self.deployment, (self.own.time, self.own.writer));
+            return write_end_marker(
+                &ended,
+                self.deployment,
+                (self.claim.time, self.claim.writer),
+            );
         }
         if name.kind != ManifestKind::Closed
-            && name.time.max(*uploaded) < self.horizon
-            && reader.faults.is_empty()
+            && name.time.max(*uploaded_at) < self.horizon
+            && reader.problems.is_empty()
         {
             let closed = ManifestName {
                 generation: name.generation + 1,
                 time: last.time,
-                writer: self.own.writer,
+                writer: self.claim.writer,
                 kind: ManifestKind::Closed,
                 ..*name
             };
             self.deployment.put(&closed.path(), &last.to_manifest())?;
         }
-        self.report.faults.append(&mut reader.faults);
+        self.report.problems.append(&mut reader.problems);
         self.kept_times.insert(last.time);
-        let own = last.inventory;
+        let inventory = last.inventory;
         self.report
             .absent
-            .push((name.stream, own.account, own.stream));
+            .push((name.stream, inventory.account, inventory.stream));
         Ok(())
     }
 
@@ -241,22 +264,32 @@ impl Collector<'_> {
     /// with its base. The exception is another store that has written no later checkpoint.
     fn collect_checkpoints(&mut self, store: u64) -> Result<(), Error> {
         let parse = |it: &str| CheckpointName::parse(store, it);
-        let all = self.deployment.dated(&checkpoints_of(store), parse)?;
+        let checkpoints = self
+            .deployment
+            .list_with_times(&checkpoints_folder(store), parse)?;
         let is_old = |it: &&(CheckpointName, u64)| it.0.time.max(it.1) < self.horizon;
-        let old = &all[..all.iter().take_while(is_old).count()];
-        let counts =
+        let old = &checkpoints[..checkpoints.iter().take_while(is_old).count()];
+        let is_live_writer =
             |it: &&(CheckpointName, u64)| !self.deployment.discarded.contains(&it.0.writer);
-        let kept_from = match old.iter().rfind(counts) {
-            Some((last, _)) if old.len() < all.len() || store == self.own.store => last.base,
+        let first_kept = match old.iter().rfind(is_live_writer) {
+            Some((last, _)) if old.len() < checkpoints.len() || store == self.claim.store => {
+                last.base
+            }
             _ => u64::MAX,
         };
         let mut pinned = BTreeSet::new();
         for time in &self.kept_times {
-            let last = all.iter().filter(counts).rfind(|it| it.0.time <= *time);
-            pinned.extend(last.into_iter().flat_map(|it| [it.0.number, it.0.base]));
+            let last = checkpoints
+                .iter()
+                .filter(is_live_writer)
+                .rfind(|it| it.0.time <= *time);
+            pinned.extend(
+                last.into_iter()
+                    .flat_map(|it| [it.0.parse_number, it.0.base]),
+            );
         }
         for (name, _) in old {
-            if name.number < kept_from && !pinned.contains(&name.number) {
+            if name.parse_number < first_kept && !pinned.contains(&name.parse_number) {
                 self.delete(&name.path())?;
             }
         }
@@ -273,23 +306,23 @@ impl Collector<'_> {
     ) -> Result<usize, Error> {
         let manifests = &objects.manifests;
         let is_old =
-            |(name, uploaded): &(ManifestName, u64)| name.time.max(*uploaded) < self.horizon;
+            |(name, uploaded_at): &(ManifestName, u64)| name.time.max(*uploaded_at) < self.horizon;
         let Some((base, _)) = manifests
             .iter()
-            .rfind(|it| self.counts(&it.0) && is_old(it))
+            .rfind(|it| self.is_not_discarded(&it.0) && is_old(it))
         else {
             return Ok(0);
         };
-        let mut kept_from = manifests.partition_point(|it| it.0.generation < base.generation);
+        let mut first_kept = manifests.partition_point(|it| it.0.generation < base.generation);
         let has_ended =
             base.kind == ManifestKind::End && manifests.last().is_some_and(|it| it.0 == *base);
         if has_ended {
-            kept_from = manifests.len() - 1;
+            first_kept = manifests.len() - 1;
         }
         let stored = &objects.segments;
         let mut needed = BTreeSet::new();
         for (index, (name, _)) in manifests.iter().enumerate() {
-            let is_base = index >= kept_from && name.generation == base.generation;
+            let is_base = index >= first_kept && name.generation == base.generation;
             if is_base && name.kind != ManifestKind::End || pinned.contains(name) {
                 needed.extend(
                     self.deployment
@@ -301,7 +334,7 @@ impl Collector<'_> {
                 );
             }
         }
-        for (name, _) in &manifests[..kept_from] {
+        for (name, _) in &manifests[..first_kept] {
             if !pinned.contains(name) {
                 self.delete(&name.path())?;
             }
@@ -315,10 +348,10 @@ impl Collector<'_> {
         if has_ended && pinned.is_empty() {
             self.delete(&base.path())?;
         }
-        Ok(kept_from)
+        Ok(first_kept)
     }
 
-    fn counts(&self, name: &ManifestName) -> bool {
+    fn is_not_discarded(&self, name: &ManifestName) -> bool {
         !self.deployment.discarded.contains(&name.writer)
     }
 
@@ -329,8 +362,8 @@ impl Collector<'_> {
 }
 
 /// Records that a stream which is no longer in the deployment was deleted at `time`.
-pub fn forget(deployment: &Deployment, stream: u64, time: u64) -> Result<(), Error> {
-    write_end(
+pub fn mark_deleted(deployment: &Deployment, stream: u64, time: u64) -> Result<(), Error> {
+    write_end_marker(
         &TappedStream::deleted(stream, Vec::new()),
         deployment,
         (time, 0),

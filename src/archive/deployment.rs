@@ -28,7 +28,7 @@ pub struct Deployment {
     /// them to resolve a fork.
     pub discarded: BTreeSet<u64>,
     /// Maximum number of concurrent downloads.
-    pub downloads: usize,
+    pub max_downloads: usize,
     pub cache: Option<Arc<dyn Cache>>,
 }
 
@@ -39,7 +39,7 @@ pub trait Cache: Debug + Send + Sync {
     fn put(&self, name: &str, object: &[u8]);
 
     /// Returns whether the object is not cached yet and would be accepted now.
-    fn wants(&self, name: &str) -> bool;
+    fn would_accept(&self, name: &str) -> bool;
 }
 
 /// The objects of one stream, across all writers.
@@ -56,17 +56,17 @@ pub(crate) const BLOCK_BUNDLES: u64 = 1 << (4 * BLOCK_DIGITS);
 
 impl Deployment {
     /// Returns the ids of the deployments in a bucket that have at least one stream.
-    pub fn all(bucket: &dyn Bucket) -> Result<Vec<u64>, Error> {
-        let mut all = Vec::new();
+    pub fn list_ids(bucket: &dyn Bucket) -> Result<Vec<u64>, Error> {
+        let mut items = Vec::new();
         for id in bucket
             .folders("")?
             .iter()
-            .filter_map(|it| names::number(it))
+            .filter_map(|it| names::parse_number(it))
         {
             let has_streams = !bucket.list(&format!("{id:016x}/{STREAMS}"), 1)?.is_empty();
-            all.extend(has_streams.then_some(id));
+            items.extend(has_streams.then_some(id));
         }
-        Ok(all)
+        Ok(items)
     }
 
     /// Opens a deployment without writing anything.
@@ -76,49 +76,52 @@ impl Deployment {
     pub fn open(bucket: Arc<dyn Bucket>, id: u64, key: Option<&str>) -> Result<Deployment, Error> {
         let key = MasterKey::new(key, id);
         let discarded = BTreeSet::new();
-        let mut own = Deployment {
+        let mut deployment = Deployment {
             bucket,
             id,
             key,
             discarded,
-            downloads: 1,
+            max_downloads: 1,
             cache: None,
         };
-        let known = own.names(KEYS, names::number)?;
-        let configured = own.key.id();
-        if !known.is_empty() && !known.contains(&configured) {
+        let key_ids = deployment.list_names(KEYS, names::parse_number)?;
+        let configured_key_id = deployment.key.id();
+        if !key_ids.is_empty() && !key_ids.contains(&configured_key_id) {
             // Key id 0 means no encryption.
-            return Err(Error::Unavailable(match (known.contains(&0), configured) {
+            return Err(Error::Unavailable(match (key_ids.contains(&0), configured_key_id) {
                 (true, _) => "the archive is not encrypted, and a key is configured. A new key needs a new prefix",
                 (_, 0) => "the archive is encrypted, and no key is configured",
                 _ => "the archive is encrypted with a different key. A new key needs a new prefix",
             }.to_owned()));
         }
-        own.discarded = own.names(DISCARDED, names::number)?;
-        Ok(own)
+        deployment.discarded = deployment.list_names(DISCARDED, names::parse_number)?;
+        Ok(deployment)
     }
 
     /// Stores the key's id in the bucket.
     ///
     /// # Errors
     /// Fails on bucket errors, and if another server has stored the id of a different key.
-    pub(crate) fn announce_key(&self) -> Result<(), Error> {
-        self.put_name(&format!("{KEYS}{:016x}", self.key.id()))?;
+    pub(crate) fn publish_key_id(&self) -> Result<(), Error> {
+        self.put_empty(&format!("{KEYS}{:016x}", self.key.id()))?;
         let text =
             "the servers of the cluster have different keys. Give them one key, and a new prefix";
-        match self.names(KEYS, names::number)?.len() {
+        match self.list_names(KEYS, names::parse_number)?.len() {
             0 | 1 => Ok(()),
             _ => Err(Error::Unavailable(text.to_owned())),
         }
     }
 
-    pub(crate) fn has_announced_key(&self) -> Result<bool, Error> {
-        Ok(!self.names(KEYS, names::number)?.is_empty())
+    pub(crate) fn has_key_id(&self) -> Result<bool, Error> {
+        Ok(!self.list_names(KEYS, names::parse_number)?.is_empty())
     }
 
     pub fn streams(&self) -> Result<Vec<u64>, Error> {
         let folders = self.bucket.folders(&self.full_name(STREAMS))?;
-        Ok(folders.iter().filter_map(|it| names::number(it)).collect())
+        Ok(folders
+            .iter()
+            .filter_map(|it| names::parse_number(it))
+            .collect())
     }
 
     /// Returns the objects of all streams, using a single listing.
@@ -127,78 +130,83 @@ impl Deployment {
     }
 
     pub(crate) fn objects_of(&self, stream: u64) -> Result<StreamObjects, Error> {
-        let mut all = self.stream_objects(&format!("{stream:016x}/"))?;
-        Ok(all.remove(&stream).unwrap_or_default())
+        let mut by_stream = self.stream_objects(&format!("{stream:016x}/"))?;
+        Ok(by_stream.remove(&stream).unwrap_or_default())
     }
 
     fn stream_objects(&self, folder: &str) -> Result<BTreeMap<u64, StreamObjects>, Error> {
-        let whole = self.full_name(&format!("{STREAMS}{folder}"));
-        let mut all: BTreeMap<u64, StreamObjects> = BTreeMap::new();
-        for listed in self.bucket.list(&whole, usize::MAX)? {
+        let full_folder = self.full_name(&format!("{STREAMS}{folder}"));
+        let mut by_stream: BTreeMap<u64, StreamObjects> = BTreeMap::new();
+        for listed in self.bucket.list(&full_folder, usize::MAX)? {
             let path = format!("{folder}{}", listed.name);
             let Some((Some(stream), rest)) = path
                 .split_once('/')
-                .map(|(stream, rest)| (names::number(stream), rest))
+                .map(|(stream, rest)| (names::parse_number(stream), rest))
             else {
                 continue;
             };
             let manifest = rest.strip_prefix("manifests/");
             if let Some(name) = manifest.and_then(|it| ManifestName::parse(stream, it)) {
-                let own = all.entry(stream).or_default();
-                own.manifests.push((name, listed.modified));
+                let objects = by_stream.entry(stream).or_default();
+                objects.manifests.push((name, listed.modified));
             } else if let Some(name) = rest.strip_prefix("segments/").and_then(SegmentName::parse) {
-                all.entry(stream).or_default().segments.insert(name);
+                by_stream.entry(stream).or_default().segments.insert(name);
             }
         }
-        all.values_mut().for_each(|it| it.manifests.sort_cold());
-        Ok(all)
+        by_stream
+            .values_mut()
+            .for_each(|it| it.manifests.sort_cold());
+        Ok(by_stream)
     }
 
     /// Lists a writer's bundles from number `block * BLOCK_BUNDLES` up to the next block.
     pub(crate) fn bundle_block(&self, writer: u64, block: u64) -> Result<Vec<BundleName>, Error> {
-        let mut start = names::join(&[writer, block * BLOCK_BUNDLES]);
-        start.truncate(start.len() - BLOCK_DIGITS);
-        let parse = |rest: &str| BundleName::parse(&format!("{start}{rest}"));
-        let all = self.dated(&format!("{BUNDLES}{start}"), parse)?;
-        Ok(all.into_iter().map(|it| it.0).collect())
+        let mut prefix = names::join_numbers(&[writer, block * BLOCK_BUNDLES]);
+        prefix.truncate(prefix.len() - BLOCK_DIGITS);
+        let parse = |rest: &str| BundleName::parse(&format!("{prefix}{rest}"));
+        let listed = self.list_with_times(&format!("{BUNDLES}{prefix}"), parse)?;
+        Ok(listed.into_iter().map(|it| it.0).collect())
     }
 
     /// Returns the stores that have written a checkpoint.
     pub(crate) fn stores(&self) -> Result<Vec<u64>, Error> {
         let folders = self.bucket.folders(&self.full_name(CHECKPOINTS))?;
-        Ok(folders.iter().filter_map(|it| names::number(it)).collect())
+        Ok(folders
+            .iter()
+            .filter_map(|it| names::parse_number(it))
+            .collect())
     }
 
-    /// Returns at least the newest `enough` checkpoints of a store, oldest first, ignoring
+    /// Returns at least the newest `limit` checkpoints of a store, oldest first, ignoring
     /// discarded writers.
     pub(crate) fn checkpoints(
         &self,
         store: u64,
-        enough: usize,
+        limit: usize,
     ) -> Result<Vec<CheckpointName>, Error> {
         let parse = |name: &str| CheckpointName::parse(store, name).map(|it| (it, it.writer));
-        self.newest(&names::checkpoints_of(store), enough, parse)
+        self.newest(&names::checkpoints_folder(store), limit, parse)
     }
 
-    /// Returns at least the newest `enough` objects in a folder, oldest first, ignoring discarded
+    /// Returns at least the newest `limit` objects in a folder, oldest first, ignoring discarded
     /// writers. `parse` returns an object's name and writer.
     fn newest<N: Ord>(
         &self,
         folder: &str,
-        enough: usize,
+        limit: usize,
         parse: impl Fn(&str) -> Option<(N, u64)>,
     ) -> Result<Vec<N>, Error> {
         // Any number of the newest objects may belong to discarded writers, so list everything in
         // that case.
-        let enough = if self.discarded.is_empty() {
-            enough
+        let limit = if self.discarded.is_empty() {
+            limit
         } else {
             usize::MAX
         };
-        let listed = self.bucket.list(&self.full_name(folder), enough)?;
-        let all = listed.iter().filter_map(|it| parse(&it.name));
-        let kept = all.filter(|(_, writer)| !self.discarded.contains(writer));
-        let mut names: Vec<N> = kept.map(|(name, _)| name).collect();
+        let listed = self.bucket.list(&self.full_name(folder), limit)?;
+        let items = listed.iter().filter_map(|it| parse(&it.name));
+        let retained = items.filter(|(_, writer)| !self.discarded.contains(writer));
+        let mut names: Vec<N> = retained.map(|(name, _)| name).collect();
         names.sort_cold();
         Ok(names)
     }
@@ -210,7 +218,7 @@ impl Deployment {
             None => None,
         };
         let base = base.as_ref().map(|(name, content)| (*name, &content[..]));
-        Checkpoint::read(*name, &content, base).ok_or_else(|| self.damaged(&name.path()))
+        Checkpoint::read(*name, &content, base).ok_or_else(|| self.damaged_error(&name.path()))
     }
 
     /// Returns a stream's manifests, oldest first, ignoring discarded writers.
@@ -222,42 +230,42 @@ impl Deployment {
         Ok(self.newest_manifests(stream, 1)?.pop())
     }
 
-    fn newest_manifests(&self, stream: u64, enough: usize) -> Result<Vec<ManifestName>, Error> {
+    fn newest_manifests(&self, stream: u64, limit: usize) -> Result<Vec<ManifestName>, Error> {
         let parse = |name: &str| ManifestName::parse(stream, name).map(|it| (it, it.writer));
-        self.newest(&names::manifests_of(stream), enough, parse)
+        self.newest(&names::manifests_folder(stream), limit, parse)
     }
 
     pub(crate) fn segments(&self, stream: u64) -> Result<BTreeSet<SegmentName>, Error> {
-        self.names(&names::segments_of(stream), SegmentName::parse)
+        self.list_names(&names::segments_folder(stream), SegmentName::parse)
     }
 
     pub fn manifest(&self, name: &ManifestName) -> Result<Point, Error> {
-        Point::of_manifest(name.time, &self.get(&name.path())?)
-            .ok_or_else(|| self.damaged(&name.path()))
+        Point::from_manifest(name.time, &self.get(&name.path())?)
+            .ok_or_else(|| self.damaged_error(&name.path()))
     }
 
     /// Lists a folder in ascending order, with each object's upload time.
-    pub(crate) fn dated<T: Ord>(
+    pub(crate) fn list_with_times<T: Ord>(
         &self,
         folder: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Vec<(T, u64)>, Error> {
         let listed = self.bucket.list(&self.full_name(folder), usize::MAX)?;
-        let mut all: Vec<_> = listed
+        let mut items: Vec<_> = listed
             .iter()
             .filter_map(|it| Some((parse(&it.name)?, it.modified)))
             .collect();
-        all.sort_cold();
-        Ok(all)
+        items.sort_cold();
+        Ok(items)
     }
 
-    pub(crate) fn names<T: Ord>(
+    pub(crate) fn list_names<T: Ord>(
         &self,
         folder: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<BTreeSet<T>, Error> {
         Ok(self
-            .dated(folder, parse)?
+            .list_with_times(folder, parse)?
             .into_iter()
             .map(|(name, _)| name)
             .collect())
@@ -269,13 +277,13 @@ impl Deployment {
             .put(&name, &frames::seal(&self.key, &name, content))
     }
 
-    pub(crate) fn put_bundle(&self, path: &str, parts: &bundles::Parts) -> Result<(), Error> {
+    pub(crate) fn put_bundle(&self, path: &str, parts: &bundles::BundleParts) -> Result<(), Error> {
         let name = self.full_name(path);
         self.bucket.put(&name, &parts.seal(&self.key, &name))
     }
 
     /// Writes an empty object, whose name carries all the information.
-    pub(crate) fn put_name(&self, path: &str) -> Result<(), Error> {
+    pub(crate) fn put_empty(&self, path: &str) -> Result<(), Error> {
         self.put(path, b"")
     }
 
@@ -303,43 +311,45 @@ impl Deployment {
         self.bucket.get_range(&self.full_name(path), range)
     }
 
-    /// Calls `take` with the index and content of each object in order, downloading ahead.
+    /// Calls `on_result` with the index and content of each object in order, downloading ahead.
     pub(crate) fn get_each(
         &self,
         paths: &[String],
-        take: &mut Take<'_, Vec<u8>>,
+        on_result: &mut OnResult<'_, Vec<u8>>,
     ) -> Result<(), Error> {
-        self.fetch_each(paths, &|path| self.get(path), take)
+        self.fetch_each(paths, &|path| self.get(path), on_result)
     }
 
-    /// Runs `fetch` on the items concurrently, and passes the results to `take` in order.
+    /// Runs `fetch` on the items concurrently, and passes the results to `on_result` in order.
     pub(crate) fn fetch_each<I: Sync, T: Send>(
         &self,
         items: &[I],
         fetch: &(dyn Fn(&I) -> Result<T, Error> + Sync),
-        take: &mut Take<'_, T>,
+        on_result: &mut OnResult<'_, T>,
     ) -> Result<(), Error> {
-        let threads = self.downloads.min(items.len());
+        let threads = self.max_downloads.min(items.len());
         if threads <= 1 {
             return items
                 .iter()
                 .enumerate()
-                .try_for_each(|(index, item)| take(index, fetch(item)));
+                .try_for_each(|(index, item)| on_result(index, fetch(item)));
         }
         std::thread::scope(|scope| {
             // The items are dealt to the threads round-robin, so reading the channels in turn
             // yields the results in order.
-            let start = |first: usize| {
-                let (sender, results) = mpsc::sync_channel(0);
-                let mut own = items[first..].iter().step_by(threads);
-                scope.spawn(move || own.all(|item| sender.send(fetch(item)).is_ok()));
-                results
+            let spawn_worker = |first: usize| {
+                let (sender, receivers) = mpsc::sync_channel(0);
+                let mut share = items[first..].iter().step_by(threads);
+                scope.spawn(move || share.all(|item| sender.send(fetch(item)).is_ok()));
+                receivers
             };
-            let results: Vec<_> = (0..threads).map(start).collect();
+            let receivers: Vec<_> = (0..threads).map(spawn_worker).collect();
             (0..items.len()).try_for_each(|index| {
-                take(
+                on_result(
                     index,
-                    results[index % threads].recv().expect("no download panics"),
+                    receivers[index % threads]
+                        .recv()
+                        .expect("no download panics"),
                 )
             })
         })
@@ -352,14 +362,14 @@ impl Deployment {
         };
         let fetch = |path: &String| {
             let name = self.full_name(path);
-            if cache.wants(&name) {
+            if cache.would_accept(&name) {
                 cache.put(&name, &self.bucket.get(&name)?);
             }
             Ok(())
         };
         // A bad object is reported later, by its reader.
         self.fetch_each(paths, &fetch, &mut |_, result| {
-            tolerate(result, &mut BTreeSet::new()).map(drop)
+            tolerate_object_error(result, &mut BTreeSet::new()).map(drop)
         })
     }
 
@@ -367,11 +377,11 @@ impl Deployment {
         self.bucket.delete(&self.full_name(path))
     }
 
-    pub(crate) fn damaged(&self, path: &str) -> Error {
+    pub(crate) fn damaged_error(&self, path: &str) -> Error {
         Error::Damaged(self.full_name(path))
     }
 
-    pub(crate) fn missing(&self, path: &str) -> Error {
+    pub(crate) fn missing_error(&self, path: &str) -> Error {
         Error::Missing(self.full_name(path))
     }
 
@@ -380,17 +390,17 @@ impl Deployment {
     }
 }
 
-type Take<'a, T> = dyn FnMut(usize, Result<T, Error>) -> Result<(), Error> + 'a;
+type OnResult<'a, T> = dyn FnMut(usize, Result<T, Error>) -> Result<(), Error> + 'a;
 
-/// Adds an error about a missing, damaged or rejected object to `faults`, so that work can
+/// Adds an error about a missing, damaged or rejected object to `problems`, so that work can
 /// continue. Other errors are returned.
-pub(crate) fn tolerate<T>(
+pub(crate) fn tolerate_object_error<T>(
     result: Result<T, Error>,
-    faults: &mut BTreeSet<String>,
+    problems: &mut BTreeSet<String>,
 ) -> Result<Option<T>, Error> {
     match result {
-        Err(error) if error.is_of_object() => {
-            faults.insert(error.to_string());
+        Err(error) if error.is_object_error() => {
+            problems.insert(error.to_string());
             Ok(None)
         }
         other => other.map(Some),

@@ -3,20 +3,20 @@
 use crate::bucket::Error;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{Catalog, Chunk, TapError, TapRequest, TappedStream};
+use trunkline_log::tap::{Catalog, TapChunk, TapError, TapRequest, TappedStream};
 
 pub trait Host {
     /// Sends a request to the tap (the feed of changes for the archive) of the stream with this
     /// number, and blocks until its shard responds.
-    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError>;
+    fn request_tap(&self, stream: u64, request: TapRequest) -> Result<TapChunk, TapError>;
 
     /// Sleeps briefly before a request is retried.
-    fn pause(&self);
+    fn sleep_before_retry(&self);
 
     fn now(&self) -> Now;
 
     /// Nanoseconds since the Unix epoch.
-    fn time_of_day(&self) -> u64;
+    fn wall_clock(&self) -> u64;
 
     fn random(&self) -> u64;
 
@@ -49,22 +49,22 @@ pub struct Settings {
     /// Uncompressed size at which a segment or bundle is closed.
     pub object_bytes: usize,
     /// Maximum number of streams that upload segments and manifests concurrently.
-    pub uploads: usize,
+    pub max_uploads: usize,
 }
 
 impl Settings {
     /// Chooses settings so that in-flight objects, both compressed and uncompressed, fit in
     /// `memory` bytes.
-    pub fn within(memory: u64, interval: Duration, history: Duration) -> Settings {
+    pub fn for_memory(memory: u64, interval: Duration, history: Duration) -> Settings {
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         // One upload per 8 MiB of memory.
-        let uploads = (memory >> 23).clamp(2, 8);
-        let object_bytes = (memory / (2 * (uploads + 2))).clamp(256 << 10, 16 << 20);
+        let max_uploads = (memory >> 23).clamp(2, 8);
+        let object_bytes = (memory / (2 * (max_uploads + 2))).clamp(256 << 10, 16 << 20);
         Settings {
             interval,
             history,
             object_bytes,
-            uploads,
+            max_uploads,
         }
     }
 

@@ -40,7 +40,7 @@ pub mod survey;
 mod upload;
 pub mod verify;
 
-pub use bucket::{Bucket, Error, Listed, content_md5};
+pub use bucket::{Bucket, Error, ListedObject, content_md5};
 pub use host::{Host, Settings, StreamListing};
 
 #[cfg(test)]

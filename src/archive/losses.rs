@@ -21,7 +21,7 @@
 //! an operator dismisses the loss.
 
 use crate::bucket::Error;
-use crate::deployment::{Deployment, tolerate};
+use crate::deployment::{Deployment, tolerate_object_error};
 use crate::format::checkpoints::Setback;
 use crate::format::names::{self, DISMISSED, ManifestKind, ManifestName};
 use crate::format::points::Point;
@@ -36,7 +36,7 @@ pub struct ArchivedLoss {
     /// Identifies the loss to `archive resolve --forget`.
     pub id: u64,
     /// The time of the last restore point before the loss.
-    pub before: u64,
+    pub point_time: u64,
     pub messages: u64,
     /// The manifests needed to find that point: the point's own manifest, and the manifest before
     /// each later loss.
@@ -50,7 +50,7 @@ pub fn find(
     manifests: &[ManifestName],
     latest: &Point,
 ) -> Result<Vec<ArchivedLoss>, Error> {
-    let mut search = Search {
+    let mut search = LossSearch {
         reader,
         manifests,
         latest,
@@ -63,31 +63,41 @@ pub fn find(
 }
 
 /// Like [`find`], for the setbacks that checkpoints have recorded for one stream.
-pub(crate) fn of_setbacks(
+pub(crate) fn find_in_setbacks(
     reader: &mut Reader<'_>,
     manifests: &[ManifestName],
     setbacks: &BTreeSet<Setback>,
 ) -> Result<Vec<ArchivedLoss>, Error> {
     let mut found = Vec::new();
     for setback in setbacks {
-        let Some(before) = reader.point(manifests, setback.before)? else {
+        let Some(earlier_point) = reader.point(manifests, setback.last_point_time)? else {
             continue;
         };
-        let manifest = before.place.expect("a point returned by a reader has a position").manifest;
-        let mut later = manifests.iter().filter(|it| it.kind != ManifestKind::End);
-        let after = match later.find(|it| **it > manifest) {
+        let manifest = earlier_point
+            .position
+            .expect("a point returned by a reader has a position")
+            .manifest;
+        let mut later_manifests = manifests.iter().filter(|it| it.kind != ManifestKind::End);
+        let next_point = match later_manifests.find(|it| **it > manifest) {
             Some(name) => reader.point(&[*name], name.time)?,
             None => None,
         };
         // A mirror that starts over either copies the same messages again or lists a loss, so its
         // setback is not reported here.
-        let is_recopying = after.is_some_and(|it| it.states.contains_key(RECOPY_STATE));
-        let messages = before.inventory.alive.range_cardinality(setback.first..);
+        let is_recopying = next_point.is_some_and(|it| it.states.contains_key(RECOPY_STATE));
+        let messages = earlier_point
+            .inventory
+            .alive
+            .range_cardinality(setback.first_lost..);
         if messages > 0 && !is_recopying {
-            let name = names::join(&[manifest.stream, setback.first, setback.before]);
+            let name = names::join_numbers(&[
+                manifest.stream,
+                setback.first_lost,
+                setback.last_point_time,
+            ]);
             found.push(ArchivedLoss {
                 id: fnv_1a_64(name.as_bytes()),
-                before: before.time,
+                point_time: earlier_point.time,
                 messages,
                 manifests: vec![manifest],
             });
@@ -101,31 +111,35 @@ fn without_dismissed(
     mut losses: Vec<ArchivedLoss>,
 ) -> Result<Vec<ArchivedLoss>, Error> {
     if !losses.is_empty() {
-        let dismissed = deployment.names(DISMISSED, names::number)?;
-        losses.retain(|it| !dismissed.contains(&it.id));
+        let dismissed = deployment.list_names(DISMISSED, names::parse_number)?;
+        losses.retain(|loss| !dismissed.contains(&loss.id));
     }
     Ok(losses)
 }
 
 /// Dismisses a loss, so that the restore point before it expires with the history.
 pub fn dismiss(deployment: &Deployment, id: u64) -> Result<(), Error> {
-    deployment.put_name(&format!("{DISMISSED}{id:016x}"))
+    deployment.put_empty(&format!("{DISMISSED}{id:016x}"))
 }
 
 /// Computes the id of a loss. Ids are stored in the bucket, so this function must never change. The
 /// end of the lost range is excluded because a mirror extends it while catching up.
-pub(crate) fn id_of(stream: u64, loss: &Loss) -> u64 {
-    let name = names::join(&[stream, *loss.sequences.start(), loss.found_at]);
+pub(crate) fn loss_id(stream: u64, loss: &Loss) -> u64 {
+    let name = names::join_numbers(&[stream, *loss.sequences.start(), loss.found_at]);
     fnv_1a_64(name.as_bytes())
 }
 
 /// Returns the ids of the losses that `point` lists.
-pub(crate) fn ids_in(stream: u64, point: &Point) -> BTreeSet<u64> {
+pub(crate) fn loss_ids(stream: u64, point: &Point) -> BTreeSet<u64> {
     let losses = point.losses();
-    losses.all().iter().map(|it| id_of(stream, it)).collect()
+    losses
+        .all()
+        .iter()
+        .map(|loss| loss_id(stream, loss))
+        .collect()
 }
 
-struct Search<'s, 'a> {
+struct LossSearch<'s, 'a> {
     reader: &'s mut Reader<'a>,
     manifests: &'s [ManifestName],
     latest: &'s Point,
@@ -134,41 +148,47 @@ struct Search<'s, 'a> {
     found: Vec<ArchivedLoss>,
 }
 
-impl Search<'_, '_> {
+impl LossSearch<'_, '_> {
     /// Examines the losses that `point` lists. `path` holds the manifests that led to `point`.
     fn visit(&mut self, point: &Point, path: &[ManifestName]) -> Result<(), Error> {
-        let own = point.place.expect("a point returned by a reader has a position").manifest;
-        let candidates = self.manifests.iter().copied();
-        let candidates: Vec<_> = candidates
-            .filter(|it| *it <= own && it.kind != ManifestKind::End)
+        let current = point
+            .position
+            .expect("a point returned by a reader has a position")
+            .manifest;
+        let earlier_manifests = self.manifests.iter().copied();
+        let earlier_manifests: Vec<_> = earlier_manifests
+            .filter(|it| *it <= current && it.kind != ManifestKind::End)
             .collect();
         let losses = point.losses();
-        let new = losses.all().iter();
-        let new: Vec<_> = new
-            .filter(|it| self.seen.insert(id_of(own.stream, it)))
+        let new_losses = losses.all().iter();
+        let new_losses: Vec<_> = new_losses
+            .filter(|it| self.seen.insert(loss_id(current.stream, it)))
             .collect();
-        for loss in new {
-            let Some(before) = self.point_before(&candidates, loss)? else {
+        for loss in new_losses {
+            let Some(earlier_point) = self.point_before(&earlier_manifests, loss)? else {
                 continue;
             };
-            let manifest = before.place.expect("a point returned by a reader has a position").manifest;
+            let manifest = earlier_point
+                .position
+                .expect("a point returned by a reader has a position")
+                .manifest;
             let manifests = [path, &[manifest]].concat();
-            let messages = self.count_lost(&before, loss);
+            let messages = self.count_lost(&earlier_point, loss);
             if messages > 0 {
                 self.found.push(ArchivedLoss {
-                    id: id_of(own.stream, loss),
-                    before: before.time,
+                    id: loss_id(current.stream, loss),
+                    point_time: earlier_point.time,
                     messages,
                     manifests: manifests.clone(),
                 });
             }
-            self.visit(&before, &manifests)?;
+            self.visit(&earlier_point, &manifests)?;
         }
         Ok(())
     }
 
-    fn count_lost(&self, before: &Point, loss: &Loss) -> u64 {
-        let mut lost = &before.inventory.alive - &self.latest.inventory.erased;
+    fn count_lost(&self, earlier_point: &Point, loss: &Loss) -> u64 {
+        let mut lost = &earlier_point.inventory.alive - &self.latest.inventory.erased;
         // Messages that the stream still has are not lost. The exception is a fork, after which the
         // same sequences refer to different messages.
         if loss.cause != LossCause::Fork {
@@ -186,19 +206,19 @@ impl Search<'_, '_> {
     ) -> Result<Option<Point>, Error> {
         let count = self.count_manifests_before(manifests, loss)?;
         for name in manifests[..count].iter().rev() {
-            let id = id_of(name.stream, loss);
-            let mut time = None;
-            self.reader.each_point(name, u64::MAX, &mut |point| {
+            let id = loss_id(name.stream, loss);
+            let mut last_time_before_loss = None;
+            self.reader.for_each_point(name, u64::MAX, &mut |point| {
                 // A mirror lists a loss only once it discovers that the mirrored stream lacks the
                 // messages.
                 let is_recopying = point.states.contains_key(RECOPY_STATE)
-                    && point.next <= *loss.sequences.start();
-                if !is_recopying && !ids_in(name.stream, point).contains(&id) {
-                    time = Some(point.time);
+                    && point.next_sequence <= *loss.sequences.start();
+                if !is_recopying && !loss_ids(name.stream, point).contains(&id) {
+                    last_time_before_loss = Some(point.time);
                 }
             })?;
-            if let Some(time) = time {
-                return self.reader.point(&[*name], time);
+            if let Some(last_time_before_loss) = last_time_before_loss {
+                return self.reader.point(&[*name], last_time_before_loss);
             }
         }
         Ok(None)
@@ -216,13 +236,13 @@ impl Search<'_, '_> {
         while !range.is_empty() {
             let name = &manifests[middle];
             let point = self.reader.deployment.manifest(name);
-            let point = tolerate(point, &mut self.reader.faults)?;
-            let id = id_of(name.stream, loss);
+            let point = tolerate_object_error(point, &mut self.reader.problems)?;
+            let id = loss_id(name.stream, loss);
             // Fall back to the timestamp if the manifest is unreadable.
-            let lists_it = point.map_or(name.time >= loss.found_at, |it| {
-                ids_in(name.stream, &it).contains(&id)
+            let lists_loss = point.map_or(name.time >= loss.found_at, |it| {
+                loss_ids(name.stream, &it).contains(&id)
             });
-            if lists_it {
+            if lists_loss {
                 range.end = middle;
             } else {
                 range.start = middle + 1;
@@ -245,6 +265,6 @@ mod tests {
             found_at: 3,
             last_time: 0,
         };
-        assert_eq!(id_of(2, &loss), 0x47f2_5dc8_3a1d_ca45);
+        assert_eq!(loss_id(2, &loss), 0x47f2_5dc8_3a1d_ca45);
     }
 }

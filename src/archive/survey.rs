@@ -10,10 +10,10 @@
 //! - Points and catalogs are chosen by their logical order. Clocks are used only to measure gaps.
 
 use crate::bucket::Error;
-use crate::deployment::{Deployment, StreamObjects, tolerate};
-use crate::format::checkpoints::{Checkpoint, Record, Setback, Upload};
+use crate::deployment::{Deployment, StreamObjects, tolerate_object_error};
+use crate::format::checkpoints::{Checkpoint, Setback, StreamRecord, Upload};
 use crate::format::names::{CheckpointName, ManifestKind, ManifestName, SegmentName};
-use crate::format::points::{Place, Point};
+use crate::format::points::{Point, PointPosition};
 use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,26 +28,26 @@ const ATTEMPTS_MAX: usize = 16;
 
 /// The checkpoints just before and after a point in time.
 #[derive(Debug)]
-pub struct Survey {
+pub struct CheckpointScan {
     /// The time of interest. `u64::MAX` means the end of the archive.
     pub at: u64,
     /// For each store, its last checkpoint up to `at`, and the next one.
     stores: Vec<(Option<Checkpoint>, Option<Checkpoint>)>,
     /// The streams that should exist.
-    pub expected: BTreeMap<u64, Record>,
+    pub expected: BTreeMap<u64, StreamRecord>,
 }
 
 /// The state of one stream according to the bucket and the checkpoints.
 #[derive(Clone, Debug)]
-pub struct StreamFinding {
+pub struct StreamReport {
     pub number: u64,
     pub account: String,
     pub name: String,
     /// Oldest first.
     pub manifests: Vec<ManifestName>,
     /// For a stream that has ended, the last point before its end.
-    pub reached: Option<ReachablePoint>,
-    pub standing: ArchiveStatus,
+    pub last_point: Option<ReachablePoint>,
+    pub status: ArchiveStatus,
     /// Messages that no user removed, but that only earlier points have.
     pub losses: Vec<ArchivedLoss>,
 }
@@ -55,10 +55,10 @@ pub struct StreamFinding {
 /// A stream's last reachable point.
 #[derive(Clone, Debug)]
 pub struct ReachablePoint {
-    pub place: Place,
+    pub position: PointPosition,
     pub time: u64,
     pub messages: u64,
-    pub last: u64,
+    pub last_sequence: u64,
     pub segments: Vec<SegmentName>,
     /// Changes after this time are lost. 0 if messages of any age may be lost.
     pub broken_after: Option<u64>,
@@ -68,7 +68,7 @@ pub struct ReachablePoint {
 /// archive is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArchiveStatus {
-    Whole(u64),
+    Complete(u64),
     /// The stream has no point yet. It was created at this time, just before the target time.
     New(u64),
     /// No server has confirmed the stream since this time.
@@ -98,51 +98,51 @@ impl ArchiveStatus {
     }
 
     /// Whether a restore brings the stream back.
-    pub fn is_restored(self) -> bool {
-        use ArchiveStatus::{Behind, Broken, Gone, Unknown, Whole};
+    pub fn is_restorable(self) -> bool {
+        use ArchiveStatus::{Behind, Broken, Complete, Gone, Unknown};
         matches!(
             self,
-            Whole(_) | Behind(_) | Broken(_) | Gone(_) | Unknown(_)
+            Complete(_) | Behind(_) | Broken(_) | Gone(_) | Unknown(_)
         )
     }
 }
 
 /// Returns the time up to which all the streams are complete, or `None` if any has a gap or a loss.
-pub fn whole_until(findings: &[StreamFinding]) -> Option<u64> {
-    if findings.iter().any(|it| !it.losses.is_empty()) {
+pub fn complete_until(reports: &[StreamReport]) -> Option<u64> {
+    if reports.iter().any(|it| !it.losses.is_empty()) {
         return None;
     }
-    findings
+    reports
         .iter()
-        .try_fold(u64::MAX, |until, it| match it.standing {
-            ArchiveStatus::Whole(own) | ArchiveStatus::New(own) => Some(until.min(own)),
+        .try_fold(u64::MAX, |until, it| match it.status {
+            ArchiveStatus::Complete(time) | ArchiveStatus::New(time) => Some(until.min(time)),
             other => (!other.is_gap()).then_some(until),
         })
 }
 
-impl Survey {
-    /// Reads the checkpoints around `at`. Unreadable ones are added to `faults`.
+impl CheckpointScan {
+    /// Reads the checkpoints around `at`. Unreadable ones are added to `problems`.
     pub fn read(
         deployment: &Deployment,
         at: u64,
-        faults: &mut BTreeSet<String>,
-    ) -> Result<Survey, Error> {
+        problems: &mut BTreeSet<String>,
+    ) -> Result<CheckpointScan, Error> {
         let mut stores = Vec::new();
         for store in deployment.stores()? {
-            stores.push(around(deployment, store, at, faults)?);
+            stores.push(checkpoints_around(deployment, store, at, problems)?);
         }
-        let mut own = Survey {
+        let mut scan = CheckpointScan {
             at,
             stores,
             expected: BTreeMap::new(),
         };
-        own.expected = own.find_expected();
-        Ok(own)
+        scan.expected = scan.find_expected();
+        Ok(scan)
     }
 
-    /// The time of the newest checkpoint up to [`Survey::at`].
+    /// The time of the newest checkpoint up to [`CheckpointScan::at`].
     pub fn newest(&self) -> Option<u64> {
-        self.last_ones().map(|it| it.name.time).max()
+        self.last_checkpoints().map(|it| it.name.time).max()
     }
 
     pub(crate) fn store_count(&self) -> usize {
@@ -150,39 +150,43 @@ impl Survey {
     }
 
     /// The time that the streams' archives should reach. `None` without a checkpoint.
-    fn target(&self) -> Option<u64> {
+    fn target_time(&self) -> Option<u64> {
         let newest = self.newest()?;
         Some(if self.at == u64::MAX { newest } else { self.at })
     }
 
-    fn last_ones(&self) -> impl Iterator<Item = &Checkpoint> {
+    fn last_checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
         self.stores.iter().filter_map(|it| it.0.as_ref())
     }
 
-    fn all(&self) -> impl Iterator<Item = &Checkpoint> {
+    fn all_checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
         self.stores.iter().flat_map(|it| it.0.iter().chain(&it.1))
     }
 
     fn uploads(&self, stream: u64) -> impl Iterator<Item = &Upload> {
-        self.all()
+        self.all_checkpoints()
             .filter_map(move |it| it.records.get(&stream)?.upload.as_ref())
     }
 
     pub(crate) fn setbacks(&self, stream: u64) -> BTreeSet<Setback> {
-        let all = self.uploads(stream).flat_map(|it| &it.setbacks);
-        all.copied().collect()
+        let setbacks = self.uploads(stream).flat_map(|it| &it.setbacks);
+        setbacks.copied().collect()
     }
 
     /// The nanoseconds that a change may take to reach the bucket.
     fn slack(&self) -> u64 {
-        let interval = self.all().map(|it| it.interval).max().unwrap_or(0);
+        let interval = self
+            .all_checkpoints()
+            .map(|it| it.interval)
+            .max()
+            .unwrap_or(0);
         interval
             .saturating_mul(SLACK_INTERVALS)
             .saturating_add(SECOND)
     }
 
     /// Returns the deadline for an idle server's next checkpoint after `checkpoint`.
-    fn due_after(&self, checkpoint: &Checkpoint) -> u64 {
+    fn next_checkpoint_due(&self, checkpoint: &Checkpoint) -> u64 {
         let heartbeat = checkpoint
             .interval
             .saturating_mul(HEARTBEAT_INTERVALS.into());
@@ -192,23 +196,29 @@ impl Survey {
 
     /// Returns the streams in the latest catalog of any running server, plus streams that a server
     /// found in its store and has not yet added to that catalog.
-    fn find_expected(&self) -> BTreeMap<u64, Record> {
+    fn find_expected(&self) -> BTreeMap<u64, StreamRecord> {
         let Some(newest) = self.newest() else {
             return BTreeMap::new();
         };
         // A server counts as running if its next checkpoint is not overdue.
-        let running = || self.last_ones().filter(|it| self.due_after(it) >= newest);
-        let catalog = running().map(|it| it.catalog).max();
-        let latest = running().filter(|it| Some(it.catalog) == catalog);
+        let running = || {
+            self.last_checkpoints()
+                .filter(|it| self.next_checkpoint_due(it) >= newest)
+        };
+        let catalog_revision = running().map(|it| it.catalog_revision).max();
+        let latest = running().filter(|it| Some(it.catalog_revision) == catalog_revision);
         let later = self.stores.iter().filter_map(|it| it.1.as_ref());
         let later = later.flat_map(|it| &it.records);
-        let known: BTreeSet<&u64> = self.last_ones().flat_map(|it| it.records.keys()).collect();
+        let known: BTreeSet<&u64> = self
+            .last_checkpoints()
+            .flat_map(|it| it.records.keys())
+            .collect();
         let created = later.filter(|it| it.1.created <= self.at && !known.contains(it.0));
-        let found = running()
+        let uncatalogued = running()
             .flat_map(|it| &it.records)
             .filter(|it| it.1.created == 0);
         created
-            .chain(found)
+            .chain(uncatalogued)
             .chain(latest.flat_map(|it| &it.records))
             .map(|(number, record)| (*number, record.clone()))
             .collect()
@@ -216,11 +226,11 @@ impl Survey {
 
     /// Returns the expected streams that no recent checkpoint confirms as current, each with the
     /// time up to which it is complete. Trusts the checkpoints, and reads no other object.
-    pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &Record, Option<u64>)> {
+    pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &StreamRecord, Option<u64>)> {
         self.expected.iter().filter_map(|(&number, record)| {
-            let upload = self.uploads(number).max_by_key(|it| it.whole_until);
-            let reached = upload.map(ReachablePoint::of_upload);
-            match self.judge(number, reached.as_ref()) {
+            let upload = self.uploads(number).max_by_key(|it| it.current_until);
+            let last_point = upload.map(ReachablePoint::from_upload);
+            match self.classify(number, last_point.as_ref()) {
                 _ if record.is_excluded => None,
                 ArchiveStatus::Behind(until) => Some((number, record, Some(until))),
                 ArchiveStatus::Missing(_) => Some((number, record, None)),
@@ -229,21 +239,26 @@ impl Survey {
         })
     }
 
-    /// Examines all streams. With `reads_points`, reads each stream's manifest and deltas.
+    /// Examines all streams. With `read_points`, reads each stream's manifest and deltas.
     /// Otherwise trusts the checkpoint, provided that the objects exist.
     pub fn all_streams(
         &self,
         reader: &mut Reader<'_>,
-        reads_points: bool,
-    ) -> Result<Vec<StreamFinding>, Error> {
+        read_points: bool,
+    ) -> Result<Vec<StreamReport>, Error> {
         let mut objects = reader.deployment.all_stream_objects()?;
         for number in self.expected.keys() {
             objects.entry(*number).or_default();
         }
-        if reads_points {
+        if read_points {
             let mut paths = Vec::new();
-            for own in objects.values() {
-                for (name, _) in own.manifests.iter().rev().filter(|it| it.0.time <= self.at) {
+            for stream_objects in objects.values() {
+                for (name, _) in stream_objects
+                    .manifests
+                    .iter()
+                    .rev()
+                    .filter(|it| it.0.time <= self.at)
+                {
                     paths.push(name.path());
                     if name.kind != ManifestKind::End {
                         break;
@@ -252,22 +267,22 @@ impl Survey {
             }
             reader.deployment.prefetch(&paths)?;
         }
-        let mut all = Vec::new();
+        let mut reports = Vec::new();
         for (number, objects) in &objects {
-            all.extend(self.stream(reader, *number, objects, reads_points)?);
+            reports.extend(self.examine_stream(reader, *number, objects, read_points)?);
         }
-        self.settle(reader, all)
+        self.finalize(reader, reports)
     }
 
-    /// Examines the streams whose account and name satisfy `is_wanted`.
+    /// Examines the streams whose account and name satisfy `is_selected`.
     pub fn named_streams(
         &self,
         reader: &mut Reader<'_>,
-        is_wanted: &dyn Fn(&str, &str) -> bool,
-    ) -> Result<Vec<StreamFinding>, Error> {
+        is_selected: &dyn Fn(&str, &str) -> bool,
+    ) -> Result<Vec<StreamReport>, Error> {
         let expected = self.expected.iter();
         let mut numbers: Vec<u64> = expected
-            .filter(|it| is_wanted(&it.1.account, &it.1.name))
+            .filter(|it| is_selected(&it.1.account, &it.1.name))
             .map(|it| *it.0)
             .collect();
         let deployment = reader.deployment;
@@ -285,164 +300,188 @@ impl Survey {
             }
         }
         let fetch = |name: &ManifestName| deployment.manifest(name);
-        deployment.fetch_each(&newest, &fetch, &mut |place, point| {
-            let own = tolerate(point, &mut reader.faults)?.map(|it| it.inventory);
-            let is_it = own.is_some_and(|it| is_wanted(&it.account, &it.stream));
-            numbers.extend(is_it.then_some(newest[place].stream));
+        deployment.fetch_each(&newest, &fetch, &mut |index, point| {
+            let inventory =
+                tolerate_object_error(point, &mut reader.problems)?.map(|it| it.inventory);
+            let is_match = inventory.is_some_and(|it| is_selected(&it.account, &it.stream));
+            numbers.extend(is_match.then_some(newest[index].stream));
             Ok(())
         })?;
-        let mut all = Vec::new();
+        let mut reports = Vec::new();
         for number in numbers {
-            all.extend(self.stream(reader, number, &deployment.objects_of(number)?, true)?);
+            reports.extend(self.examine_stream(
+                reader,
+                number,
+                &deployment.objects_of(number)?,
+                true,
+            )?);
         }
-        self.settle(reader, all)
+        self.finalize(reader, reports)
     }
 
-    fn settle(
+    fn finalize(
         &self,
         reader: &mut Reader<'_>,
-        mut all: Vec<StreamFinding>,
-    ) -> Result<Vec<StreamFinding>, Error> {
-        supersede(&mut all);
-        let times = all.iter().filter_map(|it| Some(it.reached.as_ref()?.time));
+        mut reports: Vec<StreamReport>,
+    ) -> Result<Vec<StreamReport>, Error> {
+        supersede(&mut reports);
+        let times = reports
+            .iter()
+            .filter_map(|it| Some(it.last_point.as_ref()?.time));
         let latest = times.max().unwrap_or(0);
         // Running servers write restore points while the bucket is being listed, so reread the
         // checkpoints before declaring them missing.
         if self.lacks_checkpoint_for(latest)
-            && Survey::read(reader.deployment, self.at, &mut BTreeSet::new())?
+            && CheckpointScan::read(reader.deployment, self.at, &mut BTreeSet::new())?
                 .lacks_checkpoint_for(latest)
         {
-            for one in &mut all {
-                if let ArchiveStatus::Whole(time) | ArchiveStatus::Behind(time) = one.standing {
-                    one.standing = ArchiveStatus::Unknown(time);
+            for report in &mut reports {
+                if let ArchiveStatus::Complete(time) | ArchiveStatus::Behind(time) = report.status {
+                    report.status = ArchiveStatus::Unknown(time);
                 }
             }
         }
-        Ok(all)
+        Ok(reports)
     }
 
     /// Returns whether a restore point at `time` is much newer than all checkpoints. If so,
     /// checkpoints were lost, or a release without checkpoints continued the archive.
     fn lacks_checkpoint_for(&self, time: u64) -> bool {
-        let due = self.last_ones().map(|it| self.due_after(it)).max();
+        let due = self
+            .last_checkpoints()
+            .map(|it| self.next_checkpoint_due(it))
+            .max();
         due.is_some_and(|due| time > due)
     }
 
     /// Returns the time up to which the stream is known to have matched `point`.
     pub fn confirmed_until(&self, point: &Point) -> u64 {
-        let place = point.place.expect("a point returned by a reader has a position");
-        let uploads = self.uploads(place.manifest.stream);
-        let own = uploads.filter(|it| it.place() == place);
-        own.map(|it| it.whole_until).fold(point.time, u64::max)
+        let position = point
+            .position
+            .expect("a point returned by a reader has a position");
+        let uploads = self.uploads(position.manifest.stream);
+        let matching = uploads.filter(|it| it.position() == position);
+        matching
+            .map(|it| it.current_until)
+            .fold(point.time, u64::max)
     }
 
     /// Examines one stream. Returns `None` if it did not exist yet.
-    fn stream(
+    fn examine_stream(
         &self,
         reader: &mut Reader<'_>,
         number: u64,
         objects: &StreamObjects,
-        reads_points: bool,
-    ) -> Result<Option<StreamFinding>, Error> {
-        self.uploads(number).for_each(|it| reader.learn(it));
+        read_points: bool,
+    ) -> Result<Option<StreamReport>, Error> {
+        self.uploads(number)
+            .for_each(|it| reader.add_known_bundles(it));
         let manifests = self.manifests(reader.deployment, number, objects);
         let record = self.expected.get(&number);
         let (account, name) = record
             .map(|it| (it.account.clone(), it.name.clone()))
             .unwrap_or_default();
-        let mut own = StreamFinding {
+        let mut report = StreamReport {
             number,
             account,
             name,
             manifests,
-            reached: None,
-            standing: ArchiveStatus::Excluded,
+            last_point: None,
+            status: ArchiveStatus::Excluded,
             losses: Vec::new(),
         };
-        let past = own.manifests.iter().rposition(|it| it.time <= self.at);
-        let past = &own.manifests[..past.map_or(0, |it| it + 1)];
-        let ends = past
+        let past = report.manifests.iter().rposition(|it| it.time <= self.at);
+        let past = &report.manifests[..past.map_or(0, |it| it + 1)];
+        let end_markers = past
             .iter()
             .rev()
             .take_while(|it| it.kind == ManifestKind::End);
-        let (points, ends) = past.split_at(past.len() - ends.count());
+        let (points, end_markers) = past.split_at(past.len() - end_markers.count());
         let deployment = reader.deployment;
-        if let Some(end) = ends.last()
-            && (!reads_points
-                || tolerate(deployment.get(&end.path()), &mut reader.faults)?.is_some())
+        if let Some(end) = end_markers.last()
+            && (!read_points
+                || tolerate_object_error(deployment.get(&end.path()), &mut reader.problems)?
+                    .is_some())
         {
             // A missing object of a deleted stream is not an error, so discard the problems that
             // the following reads add.
-            let faults = std::mem::take(&mut reader.faults);
+            let problems = std::mem::take(&mut reader.problems);
             let last = &points[points.len().saturating_sub(1)..];
             let at = last
                 .first()
-                .filter(|_| reads_points)
-                .map_or(ends[0].time, |it| it.time);
+                .filter(|_| read_points)
+                .map_or(end_markers[0].time, |it| it.time);
             if let Some(point) = reader.point(last, at)? {
-                own.reached = Some(ReachablePoint::of_point(&point));
-                own.losses = losses::find(reader, points, &point)?;
-                own.account = point.inventory.account;
-                own.name = point.inventory.stream;
+                report.last_point = Some(ReachablePoint::from_point(&point));
+                report.losses = losses::find(reader, points, &point)?;
+                report.account = point.inventory.account;
+                report.name = point.inventory.stream;
             }
-            reader.faults = faults;
+            reader.problems = problems;
             // If the stream is still expected well after its end marker, it was only temporarily
             // excluded, and should have new points.
-            let is_back = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
-            own.standing = match record {
+            let has_returned = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
+            report.status = match record {
                 Some(record) if record.is_excluded => ArchiveStatus::Excluded,
-                Some(_) if is_back => ArchiveStatus::Missing(end.time),
-                _ => ArchiveStatus::Deleted(ends[0].time),
+                Some(_) if has_returned => ArchiveStatus::Missing(end.time),
+                _ => ArchiveStatus::Deleted(end_markers[0].time),
             };
-            return Ok(Some(own));
+            return Ok(Some(report));
         }
-        if !reads_points && record.is_some() {
-            own.reached = self.recorded(reader, points, objects)?;
+        if !read_points && record.is_some() {
+            report.last_point = self.recorded_point(reader, points, objects)?;
         }
-        if own.reached.is_none()
+        if report.last_point.is_none()
             && let Some(point) = reader.point(points, self.at)?
         {
-            own.reached = Some(ReachablePoint::of_point(&point));
-            own.losses = losses::find(reader, points, &point)?;
-            own.account = point.inventory.account;
-            own.name = point.inventory.stream;
+            report.last_point = Some(ReachablePoint::from_point(&point));
+            report.losses = losses::find(reader, points, &point)?;
+            report.account = point.inventory.account;
+            report.name = point.inventory.stream;
         }
-        if let Some(reached) = &mut own.reached {
+        if let Some(last_point) = &mut report.last_point {
             let mut setbacks = self.setbacks(number);
-            setbacks.retain(|it| it.before < reached.time);
-            own.losses
-                .extend(losses::of_setbacks(reader, points, &setbacks)?);
-            for lost in reached
+            setbacks.retain(|it| it.last_point_time < last_point.time);
+            report
+                .losses
+                .extend(losses::find_in_setbacks(reader, points, &setbacks)?);
+            for segment in last_point
                 .segments
                 .iter()
                 .filter(|it| !objects.segments.contains(it))
             {
-                reader
-                    .faults
-                    .insert(reader.deployment.missing(&lost.path(number)).into());
-                reached.broken_after = Some(0);
+                reader.problems.insert(
+                    reader
+                        .deployment
+                        .missing_error(&segment.path(number))
+                        .into(),
+                );
+                last_point.broken_after = Some(0);
             }
         }
-        if own.reached.is_none() && record.is_none() {
-            if own.manifests.is_empty() && self.target().is_none() && objects.manifests.is_empty() {
-                reader.faults.insert(format!(
+        if report.last_point.is_none() && record.is_none() {
+            if report.manifests.is_empty()
+                && self.target_time().is_none()
+                && objects.manifests.is_empty()
+            {
+                reader.problems.insert(format!(
                     "streams/{number:016x} has no manifest: its first upload has not finished, or \
                      its manifests are lost"
                 ));
             }
             return Ok(None);
         }
-        own.standing = match (
-            self.judge(number, own.reached.as_ref()),
-            own.manifests.last(),
+        report.status = match (
+            self.classify(number, report.last_point.as_ref()),
+            report.manifests.last(),
         ) {
             // A stream leaves the catalog before its end marker is written.
             (ArchiveStatus::Gone(_), Some(end)) if end.kind == ManifestKind::End => {
                 ArchiveStatus::Deleted(end.time)
             }
-            (standing, _) => standing,
+            (status, _) => status,
         };
-        Ok(Some(own))
+        Ok(Some(report))
     }
 
     /// Returns a stream's manifests, ignoring discarded writers, plus missing manifests that a
@@ -453,62 +492,68 @@ impl Survey {
         number: u64,
         objects: &StreamObjects,
     ) -> Vec<ManifestName> {
-        let counts = |it: &ManifestName| !deployment.discarded.contains(&it.writer);
-        let mut all: BTreeSet<_> = objects
+        let is_live_writer = |it: &ManifestName| !deployment.discarded.contains(&it.writer);
+        let mut names: BTreeSet<_> = objects
             .manifests
             .iter()
             .map(|it| it.0)
-            .filter(counts)
+            .filter(is_live_writer)
             .collect();
-        let last = all.iter().rfind(|it| it.time <= self.at).copied();
-        let named = self.uploads(number).map(|it| it.manifest).filter(counts);
+        let last = names.iter().rfind(|it| it.time <= self.at).copied();
+        let named = self
+            .uploads(number)
+            .map(|it| it.manifest)
+            .filter(is_live_writer);
         // Do this only for expected streams, because the collector has deleted all objects of a
         // stream that ended long ago.
         let named = named.filter(|_| self.expected.contains_key(&number));
-        all.extend(
+        names.extend(
             named.filter(|it| it.time <= self.at && last.is_none_or(|last| follows(it, &last))),
         );
-        all.into_iter().collect()
+        names.into_iter().collect()
     }
 
     /// Returns the point that a checkpoint records for the last of `manifests`, if its objects
     /// exist.
-    fn recorded(
+    fn recorded_point(
         &self,
         reader: &mut Reader<'_>,
         manifests: &[ManifestName],
         objects: &StreamObjects,
     ) -> Result<Option<ReachablePoint>, Error> {
-        let is_there = |name: &&ManifestName| objects.manifests.iter().any(|it| it.0 == **name);
-        let Some(name) = manifests.last().filter(is_there) else {
+        let exists = |name: &&ManifestName| objects.manifests.iter().any(|it| it.0 == **name);
+        let Some(name) = manifests.last().filter(exists) else {
             return Ok(None);
         };
         let uploads = self.uploads(name.stream);
         let upload = uploads.filter(|it| it.manifest == *name && it.time <= self.at);
         // The points of a stream with losses must be read, to count the lost messages.
-        let upload = upload.max_by_key(|it| it.place());
+        let upload = upload.max_by_key(|it| it.position());
         let Some(upload) = upload.filter(|it| it.losses == Some(0)) else {
             return Ok(None);
         };
-        let there = reader.window(name, self.at)?;
-        let there = there.iter().filter(|it| upload.bundles.contains(it.number));
-        let is_whole = upload.segments.is_some() && there.count() as u64 == upload.bundles.len();
-        Ok(is_whole.then(|| ReachablePoint::of_upload(upload)))
+        let existing = reader.candidate_bundles(name, self.at)?;
+        let existing = existing
+            .iter()
+            .filter(|it| upload.bundles.contains(it.parse_number));
+        let is_complete =
+            upload.segments.is_some() && existing.count() as u64 == upload.bundles.len();
+        Ok(is_complete.then(|| ReachablePoint::from_upload(upload)))
     }
 
-    fn judge(&self, number: u64, reached: Option<&ReachablePoint>) -> ArchiveStatus {
+    fn classify(&self, number: u64, last_point: Option<&ReachablePoint>) -> ArchiveStatus {
         let record = self.expected.get(&number);
-        let (Some(target), slack) = (self.target(), self.slack()) else {
-            return match reached {
+        let (Some(target), slack) = (self.target_time(), self.slack()) else {
+            return match last_point {
                 Some(ReachablePoint {
                     broken_after: Some(time),
                     ..
                 }) => ArchiveStatus::Broken(*time),
-                _ => ArchiveStatus::Unknown(reached.map_or(0, |it| it.time)),
+                _ => ArchiveStatus::Unknown(last_point.map_or(0, |it| it.time)),
             };
         };
         let mut past = self.uploads(number).filter(|it| it.time <= self.at);
-        let Some(reached) = reached else {
+        let Some(last_point) = last_point else {
             let created = record.map_or(0, |it| it.created);
             return match record {
                 Some(record) if record.is_excluded => ArchiveStatus::Excluded,
@@ -518,75 +563,82 @@ impl Survey {
                 _ => ArchiveStatus::Missing(created),
             };
         };
-        let own = reached.place;
+        let point_position = last_point.position;
         let is_lost = |it: &Upload| {
-            if it.manifest == own.manifest {
-                it.place() > own
+            if it.manifest == point_position.manifest {
+                it.position() > point_position
             } else {
-                follows(&it.manifest, &own.manifest)
+                follows(&it.manifest, &point_position.manifest)
             }
         };
-        if reached.broken_after.is_some() || record.is_some() && past.any(is_lost) {
-            return ArchiveStatus::Broken(reached.broken_after.unwrap_or(reached.time));
+        if last_point.broken_after.is_some() || record.is_some() && past.any(is_lost) {
+            return ArchiveStatus::Broken(last_point.broken_after.unwrap_or(last_point.time));
         }
-        let confirmed = self.uploads(number).filter(|it| it.place() == own);
+        let confirmed = self
+            .uploads(number)
+            .filter(|it| it.position() == point_position);
         let until = confirmed
-            .map(|it| it.whole_until)
-            .fold(reached.time, u64::max)
+            .map(|it| it.current_until)
+            .fold(last_point.time, u64::max)
             .min(self.at);
         let is_recent = until.saturating_add(slack) >= target;
-        let is_known = || self.last_ones().any(|it| it.records.contains_key(&number));
+        let is_known = || {
+            self.last_checkpoints()
+                .any(|it| it.records.contains_key(&number))
+        };
         match record {
             Some(record) if record.is_excluded => ArchiveStatus::Excluded,
-            Some(_) if is_recent || self.is_idle(number, own, target) => {
-                ArchiveStatus::Whole(until)
+            Some(_) if is_recent || self.is_idle(number, point_position, target) => {
+                ArchiveStatus::Complete(until)
             }
             Some(_) => ArchiveStatus::Behind(until),
             // No checkpoint has been written since the stream was created.
-            None if reached.time.saturating_add(slack) >= self.newest().unwrap_or(0)
+            None if last_point.time.saturating_add(slack) >= self.newest().unwrap_or(0)
                 && !is_known() =>
             {
-                ArchiveStatus::Whole(until)
+                ArchiveStatus::Complete(until)
             }
-            None if reached.last == 0 => ArchiveStatus::Superseded,
+            None if last_point.last_sequence == 0 => ArchiveStatus::Superseded,
             None => ArchiveStatus::Gone(until),
         }
     }
 
     /// Returns whether a server confirmed the point in its last checkpoint, and its next checkpoint
     /// is not yet due.
-    fn is_idle(&self, number: u64, place: Place, target: u64) -> bool {
+    fn is_idle(&self, number: u64, position: PointPosition, target: u64) -> bool {
         self.stores.iter().any(|(last, next)| {
             let Some(last) = last else {
                 return false;
             };
             let upload = last.records.get(&number).and_then(|it| it.upload.as_ref());
             let failed = next.as_ref().and_then(|it| it.failed_since);
-            upload.is_some_and(|it| it.place() == place && it.whole_until >= last.name.time)
-                && self.due_after(last) >= target
+            upload.is_some_and(|it| it.position() == position && it.current_until >= last.name.time)
+                && self.next_checkpoint_due(last) >= target
                 && failed.is_none_or(|since| since >= target)
         })
     }
 }
 
 impl ReachablePoint {
-    fn of_point(point: &Point) -> ReachablePoint {
+    fn from_point(point: &Point) -> ReachablePoint {
         ReachablePoint {
-            place: point.place.expect("a point returned by a reader has a position"),
+            position: point
+                .position
+                .expect("a point returned by a reader has a position"),
             time: point.time,
             messages: point.inventory.alive.len(),
-            last: point.next - 1,
+            last_sequence: point.next_sequence - 1,
             segments: point.needed_segments().collect(),
             broken_after: point.broken_after,
         }
     }
 
-    fn of_upload(upload: &Upload) -> ReachablePoint {
+    fn from_upload(upload: &Upload) -> ReachablePoint {
         ReachablePoint {
-            place: upload.place(),
+            position: upload.position(),
             time: upload.time,
             messages: upload.messages,
-            last: upload.last,
+            last_sequence: upload.last_sequence,
             segments: upload.segments.as_deref().unwrap_or_default().to_vec(),
             broken_after: None,
         }
@@ -595,36 +647,41 @@ impl ReachablePoint {
 
 /// Returns whether `manifest` succeeds `other`. After a loss, generations restart from the newest
 /// surviving manifest, so an older manifest of another writer may have a higher generation.
-fn follows(one: &ManifestName, other: &ManifestName) -> bool {
-    one > other && (one.writer == other.writer || one.time > other.time)
+fn follows(manifest: &ManifestName, other: &ManifestName) -> bool {
+    manifest > other && (manifest.writer == other.writer || manifest.time > other.time)
 }
 
 /// Resolves duplicate stream names within an account: an expected stream supersedes one that is
 /// gone, and a later one supersedes an earlier one. Unless a user deleted the superseded stream,
 /// its messages count as a loss.
-fn supersede(all: &mut [StreamFinding]) {
-    let rank = |it: &StreamFinding| {
-        let is_gone = matches!(it.standing, ArchiveStatus::Gone(_));
-        (!is_gone, it.reached.as_ref().map(|it| it.time), it.number)
+fn supersede(reports: &mut [StreamReport]) {
+    let rank = |it: &StreamReport| {
+        let is_gone = matches!(it.status, ArchiveStatus::Gone(_));
+        (
+            !is_gone,
+            it.last_point.as_ref().map(|it| it.time),
+            it.number,
+        )
     };
     let mut best = BTreeMap::new();
-    for one in all.iter().filter(|it| it.standing.is_restored()) {
-        let own = best
-            .entry((one.account.clone(), one.name.clone()))
+    for report in reports.iter().filter(|it| it.status.is_restorable()) {
+        let best_rank = best
+            .entry((report.account.clone(), report.name.clone()))
             .or_default();
-        *own = rank(one).max(*own);
+        *best_rank = rank(report).max(*best_rank);
     }
-    for one in all.iter_mut().filter(|it| it.standing.is_restored()) {
-        if best[&(one.account.clone(), one.name.clone())] != rank(one) {
-            one.standing = ArchiveStatus::Superseded;
-            let is_deleted = (one.manifests.last()).is_some_and(|it| it.kind == ManifestKind::End);
-            let reached = one.reached.as_ref();
-            if let Some(reached) = reached.filter(|it| it.messages > 0 && !is_deleted) {
-                one.losses.push(ArchivedLoss {
-                    id: one.number,
-                    before: reached.time,
-                    messages: reached.messages,
-                    manifests: vec![reached.place.manifest],
+    for report in reports.iter_mut().filter(|it| it.status.is_restorable()) {
+        if best[&(report.account.clone(), report.name.clone())] != rank(report) {
+            report.status = ArchiveStatus::Superseded;
+            let is_deleted =
+                (report.manifests.last()).is_some_and(|it| it.kind == ManifestKind::End);
+            let last_point = report.last_point.as_ref();
+            if let Some(last_point) = last_point.filter(|it| it.messages > 0 && !is_deleted) {
+                report.losses.push(ArchivedLoss {
+                    id: report.number,
+                    point_time: last_point.time,
+                    messages: last_point.messages,
+                    manifests: vec![last_point.position.manifest],
                 });
             }
         }
@@ -632,33 +689,33 @@ fn supersede(all: &mut [StreamFinding]) {
 }
 
 /// Returns a store's last checkpoint up to time `at`, and the next one.
-pub(crate) fn around(
+pub(crate) fn checkpoints_around(
     deployment: &Deployment,
     store: u64,
     at: u64,
-    faults: &mut BTreeSet<String>,
+    problems: &mut BTreeSet<String>,
 ) -> Result<(Option<Checkpoint>, Option<Checkpoint>), Error> {
     if at == u64::MAX {
         let newest = deployment.checkpoints(store, 1)?;
-        if let Some(found) = first_readable(deployment, newest.iter().rev().take(1), faults)? {
+        if let Some(found) = first_readable(deployment, newest.iter().rev().take(1), problems)? {
             return Ok((Some(found), None));
         }
     }
-    let all = deployment.checkpoints(store, usize::MAX)?;
-    let split = all
+    let names = deployment.checkpoints(store, usize::MAX)?;
+    let split = names
         .iter()
         .rposition(|it| it.time <= at)
         .map_or(0, |it| it + 1);
     Ok((
-        first_readable(deployment, all[..split].iter().rev(), faults)?,
-        first_readable(deployment, all[split..].iter(), faults)?,
+        first_readable(deployment, names[..split].iter().rev(), problems)?,
+        first_readable(deployment, names[split..].iter(), problems)?,
     ))
 }
 
 fn first_readable<'a>(
     deployment: &Deployment,
     names: impl Iterator<Item = &'a CheckpointName>,
-    faults: &mut BTreeSet<String>,
+    problems: &mut BTreeSet<String>,
 ) -> Result<Option<Checkpoint>, Error> {
     let mut attempts = 0;
     let mut lost_base = None;
@@ -670,13 +727,13 @@ fn first_readable<'a>(
         let result = deployment.checkpoint(name);
         // If the error names another object, the checkpoint's base is unreadable. Skip the other
         // checkpoints on that base.
-        if let Err(Error::Missing(object) | Error::Damaged(object) | Error::Refused(object, _)) =
+        if let Err(Error::Missing(object) | Error::Damaged(object) | Error::Rejected(object, _)) =
             &result
             && !object.ends_with(&name.path())
         {
             lost_base = Some(name.base);
         }
-        if let Some(found) = tolerate(result, faults)? {
+        if let Some(found) = tolerate_object_error(result, problems)? {
             return Ok(Some(found));
         }
     }

@@ -11,9 +11,9 @@ pub struct Backoff {
     next_at: Now,
 }
 
-const FREE_ATTEMPTS: u32 = 3;
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const IMMEDIATE_ATTEMPTS: u32 = 3;
+const DELAY_MIN: Duration = Duration::from_millis(250);
+const DELAY_MAX: Duration = Duration::from_secs(30);
 /// Time without an attempt after which the loop is assumed to have succeeded.
 const RESET_AFTER: Duration = Duration::from_secs(60);
 
@@ -27,16 +27,16 @@ impl Backoff {
             self.attempts = 0;
         }
         self.attempts = self.attempts.saturating_add(1);
-        let pause = match self.attempts.checked_sub(FREE_ATTEMPTS) {
-            Some(doublings) => (PAUSE_MIN * (1 << doublings.min(8))).min(PAUSE_MAX),
+        let delay = match self.attempts.checked_sub(IMMEDIATE_ATTEMPTS) {
+            Some(doublings) => (DELAY_MIN * (1 << doublings.min(8))).min(DELAY_MAX),
             None => Duration::ZERO,
         };
-        self.next_at = now.after(pause);
+        self.next_at = now.after(delay);
         true
     }
 
     /// When the next attempt is allowed.
-    pub fn next_time(&self) -> Now {
+    pub fn next_attempt_at(&self) -> Now {
         self.next_at
     }
 

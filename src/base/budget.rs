@@ -14,66 +14,68 @@ use std::cell::Cell;
 /// The remaining steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    left: i64,
+    remaining: i64,
 }
 
 impl Default for Budget {
     /// Unlimited, for tests that drive a shard manually.
     fn default() -> Budget {
-        Budget::of(BUDGET_UNLIMITED)
+        Budget::with_steps(BUDGET_UNLIMITED)
     }
 }
 
 impl Budget {
-    pub fn of(steps: u32) -> Budget {
-        Budget { left: steps.into() }
+    pub fn with_steps(steps: u32) -> Budget {
+        Budget {
+            remaining: steps.into(),
+        }
     }
 
     /// Subtracts the cost of work that is done or about to be done.
     #[inline]
     pub fn charge(&mut self, steps: usize) {
         // Overflowing an `i64` would take work on more memory than exists.
-        self.left = self.left.wrapping_sub(steps as i64);
+        self.remaining = self.remaining.wrapping_sub(steps as i64);
     }
 
     /// Whether no more work should start.
     #[inline]
     pub fn is_spent(&self) -> bool {
-        self.left <= 0
+        self.remaining <= 0
     }
 
     /// Prevents further work from starting.
     pub fn exhaust(&mut self) {
-        self.left = self.left.min(0);
+        self.remaining = self.remaining.min(0);
     }
 
     /// Returns how many of `count` operations, costing `steps` each, may start. Always allows at
     /// least one, even if the budget is spent.
     #[inline]
-    pub fn affords(&self, count: usize, steps: usize) -> usize {
-        let is_enough = (count * steps) as i64 <= self.left;
+    pub fn affordable_count(&self, count: usize, steps: usize) -> usize {
+        let is_enough = (count * steps) as i64 <= self.remaining;
         if is_enough {
             count
         } else {
-            self.affords_some(count, steps)
+            self.affordable_count_slow(count, steps)
         }
     }
 
     #[cold]
     #[inline(never)]
-    fn affords_some(&self, count: usize, steps: usize) -> usize {
-        let left = usize::try_from(self.left).unwrap_or(0);
-        (left / steps.max(1)).clamp(1, count)
+    fn affordable_count_slow(&self, count: usize, steps: usize) -> usize {
+        let remaining = usize::try_from(self.remaining).unwrap_or(0);
+        (remaining / steps.max(1)).clamp(1, count)
     }
 
     /// The steps used since the budget was `before`.
     pub fn used_since(&self, before: Budget) -> usize {
-        usize::try_from(before.left - self.left).unwrap_or(0)
+        usize::try_from(before.remaining - self.remaining).unwrap_or(0)
     }
 
     /// The steps used so far, if the budget started at `granted`. Exceeds `granted` if overdrawn.
-    pub fn used_of(&self, granted: u32) -> u64 {
-        u64::try_from(i64::from(granted) - self.left).unwrap_or(0)
+    pub fn used_out_of(&self, granted: u32) -> u64 {
+        u64::try_from(i64::from(granted) - self.remaining).unwrap_or(0)
     }
 }
 
@@ -81,36 +83,36 @@ impl Budget {
 /// count and charges it. Counting needs only `&self`, so lookups can do it.
 #[derive(Debug, Default)]
 pub struct Meter {
-    counted: Cell<u64>,
+    total: Cell<u64>,
     taken: Cell<u64>,
 }
 
 /// A [`Meter`] reading at which some work should stop.
 #[derive(Clone, Copy, Debug)]
-pub struct Mark(u64);
+pub struct MeterLimit(u64);
 
 impl Meter {
     #[inline]
     pub fn count(&self, steps: usize) {
-        self.counted.set(self.counted.get() + steps as u64);
+        self.total.set(self.total.get() + steps as u64);
     }
 
     /// Returns the steps counted since the last call.
     #[inline]
     pub fn take(&self) -> usize {
-        let counted = self.counted.get();
+        let counted = self.total.get();
         usize::try_from(counted - self.taken.replace(counted)).unwrap_or(usize::MAX)
     }
 
     /// Returns the limit that lies `steps` ahead of the current reading.
     #[inline]
-    pub fn after(&self, steps: usize) -> Mark {
-        Mark(self.counted.get() + steps as u64)
+    pub fn limit_after(&self, steps: usize) -> MeterLimit {
+        MeterLimit(self.total.get() + steps as u64)
     }
 
     #[inline]
-    pub fn has_reached(&self, mark: Mark) -> bool {
-        self.counted.get() >= mark.0
+    pub fn has_reached(&self, limit: MeterLimit) -> bool {
+        self.total.get() >= limit.0
     }
 }
 
@@ -120,9 +122,9 @@ pub mod price {
     /// other cheap operation.
     pub const OPERATION: usize = 8;
     /// Storing a message in a stream.
-    pub const STORED: usize = 48;
+    pub const STORE_MESSAGE: usize = 48;
     /// Each further message of a batch that a stream has checked once.
-    pub const IN_RUN: usize = 16;
+    pub const BATCHED_MESSAGE: usize = 16;
     /// A JetStream API request, which parses and writes JSON in about 20 µs. `JSON_BYTE` is added
     /// per byte of the request and response.
     pub const STREAM_REQUEST: usize = 3072;
@@ -138,29 +140,29 @@ pub mod price {
     /// One delivery of a message with several recipients. One more step is added per
     /// [`COPIED_BYTES_PER_STEP`] bytes of the message.
     pub const DELIVERY: usize = 1;
-    pub const COPIED: usize = 256;
+    pub const COPIED_BYTES_PER_STEP: usize = 256;
     /// Choosing a queue group member and delivering to it.
-    pub const PICK: usize = 16;
-    /// Looking up a subject that is not cached. `LOOK_UP_EACH` is added per pattern and
+    pub const QUEUE_PICK: usize = 16;
+    /// Looking up a subject that is not cached. `LOOKUP_PER_MATCH` is added per pattern and
     /// subscription in the result.
-    pub const LOOK_UP: usize = 64;
-    pub const LOOK_UP_EACH: usize = 4;
+    pub const LOOKUP: usize = 64;
+    pub const LOOKUP_PER_MATCH: usize = 4;
     /// Adding or removing a subscription, including the announcement to other shards. With
     /// wildcards, `WILDCARD_TOKEN` is added per token.
     pub const SUBSCRIPTION: usize = 128;
     pub const WILDCARD_TOKEN: usize = 16;
     /// Sending an error, and usually logging it.
     pub const ERROR: usize = 256;
-    /// Subject bytes per step when looking up or caching a subject, on top of [`LOOK_UP`].
+    /// Subject bytes per step when looking up or caching a subject, on top of [`LOOKUP`].
     pub const SUBJECT_BYTES: usize = 4;
     /// A request through a service import, plus one step per `HEADER_BYTES` of its headers.
     pub const IMPORT: usize = 1024;
     pub const HEADER_BYTES: usize = 8;
-    /// Decrypting a TLS record, plus one step per `RECORD_BYTES`. `KEYS` is the cost of new keys
-    /// for a connection.
-    pub const RECORD: usize = 32;
-    pub const RECORD_BYTES: usize = 16;
-    pub const KEYS: usize = 512;
+    /// Decrypting a TLS record, plus one step per `TLS_RECORD_BYTES`. `TLS_KEYS` is the cost of new
+    /// keys for a connection.
+    pub const TLS_RECORD: usize = 32;
+    pub const TLS_RECORD_BYTES: usize = 16;
+    pub const TLS_KEYS: usize = 512;
     /// One byte of a compressed message. A few bytes can make the inflater rebuild its tables. One
     /// step is added per `INFLATED_BYTES` of output.
     pub const COMPRESSED_BYTE: usize = 8;
@@ -203,26 +205,26 @@ mod tests {
 
     #[test]
     fn a_budget_can_be_overdrawn_once() {
-        let mut budget = Budget::of(10);
+        let mut budget = Budget::with_steps(10);
         budget.charge(9);
         assert!(!budget.is_spent());
         budget.charge(5);
         assert!(budget.is_spent());
-        assert_eq!(budget.used_of(10), 14);
+        assert_eq!(budget.used_out_of(10), 14);
         budget.exhaust();
-        assert_eq!(budget.used_of(10), 14, "a debt stays");
+        assert_eq!(budget.used_out_of(10), 14, "a debt stays");
     }
 
     #[test]
     fn a_mark_holds_although_steps_are_taken_out() {
         let meter = Meter::default();
         meter.count(3);
-        let mark = meter.after(10);
+        let limit = meter.limit_after(10);
         meter.count(9);
         assert_eq!((meter.take(), meter.take()), (12, 0));
-        assert!(!meter.has_reached(mark));
+        assert!(!meter.has_reached(limit));
         meter.count(1);
-        assert!(meter.has_reached(mark));
+        assert!(meter.has_reached(limit));
     }
 
     #[test]
@@ -234,11 +236,19 @@ mod tests {
 
     #[test]
     fn pieces_begin_while_steps_are_left() {
-        let mut budget = Budget::of(100);
-        let affords = |budget: Budget| (budget.affords(3, 30), budget.affords(5, 30));
-        assert_eq!(affords(budget), (3, 3));
+        let mut budget = Budget::with_steps(100);
+        let affordable_count = |budget: Budget| {
+            (
+                budget.affordable_count(3, 30),
+                budget.affordable_count(5, 30),
+            )
+        };
+        assert_eq!(affordable_count(budget), (3, 3));
         budget.charge(90);
-        assert_eq!(affords(budget), (1, 1), "one at least");
-        assert_eq!((budget.affords(5, 2), budget.affords(6, 2)), (5, 5));
+        assert_eq!(affordable_count(budget), (1, 1), "one at least");
+        assert_eq!(
+            (budget.affordable_count(5, 2), budget.affordable_count(6, 2)),
+            (5, 5)
+        );
     }
 }

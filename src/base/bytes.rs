@@ -5,7 +5,7 @@
 /// Up to 32 bytes are compared as two overlapping chunks. `==` compiles to a `memcmp` call that
 /// costs more than the comparison itself (7 % of a publish without interest).
 #[inline(always)]
-pub fn same(left: &[u8], right: &[u8]) -> bool {
+pub fn bytes_eq(left: &[u8], right: &[u8]) -> bool {
     if left.len() != right.len() {
         return false;
     }
@@ -30,9 +30,9 @@ pub fn same(left: &[u8], right: &[u8]) -> bool {
 
 /// Strips the prefix `stem` from `subject`.
 #[inline(always)]
-pub fn behind<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
+pub fn strip_stem<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
     let (start, rest) = subject.split_at_checked(stem.len())?;
-    same(start, stem).then_some(rest)
+    bytes_eq(start, stem).then_some(rest)
 }
 
 /// Counts the dots in a subject or part of one.
@@ -41,30 +41,33 @@ pub fn behind<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
 /// delivery and its ack for a user with grants.
 #[inline]
 pub fn count_dots(text: &[u8]) -> usize {
-    const ONES: u64 = u64::MAX / 255;
-    const LOW: u64 = ONES * 0x7f;
+    const ONE_PER_BYTE: u64 = u64::MAX / 255;
+    const LOW_7_BITS: u64 = ONE_PER_BYTE * 0x7f;
     // Yields 1 in each byte that was a dot.
-    let marks = |word: &[u8; 8]| {
-        let differences = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'.'));
-        !(((differences & LOW) + LOW) | differences | LOW) >> 7
+    let dot_flags = |word: &[u8; 8]| {
+        let differences = u64::from_le_bytes(*word) ^ (ONE_PER_BYTE * u64::from(b'.'));
+        !(((differences & LOW_7_BITS) + LOW_7_BITS) | differences | LOW_7_BITS) >> 7
     };
     // Count byte by byte if the text is shorter than a word, or so long that the sum might not fit
     // in a byte.
-    let Some(last) = text.last_chunk().filter(|_| text.len() < 256) else {
+    let Some(last_word) = text.last_chunk().filter(|_| text.len() < 256) else {
         return text.iter().map(|byte| usize::from(*byte == b'.')).sum();
     };
     let (words, rest) = text.as_chunks();
     // The last word overlaps the whole words, so keep only its final `rest.len()` bytes.
-    let of_rest = marks(last) & !(u64::MAX >> (8 * rest.len()));
-    let sums = words.iter().map(marks).fold(of_rest, |sum, one| sum + one);
+    let tail_flags = dot_flags(last_word) & !(u64::MAX >> (8 * rest.len()));
+    let sums = words
+        .iter()
+        .map(dot_flags)
+        .fold(tail_flags, |sum, flags| sum + flags);
     // The multiplication adds all eight byte counters into the top byte.
-    usize::from(sums.wrapping_mul(ONES).to_be_bytes()[0])
+    usize::from(sums.wrapping_mul(ONE_PER_BYTE).to_be_bytes()[0])
 }
 
 /// Appends a number in decimal.
 #[inline]
-pub fn write_decimal(number: u64, into: &mut Vec<u8>) {
-    into.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+pub fn write_decimal(number: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 #[cfg(test)]
@@ -77,8 +80,8 @@ mod tests {
         fn is_equality(left in "[ab]{0,40}", right in "[ab]{0,40}") {
             let left = left.as_bytes();
             let right = right.as_bytes();
-            prop_assert_eq!(same(left, right), left == right);
-            prop_assert!(same(left, left));
+            prop_assert_eq!(bytes_eq(left, right), left == right);
+            prop_assert!(bytes_eq(left, left));
         }
 
         #[test]
@@ -92,7 +95,7 @@ mod tests {
         fn one_byte_makes_a_difference(text in "[ab]{1,40}", at in any::<prop::sample::Index>()) {
             let mut other = text.clone().into_bytes();
             other[at.index(text.len())] ^= 1;
-            prop_assert!(!same(text.as_bytes(), &other));
+            prop_assert!(!bytes_eq(text.as_bytes(), &other));
         }
     }
 }

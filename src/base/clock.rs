@@ -21,10 +21,10 @@ impl Now {
         Now(nanos(since_start))
     }
 
-    /// Returns the time `by` later, saturating at [`Now::NEVER`].
+    /// Returns the time `duration` later, saturating at [`Now::NEVER`].
     #[must_use]
-    pub fn after(self, by: Duration) -> Now {
-        Now(self.0.saturating_add(nanos(by)))
+    pub fn after(self, duration: Duration) -> Now {
+        Now(self.0.saturating_add(nanos(duration)))
     }
 
     /// Nanoseconds since the origin.
@@ -48,7 +48,7 @@ pub struct WallClock {
 
 impl WallClock {
     /// Creates a wall clock that reads `since_epoch` at `now`.
-    pub fn showing(since_epoch: Duration, now: Now) -> WallClock {
+    pub fn from_reading(since_epoch: Duration, now: Now) -> WallClock {
         WallClock {
             origin: since_epoch.saturating_sub(now.since(Now::ZERO)),
         }

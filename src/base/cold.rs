@@ -23,39 +23,37 @@ pub trait SortCold<T> {
 
 impl<T> SortCold<T> for [T] {
     fn sort_cold_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
-        let order = order_of(self.len(), &mut |one, other| {
-            compare(&self[one], &self[other])
-        });
-        arrange(order, &mut |one, other| self.swap(one, other));
+        let order = sorted_indexes(self.len(), &mut |a, b| compare(&self[a], &self[b]));
+        apply_permutation(order, &mut |a, b| self.swap(a, b));
     }
 
     fn sort_cold_by_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K) {
         let keys: Vec<K> = self.iter().map(key).collect();
-        let order = order_of(keys.len(), &mut |one, other| keys[one].cmp(&keys[other]));
-        arrange(order, &mut |one, other| self.swap(one, other));
+        let order = sorted_indexes(keys.len(), &mut |a, b| keys[a].cmp(&keys[b]));
+        apply_permutation(order, &mut |a, b| self.swap(a, b));
     }
 }
 
 /// Returns, for each position, the index of the item that belongs there.
 #[inline(never)]
-fn order_of(count: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
+fn sorted_indexes(count: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     let mut order: Vec<usize> = (0..count).collect();
-    order.sort_by(|one, other| compare(*one, *other));
+    order.sort_by(|a, b| compare(*a, *b));
     order
 }
 
 /// Applies the permutation in place, one cycle at a time.
 #[inline(never)]
-fn arrange(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
+fn apply_permutation(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {
-        let mut place = start;
+        let mut position = start;
         loop {
-            let source = std::mem::replace(&mut order[place], place);
+            let source = std::mem::replace(&mut order[position], position);
             if source == start {
                 break;
             }
-            swap(place, source);
-            place = source;
+            swap(position, source);
+            position = source;
         }
     }
 }
@@ -74,7 +72,7 @@ mod tests {
             by_key.sort_cold_by_key(|(key, _)| key % 8);
             prop_assert_eq!(&by_key, &expected);
             let mut compared = items;
-            compared.sort_cold_by(|one, other| (one.0 % 8).cmp(&(other.0 % 8)));
+            compared.sort_cold_by(|a, b| (a.0 % 8).cmp(&(b.0 % 8)));
             prop_assert_eq!(compared, expected);
         }
     }

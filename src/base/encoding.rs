@@ -23,7 +23,7 @@ pub enum Encoding {
 
 impl Encoding {
     /// Chooses an encoding for this value of `Accept-Encoding`.
-    pub fn accepted(accepted: &str) -> Encoding {
+    pub fn negotiate(accepted: &str) -> Encoding {
         let accepted = accepted.to_ascii_lowercase();
         if accepted.contains("snappy") || accepted.contains("s2") {
             Encoding::Snappy

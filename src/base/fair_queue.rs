@@ -28,7 +28,7 @@ pub struct FairQueue<T> {
     accounts: BTreeMap<Box<str>, AccountQueue<T>>,
     len: usize,
     bytes: usize,
-    served_last: Box<str>,
+    last_served: Box<str>,
 }
 
 #[derive(Debug)]
@@ -40,8 +40,8 @@ struct AccountQueue<T> {
 /// Returns whether an account may hold `account_total` units of a table or queue, when all accounts
 /// together then hold `total`. The account's units must not exceed the remaining free capacity. One
 /// account thus gets at most half, and the next at most half of the rest.
-pub fn is_within_share(own: usize, total: usize, max: usize) -> bool {
-    total <= max && own <= max - total
+pub fn is_within_share(account_total: usize, total: usize, capacity: usize) -> bool {
+    total <= capacity && account_total <= capacity - total
 }
 
 impl<T> Default for FairQueue<T> {
@@ -50,7 +50,7 @@ impl<T> Default for FairQueue<T> {
             accounts: BTreeMap::new(),
             len: 0,
             bytes: 0,
-            served_last: Box::default(),
+            last_served: Box::default(),
         }
     }
 }
@@ -73,29 +73,32 @@ impl<T: Queued> FairQueue<T> {
     /// # Errors
     /// Returns the item if its account has used up its share.
     pub fn push(&mut self, item: T, limit: QueueLimit) -> Result<(), T> {
-        let held = self.accounts.get(item.account()).map_or(0, |it| it.bytes);
-        let own = held + item.bytes();
-        if held > 0 && own > limit.per_account
-            || !is_within_share(own, self.bytes + item.bytes(), limit.total)
+        let queued_bytes = self
+            .accounts
+            .get(item.account())
+            .map_or(0, |queue| queue.bytes);
+        let account_bytes = queued_bytes + item.bytes();
+        if queued_bytes > 0 && account_bytes > limit.per_account
+            || !is_within_share(account_bytes, self.bytes + item.bytes(), limit.total)
         {
             return Err(item);
         }
-        self.charge(&item).push_back(item);
+        self.count_item(&item).push_back(item);
         Ok(())
     }
 
     /// Removes the oldest item of the next account in round-robin order.
     pub fn pop(&mut self) -> Option<T> {
-        let after = (Bound::Excluded(&*self.served_last), Bound::Unbounded);
+        let after = (Bound::Excluded(&*self.last_served), Bound::Unbounded);
         let next = self.accounts.range::<str, _>(after).next();
         let (account, _) = next.or_else(|| self.accounts.first_key_value())?;
-        self.served_last = account.clone();
+        self.last_served = account.clone();
 
-        let queue = self.accounts.get_mut(&self.served_last)?;
+        let queue = self.accounts.get_mut(&self.last_served)?;
         let item = queue.items.pop_front().expect("no queue is empty");
         queue.bytes -= item.bytes();
         if queue.items.is_empty() {
-            self.accounts.remove(&self.served_last);
+            self.accounts.remove(&self.last_served);
         }
         self.len -= 1;
         self.bytes -= item.bytes();
@@ -104,14 +107,14 @@ impl<T: Queued> FairQueue<T> {
     }
 
     /// Puts just-popped items back at the front, preserving their order.
-    pub fn put_back(&mut self, popped: Vec<T>) {
+    pub fn requeue_front(&mut self, popped: Vec<T>) {
         for item in popped.into_iter().rev() {
-            self.charge(&item).push_front(item);
+            self.count_item(&item).push_front(item);
         }
     }
 
     /// Accounts for an item, and returns the queue to which the caller must add it.
-    fn charge(&mut self, item: &T) -> &mut VecDeque<T> {
+    fn count_item(&mut self, item: &T) -> &mut VecDeque<T> {
         self.len += 1;
         self.bytes += item.bytes();
         let queue = self.accounts.entry(item.account().into());
@@ -150,7 +153,7 @@ mod tests {
             queue.push(item, LIMIT).expect("there is room");
         }
         let popped = Vec::from_iter(std::iter::from_fn(|| queue.pop()));
-        queue.put_back(popped);
+        queue.requeue_front(popped);
         let sizes = Vec::from_iter(std::iter::from_fn(|| Some(queue.pop()?.1)));
         assert_eq!(sizes, [4, 5, 1, 6, 2, 3]);
         assert_eq!((queue.len(), queue.bytes()), (0, 0));

@@ -11,9 +11,9 @@ pub fn go_error(error: &io::Error) -> String {
     let text = text
         .split_once(" (os error")
         .map_or(text.as_str(), |(before, _)| before);
-    let mut letters = text.chars();
-    match letters.next() {
-        Some(first) => first.to_lowercase().chain(letters).collect(),
+    let mut chars = text.chars();
+    match chars.next() {
+        Some(first) => first.to_lowercase().chain(chars).collect(),
         None => String::new(),
     }
 }
@@ -29,7 +29,7 @@ pub fn escape_html(json: Vec<u8>) -> Vec<u8> {
     if memchr::memchr3(b'<', b'>', b'&', &json).is_none() && !json.contains(&0xe2) {
         return json;
     }
-    let mut safe = Vec::with_capacity(json.len() + json.len() / 8);
+    let mut escaped = Vec::with_capacity(json.len() + json.len() / 8);
     let mut rest = &json[..];
     while let [first, after @ ..] = rest {
         let (escape, len): (&[u8], usize) = match rest {
@@ -39,15 +39,15 @@ pub fn escape_html(json: Vec<u8>) -> Vec<u8> {
             [0xe2, 0x80, 0xa8, ..] => (b"\\u2028", 3),
             [0xe2, 0x80, 0xa9, ..] => (b"\\u2029", 3),
             _ => {
-                safe.push(*first);
+                escaped.push(*first);
                 rest = after;
                 continue;
             }
         };
-        safe.extend_from_slice(escape);
+        escaped.extend_from_slice(escape);
         rest = &rest[len..];
     }
-    safe
+    escaped
 }
 
 #[cfg(test)]
@@ -57,8 +57,8 @@ mod tests {
     #[test]
     fn characters_of_html_and_javascript_are_escaped() {
         let json = "[\"a<b>&\u{2028}\u{2029}\u{2030}\"]".as_bytes().to_vec();
-        let safe = "[\"a\\u003cb\\u003e\\u0026\\u2028\\u2029\u{2030}\"]";
-        assert_eq!(escape_html(json), safe.as_bytes());
+        let escaped = "[\"a\\u003cb\\u003e\\u0026\\u2028\\u2029\u{2030}\"]";
+        assert_eq!(escape_html(json), escaped.as_bytes());
         assert_eq!(escape_html(b"[1]".to_vec()), b"[1]");
     }
 

@@ -9,27 +9,27 @@ use std::time::Duration;
 /// The number of durations in each bucket, and their sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
-    counts: [u64; CLASSES],
-    nanos: u64,
+    counts: [u64; BUCKETS],
+    sum_nanos: u64,
 }
 
 /// Number of buckets: up to 1 µs, 2 µs, 4 µs and so on. The last is unbounded.
-const CLASSES: usize = 17;
+const BUCKETS: usize = 17;
 
 impl Histogram {
     /// The upper bounds of all buckets but the last.
-    pub fn steps() -> impl Iterator<Item = Duration> {
-        (0..CLASSES - 1).map(|class| Duration::from_nanos(1024 << class))
+    pub fn bounds() -> impl Iterator<Item = Duration> {
+        (0..BUCKETS - 1).map(|bucket| Duration::from_nanos(1024 << bucket))
     }
 
-    /// Records the time from `began_at` to `ended_at`.
+    /// Records the time from `started_at` to `ended_at`.
     #[inline]
-    pub fn record(&mut self, began_at: Now, ended_at: Now) {
-        let nanos = ended_at.nanos().saturating_sub(began_at.nanos());
+    pub fn record(&mut self, started_at: Now, ended_at: Now) {
+        let nanos = ended_at.nanos().saturating_sub(started_at.nanos());
         // The bucket is the bit length of the duration in units of 1,024 ns.
-        let class = u64::BITS - (nanos >> 10).leading_zeros();
-        self.counts[(class as usize).min(CLASSES - 1)] += 1;
-        self.nanos = self.nanos.saturating_add(nanos);
+        let bucket = u64::BITS - (nanos >> 10).leading_zeros();
+        self.counts[(bucket as usize).min(BUCKETS - 1)] += 1;
+        self.sum_nanos = self.sum_nanos.saturating_add(nanos);
     }
 
     /// The number of durations in each bucket.
@@ -39,7 +39,7 @@ impl Histogram {
 
     /// The sum of all durations.
     pub fn sum(&self) -> Duration {
-        Duration::from_nanos(self.nanos)
+        Duration::from_nanos(self.sum_nanos)
     }
 }
 
@@ -55,20 +55,20 @@ mod tests {
 
     #[test]
     fn a_class_ends_at_its_step() {
-        for (step, class) in Histogram::steps().zip(0..) {
-            for (took, class) in [(step - Duration::from_nanos(1), class), (step, class + 1)] {
+        for (step, bucket) in Histogram::bounds().zip(0..) {
+            for (took, bucket) in [(step - Duration::from_nanos(1), bucket), (step, bucket + 1)] {
                 let histogram = after(took);
-                assert_eq!(histogram.counts()[class], 1, "{took:?}");
+                assert_eq!(histogram.counts()[bucket], 1, "{took:?}");
                 assert_eq!(histogram.sum(), took);
             }
         }
-        assert_eq!(Histogram::steps().count() + 1, CLASSES);
+        assert_eq!(Histogram::bounds().count() + 1, BUCKETS);
     }
 
     #[test]
     fn extreme_durations_are_counted() {
         let longest = after(Duration::MAX);
-        assert_eq!(longest.counts()[CLASSES - 1], 1);
+        assert_eq!(longest.counts()[BUCKETS - 1], 1);
         let mut ahead = longest;
         ahead.record(Now::ZERO.after(Duration::from_secs(1)), Now::ZERO);
         assert_eq!(

@@ -46,7 +46,7 @@ impl fmt::Display for Slot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnectionId {
     pub slot: Slot,
-    pub reuse: u32,
+    pub generation: u32,
 }
 
 /// The connection number that clients see (`client_id` in INFO, `cid` in logs): unique in the
@@ -76,7 +76,7 @@ impl AccountId {
     pub const MAX: AccountId = AccountId((1 << AccountId::BITS) - 1);
 
     /// Returns the account with this [`AccountId::index`], or `None` if it is out of range.
-    pub fn at(index: usize) -> Option<AccountId> {
+    pub fn from_index(index: usize) -> Option<AccountId> {
         let account = u32::try_from(index).ok().map(AccountId);
         account.filter(|account| *account <= AccountId::MAX)
     }
@@ -95,7 +95,7 @@ impl ShardSet {
     pub const EMPTY: ShardSet = ShardSet(0);
 
     #[inline]
-    pub const fn only(shard: ShardId) -> ShardSet {
+    pub const fn single(shard: ShardId) -> ShardSet {
         ShardSet(1 << shard.0)
     }
 
@@ -157,12 +157,12 @@ impl ShardSet {
     /// Iterates over the members in ascending order.
     #[inline]
     pub fn iter(self) -> impl Iterator<Item = ShardId> {
-        let mut left = self.0;
+        let mut remaining = self.0;
         std::iter::from_fn(move || {
-            let lowest = u8::try_from(left.trailing_zeros())
+            let lowest = u8::try_from(remaining.trailing_zeros())
                 .ok()
                 .filter(|bit| *bit < 64)?;
-            left &= left - 1;
+            remaining &= remaining - 1;
             Some(ShardId(lowest))
         })
     }

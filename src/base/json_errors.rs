@@ -22,7 +22,7 @@ pub fn parse(body: &[u8]) -> Result<Value, String> {
 /// Returns Go's message for the first error.
 pub fn parse_as<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     let body = String::from_utf8_lossy(body);
-    serde_json::from_str(&body).map_err(|error| go_text(&error, &body))
+    serde_json::from_str(&body).map_err(|error| go_message(&error, &body))
 }
 
 /// Parses `body` as Go's `json.Decoder` does: an empty body is `null`, and errors include their
@@ -30,7 +30,7 @@ pub fn parse_as<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
 ///
 /// # Errors
 /// Returns Go's message for the first error.
-pub fn decode(body: &[u8]) -> Result<Value, String> {
+pub fn parse_like_decoder(body: &[u8]) -> Result<Value, String> {
     let body = String::from_utf8_lossy(body);
     if body.trim_ascii().is_empty() {
         return Ok(Value::Null);
@@ -41,21 +41,21 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
         }
         // Go's decoder treats text after a value as the start of the next value, so it words that
         // error differently.
-        let text = go_text(&error, &body)
+        let text = go_message(&error, &body)
             .replace("after top-level value", "looking for beginning of value");
         let (before, _) = split_at_error(&error, &body);
         format!("{text} at offset {}", before.len() + 1)
     })
 }
 
-fn go_text(error: &Error, body: &str) -> String {
+fn go_message(error: &Error, body: &str) -> String {
     if error.is_eof() {
         return "unexpected end of JSON input".to_owned();
     }
     let text = error.to_string();
-    let (mistake, _) = text.split_once(" at line ").unwrap_or((&text, ""));
-    let (before, wrong) = split_at_error(error, body);
-    let context = match (mistake, wrong) {
+    let (message, _) = text.split_once(" at line ").unwrap_or((&text, ""));
+    let (before, bad_char) = split_at_error(error, body);
+    let context = match (message, bad_char) {
         ("expected value", _) | ("trailing comma", ']') => "looking for beginning of value",
         ("key must be a string" | "trailing comma", _) => {
             "looking for beginning of object key string"
@@ -66,18 +66,18 @@ fn go_text(error: &Error, body: &str) -> String {
         ("trailing characters", _) => "after top-level value",
         ("invalid number", _) => "in numeric literal",
         ("invalid escape", _) => "in string escape code",
-        ("expected ident", _) => &in_literal(before),
+        ("expected ident", _) => &describe_literal(before),
         ("recursion limit exceeded", _) => return "exceeded max depth".to_owned(),
         (control, _) if control.starts_with("control character") => "in string",
         (other, _) => return other.to_owned(),
     };
-    let shown = match wrong {
-        '"' => wrong.to_string(),
-        '\t' | '\n' | '\r' => wrong.escape_default().to_string(),
-        _ if wrong.is_ascii_control() => format!("\\x{:02x}", u32::from(wrong)),
-        _ => wrong.escape_debug().to_string(),
+    let escaped = match bad_char {
+        '"' => bad_char.to_string(),
+        '\t' | '\n' | '\r' => bad_char.escape_default().to_string(),
+        _ if bad_char.is_ascii_control() => format!("\\x{:02x}", u32::from(bad_char)),
+        _ => bad_char.escape_debug().to_string(),
     };
-    format!("invalid character '{shown}' {context}")
+    format!("invalid character '{escaped}' {context}")
 }
 
 /// Returns the text before the character that caused `error`, and that character.
@@ -96,15 +96,15 @@ fn split_at_error<'a>(error: &Error, body: &'a str) -> (&'a str, char) {
 
 /// Describes the literal (`true`, `false` or `null`) that `before` ends in, and its expected next
 /// letter.
-fn in_literal(before: &str) -> String {
+fn describe_literal(before: &str) -> String {
     let words = ["true", "false", "null"];
-    let mut places = words
+    let mut splits = words
         .iter()
         .flat_map(|word| (1..word.len()).map(move |at| word.split_at(at)));
-    let found = places.find(|(begun, _)| before.ends_with(begun));
-    found.map_or_else(String::new, |(begun, missing)| {
+    let found = splits.find(|(prefix, _)| before.ends_with(prefix));
+    found.map_or_else(String::new, |(prefix, missing)| {
         format!(
-            "in literal {begun}{missing} (expecting '{}')",
+            "in literal {prefix}{missing} (expecting '{}')",
             &missing[..1]
         )
     })
@@ -150,7 +150,7 @@ mod tests {
     /// The expected messages are those of nats-server 2.15.1.
     #[test]
     fn a_decoder_reports_offsets() {
-        assert_eq!(decode(b" "), Ok(Value::Null));
+        assert_eq!(parse_like_decoder(b" "), Ok(Value::Null));
         for (body, text) in [
             ("nul", "unexpected EOF"),
             ("{\"name\":\"S\",", "unexpected EOF"),
@@ -163,7 +163,11 @@ mod tests {
                 "invalid character 'x' looking for beginning of value at offset 13",
             ),
         ] {
-            assert_eq!(decode(body.as_bytes()), Err(text.to_owned()), "{body}");
+            assert_eq!(
+                parse_like_decoder(body.as_bytes()),
+                Err(text.to_owned()),
+                "{body}"
+            );
         }
     }
 
@@ -179,8 +183,8 @@ mod tests {
             b"{\"a\":\"\\x\"}",
             b"{\"a\":01}",
         ] {
-            let refusal = parse(body).expect_err("it is not JSON");
-            assert!(!refusal.is_empty());
+            let rejection = parse(body).expect_err("it is not JSON");
+            assert!(!rejection.is_empty());
         }
         assert_eq!(parse(b"\"\xff\""), Ok(Value::from("\u{fffd}")));
         let nested = "[".repeat(1_000_000);

@@ -5,7 +5,7 @@
 //! the maps of `std` and `hashbrown` do not.
 
 use super::key_table::KeyTable;
-use super::keyed::Keyed;
+use super::keyed::KeyedHasher;
 use super::slab::Slab;
 use std::hash::{BuildHasher, Hash};
 
@@ -14,7 +14,7 @@ use std::hash::{BuildHasher, Hash};
 pub struct KeyMap<K, V> {
     slots: KeyTable,
     entries: Slab<(K, V)>,
-    hasher: Keyed,
+    hasher: KeyedHasher,
 }
 
 impl<K, V> Default for KeyMap<K, V> {
@@ -22,7 +22,7 @@ impl<K, V> Default for KeyMap<K, V> {
         KeyMap {
             slots: KeyTable::new(),
             entries: Slab::new(),
-            hasher: Keyed::default(),
+            hasher: KeyedHasher::default(),
         }
     }
 }
@@ -42,24 +42,24 @@ impl<K: Copy + Eq + Hash, V> KeyMap<K, V> {
 
     #[inline]
     pub fn contains(&self, key: K) -> bool {
-        self.slot(key).is_some()
+        self.find_slot(key).is_some()
     }
 
     #[inline]
     pub fn get(&self, key: K) -> Option<&V> {
-        let slot = self.slot(key)?;
+        let slot = self.find_slot(key)?;
         self.entries.get(slot).map(|(_, value)| value)
     }
 
     pub fn get_mut(&mut self, key: K) -> Option<&mut V> {
-        let slot = self.slot(key)?;
+        let slot = self.find_slot(key)?;
         self.entries.get_mut(slot).map(|(_, value)| value)
     }
 
     /// Sets a value and returns the previous one.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        if let Some(before) = self.get_mut(key) {
-            return Some(std::mem::replace(before, value));
+        if let Some(existing) = self.get_mut(key) {
+            return Some(std::mem::replace(existing, value));
         }
         let slot = self.entries.insert((key, value));
         self.slots.insert(self.hasher.hash_one(key), slot);
@@ -70,7 +70,7 @@ impl<K: Copy + Eq + Hash, V> KeyMap<K, V> {
     where
         V: Default,
     {
-        let slot = match self.slot(key) {
+        let slot = match self.find_slot(key) {
             Some(slot) => slot,
             None => {
                 let slot = self.entries.insert((key, V::default()));
@@ -83,7 +83,7 @@ impl<K: Copy + Eq + Hash, V> KeyMap<K, V> {
 
     #[inline]
     pub fn remove(&mut self, key: K) -> Option<V> {
-        let slot = self.slot(key)?;
+        let slot = self.find_slot(key)?;
         self.slots.remove(self.hasher.hash_one(key), slot);
         self.entries.remove(slot).map(|(_, value)| value)
     }
@@ -91,17 +91,17 @@ impl<K: Copy + Eq + Hash, V> KeyMap<K, V> {
     /// Returns the slab slot of `key`. Skips hashing if the map is empty, because many maps serve
     /// rarely used features.
     #[inline]
-    fn slot(&self, key: K) -> Option<u32> {
+    fn find_slot(&self, key: K) -> Option<u32> {
         if self.entries.is_empty() {
             return None;
         }
-        self.find(key)
+        self.find_by_hash(key)
     }
 
     #[inline(never)]
-    fn find(&self, key: K) -> Option<u32> {
-        let is_it = |slot: u32| self.entries[slot].0 == key;
-        self.slots.find(self.hasher.hash_one(key), is_it)
+    fn find_by_hash(&self, key: K) -> Option<u32> {
+        let is_match = |slot: u32| self.entries[slot].0 == key;
+        self.slots.find(self.hasher.hash_one(key), is_match)
     }
 }
 

@@ -19,7 +19,7 @@ use hashbrown::HashTable;
 pub struct KeyTable {
     slots: HashTable<TaggedKey>,
     /// The previous table, until all its keys have migrated.
-    before: Option<Box<OldTable>>,
+    old: Option<Box<OldTable>>,
 }
 
 /// A table whose keys are migrating to its successor.
@@ -27,7 +27,7 @@ pub struct KeyTable {
 struct OldTable {
     slots: HashTable<TaggedKey>,
     /// All buckets before this one are empty.
-    bucket: usize,
+    next_bucket: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ struct TaggedKey {
 }
 
 /// A table with at most this many buckets is never shrunk.
-const SMALL: usize = 64;
+const SMALL_TABLE_BUCKETS: usize = 64;
 /// A table with fewer buckets is rehashed in one go, which takes less than 100 µs.
 const INCREMENTAL_BUCKETS_MIN: usize = 8192;
 /// Number of keys migrated per change. The new table has capacity for twice the keys, so migration
@@ -50,35 +50,35 @@ impl KeyTable {
     }
 
     pub fn len(&self) -> usize {
-        self.slots.len() + self.before.as_ref().map_or(0, |before| before.slots.len())
+        self.slots.len() + self.old.as_ref().map_or(0, |old| old.slots.len())
     }
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the key with this hash for which `is_it` is true.
+    /// Returns the key with this hash for which `is_match` is true.
     #[inline]
-    pub fn find(&self, hash: u64, mut is_it: impl FnMut(u32) -> bool) -> Option<u32> {
+    pub fn find(&self, hash: u64, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         let tag = tag_of(hash);
-        let found = find_in(&self.slots, tag, &mut is_it);
-        match &self.before {
-            Some(before) if found.is_none() => before.find(tag, &mut is_it),
+        let found = find_in(&self.slots, tag, &mut is_match);
+        match &self.old {
+            Some(old) if found.is_none() => old.find(tag, &mut is_match),
             _ => found,
         }
     }
 
     /// Adds a key, without checking for duplicates.
     pub fn insert(&mut self, hash: u64, key: u32) {
-        if self.before.is_some() {
-            self.move_some();
+        if self.old.is_some() {
+            self.migrate_some();
         }
         if self.slots.len() == self.slots.capacity()
             && self.slots.num_buckets() >= INCREMENTAL_BUCKETS_MIN
         {
-            self.replace();
+            self.start_migration();
         }
-        self.put(TaggedKey {
+        self.insert_tagged(TaggedKey {
             tag: tag_of(hash),
             key,
         });
@@ -87,22 +87,22 @@ impl KeyTable {
     /// The extra cost of an insert while a migration is in progress, in steps of the shard's work
     /// budget.
     #[inline]
-    pub fn price_of_growth(&self) -> usize {
-        usize::from(self.before.is_some()) * price::NEW_TABLE_KEY
+    pub fn growth_cost(&self) -> usize {
+        usize::from(self.old.is_some()) * price::NEW_TABLE_KEY
     }
 
     /// Removes a key. Returns whether it was in the table.
     pub fn remove(&mut self, hash: u64, key: u32) -> bool {
-        if self.before.is_some() {
-            self.move_some();
+        if self.old.is_some() {
+            self.migrate_some();
         }
         let tag = tag_of(hash);
-        let place = spread(tag);
-        let is_it = |slot: &TaggedKey| slot.key == key && slot.tag == tag;
-        if let Ok(entry) = self.slots.find_entry(place, is_it) {
+        let spread_hash = spread(tag);
+        let is_match = |slot: &TaggedKey| slot.key == key && slot.tag == tag;
+        if let Ok(entry) = self.slots.find_entry(spread_hash, is_match) {
             entry.remove();
-        } else if let Some(before) = &mut self.before
-            && let Ok(entry) = before.slots.find_entry(place, is_it)
+        } else if let Some(old) = &mut self.old
+            && let Ok(entry) = old.slots.find_entry(spread_hash, is_match)
         {
             entry.remove();
         } else {
@@ -110,11 +110,11 @@ impl KeyTable {
         }
         let len = self.slots.len();
         let buckets = self.slots.num_buckets();
-        if buckets > SMALL && len * 8 < buckets && self.before.is_none() {
+        if buckets > SMALL_TABLE_BUCKETS && len * 8 < buckets && self.old.is_none() {
             if buckets < INCREMENTAL_BUCKETS_MIN {
                 self.slots.shrink_to(len * 2, |slot| spread(slot.tag));
             } else {
-                self.replace();
+                self.start_migration();
             }
         }
         true
@@ -122,70 +122,76 @@ impl KeyTable {
 
     /// Removes an arbitrary key. Draining the table this way visits each bucket once.
     pub fn pop(&mut self) -> Option<u32> {
-        if self.before.is_none() && !self.slots.is_empty() {
+        if self.old.is_none() && !self.slots.is_empty() {
             let slots = std::mem::take(&mut self.slots);
-            self.before = Some(Box::new(OldTable { slots, bucket: 0 }));
+            self.old = Some(Box::new(OldTable {
+                slots,
+                next_bucket: 0,
+            }));
         }
-        let before = self.before.as_mut()?;
-        let popped = before.pop();
-        if before.slots.is_empty() {
-            self.before = None;
+        let old = self.old.as_mut()?;
+        let popped = old.pop();
+        if old.slots.is_empty() {
+            self.old = None;
         }
         popped.map(|slot| slot.key)
     }
 
     /// Iterates over all keys in arbitrary order.
     pub fn keys(&self) -> impl Iterator<Item = u32> + '_ {
-        let before = self.before.iter().flat_map(|before| before.slots.iter());
-        self.slots.iter().chain(before).map(|slot| slot.key)
+        let old = self.old.iter().flat_map(|old| old.slots.iter());
+        self.slots.iter().chain(old).map(|slot| slot.key)
     }
 
     /// The number of keys that fit in the allocated memory.
     pub fn capacity(&self) -> usize {
-        let before = self.before.as_ref();
-        self.slots.capacity() + before.map_or(0, |before| before.slots.capacity())
+        let old = self.old.as_ref();
+        self.slots.capacity() + old.map_or(0, |old| old.slots.capacity())
     }
 
-    fn put(&mut self, slot: TaggedKey) {
+    fn insert_tagged(&mut self, slot: TaggedKey) {
         self.slots
             .insert_unique(spread(slot.tag), slot, |slot| spread(slot.tag));
     }
 
     /// Starts migrating to a new table of the right size.
     #[cold]
-    fn replace(&mut self) {
-        while self.before.is_some() {
-            self.move_some();
+    fn start_migration(&mut self) {
+        while self.old.is_some() {
+            self.migrate_some();
         }
         let slots = HashTable::with_capacity(self.slots.len() * 2);
         let slots = std::mem::replace(&mut self.slots, slots);
-        self.before = Some(Box::new(OldTable { slots, bucket: 0 }));
+        self.old = Some(Box::new(OldTable {
+            slots,
+            next_bucket: 0,
+        }));
     }
 
     #[cold]
     #[inline(never)]
-    fn move_some(&mut self) {
+    fn migrate_some(&mut self) {
         for _ in 0..KEYS_MOVED_PER_CHANGE {
-            let Some(slot) = self.before.as_mut().and_then(|before| before.pop()) else {
+            let Some(slot) = self.old.as_mut().and_then(|old| old.pop()) else {
                 break;
             };
-            self.put(slot);
+            self.insert_tagged(slot);
         }
-        self.before.take_if(|before| before.slots.is_empty());
+        self.old.take_if(|old| old.slots.is_empty());
     }
 }
 
 impl OldTable {
     #[cold]
     #[inline(never)]
-    fn find(&self, tag: u32, is_it: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
-        find_in(&self.slots, tag, is_it)
+    fn find(&self, tag: u32, is_match: &mut dyn FnMut(u32) -> bool) -> Option<u32> {
+        find_in(&self.slots, tag, is_match)
     }
 
     fn pop(&mut self) -> Option<TaggedKey> {
-        while self.bucket < self.slots.num_buckets() {
-            let bucket = self.slots.get_bucket_entry(self.bucket);
-            self.bucket += 1;
+        while self.next_bucket < self.slots.num_buckets() {
+            let bucket = self.slots.get_bucket_entry(self.next_bucket);
+            self.next_bucket += 1;
             if let Ok(entry) = bucket {
                 return Some(entry.remove().0);
             }
@@ -198,9 +204,9 @@ impl OldTable {
 fn find_in<F: FnMut(u32) -> bool + ?Sized>(
     slots: &HashTable<TaggedKey>,
     tag: u32,
-    is_it: &mut F,
+    is_match: &mut F,
 ) -> Option<u32> {
-    let found = slots.find(spread(tag), |slot| slot.tag == tag && is_it(slot.key));
+    let found = slots.find(spread(tag), |slot| slot.tag == tag && is_match(slot.key));
     found.map(|slot| slot.key)
 }
 
@@ -255,7 +261,7 @@ mod tests {
         fn expensive_moving_keys_are_found(removed in proptest::collection::vec(0u32..7300, 0..300)) {
             let mut table = KeyTable::new();
             (0..7300).for_each(|key| table.insert(hash(key), key));
-            prop_assert!(table.before.is_some(), "7,168 is what 8,192 buckets hold");
+            prop_assert!(table.old.is_some(), "7,168 is what 8,192 buckets hold");
             let mut left: BTreeMap<u32, ()> = (0..7300).map(|key| (key, ())).collect();
             for key in removed {
                 prop_assert_eq!(table.remove(hash(key), key), left.remove(&key).is_some());
@@ -269,7 +275,7 @@ mod tests {
             let mut popped: Vec<u32> = std::iter::from_fn(|| table.pop()).collect();
             popped.sort_unstable();
             prop_assert_eq!(popped, keys);
-            prop_assert!(table.is_empty() && table.before.is_none());
+            prop_assert!(table.is_empty() && table.old.is_none());
         }
     }
 
@@ -279,7 +285,7 @@ mod tests {
         let mut replaced = 0;
         let mut left = 0;
         let mut look = |table: &KeyTable, buckets: usize| {
-            let now = table.before.as_ref().map_or(0, |before| before.slots.len());
+            let now = table.old.as_ref().map_or(0, |old| old.slots.len());
             let has_begun = table.slots.num_buckets() != buckets;
             assert!(
                 has_begun || left <= now + KEYS_MOVED_PER_CHANGE + 1,
@@ -315,7 +321,7 @@ mod tests {
         }
         for key in 0..100_000 {
             assert!(table.remove(hash(key), key));
-            let most = SMALL.max(table.len() * 12 + 8);
+            let most = SMALL_TABLE_BUCKETS.max(table.len() * 12 + 8);
             assert!(table.capacity() <= most, "{} of {most}", table.capacity());
         }
     }
@@ -325,7 +331,7 @@ mod tests {
         let mut table = KeyTable::new();
         let dear = (0..14_000).filter(|key| {
             table.insert(hash(*key), *key);
-            table.price_of_growth() > 0
+            table.growth_cost() > 0
         });
         let dear: Vec<u32> = dear.collect();
         assert_eq!((dear[0], dear.len()), (7168, 7168 / KEYS_MOVED_PER_CHANGE));

@@ -22,7 +22,7 @@ use std::sync::LazyLock;
 
 /// A `BuildHasher` that holds the secret seeds of one table.
 #[derive(Clone)]
-pub struct Keyed(SeedableRandomState);
+pub struct KeyedHasher(SeedableRandomState);
 
 /// The default per-table seed and the shared seed, both from the kernel's random numbers.
 static PROCESS_SEEDS: LazyLock<(u64, SharedSeed)> = LazyLock::new(|| {
@@ -40,9 +40,9 @@ pub fn make_repeatable() {
     IS_REPEATABLE.set(true);
 }
 
-impl Keyed {
+impl KeyedHasher {
     /// `seed` must be secret.
-    pub fn with_seed(seed: u64) -> Keyed {
+    pub fn with_seed(seed: u64) -> KeyedHasher {
         let shared = if IS_REPEATABLE.get() {
             SharedSeed::global_fixed()
         } else {
@@ -51,7 +51,7 @@ impl Keyed {
         // Mix the seed, so that similar seeds, such as a number and its complement, give unrelated
         // tables.
         let seed = Rng::from_seed(seed).next_u64();
-        Keyed(SeedableRandomState::with_seed(seed, shared))
+        KeyedHasher(SeedableRandomState::with_seed(seed, shared))
     }
 
     /// Hashes one byte string. Cheaper than `hash_one`, which hashes the length twice.
@@ -64,17 +64,17 @@ impl Keyed {
 }
 
 /// For tables whose order does not matter, such as those built from the configuration.
-impl Default for Keyed {
-    fn default() -> Keyed {
+impl Default for KeyedHasher {
+    fn default() -> KeyedHasher {
         if IS_REPEATABLE.get() {
-            Keyed::with_seed(0)
+            KeyedHasher::with_seed(0)
         } else {
-            Keyed::with_seed(PROCESS_SEEDS.0)
+            KeyedHasher::with_seed(PROCESS_SEEDS.0)
         }
     }
 }
 
-impl BuildHasher for Keyed {
+impl BuildHasher for KeyedHasher {
     type Hasher = FoldHasher<'static>;
 
     #[inline(always)]
@@ -83,7 +83,7 @@ impl BuildHasher for Keyed {
     }
 }
 
-impl fmt::Debug for Keyed {
+impl fmt::Debug for KeyedHasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[REDACTED]")
     }
@@ -91,13 +91,13 @@ impl fmt::Debug for Keyed {
 
 /// A hasher whose hashes depend only on its seed, so that they are comparable across restarts.
 #[derive(Clone)]
-pub struct Lasting(u64, SharedSeed);
+pub struct StableHasher(u64, SharedSeed);
 
-impl Lasting {
+impl StableHasher {
     /// `seed` must be secret.
-    pub fn with_seed(seed: u64) -> Lasting {
+    pub fn with_seed(seed: u64) -> StableHasher {
         let mut seeds = Rng::from_seed(seed);
-        Lasting(seeds.next_u64(), SharedSeed::from_u64(seeds.next_u64()))
+        StableHasher(seeds.next_u64(), SharedSeed::from_u64(seeds.next_u64()))
     }
 
     #[inline]
@@ -108,7 +108,7 @@ impl Lasting {
     }
 }
 
-impl fmt::Debug for Lasting {
+impl fmt::Debug for StableHasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[REDACTED]")
     }
@@ -144,7 +144,7 @@ mod tests {
         strings
     }
 
-    fn hashes(keyed: &Keyed, strings: &[Vec<u8>]) -> HashSet<u64> {
+    fn hashes(keyed: &KeyedHasher, strings: &[Vec<u8>]) -> HashSet<u64> {
         strings
             .iter()
             .map(|bytes| keyed.hash_one(&bytes[..]))
@@ -153,7 +153,7 @@ mod tests {
 
     /// Returns the size of the fullest of 1,024 buckets, indexed by the lowest and by the highest
     /// bits.
-    fn fullest(keyed: &Keyed, strings: &[Vec<u8>]) -> usize {
+    fn fullest(keyed: &KeyedHasher, strings: &[Vec<u8>]) -> usize {
         let mut buckets: HashMap<(bool, u64), usize> = HashMap::new();
         for bytes in strings {
             let hash = keyed.hash_one(&bytes[..]);
@@ -169,21 +169,21 @@ mod tests {
         make_repeatable();
         let known = family(FOLDHASH_FIXED);
         assert!(known.len() > 1000);
-        assert!(hashes(&Keyed::with_seed(1), &known).len() < 20);
+        assert!(hashes(&KeyedHasher::with_seed(1), &known).len() < 20);
     }
 
     #[test]
     fn the_default_key_is_random_and_shared_by_a_process() {
-        let keyed = Keyed::default();
-        assert_eq!(keyed.hash_one(5), Keyed::default().hash_one(5));
-        assert_ne!(keyed.hash_one(5), Keyed::with_seed(0).hash_one(5));
+        let keyed = KeyedHasher::default();
+        assert_eq!(keyed.hash_one(5), KeyedHasher::default().hash_one(5));
+        assert_ne!(keyed.hash_one(5), KeyedHasher::with_seed(0).hash_one(5));
     }
 
     proptest! {
         #[test]
         fn no_seed_lets_the_known_family_collide(seed in any::<u64>()) {
             let strings = family(FOLDHASH_FIXED);
-            let keyed = Keyed::with_seed(seed);
+            let keyed = KeyedHasher::with_seed(seed);
             prop_assert_eq!(hashes(&keyed, &strings).len(), strings.len());
             prop_assert!(fullest(&keyed, &strings) < strings.len() / 4, "the table is not a list");
         }
@@ -193,7 +193,7 @@ mod tests {
             let strings: Vec<Vec<u8>> = (0..4096)
                 .map(|number| format!("orders.eu.{number:0width$}").into_bytes())
                 .collect();
-            let keyed = Keyed::with_seed(seed);
+            let keyed = KeyedHasher::with_seed(seed);
             prop_assert_eq!(hashes(&keyed, &strings).len(), strings.len());
             prop_assert!(fullest(&keyed, &strings) < strings.len() / 4, "the table is not a list");
         }

@@ -39,7 +39,7 @@ pub const CACHED_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// Number of cached results below which a subject is cached on its first lookup. Above it, a
 /// subject is cached only on its second lookup, because replies and many other messages use one-off
 /// subjects.
-pub const CACHED_AT_ONCE: usize = 4096;
+pub const EAGER_CACHE_THRESHOLD: usize = 4096;
 
 /// Maximum length of a subject whose lookup result is cached.
 pub const CACHED_SUBJECT_BYTES_MAX: usize = 512;
@@ -49,7 +49,7 @@ pub const CACHED_SUBJECT_BYTES_MAX: usize = 512;
 pub const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Capacity, in entries, that a scratch list retains between lookups.
-pub const SCRATCH_KEPT: usize = 1 << 14;
+pub const SCRATCH_CAPACITY: usize = 1 << 14;
 
 /// Maximum size of the pre-rendered message heads in one lookup result, enough for 100,000 of
 /// typical length. Further heads are rendered on each delivery.
@@ -74,10 +74,10 @@ pub const IDENTICAL_SUBSCRIPTIONS_MAX: usize = 1 << 16;
 pub const WALK_NODES_MAX: usize = 16_384;
 
 /// Maximum total number of tokens in a connection's wildcard subscriptions, not counting the first
-/// [`DEEP_FROM`] of each. Every shard uses about 100 bytes per such token, so a 4 KiB subscription
-/// would take 200 KiB. nats-server has no limit.
+/// [`SHALLOW_TOKENS`] of each. Every shard uses about 100 bytes per such token, so a 4 KiB
+/// subscription would take 200 KiB. nats-server has no limit.
 pub const DEEP_TOKENS_MAX: usize = 1 << 16;
-pub const DEEP_FROM: usize = 32;
+pub const SHALLOW_TOKENS: usize = 32;
 
 /// Capacity of a lane, in parcels. Together with [`PARCEL_BYTES`], this limits a lane's unread data
 /// to 1 MiB, plus one payload per parcel.
@@ -110,7 +110,7 @@ pub const BATCH_SPLICES: usize = 500;
 pub const BATCH_START_BYTES: usize = 1024;
 
 /// Number of empty batch buffers that a shard keeps for reuse.
-pub const BATCHES_SPARE: usize = 64;
+pub const SPARE_BATCHES_MAX: usize = 64;
 
 /// Minimum size at which a message's tail is shared between outboxes and lanes instead of copied.
 pub const SHARED_TAIL_BYTES: usize = 4096;
@@ -119,7 +119,7 @@ pub const SHARED_TAIL_BYTES: usize = 4096;
 pub const OUTBOX_SHARE_BYTES: usize = 512 * 1024;
 
 /// Maximum pause of a publisher while its consumer is far from its limit.
-pub const PAUSE: Duration = Duration::from_millis(1);
+pub const PUBLISHER_PAUSE: Duration = Duration::from_millis(1);
 
 /// Near the consumer's limit, a publisher stalls for 1 ms per this many bytes. That is 6.5 MB/s, as
 /// in nats-server, which waits 10 ms per 64 KiB read.
@@ -129,56 +129,56 @@ pub const STALL_BYTES_PER_MILLI: u64 = 6554;
 pub const STALL_MILLIS_MAX: u8 = 200;
 
 /// Maximum pause of a publisher while a shard is behind on sending that publisher's messages.
-pub const PAUSE_LONG: Duration = Duration::from_secs(1);
+pub const PUBLISHER_PAUSE_LONG: Duration = Duration::from_secs(1);
 
 /// Maximum total time for which a consumer may pause its publishers without reading anything.
 pub const PAUSE_CREDIT_MAX: Duration = Duration::from_millis(20);
 
 /// Bytes that a consumer must read to earn one more pause. A consumer that reads 500 MB/s can slow
 /// its publishers to its own pace, while one that reads 10 MB/s pauses them 2 % of the time.
-pub const PAUSE_EARNED_BY_BYTES: usize = 512 * 1024;
+pub const BYTES_PER_PAUSE_CREDIT: usize = 512 * 1024;
 
 /// Connections that a shard scans per turn for the monitor. This takes about 50 µs with a cold
 /// cache.
-pub const SURVEYED_CONNECTIONS: u32 = 1024;
+pub const MONITOR_CONNECTIONS_PER_TURN: u32 = 1024;
 
 /// Accounts that a shard reports per turn to the monitor.
-pub const SURVEYED_ACCOUNTS: usize = 1024;
+pub const MONITOR_ACCOUNTS_PER_TURN: usize = 1024;
 
 /// Connections that a shard reports in full per turn to the monitor.
-pub const SURVEYED_RECORDS: usize = 256;
+pub const MONITOR_RECORDS_PER_TURN: usize = 256;
 
 /// Subscriptions that a shard scans per turn for the monitor. It reports at most
-/// `SURVEYED_SUBSCRIPTION_RECORDS` of them.
-pub const SURVEYED_SUBSCRIPTIONS: u32 = 4096;
-pub const SURVEYED_SUBSCRIPTION_RECORDS: usize = 512;
+/// `MONITOR_SUBSCRIPTION_RECORDS` of them.
+pub const MONITOR_SUBSCRIPTIONS_PER_TURN: u32 = 4096;
+pub const MONITOR_SUBSCRIPTION_RECORDS: usize = 512;
 /// Maximum bytes of subjects, queue names and SIDs in the subscriptions that a shard reports to the
 /// monitor in one turn.
-pub const SURVEYED_SUBSCRIPTION_BYTES: usize = 256 * 1024;
+pub const MONITOR_SUBSCRIPTION_BYTES: usize = 256 * 1024;
 /// Maximum bytes of patterns and of a request's filter that a shard compares per turn for the
 /// monitor.
-pub const SURVEYED_COMPARED_BYTES: usize = 256 * 1024;
+pub const MONITOR_COMPARED_BYTES: usize = 256 * 1024;
 
 /// Subscriptions whose subjects a shard tokenizes per turn for the monitor. It reports at most
-/// `SURVEYED_SUBSCRIBERS` subscribers per subject.
-pub const SURVEYED_SUBJECTS: u32 = 1024;
-pub const SURVEYED_SUBSCRIBERS: usize = 32;
+/// `MONITOR_SUBSCRIBERS_PER_SUBJECT` subscribers per subject.
+pub const MONITOR_SUBJECTS_PER_TURN: u32 = 1024;
+pub const MONITOR_SUBSCRIBERS_PER_SUBJECT: usize = 32;
 
 /// Streams, and consumers of one stream, that a shard reports per turn to the monitor.
-pub const SURVEYED_STREAMS: usize = 64;
-pub const SURVEYED_CONSUMERS: usize = 64;
+pub const MONITOR_STREAMS_PER_TURN: usize = 64;
+pub const MONITOR_CONSUMERS_PER_TURN: usize = 64;
 /// Failure rows per page.
-pub const SURVEYED_FAILURES: usize = 64;
+pub const MONITOR_FAILURES_PER_PAGE: usize = 64;
 /// Number of subjects, sources and metadata entries that count as one more stream towards
-/// `SURVEYED_STREAMS`.
-pub const SURVEYED_ENTRIES: usize = 128;
+/// `MONITOR_STREAMS_PER_TURN`.
+pub const MONITOR_ENTRIES_PER_STREAM: usize = 128;
 
 /// Maximum number and total size of the subscriptions retained for one closed connection.
 pub const CLOSED_SUBSCRIPTIONS_MAX: usize = 1000;
 pub const CLOSED_SUBSCRIPTIONS_BYTES_MAX: usize = 256 * 1024;
 /// Maximum memory for the subscriptions of all closed connections on a shard, enough for 100,000 of
 /// typical length.
-pub const CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Average memory allowed per closed connection, excluding subscriptions. A typical connection
 /// needs half of this. If clients have long names or certificate chains, fewer than
 /// `max_closed_clients` connections are retained.
@@ -206,9 +206,9 @@ pub const CROSSINGS_STEPS_MAX: usize = 1 << 22;
 /// Maximum number of pending service import responses per shard. At this limit or either byte
 /// limit, the account's next request fails as if it had no responders, and is counted. Other
 /// accounts are unaffected.
-pub const RESPONSES_AWAITED_MAX: usize = 1 << 20;
+pub const PENDING_RESPONSES_MAX: usize = 1 << 20;
 /// Maximum memory for pending responses on one shard, per importing account and in total.
-pub const RESPONSES_OF_ACCOUNT_BYTES_MAX: usize = 32 << 20;
+pub const ACCOUNT_RESPONSES_BYTES_MAX: usize = 32 << 20;
 pub const RESPONSES_BYTES_MAX: usize = 256 << 20;
 /// Memory per pending response, excluding its reply subject.
 pub const RESPONSE_BYTES: usize = 200;
@@ -216,7 +216,7 @@ pub const RESPONSE_BYTES: usize = 200;
 /// Maximum bytes per second and shard of requests to the server's own services, per account and in
 /// total. That allows thousands of small requests. Further ones fail as if they had no responders,
 /// and are counted.
-pub const SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX: u64 = 1 << 20;
+pub const ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX: u64 = 1 << 20;
 pub const SYSTEM_REQUESTS_BYTES_MAX: u64 = 8 << 20;
 /// Overhead charged per system request, on top of its size.
 pub const SYSTEM_REQUEST_BYTES: u64 = 256;
@@ -260,16 +260,16 @@ pub const TRACE_COMPRESSED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number and total size of the subjects in a connection's publish permission cache.
 /// nats-server has such a cache too. A subject larger than a sixteenth of the byte limit is not
 /// cached.
-pub const REMEMBERED_SUBJECTS_MAX: usize = 128;
-pub const REMEMBERED_SUBJECTS_BYTES_MAX: usize = 16 * 1024;
+pub const PERMISSION_CACHE_SUBJECTS_MAX: usize = 128;
+pub const PERMISSION_CACHE_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum number and total size of the reply subjects tracked for a connection with
 /// `allow_responses`. The newest ones, up to half of each limit, are never evicted early.
 /// nats-server limits only their age.
-pub const REMEMBERED_REPLIES_MAX: usize = 1 << 16;
-pub const REMEMBERED_REPLIES_BYTES_MAX: usize = 8 << 20;
+pub const TRACKED_REPLIES_MAX: usize = 1 << 16;
+pub const TRACKED_REPLIES_BYTES_MAX: usize = 8 << 20;
 /// Overhead charged per tracked reply subject, on top of its length.
-pub const REMEMBERED_REPLY_BYTES: usize = 64;
+pub const TRACKED_REPLY_BYTES: usize = 64;
 
 /// Steps (see `base::budget`) that one turn spends on received bytes, about 0.5 ms. Fan-out to
 /// thousands of connections takes longer, because sends are charged only by size.
@@ -280,7 +280,7 @@ pub const SEND_BYTES: usize = 4 * 1024 * 1024;
 
 /// Bytes of large messages that one turn sends while outboxes are waiting. These take several times
 /// as long, because they have left the CPU cache and the kernel needs new pages for them.
-pub const SEND_BYTES_BEHIND: usize = 3 * 512 * 1024;
+pub const SEND_BYTES_BACKLOGGED: usize = 3 * 512 * 1024;
 
 /// Bytes that a waiting outbox sends before yielding to the next. Equals the usual `max_payload`.
 pub const SEND_QUANTUM_BYTES: usize = 1024 * 1024;
@@ -297,7 +297,7 @@ pub const TIME_SLICE_STEPS: u32 = 16_384;
 pub const LONG_TIME_SLICE_STEPS: u32 = 2 * INGEST_STEPS;
 
 /// Steps that one turn spends on background jobs, about 0.25 ms.
-pub const CHORE_STEPS: u32 = 32_768;
+pub const JOB_STEPS: u32 = 32_768;
 
 /// The budget of a shard that was started without one.
 pub const BUDGET_UNLIMITED: u32 = u32::MAX;

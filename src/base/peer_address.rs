@@ -9,12 +9,12 @@ use std::sync::Arc;
 pub enum PeerAddress {
     Network(SocketAddr),
     /// A Unix socket. No other process can eavesdrop, and the kernel identifies the peer.
-    Local(Arc<Peer>),
+    Local(Arc<PeerCredentials>),
 }
 
 /// The key by which per-origin limits count connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum OriginKey {
     V4(Ipv4Addr),
     /// The /64 network, because its owner can use any address in it.
     V6([u8; 8]),
@@ -24,10 +24,10 @@ pub enum Source {
 
 /// The credentials of a Unix socket's peer process at the time it connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerCredentials {
     pub pid: u32,
-    pub user: u32,
-    pub group: u32,
+    pub uid: u32,
+    pub gid: u32,
     /// The supplementary groups.
     pub groups: Vec<u32>,
 }
@@ -42,16 +42,16 @@ impl PeerAddress {
     }
 
     /// The key under which per-origin limits count this connection.
-    pub fn source(&self) -> Source {
+    pub fn origin_key(&self) -> OriginKey {
         match self {
             PeerAddress::Network(address) => match address.ip().to_canonical() {
-                IpAddr::V4(ip) => Source::V4(ip),
+                IpAddr::V4(ip) => OriginKey::V4(ip),
                 IpAddr::V6(ip) => {
                     let [a, b, c, d, e, f, g, h, ..] = ip.octets();
-                    Source::V6([a, b, c, d, e, f, g, h])
+                    OriginKey::V6([a, b, c, d, e, f, g, h])
                 }
             },
-            PeerAddress::Local(peer) => Source::Local(peer.user),
+            PeerAddress::Local(peer) => OriginKey::Local(peer.uid),
         }
     }
 
@@ -65,7 +65,7 @@ impl PeerAddress {
     }
 
     /// The credentials of the peer process, if the peer is local.
-    pub fn peer(&self) -> Option<&Peer> {
+    pub fn credentials(&self) -> Option<&PeerCredentials> {
         match self {
             PeerAddress::Network(_) => None,
             PeerAddress::Local(peer) => Some(peer),
@@ -73,9 +73,9 @@ impl PeerAddress {
     }
 }
 
-impl Peer {
+impl PeerCredentials {
     pub fn is_in_group(&self, group: u32) -> bool {
-        self.group == group || self.groups.contains(&group)
+        self.gid == group || self.groups.contains(&group)
     }
 }
 
@@ -92,7 +92,7 @@ impl fmt::Display for PeerAddress {
                 let ip = address.ip().to_canonical();
                 write!(f, "{}", SocketAddr::new(ip, address.port()))
             }
-            PeerAddress::Local(peer) => write!(f, "unix:pid={},uid={}", peer.pid, peer.user),
+            PeerAddress::Local(peer) => write!(f, "unix:pid={},uid={}", peer.pid, peer.uid),
         }
     }
 }
@@ -103,10 +103,10 @@ mod tests {
 
     #[test]
     fn a_process_is_not_shown_as_an_address() {
-        let process = PeerAddress::Local(Arc::new(Peer {
+        let process = PeerAddress::Local(Arc::new(PeerCredentials {
             pid: 42,
-            user: 7,
-            ..Peer::default()
+            uid: 7,
+            ..PeerCredentials::default()
         }));
         assert_eq!(process.host(), "unix:pid=42,uid=7");
         let mapped: SocketAddr = "[::ffff:10.0.0.1]:5".parse().expect("an address");
@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn addresses_of_one_ipv6_network_are_counted_together() {
-        let source = |text: &str| PeerAddress::from(text.parse::<SocketAddr>().unwrap()).source();
+        let source =
+            |text: &str| PeerAddress::from(text.parse::<SocketAddr>().unwrap()).origin_key();
         assert_eq!(source("10.0.0.1:5"), source("[::ffff:10.0.0.1]:6"));
         assert_ne!(source("10.0.0.1:5"), source("10.0.0.2:5"));
         assert_eq!(

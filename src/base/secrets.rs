@@ -17,7 +17,7 @@ pub struct Secrets {
     key: [u8; 32],
     counter: u64,
     /// The unused output of the last hash.
-    left: Vec<u64>,
+    buffered: Vec<u64>,
 }
 
 impl Secrets {
@@ -26,7 +26,7 @@ impl Secrets {
         Secrets {
             key,
             counter: 0,
-            left: Vec::with_capacity(4),
+            buffered: Vec::with_capacity(4),
         }
     }
 
@@ -48,7 +48,7 @@ impl Secrets {
 
     pub fn next_u64(&mut self) -> u64 {
         loop {
-            if let Some(word) = self.left.pop() {
+            if let Some(word) = self.buffered.pop() {
                 return word;
             }
             let mut hash = Sha256::new();
@@ -57,17 +57,17 @@ impl Secrets {
             self.counter += 1;
             let digest: [u8; 32] = hash.finalize().into();
             let words = digest.as_chunks::<8>().0;
-            self.left
+            self.buffered
                 .extend(words.iter().copied().map(u64::from_le_bytes));
         }
     }
 
     /// Generates a name of 22 letters and digits.
-    pub fn name(&mut self) -> String {
-        let mut name = String::with_capacity(2 * NAME_HALF);
+    pub fn next_name(&mut self) -> String {
+        let mut name = String::with_capacity(2 * DIGITS_PER_WORD);
         for _ in 0..2 {
             let mut number = self.next_u64();
-            for _ in 0..NAME_HALF {
+            for _ in 0..DIGITS_PER_WORD {
                 name.push(char::from(DIGITS[(number % 62) as usize]));
                 number /= 62;
             }
@@ -77,7 +77,7 @@ impl Secrets {
 }
 
 /// Number of base-62 digits in a 64-bit number.
-const NAME_HALF: usize = 11;
+const DIGITS_PER_WORD: usize = 11;
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 impl fmt::Debug for Secrets {
@@ -130,7 +130,7 @@ mod tests {
                     .wrapping_add(value.expect("a digit") as u64)
             })
         };
-        let (first, second) = name.as_bytes().split_at(NAME_HALF);
+        let (first, second) = name.as_bytes().split_at(DIGITS_PER_WORD);
         [number(first), number(second)]
     }
 
@@ -141,7 +141,9 @@ mod tests {
         assert!(is_predicted(weak.next_u64(), weak.next_u64()));
         for seed in 0..100 {
             let mut secrets = Secrets::from_seed(seed);
-            let numbers: Vec<u64> = (0..20).flat_map(|_| numbers_of(&secrets.name())).collect();
+            let numbers: Vec<u64> = (0..20)
+                .flat_map(|_| numbers_of(&secrets.next_name()))
+                .collect();
             for (index, first) in numbers.iter().enumerate() {
                 for second in &numbers[index + 1..] {
                     let apart = state_behind(*second).wrapping_sub(state_behind(*first));
@@ -179,7 +181,11 @@ mod tests {
     fn the_same_key_gives_the_same_names() {
         let names = |seed| {
             let mut secrets = Secrets::from_seed(seed);
-            [secrets.name(), secrets.child().name(), secrets.name()]
+            [
+                secrets.next_name(),
+                secrets.child().next_name(),
+                secrets.next_name(),
+            ]
         };
         assert_eq!(names(1), names(1));
         assert_ne!(names(1), names(2));

@@ -9,7 +9,7 @@ use std::fmt::Write;
 use trunkline_base::go_text::go_quote;
 use trunkline_configuration::config::SignalCommand;
 pub(crate) use trunkline_configuration::config::arguments::{operand, option, switch};
-use trunkline_configuration::config::help::{dashed, nearest};
+use trunkline_configuration::config::help::{closest_name, with_dashes};
 use trunkline_configuration::config::table::{OptionKind, Request, Row};
 
 /// Describes a command or a subcommand.
@@ -21,7 +21,7 @@ pub(crate) struct Description {
     /// Complete sentences, in lines of at most 100 columns.
     pub(crate) details: &'static str,
     /// The usage forms, each given as the arguments after the command's name.
-    pub(crate) forms: &'static [&'static str],
+    pub(crate) usages: &'static [&'static str],
     pub(crate) examples: &'static [Example],
     pub(crate) arguments: fn() -> Vec<Arg>,
     pub(crate) commands: &'static [Description],
@@ -52,9 +52,9 @@ impl Description {
             .subcommands(self.commands.iter().map(|it| it.to_clap(&path)))
     }
 
-    /// Renders the help of this command, or of its subcommand if `words` name one.
-    pub(crate) fn help(&self, program: &str, words: &[String]) -> String {
-        let mut command = match self.command_among(words) {
+    /// Renders the help of this command, or of its subcommand if `args` name one.
+    pub(crate) fn help(&self, program: &str, args: &[String]) -> String {
+        let mut command = match self.find_subcommand(args) {
             Some(command) => command.to_clap(&format!("{program} {}", self.name)),
             None => self.to_clap(program),
         };
@@ -63,47 +63,47 @@ impl Description {
 
     /// Formats the error for rejected arguments: the problem, followed by the usage. An unknown
     /// flag or subcommand is named, with a suggestion if there is one.
-    pub(crate) fn refusal(&self, program: &str, words: &[String]) -> String {
-        let (topic, name) = match self.command_among(words) {
+    pub(crate) fn usage_error(&self, program: &str, args: &[String]) -> String {
+        let (topic, name) = match self.find_subcommand(args) {
             Some(command) => (command, format!("{} {}", self.name, command.name)),
             None => (self, self.name.to_owned()),
         };
-        let mistake = match topic.commands {
-            [] => words.iter().find_map(|word| topic.unknown_flag(word)),
-            _ => Some(topic.missing_command(words)),
+        let problem = match topic.commands {
+            [] => args.iter().find_map(|arg| topic.unknown_flag_message(arg)),
+            _ => Some(topic.missing_command_message(args)),
         };
-        let mistake = mistake
+        let problem = problem
             .as_deref()
             .unwrap_or("has missing or invalid arguments");
         let path = format!("{program} {name}");
         let usage = topic.usage(&path);
-        format!("{name} {mistake}\nUsage: {usage}\n`{path} --help` says more.")
+        format!("{name} {problem}\nUsage: {usage}\n`{path} --help` says more.")
     }
 
-    /// Returns this command's flag that `word` resembles, with its dashes.
-    pub(crate) fn similar_flag(&self, word: &str) -> Option<String> {
-        let name = flag_in(word)?.trim_start_matches('-');
-        let flags = self.flags();
-        nearest(name, flags.iter().map(String::as_str)).map(|name| match name.len() {
-            1 => dashed(name),
+    /// Returns this command's flag that `arg` resembles, with its dashes.
+    pub(crate) fn similar_flag(&self, arg: &str) -> Option<String> {
+        let name = flag_name(arg)?.trim_start_matches('-');
+        let flags = self.flag_names();
+        closest_name(name, flags.iter().map(String::as_str)).map(|name| match name.len() {
+            1 => with_dashes(name),
             _ => format!("--{name}"),
         })
     }
 
-    fn command_among(&self, words: &[String]) -> Option<&'static Description> {
+    fn find_subcommand(&self, args: &[String]) -> Option<&'static Description> {
         let commands = self.commands;
-        let named = |word: &String| commands.iter().find(|it| it.name == word);
-        words.iter().find_map(named)
+        let by_name = |arg: &String| commands.iter().find(|it| it.name == arg);
+        args.iter().find_map(by_name)
     }
 
     fn usage(&self, path: &str) -> String {
-        let line = |form: &&str| format!("{path} {form}").trim_end().to_owned();
-        let lines: Vec<String> = self.forms.iter().map(line).collect();
+        let line = |usage_form: &&str| format!("{path} {usage_form}").trim_end().to_owned();
+        let lines: Vec<String> = self.usages.iter().map(line).collect();
         lines.join("\n       ")
     }
 
     /// Returns the names of this command's flags, without dashes.
-    fn flags(&self) -> Vec<String> {
+    fn flag_names(&self) -> Vec<String> {
         let mut names = vec!["help".to_owned()];
         for argument in (self.arguments)() {
             names.extend(argument.get_short().map(String::from));
@@ -112,36 +112,37 @@ impl Description {
         names
     }
 
-    fn unknown_flag(&self, word: &str) -> Option<String> {
-        let flag = flag_in(word)?;
-        match self.similar_flag(word) {
+    fn unknown_flag_message(&self, arg: &str) -> Option<String> {
+        let flag = flag_name(arg)?;
+        match self.similar_flag(arg) {
             Some(similar) if similar == flag => None,
             Some(similar) => Some(format!("has no flag {flag}; did you mean {similar}?")),
             None => Some(format!("has no flag {flag}")),
         }
     }
 
-    fn missing_command(&self, words: &[String]) -> String {
+    fn missing_command_message(&self, args: &[String]) -> String {
         let names: Vec<&str> = self.commands.iter().map(|it| it.name).collect();
-        let similar = |word: &String| Some((go_quote(word), nearest(word, names.iter().copied())?));
-        match words.iter().find_map(similar) {
-            Some((word, name)) => format!("has no command {word}; did you mean {name}?"),
+        let similar =
+            |arg: &String| Some((go_quote(arg), closest_name(arg, names.iter().copied())?));
+        match args.iter().find_map(similar) {
+            Some((arg, name)) => format!("has no command {arg}; did you mean {name}?"),
             None => format!("needs one of these commands: {}", names.join(", ")),
         }
     }
 }
 
-/// Returns the flag in `word` without its value, which may be a secret. Returns `None` if `word` is
+/// Returns the flag in `arg` without its value, which may be a secret. Returns `None` if `arg` is
 /// not a flag.
-pub(crate) fn flag_in(word: &str) -> Option<&str> {
-    word.split('=').next().filter(|it| it.starts_with('-'))
+pub(crate) fn flag_name(arg: &str) -> Option<&str> {
+    arg.split('=').next().filter(|it| it.starts_with('-'))
 }
 
 /// Formats examples as lines that can be pasted into a shell.
 pub(crate) fn examples(program: &str, examples: &[Example]) -> String {
     let mut text = String::new();
-    for (purpose, words) in examples {
-        let _ = writeln!(text, "  # {purpose}\n  {program} {words}");
+    for (purpose, args) in examples {
+        let _ = writeln!(text, "  # {purpose}\n  {program} {args}");
     }
     text
 }
@@ -174,8 +175,8 @@ pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
 }
 
 /// Restricts a flag's value to one of `choices`. The flag's help text must list them.
-pub(crate) fn one_of(flag: Arg, words: impl IntoIterator<Item = &'static str>) -> Arg {
-    flag.value_parser(PossibleValuesParser::new(words))
+pub(crate) fn one_of(flag: Arg, choices: impl IntoIterator<Item = &'static str>) -> Arg {
+    flag.value_parser(PossibleValuesParser::new(choices))
         .hide_possible_values(true)
         // With any other hint, bash adds no space after the completed word.
         .value_hint(ValueHint::Unknown)
@@ -193,14 +194,18 @@ const CHOICES: &[(&str, &[&str])] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_configuration::config::table::{Draft, find_flag};
+    use trunkline_configuration::config::table::{OptionsBuilder, find_flag};
 
     #[test]
     fn the_server_takes_each_word_that_is_offered_for_its_flags() {
         for (flag, choices) in CHOICES {
             let row = find_flag(flag).unwrap();
             for choice in *choices {
-                assert_eq!(row.set(&mut Draft::default(), choice), Ok(()), "{flag}");
+                assert_eq!(
+                    row.set(&mut OptionsBuilder::default(), choice),
+                    Ok(()),
+                    "{flag}"
+                );
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::jwt;
 use clap::{Arg, ArgMatches};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::claims::{Token, token_in};
+use trunkline_configuration::claims::{Token, extract_token};
 use trunkline_configuration::config::{FileRequest, Identity};
 use trunkline_configuration::model::{ConnectionType, Trust};
 use trunkline_os::clock::unix_seconds;
@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::{Explanation, Operation};
 use trunkline_server::lookup::TokenSource;
 use trunkline_server::supervisor::accounts::load_now;
-use trunkline_server::supervisor::config_file::ProcessSurroundings;
+use trunkline_server::supervisor::config_file::ProcessConfigEnv;
 use trunkline_server::supervisor::process;
 use trunkline_shards::account_loader::AccountLoader;
 use trunkline_shards::grants::explain;
@@ -26,7 +26,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     summary: "Explain why a user may or may not publish or subscribe",
     details: "Reads the configuration, and needs no running server. Exits with 0 if allowed, 1\n\
               if denied, and 2 on error.",
-    forms: &[
+    usages: &[
         "-c FILE --user USER --publish SUBJECT",
         "-c FILE --user USER --subscribe SUBJECT [--queue NAME]",
     ],
@@ -50,15 +50,15 @@ fn arguments() -> Vec<Arg> {
 }
 
 /// Returns the exit code of the process: 0 for allowed, 1 for denied, 2 after an error.
-pub fn run(identity: &Identity, words: &[String]) -> u8 {
+pub fn run(identity: &Identity, args: &[String]) -> u8 {
     let command = DESCRIPTION.to_clap(&identity.program);
-    match explanation(&command.get_matches_from(words)) {
+    match explanation(&command.get_matches_from(args)) {
         Ok(explanation) => {
             show(&explanation);
             u8::from(!explanation.allowed)
         }
-        Err(why) => {
-            show_error(format_args!("{}: {why}", identity.program));
+        Err(reason) => {
+            show_error(format_args!("{}: {reason}", identity.program));
             2
         }
     }
@@ -67,9 +67,9 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
 fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
     let text = |name| arguments.get_one::<String>(name).map_or("", String::as_str);
     let operation = Operation::new(text("publish"), text("subscribe"), text("queue"))?;
-    let configured = FileRequest::of(text("config")).configure(&ProcessSurroundings);
+    let configured = FileRequest::from_path(text("config")).configure(&ProcessConfigEnv);
     let options = configured
-        .map_err(|faults| trunkline_server::supervisor::config_file::lines(&faults))?
+        .map_err(|errors| trunkline_server::supervisor::config_file::format_lines(&errors))?
         .options;
     let settings = Settings::new(
         &options,
@@ -79,14 +79,14 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
     let mut settings = settings.map_err(|error| error.to_string())?;
     let mut user = text("user").to_owned();
     if let Some(trust) = options.trust() {
-        user = token_in(&jwt::text(&user)?).to_owned();
-        load_account_of(&user, trust, &mut settings)?;
+        user = extract_token(&jwt::text(&user)?).to_owned();
+        load_user_account(&user, trust, &mut settings)?;
     }
     let now = Duration::from_secs(unix_seconds().unsigned_abs());
     let identity = settings
         .directory(ConnectionType::Standard)
         .identity_of(&user, now);
-    let identity = identity.map_err(|refusal| refusal.to_string())?;
+    let identity = identity.map_err(|rejection| rejection.to_string())?;
     let account = settings
         .accounts
         .get(identity.account)
@@ -101,12 +101,17 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
 }
 
 /// In operator mode, loads the account that the user's JWT names into `settings`.
-fn load_account_of(user: &str, trust: &Arc<Trust>, settings: &mut Settings) -> Result<(), String> {
-    let user = Token::user(user).map_err(|error| format!("the user's token: {error}"))?;
+fn load_user_account(
+    user_token: &str,
+    trust: &Arc<Trust>,
+    settings: &mut Settings,
+) -> Result<(), String> {
+    let user_token =
+        Token::user(user_token).map_err(|error| format!("the user's token: {error}"))?;
     let source = TokenSource::new(trust)?;
-    let preloaded = source.preload(user.account())?;
+    let preloaded = source.preload(user_token.account())?;
     let mut loader = AccountLoader::<()>::new(&settings.options);
     loader.set_now(unix_seconds());
-    loader.update(preloaded.map_or_else(|| source.read(user.account()), Ok)?);
+    loader.update(preloaded.map_or_else(|| source.read(user_token.account()), Ok)?);
     load_now(&mut loader, &source, settings)
 }

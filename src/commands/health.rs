@@ -13,7 +13,7 @@
 
 use super::output::{show_error, show_line};
 use crate::description::{Description, operand, switch};
-use crate::running_servers::{self, ServerSurroundings};
+use crate::running_servers::{self, ServerConfigEnv};
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
@@ -28,14 +28,14 @@ use trunkline_server::supervisor::config_file;
 /// Timeout for connecting and for the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes of an error response to print.
-const SHOWN_BYTES_MAX: u64 = 1024;
+const ERROR_BODY_BYTES_MAX: u64 = 1024;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "health",
     summary: "Check whether a running server is healthy",
     details: "Exits with 0 if the server is healthy, and 1 otherwise. Without a URL, it finds the\n\
               only server on this machine, which needs no monitoring port.",
-    forms: &["[-k] [URL]"],
+    usages: &["[-k] [URL]"],
     examples: &[
         ("Check the local server", "health"),
         (
@@ -55,9 +55,9 @@ pub(crate) const DESCRIPTION: Description = Description {
 
 /// Runs the command, and returns the exit code: 0 for healthy and 1 for everything else, as Docker
 /// requires.
-pub fn run(identity: &Identity, words: &[String]) -> u8 {
+pub fn run(identity: &Identity, args: &[String]) -> u8 {
     let command = DESCRIPTION.to_clap(&identity.program);
-    let arguments = match command.try_get_matches_from(words) {
+    let arguments = match command.try_get_matches_from(args) {
         Ok(arguments) => arguments,
         Err(error) => {
             // The exit code reports the result even if the output is closed.
@@ -66,25 +66,25 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
             return u8::from(error.use_stderr());
         }
     };
-    let verdict = match arguments.get_one::<String>("url") {
-        Some(url) => check_url(&page_url(url), arguments.get_flag("k")),
-        None => options_of_running_server(identity).and_then(|options| check_server(&options)),
+    let result = match arguments.get_one::<String>("url") {
+        Some(url) => check_url(&healthz_url(url), arguments.get_flag("k")),
+        None => running_server_options(identity).and_then(|options| check_server(&options)),
     };
-    match verdict {
+    match result {
         Ok(()) => {
             show_line("ok");
             0
         }
-        Err(why) => {
-            show_error(format_args!("{}: {why}", identity.program));
+        Err(reason) => {
+            show_error(format_args!("{}: {reason}", identity.program));
             1
         }
     }
 }
 
 /// Expands the user's input to the full URL of `/healthz`.
-fn page_url(given: &str) -> String {
-    let (address, query) = given.split_at(given.find('?').unwrap_or(given.len()));
+fn healthz_url(input: &str) -> String {
+    let (address, query) = input.split_at(input.find('?').unwrap_or(input.len()));
     let address = address.trim_end_matches('/');
     let address = address.strip_suffix("/healthz").unwrap_or(address);
     let scheme = if address.contains("://") {
@@ -95,24 +95,24 @@ fn page_url(given: &str) -> String {
     format!("{scheme}{address}/healthz{query}")
 }
 
-fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
-    let names = [&[&*identity.program], &running_servers::USUAL_NAMES[..]].concat();
+fn running_server_options(identity: &Identity) -> Result<Options, String> {
+    let names = [&[&*identity.program], &running_servers::STANDARD_NAMES[..]].concat();
     let found = running_servers::find(&names);
     let found = found.map_err(|error| format!("cannot list processes: {error}; name a URL"))?;
     let mut servers = found
         .into_iter()
-        .filter_map(|it| Some((it.pid, it.action?)));
+        .filter_map(|server| Some((server.pid, server.action?)));
     match (servers.next(), servers.next()) {
         (Some((_, Action::Run(options))), None) => Ok(*options),
         (Some((pid, Action::Configure(request))), None) => {
             // Change to the server's working directory, so that relative paths resolve the same
             // way. This is best effort, because only the server's user may follow the link.
             let _ = std::env::set_current_dir(format!("/proc/{pid}/cwd"));
-            match request.configure(&ServerSurroundings(pid)) {
+            match request.configure(&ServerConfigEnv(pid)) {
                 Ok(configured) => Ok(configured.options),
-                Err(faults) => Err(format!(
+                Err(errors) => Err(format!(
                     "cannot find the ports of the server: {}",
-                    config_file::one_line(&faults)
+                    config_file::format_one_line(&errors)
                 )),
             }
         }
@@ -143,7 +143,7 @@ fn check_server(options: &Options) -> Result<(), String> {
         };
         // Skip verification: the certificate is for the server's public name, and the request
         // contains no secret.
-        return check_url(&(page_url(&base) + query), true);
+        return check_url(&(healthz_url(&base) + query), true);
     }
     if let Some(path) = &options.unix_socket {
         return check_unix_socket(path).map_err(|error| format!("{}: {error}", path.display()));
@@ -165,7 +165,7 @@ fn local_address(host: &str, port: u16) -> String {
     }
 }
 
-fn check_url(url: &str, insecure: bool) -> Result<(), String> {
+fn check_url(url: &str, skip_verification: bool) -> Result<(), String> {
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(RESPONSE_TIMEOUT))
         // Docker passes its proxy settings to every container, but the proxy cannot reach the
@@ -176,7 +176,7 @@ fn check_url(url: &str, insecure: bool) -> Result<(), String> {
         .build();
     let agent = if url.starts_with("https:") {
         let tls = ResolverTls {
-            insecure,
+            insecure: skip_verification,
             ..ResolverTls::default()
         };
         let read = |path: &Path| std::fs::read(path).map_err(|error| error.to_string());
@@ -190,7 +190,10 @@ fn check_url(url: &str, insecure: bool) -> Result<(), String> {
     if status == 200 {
         return Ok(());
     }
-    let body = response.into_body().into_reader().take(SHOWN_BYTES_MAX);
+    let body = response
+        .into_body()
+        .into_reader()
+        .take(ERROR_BODY_BYTES_MAX);
     let body = io::read_to_string(body).unwrap_or_default();
     Err(format!("{url}: status {status}: {}", body.trim()))
 }

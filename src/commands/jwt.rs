@@ -5,17 +5,17 @@
 
 use super::output::{show, show_error};
 use crate::description::{Description, operand};
-use trunkline_configuration::claims::{TOKEN_PREFIX, report, token_in};
+use trunkline_configuration::claims::{TOKEN_PREFIX, extract_token, report};
 use trunkline_configuration::config::Identity;
-use trunkline_configuration::config::language::{Surroundings, as_utf8};
+use trunkline_configuration::config::language::{ConfigEnv, to_utf8};
 use trunkline_os::clock::unix_seconds;
-use trunkline_server::supervisor::config_file::ProcessSurroundings;
+use trunkline_server::supervisor::config_file::ProcessConfigEnv;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "jwt",
     summary: "Show and verify operator, account and user JWTs",
     details: "Never prints a secret key. Exits with 0 if all tokens are valid, and 1 otherwise.",
-    forms: &["FILE|TOKEN..."],
+    usages: &["FILE|TOKEN..."],
     examples: &[
         ("Show a user's permissions and expiry", "jwt ann.creds"),
         (
@@ -36,35 +36,38 @@ pub(crate) const DESCRIPTION: Description = Description {
 
 /// Shows each argument's token. An argument is either a token, or a file whose first token is used.
 /// Returns the exit code: 0 if all tokens are valid.
-pub fn run(identity: &Identity, words: &[String]) -> u8 {
+pub fn run(identity: &Identity, args: &[String]) -> u8 {
     let program = &identity.program;
-    if words.is_empty() || words.iter().any(|word| word.starts_with('-')) {
+    if args.is_empty() || args.iter().any(|arg| arg.starts_with('-')) {
         show_error(format_args!(
             "{program}: {}",
-            DESCRIPTION.refusal(program, words)
+            DESCRIPTION.usage_error(program, args)
         ));
         return 1;
     }
-    let texts: Result<Vec<String>, String> = words.iter().map(|word| text(word)).collect();
+    let texts: Result<Vec<String>, String> = args.iter().map(|arg| text(arg)).collect();
     let texts = match texts {
         Ok(texts) => texts,
-        Err(why) => {
-            show_error(format_args!("{program}: {why}"));
+        Err(reason) => {
+            show_error(format_args!("{program}: {reason}"));
             return 1;
         }
     };
-    let tokens: Vec<&str> = texts.iter().map(|text| token_in(text)).collect();
-    let (text, are_valid) = report(&tokens, unix_seconds());
-    show(text);
+    let tokens: Vec<&str> = texts
+        .iter()
+        .map(|report_text| extract_token(report_text))
+        .collect();
+    let (report_text, are_valid) = report(&tokens, unix_seconds());
+    show(report_text);
     u8::from(!are_valid)
 }
 
-/// Returns `word` if it is a token, or else the contents of the file that it names.
-pub(super) fn text(word: &str) -> Result<String, String> {
-    if word.starts_with(TOKEN_PREFIX) {
-        return Ok(word.to_owned());
+/// Returns `arg` if it is a token, or else the contents of the file that it names.
+pub(super) fn text(arg: &str) -> Result<String, String> {
+    if arg.starts_with(TOKEN_PREFIX) {
+        return Ok(arg.to_owned());
     }
-    let bytes = ProcessSurroundings.read(word)?;
-    let bytes = as_utf8(bytes).map_err(|why| format!("{word}: {why}"))?;
-    String::from_utf8(bytes).map_err(|_| format!("{word} is not valid text"))
+    let bytes = ProcessConfigEnv.read(arg)?;
+    let bytes = to_utf8(bytes).map_err(|reason| format!("{arg}: {reason}"))?;
+    String::from_utf8(bytes).map_err(|_| format!("{arg} is not valid text"))
 }

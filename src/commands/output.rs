@@ -32,12 +32,12 @@ pub fn show_error(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Returns the exit status of a command that ended with `own`. Success becomes failure if any
+/// Returns the exit status of a command that ended with `status`. Success becomes failure if any
 /// output was lost.
-pub fn exit_status(own: ExitCode) -> ExitCode {
-    if own == ExitCode::SUCCESS && HAS_FAILED.load(Relaxed) {
+pub fn exit_status(status: ExitCode) -> ExitCode {
+    if status == ExitCode::SUCCESS && HAS_FAILED.load(Relaxed) {
         ExitCode::FAILURE
     } else {
-        own
+        status
     }
 }

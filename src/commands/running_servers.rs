@@ -10,13 +10,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
 use trunkline_base::cold::SortCold;
-use trunkline_configuration::config::language::Surroundings;
+use trunkline_configuration::config::language::ConfigEnv;
 use trunkline_configuration::config::{Action, Identity, parse_command_line};
-use trunkline_server::supervisor::config_file::ProcessSurroundings;
+use trunkline_server::supervisor::config_file::ProcessConfigEnv;
 
 /// The standard program names, which are treated as interchangeable. Operators use other names to
 /// distinguish servers.
-pub(crate) const USUAL_NAMES: [&str; 2] = ["trunkline", "nats-server"];
+pub(crate) const STANDARD_NAMES: [&str; 2] = ["trunkline", "nats-server"];
 /// The kernel truncates process names (`comm`) to this length.
 const COMM_BYTES_MAX: usize = 15;
 
@@ -30,22 +30,22 @@ pub(crate) struct RunningServer {
 /// normally. Environment variables come from the server's process, since a start script may have
 /// set them. Only the server's user may read its environment, so other users fall back to their
 /// own.
-pub(crate) struct ServerSurroundings(pub(crate) i32);
+pub(crate) struct ServerConfigEnv(pub(crate) i32);
 
-impl Surroundings for ServerSurroundings {
+impl ConfigEnv for ServerConfigEnv {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
-        ProcessSurroundings.read(path)
+        ProcessConfigEnv.read(path)
     }
 
     fn link_target(&self, path: &str) -> Option<String> {
-        ProcessSurroundings.link_target(path)
+        ProcessConfigEnv.link_target(path)
     }
 
     fn variable(&self, name: &str) -> Option<String> {
-        let Ok(all) = fs::read(format!("/proc/{}/environ", self.0)) else {
-            return ProcessSurroundings.variable(name);
+        let Ok(environ) = fs::read(format!("/proc/{}/environ", self.0)) else {
+            return ProcessConfigEnv.variable(name);
         };
-        let mut entries = all.split(|byte| *byte == 0);
+        let mut entries = environ.split(|byte| *byte == 0);
         let value = entries.find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
         String::from_utf8(value.to_vec()).ok()
     }
@@ -55,18 +55,21 @@ impl Surroundings for ServerSurroundings {
 /// to servers that run the same executable as this process, since the two may have been started
 /// through different links.
 pub(crate) fn find(names: &[&str]) -> io::Result<Vec<RunningServer>> {
-    let named = servers(|pid| names.iter().any(|name| is_named(pid, name)))?;
-    let Some(own_file) = file_of("self").filter(|_| named.is_empty()) else {
+    let named = list_servers(|pid| names.iter().any(|name| is_named(pid, name)))?;
+    let Some(own_executable) = executable_path("self").filter(|_| named.is_empty()) else {
         return Ok(named);
     };
-    let is_usual = names.iter().any(|name| USUAL_NAMES.contains(name));
+    let has_standard_name = names.iter().any(|name| STANDARD_NAMES.contains(name));
     // The fallback considers only pid 1 and, if a standard name was requested, processes with
     // either standard name.
-    let is_meant = |pid| pid == 1 || is_usual && USUAL_NAMES.iter().any(|it| is_named(pid, it));
-    servers(|pid| is_meant(pid) && file_of(&pid.to_string()).as_ref() == Some(&own_file))
+    let is_candidate =
+        |pid| pid == 1 || has_standard_name && STANDARD_NAMES.iter().any(|it| is_named(pid, it));
+    list_servers(|pid| {
+        is_candidate(pid) && executable_path(&pid.to_string()).as_ref() == Some(&own_executable)
+    })
 }
 
-fn servers(is_candidate: impl Fn(i32) -> bool) -> io::Result<Vec<RunningServer>> {
+fn list_servers(is_candidate: impl Fn(i32) -> bool) -> io::Result<Vec<RunningServer>> {
     let mut pids = Vec::new();
     for entry in fs::read_dir("/proc")? {
         pids.extend(
@@ -85,9 +88,9 @@ fn servers(is_candidate: impl Fn(i32) -> bool) -> io::Result<Vec<RunningServer>>
 }
 
 fn as_server(pid: i32) -> Option<RunningServer> {
-    let words = command_line(pid)?;
-    let (identity, arguments) = Identity::from_command_line(&words);
-    let action = parse_command_line(&identity, arguments, &ServerSurroundings(pid)).ok();
+    let args = command_line(pid)?;
+    let (identity, arguments) = Identity::from_command_line(&args);
+    let action = parse_command_line(&identity, arguments, &ServerConfigEnv(pid)).ok();
     let is_server = match &action {
         // A command line that this version cannot parse counts as a server's.
         Some(Action::Run(_)) | None => true,
@@ -100,18 +103,18 @@ fn as_server(pid: i32) -> Option<RunningServer> {
 /// Reads a process's arguments. Returns `None` for a kernel thread or a process that has exited.
 fn command_line(pid: i32) -> Option<Vec<OsString>> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
-    Some(words.map(|word| OsStr::from_bytes(word).into()).collect())
+    let args = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
+    Some(args.map(|arg| OsStr::from_bytes(arg).into()).collect())
 }
 
 fn is_named(pid: i32, name: &str) -> bool {
-    let cut = &name.as_bytes()[..name.len().min(COMM_BYTES_MAX)];
-    command_line(pid).is_some_and(|words| Path::new(&words[0]).ends_with(name))
-        || fs::read(format!("/proc/{pid}/comm")).is_ok_and(|it| it.trim_ascii_end() == cut)
+    let truncated = &name.as_bytes()[..name.len().min(COMM_BYTES_MAX)];
+    command_line(pid).is_some_and(|args| Path::new(&args[0]).ends_with(name))
+        || fs::read(format!("/proc/{pid}/comm")).is_ok_and(|it| it.trim_ascii_end() == truncated)
 }
 
 /// Returns the path of a process's executable, even after an upgrade has replaced the file.
-fn file_of(process: &str) -> Option<Vec<u8>> {
+fn executable_path(process: &str) -> Option<Vec<u8>> {
     let path = fs::read_link(format!("/proc/{process}/exe")).ok()?;
     let path = path.as_os_str().as_bytes();
     Some(path.strip_suffix(b" (deleted)").unwrap_or(path).to_vec())

@@ -26,17 +26,17 @@ use trunkline_os::regular_file;
 pub fn send_signal(identity: &Identity, request: &SignalRequest) -> Result<(), SignalError> {
     let program = &identity.program;
     let target = Target::read(request.target.as_deref().unwrap_or_default());
-    let pids = choose(program, &target, || {
+    let pids = resolve_pids(program, &target, || {
         let servers = running_servers::find(&[program])?;
         Ok(servers.iter().map(|server| server.pid).collect())
     })?;
     let mut failures = Vec::new();
     for pid in pids {
-        let delivered = match Pid::from_raw(pid) {
-            Some(pid) => kill_process(pid, signal(request.command)).map_err(io::Error::from),
+        let result = match Pid::from_raw(pid) {
+            Some(pid) => kill_process(pid, os_signal(request.command)).map_err(io::Error::from),
             None => Err(io::ErrorKind::InvalidInput.into()),
         };
-        if let Err(error) = delivered {
+        if let Err(error) = result {
             let command = go_quote(request.command.name());
             failures.push(format!("signal {command} {pid}: {}", go_error(&error)));
         }
@@ -63,10 +63,10 @@ impl std::error::Error for SignalError {}
 
 /// Resolves `target` to pids: a single pid, all pids that start with the digits before a `*`, or
 /// the only running server.
-fn choose(
+fn resolve_pids(
     program: &str,
     target: &Target,
-    running: impl FnOnce() -> io::Result<Vec<i32>>,
+    list_running: impl FnOnce() -> io::Result<Vec<i32>>,
 ) -> Result<Vec<i32>, SignalError> {
     let (digits, is_pattern) = match target.text.strip_suffix('*') {
         Some(digits) => (digits, true),
@@ -82,7 +82,7 @@ fn choose(
             return Ok(vec![pid]);
         }
     }
-    let mut pids = running()
+    let mut pids = list_running()
         .map_err(|_| SignalError("unable to resolve pid, try providing one".to_owned()))?;
     pids.retain(|pid| pid.to_string().starts_with(digits));
     match pids.len() {
@@ -107,24 +107,24 @@ struct Target {
 }
 
 impl Target {
-    fn read(given: &str) -> Target {
+    fn read(argument: &str) -> Target {
         let mut content = String::new();
-        let read = regular_file::open(Path::new(given))
+        let read = regular_file::open(Path::new(argument))
             .and_then(|file| file.take(PID_FILE_BYTES_MAX).read_to_string(&mut content));
         match read {
             Ok(_) => Target {
                 text: content.trim().to_owned(),
-                origin: format!("in the file {given}"),
+                origin: format!("in the file {argument}"),
             },
             Err(error) => Target {
-                text: given.to_owned(),
+                text: argument.to_owned(),
                 origin: format!("no pid file either: {}", go_error(&error)),
             },
         }
     }
 }
 
-fn signal(command: SignalCommand) -> Signal {
+fn os_signal(command: SignalCommand) -> Signal {
     match command {
         SignalCommand::Stop => Signal::KILL,
         SignalCommand::Quit => Signal::INT,
@@ -142,12 +142,13 @@ const PID_FILE_BYTES_MAX: u64 = 64;
 mod tests {
     use super::*;
 
-    fn chosen(target: &str, running: &[i32]) -> Result<Vec<i32>, String> {
+    fn chosen(target: &str, list_running: &[i32]) -> Result<Vec<i32>, String> {
         let target = Target {
             text: target.to_owned(),
             origin: "it is said".to_owned(),
         };
-        choose("trunkline", &target, || Ok(running.to_vec())).map_err(|error| error.to_string())
+        resolve_pids("trunkline", &target, || Ok(list_running.to_vec()))
+            .map_err(|error| error.to_string())
     }
 
     #[test]

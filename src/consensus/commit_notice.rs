@@ -17,11 +17,11 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub(super) struct CommitNotice {
     /// The last log index and the commit index at the previous call.
-    last: u64,
+    last_index: u64,
     committed: u64,
     committed_at: Option<Now>,
     /// The commit index that has been sent to all followers.
-    told: u64,
+    announced: u64,
     /// Whether the last proposal came within `MAX_DELAY` of a commit.
     is_busy: bool,
     due_at: Option<Now>,
@@ -29,7 +29,7 @@ pub(super) struct CommitNotice {
 
 /// Maximum delay of a commit notice. It is short because a direct get on a follower waits for the
 /// commit index.
-const DELAY: Duration = Duration::from_millis(1);
+const MAX_DELAY: Duration = Duration::from_millis(1);
 
 impl Group {
     /// Sends the commit index to the followers, unless an append is likely to carry it soon.
@@ -47,25 +47,35 @@ impl Group {
         if std::mem::replace(&mut notice.committed, committed) < committed {
             notice.committed_at = Some(now);
         }
-        if std::mem::replace(&mut notice.last, last) < last {
-            notice.is_busy = notice.committed_at.is_some_and(|at| now.since(at) < DELAY);
-            let named = self.outbox.iter().filter_map(|(_, it)| match &it.body {
-                Body::Raft(it) if it.msg_type == MessageType::MsgAppend => Some(it.commit),
-                _ => None,
-            });
-            if let Some(named) = named.min().filter(|named| *named > notice.told) {
-                notice.told = named;
+        if std::mem::replace(&mut notice.last_index, last) < last {
+            notice.is_busy = notice
+                .committed_at
+                .is_some_and(|at| now.since(at) < MAX_DELAY);
+            let sent_commit = self
+                .outbox
+                .iter()
+                .filter_map(|(_, message)| match &message.body {
+                    Body::Raft(message) if message.msg_type == MessageType::MsgAppend => {
+                        Some(message.commit)
+                    }
+                    _ => None,
+                });
+            if let Some(sent_commit) = sent_commit
+                .min()
+                .filter(|sent_commit| *sent_commit > notice.announced)
+            {
+                notice.announced = sent_commit;
                 notice.due_at = None;
             }
         }
-        if notice.told >= committed {
+        if notice.announced >= committed {
             return Now::NEVER;
         }
-        let due_at = *notice.due_at.get_or_insert_with(|| now.after(DELAY));
+        let due_at = *notice.due_at.get_or_insert_with(|| now.after(MAX_DELAY));
         if notice.is_busy && now < due_at {
             return due_at;
         }
-        notice.told = committed;
+        notice.announced = committed;
         notice.due_at = None;
         self.node.raft.bcast_append();
         self.advance(now);
@@ -86,10 +96,10 @@ mod tests {
             pair[side].advance(now);
             pair[side].announce_commit(now);
             for (_, frame) in std::mem::take(&mut pair[side].outbox) {
-                if let Body::Raft(it) = &frame.body {
-                    appends += usize::from(it.msg_type == MessageType::MsgAppend);
+                if let Body::Raft(message) = &frame.body {
+                    appends += usize::from(message.msg_type == MessageType::MsgAppend);
                 }
-                pair[1 - side].take(frame, now);
+                pair[1 - side].handle_frame(frame, now);
             }
         }
         appends
@@ -114,16 +124,16 @@ mod tests {
         pair[0].campaign_as_sole_voter(Now::ZERO);
         talk(&mut pair, Now::ZERO);
 
-        let mut now = Now::ZERO.after(10 * DELAY);
+        let mut now = Now::ZERO.after(10 * MAX_DELAY);
         let mut last = pair[0].propose(b"after a pause", now);
         assert_eq!((talk(&mut pair, now), pair[1].committed()), (2, last));
         for _ in 0..20 {
-            now = now.after(DELAY / 2);
+            now = now.after(MAX_DELAY / 2);
             last = pair[0].propose(b"at once", now);
             assert_eq!((talk(&mut pair, now), pair[1].committed()), (1, last - 1));
         }
         let due = pair[0].announce_commit(now);
-        assert_eq!(due, now.after(DELAY));
+        assert_eq!(due, now.after(MAX_DELAY));
         assert_eq!((talk(&mut pair, due), pair[1].committed()), (1, last));
         assert_eq!(pair[0].announce_commit(due), Now::NEVER);
     }

@@ -7,92 +7,108 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
-    heard: Vec<Contact>,
+    contacts: Vec<Contact>,
     /// Pending join requests, as `(server, member id)`. There is at most one per server. Only a
     /// leader has any.
-    joining: Vec<(Peer, u64)>,
+    join_requests: Vec<(Peer, u64)>,
 }
 
 #[derive(Debug)]
 struct Contact {
     member: u64,
     server: Peer,
-    heard_at: Now,
+    last_frame_at: Now,
     /// The server asked to join, and reported that it is not replacing existing files.
     has_joined_empty: bool,
 }
 
 /// Maximum number of non-member senders that are remembered.
-const STRANGERS_MAX: usize = 8;
+const NON_MEMBERS_MAX: usize = 8;
 /// Maximum number of pending join requests, in addition to one per member.
-const FURTHER_JOINING_MAX: usize = 64;
+const EXTRA_JOIN_REQUESTS_MAX: usize = 64;
 
 impl Contacts {
     #[inline]
-    pub(super) fn note_frame(&mut self, member: u64, server: Peer, members: &Members, now: Now) {
-        if let Some(known) = self.heard.iter_mut().find(|it| it.member == member) {
-            known.server = server;
-            known.heard_at = now;
+    pub(super) fn record_frame(&mut self, member: u64, server: Peer, members: &Members, now: Now) {
+        if let Some(contact) = self
+            .contacts
+            .iter_mut()
+            .find(|entry| entry.member == member)
+        {
+            contact.server = server;
+            contact.last_frame_at = now;
             return;
         }
-        if self.heard.len() >= members.0.len() + STRANGERS_MAX {
-            self.heard.retain(|it| members.get(it.member).is_some());
+        if self.contacts.len() >= members.0.len() + NON_MEMBERS_MAX {
+            self.contacts
+                .retain(|entry| members.get(entry.member).is_some());
         }
-        self.heard.push(Contact {
+        self.contacts.push(Contact {
             member,
             server,
-            heard_at: now,
+            last_frame_at: now,
             has_joined_empty: false,
         });
     }
 
     /// Records that the member has asked to join, and is not replacing existing files.
-    pub(super) fn note_empty(&mut self, member: u64) {
-        let mut known = self.heard.iter_mut();
-        if let Some(contact) = known.find(|it| it.member == member) {
+    pub(super) fn record_joined_empty(&mut self, member: u64) {
+        let mut iter = self.contacts.iter_mut();
+        if let Some(contact) = iter.find(|entry| entry.member == member) {
             contact.has_joined_empty = true;
         }
     }
 
     fn get(&self, member: u64) -> Option<&Contact> {
-        self.heard.iter().find(|it| it.member == member)
+        self.contacts.iter().find(|entry| entry.member == member)
     }
 
     pub(super) fn server_of(&self, member: u64) -> Option<Peer> {
-        self.get(member).map(|it| it.server)
+        self.get(member).map(|entry| entry.server)
     }
 
     /// Time since the last frame from `member`.
-    pub(super) fn silence_of(&self, member: u64, now: Now) -> Option<Duration> {
-        self.get(member).map(|it| now.since(it.heard_at))
+    pub(super) fn time_since_contact(&self, member: u64, now: Now) -> Option<Duration> {
+        self.get(member).map(|entry| now.since(entry.last_frame_at))
     }
 
     pub(super) fn has_joined_empty(&self, member: u64) -> bool {
-        self.get(member).is_some_and(|it| it.has_joined_empty)
+        self.get(member).is_some_and(|entry| entry.has_joined_empty)
     }
 
-    pub(super) fn add_joining(&mut self, server: Peer, member: u64, members: &Members) {
-        self.joining.retain(|(other, _)| *other != server);
-        if self.joining.len() < members.0.len() + FURTHER_JOINING_MAX {
-            self.joining.push((server, member));
+    pub(super) fn add_join_request(&mut self, server: Peer, member: u64, members: &Members) {
+        self.join_requests.retain(|(other, _)| *other != server);
+        if self.join_requests.len() < members.0.len() + EXTRA_JOIN_REQUESTS_MAX {
+            self.join_requests.push((server, member));
         }
     }
 
-    pub(super) fn joining(&self) -> &[(Peer, u64)] {
-        &self.joining
+    pub(super) fn join_requests(&self) -> &[(Peer, u64)] {
+        &self.join_requests
     }
 
-    pub(super) fn retain_joining(&mut self, goes_on: impl FnMut(&(Peer, u64)) -> bool) {
-        self.joining.retain(goes_on);
+    pub(super) fn retain_join_requests(&mut self, keep: impl FnMut(&(Peer, u64)) -> bool) {
+        self.join_requests.retain(keep);
     }
 
     pub(super) fn check_invariants(&self) {
-        let Contacts { heard, joining } = self;
-        for (place, contact) in heard.iter().enumerate() {
-            assert!(heard[..place].iter().all(|it| it.member != contact.member));
+        let Contacts {
+            contacts,
+            join_requests,
+        } = self;
+        for (index, contact) in contacts.iter().enumerate() {
+            assert!(
+                contacts[..index]
+                    .iter()
+                    .all(|entry| entry.member != contact.member)
+            );
         }
-        for (place, (server, _)) in joining.iter().enumerate() {
-            assert!(joining[..place].iter().all(|(other, _)| other != server));
+        for (index, (server, _)) in join_requests.iter().enumerate() {
+            assert!(
+                join_requests[..index]
+                    .iter()
+                    .all(|(other, _)| other != server)
+            );
         }
     }
 }

@@ -102,12 +102,12 @@ impl Group {
     /// Drains the buffered lines into `emit`. A line about a member gets the name of that member's
     /// server appended.
     #[inline]
-    pub fn take_debug_lines(&self, known_peers: &Peers, mut take: impl FnMut(String)) {
+    pub fn take_debug_lines(&self, known_peers: &Peers, mut emit: impl FnMut(String)) {
         if !self.debug_log.has_lines.load(Ordering::Relaxed) {
             return;
         }
         for Line { text, member } in self.debug_log.take() {
-            take(match member.and_then(|id| self.peer_of(id)) {
+            emit(match member.and_then(|id| self.peer_of(id)) {
                 Some(peer) => format!("{text} (server {:?})", known_peers.name(peer)),
                 None => text,
             });

@@ -33,7 +33,7 @@ impl Group {
     }
 
     /// Starts tracking an election after raft-rs has received or sent a vote request.
-    pub(super) fn note_vote(&mut self, candidate: u64) {
+    pub(super) fn record_vote(&mut self, candidate: u64) {
         let raft = &self.node.raft;
         if raft.vote == candidate && self.election.term != raft.term {
             self.election = Election {
@@ -50,28 +50,33 @@ impl Group {
     }
 
     /// Re-evaluates and returns whether the election in which this member voted can still be won.
-    pub(super) fn review_election(&mut self, known_peers: &Peers) -> bool {
-        let own = self.identity().member;
+    pub(super) fn update_election(&mut self, known_peers: &Peers) -> bool {
+        let local_id = self.identity().member;
         let is_candidate = self.node.raft.state == StateRole::Candidate;
         if is_candidate {
-            self.note_vote(own);
+            self.record_vote(local_id);
         }
         let raft = &self.node.raft;
         let election = self.election;
         let can_be_won = || {
             if is_candidate {
                 let voters = || self.members().voters();
-                let up = voters().filter(|it| known_peers.is_up(it.peer)).count();
-                let refusals = raft.prs().tally_votes().1;
-                up >= majority(voters().count()) + refusals
-                    && (refusals == 0 || !self.has_suspect_votes())
+                let live_voters = voters()
+                    .filter(|voter| known_peers.is_up(voter.peer))
+                    .count();
+                let rejections = raft.prs().tally_votes().1;
+                live_voters >= majority(voters().count()) + rejections
+                    && (rejections == 0 || !self.has_suspect_votes())
             } else {
-                raft.vote != own && self.voted_for().is_some_and(|it| known_peers.is_up(it))
+                raft.vote != local_id
+                    && self
+                        .voted_for()
+                        .is_some_and(|voter| known_peers.is_up(voter))
             }
         };
         let is_open = election.is_open
             && election.term == raft.term
-            && !election.waited.is_over(known_peers)
+            && !election.waited.has_expired(known_peers)
             && can_be_won();
         self.election.is_open = is_open;
         is_open
@@ -85,20 +90,20 @@ impl Group {
             || self
                 .members()
                 .voters()
-                .any(|it| known_peers.is_up(it.peer) && known_peers.is_slow(it.peer, now));
+                .any(|voter| known_peers.is_up(voter.peer) && known_peers.is_slow(voter.peer, now));
         self.election.waited.add(waited, is_slow);
         if self.node.raft.state != StateRole::Candidate || is_writing || waited.is_zero() {
             return;
         }
         // A request or its response may have been lost. Resending is safe: a voter repeats its
         // response.
-        let own = self.identity().member;
+        let local_id = self.identity().member;
         let term = self.term();
         let (index, log_term) = self.last();
         let (commit, commit_term) = self.node.raft.raft_log.commit_info();
-        let request = |voter: Member| Message {
+        let request_for = |voter: Member| Message {
             msg_type: MessageType::MsgRequestVote,
-            from: own,
+            from: local_id,
             to: voter.id,
             term,
             index,
@@ -107,8 +112,8 @@ impl Group {
             commit_term,
             ..Message::default()
         };
-        let others = || self.members().voters().filter(|voter| voter.id != own);
-        let requests: Vec<Message> = others().map(request).collect();
+        let others = || self.members().voters().filter(|voter| voter.id != local_id);
+        let requests: Vec<Message> = others().map(request_for).collect();
         self.node.raft.msgs.extend(requests);
     }
 

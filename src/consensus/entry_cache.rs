@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// Entry kind: the only or last part of a proposal.
 pub(super) const LAST_PART: u8 = 1;
@@ -26,7 +26,7 @@ pub(super) const NUMBER_MAX: u64 = 1 << 62;
 /// elections and still have its last term checked.
 const TERM_STARTS_MAX: usize = 8;
 /// Memory overhead of an entry, excluding its data.
-const ENTRY_BYTES: usize = size_of::<Entry>();
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>();
 
 /// A running digest of the log up to some index: the sum of the checksums of the entries after
 /// `since`.
@@ -39,7 +39,7 @@ pub(super) struct Digest {
 
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
-    pub(super) hard: HardState,
+    pub(super) hard_state: HardState,
     /// Whether, and why, this member may have lost the tail of its log (see `suspects`). Persisted
     /// together with the vote.
     pub(super) suspicion: trunkline_wal::Suspicion,
@@ -50,14 +50,14 @@ pub(super) struct EntryCache {
     entries: VecDeque<Entry>,
     bytes: usize,
     /// For each entry, the cumulative size of all earlier entries. The sum wraps around.
-    starts: VecDeque<usize>,
+    offsets: VecDeque<usize>,
     /// The digest at the base, and the digest's sum at each entry.
     digest: Digest,
-    sums: VecDeque<u64>,
+    digest_sums: VecDeque<u64>,
     /// The index and term of the first entry of each recent term, among the dropped entries.
     term_starts: Vec<(u64, u64)>,
     /// The members that need entries from before the base.
-    pub(super) behind: RefCell<BTreeSet<u64>>,
+    pub(super) needs_snapshot: RefCell<BTreeSet<u64>>,
 }
 
 /// An entry's checksum. It includes the index, so that the digest depends on the order of the
@@ -69,36 +69,36 @@ fn checksum(entry: &Entry) -> u64 {
 }
 
 /// Returns the new membership, if `entry` is a membership change.
-pub(super) fn members_in(entry: &Entry) -> Option<Members> {
+pub(super) fn parse_members(entry: &Entry) -> Option<Members> {
     Members::read(&mut entry.data.strip_prefix(&[MEMBERS])?).filter(|new| !new.0.is_empty())
 }
 
 /// Encodes consecutive entries, without their indexes.
 pub(super) fn write_entries<'a>(entries: impl Iterator<Item = &'a Entry>, out: &mut Vec<u8>) {
     for entry in entries {
-        out.number(entry.term);
-        out.string(&entry.data);
+        out.put_varint(entry.term);
+        out.put_string(&entry.data);
     }
 }
 
 /// Decodes the output of `write_entries`. `previous` is the index and term of the preceding entry.
-pub(super) fn read_entries(rest: &[u8], before: (u64, u64)) -> Option<Vec<Entry>> {
-    read_entries_with(rest, before, Bytes::copy_from_slice)
+pub(super) fn read_entries(rest: &[u8], previous: (u64, u64)) -> Option<Vec<Entry>> {
+    read_entries_with(rest, previous, Bytes::copy_from_slice)
 }
 
 /// Like [`read_entries`], but `to_bytes` decides whether an entry's data is copied or shared.
 pub(super) fn read_entries_with(
     mut rest: &[u8],
     (mut index, mut term): (u64, u64),
-    keep: impl Fn(&[u8]) -> Bytes,
+    to_bytes: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
     while !rest.is_empty() {
         term = rest
-            .number()
+            .take_varint()
             .filter(|next| (term.max(1)..NUMBER_MAX).contains(next))?;
         index += 1;
-        let data = keep(rest.string()?);
+        let data = to_bytes(rest.take_string()?);
         let mut entry = Entry {
             term,
             index,
@@ -108,7 +108,7 @@ pub(super) fn read_entries_with(
         match entry.data.first() {
             None | Some(&(LAST_PART | PART)) => {}
             Some(_) => {
-                entry.entry_type = members_in(&entry).map(|_| EntryType::EntryConfChangeV2)?
+                entry.entry_type = parse_members(&entry).map(|_| EntryType::EntryConfChangeV2)?
             }
         }
         entries.push(entry);
@@ -135,27 +135,30 @@ impl EntryCache {
 
     /// Total size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> usize {
-        let place = usize::try_from(index.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
-        let before = self.starts.get(place).zip(self.starts.front());
-        before.map_or(0, |(start, first)| self.bytes - start.wrapping_sub(*first))
+        let offset = usize::try_from(index.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
+        let start_and_first = self.offsets.get(offset).zip(self.offsets.front());
+        start_and_first.map_or(0, |(start, first)| self.bytes - start.wrapping_sub(*first))
     }
 
     pub(super) fn get(&self, index: u64) -> Option<&Entry> {
-        let place = index.checked_sub(self.base.0 + 1)?;
-        self.entries.get(usize::try_from(place).ok()?)
+        let offset = index.checked_sub(self.base.0 + 1)?;
+        self.entries.get(usize::try_from(offset).ok()?)
     }
 
     /// The entries after `index`, which must not be before the base.
-    pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
-        let place = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
-        self.entries.range(place.min(self.entries.len())..)
+    pub(super) fn entries_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        let offset = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
+        self.entries.range(offset.min(self.entries.len())..)
     }
 
     /// Returns the next complete proposal after `index`, considering entries up to `end`.
     pub(super) fn next_after(&self, index: u64, end: u64) -> Next {
         assert!(index >= self.base.0, "entries stay until they are stored");
         let mut term = None;
-        for entry in self.after(index).take_while(|entry| entry.index <= end) {
+        for entry in self
+            .entries_after(index)
+            .take_while(|entry| entry.index <= end)
+        {
             if is_hole(entry) {
                 break;
             }
@@ -165,12 +168,14 @@ impl EntryCache {
             }
             match entry.data.split_first() {
                 Some((&LAST_PART, _)) => {
-                    let parts = self.after(index).take_while(|it| it.index <= entry.index);
+                    let parts = self
+                        .entries_after(index)
+                        .take_while(|it| it.index <= entry.index);
                     let mut parts = parts.map(|part| part.data.slice(1..));
                     let part = parts.next().unwrap_or_default();
-                    let mut later: Vec<Bytes> = parts.collect();
-                    later.reverse();
-                    return Next::Entry(entry.index, Proposal { part, later });
+                    let mut remaining: Vec<Bytes> = parts.collect();
+                    remaining.reverse();
+                    return Next::Entry(entry.index, Proposal { part, remaining });
                 }
                 Some((&PART, _)) => {}
                 _ => return Next::Entry(entry.index, Proposal::default()),
@@ -181,27 +186,29 @@ impl EntryCache {
 
     /// The index of the first hole after `index`, which must not be before the base.
     pub(super) fn hole_after(&self, index: u64) -> Option<u64> {
-        self.after(index).find(|it| is_hole(it)).map(|it| it.index)
+        self.entries_after(index)
+            .find(|it| is_hole(it))
+            .map(|it| it.index)
     }
 
     /// The term and index of the last entry before the first hole after `applied`. If `applied` is
     /// beyond all entries, returns the last term and `applied`.
-    pub(super) fn reach(&self, applied: u64) -> (u64, u64) {
+    pub(super) fn last_intact(&self, applied: u64) -> (u64, u64) {
         let last = self.last().0;
         let index = self
             .hole_after(applied.min(last))
             .map_or(last, |hole| hole - 1);
-        (self.at(index).0, index.max(applied))
+        (self.term_and_members_at(index).0, index.max(applied))
     }
 
     /// The term and the membership at `index`, which must not be before the base.
-    pub(super) fn at(&self, index: u64) -> (u64, Members) {
-        let before = self
+    pub(super) fn term_and_members_at(&self, index: u64) -> (u64, Members) {
+        let earlier_entries = self
             .entries
             .iter()
             .rev()
             .skip_while(|entry| entry.index > index);
-        let members = before.filter_map(members_in).next();
+        let members = earlier_entries.filter_map(parse_members).next();
         let term = self.get(index).map_or(self.base.1, |entry| entry.term);
         (term, members.unwrap_or_else(|| self.members.clone()))
     }
@@ -211,7 +218,7 @@ impl EntryCache {
     pub(super) fn digest_at(&self, index: u64) -> Option<Digest> {
         let sum = match usize::try_from(index.checked_sub(self.base.0)?).ok()? {
             0 => self.digest.sum,
-            count => *self.sums.get(count - 1)?,
+            count => *self.digest_sums.get(count - 1)?,
         };
         Some(Digest { sum, ..self.digest })
     }
@@ -224,8 +231,10 @@ impl EntryCache {
     /// Sets the digest at `index`, which must have one, and shifts all other digests by the same
     /// amount.
     pub(super) fn set_digest(&mut self, index: u64, new: Digest) {
-        let old = self.digest_at(index).expect("the index is cached, so it has a digest");
-        for sum in self.sums.iter_mut().chain([&mut self.digest.sum]) {
+        let old = self
+            .digest_at(index)
+            .expect("the index is cached, so it has a digest");
+        for sum in self.digest_sums.iter_mut().chain([&mut self.digest.sum]) {
             *sum = sum.wrapping_sub(old.sum).wrapping_add(new.sum) % NUMBER_MAX;
         }
         self.digest.since = new.since;
@@ -236,31 +245,34 @@ impl EntryCache {
         for entry in entries {
             assert!(entry.index > self.base.0, "committed entries stay");
             while self.last().0 >= entry.index {
-                let gone = self.entries.pop_back().expect("the entry to truncate is after the base");
-                self.bytes -= ENTRY_BYTES + gone.data.len();
-                self.starts.pop_back();
-                self.sums.pop_back();
+                let truncated = self
+                    .entries
+                    .pop_back()
+                    .expect("the entry to truncate is after the base");
+                self.bytes -= ENTRY_OVERHEAD_BYTES + truncated.data.len();
+                self.offsets.pop_back();
+                self.digest_sums.pop_back();
             }
             assert_eq!(entry.index, self.last().0 + 1, "entries leave no gap");
-            let first = self.starts.front().copied().unwrap_or(0);
-            self.starts.push_back(first.wrapping_add(self.bytes));
-            self.bytes += ENTRY_BYTES + entry.data.len();
-            let before = self.sums.back().unwrap_or(&self.digest.sum);
-            self.sums
-                .push_back(before.wrapping_add(checksum(&entry)) % NUMBER_MAX);
+            let first = self.offsets.front().copied().unwrap_or(0);
+            self.offsets.push_back(first.wrapping_add(self.bytes));
+            self.bytes += ENTRY_OVERHEAD_BYTES + entry.data.len();
+            let previous_sum = self.digest_sums.back().unwrap_or(&self.digest.sum);
+            self.digest_sums
+                .push_back(previous_sum.wrapping_add(checksum(&entry)) % NUMBER_MAX);
             self.entries.push_back(entry);
         }
     }
 
     /// Drops entries up to `index` while the cache is larger than `bytes_max`. Once the first part
     /// of a proposal is dropped, so are the rest.
-    pub(super) fn trim(&mut self, index: u64, bytes: usize) {
-        let mut is_amid = false;
+    pub(super) fn trim(&mut self, index: u64, bytes_max: usize) {
+        let mut is_mid_proposal = false;
         while self.base.0 < index
-            && (self.bytes > bytes || is_amid)
+            && (self.bytes > bytes_max || is_mid_proposal)
             && let Some(entry) = self.entries.pop_front()
         {
-            is_amid = entry.data.first() == Some(&PART);
+            is_mid_proposal = entry.data.first() == Some(&PART);
             if entry.term > self.base.1 {
                 if self.term_starts.len() == TERM_STARTS_MAX {
                     self.term_starts.remove(0);
@@ -268,30 +280,30 @@ impl EntryCache {
                 self.term_starts.push((entry.index, entry.term));
             }
             self.base = (entry.index, entry.term);
-            self.starts.pop_front();
-            self.digest.sum = self.sums.pop_front().expect("each entry has a sum");
-            self.bytes -= ENTRY_BYTES + entry.data.len();
-            if let Some(members) = members_in(&entry) {
+            self.offsets.pop_front();
+            self.digest.sum = self.digest_sums.pop_front().expect("each entry has a sum");
+            self.bytes -= ENTRY_OVERHEAD_BYTES + entry.data.len();
+            if let Some(members) = parse_members(&entry) {
                 self.members = members;
             }
         }
         if self.entries.is_empty() {
-            (self.entries, self.starts, self.sums) = Default::default();
+            (self.entries, self.offsets, self.digest_sums) = Default::default();
         }
     }
 
     /// Releases unused capacity.
     pub(super) fn shrink(&mut self) {
         self.entries.shrink_to_fit();
-        self.starts.shrink_to_fit();
-        self.sums.shrink_to_fit();
+        self.offsets.shrink_to_fit();
+        self.digest_sums.shrink_to_fit();
     }
 
     /// Clears the cache and restarts it after the entry `base`.
     pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
         self.base = base;
         self.members = members;
-        (self.entries, self.starts, self.sums, self.bytes) = Default::default();
+        (self.entries, self.offsets, self.digest_sums, self.bytes) = Default::default();
         self.digest = Digest {
             since: base.0,
             sum: 0,
@@ -300,32 +312,35 @@ impl EntryCache {
 
     pub(super) fn check_invariants(&self) {
         let Self {
-            hard,
+            hard_state,
             base,
             entries,
-            bytes: own_bytes,
-            starts,
-            sums,
+            bytes: tracked_bytes,
+            offsets,
+            digest_sums,
             // No invariants to check.
             suspicion: _,
             members: _,
             digest: _,
             term_starts: _,
-            behind: _,
+            needs_snapshot: _,
         } = self;
-        assert_eq!((starts.len(), sums.len()), (entries.len(), entries.len()));
-        let mut before = *base;
+        assert_eq!(
+            (offsets.len(), digest_sums.len()),
+            (entries.len(), entries.len())
+        );
+        let mut previous = *base;
         let mut bytes = 0;
-        for (entry, start) in entries.iter().zip(starts) {
-            assert_eq!(entry.index, before.0 + 1, "entries leave no gap");
-            assert!(entry.term >= before.1, "terms do not fall");
-            assert_eq!(start.wrapping_sub(starts[0]), bytes);
-            before = (entry.index, entry.term);
-            bytes = bytes + ENTRY_BYTES + entry.data.len();
+        for (entry, start) in entries.iter().zip(offsets) {
+            assert_eq!(entry.index, previous.0 + 1, "entries leave no gap");
+            assert!(entry.term >= previous.1, "terms do not fall");
+            assert_eq!(start.wrapping_sub(offsets[0]), bytes);
+            previous = (entry.index, entry.term);
+            bytes = bytes + ENTRY_OVERHEAD_BYTES + entry.data.len();
         }
-        assert_eq!(*own_bytes, bytes);
+        assert_eq!(*tracked_bytes, bytes);
         assert!(
-            (base.0..=before.0).contains(&hard.commit),
+            (base.0..=previous.0).contains(&hard_state.commit),
             "only committed entries are dropped"
         );
     }
@@ -333,7 +348,10 @@ impl EntryCache {
 
 impl Storage for EntryCache {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard.clone(), self.members.conf_state()))
+        Ok(RaftState::new(
+            self.hard_state.clone(),
+            self.members.conf_state(),
+        ))
     }
 
     fn entries(
@@ -349,10 +367,14 @@ impl Storage for EntryCache {
         let max = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
-            bytes += (ENTRY_BYTES + entry.data.len()) as u64;
+            bytes += (ENTRY_OVERHEAD_BYTES + entry.data.len()) as u64;
             entry.index < high && (entry.index == low || bytes <= max)
         };
-        Ok(self.after(low - 1).take_while(fits).cloned().collect())
+        Ok(self
+            .entries_after(low - 1)
+            .take_while(fits)
+            .cloned()
+            .collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -375,7 +397,7 @@ impl Storage for EntryCache {
     /// Only records that the member needs a snapshot. The group's owner sends the snapshot itself,
     /// and the receiver then informs its own raft-rs node.
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
-        self.behind.borrow_mut().insert(to);
+        self.needs_snapshot.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct Integrity {
     is_broken: bool,
     /// The member has committed entries that its leader does not have.
     has_forked: bool,
-    rejected: Vec<Rejected>,
+    rejected: Vec<RejectedLeader>,
 }
 
 impl Integrity {
@@ -68,23 +68,23 @@ impl Integrity {
 
     /// Whether the leader of `term` was rejected for having a different history.
     pub(super) fn rejects_leader_of(&self, term: u64) -> bool {
-        self.rejected.iter().any(|it| it.leader.1 == term)
+        self.rejected.iter().any(|entry| entry.leader.1 == term)
     }
 }
 
 /// The id and term of a leader with a different history.
 #[derive(Clone, Copy, Debug)]
-struct Rejected {
+struct RejectedLeader {
     leader: (u64, u64),
     since: Now,
 }
 
 /// How long a member rejects a leader before it gives up. The delay is needed because a leader that
 /// was paused assumes that it has a majority until the others have elected a new one.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The index of the entry whose term and digest a leader's message carries.
-fn named_index(message: &Message) -> Option<u64> {
+fn referenced_index(message: &Message) -> Option<u64> {
     match message.msg_type {
         MsgAppend => Some(message.index),
         MsgHeartbeat => Some(message.commit),
@@ -108,9 +108,9 @@ impl Group {
     /// This member's digest at the entry that `message` refers to, if it has that entry.
     fn digest_for(&self, message: &Message) -> Option<Digest> {
         let cache = self.node.store();
-        let index = named_index(message)?;
-        let has_it = message.log_term > 0 && cache.term(index).ok()? == message.log_term;
-        cache.digest_at(index).filter(|_| has_it)
+        let index = referenced_index(message)?;
+        let has_entry = message.log_term > 0 && cache.term(index).ok()? == message.log_term;
+        cache.digest_at(index).filter(|_| has_entry)
     }
 
     /// Whether `frame` comes from the other side of a fork. If so, the caller must drop it.
@@ -119,12 +119,12 @@ impl Group {
             .integrity
             .rejected
             .iter()
-            .find(|it| it.leader.0 == frame.from)
+            .find(|entry| entry.leader.0 == frame.from)
             .copied();
         let message = match &frame.body {
             Body::Raft(message) | Body::Quiesce(message) if message.term >= self.term() => message,
             Body::Snapshot(_, SnapshotStep::Offer { term, .. }) => {
-                return rejected.is_some_and(|it| it.leader.1 == *term);
+                return rejected.is_some_and(|entry| entry.leader.1 == *term);
             }
             _ => return false,
         };
@@ -137,24 +137,24 @@ impl Group {
             self.wake(now);
             return true;
         }
-        self.note_later_term(message);
+        self.record_later_term(message);
         if self.has_more_than_survivor(message) {
             self.integrity.set_forked();
             return true;
         }
         match (message.msg_type, rejected) {
             (MsgRequestPreVote | MsgRequestVote, Some(_)) => {}
-            (kind @ (MsgAppend | MsgHeartbeat), Some(it)) if it.leader.1 == message.term => {
+            (kind @ (MsgAppend | MsgHeartbeat), Some(entry)) if entry.leader.1 == message.term => {
                 // `index == 1` means that the rejected leader has committed without this member, so
                 // give up.
                 if kind == MsgHeartbeat
                     && message.index == 1
-                    && now.since(it.since) >= GIVE_UP_AFTER
+                    && now.since(entry.since) >= REJECTION_TIMEOUT
                 {
                     self.integrity.set_forked();
                 }
             }
-            _ if self.shows_fork(message) => self.reject((message.from, message.term), now),
+            _ if self.shows_fork(message) => self.reject_leader((message.from, message.term), now),
             _ => return false,
         }
         true
@@ -163,10 +163,10 @@ impl Group {
     /// Whether `message` shows a second leader in the current term. Only a new term can resolve
     /// that.
     fn has_second_leader(&self, message: &Message) -> bool {
-        let known = self.node.raft.leader_id;
+        let leader_id = self.node.raft.leader_id;
         message.term == self.term()
             && match message.msg_type {
-                MsgAppend | MsgHeartbeat => ![raft::INVALID_ID, message.from].contains(&known),
+                MsgAppend | MsgHeartbeat => ![raft::INVALID_ID, message.from].contains(&leader_id),
                 MsgAppendResponse => {
                     self.is_leader() && !message.reject && message.index > self.last().0
                 }
@@ -175,14 +175,14 @@ impl Group {
     }
 
     /// Rejects the leader with this id and term, because its history differs.
-    pub(super) fn reject(&mut self, leader: (u64, u64), now: Now) {
+    pub(super) fn reject_leader(&mut self, leader: (u64, u64), now: Now) {
         let members = self.members().clone();
         self.integrity
             .rejected
-            .retain(|it| it.leader.0 != leader.0 && members.get(it.leader.0).is_some());
+            .retain(|entry| entry.leader.0 != leader.0 && members.get(entry.leader.0).is_some());
         self.integrity
             .rejected
-            .push(Rejected { leader, since: now });
+            .push(RejectedLeader { leader, since: now });
         self.debug_log.add(
             leader.0,
             "rejected a leader with a divergent history".to_owned(),
@@ -196,13 +196,13 @@ impl Group {
     /// Whether a leader's append or heartbeat proves that its history differs from this member's.
     /// May adopt the leader's digest.
     fn shows_fork(&mut self, message: &Message) -> bool {
-        let Some(index) = named_index(message).filter(|_| message.log_term > 0) else {
+        let Some(index) = referenced_index(message).filter(|_| message.log_term > 0) else {
             return false;
         };
         let differs = |entry: &Entry| {
-            let own = self.node.store().get(entry.index);
+            let local = self.node.store().get(entry.index);
             self.contradicts((entry.index, entry.term))
-                || own.is_some_and(|own| own.term == entry.term && own.data != entry.data)
+                || local.is_some_and(|local| local.term == entry.term && local.data != entry.data)
         };
         if self.contradicts((index, message.log_term)) || message.entries.iter().any(differs) {
             return true;
@@ -210,14 +210,14 @@ impl Group {
         let since = message.commit_term;
         let sum = message.reject_hint;
         match self.digest_for(message).filter(|_| since > 0) {
-            Some(own) if own.since == since => return own.sum != sum,
+            Some(local) if local.since == since => return local.sum != sum,
             // After a snapshot or an upgrade, the member adopts its leader's digest.
             Some(_) => {
                 let identity = self.identity();
                 let cache = self.node.mut_store();
                 cache.set_digest(index, Digest { since, sum });
                 if let Some(log) = &mut self.raft_log {
-                    log.renew_head(identity, cache);
+                    log.rebuild_head(identity, cache);
                 }
             }
             None => {}
@@ -233,8 +233,8 @@ impl Group {
         // raft-rs returns term 0 for an entry that it does not have.
         match log.term(index.min(log.committed)).unwrap_or(0) {
             0 => index < base.0 && term > base.1,
-            own if index <= log.committed => term != own,
-            own => term < own,
+            local if index <= log.committed => term != local,
+            local => term < local,
         }
     }
 }

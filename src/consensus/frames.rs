@@ -8,7 +8,7 @@ use super::entry_cache::{NUMBER_MAX, read_entries_with};
 use super::{Peer, ReadIndex};
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// The first byte of a frame. A server drops frames of any other version.
 pub const VERSION: u8 = 1;
@@ -40,7 +40,7 @@ pub enum Body {
     /// A step in the repair of the message with this sequence. Releases before 0.6 drop the frame.
     Repair(u64, RepairStep),
     /// Requests the read index from the leader. `term` is the sender's current term.
-    ReadQuestion {
+    ReadIndexRequest {
         round: u64,
         term: u64,
     },
@@ -51,8 +51,8 @@ pub enum Body {
         index: u64,
     },
     /// The response to `ReadIndexRequest`, from the leader of `term`.
-    ReadAnswer {
-        answer: ReadIndex,
+    ReadIndexResponse {
+        read_index: ReadIndex,
         term: u64,
     },
 }
@@ -73,31 +73,31 @@ pub enum SnapshotStep {
         applied: u64,
         /// Whether the member supports checks. Releases before 0.5 abort a snapshot at a check, and
         /// do not send this.
-        takes_checks: bool,
+        supports_checks: bool,
     },
     /// A chunk of a slice, which is one batch of the snapshot's data. `is_last` marks the slice's
     /// last chunk. Chunks are numbered from 1, and number 0 cancels the snapshot.
-    Piece {
+    Chunk {
         number: u64,
         is_last: bool,
         bytes: Bytes,
     },
     /// The number of chunks that the member has applied.
-    Taken(u64),
+    Ack(u64),
 }
 
 #[derive(Clone, Debug)]
 pub enum RepairStep {
     /// Requests a message that is missing from the sender's files, which belong to `group`. The
     /// sender has already received `offset` bytes of it.
-    Ask {
+    Request {
         group: u64,
         offset: u64,
         /// The sender has waited a long time, and wants a response even from a lagging replica.
         is_urgent: bool,
     },
     /// A chunk of the change that stores the message. The whole change is `length` bytes long.
-    Piece {
+    Chunk {
         offset: u64,
         length: u64,
         bytes: Bytes,
@@ -105,12 +105,12 @@ pub enum RepairStep {
     /// The messages from this one up to `end` (exclusive) were removed.
     Removed { end: u64 },
     /// The sender has no information on the messages from this one up to `end` (exclusive).
-    Lacks { end: u64 },
+    Unknown { end: u64 },
     /// The sender's history has forked from its leader's. It ends with this message, whose
     /// timestamp is `time`.
     Fork { time: u64 },
     /// The leader has recorded the loss caused by that fork.
-    ForkNoted,
+    ForkRecorded,
     /// A [`crate::Testimony`]: a returning voter's report on the end of its log. The frame's
     /// sequence field carries the testimony's index.
     Testimony {
@@ -121,7 +121,7 @@ pub enum RepairStep {
 }
 
 /// The raft-rs message types that may be sent over the network, indexed by frame kind.
-const MESSAGES: [MessageType; 9] = [
+const MESSAGE_TYPES: [MessageType; 9] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
     MessageType::MsgHeartbeat,
@@ -137,10 +137,10 @@ const JOIN: u8 = 17;
 const INVITE: u8 = 18;
 const OFFER: u8 = 19;
 const ACCEPT: u8 = 20;
-const PIECE: u8 = 21;
-const TAKEN: u8 = 22;
-const READ_QUESTION: u8 = 23;
-const READ_ANSWER: u8 = 24;
+const CHUNK: u8 = 21;
+const SNAPSHOT_ACK: u8 = 22;
+const READ_INDEX_REQUEST: u8 = 23;
+const READ_INDEX_RESPONSE: u8 = 24;
 const WRITTEN: u8 = 25;
 const REPAIR: u8 = 26;
 
@@ -150,108 +150,123 @@ const CONTEXT_BYTES_MAX: usize = 32;
 
 /// Maximum size of a frame, excluding its entries or chunk data: the version and kind, 11 varints
 /// of up to 10 bytes, and the context with its length.
-const HEAD_BYTES_MAX: usize = 2 + 11 * 10 + 1 + CONTEXT_BYTES_MAX;
+const HEADER_BYTES_MAX: usize = 2 + 11 * 10 + 1 + CONTEXT_BYTES_MAX;
 
 impl Frame {
     /// Encodes the frame. Returns `None` for a raft-rs message that is local to its server.
     pub fn write(&self) -> Option<Vec<u8>> {
-        let mut out = Vec::with_capacity(self.size_max());
-        self.write_around(&mut out, |out, payload| out.extend_from_slice(payload))?;
+        let mut out = Vec::with_capacity(self.max_encoded_len());
+        self.write_with(&mut out, |out, payload| out.extend_from_slice(payload))?;
         Some(out)
     }
 
     /// Appends the encoded frame to `out`, or nothing for a local message. `write_payload` is
     /// called to emit the data of each entry or chunk.
-    pub(super) fn write_around(
+    pub(super) fn write_with(
         &self,
         out: &mut Vec<u8>,
-        mut put: impl FnMut(&mut Vec<u8>, &Bytes),
+        mut write_payload: impl FnMut(&mut Vec<u8>, &Bytes),
     ) -> Option<()> {
         let kind = match &self.body {
-            Body::Raft(it) => {
-                u8::try_from(MESSAGES.iter().position(|kind| *kind == it.msg_type)?).ok()?
-            }
+            Body::Raft(message) => u8::try_from(
+                MESSAGE_TYPES
+                    .iter()
+                    .position(|kind| *kind == message.msg_type)?,
+            )
+            .ok()?,
             Body::Quiesce(_) => QUIESCE,
             Body::Join { .. } => JOIN,
             Body::Repair(..) => REPAIR,
             Body::Invite => INVITE,
             Body::Snapshot(_, SnapshotStep::Offer { .. }) => OFFER,
             Body::Snapshot(_, SnapshotStep::Accept { .. }) => ACCEPT,
-            Body::Snapshot(_, SnapshotStep::Piece { .. }) => PIECE,
-            Body::Snapshot(_, SnapshotStep::Taken(_)) => TAKEN,
-            Body::ReadQuestion { .. } => READ_QUESTION,
-            Body::ReadAnswer { .. } => READ_ANSWER,
+            Body::Snapshot(_, SnapshotStep::Chunk { .. }) => CHUNK,
+            Body::Snapshot(_, SnapshotStep::Ack(_)) => SNAPSHOT_ACK,
+            Body::ReadIndexRequest { .. } => READ_INDEX_REQUEST,
+            Body::ReadIndexResponse { .. } => READ_INDEX_RESPONSE,
             Body::Written { .. } => WRITTEN,
         };
         out.extend([VERSION, kind]);
-        out.numbers(&[self.group, self.peer.0, self.from, self.to]);
+        out.put_varints(&[self.group, self.peer.0, self.from, self.to]);
         match self.body {
-            Body::Raft(ref it) | Body::Quiesce(ref it) => {
-                out.numbers(&[it.term, it.log_term, it.index, it.commit, it.commit_term]);
-                out.numbers(&[it.reject.into(), it.reject_hint]);
-                out.string(&it.context);
-                for entry in it.entries.iter() {
-                    out.numbers(&[entry.term, entry.data.len() as u64]);
-                    put(out, &entry.data);
+            Body::Raft(ref message) | Body::Quiesce(ref message) => {
+                out.put_varints(&[
+                    message.term,
+                    message.log_term,
+                    message.index,
+                    message.commit,
+                    message.commit_term,
+                ]);
+                out.put_varints(&[message.reject.into(), message.reject_hint]);
+                out.put_string(&message.context);
+                for entry in message.entries.iter() {
+                    out.put_varints(&[entry.term, entry.data.len() as u64]);
+                    write_payload(out, &entry.data);
                 }
             }
             Body::Join { is_empty } => out.extend(is_empty.then_some(1)),
             Body::Invite => {}
             Body::Repair(sequence, ref step) => {
-                out.number(sequence);
-                out.numbers(&step.numbers());
-                if let RepairStep::Piece { bytes, .. } = step {
-                    put(out, bytes);
+                out.put_varint(sequence);
+                out.put_varints(&step.to_numbers());
+                if let RepairStep::Chunk { bytes, .. } = step {
+                    write_payload(out, bytes);
                 }
             }
             Body::Snapshot(snapshot, SnapshotStep::Offer { term, ref gaps }) => {
-                out.numbers(&[snapshot, term]);
-                gaps.iter().for_each(|gap| out.numbers(&[gap.0, gap.1]));
+                out.put_varints(&[snapshot, term]);
+                gaps.iter().for_each(|gap| out.put_varints(&[gap.0, gap.1]));
             }
             Body::Snapshot(
                 snapshot,
                 SnapshotStep::Accept {
                     next,
                     applied,
-                    takes_checks,
+                    supports_checks,
                 },
             ) => {
-                out.numbers(&[snapshot, next, applied]);
-                out.extend(takes_checks.then_some(1));
+                out.put_varints(&[snapshot, next, applied]);
+                out.extend(supports_checks.then_some(1));
             }
             Body::Snapshot(
                 snapshot,
-                SnapshotStep::Piece {
+                SnapshotStep::Chunk {
                     number,
                     is_last,
                     ref bytes,
                 },
             ) => {
-                out.numbers(&[snapshot, number, is_last.into()]);
-                put(out, bytes);
+                out.put_varints(&[snapshot, number, is_last.into()]);
+                write_payload(out, bytes);
             }
-            Body::Snapshot(snapshot, SnapshotStep::Taken(pieces)) => {
-                out.numbers(&[snapshot, pieces])
+            Body::Snapshot(snapshot, SnapshotStep::Ack(chunks)) => {
+                out.put_varints(&[snapshot, chunks])
             }
-            Body::ReadQuestion { round, term } => out.numbers(&[round, term]),
-            Body::Written { term, index } => out.numbers(&[term, index]),
-            Body::ReadAnswer { answer, term } => out.numbers(&[answer.round, answer.index, term]),
+            Body::ReadIndexRequest { round, term } => out.put_varints(&[round, term]),
+            Body::Written { term, index } => out.put_varints(&[term, index]),
+            Body::ReadIndexResponse { read_index, term } => {
+                out.put_varints(&[read_index.round, read_index.index, term])
+            }
         }
         Some(())
     }
 
     /// An upper bound on the encoded size.
-    pub fn size_max(&self) -> usize {
+    pub fn max_encoded_len(&self) -> usize {
         // An entry's term and length, like a gap's bounds, are two varints of at most 10 bytes
         // each.
         let payload = match &self.body {
-            Body::Raft(it) => it.entries.iter().map(|entry| entry.data.len() + 20).sum(),
-            Body::Snapshot(_, SnapshotStep::Piece { bytes, .. })
-            | Body::Repair(_, RepairStep::Piece { bytes, .. }) => bytes.len(),
+            Body::Raft(message) => message
+                .entries
+                .iter()
+                .map(|entry| entry.data.len() + 20)
+                .sum(),
+            Body::Snapshot(_, SnapshotStep::Chunk { bytes, .. })
+            | Body::Repair(_, RepairStep::Chunk { bytes, .. }) => bytes.len(),
             Body::Snapshot(_, SnapshotStep::Offer { gaps, .. }) => 20 * gaps.len(),
             _ => 0,
         };
-        HEAD_BYTES_MAX + payload
+        HEADER_BYTES_MAX + payload
     }
 
     /// Decodes a frame. Returns `None` if `bytes` is not a valid frame of this version.
@@ -264,77 +279,83 @@ impl Frame {
         Frame::read_with(bytes, |part| bytes.slice_ref(part))
     }
 
-    fn read_with(mut rest: &[u8], keep: impl Fn(&[u8]) -> Bytes) -> Option<Frame> {
-        rest.byte().filter(|version| *version == VERSION)?;
-        let kind = rest.byte()?;
-        let [group, peer, from, to] = rest.numbers()?;
+    fn read_with(mut rest: &[u8], to_bytes: impl Fn(&[u8]) -> Bytes) -> Option<Frame> {
+        rest.take_byte().filter(|version| *version == VERSION)?;
+        let kind = rest.take_byte()?;
+        let [group, peer, from, to] = rest.take_varints()?;
         let body = match kind {
-            QUIESCE => Body::Quiesce(message(MessageType::MsgHeartbeat, from, to, rest, keep)?),
+            QUIESCE => Body::Quiesce(message(
+                MessageType::MsgHeartbeat,
+                from,
+                to,
+                rest,
+                to_bytes,
+            )?),
             JOIN => Body::Join {
-                is_empty: rest.number() == Some(1),
+                is_empty: rest.take_varint() == Some(1),
             },
             REPAIR => {
-                let sequence = rest.number().filter(|it| *it < u64::MAX)?;
-                Body::Repair(sequence, RepairStep::read(rest, keep)?)
+                let sequence = rest.take_varint().filter(|it| *it < u64::MAX)?;
+                Body::Repair(sequence, RepairStep::read(rest, to_bytes)?)
             }
             INVITE => Body::Invite,
             OFFER => {
-                let [snapshot, term] = rest.numbers()?;
+                let [snapshot, term] = rest.take_varints()?;
                 (1..NUMBER_MAX).contains(&term).then_some(())?;
                 let mut gaps = Vec::new();
                 while !rest.is_empty() {
-                    gaps.push(rest.numbers::<2>()?.into());
+                    gaps.push(rest.take_varints::<2>()?.into());
                 }
                 Body::Snapshot(snapshot, SnapshotStep::Offer { term, gaps })
             }
             ACCEPT => {
-                let [snapshot, next, applied] = rest.numbers()?;
-                let takes_checks = rest.number() == Some(1);
+                let [snapshot, next, applied] = rest.take_varints()?;
+                let supports_checks = rest.take_varint() == Some(1);
                 Body::Snapshot(
                     snapshot,
                     SnapshotStep::Accept {
                         next,
                         applied,
-                        takes_checks,
+                        supports_checks,
                     },
                 )
             }
-            PIECE => {
-                let [snapshot, number, is_last] = rest.numbers()?;
+            CHUNK => {
+                let [snapshot, number, is_last] = rest.take_varints()?;
                 Body::Snapshot(
                     snapshot,
-                    SnapshotStep::Piece {
+                    SnapshotStep::Chunk {
                         number,
                         is_last: is_last != 0,
-                        bytes: keep(rest),
+                        bytes: to_bytes(rest),
                     },
                 )
             }
-            TAKEN => {
-                let [snapshot, pieces] = rest.numbers()?;
-                Body::Snapshot(snapshot, SnapshotStep::Taken(pieces))
+            SNAPSHOT_ACK => {
+                let [snapshot, chunks] = rest.take_varints()?;
+                Body::Snapshot(snapshot, SnapshotStep::Ack(chunks))
             }
-            READ_QUESTION => {
-                let [round, term] = rest.numbers()?;
-                Body::ReadQuestion { round, term }
+            READ_INDEX_REQUEST => {
+                let [round, term] = rest.take_varints()?;
+                Body::ReadIndexRequest { round, term }
             }
             WRITTEN => {
-                let [term, index] = rest.numbers()?;
+                let [term, index] = rest.take_varints()?;
                 Body::Written { term, index }
             }
-            READ_ANSWER => {
-                let [round, index, term] = rest.numbers()?;
+            READ_INDEX_RESPONSE => {
+                let [round, index, term] = rest.take_varints()?;
                 // raft-rs uses term 0 for any entry that it does not have.
                 (term > 0).then_some(())?;
-                let answer = ReadIndex { round, index };
-                Body::ReadAnswer { answer, term }
+                let read_index = ReadIndex { round, index };
+                Body::ReadIndexResponse { read_index, term }
             }
             kind => Body::Raft(message(
-                *MESSAGES.get(usize::from(kind))?,
+                *MESSAGE_TYPES.get(usize::from(kind))?,
                 from,
                 to,
                 rest,
-                keep,
+                to_bytes,
             )?),
         };
         (from != 0 && from != to).then_some(Frame {
@@ -349,18 +370,18 @@ impl Frame {
 
 impl RepairStep {
     /// The step's kind, followed by its fields.
-    fn numbers(&self) -> [u64; 4] {
+    fn to_numbers(&self) -> [u64; 4] {
         match *self {
-            RepairStep::Ask {
+            RepairStep::Request {
                 group,
                 offset,
                 is_urgent,
             } => [1, group, offset, is_urgent.into()],
-            RepairStep::Piece { offset, length, .. } => [2, offset, length, 0],
+            RepairStep::Chunk { offset, length, .. } => [2, offset, length, 0],
             RepairStep::Removed { end } => [3, end, 0, 0],
-            RepairStep::Lacks { end } => [4, end, 0, 0],
+            RepairStep::Unknown { end } => [4, end, 0, 0],
             RepairStep::Fork { time } => [5, time, 0, 0],
-            RepairStep::ForkNoted => [6, 0, 0, 0],
+            RepairStep::ForkRecorded => [6, 0, 0, 0],
             RepairStep::Testimony {
                 member,
                 last_term,
@@ -369,22 +390,22 @@ impl RepairStep {
         }
     }
 
-    fn read(mut rest: &[u8], keep: impl Fn(&[u8]) -> Bytes) -> Option<RepairStep> {
-        Some(match rest.numbers()? {
-            [1, group, offset, is_urgent] => RepairStep::Ask {
+    fn read(mut rest: &[u8], to_bytes: impl Fn(&[u8]) -> Bytes) -> Option<RepairStep> {
+        Some(match rest.take_varints()? {
+            [1, group, offset, is_urgent] => RepairStep::Request {
                 group,
                 offset,
                 is_urgent: is_urgent != 0,
             },
-            [2, offset, length, _] => RepairStep::Piece {
+            [2, offset, length, _] => RepairStep::Chunk {
                 offset,
                 length,
-                bytes: keep(rest),
+                bytes: to_bytes(rest),
             },
             [3, end, ..] => RepairStep::Removed { end },
-            [4, end, ..] => RepairStep::Lacks { end },
+            [4, end, ..] => RepairStep::Unknown { end },
             [5, time, ..] => RepairStep::Fork { time },
-            [6, ..] => RepairStep::ForkNoted,
+            [6, ..] => RepairStep::ForkRecorded,
             [7, member, last_term, term] => RepairStep::Testimony {
                 member,
                 last_term,
@@ -401,9 +422,9 @@ fn message(
     from: u64,
     to: u64,
     mut rest: &[u8],
-    keep: impl Fn(&[u8]) -> Bytes,
+    to_bytes: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Message> {
-    let numbers @ [
+    let fields @ [
         term,
         log_term,
         index,
@@ -411,14 +432,14 @@ fn message(
         commit_term,
         reject,
         reject_hint,
-    ] = rest.numbers()?;
+    ] = rest.take_varints()?;
     let context = rest
-        .string()
+        .take_string()
         .filter(|bytes| bytes.len() <= CONTEXT_BYTES_MAX)?;
-    if term == 0 || numbers.iter().any(|number| *number >= NUMBER_MAX) {
+    if term == 0 || fields.iter().any(|number| *number >= NUMBER_MAX) {
         return None;
     }
-    let entries = read_entries_with(rest, (index, log_term), keep)?;
+    let entries = read_entries_with(rest, (index, log_term), to_bytes)?;
     let is_valid = match msg_type {
         // raft-rs uses term 0 for any entry that it does not have.
         MessageType::MsgAppend => {

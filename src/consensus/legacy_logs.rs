@@ -12,11 +12,11 @@
 //! The entries of a change replace any entries with the same or a higher index.
 
 use super::entry_cache::{EntryCache, NUMBER_MAX, read_entries, write_entries};
-use super::{Identity, Members, Saved};
+use super::{Identity, Members, SavedMember};
 use std::sync::Arc;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::RAFT_ACCOUNT;
-use trunkline_log::{Log, Opened, StreamDirectory};
+use trunkline_log::{Log, OpenedLog, StreamDirectory};
 use trunkline_wal::Member;
 
 const STATE: &[u8] = b"raft";
@@ -32,56 +32,62 @@ pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
 }
 
 /// Reads the member from a Raft log. Returns `None` if the log is corrupt or holds no member.
-pub fn read(opened: &Opened) -> Option<Member> {
+pub fn read(opened: &OpenedLog) -> Option<Member> {
     let state = opened.states.get(STATE);
-    let state = state.filter(|_| opened.report.is_sound())?;
+    let state = state.filter(|_| opened.report.is_clean())?;
     read_state(&state.value, &state.changes)
 }
 
 fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
-    let [cluster, group, member, index, term] = rest.numbers()?;
+    let [cluster, group, member, base_index, term] = rest.take_varints()?;
     let mut cache = EntryCache::default();
-    cache.reset((index, term), Members::read(&mut rest)?);
+    cache.reset((base_index, term), Members::read(&mut rest)?);
     for mut rest in std::iter::once(rest).chain(changes.iter().map(Vec::as_slice)) {
-        let [term, vote, commit, before] = rest.numbers()?;
-        if !(index..=cache.last().0).contains(&before) || before.max(term) > NUMBER_MAX {
+        let [term, vote, commit, prev_index] = rest.take_varints()?;
+        if !(base_index..=cache.last().0).contains(&prev_index) || prev_index.max(term) > NUMBER_MAX
+        {
             return None;
         }
-        cache.append(read_entries(rest, (before, 0))?);
-        cache.hard.term = term;
-        cache.hard.vote = vote;
-        cache.hard.commit = commit.clamp(index, cache.last().0);
+        cache.append(read_entries(rest, (prev_index, 0))?);
+        cache.hard_state.term = term;
+        cache.hard_state.vote = vote;
+        cache.hard_state.commit = commit.clamp(base_index, cache.last().0);
     }
     let identity = Identity {
         cluster,
         group,
         member,
     };
-    (member != 0).then(|| Saved { identity, cache }.to_member())
+    (member != 0).then(|| SavedMember { identity, cache }.to_member())
 }
 
 /// Writes `member` to a new log, whose directory comes from [`directory_for`]. The caller must
 /// flush the log. Returns `false` if the member is invalid.
 pub fn write(member: &Member, log: &mut Log) -> bool {
-    let value = value_of(member);
+    let value = encode_state(member);
     value.map(|value| log.put_state(STATE, &value)).is_some()
 }
 
-fn value_of(member: &Member) -> Option<Vec<u8>> {
-    let Saved { identity, cache } = Saved::of(member)?;
-    let (index, term) = cache.base;
-    let hard = &cache.hard;
+fn encode_state(member: &Member) -> Option<Vec<u8>> {
+    let SavedMember { identity, cache } = SavedMember::decode(member)?;
+    let (base_index, term) = cache.base;
+    let hard_state = &cache.hard_state;
     let mut value = Vec::new();
-    value.numbers(&[
+    value.put_varints(&[
         identity.cluster,
         identity.group,
         identity.member,
-        index,
+        base_index,
         term,
     ]);
     cache.members.write(&mut value);
-    value.numbers(&[hard.term, hard.vote, hard.commit, index]);
-    write_entries(cache.after(index), &mut value);
+    value.put_varints(&[
+        hard_state.term,
+        hard_state.vote,
+        hard_state.commit,
+        base_index,
+    ]);
+    write_entries(cache.entries_after(base_index), &mut value);
     Some(value)
 }
 
@@ -105,7 +111,7 @@ mod tests {
         let state = &member.state;
         assert_eq!((state.member, state.base), (7, (4, 1)));
         assert_eq!((state.term, state.vote, state.commit), (3, 9, 5));
-        let written = value_of(&member).expect("valid");
+        let written = encode_state(&member).expect("valid");
         assert_eq!(read_state(&written, &[]), Some(member));
     }
 }

@@ -31,30 +31,30 @@ pub struct PeerLiveness(Option<Arc<LastSeen>>);
 #[derive(Debug, Default)]
 struct LastSeen {
     bytes_at: AtomicU64,
-    beat_at: AtomicU64,
+    heartbeat_at: AtomicU64,
     /// When the server last acknowledged part of a backlog on a replica link.
-    carried_at: AtomicU64,
+    backlog_acked_at: AtomicU64,
     /// When the last packet arrived from the server's kernel.
     packet_at: AtomicU64,
     /// When the local kernel was last seen waiting for the server without a response.
-    missed_at: AtomicU64,
+    unanswered_at: AtomicU64,
     is_disk_stalled: AtomicBool,
     is_watched: AtomicBool,
 }
 
 /// Minimum interval between updates for traffic, so that shards rarely write to shared memory.
-const NOTE_EVERY: Duration = Duration::from_millis(20);
+const RECORD_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Liveness {
     /// Returns the handle for the named server. A link calls this once and keeps the handle.
-    pub fn of(&self, server_name: &str) -> PeerLiveness {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn handle_for(&self, server_name: &str) -> PeerLiveness {
+        let mut servers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = Peer::named(server_name);
-        if !all.contains_key(&peer) {
+        if !servers.contains_key(&peer) {
             // Before adding a server, drop those for which no handle is left.
-            all.retain(|_, seen| Arc::strong_count(seen) > 1);
+            servers.retain(|_, seen| Arc::strong_count(seen) > 1);
         }
-        PeerLiveness(Some(Arc::clone(all.entry(peer).or_default())))
+        PeerLiveness(Some(Arc::clone(servers.entry(peer).or_default())))
     }
 }
 
@@ -64,9 +64,9 @@ impl PeerLiveness {
 
     /// Records that bytes arrived from the server, on any link.
     #[inline]
-    pub fn note_bytes(&self, now: Now) {
+    pub fn record_bytes(&self, now: Now) {
         if let Some(seen) = &self.0
-            && time(&seen.bytes_at).after(NOTE_EVERY) <= now
+            && load_time(&seen.bytes_at).after(RECORD_INTERVAL) <= now
         {
             seen.bytes_at.fetch_max(now.nanos(), Relaxed);
         }
@@ -74,32 +74,34 @@ impl PeerLiveness {
 
     /// Records that a replica link delivered part of its backlog to the server.
     #[inline]
-    pub fn note_carried(&self, at: Now) {
+    pub fn record_backlog_ack(&self, at: Now) {
         if let Some(seen) = &self.0
-            && time(&seen.carried_at).after(NOTE_EVERY) <= at
+            && load_time(&seen.backlog_acked_at).after(RECORD_INTERVAL) <= at
         {
-            seen.carried_at.fetch_max(at.nanos(), Relaxed);
+            seen.backlog_acked_at.fetch_max(at.nanos(), Relaxed);
         }
     }
 
-    pub(super) fn carried_at(&self) -> Now {
-        self.0.as_ref().map_or(Now::ZERO, |it| time(&it.carried_at))
+    pub(super) fn backlog_acked_at(&self) -> Now {
+        self.0
+            .as_ref()
+            .map_or(Now::ZERO, |seen| load_time(&seen.backlog_acked_at))
     }
 
     /// Records the kernel's view of one link: the time since the last incoming packet, and whether
     /// a retransmission went unanswered.
-    pub fn note_kernel(&self, silence: Duration, is_unanswered: bool, now: Now) {
+    pub fn record_tcp_info(&self, silence: Duration, is_unanswered: bool, now: Now) {
         let Some(seen) = &self.0 else { return };
         let packet_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(silence));
         seen.packet_at.fetch_max(packet_at.nanos(), Relaxed);
         if is_unanswered {
-            seen.missed_at.fetch_max(now.nanos(), Relaxed);
+            seen.unanswered_at.fetch_max(now.nanos(), Relaxed);
         }
     }
 
     pub fn record_heartbeat(&self, is_disk_stalled: bool, now: Now) {
         let Some(seen) = &self.0 else { return };
-        seen.beat_at.fetch_max(now.nanos(), Relaxed);
+        seen.heartbeat_at.fetch_max(now.nanos(), Relaxed);
         seen.is_disk_stalled.store(is_disk_stalled, Relaxed);
     }
 
@@ -114,12 +116,13 @@ impl PeerLiveness {
     pub fn is_watched(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|it| it.is_watched.load(Relaxed))
+            .is_some_and(|seen| seen.is_watched.load(Relaxed))
     }
 
     /// When data was last received from the server's process.
-    pub fn heard_at(&self) -> Now {
-        let last = |seen: &Arc<LastSeen>| time(&seen.bytes_at).max(time(&seen.beat_at));
+    pub fn last_received_at(&self) -> Now {
+        let last =
+            |seen: &Arc<LastSeen>| load_time(&seen.bytes_at).max(load_time(&seen.heartbeat_at));
         self.0.as_ref().map_or(Now::ZERO, last)
     }
 
@@ -127,16 +130,20 @@ impl PeerLiveness {
     /// `since` at the earliest.
     pub fn unreachable_for(&self, since: Now) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |seen| {
-            let last = self.heard_at().max(time(&seen.packet_at)).max(since);
-            time(&seen.missed_at).max(last).since(last)
+            let last = self
+                .last_received_at()
+                .max(load_time(&seen.packet_at))
+                .max(since);
+            load_time(&seen.unanswered_at).max(last).since(last)
         })
     }
 
     /// Whether the server's heartbeats are late, because it is paused or starved of CPU, or because
     /// a link is congested.
     pub fn is_late(&self, now: Now) -> bool {
-        let is_late =
-            |seen: &Arc<LastSeen>| time(&seen.beat_at).after(PeerLiveness::LATE_AFTER) <= now;
+        let is_late = |seen: &Arc<LastSeen>| {
+            load_time(&seen.heartbeat_at).after(PeerLiveness::LATE_AFTER) <= now
+        };
         self.0.as_ref().is_some_and(is_late)
     }
 
@@ -149,10 +156,10 @@ impl PeerLiveness {
 
     /// Whether the server's process or disk is stalled. A server that is merely busy still sends
     /// bytes.
-    pub fn is_halted(&self, now: Now) -> bool {
+    pub fn is_stalled(&self, now: Now) -> bool {
         self.0.as_ref().is_some_and(|seen| {
             seen.is_disk_stalled.load(Relaxed)
-                || self.heard_at().after(PeerLiveness::LATE_AFTER) <= now
+                || self.last_received_at().after(PeerLiveness::LATE_AFTER) <= now
         })
     }
 }
@@ -167,7 +174,7 @@ impl PartialEq for PeerLiveness {
 impl Eq for PeerLiveness {}
 
 #[inline]
-fn time(nanos: &AtomicU64) -> Now {
+fn load_time(nanos: &AtomicU64) -> Now {
     Now::from_duration(Duration::from_nanos(nanos.load(Relaxed)))
 }
 
@@ -181,29 +188,31 @@ mod tests {
 
     #[test]
     fn a_machine_is_unreachable_only_if_no_link_hears_it() {
-        let all = Liveness::default();
-        let one = all.of("a");
-        let other = all.of("a");
+        let servers = Liveness::default();
+        let one = servers.handle_for("a");
+        let other = servers.handle_for("a");
         let millis = |since| one.unreachable_for(at(since)).as_millis();
-        one.note_bytes(at(1000));
-        one.note_kernel(Duration::from_secs(2), false, at(3000));
+        one.record_bytes(at(1000));
+        one.record_tcp_info(Duration::from_secs(2), false, at(3000));
         assert_eq!(millis(0), 0, "a closed window is no sign");
-        one.note_kernel(Duration::from_secs(2), true, at(3000));
+        one.record_tcp_info(Duration::from_secs(2), true, at(3000));
         assert_eq!((millis(0), millis(2500), millis(4000)), (2000, 500, 0));
-        other.note_kernel(Duration::from_millis(300), false, at(3000));
+        other.record_tcp_info(Duration::from_millis(300), false, at(3000));
         assert_eq!(millis(0), 300);
-        other.note_bytes(at(3100));
+        other.record_bytes(at(3100));
         assert_eq!(millis(0), 0);
     }
 
     #[test]
     fn signs_that_nobody_holds_are_forgotten() {
-        let all = Liveness::default();
-        let kept = all.of("kept");
+        let servers = Liveness::default();
+        let kept = servers.handle_for("kept");
         for number in 0..100 {
-            all.of(&number.to_string()).note_bytes(at(1000));
+            servers
+                .handle_for(&number.to_string())
+                .record_bytes(at(1000));
         }
-        assert_eq!(all.0.lock().expect("no panic").len(), 2);
-        assert_eq!(all.of("kept"), kept);
+        assert_eq!(servers.0.lock().expect("no panic").len(), 2);
+        assert_eq!(servers.handle_for("kept"), kept);
     }
 }

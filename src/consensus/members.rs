@@ -3,7 +3,7 @@
 use super::Peer;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 use serde::{Deserialize, Serialize};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
@@ -18,7 +18,7 @@ pub struct Member {
 impl Member {
     /// Creates a placeholder voter for an absent server. It never responds. Its id is even and
     /// nonzero.
-    pub fn stand_in(peer: Peer, random: u64) -> Member {
+    pub fn placeholder(peer: Peer, random: u64) -> Member {
         Member {
             id: (random & !1).max(2),
             peer,
@@ -28,7 +28,7 @@ impl Member {
 
     /// Whether this member of a stream's group is a placeholder: it counts towards the majority
     /// size, but never had a replica.
-    pub fn is_stand_in(self) -> bool {
+    pub fn is_placeholder(self) -> bool {
         self.id & 1 == 0
     }
 }
@@ -52,7 +52,7 @@ impl Members {
 
     /// The servers of the voters of a stream's group, excluding placeholders.
     pub fn voting_replicas(&self) -> impl Iterator<Item = Peer> {
-        let real = self.voters().filter(|voter| !voter.is_stand_in());
+        let real = self.voters().filter(|voter| !voter.is_placeholder());
         real.map(|voter| voter.peer)
     }
 
@@ -61,20 +61,20 @@ impl Members {
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
-        out.number(self.0.len() as u64);
+        out.put_varint(self.0.len() as u64);
         for member in &self.0 {
-            out.numbers(&[member.id, member.peer.0, member.is_voter.into()]);
+            out.put_varints(&[member.id, member.peer.0, member.is_voter.into()]);
         }
     }
 
     /// Decodes a list. Returns `None` unless it is valid for raft-rs.
     pub fn read(rest: &mut &[u8]) -> Option<Members> {
-        let count = usize::try_from(rest.number()?)
+        let count = usize::try_from(rest.take_varint()?)
             .ok()
             .filter(|it| *it <= MEMBERS_MAX)?;
         let mut members = Members::default();
         for _ in 0..count {
-            let [id, peer, is_voter] = rest.numbers()?;
+            let [id, peer, is_voter] = rest.take_varints()?;
             if id == 0 || members.get(id).is_some() {
                 return None;
             }
@@ -89,8 +89,8 @@ impl Members {
 
     pub(super) fn conf_state(&self) -> ConfState {
         let ids = |is_voter| {
-            let those = self.0.iter().filter(|member| member.is_voter == is_voter);
-            those.map(|member| member.id).collect()
+            let matching = self.0.iter().filter(|member| member.is_voter == is_voter);
+            matching.map(|member| member.id).collect()
         };
         ConfState {
             voters: ids(true),
@@ -102,20 +102,20 @@ impl Members {
     /// The raft-rs configuration change from `self` to `new`. Returns `None` unless exactly one
     /// member differs.
     pub(super) fn change_to(&self, new: &Members) -> Option<ConfChangeV2> {
-        let gone = self.0.iter().filter(|old| new.get(old.id).is_none());
-        let gone = gone.map(|old| (old.id, ConfChangeType::RemoveNode));
-        let come = new
+        let removed = self.0.iter().filter(|old| new.get(old.id).is_none());
+        let removed = removed.map(|old| (old.id, ConfChangeType::RemoveNode));
+        let added = new
             .0
             .iter()
             .filter(|member| self.get(member.id) != Some(**member));
-        let mut all = gone.chain(come.map(|member| {
+        let mut changes = removed.chain(added.map(|member| {
             if member.is_voter {
                 (member.id, ConfChangeType::AddNode)
             } else {
                 (member.id, ConfChangeType::AddLearnerNode)
             }
         }));
-        let (node_id, change_type) = all.next().filter(|_| all.next().is_none())?;
+        let (node_id, change_type) = changes.next().filter(|_| changes.next().is_none())?;
         let change = ConfChangeSingle {
             change_type,
             node_id,

@@ -22,8 +22,8 @@ pub enum MembershipChange {
     /// Every desired server has a voter, and there are no other members.
     Done,
     /// Only the leader itself remains to be removed.
-    MustHandOver,
-    UnderWay,
+    MustTransferLeadership,
+    InProgress,
 }
 
 /// The commit index that learners must reach, and when it was set.
@@ -37,52 +37,53 @@ impl CatchUpRound {
     /// Returns the commit index that learners must reach. Starts a new round if the last one has
     /// ended.
     fn goal(&mut self, committed: u64, now: Now) -> u64 {
-        self.0.take_if(|(_, began)| now.since(*began) >= ROUND_MAX);
+        self.0
+            .take_if(|(_, started_at)| now.since(*started_at) >= ROUND_DURATION);
         self.0.get_or_insert((committed, now)).0
     }
 }
 
-const ROUND_MAX: Duration = Duration::from_secs(1);
+const ROUND_DURATION: Duration = Duration::from_secs(1);
 /// A learner that lacks at most this many committed entries is promoted without waiting for a
 /// round.
 const LAG_MAX: u64 = 16;
 /// A member that has sent a frame within this time is eligible for a leadership transfer.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const LIVENESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// The smallest number of voters whose majority is also a majority of `target_count` servers.
-pub fn voters_needed(wanted: usize) -> usize {
-    (2 * (majority(wanted) - 1)).max(1)
+pub fn voters_needed(target_count: usize) -> usize {
+    (2 * (majority(target_count) - 1)).max(1)
 }
 
 impl Group {
     /// Proposes the next step towards `targets`, if one is possible.
     pub fn change_membership(
         &mut self,
-        wanted: &[Peer],
+        targets: &[Peer],
         known_peers: &Peers,
         now: Now,
     ) -> MembershipChange {
         if !self.can_propose() || self.node.raft.has_pending_conf() {
-            return MembershipChange::UnderWay;
+            return MembershipChange::InProgress;
         }
-        let is_whole = self.members().0.len() == wanted.len() && self.has_voters_on(wanted);
-        if is_whole && self.contacts.joining().is_empty() {
+        let is_complete = self.members().0.len() == targets.len() && self.has_voters_on(targets);
+        if is_complete && self.contacts.join_requests().is_empty() {
             return MembershipChange::Done;
         }
-        if let Some(members) = self.next_members(wanted, known_peers, now) {
+        if let Some(members) = self.next_members(targets, known_peers, now) {
             self.propose_members(&members, now);
-            return MembershipChange::UnderWay;
+            return MembershipChange::InProgress;
         }
-        if self.has_voters_on(wanted) && !wanted.contains(&self.me) {
-            MembershipChange::MustHandOver
+        if self.has_voters_on(targets) && !targets.contains(&self.local_peer) {
+            MembershipChange::MustTransferLeadership
         } else {
-            MembershipChange::UnderWay
+            MembershipChange::InProgress
         }
     }
 
     /// Whether a majority knows that the last membership change is committed. Until then, the next
     /// election may need the vote of a removed member.
-    pub fn are_members_known(&self) -> bool {
+    pub fn is_membership_settled(&self) -> bool {
         let raft = &self.node.raft;
         let committed = |id| raft.prs().get(id).map_or(0, |it| it.committed_index);
         self.is_majority(|it| it.id == raft.id || committed(it.id) >= raft.pending_conf_index)
@@ -92,23 +93,29 @@ impl Group {
     /// require a majority of the desired servers. The placeholder never responds. When the server
     /// arrives, it replaces the placeholder in the same way that it would replace its own former
     /// voter after losing its disk.
-    pub fn add_stand_in(&mut self, wanted: &[Peer], known_peers: &Peers, random: u64, now: Now) {
+    pub fn add_placeholder(
+        &mut self,
+        targets: &[Peer],
+        known_peers: &Peers,
+        random: u64,
+        now: Now,
+    ) {
         let members = self.members();
         let up = members.voters().filter(|it| known_peers.is_up(it.peer));
-        if members.voters().count() >= voters_needed(wanted.len())
-            || up.count() < majority(wanted.len())
+        if members.voters().count() >= voters_needed(targets.len())
+            || up.count() < majority(targets.len())
             || !self.can_propose()
             || self.node.raft.has_pending_conf()
         {
             return;
         }
-        let absent = wanted.iter().filter(|it| !self.has_voters_on(&[**it]));
+        let absent = targets.iter().filter(|it| !self.has_voters_on(&[**it]));
         // `false` sorts first, so a server that is down is preferred.
         let peer = absent.copied().min_by_key(|it| known_peers.is_up(*it));
-        let stand_in = peer.map(|peer| Member::stand_in(peer, random));
-        if let Some(stand_in) = stand_in.filter(|it| members.get(it.id).is_none()) {
+        let placeholder = peer.map(|peer| Member::placeholder(peer, random));
+        if let Some(placeholder) = placeholder.filter(|it| members.get(it.id).is_none()) {
             let mut members = members.clone();
-            members.0.push(stand_in);
+            members.0.push(placeholder);
             self.propose_members(&members, now);
         }
     }
@@ -125,8 +132,8 @@ impl Group {
     }
 
     /// Invites each desired server that has no member to send a join request.
-    pub fn invite(&mut self, wanted: &[Peer]) {
-        for peer in wanted {
+    pub fn invite(&mut self, targets: &[Peer]) {
+        for peer in targets {
             if !self.members().0.iter().any(|member| member.peer == *peer) {
                 self.send_to(*peer, 0, Body::Invite);
             }
@@ -140,37 +147,41 @@ impl Group {
 
     /// Whether the learner on `peer` is out of space, and must let a server with free space become
     /// a voter first.
-    fn must_yield(&self, peer: Peer, wanted: &[Peer], known_peers: &Peers) -> bool {
-        let has_room = |peer: Peer| known_peers.is_up(peer) && self.share.keeps_for(peer);
+    fn must_defer_promotion(&self, peer: Peer, targets: &[Peer], known_peers: &Peers) -> bool {
+        let has_space = |peer: Peer| known_peers.is_up(peer) && self.budget_share.retains_for(peer);
         let voters = || self.members().voters();
-        let is_waiting = |other: &Peer| has_room(*other) && !self.has_voters_on(&[*other]);
-        !self.share.keeps_for(peer)
-            && voters().filter(|it| has_room(it.peer)).count() < majority(voters().count() + 1)
-            && wanted.iter().any(is_waiting)
+        let is_waiting = |other: &Peer| has_space(*other) && !self.has_voters_on(&[*other]);
+        !self.budget_share.retains_for(peer)
+            && voters().filter(|it| has_space(it.peer)).count() < majority(voters().count() + 1)
+            && targets.iter().any(is_waiting)
     }
 
     /// The membership after the next step towards `targets`, or `None` if no step is possible now.
-    fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
-        let own = self.identity().member;
+    fn next_members(&mut self, targets: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
+        let local_id = self.identity().member;
         let members = self.members().clone();
         let committed = self.committed();
         let goal = self.catch_up.goal(committed, now);
         let without =
             |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
-        let may_go = |member: &Member| {
-            let left = members.voters().filter(|voter| voter.id != member.id);
-            let count = left.clone().count();
-            let up = left.filter(|it| known_peers.is_up(it.peer)).count();
-            let is_safe = count >= voters_needed(wanted.len()) && up >= majority(count);
-            member.id != own && (!member.is_voter || is_safe)
+        let can_remove = |member: &Member| {
+            let remaining = members.voters().filter(|voter| voter.id != member.id);
+            let count = remaining.clone().count();
+            let up = remaining.filter(|it| known_peers.is_up(it.peer)).count();
+            let is_safe = count >= voters_needed(targets.len()) && up >= majority(count);
+            member.id != local_id && (!member.is_voter || is_safe)
         };
-        let me = self.me;
-        self.contacts.retain_joining(|(peer, id)| {
-            *peer != me && wanted.contains(peer) && members.get(*id).is_none()
+        let local_peer = self.local_peer;
+        self.contacts.retain_join_requests(|(peer, id)| {
+            *peer != local_peer && targets.contains(peer) && members.get(*id).is_none()
         });
-        if let Some((peer, id)) = self.contacts.joining().first().copied() {
+        if let Some((peer, id)) = self.contacts.join_requests().first().copied() {
             // A server has only one replica, so its previous member is permanently gone.
-            if let Some(old) = members.0.iter().find(|it| it.peer == peer && may_go(it)) {
+            if let Some(old) = members
+                .0
+                .iter()
+                .find(|it| it.peer == peer && can_remove(it))
+            {
                 return Some(without(old.id));
             }
             let new = Member {
@@ -187,39 +198,44 @@ impl Group {
             let mut others = members.0.iter().filter(|it| it.peer == member.peer);
             others.any(|other| silence(other) < silence(member))
         };
-        if let Some(old) = members.0.iter().filter(is_replaced).find(|it| may_go(it)) {
+        if let Some(old) = members
+            .0
+            .iter()
+            .filter(is_replaced)
+            .find(|it| can_remove(it))
+        {
             return Some(without(old.id));
         }
-        let has_all = self.has_voters_on(wanted);
+        let has_all_voters = self.has_voters_on(targets);
         let has_caught_up = |member: &Member| {
             let matched = self.progress(member.id, now).matched;
             matched > 0 && (matched >= goal || matched + LAG_MAX >= committed)
         };
         // A server that is down may return with its data, so its voter stays as long as the group
         // would have too few voters without it.
-        let has_spare = members.voters().count() > wanted.len();
+        let has_spare_voter = members.voters().count() > targets.len();
         let has_successor = (members.0.iter())
-            .any(|it| !it.is_voter && wanted.contains(&it.peer) && has_caught_up(it));
-        for (place, member) in members.0.iter().enumerate() {
-            let is_wanted = wanted.contains(&member.peer);
+            .any(|it| !it.is_voter && targets.contains(&it.peer) && has_caught_up(it));
+        for (index, member) in members.0.iter().enumerate() {
+            let is_target = targets.contains(&member.peer);
             // A learner is promoted only after the previous voter on its server is removed, unless
             // the group needs all of its voters.
             let has_predecessor = members.voters().any(|it| it.peer == member.peer)
-                && members.voters().count() > voters_needed(wanted.len());
-            if is_wanted
+                && members.voters().count() > voters_needed(targets.len());
+            if is_target
                 && !member.is_voter
                 && !has_predecessor
-                && !self.must_yield(member.peer, wanted, known_peers)
+                && !self.must_defer_promotion(member.peer, targets, known_peers)
                 && has_caught_up(member)
             {
                 let mut promoted = members.clone();
-                promoted.0[place].is_voter = true;
+                promoted.0[index].is_voter = true;
                 return Some(promoted);
             }
             let is_down = !known_peers.is_up(member.peer);
-            let gives_way = has_all || (is_down && (has_spare || has_successor));
-            let is_unwanted = !is_wanted && (gives_way || !member.is_voter);
-            if is_unwanted && may_go(member) {
+            let is_replaceable = has_all_voters || (is_down && (has_spare_voter || has_successor));
+            let is_unwanted = !is_target && (is_replaceable || !member.is_voter);
+            if is_unwanted && can_remove(member) {
                 return Some(without(member.id));
             }
         }
@@ -232,12 +248,12 @@ impl Group {
         &self,
         known_peers: &Peers,
         now: Now,
-        suits: impl Fn(Peer) -> bool,
+        is_eligible: impl Fn(Peer) -> bool,
     ) -> Option<Member> {
         let is_alive = |voter: &Member| {
             let silence = self.progress(voter.id, now).silence;
             silence.is_some_and(|silence| {
-                silence < SILENCE_MAX
+                silence < LIVENESS_WINDOW
                     || self.is_quiescent()
                     || self.progress(voter.id, now).matched == self.last().0
             })
@@ -245,16 +261,17 @@ impl Group {
         let others = self
             .members()
             .voters()
-            .filter(|voter| voter.peer != self.me);
-        let able = others.filter(|voter| known_peers.can_lead(voter.peer) && suits(voter.peer));
+            .filter(|voter| voter.peer != self.local_peer);
+        let eligible =
+            others.filter(|voter| known_peers.can_lead(voter.peer) && is_eligible(voter.peer));
         // The tie-break varies with the term.
-        let order = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
-        able.filter(is_alive).max_by_key(|voter| {
-            let is_prompt = !known_peers.is_slow(voter.peer, now);
+        let tie_break = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
+        eligible.filter(is_alive).max_by_key(|voter| {
+            let is_responsive = !known_peers.is_slow(voter.peer, now);
             (
-                is_prompt,
+                is_responsive,
                 self.progress(voter.id, now).matched,
-                order(voter),
+                tie_break(voter),
             )
         })
     }
@@ -266,11 +283,11 @@ mod tests {
     use crate::Identity;
 
     /// Delivers one member's outgoing frames to those members that are in `all`.
-    fn speak(all: &mut [Group], place: usize) {
-        all[place].advance(Now::ZERO);
-        for (peer, frame) in std::mem::take(&mut all[place].outbox) {
-            if let Some(other) = all.iter_mut().find(|it| it.me == peer) {
-                other.take(frame, Now::ZERO);
+    fn speak(all: &mut [Group], index: usize) {
+        all[index].advance(Now::ZERO);
+        for (peer, frame) in std::mem::take(&mut all[index].outbox) {
+            if let Some(other) = all.iter_mut().find(|it| it.local_peer == peer) {
+                other.handle_frame(frame, Now::ZERO);
             }
         }
     }
@@ -294,11 +311,11 @@ mod tests {
         all[0].campaign_as_sole_voter(Now::ZERO);
         (0..24).for_each(|turn| speak(all, turn % 3));
         all[0].propose_members(&Members([1, 2, 3].map(voter).into()), Now::ZERO);
-        (0..3).for_each(|place| speak(all, place));
+        (0..3).for_each(|index| speak(all, index));
         all[0].advance(Now::ZERO);
         assert_eq!(all.each_ref().map(|it| it.members().0.len()), [3, 4, 4]);
-        assert!(!all[0].are_members_known());
-        (0..2).for_each(|place| speak(all, place));
-        assert!(all[0].are_members_known());
+        assert!(!all[0].is_membership_settled());
+        (0..2).for_each(|index| speak(all, index));
+        assert!(all[0].is_membership_settled());
     }
 }

@@ -43,7 +43,7 @@ pub struct Budget {
     disk: Arc<DiskSpace>,
     limit: AtomicU64,
     /// Indexed by [`MemoryUse`].
-    counts: [AtomicU64; USES],
+    counts: [AtomicU64; CATEGORIES],
     /// When a leader on this server last committed together with other servers, in nanoseconds.
     committed_at: AtomicU64,
 }
@@ -58,14 +58,14 @@ enum MemoryUse {
     /// its own disk.
     Unstored,
     /// Stored entries that are retained for other members.
-    Kept,
+    Retained,
     /// Stored entries that a follower is about to receive.
     Awaited,
     /// Snapshot slices that a leader has read, and that their receivers have not applied yet.
     Snapshots,
 }
 
-const USES: usize = MemoryUse::Snapshots as usize + 1;
+const CATEGORIES: usize = MemoryUse::Snapshots as usize + 1;
 
 /// One member's share of the budget. A member without a budget, such as the meta group's, is
 /// accounted on its own.
@@ -73,38 +73,38 @@ const USES: usize = MemoryUse::Snapshots as usize + 1;
 pub(super) struct BudgetShare {
     budget: Option<Arc<Budget>>,
     /// Indexed by [`MemoryUse`]: the actual bytes, and the bytes reported to the budget.
-    held: [u64; USES],
-    told: [u64; USES],
+    used: [u64; CATEGORIES],
+    reported: [u64; CATEGORIES],
     /// The entries after this index are awaited.
     pub(super) awaited_after: Option<u64>,
     /// Bytes of entries that the member's store can still accept.
-    room: u64,
+    store_capacity: u64,
     /// The member's stream is not open, or is not writable.
     has_fault: bool,
-    has_refused: bool,
+    has_rejected: bool,
     /// The servers of other members that have no space for entries.
     full_peers: Vec<Peer>,
     /// Members whose server has since asked to join under a different member id.
-    lost: Vec<u64>,
+    lost_members: Vec<u64>,
 }
 
 /// The granularity in which a member reports its usage to the budget.
-const STEP: u64 = 4 << 10;
+const REPORT_STEP_BYTES: u64 = 4 << 10;
 /// Bytes that a follower may hold regardless of other members, so that a flood does not block a
 /// quiet stream.
 const QUIET_BYTES: u64 = 32 << 10;
 /// When the budget is under pressure, a stream flushes once this many bytes are pending.
-const CROWDED_FLUSH_BYTES: u64 = 16 << 10;
+const PRESSURE_FLUSH_BYTES: u64 = 16 << 10;
 /// The limit of a member without a budget.
-const OWN_LIMIT: u64 = 128 << 20;
+const STANDALONE_LIMIT: u64 = 128 << 20;
 /// Limits on the stored entries that are retained: for a lagging member, and (`SPARE_BYTES_MAX`) in
 /// case this member becomes the leader. More would be of no use.
-const LACKED_BYTES_MAX: u64 = 256 << 20;
+const LAGGING_BYTES_MAX: u64 = 256 << 20;
 const SPARE_BYTES_MAX: u64 = 1 << 20;
 /// A member whose store has less free space counts as full. This is roughly the size of a frame.
-const ROOM_MIN: u64 = 256 << 10;
+const STORE_CAPACITY_MIN: u64 = 256 << 10;
 /// Minimum interval between recording commits, so that shards rarely write to shared memory.
-const NOTE_COMMIT_EVERY: Duration = Duration::from_millis(100);
+const COMMIT_RECORD_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Budget {
     /// Creates an unlimited budget. Its usage includes the bytes waiting to be written to `disk`.
@@ -128,13 +128,13 @@ impl Budget {
 
     /// All bytes that count against the limit.
     pub fn used(&self) -> u64 {
-        self.needed() + self.of(MemoryUse::Kept) + self.of(MemoryUse::Awaited)
+        self.unevictable() + self.usage(MemoryUse::Retained) + self.usage(MemoryUse::Awaited)
     }
 
     /// Whether usage is high enough to pause publishers.
     #[inline]
-    pub fn is_crowded(&self) -> bool {
-        self.needed() + self.of(MemoryUse::Awaited) > self.limit() / 2
+    pub fn is_under_pressure(&self) -> bool {
+        self.unevictable() + self.usage(MemoryUse::Awaited) > self.limit() / 2
     }
 
     #[inline]
@@ -144,16 +144,16 @@ impl Budget {
 
     /// The bytes that cannot be evicted.
     #[inline]
-    fn needed(&self) -> u64 {
-        self.disk.waiting()
-            + self.of(MemoryUse::Shared)
-            + self.of(MemoryUse::Unstored)
-            + self.of(MemoryUse::Snapshots)
+    fn unevictable(&self) -> u64 {
+        self.disk.pending_bytes()
+            + self.usage(MemoryUse::Shared)
+            + self.usage(MemoryUse::Unstored)
+            + self.usage(MemoryUse::Snapshots)
     }
 
     #[inline]
-    fn of(&self, which: MemoryUse) -> u64 {
-        self.counts[which as usize].load(Relaxed)
+    fn usage(&self, category: MemoryUse) -> u64 {
+        self.counts[category as usize].load(Relaxed)
     }
 }
 
@@ -161,128 +161,140 @@ impl Default for BudgetShare {
     fn default() -> BudgetShare {
         BudgetShare {
             budget: None,
-            held: [0; USES],
-            told: [0; USES],
+            used: [0; CATEGORIES],
+            reported: [0; CATEGORIES],
             awaited_after: None,
-            room: u64::MAX,
+            store_capacity: u64::MAX,
             has_fault: false,
-            has_refused: false,
+            has_rejected: false,
             full_peers: Vec::new(),
-            lost: Vec::new(),
+            lost_members: Vec::new(),
         }
     }
 }
 
 impl BudgetShare {
-    fn set(&mut self, which: MemoryUse, bytes: u64) {
-        let place = which as usize;
-        let told = bytes.next_multiple_of(STEP);
-        self.held[place] = bytes;
+    fn set(&mut self, category: MemoryUse, bytes: u64) {
+        let index = category as usize;
+        let rounded = bytes.next_multiple_of(REPORT_STEP_BYTES);
+        self.used[index] = bytes;
         // Hysteresis: a busy member whose usage oscillates within one step does not write to shared
         // memory.
-        let is_near = (told..=told + STEP).contains(&self.told[place]);
+        let is_near = (rounded..=rounded + REPORT_STEP_BYTES).contains(&self.reported[index]);
         if !is_near {
-            self.tell(place, told);
+            self.report(index, rounded);
         }
     }
 
-    fn tell(&mut self, place: usize, bytes: u64) {
-        let before = std::mem::replace(&mut self.told[place], bytes);
-        if let Some(budget) = self.budget.as_ref().filter(|_| before != bytes) {
+    fn report(&mut self, index: usize, bytes: u64) {
+        let previous = std::mem::replace(&mut self.reported[index], bytes);
+        if let Some(budget) = self.budget.as_ref().filter(|_| previous != bytes) {
             // Wrapping arithmetic lets `fetch_add` also subtract.
-            budget.counts[place].fetch_add(bytes.wrapping_sub(before), Relaxed);
+            budget.counts[index].fetch_add(bytes.wrapping_sub(previous), Relaxed);
         }
     }
 
     /// Lowers the reported usage to the actual usage, rounded up to `REPORT_STEP_BYTES`.
-    fn settle(&mut self) {
-        for place in 0..self.held.len() {
-            self.tell(place, self.held[place].next_multiple_of(STEP));
+    fn release_unused(&mut self) {
+        for index in 0..self.used.len() {
+            self.report(index, self.used[index].next_multiple_of(REPORT_STEP_BYTES));
         }
     }
 
     fn limit(&self) -> u64 {
-        self.budget.as_deref().map_or(OWN_LIMIT, Budget::limit)
+        self.budget
+            .as_deref()
+            .map_or(STANDALONE_LIMIT, Budget::limit)
     }
 
     /// The total usage of all members in one category.
-    fn of_all(&self, which: MemoryUse) -> u64 {
-        let own = self.told[which as usize];
-        self.budget.as_ref().map_or(own, |all| all.of(which))
+    fn total_usage(&self, category: MemoryUse) -> u64 {
+        let local_bytes = self.reported[category as usize];
+        self.budget
+            .as_ref()
+            .map_or(local_bytes, |budget| budget.usage(category))
     }
 
-    fn needed(&self) -> u64 {
-        let stored = self.told[MemoryUse::Kept as usize] + self.told[MemoryUse::Awaited as usize];
-        let own = self.told.iter().sum::<u64>() - stored;
-        self.budget.as_deref().map_or(own, Budget::needed)
+    fn unevictable(&self) -> u64 {
+        let evictable = self.reported[MemoryUse::Retained as usize]
+            + self.reported[MemoryUse::Awaited as usize];
+        let local_bytes = self.reported.iter().sum::<u64>() - evictable;
+        self.budget
+            .as_deref()
+            .map_or(local_bytes, Budget::unevictable)
     }
 
     /// Whether followers must wait for the disk.
-    fn is_used_up(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         let limit = self.limit();
-        self.of_all(MemoryUse::Unstored) > limit / 4 && self.needed() > limit
+        self.total_usage(MemoryUse::Unstored) > limit / 4 && self.unevictable() > limit
     }
 
     /// Whether the write-ahead logs are about to consume the disk space that segments need.
     fn is_disk_tight(&self) -> bool {
-        self.budget.as_deref().is_some_and(|all| {
-            all.of(MemoryUse::Shared) + all.of(MemoryUse::Unstored) > all.disk.room_for_entries()
+        self.budget.as_deref().is_some_and(|budget| {
+            budget.usage(MemoryUse::Shared) + budget.usage(MemoryUse::Unstored)
+                > budget.disk.available_for_entries()
         })
     }
 
     /// Whether a follower must store its entries before it accepts more. This must not depend on
     /// another server, so written but uncommitted entries do not count.
     fn must_store_first(&self) -> bool {
-        self.held[MemoryUse::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
+        self.used[MemoryUse::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
     }
 
     /// Maximum size of the entry cache, including stored entries.
-    pub(super) fn cache_max(&self, is_lacked: bool, is_quiescent: bool) -> usize {
+    pub(super) fn cache_max(&self, has_lagging_member: bool, is_quiescent: bool) -> usize {
         let limit = self.limit();
-        let (wanted, mark) = match (is_lacked, is_quiescent) {
-            (true, _) => ((limit / 4).min(LACKED_BYTES_MAX), limit / 4 * 3),
+        let (target, threshold) = match (has_lagging_member, is_quiescent) {
+            (true, _) => ((limit / 4).min(LAGGING_BYTES_MAX), limit / 4 * 3),
             (false, false) => (SPARE_BYTES_MAX, limit / 2),
             (false, true) => return 0,
         };
-        let own = self.told.iter().sum::<u64>() - self.told[MemoryUse::Snapshots as usize];
-        let all = self.needed() + self.of_all(MemoryUse::Kept) + self.of_all(MemoryUse::Awaited);
-        let others = all.saturating_sub(own);
-        usize::try_from(wanted.min(mark.saturating_sub(others))).unwrap_or(usize::MAX)
+        let own_bytes =
+            self.reported.iter().sum::<u64>() - self.reported[MemoryUse::Snapshots as usize];
+        let total = self.unevictable()
+            + self.total_usage(MemoryUse::Retained)
+            + self.total_usage(MemoryUse::Awaited);
+        let others = total.saturating_sub(own_bytes);
+        usize::try_from(target.min(threshold.saturating_sub(others))).unwrap_or(usize::MAX)
     }
 
     /// Maximum size of the entry cache, including awaited entries. A limit is needed because not
     /// all publishers can be paused.
     pub(super) fn awaited_max(&self) -> usize {
         let limit = self.limit();
-        if self.of_all(MemoryUse::Awaited) <= limit {
-            usize::try_from((limit / 4).min(LACKED_BYTES_MAX)).unwrap_or(usize::MAX)
+        if self.total_usage(MemoryUse::Awaited) <= limit {
+            usize::try_from((limit / 4).min(LAGGING_BYTES_MAX)).unwrap_or(usize::MAX)
         } else {
             0
         }
     }
 
     /// Whether a follower may apply more entries while `pending_bytes` are pending for its files.
-    pub(super) fn may_apply(&self, waiting: u64) -> bool {
-        waiting < CROWDED_FLUSH_BYTES || waiting <= self.limit() / 8 && !self.is_used_up()
+    pub(super) fn may_apply(&self, pending_bytes: u64) -> bool {
+        pending_bytes < PRESSURE_FLUSH_BYTES
+            || pending_bytes <= self.limit() / 8 && !self.is_exhausted()
     }
 
     /// Whether a leader may read another slice for a snapshot that already holds `held_bytes`.
-    pub(super) fn may_send_snapshot(&self, held: u64) -> bool {
+    pub(super) fn may_send_snapshot(&self, held_bytes: u64) -> bool {
         // A snapshot's first slice gets a larger share of the budget.
-        let part = if held == 0 { 4 } else { 8 };
-        self.of_all(MemoryUse::Snapshots) <= self.limit() / part
+        let divisor = if held_bytes == 0 { 4 } else { 8 };
+        self.total_usage(MemoryUse::Snapshots) <= self.limit() / divisor
     }
 
     /// Whether entries are retained for the member on `peer`.
-    pub(super) fn keeps_for(&self, peer: Peer) -> bool {
+    pub(super) fn retains_for(&self, peer: Peer) -> bool {
         !self.full_peers.contains(&peer)
     }
 }
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        self.held = [0; USES];
-        self.settle();
+        self.used = [0; CATEGORIES];
+        self.release_unused();
     }
 }
 
@@ -290,85 +302,93 @@ impl Drop for BudgetShare {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BytesOutsideCache {
     /// A leader's changes that have not been proposed yet.
-    pub(super) open: u64,
+    pub(super) unproposed: u64,
     /// The slices of outgoing snapshots, and of an incoming snapshot.
-    pub(super) sent: u64,
-    pub(super) received: u64,
+    pub(super) snapshots_out: u64,
+    pub(super) snapshot_in: u64,
 }
 
 impl Group {
     /// Starts accounting this member against `budget`.
     #[inline]
     pub fn join_budget(&mut self, budget: &Arc<Budget>) {
-        if self.share.budget.is_none() {
-            self.share.budget = Some(Arc::clone(budget));
-            self.share.told = [0; USES];
-            self.share.settle();
+        if self.budget_share.budget.is_none() {
+            self.budget_share.budget = Some(Arc::clone(budget));
+            self.budget_share.reported = [0; CATEGORIES];
+            self.budget_share.release_unused();
         }
     }
 
     /// Sets how many bytes the store can accept beyond the entries up to `applied`. With `None`,
     /// the member accepts everything that its leader sends.
-    pub fn set_room(&mut self, room: Option<u64>, applied: u64) {
+    pub fn set_store_capacity(&mut self, capacity: Option<u64>, applied: u64) {
         let unapplied = || self.node.store().bytes_after(applied) as u64;
-        self.share.room = room.map_or(u64::MAX, |room| room.saturating_sub(unapplied()));
+        self.budget_share.store_capacity =
+            capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(unapplied()));
     }
 
     /// Sets the servers that are out of space. Their members get a snapshot once they have space
     /// again, because replaying entries would also transfer everything that was removed in the
     /// meantime.
     pub fn set_full_peers(&mut self, peers: impl Iterator<Item = Peer>) {
-        self.share.full_peers.clear();
-        self.share.full_peers.extend(peers);
+        self.budget_share.full_peers.clear();
+        self.budget_share.full_peers.extend(peers);
     }
 
     /// Records that the replica on `peer` is member `id`, so any other member there is permanently
     /// gone.
-    pub(super) fn note_replica(&mut self, peer: Peer, id: u64) {
+    pub(super) fn record_replica(&mut self, peer: Peer, id: u64) {
         let is_lost = |it: &&Member| {
             if it.peer == peer {
                 it.id != id
             } else {
-                self.share.lost.contains(&it.id)
+                self.budget_share.lost_members.contains(&it.id)
             }
         };
         let lost = self.members().0.iter().filter(is_lost);
-        self.share.lost = lost.map(|it| it.id).collect();
+        self.budget_share.lost_members = lost.map(|it| it.id).collect();
     }
 
     /// Whether `peer` has lost the replica of a voter, and has no other voter.
     pub fn has_lost_voter(&self, peer: Peer) -> bool {
-        let mut there = self.members().voters().filter(|it| it.peer == peer);
-        !self.share.lost.is_empty() && there.all(|it| self.share.lost.contains(&it.id))
+        let mut voters = self.members().voters().filter(|it| it.peer == peer);
+        !self.budget_share.lost_members.is_empty()
+            && voters.all(|it| self.budget_share.lost_members.contains(&it.id))
     }
 
     /// Whether the member accepts neither messages nor a snapshot, because its store is at its
     /// limit.
     pub fn is_full(&self) -> bool {
-        self.share.room < ROOM_MIN
+        self.budget_share.store_capacity < STORE_CAPACITY_MIN
     }
 
     /// Whether the stream should flush its files now, given `pending_bytes`.
-    pub fn wants_flush(&self, waiting: u64) -> bool {
-        let share = &self.share;
-        let limit = self.share.limit();
+    pub fn wants_flush(&self, pending_bytes: u64) -> bool {
+        let share = &self.budget_share;
+        let limit = self.budget_share.limit();
         let entries =
-            share.held[MemoryUse::Shared as usize] + share.held[MemoryUse::Unstored as usize];
+            share.used[MemoryUse::Shared as usize] + share.used[MemoryUse::Unstored as usize];
         // A quiescent member does not check again when the budget fills up, so it flushes earlier.
-        let crowded = limit / if self.is_quiescent() { 8 } else { 2 };
-        let mark = match share.needed() {
+        let pressure_limit = limit / if self.is_quiescent() { 8 } else { 2 };
+        let threshold = match share.unevictable() {
             needed if needed > limit => 1,
-            needed if needed > crowded || share.is_disk_tight() => CROWDED_FLUSH_BYTES,
+            needed if needed > pressure_limit || share.is_disk_tight() => PRESSURE_FLUSH_BYTES,
             _ => u64::MAX,
         };
-        waiting.max(entries) >= mark.min(limit / 32).max(1)
+        pending_bytes.max(entries) >= threshold.min(limit / 32).max(1)
     }
 
     /// The bytes of stored entries that apply backpressure to the stream's publishers.
     #[inline]
     pub fn awaited_bytes(&self) -> u64 {
-        let bytes = self.share.held[MemoryUse::Awaited as usize];
-        if bytes > 0 && self.share.budget.as_deref().is_some_and(Budget::is_crowded) {
+        let bytes = self.budget_share.used[MemoryUse::Awaited as usize];
+        if bytes > 0
+            && self
+                .budget_share
+                .budget
+                .as_deref()
+                .is_some_and(Budget::is_under_pressure)
+        {
             bytes
         } else {
             0
@@ -377,9 +397,9 @@ impl Group {
 
     /// Records that this member, as leader, has advanced its commit index.
     #[inline]
-    pub(super) fn note_commit(&self, now: Now) {
-        if let Some(budget) = &self.share.budget
-            && budget.committed_at().after(NOTE_COMMIT_EVERY) <= now
+    pub(super) fn record_commit(&self, now: Now) {
+        if let Some(budget) = &self.budget_share.budget
+            && budget.committed_at().after(COMMIT_RECORD_INTERVAL) <= now
             && self.members().voters().count() > 1
         {
             budget.committed_at.fetch_max(now.nanos(), Relaxed);
@@ -389,82 +409,91 @@ impl Group {
     /// When a leader on this server last committed together with other servers. While that keeps
     /// happening, a group that commits nothing is probably just waiting for its turn.
     pub fn server_committed_at(&self) -> Now {
-        (self.share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
+        (self.budget_share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
     }
 
-    pub(super) fn takes_snapshot(&self) -> bool {
-        !self.is_full() && !self.share.is_used_up()
+    pub(super) fn accepts_snapshot(&self) -> bool {
+        !self.is_full() && !self.budget_share.is_exhausted()
     }
 
-    fn takes_entries(&self, bytes: u64) -> bool {
-        let share = &self.share;
+    fn accepts_entries(&self, bytes: u64) -> bool {
+        let share = &self.budget_share;
         let cache = self.node.store();
-        let unstored = share.held[MemoryUse::Unstored as usize] + bytes;
+        let unstored = share.used[MemoryUse::Unstored as usize] + bytes;
         let has_memory = || {
             if share.has_fault {
                 // The member cannot store its entries, so they may stay in memory for a long time.
                 // Leave memory for other streams.
-                share.of_all(MemoryUse::Unstored) <= share.limit() / 8
+                share.total_usage(MemoryUse::Unstored) <= share.limit() / 8
             } else {
-                self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first())
+                self.raft_log.is_none() || !(share.is_exhausted() || share.must_store_first())
             }
         };
-        let is_amid_proposal = || {
+        let is_mid_proposal = || {
             let unstable = self.node.raft.raft_log.unstable_entries().last();
             let last = unstable.or_else(|| cache.get(cache.last().0));
             last.is_some_and(|entry| entry.data.first() == Some(&PART))
         };
-        !self.is_full() && (unstored <= QUIET_BYTES || has_memory()) || is_amid_proposal()
+        !self.is_full() && (unstored <= QUIET_BYTES || has_memory()) || is_mid_proposal()
     }
 
     /// Accounts for the entries in a leader's message, or strips them if they cannot be accepted.
-    pub(super) fn admit(&mut self, message: &mut Message) {
+    pub(super) fn admit_entries(&mut self, message: &mut Message) {
         if message.entries.is_empty() {
             return;
         }
         let bytes: u64 = message.entries.iter().map(|it| it.data.len() as u64).sum();
-        if self.takes_entries(bytes) {
-            let share = &mut self.share;
+        if self.accepts_entries(bytes) {
+            let share = &mut self.budget_share;
             share.set(
                 MemoryUse::Unstored,
-                share.held[MemoryUse::Unstored as usize] + bytes,
+                share.used[MemoryUse::Unstored as usize] + bytes,
             );
-            share.room = share.room.saturating_sub(bytes);
+            share.store_capacity = share.store_capacity.saturating_sub(bytes);
         } else {
-            let is_own = |entry: &&Entry| matches!(entry.data.first(), None | Some(&MEMBERS));
-            let own = message.entries.iter().take_while(is_own).count();
-            self.share.has_refused |= own < message.entries.len();
-            message.entries.truncate(own);
+            let is_internal = |entry: &&Entry| matches!(entry.data.first(), None | Some(&MEMBERS));
+            let internal_count = message.entries.iter().take_while(is_internal).count();
+            self.budget_share.has_rejected |= internal_count < message.entries.len();
+            message.entries.truncate(internal_count);
         }
     }
 
     /// Recomputes the member's memory usage. Its files contain the entries up to `stored`.
-    pub(super) fn count(&mut self, stored: u64, beside: BytesOutsideCache, has_fault: bool) {
+    pub(super) fn update_memory_usage(
+        &mut self,
+        stored: u64,
+        outside: BytesOutsideCache,
+        has_fault: bool,
+    ) {
         let cache = self.node.store();
         let log = &self.node.raft.raft_log;
-        let after = |index: u64| cache.bytes_after(index.max(stored)) as u64;
-        let all = cache.bytes() as u64;
-        let needed = after(stored);
+        let unstored_after = |index: u64| cache.bytes_after(index.max(stored)) as u64;
+        let total = cache.bytes() as u64;
+        let unstored_bytes = unstored_after(stored);
         let shared = if self.is_leader() {
-            needed
+            unstored_bytes
         } else {
-            after(log.committed).saturating_sub(after(log.persisted))
+            unstored_after(log.committed).saturating_sub(unstored_after(log.persisted))
         };
-        let lacked = (self.share.awaited_after).map_or(0, |it| cache.bytes_after(it) as u64);
-        let awaited = lacked.saturating_sub(needed);
+        let lagging_bytes =
+            (self.budget_share.awaited_after).map_or(0, |it| cache.bytes_after(it) as u64);
+        let awaited = lagging_bytes.saturating_sub(unstored_bytes);
         let is_quiescent = self.is_quiescent();
-        let share = &mut self.share;
+        let share = &mut self.budget_share;
         share.has_fault = has_fault;
-        share.set(MemoryUse::Shared, shared + beside.open);
-        share.set(MemoryUse::Unstored, needed - shared + beside.received);
-        share.set(MemoryUse::Kept, all - needed - awaited);
+        share.set(MemoryUse::Shared, shared + outside.unproposed);
+        share.set(
+            MemoryUse::Unstored,
+            unstored_bytes - shared + outside.snapshot_in,
+        );
+        share.set(MemoryUse::Retained, total - unstored_bytes - awaited);
         share.set(MemoryUse::Awaited, awaited);
-        share.set(MemoryUse::Snapshots, beside.sent);
+        share.set(MemoryUse::Snapshots, outside.snapshots_out);
         if is_quiescent {
-            share.settle();
+            share.release_unused();
         }
-        if self.share.has_refused && self.takes_entries(QUIET_BYTES + 1) {
-            self.share.has_refused = false;
+        if self.budget_share.has_rejected && self.accepts_entries(QUIET_BYTES + 1) {
+            self.budget_share.has_rejected = false;
             self.request_missing_entries();
         }
     }
@@ -508,7 +537,7 @@ mod tests {
         let (budget, [mut share]) = shares();
         for bytes in [1, 5000, 100, 1 << 20, 0, 70_000] {
             share.set(MemoryUse::Shared, bytes);
-            assert!((bytes..bytes + 2 * STEP).contains(&budget.used()));
+            assert!((bytes..bytes + 2 * REPORT_STEP_BYTES).contains(&budget.used()));
         }
         drop(share);
         assert_eq!(budget.used(), 0);
@@ -519,11 +548,11 @@ mod tests {
         let (budget, [mut leader, mut follower]) = shares();
         leader.set(MemoryUse::Shared, 2 * LIMIT);
         follower.set(MemoryUse::Unstored, LIMIT / 4);
-        assert!(budget.is_crowded() && !follower.is_used_up());
+        assert!(budget.is_under_pressure() && !follower.is_exhausted());
         follower.set(MemoryUse::Unstored, LIMIT / 2);
-        assert!(follower.is_used_up());
+        assert!(follower.is_exhausted());
         drop(leader);
-        assert!(!follower.is_used_up());
+        assert!(!follower.is_exhausted());
     }
 
     #[test]
@@ -545,7 +574,7 @@ mod tests {
         let (budget, [mut lagged, mut other]) = shares();
         lagged.set(MemoryUse::Awaited, LIMIT / 4);
         other.set(MemoryUse::Shared, LIMIT / 2);
-        assert!(budget.is_crowded());
+        assert!(budget.is_under_pressure());
         other.set(MemoryUse::Shared, 2 * LIMIT);
         assert_eq!(lagged.awaited_max() as u64, LIMIT / 4);
         other.set(MemoryUse::Awaited, LIMIT);
@@ -556,9 +585,9 @@ mod tests {
     fn stored_entries_go_first_and_hold_no_publisher() {
         let (budget, [mut lagged, mut other]) = shares();
         assert_eq!(lagged.cache_max(true, false) as u64, LIMIT / 4);
-        lagged.set(MemoryUse::Kept, LIMIT / 4);
+        lagged.set(MemoryUse::Retained, LIMIT / 4);
         other.set(MemoryUse::Shared, LIMIT / 2);
-        assert!(!budget.is_crowded());
+        assert!(!budget.is_under_pressure());
         assert_eq!(lagged.cache_max(false, false), 0);
         assert_eq!(lagged.cache_max(true, false) as u64, LIMIT / 4);
         other.set(MemoryUse::Shared, LIMIT / 4 * 3);

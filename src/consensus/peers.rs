@@ -22,7 +22,7 @@ pub struct Peers {
     pub system_account: String,
     pub me: Peer,
     /// Includes this server.
-    pub servers: BTreeMap<Peer, Presence>,
+    pub servers: BTreeMap<Peer, PeerInfo>,
     /// A server that is silent for this long is considered down.
     pub peer_timeout: Duration,
     /// `on_lost_majority: continue`: a stream continues from the best surviving copy.
@@ -32,7 +32,7 @@ pub struct Peers {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Presence {
+pub struct PeerInfo {
     pub name: String,
     /// The server's cluster within a super-cluster. Empty if unknown.
     pub cluster_name: String,
@@ -51,12 +51,12 @@ pub struct Presence {
     /// Its last heartbeat came from a release before 0.6, which neither repairs individual messages
     /// nor records losses.
     pub lacks_repairs: bool,
-    pub signs: PeerLiveness,
+    pub liveness: PeerLiveness,
 }
 
 /// Lower bound for `Peers::stall_timeout`. A follower must be able to miss a few heartbeats,
 /// however short the peer timeout is.
-const PATIENCE_MIN: Duration = Duration::from_millis(1500);
+const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
 impl Peer {
     pub fn named(name: &str) -> Peer {
@@ -90,42 +90,42 @@ impl Peers {
     }
 
     /// How long a member on a live server may be silent, or a disk may be stalled.
-    pub fn patience(&self) -> Duration {
-        self.peer_timeout.max(PATIENCE_MIN)
+    pub fn stall_timeout(&self) -> Duration {
+        self.peer_timeout.max(STALL_TIMEOUT_MIN)
     }
 
     /// [`PeerLiveness::is_late`] of another server.
     pub fn is_late(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer).filter(|_| peer != self.me);
-        server.is_some_and(|server| server.signs.is_late(now))
+        server.is_some_and(|server| server.liveness.is_late(now))
     }
 
     /// [`PeerLiveness::is_slow`] of another server.
     pub fn is_slow(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer).filter(|_| peer != self.me);
-        server.is_some_and(|server| server.signs.is_slow(now))
+        server.is_some_and(|server| server.liveness.is_slow(now))
     }
 
     /// Whether another server is up, not leaving, and not [stalled](PeerLiveness::is_stalled).
     pub fn is_working(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer);
-        server.is_some_and(|it| it.is_up && !it.is_leaving && !it.signs.is_halted(now))
+        server.is_some_and(|it| it.is_up && !it.is_leaving && !it.liveness.is_stalled(now))
     }
 
     pub fn name(&self, peer: Peer) -> String {
-        let known = self.servers.get(&peer);
-        known.map_or_else(|| peer.to_string(), |server| server.name.clone())
+        let server = self.servers.get(&peer);
+        server.map_or_else(|| peer.to_string(), |server| server.name.clone())
     }
 
     /// Formats server names for use in a sentence, as in `the servers "n1" and "n2"`.
-    pub fn names(&self, peers: &[Peer]) -> String {
+    pub fn format_names(&self, peers: &[Peer]) -> String {
         let names: Vec<String> = peers
             .iter()
             .map(|it| format!("{:?}", self.name(*it)))
             .collect();
         match &names[..] {
             [] => "no server".to_owned(),
-            [only] => format!("server {only}"),
+            [name] => format!("server {name}"),
             [others @ .., last] => format!("the servers {} and {last}", others.join(", ")),
         }
     }
@@ -133,9 +133,9 @@ impl Peers {
     /// The name of the cluster that `peers` are in. Prefers what live servers report.
     pub fn cluster_of(&self, peers: &[Peer]) -> &str {
         let servers = peers.iter().filter_map(|peer| self.servers.get(peer));
-        let known = servers.filter(|server| !server.cluster_name.is_empty());
+        let named = servers.filter(|server| !server.cluster_name.is_empty());
         // `false` sorts first, so a server that is up wins.
-        let best = known.min_by_key(|server| !server.is_up);
+        let best = named.min_by_key(|server| !server.is_up);
         best.map_or(&self.cluster_name, |server| &server.cluster_name)
     }
 
@@ -155,9 +155,11 @@ impl Peers {
     }
 }
 
-impl Presence {
+impl PeerInfo {
     /// Whether the server has this tag, ignoring case.
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
+        self.tags
+            .iter()
+            .any(|candidate| candidate.eq_ignore_ascii_case(tag))
     }
 }

@@ -12,19 +12,19 @@ pub(super) struct PendingWrites {
     queue: VecDeque<PendingWrite>,
     /// The number of the pending write of a snapshot. Nothing is reported to raft-rs as applied
     /// until that write is durable.
-    snapshot: Option<u64>,
+    snapshot_write: Option<u64>,
     /// The last write that is known to have reached the kernel.
-    reported: u64,
+    last_reported: u64,
 }
 
 /// One `Ready` of raft-rs, which waits for its write. `number` is the number of the `Ready`.
 pub(super) struct PendingWrite {
     pub(super) number: u64,
     /// The number of the Raft log update that this waits for. `None` if there is none.
-    pub(super) position: Option<u64>,
+    pub(super) log_update: Option<u64>,
     /// The index and term of the last entry at that time.
     pub(super) last: (u64, u64),
-    pub(super) since: Now,
+    pub(super) queued_at: Now,
     pub(super) messages: Vec<Message>,
     pub(super) has_snapshot: bool,
 }
@@ -41,9 +41,9 @@ impl PendingWrites {
     #[inline]
     pub(super) fn push(&mut self, mut write: PendingWrite) {
         // A `Ready` without its own write waits only for earlier writes.
-        write.position = write.position.or_else(|| self.queue.back()?.position);
+        write.log_update = write.log_update.or_else(|| self.queue.back()?.log_update);
         if write.has_snapshot {
-            self.snapshot = Some(write.number);
+            self.snapshot_write = Some(write.number);
         }
         self.queue.push_back(write);
     }
@@ -52,12 +52,15 @@ impl PendingWrites {
     /// a snapshot.
     #[inline]
     pub(super) fn pop_durable(&mut self, log: Option<&RaftLog>) -> Option<PendingWrite> {
-        let position = self.queue.front()?.position;
-        if log.is_some_and(|log| position > Some(log.durable())) {
+        let log_update = self.queue.front()?.log_update;
+        if log.is_some_and(|log| log_update > Some(log.durable())) {
             return None;
         }
         let mut write = self.queue.pop_front()?;
-        write.has_snapshot = self.snapshot.take_if(|it| *it == write.number).is_some();
+        write.has_snapshot = self
+            .snapshot_write
+            .take_if(|it| *it == write.number)
+            .is_some();
         Some(write)
     }
 
@@ -67,29 +70,29 @@ impl PendingWrites {
     pub(super) fn take_written(&mut self, written: u64) -> Option<WrittenEntries> {
         let end = self
             .queue
-            .partition_point(|it| it.position <= Some(written));
-        let new = self.queue.range(..end).rev();
-        let new = new.take_while(|it| it.number > self.reported);
-        let newest = new.clone().next()?;
+            .partition_point(|it| it.log_update <= Some(written));
+        let unreported = self.queue.range(..end).rev();
+        let unreported = unreported.take_while(|it| it.number > self.last_reported);
+        let newest = unreported.clone().next()?;
         let is_response =
             |it: &&Message| it.msg_type == MessageType::MsgAppendResponse && !it.reject;
-        let response = new
+        let response = unreported
             .flat_map(|it| it.messages.iter().rev())
             .find(is_response);
         let entries = WrittenEntries {
             last: newest.last,
             response: response.map(|it| (it.to, it.term, it.index)),
         };
-        self.reported = newest.number;
+        self.last_reported = newest.number;
         Some(entries)
     }
 
     pub(super) fn oldest_since(&self) -> Option<Now> {
-        self.queue.front().map(|oldest| oldest.since)
+        self.queue.front().map(|oldest| oldest.queued_at)
     }
 
     pub(super) fn has_snapshot(&self) -> bool {
-        self.snapshot.is_some()
+        self.snapshot_write.is_some()
     }
 
     pub(super) fn shrink(&mut self) {
@@ -99,15 +102,19 @@ impl PendingWrites {
     pub(super) fn check_invariants(&self, log: Option<&RaftLog>) {
         let PendingWrites {
             queue,
-            snapshot,
+            snapshot_write,
             // May refer to a write that completed long ago.
-            reported: _,
+            last_reported: _,
         } = self;
-        assert!(queue.iter().is_sorted_by_key(|it| (it.number, it.position)));
-        assert!(snapshot.is_none_or(|number| queue.iter().any(|it| it.number == number)));
-        let awaited = queue.back().and_then(|last| last.position);
         assert!(
-            awaited <= log.map(RaftLog::end),
+            queue
+                .iter()
+                .is_sorted_by_key(|it| (it.number, it.log_update))
+        );
+        assert!(snapshot_write.is_none_or(|number| queue.iter().any(|it| it.number == number)));
+        let last_log_update = queue.back().and_then(|last| last.log_update);
+        assert!(
+            last_log_update <= log.map(RaftLog::end),
             "frames wait only for a write that will come"
         );
     }

@@ -14,23 +14,23 @@ pub struct Proposal {
     /// The part to read next.
     pub(super) part: Bytes,
     /// The remaining parts, in reverse order.
-    pub(super) later: Vec<Bytes>,
+    pub(super) remaining: Vec<Bytes>,
 }
 
 impl Proposal {
     /// Moves to the next part. Returns `false` if there is none.
     pub(super) fn advance(&mut self) -> bool {
-        self.later.pop().map(|next| self.part = next).is_some()
+        self.remaining.pop().map(|next| self.part = next).is_some()
     }
 
     /// Concatenates all remaining parts. Returns whether there was more than one.
     pub(super) fn join(&mut self) -> bool {
-        if self.later.is_empty() {
+        if self.remaining.is_empty() {
             return false;
         }
-        self.later.push(std::mem::take(&mut self.part));
-        self.later.reverse();
-        self.part = std::mem::take(&mut self.later).concat().into();
+        self.remaining.push(std::mem::take(&mut self.part));
+        self.remaining.reverse();
+        self.part = std::mem::take(&mut self.remaining).concat().into();
         true
     }
 
@@ -41,7 +41,7 @@ impl Proposal {
 }
 
 /// Converts buffers to entries. Each buffer starts with a spare byte for the entry's kind.
-pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
+pub(super) fn parts_to_entries(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
     let mut entries = Vec::with_capacity(1);
     let mut parts = parts.peekable();
     let mut add = |mut data: Vec<u8>, is_last: bool| {
@@ -57,9 +57,9 @@ pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
             add(part, is_last);
             continue;
         }
-        let mut pieces = part[1..].chunks(EntryParts::PART_BYTES);
-        while let Some(piece) = pieces.next() {
-            add([&[0], piece].concat(), is_last && pieces.len() == 0);
+        let mut chunks = part[1..].chunks(EntryParts::PART_BYTES);
+        while let Some(chunk) = chunks.next() {
+            add([&[0], chunk].concat(), is_last && chunks.len() == 0);
         }
     }
     entries
@@ -77,7 +77,7 @@ mod tests {
         let parts = [(1, 10), (2, long), (3, 7)].map(|(byte, bytes)| vec![byte; 1 + bytes]);
         let whole = parts.each_ref().map(|part| &part[1..]).concat();
         let first = parts[0][1..].as_ptr();
-        let mut entries = entries_of(parts.into_iter());
+        let mut entries = parts_to_entries(parts.into_iter());
         for (index, entry) in (1..).zip(&mut entries) {
             assert!(entry.data.len() <= 1 + EntryParts::PART_BYTES);
             entry.index = index;

@@ -13,13 +13,13 @@
 //! - The first update for another shard's WAL contains the complete state. An idle log can
 //!   therefore move to any shard.
 
-use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, is_hole, members_in};
+use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, is_hole, parse_members};
 use super::{Identity, Members, Next};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::ShardId;
-use trunkline_wal::{self as wal, Change, MemberEvent, Receipt, State, Update};
+use trunkline_wal::{self as wal, MemberChange, MemberEvent, MemberState, MemberUpdate, Receipt};
 
 #[derive(Debug)]
 pub struct RaftLog {
@@ -30,11 +30,11 @@ pub struct RaftLog {
     shard: Option<ShardId>,
     receipt: Option<Receipt>,
     /// The number of updates submitted, and how many of them are durable.
-    given: u64,
+    submitted: u64,
     durable: u64,
     /// The last update that was reported as written before its fsync.
     written: u64,
-    unwritten: Unwritten,
+    pending: PendingUpdate,
     /// The index and term of the entry before the first one that is still needed.
     base: (u64, u64),
     head: Bytes,
@@ -50,35 +50,35 @@ pub struct RaftLog {
 
 /// The required content of the next update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unwritten {
+enum PendingUpdate {
     Nothing,
     /// The vote, and the entries after `index`.
     After {
         index: u64,
-        is_early: bool,
+        notify_written: bool,
     },
     Everything,
-    End,
+    Delete,
 }
 
 /// A member's state as recovered at startup.
 #[derive(Debug)]
-pub struct Saved {
+pub struct SavedMember {
     pub identity: Identity,
     pub(super) cache: EntryCache,
 }
 
-impl Saved {
+impl SavedMember {
     /// Returns `None` if `member` is invalid.
-    pub fn of(member: &wal::Member) -> Option<Saved> {
+    pub fn decode(member: &wal::Member) -> Option<SavedMember> {
         let state = &member.state;
         let mut rest = &member.state.head[..];
-        let [cluster, group] = rest.numbers()?;
+        let [cluster, group] = rest.take_varints()?;
         let base = state.base;
         let mut cache = EntryCache::default();
         cache.reset(base, Members::read(&mut rest)?);
         // If no digest is stored, as in releases before 0.5, the digest starts at the base.
-        if let Some([since @ ..NUMBER_MAX, sum]) = rest.numbers() {
+        if let Some([since @ ..NUMBER_MAX, sum]) = rest.take_varints() {
             cache.set_digest(base.0, Digest { since, sum });
         }
         if state.member == 0 || base.0.max(state.term) > NUMBER_MAX {
@@ -86,8 +86,10 @@ impl Saved {
         }
         let mut entries: Vec<Entry> = Vec::with_capacity(member.entries.len());
         for (index, wal::Entry { term, data }) in (base.0 + 1..).zip(&member.entries) {
-            let before = entries.last().map_or(base.1, |last| last.term);
-            (before.max(1)..NUMBER_MAX).contains(term).then_some(())?;
+            let previous_term = entries.last().map_or(base.1, |last| last.term);
+            (previous_term.max(1)..NUMBER_MAX)
+                .contains(term)
+                .then_some(())?;
             let mut entry = Entry {
                 term: *term,
                 index,
@@ -95,28 +97,28 @@ impl Saved {
                 ..Entry::default()
             };
             if !matches!(data.first(), None | Some(&(LAST_PART | PART))) && !is_hole(&entry) {
-                entry.entry_type = members_in(&entry).map(|_| EntryType::EntryConfChangeV2)?;
+                entry.entry_type = parse_members(&entry).map(|_| EntryType::EntryConfChangeV2)?;
             }
             entries.push(entry);
         }
         cache.append(entries);
-        cache.hard.term = state.term;
-        cache.hard.vote = state.vote;
+        cache.hard_state.term = state.term;
+        cache.hard_state.vote = state.vote;
         cache.suspicion = state.suspicion;
-        cache.hard.commit = state.commit.clamp(base.0, cache.last().0);
+        cache.hard_state.commit = state.commit.clamp(base.0, cache.last().0);
         let identity = Identity {
             cluster,
             group,
             member: state.member,
         };
-        Some(Saved { identity, cache })
+        Some(SavedMember { identity, cache })
     }
 
-    /// The inverse of [`Saved::of`].
+    /// The inverse of [`SavedMember::decode`].
     pub(super) fn to_member(&self) -> wal::Member {
         let mut log = RaftLog::new(0);
         log.rewrite(self.identity, &self.cache);
-        log.member(self.identity, &self.cache)
+        log.to_wal_member(self.identity, &self.cache)
     }
 
     /// Why the member may have lost the tail of its log, even though it can continue under its id.
@@ -131,8 +133,8 @@ impl Saved {
 
     /// The term and index of the last entry that a log with the entries up to `applied` can reach
     /// by replaying this member's entries. `applied` must not be before the base.
-    pub fn reach(&self, applied: u64) -> (u64, u64) {
-        self.cache.reach(applied)
+    pub fn last_intact(&self, applied: u64) -> (u64, u64) {
+        self.cache.last_intact(applied)
     }
 
     /// The index before the first entry.
@@ -153,7 +155,7 @@ impl Saved {
 
     /// The membership as of the last entry.
     pub fn members(&self) -> Members {
-        self.cache.at(self.last().0).1
+        self.cache.term_and_members_at(self.last().0).1
     }
 }
 
@@ -164,10 +166,10 @@ impl RaftLog {
             stream,
             shard: None,
             receipt: None,
-            given: 0,
+            submitted: 0,
             durable: 0,
             written: 0,
-            unwritten: Unwritten::Nothing,
+            pending: PendingUpdate::Nothing,
             base: (0, 0),
             head: Bytes::new(),
             has_new_base: false,
@@ -179,17 +181,17 @@ impl RaftLog {
     }
 
     /// Creates the log for a member recovered at startup, and returns it with the saved state.
-    pub fn found(stream: u64, member: &wal::Member) -> (RaftLog, Option<Saved>) {
+    pub fn recovered(stream: u64, member: &wal::Member) -> (RaftLog, Option<SavedMember>) {
         let log = RaftLog {
-            shard: Some(Receipt::FOUND.shard()),
-            receipt: Some(Receipt::FOUND),
+            shard: Some(Receipt::RECOVERED.shard()),
+            receipt: Some(Receipt::RECOVERED),
             base: member.state.base,
             head: member.state.head.clone(),
             // Startup removes the files that contain earlier entries.
             erased_at: member.state.base.0,
             ..RaftLog::new(stream)
         };
-        (log, Saved::of(member))
+        (log, SavedMember::decode(member))
     }
 
     /// Replaces the whole log with the contents of the entry cache.
@@ -197,22 +199,25 @@ impl RaftLog {
         assert!(!self.is_deleted, "a deleted log takes no member");
         self.set_base(identity, cache, cache.base.0);
         self.erased_at = self.erased_at.min(cache.base.0);
-        self.unwritten = Unwritten::Everything;
+        self.pending = PendingUpdate::Everything;
     }
 
     /// Marks the vote and the entries after `index` for writing. `notify_written` requests a
     /// notification when they reach the kernel.
-    pub(super) fn append(&mut self, index: u64, is_early: bool) {
-        self.unwritten = match self.unwritten {
-            Unwritten::Nothing => Unwritten::After { index, is_early },
-            Unwritten::After {
-                index: earlier,
-                is_early: was_early,
-            } => Unwritten::After {
-                index: earlier.min(index),
-                is_early: is_early && was_early,
+    pub(super) fn append(&mut self, index: u64, notify_written: bool) {
+        self.pending = match self.pending {
+            PendingUpdate::Nothing => PendingUpdate::After {
+                index,
+                notify_written,
             },
-            other @ (Unwritten::Everything | Unwritten::End) => other,
+            PendingUpdate::After {
+                index: pending_index,
+                notify_written: pending_notify,
+            } => PendingUpdate::After {
+                index: pending_index.min(index),
+                notify_written: notify_written && pending_notify,
+            },
+            other @ (PendingUpdate::Everything | PendingUpdate::Delete) => other,
         };
     }
 
@@ -236,18 +241,20 @@ impl RaftLog {
     }
 
     /// Rebuilds the head after the entry cache's digest has changed.
-    pub(super) fn renew_head(&mut self, identity: Identity, cache: &EntryCache) {
+    pub(super) fn rebuild_head(&mut self, identity: Identity, cache: &EntryCache) {
         self.set_base(identity, cache, self.base.0);
     }
 
     fn set_base(&mut self, identity: Identity, cache: &EntryCache, index: u64) {
-        let (term, members) = cache.at(index);
+        let (term, members) = cache.term_and_members_at(index);
         let mut head = Vec::new();
-        head.numbers(&[identity.cluster, identity.group]);
+        head.put_varints(&[identity.cluster, identity.group]);
         members.write(&mut head);
-        let digest = cache.digest_at(index).expect("the base is cached, so it has a digest");
+        let digest = cache
+            .digest_at(index)
+            .expect("the base is cached, so it has a digest");
         if (digest.since, digest.sum) != (index, 0) {
-            head.numbers(&[digest.since, digest.sum]);
+            head.put_varints(&[digest.since, digest.sum]);
         }
         if self.head != head {
             self.head = head.into_boxed_slice().into();
@@ -258,7 +265,7 @@ impl RaftLog {
 
     /// The number of the update that covers all changes so far.
     pub(super) fn end(&self) -> u64 {
-        self.given + u64::from(self.unwritten != Unwritten::Nothing)
+        self.submitted + u64::from(self.pending != PendingUpdate::Nothing)
     }
 
     pub(super) fn written(&self) -> u64 {
@@ -274,11 +281,11 @@ impl RaftLog {
         self.has_fault
     }
 
-    /// Deletes the member. [`RaftLog::take_end`] returns the update, and [`RaftLog::is_idle`]
+    /// Deletes the member. [`RaftLog::take_deletion`] returns the update, and [`RaftLog::is_idle`]
     /// reports when a restart can no longer bring the member back.
     pub fn delete(&mut self) {
         if !std::mem::replace(&mut self.is_deleted, true) {
-            self.unwritten = Unwritten::End;
+            self.pending = PendingUpdate::Delete;
         }
     }
 
@@ -288,29 +295,33 @@ impl RaftLog {
     }
 
     /// Whether an update is in flight in the WAL. If none is, the log can move to any shard.
-    pub fn has_update_out(&self) -> bool {
-        self.durable < self.given
+    pub fn has_update_in_flight(&self) -> bool {
+        self.durable < self.submitted
     }
 
     /// Handles an event from the WAL about this member.
-    pub fn hear(&mut self, news: MemberEvent) {
-        match news {
+    pub fn handle_event(&mut self, event: MemberEvent) {
+        match event {
             MemberEvent::Durable { number, receipt } => {
-                assert!(number <= self.given, "a log gets news of its own updates");
+                assert!(
+                    number <= self.submitted,
+                    "a log gets news of its own updates"
+                );
                 self.durable = self.durable.max(number);
                 self.receipt = Some(receipt);
                 self.has_fault = false;
             }
             MemberEvent::Written { number } => self.written = number,
-            MemberEvent::Fault(_) => self.has_fault = self.durable < self.given,
-            MemberEvent::Store => {}
+            MemberEvent::WriteError(_) => self.has_fault = self.durable < self.submitted,
+            MemberEvent::StoreRequested => {}
         }
     }
 
     /// Returns the final update of a deleted log, exactly once.
-    pub fn take_end(&mut self) -> Option<Update> {
-        let earlier = self.receipt;
-        (self.unwritten == Unwritten::End).then(|| self.number(Change::End { earlier }))
+    pub fn take_deletion(&mut self) -> Option<MemberUpdate> {
+        let receipt = self.receipt;
+        (self.pending == PendingUpdate::Delete)
+            .then(|| self.next_update(MemberChange::End { previous: receipt }))
     }
 
     /// Passes the pending updates for the WAL of `shard` to `submit`.
@@ -320,41 +331,41 @@ impl RaftLog {
         identity: Identity,
         cache: &EntryCache,
         shard: ShardId,
-        mut give: impl FnMut(Update),
+        mut submit: impl FnMut(MemberUpdate),
     ) {
-        if self.unwritten == Unwritten::Nothing && !self.has_new_base && !self.has_new_erasure {
+        if self.pending == PendingUpdate::Nothing && !self.has_new_base && !self.has_new_erasure {
             return;
         }
         if self.shard.replace(shard) != Some(shard) {
-            assert!(self.durable == self.given, "only an idle log moves");
-            self.unwritten = Unwritten::Everything;
+            assert!(self.durable == self.submitted, "only an idle log moves");
+            self.pending = PendingUpdate::Everything;
         }
-        let change = match self.unwritten {
-            Unwritten::Nothing => None,
-            Unwritten::After {
+        let change = match self.pending {
+            PendingUpdate::Nothing => None,
+            PendingUpdate::After {
                 index: after,
-                is_early,
-            } => Some(Change::Append {
-                is_early,
+                notify_written,
+            } => Some(MemberChange::Append {
+                is_early: notify_written,
                 state: self.state(identity, cache),
                 after,
                 entries: entries_after(cache, after),
             }),
-            Unwritten::Everything => Some(Change::Whole {
-                member: self.member(identity, cache),
-                earlier: self.receipt,
+            PendingUpdate::Everything => Some(MemberChange::Replace {
+                member: self.to_wal_member(identity, cache),
+                previous: self.receipt,
             }),
-            Unwritten::End => unreachable!("a deleted log has no group"),
+            PendingUpdate::Delete => unreachable!("a deleted log has no group"),
         };
-        let is_base_told = change.is_some() || !self.has_new_base;
+        let is_base_submitted = change.is_some() || !self.has_new_base;
         if let Some(change) = change {
-            give(self.number(change));
+            submit(self.next_update(change));
         }
-        if !is_base_told || self.has_new_erasure {
-            give(Update {
+        if !is_base_submitted || self.has_new_erasure {
+            submit(MemberUpdate {
                 stream: self.stream,
-                number: self.given,
-                change: Change::Stored {
+                number: self.submitted,
+                change: MemberChange::Stored {
                     base: self.base,
                     head: self.head.clone(),
                     erases: self.has_new_erasure,
@@ -365,29 +376,29 @@ impl RaftLog {
         self.has_new_erasure = false;
     }
 
-    fn number(&mut self, change: Change) -> Update {
-        self.given += 1;
-        self.unwritten = Unwritten::Nothing;
-        Update {
+    fn next_update(&mut self, change: MemberChange) -> MemberUpdate {
+        self.submitted += 1;
+        self.pending = PendingUpdate::Nothing;
+        MemberUpdate {
             stream: self.stream,
-            number: self.given,
+            number: self.submitted,
             change,
         }
     }
 
-    fn state(&self, identity: Identity, cache: &EntryCache) -> State {
-        State {
+    fn state(&self, identity: Identity, cache: &EntryCache) -> MemberState {
+        MemberState {
             member: identity.member,
-            term: cache.hard.term,
-            vote: cache.hard.vote,
-            commit: cache.hard.commit,
+            term: cache.hard_state.term,
+            vote: cache.hard_state.vote,
+            commit: cache.hard_state.commit,
             suspicion: cache.suspicion,
             base: self.base,
             head: self.head.clone(),
         }
     }
 
-    fn member(&self, identity: Identity, cache: &EntryCache) -> wal::Member {
+    fn to_wal_member(&self, identity: Identity, cache: &EntryCache) -> wal::Member {
         wal::Member {
             state: self.state(identity, cache),
             entries: entries_after(cache, self.base.0),
@@ -396,7 +407,7 @@ impl RaftLog {
 
     pub(super) fn check_invariants(&self, cache: &EntryCache) {
         let Self {
-            given,
+            submitted,
             durable,
             written,
             base,
@@ -406,13 +417,13 @@ impl RaftLog {
             stream: _,
             shard: _,
             receipt: _,
-            unwritten: _,
+            pending: _,
             head: _,
             has_new_base: _,
             has_new_erasure: _,
             has_fault: _,
         } = self;
-        assert!(durable.max(written) <= given);
+        assert!(durable.max(written) <= submitted);
         assert!(
             *is_deleted || cache.base.0 <= base.0,
             "memory has all that the WAL may need"
@@ -423,9 +434,9 @@ impl RaftLog {
 
 /// The entries after `index`, in the WAL's form. They share their data with the entry cache.
 fn entries_after(cache: &EntryCache, index: u64) -> Vec<wal::Entry> {
-    let shared = |entry: &Entry| wal::Entry {
+    let to_wal_entry = |entry: &Entry| wal::Entry {
         term: entry.term,
         data: entry.data.clone(),
     };
-    cache.after(index).map(shared).collect()
+    cache.entries_after(index).map(to_wal_entry).collect()
 }

@@ -11,20 +11,20 @@ use super::commit_notice::CommitNotice;
 use super::contacts::Contacts;
 use super::debug_log::DebugLog;
 use super::election_priority::Election;
-use super::entry_cache::{EntryCache, PART, members_in};
+use super::entry_cache::{EntryCache, PART, parse_members};
 use super::forks::Integrity;
 use super::membership_change::CatchUpRound;
 use super::memory_budget::BudgetShare;
 use super::pending_writes::{PendingWrite, PendingWrites};
-use super::proposal_parts::entries_of;
-use super::read_index::Rounds;
+use super::proposal_parts::parts_to_entries;
+use super::read_index::ReadRounds;
 use super::suspects::Ballot;
 use super::suspects::Recovery;
-use super::timeouts::Patience;
+use super::timeouts::TimeoutState;
 use super::timers::Timers;
 use super::witnesses::Evidence;
 use super::written_index::WrittenIndex;
-use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
+use super::{Body, Frame, Members, Peer, Proposal, RaftLog, SavedMember};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
 use std::fmt;
@@ -33,7 +33,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_log::EntryParts;
-use trunkline_wal::Update;
+use trunkline_wal::MemberUpdate;
 
 /// Identifies a replica as a member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Identity {
 
 pub struct Group {
     identity: Identity,
-    pub(super) me: Peer,
+    pub(super) local_peer: Peer,
     pub(super) node: RawNode<EntryCache>,
     /// The membership as of the last committed entry that is written locally.
     members: Members,
@@ -59,21 +59,21 @@ pub struct Group {
     pub(super) contacts: Contacts,
     pub(super) catch_up: CatchUpRound,
     /// The membership of the snapshot that was just passed to raft-rs.
-    restored: Members,
+    snapshot_members: Members,
 
     /// The last read that was requested, and the last read that a majority has confirmed.
     reads: (u64, u64),
     /// `None` until a member requests a read index.
-    pub(super) rounds: Option<Box<Rounds>>,
+    pub(super) read_rounds: Option<Box<ReadRounds>>,
     pub(super) timers: Timers,
     pub(super) election: Election,
-    pub(super) patience: Patience,
-    pub(super) share: BudgetShare,
+    pub(super) timeouts: TimeoutState,
+    pub(super) budget_share: BudgetShare,
     pub(super) integrity: Integrity,
     /// The highest commit index received from any leader since startup.
-    leaders_commit: Option<u64>,
+    leader_commit: Option<u64>,
     /// This member is joining as a replacement for a member whose files are still on this server.
-    pub has_earlier_files: bool,
+    pub has_old_files: bool,
     /// The last term whose leader asked this member to take over.
     pub handover_term: u64,
     /// Outgoing frames, each with its destination server.
@@ -113,25 +113,30 @@ impl Group {
     /// as entry 1. If `members` is empty, creates a member that asks to join.
     pub fn new(
         identity: Identity,
-        me: Peer,
+        local_peer: Peer,
         members: Members,
         mut raft_log: Option<RaftLog>,
         seed: u64,
     ) -> Group {
         let mut cache = EntryCache::default();
-        let first = u64::from(!members.0.is_empty());
-        cache.reset((first, first), members);
-        cache.hard.term = first;
-        cache.hard.commit = first;
+        let first_index = u64::from(!members.0.is_empty());
+        cache.reset((first_index, first_index), members);
+        cache.hard_state.term = first_index;
+        cache.hard_state.commit = first_index;
         if let Some(raft_log) = &mut raft_log {
             raft_log.rewrite(identity, &cache);
         }
-        Group::restored(Saved { identity, cache }, me, raft_log, seed)
+        Group::from_saved(SavedMember { identity, cache }, local_peer, raft_log, seed)
     }
 
     /// Restores a member from its Raft log.
-    pub fn restored(saved: Saved, me: Peer, raft_log: Option<RaftLog>, seed: u64) -> Group {
-        let Saved { identity, cache } = saved;
+    pub fn from_saved(
+        saved: SavedMember,
+        local_peer: Peer,
+        raft_log: Option<RaftLog>,
+        seed: u64,
+    ) -> Group {
+        let SavedMember { identity, cache } = saved;
         let config = Config {
             id: identity.member,
             election_tick: ELECTION_TICKS,
@@ -145,13 +150,13 @@ impl Group {
         };
         let members = cache.members.clone();
         let debug_log = Arc::<DebugLog>::default();
-        let node =
-            RawNode::new(&config, cache, &debug_log.logger()).expect("the membership was validated when it was decoded");
+        let node = RawNode::new(&config, cache, &debug_log.logger())
+            .expect("the membership was validated when it was decoded");
         // The lines that raft-rs logs for a new node are not about an election.
         debug_log.clear();
         Group {
             identity,
-            me,
+            local_peer,
             node,
             members,
             raft_log,
@@ -162,17 +167,17 @@ impl Group {
             evidence: Evidence::default(),
             contacts: Contacts::default(),
             catch_up: CatchUpRound::default(),
-            restored: Members::default(),
+            snapshot_members: Members::default(),
 
             reads: (0, 0),
-            rounds: None,
+            read_rounds: None,
             election: Election::default(),
-            patience: Patience::default(),
+            timeouts: TimeoutState::default(),
             timers: Timers::new(seed),
-            share: BudgetShare::default(),
+            budget_share: BudgetShare::default(),
             integrity: Integrity::default(),
-            leaders_commit: None,
-            has_earlier_files: false,
+            leader_commit: None,
+            has_old_files: false,
             handover_term: 0,
             outbox: Vec::new(),
             commit_notice: CommitNotice::default(),
@@ -234,36 +239,36 @@ impl Group {
     }
 
     /// The index before the first cached entry, and the cache's size in bytes.
-    pub fn cache(&self) -> (u64, usize) {
+    pub fn cache_extent(&self) -> (u64, usize) {
         (self.node.store().base.0, self.node.store().bytes())
     }
 
     /// The term and membership at `index`. Returns `None` if that entry is not cached.
-    pub fn at(&self, index: u64) -> Option<(u64, Members)> {
+    pub fn term_and_members_at(&self, index: u64) -> Option<(u64, Members)> {
         let cache = self.node.store();
         (cache.base.0..=cache.last().0)
             .contains(&index)
-            .then(|| cache.at(index))
+            .then(|| cache.term_and_members_at(index))
     }
 
     /// Whether this member has nearly all entries that its leader has committed.
     pub fn has_caught_up(&self) -> bool {
-        let has_all = |commit| {
+        let is_near = |commit| {
             self.last().0 + IN_FLIGHT_MAX as u64 >= commit
                 && self.node.raft.commit_to_current_term()
         };
-        self.is_leader() || self.leaders_commit.is_some_and(has_all)
+        self.is_leader() || self.leader_commit.is_some_and(is_near)
     }
 
     /// The highest index known to be committed. This member may not have that entry yet.
     pub fn known_commit(&self) -> u64 {
-        self.committed().max(self.leaders_commit.unwrap_or(0))
+        self.committed().max(self.leader_commit.unwrap_or(0))
     }
 
     /// Whether a new member on `peer` has a pending join request.
     pub fn is_joining(&self, peer: Peer) -> bool {
         self.contacts
-            .joining()
+            .join_requests()
             .iter()
             .any(|(other, _)| *other == peer)
     }
@@ -272,7 +277,7 @@ impl Group {
         self.reads.1
     }
 
-    pub(super) fn has_open_reads(&self) -> bool {
+    pub(super) fn has_pending_reads(&self) -> bool {
         self.reads.1 < self.reads.0 && self.node.raft.pending_read_count() > 0
     }
 
@@ -285,9 +290,9 @@ impl Group {
         self.integrity.set_broken();
     }
 
-    /// See [`Saved::reach`].
-    pub fn reach(&self, applied: u64) -> (u64, u64) {
-        self.node.store().reach(applied)
+    /// See [`SavedMember::last_intact`].
+    pub fn last_intact(&self, applied: u64) -> (u64, u64) {
+        self.node.store().last_intact(applied)
     }
 
     /// The index of the first hole (an entry lost to corruption) after `index`, which must not be
@@ -303,12 +308,13 @@ impl Group {
     }
 
     pub fn progress(&self, id: u64, now: Now) -> Progress {
-        let own = self.node.raft.prs().get(id).filter(|_| self.is_leader());
+        let progress = self.node.raft.prs().get(id).filter(|_| self.is_leader());
 
         Progress {
-            matched: own.map_or(0, |own| own.matched),
-            is_replicating: own.is_some_and(|own| own.state == ProgressState::Replicate),
-            silence: self.contacts.silence_of(id, now),
+            matched: progress.map_or(0, |progress| progress.matched),
+            is_replicating: progress
+                .is_some_and(|progress| progress.state == ProgressState::Replicate),
+            silence: self.contacts.time_since_contact(id, now),
         }
     }
 
@@ -319,7 +325,7 @@ impl Group {
 
     /// Takes the members that were found to need a snapshot since the last call.
     pub fn take_lagging_members(&mut self) -> impl Iterator<Item = u64> + use<> {
-        self.node.store().behind.take().into_iter()
+        self.node.store().needs_snapshot.take().into_iter()
     }
 
     pub(super) fn peer_of(&self, id: u64) -> Option<Peer> {
@@ -344,7 +350,7 @@ impl Group {
         } = self.identity;
         let frame = Frame {
             group,
-            peer: self.me,
+            peer: self.local_peer,
             from,
             to,
             body,
@@ -358,7 +364,8 @@ impl Group {
             self.add_suspicion(&mut message);
             // In an append, the otherwise unused `reject` flag requests write reports (see
             // `written_index`).
-            message.reject |= message.msg_type == MessageType::MsgAppend && self.wants_written();
+            message.reject |=
+                message.msg_type == MessageType::MsgAppend && self.are_reports_requested();
             let to = message.to;
             if self.is_quiescent() && message.msg_type == MessageType::MsgHeartbeat {
                 self.send(to, Body::Quiesce(message))
@@ -370,19 +377,20 @@ impl Group {
 
     /// Handles an incoming frame. A snapshot step is returned, because the owner handles it. The
     /// owner also handles repair steps, which never reach the group.
-    pub fn take(&mut self, frame: Frame, now: Now) -> Option<Frame> {
-        let own = self.identity;
+    pub fn handle_frame(&mut self, frame: Frame, now: Now) -> Option<Frame> {
+        let identity = self.identity;
         let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join { .. } | Body::Invite);
-        let is_meant = frame.group == own.group && (frame.to == own.member || is_for_any);
-        if !is_meant
-            || frame.from == own.member
+        let is_addressed_here =
+            frame.group == identity.group && (frame.to == identity.member || is_for_any);
+        if !is_addressed_here
+            || frame.from == identity.member
             || self.is_broken()
             || self.is_across_fork(&frame, now)
         {
             return None;
         }
         self.contacts
-            .note_frame(frame.from, frame.peer, &self.members, now);
+            .record_frame(frame.from, frame.peer, &self.members, now);
         match frame.body {
             Body::Raft(message) => {
                 if message.msg_type != MessageType::MsgHeartbeatResponse {
@@ -391,22 +399,24 @@ impl Group {
                 self.step(message, now);
             }
             Body::Quiesce(message) => {
-                self.leaders_commit = self.leaders_commit.max(Some(message.commit));
+                self.leader_commit = self.leader_commit.max(Some(message.commit));
                 self.step(message, now);
                 self.quiesce_with_leader(frame.from, now);
             }
             Body::Join { is_empty } => {
-                self.ballot.note_join(frame.peer, frame.from, is_empty);
+                self.ballot.record_join(frame.peer, frame.from, is_empty);
                 if is_empty {
-                    self.contacts.note_empty(frame.from);
+                    self.contacts.record_joined_empty(frame.from);
                 }
                 self.handle_join_request(frame.peer, frame.from, now);
             }
             Body::Invite if self.leader().is_none() => self.send_join_request(frame.peer),
             Body::Invite | Body::Repair(..) => {}
-            Body::ReadQuestion { round, term } => self.handle_read_request(frame.from, term, round),
-            Body::ReadAnswer { answer, term } => {
-                self.handle_read_response(frame.from, answer, term)
+            Body::ReadIndexRequest { round, term } => {
+                self.handle_read_request(frame.from, term, round)
+            }
+            Body::ReadIndexResponse { read_index, term } => {
+                self.handle_read_response(frame.from, read_index, term)
             }
             Body::Written { term, index } => self.handle_write_report(frame.from, term, index),
             Body::Snapshot(..) => return Some(frame),
@@ -415,24 +425,27 @@ impl Group {
     }
 
     pub(super) fn send_join_request(&mut self, server: Peer) {
-        let is_empty = self.members.0.is_empty() && !self.has_earlier_files;
+        let is_empty = self.members.0.is_empty() && !self.has_old_files;
         self.send_to(server, 0, Body::Join { is_empty });
     }
 
     /// Passes a message to raft-rs, unless raft-rs would panic on it.
     fn step(&mut self, mut message: Message, now: Now) {
-        self.admit(&mut message);
+        self.admit_entries(&mut message);
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         let is_current = message.term >= raft.term;
-        let is_taken = match message.msg_type {
+        let is_accepted = match message.msg_type {
             // A leader never sends a commit index beyond what this member has acknowledged.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
                 self.integrity.set_broken();
                 false
             }
             MessageType::MsgAppendResponse => {
-                let matched = raft.prs().get(message.from).map_or(0, |own| own.matched);
+                let matched = raft
+                    .prs()
+                    .get(message.from)
+                    .map_or(0, |progress| progress.matched);
                 // Drop a response that refers to entries beyond the log, or that rejects entries
                 // already matched.
                 let is_late = message.reject && message.reject_hint < matched;
@@ -454,12 +467,12 @@ impl Group {
             _ => true,
         };
         if message.msg_type == MessageType::MsgAppend && is_current {
-            self.leaders_commit = self.leaders_commit.max(Some(message.commit));
+            self.leader_commit = self.leader_commit.max(Some(message.commit));
         }
         if message.msg_type == MessageType::MsgTimeoutNow && is_current {
             self.handover_term = message.term;
         }
-        let is_vote = message.msg_type == MessageType::MsgRequestVote && is_current;
+        let is_vote_request = message.msg_type == MessageType::MsgRequestVote && is_current;
         // A member that requests votes is no longer the leader.
         if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
             self.forget_leader(message.from, "it asks for votes");
@@ -472,15 +485,15 @@ impl Group {
         } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
             // This heartbeat confirms a read, and its response is queued behind the pending
             // entries.
-            self.hurry_flush();
+            self.request_sync();
         }
-        if is_taken && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
+        if is_accepted && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
             // raft-rs rejects responses from non-members.
             let _ = self.node.step(message);
         }
-        if is_vote {
+        if is_vote_request {
             self.timers.postpone_campaign(now);
-            self.note_vote(from);
+            self.record_vote(from);
         }
     }
 
@@ -494,12 +507,12 @@ impl Group {
     /// must be true.
     pub fn propose(&mut self, bytes: &[u8], now: Now) -> u64 {
         let parts = bytes.chunks(PART_BYTES).map(|part| [&[0], part].concat());
-        self.append(entries_of(parts), now)
+        self.append(parts_to_entries(parts), now)
     }
 
     /// Like [`Group::propose`], but without copying.
     pub(super) fn propose_parts(&mut self, parts: EntryParts, now: Now) -> u64 {
-        self.append(entries_of(parts.into_parts()), now)
+        self.append(parts_to_entries(parts.into_parts()), now)
     }
 
     pub(super) fn append(&mut self, mut entries: Vec<Entry>, now: Now) -> u64 {
@@ -513,9 +526,9 @@ impl Group {
 
     /// Asks a majority to confirm that this member is still the leader. Returns the number of that
     /// read.
-    pub fn read(&mut self, now: Now) -> u64 {
+    pub fn start_read(&mut self, now: Now) -> u64 {
         self.wake(now);
-        self.hurry_flush();
+        self.request_sync();
         self.reads.0 += 1;
         self.node.read_index(self.reads.0.to_le_bytes().to_vec());
         self.reads.0
@@ -524,7 +537,7 @@ impl Group {
     /// Marks the entries up to `index` as committed, because the stream's files contain them. After
     /// a crash, the Raft log may have a lower commit index. This applies only to a leader, whose
     /// entries are certain to be the same ones.
-    pub fn note_committed(&mut self, index: u64) {
+    pub fn mark_committed(&mut self, index: u64) {
         if self.is_leader() {
             let log = &mut self.node.raft.raft_log;
             log.commit_to(index.min(log.last_index()));
@@ -539,11 +552,11 @@ impl Group {
 
     /// Starts a leadership transfer to member `to`. This member remains leader if the target does
     /// not respond in time.
-    pub fn transfer(&mut self, to: u64, why: &str, now: Now) {
+    pub fn transfer_leadership(&mut self, to: u64, reason: &str, now: Now) {
         if self.node.raft.lead_transferee != Some(to) {
             self.debug_log.add(
                 to,
-                format!("{why}, so it is transferring leadership to another member"),
+                format!("{reason}, so it is transferring leadership to another member"),
             );
         }
         self.wake(now);
@@ -555,16 +568,16 @@ impl Group {
     pub fn restore(
         &mut self,
         (leader, term): (u64, u64),
-        at: (u64, u64),
+        last_entry: (u64, u64),
         members: Members,
         now: Now,
     ) {
-        if self.is_leader() || at.0 == 0 || !(1..=term).contains(&at.1) {
+        if self.is_leader() || last_entry.0 == 0 || !(1..=term).contains(&last_entry.1) {
             return;
         }
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = at;
+        (metadata.index, metadata.term) = last_entry;
         metadata.set_conf_state(members.conf_state());
         let mut message = Message {
             msg_type: MessageType::MsgSnapshot,
@@ -574,7 +587,7 @@ impl Group {
             ..Message::default()
         };
         message.set_snapshot(snapshot);
-        self.restored = members;
+        self.snapshot_members = members;
         self.wake(now);
         let _ = self.node.step(message);
         self.advance(now);
@@ -594,38 +607,38 @@ impl Group {
             if !self.node.has_ready() {
                 return self.report_written();
             }
-            self.take_ready(now);
+            self.process_ready(now);
         }
     }
 
-    fn take_ready(&mut self, now: Now) {
+    fn process_ready(&mut self, now: Now) {
         let mut ready = self.node.ready();
-        let is_early = self.wants_written();
+        let notify_written = self.are_reports_requested();
         let cache = self.node.mut_store();
         let is_restored = !ready.snapshot().is_empty();
         if is_restored {
             let metadata = ready.snapshot().get_metadata();
-            self.members = std::mem::take(&mut self.restored);
+            self.members = std::mem::take(&mut self.snapshot_members);
             cache.reset((metadata.index, metadata.term), self.members.clone());
         }
         let entries = ready.take_entries();
-        let from = entries
+        let prev_index = entries
             .first()
             .map_or_else(|| cache.last().0, |first| first.index - 1);
         cache.append(entries);
         if let Some(hard) = ready.hs() {
-            cache.hard = hard.clone();
+            cache.hard_state = hard.clone();
         }
         // Sync when a membership change is committed. After a crash, a member derives the voters,
         // including itself, from the persisted commit index.
-        let has_members = ready
+        let has_membership_change = ready
             .committed_entries()
             .iter()
-            .any(|it| members_in(it).is_some());
-        let must_sync = ready.must_sync() || has_members;
+            .any(|it| parse_members(it).is_some());
+        let must_sync = ready.must_sync() || has_membership_change;
         match &mut self.raft_log {
             Some(log) if is_restored => log.rewrite(self.identity, cache),
-            Some(log) if must_sync => log.append(from, is_early),
+            Some(log) if must_sync => log.append(prev_index, notify_written),
             _ => {}
         }
         for state in ready.take_read_states() {
@@ -636,15 +649,15 @@ impl Group {
         let own_write = self.raft_log.as_ref().filter(|_| must_sync);
         self.writes.push(PendingWrite {
             number: ready.number(),
-            position: own_write.map(RaftLog::end),
+            log_update: own_write.map(RaftLog::end),
             has_snapshot: is_restored,
             last: self.node.store().last(),
-            since: now,
+            queued_at: now,
             messages: ready.take_persisted_messages(),
         });
         let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
-        for members in committed.iter().filter_map(members_in) {
+        for members in committed.iter().filter_map(parse_members) {
             let change = self.members.change_to(&members);
             match change.map(|change| self.node.apply_conf_change(&change)) {
                 Some(Ok(_)) => self.members = members,
@@ -666,9 +679,9 @@ impl Group {
     /// Passes the pending updates for the WAL of `shard` to `submit`. Call this once at the end of
     /// each turn of the shard's event loop, and pass the WAL's events to [`RaftLog::handle_event`].
     #[inline]
-    pub fn take_updates(&mut self, shard: ShardId, give: impl FnMut(Update)) {
+    pub fn take_updates(&mut self, shard: ShardId, submit: impl FnMut(MemberUpdate)) {
         if let Some(log) = &mut self.raft_log {
-            log.take_updates(self.identity, self.node.store(), shard, give);
+            log.take_updates(self.identity, self.node.store(), shard, submit);
         }
     }
 
@@ -680,27 +693,34 @@ impl Group {
     /// Releases entries that are no longer needed. The stream's files contain the entries up to
     /// `stored`, and the last erasure (secure deletion of a message) among them is in entry
     /// `erased_at`. `has_lagging_member` means that a live member still needs some of them.
-    pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
+    pub fn release(&mut self, stored: u64, erased_at: u64, has_lagging_member: bool) {
         let applied = self.node.raft.raft_log.applied;
         let is_quiescent = self.is_quiescent();
         let cache = self.node.mut_store();
-        let done = stored.min(applied);
+        let releasable = stored.min(applied);
         if let Some(log) = &mut self.raft_log {
-            log.release(self.identity, cache, done, erased_at);
+            log.release(self.identity, cache, releasable, erased_at);
         }
-        let mut spare = self.share.awaited_after.map_or(done, |it| it.min(done));
+        let mut unawaited = self
+            .budget_share
+            .awaited_after
+            .map_or(releasable, |it| it.min(releasable));
         // A follower may have acknowledged only some parts of a proposal, so keep the whole
         // proposal.
-        while spare < done
+        while unawaited < releasable
             && cache
-                .get(spare)
+                .get(unawaited)
                 .is_some_and(|it| it.data.first() == Some(&PART))
         {
-            spare -= 1;
+            unawaited -= 1;
         }
-        cache.trim(spare, self.share.cache_max(is_lacked, is_quiescent));
-        if spare < done {
-            cache.trim(done, self.share.awaited_max());
+        cache.trim(
+            unawaited,
+            self.budget_share
+                .cache_max(has_lagging_member, is_quiescent),
+        );
+        if unawaited < releasable {
+            cache.trim(releasable, self.budget_share.awaited_max());
         }
         if is_quiescent {
             cache.shrink();
@@ -723,27 +743,27 @@ impl Group {
             writes,
             contacts,
             reads,
-            rounds,
+            read_rounds,
             ballot,
             outbox,
             // Any value is safe for these fields: they only affect timing.
             timers: _,
             election: _,
-            patience: _,
+            timeouts: _,
             commit_notice: _,
             handover_term: _,
             catch_up: _,
-            share: _,
+            budget_share: _,
             // These fields hold reports from other members, which may be stale.
             written: _,
             recovery: _,
             evidence: _,
-            restored: _,
-            leaders_commit: _,
+            snapshot_members: _,
+            leader_commit: _,
             integrity: _,
             // Settings.
-            me: _,
-            has_earlier_files: _,
+            local_peer: _,
+            has_old_files: _,
             debug_log: _,
         } = self;
         let cache = node.store();
@@ -758,7 +778,7 @@ impl Group {
         writes.check_invariants(raft_log.as_ref());
         contacts.check_invariants();
         ballot.check_invariants();
-        rounds.iter().for_each(|it| it.check_invariants());
+        read_rounds.iter().for_each(|it| it.check_invariants());
         assert!(
             reads.1 <= reads.0,
             "only a read that was asked for is confirmed"

@@ -21,19 +21,19 @@ use trunkline_base::clock::Now;
 
 /// A member's read index rounds and, on a leader, the pending requests of all members.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct ReadRounds {
     /// The number of the last round. The first number is random, so that a late response from
     /// before a restart matches no round.
-    begun: u64,
+    last_round: u64,
     /// The term and leader of that round, and when to start another round if there is no response.
-    asked: (u64, u64),
-    repeat_at: Now,
-    answered: ReadIndex,
+    requested_from: (u64, u64),
+    retry_at: Now,
+    last_response: ReadIndex,
     /// The requests waiting for the read in flight, and the number and term of that read.
     confirming: Vec<ReadIndexRequest>,
     read: (u64, u64),
     /// The requests in `confirming` also wait for this entry to be committed.
-    awaited: u64,
+    required_index: u64,
     /// Requests that arrived after that read started, at most one per member.
     queued: Vec<ReadIndexRequest>,
 }
@@ -53,27 +53,27 @@ struct ReadIndexRequest {
 
 /// Retry interval, because a request or its response may be lost. A late response is still
 /// accepted.
-const REPEAT_AFTER: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Rounds {
+impl ReadRounds {
     pub(super) fn check_invariants(&self) {
-        let Rounds {
-            begun,
-            answered,
+        let ReadRounds {
+            last_round,
+            last_response,
             queued,
             // A term change invalidates these fields.
-            asked: _,
-            repeat_at: _,
+            requested_from: _,
+            retry_at: _,
             confirming: _,
             read: _,
-            awaited: _,
+            required_index: _,
         } = self;
-        assert!(answered.round <= *begun);
-        for (place, question) in queued.iter().enumerate() {
+        assert!(last_response.round <= *last_round);
+        for (index, request) in queued.iter().enumerate() {
             assert!(
-                queued[..place]
+                queued[..index]
                     .iter()
-                    .all(|it| it.member != question.member)
+                    .all(|other| other.member != request.member)
             );
         }
     }
@@ -88,16 +88,16 @@ impl Group {
         }
         let term = self.term();
         let leader = self.node.raft.leader_id;
-        let own = self.rounds();
-        own.begun += 1;
-        own.asked = (term, leader);
-        own.repeat_at = now.after(REPEAT_AFTER);
-        let round = own.begun;
-        self.hurry_flush();
+        let state = self.rounds_mut();
+        state.last_round += 1;
+        state.requested_from = (term, leader);
+        state.retry_at = now.after(RETRY_INTERVAL);
+        let round = state.last_round;
+        self.request_sync();
         if self.is_leader() {
             self.handle_read_request(leader, term, round)
         } else {
-            self.send(leader, Body::ReadQuestion { round, term })
+            self.send(leader, Body::ReadIndexRequest { round, term })
         }
         Some(round)
     }
@@ -105,18 +105,23 @@ impl Group {
     /// The earliest time at which [`Group::request_read_index`] can start a round, unless a frame
     /// arrives first.
     pub fn next_round_at(&self) -> Now {
-        let asked = (self.term(), self.node.raft.leader_id);
-        match &self.rounds {
-            _ if asked.1 == INVALID_ID => Now::NEVER,
-            Some(own) if own.answered.round < own.begun && own.asked == asked => own.repeat_at,
+        let current = (self.term(), self.node.raft.leader_id);
+        match &self.read_rounds {
+            _ if current.1 == INVALID_ID => Now::NEVER,
+            Some(state)
+                if state.last_response.round < state.last_round
+                    && state.requested_from == current =>
+            {
+                state.retry_at
+            }
             _ => Now::ZERO,
         }
     }
 
     /// The last response that this member received.
     pub fn read_index(&self) -> ReadIndex {
-        let own = self.rounds.as_ref();
-        own.map(|own| own.answered).unwrap_or_default()
+        let state = self.read_rounds.as_ref();
+        state.map(|state| state.last_response).unwrap_or_default()
     }
 
     /// Whether no round can currently complete, because too few voters are up and no other member
@@ -130,8 +135,8 @@ impl Group {
     /// owner must call this before every drain of the outbox.
     #[inline]
     pub fn respond_to_read_requests(&mut self, now: Now) {
-        let own = self.rounds.as_ref();
-        if own.is_some_and(|own| !own.confirming.is_empty() || !own.queued.is_empty()) {
+        let state = self.read_rounds.as_ref();
+        if state.is_some_and(|state| !state.confirming.is_empty() || !state.queued.is_empty()) {
             self.run_read_requests(now);
         }
     }
@@ -139,34 +144,34 @@ impl Group {
     fn run_read_requests(&mut self, now: Now) {
         let term = self.term();
         let is_leader = self.is_leader();
-        let own = self.rounds();
+        let state = self.rounds_mut();
         // raft-rs drops its pending reads when it loses leadership. The requesting members retry.
-        if !is_leader || own.read.1 != term {
-            own.confirming.clear();
+        if !is_leader || state.read.1 != term {
+            state.confirming.clear();
         }
         if !is_leader {
-            return own.queued.clear();
+            return state.queued.clear();
         }
-        self.answer_confirmed();
-        let has_committed = self.node.raft.commit_to_current_term();
-        let own = self.rounds();
-        if has_committed && own.confirming.is_empty() && !own.queued.is_empty() {
-            std::mem::swap(&mut own.confirming, &mut own.queued);
-            let read = self.read(now);
-            self.rounds().read = (read, term);
-            self.rounds().awaited = self.last_early_entry();
+        self.respond_to_confirmed();
+        let has_committed_in_term = self.node.raft.commit_to_current_term();
+        let state = self.rounds_mut();
+        if has_committed_in_term && state.confirming.is_empty() && !state.queued.is_empty() {
+            std::mem::swap(&mut state.confirming, &mut state.queued);
+            let read_number = self.start_read(now);
+            self.rounds_mut().read = (read_number, term);
+            self.rounds_mut().required_index = self.last_early_entry();
             self.advance(now);
             // A single-member group confirms the read immediately.
-            self.answer_confirmed();
+            self.respond_to_confirmed();
         }
     }
 
-    fn answer_confirmed(&mut self) {
-        if self.confirmed_read() >= self.rounds().read.0
-            && self.committed() >= self.rounds().awaited
+    fn respond_to_confirmed(&mut self) {
+        if self.confirmed_read() >= self.rounds_mut().read.0
+            && self.committed() >= self.rounds_mut().required_index
         {
-            while let Some(question) = self.rounds().confirming.pop() {
-                self.answer(question);
+            while let Some(request) = self.rounds_mut().confirming.pop() {
+                self.respond(request);
             }
         }
     }
@@ -176,58 +181,64 @@ impl Group {
         if !self.is_leader() || self.members().get(member).is_none() {
             return;
         }
-        let question = ReadIndexRequest { member, round };
-        let me = self.identity().member;
+        let request = ReadIndexRequest { member, round };
+        let local_id = self.identity().member;
         if term == self.term()
             && self.node.raft.commit_to_current_term()
             && self.committed() >= self.last_early_entry()
-            && self.is_majority(|voter| voter.id == me || voter.id == member)
+            && self.is_majority(|voter| voter.id == local_id || voter.id == member)
         {
-            return self.answer(question);
+            return self.respond(request);
         }
-        let queued = &mut self.rounds().queued;
+        let queued = &mut self.rounds_mut().queued;
         queued.retain(|other| other.member != member);
-        queued.push(question);
+        queued.push(request);
     }
 
-    fn answer(&mut self, ReadIndexRequest { member, round }: ReadIndexRequest) {
+    fn respond(&mut self, ReadIndexRequest { member, round }: ReadIndexRequest) {
         let index = self.committed();
         let term = self.term();
-        let answer = ReadIndex { round, index };
+        let response = ReadIndex { round, index };
         if member == self.identity().member {
-            self.note_answer(answer)
+            self.record_response(response)
         } else {
-            self.send(member, Body::ReadAnswer { answer, term })
+            self.send(
+                member,
+                Body::ReadIndexResponse {
+                    read_index: response,
+                    term,
+                },
+            )
         }
     }
 
     /// Handles a leader's response. The entry at its index has term `term`.
-    pub(super) fn handle_read_response(&mut self, from: u64, answer: ReadIndex, term: u64) {
+    pub(super) fn handle_read_response(&mut self, from: u64, response: ReadIndex, term: u64) {
         let raft = &mut self.node.raft;
         if raft.leader_id == from && raft.term == term {
             // Adopt the index as the commit index, because a busy leader would only send that with
             // its next entry.
-            raft.raft_log.maybe_commit(answer.index, term);
+            raft.raft_log.maybe_commit(response.index, term);
         }
-        self.note_answer(answer);
+        self.record_response(response);
     }
 
-    fn note_answer(&mut self, answer: ReadIndex) {
-        if let Some(own) = &mut self.rounds
-            && (own.answered.round + 1..=own.begun).contains(&answer.round)
+    fn record_response(&mut self, response: ReadIndex) {
+        if let Some(state) = &mut self.read_rounds
+            && (state.last_response.round + 1..=state.last_round).contains(&response.round)
         {
-            own.answered = answer;
+            state.last_response = response;
         }
     }
 
-    fn rounds(&mut self) -> &mut Rounds {
-        self.rounds.get_or_insert_with(|| {
+    fn rounds_mut(&mut self) -> &mut ReadRounds {
+        self.read_rounds.get_or_insert_with(|| {
             // Clear the top bits, so that the round number cannot overflow.
             let round = self.timers.random() >> 2;
-            Box::new(Rounds {
-                begun: round,
-                answered: ReadIndex { round, index: 0 },
-                ..Rounds::default()
+            Box::new(ReadRounds {
+                last_round: round,
+                last_response: ReadIndex { round, index: 0 },
+                ..ReadRounds::default()
             })
         })
     }
@@ -283,7 +294,7 @@ mod tests {
                 if ids.contains(&frame.from) && ids.contains(&frame.to) {
                     let bytes = frame.write().expect("it crosses the network");
                     let receiver = &mut all[usize::try_from(frame.to).unwrap() - 1];
-                    receiver.take(Frame::read(&bytes).expect("a frame"), NOW);
+                    receiver.handle_frame(Frame::read(&bytes).expect("a frame"), NOW);
                     count += 1;
                 }
             }
@@ -322,7 +333,11 @@ mod tests {
         let later = all[0].term() + 1;
         all[0].handle_read_request(2, later, 7);
         let frames = frames_of(&mut all[0]);
-        assert!(frames.iter().all(|it| matches!(it.body, Body::Raft(_))));
+        assert!(
+            frames
+                .iter()
+                .all(|other| matches!(other.body, Body::Raft(_)))
+        );
     }
 
     #[test]

@@ -13,14 +13,14 @@ use super::{Peer, majority};
 /// That group has at least `min_voters` voters, however its membership has changed.
 pub fn is_vote_won(
     servers: &[Peer],
-    fewest_voters: usize,
+    min_voters: usize,
     has_promised: impl Fn(Peer) -> bool,
 ) -> bool {
-    let promised = servers.iter().filter(|it| has_promised(**it)).count();
-    let others = servers.len() - promised;
+    let promised = servers.iter().filter(|peer| has_promised(**peer)).count();
+    let not_promised = servers.len() - promised;
     // A majority rules out a second successor, and the rest must be too few to keep the old group
     // going.
-    promised >= majority(servers.len()) && others < majority(fewest_voters)
+    promised >= majority(servers.len()) && not_promised < majority(min_voters)
 }
 
 #[cfg(test)]
@@ -37,14 +37,15 @@ mod tests {
     }
 
     fn electorates() -> impl Iterator<Item = (u32, usize)> {
-        (1..=SERVERS_MAX).flat_map(|servers| (1..=servers as usize).map(move |it| (servers, it)))
+        (1..=SERVERS_MAX)
+            .flat_map(|servers| (1..=servers as usize).map(move |peer| (servers, peer)))
     }
 
     #[test]
     fn after_a_vote_no_possible_member_list_has_a_quorum() {
         for (servers, replicas) in electorates() {
             let is_possible = |list: &u32| list.count_ones() as usize >= voters_needed(replicas);
-            for promised in (0..1 << servers).filter(|it| wins(servers, replicas, *it)) {
+            for promised in (0..1 << servers).filter(|peer| wins(servers, replicas, *peer)) {
                 for list in (1..1 << servers).filter(is_possible) {
                     let free = (list & !promised).count_ones() as usize;
                     assert!(
@@ -59,7 +60,8 @@ mod tests {
     #[test]
     fn two_winners_need_a_server_that_promises_twice() {
         for (servers, fewest) in electorates() {
-            let winners = Vec::from_iter((0..1 << servers).filter(|it| wins(servers, fewest, *it)));
+            let winners =
+                Vec::from_iter((0..1 << servers).filter(|peer| wins(servers, fewest, *peer)));
             assert!(!winners.is_empty());
             assert!(
                 winners

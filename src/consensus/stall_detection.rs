@@ -10,17 +10,18 @@ use trunkline_base::clock::Now;
 impl Group {
     /// Whether this member is leader, and its entries have made progress towards a majority after
     /// `since`. Returns `false` if a majority already has all entries.
-    pub fn has_moved_since(&self, since: Now, known_peers: &Peers, now: Now) -> bool {
-        let has_all = |voter: &Member| {
+    pub fn has_progressed_since(&self, since: Now, known_peers: &Peers, now: Now) -> bool {
+        let has_all_entries = |voter: &Member| {
             voter.peer == known_peers.me || self.progress(voter.id, now).matched >= self.last().0
         };
         // The leader stops replicating to a member that rejects its entries.
-        let gets_more = |voter: &Member| {
+        let is_receiving = |voter: &Member| {
             let server = known_peers.servers.get(&voter.peer);
             self.progress(voter.id, now).is_replicating
                 && known_peers.is_working(voter.peer, now)
-                && server.is_some_and(|it| it.signs.carried_at() > since)
+                && server.is_some_and(|it| it.liveness.backlog_acked_at() > since)
         };
-        !self.is_majority(has_all) && self.is_majority(|it| has_all(it) || gets_more(it))
+        !self.is_majority(has_all_entries)
+            && self.is_majority(|it| has_all_entries(it) || is_receiving(it))
     }
 }

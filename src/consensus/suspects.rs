@@ -35,7 +35,7 @@ use raft::eraftpb::MessageType::{
 };
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{Change, LOSS_STATE, LossCause};
+use trunkline_log::{Change, LossCause, PENDING_LOSS_STATE};
 use trunkline_wal::Suspicion;
 
 /// How long a majority waits for the other voters, one of which may have the longest log. After
@@ -43,7 +43,7 @@ use trunkline_wal::Suspicion;
 /// campaign.
 pub const ABSENT_WAIT: Duration = Duration::from_secs(60);
 /// A voter that is silent for this long is considered unresponsive.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
 /// Equals the maximum size of a group.
 const EMPTY_SERVERS_MAX: usize = 2048;
@@ -53,7 +53,7 @@ const EMPTY_SERVERS_MAX: usize = 2048;
 pub(super) struct Ballot {
     votes: Vec<Message>,
     /// Since when a majority has been up without a leader.
-    since: Option<Now>,
+    leaderless_since: Option<Now>,
     /// The servers that have been waited for long enough, possibly by another group.
     overdue: Vec<Peer>,
     /// The servers that asked to join without any data, each with its new member id.
@@ -64,12 +64,12 @@ pub(super) struct Ballot {
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     /// The member is no longer suspect once it has synced this entry. 0 if not known yet.
-    whole_at: u64,
+    recovered_at_index: u64,
 }
 
 /// Encodes a suspicion for `reject_hint`. Release 0.5 knows only the value 1, and counts a vote
 /// with any other value as a full vote.
-fn hint_of(suspicion: Suspicion) -> u64 {
+fn encode_suspicion(suspicion: Suspicion) -> u64 {
     match suspicion {
         Suspicion::None => 0,
         Suspicion::Unflushed => 1,
@@ -77,7 +77,7 @@ fn hint_of(suspicion: Suspicion) -> u64 {
     }
 }
 
-fn suspicion_of(vote: &Message) -> Suspicion {
+fn decode_suspicion(vote: &Message) -> Suspicion {
     match vote.reject_hint {
         0 => Suspicion::None,
         2 => Suspicion::Torn,
@@ -88,7 +88,7 @@ fn suspicion_of(vote: &Message) -> Suspicion {
 /// The data of the first entry of a term that may lack acknowledged entries.
 fn loss_entry(cause: LossCause) -> Vec<u8> {
     let mut data = vec![LAST_PART];
-    Change::PutState(LOSS_STATE, cause.as_state()).write(&mut data);
+    Change::PutState(PENDING_LOSS_STATE, cause.as_state()).write(&mut data);
     data
 }
 
@@ -98,7 +98,7 @@ fn is_loss_entry(data: &[u8]) -> bool {
 }
 
 impl Ballot {
-    pub(super) fn note_join(&mut self, server: Peer, member: u64, is_empty: bool) {
+    pub(super) fn record_join(&mut self, server: Peer, member: u64, is_empty: bool) {
         self.empty_servers.retain(|(other, _)| *other != server);
         if is_empty && self.empty_servers.len() < EMPTY_SERVERS_MAX {
             self.empty_servers.push((server, member));
@@ -118,22 +118,25 @@ impl Ballot {
     }
 
     /// The suspicions of all members that voted for the candidate, and the candidate's own.
-    fn suspicions(&self, own: Suspicion) -> impl Iterator<Item = Suspicion> {
-        self.votes.iter().map(suspicion_of).chain([own])
+    fn suspicions(&self, candidate_suspicion: Suspicion) -> impl Iterator<Item = Suspicion> {
+        self.votes
+            .iter()
+            .map(decode_suspicion)
+            .chain([candidate_suspicion])
     }
 
     pub(super) fn check_invariants(&self) {
         let Ballot {
             votes,
             empty_servers,
-            since: _,
+            leaderless_since: _,
             overdue: _,
         } = self;
         assert!(empty_servers.len() <= EMPTY_SERVERS_MAX);
-        for (place, vote) in votes.iter().enumerate() {
+        for (index, vote) in votes.iter().enumerate() {
             let is_other = |it: &Message| it.from != vote.from && it.term == vote.term;
             assert!(
-                votes[..place].iter().all(is_other),
+                votes[..index].iter().all(is_other),
                 "a voter counts once, in one term"
             );
         }
@@ -141,12 +144,12 @@ impl Ballot {
 
     /// Whether a voter has no log anywhere, so that waiting for it is pointless.
     fn is_without_log(&self, voter: Member) -> bool {
-        let is_successor = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
-        voter.is_stand_in() || self.empty_servers.iter().any(is_successor)
+        let is_replacement = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
+        voter.is_placeholder() || self.empty_servers.iter().any(is_replacement)
     }
 
-    pub(super) fn note_servers(&mut self, has_majority: bool, known_peers: &Peers, now: Now) {
-        self.since = has_majority.then(|| self.since.unwrap_or(now));
+    pub(super) fn update_servers(&mut self, has_majority: bool, known_peers: &Peers, now: Now) {
+        self.leaderless_since = has_majority.then(|| self.leaderless_since.unwrap_or(now));
         let overdue = known_peers.servers.iter().filter(|(_, it)| it.is_overdue);
         self.overdue = overdue.map(|(peer, _)| *peer).collect();
     }
@@ -171,7 +174,7 @@ impl Group {
             // 1 signals that this candidate knows the rules for suspects.
             MsgRequestPreVote | MsgRequestVote => message.reject_hint = 1,
             MsgRequestPreVoteResponse | MsgRequestVoteResponse => {
-                message.reject_hint = hint_of(self.suspicion());
+                message.reject_hint = encode_suspicion(self.suspicion());
             }
             _ => {}
         }
@@ -202,22 +205,23 @@ impl Group {
 
     /// Handles a vote or pre-vote for this member, and passes the votes to raft-rs once they count.
     pub(super) fn count_vote(&mut self, vote: Message, now: Now) {
-        let round = match self.node.raft.state {
+        let expected = match self.node.raft.state {
             StateRole::PreCandidate => (MsgRequestPreVoteResponse, self.term() + 1),
             StateRole::Candidate => (MsgRequestVoteResponse, self.term()),
             StateRole::Follower | StateRole::Leader => return,
         };
-        if (vote.msg_type, vote.term) != round || !self.members().is_voter(vote.from) {
+        if (vote.msg_type, vote.term) != expected || !self.members().is_voter(vote.from) {
             return;
         }
         let votes = &mut self.ballot.votes;
-        votes.retain(|it| (it.msg_type, it.term) == round && it.from != vote.from);
+        votes.retain(|it| (it.msg_type, it.term) == expected && it.from != vote.from);
         votes.push(vote);
-        let is_whole = !self.has_suspect_votes() || self.has_all_acknowledged(Suspicion::None, 0);
-        if !is_whole && !self.has_longest_log(now) {
+        let is_lossless =
+            !self.has_suspect_votes() || self.has_all_acknowledged(Suspicion::None, 0);
+        if !is_lossless && !self.has_longest_log(now) {
             return;
         }
-        let is_whole = is_whole
+        let is_lossless = is_lossless
             || self
                 .ballot
                 .absent_voters(self.members(), self.identity().member)
@@ -234,11 +238,11 @@ impl Group {
         } else {
             LossCause::PowerCut
         };
-        let witnesses = if is_whole { None } else { self.witnesses() };
+        let witnesses = if is_lossless { None } else { self.witnesses() };
         for vote in self.ballot.votes.clone() {
             let _ = self.node.step(vote);
         }
-        if self.is_leader() && !is_whole {
+        if self.is_leader() && !is_lossless {
             self.record_loss(cause);
             self.evidence.set_witnesses(witnesses);
         }
@@ -254,7 +258,9 @@ impl Group {
         // With an earlier loss there are no witnesses, because the stream would merge both losses
         // into one in its list.
         let cache = self.node.store();
-        let has_earlier_loss = cache.after(cache.base.0).any(|it| is_loss_entry(&it.data));
+        let has_earlier_loss = cache
+            .entries_after(cache.base.0)
+            .any(|it| is_loss_entry(&it.data));
         let would_prove = self.has_all_acknowledged(Suspicion::Torn, members.len());
         let (index, term) = self.last();
         (!members.is_empty() && would_prove && !has_earlier_loss).then(|| Witnesses {
@@ -266,8 +272,8 @@ impl Group {
 
     /// Whether every majority contains a member that voted for this one with a suspicion of at most
     /// `tolerated`. `assumed_voters` additional voters are assumed to be such members.
-    fn has_all_acknowledged(&self, tolerated: Suspicion, further: usize) -> bool {
-        let whole = further
+    fn has_all_acknowledged(&self, tolerated: Suspicion, assumed_voters: usize) -> bool {
+        let trusted = assumed_voters
             + self
                 .ballot
                 .suspicions(self.suspicion())
@@ -275,26 +281,29 @@ impl Group {
                 .count();
         let voters = self.members().voters().count();
         // A change of voters may have been committed without this member's knowledge.
-        let are_settled = self
-            .at(self.last().0)
+        let is_membership_settled = self
+            .term_and_members_at(self.last().0)
             .is_some_and(|(_, last)| last == *self.members());
-        whole >= majority(voters) || are_settled && whole + majority(voters) > voters
+        trusted >= majority(voters) || is_membership_settled && trusted + majority(voters) > voters
     }
 
     /// Whether every absent voter has been waited for long enough, so that no reachable log is
     /// longer than this member's.
     fn has_longest_log(&self, now: Now) -> bool {
-        let waited = self.ballot.since.map_or(Duration::ZERO, |it| now.since(it));
-        let is_given_up = |id| {
+        let waited = self
+            .ballot
+            .leaderless_since
+            .map_or(Duration::ZERO, |it| now.since(it));
+        let has_timed_out = |id| {
             let is_silent = self
                 .progress(id, now)
                 .silence
-                .is_none_or(|it| it > SILENCE_MAX);
+                .is_none_or(|it| it > UNRESPONSIVE_AFTER);
             waited >= ABSENT_WAIT * if is_silent { 1 } else { 2 }
         };
         self.ballot
             .absent_voters(self.members(), self.identity().member)
-            .all(|it| self.ballot.overdue.contains(&it.peer) || is_given_up(it.id))
+            .all(|it| self.ballot.overdue.contains(&it.peer) || has_timed_out(it.id))
     }
 
     /// Whether this member's log is longer than the *survivor*: the log from which a leader
@@ -305,9 +314,12 @@ impl Group {
         if message.msg_type != MsgAppend || term >= message.term {
             return false;
         }
-        let mut before = message.log_term;
+        let mut previous_term = message.log_term;
         message.entries.iter().any(|entry| {
-            let survivor = (std::mem::replace(&mut before, entry.term), entry.index - 1);
+            let survivor = (
+                std::mem::replace(&mut previous_term, entry.term),
+                entry.index - 1,
+            );
             term < entry.term && (term, index) > survivor && is_loss_entry(&entry.data)
         })
     }
@@ -339,13 +351,13 @@ impl Group {
     #[cold]
     pub(super) fn catch_up_as_suspect(&mut self, now: Now) {
         self.wake(now);
-        if self.recovery.whole_at == 0 {
-            self.recovery.whole_at = self.read_index().index;
+        if self.recovery.recovered_at_index == 0 {
+            self.recovery.recovered_at_index = self.read_index().index;
         }
         let log = &self.node.raft.raft_log;
-        if self.recovery.whole_at == 0 {
+        if self.recovery.recovered_at_index == 0 {
             self.request_read_index(now);
-        } else if log.committed.min(log.persisted) >= self.recovery.whole_at {
+        } else if log.committed.min(log.persisted) >= self.recovery.recovered_at_index {
             let cache = self.node.mut_store();
             cache.suspicion = Suspicion::None;
             if let Some(log) = &mut self.raft_log {

@@ -29,22 +29,22 @@ pub(super) struct Timers {
     /// Number of leader ticks since the last activity.
     quiet_ticks: u32,
     /// While no leader is known: the time of the next attempt, and the number of attempts so far.
-    attempt: Option<(Now, u32)>,
+    next_attempt: Option<(Now, u32)>,
     ever_had_leader: bool,
     /// The last term in which this member deferred to another candidate, or 0.
-    stood_back_in: u64,
+    deferred_in_term: u64,
 }
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// A leader may quiesce after this many ticks without activity.
 const QUIET_TICKS: u32 = 3;
 /// Delay between the campaigns of consecutive members.
-const STAGGER: Duration = Duration::from_millis(40);
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(40);
 /// Backoff after the first attempt. It doubles with each further attempt.
-const ATTEMPT_WAIT_MIN: Duration = Duration::from_millis(120);
-const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(120);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How long a member delays its own campaign after it has voted.
-const VOTE_WAIT: Duration = Duration::from_millis(400);
+const POST_VOTE_DELAY: Duration = Duration::from_millis(400);
 
 impl Timers {
     pub(super) fn new(seed: u64) -> Timers {
@@ -54,10 +54,10 @@ impl Timers {
             woken_at: Now::ZERO,
             tick_at: Now::ZERO,
             quiet_ticks: 0,
-            attempt: None,
+            next_attempt: None,
             ever_had_leader: false,
 
-            stood_back_in: 0,
+            deferred_in_term: 0,
         }
     }
 
@@ -66,22 +66,22 @@ impl Timers {
     }
 
     pub(super) fn postpone_campaign(&mut self, now: Now) {
-        self.put_off_by(VOTE_WAIT, now);
+        self.postpone_by(POST_VOTE_DELAY, now);
     }
 
     /// Delays this member's campaign in favor of another member. Only the first delay in a term is
     /// long, so that a member that keeps asking but cannot win leaves gaps for the others.
     pub(super) fn yield_to_candidate(&mut self, term: u64, now: Now) {
-        if std::mem::replace(&mut self.stood_back_in, term) == term {
-            self.put_off_by(VOTE_WAIT, now)
+        if std::mem::replace(&mut self.deferred_in_term, term) == term {
+            self.postpone_by(POST_VOTE_DELAY, now)
         } else {
-            self.put_off_by(ATTEMPT_WAIT_MAX, now)
+            self.postpone_by(BACKOFF_MAX, now)
         }
     }
 
-    fn put_off_by(&mut self, wait: Duration, now: Now) {
-        let (at, count) = self.attempt.unwrap_or((now, 0));
-        self.attempt = Some((at.max(now.after(wait)), count));
+    fn postpone_by(&mut self, delay: Duration, now: Now) {
+        let (at, count) = self.next_attempt.unwrap_or((now, 0));
+        self.next_attempt = Some((at.max(now.after(delay)), count));
     }
 }
 
@@ -111,8 +111,8 @@ impl Group {
     /// Handles a change in the set of live servers or of desired servers.
     pub fn handle_peers_changed(&mut self, now: Now) {
         self.wake(now);
-        self.timers.attempt = None;
-        self.timers.stood_back_in = 0;
+        self.timers.next_attempt = None;
+        self.timers.deferred_in_term = 0;
         self.node.ping();
     }
 
@@ -126,13 +126,13 @@ impl Group {
 
     /// Stops following `leader`, if this member follows it. The member may then vote for another
     /// one.
-    pub(super) fn forget_leader(&mut self, leader: u64, why: &str) {
+    pub(super) fn forget_leader(&mut self, leader: u64, reason: &str) {
         let raft = &mut self.node.raft;
         if raft.leader_id == leader && leader != raft.id {
             if leader != raft::INVALID_ID {
                 self.debug_log.add(
                     leader,
-                    format!("no longer follows its leader, because {why}"),
+                    format!("no longer follows its leader, because {reason}"),
                 );
             }
             raft.become_follower(raft.term, raft::INVALID_ID);
@@ -140,7 +140,7 @@ impl Group {
     }
 
     pub(super) fn handle_join_request(&mut self, peer: Peer, id: u64, now: Now) {
-        self.note_replica(peer, id);
+        self.record_replica(peer, id);
         // The leader's server has lost its replica, or the leader has lost leadership.
         if self.leader() == Some(peer) {
             self.forget_leader(
@@ -157,7 +157,7 @@ impl Group {
             self.node.ping();
         } else {
             let members = self.members().clone();
-            self.contacts.add_joining(peer, id, &members);
+            self.contacts.add_join_request(peer, id, &members);
         }
     }
 
@@ -183,10 +183,10 @@ impl Group {
         }
         if self.leader().is_none() {
             self.wake(now);
-            self.patience.forget_silence();
+            self.timeouts.reset_silence();
             return self.seek_leader(known_peers, others, is_fit, now);
         }
-        self.timers.attempt = None;
+        self.timers.next_attempt = None;
         self.timers.ever_had_leader = true;
         self.close_election();
         if self.is_suspect() {
@@ -197,7 +197,7 @@ impl Group {
         }
         self.timers.tick_at = now.after(TICK);
         if !self.is_leader() {
-            self.patience.forget_disk_lag();
+            self.timeouts.reset_disk_lag();
             if self.tick_follower(known_peers, now) {
                 self.forget_leader(
                     self.node.raft.leader_id,
@@ -215,51 +215,51 @@ impl Group {
     }
 
     fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
-        self.patience.forget_disk_lag();
-        let awaits_election = self.review_election(known_peers);
-        let own = self.election_priority_of(self.identity().member);
-        let up = self
+        self.timeouts.reset_disk_lag();
+        let awaits_election = self.update_election(known_peers);
+        let local_priority = self.election_priority_of(self.identity().member);
+        let live = self
             .members()
             .voters()
             .filter(|voter| known_peers.is_up(voter.peer));
         let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
-        let rank = up
-            .filter(|voter| self.election_priority_of(voter.id) < own)
+        let rank = live
+            .filter(|voter| self.election_priority_of(voter.id) < local_priority)
             .count();
-        self.ballot.note_servers(has_majority, known_peers, now);
-        let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
-        let (at, count) = *self
+        self.ballot.update_servers(has_majority, known_peers, now);
+        let delay = CAMPAIGN_STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
+        let (at, attempts) = *self
             .timers
-            .attempt
-            .get_or_insert_with(|| (now.after(wait), 0));
+            .next_attempt
+            .get_or_insert_with(|| (now.after(delay), 0));
         if at > now {
             return;
         }
         // If this member has rejected the leader (see `forks`), cap the backoff, so that its
         // attempts keep that leader from quiescing. Otherwise this member would not learn that the
         // leader is making progress.
-        let wait = attempt_wait(if self.integrity.rejects_leader_of(self.term()) {
-            count.min(2)
+        let delay = backoff(if self.integrity.rejects_leader_of(self.term()) {
+            attempts.min(2)
         } else {
-            count
+            attempts
         });
         // Add up to 50% of random jitter.
-        let wait = wait + wait / 200 * self.timers.rng.below(100);
-        self.timers.attempt = Some((now.after(wait), count.saturating_add(1)));
+        let delay = delay + delay / 200 * self.timers.rng.below(100);
+        self.timers.next_attempt = Some((now.after(delay), attempts.saturating_add(1)));
         // An unfit member lets the others try first. It campaigns after three attempts, because it
         // may be the only one that can win.
         let is_ready = self.has_written_all() && self.unwritten_since().is_none();
         if awaits_election {
-            let waited = count.checked_sub(1).map_or(Duration::ZERO, attempt_wait);
+            let waited = attempts.checked_sub(1).map_or(Duration::ZERO, backoff);
             self.await_election(waited, known_peers, now);
-        } else if self.is_voter() && has_majority && is_ready && (is_fit || count >= 3) {
+        } else if self.is_voter() && has_majority && is_ready && (is_fit || attempts >= 3) {
             self.campaign();
         }
-        if !awaits_election && (!self.is_voter() || count > 0) {
-            let me = self.me;
+        if !awaits_election && (!self.is_voter() || attempts > 0) {
+            let local_peer = self.local_peer;
             for peer in others
                 .iter()
-                .filter(|peer| **peer != me && known_peers.is_up(**peer))
+                .filter(|peer| **peer != local_peer && known_peers.is_up(**peer))
             {
                 self.send_join_request(*peer);
             }
@@ -269,22 +269,26 @@ impl Group {
     fn can_quiesce(&self, known_peers: &Peers) -> bool {
         let last = self.last().0;
         let raft = &self.node.raft;
-        let mut up = self
+        let mut live = self
             .members()
             .0
             .iter()
             .filter(|member| known_peers.is_up(member.peer));
-        let has_all = |id| raft.prs().get(id).is_some_and(|own| own.matched == last);
+        let has_all_entries = |id| {
+            raft.prs()
+                .get(id)
+                .is_some_and(|progress| progress.matched == last)
+        };
         self.can_propose()
             && self.committed() == last
-            && !self.has_open_reads()
-            && up.all(|member| has_all(member.id))
+            && !self.has_pending_reads()
+            && live.all(|member| has_all_entries(member.id))
             && self.is_majority(|voter| known_peers.is_up(voter.peer))
     }
 
     /// The next time at which [`Group::run_timers`] has work.
-    pub fn next_time(&self) -> Now {
-        match (self.leader(), self.timers.attempt) {
+    pub fn next_deadline(&self) -> Now {
+        match (self.leader(), self.timers.next_attempt) {
             (None, Some((at, _))) => at,
             (None, None) => Now::ZERO,
             (Some(_), _) if self.timers.is_quiescent => Now::NEVER,
@@ -294,6 +298,6 @@ impl Group {
 }
 
 /// The minimum delay between attempt `number` and the next attempt.
-fn attempt_wait(number: u32) -> Duration {
-    (ATTEMPT_WAIT_MIN * (1 << number.min(5))).min(ATTEMPT_WAIT_MAX)
+fn backoff(number: u32) -> Duration {
+    (BACKOFF_MIN * (1 << number.min(5))).min(BACKOFF_MAX)
 }

@@ -45,16 +45,16 @@ impl Witnesses {
         // A testimony from before the group continued is not final, because the member may have
         // received more entries afterwards.
         let is_final = testimony.term >= self.term;
-        let place = self.members.iter().position(|it| *it == testimony.member);
-        let place = place.filter(|_| is_final && testimony.last <= self.survivor);
-        place.map(|it| self.members.remove(it)).is_some()
+        let index = self.members.iter().position(|it| *it == testimony.member);
+        let index = index.filter(|_| is_final && testimony.last <= self.survivor);
+        index.map(|it| self.members.remove(it)).is_some()
     }
 }
 
 impl Testimony {
     /// The member's testimony about its current log. Returns `None` if the log may lack
     /// acknowledged entries.
-    pub fn of(group: &Group, term: u64) -> Option<Testimony> {
+    pub fn from_group(group: &Group, term: u64) -> Option<Testimony> {
         let (index, last_term) = group.last();
         let is_intact = !group.is_broken() && group.suspicion() <= Suspicion::Torn;
         is_intact.then(|| Testimony {
@@ -85,13 +85,13 @@ impl Group {
     /// Records the end of the log when the member learns of a later term. Pre-votes are ignored,
     /// because they carry a term that has not started.
     #[inline]
-    pub(super) fn note_later_term(&mut self, message: &Message) {
+    pub(super) fn record_later_term(&mut self, message: &Message) {
         use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse};
         if message.term > self.term()
             && message.msg_type != MsgRequestPreVote
             && (message.msg_type != MsgRequestPreVoteResponse || message.reject)
         {
-            self.evidence.testimony = Testimony::of(self, message.term).map(Box::new);
+            self.evidence.testimony = Testimony::from_group(self, message.term).map(Box::new);
         }
     }
 

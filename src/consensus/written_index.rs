@@ -16,14 +16,14 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub(super) struct WrittenIndex {
     /// The term in which the leader requests reports, or 0.
-    asked_in: u64,
+    requested_in_term: u64,
     /// The last entry for which this member requested reports.
-    asked_up_to: u64,
+    requested_up_to: u64,
     /// For each member, the term and index of its last report.
     reports: Vec<(u64, (u64, u64))>,
 
     /// The index and term of the last entry for which an immediate fsync was requested.
-    hurried: (u64, u64),
+    last_urgent_sync: (u64, u64),
 }
 
 /// In-flight limits for a member that reports early. Raft counts appends as in flight until they
@@ -33,23 +33,23 @@ const EARLY_IN_FLIGHT_MAX: usize = 256;
 const EARLY_IN_FLIGHT_BYTES: usize = 16 << 20;
 
 impl Group {
-    pub(super) fn wants_written(&self) -> bool {
-        self.written.asked_in == self.term()
+    pub(super) fn are_reports_requested(&self) -> bool {
+        self.written.requested_in_term == self.term()
     }
 
     /// Sets whether members report the leader's next entries before they sync them.
     #[inline]
-    pub(super) fn request_write_reports(&mut self, is_wanted: bool) {
-        if !is_wanted && !self.wants_written() {
+    pub(super) fn request_write_reports(&mut self, is_requested: bool) {
+        if !is_requested && !self.are_reports_requested() {
             return;
         }
-        self.written.asked_in = if is_wanted { self.term() } else { 0 };
-        self.written.asked_up_to = self.last().0;
-        for place in 0..self.members().0.len() {
-            let id = self.members().0[place].id;
-            let has_room = is_wanted
+        self.written.requested_in_term = if is_requested { self.term() } else { 0 };
+        self.written.requested_up_to = self.last().0;
+        for index in 0..self.members().0.len() {
+            let id = self.members().0[index].id;
+            let has_capacity = is_requested
                 && self.node.store().bytes_after(self.matched(id)) < EARLY_IN_FLIGHT_BYTES;
-            let max = if has_room {
+            let max = if has_capacity {
                 EARLY_IN_FLIGHT_MAX
             } else {
                 IN_FLIGHT_MAX
@@ -59,27 +59,27 @@ impl Group {
     }
 
     /// Records whether an append from the leader of `term` requests reports.
-    pub(super) fn set_reports_requested(&mut self, term: u64, is_wanted: bool) {
-        self.written.asked_in = if is_wanted { term } else { 0 };
+    pub(super) fn set_reports_requested(&mut self, term: u64, is_requested: bool) {
+        self.written.requested_in_term = if is_requested { term } else { 0 };
     }
 
     /// Requests an immediate fsync of this member's entries, because a read is waiting for it.
-    pub(super) fn hurry_flush(&mut self) {
+    pub(super) fn request_sync(&mut self) {
         let last = self.last();
-        if self.wants_written()
+        if self.are_reports_requested()
             && !self.has_written_all()
-            && last != self.written.hurried
+            && last != self.written.last_urgent_sync
             && let Some(log) = &mut self.raft_log
         {
-            self.written.hurried = last;
+            self.written.last_urgent_sync = last;
             log.append(self.node.store().last().0, false);
         }
     }
 
     /// Speeds up the commit of this follower's entries, for which a direct get is waiting. A read
     /// index request makes all members sync, and its response carries the commit index.
-    pub fn hurry_commit(&mut self, now: Now) {
-        if self.wants_written() && self.committed() < self.last().0 {
+    pub fn expedite_commit(&mut self, now: Now) {
+        if self.are_reports_requested() && self.committed() < self.last().0 {
             self.request_read_index(now);
         }
     }
@@ -107,7 +107,7 @@ impl Group {
             return;
         }
         let reports = &mut self.written.reports;
-        reports.retain(|(id, (own, _))| *id != from && *own == term);
+        reports.retain(|(id, (report_term, _))| *id != from && *report_term == term);
         reports.push((from, (term, index)));
         if from != self.identity().member {
             self.send_more(from);
@@ -133,7 +133,8 @@ impl Group {
     #[inline]
     pub(super) fn written_index(&self) -> u64 {
         // During a change of voters, it is unclear which majority counts.
-        if !self.wants_written() || !self.can_propose() || self.node.raft.has_pending_conf() {
+        if !self.are_reports_requested() || !self.can_propose() || self.node.raft.has_pending_conf()
+        {
             return self.committed();
         }
         let written = || {
@@ -146,8 +147,8 @@ impl Group {
                     .max(self.matched(voter.id))
             })
         };
-        let needed = majority(self.members().voters().count());
-        let has_majority = |index: &u64| written().filter(|it| it >= index).count() >= needed;
+        let quorum = majority(self.members().voters().count());
+        let has_majority = |index: &u64| written().filter(|it| it >= index).count() >= quorum;
         written()
             .filter(has_majority)
             .fold(self.committed(), u64::max)
@@ -156,10 +157,10 @@ impl Group {
     /// The last entry that a leader may acknowledge, or may have acknowledged, before it is
     /// committed.
     pub(super) fn last_early_entry(&self) -> u64 {
-        if self.wants_written() {
+        if self.are_reports_requested() {
             self.last().0
         } else {
-            self.written.asked_up_to.min(self.last().0)
+            self.written.requested_up_to.min(self.last().0)
         }
     }
 }

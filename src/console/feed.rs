@@ -10,22 +10,22 @@ use trunkline_base::clock::Now;
 use trunkline_monitor::context::{MonitorContext, WATCHERS_MAX};
 use trunkline_monitor::go_json::{Time, uptime};
 use trunkline_monitor::pages::index::heading;
-use trunkline_monitor::reply::{EVENTS, Refusal, Reply};
+use trunkline_monitor::reply::{EVENT_STREAM, Rejection, Reply};
 use trunkline_monitor::surveyor::ShardCounts;
 use trunkline_monitor::totals::Totals;
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_os::machine::usage;
 
-const EVERY: Duration = Duration::from_secs(1);
+const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts a stream of server-sent events, which runs until the browser disconnects or the server
 /// stops.
-pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
-    let Some(watcher) = context.watcher() else {
+pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Rejection> {
+    let Some(watcher) = context.add_watcher() else {
         let text = format!(
             "{WATCHERS_MAX} browsers are already showing this dashboard, which is the limit"
         );
-        return Err(Refusal::Unavailable(text));
+        return Err(Rejection::Unavailable(text));
     };
     // The channel holds one event, so a slow browser gets fewer events.
     let (sender, receiver) = channel(1);
@@ -33,25 +33,25 @@ pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
     tokio::task::spawn_local(async move {
         // Hold the slot, which counts toward `WATCHERS_MAX`, until this task ends.
         let _watcher = watcher;
-        while let Ok(shards) = context.surveyor.counts().await {
+        while let Ok(shards) = context.collector.counts().await {
             let context = context.current();
             if sender
-                .send(event(&Event::new(&context, &shards)))
+                .send(encode_event(&Event::new(&context, &shards)))
                 .await
                 .is_err()
             {
                 break;
             }
             // Sleep until the next event, but wake early if the browser disconnects.
-            let _ = timeout(EVERY, sender.closed()).await;
+            let _ = timeout(EVENT_INTERVAL, sender.closed()).await;
         }
     });
-    let mut reply = Reply::page(EVENTS, "retry: 2000\n\n");
-    reply.more = Some(receiver);
+    let mut reply = Reply::page(EVENT_STREAM, "retry: 2000\n\n");
+    reply.body_stream = Some(receiver);
     Ok(reply)
 }
 
-fn event(event: &Event<'_>) -> Bytes {
+fn encode_event(event: &Event<'_>) -> Bytes {
     // Serializing plain data cannot fail.
     let json = serde_json::to_string(event).unwrap_or_default();
     format!("data: {json}\n\n").into()
@@ -99,7 +99,7 @@ struct Shard {
     waited_us: Option<u64>,
     /// The number of event loop iterations.
     turns: u64,
-    /// Histogram bucket counts, see [`trunkline_base::histogram::Histogram::steps`].
+    /// Histogram bucket counts, see [`trunkline_base::histogram::Histogram::bounds`].
     turn_times: Vec<u64>,
     lane_times: Vec<u64>,
     /// The number of parcels (message batches for other shards) that are waiting because their lane
@@ -109,7 +109,7 @@ struct Shard {
 
 impl<'a> Event<'a> {
     fn new(context: &'a MonitorContext, counts: &[ShardCounts]) -> Event<'a> {
-        let totals = Totals::of(counts);
+        let totals = Totals::from_shards(counts);
         Event {
             now: Time(context.now()),
             server_id: &context.server_state.info.server_id,
@@ -118,17 +118,17 @@ impl<'a> Event<'a> {
             io: context.server_state.io.name(),
             uptime: uptime(context.server_state.clock.now().since(Now::ZERO)),
             lame_duck: totals.in_lame_duck,
-            cpu: context.load_percent(),
+            cpu: context.cpu_percent(),
             mem: usage::resident_bytes(),
             connections: totals.connections,
             connections_max: context.server_state.options.max_connections,
-            connected: totals.connected,
+            connected: totals.total_connections,
             subscriptions: totals.subscriptions,
             in_msgs: totals.all_received.messages,
             in_bytes: totals.all_received.bytes,
             out_msgs: totals.all_sent.messages,
             out_bytes: totals.all_sent.bytes,
-            slow_consumers: totals.slow.clients,
+            slow_consumers: totals.slow_consumers.clients,
             pending_max: context.server_state.options.max_pending,
             dropped: counts.iter().map(dropped).sum(),
             shards: counts
@@ -146,14 +146,16 @@ impl Shard {
         let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         Shard {
             connections: snapshot.connections,
-            moved: snapshot.tally.moved_away,
+            moved: snapshot.counters.moved_out,
             in_msgs: snapshot.routed.published.messages + snapshot.routed.from_links.messages,
             out_msgs: snapshot.routed.delivered.messages + snapshot.routed.to_links.messages,
-            busy_us: micros(shard.pulse.turn_times.sum()),
+            busy_us: micros(shard.pump_stats.turn_times.sum()),
             pinned: thread.is_pinned(),
-            waited_us: thread.scheduled().map(|scheduled| micros(scheduled.waited)),
-            turns: shard.pulse.turns,
-            turn_times: shard.pulse.turn_times.counts().to_vec(),
+            waited_us: thread
+                .sched_stats()
+                .map(|scheduled| micros(scheduled.wait_time)),
+            turns: shard.pump_stats.turns,
+            turn_times: shard.pump_stats.turn_times.counts().to_vec(),
             lane_times: shard.counts.lane_times.counts().to_vec(),
             waiting: shard.counts.lanes.iter().map(|lane| lane.waiting).sum(),
         }

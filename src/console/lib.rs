@@ -23,14 +23,16 @@ mod lists;
 mod page;
 mod summaries;
 
-use trunkline_monitor::pages::{Route, connz, done};
+use trunkline_monitor::pages::{Route, connz, ready_page};
 use trunkline_monitor::query::Query;
 
-pub use lists::{SUBJECT, part};
+pub use lists::{SUBJECT, handle_peer_request};
 
 /// The dynamic endpoints. The static files in `web` are listed separately.
 const PAGES: &[Route] = &[
-    ("/dashboard", |context, _| done(Ok(page::page(context)))),
+    ("/dashboard", |context, _| {
+        ready_page(Ok(page::page(context)))
+    }),
     ("/dashboard/accounts", |context, _| {
         Box::pin(summaries::lists::accounts(context))
     }),
@@ -47,7 +49,7 @@ const PAGES: &[Route] = &[
         Box::pin(summaries::edges::edges(context))
     }),
     ("/dashboard/events", |context, _| {
-        done(feed::events(context))
+        ready_page(feed::events(context))
     }),
     ("/dashboard/list", |context, query| {
         Box::pin(lists::list(context, query))
@@ -74,10 +76,10 @@ pub fn routes() -> Vec<Route> {
 /// The routes of the console's own port. The first route overrides the `/dashboard` entry in
 /// `PAGES` with a page that logs in on this port.
 pub fn own_port_routes() -> Vec<Route> {
-    let first: Route = ("/dashboard", |context, _| {
-        done(Ok(page::with_login(context)))
+    let index_route: Route = ("/dashboard", |context, _| {
+        ready_page(Ok(page::page_with_login(context)))
     });
-    [&[first], PAGES, page::FILES].concat()
+    [&[index_route], PAGES, page::FILES].concat()
 }
 
 /// Whether an endpoint needs a login, because it reveals clients or their subscriptions.

@@ -1,21 +1,21 @@
 //! `/dashboard`: serves the console's page, and its static files from `web`.
 
 use trunkline_monitor::context::MonitorContext;
-use trunkline_monitor::pages::index::{ICON, STYLE, escaped, heading};
-use trunkline_monitor::pages::{Route, done};
+use trunkline_monitor::pages::index::{ICON, STYLE, escape_html, heading};
+use trunkline_monitor::pages::{Route, ready_page};
 use trunkline_monitor::reply::{CSS, HTML, JAVASCRIPT, Reply, TEXT};
 
 macro_rules! files {
     ($($kind:ident: $($name:literal)*;)*) => {
         &[
             ("/dashboard/index.css", |_, _| {
-                done(Ok(Reply::page(CSS, STYLE)))
+                ready_page(Ok(Reply::page(CSS, STYLE)))
             }),
             ("/dashboard/troubles.md", |_, _| {
-                done(Ok(Reply::page(TEXT, include_str!("../../docs/reference/troubles.md"))))
+                ready_page(Ok(Reply::page(TEXT, include_str!("../../docs/reference/troubles.md"))))
             }),
             $($((concat!("/dashboard/", $name), |_, _| {
-                done(Ok(Reply::page($kind, include_str!(concat!("web/", $name)))))
+                ready_page(Ok(Reply::page($kind, include_str!(concat!("web/", $name)))))
             }),)*)*
         ]
     };
@@ -43,37 +43,42 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
     let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
     // Without an advertised address, the URL has only a port, and the page fills in the host that
     // it was loaded from.
-    let websocket = listener.map_or_else(String::new, |(listener, (_, port))| {
+    let websocket_url = listener.map_or_else(String::new, |(listener, (_, port))| {
         let scheme = if listener.tls.is_some() { "wss" } else { "ws" };
         match &listener.advertise {
             Some(address) => format!("{scheme}://{address}"),
             None => format!("{scheme}://:{port}"),
         }
     });
-    filled(context, &websocket, &context.index_path(), false)
+    render(context, &websocket_url, &context.index_path(), false)
 }
 
 /// The page as served on the console's own port, where it logs in at the address that the browser
 /// opened.
-pub(super) fn with_login(context: &MonitorContext) -> Reply {
+pub(super) fn page_with_login(context: &MonitorContext) -> Reply {
     let state = &context.server_state;
-    let takes_guests = !state.info.auth_required || state.options.no_auth_user.is_some();
-    filled(context, &context.link("/dashboard/nats"), "", takes_guests)
+    let allows_guests = !state.info.auth_required || state.options.no_auth_user.is_some();
+    render(
+        context,
+        &context.page_path("/dashboard/nats"),
+        "",
+        allows_guests,
+    )
 }
 
 /// Fills in the page template. `home` is the path of the monitoring pages, if this port has them.
-/// With `takes_guests`, the page logs in immediately without credentials.
-fn filled(context: &MonitorContext, websocket: &str, home: &str, takes_guests: bool) -> Reply {
+/// With `allows_guests`, the page logs in immediately without credentials.
+fn render(context: &MonitorContext, websocket_url: &str, home: &str, allows_guests: bool) -> Reply {
     let info = &context.server_state.info;
-    let own_port = context.server_state.console_url.as_deref();
+    let console_url = context.server_state.console_url.as_deref();
     // Substitute the server's name last, because it may itself look like a placeholder.
     let page = include_str!("web/page.html")
-        .replace("{guests}", &takes_guests.to_string())
-        .replace("{console}", &escaped(own_port.unwrap_or_default()))
-        .replace("{websocket}", &escaped(websocket))
-        .replace("{base}", &escaped(&context.link("")))
-        .replace("{home}", &escaped(home))
+        .replace("{guests}", &allows_guests.to_string())
+        .replace("{console}", &escape_html(console_url.unwrap_or_default()))
+        .replace("{websocket}", &escape_html(websocket_url))
+        .replace("{base}", &escape_html(&context.page_path("")))
+        .replace("{home}", &escape_html(home))
         .replace("{icon}", ICON)
-        .replace("{name}", &escaped(&heading(info)));
+        .replace("{name}", &escape_html(&heading(info)));
     Reply::page(HTML, page)
 }

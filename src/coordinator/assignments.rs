@@ -25,7 +25,7 @@ use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages::{Base64Bytes, HostCommand, StatusUpdate};
-use trunkline_jetstream::cluster::{Assignment, BEAT_EVERY, Phase};
+use trunkline_jetstream::cluster::{Assignment, HEARTBEAT_INTERVAL, Phase};
 
 #[derive(Debug, Default)]
 pub(super) struct LocalAssignments {
@@ -33,11 +33,11 @@ pub(super) struct LocalAssignments {
     /// The hosted streams, by number.
     hosted: BTreeMap<u64, Hosted>,
     /// Streams whose accounts are not available on this server.
-    unplaced: BTreeSet<u64>,
+    awaiting_account: BTreeSet<u64>,
     /// Streams to reconcile: `due` now, and `deferred` with the next heartbeat.
     due: BTreeSet<u64>,
-    pending: BTreeSet<u64>,
-    pending_at: Option<Now>,
+    deferred: BTreeSet<u64>,
+    deferred_until: Option<Now>,
     /// Updates to send to the meta leader.
     updates: Vec<StatusUpdate>,
 }
@@ -49,7 +49,7 @@ struct Hosted {
     assignment: Arc<Assignment>,
     is_being_removed: bool,
     /// Removing the stream sets its files aside instead of deleting them.
-    is_kept: bool,
+    keep_files: bool,
 }
 
 /// Reconciles the local assignments with the catalog.
@@ -63,9 +63,9 @@ pub(super) struct Reconciler<'a> {
 }
 
 /// Maximum number of streams reconciled in one slice (one call of `Reconciler::run`).
-const STREAMS_A_SLICE: usize = 128;
+const STREAMS_PER_SLICE: usize = 128;
 /// Maximum number of definition changes sent to hosts in one slice.
-const CHANGES_A_SLICE: usize = 1024;
+const CHANGES_PER_SLICE: usize = 1024;
 
 impl LocalAssignments {
     pub(super) fn new(found: FoundStreams) -> LocalAssignments {
@@ -76,50 +76,51 @@ impl LocalAssignments {
     }
 
     pub(super) fn retry_accounts(&mut self) {
-        self.due.append(&mut self.unplaced);
+        self.due.append(&mut self.awaiting_account);
     }
 
     /// Schedules the left-out streams (found, but not run) for reconciliation. The catalog may have
     /// declined to adopt one, or revoked such a decision.
-    pub(super) fn review_left_out(&mut self) {
+    pub(super) fn schedule_left_out(&mut self) {
         self.due.extend(self.found.left_out());
     }
 
     /// Schedules every local stream for reconciliation, after the catalog has caught up.
-    pub(super) fn review_all(&mut self) {
+    pub(super) fn schedule_all(&mut self) {
         self.due
             .extend(self.found.numbers().chain(self.hosted.keys().copied()));
     }
 
-    fn review_later(&mut self, number: u64, now: Now) {
-        self.pending.insert(number);
-        self.pending_at.get_or_insert_with(|| now.after(BEAT_EVERY));
+    fn schedule_later(&mut self, number: u64, now: Now) {
+        self.deferred.insert(number);
+        self.deferred_until
+            .get_or_insert_with(|| now.after(HEARTBEAT_INTERVAL));
     }
 
     /// Schedules a stream for reconciliation, after a host or the coordinator has removed its
     /// files.
-    pub(super) fn review(&mut self, number: u64) {
+    pub(super) fn schedule(&mut self, number: u64) {
         self.due.insert(number);
     }
 
     /// Handles a host's report that it is ready to set a stream's files aside.
-    pub(super) fn handle_kept(&mut self, number: u64) {
+    pub(super) fn handle_ready_to_keep(&mut self, number: u64) {
         if let Some(hosted) = self.hosted.get_mut(&number) {
-            hosted.is_kept = true;
-            self.review(number);
+            hosted.keep_files = true;
+            self.schedule(number);
         }
     }
 
     /// Handles a host's report that it has removed all files of a stream.
     pub(super) fn handle_removal(&mut self, number: u64, hosts: &mut Hosts) {
         if let Some(hosted) = self.hosted.remove(&number) {
-            hosts.remove_stream(hosted.host);
+            hosts.uncount_stream(hosted.host);
         }
-        self.review(number);
+        self.schedule(number);
     }
 
     /// A stream's host, and the name of its account.
-    pub(super) fn place_of(&self, number: u64) -> Option<(HostId, &str)> {
+    pub(super) fn host_and_account(&self, number: u64) -> Option<(HostId, &str)> {
         let hosted = self.hosted.get(&number)?;
         Some((hosted.host, &hosted.assignment.account))
     }
@@ -129,7 +130,7 @@ impl LocalAssignments {
         let hosted = self.hosted.get_mut(&number);
         let hosted = hosted.expect("no stream is removed while it moves");
         hosts.count_stream(host);
-        hosts.remove_stream(std::mem::replace(&mut hosted.host, host));
+        hosts.uncount_stream(std::mem::replace(&mut hosted.host, host));
     }
 
     pub(super) fn push_update(&mut self, update: StatusUpdate) {
@@ -140,23 +141,28 @@ impl LocalAssignments {
         std::mem::take(&mut self.updates)
     }
 
-    pub(super) fn has_streams_of_cluster(&self) -> bool {
-        !self.hosted.is_empty() || self.found.has_streams_of_cluster()
+    pub(super) fn has_clustered_streams(&self) -> bool {
+        !self.hosted.is_empty() || self.found.has_clustered_streams()
     }
 
     /// The account and name of each stream that should run here but does not yet.
-    pub(super) fn unplaced(&self, catalog: Option<&Catalog>, me: Peer) -> Vec<(String, String)> {
-        let numbers = self.unplaced.iter().chain(&self.due);
+    pub(super) fn unplaced(
+        &self,
+        catalog: Option<&Catalog>,
+        local_peer: Peer,
+    ) -> Vec<(String, String)> {
+        let numbers = self.awaiting_account.iter().chain(&self.due);
         let streams = numbers.filter_map(|number| catalog?.streams.get(number));
-        let streams =
-            streams.filter(|it| it.is_active_on(me) && !self.hosted.contains_key(&it.number));
+        let streams = streams.filter(|stream| {
+            stream.is_active_on(local_peer) && !self.hosted.contains_key(&stream.number)
+        });
         let offered = self
             .found
             .undecided()
-            .filter(|it| !self.unplaced.contains(&it.number));
+            .filter(|stream| !self.awaiting_account.contains(&stream.number));
         streams
-            .map(|it| (it.account.clone(), it.name().to_owned()))
-            .chain(offered.map(|it| (it.account.clone(), it.stream.clone())))
+            .map(|stream| (stream.account.clone(), stream.name().to_owned()))
+            .chain(offered.map(|stream| (stream.account.clone(), stream.stream.clone())))
             .take(1024)
             .collect()
     }
@@ -166,26 +172,26 @@ impl Reconciler<'_> {
     /// Runs one slice of reconciliation.
     pub(super) fn run(&mut self, network: &mut dyn Network) {
         let now = self.context.time.now;
-        let me = self.context.known_peers.me;
+        let local_peer = self.context.known_peers.me;
         let changed = std::mem::take(&mut self.catalog.changed);
         self.usage.handle_catalog_changes(&changed, self.catalog);
-        if self.local.pending_at.take_if(|at| *at <= now).is_some() {
-            self.local.due.append(&mut self.local.pending);
+        if self.local.deferred_until.take_if(|at| *at <= now).is_some() {
+            self.local.due.append(&mut self.local.deferred);
         }
         // Handle deletions first, so that a name is free before a new stream takes it.
-        let is_gone = |number: &u64| {
+        let is_removed = |number: &u64| {
             !self
                 .catalog
                 .streams
                 .get(number)
-                .is_some_and(|it| it.is_active_on(me))
+                .is_some_and(|entry| entry.is_active_on(local_peer))
         };
-        let (gone, others): (Vec<u64>, Vec<u64>) = changed.into_iter().partition(is_gone);
-        self.local.due.extend(others);
-        for number in gone {
+        let (removed, remaining): (Vec<u64>, Vec<u64>) = changed.into_iter().partition(is_removed);
+        self.local.due.extend(remaining);
+        for number in removed {
             self.reconcile(number, network);
         }
-        for _ in 0..STREAMS_A_SLICE {
+        for _ in 0..STREAMS_PER_SLICE {
             let Some(number) = self.local.due.pop_first() else {
                 break;
             };
@@ -199,16 +205,16 @@ impl Reconciler<'_> {
     fn reconcile(&mut self, number: u64, network: &mut dyn Network) {
         let local = &mut *self.local;
         let context = &mut *self.context;
-        let me = context.known_peers.me;
+        let local_peer = context.known_peers.me;
         let now = context.time.now;
         let stream = self.catalog.streams.get(&number).cloned();
         let hosted = local.hosted.get_mut(&number);
-        let was_unplaced = local.unplaced.remove(&number);
-        debug_assert!(hosted.is_none() || !was_unplaced && !local.found.contains(number));
-        let Some(stream) = stream.filter(|stream| stream.holders.contains(&me)) else {
+        let was_awaiting_account = local.awaiting_account.remove(&number);
+        debug_assert!(hosted.is_none() || !was_awaiting_account && !local.found.contains(number));
+        let Some(stream) = stream.filter(|stream| stream.holders.contains(&local_peer)) else {
             // The catalog does not list this server as a holder of the stream, so this server must
             // not interfere with it.
-            if let Some(hosted) = hosted.filter(|it| !it.is_being_removed) {
+            if let Some(hosted) = hosted.filter(|entry| !entry.is_being_removed) {
                 context
                     .outbox
                     .send_to_host(hosted.host, HostCommand::Abandon(number));
@@ -216,21 +222,22 @@ impl Reconciler<'_> {
             }
             if let Some(update) = local.found.offer(number, self.catalog, context) {
                 local.updates.push(update);
-                local.review_later(number, now);
+                local.schedule_later(number, now);
             }
             return;
         };
         local.found.mark_placed(number);
         if self.removals.is_removing(number)
-            || hosted.as_ref().is_some_and(|it| it.is_being_removed)
+            || hosted.as_ref().is_some_and(|entry| entry.is_being_removed)
         {
             return;
         }
         // Before the files are set aside, a host must run the stream to apply all entries of its
         // Raft log to them.
-        let must_be_kept = stream.has_bypassed(me)
-            && (hosted.as_ref()).map_or_else(|| local.found.contains(number), |it| !it.is_kept);
-        if stream.is_active_on(me) || must_be_kept {
+        let must_keep_files = stream.has_bypassed(local_peer)
+            && (hosted.as_ref())
+                .map_or_else(|| local.found.contains(number), |entry| !entry.keep_files);
+        if stream.is_active_on(local_peer) || must_keep_files {
             return self.assign(stream, network);
         }
         if let Some(hosted) = hosted {
@@ -243,7 +250,7 @@ impl Reconciler<'_> {
             self.removals.remove_found(found);
         } else {
             local.updates.push(StatusUpdate::Gone(number));
-            local.review_later(number, now);
+            local.schedule_later(number, now);
         }
     }
 
@@ -256,11 +263,11 @@ impl Reconciler<'_> {
             }
             None => {
                 let Some(account) = network.account(&stream.account) else {
-                    self.local.unplaced.insert(number);
+                    self.local.awaiting_account.insert(number);
                     return;
                 };
                 let host = self.hosts.add_stream(account, &stream, self.context);
-                self.context.learn_account(&stream.account, account);
+                self.context.register_account(&stream.account, account);
                 self.usage.watch(host, &stream.account);
                 host
             }
@@ -269,7 +276,7 @@ impl Reconciler<'_> {
             host,
             assignment: Arc::clone(&stream),
             is_being_removed: false,
-            is_kept: false,
+            keep_files: false,
         };
         self.local.hosted.insert(number, hosted);
         let capacity = self.hosts.capacity(host.0);
@@ -284,24 +291,27 @@ impl Reconciler<'_> {
 
     /// Sends all consumer definitions of a stream to its host.
     fn send_all_definitions(&mut self, host: HostId, number: u64) {
-        let all = definitions::of_stream(&self.catalog.log, number);
-        let all = all.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
+        let entries = definitions::for_stream(&self.catalog.log, number);
+        let entries = entries.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
         self.context
             .outbox
-            .send_to_host(host, HostCommand::Definitions(number, all.collect()));
+            .send_to_host(host, HostCommand::Definitions(number, entries.collect()));
     }
 
     /// Sends one slice of the changed definitions to the local hosts.
     fn send_changed_definitions(&mut self) {
-        for _ in 0..CHANGES_A_SLICE {
+        for _ in 0..CHANGES_PER_SLICE {
             let Some((number, name)) = self.catalog.definitions.changed.pop_first() else {
                 return;
             };
-            self.usage.note_consumer_change(number);
+            self.usage.record_consumer_change(number);
             if let Some(hosted) = self.local.hosted.get(&number) {
-                let new = definitions::get(&self.catalog.log, number, &name);
-                let command =
-                    HostCommand::Definition(number, name, new.map(|it| Base64Bytes(it.to_vec())));
+                let definition = definitions::get(&self.catalog.log, number, &name);
+                let command = HostCommand::Definition(
+                    number,
+                    name,
+                    definition.map(|entry| Base64Bytes(entry.to_vec())),
+                );
                 self.context.outbox.send_to_host(hosted.host, command);
             }
         }

@@ -18,7 +18,7 @@ use trunkline_consensus::Peer;
 use trunkline_consensus::replica::StateMachine;
 use trunkline_jetstream::catalog::{Claims, reservation};
 use trunkline_jetstream::cluster::{Assignment, Phase, messages, storage_index};
-use trunkline_log::{Change, Forgotten, Log};
+use trunkline_log::{Change, Log, RemovalProgress};
 
 #[derive(Debug)]
 pub(super) struct Catalog {
@@ -36,7 +36,7 @@ pub(super) struct Catalog {
     pub(super) have_servers_changed: bool,
     pub(super) definitions: Definitions,
     /// The number of MQTT session store streams beyond the first of each account.
-    pub(super) further_session_stores: usize,
+    pub(super) extra_session_stores: usize,
     /// States that this version cannot read.
     pub(super) unreadable: BTreeSet<Box<[u8]>>,
 }
@@ -74,7 +74,7 @@ pub(super) struct Load {
     pub(super) streams: u64,
     pub(super) replicated: u64,
     /// The number of streams for which it is the preferred leader.
-    pub(super) first: u64,
+    pub(super) preferred_leader: u64,
     /// Reserved bytes in memory and in files.
     pub(super) reserved: [u64; 2],
 }
@@ -94,10 +94,10 @@ impl CatalogChangeSet {
     }
 
     pub(super) fn put(&mut self, stream: Assignment) {
-        let is_within = |some: &[Peer], all: &[Peer]| some.iter().all(|it| all.contains(it));
-        debug_assert!(is_within(&stream.wanted, &stream.active));
+        let is_subset = |subset: &[Peer], all: &[Peer]| subset.iter().all(|it| all.contains(it));
+        debug_assert!(is_subset(&stream.wanted, &stream.active));
         // The holders (servers with files) of a deleted stream are removed one by one.
-        debug_assert!(stream.phase == Phase::Deleted || is_within(&stream.active, &stream.holders));
+        debug_assert!(stream.phase == Phase::Deleted || is_subset(&stream.active, &stream.holders));
         self.streams.insert(stream.number, stream);
     }
 
@@ -106,7 +106,7 @@ impl CatalogChangeSet {
         for (peer, record) in &self.servers {
             Change::PutState(
                 format!("n{:x}", peer.0).as_bytes(),
-                &messages::write(record),
+                &messages::encode(record),
             )
             .write(&mut out);
         }
@@ -115,7 +115,7 @@ impl CatalogChangeSet {
             if stream.phase == Phase::Deleted && stream.holders.is_empty() {
                 Change::RemoveState(name.as_bytes()).write(&mut out)
             } else {
-                Change::PutState(name.as_bytes(), &messages::write(stream)).write(&mut out)
+                Change::PutState(name.as_bytes(), &messages::encode(stream)).write(&mut out)
             }
         }
         for (name, value) in &self.definitions {
@@ -129,7 +129,7 @@ impl CatalogChangeSet {
 }
 
 /// Parses the name of a state that holds a server record.
-pub(super) fn server_named(state: &[u8]) -> Option<Peer> {
+pub(super) fn parse_server_state(state: &[u8]) -> Option<Peer> {
     let number = std::str::from_utf8(state.strip_prefix(b"n")?).ok()?;
     u64::from_str_radix(number, 16).ok().map(Peer)
 }
@@ -139,19 +139,19 @@ impl StateMachine for Catalog {
         &mut self.log
     }
 
-    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+    fn apply(&mut self, change: &Change<'_>) -> RemovalProgress {
         let (name, value) = match *change {
             // The catalog does not record its own data loss. Streams that it has lost are reported
             // as left out (found on disk, but not run) instead.
-            Change::PutState(trunkline_log::LOSS_STATE, _) => return Forgotten::All,
+            Change::PutState(trunkline_log::PENDING_LOSS_STATE, _) => return RemovalProgress::Done,
             Change::PutState(name, value) => (name, Some(value)),
             Change::RemoveState(name) => (name, None),
-            _ => return Forgotten::All,
+            _ => return RemovalProgress::Done,
         };
-        self.set(name, value);
-        let forgotten = self.log.apply(change);
-        self.definitions.follow(&self.log, name);
-        forgotten
+        self.set_state(name, value);
+        let progress = self.log.apply(change);
+        self.definitions.handle_state_change(&self.log, name);
+        progress
     }
 }
 
@@ -168,12 +168,12 @@ impl Catalog {
             changed: BTreeSet::new(),
             have_servers_changed: false,
             definitions: Definitions::default(),
-            further_session_stores: 0,
+            extra_session_stores: 0,
             unreadable: BTreeSet::new(),
         };
         for (name, state) in &states {
-            catalog.set(name, Some(&state.value));
-            catalog.definitions.follow(&catalog.log, name);
+            catalog.set_state(name, Some(&state.value));
+            catalog.definitions.handle_state_change(&catalog.log, name);
         }
         // No changes need to be sent, because a stream's host receives all its consumer definitions
         // with the assignment.
@@ -183,44 +183,44 @@ impl Catalog {
 
     /// Checks that no stream of the account claims any of `subjects`, ignoring the claims in
     /// `own_subjects`.
-    pub(super) fn are_free(
+    pub(super) fn check_subjects_free(
         &mut self,
         account: &str,
         subjects: &[String],
-        own: &[String],
+        own_subjects: &[String],
         comparison: Comparison<'_>,
     ) -> Result<(), ApiError> {
         let Some(account) = self.accounts.get_mut(account) else {
             return Ok(());
         };
         // Try to add the claims, then undo every change.
-        account.claims.remove(own);
+        account.claims.remove(own_subjects);
         let result = account.claims.add(subjects, comparison);
         if result.is_ok() {
             account.claims.remove(subjects);
         }
-        account.claims.put_back(own);
+        account.claims.restore(own_subjects);
         result
     }
 
     /// The stream with this name, unless it is deleted.
-    pub(super) fn named(&self, account: &str, name: &str) -> Option<&Arc<Assignment>> {
+    pub(super) fn stream_by_name(&self, account: &str, name: &str) -> Option<&Arc<Assignment>> {
         self.streams
             .get(self.accounts.get(account)?.names.get(name)?)
     }
 
     /// The mirrors of a stream, up to the number that a response lists.
     pub(super) fn mirrors_of(&self, stream: &Assignment) -> Vec<Arc<Assignment>> {
-        const SHOWN_MAX: usize = 256;
+        const MAX_LISTED: usize = 256;
         let account = self.accounts.get(&stream.account);
         let mirrors = account.and_then(|account| account.mirrors.get(stream.name()));
         let names = mirrors.into_iter().flatten();
-        let mirrors = names.filter_map(|name| self.named(&stream.account, name));
-        mirrors.take(SHOWN_MAX).cloned().collect()
+        let mirrors = names.filter_map(|name| self.stream_by_name(&stream.account, name));
+        mirrors.take(MAX_LISTED).cloned().collect()
     }
 
     /// The streams of an account, ordered by name.
-    pub(super) fn of_account(
+    pub(super) fn account_streams(
         &self,
         account: &str,
     ) -> impl Iterator<Item = &Arc<Assignment>> + Clone {
@@ -228,18 +228,18 @@ impl Catalog {
             .accounts
             .get(account)
             .into_iter()
-            .flat_map(|own| own.names.values());
+            .flat_map(|entry| entry.names.values());
         numbers.filter_map(|number| self.streams.get(number))
     }
 
-    fn set(&mut self, name: &[u8], value: Option<&[u8]>) {
+    fn set_state(&mut self, name: &[u8], value: Option<&[u8]>) {
         let number = std::str::from_utf8(name.get(1..).unwrap_or_default()).ok();
         let Some(number) = number.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
             return;
         };
         self.unreadable.remove(name);
-        let is_read = match name[0] {
-            b's' => match value.map(messages::read::<Assignment>) {
+        let is_readable = match name[0] {
+            b's' => match value.map(messages::decode::<Assignment>) {
                 // The state has a value, but it cannot be decoded.
                 Some(None) => false,
                 new => {
@@ -247,37 +247,37 @@ impl Catalog {
                     true
                 }
             },
-            b'n' => value.and_then(messages::read).is_some_and(|record| {
+            b'n' => value.and_then(messages::decode).is_some_and(|record| {
                 self.servers.insert(Peer(number), record);
                 self.have_servers_changed = true;
                 true
             }),
             _ => true,
         };
-        if !is_read {
+        if !is_readable {
             self.unreadable.insert(name.into());
         }
     }
 
     fn set_stream(&mut self, number: u64, new: Option<Assignment>) {
         if let Some(old) = self.streams.remove(&number) {
-            self.count(&old, false);
+            self.update_indexes(&old, false);
         }
         if let Some(new) = new {
-            self.count(&new, true);
+            self.update_indexes(&new, true);
             self.streams.insert(number, Arc::new(new));
         }
         self.changed.insert(number);
     }
 
     /// Adds a stream to the derived indexes, or removes it.
-    fn count(&mut self, stream: &Assignment, is_added: bool) {
+    fn update_indexes(&mut self, stream: &Assignment, is_added: bool) {
         if stream.phase == Phase::Deleted {
             return;
         }
         match extra_store_index(stream.name()) {
-            Some(_) if is_added => self.further_session_stores += 1,
-            Some(_) => self.further_session_stores -= 1,
+            Some(_) if is_added => self.extra_session_stores += 1,
+            Some(_) => self.extra_session_stores -= 1,
             None => {}
         }
         let account = self.accounts.entry(stream.account.clone()).or_default();
@@ -304,7 +304,7 @@ impl Catalog {
             account
                 .names
                 .insert(stream.name().to_owned(), stream.number);
-            account.claims.put_back(&subjects);
+            account.claims.restore(&subjects);
             self.unfounded.extend(stream.founder.map(|_| stream.number));
         } else {
             // A snapshot may deliver a new stream before the deletion of an old one with the same
@@ -315,19 +315,19 @@ impl Catalog {
             account.claims.remove(&subjects);
             self.unfounded.remove(&stream.number);
         }
-        let change = |sum: &mut u64, by: u64| {
+        let adjust_total = |sum: &mut u64, amount: u64| {
             if is_added {
-                *sum = sum.saturating_add(by);
+                *sum = sum.saturating_add(amount);
             } else {
-                *sum = sum.saturating_sub(by);
+                *sum = sum.saturating_sub(amount);
             }
         };
-        for (place, peer) in stream.wanted.iter().enumerate() {
+        for (position, peer) in stream.wanted.iter().enumerate() {
             let load = self.loads.entry(*peer).or_default();
-            change(&mut load.streams, 1);
-            change(&mut load.replicated, u64::from(stream.replicas() > 1));
-            change(&mut load.first, u64::from(place == 0));
-            change(
+            adjust_total(&mut load.streams, 1);
+            adjust_total(&mut load.replicated, u64::from(stream.replicas() > 1));
+            adjust_total(&mut load.preferred_leader, u64::from(position == 0));
+            adjust_total(
                 &mut load.reserved[storage_index(stream.config.storage)],
                 reservation(&stream.config),
             );

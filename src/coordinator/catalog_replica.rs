@@ -19,11 +19,11 @@ use trunkline_jetstream::cluster::replica_report::ReplicaView;
 use trunkline_jetstream::cluster::report::{CatalogReport, ServerReport, StrandedReport};
 use trunkline_jetstream::cluster::subjects;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Applied, Log, StreamDirectory};
 
 /// Maximum number of subjects reported to the monitor for a stream that has no live server.
-const SUBJECTS_REPORTED: usize = 8;
+const MAX_REPORTED_SUBJECTS: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct CatalogReplica {
@@ -72,7 +72,7 @@ impl CatalogReplica {
             index: u64::from(!founders.0.is_empty()),
             erased_at: 0,
         };
-        log.replicate(applied, None);
+        log.start_replication(applied, None);
         let group = Group::new(
             identity,
             context.known_peers.me,
@@ -85,7 +85,7 @@ impl CatalogReplica {
 
     pub(super) fn remove_files(mut self, removals: &mut Removals) {
         if self.group().has_forked() {
-            self.catalog.log.keep_files();
+            self.catalog.log.quarantine_on_delete();
         }
         if let Some(raft_log) = self.replica.group.raft_log.take() {
             removals.remove_raft_log(CATALOG, raft_log);
@@ -114,18 +114,19 @@ impl CatalogReplica {
 
     /// The servers that should be in the meta group. A removed server stays while it is up and
     /// holds streams, so that it learns where they move.
-    fn wanted_servers(&self, known_peers: &Peers) -> Vec<Peer> {
+    fn target_members(&self, known_peers: &Peers) -> Vec<Peer> {
         let catalog = &self.catalog;
-        let holds = |peer: Peer| {
+        let holds_streams = |peer: Peer| {
             catalog
                 .streams
                 .values()
-                .any(|it| it.holders.contains(&peer))
+                .any(|entry| entry.holders.contains(&peer))
         };
         let records = catalog.servers.iter();
-        let wanted = records
-            .filter(|(peer, it)| !it.is_removed || known_peers.is_up(**peer) && holds(**peer));
-        wanted.map(|(peer, _)| *peer).collect()
+        let members = records.filter(|(peer, entry)| {
+            !entry.is_removed || known_peers.is_up(**peer) && holds_streams(**peer)
+        });
+        members.map(|(peer, _)| *peer).collect()
     }
 
     /// Applies committed entries, and sends snapshots. Returns whether the server records have
@@ -134,42 +135,44 @@ impl CatalogReplica {
         let CatalogReplica { catalog, replica } = self;
         let now = context.time.now;
         replica.group.advance(now);
-        let mut rest = replica.follow(catalog, now);
-        rest = rest.or(replica.send_snapshots(catalog, &context.known_peers, now));
-        if let Some(name) = catalog.log.upkeep().outdated_state() {
+        let mut progress = replica.run_follower(catalog, now);
+        progress = progress.or(replica.send_snapshots(catalog, &context.known_peers, now));
+        if let Some(name) = catalog.log.maintenance().outdated_state() {
             catalog.log.rewrite_state(&name);
-            rest = Rest::More;
+            progress = SliceStatus::More;
         }
         catalog.log.meter.take();
-        context.has_work |= rest == Rest::More || catalog.have_servers_changed;
+        context.has_work |= progress == SliceStatus::More || catalog.have_servers_changed;
         std::mem::take(&mut catalog.have_servers_changed)
     }
 
     /// Keeps the group's membership in sync with the server records. A leader that is leaving,
     /// stopping or has a bad disk transfers leadership.
     pub(super) fn change_membership(&mut self, known_peers: &Peers, now: Now) {
-        let wanted = self.wanted_servers(known_peers);
+        let target_members = self.target_members(known_peers);
         let CatalogReplica { catalog, replica } = self;
         // A catalog with unapplied entries may be missing servers.
-        let must_go = !catalog.servers.is_empty()
+        let must_leave = !catalog.servers.is_empty()
             && catalog.log.applied().index >= replica.group.committed()
-            && replica.group.change_membership(&wanted, known_peers, now)
-                == MembershipChange::MustHandOver;
+            && replica
+                .group
+                .change_membership(&target_members, known_peers, now)
+                == MembershipChange::MustTransferLeadership;
         let is_unfit = !known_peers.can_lead(known_peers.me)
             || replica.group.has_slower_disk(known_peers, now)
             || replica.has_fault(Some(&catalog.log));
         if replica.group.can_propose()
-            && (must_go || is_unfit)
-            && let Some(next) = replica
+            && (must_leave || is_unfit)
+            && let Some(successor) = replica
                 .group
-                .successor(known_peers, now, |peer| wanted.contains(&peer))
+                .successor(known_peers, now, |peer| target_members.contains(&peer))
         {
-            let why = if must_go {
+            let reason = if must_leave {
                 "this server is leaving the group"
             } else {
                 "this server is stopping, or its disk is full, slow or failing"
             };
-            replica.group.transfer(next.id, why, now);
+            replica.group.transfer_leadership(successor.id, reason, now);
         }
     }
 
@@ -178,7 +181,7 @@ impl CatalogReplica {
     pub(super) fn send_frames(&mut self, context: &mut Context) {
         let CatalogReplica { catalog, replica } = self;
         let others: Vec<Peer> = context.known_peers.servers.keys().copied().collect();
-        replica.finish(
+        replica.finish_turn(
             Some(&catalog.log),
             &context.known_peers,
             &others,
@@ -207,7 +210,7 @@ impl CatalogReplica {
 
     /// Describes the meta group for the API.
     pub(super) fn describe(&self, known_peers: &Peers, now: Now) -> api::Cluster {
-        let servers = self.wanted_servers(known_peers);
+        let servers = self.target_members(known_peers);
         ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, known_peers, now)
     }
 
@@ -226,38 +229,46 @@ impl CatalogReplica {
         report.leader_peer = replica
             .group
             .leader()
-            .map(|it| it.to_string())
+            .map(|item| item.to_string())
             .unwrap_or_default();
         report.group =
             Some(ReplicaView(replica).report(name, applied, leader_since, known_peers, now));
-        let shown = |peer: &Peer| ServerReport {
+        let server_report = |peer: &Peer| ServerReport {
             name: known_peers.name(*peer),
             peer: peer.to_string(),
             is_up: known_peers.is_up(*peer),
         };
-        report.servers = self.wanted_servers(known_peers).iter().map(shown).collect();
+        report.servers = self
+            .target_members(known_peers)
+            .iter()
+            .map(server_report)
+            .collect();
         if report.servers.iter().any(|server| !server.is_up) {
-            let all = catalog.streams.values().filter(|it| !it.active.is_empty());
-            let stranded = all.filter(|it| !it.active.iter().any(|peer| known_peers.is_up(*peer)));
-            report.stranded = stranded
-                .map(|it| StrandedReport {
-                    account: it.account.clone(),
-                    stream: it.config.name.clone(),
-                    servers: it
+            let active_streams = catalog
+                .streams
+                .values()
+                .filter(|item| !item.active.is_empty());
+            let stranded = active_streams
+                .filter(|item| !item.active.iter().any(|peer| known_peers.is_up(*peer)));
+            report.stranded_streams = stranded
+                .map(|item| StrandedReport {
+                    account: item.account.clone(),
+                    stream: item.config.name.clone(),
+                    servers: item
                         .active
                         .iter()
                         .map(|peer| known_peers.name(*peer))
                         .collect(),
-                    subjects: it
+                    subjects: item
                         .config
                         .subjects
                         .iter()
-                        .take(SUBJECTS_REPORTED)
+                        .take(MAX_REPORTED_SUBJECTS)
                         .cloned()
                         .collect(),
-                    storage: it.config.storage,
-                    retention: it.config.retention,
-                    replicas: it.replicas(),
+                    storage: item.config.storage,
+                    retention: item.config.retention,
+                    replicas: item.replicas(),
                 })
                 .collect();
         }

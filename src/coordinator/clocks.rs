@@ -20,7 +20,7 @@ use trunkline_jetstream::consumer::Moment;
 const TOLERANCE: Duration = Duration::from_secs(2);
 /// Maximum decrease of a clock estimate per heartbeat. A heartbeat can arrive late, but never
 /// early.
-const DRIFT_A_BEAT: Duration = Duration::from_micros(250);
+const MAX_DRIFT_PER_HEARTBEAT: Duration = Duration::from_micros(250);
 /// A server that has adopted another server's clock ignores changes in the estimate of that clock
 /// that are smaller than this.
 const JITTER: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const JITTER: Duration = Duration::from_millis(100);
 /// A reading of a server's own clock, as sent in its heartbeats.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Reading {
+pub(super) struct ClockReading {
     /// Nanoseconds since the Unix epoch: now, and at the origin of the monotonic clock. `origin`
     /// only changes on a clock step or a restart.
     time: u64,
@@ -39,57 +39,58 @@ pub(super) struct Reading {
 
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
-    own: WallClock,
+    local: WallClock,
     is_confirmed: bool,
     /// Each other server's last reading, and the estimate of its clock. Servers that are down still
     /// count. Otherwise a wrong clock would prevail as soon as its server was partitioned.
-    others: BTreeMap<Peer, (Reading, WallClock)>,
+    peers: BTreeMap<Peer, (ClockReading, WallClock)>,
     /// The median clock, while the local clock is far from it.
     adopted: Option<WallClock>,
 }
 
 impl Clocks {
     /// Updates the local clock. Returns whether it was stepped.
-    pub(super) fn set_own(&mut self, time: Moment) -> bool {
-        let before = std::mem::replace(&mut self.own, time.clock());
-        self.is_confirmed &= before.distance(self.own) <= TOLERANCE;
-        before != self.own
+    pub(super) fn set_local(&mut self, time: Moment) -> bool {
+        let previous = std::mem::replace(&mut self.local, time.clock());
+        self.is_confirmed &= previous.distance(self.local) <= TOLERANCE;
+        previous != self.local
     }
 
-    pub(super) fn reading(&self, now: Now) -> Reading {
-        Reading {
-            time: Moment::on(self.own, now).wall,
-            origin: Moment::on(self.own, Now::ZERO).wall,
+    pub(super) fn reading(&self, now: Now) -> ClockReading {
+        ClockReading {
+            time: Moment::from_clock(self.local, now).wall,
+            origin: Moment::from_clock(self.local, Now::ZERO).wall,
             is_confirmed: self.is_confirmed,
         }
     }
 
-    pub(super) fn hear(&mut self, peer: Peer, reading: Reading, now: Now) {
-        let known = self.others.get(&peer);
-        let known = known.filter(|(last, _)| last.origin == reading.origin);
-        let least = known.map(|(_, clock)| clock.at(now).saturating_sub(DRIFT_A_BEAT));
-        let shown = Duration::from_nanos(reading.time).max(least.unwrap_or_default());
-        self.others
-            .insert(peer, (reading, WallClock::showing(shown, now)));
+    pub(super) fn handle_reading(&mut self, peer: Peer, reading: ClockReading, now: Now) {
+        let previous = self.peers.get(&peer);
+        let previous = previous.filter(|(last, _)| last.origin == reading.origin);
+        let lower_bound =
+            previous.map(|(_, clock)| clock.at(now).saturating_sub(MAX_DRIFT_PER_HEARTBEAT));
+        let estimate = Duration::from_nanos(reading.time).max(lower_bound.unwrap_or_default());
+        self.peers
+            .insert(peer, (reading, WallClock::from_reading(estimate, now)));
     }
 
     /// Compares the clocks of the servers that `is_included` accepts, and returns the clock to use.
     /// `is_slow` returns whether a given clock is behind a time that the cluster has already seen.
-    pub(super) fn review(
+    pub(super) fn select_clock(
         &mut self,
-        counts: impl Fn(Peer) -> bool,
+        is_included: impl Fn(Peer) -> bool,
         is_slow: impl Fn(WallClock) -> bool,
         outbox: &mut Outbox,
     ) -> WallClock {
-        let others = self.others.iter().filter(|(peer, _)| counts(**peer));
-        let others = others.map(|(_, (reading, clock))| (*clock, reading.is_confirmed));
-        let mut all: Vec<_> = others.chain([(self.own, self.is_confirmed)]).collect();
-        all.sort_cold();
-        let is_near = |clock: WallClock| clock.distance(self.own) <= TOLERANCE;
-        let near = all.iter().filter(|(clock, _)| is_near(*clock)).count();
+        let peers = self.peers.iter().filter(|(peer, _)| is_included(**peer));
+        let peers = peers.map(|(_, (reading, clock))| (*clock, reading.is_confirmed));
+        let mut clocks: Vec<_> = peers.chain([(self.local, self.is_confirmed)]).collect();
+        clocks.sort_cold();
+        let is_near = |clock: WallClock| clock.distance(self.local) <= TOLERANCE;
+        let agreeing = clocks.iter().filter(|(clock, _)| is_near(*clock)).count();
         // With an even count there are two medians, each a `(clock, is_confirmed)` pair. Without
         // evidence for the later clock, the earlier one wins, because it expires fewer messages.
-        let median = match (all[(all.len() - 1) / 2], all[all.len() / 2]) {
+        let median = match (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]) {
             // Only the later clock is confirmed.
             ((_, false), (later, true)) => later,
             ((earlier, false), (later, false))
@@ -99,12 +100,12 @@ impl Clocks {
             }
             ((earlier, _), _) => earlier,
         };
-        let steady = self.adopted.filter(|it| it.distance(median) < JITTER);
-        let adopted = (!is_near(median)).then(|| steady.unwrap_or(median));
+        let unchanged = self.adopted.filter(|clock| clock.distance(median) < JITTER);
+        let adopted = (!is_near(median)).then(|| unchanged.unwrap_or(median));
         self.is_confirmed =
-            adopted.is_none() && (self.is_confirmed || near > (all.len() / 2).max(1));
+            adopted.is_none() && (self.is_confirmed || agreeing > (clocks.len() / 2).max(1));
         if std::mem::replace(&mut self.adopted, adopted).is_some() != adopted.is_some() {
-            match self.skew() {
+            match self.describe_skew() {
                 Some(skew) => outbox.log(Level::Warn, format!("This server {skew}")),
                 None => outbox.log(
                     Level::Info,
@@ -112,21 +113,21 @@ impl Clocks {
                 ),
             }
         }
-        adopted.unwrap_or(self.own)
+        adopted.unwrap_or(self.local)
     }
 
     /// Describes the local clock's skew, as the predicate of a sentence about the server.
-    pub(super) fn skew(&self) -> Option<String> {
+    pub(super) fn describe_skew(&self) -> Option<String> {
         let median = self.adopted?;
-        let side = if self.own > median {
+        let direction = if self.local > median {
             "ahead of"
         } else {
             "behind"
         };
         Some(format!(
-            "has a clock that is {:.0}s {side} those of its cluster. Its streams use the cluster's \
+            "has a clock that is {:.0}s {direction} those of its cluster. Its streams use the cluster's \
              time",
-            self.own.distance(median).as_secs_f64()
+            self.local.distance(median).as_secs_f64()
         ))
     }
 }
@@ -138,22 +139,22 @@ mod tests {
     const NOON: u64 = 1_800_000_000;
 
     fn clock(seconds: u64) -> WallClock {
-        WallClock::showing(Duration::from_secs(seconds), Now::ZERO)
+        WallClock::from_reading(Duration::from_secs(seconds), Now::ZERO)
     }
 
     /// Sets the servers' clocks, exchanges heartbeats, and returns the clock that each server uses.
-    fn agreed(servers: &mut [Clocks], shown: &[u64]) -> Vec<WallClock> {
-        for (server, seconds) in servers.iter_mut().zip(shown) {
-            server.set_own(Moment::on(clock(*seconds), Now::ZERO));
+    fn agreed(servers: &mut [Clocks], estimate: &[u64]) -> Vec<WallClock> {
+        for (server, seconds) in servers.iter_mut().zip(estimate) {
+            server.set_local(Moment::from_clock(clock(*seconds), Now::ZERO));
         }
         let readings: Vec<_> = servers.iter().map(|it| it.reading(Now::ZERO)).collect();
-        let review = |(me, server): (u64, &mut Clocks)| {
+        let select_clock = |(me, server): (u64, &mut Clocks)| {
             for (peer, reading) in (0..).zip(&readings).filter(|(peer, _)| *peer != me) {
-                server.hear(Peer(peer), *reading, Now::ZERO);
+                server.handle_reading(Peer(peer), *reading, Now::ZERO);
             }
-            server.review(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default())
+            server.select_clock(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default())
         };
-        (0..).zip(servers).map(review).collect()
+        (0..).zip(servers).map(select_clock).collect()
     }
 
     #[test]
@@ -161,7 +162,7 @@ mod tests {
         for wrong in [NOON - 7200, NOON + 7200] {
             let servers = &mut <[Clocks; 3]>::default();
             assert_eq!(agreed(servers, &[wrong, NOON, NOON]), [clock(NOON); 3]);
-            assert!(servers[0].skew().is_some() && servers[1].skew().is_none());
+            assert!(servers[0].describe_skew().is_some() && servers[1].describe_skew().is_none());
             assert_eq!(agreed(servers, &[wrong, wrong, NOON]), [clock(wrong); 3]);
         }
     }
@@ -191,10 +192,10 @@ mod tests {
         let reading = servers[1].reading(Now::ZERO);
         let late = Duration::from_secs(30);
         for peer in [1, 2] {
-            servers[0].hear(Peer(peer), reading, Now::from_duration(late));
+            servers[0].handle_reading(Peer(peer), reading, Now::from_duration(late));
         }
         assert_eq!(
-            servers[0].review(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default()),
+            servers[0].select_clock(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default()),
             clock(NOON)
         );
     }

@@ -5,7 +5,7 @@
 //! request.
 
 use super::disk_watch::DiskWatch;
-use super::free_space::{FreeSpaceReport, FreeSpaceReports, REPORT_WITHIN};
+use super::free_space::{FreeSpaceReport, FreeSpaceReports, URGENT_REPORT_DELAY};
 use super::heartbeat::HeartbeatTimer;
 use super::operator_request;
 use super::outbox::Outbox;
@@ -33,39 +33,39 @@ use trunkline_jetstream::stream;
 pub(super) struct Context {
     pub(super) setup: Setup,
     /// A random boot id, which changes on every restart.
-    pub(super) boot: u64,
+    pub(super) boot_id: u64,
     pub(super) rng: Rng,
     /// The time of the current call.
     pub(super) time: Moment,
     pub(super) known_peers: Arc<Peers>,
-    pub(super) beat_timer: HeartbeatTimer,
+    pub(super) heartbeat_timer: HeartbeatTimer,
     pub(super) disk: DiskWatch,
-    pub(super) rooms: FreeSpaceReports,
+    pub(super) free_space: FreeSpaceReports,
     /// When this server, or another live server, was last seen to be slow.
-    pub(super) slow_at: Option<Now>,
+    pub(super) last_slow_at: Option<Now>,
     pub(super) outbox: Outbox,
     /// Whether the next run has work to do.
     pub(super) has_work: bool,
     /// Generates names that are visible to clients.
-    names: Secrets,
+    id_generator: Secrets,
     /// The ids of the known accounts, by name. Responses go to an account's frontend, which handles
     /// its API requests.
     accounts: BTreeMap<String, AccountId>,
     /// Commands for the frontends of accounts from which the coordinator has not had a request yet.
-    unanswered: Vec<(String, HostCommand)>,
+    pending_responses: Vec<(String, HostCommand)>,
 }
 
 /// Maximum extension of a request's deadline while servers are slow. Clients wait 5 s in total.
-const EXTENSION_MAX: Duration = Duration::from_millis(1500);
+const MAX_DEADLINE_EXTENSION: Duration = Duration::from_millis(1500);
 /// Time that a server gets to catch up after it was slow.
-const RECOVERY: Duration = Duration::from_millis(500);
+const RECOVERY_TIME: Duration = Duration::from_millis(500);
 
 impl Context {
     pub(super) fn new(setup: Setup, seed: u64, time: Moment) -> Context {
         let mut rng = Rng::from_seed(seed);
         Context {
-            boot: rng.next_u64(),
-            names: Secrets::from_seed(rng.next_u64()),
+            boot_id: rng.next_u64(),
+            id_generator: Secrets::from_seed(rng.next_u64()),
             rng,
             time,
             known_peers: Arc::new(Peers {
@@ -73,14 +73,14 @@ impl Context {
                 ..Peers::default()
             }),
             setup,
-            beat_timer: HeartbeatTimer::default(),
+            heartbeat_timer: HeartbeatTimer::default(),
             disk: DiskWatch::default(),
-            rooms: FreeSpaceReports::default(),
-            slow_at: None,
+            free_space: FreeSpaceReports::default(),
+            last_slow_at: None,
             outbox: Outbox::default(),
             has_work: true,
             accounts: BTreeMap::new(),
-            unanswered: Vec::new(),
+            pending_responses: Vec::new(),
         }
     }
 
@@ -89,34 +89,35 @@ impl Context {
     pub(super) fn is_leaving(&self) -> bool {
         self.setup.is_leaving
             || self.setup.server.capacity.disk.is_full()
-            || self.rooms.is_cramped()
+            || self.free_space.is_low_on_space()
     }
 
     /// Handles the free space report in another server's heartbeat.
-    pub(super) fn handle_room(&mut self, peer: Peer, report: Option<FreeSpaceReport>) {
+    pub(super) fn handle_free_space(&mut self, peer: Peer, report: Option<FreeSpaceReport>) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
-        if (self.rooms).handle_report((peer, report), capacity, &self.known_peers, now) {
-            self.report_room_soon();
+        if (self.free_space).handle_report((peer, report), capacity, &self.known_peers, now) {
+            self.report_free_space_soon();
         }
     }
 
     /// Recomputes the free space of the servers that are currently up.
-    pub(super) fn review_rooms(&mut self) {
+    pub(super) fn update_free_space(&mut self) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
-        if self.rooms.review(capacity, &self.known_peers, now) {
-            self.report_room_soon();
+        if self.free_space.update(capacity, &self.known_peers, now) {
+            self.report_free_space_soon();
         }
     }
 
-    pub(super) fn report_room_soon(&mut self) {
-        self.beat_timer.send_within(self.time.now, REPORT_WITHIN);
+    pub(super) fn report_free_space_soon(&mut self) {
+        self.heartbeat_timer
+            .send_within(self.time.now, URGENT_REPORT_DELAY);
     }
 
     /// The bytes that streams may reserve on this server, in memory and in files. A full disk
     /// offers none.
-    pub(super) fn free_capacity(&self) -> [u64; 2] {
+    pub(super) fn reservable_bytes(&self) -> [u64; 2] {
         let [memory, files] = self.setup.capacity;
         [
             memory,
@@ -130,13 +131,15 @@ impl Context {
 
     /// Whether a request that waits for other servers, until `deadline`, has timed out. The
     /// deadline is extended while servers are slow.
-    pub(super) fn is_overdue(&self, until: Now) -> bool {
-        let recovered_at = self.slow_at.map_or(until, |at| at.after(RECOVERY));
-        recovered_at.clamp(until, until.after(EXTENSION_MAX)) <= self.time.now
+    pub(super) fn is_overdue(&self, deadline: Now) -> bool {
+        let recovered_at = self
+            .last_slow_at
+            .map_or(deadline, |at| at.after(RECOVERY_TIME));
+        recovered_at.clamp(deadline, deadline.after(MAX_DEADLINE_EXTENSION)) <= self.time.now
     }
 
     /// A server's boot id, or 0 if it is unknown.
-    pub(super) fn boot_of(&self, server: Peer) -> u64 {
+    pub(super) fn boot_id_of(&self, server: Peer) -> u64 {
         self.known_peers
             .servers
             .get(&server)
@@ -144,14 +147,14 @@ impl Context {
     }
 
     /// Sends a message to the coordinator of another server.
-    pub(super) fn send(&mut self, to: Peer, control: &ControlMessage) {
+    pub(super) fn send(&mut self, to: Peer, message: &ControlMessage) {
         let subject = subjects::coordinator(self.known_peers.cluster, to);
-        self.outbox.publish(subject, messages::write(control));
+        self.outbox.publish(subject, messages::encode(message));
     }
 
     /// Publishes an advisory in the system account.
-    pub(super) fn advise(&mut self, event: &ClusterEvent<'_>) {
-        let id = self.names.name();
+    pub(super) fn publish_advisory(&mut self, event: &ClusterEvent<'_>) {
+        let id = self.id_generator.next_name();
         let time = Time::since_epoch(self.time.wall);
         let origin = Origin {
             id: &id,
@@ -162,70 +165,78 @@ impl Context {
         self.outbox.publish(event.subject(), payload);
     }
 
-    pub(super) fn refuse(&mut self, asked: ClientRequest, error: ApiError) {
-        let payload = match Call::of(asked.subject.as_bytes()) {
-            Some(call) => stream::refusal(&call, error),
-            None => operator_request::refusal(&asked.subject, error),
+    pub(super) fn reject(&mut self, request: ClientRequest, error: ApiError) {
+        let payload = match Call::parse(request.subject.as_bytes()) {
+            Some(call) => stream::error_response(&call, error),
+            None => operator_request::rejection(&request.subject, error),
         };
-        self.answer(asked, payload, true);
+        self.respond(request, payload, true);
     }
 
     /// Sends a response to the client's server, which knows the client's subscription.
-    pub(super) fn answer(&mut self, mut asked: ClientRequest, payload: Vec<u8>, is_refusal: bool) {
+    pub(super) fn respond(
+        &mut self,
+        mut request: ClientRequest,
+        payload: Vec<u8>,
+        is_rejection: bool,
+    ) {
         // The request travels back with its response. Only an audit needs its body.
-        if asked.audited.is_none() {
-            asked.body = Base64Bytes::default();
+        if request.audited.is_none() {
+            request.body = Base64Bytes::default();
         }
-        if asked.origin == self.known_peers.me {
-            self.answer_here(Box::new(asked), payload, is_refusal)
+        if request.origin == self.known_peers.me {
+            self.respond_locally(Box::new(request), payload, is_rejection)
         } else {
             self.send(
-                asked.origin,
-                &ControlMessage::Answer(Box::new(asked), Base64Bytes(payload), is_refusal),
+                request.origin,
+                &ControlMessage::Answer(Box::new(request), Base64Bytes(payload), is_rejection),
             )
         }
     }
 
-    pub(super) fn answer_here(
+    pub(super) fn respond_locally(
         &mut self,
-        asked: Box<ClientRequest>,
+        request: Box<ClientRequest>,
         payload: Vec<u8>,
-        is_refusal: bool,
+        is_rejection: bool,
     ) {
-        if asked.account == self.setup.system_account {
-            let reply = String::from_utf8(asked.reply.0)
+        if request.account == self.setup.system_account {
+            let reply = String::from_utf8(request.reply.0)
                 .ok()
                 .filter(|reply| !reply.is_empty());
             if let Some(reply) = reply {
                 self.outbox.publish(reply, payload);
             }
         } else {
-            let account = asked.account.clone();
-            self.send_to_account_front(account, HostCommand::Answer(asked, payload, is_refusal));
+            let account = request.account.clone();
+            self.send_to_frontend(
+                account,
+                HostCommand::Response(request, payload, is_rejection),
+            );
         }
     }
 
     /// Sends a command to the frontend of the named account.
-    pub(super) fn send_to_account_front(&mut self, name: String, command: HostCommand) {
+    pub(super) fn send_to_frontend(&mut self, name: String, command: HostCommand) {
         if let Some(account) = self.accounts.get(&name) {
-            self.outbox.send_to_front(*account, command);
+            self.outbox.send_to_frontend(*account, command);
         } else {
-            self.unanswered.push((name, command));
+            self.pending_responses.push((name, command));
             self.has_work = true;
         }
     }
 
     /// Records an account's id, so that responses can be sent to its frontend.
-    pub(super) fn learn_account(&mut self, name: &str, id: AccountId) {
+    pub(super) fn register_account(&mut self, name: &str, id: AccountId) {
         self.accounts.insert(name.to_owned(), id);
     }
 
     /// Forwards the responses whose accounts were unknown. Drops them if the shard does not know
     /// the account either.
-    pub(super) fn flush_answers(&mut self, network: &mut dyn Network) {
-        for (name, command) in std::mem::take(&mut self.unanswered) {
+    pub(super) fn flush_responses(&mut self, network: &mut dyn Network) {
+        for (name, command) in std::mem::take(&mut self.pending_responses) {
             if let Some(account) = network.account(&name) {
-                self.outbox.send_to_front(account, command);
+                self.outbox.send_to_frontend(account, command);
             }
         }
     }

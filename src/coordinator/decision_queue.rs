@@ -10,16 +10,16 @@ use trunkline_base::fair_queue::{FairQueue, Queued};
 use trunkline_jetstream::cluster::messages::ClientRequest;
 
 #[derive(Debug, Default)]
-pub(super) struct DecisionQueue(FairQueue<Undecided>);
+pub(super) struct DecisionQueue(FairQueue<QueuedRequest>);
 
 /// A request and its deadline.
 #[derive(Debug)]
-struct Undecided(ClientRequest, Now);
+struct QueuedRequest(ClientRequest, Now);
 
 /// Maximum time that a request waits in the queue, or for its stream to become ready.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
+pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Queued for Undecided {
+impl Queued for QueuedRequest {
     fn account(&self) -> &str {
         &self.0.account
     }
@@ -39,22 +39,24 @@ impl DecisionQueue {
     }
 
     /// Adds a request, or rejects it if its account has used up its share of the queue.
-    pub(super) fn push(&mut self, asked: ClientRequest, context: &mut Context) {
-        let request = Undecided(asked, context.time.now.after(WAIT_MAX));
-        if let Err(Undecided(asked, _)) = self.0.push(request, META_QUEUE) {
-            context.refuse(asked, errors::STREAM_TOO_MANY_REQUESTS);
+    pub(super) fn push(&mut self, request: ClientRequest, context: &mut Context) {
+        let queued = QueuedRequest(request, context.time.now.after(QUEUE_TIMEOUT));
+        if let Err(QueuedRequest(request, _)) = self.0.push(queued, META_QUEUE) {
+            context.reject(request, errors::STREAM_TOO_MANY_REQUESTS);
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<(ClientRequest, Now)> {
-        self.0.pop().map(|Undecided(asked, until)| (asked, until))
+        self.0
+            .pop()
+            .map(|QueuedRequest(request, deadline)| (request, deadline))
     }
 
     /// Returns just-popped requests to the front of the queue, in order.
     pub(super) fn put_back(&mut self, popped: Vec<(ClientRequest, Now)>) {
         let popped = popped
             .into_iter()
-            .map(|(asked, until)| Undecided(asked, until));
-        self.0.put_back(popped.collect());
+            .map(|(request, deadline)| QueuedRequest(request, deadline));
+        self.0.requeue_front(popped.collect());
     }
 }

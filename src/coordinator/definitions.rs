@@ -11,7 +11,7 @@
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use trunkline_base::limits::SURVEYED_CONSUMERS;
+use trunkline_base::limits::MONITOR_CONSUMERS_PER_TURN;
 use trunkline_jetstream::consumer::config::{DEAD_LETTER_KEY, raw_dead_letter_subject};
 use trunkline_log::Log;
 
@@ -26,21 +26,23 @@ pub(super) struct Definitions {
 }
 
 impl Definitions {
-    /// Updates the sets after the log has put or removed `state`.
-    pub(super) fn follow(&mut self, log: &Log, state: &[u8]) {
-        let Ok(state) = std::str::from_utf8(state) else {
+    /// Updates the sets after the log has put or removed `state_name`.
+    pub(super) fn handle_state_change(&mut self, log: &Log, state_name: &[u8]) {
+        let Ok(state_name) = std::str::from_utf8(state_name) else {
             return;
         };
-        let of_consumer = state.strip_prefix('c').and_then(|it| it.split_once('.'));
-        let digits = of_consumer.map(|(digits, _)| digits);
-        let digits = digits.or_else(|| state.strip_prefix('s'));
-        let Some(number) = digits.and_then(|it| u64::from_str_radix(it, 16).ok()) else {
+        let consumer_parts = state_name
+            .strip_prefix('c')
+            .and_then(|text| text.split_once('.'));
+        let hex_number = consumer_parts.map(|(hex_number, _)| hex_number);
+        let hex_number = hex_number.or_else(|| state_name.strip_prefix('s'));
+        let Some(number) = hex_number.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
             return;
         };
         self.changed
-            .extend(of_consumer.map(|(_, name)| (number, name.to_owned())));
+            .extend(consumer_parts.map(|(_, name)| (number, name.to_owned())));
         let has_stream = log.states().contains_key(format!("s{number:x}").as_bytes());
-        if !has_stream && of_stream(log, number).next().is_some() {
+        if !has_stream && for_stream(log, number).next().is_some() {
             self.orphaned.insert(number)
         } else {
             self.orphaned.remove(&number)
@@ -49,18 +51,18 @@ impl Definitions {
 }
 
 /// The name of the state that holds a consumer's definition.
-pub(super) fn state_of(stream: u64, consumer: &str) -> String {
+pub(super) fn state_name(stream: u64, consumer: &str) -> String {
     format!("c{stream:x}.{consumer}")
 }
 
 pub(super) fn get<'a>(log: &'a Log, stream: u64, consumer: &str) -> Option<&'a [u8]> {
-    let saved = log.states().get(state_of(stream, consumer).as_bytes())?;
+    let saved = log.states().get(state_name(stream, consumer).as_bytes())?;
     Some(&saved.value)
 }
 
 /// The names of a stream's consumers, each with its definition.
-pub(super) fn of_stream(log: &Log, stream: u64) -> impl Iterator<Item = (&str, &[u8])> {
-    let prefix = state_of(stream, "");
+pub(super) fn for_stream(log: &Log, stream: u64) -> impl Iterator<Item = (&str, &[u8])> {
+    let prefix = state_name(stream, "");
     let from = (Bound::Included(prefix.as_bytes()), Bound::Unbounded);
     let states = log.states().range::<[u8], _>(from);
     states.map_while(move |(state, saved)| {
@@ -73,12 +75,15 @@ type StateName = Box<[u8]>;
 
 /// Scans one page of definitions, starting at the state `from`. Returns their dead letter subjects,
 /// each with its stream's number, and the state at which to continue.
-pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Option<StateName>) {
+pub(super) fn dead_letter_subjects(
+    log: &Log,
+    from: &[u8],
+) -> (Vec<(u64, String)>, Option<StateName>) {
     let from = (Bound::Included(from.max(&b"c"[..])), Bound::Unbounded);
     let states = log.states().range::<[u8], _>(from);
     let mut states = states.take_while(|(state, _)| state.starts_with(b"c"));
-    let page = states.by_ref().take(SURVEYED_CONSUMERS);
-    let found = page.filter_map(|(state, saved)| {
+    let page = states.by_ref().take(MONITOR_CONSUMERS_PER_TURN);
+    let subjects = page.filter_map(|(state, saved)| {
         // Skip the JSON parsing if the key does not occur at all.
         memchr::memmem::find(&saved.value, DEAD_LETTER_KEY.as_bytes())?;
         let (digits, _) = std::str::from_utf8(&state[1..]).ok()?.split_once('.')?;
@@ -86,8 +91,8 @@ pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Op
         let subject = raw_dead_letter_subject(&definition.config.metadata)?.to_owned();
         Some((u64::from_str_radix(digits, 16).ok()?, subject))
     });
-    let found = found.collect();
-    (found, states.next().map(|(state, _)| state.clone()))
+    let subjects = subjects.collect();
+    (subjects, states.next().map(|(state, _)| state.clone()))
 }
 
 /// Deserializes only the metadata of a definition.

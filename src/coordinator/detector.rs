@@ -24,51 +24,51 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, PeerLiveness};
-use trunkline_jetstream::cluster::{BEAT_EVERY, messages, subjects};
+use trunkline_jetstream::cluster::{HEARTBEAT_INTERVAL, messages, subjects};
 
 #[derive(Debug)]
 pub(super) struct FailureDetector {
-    heard: BTreeMap<Peer, PeerRecord>,
+    peers: BTreeMap<Peer, PeerRecord>,
     /// When this server's last pause ended.
     resumed_at: Now,
     /// When any server, including this one, last came up.
-    joined_at: Now,
+    last_join_at: Now,
 }
 
 #[derive(Debug)]
 struct PeerRecord {
-    beat: Heartbeat,
-    at: Now,
-    signs: PeerLiveness,
+    heartbeat: Heartbeat,
+    received_at: Now,
+    liveness: PeerLiveness,
     /// Another process with the same name has sent a heartbeat since `received_at`, so the liveness
     /// data may be that process's.
-    has_twin: bool,
+    has_duplicate: bool,
     /// The server is alive, and its links are open.
-    is_heard: bool,
+    is_reachable: bool,
     /// Since when the peer and this server have been receiving each other's heartbeats.
     up_since: Option<Now>,
 }
 
 /// After this long without heartbeats, a server is replaced by a later one with the same name.
-const TWIN_AFTER: Duration = Duration::from_millis(1500);
+const DUPLICATE_TAKEOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 const SERVERS_MAX: usize = 2048;
 
 impl PeerRecord {
     fn is_alive(&self, setup: &Setup, resumed_at: Now, now: Now) -> bool {
-        if self.has_twin {
-            return now.since(self.at.max(resumed_at)) < TWIN_AFTER;
+        if self.has_duplicate {
+            return now.since(self.received_at.max(resumed_at)) < DUPLICATE_TAKEOVER_TIMEOUT;
         }
-        now.since(self.signs.heard_at().max(resumed_at)) < setup.peer_timeout
-            && self.signs.unreachable_for(resumed_at) < setup.unreachable_timeout
+        now.since(self.liveness.last_received_at().max(resumed_at)) < setup.peer_timeout
+            && self.liveness.unreachable_for(resumed_at) < setup.unreachable_timeout
     }
 }
 
 impl FailureDetector {
     pub(super) fn new(now: Now) -> FailureDetector {
         FailureDetector {
-            heard: BTreeMap::new(),
+            peers: BTreeMap::new(),
             resumed_at: Now::default(),
-            joined_at: now,
+            last_join_at: now,
         }
     }
 
@@ -82,164 +82,195 @@ impl FailureDetector {
     pub(super) fn handle_heartbeat(
         &mut self,
         bytes: &[u8],
-        has_spread_sessions: bool,
+        has_multiple_session_stores: bool,
         context: &mut Context,
     ) -> Option<(Peer, &mut Heartbeat)> {
-        let Some(beat) = messages::read::<Heartbeat>(bytes) else {
+        let Some(heartbeat) = messages::decode::<Heartbeat>(bytes) else {
             context
                 .outbox
                 .log_once("Ignoring an unreadable heartbeat from another server");
             return None;
         };
-        if beat.boot == context.boot {
+        if heartbeat.boot == context.boot_id {
             return None;
-        } else if has_spread_sessions && !beat.spreads_sessions {
+        } else if has_multiple_session_stores && !heartbeat.spreads_sessions {
             // That server would treat an account's first session stream as the only one.
             context.outbox.log_once(&format!(
                 "Server {:?} runs an earlier release, and is excluded from JetStream: this cluster \
                  has an account with several MQTT session stores",
-                beat.name
+                heartbeat.name
             ));
             return None;
         }
-        let peer = Peer::named(&beat.name);
+        let peer = Peer::named(&heartbeat.name);
         let now = context.time.now;
-        let known = self.heard.get(&peer);
-        let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
-        if peer == context.known_peers.me || is_twin {
+        let existing = self.peers.get(&peer);
+        let is_duplicate = existing.is_some_and(|existing| {
+            existing.is_reachable && existing.heartbeat.boot != heartbeat.boot
+        });
+        if peer == context.known_peers.me || is_duplicate {
             // After a power loss, a server's new heartbeats may arrive before its old links are
             // closed.
-            if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
-                let name = &beat.name;
+            if existing
+                .is_none_or(|existing| now.since(existing.received_at) < 2 * HEARTBEAT_INTERVAL)
+            {
+                let name = &heartbeat.name;
                 context.outbox.log_once(&format!(
                     "Two servers have the name {name:?}: the later one is excluded from JetStream \
                      until it has a server_name of its own"
                 ));
             }
-            if let Some(known) = self.heard.get_mut(&peer) {
-                known.has_twin = true;
+            if let Some(existing) = self.peers.get_mut(&peer) {
+                existing.has_duplicate = true;
             }
             return None;
         }
-        if known.is_none() && self.heard.len() >= SERVERS_MAX {
+        if existing.is_none() && self.peers.len() >= SERVERS_MAX {
             return None;
         }
-        let is_new = known.is_none_or(|known| {
-            !known.is_heard || known.beat.offer != beat.offer || known.beat.cluster != beat.cluster
+        let has_changed = existing.is_none_or(|existing| {
+            !existing.is_reachable
+                || existing.heartbeat.offer != heartbeat.offer
+                || existing.heartbeat.cluster != heartbeat.cluster
         });
-        let up_since = known
-            .filter(|known| known.beat.boot == beat.boot)
-            .and_then(|it| it.up_since);
-        if is_new {
-            context.beat_timer.send_soon();
+        let up_since = existing
+            .filter(|existing| existing.heartbeat.boot == heartbeat.boot)
+            .and_then(|record| record.up_since);
+        if has_changed {
+            context.heartbeat_timer.send_soon();
         }
-        let signs = known.map_or_else(
-            || context.setup.server.capacity.signs.of(&beat.name),
-            |known| known.signs.clone(),
+        let liveness = existing.map_or_else(
+            || {
+                context
+                    .setup
+                    .server
+                    .capacity
+                    .liveness
+                    .handle_for(&heartbeat.name)
+            },
+            |existing| existing.liveness.clone(),
         );
-        signs.record_heartbeat(beat.is_stalled, now);
-        signs.set_watched(true);
-        self.heard.insert(
+        liveness.record_heartbeat(heartbeat.is_stalled, now);
+        liveness.set_watched(true);
+        self.peers.insert(
             peer,
             PeerRecord {
-                beat,
-                at: now,
-                signs,
-                has_twin: false,
-                is_heard: true,
+                heartbeat,
+                received_at: now,
+                liveness,
+                has_duplicate: false,
+                is_reachable: true,
                 up_since,
             },
         );
-        debug_assert!(self.heard.len() <= SERVERS_MAX);
-        self.heard.get_mut(&peer).map(|one| (peer, &mut one.beat))
+        debug_assert!(self.peers.len() <= SERVERS_MAX);
+        self.peers
+            .get_mut(&peer)
+            .map(|record| (peer, &mut record.heartbeat))
     }
 
     /// Re-evaluates which servers are up. Runs at least once per local heartbeat.
-    pub(super) fn review(&mut self, context: &Context, network: &mut dyn Network) {
+    pub(super) fn update_status(&mut self, context: &Context, network: &mut dyn Network) {
         let now = context.time.now;
-        let boot = context.boot;
-        for one in self.heard.values_mut().filter(|one| one.is_heard) {
-            one.is_heard = one.is_alive(&context.setup, self.resumed_at, now)
-                && network.has_receiver(&subjects::presence(one.beat.boot));
-            if !one.is_heard {
-                one.signs.set_watched(false);
+        let boot_id = context.boot_id;
+        for record in self.peers.values_mut().filter(|record| record.is_reachable) {
+            record.is_reachable = record.is_alive(&context.setup, self.resumed_at, now)
+                && network.has_subscriber(&subjects::presence(record.heartbeat.boot));
+            if !record.is_reachable {
+                record.liveness.set_watched(false);
             }
             // `hears` lists the boot ids of the servers whose heartbeats the sender receives.
-            let is_up = one.is_heard && one.beat.hears.contains(&boot);
-            if is_up && one.up_since.is_none() {
-                self.joined_at = now;
+            let is_up = record.is_reachable && record.heartbeat.hears.contains(&boot_id);
+            if is_up && record.up_since.is_none() {
+                self.last_join_at = now;
             }
-            one.up_since = is_up.then(|| one.up_since.unwrap_or(now));
+            record.up_since = is_up.then(|| record.up_since.unwrap_or(now));
         }
         debug_assert!(
-            self.heard
+            self.peers
                 .values()
-                .all(|one| one.is_heard || one.up_since.is_none())
+                .all(|record| record.is_reachable || record.up_since.is_none())
         );
-        debug_assert!(!self.heard.contains_key(&context.known_peers.me));
+        debug_assert!(!self.peers.contains_key(&context.known_peers.me));
     }
 
     /// The other servers that are up, in any cluster.
     pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
-        let up = self.heard.iter().filter(|(_, one)| one.up_since.is_some());
-        up.map(|(peer, one)| (*peer, &one.beat))
+        let up = self
+            .peers
+            .iter()
+            .filter(|(_, record)| record.up_since.is_some());
+        up.map(|(peer, record)| (*peer, &record.heartbeat))
     }
 
     /// The other servers that are up and in the JetStream cluster with this id.
     pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Heartbeat)> + Clone {
-        self.up().filter(move |(_, beat)| beat.cluster == cluster)
+        self.up()
+            .filter(move |(_, heartbeat)| heartbeat.cluster == cluster)
     }
 
     /// Every server ever seen, with its last heartbeat and the time since which it has been up.
     pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Heartbeat, Option<Now>)> {
-        self.heard
+        self.peers
             .iter()
-            .map(|(peer, one)| (*peer, &one.beat, one.up_since))
+            .map(|(peer, record)| (*peer, &record.heartbeat, record.up_since))
     }
 
     /// Whether a server is alive, even if it does not receive this server's heartbeats.
-    pub(super) fn is_heard(&self, server: Peer) -> bool {
-        self.heard.get(&server).is_some_and(|one| one.is_heard)
+    pub(super) fn is_reachable(&self, server: Peer) -> bool {
+        self.peers
+            .get(&server)
+            .is_some_and(|record| record.is_reachable)
     }
 
     /// The last heartbeat of a server, which may be down.
     pub(super) fn last_heartbeat(&self, server: Peer) -> Option<&Heartbeat> {
-        self.heard.get(&server).map(|one| &one.beat)
+        self.peers.get(&server).map(|record| &record.heartbeat)
     }
 
-    pub(super) fn signs(&self, server: Peer) -> PeerLiveness {
-        let known = self.heard.get(&server);
-        known.map(|one| one.signs.clone()).unwrap_or_default()
+    pub(super) fn liveness(&self, server: Peer) -> PeerLiveness {
+        let existing = self.peers.get(&server);
+        existing
+            .map(|record| record.liveness.clone())
+            .unwrap_or_default()
     }
 
     /// Whether this server was just paused, or any live server is slow.
     pub(super) fn is_any_slow(&self, now: Now) -> bool {
-        let mut up = self.heard.values().filter(|one| one.up_since.is_some());
+        let mut up = self
+            .peers
+            .values()
+            .filter(|record| record.up_since.is_some());
         // `has_waited_for` is false shortly after a pause.
-        !self.has_waited_for(now, now) || up.any(|one| one.signs.is_slow(now))
+        !self.has_waited_for(now, now) || up.any(|record| record.liveness.is_slow(now))
     }
 
     /// Time since a server's last heartbeat.
-    pub(super) fn silence(&self, server: Peer, now: Now) -> Option<Duration> {
-        self.heard.get(&server).map(|one| now.since(one.at))
+    pub(super) fn time_since_heartbeat(&self, server: Peer, now: Now) -> Option<Duration> {
+        self.peers
+            .get(&server)
+            .map(|record| now.since(record.received_at))
     }
 
     /// How long `server` has sent no heartbeat, counting only the time since the last server came
     /// up.
-    pub(super) fn awaited_for(&self, server: Peer, now: Now) -> Duration {
-        let heard_at = self.heard.get(&server).map_or(Now::ZERO, |one| one.at);
-        now.since(heard_at.max(self.joined_at))
+    pub(super) fn absent_for(&self, server: Peer, now: Now) -> Duration {
+        let last_heartbeat_at = self
+            .peers
+            .get(&server)
+            .map_or(Now::ZERO, |record| record.received_at);
+        now.since(last_heartbeat_at.max(self.last_join_at))
     }
 
     /// The boot ids of the servers that are alive.
-    pub(super) fn heard_boots(&self) -> Vec<u64> {
-        let heard = self.heard.values().filter(|one| one.is_heard);
-        heard.map(|one| one.beat.boot).collect()
+    pub(super) fn reachable_boot_ids(&self) -> Vec<u64> {
+        let reachable = self.peers.values().filter(|record| record.is_reachable);
+        reachable.map(|record| record.heartbeat.boot).collect()
     }
 
     /// Whether heartbeats that were due at `deadline` are really missing, rather than unread after
     /// a pause.
     pub(super) fn has_waited_for(&self, deadline: Now, now: Now) -> bool {
-        deadline.max(self.resumed_at.after(2 * BEAT_EVERY)) <= now
+        deadline.max(self.resumed_at.after(2 * HEARTBEAT_INTERVAL)) <= now
     }
 }

@@ -2,26 +2,26 @@
 //!
 //! | pending work without progress | state | consequence |
 //! |---|---|---|
-//! | for [`STALL_MIN`] | stalled | new streams avoid the server |
+//! | for [`STALL_THRESHOLD`] | stalled | new streams avoid the server |
 //! | for twice `peer_timeout` | stuck | the server is unhealthy, and logs that |
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
-use trunkline_jetstream::cluster::BEAT_EVERY;
+use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
 
 #[derive(Debug, Default)]
 pub(super) struct DiskWatch {
     /// The disk's progress counter while it has work, and when that value was first observed.
-    progress: Option<(u64, Now)>,
+    last_progress: Option<(u64, Now)>,
     observed_at: Now,
     /// Time without progress. Pauses of this server do not count, because it cannot observe
     /// progress during them.
-    still_for: Duration,
+    stalled_for: Duration,
     is_stuck: bool,
 }
 
-const STALL_MIN: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl DiskWatch {
     /// Records an observation. `progress` is the count of completed writes, or `None` while the
@@ -30,40 +30,40 @@ impl DiskWatch {
     pub(super) fn observe(
         &mut self,
         progress: Option<u64>,
-        patience: Duration,
+        peer_timeout: Duration,
         now: Now,
     ) -> Option<(Level, String)> {
-        let step = now.since(self.observed_at).min(2 * BEAT_EVERY);
+        let elapsed = now.since(self.observed_at).min(2 * HEARTBEAT_INTERVAL);
         self.observed_at = now;
-        if progress.is_none() || progress != self.progress.map(|(seen, _)| seen) {
-            self.progress = progress.map(|progress| (progress, now));
-            let seconds = std::mem::take(&mut self.still_for).as_secs();
+        if progress.is_none() || progress != self.last_progress.map(|(seen, _)| seen) {
+            self.last_progress = progress.map(|progress| (progress, now));
+            let seconds = std::mem::take(&mut self.stalled_for).as_secs();
             return std::mem::take(&mut self.is_stuck).then(|| {
                 let text = format!("JetStream's disk is completing writes again after {seconds}s");
                 (Level::Info, text)
             });
         }
-        self.still_for += step;
-        if self.is_stuck || self.still_for < patience.saturating_mul(2) {
+        self.stalled_for += elapsed;
+        if self.is_stuck || self.stalled_for < peer_timeout.saturating_mul(2) {
             return None;
         }
         self.is_stuck = true;
         let text = format!(
             "JetStream's disk has not completed a write for {}s: this server cannot store \
              messages, and does not count towards the quorum of any stream",
-            self.still_for.as_secs()
+            self.stalled_for.as_secs()
         );
         Some((Level::Error, text))
     }
 
     pub(super) fn is_stalled(&self, now: Now) -> bool {
-        self.progress
-            .is_some_and(|(_, since)| now.since(since) >= STALL_MIN)
+        self.last_progress
+            .is_some_and(|(_, since)| now.since(since) >= STALL_THRESHOLD)
     }
 
     /// If the disk is stuck, how long it has made no progress.
     pub(super) fn stuck_for(&self) -> Option<Duration> {
-        self.is_stuck.then_some(self.still_for)
+        self.is_stuck.then_some(self.stalled_for)
     }
 }
 
@@ -79,7 +79,11 @@ mod tests {
         let end = disk.observed_at.after(Duration::from_secs(seconds));
         let mut levels = Vec::new();
         while disk.observed_at < end {
-            let line = disk.observe(progress, PATIENCE, disk.observed_at.after(BEAT_EVERY));
+            let line = disk.observe(
+                progress,
+                PATIENCE,
+                disk.observed_at.after(HEARTBEAT_INTERVAL),
+            );
             levels.extend(line.map(|(level, _)| level));
         }
         levels

@@ -19,8 +19,8 @@ use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
 use trunkline_base::log::Level;
 use trunkline_jetstream::catalog::Entry;
-use trunkline_jetstream::cluster::messages::{FoundFiles, StatusUpdate};
-use trunkline_jetstream::cluster::report::LeftOutReport;
+use trunkline_jetstream::cluster::messages::{RecoveredFiles, StatusUpdate};
+use trunkline_jetstream::cluster::report::ExcludedStreamReport;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 use trunkline_jetstream::restored::Restored;
 use trunkline_jetstream::stream::has_been_in_cluster;
@@ -37,19 +37,19 @@ pub(super) struct FoundStreams {
 
 #[derive(Debug)]
 struct Unclaimed {
-    found: FoundFiles,
+    files: RecoveredFiles,
     /// The stream's stored configuration and creation time. `None` if they cannot be read.
     entry: Option<Entry>,
     has_been_in_cluster: bool,
 }
 
 impl Unclaimed {
-    fn is_new(&self) -> bool {
+    fn is_adoptable(&self) -> bool {
         !self.has_been_in_cluster && self.entry.is_some()
     }
 
     fn last_sequence(&self) -> u64 {
-        match &self.found.restored {
+        match &self.files.restored {
             Restored::Read(opened) => opened.log.state().last,
             Restored::Unread(checkpoint, _) => checkpoint.state.last,
             Restored::Offline(_) | Restored::Unlisted => 0,
@@ -66,7 +66,7 @@ impl FoundStreams {
         removals: &mut Removals,
         outbox: &mut Outbox,
     ) -> FoundStreams {
-        let mut own = FoundStreams::default();
+        let mut found = FoundStreams::default();
         for (directory, restored) in streams {
             let number = directory.number;
             let is_unfinished = matches!(&restored, Restored::Read(opened)
@@ -77,24 +77,24 @@ impl FoundStreams {
             let has_been_in_cluster = states.is_some_and(|it| has_been_in_cluster(&it))
                 || member.is_some()
                 || replay.lost.contains(&number);
-            let found = FoundFiles {
+            let files = RecoveredFiles {
                 directory,
                 restored,
                 member,
             };
             if is_unfinished {
-                removals.remove_found(found);
-            } else if let btree_map::Entry::Vacant(place) = own.unclaimed.entry(number) {
+                removals.remove_found(files);
+            } else if let btree_map::Entry::Vacant(slot) = found.unclaimed.entry(number) {
                 let unclaimed = Unclaimed {
-                    found,
+                    files,
                     entry,
                     has_been_in_cluster,
                 };
-                place.insert(unclaimed);
+                slot.insert(unclaimed);
             } else {
                 let StreamDirectory {
                     account, stream, ..
-                } = &*found.directory;
+                } = &*files.directory;
                 let text = format!(
                     "Stream {stream:?} of account {account:?} is not loaded, and its files are \
                      kept: another stream has the same number"
@@ -105,7 +105,7 @@ impl FoundStreams {
         for (stream, member) in &replay.members {
             removals.remove_member(*stream, member);
         }
-        own
+        found
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -126,37 +126,40 @@ impl FoundStreams {
 
     /// The directories of the streams that are not left out.
     pub(super) fn undecided(&self) -> impl Iterator<Item = &StreamDirectory> {
-        let all = self.unclaimed.values().map(|it| &*it.found.directory);
+        let all = self.unclaimed.values().map(|it| &*it.files.directory);
         all.filter(|it| !self.left_out.contains_key(&it.number))
     }
 
     /// The streams that have never been in a cluster, and are not left out.
     pub(super) fn awaiting_adoption(&self) -> impl Iterator<Item = (&StreamDirectory, &Entry)> {
         let all = self.unclaimed.iter();
-        let all = all.filter(|(number, it)| it.is_new() && !self.left_out.contains_key(number));
-        all.filter_map(|(_, it)| Some((&*it.found.directory, it.entry.as_ref()?)))
+        let all =
+            all.filter(|(number, it)| it.is_adoptable() && !self.left_out.contains_key(number));
+        all.filter_map(|(_, it)| Some((&*it.files.directory, it.entry.as_ref()?)))
     }
 
-    pub(super) fn has_streams_of_cluster(&self) -> bool {
-        self.unclaimed.values().any(|one| one.has_been_in_cluster)
+    pub(super) fn has_clustered_streams(&self) -> bool {
+        self.unclaimed
+            .values()
+            .any(|stream| stream.has_been_in_cluster)
     }
 
     /// Hands over a stream's files, for a host or for removal.
-    pub(super) fn claim(&mut self, number: u64) -> Option<FoundFiles> {
+    pub(super) fn claim(&mut self, number: u64) -> Option<RecoveredFiles> {
         self.unclaimed
             .remove(&number)
-            .map(|unclaimed| unclaimed.found)
+            .map(|unclaimed| unclaimed.files)
     }
 
     /// Records that a host has stopped this stream but kept its files, because the catalog does not
     /// place it here.
     pub(super) fn mark_abandoned(&mut self, stream: &Assignment) {
-        let left = LeftOut {
+        let left_out = LeftOut {
             account: stream.account.clone(),
             stream: stream.name().to_owned(),
             reason: Reason::Unplaced,
         };
-        self.left_out.insert(stream.number, left);
+        self.left_out.insert(stream.number, left_out);
     }
 
     /// Records that the catalog lists this server as a holder of the stream, so the stream is not
@@ -174,19 +177,19 @@ impl FoundStreams {
         context: &mut Context,
     ) -> Option<StatusUpdate> {
         let unclaimed = self.unclaimed.get(&number)?;
-        let directory = Arc::clone(&unclaimed.found.directory);
-        let me = context.known_peers.me;
+        let directory = Arc::clone(&unclaimed.files.directory);
+        let local_peer = context.known_peers.me;
         let meter = Meter::default();
         let is_declined = catalog
             .servers
-            .get(&me)
+            .get(&local_peer)
             .is_some_and(|it| it.declined.contains(&number));
-        let before = self.left_out.get(&number).map(|it| it.reason);
+        let previous_reason = self.left_out.get(&number).map(|it| it.reason);
         // The stream is no longer declined, because an operator has requested its adoption.
         if !is_declined
             && matches!(
-                before,
-                Some(Reason::Taken {
+                previous_reason,
+                Some(Reason::Conflict {
                     is_declined: true,
                     ..
                 })
@@ -195,18 +198,19 @@ impl FoundStreams {
             self.left_out.remove(&number);
         }
         let account = &directory.account;
-        let last = unclaimed.last_sequence();
+        let last_seq = unclaimed.last_sequence();
         let reason = match &unclaimed.entry {
             _ if unclaimed.has_been_in_cluster => Reason::Unplaced,
             None => Reason::Unreadable,
             Some(Entry { config, created }) => {
                 let comparison = Comparison::unlimited(&meter);
-                let is_free = !is_declined
+                let is_adoptable_now = !is_declined
                     && !self.left_out.contains_key(&number)
-                    && catalog.named(account, &config.name).is_none()
+                    && catalog.stream_by_name(account, &config.name).is_none()
                     && !catalog.streams.contains_key(&number)
-                    && (catalog.are_free(account, &config.subjects, &[], comparison)).is_ok();
-                if is_free {
+                    && (catalog.check_subjects_free(account, &config.subjects, &[], comparison))
+                        .is_ok();
+                if is_adoptable_now {
                     return Some(StatusUpdate::Adopt(Box::new(Assignment {
                         account: account.clone(),
                         number,
@@ -214,17 +218,17 @@ impl FoundStreams {
                         created: *created,
                         phase: Phase::Ready,
                         revision: 1,
-                        wanted: vec![me],
-                        active: vec![me],
-                        holders: vec![me],
-                        voters: vec![me],
-                        adopted_at: Some(last),
+                        wanted: vec![local_peer],
+                        active: vec![local_peer],
+                        holders: vec![local_peer],
+                        voters: vec![local_peer],
+                        adopted_at: Some(last_seq),
                         ..Assignment::default()
                     })));
                 }
-                Reason::Taken {
+                Reason::Conflict {
                     created: *created,
-                    last,
+                    last_seq,
                     is_declined,
                 }
             }
@@ -245,7 +249,7 @@ impl FoundStreams {
         // conflicting stream is deleted, and its old messages would reappear.
         matches!(
             reason,
-            Reason::Taken {
+            Reason::Conflict {
                 is_declined: false,
                 ..
             }
@@ -254,30 +258,37 @@ impl FoundStreams {
     }
 
     /// Marks a stream as left out, and logs that once.
-    fn leave_out(&mut self, number: u64, left: LeftOut, catalog: &Catalog, outbox: &mut Outbox) {
+    fn leave_out(
+        &mut self,
+        number: u64,
+        left_out: LeftOut,
+        catalog: &Catalog,
+        outbox: &mut Outbox,
+    ) {
         if !self.left_out.contains_key(&number) {
-            let LeftOutReport {
+            let ExcludedStreamReport {
                 account,
                 stream,
-                why,
+                reason,
                 ..
-            } = left.explain(number, Some(catalog));
+            } = left_out.explain(number, Some(catalog));
             let text = format!(
                 "Stream {stream:?} of account {account:?} is not loaded, and its files are kept: \
-                 {why}"
+                 {reason}"
             );
             outbox.log(Level::Warn, text);
         }
-        self.left_out.insert(number, left);
+        self.left_out.insert(number, left_out);
     }
 
     /// The number of streams that this server offers for adoption, or will offer once its catalog
     /// has caught up.
     pub(super) fn offer_count(&self, catalog: Option<&Catalog>) -> usize {
-        let is_known = |number: &u64| catalog.is_some_and(|it| it.streams.contains_key(number));
-        let found = self.unclaimed.iter();
-        found
-            .filter(|(number, it)| it.is_new() && !is_known(number))
+        let is_in_catalog =
+            |number: &u64| catalog.is_some_and(|it| it.streams.contains_key(number));
+        let streams = self.unclaimed.iter();
+        streams
+            .filter(|(number, it)| it.is_adoptable() && !is_in_catalog(number))
             .filter(|(number, _)| !self.left_out.contains_key(number))
             .count()
     }
@@ -287,14 +298,14 @@ impl FoundStreams {
             .left_out
             .iter()
             .filter_map(|(number, it)| match it.reason {
-                Reason::Taken {
-                    last,
+                Reason::Conflict {
+                    last_seq,
                     is_declined: true,
                     ..
                 } => Some(Declined {
-                    key: left_out::key_of(&it.account, &it.stream),
+                    key: left_out::stream_key(&it.account, &it.stream),
                     number: *number,
-                    last,
+                    last: last_seq,
                 }),
                 _ => None,
             });
@@ -307,18 +318,18 @@ impl FoundStreams {
         &self,
         catalog: Option<&Catalog>,
         is_shut_out: bool,
-    ) -> Vec<LeftOutReport> {
-        let found = self.unclaimed.values().map(|it| &it.found.directory);
-        let shut_out = found.filter(|_| is_shut_out).map(|directory| {
-            let left = LeftOut {
+    ) -> Vec<ExcludedStreamReport> {
+        let directories = self.unclaimed.values().map(|it| &it.files.directory);
+        let shut_out = directories.filter(|_| is_shut_out).map(|directory| {
+            let left_out = LeftOut {
                 account: directory.account.clone(),
                 stream: directory.stream.clone(),
                 reason: Reason::ShutOut,
             };
-            left.explain(directory.number, catalog)
+            left_out.explain(directory.number, catalog)
         });
-        let known = self.left_out.iter();
-        let known = known.map(|(number, left)| left.explain(*number, catalog));
-        known.chain(shut_out).take(REPORTED_MAX).collect()
+        let reports = self.left_out.iter();
+        let reports = reports.map(|(number, left_out)| left_out.explain(*number, catalog));
+        reports.chain(shut_out).take(REPORTED_MAX).collect()
     }
 }

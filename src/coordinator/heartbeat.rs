@@ -2,7 +2,7 @@
 //!
 //! Heartbeats are JSON, and servers of other versions read them, so field names must not change.
 
-use super::clocks::Reading;
+use super::clocks::ClockReading;
 use super::free_space::FreeSpaceReport;
 use super::membership::Ballot;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::Members;
 use trunkline_jetstream::api::ApiCounts;
-use trunkline_jetstream::cluster::BEAT_EVERY;
+use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
 use trunkline_jetstream::cluster::messages::StreamUsage;
 
 /// The status that a server sends to all others, four times per second. In the field comments, "it"
@@ -82,7 +82,7 @@ pub(super) struct Heartbeat {
     /// Its free space. Omitted by earlier versions.
     pub(super) room: Option<FreeSpaceReport>,
     /// Its wall clock. Omitted by releases before 0.5.
-    pub(super) clock: Option<Reading>,
+    pub(super) clock: Option<ClockReading>,
 }
 
 /// A stream that the cluster has declined to adopt, as reported in heartbeats.
@@ -108,25 +108,26 @@ impl HeartbeatTimer {
         self.due_at = None;
     }
 
-    pub(super) fn send_within(&mut self, now: Now, wait: Duration) {
-        self.due_at = self.due_at.map(|at| at.min(now.after(wait)));
+    pub(super) fn send_within(&mut self, now: Now, delay: Duration) {
+        self.due_at = self.due_at.map(|at| at.min(now.after(delay)));
     }
 
     /// Whether the heartbeat is very late, which means that this server was paused.
     pub(super) fn is_overdue(&self, now: Now) -> bool {
-        self.due_at.is_some_and(|at| now.since(at) > BEAT_EVERY)
+        self.due_at
+            .is_some_and(|at| now.since(at) > HEARTBEAT_INTERVAL)
     }
 
     /// Returns whether a heartbeat is due, and if so starts the next period.
-    pub(super) fn expire(&mut self, now: Now) -> bool {
+    pub(super) fn take_due(&mut self, now: Now) -> bool {
         let is_due = self.due_at.is_none_or(|at| at <= now);
         if is_due {
-            self.due_at = Some(now.after(BEAT_EVERY));
+            self.due_at = Some(now.after(HEARTBEAT_INTERVAL));
         }
         is_due
     }
 
-    pub(super) fn next_time(&self) -> Now {
+    pub(super) fn deadline(&self) -> Now {
         self.due_at.unwrap_or(Now::ZERO)
     }
 }

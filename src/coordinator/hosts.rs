@@ -18,10 +18,10 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
     /// The hosts that receive the peer list.
-    known: BTreeSet<HostId>,
+    registered: BTreeSet<HostId>,
     /// Stream counts per host, and per shard across all accounts.
-    counts: BTreeMap<HostId, usize>,
-    totals: BTreeMap<ShardId, usize>,
+    streams_per_host: BTreeMap<HostId, usize>,
+    streams_per_shard: BTreeMap<ShardId, usize>,
     capacities: BTreeMap<AccountId, Arc<AccountCapacity>>,
 }
 
@@ -32,8 +32,8 @@ pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
     let streams = catalog.streams.values();
     let streams = streams.filter(|it| it.phase != Phase::Deleted);
     for ordinal in streams.filter_map(|it| it.ordinal) {
-        if let Some(place) = is_taken.get_mut(ordinal as usize) {
-            *place = true;
+        if let Some(slot) = is_taken.get_mut(ordinal as usize) {
+            *slot = true;
         }
     }
     let free = (0..).zip(is_taken).find(|(_, is_taken)| !is_taken);
@@ -43,15 +43,15 @@ pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
 impl Hosts {
     /// Subscribes a host to the peer list.
     pub(super) fn register(&mut self, host: HostId, context: &mut Context) {
-        if self.known.insert(host) {
+        if self.registered.insert(host) {
             context
                 .outbox
                 .send_to_host(host, HostCommand::Peers(Arc::clone(&context.known_peers)));
         }
     }
 
-    pub(super) fn send_known_peers(&self, context: &mut Context) {
-        for host in &self.known {
+    pub(super) fn broadcast_peers(&self, context: &mut Context) {
+        for host in &self.registered {
             context
                 .outbox
                 .send_to_host(*host, HostCommand::Peers(Arc::clone(&context.known_peers)));
@@ -70,44 +70,52 @@ impl Hosts {
     ) -> HostId {
         // Start the search at a different shard on each server, in case several servers share a
         // machine.
-        let count = context.setup.shards;
-        let place = context
+        let shard_count = context.setup.shards;
+        let rank = context
             .known_peers
             .servers
             .range(..context.known_peers.me)
             .count();
-        let all = (0..=u8::MAX).take(count).map(ShardId);
-        let shards = all.cycle().skip((place + 1) % count.max(1)).take(count);
+        let all_shards = (0..=u8::MAX).take(shard_count).map(ShardId);
+        let shards = all_shards
+            .cycle()
+            .skip((rank + 1) % shard_count.max(1))
+            .take(shard_count);
         let load = |shard: &ShardId| {
             (
-                self.counts.get(&(account, *shard)).copied(),
-                self.totals.get(shard).copied(),
+                self.streams_per_host.get(&(account, *shard)).copied(),
+                self.streams_per_shard.get(shard).copied(),
             )
         };
         // Only a replicated stream has a Raft group, and so a group number above 0.
-        let common = (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
-        let common = common.and_then(|it| u8::try_from(it % count.max(1) as u64).ok());
-        let shard = common.map(ShardId).or_else(|| shards.min_by_key(load));
+        let fixed_shard =
+            (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
+        let fixed_shard =
+            fixed_shard.and_then(|it| u8::try_from(it % shard_count.max(1) as u64).ok());
+        let shard = fixed_shard.map(ShardId).or_else(|| shards.min_by_key(load));
         let host = (account, shard.unwrap_or(ShardId(0)));
         self.count_stream(host);
         host
     }
 
     pub(super) fn count_stream(&mut self, host: HostId) {
-        *self.counts.entry(host).or_default() += 1;
-        *self.totals.entry(host.1).or_default() += 1;
+        *self.streams_per_host.entry(host).or_default() += 1;
+        *self.streams_per_shard.entry(host.1).or_default() += 1;
     }
 
-    pub(super) fn remove_stream(&mut self, host: HostId) {
+    pub(super) fn uncount_stream(&mut self, host: HostId) {
         fn decrease<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
-            let count = counts.remove(&key).expect("a stream is counted before it is removed") - 1;
+            let count = counts
+                .remove(&key)
+                .expect("a stream is counted before it is removed")
+                - 1;
             counts.extend((count > 0).then_some((key, count)));
         }
-        decrease(&mut self.counts, host);
-        decrease(&mut self.totals, host.1);
+        decrease(&mut self.streams_per_host, host);
+        decrease(&mut self.streams_per_shard, host.1);
         debug_assert_eq!(
-            self.counts.values().sum::<usize>(),
-            self.totals.values().sum::<usize>()
+            self.streams_per_host.values().sum::<usize>(),
+            self.streams_per_shard.values().sum::<usize>()
         );
     }
 

@@ -8,7 +8,7 @@ use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
-use trunkline_consensus::{ABSENT_WAIT, PeerLiveness, Peers, Presence};
+use trunkline_consensus::{ABSENT_WAIT, PeerInfo, PeerLiveness, Peers};
 
 /// Builds the current peer list of the JetStream cluster with the id `cluster`.
 pub(super) fn derive(
@@ -18,63 +18,67 @@ pub(super) fn derive(
     detector: &FailureDetector,
     context: &Context,
 ) -> Peers {
-    let me = context.known_peers.me;
+    let local_peer = context.known_peers.me;
     let setup = &context.setup;
 
     let mut servers = BTreeMap::new();
     for (peer, record) in catalog.iter().flat_map(|catalog| &catalog.servers) {
         servers.insert(
             *peer,
-            Presence {
+            PeerInfo {
                 name: record.name.clone(),
                 cluster_name: record.cluster_name.clone(),
-                ..Presence::default()
+                ..PeerInfo::default()
             },
         );
     }
-    for (peer, beat, up_since) in detector.all() {
-        if beat.cluster == cluster && cluster != 0 {
+    for (peer, heartbeat, up_since) in detector.all() {
+        if heartbeat.cluster == cluster && cluster != 0 {
             servers.insert(
                 peer,
-                Presence {
-                    name: beat.name.clone(),
-                    cluster_name: beat.cluster_name.clone(),
-                    tags: beat.tags.clone(),
-                    boot: beat.boot,
+                PeerInfo {
+                    name: heartbeat.name.clone(),
+                    cluster_name: heartbeat.cluster_name.clone(),
+                    tags: heartbeat.tags.clone(),
+                    boot: heartbeat.boot,
                     is_up: up_since.is_some(),
                     is_overdue: false,
-                    is_leaving: beat.is_leaving,
-                    is_earlier_release: !beat.has_metadata_settings,
-                    lacks_repairs: beat.member.is_none(),
-                    signs: detector.signs(peer),
+                    is_leaving: heartbeat.is_leaving,
+                    is_earlier_release: !heartbeat.has_metadata_settings,
+                    lacks_repairs: heartbeat.member.is_none(),
+                    liveness: detector.liveness(peer),
                 },
             );
         }
     }
     servers.insert(
-        me,
-        Presence {
+        local_peer,
+        PeerInfo {
             name: setup.server.name.clone(),
             cluster_name: setup.cluster_name.clone(),
             tags: setup.tags.clone(),
-            boot: context.boot,
+            boot: context.boot_id,
             is_up: true,
             is_overdue: false,
             is_leaving: context.is_leaving(),
             is_earlier_release: false,
             lacks_repairs: false,
-            signs: PeerLiveness::default(),
+            liveness: PeerLiveness::default(),
         },
     );
-    for (peer, server) in servers.iter_mut().filter(|(_, it)| !it.is_up) {
-        server.is_overdue = detector.awaited_for(*peer, context.time.now) >= ABSENT_WAIT;
+    for (peer, server) in servers.iter_mut().filter(|(_, info)| !info.is_up) {
+        server.is_overdue = detector.absent_for(*peer, context.time.now) >= ABSENT_WAIT;
     }
     // Earlier versions report no cluster name, and do not support gateways. So if there are no
     // gateways and no other cluster is known, assume that they are in this server's cluster.
     if setup.gateways.is_empty() {
-        let is_own = |it: &Presence| ["", &setup.cluster_name].contains(&&*it.cluster_name);
-        if servers.values().all(is_own) {
-            for server in servers.values_mut().filter(|it| it.cluster_name.is_empty()) {
+        let is_local_cluster =
+            |info: &PeerInfo| ["", &setup.cluster_name].contains(&&*info.cluster_name);
+        if servers.values().all(is_local_cluster) {
+            for server in servers
+                .values_mut()
+                .filter(|info| info.cluster_name.is_empty())
+            {
                 server.cluster_name.clone_from(&setup.cluster_name);
             }
         }
@@ -85,7 +89,7 @@ pub(super) fn derive(
         cluster,
         cluster_name,
         system_account,
-        me,
+        me: local_peer,
         servers,
         peer_timeout: setup.peer_timeout,
         continues_without_majority: setup.continues_without_majority,
@@ -102,18 +106,21 @@ pub(super) fn log_changes(
 ) -> bool {
     let mut has_any_come_up = false;
     for (peer, server) in new.servers.iter().filter(|(peer, _)| **peer != new.me) {
-        let was_up = old.servers.get(peer).is_some_and(|before| before.is_up);
+        let was_up = old.servers.get(peer).is_some_and(|previous| previous.is_up);
         if was_up != server.is_up {
-            let (level, what) = match was_up {
+            let (level, change) = match was_up {
                 // The peer is alive, but does not receive this server's heartbeats. After a long
                 // pause of this server, the peer's queued heartbeats report that.
-                true if detector.is_heard(*peer) => {
+                true if detector.is_reachable(*peer) => {
                     (Level::Warn, "has lost contact with this server")
                 }
                 true => (Level::Warn, "is down"),
                 false => (Level::Info, "is up"),
             };
-            outbox.log(level, format!("JetStream server {:?} {what}", server.name));
+            outbox.log(
+                level,
+                format!("JetStream server {:?} {change}", server.name),
+            );
             has_any_come_up |= server.is_up;
         }
     }

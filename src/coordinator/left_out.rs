@@ -9,7 +9,7 @@
 use super::catalog::Catalog;
 use trunkline_api::json::Time;
 use trunkline_base::fnv::fnv_1a_64;
-use trunkline_jetstream::cluster::report::LeftOutReport;
+use trunkline_jetstream::cluster::report::ExcludedStreamReport;
 
 #[derive(Debug)]
 pub(super) struct LeftOut {
@@ -22,9 +22,9 @@ pub(super) struct LeftOut {
 pub(super) enum Reason {
     /// The stream dates from the server's standalone time, and conflicts with a stream of the
     /// cluster.
-    Taken {
+    Conflict {
         created: Time,
-        last: u64,
+        last_seq: u64,
         /// Whether the catalog has recorded the stream as declined.
         is_declined: bool,
     },
@@ -41,64 +41,74 @@ pub(super) enum Reason {
 pub(super) const REPORTED_MAX: usize = 256;
 
 /// Hashes a stream's account and name, to identify it in a heartbeat.
-pub(super) fn key_of(account: &str, stream: &str) -> u64 {
+pub(super) fn stream_key(account: &str, stream: &str) -> u64 {
     fnv_1a_64(format!("{account} {stream}").as_bytes())
 }
 
 impl LeftOut {
     /// Explains why stream `number` is left out, and what an operator can do about it.
-    pub(super) fn explain(&self, number: u64, catalog: Option<&Catalog>) -> LeftOutReport {
-        const DETACH: &str = "To bring it back, stop this server, run \"trunkline store detach\" on \
+    pub(super) fn explain(&self, number: u64, catalog: Option<&Catalog>) -> ExcludedStreamReport {
+        const DETACH_ADVICE: &str = "To bring it back, stop this server, run \"trunkline store detach\" on \
                               its store, and start it again";
         let name = &self.stream;
-        let rival = catalog.and_then(|catalog| catalog.named(&self.account, name));
+        let conflicting = catalog.and_then(|catalog| catalog.stream_by_name(&self.account, name));
         // The files are superseded if the cluster has the same stream, with at least the same data.
-        let (why, is_superseded) = match self.reason {
-            Reason::Taken { created, last, .. } => {
-                let adopt =
+        let (explanation, is_superseded) = match self.reason {
+            Reason::Conflict {
+                created, last_seq, ..
+            } => {
+                let adopt_advice =
                     format!("run nats request '$JS.API.STREAM.ADOPT.{name}' '' in its account");
-                let adopted_at = rival.and_then(|it| it.adopted_at);
-                let why = match (rival, adopted_at) {
+                let adopted_at = conflicting.and_then(|other| other.adopted_at);
+                let explanation = match (conflicting, adopted_at) {
                     (None, _) => format!(
                         "its name or its subjects were taken when this server joined. To bring it \
-                         back, make sure that no stream has its subjects, and {adopt}"
+                         back, make sure that no stream has its subjects, and {adopt_advice}"
                     ),
                     (Some(_), None) => format!(
                         "the cluster has a stream with the same name. To bring this one back, \
-                         delete that stream, and {adopt}"
+                         delete that stream, and {adopt_advice}"
                     ),
-                    (Some(_), Some(adopted)) => format!(
+                    (Some(_), Some(adopted_last_seq)) => format!(
                         "the cluster has a stream with the same name. This copy ends at sequence \
-                         {last}, and the adopted one ended at {adopted}. To use this copy instead, \
-                         delete that stream, and {adopt}"
+                         {last_seq}, and the adopted one ended at {adopted_last_seq}. To use this copy instead, \
+                         delete that stream, and {adopt_advice}"
                     ),
                 };
-                let is_same = rival.is_some_and(|it| it.created == created);
-                let is_replica = rival.is_some_and(|it| it.number == number);
-                (why, is_replica || is_same && adopted_at >= Some(last))
+                let has_same_creation_time =
+                    conflicting.is_some_and(|other| other.created == created);
+                let is_replica = conflicting.is_some_and(|other| other.number == number);
+                (
+                    explanation,
+                    is_replica || has_same_creation_time && adopted_at >= Some(last_seq),
+                )
             }
-            Reason::Unplaced if catalog.is_some_and(|it| it.streams.contains_key(&number)) => (
-                "the cluster metadata no longer assigns it to this server".to_owned(),
-                true,
-            ),
+            Reason::Unplaced
+                if catalog.is_some_and(|other| other.streams.contains_key(&number)) =>
+            {
+                (
+                    "the cluster metadata no longer assigns it to this server".to_owned(),
+                    true,
+                )
+            }
             Reason::Unplaced => (
-                format!("the cluster metadata does not assign it to this server. {DETACH}"),
+                format!("the cluster metadata does not assign it to this server. {DETACH_ADVICE}"),
                 false,
             ),
             Reason::ShutOut => (
-                format!("the other servers belong to another JetStream cluster. {DETACH}"),
+                format!("the other servers belong to another JetStream cluster. {DETACH_ADVICE}"),
                 false,
             ),
             Reason::Unreadable => {
-                let why = "its files cannot be opened. Stop this server, and run \"trunkline store \
+                let explanation = "its files cannot be opened. Stop this server, and run \"trunkline store \
                            check\" on its store";
-                (why.to_owned(), false)
+                (explanation.to_owned(), false)
             }
         };
-        LeftOutReport {
+        ExcludedStreamReport {
             account: self.account.clone(),
             stream: name.clone(),
-            why,
+            reason: explanation,
             is_superseded,
         }
     }

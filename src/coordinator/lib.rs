@@ -80,19 +80,19 @@ pub use outbox::{Address, Output};
 pub use setup::{Network, Setup};
 
 use assignments::{LocalAssignments, Reconciler};
-use balancer::LeadBalancer;
+use balancer::LeaderBalancer;
 use catalog_replica::{CATALOG, CatalogReplica};
 use clocks::Clocks;
 use context::Context;
 use detector::FailureDetector;
 use found::FoundStreams;
 use hosts::Hosts;
-use leader::{ClusterView, Leader};
+use leader::{ClusterView, MetaLeader};
 use membership::{Founding, Membership};
 use operator_request::OperatorRequest;
 use outbox::HostId;
 use removals::Removals;
-use requests::{Forwarder, WaitingRequests};
+use requests::{Forwarder, PendingRequests};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -129,23 +129,23 @@ pub struct Coordinator {
     assignments: LocalAssignments,
     moves: StreamMoves,
     usage: Usage,
-    balancer: LeadBalancer,
-    requests: WaitingRequests,
+    balancer: LeaderBalancer,
+    requests: PendingRequests,
     /// When local replicas were found to have forked (diverged from their group's history), by
     /// account and name.
     forks: BTreeMap<(String, String), Now>,
     /// Set while this server is the meta leader.
-    leader: Option<Box<Leader>>,
+    leader: Option<Box<MetaLeader>>,
     is_stopping: bool,
 }
 
-const BEATS: InterestId = InterestId(1);
+const HEARTBEATS: InterestId = InterestId(1);
 const PRESENCE: InterestId = InterestId(2);
 const OPERATORS: InterestId = InterestId(3);
 const RESCUE: InterestId = InterestId(4);
 /// The id of the first of three subscriptions. They let a hub choose one server for a request to
 /// this JetStream domain. The request itself is mapped, and arrives at [`OPERATORS`].
-const OF_DOMAIN: InterestId = InterestId(5);
+const FIRST_DOMAIN: InterestId = InterestId(5);
 /// The first inbox subscription. Each cluster that the server has been in since startup gets the
 /// next id.
 const FIRST_INBOX: InterestId = InterestId(8);
@@ -167,8 +167,8 @@ impl Coordinator {
             pattern: pattern.into(),
         };
         for change in [
-            system(PRESENCE, &subjects::presence(context.boot)),
-            system(BEATS, subjects::BEATS),
+            system(PRESENCE, &subjects::presence(context.boot_id)),
+            system(HEARTBEATS, subjects::HEARTBEATS),
             system(RESCUE, operator_request::RESCUE_SUBJECT),
             InterestChange::AddShared {
                 id: OPERATORS,
@@ -181,21 +181,27 @@ impl Coordinator {
         let kinds = ["META", "SERVER", "ACCOUNT"]
             .iter()
             .filter(|_| !domain.is_empty());
-        for (id, kind) in (OF_DOMAIN.0..).map(InterestId).zip(kinds) {
+        for (id, kind) in (FIRST_DOMAIN.0..).map(InterestId).zip(kinds) {
             let pattern = format!("$JS.{domain}.API.{kind}.>").into();
             context
                 .outbox
                 .change_interest(InterestChange::AddShared { id, pattern });
         }
-        let (own, streams): (Vec<_>, _) =
+        let (catalog_files, streams): (Vec<_>, _) =
             (found.into_iter()).partition(|(directory, _)| directory.account == RAFT_ACCOUNT);
-        let own = own
+        let catalog_files = catalog_files
             .into_iter()
             .find(|(directory, _)| directory.number == CATALOG);
         let members = Membership::take_members(&mut replay);
         let mut removals = Removals::default();
         let found = FoundStreams::new(streams, replay, &mut removals, &mut context.outbox);
-        let membership = Membership::open(own, members, FIRST_INBOX, &mut removals, &mut context);
+        let membership = Membership::open(
+            catalog_files,
+            members,
+            FIRST_INBOX,
+            &mut removals,
+            &mut context,
+        );
         Coordinator {
             context,
             detector: FailureDetector::new(time.now),
@@ -207,8 +213,8 @@ impl Coordinator {
             assignments: LocalAssignments::new(found),
             moves: StreamMoves::default(),
             usage: Usage::default(),
-            balancer: LeadBalancer::default(),
-            requests: WaitingRequests::default(),
+            balancer: LeaderBalancer::default(),
+            requests: PendingRequests::default(),
             forks: BTreeMap::new(),
             leader: None,
             is_stopping: false,
@@ -217,19 +223,21 @@ impl Coordinator {
 
     /// Sets the current time. `local_time` is on the server's own clock, while the coordinator uses
     /// the cluster's clock.
-    fn set_time(&mut self, own: Moment) {
-        if self.clocks.set_own(own) {
-            self.context.beat_timer.send_soon();
+    fn set_time(&mut self, local_time: Moment) {
+        if self.clocks.set_local(local_time) {
+            self.context.heartbeat_timer.send_soon();
         }
-        let agreed = self.context.known_peers.clock;
-        self.context.time = agreed.map_or(own, |clock| Moment::on(clock, own.now));
+        let cluster_clock = self.context.known_peers.clock;
+        self.context.time = cluster_clock.map_or(local_time, |clock| {
+            Moment::from_clock(clock, local_time.now)
+        });
     }
 
     /// Applies a new configuration after a reload, a change of accounts, or entering lame duck
     /// mode.
     pub fn handle_setup(&mut self, setup: Setup) {
         if setup.is_leaving != self.context.setup.is_leaving {
-            self.context.beat_timer.send_soon();
+            self.context.heartbeat_timer.send_soon();
         }
         self.context.setup = setup;
         self.assignments.retry_accounts();
@@ -260,10 +268,10 @@ impl Coordinator {
             }
             // Clients must not pose as servers. The presence and domain subscriptions exist only to
             // advertise interest.
-            _ if is_from_client || id == PRESENCE || (OF_DOMAIN..FIRST_INBOX).contains(&id) => {}
-            BEATS => self.handle_heartbeat(bytes),
-            _ if messages::is_control(bytes) => match messages::read(bytes) {
-                Some(control) => self.handle_control(control),
+            _ if is_from_client || id == PRESENCE || (FIRST_DOMAIN..FIRST_INBOX).contains(&id) => {}
+            HEARTBEATS => self.handle_heartbeat(bytes),
+            _ if messages::is_control(bytes) => match messages::decode(bytes) {
+                Some(message) => self.handle_control(message),
                 None => self
                     .context
                     .outbox
@@ -271,7 +279,7 @@ impl Coordinator {
             },
             _ => match (Frame::read(bytes), self.membership.running_replica()) {
                 (Some(frame), Some(CatalogReplica { catalog, replica })) => {
-                    replica.take(frame, Some(&catalog.log), time.now);
+                    replica.handle_frame(frame, Some(&catalog.log), time.now);
                 }
                 (None, _) if bytes.first() > Some(&VERSION) => {
                     self.context.outbox.log_once(
@@ -291,7 +299,7 @@ impl Coordinator {
         is_rescue: bool,
     ) {
         let context = &mut self.context;
-        let Some(asked) = operator_request::accept(
+        let Some(request) = operator_request::parse_request(
             message,
             is_from_client,
             &context.setup,
@@ -300,73 +308,77 @@ impl Coordinator {
             return;
         };
         match (
-            OperatorRequest::of(&asked.subject),
-            Call::of(message.subject.as_bytes()),
+            OperatorRequest::parse(&request.subject),
+            Call::parse(message.subject.as_bytes()),
         ) {
-            (Some((OperatorRequest::Rescue, answer)), _) if is_rescue => {
+            (Some((OperatorRequest::Rescue, response_type)), _) if is_rescue => {
                 let quorums = self.membership.handle_rescue(
                     message.payload,
                     &mut self.founding,
                     &self.detector,
                     context,
                 );
-                let payload = operator_request::rescue_answer(answer, quorums, &context.setup);
-                context.answer(asked, payload, false);
+                let payload =
+                    operator_request::rescue_response(response_type, quorums, &context.setup);
+                context.respond(request, payload, false);
             }
             (Some((OperatorRequest::Rescue, _)), _) | (None, None) => {}
-            (Some(_), _) => self.requests.hold(asked, context),
+            (Some(_), _) => self.requests.enqueue(request, context),
             (None, Some(mut call)) => {
                 if call.kind != Kind::AccountInfo {
-                    call.answer = "io.nats.jetstream.api.v1.system_response";
+                    call.response_type = "io.nats.jetstream.api.v1.system_response";
                 }
-                let payload = stream::refusal(&call, errors::NOT_ENABLED_FOR_ACCOUNT);
-                context.answer(asked, payload, true);
+                let payload = stream::error_response(&call, errors::NOT_ENABLED_FOR_ACCOUNT);
+                context.respond(request, payload, true);
             }
         }
     }
 
     fn handle_heartbeat(&mut self, bytes: &[u8]) {
         let catalog = self.membership.catalog();
-        let is_spread = catalog.is_some_and(|it| it.further_session_stores > 0);
-        let Some((peer, beat)) =
+        let has_multiple_session_stores = catalog.is_some_and(|it| it.extra_session_stores > 0);
+        let Some((peer, heartbeat)) =
             self.detector
-                .handle_heartbeat(bytes, is_spread, &mut self.context)
+                .handle_heartbeat(bytes, has_multiple_session_stores, &mut self.context)
         else {
             return;
         };
-        if let Some(reading) = beat.clock {
-            self.clocks.hear(peer, reading, self.context.time.now);
+        if let Some(reading) = heartbeat.clock {
+            self.clocks
+                .handle_reading(peer, reading, self.context.time.now);
         }
-        if beat.cluster == self.context.known_peers.cluster {
-            self.context.handle_room(peer, beat.room.take());
+        if heartbeat.cluster == self.context.known_peers.cluster {
+            self.context.handle_free_space(peer, heartbeat.room.take());
             let catalog = self.membership.catalog();
-            let figures = std::mem::take(&mut beat.figures);
+            let usage = std::mem::take(&mut heartbeat.figures);
             self.usage.handle_usage_reports(
                 peer,
-                figures,
+                usage,
                 catalog,
                 self.membership.has_been_current(),
             );
-            let counts = std::mem::take(&mut beat.requests);
+            let request_counts = std::mem::take(&mut heartbeat.requests);
             self.usage
                 .requests
-                .handle_heartbeat(peer, beat.boot, counts);
-            for number in std::mem::take(&mut beat.stepdowns) {
+                .handle_heartbeat(peer, heartbeat.boot, request_counts);
+            for number in std::mem::take(&mut heartbeat.stepdowns) {
                 self.balancer
                     .handle_stepdown(number, catalog, self.context.time.now);
             }
         }
     }
 
-    fn handle_control(&mut self, control: ControlMessage) {
-        match (control, &mut self.leader) {
-            (ControlMessage::Request(asked), _) => self.requests.hold(*asked, &mut self.context),
-            (ControlMessage::Answer(asked, payload, is_refusal), _) => {
-                self.context.answer_here(asked, payload.0, is_refusal)
+    fn handle_control(&mut self, message: ControlMessage) {
+        match (message, &mut self.leader) {
+            (ControlMessage::Request(request), _) => {
+                self.requests.enqueue(*request, &mut self.context)
             }
+            (ControlMessage::Answer(request, payload, is_rejection), _) => self
+                .context
+                .respond_locally(request, payload.0, is_rejection),
             (ControlMessage::Receipts(account, tickets), _) => {
                 self.context
-                    .send_to_account_front(account, HostCommand::Receipts(tickets));
+                    .send_to_frontend(account, HostCommand::Receipts(tickets));
             }
             (ControlMessage::Updates(from, updates), Some(leader)) => {
                 leader.upkeep.handle_updates(from, updates)
@@ -374,12 +386,12 @@ impl Coordinator {
             (ControlMessage::Redefined(from, changes), Some(leader)) => {
                 leader.upkeep.redefinitions.handle_changes(from, changes)
             }
-            (ControlMessage::Surveyed(number, figures, info), Some(leader)) => leader
-                .gatherings
-                .handle_surveyed(number, figures, info, &mut self.usage),
+            (ControlMessage::Surveyed(number, usage, info), Some(leader)) => leader
+                .stats_queries
+                .handle_response(number, usage, info, &mut self.usage),
             (ControlMessage::HandOver(number, to), _) => {
                 if let Some(host) = self.usage.leading_host(number) {
-                    let command = HostCommand::HandOver(number, to);
+                    let command = HostCommand::TransferLeadership(number, to);
                     self.context.outbox.send_to_host(host, command);
                 }
             }
@@ -401,52 +413,52 @@ impl Coordinator {
         context.has_work = true;
         let host = (message.account, message.shard);
         self.hosts.register(host, context);
-        match message.news {
-            HostEvent::Request(mut asked) => {
+        match message.event {
+            HostEvent::Request(mut request) => {
                 // The response will go to this host's account.
-                context.learn_account(&asked.account, message.account);
-                if asked.hops == 0 {
-                    asked.origin = context.known_peers.me;
+                context.register_account(&request.account, message.account);
+                if request.hops == 0 {
+                    request.origin = context.known_peers.me;
                 }
-                self.requests.hold(*asked, context);
+                self.requests.enqueue(*request, context);
             }
             HostEvent::Status(update) => self.assignments.push_update(update),
             HostEvent::Redefined(changes) => self.send_definitions(changes),
-            HostEvent::Figures(figures) => {
+            HostEvent::Usage(usage) => {
                 let has_been_current = self.membership.has_been_current();
                 if self
                     .usage
-                    .handle_own_usage(host, figures, catalog, has_been_current, context)
+                    .handle_local_usage(host, usage, catalog, has_been_current, context)
                 {
-                    self.balancer.handle_new_lead(figures.number);
+                    self.balancer.handle_became_leader(usage.number);
                 }
             }
-            HostEvent::Requests(account, further) => {
-                let me = context.known_peers.me;
-                self.usage.requests.add_own(me, account, further);
+            HostEvent::ApiCounts(account, counts) => {
+                let local_peer = context.known_peers.me;
+                self.usage.requests.add_local(local_peer, account, counts);
             }
-            HostEvent::Resized => context.report_room_soon(),
-            HostEvent::StepsDown(number) => {
-                self.balancer.handle_own_stepdown(number, catalog, context)
-            }
+            HostEvent::Resized => context.report_free_space_soon(),
+            HostEvent::SteppingDown(number) => self
+                .balancer
+                .handle_local_stepdown(number, catalog, context),
             HostEvent::Resigned(number) => self.usage.handle_resignation(number),
-            HostEvent::WantsMove(number, to) => {
+            HostEvent::MoveRequested(number, to) => {
                 self.moves.request(host, number, to, &mut context.outbox)
             }
-            HostEvent::Arrived(number) => {
+            HostEvent::MoveCompleted(number) => {
                 self.assignments
                     .handle_arrival(number, host, &mut self.hosts);
                 self.finish_move(number, host);
             }
-            HostEvent::Stayed(number) => self.finish_move(number, host),
+            HostEvent::MoveAborted(number) => self.finish_move(number, host),
             HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
-            HostEvent::Kept(number) => self.assignments.handle_kept(number),
+            HostEvent::ReadyToSetAside(number) => self.assignments.handle_ready_to_keep(number),
             HostEvent::Forked(account, stream) => {
                 self.forks
-                    .retain(|_, at| time.now.since(*at) < status::FORK_SHOWN_FOR);
+                    .retain(|_, at| time.now.since(*at) < status::FORK_REPORT_TTL);
                 self.forks.insert((account, stream), time.now);
             }
-            HostEvent::Leads(account, stream) => context.outbox.log(
+            HostEvent::BecameLeader(account, stream) => context.outbox.log(
                 Level::Info,
                 format!("JetStream cluster new stream leader for '{account} > {stream}'"),
             ),
@@ -456,35 +468,40 @@ impl Coordinator {
     /// Completes a move whose result `host` has reported.
     fn finish_move(&mut self, number: u64, host: HostId) {
         self.moves.finish(host.0);
-        let place = self.assignments.place_of(number);
-        self.usage.handle_move(number, host.0, place);
+        let location = self.assignments.host_and_account(number);
+        self.usage.handle_move(number, host.0, location);
     }
 
     /// Handles the result of a file operation.
     pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult) {
         self.context.has_work = true;
-        let own = self.membership.replica_mut();
-        if let Some(own) = own.filter(|_| id.stream() == StreamId::CATALOG) {
-            own.catalog.log.completed(ticket, result);
+        let catalog_replica = self.membership.replica_mut();
+        if let Some(catalog_replica) = catalog_replica.filter(|_| id.stream() == StreamId::CATALOG)
+        {
+            catalog_replica
+                .catalog
+                .log
+                .handle_completion(ticket, result);
         } else if let Some(stream) = self.removals.handle_file_result(id, ticket, result) {
-            self.assignments.review(stream);
+            self.assignments.schedule(stream);
         }
     }
 
     /// Handles an event from the write-ahead log about a stream's member.
-    pub fn handle_member_event(&mut self, stream: StreamId, news: MemberEvent) {
+    pub fn handle_member_event(&mut self, stream: StreamId, event: MemberEvent) {
         self.context.has_work = true;
         if stream == StreamId::PROMISE {
             return self
                 .membership
-                .handle_promise_event(news, &mut self.context);
+                .handle_promise_event(event, &mut self.context);
         }
-        let own = self.membership.replica_mut();
-        let raft_log = own.and_then(|own| own.replica.group.raft_log.as_mut());
+        let catalog_replica = self.membership.replica_mut();
+        let raft_log = catalog_replica
+            .and_then(|catalog_replica| catalog_replica.replica.group.raft_log.as_mut());
         if let Some(raft_log) = raft_log.filter(|_| stream == StreamId::CATALOG) {
-            raft_log.hear(news);
-        } else if self.removals.hear_wal(stream, news) && stream != StreamId::CATALOG {
-            self.assignments.review(stream.0);
+            raft_log.handle_event(event);
+        } else if self.removals.handle_wal_event(stream, event) && stream != StreamId::CATALOG {
+            self.assignments.schedule(stream.0);
         }
     }
 
@@ -492,12 +509,12 @@ impl Coordinator {
     pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
         self.set_time(time);
         self.context.has_work = false;
-        if self.context.beat_timer.is_overdue(time.now) {
+        if self.context.heartbeat_timer.is_overdue(time.now) {
             self.detector.handle_pause(time.now);
         }
         self.update_known_peers(network);
         if self.detector.is_any_slow(time.now) || self.context.disk.is_stalled(time.now) {
-            self.context.slow_at = Some(time.now);
+            self.context.last_slow_at = Some(time.now);
         }
         self.run_membership(network);
         self.run_assignments(network);
@@ -513,9 +530,9 @@ impl Coordinator {
         self.usage.run(catalog, context);
         let domain = &context.setup.server.capacity.domain;
         if catalog.is_some_and(|it| !it.streams.is_empty()) {
-            domain.note_stream();
+            domain.record_stream();
         }
-        domain.knows_catalog.store(is_current, Relaxed);
+        domain.knows_meta_state.store(is_current, Relaxed);
         self.balancer
             .run(catalog, &self.usage, &self.detector, context);
         self.membership.finish_run(context);
@@ -539,32 +556,38 @@ impl Coordinator {
         if self.context.has_work {
             return Now::ZERO;
         }
-        let own = (self.membership.replica()).filter(|_| self.membership.is_running());
-        let replica = own.map_or(Now::NEVER, |own| own.replica.next_time());
+        let catalog_replica = (self.membership.replica()).filter(|_| self.membership.is_running());
+        let replica_deadline = catalog_replica.map_or(Now::NEVER, |catalog_replica| {
+            catalog_replica.replica.next_deadline()
+        });
         // All slower timers are checked on every heartbeat.
-        let beat = self.context.beat_timer.next_time();
-        beat.min(replica).min(self.requests.next_time())
+        let heartbeat_deadline = self.context.heartbeat_timer.deadline();
+        heartbeat_deadline
+            .min(replica_deadline)
+            .min(self.requests.next_deadline())
     }
 
     /// Determines which servers are up, and notifies the other parts of any change.
     fn update_known_peers(&mut self, network: &mut dyn Network) {
         let context = &mut self.context;
         let membership = &mut self.membership;
-        self.detector.review(context, network);
-        let counts = |peer| {
+        self.detector.update_status(context, network);
+        let is_included = |peer| {
             let record = membership.catalog().and_then(|it| it.servers.get(&peer));
-            self.detector.is_heard(peer) || record.is_some_and(|it| !it.is_removed)
+            self.detector.is_reachable(peer) || record.is_some_and(|it| !it.is_removed)
         };
         // A clock is slow if some stream was created at a later time than it shows.
         let is_slow = |clock| {
-            let time = Time::since_epoch(Moment::on(clock, context.time.now).wall);
+            let time = Time::since_epoch(Moment::from_clock(clock, context.time.now).wall);
             let mut streams = membership
                 .catalog()
                 .into_iter()
                 .flat_map(|it| it.streams.values());
             streams.any(|it| it.created > time)
         };
-        let clock = self.clocks.review(counts, is_slow, &mut context.outbox);
+        let clock = self
+            .clocks
+            .select_clock(is_included, is_slow, &mut context.outbox);
         let new = known_peers::derive(
             membership.cluster(),
             clock,
@@ -584,11 +607,14 @@ impl Coordinator {
             self.usage.report_all_again();
         }
         context.known_peers = Arc::new(new);
-        context.review_rooms();
-        self.hosts.send_known_peers(context);
+        context.update_free_space();
+        self.hosts.broadcast_peers(context);
         self.requests.retry_soon();
-        if let Some(own) = membership.replica_mut() {
-            own.replica.group.handle_peers_changed(context.time.now);
+        if let Some(catalog_replica) = membership.replica_mut() {
+            catalog_replica
+                .replica
+                .group
+                .handle_peers_changed(context.time.now);
         }
         if let Some(leader) = &mut self.leader {
             leader.upkeep.handle_server_change();
@@ -596,7 +622,7 @@ impl Coordinator {
     }
 
     fn run_membership(&mut self, network: &mut dyn Network) {
-        self.membership.review(
+        self.membership.update(
             &mut self.founding,
             &self.assignments,
             &mut self.removals,
@@ -605,15 +631,15 @@ impl Coordinator {
             network,
         );
         if self.membership.replica().is_none() {
-            self.end_leader();
+            self.step_down();
         }
         if self.membership.update_inbox(&mut self.context) {
             self.update_known_peers(network);
         }
         let changes = self.membership.run_replica(&mut self.context);
         if changes.have_servers_changed {
-            self.context.beat_timer.send_soon();
-            self.assignments.review_left_out();
+            self.context.heartbeat_timer.send_soon();
+            self.assignments.schedule_left_out();
             if let Some(leader) = &mut self.leader {
                 leader.upkeep.handle_server_change();
             }
@@ -625,17 +651,17 @@ impl Coordinator {
 
     fn run_assignments(&mut self, network: &mut dyn Network) {
         if self.is_catalog_current() && self.membership.mark_current() {
-            self.assignments.review_all();
+            self.assignments.schedule_all();
         }
         // Do not reconcile while a Raft snapshot is being received, because it may deliver streams
         // with the same name in any order.
         if self.membership.has_been_current()
-            && let Some(own) = self.membership.replica_mut()
-            && !own.replica.is_receiving()
+            && let Some(catalog_replica) = self.membership.replica_mut()
+            && !catalog_replica.replica.is_receiving()
         {
             let mut reconciler = Reconciler {
                 local: &mut self.assignments,
-                catalog: &mut own.catalog,
+                catalog: &mut catalog_replica.catalog,
                 hosts: &mut self.hosts,
                 removals: &mut self.removals,
                 usage: &mut self.usage,
@@ -651,8 +677,8 @@ impl Coordinator {
             return;
         }
         let updates = self.assignments.take_updates();
-        if let Some(leader) = self.catalog_leader().filter(|_| !updates.is_empty()) {
-            self.deliver(
+        if let Some(leader) = self.meta_leader().filter(|_| !updates.is_empty()) {
+            self.send_control(
                 leader,
                 ControlMessage::Updates(self.context.known_peers.me, updates),
             );
@@ -662,34 +688,34 @@ impl Coordinator {
     /// Forwards a local host's consumer definitions to the meta leader, unless the leader runs an
     /// earlier version that cannot read them.
     fn send_definitions(&mut self, changes: DefinitionChanges) {
-        let me = self.context.known_peers.me;
+        let local_peer = self.context.known_peers.me;
         let can_read = |peer: &Peer| {
-            *peer == me
+            *peer == local_peer
                 || self
                     .detector
                     .last_heartbeat(*peer)
-                    .is_some_and(|beat| beat.takes_definitions)
+                    .is_some_and(|heartbeat| heartbeat.takes_definitions)
         };
-        if let Some(leader) = self.catalog_leader().filter(can_read) {
-            self.deliver(leader, ControlMessage::Redefined(me, changes));
+        if let Some(leader) = self.meta_leader().filter(can_read) {
+            self.send_control(leader, ControlMessage::Redefined(local_peer, changes));
         }
     }
 
     /// Delivers a message to the coordinator of any server, including this one.
-    fn deliver(&mut self, to: Peer, control: ControlMessage) {
+    fn send_control(&mut self, to: Peer, message: ControlMessage) {
         if to == self.context.known_peers.me {
-            self.handle_control(control)
+            self.handle_control(message)
         } else {
-            self.context.send(to, &control)
+            self.context.send(to, &message)
         }
     }
 
     fn run_requests(&mut self, network: &mut dyn Network) {
-        self.context.flush_answers(network);
+        self.context.flush_responses(network);
         let forwarder = Forwarder {
             catalog: self.membership.catalog(),
             is_catalog_current: self.is_catalog_current(),
-            catalog_leader: self.catalog_leader(),
+            meta_leader: self.meta_leader(),
             queue: self.leader.as_mut().map(|leader| &mut leader.queue),
             context: &mut self.context,
         };
@@ -697,16 +723,19 @@ impl Coordinator {
     }
 
     fn run_leader(&mut self, network: &mut dyn Network) {
-        let Some(own) = self.membership.replica_mut() else {
+        let Some(catalog_replica) = self.membership.replica_mut() else {
             assert!(self.leader.is_none(), "a leader ends with its replica");
             return;
         };
         let leader = match &mut self.leader {
-            Some(leader) if leader.is_in_office(own.group()) => leader,
-            Some(_) => return self.end_leader(),
-            vacant if own.is_ready_to_lead() => {
+            Some(leader) if leader.is_still_leader(catalog_replica.group()) => leader,
+            Some(_) => return self.step_down(),
+            vacant if catalog_replica.is_ready_to_lead() => {
                 self.requests.retry_soon();
-                vacant.insert(Box::new(Leader::begin(own, &mut self.context)))
+                vacant.insert(Box::new(MetaLeader::start(
+                    catalog_replica,
+                    &mut self.context,
+                )))
             }
             None => return,
         };
@@ -716,15 +745,21 @@ impl Coordinator {
             found: &self.assignments.found,
             usage: &self.usage,
         };
-        leader.run(own, view, &mut self.requests, &mut self.context, network);
-        for (from, number, to) in std::mem::take(&mut leader.rebalancing.handovers) {
-            self.deliver(from, ControlMessage::HandOver(number, to));
+        leader.run(
+            catalog_replica,
+            view,
+            &mut self.requests,
+            &mut self.context,
+            network,
+        );
+        for (from, number, to) in std::mem::take(&mut leader.rebalancing.leader_transfers) {
+            self.send_control(from, ControlMessage::HandOver(number, to));
         }
     }
 
-    fn end_leader(&mut self) {
+    fn step_down(&mut self) {
         if let Some(leader) = self.leader.take() {
-            leader.end(&mut self.requests, &mut self.context);
+            leader.step_down(&mut self.requests, &mut self.context);
         }
     }
 
@@ -738,9 +773,9 @@ impl Coordinator {
         self.membership.submit_file_ops(now, &mut self.context);
     }
 
-    fn catalog_leader(&self) -> Option<Peer> {
+    fn meta_leader(&self) -> Option<Peer> {
         self.membership
-            .catalog_leader(&self.detector, &self.context.known_peers)
+            .meta_leader(&self.detector, &self.context.known_peers)
     }
 
     fn is_catalog_current(&self) -> bool {
@@ -771,9 +806,9 @@ impl Coordinator {
             leader: _,
             is_stopping: _,
         } = self;
-        if let Some(own) = &membership.replica {
-            own.catalog.log.check_invariants();
-            own.replica.check_invariants();
+        if let Some(catalog_replica) = &membership.replica {
+            catalog_replica.catalog.log.check_invariants();
+            catalog_replica.replica.check_invariants();
         }
     }
 }

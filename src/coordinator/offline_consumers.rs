@@ -6,12 +6,12 @@ use super::definitions;
 use serde::Serialize;
 use trunkline_api::json;
 use trunkline_jetstream::api::{self, Call, Kind, NamesRequest, Page, Server};
-use trunkline_jetstream::catalog::{NAMES_SHOWN, read};
+use trunkline_jetstream::catalog::{NAMES_PAGE_SIZE, read};
 use trunkline_jetstream::cluster::Assignment;
-use trunkline_jetstream::cluster::DELETED_MARK;
+use trunkline_jetstream::cluster::DELETED_PREFIX;
 
 #[derive(Debug, Default, Serialize)]
-struct Listed<'a> {
+struct ConsumerList<'a> {
     #[serde(flatten)]
     page: Page,
     consumers: &'a [&'a str],
@@ -34,18 +34,20 @@ pub(super) fn list(
     let log = &catalog.log;
     // Without any definition, the consumers are unknown. Earlier versions store no definitions, a
     // full catalog rejects them, and ephemeral consumers have none.
-    definitions::of_stream(log, stream.number).next()?;
-    let all = || {
-        let all = definitions::of_stream(log, stream.number);
-        all.filter_map(|(name, it)| (!it.starts_with(DELETED_MARK)).then_some(name))
+    definitions::for_stream(log, stream.number).next()?;
+    let live_names = || {
+        let live_names = definitions::for_stream(log, stream.number);
+        live_names.filter_map(|(name, definition)| {
+            (!definition.starts_with(DELETED_PREFIX)).then_some(name)
+        })
     };
-    let total = all().count();
+    let total = live_names().count();
     let mut options = NamesRequest::default();
     if json::has_options(body) {
         options = read(body, server).ok()?;
     }
     let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
-    let names: Vec<&str> = all().skip(offset).take(NAMES_SHOWN).collect();
+    let names: Vec<&str> = live_names().skip(offset).take(NAMES_PAGE_SIZE).collect();
     let (total, consumers, missing): (_, &[&str], &[&str]) = match call.kind {
         Kind::ConsumerNames => (total, &names, &[]),
         // A consumer list reports all names as missing. Clients request more pages until they have
@@ -55,12 +57,12 @@ pub(super) fn list(
     let page = Page {
         total,
         offset,
-        limit: NAMES_SHOWN,
+        limit: NAMES_PAGE_SIZE,
     };
-    let listed = Listed {
+    let response = ConsumerList {
         page,
         consumers,
         missing,
     };
-    Some(api::answer(call.answer, Ok(listed)))
+    Some(api::serialize_response(call.response_type, Ok(response)))
 }

@@ -52,7 +52,7 @@ pub(super) struct RescueRequest {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Rescued {
+struct RescueResponse {
     server: String,
     server_id: String,
     #[serde(skip_serializing_if = "json::is_default")]
@@ -62,7 +62,7 @@ struct Rescued {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Purged {
+pub(super) struct PurgeResponse {
     pub(super) initiated: bool,
 }
 
@@ -71,7 +71,7 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 
 impl<'a> OperatorRequest<'a> {
     /// The request's row in the admission table, which decides who may send each kind of request.
-    fn row(self) -> Request {
+    fn admission_row(self) -> Request {
         match self {
             OperatorRequest::StepDown => Request::MetaStepDown,
             OperatorRequest::Rescue => Request::MetaRescue,
@@ -84,7 +84,7 @@ impl<'a> OperatorRequest<'a> {
     }
 
     /// Parses a subject, and also returns the type of its response.
-    pub(super) fn of(subject: &'a str) -> Option<(OperatorRequest<'a>, &'static str)> {
+    pub(super) fn parse(subject: &'a str) -> Option<(OperatorRequest<'a>, &'static str)> {
         macro_rules! answer {
             ($name:literal) => {
                 concat!("io.nats.jetstream.api.v1.", $name, "_response")
@@ -119,16 +119,16 @@ impl<'a> OperatorRequest<'a> {
 }
 
 /// Parses an API request in the system account. Returns `None` if it must be ignored.
-pub(super) fn accept(
+pub(super) fn parse_request(
     message: &Publication<'_>,
     is_from_client: bool,
     setup: &Setup,
-    me: Peer,
+    local_peer: Peer,
 ) -> Option<ClientRequest> {
     let subject = std::str::from_utf8(message.subject.as_bytes()).ok()?;
     let origin = Origin::in_system_account(message.headers, &setup.system_account, is_from_client);
-    let is_admitted = match OperatorRequest::of(subject) {
-        Some((request, _)) => request.row().rule().admits(origin, message.reply),
+    let is_admitted = match OperatorRequest::parse(subject) {
+        Some((request, _)) => request.admission_row().rule().admits(origin, message.reply),
         // The system account has no streams, so any other request just gets an error.
         None => origin != Origin::OtherAccount,
     };
@@ -137,7 +137,7 @@ pub(super) fn accept(
     }
     Some(ClientRequest {
         account: setup.system_account.clone(),
-        origin: me,
+        origin: local_peer,
         subject: subject.to_owned(),
         reply: Base64Bytes(message.reply.to_vec()),
         headers: Base64Bytes(message.headers.to_vec()),
@@ -147,24 +147,24 @@ pub(super) fn accept(
 }
 
 /// Builds the response to a rescue request. `quorums` holds the old and the new quorum.
-pub(super) fn rescue_answer(
-    answer: &'static str,
+pub(super) fn rescue_response(
+    response_type: &'static str,
     quorums: Result<(usize, usize), ApiError>,
     setup: &Setup,
 ) -> Vec<u8> {
     let (prev_quorum, new_quorum) = quorums.clone().unwrap_or_default();
-    let rescued = Rescued {
+    let response = RescueResponse {
         server: setup.server.name.clone(),
         server_id: setup.server_id.clone(),
         prev_quorum,
         new_quorum,
     };
-    api::write(answer, quorums.err(), rescued)
+    api::write(response_type, quorums.err(), response)
 }
 
-pub(super) fn refusal(subject: &str, error: ApiError) -> Vec<u8> {
-    api::answer(
-        OperatorRequest::of(subject).map_or("", |(_, answer)| answer),
+pub(super) fn rejection(subject: &str, error: ApiError) -> Vec<u8> {
+    api::serialize_response(
+        OperatorRequest::parse(subject).map_or("", |(_, response_type)| response_type),
         Err::<Success, _>(error),
     )
 }

@@ -13,7 +13,7 @@ use trunkline_jetstream::cluster::messages::HostCommand;
 use trunkline_jetstream::ids::LogId;
 use trunkline_jetstream::interest::InterestChange;
 use trunkline_log::FileOp;
-use trunkline_wal::Update;
+use trunkline_wal::MemberUpdate;
 
 /// An account's JetStream on a given shard. `None` means the shard of the account's frontend, which
 /// handles its API requests.
@@ -35,23 +35,23 @@ pub enum Output {
     Publish(String, Vec<u8>),
     File(LogId, FileOp),
     /// An update for the write-ahead log.
-    Update(Update),
+    Update(MemberUpdate),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     log: VecDeque<(Level, String)>,
     events: VecDeque<Event>,
-    interests: VecDeque<InterestChange>,
+    interest_changes: VecDeque<InterestChange>,
     commands: VecDeque<(Address, FromCoordinator)>,
     messages: VecDeque<(String, Vec<u8>)>,
     file_ops: VecDeque<(LogId, FileOp)>,
-    updates: VecDeque<Update>,
+    wal_updates: VecDeque<MemberUpdate>,
     /// The texts that [`Outbox::log_once`] has logged.
     logged: BTreeSet<String>,
 }
 
-const LOGGED_MAX: usize = 4096;
+const LOGGED_TEXTS_MAX: usize = 4096;
 
 impl Outbox {
     pub(super) fn log(&mut self, level: Level, text: String) {
@@ -60,17 +60,17 @@ impl Outbox {
 
     /// Logs an error, unless the same text has been logged since startup.
     pub(super) fn log_once(&mut self, text: &str) {
-        if self.logged.len() < LOGGED_MAX && self.logged.insert(text.to_owned()) {
+        if self.logged.len() < LOGGED_TEXTS_MAX && self.logged.insert(text.to_owned()) {
             self.log(Level::Error, text.to_owned());
         }
     }
 
-    pub(super) fn record(&mut self, events: impl IntoIterator<Item = Event>) {
+    pub(super) fn record_events(&mut self, events: impl IntoIterator<Item = Event>) {
         self.events.extend(events);
     }
 
     pub(super) fn change_interest(&mut self, change: InterestChange) {
-        self.interests.push_back(change);
+        self.interest_changes.push_back(change);
     }
 
     pub(super) fn send_to_host(&mut self, (account, shard): HostId, command: HostCommand) {
@@ -78,7 +78,7 @@ impl Outbox {
         self.commands.push_back(((account, Some(shard)), command));
     }
 
-    pub(super) fn send_to_front(&mut self, account: AccountId, command: HostCommand) {
+    pub(super) fn send_to_frontend(&mut self, account: AccountId, command: HostCommand) {
         let command = FromCoordinator(command);
         self.commands.push_back(((account, None), command));
     }
@@ -93,8 +93,8 @@ impl Outbox {
         self.file_ops.extend(ops.into_iter().map(|op| (log, op)));
     }
 
-    pub(super) fn update_wal(&mut self, update: Update) {
-        self.updates.push_back(update);
+    pub(super) fn update_wal(&mut self, update: MemberUpdate) {
+        self.wal_updates.push_back(update);
     }
 
     pub(super) fn poll(&mut self) -> Option<Output> {
@@ -102,7 +102,7 @@ impl Outbox {
             Some(Output::Log(level, text))
         } else if let Some(event) = self.events.pop_front() {
             Some(Output::History(Box::new(event)))
-        } else if let Some(change) = self.interests.pop_front() {
+        } else if let Some(change) = self.interest_changes.pop_front() {
             Some(Output::Interest(change))
         } else if let Some((to, command)) = self.commands.pop_front() {
             Some(Output::Command(to, command))
@@ -111,7 +111,7 @@ impl Outbox {
         } else if let Some((id, op)) = self.file_ops.pop_front() {
             Some(Output::File(id, op))
         } else {
-            self.updates.pop_front().map(Output::Update)
+            self.wal_updates.pop_front().map(Output::Update)
         }
     }
 }

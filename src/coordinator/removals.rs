@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_consensus::RaftLog;
-use trunkline_jetstream::cluster::BEAT_EVERY;
-use trunkline_jetstream::cluster::messages::FoundFiles;
+use trunkline_jetstream::cluster::HEARTBEAT_INTERVAL;
+use trunkline_jetstream::cluster::messages::RecoveredFiles;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
 use trunkline_wal::{Member, MemberEvent};
@@ -25,7 +25,7 @@ pub(super) struct Removals {
 }
 
 /// Maximum number of directories processed in one call of `submit_file_ops`.
-const REMOVALS_A_SLICE: usize = 128;
+const REMOVALS_PER_SLICE: usize = 128;
 
 impl Removals {
     /// Whether a stream's directory or member is being removed.
@@ -41,7 +41,7 @@ impl Removals {
 
     /// Removes a member that was found at startup.
     pub(super) fn remove_member(&mut self, stream: u64, member: &Member) {
-        self.remove_raft_log(stream, RaftLog::found(stream, member).0);
+        self.remove_raft_log(stream, RaftLog::recovered(stream, member).0);
     }
 
     /// Removes a log's directory. `stream` is reconciled once the directory is gone.
@@ -52,12 +52,12 @@ impl Removals {
 
     /// Removes a directory that was found at startup.
     pub(super) fn remove_directory(&mut self, directory: Arc<StreamDirectory>, stream: u64) {
-        let id = LogId::of_directory(&directory);
+        let id = LogId::from_directory(&directory);
         self.remove_log(Log::in_files(directory, 1, 0), id, stream);
     }
 
     /// Removes a stream that was found at startup, including its Raft log.
-    pub(super) fn remove_found(&mut self, found: FoundFiles) {
+    pub(super) fn remove_found(&mut self, found: RecoveredFiles) {
         let number = found.directory.number;
         if let Some(member) = &found.member {
             self.remove_member(number, member);
@@ -68,30 +68,30 @@ impl Removals {
     /// Submits the pending removals, and retries failed ones. `now` is [`Now::NEVER`] during
     /// shutdown.
     pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
-        let is_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
-        for (id, log, _) in self.logs.values_mut().take(REMOVALS_A_SLICE) {
-            if log.fault().is_some() && is_due {
+        let is_retry_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
+        for (id, log, _) in self.logs.values_mut().take(REMOVALS_PER_SLICE) {
+            if log.write_error().is_some() && is_retry_due {
                 log.retry();
-                self.retry_at = Some(now.after(BEAT_EVERY));
+                self.retry_at = Some(now.after(HEARTBEAT_INTERVAL));
             }
             let mut ops = Vec::new();
-            log.take_orders(&mut ops);
+            log.take_requests(&mut ops);
             outbox.submit(*id, ops);
         }
-        for log in self.members.values_mut().take(REMOVALS_A_SLICE) {
-            log.take_end()
+        for log in self.members.values_mut().take(REMOVALS_PER_SLICE) {
+            log.take_deletion()
                 .into_iter()
-                .for_each(|end| outbox.update_wal(end));
+                .for_each(|update| outbox.update_wal(update));
         }
     }
 
     /// Handles a WAL event. Returns whether the stream's member is now gone.
-    pub(super) fn hear_wal(&mut self, stream: StreamId, news: MemberEvent) -> bool {
-        let is_gone = self.members.get_mut(&stream.0).is_some_and(|log| {
-            log.hear(news);
+    pub(super) fn handle_wal_event(&mut self, stream: StreamId, event: MemberEvent) -> bool {
+        let is_removed = self.members.get_mut(&stream.0).is_some_and(|log| {
+            log.handle_event(event);
             log.is_idle()
         });
-        is_gone && self.members.remove(&stream.0).is_some()
+        is_removed && self.members.remove(&stream.0).is_some()
     }
 
     /// Handles a file result. Returns the stream's number if its directory is now gone.
@@ -103,7 +103,7 @@ impl Removals {
     ) -> Option<u64> {
         let number = id.directory_number();
         let (_, log, _) = self.logs.get_mut(&number)?;
-        log.completed(ticket, result);
+        log.handle_completion(ticket, result);
         if log.durable() != log.end() {
             return None;
         }

@@ -11,35 +11,39 @@ use trunkline_jetstream::api::ApiCounts;
 pub(super) struct RequestCounts {
     accounts: BTreeMap<String, BTreeMap<Peer, ApiCounts>>,
     /// The boot id to which each other server's counts belong.
-    boots: BTreeMap<Peer, u64>,
+    boot_ids: BTreeMap<Peer, u64>,
     /// The accounts whose local counts have not been sent in a heartbeat yet.
     unreported: BTreeSet<String>,
 }
 
-const ACCOUNTS_A_BEAT: usize = 1024;
+const ACCOUNTS_PER_HEARTBEAT_MAX: usize = 1024;
 
 impl RequestCounts {
     /// Adds requests that a shard of this server has counted.
-    pub(super) fn add_own(&mut self, me: Peer, account: String, further: ApiCounts) {
-        let own = self
+    pub(super) fn add_local(&mut self, local_peer: Peer, account: String, delta: ApiCounts) {
+        let counts = self
             .accounts
             .entry(account.clone())
             .or_default()
-            .entry(me)
+            .entry(local_peer)
             .or_default();
-        own.total += further.total;
-        own.errors += further.errors;
+        counts.total += delta.total;
+        counts.errors += delta.errors;
         self.unreported.insert(account);
     }
 
     pub(super) fn handle_heartbeat(
         &mut self,
         from: Peer,
-        boot: u64,
+        boot_id: u64,
         counts: Vec<(String, ApiCounts)>,
     ) {
         // The server has restarted, so discard its old counts.
-        if self.boots.insert(from, boot).is_some_and(|it| it != boot) {
+        if self
+            .boot_ids
+            .insert(from, boot_id)
+            .is_some_and(|previous| previous != boot_id)
+        {
             self.accounts.retain(|_, by_server| {
                 by_server.remove(&from);
                 !by_server.is_empty()
@@ -58,28 +62,30 @@ impl RequestCounts {
     }
 
     /// Takes the counts to send in the next heartbeat.
-    pub(super) fn take_unreported(&mut self, me: Peer) -> Vec<(String, ApiCounts)> {
-        let names = std::iter::from_fn(|| self.unreported.pop_first()).take(ACCOUNTS_A_BEAT);
-        let own = |name: String| Some((name.clone(), *self.accounts.get(&name)?.get(&me)?));
-        names.filter_map(own).collect()
+    pub(super) fn take_unreported(&mut self, local_peer: Peer) -> Vec<(String, ApiCounts)> {
+        let names =
+            std::iter::from_fn(|| self.unreported.pop_first()).take(ACCOUNTS_PER_HEARTBEAT_MAX);
+        let local_counts =
+            |name: String| Some((name.clone(), *self.accounts.get(&name)?.get(&local_peer)?));
+        names.filter_map(local_counts).collect()
     }
 
     /// The sum over all servers. `latest` is what the server `origin` has just reported, which may
     /// be newer than its heartbeats.
-    pub(super) fn sum(&self, account: &str, origin: Peer, fresh: ApiCounts) -> ApiCounts {
-        let mut sum = fresh;
-        for (peer, told) in self.accounts.get(account).into_iter().flatten() {
-            let counted = if *peer == origin {
-                fresh
+    pub(super) fn sum(&self, account: &str, origin: Peer, latest: ApiCounts) -> ApiCounts {
+        let mut sum = latest;
+        for (peer, reported) in self.accounts.get(account).into_iter().flatten() {
+            let already_counted = if *peer == origin {
+                latest
             } else {
                 ApiCounts::default()
             };
             sum.total = sum
                 .total
-                .saturating_add(told.total.saturating_sub(counted.total));
+                .saturating_add(reported.total.saturating_sub(already_counted.total));
             sum.errors = sum
                 .errors
-                .saturating_add(told.errors.saturating_sub(counted.errors));
+                .saturating_add(reported.errors.saturating_sub(already_counted.errors));
         }
         sum
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_jetstream::api::Server;
-use trunkline_protocols::protocol::info::Routed;
+use trunkline_protocols::protocol::info::RoutedPeers;
 
 /// The coordinator's settings, from the server's configuration.
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ pub struct Setup {
     /// The number of configured routes.
     pub routes: usize,
     /// The servers that the routes currently lead to.
-    pub routed: Routed,
+    pub routed: RoutedPeers,
     /// The other configured clusters, each with its number of URLs.
     pub gateways: Vec<(String, usize)>,
     /// A stream's replicas must differ in their tags with this prefix. Empty for no constraint.
@@ -31,7 +31,7 @@ pub struct Setup {
     /// Whether `on_lost_majority` is set to `continue`.
     pub continues_without_majority: bool,
     /// Whether the meta leader rebalances automatically, and the rate limit in bytes per second.
-    pub rebalances: bool,
+    pub auto_rebalance: bool,
     pub rebalance_rate: u64,
     /// The bytes that streams may reserve, in memory and in files.
     pub capacity: [u64; 2],
@@ -43,7 +43,7 @@ pub struct Setup {
 /// The queries that a coordinator makes to its shard.
 pub trait Network {
     /// Whether any server has a subscription to exactly this subject in the system account.
-    fn has_receiver(&mut self, subject: &str) -> bool;
+    fn has_subscriber(&mut self, subject: &str) -> bool;
 
     /// The named account, if it has JetStream on this server. Otherwise starts loading it, if
     /// possible.

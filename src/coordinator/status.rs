@@ -4,61 +4,63 @@
 use super::Coordinator;
 use super::definitions;
 use super::heartbeat::Heartbeat;
-use super::leader::Leader;
+use super::leader::MetaLeader;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::api::ApiCounts;
-use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, LetterSubjects};
+use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, DeadLetterSubjects};
 use trunkline_jetstream::cluster::{Phase, messages, subjects};
-use trunkline_jetstream::config::extensions::{ARCHIVE_KEY, switch};
+use trunkline_jetstream::config::extensions::{ARCHIVE_KEY, bool_setting};
 use trunkline_jetstream::config::{Storage, StreamConfig};
 use trunkline_log::tap::{Catalog, CatalogStream};
 
 /// How long a fork (a replica that has diverged from its group) or a rescue stays in the report. A
 /// fork is repaired within moments, but an operator must still learn of it.
-pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const FORK_REPORT_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Maximum number of leaderless streams in the report. Each of them also has a missing-leader alert
 /// and a log line.
-const WAITS_SHOWN_MAX: usize = 1000;
+const REPORTED_WAITS_MAX: usize = 1000;
 
 impl Coordinator {
     pub(super) fn send_heartbeat(&mut self) {
         let now = self.context.time.now;
         let context = &mut self.context;
-        if !context.beat_timer.expire(now) {
+        if !context.heartbeat_timer.take_due(now) {
             return;
         }
         let capacity = &context.setup.server.capacity;
         let progress = capacity.disk.progress();
-        let patience = context.known_peers.patience();
-        if let Some((level, text)) = context.disk.observe(progress, patience, now) {
+        let timeout = context.known_peers.stall_timeout();
+        if let Some((level, text)) = context.disk.observe(progress, timeout, now) {
             context.outbox.log(level, text);
         }
-        let room = context.rooms.report(capacity, &context.known_peers, now);
+        let free_space = context
+            .free_space
+            .report(capacity, &context.known_peers, now);
         let found = &self.assignments.found;
-        let mut beat = Heartbeat {
+        let mut heartbeat = Heartbeat {
             name: context.setup.server.name.clone(),
             cluster_name: context.setup.cluster_name.clone(),
-            boot: context.boot,
+            boot: context.boot_id,
             tags: context.setup.tags.clone(),
             is_leaving: context.is_leaving(),
-            capacity: context.free_capacity(),
+            capacity: context.reservable_bytes(),
             is_stalled: context.disk.is_stalled(now),
             spare_memory: context.setup.server.capacity.spare_memory(),
-            hears: self.detector.heard_boots(),
+            hears: self.detector.reachable_boot_ids(),
             cluster: context.known_peers.cluster,
             log: self.membership.stale_position().unwrap_or_default(),
             offer: self.founding.offer(),
             is_rescuing: self.membership.is_rescuing(now),
             ballot: Some(self.membership.ballot()),
-            leads: self.usage.replicated_leads(),
+            leads: self.usage.replicated_leader_count(),
             offers: found.offer_count(self.membership.catalog()),
             declined: found.declined(),
-            plain_servers: context.setup.routed.plain_servers,
+            plain_servers: context.setup.routed.servers_without_jetstream,
             figures: self.usage.take_unreported(),
             requests: self.usage.requests.take_unreported(context.known_peers.me),
-            stepdowns: self.balancer.take_untold_stepdowns(),
+            stepdowns: self.balancer.take_unsent_stepdowns(),
             takes_definitions: true,
             spreads_sessions: true,
             has_metadata_settings: true,
@@ -68,37 +70,38 @@ impl Coordinator {
                     .map_or(0, |it| it.group().identity().member),
             ),
             has_damaged_catalog: self.membership.has_damaged_catalog(),
-            room: Some(room),
+            room: Some(free_space),
             clock: Some(self.clocks.reading(now)),
             ..Heartbeat::default()
         };
-        if let Some(own) = self.membership.replica() {
-            let group = own.group();
-            let applied = own.catalog.log.applied().index;
-            beat.log = own.position();
-            beat.is_established = own.is_established();
-            beat.lead = self.leader.as_ref().map(|_| (group.term(), applied));
-            if !beat.is_established {
-                beat.founders = group.members().clone();
+        if let Some(catalog_replica) = self.membership.replica() {
+            let group = catalog_replica.group();
+            let applied = catalog_replica.catalog.log.applied().index;
+            heartbeat.log = catalog_replica.position();
+            heartbeat.is_established = catalog_replica.is_established();
+            heartbeat.lead = self.leader.as_ref().map(|_| (group.term(), applied));
+            if !heartbeat.is_established {
+                heartbeat.founders = group.members().clone();
             }
         }
-        context
-            .outbox
-            .publish(subjects::BEATS.to_owned(), messages::write(&beat));
+        context.outbox.publish(
+            subjects::HEARTBEATS.to_owned(),
+            messages::encode(&heartbeat),
+        );
     }
 
     /// Returns one page of the dead letter subjects in the catalog. A dead letter stream may be on
     /// a different server than the consumer, and its server needs this list to know which subjects
     /// to count. `from` is a cursor that starts empty.
-    pub fn letter_subjects(&self, from: &[u8]) -> LetterSubjects {
+    pub fn dead_letter_subjects(&self, from: &[u8]) -> DeadLetterSubjects {
         let Some(catalog) = self.membership.catalog() else {
-            return LetterSubjects::default();
+            return DeadLetterSubjects::default();
         };
-        let (found, next) = definitions::letter_subjects(&catalog.log, from);
+        let (found, next) = definitions::dead_letter_subjects(&catalog.log, from);
         let subjects = found.into_iter().filter_map(|(stream, subject)| {
             Some((catalog.streams.get(&stream)?.account.clone(), subject))
         });
-        LetterSubjects {
+        DeadLetterSubjects {
             subjects: subjects.collect(),
             next,
         }
@@ -106,7 +109,7 @@ impl Coordinator {
 
     /// An account's usage across the whole cluster. `requests` is this server's own count.
     pub fn account_usage(&self, account: &str, requests: ApiCounts) -> AccountUsage {
-        let sums = self.usage.sums_of(account);
+        let sums = self.usage.account_sums(account);
         let bytes = |storage| sums.map_or(0, |it| it.bytes_of_all_replicas(storage));
         AccountUsage {
             memory: bytes(Storage::Memory),
@@ -123,42 +126,43 @@ impl Coordinator {
 
     /// The numbers of the cluster's streams or, if `deleted`, of the deleted streams of which some
     /// server still has files. Returns `None` unless this server is the meta leader.
-    pub fn stream_numbers(&self, are_deleted: bool) -> Option<Vec<u64>> {
+    pub fn stream_numbers(&self, deleted: bool) -> Option<Vec<u64>> {
         let all = self
             .membership
             .catalog()
             .filter(|_| self.leader.is_some())?
             .streams
             .values();
-        let wanted = all.filter(|it| (it.phase == Phase::Deleted) == are_deleted);
-        Some(wanted.map(|it| it.number).collect())
+        let matching = all.filter(|it| (it.phase == Phase::Deleted) == deleted);
+        Some(matching.map(|it| it.number).collect())
     }
 
     /// The cluster's streams, plus the local streams that await adoption into the cluster. Returns
     /// `None` if the catalog is still at `known_revision`, or if this server has no catalog.
-    pub fn catalog_for_archive(&self, known: Option<u64>) -> Option<Catalog> {
+    pub fn catalog_for_archive(&self, known_revision: Option<u64>) -> Option<Catalog> {
         let catalog = self.membership.catalog()?;
-        let revision = Some(catalog.log.applied().index).filter(|it| Some(*it) != known)?;
-        let listed = |number, account: &str, config: &StreamConfig, created| CatalogStream {
+        let revision =
+            Some(catalog.log.applied().index).filter(|it| Some(*it) != known_revision)?;
+        let to_entry = |number, account: &str, config: &StreamConfig, created| CatalogStream {
             number,
             account: account.to_owned(),
             name: config.name.clone(),
             created,
-            is_excluded: switch(&config.metadata, ARCHIVE_KEY) == Some(false),
+            is_excluded: bool_setting(&config.metadata, ARCHIVE_KEY) == Some(false),
         };
         let found = self.assignments.found.awaiting_adoption();
-        let found = found.map(|(it, entry)| listed(it.number, &it.account, &entry.config, 0));
-        let all = catalog.streams.values().filter(|it| match it.phase {
+        let found = found.map(|(it, entry)| to_entry(it.number, &it.account, &entry.config, 0));
+        let streams = catalog.streams.values().filter(|it| match it.phase {
             Phase::Creating => it.adopted_at.is_some(),
             phase => phase != Phase::Deleted,
         });
-        let all = all.map(|it| {
+        let streams = streams.map(|it| {
             let created = it.created.nanos().try_into().unwrap_or(1);
-            listed(it.number, &it.account, &it.config, created)
+            to_entry(it.number, &it.account, &it.config, created)
         });
         Some(Catalog {
             revision,
-            streams: found.chain(all).collect(),
+            streams: found.chain(streams).collect(),
         })
     }
 
@@ -170,34 +174,34 @@ impl Coordinator {
         let forks = self
             .forks
             .iter()
-            .filter(|(_, at)| now.since(**at) < FORK_SHOWN_FOR);
+            .filter(|(_, at)| now.since(**at) < FORK_REPORT_TTL);
         let waits = leader.into_iter().flat_map(|leader| leader.upkeep.waits());
         let mut report = CatalogReport {
             was_rescued: (self.membership.rescued_at())
-                .is_some_and(|at| now.since(at) < FORK_SHOWN_FOR),
-            forked: forks.map(|(names, _)| names.clone()).collect(),
+                .is_some_and(|at| now.since(at) < FORK_REPORT_TTL),
+            forked_streams: forks.map(|(names, _)| names.clone()).collect(),
             is_rescuing: self.membership.is_rescuing(now),
             pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),
-            unplaced: self.assignments.unplaced(catalog, known_peers.me),
-            trouble: self.membership.trouble().map(str::to_owned),
-            awaited: self.founding.awaited().map(str::to_owned),
-            is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
-            left_out: found.report(catalog, self.membership.is_shut_out()),
-            waits: waits.take(WAITS_SHOWN_MAX).cloned().collect(),
+            unplaced_streams: self.assignments.unplaced(catalog, known_peers.me),
+            alert: self.membership.alert().map(str::to_owned),
+            awaited_servers: self.founding.absent_servers().map(str::to_owned),
+            is_standing_by: self.founding.absent_servers().is_some() && found.is_empty(),
+            excluded_streams: found.report(catalog, self.membership.is_shut_out()),
+            leaderless_streams: waits.take(REPORTED_WAITS_MAX).cloned().collect(),
             disk_stuck_for: self.context.disk.stuck_for(),
-            clock_skew: self.clocks.skew(),
+            clock_skew: self.clocks.describe_skew(),
             ..CatalogReport::default()
         };
         report
             .cluster
             .name
             .clone_from(&self.context.setup.cluster_name);
-        if let Some(own) = self.membership.replica() {
-            own.report(&mut report, leader.map(Leader::since), known_peers, now);
+        if let Some(catalog_replica) = self.membership.replica() {
+            catalog_replica.report(&mut report, leader.map(MetaLeader::since), known_peers, now);
             report.is_current = self.is_catalog_current()
-                && own.group().is_voter()
+                && catalog_replica.group().is_voter()
                 && self.membership.has_been_current()
-                && own.catalog.changed.is_empty();
+                && catalog_replica.catalog.changed.is_empty();
         }
         report
     }

@@ -22,19 +22,19 @@ pub(super) struct StreamMoves {
     /// The accounts with a move in progress.
     moving: BTreeSet<AccountId>,
     /// The held commands, each with its shard. No queue is empty.
-    held: BTreeMap<AccountId, VecDeque<(ShardId, HostCommand)>>,
+    held_commands: BTreeMap<AccountId, VecDeque<(ShardId, HostCommand)>>,
     /// The streams whose [`HostCommand::Move`] has not been sent yet.
-    wanted: BTreeSet<u64>,
+    requested: BTreeSet<u64>,
 }
 
 /// Maximum number of queued moves. Further requests are dropped, and their hosts soon give up on
 /// them.
-const WANTED_MAX: usize = 256;
+const QUEUED_MOVES_MAX: usize = 256;
 
 impl StreamMoves {
     /// Handles a host's request to move a stream to the shard `to`.
     pub(super) fn request(&mut self, host: HostId, number: u64, to: ShardId, outbox: &mut Outbox) {
-        if self.wanted.len() < WANTED_MAX && self.wanted.insert(number) {
+        if self.requested.len() < QUEUED_MOVES_MAX && self.requested.insert(number) {
             outbox.send_to_host(host, HostCommand::Move(number, to));
         }
     }
@@ -46,9 +46,13 @@ impl StreamMoves {
     }
 
     /// Returns the next output that is not held back.
-    pub(super) fn poll(&mut self, outbox: &mut Outbox, local: &LocalAssignments) -> Option<Output> {
+    pub(super) fn poll(
+        &mut self,
+        outbox: &mut Outbox,
+        assignments: &LocalAssignments,
+    ) -> Option<Output> {
         let (account, shard, command) = loop {
-            if let Some(released) = self.release() {
+            if let Some(released) = self.pop_released() {
                 break released;
             }
             let (account, shard, command) = match outbox.poll()? {
@@ -59,46 +63,46 @@ impl StreamMoves {
                 _ if !self.moving.contains(&account) => break (account, shard, command),
                 // Drop the update, because the moving stream would be counted twice. All hosts get
                 // new usage totals after the move.
-                HostCommand::Elsewhere(_) => {}
-                _ if stream_of(&command).is_none() => break (account, shard, command),
-                _ => (self.held.entry(account).or_default()).push_back((shard, command)),
+                HostCommand::RemoteUsage(_) => {}
+                _ if stream_number(&command).is_none() => break (account, shard, command),
+                _ => (self.held_commands.entry(account).or_default()).push_back((shard, command)),
             }
         };
         if let HostCommand::Move(number, _) = command {
-            self.wanted.remove(&number);
+            self.requested.remove(&number);
             self.moving.insert(account);
         }
-        let host = stream_of(&command).and_then(|number| local.place_of(number));
+        let host = stream_number(&command).and_then(|number| assignments.host_and_account(number));
         let shard = host.map_or(shard, |((_, shard), _)| shard);
         let command = FromCoordinator(command);
         Some(Output::Command((account, Some(shard)), command))
     }
 
     /// Pops the oldest command that was held for a move that has now finished.
-    fn release(&mut self) -> Option<(AccountId, ShardId, HostCommand)> {
-        let mut all = self.held.iter_mut();
-        let (&account, held) = all.find(|(account, _)| !self.moving.contains(account))?;
-        let (shard, command) = held.pop_front().expect("no queue is empty");
-        if held.is_empty() {
-            self.held.remove(&account);
+    fn pop_released(&mut self) -> Option<(AccountId, ShardId, HostCommand)> {
+        let mut queues = self.held_commands.iter_mut();
+        let (&account, queue) = queues.find(|(account, _)| !self.moving.contains(account))?;
+        let (shard, command) = queue.pop_front().expect("no queue is empty");
+        if queue.is_empty() {
+            self.held_commands.remove(&account);
         }
         Some((account, shard, command))
     }
 }
 
 /// The number of the stream that a command is about.
-fn stream_of(command: &HostCommand) -> Option<u64> {
+fn stream_number(command: &HostCommand) -> Option<u64> {
     match command {
         HostCommand::Assign(stream, ..) => Some(stream.number),
         HostCommand::Definitions(number, _)
         | HostCommand::Definition(number, ..)
         | HostCommand::Remove(number, _)
         | HostCommand::Abandon(number)
-        | HostCommand::HandOver(number, _)
+        | HostCommand::TransferLeadership(number, _)
         | HostCommand::Move(number, _) => Some(*number),
         HostCommand::Peers(_)
-        | HostCommand::Elsewhere(_)
-        | HostCommand::Answer(..)
+        | HostCommand::RemoteUsage(_)
+        | HostCommand::Response(..)
         | HostCommand::Receipts(_) => None,
     }
 }
@@ -112,13 +116,13 @@ mod tests {
 
     /// The stream numbers of the commands that are released now.
     fn polled(moves: &mut StreamMoves, outbox: &mut Outbox) -> Vec<u64> {
-        let local = LocalAssignments::default();
-        let all = std::iter::from_fn(|| moves.poll(outbox, &local));
+        let assignments = LocalAssignments::default();
+        let queues = std::iter::from_fn(|| moves.poll(outbox, &assignments));
         let number = |output| match output {
-            Output::Command(_, command) => stream_of(&command.0),
+            Output::Command(_, command) => stream_number(&command.0),
             _ => None,
         };
-        all.filter_map(number).collect()
+        queues.filter_map(number).collect()
     }
 
     #[test]

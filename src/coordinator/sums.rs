@@ -11,9 +11,9 @@ use trunkline_jetstream::cluster::storage_index;
 use trunkline_jetstream::config::Storage;
 
 #[derive(Debug, Default)]
-pub(super) struct Sums {
+pub(super) struct UsageTotals {
     /// Keyed by stream number. `None` for a deleted stream.
-    parts: BTreeMap<u64, Option<Part>>,
+    contributions: BTreeMap<u64, Option<Contribution>>,
     accounts: BTreeMap<String, AccountSums>,
     /// The bytes that streams claim on each server, in memory and in files.
     claimed: BTreeMap<Peer, [i128; 2]>,
@@ -21,11 +21,11 @@ pub(super) struct Sums {
 
 /// One stream's contribution to the totals.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct Contribution {
     pub(super) account: String,
     /// The stream's indexes in [`BytesByTier`]: its tier (the number of replicas) and its storage
     /// type.
-    pub(super) place: (usize, usize),
+    pub(super) tier_index: (usize, usize),
     pub(super) sum: Sum,
     /// The number of consumers that count in each tier below the stream's, starting with R1.
     pub(super) in_lower_tiers: [u32; 4],
@@ -49,17 +49,17 @@ pub(super) struct Sum {
 #[derive(Debug, Default)]
 pub(super) struct AccountSums {
     /// Indexed like [`BytesByTier`]: by number of replicas, then by storage type.
-    pub(super) all: [[Sum; 2]; 6],
+    pub(super) by_tier: [[Sum; 2]; 6],
     /// The bytes of the streams that each local host leads.
-    led: BTreeMap<HostId, [[i128; 2]; 6]>,
+    led_by_host: BTreeMap<HostId, [[i128; 2]; 6]>,
     /// The most recently changed streams, newest last.
     pub(super) recent: VecDeque<u64>,
 }
 
 pub(super) const RECENT_MAX: usize = 8;
 
-impl Sums {
-    pub(super) fn of(&self, account: &str) -> Option<&AccountSums> {
+impl UsageTotals {
+    pub(super) fn for_account(&self, account: &str) -> Option<&AccountSums> {
         self.accounts.get(account)
     }
 
@@ -71,31 +71,33 @@ impl Sums {
 
     /// The numbers of all known streams.
     pub(super) fn numbers(&self) -> impl ExactSizeIterator<Item = u64> {
-        self.parts.keys().copied()
+        self.contributions.keys().copied()
     }
 
     /// Replaces a stream's contribution. Returns the account whose totals have changed.
-    pub(super) fn set(&mut self, number: u64, new: Option<Part>) -> Option<String> {
-        let old = self.parts.insert(number, new.clone()).flatten();
+    pub(super) fn set(&mut self, number: u64, new: Option<Contribution>) -> Option<String> {
+        let old = self.contributions.insert(number, new.clone()).flatten();
         if old == new {
             return None;
         }
-        for (part, sign) in [(&new, 1), (&old, -1)] {
-            part.iter().for_each(|part| self.add(part, sign));
+        for (contribution, sign) in [(&new, 1), (&old, -1)] {
+            contribution
+                .iter()
+                .for_each(|contribution| self.add(contribution, sign));
         }
 
         let account = new.as_ref().or(old.as_ref())?.account.clone();
-        if let Some(own) = self.accounts.get_mut(&account) {
-            own.recent.retain(|it| *it != number);
+        if let Some(account_sums) = self.accounts.get_mut(&account) {
+            account_sums.recent.retain(|it| *it != number);
         }
-        self.make_recent(number);
+        self.mark_recent(number);
         Some(account)
     }
 
-    pub(super) fn make_recent(&mut self, number: u64) {
-        let part = self.parts.get(&number).and_then(Option::as_ref);
+    pub(super) fn mark_recent(&mut self, number: u64) {
+        let contribution = self.contributions.get(&number).and_then(Option::as_ref);
         if let Some(AccountSums { recent, .. }) =
-            part.and_then(|it| self.accounts.get_mut(&it.account))
+            contribution.and_then(|it| self.accounts.get_mut(&it.account))
         {
             recent.retain(|it| *it != number);
             recent.push_back(number);
@@ -104,40 +106,49 @@ impl Sums {
     }
 
     /// Removes a stream that is no longer in the catalog.
-    pub(super) fn forget(&mut self, number: u64) -> Option<String> {
+    pub(super) fn remove(&mut self, number: u64) -> Option<String> {
         let account = self.set(number, None);
-        self.parts.remove(&number);
+        self.contributions.remove(&number);
         account
     }
 
-    fn add(&mut self, part: &Part, sign: i128) {
-        let own = self.accounts.entry(part.account.clone()).or_default();
-        let (tier, kind) = part.place;
-        for server in &part.servers {
-            let claim = part.sum.bytes.max(part.sum.reserved);
-            self.claimed.entry(*server).or_default()[kind] += sign * claim;
+    fn add(&mut self, contribution: &Contribution, sign: i128) {
+        let account_sums = self
+            .accounts
+            .entry(contribution.account.clone())
+            .or_default();
+        let (tier, storage) = contribution.tier_index;
+        for server in &contribution.servers {
+            let claim = contribution.sum.bytes.max(contribution.sum.reserved);
+            self.claimed.entry(*server).or_default()[storage] += sign * claim;
         }
-        let sum = &mut own.all[tier][kind];
-        sum.bytes += sign * part.sum.bytes;
-        sum.reserved += sign * part.sum.reserved;
-        sum.streams += sign * part.sum.streams;
-        sum.consumers += sign * part.sum.consumers;
-        for (lower, count) in (1..).zip(part.in_lower_tiers) {
-            own.all[tier][kind].consumers -= sign * i128::from(count);
-            own.all[lower][kind].consumers += sign * i128::from(count);
+        let sum = &mut account_sums.by_tier[tier][storage];
+        sum.bytes += sign * contribution.sum.bytes;
+        sum.reserved += sign * contribution.sum.reserved;
+        sum.streams += sign * contribution.sum.streams;
+        sum.consumers += sign * contribution.sum.consumers;
+        for (lower, count) in (1..).zip(contribution.in_lower_tiers) {
+            account_sums.by_tier[tier][storage].consumers -= sign * i128::from(count);
+            account_sums.by_tier[lower][storage].consumers += sign * i128::from(count);
         }
-        if let Some(host) = part.host {
-            own.led.entry(host).or_default()[tier][kind] += sign * part.sum.bytes;
+        if let Some(host) = contribution.host {
+            account_sums.led_by_host.entry(host).or_default()[tier][storage] +=
+                sign * contribution.sum.bytes;
         }
-        if own.all.as_flattened().iter().all(|it| it.streams == 0) {
-            self.accounts.remove(&part.account);
+        if account_sums
+            .by_tier
+            .as_flattened()
+            .iter()
+            .all(|it| it.streams == 0)
+        {
+            self.accounts.remove(&contribution.account);
         }
     }
 }
 
 impl AccountSums {
     pub(super) fn bytes_of_all_replicas(&self, storage: Storage) -> u64 {
-        let tiers = (0..).zip(&self.all);
+        let tiers = (0..).zip(&self.by_tier);
         clamped(
             tiers
                 .map(|(replicas, it)| replicas * it[storage_index(storage)].bytes)
@@ -146,10 +157,12 @@ impl AccountSums {
     }
 
     /// The bytes of the streams that `host` does not lead.
-    pub(super) fn beside(&self, host: HostId) -> BytesByTier {
-        let own = self.led.get(&host).copied().unwrap_or_default();
+    pub(super) fn bytes_excluding(&self, host: HostId) -> BytesByTier {
+        let led_bytes = self.led_by_host.get(&host).copied().unwrap_or_default();
         std::array::from_fn(|tier| {
-            [0, 1].map(|kind| clamped(self.all[tier][kind].bytes - own[tier][kind]))
+            [0, 1].map(|storage| {
+                clamped(self.by_tier[tier][storage].bytes - led_bytes[tier][storage])
+            })
         })
     }
 }
@@ -163,10 +176,10 @@ pub(super) fn clamped(sum: i128) -> u64 {
 mod tests {
     use super::*;
 
-    fn part(account: &str, bytes: u64) -> Option<Part> {
-        Some(Part {
+    fn contribution(account: &str, bytes: u64) -> Option<Contribution> {
+        Some(Contribution {
             account: account.to_owned(),
-            place: (3, 1),
+            tier_index: (3, 1),
             sum: Sum {
                 bytes: bytes.into(),
                 streams: 1,
@@ -180,22 +193,28 @@ mod tests {
 
     #[test]
     fn sums_follow_their_parts_and_go_with_the_last_one() {
-        let mut sums = Sums::default();
+        let mut sums = UsageTotals::default();
         for number in 0..20 {
-            assert_eq!(sums.set(number, part("A", u64::MAX)).as_deref(), Some("A"));
+            assert_eq!(
+                sums.set(number, contribution("A", u64::MAX)).as_deref(),
+                Some("A")
+            );
         }
         for number in (0..20).rev() {
-            sums.set(number, part("A", number));
+            sums.set(number, contribution("A", number));
         }
-        assert_eq!(sums.set(7, part("A", 7)), None);
-        let own = sums.of("A").expect("it has streams");
-        assert_eq!((own.all[3][1].bytes, own.all[3][1].streams), (190, 20));
+        assert_eq!(sums.set(7, contribution("A", 7)), None);
+        let own = sums.for_account("A").expect("it has streams");
+        assert_eq!(
+            (own.by_tier[3][1].bytes, own.by_tier[3][1].streams),
+            (190, 20)
+        );
         assert_eq!(sums.claimed_on(Peer(1)), [0, 190]);
         assert!(own.recent.iter().copied().eq((0..RECENT_MAX as u64).rev()));
 
         for number in 0..20 {
-            assert_eq!(sums.forget(number).as_deref(), Some("A"));
+            assert_eq!(sums.remove(number).as_deref(), Some("A"));
         }
-        assert!(sums.accounts.is_empty() && sums.parts.is_empty());
+        assert!(sums.accounts.is_empty() && sums.contributions.is_empty());
     }
 }

@@ -11,7 +11,7 @@ use super::catalog::Catalog;
 use super::context::Context;
 use super::outbox::{HostId, Outbox};
 use super::request_counts::RequestCounts;
-use super::sums::{AccountSums, Part, Sum, Sums};
+use super::sums::{AccountSums, Contribution, Sum, UsageTotals};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -19,14 +19,14 @@ use trunkline_base::ids::AccountId;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::messages::{BytesByTier, HostCommand, StreamUsage};
-use trunkline_jetstream::cluster::{Assignment, BEAT_EVERY, Phase, storage_index};
+use trunkline_jetstream::cluster::{Assignment, HEARTBEAT_INTERVAL, Phase, storage_index};
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// Keyed by stream number, with the server that reported the usage.
     streams: BTreeMap<u64, (StreamUsage, Peer)>,
     /// The streams that local hosts lead, and whether each is replicated.
-    led: BTreeMap<u64, (HostId, bool)>,
+    led_locally: BTreeMap<u64, (HostId, bool)>,
     /// The streams in `led_locally` whose usage has not been sent in a heartbeat yet.
     unreported: BTreeSet<u64>,
     /// A server has come up, so the next heartbeats must include all streams in `led_locally`.
@@ -34,36 +34,38 @@ pub(super) struct Usage {
     /// Each account's hosts, with the totals last sent to them. `None` if a host has since changed
     /// its own copy.
     hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
-    sums: Sums,
+    sums: UsageTotals,
     pub(super) requests: RequestCounts,
     /// The streams whose contributions to `sums` may be stale.
-    uncounted: BTreeSet<u64>,
+    stale_streams: BTreeSet<u64>,
     /// Accounts whose hosts may need an update.
-    changed: BTreeSet<String>,
+    changed_accounts: BTreeSet<String>,
     /// The earliest time of the next update to the hosts.
-    tell_at: Option<Now>,
+    next_host_update_at: Option<Now>,
 }
 
-const FIGURES_A_BEAT: usize = 4096;
-const NEW_LEAD_TOLD_WITHIN: Duration = Duration::from_millis(1);
+const REPORTS_PER_HEARTBEAT_MAX: usize = 4096;
+const NEW_LEADER_REPORT_DELAY: Duration = Duration::from_millis(1);
 
 impl Usage {
     /// A stream's last known usage, with the server that reported it.
-    pub(super) fn of(&self, number: u64) -> Option<(StreamUsage, Peer)> {
+    pub(super) fn get(&self, number: u64) -> Option<(StreamUsage, Peer)> {
         self.streams.get(&number).copied()
     }
 
     /// The streams that local hosts lead.
-    pub(super) fn led(&self) -> impl Iterator<Item = (u64, HostId)> {
-        self.led.iter().map(|(number, (host, _))| (*number, *host))
+    pub(super) fn led_streams(&self) -> impl Iterator<Item = (u64, HostId)> {
+        self.led_locally
+            .iter()
+            .map(|(number, (host, _))| (*number, *host))
     }
 
     pub(super) fn leading_host(&self, number: u64) -> Option<HostId> {
-        self.led.get(&number).map(|(host, _)| *host)
+        self.led_locally.get(&number).map(|(host, _)| *host)
     }
 
-    pub(super) fn replicated_leads(&self) -> usize {
-        self.led
+    pub(super) fn replicated_leader_count(&self) -> usize {
+        self.led_locally
             .values()
             .filter(|(_, is_replicated)| *is_replicated)
             .count()
@@ -76,16 +78,16 @@ impl Usage {
             .or_default()
             .entry(host)
             .or_insert_with(|| Some(BytesByTier::default()));
-        self.changed.insert(account.to_owned());
+        self.changed_accounts.insert(account.to_owned());
     }
 
     pub(super) fn handle_catalog_changes(&mut self, changed: &BTreeSet<u64>, catalog: &Catalog) {
         for number in changed {
             let stream = catalog.streams.get(number);
-            self.uncounted.insert(*number);
+            self.stale_streams.insert(*number);
             match stream.filter(|stream| stream.phase != Phase::Deleted) {
                 Some(stream) => self
-                    .led
+                    .led_locally
                     .entry(*number)
                     .and_modify(|it| it.1 = stream.replicas() > 1)
                     .key(),
@@ -99,8 +101,8 @@ impl Usage {
 
     /// Records that a consumer was added to or removed from the catalog, which heartbeats may not
     /// reflect yet.
-    pub(super) fn note_consumer_change(&mut self, number: u64) {
-        self.sums.make_recent(number);
+    pub(super) fn record_consumer_change(&mut self, number: u64) {
+        self.sums.mark_recent(number);
     }
 
     /// Reports all usage again, for a server that has just come up.
@@ -112,10 +114,15 @@ impl Usage {
     /// Takes the usage to send in the next heartbeat.
     pub(super) fn take_unreported(&mut self) -> Vec<StreamUsage> {
         if std::mem::take(&mut self.must_report_all) {
-            self.unreported.extend(self.led.keys());
+            self.unreported.extend(self.led_locally.keys());
         }
-        debug_assert!(self.unreported.iter().all(|it| self.led.contains_key(it)));
-        let numbers = std::iter::from_fn(|| self.unreported.pop_first()).take(FIGURES_A_BEAT);
+        debug_assert!(
+            self.unreported
+                .iter()
+                .all(|it| self.led_locally.contains_key(it))
+        );
+        let numbers =
+            std::iter::from_fn(|| self.unreported.pop_first()).take(REPORTS_PER_HEARTBEAT_MAX);
         numbers
             .filter_map(|number| Some(self.streams.get(&number)?.0))
             .collect()
@@ -123,42 +130,43 @@ impl Usage {
 
     /// Records the usage of a stream that a local host leads. Returns whether the host has just
     /// become leader.
-    pub(super) fn handle_own_usage(
+    pub(super) fn handle_local_usage(
         &mut self,
         host: HostId,
-        figures: StreamUsage,
+        usage: StreamUsage,
         catalog: Option<&Catalog>,
         has_been_current: bool,
         context: &mut Context,
     ) -> bool {
-        let stream = catalog.and_then(|it| it.streams.get(&figures.number));
+        let stream = catalog.and_then(|it| it.streams.get(&usage.number));
         let is_replicated = stream.is_some_and(|stream| stream.replicas() > 1);
-        let is_new = self
-            .led
-            .insert(figures.number, (host, is_replicated))
+        let is_new_leader = self
+            .led_locally
+            .insert(usage.number, (host, is_replicated))
             .is_none();
-        if is_new {
+        if is_new_leader {
             // The host has subtracted the stream from its copy of the other hosts' totals, using
             // its own numbers. So the totals must be sent again.
             let hosts = stream.and_then(|stream| self.hosts.get_mut(&stream.account));
-            if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
-                *told = None;
+            if let Some(last_sent) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
+                *last_sent = None;
             }
-            self.changed.extend(stream.map(|it| it.account.clone()));
+            self.changed_accounts
+                .extend(stream.map(|it| it.account.clone()));
             // Scaling keeps the current leader, so the meta leader must know who that is.
             context
-                .beat_timer
-                .send_within(context.time.now, NEW_LEAD_TOLD_WITHIN);
+                .heartbeat_timer
+                .send_within(context.time.now, NEW_LEADER_REPORT_DELAY);
         }
-        self.unreported.insert(figures.number);
-        self.uncounted.insert(figures.number);
+        self.unreported.insert(usage.number);
+        self.stale_streams.insert(usage.number);
         self.handle_usage_reports(
             context.known_peers.me,
-            vec![figures],
+            vec![usage],
             catalog,
             has_been_current,
         );
-        is_new
+        is_new_leader
     }
 
     /// Handles a stream's completed move between shards. The account's hosts received no updates
@@ -167,61 +175,61 @@ impl Usage {
         &mut self,
         number: u64,
         account: AccountId,
-        place: Option<(HostId, &str)>,
+        location: Option<(HostId, &str)>,
     ) {
-        if let Some((host, name)) = place {
-            self.led.entry(number).and_modify(|it| it.0 = host);
-            self.uncounted.insert(number);
+        if let Some((host, name)) = location {
+            self.led_locally.entry(number).and_modify(|it| it.0 = host);
+            self.stale_streams.insert(number);
             self.watch(host, name);
         }
-        let is_it =
+        let is_account =
             |hosts: &BTreeMap<HostId, _>| hosts.keys().next().is_some_and(|it| it.0 == account);
-        if let Some((name, hosts)) = self.hosts.iter_mut().find(|(_, hosts)| is_it(hosts)) {
-            hosts.values_mut().for_each(|told| *told = None);
-            self.changed.insert(name.clone());
+        if let Some((name, hosts)) = self.hosts.iter_mut().find(|(_, hosts)| is_account(hosts)) {
+            hosts.values_mut().for_each(|last_sent| *last_sent = None);
+            self.changed_accounts.insert(name.clone());
         }
     }
 
     pub(super) fn handle_resignation(&mut self, number: u64) {
-        self.led.remove(&number);
+        self.led_locally.remove(&number);
         self.unreported.remove(&number);
-        self.uncounted.insert(number);
+        self.stale_streams.insert(number);
     }
 
     pub(super) fn handle_usage_reports(
         &mut self,
         from: Peer,
-        all: Vec<StreamUsage>,
+        reports: Vec<StreamUsage>,
         catalog: Option<&Catalog>,
         has_been_current: bool,
     ) {
-        for figures in all {
+        for usage in reports {
             // A leader's last heartbeat may arrive after its successor's first, so ignore a report
             // from an earlier leader of the same group.
-            let is_later = |(known, _): &(StreamUsage, Peer)| {
-                known.lead.0 == figures.lead.0 && known.lead.1 > figures.lead.1
+            let is_stored_newer = |(stored, _): &(StreamUsage, Peer)| {
+                stored.lead.0 == usage.lead.0 && stored.lead.1 > usage.lead.1
             };
-            if self.streams.get(&figures.number).is_some_and(is_later) {
+            if self.streams.get(&usage.number).is_some_and(is_stored_newer) {
                 continue;
             }
             // A server that has just started receives usage before it has the catalog.
-            let stream = catalog.and_then(|it| it.streams.get(&figures.number));
+            let stream = catalog.and_then(|it| it.streams.get(&usage.number));
             if stream.is_some_and(|it| it.phase != Phase::Deleted) || !has_been_current {
-                self.streams.insert(figures.number, (figures, from));
-                self.uncounted.insert(figures.number);
+                self.streams.insert(usage.number, (usage, from));
+                self.stale_streams.insert(usage.number);
             }
         }
     }
 
     /// Records the usage from a stream's response to a stats query.
-    pub(super) fn handle_surveyed(&mut self, figures: StreamUsage) {
-        self.streams.entry(figures.number).or_default().0 = figures;
-        self.uncounted.insert(figures.number);
+    pub(super) fn handle_queried_usage(&mut self, usage: StreamUsage) {
+        self.streams.entry(usage.number).or_default().0 = usage;
+        self.stale_streams.insert(usage.number);
     }
 
     /// An account's totals, as of the last [`Usage::recount`].
-    pub(super) fn sums_of(&self, account: &str) -> Option<&AccountSums> {
-        self.sums.of(account)
+    pub(super) fn account_sums(&self, account: &str) -> Option<&AccountSums> {
+        self.sums.for_account(account)
     }
 
     /// The bytes that streams use or reserve on a server, as of the last [`Usage::recount`].
@@ -231,34 +239,34 @@ impl Usage {
 
     /// Brings the sums up to date.
     pub(super) fn recount(&mut self, catalog: &Catalog) {
-        while let Some(number) = self.uncounted.pop_first() {
+        while let Some(number) = self.stale_streams.pop_first() {
             let account = match catalog.streams.get(&number) {
-                Some(stream) => self.sums.set(number, self.part_of(stream)),
-                None => self.sums.forget(number),
+                Some(stream) => self.sums.set(number, self.contribution_of(stream)),
+                None => self.sums.remove(number),
             };
-            self.changed.extend(account);
+            self.changed_accounts.extend(account);
         }
         // A different number of streams means that the catalog has been replaced, so recount
         // everything.
         if catalog.changed.is_empty() && self.sums.numbers().len() != catalog.streams.len() {
-            self.uncounted
+            self.stale_streams
                 .extend(self.sums.numbers().chain(catalog.streams.keys().copied()));
             self.recount(catalog);
         }
     }
 
-    fn part_of(&self, stream: &Assignment) -> Option<Part> {
-        let figures = self.of(stream.number).unwrap_or_default().0;
-        (stream.phase != Phase::Deleted).then(|| Part {
+    fn contribution_of(&self, stream: &Assignment) -> Option<Contribution> {
+        let usage = self.get(stream.number).unwrap_or_default().0;
+        (stream.phase != Phase::Deleted).then(|| Contribution {
             account: stream.account.clone(),
-            place: (stream.replicas(), storage_index(stream.config.storage)),
+            tier_index: (stream.replicas(), storage_index(stream.config.storage)),
             sum: Sum {
-                bytes: figures.bytes.into(),
+                bytes: usage.bytes.into(),
                 reserved: reservation(&stream.config).into(),
                 streams: 1,
-                consumers: figures.consumers as i128,
+                consumers: usage.consumers as i128,
             },
-            in_lower_tiers: figures.in_lower_tiers,
+            in_lower_tiers: usage.in_lower_tiers,
             host: self.leading_host(stream.number),
             servers: stream.wanted.clone(),
         })
@@ -270,20 +278,21 @@ impl Usage {
             return;
         };
         self.recount(catalog);
-        if self.tell_at.is_none_or(|at| at <= now) && !self.changed.is_empty() {
-            self.tell_at = Some(now.after(BEAT_EVERY / 2));
-            for account in std::mem::take(&mut self.changed) {
+        if self.next_host_update_at.is_none_or(|at| at <= now) && !self.changed_accounts.is_empty()
+        {
+            self.next_host_update_at = Some(now.after(HEARTBEAT_INTERVAL / 2));
+            for account in std::mem::take(&mut self.changed_accounts) {
                 self.send_usage_to_hosts(&account, &mut context.outbox);
             }
         }
     }
 
     fn send_usage_to_hosts(&mut self, account: &str, outbox: &mut Outbox) {
-        let sums = self.sums.of(account);
-        for (host, told) in self.hosts.get_mut(account).into_iter().flatten() {
-            let others = sums.map(|it| it.beside(*host)).unwrap_or_default();
-            if told.replace(others) != Some(others) {
-                outbox.send_to_host(*host, HostCommand::Elsewhere(Box::new(others)));
+        let sums = self.sums.for_account(account);
+        for (host, last_sent) in self.hosts.get_mut(account).into_iter().flatten() {
+            let bytes_elsewhere = sums.map(|it| it.bytes_excluding(*host)).unwrap_or_default();
+            if last_sent.replace(bytes_elsewhere) != Some(bytes_elsewhere) {
+                outbox.send_to_host(*host, HostCommand::RemoteUsage(Box::new(bytes_elsewhere)));
             }
         }
     }

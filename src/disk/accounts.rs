@@ -23,38 +23,38 @@ struct DirectoryNames {
     /// from names that differ only in case.
     variants: BTreeMap<String, u32>,
     /// All names in the store's directory, case-folded.
-    taken: BTreeSet<String>,
+    used_names: BTreeSet<String>,
 }
 
 impl AccountDirectories {
     /// `entries` are the names and paths in the store's directory.
     pub(super) fn new(entries: &[(String, PathBuf)]) -> AccountDirectories {
-        let mut known = DirectoryNames::default();
+        let mut dir_names = DirectoryNames::default();
         for (name, path) in entries {
-            known.taken.insert(without_case(name));
+            dir_names.used_names.insert(fold_case(name));
             if let Some((account, variant)) = names::account(name).filter(|_| !path.is_file()) {
                 // If an account has two directories, the one with the higher variant was created
                 // later.
-                let highest = known.variants.entry(account).or_default();
+                let highest = dir_names.variants.entry(account).or_default();
                 *highest = variant.max(*highest);
             }
         }
-        AccountDirectories(Mutex::new(known))
+        AccountDirectories(Mutex::new(dir_names))
     }
 
     /// Returns an account's directory in `store`, which may not exist yet.
-    pub(super) fn of(&self, store: &Path, account: &str) -> PathBuf {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(variant) = known.variants.get(account) {
-            return store.join(names::of_account(account, *variant));
+    pub(super) fn path_for(&self, store: &Path, account: &str) -> PathBuf {
+        let mut dir_names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(variant) = dir_names.variants.get(account) {
+            return store.join(names::account_dir_name(account, *variant));
         }
         let mut variant = 0;
         loop {
-            let name = names::of_account(account, variant);
+            let name = names::account_dir_name(account, variant);
             // Only the file system knows which Unicode spellings it treats as the same name.
             let is_other_spelling = !name.is_ascii() && store.join(&name).exists();
-            if !is_other_spelling && known.taken.insert(without_case(&name)) {
-                known.variants.insert(account.to_owned(), variant);
+            if !is_other_spelling && dir_names.used_names.insert(fold_case(&name)) {
+                dir_names.variants.insert(account.to_owned(), variant);
                 return store.join(name);
             }
             variant += 1;
@@ -62,6 +62,6 @@ impl AccountDirectories {
     }
 }
 
-fn without_case(name: &str) -> String {
+fn fold_case(name: &str) -> String {
     name.to_uppercase().to_lowercase()
 }

@@ -15,39 +15,39 @@ use trunkline_log::{FileError, StreamDirectory};
 pub struct StoreFaults {
     /// The streams whose last write failed, keyed by number. The value is `None` after a first
     /// failure, which may be specific to one file or caused by an oversized preallocation.
-    failing: Mutex<Failing>,
-    has_become_full: Notify,
+    failing: Mutex<FailingStreams>,
+    disk_became_full: Notify,
 }
 
-type Failing = BTreeMap<u64, Option<Fault>>;
+type FailingStreams = BTreeMap<u64, Option<WriteFailure>>;
 
 /// A stream whose writes have failed repeatedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct WriteFailure {
     pub directory: Arc<StreamDirectory>,
     pub error: FileError,
 }
 
 impl StoreFaults {
     /// Returns one of the current write failures, if there is any.
-    pub fn any(&self) -> Option<Fault> {
+    pub fn any_failure(&self) -> Option<WriteFailure> {
         self.lock().values().flatten().next().cloned()
     }
 
     /// Waits until the disk becomes full, and returns an affected stream. It completes again only
     /// after all streams have recovered, and the disk has become full again. Only one task may
     /// wait.
-    pub async fn full_disk(&self) -> Arc<StreamDirectory> {
+    pub async fn wait_for_full_disk(&self) -> Arc<StreamDirectory> {
         loop {
-            self.has_become_full.notified().await;
-            if let Some(fault) = first_disk_full(&self.lock()) {
-                return Arc::clone(&fault.directory);
+            self.disk_became_full.notified().await;
+            if let Some(failure) = first_disk_full(&self.lock()) {
+                return Arc::clone(&failure.directory);
             }
         }
     }
 
     /// Records the result of a stream's write. Removing its files counts as a write.
-    pub(super) fn note(&self, directory: &Arc<StreamDirectory>, error: Option<FileError>) {
+    pub(super) fn record_write(&self, directory: &Arc<StreamDirectory>, error: Option<FileError>) {
         let mut failing = self.lock();
         let Some(error) = error else {
             failing.remove(&directory.number);
@@ -55,23 +55,23 @@ impl StoreFaults {
         };
         let is_repeated = failing.contains_key(&directory.number);
         if is_repeated && error == FileError::Full && first_disk_full(&failing).is_none() {
-            self.has_become_full.notify_one();
+            self.disk_became_full.notify_one();
         }
-        let fault = is_repeated.then(|| Fault {
+        let failure = is_repeated.then(|| WriteFailure {
             directory: Arc::clone(directory),
             error,
         });
-        failing.insert(directory.number, fault);
+        failing.insert(directory.number, failure);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Failing> {
+    fn lock(&self) -> MutexGuard<'_, FailingStreams> {
         self.failing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn first_disk_full(failing: &Failing) -> Option<&Fault> {
-    let mut faults = failing.values().flatten();
-    faults.find(|fault| fault.error == FileError::Full)
+fn first_disk_full(failing: &FailingStreams) -> Option<&WriteFailure> {
+    let mut failures = failing.values().flatten();
+    failures.find(|failure| failure.error == FileError::Full)
 }
 
 #[cfg(test)]
@@ -88,21 +88,26 @@ mod tests {
                 number,
             })
         });
-        let faults = StoreFaults::default();
-        let told = || block_on(poll_once(faults.full_disk()));
-        faults.note(&b, Some(FileError::Full));
-        assert_eq!((told(), faults.any()), (None, None));
-        (0..2).for_each(|_| faults.note(&a, Some(FileError::Failed)));
+        let failures = StoreFaults::default();
+        let told = || block_on(poll_once(failures.wait_for_full_disk()));
+        failures.record_write(&b, Some(FileError::Full));
+        assert_eq!((told(), failures.any_failure()), (None, None));
+        (0..2).for_each(|_| failures.record_write(&a, Some(FileError::Failed)));
         assert_eq!(told(), None);
-        faults.note(&b, Some(FileError::Full));
+        failures.record_write(&b, Some(FileError::Full));
         assert_eq!(told(), Some(Arc::clone(&b)));
-        faults.note(&a, Some(FileError::Full));
-        faults.note(&b, None);
+        failures.record_write(&a, Some(FileError::Full));
+        failures.record_write(&b, None);
         assert_eq!(told(), None);
-        assert_eq!(faults.any().map(|fault| fault.directory.number), Some(1));
-        faults.note(&a, None);
-        assert_eq!(faults.any(), None);
-        (0..2).for_each(|_| faults.note(&a, Some(FileError::Full)));
+        assert_eq!(
+            failures
+                .any_failure()
+                .map(|failure| failure.directory.number),
+            Some(1)
+        );
+        failures.record_write(&a, None);
+        assert_eq!(failures.any_failure(), None);
+        (0..2).for_each(|_| failures.record_write(&a, Some(FileError::Full)));
         assert_eq!(told(), Some(a));
     }
 }

@@ -16,30 +16,30 @@ use trunkline_log::StreamDirectory;
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]
 pub struct StoreStats {
-    counted: Mutex<Figures>,
+    metrics: Mutex<StoreMetrics>,
     pub faults: StoreFaults,
-    unreadable: Mutex<Unreadable>,
+    unreadable: Mutex<UnreadableStreams>,
 }
 
 /// The streams whose last read failed, keyed by number, with the time of the failure.
-type Unreadable = BTreeMap<u64, (Arc<StreamDirectory>, Instant)>;
+type UnreadableStreams = BTreeMap<u64, (Arc<StreamDirectory>, Instant)>;
 
 /// How long a failed read is remembered. A waiting consumer retries much sooner.
-const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
+const FAILED_READ_TTL: Duration = Duration::from_secs(5);
 
 /// A write plus fsync that takes this long counts as a disk stall.
-pub const FLUSH_STALL: Duration = Duration::from_secs(1);
+pub const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Totals since startup, except for `waiting_bytes` and `longest_commit_batch`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
+pub struct StoreMetrics {
     /// The time taken to write and fsync a stream's changes.
     pub commit_batches: Histogram,
     /// The longest commit batch since the last [`StoreStats::take_longest_commit_batch`].
     pub longest_commit_batch: Duration,
-    /// A histogram of commit batch sizes, with the bounds in [`COMMIT_BATCH_STEPS`] and an overflow
-    /// bucket.
-    pub commit_batch_sizes: [u64; COMMIT_BATCH_STEPS.len() + 1],
+    /// A histogram of commit batch sizes, with the bounds in [`COMMIT_BATCH_BUCKETS`] and an
+    /// overflow bucket.
+    pub commit_batch_sizes: [u64; COMMIT_BATCH_BUCKETS.len() + 1],
     pub commit_batch_bytes: u64,
     /// Bytes that streams have submitted to the workers and that are not yet durable.
     pub waiting_bytes: u64,
@@ -59,7 +59,7 @@ pub struct Figures {
 }
 
 /// The upper bounds of the size buckets.
-pub const COMMIT_BATCH_STEPS: [u64; 8] = [
+pub const COMMIT_BATCH_BUCKETS: [u64; 8] = [
     1 << 10,
     4 << 10,
     16 << 10,
@@ -72,7 +72,7 @@ pub const COMMIT_BATCH_STEPS: [u64; 8] = [
 
 /// The purpose of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum JobKind {
     CommitBatch,
     Read,
     Copy,
@@ -80,22 +80,22 @@ pub(super) enum Kind {
 }
 
 impl StoreStats {
-    pub fn get(&self) -> Figures {
-        self.with(|figures| *figures)
+    pub fn snapshot(&self) -> StoreMetrics {
+        self.with_metrics(|metrics| *metrics)
     }
 
     pub fn take_longest_commit_batch(&self) -> Duration {
-        self.with(|figures| std::mem::take(&mut figures.longest_commit_batch))
+        self.with_metrics(|metrics| std::mem::take(&mut metrics.longest_commit_batch))
     }
 
-    fn with<T>(&self, use_them: impl FnOnce(&mut Figures) -> T) -> T {
-        use_them(&mut self.counted.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_metrics<T>(&self, f: impl FnOnce(&mut StoreMetrics) -> T) -> T {
+        f(&mut self.metrics.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns a stream whose last read failed recently.
     pub fn unreadable_stream(&self) -> Option<Arc<StreamDirectory>> {
         let mut unreadable = self.unreadable();
-        unreadable.retain(|_, (_, failed)| failed.elapsed() < FAILED_READ_KEPT);
+        unreadable.retain(|_, (_, failed_at)| failed_at.elapsed() < FAILED_READ_TTL);
         unreadable
             .values()
             .next()
@@ -103,7 +103,7 @@ impl StoreStats {
     }
 
     /// Records the result of a stream's read.
-    pub(super) fn note_read(&self, stream: Arc<StreamDirectory>, has_failed: bool) {
+    pub(super) fn record_read(&self, stream: Arc<StreamDirectory>, has_failed: bool) {
         if has_failed {
             self.unreadable()
                 .insert(stream.number, (stream, Instant::now()))
@@ -112,53 +112,57 @@ impl StoreStats {
         };
     }
 
-    fn unreadable(&self) -> MutexGuard<'_, Unreadable> {
+    fn unreadable(&self) -> MutexGuard<'_, UnreadableStreams> {
         self.unreadable
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a commit batch is queued for a thread.
-    pub(super) fn waits(&self, bytes: u64) {
-        self.with(|figures| figures.waiting_bytes += bytes);
+    pub(super) fn record_queued(&self, bytes: u64) {
+        self.with_metrics(|metrics| metrics.waiting_bytes += bytes);
     }
 
     /// Adds the difference between one WAL's `old` and `new` metrics to the totals.
-    pub(super) fn recount_wal(&self, old: &trunkline_wal::Figures, new: &trunkline_wal::Figures) {
-        self.with(|figures| {
-            figures.wal_file_bytes = figures.wal_file_bytes + new.file_bytes - old.file_bytes;
-            figures.wal_rewritten_bytes += new.rewritten_bytes - old.rewritten_bytes;
-            figures.wal_commit_batches += new.commit_batches - old.commit_batches;
+    pub(super) fn update_wal(
+        &self,
+        old: &trunkline_wal::WalMetrics,
+        new: &trunkline_wal::WalMetrics,
+    ) {
+        self.with_metrics(|metrics| {
+            metrics.wal_file_bytes = metrics.wal_file_bytes + new.file_bytes - old.file_bytes;
+            metrics.wal_rewritten_bytes += new.rewritten_bytes - old.rewritten_bytes;
+            metrics.wal_commit_batches += new.commit_batches - old.commit_batches;
         });
     }
 
     pub(super) fn count_failure(&self) {
-        self.with(|figures| figures.failures += 1);
+        self.with_metrics(|metrics| metrics.failures += 1);
     }
 
     /// Records a completed job.
-    pub(super) fn count_done(&self, kind: Kind, bytes: u64, took: Duration) {
-        self.with(|figures| match kind {
-            Kind::CommitBatch => {
-                let larger = COMMIT_BATCH_STEPS
+    pub(super) fn record_done(&self, kind: JobKind, bytes: u64, elapsed: Duration) {
+        self.with_metrics(|metrics| match kind {
+            JobKind::CommitBatch => {
+                let bucket = COMMIT_BATCH_BUCKETS
                     .iter()
-                    .take_while(|step| bytes > **step)
+                    .take_while(|bound| bytes > **bound)
                     .count();
-                figures.commit_batch_sizes[larger] += 1;
-                figures.commit_batch_bytes += bytes;
-                figures.waiting_bytes -= bytes;
-                figures.longest_commit_batch = figures.longest_commit_batch.max(took);
+                metrics.commit_batch_sizes[bucket] += 1;
+                metrics.commit_batch_bytes += bytes;
+                metrics.waiting_bytes -= bytes;
+                metrics.longest_commit_batch = metrics.longest_commit_batch.max(elapsed);
                 // The histogram takes a start and an end time.
-                figures
+                metrics
                     .commit_batches
-                    .record(Now::ZERO, Now::ZERO.after(took));
+                    .record(Now::ZERO, Now::ZERO.after(elapsed));
             }
-            Kind::Read => {
-                figures.reads += 1;
-                figures.read_bytes += bytes;
+            JobKind::Read => {
+                metrics.reads += 1;
+                metrics.read_bytes += bytes;
             }
-            Kind::Copy => figures.copied_bytes += bytes,
-            Kind::Other => {}
+            JobKind::Copy => metrics.copied_bytes += bytes,
+            JobKind::Other => {}
         });
     }
 }
@@ -169,19 +173,22 @@ mod tests {
 
     #[test]
     fn a_commit_batch_is_in_one_class() {
-        let figures = StoreStats::default();
+        let metrics = StoreStats::default();
         for (bytes, class) in [(1, 0), (1024, 0), (1025, 1), (16 << 20, 7), (17 << 20, 8)] {
-            let before = figures.get();
-            figures.waits(bytes);
-            assert_eq!(figures.get().waiting_bytes, bytes);
-            figures.count_done(Kind::CommitBatch, bytes, Duration::from_millis(1));
-            let after = figures.get();
+            let before = metrics.snapshot();
+            metrics.record_queued(bytes);
+            assert_eq!(metrics.snapshot().waiting_bytes, bytes);
+            metrics.record_done(JobKind::CommitBatch, bytes, Duration::from_millis(1));
+            let after = metrics.snapshot();
             assert_eq!(
                 after.commit_batch_sizes[class],
                 before.commit_batch_sizes[class] + 1
             );
             assert_eq!(after.waiting_bytes, 0);
         }
-        assert_eq!(figures.get().commit_batches.sum(), Duration::from_millis(5));
+        assert_eq!(
+            metrics.snapshot().commit_batches.sum(),
+            Duration::from_millis(5)
+        );
     }
 }

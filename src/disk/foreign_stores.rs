@@ -10,13 +10,13 @@ use std::path::Path;
 /// `store_dir`. If so, returns the name of that server's program.
 pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     let store = parent.join("jetstream");
-    let has_streams = |path: &Path| is_nats_server_store(path).unwrap_or(false);
+    let has_nats_streams = |path: &Path| is_nats_server_store(path).unwrap_or(false);
     if is_store(&store) {
         None
     } else if is_streaming_store(parent) {
         Some("nats-streaming-server")
     } else {
-        (has_streams(&store) || has_streams(parent)).then_some("nats-server")
+        (has_nats_streams(&store) || has_nats_streams(parent)).then_some("nats-server")
     }
 }
 

@@ -20,8 +20,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 pub(super) const FILE: &str = "trunkline";
-const BEFORE_NUMBER: &str = "trunkline store ";
-const NEWEST: u8 = 11;
+const PREFIX: &str = "trunkline store ";
+const NEWEST_FORMAT: u8 = 11;
 /// The last format without named features.
 const LAST_NUMBERED: u8 = 10;
 /// Number of bytes that earlier versions read, and print when they reject the store.
@@ -47,10 +47,10 @@ pub(super) struct Format {
     /// Files may be compressed or encrypted.
     pub(super) has_layers: bool,
     /// A stream may hold MQTT session states, which earlier versions would remove.
-    pub(super) has_sessions: bool,
+    pub(super) has_mqtt_sessions: bool,
     /// An account may have several MQTT session stores, of which earlier versions would use only
     /// one. No numbered format has this.
-    pub(super) has_further_stores: bool,
+    pub(super) has_extra_session_stores: bool,
     /// The WALs may contain the data of `durability: written` (early logs, and Raft members marked
     /// as suspect), which earlier versions would ignore.
     pub(super) has_early_logs: bool,
@@ -66,19 +66,19 @@ pub(super) struct Format {
 #[derive(Debug)]
 enum Step {
     Write(usize, String),
-    Cut(usize),
+    Truncate(usize),
 }
 
-fn text_of(number: u8) -> String {
-    format!("{BEFORE_NUMBER}{number}\n")
+fn header_line(number: u8) -> String {
+    format!("{PREFIX}{number}\n")
 }
 
 fn padded(text: &str) -> String {
     format!("{text:<width$}\n", width = HEAD_BYTES - 1)
 }
 
-fn newest_head() -> String {
-    padded(text_of(NEWEST).trim_end())
+fn newest_header() -> String {
+    padded(header_line(NEWEST_FORMAT).trim_end())
 }
 
 pub(super) fn read(file: &File) -> io::Result<String> {
@@ -96,24 +96,24 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-fn has_line(text: &str, feature: &str) -> bool {
+fn has_feature(text: &str, feature: &str) -> bool {
     lines(text).any(|(_, line)| line.strip_prefix('+') == Some(feature))
 }
 
 /// Whether the first start was interrupted before it had written the whole file.
 pub(super) fn is_unfinished(text: &str) -> bool {
     let written = text.trim_end_matches('\0');
-    let is_begun = |whole: String| whole != text && whole.starts_with(written);
-    (1..=LAST_NUMBERED).map(text_of).any(is_begun)
-        || is_begun(newest_head())
-        || text.starts_with(&newest_head()) && !has_line(text, "wal")
+    let is_prefix_of = |complete: String| complete != text && complete.starts_with(written);
+    (1..=LAST_NUMBERED).map(header_line).any(is_prefix_of)
+        || is_prefix_of(newest_header())
+        || text.starts_with(&newest_header()) && !has_feature(text, "wal")
 }
 
 /// Whether the directory has the format file of a store.
 pub fn is_store(directory: &Path) -> bool {
     let path = directory.join(FILE);
     let text = || read(&File::open(&path)?);
-    path.is_file() && text().is_ok_and(|text| text.starts_with(BEFORE_NUMBER))
+    path.is_file() && text().is_ok_and(|text| text.starts_with(PREFIX))
 }
 
 impl Format {
@@ -125,10 +125,13 @@ impl Format {
         let store = store.display();
         let head = text.get(..HEAD_BYTES).unwrap_or(text);
         let head = head.trim_end_matches(['\n', '\0', ' ']);
-        let number = (1..=NEWEST).find(|number| text_of(*number).trim_end() == head);
-        if number.is_some() && has_line(text, "wal") {
-            let is_known =
-                |line: &str| FEATURES.iter().any(|it| line.strip_prefix('+') == Some(it));
+        let number = (1..=NEWEST_FORMAT).find(|number| header_line(*number).trim_end() == head);
+        if number.is_some() && has_feature(text, "wal") {
+            let is_known = |line: &str| {
+                FEATURES
+                    .iter()
+                    .any(|feature| line.strip_prefix('+') == Some(feature))
+            };
             let mut present = lines(text).filter(|(_, line)| !line.starts_with('-'));
             if let Some((_, unknown)) = present.find(|(_, line)| !is_known(line)) {
                 return Err(format!(
@@ -140,17 +143,17 @@ impl Format {
             let [
                 is_replicated,
                 has_layers,
-                has_sessions,
-                has_further_stores,
+                has_mqtt_sessions,
+                has_extra_session_stores,
                 has_early_logs,
                 has_unsynced_batches,
                 has_wal,
-            ] = FEATURES.map(|feature| has_line(text, feature));
+            ] = FEATURES.map(|feature| has_feature(text, feature));
             return Ok(Format {
                 is_replicated,
                 has_layers,
-                has_sessions,
-                has_further_stores,
+                has_mqtt_sessions,
+                has_extra_session_stores,
                 has_early_logs,
                 has_unsynced_batches,
                 has_wal,
@@ -163,8 +166,8 @@ impl Format {
                 Ok(Format {
                     is_replicated: bits & 1 != 0,
                     has_layers: bits & 2 != 0,
-                    has_sessions: bits & 4 != 0,
-                    has_further_stores: false,
+                    has_mqtt_sessions: bits & 4 != 0,
+                    has_extra_session_stores: false,
                     has_wal: false,
                     has_early_logs: false,
                     has_unsynced_batches: false,
@@ -174,15 +177,15 @@ impl Format {
             None => Err(format!(
                 "The store directory {store} has the format {head:?}, and this version of \
                  Trunkline knows {:?} and earlier ones only",
-                text_of(NEWEST).trim_end()
+                header_line(NEWEST_FORMAT).trim_end()
             )),
         }
     }
 
     pub(super) fn number(self) -> u8 {
-        let bits = [self.is_replicated, self.has_layers, self.has_sessions].map(u8::from);
+        let bits = [self.is_replicated, self.has_layers, self.has_mqtt_sessions].map(u8::from);
         if self.has_wal {
-            NEWEST
+            NEWEST_FORMAT
         } else {
             3 + bits[0] + 2 * bits[1] + 4 * bits[2]
         }
@@ -190,10 +193,10 @@ impl Format {
 
     /// Updates the file to this format. Writes nothing if it is already up to date.
     pub(super) fn write(self, file: &File) -> io::Result<()> {
-        for step in self.steps(&read(file)?) {
+        for step in self.plan_steps(&read(file)?) {
             match step {
-                Step::Write(at, text) => file.write_all_at(text.as_bytes(), at as u64)?,
-                Step::Cut(length) => file.set_len(length as u64)?,
+                Step::Write(offset, text) => file.write_all_at(text.as_bytes(), offset as u64)?,
+                Step::Truncate(length) => file.set_len(length as u64)?,
             }
             file.sync_all()?;
         }
@@ -201,44 +204,48 @@ impl Format {
     }
 
     fn features(self) -> impl Iterator<Item = (&'static str, bool)> {
-        let has = [
+        let enabled = [
             self.is_replicated,
             self.has_layers,
-            self.has_sessions,
-            self.has_further_stores,
+            self.has_mqtt_sessions,
+            self.has_extra_session_stores,
             self.has_early_logs,
             self.has_unsynced_batches,
             self.has_wal,
         ];
-        FEATURES.into_iter().zip(has)
+        FEATURES.into_iter().zip(enabled)
     }
 
     /// Returns the lines for this format's features that are missing from `text`.
-    fn lines_beyond(self, text: &str) -> String {
-        let lacking = self.features();
-        let lacking = lacking.filter(|(feature, has)| *has && !has_line(text, feature));
-        lacking.flat_map(|(it, _)| ["+", it, "\n"]).collect()
+    fn missing_lines(self, text: &str) -> String {
+        let missing = self.features();
+        let missing = missing.filter(|(feature, enabled)| *enabled && !has_feature(text, feature));
+        missing
+            .flat_map(|(feature, _)| ["+", feature, "\n"])
+            .collect()
     }
 
     /// Plans the steps that turn a file containing `text` into this format.
-    fn steps(self, text: &str) -> Vec<Step> {
-        let is_named = has_line(text, "wal");
+    fn plan_steps(self, text: &str) -> Vec<Step> {
+        let has_named_features = has_feature(text, "wal");
         if !self.has_wal {
-            return self.steps_to_number(text, is_named);
+            return self.steps_to_numbered_format(text, has_named_features);
         }
         let mut steps = Vec::new();
-        if is_named {
-            let end = lines(text).last().map(|(at, line)| at + line.len() + 1);
+        if has_named_features {
+            let end = lines(text)
+                .last()
+                .map(|(offset, line)| offset + line.len() + 1);
             let end = end.unwrap_or(HEAD_BYTES);
-            steps.extend((end < text.len()).then_some(Step::Cut(end)));
-            let mut added = self.lines_beyond(text);
-            for (at, line) in lines(text) {
+            steps.extend((end < text.len()).then_some(Step::Truncate(end)));
+            let mut added = self.missing_lines(text);
+            for (offset, line) in lines(text) {
                 let (sign, name) = line.split_at_checked(1).unwrap_or_default();
                 match (sign, self.features().find(|(feature, _)| *feature == name)) {
-                    ("+", Some((_, false))) => steps.push(Step::Write(at, "-".to_owned())),
+                    ("+", Some((_, false))) => steps.push(Step::Write(offset, "-".to_owned())),
                     ("-", Some((_, true))) => {
                         added = added.replace(&format!("+{name}\n"), "");
-                        steps.push(Step::Write(at, "+".to_owned()));
+                        steps.push(Step::Write(offset, "+".to_owned()));
                     }
                     _ => {}
                 }
@@ -246,34 +253,34 @@ impl Format {
             steps.extend((!added.is_empty()).then_some(Step::Write(end, added)));
         } else if is_unfinished(text) && Format::parse(text, Path::new("")) == Ok(Format::default())
         {
-            steps.extend((!text.is_empty()).then_some(Step::Cut(0)));
-            steps.push(Step::Write(0, newest_head() + &self.lines_beyond("")));
+            steps.extend((!text.is_empty()).then_some(Step::Truncate(0)));
+            steps.push(Step::Write(0, newest_header() + &self.missing_lines("")));
             return steps;
         } else {
             // Upgrade a numbered format. Pad the first line with spaces, because earlier versions
             // would treat a number followed by zeros as an unfinished file.
             let number = text.split(['\n', '\0']).next().unwrap_or_default();
             let mut rest = padded(&format!("{number}\n")).split_off(number.len());
-            rest += &self.lines_beyond("");
-            steps.extend((text.len() > HEAD_BYTES).then_some(Step::Cut(HEAD_BYTES)));
+            rest += &self.missing_lines("");
+            steps.extend((text.len() > HEAD_BYTES).then_some(Step::Truncate(HEAD_BYTES)));
             steps.push(Step::Write(number.len(), rest));
         }
-        if !text.starts_with(&newest_head()) {
-            steps.push(Step::Write(0, newest_head()));
+        if !text.starts_with(&newest_header()) {
+            steps.push(Step::Write(0, newest_header()));
         }
         steps
     }
 
-    fn steps_to_number(self, text: &str, is_named: bool) -> Vec<Step> {
-        let wanted = text_of(self.number());
+    fn steps_to_numbered_format(self, text: &str, has_named_features: bool) -> Vec<Step> {
+        let target = header_line(self.number());
         let mut steps = Vec::new();
-        if is_named {
+        if has_named_features {
             // Overwrite the second digit first, so that the file never shows a higher number.
-            let at = BEFORE_NUMBER.len() + 1;
-            steps.push(Step::Write(at, wanted[at..].to_owned()));
+            let offset = PREFIX.len() + 1;
+            steps.push(Step::Write(offset, target[offset..].to_owned()));
         }
-        steps.extend((!text.starts_with(&wanted)).then(|| Step::Write(0, wanted.clone())));
-        steps.extend((text.len() > wanted.len()).then_some(Step::Cut(wanted.len())));
+        steps.extend((!text.starts_with(&target)).then(|| Step::Write(0, target.clone())));
+        steps.extend((text.len() > target.len()).then_some(Step::Truncate(target.len())));
         steps
     }
 }
@@ -289,7 +296,7 @@ mod tests {
     fn named(number: u8) -> Format {
         Format {
             has_wal: true,
-            ..parse(&text_of(number)).expect("a known number")
+            ..parse(&header_line(number)).expect("a known number")
         }
     }
 
@@ -298,13 +305,13 @@ mod tests {
     fn texts_towards(format: Format, from: &str) -> Vec<String> {
         let mut text = from.as_bytes().to_vec();
         let mut all = vec![from.to_owned()];
-        for step in format.steps(from) {
+        for step in format.plan_steps(from) {
             match step {
-                Step::Cut(length) => text.truncate(length),
+                Step::Truncate(length) => text.truncate(length),
                 Step::Write(start, bytes) => {
-                    for (at, byte) in (start..).zip(bytes.bytes()) {
-                        text.resize(text.len().max(at + 1), 0);
-                        text[at] = byte;
+                    for (offset, byte) in (start..).zip(bytes.bytes()) {
+                        text.resize(text.len().max(offset + 1), 0);
+                        text[offset] = byte;
                         all.push(String::from_utf8_lossy(&text).into_owned());
                     }
                 }
@@ -317,9 +324,9 @@ mod tests {
     /// Returns the new content, after checking every crash point and the retry that follows it.
     fn change(from: &str, format: Format) -> String {
         let mut texts = texts_towards(format, from);
-        let whole = texts.last().cloned().expect("a text");
-        assert_eq!(parse(&whole), Ok(format), "{whole:?}");
-        assert!(format.steps(&whole).is_empty(), "{whole:?}");
+        let complete = texts.last().cloned().expect("a text");
+        assert_eq!(parse(&complete), Ok(format), "{complete:?}");
+        assert!(format.plan_steps(&complete).is_empty(), "{complete:?}");
         for text in texts.drain(..) {
             assert!(
                 [parse(from), Ok(format)].contains(&parse(&text)),
@@ -327,18 +334,18 @@ mod tests {
             );
             assert_eq!(
                 texts_towards(format, &text).last(),
-                Some(&whole),
+                Some(&complete),
                 "{text:?}"
             );
         }
-        whole
+        complete
     }
 
     #[test]
     fn each_number_is_read_also_after_a_crash() {
         let number_of = |text: &str| parse(text).map(Format::number);
         for number in 3..=LAST_NUMBERED {
-            assert_eq!(number_of(&text_of(number)), Ok(number));
+            assert_eq!(number_of(&header_line(number)), Ok(number));
         }
         assert_eq!(number_of("trunkline store 9\n\n"), Ok(9));
         assert_eq!(number_of("trunkline store 10"), Ok(10));
@@ -348,7 +355,7 @@ mod tests {
     #[test]
     fn a_crash_at_any_byte_leaves_the_old_format_or_the_new_one() {
         for number in 3..=LAST_NUMBERED {
-            let old = text_of(number);
+            let old = header_line(number);
             let new = named(number);
             let text = change(&old, new);
             assert_eq!(change("", new), text);
@@ -360,14 +367,14 @@ mod tests {
         }
         assert_eq!(
             text,
-            newest_head() + "+wal\n+replicated\n+layers\n+mqtt-sessions\n"
+            newest_header() + "+wal\n+replicated\n+layers\n+mqtt-sessions\n"
         );
     }
 
     #[test]
     fn an_unknown_feature_is_refused_by_its_name() {
-        let refused = parse(&(newest_head() + "+wal\n+tiers\n")).unwrap_err();
-        assert!(refused.contains("the feature \"tiers\""), "{refused}");
-        assert_eq!(parse(&(newest_head() + "+wal\n-tiers\n")), Ok(named(3)));
+        let rejected = parse(&(newest_header() + "+wal\n+tiers\n")).unwrap_err();
+        assert!(rejected.contains("the feature \"tiers\""), "{rejected}");
+        assert_eq!(parse(&(newest_header() + "+wal\n-tiers\n")), Ok(named(3)));
     }
 }

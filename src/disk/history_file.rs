@@ -13,7 +13,7 @@ use std::sync::Arc;
 const NAME: &str = "%history";
 
 /// Whether an entry of the store's directory is this file, or the temporary file that replaces it.
-pub(super) fn is_file(name: &str) -> bool {
+pub(super) fn is_history_file(name: &str) -> bool {
     name.strip_suffix(".new").unwrap_or(name) == NAME
 }
 

@@ -7,10 +7,10 @@
 )]
 
 use super::directory::StoreDirectory;
-use super::figures::{Kind, StoreStats};
+use super::figures::{JobKind, StoreStats};
 use super::raft_logs;
-use super::reserve::{Reserve, is_lack_of_space};
-use super::work::{self, Syncs};
+use super::reserve::{Reserve, is_out_of_space};
+use super::work::{self, SyncMode};
 use bytes::Bytes;
 use std::io;
 use std::path::Path;
@@ -18,9 +18,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::file_work::FileDone;
+use trunkline_jetstream::file_work::FileCompletion;
 use trunkline_jetstream::ids::LogId;
-use trunkline_log::{DiskSpace, FileError, FileOp, FileResult, Ticket, Work};
+use trunkline_log::{DiskSpace, FileError, FileOp, FileOpKind, FileResult, Ticket};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
 
@@ -30,7 +30,7 @@ pub(super) struct Disk {
     pub(super) store: Arc<StoreDirectory>,
     pub(super) reserve: Reserve,
     pub(super) space: Arc<DiskSpace>,
-    pub(super) figures: Arc<StoreStats>,
+    pub(super) stats: Arc<StoreStats>,
     pub(super) logger: Logger,
     /// Whether this process has already ensured that the WAL directory exists.
     pub(super) has_wal_directory: Mutex<bool>,
@@ -40,24 +40,24 @@ impl Disk {
     /// Runs `op` on a file. While it fails for lack of space, releases more of the reserve (disk
     /// space set aside for a full disk) and retries. `op` must rewrite everything that it fsyncs,
     /// on every attempt. Call [`Reserve::remeasure`] afterwards.
-    pub(super) fn attempt(
+    pub(super) fn retry_with_reserve(
         &self,
         path: &Path,
-        mut work: impl FnMut() -> io::Result<()>,
+        mut op: impl FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut result = work();
+        let mut result = op();
         let mut parts = 1;
-        while result.as_ref().is_err_and(is_lack_of_space) && self.reserve.release(parts) {
-            result = work();
+        while result.as_ref().is_err_and(is_out_of_space) && self.reserve.release(parts) {
+            result = op();
             parts = parts.saturating_mul(2);
         }
         result.inspect_err(|error| {
-            self.figures.count_failure();
-            self.report(path, error);
+            self.stats.count_failure();
+            self.log_error(path, error);
         })
     }
 
-    pub(super) fn report(&self, path: &Path, error: &io::Error) {
+    pub(super) fn log_error(&self, path: &Path, error: &io::Error) {
         let advice = ownership::advice(path, error);
         let text = format!("Store: {}: {error}{advice}", path.display());
         self.logger.log(Record::new(Level::Error, text));
@@ -66,95 +66,115 @@ impl Disk {
 
 /// A non-empty chain of linked file operations.
 #[derive(Debug)]
-pub(super) struct Job {
+pub(super) struct FileJob {
     pub(super) shard: ShardId,
     pub(super) session: ConnectionId,
     pub(super) log: LogId,
-    pub(super) orders: Vec<FileOp>,
+    pub(super) requests: Vec<FileOp>,
 }
 
-impl Job {
-    pub(super) fn can_wait(&self) -> bool {
-        self.orders.iter().all(|order| order.can_wait)
+impl FileJob {
+    pub(super) fn is_low_priority(&self) -> bool {
+        self.requests.iter().all(|request| request.is_low_priority)
     }
 
-    fn has(&self, is_it: impl Fn(&Work) -> bool) -> bool {
-        self.orders.iter().any(|order| is_it(&order.work))
+    fn any_op(&self, predicate: impl Fn(&FileOpKind) -> bool) -> bool {
+        self.requests.iter().any(|request| predicate(&request.kind))
     }
 
     /// Whether the job preallocates space. A commit batch within its file's preallocated space
     /// needs no additional space.
     fn allocates(&self) -> bool {
-        self.has(|work| matches!(work, Work::Allocate { .. }))
+        self.any_op(|op| matches!(op, FileOpKind::Allocate { .. }))
     }
 
     /// Runs the job, and updates the disk's health before any client learns the result. `on_done`
     /// receives the results. If an operation has `reports_early`, `on_done` is called twice: first
     /// with the results up to that operation, then with the rest.
-    pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>, done: impl Fn(Vec<FileDone>)) {
-        let (kind, bytes) = self.size();
-        let begun = Instant::now();
-        let directory = Arc::clone(&self.orders[0].directory);
-        let is_write =
-            kind == Kind::CommitBatch || self.has(|work| matches!(work, Work::RemoveStream));
-        let is_large = kind != Kind::CommitBatch || self.allocates();
-        let report = |path: &Path, error| disk.report(path, &error);
-        let figures = &disk.figures;
+    pub(super) fn perform(
+        self,
+        disk: &Disk,
+        syncs: SyncMode<'_>,
+        on_done: impl Fn(Vec<FileCompletion>),
+    ) {
+        let (kind, bytes) = self.classify();
+        let started_at = Instant::now();
+        let directory = Arc::clone(&self.requests[0].directory);
+        let is_write = kind == JobKind::CommitBatch
+            || self.any_op(|op| matches!(op, FileOpKind::RemoveStream));
+        let needs_space = kind != JobKind::CommitBatch || self.allocates();
+        let log_error = |path: &Path, error| disk.log_error(path, &error);
+        let stats = &disk.stats;
         let reserve = Some(&disk.reserve);
-        let give = |results: Vec<(Ticket, FileResult)>| {
-            let of_log = |(ticket, result)| FileDone {
+        let report_results = |results: Vec<(Ticket, FileResult)>| {
+            let to_completion = |(ticket, result)| FileCompletion {
                 session: self.session,
                 log: self.log,
                 ticket,
                 result,
             };
-            done(results.into_iter().map(of_log).collect());
+            on_done(results.into_iter().map(to_completion).collect());
         };
-        let results =
-            work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report, give);
-        figures.count_done(kind, bytes, begun.elapsed());
-        if kind == Kind::CommitBatch {
+        let results = work::perform_with_reserve(
+            &disk.store,
+            syncs,
+            reserve,
+            self.requests,
+            log_error,
+            report_results,
+        );
+        stats.record_done(kind, bytes, started_at.elapsed());
+        if kind == JobKind::CommitBatch {
             disk.space.end_commit_batch();
         }
-        let error = results.iter().find_map(|(_, done)| done.as_ref().err());
+        let error = results
+            .iter()
+            .find_map(|(_, on_done)| on_done.as_ref().err());
         // `Closed` only means that the log must continue in a new file, so it is not a failure.
         let error = error.filter(|error| **error != FileError::Closed);
-        let mut shown = Arc::clone(&directory);
+        let mut display_directory = Arc::clone(&directory);
         if error.is_some() {
-            figures.count_failure();
-            shown = Arc::new(raft_logs::as_shown(&disk.store, &directory));
+            stats.count_failure();
+            display_directory = Arc::new(raft_logs::display_directory(&disk.store, &directory));
         }
-        if kind == Kind::Read {
-            figures.note_read(shown, error.is_some());
+        if kind == JobKind::Read {
+            stats.record_read(display_directory, error.is_some());
         } else {
             if is_write {
-                figures.faults.note(&shown, error.copied());
+                stats
+                    .faults
+                    .record_write(&display_directory, error.copied());
             }
-            disk.reserve.note_work(&directory, is_large);
+            disk.reserve.record_write(&directory, needs_space);
         }
-        give(results);
+        report_results(results);
     }
 
     /// Returns the job's purpose, and the number of bytes that it reads or writes.
-    pub(super) fn size(&self) -> (Kind, u64) {
-        let mut written = 0;
-        let mut read = 0;
+    pub(super) fn classify(&self) -> (JobKind, u64) {
+        let mut written_bytes = 0;
+        let mut read_bytes = 0;
         let mut is_synced = false;
-        for order in &self.orders {
-            match &order.work {
-                Work::Write { pieces, .. } => {
-                    written += pieces.iter().map(Bytes::len).sum::<usize>()
+        for request in &self.requests {
+            match &request.kind {
+                FileOpKind::Write { chunks, .. } => {
+                    written_bytes += chunks.iter().map(Bytes::len).sum::<usize>()
                 }
-                Work::Read { bytes, .. } | Work::ReadIndex { bytes, .. } => read += *bytes as usize,
-                Work::Sync | Work::Pack => is_synced = true,
+                FileOpKind::Read { bytes, .. } | FileOpKind::ReadIndex { bytes, .. } => {
+                    read_bytes += *bytes as usize
+                }
+                FileOpKind::Sync | FileOpKind::Compress => is_synced = true,
                 _ => {}
             }
         }
-        match (self.can_wait(), is_synced || self.orders[0].is_append) {
-            (true, true) => (Kind::Copy, written as u64),
-            (false, true) if written > 0 => (Kind::CommitBatch, written as u64),
-            (false, _) if read > 0 => (Kind::Read, read as u64),
-            _ => (Kind::Other, 0),
+        match (
+            self.is_low_priority(),
+            is_synced || self.requests[0].is_append,
+        ) {
+            (true, true) => (JobKind::Copy, written_bytes as u64),
+            (false, true) if written_bytes > 0 => (JobKind::CommitBatch, written_bytes as u64),
+            (false, _) if read_bytes > 0 => (JobKind::Read, read_bytes as u64),
+            _ => (JobKind::Other, 0),
         }
     }
 }

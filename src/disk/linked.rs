@@ -9,17 +9,15 @@ pub(super) struct ChainBuilder(Vec<FileOp>);
 
 impl ChainBuilder {
     /// Adds an operation. Returns the chain if this operation completes it.
-    pub(super) fn add(&mut self, order: FileOp) -> Option<Vec<FileOp>> {
-        let is_last = !order.is_linked;
-        self.0.push(order);
+    pub(super) fn add(&mut self, op: FileOp) -> Option<Vec<FileOp>> {
+        let is_last = !op.is_linked;
+        self.0.push(op);
         is_last.then(|| std::mem::take(&mut self.0))
     }
 }
 
 /// Splits a batch of operations from one log into chains.
-pub(super) fn chains(orders: Vec<FileOp>) -> impl Iterator<Item = Vec<FileOp>> {
-    let mut linked = ChainBuilder::default();
-    orders
-        .into_iter()
-        .filter_map(move |order| linked.add(order))
+pub(super) fn chains(ops: Vec<FileOp>) -> impl Iterator<Item = Vec<FileOp>> {
+    let mut builder = ChainBuilder::default();
+    ops.into_iter().filter_map(move |op| builder.add(op))
 }

@@ -3,9 +3,9 @@
 use super::directory::{StoreDirectory, entries};
 use super::format;
 use super::layers::keys;
-use super::layers::rewriting::UNFINISHED;
+use super::layers::rewriting::TEMP_SUFFIX;
 use super::layers::{LogFile, spare_headers};
-use super::removal::{DELETED, DELETED_FILE};
+use super::removal::{DELETED_FILE, DELETED_SUFFIX};
 use super::{archive_files, names, server_name};
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -16,20 +16,20 @@ use trunkline_os::progress;
 
 /// A stream directory found on disk.
 #[derive(Debug)]
-pub struct Found {
+pub struct StreamListing {
     pub directory: StreamDirectory,
     /// The log's files with their lengths, sorted by number.
     pub(super) files: Vec<(FileNumber, u64)>,
     /// Other files, such as damaged ones that were renamed.
-    pub(super) others: Vec<PathBuf>,
+    pub(super) other_files: Vec<PathBuf>,
     /// Temporary files that a crash left behind while creating or rewriting a segment.
-    pub(super) unfinished: Vec<PathBuf>,
+    pub(super) temp_files: Vec<PathBuf>,
 }
 
 /// The contents of the store.
 #[derive(Debug, Default)]
-pub struct Listed {
-    pub streams: Vec<Found>,
+pub struct StoreListing {
+    pub streams: Vec<StreamListing>,
     /// Directories that cannot be read.
     pub unreadable: Vec<(PathBuf, io::Error)>,
     /// The remains of deleted streams.
@@ -40,41 +40,41 @@ pub struct Listed {
 
 impl StoreDirectory {
     /// Lists all streams.
-    pub fn list(&self) -> io::Result<Listed> {
-        let mut all = Listed::default();
+    pub fn list(&self) -> io::Result<StoreListing> {
+        let mut listing = StoreListing::default();
         for (name, path) in entries(fs::read_dir(self.path())?)? {
             if [format::FILE, super::replay::journal::NAME].contains(&&*name)
-                || super::wal::directory::is_entry(&name)
-                || server_name::is_file(&name)
-                || archive_files::is_file(&name)
-                || super::silences_file::is_file(&name)
-                || super::history_file::is_file(&name)
-                || keys::is_file(&name)
+                || super::wal::directory::is_wal_entry(&name)
+                || server_name::is_server_name_file(&name)
+                || archive_files::is_archive_file(&name)
+                || super::silences_file::is_silences_file(&name)
+                || super::history_file::is_history_file(&name)
+                || keys::is_key_file(&name)
             {
                 continue;
             }
             let account = names::account(&name).map(|(account, _)| account);
             let account = account.filter(|_| may_have_streams(&name, &path));
-            let is_own = |account: &String| self.of_account(account) == path;
-            let Some(account) = account.filter(is_own) else {
-                all.foreign.push(path);
+            let is_account_dir = |account: &String| self.account_path(account) == path;
+            let Some(account) = account.filter(is_account_dir) else {
+                listing.foreign.push(path);
                 continue;
             };
             let streams = path.join("streams");
             match fs::read_dir(&streams).and_then(entries) {
-                Ok(listed) => all.add_streams(self, &account, listed),
-                Err(error) => all.unreadable.push((streams, error)),
+                Ok(stream_entries) => listing.add_streams(self, &account, stream_entries),
+                Err(error) => listing.unreadable.push((streams, error)),
             }
         }
-        Ok(all)
+        Ok(listing)
     }
 
     /// Lists the streams of one account.
-    pub fn list_account(&self, account: &str) -> io::Result<Listed> {
-        let streams = self.of_account(account).join("streams");
-        let mut listed = Listed::default();
-        listed.add_streams(self, account, entries(fs::read_dir(streams)?)?);
-        Ok(listed)
+    pub fn list_account(&self, account: &str) -> io::Result<StoreListing> {
+        let streams = self.account_path(account).join("streams");
+        let mut listing = StoreListing::default();
+        listing.add_streams(self, account, entries(fs::read_dir(streams)?)?);
+        Ok(listing)
     }
 
     /// For a path in [`StoreListing::unreadable`], returns the account that it belongs to. If the
@@ -89,7 +89,7 @@ impl StoreDirectory {
     }
 }
 
-impl Listed {
+impl StoreListing {
     /// Adds the entries of an account's `streams` directory.
     fn add_streams(
         &mut self,
@@ -98,15 +98,15 @@ impl Listed {
         entries: Vec<(String, PathBuf)>,
     ) {
         for (name, path) in entries {
-            let deleted = name.strip_suffix(DELETED);
+            let deleted = name.strip_suffix(DELETED_SUFFIX);
             if deleted.is_some_and(|name| names::stream(account, name).is_some()) {
                 self.deleted.push(path);
             } else if let Some(directory) = names::stream(account, &name) {
                 match find_files(store, directory, &path) {
-                    Ok(found) if found.others.contains(&path.join(DELETED_FILE)) => {
+                    Ok(listing) if listing.other_files.contains(&path.join(DELETED_FILE)) => {
                         self.deleted.push(path);
                     }
-                    Ok(found) => self.streams.push(found),
+                    Ok(listing) => self.streams.push(listing),
                     Err(error) => self.unreadable.push((path, error)),
                 }
             } else {
@@ -134,39 +134,41 @@ pub fn find_files(
     store: &StoreDirectory,
     directory: StreamDirectory,
     path: &Path,
-) -> io::Result<Found> {
-    let mut found = Found {
+) -> io::Result<StreamListing> {
+    let mut listing = StreamListing {
         directory,
         files: Vec::new(),
-        others: Vec::new(),
-        unfinished: Vec::new(),
+        other_files: Vec::new(),
+        temp_files: Vec::new(),
     };
     let mut indexes = Vec::new();
     for (name, path) in entries(fs::read_dir(path)?)? {
         match FileNumber::parse(&name) {
-            Some(number) => found.files.push((number, length_of(store, &path)?)),
-            None if name.ends_with(UNFINISHED) => found.unfinished.push(path),
-            None if spare_headers::is_file(&name) => {}
+            Some(number) => listing.files.push((number, length_of(store, &path)?)),
+            None if name.ends_with(TEMP_SUFFIX) => listing.temp_files.push(path),
+            None if spare_headers::is_spare_file(&name) => {}
             None if FileNumber::parse_index(&name).is_some() => indexes.push((name, path)),
-            None => found.others.push(path),
+            None => listing.other_files.push(path),
         }
         progress::advance();
     }
-    found.files.sort_cold();
+    listing.files.sort_cold();
     for (name, path) in indexes {
         // An index file is removed before its segment, so an index without a segment means that
         // another program removed the segment.
         let segment = FileNumber::parse_index(&name);
-        let place = found
+        let position = listing
             .files
             .binary_search_by_key(&segment, |file| Some(file.0));
-        found.others.extend(place.is_err().then_some(path));
+        listing
+            .other_files
+            .extend(position.is_err().then_some(path));
     }
-    Ok(found)
+    Ok(listing)
 }
 
 /// Lists the log files in a stream's directory, with their lengths.
-pub(super) fn segments_in(
+pub(super) fn list_log_files(
     store: &StoreDirectory,
     path: &Path,
 ) -> io::Result<Vec<(FileNumber, u64)>> {

@@ -9,20 +9,21 @@ use trunkline_log::StreamDirectory;
 const STREAM_BYTES_MAX: usize = 200;
 
 /// Separates an account's name from its variant number. No escaped name contains it.
-const VARIANT: &str = "%%";
+const VARIANT_SEPARATOR: &str = "%%";
 
 /// Returns an account's directory name. Variant 0 is the plain name. Other variants end in `%%` and
 /// their number, and are used when the plain name is taken.
-pub(super) fn of_account(account: &str, variant: u32) -> String {
+pub(super) fn account_dir_name(account: &str, variant: u32) -> String {
     match variant {
         0 => directory_name(account),
-        _ => format!("{}{VARIANT}{variant}", directory_name(account)),
+        _ => format!("{}{VARIANT_SEPARATOR}{variant}", directory_name(account)),
     }
 }
 
-/// Parses a directory name into account and variant. `None` if [`of_account`] would not produce it.
+/// Parses a directory name into account and variant. `None` if [`account_dir_name`] would not
+/// produce it.
 pub(super) fn account(name: &str) -> Option<(String, u32)> {
-    let (escaped, variant) = name.split_once(VARIANT).unwrap_or((name, "0"));
+    let (escaped, variant) = name.split_once(VARIANT_SEPARATOR).unwrap_or((name, "0"));
     let variant = variant.parse().ok()?;
     let mut parts = escaped.split('%');
     let mut account = parts.next()?.to_owned();
@@ -32,11 +33,12 @@ pub(super) fn account(name: &str) -> Option<(String, u32)> {
         account.push_str(rest);
     }
     // Accept only the canonical encoding, by checking that the name round-trips.
-    (!account.is_empty() && of_account(&account, variant) == name).then_some((account, variant))
+    (!account.is_empty() && account_dir_name(&account, variant) == name)
+        .then_some((account, variant))
 }
 
 /// The name of a stream's directory: `NAME.NUMBER`.
-pub(super) fn of_stream(directory: &StreamDirectory) -> String {
+pub(super) fn stream_dir_name(directory: &StreamDirectory) -> String {
     let is_usable = |char: &char| !matches!(char, '/' | '.' | '\0'..='\x1f' | '\x7f');
     let mut name = String::new();
     for char in directory.stream.chars().filter(is_usable) {
@@ -56,7 +58,7 @@ pub fn stream(account: &str, name: &str) -> Option<StreamDirectory> {
         stream: stream.to_owned(),
         number: u64::from_str_radix(number, 16).ok()?,
     };
-    (of_stream(&directory) == name).then_some(directory)
+    (stream_dir_name(&directory) == name).then_some(directory)
 }
 
 #[cfg(test)]
@@ -73,7 +75,7 @@ mod tests {
             ("a.b 100%\n", "a.b 100%25%0A"),
             ("Zürich", "Zürich"),
         ] {
-            assert_eq!(of_account(name, 0), directory);
+            assert_eq!(account_dir_name(name, 0), directory);
             assert_eq!(account(directory), Some((name.to_owned(), 0)));
         }
         for other in [
@@ -95,7 +97,7 @@ mod tests {
     proptest! {
         #[test]
         fn an_account_comes_back(name in ".{1,40}", variant in 0..3_u32) {
-            let directory = of_account(&name, variant);
+            let directory = account_dir_name(&name, variant);
             prop_assert!(!directory.contains('/') && !directory.starts_with('.'));
             prop_assert_eq!(account(&directory), Some((name, variant)));
         }
@@ -103,11 +105,11 @@ mod tests {
         #[test]
         fn a_stream_finds_its_directory_again(name in ".{0,300}", number: u64) {
             let before = StreamDirectory { account: "A".to_owned(), stream: name, number };
-            let directory = of_stream(&before);
+            let directory = stream_dir_name(&before);
             prop_assert!(!directory.contains('/') && directory.len() < 256);
             let after = stream("A", &directory).expect("it is a stream's");
             prop_assert_eq!(after.number, number);
-            prop_assert_eq!(of_stream(&after), directory);
+            prop_assert_eq!(stream_dir_name(&after), directory);
         }
     }
 

@@ -6,8 +6,8 @@
 
 use super::directory::{StoreDirectory, find_files};
 use super::names;
-use super::offline::check::{Files, check_log};
-use super::replay::{Failure, Replay};
+use super::offline::check::{LogFiles, check_log};
+use super::replay::{PathError, Replay};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -20,28 +20,28 @@ use trunkline_log::StreamDirectory;
 use trunkline_os::progress;
 use trunkline_wal::Member;
 
-fn parent(store: &StoreDirectory) -> PathBuf {
-    store.of_account(RAFT_ACCOUNT).join("streams")
+fn raft_streams_dir(store: &StoreDirectory) -> PathBuf {
+    store.account_path(RAFT_ACCOUNT).join("streams")
 }
 
 /// Whether `directory` holds a Raft log of an earlier format.
-pub(super) fn is_old(store: &StoreDirectory, directory: &StreamDirectory) -> bool {
-    store.is_internal(directory) && matches!(LogId::of_directory(directory), LogId::Raft(_))
+pub(super) fn is_legacy(store: &StoreDirectory, directory: &StreamDirectory) -> bool {
+    store.is_internal(directory) && matches!(LogId::from_directory(directory), LogId::Raft(_))
 }
 
 /// The directories of the Raft logs.
 pub(super) fn list(store: &StoreDirectory) -> io::Result<Vec<StreamDirectory>> {
-    let entries = match fs::read_dir(parent(store)) {
+    let entries = match fs::read_dir(raft_streams_dir(store)) {
         _ if !store.is_replicated() => return Ok(Vec::new()),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    let mut all = Vec::new();
+    let mut directories = Vec::new();
     for entry in entries {
         let directory = names::stream(RAFT_ACCOUNT, &entry?.file_name().to_string_lossy());
-        all.extend(directory.filter(|it| is_old(store, it)));
+        directories.extend(directory.filter(|candidate| is_legacy(store, candidate)));
     }
-    Ok(all)
+    Ok(directories)
 }
 
 /// Reads each Raft log's member (this server's vote and entries in the group), keyed by stream
@@ -49,21 +49,21 @@ pub(super) fn list(store: &StoreDirectory) -> io::Result<Vec<StreamDirectory>> {
 pub(super) fn read_all(
     store: &StoreDirectory,
     replay: &Replay,
-) -> Result<BTreeMap<u64, Option<Member>>, Failure> {
+) -> Result<BTreeMap<u64, Option<Member>>, PathError> {
     let mut members = BTreeMap::new();
-    for directory in list(store).map_err(|error| (parent(store), error))? {
-        let path = &store.of(&directory);
+    for directory in list(store).map_err(|error| (raft_streams_dir(store), error))? {
+        let path = &store.stream_path(&directory);
         if path.join(super::removal::DELETED_FILE).exists() {
             continue;
         }
-        let files = Files {
+        let files = LogFiles {
             store,
             path,
             replay,
         };
         let open = |_| check_log(find_files(store, directory.clone(), path).ok()?, files).opened;
-        let opened = (0..recovery::ATTEMPTS).find_map(open);
-        let stream = LogId::of_directory(&directory).stream();
+        let opened = (0..recovery::MAX_OPEN_ATTEMPTS).find_map(open);
+        let stream = LogId::from_directory(&directory).stream();
         members.insert(stream.0, opened.as_ref().and_then(legacy_logs::read));
         progress::advance();
     }
@@ -72,21 +72,24 @@ pub(super) fn read_all(
 
 /// Removes the Raft logs. A WAL supersedes them, so a crash may safely leave any subset.
 pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
-    let all = list(store)?;
-    for directory in &all {
-        fs::remove_dir_all(store.of(directory))?;
+    let directories = list(store)?;
+    for directory in &directories {
+        fs::remove_dir_all(store.stream_path(directory))?;
         progress::advance();
     }
-    if all.is_empty() {
+    if directories.is_empty() {
         Ok(())
     } else {
-        File::open(parent(store))?.sync_all()
+        File::open(raft_streams_dir(store))?.sync_all()
     }
 }
 
 /// Returns the account and stream names under which a write failure in this directory is reported.
 /// Both names are empty for the catalog.
-pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> StreamDirectory {
+pub(super) fn display_directory(
+    store: &StoreDirectory,
+    directory: &StreamDirectory,
+) -> StreamDirectory {
     if store.is_internal(directory) {
         StreamDirectory {
             account: String::new(),

@@ -15,10 +15,10 @@ use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
 /// The range of buffer sizes that are pooled. Small buffers cause few page faults.
-const REUSED: RangeInclusive<usize> = 64 << 10..=512 << 10;
+const POOLED_SIZES: RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Capacities are rounded up to a multiple of this, so that reads of similar lengths can share
 /// buffers.
-const STEP: usize = 8 << 10;
+const SIZE_STEP: usize = 8 << 10;
 /// Maximum total capacity of the buffers in the pool.
 const SPARE_BYTES_MAX: usize = 2 << 20;
 
@@ -34,7 +34,7 @@ pub(super) struct ReadBuffers {
 
 struct PooledBuffer {
     content: Vec<u8>,
-    home: &'static ReadBuffers,
+    pool: &'static ReadBuffers,
 }
 
 impl ReadBuffers {
@@ -46,12 +46,14 @@ impl ReadBuffers {
 
     /// Returns an empty buffer with capacity for `bytes`.
     pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
-        if !REUSED.contains(&bytes) {
+        if !POOLED_SIZES.contains(&bytes) {
             return Vec::with_capacity(bytes);
         }
-        let capacity = bytes.next_multiple_of(STEP);
+        let capacity = bytes.next_multiple_of(SIZE_STEP);
         let spare = self.spare.try_lock().ok().and_then(|mut spare| {
-            let index = spare.iter().rposition(|one| one.capacity() == capacity)?;
+            let index = spare
+                .iter()
+                .rposition(|buffer| buffer.capacity() == capacity)?;
             spare.remove(index)
         });
         spare.unwrap_or_else(|| Vec::with_capacity(capacity))
@@ -59,13 +61,13 @@ impl ReadBuffers {
 
     /// Wraps `content` in `Bytes`. The buffer returns to the pool when the last reference is
     /// dropped.
-    pub(super) fn lend(&'static self, content: Vec<u8>) -> Bytes {
-        if !REUSED.contains(&content.capacity()) {
+    pub(super) fn share(&'static self, content: Vec<u8>) -> Bytes {
+        if !POOLED_SIZES.contains(&content.capacity()) {
             return content.into();
         }
         Bytes::from_owner(PooledBuffer {
             content,
-            home: self,
+            pool: self,
         })
     }
 }
@@ -78,7 +80,7 @@ impl AsRef<[u8]> for PooledBuffer {
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        if let Ok(mut spare) = self.home.spare.try_lock() {
+        if let Ok(mut spare) = self.pool.spare.try_lock() {
             self.content.clear();
             spare.push_back(std::mem::take(&mut self.content));
             while spare.iter().map(Vec::capacity).sum::<usize>() > SPARE_BYTES_MAX {
@@ -98,7 +100,7 @@ mod tests {
         let mut content = BUFFERS.take(500_000);
         content.resize(500_000, 7);
         let place = content.as_ptr();
-        let part = BUFFERS.lend(content).slice(10..12);
+        let part = BUFFERS.share(content).slice(10..12);
         let other = BUFFERS.take(500_000);
         assert_ne!(other.as_ptr(), place);
         assert_eq!(part, [7, 7][..]);
@@ -113,11 +115,11 @@ mod tests {
     #[test]
     fn few_buffers_are_kept() {
         static BUFFERS: ReadBuffers = ReadBuffers::new();
-        let lend = |bytes| BUFFERS.lend(BUFFERS.take(bytes));
+        let share = |bytes| BUFFERS.share(BUFFERS.take(bytes));
         let kept = || BUFFERS.spare.lock().expect("not poisoned").len();
-        drop([lend(1000), lend(8 << 20)]);
+        drop([share(1000), share(8 << 20)]);
         assert_eq!(kept(), 0);
-        drop([512 << 10; 9].map(lend));
+        drop([512 << 10; 9].map(share));
         assert_eq!(kept(), 4);
     }
 }

@@ -16,10 +16,10 @@
     reason = "these threads end before the shards have work"
 )]
 
-use super::directory::{Found, Listed, StoreDirectory};
+use super::directory::{StoreDirectory, StoreListing, StreamListing};
 use super::layers::sweep;
 use super::raft_logs;
-use super::removal::{SET_ASIDE, remove_remains, set_aside};
+use super::removal::{SET_ASIDE_SUFFIX, remove_leftovers, set_aside};
 use super::stream_files::DiskFiles;
 use std::fs::{self, File};
 use std::path::Path;
@@ -30,7 +30,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::host::superseded;
 use trunkline_jetstream::recovery::{
-    StreamFiles, offline, recover_catalog, recover_stream, retain_members,
+    StreamFiles, offline_result, recover_catalog, recover_stream, retain_members,
 };
 use trunkline_jetstream::restored::{Outage, Restored};
 use trunkline_log::StreamDirectory;
@@ -51,7 +51,7 @@ const THREADS: usize = 8;
 /// Maximum number of attempts to list the store. After the last one, the server starts without the
 /// unreadable accounts.
 const LIST_ATTEMPTS: usize = 20;
-const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Opens all streams and finds their Raft members, logging anything that an operator should know.
 /// `seed` must be secret.
@@ -63,15 +63,16 @@ pub fn recover(
     seed: u64,
     logger: &Logger,
 ) -> Result<(Vec<Recovered>, Replay), String> {
-    let shown = store.path().display();
-    let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
+    let store_path = store.path().display();
+    let to_message =
+        |error: io::Error| format!("Could not read the store directory {store_path}: {error}");
     let mut replay = super::replay::replay(store, logger)?;
     sweep::run(store, logger)?;
-    let listed = list(store).map_err(failed)?;
+    let store_listing = list_with_retries(store).map_err(to_message)?;
     if store.is_replicated() {
-        check_accounts_listed(store, &listed)?;
+        check_accounts_listed(store, &store_listing)?;
     }
-    let recovered = recover_listed(store, listed, seed, logger)?;
+    let recovered = recover_listed(store, store_listing, seed, logger)?;
     if !store.is_replicated() {
         // On a standalone server, no WAL file of an earlier run remains, so only the run number is
         // kept.
@@ -84,16 +85,23 @@ pub fn recover(
             },
         ));
     }
-    let streams = recovered.iter().map(|one| one.directory.number);
+    let streams = recovered.iter().map(|entry| entry.directory.number);
     retain_members(&mut replay, streams);
     Ok((recovered, replay))
 }
 
 /// Fails if an account's directory could not be listed. A clustered server must find all its
 /// replicas, or it would treat a missing one as lost.
-pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> Result<(), String> {
+pub(super) fn check_accounts_listed(
+    store: &StoreDirectory,
+    store_listing: &StoreListing,
+) -> Result<(), String> {
     let is_account = |path: &Path| matches!(store.owner_of(path), Some((_, None)));
-    let Some((path, error)) = listed.unreadable.iter().find(|(path, _)| is_account(path)) else {
+    let Some((path, error)) = store_listing
+        .unreadable
+        .iter()
+        .find(|(path, _)| is_account(path))
+    else {
         return Ok(());
     };
     let advice = ownership::advice(path, error);
@@ -104,31 +112,36 @@ pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> 
     ))
 }
 
-/// Recovers the streams in `listed`, which no other thread may be using.
+/// Recovers the streams in `store_listing`, which no other thread may be using.
 pub fn recover_listed(
     store: &StoreDirectory,
-    listed: Listed,
+    store_listing: StoreListing,
     seed: u64,
     logger: &Logger,
 ) -> Result<Vec<Recovered>, String> {
-    let begun = Instant::now();
-    let shown = store.path().display();
-    for path in listed.deleted {
-        let _ = remove_remains(&path);
+    let started_at = Instant::now();
+    let store_path = store.path().display();
+    for path in store_listing.deleted {
+        let _ = remove_leftovers(&path);
         progress::advance();
     }
-    for path in listed.streams.iter().flat_map(|found| &found.unfinished) {
+    for path in store_listing
+        .streams
+        .iter()
+        .flat_map(|stream_listing| &stream_listing.temp_files)
+    {
         let _ = fs::remove_file(path);
     }
-    for path in listed.foreign {
+    for path in store_listing.foreign {
         log_foreign_path(&path, logger);
     }
-    let is_internal = |found: &Found| store.is_internal(&found.directory);
-    let (mut logs, streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
+    let is_internal = |stream_listing: &StreamListing| store.is_internal(&stream_listing.directory);
+    let (mut internal_listings, streams): (Vec<_>, Vec<_>) =
+        store_listing.streams.into_iter().partition(is_internal);
     let mut rng = Rng::from_seed(seed);
-    let recover_one = |found: Found, seed: u64| {
-        let listing = found.listing();
-        let mut files = DiskFiles::new(store, found.directory, logger);
+    let recover_one = |stream_listing: StreamListing, seed: u64| {
+        let listing = stream_listing.listing();
+        let mut files = DiskFiles::new(store, stream_listing.directory, logger);
         let directory = Arc::clone(files.directory());
         let restored = if store.is_internal(&directory) {
             recover_catalog(&mut files, listing, seed)
@@ -141,55 +154,56 @@ pub fn recover_listed(
         })
     };
     let mut recovered = open_all(streams, rng.next_u64(), recover_one);
-    for (path, error) in listed.unreadable {
+    for (path, error) in store_listing.unreadable {
         let advice = ownership::advice(&path, &error);
         let text = format!("Store: {} cannot be read: {error}{advice}", path.display());
         logger.log(Record::new(Level::Error, text));
-        recovered.extend(unreadable(store, &path, logger));
+        recovered.extend(unreadable_placeholder(store, &path, logger));
     }
-    if recovered.is_empty() && logs.is_empty() {
+    if recovered.is_empty() && internal_listings.is_empty() {
         return Ok(recovered);
     }
-    let is_internal = |one: &Recovered| store.is_internal(&one.directory);
+    let is_internal = |entry: &Recovered| store.is_internal(&entry.directory);
     let (mut internal, streams): (Vec<_>, Vec<_>) = recovered.into_iter().partition(is_internal);
-    let mut recovered = without_superseded(store, streams, logger);
-    logs.retain(|log| !raft_logs::is_old(store, &log.directory));
-    internal.extend(open_all(logs, rng.next_u64(), recover_one));
+    let mut recovered = set_aside_superseded(store, streams, logger);
+    internal_listings.retain(|log| !raft_logs::is_legacy(store, &log.directory));
+    internal.extend(open_all(internal_listings, rng.next_u64(), recover_one));
     let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
-    synced.map_err(|error| format!("Could not write to the store directory {shown}: {error}"))?;
+    synced
+        .map_err(|error| format!("Could not write to the store directory {store_path}: {error}"))?;
     progress::advance();
     let mut count = 0;
-    let mut loading = 0;
-    let mut unread = 0;
-    for one in &recovered {
-        match &one.restored {
-            Restored::Unread(_, resting) if resting.loads_at_once.is_some() => loading += 1,
-            Restored::Unread(..) => unread += 1,
+    let mut loading_count = 0;
+    let mut deferred_count = 0;
+    for entry in &recovered {
+        match &entry.restored {
+            Restored::Unread(_, state) if state.loads_at_startup.is_some() => loading_count += 1,
+            Restored::Unread(..) => deferred_count += 1,
             Restored::Read(_) => {}
             _ => continue,
         }
         count += 1;
     }
-    let rest = [
-        (loading, "are read now"),
-        (unread, "are read when a client asks for them"),
+    let details = [
+        (loading_count, "are read now"),
+        (deferred_count, "are read when a client asks for them"),
     ];
-    let rest = rest.into_iter().filter(|(count, _)| *count > 0);
-    let rest = rest.map(|(count, what)| format!("; {count} of them {what}"));
-    let rest = rest.collect::<Vec<_>>().concat();
-    let seconds = begun.elapsed().as_secs_f64();
-    let text = format!("Restored {count} streams from {shown} in {seconds:.3} s{rest}");
+    let details = details.into_iter().filter(|(count, _)| *count > 0);
+    let details = details.map(|(count, description)| format!("; {count} of them {description}"));
+    let details = details.collect::<Vec<_>>().concat();
+    let seconds = started_at.elapsed().as_secs_f64();
+    let text = format!("Restored {count} streams from {store_path} in {seconds:.3} s{details}");
     logger.log(Record::new(Level::Info, text));
     recovered.append(&mut internal);
     Ok(recovered)
 }
 
 /// Lists the store, retrying while parts of it are unreadable.
-fn list(store: &StoreDirectory) -> io::Result<Listed> {
+fn list_with_retries(store: &StoreDirectory) -> io::Result<StoreListing> {
     for _ in 1..LIST_ATTEMPTS {
         match store.list() {
-            Ok(listed) if listed.unreadable.is_empty() => return Ok(listed),
-            _ => thread::sleep(LIST_AGAIN_AFTER),
+            Ok(store_listing) if store_listing.unreadable.is_empty() => return Ok(store_listing),
+            _ => thread::sleep(LIST_RETRY_INTERVAL),
         }
     }
     store.list()
@@ -198,39 +212,42 @@ fn list(store: &StoreDirectory) -> io::Result<Listed> {
 /// Logs an unused path in the store.
 fn log_foreign_path(path: &Path, logger: &Logger) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let what = match &*name {
+    let description = match &*name {
         "lost+found" => return,
-        name if name.contains(SET_ASIDE) => "was set aside by an earlier start",
+        name if name.contains(SET_ASIDE_SUFFIX) => "was set aside by an earlier start",
         _ => "is not part of the store",
     };
-    let text = format!("Store: {} {what}, and is left unchanged", path.display());
+    let text = format!(
+        "Store: {} {description}, and is left unchanged",
+        path.display()
+    );
     logger.log(Record::new(Level::Warn, text));
 }
 
 /// Opens logs in parallel, passing `open` a separate seed for each.
 fn open_all(
-    found: Vec<Found>,
+    found: Vec<StreamListing>,
     seed: u64,
-    open: impl Fn(Found, u64) -> Option<Recovered> + Sync,
+    open: impl Fn(StreamListing, u64) -> Option<Recovered> + Sync,
 ) -> Vec<Recovered> {
     // The threads share one queue of listings, paired with the generator of their seeds.
     let threads = THREADS.min(found.len());
     let found = Mutex::new((found, Rng::from_seed(seed)));
-    let next = || {
+    let next_job = || {
         let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
         let seed = found.1.next_u64();
         found.0.pop().map(|found| (found, seed))
     };
-    let work = || {
+    let worker = || {
         let mut recovered = Vec::new();
-        while let Some((found, seed)) = next() {
+        while let Some((found, seed)) = next_job() {
             recovered.extend(open(found, seed));
             progress::advance();
         }
         recovered
     };
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
         let results = threads.into_iter().map(|thread| thread.join());
         // The first `flatten` drops the errors of `join`. There are none, because a panic would
         // already have ended the process.
@@ -240,41 +257,49 @@ fn open_all(
 
 /// Sets aside each directory that another directory of the same stream supersedes. Returns the
 /// rest.
-fn without_superseded(
+fn set_aside_superseded(
     store: &StoreDirectory,
-    all: Vec<Recovered>,
+    streams: Vec<Recovered>,
     logger: &Logger,
 ) -> Vec<Recovered> {
-    let superseded = superseded(all.iter().map(|one| (&*one.directory, &one.restored)));
-    let mut kept = Vec::new();
-    for (place, one) in all.into_iter().enumerate() {
-        if !superseded.contains(&place) {
-            kept.push(one);
+    let superseded = superseded(
+        streams
+            .iter()
+            .map(|entry| (&*entry.directory, &entry.restored)),
+    );
+    let mut remaining = Vec::new();
+    for (index, entry) in streams.into_iter().enumerate() {
+        if !superseded.contains(&index) {
+            remaining.push(entry);
             continue;
         }
-        let path = store.of(&one.directory);
-        let fate = match set_aside(&path) {
-            Ok(new) => format!("is set aside as {}", new.display()),
+        let path = store.stream_path(&entry.directory);
+        let outcome = match set_aside(&path) {
+            Ok(new_path) => format!("is set aside as {}", new_path.display()),
             Err(error) => format!("is not used. It could not be set aside: {error}"),
         };
         let text = format!(
-            "Store: {} is a duplicate directory for its stream, and {fate}",
+            "Store: {} is a duplicate directory for its stream, and {outcome}",
             path.display()
         );
         logger.log(Record::new(Level::Error, text));
     }
-    kept
+    remaining
 }
 
 /// Builds a placeholder for a stream or account whose directory could not be listed.
-fn unreadable(store: &StoreDirectory, path: &Path, logger: &Logger) -> Option<Recovered> {
+fn unreadable_placeholder(
+    store: &StoreDirectory,
+    path: &Path,
+    logger: &Logger,
+) -> Option<Recovered> {
     Some(match store.owner_of(path)? {
-        (_, Some(directory)) if raft_logs::is_old(store, &directory) => return None,
+        (_, Some(directory)) if raft_logs::is_legacy(store, &directory) => return None,
         (_, Some(directory)) => {
             let files = DiskFiles::new(store, directory, logger);
             Recovered {
                 directory: Arc::clone(files.directory()),
-                restored: offline(&files, 0, Outage::Unreadable),
+                restored: offline_result(&files, 0, Outage::Unreadable),
             }
         }
         (account, None) => Recovered {

@@ -11,18 +11,18 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 /// The suffix of a stream directory that is being removed.
-pub(super) const DELETED: &str = ".deleted";
+pub(super) const DELETED_SUFFIX: &str = ".deleted";
 
 /// The file that marks a stream directory as being removed, if the directory cannot be renamed.
 pub(super) const DELETED_FILE: &str = "deleted";
 
 /// The suffix of a stream directory that another one has superseded.
-pub(super) const SET_ASIDE: &str = ".set-aside";
+pub(super) const SET_ASIDE_SUFFIX: &str = ".set-aside";
 
 /// Removes a stream. Succeeds once no crash can bring it back.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    let renamed = with_suffix(stream, DELETED);
-    let remains = match fs::rename(stream, &renamed) {
+    let renamed = with_suffix(stream, DELETED_SUFFIX);
+    let leftover_dir = match fs::rename(stream, &renamed) {
         Ok(()) => &*renamed,
         Err(error) => match error.kind() {
             // An earlier attempt may have failed after the rename, so finish the remaining steps.
@@ -41,13 +41,13 @@ pub(super) fn remove(stream: &Path) -> io::Result<()> {
         None => {}
     }
     // Errors are ignored, because the next start removes any leftovers.
-    let _ = remove_remains(remains);
+    let _ = remove_leftovers(leftover_dir);
     Ok(())
 }
 
 /// Removes the directory of a deleted stream. If it has a marker file, the removal of all other
 /// entries is made durable first.
-pub(super) fn remove_remains(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
     if directory.join(DELETED_FILE).try_exists()? {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -65,20 +65,20 @@ pub(super) fn remove_remains(directory: &Path) -> io::Result<()> {
 /// Renames a stream's directory so that startup ignores it, and returns the new path. Never
 /// overwrites anything.
 pub(super) fn set_aside(stream: &Path) -> io::Result<PathBuf> {
-    let free = name_aside(stream)?;
-    fs::rename(stream, &free)?;
-    Ok(free)
+    let new_path = unused_aside_path(stream)?;
+    fs::rename(stream, &new_path)?;
+    Ok(new_path)
 }
 
 /// Finds an unused name for a file or directory that is set aside.
-pub(super) fn name_aside(stream: &Path) -> io::Result<PathBuf> {
-    let mut free = with_suffix(stream, SET_ASIDE);
+pub(super) fn unused_aside_path(stream: &Path) -> io::Result<PathBuf> {
+    let mut candidate = with_suffix(stream, SET_ASIDE_SUFFIX);
     let mut count = 1;
-    while free.try_exists()? {
+    while candidate.try_exists()? {
         count += 1;
-        free = with_suffix(stream, &format!("{SET_ASIDE}-{count}"));
+        candidate = with_suffix(stream, &format!("{SET_ASIDE_SUFFIX}-{count}"));
     }
-    Ok(free)
+    Ok(candidate)
 }
 
 /// Removes a file, succeeding if it does not exist.
@@ -89,8 +89,8 @@ pub(super) fn remove_file(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) fn with_suffix(path: &Path, ending: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(ending);
+    name.push(suffix);
     name.into()
 }

@@ -36,27 +36,27 @@ use trunkline_os::logger::Logger;
 pub(super) struct Reserve {
     store: Arc<StoreDirectory>,
     space: Arc<DiskSpace>,
-    figures: Arc<StoreStats>,
+    stats: Arc<StoreStats>,
     logger: Logger,
-    state: Mutex<State>,
+    state: Mutex<ReserveState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ReserveState {
     /// The reserve file, while it has its full size.
-    file: Option<File>,
+    full_file: Option<File>,
     /// The file and its length, while it is partly released.
-    rest: Option<(File, u64)>,
+    partial_file: Option<(File, u64)>,
     /// Whether the file is linked, and so outlives the process.
-    is_named: bool,
+    is_linked: bool,
     /// Whether free space is low enough for the disk to be polled.
     is_low: bool,
     /// The key under which the full disk is reported to the monitor, as if it were a stream with
     /// failing writes.
     fault: Option<Arc<StreamDirectory>>,
     /// The last stream that wrote while space was low. Any fault names this stream.
-    writer: Option<StreamDirectory>,
+    last_writer: Option<StreamDirectory>,
     is_closed: bool,
 }
 
@@ -72,14 +72,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of the reserve for a disk of this size. If another program fills the disk, the reserve
 /// must also hold the messages that streams accept before they detect that the disk is full.
-fn reserve_bytes(disk: u64) -> u64 {
-    (disk / 64).clamp((disk / 10).min(2 << 20), 16 << 20)
+fn reserve_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 64).clamp((disk_bytes / 10).min(2 << 20), 16 << 20)
 }
 
 /// With less free space than this beyond the reserve, the disk counts as full. Except on the
 /// smallest disks, it exceeds a message of the default `max_payload`.
-fn spare_bytes(disk: u64) -> u64 {
-    (disk / 256).clamp((disk / 16).min(1088 << 10), 48 << 20)
+fn headroom_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 256).clamp((disk_bytes / 16).min(1088 << 10), 48 << 20)
 }
 
 /// Whether the store's disk is low on space.
@@ -88,21 +88,21 @@ pub(super) fn is_low(store: &Path) -> bool {
 }
 
 /// The path of the reserve while it is linked.
-fn path_in(store: &StoreDirectory) -> PathBuf {
+fn reserve_path(store: &StoreDirectory) -> PathBuf {
     store.path().join(trunkline_wal::DIRECTORY).join("reserve")
 }
 
 /// Opens the reserve left by an earlier process, and returns it with its length.
-fn inherit(store: &StoreDirectory) -> Option<(File, u64)> {
+fn open_existing(store: &StoreDirectory) -> Option<(File, u64)> {
     let mut options = OpenOptions::new();
     options.write(true).custom_flags(libc::O_NOFOLLOW);
-    let file = options.open(path_in(store)).ok()?;
+    let file = options.open(reserve_path(store)).ok()?;
     let bytes = file.metadata().ok()?.len();
     Some((file, bytes))
 }
 
 /// Whether the disk or a quota has no space left.
-pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
+pub(super) fn is_out_of_space(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded
@@ -114,19 +114,19 @@ impl Reserve {
     pub(super) fn new(
         store: &Arc<StoreDirectory>,
         space: Arc<DiskSpace>,
-        figures: Arc<StoreStats>,
+        stats: Arc<StoreStats>,
         logger: Logger,
     ) -> Reserve {
-        let rest = inherit(store);
-        let state = State {
-            is_named: rest.is_some(),
-            rest,
-            ..State::default()
+        let partial = open_existing(store);
+        let state = ReserveState {
+            is_linked: partial.is_some(),
+            partial_file: partial,
+            ..ReserveState::default()
         };
         let reserve = Reserve {
             store: Arc::clone(store),
             space,
-            figures,
+            stats,
             logger,
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -135,74 +135,74 @@ impl Reserve {
         reserve
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ReserveState> {
         // A panic ends the process.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Releases `parts` of the reserve after a write ran out of space. Returns whether any was
-    /// left. Call [`Reserve::note_work`] afterwards.
+    /// left. Call [`Reserve::record_write`] afterwards.
     pub(super) fn release(&self, parts: u64) -> bool {
         let mut state = self.lock();
-        let whole = state.file.take().map(|file| {
+        let full = state.full_file.take().map(|file| {
             let bytes = file.metadata().map_or(0, |it| it.len());
             (file, bytes)
         });
-        let Some((file, bytes)) = whole.or_else(|| state.rest.take()) else {
+        let Some((file, bytes)) = full.or_else(|| state.partial_file.take()) else {
             return false;
         };
-        let left = bytes.saturating_sub(PART_BYTES.saturating_mul(parts));
+        let remaining = bytes.saturating_sub(PART_BYTES.saturating_mul(parts));
         // Closing the file would also free the space, but perhaps not immediately.
-        if file.set_len(left).is_ok() && left > 0 {
-            state.rest = Some((file, left));
+        if file.set_len(remaining).is_ok() && remaining > 0 {
+            state.partial_file = Some((file, remaining));
         } else {
-            self.remove_name(&mut state);
+            self.unlink(&mut state);
         }
         true
     }
 
     /// Links the reserve so that it outlives the process. This fails while there is no write-ahead
     /// log that would need it, and on file systems without `O_TMPFILE`.
-    fn link_file(&self, state: &mut State) {
-        let rest = state.rest.as_ref().map(|(file, _)| file);
-        if let Some(file) = state.file.as_ref().or(rest) {
-            let open = format!("/proc/self/fd/{}", file.as_raw_fd());
-            let path = path_in(&self.store);
-            state.is_named = linkat(CWD, open, CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok();
+    fn link_file(&self, state: &mut ReserveState) {
+        let partial = state.partial_file.as_ref().map(|(file, _)| file);
+        if let Some(file) = state.full_file.as_ref().or(partial) {
+            let proc_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+            let path = reserve_path(&self.store);
+            state.is_linked = linkat(CWD, proc_path, CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok();
         }
     }
 
     /// Unlinks the reserve. An unlinked file cannot be linked again, so the caller must close it.
-    fn remove_name(&self, state: &mut State) {
-        if std::mem::take(&mut state.is_named) {
-            let _ = fs::remove_file(path_in(&self.store));
+    fn unlink(&self, state: &mut ReserveState) {
+        if std::mem::take(&mut state.is_linked) {
+            let _ = fs::remove_file(reserve_path(&self.store));
         }
     }
 
     /// Records a write by `stream`. `is_large` means that the free space may have changed
     /// substantially.
-    pub(super) fn note_work(&self, stream: &StreamDirectory, is_large: bool) {
+    pub(super) fn record_write(&self, stream: &StreamDirectory, is_large: bool) {
         let mut state = self.lock();
-        if is_large || state.is_low || state.file.is_none() {
+        if is_large || state.is_low || state.full_file.is_none() {
             self.measure(&mut state);
         }
         if state.is_low {
-            state.writer = Some(stream.clone());
+            state.last_writer = Some(stream.clone());
             self.report_fault(&mut state);
         }
     }
 
     /// Remeasures the free space after work that belongs to no stream.
-    pub(super) fn note_change(&self) {
+    pub(super) fn remeasure(&self) {
         let mut state = self.lock();
         self.measure(&mut state);
         self.report_fault(&mut state);
     }
 
-    fn report_fault(&self, state: &mut State) {
+    fn report_fault(&self, state: &mut ReserveState) {
         if self.space.is_full() && state.fault.is_none() {
-            let writer = state.writer.as_ref();
-            let writer = writer.map(|it| raft_logs::as_shown(&self.store, it));
+            let writer = state.last_writer.as_ref();
+            let writer = writer.map(|it| raft_logs::display_directory(&self.store, it));
             let (account, stream) = writer.map(|it| (it.account, it.stream)).unwrap_or_default();
             // The fault belongs to the disk, so it gets its own key. It must outlive the stream's
             // later writes and the stream's deletion.
@@ -213,9 +213,11 @@ impl Reserve {
             });
             // Record the failure twice, because a fault is reported only once it repeats.
             for _ in 0..2 {
-                self.figures.faults.note(&fault, Some(FileError::Full));
+                self.stats
+                    .faults
+                    .record_write(&fault, Some(FileError::Full));
             }
-            self.figures.count_failure();
+            self.stats.count_failure();
             state.fault = Some(fault);
         }
     }
@@ -243,7 +245,7 @@ impl Reserve {
 
     /// Measures the free space, restores the reserve if possible, and publishes the result to the
     /// streams.
-    fn measure(&self, state: &mut State) {
+    fn measure(&self, state: &mut ReserveState) {
         // Some file systems do not report their size.
         let Some(disk) = statvfs(self.store.path())
             .ok()
@@ -251,48 +253,48 @@ impl Reserve {
         else {
             return;
         };
-        let size = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let reserve = reserve_bytes(size);
-        let spare = spare_bytes(size);
+        let disk_size = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let reserve_size = reserve_bytes(disk_size);
+        let headroom = headroom_bytes(disk_size);
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if state.is_named && free >= 2 * LOW_BYTES && state.file.is_some() {
+        if state.is_linked && free >= 2 * LOW_BYTES && state.full_file.is_some() {
             // Treat the linked file as partial, so that the code below replaces it with an
             // anonymous one.
-            state.rest = state.file.take().map(|file| (file, reserve));
+            state.partial_file = state.full_file.take().map(|file| (file, reserve_size));
         }
         // Compute the space that would be free with a full reserve, and restore the reserve if that
         // leaves enough headroom.
-        if state.file.is_none() {
-            let held = state.rest.as_ref().map_or(0, |(_, bytes)| *bytes);
-            free = free.saturating_add(held).saturating_sub(reserve);
-            if free >= spare {
-                if let Some((rest, _)) = state.rest.take() {
-                    let _ = rest.set_len(0);
-                    self.remove_name(state);
+        if state.full_file.is_none() {
+            let held_bytes = state.partial_file.as_ref().map_or(0, |(_, bytes)| *bytes);
+            free = free.saturating_add(held_bytes).saturating_sub(reserve_size);
+            if free >= headroom {
+                if let Some((partial, _)) = state.partial_file.take() {
+                    let _ = partial.set_len(0);
+                    self.unlink(state);
                 }
-                match self.take(reserve) {
-                    Ok(file) => state.file = Some(file),
+                match self.allocate_file(reserve_size) {
+                    Ok(file) => state.full_file = Some(file),
                     // A quota does not show in the free space.
-                    Err(error) if is_lack_of_space(&error) => free = 0,
+                    Err(error) if is_out_of_space(&error) => free = 0,
                     // There is no reserve file, but `free` already excludes the reserve, so new
                     // messages still cannot use that space.
                     Err(_) => {}
                 }
             }
         }
-        let is_full = free < spare.max(1);
+        let is_full = free < headroom.max(1);
         if is_full != self.space.is_full() {
             self.log_fullness(is_full);
         }
         self.space.set_free(if is_full { 0 } else { free });
         if let Some(fault) = state.fault.take_if(|_| !is_full) {
-            self.figures.faults.note(&fault, None);
+            self.stats.faults.record_write(&fault, None);
         }
         let was_low = std::mem::replace(&mut state.is_low, free < LOW_BYTES);
         if state.is_low && !was_low {
             self.changed.notify_all();
         }
-        if state.is_low && !state.is_named && self.store.is_replicated() {
+        if state.is_low && !state.is_linked && self.store.is_replicated() {
             self.link_file(state);
         }
     }
@@ -313,16 +315,16 @@ impl Reserve {
     }
 
     /// Creates an anonymous file that occupies `bytes`.
-    fn take(&self, bytes: u64) -> io::Result<File> {
+    fn allocate_file(&self, bytes: u64) -> io::Result<File> {
         // Stay within the file size limit, since exceeding it does not mean that the disk is full.
         let bytes = bytes.min(getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX));
         let mut options = OpenOptions::new();
         options.write(true).mode(0o600);
-        let nameless = options
+        let anonymous = options
             .clone()
             .custom_flags(libc::O_TMPFILE)
             .open(self.store.path());
-        let file = match nameless {
+        let file = match anonymous {
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                 let path = self.store.path().join("reserve");
                 let file = options.create(true).open(&path)?;
@@ -332,7 +334,9 @@ impl Reserve {
             result => result?,
         };
         match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => occupy(&file, bytes).map(|()| file),
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
+                fill_with_random_data(&file, bytes).map(|()| file)
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -340,7 +344,7 @@ impl Reserve {
 
 /// Fills a file with random data if `fallocate` allocated no blocks. ZFS allocates none, and does
 /// not store zeros either.
-fn occupy(mut file: &File, bytes: u64) -> io::Result<()> {
+fn fill_with_random_data(mut file: &File, bytes: u64) -> io::Result<()> {
     if file.metadata()?.blocks() * 512 >= bytes {
         return Ok(());
     }
@@ -368,7 +372,7 @@ mod tests {
         let path = scratch.path().join("reserve");
         let file = File::create(&path).expect("a file");
         file.set_len(bytes).expect("a hole");
-        occupy(&file, bytes).expect("room");
+        fill_with_random_data(&file, bytes).expect("room");
         let content = fs::read(path).expect("a file");
         let packed = snap::raw::Encoder::new().compress_vec(&content);
         assert!(packed.expect("it is short").len() as u64 >= bytes);

@@ -10,14 +10,14 @@ use std::path::Path;
 
 /// These names cannot collide with an account's directory.
 const NAME: &str = "%server";
-const UNFINISHED: &str = "%server.new";
+const TEMP_NAME: &str = "%server.new";
 
 /// The file's content while `trunkline store detach` runs. No server has this name.
 pub(super) const DETACHING: &str = "";
 
 /// Whether an entry of the store's directory is the server name file or its temporary file.
-pub(super) fn is_file(name: &str) -> bool {
-    name == NAME || name == UNFINISHED
+pub(super) fn is_server_name_file(name: &str) -> bool {
+    name == NAME || name == TEMP_NAME
 }
 
 /// Reads the server's name. Returns `None` if the store has no such file.
@@ -25,11 +25,11 @@ pub(super) fn read(store: &Path) -> io::Result<Option<String>> {
     read_line(store, NAME)
 }
 
-pub fn read_line(store: &Path, file: &str) -> io::Result<Option<String>> {
-    match fs::read(store.join(file)) {
+pub fn read_line(store: &Path, file_name: &str) -> io::Result<Option<String>> {
+    match fs::read(store.join(file_name)) {
         Ok(bytes) => {
-            let name = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
-            Ok(Some(String::from_utf8_lossy(name).into_owned()))
+            let line = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
+            Ok(Some(String::from_utf8_lossy(line).into_owned()))
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -41,21 +41,21 @@ pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
 }
 
 /// Atomically replaces a file with a single line.
-pub fn write_line(store: &Path, name: &str, line: &str) -> io::Result<()> {
-    replace(store, name, format!("{line}\n").as_bytes())
+pub fn write_line(store: &Path, file_name: &str, line: &str) -> io::Result<()> {
+    replace(store, file_name, format!("{line}\n").as_bytes())
 }
 
 /// Atomically replaces a file in the store's directory.
-pub(super) fn replace(store: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let unfinished = store.join(format!("{name}.new"));
+pub(super) fn replace(store: &Path, file_name: &str, content: &[u8]) -> io::Result<()> {
+    let temp_path = store.join(format!("{file_name}.new"));
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(&unfinished)?;
+    let mut file = options.open(&temp_path)?;
     file.write_all(content)
         .and_then(|()| file.sync_all())
         // On a full disk, the partial file would hold on to its space.
-        .inspect_err(|_| _ = fs::remove_file(&unfinished))?;
-    fs::rename(unfinished, store.join(name))?;
+        .inspect_err(|_| _ = fs::remove_file(&temp_path))?;
+    fs::rename(temp_path, store.join(file_name))?;
     File::open(store)?.sync_all()
 }
 

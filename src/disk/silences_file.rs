@@ -9,7 +9,7 @@ const NAME: &str = "%silences";
 
 /// Whether an entry of the store's directory is the silences file, or the temporary file that
 /// replaces it.
-pub(super) fn is_file(name: &str) -> bool {
+pub(super) fn is_silences_file(name: &str) -> bool {
     name.strip_suffix(".new").unwrap_or(name) == NAME
 }
 

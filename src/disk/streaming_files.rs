@@ -20,9 +20,9 @@ pub fn is_streaming_store(directory: &Path) -> bool {
 
 /// Returns the error message for a nats-streaming-server directory at `streaming_dir`, with advice
 /// on how to migrate it. `parent` is this server's `store_dir`.
-pub fn refusal(old: &Path, parent: &Path) -> String {
+pub fn rejection_message(streaming_dir: &Path, parent: &Path) -> String {
     let store = parent.join("jetstream");
-    let way = match paths_in(&store).next() {
+    let advice = match paths_in(&store).next() {
         None => "run `trunkline migrate` with the flags of this server".to_owned(),
         Some(_) => format!(
             "move its files elsewhere, run `trunkline store import FROM TO`, and restore backups \
@@ -31,9 +31,9 @@ pub fn refusal(old: &Path, parent: &Path) -> String {
         ),
     };
     format!(
-        "The directory {} was written by nats-streaming-server. To migrate its channels, {way}. \
+        "The directory {} was written by nats-streaming-server. To migrate its channels, {advice}. \
          Otherwise use another directory",
-        old.display()
+        streaming_dir.display()
     )
 }
 

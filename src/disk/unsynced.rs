@@ -28,15 +28,15 @@ use trunkline_os::progress;
 
 /// The files awaiting an fsync.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced {
+pub(super) struct UnsyncedFiles {
     /// Maximum number of files kept open. Further files are fsynced immediately.
     pub(super) files_max: u64,
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingFiles>,
     changed: Condvar,
     /// Serialises fsyncs, because only one of two concurrent calls would see an error.
-    flushing: Mutex<()>,
+    sync_lock: Mutex<()>,
     /// Held shared while changing a file, and exclusively while rewriting part of one.
-    content: RwLock<()>,
+    content_lock: RwLock<()>,
 }
 
 /// Chunk size for rewriting a file.
@@ -47,27 +47,27 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingFiles {
     /// Each file with the value of `write_count` at its last write. A file stays until an fsync
     /// that started after that write has completed.
     files: BTreeMap<PathBuf, (Arc<File>, u64)>,
-    writes: u64,
+    write_count: u64,
     /// The files whose last fsync failed.
     failed: BTreeSet<PathBuf>,
     is_closed: bool,
 }
 
-impl Unsynced {
-    pub(super) fn new(files_max: u64) -> Unsynced {
-        Unsynced {
+impl UnsyncedFiles {
+    pub(super) fn new(files_max: u64) -> UnsyncedFiles {
+        UnsyncedFiles {
             files_max,
-            ..Unsynced::default()
+            ..UnsyncedFiles::default()
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, PendingFiles> {
         // A panic ends the process.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a file was written.
@@ -75,19 +75,19 @@ impl Unsynced {
     /// # Errors
     /// Fails while earlier writes of the same stream could not be fsynced.
     pub(super) fn add(&self, path: PathBuf, file: &File) -> io::Result<()> {
-        let mut waiting = self.lock();
-        let is_of_stream = |failed: &PathBuf| failed.parent() == path.parent();
-        let has_failed = waiting.failed.iter().any(is_of_stream);
-        waiting.writes += 1;
-        let write = waiting.writes;
-        if let Some((_, last)) = waiting.files.get_mut(&path) {
-            *last = write;
-        } else if (waiting.files.len() as u64) < self.files_max
+        let mut pending = self.lock();
+        let is_same_stream = |failed: &PathBuf| failed.parent() == path.parent();
+        let has_failed = pending.failed.iter().any(is_same_stream);
+        pending.write_count += 1;
+        let write_number = pending.write_count;
+        if let Some((_, last_write)) = pending.files.get_mut(&path) {
+            *last_write = write_number;
+        } else if (pending.files.len() as u64) < self.files_max
             && let Ok(file) = file.try_clone()
         {
-            waiting.files.insert(path, (Arc::new(file), write));
+            pending.files.insert(path, (Arc::new(file), write_number));
         } else {
-            drop(waiting);
+            drop(pending);
             file.sync_data()?;
         }
         if has_failed {
@@ -98,67 +98,79 @@ impl Unsynced {
     }
 
     /// Returns a guard that the caller must hold while changing a file.
-    pub(super) fn begin_change(&self) -> RwLockReadGuard<'_, ()> {
-        self.content.read().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn change_guard(&self) -> RwLockReadGuard<'_, ()> {
+        self.content_lock
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Closes the files of a removed stream, which frees their space.
-    pub(super) fn forget_stream(&self, directory: &Path) {
-        let is_of_other = |path: &PathBuf| path.parent() != Some(directory);
-        self.lock().files.retain(|path, _| is_of_other(path));
+    pub(super) fn remove_stream(&self, directory: &Path) {
+        let is_other_stream = |path: &PathBuf| path.parent() != Some(directory);
+        self.lock().files.retain(|path, _| is_other_stream(path));
     }
 
     /// Fsyncs a stream's pending files.
     pub(super) fn sync_stream(&self, directory: &Path) -> io::Result<()> {
-        let of_stream = |path: &&PathBuf| path.parent() == Some(directory);
+        let is_in_stream = |path: &&PathBuf| path.parent() == Some(directory);
         let files: Vec<PathBuf> = self
             .lock()
             .files
             .keys()
-            .filter(of_stream)
+            .filter(is_in_stream)
             .cloned()
             .collect();
         files.iter().try_for_each(|file| self.sync(file))
     }
 
     fn sync(&self, path: &Path) -> io::Result<()> {
-        let _alone = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
-        let (held, write) = self.lock().files.get(path).cloned().unzip();
-        match self.flush(path, held.as_deref()) {
+        let _alone = self
+            .sync_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let (open_file, write_number) = self.lock().files.get(path).cloned().unzip();
+        match self.rewrite_and_sync(path, open_file.as_deref()) {
             // The file was removed in the meantime.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             result => result?,
         }
-        let mut waiting = self.lock();
-        waiting.failed.remove(path);
-        if waiting.files.get(path).map(|(_, last)| *last) == write {
-            waiting.files.remove(path);
+        let mut pending = self.lock();
+        pending.failed.remove(path);
+        if pending.files.get(path).map(|(_, last_write)| *last_write) == write_number {
+            pending.files.remove(path);
         }
         Ok(())
     }
 
     /// Fsyncs a file, after rewriting it if its last fsync failed. `open_file` is the descriptor
     /// that was open during the write.
-    fn flush(&self, path: &Path, held: Option<&File>) -> io::Result<()> {
+    fn rewrite_and_sync(&self, path: &Path, open_file: Option<&File>) -> io::Result<()> {
         let has_failed = self.lock().failed.contains(path);
         let file = OpenOptions::new().read(true).write(has_failed).open(path)?;
         if has_failed {
-            self.write_again(&file)?;
+            self.rewrite(&file)?;
         }
         // A compressed or compacted copy may have replaced the file. Use the old descriptor only if
         // it still refers to the same inode.
         let inode = file.metadata()?.ino();
-        let held = held.filter(|held| held.metadata().is_ok_and(|it| it.ino() == inode));
-        held.unwrap_or(&file).sync_data().inspect_err(|_| {
+        let open_file = open_file.filter(|open_file| {
+            open_file
+                .metadata()
+                .is_ok_and(|metadata| metadata.ino() == inode)
+        });
+        open_file.unwrap_or(&file).sync_data().inspect_err(|_| {
             self.lock().failed.insert(path.to_owned());
             self.changed.notify_all();
         })
     }
 
     /// Rewrites a file in place, to mark all its pages dirty.
-    fn write_again(&self, file: &File) -> io::Result<()> {
+    fn rewrite(&self, file: &File) -> io::Result<()> {
         for offset in (0..u32::MAX).step_by(REWRITE_BYTES as usize) {
-            let _alone = self.content.write().unwrap_or_else(PoisonError::into_inner);
+            let _alone = self
+                .content_lock
+                .write()
+                .unwrap_or_else(PoisonError::into_inner);
             let bytes = read(file, offset, REWRITE_BYTES)?;
             if bytes.is_empty() {
                 break;
@@ -173,7 +185,7 @@ impl Unsynced {
         self.lock().files.len()
     }
 
-    /// Makes [`Unsynced::sync_every`] sync one last time and return.
+    /// Makes [`UnsyncedFiles::sync_every`] sync one last time and return.
     pub(super) fn close(&self) {
         self.lock().is_closed = true;
         self.changed.notify_all();
@@ -184,32 +196,35 @@ impl Unsynced {
     pub(super) fn sync_every(&self, interval: Duration, logger: &Logger) {
         let mut retry_after: Option<Duration> = None;
         loop {
-            let goes_on = |waiting: &mut Waiting| {
-                !waiting.is_closed && (retry_after.is_some() || waiting.failed.is_empty())
+            let should_wait = |pending: &mut PendingFiles| {
+                !pending.is_closed && (retry_after.is_some() || pending.failed.is_empty())
             };
-            let pause = retry_after.map_or(interval, |pause| pause.min(interval));
-            let waited = self.changed.wait_timeout_while(self.lock(), pause, goes_on);
+            let delay = retry_after.map_or(interval, |delay| delay.min(interval));
+            let waited = self
+                .changed
+                .wait_timeout_while(self.lock(), delay, should_wait);
             let is_closed = waited.unwrap_or_else(PoisonError::into_inner).0.is_closed;
             // Retry a single failure immediately.
             let is_synced = self.sync_all(logger) || self.sync_all(logger);
             if is_closed {
                 return;
             }
-            let longer = retry_after.map_or(RETRY_AFTER, |pause| RETRY_AFTER_MAX.min(2 * pause));
-            retry_after = (!is_synced).then_some(longer);
+            let next_delay =
+                retry_after.map_or(RETRY_AFTER, |delay| RETRY_AFTER_MAX.min(2 * delay));
+            retry_after = (!is_synced).then_some(next_delay);
         }
     }
 
     /// Returns whether all files could be synced.
     fn sync_all(&self, logger: &Logger) -> bool {
-        let waiting = self.lock();
-        let files: BTreeSet<PathBuf> = waiting
+        let pending = self.lock();
+        let files: BTreeSet<PathBuf> = pending
             .files
             .keys()
-            .chain(&waiting.failed)
+            .chain(&pending.failed)
             .cloned()
             .collect();
-        drop(waiting);
+        drop(pending);
         let mut is_synced = true;
         for path in files {
             if let Err(error) = self.sync(&path) {
@@ -232,7 +247,7 @@ mod tests {
     #[test]
     fn the_files_of_one_stream_are_synced() {
         let scratch = Scratch::new("unsynced");
-        let unsynced = Unsynced::new(4);
+        let unsynced = UnsyncedFiles::new(4);
         let streams = ["a", "b"].map(|name| scratch.path().join(name));
         for stream in &streams {
             std::fs::create_dir_all(stream).expect("a directory");
@@ -243,21 +258,21 @@ mod tests {
                 .expect("it waits");
         }
         unsynced.sync_stream(&streams[0]).expect("it is synced");
-        let waiting: Vec<PathBuf> = unsynced.lock().files.keys().cloned().collect();
-        assert_eq!(waiting, ["1", "removed"].map(|file| streams[1].join(file)));
+        let pending: Vec<PathBuf> = unsynced.lock().files.keys().cloned().collect();
+        assert_eq!(pending, ["1", "removed"].map(|file| streams[1].join(file)));
     }
 
     #[test]
     fn files_beyond_the_limit_do_not_wait() {
         let scratch = Scratch::new("unsynced-limit");
         std::fs::create_dir_all(scratch.path()).expect("a directory");
-        let unsynced = Unsynced::new(2);
+        let unsynced = UnsyncedFiles::new(2);
         for path in ["1", "2", "3"].map(|name| scratch.path().join(name)) {
             let file = File::create(&path).expect("a file");
             unsynced.add(path, &file).expect("a flush");
         }
         assert_eq!(unsynced.count(), 2);
-        unsynced.forget_stream(scratch.path());
+        unsynced.remove_stream(scratch.path());
         assert_eq!(unsynced.count(), 0);
     }
 }

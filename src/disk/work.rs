@@ -4,13 +4,13 @@
 //! leaves no empty or torn segment, which startup could not distinguish from damage. This needs no
 //! extra fsync, because the directory is synced after the commit batch instead of before it.
 
-use super::directory::{StoreDirectory, segments_in};
+use super::directory::{StoreDirectory, list_log_files};
 use super::index_files;
 use super::layers::{self, LogFile, rewriting, spare_headers};
 use super::read_buffers::READ_BUFFERS;
 use super::removal;
-use super::reserve::{Reserve, is_lack_of_space};
-use super::unsynced::Unsynced;
+use super::reserve::{Reserve, is_out_of_space};
+use super::unsynced::UnsyncedFiles;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::fs::FallocateFlags;
@@ -21,18 +21,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use trunkline_configuration::config::RAFT_ACCOUNT;
-use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
+use trunkline_log::{FileError, FileNumber, FileOp, FileOpKind, FileResult, Ticket};
 
 /// When written data is fsynced.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Syncs<'a> {
+pub(super) enum SyncMode<'a> {
     /// The fsync happens before the operation completes. If a commit batch's segment is on the
     /// device `wal_device`, the fsync's result allows the segment's next batches to go through a
     /// WAL.
-    AtOnce { of_wal: Option<u64> },
+    Immediate { wal_device: Option<u64> },
     /// The file is queued for a later fsync. Directory entries are synced immediately, since they
     /// change rarely.
-    Later(&'a Unsynced),
+    Deferred(&'a UnsyncedFiles),
     /// The caller syncs the whole file system afterwards.
     ByCaller,
 }
@@ -41,14 +41,15 @@ pub(super) enum Syncs<'a> {
 /// and `report` is called once with the error.
 pub(super) fn perform(
     store: &StoreDirectory,
-    syncs: Syncs<'_>,
-    orders: Vec<FileOp>,
+    sync_mode: SyncMode<'_>,
+    requests: Vec<FileOp>,
     report: impl FnOnce(&Path, io::Error),
 ) -> Vec<(Ticket, FileResult)> {
     let mut results = Vec::new();
-    let ahead = |early| results = early;
-    let later = perform_with_reserve(store, syncs, None, orders, report, ahead);
-    results.extend(later);
+    let on_early_results = |early| results = early;
+    let remaining =
+        perform_with_reserve(store, sync_mode, None, requests, report, on_early_results);
+    results.extend(remaining);
     results
 }
 
@@ -57,61 +58,61 @@ pub(super) fn perform(
 /// the results so far are passed to `on_early_results` instead of being returned.
 pub(super) fn perform_with_reserve(
     store: &StoreDirectory,
-    syncs: Syncs<'_>,
+    sync_mode: SyncMode<'_>,
     reserve: Option<&Reserve>,
-    orders: Vec<FileOp>,
+    requests: Vec<FileOp>,
     report: impl FnOnce(&Path, io::Error),
-    ahead: impl FnOnce(Vec<(Ticket, FileResult)>),
+    on_early_results: impl FnOnce(Vec<(Ticket, FileResult)>),
 ) -> Vec<(Ticket, FileResult)> {
-    let Some(first) = orders.first() else {
+    let Some(first) = requests.first() else {
         return Vec::new();
     };
-    let mut chain = Chain {
+    let mut chain = ChainRunner {
         store,
-        syncs,
+        sync_mode,
         reserve,
-        stream: store.of(&first.directory),
-        open: None,
-        unnamed: None,
+        stream_dir: store.stream_path(&first.directory),
+        open_file: None,
+        temp_path: None,
     };
     let mut report = Some(report);
-    let mut failed = None;
-    let mut perform = |order: FileOp| {
-        if let Some(error) = failed {
+    let mut first_error = None;
+    let mut perform = |request: FileOp| {
+        if let Some(error) = first_error {
             return Err(error);
         }
-        chain.perform(&order).map_err(|error| {
-            let what = classify_error(&error);
-            failed = Some(what);
-            if let Some(report) = report.take().filter(|_| what != FileError::Closed) {
-                match order.work {
-                    Work::SyncDirectory | Work::RemoveStream | Work::SetAside => {
-                        report(&chain.stream, error)
+        chain.perform(&request).map_err(|error| {
+            let file_error = classify_error(&error);
+            first_error = Some(file_error);
+            if let Some(report) = report.take().filter(|_| file_error != FileError::Closed) {
+                match request.kind {
+                    FileOpKind::SyncDirectory
+                    | FileOpKind::RemoveStream
+                    | FileOpKind::QuarantineStream => report(&chain.stream_dir, error),
+                    FileOpKind::WriteIndex { .. } | FileOpKind::ReadIndex { .. } => {
+                        report(&chain.index_path(request.file), error);
                     }
-                    Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
-                        report(&chain.index_path(order.file), error);
-                    }
-                    _ => report(&chain.path(order.file), error),
+                    _ => report(&chain.path(request.file), error),
                 }
             }
-            what
+            file_error
         })
     };
-    let mut ahead = Some(ahead);
-    let mut results = Vec::with_capacity(orders.len());
-    for order in orders {
-        let is_early = order.is_early && order.is_linked;
-        let ticket = order.ticket;
-        let result = perform(order);
-        let ahead = ahead.take_if(|_| is_early && result.is_ok());
+    let mut on_early_results = Some(on_early_results);
+    let mut results = Vec::with_capacity(requests.len());
+    for request in requests {
+        let is_early = request.reports_early && request.is_linked;
+        let ticket = request.ticket;
+        let result = perform(request);
+        let on_early_results = on_early_results.take_if(|_| is_early && result.is_ok());
         results.push((ticket, result));
-        if let Some(ahead) = ahead {
-            ahead(std::mem::take(&mut results));
+        if let Some(on_early_results) = on_early_results {
+            on_early_results(std::mem::take(&mut results));
         }
     }
-    if let Some(unnamed) = chain.unnamed {
+    if let Some(temp_path) = chain.temp_path {
         // If this fails, the next start removes the file.
-        drop(fs::remove_file(unnamed));
+        drop(fs::remove_file(temp_path));
     }
     results
 }
@@ -128,17 +129,17 @@ pub(super) fn classify_error(error: &io::Error) -> FileError {
 }
 
 /// The state of a chain of operations on one stream.
-struct Chain<'a> {
+struct ChainRunner<'a> {
     store: &'a StoreDirectory,
-    syncs: Syncs<'a>,
+    sync_mode: SyncMode<'a>,
     reserve: Option<&'a Reserve>,
-    stream: PathBuf,
+    stream_dir: PathBuf,
     /// The most recently used file. A write and its fsync must share a descriptor, so that the
     /// fsync fails even if another chain's fsync saw the error first.
-    open: Option<(FileNumber, Access, LogFile)>,
+    open_file: Option<(FileNumber, Access, LogFile)>,
     /// The temporary path of `open_file`, while that file is a new segment whose first commit batch
     /// is not durable.
-    unnamed: Option<PathBuf>,
+    temp_path: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,121 +149,134 @@ enum Access {
     Write,
 }
 
-impl Chain<'_> {
+impl ChainRunner<'_> {
     fn path(&self, file: FileNumber) -> PathBuf {
-        self.stream.join(file.name())
+        self.stream_dir.join(file.name())
     }
 
     fn index_path(&self, segment: FileNumber) -> PathBuf {
-        self.stream.join(segment.index_name())
+        self.stream_dir.join(segment.index_name())
     }
 
-    fn perform(&mut self, order: &FileOp) -> io::Result<Bytes> {
-        let work = &order.work;
-        let mut result = self.attempt(order);
-        let is_optional = matches!(work, Work::WriteIndex { .. } | Work::Pack);
+    fn perform(&mut self, request: &FileOp) -> io::Result<Bytes> {
+        let kind = &request.kind;
+        let mut result = self.attempt(request);
+        let is_optional = matches!(kind, FileOpKind::WriteIndex { .. } | FileOpKind::Compress);
         let Some(reserve) = self.reserve.filter(|_| !is_optional) else {
             return result;
         };
         // Never retry an fsync, which may succeed without writing anything.
-        let has_flush = matches!(
-            work,
-            Work::Sync | Work::SyncDirectory | Work::Replace { .. }
+        let is_sync = matches!(
+            kind,
+            FileOpKind::Sync | FileOpKind::SyncDirectory | FileOpKind::Replace { .. }
         );
         // Each retry releases twice as much of the reserve. A failed fsync releases all of it.
-        let mut parts = if has_flush { u64::MAX } else { 1 };
-        while result.as_ref().is_err_and(is_lack_of_space) && reserve.release(parts) && !has_flush {
-            result = self.attempt(order);
+        let mut parts = if is_sync { u64::MAX } else { 1 };
+        while result.as_ref().is_err_and(is_out_of_space) && reserve.release(parts) && !is_sync {
+            result = self.attempt(request);
             parts = parts.saturating_mul(2);
         }
         result
     }
 
-    fn attempt(&mut self, order: &FileOp) -> io::Result<Bytes> {
+    fn attempt(&mut self, request: &FileOp) -> io::Result<Bytes> {
         let store = self.store;
-        let number = order.file;
-        let work = &order.work;
-        let _change = match (self.syncs, work) {
-            (Syncs::Later(unsynced), Work::Write { .. } | Work::Truncate { .. }) => {
-                Some(unsynced.begin_change())
-            }
+        let number = request.file;
+        let kind = &request.kind;
+        let _change = match (self.sync_mode, kind) {
+            (
+                SyncMode::Deferred(unsynced),
+                FileOpKind::Write { .. } | FileOpKind::Truncate { .. },
+            ) => Some(unsynced.change_guard()),
             _ => None,
         };
         if number.is_segment()
-            && matches!(work, Work::Remove | Work::Replace { .. } | Work::Quarantine)
+            && matches!(
+                kind,
+                FileOpKind::Remove | FileOpKind::Replace { .. } | FileOpKind::Quarantine
+            )
         {
             index_files::remove(&self.index_path(number))?;
         }
-        match *work {
-            Work::Make => {
-                store.admit(&order.directory)?;
-                self.make(order)?;
+        match *kind {
+            FileOpKind::Create => {
+                store.prepare_for_stream(&request.directory)?;
+                self.create_file(request)?;
             }
             // `finish_new_segment` syncs the directory after the rename.
-            Work::SyncDirectory if self.unnamed.is_some() => {}
-            Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
-            Work::SyncDirectory => self.sync_directories()?,
-            Work::Allocate { bytes } => self.writable(order)?.allocate(bytes)?,
-            Work::Write { offset, ref pieces } => {
-                if order.directory.account == RAFT_ACCOUNT {
-                    store.admit_to_catalog(pieces)?;
+            FileOpKind::SyncDirectory if self.temp_path.is_some() => {}
+            FileOpKind::SyncDirectory if matches!(self.sync_mode, SyncMode::ByCaller) => {}
+            FileOpKind::SyncDirectory => self.sync_directories()?,
+            FileOpKind::Allocate { bytes } => self.writable(request)?.allocate(bytes)?,
+            FileOpKind::Write { offset, ref chunks } => {
+                if request.directory.account == RAFT_ACCOUNT {
+                    store.prepare_for_catalog(chunks)?;
                 }
-                if order.is_append && !order.is_linked {
+                if request.is_append && !request.is_linked {
                     store.enable_unsynced_batches()?;
                 }
-                self.writable(order)?.write(offset, pieces)?;
+                self.writable(request)?.write(offset, chunks)?;
             }
-            Work::Sync => {
-                match self.syncs {
-                    _ if self.unnamed.is_some() => self.finish_new_segment(number)?,
-                    Syncs::AtOnce { .. } => self.file(number, Access::Write)?.file().sync_data()?,
-                    Syncs::Later(unsynced) => {
-                        let path = self.path(number);
-                        unsynced.add(path, self.file(number, Access::Write)?.file())?;
+            FileOpKind::Sync => {
+                match self.sync_mode {
+                    _ if self.temp_path.is_some() => self.finish_new_segment(number)?,
+                    SyncMode::Immediate { .. } => {
+                        self.open(number, Access::Write)?.file().sync_data()?
                     }
-                    Syncs::ByCaller => {}
+                    SyncMode::Deferred(unsynced) => {
+                        let path = self.path(number);
+                        unsynced.add(path, self.open(number, Access::Write)?.file())?;
+                    }
+                    SyncMode::ByCaller => {}
                 }
-                return Ok(self.receipt(order).unwrap_or_default());
+                return Ok(self.wal_receipt(request).unwrap_or_default());
             }
-            Work::Truncate { bytes } => self.writable(order)?.truncate(store, bytes)?,
-            Work::Read { offset, bytes } => {
-                return self.file(number, Access::Read)?.read(offset, bytes);
+            FileOpKind::Truncate { bytes } => self.writable(request)?.truncate(store, bytes)?,
+            FileOpKind::Read { offset, bytes } => {
+                return self.open(number, Access::Read)?.read(offset, bytes);
             }
-            Work::List => return Ok(FileNumber::listing(&segments_in(store, &self.stream)?)),
-            Work::Pack => rewriting::pack(store, &self.path(number))?,
-            Work::Remove => {
-                self.sync_others()?;
-                spare_headers::follow(store, &self.path(number), None);
+            FileOpKind::List => {
+                return Ok(FileNumber::encode_listing(&list_log_files(
+                    store,
+                    &self.stream_dir,
+                )?));
+            }
+            FileOpKind::Compress => rewriting::compress(store, &self.path(number))?,
+            FileOpKind::Remove => {
+                self.sync_other_files()?;
+                spare_headers::move_with_segment(store, &self.path(number), None);
                 removal::remove_file(&self.path(number))?;
             }
-            Work::Replace { by } => {
-                self.open = None;
-                self.sync_others()?;
-                let copy = self.path(by);
+            FileOpKind::Replace { source } => {
+                self.open_file = None;
+                self.sync_other_files()?;
+                let copy = self.path(source);
                 // Always sync immediately, because the data in the old file may already be durable.
                 File::open(&copy)?.sync_all()?;
                 fs::rename(copy, self.path(number))?;
-                spare_headers::renew(store, &self.path(number));
+                spare_headers::refresh(store, &self.path(number));
             }
-            Work::Quarantine => {
-                self.sync_others()?;
+            FileOpKind::Quarantine => {
+                self.sync_other_files()?;
                 self.quarantine(number)?;
             }
-            Work::WriteIndex { ref bytes } => {
+            FileOpKind::WriteIndex { ref bytes } => {
                 index_files::write(store, &self.index_path(number), bytes)?
             }
-            Work::ReadIndex { offset, bytes } => {
+            FileOpKind::ReadIndex { offset, bytes } => {
                 return index_files::read(store, &self.index_path(number), offset, bytes);
             }
-            Work::RemoveStream => {
-                self.store.remove(&self.stream)?;
-                self.store.prune(&self.stream);
-                if let Syncs::Later(unsynced) = self.syncs {
-                    unsynced.forget_stream(&self.stream);
+            FileOpKind::RemoveStream => {
+                self.store.remove(&self.stream_dir)?;
+                self.store.prune(&self.stream_dir);
+                if let SyncMode::Deferred(unsynced) = self.sync_mode {
+                    unsynced.remove_stream(&self.stream_dir);
                 }
             }
-            Work::SetAside if self.stream.try_exists()? => drop(removal::set_aside(&self.stream)?),
-            Work::SetAside => {}
+            FileOpKind::QuarantineStream if self.stream_dir.try_exists()? => {
+                drop(removal::set_aside(&self.stream_dir)?)
+            }
+            FileOpKind::QuarantineStream => {}
         }
         Ok(Bytes::new())
     }
@@ -270,94 +284,98 @@ impl Chain<'_> {
     /// Returns the receipt that allows a segment's next commit batches to go through a WAL. The
     /// segment and the WAL must be on one device, so that a snapshot of the segment's volume
     /// contains everything acknowledged.
-    fn receipt(&self, order: &FileOp) -> Option<Bytes> {
-        let Syncs::AtOnce { of_wal } = self.syncs else {
+    fn wal_receipt(&self, request: &FileOp) -> Option<Bytes> {
+        let SyncMode::Immediate { wal_device } = self.sync_mode else {
             return None;
         };
-        let device = of_wal.filter(|_| order.is_append)?;
-        let (.., file) = self.open.as_ref().filter(|open| open.0 == order.file)?;
+        let device = wal_device.filter(|_| request.is_append)?;
+        let (.., file) = self
+            .open_file
+            .as_ref()
+            .filter(|open| open.0 == request.file)?;
         let metadata = file.file().metadata().ok()?;
-        (metadata.dev() == device).then(|| trunkline_wal::eligible(identity(&metadata)))
+        (metadata.dev() == device)
+            .then(|| trunkline_wal::eligible_sync_result(file_identity(&metadata)))
     }
 
     /// Fsyncs the stream's files before one of them is removed, because they may hold the data that
     /// supersedes the removed file.
-    fn sync_others(&self) -> io::Result<()> {
-        match self.syncs {
-            Syncs::Later(unsynced) => unsynced.sync_stream(&self.stream),
-            Syncs::AtOnce { .. } | Syncs::ByCaller => Ok(()),
+    fn sync_other_files(&self) -> io::Result<()> {
+        match self.sync_mode {
+            SyncMode::Deferred(unsynced) => unsynced.sync_stream(&self.stream_dir),
+            SyncMode::Immediate { .. } | SyncMode::ByCaller => Ok(()),
         }
     }
 
     fn sync_directories(&self) -> io::Result<()> {
         // The stream's parent directories may be new too.
-        let mut all = self.store.directories_to_sync(&self.stream);
-        all.try_for_each(|directory| File::open(directory)?.sync_all())
+        let mut directories = self.store.directories_to_sync(&self.stream_dir);
+        directories.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
     /// Fsyncs a new segment's first commit batch, and then durably renames the segment to its final
     /// name.
     fn finish_new_segment(&mut self, number: FileNumber) -> io::Result<()> {
-        self.file(number, Access::Write)?.file().sync_data()?;
+        self.open(number, Access::Write)?.file().sync_data()?;
         let path = self.path(number);
-        fs::rename(rewriting::unfinished(&path), &path)?;
-        self.unnamed = None;
-        spare_headers::renew(self.store, &path);
+        fs::rename(rewriting::temp_path(&path), &path)?;
+        self.temp_path = None;
+        spare_headers::refresh(self.store, &path);
         self.sync_directories()
     }
 
-    fn make(&mut self, order: &FileOp) -> io::Result<()> {
-        self.store.clear_remains(&self.stream)?;
-        let number = order.file;
-        let is_named_later = match self.syncs {
-            Syncs::AtOnce { .. } => order.is_append,
+    fn create_file(&mut self, request: &FileOp) -> io::Result<()> {
+        self.store.clear_leftovers(&self.stream_dir)?;
+        let number = request.file;
+        let uses_temp_name = match self.sync_mode {
+            SyncMode::Immediate { .. } => request.is_append,
             // With deferred fsyncs, only a stream's first segment is worth an immediate fsync.
-            Syncs::Later(_) => order.is_append && number == FileNumber::FIRST,
-            Syncs::ByCaller => false,
+            SyncMode::Deferred(_) => request.is_append && number == FileNumber::FIRST,
+            SyncMode::ByCaller => false,
         };
-        self.unnamed = is_named_later.then(|| rewriting::unfinished(&self.path(number)));
-        let path = self.unnamed.clone().unwrap_or_else(|| self.path(number));
+        self.temp_path = uses_temp_name.then(|| rewriting::temp_path(&self.path(number)));
+        let path = self.temp_path.clone().unwrap_or_else(|| self.path(number));
         // The end mark holds no secrets and is overwritten in place, so it is not encrypted.
         let key = self.store.key().filter(|_| number != FileNumber::END_MARK);
-        let make = || LogFile::create(key, &path, true);
-        let file = match make() {
+        let create = || LogFile::create(key, &path, true);
+        let file = match create() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.store.create(&self.stream)?;
-                make()?
+                self.store.create(&self.stream_dir)?;
+                create()?
             }
             result => result?,
         };
-        self.open = Some((number, Access::Write, file));
-        if order.is_append && !is_named_later {
-            spare_headers::renew(self.store, &path);
+        self.open_file = Some((number, Access::Write, file));
+        if request.is_append && !uses_temp_name {
+            spare_headers::refresh(self.store, &path);
         }
         Ok(())
     }
 
-    fn file(&mut self, number: FileNumber, access: Access) -> io::Result<&LogFile> {
+    fn open(&mut self, number: FileNumber, access: Access) -> io::Result<&LogFile> {
         let is_open = |open: &(FileNumber, Access, LogFile)| (open.0, open.1) == (number, access);
-        if !self.open.as_ref().is_some_and(is_open) {
+        if !self.open_file.as_ref().is_some_and(is_open) {
             // Close the previous file first, since descriptors may be scarce.
-            self.open = None;
+            self.open_file = None;
             let file = LogFile::open(self.store, &self.path(number), access == Access::Write)?;
-            self.open = Some((number, access, file));
+            self.open_file = Some((number, access, file));
         }
-        let file = self.open.as_ref().map(|(.., file)| file);
+        let file = self.open_file.as_ref().map(|(.., file)| file);
         file.ok_or_else(|| io::Error::from(ErrorKind::NotFound))
     }
 
-    /// Opens the file that `order` modifies, decompressing it if necessary.
-    fn writable(&mut self, order: &FileOp) -> io::Result<&LogFile> {
+    /// Opens the file that `request` modifies, decompressing it if necessary.
+    fn writable(&mut self, request: &FileOp) -> io::Result<&LogFile> {
         let store = self.store;
-        let number = order.file;
-        let file = self.file(number, Access::Write)?;
-        if order.is_append {
-            file.check_open(store)?;
-        } else if file.is_packed() {
-            self.open = None;
-            rewriting::unpack(store, &self.path(number))?;
+        let number = request.file;
+        let file = self.open(number, Access::Write)?;
+        if request.is_append {
+            file.check_appendable(store)?;
+        } else if file.is_compressed() {
+            self.open_file = None;
+            rewriting::decompress(store, &self.path(number))?;
         }
-        self.file(number, Access::Write)
+        self.open(number, Access::Write)
     }
 
     /// Renames a file that is not a valid segment, without overwriting an earlier one.
@@ -365,9 +383,9 @@ impl Chain<'_> {
         let path = self.path(number);
         let name = |count: u32| path.with_extension(format!("seg.damaged-{count}"));
         let mut names = (1..).map(name);
-        let free = names.find(|name| !name.exists());
-        spare_headers::follow(self.store, &path, free.as_deref());
-        match free.map_or(Ok(()), |free| fs::rename(&path, free)) {
+        let unused_name = names.find(|name| !name.exists());
+        spare_headers::move_with_segment(self.store, &path, unused_name.as_deref());
+        match unused_name.map_or(Ok(()), |unused_name| fs::rename(&path, unused_name)) {
             // An earlier attempt already renamed it.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             result => result,
@@ -376,12 +394,12 @@ impl Chain<'_> {
 }
 
 /// Hashes a file's inode number and birth time, which distinguishes it from its copies. Never 0.
-pub(super) fn identity(metadata: &fs::Metadata) -> u32 {
+pub(super) fn file_identity(metadata: &fs::Metadata) -> u32 {
     let birth = metadata.created().ok();
     let birth = birth.and_then(|birth| birth.duration_since(UNIX_EPOCH).ok());
     let birth = birth.unwrap_or_default().as_nanos().to_le_bytes();
-    let of_inode = crc32c::crc32c(&metadata.ino().to_le_bytes());
-    crc32c::crc32c_append(of_inode, &birth).max(1)
+    let inode_crc = crc32c::crc32c(&metadata.ino().to_le_bytes());
+    crc32c::crc32c_append(inode_crc, &birth).max(1)
 }
 
 pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {
@@ -395,8 +413,8 @@ pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {
 pub(super) fn read(file: &File, offset: u32, bytes: u32) -> io::Result<Bytes> {
     let mut content = READ_BUFFERS.take(bytes as usize);
     while content.len() < bytes as usize {
-        let place = u64::from(offset) + content.len() as u64;
-        match rustix::io::pread(file, spare_capacity(&mut content), place) {
+        let position = u64::from(offset) + content.len() as u64;
+        match rustix::io::pread(file, spare_capacity(&mut content), position) {
             Ok(0) => break,
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),

@@ -17,16 +17,16 @@
 )]
 
 use super::directory::StoreDirectory;
-use super::figures::{Kind, StoreStats};
-use super::job::{Disk, Job};
+use super::figures::{JobKind, StoreStats};
+use super::job::{Disk, FileJob};
 use super::linked::ChainBuilder;
 use super::reserve::{LOW_BYTES, Reserve};
-use super::unsynced::Unsynced;
-use super::wal::chores::{ChoreDone, ChoreJob};
+use super::unsynced::UnsyncedFiles;
 use super::wal::directory::WalDirectory;
+use super::wal::jobs::{WalJobDone, WalJobRequest};
 use super::wal::thread::{WriteJob, WriterQueue, write_batches};
 use super::wal::writer::WalWriter;
-use super::work::Syncs;
+use super::work::SyncMode;
 use std::collections::VecDeque;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -35,13 +35,13 @@ use std::thread::{self, JoinHandle};
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
-use trunkline_jetstream::file_work::{FileDone, FileWork};
+use trunkline_jetstream::file_work::{FileCompletion, FileRequest};
 use trunkline_log::{DiskSpace, FileError};
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores;
 use trunkline_os::machine::usage::descriptors_max;
 use trunkline_os::work_queue::WorkQueue;
-use trunkline_wal::Write;
+use trunkline_wal::BatchWrite;
 
 /// Minimum number of workers, and so of concurrent fsyncs. Workers also copy, compress and encrypt,
 /// so a larger machine gets one per core.
@@ -62,22 +62,22 @@ const DESCRIPTORS_PER_WAL: u64 = 7;
 #[derive(Clone, Debug)]
 pub struct StoreWorkers {
     threads: Arc<StopOnDrop>,
-    linked: ChainBuilder,
+    chain_builder: ChainBuilder,
 }
 
 /// A completion for a shard.
 #[derive(Debug)]
-pub enum Done {
-    Files(Vec<FileDone>),
-    /// A WAL batch, to be passed to [`WalWriter::end`].
-    Written(Write, Result<(), FileError>),
-    Chore(ChoreDone),
+pub enum Completion {
+    Files(Vec<FileCompletion>),
+    /// A WAL batch, to be passed to [`WalWriter::record_write_end`].
+    Written(BatchWrite, Result<(), FileError>),
+    WalJob(WalJobDone),
 }
 
 #[derive(Debug)]
 pub(super) enum Task {
-    Orders(Job),
-    Chore(ChoreJob),
+    FileOps(FileJob),
+    WalJob(WalJobRequest),
     /// A batch from a shard whose WAL has no thread yet. The worker starts the thread, because one
     /// started by the shard would inherit its CPU pinning.
     Write(ShardId, WriteJob, Arc<WriterQueue>),
@@ -85,52 +85,55 @@ pub(super) enum Task {
 
 /// The queued tasks, by priority.
 #[derive(Debug, Default)]
-struct Jobs {
-    of_wals: VecDeque<Task>,
-    urgent: VecDeque<Task>,
-    patient: VecDeque<Task>,
+struct TaskQueues {
+    wal_tasks: VecDeque<Task>,
+    normal_priority: VecDeque<Task>,
+    low_priority: VecDeque<Task>,
     /// Number of threads currently doing low-priority work.
-    patient_threads: usize,
+    low_priority_threads: usize,
 }
 
-impl Jobs {
+impl TaskQueues {
     fn add(&mut self, task: Task) {
         match &task {
-            Task::Orders(job) if job.can_wait() => self.patient.push_back(task),
-            Task::Orders(_) => self.urgent.push_back(task),
+            Task::FileOps(job) if job.is_low_priority() => self.low_priority.push_back(task),
+            Task::FileOps(_) => self.normal_priority.push_back(task),
             // Hundreds of segment writes arrive at once, so they queue behind the other WAL tasks.
-            Task::Chore(job) if job.is_for_segment() => self.of_wals.push_back(task),
+            Task::WalJob(job) if job.is_for_segment() => self.wal_tasks.push_back(task),
             // These tasks go first. All streams of a shard may be waiting for them, and a WAL has
             // only a few in flight.
-            Task::Chore(_) | Task::Write(..) => self.of_wals.push_front(task),
+            Task::WalJob(_) | Task::Write(..) => self.wal_tasks.push_front(task),
         }
     }
 
     fn take(&mut self) -> Option<Task> {
-        let urgent = self.of_wals.pop_front().or_else(|| self.urgent.pop_front());
-        if urgent.is_none() && self.patient_threads < LOW_PRIORITY_THREADS {
-            let task = self.patient.pop_front()?;
-            self.patient_threads += 1;
+        let next_task = self
+            .wal_tasks
+            .pop_front()
+            .or_else(|| self.normal_priority.pop_front());
+        if next_task.is_none() && self.low_priority_threads < LOW_PRIORITY_THREADS {
+            let task = self.low_priority.pop_front()?;
+            self.low_priority_threads += 1;
             return Some(task);
         }
-        urgent
+        next_task
     }
 }
 
 /// Receives each finished job on the worker's thread. It is a trait object so that the workers'
 /// loops are compiled in this crate, and not at the optimisation level of the caller's crate.
-type OnDone = Arc<dyn Fn(ShardId, Done) + Send + Sync>;
+type OnDone = Arc<dyn Fn(ShardId, Completion) + Send + Sync>;
 
 /// The state shared by the threads.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) disk: Disk,
-    queue: WorkQueue<Jobs>,
-    threads: usize,
+    queue: WorkQueue<TaskQueues>,
+    thread_count: usize,
     /// The device of the store's directory, and so of the WALs.
     device: u64,
     /// The files awaiting an fsync, if there is a `sync_interval`.
-    unsynced: Option<Unsynced>,
+    unsynced: Option<UnsyncedFiles>,
 }
 
 /// Stops the threads when dropped.
@@ -138,7 +141,7 @@ pub(super) struct Shared {
 struct StopOnDrop {
     shared: Arc<Shared>,
     /// The thread that fsyncs segments periodically, if there is a `sync_interval`.
-    flusher: Option<JoinHandle<()>>,
+    sync_thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for StopOnDrop {
@@ -151,16 +154,16 @@ impl Drop for StopOnDrop {
         if let Some(unsynced) = &shared.unsynced {
             unsynced.close();
         }
-        if let Some(flusher) = self.flusher.take() {
-            let _ = flusher.join();
+        if let Some(sync_thread) = self.sync_thread.take() {
+            let _ = sync_thread.join();
         }
-        let Ok(mut left) = WalDirectory::list(disk.store.path()) else {
+        let Ok(mut wal_directory) = WalDirectory::list(disk.store.path()) else {
             return;
         };
-        if left.files.is_empty() {
-            let _ = left.remove();
+        if wal_directory.files.is_empty() {
+            let _ = wal_directory.remove();
         } else if !disk.store.is_replicated() {
-            let path = left.path.display();
+            let path = wal_directory.path.display();
             let text = format!(
                 "Store: the write-ahead log {path} is kept, because the next start needs it"
             );
@@ -170,7 +173,7 @@ impl Drop for StopOnDrop {
 }
 
 impl StoreWorkers {
-    /// Starts the workers. They inherit the caller's CPU affinity, call `done` on their own
+    /// Starts the workers. They inherit the caller's CPU affinity, call `on_done` on their own
     /// threads, and keep `space` up to date.
     ///
     /// # Errors
@@ -180,59 +183,69 @@ impl StoreWorkers {
         sync_interval: SyncInterval,
         space: Arc<DiskSpace>,
         logger: &Logger,
-        done: OnDone,
+        on_done: OnDone,
     ) -> io::Result<StoreWorkers> {
         // By default, a write beyond the process's file size limit kills the server. With any
         // handler installed, the write just fails.
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
-        let figures = Arc::new(StoreStats::default());
+        let stats = Arc::new(StoreStats::default());
         let shared = Arc::new(Shared {
             disk: Disk {
                 store: Arc::clone(store),
                 reserve: Reserve::new(
                     store,
                     Arc::clone(&space),
-                    Arc::clone(&figures),
+                    Arc::clone(&stats),
                     logger.clone(),
                 ),
                 space,
-                figures,
+                stats,
                 logger: logger.clone(),
                 has_wal_directory: false.into(),
             },
             queue: WorkQueue::default(),
-            threads: cores::usable_at_once().clamp(THREADS_MIN, THREADS_MAX),
+            thread_count: cores::usable_count().clamp(THREADS_MIN, THREADS_MAX),
             device: store.path().metadata()?.dev(),
             unsynced: (sync_interval != SyncInterval::Always)
-                .then(|| Unsynced::new(descriptors_max() / 16)),
+                .then(|| UnsyncedFiles::new(descriptors_max() / 16)),
         });
         shared.spawn("store-space", |shared| shared.disk.reserve.watch())?;
-        let flusher = match sync_interval {
+        let sync_thread = match sync_interval {
             SyncInterval::Always => None,
             SyncInterval::Every(interval) => Some(shared.spawn("store-sync", move |shared| {
-                let unsynced = shared.unsynced.as_ref().expect("`unsynced` is set whenever there is a sync interval");
+                let unsynced = shared
+                    .unsynced
+                    .as_ref()
+                    .expect("`unsynced` is set whenever there is a sync interval");
                 unsynced.sync_every(interval, &shared.disk.logger);
             })?),
         };
-        for index in 0..shared.threads {
-            let done = Arc::clone(&done);
-            shared.spawn(&format!("store-{index}"), move |shared| shared.work(&done))?;
+        for index in 0..shared.thread_count {
+            let on_done = Arc::clone(&on_done);
+            shared.spawn(&format!("store-{index}"), move |shared| {
+                shared.run_worker(&on_done)
+            })?;
         }
         Ok(StoreWorkers {
-            threads: Arc::new(StopOnDrop { shared, flusher }),
-            linked: ChainBuilder::default(),
+            threads: Arc::new(StopOnDrop {
+                shared,
+                sync_thread,
+            }),
+            chain_builder: ChainBuilder::default(),
         })
     }
 
-    pub fn figures(&self) -> &Arc<StoreStats> {
-        &self.threads.shared.disk.figures
+    pub fn stats(&self) -> &Arc<StoreStats> {
+        &self.threads.shared.disk.stats
     }
 
     /// The number of file descriptors to reserve for the store, given the number of shards.
     pub fn descriptors(&self, shards: u64) -> u64 {
         let shared = &self.threads.shared;
-        let held = shared.unsynced.as_ref().map_or(0, |it| it.files_max);
-        shared.threads as u64 * DESCRIPTORS_PER_THREAD + shards * DESCRIPTORS_PER_WAL + held
+        let unsynced_files = shared.unsynced.as_ref().map_or(0, |it| it.files_max);
+        shared.thread_count as u64 * DESCRIPTORS_PER_THREAD
+            + shards * DESCRIPTORS_PER_WAL
+            + unsynced_files
     }
 
     /// Creates the disk interface for a shard's WAL.
@@ -242,18 +255,14 @@ impl StoreWorkers {
 
     /// Queues a file operation from a shard. A linked chain starts once its last operation has been
     /// submitted.
-    pub fn submit(&mut self, shard: ShardId, work: FileWork) {
-        let FileWork {
-            session,
-            log,
-            order,
-        } = work;
-        if let Some(orders) = self.linked.add(order) {
-            self.threads.shared.add(Job {
+    pub fn submit(&mut self, shard: ShardId, request: FileRequest) {
+        let FileRequest { session, log, op } = request;
+        if let Some(requests) = self.chain_builder.add(op) {
+            self.threads.shared.submit_file_job(FileJob {
                 shard,
                 session,
                 log,
-                orders,
+                requests,
             });
         }
     }
@@ -270,12 +279,12 @@ impl Shared {
         thread.spawn(move || run(&shared))
     }
 
-    fn add(&self, job: Job) {
-        if let (Kind::CommitBatch, bytes) = job.size() {
-            self.disk.figures.waits(bytes);
+    fn submit_file_job(&self, job: FileJob) {
+        if let (JobKind::CommitBatch, bytes) = job.classify() {
+            self.disk.stats.record_queued(bytes);
             self.disk.space.begin_commit_batch();
         }
-        self.submit_task(Task::Orders(job));
+        self.submit_task(Task::FileOps(job));
     }
 
     pub(super) fn submit_task(&self, task: Task) {
@@ -283,39 +292,45 @@ impl Shared {
         self.queue.wake_one();
     }
 
-    fn syncs(&self) -> Syncs<'_> {
+    fn sync_mode(&self) -> SyncMode<'_> {
         // When space is low, bypass the WAL, because startup might be unable to replay data that
         // only the WAL has.
-        let of_wal = (self.disk.space.room() >= LOW_BYTES).then_some(self.device);
-        (self.unsynced.as_ref()).map_or(Syncs::AtOnce { of_wal }, Syncs::Later)
+        let wal_device = (self.disk.space.available() >= LOW_BYTES).then_some(self.device);
+        (self.unsynced.as_ref()).map_or(SyncMode::Immediate { wal_device }, SyncMode::Deferred)
     }
 
     /// A worker's main loop.
-    fn work(self: &Arc<Shared>, done: &OnDone) {
-        while let Some(task) = self.queue.next(Jobs::take) {
+    fn run_worker(self: &Arc<Shared>, on_done: &OnDone) {
+        while let Some(task) = self.queue.next(TaskQueues::take) {
             match task {
-                Task::Orders(job) => {
+                Task::FileOps(job) => {
                     let shard = job.shard;
-                    let can_wait = job.can_wait();
-                    job.perform(&self.disk, self.syncs(), |it| done(shard, Done::Files(it)));
-                    if can_wait {
+                    let is_low_priority = job.is_low_priority();
+                    job.perform(&self.disk, self.sync_mode(), |it| {
+                        on_done(shard, Completion::Files(it))
+                    });
+                    if is_low_priority {
                         // This thread polls for more work next, so no other needs waking.
-                        self.queue.lock().work.patient_threads -= 1;
+                        self.queue.lock().work.low_priority_threads -= 1;
                     }
                 }
-                Task::Chore(job) => done(job.shard, Done::Chore(job.perform(&self.disk))),
-                Task::Write(shard, job, handover) => {
+                Task::WalJob(job) => {
+                    on_done(job.shard, Completion::WalJob(job.perform(&self.disk)))
+                }
+                Task::Write(shard, job, writer_queue) => {
                     // Do not start a thread for the first batch, because the shard may write all
                     // later batches through its io_uring.
-                    if !job.is_first {
-                        let done = Arc::clone(done);
-                        let own = Arc::clone(&handover);
+                    if !job.is_first_batch {
+                        let on_done = Arc::clone(on_done);
+                        let thread_queue = Arc::clone(&writer_queue);
                         let thread = self.spawn(&format!("store-wal-{shard}"), move |shared| {
-                            write_batches(&shared.disk, &own, |result| done(shard, result));
+                            write_batches(&shared.disk, &thread_queue, |result| {
+                                on_done(shard, result)
+                            });
                         });
-                        handover.lock().work.is_running = thread.is_ok();
+                        writer_queue.lock().work.is_running = thread.is_ok();
                     }
-                    done(shard, job.perform(&self.disk));
+                    on_done(shard, job.perform(&self.disk));
                 }
             }
         }
@@ -339,14 +354,14 @@ mod tests {
 
     const SESSION: ConnectionId = ConnectionId {
         slot: Slot(3),
-        reuse: 0,
+        generation: 0,
     };
 
     struct Stage {
         store: Arc<StoreDirectory>,
         workers: StoreWorkers,
         logger: Logger,
-        done: Receiver<Vec<FileDone>>,
+        on_done: Receiver<Vec<FileCompletion>>,
     }
 
     impl Stage {
@@ -364,10 +379,10 @@ mod tests {
         fn with(store: StoreDirectory, sync_interval: SyncInterval) -> Stage {
             let store = Arc::new(store);
             let logger = Logger::start(&Options::default()).expect("a log");
-            let (sender, done) = channel();
+            let (sender, on_done) = channel();
             let report = move |shard, results| {
                 assert_eq!(shard, ShardId(1));
-                if let Done::Files(results) = results {
+                if let Completion::Files(results) = results {
                     let _ = sender.send(results);
                 }
             };
@@ -383,7 +398,7 @@ mod tests {
                 store,
                 workers,
                 logger,
-                done,
+                on_done,
             }
         }
 
@@ -392,35 +407,31 @@ mod tests {
             log.flush();
             let mut awaited = 0;
             loop {
-                let mut orders = Vec::new();
-                log.take_orders(&mut orders);
-                awaited += orders.len();
-                self.submit(orders);
+                let mut requests = Vec::new();
+                log.take_requests(&mut requests);
+                awaited += requests.len();
+                self.submit(requests);
                 // Drain every result, or a leftover would reach the next log.
                 if awaited == 0 {
                     return assert_eq!(log.durable(), log.end());
                 }
-                for done in self.done.recv().expect("a result") {
+                for on_done in self.on_done.recv().expect("a result") {
                     awaited -= 1;
                     assert_eq!(
-                        (done.session, done.log),
+                        (on_done.session, on_done.log),
                         (SESSION, LogId::Stream(StreamId(7)))
                     );
-                    log.completed(done.ticket, done.result);
+                    log.handle_completion(on_done.ticket, on_done.result);
                 }
             }
         }
 
-        fn submit(&mut self, orders: Vec<FileOp>) {
-            for order in orders {
+        fn submit(&mut self, requests: Vec<FileOp>) {
+            for op in requests {
                 let session = SESSION;
                 let log = LogId::Stream(StreamId(7));
-                let work = FileWork {
-                    session,
-                    log,
-                    order,
-                };
-                self.workers.submit(ShardId(1), work);
+                let request = FileRequest { session, log, op };
+                self.workers.submit(ShardId(1), request);
             }
         }
     }
@@ -471,7 +482,7 @@ mod tests {
         log.delete();
         stage.settle(log);
         let (logs, _) = recover(&stage.store, 1, &stage.logger).expect("it can be read");
-        assert!(logs.is_empty() && !stage.store.of(&directory()).exists());
+        assert!(logs.is_empty() && !stage.store.stream_path(&directory()).exists());
     }
 
     #[test]
@@ -481,7 +492,10 @@ mod tests {
         let mut stage = Stage::new(&scratch, interval);
         let mut log = Log::in_files(directory(), 1, 1);
         let shared = Arc::clone(&stage.workers.threads.shared);
-        let unsynced = shared.unsynced.as_ref().expect("`unsynced` is set whenever there is a sync interval");
+        let unsynced = shared
+            .unsynced
+            .as_ref()
+            .expect("`unsynced` is set whenever there is a sync interval");
         // The commit batch that creates the stream is synced immediately.
         for waiting in [0, 1] {
             append(&mut log, 10);
@@ -499,17 +513,17 @@ mod tests {
         let mut log = Log::in_files(directory(), 1, 1);
         append(&mut log, 1);
         stage.settle(&mut log);
-        let stream = stage.store.of(&directory());
+        let stream = stage.store.stream_path(&directory());
         std::fs::remove_dir_all(&stream).expect("the stream's directory");
         append(&mut log, 1);
-        let mut orders = Vec::new();
+        let mut requests = Vec::new();
         log.flush();
-        log.take_orders(&mut orders);
-        let count = orders.len();
-        stage.submit(orders);
-        let done = stage.done.recv().expect("results");
-        let failed = done.iter().filter(|done| done.result.is_err());
-        assert_eq!((done.len(), failed.count()), (count, count));
+        log.take_requests(&mut requests);
+        let count = requests.len();
+        stage.submit(requests);
+        let on_done = stage.on_done.recv().expect("results");
+        let failed = on_done.iter().filter(|on_done| on_done.result.is_err());
+        assert_eq!((on_done.len(), failed.count()), (count, count));
     }
 
     #[test]
@@ -533,10 +547,10 @@ mod tests {
         assert_eq!(Vec::from_iter(replay.lost), [1]);
         let unmounted = stage.store.path().join("A");
         std::os::unix::fs::symlink("missing", &unmounted).expect("a link");
-        let refused = recover(&stage.store, 1, &stage.logger).unwrap_err();
+        let rejected = recover(&stage.store, 1, &stage.logger).unwrap_err();
         assert!(
-            refused.contains("needs the directories of all accounts"),
-            "{refused}"
+            rejected.contains("needs the directories of all accounts"),
+            "{rejected}"
         );
     }
 
@@ -544,7 +558,7 @@ mod tests {
     fn a_directory_that_is_made_again_has_no_old_bytes() {
         let scratch = Scratch::new("again");
         let mut stage = Stage::in_cluster(&scratch);
-        let path = stage.store.of(&directory());
+        let path = stage.store.stream_path(&directory());
         let fill = |stage: &mut Stage, seed, commits| {
             let mut log = Log::in_files(directory(), 1, seed);
             log.put_state(b".", br#"{"config":{"name":"ORDERS"}}"#);

@@ -8,7 +8,7 @@
 use super::buckets::Key;
 use super::message::{self, Content, ProtocolWord};
 use super::reader::ReadSpec;
-use super::response::{Failure, JSON, Response, empty, set, whole};
+use super::response::{Failure, JSON, Response, empty, set_header, with_bytes};
 use super::session::{ReplyOptions, Session};
 use super::{HttpClient, events, keys, refusals, replay};
 use hyper::body::Incoming;
@@ -21,13 +21,13 @@ use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
 use trunkline_configuration::config::websocket::Origin;
 
-const DESCRIPTION: &str = include_str!("openapi.json");
-const TIMEOUT: Duration = Duration::from_secs(5);
+const OPENAPI_SPEC: &str = include_str!("openapi.json");
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
 /// The operation that a request maps to.
 enum Route {
-    Description,
+    OpenApi,
     Subscribe(ProtocolWord, Option<ProtocolWord>),
     Replay(ReadSpec),
     Keys(ReadSpec),
@@ -41,57 +41,62 @@ enum Call {
     Key(Key),
 }
 
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     request: Request<()>,
     body: &mut Incoming,
     client: &HttpClient,
 ) -> Response {
     let (head, ()) = request.into_parts();
-    let origin = text(&head, header::ORIGIN);
-    let allowed = client
+    let origin = header_text(&head, header::ORIGIN);
+    let allowed_origins = client
         .policy
-        .gateway
+        .http_gateway
         .as_ref()
-        .map_or(&[][..], |own| &own.allowed_origins);
-    if origin
-        .is_some_and(|origin| !Origin::parse(origin).is_ok_and(|origin| allowed.contains(&origin)))
-    {
+        .map_or(&[][..], |gateway| &gateway.allowed_origins);
+    if origin.is_some_and(|origin| {
+        !Origin::parse(origin).is_ok_and(|origin| allowed_origins.contains(&origin))
+    }) {
         let failure = Failure::new(StatusCode::FORBIDDEN, "origin not allowed");
-        return client.failures.refuse(failure);
+        return client.failures.reject(failure);
     }
     let mut response = if origin.is_some() && head.method == Method::OPTIONS {
         preflight(&head)
     } else {
         perform(&head, body, client)
             .await
-            .unwrap_or_else(|failure| client.failures.refuse(failure))
+            .unwrap_or_else(|failure| client.failures.reject(failure))
     };
     if let Some(origin) = origin {
         let names: Vec<&str> = response.headers().keys().map(HeaderName::as_str).collect();
         let names = names.join(", ");
-        set(&mut response, header::ACCESS_CONTROL_EXPOSE_HEADERS, &names);
-        set(&mut response, header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        set(
+        set_header(&mut response, header::ACCESS_CONTROL_EXPOSE_HEADERS, &names);
+        set_header(&mut response, header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        set_header(
             &mut response,
             header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
             "true",
         );
     }
-    set(&mut response, header::CACHE_CONTROL, "no-store");
-    set(&mut response, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+    set_header(&mut response, header::CACHE_CONTROL, "no-store");
+    set_header(&mut response, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
     response
 }
 
 fn preflight(head: &Parts) -> Response {
     let mut response = empty(StatusCode::NO_CONTENT);
-    let wanted = text(head, header::ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or_default();
-    set(&mut response, header::ACCESS_CONTROL_ALLOW_HEADERS, wanted);
-    set(
+    let requested_headers =
+        header_text(head, header::ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or_default();
+    set_header(
+        &mut response,
+        header::ACCESS_CONTROL_ALLOW_HEADERS,
+        requested_headers,
+    );
+    set_header(
         &mut response,
         header::ACCESS_CONTROL_ALLOW_METHODS,
         "GET, POST, PUT, DELETE",
     );
-    set(&mut response, header::ACCESS_CONTROL_MAX_AGE, "600");
+    set_header(&mut response, header::ACCESS_CONTROL_MAX_AGE, "600");
     response
 }
 
@@ -102,8 +107,8 @@ async fn perform(
 ) -> Result<Response, Failure> {
     // A page of another site can embed a URL without sending an `Origin`, and could thereby consume
     // a queue's messages.
-    let mode = text(head, HeaderName::from_static("sec-fetch-site"));
-    if matches!(mode, Some("cross-site" | "same-site"))
+    let fetch_site = header_text(head, HeaderName::from_static("sec-fetch-site"));
+    if matches!(fetch_site, Some("cross-site" | "same-site"))
         && !head.headers.contains_key(header::ORIGIN)
     {
         return Err(Failure::new(
@@ -112,7 +117,7 @@ async fn perform(
         ));
     }
     match route(head)? {
-        Route::Description => Ok(whole(StatusCode::OK, JSON, DESCRIPTION)),
+        Route::OpenApi => Ok(with_bytes(StatusCode::OK, JSON, OPENAPI_SPEC)),
         Route::Subscribe(pattern, queue) => {
             events::subscribe(
                 client.session(&head.headers).await?,
@@ -121,21 +126,21 @@ async fn perform(
             )
             .await
         }
-        Route::Replay(reading) => {
-            replay::replay(head, client.session(&head.headers).await?, reading).await
+        Route::Replay(spec) => {
+            replay::replay(head, client.session(&head.headers).await?, spec).await
         }
-        Route::Keys(reading) => keys::list(client.session(&head.headers).await?, reading).await,
+        Route::Keys(spec) => keys::list(client.session(&head.headers).await?, spec).await,
         Route::Call(call) => {
             let mut session = client.session(&head.headers).await?;
-            let response = call.perform(head, body, &mut session).await;
-            client.pool.keep(&head.headers, session);
+            let response = call.execute(head, body, &mut session).await;
+            client.pool.put(&head.headers, session);
             response
         }
     }
 }
 
 impl Call {
-    async fn perform(
+    async fn execute(
         self,
         head: &Parts,
         body: &mut Incoming,
@@ -155,9 +160,9 @@ impl Call {
                 refusals::check_status(&reply)?;
                 let status = match message::header(&reply, "Nats-Service-Error") {
                     Some(_) => StatusCode::BAD_GATEWAY,
-                    None => refusals::status_of_ack(&reply.body).unwrap_or(StatusCode::OK),
+                    None => refusals::ack_status(&reply.body).unwrap_or(StatusCode::OK),
                 };
-                Ok(message::shown(status, reply))
+                Ok(message::to_response(status, reply))
             }
             Call::Key(key) => key.perform(head, content, session).await,
         }
@@ -167,49 +172,51 @@ impl Call {
 fn route(head: &Parts) -> Result<Route, Failure> {
     let path = head.uri.path().strip_prefix("/v1/").unwrap_or_default();
     let (kind, rest) = path.split_once('/').unwrap_or((path, ""));
-    let only = |methods: &str| {
+    let require_method = |methods: &str| {
         if methods.split(", ").any(|method| head.method == method) {
             Ok(())
         } else {
             Err(
                 Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("use {methods}"))
-                    .with(header::ALLOW, methods),
+                    .with_header(header::ALLOW, methods),
             )
         }
     };
     Ok(match kind {
         "openapi.json" => {
-            only("GET")?;
-            Route::Description
+            require_method("GET")?;
+            Route::OpenApi
         }
         "publish" => {
-            only("POST")?;
+            require_method("POST")?;
             // Rejects any query parameter.
-            let [] = arguments(head, [])?;
-            Route::Call(Call::Publish(ProtocolWord::literal(&decoded(rest)?)?))
+            let [] = query_params(head, [])?;
+            Route::Call(Call::Publish(ProtocolWord::literal(&percent_decode(
+                rest,
+            )?)?))
         }
         "request" => {
-            only("POST")?;
+            require_method("POST")?;
             Route::Call(Call::Request(
-                ProtocolWord::literal(&decoded(rest)?)?,
+                ProtocolWord::literal(&percent_decode(rest)?)?,
                 reply_options(head)?,
             ))
         }
         "subscribe" => {
-            only("GET")?;
-            let [queue] = arguments(head, ["queue"])?;
+            require_method("GET")?;
+            let [queue] = query_params(head, ["queue"])?;
             Route::Subscribe(
-                ProtocolWord::pattern(&decoded(rest)?)?,
+                ProtocolWord::pattern(&percent_decode(rest)?)?,
                 queue.as_deref().map(ProtocolWord::literal).transpose()?,
             )
         }
         "replay" => {
-            only("GET")?;
+            require_method("GET")?;
             let [from, filter, timeout, prefix] =
-                arguments(head, ["from", "filter", "timeout", "inbox_prefix"])?;
-            let stream = decoded(rest)?;
-            let options = options_of(timeout, prefix)?;
-            Route::Replay(replay::reading(
+                query_params(head, ["from", "filter", "timeout", "inbox_prefix"])?;
+            let stream = percent_decode(rest)?;
+            let options = parse_options(timeout, prefix)?;
+            Route::Replay(replay::read_spec(
                 head,
                 &stream,
                 from.as_deref(),
@@ -218,17 +225,22 @@ fn route(head: &Parts) -> Result<Route, Failure> {
             )?)
         }
         "kv" if !rest.contains('/') => {
-            only("GET")?;
-            let [filter, timeout, prefix] = arguments(head, ["filter", "timeout", "inbox_prefix"])?;
-            let options = options_of(timeout, prefix)?;
-            Route::Keys(keys::reading(&decoded(rest)?, filter.as_deref(), options)?)
+            require_method("GET")?;
+            let [filter, timeout, prefix] =
+                query_params(head, ["filter", "timeout", "inbox_prefix"])?;
+            let options = parse_options(timeout, prefix)?;
+            Route::Keys(keys::read_spec(
+                &percent_decode(rest)?,
+                filter.as_deref(),
+                options,
+            )?)
         }
         "kv" => {
-            only("GET, PUT, DELETE")?;
+            require_method("GET, PUT, DELETE")?;
             let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
             Route::Call(Call::Key(Key::new(
-                &decoded(bucket)?,
-                &decoded(key)?,
+                &percent_decode(bucket)?,
+                &percent_decode(key)?,
                 reply_options(head)?,
             )?))
         }
@@ -242,34 +254,37 @@ fn route(head: &Parts) -> Result<Route, Failure> {
 }
 
 fn reply_options(head: &Parts) -> Result<ReplyOptions, Failure> {
-    let [timeout, prefix] = arguments(head, ["timeout", "inbox_prefix"])?;
-    options_of(timeout, prefix)
+    let [timeout, prefix] = query_params(head, ["timeout", "inbox_prefix"])?;
+    parse_options(timeout, prefix)
 }
 
-fn options_of(
+fn parse_options(
     timeout: Option<Cow<'_, str>>,
     prefix: Option<Cow<'_, str>>,
 ) -> Result<ReplyOptions, Failure> {
-    let timeout = timeout.map_or(Some(TIMEOUT), |text| parse_duration(&text));
+    let timeout = timeout.map_or(Some(DEFAULT_TIMEOUT), |header_text| {
+        parse_duration(&header_text)
+    });
     let timeout = timeout.filter(|timeout| !timeout.is_zero() && *timeout <= TIMEOUT_MAX);
     Ok(ReplyOptions {
-        timeout: timeout
-            .ok_or_else(|| Failure::bad("timeout must be a duration such as 2s, and at most 5m"))?,
+        timeout: timeout.ok_or_else(|| {
+            Failure::bad_request("timeout must be a duration such as 2s, and at most 5m")
+        })?,
         inbox_prefix: ProtocolWord::literal(prefix.as_deref().unwrap_or("_INBOX"))?,
     })
 }
 
 /// Extracts the query parameters with the given names. Any other parameter is an error, so that a
 /// typo is not silently ignored.
-fn arguments<'a, const N: usize>(
+fn query_params<'a, const N: usize>(
     head: &'a Parts,
     names: [&str; N],
 ) -> Result<[Option<Cow<'a, str>>; N], Failure> {
     let mut values = [const { None }; N];
     for (name, value) in form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()) {
-        let place = names.iter().position(|known| *known == name);
-        if place.is_none_or(|place| values[place].replace(value).is_some()) {
-            return Err(Failure::bad(format!(
+        let index = names.iter().position(|expected| *expected == name);
+        if index.is_none_or(|index| values[index].replace(value).is_some()) {
+            return Err(Failure::bad_request(format!(
                 "unknown or repeated argument {name:?}"
             )));
         }
@@ -277,14 +292,14 @@ fn arguments<'a, const N: usize>(
     Ok(values)
 }
 
-fn decoded(text: &str) -> Result<Cow<'_, str>, Failure> {
-    percent_decode_str(text)
+fn percent_decode(header_text: &str) -> Result<Cow<'_, str>, Failure> {
+    percent_decode_str(header_text)
         .decode_utf8()
-        .map_err(|_| Failure::bad("the path is not UTF-8"))
+        .map_err(|_| Failure::bad_request("the path is not UTF-8"))
 }
 
 /// The value of a header. A non-ASCII value is returned as an empty string.
-pub(super) fn text(head: &Parts, name: HeaderName) -> Option<&str> {
+pub(super) fn header_text(head: &Parts, name: HeaderName) -> Option<&str> {
     head.headers
         .get(name)
         .map(|value| value.to_str().unwrap_or_default())

@@ -3,10 +3,10 @@
 //! The gateway uses the same subjects and headers as the client libraries (ADR-8), so the same
 //! permissions apply.
 
-use super::api::text;
+use super::api::header_text;
 use super::message::{self, Content, ProtocolWord, has_status};
 use super::refusals;
-use super::response::{Failure, JSON, Response, set, whole};
+use super::response::{Failure, JSON, Response, set_header, with_bytes};
 use super::session::{ReplyOptions, Session};
 use data_encoding::BASE64;
 use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
@@ -50,10 +50,10 @@ impl Key {
         session: &mut Session,
     ) -> Result<Response, Failure> {
         if head.method == Method::GET {
-            let entry = self.last(session).await?;
+            let entry = self.last_entry(session).await?;
             return if entry.has_value() {
-                Ok(tagged(
-                    message::shown(StatusCode::OK, entry.message),
+                Ok(with_etag(
+                    message::to_response(StatusCode::OK, entry.message),
                     entry.revision,
                 ))
             } else {
@@ -64,18 +64,18 @@ impl Key {
             content.payload.clear();
             content.set("KV-Operation", "DEL");
         }
-        if let Some(revision) = self.expected(head, session).await? {
+        if let Some(revision) = self.expected_revision(head, session).await? {
             content.set("Nats-Expected-Last-Subject-Sequence", &revision.to_string());
         }
-        let ack = answer(
+        let ack = parse_response(
             session
                 .request(&self.subject, &content, &self.options)
                 .await?,
             "bucket",
         )?;
         let revision = ack["seq"].as_u64().ok_or_else(invalid_jetstream_reply)?;
-        Ok(tagged(
-            whole(
+        Ok(with_etag(
+            with_bytes(
                 StatusCode::OK,
                 JSON,
                 format!("{}\n", json!({"revision": revision})),
@@ -86,10 +86,20 @@ impl Key {
 
     /// Translates `If-Match` or `If-None-Match` into the revision that the key must have when the
     /// stream applies the change.
-    async fn expected(&self, head: &Parts, session: &mut Session) -> Result<Option<u64>, Failure> {
-        let invalid =
-            || Failure::bad("expected either If-Match with a revision or *, or If-None-Match: *");
-        let must_exist = match (text(head, IF_MATCH), text(head, IF_NONE_MATCH)) {
+    async fn expected_revision(
+        &self,
+        head: &Parts,
+        session: &mut Session,
+    ) -> Result<Option<u64>, Failure> {
+        let invalid = || {
+            Failure::bad_request(
+                "expected either If-Match with a revision or *, or If-None-Match: *",
+            )
+        };
+        let must_exist = match (
+            header_text(head, IF_MATCH),
+            header_text(head, IF_NONE_MATCH),
+        ) {
             (None, None) => return Ok(None),
             (Some("*"), None) => true,
             (None, Some("*")) => false,
@@ -102,7 +112,7 @@ impl Key {
             }
             _ => return Err(invalid()),
         };
-        let entry = self.last(session).await?;
+        let entry = self.last_entry(session).await?;
         match (entry.has_value(), must_exist) {
             (true, false) => Err(Failure::new(
                 StatusCode::PRECONDITION_FAILED,
@@ -114,21 +124,21 @@ impl Key {
         }
     }
 
-    async fn last(&self, session: &mut Session) -> Result<Entry, Failure> {
-        let direct = ProtocolWord::literal(&format!(
+    async fn last_entry(&self, session: &mut Session) -> Result<Entry, Failure> {
+        let direct_get_subject = ProtocolWord::literal(&format!(
             "$JS.API.DIRECT.GET.{}.{}",
             self.stream,
             self.subject.as_str()
         ))?;
         match session
-            .request(&direct, &Content::default(), &self.options)
+            .request(&direct_get_subject, &Content::default(), &self.options)
             .await?
         {
             Some(message) if has_status(&message, "404") => Ok(Entry::default()),
             Some(message) if has_status(&message, "429") || has_status(&message, "500") => {
                 Err(Failure::new(
                     StatusCode::SERVICE_UNAVAILABLE,
-                    refusals::description_of(&message),
+                    refusals::status_description(&message),
                 ))
             }
             Some(message) => {
@@ -143,15 +153,15 @@ impl Key {
                 })
             }
             // No responders: the stream may not allow direct gets.
-            None => self.last_without_direct(session).await,
+            None => self.last_entry_via_api(session).await,
         }
     }
 
-    async fn last_without_direct(&self, session: &mut Session) -> Result<Entry, Failure> {
+    async fn last_entry_via_api(&self, session: &mut Session) -> Result<Entry, Failure> {
         let subject = ProtocolWord::literal(&format!("$JS.API.STREAM.MSG.GET.{}", self.stream))?;
-        let request = Content::of(&json!({"last_by_subj": self.subject.as_str()}));
+        let request = Content::from_json(&json!({"last_by_subj": self.subject.as_str()}));
         let reply = session.request(&subject, &request, &self.options).await?;
-        let stored = &answer(reply, "bucket")?["message"];
+        let stored = &parse_response(reply, "bucket")?["message"];
         let bytes = |name| {
             BASE64
                 .decode(stored[name].as_str().unwrap_or_default().as_bytes())
@@ -182,34 +192,39 @@ pub(super) fn is_deletion(message: &ReceivedMessage) -> bool {
 }
 
 pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
-    let has_only = |text: &str, signs: &str| {
+    let is_valid = |text: &str, extra_chars: &str| {
         text.chars()
-            .all(|one| one.is_ascii_alphanumeric() || signs.contains(one))
+            .all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
     };
-    if has_only(bucket, "-_") && has_only(key, "-_/=.") {
+    if is_valid(bucket, "-_") && is_valid(key, "-_/=.") {
         Ok(())
     } else {
-        Err(Failure::bad(
+        Err(Failure::bad_request(
             "a bucket name may contain letters, digits, - and _; a key may also contain /, = and \
              dots",
         ))
     }
 }
 
-/// Parses a JetStream response. `what` is "bucket" or "stream", for error messages. A missing
+/// Parses a JetStream response. `resource` is "bucket" or "stream", for error messages. A missing
 /// message is not an error.
-pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value, Failure> {
-    let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {what}"));
-    let answer: Value = serde_json::from_slice(&reply.ok_or_else(missing)?.body)
+pub(super) fn parse_response(
+    reply: Option<ReceivedMessage>,
+    resource: &str,
+) -> Result<Value, Failure> {
+    let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {resource}"));
+    let response: Value = serde_json::from_slice(&reply.ok_or_else(missing)?.body)
         .map_err(|_| invalid_jetstream_reply())?;
-    let status = match answer["error"]["err_code"].as_u64() {
-        None | Some(NO_MESSAGE) => return Ok(answer),
+    let status = match response["error"]["err_code"].as_u64() {
+        None | Some(NO_MESSAGE) => return Ok(response),
         Some(NO_STREAM) => return Err(missing()),
-        Some(_) => refusals::status_of(&answer["error"]),
+        Some(_) => refusals::error_status(&response["error"]),
     };
     Err(Failure::new(
         status,
-        answer["error"]["description"].as_str().unwrap_or_default(),
+        response["error"]["description"]
+            .as_str()
+            .unwrap_or_default(),
     ))
 }
 
@@ -220,7 +235,7 @@ pub(super) fn invalid_jetstream_reply() -> Failure {
     )
 }
 
-fn tagged(mut response: Response, revision: u64) -> Response {
-    set(&mut response, ETAG, &format!("\"{revision}\""));
+fn with_etag(mut response: Response, revision: u64) -> Response {
+    set_header(&mut response, ETAG, &format!("\"{revision}\""));
     response
 }

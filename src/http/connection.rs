@@ -23,31 +23,35 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
-use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
+use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT};
 use trunkline_net::tasks::LocalExecutor;
-use trunkline_protocols::wire::handshake::Refusal;
+use trunkline_protocols::wire::handshake::Rejection;
 use trunkline_protocols::wire::tls::{HTTP2, handshake};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
 /// Maximum number of ClientHello bytes to peek at.
 const HELLO_BYTES_MAX: usize = 16 * 1024;
 /// How long a connection may go without a complete request.
-const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of concurrent requests and WebSockets on an HTTP/2 connection. `STREAM_BYTES`
-/// limits the bytes buffered for each.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent requests and WebSockets on an HTTP/2 connection.
+/// `STREAM_BUFFER_BYTES` limits the bytes buffered for each.
 const STREAMS_MAX: u32 = 100;
-const STREAM_BYTES: u16 = u16::MAX;
+const STREAM_BUFFER_BYTES: u16 = u16::MAX;
 
 /// Serves the connection until the client closes it or a limit is hit.
 pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
-    let limit = client.policy.websocket.as_ref().map(|own| own.timeout());
+    let limit = client
+        .policy
+        .websocket
+        .as_ref()
+        .map(|config| config.timeout());
     let failures = client.failures.clone();
-    let served = or(
+    let result = or(
         try_serve(stream, client, permit),
         first_request_timeout(limit, permit),
     )
     .await;
-    if served.is_err() {
+    if result.is_err() {
         // Count this as expected: browsers leave connections idle, and probes use other protocols.
         let text = "an HTTP connection is broken, idle, or has sent no valid request";
         failures.count_close("http_connection", text, true);
@@ -60,10 +64,10 @@ async fn first_request_timeout(
     permit: &ConnectionPermit,
 ) -> io::Result<()> {
     if let Some(limit) = limit {
-        let before = permit.idle_period();
+        let idle_period = permit.idle_period();
         sleep(limit).await;
         // A request would have ended the idle period.
-        if permit.idle_period() == before {
+        if permit.idle_period() == idle_period {
             return Err(io::ErrorKind::TimedOut.into());
         }
     }
@@ -78,27 +82,27 @@ async fn try_serve(
     stream.set_nodelay(true)?;
     let is_websocket_port = client.policy.websocket.is_some() && client.policy.console.is_none();
     if is_websocket_port && !wants_http2(&stream).await? {
-        client.hand_over(stream.into_std()?.into(), None).await;
+        client.send_to_shard(stream.into_std()?.into(), None).await;
         return Ok(());
     }
     let mut stream = TimeoutStream::new(stream);
-    stream.set_write_timeout(Some(STUCK_MAX));
+    stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT));
     let stream = Box::pin(stream);
     let Some(tls) = client.policy.tls.clone() else {
         return serve_http(stream, false, client, permit).await;
     };
-    if !tls.allow(client.server.clock.now()) {
-        client.failures.count(Refusal::Throttled.failure());
+    if !tls.admit_handshake(client.server.clock.now()) {
+        client.failures.count(Rejection::Throttled.failure());
         return Ok(());
     }
-    let (config, explain) = tls.for_http().map_err(io::Error::other)?;
+    let (config, explain_error) = tls.for_http().map_err(io::Error::other)?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let Ok(accepted) = timeout(tls.timeout(), acceptor.accept(stream)).await else {
-        client.failures.count(Refusal::TlsTimeout.failure());
+        client.failures.count(Rejection::TlsTimeout.failure());
         return Ok(());
     };
     let accepted = match accepted {
-        Ok(stream) => handshake::accepted(&tls, stream.get_ref().1).map(|it| (it, stream)),
+        Ok(stream) => handshake::validate_accepted(&tls, stream.get_ref().1).map(|it| (it, stream)),
         // A load balancer's probe just connects and disconnects.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
         Err(error) => {
@@ -107,18 +111,18 @@ async fn try_serve(
                 client.log_error(&format!("TLS handshake error: {error}"));
                 return Err(error);
             };
-            Err(explain(cause))
+            Err(explain_error(cause))
         }
     };
-    let (secured, stream) = match accepted {
+    let (tls_info, stream) = match accepted {
         Ok(accepted) => accepted,
         Err(failure) => {
             client.log_error(&format!("TLS handshake error: {}", failure.text));
-            client.failures.count(Refusal::Tls(failure).failure());
+            client.failures.count(Rejection::Tls(failure).failure());
             return Ok(());
         }
     };
-    client.secured = Some(Box::new(secured));
+    client.tls_info = Some(Box::new(tls_info));
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
     let revoked = client.until_revoked();
     or(revoked, serve_http(stream, is_http2, client, permit)).await
@@ -128,13 +132,13 @@ async fn try_serve(
 async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
     stream.readable().await?;
     let mut bytes = vec![0; HELLO_BYTES_MAX];
-    let mut pause = Duration::from_millis(1);
+    let mut backoff = Duration::from_millis(1);
     loop {
         let len = stream.peek(&mut bytes).await?;
-        let mut reader = rustls::server::Acceptor::default();
+        let mut acceptor = rustls::server::Acceptor::default();
         let mut unread = &bytes[..len];
-        while !unread.is_empty() && reader.read_tls(&mut unread)? > 0 {}
-        match reader.accept() {
+        while !unread.is_empty() && acceptor.read_tls(&mut unread)? > 0 {}
+        match acceptor.accept() {
             Ok(Some(hello)) => {
                 return Ok(hello
                     .client_hello()
@@ -147,8 +151,8 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
             Ok(None) | Err(_) => return Ok(false),
         }
         // Poll with backoff: the socket is already readable, so no event signals more data.
-        sleep(pause).await;
-        pause *= 2;
+        sleep(backoff).await;
+        backoff *= 2;
     }
 }
 
@@ -159,35 +163,37 @@ async fn serve_http(
     permit: &Rc<ConnectionPermit>,
 ) -> io::Result<()> {
     let client = Rc::new(client);
-    let own_permit = Rc::clone(permit);
+    let service_permit = Rc::clone(permit);
     let service = service_fn(move |request: Request<Incoming>| {
         let client = Rc::clone(&client);
-        let asking = own_permit.begin_request();
+        let request_guard = service_permit.start_request();
         async move {
             let wants_no_body = is_http2 && request.method() == Method::HEAD;
             let has_expect = request.headers().contains_key(EXPECT);
             let (head, mut body) = request.into_parts();
             let request = Request::from_parts(head, ());
             let mut response = match (client.console(), &client.policy.websocket) {
-                (Some(own), Some(login)) => {
-                    console::answer(request, &client, &own, login, asking).await
+                (Some(config), Some(login_policy)) => {
+                    console::handle_request(request, &client, &config, login_policy, request_guard)
+                        .await
                 }
                 (None, Some(policy)) => {
-                    let response = websocket::answer(request, &client, policy, asking).await;
+                    let response =
+                        websocket::handle_upgrade(request, &client, policy, request_guard).await;
                     response.map(|body| body.map_guard(|()| None))
                 }
                 (_, None) => {
-                    let mut response = api::answer(request, &mut body, &client).await;
+                    let mut response = api::handle_request(request, &mut body, &client).await;
                     // Only a streaming response keeps the connection active. A client that never
                     // reads a complete body counts as idle.
                     if response.body().is_stream() {
-                        response.body_mut().set_request_guard(asking);
+                        response.body_mut().set_request_guard(request_guard);
                     }
                     response.map(|body| body.map_guard(|()| None))
                 }
             };
             if wants_no_body {
-                response.body_mut().leave_out();
+                response.body_mut().clear();
             }
             if !is_http2 {
                 unread::discard(body, has_expect, &mut response);
@@ -198,7 +204,7 @@ async fn serve_http(
     if !is_http2 {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(IDLE_MAX)
+            .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
             .serve_connection(TokioIo::new(stream), service)
@@ -210,18 +216,18 @@ async fn serve_http(
         .enable_connect_protocol()
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).unwrap_or(u32::MAX))
-        .initial_stream_window_size(u32::from(STREAM_BYTES))
-        .max_send_buf_size(STREAM_BYTES.into())
-        .keep_alive_interval(IDLE_MAX)
+        .initial_stream_window_size(u32::from(STREAM_BUFFER_BYTES))
+        .max_send_buf_size(STREAM_BUFFER_BYTES.into())
+        .keep_alive_interval(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     loop {
-        let before = permit.idle_period();
-        if let Ok(ended) = timeout(IDLE_MAX, &mut connection).await {
-            return ended.map_err(io::Error::other);
+        let idle_period = permit.idle_period();
+        if let Ok(result) = timeout(IDLE_TIMEOUT, &mut connection).await {
+            return result.map_err(io::Error::other);
         }
         // The same idle period has lasted for the whole timeout.
-        if before.is_some() && permit.idle_period() == before {
+        if idle_period.is_some() && permit.idle_period() == idle_period {
             return Err(io::ErrorKind::TimedOut.into());
         }
     }

@@ -20,56 +20,60 @@ use trunkline_protocols::wire::websocket::Policy;
 /// response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
-pub(super) async fn answer(
+pub(super) async fn handle_request(
     request: Request<()>,
     client: &HttpClient,
     console: &Console,
-    login: &Arc<Policy>,
-    asking: RequestGuard,
+    login_policy: &Arc<Policy>,
+    request_guard: RequestGuard,
 ) -> Response<HttpBody<Option<ResponseGuard>>> {
-    let outgoing = &client.outgoing;
-    let refuse = |status, text: String| {
+    let in_flight = &client.in_flight;
+    let reject = |status, text: String| {
         client.failures.count_status(status, &text);
-        let mut response = outgoing.send(Reply::page(TEXT, text + "\n"));
+        let mut response = in_flight.send(Reply::page(TEXT, text + "\n"));
         *response.status_mut() = status;
         response
     };
     let is_login = websocket::is_upgrade_request(&request);
-    let mut response = if let Err(why) = check(&request, is_login, console) {
-        client.log_error(&format!("console request rejected: {why}"));
-        refuse(StatusCode::FORBIDDEN, why)
+    let mut response = if let Err(reason) = check_origin(&request, is_login, console) {
+        client.log_error(&format!("console request rejected: {reason}"));
+        reject(StatusCode::FORBIDDEN, reason)
     } else if is_login {
-        let response = websocket::answer(request, client, login, asking).await;
+        let response =
+            websocket::handle_upgrade(request, client, login_policy, request_guard).await;
         return response.map(|body| body.map_guard(|()| None));
     } else if ![Method::GET, Method::HEAD].contains(request.method()) {
         let text = "the console's pages are read-only".to_owned();
-        let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, text);
+        let mut response = reject(StatusCode::METHOD_NOT_ALLOWED, text);
         let allowed = HeaderValue::from_static("GET, HEAD");
         response.headers_mut().insert(ALLOW, allowed);
         response
     } else {
         let pages = client.server.console_pages.as_ref();
         let pages = pages.expect("a server with a console port has its pages");
-        let page = pages.page(request.uri().clone(), Visitor::Unknown).await;
+        let page = pages.page(request.uri().clone(), Visitor::Anonymous).await;
         // Credentials are checked only if the page requires a login.
         match credentials(&request).filter(|_| page.status == StatusCode::UNAUTHORIZED) {
-            None => outgoing.send(page),
+            None => in_flight.send(page),
             Some(credentials) => match client.check_login(credentials).await {
-                Ok(()) => outgoing.send(pages.page(request.uri().clone(), Visitor::LoggedIn).await),
+                Ok(()) => {
+                    in_flight.send(pages.page(request.uri().clone(), Visitor::LoggedIn).await)
+                }
                 Err(failure) => {
-                    let mut response = refuse(failure.status, failure.text);
+                    let mut response = reject(failure.status, failure.text);
                     // Forward only an nkey challenge. Any other would make the browser open its own
                     // login dialog.
-                    let nonce = failure.header.filter(|it| it.1.starts_with("Nkey"));
+                    let nkey_challenge = failure.header.filter(|it| it.1.starts_with("Nkey"));
                     response.headers_mut().extend(
-                        nonce.and_then(|(name, value)| Some((name, value.try_into().ok()?))),
+                        nkey_challenge
+                            .and_then(|(name, value)| Some((name, value.try_into().ok()?))),
                     );
                     response
                 }
             },
         }
     };
-    response.body_mut().set_request_guard(asking);
+    response.body_mut().set_request_guard(request_guard);
     let headers = response.headers_mut();
     // Only the monitoring port allows cross-origin reads.
     headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
@@ -86,7 +90,7 @@ fn credentials(request: &Request<()>) -> Option<&HeaderValue> {
         .or_else(|| headers.get(AUTHORIZATION))
 }
 
-fn check(request: &Request<()>, is_login: bool, console: &Console) -> Result<(), String> {
+fn check_origin(request: &Request<()>, is_login: bool, console: &Console) -> Result<(), String> {
     // A repeated or non-ASCII header must not be treated as absent.
     let header = |name: HeaderName| {
         let mut values = request.headers().get_all(name).iter();

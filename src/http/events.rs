@@ -5,7 +5,7 @@
 
 use super::message::ProtocolWord;
 use super::response::{self, Failure, Response};
-use super::session::{EVENTS, Session};
+use super::session::{EVENTS_SID, Session};
 use bytes::Bytes;
 use data_encoding::BASE64;
 use futures_lite::future::{or, poll_once};
@@ -14,19 +14,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
-use trunkline_net::connection_permits::STUCK_MAX;
+use trunkline_net::connection_permits::WRITE_STALL_TIMEOUT;
 use trunkline_net::conversation::{ClientEvent, ReceivedMessage};
 use trunkline_protocols::protocol::headers;
 
 /// The heartbeat interval. Proxies close connections that stay idle for long.
-const HEARTBEAT: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A batch collects the events that arrived together, until it reaches this size.
 pub(super) const BATCH_BYTES: usize = 32 * 1024;
 
 struct EventStream {
     session: Session,
     /// The id of the last event.
-    count: u64,
+    last_id: u64,
     batch: String,
 }
 
@@ -35,28 +35,31 @@ pub(super) async fn subscribe(
     pattern: &ProtocolWord,
     queue: Option<&ProtocolWord>,
 ) -> Result<Response, Failure> {
-    let first = session.subscribe(pattern, queue).await?;
+    let early_messages = session.subscribe(pattern, queue).await?;
     let mut stream = EventStream {
         session,
-        count: 0,
+        last_id: 0,
         batch: String::new(),
     };
-    first.iter().for_each(|message| stream.add(message));
+    early_messages
+        .iter()
+        .for_each(|message| stream.add(message));
     let (sender, receiver) = channel(1);
     tokio::task::spawn_local(async move { or(sender.closed(), stream.run(&sender)).await });
-    Ok(response::events(receiver))
+    Ok(response::event_stream(receiver))
 }
 
 impl EventStream {
     async fn run(mut self, sender: &Sender<Bytes>) {
         loop {
-            let outcome = timeout(HEARTBEAT, self.gather()).await;
+            let outcome = timeout(HEARTBEAT_INTERVAL, self.fill_batch()).await;
             match &outcome {
                 Ok(Ok(())) => {}
-                Ok(Err(failure)) => self.batch += &closed(failure),
+                Ok(Err(failure)) => self.batch += &closed_event(failure),
                 Err(_) => self.batch += ": heartbeat\n\n",
             }
-            if !send(&mut self.batch, sender, &self.session).await || matches!(outcome, Ok(Err(_)))
+            if !send_batch(&mut self.batch, sender, &self.session).await
+                || matches!(outcome, Ok(Err(_)))
             {
                 return;
             }
@@ -64,15 +67,15 @@ impl EventStream {
     }
 
     /// Waits for a message, then adds any others that are already available to the batch.
-    async fn gather(&mut self) -> Result<(), Failure> {
+    async fn fill_batch(&mut self) -> Result<(), Failure> {
         while self.batch.len() < BATCH_BYTES {
-            let heard = if self.batch.is_empty() {
-                Some(self.session.hear().await)
+            let event = if self.batch.is_empty() {
+                Some(self.session.recv().await)
             } else {
-                poll_once(self.session.hear()).await
+                poll_once(self.session.recv()).await
             };
-            match heard.transpose()? {
-                Some(ClientEvent::Message(message)) if message.subscription == EVENTS => {
+            match event.transpose()? {
+                Some(ClientEvent::Message(message)) if message.subscription == EVENTS_SID => {
                     self.add(&message)
                 }
                 Some(_) => {}
@@ -83,19 +86,23 @@ impl EventStream {
     }
 
     fn add(&mut self, message: &ReceivedMessage) {
-        let mut event = event_of(message);
+        let mut event = to_event(message);
         if !message.reply.is_empty() {
             event["reply"] = json!(message.reply);
         }
-        self.count += 1;
-        self.batch += &format!("id: {}\ndata: {event}\n\n", self.count);
+        self.last_id += 1;
+        self.batch += &format!("id: {}\ndata: {event}\n\n", self.last_id);
     }
 }
 
 /// Sends the events in `batch`. Returns `false` if the client has stopped reading.
-pub(super) async fn send(batch: &mut String, sender: &Sender<Bytes>, session: &Session) -> bool {
+pub(super) async fn send_batch(
+    batch: &mut String,
+    sender: &Sender<Bytes>,
+    session: &Session,
+) -> bool {
     let sent = sender
-        .send_timeout(std::mem::take(batch).into(), STUCK_MAX)
+        .send_timeout(std::mem::take(batch).into(), WRITE_STALL_TIMEOUT)
         .await;
     if sent.is_err() && !sender.is_closed() {
         let text = "a client is not reading its server-sent events";
@@ -107,25 +114,26 @@ pub(super) async fn send(batch: &mut String, sender: &Sender<Bytes>, session: &S
 }
 
 /// The final event, which gives the reason for closing.
-pub(super) fn closed(failure: &Failure) -> String {
+pub(super) fn closed_event(failure: &Failure) -> String {
     format!("event: closed\ndata: {}\n\n", failure.json())
 }
 
 /// Encodes a message's subject, headers and payload as JSON.
-pub(super) fn event_of(message: &ReceivedMessage) -> serde_json::Value {
+pub(super) fn to_event(message: &ReceivedMessage) -> serde_json::Value {
     let mut event = json!({"subject": message.subject});
     match str::from_utf8(&message.body) {
         Ok(text) => event["data"] = json!(text),
         Err(_) => event["data_base64"] = json!(BASE64.encode(&message.body)),
     }
-    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut header_map: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (name, value) in headers::iter(&message.headers) {
-        all.entry(String::from_utf8_lossy(name))
+        header_map
+            .entry(String::from_utf8_lossy(name))
             .or_default()
             .push(String::from_utf8_lossy(value));
     }
-    if !all.is_empty() {
-        event["headers"] = json!(all);
+    if !header_map.is_empty() {
+        event["headers"] = json!(header_map);
     }
     event
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an error becomes a response only through [`FailureCounter::reject`].
 
-use super::response::{self, JSON, Response, set, whole};
+use super::response::{self, JSON, Response, set_header, with_bytes};
 use hyper::StatusCode;
 use std::net::IpAddr;
 use trunkline_base::failures::{Failure, Outcome, Reason};
@@ -11,14 +11,14 @@ use trunkline_runtime::doorbell::Doorbells;
 /// Counts the failures that affect the client of one connection.
 #[derive(Clone)]
 pub(super) struct FailureCounter {
-    pub(super) bells: Doorbells,
-    pub(super) host: IpAddr,
+    pub(super) doorbells: Doorbells,
+    pub(super) client_ip: IpAddr,
 }
 
 impl FailureCounter {
     pub(super) fn count(&self, mut failure: Failure) {
-        failure.whom.client = self.host.to_string();
-        self.bells.count_failure(failure);
+        failure.scope.client = self.client_ip.to_string();
+        self.doorbells.count_failure(failure);
     }
 
     /// Counts a connection that the HTTP thread closes.
@@ -40,18 +40,18 @@ impl FailureCounter {
             _ if status.is_client_error() => ("http_bad_request", false),
             _ => ("http_unavailable", false),
         };
-        let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
+        let reason = Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected);
         self.count(Failure::new(reason, format!("HTTP {status}")).with_detail(detail));
     }
 
     /// Counts an error, and converts it to a response.
-    pub(super) fn refuse(&self, error: response::Failure) -> Response {
+    pub(super) fn reject(&self, error: response::Failure) -> Response {
         if !error.is_counted {
             self.count_status(error.status, &error.text);
         }
-        let mut response = whole(error.status, JSON, error.json() + "\n");
+        let mut response = with_bytes(error.status, JSON, error.json() + "\n");
         if let Some((name, value)) = error.header {
-            set(&mut response, name, &value);
+            set_header(&mut response, name, &value);
         }
         response
     }

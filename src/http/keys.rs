@@ -4,18 +4,19 @@
 use super::buckets::{check_names, is_deletion};
 use super::message::ProtocolWord;
 use super::reader::{ReadSpec, StreamReader};
-use super::response::{Failure, JSON, Response, whole};
+use super::response::{Failure, JSON, Response, with_bytes};
 use super::session::{ReplyOptions, Session};
 use hyper::StatusCode;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// Maximum memory for one list. Each key is charged `KEY_BYTES` of overhead on top of its length.
+/// Maximum memory for one list. Each key is charged `KEY_OVERHEAD_BYTES` of overhead on top of its
+/// length.
 const LIST_BYTES_MAX: usize = 64 << 20;
-const KEY_BYTES: usize = 48;
+const KEY_OVERHEAD_BYTES: usize = 48;
 
 /// Validates a request and describes what to read. `filter` is a key pattern.
-pub(super) fn reading(
+pub(super) fn read_spec(
     bucket: &str,
     filter: Option<&str>,
     options: ReplyOptions,
@@ -32,11 +33,11 @@ pub(super) fn reading(
     })
 }
 
-pub(super) async fn list(session: Session, reading: ReadSpec) -> Result<Response, Failure> {
-    let mut reader = StreamReader::open(session, reading).await?;
+pub(super) async fn list(session: Session, spec: ReadSpec) -> Result<Response, Failure> {
+    let mut reader = StreamReader::open(session, spec).await?;
     let keys = read_all(&mut reader).await;
     tokio::task::spawn_local(reader.close());
-    Ok(whole(
+    Ok(with_bytes(
         StatusCode::OK,
         JSON,
         format!("{}\n", json!({"keys": keys?})),
@@ -46,7 +47,7 @@ pub(super) async fn list(session: Session, reading: ReadSpec) -> Result<Response
 async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure> {
     let mut keys = BTreeSet::new();
     let mut bytes = 0;
-    while reader.left > 0 {
+    while reader.pending > 0 {
         let Some((_, message)) = reader.next().await? else {
             // The pending messages have been removed in the meantime, or the consumer was lost.
             reader.refresh_pending().await?;
@@ -59,9 +60,9 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
         } else {
             keys.insert(key.to_owned())
         };
-        bytes += KEY_BYTES + key.len();
+        bytes += KEY_OVERHEAD_BYTES + key.len();
         if bytes > LIST_BYTES_MAX {
-            return Err(Failure::bad(
+            return Err(Failure::bad_request(
                 "the bucket has too many keys for one list: use filter",
             ));
         }

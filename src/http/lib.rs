@@ -46,7 +46,7 @@ mod websocket;
 
 use failures::FailureCounter;
 use futures_lite::future::or;
-use logins::{Challenges, Pool};
+use logins::{Challenges, SessionPool};
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
@@ -68,7 +68,7 @@ use trunkline_net::connection_permits::ConnectionPermits;
 use trunkline_net::tasks;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
-use trunkline_protocols::wire::handshake::Relayed;
+use trunkline_protocols::wire::handshake::RelayedHandshake;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_protocols::wire::tls::{TlsInfo, revocation};
 use trunkline_runtime::directive::{Accepted, Directive};
@@ -77,12 +77,12 @@ use trunkline_runtime::doorbell::Doorbells;
 /// Maximum number of connections per listener. Idle connections are evicted to admit new ones.
 const CONNECTIONS_MAX: usize = 8192;
 /// How long to wait before accepting again when the process is out of descriptors.
-const BACK_OFF: Duration = Duration::from_millis(250);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The parts of the server that the thread uses.
 #[derive(Debug)]
 pub struct Dependencies {
-    pub bells: Doorbells,
+    pub doorbells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
     /// Generates unguessable reply subjects.
@@ -136,7 +136,7 @@ async fn accept(
     policies: watch::Receiver<ListenerPolicies>,
     server: Rc<Dependencies>,
 ) {
-    let failed = |error| {
+    let log_error = |error| {
         server.logger.log(Record::new(
             Level::Error,
             format!("HTTP Accept Error ({error})"),
@@ -144,20 +144,20 @@ async fn accept(
     };
     let listener = match TcpListener::from_std(socket.into()) {
         Ok(listener) => listener,
-        Err(error) => return failed(error),
+        Err(error) => return log_error(error),
     };
     let permits = ConnectionPermits::new(CONNECTIONS_MAX);
     let challenges = Rc::default();
-    let outgoing = ResponsesInFlight::default();
+    let in_flight = ResponsesInFlight::default();
     loop {
-        let Ok((stream, address)) = listener.accept().await.map_err(failed) else {
-            tokio::time::sleep(BACK_OFF).await;
+        let Ok((stream, address)) = listener.accept().await.map_err(log_error) else {
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let permit = permits.take().await;
+        let permit = permits.acquire().await;
         let failures = FailureCounter {
-            bells: server.bells.clone(),
-            host: address.ip(),
+            doorbells: server.doorbells.clone(),
+            client_ip: address.ip(),
         };
         let client = HttpClient {
             failures: failures.clone(),
@@ -166,19 +166,19 @@ async fn accept(
             policy: Arc::clone(&policies.borrow()[usize::from(id.0)]),
             policies: policies.clone(),
             address,
-            secured: None,
-            pool: Pool::default(),
+            tls_info: None,
+            pool: SessionPool::default(),
             last_login: Cell::default(),
-            outgoing: outgoing.clone(),
+            in_flight: in_flight.clone(),
             challenges: Rc::clone(&challenges),
         };
         spawn_local(async move {
-            let dismissed = async {
-                permit.dismissed().await;
+            let evicted = async {
+                permit.evicted().await;
                 let text = "an idle HTTP connection was closed to admit a new one";
                 failures.count_close("http_idle", text, true);
             };
-            or(connection::serve(stream, client, &permit), dismissed).await;
+            or(connection::serve(stream, client, &permit), evicted).await;
         });
     }
 }
@@ -192,13 +192,13 @@ struct HttpClient {
     /// The latest policies, for their revocation lists and the console's allowed origins.
     policies: watch::Receiver<ListenerPolicies>,
     address: SocketAddr,
-    secured: Option<Box<TlsInfo>>,
-    pool: Pool,
+    tls_info: Option<Box<TlsInfo>>,
+    pool: SessionPool,
     /// On the console's port: the hash of the last accepted credentials, and when they were
     /// checked.
     last_login: Cell<Option<([u8; 32], Now)>>,
     /// The console responses in flight, shared by all clients of the listener.
-    outgoing: ResponsesInFlight,
+    in_flight: ResponsesInFlight,
     /// Pending nkey challenges, shared by all clients of the listener.
     challenges: Rc<Challenges>,
 }
@@ -211,7 +211,7 @@ impl HttpClient {
     }
 
     /// Hands a socket to the shards as a connection from this client.
-    async fn hand_over(&self, socket: OwnedFd, relayed: Option<Relayed>) {
+    async fn send_to_shard(&self, socket: OwnedFd, relayed: Option<RelayedHandshake>) {
         let accepted = Accepted {
             socket,
             listener: self.listener,
@@ -219,32 +219,35 @@ impl HttpClient {
             relayed: relayed.map(Box::new),
         };
         self.server
-            .bells
-            .send_async(ShardId(0), Directive::Place(accepted))
+            .doorbells
+            .send_async(ShardId(0), Directive::Assign(accepted))
             .await;
     }
 
     /// Completes only if the client's certificate is revoked.
     fn until_revoked(&self) -> impl Future<Output = io::Result<()>> + use<> {
-        let own = self.secured.as_ref().and_then(|tls| tls.peer.first());
-        let own = own.cloned();
+        let certificate = self.tls_info.as_ref().and_then(|tls| tls.peer.first());
+        let certificate = certificate.cloned();
         let mut policies = self.policies.clone();
         let server = Rc::clone(&self.server);
         let address = self.address;
         let index = usize::from(self.listener.0);
         let failures = self.failures.clone();
         async move {
-            let Some(own) = own else {
+            let Some(certificate) = certificate else {
                 return std::future::pending().await;
             };
-            let is_revoked = |all: &ListenerPolicies| {
-                let lists = all[index].tls.as_ref().and_then(|tls| tls.revocations());
-                lists.is_some_and(|lists| lists.revokes(&own))
+            let is_revoked = |current: &ListenerPolicies| {
+                let lists = current[index]
+                    .tls
+                    .as_ref()
+                    .and_then(|tls| tls.revocations());
+                lists.is_some_and(|lists| lists.is_revoked(&certificate))
             };
             // An error means that the listeners have closed, so no new revocation lists will
             // arrive.
-            let has_come = policies.wait_for(is_revoked).await.is_ok();
-            if !has_come {
+            let was_revoked = policies.wait_for(is_revoked).await.is_ok();
+            if !was_revoked {
                 return std::future::pending().await;
             }
             let text = format!("{address} - {}", revocation::DISCONNECTED);

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Maximum number of idle sessions per connection.
-const IDLE_MAX: usize = 16;
+const IDLE_SESSIONS_MAX: usize = 16;
 /// Maximum number of outstanding nonces per client. Each is kept for `CHALLENGE_TTL`, and the
 /// server's authentication timeout also applies.
 const CHALLENGES_MAX: usize = 100;
@@ -33,7 +33,7 @@ const LOGIN_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Idle sessions, newest last, each with the hash of its `Authorization` header. Hashes prevent a
 /// timing attack behind a proxy, where many users share a connection.
 #[derive(Default)]
-pub(super) struct Pool(RefCell<Vec<([u8; 32], Session)>>);
+pub(super) struct SessionPool(RefCell<Vec<([u8; 32], Session)>>);
 
 /// Sessions that are waiting for a signature, keyed by client and nonce.
 #[derive(Default)]
@@ -74,15 +74,15 @@ impl HttpClient {
     /// verified the same ones.
     pub(super) async fn check_login(&self, credentials: &HeaderValue) -> Result<(), Failure> {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
-        let own = fingerprint(&headers);
+        let hash = fingerprint(&headers);
         let now = self.server.clock.now();
         if self
             .last_login
             .get()
-            .is_none_or(|(last, at)| last != own || now.since(at) > LOGIN_CACHE_TTL)
+            .is_none_or(|(last, at)| last != hash || now.since(at) > LOGIN_CACHE_TTL)
         {
             self.session(&headers).await?;
-            self.last_login.set(Some((own, now)));
+            self.last_login.set(Some((hash, now)));
         }
         Ok(())
     }
@@ -91,34 +91,38 @@ impl HttpClient {
     /// challenge.
     async fn signed_session(&self, parameters: &str) -> Result<Session, Failure> {
         let parameter = |name: &str| {
-            let mut all = parameters
+            let mut pairs = parameters
                 .split(',')
-                .filter_map(|one| one.trim().split_once('='));
-            all.find(|(own, _)| own.eq_ignore_ascii_case(name))
+                .filter_map(|pair| pair.trim().split_once('='));
+            pairs
+                .find(|(candidate, _)| candidate.eq_ignore_ascii_case(name))
                 .map_or("", |(_, value)| value.trim_matches('"'))
         };
         let certificate = self
-            .secured
+            .tls_info
             .as_ref()
             .and_then(|secured| secured.peer.first());
-        let signer = (self.address.ip(), certificate.map(|own| own.sha256));
-        let waiting = self
+        let signer = (
+            self.address.ip(),
+            certificate.map(|candidate| candidate.sha256),
+        );
+        let pending = self
             .challenges
             .0
             .borrow_mut()
             .remove(&(signer, parameter("nonce").to_owned()));
-        let Some(session) = waiting else {
+        let Some(session) = pending else {
             return Err(self.challenges.add(signer, Session::open(self).await?));
         };
         session.log_in(json!({"nkey": parameter("nkey"), "jwt": parameter("jwt"), "sig": parameter("sig")})).await
     }
 }
 
-impl Pool {
+impl SessionPool {
     /// Returns a session to the pool, for later requests with the same credentials.
-    pub(super) fn keep(&self, headers: &HeaderMap, session: Session) {
+    pub(super) fn put(&self, headers: &HeaderMap, session: Session) {
         let mut idle = self.0.borrow_mut();
-        if idle.len() == IDLE_MAX {
+        if idle.len() == IDLE_SESSIONS_MAX {
             idle.remove(0);
         }
         idle.push((fingerprint(headers), session));
@@ -126,9 +130,9 @@ impl Pool {
 
     fn take(&self, headers: &HeaderMap) -> Option<Session> {
         let mut idle = self.0.borrow_mut();
-        let wanted = fingerprint(headers);
-        let place = idle.iter().rposition(|(own, _)| *own == wanted)?;
-        Some(idle.remove(place).1)
+        let expected = fingerprint(headers);
+        let index = idle.iter().rposition(|(hash, _)| *hash == expected)?;
+        Some(idle.remove(index).1)
     }
 }
 
@@ -143,11 +147,11 @@ impl Challenges {
                 "this server has no users with nkeys",
             );
         }
-        let mut all = self.0.borrow_mut();
-        let own = all
+        let mut sessions = self.0.borrow_mut();
+        let outstanding = sessions
             .range((signer, String::new())..)
-            .take_while(|((of, _), _)| *of == signer);
-        if own.count() >= CHALLENGES_MAX {
+            .take_while(|((owner, _), _)| *owner == signer);
+        if outstanding.count() >= CHALLENGES_MAX {
             return Failure::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "too many nonces are waiting for a signature",
@@ -156,7 +160,7 @@ impl Challenges {
         let challenge = format!("Nkey nonce=\"{nonce}\"");
         let challenges = Rc::clone(self);
         let key = (signer, nonce);
-        all.insert(key.clone(), session);
+        sessions.insert(key.clone(), session);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(CHALLENGE_TTL).await;
             challenges.0.borrow_mut().remove(&key);
@@ -165,7 +169,7 @@ impl Challenges {
             StatusCode::UNAUTHORIZED,
             "sign the nonce in WWW-Authenticate",
         )
-        .with(WWW_AUTHENTICATE, challenge)
+        .with_header(WWW_AUTHENTICATE, challenge)
     }
 }
 

@@ -4,7 +4,7 @@
 //! `Name` becomes `X-Nats-Header-Name` in HTTP. Credentials and cookies therefore never end up in a
 //! message, and a responder cannot set a header that a browser would act on.
 
-use super::response::{BYTES, Failure, Response, whole};
+use super::response::{Failure, OCTET_STREAM, Response, with_bytes};
 use hyper::body::{Body, Incoming};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, StatusCode};
@@ -15,10 +15,10 @@ use trunkline_base::subject::Pattern;
 use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::protocol::headers;
 
-const OWN: &str = "nats-";
-const OTHER: &str = "x-nats-header-";
+const NATS_PREFIX: &str = "nats-";
+const CUSTOM_PREFIX: &str = "x-nats-header-";
 /// Maximum number of message headers copied into a response.
-const SHOWN_MAX: usize = 100;
+const RESPONSE_HEADERS_MAX: usize = 100;
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A subject or queue name that is safe to put in a protocol line.
@@ -27,19 +27,19 @@ pub(super) struct ProtocolWord(String);
 
 impl ProtocolWord {
     pub(super) fn pattern(text: &str) -> Result<ProtocolWord, Failure> {
-        ProtocolWord::checked(text, |_| true)
+        ProtocolWord::validate(text, |_| true)
     }
 
     pub(super) fn literal(text: &str) -> Result<ProtocolWord, Failure> {
-        ProtocolWord::checked(text, |pattern| pattern.is_literal())
+        ProtocolWord::validate(text, |pattern| pattern.is_literal())
     }
 
-    fn checked(text: &str, fits: fn(Pattern<'_>) -> bool) -> Result<ProtocolWord, Failure> {
-        let is_one_word = !text.contains(|letter: char| letter == ' ' || letter.is_control());
-        if is_one_word && Pattern::new(text.as_bytes()).is_some_and(fits) {
+    fn validate(text: &str, predicate: fn(Pattern<'_>) -> bool) -> Result<ProtocolWord, Failure> {
+        let is_one_word = !text.contains(|c: char| c == ' ' || c.is_control());
+        if is_one_word && Pattern::new(text.as_bytes()).is_some_and(predicate) {
             Ok(ProtocolWord(text.to_owned()))
         } else {
-            Err(Failure::bad(format!(
+            Err(Failure::bad_request(format!(
                 "{text:?} is not a valid subject here"
             )))
         }
@@ -60,12 +60,12 @@ pub(super) struct Content {
 impl Content {
     /// Reads the headers and body of a request. Together they may be at most `bytes_max`.
     pub(super) async fn read(
-        http: &HeaderMap,
+        http_headers: &HeaderMap,
         body: &mut Incoming,
         bytes_max: usize,
     ) -> Result<Content, Failure> {
         let mut content = Content {
-            headers: header_block(http),
+            headers: header_block(http_headers),
             payload: Vec::new(),
         };
         let read = async {
@@ -77,14 +77,14 @@ impl Content {
                 }
                 match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
                     None => return Ok(content),
-                    Some(Err(error)) => return Err(Failure::bad(error.to_string())),
+                    Some(Err(error)) => return Err(Failure::bad_request(error.to_string())),
                     Some(Ok(frame)) => content
                         .payload
                         .extend_from_slice(&frame.into_data().unwrap_or_default()),
                 }
             }
         };
-        let late = |_| {
+        let timed_out = |_| {
             Failure::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "timed out waiting for the request body",
@@ -92,11 +92,11 @@ impl Content {
         };
         tokio::time::timeout(BODY_TIMEOUT, read)
             .await
-            .map_err(late)?
+            .map_err(timed_out)?
     }
 
     /// A message with `json` as its payload.
-    pub(super) fn of(json: &serde_json::Value) -> Content {
+    pub(super) fn from_json(json: &serde_json::Value) -> Content {
         Content {
             payload: json.to_string().into_bytes(),
             ..Content::default()
@@ -108,14 +108,14 @@ impl Content {
     }
 }
 
-fn header_block(http: &HeaderMap) -> Vec<u8> {
+fn header_block(http_headers: &HeaderMap) -> Vec<u8> {
     let mut lines = Vec::new();
-    for (name, value) in http {
-        let own = Some(name.as_str()).filter(|name| name.starts_with(OWN));
+    for (name, value) in http_headers {
+        let nats_name = Some(name.as_str()).filter(|name| name.starts_with(NATS_PREFIX));
         if let Some(name) = name
             .as_str()
-            .strip_prefix(OTHER)
-            .or(own)
+            .strip_prefix(CUSTOM_PREFIX)
+            .or(nats_name)
             .filter(|name| !name.is_empty())
         {
             lines.extend(
@@ -139,17 +139,20 @@ fn header_block(http: &HeaderMap) -> Vec<u8> {
 /// Restores a header name's capitalization, which HTTP loses but NATS depends on: `nats-msg-id`
 /// becomes `Nats-Msg-Id`.
 fn canonical_header_name(name: &str) -> String {
-    let word = |word: &str| match (word, word.split_at_checked(1)) {
-        ("ttl" | "kv", _) | (_, None) => word.to_ascii_uppercase(),
+    let capitalize = |capitalize: &str| match (capitalize, capitalize.split_at_checked(1)) {
+        ("ttl" | "kv", _) | (_, None) => capitalize.to_ascii_uppercase(),
         (_, Some((first, rest))) => first.to_ascii_uppercase() + rest,
     };
-    name.split('-').map(word).collect::<Vec<_>>().join("-")
+    name.split('-')
+        .map(capitalize)
+        .collect::<Vec<_>>()
+        .join("-")
 }
 
 /// The last value of a header of a message.
 pub(super) fn header<'a>(message: &'a ReceivedMessage, name: &str) -> Option<&'a str> {
     let (_, value) = headers::iter(&message.headers)
-        .filter(|(own, _)| *own == name.as_bytes())
+        .filter(|(candidate, _)| *candidate == name.as_bytes())
         .last()?;
     str::from_utf8(value).ok()
 }
@@ -161,11 +164,15 @@ pub(super) fn has_status(message: &ReceivedMessage, status: &str) -> bool {
 }
 
 /// Converts a message to a response. Headers that HTTP cannot carry are omitted.
-pub(super) fn shown(status: StatusCode, message: ReceivedMessage) -> Response {
-    let mut response = whole(status, BYTES, message.body);
-    for (name, value) in headers::iter(&message.headers).take(SHOWN_MAX) {
+pub(super) fn to_response(status: StatusCode, message: ReceivedMessage) -> Response {
+    let mut response = with_bytes(status, OCTET_STREAM, message.body);
+    for (name, value) in headers::iter(&message.headers).take(RESPONSE_HEADERS_MAX) {
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-        let prefix = if name.starts_with(OWN) { "" } else { OTHER };
+        let prefix = if name.starts_with(NATS_PREFIX) {
+            ""
+        } else {
+            CUSTOM_PREFIX
+        };
         if let (Ok(name), Ok(value)) = (
             HeaderName::try_from(format!("{prefix}{name}")),
             value.try_into(),

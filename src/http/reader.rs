@@ -4,24 +4,24 @@
 //! backlog. After a gap or the loss of its consumer, it creates a new consumer that starts after
 //! the last message read.
 
-use super::buckets::{answer, invalid_jetstream_reply};
+use super::buckets::{invalid_jetstream_reply, parse_response};
 use super::message::{Content, ProtocolWord, has_status};
 use super::response::Failure;
-use super::session::{EVENTS, ReplyOptions, Session};
+use super::session::{EVENTS_SID, ReplyOptions, Session};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::timeout;
-use trunkline_jetstream::consumer::{DeliveryNumbers, read_ack};
+use trunkline_jetstream::consumer::{DeliveryMetadata, parse_ack};
 use trunkline_net::conversation::{ClientEvent, ReceivedMessage};
 
 /// The batch size, byte limit and expiry of one pull request.
-const PULL_MESSAGES: u64 = 256;
+const PULL_MESSAGES_MAX: u64 = 256;
 const PULL_BYTES: usize = 1 << 20;
 const PULL_EXPIRES: Duration = Duration::from_secs(5);
 /// The consumer's inactive threshold: how long it survives if the reader cannot delete it.
 const CONSUMER_INACTIVE_THRESHOLD: Duration = Duration::from_secs(30);
 /// The delay before a lost consumer is recreated.
-const BACK_OFF: Duration = Duration::from_millis(250);
+const RECREATE_DELAY: Duration = Duration::from_millis(250);
 
 /// Specifies which messages of a stream to read.
 pub(super) struct ReadSpec {
@@ -34,7 +34,7 @@ pub(super) struct ReadSpec {
 
 pub(super) struct StreamReader {
     pub(super) session: Session,
-    reading: ReadSpec,
+    spec: ReadSpec,
     inbox: ProtocolWord,
     /// A counter that makes consumer names and pull reply subjects unique.
     serial: u64,
@@ -45,24 +45,24 @@ pub(super) struct StreamReader {
     /// deliver.
     pull: Option<(String, u64)>,
     /// The number of messages pending after the last one read.
-    pub(super) left: u64,
+    pub(super) pending: u64,
 }
 
 impl StreamReader {
     pub(super) async fn open(
         mut session: Session,
-        reading: ReadSpec,
+        spec: ReadSpec,
     ) -> Result<StreamReader, Failure> {
-        let inbox = session.subscribe_inbox(&reading.options).await?;
+        let inbox = session.subscribe_inbox(&spec.options).await?;
         let mut reader = StreamReader {
             session,
-            reading,
+            spec,
             inbox,
             serial: 0,
             consumer: None,
             delivered: 0,
             pull: None,
-            left: 0,
+            pending: 0,
         };
         reader.create_consumer().await?;
         Ok(reader)
@@ -71,36 +71,39 @@ impl StreamReader {
     /// The next message, or `None` if none arrived before the pull expired.
     pub(super) async fn next(
         &mut self,
-    ) -> Result<Option<(DeliveryNumbers, ReceivedMessage)>, Failure> {
+    ) -> Result<Option<(DeliveryMetadata, ReceivedMessage)>, Failure> {
         loop {
             if self.consumer.is_none() {
-                tokio::time::sleep(BACK_OFF).await;
+                tokio::time::sleep(RECREATE_DELAY).await;
                 self.create_consumer().await?;
             }
             if self.pull.is_none() {
                 self.start_pull()?;
             }
             // If not even the pull's expiry status arrives, assume that the consumer is lost.
-            let Ok(heard) = timeout(2 * PULL_EXPIRES, self.session.hear()).await else {
+            let Ok(event) = timeout(2 * PULL_EXPIRES, self.session.recv()).await else {
                 self.consumer = None;
                 self.pull = None;
                 return Ok(None);
             };
-            let message = match heard? {
-                ClientEvent::Message(message) if message.subscription == EVENTS => message,
+            let message = match event? {
+                ClientEvent::Message(message) if message.subscription == EVENTS_SID => message,
                 _ => continue,
             };
-            if let Some(numbers) = self.accept(&message) {
-                return Ok(Some((numbers, message)));
+            if let Some(metadata) = self.accept(&message) {
+                return Ok(Some((metadata, message)));
             }
-            let is_of_pull = |(subject, _): &mut (String, u64)| *subject == message.subject;
-            if self.pull.take_if(is_of_pull).is_some() {
+            let is_pull_reply = |(subject, _): &mut (String, u64)| *subject == message.subject;
+            if self.pull.take_if(is_pull_reply).is_some() {
                 if has_status(&message, "408") {
                     return Ok(None);
                 }
                 // These statuses only end the pull. After any other, the consumer is recreated.
-                let is_filled = ["409 Message Size", "409 Batch Completed"];
-                if !is_filled.iter().any(|status| has_status(&message, status)) {
+                let pull_full_statuses = ["409 Message Size", "409 Batch Completed"];
+                if !pull_full_statuses
+                    .iter()
+                    .any(|status| has_status(&message, status))
+                {
                     self.consumer = None;
                 }
             }
@@ -114,71 +117,72 @@ impl StreamReader {
     }
 
     /// Whether the outstanding pull can still deliver pending messages.
-    pub(super) fn has_buffered_pull(&self) -> bool {
-        self.left > 0 && self.pull.is_some()
+    pub(super) fn expects_more_deliveries(&self) -> bool {
+        self.pending > 0 && self.pull.is_some()
     }
 
     /// Deletes the consumer, if the user has permission. Otherwise it expires on its own.
     pub(super) async fn close(mut self) {
-        let stream = &self.reading.stream;
+        let stream = &self.spec.stream;
         let subject = self
             .consumer
             .map(|name| format!("$JS.API.CONSUMER.DELETE.{stream}.{name}"));
         if let Some(Ok(subject)) = subject.as_deref().map(ProtocolWord::literal) {
             let _ = self
                 .session
-                .request(&subject, &Content::default(), &self.reading.options)
+                .request(&subject, &Content::default(), &self.spec.options)
                 .await;
         }
     }
 
     /// Records a message and returns its sequence numbers, if it is the current consumer's next
     /// delivery.
-    fn accept(&mut self, message: &ReceivedMessage) -> Option<DeliveryNumbers> {
-        let (address, numbers) = read_ack(message.reply.as_bytes())?;
+    fn accept(&mut self, message: &ReceivedMessage) -> Option<DeliveryMetadata> {
+        let (address, metadata) = parse_ack(message.reply.as_bytes())?;
         if self.consumer.as_ref().map(String::as_bytes) != Some(address.consumer) {
             return None;
         }
         // A delivery was lost, so the consumer must be recreated.
-        if numbers.consumer_sequence != self.delivered + 1 {
+        if metadata.consumer_sequence != self.delivered + 1 {
             self.consumer = None;
             self.pull = None;
             return None;
         }
-        self.delivered = numbers.consumer_sequence;
-        self.left = numbers.pending;
-        self.begin_at(numbers.stream_sequence + 1);
+        self.delivered = metadata.consumer_sequence;
+        self.pending = metadata.pending;
+        self.set_start_sequence(metadata.stream_sequence + 1);
         self.pull = self
             .pull
             .take()
-            .filter(|(_, left)| *left > 1)
-            .map(|(subject, left)| (subject, left - 1));
-        Some(numbers)
+            .filter(|(_, remaining)| *remaining > 1)
+            .map(|(subject, remaining)| (subject, remaining - 1));
+        Some(metadata)
     }
 
     /// The stream sequence at which a new consumer would start.
-    pub(super) fn start(&self) -> Option<u64> {
-        self.reading.config["opt_start_seq"].as_u64()
+    pub(super) fn start_sequence(&self) -> Option<u64> {
+        self.spec.config["opt_start_seq"].as_u64()
     }
 
     /// Sets the stream sequence at which the next consumer starts.
-    fn begin_at(&mut self, sequence: u64) {
-        self.reading.config["deliver_policy"] = json!("by_start_sequence");
-        self.reading.config["opt_start_seq"] = json!(sequence);
+    fn set_start_sequence(&mut self, sequence: u64) {
+        self.spec.config["deliver_policy"] = json!("by_start_sequence");
+        self.spec.config["opt_start_seq"] = json!(sequence);
     }
 
     fn start_pull(&mut self) -> Result<(), Failure> {
-        let stream = &self.reading.stream;
+        let stream = &self.spec.stream;
         let name = self.consumer.as_deref().unwrap_or_default();
         let subject = ProtocolWord::literal(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}"))?;
         // Leave room for the largest possible message, including its subjects.
         let bytes = PULL_BYTES + self.session.info.max_payload;
         let body =
-            json!({"batch": PULL_MESSAGES, "max_bytes": bytes, "expires": nanos(PULL_EXPIRES)});
+            json!({"batch": PULL_MESSAGES_MAX, "max_bytes": bytes, "expires": nanos(PULL_EXPIRES)});
         self.serial += 1;
         let reply = format!("{}.{}", self.inbox.as_str(), self.serial);
-        self.session.write(&subject, &reply, &Content::of(&body))?;
-        self.pull = Some((reply, PULL_MESSAGES));
+        self.session
+            .queue_publish(&subject, &reply, &Content::from_json(&body))?;
+        self.pull = Some((reply, PULL_MESSAGES_MAX));
         Ok(())
     }
 
@@ -190,7 +194,7 @@ impl StreamReader {
             filter,
             config,
             options,
-        } = &self.reading;
+        } = &self.spec;
         let mut subject = format!("$JS.API.CONSUMER.CREATE.{stream}.{name}");
         let mut config = config.clone();
         config["name"] = json!(name);
@@ -204,22 +208,22 @@ impl StreamReader {
             subject = format!("{subject}.{}", filter.as_str());
             config["filter_subject"] = json!(filter.as_str());
         }
-        let request = Content::of(&json!({"stream_name": stream, "config": config}));
+        let request = Content::from_json(&json!({"stream_name": stream, "config": config}));
         let reply = self
             .session
             .request(&ProtocolWord::pattern(&subject)?, &request, options)
             .await?;
-        let what = if stream.starts_with("KV_") {
+        let resource = if stream.starts_with("KV_") {
             "bucket"
         } else {
             "stream"
         };
-        let info = answer(reply, what)?;
-        self.left = info["num_pending"]
+        let info = parse_response(reply, resource)?;
+        self.pending = info["num_pending"]
             .as_u64()
             .ok_or_else(invalid_jetstream_reply)?;
-        if self.reading.config["deliver_policy"] == "new" {
-            self.begin_at(
+        if self.spec.config["deliver_policy"] == "new" {
+            self.set_start_sequence(
                 info["delivered"]["stream_seq"]
                     .as_u64()
                     .ok_or_else(invalid_jetstream_reply)?

@@ -1,8 +1,8 @@
 //! Streams the messages of a JetStream stream as server-sent events. An event's ID is the message's
 //! sequence, so a browser that reconnects resumes where it left off.
 
-use super::api::text;
-use super::events::{BATCH_BYTES, closed, event_of, send};
+use super::api::header_text;
+use super::events::{BATCH_BYTES, closed_event, send_batch, to_event};
 use super::message::ProtocolWord;
 use super::reader::{ReadSpec, StreamReader};
 use super::response::{self, Failure, Response};
@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{Sender, channel};
 use trunkline_protocols::events::rfc3339;
 
 /// Validates a request and describes what to read. `Last-Event-ID` takes precedence over `from`.
-pub(super) fn reading(
+pub(super) fn read_spec(
     head: &Parts,
     stream: &str,
     from: Option<&str>,
@@ -25,18 +25,23 @@ pub(super) fn reading(
     options: ReplyOptions,
 ) -> Result<ReadSpec, Failure> {
     if stream.contains(['.', '/']) || ProtocolWord::literal(stream).is_err() {
-        return Err(Failure::bad(format!(
+        return Err(Failure::bad_request(format!(
             "{stream:?} is not the name of a stream"
         )));
     }
-    let last = text(head, HeaderName::from_static("last-event-id")).filter(|id| !id.is_empty());
-    let start = match (last, from) {
-        (Some(id), _) => id.parse().ok().and_then(|last: u64| last.checked_add(1)),
+    let last_id =
+        header_text(head, HeaderName::from_static("last-event-id")).filter(|id| !id.is_empty());
+    let start = match (last_id, from) {
+        (Some(id), _) => id
+            .parse()
+            .ok()
+            .and_then(|last_id: u64| last_id.checked_add(1)),
         (None, Some(from)) if from != "new" => from.parse().ok().filter(|from| *from > 0),
         (None, _) => Some(1),
     };
-    let invalid = || Failure::bad("from must be a sequence or new, and Last-Event-ID a sequence");
-    let config = match (last, from, start.ok_or_else(invalid)?) {
+    let invalid =
+        || Failure::bad_request("from must be a sequence or new, and Last-Event-ID a sequence");
+    let config = match (last_id, from, start.ok_or_else(invalid)?) {
         (None, Some("new"), _) => json!({"deliver_policy": "new"}),
         (.., start) => json!({"deliver_policy": "by_start_sequence", "opt_start_seq": start}),
     };
@@ -51,23 +56,23 @@ pub(super) fn reading(
 pub(super) async fn replay(
     head: &Parts,
     session: Session,
-    reading: ReadSpec,
+    spec: ReadSpec,
 ) -> Result<Response, Failure> {
     let (sender, receiver) = channel(1);
-    let mut reader = match StreamReader::open(session, reading).await {
+    let mut reader = match StreamReader::open(session, spec).await {
         // A browser stops reconnecting after an error status, but retries when an event stream
         // ends.
         Err(failure)
             if failure.status.is_server_error() && head.headers.contains_key("last-event-id") =>
         {
-            let _ = sender.try_send(closed(&failure).into());
-            return Ok(response::events(receiver));
+            let _ = sender.try_send(closed_event(&failure).into());
+            return Ok(response::event_stream(receiver));
         }
-        opened => opened?,
+        result => result?,
     };
     // Send an ID up front, so that a browser can resume even if it disconnects before the first
     // message.
-    if let Some(start) = reader.start() {
+    if let Some(start) = reader.start_sequence() {
         let _ = sender.try_send(format!("id: {}\n\n", start - 1).into());
     }
     tokio::task::spawn_local(async move {
@@ -75,7 +80,7 @@ pub(super) async fn replay(
         drop(sender);
         reader.close().await;
     });
-    Ok(response::events(receiver))
+    Ok(response::event_stream(receiver))
 }
 
 async fn send_all(reader: &mut StreamReader, sender: &Sender<Bytes>) {
@@ -83,19 +88,19 @@ async fn send_all(reader: &mut StreamReader, sender: &Sender<Bytes>) {
     loop {
         let next = reader.next().await;
         match &next {
-            Ok(Some((numbers, message))) => {
-                let mut event = event_of(message);
-                event["sequence"] = json!(numbers.stream_sequence);
-                event["time"] = json!(rfc3339(Duration::from_nanos(numbers.time)));
-                batch += &format!("id: {}\ndata: {event}\n\n", numbers.stream_sequence);
-                if reader.has_buffered_pull() && batch.len() < BATCH_BYTES {
+            Ok(Some((metadata, message))) => {
+                let mut event = to_event(message);
+                event["sequence"] = json!(metadata.stream_sequence);
+                event["time"] = json!(rfc3339(Duration::from_nanos(metadata.time)));
+                batch += &format!("id: {}\ndata: {event}\n\n", metadata.stream_sequence);
+                if reader.expects_more_deliveries() && batch.len() < BATCH_BYTES {
                     continue;
                 }
             }
             Ok(None) => batch += ": heartbeat\n\n",
-            Err(failure) => batch += &closed(failure),
+            Err(failure) => batch += &closed_event(failure),
         }
-        if !send(&mut batch, sender, &reader.session).await || next.is_err() {
+        if !send_batch(&mut batch, sender, &reader.session).await || next.is_err() {
             return;
         }
     }

@@ -12,7 +12,7 @@ pub(super) type Response = hyper::Response<HttpBody>;
 pub(super) const JSON: &str = "application/json";
 /// The content type of all message payloads. Browsers never execute this type, so a publisher
 /// cannot inject a script.
-pub(super) const BYTES: &str = "application/octet-stream";
+pub(super) const OCTET_STREAM: &str = "application/octet-stream";
 
 /// The error response for a failed request.
 #[derive(Debug)]
@@ -30,27 +30,31 @@ pub(super) fn empty(status: StatusCode) -> Response {
     response
 }
 
-pub(super) fn whole(status: StatusCode, kind: &'static str, bytes: impl Into<Bytes>) -> Response {
-    with_body(status, kind, HttpBody::new(bytes.into(), None, ()))
+pub(super) fn with_bytes(
+    status: StatusCode,
+    content_type: &'static str,
+    bytes: impl Into<Bytes>,
+) -> Response {
+    with_body(status, content_type, HttpBody::new(bytes.into(), None, ()))
 }
 
 /// A server-sent event stream. The initial comment makes clients and proxies forward the headers
 /// immediately.
-pub(super) fn events(more: Receiver<Bytes>) -> Response {
-    let body = HttpBody::new(": subscribed\n\n".into(), Some(more), ());
+pub(super) fn event_stream(chunks: Receiver<Bytes>) -> Response {
+    let body = HttpBody::new(": subscribed\n\n".into(), Some(chunks), ());
     with_body(StatusCode::OK, "text/event-stream", body)
 }
 
-fn with_body(status: StatusCode, kind: &'static str, body: HttpBody) -> Response {
+fn with_body(status: StatusCode, content_type: &'static str, body: HttpBody) -> Response {
     let mut response = empty(status).map(|_| body);
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 /// Sets a header, if HTTP can carry its value.
-pub(super) fn set(response: &mut Response, name: HeaderName, value: &str) {
+pub(super) fn set_header(response: &mut Response, name: HeaderName, value: &str) {
     if let Ok(value) = value.try_into() {
         response.headers_mut().insert(name, value);
     }
@@ -72,11 +76,11 @@ impl Failure {
         }
     }
 
-    pub(super) fn bad(text: impl Into<String>) -> Failure {
+    pub(super) fn bad_request(text: impl Into<String>) -> Failure {
         Failure::new(StatusCode::BAD_REQUEST, text)
     }
 
-    pub(super) fn with(self, name: HeaderName, value: impl Into<String>) -> Failure {
+    pub(super) fn with_header(self, name: HeaderName, value: impl Into<String>) -> Failure {
         Failure {
             header: Some((name, value.into())),
             ..self
@@ -91,7 +95,7 @@ impl Failure {
     }
 
     /// Converts a session's `-ERR` to a failure.
-    pub(super) fn of_session(text: String) -> Failure {
+    pub(super) fn from_session_error(text: String) -> Failure {
         const STATUSES: &[(&str, StatusCode)] = &[
             ("Permissions Violation", StatusCode::FORBIDDEN),
             ("Auth", StatusCode::UNAUTHORIZED),
@@ -101,11 +105,9 @@ impl Failure {
             ("maximum control line", StatusCode::BAD_REQUEST),
             ("Invalid", StatusCode::BAD_REQUEST),
         ];
-        let known = STATUSES
-            .iter()
-            .find(|(beginning, _)| text.starts_with(beginning));
+        let matched = STATUSES.iter().find(|(prefix, _)| text.starts_with(prefix));
         Failure::new(
-            known.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status),
+            matched.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status),
             text,
         )
         .already_counted()

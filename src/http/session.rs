@@ -14,24 +14,24 @@ use std::io;
 use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_net::conversation::{ClientEvent, LocalClient, ReceivedMessage, socket_pair};
-use trunkline_protocols::wire::handshake::{HandshakeInfo, Relayed};
+use trunkline_protocols::wire::handshake::{HandshakeInfo, RelayedHandshake};
 use trunkline_protocols::wire::listener::ListenerPolicies;
 
 /// The SIDs of the session's two subscriptions.
-const INBOX: usize = 0;
-pub(super) const EVENTS: usize = 1;
+const INBOX_SID: usize = 0;
+pub(super) const EVENTS_SID: usize = 1;
 
 pub(super) struct Session {
-    conversation: LocalClient,
+    connection: LocalClient,
     pub(super) info: Info,
     pub(super) failures: FailureCounter,
     /// The secret token in the session's reply subjects. `subscribed_prefix` is the inbox prefix
     /// that is currently subscribed.
-    inbox: String,
-    prefix: Option<ProtocolWord>,
-    requests: u64,
+    inbox_token: String,
+    subscribed_prefix: Option<ProtocolWord>,
+    request_count: u64,
     /// Whether the server may still respond to an earlier request, or may have closed the session.
-    is_unsettled: bool,
+    needs_flush: bool,
     /// Used to detect a shutdown: the main thread drops the sender before it has the shards close
     /// their clients.
     policies: watch::Receiver<ListenerPolicies>,
@@ -55,49 +55,50 @@ pub(super) struct ReplyOptions {
 impl Session {
     /// Connects to a shard and reads its `INFO`.
     pub(super) async fn open(client: &HttpClient) -> Result<Session, Failure> {
-        let (ours, theirs) = socket_pair()?;
-        let facts = HandshakeInfo {
-            secured: client.secured.clone(),
-            introduction: None,
+        let (local_end, shard_end) = socket_pair()?;
+        let info = HandshakeInfo {
+            tls: client.tls_info.clone(),
+            websocket: None,
         };
         client
-            .hand_over(
-                theirs,
-                Some(Relayed {
-                    facts,
+            .send_to_shard(
+                shard_end,
+                Some(RelayedHandshake {
+                    info,
                     framing: None,
                 }),
             )
             .await;
-        let inbox = client.server.secrets.borrow_mut().name();
-        let conversation = LocalClient::on(ours);
+        let inbox_token = client.server.secrets.borrow_mut().next_name();
+        let connection = LocalClient::from_stream(local_end);
         let mut session = Session {
-            conversation,
+            connection,
             info: Info::default(),
             failures: client.failures.clone(),
-            inbox,
-            prefix: None,
-            requests: 0,
-            is_unsettled: false,
+            inbox_token,
+            subscribed_prefix: None,
+            request_count: 0,
+            needs_flush: false,
             policies: client.policies.clone(),
         };
-        session.hear().await?;
+        session.recv().await?;
         Ok(session)
     }
 
     /// Logs in. `credentials` is an object with fields of `CONNECT`.
     pub(super) async fn log_in(mut self, mut credentials: Value) -> Result<Session, Failure> {
-        let headers = self.info.headers;
+        let supports_headers = self.info.headers;
         for (name, value) in [
             ("verbose", false),
             ("pedantic", false),
-            ("headers", headers),
-            ("no_responders", headers),
+            ("headers", supports_headers),
+            ("no_responders", supports_headers),
         ] {
             credentials[name] = json!(value);
         }
         credentials["lang"] = json!("http");
-        self.order(&format!("CONNECT {credentials}\r\n")).await?;
+        self.round_trip(&format!("CONNECT {credentials}\r\n"))
+            .await?;
         Ok(self)
     }
 
@@ -107,25 +108,25 @@ impl Session {
         subject: &ProtocolWord,
         content: &Content,
     ) -> Result<(), Failure> {
-        self.write(subject, "", content)?;
-        self.order("").await
+        self.queue_publish(subject, "", content)?;
+        self.round_trip("").await
     }
 
-    /// Subscribes with the SID [`EVENTS`], and waits until the subscription is active. Returns the
-    /// first message if it has already arrived.
+    /// Subscribes with the SID [`EVENTS_SID`], and waits until the subscription is active. Returns
+    /// the first message if it has already arrived.
     pub(super) async fn subscribe(
         &mut self,
         pattern: &ProtocolWord,
         queue: Option<&ProtocolWord>,
     ) -> Result<Option<ReceivedMessage>, Failure> {
         let queue = queue.map_or("", ProtocolWord::as_str);
-        let lines = format!("SUB {} {queue} {EVENTS}\r\nPING\r\n", pattern.as_str());
-        let sent = self.conversation.send(lines.as_bytes()).await;
+        let lines = format!("SUB {} {queue} {EVENTS_SID}\r\nPING\r\n", pattern.as_str());
+        let sent = self.connection.send(lines.as_bytes()).await;
         sent.map_err(|error| self.disconnect_failure(error))?;
         loop {
-            match self.hear().await? {
+            match self.recv().await? {
                 ClientEvent::Pong => return Ok(None),
-                ClientEvent::Message(first) if first.subscription == EVENTS => {
+                ClientEvent::Message(first) if first.subscription == EVENTS_SID => {
                     return Ok(Some(first));
                 }
                 _ => {}
@@ -133,20 +134,21 @@ impl Session {
         }
     }
 
-    /// Subscribes to `<inbox>.*` with the SID [`EVENTS`], and returns the inbox.
+    /// Subscribes to `<inbox>.*` with the SID [`EVENTS_SID`], and returns the inbox.
     pub(super) async fn subscribe_inbox(
         &mut self,
         options: &ReplyOptions,
     ) -> Result<ProtocolWord, Failure> {
-        let inbox = format!("{}.{}-all", options.inbox_prefix.as_str(), self.inbox);
-        self.order(&format!("SUB {inbox}.* {EVENTS}\r\n")).await?;
+        let inbox = format!("{}.{}-all", options.inbox_prefix.as_str(), self.inbox_token);
+        self.round_trip(&format!("SUB {inbox}.* {EVENTS_SID}\r\n"))
+            .await?;
         ProtocolWord::literal(&inbox)
     }
 
     /// A name unique to this session. It is only half of the inbox token, so it does not reveal the
     /// inbox.
     pub(super) fn name(&self) -> &str {
-        &self.inbox[..self.inbox.len() / 2]
+        &self.inbox_token[..self.inbox_token.len() / 2]
     }
 
     /// Sends a request and returns the first reply, or `None` if there are no responders.
@@ -156,73 +158,72 @@ impl Session {
         content: &Content,
         options: &ReplyOptions,
     ) -> Result<Option<ReceivedMessage>, Failure> {
-        let inbox = format!("{}.{}", options.inbox_prefix.as_str(), self.inbox);
+        let inbox = format!("{}.{}", options.inbox_prefix.as_str(), self.inbox_token);
         // Confirm the subscription first, so that no request is sent whose reply the user may not
         // read.
-        if self.prefix.take().as_ref() != Some(&options.inbox_prefix) {
-            self.order(&format!("UNSUB {INBOX}\r\nSUB {inbox}.* {INBOX}\r\n"))
-                .await?;
+        if self.subscribed_prefix.take().as_ref() != Some(&options.inbox_prefix) {
+            self.round_trip(&format!(
+                "UNSUB {INBOX_SID}\r\nSUB {inbox}.* {INBOX_SID}\r\n"
+            ))
+            .await?;
         }
-        self.prefix = Some(options.inbox_prefix.clone());
-        self.requests += 1;
-        let reply = format!("{inbox}.{}", self.requests);
-        self.write(subject, &reply, content)?;
-        self.is_unsettled = true;
-        let answer = async {
+        self.subscribed_prefix = Some(options.inbox_prefix.clone());
+        self.request_count += 1;
+        let reply = format!("{inbox}.{}", self.request_count);
+        self.queue_publish(subject, &reply, content)?;
+        self.needs_flush = true;
+        let response = async {
             loop {
-                if let ClientEvent::Message(message) = self.hear().await?
+                if let ClientEvent::Message(message) = self.recv().await?
                     && message.subject == reply
                 {
-                    self.is_unsettled = false;
+                    self.needs_flush = false;
                     return Ok(Some(message).filter(|message| !has_status(message, "503")));
                 }
             }
         };
-        let late = |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for a reply");
-        tokio::time::timeout(options.timeout, answer)
+        let timed_out =
+            |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for a reply");
+        tokio::time::timeout(options.timeout, response)
             .await
-            .map_err(late)?
+            .map_err(timed_out)?
     }
 
     /// Whether the session can be reused. Drains anything that arrived while it was idle.
     pub(super) async fn check_usable(&mut self) -> bool {
-        let has_news = poll_once(self.hear()).await;
-        match has_news {
-            None if !self.is_unsettled => true,
+        let pending_event = poll_once(self.recv()).await;
+        match pending_event {
+            None if !self.needs_flush => true,
             Some(Err(_)) => false,
-            _ => self.order("").await.is_ok(),
+            _ => self.round_trip("").await.is_ok(),
         }
     }
 
     /// Receives the next event. Cancel-safe.
-    pub(super) async fn hear(&mut self) -> Result<ClientEvent, Failure> {
-        let heard = self.conversation.hear().await;
-        match heard.map_err(|error| self.disconnect_failure(error))? {
-            ClientEvent::Error(text) => Err(Failure::of_session(text)),
+    pub(super) async fn recv(&mut self) -> Result<ClientEvent, Failure> {
+        let event = self.connection.next_event().await;
+        match event.map_err(|error| self.disconnect_failure(error))? {
+            ClientEvent::Error(text) => Err(Failure::from_session_error(text)),
             ClientEvent::Info(json) => {
                 self.info = serde_json::from_slice(&json).unwrap_or_default();
                 Ok(ClientEvent::Info(json))
             }
-            heard => Ok(heard),
+            event => Ok(event),
         }
     }
 
     /// Queues a publish, which is flushed by the next `recv` or `round_trip`.
-    pub(super) fn write(
+    pub(super) fn queue_publish(
         &mut self,
         subject: &ProtocolWord,
         reply: &str,
         content: &Content,
     ) -> Result<(), Failure> {
         if !self.info.headers && !content.headers.is_empty() {
-            return Err(Failure::bad("this server does not support headers"));
+            return Err(Failure::bad_request("this server does not support headers"));
         }
-        self.conversation.queue_request(
-            subject.as_str(),
-            reply,
-            &content.headers,
-            &content.payload,
-        );
+        self.connection
+            .queue_request(subject.as_str(), reply, &content.headers, &content.payload);
         Ok(())
     }
 
@@ -239,28 +240,28 @@ impl Session {
 
     /// Sends `lines` followed by a `PING`, and waits for the `PONG`. Returns the first error
     /// received.
-    async fn order(&mut self, lines: &str) -> Result<(), Failure> {
+    async fn round_trip(&mut self, lines: &str) -> Result<(), Failure> {
         // If the server has closed the session, keep reading: its last `-ERR` gives the reason.
         if self
-            .conversation
+            .connection
             .send(format!("{lines}PING\r\n").as_bytes())
             .await
             .is_err()
         {
-            self.conversation.discard_unwritten();
+            self.connection.discard_unwritten();
         }
         let mut outcome = Ok(());
         loop {
-            match self.conversation.hear().await {
+            match self.connection.next_event().await {
                 Ok(ClientEvent::Pong) => break,
                 Ok(ClientEvent::Error(text)) => {
-                    outcome = outcome.and(Err(Failure::of_session(text)))
+                    outcome = outcome.and(Err(Failure::from_session_error(text)))
                 }
                 Ok(_) => {}
                 Err(error) => return outcome.and(Err(self.disconnect_failure(error))),
             }
         }
-        self.is_unsettled = false;
+        self.needs_flush = false;
         outcome
     }
 }

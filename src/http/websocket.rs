@@ -4,7 +4,7 @@
 //! compression follow one set of rules. Frames are relayed without being parsed.
 
 use super::HttpClient;
-use super::response::{Failure, Response, empty, set};
+use super::response::{Failure, Response, empty, set_header};
 use futures_lite::future::or;
 use hyper::ext::Protocol;
 use hyper::header::{self, HeaderName};
@@ -16,14 +16,14 @@ use std::sync::Arc;
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::net::UnixStream;
 use tokio_io_timeout::TimeoutWriter;
-use trunkline_net::connection_permits::{RequestGuard, STUCK_MAX};
+use trunkline_net::connection_permits::{RequestGuard, WRITE_STALL_TIMEOUT};
 use trunkline_net::conversation::socket_pair;
-use trunkline_protocols::wire::handshake::{HandshakeInfo, Refusal, Relayed};
+use trunkline_protocols::wire::handshake::{HandshakeInfo, Rejection, RelayedHandshake};
 use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_protocols::wire::websocket::{Policy, upgrade};
 
 /// The upgrade headers added to an HTTP/2 request. HTTP/1.1 requires a key, and any value will do.
-const UPGRADE: &str =
+const UPGRADE_HEADERS: &str =
     "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
 /// Whether the request attempts a WebSocket upgrade, validly or not.
@@ -33,20 +33,20 @@ pub(super) fn is_upgrade_request(request: &Request<()>) -> bool {
         || upgrades.any(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-pub(super) async fn answer(
+pub(super) async fn handle_upgrade(
     request: Request<()>,
     client: &HttpClient,
     policy: &Arc<Policy>,
-    asking: RequestGuard,
+    request_guard: RequestGuard,
 ) -> Response {
-    open(request, client, policy, asking)
+    open(request, client, policy, request_guard)
         .await
         .unwrap_or_else(|failure| {
             client.log_error(&format!("websocket handshake error: {}", failure.text));
             client
                 .failures
-                .count(Refusal::Upgrade(failure.text.clone()).failure());
-            client.failures.refuse(failure.already_counted())
+                .count(Rejection::Upgrade(failure.text.clone()).failure());
+            client.failures.reject(failure.already_counted())
         })
 }
 
@@ -54,39 +54,41 @@ async fn open(
     request: Request<()>,
     client: &HttpClient,
     policy: &Arc<Policy>,
-    asking: RequestGuard,
+    request_guard: RequestGuard,
 ) -> Result<Response, Failure> {
     let protocol = request.extensions().get::<Protocol>().map(Protocol::as_str);
     let is_http2 = request.version() == Version::HTTP_2;
     if is_http2 && (request.method() != Method::CONNECT || protocol != Some("websocket")) {
-        return Err(Failure::bad("expected CONNECT with the protocol websocket"));
+        return Err(Failure::bad_request(
+            "expected CONNECT with the protocol websocket",
+        ));
     }
-    let accepted = upgrade::answer(&as_http1(&request), true, policy).map_err(|refused| {
+    let accepted = upgrade::respond(&as_http1(&request), true, policy).map_err(|rejected| {
         Failure::new(
-            StatusCode::from_u16(refused.status).unwrap_or(StatusCode::BAD_REQUEST),
-            refused.reason,
+            StatusCode::from_u16(rejected.status).unwrap_or(StatusCode::BAD_REQUEST),
+            rejected.reason,
         )
     })?;
-    let accepted = accepted.ok_or_else(|| Failure::bad("malformed request"))?;
-    let (ours, theirs) = socket_pair()?;
-    let relayed = Relayed {
-        facts: HandshakeInfo {
-            secured: client.secured.clone(),
-            introduction: Some(Box::new(accepted.introduction)),
+    let accepted = accepted.ok_or_else(|| Failure::bad_request("malformed request"))?;
+    let (local_end, shard_end) = socket_pair()?;
+    let relayed = RelayedHandshake {
+        info: HandshakeInfo {
+            tls: client.tls_info.clone(),
+            websocket: Some(Box::new(accepted.info)),
         },
         framing: Some(Box::new(Framing::new(
             Arc::clone(policy),
-            accepted.agreement,
+            accepted.negotiated,
         ))),
     };
-    client.hand_over(theirs, Some(relayed)).await;
+    client.send_to_shard(shard_end, Some(relayed)).await;
     let mut response = if is_http2 {
         empty(StatusCode::OK)
     } else {
         switch_protocols(&request)
     };
-    tokio::task::spawn_local(relay(hyper::upgrade::on(request), ours, asking));
-    for (name, value) in upgrade::agreed_headers(accepted.agreement, policy) {
+    tokio::task::spawn_local(relay(hyper::upgrade::on(request), local_end, request_guard));
+    for (name, value) in upgrade::negotiated_headers(accepted.negotiated, policy) {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value.try_into()) {
             response.headers_mut().append(name, value);
         }
@@ -97,11 +99,11 @@ async fn open(
 /// The response that accepts a validated HTTP/1.1 upgrade.
 fn switch_protocols(request: &Request<()>) -> Response {
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
-    let proof = upgrade::proof_of(key.and_then(|key| key.to_str().ok()).unwrap_or_default());
+    let accept_key = upgrade::accept_key(key.and_then(|key| key.to_str().ok()).unwrap_or_default());
     let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
-    set(&mut response, header::UPGRADE, "websocket");
-    set(&mut response, header::CONNECTION, "Upgrade");
-    set(&mut response, header::SEC_WEBSOCKET_ACCEPT, &proof);
+    set_header(&mut response, header::UPGRADE, "websocket");
+    set_header(&mut response, header::CONNECTION, "Upgrade");
+    set_header(&mut response, header::SEC_WEBSOCKET_ACCEPT, &accept_key);
     response
 }
 
@@ -112,7 +114,7 @@ fn as_http1(request: &Request<()>) -> Vec<u8> {
     let host = uri.authority().map_or("", |host| host.as_str());
     let path = uri.path();
     let head = match request.version() {
-        Version::HTTP_2 => format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{UPGRADE}"),
+        Version::HTTP_2 => format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{UPGRADE_HEADERS}"),
         _ => format!("{} {path} HTTP/1.1\r\n", request.method()),
     };
     let mut head = head.into_bytes();
@@ -132,15 +134,15 @@ async fn relay(
     let stream = TokioIo::new(stream.await.map_err(io::Error::other)?);
     let (mut from_client, to_client) = tokio::io::split(stream);
     let mut to_client = TimeoutWriter::new(to_client);
-    to_client.set_timeout(Some(STUCK_MAX));
+    to_client.set_timeout(Some(WRITE_STALL_TIMEOUT));
     let mut to_client = std::pin::pin!(to_client);
     let (mut from_session, mut to_session) = session.split();
-    let inwards = async {
+    let inbound = async {
         // However this direction ends, keep relaying the session's output until it closes.
         let _ = copy(&mut from_client, &mut to_session).await;
         let _ = to_session.shutdown().await;
         std::future::pending().await
     };
-    or(inwards, copy(&mut from_session, &mut to_client)).await?;
+    or(inbound, copy(&mut from_session, &mut to_client)).await?;
     to_client.shutdown().await
 }

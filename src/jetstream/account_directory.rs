@@ -9,8 +9,8 @@ const NAME_BYTES_MAX: usize = 255;
 /// The account's name, with unsafe characters escaped as `%` and two hex digits.
 pub fn directory_name(account: &str) -> String {
     let mut name = String::new();
-    for (at, char) in account.char_indices() {
-        let is_hidden = at == 0 && char == '.';
+    for (index, char) in account.char_indices() {
+        let is_hidden = index == 0 && char == '.';
         if is_hidden || matches!(char, '/' | '%' | '\0'..='\x1f' | '\x7f') {
             let _ = write!(name, "%{:02X}", u32::from(char));
         } else {
@@ -21,6 +21,6 @@ pub fn directory_name(account: &str) -> String {
 }
 
 /// Whether the account's name fits in a directory name, which file streams require.
-pub fn fits_a_directory(account: &str) -> bool {
+pub fn fits_directory_name(account: &str) -> bool {
     directory_name(account).len() <= NAME_BYTES_MAX
 }

@@ -2,7 +2,7 @@
 
 use crate::capacity::Capacity;
 use crate::config::ServerLimits;
-use crate::consumer::AckForm;
+use crate::consumer::AckFormat;
 use crate::json::UnknownFields;
 use std::sync::Arc;
 use trunkline_configuration::config::streaming::Streaming;
@@ -16,7 +16,7 @@ pub struct Server {
     pub version: String,
     /// Empty if the server has no domain.
     pub domain: String,
-    pub ack_form: AckForm,
+    pub ack_format: AckFormat,
     pub owners: crate::owners::AccountOwners,
     /// Distinguishes this JetStream from those that it reaches over links to other sites. `None` if
     /// there are no such links.

@@ -13,7 +13,7 @@
 //! that is too much. If so, the host frees its cache, or rejects requests that would need more.
 
 use super::config::Storage;
-use super::room::{ClusterFreeSpace, signed};
+use super::room::{ClusterFreeSpace, to_signed};
 use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -32,7 +32,7 @@ pub struct Capacity {
     /// disk.
     pub replication: Arc<Budget>,
     /// The free space of the other servers in a cluster.
-    pub rooms: Arc<ClusterFreeSpace>,
+    pub peer_free_space: Arc<ClusterFreeSpace>,
     /// The memory for caching records from files.
     pub cache: Arc<FairPool>,
     /// The memory for the streams' message indexes.
@@ -43,7 +43,7 @@ pub struct Capacity {
     pub fast_batches: OpenBatches,
     pub tuning: OnceLock<Tuning>,
     /// Liveness data on the other servers of a cluster, which the links of all shards update.
-    pub signs: Liveness,
+    pub liveness: Liveness,
     pub domain: DomainInfo,
 }
 
@@ -51,15 +51,15 @@ pub struct Capacity {
 #[derive(Debug, Default)]
 pub struct DomainInfo {
     /// A system account link has reached a hub with the same domain as this server.
-    pub is_that_of_hub: AtomicBool,
+    pub matches_hub: AtomicBool,
     /// This server or its cluster has had a stream since startup.
     pub has_streams: AtomicBool,
     /// Whether this server knows the state of its cluster's meta group.
-    pub knows_catalog: AtomicBool,
+    pub knows_meta_state: AtomicBool,
 }
 
 impl DomainInfo {
-    pub fn note_stream(&self) {
+    pub fn record_stream(&self) {
         self.has_streams
             .store(true, std::sync::atomic::Ordering::Relaxed);
     }
@@ -78,11 +78,11 @@ pub struct AccountCapacity {
     pub memory: Pool,
     pub storage: Pool,
     /// The bytes held by publish batches that are not committed yet.
-    pub in_batches: Holding,
+    pub open_batch_bytes: AccountUsage,
     /// The account's shares of the pools in [`Capacity`].
-    pub cache: Holding,
-    pub index: Holding,
-    pub assets: Holding,
+    pub cache: AccountUsage,
+    pub index: AccountUsage,
+    pub assets: AccountUsage,
 }
 
 impl Default for AccountCapacity {
@@ -90,28 +90,28 @@ impl Default for AccountCapacity {
         AccountCapacity {
             memory: Pool::new(u64::MAX),
             storage: Pool::new(u64::MAX),
-            in_batches: Holding::default(),
-            cache: Holding::default(),
-            index: Holding::default(),
-            assets: Holding::default(),
+            open_batch_bytes: AccountUsage::default(),
+            cache: AccountUsage::default(),
+            index: AccountUsage::default(),
+            assets: AccountUsage::default(),
         }
     }
 }
 
 /// A byte count summed over all hosts of an account.
 #[derive(Clone, Debug, Default)]
-pub struct Holding(Arc<AtomicU64>);
+pub struct AccountUsage(Arc<AtomicU64>);
 
-impl Holding {
+impl AccountUsage {
     pub fn bytes(&self) -> u64 {
         self.0.load(Relaxed)
     }
 
-    /// Changes one host's contribution from `before` to `now`. Returns the sum before and after the
-    /// change.
-    pub fn recount(&self, before: u64, now: u64) -> (u64, u64) {
+    /// Changes one host's contribution from `before` to `after`. Returns the sum before and after
+    /// the change.
+    pub fn update(&self, before: u64, after: u64) -> (u64, u64) {
         // Wrapping arithmetic lets `fetch_add` also subtract.
-        let change = now.wrapping_sub(before);
+        let change = after.wrapping_sub(before);
         let sum = self.0.fetch_add(change, Relaxed);
         (sum, sum.wrapping_add(change))
     }
@@ -127,7 +127,7 @@ pub struct BatchPermit(Arc<AtomicU64>);
 
 impl OpenBatches {
     /// Acquires a permit, unless `max` batches are already open.
-    pub fn open(&self, max: u64) -> Option<BatchPermit> {
+    pub fn try_acquire(&self, max: u64) -> Option<BatchPermit> {
         let add = |open| (open < max).then_some(open + 1);
         self.0.fetch_update(Relaxed, Relaxed, add).ok()?;
         Some(BatchPermit(Arc::clone(&self.0)))
@@ -153,7 +153,7 @@ pub struct FairPool {
 #[derive(Debug)]
 pub struct Share {
     pool: Arc<FairPool>,
-    account: Holding,
+    account: AccountUsage,
     bytes: u64,
 }
 
@@ -162,7 +162,7 @@ pub struct Share {
 pub struct Pool {
     max: AtomicU64,
     /// Bytes that are stored, or leased to a host.
-    taken: AtomicU64,
+    used: AtomicU64,
     /// The sum of the `max_bytes` settings of all streams.
     reserved: AtomicU64,
 }
@@ -185,7 +185,7 @@ pub struct Shortages(Cell<Option<(Shortage, u64)>>);
 impl Shortages {
     /// Records one rejection. The host checks after each request, so all pending rejections have
     /// the same reason.
-    pub fn note(&self, shortage: Shortage) {
+    pub fn record(&self, shortage: Shortage) {
         let count = self.0.get().map_or(0, |(_, count)| count);
         self.0.set(Some((shortage, count + 1)));
     }
@@ -198,13 +198,13 @@ impl Shortages {
 }
 
 /// Minimum size of a lease while free space is plentiful.
-const LEASE: u64 = 64 << 10;
+const MIN_LEASE_BYTES: u64 = 64 << 10;
 /// With less free space than this, a host gets only what it needs, because another host may need
 /// the rest.
-const PLENTY: u64 = 64 << 20;
+const PLENTIFUL_FREE_BYTES: u64 = 64 << 20;
 
 /// This fraction (1/8) of a [`FairPool`] is reserved for accounts that hold less than the others.
-const RESERVE_PART: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 
 impl Capacity {
     pub fn new(memory: u64, storage: u64) -> Capacity {
@@ -213,7 +213,7 @@ impl Capacity {
             memory: Pool::new(memory),
             storage: Pool::new(storage),
             replication: Arc::new(Budget::new(Arc::clone(&disk))),
-            rooms: Arc::default(),
+            peer_free_space: Arc::default(),
             disk,
             cache: FairPool::unlimited(),
             index: FairPool::unlimited(),
@@ -221,7 +221,7 @@ impl Capacity {
             atomic_batches: OpenBatches::default(),
             fast_batches: OpenBatches::default(),
             tuning: OnceLock::new(),
-            signs: Liveness::default(),
+            liveness: Liveness::default(),
             domain: DomainInfo::default(),
         }
     }
@@ -234,7 +234,7 @@ impl Capacity {
         }
     }
 
-    pub fn of(&self, storage: Storage) -> &Pool {
+    pub fn pool(&self, storage: Storage) -> &Pool {
         match storage {
             Storage::Memory => &self.memory,
             Storage::File => &self.storage,
@@ -252,7 +252,7 @@ impl Pool {
     fn new(max: u64) -> Pool {
         Pool {
             max: AtomicU64::new(max),
-            taken: AtomicU64::new(0),
+            used: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
         }
     }
@@ -265,23 +265,23 @@ impl Pool {
     /// the lease.
     pub fn lease(&self, bytes: u64) -> u64 {
         let max = self.max.load(Relaxed);
-        let lease = |taken: u64| {
-            let free = max.saturating_sub(taken);
-            if free > PLENTY {
-                bytes.max(LEASE).min(free)
+        let lease_size = |used: u64| {
+            let free = max.saturating_sub(used);
+            if free > PLENTIFUL_FREE_BYTES {
+                bytes.max(MIN_LEASE_BYTES).min(free)
             } else {
                 bytes.min(free)
             }
         };
-        let add = |taken| Some(taken + lease(taken));
-        let before = self.taken.fetch_update(Relaxed, Relaxed, add);
-        before.map_or(0, lease)
+        let add = |used| Some(used + lease_size(used));
+        let used_before = self.used.fetch_update(Relaxed, Relaxed, add);
+        used_before.map_or(0, lease_size)
     }
 
     /// The bytes that are neither stored nor leased.
     pub fn free(&self) -> u64 {
-        let taken = self.taken.load(Relaxed);
-        self.max.load(Relaxed).saturating_sub(taken)
+        let used = self.used.load(Relaxed);
+        self.max.load(Relaxed).saturating_sub(used)
     }
 
     pub fn max(&self) -> u64 {
@@ -289,16 +289,16 @@ impl Pool {
     }
 
     /// Like [`Pool::free`], but negative if the limit is exceeded.
-    pub fn left(&self) -> i64 {
-        signed(self.max()) - signed(self.taken.load(Relaxed))
+    pub fn remaining(&self) -> i64 {
+        to_signed(self.max()) - to_signed(self.used.load(Relaxed))
     }
 
-    /// Changes a host's usage from `before` to `now`, ignoring the limit.
-    pub fn settle(&self, before: u64, now: u64) {
-        if now >= before {
-            self.taken.fetch_add(now - before, Relaxed);
+    /// Changes a host's usage from `before` to `after`, ignoring the limit.
+    pub fn update_usage(&self, before: u64, after: u64) {
+        if after >= before {
+            self.used.fetch_add(after - before, Relaxed);
         } else {
-            self.taken.fetch_sub(before - now, Relaxed);
+            self.used.fetch_sub(before - after, Relaxed);
         }
     }
 
@@ -316,12 +316,12 @@ impl Pool {
     }
 
     /// Reserves `bytes` for an existing stream, ignoring the limit.
-    pub fn keep_reserved(&self, bytes: u64) {
+    pub fn force_reserve(&self, bytes: u64) {
         let add = |reserved: u64| Some(reserved.saturating_add(bytes));
         let _ = self.reserved.fetch_update(Relaxed, Relaxed, add);
     }
 
-    pub fn release(&self, bytes: u64) {
+    pub fn release_reservation(&self, bytes: u64) {
         let subtract = |reserved: u64| Some(reserved.saturating_sub(bytes));
         let _ = self.reserved.fetch_update(Relaxed, Relaxed, subtract);
     }
@@ -363,23 +363,23 @@ pub struct Allowance {
     /// Bytes available for new allocations.
     pub bytes: u64,
     /// Memory is short, so consumers continue with only a few pending messages and requests.
-    pub is_short: bool,
+    pub is_low: bool,
 }
 
 impl From<u64> for Allowance {
     fn from(bytes: u64) -> Allowance {
-        let is_short = bytes == 0;
-        Allowance { bytes, is_short }
+        let is_low = bytes == 0;
+        Allowance { bytes, is_low }
     }
 }
 
 /// The most that one account can use of a [`FairPool`] of `max` bytes.
 pub fn without_reserve(max: u64) -> u64 {
-    max - max / RESERVE_PART
+    max - max / RESERVE_DIVISOR
 }
 
 impl Share {
-    pub fn new(pool: &Arc<FairPool>, account: &Holding) -> Share {
+    pub fn new(pool: &Arc<FairPool>, account: &AccountUsage) -> Share {
         Share {
             pool: Arc::clone(pool),
             account: account.clone(),
@@ -400,15 +400,15 @@ impl Share {
         }
         // Wrapping arithmetic lets `fetch_add` also subtract.
         pool.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
-        let (before, now) = self.account.recount(before, bytes);
-        let holders = u64::from(now > 0).wrapping_sub(u64::from(before > 0));
-        if holders != 0 {
-            pool.holders.fetch_add(holders, Relaxed);
+        let (before, after) = self.account.update(before, bytes);
+        let holders_change = u64::from(after > 0).wrapping_sub(u64::from(before > 0));
+        if holders_change != 0 {
+            pool.holders.fetch_add(holders_change, Relaxed);
         }
     }
 
     /// The pool's free bytes.
-    pub fn room(&self) -> u64 {
+    pub fn free_bytes(&self) -> u64 {
         let pool = &self.pool;
         pool.max.load(Relaxed).saturating_sub(pool.used())
     }
@@ -420,34 +420,37 @@ impl Share {
         let pool = &self.pool;
         let max = pool.max.load(Relaxed);
         let used = pool.used();
-        let (for_all, equal_part) = self.parts();
-        let unfair = self.account.bytes().saturating_sub(equal_part);
-        let in_reserve = used.saturating_sub(for_all).min(unfair);
+        let (unreserved_size, fair_share) = self.fair_limits();
+        let over_share = self.account.bytes().saturating_sub(fair_share);
+        let in_reserve = used.saturating_sub(unreserved_size).min(over_share);
         used.saturating_sub(max).max(in_reserve).min(self.bytes)
     }
 
     /// The additional bytes that this host may use.
     pub fn allowance(&self) -> u64 {
-        let (for_all, equal_part) = self.parts();
-        let of_reserve = equal_part
+        let (unreserved_size, fair_share) = self.fair_limits();
+        let from_reserve = fair_share
             .saturating_sub(self.account.bytes())
-            .min(self.room());
-        for_all.saturating_sub(self.pool.used()).max(of_reserve)
+            .min(self.free_bytes());
+        unreserved_size
+            .saturating_sub(self.pool.used())
+            .max(from_reserve)
     }
 
     /// Whether half of the reserve is in use, counting `pending_bytes` additional bytes. Existing
     /// streams and consumers may grow into the first half, so they are not slowed down as soon as
     /// the pool stops admitting new ones.
-    pub fn is_short(&self, unsettled: u64) -> bool {
-        self.room().saturating_sub(unsettled) <= self.pool.max.load(Relaxed) / RESERVE_PART / 2
+    pub fn is_low(&self, pending_bytes: u64) -> bool {
+        self.free_bytes().saturating_sub(pending_bytes)
+            <= self.pool.max.load(Relaxed) / RESERVE_DIVISOR / 2
     }
 
     /// The pool's size without the reserve, and each holder's equal share of that.
-    fn parts(&self) -> (u64, u64) {
-        let for_all = without_reserve(self.pool.max.load(Relaxed));
+    fn fair_limits(&self) -> (u64, u64) {
+        let unreserved_size = without_reserve(self.pool.max.load(Relaxed));
         // Count this account as a holder, even if it holds nothing yet.
         let holders = self.pool.holders.load(Relaxed) + u64::from(self.account.bytes() == 0);
-        (for_all, for_all / holders.max(1))
+        (unreserved_size, unreserved_size / holders.max(1))
     }
 }
 
@@ -463,18 +466,21 @@ mod tests {
 
     #[test]
     fn leases_end_exactly_at_the_limit() {
-        let pool = Pool::new(PLENTY + LEASE);
-        assert_eq!(pool.lease(10), LEASE, "there is plenty");
-        assert_eq!(pool.lease(PLENTY - 10), PLENTY - 10);
+        let pool = Pool::new(PLENTIFUL_FREE_BYTES + MIN_LEASE_BYTES);
+        assert_eq!(pool.lease(10), MIN_LEASE_BYTES, "there is plenty");
+        assert_eq!(
+            pool.lease(PLENTIFUL_FREE_BYTES - 10),
+            PLENTIFUL_FREE_BYTES - 10
+        );
         assert_eq!(pool.lease(9), 9);
         assert_eq!(pool.lease(9), 1, "the rest");
         assert_eq!(pool.lease(1), 0);
-        pool.settle(LEASE, 10);
-        assert_eq!(pool.lease(u64::MAX), LEASE - 10);
+        pool.update_usage(MIN_LEASE_BYTES, 10);
+        assert_eq!(pool.lease(u64::MAX), MIN_LEASE_BYTES - 10);
         // Lowering the limit revokes nothing.
         pool.set_max(100);
         assert_eq!(pool.lease(1), 0);
-        pool.settle(PLENTY + LEASE, 99);
+        pool.update_usage(PLENTIFUL_FREE_BYTES + MIN_LEASE_BYTES, 99);
         assert_eq!(pool.lease(5), 1);
     }
 
@@ -483,15 +489,19 @@ mod tests {
         let capacity = Capacity::default();
         capacity.cache.set_max(800);
         let [mut large, mut small] =
-            [1, 2].map(|_| Share::new(&capacity.cache, &Holding::default()));
+            [1, 2].map(|_| Share::new(&capacity.cache, &AccountUsage::default()));
         large.set_bytes(700);
-        assert_eq!((large.excess(), large.room()), (0, 100));
+        assert_eq!((large.excess(), large.free_bytes()), (0, 100));
         large.set_bytes(701);
         assert_eq!((large.excess(), small.excess()), (1, 0));
         small.set_bytes(99);
         assert_eq!((large.excess(), small.excess()), (100, 0));
         small.set_bytes(100);
-        assert_eq!((small.excess(), small.room()), (1, 0), "above the limit");
+        assert_eq!(
+            (small.excess(), small.free_bytes()),
+            (1, 0),
+            "above the limit"
+        );
         large.set_bytes(350);
         small.set_bytes(360);
         assert_eq!((large.excess(), small.excess()), (0, 10));
@@ -504,8 +514,8 @@ mod tests {
     fn the_hosts_of_an_account_have_one_part() {
         let capacity = Capacity::default();
         capacity.index.set_max(800);
-        let spread = Holding::default();
-        let other = Holding::default();
+        let spread = AccountUsage::default();
+        let other = AccountUsage::default();
         let [mut one, mut two] = [1, 2].map(|_| Share::new(&capacity.index, &spread));
         one.set_bytes(690);
         two.set_bytes(10);
@@ -519,8 +529,8 @@ mod tests {
         assert!(pool.reserve(600) && !pool.reserve(401) && pool.reserve(400));
         assert_eq!(pool.unreserved(), 0);
         assert!(pool.reserve(0));
-        pool.keep_reserved(50);
-        pool.release(51);
+        pool.force_reserve(50);
+        pool.release_reservation(51);
         assert!(pool.reserve(1) && !pool.reserve(1));
     }
 }

@@ -4,18 +4,18 @@
 use crate::ids::{LogId, StreamId};
 use trunkline_base::ids::ConnectionId;
 use trunkline_log::{FileOp, FileResult, Ticket};
-use trunkline_wal::{Deferral, MemberEvent, Update};
+use trunkline_wal::{Deferral, MemberEvent, MemberUpdate};
 
 /// A request from a log's owner to its shard's WAL.
 #[derive(Debug)]
 pub enum WalRequest {
     File {
         log: LogId,
-        order: FileOp,
+        op: FileOp,
         deferral: Deferral,
     },
     /// A change to the persistent state of the stream's Raft member.
-    Update(Update),
+    Update(MemberUpdate),
     /// The stream has no file operation in flight, and wants to move to another shard. The response
     /// is [`WalEvent::Left`].
     Leave(StreamId),
@@ -31,16 +31,16 @@ pub enum WalEvent {
 
 /// An operation on one of a stream's files.
 #[derive(Debug)]
-pub struct FileWork {
+pub struct FileRequest {
     /// The session that requested the operation and receives its result.
     pub session: ConnectionId,
     pub log: LogId,
-    pub order: FileOp,
+    pub op: FileOp,
 }
 
-/// The result of a [`FileWork`].
+/// The result of a [`FileRequest`].
 #[derive(Debug)]
-pub struct FileDone {
+pub struct FileCompletion {
     pub session: ConnectionId,
     pub log: LogId,
     pub ticket: Ticket,

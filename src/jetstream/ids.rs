@@ -29,7 +29,7 @@ impl StreamId {
 
 impl LogId {
     /// Identifies the log in a directory of a clustered store.
-    pub fn of_directory(directory: &StreamDirectory) -> LogId {
+    pub fn from_directory(directory: &StreamDirectory) -> LogId {
         if directory.account == RAFT_ACCOUNT && directory.number != StreamId::CATALOG.0 {
             LogId::Raft(StreamId(!directory.number))
         } else {
@@ -61,7 +61,7 @@ mod tests {
     fn a_raft_log_is_known_by_its_directory() {
         for stream in [StreamId::CATALOG, StreamId(7)] {
             let directory = legacy_logs::directory_for("S", stream.0);
-            assert_eq!(LogId::of_directory(&directory), LogId::Raft(stream));
+            assert_eq!(LogId::from_directory(&directory), LogId::Raft(stream));
             assert_eq!(LogId::Raft(stream).directory_number(), directory.number);
         }
     }

@@ -35,12 +35,12 @@ pub mod file_work;
 pub mod host;
 pub mod ids;
 pub mod interest;
+mod interest_waiters;
 pub mod owners;
 pub mod recovery;
 pub mod restored;
 pub mod room;
 pub mod stream;
-mod unheard;
 
 pub use trunkline_api::{
     admission, advisory, backup, config, config_readers, errors, failures, history, json, ledger,

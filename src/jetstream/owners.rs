@@ -30,15 +30,15 @@ pub trait Owners: Debug + Send + Sync {
 /// The owners in one account. The default value has no `Owners`, and allows everything.
 #[derive(Clone, Debug, Default)]
 pub struct AccountOwners {
-    all: Option<Arc<dyn Owners>>,
+    owners: Option<Arc<dyn Owners>>,
     /// Empty until the account is known.
     pub(crate) account: Box<str>,
 }
 
 impl AccountOwners {
-    pub fn new(all: Arc<dyn Owners>) -> AccountOwners {
+    pub fn new(owners: Arc<dyn Owners>) -> AccountOwners {
         AccountOwners {
-            all: Some(all),
+            owners: Some(owners),
             account: Box::default(),
         }
     }
@@ -48,8 +48,8 @@ impl AccountOwners {
         stream: &StreamConfig,
         consumer: &ConsumerConfig,
     ) -> Result<(), ApiError> {
-        match self.all.as_ref().zip(consumer.metadata.get(OWNER_KEY)) {
-            Some((all, owner)) => all.check((owner, &self.account), stream, consumer),
+        match self.owners.as_ref().zip(consumer.metadata.get(OWNER_KEY)) {
+            Some((owners, owner)) => owners.check((owner, &self.account), stream, consumer),
             None => Ok(()),
         }
     }

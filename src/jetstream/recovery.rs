@@ -10,14 +10,15 @@
 
 use crate::catalog::Entry;
 use crate::ids::StreamId;
-use crate::restored::{Outage, Restored, Unopened};
+use crate::restored::{OfflineStream, Outage, Restored};
 use crate::stream::UnloadedStream;
 use crate::stream::service::Services;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::log::Level;
 use trunkline_log::{
-    Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, StreamDirectory,
+    Checkpoint, CheckpointMatch, DamageReport, FileNumber, LogOpener, OpenedLog, SMALL_LOG_BYTES,
+    StreamDirectory,
 };
 use trunkline_wal::Replay;
 
@@ -35,10 +36,10 @@ pub trait StreamFiles {
     fn write_checkpoint(&mut self, bytes: Vec<u8>);
 
     /// Whether any of these segments may have been modified after the checkpoint was written.
-    fn is_touched(&self, files: &[(FileNumber, u64)]) -> bool;
+    fn is_modified(&self, files: &[(FileNumber, u64)]) -> bool;
 
     /// Performs the I/O for `opening`. Returns `None` if any of it fails.
-    fn open(&mut self, opening: Opening) -> Option<Box<Opened>>;
+    fn open(&mut self, opening: LogOpener) -> Option<Box<OpenedLog>>;
 
     /// Renames the directory, so that later startups ignore it. Returns its new path.
     fn set_aside(&mut self) -> Option<String>;
@@ -58,12 +59,12 @@ pub struct Listing {
     /// The log's files, with their lengths.
     pub files: Vec<(FileNumber, u64)>,
     /// Whether there are other files too, such as corrupt segments that were renamed.
-    pub has_others: bool,
+    pub has_other_files: bool,
 }
 
 /// Number of attempts to open a log. Retrying is worthwhile because, without its files, a stream's
 /// subjects may be unknown.
-pub const ATTEMPTS: usize = 3;
+pub const MAX_OPEN_ATTEMPTS: usize = 3;
 
 pub fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
     let segments = files.iter().filter(|(file, _)| file.is_segment());
@@ -79,27 +80,42 @@ pub fn recover_stream(
 ) -> Option<Restored> {
     let files = &listing.files;
     let checkpoint = stream.read_checkpoint();
-    let fit = match &checkpoint {
-        Some(own) if own.fits(files) && stream.is_touched(files) => Fit::Touched,
-        Some(own) if own.fits(files) => Fit::Exact,
-        _ => Fit::Behind,
+    let checkpoint_match = match &checkpoint {
+        Some(saved) if saved.matches_files(files) && stream.is_modified(files) => {
+            CheckpointMatch::ModifiedExternally
+        }
+        Some(saved) if saved.matches_files(files) => CheckpointMatch::Exact,
+        _ => CheckpointMatch::Behind,
     };
     if let Some(mut checkpoint) = checkpoint
-        && let Some(unloaded) =
-            UnloadedStream::at_start(&checkpoint, fit, stream.is_large(files), services)
+        && let Some(unloaded) = UnloadedStream::at_startup(
+            &checkpoint,
+            checkpoint_match,
+            stream.is_large(files),
+            services,
+        )
     {
         checkpoint.files = listing.files;
         return Some(Restored::Unread(checkpoint, Box::new(unloaded)));
     }
 
-    let Some(opened) = read_log(stream, files.clone(), seed, |it| it.with_fit(fit)) else {
-        return Some(offline(stream, segments_bytes(files), Outage::Unreadable));
+    let Some(opened) = read_log(stream, files.clone(), seed, |it| {
+        it.with_checkpoint_match(checkpoint_match)
+    }) else {
+        return Some(offline_result(
+            stream,
+            segments_bytes(files),
+            Outage::Unreadable,
+        ));
     };
-    let is_damaged = listing.has_others || opened.report != Report::default();
+    let is_damaged = listing.has_other_files || opened.report != DamageReport::default();
     if Entry::read(&opened.states).is_none() {
-        return without_config(stream, opened, files, is_damaged);
+        return recover_without_config(stream, opened, files, is_damaged);
     }
-    if !is_damaged && fit != Fit::Exact && !opened.log.files().has_erasures() {
+    if !is_damaged
+        && checkpoint_match != CheckpointMatch::Exact
+        && !opened.log.files().has_erasures()
+    {
         write_checkpoint(stream, &opened);
     }
     Some(Restored::Read(opened))
@@ -108,9 +124,9 @@ pub fn recover_stream(
 /// Recovers the catalog, which is always read in full.
 pub fn recover_catalog(catalog: &mut impl StreamFiles, listing: Listing, seed: u64) -> Restored {
     let bytes = segments_bytes(&listing.files);
-    match read_log(catalog, listing.files, seed, Opening::without_checkpoint) {
+    match read_log(catalog, listing.files, seed, LogOpener::without_checkpoint) {
         Some(opened) => Restored::Read(opened),
-        None => offline(catalog, bytes, Outage::Unreadable),
+        None => offline_result(catalog, bytes, Outage::Unreadable),
     }
 }
 
@@ -128,46 +144,47 @@ pub fn read_log(
     stream: &mut impl StreamFiles,
     files: Vec<(FileNumber, u64)>,
     seed: u64,
-    configure: impl Fn(Opening) -> Opening,
-) -> Option<Box<Opened>> {
+    configure: impl Fn(LogOpener) -> LogOpener,
+) -> Option<Box<OpenedLog>> {
     let directory = Arc::clone(stream.directory());
-    let first = Opening::new(Arc::clone(&directory), files, 1, seed);
+    let first_attempt = LogOpener::new(Arc::clone(&directory), files, 1, seed);
     // A failed attempt may have changed the files, so each retry lists the directory again.
-    let retries = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
-    let mut attempts = std::iter::once(first).chain(retries);
+    let retries =
+        (1..MAX_OPEN_ATTEMPTS).map(|_| LogOpener::from_directory(Arc::clone(&directory), seed));
+    let mut attempts = std::iter::once(first_attempt).chain(retries);
     let opened = attempts.find_map(|opening| stream.open(configure(opening)))?;
     log_damage(&opened, |level, text| stream.log(level, text));
     Some(opened)
 }
 
 /// Builds the result for a stream that cannot be used. `bytes` is the total length of its files.
-pub fn offline(stream: &impl StreamFiles, bytes: u64, outage: Outage) -> Restored {
-    Restored::Offline(Box::new(Unopened {
-        entry: last_known(stream),
+pub fn offline_result(stream: &impl StreamFiles, bytes: u64, outage: Outage) -> Restored {
+    Restored::Offline(Box::new(OfflineStream {
+        entry: last_known_entry(stream),
         bytes,
         outage,
     }))
 }
 
 /// The configuration that a stream had at its last checkpoint.
-fn last_known(stream: &impl StreamFiles) -> Option<Entry> {
+fn last_known_entry(stream: &impl StreamFiles) -> Option<Entry> {
     Entry::read(&stream.read_checkpoint()?.states())
 }
 
 /// Handles a log that has no configuration. If it is returned as read, it is deleted as an
 /// unfinished creation. So if there is any sign of data, it is returned as offline instead.
-fn without_config(
+fn recover_without_config(
     stream: &mut impl StreamFiles,
-    opened: Box<Opened>,
+    opened: Box<OpenedLog>,
     files: &[(FileNumber, u64)],
     is_damaged: bool,
 ) -> Option<Restored> {
-    let is_empty = |now: Listing| !now.has_others && now.files.is_empty();
+    let is_empty = |listing: Listing| !listing.has_other_files && listing.files.is_empty();
     let is_unfinished = opened.states.is_empty()
         && opened.log.state().last == 0
         && !is_damaged
         && stream.list().is_some_and(is_empty)
-        && last_known(stream).is_none();
+        && last_known_entry(stream).is_none();
     if is_unfinished && files.is_empty() {
         stream.log(
             Level::Info,
@@ -184,11 +201,15 @@ fn without_config(
         stream.log(Level::Error, &text);
         return None;
     }
-    Some(offline(stream, segments_bytes(files), Outage::LostConfig))
+    Some(offline_result(
+        stream,
+        segments_bytes(files),
+        Outage::LostConfig,
+    ))
 }
 
 /// Writes a small stream's checkpoint, so that the next startup need not read the stream.
-fn write_checkpoint(stream: &mut impl StreamFiles, opened: &Opened) {
+fn write_checkpoint(stream: &mut impl StreamFiles, opened: &OpenedLog) {
     let Some(Listing { mut files, .. }) = stream.list().filter(|it| !stream.is_large(&it.files))
     else {
         return;
@@ -198,9 +219,9 @@ fn write_checkpoint(stream: &mut impl StreamFiles, opened: &Opened) {
     stream.write_checkpoint(checkpoint.to_bytes(stream.directory().number));
 }
 
-fn log_damage(opened: &Opened, log: impl Fn(Level, &str)) {
+fn log_damage(opened: &OpenedLog, log: impl Fn(Level, &str)) {
     let report = &opened.report;
-    let fate = if opened.states.contains_key(trunkline_log::MARK_STATE) {
+    let consequence = if opened.states.contains_key(trunkline_log::APPLIED_STATE) {
         "on this replica"
     } else {
         "and lost"
@@ -210,7 +231,7 @@ fn log_damage(opened: &Opened, log: impl Fn(Level, &str)) {
         let last = range.end();
         log(
             Level::Error,
-            &format!("messages {first} to {last} are damaged {fate}"),
+            &format!("messages {first} to {last} are damaged {consequence}"),
         );
     }
     for (file, bytes) in &report.damaged {

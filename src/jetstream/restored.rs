@@ -7,16 +7,16 @@ use crate::json::Time;
 use crate::stream::UnloadedStream;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use trunkline_log::{Checkpoint, Opened, SavedState, StreamDirectory};
+use trunkline_log::{Checkpoint, OpenedLog, SavedState, StreamDirectory};
 
 /// The result of recovering a stream at startup.
 #[derive(Debug)]
 pub enum Restored {
-    Read(Box<Opened>),
+    Read(Box<OpenedLog>),
     /// The files need not be read until a client asks for the stream.
     Unread(Checkpoint, Box<UnloadedStream>),
     /// The files could not be opened.
-    Offline(Box<Unopened>),
+    Offline(Box<OfflineStream>),
     /// Represents all streams of an account whose directory could not be listed.
     Unlisted,
 }
@@ -33,7 +33,7 @@ pub enum Outage {
 
 /// A stream whose files could not be opened at startup.
 #[derive(Debug)]
-pub struct Unopened {
+pub struct OfflineStream {
     /// The stream according to its last checkpoint.
     pub entry: Option<Entry>,
     /// The total length of its files.
@@ -63,10 +63,10 @@ impl Outage {
     }
 }
 
-impl Unopened {
+impl OfflineStream {
     /// The stream's catalog entry. Without a checkpoint, this is an entry that has only the name
     /// from its directory.
-    pub(crate) fn entry_in(&self, directory: &StreamDirectory) -> Entry {
+    pub(crate) fn entry_or_default(&self, directory: &StreamDirectory) -> Entry {
         self.entry.clone().unwrap_or_else(|| Entry {
             config: StreamConfig {
                 name: directory.stream.clone(),

@@ -25,11 +25,11 @@ pub const FILES: usize = 1;
 const PEERS_MAX: usize = 256;
 
 /// Granularity in which a stream reports its growth, while space is short and while it is ample.
-const STEP: u64 = 16 << 10;
-const AMPLE_STEP: u64 = 256 << 10;
+const REPORT_STEP: u64 = 16 << 10;
+const AMPLE_REPORT_STEP: u64 = 256 << 10;
 
 /// One server counts as having more free space than another if the difference exceeds this.
-const MARGIN: i64 = 256 << 10;
+const COMPARE_MARGIN: i64 = 256 << 10;
 
 /// The free space of all servers, shared by the hosts and the coordinator. Arrays are indexed by
 /// storage type.
@@ -47,7 +47,7 @@ pub struct ClusterFreeSpace {
     /// How far a follower may exceed the limit while its group has no majority without it.
     pub reserve: [AtomicI64; 2],
     /// The disk has space for everything that local followers lack, regardless of `max_file_store`.
-    pub does_disk_suffice: AtomicBool,
+    pub disk_is_sufficient: AtomicBool,
     /// The disk's space for entries, as of the last report.
     pub reported_disk: AtomicU64,
 }
@@ -58,11 +58,11 @@ pub struct PeerFreeSpace {
     peer: AtomicU64,
     /// The streams that this server leads, and that have a member on the other server. `followed`
     /// has the streams that the other server leads, and that have a member here.
-    pub led: [Tally; 2],
-    pub followed: [Tally; 2],
+    pub led: [SizeTotal; 2],
+    pub followed: [SizeTotal; 2],
     pub has_reported: AtomicBool,
     pub is_down: AtomicBool,
-    /// That server's limits are reached when [`Tally::grown`] of `led` reaches these values.
+    /// That server's limits are reached when [`SizeTotal::growth`] of `led` reaches these values.
     pub ceiling: [AtomicI64; 2],
     pub disk_ceiling: AtomicI64,
     /// The space for Raft entries on that server's disk. Removed messages only free such space once
@@ -74,11 +74,11 @@ pub struct PeerFreeSpace {
 
 /// The total size of a set of streams.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct SizeTotal {
     /// The sizes of the streams when they were added, minus their sizes when they were removed.
-    pub brought: AtomicI64,
+    pub initial_bytes: AtomicI64,
     /// How much the streams have grown while they were in the set.
-    pub grown: AtomicI64,
+    pub growth: AtomicI64,
     /// A digest of the set of streams.
     pub digest: AtomicU64,
 }
@@ -93,17 +93,17 @@ pub struct MajorityFreeSpace {
 
 /// One open stream's contribution to the sums.
 #[derive(Debug)]
-pub struct Claim {
-    rooms: Arc<ClusterFreeSpace>,
-    kind: usize,
+pub struct SpaceClaim {
+    free_space: Arc<ClusterFreeSpace>,
+    storage: usize,
     digest: u64,
     /// The bytes that are included in the sums.
     bytes: u64,
     /// A hash of the leader and the members from which `peers` was built.
-    shape: u64,
-    leader: Leader,
+    membership_hash: u64,
+    leader: LeaderLocation,
     /// The slots of the other servers with members, and whether those members vote.
-    others: Vec<(Option<usize>, bool)>,
+    peers: Vec<(Option<usize>, bool)>,
     /// The size of a majority. A learner counts its own vote, because an entry that it has not seen
     /// yet may promote it.
     majority: usize,
@@ -112,20 +112,20 @@ pub struct Claim {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leader {
+enum LeaderLocation {
     Unknown,
-    Here,
-    At(usize),
+    Local,
+    Remote(usize),
 }
 
-pub fn signed(bytes: u64) -> i64 {
+pub fn to_signed(bytes: u64) -> i64 {
     i64::try_from(bytes).map_or(UNLIMITED, |bytes| bytes.min(UNLIMITED))
 }
 
 /// A cheap hash of a 64-bit value.
 fn mix(number: u64) -> u64 {
-    let spread = (number ^ number >> 31).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    (spread ^ spread >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9)
+    let mixed = (number ^ number >> 31).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (mixed ^ mixed >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9)
 }
 
 impl ClusterFreeSpace {
@@ -136,32 +136,32 @@ impl ClusterFreeSpace {
 
     /// Returns the slot of `peer`, claiming the first free one if it has none. Returns `None` if
     /// the table is full.
-    fn place_of(&self, peer: Peer) -> Option<usize> {
-        self.table().iter().position(|one| {
-            let taken = one.peer.compare_exchange(0, peer.0, Relaxed, Relaxed);
-            taken.is_ok() || taken == Err(peer.0)
+    fn slot_of(&self, peer: Peer) -> Option<usize> {
+        self.table().iter().position(|entry| {
+            let claimed = entry.peer.compare_exchange(0, peer.0, Relaxed, Relaxed);
+            claimed.is_ok() || claimed == Err(peer.0)
         })
     }
 
     /// Records the disk's current space for entries. Returns whether the other servers should be
     /// notified before the next heartbeat. This is needed because moving Raft entries into segments
     /// frees space without any stream shrinking.
-    pub fn note_disk_room(&self, bytes: u64) -> bool {
+    pub fn record_disk_space(&self, bytes: u64) -> bool {
         let reported = self.reported_disk.load(Relaxed);
-        let is_news = bytes.saturating_sub(reported) > (reported / 8).max(STEP);
-        if is_news {
+        let should_report = bytes.saturating_sub(reported) > (reported / 8).max(REPORT_STEP);
+        if should_report {
             self.reported_disk.store(bytes, Relaxed);
         }
-        is_news
+        should_report
     }
 
-    pub fn of(&self, peer: Peer) -> Option<&PeerFreeSpace> {
-        Some(&self.table()[self.place_of(peer)?])
+    pub fn for_peer(&self, peer: Peer) -> Option<&PeerFreeSpace> {
+        Some(&self.table()[self.slot_of(peer)?])
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (Peer, &PeerFreeSpace)> {
-        let all = self.table().iter().map(|one| (one.peer(), one));
-        all.take_while(|(peer, _)| peer.0 != 0)
+    pub fn iter(&self) -> impl Iterator<Item = (Peer, &PeerFreeSpace)> {
+        let entries = self.table().iter().map(|entry| (entry.peer(), entry));
+        entries.take_while(|(peer, _)| peer.0 != 0)
     }
 }
 
@@ -170,9 +170,9 @@ impl PeerFreeSpace {
         Peer(self.peer.load(Relaxed))
     }
 
-    fn slack(&self, kind: usize) -> i64 {
+    fn slack(&self, storage: usize) -> i64 {
         if self.has_reported.load(Relaxed) {
-            self.slack[kind].load(Relaxed)
+            self.slack[storage].load(Relaxed)
         } else {
             UNLIMITED
         }
@@ -180,16 +180,16 @@ impl PeerFreeSpace {
 
     /// The server's free space once it has stored everything that the local leaders have, plus
     /// `unreported` bytes.
-    pub fn room(&self, kind: usize, untold: i64) -> MajorityFreeSpace {
+    pub fn space(&self, storage: usize, unreported: i64) -> MajorityFreeSpace {
         if !self.has_reported.load(Relaxed) {
             return MajorityFreeSpace::UNLIMITED;
         }
-        let grown = self.led[kind].grown.load(Relaxed) + untold;
-        let disk = match kind {
-            FILES => (self.disk_ceiling.load(Relaxed) - grown).min(self.disk.load(Relaxed)),
+        let growth = self.led[storage].growth.load(Relaxed) + unreported;
+        let disk = match storage {
+            FILES => (self.disk_ceiling.load(Relaxed) - growth).min(self.disk.load(Relaxed)),
             _ => UNLIMITED,
         };
-        let store = self.ceiling[kind].load(Relaxed) - grown;
+        let store = self.ceiling[storage].load(Relaxed) - growth;
         MajorityFreeSpace {
             store: store.max(0).unsigned_abs(),
             disk: disk.max(0).unsigned_abs(),
@@ -197,9 +197,9 @@ impl PeerFreeSpace {
     }
 }
 
-impl Tally {
+impl SizeTotal {
     pub fn bytes(&self) -> i64 {
-        self.brought.load(Relaxed) + self.grown.load(Relaxed)
+        self.initial_bytes.load(Relaxed) + self.growth.load(Relaxed)
     }
 }
 
@@ -210,18 +210,23 @@ impl MajorityFreeSpace {
     };
 }
 
-impl Claim {
+impl SpaceClaim {
     /// Creates the claim for a stream with this number, storage type and size, which has no group
     /// yet.
-    pub fn new(rooms: &Arc<ClusterFreeSpace>, number: u64, kind: usize, bytes: u64) -> Claim {
-        Claim {
-            rooms: Arc::clone(rooms),
-            kind,
-            digest: mix(number),
+    pub fn new(
+        free_space: &Arc<ClusterFreeSpace>,
+        stream_number: u64,
+        storage: usize,
+        bytes: u64,
+    ) -> SpaceClaim {
+        SpaceClaim {
+            free_space: Arc::clone(free_space),
+            storage,
+            digest: mix(stream_number),
             bytes,
-            shape: 0,
-            leader: Leader::Unknown,
-            others: Vec::new(),
+            membership_hash: 0,
+            leader: LeaderLocation::Unknown,
+            peers: Vec::new(),
             majority: 1,
             has_stopped: false,
         }
@@ -230,53 +235,58 @@ impl Claim {
     /// Whether any server is near its limit for this storage type.
     #[inline]
     pub(crate) fn is_short(&self) -> bool {
-        self.rooms.is_short[self.kind].load(Relaxed)
+        self.free_space.is_short[self.storage].load(Relaxed)
     }
 
     /// Updates the claim for the group's current leader and members.
     pub fn set_group(&mut self, me: Peer, leader: Option<Peer>, members: &Members) {
         let ids = members.0.iter().map(|it| it.id ^ u64::from(it.is_voter));
-        let shape = ids.fold(leader.map_or(0, |it| it.0), |shape, id| mix(shape) ^ id);
-        if std::mem::replace(&mut self.shape, shape) == shape {
+        let hash = ids.fold(leader.map_or(0, |it| it.0), |hash, id| mix(hash) ^ id);
+        if std::mem::replace(&mut self.membership_hash, hash) == hash {
             return;
         }
-        self.enter(-1);
+        self.adjust_totals(-1);
         self.leader = match leader {
-            Some(peer) if peer == me => Leader::Here,
-            Some(peer) => (self.rooms.place_of(peer)).map_or(Leader::Unknown, Leader::At),
-            None => Leader::Unknown,
+            Some(peer) if peer == me => LeaderLocation::Local,
+            Some(peer) => (self.free_space.slot_of(peer))
+                .map_or(LeaderLocation::Unknown, LeaderLocation::Remote),
+            None => LeaderLocation::Unknown,
         };
-        self.others.clear();
+        self.peers.clear();
         for member in members.0.iter().filter(|it| it.peer != me) {
-            let place = self.rooms.place_of(member.peer);
-            let votes = member.is_voter && !member.is_stand_in();
+            let slot = self.free_space.slot_of(member.peer);
+            let votes = member.is_voter && !member.is_placeholder();
             // A member that is being replaced shares its server with its successor.
-            match (self.others.iter_mut()).find(|it| place.is_some() && it.0 == place) {
-                Some(known) => known.1 |= votes,
-                None => self.others.push((place, votes)),
+            match (self.peers.iter_mut()).find(|it| slot.is_some() && it.0 == slot) {
+                Some(existing) => existing.1 |= votes,
+                None => self.peers.push((slot, votes)),
             }
         }
         let is_learner = members.voters().all(|it| it.peer != me);
         self.majority = majority(members.voters().count() + usize::from(is_learner));
-        self.enter(1);
+        self.adjust_totals(1);
     }
 
     /// Visits the sums that include this stream.
-    fn for_tallies(&self, visit: impl Fn(&Tally)) {
+    fn for_each_total(&self, visit: impl Fn(&SizeTotal)) {
         match self.leader {
-            Leader::Unknown => {}
-            Leader::At(place) => visit(&self.rooms.table()[place].followed[self.kind]),
-            Leader::Here => (self.others.iter().filter_map(|(place, _)| *place))
-                .for_each(|place| visit(&self.rooms.table()[place].led[self.kind])),
+            LeaderLocation::Unknown => {}
+            LeaderLocation::Remote(slot) => {
+                visit(&self.free_space.table()[slot].followed[self.storage])
+            }
+            LeaderLocation::Local => (self.peers.iter().filter_map(|(slot, _)| *slot))
+                .for_each(|slot| visit(&self.free_space.table()[slot].led[self.storage])),
         }
     }
 
     /// Adds the stream to its sums, or removes it if `sign` is -1.
-    fn enter(&self, sign: i64) {
+    fn adjust_totals(&self, sign: i64) {
         let digest = self.digest.wrapping_mul(sign.cast_unsigned());
-        self.for_tallies(|tally| {
-            tally.brought.fetch_add(sign * signed(self.bytes), Relaxed);
-            tally.digest.fetch_add(digest, Relaxed);
+        self.for_each_total(|total| {
+            total
+                .initial_bytes
+                .fetch_add(sign * to_signed(self.bytes), Relaxed);
+            total.digest.fetch_add(digest, Relaxed);
         });
     }
 
@@ -285,59 +295,61 @@ impl Claim {
     #[inline]
     pub fn resize(&mut self, bytes: u64, is_exact: bool) -> bool {
         let change = bytes.abs_diff(self.bytes);
-        let is_due = change >= AMPLE_STEP || change >= STEP && self.is_short();
-        (is_due || is_exact && change > 0) && self.tell(bytes)
+        let is_due = change >= AMPLE_REPORT_STEP || change >= REPORT_STEP && self.is_short();
+        (is_due || is_exact && change > 0) && self.report_size(bytes)
     }
 
-    fn tell(&mut self, bytes: u64) -> bool {
-        let growth = signed(bytes) - signed(std::mem::replace(&mut self.bytes, bytes));
-        self.for_tallies(|tally| {
-            tally.grown.fetch_add(growth, Relaxed);
+    fn report_size(&mut self, bytes: u64) -> bool {
+        let growth = to_signed(bytes) - to_signed(std::mem::replace(&mut self.bytes, bytes));
+        self.for_each_total(|total| {
+            total.growth.fetch_add(growth, Relaxed);
         });
-        let step = self.rooms.report_step[self.kind].load(Relaxed);
-        let before = self.rooms.unreported[self.kind].fetch_add(growth, Relaxed);
-        before.unsigned_abs() < step && (before + growth).unsigned_abs() >= step
+        let step = self.free_space.report_step[self.storage].load(Relaxed);
+        let previous = self.free_space.unreported[self.storage].fetch_add(growth, Relaxed);
+        previous.unsigned_abs() < step && (previous + growth).unsigned_abs() >= step
     }
 
     /// The servers of the other voters. `None` represents a server without a slot.
     fn voters(&self) -> impl Iterator<Item = Option<&PeerFreeSpace>> + Clone {
-        let voters = self.others.iter().filter(|(_, votes)| *votes);
-        voters.map(|(place, _)| place.map(|place| &self.rooms.table()[place]))
+        let voters = self.peers.iter().filter(|(_, votes)| *votes);
+        voters.map(|(slot, _)| slot.map(|slot| &self.free_space.table()[slot]))
     }
 
     /// For a leader of size `bytes`: the free space of the followers that complete its majority.
     #[inline]
-    pub fn majority_room(&self, bytes: u64) -> MajorityFreeSpace {
-        if self.leader == Leader::Here && self.majority > 1 && self.is_short() {
-            self.find_majority_room(signed(bytes) - signed(self.bytes))
+    pub fn majority_free_space(&self, bytes: u64) -> MajorityFreeSpace {
+        if self.leader == LeaderLocation::Local && self.majority > 1 && self.is_short() {
+            self.find_majority_free_space(to_signed(bytes) - to_signed(self.bytes))
         } else {
             MajorityFreeSpace::UNLIMITED
         }
     }
 
-    fn find_majority_room(&self, untold: i64) -> MajorityFreeSpace {
-        let up = (self.voters()).filter(|it| it.is_none_or(|it| !it.is_down.load(Relaxed)));
-        let rooms = up.map(|it| {
+    fn find_majority_free_space(&self, unreported: i64) -> MajorityFreeSpace {
+        let live_voters =
+            (self.voters()).filter(|it| it.is_none_or(|it| !it.is_down.load(Relaxed)));
+        let spaces = live_voters.map(|it| {
             it.map_or(MajorityFreeSpace::UNLIMITED, |it| {
-                it.room(self.kind, untold)
+                it.space(self.storage, unreported)
             })
         });
-        let order = |room: &MajorityFreeSpace| (room.store.min(room.disk), room.disk);
-        let has_majority = |room: &MajorityFreeSpace| {
-            let as_good = rooms.clone().filter(|other| order(other) >= order(room));
-            1 + as_good.count() >= self.majority
+        let rank = |space: &MajorityFreeSpace| (space.store.min(space.disk), space.disk);
+        let has_majority = |space: &MajorityFreeSpace| {
+            let at_least_as_good = spaces.clone().filter(|other| rank(other) >= rank(space));
+            1 + at_least_as_good.count() >= self.majority
         };
         // If too few servers are up, the group's problem is not a lack of space.
-        let best = rooms.clone().filter(has_majority).max_by_key(order);
+        let best = spaces.clone().filter(has_majority).max_by_key(rank);
         best.unwrap_or(MajorityFreeSpace::UNLIMITED)
     }
 
     /// For a leader of size `bytes`: the voters' servers that have no more free space than its
     /// majority.
     pub(crate) fn tightest_peers(&self, bytes: u64) -> impl Iterator<Item = Peer> {
-        let room = self.majority_room(bytes);
-        let untold = signed(bytes) - signed(self.bytes);
-        let is_tight = move |it: &&PeerFreeSpace| it.room(self.kind, untold).store <= room.store;
+        let space = self.majority_free_space(bytes);
+        let unreported = to_signed(bytes) - to_signed(self.bytes);
+        let is_tight =
+            move |it: &&PeerFreeSpace| it.space(self.storage, unreported).store <= space.store;
         self.voters()
             .flatten()
             .filter(is_tight)
@@ -346,11 +358,11 @@ impl Claim {
 
     /// For a leader: the members' servers that cannot store everything that they should.
     pub(crate) fn full_peers(&self) -> impl Iterator<Item = Peer> {
-        let is_asked = self.leader == Leader::Here && self.is_short();
-        let places = self.others.iter().filter(move |_| is_asked);
-        let others = places.filter_map(|(place, _)| Some(&self.rooms.table()[(*place)?]));
-        others
-            .filter(|it| it.slack(self.kind) < -MARGIN)
+        let applies = self.leader == LeaderLocation::Local && self.is_short();
+        let slots = self.peers.iter().filter(move |_| applies);
+        let peers = slots.filter_map(|(slot, _)| Some(&self.free_space.table()[(*slot)?]));
+        peers
+            .filter(|it| it.slack(self.storage) < -COMPARE_MARGIN)
             .map(PeerFreeSpace::peer)
     }
 
@@ -362,37 +374,41 @@ impl Claim {
     /// A voter never comes back if `is_lost` holds for its server, or if that server is not in
     /// `wanted`. Only this member can end the wait for such a voter, so it continues as far as its
     /// disk allows.
-    pub fn must_keep_to_limit(
+    pub fn must_enforce_limit(
         &self,
         me: Peer,
         wanted: &[Peer],
         is_lost: impl Fn(Peer) -> bool,
     ) -> bool {
-        let slack = self.rooms.slack[self.kind].load(Relaxed);
+        let slack = self.free_space.slack[self.storage].load(Relaxed);
         // A leader that sends no reports would not report a purge either.
-        let reports = |place: usize| self.rooms.table()[place].has_reported.load(Relaxed);
-        if slack >= 0 || !matches!(self.leader, Leader::At(place) if reports(place)) {
+        let has_reported = |slot: usize| self.free_space.table()[slot].has_reported.load(Relaxed);
+        if slack >= 0 || !matches!(self.leader, LeaderLocation::Remote(slot) if has_reported(slot))
+        {
             return false;
         }
-        let can_stand_in = -slack <= self.rooms.reserve[self.kind].load(Relaxed);
-        let has_more = |other: &PeerFreeSpace| {
-            other.slack(self.kind) > slack + MARGIN
-                && !(can_stand_in && other.is_down.load(Relaxed))
+        let is_within_reserve = -slack <= self.free_space.reserve[self.storage].load(Relaxed);
+        let has_more_space = |other: &PeerFreeSpace| {
+            other.slack(self.storage) > slack + COMPARE_MARGIN
+                && !(is_within_reserve && other.is_down.load(Relaxed))
         };
-        let can_repair =
-            can_stand_in || self.kind == FILES && self.rooms.does_disk_suffice.load(Relaxed);
-        let counts =
-            |other: &PeerFreeSpace| has_more(other) && !(can_repair && is_lost(other.peer()));
-        let others = wanted.iter().filter(|it| **it != me);
-        let roomier = others.filter(|it| self.rooms.of(**it).is_none_or(has_more));
-        let will_be_needed = wanted.contains(&me) && roomier.count() < majority(wanted.len());
-        self.voters().filter(|it| it.is_none_or(counts)).count() >= self.majority
-            && !(can_repair && will_be_needed && wanted.len() <= self.voters().count())
+        let can_continue = is_within_reserve
+            || self.storage == FILES && self.free_space.disk_is_sufficient.load(Relaxed);
+        let is_counted = |other: &PeerFreeSpace| {
+            has_more_space(other) && !(can_continue && is_lost(other.peer()))
+        };
+        let peers = wanted.iter().filter(|it| **it != me);
+        let peers_with_more =
+            peers.filter(|it| self.free_space.for_peer(**it).is_none_or(has_more_space));
+        let will_be_needed =
+            wanted.contains(&me) && peers_with_more.count() < majority(wanted.len());
+        self.voters().filter(|it| it.is_none_or(is_counted)).count() >= self.majority
+            && !(can_continue && will_be_needed && wanted.len() <= self.voters().count())
     }
 }
 
-impl Drop for Claim {
+impl Drop for SpaceClaim {
     fn drop(&mut self) {
-        self.enter(-1);
+        self.adjust_totals(-1);
     }
 }

@@ -48,9 +48,9 @@ impl Account {
             name: "S1".to_owned(),
             version: "1".to_owned(),
             domain: String::new(),
-            ack_form: crate::consumer::AckForm::default(),
+            ack_format: crate::consumer::AckFormat::default(),
             owners: Default::default(),
-            unknown_fields: UnknownFields::Refuse,
+            unknown_fields: UnknownFields::Reject,
             is_strict: false,
             max_payload: 1 << 20,
             max_pending: 64 << 20,
@@ -64,7 +64,7 @@ impl Account {
                 "A",
                 server,
                 AccountLimits::default(),
-                Location::ALONE,
+                Location::SINGLE_SHARD,
                 1,
             ),
             subscriptions: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl Account {
             if matches(pattern.as_bytes(), subject.as_bytes()) {
                 is_heard = true;
                 self.jetstream
-                    .take(*id, &message, self.time, &mut Everybody);
+                    .handle_message(*id, &message, self.time, &mut Everybody);
             }
         }
         if !is_heard && subject.starts_with("$JS.") && !step.reply.is_empty() {
@@ -135,7 +135,7 @@ impl Account {
                 _ => {}
             });
             messages.drain(&mut |message: &crate::stream::Outgoing<'_>| {
-                let answer = match message.shown {
+                let answer = match message.display_subject {
                     Some(subject) => {
                         self.last = String::from_utf8_lossy(message.reply).into_owned();
                         let subject = String::from_utf8_lossy(subject);
@@ -150,7 +150,7 @@ impl Account {
             while let Some((stream, order)) = self.jetstream.poll_file_op() {
                 // Everything that is written stays cached, so there are no reads.
                 self.jetstream
-                    .file_done(stream, order.ticket, Ok(Bytes::new()));
+                    .handle_file_result(stream, order.ticket, Ok(Bytes::new()));
             }
             if self.jetstream.poll_timeout() > self.time.now {
                 return;

@@ -8,9 +8,9 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     /// The failure is transient, such as a lost connection or a leader election.
-    pub(crate) is_passing: bool,
+    pub(crate) is_transient: bool,
     /// A reported condition blocks the migration. Results in exit code 1.
-    pub(crate) is_obstacle: bool,
+    pub(crate) is_blocker: bool,
     /// The API's `err_code`, a status code, or 0.
     code: u16,
     text: String,
@@ -39,23 +39,23 @@ const TRANSIENT_ERROR_PREFIXES: [&str; 5] = [
 impl Failure {
     pub(crate) fn transient(text: impl fmt::Display) -> Failure {
         Failure {
-            is_passing: true,
+            is_transient: true,
             ..Failure::permanent(text)
         }
     }
 
     pub(crate) fn permanent(text: impl fmt::Display) -> Failure {
         Failure {
-            is_passing: false,
-            is_obstacle: false,
+            is_transient: false,
+            is_blocker: false,
             code: 0,
             text: text.to_string(),
         }
     }
 
-    pub(crate) fn obstacle(text: impl fmt::Display) -> Failure {
+    pub(crate) fn blocker(text: impl fmt::Display) -> Failure {
         Failure {
-            is_obstacle: true,
+            is_blocker: true,
             ..Failure::permanent(text)
         }
     }
@@ -71,33 +71,34 @@ impl Failure {
         self.code == NO_RESPONDERS
     }
 
-    pub(crate) fn of_api(error: &ApiError) -> Failure {
+    pub(crate) fn from_api(error: &ApiError) -> Failure {
         let code = error.err_code;
         let text = &error.description;
         Failure {
-            is_passing: TRANSIENT_ERRORS.iter().any(|it| it.err_code == code)
+            is_transient: TRANSIENT_ERRORS.iter().any(|it| it.err_code == code)
                 || TRANSIENT_ERROR_PREFIXES
                     .iter()
                     .any(|it| text.starts_with(it)),
-            is_obstacle: false,
+            is_blocker: false,
             code,
             text: format!("{text} ({code})"),
         }
     }
 
-    pub(crate) fn is(&self, error: &ApiError) -> bool {
+    pub(crate) fn is_api_error(&self, error: &ApiError) -> bool {
         self.code == error.err_code
     }
 
     /// A disk is full, or a limit of the server or the account is reached.
     pub(crate) fn is_out_of_space(&self) -> bool {
-        self.is(&errors::STORAGE_RESOURCES_EXCEEDED) || self.is(&errors::MEMORY_RESOURCES_EXCEEDED)
+        self.is_api_error(&errors::STORAGE_RESOURCES_EXCEEDED)
+            || self.is_api_error(&errors::MEMORY_RESOURCES_EXCEEDED)
     }
 
     /// Prefixes the message with context.
     #[must_use]
-    pub(crate) fn at(mut self, place: impl fmt::Display) -> Failure {
-        self.text = format!("{place}: {}", self.text);
+    pub(crate) fn context(mut self, prefix: impl fmt::Display) -> Failure {
+        self.text = format!("{prefix}: {}", self.text);
         self
     }
 }
@@ -109,9 +110,9 @@ impl fmt::Display for Failure {
 }
 
 /// Maps the not-found error `not_found` to `None`.
-pub(crate) fn unless_absent<T>(result: Result<T>, absent: &ApiError) -> Result<Option<T>> {
+pub(crate) fn none_if_not_found<T>(result: Result<T>, not_found: &ApiError) -> Result<Option<T>> {
     match result {
-        Err(failure) if failure.is(absent) => Ok(None),
+        Err(failure) if failure.is_api_error(not_found) => Ok(None),
         result => result.map(Some),
     }
 }

@@ -44,10 +44,10 @@ pub use arguments::{flags, is_live};
 
 /// Runs the command. `print` receives the lines for standard output. Returns the exit code: 1 if
 /// the migration is blocked or incomplete, and 2 if the command failed.
-pub fn run(words: &[String], show: fn(&str)) -> u8 {
-    let is_json = words.iter().any(|word| word == "--json");
-    let report = Report::new(is_json, show);
-    let arguments = match Arguments::read(words) {
+pub fn run(args: &[String], print: fn(&str)) -> u8 {
+    let is_json = args.iter().any(|word| word == "--json");
+    let report = Report::new(is_json, print);
+    let arguments = match Arguments::parse(args) {
         Ok(arguments) => arguments,
         Err(failure) => return report.fail(&failure),
     };

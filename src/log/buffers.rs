@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 
 /// The capacity that an idle stream's buffer retains.
-pub const KEPT_BYTES: usize = 2 << 10;
+pub const IDLE_CAPACITY_BYTES: usize = 2 << 10;
 
 /// Releases a queue's excess capacity if it is empty.
 pub fn shrink<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() {
-        queue.shrink_to(KEPT_BYTES / size_of::<T>());
+        queue.shrink_to(IDLE_CAPACITY_BYTES / size_of::<T>());
     }
 }
 

@@ -11,8 +11,8 @@ use crate::format::changes::Change;
 
 #[derive(Debug, Default)]
 pub struct EntryParts {
-    full: Vec<Vec<u8>>,
-    last: Vec<u8>,
+    full_parts: Vec<Vec<u8>>,
+    open_part: Vec<u8>,
     /// The total size of the changes, excluding each part's first byte.
     bytes: usize,
 }
@@ -29,34 +29,36 @@ impl EntryParts {
         self.bytes == 0
     }
 
-    /// Adds a change. `expected` estimates the size of the whole entry.
+    /// Adds a change. `estimated_bytes` estimates the size of the whole entry.
     #[inline]
-    pub(crate) fn push(&mut self, change: &Change<'_>, expected: impl FnOnce() -> usize) {
-        let needed = change.bytes_max();
-        if self.last.is_empty() || self.last.len() + needed > EntryParts::PART_BYTES {
-            self.begin_part(needed, expected());
+    pub(crate) fn push(&mut self, change: &Change<'_>, estimated_bytes: impl FnOnce() -> usize) {
+        let needed_bytes = change.bytes_max();
+        if self.open_part.is_empty() || self.open_part.len() + needed_bytes > EntryParts::PART_BYTES
+        {
+            self.start_part(needed_bytes, estimated_bytes());
         }
-        let before = self.last.len();
-        change.write(&mut self.last);
-        self.bytes += self.last.len() - before;
+        let old_len = self.open_part.len();
+        change.write(&mut self.open_part);
+        self.bytes += self.open_part.len() - old_len;
     }
 
-    fn begin_part(&mut self, needed: usize, expected: usize) {
-        let left = expected.saturating_sub(self.bytes);
-        let mut part = Vec::with_capacity(1 + left.min(EntryParts::PART_BYTES).max(needed));
+    fn start_part(&mut self, needed_bytes: usize, estimated_bytes: usize) {
+        let remaining = estimated_bytes.saturating_sub(self.bytes);
+        let mut part =
+            Vec::with_capacity(1 + remaining.min(EntryParts::PART_BYTES).max(needed_bytes));
         // The byte reserved for the Raft group.
         part.push(0);
-        let before = std::mem::replace(&mut self.last, part);
-        if !before.is_empty() {
-            self.full.push(before);
+        let previous = std::mem::replace(&mut self.open_part, part);
+        if !previous.is_empty() {
+            self.full_parts.push(previous);
         }
     }
 
     /// Returns the parts in order. Excess capacity is trimmed, because memory accounting only
     /// counts the parts' lengths.
     pub fn into_parts(self) -> impl Iterator<Item = Vec<u8>> {
-        let last = Some(self.last).filter(|part| !part.is_empty());
-        self.full.into_iter().chain(last).map(|mut part| {
+        let last = Some(self.open_part).filter(|part| !part.is_empty());
+        self.full_parts.into_iter().chain(last).map(|mut part| {
             if part.capacity() > 2 * part.len() + 64 {
                 part.shrink_to_fit();
             }

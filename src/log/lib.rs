@@ -82,39 +82,41 @@ pub mod testing;
 
 pub use entry_parts::EntryParts;
 pub use files::cache::LogCache;
-pub use files::checkpointing::{Checkpointer, Memo, MemoCursor, MemoSource, SMALL_LOG_BYTES};
+pub use files::checkpointing::{
+    Checkpointer, OwnerState, OwnerStateCursor, OwnerStateSource, SMALL_LOG_BYTES,
+};
 pub use files::end::ends_at_mark;
 pub use files::indexing::Pinned;
+pub use files::maintenance::Maintenance;
 pub use files::space::DiskSpace;
 pub use files::status::FileStatus;
-pub use files::upkeep::Upkeep;
-pub use files::views::{InView, LogViews, ViewId};
+pub use files::views::{LogViews, ViewId, ViewItem};
 pub use files::writer::EARLY_BATCH_SEQUENCES_MAX;
 pub use format::changes::Change;
-pub use format::checkpoint::{Checkpoint, Fit, SavedState};
+pub use format::checkpoint::{Checkpoint, CheckpointMatch, SavedState};
 pub use format::checksum::{Crc32c, install_crc32c};
 pub use format::file_op::{
-    FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY, Work,
+    FileError, FileNumber, FileOp, FileOpKind, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY,
 };
-pub use format::record::refill_erased;
+pub use format::record::overwrite_erased_padding;
 pub use log::Log;
-pub use log::copying::Copied;
+pub use log::copying::CopyStatus;
 pub use log::cursor::Cursor;
-pub use log::dropping::Forgotten;
-pub use log::rest::Rest;
+pub use log::dropping::RemovalProgress;
 pub use log::rollback::Rollback;
-pub use losses::{LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, RECOPY_STATE};
+pub use log::slice_status::SliceStatus;
+pub use losses::{LOSSES_STATE, Loss, LossCause, Losses, PENDING_LOSS_STATE, RECOPY_STATE};
 pub use messages::Messages;
-pub use messages::content::Shortage;
+pub use messages::content::EvictionReason;
 pub use messages::filter::Filter;
-pub use messages::listing::Listing;
-pub use messages::removing::{Dropped, Leading};
-pub use messages::search::{Count, MatchCache};
+pub use messages::listing::ListingCursor;
+pub use messages::removing::{DroppedIndex, LeadingSegment};
+pub use messages::search::{CountCursor, MatchCache};
 pub use messages::subjects::{SubjectId, SubjectState};
-pub use recovery::opening::{Opened, Opening, Step};
+pub use recovery::opening::{LogOpener, OpenStep, OpenedLog};
 pub use recovery::salvage::Salvage;
-pub use replication::{Applied, EARLY_SEQUENCES_MAX, MARK_STATE, Replication, Replicator};
-pub use report::{Doubt, FileOffset, Report};
+pub use replication::{APPLIED_STATE, Applied, RELEASED_SEQUENCES_MAX, Replication, Replicator};
+pub use report::{DamageReport, FileOffset, Suspicion};
 pub use states::CONFIG_STATE;
 
 use trunkline_base::subject::Subject;
@@ -124,10 +126,10 @@ pub type Sequence = u64;
 
 /// The highest sequence that a client may choose for the next message. No stream lives long enough
 /// to overflow from there.
-pub const CHOSEN_SEQUENCE_MAX: Sequence = (1 << 63) - 1;
+pub const CLIENT_SEQUENCE_MAX: Sequence = (1 << 63) - 1;
 
 /// The highest valid sequence. A record with a higher one counts as damaged.
-const SEQUENCE_MAX: Sequence = CHOSEN_SEQUENCE_MAX + (1 << 62);
+const SEQUENCE_MAX: Sequence = CLIENT_SEQUENCE_MAX + (1 << 62);
 
 /// Maximum combined size of a message's subject, headers and payload. Streams reject larger
 /// messages.
@@ -190,12 +192,12 @@ pub enum Lookup<'a> {
     /// and [`Log::damage`] lists it. A replica that repairs itself returns `Reading` instead.
     Damaged,
     /// The message was never stored, or was removed.
-    Gone,
+    NotFound,
 }
 
 /// The result of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum SearchResult {
     Message(Sequence),
     /// No match before this sequence. Resume from there in a later slice.
     More(Sequence),
@@ -214,7 +216,7 @@ pub struct Removed {
 
 /// How a message is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Removal {
+pub enum RemovalMode {
     /// The message's bytes may remain on disk until their space is reclaimed.
     Plain,
     /// The bytes are overwritten as soon as the removal is durable.
@@ -268,12 +270,12 @@ impl Storage {
     }
 
     fn counted_bytes(self, content: usize, has_headers: bool) -> u64 {
-        let extra = match (self, has_headers) {
+        let overhead = match (self, has_headers) {
             (Storage::Memory, _) => 16,
             (Storage::File, false) => 30,
             (Storage::File, true) => 34,
         };
-        (extra + content) as u64
+        (overhead + content) as u64
     }
 }
 

@@ -13,7 +13,7 @@ use crate::Sequence;
 use crate::format::checkpoint::SavedState;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// The name of the state that holds the list.
 pub const LOSSES_STATE: &[u8] = b".losses";
@@ -21,7 +21,7 @@ pub const LOSSES_STATE: &[u8] = b".losses";
 /// The name of a state whose presence means that the log's last messages may have been lost. The
 /// next leader skips their sequences, adds the loss to the list, and removes this state. Its value
 /// is [`LossCause::as_state`].
-pub const LOSS_STATE: &[u8] = b".loss";
+pub const PENDING_LOSS_STATE: &[u8] = b".loss";
 
 /// The name of a state that a mirror has while it recopies lost messages from its origin.
 pub const RECOPY_STATE: &[u8] = b".work.mirror";
@@ -29,7 +29,7 @@ pub const RECOPY_STATE: &[u8] = b".work.mirror";
 /// Maximum length of the list. Older losses are only counted.
 const LOSSES_MAX: usize = 256;
 
-const RECENT_NANOS: u64 = 24 * 3600 * 1_000_000_000;
+const RECENT_WINDOW_NANOS: u64 = 24 * 3600 * 1_000_000_000;
 
 /// Messages that a stream may have acknowledged but no longer has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,11 +68,12 @@ impl LossCause {
 
     /// Whether such a loss is only possible: its range covers sequences that messages may have had.
     /// Otherwise the messages are known to be gone.
-    pub fn is_only_possible(self) -> bool {
+    pub fn is_unconfirmed(self) -> bool {
         matches!(self, LossCause::PowerCut | LossCause::LostMajority)
     }
 
-    /// The value for [`LOSS_STATE`]. Release 0.5 writes an empty value, which means a power cut.
+    /// The value for [`PENDING_LOSS_STATE`]. Release 0.5 writes an empty value, which means a power
+    /// cut.
     pub fn as_state(self) -> &'static [u8] {
         match self {
             LossCause::PowerCut => b"",
@@ -81,10 +82,10 @@ impl LossCause {
     }
 
     /// Like `as_state`, for a stream that is known to have reached the sequence `floor`.
-    pub fn as_state_beyond(self, floor: Sequence) -> Vec<u8> {
+    pub fn as_state_with_floor(self, floor: Sequence) -> Vec<u8> {
         let mut value = self.as_state().to_vec();
         if self != LossCause::PowerCut && floor > 0 {
-            value.number(floor);
+            value.put_varint(floor);
         }
         value
     }
@@ -92,17 +93,17 @@ impl LossCause {
     /// Decodes the floor from a state value, or returns 0 if it has none.
     pub fn floor_in_state(value: &[u8]) -> Sequence {
         let rest = value.strip_prefix(LossCause::LostMajority.as_state());
-        rest.and_then(|mut rest| rest.number()).unwrap_or(0)
+        rest.and_then(|mut rest| rest.take_varint()).unwrap_or(0)
     }
 
-    pub fn of_state(value: &[u8]) -> LossCause {
+    pub fn from_state(value: &[u8]) -> LossCause {
         match value {
             [] => LossCause::PowerCut,
             _ => LossCause::LostMajority,
         }
     }
 
-    fn of_number(number: u64) -> LossCause {
+    fn from_number(number: u64) -> LossCause {
         match number {
             1 => LossCause::PowerCut,
             3 => LossCause::LostMajority,
@@ -115,7 +116,7 @@ impl LossCause {
 impl Loss {
     /// Whether the loss was found within one day before the wall-clock time `wall`.
     pub fn is_recent(&self, wall: u64) -> bool {
-        wall.saturating_sub(self.found_at) < RECENT_NANOS
+        wall.saturating_sub(self.found_at) < RECENT_WINDOW_NANOS
     }
 
     /// The number of sequences in the loss.
@@ -129,37 +130,39 @@ impl Loss {
 pub struct Losses {
     list: Vec<Loss>,
     /// Number of sequences in losses that were dropped from the list.
-    forgotten: u64,
+    dropped_sequences: u64,
 }
 
 impl Losses {
     /// Decodes the list from a log's states.
-    pub fn among(states: &BTreeMap<Box<[u8]>, SavedState>) -> Losses {
-        let mut rest = states.get(LOSSES_STATE).map_or(&[][..], |it| &it.value);
-        let forgotten = rest.number().unwrap_or(0);
-        let next = || {
-            let [cause, first, last, found_at, last_time] = rest.numbers()?;
+    pub fn from_states(states: &BTreeMap<Box<[u8]>, SavedState>) -> Losses {
+        let mut rest = states
+            .get(LOSSES_STATE)
+            .map_or(&[][..], |state| &state.value);
+        let dropped_count = rest.take_varint().unwrap_or(0);
+        let next_loss = || {
+            let [cause, first, last, found_at, last_time] = rest.take_varints()?;
             (first <= last && last < u64::MAX).then(|| Loss {
-                cause: LossCause::of_number(cause),
+                cause: LossCause::from_number(cause),
                 sequences: first..=last,
                 found_at,
                 last_time,
             })
         };
         Losses {
-            list: std::iter::from_fn(next).take(LOSSES_MAX).collect(),
-            forgotten,
+            list: std::iter::from_fn(next_loss).take(LOSSES_MAX).collect(),
+            dropped_sequences: dropped_count,
         }
     }
 
     /// Encodes the list as the value of [`LOSSES_STATE`].
     pub fn to_state(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.number(self.forgotten);
+        out.put_varint(self.dropped_sequences);
         for loss in &self.list {
-            out.number(loss.cause as u64);
-            out.numbers(&[*loss.sequences.start(), *loss.sequences.end()]);
-            out.numbers(&[loss.found_at, loss.last_time]);
+            out.put_varint(loss.cause as u64);
+            out.put_varints(&[*loss.sequences.start(), *loss.sequences.end()]);
+            out.put_varints(&[loss.found_at, loss.last_time]);
         }
         out
     }
@@ -171,7 +174,7 @@ impl Losses {
     /// The total number of lost sequences since the stream was created.
     pub fn count(&self) -> u64 {
         let counts = self.list.iter().map(Loss::count);
-        counts.fold(self.forgotten, u64::saturating_add)
+        counts.fold(self.dropped_sequences, u64::saturating_add)
     }
 
     pub fn add(&mut self, loss: Loss) {
@@ -179,7 +182,7 @@ impl Losses {
         self.list.push(loss);
         if self.list.len() > LOSSES_MAX {
             let oldest = self.list.remove(0);
-            self.forgotten = self.forgotten.saturating_add(oldest.count());
+            self.dropped_sequences = self.dropped_sequences.saturating_add(oldest.count());
         }
     }
 
@@ -191,7 +194,10 @@ impl Losses {
     /// The lost ranges, in which the stream has no messages. Forks are excluded, because their
     /// sequences now refer to other messages.
     pub fn gaps(&self) -> impl Iterator<Item = &RangeInclusive<Sequence>> + Clone {
-        let losses = self.list.iter().filter(|it| it.cause != LossCause::Fork);
+        let losses = self
+            .list
+            .iter()
+            .filter(|loss| loss.cause != LossCause::Fork);
         losses.map(|loss| &loss.sequences)
     }
 
@@ -240,7 +246,7 @@ mod tests {
             value: losses.to_state(),
             changes: Vec::new(),
         };
-        let read = Losses::among(&BTreeMap::from([(LOSSES_STATE.into(), state)]));
+        let read = Losses::from_states(&BTreeMap::from([(LOSSES_STATE.into(), state)]));
         assert_eq!(read, losses);
         assert_eq!((read.all().len(), read.count()), (LOSSES_MAX, 600));
     }

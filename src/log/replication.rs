@@ -28,13 +28,13 @@ use crate::messages::Messages;
 use crate::states::StateValues;
 use crate::{Position, Sequence, Storage};
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// The name of the state that holds the files' [`Applied`]. It is not replicated.
-pub const MARK_STATE: &[u8] = b".mark";
+pub const APPLIED_STATE: &[u8] = b".mark";
 
 /// Maximum number of sequences in released entries beyond the committed ones.
-pub const EARLY_SEQUENCES_MAX: u64 = 1 << 16;
+pub const RELEASED_SEQUENCES_MAX: u64 = 1 << 16;
 
 /// The Raft entries that a log has applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,13 +57,13 @@ pub struct Replication {
     stored: Applied,
     /// Counts recorded changes and reads. The log's own housekeeping does not advance it.
     position: u64,
-    pub(crate) lead: Option<Box<LeaderState>>,
+    pub(crate) leader: Option<Box<LeaderState>>,
     /// The file operations of a batch whose last entry is not yet committed.
-    held: Vec<FileOp>,
+    held_requests: Vec<FileOp>,
     /// When the last complete scrub pass started, in Unix seconds. 0 if there was none.
     pub(crate) scrubbed_at: u64,
     /// Whether a follower has applied only part of an entry.
-    is_amid_entry: bool,
+    is_mid_entry: bool,
     /// The states of a memory log.
     pub(crate) states: StateValues,
 }
@@ -71,7 +71,7 @@ pub struct Replication {
 /// A leader's uncommitted changes.
 #[derive(Debug)]
 pub(crate) struct LeaderState {
-    open: EntryParts,
+    open_entry: EntryParts,
     has_erased: bool,
     closed: VecDeque<Boundary>,
     closed_bytes: usize,
@@ -92,7 +92,7 @@ pub(crate) struct Boundary {
     pub(crate) last_time: u64,
     pub(crate) applied: Applied,
     /// The number of the read to be confirmed, or 0 for an entry.
-    read: u64,
+    read_id: u64,
     bytes: usize,
     needs_commit: bool,
 }
@@ -100,7 +100,7 @@ pub(crate) struct Boundary {
 impl LeaderState {
     /// The last boundary that is committed or released.
     #[inline]
-    fn answered(&self) -> &Boundary {
+    fn last_acked(&self) -> &Boundary {
         self.released
             .checked_sub(1)
             .map_or(&self.committed, |last| &self.closed[last])
@@ -120,9 +120,9 @@ pub(crate) enum Undo {
 
 impl Applied {
     /// Reads the applied position from a log's states. `None` if the log has never been a replica.
-    pub fn among(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Applied> {
-        let mut rest = &states.get(MARK_STATE)?.value[..];
-        let [group, index, erased_at] = rest.numbers().unwrap_or_default();
+    pub fn from_states(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Applied> {
+        let mut rest = &states.get(APPLIED_STATE)?.value[..];
+        let [group, index, erased_at] = rest.take_varints().unwrap_or_default();
         Some(Applied {
             group,
             index,
@@ -132,29 +132,29 @@ impl Applied {
 }
 
 impl Replication {
-    /// Creates a follower's state, continuing from `before`, or else from the log's `changes`.
+    /// Creates a follower's state, continuing from `previous`, or else from the log's `changes`.
     pub(crate) fn new(
-        before: Option<Box<Replication>>,
+        previous: Option<Box<Replication>>,
         applied: Applied,
         stored: Option<Applied>,
         changes: u64,
     ) -> Replication {
         assert!(
-            before.as_ref().is_none_or(|own| own.lead.is_none()),
+            previous.as_ref().is_none_or(|it| it.leader.is_none()),
             "it does not lead"
         );
-        let position = before.as_ref().map_or(changes, |own| own.position);
-        let submitted = before.as_ref().map(|own| own.submitted).or(stored);
+        let position = previous.as_ref().map_or(changes, |it| it.position);
+        let submitted = previous.as_ref().map(|it| it.submitted).or(stored);
         Replication {
             applied,
             submitted: submitted.unwrap_or_default(),
             stored: stored.unwrap_or_default(),
             position,
-            lead: None,
-            held: Vec::new(),
-            scrubbed_at: before.as_ref().map_or(0, |own| own.scrubbed_at),
-            is_amid_entry: false,
-            states: before.map(|own| own.states).unwrap_or_default(),
+            leader: None,
+            held_requests: Vec::new(),
+            scrubbed_at: previous.as_ref().map_or(0, |it| it.scrubbed_at),
+            is_mid_entry: false,
+            states: previous.map(|it| it.states).unwrap_or_default(),
         }
     }
 
@@ -163,51 +163,57 @@ impl Replication {
     }
 
     pub(crate) fn durable(&self) -> Position {
-        let lead = self.lead.as_ref();
-        Position(lead.map_or(self.position, |lead| lead.answered().position))
+        let leader = self.leader.as_ref();
+        Position(leader.map_or(self.position, |leader| leader.last_acked().position))
     }
 
     /// Whether the changes up to `position` are committed, not merely released.
     pub fn is_committed(&self, position: Position) -> bool {
-        let lead = self.lead.as_ref();
-        lead.is_none_or(|lead| position.0 <= lead.committed.position)
+        let leader = self.leader.as_ref();
+        leader.is_none_or(|leader| position.0 <= leader.committed.position)
     }
 
     /// Whether any entry is closed but not committed.
     pub fn has_closed_entries(&self) -> bool {
-        let mut closed = self.lead.iter().flat_map(|lead| &lead.closed);
-        closed.any(|it| it.read == 0)
+        let mut closed = self.leader.iter().flat_map(|leader| &leader.closed);
+        closed.any(|boundary| boundary.read_id == 0)
     }
 
     pub(crate) fn position_of(&self, sequence: Sequence) -> Position {
-        let Some(lead) = &self.lead else {
+        let Some(leader) = &self.leader else {
             return self.end();
         };
         let mut boundaries =
-            std::iter::once(lead.answered()).chain(lead.closed.range(lead.released..));
+            std::iter::once(leader.last_acked()).chain(leader.closed.range(leader.released..));
         let first = boundaries.find(|boundary| sequence < boundary.next);
         first.map_or_else(|| self.end(), |boundary| Position(boundary.position))
     }
 
     /// Whether the log has changes that are not part of a complete entry.
     pub fn has_open_changes(&self) -> bool {
-        self.is_amid_entry || self.lead.as_ref().is_some_and(|lead| !lead.open.is_empty())
+        self.is_mid_entry
+            || self
+                .leader
+                .as_ref()
+                .is_some_and(|leader| !leader.open_entry.is_empty())
     }
 
     pub(crate) fn uncommitted_bytes(&self) -> u64 {
-        let lead = self.lead.as_ref();
-        lead.map_or(0, |lead| (lead.open.len() + lead.closed_bytes) as u64)
+        let leader = self.leader.as_ref();
+        leader.map_or(0, |leader| {
+            (leader.open_entry.len() + leader.closed_bytes) as u64
+        })
     }
 
-    pub(crate) fn batch_is_durable(&mut self) {
+    pub(crate) fn handle_batch_durable(&mut self) {
         self.stored = self.submitted;
     }
 
     /// The entries that would survive a crash or, for a memory log, a rollback.
     pub(crate) fn stored(&self, storage: Storage) -> Applied {
-        match (storage, &self.lead) {
+        match (storage, &self.leader) {
             (Storage::File, _) => self.stored,
-            (Storage::Memory, Some(lead)) => lead.committed.applied,
+            (Storage::Memory, Some(leader)) => leader.committed.applied,
             (Storage::Memory, None) => self.applied,
         }
     }
@@ -224,71 +230,71 @@ impl Replication {
 
     /// The size of the open entry. `None` if it is empty and no read is waiting for a boundary.
     pub fn open_bytes(&self) -> Option<usize> {
-        let lead = self.lead.as_ref()?;
-        let last = lead.closed.back().unwrap_or(&lead.committed);
-        (last.position < self.position).then_some(lead.open.len())
+        let leader = self.leader.as_ref()?;
+        let last = leader.closed.back().unwrap_or(&leader.committed);
+        (last.position < self.position).then_some(leader.open_entry.len())
     }
 
     /// The end position and index of each closed entry that is neither committed nor released.
     pub fn unacknowledged_entries(&self) -> Vec<(Position, u64)> {
         let closed = self
-            .lead
+            .leader
             .iter()
-            .flat_map(|lead| lead.closed.range(lead.released..));
-        let entries = closed.filter(|it| it.read == 0);
+            .flat_map(|leader| leader.closed.range(leader.released..));
+        let entries = closed.filter(|boundary| boundary.read_id == 0);
         entries
-            .map(|it| (Position(it.position), it.applied.index))
+            .map(|boundary| (Position(boundary.position), boundary.applied.index))
             .collect()
     }
 
     /// The number of entries and reads that are closed but not committed.
     pub fn closed_count(&self) -> usize {
-        self.lead.as_ref().map_or(0, |lead| lead.closed.len())
+        self.leader.as_ref().map_or(0, |leader| leader.closed.len())
     }
 
     /// The number of closed entries and reads that are neither committed nor released.
-    pub fn unanswered_count(&self) -> usize {
-        self.lead
+    pub fn unacked_count(&self) -> usize {
+        self.leader
             .as_ref()
-            .map_or(0, |lead| lead.closed.len() - lead.released)
+            .map_or(0, |leader| leader.closed.len() - leader.released)
     }
 
     /// Makes the end of a leader's log durable only once it is committed.
     pub(crate) fn require_commit(&mut self) {
         if self.has_uncommitted()
-            && let Some(lead) = &mut self.lead
+            && let Some(leader) = &mut self.leader
         {
-            lead.needs_commit = true;
+            leader.needs_commit = true;
             self.position += 1;
         }
     }
 
     /// Advances a leader's position, so that it becomes durable only after a confirmed read.
-    pub(crate) fn confirm_lead(&mut self) {
-        self.position += u64::from(self.lead.is_some());
+    pub(crate) fn confirm_leadership(&mut self) {
+        self.position += u64::from(self.leader.is_some());
     }
 
     /// Adds a leader's change to the open entry. `undo` reverts it in a memory log.
     #[inline]
     pub(crate) fn record(&mut self, change: &Change<'_>, undo: Option<Undo>) {
-        let lead = self.lead.as_mut().expect("the log is the leader");
+        let leader = self.leader.as_mut().expect("the log is the leader");
         self.position += 1;
-        lead.open.push(change, || {
+        leader.open_entry.push(change, || {
             // Estimate the size from recent entries, which are similar in a busy stream, and add 25
             // %.
-            let before = lead
+            let recent = leader
                 .closed
-                .range(lead.released.saturating_sub(1)..)
-                .chain([&lead.committed]);
-            before.map(|it| it.bytes).max().unwrap_or(0) / 4 * 5
+                .range(leader.released.saturating_sub(1)..)
+                .chain([&leader.committed]);
+            recent.map(|boundary| boundary.bytes).max().unwrap_or(0) / 4 * 5
         });
-        lead.has_erased |= matches!(change, Change::Erase(_));
-        lead.undo.extend(undo.map(|undo| (self.position, undo)));
+        leader.has_erased |= matches!(change, Change::Erase(_));
+        leader.undo.extend(undo.map(|undo| (self.position, undo)));
     }
 
     /// Records that a batch is starting, and returns the value that the batch stores in
     /// [`APPLIED_STATE`].
-    pub(crate) fn submit_mark(&mut self) -> Vec<u8> {
+    pub(crate) fn submit_applied(&mut self) -> Vec<u8> {
         self.submitted = self.applied;
         let Applied {
             group,
@@ -296,66 +302,78 @@ impl Replication {
             erased_at,
         } = self.applied;
         let mut value = Vec::new();
-        value.numbers(&[group, index, erased_at, self.scrubbed_at]);
+        value.put_varints(&[group, index, erased_at, self.scrubbed_at]);
         value
     }
 
-    /// Withholds a batch's operations, among `orders[from..]`, until its last entry is committed.
-    pub(crate) fn hold_uncommitted(&mut self, orders: &mut Vec<FileOp>, from: usize) {
-        let lead = self.lead.as_ref();
-        if lead.is_some_and(|lead| lead.committed.applied.index < self.submitted.index) {
-            self.held
-                .extend(orders.extract_if(from.., |order| order.is_append))
+    /// Withholds a batch's operations, among `requests[from..]`, until its last entry is committed.
+    pub(crate) fn hold_uncommitted(&mut self, requests: &mut Vec<FileOp>, from: usize) {
+        let leader = self.leader.as_ref();
+        if leader.is_some_and(|leader| leader.committed.applied.index < self.submitted.index) {
+            self.held_requests
+                .extend(requests.extract_if(from.., |request| request.is_append))
         } else {
-            orders.append(&mut self.held)
+            requests.append(&mut self.held_requests)
         }
     }
 
     /// The ticket of the first held operation.
-    pub(crate) fn first_held(&self) -> Option<Ticket> {
-        self.held.first().map(|order| order.ticket)
+    pub(crate) fn first_held_ticket(&self) -> Option<Ticket> {
+        self.held_requests.first().map(|request| request.ticket)
     }
 
     pub(crate) fn check_invariants(&self, next: Sequence) {
         let Self {
-            applied: own_applied,
-            stored: own_stored,
-            position: own_position,
-            lead: own_lead,
+            applied,
+            stored,
+            position: end_position,
+            leader: leader_state,
             // No invariants are checked for these.
             submitted: _,
-            held: _,
+            held_requests: _,
             scrubbed_at: _,
-            is_amid_entry: _,
+            is_mid_entry: _,
             states: _,
         } = self;
         let is_behind =
-            |it: &Applied| it.group != own_applied.group || it.index <= own_applied.index;
+            |boundary: &Applied| boundary.group != applied.group || boundary.index <= applied.index;
         assert!(
-            is_behind(own_stored),
+            is_behind(stored),
             "the files have only entries that the log has had"
         );
-        let Some(lead) = own_lead else {
+        let Some(leader) = leader_state else {
             return;
         };
-        let boundaries = || std::iter::once(&lead.committed).chain(&lead.closed);
+        let boundaries = || std::iter::once(&leader.committed).chain(&leader.closed);
         assert!(
-            boundaries().is_sorted_by_key(|it| it.position),
+            boundaries().is_sorted_by_key(|boundary| boundary.position),
             "entries are committed in order"
         );
-        assert!(boundaries().all(|it| it.position <= *own_position && it.next <= next));
+        assert!(
+            boundaries()
+                .all(|boundary| boundary.position <= *end_position && boundary.next <= next)
+        );
         assert_eq!(
-            lead.closed_bytes,
-            lead.closed.iter().map(|it| it.bytes).sum::<usize>()
+            leader.closed_bytes,
+            leader
+                .closed
+                .iter()
+                .map(|boundary| boundary.bytes)
+                .sum::<usize>()
         );
         assert!(
-            lead.answered().next - lead.committed.next <= EARLY_SEQUENCES_MAX,
+            leader.last_acked().next - leader.committed.next <= RELEASED_SEQUENCES_MAX,
             "a loss is bounded"
         );
-        assert!(lead.undo.iter().is_sorted_by_key(|(position, _)| position));
-        let committed = lead.committed.applied;
         assert!(
-            own_stored.group != committed.group || own_stored.index <= committed.index,
+            leader
+                .undo
+                .iter()
+                .is_sorted_by_key(|(position, _)| position)
+        );
+        let committed = leader.committed.applied;
+        assert!(
+            stored.group != committed.group || stored.index <= committed.index,
             "the files of a leader have only committed entries"
         );
     }
@@ -364,42 +382,48 @@ impl Replication {
 /// The interface through which a Raft group drives its log, as leader or follower.
 #[derive(Debug)]
 pub struct Replicator<'a> {
-    pub(crate) own: &'a mut Replication,
+    pub(crate) replication: &'a mut Replication,
     pub(crate) messages: &'a Messages,
 }
 
 impl Replicator<'_> {
     /// Records that a follower has applied a whole entry or Raft snapshot.
     pub fn set_applied(&mut self, applied: Applied) {
-        assert!(self.own.lead.is_none(), "a leader applies nothing");
-        self.own.applied = applied;
+        assert!(
+            self.replication.leader.is_none(),
+            "a leader applies nothing"
+        );
+        self.replication.applied = applied;
     }
 
     /// Sets whether a follower has applied only part of an entry, during which no batch starts.
-    pub fn set_amid_entry(&mut self, is_amid: bool) {
-        self.own.is_amid_entry = is_amid;
+    pub fn set_mid_entry(&mut self, is_mid_entry: bool) {
+        self.replication.is_mid_entry = is_mid_entry;
     }
 
     /// Stops recording changes. Everything in the log must be committed.
-    pub fn follow(&mut self) {
-        assert!(!self.own.has_uncommitted(), "such a log is rolled back");
-        self.own.lead = None;
+    pub fn become_follower(&mut self) {
+        assert!(
+            !self.replication.has_uncommitted(),
+            "such a log is rolled back"
+        );
+        self.replication.leader = None;
     }
 
     /// Starts recording changes. Everything in the log must be committed.
-    pub fn lead(&mut self) {
-        let own = &mut *self.own;
+    pub fn become_leader(&mut self) {
+        let replication = &mut *self.replication;
         let committed = Boundary {
-            position: own.position,
+            position: replication.position,
             next: self.messages.next,
             last_time: self.messages.last_time,
-            applied: own.applied,
-            read: 0,
+            applied: replication.applied,
+            read_id: 0,
             bytes: 0,
             needs_commit: false,
         };
-        own.lead = Some(Box::new(LeaderState {
-            open: EntryParts::default(),
+        replication.leader = Some(Box::new(LeaderState {
+            open_entry: EntryParts::default(),
             has_erased: false,
             closed: VecDeque::new(),
             closed_bytes: 0,
@@ -413,88 +437,107 @@ impl Replicator<'_> {
     /// Closes the open entry. `propose` receives the entry's changes, and returns the entry's Raft
     /// index. If there are no changes, it returns the id of a read instead.
     pub fn close_entry(&mut self, propose: impl FnOnce(EntryParts) -> u64) {
-        let own = &mut *self.own;
-        let lead = own.lead.as_mut().expect("the log is the leader");
-        let bytes = lead.open.len();
-        let mut read = 0;
-        let number = propose(std::mem::take(&mut lead.open));
+        let replication = &mut *self.replication;
+        let leader = replication.leader.as_mut().expect("the log is the leader");
+        let bytes = leader.open_entry.len();
+        let mut read_id = 0;
+        let index_or_read_id = propose(std::mem::take(&mut leader.open_entry));
         match bytes {
-            0 => read = number,
-            _ => own.applied.index = number,
+            0 => read_id = index_or_read_id,
+            _ => replication.applied.index = index_or_read_id,
         }
-        if std::mem::take(&mut lead.has_erased) {
-            own.applied.erased_at = number;
+        if std::mem::take(&mut leader.has_erased) {
+            replication.applied.erased_at = index_or_read_id;
         }
-        lead.closed_bytes += bytes;
-        lead.closed.push_back(Boundary {
-            position: own.position,
+        leader.closed_bytes += bytes;
+        leader.closed.push_back(Boundary {
+            position: replication.position,
             next: self.messages.next,
             last_time: self.messages.last_time,
-            applied: own.applied,
-            read,
+            applied: replication.applied,
+            read_id,
             bytes,
-            needs_commit: std::mem::take(&mut lead.needs_commit),
+            needs_commit: std::mem::take(&mut leader.needs_commit),
         });
     }
 
-    /// Marks the entries up to `index` as committed, and the reads up to `read` as confirmed.
+    /// Marks the entries up to `index` as committed, and the reads up to `read_id` as confirmed.
     /// Returns whether anything changed.
-    pub fn commit(&mut self, index: u64, read: u64) -> bool {
-        let lead = self.own.lead.as_mut().expect("the log is the leader");
-        let before = lead.closed.len();
-        while let Some(next) = lead.closed.front().copied()
-            && next.applied.index <= index
-            && next.read <= read
+    pub fn commit(&mut self, index: u64, read_id: u64) -> bool {
+        let leader = self
+            .replication
+            .leader
+            .as_mut()
+            .expect("the log is the leader");
+        let old_len = leader.closed.len();
+        while let Some(boundary) = leader.closed.front().copied()
+            && boundary.applied.index <= index
+            && boundary.read_id <= read_id
         {
-            lead.closed.pop_front();
-            lead.closed_bytes -= next.bytes;
-            lead.committed = next;
-            lead.released = lead.released.saturating_sub(1);
+            leader.closed.pop_front();
+            leader.closed_bytes -= boundary.bytes;
+            leader.committed = boundary;
+            leader.released = leader.released.saturating_sub(1);
         }
-        let done = lead
+        let committed_count = leader
             .undo
-            .partition_point(|(at, _)| *at <= lead.committed.position);
-        lead.undo.drain(..done);
-        lead.closed.len() < before
+            .partition_point(|(position, _)| *position <= leader.committed.position);
+        leader.undo.drain(..committed_count);
+        leader.closed.len() < old_len
     }
 
     /// Like [`Replicator::commit`], for entries that a majority has written but not fsynced.
-    pub fn release(&mut self, index: u64, read: u64) -> bool {
-        let lead = self.own.lead.as_mut().expect("the log is the leader");
-        let may_leave = |it: &&Boundary| {
-            let is_near = it.next - lead.committed.next <= EARLY_SEQUENCES_MAX;
-            it.applied.index <= index && it.read <= read && is_near && !it.needs_commit
+    pub fn release(&mut self, index: u64, read_id: u64) -> bool {
+        let leader = self
+            .replication
+            .leader
+            .as_mut()
+            .expect("the log is the leader");
+        let can_release = |boundary: &&Boundary| {
+            let is_within_limit = boundary.next - leader.committed.next <= RELEASED_SEQUENCES_MAX;
+            boundary.applied.index <= index
+                && boundary.read_id <= read_id
+                && is_within_limit
+                && !boundary.needs_commit
         };
-        let count = lead
+        let count = leader
             .closed
-            .range(lead.released..)
-            .take_while(may_leave)
+            .range(leader.released..)
+            .take_while(can_release)
             .count();
-        lead.released += count;
+        leader.released += count;
         count > 0
     }
 
     /// Starts leading, with the log's entire content as one uncommitted entry. Only the changes
     /// before the position `durable`, and the messages before `next`, count as committed.
     pub(crate) fn lead_with_first_entry(&mut self, durable: Position, next: Sequence) {
-        self.lead();
-        let position = self.own.position;
-        let lead = self.own.lead.as_mut().expect("the log is the leader");
-        lead.closed.push_back(Boundary {
+        self.become_leader();
+        let position = self.replication.position;
+        let leader = self
+            .replication
+            .leader
+            .as_mut()
+            .expect("the log is the leader");
+        leader.closed.push_back(Boundary {
             position,
-            ..lead.committed
+            ..leader.committed
         });
-        lead.committed.position = durable.0.min(position);
-        lead.committed.next = next;
+        leader.committed.position = durable.0.min(position);
+        leader.committed.next = next;
     }
 
     /// Adds the changes so far to entry 1.
-    pub(crate) fn widen_first_entry(&mut self) {
-        let lead = self.own.lead.as_mut().expect("the log is the leader");
-        assert_eq!(lead.closed.len(), 1, "the group has not begun");
-        lead.open = EntryParts::default();
-        let first = &mut lead.closed[0];
-        first.position = self.own.position;
+    pub(crate) fn extend_first_entry(&mut self) {
+        let leader = self
+            .replication
+            .leader
+            .as_mut()
+            .expect("the log is the leader");
+        assert_eq!(leader.closed.len(), 1, "the group has not begun");
+        leader.open_entry = EntryParts::default();
+        let first = &mut leader.closed[0];
+        first.position = self.replication.position;
         first.next = self.messages.next;
         first.last_time = self.messages.last_time;
     }

@@ -7,13 +7,13 @@ use std::ops::RangeInclusive;
 
 /// What an operator should know about the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct DamageReport {
     /// Ranges of durable messages that were lost. They may include sequences that had no message.
     pub lost: Vec<RangeInclusive<Sequence>>,
     /// Files with bytes that should be valid records but are not, with the number of such bytes.
     pub damaged: Vec<(FileNumber, u64)>,
     /// Number of message records whose sequence had already been used. They are ignored.
-    pub misplaced: u64,
+    pub duplicate_records: u64,
     /// Files that belong to no log, or are entirely damaged.
     pub quarantined: Vec<FileNumber>,
     /// Segments that the log needs but that do not exist.
@@ -24,7 +24,7 @@ pub struct Report {
     /// The locations where records of unknown kind were lost, ascending.
     pub gaps: Vec<FileOffset>,
     /// The states (named values in the log) that may differ from what was last written.
-    pub doubts: BTreeMap<Box<[u8]>, Doubt>,
+    pub suspect_states: BTreeMap<Box<[u8]>, Suspicion>,
 }
 
 /// A file number, and an offset in that file.
@@ -32,7 +32,7 @@ pub type FileOffset = (u32, u32);
 
 /// Why a state may differ from what was last written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doubt {
+pub enum Suspicion {
     /// One of its records was lost, and no later value replaces it.
     Lost,
     /// Records of unknown kind were lost after its value. `first` and `last` are the numbers of its
@@ -40,15 +40,15 @@ pub enum Doubt {
     Gaps { first: usize, last: usize },
 }
 
-impl Report {
+impl DamageReport {
     /// Whether the report lists nothing but quarantined files, which a crash during a segment's
     /// first commit batch can leave.
-    pub fn is_sound(&self) -> bool {
-        let others = Report {
+    pub fn is_clean(&self) -> bool {
+        let without_quarantined = DamageReport {
             quarantined: Vec::new(),
             ..self.clone()
         };
-        others == Report::default()
+        without_quarantined == DamageReport::default()
     }
 
     /// Whether a message or state may be missing. Damaged bytes alone do not count, because an
@@ -59,23 +59,30 @@ impl Report {
 
     /// Whether a file or a state record may be missing.
     pub(crate) fn has_lost_structure(&self) -> bool {
-        let has_files = !self.missing.is_empty() || !self.unexpected.is_empty();
-        has_files || !self.gaps.is_empty() || !self.doubts.is_empty() || self.misplaced > 0
+        let has_file_mismatch = !self.missing.is_empty() || !self.unexpected.is_empty();
+        has_file_mismatch
+            || !self.gaps.is_empty()
+            || !self.suspect_states.is_empty()
+            || self.duplicate_records > 0
     }
 
     /// Records that `bytes` damaged bytes of `file` have been repaired.
     pub(crate) fn remove_damaged(&mut self, file: FileNumber, mut bytes: u64) {
-        self.damaged.retain_mut(|(own, sum)| {
-            let error_corrected = if *own == file { bytes.min(*sum) } else { 0 };
-            bytes -= error_corrected;
-            *sum -= error_corrected;
-            *sum > 0
+        self.damaged.retain_mut(|(number, total)| {
+            let repaired = if *number == file {
+                bytes.min(*total)
+            } else {
+                0
+            };
+            bytes -= repaired;
+            *total -= repaired;
+            *total > 0
         });
     }
 
     /// Whether the next start would find some of this damage again. Quarantined files do not count:
     /// they are out of the way, and any crash during a segment's first batch can leave one.
-    pub(crate) fn is_lasting(&self) -> bool {
+    pub(crate) fn is_persistent(&self) -> bool {
         self.has_losses() || !self.damaged.is_empty()
     }
 

@@ -22,14 +22,14 @@ pub(crate) struct StateValues {
 }
 
 /// Number of changes between checks of whether a state's changes outweigh its value.
-const CHANGES_STEP: usize = 128;
+const CHANGES_CHECK_INTERVAL: usize = 128;
 
 /// Memory overhead per value or change.
-const VALUE_EXTRA_BYTES: usize = 40;
+const VALUE_OVERHEAD_BYTES: usize = 40;
 
-fn memory_of(state: &SavedState) -> usize {
+fn state_memory_bytes(state: &SavedState) -> usize {
     let values = std::iter::once(&state.value).chain(&state.changes);
-    values.map(|value| value.len() + VALUE_EXTRA_BYTES).sum()
+    values.map(|value| value.len() + VALUE_OVERHEAD_BYTES).sum()
 }
 
 impl StateValues {
@@ -51,40 +51,40 @@ impl StateValues {
     }
 
     /// Replaces all states with those found while opening the log.
-    pub(crate) fn set(&mut self, values: &BTreeMap<Box<[u8]>, SavedState>) {
+    pub(crate) fn replace_all(&mut self, values: &BTreeMap<Box<[u8]>, SavedState>) {
         self.values.clone_from(values);
-        self.values_bytes = values.values().map(memory_of).sum();
+        self.values_bytes = values.values().map(state_memory_bytes).sum();
     }
 
     /// Applies a state record.
-    pub(crate) fn note(&mut self, record: &Record<'_>) {
+    pub(crate) fn apply(&mut self, record: &Record<'_>) {
         let replaced = match *record {
             Record::PutState { name, value } => {
                 let value = value.to_vec();
                 let changes = Vec::new();
                 let state = SavedState { value, changes };
-                self.values_bytes += memory_of(&state);
+                self.values_bytes += state_memory_bytes(&state);
                 self.values.insert(name.into(), state)
             }
-            Record::ChangeState { name, change } => return self.note_change(name, change),
+            Record::ChangeState { name, change } => return self.apply_change(name, change),
             Record::RemoveState { name } => self.values.remove(name),
             _ => None,
         };
-        self.values_bytes -= replaced.as_ref().map_or(0, memory_of);
+        self.values_bytes -= replaced.as_ref().map_or(0, state_memory_bytes);
     }
 
-    fn note_change(&mut self, name: &[u8], change: &[u8]) {
+    fn apply_change(&mut self, name: &[u8], change: &[u8]) {
         let Some(state) = self.values.get_mut(name) else {
             return;
         };
         state.changes.push(change.to_vec());
-        self.values_bytes += change.len() + VALUE_EXTRA_BYTES;
-        let bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
+        self.values_bytes += change.len() + VALUE_OVERHEAD_BYTES;
+        let changes_bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
         // Summing the changes takes linear time, so do it only periodically, or after a large
         // change.
-        let is_long = change.len() > 1024 || state.changes.len() % CHANGES_STEP == 0;
-        let is_known = || self.overgrown.last().is_some_and(|last| **last == *name);
-        if is_long && bytes() > state.value.len() && !is_known() {
+        let should_check = change.len() > 1024 || state.changes.len() % CHANGES_CHECK_INTERVAL == 0;
+        let is_listed = || self.overgrown.last().is_some_and(|last| **last == *name);
+        if should_check && changes_bytes() > state.value.len() && !is_listed() {
             self.overgrown.push(name.into());
         }
     }

@@ -13,7 +13,7 @@
 //!
 //! Invariant: a reader that has applied all chunks up to a [`Cut`] has the log as of that moment.
 
-use crate::replication::MARK_STATE;
+use crate::replication::APPLIED_STATE;
 use crate::{Position, Sequence};
 use std::collections::BTreeSet;
 
@@ -29,14 +29,14 @@ const REMOVED_RANGES_MAX: usize = 1 << 18;
 #[derive(Debug, Default)]
 pub struct Tap {
     /// The reader has received no message from this sequence on.
-    pub(crate) horizon: Sequence,
+    pub(crate) first_unsent: Sequence,
     pub(crate) removed: Vec<(Sequence, Sequence)>,
     /// The names of the states that must be resent to the reader.
     pub changed_states: BTreeSet<Box<[u8]>>,
     /// The end of the log at the last cut.
     pub(crate) cut_at: Position,
     /// The last message that had to be read from disk.
-    pub(crate) awaited: Option<Sequence>,
+    pub(crate) last_disk_read: Option<Sequence>,
     pub archived: Option<Archived>,
 }
 
@@ -75,7 +75,7 @@ pub enum TapError {
     /// The request must wait for the disk or the other replicas.
     Wait,
     /// The stream is not being served on this shard.
-    Elsewhere,
+    NotServedHere,
     /// The log has no tap, so changes may have been missed.
     Detached,
     Damaged(Sequence),
@@ -83,7 +83,7 @@ pub enum TapError {
 
 /// The response to a request.
 #[derive(Debug, Default)]
-pub struct Chunk {
+pub struct TapChunk {
     /// Messages, encoded as `Change`s.
     pub messages: Vec<u8>,
     /// The sequence ranges of `messages`, or of the messages that a scan found.
@@ -187,9 +187,9 @@ impl TappedStream {
 impl Tap {
     /// Records a removal. Returns whether there is capacity for more.
     #[inline(never)]
-    pub(crate) fn note_removal(&mut self, first: Sequence, last: Sequence) -> bool {
-        if first < self.horizon {
-            add_range(&mut self.removed, first, last.min(self.horizon - 1));
+    pub(crate) fn record_removal(&mut self, first: Sequence, last: Sequence) -> bool {
+        if first < self.first_unsent {
+            add_range(&mut self.removed, first, last.min(self.first_unsent - 1));
         }
         self.removed.len() < REMOVED_RANGES_MAX
     }
@@ -197,17 +197,17 @@ impl Tap {
     /// Records a state change. Returns whether there is capacity for more. `state_count` is the
     /// number of the log's states.
     #[inline(never)]
-    pub(crate) fn note_state(&mut self, name: &[u8], count: usize) -> bool {
+    pub(crate) fn record_state_change(&mut self, name: &[u8], state_count: usize) -> bool {
         if is_tapped(name) && !self.changed_states.contains(name) {
             self.changed_states.insert(name.into());
         }
-        self.changed_states.len() < count + REMOVED_RANGES_MAX
+        self.changed_states.len() < state_count + REMOVED_RANGES_MAX
     }
 }
 
 /// Whether a state belongs to the stream, rather than to one replica or to the tap.
-pub(crate) fn is_tapped(state: &[u8]) -> bool {
-    state != MARK_STATE && state != ERASED_STATE
+pub(crate) fn is_tapped(state_name: &[u8]) -> bool {
+    state_name != APPLIED_STATE && state_name != ERASED_STATE
 }
 
 #[inline]

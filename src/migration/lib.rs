@@ -23,15 +23,14 @@
 
 pub mod nats_mqtt;
 pub mod nats_server;
-mod own;
 mod report;
 pub mod streaming_server;
+mod trunkline_store;
 
-use nats_mqtt::{Joined, Split};
+use nats_mqtt::{JoinedReader, SplitReader};
 use nats_server::reader::NatsReader;
 use nats_server::writer::NatsWriter;
-use own::OwnStore;
-use report::{Findings, Status, megabytes};
+use report::{Findings, ProgressReporter, megabytes};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,26 +41,29 @@ use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::config::{Options, StoreKeys};
 use trunkline_disk::directory::{self, StoreDirectory};
-use trunkline_disk::offline::copying::{EachMessage, Failure, Tally, failure, random};
+use trunkline_disk::offline::copying::{
+    CopyError, MessageTotals, MessageVisitor, path_error, random,
+};
 use trunkline_disk::offline::staging::{self, Fingerprint, STORE, Staging};
 use trunkline_disk::streaming_files::{self, is_streaming_store};
-use trunkline_jetstream::config::extensions::{KEEP_LAST_KEY, is_on};
+use trunkline_jetstream::config::extensions::{KEEP_LAST_KEY, is_enabled};
 use trunkline_jetstream::config::{CONSISTENT_READS_KEY, consistent_reads};
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence};
 use trunkline_os::machine::capacity;
+use trunkline_store::TrunklineStore;
 
 /// How many times a dry run tries to read a stream that a running server is changing.
-const LIVE_ATTEMPTS: usize = 3;
+const LIVE_READ_ATTEMPTS: usize = 3;
 
 /// The warning that ends the report of every export.
-const NOT_FOR_A_CLUSTER: &str = "WARNING: the new store is for a single nats-server. In a cluster, \
+const CLUSTER_WARNING: &str = "WARNING: the new store is for a single nats-server. In a cluster, \
     nats-server DELETES ALL ITS STREAMS as orphans. To get a cluster, start nats-server without \
     `cluster`, run `nats backup account`, and restore that on a cluster with empty stores";
 
 /// The operator's options for a conversion.
 #[derive(Debug, Default)]
-pub struct Transfer {
+pub struct Conversion {
     /// Convert from Trunkline's format to nats-server's.
     pub is_export: bool,
     pub is_dry_run: bool,
@@ -76,18 +78,18 @@ pub struct Transfer {
     /// That server's `file_crc_poly`.
     crc_polynomial: Option<u32>,
     /// Treat all of that server's payloads as unencrypted, even if they look encrypted.
-    is_plain: bool,
+    is_unencrypted: bool,
 }
 
 /// The directory of one stream.
 #[derive(Clone, Debug)]
-struct Entry {
+struct StreamEntry {
     account: String,
     name: String,
     path: PathBuf,
     /// The source streams from which this one is assembled, if it has no direct counterpart in the
     /// source.
-    origins: Vec<Entry>,
+    origins: Vec<StreamEntry>,
 }
 
 /// Reads one stream of a store.
@@ -95,14 +97,18 @@ trait Reader {
     /// The stream's metadata. Its last sequence and its sources may be unknown until `read` has
     /// run.
     fn stream(&self) -> &PortableStream;
-    fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure>;
+    fn read(
+        &mut self,
+        findings: &mut Findings,
+        on_message: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError>;
 }
 
 /// Writes one new stream.
 trait Writer {
-    fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure>;
+    fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), CopyError>;
     /// Completes the stream, and returns its directory.
-    fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure>;
+    fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, CopyError>;
 }
 
 #[derive(Debug)]
@@ -110,81 +116,83 @@ enum Store {
     /// Holds the path of the `jetstream` directory.
     Nats(PathBuf),
     Streaming(StreamingStore),
-    Own(OwnStore),
+    Trunkline(TrunklineStore),
 }
 
-impl Transfer {
+impl Conversion {
     /// Parses the flags common to all three commands, and also returns the remaining arguments.
     ///
     /// # Errors
     /// If a flag lacks its value.
-    pub fn from_words(words: &[String]) -> Result<(Transfer, Vec<String>), String> {
-        let mut transfer = Transfer::default();
-        let mut others = Vec::new();
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            match (word.as_str(), word.strip_prefix("--skip=")) {
-                ("--dry-run", _) => transfer.is_dry_run = true,
-                ("--accept-loss", _) => transfer.accepts_loss = true,
-                ("--not-encrypted", _) => transfer.is_plain = true,
+    pub fn from_args(args: &[String]) -> Result<(Conversion, Vec<String>), String> {
+        let mut conversion = Conversion::default();
+        let mut rest = Vec::new();
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            match (arg.as_str(), arg.strip_prefix("--skip=")) {
+                ("--dry-run", _) => conversion.is_dry_run = true,
+                ("--accept-loss", _) => conversion.accepts_loss = true,
+                ("--not-encrypted", _) => conversion.is_unencrypted = true,
                 ("--crc-poly", _) => {
-                    let number = words.next().and_then(|it| match it.strip_prefix("0x") {
+                    let number = args.next().and_then(|text| match text.strip_prefix("0x") {
                         Some(digits) => u32::from_str_radix(digits, 16).ok(),
-                        None => it.parse().ok(),
+                        None => text.parse().ok(),
                     });
-                    transfer.crc_polynomial =
+                    conversion.crc_polynomial =
                         Some(number.ok_or("flag needs a number: --crc-poly")?);
                 }
                 ("--skip", _) => {
-                    let name = words.next().ok_or("flag needs an argument: --skip")?;
-                    transfer.skipped.push(name.clone());
+                    let name = args.next().ok_or("flag needs an argument: --skip")?;
+                    conversion.skipped.push(name.clone());
                 }
                 ("--domain", _) => {
                     let is_name = |name: &&String| {
                         Subject::new(name.as_bytes()).is_some() && !has_white_space(name.as_bytes())
                     };
-                    let name = words.next().filter(is_name);
-                    transfer.domain = name.ok_or("flag needs a name: --domain")?.clone();
+                    let name = args.next().filter(is_name);
+                    conversion.domain = name.ok_or("flag needs a name: --domain")?.clone();
                 }
-                (_, Some(name)) => transfer.skipped.push(name.to_owned()),
-                (_, None) => others.push(word.clone()),
+                (_, Some(name)) => conversion.skipped.push(name.to_owned()),
+                (_, None) => rest.push(arg.clone()),
             }
         }
-        Ok((transfer, others))
+        Ok((conversion, rest))
     }
 
     /// Takes the encryption keys and the NATS Streaming settings from a server's options.
-    pub fn adopt(&mut self, options: &Options) {
+    pub fn apply_options(&mut self, options: &Options) {
         if let Some(jetstream) = &options.jetstream {
             self.keys = jetstream.keys.clone();
         }
         self.streaming.clone_from(&options.streaming);
     }
 
-    /// Copies the streams of the `store_dir` `from` to a new store in `to`. `say` receives the
+    /// Copies the streams of the `store_dir` `from` to a new store in `to`. `report` receives the
     /// lines of the report. Returns `false`, and writes nothing, if any stream cannot be converted.
     ///
     /// # Errors
     /// A message for the operator, if the conversion fails.
-    pub fn copy(&self, from: &Path, to: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+    pub fn copy(
+        &self,
+        from: &Path,
+        to: &Path,
+        report: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
         if !self.is_export && is_streaming_store(from) {
-            return self.import_channels(from, to, say);
+            return self.import_channels(from, to, report);
         }
         // Both servers log the subdirectory of `store_dir`, so accept that path too.
-        let absolute = std::path::absolute(from).map_err(failure(from))?;
-        let is_store_itself = absolute.ends_with(STORE) && !from.join(STORE).exists();
-        let from = absolute
-            .parent()
-            .filter(|_| is_store_itself)
-            .unwrap_or(from);
+        let absolute = std::path::absolute(from).map_err(path_error(from))?;
+        let is_store_root = absolute.ends_with(STORE) && !from.join(STORE).exists();
+        let from = absolute.parent().filter(|_| is_store_root).unwrap_or(from);
         let source = self.open_source(from)?;
-        staging::check_free(source.root(), to)?;
-        self.convert(&source, to, say, |staging, say| {
+        staging::check_target(source.root(), to)?;
+        self.convert(&source, to, report, |staging, report| {
             let root = staging.publish()?;
-            say(&format!(
+            report(&format!(
                 "{} is a store of {}",
                 root.display(),
-                self.brand()
+                self.target_name()
             ));
             Ok(())
         })
@@ -193,41 +201,49 @@ impl Transfer {
     /// Converts a store in place, within one `store_dir`. The old store is kept beside the new one.
     ///
     /// # Errors
-    /// As [`Transfer::copy`].
-    pub fn replace(&self, directory: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+    /// As [`Conversion::copy`].
+    pub fn convert_in_place(
+        &self,
+        directory: &Path,
+        report: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
         let root = directory.join(STORE);
-        let brand = self.brand();
-        let shown = root.display();
+        let target_name = self.target_name();
+        let root_display = root.display();
         if !self.is_export && !directory::is_store(&root) && is_streaming_store(directory) {
-            return self.take_channels(directory, directory, say);
+            return self.convert_channels(directory, directory, report);
         }
         if root.is_dir() && !self.is_dry_run {
-            staging::settle(directory)?;
+            staging::clean_up_leftovers(directory)?;
         }
         // The store is not in the source format, so it may have been converted already.
         if root.is_dir() && directory::is_store(&root) != self.is_export {
             let is_done =
                 !self.is_export || directory::is_nats_server_store(&root).unwrap_or(false);
             if is_done {
-                say(&format!("{shown} is a store of {brand} already"));
+                report(&format!(
+                    "{root_display} is a store of {target_name} already"
+                ));
                 if !self.is_export && is_streaming_store(directory) {
-                    say("To convert the files of nats-streaming-server again, move it away first");
+                    report(
+                        "To convert the files of nats-streaming-server again, move it away first",
+                    );
                 }
                 return Ok(true);
             }
         }
         let source = self.open_source(directory)?;
         staging::check_movable(directory)?;
-        self.convert(&source, directory, say, |staging, say| {
-            let kept = staging.swap(if self.is_export {
+        self.convert(&source, directory, report, |staging, report| {
+            let backup = staging.swap(if self.is_export {
                 "trunkline"
             } else {
                 "nats-server"
             })?;
-            say(&format!(
-                "{shown} is a store of {brand} now. The old one is {}: remove it when you no \
+            report(&format!(
+                "{root_display} is a store of {target_name} now. The old one is {}: remove it when you no \
                  longer need it",
-                kept.display()
+                backup.display()
             ));
             Ok(())
         })
@@ -236,17 +252,17 @@ impl Transfer {
     /// Converts the files of nats-streaming-server for the server whose `store_dir` is `to`.
     ///
     /// # Errors
-    /// As [`Transfer::copy`].
-    pub fn take_channels(
+    /// As [`Conversion::copy`].
+    pub fn convert_channels(
         &self,
         from: &Path,
         to: &Path,
-        say: &mut dyn FnMut(&str),
+        report: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        if nats_server::reader::names_in(&to.join(STORE))?.is_empty() {
-            self.import_channels(from, to, say)
+        if nats_server::reader::list_dir(&to.join(STORE))?.is_empty() {
+            self.import_channels(from, to, report)
         } else {
-            Err(streaming_files::refusal(from, to))
+            Err(streaming_files::rejection_message(from, to))
         }
     }
 
@@ -255,16 +271,16 @@ impl Transfer {
         &self,
         from: &Path,
         to: &Path,
-        say: &mut dyn FnMut(&str),
+        report: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
         if from.canonicalize().ok() == to.canonicalize().ok() {
             staging::check_empty(to)?
         } else {
-            staging::check_free(from, to)?
+            staging::check_target(from, to)?
         }
-        let source = Store::Streaming(StreamingStore::open(from, self, say)?);
-        self.convert(&source, to, say, |staging, say| {
-            say(&format!(
+        let source = Store::Streaming(StreamingStore::open(from, self, report)?);
+        self.convert(&source, to, report, |staging, report| {
+            report(&format!(
                 "{} is a store of Trunkline. The old files in {} are unchanged: remove them when \
                  you no longer need them",
                 staging.publish()?.display(),
@@ -274,7 +290,7 @@ impl Transfer {
         })
     }
 
-    fn brand(&self) -> &'static str {
+    fn target_name(&self) -> &'static str {
         if self.is_export {
             "nats-server"
         } else {
@@ -285,12 +301,12 @@ impl Transfer {
     fn open_source(&self, parent: &Path) -> Result<Store, String> {
         let root = parent.join(STORE);
         if self.is_export {
-            Ok(Store::Own(OwnStore::new(StoreDirectory::inspect(
-                parent, &self.keys,
-            )?)?))
+            Ok(Store::Trunkline(TrunklineStore::new(
+                StoreDirectory::open_read_only(parent, &self.keys)?,
+            )?))
         } else if directory::is_store(&root) {
             Err(format!("{} is a store of Trunkline", root.display()))
-        } else if root.try_exists().map_err(failure(&root))? {
+        } else if root.try_exists().map_err(path_error(&root))? {
             Ok(Store::Nats(root))
         } else {
             Err(format!(
@@ -307,62 +323,68 @@ impl Transfer {
         &self,
         source: &Store,
         to: &Path,
-        say: &mut dyn FnMut(&str),
+        report: &mut dyn FnMut(&str),
         finish: impl FnOnce(&Staging, &mut dyn FnMut(&str)) -> Result<(), String>,
     ) -> Result<bool, String> {
-        let before = source.fingerprints()?;
-        let entries = self.select(source, say)?;
+        let fingerprints_before = source.fingerprints()?;
+        let entries = self.select_streams(source, report)?;
         if self.is_dry_run {
-            let can_move = self.try_all(source, &entries, to, say)?;
-            self.warn_of_clusters(say);
-            return Ok(can_move);
+            let can_convert = self.dry_run(source, &entries, to, report)?;
+            self.warn_about_clusters(report);
+            return Ok(can_convert);
         }
-        let paths: BTreeSet<&Path> = entries.iter().flat_map(Entry::paths).collect();
-        let bytes = paths.into_iter().map(|path| Fingerprint::of(path).bytes);
+        let paths: BTreeSet<&Path> = entries.iter().flat_map(StreamEntry::paths).collect();
+        let bytes = paths
+            .into_iter()
+            .map(|path| Fingerprint::compute(path).bytes);
         check_space(to, bytes.sum())?;
         let staging = Staging::create(to)?;
-        let is_whole = self.check_configurations(source, &entries, say)
-            && self.copy_all(source, &entries, &staging, say)?;
-        if source.fingerprints()? != before {
+        let is_complete = self.check_configurations(source, &entries, report)
+            && self.copy_all(source, &entries, &staging, report)?;
+        if source.fingerprints()? != fingerprints_before {
             return Err(format!(
                 "{} changed during the conversion: stop its server first. Nothing was written",
                 source.root().display()
             ));
         }
-        if is_whole {
-            finish(&staging, say)?;
-            self.warn_of_clusters(say);
+        if is_complete {
+            finish(&staging, report)?;
+            self.warn_about_clusters(report);
         } else {
-            say(
+            report(
                 "Nothing was written. --dry-run names all streams that cannot move, and --skip \
                  STREAM leaves one out",
             )
         }
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
-    fn warn_of_clusters(&self, say: &mut dyn FnMut(&str)) {
+    fn warn_about_clusters(&self, report: &mut dyn FnMut(&str)) {
         if self.is_export {
-            say(NOT_FOR_A_CLUSTER);
+            report(CLUSTER_WARNING);
         }
     }
 
     /// Lists the streams to convert.
-    fn select(&self, source: &Store, say: &mut dyn FnMut(&str)) -> Result<Vec<Entry>, String> {
-        let (mut entries, others) = match source {
+    fn select_streams(
+        &self,
+        source: &Store,
+        report: &mut dyn FnMut(&str),
+    ) -> Result<Vec<StreamEntry>, String> {
+        let (mut entries, non_streams) = match source {
             Store::Nats(root) => nats_server::reader::list(root)?,
             Store::Streaming(store) => store.list()?,
-            Store::Own(store) => store.list()?,
+            Store::Trunkline(store) => store.list()?,
         };
-        entries.sort_cold_by(|one, other| {
-            (&one.account, &one.name).cmp(&(&other.account, &other.name))
+        entries.sort_cold_by(|left, right| {
+            (&left.account, &left.name).cmp(&(&right.account, &right.name))
         });
         let is_unknown = |name: &&String| !entries.iter().any(|entry| entry.is_named(name));
         if let Some(name) = self.skipped.iter().find(is_unknown) {
             return Err(format!("--skip: the store has no stream {name:?}"));
         }
-        for path in others {
-            say(&format!(
+        for path in non_streams {
+            report(&format!(
                 "{} is not a stream, and is left in place",
                 path.display()
             ));
@@ -370,18 +392,18 @@ impl Transfer {
         entries.retain(|entry| {
             let is_skipped = self.is_skipped(entry);
             if is_skipped {
-                say(&format!("{entry}: left out"));
+                report(&format!("{entry}: left out"));
             }
             !is_skipped
         });
         Ok(if self.is_export {
-            nats_mqtt::split(entries)
+            nats_mqtt::split_entries(entries)
         } else {
-            nats_mqtt::join(entries)
+            nats_mqtt::join_entries(entries)
         })
     }
 
-    fn is_skipped(&self, entry: &Entry) -> bool {
+    fn is_skipped(&self, entry: &StreamEntry) -> bool {
         self.skipped.iter().any(|name| entry.is_named(name))
     }
 
@@ -390,55 +412,55 @@ impl Transfer {
     fn check_configurations(
         &self,
         source: &Store,
-        entries: &[Entry],
-        say: &mut dyn FnMut(&str),
+        entries: &[StreamEntry],
+        report: &mut dyn FnMut(&str),
     ) -> bool {
-        let mut are_good = true;
+        let mut all_supported = true;
         for entry in entries.iter().filter(|_| !self.is_export) {
             let opened = self.open(source, entry, &mut Findings::new(self.accepts_loss));
-            if let Err(Failure::Stream(why) | Failure::Target(why)) = opened {
-                say(&format!("{entry}: CANNOT MOVE: {why}"));
-                are_good = false;
+            if let Err(CopyError::Stream(reason) | CopyError::Target(reason)) = opened {
+                report(&format!("{entry}: CANNOT MOVE: {reason}"));
+                all_supported = false;
             }
         }
-        are_good
+        all_supported
     }
 
     fn copy_all(
         &self,
         source: &Store,
-        entries: &[Entry],
+        entries: &[StreamEntry],
         staging: &Staging,
-        say: &mut dyn FnMut(&str),
+        report: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
         let target = if self.is_export {
             Store::Nats(staging.create_store()?)
         } else {
-            Store::Own(OwnStore::new(StoreDirectory::open_for(
+            Store::Trunkline(TrunklineStore::new(StoreDirectory::open_for(
                 staging.path(),
                 None,
                 &self.keys,
             )?)?)
         };
-        let mut copy = |status: &Status| {
+        let mut copy = |progress: &ProgressReporter| {
             for entry in entries {
-                status.begin_stream(entry);
-                match self.copy_stream(source, entry, Some(&target), status) {
-                    Ok((_, lines)) => lines.iter().for_each(|line| say(line)),
-                    Err(Failure::Stream(why)) => {
-                        say(&format!("{entry}: CANNOT MOVE: {why}"));
+                progress.start_stream(entry);
+                match self.copy_stream(source, entry, Some(&target), progress) {
+                    Ok((_, lines)) => lines.iter().for_each(|line| report(line)),
+                    Err(CopyError::Stream(reason)) => {
+                        report(&format!("{entry}: CANNOT MOVE: {reason}"));
                         return Ok(false);
                     }
-                    Err(Failure::Target(why)) => {
-                        return Err(format!("{entry}: {why}. Nothing was written"));
+                    Err(CopyError::Target(reason)) => {
+                        return Err(format!("{entry}: {reason}. Nothing was written"));
                     }
                 }
             }
-            status.begin_flush();
+            progress.start_flush();
             Ok(true)
         };
-        Status::show_during(entries.len(), |status| {
-            if !staging.flush_during(|| copy(status))?? {
+        ProgressReporter::show_during(entries.len(), |progress| {
+            if !staging.sync_during(|| copy(progress))?? {
                 return Ok(false);
             }
             staging.make_durable().map(|()| true)
@@ -446,21 +468,21 @@ impl Transfer {
     }
 
     /// The dry run: reads all streams and writes nothing.
-    fn try_all(
+    fn dry_run(
         &self,
         source: &Store,
-        entries: &[Entry],
+        entries: &[StreamEntry],
         to: &Path,
-        say: &mut dyn FnMut(&str),
+        report: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        let mut refused = 0;
+        let mut failed_count = 0;
         let mut bytes = 0;
-        Status::show_during(entries.len(), |status| {
+        ProgressReporter::show_during(entries.len(), |progress| {
             for entry in entries {
-                status.begin_stream(entry);
-                let mut attempts = (0..LIVE_ATTEMPTS).filter_map(|_| {
+                progress.start_stream(entry);
+                let mut attempts = (0..LIVE_READ_ATTEMPTS).filter_map(|_| {
                     let before = entry.fingerprints();
-                    let result = self.copy_stream(source, entry, None, status);
+                    let result = self.copy_stream(source, entry, None, progress);
                     // Retry only if the read failed while the files were changing.
                     (result.is_ok() || entry.fingerprints() == before).then_some(result)
                 });
@@ -469,44 +491,48 @@ impl Transfer {
                     let line =
                         format!("{entry}: it is being modified, so its messages are not checked");
                     Ok((
-                        entry.fingerprints().iter().map(|it| it.bytes).sum(),
+                        entry
+                            .fingerprints()
+                            .iter()
+                            .map(|fingerprint| fingerprint.bytes)
+                            .sum(),
                         vec![line],
                     ))
                 });
                 match result {
-                    Ok((own, lines)) => {
-                        bytes += own;
-                        lines.iter().for_each(|line| say(line));
+                    Ok((stream_bytes, lines)) => {
+                        bytes += stream_bytes;
+                        lines.iter().for_each(|line| report(line));
                     }
-                    Err(Failure::Stream(why) | Failure::Target(why)) => {
-                        say(&format!("{entry}: CANNOT MOVE: {why}"));
-                        refused += 1;
+                    Err(CopyError::Stream(reason) | CopyError::Target(reason)) => {
+                        report(&format!("{entry}: CANNOT MOVE: {reason}"));
+                        failed_count += 1;
                     }
                 }
             }
         });
-        say("Streams and consumers in memory have no files, and do not move");
-        say(&format!(
-            "Dry run: streams: {}, that cannot move: {refused}. The new store takes about {}",
+        report("Streams and consumers in memory have no files, and do not move");
+        report(&format!(
+            "Dry run: streams: {}, that cannot move: {failed_count}. The new store takes about {}",
             entries.len(),
             megabytes(bytes)
         ));
         check_space(to, bytes)?;
-        Ok(refused == 0)
+        Ok(failed_count == 0)
     }
 
     /// Copies one stream. Returns the total size of its messages, and its report lines.
     fn copy_stream(
         &self,
         source: &Store,
-        entry: &Entry,
+        entry: &StreamEntry,
         target: Option<&Store>,
-        status: &Status,
-    ) -> Result<(u64, Vec<String>), Failure> {
+        progress: &ProgressReporter,
+    ) -> Result<(u64, Vec<String>), CopyError> {
         let mut findings = Findings::new(self.accepts_loss);
-        status.begin_step("reading");
+        progress.start_step("reading");
         let Some(mut reader) = self.open(source, entry, &mut findings)? else {
-            return Ok((0, findings.lines(format!("{entry}: left out"))));
+            return Ok((0, findings.into_lines(format!("{entry}: left out"))));
         };
         let account = &entry.account;
         let stream = reader.stream();
@@ -516,14 +542,14 @@ impl Transfer {
                  answer direct gets with old values"
             ));
         }
-        if self.is_export && is_on(&stream.config.metadata, KEEP_LAST_KEY) {
+        if self.is_export && is_enabled(&stream.config.metadata, KEEP_LAST_KEY) {
             findings.notes.push(format!(
                 "WARNING: nats-server ignores {KEEP_LAST_KEY}, and removes all messages that are \
                  older than max_age"
             ));
         }
         let mut writer: Option<Box<dyn Writer>> = match target {
-            Some(Store::Own(store)) => Some(Box::new(store.create(account, stream)?)),
+            Some(Store::Trunkline(store)) => Some(Box::new(store.create(account, stream)?)),
             Some(Store::Nats(root)) => {
                 let name = &stream.config.name;
                 Some(Box::new(NatsWriter::new(root, account, name, &self.keys)?))
@@ -531,9 +557,9 @@ impl Transfer {
             Some(Store::Streaming(_)) => unreachable!("no store of this kind is written"),
             None => None,
         };
-        let mut tally = Tally::default();
+        let mut totals = MessageTotals::default();
         reader.read(&mut findings, &mut |sequence, message| {
-            status.show_messages(tally.add(sequence, message));
+            progress.set_message_count(totals.add(sequence, message));
             (writer.as_mut()).map_or(Ok(()), |writer| writer.add(sequence, message))
         })?;
         let mut stream = reader.stream().clone();
@@ -547,56 +573,62 @@ impl Transfer {
                      It resumes at its first deferred message, so later ones may be redelivered"
                 )
             }));
-            stream.forget_keys();
+            stream.strip_keys();
         }
         if let Some((target, mut writer)) = target.zip(writer) {
-            let written = Entry {
+            let written = StreamEntry {
                 account: account.clone(),
                 name: stream.config.name.clone(),
                 path: writer.finish(&stream)?,
                 origins: Vec::new(),
             };
             drop(writer);
-            status.begin_step("verifying");
-            self.verify(target, &written, (&stream, tally), status)?;
+            progress.start_step("verifying");
+            self.verify(target, &written, (&stream, totals), progress)?;
         }
         let line = format!(
             "{entry}: sequences {} to {}, messages: {}, consumers: {}",
-            tally.first.unwrap_or(stream.last + 1),
+            totals.first.unwrap_or(stream.last + 1),
             stream.last,
-            tally.messages,
+            totals.messages,
             stream.consumers.len()
         );
-        Ok((tally.bytes, findings.lines(line)))
+        Ok((totals.bytes, findings.into_lines(line)))
     }
 
     /// Reads a new stream back, and compares it with what was read from the source.
     fn verify(
         &self,
         target: &Store,
-        entry: &Entry,
-        expected: (&PortableStream, Tally),
-        status: &Status,
-    ) -> Result<(), Failure> {
-        let mut findings = Findings::of_new_files();
-        let mut tally = Tally::default();
+        entry: &StreamEntry,
+        expected: (&PortableStream, MessageTotals),
+        progress: &ProgressReporter,
+    ) -> Result<(), CopyError> {
+        let mut findings = Findings::for_new_files();
+        let mut totals = MessageTotals::default();
         let Some(mut reader) = self.open(target, entry, &mut findings)? else {
-            return Err(Failure::Target("its new files are empty".to_owned()));
+            return Err(CopyError::Target("its new files are empty".to_owned()));
         };
         reader.read(&mut findings, &mut |sequence, message| {
-            status.show_messages(tally.add(sequence, message));
+            progress.set_message_count(totals.add(sequence, message));
             Ok(())
         })?;
         let [found, source] = [reader.stream(), expected.0].map(|stream| {
             let consumers = stream.consumers.iter();
-            let consumers = consumers.map(|(name, one)| (name, one.created, &one.progress));
+            let consumers =
+                consumers.map(|(name, consumer)| (name, consumer.created, &consumer.progress));
             let consumers: Vec<_> = consumers.collect();
-            (stream.created, stream.last, consumers, &stream.sessions)
+            (
+                stream.created,
+                stream.last,
+                consumers,
+                &stream.service_states,
+            )
         });
-        if (found, tally) == (source, expected.1) {
+        if (found, totals) == (source, expected.1) {
             Ok(())
         } else {
-            Err(Failure::Target(
+            Err(CopyError::Target(
                 "its new files do not match what was written".to_owned(),
             ))
         }
@@ -606,22 +638,24 @@ impl Transfer {
     fn open<'a>(
         &'a self,
         store: &'a Store,
-        entry: &'a Entry,
+        entry: &'a StreamEntry,
         findings: &mut Findings,
-    ) -> Result<Option<Box<dyn Reader + 'a>>, Failure> {
+    ) -> Result<Option<Box<dyn Reader + 'a>>, CopyError> {
         Ok(match store {
             Store::Streaming(store) => {
                 Some(Box::new(ChannelReader::open(self, store, entry, findings)?))
             }
-            Store::Nats(_) if !entry.origins.is_empty() => Joined::open(self, entry, findings)?
-                .map(|reader| Box::new(reader) as Box<dyn Reader>),
-            Store::Own(store) if !entry.origins.is_empty() => {
-                Split::open(self, store, entry, findings)?
+            Store::Nats(_) if !entry.origins.is_empty() => {
+                JoinedReader::open(self, entry, findings)?
+                    .map(|reader| Box::new(reader) as Box<dyn Reader>)
+            }
+            Store::Trunkline(store) if !entry.origins.is_empty() => {
+                SplitReader::open(self, store, entry, findings)?
                     .map(|reader| Box::new(reader) as Box<dyn Reader>)
             }
             Store::Nats(_) => NatsReader::open(entry, &self.keys, findings)?
                 .map(|reader| Box::new(reader) as Box<dyn Reader>),
-            Store::Own(store) => {
+            Store::Trunkline(store) => {
                 (store.open(entry, findings)?).map(|reader| Box::new(reader) as Box<dyn Reader>)
             }
         })
@@ -633,7 +667,7 @@ impl Store {
         match self {
             Store::Nats(root) => root,
             Store::Streaming(store) => &store.root,
-            Store::Own(store) => store.root(),
+            Store::Trunkline(store) => store.root(),
         }
     }
 
@@ -645,22 +679,22 @@ impl Store {
                 .list()?
                 .0
                 .iter()
-                .flat_map(Entry::fingerprints)
+                .flat_map(StreamEntry::fingerprints)
                 .collect(),
-            _ => vec![Fingerprint::of(self.root())],
+            _ => vec![Fingerprint::compute(self.root())],
         })
     }
 }
 
-impl Entry {
+impl StreamEntry {
     /// The directories that the stream is read from.
     fn paths(&self) -> BTreeSet<&Path> {
-        let all = std::iter::once(self).chain(&self.origins);
-        all.map(|entry| entry.path.as_path()).collect()
+        let entries = std::iter::once(self).chain(&self.origins);
+        entries.map(|entry| entry.path.as_path()).collect()
     }
 
     fn fingerprints(&self) -> Vec<Fingerprint> {
-        self.paths().into_iter().map(Fingerprint::of).collect()
+        self.paths().into_iter().map(Fingerprint::compute).collect()
     }
 
     fn is_named(&self, name: &str) -> bool {

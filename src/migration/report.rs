@@ -4,7 +4,7 @@
     reason = "no shard runs in the process of a transfer"
 )]
 
-use super::{Entry, Failure};
+use super::{CopyError, StreamEntry};
 use std::fmt;
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-const STATUS_EVERY: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The changes and losses found in one stream.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl Findings {
         }
     }
 
-    pub(super) fn of_new_files() -> Findings {
+    pub(super) fn for_new_files() -> Findings {
         Findings {
             are_files_new: true,
             ..Findings::default()
@@ -40,27 +40,29 @@ impl Findings {
     }
 
     /// Records damage. Returns an error unless the operator accepts data loss.
-    pub(super) fn lose(&mut self, what: impl fmt::Display) -> Result<(), Failure> {
+    pub(super) fn record_loss(&mut self, description: impl fmt::Display) -> Result<(), CopyError> {
         if self.are_files_new {
-            return Err(Failure::Target(format!("in its new files, {what}")));
+            return Err(CopyError::Target(format!(
+                "in its new files, {description}"
+            )));
         }
         if !self.accepts_loss {
-            let way_out = "--accept-loss moves what is intact";
-            return Err(Failure::Stream(format!("{what}. {way_out}")));
+            let hint = "--accept-loss moves what is intact";
+            return Err(CopyError::Stream(format!("{description}. {hint}")));
         }
-        self.notes.push(format!("LOST: {what}"));
+        self.notes.push(format!("LOST: {description}"));
         Ok(())
     }
 
-    pub(super) fn lines(self, first: String) -> Vec<String> {
+    pub(super) fn into_lines(self, heading: String) -> Vec<String> {
         let notes = self.notes.into_iter().map(|note| format!("    {note}"));
-        std::iter::once(first).chain(notes).collect()
+        std::iter::once(heading).chain(notes).collect()
     }
 }
 
 /// The progress of a conversion.
 #[derive(Debug, Default)]
-pub(super) struct Status {
+pub(super) struct ProgressReporter {
     position: Mutex<Position>,
     messages: AtomicU64,
 }
@@ -69,54 +71,59 @@ pub(super) struct Status {
 struct Position {
     /// The current stream, or `None` after the last one.
     stream: Option<String>,
-    streams_begun: usize,
+    streams_started: usize,
     step: &'static str,
 }
 
-impl Status {
+impl ProgressReporter {
     /// Runs `work`, and periodically prints a progress line to standard error in the meantime.
-    pub(super) fn show_during<T>(streams: usize, work: impl FnOnce(&Status) -> T) -> T {
-        let status = &Status::default();
-        let (running, end) = mpsc::channel::<()>();
+    pub(super) fn show_during<T>(
+        stream_count: usize,
+        work: impl FnOnce(&ProgressReporter) -> T,
+    ) -> T {
+        let reporter = &ProgressReporter::default();
+        let (done_tx, done_rx) = mpsc::channel::<()>();
         thread::scope(|scope| {
             scope.spawn(move || {
-                while end.recv_timeout(STATUS_EVERY) == Err(RecvTimeoutError::Timeout) {
-                    let _ = writeln!(std::io::stderr(), "{}", status.line(streams));
+                while done_rx.recv_timeout(STATUS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    let _ = writeln!(std::io::stderr(), "{}", reporter.line(stream_count));
                 }
             });
             // Dropping the sender when `work` ends stops the printing thread.
-            let _running = running;
-            work(status)
+            let _running = done_tx;
+            work(reporter)
         })
     }
 
-    pub(super) fn begin_stream(&self, entry: &Entry) {
+    pub(super) fn start_stream(&self, entry: &StreamEntry) {
         let mut position = self.position();
         position.stream = Some(entry.to_string());
-        position.streams_begun += 1;
+        position.streams_started += 1;
     }
 
-    pub(super) fn begin_step(&self, step: &'static str) {
+    pub(super) fn start_step(&self, step: &'static str) {
         self.position().step = step;
-        self.show_messages(0);
+        self.set_message_count(0);
     }
 
     /// Marks the start of the final flush, which follows the last stream.
-    pub(super) fn begin_flush(&self) {
+    pub(super) fn start_flush(&self) {
         self.position().stream = None;
     }
 
-    pub(super) fn show_messages(&self, messages: u64) {
+    pub(super) fn set_message_count(&self, messages: u64) {
         self.messages.store(messages, Ordering::Relaxed);
     }
 
-    fn line(&self, streams: usize) -> String {
+    fn line(&self, stream_count: usize) -> String {
         let position = self.position();
         let messages = self.messages.load(Ordering::Relaxed);
-        let begun = position.streams_begun;
+        let started = position.streams_started;
         let step = position.step;
         match &position.stream {
-            Some(name) => format!("{name} ({begun} of {streams}): {step}, {messages} messages"),
+            Some(name) => {
+                format!("{name} ({started} of {stream_count}): {step}, {messages} messages")
+            }
             None => "Flushing the new store".to_owned(),
         }
     }
@@ -126,7 +133,7 @@ impl Status {
     }
 }
 
-impl fmt::Display for Entry {
+impl fmt::Display for StreamEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Stream {:?} of account {:?}", self.name, self.account)
     }

@@ -8,16 +8,16 @@ use trunkline_base::clock::Now;
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveStatus {
     /// When the oldest change that is not yet in the bucket was detected.
-    pub behind_since: Option<Now>,
+    pub lagging_since: Option<Now>,
     /// The first few streams that lag because of an error of their own, each as `[account, stream,
     /// reason]`.
     pub failed_streams: Vec<[String; 3]>,
     /// The reason why uploads to the bucket are failing.
-    pub unreachable: Option<String>,
+    pub upload_error: Option<String>,
     /// The reason why the last garbage collection of old objects failed.
-    pub uncollected: Option<String>,
+    pub gc_error: Option<String>,
     /// A description of a missing or corrupt object.
-    pub damaged: Option<String>,
+    pub corruption: Option<String>,
     pub is_forked: bool,
     /// Keyed by request type and HTTP status. Status 0 means that there was no response.
     pub requests: BTreeMap<(&'static str, u16), BucketRequests>,
@@ -33,7 +33,7 @@ pub struct BucketRequests {
 
 impl ArchiveStatus {
     pub(crate) fn lag(&self, now: Now) -> Duration {
-        self.behind_since
+        self.lagging_since
             .map(|since| now.since(since))
             .unwrap_or_default()
     }

@@ -1,12 +1,12 @@
 //! The context through which pages query the server. *Control path.*
 
 use super::events::History;
-use super::reply::Refusal;
+use super::reply::Rejection;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
-use super::surveyor::Surveyor;
-use super::troubles::Trends;
-use super::troubles::rules::Trouble;
+use super::surveyor::Collector;
+use super::troubles::AlertState;
+use super::troubles::rules::Alert;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_configuration::model::Account;
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
-use trunkline_routing::links::Family;
+use trunkline_routing::links::LinkFamily;
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::EdgeFilter;
 
@@ -27,25 +27,25 @@ use trunkline_shards::shard::survey::EdgeFilter;
 #[derive(Clone, Debug)]
 pub struct MonitorContext {
     pub server_state: Arc<ServerState>,
-    newest: watch::Receiver<Arc<ServerState>>,
-    pub surveyor: Rc<Surveyor>,
+    state_rx: watch::Receiver<Arc<ServerState>>,
+    pub collector: Rc<Collector>,
     requests: RequestCounts,
     pub(super) base_path: String,
     /// The wall clock offset. It changes only when the clock is stepped, so that a given instant is
     /// always shown as the same date.
     wall: Rc<Cell<WallClock>>,
-    load: Rc<Cell<Load>>,
-    watchers: Rc<Cell<usize>>,
-    distant_servers: Rc<Cell<usize>>,
-    pub trends: Rc<Trends>,
+    cpu_sample: Rc<Cell<CpuSample>>,
+    watcher_count: Rc<Cell<usize>>,
+    indirect_servers: Rc<Cell<usize>>,
+    pub alert_state: Rc<AlertState>,
     pub history: Rc<History>,
 }
 
 /// The process's CPU usage, as last sampled for a page.
 #[derive(Clone, Copy, Debug, Default)]
-struct Load {
+struct CpuSample {
     at: Now,
-    processor_time: Duration,
+    cpu_time: Duration,
     percent: f64,
 }
 
@@ -67,40 +67,40 @@ impl Drop for Watcher {
 const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl MonitorContext {
-    pub(super) fn new(newest: watch::Receiver<Arc<ServerState>>, site: &Site) -> MonitorContext {
-        let server_state = Arc::clone(&newest.borrow());
+    pub(super) fn new(state_rx: watch::Receiver<Arc<ServerState>>, site: &Site) -> MonitorContext {
+        let server_state = Arc::clone(&state_rx.borrow());
         MonitorContext {
-            surveyor: Rc::new(Surveyor::new(server_state.bells.clone())),
-            requests: Rc::clone(&site.requests),
+            collector: Rc::new(Collector::new(server_state.doorbells.clone())),
+            requests: Rc::clone(&site.request_counts),
             base_path: site.base_path.clone(),
             wall: Rc::new(Cell::new(server_state.clock.wall())),
-            load: Rc::default(),
-            watchers: Rc::default(),
-            distant_servers: Rc::default(),
-            trends: Rc::default(),
+            cpu_sample: Rc::default(),
+            watcher_count: Rc::default(),
+            indirect_servers: Rc::default(),
+            alert_state: Rc::default(),
             history: Rc::default(),
             server_state,
-            newest,
+            state_rx,
         }
     }
 
     /// Returns this context updated to the server's latest state.
     pub fn current(self: &Rc<MonitorContext>) -> Rc<MonitorContext> {
-        let newest = Arc::clone(&self.newest.borrow());
-        if Arc::ptr_eq(&newest, &self.server_state) {
+        let latest = Arc::clone(&self.state_rx.borrow());
+        if Arc::ptr_eq(&latest, &self.server_state) {
             return Rc::clone(self);
         }
         Rc::new(MonitorContext {
-            server_state: newest,
+            server_state: latest,
             ..MonitorContext::clone(self)
         })
     }
 
     /// Waits until [`MonitorContext::current`] would return a newer context.
-    pub async fn outdated(&self) {
-        let mut newest = self.newest.clone();
+    pub async fn wait_for_change(&self) {
+        let mut state_rx = self.state_rx.clone();
         let is_newer = |state: &Arc<ServerState>| !Arc::ptr_eq(state, &self.server_state);
-        let has_stopped = newest.wait_for(is_newer).await.is_err();
+        let has_stopped = state_rx.wait_for(is_newer).await.is_err();
         if has_stopped {
             std::future::pending::<()>().await;
         }
@@ -108,8 +108,8 @@ impl MonitorContext {
 
     fn wall(&self) -> WallClock {
         let clock = self.server_state.clock;
-        if let Some(new) = clock.stepped(self.wall.get(), clock.now()) {
-            self.wall.set(new);
+        if let Some(stepped) = clock.detect_step(self.wall.get(), clock.now()) {
+            self.wall.set(stepped);
         }
         self.wall.get()
     }
@@ -128,38 +128,38 @@ impl MonitorContext {
     }
 
     /// Whether a user has dismissed the loss of messages that this alert reports.
-    pub(super) fn is_dismissed(&self, trouble: &Trouble) -> bool {
-        self.trends
+    pub(super) fn is_dismissed(&self, alert: &Alert) -> bool {
+        self.alert_state
             .silences
             .borrow()
-            .is_dismissed(trouble, self.unix_seconds())
+            .is_dismissed(alert, self.unix_seconds())
     }
 
     /// The routes to other servers. No shard is queried if the server is not clustered.
-    pub async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
+    pub async fn links(&self) -> Result<Vec<RouteRecord>, Rejection> {
         match self.server_state.route_address {
-            Some(_) => self.surveyor.links().await,
+            Some(_) => self.collector.links().await,
             None => Ok(Vec::new()),
         }
     }
 
     /// All leaf node links, oldest first. No shard is queried if leaf nodes are not configured.
-    pub async fn leafs(&self) -> Result<Vec<RouteRecord>, Refusal> {
+    pub async fn leafs(&self) -> Result<Vec<RouteRecord>, Rejection> {
         if self.server_state.options.leafnodes.is_none() {
             return Ok(Vec::new());
         }
-        let scan = self.surveyor.scan().await?;
-        let edges = scan.edges(EdgeFilter::all(Family::Leafs)).await?;
+        let scan = self.collector.scan().await?;
+        let edges = scan.edges(EdgeFilter::all(LinkFamily::Leafs)).await?;
         Ok(edges.into_iter().map(|edge| edge.link).collect())
     }
 
     /// All gateway links. There are few, so this does not wait for other pages' scans.
-    pub async fn gateways(&self) -> Result<Vec<RouteRecord>, Refusal> {
+    pub async fn gateways(&self) -> Result<Vec<RouteRecord>, Rejection> {
         if self.server_state.options.gateway.is_none() {
             return Ok(Vec::new());
         }
-        let wanted = EdgeFilter::all(Family::Gateways);
-        let edges = self.surveyor.edges(wanted, |_| Ok(())).await?;
+        let filter = EdgeFilter::all(LinkFamily::Gateways);
+        let edges = self.collector.edges(filter, |_| Ok(())).await?;
         Ok(edges.into_iter().map(|edge| edge.link).collect())
     }
 
@@ -178,19 +178,21 @@ impl MonitorContext {
     }
 
     /// Records the number of servers that share the system account but have no route to this one.
-    pub fn set_distant_servers(&self, count: usize) {
-        self.distant_servers.set(count);
+    pub fn set_indirect_servers(&self, count: usize) {
+        self.indirect_servers.set(count);
     }
 
     /// The number of known servers, including this one.
     pub(super) fn active_servers(&self) -> usize {
-        1 + self.server_state.mesh.server_ids.len() + self.distant_servers.get()
+        1 + self.server_state.mesh.server_ids.len() + self.indirect_servers.get()
     }
 
     /// The meta group's report, if JetStream is clustered. Otherwise no shard is queried.
-    pub async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
+    pub async fn meta_report(&self) -> Result<Option<CatalogReport>, Rejection> {
         if self.server_state.options.is_replicated() {
-            Ok(Some(self.surveyor.catalog().await?.unwrap_or_default()))
+            Ok(Some(
+                self.collector.meta_report().await?.unwrap_or_default(),
+            ))
         } else {
             Ok(None)
         }
@@ -202,35 +204,36 @@ impl MonitorContext {
 
     /// The process's recent CPU usage, as a percentage of one core. nats-server samples it every
     /// second, whereas the monitor samples it on demand.
-    pub fn load_percent(&self) -> f64 {
+    pub fn cpu_percent(&self) -> f64 {
         let now = self.server_state.clock.now();
-        let last = self.load.get();
-        let span = now.since(last.at);
-        if span >= CPU_SAMPLE_INTERVAL {
-            let processor_time = usage::processor_time();
-            let used = processor_time.saturating_sub(last.processor_time);
-            let percent = used.as_secs_f64() / span.as_secs_f64() * 100.0;
-            self.load.set(Load {
+        let last = self.cpu_sample.get();
+        let elapsed = now.since(last.at);
+        if elapsed >= CPU_SAMPLE_INTERVAL {
+            let cpu_time = usage::cpu_time();
+            let cpu_used = cpu_time.saturating_sub(last.cpu_time);
+            let percent = cpu_used.as_secs_f64() / elapsed.as_secs_f64() * 100.0;
+            self.cpu_sample.set(CpuSample {
                 at: now,
-                processor_time,
+                cpu_time,
                 percent: (percent * 10.0).round() / 10.0,
             });
         }
-        self.load.get().percent
+        self.cpu_sample.get().percent
     }
 
     /// The accounts with their IDs. `$SYS` always has an ID, but is listed only if it is the system
     /// account.
     pub fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         let options = &self.server_state.options;
-        let has_its_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;
+        let uses_default_system =
+            options.system_account == AccountId::SYSTEM && !options.no_system_account;
         let all = self
             .server_state
             .accounts
             .iter()
             .map(|(id, account)| (id, account.model()));
         all.filter(move |(id, account)| {
-            !account.is_former && (has_its_own || *id != AccountId::SYSTEM)
+            !account.is_removed && (uses_default_system || *id != AccountId::SYSTEM)
         })
     }
 
@@ -250,7 +253,7 @@ impl MonitorContext {
     /// The account's display name: the name in its JWT, if any.
     pub(super) fn account_tag(&self, account: AccountId) -> &str {
         let account = self.server_state.accounts.get(account);
-        account.map_or("$G", |account| account.tag())
+        account.map_or("$G", |account| account.display_name())
     }
 
     /// The name of the system account; empty if there is none.
@@ -263,11 +266,11 @@ impl MonitorContext {
     }
 
     /// Registers a browser that watches the dashboard. Returns `None` if there are too many.
-    pub fn watcher(&self) -> Option<Watcher> {
-        let others = self.watchers.get();
-        (others < WATCHERS_MAX).then(|| {
-            self.watchers.set(others + 1);
-            Watcher(Rc::clone(&self.watchers))
+    pub fn add_watcher(&self) -> Option<Watcher> {
+        let count = self.watcher_count.get();
+        (count < WATCHERS_MAX).then(|| {
+            self.watcher_count.set(count + 1);
+            Watcher(Rc::clone(&self.watcher_count))
         })
     }
 
@@ -277,7 +280,7 @@ impl MonitorContext {
     }
 
     /// The absolute path of a page, including the base path.
-    pub fn link(&self, path: &str) -> String {
+    pub fn page_path(&self, path: &str) -> String {
         match self.base_path.as_str() {
             "/" => path.to_owned(),
             base => format!("{base}{path}"),

@@ -7,7 +7,7 @@ use trunkline_routing::links::DialStatus;
 
 /// A leaf node remote, which has an `account`, or a gateway, which has a `name`.
 #[derive(Debug, Serialize)]
-pub struct Dialled<'a> {
+pub struct DialTarget<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) name: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -27,35 +27,37 @@ pub struct Dialled<'a> {
 }
 
 /// The enabled leaf node remotes, in configuration order.
-pub fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
-    let all = context.server_state.mesh.leaf_remotes.iter();
-    let remotes = all.filter(|one| !one.is_disabled).map(|one| Dialled {
-        account: &one.name,
-        ..Dialled::new(context, one)
-    });
+pub fn remotes(context: &MonitorContext) -> Vec<DialTarget<'_>> {
+    let statuses = context.server_state.mesh.leaf_remotes.iter();
+    let remotes = statuses
+        .filter(|status| !status.is_disabled)
+        .map(|status| DialTarget {
+            account: &status.name,
+            ..DialTarget::new(context, status)
+        });
     remotes.collect()
 }
 
 /// The gateways to other clusters, ordered by name.
-pub fn gateways(context: &MonitorContext) -> Vec<Dialled<'_>> {
-    let all = context.server_state.mesh.gateways.iter();
-    let gateways = all.map(|one| Dialled {
-        name: &one.name,
-        ..Dialled::new(context, one)
+pub fn gateways(context: &MonitorContext) -> Vec<DialTarget<'_>> {
+    let statuses = context.server_state.mesh.gateways.iter();
+    let gateways = statuses.map(|status| DialTarget {
+        name: &status.name,
+        ..DialTarget::new(context, status)
     });
     gateways.collect()
 }
 
-impl<'a> Dialled<'a> {
-    fn new(context: &MonitorContext, status: &'a DialStatus) -> Dialled<'a> {
-        Dialled {
+impl<'a> DialTarget<'a> {
+    fn new(context: &MonitorContext, status: &'a DialStatus) -> DialTarget<'a> {
+        DialTarget {
             name: "",
             account: "",
             urls: &status.urls,
             is_up: status.link.is_some(),
             error: status.last_error.as_deref().unwrap_or_default(),
             attempts: status.attempts,
-            next_try: status.next_try.map(|at| Time(context.time_of_day(at))),
+            next_try: status.next_dial_at.map(|at| Time(context.time_of_day(at))),
         }
     }
 }

@@ -20,47 +20,49 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     if reply.content_type != OPEN_METRICS {
         return reply;
     }
-    let is_older = prefers_prometheus_text(headers);
+    let use_prometheus_text = prefers_prometheus_text(headers);
     let is_gzip = accepts_gzip(headers);
     let convert = move |text: Vec<u8>| {
-        if is_older {
+        if use_prometheus_text {
             to_prometheus_text(&String::from_utf8_lossy(&text)).into_bytes()
         } else {
             text
         }
     };
-    if is_older {
+    if use_prometheus_text {
         reply.content_type = PROMETHEUS_TEXT;
     }
 
-    if let Some(ChunkedBody { held_bytes, rest }) = reply.pieces.take() {
+    if let Some(ChunkedBody { held_bytes, rest }) = reply.chunks.take() {
         let rest: Box<dyn Iterator<Item = _> + Send> = if is_gzip {
-            Box::new(compressed(rest.map(convert)))
+            Box::new(gzip_chunks(rest.map(convert)))
         } else {
             Box::new(rest.map(convert))
         };
-        reply.pieces = Some(ChunkedBody { held_bytes, rest });
+        reply.chunks = Some(ChunkedBody { held_bytes, rest });
         reply.is_gzip = is_gzip;
         return reply;
     }
     reply.body = convert(reply.body);
     if is_gzip {
-        let (body, used) = Encoding::Gzip.apply(reply.body, usize::MAX);
+        let (body, applied_encoding) = Encoding::Gzip.apply(reply.body, usize::MAX);
         reply.body = body;
-        reply.is_gzip = used == Encoding::Gzip;
+        reply.is_gzip = applied_encoding == Encoding::Gzip;
     }
     reply
 }
 
 /// Compresses a sequence of chunks into a single gzip stream.
-fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item = Vec<u8>> {
+fn gzip_chunks(mut chunks: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item = Vec<u8>> {
     let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
     std::iter::from_fn(move || {
-        let Some(piece) = pieces.next() else {
+        let Some(chunk) = chunks.next() else {
             return encoder.take()?.finish().ok();
         };
         let encoder = encoder.as_mut()?;
-        encoder.write_all(&piece).expect("writing to a `Vec` cannot fail");
+        encoder
+            .write_all(&chunk)
+            .expect("writing to a `Vec` cannot fail");
         Some(std::mem::take(encoder.get_mut()))
     })
 }
@@ -82,17 +84,19 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 /// The highest q-value that `header` assigns to any of `names`, or `None` if it lists none of them.
 fn quality(headers: &HeaderMap, header: HeaderName, names: &[&str]) -> Option<f64> {
     let lists = headers.get_all(header);
-    let wishes = lists.iter().filter_map(|list| list.to_str().ok());
-    let of_wish = |wish: &str| {
-        let mut parts = wish.split(';').map(str::trim);
+    let header_values = lists.iter().filter_map(|list| list.to_str().ok());
+    let entry_quality = |entry: &str| {
+        let mut parts = entry.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default();
-        let is_meant = names.iter().any(|one| name.eq_ignore_ascii_case(one));
+        let is_match = names
+            .iter()
+            .any(|candidate| name.eq_ignore_ascii_case(candidate));
         let quality = parts.find_map(|part| part.strip_prefix("q="));
-        is_meant.then(|| quality.and_then(|text| text.parse().ok()).unwrap_or(1.0))
+        is_match.then(|| quality.and_then(|text| text.parse().ok()).unwrap_or(1.0))
     };
-    wishes
+    header_values
         .flat_map(|list| list.split(','))
-        .filter_map(of_wish)
+        .filter_map(entry_quality)
         .reduce(f64::max)
 }
 
@@ -106,12 +110,12 @@ fn to_prometheus_text(open_metrics: &str) -> String {
             break;
         }
         // A family's name depends on its type, which is declared on the line after its help text.
-        let declared = if line.starts_with("# HELP ") {
+        let type_line = if line.starts_with("# HELP ") {
             lines.peek().copied().unwrap_or(line)
         } else {
             line
         };
-        let is_counter = declared.starts_with("# TYPE ") && declared.ends_with(" counter");
+        let is_counter = type_line.starts_with("# TYPE ") && type_line.ends_with(" counter");
         // "# HELP " and "# TYPE " have the same length.
         let (keyword, rest) = line.split_at_checked("# TYPE ".len()).unwrap_or((line, ""));
         match rest.split_once(' ').filter(|_| is_counter) {
@@ -135,7 +139,7 @@ mod tests {
     #[test]
     fn scrapers_choose_the_text_format() {
         assert!(!prefers_prometheus_text(&HeaderMap::new()));
-        for (accept, is_older) in [
+        for (accept, use_prometheus_text) in [
             ("*/*", false),
             ("", false),
             ("q=;;,=", false),
@@ -168,7 +172,7 @@ mod tests {
             ("application/json", false),
         ] {
             let is = prefers_prometheus_text(&asking(ACCEPT, accept));
-            assert_eq!(is, is_older, "{accept}");
+            assert_eq!(is, use_prometheus_text, "{accept}");
         }
     }
 

@@ -14,21 +14,21 @@ pub fn pretty(value: &impl Serialize) -> Vec<u8> {
 
 /// Removes insignificant whitespace from JSON.
 pub(super) fn compact(indented: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(indented.len());
-    let mut in_text = false;
+    let mut out = Vec::with_capacity(indented.len());
+    let mut in_string = false;
     let mut is_escaped = false;
     for byte in indented {
-        if in_text {
-            in_text = is_escaped || *byte != b'"';
+        if in_string {
+            in_string = is_escaped || *byte != b'"';
             is_escaped = !is_escaped && *byte == b'\\';
         } else if byte.is_ascii_whitespace() {
             continue;
         } else {
-            in_text = *byte == b'"';
+            in_string = *byte == b'"';
         }
-        plain.push(*byte);
+        out.push(*byte);
     }
-    plain
+    out
 }
 
 /// A time in RFC 3339 format, with as many fractional digits as needed.
@@ -58,26 +58,26 @@ impl Serialize for Float {
 }
 
 /// A duration in nanoseconds, as Go writes a `time.Duration`.
-pub(super) fn nanos(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+pub(super) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Formats a round-trip time. Between a microsecond and a millisecond, it is truncated to
 /// microseconds.
-pub(super) fn rtt(span: Duration) -> String {
+pub(super) fn rtt(duration: Duration) -> String {
     // As in nats-server's display, up to one microsecond is left as it is.
-    let is_short = span > Duration::from_micros(1) && span < Duration::from_millis(1);
-    let shown = if is_short {
-        Duration::from_micros(u64::try_from(span.as_micros()).unwrap_or(u64::MAX))
+    let is_short = duration > Duration::from_micros(1) && duration < Duration::from_millis(1);
+    let truncated = if is_short {
+        Duration::from_micros(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX))
     } else {
-        span
+        duration
     };
-    GoDuration(shown).to_string()
+    GoDuration(truncated).to_string()
 }
 
 /// Formats an uptime like nats-server's `myUptime`.
-pub fn uptime(span: Duration) -> String {
-    let seconds = span.as_secs();
+pub fn uptime(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let days = seconds / 86_400;
@@ -137,8 +137,8 @@ mod tests {
     #[test]
     fn white_space_stays_only_in_strings() {
         let value = serde_json::json!({"a b": [1, " \" \\", {"c": "\n\\\""}], "d": {}, "e": "\\"});
-        let plain = compact(&pretty(&value));
-        assert_eq!(plain, serde_json::to_vec(&value).expect("plain data"));
+        let out = compact(&pretty(&value));
+        assert_eq!(out, serde_json::to_vec(&value).expect("plain data"));
     }
 
     #[test]

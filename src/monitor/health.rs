@@ -23,7 +23,7 @@ pub struct AccountHealth<'a> {
     pub name: &'a str,
     pub is_restoring: bool,
     /// Stream names with reasons. An empty name stands for all streams.
-    pub unhealthy: &'a [(String, Unhealthy)],
+    pub unhealthy_failure: &'a [(String, Unhealthy)],
 }
 
 /// A failed health check.
@@ -32,7 +32,7 @@ pub struct Failure {
     pub(crate) code: StatusCode,
     /// The response's `status` field, unless details were requested.
     pub(crate) status: &'static str,
-    pub fault: HealthError,
+    pub detail: HealthError,
 }
 
 impl Failure {
@@ -40,7 +40,7 @@ impl Failure {
         Failure {
             code,
             status: "error",
-            fault: HealthError {
+            detail: HealthError {
                 kind,
                 error,
                 ..HealthError::default()
@@ -50,14 +50,14 @@ impl Failure {
 
     /// A failure of JetStream. `names` holds the account, stream and consumer, in that order, as
     /// far as they apply.
-    pub(crate) fn of_jetstream(
+    pub(crate) fn jetstream(
         code: StatusCode,
         kind: &'static str,
         error: String,
         names: &[&str],
     ) -> Failure {
-        let name = |place: usize| names.get(place).copied().unwrap_or_default().to_owned();
-        let fault = HealthError {
+        let name = |index: usize| names.get(index).copied().unwrap_or_default().to_owned();
+        let detail = HealthError {
             kind,
             account: name(0),
             stream: name(1),
@@ -68,7 +68,7 @@ impl Failure {
         Failure {
             code,
             status,
-            fault,
+            detail,
         }
     }
 }
@@ -88,7 +88,7 @@ pub struct HealthError {
 
 /// Checks a clustered server's meta group. `Break` carries the verdict, where `None` means healthy.
 /// `Continue` leaves the verdict to [`check_streams`].
-pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Option<Failure>> {
+pub fn check_meta_group(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Option<Failure>> {
     let code = StatusCode::SERVICE_UNAVAILABLE;
     // Check for a stalled disk first, because it would be the cause of any other failure.
     if let Some(time) = report.disk_stuck_for.filter(|_| !scope.is_meta_only) {
@@ -96,7 +96,7 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
             "JetStream's disk has not completed a write for {}s",
             time.as_secs()
         );
-        return ControlFlow::Break(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
+        return ControlFlow::Break(Some(Failure::jetstream(code, "JETSTREAM", text, &[])));
     }
     // A server that is standing by, waiting for another server to found the cluster with, counts as
     // healthy. Otherwise Kubernetes would never replace the missing server's pod, which it does
@@ -104,24 +104,22 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
     if report.is_standing_by && scope.account.is_empty() {
         return ControlFlow::Break(None);
     }
-    let failure = catalog(report);
+    let failure = meta_group_failure(report);
     if failure.is_some() || scope.is_meta_only {
         return ControlFlow::Break(failure);
     }
-    let mut accounts = report.unplaced.iter().map(|(account, _)| account.as_str());
-    let Some(account) = accounts.find(|it| scope.has_account(it)) else {
+    let mut accounts = report
+        .unplaced_streams
+        .iter()
+        .map(|(account, _)| account.as_str());
+    let Some(account) = accounts.find(|name| scope.covers_account(name)) else {
         return ControlFlow::Continue(());
     };
     let text = format!(
         "JetStream can not lookup account {}: account missing",
         go_quote(account)
     );
-    ControlFlow::Break(Some(Failure::of_jetstream(
-        code,
-        "ACCOUNT",
-        text,
-        &[account],
-    )))
+    ControlFlow::Break(Some(Failure::jetstream(code, "ACCOUNT", text, &[account])))
 }
 
 /// Finds an account that is still being restored, or else an unhealthy stream.
@@ -132,33 +130,28 @@ pub fn check_streams(accounts: &[AccountHealth<'_>], scope: Scope<'_>) -> Option
             go_quote(account.name)
         );
         let code = StatusCode::SERVICE_UNAVAILABLE;
-        return Some(Failure::of_jetstream(
-            code,
-            "ACCOUNT",
-            text,
-            &[account.name],
-        ));
+        return Some(Failure::jetstream(code, "ACCOUNT", text, &[account.name]));
     }
-    let mut covered = accounts.iter().filter(|it| scope.has_account(it.name));
-    covered.find_map(|account| {
-        let mut streams = account.unhealthy.iter();
-        let (stream, why) = streams.find(|(name, _)| scope.has_stream(name))?;
-        Some(unhealthy(account.name, stream, why))
+    let mut in_scope = accounts.iter().filter(|it| scope.covers_account(it.name));
+    in_scope.find_map(|account| {
+        let mut streams = account.unhealthy_failure.iter();
+        let (stream, reason) = streams.find(|(name, _)| scope.covers_stream(name))?;
+        Some(unhealthy_failure(account.name, stream, reason))
     })
 }
 
 impl Scope<'_> {
-    fn has_account(&self, name: &str) -> bool {
+    fn covers_account(&self, name: &str) -> bool {
         self.account.is_empty() || self.account == name
     }
 
-    fn has_stream(&self, name: &str) -> bool {
+    fn covers_stream(&self, name: &str) -> bool {
         self.stream.is_empty() || name.is_empty() || self.stream == name
     }
 }
 
 /// The failure, if this server's replica of the meta group is not current.
-fn catalog(report: &CatalogReport) -> Option<Failure> {
+fn meta_group_failure(report: &CatalogReport) -> Option<Failure> {
     let text = match &report.group {
         _ if report.cluster.leader.is_empty() => {
             "JetStream has not established contact with a meta leader"
@@ -167,27 +160,29 @@ fn catalog(report: &CatalogReport) -> Option<Failure> {
         Some(group) if group.is_catching_up => "JetStream is still recovering meta layer",
         _ => "JetStream is not current with the meta leader",
     };
-    let text = match (&report.trouble, &report.awaited) {
-        (Some(why), _) => format!("{text}: {why}"),
-        (None, Some(absent)) => format!("{text}: the cluster is waiting for {absent}"),
+    let text = match (&report.alert, &report.awaited_servers) {
+        (Some(reason), _) => format!("{text}: {reason}"),
+        (None, Some(absent_servers)) => {
+            format!("{text}: the cluster is waiting for {absent_servers}")
+        }
         (None, None) => text.to_owned(),
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;
-    Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]))
+    Some(Failure::jetstream(code, "JETSTREAM", text, &[]))
 }
 
 /// The failure for a stream that is offline, damaged or not current. An empty `stream` means all
 /// streams of the account.
-fn unhealthy(account: &str, stream: &str, why: &Unhealthy) -> Failure {
-    let [of_account, of_stream] = [account, stream].map(go_quote);
+fn unhealthy_failure(account: &str, stream: &str, reason: &Unhealthy) -> Failure {
+    let [quoted_account, quoted_stream] = [account, stream].map(go_quote);
     let (kind, subject) = match stream {
         "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
-        _ => ("STREAM", format!("JetStream stream {of_stream}")),
+        _ => ("STREAM", format!("JetStream stream {quoted_stream}")),
     };
-    let text = match why {
-        Unhealthy::NotCurrent(_) => format!("JetStream stream '{account} > {stream}' {why}"),
-        Unhealthy::Unavailable(_) => format!("{subject} on account {of_account} {why}"),
+    let text = match reason {
+        Unhealthy::NotCurrent(_) => format!("JetStream stream '{account} > {stream}' {reason}"),
+        Unhealthy::Unavailable(_) => format!("{subject} on account {quoted_account} {reason}"),
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;
-    Failure::of_jetstream(code, kind, text, &[account, stream])
+    Failure::jetstream(code, kind, text, &[account, stream])
 }

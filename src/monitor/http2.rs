@@ -4,7 +4,7 @@
 //! and the time without progress. A connection is closed if it is idle for too long, or if the
 //! client stops reading.
 
-use super::reply::Sending;
+use super::reply::ResponseBody;
 use super::site::Site;
 use bytes::Bytes;
 use hyper::Method;
@@ -19,10 +19,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
+use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT};
 use trunkline_net::tasks::LocalExecutor;
 
-const REQUESTS_MAX: u32 = 8;
+const MAX_CONCURRENT_REQUESTS: u32 = 8;
 /// Maximum bytes that hyper buffers per response, in addition to the page itself.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
@@ -33,34 +33,34 @@ pub(super) async fn serve_requests(
     permit: &Rc<ConnectionPermit>,
 ) {
     let activity = Activity::default();
-    let asked = activity.clone();
+    let service_activity = activity.clone();
     let permit = Rc::clone(permit);
-    let answer = service_fn(move |request| {
+    let service = service_fn(move |request| {
         let site = Rc::clone(&site);
-        let activity = asked.clone();
-        let asking = permit.begin_request();
+        let activity = service_activity.clone();
+        let request_guard = permit.start_request();
         async move {
-            let making = activity.making();
-            let mut response = site.answer(&request).await;
+            let render_guard = activity.start_render();
+            let mut response = site.handle_request(&request).await;
             if request.method() == Method::HEAD {
-                response.body_mut().leave_out();
+                response.body_mut().clear();
             }
-            response.body_mut().set_request_guard(asking);
-            drop(making);
+            response.body_mut().set_request_guard(request_guard);
+            drop(render_guard);
             Ok::<_, Infallible>(response.map(|body| TrackedBody { body, activity }))
         }
     });
     let connection = http2::Builder::new(LocalExecutor)
         .timer(TokioTimer::new())
-        .max_concurrent_streams(REQUESTS_MAX)
+        .max_concurrent_streams(MAX_CONCURRENT_REQUESTS)
         .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).unwrap_or(u32::MAX))
         .max_send_buf_size(SEND_BUFFER_BYTES)
-        .serve_connection(TokioIo::new(stream), answer);
+        .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     loop {
-        let before = activity.moves();
-        let is_over = timeout(STUCK_MAX, &mut connection).await.is_ok();
-        if is_over || activity.is_idle_since(before) {
+        let last_count = activity.progress_count();
+        let is_closed = timeout(WRITE_STALL_TIMEOUT, &mut connection).await.is_ok();
+        if is_closed || activity.is_idle_since(last_count) {
             return;
         }
     }
@@ -69,27 +69,29 @@ pub(super) async fn serve_requests(
 /// Tracks progress on a connection.
 #[derive(Clone, Debug, Default)]
 struct Activity {
-    moves: Rc<Cell<u64>>,
+    progress_count: Rc<Cell<u64>>,
     /// The number of pages being rendered. Meanwhile the client is waiting for the server, so it is
     /// not idle.
-    making: Rc<Cell<usize>>,
+    renders_in_progress: Rc<Cell<usize>>,
 }
 
 impl Activity {
-    fn moved(&self) {
-        self.moves.set(self.moves.get().wrapping_add(1));
+    fn record_progress(&self) {
+        self.progress_count
+            .set(self.progress_count.get().wrapping_add(1));
     }
 
-    fn moves(&self) -> u64 {
-        self.moves.get()
+    fn progress_count(&self) -> u64 {
+        self.progress_count.get()
     }
 
-    fn is_idle_since(&self, before: u64) -> bool {
-        self.making.get() == 0 && self.moves.get() == before
+    fn is_idle_since(&self, last_count: u64) -> bool {
+        self.renders_in_progress.get() == 0 && self.progress_count.get() == last_count
     }
 
-    fn making(&self) -> RenderGuard {
-        self.making.set(self.making.get() + 1);
+    fn start_render(&self) -> RenderGuard {
+        self.renders_in_progress
+            .set(self.renders_in_progress.get() + 1);
         RenderGuard(self.clone())
     }
 }
@@ -99,14 +101,16 @@ struct RenderGuard(Activity);
 
 impl Drop for RenderGuard {
     fn drop(&mut self) {
-        self.0.making.set(self.0.making.get() - 1);
-        self.0.moved();
+        self.0
+            .renders_in_progress
+            .set(self.0.renders_in_progress.get() - 1);
+        self.0.record_progress();
     }
 }
 
 /// A response body that records activity whenever it yields a frame.
 struct TrackedBody {
-    body: Sending,
+    body: ResponseBody,
     activity: Activity,
 }
 
@@ -120,7 +124,7 @@ impl Body for TrackedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if frame.is_ready() {
-            self.activity.moved();
+            self.activity.record_progress();
         }
         frame
     }

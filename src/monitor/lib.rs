@@ -40,7 +40,6 @@
 //! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
-mod answers;
 pub mod archive_status;
 pub mod context;
 pub mod dials;
@@ -61,6 +60,7 @@ mod server_state;
 mod site;
 pub mod slow_consumers;
 pub mod surveyor;
+mod system_api;
 pub mod targets;
 pub mod totals;
 pub mod troubles;
@@ -81,12 +81,12 @@ use trunkline_routing::account::Accounts;
 use trunkline_routing::links::MeshStatus;
 use trunkline_runtime::listener;
 
-pub use answers::Page;
-pub use answers::text_of;
 pub use context::MonitorContext;
 pub use pages::accounts::AccountStat;
 pub use relay::{PageRequests, RelayedPages};
 pub use server_state::{CertificateExpiries, ServerState};
+pub use system_api::Page;
+pub use system_api::error_text;
 
 /// The monitoring port, bound but not yet served.
 #[derive(Debug)]
@@ -102,9 +102,9 @@ pub type CompanionTask =
 
 /// A handle to the monitor during server startup. Dropping it stops the monitor.
 pub struct Starting {
-    until: oneshot::Sender<()>,
+    stop_tx: oneshot::Sender<()>,
     started: oneshot::Sender<server::Started>,
-    https: Option<watch::Sender<Arc<ServerConfig>>>,
+    tls_config_tx: Option<watch::Sender<Arc<ServerConfig>>>,
 }
 
 impl std::fmt::Debug for Starting {
@@ -116,9 +116,9 @@ impl std::fmt::Debug for Starting {
 /// A handle to the running monitor. Dropping it stops the monitor.
 #[derive(Debug)]
 pub struct Running {
-    _until: oneshot::Sender<()>,
+    _stop_tx: oneshot::Sender<()>,
     server_state: watch::Sender<Arc<ServerState>>,
-    https: Option<watch::Sender<Arc<ServerConfig>>>,
+    tls_config_tx: Option<watch::Sender<Arc<ServerConfig>>>,
 }
 
 impl Port {
@@ -129,7 +129,7 @@ impl Port {
     /// nats-server's message, if the port cannot be opened.
     pub fn open(options: &Options, tls: Option<&Acceptor>) -> Result<Option<Port>, String> {
         Port::check(options)?;
-        let failed = |why: &str| Err(format!("Can't start monitoring: {why}"));
+        let failed = |reason: &str| Err(format!("Can't start monitoring: {reason}"));
         let (port, tls) = match (options.monitor_port, options.monitor_https_port, tls) {
             (None, None, _) => return Ok(None),
             (Some(port), _, _) => (port, None),
@@ -143,10 +143,10 @@ impl Port {
                 address,
             })),
             Err(error) => {
-                let wanted = host_port(host, port);
-                let why = go_error(&error);
+                let address_text = host_port(host, port);
+                let reason = go_error(&error);
                 failed(&format!(
-                    "can't listen to the monitor port: listen tcp {wanted}: bind: {why}"
+                    "can't listen to the monitor port: listen tcp {address_text}: bind: {reason}"
                 ))
             }
         }
@@ -157,16 +157,16 @@ impl Port {
     /// # Errors
     /// nats-server's message, if the options are invalid.
     pub fn check(options: &Options) -> Result<(), String> {
-        let failed = |why: &str| Err(format!("Can't start monitoring: {why}"));
+        let failed = |reason: &str| Err(format!("Can't start monitoring: {reason}"));
         match (options.monitor_port, options.monitor_https_port) {
             (None, Some(_)) if options.tls.is_none() => {
                 failed("TLS cert and key required for HTTPS")
             }
             (Some(http), Some(https)) => {
-                let http = asked_for(http);
-                let https = asked_for(https);
-                let why = format!("can't specify both HTTP ({http}) and HTTPs ({https}) ports");
-                failed(&why)
+                let http = configured_port(http);
+                let https = configured_port(https);
+                let reason = format!("can't specify both HTTP ({http}) and HTTPs ({https}) ports");
+                failed(&reason)
             }
             _ => Ok(()),
         }
@@ -186,24 +186,31 @@ impl Port {
 pub fn start(
     port: Option<Port>,
     options: &Options,
-    added: Vec<pages::Route>,
+    extra_routes: Vec<pages::Route>,
     logger: &Logger,
 ) -> Result<Starting, String> {
-    let (until, stop) = oneshot::channel();
-    let (started, has_started) = oneshot::channel();
+    let (stop_tx, stop) = oneshot::channel();
+    let (started, started_rx) = oneshot::channel();
     let (socket, tls) = match port {
         Some(port) => (Some(port.socket), port.tls),
         None => (None, None),
     };
-    let (https, tls) = tls.map(watch::channel).unzip();
+    let (tls_config_tx, tls) = tls.map(watch::channel).unzip();
     let port = socket.map(|socket| (socket, tls));
     let base_path = options.monitor_base_path.clone();
-    server::spawn(port, base_path, added, logger.clone(), has_started, stop)
-        .map_err(|error| format!("Can't start monitoring: {error}"))?;
+    server::spawn(
+        port,
+        base_path,
+        extra_routes,
+        logger.clone(),
+        started_rx,
+        stop,
+    )
+    .map_err(|error| format!("Can't start monitoring: {error}"))?;
     Ok(Starting {
-        until,
+        stop_tx,
         started,
-        https,
+        tls_config_tx,
     })
 }
 
@@ -213,7 +220,7 @@ impl Starting {
         self,
         server_state: ServerState,
         companion: Option<CompanionTask>,
-        relayed: Option<PageRequests>,
+        relayed_requests: Option<PageRequests>,
         history: Option<events::HistorySource>,
     ) -> Running {
         let (server_state, current) = watch::channel(Arc::new(server_state));
@@ -221,13 +228,13 @@ impl Starting {
         let _ = self.started.send(server::Started {
             server_state: current,
             companion,
-            relayed,
+            relayed: relayed_requests,
             history,
         });
         Running {
-            _until: self.until,
+            _stop_tx: self.stop_tx,
             server_state,
-            https: self.https,
+            tls_config_tx: self.tls_config_tx,
         }
     }
 }
@@ -242,29 +249,29 @@ impl Running {
         options: Arc<Options>,
         info: ServerInfo,
         accounts: Arc<Accounts>,
-        (tls, certificate_ends): (Option<Arc<Acceptor>>, CertificateExpiries),
+        (tls, certificate_expiries): (Option<Arc<Acceptor>>, CertificateExpiries),
     ) -> Result<(), String> {
-        let shown = tls.as_deref().map(https);
+        let https_config = tls.as_deref().map(https);
         self.server_state.send_modify(|server_state| {
             let now = server_state.clock.now();
-            let is_same = server_state.options.accounts == options.accounts;
+            let accounts_unchanged = server_state.options.accounts == options.accounts;
             *server_state = Arc::new(ServerState {
                 options,
                 info,
                 accounts,
                 configured_at: now,
-                accounts_at: if is_same {
-                    server_state.accounts_at
+                accounts_updated_at: if accounts_unchanged {
+                    server_state.accounts_updated_at
                 } else {
                     now
                 },
                 tls,
-                certificate_ends,
+                certificate_expiries,
                 ..ServerState::clone(server_state)
             });
         });
-        if let (Some(https), Some(shown)) = (&self.https, shown) {
-            https.send_replace(shown?);
+        if let (Some(https), Some(https_config)) = (&self.tls_config_tx, https_config) {
+            https.send_replace(https_config?);
         }
         Ok(())
     }
@@ -275,15 +282,15 @@ impl Running {
             let server_state = Arc::make_mut(server_state);
             server_state.info = info;
             server_state.accounts = accounts;
-            server_state.accounts_at = server_state.clock.now();
+            server_state.accounts_updated_at = server_state.clock.now();
         });
     }
 
     /// Records the outcome of a reload.
-    pub fn record_reload(&self, is_refused: bool) {
+    pub fn record_reload(&self, is_rejected: bool) {
         self.server_state.send_modify(|server_state| {
             let server_state = Arc::make_mut(server_state);
-            server_state.reload_refused_at = is_refused.then(|| server_state.clock.now());
+            server_state.reload_rejected_at = is_rejected.then(|| server_state.clock.now());
         });
     }
 
@@ -294,10 +301,10 @@ impl Running {
     }
 
     /// Records why the shards are no longer pinned, or with `None` that they are pinned again.
-    pub fn set_unpinned_reason(&self, unpinned: Option<String>) {
+    pub fn set_unpinned_reason(&self, reason: Option<String>) {
         self.server_state.send_modify(|server_state| {
             *server_state = Arc::new(ServerState {
-                unpinned,
+                unpinned_reason: reason,
                 ..ServerState::clone(server_state)
             });
         });
@@ -305,14 +312,14 @@ impl Running {
 }
 
 /// Derives the monitor's TLS configuration from that of the client port.
-fn https(tls: &Acceptor) -> Result<Arc<ServerConfig>, String> {
-    let mut config = tls.without_client_certificates()?;
+fn https(acceptor: &Acceptor) -> Result<Arc<ServerConfig>, String> {
+    let mut config = acceptor.without_client_certificates()?;
     config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
     Ok(Arc::new(config))
 }
 
 /// A port as it is written in the configuration, where -1 lets the kernel choose.
-fn asked_for(port: u16) -> i32 {
+fn configured_port(port: u16) -> i32 {
     match port {
         0 => -1,
         port => i32::from(port),

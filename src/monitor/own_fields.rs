@@ -6,12 +6,12 @@
 
 use super::context::MonitorContext;
 use super::query::Query;
-use super::reply::Refusal;
+use super::reply::Rejection;
 
 /// Each page with the JSON paths of its added fields. Arrays are not path segments, `*` matches any
 /// key, and a leading `**` matches any number of segments. A final segment that ends in a dot is a
 /// key prefix.
-const OWN_FIELDS: &[(&str, &[&[&str]])] = &[
+const TRUNKLINE_FIELDS: &[(&str, &[&[&str]])] = &[
     ("/connz", &[&["connections", "dropped_msgs"]]),
     (
         "/debug/vars",
@@ -76,82 +76,87 @@ const OWN_FIELDS: &[(&str, &[&[&str]])] = &[
 
 /// Removes Trunkline's fields from `page`, which is indented JSON, if the options and `query` call
 /// for that.
-pub(super) fn for_client(
+pub(super) fn strip_if_strict(
     context: &MonitorContext,
     path: &str,
     query: &Query,
     page: Vec<u8>,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, Rejection> {
     let is_strict = context.server_state.options.strict_compatibility;
-    match OWN_FIELDS
+    match TRUNKLINE_FIELDS
         .iter()
-        .find(|(known, _)| is_strict && *known == path)
+        .find(|(page_path, _)| is_strict && *page_path == path)
     {
-        Some((_, places)) if !query.boolean("trunkline")? => Ok(without(places, &page)),
+        Some((_, field_paths)) if !query.boolean("trunkline")? => {
+            Ok(remove_fields(field_paths, &page))
+        }
         _ => Ok(page),
     }
 }
 
 /// Removes the fields at `field_paths`. It works on lines and their indentation, because a page may
 /// be too large to parse into a tree.
-fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
-    let mut kept = Vec::with_capacity(page.len());
+fn remove_fields(field_paths: &[&[&str]], page: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(page.len());
     // The path of keys to the current line, and the indentation of each.
     let mut keys: Vec<&[u8]> = Vec::new();
     let mut indents: Vec<usize> = Vec::new();
-    let mut removed_at = None;
+    let mut removed_indent = None;
     for line in page.split(|byte| *byte == b'\n') {
         let text = line.trim_ascii_start();
         let indent = line.len() - text.len();
-        let is_end = matches!(text.first(), Some(b'}' | b']'));
+        let is_closing_bracket = matches!(text.first(), Some(b'}' | b']'));
         // Skip the remaining lines of a removed value, up to and including its closing bracket.
-        if removed_at.is_some_and(|at| indent > at || indent == at && is_end) {
+        if removed_indent.is_some_and(|at| indent > at || indent == at && is_closing_bracket) {
             continue;
         }
-        removed_at = None;
-        indents.truncate(indents.partition_point(|it| *it < indent));
+        removed_indent = None;
+        indents.truncate(indents.partition_point(|depth| *depth < indent));
         keys.truncate(indents.len());
-        if let Some(key) = key_of(text) {
+        if let Some(key) = parse_key(text) {
             keys.push(key);
             indents.push(indent);
-            if places.iter().any(|place| leads_to(place, &keys)) {
-                removed_at = Some(indent);
+            if field_paths
+                .iter()
+                .any(|field_path| path_matches(field_path, &keys))
+            {
+                removed_indent = Some(indent);
                 continue;
             }
         }
-        if is_end {
+        if is_closing_bracket {
             // If the last field was removed, the one before it must lose its comma.
-            kept.pop_if(|last| *last == b',');
+            out.pop_if(|last| *last == b',');
         }
-        kept.extend((!kept.is_empty()).then_some(b'\n'));
-        kept.extend_from_slice(line);
+        out.extend((!out.is_empty()).then_some(b'\n'));
+        out.extend_from_slice(line);
     }
-    kept
+    out
 }
 
 /// The key at the start of a line. A string in an array is not a key, because no colon follows it.
-fn key_of(line: &[u8]) -> Option<&[u8]> {
+fn parse_key(line: &[u8]) -> Option<&[u8]> {
     let rest = line.strip_prefix(b"\"")?;
     let mut is_escaped = false;
     let end = rest.iter().position(|byte| {
-        let is_end = *byte == b'"' && !is_escaped;
+        let is_closing_quote = *byte == b'"' && !is_escaped;
         is_escaped = !is_escaped && *byte == b'\\';
-        is_end
+        is_closing_quote
     })?;
     (rest.get(end + 1) == Some(&b':')).then(|| &rest[..end])
 }
 
-fn leads_to(place: &[&str], keys: &[&[u8]]) -> bool {
-    let (place, keys) = match place {
+fn path_matches(field_path: &[&str], keys: &[&[u8]]) -> bool {
+    let (field_path, keys) = match field_path {
         ["**", end @ ..] => (end, &keys[keys.len().saturating_sub(end.len())..]),
-        _ => (place, keys),
+        _ => (field_path, keys),
     };
-    let is_step = |(step, key): (&&str, &&[u8])| match *step {
+    let segment_matches = |(segment, key): (&&str, &&[u8])| match *segment {
         "*" => true,
-        beginning if beginning.ends_with('.') => key.starts_with(beginning.as_bytes()),
-        step => step.as_bytes() == *key,
+        prefix if prefix.ends_with('.') => key.starts_with(prefix.as_bytes()),
+        segment => segment.as_bytes() == *key,
     };
-    place.len() == keys.len() && place.iter().zip(keys).all(is_step)
+    field_path.len() == keys.len() && field_path.iter().zip(keys).all(segment_matches)
 }
 
 #[cfg(test)]
@@ -168,14 +173,15 @@ mod tests {
             "own": ["\"own\": 1", "own"],
             "z": 1,
         });
-        let places: &[&[&str]] = &[&["a", "own"], &["**", "metadata", "_own."], &["z"]];
-        let left: Value = serde_json::from_slice(&without(places, &pretty(&page))).unwrap();
+        let field_paths: &[&[&str]] = &[&["a", "own"], &["**", "metadata", "_own."], &["z"]];
+        let left: Value =
+            serde_json::from_slice(&remove_fields(field_paths, &pretty(&page))).unwrap();
         let expected = json!({
             "a": [{"z": "own"}, {"b": {"own": 1}}, {}],
             "m": {"deep": {"metadata": {"q\": \\": "_own."}}},
             "own": ["\"own\": 1", "own"],
         });
         assert_eq!(left, expected);
-        assert_eq!(without(&[], &pretty(&page)), pretty(&page));
+        assert_eq!(remove_fields(&[], &pretty(&page)), pretty(&page));
     }
 }

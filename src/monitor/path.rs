@@ -17,23 +17,27 @@ pub enum PathMatch {
 
 /// Resolves `path`. The pages are under `base` (see [`base_path`]). `find_page` looks up a page by
 /// its path relative to `base`.
-pub fn resolve(path: &str, base: &str, page: impl Fn(&str) -> Option<&'static str>) -> PathMatch {
-    let Some(name) = unescaped(path).filter(|_| path.starts_with('/')) else {
+pub fn resolve(
+    path: &str,
+    base: &str,
+    find_page: impl Fn(&str) -> Option<&'static str>,
+) -> PathMatch {
+    let Some(decoded) = percent_decode(path).filter(|_| path.starts_with('/')) else {
         return PathMatch::Invalid;
     };
     let clean = clean_path(path);
     if clean != path {
-        return PathMatch::Redirect(escaped(&clean));
+        return PathMatch::Redirect(percent_encode(&clean));
     }
-    let below = match base {
-        "/" => Some(name.as_str()),
-        base if name == base => Some("/"),
-        base => name
+    let relative = match base {
+        "/" => Some(decoded.as_str()),
+        base if decoded == base => Some("/"),
+        base => decoded
             .strip_prefix(base)
             .filter(|rest| rest.starts_with('/') && *rest != "/"),
     };
-    below
-        .and_then(page)
+    relative
+        .and_then(find_page)
         .map_or(PathMatch::NotFound, PathMatch::Page)
 }
 
@@ -56,23 +60,23 @@ fn clean_path(path: &str) -> String {
             part => parts.push(part),
         }
     }
-    let end = if path.ends_with('/') && !parts.is_empty() {
+    let suffix = if path.ends_with('/') && !parts.is_empty() {
         "/"
     } else {
         ""
     };
-    format!("/{}{end}", parts.join("/"))
+    format!("/{}{suffix}", parts.join("/"))
 }
 
 /// Decodes percent escapes, as Go's `net/url` does. Returns `None` if one is invalid.
-pub(super) fn unescaped(text: &str) -> Option<String> {
+pub(super) fn percent_decode(text: &str) -> Option<String> {
     if !text.contains('%') {
         return Some(text.to_owned());
     }
-    let mut plain = Vec::with_capacity(text.len());
+    let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
-        plain.push(match byte {
+        out.push(match byte {
             b'%' => {
                 let high = char::from(bytes.next()?).to_digit(16)?;
                 let low = char::from(bytes.next()?).to_digit(16)?;
@@ -81,21 +85,21 @@ pub(super) fn unescaped(text: &str) -> Option<String> {
             byte => byte,
         });
     }
-    Some(String::from_utf8_lossy(&plain).into_owned())
+    Some(String::from_utf8_lossy(&out).into_owned())
 }
 
 /// Percent-encodes the characters that do not belong in a path. That includes the backslash, which
 /// browsers treat as a slash.
-fn escaped(path: &str) -> String {
-    let mut shown = String::with_capacity(path.len());
+fn percent_encode(path: &str) -> String {
+    let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/%".contains(&byte) {
-            shown.push(char::from(byte));
+            out.push(char::from(byte));
         } else {
-            shown.push_str(&format!("%{byte:02X}"));
+            out.push_str(&format!("%{byte:02X}"));
         }
     }
-    shown
+    out
 }
 
 #[cfg(test)]
@@ -103,8 +107,8 @@ mod tests {
     use super::*;
 
     fn resolve(path: &str, base: &str) -> PathMatch {
-        let page = |path: &str| ["/", "/varz"].into_iter().find(|known| *known == path);
-        super::resolve(path, base, page)
+        let find_page = |path: &str| ["/", "/varz"].into_iter().find(|known| *known == path);
+        super::resolve(path, base, find_page)
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Query parameters. Parsing and error messages match Go's and nats-server's.
 
-use super::path::unescaped;
-use super::reply::Refusal;
+use super::path::percent_decode;
+use super::reply::Rejection;
 use std::collections::BTreeMap;
 use std::num::IntErrorKind;
 use trunkline_base::go_text::go_quote;
@@ -25,7 +25,7 @@ impl Query {
     }
 
     /// Builds a query from already decoded parameters.
-    pub fn of(arguments: &BTreeMap<&'static str, Vec<String>>) -> Query {
+    pub fn from_arguments(arguments: &BTreeMap<&'static str, Vec<String>>) -> Query {
         let pairs = arguments.iter().flat_map(|(name, values)| {
             let pair = move |value: &String| ((*name).to_owned(), value.clone());
             values.iter().map(pair)
@@ -42,15 +42,15 @@ impl Query {
 
     /// The first value of the parameter, or an empty string if it is absent.
     pub fn text(&self, name: &str) -> &str {
-        let found = self.0.iter().find(|(known, _)| known == name);
+        let found = self.0.iter().find(|(key, _)| key == name);
         found.map_or("", |(_, value)| value)
     }
 
-    pub fn boolean(&self, name: &str) -> Result<bool, Refusal> {
+    pub fn boolean(&self, name: &str) -> Result<bool, Rejection> {
         match self.text(name) {
             "" | "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
             "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
-            value => Err(Refusal::Bad(format!(
+            value => Err(Rejection::BadRequest(format!(
                 "Error decoding boolean for '{name}': strconv.ParseBool: parsing {}: invalid syntax",
                 go_quote(value)
             ))),
@@ -58,12 +58,12 @@ impl Query {
     }
 
     /// An integer parameter. Zero if it is absent.
-    pub fn integer(&self, name: &str) -> Result<i64, Refusal> {
+    pub fn integer(&self, name: &str) -> Result<i64, Rejection> {
         let value = self.text(name);
         match value.parse::<i64>() {
             Ok(number) => Ok(number),
             Err(_) if value.is_empty() => Ok(0),
-            Err(error) => Err(Refusal::Bad(format!(
+            Err(error) => Err(Rejection::BadRequest(format!(
                 "Error decoding int for '{name}': strconv.Atoi: parsing {}: {}",
                 go_quote(value),
                 go_reason(error.kind())
@@ -72,7 +72,7 @@ impl Query {
     }
 
     /// An unsigned integer parameter. Zero if it is absent.
-    pub fn unsigned(&self, name: &str) -> Result<u64, Refusal> {
+    pub fn unsigned(&self, name: &str) -> Result<u64, Rejection> {
         let value = self.text(name);
         let parsed = value.parse::<u64>();
         match parsed {
@@ -83,7 +83,7 @@ impl Query {
                 let reason = other
                     .err()
                     .map_or("invalid syntax", |error| go_reason(error.kind()));
-                Err(Refusal::Bad(format!(
+                Err(Rejection::BadRequest(format!(
                     "Error decoding uint64 for '{name}': strconv.ParseUint: parsing {}: {reason}",
                     go_quote(value)
                 )))
@@ -92,7 +92,7 @@ impl Query {
     }
 
     /// Whether subscriptions are listed, and with how much detail.
-    pub fn subscriptions(&self) -> Result<Subscriptions, Refusal> {
+    pub fn subscriptions(&self) -> Result<Subscriptions, Rejection> {
         if self.text("subs").eq_ignore_ascii_case("detail") {
             return Ok(Subscriptions::Detail);
         }
@@ -104,10 +104,10 @@ impl Query {
     }
 
     /// The `offset` and `limit` parameters.
-    pub fn page(&self) -> Result<Page, Refusal> {
+    pub fn page(&self) -> Result<Page, Rejection> {
         let offset = usize::try_from(self.integer("offset")?).unwrap_or(0);
         let limit = usize::try_from(self.integer("limit")?).unwrap_or(0);
-        let limit = if limit == 0 { LIMIT_DEFAULT } else { limit };
+        let limit = if limit == 0 { DEFAULT_LIMIT } else { limit };
         Ok(Page { offset, limit })
     }
 }
@@ -127,7 +127,7 @@ pub struct Page {
 
 impl Page {
     /// Returns this page of `list`.
-    pub(super) fn cut<T>(self, mut list: Vec<T>) -> Vec<T> {
+    pub(super) fn slice<T>(self, mut list: Vec<T>) -> Vec<T> {
         list.truncate(self.offset.saturating_add(self.limit));
         list.drain(..self.offset.min(list.len()));
         list
@@ -135,7 +135,7 @@ impl Page {
 }
 
 /// nats-server's default page size.
-pub(super) const LIMIT_DEFAULT: usize = 1024;
+pub(super) const DEFAULT_LIMIT: usize = 1024;
 
 /// The text that Go's `strconv` uses for this kind of error.
 fn go_reason(kind: &IntErrorKind) -> &'static str {
@@ -147,15 +147,15 @@ fn go_reason(kind: &IntErrorKind) -> &'static str {
 
 /// Decodes a name or a value. Returns `None` if it has an invalid escape.
 fn decode(text: &str) -> Option<String> {
-    unescaped(&text.replace('+', " "))
+    percent_decode(&text.replace('+', " "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn bad(text: &str) -> Refusal {
-        Refusal::Bad(text.to_owned())
+    fn bad(text: &str) -> Rejection {
+        Rejection::BadRequest(text.to_owned())
     }
 
     #[test]
@@ -223,18 +223,18 @@ mod tests {
     fn a_page_never_exceeds_its_list() {
         let page = |text: &str| Query::parse(text).page().expect("numbers");
         let list = || (0..10).collect::<Vec<u8>>();
-        assert_eq!(page("").cut(list()), list());
-        assert_eq!(page("offset=3&limit=2").cut(list()), [3, 4]);
-        assert_eq!(page("offset=10").cut(list()), [0u8; 0]);
+        assert_eq!(page("").slice(list()), list());
+        assert_eq!(page("offset=3&limit=2").slice(list()), [3, 4]);
+        assert_eq!(page("offset=10").slice(list()), [0u8; 0]);
         assert_eq!(
-            page("offset=9223372036854775807&limit=9223372036854775807").cut(list()),
+            page("offset=9223372036854775807&limit=9223372036854775807").slice(list()),
             [0u8; 0]
         );
         assert_eq!(
             page("offset=-4&limit=-1"),
             Page {
                 offset: 0,
-                limit: LIMIT_DEFAULT
+                limit: DEFAULT_LIMIT
             }
         );
     }

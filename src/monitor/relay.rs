@@ -8,7 +8,7 @@ use super::context::MonitorContext;
 use super::pages::{self, Route};
 use super::path::{PathMatch, resolve};
 use super::query::Query;
-use super::reply::{Refusal, Reply, TEXT};
+use super::reply::{Rejection, Reply, TEXT};
 use futures_lite::future::or;
 use hyper::{StatusCode, Uri};
 use std::rc::Rc;
@@ -25,7 +25,7 @@ pub type NeedsLogin = fn(&str, &Query) -> bool;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visitor {
-    Unknown,
+    Anonymous,
     LoggedIn,
 }
 
@@ -60,7 +60,7 @@ impl RelayedPages {
         let (sender, reply) = oneshot::channel();
         // If the send fails, the reply sender is dropped, which is handled below.
         let _ = self.0.send((uri, visitor, sender)).await;
-        let stopped = |_| Refusal::Unavailable("the server is stopping".to_owned()).into();
+        let stopped = |_| Rejection::Unavailable("the server is stopping".to_owned()).into();
         reply.await.unwrap_or_else(stopped)
     }
 }
@@ -69,25 +69,26 @@ impl PageRequests {
     /// Serves requests until the other end is dropped.
     pub(super) async fn serve(mut self, context: Rc<MonitorContext>) {
         let routes: Rc<[Route]> = self.routes.into();
-        let places = Arc::new(Semaphore::new(CONCURRENT_PAGES_MAX));
-        while let Ok(place) = Arc::clone(&places).acquire_owned().await
-            && let Some((uri, visitor, mut asker)) = self.requests.recv().await
+        let semaphore = Arc::new(Semaphore::new(CONCURRENT_PAGES_MAX));
+        while let Ok(permit) = Arc::clone(&semaphore).acquire_owned().await
+            && let Some((uri, visitor, mut reply_tx)) = self.requests.recv().await
         {
             let routes = Rc::clone(&routes);
             let context = context.current();
             let state = &context.server_state;
-            let has_users = state.info.auth_required && state.options.no_auth_user.is_none();
-            let is_closed = (has_users && visitor == Visitor::Unknown).then_some(self.needs_login);
+            let requires_auth = state.info.auth_required && state.options.no_auth_user.is_none();
+            let login_check =
+                (requires_auth && visitor == Visitor::Anonymous).then_some(self.needs_login);
             tokio::task::spawn_local(async move {
-                let made = async { Some(page(&routes, &context, &uri, is_closed).await) };
-                let has_left = async {
-                    asker.closed().await;
+                let rendered = async { Some(page(&routes, &context, &uri, login_check).await) };
+                let cancelled = async {
+                    reply_tx.closed().await;
                     None
                 };
-                if let Some(page) = or(made, has_left).await {
-                    let _ = asker.send(page.unwrap_or_else(Reply::from));
+                if let Some(page) = or(rendered, cancelled).await {
+                    let _ = reply_tx.send(page.unwrap_or_else(Reply::from));
                 }
-                drop(place);
+                drop(permit);
             });
         }
     }
@@ -97,17 +98,17 @@ async fn page(
     routes: &[Route],
     context: &Rc<MonitorContext>,
     uri: &Uri,
-    is_closed: Option<NeedsLogin>,
-) -> Result<Reply, Refusal> {
+    login_check: Option<NeedsLogin>,
+) -> Result<Reply, Rejection> {
     let base = context.base_path.as_str();
     let is_root = uri.path().trim_end_matches('/') == base || uri.path() == "/";
     if let Some((first, _)) = routes.first().filter(|_| is_root) {
-        return Ok(Reply::redirect(&context.link(first)));
+        return Ok(Reply::redirect(&context.page_path(first)));
     }
     match resolve(uri.path(), base, |path| pages::find(routes, path)) {
         PathMatch::Page(path) => {
             let query = Query::parse(uri.query().unwrap_or_default());
-            if is_closed.is_some_and(|it| it(path, &query)) {
+            if login_check.is_some_and(|needs_login| needs_login(path, &query)) {
                 let text = Reply::page(TEXT, "Log in to see clients and their subjects.");
                 return Ok(Reply {
                     status: StatusCode::UNAUTHORIZED,
@@ -117,7 +118,7 @@ async fn page(
             pages::page(routes, path, context, &query).await
         }
         PathMatch::Redirect(_) | PathMatch::NotFound | PathMatch::Invalid => {
-            Err(Refusal::NotFound("404 page not found\n"))
+            Err(Rejection::NotFound("404 page not found\n"))
         }
     }
 }

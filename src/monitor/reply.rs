@@ -18,11 +18,11 @@ const BYTES_MAX: usize = 256 << 20;
 const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// A response up to this size fits in the socket's buffers, so it frees its connection immediately
 /// even if the client reads slowly.
-const QUICK_BYTES_MAX: usize = 8 * 1024;
+const SOCKET_BUFFER_BYTES: usize = 8 * 1024;
 /// Maximum number of responses in flight that exceed `SOCKET_BUFFER_BYTES`. The monitor has 256
 /// connections, so the rest stay free for health checks even if many clients read large pages
 /// slowly.
-const SLOW_PAGES_MAX: usize = 192;
+const LARGE_RESPONSES_MAX: usize = 192;
 
 pub const JSON: &str = "application/json";
 /// The content type that Go uses for `/debug/vars`. That page gets no CORS header, so other sites
@@ -32,7 +32,7 @@ pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const HTML: &str = "text/html; charset=utf-8";
 pub const CSS: &str = "text/css; charset=utf-8";
 pub const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
-pub const EVENTS: &str = "text/event-stream";
+pub const EVENT_STREAM: &str = "text/event-stream";
 
 pub(super) const NOT_LEADER: &str = "filtered response: not leader";
 
@@ -50,8 +50,8 @@ pub struct Reply {
     pub(super) body: Vec<u8>,
     pub(super) is_gzip: bool,
     /// The rest of the body, for a streaming response.
-    pub more: Option<Receiver<Bytes>>,
-    pub(super) pieces: Option<ChunkedBody>,
+    pub body_stream: Option<Receiver<Bytes>>,
+    pub(super) chunks: Option<ChunkedBody>,
     /// The target of a redirect.
     pub(super) location: Option<String>,
 }
@@ -74,8 +74,8 @@ impl ChunkedBody {
     fn start(self) -> Receiver<Bytes> {
         let (sender, receiver) = channel(1);
         tokio::task::spawn_local(async move {
-            for piece in self.rest.filter(|piece| !piece.is_empty()) {
-                if sender.send(piece.into()).await.is_err() {
+            for chunk in self.rest.filter(|chunk| !chunk.is_empty()) {
+                if sender.send(chunk.into()).await.is_err() {
                     return;
                 }
             }
@@ -86,9 +86,9 @@ impl ChunkedBody {
 
 /// The reason why a page cannot be served.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// The request is invalid.
-    Bad(String),
+    BadRequest(String),
     NotFound(&'static str),
     /// Only the meta leader serves this request, and this server is not the leader.
     NotLeader,
@@ -103,15 +103,15 @@ impl Reply {
             content_type,
             body: body.into(),
             is_gzip: false,
-            more: None,
-            pieces: None,
+            body_stream: None,
+            chunks: None,
             location: None,
         }
     }
 
-    pub(super) fn chunked(content_type: &'static str, pieces: ChunkedBody) -> Reply {
+    pub(super) fn chunked(content_type: &'static str, chunks: ChunkedBody) -> Reply {
         Reply {
-            pieces: Some(pieces),
+            chunks: Some(chunks),
             ..Reply::page(content_type, "")
         }
     }
@@ -125,18 +125,18 @@ impl Reply {
     }
 
     /// The memory that the response holds until it has been sent.
-    fn bytes(&self) -> usize {
-        self.body.len() + self.pieces.as_ref().map_or(0, |it| it.held_bytes)
+    fn held_bytes(&self) -> usize {
+        self.body.len() + self.chunks.as_ref().map_or(0, |body| body.held_bytes)
     }
 }
 
-impl From<Refusal> for Reply {
-    fn from(refusal: Refusal) -> Reply {
-        let (status, text) = match refusal {
-            Refusal::Bad(text) => (StatusCode::BAD_REQUEST, text),
-            Refusal::NotLeader => (StatusCode::BAD_REQUEST, NOT_LEADER.to_owned()),
-            Refusal::NotFound(text) => (StatusCode::NOT_FOUND, text.to_owned()),
-            Refusal::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
+impl From<Rejection> for Reply {
+    fn from(rejection: Rejection) -> Reply {
+        let (status, text) = match rejection {
+            Rejection::BadRequest(text) => (StatusCode::BAD_REQUEST, text),
+            Rejection::NotLeader => (StatusCode::BAD_REQUEST, NOT_LEADER.to_owned()),
+            Rejection::NotFound(text) => (StatusCode::NOT_FOUND, text.to_owned()),
+            Rejection::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
         };
         Reply {
             status,
@@ -154,39 +154,43 @@ struct InFlight {
     bytes: Cell<usize>,
     /// Overrides [`BYTES_MAX`] on a server with little memory.
     bytes_max: Cell<Option<usize>>,
-    /// The number of responses larger than [`QUICK_BYTES_MAX`].
-    slow_pages: Cell<usize>,
+    /// The number of responses larger than [`SOCKET_BUFFER_BYTES`].
+    large_responses: Cell<usize>,
 }
 
 impl ResponsesInFlight {
     pub(super) fn set_bytes_max(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).ok();
-        self.0.bytes_max.set(bytes.filter(|it| *it < BYTES_MAX));
+        self.0
+            .bytes_max
+            .set(bytes.filter(|limit| *limit < BYTES_MAX));
     }
 
     /// Sends a reply, or a 503 if too many responses are in flight. A small reply is always sent,
     /// so that slow readers of large pages cannot make a health check fail.
-    pub fn send(&self, reply: Reply) -> Response<Sending> {
-        let owed = self.0.bytes.get();
-        let size = reply.bytes();
+    pub fn send(&self, reply: Reply) -> Response<ResponseBody> {
+        let in_flight_bytes = self.0.bytes.get();
+        let size = reply.held_bytes();
         let max = self.0.bytes_max.get().unwrap_or(BYTES_MAX);
-        let bytes_are_spent = owed > 0 && owed + size > max && size > SMALL_BYTES_MAX;
-        let pages_are_spent = size > QUICK_BYTES_MAX && self.0.slow_pages.get() >= SLOW_PAGES_MAX;
-        if bytes_are_spent || pages_are_spent {
+        let over_byte_limit =
+            in_flight_bytes > 0 && in_flight_bytes + size > max && size > SMALL_BYTES_MAX;
+        let over_count_limit =
+            size > SOCKET_BUFFER_BYTES && self.0.large_responses.get() >= LARGE_RESPONSES_MAX;
+        if over_byte_limit || over_count_limit {
             let text = "too many pages are being read; try again".to_owned();
-            return self.response(Refusal::Unavailable(text).into());
+            return self.response(Rejection::Unavailable(text).into());
         }
         self.response(reply)
     }
 
-    fn response(&self, reply: Reply) -> Response<Sending> {
-        self.0.add(reply.bytes());
-        let counted = ResponseGuard {
-            bytes: reply.bytes(),
-            outgoing: self.clone(),
+    fn response(&self, reply: Reply) -> Response<ResponseBody> {
+        self.0.add(reply.held_bytes());
+        let guard = ResponseGuard {
+            bytes: reply.held_bytes(),
+            in_flight: self.clone(),
         };
-        let more = reply.pieces.map(ChunkedBody::start).or(reply.more);
-        let mut response = Response::new(Sending::new(reply.body.into(), more, counted));
+        let body_stream = reply.chunks.map(ChunkedBody::start).or(reply.body_stream);
+        let mut response = Response::new(ResponseBody::new(reply.body.into(), body_stream, guard));
         *response.status_mut() = reply.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
@@ -195,7 +199,7 @@ impl ResponsesInFlight {
         if reply.content_type == JSON {
             let any_site = HeaderValue::from_static("*");
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, any_site);
-        } else if reply.content_type == EVENTS {
+        } else if reply.content_type == EVENT_STREAM {
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         } else if matches!(reply.content_type, HTML | CSS | JAVASCRIPT) {
             // Revalidate, so that the page gets its new files after an upgrade.
@@ -223,34 +227,34 @@ impl ResponsesInFlight {
 impl InFlight {
     fn add(&self, size: usize) {
         self.bytes.set(self.bytes.get() + size);
-        if size > QUICK_BYTES_MAX {
-            self.slow_pages.set(self.slow_pages.get() + 1);
+        if size > SOCKET_BUFFER_BYTES {
+            self.large_responses.set(self.large_responses.get() + 1);
         }
     }
 
     /// Undoes [`InFlight::add`].
     fn remove(&self, size: usize) {
         self.bytes.set(self.bytes.get().saturating_sub(size));
-        if size > QUICK_BYTES_MAX {
-            let others = self.slow_pages.get().saturating_sub(1);
-            self.slow_pages.set(others);
+        if size > SOCKET_BUFFER_BYTES {
+            let remaining = self.large_responses.get().saturating_sub(1);
+            self.large_responses.set(remaining);
         }
     }
 }
 
 /// The body of a response.
-pub(crate) type Sending = HttpBody<ResponseGuard>;
+pub(crate) type ResponseBody = HttpBody<ResponseGuard>;
 
 /// A guard that counts a response in [`ResponsesInFlight`] until it is dropped.
 #[derive(Debug)]
 pub struct ResponseGuard {
     bytes: usize,
-    outgoing: ResponsesInFlight,
+    in_flight: ResponsesInFlight,
 }
 
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.outgoing.0.remove(self.bytes);
+        self.in_flight.0.remove(self.bytes);
     }
 }
 
@@ -265,41 +269,41 @@ mod tests {
     #[test]
     fn pages_are_refused_at_the_limit() {
         const LARGE: usize = SMALL_BYTES_MAX + 1;
-        let outgoing = ResponsesInFlight::default();
-        let first = outgoing.send(page(BYTES_MAX - LARGE));
-        let second = outgoing.send(page(LARGE));
+        let in_flight = ResponsesInFlight::default();
+        let first = in_flight.send(page(BYTES_MAX - LARGE));
+        let second = in_flight.send(page(LARGE));
         assert_eq!(
             second.status(),
             StatusCode::OK,
             "the limit itself is allowed"
         );
-        let third = outgoing.send(page(LARGE));
+        let third = in_flight.send(page(LARGE));
         assert_eq!(third.status(), StatusCode::SERVICE_UNAVAILABLE);
         drop((first, third));
-        assert_eq!(outgoing.send(page(BYTES_MAX / 2)).status(), StatusCode::OK);
+        assert_eq!(in_flight.send(page(BYTES_MAX / 2)).status(), StatusCode::OK);
         drop(second);
-        assert_eq!(outgoing.0.bytes.get(), 0, "no bytes are left over");
+        assert_eq!(in_flight.0.bytes.get(), 0, "no bytes are left over");
     }
 
     #[test]
     fn a_page_larger_than_the_limit_goes_alone() {
-        let outgoing = ResponsesInFlight::default();
-        let large = outgoing.send(page(BYTES_MAX + 1));
+        let in_flight = ResponsesInFlight::default();
+        let large = in_flight.send(page(BYTES_MAX + 1));
         assert_eq!(large.status(), StatusCode::OK);
-        let another = outgoing.send(page(SMALL_BYTES_MAX + 1));
+        let another = in_flight.send(page(SMALL_BYTES_MAX + 1));
         assert_eq!(another.status(), StatusCode::SERVICE_UNAVAILABLE);
-        let small = outgoing.send(page(SMALL_BYTES_MAX));
+        let small = in_flight.send(page(SMALL_BYTES_MAX));
         assert_eq!(small.status(), StatusCode::OK, "small ones are always sent");
     }
 
     #[test]
     fn slow_pages_leave_connections_for_quick_ones() {
-        let outgoing = ResponsesInFlight::default();
-        let slow = || outgoing.send(page(QUICK_BYTES_MAX + 1));
-        let mut sent: Vec<_> = (0..SLOW_PAGES_MAX).map(|_| slow()).collect();
+        let in_flight = ResponsesInFlight::default();
+        let slow = || in_flight.send(page(SOCKET_BUFFER_BYTES + 1));
+        let mut sent: Vec<_> = (0..LARGE_RESPONSES_MAX).map(|_| slow()).collect();
         assert!(sent.iter().all(|page| page.status() == StatusCode::OK));
         assert_eq!(slow().status(), StatusCode::SERVICE_UNAVAILABLE);
-        let quick = outgoing.send(page(QUICK_BYTES_MAX));
+        let quick = in_flight.send(page(SOCKET_BUFFER_BYTES));
         assert_eq!(quick.status(), StatusCode::OK);
         sent.pop();
         assert_eq!(slow().status(), StatusCode::OK, "one page was dropped");

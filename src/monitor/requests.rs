@@ -4,7 +4,7 @@ use super::exposition::negotiate;
 use super::pages;
 use super::path::{PathMatch, resolve};
 use super::query::Query;
-use super::reply::{Refusal, Reply, Sending, TEXT};
+use super::reply::{Rejection, Reply, ResponseBody, TEXT};
 use super::site::Site;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HOST, HeaderValue};
@@ -12,11 +12,14 @@ use hyper::{Method, Request, Response, StatusCode, Version};
 
 impl Site {
     /// Responds to a request. As in nats-server, the method is ignored.
-    pub(super) async fn answer(&self, request: &Request<Incoming>) -> Response<Sending> {
+    pub(super) async fn handle_request(
+        &self,
+        request: &Request<Incoming>,
+    ) -> Response<ResponseBody> {
         let uri = request.uri();
         if request.method() == Method::OPTIONS && uri.path() == "*" {
             // `OPTIONS *` is a liveness probe. Go's server responds in the same way.
-            return self.outgoing.send(Reply::page(TEXT, ""));
+            return self.in_flight.send(Reply::page(TEXT, ""));
         }
         let path_match = if has_single_host(request) {
             resolve(uri.path(), &self.base_path, |path| {
@@ -35,12 +38,12 @@ impl Site {
                 Some(query) => Reply::redirect(&format!("{path}?{query}")),
                 None => Reply::redirect(&path),
             },
-            PathMatch::NotFound => Refusal::NotFound("404 page not found\n").into(),
-            PathMatch::Invalid => Refusal::Bad("400 Bad Request".to_owned()).into(),
+            PathMatch::NotFound => Rejection::NotFound("404 page not found\n").into(),
+            PathMatch::Invalid => Rejection::BadRequest("400 Bad Request".to_owned()).into(),
         };
-        let is_refused = reply.status == StatusCode::SERVICE_UNAVAILABLE;
-        let mut response = self.outgoing.send(reply);
-        if is_refused && request.version() < Version::HTTP_2 {
+        let is_unavailable = reply.status == StatusCode::SERVICE_UNAVAILABLE;
+        let mut response = self.in_flight.send(reply);
+        if is_unavailable && request.version() < Version::HTTP_2 {
             // Close the connection, to free it for another client.
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);

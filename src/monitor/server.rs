@@ -11,7 +11,7 @@ use super::pages::Route;
 use super::relay::PageRequests;
 use super::server_state::ServerState;
 use super::site::Site;
-use super::targets::Escaped;
+use super::targets::EscapingReader;
 use super::{CompanionTask, HTTP2};
 use futures_lite::future::or;
 use hyper::Request;
@@ -35,7 +35,7 @@ use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
 use trunkline_base::log::{Level, Record};
 use trunkline_net::connection_permits::{
-    ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
+    ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT,
 };
 use trunkline_net::tasks;
 use trunkline_os::logger::Logger;
@@ -47,7 +47,7 @@ const CONNECTIONS_MAX: usize = 256;
 /// nats-server allows 5 s, and waits indefinitely for the next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before accepting again when the process is out of descriptors.
-const BACK_OFF: Duration = Duration::from_millis(250);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
 /// The content type of a TLS handshake record, which is the first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -69,13 +69,13 @@ pub(super) struct Started {
 pub(super) fn spawn(
     port: Option<(OwnedFd, Option<watch::Receiver<Arc<ServerConfig>>>)>,
     base_path: String,
-    added: Vec<Route>,
+    extra_routes: Vec<Route>,
     logger: Logger,
     started: oneshot::Receiver<Started>,
     stop: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     tasks::spawn_thread("monitor", async move || {
-        let site = Rc::new(Site::new(&base_path, &added, logger.clone()));
+        let site = Rc::new(Site::new(&base_path, &extra_routes, logger.clone()));
         tokio::task::spawn_local(open_when_started(Rc::clone(&site), port.is_some(), started));
         let Some((socket, tls)) = port else {
             // Without a port, just wait until the monitor is stopped.
@@ -125,7 +125,7 @@ async fn serve(
             // Accept before taking a permit, so that an idle connection is evicted only when a new
             // one has actually arrived.
             let accepted = listener.accept().await;
-            Some((connection_permits.take().await, accepted))
+            Some((connection_permits.acquire().await, accepted))
         };
         let stopped = async {
             // This also completes when the sender is dropped.
@@ -141,17 +141,13 @@ async fn serve(
                 let site = Rc::clone(&site);
                 let tls = tls.map(TlsAcceptor::from);
                 tokio::task::spawn_local(async move {
-                    let dismissed = permit.dismissed();
-                    or(
-                        serve_connection_stream(stream, tls, site, &permit),
-                        dismissed,
-                    )
-                    .await;
+                    let evicted = permit.evicted();
+                    or(serve_connection_stream(stream, tls, site, &permit), evicted).await;
                 });
             }
             Err(_) => {
                 drop(permit);
-                tokio::time::sleep(BACK_OFF).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -168,7 +164,7 @@ async fn serve_connection_stream(
     let _ = stream.set_nodelay(true);
     if tls.is_some()
         && !matches!(
-            timeout(HEADER_TIMEOUT, begins_tls(&stream)).await,
+            timeout(HEADER_TIMEOUT, starts_with_tls(&stream)).await,
             Ok(Ok(true))
         )
     {
@@ -176,7 +172,7 @@ async fn serve_connection_stream(
         return;
     }
     let mut stream = TimeoutStream::new(stream);
-    stream.set_write_timeout(Some(STUCK_MAX));
+    stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT));
     let stream = Box::pin(stream);
     match tls {
         None => serve_requests(stream, site, permit).await,
@@ -192,7 +188,7 @@ async fn serve_connection_stream(
     }
 }
 
-async fn begins_tls(stream: &TcpStream) -> io::Result<bool> {
+async fn starts_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(stream.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE)
 }
@@ -200,9 +196,9 @@ async fn begins_tls(stream: &TcpStream) -> io::Result<bool> {
 /// Responds to a plain HTTP request on the TLS port with an error. Any other input gets no
 /// response.
 async fn reject_plain_http(mut stream: TcpStream) -> io::Result<()> {
-    let mut beginning = [0; 5];
-    stream.read_exact(&mut beginning).await?;
-    if !PLAIN_REQUESTS.contains(&&beginning) {
+    let mut prefix = [0; 5];
+    stream.read_exact(&mut prefix).await?;
+    if !PLAIN_REQUESTS.contains(&&prefix) {
         return Ok(());
     }
     stream.write_all(PLAIN_HTTP_REJECTION).await?;
@@ -221,16 +217,16 @@ async fn serve_requests(
     permit: &Rc<ConnectionPermit>,
 ) {
     let (reader, writer) = tokio::io::split(stream);
-    let stream = tokio::io::join(Escaped::new(reader), writer);
-    let answer = service_fn(|request: Request<Incoming>| {
+    let stream = tokio::io::join(EscapingReader::new(reader), writer);
+    let service = service_fn(|request: Request<Incoming>| {
         let site = Rc::clone(&site);
-        let asking = permit.begin_request();
+        let request_guard = permit.start_request();
         async move {
-            let mut response = site.answer(&request).await;
-            response.body_mut().set_request_guard(asking);
+            let mut response = site.handle_request(&request).await;
+            response.body_mut().set_request_guard(request_guard);
             if !request.body().is_end_stream() {
-                // Close after a request with a body, because `Escaped` may have corrupted the
-                // framing.
+                // Close after a request with a body, because `EscapingReader` may have corrupted
+                // the framing.
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
@@ -247,6 +243,6 @@ async fn serve_requests(
         .half_close(true)
         // Match Go, for tools that compare header names case-sensitively.
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), service)
         .await;
 }

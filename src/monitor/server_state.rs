@@ -28,15 +28,15 @@ pub struct ServerState {
     /// The I/O driver that the shards use.
     pub io: Io,
     /// The reason why the shards are not pinned to cores, or `None` if they are.
-    pub unpinned: Option<String>,
+    pub unpinned_reason: Option<String>,
     /// When the current options were read.
     pub configured_at: Now,
     /// When the last reload was rejected. `None` if none was, or if a later one succeeded.
-    pub reload_refused_at: Option<Now>,
+    pub reload_rejected_at: Option<Now>,
     /// When the configured accounts last changed.
-    pub accounts_at: Now,
+    pub accounts_updated_at: Now,
     /// The handles that wake the shards.
-    pub bells: Doorbells,
+    pub doorbells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
     /// `None` without JetStream.
@@ -45,7 +45,7 @@ pub struct ServerState {
     pub capacity: Arc<Capacity>,
     /// The TLS acceptor of the client port.
     pub tls: Option<Arc<Acceptor>>,
-    pub certificate_ends: CertificateExpiries,
+    pub certificate_expiries: CertificateExpiries,
     /// The URL of the console's own port, if there is one.
     pub console_url: Option<String>,
     /// The address of the route port. `None` outside a cluster.

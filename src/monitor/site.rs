@@ -8,7 +8,7 @@ use super::context::MonitorContext;
 use super::pages::{self, Route};
 use super::path::base_path;
 use super::query::Query;
-use super::reply::{Refusal, Reply, ResponsesInFlight};
+use super::reply::{Rejection, Reply, ResponsesInFlight};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use trunkline_os::logger::Logger;
 
 /// How long a request waits for startup to finish. Prometheus gives up after 10 s.
-const START_WAIT_MAX: Duration = Duration::from_secs(5);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of requests that wait for startup. The other connections stay free for health
 /// checks.
-const WAITING_MAX: usize = 64;
+const STARTUP_WAITERS_MAX: usize = 64;
 
 /// The number of requests for each page.
 pub(super) type RequestCounts = Rc<RefCell<BTreeMap<&'static str, u64>>>;
@@ -32,52 +32,54 @@ pub(super) type RequestCounts = Rc<RefCell<BTreeMap<&'static str, u64>>>;
 pub(super) struct Site {
     pub(super) base_path: String,
     pub(super) routes: Vec<Route>,
-    pub(super) outgoing: ResponsesInFlight,
-    pub(super) requests: RequestCounts,
+    pub(super) in_flight: ResponsesInFlight,
+    pub(super) request_counts: RequestCounts,
     logger: Logger,
     /// `None` until the shards run.
     context: watch::Sender<Option<Rc<MonitorContext>>>,
-    waiting: Semaphore,
+    startup_waiters: Semaphore,
 }
 
 impl Site {
-    pub(super) fn new(configured_base_path: &str, added: &[Route], logger: Logger) -> Site {
+    pub(super) fn new(configured_base_path: &str, extra_routes: &[Route], logger: Logger) -> Site {
         Site {
             base_path: base_path(configured_base_path),
-            routes: [pages::PAGES, added].concat(),
-            outgoing: ResponsesInFlight::default(),
-            requests: RequestCounts::default(),
+            routes: [pages::PAGES, extra_routes].concat(),
+            in_flight: ResponsesInFlight::default(),
+            request_counts: RequestCounts::default(),
             logger,
             context: watch::Sender::new(None),
-            waiting: Semaphore::new(WAITING_MAX),
+            startup_waiters: Semaphore::new(STARTUP_WAITERS_MAX),
         }
     }
 
     /// Makes all pages available, once the shards are running.
     pub(super) fn open(&self, context: Rc<MonitorContext>) {
         let options = &context.server_state.options;
-        self.outgoing.set_bytes_max(options.backlogs_max());
+        self.in_flight.set_bytes_max(options.backlogs_max());
         self.context.send_replace(Some(context));
     }
 
     /// Renders the page at a path returned by [`pages::find`].
-    pub(super) async fn page(&self, path: &'static str, query: &Query) -> Result<Reply, Refusal> {
+    pub(super) async fn page(&self, path: &'static str, query: &Query) -> Result<Reply, Rejection> {
         self.count_request(path);
         let context = self.context.borrow().clone();
         let context = match context {
             Some(context) => context,
-            None if path == pages::HEALTH => return pages::health_at_start(&self.logger, query),
+            None if path == pages::HEALTH_PATH => {
+                return pages::health_at_start(&self.logger, query);
+            }
             None => self.wait_for_start().await.ok_or_else(|| {
-                Refusal::Unavailable("the server is starting; try again".to_owned())
+                Rejection::Unavailable("the server is starting; try again".to_owned())
             })?,
         };
         pages::page(&self.routes, path, &context.current(), query).await
     }
 
     async fn wait_for_start(&self) -> Option<Rc<MonitorContext>> {
-        let _place = self.waiting.try_acquire().ok()?;
+        let _place = self.startup_waiters.try_acquire().ok()?;
         let mut context = self.context.subscribe();
-        let started = timeout(START_WAIT_MAX, context.wait_for(Option::is_some)).await;
+        let started = timeout(STARTUP_TIMEOUT, context.wait_for(Option::is_some)).await;
         started.ok()?.ok()?.clone()
     }
 
@@ -92,6 +94,6 @@ impl Site {
             "/subscriptionsz" => "/subsz",
             path => path,
         };
-        *self.requests.borrow_mut().entry(path).or_default() += 1;
+        *self.request_counts.borrow_mut().entry(path).or_default() += 1;
     }
 }

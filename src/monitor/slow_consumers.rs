@@ -1,7 +1,7 @@
 //! The slow consumers that the shards have recently closed, for the metrics and the console.
 
 use super::context::MonitorContext;
-use super::reply::Refusal;
+use super::reply::Rejection;
 use std::cmp::Reverse;
 use trunkline_base::cold::SortCold;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
@@ -10,9 +10,9 @@ use trunkline_shards::session::slow_consumer::SlowConsumer;
 pub async fn newest_slow_consumers(
     context: &MonitorContext,
     count: usize,
-) -> Result<Vec<SlowConsumer>, Refusal> {
-    let mut all = context.surveyor.scan().await?.slow_consumers().await?;
-    all.sort_cold_by_key(|one| Reverse(one.closed_at));
-    all.truncate(count);
-    Ok(all)
+) -> Result<Vec<SlowConsumer>, Rejection> {
+    let mut consumers = context.collector.scan().await?.slow_consumers().await?;
+    consumers.sort_cold_by_key(|consumer| Reverse(consumer.closed_at));
+    consumers.truncate(count);
+    Ok(consumers)
 }

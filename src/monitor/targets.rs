@@ -1,12 +1,12 @@
 //! Accepts request targets as people type them: `curl
 //! 'localhost:8222/connz?filter_subject=orders.>'`.
 //!
-//! nats-server accepts the `>`. hyper follows RFC 9112 and rejects it, so [`Escaped`]
+//! nats-server accepts the `>`. hyper follows RFC 9112 and rejects it, so [`EscapingReader`]
 //! percent-encodes such characters before hyper sees them.
 //!
-//! [`Escaped`] does not know where a request ends. A line in a body can look like a request line,
-//! and escaping it makes the body longer than its headers announced. To prevent request smuggling,
-//! the server closes the connection after any request with a body.
+//! [`EscapingReader`] does not know where a request ends. A line in a body can look like a request
+//! line, and escaping it makes the body longer than its headers announced. To prevent request
+//! smuggling, the server closes the connection after any request with a body.
 
 use bytes::BytesMut;
 use std::io;
@@ -16,11 +16,11 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// A reader that percent-encodes the request targets in a client's input.
 #[derive(Debug)]
-pub struct Escaped<R> {
+pub struct EscapingReader<R> {
     reader: R,
     part: LinePart,
     /// Escaped bytes that hyper has not read yet.
-    waiting: BytesMut,
+    buffered: BytesMut,
 }
 
 /// The part of the line that the next byte belongs to.
@@ -34,23 +34,23 @@ enum LinePart {
     Value,
 }
 
-impl<R> Escaped<R> {
-    pub fn new(reader: R) -> Escaped<R> {
-        Escaped {
+impl<R> EscapingReader<R> {
+    pub fn new(reader: R) -> EscapingReader<R> {
+        EscapingReader {
             reader,
             part: LinePart::Name,
-            waiting: BytesMut::new(),
+            buffered: BytesMut::new(),
         }
     }
 
     fn escape(&mut self, bytes: &[u8]) {
         for byte in bytes {
             match self.part {
-                LinePart::Target if REFUSED.contains(byte) => {
+                LinePart::Target if ESCAPED_CHARS.contains(byte) => {
                     let escape = format!("%{byte:02X}");
-                    self.waiting.extend_from_slice(escape.as_bytes());
+                    self.buffered.extend_from_slice(escape.as_bytes());
                 }
-                _ => self.waiting.extend_from_slice(&[*byte]),
+                _ => self.buffered.extend_from_slice(&[*byte]),
             }
             self.part = match (self.part, byte) {
                 (_, b'\n') => LinePart::Name,
@@ -62,21 +62,21 @@ impl<R> Escaped<R> {
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Escaped<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for EscapingReader<R> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.waiting.is_empty() {
+        if this.buffered.is_empty() {
             let mut chunk = [0; CHUNK_BYTES];
             let mut chunk = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut this.reader).poll_read(context, &mut chunk))?;
             this.escape(chunk.filled());
         }
-        let length = into.remaining().min(this.waiting.len());
-        into.put_slice(&this.waiting.split_to(length));
+        let length = buf.remaining().min(this.buffered.len());
+        buf.put_slice(&this.buffered.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
@@ -84,7 +84,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Escaped<R> {
 const CHUNK_BYTES: usize = 4096;
 /// The characters to escape. hyper rejects a target that contains one of the first three, and
 /// ignores everything after a `#`.
-const REFUSED: &[u8] = b"<>\"#";
+const ESCAPED_CHARS: &[u8] = b"<>\"#";
 
 #[cfg(test)]
 mod tests {
@@ -100,15 +100,15 @@ mod tests {
 
     /// Escapes `text`, and checks that the result does not depend on how the input is split.
     fn escaped(text: &str) -> String {
-        let mut whole = Escaped::new(());
+        let mut whole = EscapingReader::new(());
         whole.escape(text.as_bytes());
         for size in [1, 2, 7] {
-            let mut parts = Escaped::new(());
+            let mut parts = EscapingReader::new(());
             let chunks = text.as_bytes().chunks(size);
             chunks.for_each(|part| parts.escape(part));
-            assert_eq!(whole.waiting, parts.waiting, "in pieces of {size}");
+            assert_eq!(whole.buffered, parts.buffered, "in pieces of {size}");
         }
-        String::from_utf8(whole.waiting.to_vec()).expect("escapes are text")
+        String::from_utf8(whole.buffered.to_vec()).expect("escapes are text")
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::go_json::Float;
 use crate::surveyor::ShardCounts;
 use serde::Serialize;
-use trunkline_routing::links::Family;
+use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::Traffic;
 use trunkline_shards::shard::survey::Counts;
 
@@ -11,7 +11,7 @@ use trunkline_shards::shard::survey::Counts;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
     pub connections: u64,
-    pub connected: u64,
+    pub total_connections: u64,
     /// Subscriptions of both clients and other servers.
     pub subscriptions: u64,
     /// This and `sent` count only client traffic.
@@ -20,7 +20,7 @@ pub struct Totals {
     /// This and `all_sent` also include traffic with other servers.
     pub all_received: Traffic,
     pub all_sent: Traffic,
-    pub slow: ByKind,
+    pub slow_consumers: ByKind,
     /// Connections closed as stale.
     pub(super) stale: ByKind,
     /// The number of times that reading from a publisher was paused, to slow it down.
@@ -41,9 +41,9 @@ pub struct ByKind {
 impl ByKind {
     fn add(&mut self, clients: u64, links: [u64; 3]) {
         self.clients += clients;
-        self.routes += links[Family::Routes as usize];
-        self.gateways += links[Family::Gateways as usize];
-        self.leafs += links[Family::Leafs as usize];
+        self.routes += links[LinkFamily::Routes as usize];
+        self.gateways += links[LinkFamily::Gateways as usize];
+        self.leafs += links[LinkFamily::Leafs as usize];
     }
 
     pub(super) fn sum(self) -> u64 {
@@ -55,17 +55,17 @@ impl ByKind {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct IndexTotals {
     cached: u64,
-    named: u64,
-    widest: u64,
+    total_fanout: u64,
+    max_fanout: u64,
     inserts: u64,
     removes: u64,
-    looked_up: u64,
+    lookups: u64,
     misses: u64,
     subscriptions: u64,
 }
 
 impl Totals {
-    pub fn of(shards: &[ShardCounts]) -> Totals {
+    pub fn from_shards(shards: &[ShardCounts]) -> Totals {
         let mut totals = Totals::default();
         for shard in shards {
             totals.add(&shard.counts);
@@ -75,10 +75,10 @@ impl Totals {
 
     fn add(&mut self, counts: &Counts) {
         let snapshot = &counts.snapshot;
-        let tally = &snapshot.tally;
+        let counters = &snapshot.counters;
         self.connections += snapshot.connections as u64;
-        self.connected += tally.connected - tally.connected_as_leafs;
-        let subscriptions = (snapshot.subscriptions + snapshot.usage.remote) as u64;
+        self.total_connections += counters.connected - counters.connected_as_leafs;
+        let subscriptions = (snapshot.subscriptions + snapshot.usage.remote_subscriptions) as u64;
         self.subscriptions += subscriptions;
         self.received.add(snapshot.routed.published);
         self.sent.add(snapshot.routed.delivered);
@@ -86,24 +86,24 @@ impl Totals {
         self.all_received.add(snapshot.routed.from_links);
         self.all_sent.add(snapshot.routed.delivered);
         self.all_sent.add(snapshot.routed.to_links);
-        let slow_clients = tally.slow_consumers_pending + tally.slow_consumers_deadline;
-        self.slow.add(slow_clients, tally.slow_links);
-        self.stale.add(tally.stale, tally.stale_links);
-        self.pauses += tally.pauses;
+        let slow_clients = counters.slow_consumers_pending + counters.slow_consumers_deadline;
+        self.slow_consumers.add(slow_clients, counters.slow_links);
+        self.stale.add(counters.stale, counters.stale_links);
+        self.pauses += counters.pauses;
         self.in_lame_duck |= counts.in_lame_duck;
         let index = &mut self.index;
         let usage = &snapshot.usage;
         index.subscriptions += subscriptions;
         index.cached += snapshot.cached_subjects as u64;
-        index.named += usage.named as u64;
-        index.widest = index.widest.max(usage.widest as u64);
+        index.total_fanout += usage.cached_recipients as u64;
+        index.max_fanout = index.max_fanout.max(usage.max_width as u64);
         index.inserts += usage.inserts;
         index.removes += usage.removes;
         index.misses += usage.misses;
         // Estimate one lookup per published message, and one per run of consecutive messages that
         // arrived from another shard. This is an upper bound, because consecutive publishes may
         // also share a lookup.
-        index.looked_up += snapshot.routed.published.messages + tally.runs_from_lanes;
+        index.lookups += snapshot.routed.published.messages + counters.batches_from_lanes;
     }
 }
 
@@ -123,7 +123,7 @@ pub(super) struct SublistStats {
 impl SublistStats {
     /// The stats for one account. Only its subscription count is known, because all accounts share
     /// the index.
-    pub(super) fn of_account(subscriptions: usize) -> SublistStats {
+    pub(super) fn for_account(subscriptions: usize) -> SublistStats {
         SublistStats {
             num_subscriptions: subscriptions as u64,
             ..SublistStats::default()
@@ -133,23 +133,23 @@ impl SublistStats {
 
 impl From<IndexTotals> for SublistStats {
     fn from(index: IndexTotals) -> SublistStats {
-        let hits = index.looked_up.saturating_sub(index.misses);
+        let hits = index.lookups.saturating_sub(index.misses);
         SublistStats {
             num_subscriptions: index.subscriptions,
             num_cache: index.cached,
             num_inserts: index.inserts,
             num_removes: index.removes,
-            num_matches: index.looked_up,
-            cache_hit_rate: Float(share(hits, index.looked_up)),
-            max_fanout: index.widest,
-            avg_fanout: Float(share(index.named, index.cached)),
+            num_matches: index.lookups,
+            cache_hit_rate: Float(ratio(hits, index.lookups)),
+            max_fanout: index.max_fanout,
+            avg_fanout: Float(ratio(index.total_fanout, index.cached)),
         }
     }
 }
 
 /// `part` divided by `whole`, or zero if `whole` is zero.
 #[allow(clippy::cast_precision_loss, reason = "a figure to look at")]
-fn share(part: u64, whole: u64) -> f64 {
+fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         0.0
     } else {

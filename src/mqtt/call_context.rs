@@ -11,13 +11,13 @@ pub struct Io<'a> {
     pub log: ServiceLog<'a>,
     pub time: Moment,
     /// How many more message bytes fit within the limits of the disk, the account and the index.
-    pub room: u64,
+    pub free_bytes: u64,
     /// Whether sessions and subscriptions may be added.
     pub may_grow: bool,
     pub payload_max: usize,
     /// Publishes a message, given as `[subject, reply, headers, payload]`, once the log is durable
     /// up to its current end.
-    pub say: Publish<'a>,
+    pub publish: Publish<'a>,
 }
 
 impl std::fmt::Debug for Io<'_> {
@@ -28,6 +28,6 @@ impl std::fmt::Debug for Io<'_> {
 
 /// Whether a message still fits every link's payload limit after the session store has added
 /// headers.
-pub(crate) fn fits(headers: &[u8], payload: &[u8], io: &Io<'_>) -> bool {
+pub(crate) fn fits_max_payload(headers: &[u8], payload: &[u8], io: &Io<'_>) -> bool {
     headers.len() + payload.len() <= io.payload_max
 }

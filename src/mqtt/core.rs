@@ -12,13 +12,13 @@ use crate::messages::Messages;
 use crate::nats_outbox::Output;
 use crate::owned_topics::Partition;
 use crate::retained::Retained;
-use crate::sessions::Key;
+use crate::sessions::SessionKey;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::channel::siblings_subject;
-use crate::store_protocol::records::{ConnectionEvent, Sibling, packed};
+use crate::store_protocol::records::{ConnectionEvent, Sibling, to_bytes};
 use trunkline_base::budget::price;
-use trunkline_base::failures::kept;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::failures::truncate_text;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_jetstream::patterns::Patterns;
 use trunkline_log::Log;
 use trunkline_protocols::protocol::mqtt::{Reason, topic};
@@ -37,7 +37,7 @@ pub(crate) struct Core {
     pub(crate) patterns: Patterns,
     /// The shared subscriptions that matched the last stored message. Used only on a server with
     /// links.
-    pub(crate) matched_groups: Vec<Key>,
+    pub(crate) matched_groups: Vec<SessionKey>,
     pub(crate) output: Output,
 }
 
@@ -48,7 +48,7 @@ impl Core {
             partition: Partition::new(index, log, created),
             sessions: SessionTable::new(seed),
             agents: Agents::new(),
-            leases: Leases::new(created, Keyed::with_seed(seed).hash_bytes(b"run")),
+            leases: Leases::new(created, KeyedHasher::with_seed(seed).hash_bytes(b"run")),
             messages: Messages::new(log, !seed),
             retained: Retained::new(seed),
             patterns: Patterns::default(),
@@ -57,87 +57,99 @@ impl Core {
         }
     }
 
-    /// Notifies the connection that owns a session, if any. `news` receives the connection's
+    /// Notifies the connection that owns a session, if any. `make_event` receives the connection's
     /// handle.
     #[inline]
-    pub(crate) fn notify<'a>(&mut self, key: Key, news: impl FnOnce(u64) -> ConnectionEvent<'a>) {
+    pub(crate) fn notify<'a>(
+        &mut self,
+        key: SessionKey,
+        make_event: impl FnOnce(u64) -> ConnectionEvent<'a>,
+    ) {
         if let Some((agent, handle)) = self.sessions[key].address {
-            self.agents.send(agent, &news(handle));
+            self.agents.send(agent, &make_event(handle));
         }
     }
 
     #[inline]
-    pub(crate) fn answer(&mut self, key: Key, Reason(reason): Reason) {
+    pub(crate) fn respond(&mut self, key: SessionKey, Reason(reason): Reason) {
         let Some((id, handle)) = self.sessions[key].address else {
             return;
         };
         if !self.leases.hold_back(key, Reason(reason)) {
-            self.agents.answer(id, handle, reason);
+            self.agents.respond(id, handle, reason);
         }
     }
 
     /// Whether a delivery can be sent to a session now. If its channel lacks credit, the session is
     /// woken when credit returns.
-    pub(crate) fn has_credit(&mut self, key: Key) -> bool {
+    pub(crate) fn has_credit(&mut self, key: SessionKey) -> bool {
         let agent = self.sessions[key]
             .address
             .filter(|_| !self.sessions[key].is_paused && !self.leases.is_waiting(key))
             .and_then(|(id, _)| self.agents.by_id.get_mut(&id));
         agent.is_some_and(|agent| {
             let is_congested = agent.channel.is_congested();
-            agent.waiting.extend(is_congested.then_some(key));
+            agent.awaiting_credit.extend(is_congested.then_some(key));
             !is_congested
         })
     }
 
     /// Sends the held-back responses that can now be released.
     #[inline]
-    pub(crate) fn review_leases(&mut self, io: &Io<'_>) {
+    pub(crate) fn release_responses(&mut self, io: &Io<'_>) {
         for (key, reasons) in self.leases.take_confirmed(&mut self.agents, io) {
-            io.log.meter.count(price::LOOK_UP + reasons.len());
-            (reasons.into_iter()).for_each(|reason| self.answer(key, reason));
+            io.log.meter.count(price::LOOKUP + reasons.len());
+            (reasons.into_iter()).for_each(|reason| self.respond(key, reason));
             self.sessions.wake_with_groups(key);
         }
     }
 
     /// Registers a filter, so that its messages are stored in the log and queued for the session.
-    pub(crate) fn add_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
+    pub(crate) fn add_patterns(&mut self, key: SessionKey, filter: &[u8], io: &Io<'_>) {
         for pattern in topic::patterns(filter) {
             self.patterns.insert(pattern, key);
-            self.leases
-                .cover(&mut self.agents, pattern, self.sessions.is_lasting(key), io);
+            self.leases.cover(
+                &mut self.agents,
+                pattern,
+                self.sessions.is_persistent(key),
+                io,
+            );
         }
     }
 
-    pub(crate) fn remove_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
+    pub(crate) fn remove_patterns(&mut self, key: SessionKey, filter: &[u8], io: &Io<'_>) {
         for pattern in topic::patterns(filter) {
             self.patterns.remove(pattern, key);
-            self.leases
-                .uncover(&mut self.agents, pattern, self.sessions.is_lasting(key), io);
+            self.leases.uncover(
+                &mut self.agents,
+                pattern,
+                self.sessions.is_persistent(key),
+                io,
+            );
         }
     }
 
     /// Drops the oldest messages of a queue that exceeds its limit. The client of a clean session
     /// is also disconnected, like any slow consumer.
     #[inline]
-    pub(crate) fn trim(&mut self, key: Key) {
-        let max = self.sessions[key].terms.queue_bytes_max;
+    pub(crate) fn trim_queue(&mut self, key: SessionKey) {
+        let max_bytes = self.sessions[key].settings.queue_bytes_max;
         while self.sessions[key]
             .durable
             .as_ref()
-            .is_some_and(|it| it.queue_bytes > max && it.queue.len() > 1)
+            .is_some_and(|it| it.queue_bytes > max_bytes && it.queue.len() > 1)
             && let Some(sequence) = self.messages.dequeue(&mut self.sessions, key)
         {
             self.messages.release(sequence);
-            if self.sessions[key].terms.expiry_seconds == 0 {
+            if self.sessions[key].settings.expiry_seconds == 0 {
                 let Reason(reason) = Reason::QUOTA_EXCEEDED;
                 self.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             }
             let id = String::from_utf8_lossy(&self.sessions[key].id);
             // The id of a shared subscription starts with a null byte.
             let id = id.trim_start_matches('\0');
-            let mut failure = StoreFailure::QueueFull.of(b"");
-            failure.whom.client = kept(id);
+            let mut failure = StoreFailure::QueueFull.to_failure(b"");
+            failure.scope.client = truncate_text(id);
             self.output.failures.add(failure);
             self.output.warn(format!(
                 "is dropping the oldest messages of {id:.200?}: they exceed max_session_bytes"
@@ -146,7 +158,7 @@ impl Core {
     }
 
     /// Removes a session that has no connection and no subscriptions, and releases its messages.
-    pub(crate) fn remove_session(&mut self, key: Key, io: &mut Io<'_>) {
+    pub(crate) fn remove_session(&mut self, key: SessionKey, io: &mut Io<'_>) {
         let session = self.sessions.remove(key, &mut io.log);
         session
             .in_flight()
@@ -154,7 +166,9 @@ impl Core {
         if let Some(durable) = session.durable {
             let unsent = (durable.queue.len() + durable.returned.len()) as u64;
             if unsent > 0 {
-                let failure = StoreFailure::SessionEnded.of(b"").times(unsent);
+                let failure = StoreFailure::SessionEnded
+                    .to_failure(b"")
+                    .with_count(unsent);
                 self.output.failures.add(failure);
             }
             self.messages.queued -= durable.queue.len() as u64;
@@ -170,7 +184,7 @@ impl Core {
         self.output.send_parts(
             from,
             &siblings_subject(index),
-            &packed(message),
+            &to_bytes(message),
             part_bytes,
             io,
         );

@@ -7,12 +7,12 @@ use trunkline_base::failures::{Failure, Outcome, Reason};
 
 #[derive(Clone, Copy, Debug)]
 pub enum StoreFailure {
-    NoRoom,
+    NoCapacity,
     TooLarge,
     InvalidTopic,
     InvalidFilter,
-    NoRoomForFilter,
-    NoRoomForCopy,
+    NoCapacityForFilter,
+    NoCapacityForCopy,
     QueueFull,
     SessionEnded,
     Expired,
@@ -22,35 +22,35 @@ pub enum StoreFailure {
 impl StoreFailure {
     /// Builds the failure for a message or a filter. `subject` is empty if it is not available.
     #[cold]
-    pub fn of(self, subject: &[u8]) -> Failure {
-        use Outcome::{Dropped, RefusedPublish, RefusedSubscription, Repeated};
+    pub fn to_failure(self, subject: &[u8]) -> Failure {
+        use Outcome::{Dropped, RejectedPublish, RejectedSubscription, Resent};
         let (outcome, name, text) = match self {
-            Self::NoRoom => (
-                RefusedPublish,
+            Self::NoCapacity => (
+                RejectedPublish,
                 "mqtt_no_room",
                 "the disk, the account or the index is full",
             ),
             Self::TooLarge => (
-                RefusedPublish,
+                RejectedPublish,
                 "max_payload",
                 "the headers for MQTT exceed max_payload",
             ),
             Self::InvalidTopic => (
-                RefusedPublish,
+                RejectedPublish,
                 "invalid_subject",
                 "the MQTT topic is not valid",
             ),
             Self::InvalidFilter => (
-                RefusedSubscription,
+                RejectedSubscription,
                 "invalid_subject",
                 "invalid topic filter",
             ),
-            Self::NoRoomForFilter => (
-                RefusedSubscription,
+            Self::NoCapacityForFilter => (
+                RejectedSubscription,
                 "mqtt_no_room",
                 "the MQTT session is out of space",
             ),
-            Self::NoRoomForCopy => (
+            Self::NoCapacityForCopy => (
                 Dropped,
                 "mqtt_no_room",
                 "there is no space for MQTT messages from another server",
@@ -66,7 +66,7 @@ impl StoreFailure {
                 "their MQTT session or shared subscription has ended",
             ),
             Self::Unacknowledged => (
-                Repeated,
+                Resent,
                 "mqtt_ack_wait",
                 "an MQTT device did not acknowledge them within ack_wait",
             ),
@@ -79,6 +79,6 @@ impl StoreFailure {
         // These are expected, because clients choose when their sessions and messages expire.
         let is_expected = matches!(self, Self::SessionEnded | Self::Expired);
         let reason = Reason::new(outcome, name).expected_if(is_expected);
-        Failure::new(reason, text).of_message(subject, b"")
+        Failure::new(reason, text).with_message(subject, b"")
     }
 }

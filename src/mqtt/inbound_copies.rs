@@ -6,94 +6,96 @@ use crate::call_context::Io;
 use crate::core::Core;
 use crate::failures::StoreFailure;
 use crate::federation::outbound_copies::FLAGS;
-use crate::federation::shared_subscriptions::remind_peers;
-use crate::publish::store;
-use crate::store_protocol::records::{Content, Record, Sibling, packed};
+use crate::federation::shared_subscriptions::reannounce_queues;
+use crate::publish::store_message;
+use crate::store_protocol::records::{Content, Record, Sibling, to_bytes};
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::Reason;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
 
-const WAITING_BYTES_MAX: usize = 32 << 20;
+const BUFFERED_BYTES_MAX: usize = 32 << 20;
 
 /// Copies buffered until the store's next run, or until a spreading (a redistribution of topics
 /// over more stores) ends.
 #[derive(Debug, Default)]
-pub(crate) struct WaitingCopies {
-    all: VecDeque<Box<[u8]>>,
+pub(crate) struct BufferedCopies {
+    queue: VecDeque<Box<[u8]>>,
     bytes: usize,
 }
 
-impl WaitingCopies {
+impl BufferedCopies {
     pub(crate) fn handle_copy(&mut self, core: &mut Core, copy: Content<'_>, io: &mut Io<'_>) {
         let envelope = Envelope::read(copy.headers);
         if envelope.store_id == core.partition.id {
             return;
         }
-        if core.partition.is_serving() && self.all.is_empty() {
+        if core.partition.is_serving() && self.queue.is_empty() {
             store_copy(core, copy, envelope, io)
         } else {
-            self.keep_copy(core, copy)
+            self.buffer_copy(core, copy)
         }
     }
 
-    pub(crate) fn keep_copy(&mut self, core: &mut Core, copy: Content<'_>) {
-        if self.bytes > WAITING_BYTES_MAX {
-            core.output.count(StoreFailure::NoRoomForCopy, copy.subject);
+    pub(crate) fn buffer_copy(&mut self, core: &mut Core, copy: Content<'_>) {
+        if self.bytes > BUFFERED_BYTES_MAX {
+            core.output
+                .count_failure(StoreFailure::NoCapacityForCopy, copy.subject);
             return core
                 .output
                 .warn("has no space for a message from another server, and dropped it".to_owned());
         }
-        let bytes = packed(&copy);
+        let bytes = to_bytes(&copy);
         self.bytes += bytes.len();
-        self.all.push_back(bytes);
+        self.queue.push_back(bytes);
     }
 
     /// Stores one slice of the buffered copies.
     #[inline]
-    pub(crate) fn store_some_copies(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
-        let slice = io.log.slice();
-        while let Some(bytes) = self.all.pop_front() {
+    pub(crate) fn store_buffered(&mut self, core: &mut Core, io: &mut Io<'_>) -> SliceStatus {
+        let slice_end = io.log.slice_end();
+        while let Some(bytes) = self.queue.pop_front() {
             self.bytes -= bytes.len();
             io.log
                 .meter
-                .count(price::STORED + bytes.len() / price::COPIED);
-            let copy = Content::read(&mut &bytes[..]).expect("the copy was serialized by `buffer_copy`");
+                .count(price::STORE_MESSAGE + bytes.len() / price::COPIED_BYTES_PER_STEP);
+            let copy =
+                Content::read(&mut &bytes[..]).expect("the copy was serialized by `buffer_copy`");
             store_copy(core, copy, Envelope::read(copy.headers), io);
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 }
 
 fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io: &mut Io<'_>) {
-    let mut subjects = [QUEUED, RETAINED].into_iter();
-    let subject = subjects.find_map(|prefix| copy.subject.strip_prefix(prefix));
-    let index = core
+    let mut prefixes = [QUEUED, RETAINED].into_iter();
+    let subject = prefixes.find_map(|prefix| copy.subject.strip_prefix(prefix));
+    let owner = core
         .partition
         .layout()
         .store_of(subject.unwrap_or_default());
-    if index != core.partition.index {
-        return core.send_to_sibling(index, &Sibling::Copy { content: copy }, io);
+    if owner != core.partition.index {
+        return core.send_to_sibling(owner, &Sibling::Copy { content: copy }, io);
     } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
-        if store(core, Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
+        if store_message(core, Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
             core.output
                 .warn("has no space for a message from another server, and dropped it".to_owned());
         }
-        return remind_peers(core, io);
+        return reannounce_queues(core, io);
     }
     let flags = headers::iter(copy.headers).find(|(name, _)| *name == FLAGS.as_bytes());
     let (Some(subject), Some((_, flags))) = (copy.subject.strip_prefix(RETAINED), flags) else {
         return;
     };
-    let mut own = Vec::new();
+    let mut new_headers = Vec::new();
     if envelope.is_retained && envelope.qos > 0 {
         // A message with QoS 1 or 2 is also copied under the `QUEUED` prefix. That copy has already
         // arrived, and was retained.
@@ -106,11 +108,15 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
         // Bits 1 and 2 of the `PUBLISH` flags hold the QoS. The invalid value 3 counts as 2.
         envelope.qos = [0, 1, 2, 2][digit.unwrap_or(0) as usize >> 1 & 3];
         envelope.is_retained = true;
-        envelope.write(Properties::default(), &mut own);
+        envelope.write(Properties::default(), &mut new_headers);
     }
     let content = Content {
         subject,
-        headers: if own.is_empty() { copy.headers } else { &own },
+        headers: if new_headers.is_empty() {
+            copy.headers
+        } else {
+            &new_headers
+        },
         // A leading minus sign marks a deletion, which is stored as an empty payload.
         payload: if flags.starts_with(b"-") {
             b""
@@ -119,11 +125,12 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
         },
     };
     let bytes = (copy.subject.len() + content.headers.len() + content.payload.len()) as u64;
-    if content.payload.is_empty() || bytes <= io.room.min(MESSAGE_BYTES_MAX as u64 / 2) {
+    if content.payload.is_empty() || bytes <= io.free_bytes.min(MESSAGE_BYTES_MAX as u64 / 2) {
         core.retained
             .retain(&mut core.messages, content, envelope.expiry, io);
     } else {
-        core.output.count(StoreFailure::NoRoomForCopy, subject);
+        core.output
+            .count_failure(StoreFailure::NoCapacityForCopy, subject);
         core.output
             .warn("has no space for a retained message from another server".to_owned());
     }

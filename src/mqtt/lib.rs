@@ -67,11 +67,13 @@ mod subscriptions;
 mod wills;
 
 pub use call_context::Io;
-pub use delivery::sends::from_of;
+pub use delivery::sends::client_id_hash;
 pub use failures::StoreFailure;
 pub use federation::shared_subscriptions::{PEERS, peer_subject};
 pub use store::service::MqttFactory;
 pub use store::{SessionStore, is_readable};
-pub use store_protocol::stream_schema::{STREAM, is_state, stream_config, stream_config_of};
+pub use store_protocol::stream_schema::{
+    STREAM, indexed_stream_config, is_state_name, stream_config,
+};
 pub use store_protocol::{channel, layout, lease, records};
-pub use wills::headers_of_local_will;
+pub use wills::local_will_headers;

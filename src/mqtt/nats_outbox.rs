@@ -4,9 +4,9 @@
 //! Invariant: a message is sent only once the log is durable up to the end of the call that
 //! produced it.
 
-use crate::call_context::{Io, fits};
+use crate::call_context::{Io, fits_max_payload};
 use crate::failures::StoreFailure;
-use crate::store_protocol::records::{Content, Part, Record, packed};
+use crate::store_protocol::records::{Content, Part, Record, to_bytes};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_jetstream::failures::Failures;
@@ -36,8 +36,9 @@ impl Output {
     pub(crate) fn flush(&mut self, io: &mut Io<'_>) {
         let mut published = &std::mem::take(&mut self.published)[..];
         while let Some(reply) = <&[u8] as Record<'_>>::read(&mut published) {
-            let content = Content::read(&mut published).expect("`publish_with_reply` writes a content after each reply");
-            (io.say)(
+            let content = Content::read(&mut published)
+                .expect("`publish_with_reply` writes a content after each reply");
+            (io.publish)(
                 &io.log,
                 [content.subject, reply, content.headers, content.payload],
             );
@@ -45,13 +46,13 @@ impl Output {
     }
 
     #[cold]
-    pub(crate) fn count(&mut self, failure: StoreFailure, subject: &[u8]) {
-        self.failures.add(failure.of(subject));
+    pub(crate) fn count_failure(&mut self, failure: StoreFailure, subject: &[u8]) {
+        self.failures.add(failure.to_failure(subject));
     }
 
     pub(crate) fn poll_log_line(&mut self) -> Option<StreamEffect> {
         let warning = self.warnings.pop().map(StreamEffect::Warn);
-        warning.or_else(|| self.notices.pop_front().map(StreamEffect::Inform))
+        warning.or_else(|| self.notices.pop_front().map(StreamEffect::Notice))
     }
 
     /// Publishes a message once all changes of the current call are durable.
@@ -74,10 +75,10 @@ impl Output {
     /// would wait for its copy.
     pub(crate) fn publish_unstored(&mut self, content: Content<'_>, io: &Io<'_>) {
         let seems_stored = Envelope::read(content.headers).store_id != 0;
-        let marked = seems_stored
+        let marked_headers = seems_stored
             .then(|| headers::with(content.headers, envelope::STORED, b"0"))
-            .filter(|block| fits(block, content.payload, io));
-        let headers = marked.as_deref().unwrap_or(content.headers);
+            .filter(|block| fits_max_payload(block, content.payload, io));
+        let headers = marked_headers.as_deref().unwrap_or(content.headers);
         self.publish(content.subject, headers, content.payload);
     }
 
@@ -100,9 +101,11 @@ impl Output {
                 bytes,
             };
             offset += bytes.len();
-            self.publish(subject.as_bytes(), b"", &packed(&part));
+            self.publish(subject.as_bytes(), b"", &to_bytes(&part));
         }
-        io.log.meter.count(price::STORED + offset / price::COPIED);
+        io.log
+            .meter
+            .count(price::STORE_MESSAGE + offset / price::COPIED_BYTES_PER_STEP);
     }
 
     pub(crate) fn warn(&mut self, text: String) {

@@ -13,10 +13,10 @@
 //! `target`.
 
 use crate::call_context::SECOND;
-use crate::store_protocol::layout::store_among;
+use crate::store_protocol::layout::jump_hash;
 use crate::store_protocol::records::{Layout, PartitionState, Record};
-use crate::store_protocol::share_header::{Addressees, GROUPS};
-use crate::store_protocol::stream_schema::{RETAINED, state_of};
+use crate::store_protocol::share_header::{Addressees, GROUPS_HEADER};
+use crate::store_protocol::stream_schema::{RETAINED, state_name};
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::{Log, SavedState};
@@ -36,29 +36,29 @@ pub(crate) struct Partition {
 }
 
 impl PartitionState {
-    pub(crate) fn of_state(saved: &SavedState) -> Option<PartitionState> {
+    pub(crate) fn from_saved(saved: &SavedState) -> Option<PartitionState> {
         let state = PartitionState::read(&mut saved.value.strip_prefix(&[PARTITION_KIND])?)?;
         let is_valid = state.count <= state.target && state.target <= SESSION_STORES_MAX;
         is_valid.then_some(state)
     }
 
-    pub(crate) fn of_log(log: &Log) -> Option<PartitionState> {
+    pub(crate) fn from_log(log: &Log) -> Option<PartitionState> {
         log.states()
-            .get(&state_of(0)[..])
-            .and_then(PartitionState::of_state)
+            .get(&state_name(0)[..])
+            .and_then(PartitionState::from_saved)
     }
 }
 
 impl Partition {
     /// `created` is the stream's creation time.
     pub(crate) fn new(index: u8, log: &Log, created: u64) -> Partition {
-        let alone = PartitionState {
+        let single_store = PartitionState {
             family: created,
             count: 1,
             target: 1,
             ..PartitionState::default()
         };
-        let state = PartitionState::of_log(log).or_else(|| (index == 0).then_some(alone));
+        let state = PartitionState::from_log(log).or_else(|| (index == 0).then_some(single_store));
         let state = state.unwrap_or_default();
         Partition {
             index,
@@ -92,13 +92,13 @@ impl Partition {
     /// The store that will own a topic once the current spreading (the redistribution of topics
     /// over more stores) completes.
     pub(crate) fn next_owner_of(&self, subject: &[u8]) -> u8 {
-        store_among(self.state.target, subject)
+        jump_hash(self.state.target, subject)
     }
 
     pub(crate) fn save(&self, log: &mut ServiceLog<'_>) {
         let mut value = vec![PARTITION_KIND];
         self.state.write(&mut value);
-        log.put_state(&state_of(0), &value);
+        log.put_state(&state_name(0), &value);
     }
 
     pub(crate) fn set_site(&mut self, site: u32) {
@@ -120,8 +120,8 @@ impl Partition {
     /// Adopts the first store's id. All stores of an account share it, so devices can recognize
     /// their messages.
     pub(crate) fn adopt_id(&mut self) {
-        let own = self.state.family % SECOND + 1;
-        self.id = self.id & !u64::from(u32::MAX) | own;
+        let local_id = self.state.family % SECOND + 1;
+        self.id = self.id & !u64::from(u32::MAX) | local_id;
     }
 
     #[inline]
@@ -129,7 +129,7 @@ impl Partition {
         if !self.has_peers() {
             return Addressees::default();
         }
-        let found = headers::iter(block).find(|(name, _)| *name == GROUPS.as_bytes());
+        let found = headers::iter(block).find(|(name, _)| *name == GROUPS_HEADER.as_bytes());
         Addressees(found.map_or(&[], |(_, value)| value))
     }
 
@@ -139,7 +139,7 @@ impl Partition {
         (name.strip_prefix(RETAINED)).is_some_and(|subject| !self.owns(subject))
     }
 
-    pub(crate) fn takes_transfer_from(&self, sender: u8) -> bool {
+    pub(crate) fn accepts_transfer_from(&self, sender: u8) -> bool {
         self.is_receiving() && sender < SESSION_STORES_MAX && self.state.received & 1 << sender == 0
     }
 }

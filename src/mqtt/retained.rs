@@ -16,76 +16,87 @@ use crate::store_protocol::records::{Content, Request};
 use crate::store_protocol::stream_schema::RETAINED;
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_log::{Sequence, SubjectState};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
-/// Size of one generation of `times`. Between one and two generations of topics are remembered.
-const TOPICS_KEPT: usize = 1 << 15;
+/// Size of one generation of `change_times`. Between one and two generations of topics are
+/// remembered.
+const GENERATION_TOPICS_MAX: usize = 1 << 15;
 
 /// A request that was delayed while waiting for the session store.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Late {
+pub(crate) struct LateRequest {
     /// Nanoseconds since the Unix epoch, by the clock of the requesting server.
-    made_at: u64,
+    requested_at: u64,
     /// Whether a later retained message takes precedence over this request.
     yields: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Retained {
-    hasher: Keyed,
+    hasher: KeyedHasher,
     /// Set while the session store handles a late request.
-    pub(crate) late: Option<Late>,
+    pub(crate) late: Option<LateRequest>,
     /// Messages before this sequence were transferred from another store, so the log lacks their
     /// original times.
-    pub(crate) given_until: Sequence,
+    pub(crate) transferred_until: Sequence,
     /// Keyed by topic hash: the time of the last change, and the log's next sequence after it. Two
     /// generations, the newer first.
-    times: [BTreeMap<u64, (u64, Sequence)>; 2],
+    change_times: [BTreeMap<u64, (u64, Sequence)>; 2],
 }
 
-impl Late {
-    /// For an action of the session store itself that is backdated to `made_at`.
-    pub(crate) fn at(made_at: u64) -> Late {
-        Late {
-            made_at,
+impl LateRequest {
+    /// For an action of the session store itself that is backdated to `requested_at`.
+    pub(crate) fn at(requested_at: u64) -> LateRequest {
+        LateRequest {
+            requested_at,
             yields: false,
         }
     }
 
     #[inline]
-    pub(crate) fn of(request: &Request<'_>) -> Option<Late> {
-        let (made_at, yields) = match *request {
+    pub(crate) fn from_request(request: &Request<'_>) -> Option<LateRequest> {
+        let (requested_at, yields) = match *request {
             Request::Publish {
-                content, made_at, ..
+                content,
+                requested_at,
+                ..
             }
-            | Request::Retain { content, made_at } => (
-                made_at.0,
-                made_at.0 != 0 && Envelope::read(content.headers).qos == 0,
+            | Request::Retain {
+                content,
+                requested_at,
+            } => (
+                requested_at.0,
+                requested_at.0 != 0 && Envelope::read(content.headers).qos == 0,
             ),
             Request::Leave {
                 is_published,
-                made_at,
+                requested_at,
                 ..
-            } => (made_at.0, is_published.0),
+            } => (requested_at.0, is_published.0),
             // These never yield to a later message, because subscribers receive them only now. For
             // a claim, the message is the will of the displaced connection.
-            Request::Inject { made_at, .. } => (made_at.0, false),
-            Request::Claim { alone_since, .. } => (alone_since.0, false),
+            Request::Inject { requested_at, .. } => (requested_at.0, false),
+            Request::Claim {
+                partitioned_since, ..
+            } => (partitioned_since.0, false),
             _ => return None,
         };
-        (made_at != 0).then_some(Late { made_at, yields })
+        (requested_at != 0).then_some(LateRequest {
+            requested_at,
+            yields,
+        })
     }
 }
 
 impl Retained {
     pub(crate) fn new(seed: u64) -> Retained {
         Retained {
-            hasher: Keyed::with_seed(seed),
+            hasher: KeyedHasher::with_seed(seed),
             late: None,
-            given_until: 0,
-            times: Default::default(),
+            transferred_until: 0,
+            change_times: Default::default(),
         }
     }
 
@@ -100,16 +111,16 @@ impl Retained {
             return;
         }
         let name = [RETAINED, content.subject].concat();
-        let earlier = io.log.subject(&name).map(|(_, state)| state);
+        let previous = io.log.subject(&name).map(|(_, state)| state);
         let is_deletion = content.payload.is_empty();
-        if earlier.is_none() && is_deletion {
-            return self.note_retained(content.subject, is_deletion, io);
+        if previous.is_none() && is_deletion {
+            return self.record_change(content.subject, is_deletion, io);
         }
         // The messages before `end` are removed. For a deletion, that includes the empty message
         // itself.
         let end = messages.append(&name, content, expiry, io) + u64::from(is_deletion);
-        self.note_retained(content.subject, is_deletion, io);
-        if let Some(SubjectState { count, last, .. }) = earlier {
+        self.record_change(content.subject, is_deletion, io);
+        if let Some(SubjectState { count, last, .. }) = previous {
             messages
                 .removals
                 .extend((count > 1).then_some(Removal::Replaced(last)));
@@ -121,39 +132,39 @@ impl Retained {
     /// must not be replaced.
     #[inline]
     pub(crate) fn is_outdated(&self, subject: &[u8], io: &Io<'_>) -> bool {
-        let Some(Late { made_at, .. }) = self.late.filter(|it| it.yields) else {
+        let Some(LateRequest { requested_at, .. }) = self.late.filter(|it| it.yields) else {
             return false;
         };
         // If the clock has stepped backwards, the stored times cannot be trusted.
         if io.log.last_time() > io.time.wall.saturating_add(SECOND) {
             return false;
         }
-        io.log.meter.count(price::LOOK_UP);
+        io.log.meter.count(price::LOOKUP);
         let retained = io.log.subject(&[RETAINED, subject].concat());
         let last = retained.map(|(_, state)| state.last);
         let hash = self.hasher.hash_bytes(subject);
-        match self.times.iter().find_map(|it| it.get(&hash)) {
-            Some(&(at, end)) if last.is_none_or(|last| last < end) => at > made_at,
+        match self.change_times.iter().find_map(|it| it.get(&hash)) {
+            Some(&(at, end)) if last.is_none_or(|last| last < end) => at > requested_at,
             _ => last.is_some_and(|last| {
-                let first_later = io.log.find_time(made_at.saturating_add(1));
-                last >= self.given_until && first_later.is_some_and(|it| it <= last)
+                let first_later = io.log.find_time(requested_at.saturating_add(1));
+                last >= self.transferred_until && first_later.is_some_and(|it| it <= last)
             }),
         }
     }
 
     /// Records when the subject's retained message changed, unless the log already has that time.
     #[inline]
-    fn note_retained(&mut self, subject: &[u8], is_deletion: bool, io: &Io<'_>) {
+    fn record_change(&mut self, subject: &[u8], is_deletion: bool, io: &Io<'_>) {
         let at = match self.late {
-            Some(late) => late.made_at,
+            Some(late) => late.requested_at,
             None if is_deletion => io.time.wall,
             None => return,
         };
-        let [newer, older] = &mut self.times;
-        if newer.len() >= TOPICS_KEPT {
+        let [newer, older] = &mut self.change_times;
+        if newer.len() >= GENERATION_TOPICS_MAX {
             *older = std::mem::take(newer);
         }
-        io.log.meter.count(price::LOOK_UP);
+        io.log.meter.count(price::LOOKUP);
         let hash = self.hasher.hash_bytes(subject);
         newer.insert(hash, (at, io.log.next_sequence()));
     }

@@ -4,9 +4,9 @@
 //! The log has the messages under [`QUEUED`] and [`RETAINED`], and one state for each persistent
 //! session. A state is a sequence of [`Note`]s.
 
-use crate::sessions::{Durable, Session};
+use crate::sessions::{DurableState, Session};
 use crate::store_protocol::records::{Layout, Note, PartitionState, Sent, Subscription};
-use crate::store_protocol::stream_schema::{number_in, state_of};
+use crate::store_protocol::stream_schema::{state_name, state_number};
 use trunkline_log::{Log, SavedState, Sequence};
 
 pub use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
@@ -17,13 +17,13 @@ pub fn session_state(number: u64, notes: &[Note<'_>]) -> (Vec<u8>, Vec<u8>) {
     let mut session = Session::default();
     session.durable.get_or_insert_default();
     notes.iter().for_each(|note| session.apply(note));
-    (state_of(number), session.whole())
+    (state_name(number), session.snapshot())
 }
 
 /// Reads an account's layout from the log of its first store. An unfinished spreading
 /// (repartitioning over more stores) is ignored, because the old stores still have all the data.
-pub fn layout_of(first: &Log) -> Layout {
-    match PartitionState::of_log(first) {
+pub fn read_layout(first_log: &Log) -> Layout {
+    match PartitionState::from_log(first_log) {
         Some(PartitionState { family, count, .. }) if count > 1 => Layout { family, count },
         _ => Layout::ONE,
     }
@@ -36,7 +36,7 @@ pub struct StoredSession(Session);
 impl StoredSession {
     /// Parses a saved state. Returns `None` if it is not a session, or is unreadable.
     pub fn read(name: &[u8], saved: &SavedState) -> Option<StoredSession> {
-        Session::read(number_in(name)?, saved).map(StoredSession)
+        Session::read(state_number(name)?, saved).map(StoredSession)
     }
 
     pub fn client_id(&self) -> &[u8] {
@@ -51,7 +51,7 @@ impl StoredSession {
     /// Whether this session, read from an additional store, is the same session as `first`, read
     /// from the first store.
     pub fn is_part_of(&self, first: &StoredSession) -> bool {
-        self.0.id == first.0.id && self.0.stamp.birth == first.0.stamp.birth
+        self.0.id == first.0.id && self.0.stamp.birth_epoch == first.0.stamp.birth_epoch
     }
 
     pub fn has_will(&self) -> bool {
@@ -61,16 +61,16 @@ impl StoredSession {
     /// Whether the session expires some time after its connection ends.
     pub fn expires(&self) -> bool {
         // The second deadline is the session's expiry.
-        self.0.ends()[1].is_some()
+        self.0.deadlines()[1].is_some()
     }
 
     /// Whether the session has ended by `now`, in nanoseconds since the Unix epoch. A connection
     /// that still owns it is treated as just closed.
     pub fn has_ended(&self, now: u64) -> bool {
-        if self.0.is_held() {
-            self.0.terms.expiry_seconds == 0
+        if self.0.is_owned() {
+            self.0.settings.expiry_seconds == 0
         } else {
-            self.0.ends()[1].is_some_and(|at| at <= now)
+            self.0.deadlines()[1].is_some_and(|at| at <= now)
         }
     }
 
@@ -93,10 +93,10 @@ impl StoredSession {
     }
 
     /// Returns the first sequence of the queue of the session's unshared subscription to `pattern`.
-    pub fn start_of(&self, pattern: &[u8]) -> Option<Sequence> {
+    pub fn queue_start(&self, pattern: &[u8]) -> Option<Sequence> {
         let durable = self.durable();
-        let (.., own) = &durable.subscriptions[durable.find(b"", pattern).ok()?];
-        Some(durable.next.max(own.since))
+        let (.., subscribed) = &durable.subscriptions[durable.find(b"", pattern).ok()?];
+        Some(durable.next.max(subscribed.since))
     }
 
     /// Returns the unacknowledged deliveries, oldest first.
@@ -104,7 +104,7 @@ impl StoredSession {
         self.0.in_flight()
     }
 
-    fn durable(&self) -> &Durable {
+    fn durable(&self) -> &DurableState {
         self.0
             .durable
             .as_ref()

@@ -11,8 +11,8 @@
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::federation::outbound_copies::copy_to_peers;
-use crate::publish::{inject, store};
-use crate::sessions::{Key, RENEWAL_WAIT};
+use crate::publish::{inject, store_message};
+use crate::sessions::{RENEWAL_TIMEOUT, SessionKey};
 use crate::store_protocol::records::{Content, Record, Will};
 use crate::store_protocol::stream_schema::RETAINED;
 use std::borrow::Cow;
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -32,9 +32,9 @@ const SMALL_WILL_BYTES_MAX: usize = 4 << 10;
 /// Total size of the wills admitted while the store is full. Reset once there is space again.
 const WILL_OVERDRAFT_BYTES_MAX: usize = 256 << 10;
 /// A store id for local wills. No session store has this id or its site.
-const ELSEWHERE: u64 = u64::MAX - 1;
+const LOCAL_WILL_STORE_ID: u64 = u64::MAX - 1;
 /// Time allowed for all agents (one per shard) of a partitioned server to reconnect.
-const LEAVE_WAIT: Duration = Duration::from_secs(3);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct Wills {
@@ -50,21 +50,21 @@ pub(crate) struct Wills {
 pub(crate) struct SettledWills {
     tokens: BTreeSet<u64>,
     /// The tokens with their wall-clock insertion times, oldest first.
-    order: VecDeque<(u64, u64)>,
+    by_age: VecDeque<(u64, u64)>,
 }
 
 impl SettledWills {
-    const KEPT_FOR: u64 = 10 * RENEWAL_WAIT;
+    const TTL: u64 = 10 * RENEWAL_TIMEOUT;
     const COUNT_MAX: usize = 1 << 17;
 
     /// Returns whether the token is new.
     pub(crate) fn insert(&mut self, token: u64, wall: u64) -> bool {
         let is_new = self.tokens.insert(token);
-        self.order.extend(is_new.then_some((token, wall)));
-        while let Some(&(oldest, at)) = self.order.front()
-            && (wall.saturating_sub(at) > Self::KEPT_FOR || self.order.len() > Self::COUNT_MAX)
+        self.by_age.extend(is_new.then_some((token, wall)));
+        while let Some(&(oldest, at)) = self.by_age.front()
+            && (wall.saturating_sub(at) > Self::TTL || self.by_age.len() > Self::COUNT_MAX)
         {
-            self.order.pop_front();
+            self.by_age.pop_front();
             self.tokens.remove(&oldest);
         }
         is_new
@@ -81,18 +81,18 @@ struct UndecidedWills {
 }
 
 /// The headers of a will that a server publishes without its session store.
-pub fn headers_of_local_will(will: Content<'_>, wall: u64) -> Vec<u8> {
+pub fn local_will_headers(will: Content<'_>, wall: u64) -> Vec<u8> {
     let block = stamped_headers(will, wall);
     let envelope = Envelope::read(will.headers);
     if envelope.qos > 0 || envelope.is_retained {
-        envelope::stored_by(&block, ELSEWHERE, will.subject)
+        envelope::mark_stored(&block, LOCAL_WILL_STORE_ID, will.subject)
     } else {
         block.into_owned()
     }
 }
 
 impl Wills {
-    pub(crate) fn next_time(&self) -> Now {
+    pub(crate) fn next_deadline(&self) -> Now {
         (self.undecided.deadlines.front()).map_or(Now::NEVER, |(at, _)| *at)
     }
 
@@ -101,7 +101,12 @@ impl Wills {
         self.settled.tokens.contains(&token)
     }
 
-    pub(crate) fn publish_will_of(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
+    pub(crate) fn publish_session_will(
+        &mut self,
+        core: &mut Core,
+        key: SessionKey,
+        io: &mut Io<'_>,
+    ) {
         let will = core.sessions[key].will.take();
         if let Some(will) = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes)) {
             self.settled.insert(core.sessions[key].token, io.time.wall);
@@ -112,12 +117,12 @@ impl Wills {
     pub(crate) fn publish_will(&mut self, core: &mut Core, content: Content<'_>, io: &mut Io<'_>) {
         let headers = &*stamped_headers(content, io.time.wall);
         let will = Content { headers, ..content };
-        let next = io.log.next_sequence();
+        let next_seq = io.log.next_sequence();
         // No reply subject, and no "no responders" status.
         inject(core, b"", will, false, io);
         // Nothing was appended, so the store may have rejected the will.
-        if io.log.next_sequence() == next {
-            self.retain_refused_will(core, will, io);
+        if io.log.next_sequence() == next_seq {
+            self.retain_rejected_will(core, will, io);
         }
     }
 
@@ -125,19 +130,19 @@ impl Wills {
     /// that it replaces must be removed even though the store is full.
     ///
     /// A small will is retained in its place, within the overdraft limit.
-    fn retain_refused_will(&mut self, core: &mut Core, will: Content<'_>, io: &mut Io<'_>) {
+    fn retain_rejected_will(&mut self, core: &mut Core, will: Content<'_>, io: &mut Io<'_>) {
         let envelope = Envelope::read(will.headers);
         if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {
             return;
         }
-        let headers = &*envelope::stored_by(will.headers, core.partition.id, will.subject);
+        let headers = &*envelope::mark_stored(will.headers, core.partition.id, will.subject);
         // With QoS 0, other JetStreams get no copy for their queues. They receive the will live.
-        let mut for_peers = headers::with(headers, envelope::QOS, b"0");
-        let bytes = for_peers.len() + will.payload.len();
-        let is_kept = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
+        let mut peer_headers = headers::with(headers, envelope::QOS, b"0");
+        let bytes = peer_headers.len() + will.payload.len();
+        let fits_overdraft = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
             && self.overdraft_bytes + bytes <= WILL_OVERDRAFT_BYTES_MAX;
-        self.overdraft_bytes += if is_kept { bytes } else { 0 };
-        let content = if is_kept {
+        self.overdraft_bytes += if fits_overdraft { bytes } else { 0 };
+        let content = if fits_overdraft {
             Content { headers, ..will }
         } else {
             Content {
@@ -148,30 +153,30 @@ impl Wills {
         };
         core.retained
             .retain(&mut core.messages, content, envelope.expiry, io);
-        if !is_kept {
+        if !fits_overdraft {
             let deletion = Envelope {
                 is_retained: true,
                 store_id: core.partition.id,
                 ..Envelope::default()
             };
-            for_peers.clear();
-            deletion.write(Properties::default(), &mut for_peers);
+            peer_headers.clear();
+            deletion.write(Properties::default(), &mut peer_headers);
         }
-        let headers = &for_peers[..];
+        let headers = &peer_headers[..];
         copy_to_peers(core, Content { headers, ..content }, io);
     }
 
     /// Resets the overdraft once the store has space again. A few free bytes do not count, because
     /// a full store has those too.
     #[inline]
-    pub(crate) fn review_overdraft(&mut self, io: &Io<'_>) {
-        if io.room > SMALL_WILL_BYTES_MAX as u64 {
+    pub(crate) fn reset_overdraft(&mut self, io: &Io<'_>) {
+        if io.free_bytes > SMALL_WILL_BYTES_MAX as u64 {
             self.overdraft_bytes = 0;
         }
     }
 
     /// Stores a connection's local will, unless a later connection owns its client id.
-    pub(crate) fn take_local_will(
+    pub(crate) fn handle_local_will(
         &mut self,
         core: &mut Core,
         token: u64,
@@ -179,18 +184,18 @@ impl Wills {
         will: Content<'_>,
         io: &mut Io<'_>,
     ) {
-        let holder = core
+        let owner_token = core
             .sessions
-            .with_id(id)
+            .find_by_id(id)
             .map(|key| core.sessions[key].token);
-        if holder.is_none_or(|it| it == token) && self.settled.insert(token, io.time.wall) {
+        if owner_token.is_none_or(|it| it == token) && self.settled.insert(token, io.time.wall) {
             self.store_local_will(core, will, io);
-        } else if holder.is_none() && core.retained.late.is_some() {
+        } else if owner_token.is_none() && core.retained.late.is_some() {
             // The session store has already published the will, but possibly before the device's
             // last retained message arrived.
             let envelope = Envelope::read(will.headers);
             if envelope.is_retained {
-                let headers = &*headers_of_local_will(will, io.time.wall);
+                let headers = &*local_will_headers(will, io.time.wall);
                 core.retained.retain(
                     &mut core.messages,
                     Content { headers, ..will },
@@ -204,24 +209,26 @@ impl Wills {
     /// Called when a connection from a partitioned server takes over a session. If the session is
     /// clean and its agent is unreachable, the previous connection may have ended on that server,
     /// with its leave request still pending on another channel.
-    pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
+    pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: SessionKey, io: &mut Io<'_>) {
         let session = &mut core.sessions[key];
         let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
-        let is_local = session.terms.expiry_seconds == 0
-            && agent.is_none_or(|agent| agent.may_be_cut_off(io.time.now));
+        let may_have_local_will = session.settings.expiry_seconds == 0
+            && agent.is_none_or(|agent| agent.may_be_partitioned(io.time.now));
         let token = session.token;
-        let will = session.will.take_if(|_| is_local);
+        let will = session.will.take_if(|_| may_have_local_will);
         if let Some(will) = will {
             self.settled.insert(token, io.time.wall);
-            let wills = &mut self.undecided;
-            wills.by_token.insert(token, (will, io.log.next_sequence()));
-            (wills.deadlines).push_back((io.time.now.after(LEAVE_WAIT), token));
+            let undecided = &mut self.undecided;
+            undecided
+                .by_token
+                .insert(token, (will, io.log.next_sequence()));
+            (undecided.deadlines).push_back((io.time.now.after(LEAVE_TIMEOUT), token));
         }
     }
 
     /// Settles this token's will, if it is undecided. `is_published` is `None` if the will was
     /// cancelled.
-    pub(crate) fn decide_will(
+    pub(crate) fn settle_will(
         &mut self,
         core: &mut Core,
         token: u64,
@@ -252,20 +259,20 @@ impl Wills {
     /// Publishes one slice (a bounded amount) of the undecided wills whose leave requests have
     /// timed out.
     #[inline]
-    pub(crate) fn publish_late_wills(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
-        let slice = io.log.slice();
+    pub(crate) fn publish_timed_out(&mut self, core: &mut Core, io: &mut Io<'_>) -> SliceStatus {
+        let slice_end = io.log.slice_end();
         while let Some(&(at, token)) = self.undecided.deadlines.front()
             && at <= io.time.now
         {
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
-            io.log.meter.count(price::STORED);
+            io.log.meter.count(price::STORE_MESSAGE);
             self.undecided.deadlines.pop_front();
             // `Some(false)`: the will was neither cancelled nor published.
-            self.decide_will(core, token, Some(false), io);
+            self.settle_will(core, token, Some(false), io);
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     fn store_local_will(&mut self, core: &mut Core, will: Content<'_>, io: &mut Io<'_>) {
@@ -274,12 +281,12 @@ impl Wills {
         let unretained = is_outdated.then(|| headers::with(will.headers, "Nmqtt-Retain", b"0"));
         let headers = unretained.as_deref().unwrap_or(will.headers);
         let will = Content { headers, ..will };
-        let headers = &*headers_of_local_will(will, io.time.wall);
-        if store(core, Content { headers, ..will }, io) != Reason::SUCCESS {
-            return self.retain_refused_will(core, will, io);
+        let headers = &*local_will_headers(will, io.time.wall);
+        if store_message(core, Content { headers, ..will }, io) != Reason::SUCCESS {
+            return self.retain_rejected_will(core, will, io);
         }
         // Mark the copy with this store's id, so that it is recognized when it comes back.
-        let headers = &*envelope::stored_by(headers, core.partition.id, will.subject);
+        let headers = &*envelope::mark_stored(headers, core.partition.id, will.subject);
         copy_to_peers(core, Content { headers, ..will }, io);
     }
 
@@ -289,7 +296,7 @@ impl Wills {
             undecided,
             overdraft_bytes,
         } = self;
-        assert_eq!(settled.tokens.len(), settled.order.len());
+        assert_eq!(settled.tokens.len(), settled.by_age.len());
         assert!(*overdraft_bytes <= WILL_OVERDRAFT_BYTES_MAX);
         for token in undecided.by_token.keys() {
             let has_deadline = undecided.deadlines.iter().any(|(_, it)| it == token);

@@ -18,53 +18,53 @@ use trunkline_protocols::wire::websocket::upgrade::REQUEST_BYTES_MAX;
 /// Maximum size of a request, excluding its body.
 pub const HEAD_BYTES_MAX: usize = REQUEST_BYTES_MAX;
 /// Maximum time for which a client may go without reading from its connection.
-pub const STUCK_MAX: Duration = Duration::from_secs(10);
+pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A shared pool of connection permits.
 #[derive(Clone, Debug)]
-pub struct ConnectionPermits(Rc<Permits>);
+pub struct ConnectionPermits(Rc<PoolState>);
 
 #[derive(Debug)]
-struct Permits {
-    free: Cell<usize>,
+struct PoolState {
+    free_count: Cell<usize>,
     /// The eviction signals of idle connections, in the order in which they became idle.
     idle: RefCell<BTreeMap<u64, Rc<Notify>>>,
-    next_moment: Cell<u64>,
+    next_idle_id: Cell<u64>,
     /// Whether an evicted connection has yet to close.
-    is_leaving: Cell<bool>,
+    is_evicting: Cell<bool>,
     /// Notified when a permit is freed or a connection becomes idle.
     changed: Notify,
 }
 
 impl ConnectionPermits {
     pub fn new(count: usize) -> ConnectionPermits {
-        ConnectionPermits(Rc::new(Permits {
-            free: Cell::new(count),
+        ConnectionPermits(Rc::new(PoolState {
+            free_count: Cell::new(count),
             idle: RefCell::default(),
-            next_moment: Cell::new(0),
-            is_leaving: Cell::new(false),
+            next_idle_id: Cell::new(0),
+            is_evicting: Cell::new(false),
             changed: Notify::new(),
         }))
     }
 
     /// Acquires a permit. If none is free, evicts the connection that has been idle for longest,
     /// and waits for it to close. If no connection is idle, waits until one is.
-    pub async fn take(&self) -> Rc<ConnectionPermit> {
+    pub async fn acquire(&self) -> Rc<ConnectionPermit> {
         loop {
-            let free = self.0.free.get();
+            let free = self.0.free_count.get();
             if free > 0 {
-                self.0.free.set(free - 1);
+                self.0.free_count.set(free - 1);
                 let permit = Rc::new(ConnectionPermit {
-                    connection_permits: self.clone(),
-                    dismissed: Rc::new(Notify::new()),
-                    asking: Cell::new(0),
-                    idle_since: Cell::new(0),
+                    pool: self.clone(),
+                    evicted: Rc::new(Notify::new()),
+                    active_requests: Cell::new(0),
+                    idle_id: Cell::new(0),
                 });
-                permit.become_idle();
+                permit.mark_idle();
                 return permit;
             }
-            if !self.0.is_leaving.get() {
-                self.dismiss();
+            if !self.0.is_evicting.get() {
+                self.evict_oldest();
             }
             // No other task runs between the checks above and this await, so no notification is
             // missed.
@@ -72,11 +72,11 @@ impl ConnectionPermits {
         }
     }
 
-    fn dismiss(&self) {
-        let longest = self.0.idle.borrow_mut().pop_first();
-        if let Some((_, dismissed)) = longest {
-            dismissed.notify_one();
-            self.0.is_leaving.set(true);
+    fn evict_oldest(&self) {
+        let oldest = self.0.idle.borrow_mut().pop_first();
+        if let Some((_, evicted)) = oldest {
+            evicted.notify_one();
+            self.0.is_evicting.set(true);
         }
     }
 }
@@ -84,53 +84,53 @@ impl ConnectionPermits {
 /// The permit of one connection.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    connection_permits: ConnectionPermits,
-    dismissed: Rc<Notify>,
+    pool: ConnectionPermits,
+    evicted: Rc<Notify>,
     /// The number of requests in progress.
-    asking: Cell<usize>,
+    active_requests: Cell<usize>,
     /// The key of this connection's latest entry in the pool's `idle` map.
-    idle_since: Cell<u64>,
+    idle_id: Cell<u64>,
 }
 
 impl ConnectionPermit {
     /// Completes when the connection is evicted and must close.
-    pub async fn dismissed(&self) {
-        self.dismissed.notified().await;
+    pub async fn evicted(&self) {
+        self.evicted.notified().await;
     }
 
     /// Returns an id for the current idle period, or `None` while a request is in progress.
     pub fn idle_period(&self) -> Option<u64> {
-        (self.asking.get() == 0).then(|| self.idle_since.get())
+        (self.active_requests.get() == 0).then(|| self.idle_id.get())
     }
 
     /// Marks the connection as busy with a request, until the returned guard is dropped.
-    pub fn begin_request(self: &Rc<ConnectionPermit>) -> RequestGuard {
-        self.asking.set(self.asking.get() + 1);
-        self.become_busy();
+    pub fn start_request(self: &Rc<ConnectionPermit>) -> RequestGuard {
+        self.active_requests.set(self.active_requests.get() + 1);
+        self.remove_from_idle();
         RequestGuard(Rc::clone(self))
     }
 
-    fn become_idle(&self) {
-        let state = &self.connection_permits.0;
-        let moment = state.next_moment.get();
-        state.next_moment.set(moment + 1);
-        self.idle_since.set(moment);
-        let dismissed = Rc::clone(&self.dismissed);
-        state.idle.borrow_mut().insert(moment, dismissed);
+    fn mark_idle(&self) {
+        let state = &self.pool.0;
+        let idle_id = state.next_idle_id.get();
+        state.next_idle_id.set(idle_id + 1);
+        self.idle_id.set(idle_id);
+        let evicted = Rc::clone(&self.evicted);
+        state.idle.borrow_mut().insert(idle_id, evicted);
     }
 
-    fn become_busy(&self) {
-        let since = self.idle_since.get();
-        self.connection_permits.0.idle.borrow_mut().remove(&since);
+    fn remove_from_idle(&self) {
+        let id = self.idle_id.get();
+        self.pool.0.idle.borrow_mut().remove(&id);
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.become_busy();
-        let state = &self.connection_permits.0;
-        state.free.set(state.free.get() + 1);
-        state.is_leaving.set(false);
+        self.remove_from_idle();
+        let state = &self.pool.0;
+        state.free_count.set(state.free_count.get() + 1);
+        state.is_evicting.set(false);
         state.changed.notify_waiters();
     }
 }
@@ -142,10 +142,10 @@ pub struct RequestGuard(Rc<ConnectionPermit>);
 impl Drop for RequestGuard {
     fn drop(&mut self) {
         let permit = &self.0;
-        permit.asking.set(permit.asking.get() - 1);
-        if permit.asking.get() == 0 {
-            permit.become_idle();
-            permit.connection_permits.0.changed.notify_waiters();
+        permit.active_requests.set(permit.active_requests.get() - 1);
+        if permit.active_requests.get() == 0 {
+            permit.mark_idle();
+            permit.pool.0.changed.notify_waiters();
         }
     }
 }
@@ -164,11 +164,11 @@ mod tests {
     }
 
     fn taken(connection_permits: &ConnectionPermits) -> Rc<ConnectionPermit> {
-        poll(pin!(connection_permits.take())).expect("there is room")
+        poll(pin!(connection_permits.acquire())).expect("there is room")
     }
 
     fn is_dismissed(permit: &ConnectionPermit) -> bool {
-        poll(pin!(permit.dismissed())).is_some()
+        poll(pin!(permit.evicted())).is_some()
     }
 
     #[test]
@@ -178,9 +178,9 @@ mod tests {
         let second = taken(&connection_permits);
         let third = taken(&connection_permits);
         // The first connection is idle again, but for a shorter time than the second.
-        drop(first.begin_request());
+        drop(first.start_request());
         {
-            let mut fourth = pin!(connection_permits.take());
+            let mut fourth = pin!(connection_permits.acquire());
             assert!(poll(fourth.as_mut()).is_none(), "all permits are taken");
             assert!(is_dismissed(&second));
             drop(second);
@@ -196,12 +196,12 @@ mod tests {
         let connection_permits = ConnectionPermits::new(2);
         let one = taken(&connection_permits);
         let other = taken(&connection_permits);
-        let asking = one.begin_request();
-        let again = one.begin_request();
-        let others = other.begin_request();
-        let mut late = pin!(connection_permits.take());
+        let active_requests = one.start_request();
+        let again = one.start_request();
+        let others = other.start_request();
+        let mut late = pin!(connection_permits.acquire());
         assert!(poll(late.as_mut()).is_none());
-        drop(asking);
+        drop(active_requests);
         assert!(poll(late.as_mut()).is_none());
         assert!(!is_dismissed(&one), "there is another question");
         drop(again);
@@ -216,13 +216,13 @@ mod tests {
     fn a_cancelled_wait_takes_no_permit() {
         let connection_permits = ConnectionPermits::new(1);
         let permit = taken(&connection_permits);
-        let asking = permit.begin_request();
-        assert!(poll(pin!(connection_permits.take())).is_none());
-        drop(asking);
+        let active_requests = permit.start_request();
+        assert!(poll(pin!(connection_permits.acquire())).is_none());
+        drop(active_requests);
         drop(permit);
         let _permit = taken(&connection_permits);
         assert!(
-            poll(pin!(connection_permits.take())).is_none(),
+            poll(pin!(connection_permits.acquire())).is_none(),
             "there is one permit"
         );
     }

@@ -2,8 +2,8 @@
 //!
 //! Invariants
 //! - An invalid message ends the connection. Only a bug in this program can cause one.
-//! - [`LocalClient::hear`] and [`LocalClient::flush`] are cancel safe: cancelling them loses no
-//!   data.
+//! - [`LocalClient::next_event`] and [`LocalClient::flush`] are cancel safe: cancelling them loses
+//!   no data.
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::io;
@@ -23,13 +23,13 @@ pub struct LocalClient {
     stream: UnixStream,
     incoming: Vec<u8>,
     /// The number of bytes of `incoming` that were parsed.
-    heard: usize,
+    parsed: usize,
     /// Data queued for the shard.
     outgoing: Vec<u8>,
     /// The number of bytes of `outgoing` that were written.
     written: usize,
     /// The number of subscriptions made so far, which is also the next SID.
-    sids: usize,
+    next_sid: usize,
 }
 
 /// An event on the connection.
@@ -60,14 +60,14 @@ pub struct ReceivedMessage {
 
 impl LocalClient {
     /// Wraps the client's end of a [`socket_pair`].
-    pub fn on(stream: UnixStream) -> LocalClient {
+    pub fn from_stream(stream: UnixStream) -> LocalClient {
         LocalClient {
             stream,
             incoming: Vec::new(),
-            heard: 0,
+            parsed: 0,
             outgoing: Vec::new(),
             written: 0,
-            sids: 0,
+            next_sid: 0,
         }
     }
 
@@ -75,12 +75,12 @@ impl LocalClient {
     ///
     /// # Errors
     /// If the process is out of file descriptors.
-    pub async fn internal(bells: &Doorbells, account: AccountId) -> io::Result<LocalClient> {
-        let (ours, theirs) = socket_pair()?;
-        bells
-            .send_async(ShardId(0), Directive::Host(theirs, account))
+    pub async fn internal(doorbells: &Doorbells, account: AccountId) -> io::Result<LocalClient> {
+        let (client_end, shard_end) = socket_pair()?;
+        doorbells
+            .send_async(ShardId(0), Directive::AdoptInternal(shard_end, account))
             .await;
-        Ok(LocalClient::on(ours))
+        Ok(LocalClient::from_stream(client_end))
     }
 
     /// Subscribes to all `subjects`. Each subscription gets the next free index, which its messages
@@ -88,8 +88,8 @@ impl LocalClient {
     pub async fn subscribe(&mut self, subjects: &[String]) -> io::Result<()> {
         let mut lines = String::new();
         for subject in subjects {
-            lines.push_str(&format!("SUB {subject} {}\r\n", self.sids));
-            self.sids += 1;
+            lines.push_str(&format!("SUB {subject} {}\r\n", self.next_sid));
+            self.next_sid += 1;
         }
         self.send(lines.as_bytes()).await
     }
@@ -101,7 +101,7 @@ impl LocalClient {
     }
 
     /// Queues a message, to be written by the next [`LocalClient::flush`] or
-    /// [`LocalClient::hear`].
+    /// [`LocalClient::next_event`].
     pub fn queue_publish(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
         self.queue_request(subject, "", headers, body);
     }
@@ -120,7 +120,7 @@ impl LocalClient {
     }
 
     /// Returns the number of queued bytes that have not been written yet.
-    pub fn unwritten(&self) -> usize {
+    pub fn unwritten_len(&self) -> usize {
         self.outgoing.len() - self.written
     }
 
@@ -144,24 +144,24 @@ impl LocalClient {
     /// # Errors
     /// If the connection is lost.
     pub async fn flush(&mut self) -> io::Result<()> {
-        while self.unwritten() > 0 {
+        while self.unwritten_len() > 0 {
             self.stream.writable().await?;
-            self.write_some()?;
+            self.try_write()?;
         }
         Ok(())
     }
 
     /// Writes as much as the socket accepts without blocking.
-    pub fn write_some(&mut self) -> io::Result<()> {
+    pub fn try_write(&mut self) -> io::Result<()> {
         match self.stream.try_write(&self.outgoing[self.written..]) {
             Ok(written) => self.written += written,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
-        if self.unwritten() == 0 {
+        if self.unwritten_len() == 0 {
             self.outgoing.clear();
             // Release the capacity that a large message may have left behind.
-            self.outgoing.shrink_to(READ_AT_ONCE);
+            self.outgoing.shrink_to(READ_BUFFER_SIZE);
             self.written = 0;
         }
         Ok(())
@@ -171,59 +171,59 @@ impl LocalClient {
     ///
     /// # Errors
     /// If the connection is lost, or the shard sends an invalid message.
-    pub async fn hear(&mut self) -> io::Result<ClientEvent> {
+    pub async fn next_event(&mut self) -> io::Result<ClientEvent> {
         loop {
-            if self.unwritten() > 0 {
-                self.write_some()?;
-                if self.unwritten() == 0 {
+            if self.unwritten_len() > 0 {
+                self.try_write()?;
+                if self.unwritten_len() == 0 {
                     return Ok(ClientEvent::Written);
                 }
             }
-            if let Some(heard) = self.next_parsed()? {
-                return Ok(heard);
+            if let Some(event) = self.parse_buffered()? {
+                return Ok(event);
             }
             let mut interest = Interest::READABLE;
-            if self.unwritten() > 0 {
+            if self.unwritten_len() > 0 {
                 interest |= Interest::WRITABLE;
             }
             let ready = self.stream.ready(interest).await?;
             if ready.is_readable() || ready.is_read_closed() {
-                self.read_some()?;
+                self.try_read()?;
             }
         }
     }
 
     /// Parses the next event from the buffered input.
-    fn next_parsed(&mut self) -> io::Result<Option<ClientEvent>> {
+    fn parse_buffered(&mut self) -> io::Result<Option<ClientEvent>> {
         let mut found = None;
         while found.is_none()
-            && let Some((heard, len)) = next(&self.incoming[self.heard..])?
+            && let Some((event, len)) = parse_op(&self.incoming[self.parsed..])?
         {
-            if self.incoming[self.heard..].starts_with(PING) {
+            if self.incoming[self.parsed..].starts_with(PING) {
                 self.outgoing.extend_from_slice(PONG);
             }
-            self.heard += len;
-            found = heard;
+            self.parsed += len;
+            found = event;
         }
         // Compact the buffer now, because the connection may stay idle for a long time after an
         // event.
-        if found.is_none() || self.heard >= self.incoming.len() / 2 {
-            self.incoming.drain(..self.heard);
-            self.heard = 0;
+        if found.is_none() || self.parsed >= self.incoming.len() / 2 {
+            self.incoming.drain(..self.parsed);
+            self.parsed = 0;
         }
-        if self.incoming.len() < READ_AT_ONCE && (found.is_some() || self.incoming.is_empty()) {
+        if self.incoming.len() < READ_BUFFER_SIZE && (found.is_some() || self.incoming.is_empty()) {
             // Release the capacity that a large message may have left behind.
-            self.incoming.shrink_to(READ_AT_ONCE);
+            self.incoming.shrink_to(READ_BUFFER_SIZE);
         }
         Ok(found)
     }
 
-    fn read_some(&mut self) -> io::Result<()> {
-        let mut piece = [0; READ_AT_ONCE];
-        match self.stream.try_read(&mut piece) {
+    fn try_read(&mut self) -> io::Result<()> {
+        let mut chunk = [0; READ_BUFFER_SIZE];
+        match self.stream.try_read(&mut chunk) {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(len) => {
-                self.incoming.extend_from_slice(&piece[..len]);
+                self.incoming.extend_from_slice(&chunk[..len]);
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
@@ -238,59 +238,62 @@ impl LocalClient {
 /// If the process is out of file descriptors.
 pub fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    Ok((UnixStream::from_std(ours.into())?, theirs))
+    let (client_end, shard_end) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    Ok((UnixStream::from_std(client_end.into())?, shard_end))
 }
 
 /// Maximum number of bytes per read from the socket.
-const READ_AT_ONCE: usize = 16 * 1024;
+const READ_BUFFER_SIZE: usize = 16 * 1024;
 
 /// An operation's event, if any, and its length in bytes. `None` if the operation is incomplete.
-type Next = Option<(Option<ClientEvent>, usize)>;
+type ParsedOp = Option<(Option<ClientEvent>, usize)>;
 
 /// Parses the first operation in `bytes`, if it is complete, and returns its event and length.
 /// Operations that are irrelevant here produce no event.
-fn next(bytes: &[u8]) -> io::Result<Next> {
+fn parse_op(bytes: &[u8]) -> io::Result<ParsedOp> {
     let Some(end) = memchr::memchr(b'\n', bytes) else {
         return Ok(None);
     };
     let line = bytes[..end].trim_ascii_end();
-    let len = end + 1;
+    let line_len = end + 1;
     let (verb, arguments) = match memchr::memchr(b' ', line) {
         Some(space) => (&line[..space], &line[space + 1..]),
         None => (line, &line[line.len()..]),
     };
     match verb {
         b"MSG" | b"HMSG" => {
-            let announced = read_line(line).ok_or_else(|| protocol_error(line))?;
-            let sid = std::str::from_utf8(announced.sid).ok();
+            let msg_line = read_line(line).ok_or_else(|| protocol_error(line))?;
+            let sid = std::str::from_utf8(msg_line.sid).ok();
             let subscription = sid.and_then(|sid| sid.parse().ok());
             let subscription = subscription.ok_or_else(|| protocol_error(line))?;
             // The payload is followed by CRLF.
-            let end = len + announced.size + 2;
-            let Some(tail) = bytes.get(len..end) else {
+            let end = line_len + msg_line.size + 2;
+            let Some(tail) = bytes.get(line_len..end) else {
                 return Ok(None);
             };
-            let (headers, body) = tail[..announced.size].split_at(announced.header_len);
+            let (headers, body) = tail[..msg_line.size].split_at(msg_line.header_len);
             let message = ReceivedMessage {
                 subscription,
                 // Other clients choose the subjects, which need not be UTF-8.
-                subject: String::from_utf8_lossy(announced.subject).into_owned(),
-                reply: String::from_utf8_lossy(announced.reply).into_owned(),
+                subject: String::from_utf8_lossy(msg_line.subject).into_owned(),
+                reply: String::from_utf8_lossy(msg_line.reply).into_owned(),
                 headers: headers.to_vec(),
                 body: body.to_vec(),
             };
             Ok(Some((Some(ClientEvent::Message(message)), end)))
         }
-        b"PONG" => Ok(Some((Some(ClientEvent::Pong), len))),
-        b"INFO" => Ok(Some((Some(ClientEvent::Info(arguments.to_vec())), len))),
+        b"PONG" => Ok(Some((Some(ClientEvent::Pong), line_len))),
+        b"INFO" => Ok(Some((
+            Some(ClientEvent::Info(arguments.to_vec())),
+            line_len,
+        ))),
         b"-ERR" => {
             let text = String::from_utf8_lossy(arguments)
                 .trim_matches('\'')
                 .to_owned();
-            Ok(Some((Some(ClientEvent::Error(text)), len)))
+            Ok(Some((Some(ClientEvent::Error(text)), line_len)))
         }
-        _ => Ok(Some((None, len))),
+        _ => Ok(Some((None, line_len))),
     }
 }
 
@@ -304,7 +307,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Option<(ReceivedMessage, usize)> {
-        match next(text.as_bytes()).expect("understood")? {
+        match parse_op(text.as_bytes()).expect("understood")? {
             (Some(ClientEvent::Message(message)), len) => Some((message, len)),
             other => panic!("{other:?}"),
         }
@@ -336,12 +339,12 @@ mod tests {
 
     #[test]
     fn other_operations_are_ignored_or_end_the_connection() {
-        let pong = next(b"PONG\r\nMSG").expect("understood");
+        let pong = parse_op(b"PONG\r\nMSG").expect("understood");
         assert_eq!(pong, Some((Some(ClientEvent::Pong), 6)));
-        let error = next(b"-ERR 'x'\r\n").expect("valid");
+        let error = parse_op(b"-ERR 'x'\r\n").expect("valid");
         assert_eq!(error, Some((Some(ClientEvent::Error("x".to_owned())), 10)));
         for nothing in ["+OK\r\n", "PING\r\n"] {
-            let heard = next(nothing.as_bytes()).expect("understood");
+            let heard = parse_op(nothing.as_bytes()).expect("understood");
             assert_eq!(heard, Some((None, nothing.len())), "{nothing}");
         }
         for wrong in [
@@ -351,7 +354,7 @@ mod tests {
             "HMSG a 1 9 5\r\n",
             "MSG a 1 b c 5\r\n",
         ] {
-            assert!(next(wrong.as_bytes()).is_err(), "{wrong}");
+            assert!(parse_op(wrong.as_bytes()).is_err(), "{wrong}");
         }
     }
 }

@@ -11,52 +11,52 @@ use tokio::sync::mpsc::Receiver;
 
 /// Maximum size of a chunk of the initial bytes that is passed to hyper. Whatever hyper has not
 /// asked for yet is then known to be unsent.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// A body that is sent in chunks. Its `Guard` is dropped when the body has been sent or abandoned.
 #[derive(Debug, Default)]
 pub struct HttpBody<Guard = ()> {
-    left: Bytes,
-    more: Option<Receiver<Bytes>>,
+    initial: Bytes,
+    chunks: Option<Receiver<Bytes>>,
     _guard: Guard,
-    _asking: Option<RequestGuard>,
+    _request_guard: Option<RequestGuard>,
 }
 
 impl<Guard> HttpBody<Guard> {
-    pub fn new(first: Bytes, more: Option<Receiver<Bytes>>, guard: Guard) -> Self {
+    pub fn new(initial: Bytes, chunks: Option<Receiver<Bytes>>, guard: Guard) -> Self {
         HttpBody {
-            left: first,
-            more,
+            initial,
+            chunks,
             _guard: guard,
-            _asking: None,
+            _request_guard: None,
         }
     }
 
     /// Transforms the body's guard.
-    pub fn map_guard<Other>(self, change: impl FnOnce(Guard) -> Other) -> HttpBody<Other> {
+    pub fn map_guard<Other>(self, map: impl FnOnce(Guard) -> Other) -> HttpBody<Other> {
         HttpBody {
-            left: self.left,
-            more: self.more,
-            _guard: change(self._guard),
-            _asking: self._asking,
+            initial: self.initial,
+            chunks: self.chunks,
+            _guard: map(self._guard),
+            _request_guard: self._request_guard,
         }
     }
 
     /// Empties the body, for a response to `HEAD`. hyper omits the body in HTTP/1, but not in
     /// HTTP/2.
-    pub fn leave_out(&mut self) {
-        self.left = Bytes::new();
-        self.more = None;
+    pub fn clear(&mut self) {
+        self.initial = Bytes::new();
+        self.chunks = None;
     }
 
     pub fn is_stream(&self) -> bool {
-        self.more.is_some()
+        self.chunks.is_some()
     }
 
     /// Attaches the request's guard, so that its connection does not count as idle while the body
     /// is being sent.
-    pub fn set_request_guard(&mut self, asking: RequestGuard) {
-        self._asking = Some(asking);
+    pub fn set_request_guard(&mut self, request_guard: RequestGuard) {
+        self._request_guard = Some(request_guard);
     }
 }
 
@@ -68,26 +68,26 @@ impl<Guard: Unpin> Body for HttpBody<Guard> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.left.is_empty() {
-            let Some(more) = &mut self.more else {
+        if self.initial.is_empty() {
+            let Some(chunks) = &mut self.chunks else {
                 return Poll::Ready(None);
             };
-            return more
+            return chunks
                 .poll_recv(context)
                 .map(|next| Some(Ok(Frame::data(next?))));
         }
-        let piece = self.left.len().min(PIECE_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(self.left.split_to(piece)))))
+        let len = self.initial.len().min(CHUNK_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(self.initial.split_to(len)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left.is_empty() && self.more.is_none()
+        self.initial.is_empty() && self.chunks.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.more {
+        match self.chunks {
             Some(_) => SizeHint::default(),
-            None => SizeHint::with_exact(self.left.len() as u64),
+            None => SizeHint::with_exact(self.initial.len() as u64),
         }
     }
 }

@@ -13,7 +13,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::model::ResolverTls;
-use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::acceptor::TlsEnv;
 use trunkline_protocols::wire::tls::trust::{Authorities, ServerVerifier};
 use ureq::config::Config;
 use ureq::unversioned::resolver::DefaultResolver;
@@ -46,8 +46,8 @@ pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent,
 /// If a certificate or key file cannot be used.
 pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let authorities = Authorities::of_readable(match &tls.ca_file {
-        Some(path) => certificates(path, read)?,
+    let authorities = Authorities::from_readable(match &tls.ca_file {
+        Some(key_path) => read_certificates(key_path, read)?,
         None if tls.insecure => Vec::new(),
         None => ThisMachine.system_authorities()?,
     });
@@ -61,22 +61,22 @@ pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, 
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    let Some((chain, path)) = &tls.identity else {
+    let Some((chain_path, key_path)) = &tls.identity else {
         return Ok(builder.with_no_client_auth());
     };
-    let key = PrivateKeyDer::from_pem_slice(&read(path)?);
-    let key = key.map_err(|_| format!("{} has no unencrypted private key", path.display()))?;
-    let config = builder.with_client_auth_cert(certificates(chain, read)?, key);
-    config.map_err(|error| format!("the key in {} cannot be used: {error}", path.display()))
+    let key = PrivateKeyDer::from_pem_slice(&read(key_path)?);
+    let key = key.map_err(|_| format!("{} has no unencrypted private key", key_path.display()))?;
+    let config = builder.with_client_auth_cert(read_certificates(chain_path, read)?, key);
+    config.map_err(|error| format!("the key in {} cannot be used: {error}", key_path.display()))
 }
 
-fn certificates(path: &Path, read: ReadFile) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_certificates(path: &Path, read: ReadFile) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
-    let all: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
-    if all.is_empty() {
+    let certs: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
+    if certs.is_empty() {
         Err(format!("{} has no certificate", path.display()))
     } else {
-        Ok(all)
+        Ok(certs)
     }
 }
 

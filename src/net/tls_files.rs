@@ -12,11 +12,11 @@ use std::path::Path;
 use std::sync::Arc;
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Tls;
-use trunkline_configuration::config::language::as_utf8;
+use trunkline_configuration::config::language::to_utf8;
 use trunkline_os::regular_file;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::tls::Connector;
-use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::acceptor::TlsEnv;
 
 /// Maximum size of a certificate or key file. No CA bundle is this large.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -54,27 +54,28 @@ pub fn connector<'h>(
 }
 
 fn is_world_readable(path: &Path) -> bool {
-    metadata(path).is_ok_and(|about| about.permissions().mode() & READABLE_BY_OTHERS != 0)
+    metadata(path)
+        .is_ok_and(|file_metadata| file_metadata.permissions().mode() & READABLE_BY_OTHERS != 0)
 }
 
-/// The real `World`: this machine's files, system CAs and clock.
+/// The real `TlsEnv`: this machine's files, system CAs and clock.
 #[derive(Debug)]
 pub struct ThisMachine;
 
-impl World for ThisMachine {
+impl TlsEnv for ThisMachine {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
-        as_utf8(self.read_binary(path)?).map_err(|why| format!("{}: {why}", path.display()))
+        to_utf8(self.read_binary(path)?).map_err(|reason| format!("{}: {reason}", path.display()))
     }
 
     fn read_binary(&self, path: &Path) -> Result<Vec<u8>, String> {
-        let failed = |what: &str, error: &std::io::Error| {
-            format!("{what} {}: {}", path.display(), go_error(error))
+        let io_error = |operation: &str, error: &std::io::Error| {
+            format!("{operation} {}: {}", path.display(), go_error(error))
         };
-        let file = regular_file::open(path).map_err(|error| failed("open", &error))?;
+        let file = regular_file::open(path).map_err(|error| io_error("open", &error))?;
         let mut bytes = Vec::new();
         file.take(FILE_BYTES_MAX + 1)
             .read_to_end(&mut bytes)
-            .map_err(|error| failed("read", &error))?;
+            .map_err(|error| io_error("read", &error))?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(format!(
                 "{} is larger than {FILE_BYTES_MAX} bytes",
@@ -85,11 +86,11 @@ impl World for ThisMachine {
     }
 
     fn system_authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let found = rustls_native_certs::load_native_certs();
-        if found.certs.is_empty() {
+        let native = rustls_native_certs::load_native_certs();
+        if native.certs.is_empty() {
             return Err("no ca_file is given, and the system has no CA certificates".to_owned());
         }
-        Ok(found.certs)
+        Ok(native.certs)
     }
 
     fn clock(&self) -> Arc<dyn TimeProvider> {

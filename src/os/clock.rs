@@ -12,7 +12,7 @@ const PREEMPTION_THRESHOLD: Duration = Duration::from_micros(20);
 const STEP_MIN: Duration = Duration::from_millis(10);
 
 /// The CPU time that this thread has used.
-pub fn processor_time() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
     Duration::try_from(time).unwrap_or_default()
 }
@@ -40,23 +40,23 @@ impl Clock {
         }
     }
 
-    /// Returns the mapping to wall-clock time. It stays valid until [`Clock::stepped`] returns a
-    /// new one.
+    /// Returns the mapping to wall-clock time. It stays valid until [`Clock::detect_step`] returns
+    /// a new one.
     pub fn wall(self) -> WallClock {
         // Preemption between the two readings makes the result too early, so take the latest of
         // three.
-        let read = || WallClock::showing(since_epoch(), self.now());
+        let read = || WallClock::from_reading(since_epoch(), self.now());
         read().max(read()).max(read())
     }
 
     /// Returns a new wall clock if the system clock was set, or the machine suspended, since
-    /// `known` was read. `now` is a recent reading of this clock.
+    /// `previous` was read. `now` is a recent reading of this clock.
     #[inline]
-    pub fn stepped(self, known: WallClock, now: Now) -> Option<WallClock> {
-        if since_epoch().abs_diff(known.at(now)) < STEP_MIN {
+    pub fn detect_step(self, previous: WallClock, now: Now) -> Option<WallClock> {
+        if since_epoch().abs_diff(previous.at(now)) < STEP_MIN {
             return None;
         }
-        Some(self.wall()).filter(|new| new.distance(known) >= STEP_MIN)
+        Some(self.wall()).filter(|new| new.distance(previous) >= STEP_MIN)
     }
 
     #[inline]
@@ -70,7 +70,7 @@ impl Clock {
     #[inline]
     pub fn spin(self, budget: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let start = Instant::now();
-        let mut looked_at = start;
+        let mut checked_at = start;
         loop {
             for _ in 0..16 {
                 if is_done() {
@@ -80,10 +80,10 @@ impl Clock {
             }
             rustix::thread::sched_yield();
             let now = Instant::now();
-            if now - start >= budget || now - looked_at >= PREEMPTION_THRESHOLD {
+            if now - start >= budget || now - checked_at >= PREEMPTION_THRESHOLD {
                 return is_done();
             }
-            looked_at = now;
+            checked_at = now;
         }
     }
 }

@@ -16,32 +16,32 @@ pub fn advice(path: &Path, error: &io::Error) -> String {
         ErrorKind::ReadOnlyFilesystem => {
             ". Mount a writable volume there, or name another directory".to_owned()
         }
-        ErrorKind::PermissionDenied => about_owner(path).unwrap_or_default(),
+        ErrorKind::PermissionDenied => ownership_advice(path).unwrap_or_default(),
         _ => String::new(),
     }
 }
 
-fn about_owner(path: &Path) -> Option<String> {
+fn ownership_advice(path: &Path) -> Option<String> {
     // Make the path absolute, because the parent of a bare file name is the empty path.
     let path = std::path::absolute(Path::new(".").join(path)).ok()?;
     // Find the deepest visible ancestor. Anything below it does not exist or is inaccessible.
-    let (obstacle, metadata) = path
+    let (blocking_path, metadata) = path
         .ancestors()
         .find_map(|path| Some((path, fs::metadata(path).ok()?)))?;
     let user = geteuid().as_raw();
     let group = getegid().as_raw();
-    let shown = obstacle.display();
+    let display_path = blocking_path.display();
     let owner = metadata.uid();
     let mode = metadata.mode() & 0o7777;
     if owner == user {
         return Some(format!(
-            ". {shown} belongs to the server's user {user} and has mode {mode:04o}: check this \
+            ". {display_path} belongs to the server's user {user} and has mode {mode:04o}: check this \
              mode, and the rules of SELinux or AppArmor"
         ));
     }
     // The blocking path may be `/` or `/var/lib`, so the advice does not name a path to `chown`.
     Some(format!(
-        ". The server runs as user {user}, but {shown} belongs to user {owner} and has mode \
+        ". The server runs as user {user}, but {display_path} belongs to user {owner} and has mode \
          {mode:04o}. Give the server a directory of its own (`chown -R {user}:{group} DIRECTORY`), \
          or run it as the owner (`docker run --user {owner}`). In Kubernetes, set \
          `fsGroup: {group}` in the pod's securityContext"

@@ -17,19 +17,19 @@ pub fn advance() {
 /// Detects calls to [`advance`].
 #[derive(Debug)]
 pub struct Observer {
-    seen: u64,
+    last_seen: u64,
 }
 
 impl Observer {
     pub fn from_now() -> Observer {
         Observer {
-            seen: STEPS.load(Ordering::Relaxed),
+            last_seen: STEPS.load(Ordering::Relaxed),
         }
     }
 
     /// Whether there was progress since the last call.
     pub fn take_progress(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.seen, STEPS.load(Ordering::Relaxed));
-        before != self.seen
+        let previous = std::mem::replace(&mut self.last_seen, STEPS.load(Ordering::Relaxed));
+        previous != self.last_seen
     }
 }

@@ -41,8 +41,8 @@ mod tests {
         let pipe = folder.join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
         for path in [&*pipe, Path::new("/dev/zero")] {
-            let refused = open(path).unwrap_err();
-            assert_eq!(refused.to_string(), "it is not a regular file");
+            let rejected = open(path).unwrap_err();
+            assert_eq!(rejected.to_string(), "it is not a regular file");
         }
         let file = folder.join("file");
         let link = folder.join("link");

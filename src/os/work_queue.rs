@@ -11,59 +11,59 @@ use std::time::Duration;
 /// A blocking queue. `W` is the container for the pending work.
 #[derive(Debug, Default)]
 pub struct WorkQueue<W> {
-    waiting: Mutex<Waiting<W>>,
-    filled: Condvar,
+    state: Mutex<QueueState<W>>,
+    condvar: Condvar,
 }
 
 #[derive(Debug, Default)]
-pub struct Waiting<W> {
+pub struct QueueState<W> {
     pub work: W,
     is_closed: bool,
 }
 
 impl<W> WorkQueue<W> {
-    pub fn lock(&self) -> MutexGuard<'_, Waiting<W>> {
+    pub fn lock(&self) -> MutexGuard<'_, QueueState<W>> {
         // Poisoning can be ignored, because a worker's panic ends the process.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wakes one waiting thread.
     pub fn wake_one(&self) {
-        self.filled.notify_one();
+        self.condvar.notify_one();
     }
 
     /// Closes the queue. The workers finish the remaining work.
     pub fn close(&self) {
         self.lock().is_closed = true;
-        self.filled.notify_all();
+        self.condvar.notify_all();
     }
 
     /// Blocks while `keep_waiting` holds, for at most `timeout`. A submitter uses this to wait for
     /// its result, which the worker signals with [`WorkQueue::wake_one`].
     pub fn wait_while<'a>(
         &self,
-        waiting: MutexGuard<'a, Waiting<W>>,
-        at_most: Duration,
-        goes_on: impl Fn(&W) -> bool,
-    ) -> MutexGuard<'a, Waiting<W>> {
-        let woken = self
-            .filled
-            .wait_timeout_while(waiting, at_most, |it| goes_on(&it.work));
-        woken.unwrap_or_else(PoisonError::into_inner).0
+        state: MutexGuard<'a, QueueState<W>>,
+        timeout: Duration,
+        keep_waiting: impl Fn(&W) -> bool,
+    ) -> MutexGuard<'a, QueueState<W>> {
+        let result = self
+            .condvar
+            .wait_timeout_while(state, timeout, |guard| keep_waiting(&guard.work));
+        result.unwrap_or_else(PoisonError::into_inner).0
     }
 
     /// Blocks until `take` returns a job. Returns `None` once the queue is closed and drained.
     pub fn next<T>(&self, take: impl Fn(&mut W) -> Option<T>) -> Option<T> {
-        let mut waiting = self.lock();
+        let mut state = self.lock();
         loop {
-            if let Some(task) = take(&mut waiting.work) {
-                return Some(task);
+            if let Some(job) = take(&mut state.work) {
+                return Some(job);
             }
-            if waiting.is_closed {
+            if state.is_closed {
                 return None;
             }
-            let woken = self.filled.wait(waiting);
-            waiting = woken.unwrap_or_else(PoisonError::into_inner);
+            let result = self.condvar.wait(state);
+            state = result.unwrap_or_else(PoisonError::into_inner);
         }
     }
 }

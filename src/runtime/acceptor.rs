@@ -2,7 +2,7 @@
 //! shard 0.*
 
 use super::balance::{ConnectionPlacer, Loads};
-use super::directive::{Accepted, Arrival, Directive};
+use super::directive::{Accepted, Directive, NewConnection};
 use super::doorbell::Doorbells;
 use super::driver::Driver;
 use super::peer_credentials;
@@ -25,14 +25,14 @@ use trunkline_protocols::wire::listener::ListenerId;
 
 /// The initial backoff after an accept error. It doubles up to the maximum (nats-server: 10 ms to 1
 /// s).
-const BACK_OFF: Duration = Duration::from_millis(10);
-const BACK_OFF_MAX: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of connections to accept and close when out of descriptors. More than a listen
 /// backlog usually holds.
-const CLOSED_AT_ONCE: usize = 4096;
+const MAX_SHED_CONNECTIONS: usize = 4096;
 /// The reserve for the store and the routes is capped at half of what remains of the descriptor
 /// limit after subtracting this many.
-const DESCRIPTORS_LEFT_MIN: u64 = 48;
+const MIN_FREE_DESCRIPTORS: u64 = 48;
 
 /// The server's listening sockets, which shard 0 owns.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub struct ListeningSockets {
     /// The number of other servers in the cluster that the configuration names.
     pub peers: u64,
     /// The number of routes to each peer.
-    pub routes_a_peer: u64,
+    pub routes_per_peer: u64,
 }
 
 #[derive(Debug)]
@@ -51,22 +51,22 @@ pub struct ListeningSocket {
     /// `None` if the HTTP thread owns the socket.
     pub socket: Option<OwnedFd>,
     pub kind: ListenerKind,
-    pub callers: ListenerRole,
+    pub role: ListenerRole,
 }
 
 /// Once the server has this many connections, a new MQTT client goes to the shard with the fewest
 /// connections.
-const PACKED_DEVICES_MAX: u64 = 256;
+const MAX_PACKED_MQTT_CLIENTS: u64 = 256;
 
 /// The kind of peer that connects to a listener. Leaf nodes do not count against `max_connections`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerRole {
     Clients,
     /// Clients or leaf nodes: only a WebSocket's request reveals which.
-    Both,
+    ClientsAndLeafs,
     Leafs,
     /// MQTT clients. They never migrate, so they are spread as soon as there are many.
-    Devices,
+    Mqtt,
 }
 
 /// The listener's address type, which determines how the acceptor identifies a peer.
@@ -80,27 +80,27 @@ pub enum ListenerKind {
 #[derive(Debug)]
 pub(super) struct Acceptor {
     listeners: Vec<Listener>,
-    bells: Doorbells,
+    doorbells: Doorbells,
     /// Set with `placement: pack`, which keeps connections on as few shards as possible.
-    newcomers: Option<ConnectionPlacer>,
+    placer: Option<ConnectionPlacer>,
     /// With `placement: spread`, the shard for the next connection that may be a leaf node.
     next_for_leaf: ShardId,
     connections_max: u64,
     /// Connections handed to each shard so far.
-    handed: Vec<u64>,
+    assigned: Vec<u64>,
     next_number: u64,
     /// An exclusive upper bound on the descriptors of connections. The kernel allocates the lowest
     /// free descriptor, so a descriptor at or above this bound means that few are left.
     descriptors_max: u64,
     /// When the descriptor shortage was last logged.
-    told_at: Option<Now>,
+    shortage_logged_at: Option<Now>,
     /// Connections closed for lack of descriptors that have not been reported as failures yet.
-    refused: u64,
-    back_off: Duration,
+    unreported_rejections: u64,
+    backoff: Duration,
     retry_at: Option<Now>,
     /// A spare descriptor. When no other is left, the acceptor releases it to accept and close a
     /// connection, which is more informative for the client than silence.
-    reserve: Option<OwnedFd>,
+    spare_fd: Option<OwnedFd>,
 }
 
 /// One of the listeners. Its position in the list is its [`ListenerId`].
@@ -109,7 +109,7 @@ struct Listener {
     /// `None` once it is closed.
     socket: Option<OwnedFd>,
     kind: ListenerKind,
-    callers: ListenerRole,
+    role: ListenerRole,
     /// Whether a multishot accept is armed.
     is_armed: bool,
 }
@@ -117,7 +117,7 @@ struct Listener {
 impl Acceptor {
     pub(super) fn new(
         listening_sockets: ListeningSockets,
-        bells: Doorbells,
+        doorbells: Doorbells,
         loads: Option<Loads>,
         store: Option<&StoreWorkers>,
     ) -> Acceptor {
@@ -125,29 +125,25 @@ impl Acceptor {
             sockets,
             connections_max,
             peers,
-            routes_a_peer,
+            routes_per_peer,
         } = listening_sockets;
         let limit = descriptors_max();
-        let shards = bells.shards() as u64;
+        let shards = doorbells.shards() as u64;
         // With JetStream, each shard has a replica link to each peer, and accepts one from it.
-        let for_streams = store.map_or(0, |it| it.descriptors(shards) + 2 * peers * shards);
-        let own = (limit / 16).min(DESCRIPTORS_RESERVED);
-        let reserved = own + peers * routes_a_peer + for_streams;
-        let listener = |ListeningSocket {
-                            socket,
-                            kind,
-                            callers,
-                        }| Listener {
-            callers,
+        let stream_fds = store.map_or(0, |it| it.descriptors(shards) + 2 * peers * shards);
+        let base_reserve = (limit / 16).min(DESCRIPTORS_RESERVED);
+        let reserved = base_reserve + peers * routes_per_peer + stream_fds;
+        let listener = |ListeningSocket { socket, kind, role }| Listener {
+            role,
             socket,
             kind,
             is_armed: false,
         };
         Acceptor {
             listeners: sockets.into_iter().map(listener).collect(),
-            handed: vec![0; bells.shards()],
-            bells,
-            newcomers: loads.map(ConnectionPlacer::new),
+            assigned: vec![0; doorbells.shards()],
+            doorbells,
+            placer: loads.map(ConnectionPlacer::new),
             next_for_leaf: ShardId(0),
             connections_max: u64::from(connections_max),
             next_number: 0,
@@ -155,13 +151,13 @@ impl Acceptor {
             // reserve.
             descriptors_max: limit
                 - reserved
-                    .min(limit.saturating_sub(DESCRIPTORS_LEFT_MIN) / 2)
-                    .max(own),
-            told_at: None,
-            refused: 0,
-            back_off: BACK_OFF,
+                    .min(limit.saturating_sub(MIN_FREE_DESCRIPTORS) / 2)
+                    .max(base_reserve),
+            shortage_logged_at: None,
+            unreported_rejections: 0,
+            backoff: INITIAL_BACKOFF,
             retry_at: None,
-            reserve: open_reserve(),
+            spare_fd: open_spare_fd(),
         }
     }
 
@@ -178,7 +174,7 @@ impl Acceptor {
 
     /// Handles the end of a listener's multishot accept. It is rearmed at once, or after the
     /// backoff if there was an error.
-    pub(super) fn ended(&mut self, id: ListenerId, driver: &mut Driver) {
+    pub(super) fn handle_accept_ended(&mut self, id: ListenerId, driver: &mut Driver) {
         if let Some(listener) = self.listeners.get_mut(usize::from(id.0)) {
             listener.is_armed = false;
         }
@@ -218,37 +214,43 @@ impl Acceptor {
         log: &mut Vec<Record>,
     ) -> Option<usize> {
         self.connections_max = u64::from(connections_max);
-        let actives: Vec<u64> = self.actives().map(|(active, _)| active).collect();
-        let total: u64 = actives.iter().sum();
-        let closed = total
+        let active_counts: Vec<u64> = self.active_counts().map(|(active, _)| active).collect();
+        let total: u64 = active_counts.iter().sum();
+        let excess = total
             .checked_sub(self.connections_max)
-            .filter(|closed| *closed > 0)?;
-        let text = format!("Closed {closed} connections to fall within max_connections");
+            .filter(|excess| *excess > 0)?;
+        let text = format!("Closed {excess} connections to fall within max_connections");
         log.push(Record::new(Level::Info, text));
-        let mut own = None;
-        for (most, shard) in even_shares(actives, closed).into_iter().zip(0u8..) {
-            let most = usize::try_from(most).unwrap_or(usize::MAX);
+        let mut local_max = None;
+        for (max_clients, shard) in counts_after_closing(active_counts, excess)
+            .into_iter()
+            .zip(0u8..)
+        {
+            let max_clients = usize::try_from(max_clients).unwrap_or(usize::MAX);
             if shard == 0 {
-                own = Some(most);
+                local_max = Some(max_clients);
                 continue;
             }
-            let mut waiting = Some(Directive::KeepAtMost(most));
+            let mut unsent = Some(Directive::LimitClients(max_clients));
             // Retry until the directive fits, as the supervisor does. The shard is draining its
             // mailbox, so the wait is short.
-            while let Some(directive) = waiting.take() {
-                waiting = self.bells.tell(ShardId(shard), directive);
+            while let Some(directive) = unsent.take() {
+                unsent = self.doorbells.try_send(ShardId(shard), directive);
                 std::thread::yield_now();
             }
         }
-        own
+        local_max
     }
 
     /// The connection count of each shard.
-    fn actives(&self) -> impl Iterator<Item = (u64, ShardId)> + Clone {
-        self.handed.iter().zip(0u8..).map(|(handed, shard)| {
+    fn active_counts(&self) -> impl Iterator<Item = (u64, ShardId)> + Clone {
+        self.assigned.iter().zip(0u8..).map(|(assigned, shard)| {
             let shard = ShardId(shard);
-            let came = handed + self.bells.moved_here(shard);
-            (came.saturating_sub(self.bells.departed(shard)), shard)
+            let arrivals = assigned + self.doorbells.moved_in(shard);
+            (
+                arrivals.saturating_sub(self.doorbells.departed(shard)),
+                shard,
+            )
         })
     }
 
@@ -257,14 +259,14 @@ impl Acceptor {
     }
 
     /// Handles a completed accept. Returns the connection if it is assigned to shard 0.
-    pub(super) fn accepted(
+    pub(super) fn handle_accept(
         &mut self,
         id: ListenerId,
         result: Result<OwnedFd, Errno>,
         has_tls: bool,
         now: Now,
         log: &mut Vec<Record>,
-    ) -> Option<Arrival> {
+    ) -> Option<NewConnection> {
         let listener = self.listeners.get(usize::from(id.0))?;
         match result {
             Ok(socket) if self.is_reserved(&socket) => {
@@ -273,8 +275,8 @@ impl Acceptor {
             }
             Ok(socket) => {
                 let origin = origin(&socket, listener.kind)?;
-                self.back_off = BACK_OFF;
-                self.place(
+                self.backoff = INITIAL_BACKOFF;
+                self.assign(
                     Accepted {
                         socket,
                         listener: id,
@@ -297,13 +299,13 @@ impl Acceptor {
     }
 
     /// Like `handle_accept`, for a connection handed over by the HTTP thread.
-    pub(super) fn take(
+    pub(super) fn adopt(
         &mut self,
         accepted: Accepted,
         has_tls: bool,
         now: Now,
         log: &mut Vec<Record>,
-    ) -> Option<Arrival> {
+    ) -> Option<NewConnection> {
         if self.is_reserved(&accepted.socket) {
             self.report_descriptor_shortage(now, log);
             return None;
@@ -313,61 +315,65 @@ impl Acceptor {
             .iter()
             .any(|listener| listener.socket.is_some());
         is_open
-            .then(|| self.place(accepted, has_tls, now, log))
+            .then(|| self.assign(accepted, has_tls, now, log))
             .flatten()
     }
 
     /// Assigns a connection to a shard. `has_tls` means that the shard must perform a TLS
     /// handshake.
-    fn place(
+    fn assign(
         &mut self,
         accepted: Accepted,
         has_tls: bool,
         now: Now,
         log: &mut Vec<Record>,
-    ) -> Option<Arrival> {
-        let total: u64 = self.actives().map(|(active, _)| active).sum();
-        let callers = self.listeners[usize::from(accepted.listener.0)].callers;
-        let shard = self.choose(callers, total, has_tls, now);
+    ) -> Option<NewConnection> {
+        let total: u64 = self.active_counts().map(|(active, _)| active).sum();
+        let role = self.listeners[usize::from(accepted.listener.0)].role;
+        let shard = self.choose_shard(role, total, has_tls, now);
         self.next_number += 1;
         let number = ClientNumber(self.next_number);
-        let is_welcome = total < self.connections_max || callers == ListenerRole::Leafs;
-        self.handed[shard.index()] += 1;
+        let is_within_limit = total < self.connections_max || role == ListenerRole::Leafs;
+        self.assigned[shard.index()] += 1;
         let origin = accepted.origin.clone();
-        let arrival = Arrival {
+        let arrival = NewConnection {
             accepted,
             number,
-            is_welcome,
+            is_within_limit,
         };
         if shard == ShardId(0) {
             return Some(arrival);
         }
-        if self.bells.tell(shard, Directive::Adopt(arrival)).is_some() {
-            self.handed[shard.index()] -= 1;
+        if self
+            .doorbells
+            .try_send(shard, Directive::Adopt(arrival))
+            .is_some()
+        {
+            self.assigned[shard.index()] -= 1;
             let text = format!("Shard {shard} is not accepting connections; {origin} was closed");
             log.push(Record::new(Level::Error, text));
-            let reason = Reason::new(Outcome::RefusedConnection, "shard_busy");
+            let reason = Reason::new(Outcome::RejectedConnection, "shard_busy");
             let failure = Failure::new(reason, "too many new connections are waiting for a shard");
-            self.bells.count_failure(failure);
+            self.doorbells.count_failure(failure);
         }
         None
     }
 
     /// Chooses the shard for a new connection, given `total` existing ones.
-    fn choose(&mut self, callers: ListenerRole, total: u64, has_tls: bool, now: Now) -> ShardId {
-        match &mut self.newcomers {
-            Some(newcomers) if callers != ListenerRole::Devices || total < PACKED_DEVICES_MAX => {
-                newcomers.place(has_tls, now)
+    fn choose_shard(&mut self, role: ListenerRole, total: u64, has_tls: bool, now: Now) -> ShardId {
+        match &mut self.placer {
+            Some(placer) if role != ListenerRole::Mqtt || total < MAX_PACKED_MQTT_CLIENTS => {
+                placer.choose_shard(has_tls, now)
             }
             // Use round robin: a leaf node no longer counts as a connection once it has logged in,
             // so its shard would always seem to have the fewest.
-            None if matches!(callers, ListenerRole::Both | ListenerRole::Leafs) => {
+            None if matches!(role, ListenerRole::ClientsAndLeafs | ListenerRole::Leafs) => {
                 let shard = self.next_for_leaf;
-                let is_last = shard.index() + 1 == self.handed.len();
+                let is_last = shard.index() + 1 == self.assigned.len();
                 self.next_for_leaf = ShardId(if is_last { 0 } else { shard.0 + 1 });
                 shard
             }
-            _ => self.actives().min().expect("a server has a shard").1,
+            _ => self.active_counts().min().expect("a server has a shard").1,
         }
     }
 
@@ -380,21 +386,25 @@ impl Acceptor {
     /// Takes a failure report for the connections closed for lack of descriptors since the last
     /// call.
     pub(super) fn take_failure(&mut self) -> Option<Failure> {
-        let count = Some(std::mem::take(&mut self.refused)).filter(|count| *count > 0)?;
-        let reason = Reason::new(Outcome::RefusedConnection, "descriptors");
-        let text = format!("it is out of file descriptors; {}", descriptors_remedy());
-        Some(Failure::new(reason, text).times(count))
+        let count =
+            Some(std::mem::take(&mut self.unreported_rejections)).filter(|count| *count > 0)?;
+        let reason = Reason::new(Outcome::RejectedConnection, "descriptors");
+        let text = format!("it is out of file descriptors; {}", descriptor_hint());
+        Some(Failure::new(reason, text).with_count(count))
     }
 
     /// Counts a connection closed for lack of descriptors, and logs that at most once per second.
     fn report_descriptor_shortage(&mut self, now: Now, log: &mut Vec<Record>) {
-        self.refused += 1;
-        if self.told_at.is_none_or(|at| now.since(at) >= BACK_OFF_MAX) {
-            self.told_at = Some(now);
+        self.unreported_rejections += 1;
+        if self
+            .shortage_logged_at
+            .is_none_or(|at| now.since(at) >= MAX_BACKOFF)
+        {
+            self.shortage_logged_at = Some(now);
             let text = format!(
                 "Temporary Client Accept Error ({}), closed at once; {}",
                 std::io::Error::from(Errno::MFILE),
-                descriptors_remedy()
+                descriptor_hint()
             );
             log.push(Record::new(Level::Error, text));
         }
@@ -407,37 +417,37 @@ impl Acceptor {
         let mut text = format!(
             "Temporary Client Accept Error ({}), sleeping {}ms",
             std::io::Error::from(error),
-            self.back_off.as_millis()
+            self.backoff.as_millis()
         );
         if is_out_of_descriptors {
-            text = format!("{text}; {}", descriptors_remedy());
+            text = format!("{text}; {}", descriptor_hint());
         }
         log.push(Record::new(Level::Error, text));
-        if is_out_of_descriptors && self.reserve.take().is_some() {
-            self.close_waiting();
-            self.reserve = open_reserve();
+        if is_out_of_descriptors && self.spare_fd.take().is_some() {
+            self.shed_pending_connections();
+            self.spare_fd = open_spare_fd();
         }
-        self.retry_at = Some(now.after(self.back_off));
-        self.back_off = (self.back_off * 2).min(BACK_OFF_MAX);
+        self.retry_at = Some(now.after(self.backoff));
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 
-    fn close_waiting(&mut self) {
+    fn shed_pending_connections(&mut self) {
         for socket in self
             .listeners
             .iter()
             .filter_map(|listener| listener.socket.as_ref())
         {
-            for _ in 0..CLOSED_AT_ONCE {
-                if !has_waiting(socket) || acceptfrom(socket).is_err() {
+            for _ in 0..MAX_SHED_CONNECTIONS {
+                if !has_pending_connection(socket) || acceptfrom(socket).is_err() {
                     break;
                 }
-                self.refused += 1;
+                self.unreported_rejections += 1;
             }
         }
     }
 }
 
-fn descriptors_remedy() -> String {
+fn descriptor_hint() -> String {
     format!("raise `ulimit -n`, which is {}", descriptors_max())
 }
 
@@ -445,7 +455,7 @@ fn descriptors_remedy() -> String {
 fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
     match kind {
         ListenerKind::UnixSocket => {
-            let peer = peer_credentials::of(socket.as_fd()).ok()?;
+            let peer = peer_credentials::query(socket.as_fd()).ok()?;
             Some(PeerAddress::Local(Arc::new(peer)))
         }
         ListenerKind::Port => {
@@ -457,21 +467,21 @@ fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
 
 /// The connection count of each shard after closing `excess` connections, each on the shard that
 /// then has the most.
-fn even_shares(mut shares: Vec<u64>, closed: u64) -> Vec<u64> {
-    for _ in 0..closed {
-        if let Some(most) = shares.iter_mut().max() {
-            *most = most.saturating_sub(1);
+fn counts_after_closing(mut shares: Vec<u64>, excess: u64) -> Vec<u64> {
+    for _ in 0..excess {
+        if let Some(largest) = shares.iter_mut().max() {
+            *largest = largest.saturating_sub(1);
         }
     }
     shares
 }
 
-fn has_waiting(socket: &OwnedFd) -> bool {
+fn has_pending_connection(socket: &OwnedFd) -> bool {
     let mut fds = [PollFd::new(socket, PollFlags::IN)];
     poll(&mut fds, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
-fn open_reserve() -> Option<OwnedFd> {
+fn open_spare_fd() -> Option<OwnedFd> {
     rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).ok()
 }
 
@@ -481,23 +491,27 @@ mod tests {
 
     #[test]
     fn leaf_nodes_take_the_shards_in_turn_with_placement_spread() {
-        let (bells, _mailboxes) = Doorbells::new(3).expect("eventfds");
+        let (doorbells, _mailboxes) = Doorbells::new(3).expect("eventfds");
         let sockets = ListeningSockets {
             sockets: Vec::new(),
             connections_max: 1,
             peers: 0,
-            routes_a_peer: 0,
+            routes_per_peer: 0,
         };
-        let mut acceptor = Acceptor::new(sockets, bells, None, None);
-        let shards = [(); 4].map(|()| acceptor.choose(ListenerRole::Leafs, 0, false, Now::ZERO).0);
+        let mut acceptor = Acceptor::new(sockets, doorbells, None, None);
+        let shards = [(); 4].map(|()| {
+            acceptor
+                .choose_shard(ListenerRole::Leafs, 0, false, Now::ZERO)
+                .0
+        });
         assert_eq!(shards, [0, 1, 2, 0]);
     }
 
     #[test]
     fn the_shards_with_the_most_connections_close_the_most() {
-        assert_eq!(even_shares(vec![3, 3, 2], 2), [2, 2, 2]);
-        assert_eq!(even_shares(vec![9, 1, 1], 4), [5, 1, 1]);
-        assert_eq!(even_shares(vec![2, 2], 4), [0, 0]);
-        assert_eq!(even_shares(vec![1], 0), [1]);
+        assert_eq!(counts_after_closing(vec![3, 3, 2], 2), [2, 2, 2]);
+        assert_eq!(counts_after_closing(vec![9, 1, 1], 4), [5, 1, 1]);
+        assert_eq!(counts_after_closing(vec![2, 2], 4), [0, 0]);
+        assert_eq!(counts_after_closing(vec![1], 0), [1]);
     }
 }

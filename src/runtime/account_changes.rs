@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use trunkline_base::ids::AccountId;
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::limits::ACCOUNT_CHANGES_MAX;
-use trunkline_routing::account::Change;
+use trunkline_routing::account::ConnectionChange;
 
 /// The changes that the system services have not consumed yet. Clones share the queue.
 #[derive(Clone, Default)]
@@ -26,13 +26,13 @@ pub struct AccountChanges(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    noted: Mutex<ChangeQueue>,
+    queue: Mutex<ChangeQueue>,
     added: Notify,
 }
 
 /// An account's client count after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counted {
+pub struct ClientCount {
     pub account: AccountId,
     pub clients: u32,
 }
@@ -41,17 +41,17 @@ pub struct Counted {
 struct ChangeQueue {
     /// The current client count of each account. Accounts without clients have no entry.
     clients: KeyMap<AccountId, u32>,
-    changes: Vec<Counted>,
+    changes: Vec<ClientCount>,
     /// The length of `changes` after the last merge.
-    merged: usize,
+    merged_len: usize,
 }
 
 impl AccountChanges {
     /// Counts a client that joined or left an account. Queues the change only if someone has
     /// subscribed to the resulting events.
-    pub fn note(&self, change: Change) {
-        self.lock().note(change);
-        if change.is_wanted {
+    pub fn record(&self, change: ConnectionChange) {
+        self.lock().record(change);
+        if change.has_subscribers {
             self.0.added.notify_one();
         }
     }
@@ -62,56 +62,58 @@ impl AccountChanges {
     }
 
     /// Takes all changes, oldest first.
-    pub fn take(&self) -> Vec<Counted> {
-        let mut noted = self.lock();
-        noted.merged = 0;
-        std::mem::take(&mut noted.changes)
+    pub fn take(&self) -> Vec<ClientCount> {
+        let mut queue = self.lock();
+        queue.merged_len = 0;
+        std::mem::take(&mut queue.changes)
     }
 
     fn lock(&self) -> MutexGuard<'_, ChangeQueue> {
         // Poisoning can be ignored, because a panicking shard ends the process.
-        self.0.noted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ChangeQueue {
-    fn note(&mut self, change: Change) {
-        let before = self.clients.remove(change.account).unwrap_or_default();
+    fn record(&mut self, change: ConnectionChange) {
+        let previous = self.clients.remove(change.account).unwrap_or_default();
         debug_assert!(
-            change.has_joined || change.is_leaf || before > 0,
+            change.has_joined || change.is_leaf || previous > 0,
             "only who came goes"
         );
         let clients = match change.has_joined {
-            _ if change.is_leaf => before,
-            true => before + 1,
-            false => before.saturating_sub(1),
+            _ if change.is_leaf => previous,
+            true => previous + 1,
+            false => previous.saturating_sub(1),
         };
         if clients > 0 {
             self.clients.insert(change.account, clients);
         }
-        if !change.is_wanted {
+        if !change.has_subscribers {
             return;
         }
-        let counted = Counted {
+        let count = ClientCount {
             account: change.account,
             clients,
         };
         // There may be more accounts than the limit, and merging cannot go below one entry per
         // account. So merge again only once the queue has doubled.
-        if self.changes.len() >= ACCOUNT_CHANGES_MAX.max(2 * self.merged) {
+        if self.changes.len() >= ACCOUNT_CHANGES_MAX.max(2 * self.merged_len) {
             self.merge();
         }
-        self.changes.push(counted);
+        self.changes.push(count);
     }
 
     /// Keeps the last change of each account.
     fn merge(&mut self) {
         let mut seen = BTreeSet::new();
-        let last_first = self.changes.drain(..).rev();
-        let mut kept: Vec<Counted> = last_first.filter(|one| seen.insert(one.account)).collect();
-        kept.reverse();
-        self.merged = kept.len();
-        self.changes = kept;
+        let newest_first = self.changes.drain(..).rev();
+        let mut latest: Vec<ClientCount> = newest_first
+            .filter(|change| seen.insert(change.account))
+            .collect();
+        latest.reverse();
+        self.merged_len = latest.len();
+        self.changes = latest;
     }
 }
 
@@ -126,25 +128,27 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    fn change(account: u32, has_joined: bool) -> Change {
-        Change {
+    fn change(account: u32, has_joined: bool) -> ConnectionChange {
+        ConnectionChange {
             account: AccountId(account),
             has_joined,
             is_leaf: false,
-            is_wanted: true,
+            has_subscribers: true,
         }
     }
 
     fn taken(changes: &AccountChanges) -> Vec<(u32, u32)> {
         let taken = changes.take().into_iter();
-        taken.map(|one| (one.account.0, one.clients)).collect()
+        taken
+            .map(|change| (change.account.0, change.clients))
+            .collect()
     }
 
     #[test]
     fn every_change_is_taken_once_with_its_count() {
         let changes = AccountChanges::default();
         for (account, has_joined) in [(2, true), (2, true), (AccountId::MAX.0, true), (2, false)] {
-            changes.note(change(account, has_joined));
+            changes.record(change(account, has_joined));
         }
         assert_eq!(
             taken(&changes),
@@ -152,12 +156,12 @@ mod tests {
         );
         assert_eq!(taken(&changes), []);
         // A change without a subscriber still updates the count.
-        changes.note(Change {
-            is_wanted: false,
+        changes.record(ConnectionChange {
+            has_subscribers: false,
             ..change(2, true)
         });
         assert_eq!(taken(&changes), []);
-        changes.note(change(2, true));
+        changes.record(change(2, true));
         assert_eq!(taken(&changes), [(2, 3)]);
     }
 
@@ -165,7 +169,7 @@ mod tests {
     fn a_leaf_node_is_a_change_but_no_client() {
         let changes = AccountChanges::default();
         for (is_leaf, has_joined) in [(true, true), (false, true), (true, false)] {
-            changes.note(Change {
+            changes.record(ConnectionChange {
                 is_leaf,
                 ..change(2, has_joined)
             });
@@ -176,10 +180,10 @@ mod tests {
     #[test]
     fn a_full_list_keeps_the_last_change_of_each_account() {
         let changes = AccountChanges::default();
-        changes.note(change(7, true));
+        changes.record(change(7, true));
         let max = u32::try_from(ACCOUNT_CHANGES_MAX).expect("a small number");
         for _ in 0..max {
-            changes.note(change(3, true));
+            changes.record(change(3, true));
         }
         assert_eq!(taken(&changes), [(7, 1), (3, max - 1), (3, max)]);
     }
@@ -189,7 +193,7 @@ mod tests {
         let changes = AccountChanges::default();
         let accounts = 0..u32::try_from(3 * ACCOUNT_CHANGES_MAX).expect("a small number");
         for account in accounts.clone().chain(accounts.clone()) {
-            changes.note(change(account, true));
+            changes.record(change(account, true));
         }
         let last: BTreeMap<u32, u32> = taken(&changes).into_iter().collect();
         assert!(last.into_iter().eq(accounts.map(|account| (account, 2))));

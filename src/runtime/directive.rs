@@ -12,40 +12,40 @@ use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_disk::workers::Done;
-use trunkline_jetstream::host::{Inherited, Purging};
+use trunkline_disk::workers::Completion;
+use trunkline_jetstream::host::{PurgeProgress, RecoveredPart};
 use trunkline_os::machine::cores::ThreadId;
-use trunkline_protocols::wire::handshake::Relayed;
+use trunkline_protocols::wire::handshake::RelayedHandshake;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::links::{LinkCommand, LinkInfo, ReplicaLinkInfo};
-use trunkline_shards::session::session_move::{Immovable, Mover};
+use trunkline_shards::session::session_move::{MoveError, MoveTarget};
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::Shard;
-use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::connection_move::Rest;
-use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
+use trunkline_shards::shard::command::{Command, CommandResponse};
+use trunkline_shards::shard::connection_move::MoveRemainder;
+use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
 
 /// A command to a shard.
 #[derive(Debug)]
 pub enum Directive {
     /// Adopt a new connection.
-    Adopt(Arrival),
+    Adopt(NewConnection),
     /// For shard 0: assign this connection from the HTTP thread to a shard.
-    Place(Accepted),
+    Assign(Accepted),
     /// This connection's check (slow work for another thread, such as verifying a password) has
     /// finished.
-    Checked(ConnectionId, CheckResult),
+    CheckDone(ConnectionId, CheckResult),
     /// This connection's check was evicted to make room for one from another address.
-    Unchecked(ConnectionId),
+    CheckDropped(ConnectionId),
     /// A store thread has completed some work.
-    Stored(Done),
+    StoreDone(Completion),
     /// Switch to a new configuration. Send [`Report::Reloaded`] once the resulting announcements
     /// have reached the other shards.
     Reload(Box<Reload>),
     /// Close the newest clients until this many are left.
-    KeepAtMost(usize),
+    LimitClients(usize),
     /// For shard 0: all shards are ready, so accept connections.
     Accept,
     /// For shard 0: close the listening sockets. Send [`Report::StoppedAccepting`] once the last
@@ -55,31 +55,31 @@ pub enum Directive {
     /// grace period. No new client arrives after this.
     LameDuck,
     /// Adopt one of the server's own connections, as a client of this account.
-    Host(OwnedFd, AccountId),
+    AdoptInternal(OwnedFd, AccountId),
     /// Adopt a link to another server.
     Link(Box<NewLink>),
     ReplicaLink(Box<NewLink<ReplicaLinkInfo>>),
     /// Apply a command to the link with this number.
-    Order(ClientNumber, LinkCommand),
+    LinkCommand(ClientNumber, LinkCommand),
     /// Run a command from the system services.
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),
     /// Adopt a connection that migrates from another shard.
-    TakeOver(Box<MovedConnection>),
+    AdoptMoved(Box<MovedConnection>),
     /// The rest of a migrated connection's outbox.
-    Complete(Box<Rest>),
+    CompleteMove(Box<MoveRemainder>),
     /// Respond to a monitoring query.
-    Answer(SurveyRequest),
+    Query(StatsRequest),
     /// Run a function on the shard: to let the archive list or read streams, or to count another
     /// thread's failure.
     Call(ShardCall),
     /// Send [`Report::Alive`].
-    SignOfLife,
+    Ping,
     /// Run the next step of deleting all streams of the named account, and report the progress.
-    PurgeAccount(Arc<str>, oneshot::Sender<Purging>),
+    PurgeAccount(Arc<str>, oneshot::Sender<PurgeProgress>),
     /// Adopt streams that were not found at startup, and then drop the sender to signal completion.
-    Inherit(Vec<Inherited>, mpsc::Sender<Infallible>),
+    Inherit(Vec<RecoveredPart>, mpsc::Sender<Infallible>),
     /// The server is about to stop: transfer the leadership of its streams. The shard sends on the
     /// channel if the transfer is still in progress.
     HandOver(mpsc::Sender<()>),
@@ -94,26 +94,26 @@ impl Directive {
     pub(super) fn has_socket(&self) -> bool {
         match self {
             Self::Adopt(_)
-            | Self::Place(_)
-            | Self::Host(..)
+            | Self::Assign(_)
+            | Self::AdoptInternal(..)
             | Self::Link(_)
             | Self::ReplicaLink(_)
-            | Self::TakeOver(_) => true,
-            Self::Checked(..)
-            | Self::Unchecked(_)
-            | Self::Stored(_)
+            | Self::AdoptMoved(_) => true,
+            Self::CheckDone(..)
+            | Self::CheckDropped(_)
+            | Self::StoreDone(_)
             | Self::Reload(_)
-            | Self::KeepAtMost(_)
+            | Self::LimitClients(_)
             | Self::Accept
             | Self::StopAccepting
             | Self::LameDuck
-            | Self::Order(..)
+            | Self::LinkCommand(..)
             | Self::Run(_)
             | Self::Move(_)
-            | Self::Complete(_)
-            | Self::Answer(_)
+            | Self::CompleteMove(_)
+            | Self::Query(_)
             | Self::Call(_)
-            | Self::SignOfLife
+            | Self::Ping
             | Self::PurgeAccount(..)
             | Self::Inherit(..)
             | Self::HandOver(_)
@@ -132,17 +132,17 @@ pub struct Accepted {
     pub origin: PeerAddress,
     /// The state of a handshake that the HTTP thread has already performed. `None` if the socket is
     /// the client's own, and its handshake has not started.
-    pub relayed: Option<Box<Relayed>>,
+    pub relayed: Option<Box<RelayedHandshake>>,
 }
 
 /// A new connection for a shard.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct NewConnection {
     pub accepted: Accepted,
     pub number: ClientNumber,
     /// Whether the connection is within the connection limit. If not, the shard sends the client an
     /// error and closes it.
-    pub is_welcome: bool,
+    pub is_within_limit: bool,
 }
 
 /// A connection to another server that has completed its handshake.
@@ -152,15 +152,15 @@ pub struct NewLink<Facts = LinkInfo> {
     /// The TLS and compression layers between the socket and the session. `None` if there are none.
     pub stages: Option<Box<Stages>>,
     /// Bytes received after the handshake, already decoded by the stages.
-    pub opened: Vec<u8>,
-    pub facts: Facts,
+    pub decoded: Vec<u8>,
+    pub info: Facts,
 }
 
 /// A command for a shard, and a callback for its outcome.
 pub struct CommandRequest {
     pub command: Command,
     /// Called on the shard's thread, between the steps of a turn. Must not block.
-    pub reply: Box<dyn FnOnce(Outcome) + Send>,
+    pub reply: Box<dyn FnOnce(CommandResponse) + Send>,
 }
 
 impl fmt::Debug for CommandRequest {
@@ -172,21 +172,21 @@ impl fmt::Debug for CommandRequest {
 /// A request to migrate a connection to another shard.
 #[derive(Debug)]
 pub struct MoveRequest {
-    pub mover: Mover,
+    pub target: MoveTarget,
     pub to: ShardId,
     pub reply: MoveReply,
 }
 
 /// A callback that receives whether a connection has left for its new shard.
-pub struct MoveReply(Box<dyn FnOnce(Result<(), Immovable>) + Send>);
+pub struct MoveReply(Box<dyn FnOnce(Result<(), MoveError>) + Send>);
 
 impl MoveReply {
-    /// The shard calls `take` on its thread, between the steps of a turn. It must not block.
-    pub fn new(take: impl FnOnce(Result<(), Immovable>) + Send + 'static) -> MoveReply {
-        MoveReply(Box::new(take))
+    /// The shard calls `callback` on its thread, between the steps of a turn. It must not block.
+    pub fn new(callback: impl FnOnce(Result<(), MoveError>) + Send + 'static) -> MoveReply {
+        MoveReply(Box::new(callback))
     }
 
-    pub(super) fn say(self, outcome: Result<(), Immovable>) {
+    pub(super) fn send(self, outcome: Result<(), MoveError>) {
         (self.0)(outcome);
     }
 }
@@ -198,18 +198,18 @@ impl fmt::Debug for MoveReply {
 }
 
 /// A monitoring query for a shard, and a callback for the result.
-pub struct SurveyRequest {
-    pub survey_query: SurveyQuery,
+pub struct StatsRequest {
+    pub query: StatsQuery,
     /// Called on the shard's thread, between the steps of a turn. Must not block.
-    pub reply: SurveyReply,
+    pub reply: StatsReply,
 }
 
 /// Receives one page of the result, and the shard's utilization.
-pub type SurveyReply = Box<dyn FnOnce(SurveyPage, &PumpStats) + Send>;
+pub type StatsReply = Box<dyn FnOnce(StatsPage, &PumpStats) + Send>;
 
-impl fmt::Debug for SurveyRequest {
+impl fmt::Debug for StatsRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.survey_query.fmt(f)
+        self.query.fmt(f)
     }
 }
 
@@ -232,7 +232,7 @@ pub struct Reload {
     pub connections_max: u32,
 }
 
-/// A connection that waits for [`Directive::Checked`].
+/// A connection that waits for [`Directive::CheckDone`].
 #[derive(Clone, Copy, Debug)]
 pub struct WaitingLogin {
     pub shard: ShardId,
@@ -251,14 +251,14 @@ pub enum Report {
     Reloaded(ShardId),
     /// The listeners are closed, and the last connection has been handed to its shard.
     StoppedAccepting(ShardId),
-    /// The response to [`Directive::SignOfLife`].
+    /// The response to [`Directive::Ping`].
     Alive(ShardId),
     /// In lame duck mode: the shard's last client has disconnected.
-    Deserted(ShardId),
+    LameDuckDone(ShardId),
     /// A login needs the account with this public nkey.
-    AccountWanted(WaitingLogin, String),
+    LoadAccountForLogin(WaitingLogin, String),
     /// A stream of the account with this public nkey is placed on this server.
-    AccountOfStream(String),
+    LoadAccountForStream(String),
     Stopped(ShardId),
     Failed(ShardId, String),
 }
@@ -268,9 +268,9 @@ pub enum Report {
 pub struct Reports(Arc<dyn Fn(Report) + Send + Sync>);
 
 impl Reports {
-    /// The shards call `take` on their threads, between the steps of a turn. It must not block.
-    pub fn new(take: impl Fn(Report) + Send + Sync + 'static) -> Reports {
-        Reports(Arc::new(take))
+    /// The shards call `callback` on their threads, between the steps of a turn. It must not block.
+    pub fn new(callback: impl Fn(Report) + Send + Sync + 'static) -> Reports {
+        Reports(Arc::new(callback))
     }
 
     pub(super) fn send(&self, report: Report) {

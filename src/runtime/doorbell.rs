@@ -16,21 +16,21 @@ use trunkline_base::failures::Failure;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// The capacity of a shard's mailbox. Only a burst of new connections comes close to it.
-const DIRECTIVES_MAX: usize = 4096;
+const MAILBOX_CAPACITY: usize = 4096;
 /// The interval at which a blocked sender retries a full mailbox.
-const MAILBOX_WAIT: Duration = Duration::from_millis(1);
+const MAILBOX_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Handles through which other threads wake shards and send them directives (commands), which queue
 /// in each shard's mailbox.
 #[derive(Clone, Debug)]
 pub struct Doorbells {
-    shards: Arc<[Bell]>,
+    shards: Arc<[Doorbell]>,
 }
 
 // Each has its own cache line, so that a shard going to sleep does not cause false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
-struct Bell {
+struct Doorbell {
     eventfd: OwnedFd,
     state: SleepState,
     mailbox: Sender<Directive>,
@@ -40,7 +40,7 @@ struct Bell {
     /// The total number of connections that have closed on or left the shard.
     departed: AtomicU64,
     /// The total number of connections that have migrated to the shard.
-    moved_here: AtomicU64,
+    moved_in: AtomicU64,
 }
 
 /// The shard's end of its mailbox.
@@ -73,13 +73,13 @@ impl Doorbells {
                 mailbox: directives,
                 unread: Arc::clone(&unread),
             });
-            bells.push(Bell {
+            bells.push(Doorbell {
                 eventfd: eventfd(0, EventfdFlags::CLOEXEC)?,
                 state: SleepState::default(),
                 mailbox,
                 unread,
                 departed: AtomicU64::new(0),
-                moved_here: AtomicU64::new(0),
+                moved_in: AtomicU64::new(0),
             });
         }
         Ok((
@@ -95,7 +95,7 @@ impl Doorbells {
     }
 
     /// Sends a directive to a shard. Returns it if the mailbox is full or the shard is gone.
-    pub fn tell(&self, shard: ShardId, directive: Directive) -> Option<Directive> {
+    pub fn try_send(&self, shard: ShardId, directive: Directive) -> Option<Directive> {
         match self.shards[shard.index()].try_send(directive) {
             Ok(()) => None,
             Err(TrySendError::Full(directive) | TrySendError::Disconnected(directive)) => {
@@ -109,9 +109,9 @@ impl Doorbells {
     /// full.
     #[cold]
     pub fn count_failure(&self, failure: Failure) {
-        if self.shards[0].unread.load(Ordering::Relaxed) < DIRECTIVES_MAX / 2 {
-            let count = ShardCall(Box::new(|shard| shard.count_failure_of_server(failure)));
-            self.tell(ShardId(0), Directive::Call(count));
+        if self.shards[0].unread.load(Ordering::Relaxed) < MAILBOX_CAPACITY / 2 {
+            let call = ShardCall(Box::new(|shard| shard.count_server_failure(failure)));
+            self.try_send(ShardId(0), Directive::Call(call));
         }
     }
 
@@ -122,7 +122,7 @@ impl Doorbells {
         let bell = &self.shards[shard.index()];
         while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
             directive = returned;
-            std::thread::sleep(MAILBOX_WAIT);
+            std::thread::sleep(MAILBOX_RETRY_INTERVAL);
         }
     }
 
@@ -131,26 +131,26 @@ impl Doorbells {
         let bell = &self.shards[shard.index()];
         while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
             directive = returned;
-            tokio::time::sleep(MAILBOX_WAIT).await;
+            tokio::time::sleep(MAILBOX_RETRY_INTERVAL).await;
         }
     }
 
     /// Wakes those of `shards` that are asleep, after messages were pushed to them. A shard in
     /// `lazy_shards` is left asleep if it has no sessions.
     #[inline]
-    pub(super) fn wake(&self, shards: ShardSet, unhurried: ShardSet) {
+    pub(super) fn wake(&self, shards: ShardSet, lazy_shards: ShardSet) {
         if shards.is_empty() {
             return;
         }
-        let fenced = Fenced::pass();
+        let fenced = Fenced::issue();
         for shard in shards.iter() {
-            self.shards[shard.index()].ring_if_asleep(fenced, unhurried.contains(shard));
+            self.shards[shard.index()].ring_if_asleep(fenced, lazy_shards.contains(shard));
         }
     }
 
     /// Wakes all sleeping shards, even without work for them.
     pub(super) fn wake_all(&self) {
-        let fenced = Fenced::pass();
+        let fenced = Fenced::issue();
         for bell in self.shards.iter() {
             bell.ring_if_asleep(fenced, false);
         }
@@ -162,16 +162,14 @@ impl Doorbells {
     }
 
     /// The total number of connections that have migrated to a shard.
-    pub(super) fn moved_here(&self, shard: ShardId) -> u64 {
-        self.shards[shard.index()]
-            .moved_here
-            .load(Ordering::Relaxed)
+    pub(super) fn moved_in(&self, shard: ShardId) -> u64 {
+        self.shards[shard.index()].moved_in.load(Ordering::Relaxed)
     }
 
     /// Counts a migration. The target is incremented first, so the total may briefly be one too
     /// high, but never too low.
     pub(super) fn count_move(&self, from: ShardId, to: ShardId) {
-        let counter = &self.shards[to.index()].moved_here;
+        let counter = &self.shards[to.index()].moved_in;
         counter.fetch_add(1, Ordering::AcqRel);
         self.count_departure(from);
     }
@@ -207,14 +205,14 @@ impl Doorbells {
     }
 }
 
-impl Bell {
+impl Doorbell {
     /// Sends a directive unless the mailbox is full. Concurrent senders may each exceed the limit
     /// by one.
     fn try_send(&self, directive: Directive) -> Result<(), TrySendError<Directive>> {
         // If the shard is gone, skip the limit, so that the send reports `Disconnected` and not
         // `Full`.
         let has_reader = Arc::strong_count(&self.unread) > 1;
-        if has_reader && self.unread.load(Ordering::Relaxed) >= DIRECTIVES_MAX {
+        if has_reader && self.unread.load(Ordering::Relaxed) >= MAILBOX_CAPACITY {
             return Err(TrySendError::Full(directive));
         }
         self.unread.fetch_add(1, Ordering::Relaxed);
@@ -224,8 +222,8 @@ impl Bell {
     }
 
     #[inline]
-    fn ring_if_asleep(&self, fenced: Fenced, is_unhurried: bool) {
-        if self.state.claim_waking(fenced, is_unhurried) {
+    fn ring_if_asleep(&self, fenced: Fenced, is_lazy: bool) {
+        if self.state.claim_wakeup(fenced, is_lazy) {
             // An error means that the counter is full, so the eventfd is already signalled.
             let _ = rustix::io::write(&self.eventfd, &1u64.to_ne_bytes());
         }
@@ -235,7 +233,7 @@ impl Bell {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_disk::workers::Done;
+    use trunkline_disk::workers::Completion;
 
     #[test]
     #[allow(
@@ -244,15 +242,15 @@ mod tests {
     )]
     fn a_result_waits_for_a_shard_that_stands_still() {
         let (bells, mailboxes) = Doorbells::new(1).expect("an eventfd");
-        let result = || Directive::Stored(Done::Files(Vec::new()));
-        while bells.tell(ShardId(0), result()).is_none() {}
+        let result = || Directive::StoreDone(Completion::Files(Vec::new()));
+        while bells.try_send(ShardId(0), result()).is_none() {}
         let worker = std::thread::spawn(move || bells.send_blocking(ShardId(0), result()));
         std::thread::sleep(Duration::from_secs(7));
         assert!(!worker.is_finished() && mailboxes[0].take().is_some());
         worker.join().expect("no panic");
         assert_eq!(
             std::iter::from_fn(|| mailboxes[0].take()).count(),
-            DIRECTIVES_MAX
+            MAILBOX_CAPACITY
         );
     }
 
@@ -261,15 +259,15 @@ mod tests {
         let (bells, _mailboxes) = Doorbells::new(1).expect("an eventfd");
         let shard = ShardId(0);
         let it = ShardSet::from_bits(1);
-        for (is_unused, unhurried, sleeps_on) in [
+        for (is_unused, lazy_shards, sleeps_on) in [
             (true, it, true),
             (true, ShardSet::EMPTY, false),
             (false, it, false),
         ] {
             bells.prepare_to_sleep(shard, is_unused);
-            bells.wake(it, unhurried);
+            bells.wake(it, lazy_shards);
             assert_eq!(
-                bells.shards[0].state.claim_waking(Fenced::pass(), false),
+                bells.shards[0].state.claim_wakeup(Fenced::issue(), false),
                 sleeps_on
             );
         }

@@ -10,7 +10,7 @@
 )]
 
 use super::driver::Driver;
-use super::engine::{Engine, awaiting_locked_memory, gets_ring_later, locked_memory_wait, remedy};
+use super::engine::{Engine, gets_ring_later, locked_memory_wait, remedy, retry_for_locked_memory};
 use super::probe;
 use std::sync::{Arc, Barrier, OnceLock};
 use std::time::Instant;
@@ -25,14 +25,14 @@ pub struct DriverChoice(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    wanted: Io,
+    requested: Io,
     shards: u8,
-    started: Instant,
+    started_at: Instant,
     /// Set once a shard has left standby without a ring.
-    lacks_rings: OnceLock<()>,
+    logged_missing_ring: OnceLock<()>,
     /// Set once `auto` has fallen back to epoll.
     fallen_back: OnceLock<()>,
-    all_have_tried: Barrier,
+    attempt_barrier: Barrier,
     logger: Logger,
 }
 
@@ -41,26 +41,28 @@ impl DriverChoice {
     ///
     /// # Errors
     /// If io_uring is required but unavailable.
-    pub fn new(wanted: Io, shards: u8, logger: &Logger) -> Result<DriverChoice, String> {
+    pub fn new(requested: Io, shards: u8, logger: &Logger) -> Result<DriverChoice, String> {
         let choice = DriverChoice(Arc::new(Shared {
-            wanted,
+            requested,
             shards,
-            started: Instant::now(),
-            lacks_rings: OnceLock::new(),
+            started_at: Instant::now(),
+            logged_missing_ring: OnceLock::new(),
             fallen_back: OnceLock::new(),
-            all_have_tried: Barrier::new(usize::from(shards)),
+            attempt_barrier: Barrier::new(usize::from(shards)),
             logger: logger.clone(),
         }));
         // With `io: epoll`, do not even probe, because a system call filter may kill the process
         // for it.
-        let obstacle = (wanted != Io::Epoll).then(probe::obstacle).flatten();
+        let obstacle = (requested != Io::Epoll)
+            .then(probe::find_obstacle)
+            .flatten();
         if let Some(obstacle) = obstacle {
-            let what = obstacle.what;
-            let found = obstacle.found;
+            let name = obstacle.name;
+            let detail = obstacle.detail;
             let remedy = obstacle.remedy.unwrap_or_default();
-            match wanted {
-                Io::Auto => choice.fall_back(&format!("{what}: {found}"), &remedy),
-                _ => return Err(format!("{what} cannot be used: {found}; {remedy}")),
+            match requested {
+                Io::Auto => choice.fall_back(&format!("{name}: {detail}"), &remedy),
+                _ => return Err(format!("{name} cannot be used: {detail}; {remedy}")),
             }
         }
         Ok(choice)
@@ -72,7 +74,7 @@ impl DriverChoice {
 
     /// The driver in use, once all shards are ready. Never [`Io::Auto`].
     pub fn chosen(&self) -> Io {
-        if self.0.wanted == Io::Epoll || self.0.fallen_back.get().is_some() {
+        if self.0.requested == Io::Epoll || self.0.fallen_back.get().is_some() {
             Io::Epoll
         } else {
             Io::IoUring
@@ -82,32 +84,32 @@ impl DriverChoice {
     /// Builds the engine of a shard: its driver and, with io_uring, its executor. Each shard calls
     /// this once.
     pub(super) fn build(&self, shard: ShardId) -> Result<Engine, String> {
-        let wanted = self.0.wanted;
-        let deadline = Instant::now() + locked_memory_wait(wanted);
-        let tries = self.chosen() == Io::IoUring && !gets_ring_later(shard, wanted);
-        let tried = tries.then(|| Engine::on_io_uring(deadline, shard));
-        if wanted == Io::Auto {
-            if let Some(Err(error)) = &tried {
+        let requested = self.0.requested;
+        let deadline = Instant::now() + locked_memory_wait(requested);
+        let should_try = self.chosen() == Io::IoUring && !gets_ring_later(shard, requested);
+        let attempt = should_try.then(|| Engine::with_io_uring(deadline, shard));
+        if requested == Io::Auto {
+            if let Some(Err(error)) = &attempt {
                 self.fall_back(&format!("shard {shard}: {error}"), &remedy(error));
             }
-            self.0.all_have_tried.wait();
+            self.0.attempt_barrier.wait();
         }
-        match tried.filter(|_| self.chosen() == Io::IoUring) {
-            Some(built) => {
-                built.map_err(|error| format!("has no ring: {error}; {}", remedy(&error)))
+        match attempt.filter(|_| self.chosen() == Io::IoUring) {
+            Some(result) => {
+                result.map_err(|error| format!("has no ring: {error}; {}", remedy(&error)))
             }
-            None => Engine::on_epoll().map_err(|error| {
+            None => Engine::with_epoll().map_err(|error| {
                 format!("has no epoll: {error}; raise `ulimit -n`, or run fewer shards")
             }),
         }
     }
 
     /// Builds the ring for a shard that leaves standby. Logs the first failure.
-    pub(super) fn later_ring(&self, shard: ShardId) -> Option<Driver> {
-        let deadline = self.0.started + locked_memory_wait(self.0.wanted);
-        let built = awaiting_locked_memory(deadline, Driver::on_io_uring);
-        if let Err(error) = &built
-            && self.0.lacks_rings.set(()).is_ok()
+    pub(super) fn build_deferred_ring(&self, shard: ShardId) -> Option<Driver> {
+        let deadline = self.0.started_at + locked_memory_wait(self.0.requested);
+        let result = retry_for_locked_memory(deadline, Driver::with_io_uring);
+        if let Err(error) = &result
+            && self.0.logged_missing_ring.set(()).is_ok()
         {
             let text = format!(
                 "Using epoll on shard {shard}, and possibly on others, because io_uring setup \
@@ -116,7 +118,7 @@ impl DriverChoice {
             );
             self.0.logger.log(Record::new(Level::Warn, text));
         }
-        built.ok()
+        result.ok()
     }
 
     /// Falls back to epoll. Logs the first cause.

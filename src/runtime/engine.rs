@@ -19,7 +19,7 @@ use trunkline_routing::router::standby::FIRST_STANDBY_SHARD;
 /// executor polls its task queues, the executor parks with a runnable task and is never woken
 /// (docs/decisions/0002). The shard's event loop is the only task, so nothing needs to be
 /// preempted.
-const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
+const PREEMPT_INTERVAL: Duration = Duration::from_secs(3600);
 /// Memory that glommio registers for its own file I/O, which the broker does not use.
 const FILE_MEMORY: usize = 64 * 1024;
 /// Lockable memory that must be available before the first executor is built. glommio probes the
@@ -30,11 +30,11 @@ const PROBE_MEMORY: usize = 32 * 1024;
 /// interval. After a process exits, the kernel keeps charging its locked memory for a while, for
 /// seconds on a busy machine. A restarted broker may therefore find its predecessor's memory still
 /// charged.
-const LOCKED_MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
-const LOCKED_MEMORY_EVERY: Duration = Duration::from_millis(20);
+const LOCKED_MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCKED_MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The timeout when epoll is available as a fallback. It is shorter, because it delays every start
 /// on a machine whose limit is too low.
-const LOCKED_MEMORY_WAIT_AUTO: Duration = Duration::from_secs(3);
+const LOCKED_MEMORY_TIMEOUT_AUTO: Duration = Duration::from_secs(3);
 
 /// A shard's kernel resources. They stay on the thread that built them.
 pub(super) struct Engine {
@@ -44,36 +44,36 @@ pub(super) struct Engine {
 }
 
 /// How long a shard waits for lockable memory.
-pub(super) fn locked_memory_wait(wanted: Io) -> Duration {
-    match wanted {
-        Io::IoUring => LOCKED_MEMORY_WAIT_MAX,
-        Io::Auto | Io::Epoll => LOCKED_MEMORY_WAIT_AUTO,
+pub(super) fn locked_memory_wait(requested: Io) -> Duration {
+    match requested {
+        Io::IoUring => LOCKED_MEMORY_TIMEOUT,
+        Io::Auto | Io::Epoll => LOCKED_MEMORY_TIMEOUT_AUTO,
     }
 }
 
 /// Whether a shard starts on epoll and gets a ring with its first session. Such a shard gets no
 /// executor, because glommio panics if it cannot start a thread.
-pub(super) fn gets_ring_later(shard: ShardId, wanted: Io) -> bool {
-    wanted == Io::Auto && shard >= FIRST_STANDBY_SHARD
+pub(super) fn gets_ring_later(shard: ShardId, requested: Io) -> bool {
+    requested == Io::Auto && shard >= FIRST_STANDBY_SHARD
 }
 
 impl Engine {
-    pub(super) fn on_epoll() -> io::Result<Engine> {
+    pub(super) fn with_epoll() -> io::Result<Engine> {
         let executor = None;
-        let driver = Driver::on_epoll()?;
+        let driver = Driver::with_epoll()?;
         Ok(Engine { executor, driver })
     }
 
     fn build(shard: ShardId, is_first: bool) -> io::Result<Engine> {
         // Build the ring first, because its errors are more informative than glommio's.
-        let mut driver = Driver::on_io_uring()?;
+        let mut driver = Driver::with_io_uring()?;
         if let Some(ring) = driver.ring().filter(|_| is_first) {
             ring.check_lockable_memory::<PROBE_MEMORY>()?;
         }
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{shard}"))
             .io_memory(FILE_MEMORY)
-            .preempt_timer(PREEMPT_EVERY)
+            .preempt_timer(PREEMPT_INTERVAL)
             .make()
             .map_err(io::Error::from)?;
         let executor = Some(executor);
@@ -84,10 +84,10 @@ impl Engine {
     ///
     /// Shards build one at a time. glommio locks more memory than it needs if it is available, so
     /// with concurrent builds, timing would decide whether the memory suffices.
-    pub(super) fn on_io_uring(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
+    pub(super) fn with_io_uring(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
         #[allow(clippy::disallowed_types)] // There are no messages yet.
         static IS_FIRST: std::sync::Mutex<bool> = std::sync::Mutex::new(true);
-        awaiting_locked_memory(deadline, || {
+        retry_for_locked_memory(deadline, || {
             let mut is_first = IS_FIRST.lock().unwrap_or_else(PoisonError::into_inner);
             Engine::build(shard, *is_first).inspect(|_| *is_first = false)
         })
@@ -95,7 +95,7 @@ impl Engine {
 }
 
 /// Retries `build` while there is no lockable memory, until `deadline`.
-pub(super) fn awaiting_locked_memory<T>(
+pub(super) fn retry_for_locked_memory<T>(
     deadline: Instant,
     build: impl Fn() -> io::Result<T>,
 ) -> io::Result<T> {
@@ -104,68 +104,68 @@ pub(super) fn awaiting_locked_memory<T>(
             Err(error)
                 if error.kind() == io::ErrorKind::OutOfMemory && Instant::now() < deadline =>
             {
-                std::thread::sleep(LOCKED_MEMORY_EVERY);
+                std::thread::sleep(LOCKED_MEMORY_RETRY_INTERVAL);
             }
-            done => return done,
+            result => return result,
         }
     }
 }
 
 /// A dry run of startup: builds the engines for `shards` shards, and keeps them all until the last
 /// is built. Returns how many were built, and why the next one failed.
-pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
-    let deadline = Instant::now() + locked_memory_wait(wanted);
-    let mut holds = Vec::new();
+pub(super) fn dry_run(shards: u8, requested: Io) -> (u8, Option<io::Error>) {
+    let deadline = Instant::now() + locked_memory_wait(requested);
+    let mut keepalives = Vec::new();
     let mut threads = Vec::new();
     let mut failure = None;
-    for number in 0..shards {
-        let (tell, told) = channel();
-        let (hold, held) = channel::<()>();
+    for shard_index in 0..shards {
+        let (result_tx, result_rx) = channel();
+        let (keepalive_tx, keepalive_rx) = channel::<()>();
         let spawned = std::thread::Builder::new().spawn(move || {
-            scheduler::ask_for_short_slices();
-            let built = if gets_ring_later(ShardId(number), wanted) {
-                Driver::on_io_uring().map(|driver| Engine {
+            scheduler::request_short_slices();
+            let result = if gets_ring_later(ShardId(shard_index), requested) {
+                Driver::with_io_uring().map(|driver| Engine {
                     executor: None,
                     driver,
                 })
             } else {
-                Engine::on_io_uring(deadline, ShardId(number))
+                Engine::with_io_uring(deadline, ShardId(shard_index))
             };
-            let (engine, outcome) = match built {
+            let (engine, outcome) = match result {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(error) => (None, Err(error)),
             };
             // This cannot fail, because the receiver is waiting for it.
-            let _ = tell.send(outcome);
+            let _ = result_tx.send(outcome);
             // The engine lives until the other end of this channel is dropped.
-            let _ = held.recv();
+            let _ = keepalive_rx.recv();
             drop(engine);
         });
         let outcome = spawned.and_then(|thread| {
             threads.push(thread);
-            let gone = || io::Error::other("the thread has ended");
-            told.recv().unwrap_or_else(|_| Err(gone()))
+            let thread_exited = || io::Error::other("the thread has ended");
+            result_rx.recv().unwrap_or_else(|_| Err(thread_exited()))
         });
-        holds.push(hold);
+        keepalives.push(keepalive_tx);
         if let Err(error) = outcome {
-            failure = Some((number, error));
+            failure = Some((shard_index, error));
             break;
         }
     }
-    drop(holds);
+    drop(keepalives);
     for thread in threads {
         // A panic has already been reported on the thread itself.
         let _ = thread.join();
     }
     match failure {
-        Some((got, error)) => (got, Some(error)),
+        Some((built_count, error)) => (built_count, Some(error)),
         None => (shards, None),
     }
 }
 
 /// Advice for the operator on an error in setting up io_uring.
 pub(super) fn remedy(error: &io::Error) -> String {
-    match errno_of(error) {
+    match recover_errno(error) {
         Some(libc::ENOSYS) => "this kernel has no io_uring, or a seccomp filter hides it: use Linux \
             6.1 or newer; in a container allow io_uring_setup, io_uring_enter and \
             io_uring_register in the seccomp profile (podman run --security-opt \
@@ -196,7 +196,7 @@ pub(super) fn remedy(error: &io::Error) -> String {
 }
 
 /// Recovers the `errno` from an error's kind or text, because glommio's errors do not keep it.
-fn errno_of(error: &io::Error) -> Option<i32> {
+fn recover_errno(error: &io::Error) -> Option<i32> {
     if error.kind() == io::ErrorKind::OutOfMemory {
         return Some(libc::ENOMEM);
     }

@@ -19,7 +19,7 @@ use trunkline_routing::links::LinkEvent;
 #[derive(Clone, Debug)]
 pub struct Environment {
     /// Wakes other shards, and sends them directives.
-    pub bells: Doorbells,
+    pub doorbells: Doorbells,
     pub driver_choice: DriverChoice,
     /// Carries reports to the main thread.
     pub reports: Reports,
@@ -27,7 +27,7 @@ pub struct Environment {
     pub passwords: PasswordWorkers,
     pub lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
     /// Carries link events to the cluster membership.
-    pub link_news: UnboundedSender<(ClientNumber, LinkEvent)>,
+    pub link_events: UnboundedSender<(ClientNumber, LinkEvent)>,
     /// The threads that do file I/O. `None` without JetStream.
     pub store: Option<StoreWorkers>,
     pub clock: Clock,

@@ -30,42 +30,42 @@ pub(super) const LINGER_ARRIVALS: usize = 64;
 const LINGER_SHARE: u32 = 8;
 /// The rate, in messages per second in and out, at which a shard lingers for the full `linger_us`.
 /// Below it, the shard has time to spare, and lingers proportionally less.
-const RATE_FULL: f64 = 750_000.0;
+const FULL_LINGER_RATE: f64 = 750_000.0;
 /// The minimum fraction of `linger_us`, however low the rate.
-const LINGER_PART_MIN: f64 = 0.25;
+const MIN_LINGER_FRACTION: f64 = 0.25;
 /// The number of received bytes that count as one more message in the rate.
 const MESSAGE_BYTES: u64 = 256;
 /// Minimum number of messages, in and out, that a linger must be expected to batch: two publishes
 /// and their deliveries. With fewer, it would only add delay.
-const GATHERED_MIN: f64 = 4.0;
+const MIN_BATCHED_MESSAGES: f64 = 4.0;
 /// With more messages than this between two idle moments, or more received bytes than
 /// `MAX_BATCHED_BYTES`, lingering gains little. Senders that fast would fill the sleeping shard's
 /// incoming queues and socket buffers, and have to wait.
-const GATHERED_MAX: u64 = 2048;
-const GATHERED_BYTES_MAX: u64 = 256 * 1024;
+const MAX_BATCHED_MESSAGES: u64 = 2048;
+const MAX_BATCHED_BYTES: u64 = 256 * 1024;
 /// How long a shard stops lingering after most lingers gathered nothing.
-const HOLD_OFF: Duration = Duration::from_millis(50);
+const LINGER_COOLDOWN: Duration = Duration::from_millis(50);
 /// The shard lingers only if at most one in this many arrivals is part of a request-response
 /// exchange.
-const TALK_SHARE: u64 = 64;
+const EXCHANGE_SHARE: u64 = 64;
 /// The average number of messages per parcel (a batch from another shard) at which another shard is
 /// considered to have batched them already.
-const GATHERED_PARCEL: u64 = 4;
+const BATCHED_PARCEL_MESSAGES: u64 = 4;
 /// How often the shard decides whether to linger.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const DECISION_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The approximate wakeup latency. It is a tenth of this on bare metal, and up to twice this in a
 /// virtual machine.
-const WAKING_TAKES: Duration = Duration::from_micros(30);
+const WAKEUP_LATENCY: Duration = Duration::from_micros(30);
 /// The factor by which a spin for the disk may exceed the usual budget. It covers an fsync on a
 /// fast disk.
 const DISK_SPIN_FACTOR: u32 = 6;
-const ODDS_MAX: i8 = 16;
+const MAX_SCORE: i8 = 16;
 /// The score at which the shard spins.
-const ODDS_GOOD: i8 = 8;
+const SPIN_SCORE: i8 = 8;
 /// The score lost for a long idle period. A short period gains 1, so the score only holds if eight
 /// in nine periods are short.
-const LONG_PERIOD: i8 = 8;
+const LONG_IDLE_PENALTY: i8 = 8;
 
 /// How long a shard may spin and linger (`spin_us`, `linger_us`). Zero disables either.
 #[derive(Clone, Copy, Debug)]
@@ -78,30 +78,30 @@ pub struct IdlePolicy {
 
 /// One shard's statistics on its idle periods.
 #[derive(Debug)]
-pub(super) struct Idle {
+pub(super) struct IdleState {
     idle_policy: IdlePolicy,
     /// A score that rises with each idle period shorter than the spin budget, and falls faster with
     /// each longer one.
-    odds: i8,
+    score: i8,
     /// The score for the first idle period after the shard has submitted file I/O.
-    disk_odds: i8,
+    disk_score: i8,
     awaits_disk: bool,
     lingers: bool,
     /// How long a linger lasts.
-    period: Duration,
+    linger_time: Duration,
     /// Whether at most one request-response exchange was active recently.
-    is_alone: bool,
-    looked_at: Now,
+    is_single_exchange: bool,
+    decided_at: Now,
     /// This thread's CPU time at the last decision.
-    used: Duration,
-    seen: Activity,
-    /// The number of idle moments since the last decision. `empty_moments` counts those without a
-    /// new message.
-    moments: u64,
-    empty_moments: u64,
+    last_cpu_time: Duration,
+    last_activity: Activity,
+    /// The number of idle moments since the last decision. `empty_idle_count` counts those without
+    /// a new message.
+    idle_count: u64,
+    empty_idle_count: u64,
     /// The message count at the last idle moment.
-    messages: u64,
-    holds_off_until: Now,
+    last_message_count: u64,
+    cooldown_until: Now,
 }
 
 /// A shard's cumulative activity counters.
@@ -114,46 +114,46 @@ pub(super) struct Activity {
     pub(super) bytes: u64,
     /// The arrivals that followed a send on the same connection, so the client may have been
     /// waiting for that send.
-    pub(super) talks: u64,
+    pub(super) exchanges: u64,
     /// The arrivals from a connection other than the previous two. In a request-response exchange,
     /// two connections alternate.
-    strangers: u64,
-    latest: [Option<ConnectionId>; 2],
+    peer_switches: u64,
+    recent_peers: [Option<ConnectionId>; 2],
     /// Messages received from other shards.
-    pub(super) fed: InflowStats,
+    pub(super) inflow: InflowStats,
 }
 
 impl Activity {
     /// Records bytes received on a connection.
     #[inline]
-    pub(super) fn heard(&mut self, id: ConnectionId, bytes: usize) {
+    pub(super) fn record_received(&mut self, id: ConnectionId, bytes: usize) {
         self.arrivals += 1;
         self.bytes += bytes as u64;
-        let [last, other] = self.latest;
+        let [last, other] = self.recent_peers;
         if last != Some(id) && other != Some(id) {
-            self.strangers += 1;
-            self.latest = [Some(id), last];
+            self.peer_switches += 1;
+            self.recent_peers = [Some(id), last];
         }
     }
 }
 
-impl Idle {
-    pub(super) fn new(idle_policy: IdlePolicy) -> Idle {
-        Idle {
+impl IdleState {
+    pub(super) fn new(idle_policy: IdlePolicy) -> IdleState {
+        IdleState {
             idle_policy,
-            odds: ODDS_GOOD,
-            disk_odds: 0,
+            score: SPIN_SCORE,
+            disk_score: 0,
             awaits_disk: false,
             lingers: false,
-            period: idle_policy.linger,
-            is_alone: true,
-            looked_at: Now::ZERO,
-            used: Duration::ZERO,
-            seen: Activity::default(),
-            moments: 0,
-            empty_moments: 0,
-            messages: 0,
-            holds_off_until: Now::ZERO,
+            linger_time: idle_policy.linger,
+            is_single_exchange: true,
+            decided_at: Now::ZERO,
+            last_cpu_time: Duration::ZERO,
+            last_activity: Activity::default(),
+            idle_count: 0,
+            empty_idle_count: 0,
+            last_message_count: 0,
+            cooldown_until: Now::ZERO,
         }
     }
 
@@ -163,69 +163,70 @@ impl Idle {
         self.lingers
     }
 
-    /// How long to linger in this idle moment, or `None` for not at all. `processor_time` reads
+    /// How long to linger in this idle moment, or `None` for not at all. `cpu_time` reads
     /// this thread's CPU time.
     pub(super) fn linger(
         &mut self,
         now: Now,
         activity: Activity,
-        processor_time: impl FnOnce() -> Duration,
+        cpu_time: impl FnOnce() -> Duration,
     ) -> Option<Duration> {
-        self.moments += 1;
-        self.empty_moments += u64::from(activity.messages == self.messages);
-        self.messages = activity.messages;
-        let elapsed = now.since(self.looked_at);
-        if elapsed >= LOOK_EVERY {
-            self.look(now, elapsed, activity, processor_time);
+        self.idle_count += 1;
+        self.empty_idle_count += u64::from(activity.messages == self.last_message_count);
+        self.last_message_count = activity.messages;
+        let elapsed = now.since(self.decided_at);
+        if elapsed >= DECISION_INTERVAL {
+            self.decide(now, elapsed, activity, cpu_time);
         }
-        self.lingers.then_some(self.period)
+        self.lingers.then_some(self.linger_time)
     }
 
     /// Decides whether to linger, and for how long, until the next decision.
-    fn look(
+    fn decide(
         &mut self,
         now: Now,
         elapsed: Duration,
         activity: Activity,
-        processor_time: impl FnOnce() -> Duration,
+        cpu_time: impl FnOnce() -> Duration,
     ) {
-        let seen = std::mem::replace(&mut self.seen, activity);
-        let moments = std::mem::take(&mut self.moments);
-        let empty_moments = std::mem::take(&mut self.empty_moments);
-        self.looked_at = now;
-        self.is_alone = activity.strangers == seen.strangers;
+        let last_activity = std::mem::replace(&mut self.last_activity, activity);
+        let idle_count = std::mem::take(&mut self.idle_count);
+        let empty_idle_count = std::mem::take(&mut self.empty_idle_count);
+        self.decided_at = now;
+        self.is_single_exchange = activity.peer_switches == last_activity.peer_switches;
 
-        let messages = activity.messages - seen.messages;
-        let arrivals = activity.arrivals - seen.arrivals;
-        let talks = activity.talks - seen.talks;
-        let parcels = activity.fed.parcels - seen.fed.parcels;
+        let messages = activity.messages - last_activity.messages;
+        let arrivals = activity.arrivals - last_activity.arrivals;
+        let exchanges = activity.exchanges - last_activity.exchanges;
+        let parcels = activity.inflow.parcels - last_activity.inflow.parcels;
         // All messages came from a single other shard.
-        let is_fed_by_one = arrivals == 0 && activity.fed.changes == seen.fed.changes;
-        if self.lingers && 2 * empty_moments > moments {
+        let has_single_source =
+            arrivals == 0 && activity.inflow.sender_changes == last_activity.inflow.sender_changes;
+        if self.lingers && 2 * empty_idle_count > idle_count {
             // Messages arrive in bursts, and most lingers gathered nothing.
-            self.holds_off_until = now.after(HOLD_OFF);
+            self.cooldown_until = now.after(LINGER_COOLDOWN);
         }
-        let bytes = activity.bytes - seen.bytes;
+        let bytes = activity.bytes - last_activity.bytes;
         let rate = (messages + bytes / MESSAGE_BYTES) as f64 / elapsed.as_secs_f64();
-        let part = (rate / RATE_FULL).clamp(LINGER_PART_MIN, 1.0);
-        let longest = self.idle_policy.linger.mul_f64(part);
-        let gathered = messages as f64 * longest.div_duration_f64(elapsed);
-        let lingered = self.lingers;
-        self.lingers = gathered >= GATHERED_MIN
-            && messages <= GATHERED_MAX * moments
-            && bytes <= GATHERED_BYTES_MAX * moments
-            && talks <= arrivals / TALK_SHARE
-            && !(is_fed_by_one && messages >= GATHERED_PARCEL * parcels)
-            && now >= self.holds_off_until;
+        let fraction = (rate / FULL_LINGER_RATE).clamp(MIN_LINGER_FRACTION, 1.0);
+        let max_linger = self.idle_policy.linger.mul_f64(fraction);
+        let expected_batch = messages as f64 * max_linger.div_duration_f64(elapsed);
+        let was_lingering = self.lingers;
+        self.lingers = expected_batch >= MIN_BATCHED_MESSAGES
+            && messages <= MAX_BATCHED_MESSAGES * idle_count
+            && bytes <= MAX_BATCHED_BYTES * idle_count
+            && exchanges <= arrivals / EXCHANGE_SHARE
+            && !(has_single_source && messages >= BATCHED_PARCEL_MESSAGES * parcels)
+            && now >= self.cooldown_until;
         if self.lingers {
-            let used = processor_time();
-            if lingered {
-                let moments = u32::try_from(moments).unwrap_or(u32::MAX);
-                let turn = used.saturating_sub(self.used) / moments;
-                self.period = LINGER_SHARE * turn;
+            let cpu_now = cpu_time();
+            if was_lingering {
+                let idle_count = u32::try_from(idle_count).unwrap_or(u32::MAX);
+                let cpu_per_turn = cpu_now.saturating_sub(self.last_cpu_time) / idle_count;
+                self.linger_time = LINGER_SHARE * cpu_per_turn;
             }
-            self.period = self.period.min(longest);
-            self.used = used;
+            self.linger_time = self.linger_time.min(max_linger);
+            self.last_cpu_time = cpu_now;
         }
     }
 
@@ -245,40 +246,40 @@ impl Idle {
     }
 
     /// The score that applies to the current idle period.
-    fn odds(&mut self) -> &mut i8 {
+    fn current_score(&mut self) -> &mut i8 {
         if self.awaits_disk {
-            &mut self.disk_odds
+            &mut self.disk_score
         } else {
-            &mut self.odds
+            &mut self.score
         }
     }
 
     /// Spins until `has_work`, if that is likely to pay off. Returns whether work arrived, or
     /// `None` if it did not spin.
     pub(super) fn spin(&mut self, clock: Clock, has_work: impl FnMut() -> bool) -> Option<bool> {
-        let is_promising = self.is_alone && *self.odds() >= ODDS_GOOD;
+        let is_promising = self.is_single_exchange && *self.current_score() >= SPIN_SCORE;
         if self.idle_policy.spin.is_zero() || !is_promising {
             return None;
         }
-        let came = clock.spin(self.spin_budget(), has_work);
-        self.note(came);
+        let has_work_arrived = clock.spin(self.spin_budget(), has_work);
+        self.update_score(has_work_arrived);
         // If no work arrived, the same idle period continues with a sleep.
-        self.awaits_disk &= !came;
-        Some(came)
+        self.awaits_disk &= !has_work_arrived;
+        Some(has_work_arrived)
     }
 
     /// Updates the score from a sleep's duration, which shows whether a spin would have sufficed.
-    pub(super) fn slept(&mut self, asleep: Duration) {
-        self.note(asleep < self.spin_budget() + WAKING_TAKES);
+    pub(super) fn record_sleep(&mut self, duration: Duration) {
+        self.update_score(duration < self.spin_budget() + WAKEUP_LATENCY);
         self.awaits_disk = false;
     }
 
-    fn note(&mut self, was_short: bool) {
-        let odds = self.odds();
-        *odds = if was_short {
-            (*odds + 1).min(ODDS_MAX)
+    fn update_score(&mut self, was_short: bool) {
+        let score = self.current_score();
+        *score = if was_short {
+            (*score + 1).min(MAX_SCORE)
         } else {
-            (*odds - LONG_PERIOD).max(0)
+            (*score - LONG_IDLE_PENALTY).max(0)
         };
     }
 }
@@ -296,11 +297,11 @@ mod tests {
 
     /// The number of spins in a hundred idle periods.
     fn spins(is_short: impl Fn(u32) -> bool) -> u32 {
-        let mut idle = Idle::new(POLICY);
+        let mut idle = IdleState::new(POLICY);
         let mut spins = 0;
         for round in 0..200 {
-            spins += u32::from(round >= 100 && idle.odds >= ODDS_GOOD);
-            idle.note(is_short(round));
+            spins += u32::from(round >= 100 && idle.score >= SPIN_SCORE);
+            idle.update_score(is_short(round));
         }
         spins
     }
@@ -323,31 +324,31 @@ mod tests {
 
     #[test]
     fn it_spins_again_when_a_conversation_begins() {
-        let mut idle = Idle::new(POLICY);
+        let mut idle = IdleState::new(POLICY);
         for _ in 0..10 {
-            idle.slept(BUDGET + WAKING_TAKES);
+            idle.record_sleep(BUDGET + WAKEUP_LATENCY);
         }
-        for _ in 0..ODDS_GOOD {
-            assert!(idle.odds < ODDS_GOOD);
-            idle.slept(BUDGET);
+        for _ in 0..SPIN_SCORE {
+            assert!(idle.score < SPIN_SCORE);
+            idle.record_sleep(BUDGET);
         }
-        assert!(idle.odds >= ODDS_GOOD);
+        assert!(idle.score >= SPIN_SCORE);
     }
 
     #[test]
     fn it_spins_for_the_next_publish_and_not_for_a_slow_disk() {
-        let mut idle = Idle::new(POLICY);
+        let mut idle = IdleState::new(POLICY);
         for _ in 0..20 {
             idle.await_disk();
             assert_eq!(idle.spin(Clock::start(), || true), None);
-            idle.slept(10 * BUDGET);
+            idle.record_sleep(10 * BUDGET);
             assert_eq!(idle.spin(Clock::start(), || true), Some(true));
         }
     }
 
     #[test]
     fn without_a_budget_it_never_spins() {
-        let mut idle = Idle::new(IdlePolicy {
+        let mut idle = IdleState::new(IdlePolicy {
             spin: Duration::ZERO,
             ..POLICY
         });
@@ -356,33 +357,36 @@ mod tests {
     }
 
     /// The linger decision at time `at`, for a thread that has a core to itself.
-    fn linger(idle: &mut Idle, at: Duration, activity: Activity) -> Option<Duration> {
+    fn linger(idle: &mut IdleState, at: Duration, activity: Activity) -> Option<Duration> {
         idle.linger(Now::ZERO.after(at), activity, || at)
     }
 
-    /// Whether the shard lingers after this activity in one millisecond with `moments` idle
+    /// Whether the shard lingers after this activity in one millisecond with `idle_count` idle
     /// moments.
-    fn lingers_after(idle_policy: IdlePolicy, moments: u64, activity: Activity) -> bool {
-        let mut idle = Idle::new(idle_policy);
-        for _ in 1..moments {
+    fn lingers_after(idle_policy: IdlePolicy, idle_count: u64, activity: Activity) -> bool {
+        let mut idle = IdleState::new(idle_policy);
+        for _ in 1..idle_count {
             assert_eq!(linger(&mut idle, Duration::ZERO, Activity::default()), None);
         }
-        linger(&mut idle, LOOK_EVERY, activity).is_some()
+        linger(&mut idle, DECISION_INTERVAL, activity).is_some()
     }
 
-    fn activity(messages: u64, arrivals: u64, talks: u64) -> Activity {
+    fn activity(messages: u64, arrivals: u64, exchanges: u64) -> Activity {
         Activity {
             messages,
             arrivals,
-            talks,
+            exchanges,
             ..Activity::default()
         }
     }
 
-    fn fed(messages: u64, parcels: u64, changes: u64) -> Activity {
+    fn inflow(messages: u64, parcels: u64, sender_changes: u64) -> Activity {
         Activity {
             messages,
-            fed: InflowStats { parcels, changes },
+            inflow: InflowStats {
+                parcels,
+                sender_changes,
+            },
             ..Activity::default()
         }
     }
@@ -398,24 +402,27 @@ mod tests {
 
     #[test]
     fn it_does_not_gather_what_one_other_shard_has_gathered() {
-        assert!(!lingers_after(POLICY, 100, fed(400, 100, 0)));
-        assert!(lingers_after(POLICY, 100, fed(399, 100, 0)), "one by one");
-        assert!(lingers_after(POLICY, 100, fed(400, 100, 1)), "from two");
+        assert!(!lingers_after(POLICY, 100, inflow(400, 100, 0)));
+        assert!(
+            lingers_after(POLICY, 100, inflow(399, 100, 0)),
+            "one by one"
+        );
+        assert!(lingers_after(POLICY, 100, inflow(400, 100, 1)), "from two");
     }
 
     #[test]
     fn it_lingers_for_a_time_that_its_turns_and_its_rate_are_worth() {
         let period_of = |turn: Duration, each: u64| {
-            let mut idle = Idle::new(POLICY);
-            let mut period = None;
+            let mut idle = IdleState::new(POLICY);
+            let mut linger_time = None;
             // Ten turns in each millisecond.
             for moment in 1..=20 {
-                let now = Now::ZERO.after(LOOK_EVERY / 10 * moment);
+                let now = Now::ZERO.after(DECISION_INTERVAL / 10 * moment);
                 let moment_number = u64::from(moment);
                 let stream = activity(each * moment_number, moment_number, 0);
-                period = idle.linger(now, stream, || turn * moment);
+                linger_time = idle.linger(now, stream, || turn * moment);
             }
-            period
+            linger_time
         };
         let micros =
             |turn, each| period_of(Duration::from_micros(turn), each).map(|it| it.as_micros());
@@ -429,14 +436,14 @@ mod tests {
     fn it_spins_for_a_single_conversation() {
         let id = |slot| ConnectionId {
             slot: Slot(slot),
-            reuse: 0,
+            generation: 0,
         };
         let spins = |connections: u32| {
-            let mut idle = Idle::new(POLICY);
+            let mut idle = IdleState::new(POLICY);
             let mut activity = Activity::default();
-            for look in 1..=2 {
-                (0..12).for_each(|arrival| activity.heard(id(arrival % connections), 1));
-                linger(&mut idle, LOOK_EVERY * look, activity);
+            for decide in 1..=2 {
+                (0..12).for_each(|arrival| activity.record_received(id(arrival % connections), 1));
+                linger(&mut idle, DECISION_INTERVAL * decide, activity);
             }
             idle.spin(Clock::start(), || true).is_some()
         };
@@ -467,24 +474,24 @@ mod tests {
     /// The milliseconds spent lingering out of a hundred, if bursts of `heap` messages arrive at
     /// this interval. When not lingering, the shard sleeps until the next burst.
     fn lingers_among_heaps(heap: u64, every: Duration) -> u128 {
-        let mut idle = Idle::new(IdlePolicy {
+        let mut idle = IdleState::new(IdlePolicy {
             linger: Duration::from_micros(50),
             ..POLICY
         });
         let mut elapsed = Duration::ZERO;
-        let mut lingered = Duration::ZERO;
-        while elapsed < LOOK_EVERY * 100 {
+        let mut was_lingering = Duration::ZERO;
+        while elapsed < DECISION_INTERVAL * 100 {
             let heaps = u64::try_from(elapsed.as_nanos() / every.as_nanos()).unwrap();
             let said = linger(&mut idle, elapsed, activity(heap * heaps, heaps, 0));
-            lingered += said.unwrap_or_default();
+            was_lingering += said.unwrap_or_default();
             elapsed += said.unwrap_or(every);
         }
-        lingered.as_nanos() / LOOK_EVERY.as_nanos()
+        was_lingering.as_nanos() / DECISION_INTERVAL.as_nanos()
     }
 
     #[test]
     fn it_lingers_only_where_most_sleeps_gather_something() {
-        let of_linger = |part: f64| Duration::from_micros(50).mul_f64(part);
+        let of_linger = |fraction: f64| Duration::from_micros(50).mul_f64(fraction);
         assert!(lingers_among_heaps(30, of_linger(0.3)) >= 98);
         assert!(lingers_among_heaps(2000, of_linger(1.0)) >= 98);
         assert_eq!(lingers_among_heaps(2200, of_linger(1.0)), 0, "too fast");
@@ -503,9 +510,9 @@ mod tests {
 
     #[test]
     fn it_stops_lingering_when_a_stream_ends() {
-        let mut idle = Idle::new(POLICY);
+        let mut idle = IdleState::new(POLICY);
         let stream = activity(120, 120, 0);
-        assert!(linger(&mut idle, LOOK_EVERY, stream).is_some());
-        assert!(linger(&mut idle, LOOK_EVERY * 2, stream).is_none());
+        assert!(linger(&mut idle, DECISION_INTERVAL, stream).is_some());
+        assert!(linger(&mut idle, DECISION_INTERVAL * 2, stream).is_none());
     }
 }

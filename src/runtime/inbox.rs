@@ -22,46 +22,46 @@ use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
 /// Maximum number of empty queues that a shard keeps for reuse.
-const SPARE_MAX: usize = 256;
+const MAX_SPARE_QUEUES: usize = 256;
 
 /// The connections with pending input.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     /// Connections that are waiting for their first share since their bytes arrived. Those in
     /// `repeat_shares` have had one, and need another.
-    first_helpings: VecDeque<ConnectionId>,
-    second_helpings: VecDeque<ConnectionId>,
+    first_shares: VecDeque<ConnectionId>,
+    repeat_shares: VecDeque<ConnectionId>,
     /// Whether this turn must start with a repeat share, because the previous turn gave none.
-    owes_second: bool,
+    owes_repeat_share: bool,
     /// Whether this turn has given a repeat share.
-    has_heard_second: bool,
+    gave_repeat_share: bool,
     /// Whether this turn is a short one. `owes_short_turn` says whether the next one will be.
-    is_short: bool,
-    owes_short: bool,
+    is_short_turn: bool,
+    owes_short_turn: bool,
     /// The number of queued receive buffers.
-    lent: usize,
+    buffer_count: usize,
     /// The number of queued bytes outside receive buffers.
-    kept_bytes: usize,
+    owned_bytes: usize,
     /// Empty queues for reuse. Most connections are idle, so each holds a queue only while it has
     /// pending input.
-    spare: Vec<VecDeque<Part>>,
+    spare_queues: Vec<VecDeque<InputPart>>,
 }
 
 /// One connection's pending input, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
-    parts: VecDeque<Part>,
-    is_listed: bool,
+pub(super) struct InputQueue {
+    parts: VecDeque<InputPart>,
+    is_scheduled: bool,
 }
 
 #[derive(Debug)]
-pub(super) enum Part {
+pub(super) enum InputPart {
     /// Raw bytes from the socket.
     Received(Received),
     /// Bytes for the session, which have passed all stages (TLS, WebSocket, compression).
-    Opened(Kept),
+    Decoded(OwnedBytes),
     /// Bytes that TLS has decrypted, for the next stage.
-    Decrypted(Kept),
+    Decrypted(OwnedBytes),
     /// The socket was closed or failed.
     SocketEnded(SocketEnd),
     /// The decrypted stream has ended, although the socket is still open.
@@ -73,43 +73,43 @@ pub(super) enum Part {
 pub(super) enum Received {
     ReceiveBuffer(ReceiveBuffer),
     /// Copied out of the receive buffer, to free it for other connections.
-    Copied(Kept),
+    Copied(OwnedBytes),
 }
 
 impl Received {
     /// Consumes `count` bytes. Returns whether any remain.
     pub(super) fn skip(&mut self, count: usize) -> bool {
         match self {
-            Received::ReceiveBuffer(lent) => lent.skip(count),
-            Received::Copied(kept) => kept.skip(count),
+            Received::ReceiveBuffer(buffer) => buffer.skip(count),
+            Received::Copied(owned) => owned.skip(count),
         }
     }
 }
 
 /// Owned bytes, of which a prefix may have been consumed.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct OwnedBytes {
     bytes: Vec<u8>,
-    taken: usize,
+    consumed: usize,
 }
 
-impl Kept {
-    pub(super) fn new(bytes: Vec<u8>) -> Kept {
-        Kept { bytes, taken: 0 }
+impl OwnedBytes {
+    pub(super) fn new(bytes: Vec<u8>) -> OwnedBytes {
+        OwnedBytes { bytes, consumed: 0 }
     }
 
     pub(super) fn rest(&self) -> &[u8] {
-        &self.bytes[self.taken..]
+        &self.bytes[self.consumed..]
     }
 
     pub(super) fn rest_mut(&mut self) -> &mut [u8] {
-        &mut self.bytes[self.taken..]
+        &mut self.bytes[self.consumed..]
     }
 
     /// Consumes `count` bytes. Returns whether any remain.
     pub(super) fn skip(&mut self, count: usize) -> bool {
-        self.taken += count;
-        self.taken < self.bytes.len()
+        self.consumed += count;
+        self.consumed < self.bytes.len()
     }
 }
 
@@ -130,61 +130,62 @@ impl SocketEnd {
     }
 }
 
-impl Waiting {
+impl InputQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
     /// Takes the next part.
     #[inline]
-    pub(super) fn next(&mut self, inbox: &mut Inbox) -> Option<Part> {
+    pub(super) fn next(&mut self, inbox: &mut Inbox) -> Option<InputPart> {
         let part = self.parts.pop_front()?;
         inbox.count_out(&part);
         Some(part)
     }
 
     /// Returns the rest of a part to the front of the queue.
-    pub(super) fn put_back(&mut self, part: Part, inbox: &mut Inbox) {
+    pub(super) fn push_front(&mut self, part: InputPart, inbox: &mut Inbox) {
         inbox.count_in(&part);
         self.parts.push_front(part);
     }
 
     /// Appends a part, without scheduling the connection.
-    pub(super) fn put_last(&mut self, part: Part, inbox: &mut Inbox) {
+    pub(super) fn push_back(&mut self, part: InputPart, inbox: &mut Inbox) {
         inbox.count_in(&part);
         if self.parts.capacity() == 0 {
-            self.parts = inbox.spare.pop().unwrap_or_default();
+            self.parts = inbox.spare_queues.pop().unwrap_or_default();
         }
         self.parts.push_back(part);
     }
 
     /// Detaches a connection that migrates to another shard. It must not hold any receive buffer.
-    pub(super) fn leave(&mut self, inbox: &mut Inbox) {
-        self.is_listed = false;
+    pub(super) fn detach(&mut self, inbox: &mut Inbox) {
+        self.is_scheduled = false;
         self.parts.iter().for_each(|part| inbox.count_out(part));
     }
 
     /// Attaches a connection that migrated from another shard, without scheduling it.
-    pub(super) fn enter(&mut self, inbox: &mut Inbox) {
+    pub(super) fn attach(&mut self, inbox: &mut Inbox) {
         self.parts.iter().for_each(|part| inbox.count_in(part));
     }
 
     /// Removes the last receive buffer, and returns it with its index.
-    pub(super) fn take_last_lent(&mut self, inbox: &mut Inbox) -> Option<(usize, ReceiveBuffer)> {
-        let is_lent = |part: &Part| matches!(part, Part::Received(Received::ReceiveBuffer(_)));
-        let index = self.parts.iter().rposition(is_lent)?;
+    pub(super) fn take_last_buffer(&mut self, inbox: &mut Inbox) -> Option<(usize, ReceiveBuffer)> {
+        let is_buffer =
+            |part: &InputPart| matches!(part, InputPart::Received(Received::ReceiveBuffer(_)));
+        let index = self.parts.iter().rposition(is_buffer)?;
         match self.parts.remove(index)? {
-            Part::Received(Received::ReceiveBuffer(lent)) => {
-                inbox.lent -= 1;
-                Some((index, lent))
+            InputPart::Received(Received::ReceiveBuffer(buffer)) => {
+                inbox.buffer_count -= 1;
+                Some((index, buffer))
             }
             other => unreachable!("{other:?} was found as lent"),
         }
     }
 
     /// Inserts copied bytes at the index of their former receive buffer.
-    pub(super) fn put_copied(&mut self, index: usize, bytes: Vec<u8>, inbox: &mut Inbox) {
-        let part = Part::Received(Received::Copied(Kept::new(bytes)));
+    pub(super) fn insert_copied(&mut self, index: usize, bytes: Vec<u8>, inbox: &mut Inbox) {
+        let part = InputPart::Received(Received::Copied(OwnedBytes::new(bytes)));
         inbox.count_in(&part);
         self.parts.insert(index, part);
     }
@@ -193,116 +194,121 @@ impl Waiting {
 impl Inbox {
     /// Appends a part, and schedules the connection.
     #[inline]
-    pub(super) fn add(&mut self, id: ConnectionId, waiting: &mut Waiting, part: Part) {
-        waiting.put_last(part, self);
-        self.list(id, waiting);
+    pub(super) fn add(&mut self, id: ConnectionId, queue: &mut InputQueue, part: InputPart) {
+        queue.push_back(part, self);
+        self.schedule(id, queue);
     }
 
     /// Schedules a connection, unless it is already scheduled.
     #[inline]
-    pub(super) fn list(&mut self, id: ConnectionId, waiting: &mut Waiting) {
-        if !std::mem::replace(&mut waiting.is_listed, true) {
-            self.first_helpings.push_back(id);
+    pub(super) fn schedule(&mut self, id: ConnectionId, queue: &mut InputQueue) {
+        if !std::mem::replace(&mut queue.is_scheduled, true) {
+            self.first_shares.push_back(id);
         }
     }
 
-    pub(super) fn begin_turn(&mut self) {
-        let had_their_turn = std::mem::take(&mut self.has_heard_second);
-        self.is_short = std::mem::take(&mut self.owes_short);
-        self.owes_second = !had_their_turn && !self.is_short && !self.second_helpings.is_empty();
+    pub(super) fn start_turn(&mut self) {
+        let gave_repeat = std::mem::take(&mut self.gave_repeat_share);
+        self.is_short_turn = std::mem::take(&mut self.owes_short_turn);
+        self.owes_repeat_share =
+            !gave_repeat && !self.is_short_turn && !self.repeat_shares.is_empty();
     }
 
     /// Records that a share took much more than a turn's budget.
     pub(super) fn record_long_share(&mut self) {
-        self.owes_short = !self.is_short;
+        self.owes_short_turn = !self.is_short_turn;
     }
 
     /// Defers connection `id` to a later turn if this turn is short and the client has not
     /// authenticated, because a login may be slow. Returns whether it was deferred.
     #[inline]
-    pub(super) fn defers_login(
+    pub(super) fn defer_login(
         &mut self,
         id: ConnectionId,
-        is_known: impl FnOnce() -> bool,
+        is_authenticated: impl FnOnce() -> bool,
     ) -> bool {
-        let waits = self.is_short && !is_known();
-        if waits {
-            self.second_helpings.push_back(id);
+        let is_deferred = self.is_short_turn && !is_authenticated();
+        if is_deferred {
+            self.repeat_shares.push_back(id);
         }
-        waits
+        is_deferred
     }
 
-    /// Takes the next connection. Call [`Inbox::heard`] once it has had its share.
+    /// Takes the next connection. Call [`Inbox::finish_share`] once it has had its share.
     #[inline]
     pub(super) fn next(&mut self) -> Option<ConnectionId> {
-        if !std::mem::take(&mut self.owes_second)
-            && let Some(first) = self.first_helpings.pop_front()
+        if !std::mem::take(&mut self.owes_repeat_share)
+            && let Some(first) = self.first_shares.pop_front()
         {
             return Some(first);
         }
-        if self.is_short {
+        if self.is_short_turn {
             return None;
         }
-        let second = self.second_helpings.pop_front();
-        self.has_heard_second |= second.is_some();
-        second
+        let repeat = self.repeat_shares.pop_front();
+        self.gave_repeat_share |= repeat.is_some();
+        repeat
     }
 
     /// Ends a connection's share. Returns whether it is queued for another.
     #[inline]
-    pub(super) fn heard(&mut self, id: ConnectionId, waiting: &mut Waiting) -> bool {
-        waiting.is_listed = !waiting.is_empty();
-        if waiting.is_listed {
-            self.second_helpings.push_back(id);
+    pub(super) fn finish_share(&mut self, id: ConnectionId, input: &mut InputQueue) -> bool {
+        input.is_scheduled = !input.is_empty();
+        if input.is_scheduled {
+            self.repeat_shares.push_back(id);
         } else {
-            let queue = std::mem::take(&mut waiting.parts);
-            if self.spare.len() < SPARE_MAX {
-                self.spare.push(queue);
+            let parts = std::mem::take(&mut input.parts);
+            if self.spare_queues.len() < MAX_SPARE_QUEUES {
+                self.spare_queues.push(parts);
             }
         }
-        waiting.is_listed
+        input.is_scheduled
     }
 
     /// The scheduled connections, in reverse order.
-    pub(super) fn last_first(&self) -> impl Iterator<Item = ConnectionId> {
-        let last = self.second_helpings.iter().rev();
-        last.chain(self.first_helpings.iter().rev()).copied()
+    pub(super) fn iter_rev(&self) -> impl Iterator<Item = ConnectionId> {
+        let last = self.repeat_shares.iter().rev();
+        last.chain(self.first_shares.iter().rev()).copied()
     }
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.first_helpings.is_empty() && self.second_helpings.is_empty()
+        self.first_shares.is_empty() && self.repeat_shares.is_empty()
     }
 
     /// The number of queued receive buffers.
-    pub(super) fn lent(&self) -> usize {
-        self.lent
+    pub(super) fn buffer_count(&self) -> usize {
+        self.buffer_count
     }
 
     /// The number of queued bytes outside receive buffers.
-    pub(super) fn kept_bytes(&self) -> usize {
-        self.kept_bytes
+    pub(super) fn owned_bytes(&self) -> usize {
+        self.owned_bytes
     }
 
     #[inline]
-    fn count_in(&mut self, part: &Part) {
+    fn count_in(&mut self, part: &InputPart) {
         match part {
-            Part::Received(Received::ReceiveBuffer(_)) => self.lent += 1,
-            Part::Received(Received::Copied(kept)) | Part::Opened(kept) | Part::Decrypted(kept) => {
-                self.kept_bytes += kept.bytes.len();
+            InputPart::Received(Received::ReceiveBuffer(_)) => self.buffer_count += 1,
+            InputPart::Received(Received::Copied(owned))
+            | InputPart::Decoded(owned)
+            | InputPart::Decrypted(owned) => {
+                self.owned_bytes += owned.bytes.len();
             }
-            Part::SocketEnded(_) | Part::StreamEnded(_) => {}
+            InputPart::SocketEnded(_) | InputPart::StreamEnded(_) => {}
         }
     }
 
     #[inline]
-    fn count_out(&mut self, part: &Part) {
+    fn count_out(&mut self, part: &InputPart) {
         match part {
-            Part::Received(Received::ReceiveBuffer(_)) => self.lent -= 1,
-            Part::Received(Received::Copied(kept)) | Part::Opened(kept) | Part::Decrypted(kept) => {
-                self.kept_bytes -= kept.bytes.len();
+            InputPart::Received(Received::ReceiveBuffer(_)) => self.buffer_count -= 1,
+            InputPart::Received(Received::Copied(owned))
+            | InputPart::Decoded(owned)
+            | InputPart::Decrypted(owned) => {
+                self.owned_bytes -= owned.bytes.len();
             }
-            Part::SocketEnded(_) | Part::StreamEnded(_) => {}
+            InputPart::SocketEnded(_) | InputPart::StreamEnded(_) => {}
         }
     }
 }
@@ -314,74 +320,85 @@ mod tests {
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);
-        ConnectionId { slot, reuse: 0 }
+        ConnectionId {
+            slot,
+            generation: 0,
+        }
     }
 
-    fn kept(text: &[u8]) -> Part {
-        Part::Opened(Kept::new(text.to_vec()))
+    fn owned(text: &[u8]) -> InputPart {
+        InputPart::Decoded(OwnedBytes::new(text.to_vec()))
     }
 
     /// Consumes a share of `helping` bytes from the next connection. Returns its slot and the
     /// bytes.
-    fn hear(inbox: &mut Inbox, all: &mut [Waiting], helping: usize) -> Option<(u32, Vec<u8>)> {
+    fn hear(inbox: &mut Inbox, all: &mut [InputQueue], helping: usize) -> Option<(u32, Vec<u8>)> {
         let id = inbox.next()?;
-        let waiting = &mut all[id.slot.index()];
-        let mut heard = Vec::new();
-        while heard.len() < helping
-            && let Some(part) = waiting.next(inbox)
+        let queue = &mut all[id.slot.index()];
+        let mut finish_share = Vec::new();
+        while finish_share.len() < helping
+            && let Some(part) = queue.next(inbox)
         {
-            let Part::Opened(mut kept) = part else {
+            let InputPart::Decoded(mut owned) = part else {
                 panic!("only bytes were put in");
             };
-            let count = kept.rest().len().min(helping - heard.len());
-            heard.extend_from_slice(&kept.rest()[..count]);
-            if kept.skip(count) {
-                waiting.put_back(Part::Opened(kept), inbox);
+            let count = owned.rest().len().min(helping - finish_share.len());
+            finish_share.extend_from_slice(&owned.rest()[..count]);
+            if owned.skip(count) {
+                queue.push_front(InputPart::Decoded(owned), inbox);
             }
         }
-        inbox.heard(id, waiting);
-        Some((id.slot.0, heard))
+        inbox.finish_share(id, queue);
+        Some((id.slot.0, finish_share))
     }
 
     #[test]
     fn an_idle_connection_keeps_no_queue() {
         let mut inbox = Inbox::default();
-        let mut all = [Waiting::default(), Waiting::default()];
+        let mut all = [InputQueue::default(), InputQueue::default()];
         for slot in 0..2 {
-            inbox.add(id(slot), &mut all[slot as usize], kept(b"ab"));
+            inbox.add(id(slot), &mut all[slot as usize], owned(b"ab"));
             assert_eq!(hear(&mut inbox, &mut all, 2), Some((slot, b"ab".to_vec())));
         }
-        assert!(all.iter().all(|waiting| waiting.parts.capacity() == 0));
-        assert_eq!(inbox.spare.len(), 1, "the second has used the first's");
+        assert!(all.iter().all(|queue| queue.parts.capacity() == 0));
+        assert_eq!(
+            inbox.spare_queues.len(),
+            1,
+            "the second has used the first's"
+        );
     }
 
     #[test]
     fn a_quiet_connection_comes_before_the_second_share_of_a_flood() {
         let mut inbox = Inbox::default();
-        let mut all = [Waiting::default(), Waiting::default(), Waiting::default()];
-        inbox.add(id(0), &mut all[0], kept(b"abcd"));
-        inbox.add(id(1), &mut all[1], kept(b"efgh"));
-        inbox.begin_turn();
+        let mut all = [
+            InputQueue::default(),
+            InputQueue::default(),
+            InputQueue::default(),
+        ];
+        inbox.add(id(0), &mut all[0], owned(b"abcd"));
+        inbox.add(id(1), &mut all[1], owned(b"efgh"));
+        inbox.start_turn();
         assert_eq!(hear(&mut inbox, &mut all, 2), Some((0, b"ab".to_vec())));
-        inbox.add(id(0), &mut all[0], kept(b"xy"));
-        inbox.add(id(2), &mut all[2], kept(b"q"));
+        inbox.add(id(0), &mut all[0], owned(b"xy"));
+        inbox.add(id(2), &mut all[2], owned(b"q"));
         assert_eq!(hear(&mut inbox, &mut all, 2), Some((1, b"ef".to_vec())));
         assert_eq!(hear(&mut inbox, &mut all, 2), Some((2, b"q".to_vec())));
         // Later bytes of the flood come later.
         assert_eq!(hear(&mut inbox, &mut all, 3), Some((0, b"cdx".to_vec())));
         assert_eq!(hear(&mut inbox, &mut all, 3), Some((1, b"gh".to_vec())));
         assert_eq!(hear(&mut inbox, &mut all, 3), Some((0, b"y".to_vec())));
-        assert!(inbox.is_empty() && inbox.kept_bytes() == 0);
+        assert!(inbox.is_empty() && inbox.owned_bytes() == 0);
     }
 
     #[test]
     fn many_quiet_connections_do_not_starve_a_busy_one() {
         let mut inbox = Inbox::default();
-        let mut all = [Waiting::default(), Waiting::default()];
-        inbox.add(id(0), &mut all[0], kept(b"ab"));
+        let mut all = [InputQueue::default(), InputQueue::default()];
+        inbox.add(id(0), &mut all[0], owned(b"ab"));
         assert_eq!(hear(&mut inbox, &mut all, 1), Some((0, b"a".to_vec())));
-        inbox.add(id(1), &mut all[1], kept(b"q"));
-        inbox.begin_turn();
+        inbox.add(id(1), &mut all[1], owned(b"q"));
+        inbox.start_turn();
         assert_eq!(hear(&mut inbox, &mut all, 1), Some((0, b"b".to_vec())));
         assert_eq!(hear(&mut inbox, &mut all, 1), Some((1, b"q".to_vec())));
     }
@@ -389,32 +406,32 @@ mod tests {
     #[test]
     fn no_connection_starves_if_each_share_takes_a_whole_turn() {
         let mut inbox = Inbox::default();
-        let mut all = [Waiting::default(), Waiting::default()];
-        let hear_in_a_turn = |inbox: &mut Inbox, all: &mut [Waiting]| {
-            inbox.begin_turn();
+        let mut all = [InputQueue::default(), InputQueue::default()];
+        let hear_in_a_turn = |inbox: &mut Inbox, all: &mut [InputQueue]| {
+            inbox.start_turn();
             hear(inbox, all, 1).map(|(slot, _)| slot)
         };
-        inbox.add(id(0), &mut all[0], kept(b"abcdef"));
+        inbox.add(id(0), &mut all[0], owned(b"abcdef"));
         assert_eq!(hear_in_a_turn(&mut inbox, &mut all), Some(0));
         for _ in 0..2 {
-            inbox.add(id(1), &mut all[1], kept(b"q"));
-            let heard = [(); 2].map(|()| hear_in_a_turn(&mut inbox, &mut all));
-            assert!(heard.contains(&Some(1)), "{heard:?}");
-            assert!(heard.contains(&Some(0)), "{heard:?}");
+            inbox.add(id(1), &mut all[1], owned(b"q"));
+            let finish_share = [(); 2].map(|()| hear_in_a_turn(&mut inbox, &mut all));
+            assert!(finish_share.contains(&Some(1)), "{finish_share:?}");
+            assert!(finish_share.contains(&Some(0)), "{finish_share:?}");
         }
     }
 
     #[test]
     fn a_quiet_connection_does_not_wait_for_a_second_long_share() {
         let mut inbox = Inbox::default();
-        let mut all = [Waiting::default(), Waiting::default()];
-        inbox.add(id(0), &mut all[0], kept(b"abc"));
+        let mut all = [InputQueue::default(), InputQueue::default()];
+        inbox.add(id(0), &mut all[0], owned(b"abc"));
         for letter in [b"a", b"b", b"c"] {
-            inbox.begin_turn();
+            inbox.start_turn();
             assert_eq!(hear(&mut inbox, &mut all, 1), Some((0, letter.to_vec())));
             inbox.record_long_share();
-            inbox.add(id(1), &mut all[1], kept(b"q"));
-            inbox.begin_turn();
+            inbox.add(id(1), &mut all[1], owned(b"q"));
+            inbox.start_turn();
             assert_eq!(hear(&mut inbox, &mut all, 1), Some((1, b"q".to_vec())));
             assert_eq!(hear(&mut inbox, &mut all, 1), None);
             // A long share in a short turn does not starve the others.
@@ -425,19 +442,19 @@ mod tests {
     #[test]
     fn logins_wait_for_the_turn_after_a_short_one() {
         let mut inbox = Inbox::default();
-        let mut all = [Waiting::default(), Waiting::default()];
+        let mut all = [InputQueue::default(), InputQueue::default()];
         inbox.record_long_share();
-        inbox.add(id(0), &mut all[0], kept(b"CONNECT"));
-        inbox.add(id(1), &mut all[1], kept(b"PING"));
+        inbox.add(id(0), &mut all[0], owned(b"CONNECT"));
+        inbox.add(id(1), &mut all[1], owned(b"PING"));
         for wanted in [1, 0] {
-            inbox.begin_turn();
-            let mut heard = Vec::new();
+            inbox.start_turn();
+            let mut finish_share = Vec::new();
             while let Some(next) = inbox.next() {
-                if !inbox.defers_login(next, || next == id(1)) {
-                    heard.push(next);
+                if !inbox.defer_login(next, || next == id(1)) {
+                    finish_share.push(next);
                 }
             }
-            assert_eq!(heard, [id(wanted)]);
+            assert_eq!(finish_share, [id(wanted)]);
         }
     }
 }

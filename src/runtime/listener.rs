@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 /// The listen backlog. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 4096;
-/// How long to retry an address that is in use. `IN_USE_EVERY` is the retry interval.
-const IN_USE_WAIT_MAX: Duration = Duration::from_secs(1);
-const IN_USE_EVERY: Duration = Duration::from_millis(2);
+/// How long to retry an address that is in use. `IN_USE_RETRY_INTERVAL` is the retry interval.
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(1);
+const IN_USE_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Listens on `host` and `port`, and returns the socket with its actual address. Port 0 picks any
 /// free port.
@@ -28,17 +28,17 @@ const IN_USE_EVERY: Duration = Duration::from_millis(2);
 /// # Errors
 /// If the host name does not resolve, or the address is in use, not local or not permitted.
 pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
-    let wants_all = matches!(host, "0.0.0.0" | "::" | "[::]" | "");
-    if wants_all {
-        let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let is_wildcard = matches!(host, "0.0.0.0" | "::" | "[::]" | "");
+    if is_wildcard {
+        let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         // Try a dual-stack socket, and fall back to IPv4 if the machine has no IPv6.
-        match open_address(everywhere, true) {
+        match open_address(wildcard, true) {
             Err(error) if error.raw_os_error() == Some(Errno::AFNOSUPPORT.raw_os_error()) => {}
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
-            opened => return opened,
+            result => return result,
         }
     }
-    let host = if wants_all {
+    let host = if is_wildcard {
         "0.0.0.0"
     } else {
         host.trim_matches(['[', ']'])
@@ -46,7 +46,7 @@ pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let address = match host.parse::<IpAddr>() {
         // As in Go, an IPv4-mapped IPv6 address counts as IPv4.
         Ok(ip) => SocketAddr::new(ip.to_canonical(), port),
-        Err(_) => look_up(host, port)?,
+        Err(_) => resolve(host, port)?,
     };
     open_address(address, false)
 }
@@ -56,10 +56,10 @@ pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
 ///
 /// Short numeric addresses such as `0` or `127.1` are rejected. The C library accepts them, but
 /// nats-server does not.
-fn look_up(host: &str, port: u16) -> io::Result<SocketAddr> {
-    let last = host.trim_end_matches('.').rsplit('.').next();
-    let is_number = last.is_some_and(|last| {
-        last.starts_with("0x") || last.bytes().all(|byte| byte.is_ascii_digit())
+fn resolve(host: &str, port: u16) -> io::Result<SocketAddr> {
+    let last_label = host.trim_end_matches('.').rsplit('.').next();
+    let is_number = last_label.is_some_and(|last_label| {
+        last_label.starts_with("0x") || last_label.bytes().all(|byte| byte.is_ascii_digit())
     });
     let found = if is_number {
         None
@@ -75,7 +75,7 @@ fn look_up(host: &str, port: u16) -> io::Result<SocketAddr> {
     })
 }
 
-fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketAddr)> {
+fn open_address(address: SocketAddr, is_dual_stack: bool) -> io::Result<(OwnedFd, SocketAddr)> {
     let family = if address.is_ipv6() {
         AddressFamily::INET6
     } else {
@@ -84,17 +84,17 @@ fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketA
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::STREAM, flags, Some(ipproto::TCP))?;
     if address.is_ipv6() {
-        sockopt::set_ipv6_v6only(&socket, !dual)?;
+        sockopt::set_ipv6_v6only(&socket, !is_dual_stack)?;
     }
     // A restarted broker gets its port back, even while old connections are in `TIME_WAIT`.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     // The broker does its own batching, so Nagle's algorithm would only add delay. Accepted sockets
     // inherit the option, which saves a system call for each.
     sockopt::set_tcp_nodelay(&socket, true)?;
-    while_in_use(|| Ok(bind(&socket, &address)?))?;
+    retry_while_in_use(|| Ok(bind(&socket, &address)?))?;
     listen(&socket, BACKLOG)?;
-    let got = SocketAddr::try_from(getsockname(&socket)?)?;
-    Ok((socket, got))
+    let local_address = SocketAddr::try_from(getsockname(&socket)?)?;
+    Ok((socket, local_address))
 }
 
 /// Retries `attempt` for a short time while the address is in use.
@@ -102,14 +102,14 @@ fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketA
 /// After a process is killed, the kernel keeps its io_uring instances, and with them its listening
 /// socket, for some milliseconds (longer on a busy machine). A restarted broker finds its address
 /// in use during that time.
-pub(super) fn while_in_use(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    let deadline = Instant::now() + IN_USE_WAIT_MAX;
+pub(super) fn retry_while_in_use(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    let deadline = Instant::now() + IN_USE_TIMEOUT;
     loop {
         match attempt() {
             Err(error) if is_in_use(&error) && Instant::now() < deadline => {
-                thread::sleep(IN_USE_EVERY);
+                thread::sleep(IN_USE_RETRY_INTERVAL);
             }
-            done => return done,
+            result => return result,
         }
     }
 }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::thread;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::PASSWORD_CHECKS_MAX;
-use trunkline_base::peer_address::Source;
+use trunkline_base::peer_address::OriginKey;
 use trunkline_os::machine::scheduler;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_routing::auth::{CheckResult, PasswordCheck};
@@ -35,14 +35,14 @@ const NICENESS: i32 = 5;
 /// A handle to the workers, which clones share. The workers stop when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct PasswordWorkers {
-    queue: Arc<StopOnDrop>,
+    queue: Arc<CloseQueueOnDrop>,
 }
 
 /// Stops the workers when dropped.
 #[derive(Debug)]
-struct StopOnDrop(Arc<Queue>);
+struct CloseQueueOnDrop(Arc<Queue>);
 
-impl Drop for StopOnDrop {
+impl Drop for CloseQueueOnDrop {
     fn drop(&mut self) {
         self.0.close();
     }
@@ -55,23 +55,23 @@ struct Job {
     check: PasswordCheck,
 }
 
-type Queue = WorkQueue<Waiting>;
+type Queue = WorkQueue<PendingChecks>;
 
 /// The pending checks.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingChecks {
     /// The first queue is served next. No queue is empty.
     queues: VecDeque<AddressQueue>,
     /// The total number of checks in all queues.
     count: usize,
     /// Checks that were evicted for lack of capacity, and whose shards have not been notified yet.
-    refused: Vec<Job>,
+    rejected: Vec<Job>,
 }
 
 /// The checks from one address, oldest first.
 #[derive(Debug)]
 struct AddressQueue {
-    source: Option<Source>,
+    source: Option<OriginKey>,
     jobs: VecDeque<Job>,
 }
 
@@ -79,7 +79,7 @@ struct AddressQueue {
 #[derive(Debug)]
 enum Task {
     Compare(Job),
-    Refuse(Job),
+    Reject(Job),
 }
 
 impl PasswordWorkers {
@@ -87,25 +87,27 @@ impl PasswordWorkers {
     ///
     /// # Errors
     /// If a thread cannot be started.
-    pub fn start(count: usize, bells: &Doorbells) -> io::Result<PasswordWorkers> {
+    pub fn start(count: usize, doorbells: &Doorbells) -> io::Result<PasswordWorkers> {
         let queue = Arc::new(Queue::default());
         let workers = PasswordWorkers {
-            queue: Arc::new(StopOnDrop(Arc::clone(&queue))),
+            queue: Arc::new(CloseQueueOnDrop(Arc::clone(&queue))),
         };
         for index in 0..count.max(1) {
-            let bells = bells.clone();
+            let doorbells = doorbells.clone();
             let queue = Arc::clone(&queue);
             thread::Builder::new()
                 .name(format!("passwords-{index}"))
                 .spawn(move || {
                     scheduler::lower_priority(NICENESS);
-                    work(&queue, |job, is_right| report(&bells, &job, is_right));
+                    run_worker(&queue, |job, is_correct| {
+                        report(&doorbells, &job, is_correct)
+                    });
                 })?;
         }
         Ok(workers)
     }
 
-    /// Queues a check, whose result the shard receives as [`Directive::Checked`]. Returns `false`
+    /// Queues a check, whose result the shard receives as [`Directive::CheckDone`]. Returns `false`
     /// if the queues are full.
     pub(super) fn submit(
         &self,
@@ -113,36 +115,36 @@ impl PasswordWorkers {
         connection: ConnectionId,
         check: PasswordCheck,
     ) -> bool {
-        let StopOnDrop(queue) = &*self.queue;
-        let is_taken = queue.lock().work.push(Job {
+        let CloseQueueOnDrop(queue) = &*self.queue;
+        let is_queued = queue.lock().work.push(Job {
             shard,
             connection,
             check,
         });
-        if is_taken {
+        if is_queued {
             queue.wake_one();
         }
-        is_taken
+        is_queued
     }
 }
 
-impl Waiting {
+impl PendingChecks {
     /// Appends a check to its address's queue. Returns `false` if there is no capacity for it.
     fn push(&mut self, job: Job) -> bool {
         if self.count == PASSWORD_CHECKS_MAX {
-            self.drop_unwanted();
+            self.drop_abandoned();
         }
-        let source = job.check.source();
-        let own = self.queues.iter().position(|queue| queue.source == source);
+        let source = job.check.origin();
+        let queue_index = self.queues.iter().position(|queue| queue.source == source);
         if self.count == PASSWORD_CHECKS_MAX {
-            let own_len = own.map_or(0, |at| self.queues[at].jobs.len());
-            if !self.make_room(own_len) {
+            let queue_len = queue_index.map_or(0, |index| self.queues[index].jobs.len());
+            if !self.evict_one(queue_len) {
                 return false;
             }
         }
         self.count += 1;
-        match own {
-            Some(at) => self.queues[at].jobs.push_back(job),
+        match queue_index {
+            Some(index) => self.queues[index].jobs.push_back(job),
             None => self.queues.push_back(AddressQueue {
                 source,
                 jobs: [job].into(),
@@ -154,28 +156,28 @@ impl Waiting {
     /// Evicts the newest check of the longest queue, to make room in a queue of length `queue_len`.
     /// Returns `false`, without evicting, unless the longest queue has more than `queue_len + 1`
     /// checks.
-    fn make_room(&mut self, own_len: usize) -> bool {
-        if self.refused.len() == PASSWORD_CHECKS_MAX {
+    fn evict_one(&mut self, queue_len: usize) -> bool {
+        if self.rejected.len() == PASSWORD_CHECKS_MAX {
             return false;
         }
         let longest = self.queues.iter_mut().max_by_key(|queue| queue.jobs.len());
-        let Some(queue) = longest.filter(|queue| queue.jobs.len() > own_len + 1) else {
+        let Some(queue) = longest.filter(|queue| queue.jobs.len() > queue_len + 1) else {
             return false;
         };
         // The queue has more than one check, so it does not become empty.
-        self.refused.extend(queue.jobs.pop_back());
+        self.rejected.extend(queue.jobs.pop_back());
         self.count -= 1;
         true
     }
 
-    fn drop_unwanted(&mut self) {
-        self.retain(|job| job.check.is_wanted());
+    fn drop_abandoned(&mut self) {
+        self.retain(|job| job.check.has_waiter());
     }
 
     /// Takes the next task: a pending rejection, or else the next check in round-robin order.
     fn pop(&mut self) -> Option<Task> {
-        if let Some(job) = self.refused.pop() {
-            return Some(Task::Refuse(job));
+        if let Some(job) = self.rejected.pop() {
+            return Some(Task::Reject(job));
         }
         while let Some(mut queue) = self.queues.pop_front() {
             let job = queue.jobs.pop_front();
@@ -184,7 +186,7 @@ impl Waiting {
             }
             let Some(job) = job else { continue };
             self.count -= 1;
-            if job.check.is_wanted() {
+            if job.check.has_waiter() {
                 return Some(Task::Compare(job));
             }
         }
@@ -192,19 +194,19 @@ impl Waiting {
     }
 
     /// Removes all checks that need the same comparison as `check`.
-    fn take_same(&mut self, check: &PasswordCheck) -> Vec<Job> {
-        let mut same = Vec::new();
+    fn take_identical(&mut self, check: &PasswordCheck) -> Vec<Job> {
+        let mut identical = Vec::new();
         for queue in &mut self.queues {
-            let (taken, left): (Vec<Job>, Vec<Job>) = queue
+            let (matching, rest): (Vec<Job>, Vec<Job>) = queue
                 .jobs
                 .drain(..)
                 .partition(|job| job.check.is_same_as(check));
-            queue.jobs = left.into();
-            same.extend(taken);
+            queue.jobs = rest.into();
+            identical.extend(matching);
         }
         // Drop the emptied queues, and recount.
         self.retain(|_| true);
-        same
+        identical
     }
 
     fn retain(&mut self, keep: impl Fn(&Job) -> bool) {
@@ -216,30 +218,30 @@ impl Waiting {
     }
 }
 
-/// Runs checks until the queue is closed. `done` receives whether the password is correct, or
+/// Runs checks until the queue is closed. `on_done` receives whether the password is correct, or
 /// `None` if the check was rejected.
-fn work(queue: &Queue, mut done: impl FnMut(Job, Option<bool>)) {
-    while let Some(task) = queue.next(Waiting::pop) {
+fn run_worker(queue: &Queue, mut on_done: impl FnMut(Job, Option<bool>)) {
+    while let Some(task) = queue.next(PendingChecks::pop) {
         match task {
-            Task::Refuse(job) => done(job, None),
+            Task::Reject(job) => on_done(job, None),
             Task::Compare(job) => {
-                let is_right = Some(job.check.run());
-                let same = queue.lock().work.take_same(&job.check);
-                done(job, is_right);
-                for job in same {
-                    done(job, is_right);
+                let is_correct = Some(job.check.run());
+                let identical = queue.lock().work.take_identical(&job.check);
+                on_done(job, is_correct);
+                for job in identical {
+                    on_done(job, is_correct);
                 }
             }
         }
     }
 }
 
-fn report(bells: &Doorbells, job: &Job, is_right: Option<bool>) {
-    let answer = match is_right {
-        Some(is_right) => Directive::Checked(job.connection, CheckResult::Password(is_right)),
-        None => Directive::Unchecked(job.connection),
+fn report(doorbells: &Doorbells, job: &Job, is_correct: Option<bool>) {
+    let directive = match is_correct {
+        Some(is_correct) => Directive::CheckDone(job.connection, CheckResult::Password(is_correct)),
+        None => Directive::CheckDropped(job.connection),
     };
-    bells.send_blocking(job.shard, answer);
+    doorbells.send_blocking(job.shard, directive);
 }
 
 #[cfg(test)]
@@ -250,9 +252,9 @@ mod tests {
     use trunkline_configuration::config::Options;
     use trunkline_configuration::model::{Auth, ConnectionType, Secret};
     use trunkline_protocols::protocol::connect::ConnectOptions;
-    use trunkline_routing::auth::{Claim, Claimant, Directory, NonceKey, Verdict};
+    use trunkline_routing::auth::{CheckWaiter, Directory, LoginAttempt, NonceKey, Verdict};
 
-    fn check(given: &str) -> (PasswordCheck, Arc<Claimant>) {
+    fn check(given: &str) -> (PasswordCheck, Arc<CheckWaiter>) {
         // The hash is a constant, because two hashes of the same password have different salts.
         let hash = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
         let options = Options {
@@ -264,7 +266,7 @@ mod tests {
             token: Secret::new(given),
             ..ConnectOptions::default()
         };
-        let verdict = directory.examine(&Claim {
+        let verdict = directory.authenticate(&LoginAttempt {
             connect: &connect,
             nonce: None,
             connection_type: ConnectionType::Standard,
@@ -273,28 +275,31 @@ mod tests {
             address: None,
             now: Duration::ZERO,
         });
-        let Verdict::Check(mut check, _) = verdict else {
+        let Verdict::CheckPassword(mut check, _) = verdict else {
             panic!("a hash is compared later");
         };
-        let claimant = check.claim();
+        let claimant = check.attach_waiter();
         (check, claimant)
     }
 
     fn connection(slot: u32) -> ConnectionId {
         let slot = Slot(slot);
-        ConnectionId { slot, reuse: 0 }
+        ConnectionId {
+            slot,
+            generation: 0,
+        }
     }
 
     /// Queues checks from several addresses, and collects the results in order.
     struct Arrivals {
-        queue: StopOnDrop,
-        claimants: Vec<Arc<Claimant>>,
+        queue: CloseQueueOnDrop,
+        claimants: Vec<Arc<CheckWaiter>>,
     }
 
     impl Arrivals {
         fn new() -> Arrivals {
             Arrivals {
-                queue: StopOnDrop(Arc::default()),
+                queue: CloseQueueOnDrop(Arc::default()),
                 claimants: Vec::new(),
             }
         }
@@ -302,7 +307,7 @@ mod tests {
         /// Queues a check. Returns whether it was accepted.
         fn bring(&mut self, slot: u32, from: u8, given: &str) -> bool {
             let (mut check, claimant) = check(given);
-            check.set_login_source(Source::V4([10, 0, 0, from].into()));
+            check.set_origin(OriginKey::V4([10, 0, 0, from].into()));
             self.claimants.push(claimant);
             self.queue.0.lock().work.push(Job {
                 shard: ShardId(0),
@@ -315,8 +320,8 @@ mod tests {
             let queue = Arc::clone(&self.queue.0);
             drop(self.queue);
             let mut answers = Vec::new();
-            work(&queue, |job, is_right| {
-                answers.push((job.connection.slot.0, is_right));
+            run_worker(&queue, |job, is_correct| {
+                answers.push((job.connection.slot.0, is_correct));
             });
             assert_eq!(queue.lock().work.count, 0);
             answers
@@ -350,12 +355,12 @@ mod tests {
         assert!(
             answers[..6]
                 .iter()
-                .all(|(slot, is_right)| *is_right == Some(true) && slot / 10 != 1)
+                .all(|(slot, is_correct)| *is_correct == Some(true) && slot / 10 != 1)
         );
         assert!(
             answers[6..]
                 .iter()
-                .all(|(slot, is_right)| *is_right == Some(false) && slot / 10 == 1)
+                .all(|(slot, is_correct)| *is_correct == Some(false) && slot / 10 == 1)
         );
         assert_eq!(answers.len(), 9);
     }
@@ -378,12 +383,12 @@ mod tests {
         arrivals.claimants.drain(..2);
         assert!(arrivals.bring(1002, 1, "secret"));
         let answers = arrivals.answers();
-        let of = |slot: u32| answers.iter().filter(move |answer| answer.0 == slot);
+        let of = |slot: u32| answers.iter().filter(move |directive| directive.0 == slot);
         assert_eq!(
             of(1000)
                 .chain(of(1001))
                 .chain(of(1002))
-                .filter(|answer| answer.1 == Some(true))
+                .filter(|directive| directive.1 == Some(true))
                 .count(),
             3
         );
@@ -395,18 +400,18 @@ mod tests {
 
     #[test]
     fn the_answer_comes_as_a_directive() {
-        let (bells, mailboxes) = Doorbells::new(2).expect("bells");
-        let workers = PasswordWorkers::start(2, &bells).expect("threads");
+        let (doorbells, mailboxes) = Doorbells::new(2).expect("bells");
+        let workers = PasswordWorkers::start(2, &doorbells).expect("threads");
         let (right, _waits) = check("secret");
         assert!(workers.submit(ShardId(1), connection(7), right));
         let has_come = (0..3000).any(|_| {
             std::thread::park_timeout(Duration::from_millis(10));
-            bells.has_mail(ShardId(1))
+            doorbells.has_mail(ShardId(1))
         });
         assert!(has_come, "no answer within 30 s");
         assert!(matches!(
             mailboxes[1].take(),
-            Some(Directive::Checked(
+            Some(Directive::CheckDone(
                 ConnectionId { slot: Slot(7), .. },
                 CheckResult::Password(true)
             ))

@@ -13,14 +13,14 @@ use trunkline_configuration::config::{Io, Pin};
 use trunkline_os::machine::{cores, locked_memory};
 
 /// The oldest kernel version that has all required features.
-const KERNEL_MIN: (u32, u32) = (6, 1);
+const MIN_KERNEL: (u32, u32) = (6, 1);
 
 /// The result of one check.
 #[derive(Debug)]
 pub struct Finding {
-    pub what: &'static str,
+    pub name: &'static str,
     /// What was found.
-    pub found: String,
+    pub detail: String,
     /// What to do, if the finding prevents the broker from running.
     pub remedy: Option<String>,
 }
@@ -35,37 +35,42 @@ pub struct Diagnosis {
 
 /// Runs all checks, and then a dry run of startup with `shards` shards. A finding without a remedy
 /// has passed.
-pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: Io) -> Diagnosis {
-    let (shards, why_fewer) = cores::shard_count(shards, memory_limit);
+pub fn diagnose(
+    shards: Option<u8>,
+    memory_limit: Option<u64>,
+    pin: Pin,
+    requested: Io,
+) -> Diagnosis {
+    let (shards, shortfall_reason) = cores::shard_count(shards, memory_limit);
     let mut findings = Vec::new();
-    let mut rings = 0;
-    if wanted != Io::Epoll {
+    let mut ring_count = 0;
+    if requested != Io::Epoll {
         locked_memory::prepare(shards);
-        findings = look();
+        findings = basic_checks();
         if findings.iter().all(|finding| finding.remedy.is_none()) {
             let error;
-            (rings, error) = engine::rehearse(shards, wanted);
-            findings.push(rehearsal(shards, rings, error));
+            (ring_count, error) = engine::dry_run(shards, requested);
+            findings.push(dry_run_finding(shards, ring_count, error));
         }
     }
     // With `auto`, a problem with io_uring is only a warning, because epoll is the fallback.
-    let is_warning = |finding: &mut Finding| wanted == Io::Auto && finding.remedy.is_some();
+    let is_warning = |finding: &mut Finding| requested == Io::Auto && finding.remedy.is_some();
     let warnings: Vec<Finding> = findings.extract_if(.., is_warning).collect();
-    findings.push(placement(shards, pin));
-    findings.extend(why_fewer.map(|found| Finding {
-        what: "memory",
-        found,
+    findings.push(check_placement(shards, pin));
+    findings.extend(shortfall_reason.map(|detail| Finding {
+        name: "memory",
+        detail,
         remedy: None,
     }));
     // The server uses epoll if asked to, or if a shard that needs its ring at startup got none.
-    if wanted == Io::Epoll
-        || !warnings.is_empty() && !engine::gets_ring_later(ShardId(rings), wanted)
+    if requested == Io::Epoll
+        || !warnings.is_empty() && !engine::gets_ring_later(ShardId(ring_count), requested)
     {
-        findings.push(epoll());
+        findings.push(check_epoll());
     } else if findings.iter().all(|finding| finding.remedy.is_none()) {
         findings.push(Finding {
-            what: "io",
-            found: Io::IoUring.to_string(),
+            name: "io",
+            detail: Io::IoUring.to_string(),
             remedy: None,
         });
     }
@@ -73,17 +78,19 @@ pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: 
 }
 
 /// The first finding that rules out io_uring. Does not start any shards.
-pub(super) fn obstacle() -> Option<Finding> {
-    look().into_iter().find(|finding| finding.remedy.is_some())
+pub(super) fn find_obstacle() -> Option<Finding> {
+    basic_checks()
+        .into_iter()
+        .find(|finding| finding.remedy.is_some())
 }
 
-fn look() -> Vec<Finding> {
-    vec![kernel(), memlock(), io_uring()]
+fn basic_checks() -> Vec<Finding> {
+    vec![check_kernel(), check_memlock(), check_io_uring()]
 }
 
 impl Finding {
-    fn write(&self, mark: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{mark:<4}  {:<12} {}", self.what, self.found)?;
+    fn write(&self, label: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{label:<4}  {:<12} {}", self.name, self.detail)?;
         match &self.remedy {
             Some(remedy) => writeln!(f, "      {:<12} {remedy}", "->"),
             None => Ok(()),
@@ -103,62 +110,63 @@ impl fmt::Display for Diagnosis {
     }
 }
 
-fn epoll() -> Finding {
-    let error = Driver::on_epoll().err();
+fn check_epoll() -> Finding {
+    let error = Driver::with_epoll().err();
     Finding {
-        what: "io",
-        found: Io::Epoll.to_string(),
+        name: "io",
+        detail: Io::Epoll.to_string(),
         remedy: error.map(|error| format!("epoll cannot be used: {error}")),
     }
 }
 
-fn kernel() -> Finding {
+fn check_kernel() -> Finding {
     let release = rustix::system::uname()
         .release()
         .to_string_lossy()
         .into_owned();
-    let is_new_enough = version(&release).is_none_or(|version| version >= KERNEL_MIN);
-    let (major, minor) = KERNEL_MIN;
+    let is_new_enough = parse_kernel_version(&release)
+        .is_none_or(|parse_kernel_version| parse_kernel_version >= MIN_KERNEL);
+    let (major, minor) = MIN_KERNEL;
     Finding {
-        what: "kernel",
+        name: "kernel",
         remedy: (!is_new_enough).then(|| {
             format!(
                 "Linux {major}.{minor} or newer is needed (multishot receive, deferred task work)"
             )
         }),
-        found: format!("Linux {release}"),
+        detail: format!("Linux {release}"),
     }
 }
 
-fn version(release: &str) -> Option<(u32, u32)> {
+fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map(str::parse::<u32>);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-fn memlock() -> Finding {
+fn check_memlock() -> Finding {
     let limit = locked_memory::limit_bytes();
-    let is_enough = limit.is_none_or(|limit| limit >= locked_memory::MIN);
-    let found = limit.map_or_else(
+    let is_enough = limit.is_none_or(|limit| limit >= locked_memory::BASE_BYTES);
+    let detail = limit.map_or_else(
         || "unlimited".to_owned(),
         |limit| format!("{} KiB", limit / 1024),
     );
     Finding {
-        what: "memlock",
-        found,
+        name: "memlock",
+        detail,
         remedy: (!is_enough).then(|| {
             format!(
                 "locked memory is limited below {} KiB: raise it with `ulimit -l`, in limits.conf, \
                  with systemd's LimitMEMLOCK=, or with docker run --ulimit memlock=-1",
-                locked_memory::MIN / 1024
+                locked_memory::BASE_BYTES / 1024
             )
         }),
     }
 }
 
-fn io_uring() -> Finding {
-    let (found, remedy) = match try_ring() {
+fn check_io_uring() -> Finding {
+    let (detail, remedy) = match try_ring() {
         // Not a failure here, because the shards wait for lockable memory.
         Err((_, error)) if error.kind() == io::ErrorKind::OutOfMemory => {
             ("available, if memory can be locked".to_owned(), None)
@@ -167,8 +175,8 @@ fn io_uring() -> Finding {
         Err((step, error)) => (format!("{step}: {error}"), Some(remedy(&error))),
     };
     Finding {
-        what: "io_uring",
-        found,
+        name: "io_uring",
+        detail,
         remedy,
     }
 }
@@ -184,31 +192,31 @@ fn try_ring() -> Result<(), (&'static str, io::Error)> {
     Ok(())
 }
 
-fn rehearsal(shards: u8, got: u8, error: Option<io::Error>) -> Finding {
-    let found = match &error {
+fn dry_run_finding(shards: u8, built_count: u8, error: Option<io::Error>) -> Finding {
+    let detail = match &error {
         None => format!("{shards} can start"),
-        Some(error) => format!("{got} of {shards} can start: {error}"),
+        Some(error) => format!("{built_count} of {shards} can start: {error}"),
     };
-    let fewer = match got {
+    let hint = match built_count {
         0 => String::new(),
-        got => format!("; `--shards {got}` fits"),
+        built_count => format!("; `--shards {built_count}` fits"),
     };
     Finding {
-        what: "shards",
-        found,
-        remedy: error.map(|error| remedy(&error) + &fewer),
+        name: "shards",
+        detail,
+        remedy: error.map(|error| remedy(&error) + &hint),
     }
 }
 
-fn placement(shards: u8, pin: Pin) -> Finding {
-    let have = cores::allowed().len();
-    let pinned = match cores::for_shards(shards, pin) {
+fn check_placement(shards: u8, pin: Pin) -> Finding {
+    let core_count = cores::allowed().len();
+    let pin_note = match cores::for_shards(shards, pin) {
         Ok(_) => String::new(),
-        Err(unpinned) => format!("; the shards are not pinned: {}", unpinned.why),
+        Err(unpinned) => format!("; the shards are not pinned: {}", unpinned.reason),
     };
     Finding {
-        what: "cores",
-        found: format!("{have} in the affinity mask{pinned}"),
+        name: "cores",
+        detail: format!("{core_count} in the affinity mask{pin_note}"),
         // This process is running, so there is at least one core.
         remedy: None,
     }
@@ -220,15 +228,15 @@ mod tests {
 
     #[test]
     fn kernel_versions_are_compared_as_numbers() {
-        assert_eq!(version("6.18.44-fc-v657"), Some((6, 18)));
-        assert_eq!(version("5.9"), Some((5, 9)));
-        assert!(version("5.10.0").expect("numbers") < KERNEL_MIN);
-        assert!(version("10.0-rc1").expect("numbers") > KERNEL_MIN);
+        assert_eq!(parse_kernel_version("6.18.44-fc-v657"), Some((6, 18)));
+        assert_eq!(parse_kernel_version("5.9"), Some((5, 9)));
+        assert!(parse_kernel_version("5.10.0").expect("numbers") < MIN_KERNEL);
+        assert!(parse_kernel_version("10.0-rc1").expect("numbers") > MIN_KERNEL);
     }
 
     #[test]
     fn this_machine_can_run_it() {
-        let diagnosis = examine(Some(1), None, Pin::default(), Io::IoUring);
+        let diagnosis = diagnose(Some(1), None, Pin::default(), Io::IoUring);
         let mut findings = diagnosis.findings.iter();
         assert!(
             findings.all(|finding| finding.remedy.is_none()),

@@ -13,10 +13,10 @@ pub struct PumpStats {
     pub turns: u64,
     /// The durations of busy turns.
     pub turn_times: Histogram,
-    /// The number of times the shard busy-polled. `spins_paid` counts those during which work
+    /// The number of times the shard busy-polled. `useful_spins` counts those during which work
     /// arrived.
     pub spins: u64,
-    pub spins_paid: u64,
+    pub useful_spins: u64,
     /// The number of times the shard lingered: slept briefly so that messages could accumulate.
     pub lingers: u64,
     /// The number of times the shard went to sleep.
@@ -25,29 +25,29 @@ pub struct PumpStats {
     pub reads: u64,
     pub sends: u64,
     /// The start of the last turn, if it was busy.
-    began_at: Option<Now>,
+    busy_since: Option<Now>,
 }
 
 impl PumpStats {
     #[inline]
-    pub(super) fn turn_begins(&mut self, now: Now) {
+    pub(super) fn start_turn(&mut self, now: Now) {
         self.turns += 1;
-        if let Some(began_at) = self.began_at {
-            self.turn_times.record(began_at, now);
+        if let Some(busy_since) = self.busy_since {
+            self.turn_times.record(busy_since, now);
         }
     }
 
     /// Records that the shard has gone idle.
     #[inline]
     pub(super) fn record_idle(&mut self, now: Now) {
-        if let Some(began_at) = self.began_at.take() {
-            self.turn_times.record(began_at, now);
+        if let Some(busy_since) = self.busy_since.take() {
+            self.turn_times.record(busy_since, now);
         }
     }
 
     #[inline]
-    pub(super) fn turn_ends(&mut self, now: Now, is_busy: bool) {
-        self.began_at = is_busy.then_some(now);
+    pub(super) fn end_turn(&mut self, started_at: Now, is_busy: bool) {
+        self.busy_since = is_busy.then_some(started_at);
     }
 }
 
@@ -60,10 +60,10 @@ mod tests {
     fn a_busy_turn_lasts_until_the_shard_rests() {
         let at = |micros| Now::ZERO.after(Duration::from_micros(micros));
         let mut pulse = PumpStats::default();
-        pulse.turn_begins(at(5));
-        pulse.turn_ends(at(5), true);
+        pulse.start_turn(at(5));
+        pulse.end_turn(at(5), true);
         pulse.record_idle(at(7));
-        pulse.turn_begins(at(1000));
+        pulse.start_turn(at(1000));
         assert_eq!(pulse.turn_times.sum(), Duration::from_micros(2));
     }
 
@@ -78,8 +78,8 @@ mod tests {
             (501, true),
             (101_000, false),
         ] {
-            pulse.turn_begins(at(begin));
-            pulse.turn_ends(at(begin), is_busy);
+            pulse.start_turn(at(begin));
+            pulse.end_turn(at(begin), is_busy);
         }
         assert_eq!(
             (pulse.turns, pulse.turn_times.sum()),

@@ -11,31 +11,31 @@ use trunkline_shards::session::route::SendQueue;
 
 /// The offsets of `tcpi_bytes_acked` and `tcpi_notsent_bytes` in `struct tcp_info`, present since
 /// Linux 4.6.
-const ACKED_AT: usize = 120;
-const UNSENT_AT: usize = 144;
+const ACKED_OFFSET: usize = 120;
+const UNSENT_OFFSET: usize = 144;
 /// The offsets of `tcpi_retransmits` and `tcpi_probes`, which count the timeouts and probes since
 /// the last response.
-const RETRANSMITS_AT: usize = 2;
-const PROBES_AT: usize = 3;
+const RETRANSMITS_OFFSET: usize = 2;
+const PROBES_OFFSET: usize = 3;
 /// The offsets of `tcpi_last_data_recv` and `tcpi_last_ack_recv`, which are in milliseconds.
-const LAST_DATA_AT: usize = 52;
-const LAST_ACK_AT: usize = 56;
+const LAST_DATA_OFFSET: usize = 52;
+const LAST_ACK_OFFSET: usize = 56;
 /// The offset of `tcpi_snd_wnd`, present since Linux 5.4.
-const WINDOW_AT: usize = 228;
-const INFO_BYTES: usize = WINDOW_AT + 4;
+const WINDOW_OFFSET: usize = 228;
+const INFO_BYTES: usize = WINDOW_OFFSET + 4;
 /// The probe count at which a peer with an open window is considered unresponsive. With an open
 /// window, the kernel counts as probes the packets that it could not send.
-const PROBES_MIN: u8 = 2;
+const MIN_PROBES: u8 = 2;
 /// The same for a closed window. It is higher, because the peer's kernel rate-limits its responses
 /// to probes, and may skip one while the next is in flight.
-const PROBES_OF_CLOSED_WINDOW_MIN: u8 = 3;
+const MIN_ZERO_WINDOW_PROBES: u8 = 3;
 
 /// Queries the socket's `TCP_INFO`. Returns `None` if the kernel does not report the values.
-pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
+pub(super) fn query(socket: BorrowedFd<'_>) -> Option<SendQueue> {
     let mut info = [0_u8; INFO_BYTES];
     let mut len = libc::socklen_t::try_from(INFO_BYTES).ok()?;
     // SAFETY: the kernel writes at most `len` bytes to `info`, which has that size.
-    let got = unsafe {
+    let status = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
             libc::IPPROTO_TCP,
@@ -46,24 +46,28 @@ pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
     };
     let written = info
         .get(..usize::try_from(len).ok()?)
-        .filter(|_| got == 0)?;
-    read(written)
+        .filter(|_| status == 0)?;
+    parse_tcp_info(written)
 }
 
-fn read(info: &[u8]) -> Option<SendQueue> {
-    let number = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
-    let retransmits = *info.get(RETRANSMITS_AT)?;
-    let probes = *info.get(PROBES_AT)?;
-    let is_unanswered = match number(WINDOW_AT) {
+fn parse_tcp_info(info: &[u8]) -> Option<SendQueue> {
+    let read_u32 = |offset: usize| Some(u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+    let retransmits = *info.get(RETRANSMITS_OFFSET)?;
+    let probes = *info.get(PROBES_OFFSET)?;
+    let is_unacked = match read_u32(WINDOW_OFFSET) {
         // Ignore retransmits: a receiver with a closed window drops them, and responds less and
         // less often.
-        Some(0) => probes >= PROBES_OF_CLOSED_WINDOW_MIN,
-        _ => retransmits > 0 || probes >= PROBES_MIN,
+        Some(0) => probes >= MIN_ZERO_WINDOW_PROBES,
+        _ => retransmits > 0 || probes >= MIN_PROBES,
     };
     Some(SendQueue {
-        acked: u64::from_ne_bytes(*info.get(ACKED_AT..)?.first_chunk()?),
-        unsent: number(UNSENT_AT)?,
-        silence: Duration::from_millis(number(LAST_DATA_AT)?.min(number(LAST_ACK_AT)?).into()),
-        is_unanswered,
+        acked: u64::from_ne_bytes(*info.get(ACKED_OFFSET..)?.first_chunk()?),
+        unsent: read_u32(UNSENT_OFFSET)?,
+        silence: Duration::from_millis(
+            read_u32(LAST_DATA_OFFSET)?
+                .min(read_u32(LAST_ACK_OFFSET)?)
+                .into(),
+        ),
+        is_unacked,
     })
 }

@@ -28,7 +28,7 @@ pub(super) struct Fenced(());
 
 impl Fenced {
     #[inline]
-    pub(super) fn pass() -> Fenced {
+    pub(super) fn issue() -> Fenced {
         fence(Ordering::SeqCst);
         Fenced(())
     }
@@ -49,8 +49,8 @@ impl SleepState {
     /// Whether the caller must wake the shard. Among concurrent callers, only one gets `true`. With
     /// `is_lazy`, a shard without sessions is left asleep.
     #[inline]
-    pub(super) fn claim_waking(&self, _: Fenced, is_unhurried: bool) -> bool {
-        !(is_unhurried && self.is_unused.load(Ordering::Relaxed))
+    pub(super) fn claim_wakeup(&self, _: Fenced, is_lazy: bool) -> bool {
+        !(is_lazy && self.is_unused.load(Ordering::Relaxed))
             && self.is_asleep.load(Ordering::Relaxed)
             && self.is_asleep.swap(false, Ordering::AcqRel)
     }
@@ -58,7 +58,7 @@ impl SleepState {
     /// Signals that a directive is in the mailbox.
     pub(super) fn announce_mail(&self) -> Fenced {
         self.has_mail.swap(true, Ordering::Release);
-        Fenced::pass()
+        Fenced::issue()
     }
 
     /// Whether a directive may have arrived since [`SleepState::clear_mail`].

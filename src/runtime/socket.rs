@@ -4,7 +4,7 @@
 //! S2. A [`Socket`] is a [`Transport`] plus this shard's I/O state for it. The transport is not
 //! tied to a shard, so a connection can take it along when it migrates.
 
-use super::inbox::{SocketEnd, Waiting};
+use super::inbox::{InputQueue, SocketEnd};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags, getsockname, sendmsg};
 use std::io::IoSlice;
@@ -19,12 +19,12 @@ use trunkline_routing::router::SendBatch;
 
 /// After its session ends, the peer must read some of the pending bytes within this time, and all
 /// of them within `CLOSE_TIMEOUT` (nats-server's `write_deadline`).
-pub(super) const CLOSING_STALL_MAX: Duration = Duration::from_secs(1);
-const CLOSING_MAX: Duration = Duration::from_secs(10);
+pub(super) const CLOSE_STALL_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to finish sending a message that was rejected.
-const DRAIN_MAX: Duration = Duration::from_millis(200);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of slices per send (`UIO_MAXIOV`).
-const SLICES_MAX: usize = 1024;
+const MAX_SLICES: usize = 1024;
 
 /// A connected socket with its stages. It refers to no shard, ring or slot.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(super) struct Socket {
     /// Whether a receive is armed.
     pub(super) is_receiving: bool,
     /// Whether the armed receive has been cancelled and will end soon.
-    pub(super) is_cancelled: bool,
+    pub(super) is_receive_cancelled: bool,
     /// Whether the session wants input. `false` while its publisher is paused.
     pub(super) wants_bytes: bool,
     /// Whether the connection is about to migrate to another shard. Nothing is received meanwhile.
@@ -60,7 +60,7 @@ pub(super) struct Socket {
     /// Nothing is read meanwhile.
     pub(super) is_arriving: bool,
     /// Received bytes that the session has not consumed yet.
-    pub(super) waiting: Waiting,
+    pub(super) input: InputQueue,
     /// The last turn in which bytes were received.
     pub(super) received_in_turn: u64,
     /// The last turn in which the connection used some of the deflate budget.
@@ -80,39 +80,39 @@ pub(super) struct Socket {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CloseDeadline {
     /// The pending bytes when progress was last seen.
-    owed: usize,
+    pending_bytes: usize,
     stalls_at: Now,
-    ends_at: Now,
+    expires_at: Now,
     /// Until this time, the client's bytes are received and discarded.
     drains_until: Now,
 }
 
 impl CloseDeadline {
-    pub(super) fn new(now: Now, owed: usize) -> CloseDeadline {
+    pub(super) fn new(now: Now, pending_bytes: usize) -> CloseDeadline {
         CloseDeadline {
-            owed,
-            stalls_at: now.after(CLOSING_STALL_MAX),
-            ends_at: now.after(CLOSING_MAX),
+            pending_bytes,
+            stalls_at: now.after(CLOSE_STALL_TIMEOUT),
+            expires_at: now.after(CLOSE_TIMEOUT),
             drains_until: Now::ZERO,
         }
     }
 
-    pub(super) fn end_at(&mut self, now: Now) {
-        self.ends_at = now;
+    pub(super) fn expire_at(&mut self, now: Now) {
+        self.expires_at = now;
     }
 
-    pub(super) fn drain(&mut self, now: Now) {
-        self.drains_until = now.after(DRAIN_MAX);
+    pub(super) fn start_draining(&mut self, now: Now) {
+        self.drains_until = now.after(DRAIN_TIMEOUT);
     }
 
-    /// Records progress, given that `owed` bytes are now pending. Returns whether a deadline has
-    /// passed.
-    pub(super) fn check_expired(&mut self, now: Now, owed: usize) -> bool {
-        if owed < self.owed {
-            self.owed = owed;
-            self.stalls_at = now.after(CLOSING_STALL_MAX);
+    /// Records progress, given that `pending_bytes` bytes are now pending. Returns whether a
+    /// deadline has passed.
+    pub(super) fn check_expired(&mut self, now: Now, pending_bytes: usize) -> bool {
+        if pending_bytes < self.pending_bytes {
+            self.pending_bytes = pending_bytes;
+            self.stalls_at = now.after(CLOSE_STALL_TIMEOUT);
         }
-        now >= self.stalls_at.min(self.ends_at)
+        now >= self.stalls_at.min(self.expires_at)
     }
 }
 
@@ -189,19 +189,19 @@ pub(super) enum Load {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Progress {
     /// The bytes of the batch that this send covered.
-    pub(super) of_batch: usize,
+    pub(super) batch_bytes: usize,
     /// The offset of the unsent rest of the load. `None` if all of it was sent.
     pub(super) rest_from: Option<usize>,
 }
 
 impl Load {
-    /// The progress when the kernel accepts `taken` bytes after the first `sent`.
+    /// The progress when the kernel accepts `accepted` bytes after the first `sent`.
     #[inline]
-    pub(super) fn progress(&self, sent: usize, taken: usize) -> Progress {
-        let now = sent + taken;
+    pub(super) fn progress(&self, sent: usize, accepted: usize) -> Progress {
+        let total = sent + accepted;
         Progress {
-            of_batch: self.of_batch(now) - self.of_batch(sent),
-            rest_from: (now < self.len()).then_some(now),
+            batch_bytes: self.batch_bytes_in(total) - self.batch_bytes_in(sent),
+            rest_from: (total < self.len()).then_some(total),
         }
     }
 
@@ -216,7 +216,7 @@ impl Load {
 
     pub(super) fn as_one_slice(&self) -> Option<&[u8]> {
         match self {
-            Load::Plain(batch) => batch.as_one_slice(),
+            Load::Plain(batch) => batch.as_contiguous(),
             Load::Framed { .. } => None,
             Load::Staged { bytes, .. } => Some(bytes),
         }
@@ -225,16 +225,19 @@ impl Load {
     /// The number of batch bytes within the first `sent` bytes of the load. For a staged load, this
     /// is interpolated linearly.
     #[inline]
-    fn of_batch(&self, sent: usize) -> usize {
+    fn batch_bytes_in(&self, sent: usize) -> usize {
         match self {
             Load::Plain(_) => sent,
             Load::Framed { head, .. } => sent.saturating_sub(head.len()),
-            Load::Staged { bytes, batch } => {
-                let batch = batch.as_ref().map_or(0, SendBatch::len);
+            Load::Staged {
+                bytes,
+                batch: batch_len,
+            } => {
+                let batch_len = batch_len.as_ref().map_or(0, SendBatch::len);
                 if sent == bytes.len() {
-                    batch
+                    batch_len
                 } else {
-                    batch * sent / bytes.len()
+                    batch_len * sent / bytes.len()
                 }
             }
         }
@@ -277,11 +280,11 @@ impl Socket {
             id,
             transport,
             is_receiving: false,
-            is_cancelled: false,
+            is_receive_cancelled: false,
             wants_bytes: true,
             is_leaving: false,
             is_arriving: false,
-            waiting: Waiting::default(),
+            input: InputQueue::default(),
             received_in_turn: 0,
             deflated_in_turn: 0,
             was_sent_to: false,
@@ -307,7 +310,7 @@ impl Socket {
     }
 
     /// Whether the stages have bytes of their own to send, even if the connection is closing.
-    pub(super) fn stages_owe_bytes(&self) -> bool {
+    pub(super) fn has_staged_output(&self) -> bool {
         let stages = self.transport.stages.as_ref();
         stages.is_some_and(|stages| stages.has_pending_output())
     }
@@ -343,23 +346,23 @@ impl Socket {
         self.transport.descriptor.as_fd()
     }
 
-    /// Sends as much of a load as the socket accepts without blocking, starting at offset `skip`.
+    /// Sends as much of a load as the socket accepts without blocking, starting at offset `offset`.
     /// Returns the number of bytes sent.
-    pub(super) fn send_now(&self, load: &Load, skip: usize) -> Result<usize, Errno> {
+    pub(super) fn send_now(&self, load: &Load, offset: usize) -> Result<usize, Errno> {
         let descriptor = self.descriptor();
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        let send = |bytes: &[u8]| rustix::net::send(descriptor, &bytes[skip..], flags);
+        let send = |bytes: &[u8]| rustix::net::send(descriptor, &bytes[offset..], flags);
         let send_slices = |head: &[u8], batch: &SendBatch| {
-            let rest = batch.slices(skip.saturating_sub(head.len()));
-            let slices = head.get(skip..).into_iter().chain(rest).take(SLICES_MAX);
+            let rest = batch.slices(offset.saturating_sub(head.len()));
+            let slices = head.get(offset..).into_iter().chain(rest).take(MAX_SLICES);
             let slices: Vec<IoSlice<'_>> = slices.map(IoSlice::new).collect();
-            let nothing = &mut SendAncillaryBuffer::default();
-            sendmsg(descriptor, &slices, nothing, flags)
+            let no_ancillary = &mut SendAncillaryBuffer::default();
+            sendmsg(descriptor, &slices, no_ancillary, flags)
         };
         let sent = match load {
             Load::Framed { head, batch } => send_slices(head, batch),
             Load::Staged { bytes, .. } => send(bytes),
-            Load::Plain(batch) => match batch.as_one_slice() {
+            Load::Plain(batch) => match batch.as_contiguous() {
                 Some(bytes) => send(bytes),
                 None => send_slices(&[], batch),
             },
@@ -381,11 +384,11 @@ mod tests {
     fn batch(bytes: usize) -> SendBatch {
         let mut outboxes = Outboxes::new(OutboxLimits {
             pending: 1 << 20,
-            stall: false,
+            may_stall_publishers: false,
         });
         outboxes.open(Slot(0));
         outboxes.write(Slot(0), |into| into.resize(bytes, b'x'));
-        outboxes.take(Slot(0)).expect("a batch")
+        outboxes.take_batch(Slot(0)).expect("a batch")
     }
 
     #[test]
@@ -417,10 +420,10 @@ mod tests {
                 let mut sent = 0;
                 let mut of_batch = 0;
                 loop {
-                    let taken = step.min(load.len() - sent);
-                    let progress = load.progress(sent, taken);
-                    of_batch += progress.of_batch;
-                    sent += taken;
+                    let accepted = step.min(load.len() - sent);
+                    let progress = load.progress(sent, accepted);
+                    of_batch += progress.batch_bytes;
+                    sent += accepted;
                     let Some(rest_from) = progress.rest_from else {
                         break;
                     };

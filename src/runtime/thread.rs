@@ -23,7 +23,7 @@ use trunkline_shards::shard::Shard;
 /// If the thread cannot be created. Later errors are sent as a [`Report::Failed`].
 pub fn spawn(
     id: ShardId,
-    begin: Box<dyn FnOnce() -> Shard + Send>,
+    build_shard: Box<dyn FnOnce() -> Shard + Send>,
     core: Option<Core>,
     directives: Directives,
     listening_sockets: Option<ListeningSockets>,
@@ -33,15 +33,22 @@ pub fn spawn(
         .name(format!("shard-{id}"))
         .spawn(move || {
             let reports = environment.reports.clone();
-            if let Err(why) = run(id, begin, core, directives, listening_sockets, environment) {
-                reports.send(Report::Failed(id, why));
+            if let Err(error) = run(
+                id,
+                build_shard,
+                core,
+                directives,
+                listening_sockets,
+                environment,
+            ) {
+                reports.send(Report::Failed(id, error));
             }
         })
 }
 
 fn run(
     id: ShardId,
-    begin: Box<dyn FnOnce() -> Shard + Send>,
+    build_shard: Box<dyn FnOnce() -> Shard + Send>,
     core: Option<Core>,
     directives: Directives,
     listening_sockets: Option<ListeningSockets>,
@@ -49,28 +56,28 @@ fn run(
 ) -> Result<(), String> {
     // Pin before the thread allocates, so that its memory is local to the core.
     if let Some(core) = core
-        && let Err(why) = cores::pin_this_thread(core)
+        && let Err(error) = cores::pin_this_thread(core)
     {
-        let text = format!("Shard {id} is not pinned to core {core}: {why}");
+        let text = format!("Shard {id} is not pinned to core {core}: {error}");
         environment.logger.log(Record::new(Level::Warn, text));
     }
-    scheduler::ask_for_short_slices();
+    scheduler::request_short_slices();
     let Engine { executor, driver } = environment.driver_choice.build(id)?;
     let acceptor = listening_sockets.map(|listening_sockets| {
         let Environment {
-            bells,
+            doorbells,
             loads,
             store,
             ..
         } = &environment;
         Acceptor::new(
             listening_sockets,
-            bells.clone(),
+            doorbells.clone(),
             loads.clone(),
             store.as_ref(),
         )
     });
-    let mut pump = Pump::new(begin(), driver, directives, acceptor, environment);
+    let mut pump = Pump::new(build_shard(), driver, directives, acceptor, environment);
     // The pump (the shard's event loop) is the executor's only task, and it blocks in its own ring,
     // so it never yields.
     let result = match executor {

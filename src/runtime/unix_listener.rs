@@ -12,7 +12,7 @@
     reason = "start and end may wait for the file system: no shard does"
 )]
 
-use super::listener::while_in_use;
+use super::listener::retry_while_in_use;
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, socket_with,
@@ -23,7 +23,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
-use trunkline_configuration::config::system_names::{GROUPS_FILE, number};
+use trunkline_configuration::config::system_names::{GROUPS_FILE, resolve_id};
 
 /// The listen backlog. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 4096;
@@ -54,7 +54,7 @@ impl Drop for SocketFile {
 impl SocketFile {
     /// Removes the file, unless a successor has replaced it.
     pub fn remove(&self) {
-        if identity(&self.path).is_ok_and(|found| found == self.identity) {
+        if identity(&self.path).is_ok_and(|current| current == self.identity) {
             // Nothing can be done about an error during shutdown.
             let _ = fs::remove_file(&self.path);
         }
@@ -68,10 +68,10 @@ impl SocketFile {
 /// given its owner or permissions.
 pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
     let group = address.group.map(group_number).transpose()?;
-    let bound = SocketAddrUnix::new(address.path)?;
-    while_in_use(|| make_room(address.path, &bound))?;
+    let socket_address = SocketAddrUnix::new(address.path)?;
+    retry_while_in_use(|| remove_stale_socket(address.path, &socket_address))?;
     let socket = socket()?;
-    bind(&socket, &bound)?;
+    bind(&socket, &socket_address)?;
     let file = SocketFile {
         path: address.path.to_owned(),
         identity: identity(address.path)?,
@@ -101,7 +101,7 @@ fn set_group(path: &Path, group: u32) -> io::Result<()> {
             return error;
         }
         let groups = getgroups().unwrap_or_default();
-        let is_member = groups.iter().any(|own| own.as_raw() == group);
+        let is_member = groups.iter().any(|gid| gid.as_raw() == group);
         let remedy = if is_member || getegid().as_raw() == group || geteuid().is_root() {
             "chown is not permitted; under systemd, add SystemCallFilter=@chown"
         } else {
@@ -113,7 +113,7 @@ fn set_group(path: &Path, group: u32) -> io::Result<()> {
 }
 
 /// Removes a stale socket file, on which no server is listening.
-fn make_room(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
+fn remove_stale_socket(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
     let metadata = match fs::symlink_metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -149,8 +149,8 @@ fn identity(path: &Path) -> io::Result<(u64, u64)> {
 }
 
 fn group_number(group: &str) -> io::Result<u32> {
-    let listed = fs::read(GROUPS_FILE).unwrap_or_default();
-    number(group, &listed).ok_or_else(|| {
+    let groups_file = fs::read(GROUPS_FILE).unwrap_or_default();
+    resolve_id(group, &groups_file).ok_or_else(|| {
         let text = format!("{GROUPS_FILE} does not list the group {group}");
         io::Error::new(io::ErrorKind::NotFound, text)
     })
@@ -181,9 +181,9 @@ mod tests {
     fn the_file_gets_its_permissions_and_is_removed_at_the_end() {
         let directory = directory("file");
         let path = directory.join("s");
-        let own = rustix::process::getgid().as_raw().to_string();
+        let gid = rustix::process::getgid().as_raw().to_string();
         let place = UnixAddress {
-            group: Some(&own),
+            group: Some(&gid),
             ..place(&path)
         };
         let (_socket, file) = open(place).unwrap();

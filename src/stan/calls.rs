@@ -4,7 +4,7 @@
 
 use super::channels::ChannelCall;
 use super::groups::GroupCall;
-use super::subjects::ANSWER;
+use super::subjects::CALL_RESPONSE;
 use super::timers::Timer;
 use super::{Adapter, Io};
 use serde::Deserialize;
@@ -24,10 +24,10 @@ pub(super) const NAME_IN_USE: u16 = errors::STREAM_NAME_IN_USE.err_code;
 /// that has no JetStream error code.
 const TRANSIENT_ERRORS: [u16; 8] = [0, 10008, 10051, 10118, 10119, 10167, 10194, 10195];
 
-const REPEAT_FIRST: Duration = Duration::from_millis(500);
-const REPEAT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
+const ERROR_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a request is retried. Clients have timed out by then.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a request is for, which determines the handler of its response.
 #[derive(Clone, Debug)]
@@ -47,14 +47,14 @@ pub(super) struct Call {
     subject: Vec<u8>,
     body: Vec<u8>,
     pub(super) purpose: Purpose,
-    began: Now,
+    started_at: Now,
     /// The last transient failure.
-    failure: Option<Failure>,
+    failure: Option<ApiError>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Failure {
+pub(super) struct ApiError {
     #[serde(rename = "err_code")]
     pub(super) code: u16,
     #[serde(rename = "description")]
@@ -62,18 +62,18 @@ pub(super) struct Failure {
 }
 
 /// The payload of a successful response, or the error.
-pub(super) type Outcome<'a> = Result<&'a [u8], Failure>;
+pub(super) type Outcome<'a> = Result<&'a [u8], ApiError>;
 
-impl Failure {
-    pub(super) fn new(text: impl Into<String>) -> Failure {
-        Failure {
+impl ApiError {
+    pub(super) fn new(text: impl Into<String>) -> ApiError {
+        ApiError {
             code: 0,
             text: text.into(),
         }
     }
 
-    fn unavailable() -> Failure {
-        Failure::new(errors::CLUSTER_NOT_AVAILABLE.description)
+    fn unavailable() -> ApiError {
+        ApiError::new(errors::CLUSTER_NOT_AVAILABLE.description)
     }
 
     pub(super) fn is_transient(&self) -> bool {
@@ -81,88 +81,90 @@ impl Failure {
     }
 }
 
-pub(super) fn outcome<'a>(answer: &Publication<'a>) -> Outcome<'a> {
+pub(super) fn parse_response<'a>(response: &Publication<'a>) -> Outcome<'a> {
     #[derive(Deserialize)]
-    struct Answer {
-        error: Option<Failure>,
+    struct Response {
+        error: Option<ApiError>,
     }
 
-    match serde_json::from_slice(answer.payload) {
-        Ok(Answer { error: None }) => Ok(answer.payload),
-        Ok(Answer { error: Some(error) }) => Err(error),
-        Err(_) => Err(Failure::unavailable()),
+    match serde_json::from_slice(response.payload) {
+        Ok(Response { error: None }) => Ok(response.payload),
+        Ok(Response { error: Some(error) }) => Err(error),
+        Err(_) => Err(ApiError::unavailable()),
     }
 }
 
-pub(super) fn read<T: DeserializeOwned>(outcome: Outcome<'_>) -> Result<T, Failure> {
-    json::read(outcome?, UnknownFields::Ignore).map_err(Failure::new)
+pub(super) fn parse_outcome<T: DeserializeOwned>(outcome: Outcome<'_>) -> Result<T, ApiError> {
+    json::read(outcome?, UnknownFields::Ignore).map_err(ApiError::new)
 }
 
 impl Adapter {
-    /// Sends a request to `$JS.API.<api_subject>`, and returns its id.
-    pub(super) fn call(&mut self, call: &str, body: Vec<u8>, purpose: Purpose) -> u64 {
+    /// Sends a request to `$JS.API.<subject>`, and returns its id.
+    pub(super) fn call_api(&mut self, call: &str, body: Vec<u8>, purpose: Purpose) -> u64 {
         self.request(format!("$JS.API.{call}").into_bytes(), body, purpose)
     }
 
     pub(super) fn request(&mut self, subject: Vec<u8>, body: Vec<u8>, purpose: Purpose) -> u64 {
-        let number = self.new_number();
+        let id = self.new_id();
         let call = Call {
             subject,
             body,
             purpose,
-            began: self.time.now,
+            started_at: self.time.now,
             failure: None,
         };
-        self.send_call(number, call);
-        number
+        self.send_call(id, call);
+        id
     }
 
-    fn send_call(&mut self, number: u64, call: Call) {
+    fn send_call(&mut self, id: u64, call: Call) {
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: call.subject.clone(),
-            reply: self.subjects.own(ANSWER, number),
+            reply: self.subjects.reply_subject(CALL_RESPONSE, id),
             payload: call.body.clone(),
             is_for_origin: true,
             ..OutboundMessage::default()
         }));
-        let waited = self.time.now.since(call.began);
-        self.wake(Timer::Call(number), REPEAT_FIRST.max(waited / 2));
-        self.calls.insert(number, call);
+        let elapsed = self.time.now.since(call.started_at);
+        self.set_timer(Timer::Call(id), RETRY_DELAY_MIN.max(elapsed / 2));
+        self.calls.insert(id, call);
     }
 
-    pub(super) fn cancel_call(&mut self, number: u64) -> Option<Call> {
-        self.timers.cancel(Timer::Call(number));
-        self.calls.remove(&number)
+    pub(super) fn cancel_call(&mut self, id: u64) -> Option<Call> {
+        self.timers.cancel(Timer::Call(id));
+        self.calls.remove(&id)
     }
 
-    pub(super) fn retry_call(&mut self, number: u64, io: &mut Io<'_>) {
-        let call = self.cancel_call(number).expect("a call's timer is cancelled with the call");
-        if self.time.now.since(call.began) < PATIENCE {
-            return self.send_call(number, call);
+    pub(super) fn retry_call(&mut self, id: u64, io: &mut Io<'_>) {
+        let call = self
+            .cancel_call(id)
+            .expect("a call's timer is cancelled with the call");
+        if self.time.now.since(call.started_at) < CALL_TIMEOUT {
+            return self.send_call(id, call);
         }
-        let failure = call.failure.unwrap_or_else(Failure::unavailable);
+        let failure = call.failure.unwrap_or_else(ApiError::unavailable);
         self.finish_call(call.purpose, Err(failure), io);
     }
 
-    pub(super) fn take_answer(&mut self, number: u64, answer: &Publication<'_>, io: &mut Io<'_>) {
-        let Some(call) = self.calls.get_mut(&number) else {
+    pub(super) fn handle_response(&mut self, id: u64, response: &Publication<'_>, io: &mut Io<'_>) {
+        let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
-        let steps = price::STREAM_REQUEST + answer.payload.len() * price::JSON_BYTE;
+        let steps = price::STREAM_REQUEST + response.payload.len() * price::JSON_BYTE;
         io.log.meter.count(steps);
         let outcome = match call.purpose {
             // Acks that found no consumer are not resent, so any response ends the wait.
-            Purpose::Group(_, GroupCall::AwaitAcks) => Ok(answer.payload),
-            _ => outcome(answer),
+            Purpose::Group(_, GroupCall::AwaitAcks) => Ok(response.payload),
+            _ => parse_response(response),
         };
         match outcome {
             Err(failure) if failure.is_transient() => {
                 call.failure = Some(failure);
-                let waited = self.time.now.since(call.began);
-                self.wake(Timer::Call(number), REPEAT_AFTER_REFUSAL.max(waited / 4));
+                let elapsed = self.time.now.since(call.started_at);
+                self.set_timer(Timer::Call(id), ERROR_RETRY_DELAY.max(elapsed / 4));
             }
             outcome => {
-                let call = self.cancel_call(number).expect("the call was just looked up");
+                let call = self.cancel_call(id).expect("the call was just looked up");
                 self.finish_call(call.purpose, outcome, io);
             }
         }
@@ -172,9 +174,9 @@ impl Adapter {
         match purpose {
             Purpose::List(offset) => self.handle_stream_list(offset, outcome),
             Purpose::Lookup(stream) => self.handle_lookup(&stream, outcome),
-            Purpose::Update(stream) => self.take_update(&stream, outcome),
-            Purpose::Channel(number, call) => self.channel_answered(number, call, outcome),
-            Purpose::Group(number, call) => self.group_answered(number, call, outcome, io),
+            Purpose::Update(stream) => self.handle_update(&stream, outcome),
+            Purpose::Channel(id, call) => self.handle_channel_response(id, call, outcome),
+            Purpose::Group(id, call) => self.handle_group_response(id, call, outcome, io),
         }
     }
 }

@@ -5,7 +5,7 @@ use trunkline_base::failures::{Failure, Outcome, Reason};
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Failed {
+pub(super) enum FailedOperation {
     Connect,
     Publish,
     /// A request to start or end a subscription.
@@ -22,39 +22,46 @@ pub(super) enum Failed {
 impl Adapter {
     /// Counts a failure. `error` may name a channel, so it is shown only to authenticated users.
     #[cold]
-    pub(super) fn count_failure(&mut self, failed: Failed, error: &str) {
-        use Outcome::{Disconnected, RefusedPublish, RefusedRequest};
-        let (outcome, name, text) = match failed {
-            Failed::Connect => (RefusedRequest, "stan_connect", "a client cannot register"),
-            Failed::Publish => (RefusedPublish, "stan_publish", "a message is not accepted"),
-            Failed::Subscription => (
-                RefusedRequest,
+    pub(super) fn count_failure(&mut self, operation: FailedOperation, error: &str) {
+        use Outcome::{Disconnected, RejectedPublish, RejectedRequest};
+        let (outcome, name, text) = match operation {
+            FailedOperation::Connect => {
+                (RejectedRequest, "stan_connect", "a client cannot register")
+            }
+            FailedOperation::Publish => {
+                (RejectedPublish, "stan_publish", "a message is not accepted")
+            }
+            FailedOperation::Subscription => (
+                RejectedRequest,
                 "stan_subscription",
                 "a subscription cannot begin or end",
             ),
-            Failed::Registration => (
-                RefusedRequest,
+            FailedOperation::Registration => (
+                RejectedRequest,
                 "stan_unknown_client",
                 "the client is not registered",
             ),
-            Failed::Heartbeats => (
+            FailedOperation::Heartbeats => (
                 Disconnected,
                 "stan_heartbeats",
                 "the client is not responding to heartbeats",
             ),
-            Failed::Decoding => (
-                RefusedRequest,
+            FailedOperation::Decoding => (
+                RejectedRequest,
                 "stan_malformed",
                 "a ping or an ack is not valid",
             ),
-            Failed::Storing => (
-                RefusedPublish,
+            FailedOperation::Storing => (
+                RejectedPublish,
                 "stan_unconfirmed",
                 "the stream of the channel has not confirmed them",
             ),
         };
         // These are expected: clients disappear, and some come back too late.
-        let is_expected = matches!(failed, Failed::Registration | Failed::Heartbeats);
+        let is_expected = matches!(
+            operation,
+            FailedOperation::Registration | FailedOperation::Heartbeats
+        );
         let reason = Reason::new(outcome, name).expected_if(is_expected);
         let failure = Failure::new(reason, format!("NATS Streaming: {text}"));
         self.failures.add(failure.with_detail(error));

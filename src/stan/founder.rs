@@ -2,9 +2,9 @@
 //! needed when no adapter is serving: at the first start, and after the stream was deleted. Every
 //! server runs this task, called a *founder*. *Control path.*
 
-use super::calls::{NAME_IN_USE, outcome};
+use super::calls::{NAME_IN_USE, parse_response};
 use super::mapping::{CLIENTS_STREAM, clients_config};
-use super::subjects::{OWN_PREFIX, presence};
+use super::subjects::{REPLY_PREFIX, presence};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::api::Server;
@@ -16,35 +16,35 @@ use trunkline_jetstream::stream::{OutboundMessage, Publication};
 /// Minimum and maximum interval for polling for the adapter.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
-const LOOK_WHILE_SERVED: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_SERVING: Duration = Duration::from_secs(1);
 
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const CREATE_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry interval when the stream exists but has no leader.
-const ASK_SELDOM: Duration = Duration::from_secs(5);
+const LEADERLESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Errors are reported only after this time. The servers of a cluster start one by one, so earlier
 /// errors are normal.
-const REPORT_AFTER: Duration = Duration::from_secs(5);
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 const READY: FounderEffect = FounderEffect::Notice("Streaming Server is ready");
 
 #[derive(Debug)]
 pub(super) struct StreamFounder {
     inbox: String,
-    look_at: Now,
-    ask_at: Now,
+    poll_at: Now,
+    create_at: Now,
     /// Since when no adapter has been serving, or [`Now::NEVER`] while one is.
-    missed_since: Now,
+    absent_since: Now,
     is_served: bool,
 }
 
 impl StreamFounder {
     pub(super) fn new(seed: u64) -> StreamFounder {
         StreamFounder {
-            inbox: format!("{OWN_PREFIX}founder.{seed:x}"),
-            look_at: Now::ZERO,
-            ask_at: Now::ZERO,
-            missed_since: Now::NEVER,
+            inbox: format!("{REPLY_PREFIX}founder.{seed:x}"),
+            poll_at: Now::ZERO,
+            create_at: Now::ZERO,
+            absent_since: Now::NEVER,
             is_served: false,
         }
     }
@@ -55,8 +55,8 @@ impl Founder for StreamFounder {
         &self.inbox
     }
 
-    fn next_time(&self) -> Now {
-        self.look_at
+    fn next_deadline(&self) -> Now {
+        self.poll_at
     }
 
     fn run(
@@ -66,18 +66,21 @@ impl Founder for StreamFounder {
         clients: &mut dyn Interest,
     ) -> Option<FounderEffect> {
         if clients.has_receiver(presence(server.site).as_bytes(), b"") {
-            self.missed_since = Now::NEVER;
-            self.ask_at = now;
-            self.look_at = now.after(LOOK_WHILE_SERVED);
+            self.absent_since = Now::NEVER;
+            self.create_at = now;
+            self.poll_at = now.after(POLL_INTERVAL_SERVING);
             // Log the notice once, when an adapter appears.
             return (!std::mem::replace(&mut self.is_served, true)).then_some(READY);
         }
-        self.missed_since = self.missed_since.min(now);
+        self.absent_since = self.absent_since.min(now);
         self.is_served = false;
-        self.look_at = now
-            .after((now.since(self.missed_since) / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
-        let options = server.streaming.as_ref().filter(|_| self.ask_at <= now)?;
-        self.ask_at = now.after(ASK_EVERY);
+        self.poll_at = now
+            .after((now.since(self.absent_since) / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+        let options = server
+            .streaming
+            .as_ref()
+            .filter(|_| self.create_at <= now)?;
+        self.create_at = now.after(CREATE_INTERVAL);
         Some(FounderEffect::Send(OutboundMessage {
             to: format!("$JS.API.STREAM.CREATE.{CLIENTS_STREAM}").into_bytes(),
             reply: self.inbox.clone(),
@@ -87,10 +90,10 @@ impl Founder for StreamFounder {
         }))
     }
 
-    fn handle_answer(&mut self, answer: &Publication<'_>, now: Now) -> Option<String> {
-        match outcome(answer) {
+    fn handle_response(&mut self, response: &Publication<'_>, now: Now) -> Option<String> {
+        match parse_response(response) {
             Err(failure) if failure.code != NAME_IN_USE => {
-                (now.since(self.missed_since) >= REPORT_AFTER).then(|| {
+                (now.since(self.absent_since) >= REPORT_DELAY).then(|| {
                     format!(
                         "NATS Streaming serves no clients: the stream {CLIENTS_STREAM:?} cannot be \
                          created: {}",
@@ -99,8 +102,8 @@ impl Founder for StreamFounder {
                 })
             }
             _ => {
-                if self.missed_since < Now::NEVER {
-                    self.ask_at = now.after(ASK_SELDOM);
+                if self.absent_since < Now::NEVER {
+                    self.create_at = now.after(LEADERLESS_RETRY_INTERVAL);
                 }
                 None
             }

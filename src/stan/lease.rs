@@ -11,25 +11,25 @@ use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::Position;
 
 /// The lease duration: a third of the time after which a silent leader is replaced.
-const TERM: Duration = Duration::from_millis(500);
+const LEASE_DURATION: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     /// When the lease expires, or [`Now::NEVER`] if the stream is not replicated.
-    until: Now,
+    expires_at: Now,
     /// Number of effects released. The first `confirmed` effects may be released even after the
     /// lease has expired.
-    sent: usize,
+    released: usize,
     confirmed: usize,
-    question: Option<Question>,
+    pending: Option<PendingConfirmation>,
 }
 
 #[derive(Debug)]
-struct Question {
+struct PendingConfirmation {
     position: Position,
-    asked_at: Now,
+    requested_at: Now,
     /// Number of effects produced before this confirmation was requested.
-    effects: usize,
+    effect_count: usize,
 }
 
 impl Lease {
@@ -37,25 +37,28 @@ impl Lease {
     /// are waiting and at most half of the lease remains. `pending_effects` is the number of
     /// unreleased effects.
     #[inline]
-    pub(super) fn review(&mut self, log: &mut ServiceLog<'_>, now: Now, waiting: usize) {
+    pub(super) fn update(&mut self, log: &mut ServiceLog<'_>, now: Now, pending_effects: usize) {
         if !log.is_replicated() {
-            self.until = Now::NEVER;
-            self.question = None;
+            self.expires_at = Now::NEVER;
+            self.pending = None;
             return;
         }
-        if self.until == Now::NEVER {
-            self.until = Now::ZERO;
+        if self.expires_at == Now::NEVER {
+            self.expires_at = Now::ZERO;
         }
-        if let Some(answered) = self.question.take_if(|it| it.position <= log.durable()) {
-            self.until = answered.asked_at.after(TERM);
-            self.confirmed = answered.effects;
+        if let Some(confirmation) = self.pending.take_if(|it| it.position <= log.durable()) {
+            self.expires_at = confirmation.requested_at.after(LEASE_DURATION);
+            self.confirmed = confirmation.effect_count;
         }
-        if waiting > 0 && self.question.is_none() && self.until <= now.after(TERM / 2) {
-            log.confirm_lead();
-            self.question = Some(Question {
+        if pending_effects > 0
+            && self.pending.is_none()
+            && self.expires_at <= now.after(LEASE_DURATION / 2)
+        {
+            log.confirm_leadership();
+            self.pending = Some(PendingConfirmation {
                 position: log.end(),
-                asked_at: now,
-                effects: self.sent + waiting,
+                requested_at: now,
+                effect_count: self.released + pending_effects,
             });
         }
     }
@@ -63,13 +66,13 @@ impl Lease {
     /// Whether the next effect may be released. If so, it is counted, and the caller must release
     /// it.
     #[inline]
-    pub(super) fn lets_pass(&mut self, now: Now) -> bool {
-        let passes = now < self.until || self.sent < self.confirmed;
-        self.sent += usize::from(passes);
-        passes
+    pub(super) fn try_release(&mut self, now: Now) -> bool {
+        let may_release = now < self.expires_at || self.released < self.confirmed;
+        self.released += usize::from(may_release);
+        may_release
     }
 
     pub(super) fn awaits_log(&self) -> bool {
-        self.question.is_some()
+        self.pending.is_some()
     }
 }

@@ -72,7 +72,7 @@ use lease::Lease;
 use publishing::Publishes;
 use records::Records;
 use report::Counts;
-pub use service::{StanFactory, adapter_in};
+pub use service::{StanFactory, find_adapter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::consumer::{Interest, Moment};
 use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::stream::service::ServiceLog;
-use trunkline_jetstream::stream::{OutboundMessage, Publication, Rest, StreamEffect};
+use trunkline_jetstream::stream::{OutboundMessage, Publication, SliceStatus, StreamEffect};
 use trunkline_log::Sequence;
 
 /// Maximum length of a name, an id or an inbox.
@@ -96,10 +96,10 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// JetStream's error message for a full disk or exhausted memory.
 const NO_RESOURCES: &str = "insufficient resources";
 
-/// How long to wait for another server with the same cluster id to respond. `PROBE_AGAIN` is the
+/// How long to wait for another server with the same cluster id to respond. `PROBE_INTERVAL` is the
 /// retry interval if one does.
-const PROBE_WAIT: Duration = Duration::from_millis(250);
-const PROBE_AGAIN: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Adapter {
@@ -112,7 +112,7 @@ pub struct Adapter {
     unacked_bytes_max: usize,
     /// The time of the current call.
     time: Moment,
-    last_number: u64,
+    last_id: u64,
     records: Records,
     clients: Clients,
     channels: Channels,
@@ -174,7 +174,7 @@ impl Adapter {
                 now: Now::ZERO,
                 wall: 0,
             },
-            last_number: 0,
+            last_id: 0,
             records: Records::default(),
             clients: Clients::default(),
             channels: Channels::default(),
@@ -207,7 +207,7 @@ impl Adapter {
     }
 
     /// Handles a message on one of the adapter's subscriptions. The adapter must run afterwards.
-    fn take(
+    fn handle_message(
         &mut self,
         subscription: AdapterSubscription,
         message: &Publication<'_>,
@@ -215,83 +215,94 @@ impl Adapter {
     ) {
         self.time = io.time;
         match subscription {
-            AdapterSubscription::Publishes => self.publish(message, io),
-            AdapterSubscription::Deliveries(number) => self.handle_delivery(number, message, io),
+            AdapterSubscription::Publishes => self.handle_publish(message, io),
+            AdapterSubscription::Deliveries(id) => self.handle_delivery(id, message, io),
             AdapterSubscription::Inbox => {
-                match self.subjects.read_inbox(message.subject.as_bytes()) {
+                match self.subjects.parse_inbox(message.subject.as_bytes()) {
                     Some((subjects::ACK, member)) => self.handle_ack(member, message.payload),
                     // "No responders" is not a response to a heartbeat or a probe.
                     _ if message.headers.starts_with(b"NATS/1.0 503") => {}
-                    Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
-                    Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),
+                    Some((subjects::HEARTBEAT, client)) => self.handle_heartbeat_reply(client),
+                    Some((subjects::PROBE, _)) if self.stage == Stage::Probing => {
+                        self.yield_cluster_id()
+                    }
                     _ => {}
                 }
             }
-            AdapterSubscription::Answers => {
-                match self.subjects.read_own(message.subject.as_bytes()) {
-                    Some((subjects::STORED, ticket)) => self.handle_publish_ack(ticket, message),
-                    Some((subjects::ANSWER, call)) => self.take_answer(call, message, io),
+            AdapterSubscription::Responses => {
+                match self
+                    .subjects
+                    .parse_reply_subject(message.subject.as_bytes())
+                {
+                    Some((subjects::STORED, publish_id)) => {
+                        self.handle_publish_ack(publish_id, message)
+                    }
+                    Some((subjects::CALL_RESPONSE, call)) => {
+                        self.handle_response(call, message, io)
+                    }
                     _ => {}
                 }
             }
-            AdapterSubscription::Pings => self.ping(message),
-            AdapterSubscription::Connects => self.connect(message, io),
-            AdapterSubscription::Closes => self.close(message, io),
-            AdapterSubscription::Subscribes => self.subscribe(message, io),
+            AdapterSubscription::Pings => self.handle_ping(message),
+            AdapterSubscription::Connects => self.handle_connect(message, io),
+            AdapterSubscription::Closes => self.handle_close(message, io),
+            AdapterSubscription::Subscribes => self.handle_subscribe(message, io),
             // The boolean is `is_permanent`: an unsubscribe also deletes a durable, and a close
             // does not.
-            AdapterSubscription::Unsubscribes => self.unsubscribe(message, true, io),
-            AdapterSubscription::SubscriptionCloses => self.unsubscribe(message, false, io),
+            AdapterSubscription::Unsubscribes => self.handle_unsubscribe(message, true, io),
+            AdapterSubscription::SubscriptionCloses => self.handle_unsubscribe(message, false, io),
             AdapterSubscription::Advisories => self.handle_advisory(message.subject.as_bytes()),
             AdapterSubscription::Presence => {}
         }
     }
 
     /// Runs one slice (a bounded amount) of the pending work.
-    pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
+    pub fn run(&mut self, io: &mut Io<'_>) -> SliceStatus {
         self.time = io.time;
-        let rest = self.run_slice(io);
+        let status = self.run_slice(io);
         self.lease
-            .review(&mut io.log, self.time.now, self.effects.len());
-        rest
+            .update(&mut io.log, self.time.now, self.effects.len());
+        status
     }
 
-    fn run_slice(&mut self, io: &mut Io<'_>) -> Rest {
+    fn run_slice(&mut self, io: &mut Io<'_>) -> SliceStatus {
         if let Stage::Loading(from) = self.stage {
-            match self.load_some(from, io) {
-                Rest::Idle => self.probe(io),
-                rest => return rest,
+            match self.recover_slice(from, io) {
+                SliceStatus::Idle => self.probe(io),
+                status => return status,
             }
         }
-        let slice = io.log.slice();
-        while !io.log.meter.has_reached(slice)
+        let slice_end = io.log.slice_end();
+        while !io.log.meter.has_reached(slice_end)
             && let Some(timer) = self.timers.take_due(self.time.now)
         {
-            io.log.meter.count(price::LOOK_UP);
-            self.do_due(timer, io);
+            io.log.meter.count(price::LOOKUP);
+            self.handle_timer(timer, io);
         }
         if self.stage != Stage::Serving {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
-        let rest = self.depart_some(io).or(self.confirm_some(io));
-        let rest = rest.or(self.serve_channels(io)).or(self.serve_groups(io));
-        if self.records.can_go_on(&io.log) || self.channels.are_due() {
-            Rest::More
+        let status = self.process_departures(io).or(self.commit_slice(io));
+        let status = status
+            .or(self.advance_channels(io))
+            .or(self.advance_groups(io));
+        if self.records.can_progress(&io.log) || self.channels.has_due() {
+            SliceStatus::More
         } else {
-            rest
+            status
         }
     }
 
-    fn do_due(&mut self, timer: Timer, io: &mut Io<'_>) {
+    fn handle_timer(&mut self, timer: Timer, io: &mut Io<'_>) {
         match timer {
-            Timer::Probe if self.stage == Stage::Probing => self.begin_serving(),
+            Timer::Probe if self.stage == Stage::Probing => self.start_serving(),
             Timer::Probe => self.probe(io),
-            Timer::Publishes => self.forget_old_publishes(),
+            Timer::Publishes => self.expire_publishes(),
             Timer::Listing => self.list_channels(0),
-            Timer::Call(number) => self.retry_call(number, io),
-            Timer::Client(client) => self.review_client(client, io),
-            Timer::Channel(number) => self.channels.touch(number),
-            Timer::Group(number) => self.groups.touch(number),
+            Timer::Call(id) => self.retry_call(id, io),
+            Timer::Client(client) => self.handle_client_timer(client, io),
+            Timer::Channel(id) => self.channels.schedule(id),
+            Timer::Group(id) => self.groups.schedule(id),
         }
     }
 
@@ -300,10 +311,10 @@ impl Adapter {
         self.listen(AdapterSubscription::Inbox);
         let discover = self.subjects.pattern(AdapterSubscription::Connects);
         if !io.clients.has_receiver(discover.as_bytes(), b"") {
-            return self.begin_serving();
+            return self.start_serving();
         }
         self.stage = Stage::Probing;
-        self.wake(Timer::Probe, PROBE_WAIT);
+        self.set_timer(Timer::Probe, PROBE_TIMEOUT);
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: discover.into_bytes(),
             reply: self.subjects.inbox(subjects::PROBE, 0),
@@ -311,47 +322,47 @@ impl Adapter {
         }));
     }
 
-    fn yield_id(&mut self) {
+    fn yield_cluster_id(&mut self) {
         self.stage = Stage::Yielding;
-        self.wake(Timer::Probe, PROBE_AGAIN);
+        self.set_timer(Timer::Probe, PROBE_INTERVAL);
         self.warn(format!(
             "serves no clients: discovered another streaming server with cluster ID {:?}",
             self.options.cluster_id
         ));
     }
 
-    fn begin_serving(&mut self) {
+    fn start_serving(&mut self) {
         self.stage = Stage::Serving;
         AdapterSubscription::FIXED
             .into_iter()
             .for_each(|subscription| self.listen(subscription));
         self.list_channels(0);
-        self.begin_heartbeats();
+        self.start_heartbeats();
     }
 
     /// Stops the adapter, and returns the remaining effects for the JetStream code that runs it.
     /// They include the removal of its subscriptions.
-    pub fn end(mut self) -> VecDeque<StreamEffect> {
+    pub fn stop(mut self) -> VecDeque<StreamEffect> {
         self.effects
             .retain(|effect| !matches!(effect, StreamEffect::Send(_)));
         let subscriptions = AdapterSubscription::FIXED
             .into_iter()
             .chain(self.groups.subscriptions());
-        let ends =
-            subscriptions.map(|subscription| StreamEffect::Listen(subscription.for_host(), None));
-        self.effects.extend(ends);
+        let unsubscribes = subscriptions
+            .map(|subscription| StreamEffect::Subscribe(subscription.to_host_id(), None));
+        self.effects.extend(unsubscribes);
         self.effects
     }
 
     #[inline]
     pub fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let passes = !self.effects.is_empty() && self.lease.lets_pass(self.time.now);
-        passes.then(|| self.effects.pop_front())?
+        let may_release = !self.effects.is_empty() && self.lease.try_release(self.time.now);
+        may_release.then(|| self.effects.pop_front())?
     }
 
     /// The deadline for the next [`Adapter::run`], unless an event arrives first.
-    pub fn next_time(&self) -> Now {
-        self.timers.next_time()
+    pub fn next_deadline(&self) -> Now {
+        self.timers.next_deadline()
     }
 
     /// Estimated memory use, excluding publishes.
@@ -359,23 +370,23 @@ impl Adapter {
         self.bytes
     }
 
-    fn new_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn wake(&mut self, timer: Timer, after: Duration) {
-        self.timers.set(timer, self.time.now.after(after));
+    fn set_timer(&mut self, timer: Timer, delay: Duration) {
+        self.timers.set(timer, self.time.now.after(delay));
     }
 
     fn listen(&mut self, subscription: AdapterSubscription) {
         let pattern = Some(self.subjects.pattern(subscription));
         self.effects
-            .push_back(StreamEffect::Listen(subscription.for_host(), pattern));
+            .push_back(StreamEffect::Subscribe(subscription.to_host_id(), pattern));
     }
 
     /// A request's reply subject, or an empty one if the adapter must not send to it.
-    fn reply_of(&self, message: &Publication<'_>) -> Vec<u8> {
+    fn reply_subject(&self, message: &Publication<'_>) -> Vec<u8> {
         if self.subjects.may_send_to(message.reply) {
             message.reply.to_vec()
         } else {
@@ -394,13 +405,13 @@ impl Adapter {
         }
     }
 
-    fn answer(&mut self, to: Vec<u8>, answer: &impl Message) {
-        self.send(to, answer.encode_to_vec());
+    fn respond(&mut self, to: Vec<u8>, response: &impl Message) {
+        self.send(to, response.encode_to_vec());
     }
 
-    /// Logs a warning. `what` is worded to follow the stream's name.
-    fn warn(&mut self, what: String) {
-        self.effects.push_back(StreamEffect::Warn(what));
+    /// Logs a warning. `text` is worded to follow the stream's name.
+    fn warn(&mut self, text: String) {
+        self.effects.push_back(StreamEffect::Warn(text));
     }
 
     /// Panics if the adapter's components are inconsistent. The simulators call this after each
@@ -411,7 +422,7 @@ impl Adapter {
             channels,
             groups,
             calls,
-            last_number,
+            last_id,
             // No invariants to check: entries are looked up by id, and a stale id finds nothing.
             records: _,
             publishes: _,
@@ -435,7 +446,7 @@ impl Adapter {
         channels.check_invariants();
         groups.check_invariants();
         assert!(
-            calls.keys().all(|number| number <= last_number),
+            calls.keys().all(|id| id <= last_id),
             "no number is used twice"
         );
     }

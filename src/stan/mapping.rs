@@ -46,8 +46,8 @@ pub struct Identity<'a> {
 }
 
 pub fn stream_name(channel: &str) -> String {
-    let tokens: Vec<_> = channel.split('.').map(escaped).collect();
-    shortened(format!("STAN_{}", tokens.join("~")))
+    let tokens: Vec<_> = channel.split('.').map(escape).collect();
+    shorten(format!("STAN_{}", tokens.join("~")))
 }
 
 pub fn channel_config(channel: &str, options: &Streaming) -> StreamConfig {
@@ -93,13 +93,13 @@ fn common_config(options: &Streaming) -> StreamConfig {
 pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bool {
     let limits = channel_of(config).map(|channel| options.limits_of(channel));
     // Stores a metadata value, and returns whether it changed.
-    let mut is_new = |key: &str, value: String| {
+    let mut update_key = |key: &str, value: String| {
         config.metadata.insert(key.to_owned(), value.clone()) != Some(value)
     };
-    let has_new_replicas = is_new(REPLICAS_KEY, options.replicas.to_string());
+    let has_new_replicas = update_key(REPLICAS_KEY, options.replicas.to_string());
     let limits = limits.filter(|it| {
         let age = it.max_age.as_nanos();
-        is_new(
+        update_key(
             LIMITS_KEY,
             format!("{},{},{age}", it.max_msgs, it.max_bytes),
         )
@@ -133,11 +133,11 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
 impl Identity<'_> {
     /// The name of the consumer, or `None` unless the subscription is durable.
     pub fn consumer_name(&self) -> Option<String> {
-        let client = escaped(self.client);
-        let durable = escaped(self.durable);
+        let client = escape(self.client);
+        let durable = escape(self.durable);
         (!durable.is_empty()).then(|| match self.group {
-            "" => shortened(format!("d~{client}~{durable}")),
-            group => shortened(format!("q~{durable}~{}", escaped(group))),
+            "" => shorten(format!("d~{client}~{durable}")),
+            group => shorten(format!("q~{durable}~{}", escape(group))),
         })
     }
 
@@ -179,9 +179,9 @@ impl Identity<'_> {
         &self,
         config: &mut ConsumerConfig,
         window: u32,
-        wait: Duration,
+        ack_wait: Duration,
     ) {
-        config.ack_wait = nanos(wait);
+        config.ack_wait = nanos(ack_wait);
         if self.group.is_empty() {
             config.max_ack_pending = window.into();
         }
@@ -194,7 +194,7 @@ fn nanos(duration: Duration) -> Nanos {
 
 /// Percent-encodes `text` to the ASCII characters allowed in stream and consumer names, excluding
 /// `~`.
-fn escaped(text: &str) -> String {
+fn escape(text: &str) -> String {
     let mut name = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_graphic() && !br".*>/\~%".contains(&byte) {
@@ -206,7 +206,7 @@ fn escaped(text: &str) -> String {
     name
 }
 
-fn shortened(mut name: String) -> String {
+fn shorten(mut name: String) -> String {
     if name.len() > NAME_BYTES_MAX {
         let hash = HEXLOWER.encode(&Sha256::digest(&name)[..16]);
         name.truncate(NAME_BYTES_MAX - hash.len());

@@ -4,9 +4,9 @@
 //! - A channel's messages reach its stream in arrival order.
 //! - A publisher's ack always comes from the stream. No message is sent twice.
 
-use super::calls::{self, PATIENCE};
+use super::calls::{self, CALL_TIMEOUT};
 use super::channels::TOO_MANY_CHANNELS;
-use super::failures::Failed;
+use super::failures::FailedOperation;
 use super::mapping::{REPLY_HEADER, is_channel};
 use super::subjects::STORED;
 use super::timers::Timer;
@@ -25,7 +25,7 @@ const NO_SUBJECTS: &str = "the stream of the channel has no subjects";
 
 /// Hard limit on the bytes of pending publishes. Backpressure pauses publishers long before it is
 /// reached.
-const WAITING_BYTES_MAX: u64 = 128 << 20;
+const PENDING_BYTES_MAX: u64 = 128 << 20;
 /// The memory accounted per pending publish, in addition to its own bytes.
 const PUBLISH_BYTES: usize = 192;
 
@@ -33,143 +33,143 @@ const PUBLISH_BYTES: usize = 192;
 const REUSED_BYTES_MAX: usize = 64 << 10;
 
 /// How long client libraries wait for an ack.
-const ACK_WAIT: Duration = Duration::from_secs(30);
+const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Publishes {
     /// The publishes that were sent to their streams, oldest first.
-    sent: BTreeMap<u64, Receipt>,
+    sent: BTreeMap<u64, PendingAck>,
     /// Total size of `sent`, and of the unsent publishes of all channels.
     bytes: u64,
     /// The last publish's validated reply subject. `reusable_publish` is the last decoded publish,
     /// kept to reuse its buffers.
     last_reply: Vec<u8>,
-    last: Publish,
+    reusable_publish: Publish,
 }
 
 /// The data needed to acknowledge a publish.
 #[derive(Debug)]
-struct Receipt {
-    to: Vec<u8>,
+struct PendingAck {
+    reply: Vec<u8>,
     guid: String,
     bytes: u64,
-    came_at: Now,
+    received_at: Now,
 }
 
 /// A publish that waits for its channel's stream.
 #[derive(Debug)]
-pub(super) struct Unsent {
-    receipt: Receipt,
+pub(super) struct UnsentPublish {
+    pending_ack: PendingAck,
     headers: String,
     data: Vec<u8>,
 }
 
 impl Adapter {
     /// Total size of the unacknowledged publishes.
-    pub fn waiting_bytes(&self) -> u64 {
+    pub fn pending_bytes(&self) -> u64 {
         self.publishes.bytes
     }
 
-    pub(super) fn publish(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
+    pub(super) fn handle_publish(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
         if self.publishes.last_reply != message.reply {
-            self.publishes.last_reply = self.reply_of(message);
+            self.publishes.last_reply = self.reply_subject(message);
         }
-        let to = self.publishes.last_reply.clone();
-        let mut publish = std::mem::take(&mut self.publishes.last);
+        let reply = self.publishes.last_reply.clone();
+        let mut publish = std::mem::take(&mut self.publishes.reusable_publish);
         publish.clear();
         match publish.merge(message.payload) {
-            Ok(()) => self.accept(&mut publish, to, message, io),
-            Err(_) => self.reject_publish(to, String::new(), INVALID),
+            Ok(()) => self.accept(&mut publish, reply, message, io),
+            Err(_) => self.reject_publish(reply, String::new(), INVALID),
         }
         if message.payload.len() <= REUSED_BYTES_MAX {
-            self.publishes.last = publish;
+            self.publishes.reusable_publish = publish;
         }
     }
 
     fn accept(
         &mut self,
         publish: &mut Publish,
-        to: Vec<u8>,
+        reply: Vec<u8>,
         message: &Publication<'_>,
         io: &mut Io<'_>,
     ) {
         let guid = std::mem::take(&mut publish.guid);
-        let known = self.channels.find(&publish.channel);
+        let channel_id = self.channels.find(&publish.channel);
         // The subject must name the same channel, or permission for one channel would grant all.
-        let named = message
+        let subject_channel = message
             .subject
             .as_bytes()
-            .get(self.subjects.publishes.len()..);
-        if named != Some(publish.channel.as_bytes())
-            || known.is_none() && !is_channel(&publish.channel)
+            .get(self.subjects.publish_prefix.len()..);
+        if subject_channel != Some(publish.channel.as_bytes())
+            || channel_id.is_none() && !is_channel(&publish.channel)
             || !(1..=TEXT_BYTES_MAX).contains(&guid.len())
             || publish.reply.len() > TEXT_BYTES_MAX
             || publish.reply.contains(['\r', '\n'])
-            || !(self.clients).knows(&publish.connection_id, &publish.client_id)
+            || !(self.clients).is_registered(&publish.connection_id, &publish.client_id)
         {
-            return self.reject_publish(to, guid, INVALID);
+            return self.reject_publish(reply, guid, INVALID);
         }
-        if self.publishes.bytes > WAITING_BYTES_MAX {
-            return self.reject_publish(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
+        if self.publishes.bytes > PENDING_BYTES_MAX {
+            return self.reject_publish(reply, guid, &STREAM_TOO_MANY_REQUESTS.description);
         }
-        if known.is_none() && self.channels.are_at(self.options.max_channels) {
-            return self.reject_publish(to, guid, TOO_MANY_CHANNELS);
+        if channel_id.is_none() && self.channels.is_at_limit(self.options.max_channels) {
+            return self.reject_publish(reply, guid, TOO_MANY_CHANNELS);
         }
         self.counts.in_msgs += 1;
         self.counts.in_bytes += message.payload.len() as u64;
         let bytes =
             (PUBLISH_BYTES + message.payload.len() + message.subject.as_bytes().len()) as u64;
         self.publishes.bytes += bytes;
-        let unsent = Unsent {
-            receipt: Receipt {
-                to,
+        let unsent = UnsentPublish {
+            pending_ack: PendingAck {
+                reply,
                 guid,
                 bytes,
-                came_at: self.time.now,
+                received_at: self.time.now,
             },
             headers: stored_headers(&publish.reply, message.headers),
             data: std::mem::take(&mut publish.data),
         };
-        let number = known.unwrap_or_else(|| self.channel_for(&publish.channel));
-        let is_heard = self.is_heard(number, io);
-        let channel = self.channels.get_mut(number);
+        let id = channel_id.unwrap_or_else(|| self.find_or_add_channel(&publish.channel));
+        let is_accepting = self.is_accepting(id, io);
+        let channel = self.channels.get_mut(id);
         channel.active_at = self.time.now;
-        if is_heard && channel.unsent.is_empty() {
+        if is_accepting && channel.unsent.is_empty() {
             let subject = channel.subject.0.clone();
-            self.store(subject, unsent);
+            self.send_to_stream(subject, unsent);
         } else {
             channel.unsent.push_back(unsent);
-            self.channels.touch(number);
+            self.channels.schedule(id);
         }
     }
 
     /// Whether a channel's stream currently accepts messages. It does not while between leaders.
-    fn is_heard(&mut self, number: u64, io: &mut Io<'_>) -> bool {
-        let channel = self.channels.get_mut(number);
-        let is_heard = channel.is_open()
-            && (channel.heard_at == self.time.now
+    fn is_accepting(&mut self, id: u64, io: &mut Io<'_>) -> bool {
+        let channel = self.channels.get_mut(id);
+        let is_accepting = channel.is_open()
+            && (channel.listener_seen_at == self.time.now
                 || match &channel.subject {
                     // The flag says whether the stream subscribes to exactly this subject, not to a
                     // wildcard.
                     (subject, true) => io.clients.has_receiver(subject, b""),
                     (subject, false) => io.clients.exists(subject),
                 });
-        if is_heard {
-            channel.heard_at = self.time.now;
+        if is_accepting {
+            channel.listener_seen_at = self.time.now;
         }
-        is_heard
+        is_accepting
     }
 
-    fn store(&mut self, to: Vec<u8>, unsent: Unsent) {
-        let number = self.new_number();
+    fn send_to_stream(&mut self, to: Vec<u8>, unsent: UnsentPublish) {
+        let id = self.new_id();
         if self.publishes.sent.is_empty() {
-            let at = self.time.now.after(ACK_WAIT);
+            let at = self.time.now.after(ACK_TIMEOUT);
             self.timers.set_at_latest(Timer::Publishes, at);
         }
-        self.publishes.sent.insert(number, unsent.receipt);
+        self.publishes.sent.insert(id, unsent.pending_ack);
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to,
-            reply: self.subjects.own(STORED, number),
+            reply: self.subjects.reply_subject(STORED, id),
             headers: unsent.headers,
             payload: unsent.data,
             is_for_origin: false,
@@ -178,70 +178,70 @@ impl Adapter {
 
     /// Sends one slice (a bounded number) of a channel's waiting publishes. Returns `true` if they
     /// must keep waiting, because the stream accepts no messages now.
-    pub(super) fn send_unsent(&mut self, number: u64, io: &mut Io<'_>) -> bool {
-        let channel = self.channels.get(number);
+    pub(super) fn send_unsent(&mut self, id: u64, io: &mut Io<'_>) -> bool {
+        let channel = self.channels.get(id);
         if channel.unsent.is_empty() {
             return false;
         }
         if channel.is_open() && channel.subject.0.is_empty() {
-            self.reject_unsent(number, Now::NEVER, NO_SUBJECTS);
+            self.reject_unsent(id, Now::NEVER, NO_SUBJECTS);
             return false;
         }
-        if !self.is_heard(number, io) {
-            let before = self.time.now.since(Now::ZERO).saturating_sub(PATIENCE);
+        if !self.is_accepting(id, io) {
+            let cutoff = self.time.now.since(Now::ZERO).saturating_sub(CALL_TIMEOUT);
             let error = &CLUSTER_NOT_AVAILABLE.description;
-            self.reject_unsent(number, Now::from_duration(before), error);
+            self.reject_unsent(id, Now::from_duration(cutoff), error);
             return true;
         }
-        let slice = io.log.slice();
-        let subject = self.channels.get(number).subject.0.clone();
-        while !io.log.meter.has_reached(slice)
-            && let Some(unsent) = self.channels.get_mut(number).unsent.pop_front()
+        let slice_end = io.log.slice_end();
+        let subject = self.channels.get(id).subject.0.clone();
+        while !io.log.meter.has_reached(slice_end)
+            && let Some(unsent) = self.channels.get_mut(id).unsent.pop_front()
         {
-            let steps = price::STORED + unsent.data.len() / price::COPIED;
+            let steps = price::STORE_MESSAGE + unsent.data.len() / price::COPIED_BYTES_PER_STEP;
             io.log.meter.count(steps);
-            self.store(subject.clone(), unsent);
+            self.send_to_stream(subject.clone(), unsent);
         }
-        let channel = self.channels.get_mut(number);
+        let channel = self.channels.get_mut(id);
         if channel.unsent.is_empty() {
             channel.unsent.shrink_to_fit()
         } else {
-            self.channels.touch(number)
+            self.channels.schedule(id)
         }
         false
     }
 
-    /// Rejects a channel's waiting publishes that arrived before `before`.
-    pub(super) fn reject_unsent(&mut self, number: u64, before: Now, error: &str) {
-        let all = &mut self.channels.get_mut(number).unsent;
-        let old = all.partition_point(|it| it.receipt.came_at < before);
-        for unsent in all.drain(..old).collect::<Vec<_>>() {
-            self.publishes.bytes -= unsent.receipt.bytes;
-            self.reject_publish(unsent.receipt.to, unsent.receipt.guid, error);
+    /// Rejects a channel's waiting publishes that arrived before `cutoff`.
+    pub(super) fn reject_unsent(&mut self, id: u64, cutoff: Now, error: &str) {
+        let queue = &mut self.channels.get_mut(id).unsent;
+        let expired_count = queue.partition_point(|it| it.pending_ack.received_at < cutoff);
+        for unsent in queue.drain(..expired_count).collect::<Vec<_>>() {
+            self.publishes.bytes -= unsent.pending_ack.bytes;
+            self.reject_publish(unsent.pending_ack.reply, unsent.pending_ack.guid, error);
         }
     }
 
     /// Forwards a stream's ack or error to the publisher.
-    pub(super) fn handle_publish_ack(&mut self, number: u64, answer: &Publication<'_>) {
+    pub(super) fn handle_publish_ack(&mut self, id: u64, response: &Publication<'_>) {
         // A successful ack is recognized without parsing its JSON.
-        let error = if answer.payload.starts_with(br#"{"stream":"#) {
+        let error = if response.payload.starts_with(br#"{"stream":"#) {
             String::new()
         } else {
-            match calls::outcome(answer) {
-                Err(failure) if failure.code != 0 || !answer.headers.is_empty() => failure.text,
+            match calls::parse_response(response) {
+                Err(failure) if failure.code != 0 || !response.headers.is_empty() => failure.text,
                 // Some other subscriber of the subject responded. The stream's response will
                 // follow.
                 _ => return,
             }
         };
-        if let Some(receipt) = self.publishes.sent.remove(&number) {
-            self.publishes.bytes -= receipt.bytes;
+        if let Some(pending_ack) = self.publishes.sent.remove(&id) {
+            self.publishes.bytes -= pending_ack.bytes;
             // No failure: an error here is JetStream's rejection, which JetStream has already
             // counted.
-            self.answer(
-                receipt.to,
+            self.respond(
+                pending_ack.reply,
                 &PublishAck {
-                    guid: receipt.guid,
+                    guid: pending_ack.guid,
                     error,
                 },
             );
@@ -250,31 +250,33 @@ impl Adapter {
 
     /// Drops the publishes that have timed out. Whether they were stored is unknown, so their
     /// publishers get no response.
-    pub(super) fn forget_old_publishes(&mut self) {
+    pub(super) fn expire_publishes(&mut self) {
         while let Some(oldest) = self.publishes.sent.first_entry() {
-            let ends_at = oldest.get().came_at.after(ACK_WAIT);
-            if ends_at > self.time.now {
-                return self.timers.set(Timer::Publishes, ends_at);
+            let expires_at = oldest.get().received_at.after(ACK_TIMEOUT);
+            if expires_at > self.time.now {
+                return self.timers.set(Timer::Publishes, expires_at);
             }
             self.publishes.bytes -= oldest.remove().bytes;
-            self.count_failure(Failed::Storing, "");
+            self.count_failure(FailedOperation::Storing, "");
         }
     }
 
-    fn reject_publish(&mut self, to: Vec<u8>, guid: String, error: &str) {
-        self.count_failure(Failed::Publish, error);
+    fn reject_publish(&mut self, reply: Vec<u8>, guid: String, error: &str) {
+        self.count_failure(FailedOperation::Publish, error);
         let error = error.to_owned();
-        self.answer(to, &PublishAck { guid, error });
+        self.respond(reply, &PublishAck { guid, error });
     }
 }
 
 /// The headers of a stored message: its reply subject, and the sender of the publish request.
-fn stored_headers(reply: &str, of_request: &[u8]) -> String {
+fn stored_headers(reply: &str, request_headers: &[u8]) -> String {
     let mut lines = String::new();
     if !reply.is_empty() {
         lines = format!("{REPLY_HEADER}: {reply}\r\n");
     }
-    if let Some((_, user)) = headers::iter(of_request).find(|it| it.0 == sender::NAME.as_bytes()) {
+    if let Some((_, user)) =
+        headers::iter(request_headers).find(|it| it.0 == sender::NAME.as_bytes())
+    {
         lines += &format!("{}: {}\r\n", sender::NAME, String::from_utf8_lossy(user));
     }
     if lines.is_empty() {

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 use trunkline_jetstream::json;
-use trunkline_jetstream::stream::Rest;
-use trunkline_log::{Filter, Found, Log, Lookup, NewMessage, Position, Sequence};
+use trunkline_jetstream::stream::SliceStatus;
+use trunkline_log::{Filter, Log, Lookup, NewMessage, Position, SearchResult, Sequence};
 
 const CLIENT: &[u8] = b"$STAN.client";
 const SUBSCRIPTION: &[u8] = b"$STAN.subscription";
@@ -36,7 +36,7 @@ pub(super) struct SubscriptionRecord {
 #[derive(Debug)]
 pub(super) enum WhenDurable {
     /// Sends a response, given as subject and payload.
-    Answer(Vec<u8>, Vec<u8>),
+    Respond(Vec<u8>, Vec<u8>),
     /// Starts deliveries to this member.
     Start(u64),
 }
@@ -46,8 +46,8 @@ pub(super) struct Records {
     /// Records to remove. Queued, because an old record's index may have to be read first.
     removals: VecDeque<Sequence>,
     /// Actions whose changes are not all in the log yet.
-    unplaced: Vec<WhenDurable>,
-    placed: VecDeque<(Position, WhenDurable)>,
+    unwritten: Vec<WhenDurable>,
+    awaiting_sync: VecDeque<(Position, WhenDurable)>,
     /// Whether a removal waits for a disk read.
     is_reading: bool,
 }
@@ -57,22 +57,22 @@ impl Records {
         self.removals.push_back(record);
     }
 
-    pub(super) fn when_durable(&mut self, effect: WhenDurable) {
-        self.unplaced.push(effect);
+    pub(super) fn when_durable(&mut self, action: WhenDurable) {
+        self.unwritten.push(action);
     }
 
-    pub(super) fn can_go_on(&self, log: &Log) -> bool {
-        let has_changes = !self.removals.is_empty() || !self.unplaced.is_empty();
+    pub(super) fn can_progress(&self, log: &Log) -> bool {
+        let has_changes = !self.removals.is_empty() || !self.unwritten.is_empty();
         has_changes && !self.is_reading
-            || (self.placed.front()).is_some_and(|(at, _)| *at <= log.durable())
+            || (self.awaiting_sync.front()).is_some_and(|(at, _)| *at <= log.durable())
     }
 }
 
-pub(super) fn add_client(id: &str, inbox: &str, connection: &[u8], io: &mut Io<'_>) -> Sequence {
+pub(super) fn add_client(id: &str, inbox: &str, connection_id: &[u8], io: &mut Io<'_>) -> Sequence {
     let record = ClientRecord {
         id: id.to_owned(),
         heartbeat_inbox: inbox.to_owned(),
-        connection_id: BASE64.encode(connection),
+        connection_id: BASE64.encode(connection_id),
     };
     append(CLIENT, &record, io)
 }
@@ -95,29 +95,29 @@ fn append(subject: &[u8], record: &impl Serialize, io: &mut Io<'_>) -> Sequence 
 impl Adapter {
     /// Whether anything is waiting for the log to become durable.
     pub fn awaits_log(&self) -> bool {
-        !self.records.placed.is_empty() || self.lease.awaits_log()
+        !self.records.awaiting_sync.is_empty() || self.lease.awaits_log()
     }
 
     /// Recovers one slice (a bounded number) of the records.
-    pub(super) fn load_some(&mut self, mut from: Sequence, io: &mut Io<'_>) -> Rest {
-        let slice = io.log.slice();
-        while !io.log.meter.has_reached(slice) {
-            let Found::Message(sequence) = io.log.next(from, &Filter::all()) else {
-                return Rest::Idle;
+    pub(super) fn recover_slice(&mut self, mut from: Sequence, io: &mut Io<'_>) -> SliceStatus {
+        let slice_end = io.log.slice_end();
+        while !io.log.meter.has_reached(slice_end) {
+            let SearchResult::Message(sequence) = io.log.next(from, &Filter::all()) else {
+                return SliceStatus::Idle;
             };
             io.log.meter.count(price::SESSION);
-            let is_read = match io.log.get(sequence) {
-                Lookup::Reading => return Rest::Reading,
+            let parsed = match io.log.get(sequence) {
+                Lookup::Reading => return SliceStatus::Reading,
                 Lookup::Ready(message) => self.load(sequence, message.subject, message.payload()),
-                Lookup::Damaged | Lookup::Gone => None,
+                Lookup::Damaged | Lookup::NotFound => None,
             };
-            if is_read.is_none() {
+            if parsed.is_none() {
                 self.warn("has a client or a subscription that cannot be read".to_owned());
             }
             from = sequence + 1;
             self.stage = Stage::Loading(from);
         }
-        Rest::More
+        SliceStatus::More
     }
 
     /// Restores a client or a subscription from its record. Returns `None` if the record is
@@ -125,10 +125,10 @@ impl Adapter {
     fn load(&mut self, sequence: Sequence, subject: &[u8], payload: &[u8]) -> Option<()> {
         if subject == CLIENT {
             let record: ClientRecord = serde_json::from_slice(payload).ok()?;
-            let connection = BASE64.decode(record.connection_id.as_bytes()).ok()?;
+            let connection_id = BASE64.decode(record.connection_id.as_bytes()).ok()?;
             let inbox = record.heartbeat_inbox;
             (self.subjects.may_send_to(inbox.as_bytes()))
-                .then(|| self.add_client(sequence, record.id, inbox, connection))
+                .then(|| self.add_client(sequence, record.id, inbox, connection_id))
         } else if subject == SUBSCRIPTION {
             self.restore_member(sequence, serde_json::from_slice(payload).ok()?)
         } else {
@@ -137,42 +137,43 @@ impl Adapter {
     }
 
     /// Removes one slice of the ended records, and executes the actions whose changes are durable.
-    pub(super) fn confirm_some(&mut self, io: &mut Io<'_>) -> Rest {
-        let own = &mut self.records;
-        let slice = io.log.slice();
-        own.is_reading = false;
-        while !io.log.meter.has_reached(slice)
-            && let Some(&record) = own.removals.front()
+    pub(super) fn commit_slice(&mut self, io: &mut Io<'_>) -> SliceStatus {
+        let records = &mut self.records;
+        let slice_end = io.log.slice_end();
+        records.is_reading = false;
+        while !io.log.meter.has_reached(slice_end)
+            && let Some(&record) = records.removals.front()
         {
             if !io.log.is_indexed(record) {
-                own.is_reading = true;
+                records.is_reading = true;
                 break;
             }
-            io.log.meter.count(price::STORED);
+            io.log.meter.count(price::STORE_MESSAGE);
             io.log.remove(record, io.time);
-            own.removals.pop_front();
+            records.removals.pop_front();
         }
         // All changes are in the log now, so the deferred actions wait for its current end.
-        if own.removals.is_empty() && self.departures.is_empty() {
+        if records.removals.is_empty() && self.departures.is_empty() {
             let end = io.log.end();
-            own.placed
-                .extend(own.unplaced.drain(..).map(|it| (end, it)));
+            records
+                .awaiting_sync
+                .extend(records.unwritten.drain(..).map(|it| (end, it)));
         }
         let durable = io.log.durable();
-        while !io.log.meter.has_reached(slice)
-            && (self.records.placed.front()).is_some_and(|(at, _)| *at <= durable)
-            && let Some((_, effect)) = self.records.placed.pop_front()
+        while !io.log.meter.has_reached(slice_end)
+            && (self.records.awaiting_sync.front()).is_some_and(|(at, _)| *at <= durable)
+            && let Some((_, action)) = self.records.awaiting_sync.pop_front()
         {
-            io.log.meter.count(price::LOOK_UP);
-            match effect {
-                WhenDurable::Answer(to, payload) => self.send(to, payload),
+            io.log.meter.count(price::LOOKUP);
+            match action {
+                WhenDurable::Respond(to, payload) => self.send(to, payload),
                 WhenDurable::Start(member) => self.start_member(member),
             }
         }
         if self.records.is_reading {
-            Rest::Reading
+            SliceStatus::Reading
         } else {
-            Rest::Idle
+            SliceStatus::Idle
         }
     }
 }

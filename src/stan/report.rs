@@ -44,7 +44,7 @@ pub struct SubscriptionReport {
 impl Adapter {
     pub fn counts(&self) -> Counts {
         Counts {
-            clients: self.clients.all.len() as u64,
+            clients: self.clients.by_sequence.len() as u64,
             subscriptions: self.groups.member_count() as u64,
             ..self.counts
         }
@@ -52,10 +52,10 @@ impl Adapter {
 
     /// The first `max` clients whose ids sort after `after`.
     pub fn clients_after(&self, after: &str, max: usize) -> Vec<ClientReport> {
-        let later =
+        let remaining =
             (self.clients.by_id).range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        let report = |(id, number): (&String, _)| {
-            let client = &self.clients.all[number];
+        let report = |(id, sequence): (&String, _)| {
+            let client = &self.clients.by_sequence[sequence];
             let members = client.members.iter();
             ClientReport {
                 id: id.clone(),
@@ -63,21 +63,21 @@ impl Adapter {
                 subscriptions: members.map(|it| self.subscription_report(*it)).collect(),
             }
         };
-        later.take(max).map(report).collect()
+        remaining.take(max).map(report).collect()
     }
 
     fn subscription_report(&self, id: u64) -> SubscriptionReport {
         let (group, member) = self.groups.member(id);
-        let terms = member.terms.clone();
+        let options = member.options.clone();
         SubscriptionReport {
-            channel: terms.channel,
+            channel: options.channel,
             consumer: group.consumer.clone(),
-            inbox: terms.inbox,
+            inbox: options.inbox,
             ack_inbox: self.subjects.inbox(ACK, id),
-            durable: terms.durable,
-            group: terms.group,
-            max_in_flight: terms.window,
-            ack_wait: terms.ack_wait,
+            durable: options.durable,
+            group: options.group,
+            max_in_flight: options.window,
+            ack_wait: options.ack_wait,
             last_sent: member.last_sent,
             pending: member.pending,
         }

@@ -16,7 +16,7 @@ use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_jetstream::stream::service::{
     Founder, Service, ServiceContext, ServiceFactory, ServiceSubscription,
 };
-use trunkline_jetstream::stream::{Publication, Rest, StreamEffect};
+use trunkline_jetstream::stream::{Publication, SliceStatus, StreamEffect};
 
 /// Registers NATS Streaming with JetStream.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl ServiceFactory for StanFactory {
 }
 
 /// The adapter, if it runs in this account on this shard.
-pub fn adapter_in(jetstream: &JetStreamAccount) -> Option<&Adapter> {
+pub fn find_adapter(jetstream: &JetStreamAccount) -> Option<&Adapter> {
     jetstream
         .service::<StanService>(CLIENTS_STREAM)?
         .adapter
@@ -63,19 +63,19 @@ impl StanService {
     fn with_adapter<T>(
         &mut self,
         context: ServiceContext<'_>,
-        act: impl FnOnce(&mut Adapter, &mut Io<'_>) -> T,
+        f: impl FnOnce(&mut Adapter, &mut Io<'_>) -> T,
     ) -> Option<T> {
         let adapter = self.adapter.as_mut()?;
-        let allowance = context.allowance;
-        let before = adapter.bytes();
+        let allowance = context.memory_allowance;
+        let bytes_before = adapter.bytes();
         let mut io = Io {
             log: context.log,
             clients: context.clients,
             time: context.time,
             may_grow: *allowance > 0 && !context.is_disk_full,
         };
-        let result = act(adapter, &mut io);
-        *allowance = allowance.saturating_sub(adapter.bytes().saturating_sub(before));
+        let result = f(adapter, &mut io);
+        *allowance = allowance.saturating_sub(adapter.bytes().saturating_sub(bytes_before));
         Some(result)
     }
 }
@@ -88,7 +88,7 @@ impl Service for StanService {
         } = self;
         adapter.iter().for_each(|it| it.check_invariants());
     }
-    fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest {
+    fn run(&mut self, account: &str, context: ServiceContext<'_>) -> SliceStatus {
         let server = context.server;
         let options = server.streaming.as_ref();
         match (
@@ -106,7 +106,7 @@ impl Service for StanService {
             (_, None) => self.stop(),
         }
         self.with_adapter(context, Adapter::run)
-            .unwrap_or(Rest::Idle)
+            .unwrap_or(SliceStatus::Idle)
     }
 
     fn handle_message(
@@ -115,15 +115,15 @@ impl Service for StanService {
         message: &Publication<'_>,
         context: ServiceContext<'_>,
     ) {
-        let subscription = AdapterSubscription::of(subscription);
+        let subscription = AdapterSubscription::from_host_id(subscription);
         self.with_adapter(context, |adapter, io| {
-            adapter.take(subscription, message, io)
+            adapter.handle_message(subscription, message, io)
         });
     }
 
     fn stop(&mut self) {
         self.effects
-            .extend(self.adapter.take().into_iter().flat_map(Adapter::end));
+            .extend(self.adapter.take().into_iter().flat_map(Adapter::stop));
     }
 
     fn poll_effect(&mut self) -> Option<StreamEffect> {
@@ -134,8 +134,10 @@ impl Service for StanService {
         Some(&mut self.adapter.as_mut()?.failures)
     }
 
-    fn next_time(&self, _time: Moment) -> Now {
-        self.adapter.as_ref().map_or(Now::NEVER, Adapter::next_time)
+    fn next_deadline(&self, _time: Moment) -> Now {
+        self.adapter
+            .as_ref()
+            .map_or(Now::NEVER, Adapter::next_deadline)
     }
 
     fn asset_bytes(&self) -> u64 {
@@ -143,7 +145,7 @@ impl Service for StanService {
     }
 
     fn waiting_bytes(&self) -> u64 {
-        self.adapter.as_ref().map_or(0, Adapter::waiting_bytes)
+        self.adapter.as_ref().map_or(0, Adapter::pending_bytes)
     }
 
     fn awaits_log(&self) -> bool {

@@ -22,7 +22,7 @@ pub(super) enum AdapterSubscription {
     /// Acks, and responses to heartbeats.
     Inbox,
     /// JetStream's responses to publishes and requests.
-    Answers,
+    Responses,
     Advisories,
     /// Receives no messages. Its existence shows all servers that the adapter is serving.
     Presence,
@@ -35,7 +35,7 @@ impl AdapterSubscription {
     /// can connect.
     pub(super) const FIXED: [AdapterSubscription; 11] = [
         AdapterSubscription::Inbox,
-        AdapterSubscription::Answers,
+        AdapterSubscription::Responses,
         AdapterSubscription::Advisories,
         AdapterSubscription::Pings,
         AdapterSubscription::Closes,
@@ -49,7 +49,7 @@ impl AdapterSubscription {
 
     /// Converts to the id by which the host (the JetStream code that runs the stream) knows the
     /// subscription.
-    pub(super) fn for_host(self) -> stream::StreamSubscription {
+    pub(super) fn to_host_id(self) -> stream::StreamSubscription {
         let (kind, number, traffic) = match self {
             AdapterSubscription::Connects => (0, 0, Traffic::Registrations),
             AdapterSubscription::Pings => (1, 0, Traffic::Requests),
@@ -59,24 +59,24 @@ impl AdapterSubscription {
             AdapterSubscription::Unsubscribes => (5, 0, Traffic::Requests),
             AdapterSubscription::SubscriptionCloses => (6, 0, Traffic::Requests),
             AdapterSubscription::Inbox => (7, 0, Traffic::Requests),
-            AdapterSubscription::Answers => (8, 0, Traffic::Answers),
-            AdapterSubscription::Advisories => (9, 0, Traffic::Answers),
+            AdapterSubscription::Responses => (8, 0, Traffic::Responses),
+            AdapterSubscription::Advisories => (9, 0, Traffic::Responses),
             AdapterSubscription::Presence => (10, 0, Traffic::Requests),
             AdapterSubscription::Deliveries(number) => (11, number, Traffic::Deliveries),
         };
-        let named = ServiceSubscription {
+        let host_id = ServiceSubscription {
             kind,
             number,
             traffic,
         };
-        debug_assert_eq!(AdapterSubscription::of(named), self);
-        stream::StreamSubscription::Service(named)
+        debug_assert_eq!(AdapterSubscription::from_host_id(host_id), self);
+        stream::StreamSubscription::Service(host_id)
     }
 
-    /// The inverse of [`AdapterSubscription::for_host`].
+    /// The inverse of [`AdapterSubscription::to_host_id`].
     #[inline]
-    pub(super) fn of(named: ServiceSubscription) -> AdapterSubscription {
-        match named.kind {
+    pub(super) fn from_host_id(host_id: ServiceSubscription) -> AdapterSubscription {
+        match host_id.kind {
             0 => AdapterSubscription::Connects,
             1 => AdapterSubscription::Pings,
             2 => AdapterSubscription::Closes,
@@ -85,24 +85,24 @@ impl AdapterSubscription {
             5 => AdapterSubscription::Unsubscribes,
             6 => AdapterSubscription::SubscriptionCloses,
             7 => AdapterSubscription::Inbox,
-            8 => AdapterSubscription::Answers,
+            8 => AdapterSubscription::Responses,
             9 => AdapterSubscription::Advisories,
             10 => AdapterSubscription::Presence,
-            _ => AdapterSubscription::Deliveries(named.number),
+            _ => AdapterSubscription::Deliveries(host_id.number),
         }
     }
 }
 
 /// The prefix of the subjects on which JetStream responds to the adapter.
-pub(super) const OWN_PREFIX: &str = BULK_CLIENT_PREFIX;
+pub(super) const REPLY_PREFIX: &str = BULK_CLIENT_PREFIX;
 
 /// The kinds of subjects for [`AdapterSubscription::Inbox`].
 pub(super) const ACK: u8 = b'a';
 pub(super) const HEARTBEAT: u8 = b'h';
 pub(super) const PROBE: u8 = b'p';
-/// The kinds of subjects for [`AdapterSubscription::Answers`].
+/// The kinds of subjects for [`AdapterSubscription::Responses`].
 pub(super) const STORED: u8 = b's';
-pub(super) const ANSWER: u8 = b'c';
+pub(super) const CALL_RESPONSE: u8 = b'c';
 
 /// The prefix of the subjects on which client libraries receive publish acks.
 const PUBLISH_ACKS: &[u8] = b"_STAN.acks.";
@@ -115,31 +115,36 @@ pub(super) struct Subjects {
     discover: String,
     presence: String,
     /// Includes the trailing dot, as do `inbox_prefix` and `reply_prefix`.
-    pub(super) publishes: String,
+    pub(super) publish_prefix: String,
     /// Stable across restarts and replicas. It starts with `_INBOX.`, so the usual permissions for
     /// inboxes cover it.
-    inbox: String,
+    inbox_prefix: String,
     /// Different for each start of the adapter.
-    own: String,
+    reply_prefix: String,
     /// Prefixes of the subjects to which a client must not make the server send.
-    closed: [String; 4],
+    forbidden_prefixes: [String; 4],
 }
 
 /// See [`AdapterSubscription::Presence`].
 pub(super) fn presence(site: Option<u32>) -> String {
-    format!("{OWN_PREFIX}adapter.{}", site.unwrap_or(0))
+    format!("{REPLY_PREFIX}adapter.{}", site.unwrap_or(0))
 }
 
 impl Subjects {
-    pub(super) fn new(options: &Streaming, site: Option<u32>, created: i64, run: u64) -> Subjects {
+    pub(super) fn new(
+        options: &Streaming,
+        site: Option<u32>,
+        created: i64,
+        run_id: u64,
+    ) -> Subjects {
         let cluster_id = options.cluster_id.clone();
         Subjects {
             discover: format!("{}.{cluster_id}", options.discover_prefix),
             presence: presence(site),
-            publishes: format!("_STAN.pub.{cluster_id}."),
-            inbox: format!("_INBOX.STAN{created:x}."),
-            own: format!("{OWN_PREFIX}{run:x}."),
-            closed: [
+            publish_prefix: format!("_STAN.pub.{cluster_id}."),
+            inbox_prefix: format!("_INBOX.STAN{created:x}."),
+            reply_prefix: format!("{REPLY_PREFIX}{run_id:x}."),
+            forbidden_prefixes: [
                 "$".to_owned(),
                 "_STAN.".to_owned(),
                 format!("{}.{cluster_id}", options.discover_prefix),
@@ -155,32 +160,34 @@ impl Subjects {
             AdapterSubscription::Connects => self.discover.clone(),
             AdapterSubscription::Pings => format!("{}.pings", self.discover),
             AdapterSubscription::Closes => request("close"),
-            AdapterSubscription::Publishes => format!("{}>", self.publishes),
+            AdapterSubscription::Publishes => format!("{}>", self.publish_prefix),
             AdapterSubscription::Subscribes => request("sub"),
             AdapterSubscription::Unsubscribes => request("unsub"),
             AdapterSubscription::SubscriptionCloses => request("subclose"),
-            AdapterSubscription::Inbox => format!("{}*", self.inbox),
-            AdapterSubscription::Answers => format!("{}*", self.own),
+            AdapterSubscription::Inbox => format!("{}*", self.inbox_prefix),
+            AdapterSubscription::Responses => format!("{}*", self.reply_prefix),
             AdapterSubscription::Advisories => format!("{ADVISORIES}*.*"),
             AdapterSubscription::Presence => self.presence.clone(),
-            AdapterSubscription::Deliveries(number) => format!("{}next.{number}", self.own),
+            AdapterSubscription::Deliveries(number) => {
+                format!("{}next.{number}", self.reply_prefix)
+            }
         }
     }
 
     pub(super) fn inbox(&self, kind: u8, number: u64) -> String {
-        numbered(&self.inbox, kind, number)
+        encode_subject(&self.inbox_prefix, kind, number)
     }
 
-    pub(super) fn read_inbox(&self, subject: &[u8]) -> Option<(u8, u64)> {
-        read_numbered(&self.inbox, subject)
+    pub(super) fn parse_inbox(&self, subject: &[u8]) -> Option<(u8, u64)> {
+        decode_subject(&self.inbox_prefix, subject)
     }
 
-    pub(super) fn own(&self, kind: u8, number: u64) -> String {
-        numbered(&self.own, kind, number)
+    pub(super) fn reply_subject(&self, kind: u8, number: u64) -> String {
+        encode_subject(&self.reply_prefix, kind, number)
     }
 
-    pub(super) fn read_own(&self, subject: &[u8]) -> Option<(u8, u64)> {
-        read_numbered(&self.own, subject)
+    pub(super) fn parse_reply_subject(&self, subject: &[u8]) -> Option<(u8, u64)> {
+        decode_subject(&self.reply_prefix, subject)
     }
 
     /// Whether a client may use this inbox. The server sends to it without checking the client's
@@ -191,12 +198,13 @@ impl Subjects {
             && inbox.iter().fold(true, |all, byte| all & (*byte > b' '))
             && Subject::new(inbox).is_some_and(is_literal)
             && (inbox.starts_with(PUBLISH_ACKS)
-                || !(self.closed.iter()).any(|prefix| inbox.starts_with(prefix.as_bytes())))
+                || !(self.forbidden_prefixes.iter())
+                    .any(|prefix| inbox.starts_with(prefix.as_bytes())))
     }
 }
 
 /// Builds `prefix`, followed by the kind byte and `number` as 16 hex digits.
-fn numbered(prefix: &str, kind: u8, number: u64) -> String {
+fn encode_subject(prefix: &str, kind: u8, number: u64) -> String {
     let mut subject = String::with_capacity(prefix.len() + 17);
     subject.push_str(prefix);
     subject.push(kind.into());
@@ -204,7 +212,7 @@ fn numbered(prefix: &str, kind: u8, number: u64) -> String {
     subject
 }
 
-fn read_numbered(prefix: &str, subject: &[u8]) -> Option<(u8, u64)> {
+fn decode_subject(prefix: &str, subject: &[u8]) -> Option<(u8, u64)> {
     let (kind, digits) = subject.strip_prefix(prefix.as_bytes())?.split_first()?;
     let digits = <&[u8; 16]>::try_from(digits).ok()?;
     let mut number = [0; 8];

@@ -4,7 +4,7 @@
 //! A member's id is random, and is the suffix of its ack inbox.
 
 use super::clients::UNKNOWN_CLIENT;
-use super::failures::Failed;
+use super::failures::FailedOperation;
 use super::groups::{Join, Step};
 use super::mapping::{Identity, is_channel};
 use super::records::{SubscriptionRecord, WhenDurable};
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
-use trunkline_jetstream::consumer::Bulk;
-use trunkline_jetstream::stream::{Publication, Rest};
+use trunkline_jetstream::consumer::BulkAck;
+use trunkline_jetstream::stream::{Publication, SliceStatus};
 use trunkline_log::Sequence;
 
 const INVALID_REQUEST: &str = "stan: invalid subscription request";
@@ -65,9 +65,9 @@ pub(super) struct Departures {
 /// The pending response to a close or an unsubscribe.
 #[derive(Debug)]
 struct CloseReply {
-    to: Vec<u8>,
+    reply: Vec<u8>,
     /// Number of members that have not left yet.
-    left: usize,
+    remaining: usize,
     /// Empty on success.
     payload: Vec<u8>,
 }
@@ -84,11 +84,11 @@ impl MemberOptions {
     /// Members of a channel with the same key form one group. `None` for a member that is always
     /// alone.
     pub(super) fn key(&self) -> Option<String> {
-        let of_group = || (!self.group.is_empty()).then(|| format!("g~{}", self.group));
-        self.identity().consumer_name().or_else(of_group)
+        let group_key = || (!self.group.is_empty()).then(|| format!("g~{}", self.group));
+        self.identity().consumer_name().or_else(group_key)
     }
 
-    pub(super) fn wait(&self) -> Duration {
+    pub(super) fn ack_timeout(&self) -> Duration {
         Duration::from_secs(self.ack_wait.into())
     }
 
@@ -105,31 +105,31 @@ impl Departures {
 }
 
 impl Adapter {
-    pub(super) fn subscribe(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
+    pub(super) fn handle_subscribe(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
         io.log.meter.count(price::SESSION);
-        let reply = self.reply_of(message);
+        let reply = self.reply_subject(message);
         let Ok(request) = SubscriptionRequest::decode(message.payload) else {
             return self.reject_subscription(reply, INVALID_REQUEST);
         };
-        let (client, terms) = match self.check(&request, io) {
+        let (client, options) = match self.validate_request(&request, io) {
             Ok(checked) => checked,
             Err(error) => return self.reject_subscription(reply, error),
         };
-        let member = self.random.next_u64();
-        let group = self.add_member(member, client, terms, None);
-        let join = Join::new(member, reply, &request, self.time);
+        let member_id = self.random.next_u64();
+        let group = self.add_member(member_id, client, options, None);
+        let join = Join::new(member_id, reply, &request, self.time);
         self.groups.get_mut(group).steps.push_back(Step::Join(join));
     }
 
     /// Validates a request, and returns its client and options. If the request replaces the member
     /// of a durable subscription, that member is removed.
-    fn check(
+    fn validate_request(
         &mut self,
         request: &SubscriptionRequest,
         io: &Io<'_>,
     ) -> Result<(Sequence, MemberOptions), &'static str> {
         let positive = |number: i32| u32::try_from(number).ok().filter(|it| *it > 0);
-        let require = |holds: bool, error| if holds { Ok(()) } else { Err(error) };
+        let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };
         require(!request.client_id.is_empty(), NO_CLIENT_ID)?;
         let ack_wait = positive(request.ack_wait).ok_or(INVALID_ACK_WAIT)?;
         let window = positive(request.max_in_flight).ok_or(INVALID_WINDOW)?;
@@ -139,10 +139,10 @@ impl Adapter {
         let client = *(self.clients.by_id.get(&request.client_id)).ok_or(UNKNOWN_CLIENT)?;
         let has_colon = !request.group.is_empty() && request.durable.contains(':');
         require(!has_colon, COLON_IN_DURABLE)?;
-        let are_short = request.durable.len().max(request.group.len()) <= TEXT_BYTES_MAX;
-        let is_inbox = self.subjects.may_send_to(request.inbox.as_bytes());
-        require(are_short && is_inbox, INVALID_REQUEST)?;
-        let terms = MemberOptions {
+        let names_fit = request.durable.len().max(request.group.len()) <= TEXT_BYTES_MAX;
+        let is_valid_inbox = self.subjects.may_send_to(request.inbox.as_bytes());
+        require(names_fit && is_valid_inbox, INVALID_REQUEST)?;
+        let options = MemberOptions {
             client_id: request.client_id.clone(),
             channel: request.channel.clone(),
             durable: request.durable.clone(),
@@ -151,27 +151,27 @@ impl Adapter {
             window,
             ack_wait,
         };
-        if let Some(channel) = self.channels.find(&terms.channel) {
-            let same = self.groups.find(channel, &terms);
-            let same = same.filter(|_| terms.group.is_empty());
-            let members = same.map(|group| self.groups.get(group).windows.members());
-            if let Some(&earlier) = members.and_then(|all| all.keys().next()) {
+        if let Some(channel) = self.channels.find(&options.channel) {
+            let existing_group = self.groups.find(channel, &options);
+            let existing_group = existing_group.filter(|_| options.group.is_empty());
+            let members = existing_group.map(|group| self.groups.get(group).windows.members());
+            if let Some(&previous) = members.and_then(|members_by_id| members_by_id.keys().next()) {
                 require(self.options.replaces_durables, DUPLICATE_DURABLE)?;
                 // Keep the durable consumer. No close reply waits for this removal.
-                self.leave(earlier, false, 0);
-                return Ok((client, terms));
+                self.remove_member(previous, false, 0);
+                return Ok((client, options));
             }
-            let max = self.options.limits_of(&terms.channel).max_subscriptions;
-            let has_room = max == 0 || self.channels.get(channel).members < max;
-            require(has_room, TOO_MANY_SUBSCRIPTIONS)?;
+            let max = self.options.limits_of(&options.channel).max_subscriptions;
+            let has_capacity = max == 0 || self.channels.get(channel).members < max;
+            require(has_capacity, TOO_MANY_SUBSCRIPTIONS)?;
         }
-        require(io.may_grow && io.log.fault().is_none(), NO_RESOURCES)?;
-        Ok((client, terms))
+        require(io.may_grow && io.log.write_error().is_none(), NO_RESOURCES)?;
+        Ok((client, options))
     }
 
     pub(super) fn reject_subscription(&mut self, to: Vec<u8>, error: &str) {
-        self.count_failure(Failed::Subscription, error);
-        self.send(to, refusal(error));
+        self.count_failure(FailedOperation::Subscription, error);
+        self.send(to, rejection(error));
     }
 
     /// Adds a member, and returns its group. `consumer` is the consumer name from its record, if it
@@ -180,16 +180,20 @@ impl Adapter {
         &mut self,
         id: u64,
         client: u64,
-        terms: MemberOptions,
+        options: MemberOptions,
         consumer: Option<String>,
     ) -> u64 {
-        let channel = self.channel_for(&terms.channel);
-        let group = self.group_for(channel, &terms, consumer);
+        let channel = self.find_or_add_channel(&options.channel);
+        let group = self.find_or_add_group(channel, &options, consumer);
         self.channels.get_mut(channel).members += 1;
-        self.channels.touch(channel);
-        self.bytes += terms.bytes();
-        let mut member = Member::new(client, terms);
-        let client = self.clients.all.get_mut(&client).expect("the caller checked that the client is registered");
+        self.channels.schedule(channel);
+        self.bytes += options.bytes();
+        let mut member = Member::new(client, options);
+        let client = self
+            .clients
+            .by_sequence
+            .get_mut(&client)
+            .expect("the caller checked that the client is registered");
         client.members.insert(id);
         member.is_failing = client.failures > 0;
         self.groups.add_member(group, id, member);
@@ -199,49 +203,49 @@ impl Adapter {
     /// Restores a member from its log record. Returns `None` if the record is invalid.
     pub(super) fn restore_member(
         &mut self,
-        at: Sequence,
+        sequence: Sequence,
         record: SubscriptionRecord,
     ) -> Option<()> {
         let id = record.member;
-        let terms = record.terms;
-        if !self.clients.all.contains_key(&record.client) {
+        let options = record.terms;
+        if !self.clients.by_sequence.contains_key(&record.client) {
             // The server stopped while the member's client was being removed.
-            self.records.remove(at);
+            self.records.remove(sequence);
             return Some(());
         }
-        let is_sound = is_channel(&terms.channel)
-            && self.subjects.may_send_to(terms.inbox.as_bytes())
-            && self.groups.of_member(id).is_none();
-        is_sound.then(|| {
-            let group = self.add_member(id, record.client, terms, Some(record.consumer));
+        let is_valid = is_channel(&options.channel)
+            && self.subjects.may_send_to(options.inbox.as_bytes())
+            && self.groups.group_of(id).is_none();
+        is_valid.then(|| {
+            let group = self.add_member(id, record.client, options, Some(record.consumer));
             let windows = &mut self.groups.get_mut(group).windows;
-            windows.change(id, |member| member.record = Some(at));
+            windows.update_member(id, |member| member.record = Some(sequence));
             self.start_member(id);
         })
     }
 
     /// Starts a member. From now on, it gets messages whenever its inbox has a subscriber.
     pub(super) fn start_member(&mut self, id: u64) {
-        if let Some(number) = self.groups.of_member(id) {
-            let group = self.groups.get_mut(number);
-            (group.windows).change(id, |member| member.presence = Presence::Absent);
-            group.flow.look_at_once();
-            self.groups.touch(number);
+        if let Some(group_id) = self.groups.group_of(id) {
+            let group = self.groups.get_mut(group_id);
+            (group.windows).update_member(id, |member| member.presence = Presence::Absent);
+            group.flow.poll_now();
+            self.groups.schedule(group_id);
         }
     }
 
-    /// Handles an unsubscribe if `is_for_good`, and otherwise a subscription close.
-    pub(super) fn unsubscribe(
+    /// Handles an unsubscribe if `is_permanent`, and otherwise a subscription close.
+    pub(super) fn handle_unsubscribe(
         &mut self,
         message: &Publication<'_>,
-        is_for_good: bool,
+        is_permanent: bool,
         io: &Io<'_>,
     ) {
-        let reply = self.reply_of(message);
+        let reply = self.reply_subject(message);
         match self.find_member(message.payload, io) {
             Ok(member) => {
-                let close_reply = self.begin_close_reply(reply, 1);
-                self.leave(member, is_for_good, close_reply);
+                let close_reply = self.new_close_reply(reply, 1);
+                self.remove_member(member, is_permanent, close_reply);
             }
             Err(error) => self.reject_subscription(reply, error),
         }
@@ -251,109 +255,116 @@ impl Adapter {
         let request = UnsubscribeRequest::decode(request).map_err(|_| INVALID_UNSUBSCRIBE)?;
         (self.channels.find(&request.channel)).ok_or(UNKNOWN_CHANNEL)?;
         let client = self.clients.by_id.get(&request.client_id);
-        let own = &self.clients.all[client.ok_or(UNKNOWN_CLIENT)?].members;
-        let terms = |id: u64| &self.groups.member(id).1.terms;
-        let found = match self.subjects.read_inbox(request.inbox.as_bytes()) {
-            Some((ACK, id)) => own.get(&id),
+        let member_ids = &self.clients.by_sequence[client.ok_or(UNKNOWN_CLIENT)?].members;
+        let options = |id: u64| &self.groups.member(id).1.options;
+        let found = match self.subjects.parse_inbox(request.inbox.as_bytes()) {
+            Some((ACK, id)) => member_ids.get(&id),
             _ => {
-                io.log.meter.count(own.len() * price::NODE);
-                own.iter().find(|id| terms(**id).inbox == request.inbox)
+                io.log.meter.count(member_ids.len() * price::NODE);
+                member_ids
+                    .iter()
+                    .find(|id| options(**id).inbox == request.inbox)
             }
         };
-        let found = found.filter(|id| terms(**id).channel == request.channel);
+        let found = found.filter(|id| options(**id).channel == request.channel);
         found.copied().ok_or(INVALID_SUBSCRIPTION)
     }
 
     /// Queues the subscriptions of a removed client for closing.
-    pub(super) fn depart(&mut self, members: BTreeSet<u64>, reply: Option<Vec<u8>>) {
+    pub(super) fn queue_departures(&mut self, members: BTreeSet<u64>, reply: Option<Vec<u8>>) {
         // The extra count is settled below, so a client without members gets its response too.
-        let close_reply = reply.map_or(0, |to| self.begin_close_reply(to, members.len() + 1));
+        let close_reply = reply.map_or(0, |to| self.new_close_reply(to, members.len() + 1));
         let members = members.into_iter().map(|member| (member, close_reply));
         self.departures.members.extend(members);
-        self.count_for_close_reply(close_reply, None);
+        self.settle_close_reply(close_reply, None);
     }
 
-    pub(super) fn depart_some(&mut self, io: &mut Io<'_>) -> Rest {
-        let slice = io.log.slice();
+    pub(super) fn process_departures(&mut self, io: &mut Io<'_>) -> SliceStatus {
+        let slice_end = io.log.slice_end();
         while let Some((member, close_reply)) = self.departures.members.pop_front() {
-            let messages = self.leave(member, false, close_reply);
-            io.log.meter.count(price::SESSION + messages);
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            let scanned = self.remove_member(member, false, close_reply);
+            io.log.meter.count(price::SESSION + scanned);
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     /// Removes a member. A `close_reply` of 0 means none. Returns the number of messages scanned.
-    pub(super) fn leave(&mut self, id: u64, is_for_good: bool, close_reply: u64) -> usize {
-        let Some(number) = self.groups.of_member(id) else {
-            self.count_for_close_reply(close_reply, None);
+    pub(super) fn remove_member(&mut self, id: u64, is_permanent: bool, close_reply: u64) -> usize {
+        let Some(group_id) = self.groups.group_of(id) else {
+            self.settle_close_reply(close_reply, None);
             return 0;
         };
-        self.send_acks(number);
+        self.send_acks(group_id);
         let (member, messages) = self.groups.remove_member(id);
-        self.bytes -= member.terms.bytes();
-        if let Some(client) = self.clients.all.get_mut(&member.client) {
+        self.bytes -= member.options.bytes();
+        if let Some(client) = self.clients.by_sequence.get_mut(&member.client) {
             client.members.remove(&id);
         }
         (member.record.into_iter()).for_each(|record| self.records.remove(record));
-        let group = self.groups.get_mut(number);
+        let group = self.groups.get_mut(group_id);
         self.channels.get_mut(group.channel).members -= 1;
         let is_last = group.windows.members().is_empty();
-        let looked_at = group.windows.len();
-        let is_durable = !member.terms.durable.is_empty();
-        let deletes = is_last && (is_for_good || !is_durable);
-        match (is_durable, deletes) {
+        let scanned = group.windows.len();
+        let is_durable = !member.options.durable.is_empty();
+        let deletes_consumer = is_last && (is_permanent || !is_durable);
+        match (is_durable, deletes_consumer) {
             (true, true) => group.steps.push_back(Step::Delete(close_reply)),
             (true, false) => group.steps.push_back(Step::AwaitAcks(close_reply)),
             (false, true) => group.steps.push_back(Step::Delete(0)),
             (false, false) => {}
         }
         if !is_durable {
-            self.count_for_close_reply(close_reply, None);
+            self.settle_close_reply(close_reply, None);
         }
-        self.end_idle_flow(number);
-        if !deletes {
-            self.send_bulk_acks(number, Bulk::Again, &messages);
+        self.end_idle_flow(group_id);
+        if !deletes_consumer {
+            self.send_bulk_acks(group_id, BulkAck::Redeliver, &messages);
         }
-        looked_at
+        scanned
     }
 
-    fn begin_close_reply(&mut self, to: Vec<u8>, left: usize) -> u64 {
-        let number = self.new_number();
+    fn new_close_reply(&mut self, reply: Vec<u8>, remaining: usize) -> u64 {
+        let id = self.new_id();
         let payload = Vec::new();
-        let close_reply = CloseReply { to, left, payload };
-        self.departures.close_replies.insert(number, close_reply);
-        number
+        let close_reply = CloseReply {
+            reply,
+            remaining,
+            payload,
+        };
+        self.departures.close_replies.insert(id, close_reply);
+        id
     }
 
     /// Records that one of the members that a close reply waits for has left. Only an unsubscribe
     /// can have an error.
-    pub(super) fn count_for_close_reply(&mut self, number: u64, error: Option<&str>) {
+    pub(super) fn settle_close_reply(&mut self, id: u64, error: Option<&str>) {
         if let Some(error) = error {
-            self.count_failure(Failed::Subscription, error);
+            self.count_failure(FailedOperation::Subscription, error);
         }
-        let Some(close_reply) = self.departures.close_replies.get_mut(&number) else {
+        let Some(close_reply) = self.departures.close_replies.get_mut(&id) else {
             return;
         };
-        close_reply.left -= 1;
+        close_reply.remaining -= 1;
         if let Some(error) = error {
-            close_reply.payload = refusal(error);
+            close_reply.payload = rejection(error);
         }
-        if close_reply.left == 0
-            && let Some(CloseReply { to, payload, .. }) =
-                self.departures.close_replies.remove(&number)
+        if close_reply.remaining == 0
+            && let Some(CloseReply { reply, payload, .. }) =
+                self.departures.close_replies.remove(&id)
         {
-            self.records.when_durable(WhenDurable::Answer(to, payload));
+            self.records
+                .when_durable(WhenDurable::Respond(reply, payload));
         }
     }
 }
 
-fn refusal(error: &str) -> Vec<u8> {
-    let answer = SubscriptionResponse {
+fn rejection(error: &str) -> Vec<u8> {
+    let response = SubscriptionResponse {
         error: error.to_owned(),
         ..SubscriptionResponse::default()
     };
-    answer.encode_to_vec()
+    response.encode_to_vec()
 }

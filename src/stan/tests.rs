@@ -1,7 +1,7 @@
 //! Simulates the adapter with real streams and consumers, under random requests, losses and
 //! restarts.
 
-use super::{StanFactory, adapter_in};
+use super::{StanFactory, find_adapter};
 use crate::protocol::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -84,11 +84,11 @@ fn server(has_streaming: bool) -> Arc<Server> {
         name: "s".into(),
         version: "2.15.1".into(),
         domain: String::new(),
-        ack_form: trunkline_jetstream::consumer::AckForm::default(),
+        ack_format: trunkline_jetstream::consumer::AckFormat::default(),
         owners: Default::default(),
         site: None,
         streaming: has_streaming.then(|| Arc::new(options)),
-        unknown_fields: UnknownFields::Refuse,
+        unknown_fields: UnknownFields::Reject,
         is_strict: false,
         limits: ServerLimits::default(),
         max_payload: 1 << 20,
@@ -105,8 +105,14 @@ impl World {
     fn new(seed: u64) -> World {
         let limits = AccountLimits::default();
         World {
-            jetstream: JetStreamAccount::new("$G", server(true), limits, Location::ALONE, seed)
-                .with_services(Services::new(&[&StanFactory])),
+            jetstream: JetStreamAccount::new(
+                "$G",
+                server(true),
+                limits,
+                Location::SINGLE_SHARD,
+                seed,
+            )
+            .with_services(Services::new(&[&StanFactory])),
             network: Network::default(),
             rng: Rng::from_seed(seed),
             time: Moment {
@@ -152,7 +158,7 @@ impl World {
             _ => {}
         });
         messages.drain(&mut |it: &trunkline_jetstream::stream::Outgoing<'_>| {
-            let shown = it.shown.unwrap_or(it.to);
+            let shown = it.display_subject.unwrap_or(it.to);
             said.push([it.to, shown, it.reply, it.headers, it.payload].map(Vec::from));
             true
         });
@@ -185,7 +191,7 @@ impl World {
         let ids = all.filter(|(_, it)| matches(it.as_bytes(), to));
         for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.jetstream
-                .take(id, &message, self.time, &mut self.network);
+                .handle_message(id, &message, self.time, &mut self.network);
         }
     }
 
@@ -394,7 +400,7 @@ fn simulate(seed: u64) {
     assert!(!world.stored.is_empty() && lost.is_empty(), "{lost:?}");
     world.close("last");
     world.pass(15 * second);
-    let counts = adapter_in(&world.jetstream).expect("it serves").counts();
+    let counts = find_adapter(&world.jetstream).expect("it serves").counts();
     assert_eq!((counts.clients, counts.subscriptions), (0, 0));
     let mut lines = world.network.subscriptions.values();
     assert_eq!(lines.find(|it| it.contains(".next.")), None);

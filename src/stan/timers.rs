@@ -18,40 +18,40 @@ pub(super) enum Timer {
 /// The set of timers. Each has at most one deadline.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    times: BTreeMap<Timer, Now>,
-    in_order: BTreeSet<(Now, Timer)>,
+    deadlines: BTreeMap<Timer, Now>,
+    by_deadline: BTreeSet<(Now, Timer)>,
 }
 
 impl Timers {
     pub(super) fn set(&mut self, timer: Timer, at: Now) {
         self.cancel(timer);
         if at < Now::NEVER {
-            self.times.insert(timer, at);
-            self.in_order.insert((at, timer));
+            self.deadlines.insert(timer, at);
+            self.by_deadline.insert((at, timer));
         }
     }
 
     /// Sets a timer unless it is already due earlier. The timer may thus fire before `at`, so its
     /// handler must recheck what is due.
     pub(super) fn set_at_latest(&mut self, timer: Timer, at: Now) {
-        if self.times.get(&timer).is_none_or(|set| at < *set) {
+        if self.deadlines.get(&timer).is_none_or(|set| at < *set) {
             self.set(timer, at);
         }
     }
 
     pub(super) fn cancel(&mut self, timer: Timer) {
-        if let Some(at) = self.times.remove(&timer) {
-            self.in_order.remove(&(at, timer));
+        if let Some(at) = self.deadlines.remove(&timer) {
+            self.by_deadline.remove(&(at, timer));
         }
     }
 
     pub(super) fn take_due(&mut self, now: Now) -> Option<Timer> {
-        let (_, timer) = *self.in_order.first().filter(|(at, _)| *at <= now)?;
+        let (_, timer) = *self.by_deadline.first().filter(|(at, _)| *at <= now)?;
         self.cancel(timer);
         Some(timer)
     }
 
-    pub(super) fn next_time(&self) -> Now {
-        self.in_order.first().map_or(Now::NEVER, |(at, _)| *at)
+    pub(super) fn next_deadline(&self) -> Now {
+        self.by_deadline.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 }

@@ -13,11 +13,11 @@ use trunkline_log::Sequence;
 
 /// Bytes that a member may have unacknowledged regardless of other members. Only the excess is
 /// counted, so small messages cost nothing here.
-pub(super) const OWN_BYTES: usize = 64 << 10;
+pub(super) const MEMBER_ALLOWANCE_BYTES: usize = 64 << 10;
 
 /// A client's limit is `max_pending` divided by this. At three quarters of `max_pending`,
 /// publishers are stalled.
-const PENDING_PART: usize = 2;
+const MAX_PENDING_DIVISOR: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Unacked {
@@ -25,15 +25,22 @@ pub(super) struct Unacked {
 }
 
 impl Unacked {
-    /// Updates a member's contribution from `before` to `after`. Returns the client's new total.
-    pub(super) fn replace(&mut self, client: Sequence, before: usize, after: usize) -> usize {
-        let sum = self.by_client.remove(&client).unwrap_or(0) - before + after;
-        self.by_client.extend((sum > 0).then_some((client, sum)));
-        sum
+    /// Updates a member's contribution from `old_bytes` to `new_bytes`. Returns the client's new
+    /// total.
+    pub(super) fn replace(
+        &mut self,
+        client: Sequence,
+        old_bytes: usize,
+        new_bytes: usize,
+    ) -> usize {
+        let total = self.by_client.remove(&client).unwrap_or(0) - old_bytes + new_bytes;
+        self.by_client
+            .extend((total > 0).then_some((client, total)));
+        total
     }
 }
 
 /// The limit on a client's unacknowledged bytes, given the server's `max_pending`.
 pub(super) fn bytes_max(max_pending: usize) -> usize {
-    max_pending / PENDING_PART
+    max_pending / MAX_PENDING_DIVISOR
 }

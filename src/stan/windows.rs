@@ -9,7 +9,7 @@
 //!   sum of that capacity.
 
 use super::subscribing::MemberOptions;
-use super::unacked::{OWN_BYTES, Unacked};
+use super::unacked::{MEMBER_ALLOWANCE_BYTES, Unacked};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
@@ -19,7 +19,7 @@ pub(super) struct Member {
     pub(super) client: Sequence,
     /// The sequence of the member's log record, or `None` until its consumer exists.
     pub(super) record: Option<Sequence>,
-    pub(super) terms: MemberOptions,
+    pub(super) options: MemberOptions,
     pub(super) presence: Presence,
     /// Whether the member's client missed the last heartbeat.
     pub(super) is_failing: bool,
@@ -27,10 +27,10 @@ pub(super) struct Member {
     pending_bytes: usize,
     /// The part of `pending_bytes` that is accounted in [`Unacked`].
     pub(super) counted_bytes: usize,
-    is_held_back: bool,
+    is_throttled: bool,
     pub(super) last_sent: Sequence,
     /// The group's delivery counter when this member last got a message.
-    turn: u64,
+    last_delivery: u64,
     seen_at: Now,
 }
 
@@ -51,9 +51,9 @@ type Rank = (bool, u32, u64, u64);
 struct Sent {
     /// `None` while the message is unassigned.
     member: Option<u64>,
-    came_at: Now,
+    received_at: Now,
     /// When the message was stored.
-    time: u64,
+    stored_at: u64,
     bytes: usize,
 }
 
@@ -61,47 +61,47 @@ struct Sent {
 pub(super) struct Windows {
     members: BTreeMap<u64, Member>,
     ready: BTreeSet<Rank>,
-    room: u64,
-    present: usize,
+    capacity: u64,
+    present_count: usize,
     absent: BTreeSet<u64>,
-    turns: u64,
+    delivery_count: u64,
     sent: BTreeMap<Sequence, Sent>,
     /// The messages of `sent`, oldest first. May contain stale entries.
     by_age: VecDeque<(Now, Sequence)>,
     /// Deliveries that no member had capacity for, because a member has left or was throttled since
     /// the pull.
-    held: BTreeMap<Sequence, Vec<u8>>,
+    unassigned: BTreeMap<Sequence, Vec<u8>>,
     /// The members whose bytes must be recounted.
     uncounted: BTreeSet<u64>,
 }
 
 impl Member {
-    pub(super) fn new(client: Sequence, terms: MemberOptions) -> Member {
+    pub(super) fn new(client: Sequence, options: MemberOptions) -> Member {
         Member {
             client,
             record: None,
-            terms,
+            options,
             presence: Presence::Joining,
             is_failing: false,
             pending: 0,
             pending_bytes: 0,
             counted_bytes: 0,
-            is_held_back: false,
+            is_throttled: false,
             last_sent: 0,
-            turn: 0,
+            last_delivery: 0,
             seen_at: Now::NEVER,
         }
     }
 
-    fn room(&self) -> u32 {
+    fn capacity(&self) -> u32 {
         match self.presence {
-            Presence::Present if !self.is_held_back => self.terms.window - self.pending,
+            Presence::Present if !self.is_throttled => self.options.window - self.pending,
             Presence::Present | Presence::Joining | Presence::Absent => 0,
         }
     }
 
-    fn shared_bytes(&self) -> usize {
-        self.pending_bytes.saturating_sub(OWN_BYTES)
+    fn excess_bytes(&self) -> usize {
+        self.pending_bytes.saturating_sub(MEMBER_ALLOWANCE_BYTES)
     }
 
     fn release(&mut self, sent: &Sent) {
@@ -110,7 +110,7 @@ impl Member {
     }
 
     fn rank(&self, id: u64) -> Option<Rank> {
-        (self.room() > 0).then_some((self.is_failing, self.pending, self.turn, id))
+        (self.capacity() > 0).then_some((self.is_failing, self.pending, self.last_delivery, id))
     }
 }
 
@@ -129,39 +129,45 @@ impl Windows {
     pub(super) fn remove(&mut self, id: u64) -> (Member, Vec<Sequence>) {
         // A joining member has no capacity, so this removes it from `ready`, `absent` and the
         // totals.
-        self.change(id, |member| member.presence = Presence::Joining);
-        let member = self.members.remove(&id).expect("the member was just updated");
+        self.update_member(id, |member| member.presence = Presence::Joining);
+        let member = self
+            .members
+            .remove(&id)
+            .expect("the member was just updated");
         self.uncounted.remove(&id);
-        let own = self.sent.iter().filter(|(_, sent)| sent.member == Some(id));
-        let own: Vec<_> = own
+        let sequences = self.sent.iter().filter(|(_, sent)| sent.member == Some(id));
+        let sequences: Vec<_> = sequences
             .take(member.pending as usize)
-            .map(|(at, _)| *at)
+            .map(|(sequence, _)| *sequence)
             .collect();
-        for sequence in &own {
+        for sequence in &sequences {
             self.sent.remove(sequence);
         }
-        (member, own)
+        (member, sequences)
     }
 
     /// Applies `change` to a member, and updates the sets and totals that are derived from it.
     #[inline]
-    pub(super) fn change(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
-        let member = self.members.get_mut(&id).expect("the id belongs to a member of this group");
-        let rank = member.rank(id);
-        let room = member.room();
-        let presence = member.presence;
+    pub(super) fn update_member(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
+        let member = self
+            .members
+            .get_mut(&id)
+            .expect("the id belongs to a member of this group");
+        let old_rank = member.rank(id);
+        let old_capacity = member.capacity();
+        let old_presence = member.presence;
         change(member);
-        if let Some(rank) = rank {
-            self.ready.remove(&rank);
+        if let Some(old_rank) = old_rank {
+            self.ready.remove(&old_rank);
         }
         self.ready.extend(member.rank(id));
-        self.room = self.room - u64::from(room) + u64::from(member.room());
-        if member.shared_bytes() != member.counted_bytes {
+        self.capacity = self.capacity - u64::from(old_capacity) + u64::from(member.capacity());
+        if member.excess_bytes() != member.counted_bytes {
             self.uncounted.insert(id);
         }
-        if member.presence != presence {
-            self.present -= usize::from(presence == Presence::Present);
-            self.present += usize::from(member.presence == Presence::Present);
+        if member.presence != old_presence {
+            self.present_count -= usize::from(old_presence == Presence::Present);
+            self.present_count += usize::from(member.presence == Presence::Present);
             match member.presence {
                 Presence::Absent => self.absent.insert(id),
                 _ => self.absent.remove(&id),
@@ -174,17 +180,17 @@ impl Windows {
     #[inline]
     pub(super) fn count_bytes(&mut self, unacked: &mut Unacked, bytes_max: usize) {
         while let Some(id) = self.uncounted.pop_first() {
-            self.change(id, |member| {
-                let own = member.shared_bytes();
-                let before = std::mem::replace(&mut member.counted_bytes, own);
-                let of_client = unacked.replace(member.client, before, own);
-                member.is_held_back = own > 0 && of_client >= bytes_max;
+            self.update_member(id, |member| {
+                let excess = member.excess_bytes();
+                let previous = std::mem::replace(&mut member.counted_bytes, excess);
+                let client_bytes = unacked.replace(member.client, previous, excess);
+                member.is_throttled = excess > 0 && client_bytes >= bytes_max;
             });
         }
     }
 
     pub(super) fn has_present(&self) -> bool {
-        self.present > 0
+        self.present_count > 0
     }
 
     pub(super) fn has_absent(&self) -> bool {
@@ -192,17 +198,18 @@ impl Windows {
     }
 
     /// Checks which absent members are back.
-    pub(super) fn poll_absent(&mut self, mut listens: impl FnMut(&[u8]) -> bool) {
-        let back = self.absent.iter().copied();
-        let back = back.filter(|id| listens(self.members[id].terms.inbox.as_bytes()));
-        for id in back.collect::<Vec<_>>() {
-            self.change(id, |member| member.presence = Presence::Present);
+    pub(super) fn poll_absent(&mut self, mut has_subscriber: impl FnMut(&[u8]) -> bool) {
+        let returned = self.absent.iter().copied();
+        let returned =
+            returned.filter(|id| has_subscriber(self.members[id].options.inbox.as_bytes()));
+        for id in returned.collect::<Vec<_>>() {
+            self.update_member(id, |member| member.presence = Presence::Present);
         }
     }
 
     /// How many more messages the members can accept.
-    pub(super) fn spare(&self) -> u64 {
-        self.room.saturating_sub(self.held.len() as u64)
+    pub(super) fn free_slots(&self) -> u64 {
+        self.capacity.saturating_sub(self.unassigned.len() as u64)
     }
 
     /// Number of messages that wait for an ack, or for a member.
@@ -212,23 +219,29 @@ impl Windows {
 
     /// Buffers a delivery from the consumer, which [`Windows::next_delivery`] assigns to a member.
     #[inline]
-    pub(super) fn hold(&mut self, sequence: Sequence, time: u64, delivery: Vec<u8>, now: Now) {
-        let new = Sent {
+    pub(super) fn buffer(
+        &mut self,
+        sequence: Sequence,
+        stored_at: u64,
+        delivery: Vec<u8>,
+        now: Now,
+    ) {
+        let entry = Sent {
             member: None,
-            came_at: now,
-            time,
+            received_at: now,
+            stored_at,
             bytes: delivery.len(),
         };
-        if let Some(earlier) = self.sent.insert(sequence, new)
-            && let Some(id) = earlier.member
+        if let Some(previous) = self.sent.insert(sequence, entry)
+            && let Some(id) = previous.member
         {
-            self.change(id, |member| member.release(&earlier));
+            self.update_member(id, |member| member.release(&previous));
         }
-        self.held.insert(sequence, delivery);
+        self.unassigned.insert(sequence, delivery);
         // Purge the stale entries once they outnumber the live ones.
         if self.by_age.len() > 2 * self.sent.len() + 64 {
             let sent = &self.sent;
-            (self.by_age).retain(|(at, it)| sent.get(it).is_some_and(|it| it.came_at == *at));
+            (self.by_age).retain(|(at, it)| sent.get(it).is_some_and(|it| it.received_at == *at));
         }
         self.by_age.push_back((now, sequence));
     }
@@ -238,24 +251,27 @@ impl Windows {
     pub(super) fn next_delivery(
         &mut self,
         now: Now,
-        mut listens: impl FnMut(&[u8]) -> bool,
+        mut has_subscriber: impl FnMut(&[u8]) -> bool,
     ) -> Option<(&Member, Vec<u8>)> {
-        while !self.held.is_empty() {
+        while !self.unassigned.is_empty() {
             let &(.., id) = self.ready.first()?;
             let member = &self.members[&id];
-            if member.seen_at != now && !listens(member.terms.inbox.as_bytes()) {
-                self.change(id, |member| member.presence = Presence::Absent);
+            if member.seen_at != now && !has_subscriber(member.options.inbox.as_bytes()) {
+                self.update_member(id, |member| member.presence = Presence::Absent);
                 continue;
             }
-            let (sequence, delivery) = self.held.pop_first()?;
-            self.sent.get_mut(&sequence).expect("an unassigned delivery is also in `sent`").member = Some(id);
-            self.turns += 1;
-            let turn = self.turns;
-            self.change(id, |member| {
+            let (sequence, delivery) = self.unassigned.pop_first()?;
+            self.sent
+                .get_mut(&sequence)
+                .expect("an unassigned delivery is also in `sent`")
+                .member = Some(id);
+            self.delivery_count += 1;
+            let delivery_number = self.delivery_count;
+            self.update_member(id, |member| {
                 member.pending += 1;
                 member.pending_bytes += delivery.len();
                 member.last_sent = member.last_sent.max(sequence);
-                member.turn = turn;
+                member.last_delivery = delivery_number;
                 member.seen_at = now;
             });
             return Some((&self.members[&id], delivery));
@@ -268,20 +284,20 @@ impl Windows {
     pub(super) fn settle(&mut self, sequence: Sequence) -> Option<u64> {
         let sent = self.sent.remove(&sequence)?;
         match sent.member {
-            Some(id) => self.change(id, |member| member.release(&sent)),
-            None => _ = self.held.remove(&sequence),
+            Some(id) => self.update_member(id, |member| member.release(&sent)),
+            None => _ = self.unassigned.remove(&sequence),
         }
-        Some(sent.time)
+        Some(sent.stored_at)
     }
 
-    /// Removes at most `max` messages whose arrival time satisfies `is_over`. Returns the arrival
-    /// time of the oldest remaining one.
-    pub(super) fn expire(&mut self, max: usize, is_over: impl Fn(Now) -> bool) -> Option<Now> {
+    /// Removes at most `max` messages whose arrival time satisfies `is_expired`. Returns the
+    /// arrival time of the oldest remaining one.
+    pub(super) fn expire(&mut self, max: usize, is_expired: impl Fn(Now) -> bool) -> Option<Now> {
         let mut expired = 0;
-        while let Some(&(came_at, sequence)) = self.by_age.front() {
-            if (self.sent.get(&sequence)).is_some_and(|it| it.came_at == came_at) {
-                if expired == max || !is_over(came_at) {
-                    return Some(came_at);
+        while let Some(&(received_at, sequence)) = self.by_age.front() {
+            if (self.sent.get(&sequence)).is_some_and(|it| it.received_at == received_at) {
+                if expired == max || !is_expired(received_at) {
+                    return Some(received_at);
                 }
                 self.settle(sequence);
                 expired += 1;
@@ -295,9 +311,9 @@ impl Windows {
     pub(super) fn clear(&mut self) {
         let busy = self.members.iter().filter(|(_, it)| it.pending > 0);
         for id in busy.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.change(id, |member| (member.pending, member.pending_bytes) = (0, 0));
+            self.update_member(id, |member| (member.pending, member.pending_bytes) = (0, 0));
         }
-        (self.sent, self.by_age, self.held) = Default::default();
+        (self.sent, self.by_age, self.unassigned) = Default::default();
     }
 }
 
@@ -308,13 +324,13 @@ mod tests {
     use std::time::Duration;
 
     fn join(windows: &mut Windows, id: u64, window: u32) {
-        let terms = MemberOptions {
+        let options = MemberOptions {
             inbox: id.to_string(),
             window,
             ..MemberOptions::default()
         };
-        windows.add(id, Member::new(1, terms));
-        windows.change(id, |member| member.presence = Presence::Present);
+        windows.add(id, Member::new(1, options));
+        windows.update_member(id, |member| member.presence = Presence::Present);
     }
 
     proptest! {
@@ -338,25 +354,25 @@ mod tests {
                     2 => _ = windows.expire(2, |at| now.since(at).as_secs() > number),
                     3 => windows.poll_absent(|_| true),
                     4 if number == 1 => windows.clear(),
-                    _ => windows.hold(number, 0, Vec::new(), now),
+                    _ => windows.buffer(number, 0, Vec::new(), now),
                 }
-                let listens = |inbox: &[u8]| number > 2 || inbox != id.to_string().as_bytes();
-                while windows.next_delivery(now, listens).is_some() {}
+                let has_subscriber = |inbox: &[u8]| number > 2 || inbox != id.to_string().as_bytes();
+                while windows.next_delivery(now, has_subscriber).is_some() {}
 
                 let members = windows.members.iter();
                 for (id, member) in members.clone() {
                     let own = windows.sent.values().filter(|it| it.member == Some(*id));
                     prop_assert_eq!(member.pending as usize, own.count());
-                    prop_assert!(member.pending <= member.terms.window);
+                    prop_assert!(member.pending <= member.options.window);
                 }
-                let room: u32 = members.clone().map(|(_, it)| it.room()).sum();
-                prop_assert_eq!(windows.room, u64::from(room));
-                prop_assert!(room == 0 || windows.held.is_empty());
+                let capacity: u32 = members.clone().map(|(_, it)| it.capacity()).sum();
+                prop_assert_eq!(windows.capacity, u64::from(capacity));
+                prop_assert!(capacity == 0 || windows.unassigned.is_empty());
                 let ranks: BTreeSet<_> = members.filter_map(|(id, it)| it.rank(*id)).collect();
                 prop_assert_eq!(&windows.ready, &ranks);
             }
             windows.expire(usize::MAX, |_| true);
-            prop_assert!(windows.sent.is_empty() && windows.held.is_empty());
+            prop_assert!(windows.sent.is_empty() && windows.unassigned.is_empty());
         }
     }
 }

@@ -21,11 +21,13 @@
 
 use crate::file_name::FileName;
 use crate::file_ring::RETRY_AFTER;
-use crate::format::{Batch, EMPTY_BATCH_BYTES, Head, Key, Marks, RECORD_BYTES_MAX, early_id};
-use crate::output_queue::{ChorePurpose, OutputQueue};
-use crate::outputs::{Chore, Output, Write};
-use crate::settings::Settings;
-use crate::unflushed::Unflushed;
+use crate::format::{
+    Batch, BatchHeader, EMPTY_BATCH_BYTES, Key, Marks, RECORD_BYTES_MAX, early_id,
+};
+use crate::output_queue::{JobPurpose, OutputQueue};
+use crate::outputs::{BatchWrite, Output, WalJob};
+use crate::settings::WalSettings;
+use crate::unflushed::UnflushedStreams;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -33,33 +35,33 @@ use trunkline_base::clock::Now;
 /// No record is accepted while an earlier one has been waiting this long for its fsync.
 pub(crate) const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
 /// While the WAL keeps up, only this much of each half is used. The rest absorbs bursts.
-pub const USUAL_HALF_BYTES: usize = 1 << 20;
+pub const NORMAL_HALF_BYTES: usize = 1 << 20;
 /// Limits the size of a batch's buffer. One turn (pass of the shard's event loop) receives less
 /// than this.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// The interval between sweeps of the marks. A mark is dropped once its stream has been idle for a
 /// whole interval.
-const SWEEP_EVERY: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// After a failed write, owners wait for their fsyncs for this long.
-const PAUSE: Duration = Duration::from_secs(10);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct EarlyLog {
     file: FileName,
-    page_cache: u64,
-    marks: BTreeMap<u64, Mark>,
+    page_cache_id: u64,
+    marks: BTreeMap<u64, StreamMark>,
     /// The version of the marks, and the latest version that is durable.
-    version: u64,
+    marks_version: u64,
     durable_version: u64,
-    files: Files,
-    has_chore_out: bool,
+    files: FilesState,
+    has_job_in_flight: bool,
     retry_at: Now,
     sweep_at: Now,
     /// The early log accepts no records until its files are removed.
     is_closing: bool,
     paused_until: Now,
     /// The batch of the current turn.
-    open: Option<Batch>,
+    open_batch: Option<Batch>,
     /// The streams and members that have records in the batch being written.
     in_flight: Option<Vec<Key>>,
     buffer: Vec<u8>,
@@ -69,14 +71,14 @@ pub(crate) struct EarlyLog {
     /// The last batch in the other half.
     other_half_last: u64,
     /// The last batch that has reached the kernel, and the last batch whose records are synced.
-    pub(crate) written: u64,
-    flushed: u64,
-    /// The creation time of each batch after `flushed`.
+    pub(crate) written_batch: u64,
+    flushed_batch: u64,
+    /// The creation time of each batch after `flushed_batch`.
     unflushed: VecDeque<Now>,
 }
 
 #[derive(Debug)]
-struct Mark {
+struct StreamMark {
     /// The first version that contains this mark.
     version: u64,
     last_batch: u64,
@@ -85,7 +87,7 @@ struct Mark {
 
 /// Which files may exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Files {
+enum FilesState {
     None,
     Log,
     LogAndMarks,
@@ -96,44 +98,44 @@ enum Files {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum EarlyChore {
-    Make,
+pub(crate) enum EarlyJob {
+    Create,
     PutMarks { version: u64 },
-    Shorten,
+    Truncate,
     RemoveMarks,
     Remove,
 }
 
 impl EarlyLog {
-    pub(crate) fn new(settings: &Settings) -> EarlyLog {
-        let file = FileName::of_early_log(settings.run, settings.id, settings.early_log_kib);
+    pub(crate) fn new(settings: &WalSettings) -> EarlyLog {
+        let file = FileName::early_log(settings.run, settings.id, settings.early_log_kib);
         EarlyLog {
             file,
-            page_cache: settings.page_cache,
+            page_cache_id: settings.page_cache,
             marks: BTreeMap::new(),
-            version: 0,
+            marks_version: 0,
             durable_version: 0,
-            files: Files::None,
-            has_chore_out: false,
+            files: FilesState::None,
+            has_job_in_flight: false,
             retry_at: Now::NEVER,
             sweep_at: Now::NEVER,
             is_closing: false,
             paused_until: Now::ZERO,
-            open: None,
+            open_batch: None,
             in_flight: None,
             buffer: Vec::new(),
             offset: 0,
             half_end: file.half_bytes(),
             other_half_last: 0,
-            written: 0,
-            flushed: 0,
+            written_batch: 0,
+            flushed_batch: 0,
             unflushed: VecDeque::new(),
         }
     }
 
     /// The number of the last submitted batch.
-    pub(crate) fn last(&self) -> u64 {
-        self.flushed + self.unflushed.len() as u64
+    pub(crate) fn last_batch(&self) -> u64 {
+        self.flushed_batch + self.unflushed.len() as u64
     }
 
     pub(crate) fn has_unflushed(&self) -> bool {
@@ -174,66 +176,69 @@ impl EarlyLog {
         if self.is_writing() || !self.admits(stream, now) {
             return None;
         }
-        let number = self.last() + 1;
-        if self.open.is_none() {
-            let half = self.file.half_bytes();
+        let number = self.last_batch() + 1;
+        if self.open_batch.is_none() {
+            let half_bytes = self.file.half_bytes();
             let needed = EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes;
             // Switch halves early if possible, so that the rest of the turn has enough space.
-            let left = self.half_end - self.offset;
-            let is_due = left < needed || half - left > (half / 2).min(USUAL_HALF_BYTES / 2);
-            if is_due && self.other_half_last <= self.flushed {
-                self.offset = self.half_end % (2 * half);
-                self.half_end = self.offset + half;
+            let remaining = self.half_end - self.offset;
+            let is_due = remaining < needed
+                || half_bytes - remaining > (half_bytes / 2).min(NORMAL_HALF_BYTES / 2);
+            if is_due && self.other_half_last <= self.flushed_batch {
+                self.offset = self.half_end % (2 * half_bytes);
+                self.half_end = self.offset + half_bytes;
                 self.other_half_last = number - 1;
             }
-            let room = Some(self.half_end - self.offset).filter(|room| *room >= needed)?;
-            let room = room.min(BATCH_BYTES_MAX.max(needed));
-            self.open = Some(Batch::new(
+            let capacity =
+                Some(self.half_end - self.offset).filter(|capacity| *capacity >= needed)?;
+            let capacity = capacity.min(BATCH_BYTES_MAX.max(needed));
+            self.open_batch = Some(Batch::new(
                 number,
-                room,
+                capacity,
                 &[],
                 std::mem::take(&mut self.buffer),
             ));
         }
         self.marks.get_mut(&stream)?.last_batch = number;
-        let batch = self.open.as_mut()?;
-        batch.takes(bytes).then_some(batch)
+        let batch = self.open_batch.as_mut()?;
+        batch.fits_record(bytes).then_some(batch)
     }
 
     fn add_mark(&mut self, stream: u64, now: Now) {
         if self.marks.len() < Marks::STREAMS_MAX {
-            self.version += 1;
-            let mark = Mark {
-                version: self.version,
+            self.marks_version += 1;
+            let mark = StreamMark {
+                version: self.marks_version,
                 last_batch: 0,
                 is_used: true,
             };
             self.marks.insert(stream, mark);
-            self.sweep_at = self.sweep_at.min(now.after(SWEEP_EVERY));
+            self.sweep_at = self.sweep_at.min(now.after(SWEEP_INTERVAL));
         }
     }
 
-    /// Submits the write of this turn's batch. `next` is the number of the WAL's next batch.
+    /// Submits the write of this turn's batch. `next_wal_batch` is the number of the WAL's next
+    /// batch.
     pub(crate) fn write<O>(
         &mut self,
-        next: u64,
-        settings: &Settings,
+        next_wal_batch: u64,
+        settings: &WalSettings,
         now: Now,
         outputs: &mut OutputQueue<O>,
     ) {
-        let Some(mut batch) = self.open.take() else {
+        let Some(mut batch) = self.open_batch.take() else {
             return;
         };
-        let head = Head {
+        let header = BatchHeader {
             number: batch.number,
-            oldest: self.flushed + 1,
-            stamp: next,
-            ..Head::default()
+            oldest: self.flushed_batch + 1,
+            stamp: next_wal_batch,
+            ..BatchHeader::default()
         };
         self.in_flight = Some(std::mem::take(&mut batch.keys));
         self.unflushed.push_back(now);
         let (buffer, start) =
-            batch.finish_unpadded(early_id(settings.id), head, settings.cipher.as_deref());
+            batch.finish_unpadded(early_id(settings.id), header, settings.cipher.as_deref());
         let file = self.file;
         let offset = self.offset as u64;
         self.offset += buffer.len() - start;
@@ -241,7 +246,7 @@ impl EarlyLog {
             self.offset <= self.half_end,
             "a batch stays within its half"
         );
-        outputs.push(Output::Write(Write {
+        outputs.push(Output::BatchWrite(BatchWrite {
             file,
             offset,
             buffer,
@@ -250,51 +255,56 @@ impl EarlyLog {
     }
 
     /// Handles a completed write. Returns the keys whose records have now reached the kernel.
-    pub(crate) fn write_has_ended(&mut self, write: Write, is_written: bool, now: Now) -> Vec<Key> {
+    pub(crate) fn handle_write_done(
+        &mut self,
+        write: BatchWrite,
+        is_written: bool,
+        now: Now,
+    ) -> Vec<Key> {
         let keys = self.in_flight.take().expect("a batch write is in flight");
         self.buffer = write.buffer;
         if !is_written {
             self.pause(now);
             return Vec::new();
         }
-        self.written = self.last();
+        self.written_batch = self.last_batch();
         keys
     }
 
     /// Records that the WAL or the segments have the records of all batches up to `batch`.
-    pub(crate) fn note_flushed(&mut self, batch: u64) {
-        while self.flushed < batch && self.unflushed.pop_front().is_some() {
-            self.flushed += 1;
+    pub(crate) fn mark_flushed(&mut self, batch: u64) {
+        while self.flushed_batch < batch && self.unflushed.pop_front().is_some() {
+            self.flushed_batch += 1;
         }
     }
 
     /// Schedules the removal of the files, once all records are synced.
     pub(crate) fn close(&mut self) {
         self.is_closing |=
-            self.files != Files::None || self.has_chore_out || !self.marks.is_empty();
+            self.files != FilesState::None || self.has_job_in_flight || !self.marks.is_empty();
     }
 
     fn pause(&mut self, now: Now) {
-        self.paused_until = now.after(PAUSE);
+        self.paused_until = now.after(FAILURE_BACKOFF);
         self.close();
     }
 
     /// Drops the marks that are no longer needed, and submits the next background job.
     pub(crate) fn maintain<O>(
         &mut self,
-        streams: &Unflushed,
+        streams: &UnflushedStreams,
         now: Now,
         outputs: &mut OutputQueue<O>,
     ) {
         if self.sweep_at <= now {
-            let before = self.marks.len();
-            let flushed = self.flushed;
-            self.marks.retain(|stream, it| {
-                let is_needed = it.last_batch > flushed || streams.contains(*stream);
-                std::mem::take(&mut it.is_used) || is_needed
+            let old_len = self.marks.len();
+            let flushed = self.flushed_batch;
+            self.marks.retain(|stream, mark| {
+                let is_needed = mark.last_batch > flushed || streams.contains(*stream);
+                std::mem::take(&mut mark.is_used) || is_needed
             });
-            self.version += u64::from(self.marks.len() < before);
-            self.sweep_at = now.after(SWEEP_EVERY);
+            self.marks_version += u64::from(self.marks.len() < old_len);
+            self.sweep_at = now.after(SWEEP_INTERVAL);
             self.is_closing |= self.marks.is_empty();
         }
         let has_failed = streams.error().is_some();
@@ -302,53 +312,55 @@ impl EarlyLog {
         if self.retry_at <= now {
             self.retry_at = Now::NEVER;
         }
-        if self.has_chore_out || self.retry_at != Now::NEVER {
+        if self.has_job_in_flight || self.retry_at != Now::NEVER {
             return;
         }
         let next = match self.is_closing {
-            true if has_failed => self.next_shortening(),
+            true if has_failed => self.next_truncation(),
             true if streams.is_empty() => self.next_removal(),
             true => None,
             false => self.next_creation(),
         };
-        if let Some((purpose, chore)) = next {
-            self.has_chore_out = true;
-            outputs.chore(ChorePurpose::Early(purpose), chore);
+        if let Some((purpose, job)) = next {
+            self.has_job_in_flight = true;
+            outputs.push_job(JobPurpose::Early(purpose), job);
         }
     }
 
-    fn next_creation(&mut self) -> Option<(EarlyChore, Chore)> {
+    fn next_creation(&mut self) -> Option<(EarlyJob, WalJob)> {
         let file = self.file;
-        let version = self.version;
+        let version = self.marks_version;
         if self.marks.is_empty() || version == self.durable_version {
             return None;
         }
-        if self.files == Files::None {
+        if self.files == FilesState::None {
             return Some((
-                EarlyChore::Make,
-                Chore::Make {
+                EarlyJob::Create,
+                WalJob::Create {
                     file,
                     is_needed: false,
                     is_prewritten: true,
                 },
             ));
         }
-        self.files = Files::LogAndMarks;
+        self.files = FilesState::LogAndMarks;
         let marks = Marks {
-            page_cache: self.page_cache,
+            page_cache_id: self.page_cache_id,
             streams: self.marks.keys().copied().collect(),
         };
-        let file = file.of_marks();
+        let file = file.marks_file();
         let bytes = marks.to_bytes();
-        Some((EarlyChore::PutMarks { version }, Chore::Put { file, bytes }))
+        Some((EarlyJob::PutMarks { version }, WalJob::Put { file, bytes }))
     }
 
-    fn next_shortening(&self) -> Option<(EarlyChore, Chore)> {
-        let is_due = self.files == Files::LogAndMarks && self.open.is_none() && !self.is_writing();
-        is_due.then_some((EarlyChore::Shorten, Chore::Shorten(self.file)))
+    fn next_truncation(&self) -> Option<(EarlyJob, WalJob)> {
+        let is_due = self.files == FilesState::LogAndMarks
+            && self.open_batch.is_none()
+            && !self.is_writing();
+        is_due.then_some((EarlyJob::Truncate, WalJob::TruncateEarlyLog(self.file)))
     }
 
-    fn next_removal(&mut self) -> Option<(EarlyChore, Chore)> {
+    fn next_removal(&mut self) -> Option<(EarlyJob, WalJob)> {
         if self.has_unflushed() || self.is_writing() {
             return None;
         }
@@ -356,47 +368,48 @@ impl EarlyLog {
         self.sweep_at = Now::NEVER;
         (self.buffer, self.unflushed) = Default::default();
         (self.offset, self.half_end) = (0, self.file.half_bytes());
-        self.is_closing = self.files != Files::None;
+        self.is_closing = self.files != FilesState::None;
         match self.files {
-            Files::LogAndMarks | Files::ShortLogAndMarks => {
-                Some((EarlyChore::RemoveMarks, Chore::Remove(self.file.of_marks())))
-            }
-            Files::Log => Some((EarlyChore::Remove, Chore::Remove(self.file))),
-            Files::None => None,
+            FilesState::LogAndMarks | FilesState::ShortLogAndMarks => Some((
+                EarlyJob::RemoveMarks,
+                WalJob::Remove(self.file.marks_file()),
+            )),
+            FilesState::Log => Some((EarlyJob::Remove, WalJob::Remove(self.file))),
+            FilesState::None => None,
         }
     }
 
-    pub(crate) fn chore_done(&mut self, chore: EarlyChore, is_done: bool, now: Now) {
-        self.has_chore_out = false;
-        match (chore, is_done) {
-            (EarlyChore::Make | EarlyChore::RemoveMarks, true) => self.files = Files::Log,
-            (EarlyChore::PutMarks { version }, true) => self.durable_version = version,
-            (EarlyChore::Shorten, true) => self.files = Files::ShortLogAndMarks,
-            (EarlyChore::Remove, true) => self.files = Files::None,
-            (EarlyChore::Make | EarlyChore::PutMarks { .. }, false) => self.pause(now),
-            (EarlyChore::Shorten | EarlyChore::RemoveMarks | EarlyChore::Remove, false) => {
+    pub(crate) fn handle_job_done(&mut self, job: EarlyJob, succeeded: bool, now: Now) {
+        self.has_job_in_flight = false;
+        match (job, succeeded) {
+            (EarlyJob::Create | EarlyJob::RemoveMarks, true) => self.files = FilesState::Log,
+            (EarlyJob::PutMarks { version }, true) => self.durable_version = version,
+            (EarlyJob::Truncate, true) => self.files = FilesState::ShortLogAndMarks,
+            (EarlyJob::Remove, true) => self.files = FilesState::None,
+            (EarlyJob::Create | EarlyJob::PutMarks { .. }, false) => self.pause(now),
+            (EarlyJob::Truncate | EarlyJob::RemoveMarks | EarlyJob::Remove, false) => {
                 self.retry_at = now.after(RETRY_AFTER);
             }
         }
     }
 
-    pub(crate) fn check_invariants(&self, streams: &Unflushed) {
+    pub(crate) fn check_invariants(&self, streams: &UnflushedStreams) {
         let Self {
             marks,
             durable_version,
             files,
-            written,
-            flushed,
+            written_batch,
+            flushed_batch,
             // No invariants to check.
             file: _,
-            page_cache: _,
-            version: _,
-            has_chore_out: _,
+            page_cache_id: _,
+            marks_version: _,
+            has_job_in_flight: _,
             retry_at: _,
             sweep_at: _,
             is_closing: _,
             paused_until: _,
-            open: _,
+            open_batch: _,
             in_flight: _,
             buffer: _,
             offset: _,
@@ -404,10 +417,15 @@ impl EarlyLog {
             other_half_last: _,
             unflushed: _,
         } = self;
-        assert!(*written <= self.last());
-        let has_marks = matches!(files, Files::LogAndMarks | Files::ShortLogAndMarks);
+        assert!(*written_batch <= self.last_batch());
+        let has_marks = matches!(
+            files,
+            FilesState::LogAndMarks | FilesState::ShortLogAndMarks
+        );
         assert!(has_marks || !self.has_unflushed() && streams.is_empty());
-        let in_log = marks.values().filter(|it| it.last_batch > *flushed);
+        let in_log = marks
+            .values()
+            .filter(|mark| mark.last_batch > *flushed_batch);
         for mark in in_log.chain(streams.streams().map(|stream| &marks[&stream])) {
             assert!(mark.version <= *durable_version, "the mark comes first");
         }

@@ -20,7 +20,7 @@ pub struct FileName {
     /// The server run that created the file, counted from 1.
     pub run: u64,
     /// The WAL's id, from its settings.
-    pub wal: u64,
+    pub wal_id: u64,
     pub slot: u8,
     /// The file's length in KiB.
     pub kib: u32,
@@ -32,23 +32,23 @@ impl FileName {
         let mut parts = text.split('-');
         let name = FileName {
             run: parts.next()?.parse().ok()?,
-            wal: u64::from_str_radix(parts.next()?, 16).ok()?,
+            wal_id: u64::from_str_radix(parts.next()?, 16).ok()?,
             slot: parts.next()?.parse().ok()?,
             kib: parts.next()?.parse().ok()?,
         };
         (name.slot <= MARKS_SLOT && name.to_string() == text).then_some(name)
     }
 
-    pub(crate) fn of_early_log(run: u64, wal: u64, kib: u32) -> FileName {
+    pub(crate) fn early_log(run: u64, wal_id: u64, kib: u32) -> FileName {
         FileName {
             run,
-            wal,
+            wal_id,
             slot: EARLY_LOG_SLOT,
             kib,
         }
     }
 
-    pub(crate) fn of_marks(self) -> FileName {
+    pub(crate) fn marks_file(self) -> FileName {
         FileName {
             slot: MARKS_SLOT,
             kib: MARKS_KIB,
@@ -84,7 +84,7 @@ impl FileName {
 impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let run = self.run;
-        let wal = self.wal;
+        let wal = self.wal_id;
         let slot = self.slot;
         let kib = self.kib;
         write!(f, "{run}-{wal:016x}-{slot}-{kib}")

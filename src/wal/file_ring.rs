@@ -17,9 +17,9 @@
 //!   been written. It is complete when no file is tainted.
 
 use crate::file_name::{FileName, SLOTS};
-use crate::output_queue::{ChorePurpose, OutputQueue};
-use crate::outputs::{BLOCK, Chore};
-use crate::settings::Settings;
+use crate::output_queue::{JobPurpose, OutputQueue};
+use crate::outputs::{BLOCK, WalJob};
+use crate::settings::WalSettings;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -32,69 +32,69 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 const LARGE_BATCH_BYTES: u64 = 32 << 10;
 /// The target number of used files. With this many, most entries in the oldest one have already
 /// been stored in their streams' segments.
-const USED_FILES: usize = 3;
+const TARGET_USED_FILES: usize = 3;
 /// Retiring a file forces some streams to flush. Files grow if one fills up in less than this time
 /// multiplied by the number of such streams. They do not grow more than necessary, because batches
 /// queue in the disk behind the zeros of a new file.
-const LIFE_PER_STREAM: Duration = Duration::from_millis(100);
+const MIN_LIFETIME_PER_STREAM: Duration = Duration::from_millis(100);
 /// A file that lasts this long is large enough for any number of streams.
-const LIFE_ENOUGH: Duration = Duration::from_secs(5);
+const SUFFICIENT_LIFETIME: Duration = Duration::from_secs(5);
 /// Files shrink if none is filled within this time.
 const SHRINK_AFTER: Duration = Duration::from_secs(300);
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// A file that is not urgently needed is retried after this many times `RETRY_AFTER`.
-const PATIENT_RETRIES: u32 = 30;
+const LAZY_RETRY_FACTOR: u32 = 30;
 /// Limits the average rate of zeroing caused by stream deletions, in bytes per second. Otherwise
 /// frequent deletions would cause every byte of the other streams to be overwritten once more.
-const ZEROS_A_SECOND: u64 = 2 << 20;
-const ERASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
+const ZEROED_BYTES_PER_SECOND: u64 = 2 << 20;
+const ERASURE_COOLDOWN_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct FileRing {
     /// The template for file names. Only the slot and the length vary.
-    name: FileName,
+    name_template: FileName,
     pub(crate) bytes_max: u64,
     file_bytes_min: u64,
     /// The target file length for the current write rate.
-    pace: u64,
+    target_file_bytes: u64,
     /// Moving average of the batch size.
-    batch_bytes: u64,
+    avg_batch_bytes: u64,
     /// The files that have batches, oldest first. The last one is the head.
-    used: VecDeque<File>,
-    spares: Vec<File>,
-    leaving: Vec<File>,
-    making: Option<FileName>,
+    used: VecDeque<WalFile>,
+    spares: Vec<WalFile>,
+    removing: Vec<WalFile>,
+    creating: Option<FileName>,
     /// Whether the WAL could not continue without the last file that it requested.
-    was_needed: bool,
+    last_create_was_required: bool,
     /// Why the last attempt to create a file failed, and when.
-    unmade: Option<(FileError, Now)>,
+    create_error: Option<(FileError, Now)>,
     /// Bit masks of the spares listed in the newest durable batch, and in the batch in flight.
-    announced: u64,
-    announcing: u64,
+    listed_spares: u64,
+    listed_spares_in_flight: u64,
     head_since: Now,
     shrink_at: Now,
     retry_at: Now,
     /// The size of a record that is waiting for space, or 0.
-    pub(crate) unfit: u64,
+    pub(crate) blocked_record_bytes: u64,
     /// The number of streams that had bytes only in the most recently retired file.
-    pub(crate) hurried: usize,
+    pub(crate) forced_streams: usize,
     /// Number of rotations since the last update or file operation from an owner.
-    pub(crate) own_rotations: usize,
+    pub(crate) idle_rotations: usize,
     /// The numbers of erasures started and completed.
-    pub(crate) erasures_begun: u64,
+    pub(crate) erasures_started: u64,
     pub(crate) erasures_done: u64,
     /// No stream deletion starts an erasure before this time.
-    pub(crate) erasure_pause_end: Now,
+    pub(crate) erasure_cooldown_end: Now,
 }
 
 #[derive(Debug)]
-struct File {
+struct WalFile {
     name: FileName,
     /// The number of the file's first batch, and the offset of the next batch.
-    first: u64,
+    first_batch: u64,
     end: u64,
     /// The file contains only zeros beyond this offset.
-    written: u64,
+    dirty_end: u64,
     is_tainted: bool,
     has_failed: bool,
     /// A background job on this file is in flight.
@@ -106,9 +106,9 @@ struct File {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FileDemand {
     /// The bytes needed to rewrite all live data.
-    pub(crate) live: u64,
+    pub(crate) live_bytes: u64,
     /// There is something to write, or soon will be.
-    pub(crate) wants_files: bool,
+    pub(crate) needs_files: bool,
     /// Something cannot be written until there is another file.
     pub(crate) is_blocked: bool,
     pub(crate) is_stopping: bool,
@@ -117,71 +117,71 @@ pub(crate) struct FileDemand {
     pub(crate) is_writing: bool,
 }
 
-impl File {
+impl WalFile {
     fn bit(&self) -> u64 {
         1 << self.name.slot
     }
 
     /// The bytes available for batches. The last block is reserved for the end block, a marker that
     /// follows the last batch.
-    fn room(&self) -> u64 {
+    fn capacity(&self) -> u64 {
         self.name.bytes() - BLOCK_BYTES - self.end
     }
 }
 
 impl FileRing {
-    pub(crate) fn new(settings: &Settings) -> FileRing {
+    pub(crate) fn new(settings: &WalSettings) -> FileRing {
         let file_bytes_min = settings.file_bytes_min.next_multiple_of(BLOCK_BYTES);
         let file_bytes_min = file_bytes_min.max(5 * BLOCK_BYTES);
         FileRing {
-            name: FileName {
+            name_template: FileName {
                 run: settings.run,
-                wal: settings.id,
+                wal_id: settings.id,
                 slot: 0,
                 kib: 0,
             },
             bytes_max: settings.bytes_max,
             file_bytes_min,
-            pace: file_bytes_min,
-            batch_bytes: 0,
+            target_file_bytes: file_bytes_min,
+            avg_batch_bytes: 0,
             used: VecDeque::new(),
             spares: Vec::new(),
-            leaving: Vec::new(),
-            making: None,
-            was_needed: false,
-            unmade: None,
-            announced: 0,
-            announcing: 0,
+            removing: Vec::new(),
+            creating: None,
+            last_create_was_required: false,
+            create_error: None,
+            listed_spares: 0,
+            listed_spares_in_flight: 0,
             head_since: Now::ZERO,
             shrink_at: Now::NEVER,
             retry_at: Now::NEVER,
-            unfit: 0,
-            hurried: 0,
-            own_rotations: 0,
-            erasures_begun: 0,
+            blocked_record_bytes: 0,
+            forced_streams: 0,
+            idle_rotations: 0,
+            erasures_started: 0,
             erasures_done: 0,
-            erasure_pause_end: Now::ZERO,
+            erasure_cooldown_end: Now::ZERO,
         }
     }
 
-    fn all(&self) -> impl Iterator<Item = &File> {
-        self.used.iter().chain(&self.spares).chain(&self.leaving)
+    fn all_files(&self) -> impl Iterator<Item = &WalFile> {
+        self.used.iter().chain(&self.spares).chain(&self.removing)
     }
 
     /// The total size of all files.
     pub(crate) fn bytes(&self) -> u64 {
-        self.all().map(|file| file.name.bytes()).sum()
+        self.all_files().map(|file| file.name.bytes()).sum()
     }
 
     /// The bytes in excess of both the limit and the two files that are always kept.
     pub(crate) fn surplus_bytes(&self) -> u64 {
-        let kept = self.bytes_max.max(2 * self.pace);
-        self.bytes().saturating_sub(kept)
+        let allowed_bytes = self.bytes_max.max(2 * self.target_file_bytes);
+        self.bytes().saturating_sub(allowed_bytes)
     }
 
-    fn staying_bytes(&self) -> u64 {
-        let staying = self.used.iter().chain(&self.spares);
-        staying.map(|file| file.name.bytes()).sum()
+    fn active_bytes(&self) -> u64 {
+        let active = self.used.iter().chain(&self.spares);
+        active.map(|file| file.name.bytes()).sum()
     }
 
     /// Whether writing can continue without a new file.
@@ -194,149 +194,172 @@ impl FileRing {
     }
 
     /// The largest file size that the limit allows. A full ring plus one replacement file must fit.
-    fn pace_max(&self) -> u64 {
-        let share = self.bytes_max / (USED_FILES as u64 + 2) / BLOCK_BYTES * BLOCK_BYTES;
+    fn target_file_bytes_max(&self) -> u64 {
+        let share = self.bytes_max / (TARGET_USED_FILES as u64 + 2) / BLOCK_BYTES * BLOCK_BYTES;
         share.min(FILE_BYTES_MAX).max(self.file_bytes_min)
     }
 
-    fn is_oversize(&self, file: &File, live: u64) -> bool {
-        file.name.bytes() > self.pace.max(live / 2)
+    fn is_oversize(&self, file: &WalFile, live_bytes: u64) -> bool {
+        file.name.bytes() > self.target_file_bytes.max(live_bytes / 2)
     }
 
-    fn is_right(&self, file: &File, live: u64) -> bool {
-        file.name.bytes() >= self.pace && !self.is_oversize(file, live) && !file.has_failed
+    fn is_well_sized(&self, file: &WalFile, live_bytes: u64) -> bool {
+        file.name.bytes() >= self.target_file_bytes
+            && !self.is_oversize(file, live_bytes)
+            && !file.has_failed
     }
 
-    fn is_too_large(&self, live: u64) -> bool {
-        self.staying_bytes() > self.bytes_max.max(4 * live)
+    fn is_too_large(&self, live_bytes: u64) -> bool {
+        self.active_bytes() > self.bytes_max.max(4 * live_bytes)
     }
 
     /// Whether the WAL has cycled through all of its files just to rewrite the same data.
-    fn is_circling(&self) -> bool {
-        self.own_rotations > self.used.len() + self.spares.len()
+    fn is_cycling(&self) -> bool {
+        self.idle_rotations > self.used.len() + self.spares.len()
     }
 
     /// The space that the waiting record needs in a file: for itself, for its batch's header, for
     /// the batch that lists a spare, and for an end block.
-    fn needed(&self) -> u64 {
-        self.unfit.next_multiple_of(BLOCK_BYTES) + 3 * BLOCK_BYTES
+    fn needed_bytes(&self) -> u64 {
+        self.blocked_record_bytes.next_multiple_of(BLOCK_BYTES) + 3 * BLOCK_BYTES
     }
 
     /// The best spare that can accept `bytes` now.
-    fn usable(&self, bytes: u64, live: u64, can_announce: bool) -> Option<usize> {
+    fn find_usable_spare(
+        &self,
+        bytes: u64,
+        live_bytes: u64,
+        can_list_spare: bool,
+    ) -> Option<usize> {
         let usable = self.spares.iter().enumerate().filter(|(_, file)| {
-            let is_known = self.announced & file.bit() != 0 || !can_announce;
-            is_known && !file.is_tainted && file.name.bytes() >= bytes
+            let is_listed = self.listed_spares & file.bit() != 0 || !can_list_spare;
+            is_listed && !file.is_tainted && file.name.bytes() >= bytes
         });
-        let best = usable.max_by_key(|(_, file)| (!file.has_failed, self.is_right(file, live)));
-        best.map(|(place, _)| place)
+        let best =
+            usable.max_by_key(|(_, file)| (!file.has_failed, self.is_well_sized(file, live_bytes)));
+        best.map(|(index, _)| index)
     }
 
     fn rotate_to(&mut self, spare: usize, number: u64, now: Now) {
         let mut file = self.spares.swap_remove(spare);
         assert!(!file.is_busy, "a file that is being zeroed takes no batch");
-        file.first = number;
+        file.first_batch = number;
         file.end = 0;
         self.used.push_back(file);
         self.head_since = now;
-        self.own_rotations += 1;
-        if self.pace > self.file_bytes_min {
+        self.idle_rotations += 1;
+        if self.target_file_bytes > self.file_bytes_min {
             self.shrink_at = now.after(SHRINK_AFTER);
         }
     }
 
     /// Whether a file of the target length would fill up too soon, at the rate at which `head` did.
-    fn is_outpaced(&self, head: &File, now: Now) -> bool {
-        let streams = u32::try_from(self.hurried.max(1)).unwrap_or(u32::MAX);
-        let wanted = (LIFE_PER_STREAM * streams).min(LIFE_ENOUGH);
-        let share = head.name.bytes() as f64 / self.pace as f64;
-        now.since(self.head_since) < wanted.mul_f64(share)
+    fn fills_too_fast(&self, head: &WalFile, now: Now) -> bool {
+        let streams = u32::try_from(self.forced_streams.max(1)).unwrap_or(u32::MAX);
+        let min_lifetime = (MIN_LIFETIME_PER_STREAM * streams).min(SUFFICIENT_LIFETIME);
+        let size_ratio = head.name.bytes() as f64 / self.target_file_bytes as f64;
+        now.since(self.head_since) < min_lifetime.mul_f64(size_ratio)
     }
 
     /// Starts a new file with batch `number`, if that is due and possible.
-    pub(crate) fn rotate(&mut self, number: u64, live: u64, now: Now) {
-        let needed = self.needed();
+    pub(crate) fn rotate(&mut self, number: u64, live_bytes: u64, now: Now) {
+        let needed = self.needed_bytes();
         let head = self.used.back();
-        let is_filled = head.is_none_or(|head| head.room() + BLOCK_BYTES < needed);
+        let is_filled = head.is_none_or(|head| head.capacity() + BLOCK_BYTES < needed);
         let is_tainted = head.is_some_and(|head| head.is_tainted);
-        let is_oversize = head.is_some_and(|head| self.is_oversize(head, live));
+        let is_oversize = head.is_some_and(|head| self.is_oversize(head, live_bytes));
         if !(is_filled || is_tainted || is_oversize) {
             return;
         }
-        let can_announce = head.is_some_and(|head| head.room() > 0);
-        let Some(spare) = self.usable(needed, live, can_announce) else {
+        let can_list_spare = head.is_some_and(|head| head.capacity() > 0);
+        let Some(spare) = self.find_usable_spare(needed, live_bytes, can_list_spare) else {
             return;
         };
-        if is_filled && head.is_some_and(|head| self.is_outpaced(head, now)) {
-            self.pace = self.pace.max(self.pace_max().min(self.pace * 4));
+        if is_filled && head.is_some_and(|head| self.fills_too_fast(head, now)) {
+            self.target_file_bytes = self
+                .target_file_bytes
+                .max(self.target_file_bytes_max().min(self.target_file_bytes * 4));
         }
-        if is_filled || is_tainted || self.is_right(&self.spares[spare], live) {
+        if is_filled || is_tainted || self.is_well_sized(&self.spares[spare], live_bytes) {
             self.rotate_to(spare, number, now);
         }
     }
 
     /// The maximum size of a batch with records. Returns `None` if not even an empty batch fits.
-    pub(crate) fn room(&self) -> Option<u64> {
-        self.used.back()?.room().checked_sub(BLOCK_BYTES)
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        self.used.back()?.capacity().checked_sub(BLOCK_BYTES)
     }
 
     /// The number of the first batch in the files.
-    pub(crate) fn first(&self) -> u64 {
-        self.used.front().map_or(0, |file| file.first)
+    pub(crate) fn first_batch(&self) -> u64 {
+        self.used.front().map_or(0, |file| file.first_batch)
     }
 
     /// The spares to list in a batch that needs no batch before `oldest`.
-    pub(crate) fn spares_with(&self, oldest: u64) -> u64 {
+    pub(crate) fn spares_mask(&self, oldest: u64) -> u64 {
         let pairs = self.used.iter().zip(self.used.iter().skip(1));
-        let retired = pairs.filter(|(_, next)| next.first <= oldest);
-        let all = retired.map(|(file, _)| file).chain(&self.spares);
-        all.fold(0, |mask, file| mask | file.bit())
+        let retired = pairs.filter(|(_, next)| next.first_batch <= oldest);
+        let files = retired.map(|(file, _)| file).chain(&self.spares);
+        files.fold(0, |mask, file| mask | file.bit())
     }
 
     /// Whether a batch that lists `spares` would make another file available for writing.
-    pub(crate) fn gains_by(&self, spares: u64, oldest: u64) -> bool {
-        spares & !self.announced != 0 || self.used.get(1).is_some_and(|it| it.first <= oldest)
+    pub(crate) fn would_free_file(&self, spares: u64, oldest: u64) -> bool {
+        spares & !self.listed_spares != 0
+            || self.used.get(1).is_some_and(|it| it.first_batch <= oldest)
     }
 
     /// Whether a file's removal is waiting for a batch that does not list it.
-    pub(crate) fn wants_to_remove(&self) -> bool {
-        let is_named = |file: &File| self.announced & file.bit() != 0;
-        self.leaving.iter().any(is_named)
+    pub(crate) fn has_blocked_removal(&self) -> bool {
+        let is_listed = |file: &WalFile| self.listed_spares & file.bit() != 0;
+        self.removing.iter().any(is_listed)
     }
 
     /// Allocates the file and offset for a batch that lists `spares`. `bytes` includes its end
     /// block.
-    pub(crate) fn place(&mut self, bytes: u64, spares: u64) -> (FileName, u64) {
-        let head = self.used.back_mut().expect("the head had capacity for this batch");
+    pub(crate) fn allocate(&mut self, bytes: u64, spares: u64) -> (FileName, u64) {
+        let head = self
+            .used
+            .back_mut()
+            .expect("the head had capacity for this batch");
         let offset = head.end;
         let bytes = bytes - BLOCK_BYTES;
-        assert!(bytes <= head.room(), "a batch stays within its file");
+        assert!(bytes <= head.capacity(), "a batch stays within its file");
         assert!(
             bytes.is_multiple_of(BLOCK_BYTES),
             "a batch shares no block with the next one"
         );
         head.end += bytes;
-        self.batch_bytes = (3 * self.batch_bytes + bytes) / 4;
-        head.written = head.written.max(head.end + BLOCK_BYTES);
-        self.announcing = spares;
+        self.avg_batch_bytes = (3 * self.avg_batch_bytes + bytes) / 4;
+        head.dirty_end = head.dirty_end.max(head.end + BLOCK_BYTES);
+        self.listed_spares_in_flight = spares;
         (head.name, offset)
     }
 
     /// Allocates another location for a batch whose write has failed.
-    pub(crate) fn replace(&mut self, number: u64, bytes: u64, now: Now) -> Option<(FileName, u64)> {
+    pub(crate) fn reallocate(
+        &mut self,
+        number: u64,
+        bytes: u64,
+        now: Now,
+    ) -> Option<(FileName, u64)> {
         let head = self.used.back_mut()?;
         head.has_failed = true;
         let is_tainted = head.is_tainted;
-        let spare = self.usable(bytes + BLOCK_BYTES, 0, false)?;
+        let spare = self.find_usable_spare(bytes + BLOCK_BYTES, 0, false)?;
         self.rotate_to(spare, number, now);
         self.used.back_mut()?.is_tainted = is_tainted;
-        Some(self.place(bytes, self.announcing))
+        Some(self.allocate(bytes, self.listed_spares_in_flight))
     }
 
     /// Records that the batch in flight is durable.
-    pub(crate) fn written(&mut self, oldest: u64) {
-        self.announced = std::mem::take(&mut self.announcing);
-        while self.used.get(1).is_some_and(|next| next.first <= oldest) {
+    pub(crate) fn handle_batch_durable(&mut self, oldest: u64) {
+        self.listed_spares = std::mem::take(&mut self.listed_spares_in_flight);
+        while self
+            .used
+            .get(1)
+            .is_some_and(|next| next.first_batch <= oldest)
+        {
             self.spares.extend(self.used.pop_front());
         }
     }
@@ -344,46 +367,48 @@ impl FileRing {
     /// Returns the number of a batch before which everything should be retired now. The flag says
     /// whether this is urgent, so that the WAL must not wait for the streams and members to release
     /// their data.
-    pub(crate) fn to_retire(&self, demand: FileDemand) -> Option<(u64, bool)> {
+    pub(crate) fn retirement_target(&self, demand: FileDemand) -> Option<(u64, bool)> {
         let head = self.used.back()?;
         let before_head = self.used.len() - 1;
-        let last = |is_due: &dyn Fn(&File) -> bool| {
-            let place = self.used.iter().take(before_head).rposition(is_due)?;
-            Some(self.used[place + 1].first)
+        let after_last_matching = |is_due: &dyn Fn(&WalFile) -> bool| {
+            let index = self.used.iter().take(before_head).rposition(is_due)?;
+            Some(self.used[index + 1].first_batch)
         };
-        if let Some(first) = last(&|file| file.is_tainted || demand.is_closing) {
+        if let Some(first) = after_last_matching(&|file| file.is_tainted || demand.is_closing) {
             return Some((first, true));
         }
-        if self.is_circling() && !head.is_tainted {
+        if self.is_cycling() && !head.is_tainted {
             return None;
         }
-        let second = self.used.get(1)?.first;
+        let second_file_start = self.used.get(1)?.first_batch;
         let is_half_full = head.end >= head.name.bytes() / 2;
         // Creating a large file may take longer than filling a small one.
-        let is_late = is_half_full && 2 * demand.live <= self.staying_bytes();
-        let awaits_file = self.making.is_some() && self.used.len() <= USED_FILES && !is_late;
+        let is_late = is_half_full && 2 * demand.live_bytes <= self.active_bytes();
+        let awaits_file =
+            self.creating.is_some() && self.used.len() <= TARGET_USED_FILES && !is_late;
         if self.spares.is_empty() && !awaits_file {
-            let is_short = is_half_full || self.unmade.is_some() || demand.is_blocked;
-            return Some((second, is_short || head.is_tainted));
+            let is_urgent = is_half_full || self.create_error.is_some() || demand.is_blocked;
+            return Some((second_file_start, is_urgent || head.is_tainted));
         }
-        if self.used.len() > 2 && self.is_too_large(demand.live) {
-            return Some((second, false));
+        if self.used.len() > 2 && self.is_too_large(demand.live_bytes) {
+            return Some((second_file_start, false));
         }
-        last(&|file| file.has_failed || self.is_oversize(file, demand.live)).map(|it| (it, false))
+        after_last_matching(&|file| file.has_failed || self.is_oversize(file, demand.live_bytes))
+            .map(|it| (it, false))
     }
 
     pub(crate) fn is_erasing(&self) -> bool {
-        self.erasures_done < self.erasures_begun
+        self.erasures_done < self.erasures_started
     }
 
-    pub(crate) fn begin_erasure(&mut self, now: Now) {
-        let zeros: u64 = self.all().map(|file| file.written).sum();
-        let pause = Duration::from_secs(zeros / ZEROS_A_SECOND);
-        self.erasure_pause_end = now.after(pause.min(ERASURE_PAUSE_MAX));
-        self.erasures_begun += 1;
+    pub(crate) fn start_erasure(&mut self, now: Now) {
+        let bytes_to_zero: u64 = self.all_files().map(|file| file.dirty_end).sum();
+        let cooldown = Duration::from_secs(bytes_to_zero / ZEROED_BYTES_PER_SECOND);
+        self.erasure_cooldown_end = now.after(cooldown.min(ERASURE_COOLDOWN_MAX));
+        self.erasures_started += 1;
         let files = self.used.iter_mut().chain(&mut self.spares);
-        for file in files.chain(&mut self.leaving) {
-            file.is_tainted = file.written > 0;
+        for file in files.chain(&mut self.removing) {
+            file.is_tainted = file.dirty_end > 0;
         }
     }
 
@@ -397,15 +422,20 @@ impl FileRing {
         self.retry_at = Now::NEVER;
         if self.shrink_at <= now {
             // If rewriting all live data filled a file, the files would grow again immediately.
-            let enough = (2 * demand.live)
+            let sufficient_bytes = (2 * demand.live_bytes)
                 .next_power_of_two()
                 .max(self.file_bytes_min);
-            (self.shrink_at, self.pace) = (Now::NEVER, self.pace.min(enough));
+            (self.shrink_at, self.target_file_bytes) =
+                (Now::NEVER, self.target_file_bytes.min(sufficient_bytes));
         }
-        let for_live = (demand.live / 8).next_power_of_two();
-        self.pace = self.pace.max(for_live.min(self.pace_max()));
-        if self.needed() > self.pace / 2 {
-            self.pace = self.pace.max((2 * self.needed()).next_power_of_two());
+        let bytes_for_live = (demand.live_bytes / 8).next_power_of_two();
+        self.target_file_bytes = self
+            .target_file_bytes
+            .max(bytes_for_live.min(self.target_file_bytes_max()));
+        if self.needed_bytes() > self.target_file_bytes / 2 {
+            self.target_file_bytes = self
+                .target_file_bytes
+                .max((2 * self.needed_bytes()).next_power_of_two());
         }
         self.drop_surplus(demand);
         // Only one file is zeroed at a time, because batches queue in the disk behind the zeros.
@@ -413,23 +443,28 @@ impl FileRing {
             && let Some(file) = self.spares.iter_mut().find(|file| file.is_tainted)
         {
             file.is_busy = true;
-            let bytes = file.written;
+            let bytes = file.dirty_end;
             let file = file.name;
-            outputs.chore(ChorePurpose::Zero(file), Chore::Zero { file, bytes });
+            outputs.push_job(JobPurpose::Zero(file), WalJob::Zero { file, bytes });
         }
-        let named = self.announced | self.announcing;
-        for file in &mut self.leaving {
+        let listed = self.listed_spares | self.listed_spares_in_flight;
+        for file in &mut self.removing {
             if file.retry_at > now {
                 self.retry_at = self.retry_at.min(file.retry_at);
-            } else if named & file.bit() == 0 && !std::mem::replace(&mut file.is_busy, true) {
-                outputs.chore(ChorePurpose::Remove(file.name), Chore::Remove(file.name));
+            } else if listed & file.bit() == 0 && !std::mem::replace(&mut file.is_busy, true) {
+                outputs.push_job(JobPurpose::Remove(file.name), WalJob::Remove(file.name));
             }
         }
-        if self.making.is_none() && !demand.is_closing && self.wants_file(demand) {
-            self.make(self.pace.max(for_live), demand, now, outputs);
+        if self.creating.is_none() && !demand.is_closing && self.needs_new_file(demand) {
+            self.create_file(
+                self.target_file_bytes.max(bytes_for_live),
+                demand,
+                now,
+                outputs,
+            );
         }
-        if self.is_erasing() && !self.all().any(|file| file.is_tainted) {
-            self.erasures_done = self.erasures_begun;
+        if self.is_erasing() && !self.all_files().any(|file| file.is_tainted) {
+            self.erasures_done = self.erasures_started;
         }
     }
 
@@ -437,54 +472,55 @@ impl FileRing {
     fn drop_surplus(&mut self, demand: FileDemand) {
         if demand.is_closing {
             let idle = self.spares.extract_if(.., |file| !file.is_busy);
-            self.leaving.extend(idle);
-            let is_last = self.all().count() == 1 && self.making.is_none();
+            self.removing.extend(idle);
+            let is_last = self.all_files().count() == 1 && self.creating.is_none();
             if is_last && !demand.is_writing {
-                self.leaving.extend(self.used.pop_back());
-                self.announced = 0;
+                self.removing.extend(self.used.pop_back());
+                self.listed_spares = 0;
             }
             return;
         }
         while self.spares.len() > 1 {
-            let is_right = |file: &File| self.is_right(file, demand.live);
-            let is_surplus = |file: &File| {
+            let is_well_sized = |file: &WalFile| self.is_well_sized(file, demand.live_bytes);
+            let is_surplus = |file: &WalFile| {
                 let mut others = self.spares.iter().filter(|it| it.name != file.name);
-                let has_better = others.any(|it| is_right(it) || it.name.kib >= file.name.kib);
-                let is_unwanted = !is_right(file) || self.is_too_large(demand.live);
+                let has_better = others.any(|it| is_well_sized(it) || it.name.kib >= file.name.kib);
+                let is_unwanted = !is_well_sized(file) || self.is_too_large(demand.live_bytes);
                 !file.is_busy && has_better && is_unwanted
             };
             let surplus = self.spares.iter().enumerate().filter(|it| is_surplus(it.1));
-            let Some((place, _)) = surplus.min_by_key(|(_, file)| is_right(file)) else {
+            let Some((index, _)) = surplus.min_by_key(|(_, file)| is_well_sized(file)) else {
                 return;
             };
-            self.leaving.push(self.spares.swap_remove(place));
+            self.removing.push(self.spares.swap_remove(index));
         }
     }
 
-    fn wants_file(&self, demand: FileDemand) -> bool {
-        if self.used.is_empty() && !demand.wants_files {
+    fn needs_new_file(&self, demand: FileDemand) -> bool {
+        if self.used.is_empty() && !demand.needs_files {
             return false;
         }
-        let fits = |file: &File| file.name.bytes() >= self.needed();
+        let fits = |file: &WalFile| file.name.bytes() >= self.needed_bytes();
         if demand.is_blocked && !self.spares.iter().any(fits) {
             return true;
         }
         if !self.can_rotate() {
             return !demand.is_stopping || self.is_erasing();
         }
-        let bytes = self.staying_bytes();
-        let is_allowed = bytes + self.pace <= self.bytes_max;
-        let is_right = |file: &File| self.is_right(file, demand.live);
-        let is_poor = |file: &File| file.has_failed || self.is_oversize(file, demand.live);
+        let bytes = self.active_bytes();
+        let is_allowed = bytes + self.target_file_bytes <= self.bytes_max;
+        let is_well_sized = |file: &WalFile| self.is_well_sized(file, demand.live_bytes);
+        let is_unsuitable =
+            |file: &WalFile| file.has_failed || self.is_oversize(file, demand.live_bytes);
         match self.spares.is_empty() {
-            _ if demand.is_stopping || self.spares.iter().any(is_right) => false,
-            true if 2 * demand.live > bytes || self.is_circling() => true,
-            true => self.used.len() < USED_FILES && is_allowed,
-            false => is_allowed || self.spares.iter().all(is_poor),
+            _ if demand.is_stopping || self.spares.iter().any(is_well_sized) => false,
+            true if 2 * demand.live_bytes > bytes || self.is_cycling() => true,
+            true => self.used.len() < TARGET_USED_FILES && is_allowed,
+            false => is_allowed || self.spares.iter().all(is_unsuitable),
         }
     }
 
-    fn make<O>(
+    fn create_file<O>(
         &mut self,
         mut bytes: u64,
         demand: FileDemand,
@@ -492,24 +528,24 @@ impl FileRing {
         outputs: &mut OutputQueue<O>,
     ) {
         let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_rotate();
-        let is_needed = is_urgent || demand.live > 0 && !self.can_rotate();
-        if is_needed && self.unmade.is_some() {
+        let is_needed = is_urgent || demand.live_bytes > 0 && !self.can_rotate();
+        if is_needed && self.create_error.is_some() {
             // A full disk may still have space for the smallest useful file.
-            bytes = bytes.min(self.needed().max(self.file_bytes_min));
+            bytes = bytes.min(self.needed_bytes().max(self.file_bytes_min));
             // Retry immediately if the failed attempt was not allowed to use the disk's reserve.
-            self.unmade = self.unmade.filter(|_| self.was_needed);
+            self.create_error = self.create_error.filter(|_| self.last_create_was_required);
         }
-        if let Some((_, at)) = self.unmade {
-            let due = at.after(RETRY_AFTER * if is_urgent { 1 } else { PATIENT_RETRIES });
+        if let Some((_, at)) = self.create_error {
+            let due = at.after(RETRY_AFTER * if is_urgent { 1 } else { LAZY_RETRY_FACTOR });
             if due > now {
                 self.retry_at = self.retry_at.min(due);
                 return;
             }
         }
-        self.was_needed = is_needed;
-        let taken = self.all().fold(0, |mask, file| mask | file.bit());
-        let Some(slot) = (0..SLOTS).find(|slot| taken & (1 << slot) == 0) else {
-            self.unmade = Some((FileError::Full, now));
+        self.last_create_was_required = is_needed;
+        let used_slots = self.all_files().fold(0, |mask, file| mask | file.bit());
+        let Some(slot) = (0..SLOTS).find(|slot| used_slots & (1 << slot) == 0) else {
+            self.create_error = Some((FileError::Full, now));
             self.retry_at = self.retry_at.min(now.after(RETRY_AFTER));
             return;
         };
@@ -517,13 +553,13 @@ impl FileRing {
         let file = FileName {
             slot,
             kib,
-            ..self.name
+            ..self.name_template
         };
-        self.making = Some(file);
-        let is_prewritten = self.batch_bytes < LARGE_BATCH_BYTES;
-        outputs.chore(
-            ChorePurpose::Make(file),
-            Chore::Make {
+        self.creating = Some(file);
+        let is_prewritten = self.avg_batch_bytes < LARGE_BATCH_BYTES;
+        outputs.push_job(
+            JobPurpose::Create(file),
+            WalJob::Create {
                 file,
                 is_needed,
                 is_prewritten,
@@ -532,25 +568,32 @@ impl FileRing {
     }
 
     /// Why no file is available for a record that is waiting for one.
-    pub(crate) fn lack(&self) -> Option<FileError> {
-        let fits = |file: &File| file.name.bytes() >= self.needed();
-        let (error, _) = self.unmade.filter(|_| !self.spares.iter().any(fits))?;
+    pub(crate) fn allocation_error(&self) -> Option<FileError> {
+        let fits = |file: &WalFile| file.name.bytes() >= self.needed_bytes();
+        let (error, _) = self
+            .create_error
+            .filter(|_| !self.spares.iter().any(fits))?;
         Some(error)
     }
 
-    pub(crate) fn made(&mut self, name: FileName, result: Result<(), FileError>, now: Now) {
-        self.making = None;
-        self.unmade = result.err().map(|error| (error, now));
-        self.own_rotations = if result.is_ok() {
+    pub(crate) fn handle_created(
+        &mut self,
+        name: FileName,
+        result: Result<(), FileError>,
+        now: Now,
+    ) {
+        self.creating = None;
+        self.create_error = result.err().map(|error| (error, now));
+        self.idle_rotations = if result.is_ok() {
             0
         } else {
-            self.own_rotations
+            self.idle_rotations
         };
-        self.spares.extend(result.ok().map(|()| File {
+        self.spares.extend(result.ok().map(|()| WalFile {
             name,
-            first: 0,
+            first_batch: 0,
             end: 0,
-            written: 0,
+            dirty_end: 0,
             is_tainted: false,
             has_failed: false,
             is_busy: false,
@@ -560,31 +603,33 @@ impl FileRing {
 
     /// Allows another attempt to create a file, because other files have been removed from the
     /// disk.
-    pub(crate) fn has_new_room(&mut self) {
-        self.unmade = None;
+    pub(crate) fn handle_space_freed(&mut self) {
+        self.create_error = None;
     }
 
     /// Handles the result of zeroing a file. A file that cannot be zeroed is removed.
-    pub(crate) fn zeroed(&mut self, name: FileName, is_done: bool) {
-        let place = self.spares.iter().position(|file| file.name == name);
-        let mut file = self.spares.remove(place.expect("a spare is not removed while it is being zeroed"));
+    pub(crate) fn handle_zeroed(&mut self, name: FileName, succeeded: bool) {
+        let index = self.spares.iter().position(|file| file.name == name);
+        let mut file = self
+            .spares
+            .remove(index.expect("a spare is not removed while it is being zeroed"));
         file.is_busy = false;
-        if is_done {
-            file.written = 0;
+        if succeeded {
+            file.dirty_end = 0;
             file.is_tainted = false;
             self.spares.push(file);
         } else {
-            self.leaving.push(file);
+            self.removing.push(file);
         }
     }
 
-    pub(crate) fn removed(&mut self, name: FileName, is_done: bool, now: Now) {
-        self.leaving.retain_mut(|file| {
+    pub(crate) fn handle_removed(&mut self, name: FileName, succeeded: bool, now: Now) {
+        self.removing.retain_mut(|file| {
             if file.name == name {
                 file.is_busy = false;
                 file.retry_at = now.after(RETRY_AFTER);
             }
-            file.name != name || !is_done
+            file.name != name || !succeeded
         });
     }
 
@@ -592,55 +637,55 @@ impl FileRing {
     /// next.
     pub(crate) fn check_invariants(&self, oldest: u64, next: u64) {
         let Self {
-            used: own_used,
-            leaving: own_leaving,
-            making: own_making,
-            announced: own_announced,
+            used,
+            removing,
+            creating,
+            listed_spares,
             // No invariants to check.
-            name: _,
+            name_template: _,
             bytes_max: _,
             file_bytes_min: _,
-            pace: _,
-            batch_bytes: _,
+            target_file_bytes: _,
+            avg_batch_bytes: _,
             spares: _,
-            was_needed: _,
-            unmade: _,
-            announcing: _,
+            last_create_was_required: _,
+            create_error: _,
+            listed_spares_in_flight: _,
             head_since: _,
             shrink_at: _,
             retry_at: _,
-            unfit: _,
-            hurried: _,
-            own_rotations: _,
-            erasures_begun: _,
+            blocked_record_bytes: _,
+            forced_streams: _,
+            idle_rotations: _,
+            erasures_started: _,
             erasures_done: _,
-            erasure_pause_end: _,
+            erasure_cooldown_end: _,
         } = self;
-        let slots = self.all().fold(0_u64, |mask, file| mask | file.bit());
+        let slots = self.all_files().fold(0_u64, |mask, file| mask | file.bit());
         assert_eq!(
             slots.count_ones() as usize,
-            self.all().count(),
+            self.all_files().count(),
             "each file has a slot of its own"
         );
-        assert!(own_making.is_none_or(|name| slots & 1 << name.slot == 0));
-        assert!(own_used.iter().is_sorted_by_key(|file| file.first));
+        assert!(creating.is_none_or(|name| slots & 1 << name.slot == 0));
+        assert!(used.iter().is_sorted_by_key(|file| file.first_batch));
         assert!(
-            oldest == 0 || self.first() <= oldest || self.first() + 1 >= next,
+            oldest == 0 || self.first_batch() <= oldest || self.first_batch() + 1 >= next,
             "the needed batches are in files"
         );
-        for file in own_used {
-            assert!(file.first <= next && file.end <= file.written.min(file.name.bytes()));
+        for file in used {
+            assert!(file.first_batch <= next && file.end <= file.dirty_end.min(file.name.bytes()));
             assert!(!file.is_busy, "a file in use is neither zeroed nor removed");
         }
-        for file in own_leaving.iter().filter(|file| file.is_busy) {
+        for file in removing.iter().filter(|file| file.is_busy) {
             assert_eq!(
-                *own_announced & file.bit(),
+                *listed_spares & file.bit(),
                 0,
                 "the newest batch names no file that is removed"
             );
         }
         assert!(
-            self.is_erasing() || self.all().all(|file| !file.is_tainted),
+            self.is_erasing() || self.all_files().all(|file| !file.is_tainted),
             "an erasure leaves no file tainted"
         );
     }

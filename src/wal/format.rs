@@ -28,17 +28,17 @@
 
 use crate::file_name::MARKS_KIB;
 use crate::outputs::BLOCK;
-use crate::raft_update::{State, Suspicion};
-use crate::settings::{Cipher, Settings};
+use crate::raft_update::{MemberState, Suspicion};
+use crate::settings::{Cipher, WalSettings};
 use bytes::Bytes;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 const MAGIC: [u8; 8] = *b"TRKLWAL\x01";
 /// The first bytes of a file that has no batch yet. Every file starts with them, so a replay can
 /// distinguish a new file from one that corruption has overwritten.
 pub const BLANK_FILE_HEAD: [u8; 8] = MAGIC;
 const HEAD_BYTES: usize = 64;
-const CHECKED_FROM: usize = 20;
+const CRC_START: usize = 20;
 const KEY_CHECK: [u8; 8] = [0; 8];
 const KEY_BYTES: usize = 9;
 
@@ -82,7 +82,7 @@ fn end_id(wal: u64) -> u64 {
 /// The streams that use an early log, and the id of the page cache that holds its batches.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
-    pub(crate) page_cache: u64,
+    pub(crate) page_cache_id: u64,
     pub(crate) streams: Vec<u64>,
 }
 
@@ -91,24 +91,24 @@ impl Marks {
     pub(crate) const STREAMS_MAX: usize = MARKS_KIB as usize * 128 - 2;
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let numbers = std::iter::once(&self.page_cache).chain(&self.streams);
+        let numbers = std::iter::once(&self.page_cache_id).chain(&self.streams);
         let body: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
         [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat()
     }
 
-    pub(crate) fn read(mut rest: &[u8]) -> Option<Marks> {
-        let crc = u32::from_le_bytes(fixed(&mut rest)?);
+    pub(crate) fn from_bytes(mut rest: &[u8]) -> Option<Marks> {
+        let crc = u32::from_le_bytes(take_array(&mut rest)?);
         (crc == crc32c::crc32c(rest)).then_some(())?;
-        let mut numbers = std::iter::from_fn(|| fixed(&mut rest).map(u64::from_le_bytes));
+        let mut numbers = std::iter::from_fn(|| take_array(&mut rest).map(u64::from_le_bytes));
         Some(Marks {
-            page_cache: numbers.next()?,
+            page_cache_id: numbers.next()?,
             streams: numbers.collect(),
         })
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct BatchHeader {
     pub(crate) number: u64,
     /// A replay needs the batches from this one on, and ignores earlier ones.
     pub(crate) oldest: u64,
@@ -133,7 +133,7 @@ pub(crate) struct EndBlock {
     pub(crate) number: u64,
     pub(crate) stamp: u64,
     pub(crate) keys: Vec<Key>,
-    /// The [page cache](crate::Settings::page_cache) of the run that wrote it.
+    /// The [page cache](crate::WalSettings::page_cache) of the run that wrote it.
     pub(crate) page_cache: u64,
 }
 
@@ -155,7 +155,7 @@ pub(crate) enum Record<'a> {
     },
     State {
         stamp: u64,
-        state: State,
+        state: MemberState,
         last: (u64, u64),
     },
     End {
@@ -179,7 +179,7 @@ pub(crate) struct Batch {
     pub(crate) number: u64,
     pub(crate) keys: Vec<Key>,
     /// The size of the largest record that did not fit.
-    pub(crate) unfit: usize,
+    pub(crate) rejected_bytes: usize,
     buffer: Vec<u8>,
     start: usize,
     limit: usize,
@@ -188,52 +188,58 @@ pub(crate) struct Batch {
 /// A batch that was read with a valid checksum.
 #[derive(Debug)]
 pub(crate) struct ParsedBatch {
-    pub(crate) head: Head,
+    pub(crate) header: BatchHeader,
     body: Vec<u8>,
     is_encrypted: bool,
 }
 
 impl Batch {
-    /// `room` is a multiple of the block size. If it is 0, the batch accepts no records, and is one
-    /// block long.
-    pub(crate) fn new(number: u64, room: usize, previous: &[Key], mut buffer: Vec<u8>) -> Batch {
+    /// `capacity` is a multiple of the block size. If it is 0, the batch accepts no records, and is
+    /// one block long.
+    pub(crate) fn new(
+        number: u64,
+        capacity: usize,
+        previous: &[Key],
+        mut buffer: Vec<u8>,
+    ) -> Batch {
         buffer.clear();
         // The buffer never grows afterwards, so the batch stays aligned.
-        buffer.reserve_exact(room.max(BLOCK) + 2 * BLOCK);
+        buffer.reserve_exact(capacity.max(BLOCK) + 2 * BLOCK);
         // The offset of the first block-aligned address in the buffer.
         let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
         buffer.resize(start, 0);
-        begin_body(&mut buffer, previous);
+        start_body(&mut buffer, previous);
         Batch {
             number,
             keys: Vec::new(),
-            unfit: 0,
+            rejected_bytes: 0,
             buffer,
             start,
-            limit: start + room,
+            limit: start + capacity,
         }
     }
 
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn remaining_capacity(&self) -> usize {
         self.limit.saturating_sub(self.buffer.len())
     }
 
     /// Whether the batch is too full to be offered another stream's records.
     pub(crate) fn is_full(&self) -> bool {
-        self.keys.len() == KEYS_MAX || self.unfit > 0 && self.room() < 2 * RECORD_BYTES_MAX
+        self.keys.len() == KEYS_MAX
+            || self.rejected_bytes > 0 && self.remaining_capacity() < 2 * RECORD_BYTES_MAX
     }
 
     /// Whether a record whose strings and entries total `bytes` fits. If not, records its size in
-    /// `unfit`.
-    pub(crate) fn takes(&mut self, bytes: usize) -> bool {
-        let fits = RECORD_BYTES_MAX + bytes <= self.room();
+    /// `rejected_bytes`.
+    pub(crate) fn fits_record(&mut self, bytes: usize) -> bool {
+        let fits = RECORD_BYTES_MAX + bytes <= self.remaining_capacity();
         if !fits {
-            self.unfit = self.unfit.max(RECORD_BYTES_MAX + bytes);
+            self.rejected_bytes = self.rejected_bytes.max(RECORD_BYTES_MAX + bytes);
         }
         fits
     }
 
-    fn begin(&mut self, kind: u8, stream: u64) {
+    fn start_record(&mut self, kind: u8, stream: u64) {
         let is_member = !matches!(kind, COMMITS | FORGET);
         if self.keys.last() != Some(&Key { stream, is_member }) {
             self.keys.push(Key { stream, is_member });
@@ -242,53 +248,65 @@ impl Batch {
         self.buffer.extend(stream.to_le_bytes());
     }
 
-    pub(crate) fn entries<'a>(
+    pub(crate) fn add_entries<'a>(
         &mut self,
         stream: u64,
         member: u64,
         after: (u64, u64),
         entries: impl ExactSizeIterator<Item = (u64, &'a [u8])>,
     ) {
-        self.begin(ENTRIES, stream);
+        self.start_record(ENTRIES, stream);
         let count = entries.len() as u64;
-        self.buffer.numbers(&[member, after.0, after.1, count]);
+        self.buffer.put_varints(&[member, after.0, after.1, count]);
         for (term, data) in entries {
-            self.buffer.number(term);
-            self.buffer.string(data);
+            self.buffer.put_varint(term);
+            self.buffer.put_string(data);
         }
     }
 
-    pub(crate) fn state(&mut self, stream: u64, stamp: u64, state: &State, last: (u64, u64)) {
+    pub(crate) fn add_state(
+        &mut self,
+        stream: u64,
+        stamp: u64,
+        state: &MemberState,
+        last: (u64, u64),
+    ) {
         // Release 0.5 skips this record, and treats the member as `Unflushed`.
         if state.suspicion == Suspicion::Torn {
-            self.entries(stream, TORN_MEMBER, (0, 0), std::iter::empty());
+            self.add_entries(stream, TORN_MEMBER, (0, 0), std::iter::empty());
         }
         let kind = match state.suspicion {
             Suspicion::None => STATE,
             Suspicion::Torn | Suspicion::Unflushed => SUSPECT_STATE,
         };
-        self.begin(kind, stream);
+        self.start_record(kind, stream);
         let buffer = &mut self.buffer;
-        buffer.numbers(&[stamp, state.member, state.term, state.vote, state.commit]);
-        buffer.numbers(&[state.base.0, state.base.1, last.0, last.1]);
-        buffer.string(&state.head);
+        buffer.put_varints(&[stamp, state.member, state.term, state.vote, state.commit]);
+        buffer.put_varints(&[state.base.0, state.base.1, last.0, last.1]);
+        buffer.put_string(&state.head);
     }
 
-    pub(crate) fn end(&mut self, stream: u64, stamp: u64) {
-        self.begin(END, stream);
-        self.buffer.number(stamp);
+    pub(crate) fn add_end(&mut self, stream: u64, stamp: u64) {
+        self.start_record(END, stream);
+        self.buffer.put_varint(stamp);
     }
 
     /// Adds a [`Record::Commits`]. `numbers` are its `offset`, `identity` and `checksum`.
-    pub(crate) fn commits(&mut self, stream: u64, label: &[u8], numbers: [u32; 3], data: &[u8]) {
-        self.begin(COMMITS, stream);
-        self.buffer.string(label);
-        self.buffer.numbers(&numbers.map(u64::from));
-        self.buffer.string(data);
+    pub(crate) fn add_commits(
+        &mut self,
+        stream: u64,
+        label: &[u8],
+        numbers: [u32; 3],
+        data: &[u8],
+    ) {
+        self.start_record(COMMITS, stream);
+        self.buffer.put_string(label);
+        self.buffer.put_varints(&numbers.map(u64::from));
+        self.buffer.put_string(data);
     }
 
-    pub(crate) fn forget(&mut self, stream: u64) {
-        self.begin(FORGET, stream);
+    pub(crate) fn add_forget(&mut self, stream: u64) {
+        self.start_record(FORGET, stream);
     }
 
     pub(crate) fn into_buffer(self) -> Vec<u8> {
@@ -296,19 +314,19 @@ impl Batch {
     }
 
     /// Returns the buffer with the batch and its end block, and the batch's offset in that buffer.
-    pub(crate) fn finish(mut self, head: Head, settings: &Settings) -> (Vec<u8>, usize) {
+    pub(crate) fn finish(mut self, head: BatchHeader, settings: &WalSettings) -> (Vec<u8>, usize) {
         assert!(head.has_end_block);
         let keys = std::mem::take(&mut self.keys);
         let cipher = settings.cipher.as_deref();
         let (mut buffer, start) = self.finish_unpadded(settings.id, head, cipher);
         let end = start + (buffer.len() - start).next_multiple_of(BLOCK);
         buffer.resize(end, 0);
-        begin_body(&mut buffer, &keys);
-        let end_head = Head {
+        start_body(&mut buffer, &keys);
+        let end_header = BatchHeader {
             spares: settings.page_cache,
             ..head
         };
-        seal(&mut buffer[end..], end_id(settings.id), end_head, None);
+        seal(&mut buffer[end..], end_id(settings.id), end_header, None);
         buffer.resize(end + BLOCK, 0);
         (buffer, start)
     }
@@ -316,7 +334,7 @@ impl Batch {
     pub(crate) fn finish_unpadded(
         mut self,
         wal: u64,
-        head: Head,
+        head: BatchHeader,
         cipher: Option<&dyn Cipher>,
     ) -> (Vec<u8>, usize) {
         let end = self.limit.max(self.start + BLOCK);
@@ -327,7 +345,7 @@ impl Batch {
 }
 
 /// Appends space for a head, and the part of the body that precedes the records.
-fn begin_body(buffer: &mut Vec<u8>, keys: &[Key]) {
+fn start_body(buffer: &mut Vec<u8>, keys: &[Key]) {
     buffer.resize(buffer.len() + HEAD_BYTES + KEY_CHECK.len(), 0);
     let count = u16::try_from(keys.len()).expect("a batch has few keys");
     buffer.extend(count.to_le_bytes());
@@ -338,7 +356,7 @@ fn begin_body(buffer: &mut Vec<u8>, keys: &[Key]) {
 }
 
 /// Encrypts a batch's body, and fills in its head.
-fn seal(bytes: &mut [u8], wal: u64, head: Head, cipher: Option<&dyn Cipher>) {
+fn seal(bytes: &mut [u8], wal: u64, head: BatchHeader, cipher: Option<&dyn Cipher>) {
     let body = &mut bytes[HEAD_BYTES..];
     let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
     let mut flags = if head.supersedes { SUPERSEDES } else { 0 };
@@ -352,13 +370,13 @@ fn seal(bytes: &mut [u8], wal: u64, head: Head, cipher: Option<&dyn Cipher>) {
     }
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..16].copy_from_slice(&wal.to_le_bytes());
-    bytes[CHECKED_FROM..24].copy_from_slice(&length.to_le_bytes());
+    bytes[CRC_START..24].copy_from_slice(&length.to_le_bytes());
     let numbers = [head.number, head.oldest, head.spares, head.stamp, flags];
-    for (place, number) in bytes[24..].chunks_exact_mut(8).zip(numbers) {
-        place.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in bytes[24..].chunks_exact_mut(8).zip(numbers) {
+        field.copy_from_slice(&number.to_le_bytes());
     }
-    let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
-    bytes[16..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
+    let crc = crc32c::crc32c(&bytes[CRC_START..]);
+    bytes[16..CRC_START].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// The number in the head of the batch at the start of `bytes`. The batch may be incomplete.
@@ -366,42 +384,42 @@ pub(crate) fn number_at(bytes: &[u8], wal: u64) -> Option<u64> {
     let rest = bytes
         .strip_prefix(&MAGIC)?
         .strip_prefix(&wal.to_le_bytes())?;
-    fixed(&mut rest.get(8..)?).map(u64::from_le_bytes)
+    take_array(&mut rest.get(8..)?).map(u64::from_le_bytes)
 }
 
 impl EndBlock {
     /// Parses an end block of this WAL at the start of `bytes`.
-    pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<EndBlock> {
-        let found = ParsedBatch::at(bytes, end_id(wal))?;
+    pub(crate) fn parse(bytes: &[u8], wal: u64) -> Option<EndBlock> {
+        let batch = ParsedBatch::parse(bytes, end_id(wal))?;
         Some(EndBlock {
-            number: found.head.number,
-            stamp: found.head.stamp,
-            keys: found.content()?.previous,
-            page_cache: found.head.spares,
+            number: batch.header.number,
+            stamp: batch.header.stamp,
+            keys: batch.content()?.previous_keys,
+            page_cache: batch.header.spares,
         })
     }
 }
 
-fn fixed<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
-    let (first, behind) = rest.split_first_chunk()?;
-    *rest = behind;
+fn take_array<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
+    let (first, tail) = rest.split_first_chunk()?;
+    *rest = tail;
     Some(*first)
 }
 
 impl ParsedBatch {
     /// Parses a batch of this WAL at the start of `bytes`.
-    pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<ParsedBatch> {
+    pub(crate) fn parse(bytes: &[u8], wal: u64) -> Option<ParsedBatch> {
         let mut rest = bytes.strip_prefix(&MAGIC)?;
         rest = rest.strip_prefix(&wal.to_le_bytes())?;
-        let crc = u32::from_le_bytes(fixed(&mut rest)?);
-        let length = u32::from_le_bytes(fixed(&mut rest)?) as usize;
-        let mut number = || fixed(&mut rest).map(u64::from_le_bytes);
+        let crc = u32::from_le_bytes(take_array(&mut rest)?);
+        let length = u32::from_le_bytes(take_array(&mut rest)?) as usize;
+        let mut number = || take_array(&mut rest).map(u64::from_le_bytes);
         let [number, oldest, spares, stamp, flags] =
             [number()?, number()?, number()?, number()?, number()?];
         let body = rest.get(..length)?;
-        let is_valid = crc == crc32c::crc32c(&bytes[CHECKED_FROM..HEAD_BYTES + length]);
+        let is_valid = crc == crc32c::crc32c(&bytes[CRC_START..HEAD_BYTES + length]);
         (is_valid && oldest <= number && number < u64::MAX).then(|| ParsedBatch {
-            head: Head {
+            header: BatchHeader {
                 number,
                 oldest,
                 spares,
@@ -426,26 +444,26 @@ impl ParsedBatch {
     /// Decrypts the body. Returns whether the key is correct.
     pub(crate) fn decrypt(&mut self, wal: u64, cipher: Option<&dyn Cipher>) -> bool {
         if let Some(cipher) = cipher.filter(|_| self.is_encrypted) {
-            cipher.apply(wal, self.head.number, &mut self.body);
+            cipher.apply(wal, self.header.number, &mut self.body);
         }
         !self.is_encrypted || self.body.starts_with(&KEY_CHECK)
     }
 
     /// Parses the previous batch's keys, and the records with their streams.
-    pub(crate) fn content(&self) -> Option<Content<'_>> {
+    pub(crate) fn content(&self) -> Option<BatchContent<'_>> {
         let mut rest = self.body.strip_prefix(&KEY_CHECK)?;
-        let mut content = Content::default();
-        for _ in 0..u16::from_le_bytes(fixed(&mut rest)?) {
-            let stream = u64::from_le_bytes(fixed(&mut rest)?);
-            let is_member = rest.byte()? == 1;
-            content.previous.push(Key { stream, is_member });
+        let mut content = BatchContent::default();
+        for _ in 0..u16::from_le_bytes(take_array(&mut rest)?) {
+            let stream = u64::from_le_bytes(take_array(&mut rest)?);
+            let is_member = rest.take_byte()? == 1;
+            content.previous_keys.push(Key { stream, is_member });
         }
-        while let Some(kind) = rest.byte() {
-            let stream = u64::from_le_bytes(fixed(&mut rest)?);
+        while let Some(kind) = rest.take_byte() {
+            let stream = u64::from_le_bytes(take_array(&mut rest)?);
             let mut record = Record::read(kind, &mut rest)?;
-            let is_mark = |(_, it): &mut (u64, Record<'_>)| matches!(it, Record::Entries { member, .. } if *member == TORN_MEMBER);
+            let is_torn_marker = |(_, it): &mut (u64, Record<'_>)| matches!(it, Record::Entries { member, .. } if *member == TORN_MEMBER);
             if let Record::State { state, .. } = &mut record
-                && content.records.pop_if(is_mark).is_some()
+                && content.records.pop_if(is_torn_marker).is_some()
             {
                 state.suspicion = Suspicion::Torn;
             }
@@ -456,8 +474,8 @@ impl ParsedBatch {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Content<'a> {
-    pub(crate) previous: Vec<Key>,
+pub(crate) struct BatchContent<'a> {
+    pub(crate) previous_keys: Vec<Key>,
     pub(crate) records: Vec<(u64, Record<'a>)>,
 }
 
@@ -465,9 +483,9 @@ impl<'a> Record<'a> {
     fn read(kind: u8, rest: &mut &'a [u8]) -> Option<Record<'a>> {
         Some(match kind {
             ENTRIES => {
-                let [member, index, term, count] = rest.numbers()?;
+                let [member, index, term, count] = rest.take_varints()?;
                 index.checked_add(count)?;
-                let entries = (0..count).map(|_| Some((rest.number()?, rest.string()?)));
+                let entries = (0..count).map(|_| Some((rest.take_varint()?, rest.take_string()?)));
                 Record::Entries {
                     member,
                     after: (index, term),
@@ -475,11 +493,11 @@ impl<'a> Record<'a> {
                 }
             }
             STATE | SUSPECT_STATE => {
-                let [stamp, member, term, vote, commit] = rest.numbers()?;
-                let base = rest.numbers::<2>()?.into();
-                let last = rest.numbers::<2>()?.into();
-                let head = Bytes::copy_from_slice(rest.string()?);
-                let state = State {
+                let [stamp, member, term, vote, commit] = rest.take_varints()?;
+                let base = rest.take_varints::<2>()?.into();
+                let last = rest.take_varints::<2>()?.into();
+                let head = Bytes::copy_from_slice(rest.take_string()?);
+                let state = MemberState {
                     member,
                     term,
                     vote,
@@ -494,17 +512,18 @@ impl<'a> Record<'a> {
                 Record::State { stamp, state, last }
             }
             END => Record::End {
-                stamp: rest.number()?,
+                stamp: rest.take_varint()?,
             },
             COMMITS => {
-                let label = rest.string()?;
-                let [offset, identity, checksum] = rest.numbers()?.map(|it| it.try_into().ok());
+                let label = rest.take_string()?;
+                let [offset, identity, checksum] =
+                    rest.take_varints()?.map(|it| it.try_into().ok());
                 Record::Commits {
                     label,
                     offset: offset?,
                     identity: identity?,
                     checksum: checksum?,
-                    data: rest.string()?,
+                    data: rest.take_string()?,
                 }
             }
             FORGET => Record::Forget,

@@ -53,12 +53,16 @@ mod wal;
 mod write_behind;
 
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
-pub use early_log::USUAL_HALF_BYTES as EARLY_LOG_USUAL_HALF_BYTES;
+pub use early_log::NORMAL_HALF_BYTES as EARLY_LOG_USUAL_HALF_BYTES;
 pub use file_name::{DIRECTORY, FileName};
 pub use format::BLANK_FILE_HEAD;
-pub use outputs::{BLOCK, Chore, ChoreId, MemberEvent, Note, Output, Write, eligible};
-pub use raft_update::{Change, Entry, Member, Receipt, State, Suspicion, Update};
-pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
-pub use settings::{Cipher, Figures, Settings};
+pub use outputs::{
+    BLOCK, BatchWrite, MemberEvent, Output, WalJob, WalJobId, WalMessage, eligible_sync_result,
+};
+pub use raft_update::{Entry, Member, MemberChange, MemberState, MemberUpdate, Receipt, Suspicion};
+pub use replay::{
+    ANCHOR_BYTES, Anchor, Damage, Extent, RecoveredState, Replay, ReplayReader, WrongKey,
+};
+pub use settings::{Cipher, WalMetrics, WalSettings};
 pub use wal::Wal;
 pub use write_behind::Deferral;

@@ -7,27 +7,27 @@
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
-use crate::raft_update::{Entry, Member, State};
+use crate::raft_update::{Entry, Member, MemberState};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(crate) struct MemberLog {
-    state: State,
+    state: MemberState,
     entries: VecDeque<LoggedEntry>,
     /// Total size of the entries' data.
-    pub(crate) bytes: u64,
+    pub(crate) entry_bytes: u64,
     /// The number of leading entries that are in the files.
-    written: usize,
+    written_count: usize,
     /// Orders this member's records across all WALs. A rewritten record keeps its stamp.
     pub(crate) stamp: u64,
     /// Whether the member has been removed, so that only an `End` record remains of it.
     pub(crate) is_ended: bool,
     /// The oldest batch that the member's entries, or its newest state in the files, depend on.
-    pub(crate) floor: u64,
+    pub(crate) oldest_needed: u64,
     /// The entries in batches before this one must be rewritten. 0 if there are none.
-    again_before: u64,
+    rewrite_before: u64,
 }
 
 #[derive(Debug)]
@@ -37,25 +37,30 @@ struct LoggedEntry {
 }
 
 impl MemberLog {
-    pub(crate) fn with_floor(floor: u64) -> MemberLog {
+    pub(crate) fn with_oldest_needed(oldest_needed: u64) -> MemberLog {
         MemberLog {
-            floor,
+            oldest_needed,
             ..MemberLog::default()
         }
     }
 
     /// An upper bound on the bytes needed to rewrite the member.
     pub(crate) fn live_bytes(&self) -> u64 {
-        let beside = self.entries.len() * ENTRY_BYTES_MAX + self.state.head.len();
-        self.bytes + (beside + RECORD_BYTES_MAX) as u64
+        let overhead = self.entries.len() * ENTRY_BYTES_MAX + self.state.head.len();
+        self.entry_bytes + (overhead + RECORD_BYTES_MAX) as u64
     }
 
     /// The index and term of the entry before `entries[position]`. For position 0, that is the
     /// base.
-    fn before(&self, place: usize) -> (u64, u64) {
+    fn entry_before(&self, position: usize) -> (u64, u64) {
         let (index, term) = self.state.base;
-        let entry = place.checked_sub(1).map(|place| &self.entries[place].entry);
-        (index + place as u64, entry.map_or(term, |entry| entry.term))
+        let entry = position
+            .checked_sub(1)
+            .map(|position| &self.entries[position].entry);
+        (
+            index + position as u64,
+            entry.map_or(term, |entry| entry.term),
+        )
     }
 
     /// Replaces the member. `None` ends it.
@@ -63,15 +68,15 @@ impl MemberLog {
         self.is_ended = member.is_none();
         let Member { state, entries } = member.unwrap_or_default();
         self.entries = VecDeque::new();
-        self.bytes = 0;
-        self.written = 0;
+        self.entry_bytes = 0;
+        self.written_count = 0;
         self.state = state;
         self.extend(entries);
     }
 
     fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
         self.entries.extend(entries.into_iter().map(|entry| {
-            self.bytes += entry.data.len() as u64;
+            self.entry_bytes += entry.data.len() as u64;
             LoggedEntry { entry, batch: 0 }
         }));
     }
@@ -87,40 +92,45 @@ impl MemberLog {
         early: &mut EarlyLog,
         now: Now,
     ) -> Option<u64> {
-        let last = self.before(self.entries.len());
+        let last = self.entry_before(self.entries.len());
         (after == last.0 && entries.last()?.term == self.state.term).then_some(())?;
-        let bytes = entries.iter().map(|it| ENTRY_BYTES_MAX + it.data.len());
+        let bytes = entries
+            .iter()
+            .map(|entry| ENTRY_BYTES_MAX + entry.data.len());
         let batch = early.batch_for(stream, bytes.sum(), now)?;
-        let entries = entries.iter().map(|it| (it.term, &it.data[..]));
-        batch.entries(stream, self.state.member, last, entries);
+        let entries = entries.iter().map(|entry| (entry.term, &entry.data[..]));
+        batch.add_entries(stream, self.state.member, last, entries);
         Some(batch.number)
     }
 
-    pub(crate) fn has_term_and_vote_of(&self, state: &State) -> bool {
+    pub(crate) fn has_term_and_vote_of(&self, state: &MemberState) -> bool {
         (self.state.term, self.state.vote) == (state.term, state.vote)
     }
 
-    pub(crate) fn append(&mut self, state: State, after: u64, entries: Vec<Entry>) {
+    pub(crate) fn append(&mut self, state: MemberState, after: u64, entries: Vec<Entry>) {
         let base = self.state.base.0;
-        let last = self.before(self.entries.len()).0;
+        let last = self.entry_before(self.entries.len()).0;
         assert!(!self.is_ended && state.member == self.state.member);
         assert!((base..=last).contains(&after), "entries leave no gap");
         for _ in after..last {
-            let gone = self.entries.pop_back().expect("`after` is not before the base");
-            self.bytes -= gone.entry.data.len() as u64;
+            let dropped = self
+                .entries
+                .pop_back()
+                .expect("`after` is not before the base");
+            self.entry_bytes -= dropped.entry.data.len() as u64;
         }
-        self.written = self.written.min(self.entries.len());
+        self.written_count = self.written_count.min(self.entries.len());
         self.extend(entries);
-        let own = &mut self.state;
-        own.term = state.term;
-        own.vote = state.vote;
-        own.commit = state.commit;
-        own.suspicion = state.suspicion;
-        self.move_base(state.base.0, state.head);
+        let current_state = &mut self.state;
+        current_state.term = state.term;
+        current_state.vote = state.vote;
+        current_state.commit = state.commit;
+        current_state.suspicion = state.suspicion;
+        self.advance_base(state.base.0, state.head);
     }
 
     /// Drops the entries up to `index`. Does nothing if that is before the current base.
-    pub(crate) fn move_base(&mut self, index: u64, head: Bytes) {
+    pub(crate) fn advance_base(&mut self, index: u64, head: Bytes) {
         let count = index.checked_sub(self.state.base.0);
         let Some(count) = count.and_then(|count| usize::try_from(count).ok()) else {
             return;
@@ -129,61 +139,70 @@ impl MemberLog {
             count <= self.entries.len(),
             "the base is not behind the end"
         );
-        self.state.base = self.before(count);
+        self.state.base = self.entry_before(count);
         self.state.head = head;
-        for gone in self.entries.drain(..count) {
-            self.bytes -= gone.entry.data.len() as u64;
+        for dropped in self.entries.drain(..count) {
+            self.entry_bytes -= dropped.entry.data.len() as u64;
         }
-        self.written = self.written.saturating_sub(count);
+        self.written_count = self.written_count.saturating_sub(count);
         if self.entries.is_empty() {
             self.entries = VecDeque::new();
         }
     }
 
     pub(crate) fn has_entries_before(&self, batch: u64) -> bool {
-        let mut written = self.entries.range(..self.written);
-        written.any(|held| held.batch < batch)
+        let mut written = self.entries.range(..self.written_count);
+        written.any(|logged| logged.batch < batch)
     }
 
     /// Makes the next [`MemberLog::write`] rewrite everything that depends on batches before
     /// `batch`.
-    pub(crate) fn leave_before(&mut self, batch: u64) {
-        self.again_before = batch;
+    pub(crate) fn rewrite_before_batch(&mut self, batch: u64) {
+        self.rewrite_before = batch;
     }
 
     /// Adds everything that the files lack to `batch`, and returns whether all of it fit. Adds the
     /// bytes of rewritten entries to `rewritten`.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch, rewritten: &mut u64) -> bool {
-        let mut place = if self.again_before > 0 {
+        let mut position = if self.rewrite_before > 0 {
             0
         } else {
-            self.written
+            self.written_count
         };
-        while place < self.written {
-            let run = self.entries.range(place..self.written);
-            let count = run.take_while(|it| it.batch < self.again_before).count();
-            let (taken, bytes) = self.write_entries(stream, place, count, batch);
+        while position < self.written_count {
+            let remaining_written = self.entries.range(position..self.written_count);
+            let count = remaining_written
+                .take_while(|entry| entry.batch < self.rewrite_before)
+                .count();
+            let (added, bytes) = self.write_entries(stream, position, count, batch);
             *rewritten += bytes;
-            if taken < count {
+            if added < count {
                 return false;
             }
             // Also skip the entry that ended the run, which needs no rewrite.
-            place += count + 1;
+            position += count + 1;
         }
-        let count = self.entries.len() - self.written;
-        self.written += self.write_entries(stream, self.written, count, batch).0;
-        if self.written < self.entries.len() || !batch.takes(self.state.head.len()) {
+        let count = self.entries.len() - self.written_count;
+        self.written_count += self
+            .write_entries(stream, self.written_count, count, batch)
+            .0;
+        if self.written_count < self.entries.len() || !batch.fits_record(self.state.head.len()) {
             return false;
         }
         if self.is_ended {
-            batch.end(stream, self.stamp)
+            batch.add_end(stream, self.stamp)
         } else {
-            batch.state(stream, self.stamp, &self.state, self.before(self.written))
+            batch.add_state(
+                stream,
+                self.stamp,
+                &self.state,
+                self.entry_before(self.written_count),
+            )
         }
         // Recompute `oldest_needed` only when it matters, because that scans all entries.
-        if std::mem::take(&mut self.again_before) > 0 || self.floor == 0 {
-            let batches = self.entries.iter().map(|held| held.batch);
-            self.floor = batches.fold(batch.number, u64::min);
+        if std::mem::take(&mut self.rewrite_before) > 0 || self.oldest_needed == 0 {
+            let batches = self.entries.iter().map(|logged| logged.batch);
+            self.oldest_needed = batches.fold(batch.number, u64::min);
         }
         true
     }
@@ -196,40 +215,40 @@ impl MemberLog {
         count: usize,
         batch: &mut Batch,
     ) -> (usize, u64) {
-        let mut taken = 0;
+        let mut added = 0;
         let mut bytes = 0;
-        for held in self.entries.range_mut(from..from + count) {
-            let own = ENTRY_BYTES_MAX + held.entry.data.len();
-            if RECORD_BYTES_MAX + bytes + own > batch.room() {
-                batch.unfit = batch.unfit.max(RECORD_BYTES_MAX + own);
+        for logged in self.entries.range_mut(from..from + count) {
+            let entry_bytes = ENTRY_BYTES_MAX + logged.entry.data.len();
+            if RECORD_BYTES_MAX + bytes + entry_bytes > batch.remaining_capacity() {
+                batch.rejected_bytes = batch.rejected_bytes.max(RECORD_BYTES_MAX + entry_bytes);
                 break;
             }
-            taken += 1;
-            bytes += own;
-            held.batch = batch.number;
+            added += 1;
+            bytes += entry_bytes;
+            logged.batch = batch.number;
         }
-        if taken > 0 {
-            let entries = self.entries.range(from..from + taken);
-            let entries = entries.map(|held| (held.entry.term, &held.entry.data[..]));
-            batch.entries(stream, self.state.member, self.before(from), entries);
+        if added > 0 {
+            let entries = self.entries.range(from..from + added);
+            let entries = entries.map(|logged| (logged.entry.term, &logged.entry.data[..]));
+            batch.add_entries(stream, self.state.member, self.entry_before(from), entries);
         }
-        (taken, (bytes - taken * ENTRY_BYTES_MAX) as u64)
+        (added, (bytes - added * ENTRY_BYTES_MAX) as u64)
     }
 
     pub(crate) fn check_invariants(&self, oldest: u64) {
         let Self {
             entries,
-            bytes,
+            entry_bytes,
             is_ended,
             // No invariants to check.
             state: _,
-            written: _,
+            written_count: _,
             stamp: _,
-            floor: _,
-            again_before: _,
+            oldest_needed: _,
+            rewrite_before: _,
         } = self;
-        let sizes = entries.iter().map(|held| held.entry.data.len() as u64);
-        assert_eq!(*bytes, sizes.sum::<u64>());
+        let sizes = entries.iter().map(|logged| logged.entry.data.len() as u64);
+        assert_eq!(*entry_bytes, sizes.sum::<u64>());
         assert!(!*is_ended || entries.is_empty());
         assert!(
             !self.has_entries_before(oldest),

@@ -12,7 +12,7 @@ pub struct Entry {
 
 /// A member's persistent state, apart from its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
+pub struct MemberState {
     /// The member's id. Entries written under another id are never used for it.
     pub member: u64,
     pub term: u64,
@@ -42,7 +42,7 @@ pub enum Suspicion {
 /// A member with all of its entries, which start after the base.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    pub state: State,
+    pub state: MemberState,
     pub entries: Vec<Entry>,
 }
 
@@ -57,30 +57,30 @@ pub struct Receipt {
 /// A change to one member. After a crash, it has been applied either completely or not at all, and
 /// only if all earlier updates of the member were.
 #[derive(Clone, Debug)]
-pub struct Update {
+pub struct MemberUpdate {
     /// The number of the stream's directory. A stream has only one member per server.
     pub stream: u64,
     /// The owner's sequence number for its updates. It is returned in
     /// [`crate::MemberEvent::Durable`].
     pub number: u64,
-    pub change: Change,
+    pub change: MemberChange,
 }
 
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum MemberChange {
     /// Replaces everything that any WAL holds for the stream. This must be the first update of a
     /// new member, and also the first update after the member has moved to a shard other than the
     /// one in its receipt. If `previous` names another shard, no update may be in flight there, and
     /// that WAL is told to drop the member.
-    Whole {
+    Replace {
         member: Member,
-        earlier: Option<Receipt>,
+        previous: Option<Receipt>,
     },
     /// Sets the state, and replaces all entries after index `after` with `entries`. `after` must be
     /// between the base and the last index. The base may advance. This WAL must already hold the
     /// member.
     Append {
-        state: State,
+        state: MemberState,
         after: u64,
         entries: Vec<Entry>,
         /// Whether the owner acknowledges entries before their fsync, and so can make use of
@@ -98,7 +98,7 @@ pub enum Change {
         erases: bool,
     },
     /// Ends the member, whichever WAL holds it. Its entries are erased soon after.
-    End { earlier: Option<Receipt> },
+    End { previous: Option<Receipt> },
 }
 
 impl Entry {
@@ -120,14 +120,14 @@ impl Member {
         let (index, term) = self.state.base;
         (
             index + self.entries.len() as u64,
-            self.entries.last().map_or(term, |it| it.term),
+            self.entries.last().map_or(term, |entry| entry.term),
         )
     }
 }
 
 impl Receipt {
     /// The receipt of every member found at startup, which the WAL of shard 0 holds.
-    pub const FOUND: Receipt = Receipt {
+    pub const RECOVERED: Receipt = Receipt {
         shard: ShardId(0),
         stamp: 1,
     };

@@ -12,7 +12,7 @@ pub trait Cipher: Debug + Send + Sync {
 }
 
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct WalSettings {
     pub shard: ShardId,
     /// The number of this server run. See [`crate::Replay::run`].
     pub run: u64,
@@ -23,7 +23,7 @@ pub struct Settings {
     /// if more space is needed for Raft entries that are not yet in their streams' segments.
     pub bytes_max: u64,
     /// The number of WALs that share the disk.
-    pub wals: u8,
+    pub wal_count: u8,
     /// The initial file size, a multiple of the block size.
     pub file_bytes_min: u64,
     /// Small commit batches go through the WAL once there have been this many in ten seconds. With
@@ -40,7 +40,7 @@ pub struct Settings {
 
 /// A WAL's metrics: counters since startup, and current sizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct WalMetrics {
     /// The number of batches written, and their bytes.
     pub batches: u64,
     pub written_bytes: u64,
@@ -53,18 +53,18 @@ pub struct Figures {
     /// entries.
     pub surplus_bytes: u64,
     /// Bytes of commit batches that are waiting in memory to be written to their segments.
-    pub behind_bytes: u64,
+    pub write_behind_bytes: u64,
 }
 
-impl Settings {
+impl WalSettings {
     /// The default settings, without a cipher.
-    pub fn new(shard: ShardId, run: u64, id: u64) -> Settings {
-        Settings {
+    pub fn new(shard: ShardId, run: u64, id: u64) -> WalSettings {
+        WalSettings {
             shard,
             run,
             id,
             bytes_max: 128 << 20,
-            wals: 1,
+            wal_count: 1,
             file_bytes_min: 256 << 10,
             busy_commit_batches: Some(100),
             cipher: None,
@@ -80,9 +80,10 @@ impl Settings {
         u32::try_from(mib << 10).expect("the size is clamped to 32 MiB")
     }
 
-    /// A value for `bytes_max`. `room` is the smaller of the volume's size and `max_file_store`.
-    /// Startup holds all files in memory, so they are also limited to a quarter of `memory`.
-    pub fn share_of(room: u64, memory: u64, shards: usize) -> u64 {
-        ((room / 16).min(memory / 4) / shards.max(1) as u64).min(128 << 20)
+    /// A value for `bytes_max`. `disk_bytes` is the smaller of the volume's size and
+    /// `max_file_store`. Startup holds all files in memory, so they are also limited to a quarter
+    /// of `memory`.
+    pub fn default_bytes_max(disk_bytes: u64, memory: u64, shards: usize) -> u64 {
+        ((disk_bytes / 16).min(memory / 4) / shards.max(1) as u64).min(128 << 20)
     }
 }

@@ -7,17 +7,17 @@ use crate::format::{Batch, RECORD_BYTES_MAX};
 use crate::replay::ANCHOR_BYTES;
 use bytes::Bytes;
 use trunkline_base::clock::Now;
-use trunkline_base::codec::Put;
-use trunkline_log::{FileNumber, FileOp, StreamDirectory, Work};
+use trunkline_base::codec::Encode;
+use trunkline_log::{FileNumber, FileOp, FileOpKind, StreamDirectory};
 
-const BEFORE: usize = ANCHOR_BYTES as usize;
+const ANCHOR_LEN: usize = ANCHOR_BYTES as usize;
 
 /// The end of a commit batch, and the bytes just before it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct End {
+pub(crate) struct CommitEnd {
     file: FileNumber,
     offset: u32,
-    before: [u8; BEFORE],
+    anchor_bytes: [u8; ANCHOR_LEN],
 }
 
 #[derive(Debug, Default)]
@@ -32,111 +32,111 @@ pub(crate) struct StreamWriteBuffer {
     /// The anchor's bytes, which precede `offset`, followed by the pending bytes.
     data: Vec<u8>,
     /// The number of pending bytes that are in WAL batches.
-    pub(crate) logged: usize,
+    pub(crate) logged_bytes: usize,
 }
 
-pub(crate) fn narrow(bytes: usize) -> u32 {
+pub(crate) fn to_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("a segment is smaller than 4 GiB")
 }
 
 /// The file, offset and data of a commit batch's write.
-pub(crate) fn write_in(chain: &[FileOp]) -> Option<(FileNumber, u32, &[Bytes])> {
+pub(crate) fn commit_write(chain: &[FileOp]) -> Option<(FileNumber, u32, &[Bytes])> {
     let [.., write, sync] = chain else {
         return None;
     };
-    match (&write.work, &sync.work) {
-        (Work::Write { offset, pieces }, Work::Sync) if write.is_append => {
-            Some((write.file, *offset, pieces))
+    match (&write.kind, &sync.kind) {
+        (FileOpKind::Write { offset, chunks }, FileOpKind::Sync) if write.is_append => {
+            Some((write.file, *offset, chunks))
         }
         _ => None,
     }
 }
 
-pub(crate) fn bytes_of(pieces: &[Bytes]) -> usize {
-    pieces.iter().map(Bytes::len).sum()
+pub(crate) fn total_len(chunks: &[Bytes]) -> usize {
+    chunks.iter().map(Bytes::len).sum()
 }
 
-impl End {
-    pub(crate) fn of(chain: &[FileOp]) -> Option<End> {
-        let (file, offset, pieces) = write_in(chain)?;
-        let mut backwards = pieces.iter().rev().flat_map(|piece| piece.iter().rev());
-        let mut before = [0; BEFORE];
-        for byte in before.iter_mut().rev() {
+impl CommitEnd {
+    pub(crate) fn from_chain(chain: &[FileOp]) -> Option<CommitEnd> {
+        let (file, offset, chunks) = commit_write(chain)?;
+        let mut backwards = chunks.iter().rev().flat_map(|chunk| chunk.iter().rev());
+        let mut anchor_bytes = [0; ANCHOR_LEN];
+        for byte in anchor_bytes.iter_mut().rev() {
             *byte = *backwards.next()?;
         }
-        let offset = offset + narrow(bytes_of(pieces));
-        Some(End {
+        let offset = offset + to_u32(total_len(chunks));
+        Some(CommitEnd {
             file,
             offset,
-            before,
+            anchor_bytes,
         })
     }
 }
 
 impl StreamWriteBuffer {
     /// The number of bytes that are not in the segment yet.
-    pub(crate) fn waiting(&self) -> usize {
-        self.data.len().saturating_sub(BEFORE)
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.data.len().saturating_sub(ANCHOR_LEN)
     }
 
     pub(crate) fn ends_at(&self, file: FileNumber, offset: u32) -> bool {
-        (file, offset) == (self.file, self.offset + narrow(self.waiting()))
+        (file, offset) == (self.file, self.offset + to_u32(self.pending_bytes()))
     }
 
     /// Starts buffering after a commit batch that is durable in its segment.
-    pub(crate) fn open(&mut self, directory: &StreamDirectory, end: End, identity: u32) {
-        assert_eq!(self.waiting(), 0, "the segment has all");
+    pub(crate) fn open(&mut self, directory: &StreamDirectory, end: CommitEnd, identity: u32) {
+        assert_eq!(self.pending_bytes(), 0, "the segment has all");
         if self.label.is_empty() || self.file != end.file {
             self.label.clear();
             for name in [&directory.account, &directory.stream, &end.file.name()] {
-                self.label.string(name.as_bytes());
+                self.label.put_string(name.as_bytes());
             }
         }
         self.file = end.file;
         self.offset = end.offset;
         self.identity = identity;
         self.data.clear();
-        self.data.extend(end.before);
+        self.data.extend(end.anchor_bytes);
         self.is_open = true;
     }
 
     /// Appends pending bytes. They are copied, because a small slice may keep a large buffer of the
     /// log alive.
-    pub(crate) fn add(&mut self, pieces: &[Bytes]) {
-        for piece in pieces {
-            self.data.extend_from_slice(piece);
+    pub(crate) fn add(&mut self, chunks: &[Bytes]) {
+        for chunk in chunks {
+            self.data.extend_from_slice(chunk);
         }
     }
 
-    pub(crate) fn copy(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.data[BEFORE..])
+    pub(crate) fn copy_pending(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.data[ANCHOR_LEN..])
     }
 
     /// Records that `bytes` more bytes have reached the segment.
     pub(crate) fn settle(&mut self, bytes: usize) {
         self.data = self.data[bytes..].to_vec();
-        self.offset += narrow(bytes);
-        self.logged = self.logged.saturating_sub(bytes);
+        self.offset += to_u32(bytes);
+        self.logged_bytes = self.logged_bytes.saturating_sub(bytes);
     }
 
     /// Truncates the pending bytes to `bytes`.
-    pub(crate) fn cut(&mut self, bytes: usize) {
-        self.data.truncate(BEFORE + bytes);
-        self.logged = self.logged.min(bytes);
+    pub(crate) fn truncate(&mut self, bytes: usize) {
+        self.data.truncate(ANCHOR_LEN + bytes);
+        self.logged_bytes = self.logged_bytes.min(bytes);
         self.is_open = false;
     }
 
     /// Adds the pending bytes that are not in a WAL batch yet to `batch`, as far as they fit.
     /// Returns whether any were added.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch) -> bool {
-        let rest = self.waiting() - self.logged;
+        let unlogged = self.pending_bytes() - self.logged_bytes;
         // Do not split off a fragment of less than 1 KiB.
-        if !batch.takes(self.label.len() + rest.min(1024)) {
+        if !batch.fits_record(self.label.len() + unlogged.min(1024)) {
             return false;
         }
-        let bytes = rest.min(batch.room() - RECORD_BYTES_MAX - self.label.len());
-        self.add_record(stream, self.logged, bytes, batch);
-        self.logged += bytes;
+        let bytes = unlogged.min(batch.remaining_capacity() - RECORD_BYTES_MAX - self.label.len());
+        self.add_record(stream, self.logged_bytes, bytes, batch);
+        self.logged_bytes += bytes;
         true
     }
 
@@ -149,17 +149,17 @@ impl StreamWriteBuffer {
         now: Now,
     ) -> Option<u64> {
         let batch = early.batch_for(stream, self.label.len() + bytes, now)?;
-        self.add_record(stream, self.waiting() - bytes, bytes, batch);
+        self.add_record(stream, self.pending_bytes() - bytes, bytes, batch);
         Some(batch.number)
     }
 
     fn add_record(&self, stream: u64, from: usize, bytes: usize, batch: &mut Batch) {
-        let (before, rest) = self.data[from..].split_at(BEFORE);
+        let (anchor_bytes, rest) = self.data[from..].split_at(ANCHOR_LEN);
         let numbers = [
-            self.offset + narrow(from),
+            self.offset + to_u32(from),
             self.identity,
-            crc32c::crc32c(before),
+            crc32c::crc32c(anchor_bytes),
         ];
-        batch.commits(stream, &self.label, numbers, &rest[..bytes]);
+        batch.add_commits(stream, &self.label, numbers, &rest[..bytes]);
     }
 }

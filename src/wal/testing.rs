@@ -2,8 +2,8 @@
 //! writes.
 
 use crate::file_name::FileName;
-use crate::outputs::{BLOCK, Chore, ChoreId, Write};
-use crate::replay::{Reader, Replay, WrongKey};
+use crate::outputs::{BLOCK, BatchWrite, WalJob, WalJobId};
+use crate::replay::{Replay, ReplayReader, WrongKey};
 use crate::settings::Cipher;
 use crate::wal::Wal;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,32 +21,32 @@ const SECTOR: usize = 512;
 pub struct Disk {
     pub files: BTreeMap<FileName, Vec<u8>>,
     /// The last [`Replay::run`] that was stored.
-    pub marker: u64,
+    pub applied_run: u64,
     /// While this is set, no job is executed.
     pub is_stalled: bool,
     /// The number of upcoming jobs that fail. A failed write may have reached the file partly or
     /// completely.
-    pub failures: u64,
+    pub failures_left: u64,
     /// Creating a file fails if it would bring the total size beyond this.
     pub bytes_max: Option<u64>,
     /// The number of times that the page cache was lost.
     pub power_cuts: u64,
-    jobs: VecDeque<(ShardId, Job)>,
+    jobs: VecDeque<(ShardId, DiskJob)>,
 }
 
 /// A WAL output for this disk. `WalJob::Append` is ignored here, because it belongs to the disk
 /// that holds the segments.
 #[derive(Debug)]
-pub enum Job {
-    Write(Write),
-    Chore(ChoreId, Chore),
+pub enum DiskJob {
+    Write(BatchWrite),
+    Job(WalJobId, WalJob),
 }
 
 /// A job with its result.
 #[derive(Debug)]
-pub struct Done {
+pub struct DiskCompletion {
     pub shard: ShardId,
-    pub job: Job,
+    pub job: DiskJob,
     pub result: Result<(), FileError>,
 }
 
@@ -67,23 +67,23 @@ impl Cipher for WeakCipher {
     }
 }
 
-impl Done {
-    /// Reports the result to the WAL of [`Done::shard`].
+impl DiskCompletion {
+    /// Reports the result to the WAL of [`DiskCompletion::shard`].
     pub fn report<O: Copy + Ord>(self, wal: &mut Wal<O>, now: Now) {
         match self.job {
-            Job::Write(write) => wal.written(write, self.result, now),
-            Job::Chore(id, _) => wal.chore_done(id, self.result, now),
+            DiskJob::Write(write) => wal.handle_write_result(write, self.result, now),
+            DiskJob::Job(id, _) => wal.handle_job_result(id, self.result, now),
         }
     }
 }
 
 impl Disk {
-    pub fn submit(&mut self, shard: ShardId, job: Job) {
+    pub fn submit(&mut self, shard: ShardId, job: DiskJob) {
         self.jobs.push_back((shard, job));
     }
 
     /// The number of pending jobs.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_jobs(&self) -> usize {
         self.jobs.len()
     }
 
@@ -92,41 +92,41 @@ impl Disk {
     }
 
     /// Executes a random pending job.
-    pub fn work(&mut self, rng: &mut Rng) -> Option<Done> {
+    pub fn step(&mut self, rng: &mut Rng) -> Option<DiskCompletion> {
         let count = u32::try_from(self.jobs.len()).unwrap_or(u32::MAX);
         if self.is_stalled || count == 0 {
             return None;
         }
         let (shard, job) = self.jobs.remove(rng.below(count) as usize)?;
         let result = self.perform(&job, rng);
-        Some(Done { shard, job, result })
+        Some(DiskCompletion { shard, job, result })
     }
 
     /// Executes a job immediately, for a caller that keeps its own queue.
-    pub fn perform(&mut self, job: &Job, rng: &mut Rng) -> Result<(), FileError> {
-        if self.failures == 0 {
+    pub fn perform(&mut self, job: &DiskJob, rng: &mut Rng) -> Result<(), FileError> {
+        if self.failures_left == 0 {
             return self.apply(job, || true);
         }
-        self.failures -= 1;
-        if !matches!(job, Job::Chore(_, Chore::Make { .. })) {
+        self.failures_left -= 1;
+        if !matches!(job, DiskJob::Job(_, WalJob::Create { .. })) {
             self.interrupt(job, rng);
         }
         Err(FileError::Failed)
     }
 
     /// Applies none of a job, all of it, or a random subset of its parts.
-    pub fn tear(&mut self, job: &Job, rng: &mut Rng) {
-        let eighths = [0, 4, 7, 8][rng.below(4) as usize];
-        let _ = self.apply(job, || rng.below(8) < eighths);
+    pub fn tear(&mut self, job: &DiskJob, rng: &mut Rng) {
+        let chance_in_eighths = [0, 4, 7, 8][rng.below(4) as usize];
+        let _ = self.apply(job, || rng.below(8) < chance_in_eighths);
     }
 
     /// Applies none of a job, all of it, or a prefix of it, as a killed process would.
-    pub fn interrupt(&mut self, job: &Job, rng: &mut Rng) {
-        let eighths = [0, 4, 7, 8][rng.below(4) as usize];
-        let mut goes_on = true;
+    pub fn interrupt(&mut self, job: &DiskJob, rng: &mut Rng) {
+        let chance_in_eighths = [0, 4, 7, 8][rng.below(4) as usize];
+        let mut continues = true;
         let _ = self.apply(job, || {
-            goes_on &= rng.below(8) < eighths;
-            goes_on
+            continues &= rng.below(8) < chance_in_eighths;
+            continues
         });
     }
 
@@ -142,11 +142,11 @@ impl Disk {
     pub fn drop_page_cache(&mut self, rng: &mut Rng) {
         self.power_cuts += 1;
         // Startup has synced the early logs of earlier runs.
-        let is_cached = |name: &FileName| name.is_early_log() && name.run == self.marker;
-        let eighths = [0, 1, 8][rng.below(3) as usize];
+        let is_cached = |name: &FileName| name.is_early_log() && name.run == self.applied_run;
+        let chance_in_eighths = [0, 1, 8][rng.below(3) as usize];
         for (_, file) in self.files.iter_mut().filter(|it| is_cached(it.0)) {
             file.chunks_mut(SECTOR)
-                .filter(|_| rng.below(8) < eighths)
+                .filter(|_| rng.below(8) < chance_in_eighths)
                 .for_each(|it| it.fill(0));
         }
     }
@@ -155,22 +155,26 @@ impl Disk {
         self.power_cuts + 1
     }
 
-    fn apply(&mut self, job: &Job, mut happens: impl FnMut() -> bool) -> Result<(), FileError> {
+    fn apply(
+        &mut self,
+        job: &DiskJob,
+        mut is_applied: impl FnMut() -> bool,
+    ) -> Result<(), FileError> {
         match job {
-            Job::Write(write) => {
+            DiskJob::Write(write) => {
                 let bytes = write.bytes();
                 let offset = write.offset;
-                let numbers = [bytes.as_ptr().addr(), bytes.len(), narrow(offset)];
+                let numbers = [bytes.as_ptr().addr(), bytes.len(), to_usize(offset)];
                 assert!(
                     write.file.is_early_log()
                         || numbers.iter().all(|number| number.is_multiple_of(BLOCK))
                 );
-                self.overwrite(write.file, offset, bytes, happens)?;
+                self.overwrite(write.file, offset, bytes, is_applied)?;
             }
-            Job::Chore(_, Chore::Zero { file, bytes }) => {
-                self.overwrite(*file, 0, &blank(*bytes), happens)?;
+            DiskJob::Job(_, WalJob::Zero { file, bytes }) => {
+                self.overwrite(*file, 0, &blank(*bytes), is_applied)?;
             }
-            Job::Chore(_, Chore::Make { file: name, .. }) => {
+            DiskJob::Job(_, WalJob::Create { file: name, .. }) => {
                 if self
                     .bytes_max
                     .is_some_and(|max| self.bytes() + name.bytes() > max)
@@ -178,24 +182,27 @@ impl Disk {
                     return Err(FileError::Full);
                 }
                 assert!(!self.files.contains_key(name), "{name} is there already");
-                let file = happens().then(|| (*name, blank(name.bytes())));
+                let file = is_applied().then(|| (*name, blank(name.bytes())));
                 self.files.extend(file);
             }
-            Job::Chore(_, Chore::Put { file, bytes }) => {
-                self.files.extend(happens().then(|| (*file, bytes.clone())));
+            DiskJob::Job(_, WalJob::Put { file, bytes }) => {
+                self.files
+                    .extend(is_applied().then(|| (*file, bytes.clone())));
             }
-            Job::Chore(_, Chore::Shorten(name)) => {
-                if let Some(file) = self.files.get_mut(name).filter(|_| happens()) {
-                    file.truncate(narrow(name.bytes()) - BLOCK);
+            DiskJob::Job(_, WalJob::TruncateEarlyLog(name)) => {
+                if let Some(file) = self.files.get_mut(name).filter(|_| is_applied()) {
+                    file.truncate(to_usize(name.bytes()) - BLOCK);
                 }
             }
-            Job::Chore(_, Chore::Remove(gone)) => {
-                self.files.retain(|name, _| name != gone || !happens());
+            DiskJob::Job(_, WalJob::Remove(removed)) => {
+                self.files
+                    .retain(|name, _| name != removed || !is_applied());
             }
-            Job::Chore(_, Chore::RemoveEarlier { run }) => {
-                self.files.retain(|name, _| name.run >= *run || !happens());
+            DiskJob::Job(_, WalJob::RemoveEarlier { run }) => {
+                self.files
+                    .retain(|name, _| name.run >= *run || !is_applied());
             }
-            Job::Chore(_, Chore::Append { .. }) => {}
+            DiskJob::Job(_, WalJob::Append { .. }) => {}
         }
         Ok(())
     }
@@ -205,13 +212,13 @@ impl Disk {
         name: FileName,
         offset: u64,
         bytes: &[u8],
-        mut happens: impl FnMut() -> bool,
+        mut is_applied: impl FnMut() -> bool,
     ) -> Result<(), FileError> {
         let file = self.files.get_mut(&name).ok_or(FileError::Failed)?;
-        let place = &mut file[narrow(offset)..][..bytes.len()];
-        for (place, sector) in place.chunks_mut(SECTOR).zip(bytes.chunks(SECTOR)) {
-            if happens() {
-                place.copy_from_slice(sector);
+        let target = &mut file[to_usize(offset)..][..bytes.len()];
+        for (target, sector) in target.chunks_mut(SECTOR).zip(bytes.chunks(SECTOR)) {
+            if is_applied() {
+                target.copy_from_slice(sector);
             }
         }
         Ok(())
@@ -219,7 +226,7 @@ impl Disk {
 
     /// Replays all files, without changing them.
     pub fn replay(&self, cipher: Option<Arc<dyn Cipher>>) -> Result<Replay, WrongKey> {
-        let mut reader = Reader::new(self.marker, cipher);
+        let mut reader = ReplayReader::new(self.applied_run, cipher);
         reader.set_page_cache(self.page_cache());
         for (name, bytes) in &self.files {
             reader.add_file(*name, bytes)?;
@@ -229,9 +236,9 @@ impl Disk {
 
     /// Does what startup does once the extents are in their segments: stores the applied run, and
     /// vacates the unneeded files.
-    pub fn begin(&mut self, replay: &Replay) {
-        self.marker = replay.run;
-        for name in &replay.spare {
+    pub fn finish_startup(&mut self, replay: &Replay) {
+        self.applied_run = replay.run;
+        for name in &replay.unneeded_files {
             self.files.remove(name);
             self.files.insert(name.vacated(), Vec::new());
         }
@@ -239,18 +246,19 @@ impl Disk {
 
     /// Whether any file contains `bytes`.
     pub fn contains(&self, bytes: &[u8]) -> bool {
-        let has = |file: &Vec<u8>| file.windows(bytes.len()).any(|window| window == bytes);
-        self.files.values().any(has)
+        let contains_bytes =
+            |file: &Vec<u8>| file.windows(bytes.len()).any(|window| window == bytes);
+        self.files.values().any(contains_bytes)
     }
 }
 
 /// The contents of a file that has no batch.
 pub fn blank(bytes: u64) -> Vec<u8> {
     let mut file = crate::BLANK_FILE_HEAD.to_vec();
-    file.resize(narrow(bytes), 0);
+    file.resize(to_usize(bytes), 0);
     file
 }
 
-fn narrow(bytes: u64) -> usize {
+fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).expect("an in-memory file's size fits in a usize")
 }

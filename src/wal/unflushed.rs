@@ -10,7 +10,7 @@ use trunkline_base::clock::Now;
 use trunkline_log::FileError;
 
 #[derive(Debug, Default)]
-pub(crate) struct Unflushed(BTreeMap<u64, UnflushedStream>);
+pub(crate) struct UnflushedStreams(BTreeMap<u64, UnflushedStream>);
 
 #[derive(Debug, Default)]
 struct UnflushedStream {
@@ -24,7 +24,7 @@ struct UnflushedStream {
     error: Option<FileError>,
 }
 
-impl Unflushed {
+impl UnflushedStreams {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -45,7 +45,7 @@ impl Unflushed {
     /// Whether the stream's disk is too far behind for more early acknowledgements.
     pub(crate) fn is_overdue(&self, stream: u64, now: Now) -> bool {
         let stream = self.0.get(&stream);
-        let oldest = stream.and_then(|it| it.syncing_since.or(it.unsynced_since));
+        let oldest = stream.and_then(|entry| entry.syncing_since.or(entry.unsynced_since));
         oldest.is_some_and(|oldest| now.since(oldest) >= UNFLUSHED_AGE_MAX)
     }
 
@@ -64,7 +64,7 @@ impl Unflushed {
 
     /// Records the start of a batch with an fsync. Returns the bytes of the unsynced batches that
     /// it covers.
-    pub(crate) fn begin_sync(&mut self, stream: u64) -> usize {
+    pub(crate) fn start_sync(&mut self, stream: u64) -> usize {
         let Some(stream) = self.0.get_mut(&stream) else {
             return 0;
         };
@@ -75,15 +75,15 @@ impl Unflushed {
 
     /// Records the result of the fsync. After a failure, the stream's next batch rewrites
     /// everything that the fsync covered.
-    pub(crate) fn end_sync(&mut self, number: u64, error: Option<FileError>) {
-        let Some(stream) = self.0.get_mut(&number) else {
+    pub(crate) fn finish_sync(&mut self, stream_number: u64, error: Option<FileError>) {
+        let Some(stream) = self.0.get_mut(&stream_number) else {
             return;
         };
         stream.error = error;
         if error.is_none() {
             stream.syncing_since = None;
             if stream.unsynced_since.is_none() {
-                self.remove(number);
+                self.remove(stream_number);
             }
         }
     }

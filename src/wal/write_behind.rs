@@ -11,23 +11,23 @@
 //!
 //! Gain: without this, `streams-500` reaches a quarter of its rate.
 
-use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
+use crate::deferred_stream::{DeferredStream, Effects, WalView, WatchedOp};
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, Key};
-use crate::member_table::ERASE_STREAM_AFTER;
+use crate::member_table::STREAM_ERASE_DELAY;
 use crate::output_queue::OutputQueue;
 use crate::outputs::Output;
-use crate::stream_write_buffer::{bytes_of, write_in};
-use crate::unflushed::Unflushed;
+use crate::stream_write_buffer::{commit_write, total_len};
+use crate::unflushed::UnflushedStreams;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{FileError, FileOp, FileResult, Ticket, WRITTEN_EARLY, Work};
+use trunkline_log::{FileError, FileOp, FileOpKind, FileResult, Ticket, WRITTEN_EARLY};
 
-const BUSY_WITHIN: Duration = Duration::from_secs(10);
+const BUSY_WINDOW: Duration = Duration::from_secs(10);
 /// No commit batch is deferred while this many bytes are pending across all streams.
-const BYTES_MAX: u64 = 16 << 20;
+const TOTAL_PENDING_BYTES_MAX: u64 = 16 << 20;
 
 /// When a small commit batch may count as complete before its segment has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub enum Deferral {
 impl Deferral {
     /// Whether a commit batch is small enough to defer. Writing a larger one twice costs more than
     /// its own fsync.
-    fn takes(self, bytes: usize) -> bool {
+    fn accepts(self, bytes: usize) -> bool {
         match self {
             Deferral::None => false,
             Deferral::Flushed => bytes <= 32 << 10,
@@ -56,27 +56,27 @@ impl Deferral {
 pub(crate) struct WriteBehind<O> {
     /// The streams that have had a small or early commit batch while the shard was busy.
     streams: BTreeMap<u64, DeferredStream<O>>,
-    pub(crate) unflushed: Unflushed,
+    pub(crate) unflushed: UnflushedStreams,
     /// Whether any large commit batch has arrived that may be acknowledged before its fsync.
     pub(crate) has_bursts: bool,
     /// Linked operations whose last one has not arrived yet.
     chain: Vec<FileOp>,
-    watched: BTreeMap<(O, Ticket), (u64, Watched)>,
+    watched: BTreeMap<(O, Ticket), (u64, WatchedOp)>,
     /// The streams that have data for the next batch.
     queue: VecDeque<u64>,
     /// The streams that are waiting for a batch or an erasure.
-    waiting: BTreeSet<u64>,
+    waiting_streams: BTreeSet<u64>,
     /// When each stream writes its pending bytes to its segment.
     timers: BTreeSet<(Now, u64)>,
-    /// The number of small commit batches within [`BUSY_WITHIN`] at which the shard counts as busy.
-    busy_count: Option<u32>,
+    /// The number of small commit batches within [`BUSY_WINDOW`] at which the shard counts as busy.
+    busy_threshold: Option<u32>,
     small_batches: RateWindow,
     busy_until: Now,
     /// When an erasure is due, and when an erasure for deleted streams is due. The latter may be
     /// postponed.
     pub(crate) erase_at: Now,
     pub(crate) erase_deleted_at: Now,
-    pub(crate) bytes: u64,
+    pub(crate) pending_bytes: u64,
     pub(crate) commit_batches: u64,
 }
 
@@ -97,32 +97,33 @@ impl RateWindow {
 
 /// Returns the write with which `chain` appends a commit batch to an existing segment. A chain that
 /// creates its segment does not count, because startup might not find that file.
-fn append_to_segment(chain: &mut [FileOp]) -> Option<&mut FileOp> {
-    if chain.iter().any(|it| matches!(it.work, Work::Make)) {
+fn find_segment_append(chain: &mut [FileOp]) -> Option<&mut FileOp> {
+    if chain.iter().any(|it| matches!(it.kind, FileOpKind::Create)) {
         return None;
     }
-    let is_append =
-        |order: &&mut FileOp| order.is_append && matches!(order.work, Work::Write { .. });
+    let is_append = |request: &&mut FileOp| {
+        request.is_append && matches!(request.kind, FileOpKind::Write { .. })
+    };
     chain.iter_mut().find(is_append)
 }
 
 impl<O: Copy + Ord> WriteBehind<O> {
-    pub(crate) fn new(busy_count: Option<u32>) -> WriteBehind<O> {
+    pub(crate) fn new(busy_threshold: Option<u32>) -> WriteBehind<O> {
         WriteBehind {
             streams: BTreeMap::new(),
-            unflushed: Unflushed::default(),
+            unflushed: UnflushedStreams::default(),
             has_bursts: false,
             chain: Vec::new(),
             watched: BTreeMap::new(),
             queue: VecDeque::new(),
-            waiting: BTreeSet::new(),
+            waiting_streams: BTreeSet::new(),
             timers: BTreeSet::new(),
-            busy_count,
+            busy_threshold,
             small_batches: RateWindow::starting_at(Now::ZERO),
             busy_until: Now::ZERO,
             erase_at: Now::NEVER,
             erase_deleted_at: Now::NEVER,
-            bytes: 0,
+            pending_bytes: 0,
             commit_batches: 0,
         }
     }
@@ -142,8 +143,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
     }
 
     /// Whether the early log has everything that is waiting for a batch.
-    pub(crate) fn can_wait(&self) -> bool {
-        self.queued().all(DeferredStream::can_wait)
+    pub(crate) fn can_delay_sync(&self) -> bool {
+        self.queued().all(DeferredStream::can_delay_sync)
     }
 
     pub(crate) fn first_early_only(&self) -> Option<u64> {
@@ -152,8 +153,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
 
     /// Whether no segment and no file operation depends on the WAL.
     pub(crate) fn is_idle(&self) -> bool {
-        self.bytes == 0
-            && self.waiting.is_empty()
+        self.pending_bytes == 0
+            && self.waiting_streams.is_empty()
             && self.queue.is_empty()
             && self.unflushed.is_empty()
     }
@@ -162,17 +163,17 @@ impl<O: Copy + Ord> WriteBehind<O> {
         self.timers.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 
-    fn count_small(&mut self, deferral: Deferral, now: Now) {
-        if now.since(self.small_batches.started_at) >= BUSY_WITHIN {
+    fn count_small_batch(&mut self, deferral: Deferral, now: Now) {
+        if now.since(self.small_batches.started_at) >= BUSY_WINDOW {
             self.small_batches = RateWindow::starting_at(now);
         }
         self.small_batches.count += 1;
         if self
-            .busy_count
+            .busy_threshold
             .is_some_and(|busy| self.small_batches.count >= busy || deferral == Deferral::Written)
         {
             self.small_batches = RateWindow::starting_at(now);
-            self.busy_until = now.after(BUSY_WITHIN);
+            self.busy_until = now.after(BUSY_WINDOW);
         }
     }
 
@@ -180,181 +181,196 @@ impl<O: Copy + Ord> WriteBehind<O> {
     pub(crate) fn submit(
         &mut self,
         owner: O,
-        order: FileOp,
+        request: FileOp,
         deferral: Deferral,
         mut early: Option<&mut EarlyLog>,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
-        let stream = order.directory.number;
-        let is_linked = order.is_linked;
-        self.chain.push(order);
+        let stream = request.directory.number;
+        let is_linked = request.is_linked;
+        self.chain.push(request);
         if is_linked {
             return false;
         }
         let mut chain = std::mem::take(&mut self.chain);
         let mut is_small = false;
-        if let Some((.., pieces)) = write_in(&chain) {
+        if let Some((.., chunks)) = commit_write(&chain) {
             // A short write whose fsync also covers a burst does not count as small.
-            let covered_bytes = self.unflushed.begin_sync(stream);
-            is_small = deferral.takes(bytes_of(pieces) + covered_bytes);
+            let covered_bytes = self.unflushed.start_sync(stream);
+            is_small = deferral.accepts(total_len(chunks) + covered_bytes);
         }
         let burst =
-            append_to_segment(&mut chain).filter(|_| !is_small && deferral == Deferral::Written);
+            find_segment_append(&mut chain).filter(|_| !is_small && deferral == Deferral::Written);
         let is_burst = burst.is_some();
         if is_small || is_burst {
-            self.count_small(deferral, view.now);
+            self.count_small_batch(deferral, view.now);
         }
-        let is_wanted = (is_small || is_burst) && self.is_busy(view.now) && !view.is_stopping;
-        self.has_bursts |= is_burst && is_wanted;
-        if let Some(write) = burst.filter(|_| is_wanted) {
-            write.is_early = self.may_answer_early(stream, early.as_deref_mut(), view.now);
+        let should_track = (is_small || is_burst) && self.is_busy(view.now) && !view.is_stopping;
+        self.has_bursts |= is_burst && should_track;
+        if let Some(write) = burst.filter(|_| should_track) {
+            write.reports_early = self.may_ack_early(stream, early.as_deref_mut(), view.now);
         }
-        if is_wanted {
-            let new = || DeferredStream::new(Arc::clone(&chain[0].directory));
-            self.streams.entry(stream).or_insert_with(new);
+        if should_track {
+            let new_stream = || DeferredStream::new(Arc::clone(&chain[0].directory));
+            self.streams.entry(stream).or_insert_with(new_stream);
         }
-        let may_defer = is_small && is_wanted && view.can_defer && self.bytes < BYTES_MAX;
+        let may_defer = is_small
+            && should_track
+            && view.can_defer
+            && self.pending_bytes < TOTAL_PENDING_BYTES_MAX;
         let mut is_deferred = false;
-        let is_known = self.change(stream, view, outputs, |own| {
-            own.leaving = own.leaving.filter(|_| !chain[0].is_append);
-            is_deferred = may_defer && own.defer(owner, &chain, view);
+        let is_known = self.update_stream(stream, view, outputs, |deferred| {
+            deferred.detaching = deferred.detaching.filter(|_| !chain[0].is_append);
+            is_deferred = may_defer && deferred.defer(owner, &chain, view);
             if let Some(early) = early.filter(|_| is_deferred && deferral == Deferral::Written) {
-                own.write_early(early, view);
+                deferred.write_early(early, view);
             }
             if is_deferred {
                 chain.clear()
             } else {
-                own.hold(owner, std::mem::take(&mut chain))
+                deferred.enqueue(owner, std::mem::take(&mut chain))
             }
         });
         self.commit_batches += u64::from(is_deferred);
-        let passed = chain.drain(..).map(|order| Output::File(owner, order));
-        outputs.due.extend(passed);
+        let forwarded = chain.drain(..).map(|request| Output::File(owner, request));
+        outputs.outputs.extend(forwarded);
         self.chain = chain;
         is_known
     }
 
-    fn may_answer_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: Now) -> bool {
+    fn may_ack_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: Now) -> bool {
         !self.unflushed.is_overdue(stream, now) && early.is_some_and(|it| it.admits(stream, now))
     }
 
     /// Applies `change` to a stream, lets the stream make progress, and records what it is waiting
     /// for. Returns whether the stream is known.
-    fn change(
+    fn update_stream(
         &mut self,
         stream: u64,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
         change: impl FnOnce(&mut DeferredStream<O>),
     ) -> bool {
-        let Some(own) = self.streams.get_mut(&stream) else {
+        let Some(deferred) = self.streams.get_mut(&stream) else {
             return false;
         };
-        let bytes = own.tail.waiting();
-        let timer = own.settle_at;
-        let was_waiting = own.is_waiting();
-        change(own);
+        let pending_before = deferred.tail.pending_bytes();
+        let settle_at_before = deferred.settle_at;
+        let was_waiting = deferred.is_waiting();
+        change(deferred);
         let mut effects = Effects {
             outputs,
             watched: &mut self.watched,
             erase_at: &mut self.erase_at,
         };
-        own.step(view, &mut effects);
-        self.bytes = self.bytes + own.tail.waiting() as u64 - bytes as u64;
-        if own.settle_at != timer {
-            self.timers.remove(&(timer, stream));
-            if own.settle_at != Now::NEVER {
-                self.timers.insert((own.settle_at, stream));
+        deferred.step(view, &mut effects);
+        self.pending_bytes =
+            self.pending_bytes + deferred.tail.pending_bytes() as u64 - pending_before as u64;
+        if deferred.settle_at != settle_at_before {
+            self.timers.remove(&(settle_at_before, stream));
+            if deferred.settle_at != Now::NEVER {
+                self.timers.insert((deferred.settle_at, stream));
             }
         }
-        if own.has_records() && !std::mem::replace(&mut own.is_queued, true) {
+        if deferred.has_records() && !std::mem::replace(&mut deferred.is_queued, true) {
             self.queue.push_back(stream);
         }
-        let is_needed = own.has_held_orders() || self.unflushed.contains(stream);
-        if own.is_waiting() && own.is_forgotten() && !is_needed {
-            if view.erasures_begun < own.clean_after {
+        let is_needed = deferred.has_held_requests() || self.unflushed.contains(stream);
+        if deferred.is_waiting() && deferred.is_forgotten() && !is_needed {
+            if view.erasures_started < deferred.clean_after {
                 // Schedule the erasure of the stream's bytes from the WAL's files. For a stream
                 // that moves, it must not be postponed, because the stream may erase a message on
                 // its next shard.
-                let at = match own.leaving {
+                let at = match deferred.detaching {
                     Some(_) => &mut self.erase_at,
                     None => &mut self.erase_deleted_at,
                 };
-                *at = view.now.after(ERASE_STREAM_AFTER).min(*at);
+                *at = view.now.after(STREAM_ERASE_DELAY).min(*at);
             }
-            let left = own.leaving.map(|owner| Output::Left(owner, stream));
-            outputs.due.extend(left);
+            let detached = deferred
+                .detaching
+                .map(|owner| Output::Detached(owner, stream));
+            outputs.outputs.extend(detached);
             self.streams.remove(&stream);
-            self.waiting.remove(&stream);
-        } else if own.is_waiting() {
-            self.waiting.insert(stream);
+            self.waiting_streams.remove(&stream);
+        } else if deferred.is_waiting() {
+            self.waiting_streams.insert(stream);
         } else if was_waiting {
-            self.waiting.remove(&stream);
+            self.waiting_streams.remove(&stream);
         }
         true
     }
 
     /// Returns whether the result affects the WAL. A write's result is changed to [`WRITTEN_EARLY`]
     /// if its commit batch may be acknowledged.
-    pub(crate) fn file_done(
+    pub(crate) fn handle_file_result(
         &mut self,
-        order: (O, Ticket),
+        key: (O, Ticket),
         result: &mut FileResult,
         early: Option<&mut EarlyLog>,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
-        let Some((stream, watched)) = self.watched.remove(&order) else {
+        let Some((stream, watched)) = self.watched.remove(&key) else {
             return false;
         };
         match (watched, &mut *result) {
-            (Watched::EarlyWrite { unsynced_bytes }, Ok(receipt)) => {
-                if self.may_answer_early(stream, early, view.now) {
+            (WatchedOp::EarlyWrite { unsynced_bytes }, Ok(output)) => {
+                if self.may_ack_early(stream, early, view.now) {
                     match unsynced_bytes {
                         Some(bytes) => self.unflushed.add_unsynced(stream, bytes, view.now),
                         None => self.unflushed.add_syncing(stream, view.now),
                     }
-                    *receipt = WRITTEN_EARLY;
+                    *output = WRITTEN_EARLY;
                 }
             }
-            (Watched::Commit { .. }, result) => {
+            (WatchedOp::Commit { .. }, result) => {
                 let error = result.as_ref().err().copied();
-                self.unflushed.end_sync(stream, error);
+                self.unflushed.finish_sync(stream, error);
             }
-            (Watched::Removal, Ok(_)) => self.unflushed.remove(stream),
-            (Watched::EarlyWrite { .. } | Watched::Removal, Err(_)) => {}
+            (WatchedOp::Removal, Ok(_)) => self.unflushed.remove(stream),
+            (WatchedOp::EarlyWrite { .. } | WatchedOp::Removal, Err(_)) => {}
         }
         let result = result.as_deref().map_err(|error| *error);
-        self.change(stream, view, outputs, |own| own.saw(watched, result))
+        self.update_stream(stream, view, outputs, |deferred| {
+            deferred.handle_watched_result(watched, result)
+        })
     }
 
-    pub(crate) fn appended(
+    pub(crate) fn handle_append_result(
         &mut self,
         stream: u64,
         result: Result<(), FileError>,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) {
-        self.change(stream, view, outputs, |own| own.settled(result));
+        self.update_stream(stream, view, outputs, |deferred| {
+            deferred.handle_settle_result(result)
+        });
     }
 
-    pub(crate) fn leave(
+    pub(crate) fn detach_stream(
         &mut self,
         owner: O,
         stream: u64,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
-        let before = outputs.due.len();
-        self.change(stream, view, outputs, |own| own.leaving = Some(owner));
-        let has_left = !self.streams.contains_key(&stream);
-        if has_left {
+        let first_new = outputs.outputs.len();
+        self.update_stream(stream, view, outputs, |deferred| {
+            deferred.detaching = Some(owner)
+        });
+        let is_detached = !self.streams.contains_key(&stream);
+        if is_detached {
             // The caller learns this from the return value.
-            let is_left = |output: &mut Output<O>| matches!(output, Output::Left(..));
-            outputs.due.extract_if(before.., is_left).for_each(drop);
+            let is_detach_event = |output: &mut Output<O>| matches!(output, Output::Detached(..));
+            outputs
+                .outputs
+                .extract_if(first_new.., is_detach_event)
+                .for_each(drop);
         }
-        has_left
+        is_detached
     }
 
     pub(crate) fn fill(&mut self, batch: &mut Batch, view: &WalView) {
@@ -362,41 +378,50 @@ impl<O: Copy + Ord> WriteBehind<O> {
             if batch.is_full() {
                 return;
             }
-            let stream = self.queue.pop_front().expect("the loop runs once per queued stream");
-            if let Some(own) = self.streams.get_mut(&stream) {
-                own.write(batch, view);
-                own.is_queued = own.has_records();
-                self.queue.extend(own.is_queued.then_some(stream));
+            let stream = self
+                .queue
+                .pop_front()
+                .expect("the loop runs once per queued stream");
+            if let Some(deferred) = self.streams.get_mut(&stream) {
+                deferred.write_records(batch, view);
+                deferred.is_queued = deferred.has_records();
+                self.queue.extend(deferred.is_queued.then_some(stream));
             }
         }
     }
 
     /// Handles a batch with these keys that has become durable or, for the early log, has reached
     /// the kernel.
-    pub(crate) fn written(&mut self, keys: &[Key], view: &WalView, outputs: &mut OutputQueue<O>) {
+    pub(crate) fn handle_batch_written(
+        &mut self,
+        keys: &[Key],
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
+    ) {
         for key in keys.iter().filter(|key| !key.is_member) {
-            self.change(key.stream, view, outputs, |_| {});
+            self.update_stream(key.stream, view, outputs, |_| {});
         }
     }
 
     /// Lets the streams whose operations are waiting for the WAL check again.
     pub(crate) fn step_waiting(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
-        for stream in self.waiting.clone() {
-            self.change(stream, view, outputs, |_| {});
+        for stream in self.waiting_streams.clone() {
+            self.update_stream(stream, view, outputs, |_| {});
         }
     }
 
     /// Applies `change` to all streams with pending bytes or operations.
-    pub(crate) fn change_active(
+    pub(crate) fn update_active(
         &mut self,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
         mut change: impl FnMut(u64, &mut DeferredStream<O>),
     ) {
         let all = self.streams.iter();
-        let active = all.filter(|(_, own)| own.tail.waiting() > 0 || own.is_waiting());
+        let active =
+            all.filter(|(_, deferred)| deferred.tail.pending_bytes() > 0 || deferred.is_waiting());
         for stream in active.map(|(stream, _)| *stream).collect::<Vec<u64>>() {
-            self.change(stream, view, outputs, |own| change(stream, own));
+            self.update_stream(stream, view, outputs, |deferred| change(stream, deferred));
         }
     }
 
@@ -405,44 +430,44 @@ impl<O: Copy + Ord> WriteBehind<O> {
         while self.next_time() <= view.now
             && let Some((_, stream)) = self.timers.pop_first()
         {
-            self.change(stream, view, outputs, |_| {});
+            self.update_stream(stream, view, outputs, |_| {});
         }
     }
 
     /// Whether the stream depends on a batch before `batch`.
-    pub(crate) fn needs_before(&self, stream: u64, batch: u64) -> bool {
-        let own = self.streams.get(&stream);
-        own.is_some_and(|own| own.needs_before(batch))
+    pub(crate) fn needs_batch_before(&self, stream: u64, batch: u64) -> bool {
+        let deferred = self.streams.get(&stream);
+        deferred.is_some_and(|deferred| deferred.needs_batch_before(batch))
     }
 
     pub(crate) fn check_invariants(&self, view: &WalView) {
         let Self {
             streams,
             queue,
-            waiting: own_waiting,
-            timers: own_timers,
-            bytes,
+            waiting_streams,
+            timers,
+            pending_bytes,
             unflushed,
             // No invariants to check.
             has_bursts: _,
             chain: _,
             watched: _,
-            busy_count: _,
+            busy_threshold: _,
             small_batches: _,
             busy_until: _,
             erase_at: _,
             erase_deleted_at: _,
             commit_batches: _,
         } = self;
-        for (stream, own) in streams {
-            own.check_invariants(view);
+        for (stream, deferred) in streams {
+            deferred.check_invariants(view);
             assert!(
-                !own.has_records() || own.is_queued && queue.contains(stream),
+                !deferred.has_records() || deferred.is_queued && queue.contains(stream),
                 "records wait for a batch"
             );
-            assert_eq!(own.is_waiting(), own_waiting.contains(stream));
+            assert_eq!(deferred.is_waiting(), waiting_streams.contains(stream));
             assert!(
-                own.settle_at == Now::NEVER || own_timers.contains(&(own.settle_at, *stream)),
+                deferred.settle_at == Now::NEVER || timers.contains(&(deferred.settle_at, *stream)),
                 "a late write has its timer"
             );
         }
@@ -450,7 +475,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
             unflushed.streams().all(|it| streams.contains_key(&it)),
             "the flush of an answered commit batch is watched"
         );
-        let waiting = streams.values().map(|own| own.tail.waiting() as u64);
-        assert_eq!(*bytes, waiting.sum::<u64>());
+        let waiting = streams
+            .values()
+            .map(|deferred| deferred.tail.pending_bytes() as u64);
+        assert_eq!(*pending_bytes, waiting.sum::<u64>());
     }
 }

@@ -20,8 +20,8 @@ fn cve_2020_28466_and_2022_42709(launch: Launch) {
             account("B", "C"),
             account("C", "A")
         );
-        let refused = launch.clone().config_line(&circle).start().map(drop);
-        let text = refused.expect_err("a circle is refused");
+        let rejected = launch.clone().config_line(&circle).start().map(drop);
+        let text = rejected.expect_err("a circle is refused");
         assert!(text.contains("cycle"), "{text}");
     }
 }

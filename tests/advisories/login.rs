@@ -5,7 +5,7 @@ use crate::support::actors::{join_as, knock, subscribe};
 
 on_both_servers!(cve_2022_24450, advisory_2023_01, advisory_2026_24);
 
-const REFUSED: &str = "-ERR 'Authorization Violation'";
+const REJECTED: &str = "-ERR 'Authorization Violation'";
 
 /// An experimental field of `CONNECT` moved a client into any account.
 fn cve_2022_24450(launch: Launch) {
@@ -21,7 +21,7 @@ fn cve_2022_24450(launch: Launch) {
         r#""new_account":true"#,
     ] {
         let mut client = knock(server.address(), &format!("{credentials},{fields}"));
-        client.expect_line(REFUSED);
+        client.expect_line(REJECTED);
         client.end().expect("the server closes the connection");
     }
     // Unknown fields have no effect.
@@ -48,7 +48,7 @@ fn advisory_2023_01(launch: Launch) {
         .expect("the server starts");
     for credentials in [r#""name":"x""#, r#""user":"","pass":"""#, r#""user":"a""#] {
         let mut client = knock(server.address(), credentials);
-        client.expect_line(REFUSED);
+        client.expect_line(REJECTED);
     }
     join_as(server.address(), "a", "p");
 }

@@ -104,7 +104,7 @@ fn a_shard_with_sessions_sees_a_parcel_or_is_woken() {
         it.state.wake_up();
         let sender = spawn(it, |it| {
             it.queues[0].push();
-            it.state.claim_waking(Fenced::pass(), true)
+            it.state.claim_wakeup(Fenced::pass(), true)
         });
         it.state.prepare_to_sleep(false);
         assert!(it.queues[0].has_item() | sender.join().expect("no panic"));
@@ -115,7 +115,7 @@ fn a_shard_with_sessions_sees_a_parcel_or_is_woken() {
 fn an_unused_shard_sees_its_mail_or_is_woken() {
     model(|it| {
         let sender = spawn(it, |it| {
-            it.state.claim_waking(it.state.announce_mail(), false)
+            it.state.claim_wakeup(it.state.announce_mail(), false)
         });
         it.state.prepare_to_sleep(true);
         assert!(it.state.has_mail() | sender.join().expect("no panic"));

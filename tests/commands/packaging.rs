@@ -250,6 +250,6 @@ fn a_seccomp_profile_is_made_to_allow_io_uring() {
     assert_eq!(made, expected);
     // Files other than profiles are refused, and nothing is written.
     fs::write(&file, "{}").expect("the file is written");
-    let refused = make();
-    assert!(!refused.status.success() && refused.stdout.is_empty());
+    let rejected = make();
+    assert!(!rejected.status.success() && rejected.stdout.is_empty());
 }

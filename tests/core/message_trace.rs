@@ -65,8 +65,8 @@ fn a_message_that_is_too_large_is_traced() {
             publisher.send(text.as_bytes()).expect("the server reads");
             publisher.sync().expect("the server answers");
             publisher.send(case.as_bytes()).expect("the server reads");
-            let refusal = publisher.line().expect("it refuses");
-            assert_eq!(refusal, b"-ERR 'Maximum Payload Violation'\r\n");
+            let rejection = publisher.line().expect("it refuses");
+            assert_eq!(rejection, b"-ERR 'Maximum Payload Violation'\r\n");
             let numbers = BTreeMap::from([(number, "big")]);
             let mut seen = Vec::new();
             let deadline = Instant::now() + TEST_TIMEOUT;

@@ -69,21 +69,21 @@ fn refused_mappings_have_nats_servers_errors() {
     let mut rng = Rng::from_seed(16);
     let mut samples = numbered_samples(&mut rng, 1500);
     samples.extend(mistakes());
-    let refused = samples.iter().filter_map(|one| {
+    let rejected = samples.iter().filter_map(|one| {
         let error = one.compile().err()?;
         Some((one, error.to_string()))
     });
-    let refused: BTreeMap<_, _> = refused.collect();
-    assert!(refused.len() > 300, "only {} are refused", refused.len());
-    let kinds: BTreeSet<&str> = refused
+    let rejected: BTreeMap<_, _> = rejected.collect();
+    assert!(rejected.len() > 300, "only {} are refused", rejected.len());
+    let kinds: BTreeSet<&str> = rejected
         .values()
         .map(|error| error.split(" in ").next().unwrap_or_default())
         .collect();
     assert_eq!(kinds.len(), 7, "{kinds:?}");
 
-    let told = reference(refused.keys().map(|one| one.config_line()))
+    let told = reference(rejected.keys().map(|one| one.config_line()))
         .expect_err("nats-server refuses what we refuse");
-    for (sample, error) in refused {
+    for (sample, error) in rejected {
         let wanted = format!(
             "Error adding mapping for \"{}\" to \"{}\" : {error}",
             sample.source, sample.destination
@@ -157,7 +157,7 @@ fn weights_agree_with_nats_server() {
             .map(
                 |chance| match mapping.map(subject.as_bytes(), &mut |_| chance) {
                     Mapped::To(bytes) => Some(text(&bytes)),
-                    Mapped::Nowhere => None,
+                    Mapped::Dropped => None,
                 },
             )
             .collect();
@@ -219,7 +219,7 @@ fn results(sample: &Sample, mapping: &Mapping, subject: &str) -> BTreeSet<String
             let mapped = mapping.map(subject.as_bytes(), &mut |bound| chance.min(bound - 1));
             match mapped {
                 Mapped::To(bytes) => Some(text(&bytes)),
-                Mapped::Nowhere => None,
+                Mapped::Dropped => None,
             }
         })
         .chain(other)

@@ -117,13 +117,13 @@ impl Server {
     pub fn receive(&mut self, id: ConnectionId, bytes: &[u8], cut: usize) {
         for piece in bytes.chunks(cut) {
             self.shard.receive(id, piece);
-            self.run_chores();
+            self.run_jobs();
         }
     }
 
     fn run_chores(&mut self) {
-        while self.shard.has_chores() {
-            self.shard.run_chores();
+        while self.shard.has_jobs() {
+            self.shard.run_jobs();
         }
     }
 
@@ -172,7 +172,7 @@ impl Server {
         for id in links {
             self.shard.hang_up(*id, CloseReason::ClientClosed);
         }
-        self.run_chores();
+        self.run_jobs();
         assert_eq!(self.shard.snapshot().patterns, self.patterns);
         let heard = self.sent_to(self.client);
         let mut rest = &heard[..];

@@ -102,7 +102,7 @@ impl Pair {
             if subject == b"$MQTT.TL.agent.1"
                 && Frame::read(payload).is_some_and(|frame| channel.receive(&frame))
             {
-                let mut input = channel.lend_input();
+                let mut input = channel.take_input();
                 while let Some(mut record) = input.next_record() {
                     let is_read = match ConnectionEvent::read(&mut { record }) {
                         Some(_) => ConnectionEvent::read(&mut record).is_some(),

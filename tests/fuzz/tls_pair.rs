@@ -152,8 +152,8 @@ pub(crate) fn shake_hands(is_1_3: bool, damage: Option<&Damage>, pieces: &[Size]
                             stream: *stream,
                         });
                     }
-                    Step::Refuse(_) => return None,
-                    Step::Greet(_) | Step::Source(_) | Step::TlsBegins => {}
+                    Step::Reject(_) => return None,
+                    Step::SendInfo(_) | Step::Source(_) | Step::TlsStarted => {}
                 }
             }
         }
@@ -257,7 +257,7 @@ impl Sealer {
             *byte ^= seq;
         }
         let mut body = plain.to_vec();
-        let shown = if self.is_1_3 {
+        let shown = if self.is_tls13 {
             body.push(kind);
             body.resize(body.len() + padding, 0);
             DATA
@@ -268,7 +268,7 @@ impl Sealer {
         let len = |bytes: usize| u16::try_from(bytes).expect("short").to_be_bytes();
         let [high, low] = len(explicit.len() + body.len() + TAG_LEN);
         let header = [shown, 3, 3, high, low];
-        let associated = if self.is_1_3 {
+        let associated = if self.is_tls13 {
             header.to_vec()
         } else {
             [&self.seq.to_be_bytes()[..], &header[..3], &len(plain.len())].concat()

@@ -5,12 +5,12 @@ use crate::stage::{Attack, Target};
 use crate::support::RawClient;
 use crate::support::websocket::{compressed, frame, request, response};
 use std::time::Duration;
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 
 const CONFIG: &str = "websocket { listen: \"127.0.0.1:-1\", no_tls: true, compression: true }";
 
 fn binary(payload: &[u8]) -> Vec<u8> {
-    frame(Head::of(Opcode::Binary, payload.len()), payload)
+    frame(FrameHeader::new(Opcode::Binary, payload.len()), payload)
 }
 
 fn upgraded(target: &Target<'_>) -> RawClient {
@@ -55,7 +55,7 @@ fn half_requests() {
 fn tiny_frames() {
     let frames = [
         binary(b""),
-        frame(Head::of(Opcode::Ping, 0), b""),
+        frame(FrameHeader::new(Opcode::Ping, 0), b""),
         compressed(b""),
     ];
     let frames = frames.concat().repeat(3000);
@@ -80,9 +80,9 @@ fn empty_blocks() {
     // Four blocks with the fixed code and nothing in them take five bytes (RFC 1951, 3.2.6).
     let mut blocks = [0x02, 0x08, 0x20, 0x80, 0x00].repeat(800_000);
     blocks.push(0);
-    let head = Head {
+    let head = FrameHeader {
         is_compressed: true,
-        ..Head::of(Opcode::Binary, blocks.len())
+        ..FrameHeader::new(Opcode::Binary, blocks.len())
     };
     let frames = frame(head, &blocks);
     let attack = Attack::named("two WebSockets send messages of 4 MB that inflate to nothing");

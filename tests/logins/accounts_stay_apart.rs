@@ -193,13 +193,13 @@ fn the_connection_limit_of_an_account_covers_all_shards(shards: u32) {
         };
         assert!(wait_until(TEST_TIMEOUT, is_full), "there is room for six");
         for _ in 0..3 {
-            let mut refused = server.connect();
-            refused.patience(TEST_TIMEOUT);
-            refused.line().expect("it is greeted");
+            let mut rejected = server.connect();
+            rejected.patience(TEST_TIMEOUT);
+            rejected.line().expect("it is greeted");
             let connect = format!("CONNECT {}\r\n", options("small"));
-            refused.send(connect.as_bytes()).expect("the server reads");
-            refused.expect_line("-ERR 'maximum account active connections exceeded'");
-            refused.end().expect("the server closes the connection");
+            rejected.send(connect.as_bytes()).expect("the server reads");
+            rejected.expect_line("-ERR 'maximum account active connections exceeded'");
+            rejected.end().expect("the server closes the connection");
         }
         join(&server, "home").sync().expect("the server answers");
         for client in &mut clients {

@@ -1,6 +1,6 @@
 //! A service decides about logins (ADR-26). The same service talks to both servers.
 
-use crate::logins::token_logins::{self, Realm, again, refused};
+use crate::logins::token_logins::{self, Realm, again, rejected};
 use crate::logins::token_updates::{Admin, account_token};
 use crate::support::actors::knock;
 use crate::support::tokens::{free, token};
@@ -155,7 +155,7 @@ fn the_service_chooses_account_and_permissions(launch: Launch) {
     listed.expect_line("PONG");
     listed.publish("$SYS.REQ.USER.AUTH", b"");
     listed.expect_line("-ERR 'Permissions Violation for Publish to \"$SYS.REQ.USER.AUTH\"'");
-    refused(&mut knock(
+    rejected(&mut knock(
         server.address(),
         r#""user":"auth","pass":"wrong""#,
     ));
@@ -173,7 +173,7 @@ fn wrong_responses_let_no_client_in(launch: Launch) {
         let mut client = knock(server.address(), ANN);
         service.read();
         service.send(response(&service));
-        refused(&mut client);
+        rejected(&mut client);
         let event = watcher.message().expect("an event").body;
         let event = String::from_utf8_lossy(&event).to_lowercase();
         assert!(event.contains(reason), "{reason}: {event}");
@@ -331,8 +331,8 @@ fn accounts_of_an_operator_delegate_their_logins(launch: Launch) {
     ann.publish("ann", b"");
     ann.publish("bob", b"");
     ann.expect_line("-ERR 'Permissions Violation for Publish to \"bob\"'");
-    refused(&mut login(&other, &other));
-    refused(&mut login(&auth, &app));
+    rejected(&mut login(&other, &other));
+    rejected(&mut login(&auth, &app));
     claims["revocations"] = json!({"*": 4_000_000_000_i64});
     Admin::join(&server, &realm).update(&app, &account_token(&realm, &app, claims));
     ann.expect_line("-ERR 'User Authentication Revoked'");
@@ -348,7 +348,7 @@ fn delegated_users_keep_to_their_rules(shards: u32) {
     ] {
         let mut client = knock(server.address(), ANN);
         service.grant(nats, json!({}));
-        refused(&mut client);
+        rejected(&mut client);
     }
     // A default user does not get past the service by leaving `CONNECT` out.
     let mut silent = server.connect();
@@ -356,7 +356,7 @@ fn delegated_users_keep_to_their_rules(shards: u32) {
     silent.send(b"PING\r\n").expect("the server reads");
     service.read();
     service.send("");
-    refused(&mut silent);
+    rejected(&mut silent);
 
     let mut login = |account: &str, bytes: usize| {
         let client = knock(server.address(), ANN);
@@ -368,7 +368,7 @@ fn delegated_users_keep_to_their_rules(shards: u32) {
         service.send(response);
         client
     };
-    refused(&mut login("APP", RESPONSE_BYTES_MAX + 1));
+    rejected(&mut login("APP", RESPONSE_BYTES_MAX + 1));
     let [mut staying, mut leaving] =
         ["APP", "SPARE"].map(|account| login(account, RESPONSE_BYTES_MAX));
     staying.expect_line("PONG");

@@ -13,7 +13,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Door {
@@ -32,7 +32,7 @@ pub(super) enum Door {
 pub(super) enum Outcome {
     Published,
     /// The login has failed.
-    Refused,
+    Rejected,
     /// The user may not publish on the subject.
     Denied,
     TooLarge,
@@ -172,7 +172,7 @@ impl<'a> House<'a> {
             _ => self.talk(door, visitor, tls),
         };
         match answer.map(|answer| answer.to_lowercase()) {
-            Ok(text) if text.contains("authorization violation") => Outcome::Refused,
+            Ok(text) if text.contains("authorization violation") => Outcome::Rejected,
             Ok(text) if text.contains("permissions violation") => Outcome::Denied,
             Ok(text) if text.contains("maximum payload") => Outcome::TooLarge,
             Ok(text) if text.contains("connections exceeded") => Outcome::Full,
@@ -225,7 +225,7 @@ impl<'a> House<'a> {
         ] {
             let mut bytes = format!("{text}\r\nPING\r\n").into_bytes();
             if door.is_websocket() {
-                bytes = frame(Head::of(Opcode::Binary, bytes.len()), &bytes);
+                bytes = frame(FrameHeader::new(Opcode::Binary, bytes.len()), &bytes);
             }
             // If the server has closed the connection, its last line says why.
             let _ = stream.write_all(&bytes);

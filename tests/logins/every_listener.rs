@@ -1,7 +1,7 @@
 //! Every listener against every way to log in, and against every rule of a connection.
 
 use super::callouts::{Service, callout_config};
-use super::doors::Outcome::{Closed, Denied, Full, Published, Refused, TooLarge};
+use super::doors::Outcome::{Closed, Denied, Full, Published, Rejected, TooLarge};
 use super::doors::{Door, House, SUBJECT, TlsOptions, Visitor};
 use super::realm::{FOR_EVER, Realm, WITHIN, admitted, knock};
 use crate::support::tokens::{free, token};
@@ -74,7 +74,7 @@ fn a_user_of_certificates_needs_one_on_every_listener(launch: Launch) {
         let house = House::start(&launch, &certificates, tls, users);
         for (certificate, where_mapped) in [
             (None, Closed),
-            (Some("eve"), Refused),
+            (Some("eve"), Rejected),
             (Some("svc"), Published),
         ] {
             let visitor = Visitor {
@@ -85,7 +85,7 @@ fn a_user_of_certificates_needs_one_on_every_listener(launch: Launch) {
                 if mapping.contains(&door) {
                     where_mapped
                 } else {
-                    Refused
+                    Rejected
                 }
             });
         }
@@ -123,8 +123,8 @@ fn passwords_tokens_and_nkeys_count_on_every_listener(launch: Launch) {
             &format!("authorization {{ timeout: 60, {rule} }}"),
         );
         house.expect(&rule, &right, Published);
-        house.expect(&rule, &wrong, Refused);
-        house.expect(&rule, &Visitor::default(), Refused);
+        house.expect(&rule, &wrong, Rejected);
+        house.expect(&rule, &Visitor::default(), Rejected);
     }
 }
 
@@ -155,17 +155,17 @@ fn rules_of_configured_users_hold_on_every_listener(launch: Launch) {
     house.expect("at max_payload", &sending(10), Published);
     house.expect("above max_payload", &sending(11), TooLarge);
     house.expect("permissions", &Visitor::default(), Denied);
-    house.expect("proxy_required", &named("far", "p"), Refused);
+    house.expect("proxy_required", &named("far", "p"), Rejected);
     house.expect_each("WEBSOCKET", &named("web", "p"), |door| {
         if door.is_websocket() {
             Published
         } else {
-            Refused
+            Rejected
         }
     });
     house.expect_each("STANDARD", &named("app", "p"), |door| match door {
         Door::Plain | Door::Tls | Door::UnixSocket => Published,
-        _ => Refused,
+        _ => Rejected,
     });
     let _first = admitted(knock(
         &house.server,
@@ -192,14 +192,17 @@ fn rules_of_tokens_hold_on_every_listener(launch: Launch) {
         (json!({}), Published),
         (json!({"pub": {"deny": [SUBJECT]}}), Denied),
         (json!({"payload": 4}), TooLarge),
-        (json!({"src": ["192.0.2.0/24"]}), Refused),
+        (json!({"src": ["192.0.2.0/24"]}), Rejected),
         (
             json!({"times": [{"start": "03:00:00", "end": "03:00:00"}]}),
-            Refused,
+            Rejected,
         ),
-        (json!({"allowed_connection_types": ["MQTT"]}), Refused),
-        (json!({"allowed_connection_types": ["UNHEARD_OF"]}), Refused),
-        (json!({"proxy_required": true}), Refused),
+        (json!({"allowed_connection_types": ["MQTT"]}), Rejected),
+        (
+            json!({"allowed_connection_types": ["UNHEARD_OF"]}),
+            Rejected,
+        ),
+        (json!({"proxy_required": true}), Rejected),
     ] {
         let visitor = Visitor {
             bytes: 5,
@@ -221,7 +224,7 @@ fn rules_of_tokens_hold_on_every_listener(launch: Launch) {
         ("revoked", Visitor::signing(plain(&revoked), &revoked)),
         ("expired", Visitor::signing(expired, &user)),
     ] {
-        house.expect(what, &visitor, Refused);
+        house.expect(what, &visitor, Rejected);
     }
 }
 
@@ -242,7 +245,7 @@ fn a_callout_decides_on_every_listener(launch: Launch) {
         service
     });
     house.expect("granted", &named("ann", "right"), Denied);
-    house.expect("a configured user", &named("guest", "gp"), Refused);
+    house.expect("a configured user", &named("guest", "gp"), Rejected);
     serving.join().expect("the service is asked each time");
 }
 
@@ -297,7 +300,7 @@ fn grants_in_tags_hold_on_every_listener() {
     for (grant, expected) in [
         (format!("bucket:b:write:{SUBJECT}"), Published),
         ("stream:s:read".to_owned(), Denied),
-        ("stream:s:everything".to_owned(), Refused),
+        ("stream:s:everything".to_owned(), Rejected),
     ] {
         let mut nats = free();
         nats["tags"] = json!([format!("trunkline.grant:{grant}")]);

@@ -65,13 +65,13 @@ fn fill(node: &Node, replicas: u32) -> ApiClient {
 }
 
 #[track_caller]
-pub(super) fn assert_refused(answer: &Value) {
+pub(super) fn assert_rejected(answer: &Value) {
     assert_eq!(answer["error"]["err_code"], NOT_GRANTED, "{answer}");
 }
 
 /// Publishes a message that must be refused. Returns the answer.
 #[track_caller]
-pub(super) fn refused_publish(client: &mut ApiClient, subject: &str, headers: &[&str]) -> Message {
+pub(super) fn rejected_publish(client: &mut ApiClient, subject: &str, headers: &[&str]) -> Message {
     let port = client.raw.local_address().expect("an address").port();
     client.send(subject, &format!("_INBOX.{port}.refused"), headers, b"x");
     // With `default_js_domain`, the line has the subject with that domain.
@@ -86,8 +86,8 @@ pub(super) fn refused_publish(client: &mut ApiClient, subject: &str, headers: &[
 }
 
 #[track_caller]
-fn assert_pull_is_refused(client: &mut ApiClient) {
-    let answer = refused_publish(client, "$JS.API.CONSUMER.MSG.NEXT.ORDERS.own", &[]);
+fn assert_pull_is_rejected(client: &mut ApiClient) {
+    let answer = rejected_publish(client, "$JS.API.CONSUMER.MSG.NEXT.ORDERS.own", &[]);
     assert_eq!(answer.status(), Some(400));
     assert!(answer.headers().contains("permissions violation"));
 }
@@ -99,22 +99,22 @@ fn work_and_doors(node: &Node, admin: &mut ApiClient) {
     for number in 1..=3 {
         assert_eq!(shop.store(&format!("orders.{number}"), b"x")["seq"], number);
     }
-    assert_refused(&refused_publish(&mut shop, "pay.2", &[]).json());
-    assert_refused(&refused_publish(&mut shop, "orders.4", &["Nats-Rollup: all"]).json());
-    assert_refused(&shop.try_consumer("ORDERS", "c", r#""ack_policy":"explicit""#));
+    assert_rejected(&rejected_publish(&mut shop, "pay.2", &[]).json());
+    assert_rejected(&rejected_publish(&mut shop, "orders.4", &["Nats-Rollup: all"]).json());
+    assert_rejected(&shop.try_consumer("ORDERS", "c", r#""ack_policy":"explicit""#));
 
     let made = worker.add_consumer("ORDERS", "own", r#""ack_policy":"explicit""#);
     assert_eq!(made["config"]["metadata"]["trunkline.owner"], "worker");
     let messages = worker.fetch("ORDERS", "own", 2, WITHIN);
     worker.ack(&messages[0], "+ACK");
     assert_eq!(
-        refused_publish(&mut other, &messages[1].reply, &[]).status(),
+        rejected_publish(&mut other, &messages[1].reply, &[]).status(),
         Some(503)
     );
     assert_eq!(admin.consumer("ORDERS", "own")["num_ack_pending"], 1);
-    assert_pull_is_refused(&mut other);
-    assert_refused(&other.api("CONSUMER.DELETE.ORDERS.own", ""));
-    assert_refused(&other.try_consumer("ORDERS", "own", r#""ack_policy":"explicit""#));
+    assert_pull_is_rejected(&mut other);
+    assert_rejected(&other.api("CONSUMER.DELETE.ORDERS.own", ""));
+    assert_rejected(&other.try_consumer("ORDERS", "own", r#""ack_policy":"explicit""#));
     let mut boss = node.client_of("boss");
     let updated = boss.add_consumer(
         "ORDERS",
@@ -122,19 +122,19 @@ fn work_and_doors(node: &Node, admin: &mut ApiClient) {
         r#""ack_policy":"explicit","max_deliver":9"#,
     );
     assert_eq!(updated["config"]["metadata"]["trunkline.owner"], "worker");
-    assert_refused(&refused_publish(&mut boss, "$SYS.REQ.ACCOUNT.PING.CONNZ", &[]).json());
+    assert_rejected(&rejected_publish(&mut boss, "$SYS.REQ.ACCOUNT.PING.CONNZ", &[]).json());
     for request in [
         "STREAM.INFO.PAY",
         "STREAM.MSG.GET.ORDERS",
         "STREAM.PURGE.ORDERS",
     ] {
-        assert_refused(&worker.api(request, r#"{"seq":1}"#));
+        assert_rejected(&worker.api(request, r#"{"seq":1}"#));
     }
 
     admin.add_consumer("ORDERS", "shared", r#""ack_policy":"explicit""#);
     other.add_consumer("ORDERS", "shared", r#""ack_policy":"explicit""#);
     assert_eq!(other.fetch("ORDERS", "shared", 3, WITHIN).len(), 3);
-    assert_refused(&other.api("CONSUMER.DELETE.ORDERS.shared", ""));
+    assert_rejected(&other.api("CONSUMER.DELETE.ORDERS.shared", ""));
     assert_eq!(
         other.must("CONSUMER.NAMES.ORDERS", "")["consumers"],
         json!(["shared"])
@@ -143,7 +143,7 @@ fn work_and_doors(node: &Node, admin: &mut ApiClient) {
     assert_eq!(ann.must("STREAM.LIST", "")["total"], 1);
 
     assert!(ann.store("$KV.state.ann.mode", b"on")["seq"].is_u64());
-    assert_refused(&refused_publish(&mut ann, "$KV.state.bob.pin", &[]).json());
+    assert_rejected(&rejected_publish(&mut ann, "$KV.state.bob.pin", &[]).json());
     let mut get = |key: &str| {
         ann.request(
             &format!("$JS.API.DIRECT.GET.KV_state.$KV.state.{key}"),
@@ -154,7 +154,7 @@ fn work_and_doors(node: &Node, admin: &mut ApiClient) {
     assert_eq!(get("ann.pin").payload(), b"secret");
     assert_eq!(get("bob.pin").status(), Some(403));
     for request in [r#"{"seq":1}"#, r#"{"last_by_subj":"$KV.state.*.pin"}"#] {
-        assert_refused(&ann.api("STREAM.MSG.GET.KV_state", request));
+        assert_rejected(&ann.api("STREAM.MSG.GET.KV_state", request));
     }
     for pattern in [">", "_INBOX.>", "$KV.state.>", "$JS.EVENT.>"] {
         ann.listen(pattern);
@@ -237,7 +237,7 @@ fn a_reload_stops_what_is_under_way() {
         [worker.next().subject, worker.next().subject],
         ["orders.open"; 2]
     );
-    assert_pull_is_refused(&mut worker);
+    assert_pull_is_rejected(&mut worker);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn the_first_grants_can_come_with_a_reload() {
     fill(&node, 1);
     let mut shop = node.client_of("shop");
     node.reload(&with(", permissions { streams { ORDERS: write } }"));
-    assert_refused(&refused_publish(&mut shop, "pay.2", &[]).json());
+    assert_rejected(&rejected_publish(&mut shop, "pay.2", &[]).json());
     assert_eq!(shop.store("orders.1", b"")["seq"], 1);
 }
 

@@ -1,7 +1,7 @@
 //! The server checks grants by the stream that a message reaches, and by the user that caused it.
 //! `scripts/soak/access-rig` tries such ways at random.
 
-use super::grants::{assert_refused, refused_publish};
+use super::grants::{assert_rejected, rejected_publish};
 use crate::links::nodes::Brand::Trunkline;
 use crate::links::nodes::{Node, Port, dialling, settle_as, subscribed};
 use crate::mqtt::device::Hello;
@@ -106,8 +106,8 @@ fn a_default_domain_does_not_lift_a_denial() {
     settle_as("admin", &leaf, &hub);
     let mut ann = leaf.client_of("ann");
     assert_eq!(ann.store("$KV.b.open", b"")["seq"], 1);
-    assert_refused(&ann.api("STREAM.DELETE.KV_b", ""));
-    assert_refused(&refused_publish(&mut ann, "$KV.b.locked", &[]).json());
+    assert_rejected(&ann.api("STREAM.DELETE.KV_b", ""));
+    assert_rejected(&rejected_publish(&mut ann, "$KV.b.locked", &[]).json());
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_narrowed_writer_and_its_will_stay_in_their_stream() {
     }
     await_messages(&mut admin, "S", 1);
     assert_eq!(ann.store("s.ann.1", b"")["stream"], "S");
-    assert_refused(&refused_publish(&mut ann, "t.ann.1", &[]).json());
+    assert_rejected(&rejected_publish(&mut ann, "t.ann.1", &[]).json());
     assert_eq!(admin.state("T")["messages"], 0);
 }
 
@@ -308,7 +308,7 @@ fn a_narrowed_manager_can_delete_the_streams_that_it_has_given_other_subjects() 
         ann.add_stream("MY", fields);
         ann.must("STREAM.DELETE.MY", "");
         admin.add_stream("MY", fields);
-        assert_refused(&ann.api("STREAM.DELETE.MY", ""));
+        assert_rejected(&ann.api("STREAM.DELETE.MY", ""));
         admin.must("STREAM.DELETE.MY", "");
     }
 }

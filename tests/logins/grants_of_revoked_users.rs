@@ -1,6 +1,6 @@
 //! The revocation of a user JWT with grants ends its pull, and loses no message.
 
-use super::grants::assert_refused;
+use super::grants::assert_rejected;
 use super::realm::{FOR_EVER, Realm, UPDATE, WITHIN, is_admitted, knock, member_of};
 use crate::support::Launch;
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -38,7 +38,7 @@ fn a_revocation_ends_a_waiting_pull() {
     let mut worker = join(&revoked);
     // Another key with the same name has the same consumers.
     let mut successor = join(&jwt(&KeyPair::new_user(), "worker", &tags));
-    assert_refused(&worker.try_consumer("PAY", "own", EXPLICIT));
+    assert_rejected(&worker.try_consumer("PAY", "own", EXPLICIT));
     worker.add_consumer(
         "ORDERS",
         "own",
@@ -71,5 +71,5 @@ fn a_revocation_ends_a_waiting_pull() {
 
     successor.pull("ORDERS", "own", "1");
     assert_eq!(successor.next().subject, "orders.after");
-    assert_refused(&successor.try_consumer("PAY", "own", EXPLICIT));
+    assert_rejected(&successor.try_consumer("PAY", "own", EXPLICIT));
 }

@@ -1,6 +1,6 @@
 //! A user with grants reaches the services that its account imports, but no imported JetStream.
 
-use super::grants::{assert_refused, refused_publish};
+use super::grants::{assert_rejected, rejected_publish};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
 
@@ -41,7 +41,9 @@ fn imported_jetstream_is_closed_and_other_services_are_open() {
     for api in ["far.js", "far.chain"] {
         // An allowed subject of the same entry comes first, so the connection has a pass.
         ann.send("far.help", "", &[], b"");
-        assert_refused(&refused_publish(&mut ann, &format!("{api}.STREAM.PURGE.PAY"), &[]).json());
+        assert_rejected(
+            &rejected_publish(&mut ann, &format!("{api}.STREAM.PURGE.PAY"), &[]).json(),
+        );
         assert_eq!(admin.next().subject, "help");
 
         let info = free

@@ -1,6 +1,6 @@
 //! Tokens of OpenID Connect log in by the rules of the configuration, with keys that rotate.
 
-use super::doors::Outcome::{Denied, Published, Refused};
+use super::doors::Outcome::{Denied, Published, Rejected};
 use super::doors::{House, SUBJECT, TlsOptions, Visitor};
 use crate::links::nodes::Brand::Trunkline;
 use crate::links::nodes::Node;
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub(super) const ACCEPTED: &str = "PONG";
-pub(super) const REFUSED: &str = "-ERR 'Authorization Violation'";
+pub(super) const REJECTED: &str = "-ERR 'Authorization Violation'";
 
 pub(super) struct Key {
     id: &'static str,
@@ -157,7 +157,7 @@ fn tokens_count_on_every_listener() {
     for (token, expected) in [
         (key.token(&issuer, &long), Published),
         (key.token(&issuer, &json!({"groups": "guests"})), Denied),
-        (Key::new("1").token(&issuer, &long), Refused),
+        (Key::new("1").token(&issuer, &long), Rejected),
     ] {
         let visitors = [
             json!({"auth_token": token}),
@@ -167,7 +167,7 @@ fn tokens_count_on_every_listener() {
             house.expect(&format!("{expected:?}"), &Visitor::saying(says), expected);
         }
     }
-    house.expect("no token", &Visitor::default(), Refused);
+    house.expect("no token", &Visitor::default(), Rejected);
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn only_a_valid_token_that_fits_a_rule_logs_in() {
     ] {
         assert_eq!(
             knock(&node, &key.token(&issuer, &changes)).1,
-            REFUSED,
+            REJECTED,
             "{changes}"
         );
     }
@@ -214,7 +214,7 @@ fn only_a_valid_token_that_fits_a_rule_logs_in() {
     let claims = valid.split('.').nth(1).expect("three parts");
     for algorithm in ["none", "HS256"] {
         let header = BASE64URL_NOPAD.encode(json!({"alg": algorithm}).to_string().as_bytes());
-        assert_eq!(knock(&node, &format!("{header}.{claims}.")).1, REFUSED);
+        assert_eq!(knock(&node, &format!("{header}.{claims}.")).1, REJECTED);
     }
     assert_eq!(knock(&node, &valid).1, ACCEPTED);
 }
@@ -254,7 +254,7 @@ fn a_connection_ends_with_its_token_or_its_rule() {
         "-ERR 'Permissions Violation for Publish to {SUBJECT:?}'"
     ));
     node.reload(&config(&issuer, "", "").replace("audience: nats", "audience: other"));
-    lasting.expect_line(REFUSED);
+    lasting.expect_line(REJECTED);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn keys_follow_a_rotation_and_outlast_their_provider() {
     // All the attempts meanwhile have caused no further request.
     assert_eq!(provider.served.lock().expect("no panic").fetches, 2);
     provider.serve(None);
-    assert_eq!([answer(&first), answer(&second)], [REFUSED, ACCEPTED]);
+    assert_eq!([answer(&first), answer(&second)], [REJECTED, ACCEPTED]);
 }
 
 #[test]
@@ -290,7 +290,7 @@ fn tokens_are_read_as_providers_and_files_give_them() {
     for token in [format!("{valid}\r\n"), format!("Bearer {valid}"), valid] {
         assert_eq!(knock(&node, &token).1, ACCEPTED);
     }
-    assert_eq!(knock(&node, &with("nats:reader")).1, REFUSED);
+    assert_eq!(knock(&node, &with("nats:reader")).1, REJECTED);
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn the_log_says_why_a_token_is_refused_and_does_not_show_it() {
     let connect = format!("CONNECT {}\r\n", json!({"user": token}));
     client.line().expect("INFO");
     client.send(connect.as_bytes()).expect("the server reads");
-    client.expect_line(REFUSED);
+    client.expect_line(REJECTED);
     node.await_log("it is in the user name");
     let closed = node.page("/connz?auth=1&state=closed").to_string();
     assert!(!closed.contains(&token) && !node.server().log().contains(&token));
@@ -331,7 +331,7 @@ fn a_reload_reads_the_keys_and_keeps_the_names_apart() {
     std::fs::write(&path, keys[1].set().to_string()).expect("a file");
     node.reload(&from_file);
     let (mut client, answer) = knock(&node, &new);
-    assert_eq!([answer, knock(&node, &old).1], [ACCEPTED, REFUSED]);
+    assert_eq!([answer, knock(&node, &old).1], [ACCEPTED, REJECTED]);
 
     let away = Provider::start(None);
     let from_url = config("https://a", &format!("keys_url: {:?}", away.issuer), "");
@@ -353,10 +353,10 @@ fn a_token_counts_by_its_meaning_and_ends_with_the_last_key() {
     node.await_log("has 65 keys");
     for (more, claims, expected) in [
         (r#""typ": "at+jwt""#, json!({}), ACCEPTED),
-        (r#""typ": "logout+jwt""#, json!({}), REFUSED),
-        (r#""crit": ["exp"]"#, json!({}), REFUSED),
-        (r#""typ": "JWT""#, json!({"events": {}}), REFUSED),
-        (r#""typ": "JWT""#, json!({"nbf": "4000000000"}), REFUSED),
+        (r#""typ": "logout+jwt""#, json!({}), REJECTED),
+        (r#""crit": ["exp"]"#, json!({}), REJECTED),
+        (r#""typ": "JWT""#, json!({"events": {}}), REJECTED),
+        (r#""typ": "JWT""#, json!({"nbf": "4000000000"}), REJECTED),
     ] {
         let header = format!("{{\n  \"alg\": \"ES256\",\n  \"kid\": \"last\",\n  {more}\n}}");
         let token = key.token_with(&header, &provider.issuer, &claims);
@@ -367,6 +367,6 @@ fn a_token_counts_by_its_meaning_and_ends_with_the_last_key() {
     node.await_log("has no keys");
     assert_eq!(
         knock(&node, &key.token(&provider.issuer, &json!({}))).1,
-        REFUSED
+        REJECTED
     );
 }

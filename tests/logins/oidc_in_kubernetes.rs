@@ -1,7 +1,7 @@
 //! The Kubernetes example of the manual, with a mock of the API server on loopback.
 
-use super::grants::assert_refused;
-use super::oidc::{ACCEPTED, Key, REFUSED, knock};
+use super::grants::assert_rejected;
+use super::oidc::{ACCEPTED, Key, REJECTED, knock};
 use super::realm::{WITHIN, may_publish};
 use crate::links::nodes::Brand::Trunkline;
 use crate::links::nodes::{Node, certificates};
@@ -142,7 +142,7 @@ fn pods_get_what_the_rules_of_the_example_say() {
     let mut billing = ApiClient::join(node.server(), &login);
     billing.add_consumer("ORDERS", "bills", r#""ack_policy":"explicit""#);
     assert_eq!(billing.fetch("ORDERS", "bills", 1, WITHIN).len(), 1);
-    assert_refused(&billing.api("STREAM.PURGE.ORDERS", ""));
+    assert_rejected(&billing.api("STREAM.PURGE.ORDERS", ""));
 
     let (mut web, answer) = knock(&node, &token("shop", "web"));
     assert_eq!(answer, ACCEPTED);
@@ -155,7 +155,7 @@ fn pods_get_what_the_rules_of_the_example_say() {
         assert_eq!(may_publish(&mut web, subject), expected, "{subject}");
     }
 
-    assert_eq!(knock(&node, &token("other", "billing")).1, REFUSED);
+    assert_eq!(knock(&node, &token("other", "billing")).1, REJECTED);
     for (claim, value) in [
         // The token that every pod has is for the API server.
         ("aud", json!([ISSUER])),
@@ -169,12 +169,12 @@ fn pods_get_what_the_rules_of_the_example_say() {
         claims[claim] = value;
         assert_eq!(
             knock(&node, &key.token(ISSUER, &claims)).1,
-            REFUSED,
+            REJECTED,
             "{claims}"
         );
     }
     let forged = Key::new("1").token(ISSUER, &claims_of("shop", "web"));
-    assert_eq!(knock(&node, &forged).1, REFUSED);
+    assert_eq!(knock(&node, &forged).1, REJECTED);
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn the_keys_are_fetched_with_the_newest_token_file() {
     let node = api.broker(&api.certificates);
     let token = key.token(ISSUER, &claims_of("shop", "web"));
     node.await_log("401 Unauthorized");
-    assert_eq!(knock(&node, &token).1, REFUSED);
+    assert_eq!(knock(&node, &token).1, REJECTED);
 
     api.mount(OWN_TOKEN);
     eventually("the key is known", || {
@@ -203,7 +203,7 @@ fn a_provider_of_another_authority_gets_no_request() {
     let token = key.token(ISSUER, &claims_of("shop", "web"));
     let doubting = api.broker(&other);
     doubting.await_log("the keys cannot be fetched");
-    assert_eq!(knock(&doubting, &token).1, REFUSED);
+    assert_eq!(knock(&doubting, &token).1, REJECTED);
     assert_eq!(api.requests.load(Ordering::SeqCst), 0);
 
     let trusting = api.broker(&api.certificates);

@@ -138,13 +138,13 @@ pub(super) fn admitted(mut client: RawClient) -> RawClient {
 /// Whether the answer to a [`knock`] lets the client in. Panics if it is no refusal either.
 pub(super) fn is_admitted(mut client: RawClient) -> bool {
     let line = client.line().expect("an answer");
-    let is_refusal = line == b"-ERR 'Authorization Violation'\r\n";
+    let is_rejection = line == b"-ERR 'Authorization Violation'\r\n";
     assert!(
-        is_refusal || line == b"PONG\r\n",
+        is_rejection || line == b"PONG\r\n",
         "{}",
         String::from_utf8_lossy(&line)
     );
-    !is_refusal
+    !is_rejection
 }
 
 /// Whether the server takes a message of the client on this subject.

@@ -1,6 +1,6 @@
 //! The server fetches an account when a client needs it: from a directory, a URL, or a service.
 
-use crate::logins::token_logins::{Realm, knock, refused};
+use crate::logins::token_logins::{Realm, knock, rejected};
 use crate::logins::token_updates::{Admin, account_token};
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::tokens::{free, token, unlimited};
@@ -204,9 +204,9 @@ fn a_url_has_the_tokens(launch: Launch) {
     let server = start_on_url(trusting, &realm, &url).expect("the server starts");
     let mut waiting = user_of(&server, &slow);
     member_of(&server, &known);
-    refused(&mut user_of(&server, &unknown));
-    refused(&mut user_of(&server, &swapped));
-    refused(&mut waiting);
+    rejected(&mut user_of(&server, &unknown));
+    rejected(&mut user_of(&server, &swapped));
+    rejected(&mut waiting);
 }
 
 /// Lets a user in whose account the cache has to ask for.
@@ -241,7 +241,7 @@ fn a_cache_asks_the_system_account(launch: Launch) {
     fill_cache(&server, &realm, &second, &[]);
     assert!(file(&folder, &second).exists());
     assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 2);
-    refused(&mut stranger);
+    rejected(&mut stranger);
     let mut admin = Admin::join(&server, &realm);
     for (account, expected) in [
         (&second, "jwt updated cache"),
@@ -272,7 +272,7 @@ fn a_cache_keeps_no_outdated_token(shards: u32) {
         json!({"revocations": {"*": 4_000_000_000_i64}}),
     );
     Admin::join(&server, &realm).update(&updated, &revoking);
-    refused(&mut user_of(&server, &updated));
+    rejected(&mut user_of(&server, &updated));
 }
 
 fn streams_wait_for_their_account(launch: Launch) {
@@ -412,7 +412,7 @@ fn bad_files_and_answers_refuse_their_own_logins(shards: u32) {
     let on_directory = start_on_directory(launch, &realm, &folder, "type: full");
     for server in [&on_url, &on_directory] {
         for account in [&huge, &junk, &untrusted, &expired, &pipe] {
-            refused(&mut user_of(server, account));
+            rejected(&mut user_of(server, account));
         }
         member_of(server, &good);
     }

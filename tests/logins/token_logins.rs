@@ -98,7 +98,7 @@ pub(crate) fn join(server: &Server, user: &KeyPair, token: &str) -> RawClient {
     client
 }
 
-pub(crate) fn refused(client: &mut RawClient) {
+pub(crate) fn rejected(client: &mut RawClient) {
     client.expect_line("-ERR 'Authorization Violation'");
     client.end().expect("the connection ends");
 }
@@ -144,7 +144,7 @@ fn only_users_of_trusted_accounts_log_in(launch: Launch) {
         .expect("the server reads");
     reader.expect_line("-ERR 'Permissions Violation for Subscription to \"ann.x\"'");
     reader.expect_line("PONG");
-    refused(&mut knock(
+    rejected(&mut knock(
         &server,
         &user,
         &token(&role, &user, "user", signed, json!({})),
@@ -208,7 +208,7 @@ fn only_users_of_trusted_accounts_log_in(launch: Launch) {
             "Connection type not allowed",
         ),
     ] {
-        refused(&mut knock(&server, &user, &text));
+        rejected(&mut knock(&server, &user, &text));
         assert!(
             server.logs_within(logged, TEST_TIMEOUT),
             "{what}: {}",
@@ -216,10 +216,10 @@ fn only_users_of_trusted_accounts_log_in(launch: Launch) {
         );
     }
     let text = token(&account, &revoked, "user", free(), json!({}));
-    refused(&mut knock(&server, &revoked, &text));
+    rejected(&mut knock(&server, &revoked, &text));
     assert!(server.logs_within("User authentication revoked", TEST_TIMEOUT));
     // A signature with another key.
-    refused(&mut knock(&server, &revoked, &with(free(), json!({}))));
+    rejected(&mut knock(&server, &revoked, &with(free(), json!({}))));
     assert!(server.logs_within("Signature not verified", TEST_TIMEOUT));
 }
 
@@ -339,7 +339,7 @@ fn tokens_expire_while_clients_are_connected(launch: Launch) {
     other.expect_line("-ERR 'Account Authentication Expired'");
     other.end().expect("the connection ends");
     staying.sync().expect("its token has no end");
-    refused(&mut knock(
+    rejected(&mut knock(
         &server,
         &user,
         &token(&brief, &user, "user", free(), json!({})),
@@ -376,5 +376,5 @@ fn reloaded_claims_reach_connected_clients(launch: Launch) {
     );
     revoked.end().expect("the connection ends");
     staying.sync().expect("its token is valid");
-    refused(&mut knock(&server, &bob, &user_token(&bob)));
+    rejected(&mut knock(&server, &bob, &user_token(&bob)));
 }

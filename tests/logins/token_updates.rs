@@ -1,7 +1,7 @@
 //! Accounts change while the server runs: clients of the system account send new tokens, as
 //! `nsc push` does. Each change is tried on both servers.
 
-use crate::logins::token_logins::{Realm, again, join, knock, refused};
+use crate::logins::token_logins::{Realm, again, join, knock, rejected};
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::{Folder, Launch, RawClient, Server};
@@ -180,7 +180,7 @@ fn a_directory_keeps_the_tokens_of_accounts(launch: Launch) {
     assert_eq!(answer, "deleted 1 accounts");
     client.expect_line("-ERR 'Account Authentication Expired'");
     client.end().expect("the connection ends");
-    refused(&mut knock(&server, &user, &of_user));
+    rejected(&mut knock(&server, &user, &of_user));
     assert!(directory.join(format!("{key}.jwt.deleted")).is_file());
 }
 

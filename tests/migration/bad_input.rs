@@ -41,7 +41,7 @@ fn change(site: &Site, file: &str, how: fn(&mut Vec<u8>)) {
 }
 
 #[track_caller]
-fn assert_refused(site: &Site, cause: &str) {
+fn assert_rejected(site: &Site, cause: &str) {
     let before = files(&site.store);
     for words in [&["migrate", "--dry-run"][..], &["migrate"]] {
         let report = site.run(words, 1);
@@ -60,7 +60,7 @@ fn a_cut_or_damaged_block_moves_only_if_the_loss_is_accepted() {
     for (signal, how) in [("INT", cut), ("INT", flip), ("INT", lie), ("KILL", flip)] {
         let (site, _) = small_store("", signal);
         change(&site, "msgs/1.blk", how);
-        assert_refused(&site, "--accept-loss");
+        assert_rejected(&site, "--accept-loss");
         let report = site.run(&["migrate", "--accept-loss"], 0);
         assert!(report.contains("LOST"), "{report}");
         let server = site.start(trunkline());
@@ -80,7 +80,7 @@ fn the_messages_behind_a_damaged_one_move() {
             let middle = block.len() / 2;
             block[middle] ^= 1;
         });
-        assert_refused(&site, which);
+        assert_rejected(&site, which);
         site.run(&["migrate", "--accept-loss"], 0);
         let server = site.start(trunkline());
         assert_eq!(data(&mut client(&server, "a"), "S"), ["0", "1", "3", "4"]);
@@ -100,7 +100,7 @@ fn a_write_that_a_crash_has_cut_is_no_damage() {
 fn a_stream_with_a_damaged_configuration_can_be_skipped() {
     let (site, mut expected) = small_store("", "INT");
     change(&site, "meta.inf", |file| file.truncate(40));
-    assert_refused(&site, "meta.inf");
+    assert_rejected(&site, "meta.inf");
     site.run(&["migrate", "--skip", "A/S"], 0);
     expected.retain(|name, _| name.starts_with("a/T/"));
     assert_same(&picture(&site.start(trunkline())), &expected);
@@ -111,7 +111,7 @@ fn a_wrong_or_missing_key_changes_nothing() {
     let (site, expected) = small_store("key: right", "INT");
     for (keys, cause) in [("key: wrong", "the key is wrong"), ("", "it is encrypted")] {
         site.configure(keys);
-        assert_refused(&site, cause);
+        assert_rejected(&site, cause);
     }
     site.configure("key: new, prev_key: right");
     site.run(&["migrate"], 0);
@@ -147,7 +147,7 @@ fn an_import_notices_that_its_source_changes() {
     let server = small_server(&from);
     let a = &mut client(&server, "a");
     // On a busy machine, a whole import may fit between two messages.
-    let is_refused = wait_until(PATIENCE, || {
+    let is_rejected = wait_until(PATIENCE, || {
         let to = Site::new("");
         let mut import = from.command(&["store", "import", from.path(), to.path()]);
         let import = import.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -160,7 +160,7 @@ fn an_import_notices_that_its_source_changes() {
         text_of(&output).contains("changed during the conversion")
             && output.status.code() == Some(2)
     });
-    assert!(is_refused);
+    assert!(is_rejected);
 }
 
 /// Runs `migrate`, and kills it before its `nth` use of one of these system calls.

@@ -72,10 +72,10 @@ fn migrate_there_and_back(minor: u32, keys: &str) {
     let source = files(&site.root());
     let is_packed = |file: &Vec<u8>| file.starts_with(b"cmp");
     assert_eq!(source.values().any(is_packed), keys.is_empty());
-    let refusal = site
+    let rejection = site
         .try_start(trunkline())
         .expect_err("it is not our store");
-    assert!(refusal.contains("trunkline migrate"), "{refusal}");
+    assert!(rejection.contains("trunkline migrate"), "{rejection}");
     site.run(&["migrate"], 0);
     let kept: Vec<_> = site.others().iter().map(|path| files(path)).collect();
     assert!(kept == [source], "the old store has changed");
@@ -194,11 +194,11 @@ fn restore_there_and_back(minor: u32) {
 fn with_index_first(archive: Vec<u8>) -> Vec<u8> {
     let mut reader = Reader::default();
     let mut files = Vec::new();
-    reader.take(&archive);
+    reader.feed(&archive);
     loop {
         match reader.next(u64::from(u32::MAX)).expect("it is whole") {
             Next::File(name, bytes) => files.push((name, bytes)),
-            Next::Unpacked(_) => {}
+            Next::Decompressed(_) => {}
             Next::End => break,
             other => panic!("no part of a tar archive: {other:?}"),
         }
@@ -213,7 +213,7 @@ fn with_index_first(archive: Vec<u8>) -> Vec<u8> {
     }
     let plain = tar.into_inner().expect("memory takes it");
     let mut packed = Vec::new();
-    S2::new(true).wrap(std::iter::once(&plain[..]), &mut packed);
+    S2::new(true).encode(std::iter::once(&plain[..]), &mut packed);
     packed
 }
 

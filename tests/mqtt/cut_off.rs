@@ -81,9 +81,9 @@ fn a_leaf_node_serves_clean_sessions_while_its_hub_is_away() {
         assert_eq!([earlier.take().payload, later.take().payload], [id; 2]);
     }
     earlier.unsubscribe("t");
-    let mut refused = Hello::clean("refused").at(&leaf);
-    refused.offer(QOS_1, 1, "stored", &[], "not acknowledged");
-    assert_eq!(refused.await_end(), None);
+    let mut rejected = Hello::clean("refused").at(&leaf);
+    rejected.offer(QOS_1, 1, "stored", &[], "not acknowledged");
+    assert_eq!(rejected.await_end(), None);
     assert_eq!(kept.try_at(&leaf).err(), Some(3));
 }
 

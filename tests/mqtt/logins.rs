@@ -22,8 +22,8 @@ fn accounts_have_their_own_ids_sessions_and_messages() {
     each(&BOTH, |brand| {
         let node = server(brand, "", ACCOUNTS);
         let hello = |user, password| Hello::persistent("same").login(user, password);
-        for refused in [Hello::clean("d"), hello("a", "wrong"), hello("plain", "p")] {
-            assert_eq!(refused.try_at(&node).err(), Some(5));
+        for rejected in [Hello::clean("d"), hello("a", "wrong"), hello("plain", "p")] {
+            assert_eq!(rejected.try_at(&node).err(), Some(5));
         }
         let mut devices = ["a", "b"].map(|user| hello(user, "p").at(&node).subscribed("#", 1));
         for (user, device) in ["a", "b"].iter().zip(&mut devices) {

@@ -36,8 +36,8 @@ fn check_streams_answer_for_themselves(brand: Brand) {
     let of_nats_server = vec!["Nmqtt-Pub: 1".to_owned()];
     for headers in of_devices.iter().chain([&of_nats_server]) {
         assert_eq!(pass_on(&node, "open", headers).json()["stream"], "OPEN");
-        let refusal = pass_on(&node, "full", headers).json();
-        assert_eq!(refusal["error"]["err_code"], 10077, "{refusal}");
+        let rejection = pass_on(&node, "full", headers).json();
+        assert_eq!(rejection["error"]["err_code"], 10077, "{rejection}");
         assert_eq!(pass_on(&node, "missing", headers).status(), Some(503));
     }
 }

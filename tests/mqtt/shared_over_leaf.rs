@@ -8,7 +8,7 @@ use crate::links::nodes::{Node, Port, dialling, settle_all};
 use crate::support::narrow_link::NarrowLink;
 use std::thread::sleep;
 use std::time::Duration;
-use trunkline::mqtt::records::{Content, Offer, Part, PeerMessage, packed};
+use trunkline::mqtt::records::{Content, Offer, Part, PeerMessage, to_bytes};
 
 const FILTER: &str = "$share/g/t";
 
@@ -180,7 +180,7 @@ fn a_stream_cannot_speak_for_a_session_store() {
     let nodes = hub_and_leaf();
     let mut device = member(&Hello::persistent("m"), &nodes[1], FILTER, 1);
     settle_session_stores(&nodes);
-    let messages = packed(&Content {
+    let messages = to_bytes(&Content {
         subject: b"t",
         headers: b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
         payload: b"forged",
@@ -188,11 +188,11 @@ fn a_stream_cannot_speak_for_a_session_store() {
     let offer = Offer {
         id: b"\0g t",
         number: 1,
-        is_deserted: false,
+        is_abandoned: false,
         messages: &messages,
     };
-    let word = packed(&PeerMessage::Offer { offer });
-    let part = packed(&Part {
+    let word = to_bytes(&PeerMessage::Offer { offer });
+    let part = to_bytes(&Part {
         from: 7,
         offset: 0,
         is_last: true,

@@ -72,7 +72,7 @@ fn a_server_brings_its_streams_to_a_running_cluster() {
     // The deleted stream does not come back with the newcomer's messages.
     cluster.start_all();
     cluster[3].await_health();
-    cluster.client().refused("STREAM.INFO.TAKEN", EMPTY, 10059);
+    cluster.client().rejected("STREAM.INFO.TAKEN", EMPTY, 10059);
 }
 
 /// Each server has a copy, as after a migration. The first two could form a cluster alone.

@@ -191,7 +191,7 @@ impl Client {
 
     /// [`Self::api`] that expects this error. Returns its description.
     #[track_caller]
-    pub(super) fn refused(&mut self, request: &str, body: Value, error: u64) -> String {
+    pub(super) fn rejected(&mut self, request: &str, body: Value, error: u64) -> String {
         let answer = self.api(request, body.clone());
         assert_eq!(code(&answer), error, "{request} {body}: {answer}");
         text(&answer["error"]["description"])

@@ -48,7 +48,7 @@ fn await_value(client: &mut Client, subject: &str, value: &str) {
 }
 
 /// Waits for the error of a replica without a majority. Until then there may be no responders.
-fn await_refusal(client: &mut Client, subject: &str) {
+fn await_rejection(client: &mut Client, subject: &str) {
     eventually(&format!("{subject} is refused"), || {
         let answer = get(client, subject, "");
         assert!(matches!(answer.status(), Some(500 | 503)), "{answer:?}");
@@ -132,7 +132,7 @@ fn a_follower_that_is_cut_off_gives_errors_where_an_ordinary_stream_gives_old_va
     links.iter().for_each(NarrowLink::cut);
     writer.store("S.k", &[], "new");
     writer.store("T.k", &[], "new");
-    await_refusal(&mut reader, &consistent);
+    await_rejection(&mut reader, &consistent);
     for (subject, body) in forms(1) {
         assert_eq!(get(&mut reader, &subject, &body).headers(), UNCONFIRMED);
     }
@@ -168,7 +168,7 @@ fn a_leader_without_a_majority_gives_errors_also_over_http_and_counts_them() {
     kill_all_but(&mut cluster, lone);
     let mut client = cluster[lone].client();
     for key in ["k", "none"] {
-        await_refusal(&mut client, &format!("$JS.API.DIRECT.GET.KV_B.$KV.B.{key}"));
+        await_rejection(&mut client, &format!("$JS.API.DIRECT.GET.KV_B.$KV.B.{key}"));
         let reply = fetch(key);
         assert_eq!(reply.status, 503);
         assert_eq!(reply.json()["error"], "Read Not Confirmed By A Majority");
@@ -202,17 +202,17 @@ fn waiting_gets_are_limited_in_bytes_and_in_time_and_each_has_an_answer() {
     // Sixteen of these fit into 4 MiB.
     let body = format!(r#"{{"seq":1{}}}"#, " ".repeat(250_000));
     let mut open = BTreeSet::new();
-    let refusal = loop {
+    let rejection = loop {
         open.insert(client.begin(GET, &[], &body));
         if let Some(answer) = client.any_answer(Duration::from_millis(5)) {
             break answer;
         }
     };
     assert!(
-        refusal.status() == Some(429) && open.len() > 16,
-        "{refusal:?}"
+        rejection.status() == Some(429) && open.len() > 16,
+        "{rejection:?}"
     );
-    open.remove(&refusal.subject);
+    open.remove(&rejection.subject);
     let mut unconfirmed = 0;
     while unconfirmed < 16 {
         let answer = client.any_answer(PATIENCE).expect("an answer");
@@ -335,7 +335,7 @@ fn defaults_hold_for_existing_streams_after_a_reload_unless_the_metadata_overrid
     let lone = cluster.others(cluster.leader("S"))[0];
     kill_all_but(&mut cluster, lone);
     let mut client = cluster[lone].client();
-    await_refusal(&mut client, &format!("{GET}.S.k"));
+    await_rejection(&mut client, &format!("{GET}.S.k"));
     await_value(&mut client, "$JS.API.DIRECT.GET.OFF.OFF.k", "value");
 }
 
@@ -343,14 +343,14 @@ fn defaults_hold_for_existing_streams_after_a_reload_unless_the_metadata_overrid
 fn only_true_and_false_are_taken_and_the_confirmation_is_never_stored() {
     let cluster = Cluster::start(crate::trunkline(), 3);
     let mut client = cluster.client();
-    let text = client.refused("STREAM.CREATE.S", stream_config("S", setting("yes")), 10052);
+    let text = client.rejected("STREAM.CREATE.S", stream_config("S", setting("yes")), 10052);
     assert_eq!(
         text,
         r#"trunkline.consistent_reads must be "true" or "false""#
     );
     let mut config = client.add_stream("S", setting("true"))["config"].take();
     config["metadata"]["trunkline.consistent_reads"] = json!("TRUE");
-    client.refused("STREAM.UPDATE.S", config.clone(), 10052);
+    client.rejected("STREAM.UPDATE.S", config.clone(), 10052);
     // As a client sends back all that it has got.
     config["metadata"]["trunkline.consistent_reads"] = json!("false");
     assert!(!is_in_force(&client.must("STREAM.UPDATE.S", config)));

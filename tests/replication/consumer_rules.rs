@@ -78,7 +78,7 @@ fn a_named_ephemeral_is_created_twice(launch: Launch) {
     let second = client.must("CONSUMER.CREATE.S.E", request.clone());
     assert_eq!(first["created"], second["created"]);
     request["config"]["description"] = "another".into();
-    client.refused("CONSUMER.CREATE.S.E", request, 10148);
+    client.rejected("CONSUMER.CREATE.S.E", request, 10148);
 }
 
 fn a_consumer_that_begins_paused_is_announced(launch: Launch) {

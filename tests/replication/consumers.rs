@@ -201,7 +201,7 @@ fn a_work_queue_forgets_what_is_done(launch: Launch) {
     let mut client = cluster.client();
     client.add_stream("S", json!({"retention": "workqueue"}));
     client.add_consumer("S", "C", json!({}));
-    client.refused(
+    client.rejected(
         "CONSUMER.CREATE.S.D",
         consumer_request("S", "D", json!({})),
         10099,
@@ -230,7 +230,7 @@ fn interest_retention_waits_for_all_consumers(launch: Launch) {
     let mut client = cluster.client();
     client.add_stream("S", json!({"retention": "interest"}));
     let single = consumer_request("S", "A", json!({"num_replicas": 1}));
-    client.refused("CONSUMER.CREATE.S.A", single, 10134);
+    client.rejected("CONSUMER.CREATE.S.A", single, 10134);
     for name in ["A", "B"] {
         client.add_consumer("S", name, json!({}));
     }

@@ -221,10 +221,10 @@ fn the_info_of_a_stream_shows_the_durability_in_force() {
         in_force(client, "C", json!({"persist_mode": "async"})),
         "written"
     );
-    let refusal = client.api("STREAM.CREATE.D", stream_config("D", choice("fast")));
+    let rejection = client.api("STREAM.CREATE.D", stream_config("D", choice("fast")));
     assert!(
-        text(&refusal["error"]["description"]).contains(r#""flushed" or "written""#),
-        "{refusal}"
+        text(&rejection["error"]["description"]).contains(r#""flushed" or "written""#),
+        "{rejection}"
     );
 
     let cluster = start(1, r#"durability: written, sync_interval: "2m""#);

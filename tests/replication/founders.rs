@@ -112,15 +112,18 @@ fn an_operator_founds_a_cluster_without_an_absent_server() {
     let mut cluster = Cluster::plan(trunkline(), 3);
     start_all_but_the_first(&mut cluster);
     let too_many = json!({"quorum_needed": 3});
-    let refusal = cluster.admin().refused("META.RESCUE", too_many, 10224);
-    assert!(refusal.ends_with("only 2 servers are running"), "{refusal}");
+    let rejection = cluster.admin().rejected("META.RESCUE", too_many, 10224);
+    assert!(
+        rejection.ends_with("only 2 servers are running"),
+        "{rejection}"
+    );
     order_founding(&cluster);
     cluster.await_health();
 
     let mut client = cluster.client();
     client.add_stream("TWO", json!({"num_replicas": 2}));
     assert_eq!(
-        client.refused("STREAM.CREATE.S", stream_config("S", json!({})), 10005),
+        client.rejected("STREAM.CREATE.S", stream_config("S", json!({})), 10005),
         "no suitable peers for placement, 2 of 3 servers are running"
     );
 }

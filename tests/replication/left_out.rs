@@ -15,7 +15,7 @@ use std::process::Command;
 
 /// Waits until the stream `S` is a critical trouble on a server, or is none.
 #[track_caller]
-fn await_trouble(member: &Member, is_expected: bool) {
+fn await_alert(member: &Member, is_expected: bool) {
     eventually("the troubles are as expected", || {
         let page = http::get(member.server().monitor(), "/metrics").expect("a page");
         let is_it = |line: &str| {
@@ -41,10 +41,10 @@ fn a_stream_whose_name_was_taken_is_adopted_on_request() {
     let mut client = cluster.client();
     client.add_stream("S", json!({"num_replicas": 1}));
     cluster.start_all();
-    await_trouble(&cluster[0], true);
+    await_alert(&cluster[0], true);
     assert!(cluster[0].log().contains("$JS.API.STREAM.ADOPT.S"));
 
-    client.refused("STREAM.ADOPT.OTHER", EMPTY, 10059);
+    client.rejected("STREAM.ADOPT.OTHER", EMPTY, 10059);
     // The catalog's leader hears of the stream with a beat.
     let answer = client.until("STREAM.ADOPT.S", EMPTY, |it| {
         it["error"]["err_code"] != 10059
@@ -52,14 +52,14 @@ fn a_stream_whose_name_was_taken_is_adopted_on_request() {
     assert_eq!(answer["error"]["err_code"], 10130, "{answer}");
     client.must("STREAM.DELETE.S", EMPTY);
     client.add_stream("T", json!({"num_replicas": 1, "subjects": ["S.a"]}));
-    client.refused("STREAM.ADOPT.S", EMPTY, 10065);
+    client.rejected("STREAM.ADOPT.S", EMPTY, 10065);
     client.must("STREAM.DELETE.T", EMPTY);
-    client.refused("STREAM.INFO.S", EMPTY, 10059);
+    client.rejected("STREAM.INFO.S", EMPTY, 10059);
 
     assert_eq!(client.insist("STREAM.ADOPT.S", EMPTY)["success"], true);
     client.await_messages("S", 5);
     assert_eq!(client.store("S.a", &[], "the next"), 6);
-    await_trouble(&cluster[0], false);
+    await_alert(&cluster[0], false);
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_server_of_the_earlier_cluster_joins_with_its_streams_after_a_detach() {
     start_all_but_the_first(&mut cluster);
     order_founding(&cluster);
     cluster[0].start();
-    await_trouble(&cluster[0], true);
+    await_alert(&cluster[0], true);
     assert!(cluster[0].log().contains("trunkline store detach"));
 
     cluster[0].stop("INT");
@@ -84,7 +84,7 @@ fn a_server_of_the_earlier_cluster_joins_with_its_streams_after_a_detach() {
     let _repeats = Repeats::allow();
     cluster.start_all();
     ledger.verify(&cluster, 1);
-    await_trouble(&cluster[0], false);
+    await_alert(&cluster[0], false);
 }
 
 /// As after a migration, each server has had a stream `S`. The copies that are left out are the

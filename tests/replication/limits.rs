@@ -43,7 +43,7 @@ fn an_account_limit_counts_each_replica(launch: Launch) {
     });
     let mut client = cluster.client();
     let reserving = |bytes: u64| stream_config("T", json!({"max_bytes": bytes}));
-    client.refused("STREAM.CREATE.T", reserving(30_000), 10047);
+    client.rejected("STREAM.CREATE.T", reserving(30_000), 10047);
     client.must("STREAM.CREATE.T", reserving(20_000));
     client.until("INFO", EMPTY, |info| info["reserved_storage"] == 20_000);
     client.must("STREAM.DELETE.T", EMPTY);
@@ -52,12 +52,12 @@ fn an_account_limit_counts_each_replica(launch: Launch) {
     cluster[2]
         .client()
         .add_stream("T", json!({"num_replicas": 1}));
-    client.refused("STREAM.CREATE.U", stream_config("U", json!({})), 10027);
+    client.rejected("STREAM.CREATE.U", stream_config("U", json!({})), 10027);
     client.add_consumer("S", "C", json!({}));
     let second = super::client::consumer_request("S", "D", json!({}));
     cluster[1]
         .client()
-        .refused("CONSUMER.CREATE.S.D", second, 10026);
+        .rejected("CONSUMER.CREATE.S.D", second, 10026);
     assert_eq!(fill(&mut client, "/storage", 3), 2);
     client.must("STREAM.PURGE.S", EMPTY);
     eventually("there is room again", || {
@@ -127,9 +127,9 @@ fn a_stream_or_consumer_needs_room_in_the_tier_of_its_own_replicas() {
         [2, 1]
     );
     let request = super::client::consumer_request("S", "d", json!({}));
-    client.refused("CONSUMER.CREATE.S.d", request, 10026);
+    client.rejected("CONSUMER.CREATE.S.d", request, 10026);
     client.add_stream("T", json!({"num_replicas": 1}));
-    client.refused("STREAM.UPDATE.T", stream_config("T", json!({})), 10047);
+    client.rejected("STREAM.UPDATE.T", stream_config("T", json!({})), 10047);
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_consumer_without_a_tier_of_its_own_counts_in_that_of_its_stream() {
     client.add_consumer("S", "a", json!({"num_replicas": 1}));
     client.add_consumer("S", "b", json!({}));
     let request = super::client::consumer_request("S", "c", json!({}));
-    client.refused("CONSUMER.CREATE.S.c", request, 10026);
+    client.rejected("CONSUMER.CREATE.S.c", request, 10026);
     assert_eq!(client.must("INFO", EMPTY)["tiers"]["R3"]["consumers"], 2);
     let page = cluster[0].page("/jsz?accounts=1");
     assert_eq!(page["account_details"][0]["reserved_storage"], 0, "{page}");
@@ -179,8 +179,8 @@ fn a_tier_counts_a_stream_once(launch: Launch) {
     let mut client = cluster[0].login(login.clone());
 
     client.add_stream("S", json!({}));
-    client.refused("STREAM.CREATE.T", stream_config("T", json!({})), 10027);
-    client.refused(
+    client.rejected("STREAM.CREATE.T", stream_config("T", json!({})), 10027);
+    client.rejected(
         "STREAM.CREATE.T",
         stream_config("T", json!({"num_replicas": 2})),
         10120,
@@ -231,7 +231,7 @@ fn a_server_has_a_limit_of_replicated_streams(launch: Launch) {
         member.jetstream = Some("limits { max_ha_assets: 2 }".to_owned());
     });
     let mut client = cluster.client();
-    let refused = (0..5).find(|number| {
+    let rejected = (0..5).find(|number| {
         let name = format!("S{number}");
         let answer = client.api(
             &format!("STREAM.CREATE.{name}"),
@@ -240,6 +240,6 @@ fn a_server_has_a_limit_of_replicated_streams(launch: Launch) {
         assert!(matches!(code(&answer), 0 | 10005 | 10023), "{answer}");
         code(&answer) != 0
     });
-    assert_eq!(refused, Some(2));
+    assert_eq!(rejected, Some(2));
     client.add_stream("ONE", json!({"num_replicas": 1}));
 }

@@ -9,7 +9,7 @@ use crate::support::{Folder, http};
 use crate::trunkline;
 use serde_json::json;
 
-fn await_trouble(member: &Member, kind: &str, is_shown: bool) {
+fn await_alert(member: &Member, kind: &str, is_shown: bool) {
     eventually(&format!("the trouble {kind} is shown: {is_shown}"), || {
         let metrics = http::get(member.server().monitor(), "/metrics").expect("a page");
         require(
@@ -52,7 +52,7 @@ fn a_replica_whose_history_has_forked_is_set_aside_and_copied() {
     }
     cluster.stop_all("INT");
     cluster.start_all();
-    await_trouble(&cluster[0], "replica_forked", true);
+    await_alert(&cluster[0], "replica_forked", true);
     cluster[0].await_replica("S", 20);
     cluster.settled("S", 3);
     cluster.hand_over("S", 0);
@@ -85,7 +85,7 @@ fn a_wrong_clock_of_the_leader_expires_nothing() {
     for (sequence, hours) in [(1, -2), (2, 0), (3, 2), (4, 0)] {
         clock.set_hours_ahead(hours);
         store(&cluster, "young", sequence..=sequence);
-        await_trouble(&cluster[0], "clock_skew", hours != 0);
+        await_alert(&cluster[0], "clock_skew", hours != 0);
     }
     cluster.hand_over("S", 1);
     assert_eq!(cluster.client().info("S")["state"]["messages"], 4);

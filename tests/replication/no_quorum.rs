@@ -61,7 +61,7 @@ fn no_quorum(launch: Launch) {
     assert!(info["cluster"]["leader"].is_null(), "{info}");
     assert_eq!(info["state"]["messages"], 1, "{info}");
 
-    let refused = [
+    let rejected = [
         ("STREAM.MSG.GET.S", json!({"seq": 1})),
         ("CONSUMER.INFO.S.C", EMPTY),
         ("INFO", EMPTY),
@@ -73,7 +73,7 @@ fn no_quorum(launch: Launch) {
     ];
     // Each of these may wait for an election, so they wait together.
     std::thread::scope(|scope| {
-        for (request, body) in refused {
+        for (request, body) in rejected {
             let mut client = cluster[last].client();
             scope.spawn(move || {
                 let answer = client.until(request, body, |answer| code(answer) == 10008);

@@ -32,7 +32,7 @@ fn tags_alone_move_a_stream(launch: Launch) {
     ledger.store(&cluster, 10);
     let mut admin = cluster.admin();
     let target = (cluster.leader("S") + 1) % 3;
-    admin.refused(MOVE, json!({"tags": ["nowhere"]}), 10005);
+    admin.rejected(MOVE, json!({"tags": ["nowhere"]}), 10005);
 
     let _repeats = Repeats::allow();
     admin.must(MOVE, json!({"tags": [format!("t{target}")]}));
@@ -62,8 +62,8 @@ fn an_evacuation_is_refused_if_an_only_replica_would_stay() {
     let placed = json!({"num_replicas": 1, "placement": {"tags": ["t2"]}});
     cluster.client().add_stream("BOUND", placed);
     let server = json!({"peer": "s2"});
-    let refusal = cluster.admin().refused("SERVER.EVACUATE", server, 10075);
-    assert!(refusal.contains(r#"stream "BOUND""#), "{refusal}");
+    let rejection = cluster.admin().rejected("SERVER.EVACUATE", server, 10075);
+    assert!(rejection.contains(r#"stream "BOUND""#), "{rejection}");
     cluster.client().add_stream("S", json!({}));
 }
 
@@ -113,7 +113,7 @@ fn consumers_that_the_catalog_does_not_know_are_not_listed_as_none() {
     let _repeats = Repeats::allow();
     cluster[home].stop("INT");
     cluster.catalog_leader();
-    cluster.client().refused("CONSUMER.NAMES.S", EMPTY, 10118);
+    cluster.client().rejected("CONSUMER.NAMES.S", EMPTY, 10118);
 }
 
 /// A server gets leads back when it has been up for ten seconds.

@@ -60,10 +60,10 @@ fn a_single_replica_begins_again_on_a_wiped_server(launch: Launch) {
 
 /// Why a stream with these fields has no place.
 #[track_caller]
-fn refusal(cluster: &Cluster, fields: Value) -> String {
+fn rejection(cluster: &Cluster, fields: Value) -> String {
     let text = cluster
         .client()
-        .refused("STREAM.CREATE.X", stream_config("X", fields), 10005);
+        .rejected("STREAM.CREATE.X", stream_config("X", fields), 10005);
     let reasons = text.strip_prefix("no suitable peers for placement");
     reasons.unwrap_or_else(|| panic!("{text}")).to_owned()
 }
@@ -90,15 +90,15 @@ fn tags_choose_the_servers(launch: Launch) {
         client.add_stream(name, fields);
         assert_eq!(cluster.settled(name, servers.len()), servers, "{name}");
     }
-    let reasons = refusal(&cluster, placed(1, &["x"]));
+    let reasons = rejection(&cluster, placed(1, &["x"]));
     assert!(reasons.contains(", tags not matched ['x']"), "{reasons}");
     assert_eq!(
-        refusal(&cluster, json!({"num_replicas": 4})),
+        rejection(&cluster, json!({"num_replicas": 4})),
         ", exclude tag set"
     );
-    refusal(&cluster, json!({"placement": {"cluster": "D"}}));
+    rejection(&cluster, json!({"placement": {"cluster": "D"}}));
 
-    client.refused(
+    client.rejected(
         "STREAM.CREATE.X",
         stream_config("X", json!({"num_replicas": 6})),
         10052,
@@ -107,7 +107,7 @@ fn tags_choose_the_servers(launch: Launch) {
     let _repeats = Repeats::allow();
     cluster[2].stop("INT");
     cluster.catalog_leader();
-    let reasons = refusal(&cluster, placed(2, &["eu"]));
+    let reasons = rejection(&cluster, placed(2, &["eu"]));
     assert!(reasons.contains(", peer offline"), "{reasons}");
 }
 
@@ -120,10 +120,10 @@ fn replicas_differ_in_the_unique_tag(launch: Launch) {
         assert_eq!(cluster.settled(name, 3)[1..], [2, 3], "{name}");
     }
     assert_eq!(
-        refusal(&cluster, json!({"num_replicas": 4})),
+        rejection(&cluster, json!({"num_replicas": 4})),
         ", server tag not unique"
     );
-    let reasons = refusal(&cluster, json!({"max_bytes": 200_000_000}));
+    let reasons = rejection(&cluster, json!({"max_bytes": 200_000_000}));
     assert_eq!(reasons, ", insufficient storage");
 }
 
@@ -138,8 +138,8 @@ fn a_new_placement_moves_a_stream(launch: Launch) {
     let deliveries = client.fetch("S", "C", 3);
     client.ack(&deliveries);
     let both = client.changed("S", placed(1, &["new"]));
-    client.refused("STREAM.UPDATE.S", both, 10123);
-    client.refused("STREAM.CANCEL_MOVE.S", EMPTY, 10129);
+    client.rejected("STREAM.UPDATE.S", both, 10123);
+    client.rejected("STREAM.CANCEL_MOVE.S", EMPTY, 10129);
 
     ledger.under_load(&mut cluster, |cluster, _| {
         client.update("S", placed(3, &["new"]));
@@ -162,9 +162,9 @@ fn an_operator_moves_a_stream_off_a_server(launch: Launch) {
     ledger.store(&cluster, 100);
     let old = cluster.leader("S");
     let from = |index: usize| json!({"server": format!("s{index}")});
-    admin.refused(MOVE, json!({"server": "x"}), 10044);
-    admin.refused(MOVE, from((old + 1) % 3), 10040);
-    admin.refused("ACCOUNT.STREAM.CANCEL_MOVE.$G.S", EMPTY, 10129);
+    admin.rejected(MOVE, json!({"server": "x"}), 10044);
+    admin.rejected(MOVE, from((old + 1) % 3), 10040);
+    admin.rejected("ACCOUNT.STREAM.CANCEL_MOVE.$G.S", EMPTY, 10129);
     let _repeats = Repeats::allow();
     let answer = admin.must(MOVE, from(old));
     assert_eq!(
@@ -192,7 +192,7 @@ fn an_operator_moves_a_stream_off_a_server(launch: Launch) {
         "{info}"
     );
     let scaling = client.changed("S", scaling);
-    client.refused("STREAM.UPDATE.S", scaling, 10124);
+    client.rejected("STREAM.UPDATE.S", scaling, 10124);
     client.must("STREAM.CANCEL_MOVE.S", EMPTY);
     cluster[target].signal("CONT");
     cluster.settled_where("S", |servers| servers == [home]);
@@ -223,10 +223,10 @@ fn no_replica_goes_to_a_server_that_its_messages_would_overfill() {
     client.until("INFO", EMPTY, |it| it["storage"].as_u64() > Some(1_500_000));
 
     let scaled = client.changed("S", json!({"num_replicas": 3}));
-    client.refused("STREAM.UPDATE.S", scaled, 10005);
+    client.rejected("STREAM.UPDATE.S", scaled, 10005);
     cluster
         .admin()
-        .refused("SERVER.EVACUATE", json!({"peer": "s2"}), 10075);
+        .rejected("SERVER.EVACUATE", json!({"peer": "s2"}), 10075);
 }
 
 #[test]

@@ -39,11 +39,11 @@ impl Ledger {
         self.open_up_to(self.open().len() + count);
         eventually("all messages are acknowledged", || {
             let within = client.patience();
-            let refusal = self.send_open(&mut client, within);
+            let rejection = self.send_open(&mut client, within);
             if self.open().is_empty() {
                 Ok(())
             } else {
-                Err(client.failed("a publish", refusal))
+                Err(client.failed("a publish", rejection))
             }
         });
     }
@@ -63,7 +63,7 @@ impl Ledger {
             (reply, *number)
         };
         let mut waiting: BTreeMap<String, u64> = self.open().iter().map(send).collect();
-        let mut refusal = String::new();
+        let mut rejection = String::new();
         while !waiting.is_empty() {
             let Some(answer) = client.any_answer(within) else {
                 return SILENCE.to_owned();
@@ -72,13 +72,13 @@ impl Ledger {
                 continue;
             };
             if answer.status().is_some() || code(&answer.json()) != 0 {
-                refusal = String::from_utf8_lossy(&answer.body).into_owned();
+                rejection = String::from_utf8_lossy(&answer.body).into_owned();
                 continue;
             }
             let sequence = answer.json()["seq"].as_u64().expect("a sequence");
             self.acknowledge(number, sequence);
         }
-        refusal
+        rejection
     }
 
     /// Runs `test`, which injects faults, while a client publishes without a break. That client
@@ -108,9 +108,9 @@ impl Ledger {
             thread::sleep(Duration::from_millis(5));
             while let Some(connected) = client.as_mut().filter(|_| goes_on()) {
                 self.open_up_to(LOAD_WINDOW);
-                let refusal = self.send_open(connected, LOAD_PATIENCE);
-                client.take_if(|_| refusal == SILENCE);
-                *load.progress.lock().expect("no panic") = (self.len(), refusal);
+                let rejection = self.send_open(connected, LOAD_PATIENCE);
+                client.take_if(|_| rejection == SILENCE);
+                *load.progress.lock().expect("no panic") = (self.len(), rejection);
                 thread::sleep(Duration::from_millis(10));
             }
         }
@@ -161,8 +161,8 @@ impl Load {
         let progress = || self.progress.lock().expect("no panic").clone();
         let (before, _) = progress();
         eventually("acknowledgements come", || {
-            let (now, refusal) = progress();
-            require(now > before + 2 * LOAD_WINDOW as u64, refusal)
+            let (now, rejection) = progress();
+            require(now > before + 2 * LOAD_WINDOW as u64, rejection)
         });
     }
 }

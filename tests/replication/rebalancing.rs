@@ -69,7 +69,7 @@ fn a_request_shows_the_plan_and_runs_it_once() {
     let mut admin = cluster[0].admin();
     let plan = admin.until(REBALANCE, EMPTY, |it| list(&it["moves"]).len() > STREAMS);
     assert!(is_over(&plan) && plan["paused"].is_null(), "{plan}");
-    admin.refused(REBALANCE, json!({"go": true}), 10025);
+    admin.rejected(REBALANCE, json!({"go": true}), 10025);
 
     cluster[4].stop("INT");
     let _repeats = Repeats::allow();

@@ -96,13 +96,13 @@ pub(super) fn any_server_answers_any_request(launch: Launch) {
             assert_eq!(next().store("S.a", &[], &format!("m{sequence}")), sequence);
         }
         let overlapping = stream_config("T", json!({"subjects": ["S.a"]}));
-        next().refused("STREAM.CREATE.T", overlapping, 10065);
-        next().refused(
+        next().rejected("STREAM.CREATE.T", overlapping, 10065);
+        next().rejected(
             "STREAM.CREATE.S",
             stream_config("S", json!({"max_msgs": 1})),
             10058,
         );
-        next().refused("STREAM.INFO.T", EMPTY, 10059);
+        next().rejected("STREAM.INFO.T", EMPTY, 10059);
         next().update("S", json!({"subjects": ["S.>", "more"]}));
         await_subject(&cluster, "more");
         assert_eq!(next().store("more", &[], "m5"), 5);
@@ -112,7 +112,7 @@ pub(super) fn any_server_answers_any_request(launch: Launch) {
         assert_eq!(streams["streams"][0]["state"]["messages"], 5, "{streams}");
         assert_eq!(next().get("S", json!({"seq": 2})), "m2");
         next().must("STREAM.MSG.DELETE.S", json!({"seq": 2}));
-        next().refused("STREAM.MSG.GET.S", json!({"seq": 2}), 10037);
+        next().rejected("STREAM.MSG.GET.S", json!({"seq": 2}), 10037);
 
         next().add_consumer("S", "C", json!({}));
         assert_eq!(
@@ -128,15 +128,15 @@ pub(super) fn any_server_answers_any_request(launch: Launch) {
             info["streams"] == 1 && info["consumers"] == 1
         });
         next().must("CONSUMER.DELETE.S.C", EMPTY);
-        next().refused("CONSUMER.INFO.S.C", EMPTY, 10014);
+        next().rejected("CONSUMER.INFO.S.C", EMPTY, 10014);
         let too_many = consumer_request("S", "C", json!({"num_replicas": 5}));
-        next().refused("CONSUMER.CREATE.S.C", too_many, 10126);
+        next().rejected("CONSUMER.CREATE.S.C", too_many, 10126);
 
         assert_eq!(next().must("STREAM.PURGE.S", EMPTY)["purged"], 4);
         next().must("STREAM.DELETE.S", EMPTY);
         for member in &cluster.members {
             member.await_no_replica("S");
-            member.client().refused("STREAM.INFO.S", EMPTY, 10059);
+            member.client().rejected("STREAM.INFO.S", EMPTY, 10059);
         }
     }
 }
@@ -215,7 +215,7 @@ fn a_server_without_jetstream_serves_its_clients(launch: Launch) {
             .for_each(|one| one.await_replica(name, 1));
         let direct = client.request(&format!("$JS.API.DIRECT.GET.{name}"), &[], r#"{"seq":1}"#);
         assert_eq!(payload(&direct), "one");
-        client.refused(
+        client.rejected(
             "STREAM.CREATE.U",
             stream_config("U", json!({"num_replicas": 4})),
             10005,

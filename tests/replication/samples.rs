@@ -93,8 +93,8 @@ fn stores_of_format_6_are_read() {
     const KEY: &str = "key: sesame";
     let mut cluster = sample_of("6");
     for member in &mut cluster.members {
-        let refused = member.try_start().expect_err("it is encrypted");
-        assert!(refused.contains("no key is configured"), "{refused}");
+        let rejected = member.try_start().expect_err("it is encrypted");
+        assert!(rejected.contains("no key is configured"), "{rejected}");
         member.jetstream = Some(KEY.to_owned());
     }
     cluster.start_all();
@@ -117,8 +117,8 @@ fn assert_detaches(mut cluster: Cluster) {
     for index in 0..2 {
         let member = &mut cluster[index];
         member.routes.clear();
-        let refused = member.try_start().expect_err("it belongs to a cluster");
-        assert!(refused.contains("trunkline store detach"), "{refused}");
+        let rejected = member.try_start().expect_err("it belongs to a cluster");
+        assert!(rejected.contains("trunkline store detach"), "{rejected}");
         for command in ["detach", "detach", "check"] {
             let (code, report) = store_command(command, member.store());
             assert_eq!(code, Some(0), "{report}");
@@ -164,8 +164,8 @@ fn expensive_a_detach_that_ends_at_any_step_can_be_repeated() {
         if std::fs::read(store.join("jetstream/%server")).is_ok_and(|name| name == b"\n")
             && files::contains(store, "trunkline store 4")
         {
-            let refused = member.try_start().expect_err("it is half detached");
-            assert!(refused.contains("run it again"), "{refused}");
+            let rejected = member.try_start().expect_err("it is half detached");
+            assert!(rejected.contains("run it again"), "{rejected}");
         }
         let (code, report) = store_command("detach", member.store());
         assert_eq!(code, Some(0), "after {allowed} writes: {report}");

@@ -35,16 +35,16 @@ pub(super) fn scale(launch: Launch) {
         cluster.client().until("CONSUMER.INFO.S.C", EMPTY, is_there);
     };
     consumer_is_on(vec![0, 1, 2]);
-    let refusal = client.refused("STREAM.PEER.REMOVE.S", json!({"peer": "s1"}), 10075);
-    assert_eq!(refusal, "peer remap failed");
-    client.refused("STREAM.PEER.REMOVE.S", json!({"peer": "x"}), 10040);
+    let rejection = client.rejected("STREAM.PEER.REMOVE.S", json!({"peer": "s1"}), 10075);
+    assert_eq!(rejection, "peer remap failed");
+    client.rejected("STREAM.PEER.REMOVE.S", json!({"peer": "x"}), 10040);
     for verb in ["REMOVE", "EVACUATE"] {
         let request = format!("CONSUMER.PEER.{verb}.S.C");
-        client.refused(&request, json!({"peer": "x"}), 10040);
-        client.refused(&request, json!({"peer": "s1"}), 10075);
+        client.rejected(&request, json!({"peer": "x"}), 10040);
+        client.rejected(&request, json!({"peer": "s1"}), 10075);
     }
     let too_many = client.changed("S", json!({"num_replicas": 5}));
-    client.refused("STREAM.UPDATE.S", too_many, 10005);
+    client.rejected("STREAM.UPDATE.S", too_many, 10005);
     cluster.settled("S", 3);
 
     let last = (first + 1) % 3;
@@ -86,7 +86,7 @@ fn a_stream_has_one_change_at_a_time(launch: Launch) {
     client.until("STREAM.INFO.S", EMPTY, |info| {
         info["cluster"]["desired"].is_object()
     });
-    client.refused("STREAM.UPDATE.S", moving, 10226);
+    client.rejected("STREAM.UPDATE.S", moving, 10226);
     cluster[paused].signal("CONT");
     ledger.store(&cluster, 10);
     ledger.verify(&cluster, 3);

@@ -33,8 +33,8 @@ fn a_dead_server_is_replaced_by_a_new_one(launch: Launch) {
     await_catalog_size(&cluster, 4);
     let mut system = Listener::new(&cluster, |index| cluster[index].admin(), 0);
     let mut admin = cluster.admin();
-    let refusal = admin.refused("SERVER.REMOVE", json!({"peer": "x"}), 10044);
-    assert_eq!(refusal, "server is not a member of the cluster");
+    let rejection = admin.rejected("SERVER.REMOVE", json!({"peer": "x"}), 10044);
+    assert_eq!(rejection, "server is not a member of the cluster");
     let answer = admin.must("SERVER.REMOVE", json!({"peer": "s2"}));
     let kind = "io.nats.jetstream.api.v1.meta_server_remove_response";
     assert_eq!(answer, json!({"type": kind, "success": true}));
@@ -82,7 +82,7 @@ fn a_server_is_evacuated(launch: Launch) {
         .add_stream("ONE", json!({"num_replicas": 1}));
     single.store(&cluster, 100);
     let mut admin = cluster.admin();
-    admin.refused("SERVER.EVACUATE", json!({"peer": "x"}), 10044);
+    admin.rejected("SERVER.EVACUATE", json!({"peer": "x"}), 10044);
     let old = cluster.leader("ONE");
     let _repeats = Repeats::allow();
     let answer = admin.must("SERVER.EVACUATE", json!({"peer": cluster[old].name}));
@@ -156,7 +156,7 @@ fn an_account_is_purged(launch: Launch) {
         client.add_consumer(name, "C", json!({}));
         client.store(&format!("{name}.a"), &[], "purged");
     }
-    client.refused("STREAM.INFO.KEPT", EMPTY, 10059);
+    client.rejected("STREAM.INFO.KEPT", EMPTY, 10059);
     assert_eq!(
         cluster.admin().must("ACCOUNT.PURGE.A", EMPTY)["initiated"],
         true
@@ -183,10 +183,10 @@ fn a_catalog_without_a_majority_is_rescued(launch: Launch) {
     let last = cluster.leader("ONE");
     let mut admin = cluster[last].admin();
     let rescue = json!({"quorum_needed": 1});
-    let refusal = admin.refused("META.RESCUE", rescue.clone(), 10224);
+    let rejection = admin.rejected("META.RESCUE", rescue.clone(), 10224);
     assert!(
-        refusal.starts_with("JetStream system rescue not applied: "),
-        "{refusal}"
+        rejection.starts_with("JetStream system rescue not applied: "),
+        "{rejection}"
     );
 
     let dead = cluster.others(last);

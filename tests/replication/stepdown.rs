@@ -40,15 +40,15 @@ fn a_stream_leader_steps_down(launch: Launch) {
     }
     let leader = cluster.leader("S");
     assert_eq!(
-        client.refused(STEPDOWN, cluster.preferring(leader), 10005),
+        client.rejected(STEPDOWN, cluster.preferring(leader), 10005),
         format!(r#"preferred server "s{leader}" is already leader"#)
     );
     let unknown = json!({"placement": {"preferred": "x"}});
     assert_eq!(
-        client.refused(STEPDOWN, unknown, 10005),
+        client.rejected(STEPDOWN, unknown, 10005),
         r#"preferred server "x" not known"#
     );
-    client.refused("STREAM.LEADER.STEPDOWN.T", EMPTY, 10059);
+    client.rejected("STREAM.LEADER.STEPDOWN.T", EMPTY, 10059);
 }
 
 fn a_consumer_leader_steps_down(launch: Launch) {
@@ -96,7 +96,7 @@ fn a_consumer_leader_steps_down(launch: Launch) {
         ledger.store(&cluster, 1);
         assert_eq!(sequences(&client.fetch("S", "C", 1)), [2]);
     }
-    client.refused("CONSUMER.LEADER.STEPDOWN.S.D", EMPTY, 10014);
+    client.rejected("CONSUMER.LEADER.STEPDOWN.S.D", EMPTY, 10014);
 }
 
 fn the_catalog_leader_steps_down(launch: Launch) {
@@ -117,10 +117,10 @@ fn the_catalog_leader_steps_down(launch: Launch) {
     eventually("the preferred one leads", || {
         require(cluster.catalog_leader() == old, old)
     });
-    admin.refused(STEPDOWN, json!({"placement": {"preferred": "x"}}), 10005);
+    admin.rejected(STEPDOWN, json!({"placement": {"preferred": "x"}}), 10005);
     let nowhere = json!({"placement": {"tags": ["nowhere"]}});
     assert_eq!(
-        admin.refused(STEPDOWN, nowhere, 10005),
+        admin.rejected(STEPDOWN, nowhere, 10005),
         "no replacement peer connected"
     );
 

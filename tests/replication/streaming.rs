@@ -56,8 +56,8 @@ impl Program {
             let text = self.published.to_string();
             eventually("the publish is acknowledged", || {
                 let outcome = self.client.try_publish("a", &text);
-                let is_refused = outcome.as_ref().is_err_and(|it| it.starts_with("stan:"));
-                assert!(!is_refused, "{outcome:?}");
+                let is_rejected = outcome.as_ref().is_err_and(|it| it.starts_with("stan:"));
+                assert!(!is_rejected, "{outcome:?}");
                 outcome
             });
             texts.insert(text.into_bytes());

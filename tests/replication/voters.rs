@@ -49,8 +49,8 @@ fn expensive_five_replicas_acknowledge_on_three_although_two_have_missed_the_cre
     cluster[(leader + 1) % 3].stop("KILL");
     let reply = client.begin("S.doubtful", &[], "");
     let answer = client.answer(&reply, PATIENCE).expect("an answer");
-    let is_refused = answer.status().is_some() || code(&answer.json()) != 0;
-    assert!(is_refused, "two of five replicas have acknowledged");
+    let is_rejected = answer.status().is_some() || code(&answer.json()) != 0;
+    assert!(is_rejected, "two of five replicas have acknowledged");
 
     // One of the absent servers makes a majority again.
     cluster[3].start();

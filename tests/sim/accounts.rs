@@ -17,7 +17,7 @@ use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline::account_loader::{AccountLoader, Fetch, Outcome};
+use trunkline::account_loader::{AccountLoader, Fetch, LoadResult};
 use trunkline::auth::{Check, CheckResult};
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
@@ -67,7 +67,7 @@ struct Run {
     fetches: Vec<(Fetch, Option<Arc<TrustedAccount>>)>,
     /// The shards that do not have the newest settings yet, and the logins that wait for them.
     behind: BTreeSet<usize>,
-    waiters: Vec<(Place, Outcome)>,
+    waiters: Vec<(Place, LoadResult)>,
     clients: Vec<Client>,
     /// Messages that have crossed from one account to another.
     crossings: usize,
@@ -183,7 +183,7 @@ impl Run {
         if self.loader.is_in_use(token.key()) && !self.loses_updates {
             self.loader.update(Arc::clone(&token))
         } else {
-            self.loader.forget_miss(token.key())
+            self.loader.clear_miss(token.key())
         }
         self.stored[account] = Some(Stored {
             token,
@@ -246,7 +246,7 @@ impl Run {
             let index = self.below(self.fetches.len());
             let (fetch, token) = self.fetches.swap_remove(index);
             self.loader
-                .fetched(&fetch, token.ok_or_else(|| "missing".to_owned()));
+                .handle_fetch_result(&fetch, token.ok_or_else(|| "missing".to_owned()));
         }
     }
 
@@ -262,10 +262,10 @@ impl Run {
             return;
         }
         for ((shard, id), outcome) in self.waiters.drain(..) {
-            self.room.shards[shard].checked(id, CheckResult::Account(outcome));
+            self.room.shards[shard].handle_check_result(id, CheckResult::Account(outcome));
         }
         let changes = self.loader.take_changes(&self.settings.options);
-        if !changes.are_none() {
+        if !changes.is_empty() {
             let next = self
                 .settings
                 .with_accounts(&changes.accounts, &changes.logins);
@@ -286,7 +286,9 @@ impl Run {
         self.room.shards[shard].take_effects(&mut effects);
         for effect in effects {
             match effect {
-                Effect::Check(id, Check::Account(key)) => self.loader.want(&key, (shard, id)),
+                Effect::Check(id, Check::Account(key)) => {
+                    self.loader.request_load(&key, (shard, id))
+                }
                 Effect::Close(id, _) => {
                     for client in &mut self.clients {
                         client.is_open &= client.place != (shard, id);

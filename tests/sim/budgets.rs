@@ -8,8 +8,8 @@ use trunkline::base::budget::price;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::limits::{
-    DEEP_FROM, DEEP_TOKENS_MAX, DRAIN_STEPS, IDENTICAL_SUBSCRIPTIONS_MAX, INGEST_STEPS, PAUSE_LONG,
-    TIME_SLICE_STEPS,
+    DEEP_TOKENS_MAX, DRAIN_STEPS, IDENTICAL_SUBSCRIPTIONS_MAX, INGEST_STEPS, PUBLISHER_PAUSE_LONG,
+    SHALLOW_TOKENS, TIME_SLICE_STEPS,
 };
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
@@ -43,7 +43,7 @@ fn join(shard: &mut Shard, number: u64) -> ConnectionId {
 }
 
 fn say_all(shard: &mut Shard, id: ConnectionId, bytes: &[u8]) {
-    shard.grant(u32::MAX);
+    shard.set_budget(u32::MAX);
     assert_eq!(shard.receive(id, bytes), bytes.len());
 }
 
@@ -52,7 +52,7 @@ fn say_in_steps(shard: &mut Shard, id: ConnectionId, bytes: &[u8], steps: u32) -
     let mut taken = 0;
     let mut times = 0;
     while taken < bytes.len() {
-        shard.grant(steps);
+        shard.set_budget(steps);
         let more = shard.receive(id, &bytes[taken..]);
         assert!(more > 0, "each helping gets something done");
         taken += more;
@@ -116,7 +116,7 @@ fn a_run_to_many_subscriptions_is_cut_so_that_outboxes_can_be_sent_in_between() 
     let mut taken = 0;
     let mut all = 0;
     while taken < says.len() {
-        shard.grant(STEPS);
+        shard.set_budget(STEPS);
         taken += shard.receive(publisher, &says[taken..]);
         let queued = shard.pending(subscriber);
         assert!(
@@ -160,7 +160,7 @@ fn messages_of_another_shard_to_many_subscriptions_are_taken_in_in_slices() {
     say_all(&mut there, publisher, &says);
     there.push_parcels(|| read_clock(&mut now));
     loop {
-        here.grant(STEPS);
+        here.set_budget(STEPS);
         here.drain_lanes(|| read_clock(&mut now));
         turns += 1;
         let queued = here.pending(subscriber);
@@ -202,11 +202,11 @@ fn slow_consumers_of_one_message_are_closed_a_few_at_a_time() {
         let at_once = effects(&mut shard).into_iter().filter(is_close).count();
         assert!(at_once <= 3, "{at_once} at once");
         closed += at_once;
-        if !shard.has_chores() {
+        if !shard.has_jobs() {
             break;
         }
-        shard.grant(TIME_SLICE_STEPS);
-        shard.run_chores();
+        shard.set_budget(TIME_SLICE_STEPS);
+        shard.run_jobs();
     }
     assert_eq!(closed, CLIENTS);
 }
@@ -231,7 +231,7 @@ fn a_bystander_does_not_wait_for_messages_of_another_shard_to_many_subscriptions
     let mut taken = 0;
     for _ in 0..10 {
         for _ in 0..100 {
-            there.grant(TIME_SLICE_STEPS);
+            there.set_budget(TIME_SLICE_STEPS);
             if !there.is_congested() {
                 taken += there.receive(publisher, &says[taken..]);
             }
@@ -239,11 +239,11 @@ fn a_bystander_does_not_wait_for_messages_of_another_shard_to_many_subscriptions
         }
         // The shard reaps the bystander's bytes, and drains before it looks at them.
         let mut waited = 0;
-        here.begin_drain(|| read_clock(&mut now));
+        here.start_drain(|| read_clock(&mut now));
         while here.is_draining() {
-            here.grant(DRAIN_STEPS);
+            here.set_budget(DRAIN_STEPS);
             while here.drain_next() {}
-            waited += here.budget().used_of(DRAIN_STEPS);
+            waited += here.budget().used_out_of(DRAIN_STEPS);
             heard(&mut here, subscriber);
         }
         assert!(waited > SUBSCRIPTIONS as u64, "something came");
@@ -274,7 +274,7 @@ fn a_publisher_of_another_shard_waits_while_its_large_messages_are_sent_in_slice
         to.drain_lanes(|| read_clock(&mut now));
     };
     let send_some = |shard: &mut Shard| {
-        shard.grant_sends(BYTES);
+        shard.set_send_budget(BYTES);
         while let Some(id) = shard.next_dirty() {
             heard(shard, id);
         }
@@ -291,7 +291,7 @@ fn a_publisher_of_another_shard_waits_while_its_large_messages_are_sent_in_slice
         assert_eq!(waiting, send_some(&mut here));
     }
     pass(&mut here, &mut there);
-    there.set_now(Now::ZERO.after(PAUSE_LONG / 2));
+    there.set_now(Now::ZERO.after(PUBLISHER_PAUSE_LONG / 2));
     there.run_timers();
     assert!(matches!(
         effects(&mut there)[..],
@@ -317,10 +317,10 @@ fn a_turn_has_one_event_of_a_trace_for_many_subscribers() {
     let message = format!("HPUB x {0} {0}\r\n{block}\r\n", block.len());
     // The second event finds its subscribers in the cache.
     for _ in 0..2 {
-        shard.grant(TIME_SLICE_STEPS);
+        shard.set_budget(TIME_SLICE_STEPS);
         let taken = shard.receive(publisher, message.repeat(3).as_bytes());
         assert_eq!(taken, message.len());
-        let used = shard.budget().used_of(TIME_SLICE_STEPS);
+        let used = shard.budget().used_out_of(TIME_SLICE_STEPS);
         assert!(used >= u64::from(INGEST_STEPS), "{used} steps");
         assert!(heard(&mut shard, listener).starts_with(b"MSG t "));
     }
@@ -338,11 +338,11 @@ fn the_price_of_a_deep_wildcard_depends_on_its_tokens() {
     let times = say_in_steps(&mut shard, id, wishes.as_bytes(), TIME_SLICE_STEPS);
     assert_eq!(times, COUNT, "each is more than a helping");
     let mut slices = 1;
-    shard.grant(TIME_SLICE_STEPS);
+    shard.set_budget(TIME_SLICE_STEPS);
     shard.hang_up(id, CloseReason::ClientClosed);
-    while shard.has_chores() {
-        shard.grant(TIME_SLICE_STEPS);
-        shard.run_chores();
+    while shard.has_jobs() {
+        shard.set_budget(TIME_SLICE_STEPS);
+        shard.run_jobs();
         slices += 1;
     }
     assert!(slices >= COUNT, "{slices} slices");
@@ -354,13 +354,13 @@ fn a_connection_has_only_so_many_tokens_in_deep_wildcards() {
     let id = join(&mut shard, 1);
     let deep = ".*".repeat(2_031);
     let wish = |sid: usize| format!("SUB a{sid}{deep} {sid}\r\n");
-    let fit = DEEP_TOKENS_MAX / (2_032 - DEEP_FROM);
+    let fit = DEEP_TOKENS_MAX / (2_032 - SHALLOW_TOKENS);
     let wishes: String = (0..fit).map(wish).collect();
     say_all(&mut shard, id, wishes.as_bytes());
     assert!(heard(&mut shard, id).is_empty());
-    let refused = b"-ERR 'maximum wildcard tokens exceeded'\r\n";
+    let rejected = b"-ERR 'maximum wildcard tokens exceeded'\r\n";
     say_all(&mut shard, id, wish(fit).as_bytes());
-    assert_eq!(heard(&mut shard, id), refused);
+    assert_eq!(heard(&mut shard, id), rejected);
     // The limit does not apply to usual patterns, nor to literals of any depth.
     let literal = ".a".repeat(2_000);
     say_all(
@@ -388,8 +388,8 @@ fn a_connection_has_a_limit_of_equal_subscriptions() {
     say_all(&mut shard, id, wishes.as_bytes());
     assert!(heard(&mut shard, id).is_empty());
     say_all(&mut shard, id, b"SUB a more\r\nSUB b 1\r\nPING\r\n");
-    let refused = b"-ERR 'maximum equal subscriptions exceeded'\r\nPONG\r\n";
-    assert_eq!(heard(&mut shard, id), refused);
+    let rejected = b"-ERR 'maximum equal subscriptions exceeded'\r\nPONG\r\n";
+    assert_eq!(heard(&mut shard, id), rejected);
     say_all(&mut shard, id, b"UNSUB 7\r\nSUB a more\r\nPING\r\n");
     assert_eq!(heard(&mut shard, id), b"PONG\r\n", "there is room again");
 }
@@ -406,7 +406,7 @@ fn a_connection_gets_no_more_of_a_run_than_its_outbox_takes() {
     say_all(&mut shard, subscriber, wishes.as_bytes());
     // The outbox has room for what one of the hundred subscriptions gets.
     say_all(&mut shard, publisher, &b"PUB a 0\r\n\r\n".repeat(5_000));
-    let tally = shard.snapshot().tally;
+    let tally = shard.snapshot().counters;
     assert_eq!((tally.slow_consumers_pending, tally.ended), (1, 1));
     let delivered = shard.snapshot().routed.delivered.messages;
     let most = (1 << 20) / "MSG a 1 0\r\n\r\n".len() as u64;
@@ -423,7 +423,7 @@ fn a_flood_of_connect_pays_for_its_signatures() {
     let connect = b"CONNECT {\"nkey\":\"x\",\"sig\":\"AAAA\"}\r\n";
     let says = connect.repeat(300);
     let steps = 65_536;
-    shard.grant(steps);
+    shard.set_budget(steps);
     let taken = shard.receive(id, &says);
     let count = taken / connect.len();
     let most = steps as usize / (price::SIGNATURE + price::CONNECT) + 1;
@@ -441,9 +441,9 @@ fn the_signature_of_a_proxy_costs_a_check_for_each_trusted_key() {
     let lanes = lanes::build(1, 8).into_iter().next().expect("one");
     let mut shard = Shard::new(settings_of(&options), lanes, Secrets::from_seed(1));
     let id = join(&mut shard, 1);
-    shard.grant(1 << 20);
+    shard.set_budget(1 << 20);
     shard.receive(id, b"CONNECT {\"proxy_sig\":\"AAAA\"}\r\n");
-    assert!(shard.budget().used_of(1 << 20) >= (KEYS * price::SIGNATURE) as u64);
+    assert!(shard.budget().used_out_of(1 << 20) >= (KEYS * price::SIGNATURE) as u64);
 }
 
 #[test]
@@ -454,7 +454,7 @@ fn many_subscriptions_end_in_slices_and_keep_their_slot_until_then() {
         .map(|sid| format!("SUB a.{sid} {sid}\r\n"))
         .collect();
     say_all(&mut shard, id, wishes.as_bytes());
-    shard.grant(20_000);
+    shard.set_budget(20_000);
     shard.hang_up(id, CloseReason::ClientClosed);
     let left = shard.snapshot().subscriptions;
     assert!(left > 4_000, "{left} are left");
@@ -466,15 +466,15 @@ fn many_subscriptions_end_in_slices_and_keep_their_slot_until_then() {
     say_all(&mut shard, next, b"PUB a.4999 0\r\n\r\n");
     assert!(heard(&mut shard, next).is_empty());
     let mut slices = 0;
-    while shard.has_chores() {
-        shard.grant(20_000);
-        shard.run_chores();
+    while shard.has_jobs() {
+        shard.set_budget(20_000);
+        shard.run_jobs();
         slices += 1;
     }
     assert!(slices > 10, "{slices} slices");
     assert_eq!(shard.snapshot().subscriptions, 0);
     let third = join(&mut shard, 3);
-    assert_eq!((third.slot, third.reuse), (id.slot, id.reuse + 1));
+    assert_eq!((third.slot, third.generation), (id.slot, id.generation + 1));
 }
 
 #[test]
@@ -486,11 +486,11 @@ fn nothing_is_pending_for_a_closed_socket_while_its_subscriptions_end() {
         .collect();
     say_all(&mut shard, id, wishes.as_bytes());
     say_all(&mut shard, id, b"PING\r\n");
-    shard.grant(20_000);
+    shard.set_budget(20_000);
     shard.hang_up(id, CloseReason::ClientClosed);
     assert!(shard.pending(id) > 0);
     shard.release(id);
-    assert!(shard.has_chores(), "its slot is still taken");
+    assert!(shard.has_jobs(), "its slot is still taken");
     assert_eq!((shard.pending(id), shard.next_dirty()), (0, None));
 }
 
@@ -505,17 +505,17 @@ fn a_second_connect_waits_until_the_subscriptions_have_ended() {
             .collect();
         say_all(&mut shard, id, wishes.as_bytes());
         for part in [&again[..cut], &again[cut..]] {
-            shard.grant(10_000);
+            shard.set_budget(10_000);
             assert_eq!(shard.receive(id, part), part.len(), "the bytes are kept");
         }
         assert!(
-            heard(&mut shard, id).is_empty() && shard.has_chores(),
+            heard(&mut shard, id).is_empty() && shard.has_jobs(),
             "cut at {cut}"
         );
         assert!(matches!(effects(&mut shard)[..], [Effect::PauseReading(_)]));
-        while shard.has_chores() {
-            shard.grant(10_000);
-            shard.run_chores();
+        while shard.has_jobs() {
+            shard.set_budget(10_000);
+            shard.run_jobs();
         }
         assert_eq!(shard.snapshot().subscriptions, 1);
         assert!(heard(&mut shard, id).starts_with(b"PONG\r\n"));
@@ -534,14 +534,14 @@ fn subscriptions_end_in_slices_after_their_last_message() {
         .map(|sid| format!("SUB a {sid}\r\nUNSUB {sid} 1\r\n"))
         .collect();
     say_all(&mut shard, id, wishes.as_bytes());
-    shard.grant(5_000);
+    shard.set_budget(5_000);
     shard.receive(id, b"PUB a 0\r\n\r\nPUB a 0\r\n\r\n");
     let left = shard.snapshot().subscriptions;
     assert!(left > 1_000, "{left} are left");
     say_all(&mut shard, id, b"UNSUB 7\r\nPUB a 0\r\n\r\n");
-    while shard.has_chores() {
-        shard.grant(5_000);
-        shard.run_chores();
+    while shard.has_jobs() {
+        shard.set_budget(5_000);
+        shard.run_jobs();
     }
     let snapshot = shard.snapshot();
     assert_eq!(snapshot.subscriptions, 0);
@@ -557,13 +557,13 @@ fn operations_sent_during_a_pause_are_handled_in_slices_before_the_client_hangs_
     let large = format!("PUB a 900000\r\n{}\r\n", "x".repeat(900_000));
     say_all(&mut shard, publisher, large.as_bytes());
     assert_eq!(
-        shard.snapshot().tally.pauses,
+        shard.snapshot().counters.pauses,
         1,
         "the consumer is over its share"
     );
     let says = b"PUB b 1\r\nx\r\nPUB c 1\r\nx\r\n".repeat(500);
     say_all(&mut shard, publisher, &says);
-    shard.grant(1_000);
+    shard.set_budget(1_000);
     shard.hang_up(publisher, CloseReason::ClientClosed);
     let published = shard.snapshot().routed.published.messages;
     assert!(published < 500, "{published}");
@@ -572,9 +572,9 @@ fn operations_sent_during_a_pause_are_handled_in_slices_before_the_client_hangs_
         2,
         "the session is not over yet"
     );
-    while shard.has_chores() {
-        shard.grant(1_000);
-        shard.run_chores();
+    while shard.has_jobs() {
+        shard.set_budget(1_000);
+        shard.run_jobs();
     }
     assert_eq!(shard.snapshot().routed.published.messages, 1_001);
     assert_eq!(shard.snapshot().connections, 1);

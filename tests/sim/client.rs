@@ -395,9 +395,9 @@ impl Client {
         mutant: Mutant,
         says: &mut Vec<u8>,
     ) -> Checked {
-        let is_refusal = |headers: &Vec<u8>| headers.starts_with(b"NATS/1.0 503");
-        if delivery.payload.is_empty() && delivery.headers.as_ref().is_some_and(is_refusal) {
-            return oracle.refused(self.index, &delivery.subject);
+        let is_rejection = |headers: &Vec<u8>| headers.starts_with(b"NATS/1.0 503");
+        if delivery.payload.is_empty() && delivery.headers.as_ref().is_some_and(is_rejection) {
+            return oracle.rejected(self.index, &delivery.subject);
         }
         self.received += 1;
         let Some(&subscription) = self.sids.get(&delivery.sid) else {

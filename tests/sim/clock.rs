@@ -15,7 +15,7 @@ impl World {
         core.turn_began = self.now;
         core.shard.set_now(self.now);
         let bytes = self.knobs.steps(&mut self.rngs.kernel);
-        core.shard.grant_sends(bytes as usize);
+        core.shard.set_send_budget(bytes as usize);
     }
 
     /// Begins a drain, unless the turn goes on with an earlier one.
@@ -27,16 +27,16 @@ impl World {
         let core = &mut self.cores[index];
         core.has_noted_all = may_note_all && chance(&mut self.rngs.schedule, 20);
         if core.has_noted_all {
-            core.shard.begin_drain(|| now);
+            core.shard.start_drain(|| now);
         } else if !core.was_draining {
-            core.shard.note_messages(|| now);
+            core.shard.snapshot_messages(|| now);
         }
     }
 
     pub(crate) fn note_announcements(&mut self, index: usize) {
         let core = &mut self.cores[index];
         if !core.has_noted_all && !core.was_draining {
-            core.shard.note_announcements();
+            core.shard.snapshot_announcements();
         }
     }
 

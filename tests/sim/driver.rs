@@ -201,9 +201,9 @@ impl World {
                 self.grant(index);
                 self.cores[index].shard.run_timers();
                 self.grant(index);
-                self.cores[index].shard.run_chores();
-                let has_chores = self.cores[index].shard.has_chores();
-                self.work.chores_left += u64::from(has_chores);
+                self.cores[index].shard.run_jobs();
+                let has_jobs = self.cores[index].shard.has_jobs();
+                self.work.jobs_left += u64::from(has_jobs);
             }
             Step::Push => {
                 self.push(index);
@@ -344,7 +344,7 @@ impl World {
         }
         let id = connection.id;
         let steps = self.knobs.steps(&mut self.rngs.schedule);
-        shard.grant(steps);
+        shard.set_budget(steps);
         let mut is_whole = true;
         match connection.reaped.pop_front() {
             Some(Input::Bytes(bytes)) => {
@@ -374,7 +374,7 @@ impl World {
     /// Gives the shard the budget of its next step.
     pub(crate) fn grant(&mut self, index: usize) {
         let steps = self.knobs.steps(&mut self.rngs.schedule);
-        self.cores[index].shard.grant(steps);
+        self.cores[index].shard.set_budget(steps);
     }
 
     /// In the middle of a turn, heavy parcels and outboxes leave, in the same order as at its end.
@@ -415,7 +415,7 @@ impl World {
             unreachable!("a shard names its own connections");
         };
         let is_impatient = self.mutant == Mutant::SendWhileAnnouncementsWait;
-        if shard.holds_back(id) && !is_impatient {
+        if shard.must_defer_send(id) && !is_impatient {
             self.work.held_back += 1;
             return;
         }
@@ -451,21 +451,21 @@ impl World {
                     self.connection(index, id).is_reading = is_reading;
                 }
                 Effect::Arrived(id) => self.connection(index, id).moving = Moving::No,
-                Effect::SendRest(to, rest) => self.post(to, Mail::Rest(rest)),
+                Effect::SendRemainder(to, rest) => self.post(to, Mail::Rest(rest)),
                 Effect::Drain(_)
                 | Effect::Check(..)
                 | Effect::Link(..)
                 | Effect::Compress(..)
-                | Effect::Frame(..)
+                | Effect::StartFraming(..)
                 | Effect::MeasureSendQueue(_)
                 | Effect::Linked(_)
-                | Effect::AccountWanted(_)
-                | Effect::Deserted
+                | Effect::LoadAccount(_)
+                | Effect::LameDuckDone
                 | Effect::History(_)
                 | Effect::AccountChanged(_)
                 | Effect::File(_)
                 | Effect::WalWrite(_)
-                | Effect::WalChore(..) => {}
+                | Effect::WalJob(..) => {}
             }
         }
         self.cores[index].effects = effects;

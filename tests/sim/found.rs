@@ -107,7 +107,7 @@ fn messages_of_a_paused_publisher_are_published_when_it_leaves() {
     let large = format!("PUB a 900000\r\n{}\r\n", "x".repeat(900_000));
     room.say(0, publisher, &large);
     room.say(0, publisher, &large);
-    let paused = room.shards[0].snapshot().tally.pauses;
+    let paused = room.shards[0].snapshot().counters.pauses;
     assert_eq!(paused, 1, "the consumer is over its share");
     room.say(0, publisher, "PUB b 1\r\nx\r\n");
     room.shards[0].hang_up(publisher, CloseReason::ClientClosed);
@@ -176,7 +176,10 @@ fn a_message_for_a_group_without_members_counts_as_one_parcel() {
     room.say(1, member, "UNSUB 1\r\n");
     room.drain(1);
     let taken_in: u64 = room.lane_times(1).counts().iter().sum();
-    assert_eq!((taken_in, room.shards[1].snapshot().tally.parcels), (1, 1));
+    assert_eq!(
+        (taken_in, room.shards[1].snapshot().counters.parcels),
+        (1, 1)
+    );
     assert_eq!(room.shards[1].snapshot().routed.dropped_group_gone, 1);
 }
 

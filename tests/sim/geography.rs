@@ -13,7 +13,7 @@ use trunkline::base::ids::AccountId;
 use trunkline::config::Options;
 use trunkline::model::{
     Account, Auth, Credentials, Export, ExportKind, Import, ImportKind, ResponseKind, Secret, User,
-    predefined,
+    builtin_accounts,
 };
 
 /// Here the accounts have the numbers from 0. In a run without accounts, all clients are in `$G`.
@@ -52,7 +52,7 @@ pub(crate) enum Way {
 
 /// The options of a server with these accounts. Each has a user of the same name.
 pub(crate) fn options() -> Options {
-    let mut accounts = predefined();
+    let mut accounts = builtin_accounts();
     let first = accounts.len();
     let id = |account: usize| AccountId(u32::try_from(first + account).expect("few"));
     for name in NAMES {

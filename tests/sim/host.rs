@@ -11,19 +11,19 @@ use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::rng::Rng;
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
-use trunkline::links::{Family, Link, LinkEvent, LinkInfo, ReplicaLinkInfo};
+use trunkline::links::{Link, LinkEvent, LinkFamily, LinkInfo, ReplicaLinkInfo};
 use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
 use trunkline::router::SendBatch;
 use trunkline::router::standby::SharedInterest;
 use trunkline::session::close::CloseReason;
-use trunkline::session::role::{FileDone, FileWork};
+use trunkline::session::role::{FileCompletion, FileRequest};
 use trunkline::session::route::SendQueue;
-use trunkline::session::session_move::{Immovable, Mover};
+use trunkline::session::session_move::{MoveError, MoveTarget};
 use trunkline::session::settings::Settings;
-use trunkline::shard::connection_move::{MovedSession, Rest};
+use trunkline::shard::connection_move::{MoveRemainder, MovedSession};
 use trunkline::shard::{Effect, Shard};
-use trunkline::wal::{Chore, ChoreId, Write};
+use trunkline::wal::{BatchWrite, WalJob, WalJobId};
 use trunkline::wire::handshake::{Greeting, HandshakeInfo};
 
 /// In the place of a socket's shard.
@@ -42,7 +42,7 @@ pub(crate) struct Host {
     /// By shard: the settings that it has not taken over yet.
     reloads: Vec<Option<Arc<Settings>>>,
     /// What the shards want of their disks.
-    pub(crate) files: Vec<(usize, FileWork)>,
+    pub(crate) files: Vec<(usize, FileRequest)>,
     pub(crate) wal_work: Vec<(usize, WalWork)>,
     /// The replica links that the shards have asked for.
     pub(crate) wanted_links: Vec<(u64, [ShardId; 2])>,
@@ -50,7 +50,7 @@ pub(crate) struct Host {
     connections: u64,
     /// Clients that have moved.
     pub(crate) moves: u64,
-    /// Links that have moved, by [`Family`].
+    /// Links that have moved, by [`LinkFamily`].
     pub(crate) link_moves: [u64; 3],
     /// What the shards have logged, if that is kept.
     pub(crate) log: Option<Vec<String>>,
@@ -60,8 +60,8 @@ pub(crate) struct Host {
 /// Work for the write-ahead log of a shard.
 #[derive(Debug)]
 pub(crate) enum WalWork {
-    Write(Write),
-    Chore(ChoreId, Chore),
+    Write(BatchWrite),
+    Job(WalJobId, WalJob),
 }
 
 /// The connection of a client, or of another server.
@@ -71,7 +71,7 @@ pub(crate) struct Socket {
     id: ConnectionId,
     number: ClientNumber,
     /// `None` for a client, and for a replica link.
-    family: Option<Family>,
+    family: Option<LinkFamily>,
     /// The last shard that has had it.
     pub(crate) last_shard: ShardId,
     pub(crate) to_server: VecDeque<u8>,
@@ -139,17 +139,17 @@ enum Moving {
 /// What comes to a shard besides parcels.
 #[derive(Debug)]
 enum Mail {
-    Files(FileDone),
+    Files(FileCompletion),
     Wal(WalWork, Result<(), FileError>),
     Connection(usize, Box<MovedSession>),
-    Rest(Box<Rest>),
+    Rest(Box<MoveRemainder>),
 }
 
 fn is_idle(shard: &Shard) -> bool {
     !shard.has_arrivals()
         && !shard.has_output()
         && !shard.is_congested()
-        && !shard.has_chores()
+        && !shard.has_jobs()
         && !shard.has_effects()
 }
 
@@ -164,8 +164,7 @@ impl Host {
         let shared = SharedInterest::new(ShardId(1));
         let shard = |lanes| {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
-            let mut shard =
-                Shard::new(settings.clone(), lanes, secrets).standing_by(shared.clone());
+            let mut shard = Shard::new(settings.clone(), lanes, secrets).in_standby(shared.clone());
             shard.set_now(now);
             shard
         };
@@ -183,7 +182,7 @@ impl Host {
             socket.moving = Moving::No;
         }
         for shard in &mut self.shards {
-            shard.grant(u32::MAX);
+            shard.set_budget(u32::MAX);
             (0..3).for_each(|_| shard.drain_lanes(|| now));
             shard.shut_down();
         }
@@ -233,19 +232,19 @@ impl Host {
     }
 
     /// Takes in a link to another server.
-    pub(crate) fn adopt(&mut self, socket: usize, facts: LinkInfo) {
-        let Link { number, shard } = facts.link;
-        let family = facts.kind().family();
-        let id = self.shards[shard.index()].adopt_link(facts);
+    pub(crate) fn adopt(&mut self, socket: usize, info: LinkInfo) {
+        let Link { number, shard } = info.link;
+        let family = info.kind().family();
+        let id = self.shards[shard.index()].adopt_link(info);
         self.plug(socket, shard.index(), id, number);
         self.sockets[socket].family = Some(family);
     }
 
     /// Takes in a replica link. Returns its socket.
-    pub(crate) fn adopt_replica_link(&mut self, facts: ReplicaLinkInfo) -> usize {
-        let Link { number, shard } = facts.link;
+    pub(crate) fn adopt_replica_link(&mut self, info: ReplicaLinkInfo) -> usize {
+        let Link { number, shard } = info.link;
         let socket = self.sockets.len();
-        let id = self.shards[shard.index()].adopt_replica_link(facts);
+        let id = self.shards[shard.index()].adopt_replica_link(info);
         self.plug(socket, shard.index(), id, number);
         self.sockets[socket].may_be_closed = true;
         socket
@@ -260,7 +259,7 @@ impl Host {
         shard.greet(id, Greeting::PLAIN);
         shard.open(id, HandshakeInfo::default());
         self.plug(socket, link.shard.index(), id, link.number);
-        self.sockets[socket].family = Some(Family::Leafs);
+        self.sockets[socket].family = Some(LinkFamily::Leafs);
         self.sockets[socket].to_server.extend(connect);
         socket
     }
@@ -298,22 +297,17 @@ impl Host {
     }
 
     /// Tells a link what its kernel sees, if it has asked. No kernel here has a backlog.
-    pub(crate) fn answer_for_kernel(
-        &mut self,
-        socket: usize,
-        silence: Duration,
-        is_unanswered: bool,
-    ) {
+    pub(crate) fn answer_for_kernel(&mut self, socket: usize, silence: Duration, is_unacked: bool) {
         let socket = &mut self.sockets[socket];
         if let Some(shard) = self.shards.get_mut(socket.shard)
             && std::mem::take(&mut socket.is_measured)
         {
             let queue = SendQueue {
                 silence,
-                is_unanswered,
+                is_unacked,
                 ..SendQueue::default()
             };
-            shard.note_send_queue(socket.id, queue);
+            shard.handle_send_queue(socket.id, queue);
         }
     }
 
@@ -332,7 +326,7 @@ impl Host {
     }
 
     /// A disk has done an order.
-    pub(crate) fn file_done(&mut self, shard: usize, done: FileDone) {
+    pub(crate) fn file_done(&mut self, shard: usize, done: FileCompletion) {
         self.mailboxes[shard].push_back(Mail::Files(done));
     }
 
@@ -394,8 +388,8 @@ impl Host {
     fn begin_move(&mut self, socket: usize, to: ShardId) {
         let socket = &mut self.sockets[socket];
         let mover = match socket.family {
-            Some(Family::Routes) => Mover::Route(socket.number),
-            _ => Mover::Connection(socket.number),
+            Some(LinkFamily::Routes) => MoveTarget::Route(socket.number),
+            _ => MoveTarget::Connection(socket.number),
         };
         if self.shards[socket.shard].find_movable(mover, to) == Ok(socket.id) {
             socket.moving = Moving::To(to);
@@ -404,17 +398,17 @@ impl Host {
 
     fn grant(&mut self, shard: usize, rngs: &mut Rngs) {
         let steps = range(&mut rngs.faults, 1, 4_000);
-        self.shards[shard].grant(steps);
+        self.shards[shard].set_budget(steps);
     }
 
     /// One turn, as docs/internals/architecture.md has it.
     pub(crate) fn turn(&mut self, index: usize, now: Now, rngs: &mut Rngs) {
         self.shards[index].set_now(now);
-        self.shards[index].grant_sends(SEND_BYTES);
+        self.shards[index].set_send_budget(SEND_BYTES);
         self.grant(index, rngs);
         let shard = &mut self.shards[index];
         let defers_input = shard.defers_input();
-        shard.begin_drain(|| now);
+        shard.start_drain(|| now);
         while shard.drain_next() {}
         self.grant(index, rngs);
         if let Some(settings) = self.reloads[index].take_if(|_| chance(&mut rngs.reloads, 30)) {
@@ -430,7 +424,7 @@ impl Host {
         self.grant(index, rngs);
         let shard = &mut self.shards[index];
         shard.run_timers();
-        shard.run_chores();
+        shard.run_jobs();
         shard.push_parcels(|| now);
         self.hand_over(index, rngs);
         self.send_all(index);
@@ -446,9 +440,9 @@ impl Host {
         while let Some(mail) = self.mailboxes[index].pop_front() {
             let shard = &mut self.shards[index];
             match mail {
-                Mail::Files(done) => shard.file_done(done),
-                Mail::Wal(WalWork::Write(write), result) => shard.wal_written(write, result),
-                Mail::Wal(WalWork::Chore(id, _), result) => shard.wal_chore_done(id, result),
+                Mail::Files(done) => shard.handle_file_done(done),
+                Mail::Wal(WalWork::Write(write), result) => shard.handle_wal_written(write, result),
+                Mail::Wal(WalWork::Job(id, _), result) => shard.handle_wal_job_done(id, result),
                 Mail::Rest(_) | Mail::Connection(..) if self.is_stopping => {}
                 Mail::Rest(rest) => shard.complete_move(rest),
                 Mail::Connection(client, session) => match shard.arrive(session) {
@@ -515,7 +509,7 @@ impl Host {
                 continue;
             }
             let departure = match socket.in_flight {
-                Some(_) => Err(Immovable::Busy),
+                Some(_) => Err(MoveError::Busy),
                 None => shard.depart(socket.id, to),
             };
             match departure {
@@ -548,7 +542,7 @@ impl Host {
         let Some(socket) = sockets.find(|socket| socket.shard == index && socket.id == id) else {
             unreachable!("a shard names its own connections");
         };
-        if !shard.holds_back(id)
+        if !shard.must_defer_send(id)
             && let Some(batch) = shard.take_batch(id)
         {
             socket.in_flight = Some((batch, 0));
@@ -608,22 +602,22 @@ impl Host {
                         }
                     }
                 }
-                Effect::SendRest(to, rest) => {
+                Effect::SendRemainder(to, rest) => {
                     self.mailboxes[to.index()].push_back(Mail::Rest(rest));
                 }
                 Effect::File(work) => self.files.push((index, work)),
                 Effect::WalWrite(write) => self.wal_work.push((index, WalWork::Write(write))),
-                Effect::WalChore(id, it) => self.wal_work.push((index, WalWork::Chore(id, it))),
-                Effect::Link(_, LinkEvent::ReplicaLinkWanted(name, shards)) => {
+                Effect::WalJob(id, it) => self.wal_work.push((index, WalWork::Job(id, it))),
+                Effect::Link(_, LinkEvent::ReplicaLinkRequested(name, shards)) => {
                     self.wanted_links.push((name, shards))
                 }
                 Effect::Drain(_)
                 | Effect::Check(..)
                 | Effect::Link(..)
                 | Effect::Compress(..)
-                | Effect::Frame(..)
-                | Effect::AccountWanted(_)
-                | Effect::Deserted
+                | Effect::StartFraming(..)
+                | Effect::LoadAccount(_)
+                | Effect::LameDuckDone
                 | Effect::History(_)
                 | Effect::AccountChanged(_) => {}
             }

@@ -9,8 +9,8 @@ use super::mutants::Mutant;
 use super::world::World;
 use std::collections::VecDeque;
 use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::session::session_move::Immovable;
-use trunkline::shard::connection_move::{MovedSession, Rest};
+use trunkline::session::session_move::MoveError;
+use trunkline::shard::connection_move::{MoveRemainder, MovedSession};
 
 /// How far the move of a connection is, as its driver knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) enum Moving {
 #[derive(Debug)]
 pub(crate) enum Mail {
     Connection(Box<MovedSession>, Connection),
-    Rest(Box<Rest>),
+    Rest(Box<MoveRemainder>),
 }
 
 /// Mail for a core, in the order in which it was sent, with the step before which it does not
@@ -89,7 +89,7 @@ impl World {
                     }
                     self.post(to, Mail::Connection(session, connection));
                 }
-                Err(Immovable::Busy) if !chance(&mut self.rngs.moves, 10) => {}
+                Err(MoveError::Busy) if !chance(&mut self.rngs.moves, 10) => {}
                 Err(_) => connection.moving = Moving::No,
             }
         }

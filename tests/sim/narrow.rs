@@ -38,7 +38,7 @@ impl Narrow {
     }
 
     /// The same link for a new connection.
-    pub(crate) fn anew(&self) -> Narrow {
+    pub(crate) fn again(&self) -> Narrow {
         Narrow::new(self.bytes_per_second, self.delay)
     }
 
@@ -46,7 +46,7 @@ impl Narrow {
     pub(crate) fn carry(&mut self, socket: &mut Vec<u8>, now: Now) -> Vec<u8> {
         if socket.len() < self.seen {
             // The sender has closed it.
-            *self = self.anew();
+            *self = self.again();
         }
         while self.seen < socket.len() {
             let bytes = (socket.len() - self.seen).min(PACKET_BYTES);

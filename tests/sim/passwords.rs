@@ -67,7 +67,7 @@ impl Room {
     fn heard(&mut self) -> String {
         let mut heard = Vec::new();
         while let Some(batch) = self.shard.take_batch(self.id) {
-            heard.extend(batch.as_one_slice().expect("small").to_vec());
+            heard.extend(batch.as_contiguous().expect("small").to_vec());
             self.shard.batch_finished(self.id, batch);
         }
         String::from_utf8(heard).expect("text")
@@ -94,8 +94,9 @@ fn operations_that_come_meanwhile_are_handled_afterwards() {
         room.say(second);
         room.say(PUBLISH);
         assert_eq!(room.published(), 0);
-        assert!(room.check.is_wanted() && room.check.run());
-        room.shard.checked(room.id, CheckResult::Password(true));
+        assert!(room.check.has_waiter() && room.check.run());
+        room.shard
+            .handle_check_result(room.id, CheckResult::Password(true));
         assert_eq!(room.published(), 2);
         let effects = effects(&mut room.shard);
         assert!(
@@ -110,12 +111,14 @@ fn operations_that_come_meanwhile_are_handled_afterwards() {
 #[test]
 fn operations_behind_a_wrong_password_are_not_handled() {
     let mut room = Room::new(PUBLISH);
-    room.shard.checked(room.id, CheckResult::Password(false));
+    room.shard
+        .handle_check_result(room.id, CheckResult::Password(false));
     assert_eq!((room.published(), room.is_open()), (0, false));
     assert!(room.heard().ends_with("-ERR 'Authorization Violation'\r\n"));
-    assert!(!room.check.is_wanted());
+    assert!(!room.check.has_waiter());
     // A second answer does nothing.
-    room.shard.checked(room.id, CheckResult::Password(true));
+    room.shard
+        .handle_check_result(room.id, CheckResult::Password(true));
     assert_eq!(room.published(), 0);
 }
 
@@ -124,16 +127,17 @@ fn the_authentication_timeout_goes_on() {
     let mut room = Room::new(PUBLISH);
     room.shard.set_now(Now::ZERO.after(TIME));
     room.shard.run_timers();
-    assert!(!room.is_open() && !room.check.is_wanted());
+    assert!(!room.is_open() && !room.check.has_waiter());
     assert!(room.heard().ends_with("-ERR 'Authentication Timeout'\r\n"));
-    room.shard.checked(room.id, CheckResult::Password(true));
+    room.shard
+        .handle_check_result(room.id, CheckResult::Password(true));
     assert_eq!(room.published(), 0);
 }
 
 #[test]
 fn a_client_whose_password_cannot_be_queued_times_out() {
     let mut room = Room::new("");
-    room.shard.unchecked(room.id);
+    room.shard.handle_check_dropped(room.id);
     assert!(!room.is_open());
     assert!(room.heard().ends_with("-ERR 'Authentication Timeout'\r\n"));
 }
@@ -143,14 +147,15 @@ fn operations_count_that_came_before_the_client_hung_up() {
     for is_right in [true, false] {
         let mut room = Room::new(PUBLISH);
         room.shard.hang_up(room.id, CloseReason::ClientClosed);
-        assert!(room.is_open() && room.check.is_wanted());
-        room.shard.checked(room.id, CheckResult::Password(is_right));
+        assert!(room.is_open() && room.check.has_waiter());
+        room.shard
+            .handle_check_result(room.id, CheckResult::Password(is_right));
         assert!(!room.is_open());
         assert_eq!(room.published(), u64::from(is_right));
     }
     let mut broken = Room::new(PUBLISH);
     broken.shard.hang_up(broken.id, CloseReason::ReadError);
-    assert!(!broken.is_open() && !broken.check.is_wanted());
+    assert!(!broken.is_open() && !broken.check.has_waiter());
 }
 
 #[test]
@@ -158,7 +163,8 @@ fn a_second_password_is_compared_too() {
     let again = "CONNECT {\"verbose\":false,\"auth_token\":\"other\"}\r\n";
     let mut room = Room::new(&format!("SUB a 1\r\n{again}{PUBLISH}"));
     room.shard.hang_up(room.id, CloseReason::ClientClosed);
-    room.shard.checked(room.id, CheckResult::Password(true));
+    room.shard
+        .handle_check_result(room.id, CheckResult::Password(true));
     let effects = effects(&mut room.shard);
     let [
         Effect::PauseReading(_),
@@ -167,10 +173,10 @@ fn a_second_password_is_compared_too() {
     else {
         panic!("asked again, not {effects:?}");
     };
-    assert!(room.is_open() && check.is_wanted() && !room.check.is_wanted());
+    assert!(room.is_open() && check.has_waiter() && !room.check.has_waiter());
     assert_eq!(room.shard.snapshot().subscriptions, 0);
     room.shard
-        .checked(room.id, CheckResult::Password(check.run()));
+        .handle_check_result(room.id, CheckResult::Password(check.run()));
     assert!(!room.is_open());
     assert_eq!(room.published(), 0);
 }
@@ -178,11 +184,11 @@ fn a_second_password_is_compared_too() {
 #[test]
 fn a_client_cannot_fill_the_memory_meanwhile() {
     let mut room = Room::new("");
-    let piece = "x".repeat(UNAUTHENTICATED_BYTES_MAX / 4);
+    let chunk = "x".repeat(UNAUTHENTICATED_BYTES_MAX / 4);
     for _ in 0..4 {
-        room.say(&piece);
+        room.say(&chunk);
         assert!(room.is_open());
     }
     room.say("x");
-    assert!(!room.is_open() && !room.check.is_wanted());
+    assert!(!room.is_open() && !room.check.has_waiter());
 }

@@ -91,7 +91,7 @@ impl World {
     fn renewed(&self, options: &Options) -> Arc<Settings> {
         let newest = &self.reloads.newest;
         let key = NonceKey::new([0; 32]);
-        let renewed = newest.renewed(options, newest.info.clone(), key);
+        let renewed = newest.reloaded(options, newest.info.clone(), key);
         Arc::new(adjusted(renewed.expect("valid accounts"), &self.knobs))
     }
 }

@@ -64,7 +64,7 @@ impl World {
                 shard.has_dirty(),
                 shard.is_congested(),
                 shard.may_send(),
-                shard.has_chores()
+                shard.has_jobs()
             );
             for connection in &core.connections {
                 let wire = &self.wires[connection.client];
@@ -102,7 +102,7 @@ impl World {
                 && !shard.has_open_parcels()
                 && !shard.has_dirty()
                 && !shard.is_congested()
-                && !shard.has_chores()
+                && !shard.has_jobs()
                 && !core.connections.iter().any(is_open)
         };
         // A client whose connection was closed must have noticed. The oracle does not expect
@@ -135,12 +135,12 @@ impl World {
             totals.dropped_no_interest += routed.dropped_no_interest;
             totals.dropped_interest_gone += routed.dropped_interest_gone;
             totals.dropped_group_gone += routed.dropped_group_gone;
-            totals.handed_on += routed.handed_on;
+            totals.handed_on += routed.rerouted;
             if snapshot.traces_waiting > 0 {
                 let text = format!("all has come to rest, traces wait: {snapshot:?}");
                 return broken(Promise::ComesToRest, text);
             }
-            let tally = snapshot.tally;
+            let tally = snapshot.counters;
             totals.closed_by_server +=
                 tally.slow_consumers_pending + tally.slow_consumers_deadline + tally.stale;
             pauses += tally.pauses;
@@ -179,7 +179,7 @@ impl World {
         let shards = self.cores.len();
         for (index, core) in self.cores.iter_mut().enumerate() {
             core.shard.set_now(much_later);
-            core.shard.grant(u32::MAX);
+            core.shard.set_budget(u32::MAX);
             core.shard.run_timers();
             let snapshot = core.shard.snapshot();
             // A shard keeps the patterns under which other shards await responses.

@@ -12,7 +12,7 @@ use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
-use trunkline::shard::survey::{SurveyPage, SurveyQuery};
+use trunkline::shard::survey::{StatsPage, StatsQuery};
 
 pub(crate) struct Room {
     pub(crate) shards: Vec<Shard>,
@@ -86,7 +86,7 @@ impl Room {
     /// What sessions without a socket have to do.
     pub(crate) fn work(&mut self, shard: usize) {
         self.shards[shard].run_timers();
-        self.shards[shard].run_chores();
+        self.shards[shard].run_jobs();
         self.push(shard);
     }
 
@@ -103,8 +103,8 @@ impl Room {
 
     /// How long the parcels were on the lanes that a shard has taken in.
     pub(crate) fn lane_times(&self, shard: usize) -> Histogram {
-        match self.shards[shard].answer(&SurveyQuery::Counts) {
-            SurveyPage::Counts(counts) => counts.lane_times,
+        match self.shards[shard].query_stats(&StatsQuery::Counts) {
+            StatsPage::Counts(counts) => counts.lane_times,
             other => panic!("no counts: {other:?}"),
         }
     }

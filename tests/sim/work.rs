@@ -23,7 +23,7 @@ pub(crate) struct Work {
     /// Buffers for which the budget did not suffice.
     pub(crate) put_aside: u64,
     /// Turns that left long work to the next one.
-    pub(crate) chores_left: u64,
+    pub(crate) jobs_left: u64,
     /// Turns that left parcels of the drain to the next one.
     pub(crate) drains_cut: u64,
     /// Connections that were to move to another shard, and those that have. Some came to a shard
@@ -52,7 +52,7 @@ impl Work {
         self.crossed_responses += other.crossed_responses;
         self.reloads += other.reloads;
         self.put_aside += other.put_aside;
-        self.chores_left += other.chores_left;
+        self.jobs_left += other.jobs_left;
         self.drains_cut += other.drains_cut;
         self.moves_begun += other.moves_begun;
         self.moves += other.moves;
@@ -75,7 +75,7 @@ impl Work {
             self.crossed_responses,
             self.reloads,
             self.put_aside,
-            self.chores_left,
+            self.jobs_left,
             self.drains_cut,
             self.moves,
             self.moves_begun - self.moves,

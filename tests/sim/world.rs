@@ -67,7 +67,7 @@ impl World {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
             let shard = Shard::new(settings.clone(), lanes, secrets);
             match mutant {
-                Mutant::None => Core::new(shard.standing_by(shared.clone()), mutant),
+                Mutant::None => Core::new(shard.in_standby(shared.clone()), mutant),
                 _ => Core::new(shard, mutant),
             }
         });

@@ -1,6 +1,6 @@
 //! Requests that no library sends, and floods.
 
-use super::{QUIET, refused, trunkline};
+use super::{QUIET, rejected, trunkline};
 use crate::support::Launch;
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
@@ -97,7 +97,7 @@ fn damaged_requests_harm_no_other_client() {
             }
         }
     }
-    assert_ne!(client.close(), refused("no answer"));
+    assert_ne!(client.close(), rejected("no answer"));
     assert_serves(&server);
 }
 
@@ -144,9 +144,9 @@ fn a_client_cannot_end_the_subscription_of_another() {
     let mut owner = server.client("owner");
     let mut other = server.client("other");
     let subscription = owner.subscribe(named("a", "d", ""));
-    let refusal = refused("stan: invalid subscription");
-    assert_eq!(other.unsubscribe(&subscription), refusal);
-    assert_eq!(other.close_subscription(&subscription), refusal);
+    let rejection = rejected("stan: invalid subscription");
+    assert_eq!(other.unsubscribe(&subscription), rejection);
+    assert_eq!(other.close_subscription(&subscription), rejection);
     other.publish("a", "1");
     assert_eq!(owner.take(&subscription, 1), [1]);
 }
@@ -156,7 +156,7 @@ fn the_subject_of_a_publish_names_its_channel_on_trunkline(launch: Launch) {
     let server = StanServer::start(launch, "");
     let mut client = server.client("me");
     let expected = if server.is_trunkline() {
-        refused("stan: invalid publish request")
+        rejected("stan: invalid publish request")
     } else {
         Ok(())
     };
@@ -185,8 +185,8 @@ fn a_permission_for_one_channel_opens_no_other() {
     let secret = admin.subscribe(all_of("secret"));
     shop.publish("orders", "allowed");
     let message = shop.message("secret", "forged");
-    let refusal = refused("stan: invalid publish request");
-    assert_eq!(shop.publish_on("orders", &message), refusal);
+    let rejection = rejected("stan: invalid publish request");
+    assert_eq!(shop.publish_on("orders", &message), rejection);
     // The ack of this one would be stored in the other channel.
     let allowed = shop.message("orders", "").encode_to_vec();
     let subjects = "_STAN.pub.test-cluster.orders STAN.secret";
@@ -207,8 +207,8 @@ fn a_reply_field_cannot_add_headers() {
     let mut client = server.client("me");
     let mut message = client.message("a", "data");
     message.reply = "x\r\nNats-Expected-Stream: other\r\nForged: 1\r\n\r\n".into();
-    let refusal = refused("stan: invalid publish request");
-    assert_eq!(client.publish_on("a", &message), refusal);
+    let rejection = rejected("stan: invalid publish request");
+    assert_eq!(client.publish_on("a", &message), rejection);
 }
 
 /// The server sends to inboxes and reply subjects without the client's permissions.
@@ -239,12 +239,12 @@ fn the_server_sends_nothing_to_its_own_subjects() {
             inbox: inbox.into(),
             ..all_of("a")
         });
-        let refusal = refused("stan: invalid subscription request");
-        assert_eq!(outcome.map(drop), refusal, "{inbox}");
+        let rejection = rejected("stan: invalid subscription request");
+        assert_eq!(outcome.map(drop), rejection, "{inbox}");
         let mut other = StanClient::unregistered(server.address(), "other", "");
         other.hello.heartbeat_inbox = inbox.into();
-        let refusal = refused("stan: invalid connection request");
-        assert_eq!(other.register(), refusal, "{inbox}");
+        let rejection = rejected("stan: invalid connection request");
+        assert_eq!(other.register(), rejection, "{inbox}");
     }
     for reply in targets {
         let publish = client.message("a", "").encode_to_vec();
@@ -268,7 +268,7 @@ fn the_server_sends_nothing_to_its_own_subjects() {
 fn huge_names_are_refused() {
     let server = StanServer::start(trunkline(), "");
     let huge = "x".repeat(500_000);
-    let is_refusal = |error: String| error.starts_with("stan: invalid") && error.len() < 200;
+    let is_rejection = |error: String| error.starts_with("stan: invalid") && error.len() < 200;
     let fields: [fn(&mut ConnectRequest, &str); 3] = [
         |it, text| it.client_id = text.into(),
         |it, text| it.heartbeat_inbox = text.into(),
@@ -277,7 +277,7 @@ fn huge_names_are_refused() {
     for (index, set) in fields.iter().enumerate() {
         let mut client = StanClient::unregistered(server.address(), "me", "");
         set(&mut client.hello, &huge);
-        assert!(client.register().is_err_and(is_refusal), "field {index}");
+        assert!(client.register().is_err_and(is_rejection), "field {index}");
     }
     let mut client = server.client("me");
     let mut far = all_of("a");
@@ -290,7 +290,7 @@ fn huge_names_are_refused() {
     ];
     for (index, request) in requests.into_iter().enumerate() {
         let outcome = client.try_subscribe(request);
-        assert!(outcome.is_err_and(is_refusal), "request {index}");
+        assert!(outcome.is_err_and(is_rejection), "request {index}");
     }
     assert_serves(&server);
 }
@@ -320,14 +320,14 @@ fn flood<T: Protobuf + Default>(
             let (subject, body) = request(number);
             replies.push((number, client.begin(&subject, &body)));
         }
-        let mut refusal = None;
+        let mut rejection = None;
         for (number, reply) in replies {
             match error(client.answer(&reply).expect("an answer")) {
                 text if text.is_empty() => taken.push(number),
-                text => refusal = Some(text),
+                text => rejection = Some(text),
             }
         }
-        if let Some(text) = refusal {
+        if let Some(text) = rejection {
             assert!(text.contains("insufficient resources"), "{text}");
             assert!(taken.len() >= 10, "only {} were taken", taken.len());
             return taken;

@@ -1,6 +1,6 @@
 //! How clients register, stay and leave.
 
-use super::{NOT_REGISTERED, refused};
+use super::{NOT_REGISTERED, rejected};
 use crate::support::Launch;
 use crate::support::streaming::*;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ fn the_answer_to_a_connect_names_the_subjects(launch: Launch) {
 fn cluster_id_and_discover_prefix_are_configured(launch: Launch) {
     let server = StanServer::start(launch, "cluster_id: shop\ndiscover_prefix: find");
     let mut client = StanClient::unregistered(server.address(), "me", "");
-    assert_eq!(client.register(), refused("no responders"));
+    assert_eq!(client.register(), rejected("no responders"));
     let hello = client.hello.encode_to_vec();
     client.subjects = client.ask("find.shop", &hello).expect("an answer");
     assert_eq!(client.subjects.publish_prefix, "_STAN.pub.shop");
@@ -82,8 +82,8 @@ fn protocol_0_has_no_connection_id(launch: Launch) {
     client.publish("a", "1");
     assert_eq!(client.next(&subscription).data, b"1");
     assert_eq!(client.close(), Ok(()));
-    let refusal = refused("stan: invalid publish request");
-    assert_eq!(client.try_publish("a", "2"), refusal);
+    let rejection = rejected("stan: invalid publish request");
+    assert_eq!(client.try_publish("a", "2"), rejection);
 }
 
 fn invalid_connects_are_refused(launch: Launch) {
@@ -91,12 +91,12 @@ fn invalid_connects_are_refused(launch: Launch) {
     let invalid = "stan: invalid clientID: only alphanumeric and `-` or `_` characters allowed";
     for id in ["", "a.b", "a b", "a:b", "a*", "gr\u{fc}n"] {
         let mut client = StanClient::unregistered(server.address(), id, "");
-        assert_eq!(client.register(), refused(invalid), "{id:?}");
+        assert_eq!(client.register(), rejected(invalid), "{id:?}");
     }
     let mut client = StanClient::unregistered(server.address(), "a.b", "");
     client.hello.heartbeat_inbox.clear();
-    let refusal = refused("stan: invalid connection request");
-    assert_eq!(client.register(), refusal);
+    let rejection = rejected("stan: invalid connection request");
+    assert_eq!(client.register(), rejection);
     assert_eq!(server.client("Az-09_").ping(), Ok(()));
 }
 
@@ -106,8 +106,8 @@ fn a_closed_client_is_unknown(launch: Launch) {
     let subscription = client.subscribe(all_of("a"));
     assert_eq!(client.close(), Ok(()));
 
-    let unknown = refused("stan: unknown clientID");
-    assert_eq!(client.ping(), refused(NOT_REGISTERED));
+    let unknown = rejected("stan: unknown clientID");
+    assert_eq!(client.ping(), rejected(NOT_REGISTERED));
     assert_eq!(client.close(), unknown);
     assert_eq!(client.try_subscribe(all_of("a")).map(drop), unknown);
     server.client("me").publish("a", "1");
@@ -137,9 +137,9 @@ fn a_silent_client_is_replaced(launch: Launch) {
 
     let mut new = server.client("me");
     old.answers_heartbeats = false;
-    assert_eq!(old.ping(), refused(NOT_REGISTERED));
-    let refusal = refused("stan: invalid publish request");
-    assert_eq!(old.try_publish("a", "lost"), refusal);
+    assert_eq!(old.ping(), rejected(NOT_REGISTERED));
+    let rejection = rejected("stan: invalid publish request");
+    assert_eq!(old.try_publish("a", "lost"), rejection);
     let resumed = new.subscribe(named("a", "d", ""));
     new.publish("a", "2");
     assert_eq!(new.take(&resumed, 2), [1, 2]);

@@ -1,6 +1,6 @@
 //! Durable subscriptions.
 
-use super::refused;
+use super::rejected;
 use crate::support::Launch;
 use crate::support::streaming::*;
 
@@ -132,8 +132,8 @@ fn a_duplicate_durable_is_refused(launch: Launch) {
     let server = StanServer::start(launch, "");
     let mut client = server.client("me");
     let first = client.subscribe(durable());
-    let refusal = refused("stan: duplicate durable registration");
-    assert_eq!(client.try_subscribe(durable()).map(drop), refusal);
+    let rejection = rejected("stan: duplicate durable registration");
+    assert_eq!(client.try_subscribe(durable()).map(drop), rejection);
     client.publish("a", "1");
     assert_eq!(client.take(&first, 1), [1]);
 }

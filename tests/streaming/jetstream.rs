@@ -1,6 +1,6 @@
 //! Channels as streams, and subscriptions as consumers: both kinds of client use them together.
 
-use super::{refused, trunkline};
+use super::{rejected, trunkline};
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
 use crate::support::streaming::*;
@@ -227,7 +227,7 @@ fn the_refusal_of_a_stream_reaches_the_publisher() {
     config["discard"] = json!("new");
     api.must("STREAM.UPDATE.STAN_a", &config.to_string());
     let outcome = client.try_publish("a", "2");
-    assert_eq!(outcome, refused("maximum messages exceeded"));
+    assert_eq!(outcome, rejected("maximum messages exceeded"));
 
     api.add_stream("OTHER", r#""subjects":["STAN.b"]"#);
     let error = client.try_publish("b", "").expect_err("a refusal");
@@ -254,7 +254,7 @@ fn streaming_serves_one_named_account() {
         assert_eq!(api.state("STAN_a")["messages"], 1);
 
         let mut stranger = StanClient::unregistered(server.address(), "you", &login("other"));
-        assert_eq!(stranger.register(), refused("no responders"));
+        assert_eq!(stranger.register(), rejected("no responders"));
         let mut api = ApiClient::join(server.server(), &login("other"));
         assert_eq!(api.must("STREAM.NAMES", "")["total"], 0);
     }

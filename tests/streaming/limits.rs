@@ -1,6 +1,6 @@
 //! The limits in `store_limits`.
 
-use super::{refused, trunkline};
+use super::{rejected, trunkline};
 use crate::support::cluster::{eventually, require};
 use crate::support::streaming::*;
 use crate::support::{Launch, http};
@@ -38,12 +38,12 @@ fn max_channels_refuses_one_more(launch: Launch) {
     let mut client = server.client("me");
     client.publish("a", "");
     client.subscribe(all_of("b"));
-    let refusal = refused(TOO_MANY_CHANNELS);
-    assert_eq!(client.try_publish("c", ""), refusal);
-    assert_eq!(client.try_subscribe(all_of("c")).map(drop), refusal);
+    let rejection = rejected(TOO_MANY_CHANNELS);
+    assert_eq!(client.try_publish("c", ""), rejection);
+    assert_eq!(client.try_subscribe(all_of("c")).map(drop), rejection);
     client.publish("b", "");
     server.restart("INT");
-    assert_eq!(server.client("next").try_publish("c", ""), refusal);
+    assert_eq!(server.client("next").try_publish("c", ""), rejection);
 }
 
 fn max_subs_counts_the_members_of_a_channel(launch: Launch) {
@@ -54,7 +54,7 @@ fn max_subs_counts_the_members_of_a_channel(launch: Launch) {
     client.subscribe(named("a", "", "g"));
     for request in [all_of("a"), named("a", "", "g"), named("a", "d", "")] {
         let outcome = client.try_subscribe(request).map(drop);
-        assert_eq!(outcome, refused(TOO_MANY_SUBSCRIPTIONS));
+        assert_eq!(outcome, rejected(TOO_MANY_SUBSCRIPTIONS));
     }
     client.subscribe(all_of("b"));
     assert_eq!(client.unsubscribe(&plain), Ok(()));
@@ -70,7 +70,7 @@ fn an_offline_durable_takes_no_place_on_trunkline(launch: Launch) {
     let expected = if server.is_trunkline() {
         Ok(())
     } else {
-        refused(TOO_MANY_SUBSCRIPTIONS)
+        rejected(TOO_MANY_SUBSCRIPTIONS)
     };
     assert_eq!(client.try_subscribe(all_of("a")).map(drop), expected);
 }
@@ -196,7 +196,7 @@ fn a_reload_applies_new_limits() {
     let mut server = start(trunkline(), "max_channels: 1\nmax_subs: 2");
     let mut client = server.client("me");
     client.publish_numbers("a", 1..=5);
-    assert_eq!(client.try_publish("b", ""), refused(TOO_MANY_CHANNELS));
+    assert_eq!(client.try_publish("b", ""), rejected(TOO_MANY_CHANNELS));
     server.lines = "store_limits { max_channels: 2, max_subs: 1, max_msgs: 2 }".into();
     assert_eq!(server.server().reload(&server.config()), Ok(true));
     eventually("the old messages are gone", || {
@@ -207,5 +207,5 @@ fn a_reload_applies_new_limits() {
     assert_eq!(client.first_sequence("b"), 2);
     client.subscribe(all_of("a"));
     let outcome = client.try_subscribe(all_of("a")).map(drop);
-    assert_eq!(outcome, refused(TOO_MANY_SUBSCRIPTIONS));
+    assert_eq!(outcome, rejected(TOO_MANY_SUBSCRIPTIONS));
 }

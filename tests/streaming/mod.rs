@@ -50,7 +50,7 @@ fn trunkline() -> Launch {
 }
 
 /// A refusal with this text.
-fn refused<T>(text: &str) -> Result<T, String> {
+fn rejected<T>(text: &str) -> Result<T, String> {
     Err(text.to_owned())
 }
 
@@ -96,7 +96,7 @@ impl StanClient {
         eventually("the client is closed", || {
             require(self.try_publish("probe", "").is_err(), "it may publish")
         });
-        assert_eq!(self.ping(), refused(NOT_REGISTERED));
+        assert_eq!(self.ping(), rejected(NOT_REGISTERED));
     }
 
     /// The sequence of the oldest message of a channel that is not empty.

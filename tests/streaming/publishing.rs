@@ -1,6 +1,6 @@
 //! Channels, and what a publish stores in them.
 
-use super::refused;
+use super::rejected;
 use crate::support::Launch;
 use crate::support::streaming::*;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -143,11 +143,11 @@ fn the_connection_id_names_the_publisher(launch: Launch) {
     message.client_id = "other".into();
     assert_eq!(client.publish_on("a", &message), Ok(()));
     message.connection_id.clear();
-    assert_eq!(client.publish_on("a", &message), refused(INVALID));
+    assert_eq!(client.publish_on("a", &message), rejected(INVALID));
     message.client_id = "me".into();
     assert_eq!(client.publish_on("a", &message), Ok(()));
     message.connection_id = b"other".to_vec();
-    assert_eq!(client.publish_on("a", &message), refused(INVALID));
+    assert_eq!(client.publish_on("a", &message), rejected(INVALID));
 }
 
 fn invalid_publishes_are_refused(launch: Launch) {
@@ -155,15 +155,15 @@ fn invalid_publishes_are_refused(launch: Launch) {
     let mut client = server.client("me");
     let mut message = client.message("a", "");
     message.guid.clear();
-    assert_eq!(client.publish_on("a", &message), refused(INVALID));
+    assert_eq!(client.publish_on("a", &message), rejected(INVALID));
     for channel in ["a*", "a.*", "a.>", "a>b", "a/b"] {
         let outcome = client.try_publish(channel, "");
-        assert_eq!(outcome, refused(INVALID), "{channel}");
+        assert_eq!(outcome, rejected(INVALID), "{channel}");
     }
     for channel in ["", ".", ".a", "a.", "a..b"] {
         let message = client.message(channel, "");
         let outcome = client.publish_on("a", &message);
-        assert_eq!(outcome, refused(INVALID), "{channel:?}");
+        assert_eq!(outcome, rejected(INVALID), "{channel:?}");
     }
     client.publish("a", "first");
     let subscription = client.subscribe(all_of("a"));
@@ -174,13 +174,13 @@ fn names_that_differ_in_case_are_refused(launch: Launch) {
     let mut server = StanServer::start(launch, "");
     let mut client = server.client("me");
     client.publish("A", "");
-    let refusal = refused(
+    let rejection = rejected(
         r#"rejecting channel "a" because channel "A" alreay exists (different cases not allowed)"#,
     );
-    assert_eq!(client.try_publish("a", ""), refusal);
-    assert_eq!(client.try_subscribe(all_of("a")).map(drop), refusal);
+    assert_eq!(client.try_publish("a", ""), rejection);
+    assert_eq!(client.try_subscribe(all_of("a")).map(drop), rejection);
     server.restart("INT");
-    assert_eq!(server.client("next").try_publish("a", ""), refusal);
+    assert_eq!(server.client("next").try_publish("a", ""), rejection);
 }
 
 fn channels_may_have_odd_names(launch: Launch) {

@@ -1,6 +1,6 @@
 //! What a file store keeps over a stop and over `kill -9`. Clients do not register again.
 
-use super::{NOT_REGISTERED, refused, trunkline};
+use super::{NOT_REGISTERED, rejected, trunkline};
 use crate::support::Launch;
 use crate::support::streaming::*;
 
@@ -46,7 +46,7 @@ fn clients_and_subscriptions_survive(launch: Launch, signal: &str) {
         }
     }
     let outcome = client.try_subscribe(named("a", "d", "")).map(drop);
-    assert_eq!(outcome, refused("stan: duplicate durable registration"));
+    assert_eq!(outcome, rejected("stan: duplicate durable registration"));
     for subscription in &all {
         assert_eq!(client.unsubscribe(subscription), Ok(()));
     }
@@ -98,7 +98,7 @@ fn what_has_ended_stays_so_after_a_kill(launch: Launch) {
     });
     restart(&mut server, "KILL", &mut client);
     closed.reconnect(server.address());
-    assert_eq!(closed.ping(), refused(NOT_REGISTERED));
+    assert_eq!(closed.ping(), rejected(NOT_REGISTERED));
     client.publish("a", "2");
     for (durable, group) in KINDS {
         let subscription = client.subscribe(named("a", durable, group));
@@ -145,7 +145,7 @@ fn a_memory_store_forgets_its_clients(launch: Launch) {
     let mut client = server.client("me");
     client.publish("a", "old");
     restart(&mut server, "INT", &mut client);
-    assert_eq!(client.ping(), refused(NOT_REGISTERED));
+    assert_eq!(client.ping(), rejected(NOT_REGISTERED));
     assert_eq!(client.register(), Ok(()));
     client.publish("a", "new");
     let subscription = client.subscribe(all_of("a"));

@@ -1,6 +1,6 @@
 //! Plain subscriptions: where they begin, their window, redeliveries, and their end.
 
-use super::refused;
+use super::rejected;
 use crate::support::Launch;
 use crate::support::streaming::*;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -204,9 +204,9 @@ fn close_and_unsubscribe_end_the_deliveries(launch: Launch) {
     client.publish("a", "1");
     assert_eq!(client.take(&staying, 1), [1]);
     client.assert_quiet(&[&closed, &removed]);
-    let refusal = refused("stan: invalid subscription");
-    assert_eq!(client.unsubscribe(&closed), refusal);
-    assert_eq!(client.close_subscription(&removed), refusal);
+    let rejection = rejected("stan: invalid subscription");
+    assert_eq!(client.unsubscribe(&closed), rejection);
+    assert_eq!(client.close_subscription(&removed), rejection);
 }
 
 /// A library does this if its subscription request has timed out.
@@ -268,8 +268,11 @@ fn invalid_unsubscribes_are_refused(launch: Launch) {
     for leave in [StanClient::close_subscription, StanClient::unsubscribe] {
         let mut wrong = subscription.clone();
         wrong.channel = "none".into();
-        assert_eq!(leave(&mut client, &wrong), refused("stan: unknown channel"));
-        let invalid = refused("stan: invalid subscription");
+        assert_eq!(
+            leave(&mut client, &wrong),
+            rejected("stan: unknown channel")
+        );
+        let invalid = rejected("stan: invalid subscription");
         wrong.channel = "b".into();
         assert_eq!(leave(&mut client, &wrong), invalid);
         wrong.channel = "a".into();
@@ -277,7 +280,7 @@ fn invalid_unsubscribes_are_refused(launch: Launch) {
         assert_eq!(leave(&mut client, &wrong), invalid);
         client.hello.client_id = "other".into();
         let outcome = leave(&mut client, &subscription);
-        assert_eq!(outcome, refused("stan: unknown clientID"));
+        assert_eq!(outcome, rejected("stan: unknown clientID"));
         client.hello.client_id = "me".into();
     }
     client.publish("a", "1");

@@ -32,7 +32,7 @@ pub(crate) struct Filter {
 /// The calls that Docker's default profile refuses to a container without capabilities. Docker's
 /// own list contains the allowed calls. This one is shorter, and with [`LAST_ALLOWED`] it means the
 /// same, except for the arguments of `clone`, `personality` and `socket`.
-const REFUSED_BY_DOCKER: [i64; 52] = [
+const REJECTED_BY_DOCKER: [i64; 52] = [
     libc::SYS_acct,
     libc::SYS_add_key,
     libc::SYS_bpf,
@@ -91,7 +91,7 @@ const LAST_ALLOWED: i64 = libc::SYS_mseal;
 
 impl Filter {
     /// Refuses these calls and allows all others.
-    pub(crate) fn refusing(calls: &[i64], answer: Answer) -> Filter {
+    pub(crate) fn rejecting(calls: &[i64], answer: Answer) -> Filter {
         Filter {
             rules: calls.iter().map(|call| (*call, answer)).collect(),
             otherwise: Answer::Allow,
@@ -101,7 +101,7 @@ impl Filter {
     /// Allows the calls of Docker's default profile, and `more`. Refuses all others, including
     /// future ones.
     pub(crate) fn docker(more: &[i64]) -> Filter {
-        let is_allowed = |call: &i64| !REFUSED_BY_DOCKER.contains(call) || more.contains(call);
+        let is_allowed = |call: &i64| !REJECTED_BY_DOCKER.contains(call) || more.contains(call);
         let rule = |call| match call {
             // The C library then uses `clone` for threads.
             libc::SYS_clone3 => (call, Answer::Error(libc::ENOSYS)),

@@ -108,8 +108,8 @@ impl Launch {
     }
 
     /// Lets the kernel refuse these system calls.
-    pub(crate) fn refuse(self, calls: &[i64], answer: Answer) -> Self {
-        self.filtered(Filter::refusing(calls, answer))
+    pub(crate) fn reject(self, calls: &[i64], answer: Answer) -> Self {
+        self.filtered(Filter::rejecting(calls, answer))
     }
 
     /// Lets the kernel filter the server's system calls.

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use trunkline::wire::websocket::codec::Codec;
-use trunkline::wire::websocket::head::{Head, Opcode, PartialHead, unmask};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode, PartialHeader, unmask};
 
 const MASK: [u8; 4] = [9, 98, 187, 176];
 
@@ -44,9 +44,9 @@ pub(crate) fn response(raw: &mut RawClient) -> io::Result<String> {
 }
 
 /// A masked frame.
-pub(crate) fn frame(head: Head, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(head: FrameHeader, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Head {
+    FrameHeader {
         mask: Some(MASK),
         ..head
     }
@@ -62,9 +62,9 @@ pub(crate) fn compressed(message: &[u8]) -> Vec<u8> {
     let mut payload = Vec::new();
     Codec::default().deflate(std::iter::once(message), &mut payload);
     frame(
-        Head {
+        FrameHeader {
             is_compressed: true,
-            ..Head::of(Opcode::Binary, payload.len())
+            ..FrameHeader::new(Opcode::Binary, payload.len())
         },
         &payload,
     )
@@ -94,7 +94,7 @@ fn frame_all(mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
     let mut bytes = vec![0; 64 << 10];
     while let Ok(len @ 1..) = from.read(&mut bytes) {
         // The server may have closed the connection, and its last words are still on their way.
-        let _ = to.write_all(&frame(Head::of(Opcode::Binary, len), &bytes[..len]));
+        let _ = to.write_all(&frame(FrameHeader::new(Opcode::Binary, len), &bytes[..len]));
     }
     to.shutdown(Shutdown::Write)
 }
@@ -146,9 +146,9 @@ impl WebSocket {
     }
 
     pub(crate) fn send(&mut self, opcode: Opcode, is_final: bool, payload: &[u8]) {
-        let head = Head {
+        let head = FrameHeader {
             is_final,
-            ..Head::of(opcode, payload.len())
+            ..FrameHeader::new(opcode, payload.len())
         };
         self.send_bytes(&frame(head, payload));
     }
@@ -192,7 +192,7 @@ impl WebSocket {
     }
 
     pub(crate) fn read_frame(&mut self) -> io::Result<()> {
-        let mut partial = PartialHead::default();
+        let mut partial = PartialHeader::default();
         let head = loop {
             let byte = self.raw.exactly(1)?;
             let (_, head) = partial.read(&byte).map_err(io::Error::other)?;

@@ -156,21 +156,21 @@ impl Pattern {
         let Some(mut rest) = line.strip_prefix(first.as_slice()) else {
             return false;
         };
-        for piece in between {
-            let Some(at) = find(rest, piece) else {
+        for chunk in between {
+            let Some(at) = find(rest, chunk) else {
                 return false;
             };
-            rest = &rest[at + piece.len()..];
+            rest = &rest[at + chunk.len()..];
         }
         rest.ends_with(last)
     }
 }
 
-fn find(text: &[u8], piece: &[u8]) -> Option<usize> {
-    if piece.is_empty() {
+fn find(text: &[u8], chunk: &[u8]) -> Option<usize> {
+    if chunk.is_empty() {
         return Some(0);
     }
-    text.windows(piece.len()).position(|window| window == piece)
+    text.windows(chunk.len()).position(|window| window == chunk)
 }
 
 fn parse_setting(text: &str) -> Result<Setting, String> {
@@ -314,16 +314,16 @@ fn repeated(text: &str) -> Result<Vec<u8>, String> {
         let (before, from_brace) = rest.split_at(start);
         written.extend_from_slice(before.as_bytes());
         let repeat = from_brace[1..].split_once('}').and_then(|(inside, after)| {
-            let (piece, count) = inside.rsplit_once('*')?;
+            let (chunk, count) = inside.rsplit_once('*')?;
             // Repeats inside repeats are not allowed: they would be hard to read.
             let count = count
                 .parse::<usize>()
                 .ok()
-                .filter(|_| !piece.contains('{'))?;
-            Some((piece, count, after))
+                .filter(|_| !chunk.contains('{'))?;
+            Some((chunk, count, after))
         });
-        rest = if let Some((piece, count, after)) = repeat {
-            written.extend_from_slice(piece.repeat(count).as_bytes());
+        rest = if let Some((chunk, count, after)) = repeat {
+            written.extend_from_slice(chunk.repeat(count).as_bytes());
             after
         } else {
             written.push(b'{');

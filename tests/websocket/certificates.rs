@@ -112,8 +112,8 @@ fn a_reload_replaces_the_certificate_and_nothing_else() {
         assert_eq!([(); 2].map(|()| old.line()), ["MSG a 1 2", "hi"]);
 
         assert_eq!(reload(&format!("compression: true, {first}")), Ok(false));
-        let refusal = "config reload not supported for Websocket";
-        assert!(server.log().contains(refusal), "{}", server.log());
+        let rejection = "config reload not supported for Websocket";
+        assert!(server.log().contains(rejection), "{}", server.log());
         assert_eq!(log_in(server, to("next.example"), QUIET).1, "PONG");
     });
 }

@@ -5,11 +5,11 @@
 
 use crate::support::websocket::{WebSocket, compressed, frame};
 use crate::websocket::{PLAIN, QUIET, on_each};
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 
 /// A frame with any first byte: final bit, reserved bits and opcode.
 fn raw(first: u8, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = frame(Head::of(Opcode::Binary, payload.len()), payload);
+    let mut bytes = frame(FrameHeader::new(Opcode::Binary, payload.len()), payload);
     bytes[0] = first;
     bytes
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 
 const WITHIN: Duration = Duration::from_secs(120);
 
@@ -45,7 +45,10 @@ impl Stream {
     }
 
     async fn say(&mut self, text: &str) {
-        let frame = frame(Head::of(Opcode::Binary, text.len()), text.as_bytes());
+        let frame = frame(
+            FrameHeader::new(Opcode::Binary, text.len()),
+            text.as_bytes(),
+        );
         self.0.write_all(&frame).await.expect("the server reads");
     }
 

@@ -15,15 +15,15 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const INFO: &[u8] =
     b"INFO {\"version\":\"0.0.0-simplest\",\"headers\":true,\"max_payload\":1048576}\r\n";
-const RECEIVED_MAX: usize = 1 << 18;
+const READ_BUFFER_SIZE: usize = 1 << 18;
 /// The epoll data of the listening socket.
 const LISTENER: u64 = u64::MAX;
 
 /// The server-specific logic. Connections are identified by index, and `outgoing` holds the bytes
 /// to write to each connection at the end of the round.
 pub(crate) trait Service {
-    /// `words` is the rest of the line after `SUB`.
-    fn subscribe(&mut self, connection: usize, words: &[u8]);
+    /// `args` is the rest of the line after `SUB`.
+    fn subscribe(&mut self, connection: usize, args: &[u8]);
 
     fn publish(&mut self, connection: usize, message: &Publish<'_>, outgoing: &mut [Vec<u8>]);
 
@@ -56,15 +56,15 @@ pub(crate) struct Publish<'a> {
 
 struct Client {
     socket: TcpStream,
-    received: Box<[u8]>,
-    /// Length of the incomplete operation at the start of `received`.
-    kept: usize,
+    buffer: Box<[u8]>,
+    /// Length of the incomplete operation at the start of `buffer`.
+    partial_len: usize,
 }
 
 struct Server<S> {
     service: S,
     outgoing: Vec<Vec<u8>>,
-    has_ping: bool,
+    saw_ping: bool,
 }
 
 /// Serves clients on `port` of 127.0.0.1. Returns only on error.
@@ -82,51 +82,51 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
     let mut server = Server {
         service,
         outgoing: Vec::new(),
-        has_ping: false,
+        saw_ping: false,
     };
     let mut events = Vec::with_capacity(1024);
     loop {
         events.clear();
         // While the round is being extended, poll with a zero timeout instead of blocking.
         let timeout = server.service.wants_more().then(Timespec::default);
-        let room = rustix::buffer::spare_capacity(&mut events);
-        match epoll::wait(&poll, room, timeout.as_ref()) {
+        let spare = rustix::buffer::spare_capacity(&mut events);
+        match epoll::wait(&poll, spare, timeout.as_ref()) {
             // A tracer attached, or the process was stopped.
             Err(Errno::INTR) => continue,
-            waited => waited?,
+            result => result?,
         };
-        let mut is_drained = false;
+        let mut any_socket_drained = false;
         for event in &events {
             let data = event.data.u64();
             if data == LISTENER {
                 let (mut socket, _) = listener.accept()?;
                 socket.set_nodelay(true)?;
                 socket.write_all(INFO)?;
-                let number = epoll::EventData::new_u64(clients.len() as u64);
-                epoll::add(&poll, &socket, number, readable)?;
+                let connection = epoll::EventData::new_u64(clients.len() as u64);
+                epoll::add(&poll, &socket, connection, readable)?;
                 server.outgoing.push(Vec::new());
                 clients.push(Some(Client {
                     socket,
-                    received: vec![0; RECEIVED_MAX].into(),
-                    kept: 0,
+                    buffer: vec![0; READ_BUFFER_SIZE].into(),
+                    partial_len: 0,
                 }));
                 continue;
             }
-            let number = usize::try_from(data)?;
-            let Some(client) = &mut clients[number] else {
+            let connection = usize::try_from(data)?;
+            let Some(client) = &mut clients[connection] else {
                 continue;
             };
-            match client.socket.read(&mut client.received[client.kept..]) {
+            match client.socket.read(&mut client.buffer[client.partial_len..]) {
                 Ok(len @ 1..) => {
-                    let end = client.kept + len;
-                    let taken = server.handle(number, &client.received[..end]);
-                    client.received.copy_within(taken..end, 0);
-                    client.kept = end - taken;
-                    is_drained |= end < RECEIVED_MAX;
+                    let end = client.partial_len + len;
+                    let consumed = server.handle(connection, &client.buffer[..end]);
+                    client.buffer.copy_within(consumed..end, 0);
+                    client.partial_len = end - consumed;
+                    any_socket_drained |= end < READ_BUFFER_SIZE;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // Dropping the socket also removes it from the epoll set.
-                Ok(0) | Err(_) => clients[number] = None,
+                Ok(0) | Err(_) => clients[connection] = None,
             }
         }
         if !events.is_empty() && server.service.wants_more() {
@@ -142,54 +142,56 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
             }
             outgoing.clear();
         }
-        let has_ping = std::mem::take(&mut server.has_ping);
-        server.service.after_writing(is_drained && !has_ping);
+        let saw_ping = std::mem::take(&mut server.saw_ping);
+        server
+            .service
+            .after_writing(any_socket_drained && !saw_ping);
     }
 }
 
 impl<S: Service> Server<S> {
     /// Handles all complete operations. Returns the number of bytes consumed.
-    fn handle(&mut self, number: usize, received: &[u8]) -> usize {
-        let mut taken = 0;
-        while let Some(end) = memchr::memchr(b'\n', &received[taken..]) {
-            let line = &received[taken..taken + end - 1];
-            let mut next = taken + end + 1;
+    fn handle(&mut self, connection: usize, received: &[u8]) -> usize {
+        let mut consumed = 0;
+        while let Some(end) = memchr::memchr(b'\n', &received[consumed..]) {
+            let line = &received[consumed..consumed + end - 1];
+            let mut next = consumed + end + 1;
             match line {
-                [b'P', b'U', b'B', b' ', words @ ..]
-                | [b'H', b'P', b'U', b'B', b' ', words @ ..] => {
-                    let subject = &words[..memchr::memchr(b' ', words).unwrap_or(0)];
-                    let digits = words.rsplit(|byte| *byte == b' ').next().unwrap_or(words);
+                [b'P', b'U', b'B', b' ', args @ ..] | [b'H', b'P', b'U', b'B', b' ', args @ ..] => {
+                    let subject = &args[..memchr::memchr(b' ', args).unwrap_or(0)];
+                    let digits = args.rsplit(|byte| *byte == b' ').next().unwrap_or(args);
                     // The offset of the end of the subject. The 2 is the length of the line's CRLF.
-                    let rest = next - 2 - words.len() + subject.len();
-                    let length = decimal(digits);
+                    let rest = next - 2 - args.len() + subject.len();
+                    let length = parse_decimal(digits);
                     next += length + 2;
                     let Some(rest) = received.get(rest..next) else {
-                        return taken;
+                        return consumed;
                     };
                     let message = Publish {
                         has_header: line[0] == b'H',
                         subject,
-                        options: &words[subject.len()..words.len() - digits.len() - 1],
+                        options: &args[subject.len()..args.len() - digits.len() - 1],
                         rest,
                         length,
                     };
-                    self.service.publish(number, &message, &mut self.outgoing);
+                    self.service
+                        .publish(connection, &message, &mut self.outgoing);
                 }
-                [b'S', b'U', b'B', b' ', words @ ..] => self.service.subscribe(number, words),
+                [b'S', b'U', b'B', b' ', args @ ..] => self.service.subscribe(connection, args),
                 b"PING" => {
-                    self.outgoing[number].extend_from_slice(b"PONG\r\n");
-                    self.has_ping = true;
+                    self.outgoing[connection].extend_from_slice(b"PONG\r\n");
+                    self.saw_ping = true;
                 }
                 _ => {}
             }
-            taken = next;
+            consumed = next;
         }
-        taken
+        consumed
     }
 }
 
 /// Parses ASCII digits without validating them. The low four bits of a digit are its value.
-pub(crate) fn decimal(digits: &[u8]) -> usize {
+pub(crate) fn parse_decimal(digits: &[u8]) -> usize {
     digits
         .iter()
         .fold(0, |sum, digit| sum * 10 + usize::from(digit & 15))
@@ -197,10 +199,10 @@ pub(crate) fn decimal(digits: &[u8]) -> usize {
 
 pub(crate) fn matches(pattern: &[u8], subject: &[u8]) -> bool {
     let mut tokens = subject.split(|byte| *byte == b'.');
-    for wanted in pattern.split(|byte| *byte == b'.') {
+    for pattern_token in pattern.split(|byte| *byte == b'.') {
         match tokens.next() {
-            Some(_) if wanted == b">" => return true,
-            Some(token) if wanted == b"*" || wanted == token => {}
+            Some(_) if pattern_token == b">" => return true,
+            Some(token) if pattern_token == b"*" || pattern_token == token => {}
             _ => return false,
         }
     }

@@ -1,7 +1,7 @@
 //! A pull consumer. It delivers each message once, and its pull requests never expire.
 
 use crate::log::Log;
-use crate::simplest::{decimal, matches};
+use crate::simplest::{matches, parse_decimal};
 use crate::stream::Stream;
 use crate::{put, put_number};
 use serde_json::Value;
@@ -12,19 +12,19 @@ pub(crate) struct Consumer {
     pub(crate) name: Vec<u8>,
     pub(crate) stream: usize,
     /// The prefix of a delivery's reply subject, up to the stream sequence.
-    pub(crate) ack_front: Vec<u8>,
+    pub(crate) ack_prefix: Vec<u8>,
     filter: Option<Vec<u8>>,
-    /// Undelivered sequences, up to stream sequence `seen`.
+    /// Undelivered sequences, up to stream sequence `scanned_seq`.
     backlog: VecDeque<usize>,
-    seen: usize,
+    scanned_seq: usize,
     delivered: usize,
     wants_acks: bool,
     /// For each recent delivery, whether its ack is still pending.
-    waits: VecDeque<bool>,
+    ack_pending: VecDeque<bool>,
     /// The connection and the remaining batch size of each pull request.
     requests: VecDeque<(usize, usize)>,
     /// The timestamp of the last delivered message, and its cached encoding `.DIGITS.`.
-    time: (u64, Vec<u8>),
+    cached_time: (u64, Vec<u8>),
 }
 
 impl Consumer {
@@ -32,15 +32,15 @@ impl Consumer {
         Consumer {
             name: name.into(),
             stream,
-            ack_front: format!("$JS.ACK.{name}.1.").into_bytes(),
+            ack_prefix: format!("$JS.ACK.{name}.1.").into_bytes(),
             filter: config["filter_subject"].as_str().map(Vec::from),
             backlog: VecDeque::new(),
-            seen: 0,
+            scanned_seq: 0,
             delivered: 0,
             wants_acks: config["ack_policy"] != "none",
-            waits: VecDeque::new(),
+            ack_pending: VecDeque::new(),
             requests: VecDeque::new(),
-            time: (0, Vec::new()),
+            cached_time: (0, Vec::new()),
         }
     }
 
@@ -48,7 +48,10 @@ impl Consumer {
     pub(crate) fn pending(&self) -> (usize, usize) {
         (
             self.backlog.len(),
-            self.waits.iter().filter(|waits| **waits).count(),
+            self.ack_pending
+                .iter()
+                .filter(|ack_pending| **ack_pending)
+                .count(),
         )
     }
 
@@ -61,34 +64,34 @@ impl Consumer {
         &mut self,
         stream: &Stream,
         log: &Log,
-        ids: &[Vec<u8>],
+        sids: &[Vec<u8>],
         outgoing: &mut [Vec<u8>],
     ) {
-        let new = self.seen + 1..stream.last_sequence() + 1;
-        self.seen = stream.last_sequence();
+        let new_sequences = self.scanned_seq + 1..stream.last_sequence() + 1;
+        self.scanned_seq = stream.last_sequence();
         match &self.filter {
-            None => self.backlog.extend(new),
-            Some(filter) => self.backlog.extend(new.filter(|sequence| {
+            None => self.backlog.extend(new_sequences),
+            Some(filter) => self.backlog.extend(new_sequences.filter(|sequence| {
                 let message = stream.message(log, *sequence);
                 message.is_some_and(|message| matches(filter, message.subject))
             })),
         }
-        while let Some((connection, wanted)) = self.requests.front_mut() {
-            let id = &ids[*connection];
+        while let Some((connection, remaining)) = self.requests.front_mut() {
+            let sid = &sids[*connection];
             let out = &mut outgoing[*connection];
-            while *wanted > 0 {
+            while *remaining > 0 {
                 let Some(sequence) = self.backlog.pop_front() else {
                     return;
                 };
                 let Some(message) = stream.message(log, sequence) else {
                     continue;
                 };
-                *wanted -= 1;
+                *remaining -= 1;
                 self.delivered += 1;
                 if self.wants_acks {
-                    self.waits.push_back(true);
+                    self.ack_pending.push_back(true);
                 }
-                let (time_ns, time) = &mut self.time;
+                let (time_ns, time) = &mut self.cached_time;
                 if *time_ns != message.time_ns {
                     *time_ns = message.time_ns;
                     time.clear();
@@ -100,7 +103,7 @@ impl Consumer {
                 if message.header_length > 0 {
                     out.push(b'H');
                 }
-                put(out, &[b"MSG ", message.subject, id, &self.ack_front]);
+                put(out, &[b"MSG ", message.subject, sid, &self.ack_prefix]);
                 put_number(out, sequence, b".");
                 put_number(out, self.delivered, time);
                 put_number(out, self.backlog.len(), b" ");
@@ -118,20 +121,20 @@ impl Consumer {
     /// Handles an ack. `subject` is the reply subject of the acknowledged delivery.
     #[inline]
     pub(crate) fn acknowledge(&mut self, subject: &[u8], stream: &mut Stream) {
-        let mut numbers = subject[self.ack_front.len()..]
+        let mut numbers = subject[self.ack_prefix.len()..]
             .split(|byte| *byte == b'.')
-            .map(decimal);
-        let (Some(sequence), Some(delivery)) = (numbers.next(), numbers.next()) else {
+            .map(parse_decimal);
+        let (Some(sequence), Some(delivery_seq)) = (numbers.next(), numbers.next()) else {
             return;
         };
         // The last element of `ack_pending` belongs to delivery number `self.delivered`.
-        let place = (delivery + self.waits.len()).checked_sub(self.delivered + 1);
-        let waits = place.and_then(|place| self.waits.get_mut(place));
-        if waits.is_some_and(std::mem::take) && stream.is_work_queue {
+        let index = (delivery_seq + self.ack_pending.len()).checked_sub(self.delivered + 1);
+        let ack_pending = index.and_then(|index| self.ack_pending.get_mut(index));
+        if ack_pending.is_some_and(std::mem::take) && stream.is_work_queue {
             stream.remove(sequence);
         }
-        while self.waits.front() == Some(&false) {
-            self.waits.pop_front();
+        while self.ack_pending.front() == Some(&false) {
+            self.ack_pending.pop_front();
         }
     }
 }

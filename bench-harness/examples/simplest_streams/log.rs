@@ -10,15 +10,15 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 /// Alignment of direct writes, both in memory and in the file.
-const BLOCK: usize = 4096;
+const BLOCK_SIZE: usize = 4096;
 /// The log grows in segments of this size. Records never span segments.
-const SEGMENT: usize = 64 << 20;
-/// Writing to fresh blocks also has to sync file system metadata. So a write of less than `SMALL`
-/// bytes that reaches fresh blocks also zero-fills the next `AHEAD` bytes.
-const SMALL: usize = 32 << 10;
-const AHEAD: usize = 1 << 20;
+const SEGMENT_SIZE: usize = 64 << 20;
+/// Writing to fresh blocks also has to sync file system metadata. So a write of less than
+/// `SMALL_WRITE` bytes that reaches fresh blocks also zero-fills the next `ZERO_FILL_AHEAD` bytes.
+const SMALL_WRITE: usize = 32 << 10;
+const ZERO_FILL_AHEAD: usize = 1 << 20;
 /// Size of a record header: the timestamp and three 32-bit lengths. The subject and body follow.
-const HEAD: usize = 20;
+const HEADER_SIZE: usize = 20;
 
 pub(crate) struct Message<'a> {
     pub(crate) time_ns: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Log {
     file: Option<File>,
     flushed: usize,
     /// The file's blocks are initialized up to this offset, and preallocated up to `allocated`.
-    written: usize,
+    initialized: usize,
     allocated: usize,
 }
 
@@ -64,36 +64,37 @@ impl Log {
             header_length,
             body,
         } = *message;
-        let length = HEAD + subject.len() + body.len();
-        if self.end + length > self.segments.len() * SEGMENT {
+        let length = HEADER_SIZE + subject.len() + body.len();
+        if self.end + length > self.segments.len() * SEGMENT_SIZE {
             self.add_segment();
         }
         let position = self.end;
         self.end += length;
-        let record = &mut self.segments[position / SEGMENT][position % SEGMENT..][..length];
+        let record =
+            &mut self.segments[position / SEGMENT_SIZE][position % SEGMENT_SIZE..][..length];
         record[..8].copy_from_slice(&time_ns.to_le_bytes());
         for (at, length) in [(8, subject.len()), (12, header_length), (16, body.len())] {
             record[at..at + 4].copy_from_slice(&(length as u32).to_le_bytes());
         }
-        record[HEAD..][..subject.len()].copy_from_slice(subject);
-        record[HEAD + subject.len()..].copy_from_slice(body);
+        record[HEADER_SIZE..][..subject.len()].copy_from_slice(subject);
+        record[HEADER_SIZE + subject.len()..].copy_from_slice(body);
         position
     }
 
     #[cold]
     fn add_segment(&mut self) {
-        self.end = self.segments.len() * SEGMENT;
-        let bytes = vec![0_u8; SEGMENT + BLOCK].leak();
-        let skipped = bytes.as_ptr().align_offset(BLOCK);
-        self.segments.push(&mut bytes[skipped..][..SEGMENT]);
+        self.end = self.segments.len() * SEGMENT_SIZE;
+        let bytes = vec![0_u8; SEGMENT_SIZE + BLOCK_SIZE].leak();
+        let padding = bytes.as_ptr().align_offset(BLOCK_SIZE);
+        self.segments.push(&mut bytes[padding..][..SEGMENT_SIZE]);
     }
 
     #[inline]
     pub(crate) fn read(&self, position: usize) -> Message<'_> {
-        let record = &self.segments[position / SEGMENT][position % SEGMENT..];
-        let (head, rest) = record.split_at(HEAD);
+        let record = &self.segments[position / SEGMENT_SIZE][position % SEGMENT_SIZE..];
+        let (head, rest) = record.split_at(HEADER_SIZE);
         let (words, _) = head.as_chunks::<4>();
-        let word = |place: usize| u32::from_le_bytes(words[place]);
+        let word = |index: usize| u32::from_le_bytes(words[index]);
         let (subject, rest) = rest.split_at(word(2) as usize);
         Message {
             time_ns: u64::from(word(0)) | u64::from(word(1)) << 32,
@@ -113,22 +114,27 @@ impl Log {
             return Ok(());
         };
         while self.flushed < self.end {
-            let begin = self.flushed / BLOCK * BLOCK;
-            let limit = (begin / SEGMENT + 1) * SEGMENT;
-            if self.allocated < limit {
+            let start = self.flushed / BLOCK_SIZE * BLOCK_SIZE;
+            let segment_end = (start / SEGMENT_SIZE + 1) * SEGMENT_SIZE;
+            if self.allocated < segment_end {
                 // Preallocation is only an optimization.
-                let _ = fallocate(file, FallocateFlags::empty(), begin as u64, SEGMENT as u64);
-                self.allocated = limit;
+                let _ = fallocate(
+                    file,
+                    FallocateFlags::empty(),
+                    start as u64,
+                    SEGMENT_SIZE as u64,
+                );
+                self.allocated = segment_end;
             }
-            let mut end = self.end.next_multiple_of(BLOCK);
-            if end > self.written && end - begin < SMALL {
-                end += AHEAD;
+            let mut end = self.end.next_multiple_of(BLOCK_SIZE);
+            if end > self.initialized && end - start < SMALL_WRITE {
+                end += ZERO_FILL_AHEAD;
             }
-            let end = end.min(limit);
-            let bytes = &self.segments[begin / SEGMENT][begin % SEGMENT..][..end - begin];
-            file.write_all_at(bytes, begin as u64)?;
-            self.written = self.written.max(end);
-            self.flushed = self.end.min(limit);
+            let end = end.min(segment_end);
+            let bytes = &self.segments[start / SEGMENT_SIZE][start % SEGMENT_SIZE..][..end - start];
+            file.write_all_at(bytes, start as u64)?;
+            self.initialized = self.initialized.max(end);
+            self.flushed = self.end.min(segment_end);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ mod stream;
 
 use consumer::Consumer;
 use log::{Log, Message};
-use simplest::{Publish, Service, decimal};
+use simplest::{Publish, Service, parse_decimal};
 use std::collections::HashMap;
 use std::error::Error;
 use std::io;
@@ -43,13 +43,13 @@ struct Streams {
     logs: [Log; 2],
     streams: Vec<Stream>,
     /// Stream indexes, keyed by the stream's subject without its wildcard.
-    fronts: Map<Vec<u8>, usize>,
+    prefixes: Map<Vec<u8>, usize>,
     consumers: Vec<Consumer>,
     /// The most recently used stream and consumer.
     last_stream: usize,
     last_consumer: usize,
     /// The subscription id of each connection, between two spaces.
-    ids: Vec<Vec<u8>>,
+    sids: Vec<Vec<u8>>,
     /// The timestamp of this round's messages, set by the first message.
     now_ns: Option<u64>,
 }
@@ -58,7 +58,7 @@ struct Streams {
 struct Reply<'a> {
     subject: &'a [u8],
     /// The subscription id, between two spaces.
-    id: &'a [u8],
+    sid: &'a [u8],
     out: &'a mut Vec<u8>,
 }
 
@@ -69,21 +69,21 @@ fn main() -> Result<(), Box<dyn Error>> {
     let streams = Streams {
         logs: [Log::default(), Log::create(&directory.join("log"))?],
         streams: Vec::new(),
-        fronts: Map::default(),
+        prefixes: Map::default(),
         consumers: Vec::new(),
         last_stream: 0,
         last_consumer: 0,
-        ids: Vec::new(),
+        sids: Vec::new(),
         now_ns: None,
     };
     simplest::serve(port, streams)
 }
 
 impl Service for Streams {
-    fn subscribe(&mut self, connection: usize, words: &[u8]) {
-        self.ids
-            .resize(self.ids.len().max(connection + 1), Vec::new());
-        self.ids[connection] = [&words[memchr::memrchr(b' ', words).unwrap_or(0)..], b" "].concat();
+    fn subscribe(&mut self, connection: usize, args: &[u8]) {
+        self.sids
+            .resize(self.sids.len().max(connection + 1), Vec::new());
+        self.sids[connection] = [&args[memchr::memrchr(b' ', args).unwrap_or(0)..], b" "].concat();
     }
 
     fn publish(&mut self, connection: usize, publish: &Publish<'_>, outgoing: &mut [Vec<u8>]) {
@@ -94,7 +94,7 @@ impl Service for Streams {
         let (reply, header_length) = if publish.has_header {
             let space = publish.options.iter().rposition(|byte| *byte == b' ');
             let (reply, digits) = publish.options.split_at(space.unwrap_or(0));
-            (reply, decimal(&digits[1..]))
+            (reply, parse_decimal(&digits[1..]))
         } else {
             (publish.options, 0)
         };
@@ -105,9 +105,9 @@ impl Service for Streams {
         let body = &publish.rest[publish.rest.len() - publish.length - 2..];
         let out = &mut outgoing[connection];
         if let Some(request) = subject.strip_prefix(b"$JS.API.") {
-            return self.request(connection, request, body, reply, out);
+            return self.handle_request(connection, request, body, reply, out);
         }
-        let Some(number) = self.stream_of(subject) else {
+        let Some(index) = self.find_stream(subject) else {
             return;
         };
         let now = || u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0);
@@ -118,13 +118,13 @@ impl Service for Streams {
             header_length,
             body,
         };
-        let stream = &mut self.streams[number];
+        let stream = &mut self.streams[index];
         let reply = Reply {
             subject: reply,
-            id: &self.ids[connection],
+            sid: &self.sids[connection],
             out,
         };
-        stream.store(&mut self.logs[stream.log], &message, reply);
+        stream.store(&mut self.logs[stream.log_index], &message, reply);
     }
 
     fn wants_more(&self) -> bool {
@@ -137,7 +137,7 @@ impl Service for Streams {
         self.logs[1].flush()?;
         for consumer in &mut self.consumers {
             let stream = &self.streams[consumer.stream];
-            consumer.deliver(stream, &self.logs[stream.log], &self.ids, outgoing);
+            consumer.deliver(stream, &self.logs[stream.log_index], &self.sids, outgoing);
         }
         Ok(())
     }
@@ -146,22 +146,26 @@ impl Service for Streams {
 impl Streams {
     /// Returns the index of the stream that stores `subject`. Tries the most recently used stream
     /// first.
-    fn stream_of(&mut self, subject: &[u8]) -> Option<usize> {
-        if !subject.starts_with(&self.streams.get(self.last_stream)?.front) {
+    fn find_stream(&mut self, subject: &[u8]) -> Option<usize> {
+        if !subject.starts_with(&self.streams.get(self.last_stream)?.subject_prefix) {
             let ends = memchr::memrchr_iter(b'.', subject).map(|dot| dot + 1);
-            let mut fronts = ends.chain([subject.len()]).map(|end| &subject[..end]);
-            self.last_stream = *fronts.find_map(|front| self.fronts.get(front))?;
+            let mut prefixes = ends.chain([subject.len()]).map(|end| &subject[..end]);
+            self.last_stream = *prefixes.find_map(|prefix| self.prefixes.get(prefix))?;
         }
         Some(self.last_stream)
     }
 
     fn acknowledge(&mut self, subject: &[u8]) {
-        let is_its = |consumer: &Consumer| subject.starts_with(&consumer.ack_front);
-        if !self.consumers.get(self.last_consumer).is_some_and(is_its) {
-            let Some(number) = self.consumers.iter().position(is_its) else {
+        let owns_subject = |consumer: &Consumer| subject.starts_with(&consumer.ack_prefix);
+        if !self
+            .consumers
+            .get(self.last_consumer)
+            .is_some_and(owns_subject)
+        {
+            let Some(index) = self.consumers.iter().position(owns_subject) else {
                 return;
             };
-            self.last_consumer = number;
+            self.last_consumer = index;
         }
         let consumer = &mut self.consumers[self.last_consumer];
         let stream = &mut self.streams[consumer.stream];
@@ -173,7 +177,7 @@ impl Reply<'_> {
     /// Sends a message with these parts as its payload.
     #[inline]
     fn send(self, parts: &[&[u8]]) {
-        put(self.out, &[b"MSG ", self.subject, self.id]);
+        put(self.out, &[b"MSG ", self.subject, self.sid]);
         put_number(self.out, parts.iter().map(|part| part.len()).sum(), b"\r\n");
         put(self.out, parts);
         self.out.extend_from_slice(b"\r\n");

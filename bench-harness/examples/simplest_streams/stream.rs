@@ -11,24 +11,24 @@ use std::hash::BuildHasher;
 /// Sentinel position of a removed message.
 const REMOVED: usize = usize::MAX;
 /// The load generator always sends `Nats-Msg-Id` as the first header.
-const ID_FRONT: &[u8] = b"NATS/1.0\r\nNats-Msg-Id: ";
+const MSG_ID_PREFIX: &[u8] = b"NATS/1.0\r\nNats-Msg-Id: ";
 
 pub(crate) struct Stream {
     pub(crate) name: String,
     /// The common prefix of the stream's subjects.
-    pub(crate) front: Vec<u8>,
+    pub(crate) subject_prefix: Vec<u8>,
     /// Index of the log: 0 for memory storage, 1 for file storage.
-    pub(crate) log: usize,
+    pub(crate) log_index: usize,
     pub(crate) is_work_queue: bool,
     /// The position of each message, by its sequence minus one.
     positions: Vec<usize>,
-    removed: usize,
+    removed_count: usize,
     /// Only for a bucket: the sequence of each key's value.
-    values: Option<Map<Box<[u8]>, usize>>,
+    latest_seq_by_key: Option<Map<Box<[u8]>, usize>>,
     /// The sequence of each message with an id, by a hash of its headers.
-    ids: Map<u64, usize>,
+    msg_ids: Map<u64, usize>,
     /// The prefix of a publish ack, up to the sequence.
-    ack_front: Vec<u8>,
+    ack_prefix: Vec<u8>,
     /// Scratch buffer for the headers of a direct get response.
     header: Vec<u8>,
 }
@@ -38,14 +38,14 @@ impl Stream {
         let pattern = config["subjects"][0].as_str().unwrap_or(name);
         Stream {
             name: name.to_owned(),
-            front: pattern.trim_end_matches(['*', '>']).into(),
-            log: usize::from(config["storage"] != "memory"),
+            subject_prefix: pattern.trim_end_matches(['*', '>']).into(),
+            log_index: usize::from(config["storage"] != "memory"),
             is_work_queue: config["retention"] == "workqueue",
             positions: Vec::new(),
-            removed: 0,
-            values: (config["max_msgs_per_subject"] == 1).then(Map::default),
-            ids: Map::default(),
-            ack_front: format!("{{\"stream\":\"{name}\",\"seq\":").into_bytes(),
+            removed_count: 0,
+            latest_seq_by_key: (config["max_msgs_per_subject"] == 1).then(Map::default),
+            msg_ids: Map::default(),
+            ack_prefix: format!("{{\"stream\":\"{name}\",\"seq\":").into_bytes(),
             header: Vec::new(),
         }
     }
@@ -55,7 +55,7 @@ impl Stream {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.positions.len() - self.removed
+        self.positions.len() - self.removed_count
     }
 
     #[inline]
@@ -67,7 +67,7 @@ impl Stream {
     #[inline]
     pub(crate) fn remove(&mut self, sequence: usize) {
         self.positions[sequence - 1] = REMOVED;
-        self.removed += 1;
+        self.removed_count += 1;
     }
 
     /// Appends the message and queues its ack, which is sent after the round's flush.
@@ -76,19 +76,19 @@ impl Stream {
         let sequence = self.positions.len() + 1;
         let mut digits = itoa::Buffer::new();
         let header = &message.body[..message.header_length];
-        if header.starts_with(ID_FRONT) {
-            let hash = self.ids.hasher().hash_one(header);
-            let first = *self.ids.entry(hash).or_insert(sequence);
-            let is_equal = |earlier: Message<'_>| earlier.body.starts_with(header);
+        if header.starts_with(MSG_ID_PREFIX) {
+            let hash = self.msg_ids.hasher().hash_one(header);
+            let first_seq = *self.msg_ids.entry(hash).or_insert(sequence);
+            let has_same_headers = |earlier: Message<'_>| earlier.body.starts_with(header);
             // Compare the headers to rule out a hash collision, unless the first message was
             // removed.
-            if first != sequence && self.message(log, first).is_none_or(is_equal) {
-                let first = digits.format(first).as_bytes();
-                return reply.send(&[&self.ack_front, first, b",\"duplicate\":true}"]);
+            if first_seq != sequence && self.message(log, first_seq).is_none_or(has_same_headers) {
+                let first_seq = digits.format(first_seq).as_bytes();
+                return reply.send(&[&self.ack_prefix, first_seq, b",\"duplicate\":true}"]);
             }
         }
         self.positions.push(log.append(message));
-        if let Some(values) = &mut self.values {
+        if let Some(values) = &mut self.latest_seq_by_key {
             match values.get_mut(message.subject) {
                 Some(value) => {
                     let old = std::mem::replace(value, sequence);
@@ -97,12 +97,15 @@ impl Stream {
                 None => drop(values.insert(message.subject.into(), sequence)),
             }
         }
-        reply.send(&[&self.ack_front, digits.format(sequence).as_bytes(), b"}"]);
+        reply.send(&[&self.ack_prefix, digits.format(sequence).as_bytes(), b"}"]);
     }
 
     /// Answers a direct get of a key's value.
     pub(crate) fn get(&mut self, log: &Log, subject: &[u8], reply: Reply<'_>) {
-        let sequence = self.values.as_ref().and_then(|values| values.get(subject));
+        let sequence = self
+            .latest_seq_by_key
+            .as_ref()
+            .and_then(|values| values.get(subject));
         let found = sequence.and_then(|sequence| Some((*sequence, self.message(log, *sequence)?)));
         let header = &mut self.header;
         header.clear();
@@ -125,7 +128,7 @@ impl Stream {
             header.extend_from_slice(b"NATS/1.0 404 Message Not Found");
         }
         header.extend_from_slice(b"\r\n\r\n");
-        put(reply.out, &[b"HMSG ", reply.subject, reply.id]);
+        put(reply.out, &[b"HMSG ", reply.subject, reply.sid]);
         put_number(reply.out, header.len(), b" ");
         put_number(reply.out, header.len() + payload.len() - 2, b"\r\n");
         put(reply.out, &[header, payload]);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trunkline::auth::NonceKey;
 use trunkline::base::ids::ClientNumber;
-use trunkline::base::limits::{LANE_PARCELS, SURVEYED_RECORDS};
+use trunkline::base::limits::{LANE_PARCELS, MONITOR_RECORDS_PER_TURN};
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
 use trunkline::lanes;
@@ -19,38 +19,45 @@ use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
 use trunkline::shard::survey::{
-    Below, ConnectionFilter, SubscriptionFilter, SurveyPage, SurveyQuery,
+    ConnectionFilter, StatsPage, StatsQuery, SubjectLevel, SubscriptionFilter,
 };
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WALKS: usize = 20;
+const REPETITIONS: usize = 20;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let argument = std::env::args().nth(1);
     let connections: u64 = argument.map_or(Ok(50_000), |text| text.parse())?;
     let shard = shard_with(connections)?;
-    println!("{connections} connections on one shard, {WALKS} walks");
-    report("counts", &shard, SurveyQuery::Counts);
+    println!("{connections} connections on one shard, {REPETITIONS} walks");
+    report("counts", &shard, StatsQuery::Counts);
     report(
         "sums over connections",
         &shard,
-        SurveyQuery::Sums { from: 0 },
+        StatsQuery::ConnectionTotals { from: 0 },
     );
-    let wanted = Arc::new(ConnectionFilter::default());
-    let sorted = SurveyQuery::Connections { from: 0, wanted };
-    report("connections to be sorted", &shard, sorted.clone());
-    report_records(&shard, sorted);
-    let subscriptions = SurveyQuery::Subscriptions {
+    let filter = Arc::new(ConnectionFilter::default());
+    let connections_query = StatsQuery::Connections { from: 0, filter };
+    report(
+        "connections to be sorted",
+        &shard,
+        connections_query.clone(),
+    );
+    report_records(&shard, connections_query);
+    let subscriptions = StatsQuery::Subscriptions {
         from: 0,
-        wanted: Arc::new(SubscriptionFilter::default()),
+        filter: Arc::new(SubscriptionFilter::default()),
         skip: 0,
         take: usize::MAX,
     };
     report("subscriptions in full", &shard, subscriptions);
-    let below = Arc::new(Below::default());
-    let level = SurveyQuery::Subjects { from: 0, below };
+    let root_level = Arc::new(SubjectLevel::default());
+    let level = StatsQuery::Subjects {
+        from: 0,
+        level: root_level,
+    };
     report("a level of subjects", &shard, level);
     Ok(())
 }
@@ -63,10 +70,10 @@ fn shard_with(connections: u64) -> Result<Shard, Box<dyn Error>> {
     for number in 1..=connections {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.connect(ClientNumber(number), address);
-        let says = format!(
+        let input = format!(
             "CONNECT {{\"verbose\":false,\"name\":\"one of many\",\"lang\":\"rust\"}}\r\nSUB held.{number} 1\r\nPING\r\n"
         );
-        shard.receive(id, says.as_bytes());
+        shard.receive(id, input.as_bytes());
         while let Some(batch) = shard.take_batch(id) {
             shard.batch_progressed(id, batch.len());
             shard.batch_finished(id, batch);
@@ -75,90 +82,91 @@ fn shard_with(connections: u64) -> Result<Shard, Box<dyn Error>> {
     Ok(shard)
 }
 
-/// Runs the query to completion `WALKS` times, and prints the time per chunk.
-fn report(what: &str, shard: &Shard, first: SurveyQuery) {
+/// Runs the query to completion `REPETITIONS` times, and prints the time per chunk.
+fn report(label: &str, shard: &Shard, first_query: StatsQuery) {
     let mut times = Vec::new();
-    for _ in 0..WALKS {
-        let mut survey_query = Some(first.clone());
-        while let Some(asked) = survey_query.take() {
-            let begin = Instant::now();
-            let piece = shard.answer(&asked);
-            times.push(begin.elapsed());
-            survey_query = after(asked, &piece);
+    for _ in 0..REPETITIONS {
+        let mut pending_query = Some(first_query.clone());
+        while let Some(query) = pending_query.take() {
+            let start = Instant::now();
+            let chunk = shard.query_stats(&query);
+            times.push(start.elapsed());
+            pending_query = next_query(query, &chunk);
         }
     }
-    print(what, times);
+    print(label, times);
 }
 
 /// Times fetching all fields of all connections, as `/connz` does.
-fn report_records(shard: &Shard, first: SurveyQuery) {
+fn report_records(shard: &Shard, first_query: StatsQuery) {
     let mut found = Vec::new();
-    let mut survey_query = Some(first);
-    while let Some(asked) = survey_query.take() {
-        let piece = shard.answer(&asked);
-        if let SurveyPage::Connections { ranked, .. } = &piece {
-            found.extend(ranked.iter().map(|one| one.id));
+    let mut pending_query = Some(first_query);
+    while let Some(query) = pending_query.take() {
+        let chunk = shard.query_stats(&query);
+        if let StatsPage::Connections { ranked, .. } = &chunk {
+            found.extend(ranked.iter().map(|entry| entry.id));
         }
-        survey_query = after(asked, &piece);
+        pending_query = next_query(query, &chunk);
     }
     let mut times = Vec::new();
-    for _ in 0..WALKS {
-        for some in found.chunks(SURVEYED_RECORDS) {
-            let asked = SurveyQuery::Records { of: some.to_vec() };
-            let begin = Instant::now();
-            let piece = shard.answer(&asked);
-            times.push(begin.elapsed());
-            drop(piece);
+    for _ in 0..REPETITIONS {
+        for ids in found.chunks(MONITOR_RECORDS_PER_TURN) {
+            let query = StatsQuery::Records { keys: ids.to_vec() };
+            let start = Instant::now();
+            let chunk = shard.query_stats(&query);
+            times.push(start.elapsed());
+            drop(chunk);
         }
     }
     print("connections in full", times);
 }
 
 /// Returns the query for the next chunk, if any.
-fn after(asked: SurveyQuery, piece: &SurveyPage) -> Option<SurveyQuery> {
-    match (asked, piece) {
-        (SurveyQuery::Sums { .. }, SurveyPage::Sums { next, .. }) => {
-            next.map(|from| SurveyQuery::Sums { from })
+fn next_query(query: StatsQuery, chunk: &StatsPage) -> Option<StatsQuery> {
+    match (query, chunk) {
+        (StatsQuery::ConnectionTotals { .. }, StatsPage::ConnectionTotals { next, .. }) => {
+            next.map(|from| StatsQuery::ConnectionTotals { from })
         }
-        (SurveyQuery::Connections { wanted, .. }, SurveyPage::Connections { next, .. }) => {
-            next.map(|from| SurveyQuery::Connections { from, wanted })
+        (StatsQuery::Connections { filter, .. }, StatsPage::Connections { next, .. }) => {
+            next.map(|from| StatsQuery::Connections { from, filter })
         }
         (
-            SurveyQuery::Subscriptions {
-                wanted, skip, take, ..
+            StatsQuery::Subscriptions {
+                filter, skip, take, ..
             },
-            SurveyPage::Subscriptions { next, .. },
-        ) => next.map(|from| SurveyQuery::Subscriptions {
+            StatsPage::Subscriptions { next, .. },
+        ) => next.map(|from| StatsQuery::Subscriptions {
             from,
-            wanted,
+            filter,
             skip,
             take,
         }),
-        (SurveyQuery::Subjects { below, .. }, SurveyPage::Subjects { next, .. }) => {
-            next.map(|from| SurveyQuery::Subjects { from, below })
+        (StatsQuery::Subjects { level, .. }, StatsPage::Subjects { next, .. }) => {
+            next.map(|from| StatsQuery::Subjects { from, level })
         }
         _ => None,
     }
 }
 
-fn print(what: &str, mut times: Vec<Duration>) {
+fn print(label: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
-    let at = |share: f64| {
+    let percentile_us = |quantile: f64| {
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "an index"
         )]
-        let index = ((times.len() - 1) as f64 * share) as usize;
+        let index = ((times.len() - 1) as f64 * quantile) as usize;
         times[index].as_secs_f64() * 1e6
     };
-    let walk = times.iter().sum::<Duration>() / u32::try_from(WALKS).unwrap_or(u32::MAX);
+    let total_per_run =
+        times.iter().sum::<Duration>() / u32::try_from(REPETITIONS).unwrap_or(u32::MAX);
     println!(
-        "{what:26} {:5} pieces: median {:6.1} µs, p99 {:6.1} µs, longest {:6.1} µs; all of them {:8.2} ms",
-        times.len() / WALKS,
-        at(0.5),
-        at(0.99),
-        at(1.0),
-        walk.as_secs_f64() * 1e3,
+        "{label:26} {:5} pieces: median {:6.1} µs, p99 {:6.1} µs, longest {:6.1} µs; all of them {:8.2} ms",
+        times.len() / REPETITIONS,
+        percentile_us(0.5),
+        percentile_us(0.99),
+        percentile_us(1.0),
+        total_per_run.as_secs_f64() * 1e3,
     );
 }

@@ -3,7 +3,7 @@
 use super::{Failure, failure};
 use crate::scenario::Scenario;
 use crate::scenario::jetstream::REPLICAS_MAX;
-use crate::server::table::TRUNKLINES;
+use crate::server::table::TRUNKLINE_SERVERS;
 use crate::server::{Server, ServerTable, Topology};
 use clap::builder::RangedI64ValueParser;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Starting servers")]
-pub(super) struct Choice {
+pub(super) struct ServerOptions {
     /// A file that adds servers, or replaces built-in ones (see `trunkline-bench servers`)
     #[arg(long, value_name = "FILE")]
     servers: Option<PathBuf>,
@@ -29,7 +29,7 @@ pub(super) struct Choice {
     pub(super) pin_server: Vec<usize>,
 }
 
-impl Choice {
+impl ServerOptions {
     /// Returns the server table with these options applied.
     pub(super) fn table(&self) -> Result<ServerTable, Failure> {
         let mut table = ServerTable::built_in();
@@ -37,16 +37,16 @@ impl Choice {
             table.add_file(file)?;
         }
         if let Some(path) = &self.trunkline {
-            for name in TRUNKLINES {
+            for name in TRUNKLINE_SERVERS {
                 table.named_mut(name)?.binary = Some(path.clone());
             }
         }
         for text in &self.bin {
-            let (name, path) = pair("bin", text)?;
+            let (name, path) = split_name_value("bin", text)?;
             table.named_mut(name)?.binary = Some(PathBuf::from(path));
         }
         for text in &self.flags {
-            let (name, arguments) = pair("flags", text)?;
+            let (name, arguments) = split_name_value("flags", text)?;
             let arguments = arguments.split_whitespace().map(ToOwned::to_owned);
             table.named_mut(name)?.flags.extend(arguments);
         }
@@ -54,7 +54,7 @@ impl Choice {
     }
 
     /// Returns the servers to compare. Fails before the first run if any of them cannot be started.
-    pub(super) fn sides(
+    pub(super) fn servers_to_compare(
         &self,
         first: &String,
         against: &[String],
@@ -89,7 +89,7 @@ pub(super) fn check_distinct<'a>(mut names: impl Iterator<Item = &'a str>) -> Re
 /// Other links than routes, in commands that have `--cluster`.
 #[derive(Debug, clap::Args)]
 #[group(id = "links", multiple = false, conflicts_with = "cluster")]
-pub(super) struct Links {
+pub(super) struct LinkOptions {
     /// Start two servers instead of a cluster: the first one is a leaf node of the second one
     #[arg(long, help_heading = "Starting servers")]
     leaf: bool,
@@ -98,7 +98,7 @@ pub(super) struct Links {
     gateway: bool,
 }
 
-impl Links {
+impl LinkOptions {
     pub(super) fn topology(&self) -> Topology {
         match (self.leaf, self.gateway) {
             (true, _) => Topology::Leaf,
@@ -131,17 +131,17 @@ impl Links {
 }
 
 /// Returns the value parser for `--cluster`.
-pub(super) fn cluster_size(least: i64) -> RangedI64ValueParser<u16> {
-    clap::value_parser!(u16).range(least..=CLUSTER_SIZE_MAX)
+pub(super) fn cluster_size(size_min: i64) -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(size_min..=CLUSTER_SIZE_MAX)
 }
 
 /// Returns the value parser for `--replicas`.
-pub(super) fn replicas(least: i64) -> RangedI64ValueParser<u16> {
-    clap::value_parser!(u16).range(least..=i64::from(REPLICAS_MAX))
+pub(super) fn replicas(min: i64) -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(min..=i64::from(REPLICAS_MAX))
 }
 
 /// Returns the number of servers to start: the value of `--cluster`, or else one per replica.
-pub(super) fn servers_for(cluster: Option<u16>, replicas: u16) -> Result<u16, Failure> {
+pub(super) fn server_count(cluster: Option<u16>, replicas: u16) -> Result<u16, Failure> {
     match cluster {
         Some(size) if size < replicas => Err(failure(format!(
             "--cluster {size} is too small for {replicas} replicas; leave it out"
@@ -153,7 +153,7 @@ pub(super) fn servers_for(cluster: Option<u16>, replicas: u16) -> Result<u16, Fa
 /// Maximum value of `--cluster`. All servers run on this machine.
 const CLUSTER_SIZE_MAX: i64 = 100;
 
-fn pair<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
+fn split_name_value<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
     text.split_once('=').ok_or_else(|| {
         failure(format!(
             "--{option} {text}: expected NAME=VALUE, as in --{option} nats-server=…"

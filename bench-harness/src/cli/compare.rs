@@ -1,22 +1,24 @@
 //! `compare`: benchmarks several servers in alternating runs. A server that the command starts gets
 //! a fresh process for each run.
 
-use super::choice::{Choice, Links, check_distinct, cluster_size, replicas, servers_for};
+use super::choice::{
+    LinkOptions, ServerOptions, check_distinct, cluster_size, replicas, server_count,
+};
 use super::endpoint::Endpoint;
 use super::generator::Generator;
 use super::login::Login;
-use super::output::{Place as OutputPlace, print_summary};
+use super::output::{Destination as OutputPlace, print_summary};
 use super::progress::ProgressLine;
 use super::site::{Site, server_processes};
-use super::{FAILED, Failure, INTERRUPTED, failure, listing, signals};
-use crate::compare::{At, Gate, PAIRS_MIN, Place, Plan, Runner, compare, text};
+use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, listing, signals};
+use crate::compare::{Gate, LoadLevel, PAIRS_MIN, Plan, RunPosition, Runner, compare, text};
 use crate::load::{Credentials, Target, server_cores, spare_cores};
 use crate::record::{GateResult, Record};
 use crate::run::now;
-use crate::scenario::file::explained;
-use crate::scenario::form::Form;
+use crate::scenario::file::describe_error;
+use crate::scenario::form::ScenarioOptions;
 use crate::scenario::mqtt::Version;
-use crate::scenario::quantity::{Count, Seconds, Written};
+use crate::scenario::quantity::{Count, Parsed, Seconds};
 use crate::scenario::{Rate, Scenario};
 use crate::server::table::TRUNKLINE;
 use crate::server::{Cluster, Server};
@@ -27,13 +29,13 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The scenario group that `--quick` selects. It takes about three minutes for two servers.
-const QUICK: &str = "quick";
+const QUICK_GROUP: &str = "quick";
 const QUICK_DURATION_S: f64 = 1.0;
 const QUICK_WARM_UP_S: f64 = 0.3;
 /// The default scenario group for clusters.
-const ROUTED: &str = "routed";
+const ROUTED_GROUP: &str = "routed";
 /// The default scenario group for `--replicas`.
-const REPLICATED: &str = "replicated";
+const REPLICATED_GROUP: &str = "replicated";
 /// The name of the server that `--baseline` adds.
 const BASELINE: &str = "baseline";
 /// Defaults for `--max-pairs`, without and with `--max-regression`. A "pair" is one round, in which
@@ -107,10 +109,10 @@ pub(super) struct Arguments {
     at: Vec<Load>,
     /// Duration of each run, instead of the scenario's
     #[arg(long, value_name = "TIME")]
-    duration: Option<Written<Seconds>>,
+    duration: Option<Parsed<Seconds>>,
     /// Warm-up of each run, instead of the scenario's
     #[arg(long, value_name = "TIME")]
-    warm_up: Option<Written<Seconds>>,
+    warm_up: Option<Parsed<Seconds>>,
     /// Version of MQTT, instead of the scenario's
     #[arg(long, value_name = "VERSION")]
     mqtt_version: Option<Version>,
@@ -118,9 +120,9 @@ pub(super) struct Arguments {
     #[arg(long)]
     count_calls: bool,
     #[command(flatten)]
-    links: Links,
+    links: LinkOptions,
     #[command(flatten)]
-    choice: Choice,
+    choice: ServerOptions,
     #[command(flatten)]
     generator: Generator,
     #[command(flatten)]
@@ -140,28 +142,28 @@ enum Load {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let running = arguments.running()?;
+    let running = arguments.running_targets()?;
     let plan = arguments.plan(&running)?;
     let json = OutputPlace::open(arguments.json.as_deref())?;
     let stop = signals::stop_flag()?;
-    let mut runner = Sites {
+    let mut runner = SiteRunner {
         arguments,
         running,
-        line: ProgressLine::new(arguments.progress),
+        progress: ProgressLine::new(arguments.progress),
         stop: &stop,
     };
-    let compared = compare(&plan, now(), &mut runner, &stop);
-    runner.line.clear();
-    let comparison = &compared.comparison;
+    let outcome = compare(&plan, now(), &mut runner, &stop);
+    runner.progress.clear();
+    let comparison = &outcome.comparison;
     print_summary(&text(comparison), &[&json])?;
-    json.publish(|| Ok(serde_json::to_string_pretty(comparison)? + "\n"))?;
+    json.write(|| Ok(serde_json::to_string_pretty(comparison)? + "\n"))?;
     let has_regressed = comparison.gate.as_ref().is_some_and(GateResult::has_failed);
     let is_stopped = stop.load(Ordering::Relaxed);
-    Ok(if !compared.is_sound || has_regressed && !is_stopped {
-        ExitCode::from(FAILED)
+    Ok(if !outcome.is_valid || has_regressed && !is_stopped {
+        ExitCode::from(EXIT_FAILED)
     } else if is_stopped {
-        ExitCode::from(INTERRUPTED)
-    } else if compared.comparison.cases.is_empty() {
+        ExitCode::from(EXIT_INTERRUPTED)
+    } else if outcome.comparison.cases.is_empty() {
         return Err(failure("nothing was compared; the warnings say why"));
     } else {
         ExitCode::SUCCESS
@@ -177,17 +179,17 @@ impl Arguments {
     /// default. Otherwise the kernel would move them on and off the generator's cores, which makes
     /// the results too noisy.
     fn server_cores(&self) -> Vec<usize> {
-        let has_chosen = !self.choice.pin_server.is_empty() || self.generator.has_cores();
-        if self.max_regression.is_some() && !has_chosen {
+        let has_explicit_cores = !self.choice.pin_server.is_empty() || self.generator.has_cores();
+        if self.max_regression.is_some() && !has_explicit_cores {
             return server_cores();
         }
         self.choice.pin_server.clone()
     }
 
-    fn running(&self) -> Result<Vec<(String, Target)>, Failure> {
-        let find = |text: &String| {
-            let named = text.split_once('=').filter(|(name, _)| !name.is_empty());
-            let Some((name, servers)) = named else {
+    fn running_targets(&self) -> Result<Vec<(String, Target)>, Failure> {
+        let parse_entry = |text: &String| {
+            let name_and_urls = text.split_once('=').filter(|(name, _)| !name.is_empty());
+            let Some((name, servers)) = name_and_urls else {
                 return Err(failure(
                     "--running needs a name, as in old=nats://host:4222",
                 ));
@@ -195,7 +197,7 @@ impl Arguments {
             let target = Endpoint::new(servers, &self.login).target(self.generator.spread)?;
             Ok((name.to_owned(), target))
         };
-        self.running.iter().map(find).collect()
+        self.running.iter().map(parse_entry).collect()
     }
 
     /// Returns the minimum and maximum number of rounds.
@@ -227,8 +229,8 @@ impl Arguments {
         let first = self.first.as_deref().or_else(|| running_names().next());
         let mut names = vec![first.unwrap_or(TRUNKLINE)];
         names.extend(self.against.iter().map(String::as_str));
-        let unnamed: Vec<&str> = running_names().filter(|it| !names.contains(it)).collect();
-        names.extend(unnamed);
+        let unlisted: Vec<&str> = running_names().filter(|it| !names.contains(it)).collect();
+        names.extend(unlisted);
         let table = self.choice.table()?;
         let mut servers = Vec::new();
         for name in names {
@@ -285,19 +287,19 @@ impl Arguments {
 
     fn plan(&self, running: &[(String, Target)]) -> Result<Plan, Failure> {
         let (rounds, rounds_max) = self.rounds()?;
-        let mut at: Vec<At> = Vec::new();
+        let mut load_levels: Vec<LoadLevel> = Vec::new();
         for load in &self.at {
-            let wanted = match load {
-                Load::Saturation => At::Saturation,
-                Load::Rate => At::Rate,
+            let level = match load {
+                Load::Saturation => LoadLevel::Saturation,
+                Load::Rate => LoadLevel::Rate,
             };
-            if !at.contains(&wanted) {
-                at.push(wanted);
+            if !load_levels.contains(&level) {
+                load_levels.push(level);
             }
         }
         let scenarios = self.scenarios()?;
         let replicas = scenarios.iter().map(Scenario::replicas).max();
-        let size = servers_for(self.cluster(), replicas.unwrap_or(1))?;
+        let size = server_count(self.cluster(), replicas.unwrap_or(1))?;
         let servers = self.servers(running, size)?;
         Ok(Plan {
             gate: self.gate(&servers, &scenarios)?,
@@ -305,7 +307,7 @@ impl Arguments {
             scenarios,
             rounds,
             rounds_max,
-            at,
+            load_levels,
         })
     }
 
@@ -313,52 +315,53 @@ impl Arguments {
         let file = listing::read(self.file.as_ref())?;
         let is_default = self.scenarios.is_empty() && self.file.is_none();
         let mut scenarios = if self.quick {
-            file.selected(&[QUICK.to_owned()])?
+            file.selected(&[QUICK_GROUP.to_owned()])?
         } else if is_default && self.replicas.is_some() {
-            file.selected(&[REPLICATED.to_owned()])?
+            file.selected(&[REPLICATED_GROUP.to_owned()])?
         } else if is_default && self.cluster().is_some_and(|size| size > 1) {
-            file.selected(&[ROUTED.to_owned()])?
+            file.selected(&[ROUTED_GROUP.to_owned()])?
         } else if self.scenarios.is_empty() {
             file.scenarios().to_vec()
         } else {
             file.selected(&self.scenarios)?
         };
-        let form = self.form();
+        let options = self.scenario_options();
         for scenario in &mut scenarios {
-            form.apply(scenario)
-                .map_err(|fault| failure(format!("{}: {fault}", scenario.name)))?;
+            options
+                .apply(scenario)
+                .map_err(|error| failure(format!("{}: {error}", scenario.name)))?;
             self.links.check(scenario)?;
             scenario
                 .check()
-                .map_err(|error| failure(explained(&error)))?;
+                .map_err(|error| failure(describe_error(&error)))?;
         }
         Ok(scenarios)
     }
 
-    fn form(&self) -> Form {
-        let quick = |seconds| self.quick.then_some(Written(Seconds(seconds)));
-        Form {
+    fn scenario_options(&self) -> ScenarioOptions {
+        let quick = |seconds| self.quick.then_some(Parsed(Seconds(seconds)));
+        ScenarioOptions {
             duration: self.duration.clone().or_else(|| quick(QUICK_DURATION_S)),
             warm_up: self.warm_up.clone().or_else(|| quick(QUICK_WARM_UP_S)),
-            replicas: self.replicas.map(|count| Written(Count(count.into()))),
+            replicas: self.replicas.map(|count| Parsed(Count(count.into()))),
             mqtt_version: self.mqtt_version,
-            ..Form::default()
+            ..ScenarioOptions::default()
         }
     }
 }
 
 /// The `Runner` of `compare`. It starts fresh servers for each run, so that no run influences the
 /// next.
-struct Sites<'a> {
+struct SiteRunner<'a> {
     arguments: &'a Arguments,
     running: Vec<(String, Target)>,
-    line: ProgressLine,
+    progress: ProgressLine,
     stop: &'a AtomicBool,
 }
 
-impl Sites<'_> {
+impl SiteRunner<'_> {
     /// Starts the servers for one run, or attaches to the running ones.
-    fn site(&self, server: &Server, scenario: &Scenario) -> Result<Site, Failure> {
+    fn open_site(&self, server: &Server, scenario: &Scenario) -> Result<Site, Failure> {
         let arguments = self.arguments;
         if let Some((name, target)) = self.running.iter().find(|(name, _)| *name == server.name) {
             let pids = server_processes(target);
@@ -380,33 +383,34 @@ impl Sites<'_> {
     }
 }
 
-impl Runner for Sites<'_> {
+impl Runner for SiteRunner<'_> {
     fn run(
         &mut self,
         server: &Server,
         scenario: &Scenario,
-        place: Place,
+        position: RunPosition,
     ) -> Result<Record, String> {
-        self.line.begin(prefix(server, scenario, place));
+        self.progress
+            .set_prefix(progress_prefix(server, scenario, position));
         let cores = spare_cores(&self.arguments.choice.pin_server);
         let settings = self
             .arguments
             .generator
             .settings(!server.is_running(), cores);
-        self.site(server, scenario)
-            .and_then(|site| site.complete_run(scenario, &settings, &mut self.line, self.stop))
+        self.open_site(server, scenario)
+            .and_then(|site| site.complete_run(scenario, &settings, &mut self.progress, self.stop))
             .map_err(|failure| failure.text)
     }
 }
 
-fn prefix(server: &Server, scenario: &Scenario, place: Place) -> String {
+fn progress_prefix(server: &Server, scenario: &Scenario, position: RunPosition) -> String {
     let load = match scenario.rate {
         Rate::Saturate => "saturation".to_owned(),
         Rate::PerSecond(rate) => format!("{rate} msgs/s"),
     };
-    let round = match place.round {
+    let round = match position.round {
         0 => "finding a rate".to_owned(),
-        round => format!("{round}/{}", place.rounds),
+        round => format!("{round}/{}", position.rounds),
     };
     format!("{} {load} {round} {}: ", scenario.name, server.name)
 }

@@ -35,25 +35,26 @@ impl Context {
         let path = if name.contains('/') || Path::new(name).is_file() {
             PathBuf::from(name)
         } else {
-            directory().join(format!("{name}.json"))
+            context_dir().join(format!("{name}.json"))
         };
-        let fault = |text: String| failure(format!("context {name} ({}): {text}", path.display()));
-        let text = fs::read_to_string(&path).map_err(|error| fault(error.to_string()))?;
+        let context_error =
+            |text: String| failure(format!("context {name} ({}): {text}", path.display()));
+        let text = fs::read_to_string(&path).map_err(|error| context_error(error.to_string()))?;
         // Skip a byte order mark, if there is one.
         let context: Context = serde_json::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| fault(error.to_string()))?;
+            .map_err(|error| context_error(error.to_string()))?;
         if !context.socks_proxy.is_empty() {
-            return Err(fault("`socks_proxy` is not supported".to_owned()));
+            return Err(context_error("`socks_proxy` is not supported".to_owned()));
         }
         if !context.nsc.is_empty() {
             let text = "`nsc` lookups are not supported; set `url` and `creds` instead";
-            return Err(fault(text.to_owned()));
+            return Err(context_error(text.to_owned()));
         }
         Ok(context)
     }
 }
 
-fn directory() -> PathBuf {
+fn context_dir() -> PathBuf {
     let config = env::var_os("XDG_CONFIG_HOME").filter(|path| !path.is_empty());
     let config = config.map_or_else(|| home().join(".config"), PathBuf::from);
     config.join("nats/context")

@@ -1,11 +1,11 @@
 //! `crash`: repeatedly kills a server, and verifies that no acknowledged message is lost.
 
-use super::choice::{Choice, replicas};
-use super::{FAILED, Failure, INTERRUPTED, print, signals};
+use super::choice::{ServerOptions, replicas};
+use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, print, signals};
 use crate::crash::{Plan, Report, run as kill_again_and_again};
-use crate::report::quantity::{count, counted, time};
+use crate::report::quantity::{count, pluralize, time};
 use crate::scenario::Size;
-use crate::scenario::quantity::Written;
+use crate::scenario::quantity::Parsed;
 use crate::server::table::TRUNKLINE;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -32,7 +32,7 @@ pub(super) struct Arguments {
     window: u32,
     /// Payload size in bytes, at least 16
     #[arg(long, value_name = "BYTES", default_value = "128")]
-    size: Written<Size>,
+    size: Parsed<Size>,
     /// Random seed for the kill times
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
@@ -40,12 +40,12 @@ pub(super) struct Arguments {
     #[arg(long)]
     progress: bool,
     #[command(flatten)]
-    choice: Choice,
+    choice: ServerOptions,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let table = arguments.choice.table()?;
-    let Written(size) = &arguments.size;
+    let Parsed(size) = &arguments.size;
     let plan = Plan {
         server: table.named(&arguments.server)?.with_jetstream(),
         cores: arguments.choice.pin_server.clone(),
@@ -53,14 +53,14 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         kills: arguments.kills,
         publishers: arguments.publishers,
         window: arguments.window,
-        payload_bytes: size.greatest() as usize,
+        payload_bytes: size.max_bytes() as usize,
         seed: arguments.seed,
     };
     let stop = signals::stop_flag()?;
-    let mut shown = Instant::now();
-    let mut show = |report: &Report| {
-        if arguments.progress && shown.elapsed() > PROGRESS_EVERY {
-            shown = Instant::now();
+    let mut last_printed = Instant::now();
+    let mut print_progress = |report: &Report| {
+        if arguments.progress && last_printed.elapsed() > PROGRESS_INTERVAL {
+            last_printed = Instant::now();
             // A failure to print progress must not fail the run.
             let _ = writeln!(
                 io::stderr(),
@@ -70,12 +70,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
             );
         }
     };
-    let report = kill_again_and_again(&plan, &mut show, &stop)?;
+    let report = kill_again_and_again(&plan, &mut print_progress, &stop)?;
     print(&text(&arguments.server, arguments.replicas, &report))?;
-    Ok(if !report.faults.is_empty() {
-        ExitCode::from(FAILED)
+    Ok(if !report.errors.is_empty() {
+        ExitCode::from(EXIT_FAILED)
     } else if stop.load(Ordering::Relaxed) {
-        ExitCode::from(INTERRUPTED)
+        ExitCode::from(EXIT_INTERRUPTED)
     } else {
         ExitCode::SUCCESS
     })
@@ -85,44 +85,44 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 fn text(server: &str, replicas: u16, report: &Report) -> String {
     let mut ready_ns = report.ready_ns.clone();
     ready_ns.sort_unstable();
-    let at = |place: usize| ready_ns.get(place).map_or(0.0, |ns| *ns as f64);
-    let mut text = format!(
+    let ready_ns_at = |index: usize| ready_ns.get(index).map_or(0.0, |ns| *ns as f64);
+    let mut summary = format!(
         "{server}: killed {} times, {} of them while it was starting\n",
         count(report.kills.into()),
         count(report.early_kills.into())
     );
     if replicas > 1 {
         let [leader, follower, all] = report.victims;
-        text += &format!(
+        summary += &format!(
             "  kills         {leader} of the leader, {follower} of a follower, {all} of all {replicas} servers\n"
         );
     }
-    text += &format!(
+    summary += &format!(
         "  acknowledged  {} messages, compared with the stream in {}\n",
         count(report.acknowledged),
-        counted(report.comparisons as usize, "part")
+        pluralize(report.comparisons as usize, "part")
     );
-    text += &format!(
+    summary += &format!(
         "  stream ready  {} after the server accepted clients, at most {}\n",
-        time(at(ready_ns.len() / 2)),
-        time(at(ready_ns.len().saturating_sub(1)))
+        time(ready_ns_at(ready_ns.len() / 2)),
+        time(ready_ns_at(ready_ns.len().saturating_sub(1)))
     );
-    if report.faults.is_empty() {
-        text += "  verified      no acknowledged message is missing, repeated, out of order or changed\n";
-        return text;
+    if report.errors.is_empty() {
+        summary += "  verified      no acknowledged message is missing, repeated, out of order or changed\n";
+        return summary;
     }
-    text += &if report.verdict.is_clean() {
+    summary += &if report.verdict.is_clean() {
         "  FAILED\n".to_owned()
     } else {
         format!("  FAILED        {}\n", report.verdict)
     };
-    for fault in &report.faults {
-        text += &format!("  - {fault}\n");
+    for error in &report.errors {
+        summary += &format!("  - {error}\n");
     }
-    for kept in &report.kept {
-        text += &format!("  The server's files are kept in {}\n", kept.display());
+    for directory in &report.kept_dirs {
+        summary += &format!("  The server's files are kept in {}\n", directory.display());
     }
-    text
+    summary
 }
 
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -52,7 +52,7 @@ impl ProtocolArg {
         ("mqtt", ProtocolArg::Mqtt),
     ];
 
-    fn port(self) -> u16 {
+    fn default_port(self) -> u16 {
         match self {
             ProtocolArg::Nats => 4222,
             ProtocolArg::Resp => 6379,
@@ -98,7 +98,7 @@ impl Endpoint {
         // Without `--spread`, explicit URLs have fixed roles, so none can be skipped.
         let needs_all = !is_spread && !self.server.is_empty();
         let mut servers = Vec::new();
-        let mut down = Vec::new();
+        let mut unreachable = Vec::new();
         for url in self.urls(&context) {
             let url = Url::parse(url, self.protocol)?;
             let mut target = url.target(&login)?;
@@ -108,20 +108,20 @@ impl Endpoint {
             if url.probe(&mut target, &login)? || needs_all {
                 servers.push(target);
             } else {
-                down.push(target);
+                unreachable.push(target);
             }
         }
         if servers.is_empty() {
             // Keep the unreachable servers, so that the run reports why it cannot connect.
-            servers.append(&mut down);
+            servers.append(&mut unreachable);
         }
-        for Target { address, .. } in &down {
+        for Target { address, .. } in &unreachable {
             eprintln!(
                 "trunkline-bench: warning: {address} is unreachable, so no clients will \
                        connect to it"
             );
         }
-        Target::of_cluster(servers).ok_or_else(|| failure("--server contains no address"))
+        Target::from_servers(servers).ok_or_else(|| failure("--server contains no address"))
     }
 
     fn urls<'a>(&'a self, context: &'a Context) -> Vec<&'a str> {
@@ -148,10 +148,10 @@ struct Url<'a> {
 }
 
 impl<'a> Url<'a> {
-    fn parse(text: &'a str, chosen: Option<ProtocolArg>) -> Result<Url<'a>, Failure> {
+    fn parse(text: &'a str, protocol_override: Option<ProtocolArg>) -> Result<Url<'a>, Failure> {
         if let Some(path) = text.strip_prefix("unix:") {
             return Ok(Url {
-                protocol: chosen.unwrap_or(ProtocolArg::Nats).protocol(),
+                protocol: protocol_override.unwrap_or(ProtocolArg::Nats).protocol(),
                 is_secure: false,
                 userinfo: None,
                 // The name to verify in the server's certificate.
@@ -162,40 +162,43 @@ impl<'a> Url<'a> {
         }
         let (scheme, rest) = text.split_once("://").unwrap_or(("nats", text));
         let scheme = scheme.to_ascii_lowercase();
-        let Some((_, spoken)) = ProtocolArg::SCHEMES
+        let Some((_, scheme_protocol)) = ProtocolArg::SCHEMES
             .iter()
             .find(|(name, _)| *name == scheme)
         else {
-            let known = ProtocolArg::SCHEMES.map(|(name, _)| name).join(", ");
+            let schemes = ProtocolArg::SCHEMES.map(|(name, _)| name).join(", ");
             return Err(failure(format!(
-                "unknown URL scheme {scheme:?}; use {known}"
+                "unknown URL scheme {scheme:?}; use {schemes}"
             )));
         };
-        let speech = chosen.unwrap_or(*spoken);
+        let protocol = protocol_override.unwrap_or(*scheme_protocol);
         let (userinfo, rest) = match rest.rsplit_once('@') {
             Some((userinfo, rest)) => (Some(userinfo), rest),
             None => (None, rest),
         };
         let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-        let web_port = match scheme.as_str() {
+        let websocket_port = match scheme.as_str() {
             "ws" => Some(80),
             "wss" => Some(443),
             _ => None,
         };
         Ok(Url {
-            protocol: speech.protocol(),
+            protocol: protocol.protocol(),
             is_secure: scheme == "tls" || scheme == "wss",
             userinfo,
             authority,
-            websocket_path: web_port.map(|_| path),
-            addresses: resolve(authority, web_port.unwrap_or_else(|| speech.port()))?,
+            websocket_path: websocket_port.map(|_| path),
+            addresses: resolve(
+                authority,
+                websocket_port.unwrap_or_else(|| protocol.default_port()),
+            )?,
         })
     }
 
     fn target(&self, login: &Login) -> Result<Target, Failure> {
         Ok(Target {
             credentials: login.credentials(self.userinfo, self.protocol)?,
-            tls: login.tls.wanted(self.is_secure, self.authority)?,
+            tls: login.tls.config(self.is_secure, self.authority)?,
             is_websocket: self.websocket_path.is_some(),
             websocket_url: self.websocket_path.map(|path| WebSocketUrl {
                 host: self.authority.to_owned(),
@@ -210,16 +213,16 @@ impl<'a> Url<'a> {
     /// it. Returns `false` if no address accepts a connection.
     fn probe(&self, target: &mut Target, login: &Login) -> Result<bool, Failure> {
         for address in &self.addresses {
-            let Address::Port(socket_address) = address else {
+            let Address::Tcp(socket_address) = address else {
                 return Ok(true);
             };
             let Ok(socket) = TcpStream::connect_timeout(socket_address, PROBE_TIMEOUT) else {
                 continue;
             };
             target.address = address.clone();
-            let has_greeting = target.protocol == Protocol::Nats && !target.is_websocket;
-            if has_greeting && target.tls.is_none() && requires_tls(socket) == Some(true) {
-                target.tls = login.tls.wanted(true, self.authority)?;
+            let sends_info = target.protocol == Protocol::Nats && !target.is_websocket;
+            if sends_info && target.tls.is_none() && requires_tls(socket) == Some(true) {
+                target.tls = login.tls.config(true, self.authority)?;
             }
             return Ok(true);
         }
@@ -242,19 +245,19 @@ fn resolve(authority: &str, port: u16) -> Result<Vec<Address>, Failure> {
         .rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         && !authority.ends_with(']');
-    let found = if has_port {
+    let addresses = if has_port {
         authority.to_socket_addrs()
     } else {
         let host = authority.trim_start_matches('[').trim_end_matches(']');
         (host, port).to_socket_addrs()
     };
-    let found: Vec<SocketAddr> = found
+    let addresses: Vec<SocketAddr> = addresses
         .map_err(|error| failure(format!("cannot find the server {authority}: {error}")))?
         .collect();
-    if found.is_empty() {
+    if addresses.is_empty() {
         return Err(failure(format!("the server {authority} has no address")));
     }
-    Ok(found.into_iter().map(Address::from).collect())
+    Ok(addresses.into_iter().map(Address::from).collect())
 }
 
 #[cfg(test)]

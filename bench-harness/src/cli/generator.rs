@@ -1,7 +1,7 @@
 //! Options for the load generator's threads and clients, shared by `run`, `sweep` and `compare`.
 
 use crate::load::Settings;
-use crate::scenario::quantity::{Seconds, Written};
+use crate::scenario::quantity::{Parsed, Seconds};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl FromStr for Cores {
 
 /// Parses the value of `--reconnect-wait`, which may be zero.
 fn wait(text: &str) -> Result<Duration, String> {
-    let Written(Seconds(seconds)) = text.parse()?;
+    let Parsed(Seconds(seconds)) = text.parse()?;
     let wait = Duration::try_from_secs_f64(seconds).ok();
     wait.filter(|wait| *wait <= WAIT_MAX)
         .ok_or_else(|| "use a time between 0 and 24h".to_owned())
@@ -75,19 +75,19 @@ impl Generator {
     }
 
     /// Builds the generator's settings. `default_cores` applies without `--pin`. A server started
-    /// by the generator (`is_started`) has no reason to close a connection, so its clients do not
+    /// by the generator (`is_managed`) has no reason to close a connection, so its clients do not
     /// reconnect by default.
-    pub(super) fn settings(&self, is_started: bool, default_cores: Vec<usize>) -> Settings {
+    pub(super) fn settings(&self, is_managed: bool, default_cores: Vec<usize>) -> Settings {
         let defaults = Settings::default();
         let reconnect = self
             .reconnect_wait
-            .or_else(|| (!is_started).then_some(RECONNECT_WAIT));
+            .or_else(|| (!is_managed).then_some(RECONNECT_WAIT));
         Settings {
             threads: self.threads,
             connections_per_thread: self.connections_per_thread,
             pin: self.pin.clone().map_or(default_cores, |Cores(cores)| cores),
             is_spread: self.spread,
-            reconnect: reconnect.filter(|wait| !wait.is_zero()),
+            reconnect_timeout: reconnect.filter(|wait| !wait.is_zero()),
             timeout: self.timeout.unwrap_or(defaults.timeout),
             ..defaults
         }

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 /// Draws a row for each bucket from the minimum to the maximum latency.
 pub(super) fn text(title: &str, histogram: &Histogram<u64>) -> String {
     let buckets = buckets(histogram);
-    let Some(fullest) = buckets.iter().map(|bucket| bucket.count).max() else {
+    let Some(max_count) = buckets.iter().map(|bucket| bucket.count).max() else {
         return String::new();
     };
     let mut rows = vec![row([title, "count", "share"])];
@@ -15,49 +15,54 @@ pub(super) fn text(title: &str, histogram: &Histogram<u64>) -> String {
     for bucket in &buckets {
         let percent = 100.0 * bucket.count as f64 / histogram.len() as f64;
         rows.push(vec![
-            format!("< {:>8}", time(bucket.below_ns as f64)),
+            format!("< {:>8}", time(bucket.upper_bound_ns as f64)),
             count(bucket.count),
             format!("{percent:.2} %"),
         ]);
-        bars.push(bar(bucket.count, fullest));
+        bars.push(bar(bucket.count, max_count));
     }
-    let line = |(figures, bar)| format!("{figures}  {bar}").trim_end().to_owned() + "\n";
+    let line = |(columns, bar)| format!("{columns}  {bar}").trim_end().to_owned() + "\n";
     align(&rows, "  ").lines().zip(bars).map(line).collect()
 }
 
-/// Counts the latencies from the previous bucket's upper bound to `below_ns`.
+/// Counts the latencies from the previous bucket's upper bound to `upper_bound_ns`.
 struct Bucket {
-    below_ns: u64,
+    upper_bound_ns: u64,
     count: u64,
 }
 
 fn buckets(histogram: &Histogram<u64>) -> Vec<Bucket> {
-    let mut limits = (0..DECADES).flat_map(|decade| STEPS.map(|step| step * 10_u64.pow(decade)));
+    let mut bounds = (0..DECADES).flat_map(|decade| STEPS.map(|step| step * 10_u64.pow(decade)));
     let mut buckets: Vec<Bucket> = Vec::new();
-    let mut below_ns = 0;
+    let mut upper_bound_ns = 0;
     for value in histogram.iter_recorded() {
-        while value.value_iterated_to() >= below_ns {
-            below_ns = limits.next().expect("the bounds cover the histogram's range of about an hour");
+        while value.value_iterated_to() >= upper_bound_ns {
+            upper_bound_ns = bounds
+                .next()
+                .expect("the bounds cover the histogram's range of about an hour");
             // Omit the empty buckets before the smallest value.
-            if !buckets.is_empty() || value.value_iterated_to() < below_ns {
-                buckets.push(Bucket { below_ns, count: 0 });
+            if !buckets.is_empty() || value.value_iterated_to() < upper_bound_ns {
+                buckets.push(Bucket {
+                    upper_bound_ns,
+                    count: 0,
+                });
             }
         }
         let bucket = buckets.last_mut().expect("the value has a bucket");
         bucket.count += value.count_at_value();
     }
-    let merged = |neighbours: &[Bucket]| Bucket {
-        below_ns: neighbours[neighbours.len() - 1].below_ns,
+    let merge = |neighbours: &[Bucket]| Bucket {
+        upper_bound_ns: neighbours[neighbours.len() - 1].upper_bound_ns,
         count: neighbours.iter().map(|bucket| bucket.count).sum(),
     };
-    let per_row = buckets.len().div_ceil(ROWS_MAX).max(1);
-    buckets.chunks(per_row).map(merged).collect()
+    let buckets_per_row = buckets.len().div_ceil(ROWS_MAX).max(1);
+    buckets.chunks(buckets_per_row).map(merge).collect()
 }
 
 /// Draws a bar with a resolution of one eighth of a column. The length is rounded up, so that a
 /// single outlier is visible.
-fn bar(count: u64, fullest: u64) -> String {
-    let eighths = (count * BAR_COLUMNS * 8).div_ceil(fullest);
+fn bar(count: u64, max_count: u64) -> String {
+    let eighths = (count * BAR_COLUMNS * 8).div_ceil(max_count);
     let eighths = usize::try_from(eighths).expect("no bucket is fuller than the fullest");
     "█".repeat(eighths / 8) + EIGHTHS[eighths % 8]
 }

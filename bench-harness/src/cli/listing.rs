@@ -1,6 +1,6 @@
 //! `scenarios` and `servers`: print what is available.
 
-use super::choice::Choice;
+use super::choice::ServerOptions;
 use super::{Failure, print};
 use crate::scenario::file::ScenarioFile;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ pub(super) struct ScenarioArguments {
 #[derive(Debug, clap::Args)]
 pub(super) struct ServerArguments {
     #[command(flatten)]
-    choice: Choice,
+    choice: ServerOptions,
 }
 
 pub(super) fn scenarios(arguments: &ScenarioArguments) -> Result<ExitCode, Failure> {
@@ -59,11 +59,11 @@ pub(super) fn servers(arguments: &ServerArguments) -> Result<ExitCode, Failure> 
     let table = arguments.choice.table()?;
     let mut text = String::new();
     for server in table.servers() {
-        let place = match server.program() {
+        let program = match server.program() {
             Ok(path) => path.display().to_string(),
             Err(error) => error.to_string(),
         };
-        let lacking: Vec<String> = server.cannot.iter().map(ToString::to_string).collect();
+        let unsupported: Vec<String> = server.cannot.iter().map(ToString::to_string).collect();
         let command: Vec<&str> = server
             .command
             .iter()
@@ -78,11 +78,11 @@ pub(super) fn servers(arguments: &ServerArguments) -> Result<ExitCode, Failure> 
             .collect();
         text += &format!("{}: {}\n", server.name, server.about);
         text += &format!(
-            "  program     {place}\n  started by  {}\n",
+            "  program     {program}\n  started by  {}\n",
             command.join(" ")
         );
-        if !lacking.is_empty() {
-            text += &format!("  lacks       {}\n", lacking.join(", "));
+        if !unsupported.is_empty() {
+            text += &format!("  lacks       {}\n", unsupported.join(", "));
         }
     }
     print(&text)?;

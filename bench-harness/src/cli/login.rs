@@ -1,7 +1,7 @@
 //! Options for how clients log in to a running server, and which JetStream API they use.
 
 use super::context::{self, Context};
-use super::security::Security;
+use super::security::TlsOptions;
 use super::{Failure, failure};
 use crate::load::{Credentials, Protocol, Signer};
 use crate::scenario::API_PREFIX;
@@ -40,7 +40,7 @@ pub(super) struct Login {
     #[arg(long, value_name = "PREFIX", conflicts_with = "js_domain")]
     js_api_prefix: Option<String>,
     #[command(flatten)]
-    pub(super) tls: Security,
+    pub(super) tls: TlsOptions,
 }
 
 impl Login {
@@ -115,11 +115,11 @@ impl Login {
 
     fn signer(&self) -> Result<Option<Signer>, Failure> {
         let signer = match (&self.creds, &self.nkey, &self.jwt, &self.seed) {
-            (Some(file), ..) => read_signer(file, Signer::of_credentials),
-            (_, Some(file), ..) => read_signer(file, Signer::of_nkey),
-            (.., Some(jwt), Some(seed)) => Signer::of_credentials(&format!("{jwt}\n{seed}"))
-                .map_err(|fault| format!("the text of --jwt and --seed {fault}")),
-            (.., Some(seed)) => Signer::of_nkey(seed).map_err(|fault| format!("--seed {fault}")),
+            (Some(file), ..) => read_signer(file, Signer::from_credentials),
+            (_, Some(file), ..) => read_signer(file, Signer::from_nkey),
+            (.., Some(jwt), Some(seed)) => Signer::from_credentials(&format!("{jwt}\n{seed}"))
+                .map_err(|error| format!("the text of --jwt and --seed {error}")),
+            (.., Some(seed)) => Signer::from_nkey(seed).map_err(|error| format!("--seed {error}")),
             _ => return Ok(None),
         };
         signer.map(Some).map_err(failure)
@@ -129,15 +129,15 @@ impl Login {
 fn read_signer(file: &Path, parse: fn(&str) -> Result<Signer, String>) -> Result<Signer, String> {
     let name = file.display();
     let text = fs::read_to_string(file).map_err(|error| format!("{name}: {error}"))?;
-    parse(&text).map_err(|fault| format!("{name} {fault}"))
+    parse(&text).map_err(|error| format!("{name} {error}"))
 }
 
 /// Rejects a subject with wildcards, white space or empty tokens.
-pub(super) fn literal_subject(what: &str, subject: String) -> Result<String, Failure> {
+pub(super) fn literal_subject(label: &str, subject: String) -> Result<String, Failure> {
     let is_literal = |token: &str| !["", "*", ">"].contains(&token);
     if subject.contains(char::is_whitespace) || !subject.split('.').all(is_literal) {
         return Err(failure(format!(
-            "{what} {subject:?} is not a valid subject"
+            "{label} {subject:?} is not a valid subject"
         )));
     }
     Ok(subject)

@@ -50,9 +50,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-const FAILED: u8 = 1;
-const CANNOT_RUN: u8 = 2;
-const INTERRUPTED: u8 = 130;
+const EXIT_FAILED: u8 = 1;
+const EXIT_CANNOT_RUN: u8 = 2;
+const EXIT_INTERRUPTED: u8 = 130;
 
 /// The `--help` footer that lists the hidden commands.
 const EXPERIMENTS: &str = "Experiments of the Trunkline project (see `trunkline-bench help NAME`):
@@ -171,18 +171,17 @@ fn open_result_file(path: &Path) -> Result<AtomicFile, Failure> {
     })
 }
 
-fn publish(mut draft: AtomicFile, content: &[u8]) -> Result<(), Failure> {
-    let place = draft.place().display().to_string();
-    draft
-        .write(content)
-        .and_then(|()| draft.publish())
-        .map_err(|error| failure(format!("cannot write {place}: {error}")))
+fn write_result_file(mut file: AtomicFile, content: &[u8]) -> Result<(), Failure> {
+    let path = file.final_path().display().to_string();
+    file.write(content)
+        .and_then(|()| file.commit())
+        .map_err(|error| failure(format!("cannot write {path}: {error}")))
 }
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     let command_line = CommandLine::parse();
-    let done = match command_line.command {
+    let result = match command_line.command {
         Command::Run(arguments) => run::run(&arguments),
         Command::Compare(arguments) => compare::run(&arguments),
         Command::Sweep(arguments) => sweep::run(*arguments),
@@ -212,9 +211,9 @@ pub fn main() -> ExitCode {
         Command::Scenarios(arguments) => listing::scenarios(&arguments),
         Command::Servers(arguments) => listing::servers(&arguments),
     };
-    done.unwrap_or_else(|failure| {
+    result.unwrap_or_else(|failure| {
         eprintln!("trunkline-bench: {}", failure.text);
-        ExitCode::from(CANNOT_RUN)
+        ExitCode::from(EXIT_CANNOT_RUN)
     })
 }
 

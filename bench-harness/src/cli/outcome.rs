@@ -16,7 +16,7 @@ pub(super) fn text(
     pids: &[u32],
     is_tolerated: bool,
 ) -> String {
-    let mut text = head(record, pids);
+    let mut text = heading(record, pids);
     text += &traffic(record);
     if let Some(latency) = &record.latency {
         text.push('\n');
@@ -32,30 +32,30 @@ pub(super) fn text(
     if !problems.is_empty() {
         text += &format!("  problems    {problems}\n");
     }
-    if let Some(stored) = record.stored.filter(|it| it.unacknowledged > 0) {
+    if let Some(jetstream_verdict) = record.stored.filter(|totals| totals.unacknowledged > 0) {
         text += &format!(
             "  stored      {} messages, including the warm-up; {} of them without an ack\n",
-            count(stored.messages),
-            count(stored.unacknowledged)
+            count(jetstream_verdict.messages),
+            count(jetstream_verdict.unacknowledged)
         );
     }
     if let Some(missed) = record.missed_rate() {
         text += &format!("  rate        MISSED: {missed}\n");
     }
     if let Some(cost) = &record.server_cost {
-        text += &server(record, cost);
+        text += &server_cost_text(record, cost);
     }
-    if let Some(measured) = &record.disk {
-        text += &disk(measured);
+    if let Some(disk_stats) = &record.disk {
+        text += &disk_text(disk_stats);
     }
-    text += &generator(record, &record.generator_cost);
+    text += &generator_cost_text(record, &record.generator_cost);
     for warning in &record.warnings {
         text += &format!("  warning: {warning}\n");
     }
     text
 }
 
-fn head(record: &Record, pids: &[u32]) -> String {
+fn heading(record: &Record, pids: &[u32]) -> String {
     let scenario = &record.scenario;
     let about = if scenario.about.is_empty() {
         String::new()
@@ -63,9 +63,9 @@ fn head(record: &Record, pids: &[u32]) -> String {
         format!(": {}", scenario.about)
     };
     let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();
-    let pid = match &pids[..] {
+    let processes = match &pids[..] {
         [] => String::new(),
-        [pid] => format!(" (process {pid})"),
+        [processes] => format!(" (process {processes})"),
         _ => format!(" (processes {})", pids.join(", ")),
     };
     let interrupted = if record.interrupted {
@@ -74,7 +74,7 @@ fn head(record: &Record, pids: &[u32]) -> String {
         ""
     };
     format!(
-        "{}{about}\n{} at {}{}{pid}, measured {}{interrupted}\n\n",
+        "{}{about}\n{} at {}{}{processes}, measured {}{interrupted}\n\n",
         scenario.title(),
         record.server.version,
         record.server.address,
@@ -127,14 +127,14 @@ fn latencies(record: &Record, latency: &Latency) -> String {
             Work::Consume | Work::Live | Work::Queue => "latency",
         },
     };
-    let line = |name: &str, of: &Distribution| -> Row {
+    let line = |name: &str, distribution: &Distribution| -> Row {
         let percentiles = [
-            of.p50_ns,
-            of.p90_ns,
-            of.p99_ns,
-            of.p999_ns,
-            of.p9999_ns,
-            of.max_ns,
+            distribution.p50_ns,
+            distribution.p90_ns,
+            distribution.p99_ns,
+            distribution.p999_ns,
+            distribution.p9999_ns,
+            distribution.max_ns,
         ];
         std::iter::once(format!("{name:<10}"))
             .chain(percentiles.iter().map(|&ns| time(ns as f64)))
@@ -150,18 +150,18 @@ fn latencies(record: &Record, latency: &Latency) -> String {
 
 fn verdict(record: &Record, is_tolerated: bool) -> String {
     if let Some(reason) = &record.aborted {
-        let found = &record.verdict;
-        return format!("UNKNOWN, with {found} so far: {reason}");
+        let verdict = &record.verdict;
+        return format!("UNKNOWN, with {verdict} so far: {reason}");
     }
     if record.part.is_some() && record.verdict.is_clean() {
         return "unknown until `merge` has the records of both roles".to_owned();
     }
     let jetstream = record.scenario.jetstream.as_ref();
-    let is_answered = jetstream.is_some_and(|jetstream| jetstream.work.is_answered());
-    if let (Some(jetstream), true) = (jetstream, is_answered && record.verdict.is_clean()) {
-        return stored(record, jetstream.work);
+    let has_replies = jetstream.is_some_and(|jetstream| jetstream.work.is_request_reply());
+    if let (Some(jetstream), true) = (jetstream, has_replies && record.verdict.is_clean()) {
+        return jetstream_verdict(record, jetstream.work);
     }
-    let expected = match record.scenario.exchange {
+    let noun = match record.scenario.exchange {
         Exchange::Publish => "deliveries",
         Exchange::Request { .. } => "answers",
     };
@@ -174,48 +174,48 @@ fn verdict(record: &Record, is_tolerated: bool) -> String {
     if record.scenario.subscribers == 0 {
         return "not applicable: there were no subscribers".to_owned();
     }
-    let many = count(record.delivered.messages);
+    let delivered = count(record.delivered.messages);
     let has_failover = record.totals().is_some_and(|totals| totals.has_failover());
     if record.scenario.verify && jetstream.is_some() && has_failover {
-        format!("{many} {expected}, including redeliveries: none is missing or damaged")
+        format!("{delivered} {noun}, including redeliveries: none is missing or damaged")
     } else if record.scenario.verify {
-        format!("{many} {expected}: each once, in order, undamaged")
+        format!("{delivered} {noun}: each once, in order, undamaged")
     } else {
-        format!("{many} {expected} counted; order and content not verified")
+        format!("{delivered} {noun} counted; order and content not verified")
     }
 }
 
 /// Formats the verification result of a JetStream load.
-fn stored(record: &Record, work: Work) -> String {
-    let many = count(record.delivered.messages);
+fn jetstream_verdict(record: &Record, work: Work) -> String {
+    let delivered = count(record.delivered.messages);
     match (record.scenario.verify, work) {
-        (true, Work::Get) => format!("{many} values: each is that of its key"),
+        (true, Work::Get) => format!("{delivered} values: each is that of its key"),
         (true, Work::Put) => {
-            format!("{many} acknowledged puts, read back: each key has its last value")
+            format!("{delivered} acknowledged puts, read back: each key has its last value")
         }
         (true, _) => format!(
-            "{many} acknowledged messages, read back: each is stored once, in order, undamaged"
+            "{delivered} acknowledged messages, read back: each is stored once, in order, undamaged"
         ),
-        (false, _) => format!("{many} responses counted; the streams were not read"),
+        (false, _) => format!("{delivered} responses counted; the streams were not read"),
     }
 }
 
-fn disk(disk: &Disk) -> String {
+fn disk_text(disk_text: &Disk) -> String {
     format!(
         "  disk        an fsync takes {}, the slowest took {}\n",
-        time(disk.flush_ns as f64),
-        time(disk.flush_slowest_ns as f64)
+        time(disk_text.flush_ns as f64),
+        time(disk_text.flush_slowest_ns as f64)
     )
 }
 
-fn server(record: &Record, cost: &ServerCost) -> String {
-    let each = match record.scenario.exchange {
+fn server_cost_text(record: &Record, cost: &ServerCost) -> String {
+    let unit = match record.scenario.exchange {
         Exchange::Publish => "per message in and out",
         Exchange::Request { .. } if record.scenario.jetstream.is_some() => "per answer",
         Exchange::Request { .. } => "per round trip",
     };
     let mut text = format!(
-        "  server      {} {each} (user {}, system {} in all)\n",
+        "  server      {} {unit} (user {}, system {} in all)\n",
         time(cost.ns_per_message),
         time(cost.user_ns as f64),
         time(cost.system_ns as f64),
@@ -241,21 +241,21 @@ fn server(record: &Record, cost: &ServerCost) -> String {
     }
     text += &threads::text(&cost.threads, "              ");
     if let Some(calls) = cost.system_calls_per_message {
-        let moved = |bytes_each: Option<f64>, name: &str| {
-            bytes_each.map_or_else(String::new, |each| format!(", {} a {name}", bytes(each)))
+        let per_call = |bytes_per_call: Option<f64>, name: &str| {
+            bytes_per_call.map_or_else(String::new, |unit| format!(", {} a {name}", bytes(unit)))
         };
         text += &format!(
             "              {} system calls per message{}{}\n",
             plain(calls),
-            moved(cost.bytes_per_receive, "receive"),
-            moved(cost.bytes_per_send, "send"),
+            per_call(cost.bytes_per_receive, "receive"),
+            per_call(cost.bytes_per_send, "send"),
         );
     }
     text
 }
 
-fn generator(record: &Record, cost: &GeneratorCost) -> String {
-    let each = match record.scenario.exchange {
+fn generator_cost_text(record: &Record, cost: &GeneratorCost) -> String {
+    let unit = match record.scenario.exchange {
         Exchange::Publish => "per message",
         Exchange::Request { .. } if record.scenario.jetstream.is_some() => "per answer",
         Exchange::Request { .. } => "per round trip",
@@ -270,7 +270,7 @@ fn generator(record: &Record, cost: &GeneratorCost) -> String {
         format!(" on {}", cores(&record.generator_cores))
     };
     format!(
-        "  generator   {} {each}, {threads}{cores}, the busiest one {:.0} % of the time\n",
+        "  generator   {} {unit}, {threads}{cores}, the busiest one {:.0} % of the time\n",
         time(cost.ns_per_message),
         cost.busiest_thread * 100.0
     )

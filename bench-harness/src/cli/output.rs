@@ -1,6 +1,6 @@
 //! Result files. They are opened before the run, so that a wrong path does not waste a run.
 
-use super::{Failure, failure, open_result_file, print, publish};
+use super::{Failure, failure, open_result_file, print, write_result_file};
 use crate::atomic_file::AtomicFile;
 use crate::latency::{Histograms, write_hgrm, write_hlog};
 use crate::record::Record;
@@ -35,38 +35,38 @@ pub(super) struct Output {
 }
 
 pub(super) struct ResultFiles {
-    json: Place,
-    csv: Place,
-    timeline: Place,
-    html: Place,
+    json: Destination,
+    csv: Destination,
+    timeline: Destination,
+    html: Destination,
     hgrm: Option<AtomicFile>,
     hlog: Option<AtomicFile>,
 }
 
 /// The destination of a result.
-pub(super) enum Place {
-    Nowhere,
+pub(super) enum Destination {
+    None,
     StandardOutput,
     File(AtomicFile),
 }
 
-impl Place {
-    pub(super) fn open(path: Option<&Path>) -> Result<Place, Failure> {
+impl Destination {
+    pub(super) fn open(path: Option<&Path>) -> Result<Destination, Failure> {
         Ok(match path {
-            None => Place::Nowhere,
-            Some(path) if path == Path::new("-") => Place::StandardOutput,
-            Some(path) => Place::File(open_result_file(path)?),
+            None => Destination::None,
+            Some(path) if path == Path::new("-") => Destination::StandardOutput,
+            Some(path) => Destination::File(open_result_file(path)?),
         })
     }
 
-    pub(super) fn publish(
+    pub(super) fn write(
         self,
         content: impl FnOnce() -> Result<String, Failure>,
     ) -> Result<(), Failure> {
         match self {
-            Place::Nowhere => Ok(()),
-            Place::StandardOutput => print(&content()?),
-            Place::File(draft) => publish(draft, content()?.as_bytes()),
+            Destination::None => Ok(()),
+            Destination::StandardOutput => print(&content()?),
+            Destination::File(file) => write_result_file(file, content()?.as_bytes()),
         }
     }
 }
@@ -87,8 +87,11 @@ pub(super) fn check_distinct(files: &[(&str, &Option<PathBuf>)]) -> Result<(), F
 
 /// Prints the human-readable text: to standard output, or to standard error if a result is written
 /// to standard output.
-pub(super) fn print_summary(text: &str, places: &[&Place]) -> Result<(), Failure> {
-    if places.iter().any(|it| matches!(it, Place::StandardOutput)) {
+pub(super) fn print_summary(text: &str, destinations: &[&Destination]) -> Result<(), Failure> {
+    if destinations
+        .iter()
+        .any(|destination| matches!(destination, Destination::StandardOutput))
+    {
         eprint!("{text}");
         return Ok(());
     }
@@ -112,17 +115,17 @@ impl ResultFiles {
         ])?;
         let open = |path: &Option<PathBuf>| path.as_deref().map(open_result_file).transpose();
         Ok(ResultFiles {
-            json: Place::open(output.json.as_deref())?,
-            csv: Place::open(output.csv.as_deref())?,
-            timeline: Place::open(output.timeline.as_deref())?,
-            html: Place::open(output.html.as_deref())?,
+            json: Destination::open(output.json.as_deref())?,
+            csv: Destination::open(output.csv.as_deref())?,
+            timeline: Destination::open(output.timeline.as_deref())?,
+            html: Destination::open(output.html.as_deref())?,
             hgrm: open(&output.hgrm)?,
             hlog: open(&output.hlog)?,
         })
     }
 
     /// Prints `text`, and writes the files.
-    pub(super) fn publish(
+    pub(super) fn write_all(
         self,
         text: &str,
         record: &Record,
@@ -130,12 +133,12 @@ impl ResultFiles {
     ) -> Result<(), Failure> {
         print_summary(text, &[&self.json, &self.csv, &self.timeline, &self.html])?;
         self.json
-            .publish(|| Ok(serde_json::to_string_pretty(record)? + "\n"))?;
-        self.csv.publish(|| Ok(csv::table(once(record))))?;
-        self.timeline.publish(|| Ok(csv::timeline(record)))?;
+            .write(|| Ok(serde_json::to_string_pretty(record)? + "\n"))?;
+        self.csv.write(|| Ok(csv::table(once(record))))?;
+        self.timeline.write(|| Ok(csv::timeline(record)))?;
         let content = || Content::Run(Box::new(record.clone()));
         self.html
-            .publish(|| html_page(&record.scenario.name, content()))?;
+            .write(|| html_page(&record.scenario.name, content()))?;
         let Some(histograms) = histograms else {
             if self.hgrm.is_some() || self.hlog.is_some() {
                 return Err(failure(
@@ -144,21 +147,24 @@ impl ResultFiles {
             }
             return Ok(());
         };
-        if let Some(draft) = self.hgrm {
+        if let Some(file) = self.hgrm {
             let mut content = Vec::new();
             write_hgrm(&histograms.corrected, &mut content)?;
-            publish(draft, &content)?;
+            write_result_file(file, &content)?;
         }
-        if let Some(draft) = self.hlog {
-            let began = record
+        if let Some(file) = self.hlog {
+            let start_time = record
                 .measurement_started
                 .as_ref()
                 .unwrap_or(&record.started);
-            let since_epoch = began.parse::<Timestamp>()?.as_duration().unsigned_abs();
-            let began = SystemTime::UNIX_EPOCH + since_epoch;
+            let since_epoch = start_time
+                .parse::<Timestamp>()?
+                .as_duration()
+                .unsigned_abs();
+            let start_time = SystemTime::UNIX_EPOCH + since_epoch;
             let mut content = Vec::new();
-            write_hlog(&record.timeline, began, &mut content)?;
-            publish(draft, &content)?;
+            write_hlog(&record.timeline, start_time, &mut content)?;
+            write_result_file(file, &content)?;
         }
         Ok(())
     }

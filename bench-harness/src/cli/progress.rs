@@ -11,7 +11,7 @@ pub(super) struct ProgressLine {
     style: Style,
     /// Printed at the start of the line, for example to identify a run within a comparison.
     prefix: String,
-    is_showing: bool,
+    is_visible: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,8 +22,8 @@ enum Style {
 }
 
 impl ProgressLine {
-    pub(super) fn new(is_asked_for: bool) -> ProgressLine {
-        let style = match (io::stderr().is_terminal(), is_asked_for) {
+    pub(super) fn new(is_requested: bool) -> ProgressLine {
+        let style = match (io::stderr().is_terminal(), is_requested) {
             (true, _) => Style::InPlace,
             (false, true) => Style::Lines,
             (false, false) => Style::Silent,
@@ -31,12 +31,12 @@ impl ProgressLine {
         ProgressLine {
             style,
             prefix: String::new(),
-            is_showing: false,
+            is_visible: false,
         }
     }
 
     /// Sets the prefix for the next run.
-    pub(super) fn begin(&mut self, prefix: String) {
+    pub(super) fn set_prefix(&mut self, prefix: String) {
         self.prefix = prefix;
     }
 
@@ -50,7 +50,7 @@ impl ProgressLine {
         if self.style == Style::InPlace {
             // Move to the start of the line, and erase it.
             let _ = write!(out, "\r\x1b[K{text}");
-            self.is_showing = true;
+            self.is_visible = true;
         } else {
             let _ = writeln!(out, "{text}");
         }
@@ -58,11 +58,11 @@ impl ProgressLine {
     }
 
     pub(super) fn clear(&mut self) {
-        if self.is_showing {
+        if self.is_visible {
             let mut out = io::stderr().lock();
             let _ = write!(out, "\r\x1b[K");
             let _ = out.flush();
-            self.is_showing = false;
+            self.is_visible = false;
         }
     }
 }

@@ -4,13 +4,13 @@
 use super::output::{Output, ResultFiles};
 use super::progress::ProgressLine;
 use super::setup::Setup;
-use super::{FAILED, Failure, INTERRUPTED, failure, outcome, signals};
+use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, outcome, signals};
 use crate::latency::Histograms;
 use crate::load::{Role, Settings};
 use crate::record::Record;
 use crate::report::{Content, Input};
-use crate::scenario::quantity::{Number, Seconds, Written};
-use crate::thresholds::{Allowance, Thresholds};
+use crate::scenario::quantity::{Number, Parsed, Seconds};
+use crate::thresholds::{ErrorBudget, Thresholds};
 use jiff::Timestamp;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,7 +33,7 @@ pub(super) struct Arguments {
     )]
     role: Option<Role>,
     #[command(flatten)]
-    limits: Limits,
+    limits: ThresholdOptions,
     #[command(flatten)]
     output: Output,
     /// Print progress every second, also without a terminal
@@ -47,14 +47,14 @@ pub(super) struct MergeArguments {
     #[arg(value_name = "JSON", required = true, num_args = 2..)]
     inputs: Vec<PathBuf>,
     #[command(flatten)]
-    limits: Limits,
+    limits: ThresholdOptions,
     #[command(flatten)]
     output: Output,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Thresholds")]
-struct Limits {
+struct ThresholdOptions {
     /// Exit with 1 if fewer messages per second are delivered or acknowledged
     #[arg(long, value_name = "RATE", value_parser = positive_rate)]
     min_rate: Option<f64>,
@@ -67,7 +67,7 @@ struct Limits {
     /// Tolerate this many messages without an ack, or undelivered in a failover, such as 100 or 1%.
     /// The loss of an acknowledged message always fails the run
     #[arg(long, value_name = "COUNT")]
-    max_errors: Option<Allowance>,
+    max_errors: Option<ErrorBudget>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -84,22 +84,25 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         role: arguments.role,
         ..arguments.setup.settings()
     };
-    let drafts = ResultFiles::open(output)?;
+    let result_files = ResultFiles::open(output)?;
     let stop = signals::stop_flag()?;
-    let site = arguments.setup.site(&scenario, &[], &stop)?;
-    let mut line = ProgressLine::new(arguments.progress);
-    let measured = site.measure(&scenario, &settings, &mut line, &stop)?;
-    line.clear();
-    let record = &measured.record;
-    let histograms = measured.histograms.as_ref();
+    let servers = arguments.setup.site(&scenario, &[], &stop)?;
+    let mut progress_line = ProgressLine::new(arguments.progress);
+    let measurement = servers.measure(&scenario, &settings, &mut progress_line, &stop)?;
+    progress_line.clear();
+    let record = &measurement.record;
+    let histograms = measurement.histograms.as_ref();
     let is_tolerated = arguments.limits.tolerates(record);
-    let text = outcome::text(record, histograms, &site.pids, is_tolerated);
-    let aborted = record.aborted.as_ref().map(|reason| site.with_log(reason));
-    drop(site);
-    let published = drafts.publish(&text, record, histograms);
+    let text = outcome::text(record, histograms, &servers.pids, is_tolerated);
+    let abort_failure = record
+        .aborted
+        .as_ref()
+        .map(|reason| servers.failure_with_log(reason));
+    drop(servers);
+    let write_result = result_files.write_all(&text, record, histograms);
     // If the run was aborted, report that rather than a write error.
-    aborted.map_or(published, Err)?;
-    Ok(arguments.limits.judge(record))
+    abort_failure.map_or(write_result, Err)?;
+    Ok(arguments.limits.exit_code(record))
 }
 
 pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
@@ -117,14 +120,14 @@ pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
     let histograms = Histograms::decode(&record.latency).map_err(failure)?;
     let is_tolerated = arguments.limits.tolerates(&record);
     let text = outcome::text(&record, histograms.as_ref(), &[], is_tolerated);
-    ResultFiles::open(&arguments.output)?.publish(&text, &record, histograms.as_ref())?;
+    ResultFiles::open(&arguments.output)?.write_all(&text, &record, histograms.as_ref())?;
     match &record.aborted {
         Some(reason) => Err(failure(reason)),
-        None => Ok(arguments.limits.judge(&record)),
+        None => Ok(arguments.limits.exit_code(&record)),
     }
 }
 
-impl Limits {
+impl ThresholdOptions {
     /// Whether verification found no errors, or no more than `--max-errors` allows.
     fn tolerates(&self, record: &Record) -> bool {
         let thresholds = Thresholds {
@@ -135,9 +138,9 @@ impl Limits {
     }
 
     /// Prints each violated threshold, and returns the exit code.
-    fn judge(&self, record: &Record) -> ExitCode {
+    fn exit_code(&self, record: &Record) -> ExitCode {
         if record.interrupted && self.tolerates(record) {
-            return ExitCode::from(INTERRUPTED);
+            return ExitCode::from(EXIT_INTERRUPTED);
         }
         let thresholds = Thresholds {
             min_per_s: self.min_rate,
@@ -154,18 +157,18 @@ impl Limits {
         if violations.is_empty() {
             ExitCode::SUCCESS
         } else {
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
 pub(super) fn positive_rate(text: &str) -> Result<f64, String> {
-    let Written(Number(rate)) = text.parse()?;
+    let Parsed(Number(rate)) = text.parse()?;
     positive(rate)
 }
 
 pub(super) fn positive_ns(text: &str) -> Result<f64, String> {
-    let Written(Seconds(seconds)) = text.parse()?;
+    let Parsed(Seconds(seconds)) = text.parse()?;
     positive(seconds * 1e9)
 }
 

@@ -3,14 +3,14 @@
 use super::context::{self, Context};
 use super::{Failure, failure};
 use crate::load::Tls;
-use crate::server::certificate::client;
+use crate::server::certificate::client_tls;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(super) struct Security {
+pub(super) struct TlsOptions {
     /// Use TLS
     #[arg(long)]
     tls: bool,
@@ -28,39 +28,40 @@ pub(super) struct Security {
     tls_first: bool,
 }
 
-impl Security {
+impl TlsOptions {
     /// Fills in unset options from a `nats` CLI context.
-    pub(super) fn with_context(&self, context: &Context) -> Security {
-        let either =
-            |own: &Option<PathBuf>, setting| own.clone().or_else(|| context::file(setting));
-        Security {
+    pub(super) fn with_context(&self, context: &Context) -> TlsOptions {
+        let or_context =
+            |option: &Option<PathBuf>, setting| option.clone().or_else(|| context::file(setting));
+        TlsOptions {
             tls: self.tls,
-            tlsca: either(&self.tlsca, &context.ca),
-            tlscert: either(&self.tlscert, &context.cert),
-            tlskey: either(&self.tlskey, &context.key),
+            tlsca: or_context(&self.tlsca, &context.ca),
+            tlscert: or_context(&self.tlscert, &context.cert),
+            tlskey: or_context(&self.tlskey, &context.key),
             tls_first: self.tls_first || context.tls_first,
         }
     }
 
     /// Returns the TLS configuration, if the options or the URL scheme (`is_secure`) request TLS.
     /// `authority` is the host, with or without its port.
-    pub(super) fn wanted(&self, is_secure: bool, place: &str) -> Result<Option<Tls>, Failure> {
-        let is_wanted = is_secure
+    pub(super) fn config(&self, is_secure: bool, authority: &str) -> Result<Option<Tls>, Failure> {
+        let is_enabled = is_secure
             || self.tls
             || self.tls_first
             || self.tlsca.is_some()
             || self.tlscert.is_some();
-        if !is_wanted {
+        if !is_enabled {
             return Ok(None);
         }
-        let shown = match (&self.tlscert, &self.tlskey) {
+        let identity = match (&self.tlscert, &self.tlskey) {
             (Some(certificate), Some(key)) => Some((certificates(certificate)?, private_key(key)?)),
             _ => None,
         };
-        let tls = client(self.roots()?, host(place), shown);
-        let tls = tls.map_err(|error| failure(format!("cannot use TLS with {place}: {error}")))?;
+        let tls = client_tls(self.roots()?, host(authority), identity);
+        let tls =
+            tls.map_err(|error| failure(format!("cannot use TLS with {authority}: {error}")))?;
         Ok(Some(Tls {
-            is_first: self.tls_first,
+            handshake_first: self.tls_first,
             ..tls
         }))
     }
@@ -84,15 +85,15 @@ impl Security {
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    let read: Vec<_> = read.map_err(|error| failure(format!("{}: {error}", file.display())))?;
-    if read.is_empty() {
+    let certs = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
+    let certs: Vec<_> = certs.map_err(|error| failure(format!("{}: {error}", file.display())))?;
+    if certs.is_empty() {
         return Err(failure(format!(
             "{} has no PEM certificate",
             file.display()
         )));
     }
-    Ok(read)
+    Ok(certs)
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Failure> {
@@ -101,11 +102,11 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Failure> {
 }
 
 /// Returns the host of `authority`, without its port and without the brackets of an IPv6 address.
-fn host(place: &str) -> &str {
-    let place = place.trim_end_matches('/');
-    let host = match place.rsplit_once(':') {
+fn host(authority: &str) -> &str {
+    let authority = authority.trim_end_matches('/');
+    let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() && !host.is_empty() => host,
-        _ => place,
+        _ => authority,
     };
     host.trim_start_matches('[').trim_end_matches(']')
 }
@@ -116,41 +117,41 @@ mod tests {
 
     #[test]
     fn any_tls_option_enables_tls() {
-        let wanted = |security: &Security, is_secure| {
-            let wanted = security.wanted(is_secure, "localhost:4222");
+        let wanted = |security: &TlsOptions, is_secure| {
+            let wanted = security.config(is_secure, "localhost:4222");
             wanted
                 .map(|tls| tls.is_some())
                 .map_err(|failure| failure.text)
         };
-        assert_eq!(wanted(&Security::default(), false), Ok(false));
-        assert_eq!(wanted(&Security::default(), true), Ok(true));
-        let tls_first = Security {
+        assert_eq!(wanted(&TlsOptions::default(), false), Ok(false));
+        assert_eq!(wanted(&TlsOptions::default(), true), Ok(true));
+        let tls_first = TlsOptions {
             tls_first: true,
-            ..Security::default()
+            ..TlsOptions::default()
         };
         assert!(
             tls_first
-                .wanted(false, "[::1]")
+                .config(false, "[::1]")
                 .ok()
                 .flatten()
-                .is_some_and(|tls| tls.is_first)
+                .is_some_and(|tls| tls.handshake_first)
         );
-        let gone = Security {
+        let gone = TlsOptions {
             tlsca: Some("gone.pem".into()),
-            ..Security::default()
+            ..TlsOptions::default()
         };
         assert!(wanted(&gone, false).is_err_and(|text| text.starts_with("gone.pem: ")));
     }
 
     #[test]
     fn the_name_of_a_server_is_its_host() {
-        for (place, expected) in [
+        for (authority, expected) in [
             ("a.b:1", "a.b"),
             ("a.b", "a.b"),
             ("[::1]:9", "::1"),
             ("127.0.0.1:4222/", "127.0.0.1"),
         ] {
-            assert_eq!(host(place), expected, "{place}");
+            assert_eq!(host(authority), expected, "{authority}");
         }
     }
 }

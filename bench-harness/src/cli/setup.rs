@@ -1,14 +1,14 @@
 //! The options that `run` and `sweep` share: a scenario, and a running server or one to start.
 
-use super::choice::{Choice, Links, cluster_size, servers_for};
+use super::choice::{LinkOptions, ServerOptions, cluster_size, server_count};
 use super::endpoint::Endpoint;
 use super::generator::Generator;
 use super::site::{Site, server_processes};
 use super::{Failure, failure, listing};
 use crate::load::{Settings, Target};
 use crate::scenario::Scenario;
-use crate::scenario::file::explained;
-use crate::scenario::form::Form;
+use crate::scenario::file::describe_error;
+use crate::scenario::form::ScenarioOptions;
 use crate::server::Cluster;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -48,16 +48,16 @@ pub(super) struct Setup {
     #[command(flatten)]
     generator: Generator,
     #[command(flatten)]
-    links: Links,
+    links: LinkOptions,
     #[command(flatten)]
-    pub(super) choice: Choice,
+    pub(super) choice: ServerOptions,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "The load")]
 struct Load {
     #[command(flatten)]
-    form: Form,
+    form: ScenarioOptions,
     /// Send requests, which a subscriber answers
     #[arg(long)]
     request: bool,
@@ -74,38 +74,38 @@ struct Load {
 
 impl Setup {
     pub(super) fn scenario(&self) -> Result<Scenario, Failure> {
-        let form = self.load.form()?;
+        let options = self.load.scenario_options()?;
         // Changing only the length or warm-up does not rename the scenario.
-        let shape = Form {
+        let overrides = ScenarioOptions {
             duration: None,
             messages: None,
             warm_up: None,
-            ..form.clone()
+            ..options.clone()
         };
-        let mut scenario = self.named_scenario(shape != Form::default())?;
-        form.apply(&mut scenario).map_err(failure)?;
+        let mut scenario = self.named_scenario(overrides != ScenarioOptions::default())?;
+        options.apply(&mut scenario).map_err(failure)?;
         scenario
             .check()
-            .map_err(|error| failure(explained(&error)))?;
+            .map_err(|error| failure(describe_error(&error)))?;
         Ok(scenario)
     }
 
     /// Returns the selected scenario, before the options are applied. The default scenario is
     /// renamed to "custom" if `is_customized` is set.
-    fn named_scenario(&self, is_changed: bool) -> Result<Scenario, Failure> {
+    fn named_scenario(&self, is_customized: bool) -> Result<Scenario, Failure> {
         if let Some(name) = &self.scenario {
             return Ok(listing::read(self.file.as_ref())?.named(name)?.clone());
         }
         let Some(file) = &self.file else {
             let mut scenario = Scenario::default();
-            if is_changed {
+            if is_customized {
                 "custom".clone_into(&mut scenario.name);
             }
             return Ok(scenario);
         };
         let file = listing::read(Some(file))?;
         match file.scenarios() {
-            [only] => Ok(only.clone()),
+            [scenario] => Ok(scenario.clone()),
             _ => Err(failure(format!(
                 "name one of the scenarios in the file: {}",
                 file.names().collect::<Vec<_>>().join(", ")
@@ -114,7 +114,7 @@ impl Setup {
     }
 
     /// The options that change the scenario.
-    pub(super) fn form(&self) -> &Form {
+    pub(super) fn scenario_options(&self) -> &ScenarioOptions {
         &self.load.form
     }
 
@@ -144,7 +144,7 @@ impl Setup {
         let server = self.choice.table()?.named(name)?.for_scenario(scenario);
         let mut server = server.with_topology(self.links.topology());
         server.flags = [flags, &server.flags].concat();
-        let size = servers_for(self.links.size(self.cluster), scenario.replicas())?;
+        let size = server_count(self.links.size(self.cluster), scenario.replicas())?;
         let credentials = self.endpoint.credentials()?;
         let cluster = Cluster::start(&server, size, &self.choice.pin_server, &credentials, stop)?;
         Ok(Site::started(cluster, self.count_calls))
@@ -164,7 +164,7 @@ impl Setup {
 }
 
 impl Load {
-    fn form(&self) -> Result<Form, Failure> {
+    fn scenario_options(&self) -> Result<ScenarioOptions, Failure> {
         let mut form = self.form.clone();
         if self.uniform {
             form.pick = Some("uniform".parse().map_err(|error: String| failure(error))?);

@@ -1,14 +1,14 @@
 //! `shares`: measures the busiest thread's share of a server's CPU time under each kind of load,
 //! with several numbers of shards.
 
-use super::choice::Choice;
-use super::output::Place;
-use super::trial::{OTHER_FILES, count, time};
-use super::{FAILED, Failure, INTERRUPTED, failure, print, signals};
+use super::choice::ServerOptions;
+use super::output::Destination;
+use super::trial::{EXTRA_FDS, count, time};
+use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, print, signals};
 use crate::compare::PAIRS_MIN;
 use crate::load::raise_file_limit;
 use crate::record::ShareCase;
-use crate::report::quantity::counted;
+use crate::report::quantity::pluralize;
 use crate::scenario::Rate;
 use crate::server::table::TRUNKLINE;
 use crate::server::{Server, Topology};
@@ -70,7 +70,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "FILE", help_heading = "Results")]
     json: Option<PathBuf>,
     #[command(flatten)]
-    choice: Choice,
+    choice: ServerOptions,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
@@ -81,23 +81,23 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         CONNECTIONS
     };
     // Raise the limit before starting the servers, which inherit it.
-    raise_file_limit(connections.into(), OTHER_FILES)?;
-    let json = Place::open(arguments.json.as_deref())?;
+    raise_file_limit(connections.into(), EXTRA_FDS)?;
+    let json = Destination::open(arguments.json.as_deref())?;
     let stop = signals::stop_flag()?;
-    let mut begins = |case: &ShareCase| {
-        eprintln!("{}, {}", case.load, counted(case.shards.into(), "shard"));
+    let mut on_case_start = |case: &ShareCase| {
+        eprintln!("{}, {}", case.load, pluralize(case.shards.into(), "shard"));
     };
-    let shares = shares::run(&plan, &mut begins, &stop);
+    let shares = shares::run(&plan, &mut on_case_start, &stop);
     let text = shares::text(&shares, arguments.each_thread);
     match json {
-        Place::StandardOutput => eprint!("{text}"),
+        Destination::StandardOutput => eprint!("{text}"),
         _ => print(&text)?,
     }
-    json.publish(|| Ok(serde_json::to_string_pretty(&shares)? + "\n"))?;
+    json.write(|| Ok(serde_json::to_string_pretty(&shares)? + "\n"))?;
     let has_failed = shares.cases.iter().any(|case| !case.failures.is_empty());
     Ok(match (stop.load(Ordering::Relaxed), has_failed) {
-        (true, _) => ExitCode::from(INTERRUPTED),
-        (false, true) => ExitCode::from(FAILED),
+        (true, _) => ExitCode::from(EXIT_INTERRUPTED),
+        (false, true) => ExitCode::from(EXIT_FAILED),
         (false, false) => ExitCode::SUCCESS,
     })
 }
@@ -108,8 +108,10 @@ impl Arguments {
             return Err(failure("--duration 0: use a longer time"));
         }
         let servers = self.servers()?;
-        let mut named = self.config.iter().filter_map(|it| it.server.as_ref());
-        if let Some(name) = named.find(|name| servers.iter().all(|it| it.name != **name)) {
+        let mut config_servers = self.config.iter().filter_map(|entry| entry.server.as_ref());
+        if let Some(name) =
+            config_servers.find(|name| servers.iter().all(|entry| entry.name != **name))
+        {
             return Err(failure(format!(
                 "--config names {name}, which is not a server of this run"
             )));
@@ -124,7 +126,7 @@ impl Arguments {
             },
             shards: self.shards.clone(),
             placement: self.placement.clone(),
-            additions: self.config.clone(),
+            extra_configs: self.config.clone(),
             rate: self.rate,
             warm_up: self.warm_up,
             duration: self.duration,
@@ -137,9 +139,9 @@ impl Arguments {
     fn servers(&self) -> Result<Vec<Server>, Failure> {
         // `Topology::Leaf` only serves to check that each server accepts a configuration file,
         // which any server that can be a hub does.
-        let mut servers = self
-            .choice
-            .sides(&self.first, &self.against, 1, Topology::Leaf)?;
+        let mut servers =
+            self.choice
+                .servers_to_compare(&self.first, &self.against, 1, Topology::Leaf)?;
         if self.baseline.is_some() {
             if servers.iter().any(|server| server.name == BASELINE) {
                 return Err(failure("--baseline: another server has this name"));

@@ -1,7 +1,7 @@
 //! Ctrl-C handling. The first signal ends the run and shows the results so far. The second
 //! immediately ends the program and its servers.
 
-use super::INTERRUPTED;
+use super::EXIT_INTERRUPTED;
 use crate::server::process::terminate_all_servers;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -26,7 +26,7 @@ pub(super) fn stop_flag() -> io::Result<Arc<AtomicBool>> {
             for _ in signals.forever() {
                 if flag.swap(true, Ordering::Relaxed) {
                     terminate_all_servers();
-                    process::exit(i32::from(INTERRUPTED));
+                    process::exit(i32::from(EXIT_INTERRUPTED));
                 }
             }
         })?;

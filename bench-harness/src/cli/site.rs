@@ -21,33 +21,28 @@ pub(super) struct Site {
     identity: ServerIdentity,
     pub(super) target: Target,
     pub(super) pids: Vec<u32>,
-    started: Option<Cluster>,
-    is_counting_calls: bool,
+    cluster: Option<Cluster>,
+    count_calls: bool,
 }
 
 impl Site {
-    pub(super) fn started(cluster: Cluster, is_counting_calls: bool) -> Site {
+    pub(super) fn started(cluster: Cluster, count_calls: bool) -> Site {
         Site {
             identity: cluster.identity(),
             target: cluster.target.clone(),
             pids: cluster.pids(),
-            started: Some(cluster),
-            is_counting_calls,
+            cluster: Some(cluster),
+            count_calls,
         }
     }
 
-    pub(super) fn running(
-        name: &str,
-        target: Target,
-        pids: Vec<u32>,
-        is_counting_calls: bool,
-    ) -> Site {
+    pub(super) fn running(name: &str, target: Target, pids: Vec<u32>, count_calls: bool) -> Site {
         Site {
             identity: ServerIdentity::new(name, &target, Vec::new()),
             target,
             pids,
-            started: None,
-            is_counting_calls,
+            cluster: None,
+            count_calls,
         }
     }
 
@@ -57,7 +52,7 @@ impl Site {
         &self,
         scenario: &Scenario,
         settings: &Settings,
-        line: &mut ProgressLine,
+        progress_line: &mut ProgressLine,
         stop: &AtomicBool,
     ) -> Result<Outcome, Failure> {
         let run = Run {
@@ -65,12 +60,15 @@ impl Site {
             server: self.identity.clone(),
             target: self.target.clone(),
             pids: &self.pids,
-            directory: self.started.as_ref().map(|it| it.servers[0].directory()),
-            is_counting_calls: self.is_counting_calls,
+            directory: self
+                .cluster
+                .as_ref()
+                .map(|cluster| cluster.servers[0].directory()),
+            is_counting_calls: self.count_calls,
             settings,
         };
-        run.measure(&mut |progress| line.show(progress), stop)
-            .map_err(|error| self.with_log(&error.to_string()))
+        run.measure(&mut |progress| progress_line.show(progress), stop)
+            .map_err(|error| self.failure_with_log(&error.to_string()))
     }
 
     /// Like [`measure`](Self::measure), but an aborted run is an error.
@@ -78,18 +76,20 @@ impl Site {
         &self,
         scenario: &Scenario,
         settings: &Settings,
-        line: &mut ProgressLine,
+        progress_line: &mut ProgressLine,
         stop: &AtomicBool,
     ) -> Result<Record, Failure> {
-        let record = self.measure(scenario, settings, line, stop)?.record;
+        let record = self
+            .measure(scenario, settings, progress_line, stop)?
+            .record;
         match &record.aborted {
-            Some(reason) => Err(self.with_log(reason)),
+            Some(reason) => Err(self.failure_with_log(reason)),
             None => Ok(record),
         }
     }
 
-    pub(super) fn with_log(&self, error: &str) -> Failure {
-        let log = self.started.as_ref().map(Cluster::log).unwrap_or_default();
+    pub(super) fn failure_with_log(&self, error: &str) -> Failure {
+        let log = self.cluster.as_ref().map(Cluster::log).unwrap_or_default();
         if log.is_empty() {
             return failure(error);
         }
@@ -102,10 +102,10 @@ impl Site {
 pub(super) fn server_processes(target: &Target) -> Vec<u32> {
     let is_server = |pid: &u32| {
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        SERVER_PROGRAMS.iter().any(|known| name.contains(known))
+        SERVER_PROGRAMS.iter().any(|program| name.contains(program))
     };
-    let process = |server: &Target| process_listening_at(&server.address).filter(is_server);
-    let pids: Option<Vec<u32>> = target.servers().map(process).collect();
+    let find_pid = |server: &Target| process_listening_at(&server.address).filter(is_server);
+    let pids: Option<Vec<u32>> = target.servers().map(find_pid).collect();
     let mut pids = pids.unwrap_or_default();
     // Several URLs may lead to one server.
     let mut seen = BTreeSet::new();

@@ -1,20 +1,20 @@
 //! `sweep`: one scenario at rising rates, or on several shard counts.
 
-use super::output::{Place, check_distinct, html_page, print_summary};
+use super::output::{Destination, check_distinct, html_page, print_summary};
 use super::progress::ProgressLine;
 use super::run::{positive_ns, positive_rate};
 use super::setup::Setup;
 use super::site::Site;
-use super::{FAILED, Failure, INTERRUPTED, failure, signals};
+use super::{EXIT_FAILED, EXIT_INTERRUPTED, Failure, failure, signals};
 use crate::columns::align;
 use crate::load::{self, Settings};
 use crate::record::{Machine, Point, SCHEMA, Sweep, SweepKind};
-use crate::report::quantity::{counted, rate};
+use crate::report::quantity::{pluralize, rate};
 use crate::report::{self, Content};
 use crate::run::now;
 use crate::scenario::{Length, Rate, Scenario};
 use crate::server::table::TRUNKLINE;
-use crate::sweep::{self, Attempt, Cpus};
+use crate::sweep::{self, Cpus, RunResult};
 use std::fs;
 use std::iter::successors;
 use std::path::PathBuf;
@@ -86,41 +86,41 @@ pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
     }
     let scenario = arguments.scenario()?;
     check_distinct(&[("json", &arguments.json), ("html", &arguments.html)])?;
-    let json = Place::open(arguments.json.as_deref())?;
-    let html = Place::open(arguments.html.as_deref())?;
+    let json = Destination::open(arguments.json.as_deref())?;
+    let html = Destination::open(arguments.html.as_deref())?;
     let stop = signals::stop_flag()?;
     let started = now();
-    let mut steps = Steps {
+    let mut runner = SweepRunner {
         setup: &arguments.setup,
         settings: arguments.setup.settings(),
-        line: ProgressLine::new(arguments.progress),
+        progress: ProgressLine::new(arguments.progress),
         stop: &stop,
     };
     let (kind, points) = match &arguments.shards {
         Some(counts) => (
             SweepKind::Shards,
-            steps.shards(&scenario, counts, arguments.rounds)?,
+            runner.shards(&scenario, counts, arguments.rounds)?,
         ),
         None => (
             SweepKind::Rate,
-            steps.rates(&scenario, &arguments.rates, arguments.max_p99)?,
+            runner.sweep_rates(&scenario, &arguments.rates, arguments.max_p99)?,
         ),
     };
-    steps.line.clear();
+    runner.progress.clear();
     let sweep = Sweep {
         schema: SCHEMA,
         started,
-        machine: Machine::here(),
+        machine: Machine::detect(),
         sweep: kind,
         scenario,
         interrupted: stop.load(Ordering::Relaxed),
         max_p99_ns: arguments.max_p99,
-        highest_per_s: sweep::highest(&points),
+        highest_per_s: sweep::highest_rate(&points),
         points,
     };
     print_summary(&text(&sweep), &[&json, &html])?;
-    json.publish(|| Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
-    html.publish(|| {
+    json.write(|| Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
+    html.write(|| {
         html_page(
             &sweep.scenario.name,
             Content::Sweep(Box::new(sweep.clone())),
@@ -140,31 +140,34 @@ fn text(sweep: &Sweep) -> String {
 /// Returns the exit code. A rate sweep is meant to overload the server, so unanswered messages at
 /// some rates do not fail it.
 fn exit_code(sweep: &Sweep) -> ExitCode {
-    let is_answered = match sweep.sweep {
+    let has_result = match sweep.sweep {
         SweepKind::Rate => sweep.highest_per_s.is_some(),
         SweepKind::Shards => sweep.points.iter().all(|point| point.miss.is_none()),
     };
-    if sweep.records().any(|record| record.verdict.has_faults()) {
-        ExitCode::from(FAILED)
+    if sweep
+        .records()
+        .any(|record| record.verdict.has_violations())
+    {
+        ExitCode::from(EXIT_FAILED)
     } else if sweep.interrupted {
-        ExitCode::from(INTERRUPTED)
-    } else if is_answered {
+        ExitCode::from(EXIT_INTERRUPTED)
+    } else if has_result {
         ExitCode::SUCCESS
     } else {
-        ExitCode::from(FAILED)
+        ExitCode::from(EXIT_FAILED)
     }
 }
 
 impl Arguments {
     fn scenario(&self) -> Result<Scenario, Failure> {
         let mut scenario = self.setup.scenario()?;
-        let form = self.setup.form();
+        let options = self.setup.scenario_options();
         if let Length::Seconds(seconds) = &mut scenario.length
-            && form.duration.is_none()
+            && options.duration.is_none()
         {
             *seconds = seconds.min(STEP_S);
         }
-        if self.shards.is_none() && form.rate.is_some() {
+        if self.shards.is_none() && options.rate.is_some() {
             return Err(failure(
                 "a sweep sets the rate itself; use --rates instead of --rate",
             ));
@@ -177,49 +180,49 @@ impl Arguments {
 }
 
 /// Performs the runs of a sweep.
-struct Steps<'a> {
+struct SweepRunner<'a> {
     setup: &'a Setup,
     settings: Settings,
-    line: ProgressLine,
+    progress: ProgressLine,
     stop: &'a AtomicBool,
 }
 
-impl Steps<'_> {
-    fn rates(
+impl SweepRunner<'_> {
+    fn sweep_rates(
         &mut self,
         scenario: &Scenario,
-        given: &[f64],
+        requested: &[f64],
         max_p99_ns: Option<f64>,
     ) -> Result<Vec<Point>, Failure> {
         let mut step = |scenario: &Scenario| {
-            self.line.begin(match scenario.rate {
+            self.progress.set_prefix(match scenario.rate {
                 Rate::Saturate => "saturation: ".to_owned(),
-                Rate::PerSecond(offered) => format!("{}: ", rate(offered)),
+                Rate::PerSecond(offered_rate) => format!("{}: ", rate(offered_rate)),
             });
             scenario.check().map_err(|error| error.to_string())?;
             let site = self.setup.site(scenario, &[], self.stop);
-            self.attempt(site, scenario)
+            self.run_step(site, scenario)
         };
-        sweep::rates(scenario, given, max_p99_ns, &mut step).map_err(failure)
+        sweep::rates(scenario, requested, max_p99_ns, &mut step).map_err(failure)
     }
 
     fn shards(
         &mut self,
         scenario: &Scenario,
-        given: &[u16],
+        requested: &[u16],
         rounds: u16,
     ) -> Result<Vec<Point>, Failure> {
         let cpus = self.cpus(scenario)?;
-        let mut counts = given.to_vec();
-        if given.is_empty() {
+        let mut counts = requested.to_vec();
+        if requested.is_empty() {
             let powers = successors(Some(1_u16), |count| count.checked_mul(2));
-            counts.extend(powers.take_while(|count| usize::from(*count) <= cpus.of_server));
+            counts.extend(powers.take_while(|count| usize::from(*count) <= cpus.server_cpus));
         }
         counts.sort_unstable();
         counts.dedup();
         let mut step = |shards: u16| {
-            self.line
-                .begin(format!("{}: ", counted(shards.into(), "shard")));
+            self.progress
+                .set_prefix(format!("{}: ", pluralize(shards.into(), "shard")));
             let flags = ["--shards", &shards.to_string(), "--placement", "spread"];
             let mut site = self
                 .setup
@@ -229,15 +232,15 @@ impl Steps<'_> {
                 // shard.
                 site.target.pairs = vec![load::Pair { from: 0, to: 0 }];
             }
-            self.attempt(site, scenario)
+            self.run_step(site, scenario)
         };
         sweep::shards(&counts, rounds.into(), cpus, &mut step).map_err(failure)
     }
 
     /// Runs one step of the sweep. Returns `Ok(None)` if the user interrupted it.
-    fn attempt(&mut self, site: Result<Site, Failure>, scenario: &Scenario) -> Attempt {
+    fn run_step(&mut self, site: Result<Site, Failure>, scenario: &Scenario) -> RunResult {
         let record = site.and_then(|site| {
-            site.complete_run(scenario, &self.settings, &mut self.line, self.stop)
+            site.complete_run(scenario, &self.settings, &mut self.progress, self.stop)
         });
         if self.stop.load(Ordering::Relaxed) {
             return Ok(None);
@@ -254,13 +257,13 @@ impl Steps<'_> {
         let load_threads = load::thread_count(scenario, &self.settings)? as usize;
         let smt = fs::read_to_string("/sys/devices/system/cpu/smt/active").unwrap_or_default();
         Ok(Cpus {
-            of_server: match server_cores.len() {
-                0 => Machine::here().processors as usize,
-                pinned => pinned,
+            server_cpus: match server_cores.len() {
+                0 => Machine::detect().processors as usize,
+                count => count,
             },
             // Count only the load threads that may compete for the server's cores.
             load_threads: if is_separate { 0 } else { load_threads },
-            per_core: if smt.trim() == "1" { 2 } else { 1 },
+            threads_per_core: if smt.trim() == "1" { 2 } else { 1 },
         })
     }
 }

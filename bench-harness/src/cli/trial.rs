@@ -2,13 +2,13 @@
 //! `leaves`, `outage`, `mqtt`, `streaming` and `order`. The servers under comparison alternate, and
 //! each trial gets fresh processes.
 
-use super::choice::{Choice, Links, cluster_size, replicas};
-use super::output::Place;
-use super::{Failure, INTERRUPTED, failure, print, signals};
+use super::choice::{LinkOptions, ServerOptions, cluster_size, replicas};
+use super::output::Destination;
+use super::{EXIT_INTERRUPTED, Failure, failure, print, signals};
 use crate::compare::PAIRS_MIN;
 use crate::load::{Protocol, raise_file_limit};
 use crate::scenario::mqtt::Version;
-use crate::scenario::quantity::{Count, Seconds, Written};
+use crate::scenario::quantity::{Count, Parsed, Seconds};
 use crate::server::Topology;
 use crate::server::table::TRUNKLINE;
 use crate::trial::{
@@ -34,7 +34,7 @@ const STREAMING_COUNT_MAX: u32 = 999_000;
 /// Maximum of the counts of `order`. The generator needs about 30 bytes per message and 80 per key.
 const ORDER_COUNT_MAX: u32 = 10_000_000;
 /// File descriptors that the generator or a server needs in addition to one per device.
-pub(super) const OTHER_FILES: u64 = 256;
+pub(super) const EXTRA_FDS: u64 = 256;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StormArguments {
@@ -53,7 +53,7 @@ pub(super) struct StormArguments {
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = cluster_size(2))]
     cluster: u16,
     #[command(flatten)]
-    links: Links,
+    links: LinkOptions,
     #[command(flatten)]
     rounds: Rounds,
 }
@@ -208,7 +208,7 @@ struct Rounds {
     #[arg(long, value_name = "FILE", help_heading = "Results")]
     json: Option<PathBuf>,
     #[command(flatten)]
-    choice: Choice,
+    choice: ServerOptions,
 }
 
 pub(super) fn storm(arguments: &StormArguments) -> Result<ExitCode, Failure> {
@@ -248,7 +248,7 @@ pub(super) fn idle(arguments: &IdleArguments) -> Result<ExitCode, Failure> {
         replicas: arguments.replicas,
         warm_up: arguments.warm_up,
         duration: arguments.duration,
-        is_killing: arguments.kill,
+        kill_server: arguments.kill,
     };
     arguments.rounds.run(&idle, arguments.replicas)
 }
@@ -286,7 +286,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
     }
     let table = rounds.choice.table()?;
     for name in std::iter::once(&rounds.first).chain(&rounds.against) {
-        if table.named(name)?.wire() != Protocol::Mqtt {
+        if table.named(name)?.wire_protocol() != Protocol::Mqtt {
             return Err(failure(format!(
                 "{name} does not support MQTT: use a server such as nats-server-mqtt"
             )));
@@ -294,7 +294,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
     }
     if matches!(trial, MqttTrial::Idle | MqttTrial::Sessions) {
         // Raise the limit before starting the servers, which inherit it.
-        raise_file_limit(count.into(), OTHER_FILES)?;
+        raise_file_limit(count.into(), EXTRA_FDS)?;
     }
     let trial: &dyn Trial = match trial {
         MqttTrial::Idle => &IdleDevices {
@@ -331,7 +331,7 @@ pub(super) fn order(arguments: &OrderArguments) -> Result<ExitCode, Failure> {
         keys: arguments.keys,
         workers: arguments.workers,
         count: arguments.count,
-        handler: arguments.handler,
+        handler_time: arguments.handler,
         rate: arguments.rate,
         duration: arguments.duration,
     };
@@ -350,24 +350,27 @@ impl Rounds {
         topology: Topology,
     ) -> Result<ExitCode, Failure> {
         let plan = Plan {
-            servers: self
-                .choice
-                .sides(&self.first, &self.against, cluster_size, topology)?,
+            servers: self.choice.servers_to_compare(
+                &self.first,
+                &self.against,
+                cluster_size,
+                topology,
+            )?,
             cluster_size,
             cores: self.choice.pin_server.clone(),
             rounds: self.pairs,
         };
-        let json = Place::open(self.json.as_deref())?;
+        let json = Destination::open(self.json.as_deref())?;
         let stop = signals::stop_flag()?;
         let trials = trial::run(trial, &plan, &stop)?;
         let text = trial::text(trial, &trials);
         match json {
-            Place::StandardOutput => eprint!("{text}"),
+            Destination::StandardOutput => eprint!("{text}"),
             _ => print(&text)?,
         }
-        json.publish(|| Ok(serde_json::to_string_pretty(&trials)? + "\n"))?;
+        json.write(|| Ok(serde_json::to_string_pretty(&trials)? + "\n"))?;
         Ok(if stop.load(Ordering::Relaxed) {
-            ExitCode::from(INTERRUPTED)
+            ExitCode::from(EXIT_INTERRUPTED)
         } else {
             ExitCode::SUCCESS
         })
@@ -403,15 +406,15 @@ fn order_count(text: &str) -> Result<u32, String> {
 }
 
 pub(super) fn time(text: &str) -> Result<Duration, String> {
-    let Written(Seconds(seconds)) = text.parse()?;
+    let Parsed(Seconds(seconds)) = text.parse()?;
     Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }
 
 /// Parses a count between 1 and `max`. `hint` is the error message for a count outside that range.
-pub(super) fn count(text: &str, greatest: u32, advice: &str) -> Result<u32, String> {
-    let Written(Count(count)) = text.parse()?;
+pub(super) fn count(text: &str, max: u32, hint: &str) -> Result<u32, String> {
+    let Parsed(Count(count)) = text.parse()?;
     let count = u32::try_from(count).ok();
     count
-        .filter(|count| (1..=greatest).contains(count))
-        .ok_or_else(|| advice.to_owned())
+        .filter(|count| (1..=max).contains(count))
+        .ok_or_else(|| hint.to_owned())
 }

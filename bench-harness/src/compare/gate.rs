@@ -15,10 +15,10 @@
 //! remains, so a metric whose entire 99 % interval is beyond the threshold then also counts as
 //! regressed.
 
-use super::ratios::each_round;
-use super::statistics::{Estimate, REPORTED};
+use super::ratios::round_ratios;
+use super::statistics::{Estimate, REPORT_CONFIDENCE};
 use crate::record::{Case, Finding, Outcome, Round, Spread};
-use crate::report::difference::{COUNTS, CPU_PER_MESSAGE, Difference, Metric, THROUGHPUT};
+use crate::report::difference::{COUNT_METRICS, CPU_PER_MESSAGE, Difference, Metric, THROUGHPUT};
 
 const REGRESSED_CONFIDENCE: f64 = 0.9999;
 const WITHIN_CONFIDENCE: f64 = 0.95;
@@ -40,31 +40,32 @@ pub struct Gate {
 impl Gate {
     /// Whether more rounds could still change the result against `other`.
     pub(super) fn is_undecided(&self, rounds: &[Round], first: &str, other: &str) -> bool {
-        let judged = self.judge_figures(rounds, first, other, false);
-        let has = |wanted| judged.iter().any(|(_, outcome)| *outcome == wanted);
-        has(Outcome::Inconclusive) && !has(Outcome::Regressed)
+        let outcomes = self.evaluate_metrics(rounds, first, other, false);
+        let has_outcome = |expected| outcomes.iter().any(|(_, outcome)| *outcome == expected);
+        has_outcome(Outcome::Inconclusive) && !has_outcome(Outcome::Regressed)
     }
 
     /// The result of one case against `other`. `case` is `None` if no round was completed.
-    pub(super) fn judge(
+    pub(super) fn evaluate(
         &self,
         scenario: &str,
         case: Option<&Case>,
         first: &str,
         other: &str,
     ) -> Finding {
-        let compared = case.and_then(|case| Some((case, case.ratios.get(other)?)));
+        let case_ratios = case.and_then(|case| Some((case, case.ratios.get(other)?)));
         let mut outcome = Outcome::Unknown;
         let mut details = Vec::new();
-        if let Some((case, ratios)) = compared {
-            let judged = self.judge_figures(&case.rounds, first, other, true);
-            let worst = judged.iter().map(|(_, outcome)| *outcome).max();
+        if let Some((case, ratios)) = case_ratios {
+            let outcomes = self.evaluate_metrics(&case.rounds, first, other, true);
+            let worst = outcomes.iter().map(|(_, outcome)| *outcome).max();
             outcome = worst.unwrap_or(Outcome::Unknown);
-            let is_cause = |it: &&(&Metric, Outcome)| it.1 == outcome && outcome != Outcome::Passed;
-            for (figure, _) in judged.iter().filter(is_cause) {
-                let difference = figure.difference(ratios);
-                let words = difference.as_ref().map(Difference::with_interval);
-                details.extend(words.map(|words| format!("{}: {words}", figure.name)));
+            let is_cause =
+                |entry: &&(&Metric, Outcome)| entry.1 == outcome && outcome != Outcome::Passed;
+            for (metric, _) in outcomes.iter().filter(is_cause) {
+                let difference = metric.difference(ratios);
+                let text = difference.as_ref().map(Difference::with_interval);
+                details.extend(text.map(|text| format!("{}: {text}", metric.name)));
             }
         }
         Finding {
@@ -78,47 +79,48 @@ impl Gate {
 
     /// Judges each metric. Throughput and CPU time always count. System calls and context switches
     /// can only show a regression, and only if they are less noisy than the throughput.
-    fn judge_figures(
+    fn evaluate_metrics(
         &self,
         rounds: &[Round],
         first: &str,
         other: &str,
-        is_last: bool,
+        is_last_round: bool,
     ) -> Vec<(&'static Metric, Outcome)> {
-        let estimate = |figure| Estimate::of(&each_round(rounds, first, other, figure));
-        let width = |estimate: Estimate| {
+        let estimate = |metric| Estimate::from_ratios(&round_ratios(rounds, first, other, metric));
+        let interval_width = |estimate: Estimate| {
             let interval = estimate.interval(WITHIN_CONFIDENCE);
             interval.high / interval.low
         };
-        let mut judged = Vec::new();
-        for figure in [&THROUGHPUT, &CPU_PER_MESSAGE] {
-            judged.extend(estimate(figure).map(|it| (figure, self.outcome(it, is_last))));
+        let mut outcomes = Vec::new();
+        for metric in [&THROUGHPUT, &CPU_PER_MESSAGE] {
+            outcomes
+                .extend(estimate(metric).map(|entry| (metric, self.outcome(entry, is_last_round))));
         }
-        let rate_width = estimate(&THROUGHPUT).map_or(f64::INFINITY, width);
-        for figure in &COUNTS {
+        let throughput_width = estimate(&THROUGHPUT).map_or(f64::INFINITY, interval_width);
+        for metric in &COUNT_METRICS {
             let records = rounds.iter().flat_map(|round| &round.records);
-            let of_first = records.filter(|record| record.server.name == first);
-            let values: Vec<f64> = of_first.filter_map(figure.value).collect();
-            if Spread::of(&values).is_some_and(|spread| spread.median >= COUNT_MIN)
-                && let Some(estimate) = estimate(figure)
-                && width(estimate) < rate_width
+            let first_records = records.filter(|record| record.server.name == first);
+            let values: Vec<f64> = first_records.filter_map(metric.value).collect();
+            if Spread::from_values(&values).is_some_and(|spread| spread.median >= COUNT_MIN)
+                && let Some(estimate) = estimate(metric)
+                && interval_width(estimate) < throughput_width
                 && self.outcome(estimate, false) == Outcome::Regressed
             {
-                judged.push((figure, Outcome::Regressed));
+                outcomes.push((metric, Outcome::Regressed));
             }
         }
-        judged
+        outcomes
     }
 
-    fn outcome(&self, estimate: Estimate, is_last: bool) -> Outcome {
+    fn outcome(&self, estimate: Estimate, is_last_round: bool) -> Outcome {
         // A ratio above 1 means that the first server is better, so a regression is a ratio below
         // this.
-        let limit = 1.0 / (1.0 + self.max_regression);
+        let ratio_min = 1.0 / (1.0 + self.max_regression);
         let is_certain = estimate.interval(REGRESSED_CONFIDENCE).high < 1.0
-            || is_last && estimate.interval(REPORTED).high < limit;
-        if estimate.ratio() < limit && is_certain {
+            || is_last_round && estimate.interval(REPORT_CONFIDENCE).high < ratio_min;
+        if estimate.ratio() < ratio_min && is_certain {
             Outcome::Regressed
-        } else if estimate.interval(WITHIN_CONFIDENCE).low >= limit {
+        } else if estimate.interval(WITHIN_CONFIDENCE).low >= ratio_min {
             Outcome::Passed
         } else {
             Outcome::Inconclusive
@@ -134,13 +136,13 @@ impl Finding {
 
     /// A sentence for reports. `None` if the case has passed.
     pub fn sentence(&self) -> Option<String> {
-        let what = match self.outcome {
+        let summary = match self.outcome {
             Outcome::Passed => return None,
             Outcome::Inconclusive => "too noisy to rule out a regression",
             Outcome::Regressed => "a regression",
             Outcome::Unknown => "could not be compared",
         };
-        let mut text = format!("{} against {}: {what}", self.scenario, self.against);
+        let mut text = format!("{} against {}: {summary}", self.scenario, self.against);
         if self.accepted && self.outcome != Outcome::Inconclusive {
             text += ", accepted";
         }
@@ -162,7 +164,7 @@ mod tests {
             against: Vec::new(),
             accepted: Vec::new(),
         };
-        let estimate = Estimate::of(&[0.4, 0.45, 0.5, 0.55, 0.6]).unwrap();
+        let estimate = Estimate::from_ratios(&[0.4, 0.45, 0.5, 0.55, 0.6]).unwrap();
         assert_eq!(gate.outcome(estimate, false), Outcome::Inconclusive);
         assert_eq!(gate.outcome(estimate, true), Outcome::Regressed);
     }

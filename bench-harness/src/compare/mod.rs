@@ -49,13 +49,13 @@ pub struct Plan {
     /// Each case has at least `rounds` rounds, and at most `rounds_max`.
     pub rounds: usize,
     pub rounds_max: usize,
-    pub at: Vec<At>,
+    pub load_levels: Vec<LoadLevel>,
     pub gate: Option<Gate>,
 }
 
 /// The load of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum At {
+pub enum LoadLevel {
     /// Each server runs at its maximum rate.
     Saturation,
     /// A rate that all servers can sustain.
@@ -64,13 +64,17 @@ pub enum At {
 
 /// Runs a scenario against a fresh process of the server.
 pub trait Runner {
-    fn run(&mut self, server: &Server, scenario: &Scenario, place: Place)
-    -> Result<Record, String>;
+    fn run(
+        &mut self,
+        server: &Server,
+        scenario: &Scenario,
+        position: RunPosition,
+    ) -> Result<Record, String>;
 }
 
 /// The position of a run in the comparison, for the progress line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct RunPosition {
     /// One-based. 0 marks a probe run that only determines a rate.
     pub round: usize,
     pub rounds: usize,
@@ -78,9 +82,9 @@ pub struct Place {
 
 /// The result, and whether the first server had no errors.
 #[derive(Debug)]
-pub struct Compared {
+pub struct ComparisonOutcome {
     pub comparison: Comparison,
-    pub is_sound: bool,
+    pub is_valid: bool,
 }
 
 /// Runs the plan. If `stop` is set, returns the cases and rounds completed so far.
@@ -89,102 +93,103 @@ pub fn compare(
     started: String,
     runner: &mut dyn Runner,
     stop: &AtomicBool,
-) -> Compared {
-    let mut work = Work {
+) -> ComparisonOutcome {
+    let mut comparator = Comparator {
         plan,
         runner,
         stop,
         cases: Vec::new(),
         findings: Vec::new(),
         warnings: Vec::new(),
-        is_sound: true,
+        is_valid: true,
     };
     if plan.rounds < PAIRS_MIN {
-        work.warnings.push(format!(
+        comparator.warnings.push(format!(
             "fewer than {PAIRS_MIN} rounds: the ratios are not reliable"
         ));
     }
     for scenario in &plan.scenarios {
-        work.scenario(scenario);
+        comparator.run_scenario(scenario);
     }
-    if work.is_stopped() {
-        work.warnings
+    if comparator.is_stopped() {
+        comparator
+            .warnings
             .push("interrupted: incomplete rounds are left out".to_owned());
     }
-    Compared {
+    ComparisonOutcome {
         comparison: Comparison {
             schema: SCHEMA,
             started,
-            machine: Machine::here(),
+            machine: Machine::detect(),
             servers: plan
                 .servers
                 .iter()
                 .map(|server| server.name.clone())
                 .collect(),
-            cases: work.cases,
+            cases: comparator.cases,
             gate: plan.gate.as_ref().map(|gate| GateResult {
                 max_regression: gate.max_regression,
-                findings: work.findings,
+                findings: comparator.findings,
             }),
-            warnings: work.warnings,
+            warnings: comparator.warnings,
         },
-        is_sound: work.is_sound,
+        is_valid: comparator.is_valid,
     }
 }
 
-struct Work<'a> {
+struct Comparator<'a> {
     plan: &'a Plan,
     runner: &'a mut dyn Runner,
     stop: &'a AtomicBool,
     cases: Vec<Case>,
     findings: Vec<Finding>,
     warnings: Vec<String>,
-    is_sound: bool,
+    is_valid: bool,
 }
 
-impl Work<'_> {
-    fn scenario(&mut self, scenario: &Scenario) {
-        let able = self.able(scenario);
-        if able.len() < 2 {
+impl Comparator<'_> {
+    fn run_scenario(&mut self, scenario: &Scenario) {
+        let eligible = self.eligible_servers(scenario);
+        if eligible.len() < 2 {
             return;
         }
-        let judged = self.findings.len();
-        self.cases_of(scenario, &able);
+        let findings_before = self.findings.len();
+        self.run_cases(scenario, &eligible);
         // A failure before the first round must not let the gate pass.
-        if self.findings.len() == judged && scenario.publishers > 0 {
-            self.judge(scenario, None);
+        if self.findings.len() == findings_before && scenario.publishers > 0 {
+            self.apply_gate(scenario, None);
         }
     }
 
-    fn cases_of(&mut self, scenario: &Scenario, able: &[usize]) {
+    fn run_cases(&mut self, scenario: &Scenario, eligible: &[usize]) {
         // A scenario with a rate runs only at this rate.
         if let Rate::PerSecond(_) = scenario.rate {
-            self.case(scenario, able);
+            self.run_case(scenario, eligible);
             return;
         }
-        let saturation = if self.plan.at.contains(&At::Saturation) {
-            self.case(scenario, able)
+        let saturation_rates = if self.plan.load_levels.contains(&LoadLevel::Saturation) {
+            self.run_case(scenario, eligible)
         } else {
-            self.probe(scenario, able)
+            self.probe(scenario, eligible)
         };
         // Without publishers there is no rate: subscribers read stored messages as fast as they
         // can.
         let has_rate = scenario.publishers > 0;
-        if !self.plan.at.contains(&At::Rate) || !has_rate || self.is_stopped() {
+        if !self.plan.load_levels.contains(&LoadLevel::Rate) || !has_rate || self.is_stopped() {
             return;
         }
-        let able: Vec<usize> = saturation.keys().copied().collect();
+        let eligible: Vec<usize> = saturation_rates.keys().copied().collect();
         // A comparison needs the first server (index 0) and at least one other.
-        if able.len() < 2 || able.first() != Some(&0) {
+        if eligible.len() < 2 || eligible.first() != Some(&0) {
             return;
         }
-        match schedule::shared_rate(saturation.into_values()) {
+        match schedule::shared_rate(saturation_rates.into_values()) {
             Some(rate) => {
                 let scenario = Scenario {
                     rate: Rate::PerSecond(rate),
                     ..scenario.clone()
                 };
-                self.case(&scenario, &able);
+                self.run_case(&scenario, &eligible);
             }
             None => self.warnings.push(format!(
                 "{}: too slow for a common rate, so only saturation is measured",
@@ -195,109 +200,109 @@ impl Work<'_> {
 
     /// Returns the indexes of the servers that support the scenario, or none if the first server
     /// does not.
-    fn able(&mut self, scenario: &Scenario) -> Vec<usize> {
-        let mut able = Vec::new();
+    fn eligible_servers(&mut self, scenario: &Scenario) -> Vec<usize> {
+        let mut eligible = Vec::new();
         for (index, server) in self.plan.servers.iter().enumerate() {
-            match server.lacks(scenario) {
-                None => able.push(index),
-                Some(lacking) => self.warnings.push(format!(
-                    "{}: {} has no {lacking} and is left out",
+            match server.missing_capability(scenario) {
+                None => eligible.push(index),
+                Some(feature) => self.warnings.push(format!(
+                    "{}: {} has no {feature} and is left out",
                     scenario.name, server.name
                 )),
             }
         }
-        if able.first() != Some(&0) {
-            able.clear();
+        if eligible.first() != Some(&0) {
+            eligible.clear();
         }
-        able
+        eligible
     }
 
     /// Runs all rounds of a case. Returns the published messages per second of each server.
-    fn case(&mut self, scenario: &Scenario, able: &[usize]) -> BTreeMap<usize, f64> {
-        let mut able = able.to_vec();
+    fn run_case(&mut self, scenario: &Scenario, eligible: &[usize]) -> BTreeMap<usize, f64> {
+        let mut eligible = eligible.to_vec();
         let mut rounds = Vec::new();
         for round in 0..self.plan.rounds_max {
-            let wanted = if round < self.plan.rounds {
-                able.clone()
+            let participants = if round < self.plan.rounds {
+                eligible.clone()
             } else {
-                self.needing_more(&rounds, &able)
+                self.next_participants(&rounds, &eligible)
             };
-            if wanted.len() < 2 {
+            if participants.len() < 2 {
                 break;
             }
-            let place = Place {
+            let position = RunPosition {
                 round: round + 1,
                 rounds: self.plan.rounds.max(round + 1),
             };
-            let turns = schedule::turns(round, &wanted);
-            let records = self.round(scenario, &turns, place, &mut able);
-            if self.is_stopped() || able.len() < 2 || able.first() != Some(&0) {
+            let run_order = schedule::run_order(round, &participants);
+            let records = self.run_round(scenario, &run_order, position, &mut eligible);
+            if self.is_stopped() || eligible.len() < 2 || eligible.first() != Some(&0) {
                 break;
             }
             rounds.push(Round { records });
         }
         if rounds.is_empty() {
-            self.judge(scenario, None);
+            self.apply_gate(scenario, None);
             return BTreeMap::new();
         }
-        let published = self.published(&rounds, &able);
-        let ratios = self.ratios(scenario, &rounds, &able);
+        let publish_rates = self.publish_rates(&rounds, &eligible);
+        let ratios = self.ratios(scenario, &rounds, &eligible);
         let case = Case {
             scenario: scenario.clone(),
             rounds,
             ratios,
         };
-        self.judge(scenario, Some(&case));
+        self.apply_gate(scenario, Some(&case));
         self.cases.push(case);
-        published
+        publish_rates
     }
 
     /// Returns the servers that need another round, starting with the first server. Returns fewer
     /// than two if no round is needed.
-    fn needing_more(&self, rounds: &[Round], able: &[usize]) -> Vec<usize> {
+    fn next_participants(&self, rounds: &[Round], eligible: &[usize]) -> Vec<usize> {
         let name = |index: usize| self.plan.servers[index].name.as_str();
-        let mut wanted = able.to_vec();
+        let mut participants = eligible.to_vec();
         if let Some(gate) = &self.plan.gate {
             let is_gated = |index| gate.against.iter().any(|other| other == name(index));
-            wanted.retain(|&it| {
-                it == 0 || is_gated(it) && gate.is_undecided(rounds, name(0), name(it))
+            participants.retain(|&index| {
+                index == 0 || is_gated(index) && gate.is_undecided(rounds, name(0), name(index))
             });
-        } else if !able[1..]
+        } else if !eligible[1..]
             .iter()
-            .any(|&it| is_unclear(rounds, name(0), name(it)))
+            .any(|&index| is_inconclusive(rounds, name(0), name(index)))
         {
-            wanted.clear();
+            participants.clear();
         }
-        wanted
+        participants
     }
 
-    fn judge(&mut self, scenario: &Scenario, case: Option<&Case>) {
+    fn apply_gate(&mut self, scenario: &Scenario, case: Option<&Case>) {
         let Some(gate) = &self.plan.gate else {
             return;
         };
         let first = &self.plan.servers[0].name;
         for other in &gate.against {
             self.findings
-                .push(gate.judge(&scenario.name, case, first, other));
+                .push(gate.evaluate(&scenario.name, case, first, other));
         }
     }
 
-    /// Runs each server once. A server that fails is removed from `able`. If the first one fails,
-    /// the round ends.
-    fn round(
+    /// Runs each server once. A server that fails is removed from `eligible`. If the first one
+    /// fails, the round ends.
+    fn run_round(
         &mut self,
         scenario: &Scenario,
-        turns: &[usize],
-        place: Place,
-        able: &mut Vec<usize>,
+        run_order: &[usize],
+        position: RunPosition,
+        eligible: &mut Vec<usize>,
     ) -> Vec<Record> {
         let mut records = Vec::new();
-        for &index in turns {
+        for &index in run_order {
             if self.is_stopped() {
                 break;
             }
             let server = &self.plan.servers[index];
-            match self.runner.run(server, scenario, place) {
+            match self.runner.run(server, scenario, position) {
                 Ok(record) => records.push(record),
                 // Ctrl-C interrupted the wait for a cluster. The server is not at fault.
                 Err(_) if self.is_stopped() => break,
@@ -306,9 +311,9 @@ impl Work<'_> {
                         "{}: {} failed and is left out: {reason}",
                         scenario.name, server.name
                     ));
-                    able.retain(|other| *other != index);
+                    eligible.retain(|other| *other != index);
                     if index == 0 {
-                        self.is_sound = false;
+                        self.is_valid = false;
                         break;
                     }
                 }
@@ -318,44 +323,47 @@ impl Work<'_> {
     }
 
     /// Runs each server once at saturation, to find a common rate.
-    fn probe(&mut self, scenario: &Scenario, able: &[usize]) -> BTreeMap<usize, f64> {
-        let mut able = able.to_vec();
-        let place = Place {
+    fn probe(&mut self, scenario: &Scenario, eligible: &[usize]) -> BTreeMap<usize, f64> {
+        let mut eligible = eligible.to_vec();
+        let position = RunPosition {
             round: 0,
             rounds: self.plan.rounds,
         };
-        let turns = able.clone();
-        let records = self.round(scenario, &turns, place, &mut able);
-        self.published(&[Round { records }], &able)
+        let run_order = eligible.clone();
+        let records = self.run_round(scenario, &run_order, position, &mut eligible);
+        self.publish_rates(&[Round { records }], &eligible)
     }
 
-    fn published(&self, rounds: &[Round], able: &[usize]) -> BTreeMap<usize, f64> {
-        let of = |index: usize| {
+    fn publish_rates(&self, rounds: &[Round], eligible: &[usize]) -> BTreeMap<usize, f64> {
+        let median_rate = |index: usize| {
             let name = &self.plan.servers[index].name;
-            let each: Vec<f64> = rounds
+            let rates: Vec<f64> = rounds
                 .iter()
                 .flat_map(|round| &round.records)
                 .filter(|record| record.server.name == *name)
                 .map(|record| record.published.messages_per_s)
                 .collect();
-            Some((index, Spread::of(&each)?.median))
+            Some((index, Spread::from_values(&rates)?.median))
         };
-        able.iter().filter_map(|&index| of(index)).collect()
+        eligible
+            .iter()
+            .filter_map(|&index| median_rate(index))
+            .collect()
     }
 
     fn ratios(
         &mut self,
         scenario: &Scenario,
         rounds: &[Round],
-        able: &[usize],
+        eligible: &[usize],
     ) -> BTreeMap<String, crate::record::Ratios> {
         let first = &self.plan.servers[0].name;
-        let is_first_sound = self.check(scenario, rounds, first);
-        self.is_sound &= is_first_sound;
+        let is_first_valid = self.is_verified(scenario, rounds, first);
+        self.is_valid &= is_first_valid;
         let mut ratios = BTreeMap::new();
-        for &index in able.iter().filter(|index| **index != 0) {
+        for &index in eligible.iter().filter(|index| **index != 0) {
             let other = &self.plan.servers[index].name;
-            if self.check(scenario, rounds, other) && is_first_sound {
+            if self.is_verified(scenario, rounds, other) && is_first_valid {
                 ratios.insert(other.clone(), ratios::ratios(rounds, first, other));
             }
         }
@@ -363,18 +371,18 @@ impl Work<'_> {
     }
 
     /// Whether the server passed verification in all rounds. If not, adds a warning.
-    fn check(&mut self, scenario: &Scenario, rounds: &[Round], name: &str) -> bool {
-        let wrong = rounds
+    fn is_verified(&mut self, scenario: &Scenario, rounds: &[Round], name: &str) -> bool {
+        let failed = rounds
             .iter()
             .flat_map(|round| &round.records)
             .find(|record| record.server.name == *name && !record.verdict.is_clean());
-        if let Some(record) = wrong {
+        if let Some(record) = failed {
             self.warnings.push(format!(
                 "{}: {name} failed verification and has no ratio: {}",
                 scenario.name, record.verdict
             ));
         }
-        wrong.is_none()
+        failed.is_none()
     }
 
     fn is_stopped(&self) -> bool {
@@ -383,10 +391,10 @@ impl Work<'_> {
 }
 
 /// Whether it is still unknown if throughput or CPU time differ by more than [`PRECISION`].
-fn is_unclear(rounds: &[Round], first: &str, other: &str) -> bool {
+fn is_inconclusive(rounds: &[Round], first: &str, other: &str) -> bool {
     let ratios = ratios::ratios(rounds, first, other);
-    let figures = [ratios.delivered_per_s, ratios.server_ns_per_message];
-    figures.into_iter().flatten().any(|ratio| {
+    let metrics = [ratios.delivered_per_s, ratios.server_ns_per_message];
+    metrics.into_iter().flatten().any(|ratio| {
         ratio.interval.is_none_or(|interval| {
             let is_precise = interval.low >= PRECISION.recip() && interval.high <= PRECISION;
             !interval.is_significant() && !is_precise
@@ -405,26 +413,30 @@ impl GateResult {
             "{} %",
             crate::report::quantity::plain(self.max_regression * 100.0)
         );
-        let failed = self.findings.iter().filter(|it| it.fails()).count();
-        let remarked = self.findings.iter().filter_map(Finding::sentence).count();
-        let all = self.findings.len();
+        let failed = self
+            .findings
+            .iter()
+            .filter(|finding| finding.fails())
+            .count();
+        let with_remarks = self.findings.iter().filter_map(Finding::sentence).count();
+        let total = self.findings.len();
         match failed {
-            0 if remarked == 0 => {
+            0 if with_remarks == 0 => {
                 format!("The regression gate passed: no case is slower by more than {limit}.")
             }
             0 => format!(
-                "The regression gate of {limit} passed, with remarks on {remarked} of {all} cases."
+                "The regression gate of {limit} passed, with remarks on {with_remarks} of {total} cases."
             ),
-            _ => format!("The regression gate of {limit} FAILED in {failed} of {all} cases."),
+            _ => format!("The regression gate of {limit} FAILED in {failed} of {total} cases."),
         }
     }
 }
 
-impl fmt::Display for At {
+impl fmt::Display for LoadLevel {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            At::Saturation => "saturation",
-            At::Rate => "rate",
+            LoadLevel::Saturation => "saturation",
+            LoadLevel::Rate => "rate",
         })
     }
 }

@@ -10,7 +10,7 @@ use crate::report::difference::{
 
 /// Computes the ratios over the rounds that include both servers.
 pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
-    let spread = |figure| Spread::of_ratios(&each_round(rounds, first, other, &figure));
+    let spread = |metric| Spread::from_ratios(&round_ratios(rounds, first, other, &metric));
     Ratios {
         server_ns_per_message: spread(CPU_PER_MESSAGE),
         delivered_per_s: spread(THROUGHPUT),
@@ -24,11 +24,16 @@ pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
 
 /// Returns a metric's ratio for each round in which both servers have it. Above 1, the first server
 /// is better.
-pub(super) fn each_round(rounds: &[Round], first: &str, other: &str, figure: &Metric) -> Vec<f64> {
+pub(super) fn round_ratios(
+    rounds: &[Round],
+    first: &str,
+    other: &str,
+    metric: &Metric,
+) -> Vec<f64> {
     let ratio = |round| {
-        let value = |name| (figure.value)(of(round, name)?).filter(|value| *value > 0.0);
+        let value = |name| (metric.value)(find_record(round, name)?).filter(|value| *value > 0.0);
         let ratio = value(first)? / value(other)?;
-        Some(if figure.is_higher_better {
+        Some(if metric.is_higher_better {
             ratio
         } else {
             ratio.recip()
@@ -37,20 +42,20 @@ pub(super) fn each_round(rounds: &[Round], first: &str, other: &str, figure: &Me
     rounds.iter().filter_map(ratio).collect()
 }
 
-fn of<'a>(round: &'a Round, name: &str) -> Option<&'a Record> {
+fn find_record<'a>(round: &'a Round, server: &str) -> Option<&'a Record> {
     round
         .records
         .iter()
-        .find(|record| record.server.name == name)
+        .find(|record| record.server.name == server)
 }
 
 impl Spread {
-    /// Returns `None` if `figures` is empty.
-    pub fn of(figures: &[f64]) -> Option<Spread> {
-        let mut sorted = figures.to_vec();
+    /// Returns `None` if `values` is empty.
+    pub fn from_values(values: &[f64]) -> Option<Spread> {
+        let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
-        let least = *sorted.first()?;
-        let greatest = *sorted.last()?;
+        let min = *sorted.first()?;
+        let max = *sorted.last()?;
         let middle = sorted.len() / 2;
         let median = if sorted.len().is_multiple_of(2) {
             f64::midpoint(sorted[middle - 1], sorted[middle])
@@ -59,8 +64,8 @@ impl Spread {
         };
         Some(Spread {
             median,
-            least,
-            greatest,
+            least: min,
+            greatest: max,
             interval: None,
         })
     }
@@ -72,18 +77,18 @@ mod tests {
 
     #[test]
     fn the_median_is_the_middle_one_or_between_the_middle_two() {
-        let odd = Spread::of(&[3.0, 1.0, 2.0]);
-        let even = Spread::of(&[4.0, 1.0, 2.0, 3.0]);
-        let spread = |median, least, greatest| {
+        let odd = Spread::from_values(&[3.0, 1.0, 2.0]);
+        let even = Spread::from_values(&[4.0, 1.0, 2.0, 3.0]);
+        let spread = |median, min, max| {
             Some(Spread {
                 median,
-                least,
-                greatest,
+                least: min,
+                greatest: max,
                 interval: None,
             })
         };
         assert_eq!(odd, spread(2.0, 1.0, 3.0));
         assert_eq!(even, spread(2.5, 1.0, 4.0));
-        assert_eq!(Spread::of(&[]), None);
+        assert_eq!(Spread::from_values(&[]), None);
     }
 }

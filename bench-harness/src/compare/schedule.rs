@@ -2,7 +2,7 @@
 
 /// Returns the order of the servers in a round. Every second round is reversed (A B, B A, …), so
 /// that drift in the machine's speed favours no server.
-pub(crate) fn turns(round: usize, servers: &[usize]) -> Vec<usize> {
+pub(crate) fn run_order(round: usize, servers: &[usize]) -> Vec<usize> {
     let mut order = servers.to_vec();
     if round % 2 == 1 {
         order.reverse();
@@ -18,8 +18,8 @@ pub(crate) fn shared_rate(saturation_per_s: impl IntoIterator<Item = f64>) -> Op
     if half < 1.0 {
         return None;
     }
-    let digit = 10f64.powf(half.log10().floor() - 1.0);
-    Some(((half / digit).floor() * digit).round())
+    let step = 10f64.powf(half.log10().floor() - 1.0);
+    Some(((half / step).floor() * step).round())
 }
 
 #[cfg(test)]
@@ -28,9 +28,9 @@ mod tests {
 
     #[test]
     fn the_order_turns_from_round_to_round() {
-        let order: Vec<_> = (0..4).map(|round| turns(round, &[0, 1])).collect();
+        let order: Vec<_> = (0..4).map(|round| run_order(round, &[0, 1])).collect();
         assert_eq!(order, [[0, 1], [1, 0], [0, 1], [1, 0]]);
-        assert_eq!(turns(1, &[0, 2, 3]), [3, 2, 0]);
+        assert_eq!(run_order(1, &[0, 2, 3]), [3, 2, 0]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use distrs::StudentsT;
 
 /// The confidence level of reports. A table has dozens of cells, so at 95 % some cell would be
 /// marked as significant by chance.
-pub(crate) const REPORTED: f64 = 0.99;
+pub(crate) const REPORT_CONFIDENCE: f64 = 0.99;
 
 /// The trimmed mean of log ratios, with its standard error.
 #[derive(Debug, Clone, Copy)]
@@ -23,22 +23,22 @@ pub(crate) struct Estimate {
 
 impl Estimate {
     /// Returns `None` for fewer than two ratios. The ratios must be positive.
-    pub(crate) fn of(ratios: &[f64]) -> Option<Estimate> {
+    pub(crate) fn from_ratios(ratios: &[f64]) -> Option<Estimate> {
         if ratios.len() < 2 {
             return None;
         }
         let mut logs: Vec<f64> = ratios.iter().map(|ratio| ratio.ln()).collect();
         logs.sort_by(f64::total_cmp);
-        let trimmed = (logs.len() - 2) / 4;
-        let kept = &logs[trimmed..logs.len() - trimmed];
-        let winsorize = |log: &f64| log.clamp(kept[0], kept[kept.len() - 1]);
+        let trim_count = (logs.len() - 2) / 4;
+        let central = &logs[trim_count..logs.len() - trim_count];
+        let winsorize = |log: &f64| log.clamp(central[0], central[central.len() - 1]);
         let winsorized: Vec<f64> = logs.iter().map(winsorize).collect();
         let center = mean(&winsorized);
-        let squares: f64 = winsorized.iter().map(|log| (log - center).powi(2)).sum();
-        let count = kept.len() as f64;
+        let sum_of_squares: f64 = winsorized.iter().map(|log| (log - center).powi(2)).sum();
+        let count = central.len() as f64;
         Some(Estimate {
-            mean: mean(kept),
-            standard_error: (squares / (count * (count - 1.0))).sqrt(),
+            mean: mean(central),
+            standard_error: (sum_of_squares / (count * (count - 1.0))).sqrt(),
             degrees_of_freedom: count - 1.0,
         })
     }
@@ -71,11 +71,12 @@ impl Interval {
 }
 
 impl Spread {
-    /// Like [`Spread::of`], with the confidence interval.
-    pub fn of_ratios(ratios: &[f64]) -> Option<Spread> {
+    /// Like [`Spread::from_values`], with the confidence interval.
+    pub fn from_ratios(ratios: &[f64]) -> Option<Spread> {
         Some(Spread {
-            interval: Estimate::of(ratios).map(|estimate| estimate.interval(REPORTED)),
-            ..Spread::of(ratios)?
+            interval: Estimate::from_ratios(ratios)
+                .map(|estimate| estimate.interval(REPORT_CONFIDENCE)),
+            ..Spread::from_values(ratios)?
         })
     }
 }
@@ -97,11 +98,11 @@ pub(super) mod tests {
     fn five_ratios_give_the_textbook_interval() {
         // The logarithms have mean 0.2 and standard deviation 0.1 × √2.5; t(0.995, 4) is 4.604.
         let ratios = [0.0, 0.1, 0.2, 0.3, 0.4].map(f64::exp);
-        let Interval { low, high } = Estimate::of(&ratios).unwrap().interval(0.99);
+        let Interval { low, high } = Estimate::from_ratios(&ratios).unwrap().interval(0.99);
         let half_width = 4.604 * 0.1 * 0.5_f64.sqrt();
         assert!((low.ln() - (0.2 - half_width)).abs() < 1e-3, "{low}");
         assert!((high.ln() - (0.2 + half_width)).abs() < 1e-3, "{high}");
-        assert!(Estimate::of(&[1.5]).is_none());
+        assert!(Estimate::from_ratios(&[1.5]).is_none());
     }
 
     #[test]
@@ -110,7 +111,7 @@ pub(super) mod tests {
         for rounds in [5, 8, 20] {
             let differs = |_: &u32| {
                 let ratios: Vec<f64> = (0..rounds).map(|_| noise(&mut rng, 0.05)).collect();
-                let interval = Spread::of_ratios(&ratios).unwrap().interval;
+                let interval = Spread::from_ratios(&ratios).unwrap().interval;
                 interval.unwrap().is_significant()
             };
             let false_alarms = (0..4000).filter(differs).count();
@@ -121,7 +122,9 @@ pub(super) mod tests {
     #[test]
     fn one_ruined_run_does_not_hide_a_difference() {
         let ratios = [0.90, 0.91, 0.89, 0.92, 0.88, 0.90, 3.0];
-        let interval = Estimate::of(&ratios).unwrap().interval(REPORTED);
+        let interval = Estimate::from_ratios(&ratios)
+            .unwrap()
+            .interval(REPORT_CONFIDENCE);
         assert!(interval.high < 1.0, "{interval:?}");
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::columns::{Row, align, row};
 use crate::record::{Case, Comparison, Finding, Ratios, Record, Spread};
-use crate::report::difference::{Difference, FIGURES, Metric};
+use crate::report::difference::{Difference, Metric, TABLE_METRICS};
 use crate::report::quantity;
 use crate::scenario::{Exchange, Rate};
 use std::iter::once;
@@ -19,10 +19,10 @@ pub fn text(comparison: &Comparison) -> String {
         machine.processor,
         machine.processors,
         machine.kernel,
-        generator(comparison)
+        pinning_note(comparison)
     );
     for case in &comparison.cases {
-        text += &one_case(case, &comparison.servers);
+        text += &format_case(case, &comparison.servers);
     }
     if comparison.cases.iter().any(|case| !case.ratios.is_empty()) {
         text += &format!(
@@ -55,7 +55,7 @@ fn cluster_note(comparison: &Comparison) -> String {
 }
 
 /// Describes the load generator's pinning, which is the same in all runs.
-fn generator(comparison: &Comparison) -> String {
+fn pinning_note(comparison: &Comparison) -> String {
     let rounds = comparison.cases.iter().flat_map(|case| &case.rounds);
     let pinned = rounds
         .flat_map(|round| &round.records)
@@ -67,47 +67,47 @@ fn generator(comparison: &Comparison) -> String {
     }
 }
 
-fn one_case(case: &Case, servers: &[String]) -> String {
-    let rounds = quantity::counted(case.rounds.len(), "round");
+fn format_case(case: &Case, servers: &[String]) -> String {
+    let rounds = quantity::pluralize(case.rounds.len(), "round");
     let first = servers.first().map_or("", String::as_str);
-    let each = match (case.scenario.exchange, &case.scenario.jetstream) {
+    let cpu_heading = match (case.scenario.exchange, &case.scenario.jetstream) {
         (Exchange::Request { .. }, None) => "CPU per round trip",
         _ => "CPU per message",
     };
     let mut rows = vec![row([
         "",
         "throughput",
-        each,
+        cpu_heading,
         "p50 latency",
         "p99 latency",
         "peak memory",
     ])];
     for server in servers {
-        rows.extend(figures(case, server));
+        rows.extend(median_row(case, server));
         if let Some(ratios) = case.ratios.get(server) {
             rows.extend(ratio_rows(first, ratios));
         }
     }
     let notes: String = servers
         .iter()
-        .filter_map(|server| note(case, server))
+        .filter_map(|server| first_warning(case, server))
         .collect();
     format!(
         "\n{}, {rounds}{}\n{}{notes}",
         title(case),
-        flush(case),
+        fsync_note(case),
         align(&rows, "  ")
     )
 }
 
 /// Describes the disk's fsync latency, as the median of all runs, if the scenario uses the disk.
-fn flush(case: &Case) -> String {
+fn fsync_note(case: &Case) -> String {
     let records = case.rounds.iter().flat_map(|round| &round.records);
     let flushes: Vec<f64> = records
         .filter_map(|record| Some(record.disk?.flush_ns as f64))
         .collect();
-    Spread::of(&flushes).map_or_else(String::new, |flush| {
-        format!(", an fsync takes {}", quantity::time(flush.median))
+    Spread::from_values(&flushes).map_or_else(String::new, |spread| {
+        format!(", an fsync takes {}", quantity::time(spread.median))
     })
 }
 
@@ -121,9 +121,9 @@ fn title(case: &Case) -> String {
 }
 
 /// Formats only the first warning of a server's runs, since most runs have the same warnings.
-fn note(case: &Case, server: &str) -> Option<String> {
-    let records = of(case, server);
-    let warned: Vec<String> = records
+fn first_warning(case: &Case, server: &str) -> Option<String> {
+    let records = server_records(case, server);
+    let warnings: Vec<String> = records
         .iter()
         .filter_map(|record| {
             record
@@ -133,13 +133,13 @@ fn note(case: &Case, server: &str) -> Option<String> {
         .collect();
     Some(format!(
         "  warning: {server}, {} of {}: {}\n",
-        warned.len(),
-        quantity::counted(records.len(), "run"),
-        warned.first()?
+        warnings.len(),
+        quantity::pluralize(records.len(), "run"),
+        warnings.first()?
     ))
 }
 
-fn of<'a>(case: &'a Case, server: &str) -> Vec<&'a Record> {
+fn server_records<'a>(case: &'a Case, server: &str) -> Vec<&'a Record> {
     case.rounds
         .iter()
         .flat_map(|round| &round.records)
@@ -148,35 +148,38 @@ fn of<'a>(case: &'a Case, server: &str) -> Vec<&'a Record> {
 }
 
 /// The medians of one server, if it has runs.
-fn figures(case: &Case, server: &str) -> Option<Row> {
-    let records = of(case, server);
+fn median_row(case: &Case, server: &str) -> Option<Row> {
+    let records = server_records(case, server);
     if records.is_empty() {
         return None;
     }
-    let medians = FIGURES.iter().map(|figure| median(&records, figure));
+    let medians = TABLE_METRICS.iter().map(|metric| median(&records, metric));
     Some(once(server.to_owned()).chain(medians).collect())
 }
 
-fn median(records: &[&Record], figure: &Metric) -> String {
-    let each: Vec<f64> = records.iter().copied().filter_map(figure.value).collect();
-    Spread::of(&each).map_or_else(
+fn median(records: &[&Record], metric: &Metric) -> String {
+    let values: Vec<f64> = records.iter().copied().filter_map(metric.value).collect();
+    Spread::from_values(&values).map_or_else(
         || quantity::ABSENT.to_owned(),
-        |spread| (figure.unit)(spread.median),
+        |spread| (metric.format)(spread.median),
     )
 }
 
 /// Returns two rows: how the first server's metrics differ, and the confidence intervals.
 fn ratio_rows(first: &str, ratios: &Ratios) -> [Row; 2] {
     let row = |name: String, cell: fn(&Difference) -> String| {
-        let cells = FIGURES.iter().map(|figure| {
-            let difference = figure.difference(ratios);
-            difference.map_or_else(|| quantity::ABSENT.to_owned(), |found| cell(&found))
+        let cells = TABLE_METRICS.iter().map(|metric| {
+            let difference = metric.difference(ratios);
+            difference.map_or_else(
+                || quantity::ABSENT.to_owned(),
+                |difference| cell(&difference),
+            )
         });
         once(name).chain(cells).collect()
     };
     [
         row(format!("  {first}'s is"), |difference| {
-            difference.words.clone()
+            difference.description.clone()
         }),
         row("    (99 % interval)".to_owned(), |difference| {
             difference.interval.clone()
@@ -192,13 +195,16 @@ fn summary(cases: &[Case], first: &str, other: &str) -> String {
         let Some(ratios) = case.ratios.get(other) else {
             continue;
         };
-        let records = of(case, first);
+        let records = server_records(case, first);
         let mut row = vec![title(case)];
         // CPU time and the two latencies, without throughput and memory.
-        for figure in FIGURES.iter().skip(1).take(3) {
-            let difference = figure.difference(ratios);
-            row.push(median(&records, figure));
-            row.push(difference.map_or_else(|| quantity::ABSENT.to_owned(), |found| found.words));
+        for metric in TABLE_METRICS.iter().skip(1).take(3) {
+            let difference = metric.difference(ratios);
+            row.push(median(&records, metric));
+            row.push(difference.map_or_else(
+                || quantity::ABSENT.to_owned(),
+                |difference| difference.description,
+            ));
         }
         rows.push(row);
     }

@@ -41,7 +41,7 @@ impl Runner for Fake<'_> {
         &mut self,
         server: &Server,
         scenario: &Scenario,
-        place: Place,
+        place: RunPosition,
     ) -> Result<Record, String> {
         let rate = match scenario.rate {
             Rate::Saturate => None,
@@ -83,7 +83,7 @@ pub(crate) fn record(
     Record {
         schema: SCHEMA,
         started: String::new(),
-        machine: Machine::here(),
+        machine: Machine::detect(),
         server: ServerIdentity {
             name: name.to_owned(),
             version: String::new(),
@@ -135,7 +135,7 @@ pub(crate) fn record(
     }
 }
 
-fn plan(names: &[&str], rounds: usize, at: &[At]) -> Plan {
+fn plan(names: &[&str], rounds: usize, at: &[LoadLevel]) -> Plan {
     let table = ServerTable::built_in();
     Plan {
         servers: names
@@ -146,11 +146,11 @@ fn plan(names: &[&str], rounds: usize, at: &[At]) -> Plan {
         rounds,
         rounds_max: rounds,
         gate: None,
-        at: at.to_vec(),
+        load_levels: at.to_vec(),
     }
 }
 
-fn compared(plan: &Plan, fake: &mut Fake<'_>) -> Compared {
+fn compared(plan: &Plan, fake: &mut Fake<'_>) -> ComparisonOutcome {
     compare(plan, String::new(), fake, &AtomicBool::new(false))
 }
 
@@ -165,14 +165,14 @@ fn turns_are_a_b_b_a_and_the_rate_is_half_of_the_slowest() {
     let plan = plan(
         &["trunkline", "nats-server"],
         3,
-        &[At::Saturation, At::Rate],
+        &[LoadLevel::Saturation, LoadLevel::Rate],
     );
     let compared = compared(&plan, &mut fake);
     assert_eq!(fake.order(), "tnnttntnnttn");
     let rates: Vec<_> = fake.asked.iter().map(|(_, rate, _)| *rate).collect();
     assert_eq!(rates[..6], [None; 6]);
     assert_eq!(rates[6..], [Some(500_000.0); 6]);
-    assert!(compared.is_sound);
+    assert!(compared.is_valid);
     let [saturation, rate] = &compared.comparison.cases[..] else {
         panic!("two cases");
     };
@@ -189,7 +189,7 @@ fn turns_are_a_b_b_a_and_the_rate_is_half_of_the_slowest() {
 #[test]
 fn without_saturation_one_run_of_each_finds_the_rate() {
     let mut fake = Fake::new(&PAIR);
-    let plan = plan(&["trunkline", "nats-server"], 1, &[At::Rate]);
+    let plan = plan(&["trunkline", "nats-server"], 1, &[LoadLevel::Rate]);
     let compared = compared(&plan, &mut fake);
     assert_eq!(fake.order(), "tntn");
     assert_eq!(fake.asked[0].2, 0);
@@ -207,7 +207,7 @@ fn a_scenario_with_a_rate_of_its_own_is_run_at_that_only() {
     let mut plan = plan(
         &["trunkline", "nats-server"],
         1,
-        &[At::Saturation, At::Rate],
+        &[LoadLevel::Saturation, LoadLevel::Rate],
     );
     plan.scenarios[0].rate = Rate::PerSecond(10.0);
     compared(&plan, &mut fake);
@@ -218,7 +218,11 @@ fn a_scenario_with_a_rate_of_its_own_is_run_at_that_only() {
 #[test]
 fn a_server_that_cannot_do_a_scenario_is_left_out_with_a_sentence() {
     let mut fake = Fake::new(&PAIR);
-    let mut plan = plan(&["trunkline", "redis", "nats-server"], 1, &[At::Saturation]);
+    let mut plan = plan(
+        &["trunkline", "redis", "nats-server"],
+        1,
+        &[LoadLevel::Saturation],
+    );
     plan.scenarios[0].sharing = Sharing::Groups(1);
     let compared = compared(&plan, &mut fake);
     assert_eq!(fake.order(), "tn");
@@ -228,7 +232,7 @@ fn a_server_that_cannot_do_a_scenario_is_left_out_with_a_sentence() {
     plan.scenarios[0].exchange = Exchange::Request { in_flight: 1 };
     plan.scenarios[0].sharing = Sharing::All;
     assert_eq!(
-        plan.servers[1].lacks(&plan.scenarios[0]),
+        plan.servers[1].missing_capability(&plan.scenarios[0]),
         Some(Capability::Requests)
     );
 }
@@ -238,10 +242,14 @@ fn a_server_that_fails_is_left_out_from_then_on() {
     let strength = [PAIR[0], PAIR[1], ("redis", 500_000.0, 300.0)];
     let mut fake = Fake::new(&strength);
     fake.failing = Some(("redis", 2));
-    let plan = plan(&["trunkline", "nats-server", "redis"], 3, &[At::Saturation]);
+    let plan = plan(
+        &["trunkline", "nats-server", "redis"],
+        3,
+        &[LoadLevel::Saturation],
+    );
     let compared = compared(&plan, &mut fake);
     assert_eq!(fake.order(), "tnrrnttn");
-    assert!(compared.is_sound);
+    assert!(compared.is_valid);
     let case = &compared.comparison.cases[0];
     assert_eq!(case.rounds.len(), 3);
     assert!(case.ratios.contains_key("nats-server") && !case.ratios.contains_key("redis"));
@@ -256,10 +264,10 @@ fn when_the_first_server_fails_the_case_ends_and_the_comparison_is_not_sound() {
     let plan = plan(
         &["trunkline", "nats-server"],
         5,
-        &[At::Saturation, At::Rate],
+        &[LoadLevel::Saturation, LoadLevel::Rate],
     );
     let compared = compared(&plan, &mut fake);
-    assert!(!compared.is_sound);
+    assert!(!compared.is_valid);
     assert_eq!(fake.order(), "tnnt");
     assert_eq!(compared.comparison.cases[0].rounds.len(), 1);
 }
@@ -269,9 +277,9 @@ fn a_server_that_loses_messages_has_no_ratio() {
     for (losing, is_sound) in [("nats-server", true), ("trunkline", false)] {
         let mut fake = Fake::new(&PAIR);
         fake.losing = Some(losing);
-        let plan = plan(&["trunkline", "nats-server"], 1, &[At::Saturation]);
+        let plan = plan(&["trunkline", "nats-server"], 1, &[LoadLevel::Saturation]);
         let compared = compared(&plan, &mut fake);
-        assert_eq!(compared.is_sound, is_sound);
+        assert_eq!(compared.is_valid, is_sound);
         assert!(compared.comparison.cases[0].ratios.is_empty());
         let told = |text: &String| text.contains("failed verification") && text.contains("12 lost");
         assert!(compared.comparison.warnings.iter().any(told));
@@ -287,7 +295,7 @@ fn a_stopped_comparison_keeps_its_complete_rounds() {
     let plan = plan(
         &["trunkline", "nats-server"],
         5,
-        &[At::Saturation, At::Rate],
+        &[LoadLevel::Saturation, LoadLevel::Rate],
     );
     let compared = compare(&plan, String::new(), &mut fake, &stop);
     assert_eq!(fake.order(), "tnn");
@@ -306,7 +314,7 @@ fn a_stopped_comparison_keeps_its_complete_rounds() {
 #[test]
 fn the_text_has_figures_and_ratios() {
     let mut fake = Fake::new(&PAIR);
-    let plan = plan(&["trunkline", "nats-server"], 5, &[At::Saturation]);
+    let plan = plan(&["trunkline", "nats-server"], 5, &[LoadLevel::Saturation]);
     let text = text(&compared(&plan, &mut fake).comparison);
     assert!(
         text.contains("one-to-one, at saturation, 5 rounds"),
@@ -325,7 +333,7 @@ fn the_text_has_figures_and_ratios() {
 #[test]
 fn the_text_has_the_warnings_of_the_runs() {
     let mut fake = Fake::new(&PAIR);
-    let plan = plan(&["trunkline", "nats-server"], 5, &[At::Saturation]);
+    let plan = plan(&["trunkline", "nats-server"], 5, &[LoadLevel::Saturation]);
     let mut comparison = compared(&plan, &mut fake).comparison;
     let slow = &mut comparison.cases[0].rounds[1].records[0];
     slow.warnings.push("the generator was slow".to_owned());
@@ -344,7 +352,12 @@ struct Noisy {
 }
 
 impl Runner for Noisy {
-    fn run(&mut self, server: &Server, scenario: &Scenario, _: Place) -> Result<Record, String> {
+    fn run(
+        &mut self,
+        server: &Server,
+        scenario: &Scenario,
+        _: RunPosition,
+    ) -> Result<Record, String> {
         let slowdown = if server.name == "trunkline" {
             self.slowdown
         } else {
@@ -364,7 +377,7 @@ fn gated(names: &[&str], accepted: &[&str]) -> Plan {
     Plan {
         rounds_max: 30,
         gate: Some(gate),
-        ..plan(names, 5, &[At::Saturation])
+        ..plan(names, 5, &[LoadLevel::Saturation])
     }
 }
 

@@ -20,7 +20,7 @@ const SYSTEM_CALLS: &str = "raw_syscalls:sys_enter";
 const RECEIVES: &str = "sock:sock_recv_length";
 const SENDS: &str = "sock:sock_send_length";
 /// Tracepoint filter that excludes calls that moved no bytes.
-const MOVED_BYTES: &str = "ret > 0";
+const NONZERO_FILTER: &str = "ret > 0";
 
 /// The counts during the measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ fn ratio(bytes: u64, operations: u64) -> Option<f64> {
 pub struct CallCounter {
     perf: Child,
     control: File,
-    answers: File,
+    responses: File,
     directory: TemporaryDirectory,
     /// `None` if the server uses a Unix socket, for which `ss` reports no bytes.
     port: Option<u16>,
@@ -72,7 +72,7 @@ impl CallCounter {
         let directory = TemporaryDirectory::create().map_err(|error| error.to_string())?;
         let pipe = |name: &str| make_pipe(&directory.path().join(name));
         let control = pipe("control").map_err(|error| error.to_string())?;
-        let answers = pipe("answers").map_err(|error| error.to_string())?;
+        let responses = pipe("answers").map_err(|error| error.to_string())?;
         let perf = spawn(pid, directory.path()).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 "`perf` is not installed (Debian: `apt-get install linux-perf`)".to_owned()
@@ -82,7 +82,7 @@ impl CallCounter {
         let mut counter = CallCounter {
             perf,
             control,
-            answers,
+            responses,
             directory,
             port,
             bytes_before: None,
@@ -113,7 +113,7 @@ impl CallCounter {
         let text = fs::read_to_string(self.directory.path().join("counts"))
             .map_err(|error| error.to_string())?;
         let count = |event| {
-            count_of(&text, event).ok_or_else(|| format!("`perf stat` did not count {event}"))
+            parse_count(&text, event).ok_or_else(|| format!("`perf stat` did not count {event}"))
         };
         let bytes = self.bytes_before.zip(self.bytes);
         Ok(Calls {
@@ -131,15 +131,15 @@ impl CallCounter {
     fn send_command(&mut self, command: &str) -> io::Result<()> {
         self.control.write_all(command.as_bytes())?;
         self.control.write_all(b"\n")?;
-        let begun = Instant::now();
-        let mut answer = [0; 16];
+        let start = Instant::now();
+        let mut response = [0; 16];
         loop {
-            match self.answers.read(&mut answer) {
-                Ok(length) if answer[..length].starts_with(b"ack") => return Ok(()),
+            match self.responses.read(&mut response) {
+                Ok(length) if response[..length].starts_with(b"ack") => return Ok(()),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 _ => {}
             }
-            if self.perf.try_wait()?.is_some() || begun.elapsed() > RESPONSE_TIMEOUT {
+            if self.perf.try_wait()?.is_some() || start.elapsed() > RESPONSE_TIMEOUT {
                 return Err(io::Error::other("`perf stat` is not responding"));
             }
             thread::sleep(Duration::from_micros(200));
@@ -147,23 +147,24 @@ impl CallCounter {
     }
 
     fn perf_error(&mut self) -> String {
-        let said = fs::read_to_string(self.directory.path().join("complaints")).unwrap_or_default();
-        let first = said
+        let stderr =
+            fs::read_to_string(self.directory.path().join("complaints")).unwrap_or_default();
+        let first_line = stderr
             .lines()
             .map(str::trim)
             .find(|line| !line.is_empty())
             .unwrap_or("no output")
             .to_owned();
         format!(
-            "`perf stat` is not allowed to count here ({first}); it needs root and tracefs (`mount \
+            "`perf stat` is not allowed to count here ({first_line}); it needs root and tracefs (`mount \
              -t tracefs tracefs /sys/kernel/tracing`)"
         )
     }
 
     fn interrupt(&self) {
-        let id = i32::try_from(self.perf.id()).ok().and_then(Pid::from_raw);
-        if let Some(id) = id {
-            let _ = kill_process(id, Signal::INT);
+        let pid = i32::try_from(self.perf.id()).ok().and_then(Pid::from_raw);
+        if let Some(pid) = pid {
+            let _ = kill_process(pid, Signal::INT);
         }
     }
 }
@@ -193,8 +194,8 @@ fn spawn(pid: u32, directory: &Path) -> io::Result<Child> {
         .current_dir(directory)
         .env("LC_ALL", "C")
         .args(["stat", "-x", ",", "-o", "counts", "-e", SYSTEM_CALLS])
-        .args(["-e", RECEIVES, "--filter", MOVED_BYTES])
-        .args(["-e", SENDS, "--filter", MOVED_BYTES])
+        .args(["-e", RECEIVES, "--filter", NONZERO_FILTER])
+        .args(["-e", SENDS, "--filter", NONZERO_FILTER])
         .args(["-p", &pid.to_string()])
         .args(["--delay", "-1", "--control", "fifo:control,answers"])
         .stdin(Stdio::null())
@@ -204,7 +205,7 @@ fn spawn(pid: u32, directory: &Path) -> io::Result<Child> {
 }
 
 /// The count of an event in the output of `perf stat -x ,`.
-fn count_of(text: &str, event: &str) -> Option<u64> {
+fn parse_count(text: &str, event: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let fields: Vec<&str> = line.split(',').collect();
         (*fields.get(2)? == event).then(|| fields[0].parse().ok())?
@@ -230,13 +231,13 @@ fn connection_bytes(port: u16) -> Option<Bytes> {
         .filter(|output| output.status.success())?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Some(Bytes {
-        received: sum_of(&text, "bytes_received:"),
-        sent: sum_of(&text, "bytes_acked:"),
+        received: sum_field(&text, "bytes_received:"),
+        sent: sum_field(&text, "bytes_acked:"),
     })
 }
 
 /// Sums a field over all connections. `ss` omits the field for connections that moved no bytes.
-fn sum_of(text: &str, name: &str) -> u64 {
+fn sum_field(text: &str, name: &str) -> u64 {
     text.split_whitespace()
         .filter_map(|word| word.strip_prefix(name)?.parse::<u64>().ok())
         .sum()
@@ -251,17 +252,17 @@ mod tests {
         let text = "# started on Sat Nov 21 06:54:08 2026\n\n\
                     351,,raw_syscalls:sys_enter,3328535,100.00,,\n\
                     <not counted>,,sock:sock_recv_length,0,0.00,,\n";
-        assert_eq!(count_of(text, SYSTEM_CALLS), Some(351));
-        assert_eq!(count_of(text, RECEIVES), None);
-        assert_eq!(count_of(text, SENDS), None);
+        assert_eq!(parse_count(text, SYSTEM_CALLS), Some(351));
+        assert_eq!(parse_count(text, RECEIVES), None);
+        assert_eq!(parse_count(text, SENDS), None);
     }
 
     #[test]
     fn the_output_of_ss_is_added_up() {
         let text = "0 0 127.0.0.1:4222 127.0.0.1:5000 cubic bytes_acked:7 bytes_received:10\n\
                     0 0 127.0.0.1:4222 127.0.0.1:5001 cubic bytes_received:5 segs_out:1\n";
-        assert_eq!(sum_of(text, "bytes_received:"), 15);
-        assert_eq!(sum_of(text, "bytes_acked:"), 7);
+        assert_eq!(sum_field(text, "bytes_received:"), 15);
+        assert_eq!(sum_field(text, "bytes_acked:"), 7);
     }
 
     #[test]

@@ -10,18 +10,18 @@ use std::path::Path;
 /// The process with a listening socket for `address`. Only root sees the processes of other users.
 pub fn process_listening_at(address: &Address) -> Option<u32> {
     match address {
-        Address::Port(address) => listening_at_port(*address),
-        Address::Unix(path) => listening_at_file(path),
+        Address::Tcp(address) => tcp_listener_pid(*address),
+        Address::Unix(path) => unix_listener_pid(path),
     }
 }
 
 /// Gets the listener's PID from `SO_PEERCRED`.
-fn listening_at_file(path: &Path) -> Option<u32> {
+fn unix_listener_pid(path: &Path) -> Option<u32> {
     let server = socket_peercred(UnixStream::connect(path).ok()?).ok()?;
     u32::try_from(server.pid.as_raw_nonzero().get()).ok()
 }
 
-fn listening_at_port(address: SocketAddr) -> Option<u32> {
+fn tcp_listener_pid(address: SocketAddr) -> Option<u32> {
     if !is_local_address(address.ip()) {
         return None;
     }
@@ -37,7 +37,7 @@ fn listening_at_port(address: SocketAddr) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     processes
         .filter_map(|entry| Some((entry.path(), entry.file_name().to_str()?.parse().ok()?)))
-        .find(|(directory, _)| holds_one_of(directory, &inodes))
+        .find(|(directory, _)| owns_any_socket(directory, &inodes))
         .map(|(_, pid)| pid)
 }
 
@@ -57,15 +57,15 @@ fn listening_inodes(table: &str, port: u16) -> Vec<u64> {
         .filter_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             // Column 1 is the local address, column 3 the TCP state, and column 9 the inode.
-            let (_, hexadecimal) = fields.get(1)?.rsplit_once(':')?;
-            let is_it =
-                *fields.get(3)? == LISTENING && u16::from_str_radix(hexadecimal, 16).ok()? == port;
-            is_it.then(|| fields.get(9)?.parse().ok())?
+            let (_, port_hex) = fields.get(1)?.rsplit_once(':')?;
+            let is_match =
+                *fields.get(3)? == LISTENING && u16::from_str_radix(port_hex, 16).ok()? == port;
+            is_match.then(|| fields.get(9)?.parse().ok())?
         })
         .collect()
 }
 
-fn holds_one_of(process: &Path, sockets: &[String]) -> bool {
+fn owns_any_socket(process: &Path, sockets: &[String]) -> bool {
     let Ok(files) = fs::read_dir(process.join("fd")) else {
         return false;
     };

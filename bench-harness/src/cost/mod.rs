@@ -26,10 +26,10 @@ pub struct ProcessMonitor {
     directory: PathBuf,
     memory_before_bytes: u64,
     /// Whether the kernel's peak RSS was reset, so that it belongs to this run.
-    is_peak_ours: bool,
+    was_peak_reset: bool,
     peak_bytes: u64,
-    begun: Option<Usage>,
-    ended: Option<Usage>,
+    start: Option<Usage>,
+    end: Option<Usage>,
 }
 
 impl ProcessMonitor {
@@ -40,14 +40,14 @@ impl ProcessMonitor {
         Usage::read(&directory)?;
         let memory_before_bytes = resident_bytes(&directory)?;
         // Writing 5 to `clear_refs` resets the peak RSS (`VmHWM`).
-        let is_peak_ours = fs::write(directory.join("clear_refs"), "5").is_ok();
+        let was_peak_reset = fs::write(directory.join("clear_refs"), "5").is_ok();
         Ok(ProcessMonitor {
             directory,
             memory_before_bytes,
-            is_peak_ours,
+            was_peak_reset,
             peak_bytes: memory_before_bytes,
-            begun: None,
-            ended: None,
+            start: None,
+            end: None,
         })
     }
 
@@ -56,13 +56,13 @@ impl ProcessMonitor {
     }
 
     pub fn on_measurement_start(&mut self) {
-        self.begun = Usage::read(&self.directory).ok();
+        self.start = Usage::read(&self.directory).ok();
     }
 
     /// Samples the memory during the run. Only needed if the kernel's peak value could not be
     /// reset.
     pub fn sample(&mut self) {
-        if !self.is_peak_ours
+        if !self.was_peak_reset
             && let Ok(bytes) = resident_bytes(&self.directory)
         {
             self.peak_bytes = self.peak_bytes.max(bytes);
@@ -70,9 +70,9 @@ impl ProcessMonitor {
     }
 
     pub fn on_measurement_end(&mut self) {
-        self.ended = Usage::read(&self.directory).ok();
+        self.end = Usage::read(&self.directory).ok();
         self.sample();
-        if self.is_peak_ours
+        if self.was_peak_reset
             && let Ok(bytes) = status_bytes(&self.directory, "VmHWM")
         {
             self.peak_bytes = self.peak_bytes.max(bytes);
@@ -82,20 +82,20 @@ impl ProcessMonitor {
     /// Returns the server's cost for a run with `messages` messages, with the system calls if they
     /// were counted.
     pub fn cost(&self, messages: u64, calls: Option<&Calls>) -> Option<ServerCost> {
-        let begun = self.begun.as_ref()?;
-        let ended = self.ended.as_ref()?;
-        let spent = ended.since(begun);
-        let total_ns = spent.user_ns + spent.system_ns;
-        let threads = ended.thread_costs(begun).unwrap_or_default();
+        let start = self.start.as_ref()?;
+        let end = self.end.as_ref()?;
+        let delta = end.since(start);
+        let total_ns = delta.user_ns + delta.system_ns;
+        let threads = end.thread_costs(start).unwrap_or_default();
         let busiest_thread = busiest_share(&threads, |_| true);
         Some(ServerCost {
-            user_ns: spent.user_ns,
-            system_ns: spent.system_ns,
+            user_ns: delta.user_ns,
+            system_ns: delta.system_ns,
             ns_per_message: total_ns as f64 / messages.max(1) as f64,
             memory_before_bytes: self.memory_before_bytes,
             memory_peak_bytes: self.peak_bytes,
-            voluntary_switches: spent.voluntary_switches,
-            involuntary_switches: spent.involuntary_switches,
+            voluntary_switches: delta.voluntary_switches,
+            involuntary_switches: delta.involuntary_switches,
             busiest_shard: busiest_share(&threads, is_shard),
             busiest_thread,
             busiest_thread_name: busiest_thread.map(|_| threads[0].name.clone()),
@@ -116,14 +116,14 @@ impl ServerCost {
     }
 
     fn plus(&self, other: &ServerCost) -> ServerCost {
-        let worse = if other.busiest_thread > self.busiest_thread {
+        let busier = if other.busiest_thread > self.busiest_thread {
             other
         } else {
             self
         };
         // The larger share, or `None` unless both shares are known.
         let busiest_thread =
-            (self.busiest_thread.and(other.busiest_thread)).and(worse.busiest_thread);
+            (self.busiest_thread.and(other.busiest_thread)).and(busier.busiest_thread);
         ServerCost {
             user_ns: self.user_ns + other.user_ns,
             system_ns: self.system_ns + other.system_ns,
@@ -133,8 +133,8 @@ impl ServerCost {
             voluntary_switches: self.voluntary_switches + other.voluntary_switches,
             involuntary_switches: self.involuntary_switches + other.involuntary_switches,
             busiest_thread,
-            busiest_thread_name: busiest_thread.and_then(|_| worse.busiest_thread_name.clone()),
-            threads: worse.threads.clone(),
+            busiest_thread_name: busiest_thread.and_then(|_| busier.busiest_thread_name.clone()),
+            threads: busier.threads.clone(),
             // These are known only for a single server.
             busiest_shard: None,
             system_calls_per_message: None,
@@ -163,7 +163,7 @@ struct Thread {
     involuntary_switches: u64,
 }
 
-struct Spent {
+struct UsageDelta {
     user_ns: u64,
     system_ns: u64,
     voluntary_switches: u64,
@@ -194,24 +194,24 @@ impl Usage {
     /// Returns the usage since `start`. The total CPU time comes from the per-thread clocks, which
     /// are exact. It is split into user and system time in proportion to the coarser tick counts.
     /// If a thread has exited, its clock is gone, and only the ticks are used.
-    fn since(&self, begun: &Usage) -> Spent {
-        let user_ns = ticks_to_ns(self.user_ticks.saturating_sub(begun.user_ticks));
-        let system_ns = ticks_to_ns(self.system_ticks.saturating_sub(begun.system_ticks));
-        let sum = |of: fn(&Thread) -> u64| -> u64 {
-            let before = |id| begun.threads.get(id).map_or(0, of);
+    fn since(&self, start: &Usage) -> UsageDelta {
+        let user_ns = ticks_to_ns(self.user_ticks.saturating_sub(start.user_ticks));
+        let system_ns = ticks_to_ns(self.system_ticks.saturating_sub(start.system_ticks));
+        let sum = |field: fn(&Thread) -> u64| -> u64 {
+            let before = |id| start.threads.get(id).map_or(0, field);
             self.threads
                 .iter()
-                .map(|(id, thread)| of(thread).saturating_sub(before(id)))
+                .map(|(id, thread)| field(thread).saturating_sub(before(id)))
                 .sum()
         };
-        let clocks_are_whole = begun.threads.keys().all(|id| self.threads.contains_key(id))
+        let has_all_clocks = start.threads.keys().all(|id| self.threads.contains_key(id))
             && self.threads.values().all(|thread| thread.run_ns.is_some());
-        let (user_ns, system_ns) = if clocks_are_whole {
+        let (user_ns, system_ns) = if has_all_clocks {
             split(sum(|thread| thread.run_ns.unwrap_or(0)), user_ns, system_ns)
         } else {
             (user_ns, system_ns)
         };
-        Spent {
+        UsageDelta {
             user_ns,
             system_ns,
             voluntary_switches: sum(|thread| thread.voluntary_switches),
@@ -219,11 +219,14 @@ impl Usage {
         }
     }
 
-    /// Returns each thread's CPU time since `begun`, busiest first, omitting threads that have
+    /// Returns each thread's CPU time since `start`, busiest first, omitting threads that have
     /// exited. Returns `None` if the kernel has no per-thread clocks.
-    fn thread_costs(&self, begun: &Usage) -> Option<Vec<ThreadCost>> {
+    fn thread_costs(&self, start: &Usage) -> Option<Vec<ThreadCost>> {
         let cost = |(id, thread): (&u32, &Thread)| {
-            let before = begun.threads.get(id).map_or(Some(0), |it| it.run_ns)?;
+            let before = start
+                .threads
+                .get(id)
+                .map_or(Some(0), |thread_at_start| thread_at_start.run_ns)?;
             Some(ThreadCost {
                 name: thread.name.clone(),
                 cpu_ns: thread.run_ns?.saturating_sub(before),
@@ -237,12 +240,12 @@ impl Usage {
 
 /// Returns the busiest thread's share of the CPU time of the threads selected by `filter`. Returns
 /// `None` if fewer than two are selected, or if they used no CPU time.
-fn busiest_share(threads: &[ThreadCost], counts: fn(&ThreadCost) -> bool) -> Option<f64> {
-    let counted = threads.iter().filter(|thread| counts(thread));
-    let spent_ns: Vec<u64> = counted.map(|thread| thread.cpu_ns).collect();
-    let most_ns = *spent_ns.iter().max()?;
-    let sum_ns = spent_ns.iter().sum::<u64>();
-    (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
+fn busiest_share(threads: &[ThreadCost], filter: fn(&ThreadCost) -> bool) -> Option<f64> {
+    let selected = threads.iter().filter(|thread| filter(thread));
+    let cpu_ns: Vec<u64> = selected.map(|thread| thread.cpu_ns).collect();
+    let max_ns = *cpu_ns.iter().max()?;
+    let sum_ns = cpu_ns.iter().sum::<u64>();
+    (cpu_ns.len() > 1 && sum_ns > 0).then(|| max_ns as f64 / sum_ns as f64)
 }
 
 /// Whether the thread's name identifies it as a Trunkline shard.
@@ -285,10 +288,10 @@ fn ticks_to_ns(ticks: u64) -> u64 {
     clippy::cast_sign_loss,
     reason = "a share of a whole number of nanoseconds"
 )]
-fn split(total: u64, one: u64, other: u64) -> (u64, u64) {
-    let share = match one + other {
+fn split(total: u64, left: u64, right: u64) -> (u64, u64) {
+    let share = match left + right {
         0 => 0.5,
-        sum => one as f64 / sum as f64,
+        sum => left as f64 / sum as f64,
     };
     let first = (total as f64 * share) as u64;
     (first, total.saturating_sub(first))
@@ -350,48 +353,51 @@ mod tests {
 
     #[test]
     fn the_sum_is_of_the_threads_clocks_and_the_split_of_the_ticks() {
-        let begun = usage((10, 10), &[(1, 1_000)]);
+        let start = usage((10, 10), &[(1, 1_000)]);
         // The second thread started later, so all of its time counts.
-        let ended = usage((13, 11), &[(1, 4_000), (2, 1_000)]);
-        let spent = ended.since(&begun);
-        assert_eq!((spent.user_ns, spent.system_ns), (3_000, 1_000));
-        assert_eq!(spent.voluntary_switches, 40);
-        assert_eq!(spent.involuntary_switches, 1);
+        let end = usage((13, 11), &[(1, 4_000), (2, 1_000)]);
+        let delta = end.since(&start);
+        assert_eq!((delta.user_ns, delta.system_ns), (3_000, 1_000));
+        assert_eq!(delta.voluntary_switches, 40);
+        assert_eq!(delta.involuntary_switches, 1);
     }
 
     #[test]
     fn when_a_thread_has_ended_the_ticks_must_do() {
-        let begun = usage((10, 10), &[(1, 1_000), (2, 500)]);
-        let ended = usage((13, 11), &[(1, 4_000)]);
-        let spent = ended.since(&begun);
+        let start = usage((10, 10), &[(1, 1_000), (2, 500)]);
+        let end = usage((13, 11), &[(1, 4_000)]);
+        let delta = end.since(&start);
         let tick_ns = ticks_to_ns(1);
-        assert_eq!((spent.user_ns, spent.system_ns), (3 * tick_ns, tick_ns));
+        assert_eq!((delta.user_ns, delta.system_ns), (3 * tick_ns, tick_ns));
     }
 
     #[test]
     fn only_shards_count_for_the_busiest_shard() {
-        let begun = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
-        let ended = usage((0, 0), &[(1, 9_000), (10, 6_000), (11, 3_000)]);
-        let share = |ended: &Usage| busiest_share(&ended.thread_costs(&begun).unwrap(), is_shard);
-        assert_eq!(share(&ended), Some(0.75));
+        let start = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
+        let end = usage((0, 0), &[(1, 9_000), (10, 6_000), (11, 3_000)]);
+        let share = |end: &Usage| busiest_share(&end.thread_costs(&start).unwrap(), is_shard);
+        assert_eq!(share(&end), Some(0.75));
         let alone = usage((0, 0), &[(1, 9_000), (10, 6_000)]);
         assert_eq!(share(&alone), None);
     }
 
     #[test]
     fn a_thread_that_starts_during_the_run_can_be_the_busiest() {
-        let begun = usage((0, 0), &[(10, 5_000)]);
-        let ended = usage((0, 0), &[(2, 3_000), (10, 6_000)]);
-        let threads = ended.thread_costs(&begun).unwrap();
+        let start = usage((0, 0), &[(10, 5_000)]);
+        let end = usage((0, 0), &[(2, 3_000), (10, 6_000)]);
+        let threads = end.thread_costs(&start).unwrap();
         assert_eq!(busiest_share(&threads, |_| true), Some(0.75));
     }
 
     #[test]
     fn threads_have_their_names_and_the_busiest_comes_first() {
-        let begun = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
-        let ended = usage((0, 0), &[(1, 0), (10, 6_000), (11, 3_000)]);
-        let threads = ended.thread_costs(&begun).unwrap();
-        let times: Vec<_> = threads.iter().map(|it| (&*it.name, it.cpu_ns)).collect();
+        let start = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
+        let end = usage((0, 0), &[(1, 0), (10, 6_000), (11, 3_000)]);
+        let threads = end.thread_costs(&start).unwrap();
+        let times: Vec<_> = threads
+            .iter()
+            .map(|thread_at_start| (&*thread_at_start.name, thread_at_start.cpu_ns))
+            .collect();
         assert_eq!(
             times,
             [("shard-1", 3_000), ("shard-0", 1_000), ("other-1", 0)]
@@ -414,8 +420,8 @@ mod tests {
             .collect();
         watch.on_measurement_end();
         let cost = watch.cost(4, None).unwrap();
-        let spent = cost.user_ns + cost.system_ns;
-        assert!((cost.ns_per_message - spent as f64 / 4.0).abs() < 1.0);
+        let delta = cost.user_ns + cost.system_ns;
+        assert!((cost.ns_per_message - delta as f64 / 4.0).abs() < 1.0);
         assert!(cost.memory_peak_bytes >= cost.memory_before_bytes);
         assert_eq!(grown.len(), 8 << 20);
         assert_eq!(cost.system_calls_per_message, None);

@@ -1,7 +1,7 @@
 //! Records what each publisher sent and the server acknowledged, and checks the stream against that
 //! record. A message's *number* is assigned by its publisher, and its *sequence* by the stream.
 
-use crate::load::jetstream::Stored;
+use crate::load::jetstream::StoredMessage;
 use crate::record::Verdict;
 use crate::stamp::Stamp;
 
@@ -9,24 +9,24 @@ use crate::stamp::Stamp;
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The number of the first message in `sequences`.
-    first: u64,
+    first_number: u64,
     /// The acknowledged stream sequence of each message, or 0 if it has no ack yet.
     sequences: Vec<u64>,
     /// The number of the first message without an acknowledgement.
-    open: u64,
+    first_unacked: u64,
     /// The highest acknowledged sequence.
-    pub(crate) highest: u64,
+    pub(crate) highest_acked: u64,
 }
 
 impl Ledger {
     /// The number of the first message without an acknowledgement.
-    pub(crate) fn open(&self) -> u64 {
-        self.open
+    pub(crate) fn first_unacked(&self) -> u64 {
+        self.first_unacked
     }
 
     /// The number of the next new message.
-    pub(crate) fn end(&self) -> u64 {
-        self.first + self.sequences.len() as u64
+    pub(crate) fn next_number(&self) -> u64 {
+        self.first_number + self.sequences.len() as u64
     }
 
     /// Records a new message, which has no ack yet.
@@ -40,36 +40,36 @@ impl Ledger {
 
     /// Records an ack. Returns a description of the problem if the ack is invalid.
     pub(crate) fn acknowledge(&mut self, number: u64, sequence: u64) -> Option<String> {
-        let place = self.place(number);
-        let Some(known) = place.and_then(|place| self.sequences.get_mut(place)) else {
+        let index = self.index_of(number);
+        let Some(recorded) = index.and_then(|index| self.sequences.get_mut(index)) else {
             return Some(format!("message {number} was acknowledged, but never sent"));
         };
-        if *known != 0 && *known != sequence {
+        if *recorded != 0 && *recorded != sequence {
             return Some(format!(
-                "message {number} was acknowledged with sequence {known}, and then with {sequence}"
+                "message {number} was acknowledged with sequence {recorded}, and then with {sequence}"
             ));
         }
-        *known = sequence;
-        self.highest = self.highest.max(sequence);
-        while self.is_acknowledged(self.open) {
-            self.open += 1;
+        *recorded = sequence;
+        self.highest_acked = self.highest_acked.max(sequence);
+        while self.is_acknowledged(self.first_unacked) {
+            self.first_unacked += 1;
         }
         None
     }
 
     /// Drops all messages, once they have been compared.
-    fn forget(&mut self) {
-        self.first = self.end();
-        self.open = self.first;
+    fn clear(&mut self) {
+        self.first_number = self.next_number();
+        self.first_unacked = self.first_number;
         self.sequences.clear();
     }
 
     fn sequence(&self, number: u64) -> Option<u64> {
-        self.sequences.get(self.place(number)?).copied()
+        self.sequences.get(self.index_of(number)?).copied()
     }
 
-    fn place(&self, number: u64) -> Option<usize> {
-        usize::try_from(number.checked_sub(self.first)?).ok()
+    fn index_of(&self, number: u64) -> Option<usize> {
+        usize::try_from(number.checked_sub(self.first_number)?).ok()
     }
 }
 
@@ -79,10 +79,10 @@ pub(crate) struct Comparison<'a, 'b> {
     /// Per publisher, which messages were found in the stream.
     found: Vec<Vec<bool>>,
     /// Per publisher, one past the highest index found so far.
-    above: Vec<usize>,
+    next_index: Vec<usize>,
     /// Reordering tolerance: a message may be stored after one with a higher number, if the two
     /// numbers differ by less than this.
-    overtaking: usize,
+    reorder_window: usize,
     verdict: Verdict,
     examples: Vec<String>,
 }
@@ -94,8 +94,8 @@ impl<'a, 'b> Comparison<'a, 'b> {
             .map(|ledger| vec![false; ledger.sequences.len()]);
         Comparison {
             found: found.collect(),
-            above: vec![0; ledgers.len()],
-            overtaking: 1,
+            next_index: vec![0; ledgers.len()],
+            reorder_window: 1,
             ledgers,
             verdict: Verdict::default(),
             examples: Vec::new(),
@@ -106,53 +106,53 @@ impl<'a, 'b> Comparison<'a, 'b> {
     /// the next one, so order is only guaranteed between messages that were not in flight together.
     pub(crate) fn with_reorder_window(self, window: usize) -> Comparison<'a, 'b> {
         Comparison {
-            overtaking: window,
+            reorder_window: window,
             ..self
         }
     }
 
     /// Checks one stored message. Messages must be passed in stream order.
-    pub(crate) fn note(&mut self, stored: &Stored<'_>) {
+    pub(crate) fn check(&mut self, stored: &StoredMessage<'_>) {
         let sequence = stored.sequence;
         let Ok(stamp) = Stamp::read(stored.payload) else {
             self.verdict.damaged += 1;
-            return self.show(format!("sequence {sequence} has a damaged message"));
+            return self.add_example(format!("sequence {sequence} has a damaged message"));
         };
         let publisher = usize::from(stamp.publisher);
-        let place = self.ledgers.get(publisher).and_then(|ledger| {
+        let index = self.ledgers.get(publisher).and_then(|ledger| {
             // The stamp (the header in the payload) holds the low 32 bits of the message number.
             #[expect(clippy::cast_possible_truncation, reason = "wraps as the stamp does")]
-            let place = stamp.sequence.wrapping_sub(ledger.first as u32) as usize;
-            (place < ledger.sequences.len()).then_some(place)
+            let index = stamp.sequence.wrapping_sub(ledger.first_number as u32) as usize;
+            (index < ledger.sequences.len()).then_some(index)
         });
-        let Some(place) = place else {
+        let Some(index) = index else {
             self.verdict.unexpected += 1;
-            return self.show(format!(
+            return self.add_example(format!(
                 "sequence {sequence} has a message that was not sent"
             ));
         };
-        let number = self.ledgers[publisher].first + place as u64;
+        let number = self.ledgers[publisher].first_number + index as u64;
         let message = || format!("message {number} of publisher {publisher}");
-        if std::mem::replace(&mut self.found[publisher][place], true) {
+        if std::mem::replace(&mut self.found[publisher][index], true) {
             self.verdict.duplicated += 1;
-            return self.show(format!(
+            return self.add_example(format!(
                 "{} was stored a second time as sequence {sequence}",
                 message()
             ));
         }
-        if place.saturating_add(self.overtaking) < self.above[publisher] {
+        if index.saturating_add(self.reorder_window) < self.next_index[publisher] {
             self.verdict.disordered += 1;
-            self.show(format!(
+            self.add_example(format!(
                 "{} is out of order, at sequence {sequence}",
                 message()
             ));
         }
-        self.above[publisher] = self.above[publisher].max(place + 1);
-        let acknowledged = self.ledgers[publisher].sequences[place];
-        if acknowledged != 0 && acknowledged != sequence {
+        self.next_index[publisher] = self.next_index[publisher].max(index + 1);
+        let acked_seq = self.ledgers[publisher].sequences[index];
+        if acked_seq != 0 && acked_seq != sequence {
             self.verdict.unexpected += 1;
-            self.show(format!(
-                "{} was acknowledged as sequence {acknowledged}, but is {sequence}",
+            self.add_example(format!(
+                "{} was acknowledged as sequence {acked_seq}, but is {sequence}",
                 message()
             ));
         }
@@ -162,26 +162,26 @@ impl<'a, 'b> Comparison<'a, 'b> {
     pub(crate) fn finish(mut self) -> (Verdict, Vec<String>) {
         let mut lost = Vec::new();
         for (publisher, (ledger, found)) in self.ledgers.iter().zip(&self.found).enumerate() {
-            for (place, sequence) in ledger.sequences.iter().enumerate() {
-                if *sequence != 0 && !found[place] {
-                    let number = ledger.first + place as u64;
+            for (index, sequence) in ledger.sequences.iter().enumerate() {
+                if *sequence != 0 && !found[index] {
+                    let number = ledger.first_number + index as u64;
                     lost.push((publisher, number, *sequence));
                 }
             }
         }
         self.verdict.lost = lost.len() as u64;
         for (publisher, number, sequence) in lost.into_iter().take(EXAMPLES_MAX) {
-            self.show(format!(
+            self.add_example(format!(
                 "message {number} of publisher {publisher} is missing. It was acknowledged as sequence {sequence}"
             ));
         }
         for ledger in self.ledgers.iter_mut() {
-            ledger.forget();
+            ledger.clear();
         }
         (self.verdict, self.examples)
     }
 
-    fn show(&mut self, example: String) {
+    fn add_example(&mut self, example: String) {
         if self.examples.len() < EXAMPLES_MAX {
             self.examples.push(example);
         }
@@ -212,7 +212,7 @@ mod tests {
     fn verdict_with_window(ledger: &mut Ledger, stored: &[(u64, u32)], window: usize) -> Verdict {
         let mut ledgers = [ledger];
         let mut comparison = Comparison::new(&mut ledgers).with_reorder_window(window);
-        for (place, number) in stored {
+        for (index, number) in stored {
             let mut payload = vec![b'x'; 20];
             let stamp = Stamp {
                 publisher: 0,
@@ -221,8 +221,8 @@ mod tests {
                 written_ns: 0,
             };
             stamp.write(&mut payload);
-            comparison.note(&Stored {
-                sequence: *place,
+            comparison.check(&StoredMessage {
+                sequence: *index,
                 subject: b"",
                 header: &[],
                 payload: &payload,
@@ -241,7 +241,7 @@ mod tests {
             Verdict::default()
         );
         ledger.add();
-        assert_eq!((ledger.open(), ledger.end()), (3, 4));
+        assert_eq!((ledger.first_unacked(), ledger.next_number()), (3, 4));
         // A message that was sent but not acknowledged may be lost.
         assert_eq!(verdict(&mut ledger, &[]), Verdict::default());
     }

@@ -4,7 +4,7 @@
 //! after the connection is lost. In a cluster, it reconnects to the next server.
 
 use super::ledger::Ledger;
-use crate::load::jetstream::{Answer, Api};
+use crate::load::jetstream::{Api, PubAck};
 use crate::load::{LoadError, Target};
 use crate::stamp::Stamp;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -23,9 +23,9 @@ pub(super) struct Shared {
     pub(super) ledgers: Vec<Mutex<Ledger>>,
     /// While set, publishers send no new messages, but keep retrying until all are acknowledged.
     pub(super) is_paused: AtomicBool,
-    pub(super) is_over: AtomicBool,
+    pub(super) is_stopped: AtomicBool,
     /// Descriptions of invalid acks.
-    pub(super) faults: Mutex<Vec<String>>,
+    pub(super) errors: Mutex<Vec<String>>,
 }
 
 impl Shared {
@@ -38,15 +38,15 @@ impl Shared {
     /// Publishes until the run is over.
     pub(super) fn publish(&self, publisher: usize) {
         let servers: Vec<&Target> = self.target.servers().collect();
-        let (retry_after, silence_max) = match servers.len() {
-            1 => (RETRY_AFTER, SILENCE_MAX),
-            _ => (CLUSTER_RETRY_AFTER, CLUSTER_SILENCE_MAX),
+        let (retry_delay, idle_timeout) = match servers.len() {
+            1 => (RETRY_DELAY, IDLE_TIMEOUT),
+            _ => (CLUSTER_RETRY_DELAY, CLUSTER_IDLE_TIMEOUT),
         };
-        let in_turn = servers.iter().cycle().skip(publisher);
-        for server in in_turn.take_while(|_| !self.is_over.load(Relaxed)) {
+        let rotation = servers.iter().cycle().skip(publisher);
+        for server in rotation.take_while(|_| !self.is_stopped.load(Relaxed)) {
             // An error means that the server was killed, or is not up yet.
-            let _ = self.publish_on_connection(publisher, server, silence_max);
-            thread::sleep(retry_after);
+            let _ = self.publish_on_connection(publisher, server, idle_timeout);
+            thread::sleep(retry_delay);
         }
     }
 
@@ -55,16 +55,16 @@ impl Shared {
         &self,
         publisher: usize,
         server: &Target,
-        silence_max: Duration,
+        idle_timeout: Duration,
     ) -> Result<(), LoadError> {
         let mut api = Api::open(server)?;
         let mut payload = vec![b'x'; self.payload_bytes];
-        let mut next = self.ledger(publisher).open();
-        let mut moved = Instant::now();
-        while !self.is_over.load(Relaxed) && moved.elapsed() < silence_max {
+        let mut next = self.ledger(publisher).first_unacked();
+        let mut last_progress = Instant::now();
+        while !self.is_stopped.load(Relaxed) && last_progress.elapsed() < idle_timeout {
             let mut ledger = self.ledger(publisher);
-            while next < ledger.open() + self.window {
-                if next == ledger.end() {
+            while next < ledger.first_unacked() + self.window {
+                if next == ledger.next_number() {
                     if self.is_paused.load(Relaxed) {
                         break;
                     }
@@ -75,26 +75,26 @@ impl Shared {
                 }
                 next += 1;
             }
-            let is_waiting = ledger.open() < ledger.end();
+            let has_unacked = ledger.first_unacked() < ledger.next_number();
             drop(ledger);
             let mut has_failed = false;
-            api.turn_numbered(TICK, &mut |number, message| {
-                match Answer::read(message.payload) {
-                    Answer::Stored { sequence, .. } => {
-                        let fault = self.ledger(publisher).acknowledge(number, sequence);
-                        self.record_ack_error(publisher, fault);
-                        moved = Instant::now();
+            api.poll_numbered(POLL_TIMEOUT, &mut |number, message| {
+                match PubAck::parse(message.payload) {
+                    PubAck::Stored { sequence, .. } => {
+                        let error = self.ledger(publisher).acknowledge(number, sequence);
+                        self.record_ack_error(publisher, error);
+                        last_progress = Instant::now();
                     }
                     // The stream may not be open yet, or have no leader.
-                    Answer::Refused(_) => has_failed = true,
+                    PubAck::Rejected(_) => has_failed = true,
                 }
             })?;
             // Return, so that the caller reconnects and resends the unacknowledged messages.
             if has_failed {
                 return Ok(());
             }
-            if !is_waiting {
-                moved = Instant::now();
+            if !has_unacked {
+                last_progress = Instant::now();
             }
         }
         Ok(())
@@ -113,20 +113,20 @@ impl Shared {
         api.publish_numbered(self.subject.as_bytes(), number, Some(&id), payload);
     }
 
-    fn record_ack_error(&self, publisher: usize, fault: Option<String>) {
-        if let Some(fault) = fault {
-            let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-            faults.push(format!("publisher {publisher}: {fault}"));
+    fn record_ack_error(&self, publisher: usize, error: Option<String>) {
+        if let Some(error) = error {
+            let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+            errors.push(format!("publisher {publisher}: {error}"));
         }
     }
 }
 
-const RETRY_AFTER: Duration = Duration::from_millis(5);
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between connection attempts in a cluster. It is longer than `RETRY_DELAY`, because an
 /// election can take seconds.
-const CLUSTER_RETRY_AFTER: Duration = Duration::from_millis(25);
+const CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// How long to wait for an ack in a cluster before reconnecting. It is short, because if the leader
 /// dies, a connection to another server stays open, but gets no responses.
-const CLUSTER_SILENCE_MAX: Duration = Duration::from_secs(1);
-const TICK: Duration = Duration::from_millis(50);
+const CLUSTER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);

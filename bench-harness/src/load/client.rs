@@ -3,7 +3,7 @@
 use super::LoadError;
 use super::churn::Churn;
 use super::command::RunContext;
-use super::connect::Spec;
+use super::connect::ConnectionSpec;
 use super::connection::Connection;
 use super::counters::Counters;
 use super::frames::Frames;
@@ -12,7 +12,7 @@ use super::pacing::Clock;
 use super::plan::{Purpose, ThreadPlan};
 use super::publisher::Publisher;
 use super::reconnect::Outage;
-use super::subscriber::{Ignore, Responder, Subscriber};
+use super::subscriber::{IgnoreMessages, Responder, Subscriber};
 use crate::scenario::{Exchange, Scenario};
 use crate::wire::Wire;
 use std::mem;
@@ -26,14 +26,14 @@ pub(super) struct Client<W> {
     /// Set while the client is reconnecting. It then counts as blocked.
     pub(super) outage: Option<Box<Outage>>,
     /// Whether the client is on the worker's readable and runnable lists.
-    pub(super) is_readable_listed: bool,
-    pub(super) is_runnable_listed: bool,
+    pub(super) in_readable_list: bool,
+    pub(super) in_runnable_list: bool,
     /// Whether the socket's send buffer is full.
     pub(super) is_blocked: bool,
     /// Whether a flush (a round trip such as `PING`) is awaiting its response.
     pub(super) is_flushing: bool,
     /// Whether a publisher has sent the flush that follows the phase's last message.
-    pub(super) is_done: bool,
+    pub(super) sent_final_flush: bool,
 }
 
 #[derive(Debug)]
@@ -53,11 +53,11 @@ impl<W: Wire> Client<W> {
             role,
             server,
             outage: None,
-            is_readable_listed: false,
-            is_runnable_listed: false,
+            in_readable_list: false,
+            in_runnable_list: false,
             is_blocked: false,
             is_flushing: false,
-            is_done: true,
+            sent_final_flush: true,
         }
     }
 
@@ -85,7 +85,7 @@ impl<W: Wire> Client<W> {
             }
             Role::Responder => connection.receive(buffer, clock, counters, &mut Responder)?,
             Role::Churn(_) | Role::Idle => {
-                connection.receive(buffer, clock, counters, &mut Ignore)?
+                connection.receive(buffer, clock, counters, &mut IgnoreMessages)?
             }
         };
         if !self.is_blocked && !connection.out.is_empty() {
@@ -100,7 +100,7 @@ impl<W: Wire> Client<W> {
         let Role::Publisher(publisher) = &self.role else {
             return false;
         };
-        publisher.budget() > 0 || !self.is_done && publisher.is_finished()
+        publisher.budget() > 0 || !self.sent_final_flush && publisher.is_finished()
     }
 
     /// Sends one batch. Returns whether more may be ready immediately.
@@ -117,8 +117,8 @@ impl<W: Wire> Client<W> {
                 Role::Publisher(publisher) => {
                     publisher.render(&connection.wire, out, now_ns, counters);
                 }
-                Role::Puller(puller) => puller.ask(&connection.wire, out, now_ns),
-                Role::Churn(churn) if phase == PhaseState::Open => {
+                Role::Puller(puller) => puller.request_more(&connection.wire, out, now_ns),
+                Role::Churn(churn) if phase == PhaseState::Active => {
                     churn.render(&mut connection.wire, out, now_ns);
                 }
                 _ => {}
@@ -132,7 +132,10 @@ impl<W: Wire> Client<W> {
         let has_more = publisher.budget() > 0 && !self.is_blocked;
         let is_finished = publisher.is_finished() && !self.is_blocked;
         // After the phase's last message, send one flush.
-        if phase != PhaseState::None && is_finished && !mem::replace(&mut self.is_done, true) {
+        if phase != PhaseState::None
+            && is_finished
+            && !mem::replace(&mut self.sent_final_flush, true)
+        {
             self.is_flushing = true;
             connection.wire.flush(&mut connection.out.bytes);
             self.is_blocked = !connection.send()?;
@@ -149,7 +152,7 @@ impl<W: Wire> Client<W> {
         self.connection.is_readable = false;
         match &mut self.role {
             Role::Publisher(publisher) => publisher.abandon_in_flight(counters),
-            Role::Puller(puller) => puller.forget_requests(),
+            Role::Puller(puller) => puller.reset_requests(),
             Role::Subscriber(_) | Role::Responder | Role::Churn(_) | Role::Idle => {}
         }
     }
@@ -197,9 +200,9 @@ impl<W: Wire> Client<W> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PhaseState {
     None,
-    Open,
+    Active,
     /// The phase's time is up. Overdue messages may still be sent.
-    Closed,
+    Expired,
 }
 
 /// The roles of one thread's connections.
@@ -209,7 +212,7 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
     let publishers = plan.purposes.iter().filter(is_publisher).count();
     let frames =
         (publishers > 0).then(|| Arc::new(Frames::new(scenario, context.names.clone(), wire)));
-    let role = |(purpose, spec): (&Purpose, &Spec)| match (*purpose, &frames) {
+    let role = |(purpose, spec): (&Purpose, &ConnectionSpec)| match (*purpose, &frames) {
         (Purpose::Publish(id), Some(frames)) => {
             let batch = batch_bytes(scenario, publishers);
             let frames = Arc::clone(frames);
@@ -243,15 +246,15 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
 /// has a stamp with its write time. All messages of a batch share one write time, so those batches
 /// are kept smaller.
 fn batch_bytes(scenario: &Scenario, publishers: usize) -> usize {
-    let most = if scenario.verify || scenario.latency {
+    let max_bytes = if scenario.verify || scenario.latency {
         32 << 10
     } else {
         128 << 10
     };
-    (BATCHES_BYTES_MAX / publishers.max(1)).clamp(4 << 10, most)
+    (TOTAL_BATCH_BYTES_MAX / publishers.max(1)).clamp(4 << 10, max_bytes)
 }
 
 /// Maximum total batch size of all publishers on a thread.
-const BATCHES_BYTES_MAX: usize = 4 << 20;
+const TOTAL_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of unsent replies. Beyond it, a blocked client also stops reading.
 const OUTBOX_BYTES_MAX: usize = 1 << 20;

@@ -20,16 +20,16 @@ pub(super) struct Connection<W> {
     pub(super) wire: W,
     pub(super) out: Outbox,
     /// The beginning of an incomplete frame.
-    rest: PartialFrame,
+    partial: PartialFrame,
     peer: Address,
     pub(super) is_readable: bool,
     /// The server has shut down its side of the connection.
-    pub(super) is_ending: bool,
+    pub(super) is_read_closed: bool,
 }
 
 /// Handles the messages of a connection.
-pub(super) trait Listener<W> {
-    fn message(
+pub(super) trait MessageHandler<W> {
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
@@ -40,7 +40,7 @@ pub(super) trait Listener<W> {
 
     /// Called when the server has acknowledged `count` MQTT publishes.
     #[inline]
-    fn acknowledged(&mut self, _count: u64, _counters: &mut Counters) {}
+    fn on_acknowledged(&mut self, _count: u64, _counters: &mut Counters) {}
 }
 
 impl<W: Wire> Connection<W> {
@@ -49,10 +49,10 @@ impl<W: Wire> Connection<W> {
             pipe: Pipe::new(socket),
             wire,
             out: Outbox::default(),
-            rest: PartialFrame::default(),
+            partial: PartialFrame::default(),
             peer,
             is_readable: false,
-            is_ending: false,
+            is_read_closed: false,
         }
     }
 
@@ -63,31 +63,34 @@ impl<W: Wire> Connection<W> {
         buffer: &mut [u8],
         clock: &Clock,
         counters: &mut Counters,
-        listener: &mut impl Listener<W>,
+        handler: &mut impl MessageHandler<W>,
     ) -> Result<u32, LoadError> {
-        let (kept, room) = self.rest.room(buffer);
-        let read = match self.pipe.read(&mut room[kept..]) {
-            Ok(0) => return Err(self.closed(None)),
-            Ok(read) => read,
+        let (partial_len, read_buf) = self.partial.read_buffer(buffer);
+        let read_len = match self.pipe.read(&mut read_buf[partial_len..]) {
+            Ok(0) => return Err(self.closed_error(None)),
+            Ok(read_len) => read_len,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 self.is_readable = false;
                 return Ok(0);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(0),
-            Err(error) => return Err(self.closed(Some(error))),
+            Err(error) => return Err(self.closed_error(Some(error))),
         };
         let now_ns = clock.now_ns();
-        if kept + read < room.len() && !self.is_ending && self.pipe.short_read_is_last() {
+        if partial_len + read_len < read_buf.len()
+            && !self.is_read_closed
+            && self.pipe.short_read_drains()
+        {
             self.is_readable = false;
         }
-        let received = &room[..kept + read];
+        let received = &read_buf[..partial_len + read_len];
         let peer = &self.peer;
         let wire = &mut self.wire;
         let out = &mut self.out.bytes;
-        let mut taken = 0;
+        let mut consumed = 0;
         let mut flushed = 0;
         loop {
-            let frame = &received[taken..];
+            let frame = &received[consumed..];
             if frame.is_empty() {
                 break;
             }
@@ -97,18 +100,18 @@ impl<W: Wire> Connection<W> {
             let (length, event) = match &parsed {
                 Parsed::Event(length, event) => (*length, event),
                 Parsed::Incomplete => break,
-                Parsed::Broken => return Err(wrong_protocol::<W>(peer, frame)),
+                Parsed::Invalid => return Err(wrong_protocol::<W>(peer, frame)),
             };
-            taken += length;
+            consumed += length;
             match event {
-                Event::Message(message) => listener.message(message, now_ns, counters, wire, out),
+                Event::Message(message) => handler.on_message(message, now_ns, counters, wire, out),
                 Event::Flushed => flushed += 1,
-                Event::Answer(bytes) => out.extend_from_slice(bytes),
-                Event::Error(said) => {
-                    let said = String::from_utf8_lossy(said).into_owned();
+                Event::Respond(bytes) => out.extend_from_slice(bytes),
+                Event::Error(text) => {
+                    let text = String::from_utf8_lossy(text).into_owned();
                     return Err(LoadError::ServerError {
                         address: peer.clone(),
-                        said,
+                        message: text,
                     });
                 }
                 Event::Other => {}
@@ -116,18 +119,19 @@ impl<W: Wire> Connection<W> {
         }
         // `flush_acks` queues the protocol's pending acks, and returns the number of newly
         // acknowledged publishes.
-        listener.acknowledged(wire.settle(out), counters);
-        self.rest.keep(buffer, kept + read, taken);
+        handler.on_acknowledged(wire.flush_acks(out), counters);
+        self.partial
+            .save_remainder(buffer, partial_len + read_len, consumed);
         Ok(flushed)
     }
 
     /// Reads once during the handshake, and appends the bytes. Returns whether there may be more.
-    pub(super) fn receive_raw(&mut self, held: &mut Vec<u8>) -> Result<bool, LoadError> {
-        let mut piece = [0; 4096];
-        match self.pipe.read(&mut piece) {
-            Ok(0) => Err(self.closed(None)),
+    pub(super) fn receive_raw(&mut self, received: &mut Vec<u8>) -> Result<bool, LoadError> {
+        let mut chunk = [0; 4096];
+        match self.pipe.read(&mut chunk) {
+            Ok(0) => Err(self.closed_error(None)),
             Ok(read) => {
-                held.extend_from_slice(&piece[..read]);
+                received.extend_from_slice(&chunk[..read]);
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -135,23 +139,23 @@ impl<W: Wire> Connection<W> {
                 Ok(false)
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(true),
-            Err(error) => Err(self.closed(Some(error))),
+            Err(error) => Err(self.closed_error(Some(error))),
         }
     }
 
     /// Keeps bytes that arrived after the end of the handshake, so that the next `receive` parses
     /// them.
-    pub(super) fn put_back(&mut self, bytes: &[u8]) {
-        self.rest.bytes.clear();
-        self.rest.bytes.extend_from_slice(bytes);
-        self.rest.filled = bytes.len();
+    pub(super) fn push_back_received(&mut self, bytes: &[u8]) {
+        self.partial.bytes.clear();
+        self.partial.bytes.extend_from_slice(bytes);
+        self.partial.filled = bytes.len();
     }
 
     /// Writes until the socket is full. Returns whether everything is sent.
     pub(super) fn send(&mut self) -> Result<bool, LoadError> {
         loop {
             if self.out.is_empty() {
-                return match self.pipe.finish() {
+                return match self.pipe.flush_pending() {
                     Ok(is_finished) => Ok(is_finished),
                     Err(error) => Err(self.write_error(error)),
                 };
@@ -168,20 +172,20 @@ impl<W: Wire> Connection<W> {
     /// Classifies a failed write. If the server sent an error and closed the connection, the write
     /// fails first, but the server's error can still be read.
     fn write_error(&mut self, error: io::Error) -> LoadError {
-        let mut piece = [0; 4096];
-        if let Ok(read) = self.pipe.read(&mut piece)
-            && let Parsed::Event(_, Event::Error(said)) = self.wire.parse(&piece[..read])
+        let mut chunk = [0; 4096];
+        if let Ok(read) = self.pipe.read(&mut chunk)
+            && let Parsed::Event(_, Event::Error(text)) = self.wire.parse(&chunk[..read])
         {
-            let said = String::from_utf8_lossy(said).into_owned();
+            let text = String::from_utf8_lossy(text).into_owned();
             return LoadError::ServerError {
                 address: self.peer.clone(),
-                said,
+                message: text,
             };
         }
-        self.closed(Some(error))
+        self.closed_error(Some(error))
     }
 
-    fn closed(&self, source: Option<io::Error>) -> LoadError {
+    fn closed_error(&self, source: Option<io::Error>) -> LoadError {
         LoadError::Closed {
             address: self.peer.clone(),
             source,
@@ -189,12 +193,12 @@ impl<W: Wire> Connection<W> {
     }
 }
 
-pub(super) fn wrong_protocol<W: Wire>(address: &Address, said: &[u8]) -> LoadError {
-    let beginning = &said[..said.len().min(60)];
+pub(super) fn wrong_protocol<W: Wire>(address: &Address, bytes: &[u8]) -> LoadError {
+    let prefix = &bytes[..bytes.len().min(60)];
     LoadError::WrongProtocol {
         address: address.clone(),
         protocol: W::PROTOCOL,
-        said: String::from_utf8_lossy(beginning).into_owned(),
+        message: String::from_utf8_lossy(prefix).into_owned(),
     }
 }
 
@@ -243,8 +247,8 @@ struct PartialFrame {
 
 impl PartialFrame {
     /// Returns the length of the partial frame, and the read buffer, which starts with that frame.
-    fn room<'a>(&'a mut self, buffer: &'a mut [u8]) -> (usize, &'a mut [u8]) {
-        if self.filled > SHORT {
+    fn read_buffer<'a>(&'a mut self, buffer: &'a mut [u8]) -> (usize, &'a mut [u8]) {
+        if self.filled > MAX_COPIED_FRAME {
             if self.bytes.len() < self.filled + buffer.len() {
                 self.bytes.resize(self.filled + 2 * buffer.len(), 0);
             }
@@ -255,19 +259,19 @@ impl PartialFrame {
     }
 
     /// Keeps the range `consumed..filled` of the buffer returned by `read_buffer`.
-    fn keep(&mut self, buffer: &[u8], filled: usize, taken: usize) {
-        if self.filled > SHORT {
-            self.bytes.copy_within(taken..filled, 0);
-            self.filled = filled - taken;
+    fn save_remainder(&mut self, buffer: &[u8], filled: usize, consumed: usize) {
+        if self.filled > MAX_COPIED_FRAME {
+            self.bytes.copy_within(consumed..filled, 0);
+            self.filled = filled - consumed;
             return;
         }
-        self.filled = filled - taken;
+        self.filled = filled - consumed;
         if self.filled > 0 {
             self.bytes.clear();
-            self.bytes.extend_from_slice(&buffer[taken..filled]);
+            self.bytes.extend_from_slice(&buffer[consumed..filled]);
         }
     }
 }
 
 /// Maximum length of a partial frame that is copied. The shared buffer is much larger.
-const SHORT: usize = 16 << 10;
+const MAX_COPIED_FRAME: usize = 16 << 10;

@@ -5,21 +5,21 @@ use super::LoadError;
 /// Returns the cores for generating load next to a local server: up to half of this process's
 /// cores, taken from the end of those that the server is not pinned to. Empty if there is no core
 /// to spare.
-pub fn spare_cores(of_server: &[usize]) -> Vec<usize> {
-    spare(&allowed().unwrap_or_default(), of_server)
+pub fn spare_cores(pinned_by_server: &[usize]) -> Vec<usize> {
+    select_spare(&allowed_cores().unwrap_or_default(), pinned_by_server)
 }
 
 /// The cores of this process that [`spare_cores`] leaves to an unpinned server.
 pub fn server_cores() -> Vec<usize> {
-    let mut cores = allowed().unwrap_or_default();
-    let of_load = spare(&cores, &[]);
-    cores.retain(|core| !of_load.contains(core));
+    let mut cores = allowed_cores().unwrap_or_default();
+    let load_cores = select_spare(&cores, &[]);
+    cores.retain(|core| !load_cores.contains(core));
     cores
 }
 
 /// Rejects cores outside this process's affinity mask.
 pub(super) fn check(pin: &[usize]) -> Result<(), LoadError> {
-    let Some(allowed) = allowed().filter(|_| !pin.is_empty()) else {
+    let Some(allowed) = allowed_cores().filter(|_| !pin.is_empty()) else {
         return Ok(());
     };
     match pin.iter().find(|core| !allowed.contains(core)) {
@@ -30,13 +30,13 @@ pub(super) fn check(pin: &[usize]) -> Result<(), LoadError> {
     }
 }
 
-fn spare(allowed: &[usize], of_server: &[usize]) -> Vec<usize> {
-    let mut free = allowed.to_vec();
-    free.retain(|core| !of_server.contains(core));
-    free.split_off(free.len().saturating_sub(allowed.len() / 2))
+fn select_spare(allowed_cores: &[usize], pinned_by_server: &[usize]) -> Vec<usize> {
+    let mut free = allowed_cores.to_vec();
+    free.retain(|core| !pinned_by_server.contains(core));
+    free.split_off(free.len().saturating_sub(allowed_cores.len() / 2))
 }
 
-fn allowed() -> Option<Vec<usize>> {
+fn allowed_cores() -> Option<Vec<usize>> {
     let cores = core_affinity::get_core_ids()?;
     Some(cores.into_iter().map(|core| core.id).collect())
 }
@@ -47,16 +47,20 @@ mod tests {
 
     #[test]
     fn load_threads_get_the_last_half_of_the_cores() {
-        assert_eq!(spare(&[0, 1], &[]), [1]);
-        assert_eq!(spare(&[0, 1, 4, 5, 6], &[]), [5, 6]);
-        assert_eq!(spare(&[3], &[]), [0; 0], "one core is for the server too");
+        assert_eq!(select_spare(&[0, 1], &[]), [1]);
+        assert_eq!(select_spare(&[0, 1, 4, 5, 6], &[]), [5, 6]);
+        assert_eq!(
+            select_spare(&[3], &[]),
+            [0; 0],
+            "one core is for the server too"
+        );
     }
 
     #[test]
     fn load_threads_stay_off_the_cores_of_a_pinned_server() {
-        assert_eq!(spare(&[0, 1], &[1]), [0]);
-        assert_eq!(spare(&[0, 1, 2, 3], &[1, 2, 3]), [0]);
-        assert_eq!(spare(&[0, 1], &[0, 1]), [0; 0]);
+        assert_eq!(select_spare(&[0, 1], &[1]), [0]);
+        assert_eq!(select_spare(&[0, 1, 2, 3], &[1, 2, 3]), [0]);
+        assert_eq!(select_spare(&[0, 1], &[0, 1]), [0; 0]);
     }
 
     #[test]

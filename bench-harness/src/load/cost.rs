@@ -10,14 +10,14 @@ use std::fs;
 /// Processor time of the calling thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ThreadTime {
-    on_processor_ns: u64,
+    cpu_ns: u64,
     user_ticks: u64,
     system_ticks: u64,
 }
 
 /// The difference of two [`ThreadTime`]s.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct CpuSpent {
+pub(super) struct CpuUsage {
     pub(super) user_ns: u64,
     pub(super) system_ns: u64,
 }
@@ -25,35 +25,35 @@ pub(super) struct CpuSpent {
 impl ThreadTime {
     pub(super) fn now() -> ThreadTime {
         let time = clock_gettime(ClockId::ThreadCPUTime);
-        let [seconds, rest_ns] =
+        let [seconds, nanos] =
             [time.tv_sec, time.tv_nsec].map(|part| u64::try_from(part).unwrap_or(0));
         let stat = fs::read_to_string("/proc/thread-self/stat").unwrap_or_default();
         let (user_ticks, system_ticks) = ticks(&stat).unwrap_or((0, 0));
         ThreadTime {
-            on_processor_ns: seconds * 1_000_000_000 + rest_ns,
+            cpu_ns: seconds * 1_000_000_000 + nanos,
             user_ticks,
             system_ticks,
         }
     }
 
-    pub(super) fn since(&self, earlier: &ThreadTime) -> CpuSpent {
-        let whole_ns = self.on_processor_ns - earlier.on_processor_ns;
+    pub(super) fn since(&self, earlier: &ThreadTime) -> CpuUsage {
+        let total_ns = self.cpu_ns - earlier.cpu_ns;
         let user = self.user_ticks.saturating_sub(earlier.user_ticks);
         let system = self.system_ticks.saturating_sub(earlier.system_ticks);
         let user_ns = match user + system {
-            0 => whole_ns,
-            ticks => u64::try_from(u128::from(whole_ns) * u128::from(user) / u128::from(ticks))
-                .unwrap_or(whole_ns),
+            0 => total_ns,
+            ticks => u64::try_from(u128::from(total_ns) * u128::from(user) / u128::from(ticks))
+                .unwrap_or(total_ns),
         };
-        CpuSpent {
+        CpuUsage {
             user_ns,
-            system_ns: whole_ns - user_ns,
+            system_ns: total_ns - user_ns,
         }
     }
 }
 
-impl CpuSpent {
-    pub(super) fn sum_ns(&self) -> u64 {
+impl CpuUsage {
+    pub(super) fn total_ns(&self) -> u64 {
         self.user_ns + self.system_ns
     }
 }
@@ -71,30 +71,30 @@ mod tests {
     #[test]
     fn exact_time_is_divided_in_the_proportion_of_the_ticks() {
         let earlier = ThreadTime {
-            on_processor_ns: 100,
+            cpu_ns: 100,
             user_ticks: 1,
             system_ticks: 1,
         };
         let later = ThreadTime {
-            on_processor_ns: 1_100,
+            cpu_ns: 1_100,
             user_ticks: 2,
             system_ticks: 4,
         };
         assert_eq!(
             later.since(&earlier),
-            CpuSpent {
+            CpuUsage {
                 user_ns: 250,
                 system_ns: 750
             }
         );
-        assert_eq!(earlier.since(&earlier), CpuSpent::default());
+        assert_eq!(earlier.since(&earlier), CpuUsage::default());
     }
 
     #[test]
     fn work_takes_time() {
         let before = ThreadTime::now();
         let mut rng = crate::rng::Rng::new(1);
-        let sum = (0..1_000_000).fold(0_u64, |sum, _| sum ^ rng.number());
-        assert!(ThreadTime::now().since(&before).sum_ns() > 0, "{sum}");
+        let sum = (0..1_000_000).fold(0_u64, |sum, _| sum ^ rng.next_u64());
+        assert!(ThreadTime::now().since(&before).total_ns() > 0, "{sum}");
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Counters {
     /// Totals since the thread started, including the warm-up.
     pub(super) counts: Counts,
     /// The value of `counts` when the last slice was taken.
-    sliced: Counts,
+    counts_at_last_slice: Counts,
     pub(super) last_delivery_ns: u64,
     /// When a message was last sent, rejected or echoed.
     pub(super) last_activity_ns: u64,
@@ -37,7 +37,7 @@ impl Counters {
     pub(super) fn new(is_latency_recorded: bool) -> Counters {
         Counters {
             counts: Counts::default(),
-            sliced: Counts::default(),
+            counts_at_last_slice: Counts::default(),
             last_delivery_ns: 0,
             last_activity_ns: 0,
             latency: is_latency_recorded.then(Histograms::default),
@@ -46,35 +46,35 @@ impl Counters {
     }
 
     #[inline]
-    pub(super) fn deliver(&mut self, length: usize, now_ns: u64) {
+    pub(super) fn record_delivery(&mut self, length: usize, now_ns: u64) {
         self.counts.delivered += 1;
         self.counts.delivered_bytes += length as u64;
         self.last_delivery_ns = now_ns;
     }
 
-    pub(super) fn reject(&mut self, now_ns: u64) {
+    pub(super) fn record_rejection(&mut self, now_ns: u64) {
         self.counts.rejected += 1;
         self.last_activity_ns = now_ns;
     }
 
     #[inline]
-    pub(super) fn record(&mut self, corrected_ns: u64, service_ns: u64) {
+    pub(super) fn record_latency(&mut self, corrected_ns: u64, service_ns: u64) {
         if let Some(latency) = &mut self.latency {
             latency.record(corrected_ns, service_ns);
         }
     }
 
     /// Returns everything that was counted since the previous call.
-    pub(super) fn cut(&mut self) -> Slice {
+    pub(super) fn take_slice(&mut self) -> Slice {
         let latency = self.latency.as_mut();
         Slice {
-            counts: self.counts - mem::replace(&mut self.sliced, self.counts),
+            counts: self.counts - mem::replace(&mut self.counts_at_last_slice, self.counts),
             // Taking the histograms allocates new ones, so leave empty ones in place.
             latency: latency.filter(|latency| !latency.is_empty()).map(mem::take),
         }
     }
 
-    pub(super) fn share(&self, shared: &SharedCounters) {
+    pub(super) fn publish_to(&self, shared: &SharedCounters) {
         let counts = &self.counts;
         shared.sent.store(counts.sent, Relaxed);
         shared.acknowledged.store(counts.acknowledged, Relaxed);
@@ -98,8 +98,8 @@ impl Slice {
     pub(super) fn merge(&mut self, other: Slice) {
         self.counts += other.counts;
         match (&mut self.latency, other.latency) {
-            (Some(own), Some(other)) => own.merge(&other),
-            (own @ None, other) => *own = other,
+            (Some(latency), Some(other)) => latency.merge(&other),
+            (latency @ None, other) => *latency = other,
             (Some(_), None) => {}
         }
     }
@@ -136,7 +136,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn of<'a>(threads: impl IntoIterator<Item = &'a SharedCounters>) -> Totals {
+    pub(super) fn sum<'a>(threads: impl IntoIterator<Item = &'a SharedCounters>) -> Totals {
         let mut sum = Totals::default();
         for shared in threads {
             sum.sent += shared.sent.load(Relaxed);

@@ -7,7 +7,7 @@
 
 use crate::rng::Rng;
 use crate::scenario::Scenario;
-use crate::scenario::subjects::Names;
+use crate::scenario::subjects::SubjectNames;
 
 /// The headers and the reply subject of one message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct Envelopes {
     reply_share: u64,
     id_share: u64,
     /// Header template for stored messages. The id is overwritten for each message.
-    id: Vec<u8>,
+    id_header: Vec<u8>,
     /// One header template per content type. The trace ids are overwritten for each message.
     headers: [Vec<u8>; 2],
     /// Reply subject template. The publisher and token are overwritten for each message.
@@ -34,17 +34,18 @@ pub(super) struct Envelopes {
 
 impl Envelopes {
     /// `None` if no message has headers or a reply subject.
-    pub(super) fn new(scenario: &Scenario, names: &Names) -> Option<Box<Envelopes>> {
-        let header = |kind: &str| {
+    pub(super) fn new(scenario: &Scenario, names: &SubjectNames) -> Option<Box<Envelopes>> {
+        let header = |content_type: &str| {
             let trace = "0".repeat(32);
             let span = "0".repeat(16);
-            format!("{HEADER_FRONT}{trace}-{span}-01\r\nContent-Type: {kind}\r\n\r\n").into_bytes()
+            format!("{HEADER_PREFIX}{trace}-{span}-01\r\nContent-Type: {content_type}\r\n\r\n")
+                .into_bytes()
         };
         let envelopes = || Envelopes {
-            header_share: parts(scenario.header_share),
-            reply_share: parts(scenario.reply_share),
-            id_share: parts(scenario.id_share()),
-            id: format!("{ID_FRONT}{}\r\n\r\n", "0".repeat(ID_LENGTH)).into_bytes(),
+            header_share: scale_to_u32_range(scenario.header_share),
+            reply_share: scale_to_u32_range(scenario.reply_share),
+            id_share: scale_to_u32_range(scenario.id_share()),
+            id_header: format!("{ID_PREFIX}{}\r\n\r\n", "0".repeat(ID_LENGTH)).into_bytes(),
             headers: ["application/json", "application/x-protobuf"].map(header),
             reply: format!("{}0000.00000000", names.unanswered_inbox()).into_bytes(),
         };
@@ -52,36 +53,39 @@ impl Envelopes {
     }
 
     #[inline]
-    pub(super) fn of(&mut self, publisher: u16, class: u32, sequence: u32) -> Envelope<'_> {
-        let message = (u64::from(class) << 32) | u64::from(sequence);
-        let mut rng = Rng::new(message ^ (u64::from(publisher) << 48));
-        let lot = rng.number();
+    pub(super) fn generate(&mut self, publisher: u16, class: u32, sequence: u32) -> Envelope<'_> {
+        let message_key = (u64::from(class) << 32) | u64::from(sequence);
+        let mut rng = Rng::new(message_key ^ (u64::from(publisher) << 48));
+        let random = rng.next_u64();
         let mut envelope = Envelope::default();
         // The high half of `random` decides on headers, and the low half on the reply subject.
-        if lot >> 32 < self.header_share {
-            let header = &mut self.headers[usize::from(rng.number() & 1 == 1)];
-            let ids = &mut header[HEADER_FRONT.len()..];
+        if random >> 32 < self.header_share {
+            let header = &mut self.headers[usize::from(rng.next_u64() & 1 == 1)];
+            let ids = &mut header[HEADER_PREFIX.len()..];
             // Fill in both halves of the 32-digit trace id, and the 16-digit span id after the
             // dash.
-            for place in [0, 16, 33] {
-                encode_digits::<4>(&mut ids[place..place + 16], rng.number());
+            for offset in [0, 16, 33] {
+                encode_digits::<4>(&mut ids[offset..offset + 16], rng.next_u64());
             }
             envelope.header = header;
         }
-        if lot >> 32 < self.id_share {
+        if random >> 32 < self.id_share {
             // The first part makes ids look random, and the other parts make them unique.
-            let id = &mut self.id[ID_FRONT.len()..][..ID_LENGTH];
-            encode_digits::<6>(&mut id[..8], lot);
+            let id = &mut self.id_header[ID_PREFIX.len()..][..ID_LENGTH];
+            encode_digits::<6>(&mut id[..8], random);
             encode_digits::<6>(&mut id[8..11], publisher.into());
-            encode_digits::<6>(&mut id[11..], message);
-            envelope.header = &self.id;
+            encode_digits::<6>(&mut id[11..], message_key);
+            envelope.header = &self.id_header;
         }
-        if lot & u64::from(u32::MAX) < self.reply_share {
-            let front = self.reply.len() - "0000.00000000".len();
-            let end = &mut self.reply[front..];
-            encode_digits::<4>(&mut end[..4], publisher.into());
+        if random & u64::from(u32::MAX) < self.reply_share {
+            let prefix_len = self.reply.len() - "0000.00000000".len();
+            let suffix = &mut self.reply[prefix_len..];
+            encode_digits::<4>(&mut suffix[..4], publisher.into());
             // An odd factor gives different messages different tokens.
-            encode_digits::<6>(&mut end[5..13], message.wrapping_mul(0x9e37_79b9_7f4b));
+            encode_digits::<6>(
+                &mut suffix[5..13],
+                message_key.wrapping_mul(0x9e37_79b9_7f4b),
+            );
             envelope.reply = Some(&self.reply);
         }
         envelope
@@ -94,8 +98,8 @@ impl Envelopes {
 fn encode_digits<const BITS: usize>(text: &mut [u8], number: u64) {
     const CHARACTERS: &[u8; 64] =
         b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ-_";
-    for (place, character) in text.iter_mut().enumerate() {
-        *character = CHARACTERS[(number >> (place * BITS)) as usize % (1 << BITS)];
+    for (index, character) in text.iter_mut().enumerate() {
+        *character = CHARACTERS[(number >> (index * BITS)) as usize % (1 << BITS)];
     }
 }
 
@@ -104,13 +108,13 @@ fn encode_digits<const BITS: usize>(text: &mut [u8], number: u64) {
     clippy::cast_sign_loss,
     reason = "a share is 0 to 1"
 )]
-fn parts(share: f64) -> u64 {
+fn scale_to_u32_range(share: f64) -> u64 {
     (share * 4_294_967_296.0) as u64
 }
 
 /// The start of the header block. A W3C Trace Context trace id follows.
-const HEADER_FRONT: &str = "NATS/1.0\r\ntraceparent: 00-";
-const ID_FRONT: &str = "NATS/1.0\r\nNats-Msg-Id: ";
+const HEADER_PREFIX: &str = "NATS/1.0\r\ntraceparent: 00-";
+const ID_PREFIX: &str = "NATS/1.0\r\nNats-Msg-Id: ";
 /// The same length as the NUIDs of client libraries.
 const ID_LENGTH: usize = 22;
 /// Maximum length of generated headers. They count toward the server's payload limit.
@@ -128,7 +132,7 @@ mod tests {
             reply_share,
             ..Scenario::default()
         };
-        Envelopes::new(&scenario, &Names::new(&scenario, "runtag"))
+        Envelopes::new(&scenario, &SubjectNames::new(&scenario, "runtag"))
     }
 
     #[test]
@@ -139,7 +143,7 @@ mod tests {
         let mut replies = 0;
         let mut both = 0;
         for sequence in 0..10_000 {
-            let Envelope { header, reply } = envelopes.of(1, 2, sequence);
+            let Envelope { header, reply } = envelopes.generate(1, 2, sequence);
             headers += u32::from(!header.is_empty());
             replies += u32::from(reply.is_some());
             both += u32::from(!header.is_empty() && reply.is_some());
@@ -159,14 +163,19 @@ mod tests {
             jetstream: Some(jetstream),
             ..Scenario::default()
         };
-        let mut envelopes = Envelopes::new(&scenario, &Names::new(&scenario, "tag")).unwrap();
+        let mut envelopes =
+            Envelopes::new(&scenario, &SubjectNames::new(&scenario, "tag")).unwrap();
         let mut ids = Vec::new();
         for number in 0..1000_u16 {
             let class = u32::from(number / 10 % 10);
             let sequence = u32::from(number / 100);
-            let Envelope { header, reply } = envelopes.of(number % 10, class, sequence);
+            let Envelope { header, reply } = envelopes.generate(number % 10, class, sequence);
             assert_eq!(reply, None);
-            ids.extend(header.strip_prefix(ID_FRONT.as_bytes()).map(<[u8]>::to_vec));
+            ids.extend(
+                header
+                    .strip_prefix(ID_PREFIX.as_bytes())
+                    .map(<[u8]>::to_vec),
+            );
         }
         assert!((430..570).contains(&ids.len()), "{}", ids.len());
         assert_eq!(BTreeSet::from_iter(&ids).len(), ids.len());
@@ -180,7 +189,7 @@ mod tests {
         for number in 0..1000_u16 {
             let class = u32::from(number / 10 % 10);
             let sequence = u32::from(number / 100);
-            let envelope = envelopes.of(number % 10, class, sequence);
+            let envelope = envelopes.generate(number % 10, class, sequence);
             headers.insert(envelope.header.to_vec());
             replies.insert(String::from_utf8(envelope.reply.unwrap().to_vec()).unwrap());
         }

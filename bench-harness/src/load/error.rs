@@ -13,10 +13,10 @@ pub enum LoadError {
     WrongProtocol {
         address: Address,
         protocol: Protocol,
-        said: String,
+        message: String,
     },
     /// The server accepts connections, but does not respond.
-    Silent {
+    HandshakeTimeout {
         address: Address,
         protocol: Protocol,
         waited_s: u64,
@@ -24,32 +24,32 @@ pub enum LoadError {
     /// The TLS handshake failed, perhaps because of the certificate.
     Tls { address: Address, source: io::Error },
     /// The server closed the connection during the handshake.
-    Unanswered {
+    ClosedInHandshake {
         address: Address,
         protocol: Protocol,
         source: Option<io::Error>,
     },
-    /// The server rejected the connection with the message `said`.
-    Refused { address: Address, said: String },
+    /// The server rejected the connection with the message `message`.
+    Rejected { address: Address, message: String },
     /// The server needs something that the generator's protocol client does not support.
-    Unable { address: Address, what: String },
+    Incompatible { address: Address, what: String },
     /// A connection was closed during the run.
     Closed {
         address: Address,
         source: Option<io::Error>,
     },
-    /// A client could not reconnect in time. `last` is the error of its last attempt.
-    NoReconnect { waited_s: f64, last: String },
-    /// The server sent the error message `said`.
-    ServerError { address: Address, said: String },
+    /// A client could not reconnect in time. `last_error` is the error of its last attempt.
+    ReconnectFailed { waited_s: f64, last_error: String },
+    /// The server sent the error message `message`.
+    ServerError { address: Address, message: String },
     /// A JetStream API request failed.
     JetStream {
         address: Address,
-        asked: String,
-        said: String,
+        request: String,
+        message: String,
     },
     /// The cluster did not reach an expected state in time.
-    Overdue { what: &'static str, waited_s: u64 },
+    Timeout { what: &'static str, waited_s: u64 },
     /// The protocol lacks something that the scenario needs.
     Unsupported {
         protocol: Protocol,
@@ -61,11 +61,11 @@ pub enum LoadError {
         bytes_max: u64,
     },
     /// The scenario needs more connections than the file descriptor limit allows.
-    TooManyConnections { wanted: u64, allowed: u64 },
+    TooManyConnections { required: u64, allowed: u64 },
     /// The settings are invalid. The text says why.
     Settings(String),
     /// A system call failed.
-    Machine {
+    System {
         what: &'static str,
         source: io::Error,
     },
@@ -76,11 +76,11 @@ impl LoadError {
     /// reconnects after such an error, and reports any other one to the application.
     pub(super) fn is_disconnect(&self) -> bool {
         match self {
-            LoadError::Closed { .. } | LoadError::NoReconnect { .. } => true,
-            LoadError::ServerError { said, .. } => {
-                let said = said.to_lowercase();
+            LoadError::Closed { .. } | LoadError::ReconnectFailed { .. } => true,
+            LoadError::ServerError { message, .. } => {
+                let message = message.to_lowercase();
                 let causes = ["stale connection", "slow consumer", "expired", "shutdown"];
-                causes.iter().any(|cause| said.contains(cause))
+                causes.iter().any(|cause| message.contains(cause))
             }
             _ => false,
         }
@@ -97,12 +97,12 @@ impl fmt::Display for LoadError {
             LoadError::WrongProtocol {
                 address,
                 protocol,
-                said,
+                message,
             } => write!(
                 f,
-                "the server at {address} does not speak {protocol}: it sent {said:?}. Check the address and the protocol"
+                "the server at {address} does not speak {protocol}: it sent {message:?}. Check the address and the protocol"
             ),
-            LoadError::Silent {
+            LoadError::HandshakeTimeout {
                 address,
                 protocol,
                 waited_s,
@@ -115,23 +115,25 @@ impl fmt::Display for LoadError {
                 f,
                 "the TLS handshake with {address} failed: {source}. Check the server's certificate, and the CA (--tlsca)"
             ),
-            LoadError::Unanswered {
+            LoadError::ClosedInHandshake {
                 address, protocol, ..
             } => write!(
                 f,
                 "the server at {address} closed the connection without a {protocol} response. \
                  Check the address and the protocol. The server's log may say more"
             ),
-            LoadError::Refused { address, said } => write!(
+            LoadError::Rejected { address, message } => write!(
                 f,
-                "the server at {address} rejected the connection: {said}{}",
-                if said.to_lowercase().contains("auth") {
+                "the server at {address} rejected the connection: {message}{}",
+                if message.to_lowercase().contains("auth") {
                     ". Check user, password, token, nkey or credentials"
                 } else {
                     ""
                 }
             ),
-            LoadError::Unable { address, what } => write!(f, "the server at {address} {what}"),
+            LoadError::Incompatible { address, what } => {
+                write!(f, "the server at {address} {what}")
+            }
             LoadError::Closed { address, source } => {
                 write!(
                     f,
@@ -142,15 +144,18 @@ impl fmt::Display for LoadError {
                 }
                 f.write_str(". The server's log may say more")
             }
-            LoadError::NoReconnect { waited_s, last } => {
+            LoadError::ReconnectFailed {
+                waited_s,
+                last_error,
+            } => {
                 write!(
                     f,
-                    "a client could not reconnect within {waited_s} s: {last}"
+                    "a client could not reconnect within {waited_s} s: {last_error}"
                 )
             }
-            LoadError::ServerError { address, said } => {
-                write!(f, "the server at {address} sent an error: {said}")?;
-                if said.contains("Permissions Violation") {
+            LoadError::ServerError { address, message } => {
+                write!(f, "the server at {address} sent an error: {message}")?;
+                if message.contains("Permissions Violation") {
                     f.write_str(
                         ". Use subjects that are allowed for this user: --prefix, --subject, --inbox-prefix",
                     )
@@ -160,13 +165,13 @@ impl fmt::Display for LoadError {
             }
             LoadError::JetStream {
                 address,
-                asked,
-                said,
+                request,
+                message,
             } => write!(
                 f,
-                "the JetStream request {asked} to the server at {address} failed: {said}"
+                "the JetStream request {request} to the server at {address} failed: {message}"
             ),
-            LoadError::Overdue { what, waited_s } => write!(f, "after {waited_s} s, {what}"),
+            LoadError::Timeout { what, waited_s } => write!(f, "after {waited_s} s, {what}"),
             LoadError::Unsupported { protocol, what } => {
                 write!(
                     f,
@@ -182,13 +187,13 @@ impl fmt::Display for LoadError {
                 "the scenario has payloads of {bytes} bytes, but the server at {address} accepts at most {bytes_max}. \
                  Raise its limit (`max_payload`) or use smaller messages"
             ),
-            LoadError::TooManyConnections { wanted, allowed } => write!(
+            LoadError::TooManyConnections { required, allowed } => write!(
                 f,
-                "the scenario needs {wanted} connections, but this process may open only {allowed}. \
+                "the scenario needs {required} connections, but this process may open only {allowed}. \
                  Raise the hard limit of open files (`ulimit -Hn`) or use fewer connections"
             ),
             LoadError::Settings(text) => f.write_str(text),
-            LoadError::Machine { what, source } => {
+            LoadError::System { what, source } => {
                 write!(f, "cannot {what}: {source}")
             }
         }
@@ -198,12 +203,14 @@ impl fmt::Display for LoadError {
 impl Error for LoadError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match self {
-            LoadError::Unreachable { source, .. } | LoadError::Machine { source, .. } => {
+            LoadError::Unreachable { source, .. } | LoadError::System { source, .. } => {
                 Some(source)
             }
-            LoadError::Closed { source, .. } | LoadError::Unanswered { source, .. } => source
-                .as_ref()
-                .map(|source| source as &(dyn Error + 'static)),
+            LoadError::Closed { source, .. } | LoadError::ClosedInHandshake { source, .. } => {
+                source
+                    .as_ref()
+                    .map(|source| source as &(dyn Error + 'static))
+            }
             _ => None,
         }
     }

@@ -1,10 +1,10 @@
 //! A group of connections outside the load threads. The caller drives their sends and reads. Each
 //! connection is called a *device*, and is identified by its index.
 
-use super::connect::{self, Spec, machine};
-use super::connection::{Connection, Listener};
+use super::connect::{self, ConnectionSpec, system_error};
+use super::connection::{Connection, MessageHandler};
 use super::counters::Counters;
-use super::socket::source_of;
+use super::socket::source_address;
 use super::{Clock, LoadError, Target};
 use crate::wire::mqtt::{Mqtt, Options};
 use crate::wire::nats::Nats;
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// A callback that receives each message, with the index of its device.
-type Each<'a> = &'a mut dyn FnMut(usize, &Message<'_>);
+type MessageCallback<'a> = &'a mut dyn FnMut(usize, &Message<'_>);
 
 pub(crate) struct Fleet<'a, W = Mqtt> {
     poll: Poll,
@@ -40,15 +40,15 @@ impl<'a> Fleet<'a> {
         devices: impl IntoIterator<Item = Vec<String>>,
         stop: &'a AtomicBool,
     ) -> Result<Fleet<'a>, Box<dyn Error>> {
-        let spec = |(patterns, number): (Vec<String>, u32)| Spec {
-            source: source_of(number, &target.address),
+        let spec = |(patterns, number): (Vec<String>, u32)| ConnectionSpec {
+            source: source_address(number, &target.address),
             mqtt: Some(Options {
                 client_id: format!("{}-{number}", options.client_id),
                 ..options.clone()
             }),
-            ..Spec::single("device", Arc::new(patterns))
+            ..ConnectionSpec::auxiliary("device", Arc::new(patterns))
         };
-        let specs: Vec<Spec> = devices.into_iter().zip(0..).map(spec).collect();
+        let specs: Vec<ConnectionSpec> = devices.into_iter().zip(0..).map(spec).collect();
         Fleet::connect(target, &specs, stop)
     }
 
@@ -59,30 +59,31 @@ impl<'a> Fleet<'a> {
         mut subjects: impl ExactSizeIterator<Item = String>,
     ) -> Result<(), Box<dyn Error>> {
         let mut sent = self.acknowledged;
-        let all = sent + subjects.len() as u64;
-        while self.acknowledged < all {
+        let total = sent + subjects.len() as u64;
+        while self.acknowledged < total {
             let before = self.acknowledged;
             self.send(0, |wire, out| {
-                for (count, subject) in (sent..before + WINDOW).zip(&mut subjects) {
+                for (message_number, subject) in (sent..before + WINDOW).zip(&mut subjects) {
                     let payload = payload(&subject);
-                    let place = wire.publish(out, subject.as_bytes(), None, payload.as_bytes());
-                    wire.number(&mut out[..place], count);
+                    let payload_offset =
+                        wire.publish(out, subject.as_bytes(), None, payload.as_bytes());
+                    wire.set_packet_id(&mut out[..payload_offset], message_number);
                     sent += 1;
                 }
             })?;
-            let begun = Instant::now();
+            let start = Instant::now();
             while self.acknowledged == before {
-                if begun.elapsed() > PATIENCE {
-                    return Err(format!("{} messages are not acknowledged", all - before).into());
+                if start.elapsed() > PROGRESS_TIMEOUT {
+                    return Err(format!("{} messages are not acknowledged", total - before).into());
                 }
-                self.turn(TICK, &mut |_, _| {})?;
+                self.poll_messages(POLL_TIMEOUT, &mut |_, _| {})?;
             }
         }
         Ok(())
     }
 
     /// Sends `DISCONNECT` on all devices, and closes their connections.
-    pub(crate) fn leave(mut self) -> Result<(), LoadError> {
+    pub(crate) fn disconnect_all(mut self) -> Result<(), LoadError> {
         (0..self.connections.len())
             .try_for_each(|device| self.send(device, |_, out| Mqtt::disconnect(out)))
     }
@@ -90,16 +91,16 @@ impl<'a> Fleet<'a> {
 
 impl<'a> Fleet<'a, Nats> {
     /// Connects a NATS client for each subject. Returns once the server has all subscriptions.
-    pub(crate) fn of_clients(
+    pub(crate) fn open_nats(
         target: &Target,
         subjects: impl IntoIterator<Item = String>,
         stop: &'a AtomicBool,
     ) -> Result<Self, Box<dyn Error>> {
-        let spec = |(subject, number): (String, u32)| Spec {
-            source: source_of(number, &target.address),
-            ..Spec::single("client", Arc::new(vec![subject]))
+        let spec = |(subject, number): (String, u32)| ConnectionSpec {
+            source: source_address(number, &target.address),
+            ..ConnectionSpec::auxiliary("client", Arc::new(vec![subject]))
         };
-        let specs: Vec<Spec> = subjects.into_iter().zip(0..).map(spec).collect();
+        let specs: Vec<ConnectionSpec> = subjects.into_iter().zip(0..).map(spec).collect();
         Fleet::connect(target, &specs, stop)
     }
 
@@ -120,10 +121,10 @@ impl<'a> Fleet<'a, Nats> {
 impl<'a, W: Wire> Fleet<'a, W> {
     fn connect(
         target: &Target,
-        specs: &[Spec],
+        specs: &[ConnectionSpec],
         stop: &'a AtomicBool,
     ) -> Result<Self, Box<dyn Error>> {
-        let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
+        let mut poll = Poll::new().map_err(system_error("create an epoll instance"))?;
         let opened = connect::open_all(&mut poll, target, specs, stop)?;
         Ok(Fleet {
             poll,
@@ -149,35 +150,35 @@ impl<'a, W: Wire> Fleet<'a, W> {
         connection.send().map(drop)
     }
 
-    /// Waits for exactly one message for each index in `0..count`. `number` maps a message's device
-    /// and subject to its index, or to `None` if the message is unexpected. The messages must have
-    /// been published by a `Fleet`.
-    pub(crate) fn expect(
+    /// Waits for exactly one message for each index in `0..count`. `index_of` maps a message's
+    /// device and subject to its index, or to `None` if the message is unexpected. The messages
+    /// must have been published by a `Fleet`.
+    pub(crate) fn expect_messages(
         &mut self,
         count: usize,
-        number: impl Fn(usize, &str) -> Option<usize>,
+        index_of: impl Fn(usize, &str) -> Option<usize>,
     ) -> Result<(), Box<dyn Error>> {
-        let mut has_come = vec![false; count];
+        let mut received = vec![false; count];
         let mut missing = count;
-        let mut wrong = None;
-        let mut progress = Instant::now();
+        let mut unexpected = None;
+        let mut last_progress = Instant::now();
         while missing > 0 {
             let before = missing;
-            self.turn(TICK, &mut |device, message| {
-                let found = subject_of::<W>(message).and_then(|subject| number(device, subject));
-                match found.and_then(|number| has_come.get_mut(number)) {
-                    Some(has_come) if !*has_come => (*has_come, missing) = (true, missing - 1),
-                    _ => wrong = Some(String::from_utf8_lossy(message.subject).into_owned()),
+            self.poll_messages(POLL_TIMEOUT, &mut |device, message| {
+                let found = subject_of::<W>(message).and_then(|subject| index_of(device, subject));
+                match found.and_then(|index_of| received.get_mut(index_of)) {
+                    Some(received) if !*received => (*received, missing) = (true, missing - 1),
+                    _ => unexpected = Some(String::from_utf8_lossy(message.subject).into_owned()),
                 }
             })?;
-            if let Some(topic) = wrong {
+            if let Some(topic) = unexpected {
                 return Err(
                     format!("a message to {topic} is unexpected, repeated or damaged").into(),
                 );
             }
             if missing < before {
-                progress = Instant::now();
-            } else if progress.elapsed() > PATIENCE {
+                last_progress = Instant::now();
+            } else if last_progress.elapsed() > PROGRESS_TIMEOUT {
                 return Err(format!("{missing} of {count} messages have not arrived").into());
             }
         }
@@ -185,28 +186,32 @@ impl<'a, W: Wire> Fleet<'a, W> {
     }
 
     /// Waits up to `wait` for readable connections, and drains them.
-    pub(crate) fn turn(&mut self, wait: Duration, each: Each<'_>) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn poll_messages(
+        &mut self,
+        wait: Duration,
+        on_message: MessageCallback<'_>,
+    ) -> Result<(), Box<dyn Error>> {
         if self.stop.load(Relaxed) {
             return Err(INTERRUPTED.into());
         }
         match self.poll.poll(&mut self.events, Some(wait)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            other => other.map_err(machine("wait for events"))?,
+            other => other.map_err(system_error("wait for events"))?,
         }
         for event in &self.events {
             let device = event.token().0;
             let connection = &mut self.connections[device];
             connection.is_readable |= event.is_readable() || event.is_read_closed();
-            connection.is_ending |= event.is_read_closed();
-            let mut listener = Device {
-                number: device,
-                each,
+            connection.is_read_closed |= event.is_read_closed();
+            let mut handler = DeviceHandler {
+                device,
+                on_message,
                 acknowledged: &mut self.acknowledged,
             };
             while connection.is_readable {
                 let buffer = &mut self.buffer;
                 let counters = &mut self.counters;
-                connection.receive(buffer, &self.clock, counters, &mut listener)?;
+                connection.receive(buffer, &self.clock, counters, &mut handler)?;
             }
             connection.send()?;
         }
@@ -221,18 +226,18 @@ fn payload(subject: &str) -> String {
 /// Returns the subject stored in the payload, if it matches the message's subject.
 fn subject_of<'a, W: Wire>(message: &Message<'a>) -> Option<&'a str> {
     let subject = str::from_utf8(message.payload).ok()?.trim_end();
-    let is_whole = message.payload.len() == PAYLOAD_BYTES;
-    (is_whole && W::native_subject(subject.into()) == message.subject).then_some(subject)
+    let has_full_length = message.payload.len() == PAYLOAD_BYTES;
+    (has_full_length && W::native_subject(subject.into()) == message.subject).then_some(subject)
 }
 
-struct Device<'a> {
-    number: usize,
-    each: Each<'a>,
+struct DeviceHandler<'a> {
+    device: usize,
+    on_message: MessageCallback<'a>,
     acknowledged: &'a mut u64,
 }
 
-impl<W> Listener<W> for Device<'_> {
-    fn message(
+impl<W> MessageHandler<W> for DeviceHandler<'_> {
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         _now_ns: u64,
@@ -240,10 +245,10 @@ impl<W> Listener<W> for Device<'_> {
         _wire: &W,
         _out: &mut Vec<u8>,
     ) {
-        (self.each)(self.number, message);
+        (self.on_message)(self.device, message);
     }
 
-    fn acknowledged(&mut self, count: u64, _counters: &mut Counters) {
+    fn on_acknowledged(&mut self, count: u64, _counters: &mut Counters) {
         *self.acknowledged += count;
     }
 }
@@ -253,6 +258,6 @@ const BUFFER_BYTES: usize = 256 << 10;
 const PAYLOAD_BYTES: usize = 128;
 /// Maximum number of unacknowledged publishes in `publish_all`.
 const WINDOW: u64 = 256;
-const TICK: Duration = Duration::from_millis(50);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// If nothing progresses for this long, the server is considered to have failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);

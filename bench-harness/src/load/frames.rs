@@ -7,7 +7,7 @@
 
 use super::envelope::Envelope;
 use crate::rng::Rng;
-use crate::scenario::subjects::Names;
+use crate::scenario::subjects::SubjectNames;
 use crate::scenario::{Exchange, Scenario};
 use crate::wire::Wire;
 use std::ops::Range;
@@ -15,10 +15,10 @@ use std::ops::Range;
 /// The publish operations of a run, shared by all publishers of a thread.
 #[derive(Debug)]
 pub(super) struct Frames {
-    names: Names,
+    names: SubjectNames,
     /// The payload without a stamp.
     filler: Vec<u8>,
-    kept: FrameCache,
+    cache: FrameCache,
 }
 
 #[derive(Debug)]
@@ -28,54 +28,56 @@ enum FrameCache {
     Publishes(Vec<u8>, Vec<(Range<usize>, usize)>),
     /// The concatenated subject names, with each one's byte range.
     Names(Vec<u8>, Vec<Range<usize>>),
-    Nothing,
+    None,
 }
 
 impl Frames {
-    pub(super) fn new<W: Wire>(scenario: &Scenario, names: Names, wire: &W) -> Frames {
-        let longest = scenario.size.greatest() as usize;
+    pub(super) fn new<W: Wire>(scenario: &Scenario, names: SubjectNames, wire: &W) -> Frames {
+        let max_size = scenario.size.max_bytes() as usize;
         let mut frames = Frames {
             names,
-            filler: filler(longest),
-            kept: FrameCache::Nothing,
+            filler: filler(max_size),
+            cache: FrameCache::None,
         };
         let count = scenario.subjects.count;
-        let is_small = |each: usize, limit: usize| (count as usize).saturating_mul(each) <= limit;
+        let fits =
+            |entry_size: usize, limit: usize| (count as usize).saturating_mul(entry_size) <= limit;
         // The reply subject differs for each message, so only the names can be cached.
-        let is_answered = scenario.exchange != Exchange::Publish || scenario.jetstream.is_some();
-        let is_bare = scenario.header_share == 0.0 && scenario.reply_share == 0.0;
-        let is_fixed = scenario.size.fixed().is_some() && !is_answered && is_bare;
-        if is_fixed && is_small(longest + NAME_LENGTH, KEPT_BYTES_MAX) {
-            frames.keep_publishes(count, wire);
-        } else if is_small(NAME_LENGTH, KEPT_BYTES_MAX) {
-            frames.keep_names(count);
+        let expects_reply = scenario.exchange != Exchange::Publish || scenario.jetstream.is_some();
+        let has_no_envelope = scenario.header_share == 0.0 && scenario.reply_share == 0.0;
+        let is_publish_constant =
+            scenario.size.fixed().is_some() && !expects_reply && has_no_envelope;
+        if is_publish_constant && fits(max_size + FRAMING_ESTIMATE, CACHE_BYTES_MAX) {
+            frames.cache_publishes(count, wire);
+        } else if fits(FRAMING_ESTIMATE, CACHE_BYTES_MAX) {
+            frames.cache_names(count);
         }
         frames
     }
 
-    fn keep_publishes<W: Wire>(&mut self, count: u32, wire: &W) {
+    fn cache_publishes<W: Wire>(&mut self, count: u32, wire: &W) {
         let mut bytes = Vec::new();
-        let mut places = Vec::new();
+        let mut ranges = Vec::new();
         let mut name = Vec::new();
         for subject in 0..count {
             name.clear();
             self.names.write(subject, &mut name);
-            let begin = bytes.len();
-            let payload = wire.publish(&mut bytes, &name, None, &self.filler);
-            places.push((begin..bytes.len(), payload - begin));
+            let start = bytes.len();
+            let payload_offset = wire.publish(&mut bytes, &name, None, &self.filler);
+            ranges.push((start..bytes.len(), payload_offset - start));
         }
-        self.kept = FrameCache::Publishes(bytes, places);
+        self.cache = FrameCache::Publishes(bytes, ranges);
     }
 
-    fn keep_names(&mut self, count: u32) {
+    fn cache_names(&mut self, count: u32) {
         let mut bytes = Vec::new();
-        let mut places = Vec::new();
+        let mut ranges = Vec::new();
         for subject in 0..count {
-            let begin = bytes.len();
+            let start = bytes.len();
             self.names.write(subject, &mut bytes);
-            places.push(begin..bytes.len());
+            ranges.push(start..bytes.len());
         }
-        self.kept = FrameCache::Names(bytes, places);
+        self.cache = FrameCache::Names(bytes, ranges);
     }
 
     /// Appends a publish operation. Returns the offset of its payload in `out`.
@@ -96,16 +98,16 @@ impl Frames {
                 header => W::publish_with_header(out, name, envelope.reply, header, payload),
             }
         };
-        match &self.kept {
-            FrameCache::Publishes(bytes, places) => {
-                let (place, payload) = &places[index];
-                let begin = out.len();
-                out.extend_from_slice(&bytes[place.clone()]);
-                begin + payload
+        match &self.cache {
+            FrameCache::Publishes(bytes, ranges) => {
+                let (range, payload) = &ranges[index];
+                let start = out.len();
+                out.extend_from_slice(&bytes[range.clone()]);
+                start + payload
             }
-            FrameCache::Names(bytes, places) => publish(out, &bytes[places[index].clone()]),
-            FrameCache::Nothing => {
-                let mut name = Vec::with_capacity(NAME_LENGTH);
+            FrameCache::Names(bytes, ranges) => publish(out, &bytes[ranges[index].clone()]),
+            FrameCache::None => {
+                let mut name = Vec::with_capacity(FRAMING_ESTIMATE);
                 self.names.write(subject, &mut name);
                 publish(out, &name)
             }
@@ -121,6 +123,6 @@ fn filler(length: usize) -> Vec<u8> {
 }
 
 /// Estimated length of a subject plus the protocol framing around it.
-const NAME_LENGTH: usize = 48;
+const FRAMING_ESTIMATE: usize = 48;
 /// Maximum size of the pre-rendered data. It fits in a core's L2 cache, or at least in L3.
-const KEPT_BYTES_MAX: usize = 8 << 20;
+const CACHE_BYTES_MAX: usize = 8 << 20;

@@ -5,12 +5,12 @@
 //! Connecting -> [[Greeting ->] Tls ->] Handshake -> Subscribing -> [Flushing ->] Finished
 //! ```
 
-use super::connect::{Spec, machine};
+use super::connect::{ConnectionSpec, system_error};
 use super::connection::{Connection, wrong_protocol};
 use super::counters::Counters;
 use super::pacing::Clock;
 use super::socket::Socket;
-use super::subscriber::Ignore;
+use super::subscriber::IgnoreMessages;
 use super::websocket::WebSocket;
 use super::{Address, LoadError, Target};
 use crate::wire::{Greeting, Handshake, Wire};
@@ -22,7 +22,7 @@ const SUBSCRIBE_BATCH_BYTES: usize = 64 << 10;
 
 /// The progress of one connection that is being opened.
 #[derive(Debug)]
-pub(super) struct Opener {
+pub(super) struct Handshaker {
     pub(super) stage: Stage,
     pub(super) greeting: Option<Greeting>,
     /// Bytes of the handshake that have not been parsed yet.
@@ -48,10 +48,10 @@ pub(super) enum Stage {
 }
 
 /// The connection that a `Handshaker` works on, with its settings and scratch space.
-pub(super) struct Attempt<'a, W> {
+pub(super) struct HandshakeContext<'a, W> {
     pub(super) connection: &'a mut Connection<W>,
     pub(super) target: &'a Target,
-    pub(super) spec: &'a Spec,
+    pub(super) spec: &'a ConnectionSpec,
     /// Scratch space for reads.
     pub(super) buffer: &'a mut [u8],
     pub(super) counters: &'a mut Counters,
@@ -63,17 +63,17 @@ pub(super) fn dial<W: Wire>(
     registry: &Registry,
     token: Token,
     target: &Target,
-    spec: &Spec,
+    spec: &ConnectionSpec,
 ) -> Result<Option<Connection<W>>, LoadError> {
     let address = &target.address;
     let source = spec.source.filter(|_| address.is_loopback());
     let mut socket = match Socket::connect(address, source) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-        socket => socket.map_err(unreachable(address))?,
+        socket => socket.map_err(unreachable_error(address))?,
     };
     registry
         .register(&mut socket, token, Interest::READABLE | Interest::WRITABLE)
-        .map_err(machine("watch a socket"))?;
+        .map_err(system_error("watch a socket"))?;
     let mut wire = W::new(&target.credentials, &spec.name);
     if let Some(options) = &spec.mqtt {
         wire.configure(options);
@@ -81,9 +81,9 @@ pub(super) fn dial<W: Wire>(
     Ok(Some(Connection::new(socket, address.clone(), wire)))
 }
 
-impl Opener {
-    pub(super) fn new(confirms_subscriptions: bool) -> Opener {
-        Opener {
+impl Handshaker {
+    pub(super) fn new(confirms_subscriptions: bool) -> Handshaker {
+        Handshaker {
             stage: Stage::Connecting,
             greeting: None,
             unparsed: Vec::new(),
@@ -98,41 +98,49 @@ impl Opener {
     /// Handles an event of the socket, and continues until the connection has to wait again.
     pub(super) fn advance<W: Wire>(
         &mut self,
-        attempt: &mut Attempt<'_, W>,
+        context: &mut HandshakeContext<'_, W>,
     ) -> Result<(), LoadError> {
-        attempt.connection.is_readable = true;
+        context.connection.is_readable = true;
         loop {
-            let next = match self.stage {
-                Stage::Connecting => attempt.check_connected()?,
-                Stage::Greeting => self.read_greeting(attempt).map_err(unanswered::<W>)?,
-                Stage::Tls => attempt.continue_tls()?,
-                Stage::Handshake => self.handshake(attempt).map_err(unanswered::<W>)?,
-                Stage::Subscribing(next) => self.subscribe(attempt, next)?,
-                Stage::Flushing => attempt.await_flush()?,
+            let next_stage = match self.stage {
+                Stage::Connecting => context.check_connected()?,
+                Stage::Greeting => self
+                    .read_greeting(context)
+                    .map_err(closed_in_handshake::<W>)?,
+                Stage::Tls => context.continue_tls()?,
+                Stage::Handshake => self.handshake(context).map_err(closed_in_handshake::<W>)?,
+                Stage::Subscribing(next_stage) => self.subscribe(context, next_stage)?,
+                Stage::Flushing => context.await_flush()?,
                 Stage::Finished => Stage::Finished,
             };
-            if next == self.stage {
+            if next_stage == self.stage {
                 return Ok(());
             }
-            self.stage = next;
+            self.stage = next_stage;
         }
     }
 
     /// Reads the server's greeting, which is one line. TLS starts after it.
-    fn read_greeting<W: Wire>(&mut self, attempt: &mut Attempt<'_, W>) -> Result<Stage, LoadError> {
-        while attempt.connection.is_readable && !self.unparsed.ends_with(b"\n") {
-            attempt.connection.receive_raw(&mut self.unparsed)?;
+    fn read_greeting<W: Wire>(
+        &mut self,
+        context: &mut HandshakeContext<'_, W>,
+    ) -> Result<Stage, LoadError> {
+        while context.connection.is_readable && !self.unparsed.ends_with(b"\n") {
+            context.connection.receive_raw(&mut self.unparsed)?;
         }
         if self.unparsed.ends_with(b"\n") {
-            return attempt.start_tls();
+            return context.start_tls();
         }
         Ok(Stage::Greeting)
     }
 
-    fn handshake<W: Wire>(&mut self, attempt: &mut Attempt<'_, W>) -> Result<Stage, LoadError> {
-        let connection = &mut *attempt.connection;
+    fn handshake<W: Wire>(
+        &mut self,
+        context: &mut HandshakeContext<'_, W>,
+    ) -> Result<Stage, LoadError> {
+        let connection = &mut *context.connection;
         let unparsed = &mut self.unparsed;
-        let address = || attempt.target.address.clone();
+        let address = || context.target.address.clone();
         connection.send()?;
         // A greeting that preceded TLS has been read already.
         let mut has_more = !unparsed.is_empty();
@@ -142,26 +150,29 @@ impl Opener {
                 .wire
                 .handshake(unparsed, &mut connection.out.bytes);
             match state {
-                Handshake::More => {
+                Handshake::Incomplete => {
                     unparsed.drain(..consumed);
                     connection.send()?;
                 }
                 Handshake::Ready(greeting) => {
-                    connection.put_back(&unparsed[consumed..]);
+                    connection.push_back_received(&unparsed[consumed..]);
                     *unparsed = Vec::new();
                     self.greeting = Some(greeting);
                     return Ok(Stage::Subscribing(0));
                 }
-                Handshake::Refused(said) => {
+                Handshake::Rejected(message) => {
                     let address = address();
-                    return Err(LoadError::Refused { address, said });
+                    return Err(LoadError::Rejected { address, message });
                 }
                 Handshake::WrongProtocol => {
                     return Err(wrong_protocol::<W>(&address(), &unparsed[consumed..]));
                 }
-                Handshake::Unable(what) => {
+                Handshake::Unsupported(reason) => {
                     let address = address();
-                    return Err(LoadError::Unable { address, what });
+                    return Err(LoadError::Incompatible {
+                        address,
+                        what: reason,
+                    });
                 }
             }
         }
@@ -170,15 +181,15 @@ impl Opener {
 
     fn subscribe<W: Wire>(
         &self,
-        attempt: &mut Attempt<'_, W>,
-        mut next: usize,
+        context: &mut HandshakeContext<'_, W>,
+        mut pattern_index: usize,
     ) -> Result<Stage, LoadError> {
-        let Spec {
+        let ConnectionSpec {
             patterns, group, ..
-        } = attempt.spec;
-        let connection = &mut *attempt.connection;
+        } = context.spec;
+        let connection = &mut *context.connection;
         while connection.send()? {
-            if next == patterns.len() {
+            if pattern_index == patterns.len() {
                 if !self.confirms_subscriptions {
                     return Ok(Stage::Finished);
                 }
@@ -186,49 +197,51 @@ impl Opener {
                 return Ok(Stage::Flushing);
             }
             let out = &mut connection.out.bytes;
-            while next < patterns.len() && out.len() <= SUBSCRIBE_BATCH_BYTES {
-                let id = next as u64 + 1;
+            while pattern_index < patterns.len() && out.len() <= SUBSCRIBE_BATCH_BYTES {
+                let id = pattern_index as u64 + 1;
                 connection
                     .wire
-                    .subscribe(out, id, &patterns[next], group.as_deref());
-                next += 1;
+                    .subscribe(out, id, &patterns[pattern_index], group.as_deref());
+                pattern_index += 1;
             }
         }
         // Some protocols acknowledge subscriptions. Without reading, both sides would block.
-        attempt.discard_input()?;
-        Ok(Stage::Subscribing(next))
+        context.discard_input()?;
+        Ok(Stage::Subscribing(pattern_index))
     }
 }
 
-impl<W: Wire> Attempt<'_, W> {
+impl<W: Wire> HandshakeContext<'_, W> {
     fn check_connected(&mut self) -> Result<Stage, LoadError> {
         let target = self.target;
         let socket = &self.connection.pipe.transport.socket;
         if !socket
             .is_connected()
-            .map_err(unreachable(&target.address))?
+            .map_err(unreachable_error(&target.address))?
         {
             return Ok(Stage::Connecting);
         }
-        socket.disable_nagle().map_err(machine("set up a socket"))?;
+        socket
+            .disable_nagle()
+            .map_err(system_error("set up a socket"))?;
         match &target.tls {
             None => self.start_handshake(),
-            Some(tls) if tls.is_first || target.is_websocket => self.start_tls(),
+            Some(tls) if tls.handshake_first || target.is_websocket => self.start_tls(),
             Some(_) => Ok(Stage::Greeting),
         }
     }
 
     fn start_tls(&mut self) -> Result<Stage, LoadError> {
         let tls = self.target.tls.as_ref().expect("the target uses TLS");
-        let started = self.connection.pipe.transport.secure(tls);
-        started.map_err(insecure(&self.target.address))?;
-        self.connection.wire.secured();
+        let result = self.connection.pipe.transport.start_tls(tls);
+        result.map_err(tls_error(&self.target.address))?;
+        self.connection.wire.on_tls_established();
         Ok(Stage::Tls)
     }
 
     fn continue_tls(&mut self) -> Result<Stage, LoadError> {
         let is_done = self.connection.pipe.transport.handshake();
-        if is_done.map_err(insecure(&self.target.address))? {
+        if is_done.map_err(tls_error(&self.target.address))? {
             return self.start_handshake();
         }
         Ok(Stage::Tls)
@@ -259,7 +272,7 @@ impl<W: Wire> Attempt<'_, W> {
         let clock = Clock::start();
         while self.connection.is_readable {
             let connection = &mut *self.connection;
-            if connection.receive(self.buffer, &clock, self.counters, &mut Ignore)? > 0 {
+            if connection.receive(self.buffer, &clock, self.counters, &mut IgnoreMessages)? > 0 {
                 return Ok(true);
             }
         }
@@ -267,14 +280,14 @@ impl<W: Wire> Attempt<'_, W> {
     }
 }
 
-fn unreachable(address: &Address) -> impl Fn(io::Error) -> LoadError {
+fn unreachable_error(address: &Address) -> impl Fn(io::Error) -> LoadError {
     |source| LoadError::Unreachable {
         address: address.clone(),
         source,
     }
 }
 
-fn insecure(address: &Address) -> impl Fn(io::Error) -> LoadError {
+fn tls_error(address: &Address) -> impl Fn(io::Error) -> LoadError {
     |source| LoadError::Tls {
         address: address.clone(),
         source,
@@ -283,9 +296,9 @@ fn insecure(address: &Address) -> impl Fn(io::Error) -> LoadError {
 
 /// Turns a closed connection into an error that is specific to the handshake: a server that closes
 /// this early may use another protocol.
-fn unanswered<W: Wire>(error: LoadError) -> LoadError {
+fn closed_in_handshake<W: Wire>(error: LoadError) -> LoadError {
     match error {
-        LoadError::Closed { address, source } => LoadError::Unanswered {
+        LoadError::Closed { address, source } => LoadError::ClosedInHandshake {
             address,
             protocol: W::PROTOCOL,
             source,

@@ -77,8 +77,8 @@ pub(crate) use plan::thread_count;
 pub(crate) use preflight::raise_file_limit;
 pub(crate) use single::SingleClient;
 pub use socket::Address;
-pub(crate) use summary::{judge_parts, traffic};
-pub(crate) use threads::tag;
+pub(crate) use summary::{traffic, verify_split_run};
+pub(crate) use threads::random_tag;
 
 pub use crate::latency::Histograms;
 use crate::record::{GeneratorCost, Part, Stored, Traffic, Verdict};
@@ -108,7 +108,7 @@ pub struct Target {
     pub api_prefix: String,
     /// The other servers of its cluster. If there are any, only the publishers connect to this
     /// server, so each message crosses a route.
-    pub others: Vec<Target>,
+    pub peers: Vec<Target>,
     /// Explicit placement. If not empty, publisher `i` and subscriber `i` connect to the servers of
     /// pair `i` (modulo the length). The `peers` may then also be other accounts or ports of the
     /// same server. Either all publishers are leaf nodes, or none.
@@ -141,15 +141,15 @@ impl Target {
             websocket_url: None,
             inbox_prefix: INBOX_PREFIX.to_owned(),
             api_prefix: API_PREFIX.to_owned(),
-            others: Vec::new(),
+            peers: Vec::new(),
             pairs: Vec::new(),
         }
     }
 
     /// This server without the others.
-    fn alone(&self) -> Target {
+    fn without_cluster(&self) -> Target {
         Target {
-            others: Vec::new(),
+            peers: Vec::new(),
             pairs: Vec::new(),
             ..self.clone()
         }
@@ -161,25 +161,27 @@ impl Target {
         let mut target = self.clone();
         if prefix != INBOX_PREFIX {
             prefix.clone_into(&mut target.inbox_prefix);
-            let others = self.others.iter();
-            target.others = others.map(|it| it.with_inbox_prefix(prefix)).collect();
+            let peers = self.peers.iter();
+            target.peers = peers
+                .map(|server| server.with_inbox_prefix(prefix))
+                .collect();
         }
         target
     }
 
     /// The target for a cluster of these servers. `None` without servers.
-    pub fn of_cluster(servers: impl IntoIterator<Item = Target>) -> Option<Target> {
+    pub fn from_servers(servers: impl IntoIterator<Item = Target>) -> Option<Target> {
         let mut servers = servers.into_iter();
         let first = servers.next()?;
         Some(Target {
-            others: servers.collect(),
+            peers: servers.collect(),
             ..first
         })
     }
 
     /// This server, then the others.
     pub fn servers(&self) -> impl Iterator<Item = &Target> {
-        std::iter::once(self).chain(&self.others)
+        std::iter::once(self).chain(&self.peers)
     }
 
     /// The pair of the publisher and the subscriber with this number.
@@ -191,7 +193,7 @@ impl Target {
     fn server(&self, position: usize) -> &Target {
         match position {
             0 => self,
-            _ => &self.others[position - 1],
+            _ => &self.peers[position - 1],
         }
     }
 }
@@ -211,7 +213,7 @@ pub struct Settings {
     pub is_spread: bool,
     /// How long a client tries to reconnect. With `None`, a broken connection fails the run, which
     /// suits a server that the generator has started.
-    pub reconnect: Option<Duration>,
+    pub reconnect_timeout: Option<Duration>,
     /// How long a publish or request waits for its reply before it counts as timed out.
     pub timeout: Duration,
     /// When the warm-up starts. Several processes use it to run at the same time.
@@ -227,7 +229,7 @@ impl Default for Settings {
             connections_per_thread: None,
             pin: Vec::new(),
             is_spread: false,
-            reconnect: None,
+            reconnect_timeout: None,
             // The default of the official clients for JetStream requests.
             timeout: Duration::from_secs(5),
             start_at: None,
@@ -282,7 +284,7 @@ pub struct Measurement {
     /// The number of servers that the server advertises, including itself.
     pub cluster_size: usize,
     /// When the measurement began.
-    pub began: SystemTime,
+    pub started_at: SystemTime,
     /// Why the run ended early or could not be verified.
     pub aborted: Option<String>,
     /// Whether `stop` ended the run. Messages that were still in flight then do not count as lost.

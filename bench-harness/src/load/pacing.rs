@@ -20,16 +20,16 @@ use std::time::{Duration, Instant, SystemTime};
 /// A monotonic clock in nanoseconds. All threads of a run share one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
-    began: Instant,
-    began_ns: u64,
+    epoch: Instant,
+    epoch_ns: u64,
 }
 
 impl Clock {
     /// Starts at 0.
     pub(crate) fn start() -> Clock {
         Clock {
-            began: Instant::now(),
-            began_ns: 0,
+            epoch: Instant::now(),
+            epoch_ns: 0,
         }
     }
 
@@ -37,14 +37,14 @@ impl Clock {
     /// the system clock do not affect it.
     pub(super) fn start_at_unix_time() -> Clock {
         Clock {
-            began_ns: unix_ns(SystemTime::now()),
-            began: Instant::now(),
+            epoch_ns: unix_ns(SystemTime::now()),
+            epoch: Instant::now(),
         }
     }
 
     #[inline]
     pub(crate) fn now_ns(&self) -> u64 {
-        self.began_ns + duration_ns(self.began.elapsed())
+        self.epoch_ns + duration_ns(self.epoch.elapsed())
     }
 }
 
@@ -61,15 +61,15 @@ pub(super) fn duration_ns(duration: Duration) -> u64 {
 /// The intended times of all publishers' messages in one phase.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Schedule {
-    pub(super) begin_ns: u64,
+    pub(super) start_ns: u64,
     pub(super) interval_ns: f64,
     pub(super) publishers: u32,
 }
 
 impl Schedule {
-    pub(super) fn new(begin_ns: u64, rate_per_s: f64, publishers: u32) -> Schedule {
+    pub(super) fn new(start_ns: u64, rate_per_s: f64, publishers: u32) -> Schedule {
         Schedule {
-            begin_ns,
+            start_ns,
             interval_ns: 1e9 / rate_per_s,
             publishers,
         }
@@ -84,8 +84,8 @@ impl Schedule {
         reason = "10^12 messages and a day in nanoseconds are exact to a nanosecond in a float"
     )]
     pub(super) fn intended_ns(&self, publisher: u32, ordinal: u64) -> u64 {
-        let before = ordinal * u64::from(self.publishers) + u64::from(publisher);
-        self.begin_ns + (before as f64 * self.interval_ns) as u64
+        let global_index = ordinal * u64::from(self.publishers) + u64::from(publisher);
+        self.start_ns + (global_index as f64 * self.interval_ns) as u64
     }
 
     /// The number of a publisher's messages that are due before `time_ns`.
@@ -95,9 +95,9 @@ impl Schedule {
         reason = "as in `intended_ns`"
     )]
     pub(super) fn due_before(&self, publisher: u32, time_ns: u64) -> u64 {
-        let elapsed_ns = time_ns.saturating_sub(self.begin_ns);
-        let of_all = (elapsed_ns as f64 / self.interval_ns).ceil() as u64;
-        of_all
+        let elapsed_ns = time_ns.saturating_sub(self.start_ns);
+        let total_due = (elapsed_ns as f64 / self.interval_ns).ceil() as u64;
+        total_due
             .saturating_sub(publisher.into())
             .div_ceil(self.publishers.into())
     }
@@ -109,7 +109,7 @@ pub(super) struct Pacer {
     schedule: Schedule,
     /// Publisher ids in ascending order, each with its index in the caller's list.
     publishers: Vec<(u32, usize)>,
-    next: usize,
+    next_publisher: usize,
     /// The number of completed passes over `publishers`, which is also the ordinal of each one's
     /// next message.
     ordinal: u64,
@@ -121,24 +121,24 @@ impl Pacer {
         Pacer {
             schedule,
             publishers,
-            next: 0,
+            next_publisher: 0,
             ordinal: 0,
         }
     }
 
     /// When the next message is due. `None` without publishers.
     pub(super) fn next_ns(&self) -> Option<u64> {
-        let (publisher, _) = self.publishers.get(self.next)?;
+        let (publisher, _) = self.publishers.get(self.next_publisher)?;
         Some(self.schedule.intended_ns(*publisher, self.ordinal))
     }
 
-    /// Calls `due` with the index of the publisher, for every message that is due by now.
-    pub(super) fn advance(&mut self, now_ns: u64, mut due: impl FnMut(usize)) {
+    /// Calls `on_due` with the index of the publisher, for every message that is due by now.
+    pub(super) fn advance(&mut self, now_ns: u64, mut on_due: impl FnMut(usize)) {
         while self.next_ns().is_some_and(|next_ns| next_ns <= now_ns) {
-            due(self.publishers[self.next].1);
-            self.next += 1;
-            if self.next == self.publishers.len() {
-                self.next = 0;
+            on_due(self.publishers[self.next_publisher].1);
+            self.next_publisher += 1;
+            if self.next_publisher == self.publishers.len() {
+                self.next_publisher = 0;
                 self.ordinal += 1;
             }
         }
@@ -148,19 +148,16 @@ impl Pacer {
 /// Wakes an epoll loop at a given time.
 #[derive(Debug)]
 pub(crate) struct Timer {
-    timer: OwnedFd,
+    fd: OwnedFd,
     armed_ns: Option<u64>,
 }
 
 impl Timer {
     pub(crate) fn new(registry: &Registry, token: Token) -> io::Result<Timer> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
-        let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        registry.register(&mut SourceFd(&timer.as_raw_fd()), token, Interest::READABLE)?;
-        Ok(Timer {
-            timer,
-            armed_ns: None,
-        })
+        let fd = timerfd_create(TimerfdClockId::Monotonic, flags)?;
+        registry.register(&mut SourceFd(&fd.as_raw_fd()), token, Interest::READABLE)?;
+        Ok(Timer { fd, armed_ns: None })
     }
 
     /// Wakes the loop at this time. Calling it again with the same time makes no system call.
@@ -170,25 +167,25 @@ impl Timer {
         }
         // Zero would disarm the timer.
         let wait = Duration::from_nanos(at_ns.saturating_sub(clock.now_ns()).max(1));
-        let none = Timespec {
+        let zero = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        let at = Timespec {
+        let value = Timespec {
             tv_sec: i64::try_from(wait.as_secs()).unwrap_or(i64::MAX),
             tv_nsec: wait.subsec_nanos().into(),
         };
         let setting = Itimerspec {
-            it_interval: none,
-            it_value: at,
+            it_interval: zero,
+            it_value: value,
         };
         // Arming the timer clears an earlier expiry, so the timerfd never has to be read.
-        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &setting)?;
+        timerfd_settime(&self.fd, TimerfdTimerFlags::empty(), &setting)?;
         Ok(())
     }
 
     /// Must be called after the timer has woken the loop.
-    pub(crate) fn expired(&mut self) {
+    pub(crate) fn on_expired(&mut self) {
         self.armed_ns = None;
     }
 }
@@ -230,8 +227,8 @@ mod tests {
                 .take_while(|&time| time <= until_ns)
                 .collect();
             prop_assert_eq!(times.len(), expected.len());
-            for (found, meant) in times.iter().zip(&expected) {
-                prop_assert!(found.abs_diff(*meant) <= 1);
+            for (found, intended) in times.iter().zip(&expected) {
+                prop_assert!(found.abs_diff(*intended) <= 1);
             }
         }
     }
@@ -240,8 +237,8 @@ mod tests {
     fn the_messages_due_before_a_time_are_counted_for_each_publisher() {
         // Publisher 1 of 3 sends at 110, 140, 170 ns and so on.
         let schedule = Schedule::new(100, 1e8, 3);
-        let due = [0, 110, 111, 140, 141].map(|time_ns| schedule.due_before(1, time_ns));
-        assert_eq!(due, [0, 0, 1, 1, 2]);
+        let on_due = [0, 110, 111, 140, 141].map(|time_ns| schedule.due_before(1, time_ns));
+        assert_eq!(on_due, [0, 0, 1, 1, 2]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub struct Tls {
     /// The name that the server's certificate must have.
     pub name: ServerName<'static>,
     /// TLS begins before the server's greeting, as with nats-server's option `handshake_first`.
-    pub is_first: bool,
+    pub handshake_first: bool,
 }
 
 #[derive(Debug)]
@@ -35,20 +35,24 @@ impl Pipe {
     }
 
     /// Whether a read that does not fill its buffer has emptied the socket.
-    pub(super) fn short_read_is_last(&self) -> bool {
+    pub(super) fn short_read_drains(&self) -> bool {
         self.transport.tls.is_none() && self.websocket.is_none()
     }
 
     /// Sends buffered WebSocket frames and TLS records. Returns `true` if nothing remains.
-    pub(super) fn finish(&mut self) -> io::Result<bool> {
-        while let Some(websocket) = self.websocket.as_mut().filter(|own| !own.unsent.is_empty()) {
+    pub(super) fn flush_pending(&mut self) -> io::Result<bool> {
+        while let Some(websocket) = self
+            .websocket
+            .as_mut()
+            .filter(|socket| !socket.unsent.is_empty())
+        {
             match self.transport.write(&websocket.unsent) {
                 Ok(written) => drop(websocket.unsent.drain(..written)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
             }
         }
-        self.transport.finish()
+        self.transport.flush_pending()
     }
 }
 
@@ -70,7 +74,7 @@ impl Read for Pipe {
 
 impl Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if !self.finish()? {
+        if !self.flush_pending()? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         match &mut self.websocket {
@@ -93,7 +97,7 @@ pub(super) struct Transport {
 
 impl Transport {
     /// Starts TLS on the socket.
-    pub(super) fn secure(&mut self, tls: &Tls) -> io::Result<()> {
+    pub(super) fn start_tls(&mut self, tls: &Tls) -> io::Result<()> {
         let connection = ClientConnection::new(Arc::clone(&tls.config), tls.name.clone());
         self.tls = Some(Box::new(connection.map_err(io::Error::other)?));
         Ok(())
@@ -102,9 +106,9 @@ impl Transport {
     /// Drives the TLS handshake. Returns `true` once it is complete.
     pub(super) fn handshake(&mut self) -> io::Result<bool> {
         loop {
-            self.finish()?;
+            self.flush_pending()?;
             let Some(tls) = self.tls.as_mut().filter(|tls| tls.is_handshaking()) else {
-                return self.finish();
+                return self.flush_pending();
             };
             match read_records(tls, &mut self.socket) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -116,7 +120,7 @@ impl Transport {
     }
 
     /// Sends encrypted bytes. Returns whether none are left.
-    fn finish(&mut self) -> io::Result<bool> {
+    fn flush_pending(&mut self) -> io::Result<bool> {
         let Some(tls) = &mut self.tls else {
             return Ok(true);
         };
@@ -162,15 +166,15 @@ impl Read for Transport {
 
 impl Write for Transport {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if !self.finish()? {
+        if !self.flush_pending()? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let Some(tls) = &mut self.tls else {
             return self.socket.write(bytes);
         };
-        let taken = tls.writer().write(bytes)?;
-        self.finish()?;
-        Ok(taken)
+        let written = tls.writer().write(bytes)?;
+        self.flush_pending()?;
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -7,11 +7,11 @@
 //! round-robin to the other servers. [`Target::pairs`] and [`Settings::is_spread`] override this
 //! rule.
 
-use super::connect::Spec;
-use super::socket::source_of;
-use super::{LoadError, Role, Settings, Target, tag};
+use super::connect::ConnectionSpec;
+use super::socket::source_address;
+use super::{LoadError, Role, Settings, Target, random_tag};
 use crate::rng::Rng;
-use crate::scenario::subjects::{self, Names};
+use crate::scenario::subjects::{self, SubjectNames};
 use crate::scenario::{Exchange, Scenario};
 use std::sync::Arc;
 use std::thread;
@@ -30,35 +30,35 @@ pub(super) enum Purpose {
 #[derive(Debug, Default)]
 pub(super) struct ThreadPlan {
     pub(super) purposes: Vec<Purpose>,
-    pub(super) specs: Vec<Spec>,
+    pub(super) specs: Vec<ConnectionSpec>,
 }
 
 /// The number of load threads.
 pub(crate) fn thread_count(scenario: &Scenario, settings: &Settings) -> Result<u32, LoadError> {
     let connections = match settings.role {
-        None => busy_connections(scenario),
+        None => active_connections(scenario),
         Some(Role::Publishers) => scenario.publishers,
-        Some(Role::Subscribers) => busy_connections(scenario) - scenario.publishers,
+        Some(Role::Subscribers) => active_connections(scenario) - scenario.publishers,
     };
-    let no = |text: String| Err(LoadError::Settings(text));
+    let invalid = |text: String| Err(LoadError::Settings(text));
     if settings.threads == Some(0) || settings.connections_per_thread == Some(0) {
-        return no("there must be at least 1 thread, and 1 connection on each".to_owned());
+        return invalid("there must be at least 1 thread, and 1 connection on each".to_owned());
     }
     let threads = match (settings.threads, settings.connections_per_thread) {
-        (Some(threads), Some(each))
-            if u64::from(threads) * u64::from(each) < u64::from(connections) =>
+        (Some(threads), Some(per_thread))
+            if u64::from(threads) * u64::from(per_thread) < u64::from(connections) =>
         {
-            return no(format!(
-                "{threads} threads with {each} connections each are too few for the {connections} connections of \
+            return invalid(format!(
+                "{threads} threads with {per_thread} connections each are too few for the {connections} connections of \
                  this scenario. Set only one of the two, or larger numbers"
             ));
         }
         (Some(threads), _) => threads,
-        (None, Some(each)) => connections.div_ceil(each),
+        (None, Some(per_thread)) => connections.div_ceil(per_thread),
         (None, None) => default_threads(),
     };
     if threads > THREADS_MAX {
-        return no(format!(
+        return invalid(format!(
             "{threads} load threads are too many (the limit is {THREADS_MAX}). Use more connections per thread"
         ));
     }
@@ -69,19 +69,19 @@ pub(crate) fn thread_count(scenario: &Scenario, settings: &Settings) -> Result<u
 pub(super) fn threads(
     scenario: &Scenario,
     target: &Target,
-    names: &Names,
+    names: &SubjectNames,
     settings: &Settings,
-    threads: u32,
+    thread_count: u32,
 ) -> Vec<ThreadPlan> {
     let mut planner = Planner {
         scenario,
         target,
         names,
-        plans: (0..threads).map(|_| ThreadPlan::default()).collect(),
+        plans: (0..thread_count).map(|_| ThreadPlan::default()).collect(),
         is_spread: settings.is_spread,
-        count: 0,
-        others: 0,
-        tag: tag(),
+        connection_count: 0,
+        non_publishers: 0,
+        tag: random_tag(),
     };
     if settings.role != Some(Role::Subscribers) {
         planner.add_publishers();
@@ -94,7 +94,7 @@ pub(super) fn threads(
         planner.add(Purpose::Churn, "churn".to_owned(), Arc::default(), None);
     }
     for idle in 0..scenario.idle_connections {
-        let pattern = names.silent("idle", u64::from(idle));
+        let pattern = names.unused_subject("idle", u64::from(idle));
         planner.add(
             Purpose::Idle,
             format!("idle-{idle}"),
@@ -107,18 +107,18 @@ pub(super) fn threads(
 
 /// The number of all connections of a scenario.
 pub(super) fn connections(scenario: &Scenario) -> u64 {
-    u64::from(busy_connections(scenario)) + u64::from(scenario.idle_connections)
+    u64::from(active_connections(scenario)) + u64::from(scenario.idle_connections)
 }
 
 struct Planner<'a> {
     scenario: &'a Scenario,
     target: &'a Target,
-    names: &'a Names,
+    names: &'a SubjectNames,
     plans: Vec<ThreadPlan>,
     is_spread: bool,
-    count: u32,
+    connection_count: u32,
     /// Number of non-publisher connections planned so far.
-    others: usize,
+    non_publishers: usize,
     /// Makes the MQTT client ids unique to this run.
     tag: String,
 }
@@ -137,7 +137,7 @@ impl Planner<'_> {
     }
 
     fn add_subscribers(&mut self) {
-        let mut last: Option<(u32, Arc<Vec<String>>)> = None;
+        let mut cached_patterns: Option<(u32, Arc<Vec<String>>)> = None;
         for subscriber in self.subscribers_in_order() {
             if self.scenario.jetstream.is_some() {
                 let inbox = vec![self.names.inbox_of_subscriber(subscriber)];
@@ -147,11 +147,11 @@ impl Planner<'_> {
             }
             let class = subjects::class_of_subscriber(self.scenario, subscriber);
             // The list can be long, so subscribers of the same class (group of subjects) share it.
-            let patterns = match &last {
-                Some((of, patterns)) if *of == class => Arc::clone(patterns),
+            let patterns = match &cached_patterns {
+                Some((cached_class, patterns)) if *cached_class == class => Arc::clone(patterns),
                 _ => Arc::new(self.names.patterns(class)),
             };
-            last = Some((class, Arc::clone(&patterns)));
+            cached_patterns = Some((class, Arc::clone(&patterns)));
             let group = subjects::group_of_subscriber(self.scenario, subscriber);
             let group = group.map(|group| format!("group{group}"));
             let name = format!("subscriber-{subscriber}");
@@ -166,7 +166,7 @@ impl Planner<'_> {
         let mut subscribers: Vec<u32> = (0..self.scenario.subscribers).collect();
         if !self.target.pairs.is_empty() {
             let mut rng = Rng::new(1);
-            subscribers.sort_by_cached_key(|_| rng.number());
+            subscribers.sort_by_cached_key(|_| rng.next_u64());
         }
         subscribers
     }
@@ -178,40 +178,42 @@ impl Planner<'_> {
         patterns: Arc<Vec<String>>,
         group: Option<String>,
     ) {
-        let thread = self.count as usize % self.plans.len();
+        let thread = self.connection_count as usize % self.plans.len();
         let server = self.server_for(purpose);
-        let client_id = || format!("{}-{}", self.tag, self.count);
+        let client_id = || format!("{}-{}", self.tag, self.connection_count);
         let mqtt = self.scenario.mqtt.map(|mqtt| mqtt.options(client_id()));
         let plan = &mut self.plans[thread];
         plan.purposes.push(purpose);
-        plan.specs.push(Spec {
+        plan.specs.push(ConnectionSpec {
             name: format!("trunkline-bench-{name}"),
             patterns,
             group,
-            source: source_of(self.count, &self.target.server(server).address),
+            source: source_address(self.connection_count, &self.target.server(server).address),
             server,
             mqtt,
         });
-        self.count += 1;
-        self.others += usize::from(!matches!(purpose, Purpose::Publish(_)));
+        self.connection_count += 1;
+        self.non_publishers += usize::from(!matches!(purpose, Purpose::Publish(_)));
     }
 
     fn server_for(&self, purpose: Purpose) -> usize {
-        let paired = match purpose {
+        let paired_server = match purpose {
             Purpose::Publish(number) => self.target.pair(number.into()).map(|pair| pair.from),
             Purpose::Subscribe(number) => self.target.pair(number).map(|pair| pair.to),
             Purpose::Churn | Purpose::Idle => None,
         };
-        match (paired, purpose, self.target.others.len()) {
+        match (paired_server, purpose, self.target.peers.len()) {
             (Some(server), ..) => server,
-            (_, _, others) if self.is_spread => self.count as usize % (others + 1),
+            (_, _, peer_count) if self.is_spread => {
+                self.connection_count as usize % (peer_count + 1)
+            }
             (_, Purpose::Publish(_), _) | (_, _, 0) => 0,
-            (_, _, others) => 1 + self.others % others,
+            (_, _, peer_count) => 1 + self.non_publishers % peer_count,
         }
     }
 }
 
-fn busy_connections(scenario: &Scenario) -> u32 {
+fn active_connections(scenario: &Scenario) -> u32 {
     scenario.publishers + scenario.subscribers + u32::from(scenario.churn_per_s > 0.0)
 }
 
@@ -251,11 +253,11 @@ mod tests {
     #[test]
     fn only_publishers_connect_to_the_first_server_of_a_cluster() {
         let scenario = scenario(3, 5);
-        let cluster = Target::of_cluster([target(), target(), target()]).unwrap();
+        let cluster = Target::from_servers([target(), target(), target()]).unwrap();
         let plans = threads(
             &scenario,
             &cluster,
-            &Names::new(&scenario, "tag"),
+            &SubjectNames::new(&scenario, "tag"),
             &Settings::default(),
             1,
         );
@@ -266,12 +268,12 @@ mod tests {
     #[test]
     fn spread_clients_take_all_servers_in_turn() {
         let scenario = scenario(4, 2);
-        let cluster = Target::of_cluster([target(), target(), target()]).unwrap();
+        let cluster = Target::from_servers([target(), target(), target()]).unwrap();
         let settings = Settings {
             is_spread: true,
             ..Settings::default()
         };
-        let names = Names::new(&scenario, "tag");
+        let names = SubjectNames::new(&scenario, "tag");
         let plans = threads(&scenario, &cluster, &names, &settings, 1);
         let servers: Vec<usize> = plans[0].specs.iter().map(|spec| spec.server).collect();
         assert_eq!(servers, [0, 1, 2, 0, 1, 2]);
@@ -282,12 +284,12 @@ mod tests {
         let scenario = scenario(16, 16);
         let site = Target {
             pairs: vec![Pair { from: 0, to: 1 }, Pair { from: 2, to: 0 }],
-            ..Target::of_cluster([target(), target(), target()]).unwrap()
+            ..Target::from_servers([target(), target(), target()]).unwrap()
         };
         let plan = threads(
             &scenario,
             &site,
-            &Names::new(&scenario, "tag"),
+            &SubjectNames::new(&scenario, "tag"),
             &Settings::default(),
             1,
         )
@@ -339,7 +341,7 @@ mod tests {
             churn_per_s: 1.0,
             ..scenario(2, 3)
         };
-        let names = Names::new(&scenario, "tag");
+        let names = SubjectNames::new(&scenario, "tag");
         let plans = threads(&scenario, &target(), &names, &Settings::default(), 2);
         let purposes: Vec<Vec<Purpose>> = plans.iter().map(|plan| plan.purposes.clone()).collect();
         let expected = [

@@ -1,7 +1,7 @@
 //! Checks before a run that the protocol, the server's limits and this process's limits allow the
 //! scenario.
 
-use super::connect::{self, Spec, machine};
+use super::connect::{self, ConnectionSpec, system_error};
 use super::envelope::HEADER_BYTES_MAX;
 use super::{LoadError, Settings, Target};
 use crate::scenario::{Exchange, Length, Scenario, Sharing, Work};
@@ -21,10 +21,10 @@ pub(super) fn check_protocol<W: Wire>(
             W::PROTOCOL
         )));
     }
-    let lacks = |what| {
+    let unsupported = |feature| {
         Err(LoadError::Unsupported {
             protocol: W::PROTOCOL,
-            what,
+            what: feature,
         })
     };
     if scenario.mqtt.is_some() && W::PROTOCOL != Protocol::Mqtt {
@@ -35,27 +35,27 @@ pub(super) fn check_protocol<W: Wire>(
     }
     match (&scenario.jetstream, W::PROTOCOL) {
         (None, _) | (_, Protocol::Nats) => {}
-        (Some(_), Protocol::Mqtt) => return lacks("streams"),
+        (Some(_), Protocol::Mqtt) => return unsupported("streams"),
         (Some(jetstream), Protocol::Resp) if jetstream.work != Work::Publish => {
-            return lacks("JetStream consumers or buckets");
+            return unsupported("JetStream consumers or buckets");
         }
         // The stream's Redis key could be one of the user's, and would be deleted after the run.
         (Some(_), Protocol::Resp) if scenario.subjects.name.is_some() => {
-            return lacks("streams for a fixed subject");
+            return unsupported("streams for a fixed subject");
         }
         (Some(_), Protocol::Resp) => {}
     }
     let is_nats = |server: &Target| server.protocol == Protocol::Nats;
-    if !target.others.is_empty() && !target.servers().all(is_nats) {
+    if !target.peers.is_empty() && !target.servers().all(is_nats) {
         return Err(LoadError::Settings(
             "only NATS servers can be benchmarked as a cluster. Specify one server".to_owned(),
         ));
     }
     match (scenario.exchange, scenario.sharing) {
-        (Exchange::Request { .. }, _) if !W::HAS_REQUESTS => lacks("requests"),
-        (_, Sharing::Groups(_)) if !W::HAS_QUEUE_GROUPS => lacks("queue groups"),
-        _ if scenario.has_headers() && !W::HAS_HEADERS => lacks("NATS headers"),
-        _ if scenario.reply_share > 0.0 && !W::HAS_REQUESTS => lacks("reply subjects"),
+        (Exchange::Request { .. }, _) if !W::HAS_REQUESTS => unsupported("requests"),
+        (_, Sharing::Groups(_)) if !W::HAS_QUEUE_GROUPS => unsupported("queue groups"),
+        _ if scenario.has_headers() && !W::HAS_HEADERS => unsupported("NATS headers"),
+        _ if scenario.reply_share > 0.0 && !W::HAS_REQUESTS => unsupported("reply subjects"),
         _ => Ok(()),
     }
 }
@@ -78,11 +78,11 @@ pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(),
 
 /// Opens one connection and returns the server's greeting. This surfaces connection errors before
 /// the load begins.
-pub(super) fn greet<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
-    let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
-    let spec = Spec::single("greeting", Arc::default());
-    let never = AtomicBool::new(false);
-    let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;
+pub(super) fn fetch_greeting<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
+    let mut poll = Poll::new().map_err(system_error("create an epoll instance"))?;
+    let spec = ConnectionSpec::auxiliary("greeting", Arc::default());
+    let never_stop = AtomicBool::new(false);
+    let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never_stop)?;
     Ok(opened
         .and_then(|opened| opened.greeting)
         .unwrap_or_default())
@@ -94,7 +94,7 @@ pub(super) fn check_payloads(
     greeting: &Greeting,
 ) -> Result<(), LoadError> {
     let header_bytes = u64::from(scenario.has_headers()) * HEADER_BYTES_MAX;
-    let bytes = u64::from(scenario.size.greatest()) + header_bytes;
+    let bytes = u64::from(scenario.size.max_bytes()) + header_bytes;
     match greeting.payload_bytes_max {
         Some(bytes_max) if bytes > bytes_max => Err(LoadError::PayloadTooLong {
             address: target.address.clone(),
@@ -107,23 +107,23 @@ pub(super) fn check_payloads(
 
 /// Raises the soft file descriptor limit to the hard limit, if the soft limit is below
 /// `connections + extra`.
-pub(crate) fn raise_file_limit(connections: u64, others: u64) -> Result<(), LoadError> {
+pub(crate) fn raise_file_limit(connections: u64, extra: u64) -> Result<(), LoadError> {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = connections + others;
-    if limit.current.is_none_or(|current| current >= wanted) {
+    let required = connections + extra;
+    if limit.current.is_none_or(|current| current >= required) {
         return Ok(());
     }
-    if let Some(allowed) = limit.maximum.filter(|maximum| *maximum < wanted) {
+    if let Some(allowed) = limit.maximum.filter(|maximum| *maximum < required) {
         return Err(LoadError::TooManyConnections {
-            wanted: connections,
-            allowed: allowed.saturating_sub(others),
+            required: connections,
+            allowed: allowed.saturating_sub(extra),
         });
     }
     let raised = Rlimit {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    setrlimit(Resource::Nofile, raised).map_err(|error| LoadError::Machine {
+    setrlimit(Resource::Nofile, raised).map_err(|error| LoadError::System {
         what: "open more files",
         source: error.into(),
     })

@@ -6,7 +6,7 @@
 //! - A batch is rendered only after the previous one is written, so the write time stamped into a
 //!   payload is off by at most the duration of one batch.
 
-use super::connection::Listener;
+use super::connection::MessageHandler;
 use super::counters::Counters;
 use super::envelope::{Envelope, Envelopes};
 use super::frames::Frames;
@@ -14,8 +14,8 @@ use super::jetstream::{AckSummary, InFlightPublish, PendingPublishes};
 use super::pacing::{Schedule, duration_ns};
 use super::requests::Requests;
 use crate::record::Verdict;
-use crate::scenario::size::Sizes;
-use crate::scenario::subjects::{self, Names, Picker};
+use crate::scenario::size::SizeGenerator;
+use crate::scenario::subjects::{self, SubjectNames, SubjectPicker};
 use crate::scenario::{Exchange, JetStream, Scenario, Size, Work};
 use crate::stamp::Stamp;
 use crate::timeline::LATE_NS;
@@ -27,15 +27,15 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Publisher {
     id: u16,
-    picker: Picker,
-    sizes: Sizes,
+    picker: SubjectPicker,
+    sizes: SizeGenerator,
     frames: Arc<Frames>,
     envelopes: Option<Box<Envelopes>>,
     /// Messages sent in the whole run, by class.
-    sent_of_class: Vec<u64>,
+    sent_per_class: Vec<u64>,
     is_stamped: bool,
     batch_bytes: usize,
-    answers: ResponseSource,
+    responses: ResponseSource,
     unexpected: u64,
     /// `None` at saturation, when messages are sent as fast as possible.
     schedule: Option<Schedule>,
@@ -47,7 +47,7 @@ pub(super) struct Publisher {
     /// No message of this phase is scheduled at or after this time.
     end_ns: u64,
     /// The messages of this phase below this ordinal were sent in time, or counted as late.
-    checked: u64,
+    late_checked_below: u64,
     timeout_ns: u64,
     /// Set if the socket or the window was full, in which case a late batch is not the generator's
     /// fault.
@@ -62,11 +62,11 @@ enum ResponseSource {
     Subscriber(Requests),
     Stream(PendingPublishes),
     /// An MQTT server, with QoS 1 or 2.
-    Server(Window),
+    MqttServer(MqttWindow),
 }
 
 #[derive(Debug)]
-struct Window {
+struct MqttWindow {
     size: u64,
     sent: u64,
     acknowledged: u64,
@@ -77,17 +77,17 @@ impl Publisher {
         scenario: &Scenario,
         id: u16,
         frames: Arc<Frames>,
-        names: &Names,
+        names: &SubjectNames,
         batch_bytes: usize,
         timeout: Duration,
     ) -> Publisher {
         let inbox = names.inbox(id);
-        let answers = match (scenario.exchange, &scenario.jetstream) {
+        let responses = match (scenario.exchange, &scenario.jetstream) {
             (_, Some(jetstream)) => {
                 ResponseSource::Stream(PendingPublishes::new(id, scenario, jetstream, inbox))
             }
             (Exchange::Publish, None) => match scenario.mqtt {
-                Some(mqtt) if mqtt.qos > 0 => ResponseSource::Server(Window {
+                Some(mqtt) if mqtt.qos > 0 => ResponseSource::MqttServer(MqttWindow {
                     size: mqtt.window.into(),
                     sent: 0,
                     acknowledged: 0,
@@ -100,37 +100,37 @@ impl Publisher {
         };
         // A requester receives the responses of all classes, so it numbers its requests in a single
         // sequence.
-        let classes = match answers {
+        let classes = match responses {
             ResponseSource::Subscriber(_) => 1,
-            ResponseSource::None | ResponseSource::Stream(_) | ResponseSource::Server(_) => {
+            ResponseSource::None | ResponseSource::Stream(_) | ResponseSource::MqttServer(_) => {
                 subjects::classes(scenario)
             }
         };
         // A KV get has no payload.
         let is_get = |jetstream: &JetStream| jetstream.work == Work::Get;
-        let is_empty = scenario.jetstream.as_ref().is_some_and(is_get);
-        let size = if is_empty {
+        let has_no_payload = scenario.jetstream.as_ref().is_some_and(is_get);
+        let size = if has_no_payload {
             &Size::Fixed(0)
         } else {
             &scenario.size
         };
         Publisher {
             id,
-            picker: Picker::new(scenario, u32::from(id)),
-            sizes: Sizes::new(size, u64::from(id)),
+            picker: SubjectPicker::new(scenario, u32::from(id)),
+            sizes: SizeGenerator::new(size, u64::from(id)),
             frames,
             envelopes: Envelopes::new(scenario, names),
-            sent_of_class: vec![0; classes as usize],
-            is_stamped: (scenario.verify || scenario.latency) && !is_empty,
+            sent_per_class: vec![0; classes as usize],
+            is_stamped: (scenario.verify || scenario.latency) && !has_no_payload,
             batch_bytes,
-            answers,
+            responses,
             unexpected: 0,
             schedule: None,
             due: 0,
             sent: 0,
             quota: 0,
             end_ns: 0,
-            checked: 0,
+            late_checked_below: 0,
             timeout_ns: duration_ns(timeout),
             was_blocked: false,
         }
@@ -141,10 +141,10 @@ impl Publisher {
     }
 
     /// Begins a phase. Without a schedule, all messages are due at once.
-    pub(super) fn begin(&mut self, schedule: Option<Schedule>, quota: u64, end_ns: u64) {
+    pub(super) fn start_phase(&mut self, schedule: Option<Schedule>, quota: u64, end_ns: u64) {
         self.schedule = schedule;
         self.end_ns = end_ns;
-        self.checked = 0;
+        self.late_checked_below = 0;
         self.quota = quota;
         self.sent = 0;
         self.due = if schedule.is_some() { 0 } else { quota };
@@ -156,7 +156,7 @@ impl Publisher {
     }
 
     /// Ends the phase at once, and counts the messages that were due as unsent.
-    pub(super) fn give_up(&mut self, counters: &mut Counters) {
+    pub(super) fn abort_phase(&mut self, counters: &mut Counters) {
         if self.schedule.is_some() {
             counters.counts.unsent += self.due - self.sent;
             self.count_late_below(self.due, counters);
@@ -170,20 +170,20 @@ impl Publisher {
     pub(super) fn tick(&mut self, now_ns: u64, counters: &mut Counters) {
         self.count_late(now_ns, counters);
         let written_before_ns = now_ns.saturating_sub(self.timeout_ns);
-        counters.counts.timed_out += match &mut self.answers {
-            ResponseSource::None | ResponseSource::Server(_) => 0,
+        counters.counts.timed_out += match &mut self.responses {
+            ResponseSource::None | ResponseSource::MqttServer(_) => 0,
             ResponseSource::Subscriber(requests) => requests.expire(now_ns, written_before_ns),
-            ResponseSource::Stream(asks) => asks.expire(written_before_ns),
+            ResponseSource::Stream(pending) => pending.expire(written_before_ns),
         };
     }
 
     /// Times out all messages that wait for a reply.
     pub(super) fn abandon_in_flight(&mut self, counters: &mut Counters) {
-        counters.counts.timed_out += match &mut self.answers {
+        counters.counts.timed_out += match &mut self.responses {
             ResponseSource::None => 0,
-            ResponseSource::Server(window) => window.open(),
+            ResponseSource::MqttServer(window) => window.unacked(),
             ResponseSource::Subscriber(requests) => requests.expire_all(),
-            ResponseSource::Stream(asks) => asks.expire(u64::MAX),
+            ResponseSource::Stream(pending) => pending.expire(u64::MAX),
         };
     }
 
@@ -197,9 +197,9 @@ impl Publisher {
 
     /// Counts each unsent message below `ordinal` as late, unless it was counted before.
     fn count_late_below(&mut self, ordinal: u64, counters: &mut Counters) {
-        self.checked = self.checked.max(self.sent);
-        counters.counts.late += ordinal.saturating_sub(self.checked);
-        self.checked = self.checked.max(ordinal);
+        self.late_checked_below = self.late_checked_below.max(self.sent);
+        counters.counts.late += ordinal.saturating_sub(self.late_checked_below);
+        self.late_checked_below = self.late_checked_below.max(ordinal);
     }
 
     /// Stops further messages from becoming due.
@@ -208,19 +208,19 @@ impl Publisher {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        let is_waiting =
-            matches!(&self.answers, ResponseSource::Server(window) if window.open() > 0);
-        self.sent == self.quota && !is_waiting
+        let has_unacked =
+            matches!(&self.responses, ResponseSource::MqttServer(window) if window.unacked() > 0);
+        self.sent == self.quota && !has_unacked
     }
 
     /// How many messages may be sent now.
     pub(super) fn budget(&self) -> u64 {
         let due = self.due - self.sent;
-        match &self.answers {
+        match &self.responses {
             ResponseSource::None => due,
-            ResponseSource::Subscriber(requests) => due.min(requests.room()),
-            ResponseSource::Stream(asks) => due.min(asks.room()),
-            ResponseSource::Server(window) => due.min(window.size - window.open()),
+            ResponseSource::Subscriber(requests) => due.min(requests.free_slots()),
+            ResponseSource::Stream(pending) => due.min(pending.free_slots()),
+            ResponseSource::MqttServer(window) => due.min(window.size - window.unacked()),
         }
     }
 
@@ -255,27 +255,27 @@ impl Publisher {
         let subject = self.picker.pick();
         let length = self.sizes.next_length();
         let (class, sequence) = self.next_sequence(subject);
-        let reply = match &mut self.answers {
-            ResponseSource::None | ResponseSource::Server(_) => None,
-            ResponseSource::Subscriber(requests) => Some(requests.ask()),
-            ResponseSource::Stream(asks) => Some(asks.reply()),
+        let reply = match &mut self.responses {
+            ResponseSource::None | ResponseSource::MqttServer(_) => None,
+            ResponseSource::Subscriber(requests) => Some(requests.start_request()),
+            ResponseSource::Stream(pending) => Some(pending.next_reply()),
         };
         let mut envelope = match &mut self.envelopes {
-            Some(envelopes) => envelopes.of(self.id, class, sequence),
+            Some(envelopes) => envelopes.generate(self.id, class, sequence),
             None => Envelope::default(),
         };
         envelope.reply = reply.or(envelope.reply);
-        let place = self.frames.append(wire, out, subject, envelope, length);
-        if let ResponseSource::Server(window) = &mut self.answers {
-            wire.number(&mut out[..place], window.sent);
+        let payload_offset = self.frames.append(wire, out, subject, envelope, length);
+        if let ResponseSource::MqttServer(window) = &mut self.responses {
+            wire.set_packet_id(&mut out[..payload_offset], window.sent);
             window.sent += 1;
         }
         let intended_ns = match &self.schedule {
             Some(schedule) => schedule.intended_ns(u32::from(self.id), self.sent),
             None => now_ns,
         };
-        if let ResponseSource::Stream(asks) = &mut self.answers {
-            asks.note(InFlightPublish {
+        if let ResponseSource::Stream(pending) = &mut self.responses {
+            pending.push(InFlightPublish {
                 subject,
                 sequence,
                 payload_bytes: length,
@@ -290,7 +290,7 @@ impl Publisher {
                 intended_ns,
                 written_ns: now_ns,
             };
-            stamp.write(&mut out[place..place + length as usize]);
+            stamp.write(&mut out[payload_offset..payload_offset + length as usize]);
         }
         self.sent += 1;
         length
@@ -300,13 +300,13 @@ impl Publisher {
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the sequence wraps")]
     fn next_sequence(&mut self, subject: u32) -> (u32, u32) {
-        let classes = self.sent_of_class.len();
+        let classes = self.sent_per_class.len();
         let class = if classes == 1 {
             0
         } else {
             subject as usize % classes
         };
-        let sent = &mut self.sent_of_class[class];
+        let sent = &mut self.sent_per_class[class];
         *sent += 1;
         (class as u32, (*sent - 1) as u32)
     }
@@ -321,7 +321,7 @@ impl Publisher {
         self.was_blocked = false;
     }
 
-    pub(super) fn result(mut self, is_complete: bool, counters: &mut Counters) -> Sent {
+    pub(super) fn finish(mut self, is_complete: bool, counters: &mut Counters) -> PublisherResult {
         if is_complete {
             self.abandon_in_flight(counters);
         }
@@ -329,32 +329,32 @@ impl Publisher {
             unexpected: self.unexpected,
             ..Verdict::default()
         };
-        let answered = match self.answers {
+        let acks = match self.responses {
             ResponseSource::None => AckSummary::default(),
             ResponseSource::Subscriber(requests) => {
                 crate::verification::add(&mut verdict, &requests.verdict(is_complete));
                 AckSummary::default()
             }
-            ResponseSource::Stream(asks) => asks.result(is_complete),
-            ResponseSource::Server(window) => {
-                verdict.unanswered = if is_complete { window.open() } else { 0 };
+            ResponseSource::Stream(pending) => pending.finish(is_complete),
+            ResponseSource::MqttServer(window) => {
+                verdict.unanswered = if is_complete { window.unacked() } else { 0 };
                 verdict.unexpected += window.acknowledged.saturating_sub(window.sent);
                 AckSummary::default()
             }
         };
-        crate::verification::add(&mut verdict, &answered.verdict);
-        Sent {
+        crate::verification::add(&mut verdict, &acks.verdict);
+        PublisherResult {
             publisher: self.id,
-            of_class: self.sent_of_class,
+            of_class: self.sent_per_class,
             verdict,
-            answered,
+            answered: acks,
         }
     }
 }
 
 /// The results of a publisher.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Sent {
+pub(super) struct PublisherResult {
     pub(super) publisher: u16,
     /// The number of messages sent in each class.
     pub(super) of_class: Vec<u64>,
@@ -363,9 +363,9 @@ pub(super) struct Sent {
     pub(super) answered: AckSummary,
 }
 
-impl<W: Wire> Listener<W> for Publisher {
+impl<W: Wire> MessageHandler<W> for Publisher {
     #[inline]
-    fn message(
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
@@ -373,30 +373,30 @@ impl<W: Wire> Listener<W> for Publisher {
         _wire: &W,
         _out: &mut Vec<u8>,
     ) {
-        match &mut self.answers {
-            ResponseSource::None | ResponseSource::Server(_) => self.unexpected += 1,
+        match &mut self.responses {
+            ResponseSource::None | ResponseSource::MqttServer(_) => self.unexpected += 1,
             ResponseSource::Subscriber(requests) => {
-                requests.receive(message, now_ns, counters, self.is_stamped);
+                requests.handle_reply(message, now_ns, counters, self.is_stamped);
             }
-            ResponseSource::Stream(asks) if W::PROTOCOL == Protocol::Resp => {
-                asks.receive_id(message.payload, now_ns, counters);
+            ResponseSource::Stream(pending) if W::PROTOCOL == Protocol::Resp => {
+                pending.handle_redis_id(message.payload, now_ns, counters);
             }
-            ResponseSource::Stream(asks) => asks.receive(message, now_ns, counters),
+            ResponseSource::Stream(pending) => pending.handle_reply(message, now_ns, counters),
         }
     }
 
     #[inline]
-    fn acknowledged(&mut self, count: u64, counters: &mut Counters) {
-        if let ResponseSource::Server(window) = &mut self.answers {
+    fn on_acknowledged(&mut self, count: u64, counters: &mut Counters) {
+        if let ResponseSource::MqttServer(window) = &mut self.responses {
             window.acknowledged += count;
             counters.counts.acknowledged += count;
         }
     }
 }
 
-impl Window {
+impl MqttWindow {
     /// Returns the number of unacknowledged messages.
-    fn open(&self) -> u64 {
+    fn unacked(&self) -> u64 {
         self.sent.saturating_sub(self.acknowledged)
     }
 }
@@ -417,13 +417,13 @@ mod tests {
             ..Scenario::default()
         };
         let wire = Nats::new(&Credentials::default(), "");
-        let names = Names::new(&scenario, "tag");
+        let names = SubjectNames::new(&scenario, "tag");
         let inbox = names.inbox(0);
         let frames = Arc::new(Frames::new(&scenario, names.clone(), &wire));
         let mut publisher = Publisher::new(&scenario, 0, frames, &names, 1024, Duration::MAX);
         let mut out = Vec::new();
         let mut counters = Counters::new(true);
-        publisher.begin(Some(Schedule::new(0, 1e9, 1)), 3, u64::MAX);
+        publisher.start_phase(Some(Schedule::new(0, 1e9, 1)), 3, u64::MAX);
         (0..3).for_each(|_| publisher.add_due());
         publisher.render(&wire, &mut out, 10, &mut counters);
         for number in 0..2 {
@@ -436,7 +436,7 @@ mod tests {
                 payload: br#"{"stream":"S","seq":1}"#,
                 is_no_responders: false,
             };
-            publisher.message(&message, 5_000, &mut counters, &wire, &mut out);
+            publisher.on_message(&message, 5_000, &mut counters, &wire, &mut out);
             publisher.render(&wire, &mut out, 5_000, &mut counters);
         }
         assert_eq!(counters.counts.sent, 3);
@@ -448,12 +448,12 @@ mod tests {
         const MS: u64 = 1_000_000;
         let scenario = Scenario::default();
         let wire = Nats::new(&Credentials::default(), "");
-        let names = Names::new(&scenario, "tag");
+        let names = SubjectNames::new(&scenario, "tag");
         let frames = Arc::new(Frames::new(&scenario, names.clone(), &wire));
         let mut publisher = Publisher::new(&scenario, 0, frames, &names, 1 << 20, Duration::MAX);
         let mut counters = Counters::new(false);
         // One message every 10 ms, for a second.
-        publisher.begin(Some(Schedule::new(0, 100.0, 1)), u64::MAX, 1000 * MS);
+        publisher.start_phase(Some(Schedule::new(0, 100.0, 1)), u64::MAX, 1000 * MS);
         publisher.tick(95 * MS, &mut counters);
         assert_eq!(counters.counts.late, 0);
         publisher.tick(125 * MS, &mut counters);
@@ -463,7 +463,7 @@ mod tests {
         assert_eq!((counters.counts.sent, counters.counts.late), (16, 6));
         (16..100).for_each(|_| publisher.add_due());
         publisher.tick(5000 * MS, &mut counters);
-        publisher.give_up(&mut counters);
+        publisher.abort_phase(&mut counters);
         assert_eq!((counters.counts.unsent, counters.counts.late), (84, 90));
     }
 }

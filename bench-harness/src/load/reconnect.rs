@@ -5,35 +5,38 @@
 //! after all servers have failed is shorter than the libraries' two seconds, so that the dip in the
 //! timeline shows the cluster's outage and not the client's wait.
 
-use super::connect::Spec;
+use super::connect::ConnectionSpec;
 use super::connection::Connection;
-use super::handshake::{Attempt, Opener, dial};
+use super::handshake::{HandshakeContext, Handshaker, dial};
 use super::{Address, LoadError, Target};
 use crate::wire::{Greeting, Wire};
 use mio::{Registry, Token};
 use std::net::ToSocketAddrs;
 
 /// Pause after every server of the pool has failed.
-const PASS_PAUSE_NS: u64 = 200_000_000;
+const RETRY_DELAY_NS: u64 = 200_000_000;
 /// Time limit for one attempt, as in nats.go.
 const ATTEMPT_TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// The servers of `target` in their order, followed by the others that `greeting` advertises.
 pub(super) fn pool(target: &Target, greeting: &Greeting) -> Vec<Target> {
-    let mut pool: Vec<Target> = target.servers().map(Target::alone).collect();
+    let mut pool: Vec<Target> = target.servers().map(Target::without_cluster).collect();
     // `connect_urls` lists only ordinary TCP client ports, which WebSocket and Unix socket clients
     // cannot use.
     if target.is_websocket || matches!(target.address, Address::Unix(_)) {
         return pool;
     }
     for url in &greeting.connect_urls {
-        let resolved = url.to_socket_addrs().ok().and_then(|mut all| all.next());
+        let resolved = url
+            .to_socket_addrs()
+            .ok()
+            .and_then(|mut addresses| addresses.next());
         if let Some(address) = resolved.map(Address::from)
             && pool.iter().all(|server| server.address != address)
         {
             pool.push(Target {
                 address,
-                ..target.alone()
+                ..target.without_cluster()
             });
         }
     }
@@ -43,14 +46,14 @@ pub(super) fn pool(target: &Target, greeting: &Greeting) -> Vec<Target> {
 /// The state of a client between losing its connection and getting a new one.
 #[derive(Debug)]
 pub(super) struct Outage {
-    pub(super) since_ns: u64,
+    pub(super) start_ns: u64,
     /// The reason for the disconnect, or the error of the last failed attempt.
     pub(super) error: LoadError,
     /// Index in the pool of the server that is being tried, or is next.
     pub(super) server: usize,
     failed_attempts: usize,
     /// `None` between attempts.
-    opener: Option<Opener>,
+    handshaker: Option<Handshaker>,
     /// When the current attempt times out, or the next one starts.
     deadline_ns: u64,
 }
@@ -60,18 +63,18 @@ impl Outage {
     /// of `lost_server` spread over the other servers.
     pub(super) fn new(
         error: LoadError,
-        lost: usize,
+        lost_server: usize,
         client: usize,
         pool: &[Target],
         now_ns: u64,
     ) -> Outage {
         let offset = client.checked_rem(pool.len() - 1).unwrap_or(0);
         Outage {
-            since_ns: now_ns,
+            start_ns: now_ns,
             error,
-            server: (lost + 1 + offset) % pool.len(),
+            server: (lost_server + 1 + offset) % pool.len(),
             failed_attempts: 0,
-            opener: None,
+            handshaker: None,
             deadline_ns: now_ns,
         }
     }
@@ -83,25 +86,25 @@ impl Outage {
         registry: &Registry,
         token: Token,
         pool: &[Target],
-        spec: &Spec,
+        spec: &ConnectionSpec,
         now_ns: u64,
     ) -> Option<Connection<W>> {
-        if self.opener.is_some() && now_ns >= self.deadline_ns {
-            let silent = LoadError::Silent {
+        if self.handshaker.is_some() && now_ns >= self.deadline_ns {
+            let timeout = LoadError::HandshakeTimeout {
                 address: pool[self.server].address.clone(),
                 protocol: W::PROTOCOL,
                 waited_s: ATTEMPT_TIMEOUT_NS / 1_000_000_000,
             };
-            self.fail(Some(silent), pool.len(), now_ns);
+            self.record_failure(Some(timeout), pool.len(), now_ns);
         }
-        while self.opener.is_none() && now_ns >= self.deadline_ns {
+        while self.handshaker.is_none() && now_ns >= self.deadline_ns {
             match dial(registry, token, &pool[self.server], spec) {
                 Ok(Some(connection)) => {
-                    self.opener = Some(Opener::new(false));
+                    self.handshaker = Some(Handshaker::new(false));
                     self.deadline_ns = now_ns + ATTEMPT_TIMEOUT_NS;
                     return Some(connection);
                 }
-                failed => self.fail(failed.err(), pool.len(), now_ns),
+                result => self.record_failure(result.err(), pool.len(), now_ns),
             }
         }
         None
@@ -110,32 +113,32 @@ impl Outage {
     /// Handles an event of the socket. Returns `true` once the client is connected again.
     pub(super) fn handle_event<W: Wire>(
         &mut self,
-        attempt: &mut Attempt<'_, W>,
+        attempt: &mut HandshakeContext<'_, W>,
         pool_size: usize,
         now_ns: u64,
     ) -> bool {
-        let Some(opener) = &mut self.opener else {
+        let Some(handshaker) = &mut self.handshaker else {
             return false;
         };
-        match opener.advance(attempt) {
-            Ok(()) => opener.is_finished(),
+        match handshaker.advance(attempt) {
+            Ok(()) => handshaker.is_finished(),
             Err(error) => {
-                self.fail(Some(error), pool_size, now_ns);
+                self.record_failure(Some(error), pool_size, now_ns);
                 false
             }
         }
     }
 
-    fn fail(&mut self, error: Option<LoadError>, pool_size: usize, now_ns: u64) {
+    fn record_failure(&mut self, error: Option<LoadError>, pool_size: usize, now_ns: u64) {
         if let Some(error) = error {
             self.error = error;
         }
-        self.opener = None;
+        self.handshaker = None;
         self.failed_attempts += 1;
         self.server = (self.server + 1) % pool_size;
         self.deadline_ns = now_ns;
         if self.failed_attempts.is_multiple_of(pool_size) {
-            self.deadline_ns += PASS_PAUSE_NS;
+            self.deadline_ns += RETRY_DELAY_NS;
         }
     }
 }
@@ -153,7 +156,7 @@ mod tests {
 
     #[test]
     fn the_pool_has_each_named_or_advertised_server_once() {
-        let named = Target::of_cluster([server(1), server(2)]).unwrap();
+        let named = Target::from_servers([server(1), server(2)]).unwrap();
         let greeting = Greeting {
             connect_urls: vec!["127.0.0.1:3".to_owned(), "127.0.0.1:2".to_owned()],
             ..Greeting::default()

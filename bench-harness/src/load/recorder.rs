@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 #[derive(Debug)]
 pub(super) struct Recorder {
-    threads: usize,
+    thread_count: usize,
     /// Intervals that follow those in `timeline`, each with the number of threads that have
     /// reported it.
     incomplete: VecDeque<(usize, Slice)>,
@@ -19,9 +19,9 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub(super) fn new(threads: usize) -> Recorder {
+    pub(super) fn new(thread_count: usize) -> Recorder {
         Recorder {
-            threads,
+            thread_count,
             incomplete: VecDeque::new(),
             timeline: Vec::new(),
             total: Slice::default(),
@@ -35,11 +35,11 @@ impl Recorder {
         if self.incomplete.len() <= offset {
             self.incomplete.resize_with(offset + 1, Default::default);
         }
-        let (reported, sum) = &mut self.incomplete[offset];
-        *reported += 1;
+        let (report_count, sum) = &mut self.incomplete[offset];
+        *report_count += 1;
         sum.merge(slice);
         // Each thread reports in order, so only the oldest interval can become complete.
-        let is_complete = *reported == self.threads;
+        let is_complete = *report_count == self.thread_count;
         if is_complete {
             assert_eq!(offset, 0, "a thread skipped an interval");
             self.close_oldest();

@@ -8,7 +8,7 @@ use super::counters::Counters;
 use crate::record::Verdict;
 use crate::scenario::{Rate, Scenario};
 use crate::stamp::Stamp;
-use crate::verification::OpenRequests;
+use crate::verification::PendingRequests;
 use crate::wire::{Message, decimal};
 use std::collections::VecDeque;
 
@@ -24,10 +24,10 @@ pub(super) struct Requests {
     in_flight_max: Option<u64>,
     in_flight: u64,
     sent: u64,
-    answered: u64,
+    response_count: u64,
     damaged: u64,
     /// `None` without verification.
-    open: Option<OpenRequests>,
+    outstanding: Option<PendingRequests>,
     /// The number of replies that could not be matched to a request. Their requests still appear to
     /// be open.
     unmatched: u64,
@@ -45,9 +45,9 @@ impl Requests {
             in_flight_max: (scenario.rate == Rate::Saturate).then_some(window.into()),
             in_flight: 0,
             sent: 0,
-            answered: 0,
+            response_count: 0,
             damaged: 0,
-            open: scenario.verify.then(OpenRequests::default),
+            outstanding: scenario.verify.then(PendingRequests::default),
             unmatched: 0,
             checkpoints: VecDeque::new(),
             expired_below: 0,
@@ -55,7 +55,7 @@ impl Requests {
     }
 
     /// Returns the number of free slots in the window.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn free_slots(&self) -> u64 {
         match self.in_flight_max {
             Some(max) => max.saturating_sub(self.in_flight),
             None => u64::MAX,
@@ -63,18 +63,18 @@ impl Requests {
     }
 
     /// Counts a request, and returns its reply subject.
-    pub(super) fn ask(&mut self) -> &[u8] {
+    pub(super) fn start_request(&mut self) -> &[u8] {
         self.reply.truncate(self.prefix_length);
         decimal::write(&mut self.reply, self.sent % REPLY_SUBJECTS);
         self.sent += 1;
         self.in_flight += 1;
-        if let Some(open) = &mut self.open {
-            open.ask();
+        if let Some(outstanding) = &mut self.outstanding {
+            outstanding.record_request();
         }
         &self.reply
     }
 
-    pub(super) fn receive(
+    pub(super) fn handle_reply(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
@@ -82,17 +82,17 @@ impl Requests {
         is_stamped: bool,
     ) {
         if message.is_no_responders {
-            counters.reject(now_ns);
+            counters.record_rejection(now_ns);
             self.unmatched += 1;
             self.in_flight = self.in_flight.saturating_sub(1);
             return;
         }
-        let stamp = match &mut self.open {
-            Some(open) => {
+        let stamp = match &mut self.outstanding {
+            Some(outstanding) => {
                 let stamp = Stamp::read(message.payload).ok();
                 match stamp {
                     // A duplicate must not count as the response to another request.
-                    Some(stamp) if !open.answer(stamp.sequence) => return,
+                    Some(stamp) if !outstanding.record_response(stamp.sequence) => return,
                     Some(_) => {}
                     None => {
                         self.damaged += 1;
@@ -105,12 +105,12 @@ impl Requests {
             None => None,
         };
         counters.counts.acknowledged += 1;
-        counters.deliver(message.payload.len(), now_ns);
+        counters.record_delivery(message.payload.len(), now_ns);
         if let Some(stamp) = stamp {
             let (corrected_ns, service_ns) = stamp.delays(now_ns);
-            counters.record(corrected_ns, service_ns);
+            counters.record_latency(corrected_ns, service_ns);
         }
-        self.answered += 1;
+        self.response_count += 1;
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
@@ -118,14 +118,14 @@ impl Requests {
     /// out.
     pub(super) fn expire(&mut self, now_ns: u64, written_before_ns: u64) -> u64 {
         self.checkpoints.push_back((now_ns, self.sent));
-        let mut below = self.expired_below;
+        let mut limit = self.expired_below;
         while let Some(&(time_ns, sent)) = self.checkpoints.front()
             && time_ns < written_before_ns
         {
             self.checkpoints.pop_front();
-            below = below.max(sent);
+            limit = limit.max(sent);
         }
-        self.expire_below(below)
+        self.expire_below(limit)
     }
 
     /// Times out all open requests. Returns how many timed out.
@@ -133,29 +133,29 @@ impl Requests {
         self.expire_below(self.sent)
     }
 
-    fn expire_below(&mut self, below: u64) -> u64 {
-        let expired = match &self.open {
+    fn expire_below(&mut self, limit: u64) -> u64 {
+        let expired = match &self.outstanding {
             Some(open) => {
-                let open = open.count_within(self.expired_below..below);
+                let open = open.count_in_range(self.expired_below..limit);
                 // Some of these requests did get a reply, which could not be matched to them.
-                let replied = open.min(self.unmatched);
-                self.unmatched -= replied;
-                open - replied
+                let unmatched_replies = open.min(self.unmatched);
+                self.unmatched -= unmatched_replies;
+                open - unmatched_replies
             }
             // Without verification, responses are assumed to arrive in order.
-            None => self.in_flight.saturating_sub(self.sent - below),
+            None => self.in_flight.saturating_sub(self.sent - limit),
         };
-        self.expired_below = below;
+        self.expired_below = limit;
         self.in_flight = self.in_flight.saturating_sub(expired);
         expired
     }
 
     pub(super) fn verdict(&self, is_complete: bool) -> Verdict {
-        let mut verdict = match &self.open {
+        let mut verdict = match &self.outstanding {
             Some(open) => open.verdict(is_complete),
             None => Verdict {
-                unanswered: u64::from(is_complete) * self.sent.saturating_sub(self.answered),
-                duplicated: self.answered.saturating_sub(self.sent),
+                unanswered: u64::from(is_complete) * self.sent.saturating_sub(self.response_count),
+                duplicated: self.response_count.saturating_sub(self.sent),
                 ..Verdict::default()
             },
         };
@@ -179,11 +179,11 @@ mod tests {
                 ..Scenario::default()
             };
             let mut requests = Requests::new(&scenario, 2, "inbox.".to_owned());
-            requests.ask();
+            requests.start_request();
             assert_eq!(requests.expire(100, 0), 0);
-            requests.ask();
-            assert_eq!((requests.expire(200, 100), requests.room()), (0, 0));
-            assert_eq!((requests.expire(300, 101), requests.room()), (1, 1));
+            requests.start_request();
+            assert_eq!((requests.expire(200, 100), requests.free_slots()), (0, 0));
+            assert_eq!((requests.expire(300, 101), requests.free_slots()), (1, 1));
             assert_eq!(requests.expire_all(), 1);
             assert_eq!(requests.expire(900, 800), 0);
             assert_eq!(requests.verdict(true).unanswered, 2);

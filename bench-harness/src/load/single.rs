@@ -1,7 +1,7 @@
 //! A single connection outside the load threads. The caller drives its sends and reads.
 
-use super::connect::{self, Spec, machine};
-use super::connection::{Connection, Listener};
+use super::connect::{self, ConnectionSpec, system_error};
+use super::connection::{Connection, MessageHandler};
 use super::counters::Counters;
 use super::{Clock, LoadError, Target};
 use crate::wire::nats::Nats;
@@ -41,48 +41,51 @@ impl<W: Wire> SingleClient<W> {
         name: &str,
         patterns: impl Into<Arc<Vec<String>>>,
     ) -> Result<Self, LoadError> {
-        let mut poll = Poll::new().map_err(machine("create an epoll instance"))?;
-        let spec = Spec::single(name, patterns.into());
-        let never = AtomicBool::new(false);
-        let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;
+        let mut poll = Poll::new().map_err(system_error("create an epoll instance"))?;
+        let spec = ConnectionSpec::auxiliary(name, patterns.into());
+        let never_stop = AtomicBool::new(false);
+        let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never_stop)?;
         let mut opened = opened.expect("opening was not stopped");
         Ok(SingleClient {
             greeting: opened.greeting.unwrap_or_default(),
             poll,
             events: Events::with_capacity(8),
-            connection: opened.connections.pop().expect("one spec opens one connection"),
+            connection: opened
+                .connections
+                .pop()
+                .expect("one spec opens one connection"),
             clock: Clock::start(),
             counters: Counters::new(false),
             buffer: vec![0; BUFFER_BYTES],
         })
     }
 
-    /// Queues a publish for the next [`turn`](Self::turn).
+    /// Queues a publish for the next [`poll_messages`](Self::poll_messages).
     pub(crate) fn publish(&mut self, subject: &[u8], reply: Option<&str>, payload: &[u8]) {
         let Connection { wire, out, .. } = &mut self.connection;
         wire.publish(&mut out.bytes, subject, reply.map(str::as_bytes), payload);
     }
 
-    /// The bytes that the next [`turn`](Self::turn) sends.
+    /// The bytes that the next [`poll_messages`](Self::poll_messages) sends.
     pub(super) fn outbox(&mut self) -> &mut Vec<u8> {
         &mut self.connection.out.bytes
     }
 
     /// Sends pending output, and reads once. Waits at most `wait` if there is nothing to read.
-    pub(crate) fn turn(
+    pub(crate) fn poll_messages(
         &mut self,
         wait: Duration,
-        each: &mut dyn FnMut(&Message<'_>),
+        on_message: &mut dyn FnMut(&Message<'_>),
     ) -> Result<(), LoadError> {
         self.connection.send()?;
         if !self.connection.is_readable {
             match self.poll.poll(&mut self.events, Some(wait)) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                other => other.map_err(machine("wait for events"))?,
+                other => other.map_err(system_error("wait for events"))?,
             }
             for event in &self.events {
                 self.connection.is_readable |= event.is_readable() || event.is_read_closed();
-                self.connection.is_ending |= event.is_read_closed();
+                self.connection.is_read_closed |= event.is_read_closed();
             }
         }
         if self.connection.is_readable {
@@ -90,17 +93,17 @@ impl<W: Wire> SingleClient<W> {
             let clock = &self.clock;
             let counters = &mut self.counters;
             self.connection
-                .receive(buffer, clock, counters, &mut Each(each))?;
+                .receive(buffer, clock, counters, &mut CallbackHandler(on_message))?;
         }
         Ok(())
     }
 }
 
 /// Calls a function for each message.
-struct Each<'a>(&'a mut dyn FnMut(&Message<'_>));
+struct CallbackHandler<'a>(&'a mut dyn FnMut(&Message<'_>));
 
-impl<W> Listener<W> for Each<'_> {
-    fn message(
+impl<W> MessageHandler<W> for CallbackHandler<'_> {
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         _now_ns: u64,

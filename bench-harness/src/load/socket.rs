@@ -12,27 +12,27 @@ use std::path::PathBuf;
 /// The address of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
-    Port(SocketAddr),
+    Tcp(SocketAddr),
     /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
 impl Address {
     pub(super) fn is_loopback(&self) -> bool {
-        matches!(self, Address::Port(address) if address.ip().is_loopback())
+        matches!(self, Address::Tcp(address) if address.ip().is_loopback())
     }
 }
 
 impl From<SocketAddr> for Address {
     fn from(address: SocketAddr) -> Address {
-        Address::Port(address)
+        Address::Tcp(address)
     }
 }
 
 impl fmt::Display for Address {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Address::Port(address) => address.fmt(formatter),
+            Address::Tcp(address) => address.fmt(formatter),
             Address::Unix(path) => write!(formatter, "unix:{}", path.display()),
         }
     }
@@ -50,10 +50,10 @@ impl Socket {
     pub(super) fn connect(address: &Address, source: Option<Ipv4Addr>) -> io::Result<Socket> {
         match (address, source) {
             (Address::Unix(path), _) => UnixStream::connect(path).map(Socket::Unix),
-            (Address::Port(SocketAddr::V4(address)), Some(source)) => {
+            (Address::Tcp(SocketAddr::V4(address)), Some(source)) => {
                 connect_from(source, *address).map(Socket::Tcp)
             }
-            (Address::Port(address), _) => TcpStream::connect(*address).map(Socket::Tcp),
+            (Address::Tcp(address), _) => TcpStream::connect(*address).map(Socket::Tcp),
         }
     }
 
@@ -150,11 +150,11 @@ fn connect_from(source: Ipv4Addr, address: SocketAddrV4) -> io::Result<TcpStream
 /// Picks the source address of a loopback connection. One address has too few ephemeral ports for
 /// many connections, but the loopback network has many addresses. Returns `None`, so that the
 /// kernel picks the address, for other networks and for the first `PORTS_PER_ADDRESS` connections.
-pub(super) fn source_of(connection: u32, target: &Address) -> Option<Ipv4Addr> {
-    let Address::Port(SocketAddr::V4(address)) = target else {
+pub(super) fn source_address(connection_index: u32, target: &Address) -> Option<Ipv4Addr> {
+    let Address::Tcp(SocketAddr::V4(address)) = target else {
         return None;
     };
-    let block = u8::try_from(connection / PORTS_PER_ADDRESS).ok()?;
+    let block = u8::try_from(connection_index / PORTS_PER_ADDRESS).ok()?;
     (address.ip().is_loopback() && block > 0).then(|| Ipv4Addr::new(127, 0, 1, block))
 }
 
@@ -177,7 +177,7 @@ mod tests {
             (10_000, [127, 0, 1, 1]),
             (29_999, [127, 0, 1, 2]),
         ] {
-            let _socket = Socket::connect(&address, source_of(connection, &address)).unwrap();
+            let _socket = Socket::connect(&address, source_address(connection, &address)).unwrap();
             let (_, from) = listener.accept().unwrap();
             assert_eq!(from.ip(), IpAddr::from(expected));
         }
@@ -187,8 +187,8 @@ mod tests {
     fn in_other_networks_the_kernel_selects_the_address() {
         for address in ["192.0.2.1:4222", "[::1]:4222"] {
             let address: SocketAddr = address.parse().unwrap();
-            assert_eq!(source_of(100_000, &address.into()), None);
+            assert_eq!(source_address(100_000, &address.into()), None);
         }
-        assert_eq!(source_of(100_000, &Address::Unix("/a".into())), None);
+        assert_eq!(source_address(100_000, &Address::Unix("/a".into())), None);
     }
 }

@@ -1,10 +1,10 @@
 //! The subscriber roles: count messages and optionally verify them, or respond to them. *Hot path.*
 
-use super::connection::Listener;
+use super::connection::MessageHandler;
 use super::counters::Counters;
 use super::envelope::{Envelope, Envelopes};
 use crate::scenario::Scenario;
-use crate::scenario::subjects::{self, Names};
+use crate::scenario::subjects::{self, SubjectNames};
 use crate::sequence_set::SequenceSet;
 use crate::stamp::Stamp;
 use crate::verification::{GroupTrack, Track};
@@ -18,7 +18,7 @@ pub(super) struct Subscriber {
     class: u32,
     group: Option<u32>,
     verifier: Option<Verifier>,
-    is_timed: bool,
+    records_latency: bool,
 }
 
 /// Verifies each delivery.
@@ -27,12 +27,12 @@ struct Verifier {
     /// The prefix of all subjects in this class, in the protocol's syntax.
     prefix: Vec<u8>,
     /// The highest subscription id.
-    subscriptions: u64,
+    max_sid: u64,
     envelopes: Option<Box<Envelopes>>,
     /// Whether messages come from a stream, in which case the server sets the reply subject.
-    is_stored: bool,
+    is_from_stream: bool,
     tracks: Tracks,
-    /// See [`Findings::received`].
+    /// See [`SubscriberResult::received`].
     received: Vec<SequenceSet>,
     damaged: u64,
     unexpected: u64,
@@ -48,7 +48,7 @@ pub(super) enum Tracks {
 
 /// The results of a subscriber.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Findings {
+pub(super) struct SubscriberResult {
     pub(super) class: u32,
     pub(super) group: Option<u32>,
     pub(super) tracks: Tracks,
@@ -63,8 +63,8 @@ impl Subscriber {
     pub(super) fn new<W: Wire>(
         scenario: &Scenario,
         index: u32,
-        names: &Names,
-        subscriptions: u64,
+        names: &SubjectNames,
+        max_sid: u64,
     ) -> Subscriber {
         let class = subjects::class_of_subscriber(scenario, index);
         let group = subjects::group_of_subscriber(scenario, index);
@@ -81,9 +81,9 @@ impl Subscriber {
             group,
             verifier: scenario.verify.then(|| Verifier {
                 prefix: W::native_subject(names.prefix(class)),
-                subscriptions,
+                max_sid,
                 envelopes: Envelopes::new(scenario, names),
-                is_stored: scenario.jetstream.is_some(),
+                is_from_stream: scenario.jetstream.is_some(),
                 tracks: tracks(),
                 received: vec![SequenceSet::default(); publishers * usize::from(is_worker)],
                 damaged: 0,
@@ -91,14 +91,14 @@ impl Subscriber {
             }),
             // Without publishers, the messages were stored in advance, and their latency is
             // meaningless.
-            is_timed: scenario.latency && scenario.publishers > 0,
+            records_latency: scenario.latency && scenario.publishers > 0,
         }
     }
 
     /// `None` without verification.
-    pub(super) fn result(self) -> Option<Findings> {
+    pub(super) fn finish(self) -> Option<SubscriberResult> {
         let verifier = self.verifier?;
-        Some(Findings {
+        Some(SubscriberResult {
             class: self.class,
             group: self.group,
             tracks: verifier.tracks,
@@ -109,9 +109,9 @@ impl Subscriber {
     }
 }
 
-impl<W: Wire> Listener<W> for Subscriber {
+impl<W: Wire> MessageHandler<W> for Subscriber {
     #[inline]
-    fn message(
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
@@ -119,16 +119,16 @@ impl<W: Wire> Listener<W> for Subscriber {
         _wire: &W,
         _out: &mut Vec<u8>,
     ) {
-        counters.deliver(message.payload.len(), now_ns);
+        counters.record_delivery(message.payload.len(), now_ns);
         let stamp = match &mut self.verifier {
             Some(verifier) => verifier.verify(message, self.class),
-            None if self.is_timed => Stamp::read_unverified(message.payload),
+            None if self.records_latency => Stamp::read_unverified(message.payload),
             None => None,
         };
-        if let (Some(stamp), true) = (stamp, self.is_timed) {
+        if let (Some(stamp), true) = (stamp, self.records_latency) {
             let (corrected_ns, service_ns) = stamp.delays(now_ns);
             if corrected_ns < crate::stamp::NEGATIVE_NS {
-                counters.record(corrected_ns, service_ns);
+                counters.record_latency(corrected_ns, service_ns);
             } else {
                 // The delay is negative and has wrapped around: the publisher's clock is ahead.
                 counters.counts.early += 1;
@@ -142,10 +142,10 @@ impl Verifier {
     /// the message is unexpected or damaged.
     #[inline]
     fn verify(&mut self, message: &Message<'_>, class: u32) -> Option<Stamp> {
-        let is_ours = message
+        let is_valid_sid = message
             .subscription
-            .is_none_or(|id| id != 0 && id <= self.subscriptions);
-        if !is_ours || !message.subject.starts_with(&self.prefix) {
+            .is_none_or(|id| id != 0 && id <= self.max_sid);
+        if !is_valid_sid || !message.subject.starts_with(&self.prefix) {
             self.unexpected += 1;
             return None;
         }
@@ -155,28 +155,29 @@ impl Verifier {
         };
         if let Some(envelopes) = &mut self.envelopes {
             let header = message.header;
-            let reply = message.reply.filter(|_| !self.is_stored);
-            if envelopes.of(stamp.publisher, class, stamp.sequence) != (Envelope { header, reply })
+            let reply = message.reply.filter(|_| !self.is_from_stream);
+            if envelopes.generate(stamp.publisher, class, stamp.sequence)
+                != (Envelope { header, reply })
             {
                 self.damaged += 1;
                 return None;
             }
         }
         let publisher = usize::from(stamp.publisher);
-        let is_known = match &mut self.tracks {
+        let recorded = match &mut self.tracks {
             Tracks::Own(tracks) => {
                 let track = tracks.get_mut(publisher);
-                track.map(|track| track.note(stamp.sequence))
+                track.map(|track| track.record(stamp.sequence))
             }
             Tracks::Group(tracks) => {
                 if let Some(received) = self.received.get_mut(publisher) {
                     received.insert(stamp.sequence);
                 }
                 let track = tracks.get_mut(publisher);
-                track.map(|track| track.note(stamp.sequence))
+                track.map(|track| track.record(stamp.sequence))
             }
         };
-        if is_known.is_none() {
+        if recorded.is_none() {
             self.unexpected += 1;
             return None;
         }
@@ -188,9 +189,9 @@ impl Verifier {
 #[derive(Debug)]
 pub(super) struct Responder;
 
-impl<W: Wire> Listener<W> for Responder {
+impl<W: Wire> MessageHandler<W> for Responder {
     #[inline]
-    fn message(
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
@@ -207,10 +208,10 @@ impl<W: Wire> Listener<W> for Responder {
 
 /// Ignores messages: for idle connections, and for all connections before the load begins.
 #[derive(Debug)]
-pub(super) struct Ignore;
+pub(super) struct IgnoreMessages;
 
-impl<W: Wire> Listener<W> for Ignore {
-    fn message(
+impl<W: Wire> MessageHandler<W> for IgnoreMessages {
+    fn on_message(
         &mut self,
         _message: &Message<'_>,
         _now_ns: u64,

@@ -18,7 +18,7 @@ use std::time::SystemTime;
 pub(super) struct Summary<'a> {
     pub(super) scenario: &'a Scenario,
     pub(super) role: Option<Role>,
-    pub(super) began: SystemTime,
+    pub(super) started_at: SystemTime,
     pub(super) measured_s: f64,
     pub(super) interrupted: bool,
     pub(super) aborted: Option<String>,
@@ -32,7 +32,7 @@ pub(super) struct Summary<'a> {
 impl Summary<'_> {
     /// Computes the measurement, and verifies and deletes the streams. The caller fills in the
     /// fields about the server.
-    pub(super) fn measurement(
+    pub(super) fn into_measurement(
         mut self,
         mut results: Vec<ThreadResult>,
         streams: Option<Streams<'_>>,
@@ -41,58 +41,60 @@ impl Summary<'_> {
         let latency = self.recorder.total.latency.take();
         let published = traffic(counts.sent, counts.sent_bytes, self.measured_s);
         let delivered = traffic(counts.delivered, counts.delivered_bytes, self.measured_s);
-        let generator = self.generator(&results, &published, &delivered, latency.as_ref());
+        let generator = self.generator_cost(&results, &published, &delivered, latency.as_ref());
         let mut warnings = self.warnings(&results, &generator);
         let mut evidence = Evidence {
             is_complete: !self.interrupted && self.aborted.is_none(),
             ..Evidence::default()
         };
         for result in &mut results {
-            evidence.sent.append(&mut result.sent);
-            evidence.findings.append(&mut result.findings);
+            evidence.sent.append(&mut result.publishers);
+            evidence.findings.append(&mut result.subscribers);
             evidence.counts += result.counters.counts;
         }
         evidence
             .sent
-            .extend(streams.iter().flat_map(Streams::filled));
-        let mut verdict = evidence.verdict_of_publishers();
+            .extend(streams.iter().flat_map(Streams::prefilled_as_sent));
+        let mut verdict = evidence.publisher_verdict();
         if self.role.is_none() {
-            let of_deliveries = evidence.verdict_of_deliveries(self.scenario, &mut warnings);
-            verification::add(&mut verdict, &of_deliveries);
+            let delivery_verdict = evidence.delivery_verdict(self.scenario, &mut warnings);
+            verification::add(&mut verdict, &delivery_verdict);
         }
         let mut stored = None;
         if let Some(streams) = streams {
-            let findings = streams.finish(
+            let audit_report = streams.finish(
                 &evidence,
                 self.aborted.is_some() || self.stalled_ns.is_some(),
             );
             // A message lost by a stream is reported by both the subscribers and the audit. Count
             // it once.
-            let lost = verdict.lost.max(findings.verdict.lost);
-            verification::add(&mut verdict, &findings.verdict);
+            let lost = verdict.lost.max(audit_report.verdict.lost);
+            verification::add(&mut verdict, &audit_report.verdict);
             verdict.lost = lost;
-            warnings.extend(findings.complaints);
-            self.aborted = self.aborted.or(findings.unverified);
-            stored = findings.stored;
+            warnings.extend(audit_report.problems);
+            self.aborted = self.aborted.or(audit_report.unverified);
+            stored = audit_report.stored;
         }
-        self.aborted = self.stall().or(self.aborted);
-        let has_received = results.iter().any(|it| it.counters.last_activity_ns > 0);
+        self.aborted = self.stall_reason().or(self.aborted);
+        let has_received = results
+            .iter()
+            .any(|entry| entry.counters.last_activity_ns > 0);
         if self.role == Some(Role::Subscribers) && counts.delivered == 0 && !has_received {
             let reason = "no message arrived. Did the publishers run with the same --start-at \
                           and the same scenario?";
             self.aborted.get_or_insert_with(|| reason.to_owned());
         }
         let mut timeline = mem::take(&mut self.recorder.timeline);
-        timeline::end_at(&mut timeline, self.measured_s);
+        timeline::truncate_at(&mut timeline, self.measured_s);
         // Some messages arrived before their send time, so the clocks disagree and all latencies
         // are invalid.
         if counts.early > 0 {
-            timeline.iter_mut().for_each(|it| it.latency = None);
+            timeline.iter_mut().for_each(|entry| entry.latency = None);
         }
         Measurement {
             server_version: String::new(),
             cluster_size: 1,
-            began: self.began,
+            started_at: self.started_at,
             aborted: self.aborted,
             interrupted: self.interrupted,
             measured_s: self.measured_s,
@@ -112,14 +114,14 @@ impl Summary<'_> {
         }
     }
 
-    fn stall(&self) -> Option<String> {
+    fn stall_reason(&self) -> Option<String> {
         let stalled_s = seconds(self.stalled_ns?);
         Some(format!(
             "the server received and delivered nothing for {stalled_s} s, so the run was aborted"
         ))
     }
 
-    fn generator(
+    fn generator_cost(
         &self,
         results: &[ThreadResult],
         published: &Traffic,
@@ -128,20 +130,23 @@ impl Summary<'_> {
     ) -> GeneratorCost {
         let user_ns = results
             .iter()
-            .map(|result| result.spent.user_ns)
+            .map(|result| result.cpu_time.user_ns)
             .sum::<u64>();
         let system_ns = results
             .iter()
-            .map(|result| result.spent.system_ns)
+            .map(|result| result.cpu_time.system_ns)
             .sum::<u64>();
         let messages = match self.scenario.exchange {
             Exchange::Publish => published.messages + delivered.messages,
             Exchange::Request { .. } => delivered.messages,
         };
-        let busiest_thread = results.iter().map(|result| result.busy).fold(0.0, f64::max);
+        let busiest_thread = results
+            .iter()
+            .map(|result| result.busy_fraction)
+            .fold(0.0, f64::max);
         let was_bottleneck = match self.scenario.rate {
-            Rate::Saturate => busiest_thread > BUSY,
-            Rate::PerSecond(_) => is_lag_material(lag_p99_ns(results), latency),
+            Rate::Saturate => busiest_thread > BUSY_THRESHOLD,
+            Rate::PerSecond(_) => is_lag_significant(lag_p99_ns(results), latency),
         };
         #[expect(clippy::cast_precision_loss, reason = "a cost to look at")]
         let ns_per_message = (user_ns + system_ns) as f64 / messages.max(1) as f64;
@@ -179,21 +184,24 @@ impl Summary<'_> {
                  rate. They are not included in the latency. Use a lower rate"
             ));
         }
-        let kept_up = results
+        let on_time = results
             .iter()
-            .map(|result| result.churn_kept_up)
+            .map(|result| result.churn_on_time)
             .fold(1.0, f64::min);
-        if kept_up < KEPT_UP {
+        if on_time < CHURN_ON_TIME_MIN {
             warnings.push(format!(
                 "only {:.0} % of the subscription changes were made, because the server did not keep up",
-                kept_up * 100.0
+                on_time * 100.0
             ));
         }
-        warnings.extend(self.stall());
-        if let Some(reason) = results.iter().find_map(|it| it.disconnect.as_ref()) {
+        warnings.extend(self.stall_reason());
+        if let Some(reason) = results
+            .iter()
+            .find_map(|entry| entry.first_disconnect.as_ref())
+        {
             let count: u64 = results
                 .iter()
-                .map(|it| it.counters.counts.disconnects)
+                .map(|entry| entry.counters.counts.disconnects)
                 .sum();
             warnings.push(format!("{count} connections failed. For example: {reason}"));
         }
@@ -212,27 +220,27 @@ impl Summary<'_> {
 ///
 /// # Errors
 /// If the evidence in a record cannot be read.
-pub(crate) fn judge_parts(
+pub(crate) fn verify_split_run(
     scenario: &Scenario,
     publishers: &Part,
     subscribers: &Part,
     warnings: &mut Vec<String>,
 ) -> Result<Verdict, serde_json::Error> {
     let sent = Evidence::deserialize(&publishers.evidence)?;
-    let evidence = sent.join(Evidence::deserialize(&subscribers.evidence)?);
-    Ok(evidence.verdict_of_deliveries(scenario, warnings))
+    let evidence = sent.merge(Evidence::deserialize(&subscribers.evidence)?);
+    Ok(evidence.delivery_verdict(scenario, warnings))
 }
 
 fn lag_p99_ns(results: &[ThreadResult]) -> u64 {
-    let of = |result: &ThreadResult| result.counters.lag.value_at_quantile(0.99);
-    results.iter().map(of).max().unwrap_or(0)
+    let lag_p99 = |result: &ThreadResult| result.counters.lag.value_at_quantile(0.99);
+    results.iter().map(lag_p99).max().unwrap_or(0)
 }
 
 /// Whether the generator's own lag affects the results. Tens of microseconds are normal: a thread
 /// takes that long to wake up.
-fn is_lag_material(lag_ns: u64, latency: Option<&Histograms>) -> bool {
-    let whole_ns = latency.map_or(0, |latency| latency.corrected.value_at_quantile(0.99));
-    lag_ns > LAG_NS && lag_ns > whole_ns / 4
+fn is_lag_significant(lag_ns: u64, latency: Option<&Histograms>) -> bool {
+    let total_p99_ns = latency.map_or(0, |latency| latency.corrected.value_at_quantile(0.99));
+    lag_ns > LAG_THRESHOLD_NS && lag_ns > total_p99_ns / 4
 }
 
 pub(crate) fn traffic(messages: u64, payload_bytes: u64, seconds: f64) -> Traffic {
@@ -255,6 +263,6 @@ pub(super) fn seconds(ns: u64) -> f64 {
 }
 
 /// A thread that is busy for this share of the time may be the bottleneck.
-const BUSY: f64 = 0.95;
-const KEPT_UP: f64 = 0.95;
-const LAG_NS: u64 = 100_000;
+const BUSY_THRESHOLD: f64 = 0.95;
+const CHURN_ON_TIME_MIN: f64 = 0.95;
+const LAG_THRESHOLD_NS: u64 = 100_000;

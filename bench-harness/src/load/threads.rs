@@ -3,7 +3,7 @@
 //! Dropping [`LoadThreads`] stops and joins all threads, so no load continues after an error.
 
 use super::command::{Command, Report, RunContext, ThreadResult};
-use super::connect::machine;
+use super::connect::system_error;
 use super::counters::{SharedCounters, Totals};
 use super::pacing::Clock;
 use super::plan::ThreadPlan;
@@ -26,7 +26,7 @@ pub(super) struct LoadThreads {
     pub(super) clock: Clock,
     /// Set to interrupt threads that are still connecting.
     stop: Arc<AtomicBool>,
-    /// See [`LoadThreads::results`].
+    /// See [`LoadThreads::stop_and_collect`].
     is_complete: Arc<AtomicBool>,
 }
 
@@ -69,19 +69,19 @@ impl LoadThreads {
         plan: ThreadPlan,
         reports: Sender<Report>,
     ) -> Result<(), LoadError> {
-        let poll = Poll::new().map_err(machine("create an epoll instance"))?;
+        let poll = Poll::new().map_err(system_error("create an epoll instance"))?;
         let waker = Waker::new(poll.registry(), Token(plan.specs.len()))
-            .map_err(machine("make a wake-up"))?;
-        let (commands, received) = mpsc::channel();
+            .map_err(system_error("make a wake-up"))?;
+        let (commands, command_rx) = mpsc::channel();
         let counters = Arc::<SharedCounters>::default();
-        let own_counters = Arc::clone(&counters);
+        let thread_counters = Arc::clone(&counters);
         let is_complete = Arc::clone(&self.is_complete);
         let work = move || {
             if let Some(id) = core {
                 core_affinity::set_for_current(CoreId { id });
             }
-            match Worker::<W>::open(context, plan, poll, own_counters, reports.clone()) {
-                Ok(worker) => worker.map(|worker| worker.run(&received, &is_complete)),
+            match Worker::<W>::open(context, plan, poll, thread_counters, reports.clone()) {
+                Ok(worker) => worker.map(|worker| worker.run(&command_rx, &is_complete)),
                 Err(error) => {
                     // The send fails only if the run has already ended, because another thread
                     // failed first.
@@ -93,7 +93,7 @@ impl LoadThreads {
         let handle = thread::Builder::new()
             .name(format!("load-{index}"))
             .spawn(work)
-            .map_err(machine("start a thread"))?;
+            .map_err(system_error("start a thread"))?;
         self.threads.push(LoadThread {
             commands,
             waker,
@@ -117,18 +117,21 @@ impl LoadThreads {
     }
 
     pub(super) fn totals(&self) -> Totals {
-        Totals::of(self.threads.iter().map(|thread| &*thread.counters))
+        Totals::sum(self.threads.iter().map(|thread| &*thread.counters))
     }
 
     /// Stops the threads and returns their results. `is_complete` means that all deliveries had
     /// time to arrive, so missing ones count as lost. The threads' last reports remain in
     /// [`reports`](Self::reports).
-    pub(super) fn results(&mut self, is_complete: bool) -> Vec<ThreadResult> {
+    pub(super) fn stop_and_collect(&mut self, is_complete: bool) -> Vec<ThreadResult> {
         self.is_complete.store(is_complete, Relaxed);
-        self.end().into_iter().filter_map(unwrapped).collect()
+        self.stop_and_join()
+            .into_iter()
+            .filter_map(propagate_panic)
+            .collect()
     }
 
-    fn end(&mut self) -> Vec<thread::Result<Option<ThreadResult>>> {
+    fn stop_and_join(&mut self) -> Vec<thread::Result<Option<ThreadResult>>> {
         self.stop.store(true, Relaxed);
         self.send(Command::End);
         let handles = self.threads.iter_mut();
@@ -138,26 +141,26 @@ impl LoadThreads {
 }
 
 /// Propagates a thread's panic, because results that lack one thread would be wrong.
-fn unwrapped(result: thread::Result<Option<ThreadResult>>) -> Option<ThreadResult> {
+fn propagate_panic(result: thread::Result<Option<ThreadResult>>) -> Option<ThreadResult> {
     result.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 impl Drop for LoadThreads {
     fn drop(&mut self) {
-        self.end();
+        self.stop_and_join();
     }
 }
 
 /// Six random letters for the subjects of a run, so that simultaneous runs on one server have
 /// different subjects.
-pub(crate) fn tag() -> String {
+pub(crate) fn random_tag() -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let nanoseconds = now.map_or(0, |now| u64::from(now.subsec_nanos()) ^ now.as_secs() << 30);
-    tag_of(nanoseconds ^ u64::from(std::process::id()) << 40)
+    let time_bits = now.map_or(0, |now| u64::from(now.subsec_nanos()) ^ now.as_secs() << 30);
+    tag_from_seed(time_bits ^ u64::from(std::process::id()) << 40)
 }
 
 /// Derives a six-letter tag from the seed.
-pub(super) fn tag_of(seed: u64) -> String {
+pub(super) fn tag_from_seed(seed: u64) -> String {
     let mut rng = Rng::new(seed);
     let letter = |_| char::from(b'a' + u8::try_from(rng.below(26)).unwrap_or(0));
     (0..6).map(letter).collect()

@@ -13,8 +13,8 @@
 //! | consumers without acks | uncertain | allowed | allowed |
 //! | consumers with acks | failure | allowed | allowed |
 
-use super::publisher::Sent;
-use super::subscriber::{Findings, Tracks};
+use super::publisher::PublisherResult;
+use super::subscriber::{SubscriberResult, Tracks};
 use crate::record::Verdict;
 use crate::scenario::{Exchange, Scenario, subjects};
 use crate::sequence_set::SequenceSet;
@@ -29,16 +29,16 @@ use std::mem;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Evidence {
     /// The results of each publisher.
-    pub(super) sent: Vec<Sent>,
+    pub(super) sent: Vec<PublisherResult>,
     /// The results of each subscriber.
-    pub(super) findings: Vec<Findings>,
+    pub(super) findings: Vec<SubscriberResult>,
     pub(super) counts: Counts,
     /// Whether all deliveries had time to arrive, so that missing ones count as lost.
     pub(super) is_complete: bool,
 }
 
 impl Evidence {
-    pub(super) fn join(mut self, other: Evidence) -> Evidence {
+    pub(super) fn merge(mut self, other: Evidence) -> Evidence {
         self.sent.extend(other.sent);
         self.findings.extend(other.findings);
         self.counts += other.counts;
@@ -47,7 +47,7 @@ impl Evidence {
     }
 
     /// The errors that publishers can detect without the subscribers.
-    pub(super) fn verdict_of_publishers(&self) -> Verdict {
+    pub(super) fn publisher_verdict(&self) -> Verdict {
         let mut verdict = Verdict::default();
         for sent in &self.sent {
             verification::add(&mut verdict, &sent.verdict);
@@ -56,7 +56,7 @@ impl Evidence {
     }
 
     /// The errors in the subscribers' deliveries. Adds a warning for those that a failover excuses.
-    pub(super) fn verdict_of_deliveries(
+    pub(super) fn delivery_verdict(
         &self,
         scenario: &Scenario,
         warnings: &mut Vec<String>,
@@ -67,7 +67,7 @@ impl Evidence {
         let mut verdict = if scenario.verify {
             self.verify()
         } else {
-            self.compare_sums(scenario)
+            self.compare_totals(scenario)
         };
         if !self.counts.has_failover() {
             return verdict;
@@ -89,7 +89,7 @@ impl Evidence {
         verdict
     }
 
-    fn compare_sums(&self, scenario: &Scenario) -> Verdict {
+    fn compare_totals(&self, scenario: &Scenario) -> Verdict {
         let published: u64 = self.sent.iter().flat_map(|sent| &sent.of_class).sum();
         let unconfirmed = self.sent.iter().flat_map(|sent| &sent.answered.unconfirmed);
         let unconfirmed: u64 = unconfirmed.map(|(_, set)| set.len()).sum();
@@ -107,21 +107,22 @@ impl Evidence {
         let sent = SentByClass::new(&self.sent);
         let mut verdict = Verdict::default();
         let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
-        for findings in &self.findings {
-            match &findings.tracks {
+        for subscriber in &self.findings {
+            match &subscriber.tracks {
                 Tracks::Own(tracks) => {
-                    let mut own = Verdict::default();
+                    let mut subtotal = Verdict::default();
                     for (publisher, track) in tracks.iter().enumerate() {
-                        let (count, optional) = sent.of(publisher, findings.class);
-                        let found = track.verdict_except(count, optional, self.is_complete);
-                        verification::add(&mut own, &found);
+                        let (count, unconfirmed) = sent.get(publisher, subscriber.class);
+                        let track_verdict =
+                            track.verdict_except(count, unconfirmed, self.is_complete);
+                        verification::add(&mut subtotal, &track_verdict);
                     }
-                    own.unexpected += findings.unexpected;
-                    verification::add(&mut verdict, &with_damage(own, findings.damaged));
+                    subtotal.unexpected += subscriber.unexpected;
+                    verification::add(&mut verdict, &with_damage(subtotal, subscriber.damaged));
                 }
                 Tracks::Group(tracks) => {
-                    let group = groups.entry(findings.group.unwrap_or(0)).or_default();
-                    group.add(tracks, findings);
+                    let group = groups.entry(subscriber.group.unwrap_or(0)).or_default();
+                    group.merge_member(tracks, subscriber);
                 }
             }
         }
@@ -138,42 +139,42 @@ struct Group {
     /// The class (group of subjects) that the members subscribe to.
     class: u32,
     tracks: Vec<GroupTrack>,
-    /// See [`Findings::received`].
+    /// See [`SubscriberResult::received`].
     received: Vec<SequenceSet>,
     damaged: u64,
     unexpected: u64,
 }
 
 impl Group {
-    fn add(&mut self, tracks: &[GroupTrack], member: &Findings) {
+    fn merge_member(&mut self, tracks: &[GroupTrack], member: &SubscriberResult) {
         self.class = member.class;
         self.tracks.resize(tracks.len(), GroupTrack::default());
-        for (own, track) in self.tracks.iter_mut().zip(tracks) {
-            own.add(track);
+        for (merged, track) in self.tracks.iter_mut().zip(tracks) {
+            merged.add(track);
         }
         self.received
             .resize(member.received.len(), SequenceSet::default());
-        for (own, received) in self.received.iter_mut().zip(&member.received) {
-            **own |= &**received;
+        for (merged, received) in self.received.iter_mut().zip(&member.received) {
+            **merged |= &**received;
         }
         self.damaged += member.damaged;
         self.unexpected += member.unexpected;
     }
 
     fn verdict(&self, sent: &SentByClass<'_>, is_complete: bool) -> Verdict {
-        let mut own = Verdict {
+        let mut subtotal = Verdict {
             unexpected: self.unexpected,
             ..Verdict::default()
         };
         for (publisher, track) in self.tracks.iter().enumerate() {
-            let (count, optional) = sent.of(publisher, self.class);
-            let found = match self.received.get(publisher) {
-                Some(received) => track.exact_verdict(count, received, optional, is_complete),
+            let (count, unconfirmed) = sent.get(publisher, self.class);
+            let track_verdict = match self.received.get(publisher) {
+                Some(received) => track.exact_verdict(count, received, unconfirmed, is_complete),
                 None => track.verdict(count, is_complete),
             };
-            verification::add(&mut own, &found);
+            verification::add(&mut subtotal, &track_verdict);
         }
-        with_damage(own, self.damaged)
+        with_damage(subtotal, self.damaged)
     }
 }
 
@@ -186,27 +187,27 @@ fn with_damage(mut verdict: Verdict, damaged: u64) -> Verdict {
 }
 
 struct SentByClass<'a> {
-    of_publisher: BTreeMap<usize, &'a Sent>,
-    none: SequenceSet,
+    by_publisher: BTreeMap<usize, &'a PublisherResult>,
+    empty: SequenceSet,
 }
 
 impl SentByClass<'_> {
-    fn new(sent: &[Sent]) -> SentByClass<'_> {
+    fn new(sent: &[PublisherResult]) -> SentByClass<'_> {
         let pairs = sent.iter().map(|sent| (usize::from(sent.publisher), sent));
         SentByClass {
-            of_publisher: pairs.collect(),
-            none: SequenceSet::default(),
+            by_publisher: pairs.collect(),
+            empty: SequenceSet::default(),
         }
     }
 
     /// How many messages a publisher sent in a class, and which of them were not acknowledged.
-    fn of(&self, publisher: usize, class: u32) -> (u64, &SequenceSet) {
-        let sent = self.of_publisher.get(&publisher);
+    fn get(&self, publisher: usize, class: u32) -> (u64, &SequenceSet) {
+        let sent = self.by_publisher.get(&publisher);
         let count = sent.and_then(|sent| sent.of_class.get(class as usize));
         let unconfirmed = sent.and_then(|sent| sent.answered.unconfirmed.get(&class));
         (
             count.copied().unwrap_or(0),
-            unconfirmed.unwrap_or(&self.none),
+            unconfirmed.unwrap_or(&self.empty),
         )
     }
 }

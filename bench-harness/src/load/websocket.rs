@@ -20,7 +20,7 @@ pub(super) struct WebSocket {
     /// The partially received upgrade response, and later the partially received frame header.
     head: Vec<u8>,
     /// The number of bytes remaining in the current frame, and whether it is a data frame.
-    left: usize,
+    frame_remaining: usize,
     is_data: bool,
 }
 
@@ -64,24 +64,24 @@ impl WebSocket {
     /// Strips the framing from `bytes` in place, and returns the length of the data. Control frames
     /// are skipped: NATS servers send no pings, and close the socket after a close frame.
     pub(super) fn unframe(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let mut at = 0;
-        let mut kept = 0;
-        while at < bytes.len() {
-            if self.left == 0 {
-                self.head.push(bytes[at]);
-                at += 1;
+        let mut position = 0;
+        let mut data_len = 0;
+        while position < bytes.len() {
+            if self.frame_remaining == 0 {
+                self.head.push(bytes[position]);
+                position += 1;
                 self.read_head()?;
                 continue;
             }
-            let len = self.left.min(bytes.len() - at);
+            let len = self.frame_remaining.min(bytes.len() - position);
             if self.is_data {
-                bytes.copy_within(at..at + len, kept);
-                kept += len;
+                bytes.copy_within(position..position + len, data_len);
+                data_len += len;
             }
-            at += len;
-            self.left -= len;
+            position += len;
+            self.frame_remaining -= len;
         }
-        Ok(kept)
+        Ok(data_len)
     }
 
     /// Parses `head` if it is complete. Called after each byte that is added to it.
@@ -94,7 +94,7 @@ impl WebSocket {
                 .iter()
                 .fold(0, |len, byte| len << 8 | usize::from(*byte))
         };
-        self.left = match &self.head[1..] {
+        self.frame_remaining = match &self.head[1..] {
             [short @ ..126] => usize::from(*short),
             [126, len @ ..] if len.len() == 2 => big_endian(len),
             [127, len @ ..] if len.len() == 8 => big_endian(len),
@@ -108,12 +108,12 @@ impl WebSocket {
     }
 
     fn read_response(&mut self) -> io::Result<()> {
-        let is_refused = self.head.ends_with(b"\n") && !self.head.starts_with(b"HTTP/1.1 101");
-        if is_refused || self.head.len() > RESPONSE_BYTES_MAX {
-            let said = String::from_utf8_lossy(&self.head);
+        let is_rejected = self.head.ends_with(b"\n") && !self.head.starts_with(b"HTTP/1.1 101");
+        if is_rejected || self.head.len() > RESPONSE_BYTES_MAX {
+            let response = String::from_utf8_lossy(&self.head);
             return Err(io::Error::other(format!(
                 "expected a WebSocket upgrade, got {:.60}",
-                said.trim()
+                response.trim()
             )));
         }
         if self.head.ends_with(b"\r\n\r\n") {

@@ -12,10 +12,10 @@
 use super::LoadError;
 use super::client::{Client, PhaseState, Role, roles};
 use super::command::{Command, PhasePlan, Report, RunContext, ThreadResult};
-use super::connect::{self, Spec, machine};
+use super::connect::{self, ConnectionSpec, system_error};
 use super::cost::ThreadTime;
 use super::counters::{Counters, SharedCounters};
-use super::handshake::Attempt;
+use super::handshake::HandshakeContext;
 use super::pacing::{Pacer, Schedule, Timer, duration_ns};
 use super::plan::ThreadPlan;
 use super::reconnect::Outage;
@@ -35,9 +35,9 @@ pub(super) struct Worker<W> {
     timer_token: Token,
     clients: Vec<Client<W>>,
     /// Each client's connection spec, for reconnecting.
-    specs: Vec<Spec>,
+    specs: Vec<ConnectionSpec>,
     /// Publishers and pullers, which have timeouts.
-    timed: Vec<usize>,
+    clients_with_timeouts: Vec<usize>,
     /// Clients that are reconnecting.
     disconnected: Vec<usize>,
     first_disconnect: Option<String>,
@@ -56,9 +56,10 @@ pub(super) struct Worker<W> {
     pending_flushes: usize,
     reports: Sender<Report>,
     /// The clock and this thread's CPU time at the start of the phase.
-    began: (u64, ThreadTime),
-    /// [`ThreadResult::busy`] and [`ThreadResult::churn_kept_up`] of the phase, once it is over.
-    ended: Option<(f64, f64)>,
+    phase_start: (u64, ThreadTime),
+    /// [`ThreadResult::busy_fraction`] and [`ThreadResult::churn_on_time`] of the phase, once it is
+    /// over.
+    utilization: Option<(f64, f64)>,
 }
 
 /// The phase, as this thread sees it.
@@ -68,7 +69,7 @@ struct Phase {
     /// Whether `plan.end_ns` has passed, so that no more messages become due.
     is_closed: bool,
     /// Whether `plan.deadline_ns` has passed, so that overdue messages are no longer sent.
-    is_given_up: bool,
+    is_aborted: bool,
     /// Index of the current interval.
     interval: usize,
 }
@@ -83,15 +84,16 @@ impl<W: Wire> Worker<W> {
         reports: Sender<Report>,
     ) -> Result<Option<Worker<W>>, LoadError> {
         let timer_token = Token(plan.specs.len() + 1);
-        let timer = Timer::new(poll.registry(), timer_token).map_err(machine("make a timer"))?;
+        let timer =
+            Timer::new(poll.registry(), timer_token).map_err(system_error("make a timer"))?;
         let target = &context.target;
         let stop = &context.stop;
         let opened = connect::open_all::<W>(&mut poll, target, &plan.specs, stop)?;
         let Some(opened) = opened else {
             return Ok(None);
         };
-        let of_publishers = target.server(target.pair(0).map_or(0, |pair| pair.from));
-        let mut wire = W::new(&of_publishers.credentials, "");
+        let publisher_server = target.server(target.pair(0).map_or(0, |pair| pair.from));
+        let mut wire = W::new(&publisher_server.credentials, "");
         if let Some(mqtt) = context.scenario.mqtt {
             wire.configure(&mqtt.options(String::new()));
         }
@@ -107,13 +109,13 @@ impl<W: Wire> Worker<W> {
             .position(|client| matches!(client.role, Role::Churn(_)));
         let mut worker = Worker {
             churn,
-            timed: (0..clients.len()).filter(has_timeouts).collect(),
+            clients_with_timeouts: (0..clients.len()).filter(has_timeouts).collect(),
             specs: plan.specs,
             disconnected: Vec::new(),
             first_disconnect: None,
             next_tick_ns: 0,
             counters: Counters::new(context.scenario.latency),
-            began: (context.clock.now_ns(), ThreadTime::now()),
+            phase_start: (context.clock.now_ns(), ThreadTime::now()),
             context,
             poll,
             timer,
@@ -126,11 +128,11 @@ impl<W: Wire> Worker<W> {
             phase: None,
             pending_flushes: 0,
             reports,
-            ended: None,
+            utilization: None,
         };
         for index in 0..worker.clients.len() {
             if worker.clients[index].connection.is_readable {
-                worker.list_readable(index);
+                worker.mark_readable(index);
             }
         }
         worker.report(Report::Connected);
@@ -144,21 +146,21 @@ impl<W: Wire> Worker<W> {
         commands: &Receiver<Command>,
         is_complete: &AtomicBool,
     ) -> ThreadResult {
-        match self.work(commands) {
-            Ok(()) => self.result(is_complete.load(Relaxed)),
+        match self.run_loop(commands) {
+            Ok(()) => self.finish(is_complete.load(Relaxed)),
             Err(error) => {
                 self.report(Report::Failed(error));
-                self.result(false)
+                self.finish(false)
             }
         }
     }
 
-    fn work(&mut self, commands: &Receiver<Command>) -> Result<(), LoadError> {
+    fn run_loop(&mut self, commands: &Receiver<Command>) -> Result<(), LoadError> {
         let mut events = Events::with_capacity(1024);
         loop {
             while let Ok(command) = commands.try_recv() {
                 match command {
-                    Command::Begin(plan) => self.begin(plan),
+                    Command::Start(plan) => self.start_phase(plan),
                     Command::Flush => self.flush_receivers()?,
                     Command::EndWarmUp => {
                         self.end_phase();
@@ -173,17 +175,17 @@ impl<W: Wire> Worker<W> {
     }
 
     fn turn(&mut self, events: &mut Events) -> Result<(), LoadError> {
-        let wait = self.wait()?;
+        let wait = self.poll_timeout()?;
         match self.poll.poll(events, Some(wait)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(()),
-            other => other.map_err(machine("wait for events"))?,
+            other => other.map_err(system_error("wait for events"))?,
         }
         let now_ns = self.context.clock.now_ns();
-        self.cut_intervals(now_ns);
+        self.report_intervals(now_ns);
         for event in events.iter() {
             let index = event.token().0;
             if event.token() == self.timer_token {
-                self.timer.expired();
+                self.timer.on_expired();
             } else if let Some(client) = self.clients.get(index) {
                 if client.outage.is_some() {
                     self.continue_reconnect(index, event.is_read_closed(), now_ns);
@@ -202,19 +204,19 @@ impl<W: Wire> Worker<W> {
             self.tick(now_ns)?;
         }
         self.send()?;
-        self.counters.share(&self.shared_counters);
+        self.counters.publish_to(&self.shared_counters);
         Ok(())
     }
 
     /// Reports a slice (this thread's counts and latencies) for each interval that has ended.
-    fn cut_intervals(&mut self, now_ns: u64) {
+    fn report_intervals(&mut self, now_ns: u64) {
         while let Some(phase) = &mut self.phase
-            && now_ns >= phase.plan.begin_ns + (phase.interval as u64 + 1) * INTERVAL_NS
+            && now_ns >= phase.plan.start_ns + (phase.interval as u64 + 1) * INTERVAL_NS
         {
             let report = Report::Slice {
-                phase_begin_ns: phase.plan.begin_ns,
+                phase_start_ns: phase.plan.start_ns,
                 index: phase.interval,
-                slice: Box::new(self.counters.cut()),
+                slice: Box::new(self.counters.take_slice()),
             };
             phase.interval += 1;
             self.report(report);
@@ -224,9 +226,9 @@ impl<W: Wire> Worker<W> {
     /// Reports the last slice of the phase.
     fn end_phase(&mut self) {
         if let Some(phase) = self.phase.take() {
-            let slice = Box::new(self.counters.cut());
+            let slice = Box::new(self.counters.take_slice());
             self.report(Report::Slice {
-                phase_begin_ns: phase.plan.begin_ns,
+                phase_start_ns: phase.plan.start_ns,
                 index: phase.interval,
                 slice,
             });
@@ -236,21 +238,21 @@ impl<W: Wire> Worker<W> {
     /// Handles the timeouts of replies, pull requests and reconnects.
     fn tick(&mut self, now_ns: u64) -> Result<(), LoadError> {
         self.next_tick_ns = now_ns + duration_ns(TICK);
-        for position in 0..self.timed.len() {
-            let index = self.timed[position];
+        for position in 0..self.clients_with_timeouts.len() {
+            let index = self.clients_with_timeouts[position];
             if self.clients[index].tick(now_ns, &mut self.counters) {
-                self.list_runnable(index);
+                self.mark_runnable(index);
             }
         }
-        let limit = self.context.reconnect.unwrap_or_default();
+        let limit = self.context.reconnect_timeout.unwrap_or_default();
         for position in 0..self.disconnected.len() {
             let index = self.disconnected[position];
             let outage = self.clients[index].outage.as_ref();
             let outage = outage.expect("a listed client is reconnecting");
-            if now_ns.saturating_sub(outage.since_ns) > duration_ns(limit) {
-                return Err(LoadError::NoReconnect {
+            if now_ns.saturating_sub(outage.start_ns) > duration_ns(limit) {
+                return Err(LoadError::ReconnectFailed {
                     waited_s: limit.as_secs_f64(),
-                    last: outage.error.to_string(),
+                    last_error: outage.error.to_string(),
                 });
             }
             self.redial(index, now_ns);
@@ -262,7 +264,7 @@ impl<W: Wire> Worker<W> {
     /// cannot continue.
     #[cold]
     fn disconnect(&mut self, index: usize, error: LoadError) -> Result<(), LoadError> {
-        if self.context.reconnect.is_none() || !error.is_disconnect() {
+        if self.context.reconnect_timeout.is_none() || !error.is_disconnect() {
             return Err(error);
         }
         self.first_disconnect
@@ -289,12 +291,12 @@ impl<W: Wire> Worker<W> {
     }
 
     #[cold]
-    fn continue_reconnect(&mut self, index: usize, is_ending: bool, now_ns: u64) {
+    fn continue_reconnect(&mut self, index: usize, is_read_closed: bool, now_ns: u64) {
         let client = &mut self.clients[index];
         let outage = client.outage.as_mut().expect("the client is reconnecting");
         let pool = &self.context.pool;
-        client.connection.is_ending |= is_ending;
-        let mut attempt = Attempt {
+        client.connection.is_read_closed |= is_read_closed;
+        let mut attempt = HandshakeContext {
             connection: &mut client.connection,
             target: &pool[outage.server],
             spec: &self.specs[index],
@@ -306,8 +308,8 @@ impl<W: Wire> Worker<W> {
         }
         client.resume(&mut self.counters);
         self.disconnected.retain(|other| *other != index);
-        self.list_readable(index);
-        self.list_runnable(index);
+        self.mark_readable(index);
+        self.mark_runnable(index);
     }
 
     fn record_readiness(
@@ -315,33 +317,33 @@ impl<W: Wire> Worker<W> {
         index: usize,
         is_readable: bool,
         is_writable: bool,
-        is_ending: bool,
+        is_read_closed: bool,
     ) {
         let client = &mut self.clients[index];
         if is_readable {
             client.connection.is_readable = true;
-            client.connection.is_ending |= is_ending;
+            client.connection.is_read_closed |= is_read_closed;
         }
         if is_writable && mem::take(&mut client.is_blocked) {
-            self.list_runnable(index);
+            self.mark_runnable(index);
         }
         if self.clients[index].connection.is_readable {
-            self.list_readable(index);
+            self.mark_readable(index);
         }
     }
 
     fn receive(&mut self) -> Result<(), LoadError> {
-        let mut kept = 0;
+        let mut retained = 0;
         for position in 0..self.readable.len() {
             let index = self.readable[position];
             if self.receive_from(index)? {
-                self.readable[kept] = index;
-                kept += 1;
+                self.readable[retained] = index;
+                retained += 1;
             } else {
-                self.clients[index].is_readable_listed = false;
+                self.clients[index].in_readable_list = false;
             }
         }
-        self.readable.truncate(kept);
+        self.readable.truncate(retained);
         Ok(())
     }
 
@@ -362,7 +364,7 @@ impl<W: Wire> Worker<W> {
             self.handle_flush_response();
         }
         if may_publish {
-            self.list_runnable(index);
+            self.mark_runnable(index);
         }
         Ok(is_readable)
     }
@@ -371,11 +373,11 @@ impl<W: Wire> Worker<W> {
         self.advance_phase();
         let runnable = mem::take(&mut self.runnable);
         for &index in &runnable {
-            self.clients[index].is_runnable_listed = false;
+            self.clients[index].in_runnable_list = false;
         }
         for index in runnable {
             if self.send_from(index)? {
-                self.list_runnable(index);
+                self.mark_runnable(index);
             }
         }
         Ok(())
@@ -386,8 +388,8 @@ impl<W: Wire> Worker<W> {
         let now_ns = self.context.clock.now_ns();
         let phase = match &self.phase {
             None => PhaseState::None,
-            Some(phase) if phase.is_closed => PhaseState::Closed,
-            Some(_) => PhaseState::Open,
+            Some(phase) if phase.is_closed => PhaseState::Expired,
+            Some(_) => PhaseState::Active,
         };
         let client = &mut self.clients[index];
         if client.is_blocked {
@@ -402,7 +404,7 @@ impl<W: Wire> Worker<W> {
         };
         // Reading may have been suspended by a full outbox. Resume it.
         if client.connection.is_readable {
-            self.list_readable(index);
+            self.mark_readable(index);
         }
         Ok(has_more)
     }
@@ -422,78 +424,78 @@ impl<W: Wire> Worker<W> {
                 if let Role::Publisher(publisher) = &mut client.role {
                     publisher.add_due();
                 }
-                if !mem::replace(&mut client.is_runnable_listed, true) {
+                if !mem::replace(&mut client.in_runnable_list, true) {
                     runnable.push(index);
                 }
             });
         }
         let is_closing = now_ns >= plan.end_ns && !mem::replace(&mut phase.is_closed, true);
-        let is_giving_up = now_ns >= plan.give_up_ns && !mem::replace(&mut phase.is_given_up, true);
-        if is_closing || is_giving_up {
-            self.close_phase(is_giving_up);
+        let is_aborting = now_ns >= plan.deadline_ns && !mem::replace(&mut phase.is_aborted, true);
+        if is_closing || is_aborting {
+            self.close_phase(is_aborting);
         }
     }
 
     /// Closes each publisher's schedule, and makes it runnable so that it sends whatever remains.
-    fn close_phase(&mut self, is_giving_up: bool) {
+    fn close_phase(&mut self, is_aborting: bool) {
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
             let Role::Publisher(publisher) = &mut client.role else {
                 continue;
             };
-            if client.is_done {
+            if client.sent_final_flush {
                 continue;
             }
             let has_rate = self
                 .phase
                 .as_ref()
                 .is_some_and(|phase| phase.pacer.is_some());
-            if has_rate && !is_giving_up {
+            if has_rate && !is_aborting {
                 publisher.close_schedule();
             } else {
-                publisher.give_up(&mut self.counters);
+                publisher.abort_phase(&mut self.counters);
             }
-            self.list_runnable(index);
+            self.mark_runnable(index);
         }
     }
 
-    fn begin(&mut self, plan: PhasePlan) {
-        self.began = (plan.begin_ns, ThreadTime::now());
-        self.ended = None;
+    fn start_phase(&mut self, plan: PhasePlan) {
+        self.phase_start = (plan.start_ns, ThreadTime::now());
+        self.utilization = None;
         let publishers = self.context.scenario.publishers;
         let schedule = plan
             .rate_per_s
-            .map(|rate| Schedule::new(plan.begin_ns, rate, publishers));
-        let mut own = Vec::new();
+            .map(|rate| Schedule::new(plan.start_ns, rate, publishers));
+        let mut local_publishers = Vec::new();
         let mut pullers = Vec::new();
         for (index, client) in self.clients.iter_mut().enumerate() {
             match &mut client.role {
                 Role::Publisher(publisher) => {
-                    let quota = part(plan.quota, publisher.id(), publishers);
-                    publisher.begin(schedule, quota, plan.end_ns);
-                    client.is_done = false;
-                    own.push((u32::from(publisher.id()), index));
+                    let quota = quota_share(plan.quota, publisher.id(), publishers);
+                    publisher.start_phase(schedule, quota, plan.end_ns);
+                    client.sent_final_flush = false;
+                    local_publishers.push((u32::from(publisher.id()), index));
                 }
-                Role::Churn(churn) => churn.begin(plan.begin_ns),
+                Role::Churn(churn) => churn.start(plan.start_ns),
                 Role::Puller(puller) => {
-                    puller.begin();
+                    puller.start();
                     pullers.push(index);
                 }
                 _ => {}
             }
         }
-        self.pending_flushes = own.len();
-        for (_, index) in &own {
-            self.list_runnable(*index);
+        self.pending_flushes = local_publishers.len();
+        for (_, index) in &local_publishers {
+            self.mark_runnable(*index);
         }
         for index in pullers {
-            self.list_runnable(index);
+            self.mark_runnable(index);
         }
         self.phase = Some(Phase {
             plan,
-            pacer: schedule.map(|schedule| Pacer::new(schedule, own)),
+            pacer: schedule.map(|schedule| Pacer::new(schedule, local_publishers)),
             is_closed: false,
-            is_given_up: false,
+            is_aborted: false,
             interval: 0,
         });
         if self.pending_flushes == 0 {
@@ -523,7 +525,7 @@ impl<W: Wire> Worker<W> {
     fn handle_flush_response(&mut self) {
         self.pending_flushes = self.pending_flushes.saturating_sub(1);
         if self.pending_flushes == 0 {
-            self.counters.share(&self.shared_counters);
+            self.counters.publish_to(&self.shared_counters);
             self.report(Report::Done);
         }
     }
@@ -531,94 +533,94 @@ impl<W: Wire> Worker<W> {
     /// Records the thread's utilization. From here on the thread only waits, which must not lower
     /// the value.
     fn record_utilization(&mut self) {
-        if self.ended.is_some() {
+        if self.utilization.is_some() {
             return;
         }
         let now_ns = self.context.clock.now_ns();
-        let (began_ns, time) = &self.began;
-        let spent_ns = ThreadTime::now().since(time).sum_ns();
-        let kept_up = self.clients.iter().find_map(|client| match &client.role {
+        let (start_ns, time) = &self.phase_start;
+        let cpu_ns = ThreadTime::now().since(time).total_ns();
+        let churn_on_time = self.clients.iter().find_map(|client| match &client.role {
             Role::Churn(churn) => {
                 let phase = self.phase.as_ref();
                 let end_ns = phase.map_or(now_ns, |phase| phase.plan.end_ns);
-                Some(churn.kept_up(now_ns.min(end_ns)))
+                Some(churn.on_time_fraction(now_ns.min(end_ns)))
             }
             _ => None,
         });
         #[expect(clippy::cast_precision_loss, reason = "a share")]
-        let busy = spent_ns as f64 / now_ns.saturating_sub(*began_ns).max(1) as f64;
-        self.ended = Some((busy.min(1.0), kept_up.unwrap_or(1.0)));
+        let busy = cpu_ns as f64 / now_ns.saturating_sub(*start_ns).max(1) as f64;
+        self.utilization = Some((busy.min(1.0), churn_on_time.unwrap_or(1.0)));
     }
 
-    fn result(mut self, is_complete: bool) -> ThreadResult {
+    fn finish(mut self, is_complete: bool) -> ThreadResult {
         self.record_utilization();
-        let (busy, churn_kept_up) = self.ended.unwrap_or((0.0, 1.0));
-        let spent = ThreadTime::now().since(&self.began.1);
-        let mut sent = Vec::new();
-        let mut findings = Vec::new();
+        let (busy_fraction, churn_on_time) = self.utilization.unwrap_or((0.0, 1.0));
+        let cpu_time = ThreadTime::now().since(&self.phase_start.1);
+        let mut publisher_results = Vec::new();
+        let mut subscriber_results = Vec::new();
         for client in mem::take(&mut self.clients) {
             match client.role {
                 Role::Publisher(publisher) => {
-                    sent.push(publisher.result(is_complete, &mut self.counters));
+                    publisher_results.push(publisher.finish(is_complete, &mut self.counters));
                 }
-                Role::Subscriber(subscriber) => findings.extend(subscriber.result()),
-                Role::Puller(puller) => findings.extend(puller.result()),
+                Role::Subscriber(subscriber) => subscriber_results.extend(subscriber.finish()),
+                Role::Puller(puller) => subscriber_results.extend(puller.finish()),
                 Role::Responder | Role::Churn(_) | Role::Idle => {}
             }
         }
-        self.counters.share(&self.shared_counters);
+        self.counters.publish_to(&self.shared_counters);
         self.end_phase();
         ThreadResult {
             counters: self.counters,
-            sent,
-            findings,
-            disconnect: self.first_disconnect,
-            spent,
-            busy,
-            churn_kept_up,
+            publishers: publisher_results,
+            subscribers: subscriber_results,
+            first_disconnect: self.first_disconnect,
+            cpu_time,
+            busy_fraction,
+            churn_on_time,
         }
     }
 
-    fn list_readable(&mut self, index: usize) {
-        if !mem::replace(&mut self.clients[index].is_readable_listed, true) {
+    fn mark_readable(&mut self, index: usize) {
+        if !mem::replace(&mut self.clients[index].in_readable_list, true) {
             self.readable.push(index);
         }
     }
 
-    fn list_runnable(&mut self, index: usize) {
-        if !mem::replace(&mut self.clients[index].is_runnable_listed, true) {
+    fn mark_runnable(&mut self, index: usize) {
+        if !mem::replace(&mut self.clients[index].in_runnable_list, true) {
             self.runnable.push(index);
         }
     }
 
     /// Returns the poll timeout, and arms the timer for the next due message.
-    fn wait(&mut self) -> Result<Duration, LoadError> {
+    fn poll_timeout(&mut self) -> Result<Duration, LoadError> {
         if !self.readable.is_empty() || !self.runnable.is_empty() {
             return Ok(Duration::ZERO);
         }
-        let Some(next_ns) = self.next_ns() else {
+        let Some(next_ns) = self.next_deadline_ns() else {
             return Ok(TICK);
         };
         let may_spin = self.context.may_spin;
-        let left_ns = next_ns.saturating_sub(self.context.clock.now_ns());
-        if left_ns == 0 || (may_spin && left_ns < SPIN_NS) {
+        let remaining_ns = next_ns.saturating_sub(self.context.clock.now_ns());
+        if remaining_ns == 0 || (may_spin && remaining_ns < SPIN_NS) {
             return Ok(Duration::ZERO);
         }
         let at_ns = if may_spin { next_ns - SPIN_NS } else { next_ns };
         self.timer
             .wake_at(at_ns, &self.context.clock)
-            .map_err(machine("set a timer"))?;
+            .map_err(system_error("set a timer"))?;
         Ok(TICK)
     }
 
     /// Returns the time of the next scheduled work. Also marks the churn client as runnable if it
     /// is due.
-    fn next_ns(&mut self) -> Option<u64> {
+    fn next_deadline_ns(&mut self) -> Option<u64> {
         let phase = self.phase.as_ref()?;
         let plan = &phase.plan;
-        match (phase.is_closed, phase.is_given_up) {
+        match (phase.is_closed, phase.is_aborted) {
             (false, _) => {}
-            (true, false) => return Some(plan.give_up_ns),
+            (true, false) => return Some(plan.deadline_ns),
             (true, true) => return None,
         }
         let end_ns = plan.end_ns;
@@ -627,7 +629,7 @@ impl<W: Wire> Worker<W> {
         if let Some((index, churn_ns)) = self.next_churn_ns() {
             next_ns = next_ns.min(churn_ns);
             if churn_ns <= self.context.clock.now_ns() {
-                self.list_runnable(index);
+                self.mark_runnable(index);
             }
         }
         Some(next_ns)
@@ -637,7 +639,7 @@ impl<W: Wire> Worker<W> {
         let index = self.churn?;
         let client = &self.clients[index];
         match &client.role {
-            Role::Churn(churn) if !client.is_blocked => Some((index, churn.next_ns())),
+            Role::Churn(churn) if !client.is_blocked => Some((index, churn.next_due_ns())),
             _ => None,
         }
     }
@@ -649,7 +651,7 @@ impl<W: Wire> Worker<W> {
 }
 
 /// Returns one publisher's share of the total quota.
-fn part(quota: u64, publisher: u16, publishers: u32) -> u64 {
+fn quota_share(quota: u64, publisher: u16, publishers: u32) -> u64 {
     if quota == u64::MAX {
         return u64::MAX;
     }

@@ -6,8 +6,8 @@
 //! - If the [`BuildEnvironment`] changes, all counts are replaced, because the old ones are not
 //!   comparable.
 
-use super::circumstances::BuildEnvironment;
 use super::count::Count;
+use super::environment::BuildEnvironment;
 use super::{CHANGE_MAX, MicroError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,20 +37,20 @@ const HEADER: &str = "\
 impl Baseline {
     /// `None` if there is no such file.
     pub(super) fn read(file: &Path) -> Result<Option<Baseline>, MicroError> {
-        let in_file =
-            |what: &dyn std::fmt::Display| MicroError::new(format!("{}: {what}", file.display()));
+        let file_error =
+            |error: &dyn std::fmt::Display| MicroError::new(format!("{}: {error}", file.display()));
         let text = match fs::read_to_string(file) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(in_file(&error)),
+            Err(error) => return Err(file_error(&error)),
         };
-        let baseline: Baseline = toml::from_str(&text).map_err(|error| in_file(&error))?;
-        let bad = baseline
+        let baseline: Baseline = toml::from_str(&text).map_err(|error| file_error(&error))?;
+        let invalid = baseline
             .instructions
             .iter()
             .find(|(_, count)| !count.is_finite() || **count <= 0.0);
-        match bad {
-            Some((name, count)) => Err(in_file(&format!(
+        match invalid {
+            Some((name, count)) => Err(file_error(&format!(
                 "{count} is not a valid instruction count for {name}"
             ))),
             None => Ok(Some(baseline)),
@@ -59,17 +59,17 @@ impl Baseline {
 
     /// Replaces the file atomically.
     pub(super) fn write(&self, file: &Path) -> Result<(), MicroError> {
-        let failed = |error: &dyn std::fmt::Display| {
+        let write_error = |error: &dyn std::fmt::Display| {
             MicroError::new(format!("{} cannot be written: {error}", file.display()))
         };
-        let text = toml::to_string(self).map_err(|error| failed(&error))?;
-        let fresh = file.with_extension("toml.new");
-        let written = fs::write(&fresh, format!("{HEADER}{text}"));
-        let replaced = written.and_then(|()| fs::rename(&fresh, file));
-        replaced.map_err(|error| {
+        let text = toml::to_string(self).map_err(|error| write_error(&error))?;
+        let temp_path = file.with_extension("toml.new");
+        let write_result = fs::write(&temp_path, format!("{HEADER}{text}"));
+        let result = write_result.and_then(|()| fs::rename(&temp_path, file));
+        result.map_err(|error| {
             // The temporary file may not exist, and the original error is more useful.
-            _ = fs::remove_file(&fresh);
-            failed(&error)
+            _ = fs::remove_file(&temp_path);
+            write_error(&error)
         })
     }
 }
@@ -78,11 +78,11 @@ impl Baseline {
 #[derive(Debug)]
 pub(super) struct Update<'a> {
     pub(super) counts: &'a [Count],
-    pub(super) here: BuildEnvironment,
+    pub(super) environment: BuildEnvironment,
     /// Whether all benchmarks were run. If so, a benchmark that is missing from `counts` no longer
     /// exists.
-    pub(super) is_whole: bool,
-    pub(super) because: Option<String>,
+    pub(super) is_full_run: bool,
+    pub(super) reason: Option<String>,
 }
 
 impl Update<'_> {
@@ -93,18 +93,18 @@ impl Update<'_> {
         for count in self.counts {
             let new = count.per_operation;
             let old = baseline.instructions.get(&count.name).copied();
-            match (change(old, new), &self.because) {
+            match (change(old, new), &self.reason) {
                 (Some(change), None) if change > CHANGE_MAX => {
                     unexplained.push(format!("  {}: {:+.1} %", count.name, change * 100.0));
                 }
-                (Some(change), Some(because)) if change > CHANGE_MAX => {
+                (Some(change), Some(reason)) if change > CHANGE_MAX => {
                     baseline.instructions.insert(count.name.clone(), new);
-                    baseline.why.insert(count.name.clone(), because.clone());
+                    baseline.why.insert(count.name.clone(), reason.clone());
                 }
                 (Some(change), _) if change >= 0.0 => {}
                 // The count is lower, or the benchmark is new.
-                (fallen, _) => {
-                    if fallen.is_some_and(|change| change < -CHANGE_MAX) {
+                (decrease, _) => {
+                    if decrease.is_some_and(|change| change < -CHANGE_MAX) {
                         // The recorded reason explained the old count.
                         baseline.why.remove(&count.name);
                     }
@@ -124,26 +124,26 @@ impl Update<'_> {
 
     /// Returns the part of the old baseline that is still valid.
     fn valid_baseline(&self, old: Option<Baseline>) -> Result<Baseline, MicroError> {
-        let fresh = Baseline {
-            circumstances: self.here.clone(),
+        let empty = Baseline {
+            circumstances: self.environment.clone(),
             instructions: BTreeMap::new(),
             why: BTreeMap::new(),
         };
         let Some(mut old) = old else {
-            return Ok(fresh);
+            return Ok(empty);
         };
-        let differences = self.here.differences(&old.circumstances);
+        let differences = self.environment.differences(&old.circumstances);
         if !differences.is_empty() {
-            if !self.is_whole {
+            if !self.is_full_run {
                 return Err(MicroError::new(format!(
                     "nothing was written: the baseline was recorded in a different environment \
                      ({}), so it can only be replaced as a whole: omit the benchmark names",
                     differences.join("; ")
                 )));
             }
-            return Ok(fresh);
+            return Ok(empty);
         }
-        if self.is_whole {
+        if self.is_full_run {
             let is_counted = |name: &String| self.counts.iter().any(|count| count.name == *name);
             old.instructions.retain(|name, _| is_counted(name));
             old.why.retain(|name, _| is_counted(name));
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
     use std::path::PathBuf;
 
-    fn here() -> BuildEnvironment {
+    fn environment() -> BuildEnvironment {
         BuildEnvironment {
             compiler: "rustc 1.95.0".to_owned(),
             target: "t".to_owned(),
@@ -177,7 +177,7 @@ mod tests {
             .iter()
             .map(|(name, count)| ((*name).to_owned(), *count));
         Baseline {
-            circumstances: here(),
+            circumstances: environment(),
             instructions: named.collect(),
             why: BTreeMap::new(),
         }
@@ -187,7 +187,7 @@ mod tests {
         let count = |(name, per_operation): &(&str, f64)| Count {
             name: (*name).to_owned(),
             per_operation: *per_operation,
-            folder: PathBuf::new(),
+            output_dir: PathBuf::new(),
         };
         counts.iter().map(count).collect()
     }
@@ -195,14 +195,14 @@ mod tests {
     fn update(
         old: &Baseline,
         new: &[(&str, f64)],
-        is_whole: bool,
-        because: Option<&str>,
+        is_full_run: bool,
+        reason: Option<&str>,
     ) -> Result<Baseline, MicroError> {
         let update = Update {
             counts: &counts(new),
-            here: here(),
-            is_whole,
-            because: because.map(str::to_owned),
+            environment: environment(),
+            is_full_run,
+            reason: reason.map(str::to_owned),
         };
         update.apply(Some(old.clone()))
     }
@@ -250,8 +250,8 @@ mod tests {
     fn other_circumstances_begin_anew() {
         let mut old = baseline(&[("a", 1.0)]);
         old.circumstances.compiler = "rustc 1.0.0".to_owned();
-        let anew = update(&old, &[("a", 9.0)], true, None).expect("nothing to compare with");
-        assert_eq!(anew, baseline(&[("a", 9.0)]));
+        let again = update(&old, &[("a", 9.0)], true, None).expect("nothing to compare with");
+        assert_eq!(again, baseline(&[("a", 9.0)]));
         let error = update(&old, &[("a", 9.0)], false, None).expect_err("half old, half new");
         assert!(error.to_string().contains("as a whole"), "{error}");
     }
@@ -261,12 +261,12 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("micro.toml");
         assert_eq!(Baseline::read(&file), Ok(None));
-        let mut written = baseline(&[("publish/one-to-one-16", 545.073), ("parse/pub", 88.0)]);
-        written
+        let mut write_result = baseline(&[("publish/one-to-one-16", 545.073), ("parse/pub", 88.0)]);
+        write_result
             .why
             .insert("parse/pub".to_owned(), "a \"quoted\" reason".to_owned());
-        written.write(&file).expect("written");
-        assert_eq!(Baseline::read(&file), Ok(Some(written)));
+        write_result.write(&file).expect("written");
+        assert_eq!(Baseline::read(&file), Ok(Some(write_result)));
         let others = fs::read_dir(folder.path()).expect("a folder").count();
         assert_eq!(others, 1, "nothing is left beside it");
     }

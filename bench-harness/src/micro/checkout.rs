@@ -29,11 +29,9 @@ struct Package {
 }
 
 impl Checkout {
-    /// Finds the checkout that contains `folder`.
-    pub(super) fn around(folder: &Path) -> Result<Checkout, MicroError> {
-        let root = folder
-            .ancestors()
-            .find(|folder| folder.join(BENCHMARKS).is_file());
+    /// Finds the checkout that contains `dir`.
+    pub(super) fn find(dir: &Path) -> Result<Checkout, MicroError> {
+        let root = dir.ancestors().find(|dir| dir.join(BENCHMARKS).is_file());
         match root {
             Some(root) => Ok(Checkout {
                 root: root.to_owned(),
@@ -41,7 +39,7 @@ impl Checkout {
             None => Err(MicroError::new(format!(
                 "`micro` counts the code of a clone of the repository, and {} is not in one: no {BENCHMARKS} there or \
                  above. Change to the clone and try again",
-                folder.display()
+                dir.display()
             ))),
         }
     }
@@ -51,7 +49,7 @@ impl Checkout {
     }
 
     /// The path of the committed baseline file.
-    pub(super) fn baseline(&self) -> PathBuf {
+    pub(super) fn baseline_path(&self) -> PathBuf {
         self.root.join(BASELINE)
     }
 

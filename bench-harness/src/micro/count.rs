@@ -17,7 +17,7 @@ pub(super) struct Count {
     pub(super) name: String,
     pub(super) per_operation: f64,
     /// The directory with callgrind's files.
-    pub(super) folder: PathBuf,
+    pub(super) output_dir: PathBuf,
 }
 
 /// The fields of the summary of gungraun (the benchmark framework) that are needed here.
@@ -58,18 +58,18 @@ struct Values {
 /// Callgrind's name for executed instructions.
 const INSTRUCTIONS: &str = "Ir";
 
-/// Builds and runs the benchmarks, or only those that match `only`.
+/// Builds and runs the benchmarks, or only those that match `filter`.
 pub(super) fn run(
     toolbox: &Toolbox,
     checkout: &Checkout,
-    only: Option<&str>,
+    filter: Option<&str>,
 ) -> Result<Vec<Count>, MicroError> {
     let mut command = toolbox.cargo(checkout);
     command.args(["run", "--release", "--locked"]);
     // Without `--bench`, gungraun runs the functions as tests and counts nothing.
     command.args(["--bin", "micro", "--", "--bench", "--output-format=json"]);
-    if let Some(only) = only {
-        command.arg(pattern(only));
+    if let Some(filter) = filter {
+        command.arg(pattern(filter));
     }
     let output = command
         .stderr(Stdio::inherit())
@@ -81,11 +81,11 @@ pub(super) fn run(
             output.status
         )));
     }
-    let counts = read(&String::from_utf8_lossy(&output.stdout))?;
+    let counts = parse_output(&String::from_utf8_lossy(&output.stdout))?;
     if counts.is_empty() {
-        let all = "the benchmarks printed no counts".to_owned();
-        let text = only.map_or(all, |only| {
-            format!("no benchmark is called `{only}`; `trunkline-bench micro` lists all")
+        let no_counts = "the benchmarks printed no counts".to_owned();
+        let text = filter.map_or(no_counts, |filter| {
+            format!("no benchmark is called `{filter}`; `trunkline-bench micro` lists all")
         });
         return Err(MicroError::new(text));
     }
@@ -93,15 +93,15 @@ pub(super) fn run(
 }
 
 /// Converts a benchmark filter to a pattern for gungraun's names, `micro::GROUP::FUNCTION::ID`.
-fn pattern(only: &str) -> String {
-    let only = only.replace('-', "_");
-    match only.split_once('/') {
+fn pattern(filter: &str) -> String {
+    let filter = filter.replace('-', "_");
+    match filter.split_once('/') {
         Some((group, id)) => format!("micro::{group}::*::{id}"),
-        None => format!("micro::{only}::*"),
+        None => format!("micro::{filter}::*"),
     }
 }
 
-fn read(output: &str) -> Result<Vec<Count>, MicroError> {
+fn parse_output(output: &str) -> Result<Vec<Count>, MicroError> {
     let mut counts: Vec<Count> = Vec::new();
     for line in output.lines().filter(|line| line.starts_with('{')) {
         let summary: Summary = serde_json::from_str(line).map_err(|error| {
@@ -109,7 +109,7 @@ fn read(output: &str) -> Result<Vec<Count>, MicroError> {
                 "cannot parse a line of gungraun's summary: {error}\n{line}"
             ))
         })?;
-        let count = counted(summary)?;
+        let count = count_from_summary(summary)?;
         if counts.iter().any(|other| other.name == count.name) {
             return Err(MicroError::new(format!(
                 "two benchmarks are called {}: give one of them another id",
@@ -121,7 +121,7 @@ fn read(output: &str) -> Result<Vec<Count>, MicroError> {
     Ok(counts)
 }
 
-fn counted(summary: Summary) -> Result<Count, MicroError> {
+fn count_from_summary(summary: Summary) -> Result<Count, MicroError> {
     let Summary {
         group,
         id,
@@ -142,7 +142,7 @@ fn counted(summary: Summary) -> Result<Count, MicroError> {
     Ok(Count {
         name,
         per_operation: instructions / OPERATIONS as f64,
-        folder: output_dir,
+        output_dir,
     })
 }
 
@@ -165,7 +165,7 @@ mod tests {
             summary("parse", "pub_16", r#"{"new":88186}"#),
             summary("lane", "cross_16", r#"{"new":225554,"old":1}"#)
         );
-        let counts = read(&text).expect("two counts");
+        let counts = parse_output(&text).expect("two counts");
         let found: Vec<(&str, f64)> = counts
             .iter()
             .map(|count| (count.name.as_str(), count.per_operation))
@@ -194,11 +194,15 @@ mod tests {
             ),
         ];
         for (text, expected) in bad {
-            let error = read(&text).expect_err("nothing to read").to_string();
+            let error = parse_output(&text)
+                .expect_err("nothing to read")
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
         let twice = format!("{0}\n{0}", summary("parse", "a", r#"{"new":1}"#));
-        let error = read(&twice).expect_err("one name, two counts").to_string();
+        let error = parse_output(&twice)
+            .expect_err("one name, two counts")
+            .to_string();
         assert!(
             error.contains("two benchmarks are called parse/a"),
             "{error}"

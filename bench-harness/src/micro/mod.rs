@@ -20,16 +20,16 @@
 
 mod baseline;
 mod checkout;
-mod circumstances;
+mod comparison;
 mod count;
-mod judgement;
+mod environment;
 mod operations;
 mod toolbox;
 
 use baseline::Baseline;
 use checkout::Checkout;
-use circumstances::BuildEnvironment;
-use judgement::Judgement;
+use comparison::BaselineComparison;
+use environment::BuildEnvironment;
 use std::env;
 use std::ffi::OsStr;
 use std::fmt;
@@ -67,12 +67,12 @@ pub struct Arguments {
 /// # Errors
 /// If nothing could be counted, or the baseline could not be read or written.
 pub fn run(arguments: &Arguments) -> Result<ExitCode, MicroError> {
-    let folder = env::current_dir().map_err(|error| {
+    let dir = env::current_dir().map_err(|error| {
         MicroError::new(format!("the current directory cannot be read: {error}"))
     })?;
-    let path = env::var_os("PATH").unwrap_or_default();
-    let is_good = run_in(&folder, &path, arguments, &mut io::stdout())?;
-    Ok(if is_good {
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    let passed = run_in(&dir, &search_path, arguments, &mut io::stdout())?;
+    Ok(if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -84,43 +84,47 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode, MicroError> {
 /// # Errors
 /// As [`run`].
 pub fn run_in(
-    folder: &Path,
-    path: &OsStr,
+    dir: &Path,
+    search_path: &OsStr,
     arguments: &Arguments,
     out: &mut dyn Write,
 ) -> Result<bool, MicroError> {
-    let because = arguments.because.as_deref().map(sentence).transpose()?;
-    let checkout = Checkout::around(folder)?;
-    let toolbox = Toolbox::find(path, &checkout)?;
+    let reason = arguments
+        .because
+        .as_deref()
+        .map(normalize_reason)
+        .transpose()?;
+    let checkout = Checkout::find(dir)?;
+    let toolbox = Toolbox::find(search_path, &checkout)?;
     let file = match &arguments.baseline {
-        Some(file) => folder.join(file),
-        None => checkout.baseline(),
+        Some(file) => dir.join(file),
+        None => checkout.baseline_path(),
     };
     let baseline = Baseline::read(&file)?;
-    let here = BuildEnvironment::of(&toolbox, &checkout)?;
+    let environment = BuildEnvironment::detect(&toolbox, &checkout)?;
     let counts = count::run(&toolbox, &checkout, arguments.benchmarks.as_deref())?;
-    let is_whole = arguments.benchmarks.is_none();
-    let judgement = Judgement::new(&counts, baseline.as_ref(), &here, is_whole);
-    let print = |error| MicroError::new(format!("the result cannot be printed: {error}"));
+    let is_full_run = arguments.benchmarks.is_none();
+    let comparison = BaselineComparison::new(&counts, baseline.as_ref(), &environment, is_full_run);
+    let print_error = |error| MicroError::new(format!("the result cannot be printed: {error}"));
     if !arguments.update {
-        write!(out, "{judgement}").map_err(print)?;
-        return Ok(judgement.is_good());
+        write!(out, "{comparison}").map_err(print_error)?;
+        return Ok(comparison.passed());
     }
     let update = baseline::Update {
         counts: &counts,
-        here,
-        is_whole,
-        because,
+        environment,
+        is_full_run,
+        reason,
     };
-    write!(out, "{}", judgement.table()).map_err(print)?;
+    write!(out, "{}", comparison.table()).map_err(print_error)?;
     let updated = update.apply(baseline)?;
     updated.write(&file)?;
-    writeln!(out, "\nWritten: {}", file.display()).map_err(print)?;
+    writeln!(out, "\nWritten: {}", file.display()).map_err(print_error)?;
     Ok(true)
 }
 
 /// Normalizes whitespace, and rejects a reason of fewer than three words.
-fn sentence(text: &str) -> Result<String, MicroError> {
+fn normalize_reason(text: &str) -> Result<String, MicroError> {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     if text.split(' ').count() < 3 {
         return Err(MicroError::new(

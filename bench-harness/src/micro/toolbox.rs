@@ -24,24 +24,24 @@ impl Toolbox {
     pub(super) fn find(path: &OsStr, checkout: &Checkout) -> Result<Toolbox, MicroError> {
         let version = checkout.gungraun_version()?;
         let mut missing = Vec::new();
-        let mut wanted = |name: &str, remedy: &str| match find(path, name) {
+        let mut require = |name: &str, hint: &str| match find(path, name) {
             Some(found) => found,
             None => {
-                missing.push(format!("{name} is not installed: {remedy}"));
+                missing.push(format!("{name} is not installed: {hint}"));
                 PathBuf::new()
             }
         };
-        let toolchain = "it comes with a Rust toolchain, https://rustup.rs";
-        let cargo = wanted("cargo", toolchain);
-        let rustc = wanted("rustc", toolchain);
-        let valgrind = wanted("valgrind", "apt-get install valgrind");
-        let install = format!("cargo install {RUNNER} --version {version} --locked");
-        let runner = wanted(RUNNER, &install);
+        let toolchain_hint = "it comes with a Rust toolchain, https://rustup.rs";
+        let cargo = require("cargo", toolchain_hint);
+        let rustc = require("rustc", toolchain_hint);
+        let valgrind = require("valgrind", "apt-get install valgrind");
+        let install_hint = format!("cargo install {RUNNER} --version {version} --locked");
+        let runner = require(RUNNER, &install_hint);
         if missing.is_empty() {
             let found = command_output(Command::new(&runner).arg("--version"))?;
             if found.trim() != format!("{RUNNER} {version}") {
                 missing.push(format!(
-                    "{} is {:?}, and the benchmarks are built for {version}: {install}",
+                    "{} is {:?}, and the benchmarks are built for {version}: {install_hint}",
                     runner.display(),
                     found.trim()
                 ));
@@ -67,10 +67,10 @@ impl Toolbox {
         command.current_dir(checkout.root()).env("PATH", &self.path);
         for (name, _) in env::vars_os() {
             let text = name.to_string_lossy();
-            let is_foreign = text.contains("RUSTFLAGS")
+            let affects_codegen = text.contains("RUSTFLAGS")
                 || text.starts_with("CARGO_PROFILE_") && !text.ends_with("_DEBUG")
                 || text.starts_with("GUNGRAUN_");
-            if is_foreign {
+            if affects_codegen {
                 command.env_remove(&name);
             }
         }
@@ -78,7 +78,7 @@ impl Toolbox {
     }
 
     /// Returns the compiler version, queried inside the checkout, which may pin its own toolchain.
-    pub(super) fn compiler(&self, checkout: &Checkout) -> Result<String, MicroError> {
+    pub(super) fn compiler_version(&self, checkout: &Checkout) -> Result<String, MicroError> {
         command_output(
             Command::new(&self.rustc)
                 .arg("-vV")
@@ -93,7 +93,7 @@ impl Toolbox {
 
 fn find(path: &OsStr, name: &str) -> Option<PathBuf> {
     env::split_paths(path)
-        .map(|folder| folder.join(name))
+        .map(|dir| dir.join(name))
         .find(|file| file.is_file())
 }
 

@@ -64,7 +64,7 @@ const COLUMNS: &[Column] = &[
     ("publishers", |run| run.scenario.publishers.to_string()),
     ("subscribers", |run| run.scenario.subscribers.to_string()),
     ("payload_bytes_max", |run| {
-        run.scenario.size.greatest().to_string()
+        run.scenario.size.max_bytes().to_string()
     }),
     ("offered_per_s", |run| match run.scenario.rate {
         Rate::PerSecond(rate) => rate.to_string(),
@@ -143,35 +143,39 @@ const INTERVAL_COLUMNS: &[IntervalColumn] = &[
     ("late", |it| it.counts.late.to_string()),
     ("unsent", |it| it.counts.unsent.to_string()),
     ("reconnects", |it| it.counts.reconnects.to_string()),
-    ("corrected_p50_ns", |it| percentile(it, |of| of.p50_ns)),
-    ("corrected_p99_ns", |it| percentile(it, |of| of.p99_ns)),
-    ("corrected_max_ns", |it| percentile(it, |of| of.max_ns)),
+    ("corrected_p50_ns", |it| {
+        interval_percentile(it, |of| of.p50_ns)
+    }),
+    ("corrected_p99_ns", |it| {
+        interval_percentile(it, |of| of.p99_ns)
+    }),
+    ("corrected_max_ns", |it| {
+        interval_percentile(it, |of| of.max_ns)
+    }),
 ];
 
-fn percentile(interval: &Interval, figure: fn(&Distribution) -> u64) -> String {
+fn interval_percentile(interval: &Interval, field: fn(&Distribution) -> u64) -> String {
     let latency = interval.latency.as_ref();
-    latency.map_or_else(String::new, |it| figure(&it.corrected).to_string())
+    latency.map_or_else(String::new, |latency| field(&latency.corrected).to_string())
 }
 
 fn total(run: &Record, count: fn(&Counts) -> u64) -> String {
     run.totals()
-        .map_or_else(String::new, |it| count(&it).to_string())
+        .map_or_else(String::new, |totals| count(&totals).to_string())
 }
 
-fn corrected(run: &Record, figure: fn(&Distribution) -> u64) -> String {
+fn corrected(run: &Record, field: fn(&Distribution) -> u64) -> String {
     let latency = run.latency.as_ref();
-    latency.map_or_else(String::new, |latency| {
-        figure(&latency.corrected).to_string()
-    })
+    latency.map_or_else(String::new, |latency| field(&latency.corrected).to_string())
 }
 
-fn service(run: &Record, figure: fn(&Distribution) -> u64) -> String {
+fn service(run: &Record, field: fn(&Distribution) -> u64) -> String {
     let latency = run.latency.as_ref();
-    latency.map_or_else(String::new, |latency| figure(&latency.service).to_string())
+    latency.map_or_else(String::new, |latency| field(&latency.service).to_string())
 }
 
-fn cost(run: &Record, figure: fn(&ServerCost) -> String) -> String {
-    run.server_cost.as_ref().map_or_else(String::new, figure)
+fn cost(run: &Record, field: fn(&ServerCost) -> String) -> String {
+    run.server_cost.as_ref().map_or_else(String::new, field)
 }
 
 #[cfg(test)]

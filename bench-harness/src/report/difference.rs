@@ -6,14 +6,14 @@ use super::quantity::{bytes, fixed_ratio, plain, rate, time};
 use crate::record::{Interval, Ratios, Record, Spread};
 
 /// The smallest factor that is reported as a difference. A smaller one would be printed as 1.00.
-const VISIBLE: f64 = 1.005;
+const MIN_VISIBLE_RATIO: f64 = 1.005;
 
 /// A metric of a run that has a ratio in [`Ratios`].
 #[derive(Debug)]
 pub(crate) struct Metric {
     pub(crate) name: &'static str,
     pub(crate) value: fn(&Record) -> Option<f64>,
-    pub(crate) unit: fn(f64) -> String,
+    pub(crate) format: fn(f64) -> String,
     ratio: fn(&Ratios) -> Option<Spread>,
     pub(crate) is_higher_better: bool,
 }
@@ -21,35 +21,35 @@ pub(crate) struct Metric {
 pub(crate) const THROUGHPUT: Metric = Metric {
     name: "Throughput",
     value: |record| Some(record.throughput_per_s()),
-    unit: rate,
+    format: rate,
     ratio: |ratios| ratios.delivered_per_s,
     is_higher_better: true,
 };
 pub(crate) const CPU_PER_MESSAGE: Metric = Metric {
     name: "CPU per message",
     value: |record| Some(record.server_cost.as_ref()?.ns_per_message),
-    unit: time,
+    format: time,
     ratio: |ratios| ratios.server_ns_per_message,
     is_higher_better: false,
 };
 pub(crate) const P50_LATENCY: Metric = Metric {
     name: "p50 latency",
     value: |record| Some(record.latency.as_ref()?.corrected.p50_ns as f64),
-    unit: time,
+    format: time,
     ratio: |ratios| ratios.p50,
     is_higher_better: false,
 };
 pub(crate) const P99_LATENCY: Metric = Metric {
     name: "p99 latency",
     value: |record| Some(record.latency.as_ref()?.corrected.p99_ns as f64),
-    unit: time,
+    format: time,
     ratio: |ratios| ratios.p99,
     is_higher_better: false,
 };
 pub(crate) const PEAK_MEMORY: Metric = Metric {
     name: "Peak memory",
     value: |record| Some(record.server_cost.as_ref()?.memory_peak_bytes as f64),
-    unit: bytes,
+    format: bytes,
     ratio: |ratios| ratios.memory_peak,
     is_higher_better: false,
 };
@@ -62,20 +62,20 @@ pub(crate) const CONTEXT_SWITCHES: Metric = Metric {
             .saturating_add(cost.involuntary_switches);
         Some(switches as f64 / record.messages().max(1) as f64)
     },
-    unit: plain,
+    format: plain,
     ratio: |ratios| ratios.switches_per_message,
     is_higher_better: false,
 };
 pub(crate) const SYSTEM_CALLS: Metric = Metric {
     name: "System calls per message",
     value: |record| record.server_cost.as_ref()?.system_calls_per_message,
-    unit: plain,
+    format: plain,
     ratio: |ratios| ratios.system_calls_per_message,
     is_higher_better: false,
 };
 
 /// The columns of a comparison's tables.
-pub(crate) const FIGURES: [Metric; 5] = [
+pub(crate) const TABLE_METRICS: [Metric; 5] = [
     THROUGHPUT,
     CPU_PER_MESSAGE,
     P50_LATENCY,
@@ -83,12 +83,12 @@ pub(crate) const FIGURES: [Metric; 5] = [
     PEAK_MEMORY,
 ];
 /// Additional metrics that the regression gate checks.
-pub(crate) const COUNTS: [Metric; 2] = [CONTEXT_SWITCHES, SYSTEM_CALLS];
+pub(crate) const COUNT_METRICS: [Metric; 2] = [CONTEXT_SWITCHES, SYSTEM_CALLS];
 
 impl Metric {
     pub(crate) fn difference(&self, ratios: &Ratios) -> Option<Difference> {
         let ratio = (self.ratio)(ratios)?;
-        Some(Difference::of(&ratio, self.is_higher_better))
+        Some(Difference::from_ratio(&ratio, self.is_higher_better))
     }
 }
 
@@ -96,7 +96,7 @@ impl Metric {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     /// `1.45 times higher`, `no difference`, or `unknown` after a single round.
-    pub(crate) words: String,
+    pub(crate) description: String,
     /// The confidence interval: `1.38–1.52` for a factor, and otherwise `-3 % to +4 %`.
     pub(crate) interval: String,
     /// Whether the first server is better. `None` without a significant difference.
@@ -105,7 +105,7 @@ pub(crate) struct Difference {
 
 impl Difference {
     /// Describes a ratio as stored in records: above 1, the first server is better.
-    pub(crate) fn of(ratio: &Spread, is_higher_better: bool) -> Difference {
+    pub(crate) fn from_ratio(ratio: &Spread, is_higher_better: bool) -> Difference {
         let is_better = ratio.median >= 1.0;
         let factor = ratio.median.max(ratio.median.recip());
         let direction = if is_better == is_higher_better {
@@ -113,19 +113,19 @@ impl Difference {
         } else {
             "lower"
         };
-        let times = format!("{} times {direction}", fixed_ratio(factor));
+        let factor_text = format!("{} times {direction}", fixed_ratio(factor));
         let Some(interval) = ratio.interval else {
             return Difference {
-                words: "unknown".to_owned(),
-                interval: format!("one round: {times}"),
+                description: "unknown".to_owned(),
+                interval: format!("one round: {factor_text}"),
                 is_better: None,
             };
         };
-        if interval.is_significant() && factor >= VISIBLE {
+        if interval.is_significant() && factor >= MIN_VISIBLE_RATIO {
             // Orient the interval like `factor`, which is at least 1.
             let Interval { low, high } = inverted_unless(is_better, interval);
             return Difference {
-                words: times,
+                description: factor_text,
                 interval: format!("{}–{}", fixed_ratio(low), fixed_ratio(high)),
                 is_better: Some(is_better),
             };
@@ -133,20 +133,20 @@ impl Difference {
         // Orient the interval as the first server's value divided by the other's.
         let Interval { low, high } = inverted_unless(is_higher_better, interval);
         Difference {
-            words: "no difference".to_owned(),
-            interval: format!("{} to {}", change(low), change(high)),
+            description: "no difference".to_owned(),
+            interval: format!("{} to {}", format_change(low), format_change(high)),
             is_better: None,
         }
     }
 
     /// Returns a text such as `1.45 times higher (1.38–1.52)`.
     pub(crate) fn with_interval(&self) -> String {
-        format!("{} ({})", self.words, self.interval)
+        format!("{} ({})", self.description, self.interval)
     }
 }
 
-fn inverted_unless(is_kept: bool, interval: Interval) -> Interval {
-    if is_kept {
+fn inverted_unless(keep: bool, interval: Interval) -> Interval {
+    if keep {
         return interval;
     }
     Interval {
@@ -156,7 +156,7 @@ fn inverted_unless(is_kept: bool, interval: Interval) -> Interval {
 }
 
 /// A ratio as a change in percent.
-fn change(ratio: f64) -> String {
+fn format_change(ratio: f64) -> String {
     let percent = ((ratio - 1.0) * 100.0).round();
     if percent > 999.0 {
         return "over +999 %".to_owned();
@@ -172,9 +172,9 @@ mod tests {
     fn difference(median: f64, low: f64, high: f64, is_higher_better: bool) -> Difference {
         let ratio = Spread {
             interval: Some(Interval { low, high }),
-            ..Spread::of(&[median]).unwrap()
+            ..Spread::from_values(&[median]).unwrap()
         };
-        Difference::of(&ratio, is_higher_better)
+        Difference::from_ratio(&ratio, is_higher_better)
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_single_round_proves_nothing() {
-        let single = Difference::of(&Spread::of_ratios(&[3.0]).unwrap(), true);
+        let single = Difference::from_ratio(&Spread::from_ratios(&[3.0]).unwrap(), true);
         assert_eq!(
             single.with_interval(),
             "unknown (one round: 3.00 times higher)"

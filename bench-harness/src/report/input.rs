@@ -34,30 +34,31 @@ impl Input {
     }
 
     pub fn parse(path: &Path, text: &str) -> Result<Input, ReportError> {
-        let broken = |error| ReportError::Broken {
+        let parse_error = |error| ReportError::Parse {
             path: path.to_owned(),
             error,
         };
         let text = text.trim_start_matches('\u{feff}');
         // This first pass only detects the kind of file and its schema. The typed pass below parses
         // the text again, not `value`, because only errors from text have a line and a column.
-        let value: Value = serde_json::from_str(text).map_err(broken)?;
+        let value: Value = serde_json::from_str(text).map_err(parse_error)?;
         let content = if value.get("cases").is_some() {
             check_schema(path, &value)?;
             for record in nested_records(&value) {
                 check_schema(path, record)?;
             }
-            let mut comparison: Box<Comparison> = serde_json::from_str(text).map_err(broken)?;
+            let mut comparison: Box<Comparison> =
+                serde_json::from_str(text).map_err(parse_error)?;
             add_intervals(&mut comparison);
             Content::Comparison(comparison)
         } else if value.get("sweep").is_some() {
             check_schema(path, &value)?;
-            Content::Sweep(serde_json::from_str(text).map_err(broken)?)
+            Content::Sweep(serde_json::from_str(text).map_err(parse_error)?)
         } else if value.get("scenario").is_some() {
             check_schema(path, &value)?;
-            Content::Run(serde_json::from_str(text).map_err(broken)?)
+            Content::Run(serde_json::from_str(text).map_err(parse_error)?)
         } else {
-            return Err(ReportError::Foreign {
+            return Err(ReportError::UnknownFormat {
                 path: path.to_owned(),
             });
         };
@@ -75,7 +76,7 @@ fn add_intervals(comparison: &mut Comparison) {
         for (other, recorded) in &mut case.ratios {
             if recorded
                 .delivered_per_s
-                .is_none_or(|it| it.interval.is_none())
+                .is_none_or(|spread| spread.interval.is_none())
                 && case.rounds.len() > 1
             {
                 *recorded = ratios(&case.rounds, first, other);
@@ -99,13 +100,13 @@ fn check_schema(path: &Path, value: &Value) -> Result<(), ReportError> {
 /// The records inside a comparison. Missing or malformed fields are skipped here, and reported by
 /// typed deserialization.
 fn nested_records(comparison: &Value) -> impl Iterator<Item = &Value> {
-    list(comparison, "cases")
+    array_field(comparison, "cases")
         .iter()
-        .flat_map(|case| list(case, "rounds"))
-        .flat_map(|round| list(round, "records"))
+        .flat_map(|case| array_field(case, "rounds"))
+        .flat_map(|round| array_field(round, "records"))
 }
 
-fn list<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+fn array_field<'a>(value: &'a Value, name: &str) -> &'a [Value] {
     match value.get(name) {
         Some(Value::Array(items)) => items,
         _ => &[],

@@ -2,9 +2,9 @@
 //!
 //! Text from the files is escaped: it cannot break a table or become markup.
 
-use super::difference::{CPU_PER_MESSAGE, FIGURES, Metric, P99_LATENCY};
+use super::difference::{CPU_PER_MESSAGE, Metric, P99_LATENCY, TABLE_METRICS};
 use super::digest::{Case, Part, Series};
-use super::quantity::{ABSENT, bytes, counted, rate, time};
+use super::quantity::{ABSENT, bytes, pluralize, rate, time};
 use super::sweep;
 use crate::columns::Row;
 use crate::record::{Ratios, Spread};
@@ -22,7 +22,7 @@ pub(super) fn page(parts: &[Part<'_>]) -> String {
 pub(super) fn brief(parts: &[Part<'_>]) -> String {
     let mut tables = Vec::new();
     for part in parts {
-        for other in part.others() {
+        for other in part.compared_servers() {
             tables.push(brief_table(part, other).text());
         }
     }
@@ -30,23 +30,23 @@ pub(super) fn brief(parts: &[Part<'_>]) -> String {
 }
 
 fn brief_table(part: &Part<'_>, other: &str) -> Table {
-    let first = escaped(part.reference.unwrap_or_default());
-    let of_first = |figure: &str| format!("{figure}, {first}");
+    let first = escape_markdown(part.reference.unwrap_or_default());
+    let first_heading = |metric: &str| format!("{metric}, {first}");
     let mut table = Table::new(&[
-        ("Case", Side::Left),
-        ("Rate", Side::Left),
-        (&of_first("CPU per message"), Side::Right),
-        (&escaped(other), Side::Right),
-        ("Difference", Side::Right),
-        (&of_first("p50"), Side::Right),
-        (&escaped(other), Side::Right),
-        (&of_first("p99"), Side::Right),
-        (&escaped(other), Side::Right),
-        ("Difference", Side::Right),
+        ("Case", Alignment::Left),
+        ("Rate", Alignment::Left),
+        (&first_heading("CPU per message"), Alignment::Right),
+        (&escape_markdown(other), Alignment::Right),
+        ("Difference", Alignment::Right),
+        (&first_heading("p50"), Alignment::Right),
+        (&escape_markdown(other), Alignment::Right),
+        (&first_heading("p99"), Alignment::Right),
+        (&escape_markdown(other), Alignment::Right),
+        ("Difference", Alignment::Right),
     ]);
-    let words = |figure: Metric, ratios| {
-        let difference = figure.difference(ratios);
-        difference.map_or_else(|| ABSENT.to_owned(), |difference| difference.words)
+    let describe = |metric: Metric, ratios| {
+        let difference = metric.difference(ratios);
+        difference.map_or_else(|| ABSENT.to_owned(), |difference| difference.description)
     };
     for case in &part.cases {
         let series = case.series.iter().find(|series| series.label == other);
@@ -57,16 +57,16 @@ fn brief_table(part: &Part<'_>, other: &str) -> Table {
             continue;
         };
         table.rows.push(vec![
-            escaped(&case.scenario.name),
+            escape_markdown(&case.scenario.name),
             case.rate(),
             median(first.server_ns_per_message(), time),
             median(series.server_ns_per_message(), time),
-            words(CPU_PER_MESSAGE, ratios),
+            describe(CPU_PER_MESSAGE, ratios),
             median(first.p50_ns(), time),
             median(series.p50_ns(), time),
             median(first.p99_ns(), time),
             median(series.p99_ns(), time),
-            words(P99_LATENCY, ratios),
+            describe(P99_LATENCY, ratios),
         ]);
     }
     table
@@ -74,11 +74,11 @@ fn brief_table(part: &Part<'_>, other: &str) -> Table {
 
 fn contents(parts: &[Part<'_>]) -> String {
     let line = |part: &Part<'_>| {
-        let heading = escaped(&part.heading);
+        let heading = escape_markdown(&part.heading);
         format!(
             "- [{heading}](#{}): {}\n",
             anchor(&part.heading),
-            escaped(&part.outcome().1)
+            escape_markdown(&part.outcome().1)
         )
     };
     parts.iter().map(line).collect()
@@ -87,69 +87,69 @@ fn contents(parts: &[Part<'_>]) -> String {
 /// The identifier that GitHub and GitLab give to a heading.
 fn anchor(heading: &str) -> String {
     let lower = heading.to_lowercase().replace(' ', "-");
-    let is_kept = |character: &char| character.is_alphanumeric() || "-_".contains(*character);
-    lower.chars().filter(is_kept).collect()
+    let is_allowed = |character: &char| character.is_alphanumeric() || "-_".contains(*character);
+    lower.chars().filter(is_allowed).collect()
 }
 
 fn part(part: &Part<'_>) -> String {
-    let (good, outcome) = part.outcome();
-    let outcome = escaped(&outcome);
-    let mut page = format!("## {}\n\n", escaped(&part.heading));
-    if good {
+    let (passed, outcome) = part.outcome();
+    let outcome = escape_markdown(&outcome);
+    let mut page = format!("## {}\n\n", escape_markdown(&part.heading));
+    if passed {
         page.push_str(&format!("{outcome}\n"))
     } else {
         page.push_str(&format!("**{outcome}**\n"))
     }
     for (index, remark) in part.gate_remarks().iter().enumerate() {
         let gap = if index == 0 { "\n" } else { "" };
-        let _ = writeln!(page, "{gap}- {}", escaped(remark));
+        let _ = writeln!(page, "{gap}- {}", escape_markdown(remark));
     }
     for (label, sweep) in &part.sweeps {
-        let table = Table::of_rows(&sweep::rows(sweep));
-        let _ = write!(page, "\n{}:\n\n{}", escaped(label), table.text());
+        let table = Table::from_rows(&sweep::rows(sweep));
+        let _ = write!(page, "\n{}:\n\n{}", escape_markdown(label), table.text());
     }
     let ratios = ratios(part);
     if !ratios.rows.is_empty() {
-        let first = escaped(part.reference.unwrap_or_default());
-        let other = escaped(part.only_other().unwrap_or("the other server"));
+        let first = escape_markdown(part.reference.unwrap_or_default());
+        let other = escape_markdown(part.sole_competitor().unwrap_or("the other server"));
         page.push_str(&format!(
             "\n{first} compared with {other}:\n\n{}",
             ratios.text()
         ));
     }
     if !part.cases.is_empty() {
-        page.push_str(&format!("\n{}", figures(part).text()));
+        page.push_str(&format!("\n{}", results_table(part).text()));
     }
-    page.push_str(&facts(part));
+    page.push_str(&setup_and_warnings(part));
     page
 }
 
-fn figures(part: &Part<'_>) -> Table {
+fn results_table(part: &Part<'_>) -> Table {
     let mut table = Table::new(&[
-        ("Case", Side::Left),
-        ("Publishers → subscribers", Side::Left),
-        ("Rate", Side::Left),
-        ("Server", Side::Left),
-        ("Delivered", Side::Right),
-        ("CPU per message", Side::Right),
-        ("p50 latency", Side::Right),
-        ("p99 latency", Side::Right),
-        ("Verification", Side::Left),
+        ("Case", Alignment::Left),
+        ("Publishers → subscribers", Alignment::Left),
+        ("Rate", Alignment::Left),
+        ("Server", Alignment::Left),
+        ("Delivered", Alignment::Right),
+        ("CPU per message", Alignment::Right),
+        ("p50 latency", Alignment::Right),
+        ("p99 latency", Alignment::Right),
+        ("Verification", Alignment::Left),
     ]);
     for case in &part.cases {
         for series in &case.series {
-            table.rows.push(figures_row(case, series));
+            table.rows.push(results_row(case, series));
         }
     }
     table
 }
 
-fn figures_row(case: &Case<'_>, series: &Series<'_>) -> Vec<String> {
+fn results_row(case: &Case<'_>, series: &Series<'_>) -> Vec<String> {
     vec![
-        escaped(&case.scenario.name),
-        case.shape(),
+        escape_markdown(&case.scenario.name),
+        case.summary(),
         case.rate(),
-        escaped(&series.label),
+        escape_markdown(&series.label),
         median(series.delivered_per_s(), rate),
         median(series.server_ns_per_message(), time),
         median(series.p50_ns(), time),
@@ -164,7 +164,7 @@ fn median(spread: Option<Spread>, unit: fn(f64) -> String) -> String {
 
 fn verification(series: &Series<'_>) -> String {
     let verification = series.verification();
-    if verification.failed() {
+    if verification.has_failed() {
         format!("**{verification}**")
     } else {
         verification.to_string()
@@ -172,86 +172,98 @@ fn verification(series: &Series<'_>) -> String {
 }
 
 fn ratios(part: &Part<'_>) -> Table {
-    let is_only_other = part.only_other().is_some();
-    let mut head = vec![("Case", Side::Left), ("Rate", Side::Left)];
-    if !is_only_other {
-        head.push(("Compared with", Side::Left));
+    let has_sole_competitor = part.sole_competitor().is_some();
+    let mut headings = vec![("Case", Alignment::Left), ("Rate", Alignment::Left)];
+    if !has_sole_competitor {
+        headings.push(("Compared with", Alignment::Left));
     }
-    head.extend(FIGURES.iter().map(|figure| (figure.name, Side::Right)));
-    let mut table = Table::new(&head);
+    headings.extend(
+        TABLE_METRICS
+            .iter()
+            .map(|metric| (metric.name, Alignment::Right)),
+    );
+    let mut table = Table::new(&headings);
     for case in &part.cases {
         for series in &case.series {
             let Some(ratios) = series.ratios else {
                 continue;
             };
-            let mut row = vec![escaped(&case.scenario.name), case.rate()];
-            if !is_only_other {
-                row.push(escaped(&series.label));
+            let mut row = vec![escape_markdown(&case.scenario.name), case.rate()];
+            if !has_sole_competitor {
+                row.push(escape_markdown(&series.label));
             }
-            row.extend(FIGURES.iter().map(|figure| difference(figure, ratios)));
+            row.extend(
+                TABLE_METRICS
+                    .iter()
+                    .map(|metric| difference(metric, ratios)),
+            );
             table.rows.push(row);
         }
     }
     table
 }
 
-fn difference(figure: &Metric, ratios: &Ratios) -> String {
-    figure.difference(ratios).map_or_else(
+fn difference(metric: &Metric, ratios: &Ratios) -> String {
+    metric.difference(ratios).map_or_else(
         || ABSENT.to_owned(),
         |difference| difference.with_interval(),
     )
 }
 
-fn facts(part: &Part<'_>) -> String {
+fn setup_and_warnings(part: &Part<'_>) -> String {
     let mut list = String::from("\n");
     for machine in &part.machines {
         let _ = writeln!(
             list,
             "- Machine: {}, {}, {}, {}",
-            escaped(&machine.processor),
-            counted(machine.processors as usize, "processor"),
+            escape_markdown(&machine.processor),
+            pluralize(machine.processors as usize, "processor"),
             bytes(machine.memory_bytes as f64),
-            escaped(&machine.kernel)
+            escape_markdown(&machine.kernel)
         );
     }
     for server in &part.servers {
-        let name = escaped(&server.name);
-        let version = escaped(&server.version);
+        let name = escape_markdown(&server.name);
+        let version = escape_markdown(&server.version);
         let _ = writeln!(list, "- Server {name}: {version}{}", server.cluster_note());
     }
     if !part.started.is_empty() {
-        let _ = writeln!(list, "- Started: {}", escaped(&part.started.join(", ")));
+        let _ = writeln!(
+            list,
+            "- Started: {}",
+            escape_markdown(&part.started.join(", "))
+        );
     }
-    for sentence in part.method() {
-        let _ = writeln!(list, "- {}", escaped(&sentence));
+    for sentence in part.methodology() {
+        let _ = writeln!(list, "- {}", escape_markdown(&sentence));
     }
     if !part.warnings.is_empty() {
         list.push_str("\nWarnings:\n\n");
     }
     for warning in &part.warnings {
-        let _ = writeln!(list, "- {}", escaped(warning));
+        let _ = writeln!(list, "- {}", escape_markdown(warning));
     }
     list
 }
 
 /// Cells padded to the width of their column.
 struct Table {
-    head: Vec<(String, Side)>,
+    headings: Vec<(String, Alignment)>,
     rows: Vec<Vec<String>>,
 }
 
 #[derive(Clone, Copy)]
-enum Side {
+enum Alignment {
     Left,
     Right,
 }
 
 impl Table {
-    fn new(head: &[(&str, Side)]) -> Table {
+    fn new(headings: &[(&str, Alignment)]) -> Table {
         Table {
-            head: head
+            headings: headings
                 .iter()
-                .map(|(name, side)| ((*name).to_owned(), *side))
+                .map(|(name, alignment)| ((*name).to_owned(), *alignment))
                 .collect(),
             rows: Vec::new(),
         }
@@ -259,40 +271,40 @@ impl Table {
 
     /// Builds a table from rows, of which the first has the headings. The last column holds text
     /// and is left-aligned; the others are right-aligned.
-    fn of_rows(rows: &[Row]) -> Table {
-        let mut head: Vec<_> = rows[0]
+    fn from_rows(rows: &[Row]) -> Table {
+        let mut headings: Vec<_> = rows[0]
             .iter()
-            .map(|name| (name.clone(), Side::Right))
+            .map(|name| (name.clone(), Alignment::Right))
             .collect();
-        if let Some((_, side)) = head.last_mut() {
-            *side = Side::Left;
+        if let Some((_, alignment)) = headings.last_mut() {
+            *alignment = Alignment::Left;
         }
-        let escape = |row: &Row| row.iter().map(|cell| escaped(cell)).collect();
+        let escape = |row: &Row| row.iter().map(|cell| escape_markdown(cell)).collect();
         Table {
-            head,
+            headings,
             rows: rows[1..].iter().map(escape).collect(),
         }
     }
 
     fn text(&self) -> String {
-        let names: Vec<String> = self.head.iter().map(|(name, _)| name.clone()).collect();
+        let names: Vec<String> = self.headings.iter().map(|(name, _)| name.clone()).collect();
         let widths: Vec<usize> = (0..names.len())
             .map(|column| {
                 let cells = self.rows.iter().map(|row| &row[column]);
                 let widths = cells
                     .chain([&names[column]])
                     .map(|cell| cell.chars().count());
-                widths.max().unwrap_or(0).max(RULE_LEAST)
+                widths.max().unwrap_or(0).max(MIN_RULE_WIDTH)
             })
             .collect();
         let mut text = self.line(&names, &widths);
         let rule: Vec<String> = self
-            .head
+            .headings
             .iter()
             .zip(&widths)
-            .map(|((_, side), width)| match side {
-                Side::Left => "-".repeat(*width),
-                Side::Right => format!("{}:", "-".repeat(width - 1)),
+            .map(|((_, alignment), width)| match alignment {
+                Alignment::Left => "-".repeat(*width),
+                Alignment::Right => format!("{}:", "-".repeat(width - 1)),
             })
             .collect();
         text.push_str(&self.line(&rule, &widths));
@@ -304,10 +316,10 @@ impl Table {
 
     fn line(&self, cells: &[String], widths: &[usize]) -> String {
         let mut line = String::from("|");
-        for ((cell, width), (_, side)) in cells.iter().zip(widths).zip(&self.head) {
-            let _ = match side {
-                Side::Left => write!(line, " {cell:<width$} |"),
-                Side::Right => write!(line, " {cell:>width$} |"),
+        for ((cell, width), (_, alignment)) in cells.iter().zip(widths).zip(&self.headings) {
+            let _ = match alignment {
+                Alignment::Left => write!(line, " {cell:<width$} |"),
+                Alignment::Right => write!(line, " {cell:>width$} |"),
             };
         }
         line.push('\n');
@@ -316,32 +328,32 @@ impl Table {
 }
 
 /// Minimum number of dashes in a table's delimiter row that Markdown accepts.
-const RULE_LEAST: usize = 3;
+const MIN_RULE_WIDTH: usize = 3;
 
 /// Escapes markup characters with a backslash or an entity, and replaces line breaks with spaces.
-fn escaped(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    let mut before = ' ';
+fn escape_markdown(text: &str) -> String {
+    let mut output = String::with_capacity(text.len());
+    let mut previous = ' ';
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
-        let after = characters.peek().copied().unwrap_or(' ');
+        let next = characters.peek().copied().unwrap_or(' ');
         match character {
-            '<' => safe.push_str("&lt;"),
-            '>' => safe.push_str("&gt;"),
-            '&' => safe.push_str("&amp;"),
+            '<' => output.push_str("&lt;"),
+            '>' => output.push_str("&gt;"),
+            '&' => output.push_str("&amp;"),
             // Names often contain underscores, and inside a word they do not mark emphasis.
-            '_' if before.is_alphanumeric() && after.is_alphanumeric() => safe.push('_'),
+            '_' if previous.is_alphanumeric() && next.is_alphanumeric() => output.push('_'),
             '\\' | '`' | '*' | '_' | '[' | ']' | '|' | '~' | '#' => {
-                safe.push('\\');
-                safe.push(character);
+                output.push('\\');
+                output.push(character);
             }
-            control if control.is_control() => safe.push(' '),
-            other => safe.push(other),
+            control if control.is_control() => output.push(' '),
+            other => output.push(other),
         }
-        before = character;
+        previous = character;
     }
-    safe.truncate(safe.trim_end().len());
-    safe
+    output.truncate(output.trim_end().len());
+    output
 }
 
 #[cfg(test)]
@@ -350,15 +362,18 @@ mod tests {
 
     #[test]
     fn markup_stays_text() {
-        assert_eq!(escaped("a|b\nc"), "a\\|b c");
-        assert_eq!(escaped("<script>&"), "&lt;script&gt;&amp;");
-        assert_eq!(escaped("one_to_one _not_"), "one_to_one \\_not\\_");
-        assert_eq!(escaped("[x](y) `z` *w*"), "\\[x\\](y) \\`z\\` \\*w\\*");
+        assert_eq!(escape_markdown("a|b\nc"), "a\\|b c");
+        assert_eq!(escape_markdown("<script>&"), "&lt;script&gt;&amp;");
+        assert_eq!(escape_markdown("one_to_one _not_"), "one_to_one \\_not\\_");
+        assert_eq!(
+            escape_markdown("[x](y) `z` *w*"),
+            "\\[x\\](y) \\`z\\` \\*w\\*"
+        );
     }
 
     #[test]
     fn columns_are_aligned_by_characters() {
-        let mut table = Table::new(&[("Name", Side::Left), ("p50", Side::Right)]);
+        let mut table = Table::new(&[("Name", Alignment::Left), ("p50", Alignment::Right)]);
         table.rows.push(vec!["a".to_owned(), "310 µs".to_owned()]);
         table
             .rows

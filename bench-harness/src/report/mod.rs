@@ -95,22 +95,23 @@ pub fn html(inputs: &[Input]) -> Result<String, ReportError> {
 
 /// Writes all pages or none.
 fn write_all(pages: &[(&Path, String)]) -> Result<(), ReportError> {
-    let mut drafts: Vec<AtomicFile> = Vec::new();
+    let mut files: Vec<AtomicFile> = Vec::new();
     for (path, text) in pages {
-        let failed = |error| write_error(path, error);
-        let mut draft = AtomicFile::open(path).map_err(failed)?;
-        if drafts.iter().any(|other| other.place() == draft.place()) {
-            let path = draft.place().to_owned();
+        let map_error = |error| write_error(path, error);
+        let mut file = AtomicFile::open(path).map_err(map_error)?;
+        if files
+            .iter()
+            .any(|other| other.final_path() == file.final_path())
+        {
+            let path = file.final_path().to_owned();
             return Err(ReportError::SameFile { path });
         }
-        draft.write(text.as_bytes()).map_err(failed)?;
-        drafts.push(draft);
+        file.write(text.as_bytes()).map_err(map_error)?;
+        files.push(file);
     }
-    for draft in drafts {
-        let place = draft.place().to_owned();
-        draft
-            .publish()
-            .map_err(|error| write_error(&place, error))?;
+    for file in files {
+        let path = file.final_path().to_owned();
+        file.commit().map_err(|error| write_error(&path, error))?;
     }
     Ok(())
 }
@@ -143,12 +144,12 @@ pub enum ReportError {
         error: io::Error,
     },
     /// The JSON is broken, or a field is missing or has the wrong type.
-    Broken {
+    Parse {
         path: PathBuf,
         error: serde_json::Error,
     },
     /// Valid JSON, but not a run, a comparison or a sweep.
-    Foreign {
+    UnknownFormat {
         path: PathBuf,
     },
     Schema {
@@ -181,7 +182,7 @@ impl fmt::Display for ReportError {
             ReportError::Read { path, error } => {
                 write!(out, "cannot read {}: {error}", path.display())
             }
-            ReportError::Broken { path, error } => {
+            ReportError::Parse { path, error } => {
                 // The serde_json error includes the line and the column.
                 write!(
                     out,
@@ -189,7 +190,7 @@ impl fmt::Display for ReportError {
                     path.display()
                 )
             }
-            ReportError::Foreign { path } => write!(
+            ReportError::UnknownFormat { path } => write!(
                 out,
                 "{} is neither a run (it has no `scenario`) nor a comparison (it has no `cases`): \
                  name files that `trunkline-bench run`, `compare` or `sweep` wrote",
@@ -231,7 +232,7 @@ impl std::error::Error for ReportError {
         match self {
             ReportError::Read { error, .. } | ReportError::Write { error, .. } => Some(error),
             ReportError::Print(error) => Some(error),
-            ReportError::Broken { error, .. } => Some(error),
+            ReportError::Parse { error, .. } => Some(error),
             _ => None,
         }
     }

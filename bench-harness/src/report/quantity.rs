@@ -43,10 +43,12 @@ pub(crate) fn plain(value: f64) -> String {
 }
 
 /// Formats a range such as `6.52–6.97 M/s`, writing a common unit once.
-pub(crate) fn range(least: &str, greatest: &str) -> String {
-    match (least.split_once(' '), greatest.split_once(' ')) {
-        (Some((number, unit)), Some((_, same))) if unit == same => format!("{number}–{greatest}"),
-        _ => format!("{least}–{greatest}"),
+pub(crate) fn range(min: &str, max: &str) -> String {
+    match (min.split_once(' '), max.split_once(' ')) {
+        (Some((number, unit)), Some((_, max_unit))) if unit == max_unit => {
+            format!("{number}–{max}")
+        }
+        _ => format!("{min}–{max}"),
     }
 }
 
@@ -64,9 +66,9 @@ pub(crate) fn count(count: u64) -> String {
 }
 
 /// Formats a count with a pluralized noun: `1 run`, `5 runs`.
-pub(crate) fn counted(number: usize, noun: &str) -> String {
-    let ending = if number == 1 { "" } else { "s" };
-    format!("{} {noun}{ending}", count(number as u64))
+pub(crate) fn pluralize(number: usize, noun: &str) -> String {
+    let suffix = if number == 1 { "" } else { "s" };
+    format!("{} {noun}{suffix}", count(number as u64))
 }
 
 /// `core 1`, `cores 2, 3`.
@@ -167,7 +169,7 @@ mod tests {
         assert_eq!(count(999), "999");
         assert_eq!(count(1_234_567), "1,234,567");
         assert_eq!(count(u64::MAX), "18,446,744,073,709,551,615");
-        assert_eq!(counted(1, "run"), "1 run");
+        assert_eq!(pluralize(1, "run"), "1 run");
         assert_eq!(cores(&[1]), "core 1");
         assert_eq!(cores(&[2, 3]), "cores 2, 3");
     }

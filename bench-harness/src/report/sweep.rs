@@ -1,7 +1,7 @@
 //! A sweep as a table and a conclusion, for the terminal and for the Markdown and HTML pages.
 
 use super::difference::{CPU_PER_MESSAGE, Metric, P50_LATENCY, P99_LATENCY, THROUGHPUT};
-use super::quantity::{ABSENT, counted, plain, rate, time};
+use super::quantity::{ABSENT, plain, pluralize, rate, time};
 use crate::columns::{Row, row};
 use crate::record::{Point, Record, Sweep, SweepKind};
 
@@ -20,7 +20,7 @@ pub(super) fn busiest_thread(record: &Record) -> Option<f64> {
 
 /// A row of headings, then a row for each point. The last column has remarks.
 pub(crate) fn rows(sweep: &Sweep) -> Vec<Row> {
-    let head = match sweep.sweep {
+    let headings = match sweep.sweep {
         SweepKind::Rate => row([
             "offered",
             "achieved",
@@ -44,21 +44,21 @@ pub(crate) fn rows(sweep: &Sweep) -> Vec<Row> {
         .and_then(|it| it.median(THROUGHPUT.value));
     let text =
         |value: Option<f64>, unit: fn(f64) -> String| value.map_or_else(|| ABSENT.to_owned(), unit);
-    let of_point = |point: &Point| {
-        let figure = |figure: Metric| text(point.median(figure.value), figure.unit);
+    let point_row = |point: &Point| {
+        let metric = |metric: Metric| text(point.median(metric.value), metric.format);
         let mut row = match sweep.sweep {
             SweepKind::Rate => vec![
                 text(point.rate_per_s, rate),
                 text(point.median(achieved_per_s), rate),
-                figure(P50_LATENCY),
-                figure(P99_LATENCY),
+                metric(P50_LATENCY),
+                metric(P99_LATENCY),
             ],
             SweepKind::Shards => {
                 let speed_up = point.median(THROUGHPUT.value).zip(base);
                 vec![
                     text(point.shards.map(f64::from), plain),
-                    figure(THROUGHPUT),
-                    text(speed_up.map(|(own, base)| own / base), |it| {
+                    metric(THROUGHPUT),
+                    text(speed_up.map(|(throughput, base)| throughput / base), |it| {
                         format!("{it:.2}")
                     }),
                     text(point.median(busiest_thread), |it| {
@@ -67,11 +67,11 @@ pub(crate) fn rows(sweep: &Sweep) -> Vec<Row> {
                 ]
             }
         };
-        row.extend([figure(CPU_PER_MESSAGE), remarks(point)]);
+        row.extend([metric(CPU_PER_MESSAGE), remarks(point)]);
         row
     };
-    let mut rows = vec![head];
-    rows.extend(sweep.points.iter().map(of_point));
+    let mut rows = vec![headings];
+    rows.extend(sweep.points.iter().map(point_row));
     rows
 }
 
@@ -92,20 +92,23 @@ fn remarks(point: &Point) -> String {
 
 /// Returns whether the sweep's result is good, and a summary in a sentence or two.
 pub(crate) fn conclusion(sweep: &Sweep) -> (bool, String) {
-    let (mut is_good, mut text) = match sweep.sweep {
+    let (mut passed, mut text) = match sweep.sweep {
         SweepKind::Rate => rate_conclusion(sweep),
         SweepKind::Shards => shard_conclusion(sweep),
     };
-    let failed = sweep.records().filter(|it| it.verdict.has_faults()).count();
+    let failed = sweep
+        .records()
+        .filter(|it| it.verdict.has_violations())
+        .count();
     if failed > 0 {
-        is_good = false;
-        text += &format!(" {} failed verification.", counted(failed, "run"));
+        passed = false;
+        text += &format!(" {} failed verification.", pluralize(failed, "run"));
     }
     if sweep.interrupted {
-        is_good = false;
+        passed = false;
         text += " The sweep was interrupted.";
     }
-    (is_good, text)
+    (passed, text)
 }
 
 fn rate_conclusion(sweep: &Sweep) -> (bool, String) {
@@ -129,14 +132,14 @@ fn rate_conclusion(sweep: &Sweep) -> (bool, String) {
 }
 
 fn shard_conclusion(sweep: &Sweep) -> (bool, String) {
-    let shared = sweep.points.iter().find(|point| point.sharing.is_some());
-    match shared.and_then(|point| point.shards) {
+    let first_sharing_cores = sweep.points.iter().find(|point| point.sharing.is_some());
+    match first_sharing_cores.and_then(|point| point.shards) {
         None => (true, "Each shard had a core of its own.".to_owned()),
         Some(shards) => {
             let text = format!(
                 "From {} on, the shards share cores, so their throughput does not show how the \
                  server scales. The busiest thread's share still shows how evenly it divides its work.",
-                counted(shards.into(), "shard")
+                pluralize(shards.into(), "shard")
             );
             (false, text)
         }

@@ -3,16 +3,16 @@
 use super::quantity::time;
 use crate::record::ThreadCost;
 
-const IN_A_LINE: usize = 4;
+const THREADS_PER_LINE: usize = 4;
 
 /// Lists the threads with their CPU times, prefixing each line with `indent`. Threads that did not
 /// run are omitted.
 pub(crate) fn text(threads: &[ThreadCost], indent: &str) -> String {
-    let named = |thread: &ThreadCost| format!("{} {}", thread.name, time(thread.cpu_ns as f64));
+    let describe = |thread: &ThreadCost| format!("{} {}", thread.name, time(thread.cpu_ns as f64));
     let running = threads.iter().filter(|thread| thread.cpu_ns > 0);
-    let running: Vec<String> = running.map(named).collect();
+    let running: Vec<String> = running.map(describe).collect();
     let line = |threads: &[String]| format!("{indent}{}\n", threads.join(", "));
-    running.chunks(IN_A_LINE).map(line).collect()
+    running.chunks(THREADS_PER_LINE).map(line).collect()
 }
 
 #[cfg(test)]

@@ -27,21 +27,22 @@ pub(super) fn flows(run: &Record) -> Vec<Flow> {
 /// A row of headings, then a row for each interval.
 pub(super) fn rows(run: &Record) -> Vec<Row> {
     let flows = flows(run);
-    let mut head = vec!["second"];
-    head.extend(flows.iter().map(|(name, _)| *name));
-    head.extend(Counts::default().problems().map(|(name, _)| name));
-    head.extend(["p50", "p99", "max"]);
+    let mut headings = vec!["second"];
+    headings.extend(flows.iter().map(|(name, _)| *name));
+    headings.extend(Counts::default().problems().map(|(name, _)| name));
+    headings.extend(["p50", "p99", "max"]);
     let row = |interval: &Interval| {
         let mut row = vec![plain(interval.start_s)];
         row.extend(flows.iter().map(|(_, flow)| count(flow(&interval.counts))));
         row.extend(interval.counts.problems().map(|(_, number)| count(number)));
         match interval.latency.as_ref().map(|latency| &latency.corrected) {
-            Some(it) => row.extend([it.p50_ns, it.p99_ns, it.max_ns].map(|ns| time(ns as f64))),
+            Some(latency) => row
+                .extend([latency.p50_ns, latency.p99_ns, latency.max_ns].map(|ns| time(ns as f64))),
             None => row.extend([ABSENT; 3].map(str::to_owned)),
         }
         row
     };
-    let mut rows = vec![head.into_iter().map(str::to_owned).collect()];
+    let mut rows = vec![headings.into_iter().map(str::to_owned).collect()];
     rows.extend(run.timeline.iter().map(row));
     rows
 }
@@ -49,7 +50,10 @@ pub(super) fn rows(run: &Record) -> Vec<Row> {
 /// Lists the nonzero problem counters, such as `12 rejected, 3 reconnects`. Empty for a healthy
 /// run.
 pub(crate) fn problems(counts: &Counts) -> String {
-    let found = counts.problems().into_iter().filter(|(_, it)| *it > 0);
-    let parts = found.map(|(name, number)| format!("{} {name}", count(number)));
+    let nonzero = counts
+        .problems()
+        .into_iter()
+        .filter(|(_, number)| *number > 0);
+    let parts = nonzero.map(|(name, number)| format!("{} {name}", count(number)));
     parts.collect::<Vec<_>>().join(", ")
 }

@@ -15,12 +15,12 @@ pub struct ScenarioError {
     /// The field's name in a scenario file.
     pub field: &'static str,
     /// The rest of the sentence after the field's name.
-    pub fault: String,
+    pub reason: String,
 }
 
 impl fmt::Display for ScenarioError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` {}", self.field, self.fault)
+        write!(f, "`{}` {}", self.field, self.reason)
     }
 }
 
@@ -30,11 +30,16 @@ impl Scenario {
     /// Checks that all numbers are in range and fit together.
     pub fn check(&self) -> Result<(), ScenarioError> {
         self.check_name()?;
-        let is_reading = |jetstream: &JetStream| jetstream.work.is_reading();
-        let fewest = u32::from(!self.jetstream.as_ref().is_some_and(is_reading));
-        within("publishers", self.publishers, fewest, PUBLISHERS_MAX)?;
-        within("subscribers", self.subscribers, 0, CONNECTIONS_MAX)?;
-        within(
+        let is_reading = |jetstream: &JetStream| jetstream.work.reads_prefilled();
+        let min_publishers = u32::from(!self.jetstream.as_ref().is_some_and(is_reading));
+        check_range(
+            "publishers",
+            self.publishers,
+            min_publishers,
+            PUBLISHERS_MAX,
+        )?;
+        check_range("subscribers", self.subscribers, 0, CONNECTIONS_MAX)?;
+        check_range(
             "idle_connections",
             self.idle_connections,
             0,
@@ -52,8 +57,8 @@ impl Scenario {
         self.check_size()?;
         self.check_envelope("header_share", self.header_share)?;
         self.check_envelope("reply_share", self.reply_share)?;
-        self.check_pace()?;
-        self.check_bulk()
+        self.check_rate_and_length()?;
+        self.check_memory_limits()
     }
 
     fn check_name(&self) -> Result<(), ScenarioError> {
@@ -61,7 +66,7 @@ impl Scenario {
         if self.name.chars().all(is_word) && self.name.starts_with(|c: char| c != '.') {
             Ok(())
         } else {
-            fault(
+            invalid(
                 "name",
                 format!(
                     "is {:?}, but may only have letters, digits, `-`, `_` and `.`: it is used for file names",
@@ -76,11 +81,11 @@ impl Scenario {
             return Ok(());
         };
         if self.jetstream.is_some() {
-            return fault("jetstream", "does not work with the options of MQTT");
+            return invalid("jetstream", "does not work with the options of MQTT");
         }
-        within("qos", u32::from(mqtt.qos), 0, 2)?;
+        check_range("qos", u32::from(mqtt.qos), 0, 2)?;
         // MQTT has only this many packet ids.
-        within("window", mqtt.window, 1, u16::MAX.into())
+        check_range("window", mqtt.window, 1, u16::MAX.into())
     }
 
     fn check_sharing(&self) -> Result<(), ScenarioError> {
@@ -88,8 +93,8 @@ impl Scenario {
             return Ok(());
         };
         match groups {
-            0 => fault("sharing", "has 0 queue groups; use at least 1, or `all`"),
-            _ if groups > self.subscribers => fault(
+            0 => invalid("sharing", "has 0 queue groups; use at least 1, or `all`"),
+            _ if groups > self.subscribers => invalid(
                 "sharing",
                 format!(
                     "has {groups} queue groups, but only {} subscribers; each group needs one",
@@ -104,43 +109,43 @@ impl Scenario {
         let Exchange::Request { in_flight } = self.exchange else {
             return Ok(());
         };
-        within("in_flight", in_flight, 1, IN_FLIGHT_MAX)?;
+        check_range("in_flight", in_flight, 1, IN_FLIGHT_MAX)?;
         if self.subscribers == 0 {
-            return fault(
+            return invalid(
                 "subscribers",
                 "is 0, but requests need a subscriber that answers",
             );
         }
-        let answers = super::subjects::deliveries(self);
-        match answers {
+        let responders = super::subjects::deliveries(self);
+        match responders {
             1 => Ok(()),
-            _ => fault(
+            _ => invalid(
                 "sharing",
                 format!(
-                    "lets {answers} subscribers answer each request; use `groups = 1` or `dealt`"
+                    "lets {responders} subscribers answer each request; use `groups = 1` or `dealt`"
                 ),
             ),
         }
     }
 
     fn check_jetstream(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
-        within("streams", jetstream.streams, 1, STREAMS_MAX)?;
-        within("replicas", jetstream.replicas, 1, REPLICAS_MAX.into())?;
-        within("window", jetstream.window, 1, IN_FLIGHT_MAX)?;
-        within("stored", jetstream.stored, 1, STORED_MAX)?;
-        within("batch", jetstream.batch, 1, BATCH_MAX)?;
-        within("filters", jetstream.filters, 0, FILTERS_MAX)?;
-        range("id_share", jetstream.id_share, 0.0, 1.0)?;
+        check_range("streams", jetstream.streams, 1, STREAMS_MAX)?;
+        check_range("replicas", jetstream.replicas, 1, REPLICAS_MAX.into())?;
+        check_range("window", jetstream.window, 1, IN_FLIGHT_MAX)?;
+        check_range("stored", jetstream.stored, 1, STORED_MAX)?;
+        check_range("batch", jetstream.batch, 1, BATCH_MAX)?;
+        check_range("filters", jetstream.filters, 0, FILTERS_MAX)?;
+        check_float_range("id_share", jetstream.id_share, 0.0, 1.0)?;
         if self.exchange != jetstream.exchange() {
-            return fault("jetstream", "is incompatible with `exchange`");
+            return invalid("jetstream", "is incompatible with `exchange`");
         }
         self.check_roles(jetstream)?;
         self.check_filters(jetstream)?;
         if self.sharing != Sharing::All {
-            return fault("sharing", "does not apply to streams; remove it");
+            return invalid("sharing", "does not apply to streams; remove it");
         }
         if self.subjects.count < jetstream.streams {
-            return fault(
+            return invalid(
                 "streams",
                 format!(
                     "is {}, but there are only {} `subjects`; each stream needs one",
@@ -149,7 +154,7 @@ impl Scenario {
             );
         }
         if self.subjects.wildcard_share > 0.0 {
-            return fault(
+            return invalid(
                 "subjects.wildcard_share",
                 "does not apply to streams; remove it",
             );
@@ -164,9 +169,9 @@ impl Scenario {
     fn check_filters(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
         let filters = jetstream.filters;
         let classes = jetstream.classes();
-        let lack = match filters {
+        let problem = match filters {
             0 => return Ok(()),
-            _ if jetstream.work.is_answered() => {
+            _ if jetstream.work.is_request_reply() => {
                 "this workload has no consumers; remove it".to_owned()
             }
             _ if self.subjects.name.is_some() => {
@@ -182,21 +187,21 @@ impl Scenario {
             ),
             _ => return Ok(()),
         };
-        fault("filters", format!("is {filters}, but {lack}"))
+        invalid("filters", format!("is {filters}, but {problem}"))
     }
 
     fn check_keys(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
         if jetstream.id_share > 0.0 {
-            return fault("id_share", "does not apply to keys; remove it");
+            return invalid("id_share", "does not apply to keys; remove it");
         }
         if self.subjects.name.is_some() {
-            return fault("subjects.name", "does not apply to keys; use `subjects`");
+            return invalid("subjects.name", "does not apply to keys; use `subjects`");
         }
         if jetstream.work == Work::Get || self.publishers == 1 {
             return Ok(());
         }
         if self.subjects.count < self.publishers {
-            return fault(
+            return invalid(
                 "subjects.count",
                 format!(
                     "is {}, but each of the {} publishers needs a key of its own",
@@ -206,7 +211,7 @@ impl Scenario {
         }
         match self.subjects.pick {
             Pick::Own | Pick::Uniform => Ok(()),
-            Pick::InTurn | Pick::Zipf { .. } => fault(
+            Pick::InTurn | Pick::Zipf { .. } => invalid(
                 "subjects.pick",
                 "lets several publishers put the same key; use `uniform` or `own`, which give each its own keys",
             ),
@@ -217,17 +222,17 @@ impl Scenario {
     /// others.
     fn check_roles(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
         let streams = jetstream.streams;
-        if jetstream.work.is_answered() {
+        if jetstream.work.is_request_reply() {
             return match self.subscribers {
                 0 => Ok(()),
-                some => fault(
+                count => invalid(
                     "subscribers",
-                    format!("is {some}, but the streams send the replies here; remove it"),
+                    format!("is {count}, but the streams send the replies here; remove it"),
                 ),
             };
         }
         if self.subscribers == 0 || !self.subscribers.is_multiple_of(streams) {
-            return fault(
+            return invalid(
                 "subscribers",
                 format!(
                     "is {}, but each of the `streams` ({streams}) needs the same number",
@@ -235,11 +240,11 @@ impl Scenario {
                 ),
             );
         }
-        if !jetstream.work.is_reading() {
+        if !jetstream.work.reads_prefilled() {
             return Ok(());
         }
         if self.publishers > 0 {
-            return fault(
+            return invalid(
                 "publishers",
                 format!(
                     "is {}, but these messages are stored before the run; leave it out",
@@ -249,7 +254,7 @@ impl Scenario {
         }
         match self.rate {
             Rate::Saturate => Ok(()),
-            Rate::PerSecond(_) => fault(
+            Rate::PerSecond(_) => invalid(
                 "rate",
                 "does not apply here: subscribers read as fast as they can; remove it",
             ),
@@ -258,18 +263,20 @@ impl Scenario {
 
     fn check_subjects(&self) -> Result<(), ScenarioError> {
         let subjects = &self.subjects;
-        within("subjects.count", subjects.count, 1, SUBJECTS_MAX)?;
-        within("subjects.depth", subjects.depth, 1, DEPTH_MAX)?;
-        range("subjects.wildcard_share", subjects.wildcard_share, 0.0, 1.0)?;
+        check_range("subjects.count", subjects.count, 1, SUBJECTS_MAX)?;
+        check_range("subjects.depth", subjects.depth, 1, DEPTH_MAX)?;
+        check_float_range("subjects.wildcard_share", subjects.wildcard_share, 0.0, 1.0)?;
         self.check_names()?;
         if subjects.wildcard_share > 0.0 && subjects.depth < 2 {
-            return fault(
+            return invalid(
                 "subjects.wildcard_share",
                 "needs subjects of at least two tokens (`depth`)",
             );
         }
         match subjects.pick {
-            Pick::Zipf { exponent } => range("subjects.pick.exponent", exponent, 0.01, 10.0),
+            Pick::Zipf { exponent } => {
+                check_float_range("subjects.pick.exponent", exponent, 0.01, 10.0)
+            }
             Pick::InTurn | Pick::Own | Pick::Uniform => Ok(()),
         }
     }
@@ -277,15 +284,15 @@ impl Scenario {
     fn check_names(&self) -> Result<(), ScenarioError> {
         let subjects = &self.subjects;
         if !subjects.prefix.is_empty() {
-            plain_subject("subjects.prefix", &subjects.prefix)?;
+            check_literal_subject("subjects.prefix", &subjects.prefix)?;
         }
-        plain_subject("subjects.inbox_prefix", &subjects.inbox_prefix)?;
+        check_literal_subject("subjects.inbox_prefix", &subjects.inbox_prefix)?;
         let Some(name) = &subjects.name else {
             return Ok(());
         };
-        plain_subject("subjects.name", name)?;
+        check_literal_subject("subjects.name", name)?;
         if name.parse::<Count>().is_ok() {
-            return fault(
+            return invalid(
                 "subjects.name",
                 format!(
                     "is {name:?}, which looks like a number; for a number of subjects, use `subjects`"
@@ -293,7 +300,7 @@ impl Scenario {
             );
         }
         if subjects.count != 1 || subjects.wildcard_share > 0.0 {
-            return fault(
+            return invalid(
                 "subjects.name",
                 format!(
                     "names one subject, but this scenario has {} (`subjects`), or wildcards; use `prefix`",
@@ -307,37 +314,37 @@ impl Scenario {
     fn check_size(&self) -> Result<(), ScenarioError> {
         match &self.size {
             Size::Between(first, last) if first > last => {
-                return fault(
+                return invalid(
                     "size",
                     format!("goes from {first} to {last}; write the smaller number first"),
                 );
             }
             Size::Mix(shares) => {
                 for share in shares {
-                    range("size.weight", share.weight, 0.0, 1e12)?;
+                    check_float_range("size.weight", share.weight, 0.0, 1e12)?;
                 }
                 if !shares.iter().any(|share| share.weight > 0.0) {
-                    return fault("size", "has no weight above 0");
+                    return invalid("size", "has no weight above 0");
                 }
             }
             Size::Fixed(_) | Size::Between(..) => {}
         }
-        within("size", self.size.greatest(), 0, PAYLOAD_BYTES_MAX)?;
-        let least = self.size.least();
-        let needed = u32::try_from(stamp::LENGTH).unwrap_or(16);
+        check_range("size", self.size.max_bytes(), 0, PAYLOAD_BYTES_MAX)?;
+        let min = self.size.min_bytes();
+        let stamp_bytes = u32::try_from(stamp::LENGTH).unwrap_or(16);
         match (self.verify, self.latency) {
             (false, false) => Ok(()),
-            _ if least >= needed => Ok(()),
-            (true, _) => fault(
+            _ if min >= stamp_bytes => Ok(()),
+            (true, _) => invalid(
                 "size",
                 format!(
-                    "has payloads of {least} bytes, but verification needs {needed}; use longer ones, or turn `verify` and `latency` off"
+                    "has payloads of {min} bytes, but verification needs {stamp_bytes}; use longer ones, or turn `verify` and `latency` off"
                 ),
             ),
-            (false, true) => fault(
+            (false, true) => invalid(
                 "size",
                 format!(
-                    "has payloads of {least} bytes, but latencies need {needed}; use longer ones, or turn `latency` off"
+                    "has payloads of {min} bytes, but latencies need {stamp_bytes}; use longer ones, or turn `latency` off"
                 ),
             ),
         }
@@ -346,46 +353,46 @@ impl Scenario {
     /// Checks the share of messages with headers or with unanswered reply subjects. Only one-way
     /// core NATS messages can have them.
     fn check_envelope(&self, field: &'static str, share: f64) -> Result<(), ScenarioError> {
-        range(field, share, 0.0, 1.0)?;
-        let other = match self.exchange {
+        check_float_range(field, share, 0.0, 1.0)?;
+        let exchange_kind = match self.exchange {
             _ if share == 0.0 => return Ok(()),
             _ if self.jetstream.is_some() => "streams",
             _ if self.mqtt.is_some() => "MQTT",
             Exchange::Request { .. } => "requests",
             Exchange::Publish => return Ok(()),
         };
-        fault(
+        invalid(
             field,
             format!(
-                "is for one-way messages of NATS, not for {other}; leave it out, or set it to 0"
+                "is for one-way messages of NATS, not for {exchange_kind}; leave it out, or set it to 0"
             ),
         )
     }
 
-    fn check_pace(&self) -> Result<(), ScenarioError> {
+    fn check_rate_and_length(&self) -> Result<(), ScenarioError> {
         if let Rate::PerSecond(rate) = self.rate {
-            range("rate", rate, 1e-3, 1e9)?;
+            check_float_range("rate", rate, 1e-3, 1e9)?;
         }
         match self.length {
-            Length::Seconds(seconds) => range("length", seconds, 1e-3, 86_400.0)?,
+            Length::Seconds(seconds) => check_float_range("length", seconds, 1e-3, 86_400.0)?,
             Length::Messages(messages) if !(1..=MESSAGES_MAX).contains(&messages) => {
-                return fault(
+                return invalid(
                     "length",
                     format!("is {messages} messages; it can be 1 to {MESSAGES_MAX}"),
                 );
             }
             Length::Messages(_) => {}
         }
-        range("warm_up_s", self.warm_up_s, 0.0, 3600.0)?;
-        range("churn_per_s", self.churn_per_s, 0.0, 1e6)
+        check_float_range("warm_up_s", self.warm_up_s, 0.0, 3600.0)?;
+        check_float_range("churn_per_s", self.churn_per_s, 0.0, 1e6)
     }
 
     /// Rejects scenarios that need too much memory in the load generator.
-    fn check_bulk(&self) -> Result<(), ScenarioError> {
+    fn check_memory_limits(&self) -> Result<(), ScenarioError> {
         let publishers = u64::from(self.publishers);
         let subscribers = u64::from(self.subscribers);
         if self.verify && publishers * subscribers > TRACKS_MAX {
-            return fault(
+            return invalid(
                 "verify",
                 format!(
                     "must follow {publishers} publishers at each of {subscribers} subscribers, but \
@@ -396,15 +403,15 @@ impl Scenario {
         if self.jetstream.is_some() {
             return Ok(());
         }
-        let holders = match self.sharing {
+        let subscribers_per_subject = match self.sharing {
             Sharing::Dealt => 1,
             Sharing::All | Sharing::Groups(_) => subscribers,
         };
         // This is an upper bound: wildcards reduce the number by an unknown amount. The limit is
         // waived if all subscriptions are wildcards.
-        let subscriptions = u64::from(self.subjects.count) * holders;
+        let subscriptions = u64::from(self.subjects.count) * subscribers_per_subject;
         if subscriptions > SUBSCRIPTIONS_MAX && self.subjects.wildcard_share < 1.0 {
-            fault(
+            invalid(
                 "subjects.count",
                 format!(
                     "needs {subscriptions} subscriptions, but {SUBSCRIPTIONS_MAX} is the maximum. \
@@ -417,50 +424,50 @@ impl Scenario {
     }
 }
 
-fn within(field: &'static str, value: u32, least: u32, greatest: u32) -> Result<(), ScenarioError> {
-    if (least..=greatest).contains(&value) {
+fn check_range(field: &'static str, value: u32, min: u32, max: u32) -> Result<(), ScenarioError> {
+    if (min..=max).contains(&value) {
         Ok(())
     } else {
-        fault(
-            field,
-            format!("is {value}; it can be {least} to {greatest}"),
-        )
+        invalid(field, format!("is {value}; it can be {min} to {max}"))
     }
 }
 
 /// Checks that `value` is in range. Also rejects NaN.
-fn range(field: &'static str, value: f64, least: f64, greatest: f64) -> Result<(), ScenarioError> {
-    if (least..=greatest).contains(&value) {
+fn check_float_range(
+    field: &'static str,
+    value: f64,
+    min: f64,
+    max: f64,
+) -> Result<(), ScenarioError> {
+    if (min..=max).contains(&value) {
         Ok(())
     } else {
-        fault(
-            field,
-            format!("is {value}; it can be {least} to {greatest}"),
-        )
+        invalid(field, format!("is {value}; it can be {min} to {max}"))
     }
 }
 
 /// Rejects wildcards and other characters that are special in any of the protocols.
-fn plain_subject(field: &'static str, subject: &str) -> Result<(), ScenarioError> {
-    let is_odd =
-        |letter: char| letter.is_whitespace() || letter.is_control() || WILD.contains(letter);
-    let is_plain = !subject.split('.').any(str::is_empty) && !subject.contains(is_odd);
+fn check_literal_subject(field: &'static str, subject: &str) -> Result<(), ScenarioError> {
+    let is_forbidden = |character: char| {
+        character.is_whitespace() || character.is_control() || WILDCARD_CHARS.contains(character)
+    };
+    let is_plain = !subject.split('.').any(str::is_empty) && !subject.contains(is_forbidden);
     if !is_plain || subject.len() > SUBJECT_BYTES_MAX {
-        return fault(
+        return invalid(
             field,
             format!(
                 "is {subject:?}; write words with single dots between them, such as orders.eu, without spaces and \
-                 the characters {WILD} (at most {SUBJECT_BYTES_MAX} bytes)"
+                 the characters {WILDCARD_CHARS} (at most {SUBJECT_BYTES_MAX} bytes)"
             ),
         );
     }
     Ok(())
 }
 
-fn fault(field: &'static str, fault: impl Into<String>) -> Result<(), ScenarioError> {
+fn invalid(field: &'static str, reason: impl Into<String>) -> Result<(), ScenarioError> {
     Err(ScenarioError {
         field,
-        fault: fault.into(),
+        reason: reason.into(),
     })
 }
 
@@ -477,7 +484,7 @@ const DEPTH_MAX: u32 = 16;
 /// Maximum length of a user-supplied subject. Well below the servers' control line limit.
 const SUBJECT_BYTES_MAX: usize = 256;
 /// Wildcards of NATS, MQTT and Redis.
-const WILD: &str = "*>+#?[]\\";
+const WILDCARD_CHARS: &str = "*>+#?[]\\";
 /// The greatest `max_payload` of nats-server.
 const PAYLOAD_BYTES_MAX: u32 = 64 << 20;
 const MESSAGES_MAX: u64 = 1_000_000_000_000;

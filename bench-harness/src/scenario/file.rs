@@ -4,7 +4,7 @@
 
 use super::Scenario;
 use super::check::ScenarioError;
-use super::form::Form;
+use super::form::ScenarioOptions;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,7 +39,7 @@ struct Tables {
     #[serde(default)]
     groups: BTreeMap<Spanned<String>, Vec<Spanned<String>>>,
     #[serde(default)]
-    scenario: BTreeMap<Spanned<String>, Form>,
+    scenario: BTreeMap<Spanned<String>, ScenarioOptions>,
 }
 
 impl ScenarioFile {
@@ -58,11 +58,12 @@ impl ScenarioFile {
 
     /// Reads and checks all scenarios of a file.
     pub fn parse(origin: &str, text: &str) -> Result<ScenarioFile, FileError> {
-        let tables: Tables = toml::from_str(text)
-            .map_err(|error| explain(&Source { origin, text }, &error, &Form::NAMES))?;
+        let tables: Tables = toml::from_str(text).map_err(|error| {
+            parse_error(&Source { origin, text }, &error, &ScenarioOptions::NAMES)
+        })?;
         let source = Source { origin, text };
         let scenarios = in_file_order(tables.scenario)
-            .map(|(name, form)| scenario(&source, name, &form))
+            .map(|(name, options)| scenario(&source, name, &options))
             .collect::<Result<Vec<_>, _>>()?;
         if scenarios.is_empty() {
             return Err(FileError {
@@ -116,11 +117,11 @@ impl ScenarioFile {
                 };
             }
             let names: Vec<&str> = self.names().collect();
-            let meant = nearest(name, &names)
-                .map_or_else(String::new, |near| format!(" Did you mean `{near}`?"));
+            let suggestion = nearest(name, &names)
+                .map_or_else(String::new, |closest| format!(" Did you mean `{closest}`?"));
             FileError {
                 text: format!(
-                    "there is no scenario `{name}` in {}.{meant} It has: {}",
+                    "there is no scenario `{name}` in {}.{suggestion} It has: {}",
                     self.origin,
                     names.join(", ")
                 ),
@@ -151,11 +152,11 @@ fn group(
     let is_scenario = |name: &str| scenarios.iter().any(|scenario| scenario.name == name);
     if is_scenario(name.get_ref()) {
         let reason = format!("`{}` is a scenario too; use another name", name.get_ref());
-        return Err(source.fault(name.span(), &reason));
+        return Err(source.error_at(name.span(), &reason));
     }
     if let Some(missing) = members.iter().find(|member| !is_scenario(member.get_ref())) {
         let reason = format!("there is no scenario `{}` in this file", missing.get_ref());
-        return Err(source.fault(missing.span(), &reason));
+        return Err(source.error_at(missing.span(), &reason));
     }
     Ok(Group {
         name: name.into_inner(),
@@ -168,26 +169,31 @@ fn group(
 fn scenario(
     source: &Source<'_>,
     name: Spanned<String>,
-    form: &Form,
+    options: &ScenarioOptions,
 ) -> Result<Scenario, FileError> {
     let name_span = name.span();
     let mut scenario = Scenario {
         name: name.into_inner(),
         ..Scenario::default()
     };
-    form.apply(&mut scenario)
-        .map_err(|reason| source.fault(name_span.clone(), &reason))?;
+    options
+        .apply(&mut scenario)
+        .map_err(|reason| source.error_at(name_span.clone(), &reason))?;
     scenario.check().map_err(|error| {
-        let key = Form::name_of(error.field);
-        let place = source.key(name_span.end, key).unwrap_or(name_span);
-        source.fault(place, &explained(&error))
+        let key = ScenarioOptions::option_name(error.field);
+        let span = source.find_key(name_span.end, key).unwrap_or(name_span);
+        source.error_at(span, &describe_error(&error))
     })?;
     Ok(scenario)
 }
 
 /// Formats a scenario error, naming the field as users write it in files and on the command line.
-pub fn explained(error: &ScenarioError) -> String {
-    format!("`{}` {}", Form::name_of(error.field), error.fault)
+pub fn describe_error(error: &ScenarioError) -> String {
+    format!(
+        "`{}` {}",
+        ScenarioOptions::option_name(error.field),
+        error.reason
+    )
 }
 
 /// An error in a file, as a message for the user.
@@ -211,29 +217,33 @@ impl fmt::Display for FileError {
 impl std::error::Error for FileError {}
 
 /// Formats a parser error with its position and, for an unknown key, the closest known one.
-pub(crate) fn explain(source: &Source<'_>, error: &toml::de::Error, known: &[&str]) -> FileError {
+pub(crate) fn parse_error(
+    source: &Source<'_>,
+    error: &toml::de::Error,
+    known_keys: &[&str],
+) -> FileError {
     let Some(span) = error.span() else {
         return FileError {
             text: format!("{}: {}", source.origin, error.message()),
         };
     };
     if !error.message().starts_with("unknown field") {
-        return source.fault(span, error.message());
+        return source.error_at(span, error.message());
     }
-    let written = source.text.get(span.clone()).unwrap_or_default();
-    let known = if error.message().ends_with("expected `groups` or `scenario`") {
+    let input = source.text.get(span.clone()).unwrap_or_default();
+    let known_keys = if error.message().ends_with("expected `groups` or `scenario`") {
         &["groups", "scenario"][..]
     } else {
-        known
+        known_keys
     };
-    let reason = match nearest(written.trim_matches('"'), known) {
-        Some(near) => format!("there is no key `{written}`; did you mean `{near}`?"),
+    let reason = match nearest(input.trim_matches('"'), known_keys) {
+        Some(closest) => format!("there is no key `{input}`; did you mean `{closest}`?"),
         None => format!(
-            "there is no key `{written}`; there are: {}",
-            known.join(", ")
+            "there is no key `{input}`; there are: {}",
+            known_keys.join(", ")
         ),
     };
-    source.fault(span, &reason)
+    source.error_at(span, &reason)
 }
 
 /// The text of a file and its name, for errors that point into it.
@@ -244,30 +254,30 @@ pub(crate) struct Source<'a> {
 
 impl Source<'_> {
     /// Finds the span of `key` in the table whose header line contains the byte `offset`.
-    fn key(&self, mut at: usize, key: &str) -> Option<Range<usize>> {
-        let mut lines = self.text.get(at..)?.split_inclusive('\n');
-        at += lines.next()?.len();
+    fn find_key(&self, mut offset: usize, key: &str) -> Option<Range<usize>> {
+        let mut lines = self.text.get(offset..)?.split_inclusive('\n');
+        offset += lines.next()?.len();
         for line in lines.take_while(|line| !line.trim_start().starts_with('[')) {
-            let begin = at + line.len() - line.trim_start().len();
-            at += line.len();
+            let start = offset + line.len() - line.trim_start().len();
+            offset += line.len();
             if let Some(rest) = line.trim_start().strip_prefix(key)
                 && rest.trim_start().starts_with('=')
             {
-                return Some(begin..begin + key.len());
+                return Some(start..start + key.len());
             }
         }
         None
     }
 
     /// Builds an error with the reason, the position, the line, and carets under the span.
-    pub(crate) fn fault(&self, span: Range<usize>, reason: &str) -> FileError {
+    pub(crate) fn error_at(&self, span: Range<usize>, reason: &str) -> FileError {
         let before = self.text.get(..span.start).unwrap_or(self.text);
         let line_start = before.rfind('\n').map_or(0, |at| at + 1);
         let line_number = before.matches('\n').count() + 1;
         let line = self.text[line_start..].lines().next().unwrap_or_default();
         let column = before[line_start..].chars().count();
-        let within = span.end.min(line_start + line.len()).max(span.start);
-        let marked = self.text.get(span.start..within).unwrap_or_default();
+        let span_end = span.end.min(line_start + line.len()).max(span.start);
+        let marked = self.text.get(span.start..span_end).unwrap_or_default();
         let margin = " ".repeat(line_number.to_string().len());
         FileError {
             text: format!(
@@ -282,12 +292,12 @@ impl Source<'_> {
 }
 
 /// Returns the closest known name, if it is similar enough.
-pub fn nearest<'a>(written: &str, known: &[&'a str]) -> Option<&'a str> {
-    known
+pub fn nearest<'a>(input: &str, candidates: &[&'a str]) -> Option<&'a str> {
+    candidates
         .iter()
-        .map(|name| (strsim::jaro_winkler(written, name), *name))
-        .filter(|(likeness, _)| *likeness > 0.75)
-        .max_by(|one, other| one.0.total_cmp(&other.0))
+        .map(|name| (strsim::jaro_winkler(input, name), *name))
+        .filter(|(similarity, _)| *similarity > 0.75)
+        .max_by(|left, right| left.0.total_cmp(&right.0))
         .map(|(_, name)| name)
 }
 

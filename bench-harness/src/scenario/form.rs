@@ -5,68 +5,68 @@
 
 use super::jetstream::{Ack, JetStream, Storage, Work};
 use super::mqtt::{Session, Version};
-use super::quantity::{Bytes, Count, Number, Seconds, Written};
+use super::quantity::{Bytes, Count, Number, Parsed, Seconds};
 use super::{Exchange, Length, Pick, Rate, Scenario, Sharing, Size};
 use serde::Deserialize;
 
 /// In files, the names have hyphens instead of underscores.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, clap::Args)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Form {
+pub struct ScenarioOptions {
     #[arg(skip)]
     pub about: Option<String>,
     /// Connections that publish, or that send requests
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub publishers: Option<Written<Count>>,
+    pub publishers: Option<Parsed<Count>>,
     /// Connections that subscribe, or that answer requests
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub subscribers: Option<Written<Count>>,
+    pub subscribers: Option<Parsed<Count>>,
     /// Which subscribers receive a message: all of them, or only one, with the subjects
     /// partitioned among them [all, dealt]
     #[arg(long, value_name = "HOW", help_heading = LOAD, conflicts_with = "queue_groups")]
-    pub sharing: Option<Written<Sharing>>,
+    pub sharing: Option<Parsed<Sharing>>,
     /// Number of queue groups; a message goes to one subscriber of each group
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub queue_groups: Option<Written<Count>>,
+    pub queue_groups: Option<Parsed<Count>>,
     #[arg(skip)]
     pub request: Option<bool>,
     /// Maximum requests in flight per publisher (implies --request)
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub in_flight: Option<Written<Count>>,
+    pub in_flight: Option<Parsed<Count>>,
     /// Use streams [publish, fetch, consume, live, queue; for key-value buckets: put, get]
     #[arg(long, value_name = "WORK", help_heading = STREAMS, conflicts_with_all = ["in_flight", "queue_groups", "sharing"])]
-    pub jetstream: Option<Written<Work>>,
+    pub jetstream: Option<Parsed<Work>>,
     /// Storage type of the streams [file, memory]
     #[arg(long, value_name = "KIND", help_heading = STREAMS)]
-    pub storage: Option<Written<Storage>>,
+    pub storage: Option<Parsed<Storage>>,
     /// Number of streams
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
-    pub streams: Option<Written<Count>>,
+    pub streams: Option<Parsed<Count>>,
     /// Replicas per stream, 1 to 5; --start starts this many servers as a cluster
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
-    pub replicas: Option<Written<Count>>,
+    pub replicas: Option<Parsed<Count>>,
     /// Maximum unacknowledged messages in flight per publisher; also applies with --qos
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
-    pub window: Option<Written<Count>>,
+    pub window: Option<Parsed<Count>>,
     /// Messages in the streams before subscribers read them
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
-    pub stored: Option<Written<Count>>,
+    pub stored: Option<Parsed<Count>>,
     /// Messages that a subscriber requests per batch
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
-    pub batch: Option<Written<Count>>,
+    pub batch: Option<Parsed<Count>>,
     /// Whether subscribers acknowledge each message [none, explicit]
     #[arg(long, value_name = "HOW", help_heading = STREAMS)]
-    pub ack: Option<Written<Ack>>,
+    pub ack: Option<Parsed<Ack>>,
     /// Partition each stream's subjects among this many filters; each consumer uses one
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
-    pub filters: Option<Written<Count>>,
+    pub filters: Option<Parsed<Count>>,
     /// Share of messages with a Nats-Msg-Id header, 0 to 1; no two have the same id
     #[arg(long, value_name = "SHARE", help_heading = STREAMS)]
-    pub message_ids: Option<Written<Number>>,
+    pub message_ids: Option<Parsed<Number>>,
     /// Size limit of each stream, such as 10GiB; a full stream rejects messages [default: none,
     /// unless the account requires one]
     #[arg(long, value_name = "BYTES", help_heading = STREAMS)]
-    pub max_bytes: Option<Written<Bytes>>,
+    pub max_bytes: Option<Parsed<Bytes>>,
     /// Quality of service of publishers and subscribers: 0, 1 or 2
     #[arg(long, value_name = "LEVEL", help_heading = MQTT)]
     pub qos: Option<u8>,
@@ -78,10 +78,10 @@ pub struct Form {
     pub session: Option<Session>,
     /// Number of subjects, or of keys
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub subjects: Option<Written<Count>>,
+    pub subjects: Option<Parsed<Count>>,
     /// Tokens of a subject after the prefix
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub depth: Option<Written<Count>>,
+    pub depth: Option<Parsed<Count>>,
     /// Prefix of all subjects, such as orders.eu, for users who may only use orders.eu.>
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD)]
     pub prefix: Option<String>,
@@ -93,40 +93,40 @@ pub struct Form {
     pub inbox_prefix: Option<String>,
     /// Share of subscriptions with wildcards, 0 to 1
     #[arg(long, value_name = "SHARE", help_heading = LOAD)]
-    pub wildcards: Option<Written<Number>>,
+    pub wildcards: Option<Parsed<Number>>,
     /// The order of subjects [in-turn, own, uniform, zipf:EXPONENT]
     #[arg(long, value_name = "HOW", help_heading = LOAD, conflicts_with_all = ["zipf", "uniform"])]
-    pub pick: Option<Written<Pick>>,
+    pub pick: Option<Parsed<Pick>>,
     /// Few subjects get most messages; the same as --pick zipf:EXPONENT
     #[arg(long, value_name = "EXPONENT", help_heading = LOAD, conflicts_with = "uniform")]
-    pub zipf: Option<Written<Number>>,
+    pub zipf: Option<Parsed<Number>>,
     /// Payload size in bytes: 128, 16KiB, 16..4096 (random), 16:0.9,4096:0.1 (weighted)
     #[arg(long, value_name = "BYTES", help_heading = LOAD)]
-    pub size: Option<Written<Size>>,
+    pub size: Option<Parsed<Size>>,
     /// Share of messages with headers, 0 to 1: a trace id and a content type
     #[arg(long, value_name = "SHARE", help_heading = LOAD)]
-    pub headers: Option<Written<Number>>,
+    pub headers: Option<Parsed<Number>>,
     /// Share of messages with a reply subject that no client answers, 0 to 1
     #[arg(long, value_name = "SHARE", help_heading = LOAD)]
-    pub reply_subjects: Option<Written<Number>>,
+    pub reply_subjects: Option<Parsed<Number>>,
     /// Messages per second of all publishers together, or max
     #[arg(long, value_name = "RATE", help_heading = LOAD)]
-    pub rate: Option<Written<Rate>>,
+    pub rate: Option<Parsed<Rate>>,
     /// Duration of the measurement: 10s, 500ms, 2m
     #[arg(long, value_name = "TIME", help_heading = LOAD, conflicts_with = "messages")]
-    pub duration: Option<Written<Seconds>>,
+    pub duration: Option<Parsed<Seconds>>,
     /// Number of measured messages, instead of a duration: 1M
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub messages: Option<Written<Count>>,
+    pub messages: Option<Parsed<Count>>,
     /// Duration of the load before the measurement
     #[arg(long, value_name = "TIME", help_heading = LOAD)]
-    pub warm_up: Option<Written<Seconds>>,
+    pub warm_up: Option<Parsed<Seconds>>,
     /// Subscriptions created and cancelled per second, on another connection
     #[arg(long, value_name = "RATE", help_heading = LOAD)]
-    pub churn: Option<Written<Number>>,
+    pub churn: Option<Parsed<Number>>,
     /// Additional idle connections
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
-    pub idle: Option<Written<Count>>,
+    pub idle: Option<Parsed<Count>>,
     #[arg(skip)]
     pub verify: Option<bool>,
     #[arg(skip)]
@@ -137,7 +137,7 @@ const LOAD: &str = "The load";
 const STREAMS: &str = "JetStream";
 const MQTT: &str = "MQTT";
 
-impl Form {
+impl ScenarioOptions {
     /// All keys allowed in files, for suggesting the closest one after a typo.
     pub(crate) const NAMES: [&str; 40] = [
         "about",
@@ -183,7 +183,7 @@ impl Form {
     ];
 
     /// The name of a [`Scenario`] field in files and on the command line, for error texts.
-    pub(crate) fn name_of(field: &str) -> &str {
+    pub(crate) fn option_name(field: &str) -> &str {
         match field {
             "in_flight" => "in-flight",
             "subjects.count" => "subjects",
@@ -207,23 +207,23 @@ impl Form {
 
     /// Overwrites each field of `scenario` for which an option is set.
     pub fn apply(&self, scenario: &mut Scenario) -> Result<(), String> {
-        self.contradiction()?;
+        self.check_conflicts()?;
         set(&mut scenario.about, self.about.clone());
         set_count(&mut scenario.publishers, "publishers", &self.publishers)?;
         set_count(&mut scenario.subscribers, "subscribers", &self.subscribers)?;
         set_count(&mut scenario.idle_connections, "idle", &self.idle)?;
-        set(&mut scenario.size, written(&self.size));
-        let share = |value| written(value).map(|Number(share)| share);
+        set(&mut scenario.size, parsed_value(&self.size));
+        let share = |value| parsed_value(value).map(|Number(share)| share);
         set(&mut scenario.header_share, share(&self.headers));
         set(&mut scenario.reply_share, share(&self.reply_subjects));
-        set(&mut scenario.rate, written(&self.rate));
+        set(&mut scenario.rate, parsed_value(&self.rate));
         set(
             &mut scenario.warm_up_s,
-            written(&self.warm_up).map(|Seconds(s)| s),
+            parsed_value(&self.warm_up).map(|Seconds(s)| s),
         );
         set(
             &mut scenario.churn_per_s,
-            written(&self.churn).map(|Number(rate)| rate),
+            parsed_value(&self.churn).map(|Number(rate)| rate),
         );
         set(&mut scenario.verify, self.verify);
         set(&mut scenario.latency, self.latency);
@@ -236,9 +236,9 @@ impl Form {
         Ok(())
     }
 
-    fn contradiction(&self) -> Result<(), String> {
+    fn check_conflicts(&self) -> Result<(), String> {
         // Each entry holds two mutually exclusive options: a name and whether it is set, twice.
-        let pairs = [
+        let conflicting_pairs = [
             (
                 "sharing",
                 self.sharing.is_some(),
@@ -271,16 +271,19 @@ impl Form {
                 self.in_flight.is_some(),
             ),
         ];
-        match pairs.iter().find(|(_, one, _, other)| *one && *other) {
+        match conflicting_pairs
+            .iter()
+            .find(|(_, first, _, second)| *first && *second)
+        {
             None => Ok(()),
-            Some((one, _, other, _)) => Err(format!(
-                "`{one}` and `{other}` cannot both be given: leave one out"
+            Some((first, _, second, _)) => Err(format!(
+                "`{first}` and `{second}` cannot both be given: leave one out"
             )),
         }
     }
 
     fn apply_sharing(&self, scenario: &mut Scenario) -> Result<(), String> {
-        set(&mut scenario.sharing, written(&self.sharing));
+        set(&mut scenario.sharing, parsed_value(&self.sharing));
         let mut groups = 0;
         set_count(&mut groups, "queue-groups", &self.queue_groups)?;
         if self.queue_groups.is_some() {
@@ -296,8 +299,8 @@ impl Form {
         };
         set_count(&mut in_flight, "in-flight", &self.in_flight)?;
         let was_request = matches!(scenario.exchange, Exchange::Request { .. });
-        let is_implied = was_request || self.in_flight.is_some();
-        let is_request = self.request.unwrap_or(is_implied);
+        let is_request_implied = was_request || self.in_flight.is_some();
+        let is_request = self.request.unwrap_or(is_request_implied);
         scenario.exchange = if is_request {
             Exchange::Request { in_flight }
         } else {
@@ -322,14 +325,14 @@ impl Form {
     /// Applies the JetStream options. Unless set explicitly, publishers and subscribers exist only
     /// if the workload needs them.
     fn apply_jetstream(&self, scenario: &mut Scenario) -> Result<(), String> {
-        if let Some(work) = written(&self.jetstream) {
-            let before = scenario.jetstream.unwrap_or_default();
-            scenario.jetstream = Some(JetStream { work, ..before });
+        if let Some(work) = parsed_value(&self.jetstream) {
+            let current = scenario.jetstream.unwrap_or_default();
+            scenario.jetstream = Some(JetStream { work, ..current });
             if self.publishers.is_none() {
-                scenario.publishers = u32::from(!work.is_reading());
+                scenario.publishers = u32::from(!work.reads_prefilled());
             }
             if self.subscribers.is_none() {
-                scenario.subscribers = u32::from(!work.is_answered());
+                scenario.subscribers = u32::from(!work.is_request_reply());
             }
         }
         let Some(jetstream) = &mut scenario.jetstream else {
@@ -345,22 +348,22 @@ impl Form {
                 ("message-ids", self.message_ids.is_some()),
                 ("max-bytes", self.max_bytes.is_some()),
             ];
-            return match options.iter().find(|(_, is_given)| *is_given) {
+            return match options.iter().find(|(_, is_set)| *is_set) {
                 Some((name, _)) => Err(format!("`{name}` needs `jetstream`, such as publish")),
                 None => Ok(()),
             };
         };
-        set(&mut jetstream.storage, written(&self.storage));
+        set(&mut jetstream.storage, parsed_value(&self.storage));
         set_count(&mut jetstream.streams, "streams", &self.streams)?;
         set_count(&mut jetstream.replicas, "replicas", &self.replicas)?;
         set_count(&mut jetstream.window, "window", &self.window)?;
         set_count(&mut jetstream.stored, "stored", &self.stored)?;
         set_count(&mut jetstream.batch, "batch", &self.batch)?;
-        set(&mut jetstream.ack, written(&self.ack));
+        set(&mut jetstream.ack, parsed_value(&self.ack));
         set_count(&mut jetstream.filters, "filters", &self.filters)?;
-        let id_share = written(&self.message_ids).map(|Number(share)| share);
+        let id_share = parsed_value(&self.message_ids).map(|Number(share)| share);
         set(&mut jetstream.id_share, id_share);
-        let max_bytes = written(&self.max_bytes).map(|Bytes(bytes)| bytes);
+        let max_bytes = parsed_value(&self.max_bytes).map(|Bytes(bytes)| bytes);
         set(&mut jetstream.max_bytes, max_bytes);
         scenario.exchange = jetstream.exchange();
         Ok(())
@@ -375,27 +378,27 @@ impl Form {
         set(&mut subjects.inbox_prefix, self.inbox_prefix.clone());
         set(
             &mut subjects.wildcard_share,
-            written(&self.wildcards).map(|Number(share)| share),
+            parsed_value(&self.wildcards).map(|Number(share)| share),
         );
-        set(&mut subjects.pick, written(&self.pick));
-        if let Some(Written(Number(exponent))) = self.zipf {
+        set(&mut subjects.pick, parsed_value(&self.pick));
+        if let Some(Parsed(Number(exponent))) = self.zipf {
             subjects.pick = Pick::Zipf { exponent };
         }
         Ok(())
     }
 
     fn apply_length(&self, scenario: &mut Scenario) {
-        if let Some(Written(Seconds(seconds))) = self.duration {
+        if let Some(Parsed(Seconds(seconds))) = self.duration {
             scenario.length = Length::Seconds(seconds);
         }
-        if let Some(Written(Count(messages))) = self.messages {
+        if let Some(Parsed(Count(messages))) = self.messages {
             scenario.length = Length::Messages(messages);
         }
     }
 }
 
-fn written<T: Clone>(value: &Option<Written<T>>) -> Option<T> {
-    value.as_ref().map(|Written(value)| value.clone())
+fn parsed_value<T: Clone>(value: &Option<Parsed<T>>) -> Option<T> {
+    value.as_ref().map(|Parsed(value)| value.clone())
 }
 
 fn set<T>(field: &mut T, value: Option<T>) {
@@ -404,8 +407,8 @@ fn set<T>(field: &mut T, value: Option<T>) {
     }
 }
 
-fn set_count(field: &mut u32, name: &str, value: &Option<Written<Count>>) -> Result<(), String> {
-    if let Some(Written(Count(count))) = value {
+fn set_count(field: &mut u32, name: &str, value: &Option<Parsed<Count>>) -> Result<(), String> {
+    if let Some(Parsed(Count(count))) = value {
         *field = u32::try_from(*count).map_err(|_| format!("{name}: {count} is too many"))?;
     }
     Ok(())
@@ -415,7 +418,7 @@ fn set_count(field: &mut u32, name: &str, value: &Option<Written<Count>>) -> Res
 mod tests {
     use super::*;
 
-    fn form(text: &str) -> Form {
+    fn form(text: &str) -> ScenarioOptions {
         toml::from_str(text).expect(text)
     }
 
@@ -429,9 +432,9 @@ mod tests {
 
     #[test]
     fn the_names_are_those_that_are_read() {
-        let error = toml::from_str::<Form>("nonsense = 1").expect_err("no such name");
+        let error = toml::from_str::<ScenarioOptions>("nonsense = 1").expect_err("no such name");
         let known: Vec<&str> = error.message().split('`').skip(3).step_by(2).collect();
-        assert_eq!(known, Form::NAMES, "{error}");
+        assert_eq!(known, ScenarioOptions::NAMES, "{error}");
     }
 
     #[test]

@@ -95,7 +95,7 @@ impl Default for JetStream {
 impl JetStream {
     /// [`Scenario::exchange`] for this load.
     pub fn exchange(&self) -> Exchange {
-        if self.work.is_answered() {
+        if self.work.is_request_reply() {
             Exchange::Request {
                 in_flight: self.window,
             }
@@ -144,7 +144,7 @@ impl Scenario {
 
 impl Work {
     /// Whether each message only gets a response from the stream, with no subscribers involved.
-    pub fn is_answered(self) -> bool {
+    pub fn is_request_reply(self) -> bool {
         matches!(self, Work::Publish | Work::Put | Work::Get)
     }
 
@@ -155,7 +155,7 @@ impl Work {
 
     /// Whether the streams are filled before the run, and subscribers read them as fast as they
     /// can.
-    pub fn is_reading(self) -> bool {
+    pub fn reads_prefilled(self) -> bool {
         matches!(self, Work::Fetch | Work::Consume)
     }
 }
@@ -184,13 +184,13 @@ pub struct StreamName {
     /// Matches all subjects of this stream.
     pub pattern: String,
     /// The prefix of the stream's subjects. It is followed by one number, or two with filters.
-    pub front: Vec<u8>,
+    pub subject_prefix: Vec<u8>,
     /// The prefix for storing a message. It differs from `subject_prefix` only for a bucket in
     /// another domain.
-    published: Vec<u8>,
+    publish_prefix: Vec<u8>,
     /// The prefix of the subjects that the measured load sends to. It equals `publish_prefix`,
     /// except for gets, which use the direct get API.
-    asked: Vec<u8>,
+    request_prefix: Vec<u8>,
 }
 
 impl StreamNames {
@@ -200,11 +200,11 @@ impl StreamNames {
             let stream = format!("BENCH_{tag}_{number}");
             match &scenario.subjects.name {
                 _ if jetstream.work.has_buckets() => StreamName::bucket(&stream, jetstream.work),
-                Some(only) => StreamName::new(stream, only.clone(), only.clone()),
+                Some(subject) => StreamName::new(stream, subject.clone(), subject.clone()),
                 None => {
-                    let front = format!("{root}.{number}.");
+                    let prefix = format!("{root}.{number}.");
                     let wildcard = if jetstream.filters > 0 { '>' } else { '*' };
-                    StreamName::new(stream, format!("{front}{wildcard}"), front)
+                    StreamName::new(stream, format!("{prefix}{wildcard}"), prefix)
                 }
             }
         };
@@ -222,10 +222,10 @@ impl StreamNames {
             return;
         }
         for name in &mut self.streams {
-            name.published = [prefix.as_bytes(), b".", &name.front].concat();
-            name.asked = match name.asked.strip_prefix(API_PREFIX.as_bytes()) {
+            name.publish_prefix = [prefix.as_bytes(), b".", &name.subject_prefix].concat();
+            name.request_prefix = match name.request_prefix.strip_prefix(API_PREFIX.as_bytes()) {
                 Some(request) => [prefix.as_bytes(), request].concat(),
-                None => name.published.clone(),
+                None => name.publish_prefix.clone(),
             };
         }
     }
@@ -237,74 +237,74 @@ impl StreamNames {
     /// Appends the name that publishers use for a subject. Subjects are assigned to the streams
     /// round-robin.
     pub(super) fn write(&self, subject: u32, out: &mut Vec<u8>) {
-        let (stream, number) = self.place(subject);
-        out.extend_from_slice(&stream.asked);
+        let (stream, number) = self.locate(subject);
+        out.extend_from_slice(&stream.request_prefix);
         self.write_number(number, out);
     }
 
     /// Appends the subject to which a message is published before the run.
     pub(super) fn write_stored(&self, subject: u32, out: &mut Vec<u8>) {
-        let (stream, number) = self.place(subject);
-        out.extend_from_slice(&stream.published);
+        let (stream, number) = self.locate(subject);
+        out.extend_from_slice(&stream.publish_prefix);
         self.write_number(number, out);
     }
 
     /// The stream of a class of subjects.
-    pub(super) fn of_class(&self, class: u32) -> &StreamName {
-        self.place(class).0
+    pub(super) fn stream_for_class(&self, class: u32) -> &StreamName {
+        self.locate(class).0
     }
 
     /// The common prefix of a class's subjects.
     pub(super) fn prefix(&self, class: u32) -> Vec<u8> {
-        let (stream, filter) = self.place(class);
+        let (stream, filter) = self.locate(class);
         match self.filters {
-            0 => stream.front.clone(),
-            _ => [&stream.front, format!("{filter}.").as_bytes()].concat(),
+            0 => stream.subject_prefix.clone(),
+            _ => [&stream.subject_prefix, format!("{filter}.").as_bytes()].concat(),
         }
     }
 
     /// Appends the numeric tokens of a subject. A stream's subjects are assigned to its filters
     /// round-robin.
     fn write_number(&self, number: u32, out: &mut Vec<u8>) {
-        let written = match self.filters {
+        let result = match self.filters {
             0 => write!(out, "{number}"),
             filters => write!(out, "{}.{}", number % filters, number / filters),
         };
-        written.expect("writing to a Vec cannot fail");
+        result.expect("writing to a Vec cannot fail");
     }
 
     /// Returns the stream of a subject, and the subject's number within that stream.
-    fn place(&self, subject: u32) -> (&StreamName, u32) {
+    fn locate(&self, subject: u32) -> (&StreamName, u32) {
         let count = u32::try_from(self.streams.len()).unwrap_or(u32::MAX);
         (&self.streams[(subject % count) as usize], subject / count)
     }
 }
 
 impl StreamName {
-    fn new(stream: String, pattern: String, front: String) -> StreamName {
+    fn new(stream: String, pattern: String, prefix: String) -> StreamName {
         StreamName {
             stream,
             pattern,
-            asked: front.clone().into_bytes(),
-            published: front.clone().into_bytes(),
-            front: front.into_bytes(),
+            request_prefix: prefix.clone().into_bytes(),
+            publish_prefix: prefix.clone().into_bytes(),
+            subject_prefix: prefix.into_bytes(),
         }
     }
 
     /// Names a bucket's stream and subjects as client libraries do.
     fn bucket(bucket: &str, work: Work) -> StreamName {
         let stream = format!("KV_{bucket}");
-        let front = format!("$KV.{bucket}.");
-        let asked = match work {
-            Work::Get => format!("{API_PREFIX}.DIRECT.GET.{stream}.{front}"),
-            _ => front.clone(),
+        let prefix = format!("$KV.{bucket}.");
+        let request_prefix = match work {
+            Work::Get => format!("{API_PREFIX}.DIRECT.GET.{stream}.{prefix}"),
+            _ => prefix.clone(),
         };
         StreamName {
             stream,
-            pattern: format!("{front}>"),
-            published: front.clone().into_bytes(),
-            front: front.into_bytes(),
-            asked: asked.into_bytes(),
+            pattern: format!("{prefix}>"),
+            publish_prefix: prefix.clone().into_bytes(),
+            subject_prefix: prefix.into_bytes(),
+            request_prefix: request_prefix.into_bytes(),
         }
     }
 }

@@ -10,13 +10,13 @@ use std::str::FromStr;
 
 /// A value parsed from this notation. In a file it may also be a plain number.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Written<T>(pub T);
+pub struct Parsed<T>(pub T);
 
-impl<T: FromStr<Err = String>> FromStr for Written<T> {
+impl<T: FromStr<Err = String>> FromStr for Parsed<T> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        text.trim().parse().map(Written)
+        text.trim().parse().map(Parsed)
     }
 }
 
@@ -28,7 +28,9 @@ impl FromStr for Count {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Count, String> {
-        let number = scaled(text, &DECIMAL).ok().and_then(whole);
+        let number = parse_with_suffix(text, &DECIMAL_SUFFIXES)
+            .ok()
+            .and_then(to_integer);
         number
             .map(Count)
             .ok_or_else(|| format!("`{text}` is not a count: write 4, 100k or 1.5M"))
@@ -43,9 +45,9 @@ impl FromStr for Seconds {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Seconds, String> {
-        let wrong = || format!("`{text}` is not a duration: write 10s, 250ms, 2m or 1h");
+        let invalid = || format!("`{text}` is not a duration: write 10s, 250ms, 2m or 1h");
         let unit_at = text
-            .find(|letter: char| letter.is_ascii_alphabetic())
+            .find(|character: char| character.is_ascii_alphabetic())
             .unwrap_or(text.len());
         let (number, unit) = text.split_at(unit_at);
         let unit_s = match unit {
@@ -54,9 +56,9 @@ impl FromStr for Seconds {
             "ms" => 1e-3,
             "m" | "min" => 60.0,
             "h" => 3600.0,
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let number: f64 = plain(number).ok_or_else(wrong)?;
+        let number: f64 = parse_decimal(number).ok_or_else(invalid)?;
         Ok(Seconds(number * unit_s))
     }
 }
@@ -69,7 +71,9 @@ impl FromStr for Bytes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Bytes, String> {
-        let number = scaled(text, &BINARY).ok().and_then(whole);
+        let number = parse_with_suffix(text, &BINARY_SUFFIXES)
+            .ok()
+            .and_then(to_integer);
         number
             .map(Bytes)
             .ok_or_else(|| format!("`{text}` is not a number of bytes: write 512MiB or 10GiB"))
@@ -84,7 +88,7 @@ impl FromStr for Number {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Number, String> {
-        scaled(text, &DECIMAL).map(Number)
+        parse_with_suffix(text, &DECIMAL_SUFFIXES).map(Number)
     }
 }
 
@@ -93,29 +97,29 @@ impl FromStr for Size {
 
     /// `128`, `16KiB`, `16..4096`, or lengths with weights: `16:0.9,4096:0.1`. `k` is 1024.
     fn from_str(text: &str) -> Result<Size, String> {
-        if let Some((least, greatest)) = text.split_once("..") {
-            let greatest = greatest.trim_start_matches('=');
-            return Ok(Size::Between(bytes(least)?, bytes(greatest)?));
+        if let Some((min, max)) = text.split_once("..") {
+            let max = max.trim_start_matches('=');
+            return Ok(Size::Between(parse_bytes(min)?, parse_bytes(max)?));
         }
         if text.contains(':') {
             return text
                 .split(',')
-                .map(share)
+                .map(parse_weighted_size)
                 .collect::<Result<_, _>>()
                 .map(Size::Mix);
         }
-        bytes(text).map(Size::Fixed)
+        parse_bytes(text).map(Size::Fixed)
     }
 }
 
-fn share(text: &str) -> Result<Share, String> {
+fn parse_weighted_size(text: &str) -> Result<Share, String> {
     let (length, weight) = text
         .split_once(':')
         .ok_or_else(|| format!("`{text}` is not a length with a weight: write 16:0.9,4096:0.1"))?;
     let weight =
-        plain(weight).ok_or_else(|| format!("`{weight}` is not a weight: write 16:0.9"))?;
+        parse_decimal(weight).ok_or_else(|| format!("`{weight}` is not a weight: write 16:0.9"))?;
     Ok(Share {
-        bytes: bytes(length)?,
+        bytes: parse_bytes(length)?,
         weight,
     })
 }
@@ -128,7 +132,7 @@ impl FromStr for Rate {
         if matches!(text, "max" | "saturate") {
             return Ok(Rate::Saturate);
         }
-        scaled(text, &DECIMAL)
+        parse_with_suffix(text, &DECIMAL_SUFFIXES)
             .map(Rate::PerSecond)
             .map_err(|_| format!("`{text}` is not a rate: write messages per second (100k) or max"))
     }
@@ -140,7 +144,7 @@ impl FromStr for Pick {
     fn from_str(text: &str) -> Result<Pick, String> {
         match text.split_once(':') {
             Some(("zipf", exponent)) => Ok(Pick::Zipf {
-                exponent: plain(exponent)
+                exponent: parse_decimal(exponent)
                     .ok_or_else(|| format!("`{exponent}` is not an exponent: write zipf:1.1"))?,
             }),
             None if text == "in-turn" => Ok(Pick::InTurn),
@@ -220,7 +224,7 @@ impl FromStr for Storage {
     }
 }
 
-const DECIMAL: [(&str, f64); 6] = [
+const DECIMAL_SUFFIXES: [(&str, f64); 6] = [
     ("k", 1e3),
     ("K", 1e3),
     ("M", 1e6),
@@ -229,7 +233,7 @@ const DECIMAL: [(&str, f64); 6] = [
     ("", 1.0),
 ];
 /// Size suffixes. `B` comes last, because the longer suffixes also end in it.
-const BINARY: [(&str, f64); 11] = [
+const BINARY_SUFFIXES: [(&str, f64); 11] = [
     ("GiB", 1_073_741_824.0),
     ("GB", 1_073_741_824.0),
     ("G", 1_073_741_824.0),
@@ -243,30 +247,31 @@ const BINARY: [(&str, f64); 11] = [
     ("B", 1.0),
 ];
 
-fn bytes(text: &str) -> Result<u32, String> {
-    let wrong = || format!("`{text}` is not a number of bytes: write 128, 16KiB or 1MiB");
-    let number = scaled(text, &BINARY).map_err(|_| wrong())?;
-    whole(number)
+fn parse_bytes(text: &str) -> Result<u32, String> {
+    let invalid = || format!("`{text}` is not a number of bytes: write 128, 16KiB or 1MiB");
+    let number = parse_with_suffix(text, &BINARY_SUFFIXES).map_err(|_| invalid())?;
+    to_integer(number)
         .and_then(|number| u32::try_from(number).ok())
-        .ok_or_else(wrong)
+        .ok_or_else(invalid)
 }
 
-fn scaled(text: &str, units: &[(&str, f64)]) -> Result<f64, String> {
+fn parse_with_suffix(text: &str, units: &[(&str, f64)]) -> Result<f64, String> {
     let text = text.trim();
     let (number, factor) = units
         .iter()
         .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, *factor)))
         .unwrap_or((text, 1.0));
-    plain(number)
+    parse_decimal(number)
         .map(|number| number * factor)
         .ok_or_else(|| format!("`{text}` is not a number"))
 }
 
 /// Digits with an optional fraction, and underscores between them. No `inf`, `nan`, `1e3` or sign.
-fn plain(text: &str) -> Option<f64> {
+fn parse_decimal(text: &str) -> Option<f64> {
     let text = text.trim();
-    let digits = |letter: char| letter.is_ascii_digit() || letter == '.' || letter == '_';
-    if !text.starts_with(|first: char| first.is_ascii_digit()) || !text.chars().all(digits) {
+    let is_digit_char =
+        |character: char| character.is_ascii_digit() || character == '.' || character == '_';
+    if !text.starts_with(|first: char| first.is_ascii_digit()) || !text.chars().all(is_digit_char) {
         return None;
     }
     text.replace('_', "").parse().ok()
@@ -279,39 +284,39 @@ fn plain(text: &str) -> Option<f64> {
     clippy::cast_sign_loss,
     reason = "proved to be whole and in range"
 )]
-fn whole(number: f64) -> Option<u64> {
+fn to_integer(number: f64) -> Option<u64> {
     let exact = (0.0..9_007_199_254_740_992.0).contains(&number) && number.fract() == 0.0;
     exact.then_some(number as u64)
 }
 
-impl<'de, T: FromStr<Err = String>> Deserialize<'de> for Written<T> {
+impl<'de, T: FromStr<Err = String>> Deserialize<'de> for Parsed<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(WrittenVisitor(PhantomData))
+        deserializer.deserialize_any(ParsedVisitor(PhantomData))
     }
 }
 
-struct WrittenVisitor<T>(PhantomData<T>);
+struct ParsedVisitor<T>(PhantomData<T>);
 
-impl<T: FromStr<Err = String>> Visitor<'_> for WrittenVisitor<T> {
-    type Value = Written<T>;
+impl<T: FromStr<Err = String>> Visitor<'_> for ParsedVisitor<T> {
+    type Value = Parsed<T>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a number or text")
     }
 
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<Written<T>, E> {
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Parsed<T>, E> {
         text.parse().map_err(E::custom)
     }
 
-    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Written<T>, E> {
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Parsed<T>, E> {
         self.visit_str(&number.to_string())
     }
 
-    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Written<T>, E> {
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Parsed<T>, E> {
         self.visit_str(&number.to_string())
     }
 
-    fn visit_f64<E: de::Error>(self, number: f64) -> Result<Written<T>, E> {
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<Parsed<T>, E> {
         self.visit_str(&number.to_string())
     }
 }
@@ -321,7 +326,7 @@ mod tests {
     use super::*;
 
     fn read<T: FromStr<Err = String>>(text: &str) -> Result<T, String> {
-        text.parse::<Written<T>>().map(|written| written.0)
+        text.parse::<Parsed<T>>().map(|written| written.0)
     }
 
     #[test]
@@ -330,10 +335,10 @@ mod tests {
         assert_eq!(read("100k"), Ok(Count(100_000)));
         assert_eq!(read("1.5M"), Ok(Count(1_500_000)));
         assert_eq!(read("100_000"), Ok(Count(100_000)));
-        for wrong in [
+        for invalid in [
             "", "k", "1.5", "-1", "1e3", "inf", "NaN", "4 cats", "0x10", "1..2",
         ] {
-            assert!(read::<Count>(wrong).is_err(), "{wrong}");
+            assert!(read::<Count>(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -343,8 +348,8 @@ mod tests {
         assert_eq!(read("250ms"), Ok(Seconds(0.25)));
         assert_eq!(read("2m"), Ok(Seconds(120.0)));
         assert_eq!(read("1.5"), Ok(Seconds(1.5)));
-        for wrong in ["", "s", "10 parsecs", "-1s", "1d"] {
-            assert!(read::<Seconds>(wrong).is_err(), "{wrong}");
+        for invalid in ["", "s", "10 parsecs", "-1s", "1d"] {
+            assert!(read::<Seconds>(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -366,8 +371,8 @@ mod tests {
             },
         ]);
         assert_eq!(read("16:0.9,4096:0.1"), Ok(mix));
-        for wrong in ["", "..", "16..", "16:", "16:0.9,", "5GiB", "1.5"] {
-            assert!(read::<Size>(wrong).is_err(), "{wrong}");
+        for invalid in ["", "..", "16..", "16:", "16:0.9,", "5GiB", "1.5"] {
+            assert!(read::<Size>(invalid).is_err(), "{invalid}");
         }
     }
 

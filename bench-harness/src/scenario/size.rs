@@ -5,7 +5,7 @@ use crate::rng::Rng;
 
 impl Size {
     /// The shortest possible payload.
-    pub fn least(&self) -> u32 {
+    pub fn min_bytes(&self) -> u32 {
         match self {
             Size::Fixed(bytes) => *bytes,
             Size::Between(first, _) => *first,
@@ -14,7 +14,7 @@ impl Size {
     }
 
     /// The longest possible payload.
-    pub fn greatest(&self) -> u32 {
+    pub fn max_bytes(&self) -> u32 {
         match self {
             Size::Fixed(bytes) => *bytes,
             Size::Between(_, last) => *last,
@@ -24,13 +24,13 @@ impl Size {
 
     /// Returns the length, if it is the same for all payloads.
     pub fn fixed(&self) -> Option<u32> {
-        (self.least() == self.greatest()).then(|| self.least())
+        (self.min_bytes() == self.max_bytes()).then(|| self.min_bytes())
     }
 }
 
 /// A sequence of payload lengths.
 #[derive(Debug, Clone)]
-pub struct Sizes {
+pub struct SizeGenerator {
     lengths: Lengths,
     rng: Rng,
 }
@@ -46,27 +46,27 @@ enum Lengths {
     Mix(Vec<(f64, u32)>),
 }
 
-impl Sizes {
+impl SizeGenerator {
     /// Creates a generator. `size` must have passed `Scenario::check`.
-    pub fn new(size: &Size, seed: u64) -> Sizes {
+    pub fn new(size: &Size, seed: u64) -> SizeGenerator {
         let lengths = match size {
-            _ if size.fixed().is_some() => Lengths::Fixed(size.least()),
+            _ if size.fixed().is_some() => Lengths::Fixed(size.min_bytes()),
             Size::Fixed(bytes) => Lengths::Fixed(*bytes),
             Size::Between(first, last) => Lengths::Between {
                 first: *first,
                 count: last - first + 1,
             },
             Size::Mix(shares) => {
-                let whole: f64 = shares.iter().map(|share| share.weight).sum();
+                let total_weight: f64 = shares.iter().map(|share| share.weight).sum();
                 let mut sum = 0.0;
-                let steps = shares.iter().map(|share| {
-                    sum += share.weight / whole;
+                let cumulative = shares.iter().map(|share| {
+                    sum += share.weight / total_weight;
                     (sum, share.bytes)
                 });
-                Lengths::Mix(steps.collect())
+                Lengths::Mix(cumulative.collect())
             }
         };
-        Sizes {
+        SizeGenerator {
             lengths,
             rng: Rng::new(seed),
         }
@@ -77,11 +77,11 @@ impl Sizes {
         match &self.lengths {
             Lengths::Fixed(bytes) => *bytes,
             Lengths::Between { first, count } => first + self.rng.below(*count),
-            Lengths::Mix(steps) => {
-                let share = self.rng.share();
-                let place = steps.partition_point(|(sum, _)| *sum <= share);
+            Lengths::Mix(cumulative) => {
+                let random = self.rng.next_f64();
+                let index = cumulative.partition_point(|(sum, _)| *sum <= random);
                 // Because of rounding, the last sum may be a little less than 1.
-                steps[place.min(steps.len() - 1)].1
+                cumulative[index.min(cumulative.len() - 1)].1
             }
         }
     }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn counts(size: &Size, samples: u32) -> std::collections::BTreeMap<u32, u32> {
-        let mut sizes = Sizes::new(size, 7);
+        let mut sizes = SizeGenerator::new(size, 7);
         let mut counts = std::collections::BTreeMap::new();
         for _ in 0..samples {
             *counts.entry(sizes.next_length()).or_default() += 1;
@@ -116,7 +116,7 @@ mod tests {
         assert!((7300..7700).contains(&found[&100]), "{found:?}");
         assert_eq!(found[&100] + found[&20], 10_000, "no weight, no message");
         assert_eq!(
-            (size.least(), size.greatest(), size.fixed()),
+            (size.min_bytes(), size.max_bytes(), size.fixed()),
             (5, 100, None)
         );
     }

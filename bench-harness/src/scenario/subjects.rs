@@ -20,24 +20,24 @@ use std::io::Write;
 
 /// The names of subjects, and the patterns that match them.
 #[derive(Debug, Clone)]
-pub struct Names {
+pub struct SubjectNames {
     /// The scenario's prefix and the tag, with which all generated names start.
     root: String,
     tag: String,
     inbox_root: String,
     api_prefix: String,
     /// The only subject, if the scenario names one.
-    only: Option<String>,
+    fixed_subject: Option<String>,
     streams: Option<StreamNames>,
     count: u32,
     depth: u32,
     classes: u32,
-    block_length: u32,
+    block_size: u32,
     wildcard_share: f64,
 }
 
-impl Names {
-    pub fn new(scenario: &Scenario, tag: &str) -> Names {
+impl SubjectNames {
+    pub fn new(scenario: &Scenario, tag: &str) -> SubjectNames {
         let classes = classes(scenario);
         let subjects = &scenario.subjects;
         let root = match subjects.prefix.as_str() {
@@ -45,24 +45,24 @@ impl Names {
             prefix => format!("{prefix}.{tag}"),
         };
         let streams = scenario.jetstream.as_ref();
-        Names {
+        SubjectNames {
             streams: streams.map(|streams| StreamNames::new(scenario, streams, tag, &root)),
             root,
             tag: tag.to_owned(),
             inbox_root: format!("{}.{tag}", subjects.inbox_prefix),
             api_prefix: API_PREFIX.to_owned(),
-            only: subjects.name.clone(),
+            fixed_subject: subjects.name.clone(),
             count: subjects.count,
             depth: subjects.depth,
             classes,
-            block_length: (subjects.count / classes / 8).clamp(1, BLOCK_LENGTH_MAX),
+            block_size: (subjects.count / classes / 8).clamp(1, BLOCK_SIZE_MAX),
             wildcard_share: subjects.wildcard_share,
         }
     }
 
     /// Sets the prefixes of reply subjects and of the JetStream API.
     #[must_use]
-    pub fn with_prefixes(mut self, inbox_prefix: &str, api_prefix: &str) -> Names {
+    pub fn with_prefixes(mut self, inbox_prefix: &str, api_prefix: &str) -> SubjectNames {
         self.inbox_root = format!("{inbox_prefix}.{}", self.tag);
         api_prefix.clone_into(&mut self.api_prefix);
         if let Some(streams) = &mut self.streams {
@@ -87,7 +87,9 @@ impl Names {
     /// The stream of a class. Only with JetStream.
     pub fn stream_of(&self, class: u32) -> &StreamName {
         let streams = self.streams.as_ref();
-        streams.expect("the scenario has streams").of_class(class)
+        streams
+            .expect("the scenario has streams")
+            .stream_for_class(class)
     }
 
     /// The prefix of a publisher's reply subjects.
@@ -107,14 +109,14 @@ impl Names {
     }
 
     /// A subject without traffic, for idle connections and subscription churn.
-    pub fn silent(&self, what_for: &str, number: u64) -> String {
-        format!("{}.{what_for}.{number}", self.root)
+    pub fn unused_subject(&self, purpose: &str, number: u64) -> String {
+        format!("{}.{purpose}.{number}", self.root)
     }
 
     /// Appends the name of a subject.
     pub fn write(&self, subject: u32, out: &mut Vec<u8>) {
-        if let Some(only) = &self.only {
-            out.extend_from_slice(only.as_bytes());
+        if let Some(fixed_subject) = &self.fixed_subject {
+            out.extend_from_slice(fixed_subject.as_bytes());
             return;
         }
         if let Some(streams) = &self.streams {
@@ -130,8 +132,8 @@ impl Names {
                 out,
                 format_args!(
                     "{}.{}",
-                    ordinal / self.block_length,
-                    ordinal % self.block_length
+                    ordinal / self.block_size,
+                    ordinal % self.block_size
                 ),
             ),
         }
@@ -139,7 +141,7 @@ impl Names {
 
     /// Appends the subject of a message that is stored before the run.
     pub fn write_stored(&self, subject: u32, out: &mut Vec<u8>) {
-        match (&self.streams, &self.only) {
+        match (&self.streams, &self.fixed_subject) {
             (Some(streams), None) => streams.write_stored(subject, out),
             _ => self.write(subject, out),
         }
@@ -147,8 +149,8 @@ impl Names {
 
     /// The prefix that is common to all names of a class, and unique to it.
     pub fn prefix(&self, class: u32) -> Vec<u8> {
-        if let Some(only) = &self.only {
-            return only.clone().into_bytes();
+        if let Some(fixed_subject) = &self.fixed_subject {
+            return fixed_subject.clone().into_bytes();
         }
         if let Some(streams) = &self.streams {
             return streams.prefix(class);
@@ -160,17 +162,17 @@ impl Names {
 
     /// The subscriptions that match all subjects of a class.
     pub fn patterns(&self, class: u32) -> Vec<String> {
-        let length = self.class_length(class);
-        let blocks = length.div_ceil(self.block_length);
+        let class_size = self.class_size(class);
+        let blocks = class_size.div_ceil(self.block_size);
         let mut patterns = Vec::new();
         for block in 0..blocks {
             if self.is_wildcard(block) {
                 patterns.push(self.wildcard(class, block));
                 continue;
             }
-            let begin = block * self.block_length;
-            let end = (begin + self.block_length).min(length);
-            for ordinal in begin..end {
+            let start = block * self.block_size;
+            let end = (start + self.block_size).min(class_size);
+            for ordinal in start..end {
                 let mut name = Vec::new();
                 self.write(ordinal * self.classes + class, &mut name);
                 patterns.push(String::from_utf8_lossy(&name).into_owned());
@@ -180,7 +182,7 @@ impl Names {
     }
 
     /// The number of subjects in a class.
-    fn class_length(&self, class: u32) -> u32 {
+    fn class_size(&self, class: u32) -> u32 {
         self.count / self.classes + u32::from(class < self.count % self.classes)
     }
 
@@ -189,10 +191,10 @@ impl Names {
     /// subscriptions, so it is converted to a fraction of blocks.
     fn is_wildcard(&self, block: u32) -> bool {
         let share = self.wildcard_share;
-        let length = f64::from(self.block_length);
-        let of_blocks = share * length / (1.0 + share * (length - 1.0));
-        let sum = |blocks: u32| (f64::from(blocks) * of_blocks + 1e-9).floor();
-        sum(block + 1) > sum(block)
+        let length = f64::from(self.block_size);
+        let block_share = share * length / (1.0 + share * (length - 1.0));
+        let wildcard_blocks_among = |blocks: u32| (f64::from(blocks) * block_share + 1e-9).floor();
+        wildcard_blocks_among(block + 1) > wildcard_blocks_among(block)
     }
 
     /// Returns a block's wildcard pattern. Blocks cycle through three kinds: a trailing `*`, a
@@ -207,13 +209,13 @@ impl Names {
 
     /// Appends the part of a name that precedes the block number or, with a depth of 1, the subject
     /// number.
-    fn write_prefix(&self, class: u32, is_filler_wild: bool, out: &mut Vec<u8>) {
+    fn write_prefix(&self, class: u32, has_inner_wildcard: bool, out: &mut Vec<u8>) {
         out.extend_from_slice(self.root.as_bytes());
         if self.depth > 2 {
             out.push(b'.');
         }
-        for place in 3..self.depth {
-            if is_filler_wild && place == 3 {
+        for token in 3..self.depth {
+            if has_inner_wildcard && token == 3 {
                 out.extend_from_slice(b"*.")
             } else {
                 out.extend_from_slice(b"part.")
@@ -275,7 +277,7 @@ pub fn deliveries(scenario: &Scenario) -> u64 {
 
 /// The sequence of subjects of one publisher.
 #[derive(Debug, Clone)]
-pub struct Picker {
+pub struct SubjectPicker {
     order: Order,
     count: u32,
     rng: Rng,
@@ -283,7 +285,7 @@ pub struct Picker {
 
 #[derive(Debug, Clone)]
 enum Order {
-    InTurn {
+    RoundRobin {
         next: u32,
     },
     Own {
@@ -296,33 +298,33 @@ enum Order {
     UniformOwn {
         first: u32,
         step: u32,
-        own: u32,
+        own_count: u32,
     },
     Zipf(Zipf),
     /// Random, using a table of cumulative probabilities.
     Table(Vec<f64>),
 }
 
-impl Picker {
-    pub fn new(scenario: &Scenario, publisher: u32) -> Picker {
+impl SubjectPicker {
+    pub fn new(scenario: &Scenario, publisher: u32) -> SubjectPicker {
         let count = scenario.subjects.count;
         let first = publisher % count;
         let is_put = |jetstream: &JetStream| jetstream.work == Work::Put;
-        let has_own = scenario.jetstream.as_ref().is_some_and(is_put);
+        let has_own_keys = scenario.jetstream.as_ref().is_some_and(is_put);
         let order = match scenario.subjects.pick {
-            Pick::InTurn => Order::InTurn { next: first },
+            Pick::InTurn => Order::RoundRobin { next: first },
             Pick::Own => Order::Own {
                 first,
                 step: scenario.publishers,
                 next: first,
             },
-            _ if count == 1 => Order::InTurn { next: 0 },
+            _ if count == 1 => Order::RoundRobin { next: 0 },
             // Each publisher puts only its own keys, so that verification knows each key's last
             // value.
-            Pick::Uniform if has_own => Order::UniformOwn {
+            Pick::Uniform if has_own_keys => Order::UniformOwn {
                 first,
                 step: scenario.publishers,
-                own: (count - first).div_ceil(scenario.publishers),
+                own_count: (count - first).div_ceil(scenario.publishers),
             },
             Pick::Uniform => Order::Uniform,
             Pick::Zipf { exponent } if count <= TABLES_LENGTH_MAX / scenario.publishers.max(1) => {
@@ -330,7 +332,7 @@ impl Picker {
             }
             Pick::Zipf { exponent } => Order::Zipf(Zipf::new(count, exponent)),
         };
-        Picker {
+        SubjectPicker {
             order,
             count,
             rng: Rng::new(u64::from(publisher) + 1),
@@ -340,7 +342,7 @@ impl Picker {
     #[inline]
     pub fn pick(&mut self) -> u32 {
         match &mut self.order {
-            Order::InTurn { next } => {
+            Order::RoundRobin { next } => {
                 let subject = *next;
                 *next = if subject + 1 == self.count {
                     0
@@ -351,20 +353,24 @@ impl Picker {
             }
             Order::Own { first, step, next } => {
                 let subject = *next;
-                let following = subject + *step;
-                *next = if following < self.count {
-                    following
+                let successor = subject + *step;
+                *next = if successor < self.count {
+                    successor
                 } else {
                     *first
                 };
                 subject
             }
             Order::Uniform => self.rng.below(self.count),
-            Order::UniformOwn { first, step, own } => *first + *step * self.rng.below(*own),
+            Order::UniformOwn {
+                first,
+                step,
+                own_count,
+            } => *first + *step * self.rng.below(*own_count),
             Order::Zipf(zipf) => zipf.sample(&mut self.rng),
             #[expect(clippy::cast_possible_truncation, reason = "less than the count")]
             Order::Table(sums) => {
-                let share = self.rng.share();
+                let share = self.rng.next_f64();
                 sums.partition_point(|sum| *sum <= share) as u32
             }
         }
@@ -382,10 +388,10 @@ struct Zipf {
     exponent: f64,
     /// The range from which areas are sampled. `first_area` is the integral up to 1.5, minus the
     /// first subject's weight of 1. `last_area` is the integral up to `count + 0.5`.
-    first: f64,
-    last: f64,
+    first_area: f64,
+    last_area: f64,
     /// A sample within this distance of its subject is always below the step, and so accepted.
-    near: f64,
+    accept_distance: f64,
 }
 
 impl Zipf {
@@ -393,22 +399,23 @@ impl Zipf {
         let mut zipf = Zipf {
             count: f64::from(count),
             exponent,
-            first: 0.0,
-            last: 0.0,
-            near: 0.0,
+            first_area: 0.0,
+            last_area: 0.0,
+            accept_distance: 0.0,
         };
-        zipf.first = zipf.area(1.5) - 1.0;
-        zipf.last = zipf.area(zipf.count + 0.5);
-        zipf.near = 2.0 - zipf.place(zipf.area(2.5) - zipf.height(2.0));
+        zipf.first_area = zipf.area(1.5) - 1.0;
+        zipf.last_area = zipf.area(zipf.count + 0.5);
+        zipf.accept_distance = 2.0 - zipf.inverse_area(zipf.area(2.5) - zipf.height(2.0));
         zipf
     }
 
     fn sample(&self, rng: &mut Rng) -> u32 {
         loop {
-            let area = self.last + rng.share() * (self.first - self.last);
-            let place = self.place(area);
-            let rank = place.round().clamp(1.0, self.count);
-            if rank - place <= self.near || area >= self.area(rank + 0.5) - self.height(rank) {
+            let area = self.last_area + rng.next_f64() * (self.first_area - self.last_area);
+            let x = self.inverse_area(area);
+            let rank = x.round().clamp(1.0, self.count);
+            if rank - x <= self.accept_distance || area >= self.area(rank + 0.5) - self.height(rank)
+            {
                 #[expect(
                     clippy::cast_possible_truncation,
                     clippy::cast_sign_loss,
@@ -422,13 +429,13 @@ impl Zipf {
     /// Returns the cumulative probabilities, the last of which is exactly 1. Searching them is
     /// several times faster than [`sample`](Self::sample).
     fn table(&self, count: u32) -> Vec<f64> {
-        let mut whole = 0.0;
+        let mut total = 0.0;
         let add = |rank| {
-            whole += self.height(f64::from(rank));
-            whole
+            total += self.height(f64::from(rank));
+            total
         };
         let sums: Vec<f64> = (1..=count).map(add).collect();
-        sums.into_iter().map(|sum| sum / whole).collect()
+        sums.into_iter().map(|sum| sum / total).collect()
     }
 
     fn height(&self, x: f64) -> f64 {
@@ -438,23 +445,23 @@ impl Zipf {
     /// The integral of the curve from 1 to `x`: `(x^(1-e) - 1) / (1-e)`. Also exact for `e` near 1.
     fn area(&self, x: f64) -> f64 {
         let log = x.ln();
-        let rest = 1.0 - self.exponent;
-        let power = rest * log;
+        let one_minus_exponent = 1.0 - self.exponent;
+        let power = one_minus_exponent * log;
         if power.abs() < 1e-8 {
             log * (1.0 + power / 2.0)
         } else {
-            power.exp_m1() / rest
+            power.exp_m1() / one_minus_exponent
         }
     }
 
     /// The inverse of [`area`](Self::area).
-    fn place(&self, area: f64) -> f64 {
-        let rest = 1.0 - self.exponent;
-        let power = (rest * area).max(-1.0);
+    fn inverse_area(&self, area: f64) -> f64 {
+        let one_minus_exponent = 1.0 - self.exponent;
+        let power = (one_minus_exponent * area).max(-1.0);
         if power.abs() < 1e-8 {
             (area * (1.0 - power / 2.0)).exp()
         } else {
-            (power.ln_1p() / rest).exp()
+            (power.ln_1p() / one_minus_exponent).exp()
         }
     }
 }
@@ -466,7 +473,7 @@ fn put(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
 /// Maximum total length of all publishers' tables, chosen to fit a core's L2 cache.
 const TABLES_LENGTH_MAX: u32 = 1 << 15;
 /// Maximum number of subjects that one wildcard matches.
-const BLOCK_LENGTH_MAX: u32 = 16;
+const BLOCK_SIZE_MAX: u32 = 16;
 
 #[cfg(test)]
 #[path = "subjects_tests.rs"]

@@ -14,7 +14,7 @@ fn scenario(sharing: Sharing, subscribers: u32, subjects: Subjects) -> Scenario 
     }
 }
 
-fn name(names: &Names, subject: u32) -> String {
+fn name(names: &SubjectNames, subject: u32) -> String {
     let mut name = Vec::new();
     names.write(subject, &mut name);
     String::from_utf8(name).unwrap()
@@ -44,7 +44,7 @@ proptest! {
         let sharing = if is_dealt { Sharing::Dealt } else { Sharing::All };
         let subjects = Subjects { count, depth, wildcard_share, ..Subjects::default() };
         let scenario = scenario(sharing, subscribers, subjects);
-        let names = Names::new(&scenario, "tag");
+        let names = SubjectNames::new(&scenario, "tag");
         let mut seen = BTreeSet::new();
         for class in 0..classes(&scenario) {
             let patterns = names.patterns(class);
@@ -67,7 +67,7 @@ proptest! {
         let mut scenario = scenario(Sharing::All, 1, Subjects { count, pick: Pick::Own, ..Subjects::default() });
         scenario.publishers = publishers;
         for publisher in 0..publishers {
-            let mut picker = Picker::new(&scenario, publisher);
+            let mut picker = SubjectPicker::new(&scenario, publisher);
             for _ in 0..2 * count {
                 prop_assert_eq!(picker.pick() % publishers % count, publisher % count % publishers);
             }
@@ -84,7 +84,7 @@ fn the_wildcard_share_is_of_subscriptions() {
             wildcard_share: wanted,
             ..Subjects::default()
         };
-        let patterns = Names::new(&scenario(Sharing::All, 1, subjects), "tag").patterns(0);
+        let patterns = SubjectNames::new(&scenario(Sharing::All, 1, subjects), "tag").patterns(0);
         let wild = patterns.iter().filter(|p| p.ends_with(['*', '>'])).count();
         let found = wild as f64 / patterns.len() as f64;
         assert!((found - wanted).abs() < 0.03, "{found} for {wanted}");
@@ -98,7 +98,7 @@ fn names_of_depth_one_are_distinct_and_of_one_token() {
         depth: 1,
         ..Subjects::default()
     };
-    let names = Names::new(&scenario(Sharing::Dealt, 3, subjects), "tag");
+    let names = SubjectNames::new(&scenario(Sharing::Dealt, 3, subjects), "tag");
     let all: BTreeSet<String> = (0..50).map(|subject| name(&names, subject)).collect();
     assert_eq!(all.len(), 50);
     assert!(all.iter().all(|name| !name.contains('.')));
@@ -119,7 +119,7 @@ fn zipf_follows_its_law() {
             publishers,
             ..scenario(Sharing::All, 1, subjects)
         };
-        let mut picker = Picker::new(&scenario, 0);
+        let mut picker = SubjectPicker::new(&scenario, 0);
         let samples = 200_000;
         let mut counts = [0_u32; 50];
         for _ in 0..samples {
@@ -146,7 +146,7 @@ fn uniform_uses_all_subjects_equally() {
         pick: Pick::Uniform,
         ..Subjects::default()
     };
-    let mut picker = Picker::new(&scenario(Sharing::All, 1, subjects), 3);
+    let mut picker = SubjectPicker::new(&scenario(Sharing::All, 1, subjects), 3);
     let mut counts = [0; 10];
     for _ in 0..10_000 {
         counts[picker.pick() as usize] += 1;

@@ -12,23 +12,24 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The name in the certificate.
-const NAME: &str = "localhost";
+const SERVER_NAME: &str = "localhost";
 /// Files in the server's directory.
-pub(super) const CERTIFICATE: &str = "certificate.pem";
-pub(super) const KEY: &str = "key.pem";
+pub(super) const CERTIFICATE_FILE: &str = "certificate.pem";
+pub(super) const KEY_FILE: &str = "key.pem";
 
 /// Writes a new certificate and its key into `directory`. Returns client settings that trust the
 /// certificate.
 pub(super) fn create(directory: &Path) -> io::Result<Tls> {
-    let made = generate_simple_self_signed([NAME.to_owned()]).map_err(io::Error::other)?;
-    let CertifiedKey { cert, signing_key } = made;
-    fs::write(directory.join(CERTIFICATE), cert.pem())?;
-    let key = directory.join(KEY);
-    fs::write(&key, signing_key.serialize_pem())?;
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o600))?;
+    let generated =
+        generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
+    let CertifiedKey { cert, signing_key } = generated;
+    fs::write(directory.join(CERTIFICATE_FILE), cert.pem())?;
+    let key_path = directory.join(KEY_FILE);
+    fs::write(&key_path, signing_key.serialize_pem())?;
+    fs::set_permissions(&key_path, fs::Permissions::from_mode(0o600))?;
     let mut roots = RootCertStore::empty();
     roots.add(cert.der().clone()).map_err(io::Error::other)?;
-    client(roots, NAME, None)
+    client_tls(roots, SERVER_NAME, None)
 }
 
 /// A client certificate and its key.
@@ -38,13 +39,17 @@ pub type ClientIdentity = (
 );
 
 /// A client that trusts `roots` and connects to `name`.
-pub fn client(roots: RootCertStore, name: &str, shown: Option<ClientIdentity>) -> io::Result<Tls> {
+pub fn client_tls(
+    roots: RootCertStore,
+    name: &str,
+    identity: Option<ClientIdentity>,
+) -> io::Result<Tls> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .with_root_certificates(roots);
-    let config = match shown {
+    let config = match identity {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => builder
             .with_client_auth_cert(chain, key)
@@ -54,6 +59,6 @@ pub fn client(roots: RootCertStore, name: &str, shown: Option<ClientIdentity>) -
     Ok(Tls {
         config: Arc::new(config),
         name,
-        is_first: false,
+        handshake_first: false,
     })
 }

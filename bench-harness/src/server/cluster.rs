@@ -14,9 +14,9 @@ use super::monitor;
 use super::port::free_port;
 use super::{RunningServer, Server, StartError, Topology};
 use crate::load::jetstream::replicas;
-use crate::load::{Credentials, LoadError, Target, propagation, tag};
+use crate::load::{Credentials, LoadError, Target, propagation, random_tag};
 use crate::record::ServerIdentity;
-use crate::scenario::quantity::{Seconds, Written};
+use crate::scenario::quantity::{Parsed, Seconds};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::AtomicBool;
@@ -44,17 +44,17 @@ impl Cluster {
         stop: &AtomicBool,
     ) -> Result<Cluster, StartError> {
         server.check(size).map_err(StartError::Program)?;
-        let is_plain = size == 1 && server.topology.is_routes();
+        let is_standalone = size == 1 && server.topology.is_routes();
         // A standalone server has no members.
-        let members = (1..=size).filter(|_| !is_plain).map(Member::new);
+        let members = (1..=size).filter(|_| !is_standalone).map(Member::new);
         let members = members.collect::<io::Result<Vec<_>>>();
-        let members = members.map_err(|error| StartError::World {
+        let members = members.map_err(|error| StartError::Io {
             name: server.name.clone(),
             error,
         })?;
         let start = |member| RunningServer::start(&server.as_member(member, &members), cores);
         let servers = match server.topology {
-            _ if is_plain => vec![RunningServer::start(server, cores)?],
+            _ if is_standalone => vec![RunningServer::start(server, cores)?],
             Topology::Routes => members.iter().map(start).collect::<Result<_, _>>()?,
             // The other servers dial the last one, so start in reverse order: a failed dial is
             // retried only after a second.
@@ -63,17 +63,17 @@ impl Cluster {
                 servers?.into_iter().rev().collect()
             }
         };
-        let targets = servers.iter().map(|started| started.target(credentials));
+        let targets = servers.iter().map(|running| running.target(credentials));
         let cluster = Cluster {
-            target: Target::of_cluster(targets).expect("a server was started"),
+            target: Target::from_servers(targets).expect("a server was started"),
             servers,
             name: server.name.clone(),
             topology: server.topology,
             members,
         };
-        let Written(Seconds(within_s)) = server.ready.within;
-        let within = Duration::try_from_secs_f64(within_s).unwrap_or_default();
-        let mut ready = propagation::wait(&cluster.target, &tag(), within, stop);
+        let Parsed(Seconds(timeout_s)) = server.ready.within;
+        let timeout = Duration::try_from_secs_f64(timeout_s).unwrap_or_default();
+        let mut ready = propagation::wait(&cluster.target, &random_tag(), timeout, stop);
         if server.has_jetstream {
             ready = ready.and_then(|()| cluster.wait_for_jetstream(stop));
         }
@@ -92,7 +92,7 @@ impl Cluster {
         if self.members.is_empty() {
             Ok(())
         } else {
-            replicas::wait_for_placement(&self.target, JETSTREAM_WITHIN, stop)
+            replicas::wait_for_placement(&self.target, JETSTREAM_TIMEOUT, stop)
         }
     }
 
@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     /// Returns the number of messages in the server's local replicas, over all streams.
-    pub(crate) fn messages_on(&self, position: usize) -> io::Result<u64> {
+    pub(crate) fn message_count(&self, position: usize) -> io::Result<u64> {
         monitor::stored_messages(self.members[position].monitor_port)
     }
 
@@ -165,4 +165,4 @@ impl Member {
 
 /// Timeout for JetStream to become ready. The first election may need retries, and the machine may
 /// be busy.
-const JETSTREAM_WITHIN: Duration = Duration::from_secs(60);
+const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,9 +13,9 @@ pub(super) fn stored_messages(port: u16) -> io::Result<u64> {
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     // With HTTP/1.0, the body is not chunked, and ends when the connection closes.
     stream.write_all(format!("GET /jsz HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (_, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
     let page: Value = serde_json::from_str(body)?;
     let messages = page["messages"].as_u64();
     messages.ok_or_else(|| io::Error::other("/jsz has no `messages`"))

@@ -9,24 +9,26 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The ports to choose from. Linux's ephemeral ports start at 32,768. In the ephemeral range, a
 /// client could take the port before the server does, or even connect to itself while it waits for
 /// the server.
-const RANGE: Range<u16> = 10_000..32_768;
+const PORT_RANGE: Range<u16> = 10_000..32_768;
 
 /// Returns a free port on 127.0.0.1. Each call in this process returns a different one.
 pub fn free_port() -> io::Result<u16> {
     static CALLS: AtomicU32 = AtomicU32::new(0);
-    let count = u32::from(RANGE.end - RANGE.start);
+    let range_len = u32::from(PORT_RANGE.end - PORT_RANGE.start);
     // Start at a PID-dependent offset, to avoid colliding with other processes.
-    let first = Rng::new(u64::from(std::process::id())).below(count);
-    let mut refusal = None;
-    for _ in 0..count {
-        let step = CALLS.fetch_add(1, Ordering::Relaxed) % count;
-        let port = RANGE.start + u16::try_from((first + step) % count).expect("an offset into the port range fits in a u16");
+    let first = Rng::new(u64::from(std::process::id())).below(range_len);
+    let mut last_error = None;
+    for _ in 0..range_len {
+        let step = CALLS.fetch_add(1, Ordering::Relaxed) % range_len;
+        let port = PORT_RANGE.start
+            + u16::try_from((first + step) % range_len)
+                .expect("an offset into the port range fits in a u16");
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             Ok(_) => return Ok(port),
-            Err(error) => refusal = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(refusal.expect("the range is not empty"))
+    Err(last_error.expect("the range is not empty"))
 }
 
 #[cfg(test)]
@@ -40,7 +42,10 @@ mod tests {
         different.sort_unstable();
         different.dedup();
         assert_eq!(different.len(), ports.len());
-        assert!(ports.iter().all(|port| RANGE.contains(port)), "{ports:?}");
+        assert!(
+            ports.iter().all(|port| PORT_RANGE.contains(port)),
+            "{ports:?}"
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::table::{Ready, Server};
 use crate::cost::process_listening_at;
 use crate::load::{Address, Credentials, LoadError, Protocol, Target, Tls};
 use crate::scenario::file::FileError;
-use crate::scenario::quantity::{Seconds, Written};
+use crate::scenario::quantity::{Parsed, Seconds};
 use crate::temporary::TemporaryDirectory;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -28,13 +28,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Number of start attempts, since another program may take the free port before the server does.
-const ATTEMPTS: u32 = 3;
+const MAX_START_ATTEMPTS: u32 = 3;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const END_WITHIN: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The names of the Unix socket and of the configuration file in the server's directory.
-const SOCKET: &str = "socket";
-const CONFIG: &str = "server.conf";
+const SOCKET_FILE: &str = "socket";
+const CONFIG_FILE: &str = "server.conf";
 const FIRST_LINES: usize = 2;
 const LAST_LINES: usize = 6;
 
@@ -53,7 +53,7 @@ pub struct RunningServer {
     protocol: Protocol,
     child: Child,
     /// The PID of the listening process. It differs from the child's if the command is a script.
-    serving: u32,
+    listener_pid: u32,
     directory: TemporaryDirectory,
 }
 
@@ -63,23 +63,23 @@ impl RunningServer {
         let program = server.program().map_err(StartError::Program)?;
         let mut attempt = 1;
         loop {
-            let ended = match try_start(server, &program, cores) {
-                Err(StartError::Ended { status, log, name }) => (status, log, name),
+            let exit = match try_start(server, &program, cores) {
+                Err(StartError::Exited { status, log, name }) => (status, log, name),
                 other => return other,
             };
-            if attempt == ATTEMPTS {
-                let (status, log, name) = ended;
-                return Err(StartError::Ended { name, status, log });
+            if attempt == MAX_START_ATTEMPTS {
+                let (status, log, name) = exit;
+                return Err(StartError::Exited { name, status, log });
             }
             attempt += 1;
         }
     }
 
     /// Where the server listens.
-    pub fn listens_at(&self) -> Address {
+    pub fn listen_address(&self) -> Address {
         match &self.socket {
             Some(path) => Address::Unix(path.clone()),
-            None => Address::Port(self.address),
+            None => Address::Tcp(self.address),
         }
     }
 
@@ -89,13 +89,13 @@ impl RunningServer {
             credentials: credentials.clone(),
             tls: self.tls.clone(),
             is_websocket: self.is_websocket,
-            ..Target::new(self.listens_at(), self.protocol)
+            ..Target::new(self.listen_address(), self.protocol)
         }
     }
 
     /// The process that listens.
     pub fn pid(&self) -> u32 {
-        self.serving
+        self.listener_pid
     }
 
     /// The directory with the server's files.
@@ -105,11 +105,11 @@ impl RunningServer {
 
     /// The first and the last lines of the server's output.
     pub fn log(&self) -> String {
-        excerpt(&log_of(self.directory.path()))
+        excerpt(&log_path(self.directory.path()))
     }
 
     /// The exit status, if the server has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
@@ -118,33 +118,33 @@ impl RunningServer {
         self.send_kill();
         let _ = self.child.kill();
         let _ = self.child.wait();
-        self.forget();
+        self.unregister_pids();
     }
 
     /// Sends SIGTERM, and kills the server if it does not exit in time.
     pub(crate) fn stop(&mut self) {
-        self.end();
-        self.forget();
+        self.terminate();
+        self.unregister_pids();
     }
 
     /// Sends SIGKILL to the listening process without waiting for it to exit. [`kill`](Self::kill)
     /// also waits.
     pub(super) fn send_kill(&mut self) {
         // The PID of a process that has exited may have been reused.
-        if self.ended().is_none() {
-            signal(self.serving, Signal::KILL);
+        if self.exit_status().is_none() {
+            signal(self.listener_pid, Signal::KILL);
         }
     }
 
     /// Stops the server with SIGSTOP: it is silent, but its connections stay open. Returns once it
     /// has stopped.
     pub(crate) fn pause(&self) -> io::Result<()> {
-        signal(self.serving, Signal::STOP);
-        let begun = Instant::now();
-        let status = format!("/proc/{}/status", self.serving);
+        signal(self.listener_pid, Signal::STOP);
+        let start = Instant::now();
+        let status_path = format!("/proc/{}/status", self.listener_pid);
         // The kernel reports a stopped process as state `T`.
-        while !fs::read_to_string(&status)?.contains("State:\tT") {
-            if begun.elapsed() > END_WITHIN {
+        while !fs::read_to_string(&status_path)?.contains("State:\tT") {
+            if start.elapsed() > STOP_TIMEOUT {
                 return Err(io::Error::other("SIGSTOP does not stop the server"));
             }
             thread::sleep(Duration::from_millis(1));
@@ -153,25 +153,25 @@ impl RunningServer {
     }
 
     pub(crate) fn resume(&self) {
-        signal(self.serving, Signal::CONT);
+        signal(self.listener_pid, Signal::CONT);
     }
 
     /// Starts the server again after a [`kill`](Self::kill), with the same port and files. Does not
     /// wait until it is ready.
-    pub fn spawn_again(&mut self, cores: &[usize]) -> Result<(), StartError> {
+    pub fn respawn(&mut self, cores: &[usize]) -> Result<(), StartError> {
         let child = spawn(&self.command, self.directory.path(), cores);
-        self.child = child.map_err(|error| StartError::World {
+        self.child = child.map_err(|error| StartError::Io {
             name: self.command[0].clone(),
             error,
         })?;
-        self.serving = self.child.id();
-        lock_alive().push(self.serving);
+        self.listener_pid = self.child.id();
+        lock_running_pids().push(self.listener_pid);
         Ok(())
     }
 
     pub fn wait_until_ready(&mut self, server: &Server) -> Result<(), StartError> {
-        wait(server, self)?;
-        self.find_serving();
+        poll_until_ready(server, self)?;
+        self.find_listener_pid();
         Ok(())
     }
 
@@ -181,34 +181,34 @@ impl RunningServer {
         self.directory.path().to_owned()
     }
 
-    fn find_serving(&mut self) {
-        let listening = process_listening_at(&self.listens_at());
-        if let Some(pid) = listening.filter(|pid| *pid != self.serving) {
-            lock_alive().push(pid);
-            self.serving = pid;
+    fn find_listener_pid(&mut self) {
+        let listening = process_listening_at(&self.listen_address());
+        if let Some(pid) = listening.filter(|pid| *pid != self.listener_pid) {
+            lock_running_pids().push(pid);
+            self.listener_pid = pid;
         }
     }
 
-    fn forget(&self) {
-        lock_alive().retain(|pid| *pid != self.child.id() && *pid != self.serving);
+    fn unregister_pids(&self) {
+        lock_running_pids().retain(|pid| *pid != self.child.id() && *pid != self.listener_pid);
     }
 
-    fn end(&mut self) {
-        if self.ended().is_some() {
+    fn terminate(&mut self) {
+        if self.exit_status().is_some() {
             return;
         }
         // The PID cannot have been reused, because this child has not been reaped yet.
-        signal(self.serving, Signal::TERM);
+        signal(self.listener_pid, Signal::TERM);
         signal(self.child.id(), Signal::TERM);
         self.resume();
-        let begun = Instant::now();
-        while begun.elapsed() < END_WITHIN {
-            if self.ended().is_some() {
+        let start = Instant::now();
+        while start.elapsed() < STOP_TIMEOUT {
+            if self.exit_status().is_some() {
                 return;
             }
             thread::sleep(POLL_INTERVAL);
         }
-        signal(self.serving, Signal::KILL);
+        signal(self.listener_pid, Signal::KILL);
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -222,15 +222,15 @@ impl Drop for RunningServer {
 
 /// The PIDs of all running servers, which must be stopped even if the program exits without
 /// dropping them.
-static ALIVE: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+static RUNNING_PIDS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
-fn lock_alive() -> MutexGuard<'static, Vec<u32>> {
-    ALIVE.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_running_pids() -> MutexGuard<'static, Vec<u32>> {
+    RUNNING_PIDS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Sends SIGTERM to all servers without waiting, before the program exits.
 pub fn terminate_all_servers() {
-    for pid in lock_alive().iter() {
+    for pid in lock_running_pids().iter() {
         signal(*pid, Signal::TERM);
         // A server stopped by SIGSTOP handles the SIGTERM only after it is continued.
         signal(*pid, Signal::CONT);
@@ -249,49 +249,49 @@ fn try_start(
     program: &Path,
     cores: &[usize],
 ) -> Result<RunningServer, StartError> {
-    let world = |error| StartError::World {
+    let io_error = |error| StartError::Io {
         name: server.name.clone(),
         error,
     };
-    let directory = TemporaryDirectory::create().map_err(world)?;
-    let port = free_port().map_err(world)?;
+    let directory = TemporaryDirectory::create().map_err(io_error)?;
+    let port = free_port().map_err(io_error)?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let tls = server
         .tls
         .then(|| certificate::create(directory.path()))
         .transpose()
-        .map_err(world)?;
+        .map_err(io_error)?;
     let arguments = arguments(server, port, directory.path());
     if !server.config.is_empty() {
-        let config = filled(&server.config, port, directory.path());
-        fs::write(directory.path().join(CONFIG), config).map_err(world)?;
+        let config = expand_template(&server.config, port, directory.path());
+        fs::write(directory.path().join(CONFIG_FILE), config).map_err(io_error)?;
     }
     let command: Vec<String> = std::iter::once(program.display().to_string())
         .chain(arguments)
         .collect();
-    let child = spawn(&command, directory.path(), cores).map_err(world)?;
-    lock_alive().push(child.id());
-    let mut started = RunningServer {
-        serving: child.id(),
+    let child = spawn(&command, directory.path(), cores).map_err(io_error)?;
+    lock_running_pids().push(child.id());
+    let mut running = RunningServer {
+        listener_pid: child.id(),
         address,
         is_websocket: server.websocket,
-        protocol: server.wire(),
-        socket: server.unix.then(|| directory.path().join(SOCKET)),
+        protocol: server.wire_protocol(),
+        socket: server.unix.then(|| directory.path().join(SOCKET_FILE)),
         tls,
         command,
         child,
         directory,
     };
-    started.wait_until_ready(server)?;
-    Ok(started)
+    running.wait_until_ready(server)?;
+    Ok(running)
 }
 
 /// Starts the program, appending its output to the log.
 fn spawn(command: &[String], directory: &Path, cores: &[usize]) -> io::Result<Child> {
-    let log = log_of(directory);
+    let log = log_path(directory);
     let log = File::options().create(true).append(true).open(log)?;
-    let mut started = Command::new(&command[0]);
-    started
+    let mut process = Command::new(&command[0]);
+    process
         .args(&command[1..])
         .current_dir(directory)
         .stdin(Stdio::null())
@@ -300,95 +300,98 @@ fn spawn(command: &[String], directory: &Path, cores: &[usize]) -> io::Result<Ch
         // A Ctrl-C in the terminal must not reach the server: it has to run until the result is
         // printed.
         .process_group(0);
-    on_cores(cores, || started.spawn())
+    spawn_on_cores(cores, || process.spawn())
 }
 
 fn arguments(server: &Server, port: u16, directory: &Path) -> Vec<String> {
     let arguments = server.command[1..].iter();
-    let filled = arguments.map(|argument| filled(argument, port, directory));
-    filled.chain(server.flags.iter().cloned()).collect()
+    let expanded = arguments.map(|argument| expand_template(argument, port, directory));
+    expanded.chain(server.flags.iter().cloned()).collect()
 }
 
 /// Substitutes this run's port and paths into a template from the server table.
-fn filled(text: &str, port: u16, directory: &Path) -> String {
+fn expand_template(text: &str, port: u16, directory: &Path) -> String {
     let in_directory = |file: &str| directory.join(file).display().to_string();
     text.replace("{port}", &port.to_string())
-        .replace("{certificate}", &in_directory(certificate::CERTIFICATE))
-        .replace("{socket}", &in_directory(SOCKET))
-        .replace("{config}", &in_directory(CONFIG))
-        .replace("{key}", &in_directory(certificate::KEY))
+        .replace(
+            "{certificate}",
+            &in_directory(certificate::CERTIFICATE_FILE),
+        )
+        .replace("{socket}", &in_directory(SOCKET_FILE))
+        .replace("{config}", &in_directory(CONFIG_FILE))
+        .replace("{key}", &in_directory(certificate::KEY_FILE))
         .replace("{directory}", &directory.display().to_string())
 }
 
 /// Runs `spawn` with this thread pinned to `cores`. The child inherits the affinity, so the server
 /// detects the right number of cores at startup.
-fn on_cores(cores: &[usize], spawn: impl FnOnce() -> io::Result<Child>) -> io::Result<Child> {
+fn spawn_on_cores(cores: &[usize], spawn: impl FnOnce() -> io::Result<Child>) -> io::Result<Child> {
     if cores.is_empty() {
         return spawn();
     }
-    let before = sched_getaffinity(None)?;
-    let mut wanted = CpuSet::new();
+    let old_affinity = sched_getaffinity(None)?;
+    let mut cpu_set = CpuSet::new();
     for core in cores {
-        wanted.set(*core);
+        cpu_set.set(*core);
     }
-    sched_setaffinity(None, &wanted)
+    sched_setaffinity(None, &cpu_set)
         .map_err(|error| io::Error::other(format!("cannot pin it to cores {cores:?}: {error}")))?;
     let child = spawn();
-    sched_setaffinity(None, &before)?;
+    sched_setaffinity(None, &old_affinity)?;
     child
 }
 
-fn wait(server: &Server, started: &mut RunningServer) -> Result<(), StartError> {
-    let Written(Seconds(within_s)) = server.ready.within;
-    let begun = Instant::now();
+fn poll_until_ready(server: &Server, running: &mut RunningServer) -> Result<(), StartError> {
+    let Parsed(Seconds(timeout_s)) = server.ready.within;
+    let start = Instant::now();
     loop {
-        if let Some(status) = started.ended() {
-            return Err(StartError::Ended {
+        if let Some(status) = running.exit_status() {
+            return Err(StartError::Exited {
                 name: server.name.clone(),
                 status,
-                log: started.log(),
+                log: running.log(),
             });
         }
-        if answers(&server.ready, &started.listens_at()).unwrap_or(false) {
+        if is_ready(&server.ready, &running.listen_address()).unwrap_or(false) {
             return Ok(());
         }
-        if begun.elapsed().as_secs_f64() > within_s {
-            return Err(StartError::Silent {
+        if start.elapsed().as_secs_f64() > timeout_s {
+            return Err(StartError::Timeout {
                 name: server.name.clone(),
-                within_s,
-                log: started.log(),
+                timeout_s,
+                log: running.log(),
             });
         }
         thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn answers(ready: &Ready, address: &Address) -> io::Result<bool> {
+fn is_ready(ready: &Ready, address: &Address) -> io::Result<bool> {
     match address {
-        Address::Port(address) => {
+        Address::Tcp(address) => {
             let stream = TcpStream::connect_timeout(address, RESPONSE_TIMEOUT)?;
             stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-            greets(ready, stream)
+            probe_greeting(ready, stream)
         }
         Address::Unix(path) => {
             let stream = UnixStream::connect(path)?;
             stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-            greets(ready, stream)
+            probe_greeting(ready, stream)
         }
     }
 }
 
-fn greets(ready: &Ready, mut stream: impl Read + Write) -> io::Result<bool> {
+fn probe_greeting(ready: &Ready, mut stream: impl Read + Write) -> io::Result<bool> {
     stream.write_all(ready.send.as_bytes())?;
     if ready.expect.is_empty() {
         return Ok(true);
     }
-    let mut said = vec![0; ready.expect.len()];
-    stream.read_exact(&mut said)?;
-    Ok(said == ready.expect.as_bytes())
+    let mut response = vec![0; ready.expect.len()];
+    stream.read_exact(&mut response)?;
+    Ok(response == ready.expect.as_bytes())
 }
 
-fn log_of(directory: &Path) -> PathBuf {
+fn log_path(directory: &Path) -> PathBuf {
     directory.join("server.log")
 }
 
@@ -409,18 +412,18 @@ fn excerpt(path: &Path) -> String {
 #[derive(Debug)]
 pub enum StartError {
     Program(FileError),
-    World {
+    Io {
         name: String,
         error: io::Error,
     },
-    Ended {
+    Exited {
         name: String,
         status: ExitStatus,
         log: String,
     },
-    Silent {
+    Timeout {
         name: String,
-        within_s: f64,
+        timeout_s: f64,
         log: String,
     },
     /// The servers are running, but did not form a cluster.
@@ -435,33 +438,33 @@ impl fmt::Display for StartError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             StartError::Program(error) => error.fmt(formatter),
-            StartError::World { name, error } => {
+            StartError::Io { name, error } => {
                 write!(formatter, "cannot start {name}: {error}")
             }
-            StartError::Ended { name, status, log } => write!(
+            StartError::Exited { name, status, log } => write!(
                 formatter,
                 "{name} exited immediately ({status}). Its output:\n{}",
-                quoted(log)
+                indent_log(log)
             ),
-            StartError::Silent {
+            StartError::Timeout {
                 name,
-                within_s,
+                timeout_s,
                 log,
             } => write!(
                 formatter,
-                "{name} was started, but did not accept clients within {within_s} s. Its output:\n{}",
-                quoted(log)
+                "{name} was started, but did not accept clients within {timeout_s} s. Its output:\n{}",
+                indent_log(log)
             ),
             StartError::NoCluster { name, error, log } => write!(
                 formatter,
                 "the cluster of {name} did not start: {error}\nThe output of its servers:\n{}",
-                quoted(log)
+                indent_log(log)
             ),
         }
     }
 }
 
-fn quoted(log: &str) -> String {
+fn indent_log(log: &str) -> String {
     if log.trim().is_empty() {
         return "  (nothing)".to_owned();
     }

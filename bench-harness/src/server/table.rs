@@ -5,8 +5,8 @@
 use super::cluster::Member;
 use super::topology::Topology;
 use crate::load::Protocol;
-use crate::scenario::file::{FileError, Source, explain, nearest};
-use crate::scenario::quantity::{Seconds, Written};
+use crate::scenario::file::{FileError, Source, nearest, parse_error};
+use crate::scenario::quantity::{Parsed, Seconds};
 use crate::scenario::{Exchange, JetStream, Scenario, Sharing, Storage};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// The name of Trunkline's program, which is also searched for next to our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All built-in servers that run the Trunkline program.
-pub const TRUNKLINES: [&str; 13] = [
+pub const TRUNKLINE_SERVERS: [&str; 13] = [
     TRUNKLINE,
     "trunkline-consistent",
     "trunkline-epoll",
@@ -112,7 +112,7 @@ pub enum Wire {
 pub struct Ready {
     pub send: String,
     pub expect: String,
-    pub within: Written<Seconds>,
+    pub within: Parsed<Seconds>,
 }
 
 /// Features that a scenario may need, and some servers do not have.
@@ -159,15 +159,17 @@ impl ServerTable {
     }
 
     pub fn named(&self, name: &str) -> Result<&Server, FileError> {
-        self.servers.get(name).ok_or_else(|| self.unknown(name))
+        self.servers
+            .get(name)
+            .ok_or_else(|| self.unknown_server_error(name))
     }
 
     pub fn named_mut(&mut self, name: &str) -> Result<&mut Server, FileError> {
-        let unknown = self.unknown(name);
+        let unknown = self.unknown_server_error(name);
         self.servers.get_mut(name).ok_or(unknown)
     }
 
-    fn unknown(&self, name: &str) -> FileError {
+    fn unknown_server_error(&self, name: &str) -> FileError {
         if let Some(server) = name
             .strip_suffix("-unix")
             .and_then(|name| self.servers.get(name))
@@ -178,10 +180,10 @@ impl ServerTable {
             ));
         }
         let names: Vec<&str> = self.servers.keys().map(String::as_str).collect();
-        let meant = nearest(name, &names)
-            .map_or_else(String::new, |near| format!(" Did you mean `{near}`?"));
+        let suggestion = nearest(name, &names)
+            .map_or_else(String::new, |closest| format!(" Did you mean `{closest}`?"));
         FileError::new(format!(
-            "there is no server `{name}`.{meant} Known servers: {}. --servers FILE adds more",
+            "there is no server `{name}`.{suggestion} Known servers: {}. --servers FILE adds more",
             names.join(", ")
         ))
     }
@@ -190,7 +192,7 @@ impl ServerTable {
 fn parse(origin: &str, text: &str) -> Result<BTreeMap<String, Server>, FileError> {
     let source = Source { origin, text };
     let mut servers: BTreeMap<String, Server> =
-        toml::from_str(text).map_err(|error| explain(&source, &error, &Server::NAMES))?;
+        toml::from_str(text).map_err(|error| parse_error(&source, &error, &Server::NAMES))?;
     for (name, server) in &mut servers {
         server.name.clone_from(name);
         if server.command.is_empty() {
@@ -249,32 +251,32 @@ impl Server {
                     path.display()
                 )));
             }
-            None => self.next_to_own_binary().or_else(|| in_path(name)),
+            None => self.next_to_own_binary().or_else(|| find_in_path(name)),
         };
         // The server starts in another directory, so the path must be absolute.
         let found = found.and_then(|path| std::path::absolute(path).ok());
         found.ok_or_else(|| {
-            let how = if self.get.is_empty() {
+            let hint = if self.get.is_empty() {
                 format!("set it with --bin {}=PATH", self.name)
             } else {
                 self.get.clone()
             };
-            FileError::new(format!("cannot find the program `{name}`: {how}"))
+            FileError::new(format!("cannot find the program `{name}`: {hint}"))
         })
     }
 
     fn next_to_own_binary(&self) -> Option<PathBuf> {
-        if !TRUNKLINES.contains(&self.name.as_str()) {
+        if !TRUNKLINE_SERVERS.contains(&self.name.as_str()) {
             return None;
         }
-        let own_directory = env::current_exe().ok()?.parent()?.to_owned();
-        let beside = own_directory.join(&self.command[0]);
+        let exe_dir = env::current_exe().ok()?.parent()?.to_owned();
+        let sibling = exe_dir.join(&self.command[0]);
         // Test binaries are one directory deeper.
-        let above = own_directory.parent()?.join(&self.command[0]);
-        [beside, above].into_iter().find(|path| path.is_file())
+        let in_parent = exe_dir.parent()?.join(&self.command[0]);
+        [sibling, in_parent].into_iter().find(|path| path.is_file())
     }
 
-    pub fn wire(&self) -> Protocol {
+    pub fn wire_protocol(&self) -> Protocol {
         match self.protocol {
             Wire::Nats => Protocol::Nats,
             Wire::Resp => Protocol::Resp,
@@ -333,14 +335,14 @@ impl Server {
             server.config += &self.topology.config(member, members);
             return server;
         }
-        let (known, replicated) = if self.has_jetstream {
+        let (route_peers, replicated) = if self.has_jetstream {
             (members, &self.replicated[..])
         } else {
             (&members[..1], &[][..])
         };
         let url = |member: &Member| format!("nats://127.0.0.1:{}", member.link_port);
-        let routes = known.iter().map(url).collect::<Vec<_>>().join(",");
-        let filled = |argument: &String| {
+        let routes = route_peers.iter().map(url).collect::<Vec<_>>().join(",");
+        let expand = |argument: &String| {
             argument
                 .replace("{route_port}", &member.link_port.to_string())
                 .replace("{seed_port}", &members[0].link_port.to_string())
@@ -349,14 +351,15 @@ impl Server {
                 .replace("{monitor_port}", &member.monitor_port.to_string())
         };
         let arguments = self.cluster.iter().chain(replicated);
-        server.command.extend(arguments.map(filled));
+        server.command.extend(arguments.map(expand));
         server
     }
 
     /// A feature that the scenario needs and this server does not have.
-    pub fn lacks(&self, scenario: &Scenario) -> Option<Capability> {
-        let streams = |need: fn(&JetStream) -> bool| scenario.jetstream.as_ref().is_some_and(need);
-        let wanted = [
+    pub fn missing_capability(&self, scenario: &Scenario) -> Option<Capability> {
+        let jetstream_needs =
+            |need: fn(&JetStream) -> bool| scenario.jetstream.as_ref().is_some_and(need);
+        let required = [
             (Capability::CoreMessages, scenario.jetstream.is_none()),
             (
                 Capability::Requests,
@@ -372,22 +375,25 @@ impl Server {
             (Capability::Streams, scenario.jetstream.is_some()),
             (
                 Capability::MemoryStreams,
-                streams(|load| load.storage == Storage::Memory),
+                jetstream_needs(|load| load.storage == Storage::Memory),
             ),
             (
                 Capability::Consumers,
-                streams(|load| !load.work.is_answered()),
+                jetstream_needs(|load| !load.work.is_request_reply()),
             ),
-            (Capability::Buckets, streams(|load| load.work.has_buckets())),
+            (
+                Capability::Buckets,
+                jetstream_needs(|load| load.work.has_buckets()),
+            ),
         ];
-        wanted
+        required
             .into_iter()
-            .find(|(ability, wanted)| *wanted && self.cannot.contains(ability))
-            .map(|(ability, _)| ability)
+            .find(|(capability, required)| *required && self.cannot.contains(capability))
+            .map(|(capability, _)| capability)
     }
 }
 
-fn in_path(name: &str) -> Option<PathBuf> {
+fn find_in_path(name: &str) -> Option<PathBuf> {
     if name.contains('/') {
         return Some(PathBuf::from(name)).filter(|path| path.is_file());
     }
@@ -404,7 +410,7 @@ impl Default for Ready {
         Ready {
             send: String::new(),
             expect: String::new(),
-            within: Written(Seconds(10.0)),
+            within: Parsed(Seconds(10.0)),
         }
     }
 }

@@ -24,7 +24,7 @@ impl Topology {
     }
 
     /// Describes this topology with `servers` servers, such as `a cluster of 3`.
-    pub(crate) fn words(self, servers: usize) -> String {
+    pub(crate) fn describe(self, servers: usize) -> String {
         match (self, servers) {
             (Topology::Routes, _) => format!("a cluster of {servers}"),
             (Topology::Leaf, 1) => "a hub".to_owned(),

@@ -31,12 +31,12 @@ impl FromStr for ExtraConfig {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ExtraConfig, String> {
-        let (place, settings) = text
+        let (target, settings) = text
             .split_once('=')
             .ok_or("expected BLOCK=SETTINGS, as in cluster=\"pool_size: 8\"")?;
-        let (server, block) = match place.split_once(':') {
+        let (server, block) = match target.split_once(':') {
             Some((server, block)) => (Some(server.to_owned()), block),
-            None => (None, place),
+            None => (None, target),
         };
         if !BLOCKS.contains(&block) {
             return Err(format!("the block must be one of {}", BLOCKS.join(", ")));
@@ -51,7 +51,7 @@ impl FromStr for ExtraConfig {
 
 /// Generates the configuration files for one kind of server under one load.
 #[derive(Debug)]
-pub(super) struct Files<'a> {
+pub(super) struct ConfigFiles<'a> {
     pub(super) load: Load,
     /// The name in the table of servers.
     pub(super) server: &'a str,
@@ -60,20 +60,20 @@ pub(super) struct Files<'a> {
     pub(super) has_session_stores: bool,
     /// Each server's port for links or for MQTT.
     pub(super) ports: &'a [u16],
-    pub(super) additions: &'a [ExtraConfig],
+    pub(super) extra_configs: &'a [ExtraConfig],
 }
 
-impl Files<'_> {
+impl ConfigFiles<'_> {
     /// Returns the configuration of the server at `position`, with the server table's placeholders
     /// left in.
     pub(super) fn text(&self, position: usize) -> String {
         let name = format!("bench-{position}");
         let listen = format!("listen: \"127.0.0.1:{}\"", self.ports[position]);
-        let first = format!("\"nats://127.0.0.1:{}\"", self.ports[0]);
-        let store = || self.block("jetstream", "store_dir: \"{directory}\"");
+        let first_url = format!("\"nats://127.0.0.1:{}\"", self.ports[0]);
+        let jetstream_block = || self.block("jetstream", "store_dir: \"{directory}\"");
         let blocks = match (self.load, position) {
             (Load::Pairs, _) => String::new(),
-            (Load::Streams, _) => store(),
+            (Load::Streams, _) => jetstream_block(),
             (Load::LeavesToClients | Load::ClientsToLeaves | Load::LeavesToLeaves, _) => {
                 self.block("leafnodes", &listen)
             }
@@ -82,20 +82,23 @@ impl Files<'_> {
             }
             (Load::RouteAccounts | Load::RoutePeers, _) => self.block(
                 "cluster",
-                &format!("name: bench, {listen}, routes: [{first}]"),
+                &format!("name: bench, {listen}, routes: [{first_url}]"),
             ),
             (Load::GatewayAccounts | Load::GatewayPeers, 0) => {
                 self.block("gateway", &format!("name: {name}, {listen}"))
             }
             (Load::GatewayAccounts | Load::GatewayPeers, _) => {
-                let dial = format!("gateways: [{{ name: bench-0, url: {first} }}]");
+                let dial = format!("gateways: [{{ name: bench-0, url: {first_url} }}]");
                 self.block("gateway", &format!("name: {name}, {listen}, {dial}"))
             }
             (Load::MqttPersistent, _) if self.has_session_stores => {
                 let stores = self.shards.min(SESSION_STORES_MAX);
-                store() + &self.block("mqtt", &format!("{listen}\nsession_stores: {stores}"))
+                jetstream_block()
+                    + &self.block("mqtt", &format!("{listen}\nsession_stores: {stores}"))
             }
-            (Load::MqttClean | Load::MqttPersistent, _) => store() + &self.block("mqtt", &listen),
+            (Load::MqttClean | Load::MqttPersistent, _) => {
+                jetstream_block() + &self.block("mqtt", &listen)
+            }
             (Load::TlsReconnect, _) => {
                 self.block("tls", "cert_file: \"{certificate}\", key_file: \"{key}\"")
             }
@@ -103,37 +106,46 @@ impl Files<'_> {
         let accounts = if self.load.has_accounts() {
             format!(
                 "accounts {{\n{}}}\n",
-                (0..ACCOUNTS).map(account).collect::<String>()
+                (0..ACCOUNTS).map(account_entry).collect::<String>()
             )
         } else {
             String::new()
         };
         format!(
             "\nserver_name: {name}\n{blocks}{accounts}{}",
-            self.added("server")
+            self.extra_settings("server")
         )
     }
 
     fn block(&self, name: &str, settings: &str) -> String {
-        format!("{name} {{\n{settings}\n{}}}\n", self.added(name))
+        format!("{name} {{\n{settings}\n{}}}\n", self.extra_settings(name))
     }
 
-    fn added(&self, block: &str) -> String {
-        let is_meant = |it: &&ExtraConfig| {
-            it.block == block && it.server.as_deref().is_none_or(|name| name == self.server)
+    fn extra_settings(&self, block: &str) -> String {
+        let applies = |extra: &&ExtraConfig| {
+            extra.block == block
+                && extra
+                    .server
+                    .as_deref()
+                    .is_none_or(|name| name == self.server)
         };
-        let line =
-            |it: &ExtraConfig| it.settings.replace("{shards}", &self.shards.to_string()) + "\n";
-        self.additions.iter().filter(is_meant).map(line).collect()
+        let line = |extra: &ExtraConfig| {
+            extra.settings.replace("{shards}", &self.shards.to_string()) + "\n"
+        };
+        self.extra_configs
+            .iter()
+            .filter(applies)
+            .map(line)
+            .collect()
     }
 }
 
 /// Returns the name of the account's user, which is also its password.
-pub(super) fn user(account: usize) -> String {
-    format!("user-{account}")
+pub(super) fn user(account_entry: usize) -> String {
+    format!("user-{account_entry}")
 }
 
-fn account(number: usize) -> String {
+fn account_entry(number: usize) -> String {
     let user = user(number);
     format!("A{number} {{ users: [{{ user: {user}, password: {user} }}] }}\n")
 }
@@ -142,29 +154,32 @@ fn account(number: usize) -> String {
 mod tests {
     use super::*;
 
-    fn text(load: Load, server: &str, position: usize, additions: &[&str]) -> String {
-        let additions: Vec<ExtraConfig> = additions.iter().map(|it| it.parse().unwrap()).collect();
-        let files = Files {
+    fn text(load: Load, server: &str, position: usize, extra_configs: &[&str]) -> String {
+        let extra_configs: Vec<ExtraConfig> = extra_configs
+            .iter()
+            .map(|extra| extra.parse().unwrap())
+            .collect();
+        let files = ConfigFiles {
             load,
             server,
             shards: 8,
             has_session_stores: server == "new",
             ports: &[1000, 1001],
-            additions: &additions,
+            extra_configs: &extra_configs,
         };
         files.text(position)
     }
 
     #[test]
     fn an_addition_goes_into_its_block_on_its_server() {
-        let additions = ["new:mqtt=a: {shards}", "server=b = 1", "cluster=c: 1"];
-        let new = text(Load::MqttClean, "new", 0, &additions);
+        let extra_configs = ["new:mqtt=a: {shards}", "server=b = 1", "cluster=c: 1"];
+        let new = text(Load::MqttClean, "new", 0, &extra_configs);
         assert!(
             new.ends_with("mqtt {\nlisten: \"127.0.0.1:1000\"\na: 8\n}\nb = 1\n"),
             "{new}"
         );
         assert_eq!(
-            text(Load::MqttClean, "old", 0, &additions),
+            text(Load::MqttClean, "old", 0, &extra_configs),
             new.replace("a: 8\n", "")
         );
         assert!(!new.contains("c: 1"), "{new}");

@@ -47,7 +47,9 @@ pub enum Load {
 impl Load {
     /// The name on the command line.
     pub fn name(self) -> String {
-        let value = self.to_possible_value().expect("every load has a command-line name");
+        let value = self
+            .to_possible_value()
+            .expect("every load has a command-line name");
         value.get_name().to_owned()
     }
 
@@ -73,7 +75,7 @@ impl Load {
     }
 
     /// Returns the number of servers to start.
-    pub(super) fn servers(self) -> usize {
+    pub(super) fn server_count(self) -> usize {
         match self {
             Load::RoutePeers | Load::GatewayPeers => 1 + PEERS,
             _ => self.measured_servers(),
@@ -90,21 +92,21 @@ impl Load {
     /// endpoint 1 is the hub's leaf node port.
     pub(super) fn pairs(self) -> Vec<Pair> {
         let pair = |from, to| Pair { from, to };
-        let both_ways = |there: Vec<Pair>| {
-            let back = there.iter().map(|way| pair(way.to, way.from));
-            there.iter().copied().chain(back).collect()
+        let bidirectional = |forward: Vec<Pair>| {
+            let reverse = forward.iter().map(|link| pair(link.to, link.from));
+            forward.iter().copied().chain(reverse).collect()
         };
         match self {
             Load::LeavesToClients => vec![pair(1, 0)],
             Load::ClientsToLeaves => vec![pair(0, 1)],
             Load::LeavesToLeaves => vec![pair(1, 1)],
-            Load::RouteAccounts | Load::GatewayAccounts => both_ways(
+            Load::RouteAccounts | Load::GatewayAccounts => bidirectional(
                 (0..ACCOUNTS)
                     .map(|account| pair(2 * account, 2 * account + 1))
                     .collect(),
             ),
             Load::RoutePeers | Load::GatewayPeers => {
-                both_ways((1..=PEERS).map(|peer| pair(0, peer)).collect())
+                bidirectional((1..=PEERS).map(|peer| pair(0, peer)).collect())
             }
             Load::Pairs
             | Load::Streams
@@ -136,7 +138,9 @@ impl Load {
             }
             Load::Streams => {
                 let built_in = ScenarioFile::built_in();
-                let streams = built_in.named("streams-64-busy").expect("streams-64-busy is a built-in scenario");
+                let streams = built_in
+                    .named("streams-64-busy")
+                    .expect("streams-64-busy is a built-in scenario");
                 (streams.clone(), 100_000.0)
             }
             Load::MqttClean => (devices(Session::Clean), 20_000.0),

@@ -20,7 +20,7 @@ mod sample;
 mod site;
 mod table;
 
-use crate::compare::schedule::turns;
+use crate::compare::schedule::run_order;
 use crate::record::{Machine, SCHEMA, ShareCase, ShareSample, Shares, Spread};
 use crate::run::now;
 use crate::scenario::Rate;
@@ -45,7 +45,7 @@ pub struct Plan {
     pub loads: Vec<Load>,
     pub shards: Vec<u8>,
     pub placement: String,
-    pub additions: Vec<ExtraConfig>,
+    pub extra_configs: Vec<ExtraConfig>,
     /// `None` uses each load's own rate.
     pub rate: Option<Rate>,
     pub warm_up: Duration,
@@ -56,9 +56,9 @@ pub struct Plan {
     pub rounds: usize,
 }
 
-/// Runs the plan, and calls `begins` before each case. If `stop` is set, returns the complete
-/// rounds so far.
-pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -> Shares {
+/// Runs the plan, and calls `on_case_start` before each case. If `stop` is set, returns the
+/// complete rounds so far.
+pub fn run(plan: &Plan, on_case_start: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -> Shares {
     let started = now();
     let mut cases = Vec::new();
     for &load in &plan.loads {
@@ -69,10 +69,10 @@ pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -
                 goal: load.goal(shards),
                 ..ShareCase::default()
             };
-            begins(&case);
+            on_case_start(&case);
             let names: Vec<&str> = plan.servers.iter().map(|server| &*server.name).collect();
             run_rounds(&mut case, &names, plan.rounds, &mut |index| {
-                let sample = sample::take(plan, load, &plan.servers[index], shards, stop);
+                let sample = sample::measure(plan, load, &plan.servers[index], shards, stop);
                 (!stop.load(Relaxed)).then_some(sample)
             });
             cases.push(case);
@@ -81,7 +81,7 @@ pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -
     Shares {
         schema: SCHEMA,
         started,
-        machine: Machine::here(),
+        machine: Machine::detect(),
         placement: plan.placement.clone(),
         servers: plan
             .servers
@@ -93,21 +93,21 @@ pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -
 }
 
 /// Measures the server at the given index. Returns `None` if the user interrupted the run.
-type Take<'a> = &'a mut dyn FnMut(usize) -> Option<Result<ShareSample, String>>;
+type SampleFn<'a> = &'a mut dyn FnMut(usize) -> Option<Result<ShareSample, String>>;
 
 /// Runs the rounds, and adds their samples, failures and ratios to `case`.
-fn run_rounds(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<'_>) {
-    let mut sound: Vec<usize> = (0..servers.len()).collect();
+fn run_rounds(case: &mut ShareCase, servers: &[&str], rounds: usize, measure: SampleFn<'_>) {
+    let mut healthy: Vec<usize> = (0..servers.len()).collect();
     'rounds: for number in 0..rounds {
         let mut round = BTreeMap::new();
-        for index in turns(number, &sound) {
+        for index in run_order(number, &healthy) {
             let name = servers[index].to_owned();
-            match take(index) {
+            match measure(index) {
                 None => break 'rounds,
                 Some(Ok(sample)) => drop(round.insert(name, sample)),
-                Some(Err(why)) => {
-                    sound.retain(|other| *other != index);
-                    case.failures.insert(name, why);
+                Some(Err(reason)) => {
+                    healthy.retain(|other| *other != index);
+                    case.failures.insert(name, reason);
                 }
             }
         }
@@ -121,8 +121,8 @@ fn run_rounds(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<
             let cost = |name: &str| Some(round.get(name)?.server_cost.ns_per_message);
             Some(cost(other)? / cost(servers[0])?)
         };
-        let each: Vec<f64> = case.rounds.iter().filter_map(ratio).collect();
-        if let Some(spread) = Spread::of_ratios(&each) {
+        let ratios: Vec<f64> = case.rounds.iter().filter_map(ratio).collect();
+        if let Some(spread) = Spread::from_ratios(&ratios) {
             case.ratios.insert((*other).to_owned(), spread);
         }
     }

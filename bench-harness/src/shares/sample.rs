@@ -4,7 +4,7 @@ use super::Plan;
 use super::loads::Load;
 use super::site::Site;
 use crate::cost::ProcessMonitor;
-use crate::load::{Fleet, Settings, propagation, tag};
+use crate::load::{Fleet, Settings, propagation, random_tag};
 use crate::record::{ServerIdentity, ShareSample};
 use crate::run::Run;
 use crate::scenario::{Length, Rate, Scenario};
@@ -17,12 +17,12 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 /// Timeout for the links to come up. A dial may need retries, and the machine may be busy.
-const LINKS_WITHIN: Duration = Duration::from_secs(30);
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
-type Taken = Result<ShareSample, Box<dyn Error>>;
+type SampleResult = Result<ShareSample, Box<dyn Error>>;
 
 /// Takes one sample. The result is invalid if `stop` is set.
-pub(super) fn take(
+pub(super) fn measure(
     plan: &Plan,
     load: Load,
     server: &Server,
@@ -30,20 +30,20 @@ pub(super) fn take(
     stop: &AtomicBool,
 ) -> Result<ShareSample, String> {
     let site = Site::start(plan, load, server, shards).map_err(|error| error.to_string())?;
-    let taken = match load.scenario() {
-        Some(scenario) => messages(plan, scenario, server, &site, stop),
-        None => connections(plan.tls_clients as usize, &site, stop),
+    let result = match load.scenario() {
+        Some(scenario) => measure_messages(plan, scenario, server, &site, stop),
+        None => measure_connections(plan.tls_clients as usize, &site, stop),
     };
-    taken.map_err(|error| format!("{error}\nOutput of the servers:\n{}", site.log()))
+    result.map_err(|error| format!("{error}\nOutput of the servers:\n{}", site.log()))
 }
 
-fn messages(
+fn measure_messages(
     plan: &Plan,
     scenario: Scenario,
     server: &Server,
     site: &Site,
     stop: &AtomicBool,
-) -> Taken {
+) -> SampleResult {
     let scenario = Scenario {
         rate: plan.rate.unwrap_or(scenario.rate),
         length: Length::Seconds(plan.duration.as_secs_f64()),
@@ -51,7 +51,7 @@ fn messages(
         ..scenario
     };
     scenario.check()?;
-    propagation::wait(&site.target, &tag(), LINKS_WITHIN, stop)?;
+    propagation::wait(&site.target, &random_tag(), LINK_TIMEOUT, stop)?;
     let run = Run {
         scenario: &scenario,
         server: ServerIdentity::new(&server.name, &site.target, Vec::new()),
@@ -74,13 +74,13 @@ fn messages(
             Rate::PerSecond(per_s) => Some(per_s),
             Rate::Saturate => None,
         },
-        server_cost: record.server_cost.ok_or(ENDED)?,
+        server_cost: record.server_cost.ok_or(SERVER_EXITED)?,
     })
 }
 
 /// Measures a TLS reconnect storm. A freshly started server has no TLS sessions to resume, so every
 /// handshake is a full one.
-fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
+fn measure_connections(count: usize, site: &Site, stop: &AtomicBool) -> SampleResult {
     let mut target = site.target.clone();
     let tls = target.tls.as_mut().expect("the server has a certificate");
     let mut config = ClientConfig::clone(&tls.config);
@@ -88,22 +88,22 @@ fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
     tls.config = Arc::new(config);
 
     let subject = |client: usize| format!("clients.{client}");
-    let mut watch = ProcessMonitor::new(site.pids[0])?;
-    let begun = Instant::now();
-    watch.on_measurement_start();
-    let mut fleet = Fleet::of_clients(&target, (0..count).map(subject), stop)?;
-    let lasted = begun.elapsed();
-    watch.on_measurement_end();
+    let mut monitor = ProcessMonitor::new(site.pids[0])?;
+    let start = Instant::now();
+    monitor.on_measurement_start();
+    let mut fleet = Fleet::open_nats(&target, (0..count).map(subject), stop)?;
+    let elapsed = start.elapsed();
+    monitor.on_measurement_end();
 
     fleet.publish_each((0..count).map(subject))?;
-    fleet.expect(count, |client, got| {
-        (got == subject(client)).then_some(client)
+    fleet.expect_messages(count, |client, received| {
+        (received == subject(client)).then_some(client)
     })?;
     Ok(ShareSample {
-        per_s: count as f64 / lasted.as_secs_f64(),
+        per_s: count as f64 / elapsed.as_secs_f64(),
         offered_per_s: None,
-        server_cost: watch.cost(count as u64, None).ok_or(ENDED)?,
+        server_cost: monitor.cost(count as u64, None).ok_or(SERVER_EXITED)?,
     })
 }
 
-const ENDED: &str = "a server exited";
+const SERVER_EXITED: &str = "a server exited";

@@ -3,7 +3,7 @@
 //! The peers of the server under test are real servers with one shard each. Leaf nodes are
 //! simulated by connections of the load generator.
 
-use super::config::{Files, user};
+use super::config::{ConfigFiles, user};
 use super::loads::{ACCOUNTS, Load};
 use super::{BASELINE, Plan};
 use crate::load::{Address, Credentials, Protocol, Target};
@@ -31,33 +31,33 @@ impl Site {
         server: &Server,
         shards: u8,
     ) -> Result<Site, Box<dyn Error>> {
-        let ports = (0..load.servers()).map(|_| free_port());
+        let ports = (0..load.server_count()).map(|_| free_port());
         let ports = ports.collect::<Result<Vec<_>, _>>()?;
-        let files = Files {
+        let files = ConfigFiles {
             load,
             server: &server.name,
             shards,
-            has_session_stores: has_shards(server) && server.name != BASELINE,
+            has_session_stores: is_trunkline(server) && server.name != BASELINE,
             ports: &ports,
-            additions: &plan.additions,
+            extra_configs: &plan.extra_configs,
         };
         let start = |position| {
             let mut member = server.clone();
             member.command.extend(server.linked.iter().cloned());
             member.config += &files.text(position);
             member.tls = load == Load::TlsReconnect;
-            if has_shards(server) {
+            if is_trunkline(server) {
                 let is_measured = position < load.measured_servers();
-                let count = if is_measured { shards } else { 1 }.to_string();
-                let arguments = ["--shards", &count, "--placement", &plan.placement];
+                let shard_count = if is_measured { shards } else { 1 }.to_string();
+                let arguments = ["--shards", &shard_count, "--placement", &plan.placement];
                 member.command.extend(arguments.map(str::to_owned));
             }
             RunningServer::start(&member, &plan.cores)
         };
-        let servers = (0..load.servers())
+        let servers = (0..load.server_count())
             .map(start)
             .collect::<Result<Vec<_>, _>>()?;
-        let target = Target::of_cluster(ends(load, &servers, ports[0]));
+        let target = Target::from_servers(endpoints(load, &servers, ports[0]));
         Ok(Site {
             target: Target {
                 pairs: load.pairs(),
@@ -87,28 +87,32 @@ impl Drop for Site {
 }
 
 /// Whether the server's program is a build of Trunkline.
-fn has_shards(server: &Server) -> bool {
+fn is_trunkline(server: &Server) -> bool {
     let program = Path::new(&server.command[0]).file_name();
     program.is_some_and(|name| name.to_string_lossy().starts_with(TRUNKLINE))
 }
 
 /// Returns the endpoints that [`Load::pairs`] refers to. `port` is the first server's leaf node or
 /// MQTT port.
-fn ends(load: Load, servers: &[RunningServer], port: u16) -> Vec<Target> {
-    let all = |credentials: Credentials| servers.iter().map(move |it| it.target(&credentials));
+fn endpoints(load: Load, servers: &[RunningServer], port: u16) -> Vec<Target> {
+    let all_targets = |credentials: Credentials| {
+        servers
+            .iter()
+            .map(move |server| server.target(&credentials))
+    };
     let client = servers[0].target(&Credentials::default());
-    let mut special = Target {
-        address: Address::Port((Ipv4Addr::LOCALHOST, port).into()),
+    let mut link_target = Target {
+        address: Address::Tcp((Ipv4Addr::LOCALHOST, port).into()),
         ..client.clone()
     };
     match load {
         Load::LeavesToClients | Load::ClientsToLeaves | Load::LeavesToLeaves => {
-            special.credentials.is_leaf = true;
-            vec![client, special]
+            link_target.credentials.is_leaf = true;
+            vec![client, link_target]
         }
         Load::MqttClean | Load::MqttPersistent => {
-            special.protocol = Protocol::Mqtt;
-            vec![special]
+            link_target.protocol = Protocol::Mqtt;
+            vec![link_target]
         }
         Load::RouteAccounts | Load::GatewayAccounts => {
             let login = |account| Credentials {
@@ -116,12 +120,12 @@ fn ends(load: Load, servers: &[RunningServer], port: u16) -> Vec<Target> {
                 password: Some(user(account)),
                 ..Credentials::default()
             };
-            (0..ACCOUNTS).map(login).flat_map(all).collect()
+            (0..ACCOUNTS).map(login).flat_map(all_targets).collect()
         }
         Load::Pairs
         | Load::Streams
         | Load::RoutePeers
         | Load::GatewayPeers
-        | Load::TlsReconnect => all(Credentials::default()).collect(),
+        | Load::TlsReconnect => all_targets(Credentials::default()).collect(),
     }
 }

@@ -12,29 +12,35 @@ use std::time::Duration;
 
 /// Calls `event` during the load. Returns its result, and the 99th percentile of the corrected
 /// latency in nanoseconds.
-pub(super) fn during<T>(
+pub(super) fn measure_during<T>(
     server: &Target,
     event: impl FnOnce() -> Result<T, Box<dyn Error>>,
 ) -> Result<(T, f64), Box<dyn Error>> {
     let scenario = Scenario {
         rate: Rate::PerSecond(RATE_PER_S),
-        length: Length::Seconds(LONGER_THAN_ANY_EVENT_S),
+        length: Length::Seconds(MAX_DURATION_S),
         warm_up_s: 0.0,
         ..Scenario::default()
     };
-    let is_over = AtomicBool::new(false);
-    let (sender, begun) = mpsc::channel();
+    let stop = AtomicBool::new(false);
+    let (sender, started_rx) = mpsc::channel();
     thread::scope(|scope| {
         let load = scope.spawn(|| {
             let settings = Settings::default();
-            load::run(&scenario, server, &settings, &mut Signal(sender), &is_over)
+            load::run(
+                &scenario,
+                server,
+                &settings,
+                &mut StartNotifier(sender),
+                &stop,
+            )
         });
         // Wait for the load to start. This fails if the load has already ended, and `join` below
         // then returns its error.
-        let _ = begun.recv();
+        let _ = started_rx.recv();
         let result = event();
-        thread::sleep(AFTERMATH);
-        is_over.store(true, Relaxed);
+        thread::sleep(COOL_DOWN);
+        stop.store(true, Relaxed);
         let measurement = load.join().unwrap_or_else(|panic| resume_unwind(panic));
         let result = result?;
         let measurement = measurement?;
@@ -49,9 +55,9 @@ pub(super) fn during<T>(
 }
 
 /// Reports that the load has begun.
-struct Signal(Sender<()>);
+struct StartNotifier(Sender<()>);
 
-impl Observer for Signal {
+impl Observer for StartNotifier {
     fn on_measurement_start(&mut self) {
         let _ = self.0.send(());
     }
@@ -62,7 +68,7 @@ impl Observer for Signal {
 }
 
 const RATE_PER_S: f64 = 1000.0;
-const LONGER_THAN_ANY_EVENT_S: f64 = 3600.0;
+const MAX_DURATION_S: f64 = 3600.0;
 /// How long the load continues after the event. Delayed messages must arrive to be counted, and a
 /// short event needs enough messages for a percentile.
-const AFTERMATH: Duration = Duration::from_millis(500);
+const COOL_DOWN: Duration = Duration::from_millis(500);

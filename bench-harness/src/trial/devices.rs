@@ -4,10 +4,10 @@
 //! After the measurements, each device must receive a message, so a server cannot cheat by dropping
 //! some.
 
-use super::{Metric, Stage, Trial, Values, ns_between};
+use super::{Metric, Trial, TrialContext, Values, ns_between};
 use crate::cost::ProcessMonitor;
 use crate::load::Fleet;
-use crate::report::quantity::counted;
+use crate::report::quantity::pluralize;
 use crate::scenario::mqtt::Version;
 use crate::wire::Wire;
 use crate::wire::mqtt::Options;
@@ -17,17 +17,17 @@ use std::time::{Duration, Instant};
 
 const CPU: Metric = Metric::new("cpu_ns", "CPU per second");
 pub(super) const MEMORY: Metric = Metric::new("memory_bytes", "memory");
-const EMPTY: Metric = Metric::new("empty_bytes", "memory without devices");
+const BASELINE_MEMORY: Metric = Metric::new("empty_bytes", "memory without devices");
 const JOINED: Metric = Metric::new("joined_ns", "until all have subscribed");
 const JOINED_CPU: Metric = Metric::new("joined_cpu_ns", "CPU for that");
 const STARTED: Metric = Metric::new("started_ns", "from a start to the first CONNACK");
-const BACK: Metric = Metric::new("back_ns", "until all have connected again");
-const BACK_CPU: Metric = Metric::new("back_cpu_ns", "CPU for that");
+const REJOINED: Metric = Metric::new("back_ns", "until all have connected again");
+const REJOINED_CPU: Metric = Metric::new("back_cpu_ns", "CPU for that");
 
 const KEEP_ALIVE_S: u16 = 60;
 /// Number of filters per persistent session.
-const FILTERS: usize = 5;
-const STOP_WITHIN: Duration = Duration::from_millis(100);
+const FILTERS_PER_SESSION: usize = 5;
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Devices with clean sessions, which ping round-robin.
 #[derive(Debug)]
@@ -39,67 +39,68 @@ pub struct IdleDevices {
 }
 
 impl Trial for IdleDevices {
-    fn about(&self) -> String {
-        let devices = counted(self.count as usize, "idle device");
+    fn description(&self) -> String {
+        let devices = pluralize(self.count as usize, "idle device");
         format!("{devices}, each with one subscription and a ping every {KEEP_ALIVE_S} s.")
     }
 
-    fn figures(&self) -> &'static [Metric] {
-        &[CPU, MEMORY, EMPTY, JOINED, JOINED_CPU]
+    fn metrics(&self) -> &'static [Metric] {
+        &[CPU, MEMORY, BASELINE_MEMORY, JOINED, JOINED_CPU]
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
         let count = self.count as usize;
-        let mut sender = single(stage, &options("sender", self.version, 1))?;
-        let mut values = vec![(EMPTY, memory_bytes(stage)?)];
+        let mut sender = connect_one(context, &options("sender", self.version, 1))?;
+        let mut values = vec![(BASELINE_MEMORY, resident_memory_bytes(context)?)];
         let options = Options {
             keep_alive_s: KEEP_ALIVE_S,
             ..options("device", self.version, 0)
         };
         let patterns = (0..count).map(|device| vec![subject(device, 0)]);
-        let join = || Fleet::open(&stage.cluster.target, &options, patterns, stage.stop);
-        let (mut fleet, joined_ns, cpu_ns) = timed(stage, join)?;
+        let join = || Fleet::open(&context.cluster.target, &options, patterns, context.stop);
+        let (mut fleet, joined_ns, cpu_ns) = timed(context, join)?;
         values.extend([(JOINED, joined_ns), (JOINED_CPU, cpu_ns)]);
 
-        let mut pinged = 0;
-        self.ping(&mut fleet, &mut pinged, self.warm_up)?;
-        let ping = || self.ping(&mut fleet, &mut pinged, self.duration);
-        let ((), lasted_ns, cpu_ns) = timed(stage, ping)?;
+        let mut ping_count = 0;
+        self.ping(&mut fleet, &mut ping_count, self.warm_up)?;
+        let ping = || self.ping(&mut fleet, &mut ping_count, self.duration);
+        let ((), elapsed_ns, cpu_ns) = timed(context, ping)?;
         values.extend([
-            (CPU, cpu_ns / lasted_ns * 1e9),
-            (MEMORY, memory_bytes(stage)?),
+            (CPU, cpu_ns / elapsed_ns * 1e9),
+            (MEMORY, resident_memory_bytes(context)?),
         ]);
 
         sender.publish_all((0..count).map(|device| subject(device, 0)))?;
-        fleet.expect(count, |device, got| {
-            (got == subject(device, 0)).then_some(device)
+        fleet.expect_messages(count, |device, received| {
+            (received == subject(device, 0)).then_some(device)
         })?;
         // A clean shutdown with this many devices can take longer than the trial.
-        stage.cluster.kill(&[0]);
+        context.cluster.kill(&[0]);
         Ok(values)
     }
 }
 
 impl IdleDevices {
-    /// Sends pings for `time`, spread evenly over the keep-alive interval. `pinged` counts them.
+    /// Sends pings for `duration`, spread evenly over the keep-alive interval. `ping_count` counts
+    /// them.
     fn ping(
         &self,
         fleet: &mut Fleet<'_>,
-        pinged: &mut usize,
-        time: Duration,
+        ping_count: &mut usize,
+        duration: Duration,
     ) -> Result<(), Box<dyn Error>> {
-        let pause = Duration::from_secs(KEEP_ALIVE_S.into()) / self.count;
-        let begun = Instant::now();
-        let mut next = Duration::ZERO;
-        while begun.elapsed() < time {
-            while next <= begun.elapsed() {
+        let interval = Duration::from_secs(KEEP_ALIVE_S.into()) / self.count;
+        let start = Instant::now();
+        let mut next_ping_at = Duration::ZERO;
+        while start.elapsed() < duration {
+            while next_ping_at <= start.elapsed() {
                 // In MQTT, `Wire::flush` sends a `PINGREQ`.
-                fleet.send(*pinged % self.count as usize, Wire::flush)?;
-                *pinged += 1;
-                next += pause;
+                fleet.send(*ping_count % self.count as usize, Wire::flush)?;
+                *ping_count += 1;
+                next_ping_at += interval;
             }
-            let wait = next.min(time).saturating_sub(begun.elapsed());
-            fleet.turn(wait.min(STOP_WITHIN), &mut |_, _| {})?;
+            let wait = next_ping_at.min(duration).saturating_sub(start.elapsed());
+            fleet.poll_messages(wait.min(STOP_POLL_INTERVAL), &mut |_, _| {})?;
         }
         Ok(())
     }
@@ -114,59 +115,71 @@ pub struct Sessions {
 }
 
 impl Trial for Sessions {
-    fn about(&self) -> String {
-        let sessions = counted(self.count as usize, "persistent session");
+    fn description(&self) -> String {
+        let sessions = pluralize(self.count as usize, "persistent session");
         format!(
-            "{sessions}, each with {FILTERS} filters at QoS 1. Memory is measured while they are offline."
+            "{sessions}, each with {FILTERS_PER_SESSION} filters at QoS 1. Memory is measured while they are offline."
         )
     }
 
-    fn figures(&self) -> &'static [Metric] {
-        &[MEMORY, EMPTY, JOINED, JOINED_CPU, STARTED, BACK, BACK_CPU]
+    fn metrics(&self) -> &'static [Metric] {
+        &[
+            MEMORY,
+            BASELINE_MEMORY,
+            JOINED,
+            JOINED_CPU,
+            STARTED,
+            REJOINED,
+            REJOINED_CPU,
+        ]
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
         let count = self.count as usize;
-        let target = stage.cluster.target.clone();
-        let stop = stage.stop;
-        let of_sender = options("sender", self.version, 1);
-        let mut sender = single(stage, &of_sender)?;
-        let mut values = vec![(EMPTY, memory_bytes(stage)?)];
+        let target = context.cluster.target.clone();
+        let stop = context.stop;
+        let sender_options = options("sender", self.version, 1);
+        let mut sender = connect_one(context, &sender_options)?;
+        let mut values = vec![(BASELINE_MEMORY, resident_memory_bytes(context)?)];
         let options = Options {
             is_persistent: true,
             ..options("device", self.version, 1)
         };
-        let patterns = |device| (0..FILTERS).map(|filter| subject(device, filter)).collect();
+        let patterns = |device| {
+            (0..FILTERS_PER_SESSION)
+                .map(|filter| subject(device, filter))
+                .collect()
+        };
         let join = || Fleet::open(&target, &options, (0..count).map(patterns), stop);
-        let (fleet, joined_ns, cpu_ns) = timed(stage, join)?;
+        let (fleet, joined_ns, cpu_ns) = timed(context, join)?;
         values.extend([(JOINED, joined_ns), (JOINED_CPU, cpu_ns)]);
-        fleet.leave()?;
-        let left = Instant::now();
-        while let Some(wait) = self.warm_up.checked_sub(left.elapsed()) {
-            sender.turn(wait.min(STOP_WITHIN), &mut |_, _| {})?;
+        fleet.disconnect_all()?;
+        let disconnected_at = Instant::now();
+        while let Some(wait) = self.warm_up.checked_sub(disconnected_at.elapsed()) {
+            sender.poll_messages(wait.min(STOP_POLL_INTERVAL), &mut |_, _| {})?;
         }
-        values.push((MEMORY, memory_bytes(stage)?));
-        sender.leave()?;
+        values.push((MEMORY, resident_memory_bytes(context)?));
+        sender.disconnect_all()?;
 
-        let server = &mut stage.cluster.servers[0];
+        let server = &mut context.cluster.servers[0];
         server.stop();
-        let begun = Instant::now();
-        server.spawn_again(stage.cores)?;
-        server.wait_until_ready(stage.server)?;
-        let mut sender = single(stage, &of_sender)?;
-        values.push((STARTED, ns_between(begun, Instant::now())));
+        let start = Instant::now();
+        server.respawn(context.cores)?;
+        server.wait_until_ready(context.server)?;
+        let mut sender = connect_one(context, &sender_options)?;
+        values.push((STARTED, ns_between(start, Instant::now())));
         // The devices do not subscribe again, because their sessions must have kept the
         // subscriptions.
         let rejoin = || Fleet::open(&target, &options, repeat_n(Vec::new(), count), stop);
-        let (mut fleet, back_ns, cpu_ns) = timed(stage, rejoin)?;
-        values.extend([(BACK, back_ns), (BACK_CPU, cpu_ns)]);
+        let (mut fleet, rejoined_ns, cpu_ns) = timed(context, rejoin)?;
+        values.extend([(REJOINED, rejoined_ns), (REJOINED_CPU, cpu_ns)]);
 
-        let wanted = |device| subject(device, device % FILTERS);
-        sender.publish_all((0..count).map(wanted))?;
-        fleet.expect(count, |device, got| {
-            (got == wanted(device)).then_some(device)
+        let target_subject = |device| subject(device, device % FILTERS_PER_SESSION);
+        sender.publish_all((0..count).map(target_subject))?;
+        fleet.expect_messages(count, |device, received| {
+            (received == target_subject(device)).then_some(device)
         })?;
-        stage.cluster.kill(&[0]);
+        context.cluster.kill(&[0]);
         Ok(values)
     }
 }
@@ -186,29 +199,29 @@ pub(super) fn options(name: &str, version: Version, qos: u8) -> Options {
 
 /// Connects one client without subscriptions. A server's first client may cause it to create its
 /// stores.
-pub(super) fn single<'a>(
-    stage: &Stage<'a>,
+pub(super) fn connect_one<'a>(
+    context: &TrialContext<'a>,
     options: &Options,
 ) -> Result<Fleet<'a>, Box<dyn Error>> {
-    Fleet::open(&stage.cluster.target, options, [Vec::new()], stage.stop)
+    Fleet::open(&context.cluster.target, options, [Vec::new()], context.stop)
 }
 
-pub(super) fn memory_bytes(stage: &Stage<'_>) -> std::io::Result<f64> {
-    Ok(ProcessMonitor::new(stage.cluster.pids()[0])?.memory_before_bytes() as f64)
+pub(super) fn resident_memory_bytes(context: &TrialContext<'_>) -> std::io::Result<f64> {
+    Ok(ProcessMonitor::new(context.cluster.pids()[0])?.memory_before_bytes() as f64)
 }
 
 /// Runs `work`. Returns its result, its duration, and the server's CPU time during it, both in
 /// nanoseconds.
 pub(super) fn timed<T>(
-    stage: &Stage<'_>,
+    context: &TrialContext<'_>,
     work: impl FnOnce() -> Result<T, Box<dyn Error>>,
 ) -> Result<(T, f64, f64), Box<dyn Error>> {
-    let mut watch = ProcessMonitor::new(stage.cluster.pids()[0])?;
-    watch.on_measurement_start();
-    let begun = Instant::now();
+    let mut monitor = ProcessMonitor::new(context.cluster.pids()[0])?;
+    monitor.on_measurement_start();
+    let start = Instant::now();
     let result = work()?;
-    let lasted_ns = ns_between(begun, Instant::now());
-    watch.on_measurement_end();
-    let cost = watch.cost(1, None).ok_or("the server exited")?;
-    Ok((result, lasted_ns, (cost.user_ns + cost.system_ns) as f64))
+    let elapsed_ns = ns_between(start, Instant::now());
+    monitor.on_measurement_end();
+    let cost = monitor.cost(1, None).ok_or("the server exited")?;
+    Ok((result, elapsed_ns, (cost.user_ns + cost.system_ns) as f64))
 }

@@ -7,9 +7,9 @@
 //!   route.
 
 use super::probes::Prober;
-use super::{Metric, Stage, Trial, Values, ns_between};
-use crate::load::propagation::{WITHIN, repeat};
-use crate::load::{SingleClient, Target, tag};
+use super::{Metric, Trial, TrialContext, Values, ns_between};
+use crate::load::propagation::{TIMEOUT, poll_until};
+use crate::load::{SingleClient, Target, random_tag};
 use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,63 +22,63 @@ const RECEIVING: Metric = Metric::new("receiving_ns", "until a message arrives")
 pub struct Failover;
 
 impl Trial for Failover {
-    fn about(&self) -> String {
+    fn description(&self) -> String {
         "A server is killed, and its subscriber connects to another one.".to_owned()
     }
 
-    fn figures(&self) -> &'static [Metric] {
+    fn metrics(&self) -> &'static [Metric] {
         &[NOTICED, SUBSCRIBED, RECEIVING]
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let target = &stage.cluster.target;
-        let stop = stage.stop;
-        let pattern = format!("{}.failover.*", tag());
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
+        let target = &context.cluster.target;
+        let stop = context.stop;
+        let pattern = format!("{}.failover.*", random_tag());
         let subscribe = |server| SingleClient::open(server, "subscriber", vec![pattern.clone()]);
         let mut subscriber = subscribe(target)?;
-        let next = advertised(target, &subscriber.greeting.connect_urls)?;
-        let is_third = |server: &&Target| server.address != next.address;
-        let third = target.others.iter().find(is_third);
-        let mut prober = Prober::open(third.unwrap_or(next), stop)?;
+        let failover_server = first_advertised_peer(target, &subscriber.greeting.connect_urls)?;
+        let is_third = |server: &&Target| server.address != failover_server.address;
+        let third = target.peers.iter().find(is_third);
+        let mut prober = Prober::open(third.unwrap_or(failover_server), stop)?;
         prober.wait_until_delivered(&[&pattern], &mut subscriber)?;
 
-        let victim = &mut stage.cluster.servers[0];
+        let victim = &mut context.cluster.servers[0];
         thread::scope(|scope| {
             // Kill on another thread, because `kill` blocks until the process has exited, and the
             // client must react before that.
             let killer = scope.spawn(|| {
-                let killed = Instant::now();
+                let killed_at = Instant::now();
                 victim.kill();
-                killed
+                killed_at
             });
-            let overdue = "the connection to the killed server is still open";
-            repeat(overdue, WITHIN, stop, || {
-                Ok(subscriber.turn(CLOSE_WAIT, &mut |_| {}).is_err())
+            let timeout_message = "the connection to the killed server is still open";
+            poll_until(timeout_message, TIMEOUT, stop, || {
+                Ok(subscriber.poll_messages(CLOSE_WAIT, &mut |_| {}).is_err())
             })?;
-            let noticed = Instant::now();
-            let mut subscriber = subscribe(next)?;
-            let subscribed = Instant::now();
+            let noticed_at = Instant::now();
+            let mut subscriber = subscribe(failover_server)?;
+            let subscribed_at = Instant::now();
             prober.wait_until_delivered(&[&pattern], &mut subscriber)?;
-            let receiving = Instant::now();
-            let killed = killer.join().map_err(|_| "the server was not killed")?;
-            let moments = [
-                (NOTICED, noticed),
-                (SUBSCRIBED, subscribed),
-                (RECEIVING, receiving),
+            let receiving_at = Instant::now();
+            let killed_at = killer.join().map_err(|_| "the server was not killed")?;
+            let timestamps = [
+                (NOTICED, noticed_at),
+                (SUBSCRIBED, subscribed_at),
+                (RECEIVING, receiving_at),
             ];
-            let since_kill = |(figure, moment)| (figure, ns_between(killed, moment));
-            Ok(moments.map(since_kill).to_vec())
+            let since_kill = |(metric, time)| (metric, ns_between(killed_at, time));
+            Ok(timestamps.map(since_kill).to_vec())
         })
     }
 }
 
 /// Returns the first peer of `target` that appears in `urls`.
-fn advertised<'a>(target: &'a Target, urls: &[String]) -> Result<&'a Target, String> {
-    let named = |url: &String| {
-        let mut others = target.others.iter();
+fn first_advertised_peer<'a>(target: &'a Target, urls: &[String]) -> Result<&'a Target, String> {
+    let find_server = |url: &String| {
+        let mut others = target.peers.iter();
         others.find(|server| server.address.to_string() == *url)
     };
-    urls.iter().find_map(named).ok_or_else(|| {
+    urls.iter().find_map(find_server).ok_or_else(|| {
         format!("the client cannot fail over: `connect_urls` names no other server: {urls:?}")
     })
 }

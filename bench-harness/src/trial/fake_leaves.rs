@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 /// kernel would retry only after a second.
 const HANDSHAKES_MAX: usize = 64;
 /// If the hub makes no progress for this long, it is considered to have failed.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-const STOP_WITHIN: Duration = Duration::from_millis(20);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-type Done<T = ()> = Result<T, Box<dyn Error>>;
+type TrialResult<T = ()> = Result<T, Box<dyn Error>>;
 
 /// A group of fake leaf nodes. If `stop` is set, every wait returns immediately.
 pub(super) struct FakeLeaves<'a> {
@@ -30,29 +30,29 @@ pub(super) struct FakeLeaves<'a> {
     leaves: Vec<Leaf>,
     /// The number of leaf nodes that have received a `PONG`, and the number that have received a
     /// message.
-    joined: usize,
-    served: usize,
+    joined_count: usize,
+    served_count: usize,
     stop: &'a AtomicBool,
 }
 
 impl<'a> FakeLeaves<'a> {
     /// Connects `count` leaf nodes, and returns once the hub has all their subscriptions.
-    pub(super) fn join(hub: SocketAddr, count: usize, stop: &'a AtomicBool) -> Done<Self> {
-        let mut all = FakeLeaves {
+    pub(super) fn join(hub: SocketAddr, count: usize, stop: &'a AtomicBool) -> TrialResult<Self> {
+        let mut group = FakeLeaves {
             poll: Poll::new()?,
             events: Events::with_capacity(1024),
             leaves: Vec::with_capacity(count),
-            joined: 0,
-            served: 0,
+            joined_count: 0,
+            served_count: 0,
             stop,
         };
-        all.until("the hub did not accept all leaf nodes", |all| {
-            while all.leaves.len() < count.min(all.joined + HANDSHAKES_MAX) {
-                all.dial(hub)?;
+        group.poll_until("the hub did not accept all leaf nodes", |group| {
+            while group.leaves.len() < count.min(group.joined_count + HANDSHAKES_MAX) {
+                group.dial(hub)?;
             }
-            Ok(all.joined == count)
+            Ok(group.joined_count == count)
         })?;
-        Ok(all)
+        Ok(group)
     }
 
     /// The subject of the leaf node with this number.
@@ -60,38 +60,41 @@ impl<'a> FakeLeaves<'a> {
         format!("leaf.{number}")
     }
 
-    /// Responds to pings for `time`.
-    pub(super) fn idle(&mut self, time: Duration) -> Done {
-        let begun = Instant::now();
-        while begun.elapsed() < time && !self.stop.load(Relaxed) {
-            self.turn()?;
+    /// Responds to pings for `duration`.
+    pub(super) fn idle(&mut self, duration: Duration) -> TrialResult {
+        let start = Instant::now();
+        while start.elapsed() < duration && !self.stop.load(Relaxed) {
+            self.poll_once()?;
         }
         Ok(())
     }
 
-    /// Waits until every leaf node has received a message, calling `meanwhile` repeatedly.
-    pub(super) fn wait_for_messages(&mut self, mut meanwhile: impl FnMut() -> Done) -> Done {
-        self.until("the hub does not deliver to each leaf node", |all| {
-            meanwhile()?;
-            Ok(all.served == all.leaves.len())
+    /// Waits until every leaf node has received a message, calling `on_poll` repeatedly.
+    pub(super) fn wait_for_messages(
+        &mut self,
+        mut on_poll: impl FnMut() -> TrialResult,
+    ) -> TrialResult {
+        self.poll_until("the hub does not deliver to each leaf node", |group| {
+            on_poll()?;
+            Ok(group.served_count == group.leaves.len())
         })
     }
 
     /// Waits until the hub has closed every connection.
-    pub(super) fn wait_for_ends(mut self) -> Done {
-        let begun = Instant::now();
+    pub(super) fn wait_for_close(mut self) -> TrialResult {
+        let start = Instant::now();
         for leaf in &mut self.leaves {
             while leaf.read().is_ok() {
-                if begun.elapsed() > SILENCE_MAX {
+                if start.elapsed() > PROGRESS_TIMEOUT {
                     return Err("the connections of a killed hub stay open".into());
                 }
-                self.poll.poll(&mut self.events, Some(STOP_WITHIN))?;
+                self.poll.poll(&mut self.events, Some(STOP_POLL_INTERVAL))?;
             }
         }
         Ok(())
     }
 
-    fn dial(&mut self, hub: SocketAddr) -> Done {
+    fn dial(&mut self, hub: SocketAddr) -> TrialResult {
         let number = self.leaves.len();
         let mut stream = TcpStream::connect(hub)?;
         let registry = self.poll.registry();
@@ -99,42 +102,46 @@ impl<'a> FakeLeaves<'a> {
         self.leaves.push(Leaf {
             stream,
             number,
-            unread: Vec::new(),
+            input: Vec::new(),
             stage: Stage::Dialled,
         });
         Ok(())
     }
 
-    fn until(&mut self, overdue: &str, mut is_done: impl FnMut(&mut Self) -> Done<bool>) -> Done {
+    fn poll_until(
+        &mut self,
+        timeout_message: &str,
+        mut is_done: impl FnMut(&mut Self) -> TrialResult<bool>,
+    ) -> TrialResult {
         let mut progress = 0;
-        let mut since = Instant::now();
+        let mut last_progress = Instant::now();
         while !self.stop.load(Relaxed) && !is_done(self)? {
-            self.turn()?;
-            if self.joined + self.served > progress {
-                progress = self.joined + self.served;
-                since = Instant::now();
-            } else if since.elapsed() > SILENCE_MAX {
-                return Err(overdue.into());
+            self.poll_once()?;
+            if self.joined_count + self.served_count > progress {
+                progress = self.joined_count + self.served_count;
+                last_progress = Instant::now();
+            } else if last_progress.elapsed() > PROGRESS_TIMEOUT {
+                return Err(timeout_message.into());
             }
         }
         Ok(())
     }
 
-    fn turn(&mut self) -> Done {
-        match self.poll.poll(&mut self.events, Some(STOP_WITHIN)) {
+    fn poll_once(&mut self) -> TrialResult {
+        match self.poll.poll(&mut self.events, Some(STOP_POLL_INTERVAL)) {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
             other => other?,
         }
         for event in &self.events {
             let leaf = &mut self.leaves[event.token().0];
-            let before = leaf.stage;
+            let old_stage = leaf.stage;
             // Handle the input even if the read failed: the last lines may explain why.
             let read = leaf.read();
-            let handled = leaf.answer().and(read);
+            let handled = leaf.handle_input().and(read);
             handled.map_err(|error| format!("leaf node {}: {error}", leaf.number))?;
-            let has_reached = |stage| usize::from(before < stage && stage <= leaf.stage);
-            self.joined += has_reached(Stage::Joined);
-            self.served += has_reached(Stage::Served);
+            let has_reached = |stage| usize::from(old_stage < stage && stage <= leaf.stage);
+            self.joined_count += has_reached(Stage::Joined);
+            self.served_count += has_reached(Stage::Served);
         }
         Ok(())
     }
@@ -152,18 +159,18 @@ enum Stage {
 struct Leaf {
     stream: TcpStream,
     number: usize,
-    unread: Vec<u8>,
+    input: Vec<u8>,
     stage: Stage,
 }
 
 impl Leaf {
     /// Drains the socket. Fails if the connection is closed.
-    fn read(&mut self) -> Done {
+    fn read(&mut self) -> TrialResult {
         let mut buffer = [0; 4096];
         loop {
             match self.stream.read(&mut buffer) {
                 Ok(0) => return Err("the hub closed the connection".into()),
-                Ok(count) => self.unread.extend(&buffer[..count]),
+                Ok(count) => self.input.extend(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error.into()),
             }
@@ -172,9 +179,9 @@ impl Leaf {
 
     /// Handles the complete lines. The trial's messages have empty payloads, so they can be parsed
     /// as lines too.
-    fn answer(&mut self) -> Done {
-        let end = memchr::memrchr(b'\n', &self.unread).map_or(0, |last| last + 1);
-        let lines: Vec<u8> = self.unread.drain(..end).collect();
+    fn handle_input(&mut self) -> TrialResult {
+        let end = memchr::memrchr(b'\n', &self.input).map_or(0, |last| last + 1);
+        let lines: Vec<u8> = self.input.drain(..end).collect();
         let number = self.number;
         let mut out = String::new();
         let subject = FakeLeaves::subject(number);

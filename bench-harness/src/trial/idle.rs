@@ -3,12 +3,12 @@
 //! During the measurement the streams are empty and no client is connected. Afterwards each must
 //! acknowledge a message, so a server cannot cheat by not running them.
 
-use super::requests::repeat_until_done;
-use super::{Metric, Stage, Trial, Values, ns_between};
+use super::requests::send_with_retries;
+use super::{Metric, Trial, TrialContext, Values, ns_between};
 use crate::cost::ProcessMonitor;
 use crate::load::jetstream::replicas;
 use crate::record::ServerCost;
-use crate::report::quantity::counted;
+use crate::report::quantity::pluralize;
 use serde_json::json;
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 const CREATED: Metric = Metric::new("created_ns", "until all are created");
 const CPU: Metric = Metric::new("cpu_ns", "CPU per second, all servers");
 const MEMORY: Metric = Metric::new("memory_bytes", "memory of a server");
-const EMPTY: Metric = Metric::new("empty_bytes", "memory of a server without streams");
+const BASELINE_MEMORY: Metric = Metric::new("empty_bytes", "memory of a server without streams");
 const KILLED: Metric = Metric::new("killed_ns", "until all acknowledge after kill -9");
 
 #[derive(Debug)]
@@ -31,94 +31,94 @@ pub struct Idle {
     pub warm_up: Duration,
     pub duration: Duration,
     /// Whether to kill a server after the measurement.
-    pub is_killing: bool,
+    pub kill_server: bool,
 }
 
 impl Trial for Idle {
-    fn about(&self) -> String {
+    fn description(&self) -> String {
         format!(
             "{}, each with {} and {}.",
-            counted(self.streams as usize, "idle stream"),
-            counted(self.replicas.into(), "replica"),
-            counted(self.consumers as usize, "consumer")
+            pluralize(self.streams as usize, "idle stream"),
+            pluralize(self.replicas.into(), "replica"),
+            pluralize(self.consumers as usize, "consumer")
         )
     }
 
-    fn figures(&self) -> &'static [Metric] {
-        &[CPU, MEMORY, EMPTY, CREATED, KILLED]
+    fn metrics(&self) -> &'static [Metric] {
+        &[CPU, MEMORY, BASELINE_MEMORY, CREATED, KILLED]
     }
 
     fn has_streams(&self) -> bool {
         true
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let mut values = vec![(EMPTY, mean_memory_bytes(stage)?)];
-        let begun = Instant::now();
-        self.create(stage)?;
-        values.push((CREATED, ns_between(begun, Instant::now())));
-        sleep(self.warm_up, stage.stop);
-        values.push((CPU, self.cpu_ns_per_s(stage)?));
-        values.push((MEMORY, mean_memory_bytes(stage)?));
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
+        let mut values = vec![(BASELINE_MEMORY, mean_memory_bytes(context)?)];
+        let start = Instant::now();
+        self.create(context)?;
+        values.push((CREATED, ns_between(start, Instant::now())));
+        sleep(self.warm_up, context.stop);
+        values.push((CPU, self.cpu_ns_per_s(context)?));
+        values.push((MEMORY, mean_memory_bytes(context)?));
 
-        let all: Vec<usize> = (0..stage.cluster.servers.len()).collect();
-        let killed = Instant::now();
-        if self.is_killing {
+        let all_servers: Vec<usize> = (0..context.cluster.servers.len()).collect();
+        let killed_at = Instant::now();
+        if self.kill_server {
             // Kill the last server, because the client is connected to the first.
-            stage.cluster.kill(&all[all.len() - 1..]);
+            context.cluster.kill(&all_servers[all_servers.len() - 1..]);
         }
         let publish = |stream| (format!("{}.new", name(stream)), "x".to_owned());
-        repeat_until_done(
-            &stage.cluster.target,
+        send_with_retries(
+            &context.cluster.target,
             self.streams.into(),
             &publish,
-            stage.stop,
+            context.stop,
         )?;
-        if self.is_killing {
-            values.push((KILLED, ns_between(killed, Instant::now())));
+        if self.kill_server {
+            values.push((KILLED, ns_between(killed_at, Instant::now())));
         }
         // A clean shutdown with this many streams can take longer than the trial.
-        stage.cluster.kill(&all);
+        context.cluster.kill(&all_servers);
         Ok(values)
     }
 }
 
 impl Idle {
-    fn create(&self, stage: &Stage<'_>) -> Result<(), Box<dyn Error>> {
-        let target = &stage.cluster.target;
+    fn create(&self, context: &TrialContext<'_>) -> Result<(), Box<dyn Error>> {
+        let target = &context.cluster.target;
         let streams = u64::from(self.streams);
-        let stream = |number| {
+        let stream_request = |number| {
             let name = name(number);
             let config = replicas::config(&name, self.replicas);
             (format!("$JS.API.STREAM.CREATE.{name}"), config.to_string())
         };
-        repeat_until_done(target, streams, &stream, stage.stop)?;
+        send_with_retries(target, streams, &stream_request, context.stop)?;
         let consumer = |number| {
-            let stream = name(number % streams);
+            let stream_request = name(number % streams);
             let consumer = format!("C{}", number / streams);
             let config = json!({ "durable_name": consumer, "ack_policy": "explicit" });
-            let body = json!({ "stream_name": stream, "config": config });
-            let subject = format!("$JS.API.CONSUMER.CREATE.{stream}.{consumer}");
+            let body = json!({ "stream_name": stream_request, "config": config });
+            let subject = format!("$JS.API.CONSUMER.CREATE.{stream_request}.{consumer}");
             (subject, body.to_string())
         };
         let consumers = streams * u64::from(self.consumers);
-        repeat_until_done(target, consumers, &consumer, stage.stop)
+        send_with_retries(target, consumers, &consumer, context.stop)
     }
 
-    fn cpu_ns_per_s(&self, stage: &Stage<'_>) -> Result<f64, Box<dyn Error>> {
-        let mut watches = watches(stage)?;
-        let begun = Instant::now();
-        watches
+    fn cpu_ns_per_s(&self, context: &TrialContext<'_>) -> Result<f64, Box<dyn Error>> {
+        let mut monitors = open_monitors(context)?;
+        let start = Instant::now();
+        monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_start);
-        sleep(self.duration, stage.stop);
-        let lasted_s = begun.elapsed().as_secs_f64();
-        watches
+        sleep(self.duration, context.stop);
+        let elapsed_s = start.elapsed().as_secs_f64();
+        monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_end);
-        let cost = ServerCost::sum(watches.iter().map(|watch| watch.cost(1, None)));
+        let cost = ServerCost::sum(monitors.iter().map(|monitor| monitor.cost(1, None)));
         let cost = cost.ok_or("a server exited")?;
-        Ok((cost.user_ns + cost.system_ns) as f64 / lasted_s)
+        Ok((cost.user_ns + cost.system_ns) as f64 / elapsed_s)
     }
 }
 
@@ -126,8 +126,8 @@ fn name(stream: u64) -> String {
     format!("IDLE_{stream}")
 }
 
-fn watches(stage: &Stage<'_>) -> std::io::Result<Vec<ProcessMonitor>> {
-    stage
+fn open_monitors(context: &TrialContext<'_>) -> std::io::Result<Vec<ProcessMonitor>> {
+    context
         .cluster
         .pids()
         .into_iter()
@@ -135,20 +135,24 @@ fn watches(stage: &Stage<'_>) -> std::io::Result<Vec<ProcessMonitor>> {
         .collect()
 }
 
-fn mean_memory_bytes(stage: &Stage<'_>) -> std::io::Result<f64> {
-    let watches = watches(stage)?;
-    let sum: u64 = watches
+fn mean_memory_bytes(context: &TrialContext<'_>) -> std::io::Result<f64> {
+    let monitors = open_monitors(context)?;
+    let sum: u64 = monitors
         .iter()
         .map(ProcessMonitor::memory_before_bytes)
         .sum();
-    Ok(sum as f64 / watches.len() as f64)
+    Ok(sum as f64 / monitors.len() as f64)
 }
 
-fn sleep(time: Duration, stop: &AtomicBool) {
-    let begun = Instant::now();
-    while begun.elapsed() < time && !stop.load(Relaxed) {
-        thread::sleep(time.saturating_sub(begun.elapsed()).min(STOP_WITHIN));
+fn sleep(duration: Duration, stop: &AtomicBool) {
+    let start = Instant::now();
+    while start.elapsed() < duration && !stop.load(Relaxed) {
+        thread::sleep(
+            duration
+                .saturating_sub(start.elapsed())
+                .min(STOP_POLL_INTERVAL),
+        );
     }
 }
 
-const STOP_WITHIN: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,9 +8,9 @@
 //! - At the end, the stream must have all acknowledged messages.
 
 use super::writer::Writer;
-use super::{Metric, Stage, Trial, Values, ns_between};
+use super::{Metric, Trial, TrialContext, Values, ns_between};
 use crate::load::jetstream::{Api, replicas};
-use crate::report::quantity::counted;
+use crate::report::quantity::pluralize;
 use std::error::Error;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
@@ -29,12 +29,12 @@ pub struct LeaderLoss {
 }
 
 impl Trial for LeaderLoss {
-    fn about(&self) -> String {
-        let missed = counted(self.missed as usize, "message");
+    fn description(&self) -> String {
+        let missed = pluralize(self.missed as usize, "message");
         format!("A stream's leader is killed, and misses {missed}. Then the new one is paused.")
     }
 
-    fn figures(&self) -> &'static [Metric] {
+    fn metrics(&self) -> &'static [Metric] {
         &[KILLED, PAUSED, CAUGHT_UP]
     }
 
@@ -42,35 +42,35 @@ impl Trial for LeaderLoss {
         true
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let target = stage.cluster.target.clone();
-        let stop = stage.stop;
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
+        let target = context.cluster.target.clone();
+        let stop = context.stop;
         let config = replicas::config(STREAM, self.replicas);
         Api::open(&target)?.request(&format!("STREAM.CREATE.{STREAM}"), &config)?;
         let mut writer = Writer::open(&target, STREAM, stop)?;
 
-        let leader = self.publish_on_follower(stage, &mut writer)?;
-        let killed = Instant::now();
-        stage.cluster.servers[leader].kill();
+        let leader = self.publish_on_follower(context, &mut writer)?;
+        let killed_at = Instant::now();
+        context.cluster.servers[leader].kill();
         // `probe` returns once a new message has been acknowledged.
         writer.probe()?;
-        let mut values = vec![(KILLED, ns_between(killed, Instant::now()))];
+        let mut values = vec![(KILLED, ns_between(killed_at, Instant::now()))];
 
         writer.fill(self.missed.into())?;
-        let spawned = Instant::now();
-        stage.cluster.servers[leader].spawn_again(stage.cores)?;
-        stage.cluster.servers[leader].wait_until_ready(stage.server)?;
-        wait_for_messages(stage, leader, writer.highest())?;
-        values.push((CAUGHT_UP, ns_between(spawned, Instant::now())));
+        let spawned_at = Instant::now();
+        context.cluster.servers[leader].respawn(context.cores)?;
+        context.cluster.servers[leader].wait_until_ready(context.server)?;
+        wait_for_messages(context, leader, writer.highest_acked())?;
+        values.push((CAUGHT_UP, ns_between(spawned_at, Instant::now())));
 
-        let leader = self.publish_on_follower(stage, &mut writer)?;
-        let paused = Instant::now();
-        stage.cluster.servers[leader].pause()?;
+        let leader = self.publish_on_follower(context, &mut writer)?;
+        let paused_at = Instant::now();
+        context.cluster.servers[leader].pause()?;
         writer.probe()?;
-        values.push((PAUSED, ns_between(paused, Instant::now())));
+        values.push((PAUSED, ns_between(paused_at, Instant::now())));
 
-        stage.cluster.servers[leader].resume();
-        stage.cluster.wait_for_jetstream(stop)?;
+        context.cluster.servers[leader].resume();
+        context.cluster.wait_for_jetstream(stop)?;
         replicas::wait_until_current(&target, STREAM, self.replicas, stop)?;
         writer.verify()?;
         Ok(values)
@@ -82,14 +82,14 @@ impl LeaderLoss {
     /// index in `cluster.servers`.
     fn publish_on_follower(
         &self,
-        stage: &Stage<'_>,
+        context: &TrialContext<'_>,
         writer: &mut Writer<'_>,
     ) -> Result<usize, Box<dyn Error>> {
-        let target = &stage.cluster.target;
-        let leader = replicas::wait_until_current(target, STREAM, self.replicas, stage.stop)?;
-        let leader = stage.cluster.position_of(&leader)?;
+        let target = &context.cluster.target;
+        let leader = replicas::wait_until_current(target, STREAM, self.replicas, context.stop)?;
+        let leader = context.cluster.position_of(&leader)?;
         writer.connect(if leader == 0 {
-            &target.others[0]
+            &target.peers[0]
         } else {
             target
         })?;
@@ -101,15 +101,19 @@ impl LeaderLoss {
 }
 
 /// Waits until the server's local replica has `count` messages.
-fn wait_for_messages(stage: &Stage<'_>, position: usize, count: u64) -> Result<(), String> {
-    let begun = Instant::now();
+fn wait_for_messages(
+    context: &TrialContext<'_>,
+    position: usize,
+    count: u64,
+) -> Result<(), String> {
+    let start = Instant::now();
     loop {
-        let state = match stage.cluster.messages_on(position) {
+        let state = match context.cluster.message_count(position) {
             Ok(stored) if stored >= count => return Ok(()),
             Ok(stored) => format!("it has {stored} of {count} messages"),
             Err(error) => format!("its /jsz endpoint cannot be read: {error}"),
         };
-        if begun.elapsed() > CATCH_UP_WITHIN || stage.stop.load(Relaxed) {
+        if start.elapsed() > CATCH_UP_TIMEOUT || context.stop.load(Relaxed) {
             return Err(format!("the killed server does not catch up: {state}"));
         }
         thread::sleep(POLL_INTERVAL);
@@ -118,5 +122,5 @@ fn wait_for_messages(stage: &Stage<'_>, position: usize, count: u64) -> Result<(
 
 const STREAM: &str = "FAILOVER";
 const WARM_UP_MESSAGES: u32 = 20;
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(300);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

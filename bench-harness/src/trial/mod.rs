@@ -41,7 +41,7 @@ mod streaming;
 mod table;
 mod writer;
 
-use crate::compare::schedule::turns;
+use crate::compare::schedule::run_order;
 use crate::load::Credentials;
 use crate::record::{Machine, SCHEMA, Spread, Trials};
 use crate::run::now;
@@ -68,20 +68,20 @@ pub use table::text;
 /// One kind of trial.
 pub trait Trial {
     /// What the trial does, as a sentence.
-    fn about(&self) -> String;
+    fn description(&self) -> String;
     /// All metrics that the trial may report, in output order.
-    fn figures(&self) -> &'static [Metric];
+    fn metrics(&self) -> &'static [Metric];
     /// Whether the servers need JetStream.
     fn has_streams(&self) -> bool {
         false
     }
     /// Runs the trial once. The values are invalid if `stop` is set.
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>>;
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>>;
 }
 
 /// The environment in which a trial runs.
 #[derive(Debug)]
-pub struct Stage<'a> {
+pub struct TrialContext<'a> {
     pub cluster: Cluster,
     /// The description from which the cluster's servers were started.
     pub server: &'a Server,
@@ -128,20 +128,20 @@ type Round = BTreeMap<String, BTreeMap<String, f64>>;
 /// Runs the plan. If `stop` is set, returns the complete rounds so far.
 pub fn run(trial: &dyn Trial, plan: &Plan, stop: &AtomicBool) -> Result<Trials, TrialError> {
     let started = now();
-    let all: Vec<usize> = (0..plan.servers.len()).collect();
+    let indexes: Vec<usize> = (0..plan.servers.len()).collect();
     let mut rounds = Vec::new();
     'rounds: for number in 0..plan.rounds {
         let mut round = Round::new();
-        for index in turns(number, &all) {
+        for index in run_order(number, &indexes) {
             let server = &plan.servers[index];
-            let values = once(trial, plan, server, stop);
+            let values = run_once(trial, plan, server, stop);
             if stop.load(Relaxed) {
                 break 'rounds;
             }
-            let named = |(figure, value): (Metric, f64)| (figure.key.to_owned(), value);
+            let to_entry = |(metric, value): (Metric, f64)| (metric.key.to_owned(), value);
             round.insert(
                 server.name.clone(),
-                values?.into_iter().map(named).collect(),
+                values?.into_iter().map(to_entry).collect(),
             );
         }
         rounds.push(round);
@@ -151,24 +151,24 @@ pub fn run(trial: &dyn Trial, plan: &Plan, stop: &AtomicBool) -> Result<Trials, 
         .iter()
         .map(|server| server.name.clone())
         .collect();
-    let against = |other: &String| {
-        let ratios = ratios(trial.figures(), &rounds, &servers[0], other);
+    let ratios_against = |other: &String| {
+        let ratios = ratios(trial.metrics(), &rounds, &servers[0], other);
         (other.clone(), ratios)
     };
     Ok(Trials {
         schema: SCHEMA,
         started,
-        machine: Machine::here(),
-        about: trial.about(),
+        machine: Machine::detect(),
+        about: trial.description(),
         cluster_size: plan.cluster_size,
         topology: plan.servers[0].topology,
-        ratios: servers.iter().skip(1).map(against).collect(),
+        ratios: servers.iter().skip(1).map(ratios_against).collect(),
         servers,
         rounds,
     })
 }
 
-fn once(
+fn run_once(
     trial: &dyn Trial,
     plan: &Plan,
     server: &Server,
@@ -183,15 +183,15 @@ fn once(
     let credentials = Credentials::default();
     let cluster = Cluster::start(server, plan.cluster_size, cores, &credentials, stop)
         .map_err(|error| TrialError(error.to_string()))?;
-    let mut stage = Stage {
+    let mut context = TrialContext {
         cluster,
         server,
         cores,
         stop,
     };
-    trial.measure(&mut stage).map_err(|error| {
+    trial.measure(&mut context).map_err(|error| {
         let name = &server.name;
-        let log = stage.cluster.log();
+        let log = context.cluster.log();
         TrialError(format!("{name}: {error}\nOutput of the servers:\n{log}"))
     })
 }
@@ -199,26 +199,26 @@ fn once(
 /// Computes each metric's ratio between two servers, round by round. Above 1, `first` is better.
 /// Rounds with a zero value are skipped.
 fn ratios(
-    figures: &[Metric],
+    metrics: &[Metric],
     rounds: &[Round],
     first: &str,
     other: &str,
 ) -> BTreeMap<String, Spread> {
-    let spread = |figure: &Metric| {
+    let spread = |metric: &Metric| {
         let ratio = |round| {
-            let own = figure.of(round, first)?;
-            let others = figure.of(round, other)?;
-            let (above, below) = if figure.is_rate() {
-                (own, others)
+            let first_value = metric.value_in(round, first)?;
+            let other_value = metric.value_in(round, other)?;
+            let (numerator, denominator) = if metric.is_rate() {
+                (first_value, other_value)
             } else {
-                (others, own)
+                (other_value, first_value)
             };
-            (above > 0.0 && below > 0.0).then(|| above / below)
+            (numerator > 0.0 && denominator > 0.0).then(|| numerator / denominator)
         };
-        let each: Vec<f64> = rounds.iter().filter_map(ratio).collect();
-        Some((figure.key.to_owned(), Spread::of_ratios(&each)?))
+        let values: Vec<f64> = rounds.iter().filter_map(ratio).collect();
+        Some((metric.key.to_owned(), Spread::from_ratios(&values)?))
     };
-    figures.iter().filter_map(spread).collect()
+    metrics.iter().filter_map(spread).collect()
 }
 
 impl Metric {
@@ -230,7 +230,7 @@ impl Metric {
         self.key.ends_with("_per_s")
     }
 
-    fn of(&self, round: &Round, server: &str) -> Option<f64> {
+    fn value_in(&self, round: &Round, server: &str) -> Option<f64> {
         round.get(server)?.get(self.key).copied()
     }
 }
@@ -250,17 +250,17 @@ mod tests {
             [side("first", first), side("other", other)].into()
         };
         let rounds = [round(1.0, 2.0), round(0.0, 9.0), round(10.0, 40.0)];
-        let figures = [Metric::new("a_ns", "a"), Metric::new("b_ns", "b")];
-        let spread = Spread::of_ratios(&[2.0, 4.0]).unwrap();
+        let metrics = [Metric::new("a_ns", "a"), Metric::new("b_ns", "b")];
+        let spread = Spread::from_ratios(&[2.0, 4.0]).unwrap();
         let expected = [("a_ns".to_owned(), spread)].into();
-        assert_eq!(ratios(&figures, &rounds, "first", "other"), expected);
+        assert_eq!(ratios(&metrics, &rounds, "first", "other"), expected);
     }
 
     #[test]
     fn of_a_rate_more_is_better() {
         let side = |name: &str, value| (name.to_owned(), [("a_per_s".to_owned(), value)].into());
         let rounds: [Round; 1] = [[side("first", 6.0), side("other", 2.0)].into()];
-        let all = ratios(&[Metric::new("a_per_s", "a")], &rounds, "first", "other");
-        assert_eq!(all["a_per_s"], Spread::of(&[3.0]).unwrap());
+        let indexes = ratios(&[Metric::new("a_per_s", "a")], &rounds, "first", "other");
+        assert_eq!(indexes["a_per_s"], Spread::from_values(&[3.0]).unwrap());
     }
 }

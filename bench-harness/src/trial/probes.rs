@@ -6,8 +6,8 @@
 //!   nats-server caches each published subject, and scans its whole cache whenever a wildcard
 //!   subscription changes. Probing many subjects at once would slow it down.
 
-use crate::load::propagation::{WITHIN, repeat};
-use crate::load::{LoadError, SingleClient, Target, tag};
+use crate::load::propagation::{TIMEOUT, poll_until};
+use crate::load::{LoadError, SingleClient, Target, random_tag};
 use crate::wire::Message;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) struct Prober<'a> {
 
 impl<'a> Prober<'a> {
     pub(super) fn open(target: &Target, stop: &'a AtomicBool) -> Result<Prober<'a>, LoadError> {
-        let inbox = format!("{}.", tag());
+        let inbox = format!("{}.", random_tag());
         Ok(Prober {
             client: SingleClient::open(target, "prober", vec![format!("{inbox}*")])?,
             inbox,
@@ -36,34 +36,36 @@ impl<'a> Prober<'a> {
         patterns: &[&str],
         subscriber: &mut SingleClient,
     ) -> Result<(), LoadError> {
-        let mut answers = Answers::new(patterns.len());
-        let overdue = "a server does not deliver to a subscription on another server";
-        repeat(overdue, WITHIN, self.stop, || {
-            for index in answers.wanted() {
+        let mut results = ProbeResults::new(patterns.len());
+        let timeout_message = "a server does not deliver to a subscription on another server";
+        poll_until(timeout_message, TIMEOUT, self.stop, || {
+            for index in results.pending() {
                 self.client.publish(&subject(patterns, index), None, b"");
             }
-            self.client.turn(Duration::ZERO, &mut |_| {})?;
-            subscriber.turn(Duration::ZERO, &mut |message| answers.note(message))?;
-            Ok(answers.wanted().next().is_none())
+            self.client.poll_messages(Duration::ZERO, &mut |_| {})?;
+            subscriber.poll_messages(Duration::ZERO, &mut |message| {
+                results.record_success(message)
+            })?;
+            Ok(results.pending().next().is_none())
         })
     }
 
     /// Returns once the prober's server has no responders for each pattern.
     pub(super) fn wait_until_gone(&mut self, patterns: &[&str]) -> Result<(), LoadError> {
-        let mut answers = Answers::new(patterns.len());
-        let overdue = "a server still has subscriptions that are gone on another server";
-        repeat(overdue, WITHIN, self.stop, || {
-            for index in answers.wanted() {
+        let mut results = ProbeResults::new(patterns.len());
+        let timeout_message = "a server still has subscriptions that are gone on another server";
+        poll_until(timeout_message, TIMEOUT, self.stop, || {
+            for index in results.pending() {
                 let reply = format!("{}{index}", self.inbox);
                 let subject = subject(patterns, index);
                 self.client.publish(&subject, Some(&reply), b"");
             }
-            self.client.turn(Duration::ZERO, &mut |message| {
+            self.client.poll_messages(Duration::ZERO, &mut |message| {
                 if message.is_no_responders {
-                    answers.note(message);
+                    results.record_success(message);
                 }
             })?;
-            Ok(answers.wanted().next().is_none())
+            Ok(results.pending().next().is_none())
         })
     }
 }
@@ -74,21 +76,22 @@ fn subject(patterns: &[&str], index: usize) -> Vec<u8> {
 }
 
 /// Which probes have succeeded, by index.
-struct Answers(Vec<bool>);
+struct ProbeResults(Vec<bool>);
 
-impl Answers {
-    fn new(count: usize) -> Answers {
-        Answers(vec![false; count])
+impl ProbeResults {
+    fn new(count: usize) -> ProbeResults {
+        ProbeResults(vec![false; count])
     }
 
     /// Returns the indexes of the probes to send now. If the first `n` probes have succeeded, these
     /// are the unfinished ones among the next `n + 1`.
-    fn wanted(&self) -> impl Iterator<Item = usize> {
-        let first = self.0.iter().take_while(|is_done| **is_done).count();
-        (first..self.0.len().min(2 * first + 1)).filter(|index| !self.0[*index])
+    fn pending(&self) -> impl Iterator<Item = usize> {
+        let leading_successes = self.0.iter().take_while(|is_done| **is_done).count();
+        (leading_successes..self.0.len().min(2 * leading_successes + 1))
+            .filter(|index| !self.0[*index])
     }
 
-    fn note(&mut self, message: &Message<'_>) {
+    fn record_success(&mut self, message: &Message<'_>) {
         let subject = String::from_utf8_lossy(message.subject);
         let index = subject
             .rsplit('.')
@@ -106,10 +109,10 @@ mod tests {
 
     #[test]
     fn more_probes_are_sent_only_after_success() {
-        let wanted = |done: &[bool]| Answers(done.to_vec()).wanted().collect::<Vec<_>>();
-        assert_eq!(wanted(&[false, false, false]), [0]);
-        assert_eq!(wanted(&[true, false, false, false]), [1, 2]);
-        assert_eq!(wanted(&[true, true, false, true, false, false]), [2, 4]);
-        assert!(wanted(&[true, true]).is_empty());
+        let pending = |done: &[bool]| ProbeResults(done.to_vec()).pending().collect::<Vec<_>>();
+        assert_eq!(pending(&[false, false, false]), [0]);
+        assert_eq!(pending(&[true, false, false, false]), [1, 2]);
+        assert_eq!(pending(&[true, true, false, true, false, false]), [2, 4]);
+        assert!(pending(&[true, true]).is_empty());
     }
 }

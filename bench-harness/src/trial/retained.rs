@@ -1,9 +1,9 @@
 //! A trial with many retained MQTT messages: the time to store them, and the time for a subscriber
 //! to get one or all of them. Each must arrive once and unchanged.
 
-use super::devices::{MEMORY, memory_bytes, options, single, timed};
-use super::{Metric, Stage, Trial, Values, ns_between};
-use crate::report::quantity::counted;
+use super::devices::{MEMORY, connect_one, options, resident_memory_bytes, timed};
+use super::{Metric, Trial, TrialContext, Values, ns_between};
+use crate::report::quantity::pluralize;
 use crate::scenario::mqtt::Version;
 use crate::wire::Wire;
 use crate::wire::mqtt::Options;
@@ -26,45 +26,50 @@ pub struct Retained {
 }
 
 impl Trial for Retained {
-    fn about(&self) -> String {
-        let messages = counted(self.count as usize, "retained message");
+    fn description(&self) -> String {
+        let messages = pluralize(self.count as usize, "retained message");
         format!("{messages}, published with QoS 1 and read with QoS 0.")
     }
 
-    fn figures(&self) -> &'static [Metric] {
+    fn metrics(&self) -> &'static [Metric] {
         &[STORED, MEMORY, ONE_P50, ONE_P99, ALL, ALL_CPU]
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
         let count = self.count as usize;
-        let retaining = Options {
-            is_retaining: true,
+        let retain_options = Options {
+            retain: true,
             ..options("sender", self.version, 1)
         };
-        let mut sender = single(stage, &retaining)?;
-        let ((), stored_ns, _) = timed(stage, || sender.publish_all((0..count).map(subject)))?;
-        let mut values = vec![(STORED, stored_ns), (MEMORY, memory_bytes(stage)?)];
+        let mut sender = connect_one(context, &retain_options)?;
+        let ((), stored_ns, _) = timed(context, || sender.publish_all((0..count).map(subject)))?;
+        let mut values = vec![
+            (STORED, stored_ns),
+            (MEMORY, resident_memory_bytes(context)?),
+        ];
 
-        let mut reader = single(stage, &options("one", self.version, 0))?;
+        let mut reader = connect_one(context, &options("one", self.version, 0))?;
         let mut times_ns = Vec::new();
         for number in (0..count).step_by(count.div_ceil(SAMPLES)) {
-            let wanted = subject(number);
-            let begun = Instant::now();
-            reader.send(0, |wire, out| wire.subscribe(out, 1, &wanted, None))?;
-            reader.expect(1, |_, got| (got == wanted).then_some(0))?;
-            times_ns.push(ns_between(begun, Instant::now()));
+            let topic = subject(number);
+            let start = Instant::now();
+            reader.send(0, |wire, out| wire.subscribe(out, 1, &topic, None))?;
+            reader.expect_messages(1, |_, received| (received == topic).then_some(0))?;
+            times_ns.push(ns_between(start, Instant::now()));
         }
         times_ns.sort_by(f64::total_cmp);
         let percentile = |percent: usize| times_ns[(times_ns.len() * percent).div_ceil(100) - 1];
         values.extend([(ONE_P50, percentile(50)), (ONE_P99, percentile(99))]);
 
-        let mut reader = single(stage, &options("all", self.version, 0))?;
-        let ((), all_ns, cpu_ns) = timed(stage, || {
+        let mut reader = connect_one(context, &options("all", self.version, 0))?;
+        let ((), all_ns, cpu_ns) = timed(context, || {
             reader.send(0, |wire, out| wire.subscribe(out, 1, ">", None))?;
-            reader.expect(count, |_, got| got.split('.').nth(1)?.parse().ok())
+            reader.expect_messages(count, |_, received| {
+                received.split('.').nth(1)?.parse().ok()
+            })
         })?;
         values.extend([(ALL, all_ns), (ALL_CPU, cpu_ns)]);
-        stage.cluster.kill(&[0]);
+        context.cluster.kill(&[0]);
         Ok(values)
     }
 }

@@ -7,28 +7,28 @@
 //!   average.
 
 use super::probes::Prober;
-use super::{Metric, Stage, Trial, Values, bystanders, ns_between};
+use super::{Metric, Trial, TrialContext, Values, bystanders, ns_between};
 use crate::cost::ProcessMonitor;
 use crate::load::{SingleClient, Target};
 use crate::record::ServerCost;
-use crate::report::quantity::counted;
+use crate::report::quantity::pluralize;
 use crate::rng::Rng;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Instant;
 
-const KNOWN: Metric = Metric::new("known_ns", "until the remote server delivers");
+const PROPAGATED: Metric = Metric::new("known_ns", "until the remote server delivers");
 const CPU: Metric = Metric::new("cpu_ns", "CPU per subscription, all servers");
 const REMOTE_CPU: Metric = Metric::new("remote_cpu_ns", "CPU per subscription, remote server");
 const REMOTE_MEMORY: Metric = Metric::new("remote_memory_bytes", "memory per remote subscription");
-const GONE: Metric = Metric::new("gone_ns", "until they are gone there");
+const REMOVED: Metric = Metric::new("gone_ns", "until they are gone there");
 const P99_QUIET: Metric = Metric::new("p99_quiet_ns", "p99 of bystanders, before");
-const P99_COMING: Metric = Metric::new("p99_coming_ns", "p99 of bystanders, while they come");
-const P99_GOING: Metric = Metric::new("p99_going_ns", "p99 of bystanders, while they go");
+const P99_SUBSCRIBING: Metric = Metric::new("p99_coming_ns", "p99 of bystanders, while they come");
+const P99_UNSUBSCRIBING: Metric = Metric::new("p99_going_ns", "p99 of bystanders, while they go");
 
 const SAMPLES: usize = 128;
 /// The positions of the two servers in the cluster.
-const HOME: usize = 0;
+const ORIGIN: usize = 0;
 const REMOTE: usize = 1;
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Storm {
     pub fn new(subscriptions: u32, is_joining: bool, has_bystanders: bool) -> Storm {
         let mut rng = Rng::new(1);
         Storm {
-            patterns: Arc::new((0..subscriptions).map(|_| inbox(&mut rng)).collect()),
+            patterns: Arc::new((0..subscriptions).map(|_| random_inbox(&mut rng)).collect()),
             is_joining,
             has_bystanders,
         }
@@ -53,8 +53,8 @@ impl Storm {
 }
 
 impl Trial for Storm {
-    fn about(&self) -> String {
-        let subscriptions = counted(self.patterns.len(), "subscription");
+    fn description(&self) -> String {
+        let subscriptions = pluralize(self.patterns.len(), "subscription");
         if self.is_joining {
             format!("A server joins one with {subscriptions}, which is then killed.")
         } else {
@@ -62,33 +62,33 @@ impl Trial for Storm {
         }
     }
 
-    fn figures(&self) -> &'static [Metric] {
+    fn metrics(&self) -> &'static [Metric] {
         &[
-            KNOWN,
+            PROPAGATED,
             CPU,
             REMOTE_CPU,
             REMOTE_MEMORY,
-            GONE,
+            REMOVED,
             P99_QUIET,
-            P99_COMING,
-            P99_GOING,
+            P99_SUBSCRIBING,
+            P99_UNSUBSCRIBING,
         ]
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let remote = stage.cluster.target.others[REMOTE - 1].clone();
+    fn measure(&self, context: &mut TrialContext<'_>) -> Result<Values, Box<dyn Error>> {
+        let remote = context.cluster.target.peers[REMOTE - 1].clone();
         let mut values = Values::new();
-        self.observed(&remote, P99_QUIET, &mut values, |_| Ok(()))?;
-        let subscriber = self.create_interest(stage, &remote, &mut values)?;
-        let mut prober = Prober::open(&remote, stage.stop)?;
-        self.observed(&remote, P99_GOING, &mut values, |values| {
-            let begun = Instant::now();
+        self.with_bystanders(&remote, P99_QUIET, &mut values, |_| Ok(()))?;
+        let subscriber = self.create_interest(context, &remote, &mut values)?;
+        let mut prober = Prober::open(&remote, context.stop)?;
+        self.with_bystanders(&remote, P99_UNSUBSCRIBING, &mut values, |values| {
+            let start = Instant::now();
             if self.is_joining {
-                stage.cluster.servers[HOME].kill();
+                context.cluster.servers[ORIGIN].kill();
             }
             drop(subscriber);
             prober.wait_until_gone(&self.samples(SAMPLES))?;
-            values.push((GONE, ns_between(begun, Instant::now())));
+            values.push((REMOVED, ns_between(start, Instant::now())));
             Ok(())
         })?;
         Ok(values)
@@ -99,73 +99,73 @@ impl Storm {
     /// Creates the subscriptions, and returns their client once the remote server knows them.
     fn create_interest(
         &self,
-        stage: &mut Stage<'_>,
+        context: &mut TrialContext<'_>,
         remote: &Target,
         values: &mut Values,
     ) -> Result<SingleClient, Box<dyn Error>> {
-        let cluster = &mut stage.cluster;
-        let stop = stage.stop;
+        let cluster = &mut context.cluster;
+        let stop = context.stop;
         let subscribe = || SingleClient::open(&cluster.target, "storm", self.patterns.clone());
         let idle_bytes = ProcessMonitor::new(cluster.servers[REMOTE].pid())?.memory_before_bytes();
         let mut subscriber = None;
         if self.is_joining {
             cluster.servers[REMOTE].kill();
             subscriber = Some(subscribe()?);
-            cluster.servers[REMOTE].spawn_again(stage.cores)?;
+            cluster.servers[REMOTE].respawn(context.cores)?;
         }
-        let spawned = Instant::now();
-        let watches = cluster.pids().into_iter().map(ProcessMonitor::new);
-        let mut watches = watches.collect::<Result<Vec<_>, _>>()?;
-        watches
+        let spawned_at = Instant::now();
+        let monitors = cluster.pids().into_iter().map(ProcessMonitor::new);
+        let mut monitors = monitors.collect::<Result<Vec<_>, _>>()?;
+        monitors
             .iter_mut()
             .for_each(ProcessMonitor::on_measurement_start);
-        cluster.servers[REMOTE].wait_until_ready(stage.server)?;
+        cluster.servers[REMOTE].wait_until_ready(context.server)?;
         let mut prober = Prober::open(remote, stop)?;
-        let subscriber = self.observed(remote, P99_COMING, values, |values| {
-            let (begun, mut subscriber, samples) = match subscriber {
-                Some(subscriber) => (spawned, subscriber, SAMPLES),
+        let subscriber = self.with_bystanders(remote, P99_SUBSCRIBING, values, |values| {
+            let (start, mut subscriber, sample_count) = match subscriber {
+                Some(subscriber) => (spawned_at, subscriber, SAMPLES),
                 None => (Instant::now(), subscribe()?, 1),
             };
-            prober.wait_until_delivered(&self.samples(samples), &mut subscriber)?;
-            values.push((KNOWN, ns_between(begun, Instant::now())));
-            watches
+            prober.wait_until_delivered(&self.samples(sample_count), &mut subscriber)?;
+            values.push((PROPAGATED, ns_between(start, Instant::now())));
+            monitors
                 .iter_mut()
                 .for_each(ProcessMonitor::on_measurement_end);
             Ok(subscriber)
         })?;
-        values.extend(self.costs(&watches, idle_bytes).ok_or("a server exited")?);
+        values.extend(self.costs(&monitors, idle_bytes).ok_or("a server exited")?);
         Ok(subscriber)
     }
 
     /// Returns the CPU and memory costs per subscription. `idle_bytes` is the remote server's
     /// memory without the subscriptions.
-    fn costs(&self, watches: &[ProcessMonitor], idle_bytes: u64) -> Option<[(Metric, f64); 3]> {
+    fn costs(&self, monitors: &[ProcessMonitor], idle_bytes: u64) -> Option<[(Metric, f64); 3]> {
         let count = self.patterns.len() as u64;
-        let cost = |watch: &ProcessMonitor| watch.cost(count, None);
-        let all = ServerCost::sum(watches.iter().map(cost))?;
-        let remote = cost(&watches[REMOTE])?;
-        let grown_bytes = remote.memory_peak_bytes.saturating_sub(idle_bytes);
+        let cost = |monitor: &ProcessMonitor| monitor.cost(count, None);
+        let total = ServerCost::sum(monitors.iter().map(cost))?;
+        let remote = cost(&monitors[REMOTE])?;
+        let growth_bytes = remote.memory_peak_bytes.saturating_sub(idle_bytes);
         Some([
-            (CPU, all.ns_per_message),
+            (CPU, total.ns_per_message),
             (REMOTE_CPU, remote.ns_per_message),
-            (REMOTE_MEMORY, grown_bytes as f64 / count as f64),
+            (REMOTE_MEMORY, growth_bytes as f64 / count as f64),
         ])
     }
 
     /// Calls `event`. If `has_bystanders` is set, unrelated clients of `remote` exchange messages
     /// meanwhile, and their p99 latency is added as `metric`.
-    fn observed<T>(
+    fn with_bystanders<T>(
         &self,
         remote: &Target,
-        figure: Metric,
+        metric: Metric,
         values: &mut Values,
         event: impl FnOnce(&mut Values) -> Result<T, Box<dyn Error>>,
     ) -> Result<T, Box<dyn Error>> {
         if !self.has_bystanders {
             return event(values);
         }
-        let (result, p99_ns) = bystanders::during(remote, || event(values))?;
-        values.push((figure, p99_ns));
+        let (result, p99_ns) = bystanders::measure_during(remote, || event(values))?;
+        values.push((metric, p99_ns));
         Ok(result)
     }
 
@@ -178,7 +178,7 @@ impl Storm {
 }
 
 /// Generates a wildcard inbox like the one on which a client library receives its replies.
-fn inbox(rng: &mut Rng) -> String {
+fn random_inbox(rng: &mut Rng) -> String {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let digit = |_| char::from(DIGITS[rng.below(62) as usize]);
     let id: String = (0..22).map(digit).collect();

@@ -5,9 +5,9 @@
 //! durable must resume after the last message, so a server cannot cheat by ignoring acks.
 
 use super::devices::timed;
-use super::{Metric, Stage, Trial, Values};
+use super::{Metric, Trial, TrialContext, Values};
 use crate::load::SingleClient;
-use crate::report::quantity::counted;
+use crate::report::quantity::pluralize;
 use crate::wire::streaming::{
     Ack, Close, Connect, Connected, DISCOVER, Delivery, FROM_FIRST, Publish, PublishAck, Subscribe,
     Subscribed,
@@ -26,20 +26,20 @@ const CLIENT: &str = "bench";
 const CHANNEL: &str = "bench";
 const PAYLOAD_BYTES: usize = 128;
 /// The subjects on which the client listens.
-const ALL: &str = "_INBOX.bench.*";
-const ANSWERS: &str = "_INBOX.bench.answers";
+const INBOX_PATTERN: &str = "_INBOX.bench.*";
+const RESPONSES: &str = "_INBOX.bench.answers";
 const HEARTBEATS: &str = "_INBOX.bench.heartbeats";
 const ACKS: &str = "_INBOX.bench.acks";
 const DELIVERIES: &str = "_INBOX.bench.deliveries";
 
 /// Maximum number of publishes between two reads.
-const AT_A_TIME: u64 = 256;
-const TICK: Duration = Duration::from_millis(50);
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const MAX_BURST: u64 = 256;
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting, since a server accepts connections before it serves NATS Streaming.
-const READY_WITHIN: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type TrialResult<T> = Result<T, Box<dyn Error>>;
 
 #[derive(Debug)]
 pub struct Streaming {
@@ -49,26 +49,26 @@ pub struct Streaming {
 }
 
 impl Trial for Streaming {
-    fn about(&self) -> String {
-        let messages = counted(self.count as usize, "message");
+    fn description(&self) -> String {
+        let messages = pluralize(self.count as usize, "message");
         format!(
             "{messages} of {PAYLOAD_BYTES} bytes through NATS Streaming, with {} in flight.",
             self.window
         )
     }
 
-    fn figures(&self) -> &'static [Metric] {
+    fn metrics(&self) -> &'static [Metric] {
         &[PUBLISH, PUBLISH_CPU, CONSUME, CONSUME_CPU]
     }
 
-    fn measure(&self, stage: &mut Stage<'_>) -> Outcome<Values> {
-        let mut client = Client::connect(stage, self.window)?;
+    fn measure(&self, context: &mut TrialContext<'_>) -> TrialResult<Values> {
+        let mut client = Client::connect(context, self.window)?;
         let count = f64::from(self.count);
         let last = u64::from(self.count) + 1;
         // The first message creates the channel.
         client.publish(1, 1)?;
-        let ((), publish_ns, publish_cpu_ns) = timed(stage, || client.publish(2, last))?;
-        let ((), consume_ns, consume_cpu_ns) = timed(stage, || client.consume(1, last))?;
+        let ((), publish_ns, publish_cpu_ns) = timed(context, || client.publish(2, last))?;
+        let ((), consume_ns, consume_cpu_ns) = timed(context, || client.consume(1, last))?;
         // Reopen the durable, and check that it resumes with the next message.
         client.publish(last + 1, last + 1)?;
         client.consume(last + 1, last + 1)?;
@@ -83,24 +83,28 @@ impl Trial for Streaming {
 
 struct Client<'a> {
     nats: SingleClient,
-    subjects: Connected,
+    connect_response: Connected,
     window: u16,
     stop: &'a AtomicBool,
     /// When the last expected message arrived.
-    heard: Instant,
+    last_received: Instant,
     /// Deliveries that arrived before the response to a request.
-    early: Vec<Delivery>,
+    early_deliveries: Vec<Delivery>,
 }
 
 impl<'a> Client<'a> {
-    fn connect(stage: &Stage<'a>, window: u16) -> Outcome<Client<'a>> {
+    fn connect(context: &TrialContext<'a>, window: u16) -> TrialResult<Client<'a>> {
         let mut client = Client {
-            nats: SingleClient::open(&stage.cluster.target, CLIENT, vec![ALL.to_owned()])?,
-            subjects: Connected::default(),
+            nats: SingleClient::open(
+                &context.cluster.target,
+                CLIENT,
+                vec![INBOX_PATTERN.to_owned()],
+            )?,
+            connect_response: Connected::default(),
             window,
-            stop: stage.stop,
-            heard: Instant::now(),
-            early: Vec::new(),
+            stop: context.stop,
+            last_received: Instant::now(),
+            early_deliveries: Vec::new(),
         };
         let request = Connect {
             client: CLIENT.into(),
@@ -108,21 +112,21 @@ impl<'a> Client<'a> {
             protocol: 1,
             connection: CLIENT.into(),
         };
-        let begun = Instant::now();
-        while begun.elapsed() < READY_WITHIN {
-            if let Some(answer) = client.try_request::<Connected>(DISCOVER, &request)? {
-                accepted("the client", &answer.error)?;
-                client.subjects = answer;
+        let start = Instant::now();
+        while start.elapsed() < READY_TIMEOUT {
+            if let Some(response) = client.try_request::<Connected>(DISCOVER, &request)? {
+                check_accepted("the client", &response.error)?;
+                client.connect_response = response;
                 return Ok(client);
             }
-            client.turn(ANSWERS, &mut |_| Ok(()))?;
+            client.poll(RESPONSES, &mut |_| Ok(()))?;
         }
         Err("it does not serve NATS Streaming with the cluster id test-cluster".into())
     }
 
     /// Publishes the messages with sequences `first..=last`, and waits for their acks.
-    fn publish(&mut self, first: u64, last: u64) -> Outcome<()> {
-        let subject = format!("{}.{CHANNEL}", self.subjects.publish_prefix);
+    fn publish(&mut self, first: u64, last: u64) -> TrialResult<()> {
+        let subject = format!("{}.{CHANNEL}", self.connect_response.publish_prefix);
         let mut message = Publish {
             client: CLIENT.into(),
             channel: CHANNEL.into(),
@@ -134,7 +138,7 @@ impl<'a> Client<'a> {
         let mut bytes = Vec::new();
         while acknowledged < last {
             let end = (acknowledged + u64::from(self.window)).min(last);
-            let burst = next..=end.min(next + AT_A_TIME - 1);
+            let burst = next..=end.min(next + MAX_BURST - 1);
             for sequence in burst {
                 message.guid = guid(sequence);
                 message.data = payload(sequence).into();
@@ -143,10 +147,14 @@ impl<'a> Client<'a> {
                 self.nats.publish(subject.as_bytes(), Some(ACKS), &bytes);
                 next += 1;
             }
-            let wait = if next <= end { Duration::ZERO } else { TICK };
-            self.turn_within(wait, ACKS, &mut |bytes| {
+            let wait = if next <= end {
+                Duration::ZERO
+            } else {
+                POLL_TIMEOUT
+            };
+            self.poll_with_timeout(wait, ACKS, &mut |bytes| {
                 let ack = PublishAck::decode(bytes)?;
-                accepted("a message", &ack.error)?;
+                check_accepted("a message", &ack.error)?;
                 acknowledged += 1;
                 if ack.guid == guid(acknowledged) {
                     Ok(())
@@ -160,7 +168,7 @@ impl<'a> Client<'a> {
 
     /// Opens the durable, expects messages `first..=last`, and closes it. The server responds to
     /// the close only after processing the earlier acks.
-    fn consume(&mut self, first: u64, last: u64) -> Outcome<()> {
+    fn consume(&mut self, first: u64, last: u64) -> TrialResult<()> {
         let request = Subscribe {
             client: CLIENT.into(),
             channel: CHANNEL.into(),
@@ -170,18 +178,18 @@ impl<'a> Client<'a> {
             durable: CLIENT.into(),
             start: FROM_FIRST,
         };
-        let subject = self.subjects.subscribe_subject.clone();
+        let subject = self.connect_response.subscribe_subject.clone();
         let ack_inbox = self.request(&subject, &request)?.ack_inbox;
         let mut ack = Ack {
             channel: CHANNEL.into(),
             sequence: first - 1,
         };
-        let mut arrived = std::mem::take(&mut self.early);
+        let mut arrived = std::mem::take(&mut self.early_deliveries);
         let mut bytes = Vec::new();
         loop {
             for delivery in arrived.drain(..) {
                 ack.sequence += 1;
-                check(&delivery, ack.sequence)?;
+                check_delivery(&delivery, ack.sequence)?;
                 bytes.clear();
                 ack.encode(&mut bytes)?;
                 self.nats.publish(ack_inbox.as_bytes(), None, &bytes);
@@ -189,7 +197,7 @@ impl<'a> Client<'a> {
             if ack.sequence >= last {
                 break;
             }
-            self.turn(DELIVERIES, &mut |bytes| {
+            self.poll(DELIVERIES, &mut |bytes| {
                 arrived.push(Delivery::decode(bytes)?);
                 Ok(())
             })?;
@@ -199,15 +207,15 @@ impl<'a> Client<'a> {
             channel: CHANNEL.into(),
             ack_inbox,
         };
-        let subject = self.subjects.close_subscription_subject.clone();
+        let subject = self.connect_response.close_subscription_subject.clone();
         self.request(&subject, &request).map(drop)
     }
 
     /// Sends a subscribe or close request, and checks the response.
-    fn request(&mut self, subject: &str, request: &impl Message) -> Outcome<Subscribed> {
-        let answer: Option<Subscribed> = self.try_request(subject, request)?;
-        let answer = answer.ok_or_else(|| format!("{subject} has no responders"))?;
-        accepted("the subscription", &answer.error).map(|()| answer)
+    fn request(&mut self, subject: &str, request: &impl Message) -> TrialResult<Subscribed> {
+        let response: Option<Subscribed> = self.try_request(subject, request)?;
+        let response = response.ok_or_else(|| format!("{subject} has no responders"))?;
+        check_accepted("the subscription", &response.error).map(|()| response)
     }
 
     /// Sends a request. Returns `None` if there are no responders.
@@ -215,45 +223,49 @@ impl<'a> Client<'a> {
         &mut self,
         subject: &str,
         request: &impl Message,
-    ) -> Outcome<Option<T>> {
+    ) -> TrialResult<Option<T>> {
         let request = request.encode_to_vec();
         self.nats
-            .publish(subject.as_bytes(), Some(ANSWERS), &request);
-        let mut answer = None;
-        let mut early = Vec::new();
-        while answer.is_none() {
-            self.receive(TICK, &mut |message| {
-                if message.subject == ANSWERS.as_bytes() {
-                    let is_answered = !message.is_no_responders;
-                    answer = Some(
-                        is_answered
+            .publish(subject.as_bytes(), Some(RESPONSES), &request);
+        let mut response = None;
+        let mut early_deliveries = Vec::new();
+        while response.is_none() {
+            self.receive(POLL_TIMEOUT, &mut |message| {
+                if message.subject == RESPONSES.as_bytes() {
+                    let has_responder = !message.is_no_responders;
+                    response = Some(
+                        has_responder
                             .then(|| T::decode(message.payload))
                             .transpose()?,
                     );
                 } else if message.subject == DELIVERIES.as_bytes() {
-                    early.push(Delivery::decode(message.payload)?);
+                    early_deliveries.push(Delivery::decode(message.payload)?);
                 }
                 Ok(())
             })?;
         }
-        self.early.append(&mut early);
-        Ok(answer.flatten())
+        self.early_deliveries.append(&mut early_deliveries);
+        Ok(response.flatten())
     }
 
-    fn turn(&mut self, subject: &str, each: &mut dyn FnMut(&[u8]) -> Outcome<()>) -> Outcome<()> {
-        self.turn_within(TICK, subject, each)
+    fn poll(
+        &mut self,
+        subject: &str,
+        on_message: &mut dyn FnMut(&[u8]) -> TrialResult<()>,
+    ) -> TrialResult<()> {
+        self.poll_with_timeout(POLL_TIMEOUT, subject, on_message)
     }
 
     /// Sends pending output, and reads once. Only messages on `subject` are expected.
-    fn turn_within(
+    fn poll_with_timeout(
         &mut self,
         wait: Duration,
         subject: &str,
-        each: &mut dyn FnMut(&[u8]) -> Outcome<()>,
-    ) -> Outcome<()> {
+        on_message: &mut dyn FnMut(&[u8]) -> TrialResult<()>,
+    ) -> TrialResult<()> {
         self.receive(wait, &mut |message| {
             if message.subject == subject.as_bytes() {
-                each(message.payload)
+                on_message(message.payload)
             } else {
                 Err(format!("{} is unexpected", message.subject.escape_ascii()).into())
             }
@@ -264,26 +276,26 @@ impl<'a> Client<'a> {
     fn receive(
         &mut self,
         wait: Duration,
-        each: &mut dyn FnMut(&crate::wire::Message<'_>) -> Outcome<()>,
-    ) -> Outcome<()> {
+        on_message: &mut dyn FnMut(&crate::wire::Message<'_>) -> TrialResult<()>,
+    ) -> TrialResult<()> {
         let mut result = Ok(());
         let mut heartbeat = None;
-        let mut has_heard = false;
-        self.nats.turn(wait, &mut |message| {
+        let mut has_received = false;
+        self.nats.poll_messages(wait, &mut |message| {
             if message.subject == HEARTBEATS.as_bytes() {
                 heartbeat = message.reply.map(<[u8]>::to_vec);
             } else if result.is_ok() {
-                result = each(message);
-                has_heard = true;
+                result = on_message(message);
+                has_received = true;
             }
         })?;
         if let Some(reply) = heartbeat {
             self.nats.publish(&reply, None, b"");
         }
-        if has_heard {
-            self.heard = Instant::now();
-        } else if self.heard.elapsed() > SILENCE_MAX {
-            return Err(format!("it has sent nothing for {SILENCE_MAX:?}").into());
+        if has_received {
+            self.last_received = Instant::now();
+        } else if self.last_received.elapsed() > PROGRESS_TIMEOUT {
+            return Err(format!("it has sent nothing for {PROGRESS_TIMEOUT:?}").into());
         }
         if self.stop.load(Relaxed) {
             Err("interrupted".into())
@@ -293,14 +305,14 @@ impl<'a> Client<'a> {
     }
 }
 
-fn accepted(what: &str, error: &str) -> Outcome<()> {
+fn check_accepted(label: &str, error: &str) -> TrialResult<()> {
     match error {
         "" => Ok(()),
-        _ => Err(format!("it rejected {what}: {error}").into()),
+        _ => Err(format!("it rejected {label}: {error}").into()),
     }
 }
 
-fn check(delivery: &Delivery, expected: u64) -> Outcome<()> {
+fn check_delivery(delivery: &Delivery, expected: u64) -> TrialResult<()> {
     match delivery.sequence {
         sequence if sequence != expected => {
             Err(format!("message {sequence} was delivered instead of {expected}").into())

@@ -4,7 +4,7 @@
 //! measured times reflect the servers and not a client library.
 
 use crate::crash::ledger::{Comparison, Ledger};
-use crate::load::jetstream::{self, Answer, Api};
+use crate::load::jetstream::{self, Api, PubAck};
 use crate::load::{LoadError, Target};
 use crate::stamp::Stamp;
 use std::error::Error;
@@ -17,7 +17,7 @@ pub(super) struct Writer<'a> {
     subject: String,
     ledger: Ledger,
     /// The last reason why a message was not stored.
-    refusal: String,
+    rejection: String,
     stop: &'a AtomicBool,
 }
 
@@ -32,7 +32,7 @@ impl<'a> Writer<'a> {
             stream,
             subject: format!("{stream}.new"),
             ledger: Ledger::default(),
-            refusal: "none".to_owned(),
+            rejection: "none".to_owned(),
             stop,
         })
     }
@@ -44,53 +44,53 @@ impl<'a> Writer<'a> {
     }
 
     /// The highest acknowledged sequence.
-    pub(super) fn highest(&self) -> u64 {
-        self.ledger.highest
+    pub(super) fn highest_acked(&self) -> u64 {
+        self.ledger.highest_acked
     }
 
     /// Sends a message every few milliseconds, until one of them is acknowledged.
     pub(super) fn probe(&mut self) -> Result<(), Box<dyn Error>> {
-        let first = self.ledger.end();
-        let begun = Instant::now();
-        let mut due = begun;
+        let first = self.ledger.next_number();
+        let start = Instant::now();
+        let mut due = start;
         loop {
             if Instant::now() >= due {
                 self.send();
-                due = Instant::now() + PROBE_EVERY;
+                due = Instant::now() + PROBE_INTERVAL;
             }
             if self.receive(first)?.stored > 0 {
                 return Ok(());
             }
-            self.check_patience(begun)?;
+            self.check_timeout(start)?;
         }
     }
 
     /// Publishes until `count` messages are acknowledged.
     pub(super) fn fill(&mut self, count: u64) -> Result<(), Box<dyn Error>> {
         let mut stored = 0;
-        let mut waiting = 0;
-        let mut first = self.ledger.end();
-        let mut moved = Instant::now();
-        let mut answered = Instant::now();
+        let mut in_flight = 0;
+        let mut first_counted = self.ledger.next_number();
+        let mut last_progress = Instant::now();
+        let mut last_response = Instant::now();
         while stored < count {
-            while waiting < WINDOW.min(count - stored) {
+            while in_flight < WINDOW.min(count - stored) {
                 self.send();
-                waiting += 1;
+                in_flight += 1;
             }
-            let answers = self.receive(first)?;
-            stored += answers.stored;
-            waiting = waiting.saturating_sub(answers.stored);
-            if answers.stored > 0 {
-                moved = Instant::now();
-                answered = Instant::now();
-            } else if answered.elapsed() > GIVE_UP_AFTER {
+            let responses = self.receive(first_counted)?;
+            stored += responses.stored;
+            in_flight = in_flight.saturating_sub(responses.stored);
+            if responses.stored > 0 {
+                last_progress = Instant::now();
+                last_response = Instant::now();
+            } else if last_response.elapsed() > RESPONSE_TIMEOUT {
                 // Another election dropped the messages in flight, or the stream rejected them.
                 // Stop counting them, and open a new window.
-                first = self.ledger.end();
-                waiting = 0;
-                answered = Instant::now();
+                first_counted = self.ledger.next_number();
+                in_flight = 0;
+                last_response = Instant::now();
             }
-            self.check_patience(moved)?;
+            self.check_timeout(last_progress)?;
         }
         Ok(())
     }
@@ -99,12 +99,12 @@ impl<'a> Writer<'a> {
     /// sequence.
     pub(super) fn verify(mut self) -> Result<(), Box<dyn Error>> {
         // First read any late acks from a leader that was paused.
-        while self.receive(0)?.all > 0 {}
+        while self.receive(0)?.total > 0 {}
         let mut ledgers = [&mut self.ledger];
         // Messages for a paused leader may arrive after any number of later ones.
         let mut comparison = Comparison::new(&mut ledgers).with_reorder_window(usize::MAX);
         jetstream::read(&mut self.api, self.stream, &mut |stored| {
-            comparison.note(stored)
+            comparison.check(stored)
         })?;
         let (verdict, examples) = comparison.finish();
         if verdict.is_clean() {
@@ -115,7 +115,7 @@ impl<'a> Writer<'a> {
     }
 
     fn send(&mut self) {
-        let number = self.ledger.end();
+        let number = self.ledger.next_number();
         self.ledger.add();
         let mut payload = [b'x'; PAYLOAD_BYTES];
         let stamp = Stamp {
@@ -131,34 +131,36 @@ impl<'a> Writer<'a> {
     }
 
     /// Reads once, and counts the responses to messages numbered `first` or higher.
-    fn receive(&mut self, first: u64) -> Result<Answers, Box<dyn Error>> {
-        let mut answers = Answers::default();
-        let mut fault = None;
+    fn receive(&mut self, first: u64) -> Result<ResponseCounts, Box<dyn Error>> {
+        let mut responses = ResponseCounts::default();
+        let mut error = None;
         self.api
-            .turn_numbered(PROBE_EVERY, &mut |number, message| {
-                let counts = u64::from(number >= first);
-                answers.all += counts;
-                match Answer::read(message.payload) {
-                    Answer::Stored { sequence, .. } => {
-                        answers.stored += counts;
-                        fault = self
+            .poll_numbered(PROBE_INTERVAL, &mut |number, message| {
+                let increment = u64::from(number >= first);
+                responses.total += increment;
+                match PubAck::parse(message.payload) {
+                    PubAck::Stored { sequence, .. } => {
+                        responses.stored += increment;
+                        error = self
                             .ledger
                             .acknowledge(number, sequence)
-                            .or_else(|| fault.take());
+                            .or_else(|| error.take());
                     }
-                    _ if message.is_no_responders => "no responders".clone_into(&mut self.refusal),
-                    Answer::Refused(reason) => self.refusal = reason,
+                    _ if message.is_no_responders => {
+                        "no responders".clone_into(&mut self.rejection)
+                    }
+                    PubAck::Rejected(reason) => self.rejection = reason,
                 }
             })?;
-        fault.map_or(Ok(answers), |fault| Err(fault.into()))
+        error.map_or(Ok(responses), |error| Err(error.into()))
     }
 
-    fn check_patience(&self, since: Instant) -> Result<(), String> {
-        if self.stop.load(Relaxed) || since.elapsed() > SILENCE_MAX {
+    fn check_timeout(&self, since: Instant) -> Result<(), String> {
+        if self.stop.load(Relaxed) || since.elapsed() > PROGRESS_TIMEOUT {
             let waited_s = since.elapsed().as_secs();
-            let refusal = &self.refusal;
+            let rejection = &self.rejection;
             return Err(format!(
-                "the stream acknowledged nothing for {waited_s} s. Last error: {refusal}"
+                "the stream acknowledged nothing for {waited_s} s. Last error: {rejection}"
             ));
         }
         Ok(())
@@ -166,13 +168,13 @@ impl<'a> Writer<'a> {
 }
 
 #[derive(Default)]
-struct Answers {
-    all: u64,
+struct ResponseCounts {
+    total: u64,
     stored: u64,
 }
 
 const PAYLOAD_BYTES: usize = 128;
 const WINDOW: u64 = 4096;
-const PROBE_EVERY: Duration = Duration::from_millis(5);
-const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

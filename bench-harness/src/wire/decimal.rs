@@ -4,7 +4,7 @@
 
 /// Returns `None` unless the input is 1 to 18 digits.
 #[inline]
-pub(crate) fn read(digits: &[u8]) -> Option<u64> {
+pub(crate) fn parse(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || digits.len() > 18 {
         return None;
     }
@@ -30,14 +30,14 @@ mod tests {
             let mut digits = Vec::new();
             write(&mut digits, number);
             assert_eq!(digits, number.to_string().as_bytes());
-            assert_eq!(read(&digits), Some(number));
+            assert_eq!(parse(&digits), Some(number));
         }
     }
 
     #[test]
     fn takes_nothing_else() {
         for text in ["", "-1", "+1", " 1", "1 ", "0x1", "1000000000000000000"] {
-            assert_eq!(read(text.as_bytes()), None, "{text:?}");
+            assert_eq!(parse(text.as_bytes()), None, "{text:?}");
         }
     }
 }

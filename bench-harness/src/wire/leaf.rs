@@ -28,7 +28,7 @@ pub(super) fn is_interest(line: &[u8]) -> bool {
 }
 
 /// Whether `received` could be the start of a line that only a leaf node receives.
-pub(super) fn could_begin(received: &[u8]) -> bool {
+pub(super) fn is_line_prefix(received: &[u8]) -> bool {
     let fits =
         |operation: &&[u8]| received.starts_with(operation) || operation.starts_with(received);
     OPERATIONS.iter().any(fits) && memchr::memchr(b'\n', received).is_none()

@@ -87,7 +87,7 @@ pub trait Wire: Sized + Send + 'static {
     fn configure(&mut self, _options: &mqtt::Options) {}
 
     /// Notifies the driver that the connection now uses TLS, which some protocols need to know.
-    fn secured(&mut self) {}
+    fn on_tls_established(&mut self) {}
 
     /// Appends the client's first bytes, if the protocol has the client send first.
     fn open(&mut self, out: &mut Vec<u8>);
@@ -130,12 +130,12 @@ pub trait Wire: Sized + Send + 'static {
     /// Assigns a publish its packet id, if it needs one. `head` ends where the payload starts, and
     /// `count` is the number of earlier publishes.
     #[inline]
-    fn number(&self, _head: &mut [u8], _count: u64) {}
+    fn set_packet_id(&self, _head: &mut [u8], _count: u64) {}
 
     /// Appends the acknowledgements for the frames that were parsed since the last call. Returns
     /// how many publishes these frames have acknowledged.
     #[inline]
-    fn settle(&mut self, _out: &mut Vec<u8>) -> u64 {
+    fn flush_acks(&mut self, _out: &mut Vec<u8>) -> u64 {
         0
     }
 
@@ -154,15 +154,15 @@ pub trait Wire: Sized + Send + 'static {
 /// The state of the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Handshake {
-    More,
+    Incomplete,
     Ready(Greeting),
     /// The server rejected the connection with this message.
-    Refused(String),
+    Rejected(String),
     /// The bytes are not of this protocol.
     WrongProtocol,
     /// The server requires something that the driver does not support. The text completes the
     /// sentence "the server …".
-    Unable(String),
+    Unsupported(String),
 }
 
 /// The server's self-description from the handshake.
@@ -185,7 +185,7 @@ pub enum Parsed<'a> {
     /// The frame is incomplete.
     Incomplete,
     /// The bytes are not of this protocol.
-    Broken,
+    Invalid,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -194,7 +194,7 @@ pub enum Event<'a> {
     /// The response to a flush.
     Flushed,
     /// Bytes to send back immediately, such as the response to a PING.
-    Answer(&'static [u8]),
+    Respond(&'static [u8]),
     /// An error from the server.
     Error(&'a [u8]),
     /// Everything else, such as an acknowledgement.
@@ -217,16 +217,16 @@ pub struct Message<'a> {
 
 /// The reason that no frame could be parsed. Drivers propagate it with `?`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stop {
+enum ParseError {
     Incomplete,
-    Broken,
+    Invalid,
 }
 
-impl From<Stop> for Parsed<'_> {
-    fn from(stop: Stop) -> Self {
-        match stop {
-            Stop::Incomplete => Parsed::Incomplete,
-            Stop::Broken => Parsed::Broken,
+impl From<ParseError> for Parsed<'_> {
+    fn from(error: ParseError) -> Self {
+        match error {
+            ParseError::Incomplete => Parsed::Incomplete,
+            ParseError::Invalid => Parsed::Invalid,
         }
     }
 }

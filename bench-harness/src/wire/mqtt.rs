@@ -13,7 +13,7 @@
 //! - A server may respond to a ping before an earlier SUBSCRIBE. A flush waits for both.
 //! - Deliveries have no subscription id.
 
-use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Stop, Wire};
+use super::{Credentials, Event, Greeting, Handshake, Message, ParseError, Parsed, Protocol, Wire};
 use std::mem;
 
 /// How a connection uses MQTT.
@@ -28,7 +28,7 @@ pub struct Options {
     /// The session outlives the connection.
     pub is_persistent: bool,
     /// Publishes have the retain flag.
-    pub is_retaining: bool,
+    pub retain: bool,
     pub keep_alive_s: u16,
 }
 
@@ -39,7 +39,7 @@ impl Default for Options {
             is_version_5: false,
             qos: 0,
             is_persistent: false,
-            is_retaining: false,
+            retain: false,
             keep_alive_s: KEEP_ALIVE_S,
         }
     }
@@ -51,15 +51,16 @@ pub struct Mqtt {
     credentials: Credentials,
     options: Options,
     is_accepted: bool,
-    version: Option<String>,
+    server_version: Option<String>,
     /// The id of the last SUBSCRIBE or UNSUBSCRIBE. Never 0 after the first.
     packet_id: u16,
     /// Number of subscriptions awaiting a SUBACK.
-    subscribing: u64,
+    pending_subacks: u64,
     /// Set if a PINGRESP arrived before the last SUBACK.
-    is_flush_held: bool,
-    /// The bytes that the next [`settle`](Wire::settle) sends, and the count that it returns.
-    answers: Vec<u8>,
+    is_flush_deferred: bool,
+    /// The bytes that the next [`flush_acks`](Wire::flush_acks) sends, and the count that it
+    /// returns.
+    pending_acks: Vec<u8>,
     acknowledged: u64,
 }
 
@@ -74,11 +75,11 @@ impl Wire for Mqtt {
             credentials: credentials.clone(),
             options: Options::default(),
             is_accepted: false,
-            version: None,
+            server_version: None,
             packet_id: 0,
-            subscribing: 0,
-            is_flush_held: false,
-            answers: Vec::new(),
+            pending_subacks: 0,
+            is_flush_deferred: false,
+            pending_acks: Vec::new(),
             acknowledged: 0,
         }
     }
@@ -117,7 +118,7 @@ impl Wire for Mqtt {
             texts.push(secret);
         }
         let mut body = Vec::new();
-        write_text(&mut body, b"MQTT");
+        write_string(&mut body, b"MQTT");
         body.extend_from_slice(&[LEVEL_3_1_1 + u8::from(options.is_version_5), flags]);
         body.extend_from_slice(&options.keep_alive_s.to_be_bytes());
         if options.is_version_5 && options.is_persistent {
@@ -125,12 +126,12 @@ impl Wire for Mqtt {
             body.extend_from_slice(&[5, SESSION_EXPIRY]);
             body.extend_from_slice(&SESSION_EXPIRY_S.to_be_bytes());
         } else {
-            body.extend_from_slice(self.no_properties());
+            body.extend_from_slice(self.empty_properties());
         }
         for text in texts {
             // Truncate an overlong name. The server will reject it.
             let length = text.len().min(TEXT_LENGTH_MAX);
-            write_text(&mut body, &text.as_bytes()[..length]);
+            write_string(&mut body, &text.as_bytes()[..length]);
         }
         write_packet(out, CONNECT, &[&body]);
     }
@@ -140,8 +141,8 @@ impl Wire for Mqtt {
         loop {
             let rest = &received[consumed..];
             let state = match packet(rest, &self.options) {
-                Err(Stop::Incomplete) if self.could_be_connack(rest) => {
-                    return (consumed, Handshake::More);
+                Err(ParseError::Incomplete) if self.could_be_connack(rest) => {
+                    return (consumed, Handshake::Incomplete);
                 }
                 Err(_) => Handshake::WrongProtocol,
                 Ok(packet) => {
@@ -149,14 +150,14 @@ impl Wire for Mqtt {
                     self.handle_handshake_packet(&packet, out)
                 }
             };
-            if state != Handshake::More {
+            if state != Handshake::Incomplete {
                 return (consumed, state);
             }
         }
     }
 
     fn subscribe(&mut self, out: &mut Vec<u8>, _id: u64, pattern: &str, _group: Option<&str>) {
-        self.subscribing += 1;
+        self.pending_subacks += 1;
         self.write_subscribe(out, &filter(pattern));
     }
 
@@ -172,36 +173,36 @@ impl Wire for Mqtt {
         payload: &[u8],
     ) -> usize {
         // A placeholder for the packet id, and an empty property list.
-        let zeros = 2 * usize::from(self.options.qos > 0) + self.no_properties().len();
-        out.push(PUBLISH | self.options.qos << 1 | u8::from(self.options.is_retaining));
-        write_length(out, 2 + subject.len() + zeros + payload.len());
-        let topic = out.len() + 2;
-        write_text(out, subject);
-        slash(&mut out[topic..]);
-        let place = out.len() + zeros;
-        out.resize(place, 0);
+        let placeholder_len = 2 * usize::from(self.options.qos > 0) + self.empty_properties().len();
+        out.push(PUBLISH | self.options.qos << 1 | u8::from(self.options.retain));
+        write_length(out, 2 + subject.len() + placeholder_len + payload.len());
+        let topic_offset = out.len() + 2;
+        write_string(out, subject);
+        dots_to_slashes(&mut out[topic_offset..]);
+        let payload_offset = out.len() + placeholder_len;
+        out.resize(payload_offset, 0);
         out.extend_from_slice(payload);
-        place
+        payload_offset
     }
 
     #[inline]
-    fn number(&self, head: &mut [u8], count: u64) {
+    fn set_packet_id(&self, head: &mut [u8], count: u64) {
         if self.options.qos > 0 {
             #[expect(clippy::cast_possible_truncation, reason = "below 65,535")]
             let id = (count % u64::from(u16::MAX)) as u16 + 1;
-            let end = head.len() - self.no_properties().len();
+            let end = head.len() - self.empty_properties().len();
             head[end - 2..end].copy_from_slice(&id.to_be_bytes());
         }
     }
 
     #[inline]
-    fn settle(&mut self, out: &mut Vec<u8>) -> u64 {
-        out.append(&mut self.answers);
+    fn flush_acks(&mut self, out: &mut Vec<u8>) -> u64 {
+        out.append(&mut self.pending_acks);
         mem::take(&mut self.acknowledged)
     }
 
     fn native_subject(mut subject: Vec<u8>) -> Vec<u8> {
-        slash(&mut subject);
+        dots_to_slashes(&mut subject);
         subject
     }
 
@@ -212,11 +213,11 @@ impl Wire for Mqtt {
     #[inline]
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
         match packet(received, &self.options) {
-            Ok(packet) => match self.event(&packet) {
+            Ok(packet) => match self.handle_packet(&packet) {
                 Some(event) => Parsed::Event(packet.length, event),
-                None => Parsed::Broken,
+                None => Parsed::Invalid,
             },
-            Err(stop) => stop.into(),
+            Err(error) => error.into(),
         }
     }
 }
@@ -229,29 +230,29 @@ impl Mqtt {
 
     /// `None` if the packet is malformed.
     #[inline]
-    fn event<'a>(&mut self, packet: &Packet<'a>) -> Option<Event<'a>> {
-        match packet.first {
-            first if first & TYPE == PUBLISH => self.delivery(packet),
-            PUBACK | PUBREC | PUBREL | PUBCOMP => self.acknowledgement(packet),
-            PINGRESP if self.subscribing > 0 => {
-                self.is_flush_held = true;
+    fn handle_packet<'a>(&mut self, packet: &Packet<'a>) -> Option<Event<'a>> {
+        match packet.first_byte {
+            first if first & TYPE_MASK == PUBLISH => self.handle_publish(packet),
+            PUBACK | PUBREC | PUBREL | PUBCOMP => self.handle_ack(packet),
+            PINGRESP if self.pending_subacks > 0 => {
+                self.is_flush_deferred = true;
                 Some(Event::Other)
             }
             PINGRESP => Some(Event::Flushed),
             UNSUBACK => Some(Event::Other),
-            SUBACK => self.subscribed(packet.body),
+            SUBACK => self.handle_suback(packet.body),
             DISCONNECT => Some(Event::Error(b"it closed the connection (DISCONNECT)")),
             _ => None,
         }
     }
 
     #[inline]
-    fn delivery<'a>(&mut self, packet: &Packet<'a>) -> Option<Event<'a>> {
-        let (subject, mut rest) = packet.publication()?;
-        if let qos @ 1.. = qos_of(packet.first) {
+    fn handle_publish<'a>(&mut self, packet: &Packet<'a>) -> Option<Event<'a>> {
+        let (subject, mut rest) = packet.split_publish()?;
+        if let qos @ 1.. = qos_of(packet.first_byte) {
             let id;
             (id, rest) = rest.split_first_chunk::<2>()?;
-            self.answer(if qos == 1 { PUBACK } else { PUBREC }, *id);
+            self.queue_ack(if qos == 1 { PUBACK } else { PUBREC }, *id);
         }
         Some(match subject {
             // A late message on the version topic, which is not part of the load.
@@ -267,29 +268,32 @@ impl Mqtt {
         })
     }
 
-    fn acknowledgement(&mut self, packet: &Packet<'_>) -> Option<Event<'static>> {
+    fn handle_ack(&mut self, packet: &Packet<'_>) -> Option<Event<'static>> {
         let (id, rest) = packet.body.split_first_chunk::<2>()?;
-        if rest.first().is_some_and(|reason| *reason >= FAILED) {
+        if rest
+            .first()
+            .is_some_and(|reason| *reason >= FAILURE_CODE_MIN)
+        {
             return Some(Event::Error(
                 b"it rejected a message (a reason code from 0x80 on)",
             ));
         }
-        match packet.first {
-            PUBREC => self.answer(PUBREL, *id),
-            PUBREL => self.answer(PUBCOMP, *id),
+        match packet.first_byte {
+            PUBREC => self.queue_ack(PUBREL, *id),
+            PUBREL => self.queue_ack(PUBCOMP, *id),
             _ => self.acknowledged += 1,
         }
         Some(Event::Other)
     }
 
-    fn subscribed(&mut self, body: &[u8]) -> Option<Event<'static>> {
+    fn handle_suback(&mut self, body: &[u8]) -> Option<Event<'static>> {
         let codes = self.after_properties(body.get(2..)?)?;
-        self.subscribing = self.subscribing.saturating_sub(1);
-        Some(if codes.iter().any(|code| *code >= FAILED) {
+        self.pending_subacks = self.pending_subacks.saturating_sub(1);
+        Some(if codes.iter().any(|code| *code >= FAILURE_CODE_MIN) {
             Event::Error(b"it rejected a subscription (SUBACK 0x80)")
         } else if codes.iter().any(|code| *code < self.options.qos) {
             Event::Error(b"it granted a subscription a lower QoS")
-        } else if self.subscribing == 0 && mem::take(&mut self.is_flush_held) {
+        } else if self.pending_subacks == 0 && mem::take(&mut self.is_flush_deferred) {
             Event::Flushed
         } else {
             Event::Other
@@ -297,12 +301,13 @@ impl Mqtt {
     }
 
     #[inline]
-    fn answer(&mut self, first: u8, id: [u8; 2]) {
-        self.answers.extend_from_slice(&[first, 2, id[0], id[1]]);
+    fn queue_ack(&mut self, first: u8, id: [u8; 2]) {
+        self.pending_acks
+            .extend_from_slice(&[first, 2, id[0], id[1]]);
     }
 
     #[inline]
-    fn no_properties(&self) -> &'static [u8] {
+    fn empty_properties(&self) -> &'static [u8] {
         if self.options.is_version_5 { &[0] } else { &[] }
     }
 
@@ -311,7 +316,7 @@ impl Mqtt {
         if !self.options.is_version_5 {
             return Some(bytes);
         }
-        let (length, width) = body_length(bytes).ok()?;
+        let (length, width) = decode_varint(bytes).ok()?;
         bytes.get(width + length..)
     }
 
@@ -320,17 +325,17 @@ impl Mqtt {
     fn could_be_connack(&self, received: &[u8]) -> bool {
         // The remaining length is 2 in MQTT 3.1.1. In version 5 it varies, so only the first byte
         // is compared.
-        let known = if self.options.is_version_5 { 1 } else { 2 };
-        let beginning = &received[..received.len().min(known)];
-        self.is_accepted || [CONNACK, 2].starts_with(beginning)
+        let fixed_len = if self.options.is_version_5 { 1 } else { 2 };
+        let prefix = &received[..received.len().min(fixed_len)];
+        self.is_accepted || [CONNACK, 2].starts_with(prefix)
     }
 
     fn handle_handshake_packet(&mut self, packet: &Packet<'_>, out: &mut Vec<u8>) -> Handshake {
-        match (packet.first, self.is_accepted) {
+        match (packet.first_byte, self.is_accepted) {
             (CONNACK, false) => self.handle_connack(packet.body, out),
             (PINGRESP, true) => Handshake::Ready(Greeting {
                 version: self
-                    .version
+                    .server_version
                     .take()
                     .unwrap_or_else(|| "MQTT server of unknown version".to_owned()),
                 payload_bytes_max: Some((LENGTH_MAX - TEXT_LENGTH_MAX - 2) as u64),
@@ -338,20 +343,20 @@ impl Mqtt {
                 connect_urls: Vec::new(),
             }),
             // The subscription may be refused, and there may be no version.
-            (SUBACK | UNSUBACK, true) => Handshake::More,
+            (SUBACK | UNSUBACK, true) => Handshake::Incomplete,
             (PUBLISH | PUBLISH_RETAINED, true) => {
-                if let Some((VERSION_TOPIC, text)) = packet.publication() {
-                    self.version = Some(version(text));
+                if let Some((VERSION_TOPIC, text)) = packet.split_publish() {
+                    self.server_version = Some(version(text));
                 }
-                Handshake::More
+                Handshake::Incomplete
             }
             _ => Handshake::WrongProtocol,
         }
     }
 
     fn handle_connack(&mut self, body: &[u8], out: &mut Vec<u8>) -> Handshake {
-        let unable = |what: &str| Handshake::Unable(what.to_owned());
-        let refused = |why: &str| Handshake::Refused(why.to_owned());
+        let unsupported = |reason: &str| Handshake::Unsupported(reason.to_owned());
+        let rejected = |reason: &str| Handshake::Rejected(reason.to_owned());
         // The second byte is the return code. Codes from 0x80 up are the MQTT 5 equivalents.
         match &body[..2] {
             [_, 0] if !self.options.client_id.is_empty() => Handshake::Ready(Greeting::default()),
@@ -360,15 +365,17 @@ impl Mqtt {
                 self.write_subscribe(out, VERSION_TOPIC);
                 self.write_unsubscribe(out, VERSION_TOPIC);
                 self.flush(out);
-                Handshake::More
+                Handshake::Incomplete
             }
-            [_, 1 | 0x84] if self.options.is_version_5 => unable("does not support MQTT 5"),
-            [_, 1] => unable("does not support MQTT 3.1.1, which the load generator uses"),
-            [_, 2] => unable("rejects clients without a client identifier"),
-            [_, 3 | 0x88] => unable("says that its MQTT service is unavailable. Try again later"),
-            [_, 4 | 0x86] => refused("bad user name or password"),
-            [_, 5 | 0x87] => refused("not authorized"),
-            [_, code] => Handshake::Refused(format!("CONNACK with the unknown code {code}")),
+            [_, 1 | 0x84] if self.options.is_version_5 => unsupported("does not support MQTT 5"),
+            [_, 1] => unsupported("does not support MQTT 3.1.1, which the load generator uses"),
+            [_, 2] => unsupported("rejects clients without a client identifier"),
+            [_, 3 | 0x88] => {
+                unsupported("says that its MQTT service is unavailable. Try again later")
+            }
+            [_, 4 | 0x86] => rejected("bad user name or password"),
+            [_, 5 | 0x87] => rejected("not authorized"),
+            [_, code] => Handshake::Rejected(format!("CONNACK with the unknown code {code}")),
             _ => Handshake::WrongProtocol,
         }
     }
@@ -376,7 +383,7 @@ impl Mqtt {
     fn write_subscribe(&mut self, out: &mut Vec<u8>, filter: &[u8]) {
         let id = self.next_packet_id();
         let length = text_length(filter).to_be_bytes();
-        let properties = self.no_properties();
+        let properties = self.empty_properties();
         let qos = [self.options.qos];
         write_packet(out, SUBSCRIBE, &[&id, properties, &length, filter, &qos]);
     }
@@ -387,7 +394,7 @@ impl Mqtt {
         write_packet(
             out,
             UNSUBSCRIBE,
-            &[&id, self.no_properties(), &length, filter],
+            &[&id, self.empty_properties(), &length, filter],
         );
     }
 
@@ -400,7 +407,7 @@ impl Mqtt {
 #[derive(Debug, Clone, Copy)]
 struct Packet<'a> {
     /// Packet type and flags.
-    first: u8,
+    first_byte: u8,
     body: &'a [u8],
     /// The length of the whole packet, including its fixed header.
     length: usize,
@@ -409,7 +416,7 @@ struct Packet<'a> {
 impl<'a> Packet<'a> {
     /// Splits a PUBLISH body into the topic and the rest.
     #[inline]
-    fn publication(&self) -> Option<(&'a [u8], &'a [u8])> {
+    fn split_publish(&self) -> Option<(&'a [u8], &'a [u8])> {
         let (length, rest) = self.body.split_first_chunk::<2>()?;
         rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))
     }
@@ -417,14 +424,14 @@ impl<'a> Packet<'a> {
 
 /// The first packet of the received bytes.
 #[inline]
-fn packet<'a>(received: &'a [u8], options: &Options) -> Result<Packet<'a>, Stop> {
+fn packet<'a>(received: &'a [u8], options: &Options) -> Result<Packet<'a>, ParseError> {
     let Some((first, rest)) = received.split_first() else {
-        return Err(Stop::Incomplete);
+        return Err(ParseError::Incomplete);
     };
-    let (length, width) = body_length(rest)?;
+    let (length, width) = decode_varint(rest)?;
     // Reject an invalid packet without waiting for its end.
-    let is_possible = match *first {
-        first if first & TYPE == PUBLISH => length >= 2 && qos_of(first) <= options.qos,
+    let is_valid = match *first {
+        first if first & TYPE_MASK == PUBLISH => length >= 2 && qos_of(first) <= options.qos,
         PUBACK | PUBREC | PUBREL | PUBCOMP if options.qos == 0 => false,
         SUBACK => length >= 2,
         CONNACK | UNSUBACK | PUBACK | PUBREC | PUBREL | PUBCOMP => {
@@ -434,15 +441,15 @@ fn packet<'a>(received: &'a [u8], options: &Options) -> Result<Packet<'a>, Stop>
         PINGRESP => length == 0,
         _ => false,
     };
-    if !is_possible {
-        return Err(Stop::Broken);
+    if !is_valid {
+        return Err(ParseError::Invalid);
     }
-    let begin = 1 + width;
-    let body = received.get(begin..begin + length);
+    let start = 1 + width;
+    let body = received.get(start..start + length);
     Ok(Packet {
-        first: *first,
-        body: body.ok_or(Stop::Incomplete)?,
-        length: begin + length,
+        first_byte: *first,
+        body: body.ok_or(ParseError::Incomplete)?,
+        length: start + length,
     })
 }
 
@@ -455,18 +462,18 @@ fn qos_of(first: u8) -> u8 {
 /// Decodes a variable byte integer: seven bits per byte, least significant first, in at most four
 /// bytes. Returns the value and its width.
 #[inline]
-fn body_length(bytes: &[u8]) -> Result<(usize, usize), Stop> {
+fn decode_varint(bytes: &[u8]) -> Result<(usize, usize), ParseError> {
     let mut length = 0;
-    for (place, byte) in bytes.iter().take(4).enumerate() {
-        length |= usize::from(byte & 0x7f) << (7 * place);
+    for (index, byte) in bytes.iter().take(4).enumerate() {
+        length |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            return Ok((length, place + 1));
+            return Ok((length, index + 1));
         }
     }
     if bytes.len() < 4 {
-        Err(Stop::Incomplete)
+        Err(ParseError::Incomplete)
     } else {
-        Err(Stop::Broken)
+        Err(ParseError::Invalid)
     }
 }
 
@@ -495,7 +502,7 @@ fn write_packet(out: &mut Vec<u8>, first: u8, parts: &[&[u8]]) {
     }
 }
 
-fn write_text(out: &mut Vec<u8>, text: &[u8]) {
+fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(&text_length(text).to_be_bytes());
     out.extend_from_slice(text);
 }
@@ -505,7 +512,7 @@ fn text_length(text: &[u8]) -> u16 {
 }
 
 /// Replaces a subject's dots with slashes.
-fn slash(name: &mut [u8]) {
+fn dots_to_slashes(name: &mut [u8]) {
     for byte in name.iter_mut().filter(|byte| **byte == b'.') {
         *byte = b'/';
     }
@@ -528,7 +535,7 @@ fn version(text: &[u8]) -> String {
 }
 
 /// The bits of the first byte that are not flags.
-const TYPE: u8 = 0xf0;
+const TYPE_MASK: u8 = 0xf0;
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
 /// PUBLISH with quality of service 0. The lowest bit is the retain flag.
@@ -559,7 +566,7 @@ const SESSION_EXPIRY_S: u32 = 3600;
 /// servers reject it.
 const KEEP_ALIVE_S: u16 = u16::MAX;
 /// The lowest reason code that indicates failure.
-const FAILED: u8 = 0x80;
+const FAILURE_CODE_MIN: u8 = 0x80;
 
 const VERSION_TOPIC: &[u8] = b"$SYS/broker/version";
 const TEXT_LENGTH_MAX: usize = 65_535;

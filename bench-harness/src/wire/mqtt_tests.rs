@@ -16,21 +16,21 @@ fn shakes_hands_in_pieces_of_any_length() {
         b"\x90\x03\0\x01\0\xb0\x02\0\x02\xd0\0\xd0",
     ]
     .concat();
-    for piece in 1..said.len() {
+    for chunk in 1..said.len() {
         let mut driver = mqtt();
         let mut out = Vec::new();
         let mut held = Vec::new();
-        let mut state = Handshake::More;
-        for bytes in said.chunks(piece) {
+        let mut state = Handshake::Incomplete;
+        for bytes in said.chunks(chunk) {
             held.extend_from_slice(bytes);
-            if state == Handshake::More {
+            if state == Handshake::Incomplete {
                 let consumed;
                 (consumed, state) = driver.handshake(&held, &mut out);
                 held.drain(..consumed);
             }
         }
         let Handshake::Ready(greeting) = state else {
-            panic!("{state:?} after pieces of {piece}");
+            panic!("{state:?} after pieces of {chunk}");
         };
         assert_eq!(greeting.version, "mosquitto 2.0.11");
         assert_eq!(held, b"\xd0", "what comes later is not taken");
@@ -98,7 +98,7 @@ fn says_in_words_why_a_server_refuses() {
         (77, "code 77"),
     ] {
         let (_, state) = mqtt().handshake(&[0x20, 2, 0, code], &mut Vec::new());
-        let (Handshake::Refused(text) | Handshake::Unable(text)) = state else {
+        let (Handshake::Rejected(text) | Handshake::Unsupported(text)) = state else {
             panic!("{state:?}");
         };
         assert!(text.contains(words), "{text}");
@@ -160,7 +160,7 @@ fn invalid_packets_are_refused() {
         b"\0\0",
     ];
     for bytes in broken {
-        assert_eq!(mqtt().parse(bytes), Parsed::Broken, "{bytes:?}");
+        assert_eq!(mqtt().parse(bytes), Parsed::Invalid, "{bytes:?}");
     }
 }
 
@@ -186,7 +186,7 @@ fn lengths_take_as_many_bytes_as_they_need() {
         let mut out = Vec::new();
         write_length(&mut out, length);
         assert_eq!(out, bytes);
-        assert_eq!(body_length(&out), Ok((length, bytes.len())));
+        assert_eq!(decode_varint(&out), Ok((length, bytes.len())));
     }
 }
 
@@ -245,7 +245,7 @@ fn publishes_get_packet_ids_that_are_never_zero() {
         let driver = configured(qos, is_version_5);
         let mut out = Vec::new();
         let place = driver.publish(&mut out, b"a", None, b"x");
-        driver.number(&mut out[..place], count);
+        driver.set_packet_id(&mut out[..place], count);
         assert_eq!(out, expected);
     }
 }
@@ -274,7 +274,7 @@ fn each_step_of_qos_1_and_2_is_answered_or_counted() {
     for (packet, event, answer, acknowledged) in steps {
         let mut out = Vec::new();
         assert_eq!(event_of(&mut driver, packet), event);
-        assert_eq!(driver.settle(&mut out), acknowledged, "{packet:?}");
+        assert_eq!(driver.flush_acks(&mut out), acknowledged, "{packet:?}");
         assert_eq!(out, answer);
     }
 }

@@ -21,12 +21,12 @@ pub struct Nats {
     name: String,
     greeting: Option<Greeting>,
     is_secure: bool,
-    last: Line,
+    last_line: ControlLine,
 }
 
 /// The parsed control line of a message. Offsets are relative to the start of the frame.
 #[derive(Debug, Default)]
-struct Line {
+struct ControlLine {
     /// The raw line, including CRLF. Empty if no line has been cached yet.
     text: Vec<u8>,
     fields: Fields,
@@ -56,7 +56,7 @@ impl Wire for Nats {
             name: name.to_owned(),
             greeting: None,
             is_secure: false,
-            last: Line::default(),
+            last_line: ControlLine::default(),
         }
     }
 
@@ -66,7 +66,7 @@ impl Wire for Nats {
         let mut consumed = 0;
         loop {
             let rest = &received[consumed..];
-            let state = match line_of(rest) {
+            let state = match first_line(rest) {
                 Some(line) => match self.handle_handshake_line(line, out) {
                     Handshake::WrongProtocol => Handshake::WrongProtocol,
                     state => {
@@ -74,10 +74,10 @@ impl Wire for Nats {
                         state
                     }
                 },
-                None if self.could_begin(rest) => return (consumed, Handshake::More),
+                None if self.is_line_prefix(rest) => return (consumed, Handshake::Incomplete),
                 None => Handshake::WrongProtocol,
             };
-            if state != Handshake::More {
+            if state != Handshake::Incomplete {
                 return (consumed, state);
             }
         }
@@ -123,10 +123,10 @@ impl Wire for Nats {
         write_subjects(out, subject, reply);
         decimal::write(out, payload.len() as u64);
         out.extend_from_slice(b"\r\n");
-        let place = out.len();
+        let offset = out.len();
         out.extend_from_slice(payload);
         out.extend_from_slice(b"\r\n");
-        place
+        offset
     }
 
     fn publish_with_header(
@@ -143,13 +143,13 @@ impl Wire for Nats {
         decimal::write(out, (header.len() + payload.len()) as u64);
         out.extend_from_slice(b"\r\n");
         out.extend_from_slice(header);
-        let place = out.len();
+        let offset = out.len();
         out.extend_from_slice(payload);
         out.extend_from_slice(b"\r\n");
-        place
+        offset
     }
 
-    fn secured(&mut self) {
+    fn on_tls_established(&mut self) {
         self.is_secure = true;
     }
 
@@ -160,8 +160,8 @@ impl Wire for Nats {
     // Inlined, so that the compiler removes what the caller does not use.
     #[inline(always)]
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
-        if !self.last.text.is_empty() && received.starts_with(&self.last.text) {
-            return message(received, self.last.text.len(), &self.last.fields);
+        if !self.last_line.text.is_empty() && received.starts_with(&self.last_line.text) {
+            return message(received, self.last_line.text.len(), &self.last_line.fields);
         }
         self.parse_line(received)
     }
@@ -180,25 +180,25 @@ impl Nats {
         Nats::publish_with_header(out, subject, Some(reply), header.as_bytes(), payload);
     }
 
-    fn could_begin(&self, received: &[u8]) -> bool {
-        could_begin(received) || self.credentials.is_leaf && leaf::could_begin(received)
+    fn is_line_prefix(&self, received: &[u8]) -> bool {
+        is_line_prefix(received) || self.credentials.is_leaf && leaf::is_line_prefix(received)
     }
 
     fn handle_handshake_line(&mut self, line: &[u8], out: &mut Vec<u8>) -> Handshake {
         if self.credentials.is_leaf && leaf::is_interest(line) {
-            return Handshake::More;
+            return Handshake::Incomplete;
         }
         if let Some(info) = line.strip_prefix(b"INFO ") {
             return self.handle_info(info, out);
         }
         if let Some(error) = line.strip_prefix(b"-ERR") {
-            return Handshake::Refused(unquoted(error));
+            return Handshake::Rejected(unquoted(error));
         }
         match (line, self.greeting.take()) {
             (b"PONG", Some(greeting)) => Handshake::Ready(greeting),
             (b"+OK" | b"PING", greeting) => {
                 self.greeting = greeting;
-                Handshake::More
+                Handshake::Incomplete
             }
             _ => Handshake::WrongProtocol,
         }
@@ -209,8 +209,8 @@ impl Nats {
             return Handshake::WrongProtocol;
         };
         if info["tls_required"].as_bool() == Some(true) && !self.is_secure {
-            let need = "requires TLS. Use --tls, and --tlsca if this machine does not trust the certificate";
-            return Handshake::Unable(need.to_owned());
+            let reason = "requires TLS. Use --tls, and --tlsca if this machine does not trust the certificate";
+            return Handshake::Unsupported(reason.to_owned());
         }
         if self.credentials.is_leaf {
             match self.greeting.take() {
@@ -220,8 +220,8 @@ impl Nats {
         } else if self.greeting.is_none() {
             let nonce = info["nonce"].as_str();
             if self.credentials.signer.is_some() && nonce.is_none() {
-                let lack = "sent no nonce to sign: it has no users with nkeys or credentials files. Omit --nkey and --creds";
-                return Handshake::Unable(lack.to_owned());
+                let reason = "sent no nonce to sign: it has no users with nkeys or credentials files. Omit --nkey and --creds";
+                return Handshake::Unsupported(reason.to_owned());
             }
             self.connect(nonce.unwrap_or_default(), out);
         }
@@ -231,7 +231,7 @@ impl Nats {
             payload_bytes_max: info["max_payload"].as_u64(),
             connect_urls: Vec::deserialize(&info["connect_urls"]).unwrap_or_default(),
         });
-        Handshake::More
+        Handshake::Incomplete
     }
 
     fn connect(&self, nonce: &str, out: &mut Vec<u8>) {
@@ -256,7 +256,7 @@ impl Nats {
             }
         }
         if let Some(signer) = &self.credentials.signer {
-            for (key, value) in signer.prove(nonce) {
+            for (key, value) in signer.sign_nonce(nonce) {
                 options[key] = Value::from(value);
             }
         }
@@ -266,57 +266,57 @@ impl Nats {
     }
 
     fn parse_line<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
-        let Some(line) = line_of(received) else {
-            return if received.len() < LINE_LENGTH_MAX && self.could_begin(received) {
+        let Some(line) = first_line(received) else {
+            return if received.len() < LINE_LENGTH_MAX && self.is_line_prefix(received) {
                 Parsed::Incomplete
             } else {
-                Parsed::Broken
+                Parsed::Invalid
             };
         };
-        let taken = line.len() + 2;
-        let whole = &received[..taken];
+        let line_len = line.len() + 2;
+        let full_line = &received[..line_len];
         let is_leaf = self.credentials.is_leaf;
         let event = match line {
             [b'M', b'S', b'G', b' ', ..] => {
-                return self.parse_message(received, taken, fields(whole, false));
+                return self.parse_message(received, line_len, fields(full_line, false));
             }
             [b'H', b'M', b'S', b'G', b' ', ..] => {
-                return self.parse_message(received, taken, fields(whole, true));
+                return self.parse_message(received, line_len, fields(full_line, true));
             }
             [b'L', b'M', b'S', b'G', b' ', ..] if is_leaf => {
-                return self.parse_message(received, taken, leaf_fields(line));
+                return self.parse_message(received, line_len, leaf_fields(line));
             }
             _ if is_leaf && leaf::is_interest(line) => Event::Other,
             b"PONG" => Event::Flushed,
-            b"PING" => Event::Answer(b"PONG\r\n"),
+            b"PING" => Event::Respond(b"PONG\r\n"),
             b"+OK" => Event::Other,
             _ if line.starts_with(b"INFO ") => Event::Other,
             _ if line.starts_with(b"-ERR") => {
                 Event::Error(line.strip_prefix(b"-ERR ").unwrap_or(line))
             }
-            _ => return Parsed::Broken,
+            _ => return Parsed::Invalid,
         };
-        Parsed::Event(taken, event)
+        Parsed::Event(line_len, event)
     }
 
     fn parse_message<'a>(
         &mut self,
         received: &'a [u8],
-        taken: usize,
+        line_len: usize,
         fields: Option<Fields>,
     ) -> Parsed<'a> {
         let Some(fields) = fields else {
-            return Parsed::Broken;
+            return Parsed::Invalid;
         };
         // Cache only lines without a reply subject and headers. Reply subjects are unique, so a
         // line with one would never match again.
         if fields.reply.is_none() && fields.header_length == 0 {
-            self.last.text.clear();
-            self.last.text.extend_from_slice(&received[..taken]);
-            self.last.fields = fields;
-            return message(received, taken, &self.last.fields);
+            self.last_line.text.clear();
+            self.last_line.text.extend_from_slice(&received[..line_len]);
+            self.last_line.fields = fields;
+            return message(received, line_len, &self.last_line.fields);
         }
-        message(received, taken, &fields)
+        message(received, line_len, &fields)
     }
 }
 
@@ -333,19 +333,19 @@ fn write_subjects(out: &mut Vec<u8>, subject: &[u8], reply: Option<&[u8]>) {
 
 /// Builds the message whose control line has been parsed into `fields`, if its body has arrived.
 #[inline(always)]
-fn message<'a>(received: &'a [u8], taken: usize, fields: &Fields) -> Parsed<'a> {
-    let end = taken + fields.length;
-    let Some(body) = received.get(taken..end + 2) else {
+fn message<'a>(received: &'a [u8], line_len: usize, fields: &Fields) -> Parsed<'a> {
+    let end = line_len + fields.length;
+    let Some(body) = received.get(line_len..end + 2) else {
         return Parsed::Incomplete;
     };
     if body[fields.length..] != *b"\r\n" {
-        return Parsed::Broken;
+        return Parsed::Invalid;
     }
     let header = &body[..fields.header_length];
     let message = Message {
         subscription: fields.subscription,
         subject: &received[fields.subject.clone()],
-        reply: fields.reply.clone().map(|place| &received[place]),
+        reply: fields.reply.clone().map(|range| &received[range]),
         header,
         payload: &body[fields.header_length..fields.length],
         is_no_responders: header.starts_with(b"NATS/1.0 503"),
@@ -357,31 +357,31 @@ fn message<'a>(received: &'a [u8], taken: usize, fields: &Fields) -> Parsed<'a> 
 /// length.
 fn fields(line: &[u8], has_header: bool) -> Option<Fields> {
     let text = line.strip_suffix(b"\r\n")?;
-    let mut places = [const { 0..0 }; 6];
+    let mut ranges = [const { 0..0 }; 6];
     let mut count = 0;
-    let mut begin = 0;
+    let mut start = 0;
     for end in memchr::memchr_iter(b' ', text).chain([text.len()]) {
-        *places.get_mut(count)? = begin..end;
+        *ranges.get_mut(count)? = start..end;
         count += 1;
-        begin = end + 1;
+        start = end + 1;
     }
-    let number = |place: &Range<usize>| decimal::read(&text[place.clone()]);
-    let last = number(&places[count.checked_sub(1)?])?;
-    let (header_length, least) = if has_header {
-        (number(&places[count.checked_sub(2)?])?, 5)
+    let number = |range: &Range<usize>| decimal::parse(&text[range.clone()]);
+    let total_length = number(&ranges[count.checked_sub(1)?])?;
+    let (header_length, min_fields) = if has_header {
+        (number(&ranges[count.checked_sub(2)?])?, 5)
     } else {
         (0, 4)
     };
-    let reply = match count.checked_sub(least)? {
+    let reply = match count.checked_sub(min_fields)? {
         0 => None,
-        1 => Some(places[3].clone()),
+        1 => Some(ranges[3].clone()),
         _ => return None,
     };
-    let length = usize::try_from(last).ok()?;
+    let length = usize::try_from(total_length).ok()?;
     let header_length = usize::try_from(header_length).ok()?;
     (header_length <= length && length <= PAYLOAD_LENGTH_MAX).then_some(Fields {
-        subscription: Some(number(&places[2])?),
-        subject: places[1].clone(),
+        subscription: Some(number(&ranges[2])?),
+        subject: ranges[1].clone(),
         reply,
         header_length,
         length,
@@ -392,7 +392,7 @@ fn fields(line: &[u8], has_header: bool) -> Option<Fields> {
 fn leaf_fields(line: &[u8]) -> Option<Fields> {
     let mut spaces = memchr::memchr_iter(b' ', line);
     let subject = spaces.next()? + 1..spaces.next()?;
-    let length = usize::try_from(decimal::read(&line[subject.end + 1..])?).ok()?;
+    let length = usize::try_from(decimal::parse(&line[subject.end + 1..])?).ok()?;
     (length <= PAYLOAD_LENGTH_MAX).then(|| Fields {
         subject,
         length,
@@ -401,13 +401,13 @@ fn leaf_fields(line: &[u8]) -> Option<Fields> {
 }
 
 /// The first line, without its CRLF.
-fn line_of(received: &[u8]) -> Option<&[u8]> {
+fn first_line(received: &[u8]) -> Option<&[u8]> {
     let end = memchr::memchr(b'\n', received)?;
     received[..end].strip_suffix(b"\r")
 }
 
 /// Whether `received` is a prefix of a valid line. If not, there is no need to wait for more bytes.
-fn could_begin(received: &[u8]) -> bool {
+fn is_line_prefix(received: &[u8]) -> bool {
     let operations: [&[u8]; 7] = [
         b"INFO ",
         b"MSG ",
@@ -431,8 +431,8 @@ fn unquoted(error: &[u8]) -> String {
 /// Returns the server's name and version. Trunkline reports a compatible nats-server version, and
 /// its own in a separate field.
 fn version(info: &Value) -> String {
-    if let Some(own) = info["trunkline"].as_str() {
-        return format!("trunkline {own}");
+    if let Some(version) = info["trunkline"].as_str() {
+        return format!("trunkline {version}");
     }
     match info["version"].as_str() {
         Some(version) => format!("nats-server {version}"),

@@ -12,12 +12,12 @@ fn nats() -> Nats {
 #[test]
 fn shakes_hands_in_pieces_of_any_length() {
     let said = b"INFO {\"version\":\"2.15.1\",\"max_payload\":100}\r\n+OK\r\nPONG\r\n";
-    for piece in 1..said.len() {
+    for chunk in 1..said.len() {
         let mut driver = nats();
         let mut out = Vec::new();
         let mut held = Vec::new();
-        let mut state = Handshake::More;
-        for bytes in said.chunks(piece) {
+        let mut state = Handshake::Incomplete;
+        for bytes in said.chunks(chunk) {
             held.extend_from_slice(bytes);
             let (consumed, now) = driver.handshake(&held, &mut out);
             held.drain(..consumed);
@@ -29,7 +29,7 @@ fn shakes_hands_in_pieces_of_any_length() {
             name: String::new(),
             connect_urls: Vec::new(),
         };
-        assert_eq!(state, Handshake::Ready(greeting), "pieces of {piece}");
+        assert_eq!(state, Handshake::Ready(greeting), "pieces of {chunk}");
         assert!(out.starts_with(b"CONNECT {") && out.ends_with(b"}\r\nPING\r\n"));
     }
 }
@@ -53,7 +53,7 @@ fn a_refusal_has_the_text_of_the_server() {
     let (_, state) = nats().handshake(said, &mut Vec::new());
     assert_eq!(
         state,
-        Handshake::Refused("Authorization Violation".to_owned())
+        Handshake::Rejected("Authorization Violation".to_owned())
     );
 }
 
@@ -73,7 +73,7 @@ fn sends_the_credentials_it_was_given_and_no_others() {
 #[test]
 fn connect_has_the_signature_of_the_nonce() {
     let key = nkeys::KeyPair::new_user();
-    let signer = Signer::of_nkey(&key.seed().unwrap()).unwrap();
+    let signer = Signer::from_nkey(&key.seed().unwrap()).unwrap();
     let credentials = Credentials {
         signer: Some(signer),
         ..Credentials::default()
@@ -89,7 +89,7 @@ fn connect_has_the_signature_of_the_nonce() {
     assert_eq!(options.get("jwt"), None);
 
     let (_, state) = Nats::new(&credentials, "n").handshake(b"INFO {}\r\n", &mut Vec::new());
-    assert!(matches!(state, Handshake::Unable(_)), "{state:?}");
+    assert!(matches!(state, Handshake::Unsupported(_)), "{state:?}");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn parses_each_kind_of_frame() {
             b"HMSG a 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n",
             delivery(1, b"a", None, b"", b"NATS/1.0 503\r\n\r\n"),
         ),
-        (b"PING\r\n", Event::Answer(b"PONG\r\n")),
+        (b"PING\r\n", Event::Respond(b"PONG\r\n")),
         (
             b"-ERR 'Slow Consumer'\r\n",
             Event::Error(b"'Slow Consumer'"),
@@ -148,7 +148,7 @@ fn invalid_frames_are_refused() {
         b"\0",
     ];
     for bytes in broken {
-        assert_eq!(nats().parse(bytes), Parsed::Broken, "{bytes:?}");
+        assert_eq!(nats().parse(bytes), Parsed::Invalid, "{bytes:?}");
     }
 }
 
@@ -198,7 +198,7 @@ fn a_leaf_node_is_let_in_by_the_second_info() {
     let mut driver = leaf_node();
     let mut out = Vec::new();
     let info = b"INFO {}\r\n";
-    assert_eq!(driver.handshake(info, &mut out).1, Handshake::More);
+    assert_eq!(driver.handshake(info, &mut out).1, Handshake::Incomplete);
     assert!(out.starts_with(b"CONNECT {") && out.ends_with(b"}\r\n"));
     out.clear();
     assert!(matches!(
@@ -214,8 +214,8 @@ fn a_leaf_node_is_let_in_by_the_second_info() {
 fn only_a_leaf_node_reads_the_lines_of_a_hub() {
     let interest = b"LS+ a\r\n";
     let frame = b"LMSG a.b 2\r\nhi\r\n";
-    assert_eq!(nats().parse(interest), Parsed::Broken);
-    assert_eq!(nats().parse(frame), Parsed::Broken);
+    assert_eq!(nats().parse(interest), Parsed::Invalid);
+    assert_eq!(nats().parse(frame), Parsed::Invalid);
     let mut driver = leaf_node();
     assert_eq!(driver.parse(interest), Parsed::Event(7, Event::Other));
     for end in 1..frame.len() {

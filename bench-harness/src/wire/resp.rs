@@ -12,7 +12,7 @@
 //!   one. In a typical load they are equal, and the head is not parsed again.
 
 use super::{
-    Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Stop, Wire, decimal,
+    Credentials, Event, Greeting, Handshake, Message, ParseError, Parsed, Protocol, Wire, decimal,
 };
 use std::ops::Range;
 
@@ -21,13 +21,13 @@ use std::ops::Range;
 pub struct Resp {
     credentials: Credentials,
     /// Whether the reply to AUTH is still pending.
-    is_asking_in: bool,
-    last: Head,
+    is_auth_pending: bool,
+    last_head: DeliveryHead,
 }
 
 /// The part of a delivery before its payload.
 #[derive(Debug, Default)]
-struct Head {
+struct DeliveryHead {
     /// Empty before the first delivery.
     text: Vec<u8>,
     subject: Range<usize>,
@@ -43,8 +43,8 @@ impl Wire for Resp {
     fn new(credentials: &Credentials, _name: &str) -> Resp {
         Resp {
             credentials: credentials.clone(),
-            is_asking_in: false,
-            last: Head::default(),
+            is_auth_pending: false,
+            last_head: DeliveryHead::default(),
         }
     }
 
@@ -57,19 +57,19 @@ impl Wire for Resp {
             is_leaf: _,
         } = &self.credentials;
         let secret = password.as_ref().or(token.as_ref());
-        let words: Vec<&[u8]> = [user.as_ref(), secret]
+        let args: Vec<&[u8]> = [user.as_ref(), secret]
             .into_iter()
             .flatten()
             .map(|word| word.as_bytes())
             .collect();
-        match words[..] {
+        match args[..] {
             [] => {}
             // A user without a password, which the server will reject.
             [user] if secret.is_none() => write_command(out, &[b"AUTH", user, b""]),
             [secret] => write_command(out, &[b"AUTH", secret]),
             [user, secret, ..] => write_command(out, &[b"AUTH", user, secret]),
         }
-        self.is_asking_in = !words.is_empty();
+        self.is_auth_pending = !args.is_empty();
         write_command(out, &[b"INFO", b"server"]);
     }
 
@@ -79,13 +79,13 @@ impl Wire for Resp {
             let mut reader = Reader::new(&received[consumed..]);
             let state = match self.handle_handshake_reply(&mut reader) {
                 Ok(state) => {
-                    consumed += reader.place;
+                    consumed += reader.position;
                     state
                 }
-                Err(Stop::Incomplete) => return (consumed, Handshake::More),
-                Err(Stop::Broken) => Handshake::WrongProtocol,
+                Err(ParseError::Incomplete) => return (consumed, Handshake::Incomplete),
+                Err(ParseError::Invalid) => Handshake::WrongProtocol,
             };
-            if state != Handshake::More {
+            if state != Handshake::Incomplete {
                 return (consumed, state);
             }
         }
@@ -124,57 +124,61 @@ impl Wire for Resp {
 
     #[inline]
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
-        if !self.last.text.is_empty() && received.starts_with(&self.last.text) {
-            return self.last.delivery(received);
+        if !self.last_head.text.is_empty() && received.starts_with(&self.last_head.text) {
+            return self.last_head.delivery(received);
         }
-        self.parse_answer(received).unwrap_or_else(Parsed::from)
+        self.parse_reply(received).unwrap_or_else(Parsed::from)
     }
 }
 
 impl Resp {
     /// Reads the reply to AUTH, then the reply to INFO.
-    fn handle_handshake_reply(&mut self, reader: &mut Reader<'_>) -> Result<Handshake, Stop> {
+    fn handle_handshake_reply(&mut self, reader: &mut Reader<'_>) -> Result<Handshake, ParseError> {
         let line = reader.peek()?;
         if let Some(error) = line.strip_prefix(b"-") {
             reader.line()?;
-            return Ok(if is_version_denied(error) && !self.is_asking_in {
+            return Ok(if is_info_denied(error) && !self.is_auth_pending {
                 ready(None)
             } else {
-                Handshake::Refused(String::from_utf8_lossy(error).into_owned())
+                Handshake::Rejected(String::from_utf8_lossy(error).into_owned())
             });
         }
-        if self.is_asking_in {
-            self.is_asking_in = false;
+        if self.is_auth_pending {
+            self.is_auth_pending = false;
             return match reader.line()? {
-                b"+OK" => Ok(Handshake::More),
-                _ => Err(Stop::Broken),
+                b"+OK" => Ok(Handshake::Incomplete),
+                _ => Err(ParseError::Invalid),
             };
         }
-        let info = reader.bulk(INFO_LENGTH_MAX)?.ok_or(Stop::Broken)?;
+        let info = reader.bulk(INFO_LENGTH_MAX)?.ok_or(ParseError::Invalid)?;
         Ok(ready(version(info)))
     }
 
-    fn parse_answer<'a>(&mut self, received: &'a [u8]) -> Result<Parsed<'a>, Stop> {
+    fn parse_reply<'a>(&mut self, received: &'a [u8]) -> Result<Parsed<'a>, ParseError> {
         let mut reader = Reader::new(received);
         let line = reader.line()?;
         let event = match line {
             b"+PONG" => Event::Flushed,
             [b'+', ..] => Event::Other,
             [b'-', error @ ..] => Event::Error(error),
-            [b':', number @ ..] if decimal::read(number).is_some() => Event::Other,
-            [b'*', count @ ..] => match decimal::read(count) {
+            [b':', number @ ..] if decimal::parse(number).is_some() => Event::Other,
+            [b'*', count @ ..] => match decimal::parse(count) {
                 Some(count) => return self.parse_push(reader, count),
-                None => return Err(Stop::Broken),
+                None => return Err(ParseError::Invalid),
             },
-            _ => return Err(Stop::Broken),
+            _ => return Err(ParseError::Invalid),
         };
-        Ok(Parsed::Event(reader.place, event))
+        Ok(Parsed::Event(reader.position, event))
     }
 
     /// Parses a push frame of a subscribed connection: a delivery, a confirmation, or a reply to a
     /// ping.
-    fn parse_push<'a>(&mut self, mut reader: Reader<'a>, count: u64) -> Result<Parsed<'a>, Stop> {
-        let kind = reader.bulk(WORD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
+    fn parse_push<'a>(
+        &mut self,
+        mut reader: Reader<'a>,
+        count: u64,
+    ) -> Result<Parsed<'a>, ParseError> {
+        let kind = reader.bulk(WORD_LENGTH_MAX)?.ok_or(ParseError::Invalid)?;
         match (kind, count) {
             (b"message", 3) => self.parse_delivery(reader),
             (b"pmessage", 4) => {
@@ -185,44 +189,46 @@ impl Resp {
             (b"subscribe" | b"psubscribe" | b"unsubscribe" | b"punsubscribe", 3) => {
                 reader.bulk(WORD_LENGTH_MAX)?;
                 match reader.line()? {
-                    [b':', ..] => Ok(Parsed::Event(reader.place, Event::Other)),
-                    _ => Err(Stop::Broken),
+                    [b':', ..] => Ok(Parsed::Event(reader.position, Event::Other)),
+                    _ => Err(ParseError::Invalid),
                 }
             }
             (b"pong", 2) => {
                 reader.bulk(WORD_LENGTH_MAX)?;
-                Ok(Parsed::Event(reader.place, Event::Flushed))
+                Ok(Parsed::Event(reader.position, Event::Flushed))
             }
-            _ => Err(Stop::Broken),
+            _ => Err(ParseError::Invalid),
         }
     }
 
-    fn parse_delivery<'a>(&mut self, mut reader: Reader<'a>) -> Result<Parsed<'a>, Stop> {
+    fn parse_delivery<'a>(&mut self, mut reader: Reader<'a>) -> Result<Parsed<'a>, ParseError> {
         let received = reader.received;
-        let subject = reader.bulk(WORD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
-        let subject_end = reader.place - 2;
+        let subject = reader.bulk(WORD_LENGTH_MAX)?.ok_or(ParseError::Invalid)?;
+        let subject_end = reader.position - 2;
         let payload_length = reader
             .bulk_length(PAYLOAD_LENGTH_MAX)?
-            .ok_or(Stop::Broken)?;
-        self.last.text.clear();
-        self.last.text.extend_from_slice(&received[..reader.place]);
-        self.last.subject = subject_end - subject.len()..subject_end;
-        self.last.payload_length = payload_length;
-        Ok(self.last.delivery(received))
+            .ok_or(ParseError::Invalid)?;
+        self.last_head.text.clear();
+        self.last_head
+            .text
+            .extend_from_slice(&received[..reader.position]);
+        self.last_head.subject = subject_end - subject.len()..subject_end;
+        self.last_head.payload_length = payload_length;
+        Ok(self.last_head.delivery(received))
     }
 }
 
-impl Head {
+impl DeliveryHead {
     /// The delivery that begins with this head.
     #[inline]
     fn delivery<'a>(&self, received: &'a [u8]) -> Parsed<'a> {
-        let begin = self.text.len();
+        let start = self.text.len();
         let length = self.payload_length;
-        let Some(body) = received.get(begin..begin + length + 2) else {
+        let Some(body) = received.get(start..start + length + 2) else {
             return Parsed::Incomplete;
         };
         if body[length..] != *b"\r\n" {
-            return Parsed::Broken;
+            return Parsed::Invalid;
         }
         let message = Message {
             subscription: None,
@@ -232,7 +238,7 @@ impl Head {
             payload: &body[..length],
             is_no_responders: false,
         };
-        Parsed::Event(begin + length + 2, Event::Message(message))
+        Parsed::Event(start + length + 2, Event::Message(message))
     }
 }
 
@@ -240,59 +246,62 @@ impl Head {
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     received: &'a [u8],
-    pub(super) place: usize,
+    pub(super) position: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(received: &'a [u8]) -> Reader<'a> {
-        Reader { received, place: 0 }
+        Reader {
+            received,
+            position: 0,
+        }
     }
 
     /// The next line, without its CRLF, and without consuming it.
-    pub(super) fn peek(&self) -> Result<&'a [u8], Stop> {
-        let rest = &self.received[self.place..];
+    pub(super) fn peek(&self) -> Result<&'a [u8], ParseError> {
+        let rest = &self.received[self.position..];
         // The first byte of every line is its type. If it is wrong, there is no need to wait for
         // more bytes.
         if rest.first().is_some_and(|kind| !b"+-:$*".contains(kind)) {
-            return Err(Stop::Broken);
+            return Err(ParseError::Invalid);
         }
         match memchr::memchr(b'\n', &rest[..rest.len().min(LINE_LENGTH_MAX)]) {
-            Some(end) => rest[..end].strip_suffix(b"\r").ok_or(Stop::Broken),
-            None if rest.len() < LINE_LENGTH_MAX => Err(Stop::Incomplete),
-            None => Err(Stop::Broken),
+            Some(end) => rest[..end].strip_suffix(b"\r").ok_or(ParseError::Invalid),
+            None if rest.len() < LINE_LENGTH_MAX => Err(ParseError::Incomplete),
+            None => Err(ParseError::Invalid),
         }
     }
 
-    pub(super) fn line(&mut self) -> Result<&'a [u8], Stop> {
+    pub(super) fn line(&mut self) -> Result<&'a [u8], ParseError> {
         let line = self.peek()?;
-        self.place += line.len() + 2;
+        self.position += line.len() + 2;
         Ok(line)
     }
 
     /// The length of the next string. `None` for the null string.
-    fn bulk_length(&mut self, length_max: usize) -> Result<Option<usize>, Stop> {
+    fn bulk_length(&mut self, length_max: usize) -> Result<Option<usize>, ParseError> {
         match self.line()? {
             b"$-1" => Ok(None),
-            [b'$', digits @ ..] => decimal::read(digits)
+            [b'$', digits @ ..] => decimal::parse(digits)
                 .and_then(|length| usize::try_from(length).ok())
                 .filter(|length| *length <= length_max)
                 .map(Some)
-                .ok_or(Stop::Broken),
-            _ => Err(Stop::Broken),
+                .ok_or(ParseError::Invalid),
+            _ => Err(ParseError::Invalid),
         }
     }
 
-    pub(super) fn bulk(&mut self, length_max: usize) -> Result<Option<&'a [u8]>, Stop> {
+    pub(super) fn bulk(&mut self, length_max: usize) -> Result<Option<&'a [u8]>, ParseError> {
         let Some(length) = self.bulk_length(length_max)? else {
             return Ok(None);
         };
-        let end = self.place + length;
-        let bytes = self.received.get(self.place..end + 2);
-        let (text, line_end) = bytes.ok_or(Stop::Incomplete)?.split_at(length);
-        self.place = end + 2;
+        let end = self.position + length;
+        let bytes = self.received.get(self.position..end + 2);
+        let (text, line_end) = bytes.ok_or(ParseError::Incomplete)?.split_at(length);
+        self.position = end + 2;
         match line_end {
             b"\r\n" => Ok(Some(text)),
-            _ => Err(Stop::Broken),
+            _ => Err(ParseError::Invalid),
         }
     }
 }
@@ -307,7 +316,7 @@ fn ready(version: Option<String>) -> Handshake {
 }
 
 /// Whether INFO is unavailable to this user or on this server. Publishing still works then.
-fn is_version_denied(error: &[u8]) -> bool {
+fn is_info_denied(error: &[u8]) -> bool {
     error.starts_with(b"NOPERM") || error.starts_with(b"ERR unknown command")
 }
 
@@ -324,11 +333,11 @@ fn version(info: &[u8]) -> Option<String> {
         .or_else(|| field("redis_version").map(|version| format!("redis {version}")))
 }
 
-pub(crate) fn write_command(out: &mut Vec<u8>, words: &[&[u8]]) {
+pub(crate) fn write_command(out: &mut Vec<u8>, args: &[&[u8]]) {
     out.push(b'*');
-    decimal::write(out, words.len() as u64);
+    decimal::write(out, args.len() as u64);
     out.extend_from_slice(b"\r\n");
-    for word in words {
+    for word in args {
         out.push(b'$');
         decimal::write(out, word.len() as u64);
         out.extend_from_slice(b"\r\n");
@@ -344,8 +353,8 @@ fn has_wildcard(pattern: &str) -> bool {
 /// The pattern for Redis. Characters that are wildcards only in Redis are escaped.
 fn glob(pattern: &str) -> Vec<u8> {
     let mut glob = Vec::with_capacity(pattern.len());
-    for (place, token) in pattern.split('.').enumerate() {
-        if place > 0 {
+    for (index, token) in pattern.split('.').enumerate() {
+        if index > 0 {
             glob.push(b'.');
         }
         if token == "*" || token == ">" {

@@ -8,13 +8,13 @@
 //! - An entry in the reply to `XRANGE` is reported as a message whose reply subject is its id.
 
 use super::resp::{PAYLOAD_LENGTH_MAX, Reader, Resp, WORD_LENGTH_MAX, write_command};
-use super::{Credentials, Event, Handshake, Message, Parsed, Protocol, Stop, Wire, decimal};
+use super::{Credentials, Event, Handshake, Message, ParseError, Parsed, Protocol, Wire, decimal};
 
 /// A Redis connection that adds entries to streams.
 #[derive(Debug)]
 pub struct RespStreams {
     /// Handles the login, and parses replies that are neither strings nor arrays.
-    plain: Resp,
+    inner: Resp,
 }
 
 impl Wire for RespStreams {
@@ -24,16 +24,16 @@ impl Wire for RespStreams {
     const HAS_SIGNATURES: bool = false;
 
     fn new(credentials: &Credentials, name: &str) -> RespStreams {
-        let plain = Resp::new(credentials, name);
-        RespStreams { plain }
+        let inner = Resp::new(credentials, name);
+        RespStreams { inner }
     }
 
     fn open(&mut self, out: &mut Vec<u8>) {
-        self.plain.open(out);
+        self.inner.open(out);
     }
 
     fn handshake(&mut self, received: &[u8], out: &mut Vec<u8>) -> (usize, Handshake) {
-        self.plain.handshake(received, out)
+        self.inner.handshake(received, out)
     }
 
     /// Does nothing, since replies need no subscription.
@@ -54,7 +54,7 @@ impl Wire for RespStreams {
     }
 
     fn flush(&mut self, out: &mut Vec<u8>) {
-        self.plain.flush(out);
+        self.inner.flush(out);
     }
 
     #[inline]
@@ -62,7 +62,7 @@ impl Wire for RespStreams {
         match received.first() {
             Some(b'$') => parse_string(received).unwrap_or_else(Parsed::from),
             Some(b'*') => parse_list(received).unwrap_or_else(Parsed::from),
-            _ => self.plain.parse(received),
+            _ => self.inner.parse(received),
         }
     }
 }
@@ -72,32 +72,37 @@ impl Wire for RespStreams {
 #[inline]
 pub(crate) fn id_as_number(id: &[u8]) -> Option<u64> {
     let dash = memchr::memchr(b'-', id)?;
-    Some((decimal::read(&id[..dash])? << 20) ^ decimal::read(&id[dash + 1..])?)
+    Some((decimal::parse(&id[..dash])? << 20) ^ decimal::parse(&id[dash + 1..])?)
 }
 
 #[inline]
-fn parse_string(received: &[u8]) -> Result<Parsed<'_>, Stop> {
+fn parse_string(received: &[u8]) -> Result<Parsed<'_>, ParseError> {
     let mut reader = Reader::new(received);
-    let text = reader.bulk(WORD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
-    Ok(Parsed::Event(reader.place, message(b"", None, text)))
+    let text = reader.bulk(WORD_LENGTH_MAX)?.ok_or(ParseError::Invalid)?;
+    Ok(Parsed::Event(reader.position, message(b"", None, text)))
 }
 
 /// Parses one stream entry, or only the header of any other array. A list of entries is thus
 /// consumed one entry at a time, and may have any length.
-fn parse_list(received: &[u8]) -> Result<Parsed<'_>, Stop> {
+fn parse_list(received: &[u8]) -> Result<Parsed<'_>, ParseError> {
     let mut reader = Reader::new(received);
     // An entry is a two-element array that starts with a string, its id.
     let is_entry = reader.line()? == b"*2" && reader.peek()?.starts_with(b"$");
     if !is_entry {
-        return Ok(Parsed::Event(reader.place, Event::Other));
+        return Ok(Parsed::Event(reader.position, Event::Other));
     }
-    let id = reader.bulk(WORD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
+    let id = reader.bulk(WORD_LENGTH_MAX)?.ok_or(ParseError::Invalid)?;
     if reader.line()? != b"*2" {
-        return Err(Stop::Broken);
+        return Err(ParseError::Invalid);
     }
-    let field = reader.bulk(WORD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
-    let value = reader.bulk(PAYLOAD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
-    Ok(Parsed::Event(reader.place, message(field, Some(id), value)))
+    let field = reader.bulk(WORD_LENGTH_MAX)?.ok_or(ParseError::Invalid)?;
+    let value = reader
+        .bulk(PAYLOAD_LENGTH_MAX)?
+        .ok_or(ParseError::Invalid)?;
+    Ok(Parsed::Event(
+        reader.position,
+        message(field, Some(id), value),
+    ))
 }
 
 fn message<'a>(subject: &'a [u8], reply: Option<&'a [u8]>, payload: &'a [u8]) -> Event<'a> {

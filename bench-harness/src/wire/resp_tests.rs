@@ -20,15 +20,15 @@ fn credentials(user: &str, password: &str, token: &str) -> Credentials {
 #[test]
 fn shakes_hands_in_pieces_of_any_length() {
     let said = b"+OK\r\n$46\r\n# Server\r\nredis_version:7.0.15\r\nredis_mode:x\r\n\r\n*";
-    for piece in 1..said.len() {
+    for chunk in 1..said.len() {
         let mut driver = Resp::new(&credentials("", "word", ""), "test");
         let mut out = Vec::new();
         driver.open(&mut out);
         let mut held = Vec::new();
-        let mut state = Handshake::More;
-        for bytes in said.chunks(piece) {
+        let mut state = Handshake::Incomplete;
+        for bytes in said.chunks(chunk) {
             held.extend_from_slice(bytes);
-            if state == Handshake::More {
+            if state == Handshake::Incomplete {
                 let consumed;
                 (consumed, state) = driver.handshake(&held, &mut out);
                 held.drain(..consumed);
@@ -40,7 +40,7 @@ fn shakes_hands_in_pieces_of_any_length() {
             name: String::new(),
             connect_urls: Vec::new(),
         };
-        assert_eq!(state, Handshake::Ready(greeting), "pieces of {piece}");
+        assert_eq!(state, Handshake::Ready(greeting), "pieces of {chunk}");
         assert_eq!(held, b"*", "what comes later is not taken");
     }
 }
@@ -82,7 +82,7 @@ fn a_refusal_has_the_text_of_the_server() {
         "-ERR max number of clients reached",
     ] {
         let (_, state) = resp().handshake(format!("{said}\r\n").as_bytes(), &mut Vec::new());
-        assert_eq!(state, Handshake::Refused(said[1..].to_owned()));
+        assert_eq!(state, Handshake::Rejected(said[1..].to_owned()));
     }
 }
 
@@ -188,10 +188,10 @@ fn invalid_answers_are_refused() {
         b"\0",
     ];
     for bytes in broken {
-        assert_eq!(resp().parse(bytes), Parsed::Broken, "{bytes:?}");
+        assert_eq!(resp().parse(bytes), Parsed::Invalid, "{bytes:?}");
     }
     let endless = vec![b'+'; LINE_LENGTH_MAX];
-    assert_eq!(resp().parse(&endless), Parsed::Broken);
+    assert_eq!(resp().parse(&endless), Parsed::Invalid);
 }
 
 #[test]

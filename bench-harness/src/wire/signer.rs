@@ -17,34 +17,34 @@ pub struct Signer {
 
 impl Signer {
     /// Parses a file with an nkey seed. The error completes the sentence "the file …".
-    pub fn of_nkey(text: &str) -> Result<Signer, String> {
-        if jwt_in(text).is_some() {
+    pub fn from_nkey(text: &str) -> Result<Signer, String> {
+        if find_jwt(text).is_some() {
             return Err("is a credentials file: use --creds instead of --nkey".to_owned());
         }
-        let key = key_in(text)?;
+        let key = find_key(text)?;
         Ok(Signer { key, jwt: None })
     }
 
     /// Reads a credentials file, as `nsc` writes it.
-    pub fn of_credentials(text: &str) -> Result<Signer, String> {
-        let Some(jwt) = jwt_in(text) else {
+    pub fn from_credentials(text: &str) -> Result<Signer, String> {
+        let Some(jwt) = find_jwt(text) else {
             return Err("has no JWT. For the seed of an nkey, use --nkey".to_owned());
         };
         Ok(Signer {
-            key: key_in(text)?,
+            key: find_key(text)?,
             jwt: Some(jwt.to_owned()),
         })
     }
 
     /// The fields of `CONNECT` that log the user in.
-    pub(super) fn prove(&self, nonce: &str) -> [(&'static str, String); 2] {
+    pub(super) fn sign_nonce(&self, nonce: &str) -> [(&'static str, String); 2] {
         let signature = self.key.sign(nonce.as_bytes());
         let signature = signature.expect("a key pair created from a seed can sign");
-        let who = match &self.jwt {
+        let identity = match &self.jwt {
             Some(jwt) => ("jwt", jwt.clone()),
             None => ("nkey", self.key.public_key()),
         };
-        [who, ("sig", URL_SAFE_NO_PAD.encode(signature))]
+        [identity, ("sig", URL_SAFE_NO_PAD.encode(signature))]
     }
 }
 
@@ -67,12 +67,12 @@ impl Eq for Signer {}
 
 /// Finds a JWT: three dot-separated parts, the first of which is base64-encoded JSON and therefore
 /// starts with `eyJ`.
-fn jwt_in(text: &str) -> Option<&str> {
+fn find_jwt(text: &str) -> Option<&str> {
     let mut lines = text.lines().map(str::trim);
     lines.find(|line| line.starts_with("eyJ") && line.split('.').count() == 3)
 }
 
-fn key_in(text: &str) -> Result<KeyPair, String> {
+fn find_key(text: &str) -> Result<KeyPair, String> {
     let mut lines = text.lines().map(str::trim);
     let key = lines.find_map(|line| KeyPair::from_seed(line).ok());
     let key = key.ok_or("contains no nkey seed: a user seed is a line that begins with SU")?;
@@ -97,17 +97,17 @@ mod tests {
     #[test]
     fn files_are_read_with_and_without_decoration() {
         let seed = seed();
-        let plain = Signer::of_nkey(&seed).unwrap();
+        let plain = Signer::from_nkey(&seed).unwrap();
         let decorated = format!("# ann\r\n  {seed}\r\n");
-        assert_eq!(Signer::of_nkey(&decorated), Ok(plain));
+        assert_eq!(Signer::from_nkey(&decorated), Ok(plain));
         let file = format!(
             "-----BEGIN NATS USER JWT-----\n{JWT}\n------END NATS USER JWT------\n\n***** IMPORTANT *****\n\n\
              -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
         );
-        let signer = Signer::of_credentials(&file).unwrap();
-        assert_eq!(signer.prove("n")[0], ("jwt", JWT.to_owned()));
+        let signer = Signer::from_credentials(&file).unwrap();
+        assert_eq!(signer.sign_nonce("n")[0], ("jwt", JWT.to_owned()));
         assert_eq!(
-            Signer::of_credentials(&format!("{JWT}\n{seed}")),
+            Signer::from_credentials(&format!("{JWT}\n{seed}")),
             Ok(signer)
         );
     }
@@ -118,18 +118,18 @@ mod tests {
         let account = KeyPair::new_account().seed().unwrap();
         let both = format!("{JWT}\n{seed}");
         let faults = [
-            (Signer::of_nkey(""), "contains no nkey seed"),
-            (Signer::of_nkey(&account), "another kind of nkey"),
-            (Signer::of_nkey(&both), "use --creds"),
-            (Signer::of_credentials(&seed), "use --nkey"),
-            (Signer::of_credentials(JWT), "contains no nkey seed"),
+            (Signer::from_nkey(""), "contains no nkey seed"),
+            (Signer::from_nkey(&account), "another kind of nkey"),
+            (Signer::from_nkey(&both), "use --creds"),
+            (Signer::from_credentials(&seed), "use --nkey"),
+            (Signer::from_credentials(JWT), "contains no nkey seed"),
         ];
         for (read, expected) in faults {
             let told = read.unwrap_err();
             assert!(told.contains(expected), "{told}");
             assert!(!told.contains(&seed) && !told.contains(&account), "{told}");
         }
-        let shown = format!("{:?}", Signer::of_nkey(&seed).unwrap());
+        let shown = format!("{:?}", Signer::from_nkey(&seed).unwrap());
         assert!(!shown.contains(&seed), "{shown}");
     }
 }

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::thread;
 
-fn refused(arguments: &[&str]) -> String {
+fn rejected(arguments: &[&str]) -> String {
     let Ran { code, out, err } = ran(arguments);
     assert_eq!(code, Some(2), "{err}");
     assert_eq!(out, "", "{err}");
@@ -19,7 +19,7 @@ fn an_unreachable_server_is_named() {
     let directory = tempfile::tempdir().unwrap();
     let json = directory.path().join("run.json").display().to_string();
     let address = format!("127.0.0.1:{}", free_port().unwrap());
-    let text = refused(&["run", "--server", &address, "--json", &json]);
+    let text = rejected(&["run", "--server", &address, "--json", &json]);
     assert!(
         text.contains(&format!("cannot connect to {address}")),
         "{text}"
@@ -38,7 +38,7 @@ fn a_server_that_speaks_something_else() {
                 .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
         }
     });
-    let text = refused(&["run", "--server", &address]);
+    let text = rejected(&["run", "--server", &address]);
     assert!(text.contains("does not speak NATS"), "{text}");
 }
 
@@ -53,7 +53,7 @@ fn a_server_that_refuses_the_password() {
         .to_vec();
     let started = bench_harness::server::RunningServer::start(&server, &[]).unwrap();
     let address = started.address.to_string();
-    let text = refused(&[
+    let text = rejected(&[
         "run",
         "--server",
         &address,
@@ -83,7 +83,7 @@ fn a_server_that_closes_midway() {
             let _ = stream.read(&mut [0; 4096]);
         }
     });
-    let text = refused(&["run", "--server", &address]);
+    let text = rejected(&["run", "--server", &address]);
     assert!(text.contains("closed"), "{text}");
 }
 
@@ -112,7 +112,7 @@ fn a_file_that_cannot_be_written_is_known_before_anything_runs() {
             &json,
         ],
     ] {
-        let text = refused(command);
+        let text = rejected(command);
         assert!(text.contains(&format!("cannot write {json}")), "{text}");
         assert!(text.contains("nothing was run"), "{text}");
     }
@@ -128,17 +128,17 @@ fn a_scenario_file_with_a_typo() {
         "trunkline-bench: {file}:3:1: there is no key `publihsers`; did you mean `publishers`?\n  \
          |\n3 | publihsers = 2\n  | ^^^^^^^^^^\n"
     );
-    assert_eq!(refused(&["run", "--file", &file]), expected);
-    assert_eq!(refused(&["scenarios", "--file", &file]), expected);
+    assert_eq!(rejected(&["run", "--file", &file]), expected);
+    assert_eq!(rejected(&["scenarios", "--file", &file]), expected);
     assert_eq!(
-        refused(&["compare", "--file", &file, "--against", "nats-server"]),
+        rejected(&["compare", "--file", &file, "--against", "nats-server"]),
         expected
     );
 }
 
 #[test]
 fn a_missing_or_ambiguous_scenario_file_is_refused() {
-    let text = refused(&["run", "--file", "no-such-file.toml"]);
+    let text = rejected(&["run", "--file", "no-such-file.toml"]);
     assert!(
         text.contains("cannot read the scenario file no-such-file.toml"),
         "{text}"
@@ -146,7 +146,7 @@ fn a_missing_or_ambiguous_scenario_file_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("two.toml");
     fs::write(&file, "[scenario.one]\n[scenario.two]\n").unwrap();
-    let text = refused(&["run", "--file", &file.display().to_string()]);
+    let text = rejected(&["run", "--file", &file.display().to_string()]);
     assert!(
         text.contains("name one of the scenarios in the file: one, two"),
         "{text}"
@@ -155,11 +155,11 @@ fn a_missing_or_ambiguous_scenario_file_is_refused() {
 
 #[test]
 fn scenarios_and_servers_that_do_not_exist() {
-    let text = refused(&["run", "fanout-8"]);
+    let text = rejected(&["run", "fanout-8"]);
     assert!(text.contains("Did you mean `fan-out-8`?"), "{text}");
-    let text = refused(&["run", "--start", "nats"]);
+    let text = rejected(&["run", "--start", "nats"]);
     assert!(text.contains("Did you mean `nats-server`?"), "{text}");
-    let text = refused(&["compare", "--against", "nats-sever"]);
+    let text = rejected(&["compare", "--against", "nats-sever"]);
     assert!(text.contains("Did you mean `nats-server`?"), "{text}");
 }
 
@@ -173,7 +173,7 @@ fn a_program_that_is_missing_is_answered_before_anything_runs() {
     )
     .unwrap();
     let file = file.display().to_string();
-    let text = refused(&[
+    let text = rejected(&[
         "compare",
         "--servers",
         &file,
@@ -190,7 +190,7 @@ fn a_program_that_is_missing_is_answered_before_anything_runs() {
 
 #[test]
 fn a_server_that_does_not_start_is_quoted() {
-    let text = refused(&[
+    let text = rejected(&[
         "run",
         "--start",
         "nats-server",
@@ -235,7 +235,7 @@ fn values_that_mean_nothing() {
             "expected NAME=VALUE",
         ),
     ] {
-        let text = refused(arguments);
+        let text = rejected(arguments);
         assert!(text.contains(expected), "{arguments:?}: {text}");
     }
 }

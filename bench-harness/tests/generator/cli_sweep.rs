@@ -1,6 +1,6 @@
 //! `trunkline-bench sweep` with a real server and short runs.
 
-use crate::command::{ran_line, refusal, result};
+use crate::command::{ran_line, rejection, result};
 use bench_harness::record::{Machine, Sweep};
 use std::fs;
 
@@ -18,12 +18,12 @@ fn a_rate_sweep_names_the_highest_rate_that_was_reached() {
 
     let none = ran_line(&format!("{line} --rates 10 --max-p99 0.001us"));
     assert_eq!(none.code, Some(1), "{none:?}");
-    assert!(refusal(&format!("{line} --rate 10")).contains("--rates"));
+    assert!(rejection(&format!("{line} --rate 10")).contains("--rates"));
 }
 
 #[test]
 fn a_shard_sweep_says_when_shards_share_cores() {
-    let many = Machine::here().processors + 1;
+    let many = Machine::detect().processors + 1;
     let (sweep, text) = result::<Sweep>(&format!(
         "sweep --shards 1,{many} --rounds 1 --rate 5k --duration 200ms --warm-up 0"
     ));

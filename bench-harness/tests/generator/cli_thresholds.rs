@@ -1,6 +1,6 @@
 //! The timeline of a run, and the thresholds that set the exit codes of `run` and `compare`.
 
-use crate::command::{example, ran, ran_line, refusal, result, trunkline};
+use crate::command::{example, ran, ran_line, rejection, result, trunkline};
 use bench_harness::record::Outcome;
 use bench_harness::{Comparison, Record};
 use std::fs;
@@ -100,7 +100,7 @@ fn a_regression_fails_the_gate_unless_it_is_accepted() {
         Outcome::Regressed
     );
     assert!(
-        refusal(&format!("{line} --max-regression 5% --accept pong")).contains("--accept pong")
+        rejection(&format!("{line} --max-regression 5% --accept pong")).contains("--accept pong")
     );
 }
 

@@ -38,10 +38,10 @@ fn a_restricted_user_chooses_subjects_that_it_may_use() {
                 &[&["--user", "ann", "--password", "p"][..], arguments].concat(),
             )
         };
-        let refused = run(&[]);
-        assert_eq!(refused.code, Some(2), "{refused:?}");
+        let rejected = run(&[]);
+        assert_eq!(rejected.code, Some(2), "{rejected:?}");
         for told in ["Permissions Violation", "--prefix"] {
-            assert!(refused.err.contains(told), "{name}: {refused:?}");
+            assert!(rejected.err.contains(told), "{name}: {rejected:?}");
         }
         let prefix = ["--prefix", "orders.eu"];
         for more in [
@@ -75,17 +75,20 @@ fn an_nkey_user_signs_in() {
         let server = start(name, folder.path(), &config);
         let ran = run(&server, &["--nkey", &seed, "--publishers", "3"]);
         assert_eq!(ran.code, Some(0), "{name}: {ran:?}");
-        let refused = run(&server, &["--nkey", &other]);
-        assert_eq!(refused.code, Some(2), "{name}: {refused:?}");
+        let rejected = run(&server, &["--nkey", &other]);
+        assert_eq!(rejected.code, Some(2), "{name}: {rejected:?}");
         assert!(
-            refused.err.contains("Authorization Violation"),
-            "{refused:?}"
+            rejected.err.contains("Authorization Violation"),
+            "{rejected:?}"
         );
     }
     let open = start("nats-server", folder.path(), "");
-    let refused = run(&open, &["--nkey", &seed]);
-    assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.err.contains("sent no nonce to sign"), "{refused:?}");
+    let rejected = run(&open, &["--nkey", &seed]);
+    assert_eq!(rejected.code, Some(2), "{rejected:?}");
+    assert!(
+        rejected.err.contains("sent no nonce to sign"),
+        "{rejected:?}"
+    );
 }
 
 /// Builds a signed NATS JWT.
@@ -137,8 +140,11 @@ fn the_user_of_a_credentials_file_signs_in() {
     let server = start("nats-server", folder.path(), &config);
     let welcome = run(&server, &["--creds", &creds, "--prefix", "orders.eu"]);
     assert_eq!(welcome.code, Some(0), "{welcome:?}");
-    let refused = run(&server, &["--creds", &creds]);
-    assert!(refused.err.contains("Permissions Violation"), "{refused:?}");
+    let rejected = run(&server, &["--creds", &creds]);
+    assert!(
+        rejected.err.contains("Permissions Violation"),
+        "{rejected:?}"
+    );
 }
 
 #[test]

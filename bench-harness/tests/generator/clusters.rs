@@ -1,6 +1,6 @@
 //! Runs, comparisons and trials with clusters of real servers, and small sizes.
 
-use crate::command::{ran, ran_line, refusal, result};
+use crate::command::{ran, ran_line, rejection, result};
 use bench_harness::load::Credentials;
 use bench_harness::record::Trials;
 use bench_harness::server::{Cluster, RunningServer, ServerTable, Topology};
@@ -100,7 +100,7 @@ fn a_running_cluster_is_loaded_and_all_its_processes_are_measured() {
     assert!(record.server_cost.is_some());
     let processes = format!("(processes {}, {})", pids[0], pids[1]);
     assert!(text.contains(&processes), "{text}");
-    let text = refusal(&format!("run --server {list} --pid {}", pids[0]));
+    let text = rejection(&format!("run --server {list} --pid {}", pids[0]));
     assert!(text.contains("one process for each address"), "{text}");
 }
 
@@ -109,7 +109,7 @@ fn servers_without_routes_are_refused() {
     let table = ServerTable::built_in();
     let server = table.named("nats-server").unwrap();
     let servers = [(); 2].map(|()| RunningServer::start(server, &[]).unwrap());
-    let text = refusal(&format!("run --server {}", addresses(&servers)));
+    let text = rejection(&format!("run --server {}", addresses(&servers)));
     assert!(text.contains("Are they in the same cluster?"), "{text}");
 }
 
@@ -157,7 +157,7 @@ fn impossible_clusters_are_refused() {
         ("storm --subscriptions 0", "1 to 100M"),
         ("storm --subscriptions 101M", "1 to 100M"),
     ] {
-        let text = refusal(line);
+        let text = rejection(line);
         assert!(text.contains(reason), "{line}: {text}");
     }
 }
@@ -189,6 +189,6 @@ fn a_client_of_a_killed_server_receives_on_another_one() {
 
 #[test]
 fn failover_needs_connect_urls() {
-    let text = refusal("failover --first nats-server --flags nats-server=--no_advertise");
+    let text = rejection("failover --first nats-server --flags nats-server=--no_advertise");
     assert!(text.contains("`connect_urls` names no other"), "{text}");
 }

@@ -71,14 +71,14 @@ enum Read {
     Other(usize),
 }
 
-fn read_in_pieces<W: Wire>(bytes: &[u8], pieces: &[usize]) -> Vec<Read> {
+fn read_in_chunks<W: Wire>(bytes: &[u8], chunks: &[usize]) -> Vec<Read> {
     let mut driver = driver::<W>();
     let mut held = Vec::new();
     let mut read = Vec::new();
     let mut begin = 0;
-    let mut pieces = pieces.iter().cycle();
+    let mut chunks = chunks.iter().cycle();
     while begin < bytes.len() {
-        let end = (begin + pieces.next().unwrap()).min(bytes.len());
+        let end = (begin + chunks.next().unwrap()).min(bytes.len());
         held.extend_from_slice(&bytes[begin..end]);
         begin = end;
         while !held.is_empty() {
@@ -94,7 +94,7 @@ fn read_in_pieces<W: Wire>(bytes: &[u8], pieces: &[usize]) -> Vec<Read> {
                     length
                 }
                 Parsed::Incomplete => break,
-                Parsed::Broken => panic!("{:?} is in order", String::from_utf8_lossy(&held)),
+                Parsed::Invalid => panic!("{:?} is in order", String::from_utf8_lossy(&held)),
             };
             held.drain(..length);
         }
@@ -107,9 +107,9 @@ fn read_in_pieces<W: Wire>(bytes: &[u8], pieces: &[usize]) -> Vec<Read> {
     read
 }
 
-fn reads_the_same_from_any_pieces<W: Served>(
+fn reads_the_same_from_any_chunks<W: Served>(
     frames: &[(usize, String, Vec<u8>)],
-    pieces: &[usize],
+    chunks: &[usize],
 ) {
     let mut bytes = Vec::new();
     let mut expected = Vec::new();
@@ -121,7 +121,7 @@ fn reads_the_same_from_any_pieces<W: Served>(
         let subject = W::native_subject(subject.clone().into_bytes());
         expected.push(Read::Delivery(subject, payload.clone()));
     }
-    assert_eq!(read_in_pieces::<W>(&bytes, pieces), expected);
+    assert_eq!(read_in_chunks::<W>(&bytes, chunks), expected);
 }
 
 fn survives_parsing<W: Wire>(bytes: &[u8]) {
@@ -143,7 +143,7 @@ fn survives<W: Wire>(bytes: &[u8]) {
         let (consumed, state) = shaker.handshake(&bytes[place..end], &mut out);
         place += consumed;
         assert!(place <= end);
-        if state != Handshake::More {
+        if state != Handshake::Incomplete {
             break;
         }
     }
@@ -208,10 +208,10 @@ fn garbage() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn frames_are_read_the_same_from_any_pieces(frames in frames(), pieces in prop::collection::vec(1_usize..300, 1..20)) {
-        reads_the_same_from_any_pieces::<Resp>(&frames, &pieces);
-        reads_the_same_from_any_pieces::<Mqtt>(&frames, &pieces);
-        reads_the_same_from_any_pieces::<Nats>(&frames, &pieces);
+    fn frames_are_read_the_same_from_any_pieces(frames in frames(), chunks in prop::collection::vec(1_usize..300, 1..20)) {
+        reads_the_same_from_any_chunks::<Resp>(&frames, &chunks);
+        reads_the_same_from_any_chunks::<Mqtt>(&frames, &chunks);
+        reads_the_same_from_any_chunks::<Nats>(&frames, &chunks);
     }
 
     #[test]
@@ -237,7 +237,7 @@ fn frames_are_read_byte_by_byte() {
     let frames: Vec<_> = (0..20)
         .map(|number| (number, format!("a.b{}", number % 3), vec![b'x'; number * 9]))
         .collect();
-    reads_the_same_from_any_pieces::<Resp>(&frames, &[1]);
-    reads_the_same_from_any_pieces::<Mqtt>(&frames, &[1]);
-    reads_the_same_from_any_pieces::<Nats>(&frames, &[1]);
+    reads_the_same_from_any_chunks::<Resp>(&frames, &[1]);
+    reads_the_same_from_any_chunks::<Mqtt>(&frames, &[1]);
+    reads_the_same_from_any_chunks::<Nats>(&frames, &[1]);
 }

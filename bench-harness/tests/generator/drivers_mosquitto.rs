@@ -96,11 +96,11 @@ fn a_refused_client_is_reported() {
         (None, Some("word")),
     ] {
         let text = complaint(&gentle(100), &signed(anybody(), user, password));
-        let refused = format!(
+        let rejected = format!(
             "the server at {} rejected the connection: not authorized",
             mosquitto.address
         );
-        assert!(text.starts_with(&refused), "{text}");
+        assert!(text.starts_with(&rejected), "{text}");
     }
 }
 

@@ -88,10 +88,10 @@ fn a_run_survives_a_kill_and_lame_duck_mode_and_deletes_its_stream() {
         await_measurement(&mut child);
         let victim = &mut cluster.servers[0];
         kill_process(pid_of(victim), signal).unwrap();
-        while victim.ended().is_none() {
+        while victim.exit_status().is_none() {
             sleep(Duration::from_millis(20));
         }
-        victim.spawn_again(&[]).unwrap();
+        victim.respawn(&[]).unwrap();
         victim.wait_until_ready(&server).unwrap();
 
         let (record, ran) = record_of(child);

@@ -18,7 +18,7 @@ fn start() -> RunningServer {
 fn every_message_arrives() {
     let started = start();
     let target = Target {
-        address: started.listens_at(),
+        address: started.listen_address(),
         ..target(started.address)
     };
     assert!(matches!(target.address, Address::Unix(_)));
@@ -40,7 +40,7 @@ fn every_message_arrives() {
 #[test]
 fn a_running_server_is_reached_and_its_cost_is_known() {
     let started = start();
-    let address = started.listens_at().to_string();
+    let address = started.listen_address().to_string();
     let ran = ran(&[&["run", "--server", &address, "--json", "-"][..], &SHORT].concat());
     assert_eq!(ran.code, Some(0), "{ran:?}");
     let record = ran.json();

@@ -190,7 +190,7 @@ fn more_connections_than_files_are_refused() {
 #[test]
 fn cores_and_threads_that_do_not_fit_are_refused() {
     let address = start(Mistake::None);
-    let refused = |settings: &Settings| {
+    let rejected = |settings: &Settings| {
         let stop = AtomicBool::new(false);
         let error = load::run(
             &few(10),
@@ -205,11 +205,11 @@ fn cores_and_threads_that_do_not_fit_are_refused() {
         pin: vec![99_999],
         ..Settings::default()
     };
-    assert!(refused(&pin).contains("core 99999 does not exist"));
+    assert!(rejected(&pin).contains("core 99999 does not exist"));
     let threads = Settings {
         threads: Some(1),
         connections_per_thread: Some(1),
         ..Settings::default()
     };
-    assert!(refused(&threads).contains("too few for the 2 connections"));
+    assert!(rejected(&threads).contains("too few for the 2 connections"));
 }

@@ -1,6 +1,6 @@
 //! QoS 1 and 2, version 5, persistent sessions and the trials, with real servers and small sizes.
 
-use crate::command::{refusal, result};
+use crate::command::{rejection, result};
 use bench_harness::record::Trials;
 use bench_harness::scenario::file::ScenarioFile;
 use bench_harness::{Comparison, Record};
@@ -76,7 +76,7 @@ fn a_server_that_changes_retained_messages_has_no_result() {
             mappings { "devices.1.state": "devices.0.state" }'''
     "#;
     fs::write(&file, table).unwrap();
-    let text = refusal(&format!(
+    let text = rejection(&format!(
         "mqtt retained --count 2 --servers {}",
         file.display()
     ));
@@ -102,7 +102,7 @@ fn wrong_options_are_refused() {
         ),
         ("mqtt idle --against nats-server", "does not support MQTT"),
     ] {
-        let text = refusal(line);
+        let text = rejection(line);
         assert!(text.contains(words), "{line}: {text}");
     }
 }

@@ -1,6 +1,6 @@
 //! The trial of order by key.
 
-use crate::command::{refusal, result};
+use crate::command::{rejection, result};
 use bench_harness::record::Trials;
 
 #[test]
@@ -21,5 +21,5 @@ fn a_server_without_order_by_key_gets_partitions_and_no_figures_of_the_processor
 
 #[test]
 fn a_run_without_a_duration_is_refused() {
-    assert!(refusal("order --duration 0s").contains("--duration"));
+    assert!(rejection("order --duration 0s").contains("--duration"));
 }

@@ -17,7 +17,7 @@ fn text(name: &str) -> String {
 }
 
 /// The error for a file with this text.
-fn refused(text: &str) -> String {
+fn rejected(text: &str) -> String {
     Input::parse(Path::new("some.json"), text)
         .unwrap_err()
         .to_string()
@@ -30,10 +30,10 @@ fn broken_json_is_refused_with_its_place() {
         .take(10)
         .collect::<Vec<_>>()
         .join("\n");
-    let sentence = refused(&cut);
+    let sentence = rejected(&cut);
     assert!(sentence.starts_with("some.json: "), "{sentence}");
     assert!(sentence.contains("line 10 column"), "{sentence}");
-    assert!(refused("").contains("line 1 column 0"));
+    assert!(rejected("").contains("line 1 column 0"));
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_field_of_the_wrong_kind_is_refused_with_its_place() {
         .lines()
         .position(|line| line.contains("\"long\""))
         .unwrap();
-    let sentence = refused(&wrong);
+    let sentence = rejected(&wrong);
     assert!(
         sentence.contains(&format!("line {line} column")),
         "{sentence}"
@@ -58,26 +58,26 @@ fn a_field_of_the_wrong_kind_is_refused_with_its_place() {
 #[test]
 fn a_missing_field_is_named() {
     let wrong = text("report-run.json").replacen("\"verdict\"", "\"verdicts\"", 1);
-    let sentence = refused(&wrong);
+    let sentence = rejected(&wrong);
     assert!(sentence.contains("missing field `verdict`"), "{sentence}");
-    assert!(refused("{\"cases\": []}").contains("missing field `schema`"));
+    assert!(rejected("{\"cases\": []}").contains("missing field `schema`"));
 }
 
 #[test]
 fn another_schema_is_refused_also_within_a_comparison() {
     let newer = text("report-run.json").replacen("\"schema\": 1", "\"schema\": 2", 1);
-    let sentence = refused(&newer);
+    let sentence = rejected(&newer);
     assert!(sentence.contains("some.json has schema 2"), "{sentence}");
     assert!(sentence.contains("reads schema 1"), "{sentence}");
     let whole = text("report-comparison.json");
     let (before, after) = whole.rsplit_once("\"schema\": 1").unwrap();
-    assert!(refused(&format!("{before}\"schema\": 7{after}")).contains("has schema 7"));
+    assert!(rejected(&format!("{before}\"schema\": 7{after}")).contains("has schema 7"));
 }
 
 #[test]
 fn foreign_json_is_refused() {
     for foreign in ["{}", "[]", "null", "17", "{\"benchmarks\": []}"] {
-        let sentence = refused(foreign);
+        let sentence = rejected(foreign);
         assert!(sentence.contains("neither a run"), "{foreign}: {sentence}");
     }
 }

@@ -1,6 +1,6 @@
 //! `trunkline-bench shares` with real servers, low rates and short runs.
 
-use crate::command::{ran_line, refusal, result, trunkline};
+use crate::command::{ran_line, rejection, result, trunkline};
 use bench_harness::record::Shares;
 
 const SHORT: &str = "--rate 5k --warm-up 0 --duration 200ms --tls-clients 50 --pairs 1";
@@ -55,7 +55,7 @@ fn wrong_options_are_refused() {
         ("shares --baseline nowhere", "there is no baseline at"),
         ("shares --against redis", "no `linked` arguments"),
     ] {
-        let text = refusal(line);
+        let text = rejection(line);
         assert!(text.contains(words), "{line}: {text}");
     }
 }

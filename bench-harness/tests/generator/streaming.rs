@@ -1,6 +1,6 @@
 //! The trial of NATS Streaming. `$NATS_STREAMING_SERVER` adds that program to it.
 
-use crate::command::{refusal, result};
+use crate::command::{rejection, result};
 use bench_harness::record::Trials;
 use std::{env, fs};
 
@@ -33,7 +33,7 @@ fn a_server_that_drops_messages_has_no_result() {
         ]
     "#;
     fs::write(&file, table).unwrap();
-    let text = refusal(&format!("streaming --count 9 --servers {}", file.display()));
+    let text = rejection(&format!("streaming --count 9 --servers {}", file.display()));
     assert!(
         text.contains("message 6 was delivered instead of 1"),
         "{text}"

@@ -143,7 +143,7 @@ fn pass_every_kind_of_work(first: &[&str]) {
                 let expected = record.delivered.messages * u64::from(size);
                 assert_eq!(record.delivered.payload_bytes, expected, "{name}");
             }
-            if jetstream.work.is_reading() {
+            if jetstream.work.reads_prefilled() {
                 let each = record.scenario.subscribers / jetstream.classes();
                 let expected = u64::from(jetstream.stored * each);
                 assert_eq!(record.delivered.messages, expected, "{name}");

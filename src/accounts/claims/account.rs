@@ -1,7 +1,7 @@
 //! The claims of an account JWT.
 
 use super::checks::{check_subject, has_wildcards};
-use super::exchange::{Export, Import, check_exports, check_imports};
+use super::imports_exports::{Export, Import, check_exports, check_imports};
 use super::issues::Issues;
 use super::keys::is_public_key;
 use super::token::Signed;
@@ -84,8 +84,8 @@ pub struct JetstreamLimits {
 }
 
 /// Whether the account limit named `field` belongs to [`JetstreamLimits`].
-pub(super) fn is_of_jetstream(field: &str) -> bool {
-    let others = [
+pub(super) fn is_jetstream_limit(field: &str) -> bool {
+    let other_limits = [
         "subs",
         "data",
         "payload",
@@ -96,7 +96,7 @@ pub(super) fn is_of_jetstream(field: &str) -> bool {
         "conn",
         "leaf",
     ];
-    !others.contains(&field)
+    !other_limits.contains(&field)
 }
 
 /// The scope of a signing key. Users signed by the key get the template's permissions and limits,
@@ -164,21 +164,21 @@ fn signing_keys<'de, D: Deserializer<'de>>(
                 keys.insert(key, None);
             }
             Value::Object(_) => {
-                let mut written: Written = serde_json::from_value(element)
+                let mut scoped_key: Written = serde_json::from_value(element)
                     .map_err(|_| D::Error::custom("a signing key is malformed"))?;
-                if written.kind != "user_scope" {
+                if scoped_key.kind != "user_scope" {
                     return Err(D::Error::custom("unknown signing key scope"));
                 }
                 for limit in ["subs", "data", "payload"] {
-                    written
+                    scoped_key
                         .template
                         .entry(limit)
                         .or_insert_with(|| Value::from(-1));
                 }
-                let template = Rights::deserialize(Value::Object(written.template))
+                let template = Rights::deserialize(Value::Object(scoped_key.template))
                     .map_err(|_| D::Error::custom("the template of a signing key is malformed"))?;
-                let role = written.role;
-                keys.insert(written.key, Some(Scope { role, template }));
+                let role = scoped_key.role;
+                keys.insert(scoped_key.key, Some(Scope { role, template }));
             }
             _ => {}
         }
@@ -232,8 +232,8 @@ impl Signed<Account> {
         }
         super::checks::check_info(&claims.description, &claims.info_url, &mut issues);
         if !matches!(claims.cluster_traffic.as_str(), "" | "system" | "owner") {
-            let written = go_quote(&claims.cluster_traffic);
-            issues.error(format!("unknown cluster traffic option: {written}"));
+            let quoted = go_quote(&claims.cluster_traffic);
+            issues.error(format!("unknown cluster traffic option: {quoted}"));
         }
         if is_public_key(&base.issuer, &KeyPairType::Account) && claims.limits != Limits::default()
         {
@@ -257,18 +257,18 @@ impl Account {
             check_subject(from, issues);
             let mut totals: BTreeMap<&str, u32> = BTreeMap::new();
             let from = go_quote(from);
-            for to in destinations {
-                check_subject(&to.subject, issues);
-                let weight = to.weight();
+            for destination in destinations {
+                check_subject(&destination.subject, issues);
+                let weight = destination.weight();
                 if weight > 100 {
                     issues.error(format!(
                         "Mapping {from} has a weight {weight} that exceeds 100"
                     ));
                 }
-                let total = totals.entry(&to.cluster).or_default();
+                let total = totals.entry(&destination.cluster).or_default();
                 *total += u32::from(weight);
                 if *total > 100 {
-                    let cluster = match to.cluster.as_str() {
+                    let cluster = match destination.cluster.as_str() {
                         "" => String::new(),
                         cluster => format!(" in cluster {}", go_quote(cluster)),
                     };
@@ -286,9 +286,9 @@ impl Account {
         let Some(trace) = &self.trace else {
             return;
         };
-        let mut of_subject = Issues::default();
-        check_subject(&trace.dest, &mut of_subject);
-        if let Some(first) = of_subject.iter().next() {
+        let mut subject_issues = Issues::default();
+        check_subject(&trace.dest, &mut subject_issues);
+        if let Some(first) = subject_issues.iter().next() {
             issues.error(format!("the account Trace.Destination {}", first.text));
         }
         if has_wildcards(&trace.dest) {

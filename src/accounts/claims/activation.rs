@@ -1,7 +1,7 @@
 //! The claims of an activation token, which authorizes an import.
 
 use super::checks::check_subject;
-use super::exchange::Kind;
+use super::imports_exports::Kind;
 use super::issues::Issues;
 use super::keys::is_public_key;
 use super::token::Signed;

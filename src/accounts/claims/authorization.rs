@@ -38,9 +38,9 @@ pub struct ServerKeys {
 pub struct Exchange<'a> {
     pub server: &'a ServerKeys,
     /// The public key of the service, if requests are encrypted.
-    pub service: Option<XKey>,
+    pub service_key: Option<XKey>,
     /// A public user nkey that is unique to this request.
-    pub user: String,
+    pub user_nkey: String,
 }
 
 /// A response that authorizes a client. Its signatures are verified, but the `auth` module decides
@@ -57,43 +57,47 @@ pub struct Grant {
 }
 
 impl Exchange<'_> {
-    /// Builds the request payload. `about` is a JSON object that describes the server and the
-    /// client. `valid` is the start and end of the validity period, in Unix seconds.
+    /// Builds the request payload. `details` is a JSON object that describes the server and the
+    /// client. `validity` is the start and end of the validity period, in Unix seconds.
     ///
     /// # Errors
     /// If a server key has no private part.
-    pub fn request(
+    pub fn build_request(
         &self,
         issuer: &str,
-        mut about: Value,
-        valid: (i64, i64),
+        mut details: Value,
+        validity: (i64, i64),
     ) -> Result<Vec<u8>, String> {
-        about["user_nkey"] = json!(self.user);
-        about["type"] = json!("authorization_request");
-        about["version"] = json!(2);
-        if self.service.is_some() {
-            about["server_id"]["xkey"] = json!(self.server.encryption.public_key());
+        details["user_nkey"] = json!(self.user_nkey);
+        details["type"] = json!("authorization_request");
+        details["version"] = json!(2);
+        if self.service_key.is_some() {
+            details["server_id"]["xkey"] = json!(self.server.encryption.public_key());
         }
         let claims = json!({
             "aud": "nats-authorization-request",
-            "iat": valid.0,
-            "exp": valid.1,
-            "jti": BASE32_NOPAD.encode(&Sha512_256::digest(&self.user)),
+            "iat": validity.0,
+            "exp": validity.1,
+            "jti": BASE32_NOPAD.encode(&Sha512_256::digest(&self.user_nkey)),
             "iss": self.server.signing.public_key(),
             "sub": issuer,
-            "nats": about,
+            "nats": details,
         });
         let encode = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
         let signed = format!("{}.{}", encode(HEADER), encode(&claims.to_string()));
-        let failed = |error| format!("Error encoding auth request claim: {error}");
+        let encoding_error = |error| format!("Error encoding auth request claim: {error}");
         let signature = self
             .server
             .signing
             .sign(signed.as_bytes())
-            .map_err(failed)?;
+            .map_err(encoding_error)?;
         let token = format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature)).into_bytes();
-        match &self.service {
-            Some(service) => self.server.encryption.seal(&token, service).map_err(failed),
+        match &self.service_key {
+            Some(service) => self
+                .server
+                .encryption
+                .seal(&token, service)
+                .map_err(encoding_error),
             None => Ok(token),
         }
     }
@@ -102,8 +106,8 @@ impl Exchange<'_> {
     ///
     /// # Errors
     /// The reason for rejecting the client, in nats-server's wording.
-    pub fn grant(&self, body: &[u8], now: i64) -> Result<Grant, String> {
-        let violation = |what: &str| Err(format!("Auth callout violation: {what}"));
+    pub fn parse_response(&self, body: &[u8], now: i64) -> Result<Grant, String> {
+        let violation = |reason: &str| Err(format!("Auth callout violation: {reason}"));
         if body.is_empty() {
             return violation("\"no reason supplied\"");
         }
@@ -112,9 +116,10 @@ impl Exchange<'_> {
                 "the response has more than {RESPONSE_BYTES_MAX} bytes"
             ));
         }
-        let opened = self.open(body)?;
-        let text = String::from_utf8_lossy(opened.as_deref().unwrap_or(body));
-        let invalid = |why: &dyn std::fmt::Display| format!("Invalid auth callout response: {why}");
+        let decrypted = self.decrypt(body)?;
+        let text = String::from_utf8_lossy(decrypted.as_deref().unwrap_or(body));
+        let invalid =
+            |reason: &dyn std::fmt::Display| format!("Invalid auth callout response: {reason}");
         let Token { base, body } = Token::decode(&text).map_err(|error| invalid(&error))?;
         let no_fields = Map::new();
         let fields = match &body {
@@ -122,8 +127,8 @@ impl Exchange<'_> {
             _ => &no_fields,
         };
         let text = |name| field::<String>(fields, name).map_err(|error| invalid(&error));
-        let is_of_account = is_public_key(&base.issuer, &KeyPairType::Account);
-        if text("type")? != "authorization_response" || !is_of_account {
+        let is_account_key = is_public_key(&base.issuer, &KeyPairType::Account);
+        if text("type")? != "authorization_response" || !is_account_key {
             return Err(invalid(&"not an authorization response of an account"));
         }
         let error = text("error")?;
@@ -133,10 +138,10 @@ impl Exchange<'_> {
         }
         let mut issues = Issues::default();
         base.check_times(now, &mut issues);
-        if issues.are_blocking() {
+        if issues.has_blocking() {
             return Err(invalid(&issues));
         }
-        if base.subject != self.user {
+        if base.subject != self.user_nkey {
             return violation("auth callout response is not for expected user");
         }
         if base.audience != self.server.signing.public_key() {
@@ -147,32 +152,32 @@ impl Exchange<'_> {
         }
         let user = Token::user(&text("jwt")?).map_err(|error| invalid(&error))?;
         let issues = user.issues(now);
-        if issues.are_blocking() {
+        if issues.has_blocking() {
             return Err(format!("Error validating user JWT: {issues}"));
         }
-        if user.base.subject != self.user {
-            let expected = &self.user;
-            let got = &user.base.subject;
+        if user.base.subject != self.user_nkey {
+            let expected = &self.user_nkey;
+            let actual = &user.base.subject;
             return Err(format!(
-                "Expected authorized user of {expected:?} but got {got:?}"
+                "Expected authorized user of {expected:?} but got {actual:?}"
             ));
         }
         Ok(Grant {
             user,
             signer: base.issuer,
             signer_account: account,
-            is_encrypted: opened.is_some(),
+            is_encrypted: decrypted.is_some(),
         })
     }
 
     /// Decrypts a response. `None` if it is not encrypted.
-    fn open(&self, body: &[u8]) -> Result<Option<Vec<u8>>, String> {
+    fn decrypt(&self, body: &[u8]) -> Result<Option<Vec<u8>>, String> {
         let service = self
-            .service
+            .service_key
             .as_ref()
             .filter(|_| !body.starts_with(TOKEN_PREFIX.as_bytes()));
-        let opened = service.map(|service| self.server.encryption.open(body, service));
-        opened
+        let decrypted = service.map(|service| self.server.encryption.open(body, service));
+        decrypted
             .transpose()
             .map_err(|error| format!("Error decrypting auth callout response: {error}"))
     }

@@ -12,7 +12,7 @@
 
 use serde_json::{Map, Value};
 use std::mem::discriminant;
-use trunkline_base::go_json::{Written, fold};
+use trunkline_base::go_json::{OrderedJson, fold};
 
 /// The expected type of a claims field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,14 +24,14 @@ enum Shape {
     /// An object in which `imports` and `exports` are numbers.
     Limits,
     /// A map: an object whose keys are data.
-    Table(Entry),
+    Map(MapValue),
     /// Any other value. serde checks its type later.
     Other,
 }
 
 /// The value type of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Entry {
+enum MapValue {
     Number,
     Object,
     Objects,
@@ -46,8 +46,8 @@ const WRONG_TYPE: RejectReason = "invalid type";
 ///
 /// # Errors
 /// If a value has the wrong type, or a repeated field is ambiguous.
-pub(super) fn canonical(
-    fields: Vec<(String, Written)>,
+pub(super) fn canonicalize(
+    fields: Vec<(String, OrderedJson)>,
 ) -> Result<Map<String, Value>, RejectReason> {
     let mut object = Map::new();
     // At the top level, `sub` is the JWT's subject rather than a permissions object.
@@ -63,45 +63,46 @@ fn shape_of(name: &str) -> Shape {
         "pub" | "sub" | "default_permissions" | "authorization" | "template" => Shape::Object,
         "resp" | "trace" | "service_latency" => Shape::OptionalObject,
         "imports" | "exports" | "times" => Shape::Objects,
-        "revocations" => Shape::Table(Entry::Number),
-        "mappings" => Shape::Table(Entry::Objects),
+        "revocations" => Shape::Map(MapValue::Number),
+        "mappings" => Shape::Map(MapValue::Objects),
         _ => Shape::Other,
     }
 }
 
 fn shape_in_limits(name: &str) -> Shape {
     match name {
-        "tiered_limits" => Shape::Table(Entry::Object),
+        "tiered_limits" => Shape::Map(MapValue::Object),
         _ => Shape::Other,
     }
 }
 
 fn add_fields(
     object: &mut Map<String, Value>,
-    fields: Vec<(String, Written)>,
+    fields: Vec<(String, OrderedJson)>,
     shape_of: fn(&str) -> Shape,
 ) -> Result<(), RejectReason> {
-    for (key, written) in fields {
+    for (key, raw) in fields {
         let name = fold(&key);
         let shape = shape_of(&name);
-        let earlier = object.remove(&name);
-        let value = match written {
+        let previous = object.remove(&name);
+        let value = match raw {
             // `null` clears a list, a map or an optional object, and keeps any other previous
             // value.
-            Written::Scalar(Value::Null) => earlier.filter(|earlier| {
-                !earlier.is_array() && matches!(shape, Shape::Object | Shape::Limits | Shape::Other)
+            OrderedJson::Scalar(Value::Null) => previous.filter(|previous| {
+                !previous.is_array()
+                    && matches!(shape, Shape::Object | Shape::Limits | Shape::Other)
             }),
-            written => Some(read(written, shape, earlier)?),
+            raw => Some(read(raw, shape, previous)?),
         };
         object.extend(value.map(|value| (name, value)));
     }
     Ok(())
 }
 
-/// Normalizes a field's value, merging it with the `earlier` value if the field is repeated.
-fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value, RejectReason> {
-    let kind_before = earlier.as_ref().map(discriminant);
-    let mut object = match earlier {
+/// Normalizes a field's value, merging it with the `previous` value if the field is repeated.
+fn read(raw: OrderedJson, shape: Shape, previous: Option<Value>) -> Result<Value, RejectReason> {
+    let previous_type = previous.as_ref().map(discriminant);
+    let mut object = match previous {
         Some(Value::Object(object)) => object,
         // For a repeated list of objects, Go would merge the fields of the old and the new
         // elements.
@@ -110,50 +111,52 @@ fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value,
         }
         _ => Map::new(),
     };
-    let value = match (written, shape) {
-        (Written::Object(entries), Shape::Table(entry)) => {
-            for (key, written) in entries {
-                object.insert(key, entry.read(written)?);
+    let value = match (raw, shape) {
+        (OrderedJson::Object(entries), Shape::Map(entry)) => {
+            for (key, raw) in entries {
+                object.insert(key, entry.read(raw)?);
             }
             Value::Object(object)
         }
-        (Written::Object(fields), Shape::Object | Shape::OptionalObject | Shape::Other) => {
+        (OrderedJson::Object(fields), Shape::Object | Shape::OptionalObject | Shape::Other) => {
             add_fields(&mut object, fields, shape_of)?;
             Value::Object(object)
         }
-        (Written::Object(fields), Shape::Limits) => {
+        (OrderedJson::Object(fields), Shape::Limits) => {
             add_fields(&mut object, fields, shape_in_limits)?;
             Value::Object(object)
         }
-        (Written::List(list), Shape::Objects | Shape::Other) => {
-            let of_elements = match shape {
+        (OrderedJson::List(list), Shape::Objects | Shape::Other) => {
+            let element_shape = match shape {
                 Shape::Objects => Shape::Object,
                 _ => Shape::Other,
             };
-            let elements = list.into_iter().map(|one| read(one, of_elements, None));
+            let elements = list
+                .into_iter()
+                .map(|element| read(element, element_shape, None));
             Value::Array(elements.collect::<Result<_, _>>()?)
         }
-        (Written::Scalar(value), Shape::Other) => value,
+        (OrderedJson::Scalar(value), Shape::Other) => value,
         _ => return Err(WRONG_TYPE),
     };
-    if kind_before.is_none_or(|before| before == discriminant(&value)) {
+    if previous_type.is_none_or(|kind| kind == discriminant(&value)) {
         Ok(value)
     } else {
         Err(WRONG_TYPE)
     }
 }
 
-impl Entry {
+impl MapValue {
     /// Normalizes a map value. `null` yields an entry with the zero value.
-    fn read(self, written: Written) -> Result<Value, RejectReason> {
+    fn read(self, raw: OrderedJson) -> Result<Value, RejectReason> {
         let (shape, zero) = match self {
-            Entry::Number => (Shape::Other, Value::from(0)),
-            Entry::Object => (Shape::Object, Value::Object(Map::new())),
-            Entry::Objects => (Shape::Objects, Value::Array(Vec::new())),
+            MapValue::Number => (Shape::Other, Value::from(0)),
+            MapValue::Object => (Shape::Object, Value::Object(Map::new())),
+            MapValue::Objects => (Shape::Objects, Value::Array(Vec::new())),
         };
-        match written {
-            Written::Scalar(Value::Null) => Ok(zero),
-            written => read(written, shape, None),
+        match raw {
+            OrderedJson::Scalar(Value::Null) => Ok(zero),
+            raw => read(raw, shape, None),
         }
     }
 }

@@ -11,20 +11,20 @@ pub(super) fn check_subject(subject: &str, issues: &mut Issues) {
     if subject.is_empty() {
         return issues.error("subject cannot be empty");
     }
-    let shown = || go_quote(subject);
+    let quoted = || go_quote(subject);
     if subject.contains(' ') {
-        issues.error(format!("subject {} cannot have spaces", shown()));
+        issues.error(format!("subject {} cannot have spaces", quoted()));
     }
     if subject.starts_with('.') || subject.ends_with('.') {
         issues.error(format!(
             "subject {} cannot start or end with a `.`",
-            shown()
+            quoted()
         ));
     }
     if subject.contains("..") {
         issues.error(format!(
             "subject {} cannot contain consecutive `.`",
-            shown()
+            quoted()
         ));
     }
 }

@@ -26,7 +26,7 @@ impl Issues {
         self.add(text, Severity::Error);
     }
 
-    pub(super) fn time(&mut self, text: impl Into<String>) {
+    pub(super) fn time_error(&mut self, text: impl Into<String>) {
         self.add(text, Severity::Time);
     }
 
@@ -37,8 +37,8 @@ impl Issues {
     fn add(&mut self, text: impl Into<String>, severity: Severity) {
         // A JWT may repeat the same mistake thousands of times. The cap is per severity, so that
         // warnings cannot crowd out an error.
-        let alike = self.0.iter().filter(|issue| issue.severity == severity);
-        if alike.count() < ISSUES_MAX {
+        let same_severity = self.0.iter().filter(|issue| issue.severity == severity);
+        if same_severity.count() < ISSUES_MAX {
             let text = text.into();
             self.0.push(Issue { text, severity });
         }
@@ -55,7 +55,7 @@ impl Issues {
     }
 
     /// Whether the claims are currently invalid, because of an error or their validity period.
-    pub fn are_blocking(&self) -> bool {
+    pub fn has_blocking(&self) -> bool {
         let mut severities = self.0.iter().map(|issue| issue.severity);
         severities.any(|severity| severity != Severity::Warning)
     }

@@ -11,7 +11,7 @@
 //!
 //! | parts of claims | |
 //! |---|---|
-//! | `exchange` | the exports and imports of an account |
+//! | `imports_exports` | the exports and imports of an account |
 //! | `keys` | public nkeys |
 //! | `sources`, `times` | source address and time-of-day restrictions for users |
 //! | `template` | templates in the subjects of a signing key, such as `{{name()}}` |
@@ -38,7 +38,7 @@ pub mod authorization;
 mod canonical;
 mod checks;
 mod decorated;
-mod exchange;
+mod imports_exports;
 mod issues;
 mod keys;
 mod operator;
@@ -57,13 +57,13 @@ mod tests;
 
 pub use account::{Account, JetstreamLimits, Limits, MessageTrace, Scope, WeightedSubject};
 pub use activation::Activation;
-pub use decorated::{seed_in, token_in};
-pub use exchange::{Export, Import, Kind, Latency, ResponseType};
+pub use decorated::{extract_seed, extract_token};
+pub use imports_exports::{Export, Import, Kind, Latency, ResponseType};
 pub use issues::{Issue, Issues, Severity};
 pub use keys::is_public_key;
 pub use operator::Operator;
 pub use report::report;
-pub use sources::is_from;
+pub use sources::is_allowed_source;
 pub use template::{AccountNames, expand};
 pub use times::{Window, time_left};
 pub use token::{

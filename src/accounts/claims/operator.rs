@@ -42,18 +42,18 @@ impl Signed<Operator> {
                 issues.error(format!("{key} is not an operator public key"));
             }
         }
-        let system = &claims.system_account;
-        if !system.is_empty() && !is_public_key(system, &KeyPairType::Account) {
-            issues.error(format!("{system} is not an account public key"));
+        let system_account = &claims.system_account;
+        if !system_account.is_empty() && !is_public_key(system_account, &KeyPairType::Account) {
+            issues.error(format!("{system_account} is not an account public key"));
         }
-        if let Err(why) = claims.version() {
-            issues.error(format!("assert server version error: {why}"));
+        if let Err(reason) = claims.required_version() {
+            issues.error(format!("assert server version error: {reason}"));
         }
         issues
     }
 
     /// The lines that describe the operator in the startup log.
-    pub fn announcement(&self) -> [String; 4] {
+    pub fn startup_lines(&self) -> [String; 4] {
         let Base {
             audience,
             name,
@@ -64,27 +64,27 @@ impl Signed<Operator> {
         [
             format!("  System  : {}", go_quote(audience)),
             format!("  Operator: {}", go_quote(name)),
-            format!("  Issued  : {}", date(*issued_at)),
+            format!("  Issued  : {}", format_date(*issued_at)),
             match expires {
                 0 => "  Expires : Never".to_owned(),
-                expires => format!("  Expires : {}", date(*expires)),
+                expires => format!("  Expires : {}", format_date(*expires)),
             },
         ]
     }
 
     /// The public nkeys that may sign accounts.
     pub fn keys(&self) -> impl Iterator<Item = &String> {
-        let own = Some(&self.base.subject);
-        let own = own.filter(|_| !self.claims.strict_signing_key_usage);
-        own.into_iter().chain(&self.claims.signing_keys)
+        let identity_key = Some(&self.base.subject);
+        let identity_key = identity_key.filter(|_| !self.claims.strict_signing_key_usage);
+        identity_key.into_iter().chain(&self.claims.signing_keys)
     }
 }
 
 /// Formats a time in the server's time zone, as Go does.
-fn date(seconds: i64) -> String {
-    let date = Timestamp::from_second(seconds).unwrap_or_default();
-    let date = date.to_zoned_datetime(TimeZone::system());
-    date.strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
+fn format_date(seconds: i64) -> String {
+    let format_date = Timestamp::from_second(seconds).unwrap_or_default();
+    let format_date = format_date.to_zoned_datetime(TimeZone::system());
+    format_date.strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }
 
 impl Operator {
@@ -92,13 +92,13 @@ impl Operator {
     ///
     /// # Errors
     /// If the version is not of the form `2.10.0`.
-    pub fn version(&self) -> Result<[u32; 3], String> {
+    pub fn required_version(&self) -> Result<[u32; 3], String> {
         let text = &self.assert_server_version;
         if text.is_empty() {
             return Ok([0; 3]);
         }
         let parts: Vec<&str> = text.split('.').collect();
-        let [major, minor, update] = parts[..] else {
+        let [major, minor, patch] = parts[..] else {
             let form = "<major>.<minor>.<update>";
             return Err(format!(
                 "asserted server version must be of the form {form}"
@@ -108,6 +108,6 @@ impl Operator {
             let number = part.parse();
             number.map_err(|_| format!("asserted server version cant parse {part} to int"))
         };
-        Ok([number(major)?, number(minor)?, number(update)?])
+        Ok([number(major)?, number(minor)?, number(patch)?])
     }
 }

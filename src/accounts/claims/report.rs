@@ -7,7 +7,7 @@ use super::account::{Account, Scope};
 use super::issues::{Issues, Severity};
 use super::operator::Operator;
 use super::template::{AccountNames, expand};
-use super::token::{Base, Body, Signed, Token, TokenError, payload};
+use super::token::{Base, Body, Signed, Token, TokenError, pretty_claims};
 use super::user::User;
 use jiff::Timestamp;
 use std::fmt::Write;
@@ -18,7 +18,7 @@ use trunkline_base::go_text::go_quote;
 pub fn report(tokens: &[&str], now: i64) -> (String, bool) {
     let decoded: Vec<Result<Token, TokenError>> =
         tokens.iter().map(|token| Token::decode(token)).collect();
-    let known: Vec<&Token> = decoded.iter().flatten().collect();
+    let decoded_tokens: Vec<&Token> = decoded.iter().flatten().collect();
     let mut text = String::new();
     let mut are_valid = true;
     for (token, decoded) in tokens.iter().zip(&decoded) {
@@ -27,12 +27,12 @@ pub fn report(tokens: &[&str], now: i64) -> (String, bool) {
         }
         match decoded {
             Ok(decoded) => {
-                let entry = Entry {
+                let entry = TokenReport {
                     token: decoded,
-                    others: &known,
+                    all_tokens: &decoded_tokens,
                     now,
                 };
-                are_valid &= entry.write(payload(token), &mut text);
+                are_valid &= entry.write(pretty_claims(token), &mut text);
             }
             Err(error) => {
                 let _ = writeln!(text, "invalid token: {error}");
@@ -44,13 +44,13 @@ pub fn report(tokens: &[&str], now: i64) -> (String, bool) {
 }
 
 /// One JWT to report on, with all given JWTs as context.
-struct Entry<'a> {
+struct TokenReport<'a> {
     token: &'a Token,
-    others: &'a [&'a Token],
+    all_tokens: &'a [&'a Token],
     now: i64,
 }
 
-impl Entry<'_> {
+impl TokenReport<'_> {
     /// Appends the report for this JWT to `text`. Returns whether the JWT is valid.
     fn write(&self, claims: Option<String>, text: &mut String) -> bool {
         let Token { base, body } = self.token;
@@ -63,12 +63,12 @@ impl Entry<'_> {
             }
             Body::Account(claims) => {
                 let account = signed(base, &**claims);
-                let problems = self.problems_of_account(&account);
+                let problems = self.account_problems(&account);
                 ("account", account.issues(self.now), problems)
             }
             Body::User(claims) => {
                 let user = signed(base, &**claims);
-                let problems = self.problems_of_user(&user);
+                let problems = self.user_problems(&user);
                 ("user", user.issues(self.now), problems)
             }
             Body::Activation(claims) => {
@@ -88,11 +88,11 @@ impl Entry<'_> {
         {
             line("account", &user.issuer_account);
         }
-        line("issued", &date(base.issued_at, "unknown"));
+        line("issued", &format_date(base.issued_at, "unknown"));
         if base.not_before > 0 {
-            line("valid from", &date(base.not_before, ""));
+            line("valid from", &format_date(base.not_before, ""));
         }
-        line("expires", &date(base.expires, "never"));
+        line("expires", &format_date(base.expires, "never"));
         for issue in issues.iter() {
             let name = match issue.severity {
                 Severity::Error | Severity::Time => "invalid",
@@ -103,9 +103,9 @@ impl Entry<'_> {
         for problem in &problems {
             line("invalid", problem);
         }
-        let is_valid = !issues.are_blocking() && problems.is_empty();
+        let is_valid = !issues.has_blocking() && problems.is_empty();
         if is_valid {
-            line("valid", &self.checked());
+            line("valid", &self.passed_checks());
         }
         let claims = claims.unwrap_or_default();
         claims.lines().for_each(|claim| line("", claim));
@@ -113,15 +113,15 @@ impl Entry<'_> {
     }
 
     /// Describes which checks a valid JWT has passed.
-    fn checked(&self) -> String {
-        let what = match &self.token.body {
+    fn passed_checks(&self) -> String {
+        let summary = match &self.token.body {
             Body::User(_) if self.account().is_some() => "signature, times, and its account",
             Body::User(_) => "signature and times; give its account's token to check that too",
             Body::Account(_) if self.operator().is_some() => "signature, times, and its operator",
             Body::Account(_) => "signature and times; give its operator's token to check that too",
             _ => "signature and times",
         };
-        what.to_owned()
+        summary.to_owned()
     }
 
     /// The JWT of the user's account, if it was given.
@@ -137,7 +137,7 @@ impl Entry<'_> {
             "" => &base.issuer,
             account => account,
         };
-        self.others.iter().find_map(|other| match &other.body {
+        self.all_tokens.iter().find_map(|other| match &other.body {
             Body::Account(account) if other.base.subject == key => {
                 Some(signed(&other.base, &**account))
             }
@@ -147,13 +147,13 @@ impl Entry<'_> {
 
     /// The first operator JWT that was given.
     fn operator(&self) -> Option<Signed<Operator>> {
-        self.others.iter().find_map(|other| match &other.body {
+        self.all_tokens.iter().find_map(|other| match &other.body {
             Body::Operator(operator) => Some(signed(&other.base, &**operator)),
             _ => None,
         })
     }
 
-    fn problems_of_account(&self, account: &Signed<Account>) -> Vec<String> {
+    fn account_problems(&self, account: &Signed<Account>) -> Vec<String> {
         let Some(operator) = self.operator() else {
             return Vec::new();
         };
@@ -162,7 +162,7 @@ impl Entry<'_> {
         (!is_trusted).then_some(text).into_iter().collect()
     }
 
-    fn problems_of_user(&self, user: &Signed<User>) -> Vec<String> {
+    fn user_problems(&self, user: &Signed<User>) -> Vec<String> {
         let Some(account) = self.account() else {
             return Vec::new();
         };
@@ -174,7 +174,7 @@ impl Entry<'_> {
             }
             // A signing key without a scope.
             Some(None) => {}
-            Some(Some(scope)) => problems.extend(problem_with_scope(scope, user, &account)),
+            Some(Some(scope)) => problems.extend(scope_problem(scope, user, &account)),
         }
         if account.has_revoked(&user.base.subject, user.base.issued_at) {
             problems.push("its account has revoked it".to_owned());
@@ -186,11 +186,7 @@ impl Entry<'_> {
     }
 }
 
-fn problem_with_scope(
-    scope: &Scope,
-    user: &Signed<User>,
-    account: &Signed<Account>,
-) -> Option<String> {
+fn scope_problem(scope: &Scope, user: &Signed<User>, account: &Signed<Account>) -> Option<String> {
     if user.claims.rights != super::Rights::default() {
         return Some("scoped users require no permissions or limits set".to_owned());
     }
@@ -208,11 +204,11 @@ fn signed<T: Clone>(base: &Base, claims: &T) -> Signed<T> {
     }
 }
 
-/// Formats a time in Unix seconds. Returns `none` for 0.
-fn date(seconds: i64, none: &str) -> String {
+/// Formats a time in Unix seconds. Returns `fallback` for 0.
+fn format_date(seconds: i64, fallback: &str) -> String {
     match (seconds, Timestamp::from_second(seconds)) {
-        (0, _) => none.to_owned(),
-        (_, Ok(date)) => date.to_string(),
+        (0, _) => fallback.to_owned(),
+        (_, Ok(format_date)) => format_date.to_string(),
         (_, Err(_)) => seconds.to_string(),
     }
 }

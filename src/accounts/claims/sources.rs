@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 /// Whether `address` is in one of the ranges. An empty list allows every address.
-pub fn is_from(ranges: &[String], address: Option<IpAddr>) -> bool {
+pub fn is_allowed_source(ranges: &[String], address: Option<IpAddr>) -> bool {
     if ranges.is_empty() {
         return true;
     }
@@ -11,14 +11,14 @@ pub fn is_from(ranges: &[String], address: Option<IpAddr>) -> bool {
         return false;
     };
     let mut ranges = ranges.iter().filter_map(|range| parse(range));
-    ranges.any(|(network, bits)| match (network, address) {
+    ranges.any(|(network, prefix_len)| match (network, address) {
         (IpAddr::V4(network), IpAddr::V4(address)) => {
-            let common = (u32::from(network) ^ u32::from(address)).leading_zeros();
-            common >= bits
+            let common_bits = (u32::from(network) ^ u32::from(address)).leading_zeros();
+            common_bits >= prefix_len
         }
         (IpAddr::V6(network), IpAddr::V6(address)) => {
-            let common = (u128::from(network) ^ u128::from(address)).leading_zeros();
-            common >= bits
+            let common_bits = (u128::from(network) ^ u128::from(address)).leading_zeros();
+            common_bits >= prefix_len
         }
         _ => false,
     })
@@ -31,17 +31,17 @@ pub(super) fn is_range(text: &str) -> bool {
 
 /// Parses a CIDR range into its network address and prefix length.
 fn parse(range: &str) -> Option<(IpAddr, u32)> {
-    let (network, bits) = range.split_once('/')?;
+    let (network, prefix_len) = range.split_once('/')?;
     let network: IpAddr = network.parse().ok()?;
-    let is_number = !bits.is_empty() && bits.bytes().all(|byte| byte.is_ascii_digit());
-    let bits: u32 = bits.parse().ok().filter(|_| is_number)?;
-    let bits_max = if network.is_ipv4() { 32 } else { 128 };
+    let is_number = !prefix_len.is_empty() && prefix_len.bytes().all(|byte| byte.is_ascii_digit());
+    let prefix_len: u32 = prefix_len.parse().ok().filter(|_| is_number)?;
+    let prefix_len_max = if network.is_ipv4() { 32 } else { 128 };
     // As in Go, a range within `::ffff:0:0/96` is treated as an IPv4 range.
-    let range = match (network, bits.checked_sub(96)) {
+    let range = match (network, prefix_len.checked_sub(96)) {
         (IpAddr::V6(_), Some(rest)) if network.to_canonical().is_ipv4() => {
             (network.to_canonical(), rest)
         }
-        _ => (network, bits),
+        _ => (network, prefix_len),
     };
-    (bits <= bits_max).then_some(range)
+    (prefix_len <= prefix_len_max).then_some(range)
 }

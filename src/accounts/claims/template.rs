@@ -43,8 +43,8 @@ pub fn expand(
         work_left: Cell::new(WORK_MAX),
     };
     let rights = Rights {
-        subscribe: values.rules(&template.subscribe)?,
-        publish: values.rules(&template.publish)?,
+        subscribe: values.expand_rules(&template.subscribe)?,
+        publish: values.expand_rules(&template.publish)?,
         ..template.clone()
     };
     let lists = [&rights.subscribe, &rights.publish].into_iter();
@@ -67,37 +67,41 @@ struct TemplateValues<'a> {
 
 /// How to handle an expansion that is not a valid subject.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Invalid {
-    LeftOut,
-    Refused,
+enum OnInvalid {
+    Skip,
+    Reject,
 }
 
 impl TemplateValues<'_> {
     /// Charges the work budget for reading or writing a string of `bytes` bytes.
-    fn pay(&self, bytes: usize) -> Result<(), String> {
-        let left = self.work_left.get().checked_sub(bytes + COST_PER_STRING);
-        self.work_left.set(left.ok_or(TOO_MANY)?);
+    fn charge(&self, bytes: usize) -> Result<(), String> {
+        let remaining = self.work_left.get().checked_sub(bytes + COST_PER_STRING);
+        self.work_left.set(remaining.ok_or(TOO_MANY_RESULTS)?);
         Ok(())
     }
 
-    fn rules(&self, rules: &Rules) -> Result<Rules, String> {
+    fn expand_rules(&self, rules: &Rules) -> Result<Rules, String> {
         let mut allow = None;
-        if let Some(written) = &rules.allow {
-            allow = Some(self.list(written, Invalid::LeftOut)?);
+        if let Some(subjects) = &rules.allow {
+            allow = Some(self.expand_list(subjects, OnInvalid::Skip)?);
         }
-        let mut deny = self.list(&rules.deny, Invalid::Refused)?;
-        let had_some = rules.allow.as_ref().is_some_and(|allow| !allow.is_empty());
+        let mut deny = self.expand_list(&rules.deny, OnInvalid::Reject)?;
+        let had_entries = rules.allow.as_ref().is_some_and(|allow| !allow.is_empty());
         let everything = ">".to_owned();
-        if had_some && allow.as_ref().is_some_and(Vec::is_empty) && !deny.contains(&everything) {
+        if had_entries && allow.as_ref().is_some_and(Vec::is_empty) && !deny.contains(&everything) {
             deny.push(everything);
         }
         Ok(Rules { allow, deny })
     }
 
-    fn list(&self, subjects: &[String], invalid: Invalid) -> Result<Vec<String>, String> {
+    fn expand_list(
+        &self,
+        subjects: &[String],
+        on_invalid: OnInvalid,
+    ) -> Result<Vec<String>, String> {
         subjects
             .iter()
-            .try_for_each(|subject| self.pay(subject.len()))?;
+            .try_for_each(|subject| self.charge(subject.len()))?;
         if !subjects
             .iter()
             .any(|subject| next_template(subject).is_some())
@@ -106,15 +110,15 @@ impl TemplateValues<'_> {
         }
         let mut results = Vec::new();
         for subject in subjects {
-            for result in self.subject(subject, invalid)? {
+            for result in self.expand_subject(subject, on_invalid)? {
                 let has_space = result.contains([' ', '\t', '\n', '\r', '\x0c']);
                 if Pattern::new(result.as_bytes()).is_some() && !has_space {
                     results.push(result);
-                } else if invalid == Invalid::Refused {
+                } else if on_invalid == OnInvalid::Reject {
                     return Err("generated invalid subject".to_owned());
                 }
                 if results.len() > RESULTS_MAX {
-                    return Err(TOO_MANY.to_owned());
+                    return Err(TOO_MANY_RESULTS.to_owned());
                 }
             }
         }
@@ -123,50 +127,54 @@ impl TemplateValues<'_> {
 
     /// Expands a subject into all combinations of its templates' values. A template that occurs
     /// twice has the same value in both places.
-    fn subject(&self, subject: &str, invalid: Invalid) -> Result<Vec<String>, String> {
+    fn expand_subject(&self, subject: &str, on_invalid: OnInvalid) -> Result<Vec<String>, String> {
         let mut templates: Vec<(&str, Vec<String>)> = Vec::new();
         // The literal text before each template, with that template's index in `templates`.
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         let mut rest = subject;
-        while let Some((before, operation, after)) = next_template(rest) {
-            self.pay(templates.len())?;
-            let known = templates.iter().position(|(known, _)| *known == operation);
-            let place = match known {
-                Some(place) => place,
+        while let Some((literal, operation, after)) = next_template(rest) {
+            self.charge(templates.len())?;
+            let existing = templates
+                .iter()
+                .position(|(existing, _)| *existing == operation);
+            let index = match existing {
+                Some(index) => index,
                 None => {
-                    let values = self.values(subject, operation.trim(), invalid)?;
-                    values.iter().try_for_each(|value| self.pay(value.len()))?;
+                    let values = self.values(subject, operation.trim(), on_invalid)?;
+                    values
+                        .iter()
+                        .try_for_each(|value| self.charge(value.len()))?;
                     templates.push((operation, values));
                     templates.len() - 1
                 }
             };
-            pieces.push((before, place));
+            chunks.push((literal, index));
             rest = after;
         }
         let counts = templates.iter().map(|(_, values)| values.len());
         let count = counts.fold(1, usize::saturating_mul);
         if count > RESULTS_MAX {
-            return Err(TOO_MANY.to_owned());
+            return Err(TOO_MANY_RESULTS.to_owned());
         }
         let mut results = Vec::with_capacity(count);
-        let mut chosen: Vec<&str> = Vec::new();
+        let mut selected: Vec<&str> = Vec::new();
         for combination in 0..count {
             // `combination` is a mixed-radix number, with one digit per template that selects its
             // value.
-            let mut left = combination;
-            chosen.clear();
-            chosen.extend(templates.iter().map(|(_, values)| {
-                let value = &values[left % values.len()];
-                left /= values.len();
+            let mut remainder = combination;
+            selected.clear();
+            selected.extend(templates.iter().map(|(_, values)| {
+                let value = &values[remainder % values.len()];
+                remainder /= values.len();
                 value.as_str()
             }));
             let mut result = String::new();
-            for (before, place) in &pieces {
-                self.pay(before.len() + chosen[*place].len())?;
-                result.push_str(before);
-                result.push_str(chosen[*place]);
+            for (literal, index) in &chunks {
+                self.charge(literal.len() + selected[*index].len())?;
+                result.push_str(literal);
+                result.push_str(selected[*index]);
             }
-            self.pay(rest.len())?;
+            self.charge(rest.len())?;
             result.push_str(rest);
             results.push(result);
         }
@@ -177,21 +185,21 @@ impl TemplateValues<'_> {
         &self,
         subject: &str,
         operation: &str,
-        invalid: Invalid,
+        on_invalid: OnInvalid,
     ) -> Result<Vec<String>, String> {
         let user = self.user;
         let account = self.account;
-        let is = |name: &str| operation.eq_ignore_ascii_case(name);
-        if is("name()") {
+        let is_operation = |name: &str| operation.eq_ignore_ascii_case(name);
+        if is_operation("name()") {
             return Ok(vec![user.base.name.clone()]);
         }
-        if is("subject()") {
+        if is_operation("subject()") {
             return Ok(vec![user.base.subject.clone()]);
         }
-        if is("account-name()") {
+        if is_operation("account-name()") {
             return Ok(vec![account.name.to_owned()]);
         }
-        if is("account-subject()") {
+        if is_operation("account-subject()") {
             return Ok(vec![user.claims.issuer_account.clone()]);
         }
         let tag = |name: &str| {
@@ -211,19 +219,19 @@ impl TemplateValues<'_> {
                 ));
             }
         };
-        self.pay(tags.len())?;
-        let beginning = format!("{}:", tag.to_lowercase());
-        let values = tags.iter().filter_map(|tag| tag.strip_prefix(&beginning));
+        self.charge(tags.len())?;
+        let prefix = format!("{}:", tag.to_lowercase());
+        let values = tags.iter().filter_map(|tag| tag.strip_prefix(&prefix));
         let values: Vec<String> = values.map(str::to_owned).collect();
-        match (values.is_empty(), invalid) {
+        match (values.is_empty(), on_invalid) {
             (false, _) => Ok(values),
-            (true, Invalid::Refused) => Err(format!(
+            (true, OnInvalid::Reject) => Err(format!(
                 "generated invalid subject {}: {} is not defined",
                 go_quote(subject),
                 go_quote(tag)
             )),
             // A space makes the subject invalid, so it is dropped later.
-            (true, Invalid::LeftOut) => Ok(vec![" ".to_owned()]),
+            (true, OnInvalid::Skip) => Ok(vec![" ".to_owned()]),
         }
     }
 }
@@ -251,4 +259,4 @@ const TOKENS_MAX: usize = 1 << 16;
 /// of its length. nats-server has no such limit.
 const WORK_MAX: usize = 1024 * 1024;
 const COST_PER_STRING: usize = 16;
-const TOO_MANY: &str = "template expansion exceeds limit: 4096";
+const TOO_MANY_RESULTS: &str = "template expansion exceeds limit: 4096";

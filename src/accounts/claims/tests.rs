@@ -33,7 +33,10 @@ fn a_token_is_valid_only_with_the_signature_of_its_issuer() {
         (user.base.name.as_str(), user.claims.rights.subs),
         ("bob", -1)
     );
-    assert_eq!(Token::account(&text), Err(TokenError::Not("account")));
+    assert_eq!(
+        Token::account(&text),
+        Err(TokenError::UnexpectedKind("account"))
+    );
     let parts: Vec<&str> = text.split('.').collect();
     let other = user_token(free(), json!({}));
     let others: Vec<&str> = other.split('.').collect();
@@ -96,7 +99,7 @@ fn other_algorithms_versions_and_issuers_are_refused() {
             r#"{"type":"operator","version":2}"#,
             TokenError::WrongIssuer,
         ),
-        (&account, "[]", TokenError::Not("object")),
+        (&account, "[]", TokenError::UnexpectedKind("object")),
     ] {
         let text = sign(signer, HEADER, &claims(signer, nats));
         assert_eq!(Token::decode(&text), Err(expected), "{nats}");
@@ -169,7 +172,7 @@ fn a_token_holds_from_its_beginning_to_its_end() {
         let issues = user.issues(now);
         assert_eq!(issues.to_string(), expected, "{now}");
         assert!(!issues.has_errors());
-        assert_eq!(issues.are_blocking(), !expected.is_empty());
+        assert_eq!(issues.has_blocking(), !expected.is_empty());
     }
 }
 
@@ -289,7 +292,7 @@ fn sources_are_ranges_of_addresses() {
     let ranges: Vec<String> = ranges.map(str::to_owned).into();
     let is_from = |address: &str| {
         let address: IpAddr = address.parse().expect("an address");
-        is_from(&ranges, Some(address))
+        is_allowed_source(&ranges, Some(address))
     };
     for address in ["10.1.2.3", "192.168.1.7", "fd12::1", "::ffff:10.1.2.3"] {
         assert!(is_from(address), "{address}");
@@ -297,8 +300,8 @@ fn sources_are_ranges_of_addresses() {
     for address in ["10.2.0.1", "192.168.1.8", "fe80::1", "1.2.3.4"] {
         assert!(!is_from(address), "{address}");
     }
-    assert!(!super::is_from(&ranges, None));
-    assert!(super::is_from(&[], None));
+    assert!(!super::is_allowed_source(&ranges, None));
+    assert!(super::is_allowed_source(&[], None));
 }
 
 #[test]
@@ -415,10 +418,10 @@ fn templates_make_only_so_many_subject_tokens() {
 fn tokens_are_found_in_decorated_files() {
     let user = KeyPair::new_user();
     let file = minted::credentials("abc.def.ghi", &user);
-    assert_eq!(token_in(&file), "abc.def.ghi");
-    assert_eq!(token_in(&file.replace('\n', "\r\n")), "abc.def.ghi");
-    assert_eq!(token_in(" abc.def.ghi\n"), "abc.def.ghi");
-    assert_eq!(token_in("-----BEGIN-----\n"), "-----BEGIN-----");
+    assert_eq!(extract_token(&file), "abc.def.ghi");
+    assert_eq!(extract_token(&file.replace('\n', "\r\n")), "abc.def.ghi");
+    assert_eq!(extract_token(" abc.def.ghi\n"), "abc.def.ghi");
+    assert_eq!(extract_token("-----BEGIN-----\n"), "-----BEGIN-----");
 }
 
 #[test]

@@ -21,7 +21,7 @@ impl Window {
         for (name, text) in [("start", &self.start), ("end", &self.end)] {
             if text.is_empty() {
                 issues.error(format!("time ranges {name} must contain a {name}"));
-            } else if time(text).is_none() {
+            } else if parse_time(text).is_none() {
                 let text = go_quote(text);
                 issues.error(format!("{name} in time range is invalid {text}"));
             }
@@ -29,23 +29,23 @@ impl Window {
     }
 
     /// The time remaining in the window, or `None` if `now` is outside it.
-    fn left(&self, now: &ZonedDateTime) -> Option<Duration> {
-        let today = |time: Time| {
+    fn remaining(&self, now: &ZonedDateTime) -> Option<Duration> {
+        let today = |time_of_day: Time| {
             now.date()
-                .to_datetime(time)
+                .to_datetime(time_of_day)
                 .to_zoned_datetime(now.time_zone().clone())
         };
-        let start = today(time(&self.start)?).ok()?;
-        let end = today(time(&self.end)?).ok()?;
+        let start = today(parse_time(&self.start)?).ok()?;
+        let end = today(parse_time(&self.end)?).ok()?;
         let until = |end: &ZonedDateTime| Duration::try_from(now.duration_until(end)).ok();
-        let has_begun = start < *now;
+        let has_started = start < *now;
         // The pair is: whether the window spans midnight, and whether today's end time is still
         // ahead.
         match (start > end, end > *now) {
             // The window spans midnight and started yesterday.
             (true, true) => until(&end),
-            (true, false) if has_begun => until(&end.checked_add(1.day()).ok()?),
-            (false, true) if has_begun => until(&end),
+            (true, false) if has_started => until(&end.checked_add(1.day()).ok()?),
+            (false, true) if has_started => until(&end),
             _ => None,
         }
     }
@@ -59,16 +59,19 @@ pub fn time_left(windows: &[Window], zone: &str, now: Duration) -> Option<Durati
     }
     let seconds = i64::try_from(now.as_secs()).ok()?;
     let now = Timestamp::new(seconds, now.subsec_nanos().cast_signed()).ok()?;
-    let now = now.to_zoned_datetime(zone_named(zone)?);
-    windows.iter().filter_map(|window| window.left(&now)).max()
+    let now = now.to_zoned_datetime(find_zone(zone)?);
+    windows
+        .iter()
+        .filter_map(|window| window.remaining(&now))
+        .max()
 }
 
 /// Whether there is a time zone of this name.
 pub(super) fn has_zone(name: &str) -> bool {
-    zone_named(name).is_some()
+    find_zone(name).is_some()
 }
 
-fn zone_named(name: &str) -> Option<TimeZone> {
+fn find_zone(name: &str) -> Option<TimeZone> {
     match name {
         "" | "Local" => Some(TimeZone::system()),
         name => TimeZone::get(name).ok(),
@@ -76,7 +79,7 @@ fn zone_named(name: &str) -> Option<TimeZone> {
 }
 
 /// Parses `HH:MM:SS`. As in Go, the hour may have a single digit.
-fn time(text: &str) -> Option<Time> {
+fn parse_time(text: &str) -> Option<Time> {
     let parts: Vec<&str> = text.split(':').collect();
     let [hour, minute, second] = parts[..] else {
         return None;

@@ -6,7 +6,7 @@
 
 use super::account::Account;
 use super::activation::Activation;
-use super::canonical::canonical;
+use super::canonical::canonicalize;
 use super::issues::Issues;
 use super::operator::Operator;
 use super::user::User;
@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::fmt;
 use std::sync::LazyLock;
-use trunkline_base::go_json::Written;
+use trunkline_base::go_json::OrderedJson;
 
 /// Maximum size of a JWT.
 pub const TOKEN_BYTES_MAX: usize = 1024 * 1024;
@@ -91,7 +91,7 @@ pub enum TokenError {
     /// The issuer's key type may not sign this type of JWT.
     WrongIssuer,
     /// The JWT is not of the expected type.
-    Not(&'static str),
+    UnexpectedKind(&'static str),
 }
 
 #[derive(Default, Deserialize)]
@@ -114,24 +114,24 @@ impl Token {
         let [header, claims, signature] = parts[..] else {
             return Err(TokenError::NotThreeParts);
         };
-        let is_old = is_old(&decoded(header)?)?;
-        let json = json(&decoded(claims)?)?;
+        let has_v1_header = check_header_is_v1(&decode_base64(header)?)?;
+        let json = json(&decode_base64(claims)?)?;
         let base: Base = read(&json)?;
         let (version, body) = body(json)?;
-        let signature = decoded(signature)?;
+        let signature = decode_base64(signature)?;
         // Claims of an unknown type have no version, so the header determines what is signed.
         let signs_claims_only = match body {
-            Body::Other(_) => is_old,
+            Body::Other(_) => has_v1_header,
             _ => version < 2,
         };
-        let signed = if signs_claims_only {
+        let signed_text = if signs_claims_only {
             claims
         } else {
             &text[..header.len() + 1 + claims.len()]
         };
         let issuer = KeyPair::from_public_key(&base.issuer);
         let issuer = issuer.map_err(|_| TokenError::WrongSignature)?;
-        let verified = issuer.verify(signed.as_bytes(), &signature);
+        let verified = issuer.verify(signed_text.as_bytes(), &signature);
         verified.map_err(|_| TokenError::WrongSignature)?;
         if !body.may_be_signed_by(&issuer.key_pair_type()) {
             return Err(TokenError::WrongIssuer);
@@ -152,7 +152,7 @@ impl Token {
                 base,
                 claims: *claims,
             }),
-            _ => Err(TokenError::Not("operator")),
+            _ => Err(TokenError::UnexpectedKind("operator")),
         }
     }
 
@@ -169,7 +169,7 @@ impl Token {
                 base,
                 claims: *claims,
             }),
-            _ => Err(TokenError::Not("account")),
+            _ => Err(TokenError::UnexpectedKind("account")),
         }
     }
 
@@ -186,7 +186,7 @@ impl Token {
                 base,
                 claims: *claims,
             }),
-            _ => Err(TokenError::Not("user")),
+            _ => Err(TokenError::UnexpectedKind("user")),
         }
     }
 
@@ -200,7 +200,7 @@ impl Token {
                 base,
                 body: Body::Activation(claims),
             } => Ok(Signed { base, claims }),
-            _ => Err(TokenError::Not("activation")),
+            _ => Err(TokenError::UnexpectedKind("activation")),
         }
     }
 }
@@ -214,10 +214,10 @@ impl Base {
     /// Checks the validity period against `now` (Unix seconds).
     pub(super) fn check_times(&self, now: i64, issues: &mut Issues) {
         if self.expires > 0 && now > self.expires {
-            issues.time("claim is expired");
+            issues.time_error("claim is expired");
         }
         if self.not_before > 0 && self.not_before > now {
-            issues.time("claim is not yet valid");
+            issues.time_error("claim is not yet valid");
         }
     }
 }
@@ -237,16 +237,16 @@ impl Body {
 
 /// Decodes the claims of a JWT for display, without verifying the signature.
 pub fn unverified_claims(text: &str) -> Option<Value> {
-    json(&decoded(text.split('.').nth(1)?).ok()?).ok()
+    json(&decode_base64(text.split('.').nth(1)?).ok()?).ok()
 }
 
 /// The unverified claims as pretty-printed JSON.
-pub(super) fn payload(text: &str) -> Option<String> {
+pub(super) fn pretty_claims(text: &str) -> Option<String> {
     serde_json::to_string_pretty(&unverified_claims(text)?).ok()
 }
 
 /// Validates a JWT header. Returns `true` for a version 1 header.
-fn is_old(bytes: &[u8]) -> Result<bool, TokenError> {
+fn check_header_is_v1(bytes: &[u8]) -> Result<bool, TokenError> {
     let header: Header = read(&json(bytes)?)?;
     if !header.typ.eq_ignore_ascii_case("JWT") {
         return Err(TokenError::WrongType(header.typ));
@@ -261,18 +261,18 @@ fn is_old(bytes: &[u8]) -> Result<bool, TokenError> {
 /// Parses the type-specific claims. Returns them with the claims version.
 fn body(claims: Value) -> Result<(i64, Body), TokenError> {
     let Value::Object(mut claims) = claims else {
-        return Err(TokenError::Not("object"));
+        return Err(TokenError::UnexpectedKind("object"));
     };
     let mut nats = match claims.remove("nats") {
         None => Map::new(),
         Some(Value::Object(nats)) => nats,
-        Some(_) => return Err(TokenError::Not("object")),
+        Some(_) => return Err(TokenError::UnexpectedKind("object")),
     };
-    let old_type: String = field(&claims, "type")?;
-    let (kind, version) = if old_type.is_empty() {
+    let v1_type: String = field(&claims, "type")?;
+    let (kind, version) = if v1_type.is_empty() {
         (field(&nats, "type")?, field(&nats, "version")?)
     } else {
-        (old_type, 1)
+        (v1_type, 1)
     };
     if version > VERSION_MAX {
         return Err(TokenError::NewerVersion);
@@ -285,7 +285,7 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
         return Err(TokenError::UnsupportedVersion(version));
     }
     if is_known && version == 1 {
-        migrate(&kind, &claims, &mut nats);
+        convert_v1_claims(&kind, &claims, &mut nats);
     }
     let nats = Value::Object(nats);
     let body = match kind.as_str() {
@@ -312,16 +312,16 @@ pub(super) fn field<T: DeserializeOwned + Default>(
 }
 
 /// Converts version 1 claims to the version 2 layout.
-fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value>) {
+fn convert_v1_claims(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value>) {
     if kind == "activation"
         && let Some(kind) = nats.remove("type")
     {
         nats.insert("kind".to_owned(), kind);
     }
-    for moved in ["tags", "issuer_account"] {
-        match claims.get(moved) {
-            Some(value) => nats.insert(moved.to_owned(), value.clone()),
-            None => nats.remove(moved),
+    for name in ["tags", "issuer_account"] {
+        match claims.get(name) {
+            Some(value) => nats.insert(name.to_owned(), value.clone()),
+            None => nats.remove(name),
         };
     }
     match kind {
@@ -333,7 +333,7 @@ fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value
             nats.remove("proxy_required");
         }
         "account" => {
-            let known = [
+            let v1_fields = [
                 "imports",
                 "exports",
                 "limits",
@@ -341,9 +341,9 @@ fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value
                 "revocations",
                 "tags",
             ];
-            nats.retain(|field, _| known.contains(&field.as_str()));
+            nats.retain(|field, _| v1_fields.contains(&field.as_str()));
             if let Some(Value::Object(limits)) = nats.get_mut("limits") {
-                limits.retain(|field, _| !super::account::is_of_jetstream(field));
+                limits.retain(|field, _| !super::account::is_jetstream_limit(field));
             }
         }
         _ => {}
@@ -352,27 +352,27 @@ fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value
 
 /// Parses a JSON object and normalizes it.
 fn json(bytes: &[u8]) -> Result<Value, TokenError> {
-    match serde_json::from_slice(bytes).map_err(|error| not_json(&error))? {
-        Written::Object(fields) => canonical(fields)
+    match serde_json::from_slice(bytes).map_err(|error| json_error(&error))? {
+        OrderedJson::Object(fields) => canonicalize(fields)
             .map(Value::Object)
-            .map_err(|why| TokenError::NotJson(why.to_owned())),
-        _ => Err(TokenError::Not("object")),
+            .map_err(|reason| TokenError::NotJson(reason.to_owned())),
+        _ => Err(TokenError::UnexpectedKind("object")),
     }
 }
 
 pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, TokenError> {
-    T::deserialize(value).map_err(|error| not_json(&error))
+    T::deserialize(value).map_err(|error| json_error(&error))
 }
 
 /// Converts a serde error, keeping only the start of its message, because the rest may quote a
 /// value.
-fn not_json(error: &serde_json::Error) -> TokenError {
+fn json_error(error: &serde_json::Error) -> TokenError {
     let text = error.to_string();
-    let what = text.split([':', '`', '"']).next().unwrap_or_default();
-    TokenError::NotJson(what.trim_end().to_owned())
+    let detail = text.split([':', '`', '"']).next().unwrap_or_default();
+    TokenError::NotJson(detail.trim_end().to_owned())
 }
 
-fn decoded(text: &str) -> Result<Vec<u8>, TokenError> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, TokenError> {
     /// Like Go's decoder, ignores line breaks and trailing bits.
     static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
         let mut base64 = Specification::new();
@@ -381,7 +381,9 @@ fn decoded(text: &str) -> Result<Vec<u8>, TokenError> {
             .push_str("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_");
         base64.check_trailing_bits = false;
         base64.ignore.push_str("\r\n");
-        base64.encoding().expect("the base64url specification is valid")
+        base64
+            .encoding()
+            .expect("the base64url specification is valid")
     });
     BASE64
         .decode(text.as_bytes())
@@ -397,9 +399,9 @@ impl fmt::Display for TokenError {
             ),
             TokenError::NotThreeParts => f.write_str("expected 3 chunks"),
             TokenError::NotBase64 => f.write_str("illegal base64 data"),
-            TokenError::NotJson(why) => write!(f, "invalid JSON: {why}"),
-            TokenError::WrongType(what) => write!(f, "not supported type {what:?}"),
-            TokenError::WrongAlgorithm(what) => write!(f, "unexpected {what:?} algorithm"),
+            TokenError::NotJson(reason) => write!(f, "invalid JSON: {reason}"),
+            TokenError::WrongType(detail) => write!(f, "not supported type {detail:?}"),
+            TokenError::WrongAlgorithm(detail) => write!(f, "unexpected {detail:?} algorithm"),
             TokenError::NewerVersion => f.write_str("JWT was generated by a newer version "),
             TokenError::UnsupportedVersion(version) => write!(
                 f,
@@ -408,7 +410,7 @@ impl fmt::Display for TokenError {
             TokenError::Unsupported(text) => f.write_str(text),
             TokenError::WrongSignature => f.write_str("claim failed V2 signature verification"),
             TokenError::WrongIssuer => f.write_str("unable to validate expected prefixes"),
-            TokenError::Not(kind) => write!(f, "not {kind} claim"),
+            TokenError::UnexpectedKind(kind) => write!(f, "not {kind} claim"),
         }
     }
 }

@@ -75,7 +75,7 @@ fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Er
         Text(String),
     }
     Ok(match Written::deserialize(deserializer)? {
-        Written::List(list) => list,
+        Written::List(entries) => entries,
         Written::Text(text) => {
             let parts = text.split(',').map(|part| part.trim().to_lowercase());
             parts.filter(|part| !part.is_empty()).collect()
@@ -91,11 +91,11 @@ impl User {
             issuer_account: String,
             tags: Vec<String>,
         }
-        let others: Others = read(nats)?;
+        let extra: Others = read(nats)?;
         Ok(User {
             rights: read(nats)?,
-            issuer_account: others.issuer_account,
-            tags: others.tags,
+            issuer_account: extra.issuer_account,
+            tags: extra.tags,
         })
     }
 }

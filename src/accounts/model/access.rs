@@ -45,7 +45,7 @@ impl CertMappedTypes {
                 .0
                 .into_iter()
                 .flatten()
-                .any(|way| user.may_come_by(way))
+                .any(|connection_type| user.allows_connection_type(connection_type))
     }
 }
 

@@ -30,17 +30,17 @@ pub struct Account {
     /// Whether each client message gets a header with the sending user's name.
     pub stamps_sender: bool,
     /// Whether the account was removed. It keeps its ID, so that the ID is never reused.
-    pub is_former: bool,
+    pub is_removed: bool,
     /// In operator mode, the JWT that defines the account.
     pub token: Option<Arc<TrustedAccount>>,
     /// Log lines for settings in the JWT that were not applied.
-    pub omissions: Vec<String>,
+    pub ignored_settings: Vec<String>,
 }
 
 impl Account {
     /// The human-readable name of the account. For an account defined by a JWT, `name` is its
     /// public nkey.
-    pub fn tag(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         match self.name_tag.as_str() {
             "" => &self.name,
             tag => tag,
@@ -48,7 +48,7 @@ impl Account {
     }
 
     /// The stream imports, in configuration order.
-    pub fn streams(&self) -> impl Iterator<Item = &Import> {
+    pub fn stream_imports(&self) -> impl Iterator<Item = &Import> {
         let is_stream = |import: &&Import| matches!(import.kind, ImportKind::Stream { .. });
         self.imports.iter().filter(is_stream)
     }
@@ -173,7 +173,7 @@ pub struct MessageTrace {
 
 /// The accounts that every server has: `$G` and `$SYS`, at [`AccountId::GLOBAL`] and
 /// [`AccountId::SYSTEM`].
-pub fn predefined() -> Vec<Account> {
+pub fn builtin_accounts() -> Vec<Account> {
     let named = |name: &str| Account {
         name: name.to_owned(),
         ..Account::default()

@@ -10,9 +10,9 @@ pub enum Durability {
 }
 
 impl Durability {
-    pub fn named(name: &str) -> Option<Durability> {
-        let mut all = [Durability::Flushed, Durability::Written].into_iter();
-        all.find(|it| it.name() == name)
+    pub fn from_name(name: &str) -> Option<Durability> {
+        let mut variants = [Durability::Flushed, Durability::Written].into_iter();
+        variants.find(|it| it.name() == name)
     }
 
     pub fn name(self) -> &'static str {

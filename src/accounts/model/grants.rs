@@ -26,7 +26,7 @@ pub struct AssetGrant {
     pub right: Right,
     /// Restricts the grant to these subject patterns, or key patterns for a bucket. Empty means
     /// all.
-    pub only: Vec<String>,
+    pub patterns: Vec<String>,
     /// The text that names this grant when an access decision is explained. It is also the grant's
     /// key in `RuleLocations`.
     pub rule: String,
@@ -66,9 +66,10 @@ impl Right {
     ///
     /// # Errors
     /// If there is no such right.
-    pub fn named(name: &str) -> Result<Right, String> {
-        let mut all = Right::ALL.into_iter();
-        all.find(|right| right.name().eq_ignore_ascii_case(name))
+    pub fn from_name(name: &str) -> Result<Right, String> {
+        let mut rights = Right::ALL.into_iter();
+        rights
+            .find(|right| right.name().eq_ignore_ascii_case(name))
             .ok_or_else(|| {
                 format!(
                     "{name:?} is not a valid right: expected one of read, consume, write and \
@@ -88,7 +89,7 @@ impl AssetKind {
     }
 
     /// Derives the kind of asset and its user-facing name from a stream name.
-    pub fn of(stream: &str) -> (AssetKind, &str) {
+    pub fn from_stream_name(stream: &str) -> (AssetKind, &str) {
         match (stream.strip_prefix("KV_"), stream.strip_prefix("OBJ_")) {
             (Some(bucket), _) => (AssetKind::Bucket, bucket),
             (_, Some(store)) => (AssetKind::ObjectStore, store),
@@ -107,28 +108,34 @@ impl AssetGrant {
         let noun = self.kind.noun();
         let stem = name.strip_suffix('*').unwrap_or(name);
         // Replace placeholders first, because a claim's name may contain any character.
-        let plain = super::placeholders::fill(stem, &mut |_| Ok("x".to_owned()))?;
-        if name.is_empty() || plain.contains(['.', '*', '>']) || has_white_space(plain.as_bytes()) {
+        let filled = super::placeholders::expand(stem, &mut |_| Ok("x".to_owned()))?;
+        if name.is_empty() || filled.contains(['.', '*', '>']) || has_white_space(filled.as_bytes())
+        {
             return Err(format!(
                 "{name:?} is not a valid {noun} name: a * is allowed only at the end"
             ));
         }
-        match (self.kind, AssetKind::of(name)) {
-            (AssetKind::Stream, (kind @ (AssetKind::Bucket | AssetKind::ObjectStore), own)) => {
+        match (self.kind, AssetKind::from_stream_name(name)) {
+            (
+                AssetKind::Stream,
+                (kind @ (AssetKind::Bucket | AssetKind::ObjectStore), asset_name),
+            ) => {
                 let noun = kind.noun();
-                return Err(format!("{name:?} is the {noun} {own:?}: grant it as that"));
-            }
-            (AssetKind::ObjectStore, _) if !self.only.is_empty() => {
-                let why = "chunk subjects do not contain the object's name";
                 return Err(format!(
-                    "a grant on an object store cannot be narrowed: {why}"
+                    "{name:?} is the {noun} {asset_name:?}: grant it as that"
+                ));
+            }
+            (AssetKind::ObjectStore, _) if !self.patterns.is_empty() => {
+                let reason = "chunk subjects do not contain the object's name";
+                return Err(format!(
+                    "a grant on an object store cannot be narrowed: {reason}"
                 ));
             }
             _ => {}
         }
         let is_invalid =
             |it: &&String| has_white_space(it.as_bytes()) || Pattern::new(it.as_bytes()).is_none();
-        match self.only.iter().find(is_invalid) {
+        match self.patterns.iter().find(is_invalid) {
             Some(pattern) => Err(format!("{pattern:?} is not a valid subject or key")),
             None => Ok(()),
         }
@@ -136,45 +143,45 @@ impl AssetGrant {
 
     /// Whether the grant applies to `stream`. Internal streams start with `$`, and never match a
     /// trailing `*`.
-    pub fn is_for(&self, stream: &str) -> bool {
-        let (kind, name) = AssetKind::of(stream);
-        let (wanted, given) = match self.name.strip_suffix('*') {
+    pub fn applies_to(&self, stream: &str) -> bool {
+        let (kind, name) = AssetKind::from_stream_name(stream);
+        let (expected, actual) = match self.name.strip_suffix('*') {
             Some(stem) if !name.starts_with('$') => (stem, name.get(..stem.len())),
             _ => (&*self.name, Some(name)),
         };
-        let is_same = |given: &str| {
+        let is_same = |actual: &str| {
             if self.ignores_case {
-                given.eq_ignore_ascii_case(wanted)
+                actual.eq_ignore_ascii_case(expected)
             } else {
-                given == wanted
+                actual == expected
             }
         };
-        kind == self.kind && given.is_some_and(is_same)
+        kind == self.kind && actual.is_some_and(is_same)
     }
 }
 
 impl Grants {
     /// Parses the grants in a JWT's tags, such as
-    /// `trunkline.parse_grant:stream:ORDERS:read+write:a.>`. Returns `None` if no tag is a grant.
+    /// `trunkline.grant:stream:ORDERS:read+write:a.>`. Returns `None` if no tag is a grant.
     ///
     /// # Errors
     /// If a grant tag is malformed. The caller must reject the user, who would otherwise be
     /// unrestricted.
-    pub fn of_tags(tags: &[String]) -> Result<Option<Grants>, String> {
+    pub fn from_tags(tags: &[String]) -> Result<Option<Grants>, String> {
         let mut grants: Option<Grants> = None;
         for tag in tags {
-            let begins = |it: &&str| it.eq_ignore_ascii_case(GRANT_TAG);
-            if let Some(prefix) = tag.get(..GRANT_TAG.len()).filter(begins) {
+            let is_grant_prefix = |it: &&str| it.eq_ignore_ascii_case(GRANT_TAG);
+            if let Some(prefix) = tag.get(..GRANT_TAG.len()).filter(is_grant_prefix) {
                 let entries = &mut grants.get_or_insert_default().entries;
-                let read = read_tag(tag, &tag[prefix.len()..]);
-                entries.extend(read.map_err(|why| format!("tag {tag:?}: {why}"))?);
+                let parsed = parse_tag(tag, &tag[prefix.len()..]);
+                entries.extend(parsed.map_err(|reason| format!("tag {tag:?}: {reason}"))?);
             }
         }
         Ok(grants)
     }
 }
 
-fn read_tag(tag: &str, text: &str) -> Result<Vec<AssetGrant>, String> {
+fn parse_tag(tag: &str, text: &str) -> Result<Vec<AssetGrant>, String> {
     let mut parts = text.splitn(4, ':');
     let (Some(kind), Some(name), Some(rights)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(format!("expected {GRANT_TAG}KIND:NAME:RIGHTS"));
@@ -185,19 +192,19 @@ fn read_tag(tag: &str, text: &str) -> Result<Vec<AssetGrant>, String> {
         "object_store" => AssetKind::ObjectStore,
         _ => return Err(format!("{kind:?} is not stream, bucket or object_store")),
     };
-    let only: Vec<String> = parts.map(str::to_owned).collect();
-    let grant = |right: &str| {
-        let grant = AssetGrant {
+    let patterns: Vec<String> = parts.map(str::to_owned).collect();
+    let parse_grant = |right: &str| {
+        let parse_grant = AssetGrant {
             kind,
             name: name.to_owned(),
-            ignores_case: !name.contains(|letter: char| letter.is_ascii_uppercase()),
-            right: Right::named(right)?,
-            only: only.clone(),
+            ignores_case: !name.contains(|c: char| c.is_ascii_uppercase()),
+            right: Right::from_name(right)?,
+            patterns: patterns.clone(),
             rule: format!("the tag {tag:?}"),
         };
-        grant.check().map(|()| grant)
+        parse_grant.check().map(|()| parse_grant)
     };
-    rights.split('+').map(grant).collect()
+    rights.split('+').map(parse_grant).collect()
 }
 
 #[cfg(test)]
@@ -206,12 +213,12 @@ mod tests {
 
     fn of_tag(text: &str) -> Result<Vec<AssetGrant>, String> {
         let tags = ["other".to_owned(), format!("{GRANT_TAG}{text}")];
-        Grants::of_tags(&tags).map(|grants| grants.expect("a tag is a grant").entries)
+        Grants::from_tags(&tags).map(|grants| grants.expect("a tag is a grant").entries)
     }
 
     #[test]
     fn names_select_streams_of_their_kind() {
-        for (tag, stream, is_for) in [
+        for (tag, stream, applies_to) in [
             ("stream:orders:read", "ORDERS", true),
             ("stream:Orders:read", "ORDERS", false),
             ("stream:ord*:read", "ORDERS", true),
@@ -224,8 +231,8 @@ mod tests {
             ("object_store:*:read", "OBJ_a", true),
         ] {
             assert_eq!(
-                of_tag(tag).expect("valid")[0].is_for(stream),
-                is_for,
+                of_tag(tag).expect("valid")[0].applies_to(stream),
+                applies_to,
                 "{tag}"
             );
         }
@@ -233,9 +240,9 @@ mod tests {
 
     #[test]
     fn a_tag_that_is_not_understood_is_an_error() {
-        assert_eq!(Grants::of_tags(&["grant:x".to_owned()]), Ok(None));
+        assert_eq!(Grants::from_tags(&["grant:x".to_owned()]), Ok(None));
         assert_eq!(
-            of_tag("stream:a:read+write:b:c.>").expect("valid")[1].only,
+            of_tag("stream:a:read+write:b:c.>").expect("valid")[1].patterns,
             ["b:c.>"]
         );
         for bad in [

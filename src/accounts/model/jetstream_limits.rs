@@ -16,7 +16,7 @@ pub struct JetstreamLimits {
     pub storage_max_stream_bytes: i64,
     pub max_bytes_required: bool,
     /// Whether the account's JWT has tiered limits. If so, the fields above hold the R1 tier,
-    /// unless [`JetstreamLimits::of_replicas`] selected another.
+    /// unless [`JetstreamLimits::for_replicas`] selected another.
     #[serde(skip)]
     pub is_tier: bool,
     #[serde(skip)]
@@ -47,9 +47,9 @@ impl JetstreamLimits {
     pub const TIER: &str = "R1";
 
     /// The top-level limits that `$JS.API.INFO` reports for an account with tiers.
-    pub const ZERO: JetstreamLimits = JetstreamLimits::all(0);
+    pub const ZERO: JetstreamLimits = JetstreamLimits::uniform(0);
 
-    const fn all(limit: i64) -> JetstreamLimits {
+    const fn uniform(limit: i64) -> JetstreamLimits {
         JetstreamLimits {
             max_memory: limit,
             max_storage: limit,
@@ -68,20 +68,20 @@ impl JetstreamLimits {
 
     /// Builds tiered limits, calling `tier_limits` for each tier. Returns `None` if no tier is
     /// defined.
-    pub fn tiered(of_replicas: impl Fn(usize) -> Option<JetstreamLimits>) -> Option<Self> {
-        let tiers = std::array::from_fn(|index| Some(of_replicas(index + 1)?.tier()));
-        let all = JetstreamLimits {
+    pub fn tiered(tier_limits: impl Fn(usize) -> Option<JetstreamLimits>) -> Option<Self> {
+        let tiers = std::array::from_fn(|index| Some(tier_limits(index + 1)?.tier()));
+        let limits = JetstreamLimits {
             is_tier: true,
             tiers: Tiers(tiers),
             ..JetstreamLimits::ZERO
         };
-        let has_some = tiers.iter().any(Option::is_some);
-        has_some.then(|| all.of_replicas(1).unwrap_or(all))
+        let has_tiers = tiers.iter().any(Option::is_some);
+        has_tiers.then(|| limits.for_replicas(1).unwrap_or(limits))
     }
 
     /// The limits for streams with the given replica count, or `None` if the account has no such
     /// tier.
-    pub fn of_replicas(&self, replicas: i64) -> Option<JetstreamLimits> {
+    pub fn for_replicas(&self, replicas: i64) -> Option<JetstreamLimits> {
         if !self.is_tier {
             return Some(*self);
         }
@@ -92,13 +92,13 @@ impl JetstreamLimits {
     /// Encodes the limits for another server: `is_tier` and the top-level limits, followed by the
     /// replica count and limits of each tier.
     pub fn to_numbers(&self) -> Vec<i64> {
-        let own = (i64::from(self.is_tier), Some(self.tier()));
+        let top_level = (i64::from(self.is_tier), Some(self.tier()));
         let mut numbers = Vec::new();
-        for (label, tier) in std::iter::once(own).chain((1..).zip(self.tiers.0)) {
-            if let Some((limits, is_required)) = tier {
+        for (label, tier) in std::iter::once(top_level).chain((1..).zip(self.tiers.0)) {
+            if let Some((limits, max_bytes_required)) = tier {
                 numbers.push(label);
                 numbers.extend(limits);
-                numbers.push(i64::from(is_required));
+                numbers.push(i64::from(max_bytes_required));
             }
         }
         numbers
@@ -109,17 +109,17 @@ impl JetstreamLimits {
         let (rows, []) = numbers.as_chunks::<{ 1 + TIER_NUMBERS }>() else {
             return None;
         };
-        let mut rows = rows
-            .iter()
-            .map(|[label, limits @ .., is_required]| (*label, (*limits, *is_required != 0)));
-        let (is_tier, own) = rows.next()?;
-        let mut all = JetstreamLimits::ZERO.with_tier(own);
-        all.is_tier = is_tier != 0;
+        let mut rows = rows.iter().map(|[label, limits @ .., max_bytes_required]| {
+            (*label, (*limits, *max_bytes_required != 0))
+        });
+        let (is_tier, top_level) = rows.next()?;
+        let mut result = JetstreamLimits::ZERO.with_tier(top_level);
+        result.is_tier = is_tier != 0;
         for (replicas, tier) in rows {
             let index = usize::try_from(replicas).ok()?.checked_sub(1)?;
-            *all.tiers.0.get_mut(index)? = Some(tier);
+            *result.tiers.0.get_mut(index)? = Some(tier);
         }
-        Some(all)
+        Some(result)
     }
 
     fn tier(&self) -> Tier {
@@ -135,7 +135,7 @@ impl JetstreamLimits {
         (limits, self.max_bytes_required)
     }
 
-    fn with_tier(mut self, (limits, is_required): Tier) -> JetstreamLimits {
+    fn with_tier(mut self, (limits, max_bytes_required): Tier) -> JetstreamLimits {
         [
             self.max_memory,
             self.max_storage,
@@ -145,14 +145,14 @@ impl JetstreamLimits {
             self.memory_max_stream_bytes,
             self.storage_max_stream_bytes,
         ] = limits;
-        self.max_bytes_required = is_required;
+        self.max_bytes_required = max_bytes_required;
         self
     }
 }
 
 impl Default for JetstreamLimits {
     fn default() -> JetstreamLimits {
-        JetstreamLimits::all(-1)
+        JetstreamLimits::uniform(-1)
     }
 }
 
@@ -172,20 +172,20 @@ mod tests {
     #[test]
     fn each_number_of_replicas_has_its_own_tier() {
         let limits = with_tiers(&[1, 3]).unwrap();
-        let storage = |replicas| Some(limits.of_replicas(replicas)?.max_storage);
+        let storage = |replicas| Some(limits.for_replicas(replicas)?.max_storage);
         let expected = [Some(12), Some(12), None, Some(32), None, None];
         assert_eq!([0, 1, 2, 3, 5, 6].map(storage), expected);
-        assert_eq!(limits.of_replicas(1), Some(limits));
+        assert_eq!(limits.for_replicas(1), Some(limits));
         assert_eq!(with_tiers(&[3]).unwrap().max_storage, 0);
         assert_eq!(with_tiers(&[7]), None);
         let plain = JetstreamLimits::default();
-        assert_eq!(plain.of_replicas(3), Some(plain));
+        assert_eq!(plain.for_replicas(3), Some(plain));
     }
 
     #[test]
     fn limits_survive_as_numbers() {
         let tiered = with_tiers(&[3, 5]).unwrap();
-        let chosen = tiered.of_replicas(3).unwrap();
+        let chosen = tiered.for_replicas(3).unwrap();
         for limits in [JetstreamLimits::default(), tiered, chosen] {
             let numbers = limits.to_numbers();
             assert_eq!(JetstreamLimits::from_numbers(&numbers), Some(limits));

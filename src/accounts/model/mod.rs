@@ -23,14 +23,14 @@ mod web_keys;
 pub use access::{Access, Callout, CertMappedTypes, DEFAULT_USER, is_default_user};
 pub use account::{
     Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, Mapping,
-    MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,
+    MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, builtin_accounts,
 };
 pub use durability::Durability;
 pub use grants::{AssetGrant, AssetKind, GRANT_TAG, Grants, Right};
 pub use jetstream_limits::{JetstreamLimits, Tiers};
 pub use oidc::{OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, is_safe_for_keys};
-pub use permissions::{AllowResponses, Permissions, Places, SubjectRules};
-pub use placeholders::as_token;
+pub use permissions::{AllowResponses, Permissions, RuleLocations, SubjectRules};
+pub use placeholders::escape_token;
 pub use secret::{Secret, looks_like_jwt};
 pub use trust::{Deletion, Resolver, ResolverTls, Sentinel, TokenDirectory, Trust, TrustedAccount};
 pub use user::{Auth, ConnectionType, Credentials, PeerRule, User};

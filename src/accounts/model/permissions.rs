@@ -15,7 +15,7 @@ pub struct Permissions {
     pub responses: Option<AllowResponses>,
     /// If set, both allow lists are `Some`, and neither gives access to JetStream.
     pub grants: Option<Grants>,
-    pub places: Places,
+    pub locations: RuleLocations,
 }
 
 impl Permissions {
@@ -35,10 +35,10 @@ impl Permissions {
 /// Any two `RuleLocations` compare equal, because moving a rule to another line does not change the
 /// user's permissions.
 #[derive(Clone, Debug, Default, Eq)]
-pub struct Places(pub Option<Arc<BTreeMap<String, String>>>);
+pub struct RuleLocations(pub Option<Arc<BTreeMap<String, String>>>);
 
-impl PartialEq for Places {
-    fn eq(&self, _: &Places) -> bool {
+impl PartialEq for RuleLocations {
+    fn eq(&self, _: &RuleLocations) -> bool {
         true
     }
 }

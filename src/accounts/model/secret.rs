@@ -12,11 +12,11 @@ pub struct Secret(Option<Box<Box<[u8]>>>);
 impl Secret {
     pub fn new(text: impl Into<String>) -> Secret {
         let text: String = text.into();
-        Secret::of_bytes(text.into_bytes())
+        Secret::from_bytes(text.into_bytes())
     }
 
     /// Wraps raw bytes. An MQTT password need not be UTF-8.
-    pub fn of_bytes(bytes: Vec<u8>) -> Secret {
+    pub fn from_bytes(bytes: Vec<u8>) -> Secret {
         Secret((!bytes.is_empty()).then(|| Box::new(bytes.into_boxed_slice())))
     }
 

@@ -3,7 +3,7 @@
 //!
 //! *Control path.* `account_loader` tracks the accounts that are in use.
 
-use super::{AllowResponses, Permissions, Places, Secret, SubjectRules};
+use super::{AllowResponses, Permissions, RuleLocations, Secret, SubjectRules};
 use crate::claims::{
     Account, Base, Limits, Operator, Responses, Rights, Rules, Signed, Token, User,
 };
@@ -76,10 +76,10 @@ pub struct ResolverTls {
 impl Resolver {
     /// The default fetch timeout. As in nats-server, it is slightly below the authentication
     /// timeout.
-    pub const TIMEOUT: Duration = Duration::from_millis(1900);
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(1900);
 
     /// The default of `interval`, as in nats-server.
-    pub const INTERVAL: Duration = Duration::from_secs(60);
+    pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 
     pub fn directory(&self) -> Option<&TokenDirectory> {
         match self {
@@ -102,11 +102,11 @@ pub struct TokenDirectory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deletion {
     /// The file is renamed and kept.
-    Renames,
-    Removes,
+    Rename,
+    Remove,
 }
 
-/// An account with a verified JWT, or the placeholder made by [`TrustedAccount::stand_in`].
+/// An account with a verified JWT, or the placeholder made by [`TrustedAccount::placeholder`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustedAccount {
     pub token: String,
@@ -116,18 +116,18 @@ pub struct TrustedAccount {
 }
 
 impl Trust {
-    /// Verifies the JWT of the account `key`. The validity period is not checked here, but at each
-    /// login.
+    /// Verifies the JWT of the account `account_key`. The validity period is not checked here, but
+    /// at each login.
     ///
     /// # Errors
     /// If the JWT is invalid, belongs to another account, or is not signed by a trusted operator.
-    pub fn verify(&self, key: &str, token: &str) -> Result<Arc<TrustedAccount>, String> {
+    pub fn verify(&self, account_key: &str, token: &str) -> Result<Arc<TrustedAccount>, String> {
         let claims = Token::account(token).map_err(|error| error.to_string())?;
-        let invalid = |why: &str| Err(format!("account validation failed: {why}"));
-        if claims.base.subject != key {
+        let invalid = |reason: &str| Err(format!("account validation failed: {reason}"));
+        if claims.base.subject != account_key {
             return invalid("the token belongs to another account");
         }
-        let Some(is_strict) = self.signer(&claims.base.issuer) else {
+        let Some(is_strict) = self.signer_strictness(&claims.base.issuer) else {
             return invalid("the token is not signed by a trusted operator");
         };
         // The time does not matter, because `has_errors` ignores the validity period.
@@ -144,14 +144,14 @@ impl Trust {
 
     /// Returns `None` if `key` may not sign accounts. Otherwise, returns whether its operator
     /// requires strict signing key usage.
-    pub fn signer(&self, key: &str) -> Option<bool> {
-        let signs = |operator: &&Signed<Operator>| operator.keys().any(|known| known == key);
-        match self.operators.iter().find(signs) {
+    pub fn signer_strictness(&self, key: &str) -> Option<bool> {
+        let has_key = |operator: &&Signed<Operator>| operator.keys().any(|trusted| trusted == key);
+        match self.operators.iter().find(has_key) {
             Some(operator) => Some(operator.claims.strict_signing_key_usage),
             None => self
                 .trusted_keys
                 .iter()
-                .any(|known| known == key)
+                .any(|trusted| trusted == key)
                 .then_some(false),
         }
     }
@@ -160,7 +160,7 @@ impl Trust {
 impl TrustedAccount {
     /// A placeholder for the system account until the resolver has its JWT, so that the operator
     /// can log in and push that JWT. It has no limits, and only its own key can sign users.
-    pub fn stand_in(key: &str) -> Arc<TrustedAccount> {
+    pub fn placeholder(key: &str) -> Arc<TrustedAccount> {
         let limits = Limits {
             subs: -1,
             data: -1,
@@ -185,7 +185,7 @@ impl TrustedAccount {
         })
     }
 
-    pub fn is_stand_in(&self) -> bool {
+    pub fn is_placeholder(&self) -> bool {
         self.token.is_empty()
     }
 
@@ -201,9 +201,9 @@ impl TrustedAccount {
     }
 
     /// Whether this key may sign users and activation tokens for the account.
-    pub fn knows(&self, key: &str) -> bool {
-        let is_own = key == self.claims.base.subject && !self.is_strict;
-        is_own || self.claims.claims.signing_keys.contains_key(key)
+    pub fn is_signer(&self, key: &str) -> bool {
+        let is_identity_key = key == self.claims.base.subject && !self.is_strict;
+        is_identity_key || self.claims.claims.signing_keys.contains_key(key)
     }
 
     /// The account's key and name, for log lines.
@@ -221,26 +221,26 @@ impl Permissions {
     ///
     /// Invalid subjects are dropped, because no message could match them. In subscribe rules, any
     /// whitespace may surround the subject and the queue group.
-    pub fn claimed(
+    pub fn from_claims(
         publish: &Rules,
         subscribe: &Rules,
         responses: Option<Responses>,
     ) -> Option<Permissions> {
         let has_allowed = |rules: &Rules| rules.allow.iter().flatten().next().is_some();
         let has_rules = |rules: &Rules| !rules.deny.is_empty() || has_allowed(rules);
-        let read = |rules: &Rules| {
+        let convert = |rules: &Rules| {
             if has_rules(rules) {
-                SubjectRules::claimed(rules)
+                SubjectRules::from_claims(rules)
             } else {
                 SubjectRules::default()
             }
         };
         let mut permissions = Permissions {
-            publish: read(publish),
-            subscribe: read(&with_plain_spaces(subscribe)),
-            responses: responses.map(AllowResponses::claimed),
+            publish: convert(publish),
+            subscribe: convert(&normalize_spaces(subscribe)),
+            responses: responses.map(AllowResponses::from_claims),
             grants: None,
-            places: Places::default(),
+            locations: RuleLocations::default(),
         };
         // As in nats-server, an empty allow list allows nothing for publishing, but everything for
         // subscribing.
@@ -255,37 +255,38 @@ impl Permissions {
     }
 
     /// The permissions of a user with these rights.
-    pub fn of_rights(rights: &Rights) -> Option<Permissions> {
-        Permissions::claimed(&rights.publish, &rights.subscribe, rights.responses)
+    pub fn from_rights(rights: &Rights) -> Option<Permissions> {
+        Permissions::from_claims(&rights.publish, &rights.subscribe, rights.responses)
     }
 }
 
 impl SubjectRules {
-    fn claimed(rules: &Rules) -> SubjectRules {
+    fn from_claims(rules: &Rules) -> SubjectRules {
         SubjectRules {
-            allow: rules.allow.as_ref().map(|allow| subjects(allow)),
-            deny: subjects(&rules.deny),
+            allow: rules.allow.as_ref().map(|allow| valid_subjects(allow)),
+            deny: valid_subjects(&rules.deny),
         }
     }
 }
 
-fn with_plain_spaces(rules: &Rules) -> Rules {
-    let plain = |entry: &String| {
+fn normalize_spaces(rules: &Rules) -> Rules {
+    let normalize = |entry: &String| {
         if entry.bytes().any(|byte| byte.is_ascii_whitespace()) {
             entry.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
         } else {
             entry.clone()
         }
     };
-    let all = |entries: &Vec<String>| entries.iter().map(plain).collect::<Vec<String>>();
+    let normalize_all =
+        |entries: &Vec<String>| entries.iter().map(normalize).collect::<Vec<String>>();
     Rules {
-        allow: rules.allow.as_ref().map(all),
-        deny: all(&rules.deny),
+        allow: rules.allow.as_ref().map(normalize_all),
+        deny: normalize_all(&rules.deny),
     }
 }
 
 /// Keeps the entries that are valid patterns, with or without a queue group.
-fn subjects(entries: &[String]) -> Vec<String> {
+fn valid_subjects(entries: &[String]) -> Vec<String> {
     let is_valid = |entry: &&String| {
         let mut words = entry.split(' ');
         let is_plain = !entry.contains(['\t', '\n', '\r', '\x0c']);
@@ -299,7 +300,7 @@ fn subjects(entries: &[String]) -> Vec<String> {
 }
 
 impl AllowResponses {
-    fn claimed(responses: Responses) -> AllowResponses {
+    fn from_claims(responses: Responses) -> AllowResponses {
         AllowResponses {
             max: match responses.max {
                 0 => Some(1),

@@ -6,7 +6,7 @@
 use super::{Permissions, Secret, Trust};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
-use trunkline_base::peer_address::Peer;
+use trunkline_base::peer_address::PeerCredentials;
 
 /// The server's authentication mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,13 +44,13 @@ impl User {
     }
 
     /// Whether `name` is the user's name or nkey.
-    pub fn is_called(&self, called: &str) -> bool {
-        self.name() == called
+    pub fn has_name(&self, name: &str) -> bool {
+        self.name() == name
     }
 
-    pub fn may_come_by(&self, connection_type: ConnectionType) -> bool {
+    pub fn allows_connection_type(&self, connection_type: ConnectionType) -> bool {
         let types = self.connection_types.as_ref();
-        types.is_none_or(|types| types.contains(&connection_type.as_named()))
+        types.is_none_or(|types| types.contains(&connection_type.public_type()))
     }
 }
 
@@ -87,12 +87,12 @@ pub struct PeerRule {
 impl PeerRule {
     /// Whether the connection's peer process matches this rule. A network connection has no peer
     /// process, and never matches.
-    pub fn admits(&self, peer: Option<&Peer>) -> bool {
+    pub fn matches(&self, peer: Option<&PeerCredentials>) -> bool {
         let Some(peer) = peer else {
             return false;
         };
         (self.user.is_some() || self.group.is_some())
-            && self.user.is_none_or(|user| user == peer.user)
+            && self.user.is_none_or(|user| user == peer.uid)
             && self.group.is_none_or(|group| peer.is_in_group(group))
     }
 }
@@ -117,7 +117,7 @@ pub enum ConnectionType {
 
 impl ConnectionType {
     /// The type under which this one appears in configurations, JWTs and monitoring.
-    pub fn as_named(self) -> ConnectionType {
+    pub fn public_type(self) -> ConnectionType {
         match self {
             ConnectionType::Console => ConnectionType::Websocket,
             other => other,
@@ -149,9 +149,9 @@ impl ConnectionType {
     ];
 
     /// Looks up a type by name, ignoring case.
-    pub fn named(name: &str) -> Option<ConnectionType> {
+    pub fn from_name(name: &str) -> Option<ConnectionType> {
         let mut names = ConnectionType::NAMES.iter();
-        let found = names.find(|(known, _)| known.eq_ignore_ascii_case(name));
-        found.map(|(_, way)| *way)
+        let found = names.find(|(candidate, _)| candidate.eq_ignore_ascii_case(name));
+        found.map(|(_, connection_type)| *connection_type)
     }
 }

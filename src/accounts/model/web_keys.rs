@@ -15,7 +15,7 @@ pub struct WebKey {
     /// The algorithms that the key can be used with.
     pub algorithms: Vec<&'static str>,
     /// The key type and parameters, normalized to the standard JWK encoding.
-    pub public: Value,
+    pub jwk: Value,
 }
 
 /// The keys of a set that are usable with the allowed algorithms.
@@ -23,7 +23,7 @@ pub struct WebKey {
 pub struct WebKeys {
     pub usable: Vec<WebKey>,
     /// The reason why each remaining key was skipped.
-    left_out: Vec<String>,
+    skipped: Vec<String>,
 }
 
 impl WebKeys {
@@ -36,15 +36,15 @@ impl WebKeys {
             .strip_prefix("\u{feff}".as_bytes())
             .unwrap_or(bytes)
             .trim_ascii();
-        let no_set = |why: &str| format!("is not a JSON Web Key Set: {why}");
-        let set: Value = serde_json::from_slice(bytes).map_err(|why| match bytes {
-            [] => no_set("it is empty"),
-            [b'-', b'-', ..] => no_set("it is in PEM format"),
-            [b'<', ..] => no_set("it is HTML or XML"),
-            _ => no_set(&format!("its JSON is not valid ({why})")),
+        let not_a_key_set = |reason: &str| format!("is not a JSON Web Key Set: {reason}");
+        let set: Value = serde_json::from_slice(bytes).map_err(|reason| match bytes {
+            [] => not_a_key_set("it is empty"),
+            [b'-', b'-', ..] => not_a_key_set("it is in PEM format"),
+            [b'<', ..] => not_a_key_set("it is HTML or XML"),
+            _ => not_a_key_set(&format!("its JSON is not valid ({reason})")),
         })?;
         let keys = set["keys"].as_array().ok_or_else(|| {
-            no_set(match &set {
+            not_a_key_set(match &set {
                 Value::Array(_) => {
                     "it is a bare list, which belongs in an object with the field keys"
                 }
@@ -55,24 +55,24 @@ impl WebKeys {
                 _ => "it has no list named keys",
             })
         })?;
-        let mut all = WebKeys::default();
+        let mut key_set = WebKeys::default();
         for (number, key) in (1..).zip(keys) {
             match read_key(key, algorithms) {
-                Ok(key) => all.usable.push(key),
-                Err(why) => all.left_out.push(format!("key {number} {why}")),
+                Ok(key) => key_set.usable.push(key),
+                Err(reason) => key_set.skipped.push(format!("key {number} {reason}")),
             }
         }
-        Ok(all)
+        Ok(key_set)
     }
 
     /// If no key is usable, returns the reason. The message continues a sentence whose subject is
     /// the file.
-    pub fn fault(&self) -> Option<String> {
-        self.usable.is_empty().then(|| match self.left_out.len() {
+    pub fn unusable_reason(&self) -> Option<String> {
+        self.usable.is_empty().then(|| match self.skipped.len() {
             0 => "has no keys".to_owned(),
             count => format!(
                 "has no usable key: {}",
-                self.left_out[..count.min(4)].join("; ")
+                self.skipped[..count.min(4)].join("; ")
             ),
         })
     }
@@ -89,7 +89,7 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
             .decode(text.as_bytes())
             .map_err(|_| format!("has invalid base64 in its field {name}"))
     };
-    let unpadded = |name| {
+    let without_leading_zeros = |name| {
         Ok::<Vec<u8>, String>(
             number(name)?
                 .into_iter()
@@ -97,35 +97,35 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
                 .collect(),
         )
     };
-    let point = |name, bytes| match number(name)? {
+    let coordinate = |name, bytes| match number(name)? {
         number if number.len() == bytes => Ok(BASE64URL_NOPAD.encode(&number)),
         _ => Err(format!("has the wrong length in its field {name}")),
     };
-    if let Some(other) = text("use").filter(|it| *it != "sig") {
+    if let Some(key_use) = text("use").filter(|it| *it != "sig") {
         return Err(format!(
             "is not for signatures: its use is {:.32}",
-            other.escape_debug().to_string()
+            key_use.escape_debug().to_string()
         ));
     }
     let operations = &key["key_ops"];
     if !operations.is_null()
         && !operations
             .as_array()
-            .is_some_and(|all| all.contains(&json!("verify")))
+            .is_some_and(|ops| ops.contains(&json!("verify")))
     {
         return Err("is not for signatures: its key_ops lack verify".to_owned());
     }
     let kind = text("kty").ok_or("lacks the field kty")?;
     let curve = text("crv");
-    let ec = |bytes| {
+    let ec_jwk = |bytes| {
         Ok::<_, String>(
-            json!({"kty": kind, "crv": curve, "x": point("x", bytes)?, "y": point("y", bytes)?}),
+            json!({"kty": kind, "crv": curve, "x": coordinate("x", bytes)?, "y": coordinate("y", bytes)?}),
         )
     };
-    let (family, public): (&[&str], _) = match (kind, curve) {
+    let (algorithm_prefixes, jwk): (&[&str], _) = match (kind, curve) {
         ("RSA", _) => {
-            let n = unpadded("n")?;
-            let e = unpadded("e")?;
+            let n = without_leading_zeros("n")?;
+            let e = without_leading_zeros("e")?;
             if !RSA_BITS.contains(&(n.len() * 8)) {
                 return Err(format!(
                     "has {} bits, and RSA needs 2048 to 8192",
@@ -135,11 +135,11 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
             let [n, e] = [n, e].map(|it| BASE64URL_NOPAD.encode(&it));
             (&["RS", "PS"], json!({"kty": kind, "n": n, "e": e}))
         }
-        ("EC", Some("P-256")) => (&["ES256"], ec(32)?),
-        ("EC", Some("P-384")) => (&["ES384"], ec(48)?),
+        ("EC", Some("P-256")) => (&["ES256"], ec_jwk(32)?),
+        ("EC", Some("P-384")) => (&["ES384"], ec_jwk(48)?),
         ("OKP", Some("Ed25519")) => (
             &["EdDSA"],
-            json!({"kty": kind, "crv": curve, "x": point("x", 32)?}),
+            json!({"kty": kind, "crv": curve, "x": coordinate("x", 32)?}),
         ),
         ("EC" | "OKP", _) => {
             return Err("uses a curve other than P-256, P-384 or Ed25519".to_owned());
@@ -149,7 +149,8 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
     };
     let mut algorithms = OIDC_ALGORITHMS.to_vec();
     algorithms.retain(|name| {
-        family.iter().any(|it| name.starts_with(it)) && text("alg").is_none_or(|only| only == *name)
+        algorithm_prefixes.iter().any(|it| name.starts_with(it))
+            && text("alg").is_none_or(|alg| alg == *name)
     });
     let first = *algorithms
         .first()
@@ -161,7 +162,7 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
         Ok(WebKey {
             id: text("kid").map(str::to_owned),
             algorithms,
-            public,
+            jwk,
         })
     }
 }
@@ -172,7 +173,8 @@ mod tests {
 
     fn read(text: &str) -> Result<WebKey, String> {
         let mut keys = WebKeys::read(text.as_bytes(), &["RS256".to_owned()])?;
-        keys.fault().map_or_else(|| Ok(keys.usable.remove(0)), Err)
+        keys.unusable_reason()
+            .map_or_else(|| Ok(keys.usable.remove(0)), Err)
     }
 
     fn rsa_with(name: &str, value: Value) -> String {
@@ -185,7 +187,7 @@ mod tests {
     fn keys_are_read_as_issuers_write_them() {
         let key = read(&rsa_with("alg", json!(""))).expect("it is usable");
         assert_eq!(
-            key.public,
+            key.jwk,
             json!({"kty": "RSA", "n": "-_-_".repeat(86), "e": "AQ"})
         );
     }

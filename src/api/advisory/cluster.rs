@@ -14,7 +14,7 @@ pub enum ClusterEvent<'a> {
         cluster: &'a Cluster,
         is_lost: bool,
     },
-    CatalogLeader(&'a Cluster),
+    MetaLeader(&'a Cluster),
     ServerRemoved {
         server: &'a str,
         peer: &'a str,
@@ -22,8 +22,8 @@ pub enum ClusterEvent<'a> {
     /// The meta group's quorum was changed by a rescue.
     Rescue {
         server: &'a str,
-        before: usize,
-        needed: usize,
+        previous_quorum: usize,
+        new_quorum: usize,
     },
 }
 
@@ -60,28 +60,28 @@ struct Payload<'a> {
 
 impl ClusterEvent<'_> {
     pub fn subject(&self) -> String {
-        let ending = match *self {
+        let suffix = match *self {
             ClusterEvent::Leader {
                 stream,
                 consumer,
                 is_lost,
                 ..
             } => {
-                let what = if is_lost {
+                let action = if is_lost {
                     "QUORUM_LOST"
                 } else {
                     "LEADER_ELECTED"
                 };
                 match consumer {
-                    Some(consumer) => format!("CONSUMER.{what}.{stream}.{consumer}"),
-                    None => format!("STREAM.{what}.{stream}"),
+                    Some(consumer) => format!("CONSUMER.{action}.{stream}.{consumer}"),
+                    None => format!("STREAM.{action}.{stream}"),
                 }
             }
-            ClusterEvent::CatalogLeader(_) => "DOMAIN.LEADER_ELECTED".to_owned(),
+            ClusterEvent::MetaLeader(_) => "DOMAIN.LEADER_ELECTED".to_owned(),
             ClusterEvent::ServerRemoved { .. } => "SERVER.REMOVED".to_owned(),
             ClusterEvent::Rescue { .. } => "SERVER.META_RESCUE".to_owned(),
         };
-        format!("$JS.EVENT.ADVISORY.{ending}")
+        format!("$JS.EVENT.ADVISORY.{suffix}")
     }
 
     /// Serializes the advisory. `account` is only set on the copy for the system account.
@@ -114,7 +114,7 @@ impl ClusterEvent<'_> {
                     (Some(_), true) => "consumer_quorum_lost",
                 }
             }
-            ClusterEvent::CatalogLeader(cluster) => {
+            ClusterEvent::MetaLeader(cluster) => {
                 payload.leader = &cluster.leader;
                 payload.replicas = Some(&cluster.replicas[..]);
                 "domain_leader_elected"
@@ -126,12 +126,12 @@ impl ClusterEvent<'_> {
             }
             ClusterEvent::Rescue {
                 server,
-                before,
-                needed,
+                previous_quorum,
+                new_quorum,
             } => {
                 payload.server = server;
-                payload.prev_quorum = before;
-                payload.new_quorum = needed;
+                payload.prev_quorum = previous_quorum;
+                payload.new_quorum = new_quorum;
                 "meta_rescue"
             }
         };

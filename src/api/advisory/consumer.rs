@@ -33,7 +33,7 @@ pub enum Event {
         consumer_sequence: u64,
         deliveries: u64,
         /// Nanoseconds since the delivery.
-        took: u64,
+        latency_nanos: u64,
     },
     /// Since the previous such event, the stream removed `messages` messages that the consumer had
     /// not finished. nats-server has no such advisory.
@@ -64,8 +64,9 @@ impl Event {
             Event::MaxDeliveries { sequence, .. } => {
                 // With a dead-letter subject the message is not lost. Dead letters have their own
                 // alerts.
-                let is_kept = dead_letter_subject(consumer).is_some();
-                let reason = Reason::new(Outcome::GivenUp, "max_deliver").expected_if(is_kept);
+                let has_dead_letter = dead_letter_subject(consumer).is_some();
+                let reason =
+                    Reason::new(Outcome::Abandoned, "max_deliver").expected_if(has_dead_letter);
                 let text = format!(
                     "no ack was received, and its max_deliver is {}",
                     consumer.max_deliver
@@ -84,7 +85,7 @@ impl Event {
             Event::Terminated {
                 sequence, reason, ..
             } => {
-                let terminated = Reason::new(Outcome::GivenUp, "terminated").expected_if(true);
+                let terminated = Reason::new(Outcome::Abandoned, "terminated").expected_if(true);
                 let failure = Failure::new(terminated, "its client terminated them");
                 (sequence, failure.with_detail(reason))
             }

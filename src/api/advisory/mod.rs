@@ -28,7 +28,7 @@ pub enum Advisory<'a> {
         action: Action,
     },
     /// A consumer event.
-    OfConsumer {
+    Consumer {
         stream: &'a str,
         name: &'a str,
         event: &'a Event,
@@ -94,7 +94,7 @@ pub enum Transfer {
 
 impl Transfer {
     /// Returns the advisory's subject token and its `type` field.
-    fn names(&self) -> (&'static str, &'static str) {
+    fn subject_and_type(&self) -> (&'static str, &'static str) {
         match self {
             Transfer::BackupBegins { .. } => (
                 "SNAPSHOT_CREATE",
@@ -130,7 +130,7 @@ pub struct Loss {
 
 impl Loss {
     /// Converts a loss that release 0.5 stored in this format. Its cause was always a power cut.
-    pub fn to_listed(self) -> Option<trunkline_log::Loss> {
+    pub fn to_log_loss(self) -> Option<trunkline_log::Loss> {
         let nanos = |time: Time| time.nanos().try_into().unwrap_or(0);
         let sequences = self.last_seq.checked_add(1)?..=self.next_seq.checked_sub(1)?;
         (!sequences.is_empty()).then(|| trunkline_log::Loss {
@@ -247,22 +247,22 @@ enum Details<'a> {
 impl Advisory<'_> {
     /// Returns the subject to publish the advisory on.
     pub fn subject(&self) -> String {
-        let ending = |action: Action| match action {
+        let suffix = |action: Action| match action {
             Action::Create => "CREATED",
             Action::Update => "UPDATED",
             Action::Delete => "DELETED",
         };
         match self {
             Advisory::Stream { name, action } => {
-                format!("$JS.EVENT.ADVISORY.STREAM.{}.{name}", ending(*action))
+                format!("$JS.EVENT.ADVISORY.STREAM.{}.{name}", suffix(*action))
             }
-            Advisory::OfConsumer {
+            Advisory::Consumer {
                 stream,
                 name,
                 event,
                 ..
             } => {
-                let what = match event {
+                let kind = match event {
                     Event::Created => "ADVISORY.CONSUMER.CREATED",
                     Event::Deleted => "ADVISORY.CONSUMER.DELETED",
                     Event::MaxDeliveries { .. } => "ADVISORY.CONSUMER.MAX_DELIVERIES",
@@ -274,13 +274,16 @@ impl Advisory<'_> {
                     Event::Pinned { .. } => "ADVISORY.CONSUMER.PINNED",
                     Event::Unpinned { .. } => "ADVISORY.CONSUMER.UNPINNED",
                 };
-                format!("$JS.EVENT.{what}.{stream}.{name}")
+                format!("$JS.EVENT.{kind}.{stream}.{name}")
             }
             Advisory::BatchAbandoned { stream, .. } => {
                 format!("$JS.EVENT.ADVISORY.STREAM.BATCH_ABANDONED.{stream}")
             }
             Advisory::Transfer { stream, event } => {
-                format!("$JS.EVENT.ADVISORY.STREAM.{}.{stream}", event.names().0)
+                format!(
+                    "$JS.EVENT.ADVISORY.STREAM.{}.{stream}",
+                    event.subject_and_type().0
+                )
             }
             Advisory::MessagesLost { stream, .. } => {
                 format!("$JS.EVENT.ADVISORY.STREAM.MESSAGES_LOST.{stream}")
@@ -292,7 +295,7 @@ impl Advisory<'_> {
     /// Serializes the advisory. If it would exceed `bytes_max`, client-supplied text is truncated,
     /// because a larger message could not cross a leaf node link.
     pub fn payload(&self, origin: &Origin<'_>, bytes_max: usize) -> Vec<u8> {
-        let mut payload = self.whole(origin);
+        let mut payload = self.full_payload(origin);
         let mut text_max = bytes_max;
         loop {
             let bytes = json::write(&payload);
@@ -304,7 +307,7 @@ impl Advisory<'_> {
         }
     }
 
-    fn whole<'a>(&'a self, origin: &Origin<'a>) -> Payload<'a> {
+    fn full_payload<'a>(&'a self, origin: &Origin<'a>) -> Payload<'a> {
         let mut payload = Payload {
             id: origin.id,
             timestamp: origin.time,
@@ -322,7 +325,7 @@ impl Advisory<'_> {
                 payload.stream = Some(name);
                 payload.details = Details::Action { action };
             }
-            Advisory::OfConsumer {
+            Advisory::Consumer {
                 stream,
                 name,
                 event,
@@ -342,7 +345,7 @@ impl Advisory<'_> {
                 payload.details = Details::Batch { batch, reason };
             }
             Advisory::Transfer { stream, event } => {
-                payload.kind = event.names().1;
+                payload.kind = event.subject_and_type().1;
                 payload.stream = Some(stream);
                 payload.details = Details::Transfer(event);
             }
@@ -373,10 +376,12 @@ impl Payload<'_> {
         };
         let texts = [Some(&mut self.request), self.response.as_mut(), reason];
         for text in texts.into_iter().flatten() {
-            let whole = *text;
+            let full_text = *text;
             // Cut at the last character boundary within the limit.
-            let mut ends = (0..=bytes_max.min(whole.len())).rev();
-            *text = ends.find_map(|end| whole.get(..end)).unwrap_or_default();
+            let mut ends = (0..=bytes_max.min(full_text.len())).rev();
+            *text = ends
+                .find_map(|end| full_text.get(..end))
+                .unwrap_or_default();
         }
     }
 }
@@ -431,13 +436,13 @@ fn details(event: &Event, pause_until: Time) -> (&'static str, Details<'_>) {
             sequence,
             consumer_sequence,
             deliveries,
-            took,
+            latency_nanos,
         } => (
             "io.nats.jetstream.metric.v1.consumer_ack",
             Details::Delivery {
                 consumer_seq: Some(*consumer_sequence),
                 stream_seq: *sequence,
-                ack_time: Some(*took),
+                ack_time: Some(*latency_nanos),
                 deliveries: *deliveries,
                 reason: "",
             },
@@ -477,7 +482,7 @@ mod tests {
     use super::*;
 
     fn of_consumer(event: &Event) -> Advisory<'_> {
-        Advisory::OfConsumer {
+        Advisory::Consumer {
             stream: "S",
             name: "c",
             event,
@@ -498,7 +503,7 @@ mod tests {
             sequence: 1,
             consumer_sequence: 1,
             deliveries: 1,
-            took: 518_893,
+            latency_nanos: 518_893,
         };
         let client = ClientInfo {
             account: "$G".to_owned(),

@@ -23,7 +23,7 @@ impl PortableStream {
     /// Starts the backup of a stream that is not running. Returns the body of a restore request,
     /// and a writer to which the caller only has to add the messages described by `state`.
     /// `now_seconds` is the wall-clock time.
-    pub fn begin_backup(&self, state: &LogState, now_seconds: u64) -> (Vec<u8>, Writer) {
+    pub fn start_backup(&self, state: &LogState, now_seconds: u64) -> (Vec<u8>, Writer) {
         let mut writer = Writer::default();
         let state = StreamState::new(state, self.consumers.len());
         let mut add = |name: &[u8], payload: &[u8]| {
@@ -40,12 +40,14 @@ impl PortableStream {
                 name: name.clone(),
                 ..consumer.config.clone()
             };
-            let record = consumer
+            let saved_progress = consumer
                 .progress
                 .as_ref()
                 .map(|it| it.to_state(&config, now_seconds));
-            let state =
-                record.map(|it| BackupProgress::of(&it, &config).expect("a progress record that was just serialized can be parsed"));
+            let state = saved_progress.map(|it| {
+                BackupProgress::from_record(&it, &config)
+                    .expect("a progress record that was just serialized can be parsed")
+            });
             let consumer = BackupConsumer {
                 config,
                 state: state.unwrap_or_default(),

@@ -18,7 +18,7 @@ pub mod nats_files;
 pub use contents::{BackupConsumer, CONSUMER_ENTRY, STATE_ENTRY};
 
 use nats_files::block;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};
 
@@ -38,15 +38,15 @@ const MAGIC: &[u8] = b"NATSARC1";
 const BLOCK_BYTES: usize = 64 << 10;
 const NAME_BYTES_MAX: u64 = u16::MAX as u64;
 /// Maximum size of an entry's header, which is five varints.
-const HEAD_BYTES_MAX: usize = 50;
+const HEADER_BYTES_MAX: usize = 50;
 const TAR_BLOCK: usize = 512;
 
 #[derive(Debug)]
 pub struct Writer {
     s2: S2,
-    plain: Vec<u8>,
+    uncompressed: Vec<u8>,
     /// Compressed output. The caller drains it from the front.
-    pub packed: Vec<u8>,
+    pub compressed: Vec<u8>,
 }
 
 impl Default for Writer {
@@ -54,8 +54,8 @@ impl Default for Writer {
         // `true` enables compression of the output.
         Writer {
             s2: S2::new(true),
-            plain: MAGIC.to_vec(),
-            packed: Vec::new(),
+            uncompressed: MAGIC.to_vec(),
+            compressed: Vec::new(),
         }
     }
 }
@@ -67,38 +67,40 @@ impl Writer {
         let [name, headers, payload] = parts.map(|part| part.len() as u64);
         // Zigzag encoding.
         let time = ((entry.time << 1) ^ (entry.time >> 63)).cast_unsigned();
-        self.plain
-            .numbers(&[name, time, entry.sequence, headers, payload]);
+        self.uncompressed
+            .put_varints(&[name, time, entry.sequence, headers, payload]);
         parts
             .iter()
-            .for_each(|part| self.plain.extend_from_slice(part));
-        if self.plain.len() >= BLOCK_BYTES {
-            self.pack(self.plain.len() / BLOCK_BYTES * BLOCK_BYTES);
+            .for_each(|part| self.uncompressed.extend_from_slice(part));
+        if self.uncompressed.len() >= BLOCK_BYTES {
+            self.compress(self.uncompressed.len() / BLOCK_BYTES * BLOCK_BYTES);
         }
     }
 
     pub fn finish(&mut self) {
         self.add(&Entry::default());
-        self.pack(self.plain.len());
+        self.compress(self.uncompressed.len());
     }
 
-    fn pack(&mut self, bytes: usize) {
-        self.s2
-            .wrap(std::iter::once(&self.plain[..bytes]), &mut self.packed);
-        self.plain.drain(..bytes);
+    fn compress(&mut self, bytes: usize) {
+        self.s2.encode(
+            std::iter::once(&self.uncompressed[..bytes]),
+            &mut self.compressed,
+        );
+        self.uncompressed.drain(..bytes);
     }
 }
 
 #[derive(Debug)]
 pub struct Reader {
     s2: S2,
-    packed: Vec<u8>,
+    compressed: Vec<u8>,
     /// The number of bytes of `compressed` already decompressed. `decompressed_offset` is the
     /// number of bytes of `decompressed` already parsed.
-    unpacked: usize,
-    plain: Plain,
-    read: usize,
-    has_stream: bool,
+    compressed_offset: usize,
+    decompressed: DecompressedBuffer,
+    decompressed_offset: usize,
+    has_stream_header: bool,
     version: Version,
     /// The name of the next file in a tar archive, if a PAX extended header supplied one.
     long_name: Option<Vec<u8>>,
@@ -120,26 +122,26 @@ pub enum Next<'a> {
     End,
     /// This many bytes were decompressed, or consumed as a PAX header. The next call may return an
     /// entry.
-    Unpacked(usize),
+    Decompressed(usize),
     /// More input is needed.
-    Hungry,
+    NeedsInput,
 }
 
 #[derive(Debug)]
-struct Plain(Vec<u8>);
+struct DecompressedBuffer(Vec<u8>);
 
-impl stages::Reader for Plain {
+impl stages::Reader for DecompressedBuffer {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
         self.0.extend_from_slice(bytes);
         bytes.len()
     }
 
     /// The decoder reports its work here. Returning `false` stops it after each block.
-    fn pay(&mut self, _steps: usize) -> bool {
+    fn charge(&mut self, _steps: usize) -> bool {
         false
     }
 
-    fn is_known(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         true
     }
 }
@@ -149,11 +151,11 @@ impl Default for Reader {
         // A reader only decodes, so it needs no compressor.
         Reader {
             s2: S2::new(false),
-            packed: Vec::new(),
-            unpacked: 0,
-            plain: Plain(Vec::new()),
-            read: 0,
-            has_stream: false,
+            compressed: Vec::new(),
+            compressed_offset: 0,
+            decompressed: DecompressedBuffer(Vec::new()),
+            decompressed_offset: 0,
+            has_stream_header: false,
             version: Version::Unknown,
             long_name: None,
         }
@@ -162,14 +164,15 @@ impl Default for Reader {
 
 impl Reader {
     /// Appends the next chunk of the backup to the input buffer.
-    pub fn take(&mut self, bytes: &[u8]) {
-        self.packed.drain(..std::mem::take(&mut self.unpacked));
-        self.packed.extend_from_slice(bytes);
+    pub fn feed(&mut self, bytes: &[u8]) {
+        self.compressed
+            .drain(..std::mem::take(&mut self.compressed_offset));
+        self.compressed.extend_from_slice(bytes);
     }
 
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
-        self.packed.len() + self.plain.0.len()
+        self.compressed.len() + self.decompressed.0.len()
     }
 
     /// Parses the next item. `bytes_max` limits the combined size of an entry's headers and
@@ -180,9 +183,9 @@ impl Reader {
     #[inline]
     pub fn next(&mut self, bytes_max: u64) -> Result<Next<'_>, String> {
         if self.version == Version::Unknown {
-            match &self.plain.0[..] {
+            match &self.decompressed.0[..] {
                 start if start.starts_with(MAGIC) => {
-                    (self.version, self.read) = (Version::Entries, MAGIC.len())
+                    (self.version, self.decompressed_offset) = (Version::Entries, MAGIC.len())
                 }
                 // Too little data to decide. The first 7 bytes of `MAGIC` exclude its version
                 // digit: if they match, there is no need to wait for a whole tar block.
@@ -190,7 +193,7 @@ impl Reader {
                     if start.len() < TAR_BLOCK && !start.starts_with(&MAGIC[..7])
                         || start.len() < MAGIC.len() =>
                 {
-                    return self.unpack();
+                    return self.decompress();
                 }
                 // The magic field of a tar header.
                 start if start.get(257..262) == Some(b"ustar") => self.version = Version::Tar,
@@ -200,11 +203,11 @@ impl Reader {
         if self.version == Version::Tar {
             return self.next_file();
         }
-        let mut rest = &self.plain.0[self.read..];
-        let left = rest.len();
-        let Some([name, time, sequence, headers, payload]) = rest.numbers() else {
-            return if left < HEAD_BYTES_MAX {
-                self.unpack()
+        let mut rest = &self.decompressed.0[self.decompressed_offset..];
+        let available = rest.len();
+        let Some([name, time, sequence, headers, payload]) = rest.take_varints() else {
+            return if available < HEADER_BYTES_MAX {
+                self.decompress()
             } else {
                 Err("an entry is malformed".to_owned())
             };
@@ -217,11 +220,11 @@ impl Reader {
         let [name, headers, payload] =
             [name, headers, payload].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         if rest.len() < name + headers + payload {
-            return self.unpack();
+            return self.decompress();
         }
-        let start = self.read + left - rest.len();
-        self.read = start + name + headers + payload;
-        let (name, content) = self.plain.0[start..self.read].split_at(name);
+        let start = self.decompressed_offset + available - rest.len();
+        self.decompressed_offset = start + name + headers + payload;
+        let (name, content) = self.decompressed.0[start..self.decompressed_offset].split_at(name);
         let (headers, payload) = content.split_at(headers);
         // Zigzag decoding.
         let time = ((time >> 1) ^ (time & 1).wrapping_neg()).cast_signed();
@@ -240,9 +243,9 @@ impl Reader {
     }
 
     fn next_file(&mut self) -> Result<Next<'_>, String> {
-        let rest = &self.plain.0[self.read..];
+        let rest = &self.decompressed.0[self.decompressed_offset..];
         let Some((head, rest)) = rest.split_first_chunk::<TAR_BLOCK>() else {
-            return self.unpack();
+            return self.decompress();
         };
         if *head == [0; TAR_BLOCK] {
             return Ok(Next::End);
@@ -257,14 +260,14 @@ impl Reader {
             .ok_or("a file is too long")?;
         let padded = bytes.next_multiple_of(TAR_BLOCK);
         if rest.len() < padded {
-            return self.unpack();
+            return self.decompress();
         }
-        self.read += TAR_BLOCK + padded;
+        self.decompressed_offset += TAR_BLOCK + padded;
         if head.entry_type().is_pax_local_extensions() {
             let mut fields = tar::PaxExtensions::new(&rest[..bytes]).map_while(Result::ok);
             let path = fields.find(|field| field.key_bytes() == b"path");
             self.long_name = path.map(|field| field.value_bytes().to_vec());
-            return Ok(Next::Unpacked(bytes));
+            return Ok(Next::Decompressed(bytes));
         }
         let name = self
             .long_name
@@ -276,22 +279,27 @@ impl Reader {
         ))
     }
 
-    fn unpack(&mut self) -> Result<Next<'_>, String> {
-        if self.unpacked == self.packed.len() {
-            return Ok(Next::Hungry);
+    fn decompress(&mut self) -> Result<Next<'_>, String> {
+        if self.compressed_offset == self.compressed.len() {
+            return Ok(Next::NeedsInput);
         }
         // An S2 stream starts with a stream identifier chunk, of type 0xff.
-        if !self.has_stream && self.packed[0] != 0xff {
+        if !self.has_stream_header && self.compressed[0] != 0xff {
             return Err("it is no archive of a stream: it is not packed with s2".to_owned());
         }
-        self.has_stream = true;
-        self.plain.0.drain(..std::mem::take(&mut self.read));
-        let before = self.plain.0.len();
-        let intake = self.s2.open(&self.packed[self.unpacked..], &mut self.plain);
-        self.unpacked += intake.taken;
-        match intake.end {
-            Some(StreamEnd::Malformed(why)) => Err(why),
-            _ => Ok(Next::Unpacked(self.plain.0.len() - before)),
+        self.has_stream_header = true;
+        self.decompressed
+            .0
+            .drain(..std::mem::take(&mut self.decompressed_offset));
+        let len_before = self.decompressed.0.len();
+        let progress = self.s2.open(
+            &self.compressed[self.compressed_offset..],
+            &mut self.decompressed,
+        );
+        self.compressed_offset += progress.consumed;
+        match progress.end {
+            Some(StreamEnd::Malformed(reason)) => Err(reason),
+            _ => Ok(Next::Decompressed(self.decompressed.0.len() - len_before)),
         }
     }
 }
@@ -300,17 +308,17 @@ impl Reader {
 mod tests {
     use super::*;
 
-    /// Reads all sequences and payloads, feeding the reader `piece` bytes at a time.
-    fn read(archive: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
+    /// Reads all sequences and payloads, feeding the reader `chunk` bytes at a time.
+    fn read(archive: &[u8], chunk: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
         let mut reader = Reader::default();
-        let mut pieces = archive.chunks(piece);
+        let mut chunks = archive.chunks(chunk);
         let mut all = Vec::new();
         loop {
             match reader.next(1 << 20)? {
                 Next::Entry(entry) => all.push((entry.sequence, entry.payload.to_vec())),
                 Next::End => return Ok(all),
-                Next::Unpacked(_) | Next::File(..) => {}
-                Next::Hungry => reader.take(pieces.next().ok_or("cut short")?),
+                Next::Decompressed(_) | Next::File(..) => {}
+                Next::NeedsInput => reader.feed(chunks.next().ok_or("cut short")?),
             }
         }
     }
@@ -327,7 +335,7 @@ mod tests {
             });
         }
         writer.finish();
-        writer.packed
+        writer.compressed
     }
 
     #[test]
@@ -338,8 +346,8 @@ mod tests {
             (2, payload(200_000)),
             (u64::MAX, payload(7)),
         ];
-        for piece in [1, 7, 4096, 1 << 20] {
-            assert_eq!(read(&written(&all), piece).as_deref(), Ok(&all[..]));
+        for chunk in [1, 7, 4096, 1 << 20] {
+            assert_eq!(read(&written(&all), chunk).as_deref(), Ok(&all[..]));
         }
     }
 
@@ -358,10 +366,10 @@ mod tests {
     #[test]
     fn a_length_above_the_limit_is_refused_before_its_bytes_come() {
         let mut writer = Writer::default();
-        writer.plain.numbers(&[1, 0, 9, u64::MAX, 2]);
-        writer.pack(writer.plain.len());
+        writer.uncompressed.put_varints(&[1, 0, 9, u64::MAX, 2]);
+        writer.compress(writer.uncompressed.len());
         assert_eq!(
-            read(&writer.packed, 64),
+            read(&writer.compressed, 64),
             Err("message sequence 9 exceeds maximum payload size".to_owned())
         );
     }

@@ -13,7 +13,7 @@ use trunkline_base::budget::Meter;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::covers;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_log::CHOSEN_SEQUENCE_MAX;
+use trunkline_log::CLIENT_SEQUENCE_MAX;
 
 const NAME_BYTES_MAX: usize = 255;
 const DESCRIPTION_BYTES_MAX: usize = 4096;
@@ -55,7 +55,7 @@ const AGE_RULES: &[Rule] = &[
         "max age can not be negative",
     ),
     (
-        |config| is_short(config.max_age),
+        |config| is_below_resolution(config.max_age),
         "max age needs to be >= 100ms",
     ),
 ];
@@ -73,7 +73,7 @@ const DUPLICATE_RULES: &[Rule] = &[
 
 const SUBJECT_RULES: &[Rule] = &[
     (
-        |config| is_short(config.duplicate_window),
+        |config| is_below_resolution(config.duplicate_window),
         "duplicates window needs to be >= 100ms",
     ),
     (
@@ -136,7 +136,7 @@ const FEATURE_RULES: &[Rule] = &[
         "async persist mode is not supported with atomic batch publish",
     ),
     (
-        |config| config.first_seq > CHOSEN_SEQUENCE_MAX,
+        |config| config.first_seq > CLIENT_SEQUENCE_MAX,
         "a first sequence above 9223372036854775807 is not supported by this server",
     ),
 ];
@@ -155,15 +155,15 @@ pub fn check(
     account: &AccountLimits,
     server: &ServerLimits,
 ) -> Result<StreamConfig, ApiError> {
-    follow(NAME_RULES, &config)?;
+    apply_rules(NAME_RULES, &config)?;
     if config.num_replicas < 0 {
         return Err(REPLICAS_COUNT_CANNOT_BE_NEGATIVE);
     }
     config.num_replicas = config.num_replicas.max(1);
     defaults::fill_in_limits(&mut config)?;
-    follow(AGE_RULES, &config)?;
-    defaults::fill_in_window(&mut config, server)?;
-    follow(DUPLICATE_RULES, &config)?;
+    apply_rules(AGE_RULES, &config)?;
+    defaults::fill_in_duplicate_window(&mut config, server)?;
+    apply_rules(DUPLICATE_RULES, &config)?;
     let window_max = server.duplicate_window;
     if window_max > Nanos::ZERO && config.duplicate_window > window_max {
         let max = GoDuration(window_max.duration());
@@ -171,9 +171,9 @@ pub fn check(
             "duplicates window can not be larger then server limit of {max}"
         )));
     }
-    follow(SUBJECT_RULES, &config)?;
+    apply_rules(SUBJECT_RULES, &config)?;
     defaults::fill_in_rollups(&mut config)?;
-    follow(FEATURE_RULES, &config)?;
+    apply_rules(FEATURE_RULES, &config)?;
     super::sources::check(&config)?;
     if !config.subjects.is_empty() {
         check_subjects(&config)?;
@@ -186,45 +186,45 @@ pub fn check(
     config.placement = config
         .placement
         .filter(|placement| *placement != super::Placement::default());
-    follow(PLACEMENT_RULES, &config)?;
+    apply_rules(PLACEMENT_RULES, &config)?;
     let level = metadata::required_level(&config);
     metadata::set_required_level(&mut config.metadata, level);
     config.pedantic = false;
     Ok(config)
 }
 
-fn follow(rules: &[Rule], config: &StreamConfig) -> Result<(), ApiError> {
-    let broken = rules.iter().find(|(is_wrong, _)| is_wrong(config));
-    broken.map_or(Ok(()), |(_, text)| Err(STREAM_INVALID_CONFIG.with(text)))
+fn apply_rules(rules: &[Rule], config: &StreamConfig) -> Result<(), ApiError> {
+    let violated = rules.iter().find(|(is_violated, _)| is_violated(config));
+    violated.map_or(Ok(()), |(_, text)| Err(STREAM_INVALID_CONFIG.with(text)))
 }
 
 fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
-    let refuse = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
+    let reject = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
     if config.subjects.len() > SUBJECTS_MAX {
-        return Err(patterns::unsupported("more than 1024 subjects"));
+        return Err(patterns::unsupported_error("more than 1024 subjects"));
     }
     let subjects = || config.subjects.iter().map(String::as_str);
     patterns::check_size(subjects())?;
     // The caller has already charged this work by the size of the request, so this meter's count is
     // discarded.
     let meter = Meter::default();
-    let all = Patterns::numbered(subjects());
+    let patterns = Patterns::from_indexed(subjects());
     let comparison = Comparison::new(&meter);
-    for (subject, place) in subjects().zip(0..) {
+    for (subject, index) in subjects().zip(0..) {
         if !is_valid(subject) {
-            return refuse("invalid subject");
+            return reject("invalid subject");
         }
         if subject == ">" {
             if !config.no_ack {
-                return refuse("capturing all subjects requires no-ack to be true");
+                return reject("capturing all subjects requires no-ack to be true");
             }
             if config.num_replicas != 1 {
-                return refuse("capturing all subjects requires replicas of 1");
+                return reject("capturing all subjects requires replicas of 1");
             }
         }
         // Without `no_ack`, a stream on these subjects would capture its own acks.
         if !config.no_ack {
-            for (own, allowed, text) in [
+            for (reserved, allowed, text) in [
                 (
                     &["$JS.>", "$JSC.>", "$NRG.>"][..],
                     "$JS.EVENT.>",
@@ -236,27 +236,27 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                     "subjects that overlap with system api require no-ack to be true",
                 ),
             ] {
-                let is_own = own.iter().any(|own| overlap(own, subject));
-                if is_own && !covers(allowed.as_bytes(), subject.as_bytes()) {
-                    return refuse(text);
+                let is_reserved = reserved.iter().any(|reserved| overlap(reserved, subject));
+                if is_reserved && !covers(allowed.as_bytes(), subject.as_bytes()) {
+                    return reject(text);
                 }
             }
         }
-        let mut later = Vec::new();
-        all.any_overlapping(subject.as_bytes(), comparison, |other| {
-            later.extend((other > place).then_some(other as usize));
+        let mut later_indexes = Vec::new();
+        patterns.any_overlapping(subject.as_bytes(), comparison, |other| {
+            later_indexes.extend((other > index).then_some(other as usize));
             Ok(false)
         })?;
-        if let Some(other) = later.into_iter().min() {
+        if let Some(other) = later_indexes.into_iter().min() {
             let subject = go_quote(subject);
             let other = go_quote(&config.subjects[other]);
-            return refuse(&format!("subject {subject} overlaps with {other}"));
+            return reject(&format!("subject {subject} overlaps with {other}"));
         }
     }
     Ok(())
 }
 
 /// Whether a duration is set, but below the resolution of the server's timers.
-fn is_short(period: Nanos) -> bool {
+fn is_below_resolution(period: Nanos) -> bool {
     period > Nanos::ZERO && period < Nanos::from_millis(100)
 }

@@ -2,29 +2,29 @@
 //! any client can set it. *Control path.*
 
 use super::StreamConfig;
-use super::extensions::{CONSISTENT_READS_KEY, switch};
+use super::extensions::{CONSISTENT_READS_KEY, bool_setting};
 use std::collections::BTreeMap;
 
 /// Added to responses while the setting is in effect.
-const IN_FORCE_KEY: &str = "_nats.trunkline.consistent_reads";
+const EFFECTIVE_KEY: &str = "_nats.trunkline.consistent_reads";
 
 /// Returns `None` if the setting is absent, or has an invalid value that an earlier release stored
 /// without validation.
 pub fn consistent_reads(config: &StreamConfig) -> Option<bool> {
-    switch(&config.metadata, CONSISTENT_READS_KEY)
+    bool_setting(&config.metadata, CONSISTENT_READS_KEY)
 }
 
 /// Updates a response's metadata to show whether the server honours the setting.
-pub fn show_consistent_reads(metadata: &mut BTreeMap<String, String>, is_in_force: bool) {
+pub fn show_consistent_reads(metadata: &mut BTreeMap<String, String>, is_effective: bool) {
     // An earlier release may have stored the key after a client echoed it back.
-    metadata.remove(IN_FORCE_KEY);
-    metadata.extend(is_in_force.then(|| (IN_FORCE_KEY.to_owned(), "true".to_owned())));
+    metadata.remove(EFFECTIVE_KEY);
+    metadata.extend(is_effective.then(|| (EFFECTIVE_KEY.to_owned(), "true".to_owned())));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::check_switches;
+    use crate::config::check_extension_values;
 
     fn with(value: &str) -> StreamConfig {
         StreamConfig {
@@ -37,14 +37,14 @@ mod tests {
     fn only_true_and_false_are_taken_but_a_stored_value_may_stay() {
         for (value, setting) in [("true", Some(true)), ("false", Some(false))] {
             assert_eq!(consistent_reads(&with(value)), setting);
-            assert_eq!(check_switches(None, &with(value)), Ok(()));
+            assert_eq!(check_extension_values(None, &with(value)), Ok(()));
         }
         for value in ["", "True", "1", "yes", "true "] {
             let config = with(value);
             assert_eq!(consistent_reads(&config), None);
-            assert!(check_switches(None, &config).is_err());
-            assert!(check_switches(Some(&with("true")), &config).is_err());
-            assert_eq!(check_switches(Some(&config), &config), Ok(()));
+            assert!(check_extension_values(None, &config).is_err());
+            assert!(check_extension_values(Some(&with("true")), &config).is_err());
+            assert_eq!(check_extension_values(Some(&config), &config), Ok(()));
         }
     }
 }

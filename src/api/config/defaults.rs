@@ -39,7 +39,7 @@ pub(super) fn default_duplicate_window(config: &StreamConfig) -> Nanos {
 
 /// Sets the default duplicate window, capped by the server's limit and by `max_age`. A stream with
 /// a mirror or sources has no window by default.
-pub(super) fn fill_in_window(
+pub(super) fn fill_in_duplicate_window(
     config: &mut StreamConfig,
     server: &ServerLimits,
 ) -> Result<(), ApiError> {
@@ -73,10 +73,10 @@ pub(super) fn fill_in_window(
 /// rollups.
 pub(super) fn fill_in_rollups(config: &mut StreamConfig) -> Result<(), ApiError> {
     let has_markers = config.subject_delete_marker_ttl != Nanos::ZERO;
-    let refuse = |text| Err(STREAM_INVALID_CONFIG.with(text));
+    let reject = |text| Err(STREAM_INVALID_CONFIG.with(text));
     if has_markers && !config.allow_msg_ttl {
         if config.pedantic {
-            return refuse("subject delete marker cannot be set if message TTLs are disabled");
+            return reject("subject delete marker cannot be set if message TTLs are disabled");
         }
         config.allow_msg_ttl = true;
     }
@@ -84,7 +84,7 @@ pub(super) fn fill_in_rollups(config: &mut StreamConfig) -> Result<(), ApiError>
         return Ok(());
     }
     if config.pedantic {
-        return refuse(if has_markers {
+        return reject(if has_markers {
             "subject delete marker cannot be set if roll-ups are disabled"
         } else {
             "message scheduling cannot be set if roll-ups are disabled"

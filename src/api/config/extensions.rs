@@ -13,7 +13,7 @@ pub const ARCHIVE_KEY: &str = "trunkline.archive";
 pub const CONSISTENT_READS_KEY: &str = "trunkline.consistent_reads";
 pub const DURABILITY_KEY: &str = "trunkline.durability";
 pub const KEEP_LAST_KEY: &str = "trunkline.keep_last";
-pub const MEANT_LOSSES_KEY: &str = "trunkline.losses_are_meant";
+pub const EXPECTED_LOSSES_KEY: &str = "trunkline.losses_are_meant";
 pub const RENEW_TTL_KEY: &str = "trunkline.renew_ttl";
 pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
 pub const ORDER_KEY: &str = "trunkline.order_by";
@@ -28,7 +28,7 @@ const DROPPED_KEY: &str = "_nats.trunkline.dropped";
 const WARNING_KEY: &str = "_nats.trunkline.warning";
 
 /// Shows the effective durability in a stream's info.
-pub const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
+pub const EFFECTIVE_DURABILITY_KEY: &str = "_nats.trunkline.durability";
 
 /// The Trunkline-specific stream settings. Code that must handle all of them matches on this enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum StreamSetting {
     ConsistentReads,
     Durability,
     KeepLast,
-    MeantLosses,
+    ExpectedLosses,
     RenewTtl,
 }
 
@@ -47,7 +47,7 @@ impl StreamSetting {
         StreamSetting::ConsistentReads,
         StreamSetting::Durability,
         StreamSetting::KeepLast,
-        StreamSetting::MeantLosses,
+        StreamSetting::ExpectedLosses,
         StreamSetting::RenewTtl,
     ];
 
@@ -67,7 +67,7 @@ impl StreamSetting {
             StreamSetting::ConsistentReads => CONSISTENT_READS_KEY,
             StreamSetting::Durability => DURABILITY_KEY,
             StreamSetting::KeepLast => KEEP_LAST_KEY,
-            StreamSetting::MeantLosses => MEANT_LOSSES_KEY,
+            StreamSetting::ExpectedLosses => EXPECTED_LOSSES_KEY,
             StreamSetting::RenewTtl => RENEW_TTL_KEY,
         }
     }
@@ -80,23 +80,23 @@ pub struct Extensions {
     pub keys: &'static [&'static str],
 }
 
-pub const OF_STREAMS: Extensions = Extensions {
+pub const STREAM_EXTENSIONS: Extensions = Extensions {
     kind: "stream",
     keys: &StreamSetting::KEYS,
 };
-pub const OF_CONSUMERS: Extensions = Extensions {
+pub const CONSUMER_EXTENSIONS: Extensions = Extensions {
     kind: "consumer",
     keys: &[DEAD_LETTER_KEY, ORDER_KEY, NAK_BACKOFF_KEY, REDELIVER_KEY],
 };
 
 /// Parses a boolean setting. Returns `None` if the key is absent, or if an invalid value was stored
 /// without validation.
-pub fn switch(metadata: &Metadata, key: &str) -> Option<bool> {
+pub fn bool_setting(metadata: &Metadata, key: &str) -> Option<bool> {
     metadata.get(key)?.parse().ok()
 }
 
-pub fn is_on(metadata: &Metadata, key: &str) -> bool {
-    switch(metadata, key) == Some(true)
+pub fn is_enabled(metadata: &Metadata, key: &str) -> bool {
+    bool_setting(metadata, key) == Some(true)
 }
 
 impl Extensions {
@@ -139,23 +139,26 @@ impl Extensions {
     pub fn warning(self, metadata: &Metadata) -> Option<String> {
         let dropped = metadata.get(DROPPED_KEY);
         let dropped = dropped.map(|keys| format!("has lost {keys}: an update omitted it"));
-        let unknown = metadata.keys().find(|key| self.is_misspelt(key));
+        let unknown = metadata.keys().find(|key| self.is_misspelt_key(key));
         let unknown = unknown.map(|key| {
             let kind = self.kind;
             let key = format!("{key:.100}");
             // Suggest a similar key, if there is one.
-            let hint = self.nearest(&key).map(|it| format!("; did you mean {it}?"));
+            let hint = self
+                .closest_key(&key)
+                .map(|it| format!("; did you mean {it}?"));
             let hint = hint.unwrap_or_default();
             format!("has the metadata {key:?}, which is not a setting of a {kind}{hint}")
         });
-        let both = dropped.into_iter().chain(unknown);
-        both.reduce(|one, other| format!("{one}. It also {other}"))
+        let warnings = dropped.into_iter().chain(unknown);
+        warnings.reduce(|first, second| format!("{first}. It also {second}"))
     }
 
     /// Returns the [`Extensions::warning`] for `new`, unless `old` had the same warning.
     pub fn new_warning(self, old: &Metadata, new: &Metadata) -> Option<String> {
-        let before = self.warning(old);
-        self.warning(new).filter(|it| Some(it) != before.as_ref())
+        let old_warning = self.warning(old);
+        self.warning(new)
+            .filter(|it| Some(it) != old_warning.as_ref())
     }
 
     /// Adds the warning to a response's metadata, and returns it.
@@ -166,25 +169,25 @@ impl Extensions {
         Some(text)
     }
 
-    fn is_misspelt(self, key: &str) -> bool {
-        let begins_with = |prefix: &str| {
+    fn is_misspelt_key(self, key: &str) -> bool {
+        let has_prefix = |prefix: &str| {
             let start = key.trim_start().get(..prefix.len());
             start.is_some_and(|it| it.eq_ignore_ascii_case(prefix))
         };
         !self.keys.contains(&key)
             && ![OWNER_KEY, FILLING_KEY].contains(&key)
-            && (begins_with("trunkline.") || begins_with("tr") && self.nearest(key).is_some())
+            && (has_prefix("trunkline.") || has_prefix("tr") && self.closest_key(key).is_some())
     }
 
-    fn nearest(self, key: &str) -> Option<&'static str> {
+    fn closest_key(self, key: &str) -> Option<&'static str> {
         let key = format!("{key:.100}").to_lowercase();
-        let all = self
+        let distances = self
             .keys
             .iter()
             .map(|it| (strsim::damerau_levenshtein(&key, it), *it));
         // Allow one edit per five characters.
-        let near = all.filter(|(distance, it)| *distance <= it.len() / 5);
-        near.min().map(|(_, it)| it)
+        let close_matches = distances.filter(|(distance, it)| *distance <= it.len() / 5);
+        close_matches.min().map(|(_, it)| it)
     }
 }
 
@@ -203,19 +206,21 @@ mod tests {
             "Trunkline.Order-By",
             "trunklin.order_by",
         ] {
-            let warning = OF_CONSUMERS.warning(&with(key, "subject")).unwrap();
+            let warning = CONSUMER_EXTENSIONS.warning(&with(key, "subject")).unwrap();
             assert!(
                 warning.ends_with("did you mean trunkline.order_by?"),
                 "{warning}"
             );
         }
-        let misplaced = OF_STREAMS.warning(&with(ORDER_KEY, "subject")).unwrap();
+        let misplaced = STREAM_EXTENSIONS
+            .warning(&with(ORDER_KEY, "subject"))
+            .unwrap();
         assert!(
             misplaced.ends_with("not a setting of a stream"),
             "{misplaced}"
         );
         for key in [ORDER_KEY, OWNER_KEY, "trace", "team", "é"] {
-            assert_eq!(OF_CONSUMERS.warning(&with(key, "x")), None);
+            assert_eq!(CONSUMER_EXTENSIONS.warning(&with(key, "x")), None);
         }
     }
 
@@ -226,8 +231,8 @@ mod tests {
         for (old, new, is_dropped) in [(&on, &none, true), (&on, &off, false), (&off, &none, false)]
         {
             let mut new = new.clone();
-            OF_STREAMS.record_dropped(old, &mut new, true);
-            assert_eq!(OF_STREAMS.warning(&new).is_some(), is_dropped);
+            STREAM_EXTENSIONS.record_dropped(old, &mut new, true);
+            assert_eq!(STREAM_EXTENSIONS.warning(&new).is_some(), is_dropped);
         }
     }
 }

@@ -41,7 +41,7 @@ impl StreamConfig {
 }
 
 /// The error for a client that uses the stream before it is open.
-pub fn not_open() -> ApiError {
+pub fn not_open_error() -> ApiError {
     STREAM_OFFLINE.with("a migration is filling it")
 }
 
@@ -57,14 +57,14 @@ pub fn check_new(config: &StreamConfig) -> Result<(), ApiError> {
 /// Validates `FILLING_KEY` in an update, and removes it if the update opens the stream. An update
 /// that merely omits the key is rejected, so that an application that declares its stream too early
 /// cannot open it by accident.
-pub(super) fn update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), ApiError> {
+pub(super) fn check_update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), ApiError> {
     match [old, new].map(|it| it.metadata.get(FILLING_KEY)) {
         [_, Some(value)] if value == FILLED => {
             new.metadata.remove(FILLING_KEY);
             Ok(())
         }
-        [before, after] if before == after => Ok(()),
-        [Some(_), _] => Err(not_open()),
+        [old_value, new_value] if old_value == new_value => Ok(()),
+        [Some(_), _] => Err(not_open_error()),
         [None, _] => {
             Err(STREAM_INVALID_CONFIG
                 .with(format_args!("only a new stream can have {FILLING_KEY}")))

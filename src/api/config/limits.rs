@@ -35,7 +35,7 @@ pub struct ServerLimits {
 impl ServerLimits {
     /// Returns the limits on open batches of one kind: per stream, and in total. The total is
     /// unlimited unless configured, because one account could exhaust it for all the others.
-    pub fn open_batches(&self, per_stream_default: u64) -> (u64, u64) {
+    pub fn open_batches_max(&self, per_stream_default: u64) -> (u64, u64) {
         (
             or_default(self.batch.max_inflight_per_stream, per_stream_default),
             or_default(self.batch.max_inflight_total, u64::MAX),
@@ -43,20 +43,20 @@ impl ServerLimits {
     }
 
     /// Returns the maximum number of messages in an atomic batch.
-    pub fn batch_messages(&self) -> u64 {
-        or_default(self.batch.max_msgs, BATCH_MESSAGES)
+    pub fn batch_messages_max(&self) -> u64 {
+        or_default(self.batch.max_msgs, DEFAULT_BATCH_MESSAGES)
     }
 
     /// Returns the time at which a batch is abandoned if its latest message arrived at `now`.
-    pub fn batch_end(&self, now: u64) -> u64 {
+    pub fn batch_deadline(&self, now: u64) -> u64 {
         let nanos = u64::try_from(self.batch.timeout.as_nanos()).unwrap_or(u64::MAX);
-        now.saturating_add(or_default(nanos, BATCH_TIMEOUT_NANOS))
+        now.saturating_add(or_default(nanos, DEFAULT_BATCH_TIMEOUT_NANOS))
     }
 }
 
 /// nats-server's defaults.
-const BATCH_MESSAGES: u64 = 1000;
-const BATCH_TIMEOUT_NANOS: u64 = 10_000_000_000;
+const DEFAULT_BATCH_MESSAGES: u64 = 1000;
+const DEFAULT_BATCH_TIMEOUT_NANOS: u64 = 10_000_000_000;
 
 fn or_default(configured: u64, default: u64) -> u64 {
     if configured == 0 { default } else { configured }
@@ -86,7 +86,7 @@ pub fn check_reservation(
     limits: &AccountLimits,
     storage: Storage,
     bytes: u64,
-    by_account: u64,
+    account_reserved: u64,
     unreserved: u64,
 ) -> Result<(), ApiError> {
     let (account_max, error) = match storage {
@@ -94,7 +94,7 @@ pub fn check_reservation(
         Storage::File => (limits.max_storage, STORAGE_RESOURCES_EXCEEDED),
     };
     let account_max = StreamConfig::limit(account_max).unwrap_or(u64::MAX);
-    let left = account_max.checked_sub(by_account);
-    let fits_both = left.is_some_and(|left| bytes <= left.min(unreserved));
+    let account_free = account_max.checked_sub(account_reserved);
+    let fits_both = account_free.is_some_and(|account_free| bytes <= account_free.min(unreserved));
     fits_both.then_some(()).ok_or(error)
 }

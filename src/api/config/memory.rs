@@ -8,13 +8,13 @@ const COPIES: usize = 4;
 
 /// The overhead of each value or subject token. Tokens of a stream's subjects cost the most, and
 /// this is their overhead as measured with two shards.
-const PART_BYTES: usize = 384;
+const TOKEN_OVERHEAD_BYTES: usize = 384;
 
 /// Returns an approximate upper bound on the memory used by a stream's configuration and everything
 /// derived from it. The estimate is based on the JSON, so that no field can be missed.
-pub fn memory_of(config: &impl Serialize) -> usize {
+pub fn estimate_memory(config: &impl Serialize) -> usize {
     let text = json::write(config);
     // Commas separate JSON values, and dots separate subject tokens.
-    let parts = memchr::memchr2_iter(b',', b'.', &text).count();
-    COPIES * text.len() + PART_BYTES * parts
+    let tokens = memchr::memchr2_iter(b',', b'.', &text).count();
+    COPIES * text.len() + TOKEN_OVERHEAD_BYTES * tokens
 }

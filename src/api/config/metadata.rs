@@ -1,6 +1,6 @@
 //! The `_nats.*` metadata keys, which the server maintains.
 
-use super::extensions::{ARCHIVE_KEY, switch};
+use super::extensions::{ARCHIVE_KEY, bool_setting};
 use super::{PersistMode, StreamConfig};
 use crate::json::Time;
 use serde::Serialize;
@@ -44,21 +44,22 @@ impl StreamConfig {
     /// Returns `None` if nothing of the stream is archived at `now`, or if the stream opts out of
     /// archiving.
     pub fn archived_period(&self, archived: Option<Archived>, now: u64) -> Option<ArchivedPeriod> {
-        let own = archived.filter(|_| switch(&self.metadata, ARCHIVE_KEY) != Some(false))?;
+        let archive =
+            archived.filter(|_| bool_setting(&self.metadata, ARCHIVE_KEY) != Some(false))?;
         Some(ArchivedPeriod {
-            seq: own.last,
-            since: Time::since_epoch(own.since.max(now.saturating_sub(own.history))),
-            time: Time::since_epoch(own.time),
+            seq: archive.last,
+            since: Time::since_epoch(archive.since.max(now.saturating_sub(archive.history))),
+            time: Time::since_epoch(archive.time),
         })
     }
 
     /// Adds the archive status at `now` to the metadata, for a response.
     pub fn with_archived(mut self, archived: Option<Archived>, now: u64) -> StreamConfig {
-        if let Some(own) = self.archived_period(archived, now) {
+        if let Some(period) = self.archived_period(archived, now) {
             let values = [
-                own.seq.to_string(),
-                own.since.to_string(),
-                own.time.to_string(),
+                period.seq.to_string(),
+                period.since.to_string(),
+                period.time.to_string(),
             ];
             self.metadata
                 .extend(ARCHIVED_KEYS.map(str::to_owned).into_iter().zip(values));
@@ -75,12 +76,12 @@ pub fn remove_status(metadata: &mut BTreeMap<String, String>) {
 /// Prepares metadata for storage, replacing any server-maintained keys that the client sent.
 /// `level` is the API level that the configuration requires.
 pub fn set_required_level(metadata: &mut BTreeMap<String, String>, level: u32) {
-    remove_own(metadata);
+    remove_server_keys(metadata);
     metadata.insert(REQUIRED_LEVEL.to_owned(), level.to_string());
 }
 
 /// Adds the server's version and API level to a response's metadata.
-pub fn add_server(metadata: &mut BTreeMap<String, String>, version: &str) {
+pub fn add_server_info(metadata: &mut BTreeMap<String, String>, version: &str) {
     metadata.insert(VERSION.to_owned(), version.to_owned());
     metadata.insert(LEVEL.to_owned(), API_LEVEL.to_string());
 }
@@ -92,7 +93,7 @@ pub fn add_key_order(metadata: &mut BTreeMap<String, String>, pattern: &str, def
 }
 
 /// Removes all server-maintained keys, which clients echo back from responses.
-pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
+pub(super) fn remove_server_keys(metadata: &mut BTreeMap<String, String>) {
     for name in [REQUIRED_LEVEL, VERSION, LEVEL] {
         metadata.remove(name);
     }
@@ -115,6 +116,6 @@ pub(super) fn required_level(config: &StreamConfig) -> u32 {
         ),
         (config.allow_msg_ttl, 1),
     ];
-    let needed = levels.iter().find(|(is_needed, _)| *is_needed);
-    needed.map_or(0, |(_, level)| *level)
+    let highest = levels.iter().find(|(is_needed, _)| *is_needed);
+    highest.map_or(0, |(_, level)| *level)
 }

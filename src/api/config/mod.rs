@@ -44,14 +44,14 @@ pub use checks::check;
 pub use consistent_reads::{consistent_reads, show_consistent_reads};
 pub use extensions::CONSISTENT_READS_KEY;
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
-pub use memory::memory_of;
+pub use memory::estimate_memory;
 pub use metadata::{
-    API_LEVEL, ArchivedPeriod, add_key_order, add_server, remove_status, set_required_level,
+    API_LEVEL, ArchivedPeriod, add_key_order, add_server_info, remove_status, set_required_level,
 };
 pub use names::{is_asset_name, overlap};
 pub use sources::{External, StreamSource, check_origins};
 pub use transforms::{Republish, SubjectTransform};
-pub use update::{check_switches, is_same, update};
+pub use update::{check_extension_values, is_same, update};
 
 /// Has the same fields as nats-server's `StreamConfig`, in the same order.
 
@@ -198,9 +198,9 @@ pub struct ConsumerLimits {
 impl StreamConfig {
     /// Returns the TTL of delete markers in seconds, if they are enabled.
     #[inline]
-    pub fn marker_seconds(&self) -> Option<u64> {
-        let lifetime = self.subject_delete_marker_ttl;
-        (lifetime > Nanos::ZERO).then(|| lifetime.duration().as_secs())
+    pub fn marker_ttl_seconds(&self) -> Option<u64> {
+        let ttl = self.subject_delete_marker_ttl;
+        (ttl > Nanos::ZERO).then(|| ttl.duration().as_secs())
     }
 
     /// Converts a configured limit, returning `None` for unlimited.

@@ -3,7 +3,7 @@
 use super::names::{is_asset_name, is_valid, overlap};
 use super::{StreamConfig, SubjectTransform};
 use crate::errors::{self, ApiError, STREAM_INVALID_CONFIG};
-use crate::json::{Nanos, WrittenTime, is_default};
+use crate::json::{Nanos, OffsetTime, is_default};
 use crate::patterns;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ pub struct StreamSource {
     #[serde(skip_serializing_if = "is_default")]
     pub opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub opt_start_time: Option<WrittenTime>,
+    pub opt_start_time: Option<OffsetTime>,
     #[serde(skip_serializing_if = "is_default")]
     pub filter_subject: String,
     /// The source pattern of each transform also acts as a filter.
@@ -56,32 +56,32 @@ pub struct SourceConsumer {
 struct OriginErrors {
     name: ApiError,
     consumer: ApiError,
-    two_kinds_of_filters: ApiError,
+    multiple_filters: ApiError,
     filter: ApiError,
     destination: ApiError,
     overlap: ApiError,
     /// Whether two filters conflict.
-    clash: fn(&str, &str) -> bool,
+    conflicts: fn(&str, &str) -> bool,
 }
 
 const MIRROR_ERRORS: OriginErrors = OriginErrors {
     name: errors::MIRROR_INVALID_STREAM_NAME,
     consumer: errors::MIRROR_CONSUMER_INVALID,
-    two_kinds_of_filters: errors::MIRROR_MULTIPLE_FILTERS,
+    multiple_filters: errors::MIRROR_MULTIPLE_FILTERS,
     filter: errors::MIRROR_INVALID_FILTER,
     destination: errors::MIRROR_INVALID_DESTINATION,
     overlap: errors::MIRROR_OVERLAPPING_FILTERS,
-    clash: overlap,
+    conflicts: overlap,
 };
 
 const SOURCE_ERRORS: OriginErrors = OriginErrors {
     name: errors::SOURCE_INVALID_STREAM_NAME,
     consumer: errors::SOURCE_CONSUMER_INVALID,
-    two_kinds_of_filters: errors::SOURCE_MULTIPLE_FILTERS,
+    multiple_filters: errors::SOURCE_MULTIPLE_FILTERS,
     filter: errors::SOURCE_INVALID_FILTER,
     destination: errors::SOURCE_INVALID_DESTINATION,
     overlap: errors::SOURCE_OVERLAPPING_FILTERS,
-    clash: |one, other| covers(other.as_bytes(), one.as_bytes()),
+    conflicts: |one, other| covers(other.as_bytes(), one.as_bytes()),
 };
 
 /// Limits on the sources of a stream, and on the transforms of a source, which are compared
@@ -89,20 +89,20 @@ const SOURCE_ERRORS: OriginErrors = OriginErrors {
 const SOURCES_MAX: usize = 10_000;
 const TRANSFORMS_MAX: usize = 256;
 
-const API: &str = "$JS.API";
+const DEFAULT_API_PREFIX: &str = "$JS.API";
 
 impl StreamSource {
     /// Returns the origin's name, qualified by hashes of its API prefix and consumer name if it has
     /// them.
     pub fn label(&self) -> String {
-        let mut label = self.place();
+        let mut label = self.qualified_name();
         if let Some(consumer) = &self.consumer {
             label += &format!(":C={}", server_hash(&consumer.name));
         }
         label
     }
 
-    fn place(&self) -> String {
+    fn qualified_name(&self) -> String {
         match &self.external {
             Some(external) => format!("{}:{}", self.name, server_hash(&external.api)),
             None => self.name.clone(),
@@ -111,7 +111,7 @@ impl StreamSource {
 
     /// Returns the filters and the destinations as two space-separated words. Within a word,
     /// several subjects are separated by form feeds.
-    pub fn selection(&self) -> String {
+    pub fn filter_key(&self) -> String {
         let or_all = |subject: &str| match subject {
             "" => ">".to_owned(),
             subject => subject.to_owned(),
@@ -119,8 +119,8 @@ impl StreamSource {
         if self.subject_transforms.is_empty() {
             return format!("{} >", or_all(&self.filter_subject));
         }
-        let all = self.subject_transforms.iter();
-        let (filters, destinations): (Vec<_>, Vec<_>) = all
+        let transforms = self.subject_transforms.iter();
+        let (filters, destinations): (Vec<_>, Vec<_>) = transforms
             .map(|it| (or_all(&it.source), or_all(&it.destination)))
             .unzip();
         format!("{} {}", filters.join("\u{c}"), destinations.join("\u{c}"))
@@ -128,38 +128,40 @@ impl StreamSource {
 
     /// Returns the key that identifies this source within its stream, in nats-server's format.
     pub fn key(&self) -> String {
-        format!("{} {}", self.label(), self.selection())
+        format!("{} {}", self.label(), self.filter_key())
     }
 
     /// Returns the subject for sending an API request to the origin's JetStream.
     pub fn api_subject(&self, request: &str) -> String {
-        let own = self
+        let prefix = self
             .external
             .as_ref()
             .map(|it| it.api.trim_end_matches('.'));
         format!(
             "{}.{request}",
-            own.filter(|it| !it.is_empty()).unwrap_or(API)
+            prefix
+                .filter(|it| !it.is_empty())
+                .unwrap_or(DEFAULT_API_PREFIX)
         )
     }
 
-    fn check(&self, refusals: OriginErrors) -> Result<(), ApiError> {
+    fn check(&self, origin_errors: OriginErrors) -> Result<(), ApiError> {
         if !is_asset_name(&self.name) {
-            return Err(refusals.name);
+            return Err(origin_errors.name);
         }
         let has_start = self.opt_start_seq > 0 || self.opt_start_time.is_some();
         let has_filter = !self.filter_subject.is_empty();
         if self.consumer.as_ref().is_some_and(|it| {
             !is_asset_name(&it.name) || !is_literal(&it.deliver_subject) || has_start || has_filter
         }) {
-            return Err(refusals.consumer);
+            return Err(origin_errors.consumer);
         }
         let transforms = &self.subject_transforms;
         if has_filter && !transforms.is_empty() {
-            return Err(refusals.two_kinds_of_filters);
+            return Err(origin_errors.multiple_filters);
         }
         if transforms.len() > TRANSFORMS_MAX {
-            return Err(patterns::unsupported(
+            return Err(patterns::unsupported_error(
                 "more than 256 transforms in a source",
             ));
         }
@@ -170,21 +172,21 @@ impl StreamSource {
         } in transforms
         {
             if !source.is_empty() && !is_valid(source) {
-                return Err(refusals
+                return Err(origin_errors
                     .filter
                     .with(format_args!("invalid subject {source}")));
             }
             if !destination.is_empty() {
                 Transform::compile_mapping(source, destination)
-                    .map_err(|error| refusals.destination.with(error))?;
+                    .map_err(|error| origin_errors.destination.with(error))?;
             }
         }
         let filters = || transforms.iter().map(|it| &*it.source).enumerate();
-        let clashes = |(place, one): (usize, &str)| {
-            filters().any(|(at, other)| at != place && (refusals.clash)(one, other))
+        let has_conflict = |(index, filter): (usize, &str)| {
+            filters().any(|(at, other)| at != index && (origin_errors.conflicts)(filter, other))
         };
-        if filters().any(clashes) {
-            Err(refusals.overlap)
+        if filters().any(has_conflict) {
+            Err(origin_errors.overlap)
         } else {
             Ok(())
         }
@@ -199,7 +201,7 @@ impl StreamConfig {
 
     /// Whether the configurations are equal, including the time zones of their start times.
     pub fn eq_with_time_zones(&self, other: &StreamConfig) -> bool {
-        let zone = |it: &StreamSource| it.opt_start_time.map(WrittenTime::offset_minutes);
+        let zone = |it: &StreamSource| it.opt_start_time.map(OffsetTime::offset_minutes);
         self == other && self.origins().map(zone).eq(other.origins().map(zone))
     }
 
@@ -222,7 +224,7 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
         return Err(errors::SOURCE_WITH_SCHEDULES);
     }
     if config.sources.len() > SOURCES_MAX {
-        return Err(patterns::unsupported("more than 10000 sources"));
+        return Err(patterns::unsupported_error("more than 10000 sources"));
     }
     let mut keys = BTreeSet::new();
     let mut consumers = BTreeSet::new();
@@ -232,24 +234,24 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
         }
         source.check(SOURCE_ERRORS)?;
         let consumer = source.consumer.as_ref();
-        if consumer.is_some_and(|it| !consumers.insert((source.place(), &it.name))) {
+        if consumer.is_some_and(|it| !consumers.insert((source.qualified_name(), &it.name))) {
             return Err(errors::SOURCE_CONSUMER_DUPLICATE);
         }
     }
     let externals = || config.origins().filter_map(|it| it.external.as_ref());
-    let is_wrong = |prefix: &str| !prefix.is_empty() && !is_literal(prefix);
-    if let Some(wrong) = externals().find(|it| is_wrong(&it.deliver)) {
-        return Err(errors::EXTERNAL_DELIVER_INVALID.with(&wrong.deliver));
+    let is_invalid = |prefix: &str| !prefix.is_empty() && !is_literal(prefix);
+    if let Some(invalid) = externals().find(|it| is_invalid(&it.deliver)) {
+        return Err(errors::EXTERNAL_DELIVER_INVALID.with(&invalid.deliver));
     }
     for External { api, .. } in externals() {
-        if is_wrong(api) {
+        if is_invalid(api) {
             return Err(STREAM_INVALID_CONFIG.with(format_args!(
                 "stream external api prefix {} must be a valid subject without wildcards",
                 go_quote(api)
             )));
         }
-        if api == API {
-            return Err(errors::EXTERNAL_API_OVERLAP.with_both(api, API));
+        if api == DEFAULT_API_PREFIX {
+            return Err(errors::EXTERNAL_API_OVERLAP.with_both(api, DEFAULT_API_PREFIX));
         }
     }
     Ok(())
@@ -257,7 +259,7 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
 
 fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
     let has_markers = config.subject_delete_marker_ttl > Nanos::ZERO;
-    let mistakes = [
+    let violations = [
         (config.first_seq > 0, errors::MIRROR_WITH_FIRST_SEQ),
         (!config.subjects.is_empty(), errors::MIRROR_WITH_SUBJECTS),
         (!config.sources.is_empty(), errors::MIRROR_WITH_SOURCES),
@@ -270,7 +272,7 @@ fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
             STREAM_INVALID_CONFIG.with("subject delete markers forbidden on mirrors"),
         ),
     ];
-    let first = mistakes.into_iter().find(|(is_made, _)| *is_made);
+    let first = violations.into_iter().find(|(is_violated, _)| *is_violated);
     first.map_or(Ok(()), |(_, error)| Err(error))
 }
 
@@ -282,12 +284,12 @@ pub fn check_origins<'a>(
     pedantic: bool,
     find: impl Fn(&str) -> Option<&'a StreamConfig>,
 ) -> Result<(), ApiError> {
-    let local = || {
-        let own = config.origins().filter(|it| it.external.is_none());
-        own.filter_map(|it| find(&it.name))
+    let local_origin_configs = || {
+        let local_origins = config.origins().filter(|it| it.external.is_none());
+        local_origins.filter_map(|it| find(&it.name))
     };
-    let size = config.max_msg_size;
-    if size > 0 && local().any(|origin| origin.max_msg_size > size) {
+    let max_msg_size = config.max_msg_size;
+    if max_msg_size > 0 && local_origin_configs().any(|origin| origin.max_msg_size > max_msg_size) {
         return Err(match config.mirror {
             Some(_) => errors::MIRROR_MAX_MESSAGE_SIZE,
             None => errors::SOURCE_MAX_MESSAGE_SIZE,
@@ -297,16 +299,18 @@ pub fn check_origins<'a>(
     let prefixes: BTreeSet<&str> = externals.map(|it| &*it.deliver).collect();
     for prefix in prefixes.into_iter().filter(|it| !it.is_empty()) {
         // Only a pattern that ends in `>` can match its own subjects with a prefix added.
-        let subjects = local().flat_map(|origin| &origin.subjects);
-        let mut open = subjects.filter(|it| it.ends_with('>'));
-        if let Some(subject) = open.find(|it| overlap(it, &format!("{prefix}.{it}"))) {
+        let subjects = local_origin_configs().flat_map(|origin| &origin.subjects);
+        let mut open_ended = subjects.filter(|it| it.ends_with('>'));
+        if let Some(subject) = open_ended.find(|it| overlap(it, &format!("{prefix}.{it}"))) {
             return Err(errors::EXTERNAL_DELIVER_OVERLAP.with_both(prefix, subject));
         }
     }
     if has_cycle(config, &find) {
         return Err(STREAM_INVALID_CONFIG.with("detected cycle"));
     }
-    let mirrored = local().next().filter(|_| config.mirror.is_some());
+    let mirrored = local_origin_configs()
+        .next()
+        .filter(|_| config.mirror.is_some());
     if let Some(allows_direct) = mirrored.map(|origin| origin.allow_direct) {
         if pedantic && config.mirror_direct != allows_direct {
             let text = "origin stream has direct get set, mirror has it disabled";
@@ -330,15 +334,19 @@ fn has_cycle<'a: 'b, 'b>(
     while let Some(stream) = queue.pop_front() {
         visited.insert(&*stream.name);
         for origin in stream.origins().filter(|it| it.external.is_none()) {
-            let takes_own = |filter: &str| {
-                filter.is_empty() || stream.subjects.iter().any(|own| overlap(own, filter))
+            let matches_own_subjects = |filter: &str| {
+                filter.is_empty()
+                    || stream
+                        .subjects
+                        .iter()
+                        .any(|subject| overlap(subject, filter))
             };
             let transforms = &origin.subject_transforms;
             let is_circular = stream.mirror.is_some()
                 || if transforms.is_empty() {
-                    takes_own(&origin.filter_subject)
+                    matches_own_subjects(&origin.filter_subject)
                 } else {
-                    transforms.iter().any(|it| takes_own(&it.source))
+                    transforms.iter().any(|it| matches_own_subjects(&it.source))
                 };
             if visited.contains(&*origin.name) && is_circular {
                 return true;

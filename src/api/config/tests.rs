@@ -23,7 +23,7 @@ const SERVER: ServerLimits = ServerLimits {
 
 fn checked(fields: &str, account: &AccountLimits) -> Result<StreamConfig, ApiError> {
     let request = format!(r#"{{"name":"S"{fields}}}"#);
-    let config = read(request.as_bytes(), UnknownFields::Refuse).expect("a configuration");
+    let config = read(request.as_bytes(), UnknownFields::Reject).expect("a configuration");
     check(config, account, &SERVER)
 }
 
@@ -58,13 +58,13 @@ fn accounts_limit_the_size_of_a_stream() {
         memory_max_stream_bytes: 10,
         ..AccountLimits::default()
     };
-    let refusal = |fields| checked(fields, &account).err();
-    assert_eq!(refusal(""), Some(STREAM_MAX_BYTES_REQUIRED));
-    assert_eq!(refusal(r#","max_bytes":11"#), None, "files have no limit");
+    let rejection = |fields| checked(fields, &account).err();
+    assert_eq!(rejection(""), Some(STREAM_MAX_BYTES_REQUIRED));
+    assert_eq!(rejection(r#","max_bytes":11"#), None, "files have no limit");
     let memory = r#","storage":"memory","max_bytes":10"#;
-    assert_eq!(refusal(memory), None);
+    assert_eq!(rejection(memory), None);
     let memory = r#","storage":"memory","max_bytes":11"#;
-    assert_eq!(refusal(memory), Some(STREAM_MAX_STREAM_BYTES_EXCEEDED));
+    assert_eq!(rejection(memory), Some(STREAM_MAX_STREAM_BYTES_EXCEEDED));
 }
 
 #[test]

@@ -77,13 +77,13 @@ pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
         source.clone_from(&transform.destination);
         destination.clone_from(&transform.destination);
     }
-    let refuse = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
+    let reject = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
     let mut subjects = config.subjects.iter();
     if subjects.any(|subject| overlap(destination, subject)) {
-        return refuse("stream configuration for republish destination forms a cycle");
+        return reject("stream configuration for republish destination forms a cycle");
     }
     if !destination.is_empty() && Transform::compile_mapping(source, destination).is_err() {
-        return refuse(&format!(
+        return reject(&format!(
             "stream configuration for republish with transform from '{source}' to \
              '{destination}' not valid"
         ));

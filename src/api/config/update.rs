@@ -1,6 +1,8 @@
 //! Rules for updating a stream's configuration, and for comparing two configurations.
 
-use super::extensions::{DURABILITY_KEY, OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
+use super::extensions::{
+    DURABILITY_KEY, OWNER_KEY, RENEW_TTL_KEY, STREAM_EXTENSIONS, bool_setting, is_enabled,
+};
 use super::{Discard, Retention, StreamConfig, defaults, filling, metadata};
 use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
@@ -54,14 +56,14 @@ const RULES: &[Rule] = &[
 
 /// Returns the configuration that results from updating `old` to `new`, which is already validated.
 pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig, ApiError> {
-    filling::update(old, &mut new)?;
+    filling::check_update(old, &mut new)?;
     if let Some((_, text)) = RULES
         .iter()
         .find(|(is_forbidden, _)| is_forbidden(old, &new))
     {
         return Err(STREAM_INVALID_CONFIG.with(text));
     }
-    check_switches(Some(old), &new)?;
+    check_extension_values(Some(old), &new)?;
     // Removing the mirror is allowed, and promotes the stream to an ordinary one.
     if new.mirror.is_some() && new.mirror != old.mirror {
         return Err(MIRROR_NOT_UPDATABLE);
@@ -74,27 +76,36 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
         new.allow_rollup = false;
     }
     let is_change = without_server_metadata(old) != without_server_metadata(&new);
-    OF_STREAMS.record_dropped(&old.metadata, &mut new.metadata, is_change);
+    STREAM_EXTENSIONS.record_dropped(&old.metadata, &mut new.metadata, is_change);
     Ok(new)
 }
 
 /// Rejects invalid values that a request introduces for the settings in the metadata. A value that
 /// `old` already has is accepted, as is one from a backup or a migrated store.
-pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<(), ApiError> {
-    for &key in OF_STREAMS.keys {
+pub fn check_extension_values(
+    old: Option<&StreamConfig>,
+    new: &StreamConfig,
+) -> Result<(), ApiError> {
+    for &key in STREAM_EXTENSIONS.keys {
         let value = new.metadata.get(key);
         let is_new = value.is_some() && value != old.and_then(|it| it.metadata.get(key));
-        let (is_valid, valid) = match key {
+        let (is_valid, expected) = match key {
             DURABILITY_KEY => (
-                value.and_then(|it| Durability::named(it)).is_some(),
+                value.and_then(|it| Durability::from_name(it)).is_some(),
                 r#""flushed" or "written""#,
             ),
-            _ => (switch(&new.metadata, key).is_some(), r#""true" or "false""#),
+            _ => (
+                bool_setting(&new.metadata, key).is_some(),
+                r#""true" or "false""#,
+            ),
         };
         if is_new && !is_valid {
-            let text = format_args!("{key} must be {valid}");
+            let text = format_args!("{key} must be {expected}");
             return Err(STREAM_INVALID_CONFIG.with(text));
-        } else if is_new && key == RENEW_TTL_KEY && is_on(&new.metadata, key) && !new.allow_msg_ttl
+        } else if is_new
+            && key == RENEW_TTL_KEY
+            && is_enabled(&new.metadata, key)
+            && !new.allow_msg_ttl
         {
             let text = format_args!("{key} needs allow_msg_ttl, which a marker TTL gives a bucket");
             return Err(STREAM_INVALID_CONFIG.with(text));
@@ -106,14 +117,14 @@ pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<
 /// Whether a create request matches the existing stream.
 pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
     let mut requested = without_server_metadata(requested);
-    OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
+    STREAM_EXTENSIONS.inherit(&existing.metadata, &mut requested.metadata);
     // nats-py sets `allow_msg_ttl` on every bucket, and nats-server 2.10 ignored it. An existing
     // bucket without it therefore still matches.
     requested.allow_msg_ttl &= existing.allow_msg_ttl || !existing.name.starts_with("KV_");
     // Up to 2.12, nats-server also gave the default window to streams with sources.
-    let has_earlier_default =
+    let has_legacy_default =
         existing.duplicate_window == defaults::default_duplicate_window(existing);
-    if has_earlier_default
+    if has_legacy_default
         && !existing.sources.is_empty()
         && requested.duplicate_window == Nanos::ZERO
     {
@@ -125,7 +136,7 @@ pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
 /// Returns the configuration without the metadata that the server adds.
 fn without_server_metadata(config: &StreamConfig) -> StreamConfig {
     let mut config = config.clone();
-    metadata::remove_own(&mut config.metadata);
+    metadata::remove_server_keys(&mut config.metadata);
     config.metadata.remove(OWNER_KEY);
     config
 }

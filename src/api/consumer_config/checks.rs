@@ -2,7 +2,7 @@
 //! with several mistakes gets the same error. *Control path.*
 
 use super::defaults::SOURCE_HEARTBEAT;
-use super::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, Surroundings};
+use super::{AckPolicy, ConfigContext, ConsumerConfig, DeliverPolicy, PriorityPolicy};
 use crate::config::{Retention, is_asset_name};
 use crate::errors::{self, ApiError};
 use crate::json::Nanos;
@@ -21,9 +21,9 @@ const BACKOFF_MAX: usize = 1024;
 ///
 /// # Errors
 /// Returns the first mistake, with nats-server's code and text.
-pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+pub fn check(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(), ApiError> {
     check_names(config)?;
-    check_replicas(config, around)?;
+    check_replicas(config, context)?;
     super::key_order::check(config)?;
     check_acks(config)?;
     reject_if(
@@ -31,11 +31,11 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
         &errors::CONSUMER_DESCRIPTION_TOO_LONG.with(DESCRIPTION_BYTES_MAX),
     )?;
     if config.is_push() {
-        check_push(config, around)?;
+        check_push(config, context)?;
     } else {
-        check_pull(config, around)?;
+        check_pull(config, context)?;
     }
-    check_limits(config, around)?;
+    check_limits(config, context)?;
     if config.direct {
         reject_if(!config.is_push(), &errors::CONSUMER_DIRECT_REQUIRES_PUSH)?;
         reject_if(
@@ -45,7 +45,7 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
     }
     check_filters(config)?;
     check_start(config)?;
-    super::dead_letters::check(config, around.stream)?;
+    super::dead_letters::check(config, context.stream)?;
     super::redelivery::check(config)?;
     check_sampling(&config.sample_frequency)?;
     reject_if(
@@ -78,7 +78,7 @@ pub fn check_work_queue<'a>(
     mut others: impl Iterator<Item = &'a ConsumerConfig>,
     meter: &Meter,
 ) -> Result<(), ApiError> {
-    if !config.is_worker() {
+    if !config.serves_clients() {
         return Ok(());
     }
     reject_if(
@@ -99,13 +99,13 @@ pub fn check_work_queue<'a>(
         config.filters().next().is_none(),
         &errors::CONSUMER_WQ_MULTIPLE_UNFILTERED,
     )?;
-    let ours = Patterns::numbered(config.filters());
+    let patterns = Patterns::from_indexed(config.filters());
     let comparison = Comparison::new(meter);
     for other in std::iter::once(first).chain(others) {
         let unfiltered = other.filters().next().is_none().then_some(">");
-        for theirs in other.filters().chain(unfiltered) {
+        for other_filter in other.filters().chain(unfiltered) {
             reject_if(
-                ours.any_overlapping(theirs.as_bytes(), comparison, |_| Ok(true))?,
+                patterns.any_overlapping(other_filter.as_bytes(), comparison, |_| Ok(true))?,
                 &errors::CONSUMER_WQ_CONSUMER_NOT_UNIQUE,
             )?;
         }
@@ -117,7 +117,7 @@ pub fn check_work_queue<'a>(
 ///
 /// # Errors
 /// Fails unless the text is a non-negative integer, with an optional percent sign.
-pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
+pub fn parse_sampling(frequency: &str) -> Result<u32, ApiError> {
     if frequency.is_empty() {
         return Ok(0);
     }
@@ -131,42 +131,49 @@ pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
     }
 }
 
-fn reject_if(wrong: bool, error: &ApiError) -> Result<(), ApiError> {
-    if wrong { Err(error.clone()) } else { Ok(()) }
+fn reject_if(condition: bool, error: &ApiError) -> Result<(), ApiError> {
+    if condition {
+        Err(error.clone())
+    } else {
+        Ok(())
+    }
 }
 
-fn invalid(text: &str) -> ApiError {
+fn invalid_config(text: &str) -> ApiError {
     errors::STREAM_INVALID_CONFIG.with(text)
 }
 
 fn check_names(config: &ConsumerConfig) -> Result<(), ApiError> {
-    let is_wrong = |name: &str| !name.is_empty() && !is_asset_name(name);
+    let is_invalid = |name: &str| !name.is_empty() && !is_asset_name(name);
     reject_if(
-        is_wrong(&config.name),
-        &invalid(r"consumer name can not contain '.', '*', '>', '\', '/'"),
+        is_invalid(&config.name),
+        &invalid_config(r"consumer name can not contain '.', '*', '>', '\', '/'"),
     )?;
     reject_if(
-        is_wrong(&config.durable),
-        &invalid(r"consumer durable name can not contain '.', '*', '>', '\', '/'"),
+        is_invalid(&config.durable),
+        &invalid_config(r"consumer durable name can not contain '.', '*', '>', '\', '/'"),
     )
 }
 
-fn check_replicas(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
-    let asked = config.num_replicas;
-    let given = around.stream.num_replicas;
-    reject_if(asked > given, &errors::CONSUMER_REPLICAS_EXCEEDS_STREAM)?;
-    reject_if(asked < 0, &errors::REPLICAS_COUNT_CANNOT_BE_NEGATIVE)?;
-    let all_must_agree = around.stream.retention != Retention::Limits;
+fn check_replicas(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(), ApiError> {
+    let requested = config.num_replicas;
+    let stream_replicas = context.stream.num_replicas;
     reject_if(
-        all_must_agree && asked != 0 && asked != given,
+        requested > stream_replicas,
+        &errors::CONSUMER_REPLICAS_EXCEEDS_STREAM,
+    )?;
+    reject_if(requested < 0, &errors::REPLICAS_COUNT_CANNOT_BE_NEGATIVE)?;
+    let must_match_stream = context.stream.retention != Retention::Limits;
+    reject_if(
+        must_match_stream && requested != 0 && requested != stream_replicas,
         &errors::CONSUMER_REPLICAS_SHOULD_MATCH_STREAM,
     )
 }
 
 fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
     if config.backoff.len() > BACKOFF_MAX {
-        let what = format!("more than {BACKOFF_MAX} backoff values");
-        return Err(patterns::unsupported(&what));
+        let feature = format!("more than {BACKOFF_MAX} backoff values");
+        return Err(patterns::unsupported_error(&feature));
     }
     reject_if(
         config.backoff.iter().any(|wait| *wait < Nanos::ZERO),
@@ -181,7 +188,7 @@ fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
         reject_if(!config.flow_control, &errors::CONSUMER_ACK_FC_REQUIRES_FC)?;
         reject_if(
             config.idle_heartbeat != SOURCE_HEARTBEAT,
-            &invalid("flow control ack policy heartbeat needs to be 1s"),
+            &invalid_config("flow control ack policy heartbeat needs to be 1s"),
         )?;
         reject_if(
             config.max_ack_pending <= 0,
@@ -200,24 +207,27 @@ fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
 }
 
 pub(super) fn check_backoff(config: &ConsumerConfig) -> Result<(), ApiError> {
-    let steps = i64::try_from(config.backoff.len()).unwrap_or(i64::MAX);
+    let backoff_count = i64::try_from(config.backoff.len()).unwrap_or(i64::MAX);
     reject_if(
-        steps > 0 && config.max_deliver != -1 && steps > config.max_deliver,
+        backoff_count > 0 && config.max_deliver != -1 && backoff_count > config.max_deliver,
         &errors::CONSUMER_MAX_DELIVER_BACKOFF,
     )
 }
 
-fn check_push(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
-    let to = config.deliver_subject.as_bytes();
-    let mut tokens = to.split(|byte| *byte == b'.');
+fn check_push(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(), ApiError> {
+    let deliver_subject = config.deliver_subject.as_bytes();
+    let mut tokens = deliver_subject.split(|byte| *byte == b'.');
     reject_if(
         tokens.any(|token| matches!(token, b"*" | b">")),
         &errors::CONSUMER_DELIVER_TO_WILDCARDS,
     )?;
-    reject_if(!is_subject(to), &errors::CONSUMER_INVALID_DELIVER_SUBJECT)?;
-    let mut subjects = around.stream.subjects.iter();
     reject_if(
-        subjects.any(|subject| covers(subject.as_bytes(), to)),
+        !is_subject(deliver_subject),
+        &errors::CONSUMER_INVALID_DELIVER_SUBJECT,
+    )?;
+    let mut subjects = context.stream.subjects.iter();
+    reject_if(
+        subjects.any(|subject| covers(subject.as_bytes(), deliver_subject)),
         &errors::CONSUMER_DELIVER_CYCLE,
     )?;
     reject_if(config.max_waiting != 0, &errors::CONSUMER_PUSH_MAX_WAITING)?;
@@ -232,9 +242,9 @@ fn check_push(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), 
     )
 }
 
-fn check_pull(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+fn check_pull(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(), ApiError> {
     reject_if(
-        config.ack_policy == AckPolicy::None && around.stream.retention == Retention::WorkQueue,
+        config.ack_policy == AckPolicy::None && context.stream.retention == Retention::WorkQueue,
         &errors::CONSUMER_PULL_REQUIRES_ACK,
     )?;
     reject_if(
@@ -251,26 +261,26 @@ fn check_pull(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), 
         expires != Nanos::ZERO && expires < Nanos::from_millis(1),
         &errors::CONSUMER_MAX_REQUEST_EXPIRES_TOO_SMALL,
     )?;
-    let limit = around.max_request_batch;
+    let limit = context.max_request_batch;
     reject_if(
         limit > 0 && config.max_batch > limit,
         &errors::CONSUMER_MAX_REQUEST_BATCH_EXCEEDED.with(limit),
     )
 }
 
-fn check_limits(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
-    let of_stream = &around.stream.consumer_limits;
+fn check_limits(config: &ConsumerConfig, context: &ConfigContext<'_>) -> Result<(), ApiError> {
+    let stream_limits = &context.stream.consumer_limits;
     for limit in [
-        around.max_ack_pending,
-        around.account.max_ack_pending,
-        of_stream.max_ack_pending,
+        context.max_ack_pending,
+        context.account.max_ack_pending,
+        stream_limits.max_ack_pending,
     ] {
         reject_if(
             limit > 0 && config.max_ack_pending > limit,
             &errors::CONSUMER_MAX_PENDING_ACK_EXCESS.with(limit),
         )?;
     }
-    let limit = of_stream.inactive_threshold;
+    let limit = stream_limits.inactive_threshold;
     reject_if(
         limit > Nanos::ZERO && config.inactive_threshold > limit,
         &errors::CONSUMER_INACTIVE_THRESHOLD_EXCESS.with(GoDuration(limit.duration())),
@@ -292,16 +302,16 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
     // discarded.
     let meter = Meter::default();
     let comparison = Comparison::new(&meter);
-    let all = Patterns::numbered(config.filters());
+    let patterns = Patterns::from_indexed(config.filters());
     let filters: Vec<&[u8]> = config.filters().map(str::as_bytes).collect();
-    for (filter, place) in filters.iter().zip(0..) {
-        reject_if(!is_subject(filter), &invalid("invalid subject"))?;
-        let covers_it = |other: u32| {
-            comparison.look_at(filter)?;
-            Ok(other != place && covers(filters[other as usize], filter))
+    for (filter, index) in filters.iter().zip(0..) {
+        reject_if(!is_subject(filter), &invalid_config("invalid subject"))?;
+        let covers_filter = |other: u32| {
+            comparison.charge(filter)?;
+            Ok(other != index && covers(filters[other as usize], filter))
         };
         reject_if(
-            all.any_overlapping(filter, comparison, covers_it)?,
+            patterns.any_overlapping(filter, comparison, covers_filter)?,
             &errors::CONSUMER_OVERLAPPING_SUBJECT_FILTERS,
         )?;
     }
@@ -314,7 +324,7 @@ fn is_subject(bytes: &[u8]) -> bool {
 
 /// Checks that the start option of the deliver policy is set, and that no other one is.
 fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
-    let (name, needed) = match config.deliver_policy {
+    let (name, required_option) = match config.deliver_policy {
         DeliverPolicy::All => ("all", None),
         DeliverPolicy::Last => ("last", None),
         DeliverPolicy::LastPerSubject => ("last per subject", None),
@@ -322,35 +332,41 @@ fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
         DeliverPolicy::ByStartSequence => ("by start sequence", Some("start sequence")),
         DeliverPolicy::ByStartTime => ("by start time", Some("start time")),
     };
-    let policy = |rest: std::fmt::Arguments<'_>| {
+    let policy_error = |rest: std::fmt::Arguments<'_>| {
         let text = format!("consumer delivery policy is deliver {name}, but optional {rest}");
         errors::CONSUMER_INVALID_POLICY.with(text)
     };
-    let is_missing = match needed {
+    let is_missing = match required_option {
         Some("start sequence") => config.opt_start_seq == 0,
         Some(_) => config.opt_start_time.is_none(),
         None => false,
     };
-    if let Some(needed) = needed.filter(|_| is_missing) {
-        return Err(policy(format_args!("{needed} is not set")));
+    if let Some(required_option) = required_option.filter(|_| is_missing) {
+        return Err(policy_error(format_args!("{required_option} is not set")));
     }
-    if config.opt_start_seq != 0 && needed != Some("start sequence") {
+    if config.opt_start_seq != 0 && required_option != Some("start sequence") {
         // nats-server's text for this policy repeats a word.
-        let twice = if needed.is_some() { "start " } else { "" };
-        return Err(policy(format_args!("start {twice}sequence is also set")));
+        let repeated_word = if required_option.is_some() {
+            "start "
+        } else {
+            ""
+        };
+        return Err(policy_error(format_args!(
+            "start {repeated_word}sequence is also set"
+        )));
     }
-    if config.opt_start_time.is_some() && needed != Some("start time") {
-        return Err(policy(format_args!("start time is also set")));
+    if config.opt_start_time.is_some() && required_option != Some("start time") {
+        return Err(policy_error(format_args!("start time is also set")));
     }
     let is_unfiltered = config.filters().next().is_none();
     if config.deliver_policy == DeliverPolicy::LastPerSubject && is_unfiltered {
-        return Err(policy(format_args!("filter subject is not set")));
+        return Err(policy_error(format_args!("filter subject is not set")));
     }
     Ok(())
 }
 
 fn check_sampling(frequency: &str) -> Result<(), ApiError> {
-    sampling(frequency).map(drop)
+    parse_sampling(frequency).map(drop)
 }
 
 fn check_priorities(config: &ConsumerConfig) -> Result<(), ApiError> {

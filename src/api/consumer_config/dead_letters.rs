@@ -28,7 +28,7 @@ pub fn dead_letter_subject(config: &ConsumerConfig) -> Option<&str> {
 }
 
 fn validation_error(subject: &str, config: &ConsumerConfig) -> Option<&'static str> {
-    let is_word = !subject.contains(|letter: char| letter.is_whitespace() || letter.is_control());
+    let is_word = !subject.contains(|c: char| c.is_whitespace() || c.is_control());
     let is_literal = Pattern::new(subject.as_bytes()).is_some_and(Pattern::is_literal);
     if !is_word || !is_literal || subject.len() > SUBJECT_BYTES_MAX {
         Some("must be a subject without wildcards, of at most 1024 bytes")
@@ -42,16 +42,19 @@ fn validation_error(subject: &str, config: &ConsumerConfig) -> Option<&'static s
 }
 
 pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
-    let Some(to) = raw_dead_letter_subject(&config.metadata) else {
+    let Some(dead_letter_subject) = raw_dead_letter_subject(&config.metadata) else {
         return Ok(());
     };
-    let matches = |pattern: &str| subject::matches(pattern.as_bytes(), to.as_bytes());
+    let matches =
+        |pattern: &str| subject::matches(pattern.as_bytes(), dead_letter_subject.as_bytes());
     let is_stored_here = stream.subjects.iter().any(|pattern| matches(pattern));
-    let is_wanted = config.filters().next().is_none() || config.filters().any(matches);
-    let cycle = (is_stored_here && is_wanted)
+    let matches_filter = config.filters().next().is_none() || config.filters().any(matches);
+    let cycle = (is_stored_here && matches_filter)
         .then_some("forms a cycle: the consumer would get its own dead letters");
-    match validation_error(to, config).or(cycle) {
-        Some(fault) => Err(CONSUMER_INVALID_POLICY.with(format_args!("{DEAD_LETTER_KEY} {fault}"))),
+    match validation_error(dead_letter_subject, config).or(cycle) {
+        Some(reason) => {
+            Err(CONSUMER_INVALID_POLICY.with(format_args!("{DEAD_LETTER_KEY} {reason}")))
+        }
         None => Ok(()),
     }
 }

@@ -1,14 +1,14 @@
 //! Default values for the fields that a consumer configuration omits. *Control path.*
 
-use super::{AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
+use super::{AckPolicy, ConfigContext, ConsumerConfig, PriorityPolicy};
 use crate::errors::{ApiError, PEDANTIC};
 use crate::json::Nanos;
 
-const MAX_WAITING: i64 = 512;
-const MAX_ACK_PENDING: i64 = 1_000;
-const ACK_WAIT: Nanos = Nanos::from_secs(30);
-pub(super) const INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(5);
-const PIN_TIMEOUT: Nanos = Nanos::from_secs(120);
+const DEFAULT_MAX_WAITING: i64 = 512;
+const DEFAULT_MAX_ACK_PENDING: i64 = 1_000;
+const DEFAULT_ACK_WAIT: Nanos = Nanos::from_secs(30);
+pub(super) const DEFAULT_INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(5);
+const DEFAULT_PIN_TIMEOUT: Nanos = Nanos::from_secs(120);
 
 /// The heartbeat interval of consumers with the flow control ack policy. Mirrors and sources on
 /// other servers rely on this value.
@@ -19,45 +19,45 @@ pub(super) const SOURCE_HEARTBEAT: Nanos = Nanos::from_secs(1);
 ///
 /// # Errors
 /// Only pedantic requests can fail.
-pub fn fill_in(
+pub fn fill_defaults(
     config: &mut ConsumerConfig,
-    around: &Surroundings<'_>,
+    context: &ConfigContext<'_>,
     pedantic: bool,
 ) -> Result<(), ApiError> {
-    let refuse = |contradicts: bool, text: &str| {
+    let reject_if_pedantic = |contradicts: bool, text: &str| {
         if pedantic && contradicts {
             Err(PEDANTIC.with(text))
         } else {
             Ok(())
         }
     };
-    refuse(config.max_deliver < -1, "max_deliver must be set to -1")?;
+    reject_if_pedantic(config.max_deliver < -1, "max_deliver must be set to -1")?;
     if config.max_deliver <= 0 {
         config.max_deliver = -1;
     }
-    refuse(config.max_waiting < 0, "max_waiting must not be negative")?;
-    refuse(
+    reject_if_pedantic(config.max_waiting < 0, "max_waiting must not be negative")?;
+    reject_if_pedantic(
         config.max_ack_pending < -1,
         "max_ack_pending must be set to -1",
     )?;
     config.max_ack_pending = config.max_ack_pending.max(-1);
-    refuse(config.max_batch < 0, "max_batch must not be negative")?;
-    let negative = |nanos: Nanos| nanos < Nanos::ZERO;
-    refuse(
-        negative(config.max_expires),
+    reject_if_pedantic(config.max_batch < 0, "max_batch must not be negative")?;
+    let is_negative = |nanos: Nanos| nanos < Nanos::ZERO;
+    reject_if_pedantic(
+        is_negative(config.max_expires),
         "max_expires must not be negative",
     )?;
-    refuse(config.max_bytes < 0, "max_bytes must not be negative")?;
-    refuse(
-        negative(config.idle_heartbeat),
+    reject_if_pedantic(config.max_bytes < 0, "max_bytes must not be negative")?;
+    reject_if_pedantic(
+        is_negative(config.idle_heartbeat),
         "idle_heartbeat must not be negative",
     )?;
-    refuse(
-        negative(config.inactive_threshold),
+    reject_if_pedantic(
+        is_negative(config.inactive_threshold),
         "inactive_threshold must not be negative",
     )?;
-    refuse(
-        negative(config.priority_timeout),
+    reject_if_pedantic(
+        is_negative(config.priority_timeout),
         "priority_timeout must not be negative",
     )?;
     for number in [
@@ -77,22 +77,22 @@ pub fn fill_in(
     }
 
     if !config.is_push() && config.max_waiting == 0 {
-        config.max_waiting = MAX_WAITING;
+        config.max_waiting = DEFAULT_MAX_WAITING;
     }
     let waits_for_acks = matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::All);
     if config.ack_wait == Nanos::ZERO && waits_for_acks {
-        config.ack_wait = ACK_WAIT;
+        config.ack_wait = DEFAULT_ACK_WAIT;
     }
     if let Some(first) = config.backoff.first() {
         let text = "first backoff value has to equal batch AckWait";
-        refuse(config.ack_wait != *first, text)?;
+        reject_if_pedantic(config.ack_wait != *first, text)?;
         config.ack_wait = *first;
     }
-    fill_in_limits(config, around, refuse)?;
+    fill_in_limits(config, context, reject_if_pedantic)?;
     if config.priority_policy == PriorityPolicy::PinnedClient
         && config.priority_timeout == Nanos::ZERO
     {
-        config.priority_timeout = PIN_TIMEOUT;
+        config.priority_timeout = DEFAULT_PIN_TIMEOUT;
     }
     if config.ack_policy == AckPolicy::FlowControl && !pedantic {
         config.flow_control = true;
@@ -104,35 +104,35 @@ pub fn fill_in(
 /// Applies the limits of the stream, the account or the server as defaults.
 fn fill_in_limits(
     config: &mut ConsumerConfig,
-    around: &Surroundings<'_>,
-    refuse: impl Fn(bool, &str) -> Result<(), ApiError>,
+    context: &ConfigContext<'_>,
+    reject_if_pedantic: impl Fn(bool, &str) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
-    let of_stream = &around.stream.consumer_limits;
+    let stream_limits = &context.stream.consumer_limits;
     // The consumer of a mirror or source may use no acks. It must not inherit `max_ack_pending`,
     // which is rejected without acks.
-    let is_feed_without_acks = !config.is_worker() && config.ack_policy == AckPolicy::None;
-    if config.max_ack_pending == 0 && !is_feed_without_acks {
+    let is_source_without_acks = !config.serves_clients() && config.ack_policy == AckPolicy::None;
+    if config.max_ack_pending == 0 && !is_source_without_acks {
         let text = "max_ack_pending must be set if it's configured in stream limits";
-        refuse(of_stream.max_ack_pending > 0, text)?;
-        config.max_ack_pending = of_stream.max_ack_pending;
+        reject_if_pedantic(stream_limits.max_ack_pending > 0, text)?;
+        config.max_ack_pending = stream_limits.max_ack_pending;
     }
     if config.inactive_threshold == Nanos::ZERO {
         let text = "inactive_threshold must be set if it's configured in stream limits";
-        refuse(of_stream.inactive_threshold > Nanos::ZERO, text)?;
-        config.inactive_threshold = of_stream.inactive_threshold;
+        reject_if_pedantic(stream_limits.inactive_threshold > Nanos::ZERO, text)?;
+        config.inactive_threshold = stream_limits.inactive_threshold;
     }
     if config.inactive_threshold == Nanos::ZERO && !config.is_durable() {
-        config.inactive_threshold = INACTIVE_THRESHOLD;
+        config.inactive_threshold = DEFAULT_INACTIVE_THRESHOLD;
     }
     if config.max_ack_pending == 0 && config.ack_policy != AckPolicy::None {
-        let limits = [around.max_ack_pending, around.account.max_ack_pending];
+        let limits = [context.max_ack_pending, context.account.max_ack_pending];
         let limits = limits.into_iter().filter(|limit| *limit > 0);
-        config.max_ack_pending = limits.fold(MAX_ACK_PENDING, i64::min);
+        config.max_ack_pending = limits.fold(DEFAULT_MAX_ACK_PENDING, i64::min);
     }
-    if !config.is_push() && config.max_batch == 0 && around.max_request_batch > 0 {
+    if !config.is_push() && config.max_batch == 0 && context.max_request_batch > 0 {
         let text = "max_request_batch must be set if it's JetStream limits are set";
-        refuse(true, text)?;
-        config.max_batch = around.max_request_batch;
+        reject_if_pedantic(true, text)?;
+        config.max_batch = context.max_request_batch;
     }
     Ok(())
 }

@@ -34,9 +34,9 @@ pub enum Token {
 
 impl KeyRule {
     /// Returns `None` if the setting is absent, or if an earlier release stored an invalid value.
-    pub fn of(config: &ConsumerConfig) -> Option<KeyRule> {
+    pub fn from_config(config: &ConsumerConfig) -> Option<KeyRule> {
         let rule = KeyRule::parse(config.metadata.get(ORDER_KEY)?).ok();
-        rule.filter(|_| config.ack_policy == AckPolicy::Explicit && config.is_worker())
+        rule.filter(|_| config.ack_policy == AckPolicy::Explicit && config.serves_clients())
     }
 
     fn parse(text: &str) -> Result<KeyRule, &'static str> {
@@ -45,18 +45,18 @@ impl KeyRule {
         } else if text.len() > PATTERN_BYTES_MAX {
             return Err("is longer than 1024 bytes");
         }
-        let is_word = !text.contains(|letter: char| letter.is_whitespace() || letter.is_control());
+        let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control());
         let pattern = Pattern::new(text.as_bytes()).filter(|_| is_word);
         let pattern =
             pattern.ok_or("must be \"subject\", or a valid pattern such as orders.*.>")?;
-        let token = |token: &[u8]| match token {
+        let to_token = |to_token: &[u8]| match to_token {
             b"*" => Token::Key,
             b">" => Token::Rest,
-            _ => Token::Literal(token.into()),
+            _ => Token::Literal(to_token.into()),
         };
-        let all: Box<[Token]> = pattern.tokens().map(token).collect();
-        if all.contains(&Token::Key) {
-            Ok(KeyRule::Tokens(all))
+        let parsed: Box<[Token]> = pattern.tokens().map(to_token).collect();
+        if parsed.contains(&Token::Key) {
+            Ok(KeyRule::Tokens(parsed))
         } else {
             Err("must be \"subject\", or a pattern with a * for each token of the key")
         }
@@ -71,9 +71,9 @@ impl KeyRule {
             key.extend_from_slice(subject);
             return true;
         };
-        let mut given = tokens(subject);
-        for wanted in pattern {
-            match (wanted, given.next()) {
+        let mut subject_tokens = tokens(subject);
+        for expected in pattern {
+            match (expected, subject_tokens.next()) {
                 (Token::Rest, Some(_)) => return true,
                 (Token::Literal(literal), Some(token)) if **literal == *token => {}
                 (Token::Key, Some(token)) => {
@@ -85,18 +85,18 @@ impl KeyRule {
                 _ => return false,
             }
         }
-        given.next().is_none()
+        subject_tokens.next().is_none()
     }
 
     /// Formats a key for display, as the filter that matches all of its subjects.
-    pub fn show(&self, key: &[u8]) -> String {
+    pub fn display_key(&self, key: &[u8]) -> String {
         let KeyRule::Tokens(pattern) = self else {
             return String::from_utf8_lossy(key).into_owned();
         };
-        let mut parts = tokens(key);
+        let mut key_tokens = tokens(key);
         let filled = pattern.iter().map(|token| match token {
             Token::Literal(literal) => &**literal,
-            Token::Key => parts.next().unwrap_or(b"*"),
+            Token::Key => key_tokens.next().unwrap_or(b"*"),
             Token::Rest => b">",
         });
         String::from_utf8_lossy(&filled.collect::<Vec<_>>().join(&b'.')).into_owned()
@@ -118,7 +118,7 @@ pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
     KeyRule::parse(text).map_err(key_order_error)?;
     if config.max_ack_pending <= 0 {
         Err(key_order_error("needs a limit in max_ack_pending"))
-    } else if !config.is_worker() {
+    } else if !config.serves_clients() {
         Err(key_order_error("is not for mirrors and sources"))
     } else {
         Ok(())
@@ -128,7 +128,7 @@ pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
 /// Rejects changes to the rule. Deferred messages (those that wait for an earlier message with the
 /// same key) are tracked by key, so a different rule would lose them.
 pub(super) fn check_update(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
-    if KeyRule::of(old) == KeyRule::of(new) {
+    if KeyRule::from_config(old) == KeyRule::from_config(new) {
         Ok(())
     } else {
         Err(key_order_error(
@@ -145,7 +145,7 @@ mod tests {
         let rule = KeyRule::parse(rule).expect("a rule");
         let mut key = Vec::new();
         let has_key = rule.write_key(subject.as_bytes(), &mut key);
-        has_key.then(|| rule.show(&key))
+        has_key.then(|| rule.display_key(&key))
     }
 
     #[test]

@@ -11,14 +11,14 @@ mod redelivery;
 mod update;
 
 use crate::config::{AccountLimits, StreamConfig, set_required_level};
-use crate::json::{Nanos, WrittenTime, is_default};
+use crate::json::{Nanos, OffsetTime, is_default};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub use checks::sampling;
+pub use checks::parse_sampling;
 pub use checks::{check, check_work_queue};
 pub use dead_letters::{DEAD_LETTER_KEY, dead_letter_subject, raw_dead_letter_subject};
-pub use defaults::fill_in;
+pub use defaults::fill_defaults;
 pub use key_order::{KeyRule, ORDER_KEY, key_order_error};
 pub use redelivery::Redelivery;
 pub use update::{is_same, update};
@@ -37,7 +37,7 @@ pub struct ConsumerConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub opt_start_time: Option<WrittenTime>,
+    pub opt_start_time: Option<OffsetTime>,
     pub ack_policy: AckPolicy,
     #[serde(skip_serializing_if = "is_default")]
     pub ack_wait: Nanos,
@@ -88,7 +88,7 @@ pub struct ConsumerConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub metadata: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_default")]
-    pub pause_until: Option<WrittenTime>,
+    pub pause_until: Option<OffsetTime>,
     #[serde(skip_serializing_if = "is_default")]
     pub priority_groups: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -150,7 +150,7 @@ pub enum PriorityPolicy {
 impl ConsumerConfig {
     /// Whether the consumer serves clients, as opposed to a mirror or source. In a work queue, the
     /// filters of consumers that serve clients must not overlap.
-    pub fn is_worker(&self) -> bool {
+    pub fn serves_clients(&self) -> bool {
         !self.direct && !self.sourcing
     }
 
@@ -173,8 +173,8 @@ impl ConsumerConfig {
 
     /// Whether clients expect the consumer to still exist after a cluster has lost its progress.
     /// Client libraries recreate short-lived consumers on their own.
-    pub fn is_lasting(&self) -> bool {
-        let outlasts_restart = self.inactive_threshold > defaults::INACTIVE_THRESHOLD;
+    pub fn is_long_lived(&self) -> bool {
+        let outlasts_restart = self.inactive_threshold > defaults::DEFAULT_INACTIVE_THRESHOLD;
         self.is_durable() || outlasts_restart && !self.mem_storage && !self.direct
     }
 
@@ -186,28 +186,29 @@ impl ConsumerConfig {
     /// Iterates over the filters in `filter_subject` and `filter_subjects`. A consumer without
     /// filters receives all messages.
     pub fn filters(&self) -> impl Iterator<Item = &str> + Clone {
-        let one = (!self.filter_subject.is_empty()).then_some(&*self.filter_subject);
-        one.into_iter()
+        let single = (!self.filter_subject.is_empty()).then_some(&*self.filter_subject);
+        single
+            .into_iter()
             .chain(self.filter_subjects.iter().map(|filter| &**filter))
     }
 
     /// Returns the approximate memory usage in bytes, including the filters in the stream's index.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         /// The overhead of each list item or filter token.
-        const PART_BYTES: usize = 128;
+        const ITEM_OVERHEAD_BYTES: usize = 128;
         let filters = self.filters();
-        let of_filter = |it: &str| 2 * it.len() + PART_BYTES * it.split('.').count();
+        let filter_bytes = |it: &str| 2 * it.len() + ITEM_OVERHEAD_BYTES * it.split('.').count();
         let items = self.metadata.len() + self.priority_groups.len();
         crate::json::write(self).len()
-            + filters.map(of_filter).sum::<usize>()
-            + PART_BYTES * items
+            + filters.map(filter_bytes).sum::<usize>()
+            + ITEM_OVERHEAD_BYTES * items
             + size_of_val(&self.backoff[..])
     }
 }
 
 /// The context that defaults and validation need besides the configuration itself.
 #[derive(Clone, Copy, Debug)]
-pub struct Surroundings<'a> {
+pub struct ConfigContext<'a> {
     pub stream: &'a StreamConfig,
     pub account: &'a AccountLimits,
     /// The server's limits on `max_ack_pending` and `max_request_batch`. Zero means unlimited.

@@ -1,7 +1,7 @@
 //! The metadata settings that control when a message is redelivered. *Control path.*
 
 use super::{AckPolicy, ConsumerConfig};
-use crate::config::extensions::{NAK_BACKOFF_KEY, REDELIVER_KEY, is_on, switch};
+use crate::config::extensions::{NAK_BACKOFF_KEY, REDELIVER_KEY, bool_setting, is_enabled};
 use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
 use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
@@ -20,7 +20,7 @@ pub struct Redelivery {
 }
 
 impl Redelivery {
-    pub fn of(config: &ConsumerConfig) -> Redelivery {
+    pub fn from_config(config: &ConsumerConfig) -> Redelivery {
         let grace = config
             .metadata
             .get(REDELIVER_KEY)
@@ -29,27 +29,28 @@ impl Redelivery {
                 text => Some(parse_duration(text)?.max(GRACE_MIN)),
             });
         Redelivery {
-            has_nak_backoff: is_on(&config.metadata, NAK_BACKOFF_KEY) && !config.backoff.is_empty(),
+            has_nak_backoff: is_enabled(&config.metadata, NAK_BACKOFF_KEY)
+                && !config.backoff.is_empty(),
             grace: grace.filter(|_| config.ack_policy == AckPolicy::Explicit),
         }
     }
 }
 
 pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
-    let own = Redelivery::of(config);
+    let settings = Redelivery::from_config(config);
     for (key, has_effect, rule) in [
         (
             NAK_BACKOFF_KEY,
-            own.has_nak_backoff,
+            settings.has_nak_backoff,
             "must be \"true\" or \"false\", and needs a backoff",
         ),
         (
             REDELIVER_KEY,
-            own.grace.is_some(),
+            settings.grace.is_some(),
             "must be \"true\", \"false\" or a duration such as \"5s\", and needs explicit acks",
         ),
     ] {
-        let is_off = switch(&config.metadata, key) == Some(false);
+        let is_off = bool_setting(&config.metadata, key) == Some(false);
         if config.metadata.contains_key(key) && !is_off && !has_effect {
             return Err(CONSUMER_INVALID_POLICY.with(format_args!("{key} {rule}")));
         }

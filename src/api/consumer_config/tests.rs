@@ -12,7 +12,7 @@ const NONE: ConsumerLimits = ConsumerLimits {
 };
 
 fn read(text: &str) -> ConsumerConfig {
-    json::read(text.as_bytes(), UnknownFields::Refuse).expect("a configuration")
+    json::read(text.as_bytes(), UnknownFields::Reject).expect("a configuration")
 }
 
 /// Returns the filled-in configuration, or the error's code and text.
@@ -23,14 +23,14 @@ fn outcome(text: &str, limits: ConsumerLimits, pedantic: bool) -> String {
         consumer_limits: limits,
         ..StreamConfig::default()
     };
-    let around = Surroundings {
+    let around = ConfigContext {
         stream: &stream,
         account: &AccountLimits::default(),
         max_ack_pending: 0,
         max_request_batch: 0,
     };
     let mut config = read(text);
-    let filled = fill_in(&mut config, &around, pedantic);
+    let filled = fill_defaults(&mut config, &around, pedantic);
     match filled.and_then(|()| check(&config, &around)) {
         Ok(()) => String::from_utf8(json::write(&config)).expect("text"),
         Err(error) => format!("{} {}", error.err_code, error.description),
@@ -245,10 +245,10 @@ fn texts_and_metadata_have_a_maximum_length() {
             outcome(&config(max), NONE, false).starts_with('{'),
             "{field}"
         );
-        let refused = outcome(&config(max + 1), NONE, false);
+        let rejected = outcome(&config(max + 1), NONE, false);
         assert!(
-            refused.starts_with("10107") || refused.starts_with("10135"),
-            "{refused}"
+            rejected.starts_with("10107") || rejected.starts_with("10135"),
+            "{rejected}"
         );
     }
 }

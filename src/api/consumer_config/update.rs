@@ -6,27 +6,31 @@ use crate::errors::{self, ApiError};
 
 /// The prefix of server-maintained metadata. Clients echo it back, but it is not part of their
 /// request.
-const SERVERS_METADATA: &str = "_nats.";
+const SERVER_METADATA_PREFIX: &str = "_nats.";
 
 /// Whether two configurations, with defaults filled in, describe the same consumer.
-pub fn is_same(one: &ConsumerConfig, other: &ConsumerConfig) -> bool {
-    let clients = |config: &ConsumerConfig| {
+pub fn is_same(left: &ConsumerConfig, right: &ConsumerConfig) -> bool {
+    let without_server_keys = |config: &ConsumerConfig| {
         let mut metadata = config.metadata.clone();
-        metadata.retain(|key, _| !key.starts_with(SERVERS_METADATA));
+        metadata.retain(|key, _| !key.starts_with(SERVER_METADATA_PREFIX));
         ConsumerConfig {
             metadata,
             ..config.clone()
         }
     };
-    one == other || clients(one) == clients(other)
+    left == right || without_server_keys(left) == without_server_keys(right)
 }
 
-/// Checks whether `new` may replace `old`. Both have their defaults filled in. `is_heard` says
-/// whether the old deliver subject still has a subscriber.
+/// Checks whether `new` may replace `old`. Both have their defaults filled in. `has_subscriber`
+/// says whether the old deliver subject still has a subscriber.
 ///
 /// # Errors
 /// Reports the first changed field that is immutable.
-pub fn update(old: &ConsumerConfig, new: &ConsumerConfig, is_heard: bool) -> Result<(), ApiError> {
+pub fn update(
+    old: &ConsumerConfig,
+    new: &ConsumerConfig,
+    has_subscriber: bool,
+) -> Result<(), ApiError> {
     for (differs, text) in [
         (
             old.deliver_policy != new.deliver_policy,
@@ -75,7 +79,7 @@ pub fn update(old: &ConsumerConfig, new: &ConsumerConfig, is_heard: bool) -> Res
             return Err(errors::CONSUMER_CREATE.with(text));
         }
     }
-    if old.deliver_subject != new.deliver_subject && is_heard {
+    if old.deliver_subject != new.deliver_subject && has_subscriber {
         return Err(errors::CONSUMER_NAME_IN_USE);
     }
     if old.max_waiting != new.max_waiting {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
-use trunkline_base::failures::kept;
+use trunkline_base::failures::truncate_text;
 
 /// Maximum number of changes in one event. Settings come before metadata keys.
 const CHANGES_MAX: usize = 24;
@@ -60,9 +60,9 @@ fn differences<'a>(
         let old = old.get(name).unwrap_or(&Value::Null);
         let new = new.get(name).unwrap_or(&Value::Null);
         (old != new).then(|| FieldChange {
-            field: kept(format!("{prefix}{name}")),
-            old: shortened(old, new),
-            new: shortened(new, old),
+            field: truncate_text(format!("{prefix}{name}")),
+            old: shorten(old, new),
+            new: shorten(new, old),
         })
     })
 }
@@ -70,18 +70,20 @@ fn differences<'a>(
 /// Limits the size of `value`. `other` is the same field in the other configuration. If either is a
 /// long list, only the elements that `other` lacks are kept, followed by `"…"`, so that one removed
 /// subject among hundreds still shows.
-fn shortened(value: &Value, other: &Value) -> Value {
+fn shorten(value: &Value, other: &Value) -> Value {
     let is_long = |value: &Value| value.to_string().len() > VALUE_BYTES_MAX;
     let value = match (value, other) {
-        (Value::Array(own), Value::Array(others)) if is_long(value) || is_long(other) => {
+        (Value::Array(elements), Value::Array(others)) if is_long(value) || is_long(other) => {
             let others: BTreeSet<String> = others.iter().map(Value::to_string).collect();
-            let distinct = own.iter().filter(|it| !others.contains(&it.to_string()));
+            let distinct = elements
+                .iter()
+                .filter(|it| !others.contains(&it.to_string()));
             distinct.cloned().chain(["…".into()]).collect()
         }
         _ => value.clone(),
     };
     if is_long(&value) {
-        format!("{}…", kept(value.to_string())).into()
+        format!("{}…", truncate_text(value.to_string())).into()
     } else {
         value
     }

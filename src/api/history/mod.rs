@@ -8,12 +8,12 @@ mod changes;
 
 pub use changes::{FieldChange, changed_fields, initial_fields};
 
-use crate::config::extensions::{MEANT_LOSSES_KEY, is_on};
+use crate::config::extensions::{EXPECTED_LOSSES_KEY, is_enabled};
 use crate::config::{Retention, StreamConfig};
 use crate::json::{Time, is_default};
 use crate::ledger::Cause;
 use serde::{Deserialize, Serialize};
-use trunkline_base::failures::kept;
+use trunkline_base::failures::truncate_text;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,13 +60,13 @@ pub struct Actor {
 impl From<&ClientInfo> for Actor {
     fn from(client: &ClientInfo) -> Actor {
         Actor {
-            account: kept(&client.account),
-            user: kept(&client.user),
-            name: kept(&client.name),
-            lang: kept(&client.lang),
-            host: kept(&client.host),
+            account: truncate_text(&client.account),
+            user: truncate_text(&client.user),
+            name: truncate_text(&client.name),
+            lang: truncate_text(&client.lang),
+            host: truncate_text(&client.host),
             cid: client.id,
-            server: kept(&client.server),
+            server: truncate_text(&client.server),
         }
     }
 }
@@ -155,7 +155,7 @@ impl Event {
             Retention::Interest | Retention::WorkQueue => messages,
         };
         self.discarded = self.unfinished;
-        self.intended = is_on(&config.metadata, MEANT_LOSSES_KEY);
+        self.intended = is_enabled(&config.metadata, EXPECTED_LOSSES_KEY);
     }
 
     pub fn end_time(&self) -> Time {
@@ -186,8 +186,8 @@ impl Event {
     /// Whether `next` repeats this event, so that one entry can stand for both.
     pub fn is_repeated_by(&self, next: &Event) -> bool {
         fn client(event: &Event) -> Option<[&str; 4]> {
-            let by = event.by.as_ref()?;
-            Some([&by.account, &by.user, &by.name, &by.host])
+            let actor = event.by.as_ref()?;
+            Some([&actor.account, &actor.user, &actor.name, &actor.host])
         }
         matches!(
             self.action,
@@ -201,7 +201,7 @@ impl Event {
     }
 
     /// Adds a repetition to this event.
-    pub fn extend(&mut self, next: &Event) {
+    pub fn add_repetition(&mut self, next: &Event) {
         self.last_time = Some(next.end_time().max(self.end_time()));
         self.count = self.count.saturating_add(next.count);
         self.messages = self.messages.saturating_add(next.messages);

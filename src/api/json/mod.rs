@@ -17,7 +17,7 @@ use trunkline_base::json_errors;
 pub use base64_bytes::Base64Bytes;
 pub use read::{UnknownFields, read};
 pub use timestamp::write_time;
-pub use values::{Nanos, Time, WrittenTime, base64, is_default, read_time};
+pub use values::{Nanos, OffsetTime, Time, base64, is_default, read_time};
 
 /// Serializes a response, with Go's HTML escaping.
 pub fn write(value: &impl Serialize) -> Vec<u8> {

@@ -22,7 +22,7 @@ use trunkline_base::json_errors;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnknownFields {
     /// Reject the request. This applies unless `jetstream { strict: false }` is set.
-    Refuse,
+    Reject,
     Ignore,
 }
 
@@ -31,13 +31,13 @@ pub enum UnknownFields {
 /// # Errors
 /// Returns Go's error text for the first mistake.
 #[inline(never)]
-pub fn read<T: DeserializeOwned>(body: &[u8], unknown: UnknownFields) -> Result<T, String> {
-    let value = json_errors::decode(body)?;
+pub fn read<T: DeserializeOwned>(body: &[u8], unknown_fields: UnknownFields) -> Result<T, String> {
+    let value = json_errors::parse_like_decoder(body)?;
     let reader = Reader {
         value: &value,
         path: JsonPath::Root(""),
         type_name: None,
-        unknown,
+        unknown_fields,
     };
     T::deserialize(reader).map_err(|DecodeError(text)| text)
 }
@@ -86,21 +86,21 @@ struct Reader<'de, 'p> {
     path: JsonPath<'p>,
     /// The Go name of the type, if it differs from that of the underlying primitive.
     type_name: Option<&'static str>,
-    unknown: UnknownFields,
+    unknown_fields: UnknownFields,
 }
 
 impl<'de, 'p> Reader<'de, 'p> {
-    fn part<'q>(self, value: &'de Value, path: JsonPath<'q>) -> Reader<'de, 'q> {
+    fn child<'q>(self, value: &'de Value, path: JsonPath<'q>) -> Reader<'de, 'q> {
         Reader {
             value,
             path,
             type_name: None,
-            unknown: self.unknown,
+            unknown_fields: self.unknown_fields,
         }
     }
 
     /// Builds the error for a value that is not of type `type_name`.
-    fn mismatch(self, type_name: &str) -> DecodeError {
+    fn type_mismatch_error(self, type_name: &str) -> DecodeError {
         let found = match self.value {
             Value::Null => "null".to_owned(),
             Value::Bool(_) => "bool".to_owned(),
@@ -112,14 +112,14 @@ impl<'de, 'p> Reader<'de, 'p> {
             Value::Array(_) => "array".to_owned(),
             Value::Object(_) => "object".to_owned(),
         };
-        let into = match self.path {
+        let target = match self.path {
             JsonPath::Root(_) => "Go value".to_owned(),
             JsonPath::Field(..) => format!("Go struct field {}", self.path),
             JsonPath::Item(..) => self.path.to_string(),
         };
         let type_name = self.type_name.unwrap_or(type_name);
         DecodeError(format!(
-            "json: cannot unmarshal {found} into {into} of type {type_name}"
+            "json: cannot unmarshal {found} into {target} of type {type_name}"
         ))
     }
 
@@ -134,37 +134,37 @@ impl<'de, 'p> Reader<'de, 'p> {
                 .and_then(|number| T::try_from(number).ok())
                 .or_else(|| value.as_u64().and_then(|number| T::try_from(number).ok())),
         };
-        number.ok_or_else(|| self.mismatch(type_name))
+        number.ok_or_else(|| self.type_mismatch_error(type_name))
     }
 
     fn text(self) -> Result<&'de str, DecodeError> {
         match self.value {
             Value::Null => Ok(""),
             Value::String(text) => Ok(text),
-            _ => Err(self.mismatch("string")),
+            _ => Err(self.type_mismatch_error("string")),
         }
     }
 
     /// Matches the fields of an object against `names`, and returns them under their canonical
     /// names.
-    fn fields(
+    fn match_fields(
         self,
         object: &'de Map<String, Value>,
         names: &'static [&'static str],
     ) -> Result<Vec<(&'static str, &'de Value)>, DecodeError> {
         let mut fields: Vec<(&'static str, &Value)> = Vec::with_capacity(object.len());
-        for (given, value) in object {
-            let mut known = names.iter().copied();
-            match known.find(|name| name.eq_ignore_ascii_case(given)) {
+        for (key, value) in object {
+            let mut candidates = names.iter().copied();
+            match candidates.find(|name| name.eq_ignore_ascii_case(key)) {
                 // serde rejects duplicate fields, so only the last value is kept.
-                Some(name) => match fields.iter_mut().find(|(earlier, _)| *earlier == name) {
-                    Some(earlier) => earlier.1 = value,
+                Some(name) => match fields.iter_mut().find(|(existing, _)| *existing == name) {
+                    Some(existing) => existing.1 = value,
                     None => fields.push((name, value)),
                 },
-                None if self.unknown == UnknownFields::Refuse => {
+                None if self.unknown_fields == UnknownFields::Reject => {
                     return Err(DecodeError(format!(
                         "json: unknown field {}",
-                        go_quote(given)
+                        go_quote(key)
                     )));
                 }
                 None => {}
@@ -205,7 +205,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         match self.value {
             Value::Null => visitor.visit_bool(false),
             Value::Bool(value) => visitor.visit_bool(*value),
-            _ => Err(self.mismatch("bool")),
+            _ => Err(self.type_mismatch_error("bool")),
         }
     }
 
@@ -239,7 +239,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         let items = match self.value {
             Value::Null => &[][..],
             Value::Array(items) => items,
-            _ => return Err(self.mismatch("[]string")),
+            _ => return Err(self.type_mismatch_error("[]string")),
         };
         visitor.visit_seq(Items {
             reader: self,
@@ -251,9 +251,9 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         let fields = match self.value {
             Value::Null => Vec::new(),
             Value::Object(object) => object.iter().map(|(key, value)| (&**key, value)).collect(),
-            _ => return Err(self.mismatch("map[string]string")),
+            _ => return Err(self.type_mismatch_error("map[string]string")),
         };
-        visitor.visit_map(Fields::of(self, fields))
+        visitor.visit_map(Fields::new(self, fields))
     }
 
     // A crate reuses the generic instantiations of its dependencies, unless they are inlinable. A
@@ -267,15 +267,15 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
         let reader = match self.path {
-            JsonPath::Root(_) => self.part(self.value, JsonPath::Root(name)),
+            JsonPath::Root(_) => self.child(self.value, JsonPath::Root(name)),
             _ => self,
         };
         let fields = match self.value {
             Value::Null => Vec::new(),
-            Value::Object(object) => reader.fields(object, names)?,
-            _ => return Err(reader.mismatch(&format!("server.{name}"))),
+            Value::Object(object) => reader.match_fields(object, names)?,
+            _ => return Err(reader.type_mismatch_error(&format!("server.{name}"))),
         };
-        visitor.visit_map(Fields::of(reader, fields))
+        visitor.visit_map(Fields::new(reader, fields))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -284,7 +284,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         _variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        let wrong = || match name {
+        let invalid_variant = || match name {
             // The only nats-server enum with a custom error text.
             "StoreCompression" => DecodeError("unknown compression algorithm".to_owned()),
             _ => {
@@ -292,9 +292,9 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
                 DecodeError(format!("can not unmarshal {}", go_quote(&json)))
             }
         };
-        let text = self.value.as_str().ok_or_else(wrong)?;
+        let text = self.value.as_str().ok_or_else(invalid_variant)?;
         let variant: StrDeserializer<'_, DecodeError> = text.into_deserializer();
-        visitor.visit_enum(variant).map_err(|_| wrong())
+        visitor.visit_enum(variant).map_err(|_| invalid_variant())
     }
 
     serde::forward_to_deserialize_any! {
@@ -320,7 +320,7 @@ impl<'de> SeqAccess<'de> for Items<'de, '_> {
             return Ok(None);
         };
         let path = JsonPath::Item(&self.reader.path, index);
-        seed.deserialize(self.reader.part(value, path)).map(Some)
+        seed.deserialize(self.reader.child(value, path)).map(Some)
     }
 }
 
@@ -332,7 +332,7 @@ struct Fields<'de, 'p, 'k> {
 }
 
 impl<'de, 'p, 'k> Fields<'de, 'p, 'k> {
-    fn of(reader: Reader<'de, 'p>, fields: Vec<(&'k str, &'de Value)>) -> Fields<'de, 'p, 'k> {
+    fn new(reader: Reader<'de, 'p>, fields: Vec<(&'k str, &'de Value)>) -> Fields<'de, 'p, 'k> {
         Fields {
             reader,
             rest: fields.into_iter(),
@@ -363,6 +363,6 @@ impl<'de> MapAccess<'de> for Fields<'de, '_, '_> {
         // serde always requests a key before its value.
         let (name, value) = self.current.unwrap_or(("", &Value::Null));
         let path = JsonPath::Field(&self.reader.path, name);
-        seed.deserialize(self.reader.part(value, path))
+        seed.deserialize(self.reader.child(value, path))
     }
 }

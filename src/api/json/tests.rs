@@ -35,7 +35,7 @@ struct Origin {
 }
 
 fn strictly(body: &str) -> Result<Sample, String> {
-    read(body.as_bytes(), UnknownFields::Refuse)
+    read(body.as_bytes(), UnknownFields::Reject)
 }
 
 #[test]

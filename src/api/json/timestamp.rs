@@ -8,26 +8,26 @@ use jiff::tz::Offset;
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Appends the same text as formatting [`Time::since_epoch`](super::Time::since_epoch).
-pub fn write_time(nanos: u64, into: &mut Vec<u8>) {
+pub fn write_time(nanos: u64, out: &mut Vec<u8>) {
     let nanos = nanos.min(i64::MAX.cast_unsigned());
     let seconds = Timestamp::from_second((nanos / NANOS_PER_SECOND).cast_signed());
     let time = Offset::UTC.to_datetime(seconds.unwrap_or_default());
     let mut text = *b"0000-00-00T00:00:00.000000000";
-    fill(&mut text[..4], time.year().unsigned_abs().into());
-    fill(&mut text[5..7], time.month().unsigned_abs().into());
-    fill(&mut text[8..10], time.day().unsigned_abs().into());
-    fill(&mut text[11..13], time.hour().unsigned_abs().into());
-    fill(&mut text[14..16], time.minute().unsigned_abs().into());
-    fill(&mut text[17..19], time.second().unsigned_abs().into());
-    fill(&mut text[20..], nanos % NANOS_PER_SECOND);
+    write_digits(&mut text[..4], time.year().unsigned_abs().into());
+    write_digits(&mut text[5..7], time.month().unsigned_abs().into());
+    write_digits(&mut text[8..10], time.day().unsigned_abs().into());
+    write_digits(&mut text[11..13], time.hour().unsigned_abs().into());
+    write_digits(&mut text[14..16], time.minute().unsigned_abs().into());
+    write_digits(&mut text[17..19], time.second().unsigned_abs().into());
+    write_digits(&mut text[20..], nanos % NANOS_PER_SECOND);
     // Trim the fraction's trailing zeros. If it is all zeros, drop the dot at index 19 too.
-    let last = text[20..].iter().rposition(|digit| *digit != b'0');
-    into.extend_from_slice(&text[..last.map_or(19, |last| 21 + last)]);
-    into.push(b'Z');
+    let last_nonzero = text[20..].iter().rposition(|digit| *digit != b'0');
+    out.extend_from_slice(&text[..last_nonzero.map_or(19, |last_nonzero| 21 + last_nonzero)]);
+    out.push(b'Z');
 }
 
 #[inline(always)]
-fn fill(digits: &mut [u8], mut number: u64) {
+fn write_digits(digits: &mut [u8], mut number: u64) {
     for digit in digits.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;

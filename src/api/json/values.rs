@@ -13,28 +13,32 @@ use std::time::Duration;
 /// Parses an RFC 3339 time. The range of `Timestamp` ends a day before the end of the year 9999,
 /// and later times are clamped to that limit.
 pub fn read_time(text: &str) -> Option<Timestamp> {
-    let time = read_written(text)?.time.0;
+    let time = parse_with_offset(text)?.time.0;
     Some(Offset::UTC.to_timestamp(time).unwrap_or(Timestamp::MAX))
 }
 
 /// Parses a time along with its UTC offset. Signed years are rejected: RFC 3339 does not allow
 /// them, and jiff may panic at their limits. Times before the year 0 in UTC are rejected too,
 /// because they would be written with a sign and could not be read back.
-fn read_written(text: &str) -> Option<WrittenTime> {
+fn parse_with_offset(text: &str) -> Option<OffsetTime> {
     if text.starts_with(['+', '-']) {
         return None;
     }
-    let pieces = Pieces::parse(text).ok()?;
-    let local = pieces.date().to_datetime(pieces.time()?);
-    let seconds = pieces.to_numeric_offset()?.seconds();
+    let chunks = Pieces::parse(text).ok()?;
+    let local = chunks.date().to_datetime(chunks.time()?);
+    let offset_seconds = chunks.to_numeric_offset()?.seconds();
     let time = local
-        .checked_sub(SignedDuration::from_secs(seconds.into()))
+        .checked_sub(SignedDuration::from_secs(offset_seconds.into()))
         .ok()?;
     // RFC 3339 offsets are whole minutes and less than a day. Go would reject an entire response
     // that contained any other offset, so such a time is kept in UTC.
-    let is_valid = seconds % 60 == 0 && seconds.abs() < 24 * 60 * 60;
-    let minutes = if is_valid { seconds / 60 } else { 0 };
-    (time.year() >= 0).then_some(WrittenTime {
+    let is_valid_offset = offset_seconds % 60 == 0 && offset_seconds.abs() < 24 * 60 * 60;
+    let minutes = if is_valid_offset {
+        offset_seconds / 60
+    } else {
+        0
+    };
+    (time.year() >= 0).then_some(OffsetTime {
         time: Time(time),
         offset_minutes: i16::try_from(minutes).ok()?,
     })
@@ -87,8 +91,8 @@ impl Time {
     /// Returns nanoseconds since the Unix epoch. Times before 1677 or after 2262 are clamped.
     pub fn nanos(self) -> i64 {
         let nanos = self.0.duration_since(EPOCH).as_nanos();
-        let limited = nanos.clamp(i64::MIN.into(), i64::MAX.into());
-        i64::try_from(limited).unwrap_or_default()
+        let clamped = nanos.clamp(i64::MIN.into(), i64::MAX.into());
+        i64::try_from(clamped).unwrap_or_default()
     }
 
     /// Whether this is Go's zero time.
@@ -118,7 +122,7 @@ impl Serialize for Time {
 
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Time, D::Error> {
-        WrittenTime::deserialize(deserializer).map(|it| it.time)
+        OffsetTime::deserialize(deserializer).map(|it| it.time)
     }
 }
 
@@ -126,33 +130,33 @@ impl<'de> Deserialize<'de> for Time {
 /// Equality ignores the offset: releases before 0.6 stored these times in UTC, and applications
 /// recreate their streams at every start.
 #[derive(Clone, Copy, Debug, Default, Eq)]
-pub struct WrittenTime {
+pub struct OffsetTime {
     pub time: Time,
     offset_minutes: i16,
 }
 
-impl WrittenTime {
+impl OffsetTime {
     pub fn offset_minutes(self) -> i16 {
         self.offset_minutes
     }
 }
 
-impl From<Time> for WrittenTime {
-    fn from(time: Time) -> WrittenTime {
-        WrittenTime {
+impl From<Time> for OffsetTime {
+    fn from(time: Time) -> OffsetTime {
+        OffsetTime {
             time,
             offset_minutes: 0,
         }
     }
 }
 
-impl PartialEq for WrittenTime {
-    fn eq(&self, other: &WrittenTime) -> bool {
+impl PartialEq for OffsetTime {
+    fn eq(&self, other: &OffsetTime) -> bool {
         self.time == other.time
     }
 }
 
-impl Serialize for WrittenTime {
+impl Serialize for OffsetTime {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let offset = SignedDuration::from_mins(self.offset_minutes.into());
         let local = match self.time.0.checked_add(offset) {
@@ -169,12 +173,12 @@ impl Serialize for WrittenTime {
     }
 }
 
-impl<'de> Deserialize<'de> for WrittenTime {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<WrittenTime, D::Error> {
+impl<'de> Deserialize<'de> for OffsetTime {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<OffsetTime, D::Error> {
         struct InText;
 
         impl<'de> Visitor<'de> for InText {
-            type Value = WrittenTime;
+            type Value = OffsetTime;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a time in RFC 3339")
@@ -183,15 +187,15 @@ impl<'de> Deserialize<'de> for WrittenTime {
             fn visit_newtype_struct<D: Deserializer<'de>>(
                 self,
                 deserializer: D,
-            ) -> Result<WrittenTime, D::Error> {
+            ) -> Result<OffsetTime, D::Error> {
                 deserializer.deserialize_str(self)
             }
 
-            fn visit_str<E: Error>(self, text: &str) -> Result<WrittenTime, E> {
+            fn visit_str<E: Error>(self, text: &str) -> Result<OffsetTime, E> {
                 if text.is_empty() {
-                    return Ok(WrittenTime::default());
+                    return Ok(OffsetTime::default());
                 }
-                read_written(text).ok_or_else(|| {
+                parse_with_offset(text).ok_or_else(|| {
                     let layout = "2006-01-02T15:04:05Z07:00";
                     E::custom(format!(
                         "parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""

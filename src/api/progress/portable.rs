@@ -2,7 +2,7 @@
 //! servers. *Used by commands that move a store.*
 
 use super::state::{
-    self, Changes, ConsumerState, Delivered, Marks, SavedKeys, SavedWait, SequencePair,
+    self, Changes, ConsumerState, Delivered, Positions, SavedKeys, SavedWait, SequencePair,
 };
 use crate::consumer_config::{ConsumerConfig, KeyRule};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +35,8 @@ pub struct PortablePending {
 const SECONDS_MAX: u64 = i64::MAX.cast_unsigned() / 1_000_000_000;
 
 impl PortableProgress {
-    pub fn of(state: &ConsumerState, config: &ConsumerConfig) -> PortableProgress {
-        let portable = |delivered: &Delivered| PortablePending {
+    pub fn from_state(state: &ConsumerState, config: &ConsumerConfig) -> PortableProgress {
+        let to_portable = |delivered: &Delivered| PortablePending {
             consumer_sequence: delivered.consumer_sequence,
             deliveries: delivered.deliveries,
             since_seconds: match delivered.wait {
@@ -48,9 +48,11 @@ impl PortableProgress {
         let pending = state.pending.iter();
         let given_up = state.given_up.ranges();
         PortableProgress {
-            delivered: state.marks.delivered,
-            floor: state.marks.floor,
-            pending: pending.map(|(at, one)| (*at, portable(one))).collect(),
+            delivered: state.positions.delivered,
+            floor: state.positions.floor,
+            pending: pending
+                .map(|(sequence, delivered)| (*sequence, to_portable(delivered)))
+                .collect(),
             given_up: given_up.flat_map(|(first, last)| first..=last).collect(),
             keys: state.keys.clone().unwrap_or_default(),
         }
@@ -61,20 +63,20 @@ impl PortableProgress {
     /// message, so it skips nothing, but redelivers the later messages.
     #[must_use]
     pub fn without_keys(&self) -> PortableProgress {
-        let mut plain = self.clone();
-        if let Some(first) = std::mem::take(&mut plain.keys).first_deferred() {
-            for mark in [&mut plain.delivered, &mut plain.floor] {
-                mark.stream_sequence = mark.stream_sequence.min(first - 1);
+        let mut progress = self.clone();
+        if let Some(first_deferred) = std::mem::take(&mut progress.keys).first_deferred() {
+            for position in [&mut progress.delivered, &mut progress.floor] {
+                position.stream_sequence = position.stream_sequence.min(first_deferred - 1);
             }
-            plain.pending.split_off(&first);
-            plain.given_up.split_off(&first);
+            progress.pending.split_off(&first_deferred);
+            progress.given_up.split_off(&first_deferred);
         }
-        plain
+        progress
     }
 
     /// Makes the progress consistent with itself and with a stream that ends at `last`. A consumer
     /// that is ahead of its stream, as after a power cut, would miss the next messages.
-    pub fn fit(&mut self, config: &ConsumerConfig, last: Sequence) {
+    pub fn clamp_to_stream(&mut self, config: &ConsumerConfig, last: Sequence) {
         let delivered = &mut self.delivered;
         let floor = &mut self.floor;
         // A start sequence beyond the stream's end is a valid position.
@@ -84,35 +86,36 @@ impl PortableProgress {
         let below_deferred = self.keys.first_deferred().map_or(end, |first| first - 1);
         floor.stream_sequence = floor.stream_sequence.min(below_deferred);
         floor.consumer_sequence = floor.consumer_sequence.min(delivered.consumer_sequence);
-        let open = floor.stream_sequence + 1..=delivered.stream_sequence;
+        let unacked_range = floor.stream_sequence + 1..=delivered.stream_sequence;
         self.pending.retain(|sequence, pending| {
             let first = pending.consumer_sequence.min(delivered.consumer_sequence);
             pending.consumer_sequence = first.max(1);
             pending.deliveries = pending.deliveries.max(1);
             pending.since_seconds = pending.since_seconds.min(SECONDS_MAX);
-            open.contains(sequence)
+            unacked_range.contains(sequence)
         });
-        let seen = 1..=delivered.stream_sequence;
-        self.given_up.retain(|sequence| seen.contains(sequence));
+        let delivered_range = 1..=delivered.stream_sequence;
+        self.given_up
+            .retain(|sequence| delivered_range.contains(sequence));
     }
 
     /// Encodes the progress as a full state record. It must already have passed through
     /// `clamp_to_stream`. `now_seconds` is the wall-clock time.
     pub fn to_state(&self, config: &ConsumerConfig, now_seconds: u64) -> Vec<u8> {
-        let marks = Marks {
+        let positions = Positions {
             next: self.delivered.stream_sequence + 1,
             delivered: self.delivered,
             floor: self.floor,
-            ..Marks::default()
+            ..Positions::default()
         };
-        let mut whole = Changes {
-            keys: KeyRule::of(config).map(|_| self.keys.clone()),
+        let mut full_state = Changes {
+            keys: KeyRule::from_config(config).map(|_| self.keys.clone()),
             ..Changes::default()
         };
         for sequence in &self.given_up {
-            whole.given_up.insert(*sequence);
+            full_state.given_up.insert(*sequence);
         }
-        state::write(&marks, &whole, self.pending.len(), |note| {
+        state::write(&positions, &full_state, self.pending.len(), |emit| {
             for (sequence, pending) in &self.pending {
                 let since = pending.since_seconds * 1000;
                 let delivered = Delivered {
@@ -124,7 +127,7 @@ impl PortableProgress {
                         SavedWait::Since(since)
                     },
                 };
-                note(*sequence, delivered);
+                emit(*sequence, delivered);
             }
         })
     }

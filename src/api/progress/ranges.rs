@@ -50,7 +50,7 @@ impl SequenceSet {
         while let Some((start, end)) = self.last_range_up_to(last + 1)
             && end + 1 >= first
         {
-            self.forget(start, end);
+            self.remove_entry(start, end);
             first = first.min(start);
             last = last.max(end);
         }
@@ -67,10 +67,10 @@ impl SequenceSet {
         ranges.extend(self.ranges());
         ranges.sort_unstable();
         // Merge the ranges that overlap or touch.
-        ranges.dedup_by(|next, kept| {
-            let is_joined = next.0 <= kept.1 + 1;
+        ranges.dedup_by(|next, previous| {
+            let is_joined = next.0 <= previous.1 + 1;
             if is_joined {
-                kept.1 = kept.1.max(next.1);
+                previous.1 = previous.1.max(next.1);
             }
             is_joined
         });
@@ -80,16 +80,16 @@ impl SequenceSet {
 
     /// Removes a sequence. Returns whether it was in the set.
     pub fn remove(&mut self, sequence: Sequence) -> bool {
-        let before = self.len;
+        let len_before = self.len;
         self.remove_range(sequence, sequence);
-        self.len < before
+        self.len < len_before
     }
 
     pub fn remove_range(&mut self, first: Sequence, last: Sequence) {
         while let Some((start, end)) = self.last_range_up_to(last)
             && end >= first
         {
-            self.forget(start, end);
+            self.remove_entry(start, end);
             if start < first {
                 self.insert_range(start, first - 1);
             }
@@ -119,7 +119,7 @@ impl SequenceSet {
         Some((*first, *last))
     }
 
-    fn forget(&mut self, first: Sequence, last: Sequence) {
+    fn remove_entry(&mut self, first: Sequence, last: Sequence) {
         self.ranges.remove(&first);
         self.len -= last - first + 1;
     }

@@ -22,7 +22,7 @@
 use super::ranges::SequenceSet;
 use std::collections::BTreeMap;
 use std::fmt;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_log::{LogState, Sequence};
 
 /// A position in both the stream and the consumer's deliveries.
@@ -35,7 +35,7 @@ pub struct SequencePair {
 /// The persistent state of a consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerState {
-    pub marks: Marks,
+    pub positions: Positions,
     /// Delivered messages that are not yet acked.
     pub pending: BTreeMap<Sequence, Delivered>,
     /// Messages that reached `max_deliver`.
@@ -72,7 +72,7 @@ impl SavedKeys {
 
 /// The positions that every record contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct Positions {
     /// The cursor: the first sequence not yet examined.
     pub next: Sequence,
     pub delivered: SequencePair,
@@ -106,14 +106,14 @@ pub enum SavedWait {
 
 impl SavedWait {
     /// The lowest bit selects the variant, and the other bits hold the time.
-    fn of(number: u64) -> SavedWait {
+    fn decode(number: u64) -> SavedWait {
         match number & 1 {
             0 => SavedWait::Since(number >> 1),
             _ => SavedWait::Until(number >> 1),
         }
     }
 
-    fn number(self) -> u64 {
+    fn encode(self) -> u64 {
         match self {
             SavedWait::Unknown => 0,
             SavedWait::Since(millis) => millis << 1,
@@ -122,7 +122,7 @@ impl SavedWait {
     }
 }
 
-/// The changes since the previous record, other than [`Marks`] and new deliveries.
+/// The changes since the previous record, other than [`Positions`] and new deliveries.
 #[derive(Debug, Default)]
 pub struct Changes {
     /// Messages that are no longer pending or given up.
@@ -133,15 +133,15 @@ pub struct Changes {
 
 /// The error for a record that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Malformed;
+pub struct MalformedRecord;
 
-impl fmt::Display for Malformed {
+impl fmt::Display for MalformedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the record of a consumer cannot be read")
     }
 }
 
-impl std::error::Error for Malformed {}
+impl std::error::Error for MalformedRecord {}
 
 /// The record version of ordinary consumers. Version 1 lacks the timers.
 const VERSION: u64 = 2;
@@ -155,20 +155,21 @@ impl ConsumerState {
     ///
     /// # Errors
     /// Fails if the record is malformed.
-    pub fn read(record: &[u8]) -> Result<ConsumerState, Malformed> {
+    pub fn read(record: &[u8]) -> Result<ConsumerState, MalformedRecord> {
         let mut state = ConsumerState::default();
-        state.change(record)?;
+        state.apply_delta(record)?;
         Ok(state)
     }
 
     /// Returns the number of messages left to deliver. Returns `None` if an ack is pending, or if
     /// the number cannot be derived from `log` without reading messages.
-    pub fn left_in(&self, log: &LogState, has_filter: bool) -> Option<u64> {
-        let next = self.marks.next.max(log.first);
+    pub fn remaining_in(&self, log: &LogState, has_filter: bool) -> Option<u64> {
+        let next = self.positions.next.max(log.first);
         let sequences = (log.last + 1).saturating_sub(next);
-        let are_all_left = !has_filter && log.deleted() == 0 && self.marks.lasts_end <= next;
+        let will_deliver_all =
+            !has_filter && log.deleted() == 0 && self.positions.lasts_end <= next;
         let is_settled = self.pending.is_empty() && self.keys.iter().all(|it| it.keys.is_empty());
-        (is_settled && (sequences == 0 || are_all_left)).then_some(sequences)
+        (is_settled && (sequences == 0 || will_deliver_all)).then_some(sequences)
     }
 
     /// Whether this is the state of a consumer with per-key ordering.
@@ -180,18 +181,18 @@ impl ConsumerState {
     /// `false` with per-key ordering, because `earlier` may also have had deferred messages.
     pub fn has_settled(&self, earlier: &ConsumerState) -> bool {
         self.keys.is_none()
-            && self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
+            && self.positions.floor.stream_sequence >= earlier.positions.delivered.stream_sequence
     }
 
     /// Returns whether `record` shows new deliveries, and whether it shows new acks, compared with
-    /// `before`.
-    pub fn activity_in(record: &[u8], before: Option<&[u8]>) -> [bool; 2] {
-        let head = |record: &[u8]| -> Result<[u64; 3], Malformed> {
+    /// `previous`.
+    pub fn activity_in(record: &[u8], previous: Option<&[u8]>) -> [bool; 2] {
+        let read_counters = |record: &[u8]| -> Result<[u64; 3], MalformedRecord> {
             let mut record = Reader(record);
             let _version = record.number()?;
             let _next = record.number()?;
-            let delivered = record.progress()?;
-            let floor = record.progress()?;
+            let delivered = record.sequence_pair()?;
+            let floor = record.sequence_pair()?;
             let _lasts_end = record.number()?;
             let settled = record.number()?;
             Ok([
@@ -200,29 +201,31 @@ impl ConsumerState {
                 settled,
             ])
         };
-        let [delivered, floor, settled] = head(record).unwrap_or_default();
-        let before = before.and_then(|it| head(it).ok()).unwrap_or_default();
-        [delivered > before[0], floor > before[1] || settled > 0]
+        let [delivered, floor, settled] = read_counters(record).unwrap_or_default();
+        let previous = previous
+            .and_then(|it| read_counters(it).ok())
+            .unwrap_or_default();
+        [delivered > previous[0], floor > previous[1] || settled > 0]
     }
 
     /// Applies a delta.
     ///
     /// # Errors
     /// Fails if the record is malformed. The state must then be discarded.
-    pub fn change(&mut self, record: &[u8]) -> Result<(), Malformed> {
+    pub fn apply_delta(&mut self, record: &[u8]) -> Result<(), MalformedRecord> {
         let mut record = Reader(record);
         let version = record.number()?;
         if !(1..=VERSION_WITH_KEYS).contains(&version) {
-            return Err(Malformed);
+            return Err(MalformedRecord);
         }
-        self.marks = Marks {
+        self.positions = Positions {
             next: record.number()?,
-            delivered: record.progress()?,
-            floor: record.progress()?,
+            delivered: record.sequence_pair()?,
+            floor: record.sequence_pair()?,
             lasts_end: record.number()?,
             reset_from: 0,
         };
-        let floor = self.marks.floor.stream_sequence;
+        let floor = self.positions.floor.stream_sequence;
         self.pending = self.pending.split_off(&floor.saturating_add(1));
         for (first, last) in record.ranges()? {
             let settled = self.pending.range(first..=last);
@@ -240,11 +243,11 @@ impl ConsumerState {
         for _ in 0..record.number()? {
             sequence = record.difference(sequence)?;
             consumer_sequence = record.difference(consumer_sequence)?;
-            let deliveries = u32::try_from(record.number()?).map_err(|_| Malformed)?;
+            let deliveries = u32::try_from(record.number()?).map_err(|_| MalformedRecord)?;
             let mut wait = SavedWait::Unknown;
             if version > 1 {
                 time = record.difference(time)?;
-                wait = SavedWait::of(time);
+                wait = SavedWait::decode(time);
             }
             let delivered = Delivered {
                 consumer_sequence,
@@ -254,7 +257,7 @@ impl ConsumerState {
             self.pending.insert(sequence, delivered);
         }
         if version > 1 && !record.0.is_empty() {
-            self.marks.reset_from = record.number()?;
+            self.positions.reset_from = record.number()?;
         }
         if version == VERSION_WITH_KEYS {
             record.keys(self.keys.get_or_insert_default())?;
@@ -262,42 +265,43 @@ impl ConsumerState {
         if record.0.is_empty() {
             Ok(())
         } else {
-            Err(Malformed)
+            Err(MalformedRecord)
         }
     }
 }
 
-/// Encodes a record. `each` must yield the `deliveries` messages that were newly delivered.
+/// Encodes a record. `for_each_delivery` must yield the `deliveries` messages that were newly
+/// delivered.
 pub fn write(
-    marks: &Marks,
+    positions: &Positions,
     changes: &Changes,
     deliveries: usize,
-    each: impl FnOnce(&mut dyn FnMut(Sequence, Delivered)),
+    for_each_delivery: impl FnOnce(&mut dyn FnMut(Sequence, Delivered)),
 ) -> Vec<u8> {
     let mut record = Writer(Vec::with_capacity(24 + 5 * deliveries));
     record.number(match changes.keys {
         Some(_) => VERSION_WITH_KEYS,
         None => VERSION,
     });
-    record.number(marks.next);
-    record.progress(marks.delivered);
-    record.progress(marks.floor);
-    record.number(marks.lasts_end);
+    record.number(positions.next);
+    record.sequence_pair(positions.delivered);
+    record.sequence_pair(positions.floor);
+    record.number(positions.lasts_end);
     record.ranges(&changes.settled);
     record.ranges(&changes.given_up);
     record.number(deliveries as u64);
     // The previous delivery's sequence, consumer sequence and encoded wait.
-    let mut before = (0, 0, 0);
-    each(&mut |sequence, delivered| {
-        record.difference(before.0, sequence);
-        record.difference(before.1, delivered.consumer_sequence);
+    let mut previous = (0, 0, 0);
+    for_each_delivery(&mut |sequence, delivered| {
+        record.difference(previous.0, sequence);
+        record.difference(previous.1, delivered.consumer_sequence);
         record.number(delivered.deliveries.into());
-        let time = delivered.wait.number();
-        record.difference(before.2, time);
-        before = (sequence, delivered.consumer_sequence, time);
+        let time = delivered.wait.encode();
+        record.difference(previous.2, time);
+        previous = (sequence, delivered.consumer_sequence, time);
     });
-    if marks.reset_from > marks.next || changes.keys.is_some() {
-        record.number(marks.reset_from);
+    if positions.reset_from > positions.next || changes.keys.is_some() {
+        record.number(positions.reset_from);
     }
     if let Some(keys) = &changes.keys {
         record.keys(keys);
@@ -309,16 +313,16 @@ struct Writer(Vec<u8>);
 
 impl Writer {
     fn number(&mut self, number: u64) {
-        self.0.number(number);
+        self.0.put_varint(number);
     }
 
     /// Writes the zigzag-encoded difference `to - from`.
     fn difference(&mut self, from: u64, to: u64) {
-        let way = to.wrapping_sub(from).cast_signed();
-        self.number(((way << 1) ^ (way >> 63)).cast_unsigned());
+        let delta = to.wrapping_sub(from).cast_signed();
+        self.number(((delta << 1) ^ (delta >> 63)).cast_unsigned());
     }
 
-    fn progress(&mut self, progress: SequencePair) {
+    fn sequence_pair(&mut self, progress: SequencePair) {
         self.number(progress.consumer_sequence);
         self.number(progress.stream_sequence);
     }
@@ -327,7 +331,7 @@ impl Writer {
         self.number(keys.lasts_end);
         self.number(keys.keys.len() as u64);
         for (name, key) in &keys.keys {
-            self.0.string(name);
+            self.0.put_string(name);
             self.number(key.first_deferred);
             self.number(key.lingering);
         }
@@ -336,11 +340,11 @@ impl Writer {
     fn ranges(&mut self, set: &SequenceSet) {
         let ranges = set.ranges();
         self.number(ranges.len() as u64);
-        let mut before = 0;
+        let mut previous = 0;
         for (first, last) in ranges {
-            self.number(first - before);
+            self.number(first - previous);
             self.number(last - first);
-            before = last;
+            previous = last;
         }
     }
 }
@@ -348,27 +352,27 @@ impl Writer {
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
-    fn number(&mut self) -> Result<u64, Malformed> {
-        self.0.exact_number().ok_or(Malformed)
+    fn number(&mut self) -> Result<u64, MalformedRecord> {
+        self.0.take_varint_exact().ok_or(MalformedRecord)
     }
 
-    fn difference(&mut self, from: u64) -> Result<u64, Malformed> {
-        let way = self.number()?;
-        let way = (way >> 1) ^ (way & 1).wrapping_neg();
-        Ok(from.wrapping_add(way))
+    fn difference(&mut self, from: u64) -> Result<u64, MalformedRecord> {
+        let delta = self.number()?;
+        let delta = (delta >> 1) ^ (delta & 1).wrapping_neg();
+        Ok(from.wrapping_add(delta))
     }
 
-    fn progress(&mut self) -> Result<SequencePair, Malformed> {
+    fn sequence_pair(&mut self) -> Result<SequencePair, MalformedRecord> {
         Ok(SequencePair {
             consumer_sequence: self.number()?,
             stream_sequence: self.number()?,
         })
     }
 
-    fn keys(&mut self, keys: &mut SavedKeys) -> Result<(), Malformed> {
+    fn keys(&mut self, keys: &mut SavedKeys) -> Result<(), MalformedRecord> {
         keys.lasts_end = self.number()?;
         for _ in 0..self.number()? {
-            let name = self.0.string().ok_or(Malformed)?;
+            let name = self.0.take_string().ok_or(MalformedRecord)?;
             let key = SavedKey {
                 first_deferred: self.number()?,
                 lingering: self.number()?,
@@ -382,17 +386,19 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn ranges(&mut self) -> Result<Vec<(Sequence, Sequence)>, Malformed> {
+    fn ranges(&mut self) -> Result<Vec<(Sequence, Sequence)>, MalformedRecord> {
         let mut ranges = Vec::new();
-        let mut before: Sequence = 0;
+        let mut previous: Sequence = 0;
         for _ in 0..self.number()? {
-            let first = before.checked_add(self.number()?).ok_or(Malformed)?;
-            let last = first.checked_add(self.number()?).ok_or(Malformed)?;
+            let first = previous
+                .checked_add(self.number()?)
+                .ok_or(MalformedRecord)?;
+            let last = first.checked_add(self.number()?).ok_or(MalformedRecord)?;
             if last == Sequence::MAX {
-                return Err(Malformed);
+                return Err(MalformedRecord);
             }
             ranges.push((first, last));
-            before = last;
+            previous = last;
         }
         Ok(ranges)
     }
@@ -409,12 +415,16 @@ mod tests {
         set
     }
 
-    fn record(marks: Marks, changes: &Changes, pending: &[(Sequence, u64, u32)]) -> Vec<u8> {
-        write(&marks, changes, pending.len(), |each| {
+    fn record(
+        positions: Positions,
+        changes: &Changes,
+        pending: &[(Sequence, u64, u32)],
+    ) -> Vec<u8> {
+        write(&positions, changes, pending.len(), |for_each_delivery| {
             for (sequence, consumer_sequence, deliveries) in pending {
                 let consumer_sequence = *consumer_sequence;
                 let deliveries = *deliveries;
-                each(
+                for_each_delivery(
                     *sequence,
                     Delivered {
                         consumer_sequence,
@@ -426,12 +436,12 @@ mod tests {
         })
     }
 
-    fn marks(floor: Sequence) -> Marks {
+    fn positions(floor: Sequence) -> Positions {
         let progress = |stream_sequence| SequencePair {
             consumer_sequence: stream_sequence + 100,
             stream_sequence,
         };
-        Marks {
+        Positions {
             next: u64::MAX,
             delivered: progress(9),
             floor: progress(floor),
@@ -447,15 +457,16 @@ mod tests {
             ..Changes::default()
         };
         let pending = [(3, 3, 1), (5, 4, 2), (6, 5, 1), (9, 6, 1)];
-        let mut state = ConsumerState::read(&record(marks(2), &whole, &pending)).expect("our own");
-        assert_eq!((state.marks, state.pending.len()), (marks(2), 4));
-        let change = Changes {
+        let mut state =
+            ConsumerState::read(&record(positions(2), &whole, &pending)).expect("our own");
+        assert_eq!((state.positions, state.pending.len()), (positions(2), 4));
+        let apply_delta = Changes {
             settled: set(&[1, 6]),
             given_up: set(&[5]),
             keys: None,
         };
-        let change = record(marks(3), &change, &[(9, 6, 2)]);
-        state.change(&change).expect("our own");
+        let apply_delta = record(positions(3), &apply_delta, &[(9, 6, 2)]);
+        state.apply_delta(&apply_delta).expect("our own");
         assert_eq!(state.given_up, set(&[2, 5]));
         let left = state
             .pending
@@ -486,9 +497,9 @@ mod tests {
             let keys = SavedKeys { lasts_end: 2, keys: BTreeMap::from([(b"7"[..].into(), key)]) };
             let keys = Some(keys).filter(|_| has_keys);
             let changes = Changes { settled: set(&[1, 6]), given_up: set(&[5]), keys };
-            let mut record = record(marks(3), &changes, &[(9, 6, 2), (7, 8, 1)]);
+            let mut record = record(positions(3), &changes, &[(9, 6, 2), (7, 8, 1)]);
             let at = at.index(record.len());
-            prop_assert_eq!(ConsumerState::read(&record[..at]), Err(Malformed));
+            prop_assert_eq!(ConsumerState::read(&record[..at]), Err(MalformedRecord));
             record[at] = wrong;
             let _ = ConsumerState::read(&record);
         }

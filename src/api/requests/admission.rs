@@ -155,7 +155,7 @@ const WITHOUT_GRANTS: Senders = Senders::UsersWithoutGrants;
 table! {
     AccountInfo | StreamNames | StreamList => ANY_USER, Optional, Account, Response;
     StreamCreate | StreamUpdate => MANAGERS, Optional, Account, Assets;
-    StreamDelete | OfCluster => MANAGERS, Optional, Account, Response;
+    StreamDelete | Clustered => MANAGERS, Optional, Account, Response;
     Restore => WITHOUT_GRANTS, Optional, Account, Assets;
     Fill => WITHOUT_GRANTS, Required, Stream, Assets;
     StreamInfo => ANY_RIGHT, Optional, Stream, Response;
@@ -205,15 +205,17 @@ table! {
 impl Request {
     /// Every subject of the table, with its request.
     pub fn all() -> impl Iterator<Item = (String, Request)> {
-        let of_jetstream = Call::patterns().map(|pattern| {
+        let jetstream_requests = Call::patterns().map(|pattern| {
             let subject = format!("$JS.API.{pattern}");
-            let kind = Call::of(subject.as_bytes()).expect("every API pattern parses as a request").kind;
+            let kind = Call::parse(subject.as_bytes())
+                .expect("every API pattern parses as a request")
+                .kind;
             (subject, Request::JetStream(kind))
         });
-        let of_server = Request::OF_SERVER
+        let server_requests = Request::OF_SERVER
             .iter()
             .flat_map(|(request, subjects)| subjects.iter().map(|it| ((*it).to_owned(), *request)));
-        of_jetstream.chain(of_server)
+        jetstream_requests.chain(server_requests)
     }
 }
 
@@ -249,10 +251,15 @@ impl Senders {
 impl Origin {
     /// The origin of a request in the system account. An import adds a header that names the
     /// requester's account, and a header that cannot be read counts as another account's.
-    pub fn in_system_account(block: &[u8], system: &str, is_from_local_client: bool) -> Origin {
-        let is_foreign = headers::iter(block).any(|(name, value)| {
+    pub fn in_system_account(
+        header_block: &[u8],
+        system_account: &str,
+        is_from_local_client: bool,
+    ) -> Origin {
+        let is_foreign = headers::iter(header_block).any(|(name, value)| {
             let client = || serde_json::from_slice::<ClientInfo>(value).ok();
-            name == REQUEST_INFO.as_bytes() && client().is_none_or(|it| it.account != system)
+            name == REQUEST_INFO.as_bytes()
+                && client().is_none_or(|it| it.account != system_account)
         });
         if is_foreign {
             Origin::OtherAccount

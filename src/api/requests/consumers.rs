@@ -120,7 +120,7 @@ pub enum Stall {
         /// The delivery count of the first pending message.
         deliveries: u32,
         /// Whether the clients requested the delays, or `max_deliver` will end the retries.
-        is_planned: bool,
+        is_expected: bool,
     },
     /// Dead letters cannot be stored, for the given reason.
     DeadLetters(String),
@@ -146,11 +146,11 @@ pub struct PriorityGroup {
 pub struct KeyOrder {
     pub pattern: String,
     pub blocked_keys: usize,
-    pub longest_blocked: Vec<LongestBlocked>,
+    pub longest_blocked: Vec<BlockedKey>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub struct LongestBlocked {
+pub struct BlockedKey {
     pub key: String,
     /// The sequence of the key's message in flight, which blocks the later ones.
     pub stream_seq: u64,
@@ -212,7 +212,7 @@ impl<T> Default for ConsumerList<T> {
 
 /// The response to `CONSUMER.PAUSE`.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Paused {
+pub struct PauseResponse {
     pub paused: bool,
     pub pause_until: Time,
     #[serde(skip_serializing_if = "is_default")]
@@ -221,7 +221,7 @@ pub struct Paused {
 
 /// The response to `CONSUMER.RESET`.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Reset {
+pub struct ResetResponse {
     #[serde(flatten)]
     pub info: Option<ConsumerInfo>,
     /// The stream sequence at which delivery resumes.

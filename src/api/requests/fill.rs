@@ -24,10 +24,10 @@ use trunkline_log::{Change, LogState, NewMessage, Sequence};
 
 pub const FILL_RESPONSE_TYPE: &str = "io.nats.jetstream.api.v1.stream_fill_response";
 /// The size of a record's header.
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 const CHANGE: u8 = 1;
 const REPLACEMENT: u8 = 2;
-const ORDER: u8 = 3;
+const CONTROL: u8 = 3;
 
 #[derive(Debug)]
 pub enum FillRecord<'a> {
@@ -35,7 +35,7 @@ pub enum FillRecord<'a> {
     Change(Change<'a>),
     /// An append that removes the oldest messages of its subject, as the stream's limit would.
     Replacement(Sequence, NewMessage<'a>),
-    Order(Box<FillOrder>),
+    Control(Box<FillOrder>),
 }
 
 /// The infrequent control records, which are encoded as JSON.
@@ -118,7 +118,7 @@ pub struct MessageDigest(pub Sequence, pub u64, pub u64);
 
 impl MessageDigest {
     /// `parts` are the subject, the headers and the payload.
-    pub fn of(sequence: Sequence, time: u64, parts: [&[u8]; 3]) -> MessageDigest {
+    pub fn compute(sequence: Sequence, time: u64, parts: [&[u8]; 3]) -> MessageDigest {
         let [subject, headers, payload] = parts.map(|it| it.len() as u64);
         let mut hasher = HighwayHasher::new(Key([sequence, subject, headers, payload]));
         parts.iter().for_each(|it| hasher.append(it));
@@ -134,7 +134,7 @@ impl DigestShown {
 }
 
 impl FillShown {
-    pub fn of(state: &LogState) -> FillShown {
+    pub fn from_state(state: &LogState) -> FillShown {
         FillShown {
             messages: state.messages,
             bytes: state.bytes,
@@ -150,7 +150,7 @@ impl<'a> FillRecord<'a> {
     #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         let start = out.len();
-        out.extend_from_slice(&[0; HEAD_BYTES]);
+        out.extend_from_slice(&[0; HEADER_BYTES]);
         out[start + 4] = match self {
             FillRecord::Change(change) => {
                 change.write(out);
@@ -160,12 +160,12 @@ impl<'a> FillRecord<'a> {
                 Change::Append(*sequence, *message).write(out);
                 REPLACEMENT
             }
-            FillRecord::Order(order) => {
-                out.extend(crate::json::write(order));
-                ORDER
+            FillRecord::Control(control) => {
+                out.extend(crate::json::write(control));
+                CONTROL
             }
         };
-        let length = u32::try_from(out.len() - start - HEAD_BYTES).unwrap_or(u32::MAX);
+        let length = u32::try_from(out.len() - start - HEADER_BYTES).unwrap_or(u32::MAX);
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
@@ -173,15 +173,15 @@ impl<'a> FillRecord<'a> {
     /// its length field has arrived.
     #[inline]
     pub fn length(bytes: &[u8]) -> Option<usize> {
-        Some(HEAD_BYTES + u32::from_le_bytes(*bytes.first_chunk()?) as usize)
+        Some(HEADER_BYTES + u32::from_le_bytes(*bytes.first_chunk()?) as usize)
     }
 
     /// Decodes one complete record. Returns `None` if it is malformed.
     #[inline]
     pub fn read(record: &'a [u8]) -> Option<FillRecord<'a>> {
-        let (&[.., kind], mut body) = record.split_first_chunk::<HEAD_BYTES>()?;
-        if kind == ORDER {
-            return serde_json::from_slice(body).ok().map(FillRecord::Order);
+        let (&[.., kind], mut body) = record.split_first_chunk::<HEADER_BYTES>()?;
+        if kind == CONTROL {
+            return serde_json::from_slice(body).ok().map(FillRecord::Control);
         }
         match (kind, Change::read(&mut body).filter(|_| body.is_empty())?) {
             (CHANGE, change) => Some(FillRecord::Change(change)),

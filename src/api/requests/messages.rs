@@ -68,7 +68,7 @@ pub struct PurgeRequest {
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Purged {
+pub struct PurgeResponse {
     #[serde(skip_serializing_if = "is_default")]
     pub success: bool,
     pub purged: u64,

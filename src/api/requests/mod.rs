@@ -23,19 +23,21 @@ pub use backups::{
     RestoreRequest, RestoreResponse,
 };
 pub use consumers::{
-    Action, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, LongestBlocked, PauseRequest,
-    Paused, PriorityGroup, Reset, ResetRequest, SequenceInfo, Stall, UnpinRequest,
+    Action, BlockedKey, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, PauseRequest,
+    PauseResponse, PriorityGroup, ResetRequest, ResetResponse, SequenceInfo, Stall, UnpinRequest,
 };
 pub use fill::{
     DigestRequest, DigestShown, FILL_RESPONSE_TYPE, FillOrder, FillRecord, FillShown,
     FoundMessages, MessageDigest,
 };
-pub use messages::{DeletionRequest, MessageGetResponse, MessageRequest, PurgeRequest, Purged};
+pub use messages::{
+    DeletionRequest, MessageGetResponse, MessageRequest, PurgeRequest, PurgeResponse,
+};
 pub use status::{ConsumerStatus, StatusRequest, StreamStatus};
 pub use streams::{
     AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,
     Info, InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, SourceInfo, StreamInfo,
-    StreamList, StreamState, Tier, fitting, group_of_consumer, listed_bytes,
+    StreamList, StreamState, Tier, consumer_group_name, count_fitting, listed_bytes,
 };
 
 /// The kind of an API request.
@@ -68,7 +70,7 @@ pub enum Kind {
     /// A pull request.
     ConsumerNext,
     /// A request that only clustered servers handle.
-    OfCluster,
+    Clustered,
     Backup,
     Restore,
     /// Specific to Trunkline.
@@ -89,7 +91,7 @@ pub enum Handler {
 pub struct Call<'a> {
     pub kind: Kind,
     /// The `type` field of the response.
-    pub answer: &'static str,
+    pub response_type: &'static str,
     /// Empty if the subject names no stream.
     pub stream: &'a str,
     /// Empty if the subject names no consumer, or if the name is part of `rest`.
@@ -170,38 +172,38 @@ const CALLS: &[(&str, Kind, &str)] = &[
     call!("STREAM.FILL.*", Fill, "stream_fill_response"),
     call!(
         "STREAM.PEER.REMOVE.*",
-        OfCluster,
+        Clustered,
         "stream_remove_peer_response"
     ),
     call!(
         "STREAM.PEER.EVACUATE.*",
-        OfCluster,
+        Clustered,
         "stream_evacuate_peer_response"
     ),
-    call!("STREAM.ADOPT.*", OfCluster, "stream_adopt_response"),
+    call!("STREAM.ADOPT.*", Clustered, "stream_adopt_response"),
     call!(
         "STREAM.CANCEL_MOVE.*",
-        OfCluster,
+        Clustered,
         "stream_cancel_move_response"
     ),
     call!(
         "CONSUMER.PEER.REMOVE.*.*",
-        OfCluster,
+        Clustered,
         "consumer_remove_peer_response"
     ),
     call!(
         "CONSUMER.PEER.EVACUATE.*.*",
-        OfCluster,
+        Clustered,
         "consumer_evacuate_peer_response"
     ),
     call!(
         "STREAM.LEADER.STEPDOWN.*",
-        OfCluster,
+        Clustered,
         "stream_leader_stepdown_response"
     ),
     call!(
         "CONSUMER.LEADER.STEPDOWN.*.*",
-        OfCluster,
+        Clustered,
         "consumer_leader_stepdown_response"
     ),
 ];
@@ -211,31 +213,31 @@ const PREFIX: &[u8] = b"$JS.API.";
 impl<'a> Call<'a> {
     /// Parses a request subject. Returns `None` for an unknown subject, which nats-server does not
     /// answer either.
-    pub fn of(subject: &'a [u8]) -> Option<Call<'a>> {
-        let asked = subject.strip_prefix(PREFIX)?;
-        CALLS.iter().find_map(|(pattern, kind, answer)| {
-            let mut rest = asked;
+    pub fn parse(subject: &'a [u8]) -> Option<Call<'a>> {
+        let request = subject.strip_prefix(PREFIX)?;
+        CALLS.iter().find_map(|(pattern, kind, response_type)| {
+            let mut rest = request;
             let mut stream: &[u8] = b"";
             let mut consumer: &[u8] = b"";
-            for wanted in tokens(pattern.as_bytes()) {
-                if wanted == b">" {
+            for expected in tokens(pattern.as_bytes()) {
+                if expected == b">" {
                     break;
                 }
-                let (token, after) = split_token(rest)?;
-                match wanted {
+                let (token, remainder) = split_token(rest)?;
+                match expected {
                     b"*" if stream.is_empty() => stream = token,
                     b"*" => consumer = token,
                     literal if literal == token => {}
                     _ => return None,
                 }
-                rest = after;
+                rest = remainder;
             }
-            let is_open = pattern.ends_with('>');
+            let has_tail_wildcard = pattern.ends_with('>');
             // Tokens must remain if the pattern ends in `>`, and none may remain otherwise.
-            (rest.is_empty() != is_open).then_some(())?;
+            (rest.is_empty() != has_tail_wildcard).then_some(())?;
             Some(Call {
                 kind: *kind,
-                answer,
+                response_type,
                 stream: std::str::from_utf8(stream).ok()?,
                 consumer: std::str::from_utf8(consumer).ok()?,
                 rest,
@@ -250,7 +252,7 @@ impl<'a> Call<'a> {
 
     /// Whether, in nats-server, the stream or consumer itself subscribes to this request. If it
     /// does not exist, the request has no responders.
-    pub fn is_of_asset(&self) -> bool {
+    pub fn is_served_by_asset(&self) -> bool {
         matches!(
             self.kind,
             Kind::DirectGet | Kind::DirectGetLast | Kind::ConsumerNext
@@ -259,18 +261,18 @@ impl<'a> Call<'a> {
 
     /// Whether the request is counted in the API statistics and reported in audit advisories.
     pub fn is_counted(&self) -> bool {
-        !self.is_of_asset() && !matches!(self.kind, Kind::MessageGet | Kind::ConsumerReset)
+        !self.is_served_by_asset() && !matches!(self.kind, Kind::MessageGet | Kind::ConsumerReset)
     }
 
     /// Whether this asks the leader of a stream or consumer to step down.
     pub fn is_stepdown(&self) -> bool {
-        self.answer.ends_with("leader_stepdown_response")
+        self.response_type.ends_with("leader_stepdown_response")
     }
 
     /// Whether this asks a cluster to adopt a stream that exists on one of its servers, but is not
     /// part of the cluster. Specific to Trunkline.
     pub fn is_adoption(&self) -> bool {
-        self.answer.ends_with("stream_adopt_response")
+        self.response_type.ends_with("stream_adopt_response")
     }
 
     /// Returns the request's row in the admission table.
@@ -292,14 +294,14 @@ impl<'a> Call<'a> {
 ///
 /// [`AUDIT_SUBJECT`]: super::advisory::AUDIT_SUBJECT
 pub fn may_be_audited(subject: &[u8]) -> bool {
-    after_api_prefix(subject).is_some_and(|request| {
+    strip_api_prefix(subject).is_some_and(|request| {
         !request.starts_with(b"CONSUMER.MSG.NEXT.") && !request.starts_with(b"DIRECT.GET.")
     })
 }
 
 /// Whether a request can add an event to a stream's history, which names the requesting client.
-pub fn may_enter_history(subject: &[u8]) -> bool {
-    const CHANGES: [&[u8]; 13] = [
+pub fn may_add_history(subject: &[u8]) -> bool {
+    const CHANGING_REQUESTS: [&[u8]; 13] = [
         b"STREAM.CREATE.",
         b"STREAM.RESTORE.",
         b"STREAM.UPDATE.",
@@ -314,12 +316,12 @@ pub fn may_enter_history(subject: &[u8]) -> bool {
         b"CONSUMER.RESET.",
         b"CONSUMER.LEADER.STEPDOWN.",
     ];
-    after_api_prefix(subject)
-        .is_some_and(|request| CHANGES.iter().any(|it| request.starts_with(it)))
+    strip_api_prefix(subject)
+        .is_some_and(|request| CHANGING_REQUESTS.iter().any(|it| request.starts_with(it)))
 }
 
 /// Strips `$JS.API.` or `$JS.<domain>.API.` from a subject.
-fn after_api_prefix(subject: &[u8]) -> Option<&[u8]> {
+fn strip_api_prefix(subject: &[u8]) -> Option<&[u8]> {
     let rest = subject.strip_prefix(b"$JS.")?;
     let with_domain = || split_token(rest)?.1.strip_prefix(b"API.");
     rest.strip_prefix(b"API.").or_else(with_domain)
@@ -327,17 +329,24 @@ fn after_api_prefix(subject: &[u8]) -> Option<&[u8]> {
 
 /// Serializes a response of type `response_type`. As in nats-server, an error response also
 /// contains the fields of `T`, with their default values, unless they are omitted when empty.
-pub fn answer<T: Serialize + Default>(kind: &'static str, result: Result<T, ApiError>) -> Vec<u8> {
+pub fn serialize_response<T: Serialize + Default>(
+    response_type: &'static str,
+    result: Result<T, ApiError>,
+) -> Vec<u8> {
     match result {
-        Ok(content) => write(kind, None, content),
-        Err(error) => write(kind, Some(error), T::default()),
+        Ok(content) => write(response_type, None, content),
+        Err(error) => write(response_type, Some(error), T::default()),
     }
 }
 
 /// Like `serialize_response`, but an error may come with non-default content.
-pub fn write<T: Serialize>(kind: &'static str, error: Option<ApiError>, content: T) -> Vec<u8> {
-    json::write(&Answer {
-        kind,
+pub fn write<T: Serialize>(
+    response_type: &'static str,
+    error: Option<ApiError>,
+    content: T,
+) -> Vec<u8> {
+    json::write(&Response {
+        kind: response_type,
         error,
         content,
     })
@@ -354,7 +363,7 @@ fn split_token(subject: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 #[derive(Serialize)]
-struct Answer<T> {
+struct Response<T> {
     #[serde(rename = "type")]
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -379,10 +388,12 @@ impl Success {
 pub const SPREAD_SESSIONS_LEVEL: &str = "mqtt-stores";
 
 /// Whether a request's headers require a higher API level than this server supports.
-pub fn needs_higher_level(headers: &[u8]) -> bool {
+pub fn requires_higher_level(headers: &[u8]) -> bool {
     const NAME: &[u8] = b"Nats-Required-Api-Level";
-    let mut all = trunkline_protocols::protocol::headers::iter(headers);
-    let required = all.find(|(name, _)| *name == NAME).map(|(_, value)| value);
+    let mut header_iter = trunkline_protocols::protocol::headers::iter(headers);
+    let required = header_iter
+        .find(|(name, _)| *name == NAME)
+        .map(|(_, value)| value);
     required.is_some_and(|value| {
         let text = std::str::from_utf8(value).unwrap_or_default();
         !value.is_empty()
@@ -400,7 +411,7 @@ mod tests {
     #[test]
     fn subjects_say_what_is_asked() {
         let of = |subject: &'static str| {
-            let call = Call::of(subject.as_bytes())?;
+            let call = Call::parse(subject.as_bytes())?;
             Some((call.kind, call.stream, std::str::from_utf8(call.rest).ok()?))
         };
         for (subject, expected) in [
@@ -414,7 +425,7 @@ mod tests {
             ),
             (
                 "$JS.API.CONSUMER.LEADER.STEPDOWN.S.c",
-                (Kind::OfCluster, "S", ""),
+                (Kind::Clustered, "S", ""),
             ),
         ] {
             assert_eq!(of(subject), Some(expected), "{subject}");
@@ -452,7 +463,11 @@ mod tests {
     fn a_request_can_ask_for_a_level() {
         for (level, is_higher) in [("", false), ("0", false), ("99", true), ("x", true)] {
             let headers = format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n\r\n");
-            assert_eq!(needs_higher_level(headers.as_bytes()), is_higher, "{level}");
+            assert_eq!(
+                requires_higher_level(headers.as_bytes()),
+                is_higher,
+                "{level}"
+            );
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::ledger::StreamLedger;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
-use trunkline_log::{LogState, Loss, Losses, Report};
+use trunkline_log::{DamageReport, LogState, Loss, Losses};
 use trunkline_protocols::events::server_hash;
 
 /// The body of `STREAM.INFO`.
@@ -45,39 +45,39 @@ pub struct Page {
 impl Page {
     /// Adjusts the page for a response with only `count` entries. Some clients add the limit to
     /// their offset, so a truncated page must report a lower limit.
-    pub fn cut_to(self, count: usize) -> Page {
-        let is_cut = count < self.limit.min(self.total.saturating_sub(self.offset));
-        let limit = if is_cut { count } else { self.limit };
+    pub fn truncate(self, count: usize) -> Page {
+        let is_truncated = count < self.limit.min(self.total.saturating_sub(self.offset));
+        let limit = if is_truncated { count } else { self.limit };
         Page { limit, ..self }
     }
 }
 
 /// Maximum total size of the configurations in one page of a list. Clients request the rest with
 /// further pages.
-const LIST_BYTES: usize = 1 << 20;
+const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The cost charged for each string of a configuration on top of its length, for copying and
 /// freeing it.
-const TEXT_BYTES: usize = 32;
+const STRING_OVERHEAD_BYTES: usize = 32;
 
 /// Returns how many configurations of the given sizes fit in one page. The first always fits, so
 /// that paging makes progress.
-pub fn fitting(sizes: impl Iterator<Item = usize>) -> usize {
+pub fn count_fitting(sizes: impl Iterator<Item = usize>) -> usize {
     let mut bytes = 0;
-    let fits = |(place, size): &(usize, usize)| {
+    let fits = |(index, size): &(usize, usize)| {
         bytes += size;
-        *place == 0 || bytes <= LIST_BYTES
+        *index == 0 || bytes <= PAGE_BYTES_MAX
     };
     sizes.enumerate().take_while(fits).count()
 }
 
-/// Returns the size of a configuration's variable-length parts, for [`fitting`].
+/// Returns the size of a configuration's variable-length parts, for [`count_fitting`].
 pub fn listed_bytes<'a>(
     texts: impl IntoIterator<Item = &'a String>,
     metadata: &'a BTreeMap<String, String>,
 ) -> usize {
     let metadata = metadata.iter().flat_map(|(key, value)| [key, value]);
-    let all = texts.into_iter().chain(metadata);
-    all.map(|text| TEXT_BYTES + text.len()).sum()
+    let strings = texts.into_iter().chain(metadata);
+    strings.map(|text| STRING_OVERHEAD_BYTES + text.len()).sum()
 }
 
 /// The response to `STREAM.NAMES` and `STREAM.LIST`.
@@ -223,9 +223,9 @@ pub struct Cluster {
 
 impl Cluster {
     /// Derives a consumer's cluster info from its stream's.
-    pub fn of_consumer(&self, name: &str) -> Cluster {
+    pub fn for_consumer(&self, name: &str) -> Cluster {
         Cluster {
-            raft_group: group_of_consumer(&self.raft_group, name),
+            raft_group: consumer_group_name(&self.raft_group, name),
             ..self.clone()
         }
     }
@@ -234,14 +234,14 @@ impl Cluster {
 /// Returns the Raft group name to report for a consumer. A consumer belongs to its stream's group,
 /// but reports a name of its own, because tools use it to distinguish consumers. Empty if the
 /// stream reports none.
-pub fn group_of_consumer(of_stream: &str, name: &str) -> String {
-    let Some((kind, _)) = of_stream
+pub fn consumer_group_name(stream_group: &str, name: &str) -> String {
+    let Some((kind, _)) = stream_group
         .strip_prefix('S')
         .and_then(|it| it.rsplit_once('-'))
     else {
         return String::new();
     };
-    format!("C{kind}-{}", server_hash(&format!("{of_stream} {name}")))
+    format!("C{kind}-{}", server_hash(&format!("{stream_group} {name}")))
 }
 
 /// The target of a move or scaling operation.
@@ -337,17 +337,22 @@ const LOST_SEQUENCES_MAX: usize = 1024;
 impl Lost {
     /// Collects the losses that are recent at wall-clock time `wall`, or that reach sequence
     /// `first` or later. `damage` describes corrupt files that no other replica can repair.
-    pub fn new(losses: &Losses, damage: Option<&Report>, first: u64, wall: u64) -> Option<Lost> {
-        let is_shown = |it: &&Loss| it.is_recent(wall) || *it.sequences.end() >= first;
-        let mut shown: Vec<&Loss> = losses.all().iter().filter(is_shown).collect();
-        if shown.is_empty() && damage.is_none() {
+    pub fn new(
+        losses: &Losses,
+        damage: Option<&DamageReport>,
+        first: u64,
+        wall: u64,
+    ) -> Option<Lost> {
+        let is_relevant = |it: &&Loss| it.is_recent(wall) || *it.sequences.end() >= first;
+        let mut relevant: Vec<&Loss> = losses.all().iter().filter(is_relevant).collect();
+        if relevant.is_empty() && damage.is_none() {
             return None;
         }
         // Small losses come first, so that their unused share goes to the large ones.
-        shown.sort_cold_by_key(|loss| loss.count());
+        relevant.sort_cold_by_key(|loss| loss.count());
         let mut msgs = Vec::new();
-        for (place, loss) in shown.iter().enumerate() {
-            let share = (LOST_SEQUENCES_MAX - msgs.len()) / (shown.len() - place);
+        for (index, loss) in relevant.iter().enumerate() {
+            let share = (LOST_SEQUENCES_MAX - msgs.len()) / (relevant.len() - index);
             msgs.extend(loss.sequences.clone().take(share));
         }
         msgs.sort_cold();
@@ -416,14 +421,14 @@ pub struct Tier {
 impl AccountStats {
     /// Creates an account's statistics. If the limits in `total` are tiered, `total` is also
     /// reported as a tier.
-    pub fn new(mut whole: Tier, domain: String, api: ApiCounts) -> AccountStats {
+    pub fn new(mut total: Tier, domain: String, api: ApiCounts) -> AccountStats {
         let mut tiers = BTreeMap::new();
-        if whole.limits.is_tier {
-            tiers.insert(AccountLimits::TIER.to_owned(), whole);
-            whole.limits = AccountLimits::ZERO;
+        if total.limits.is_tier {
+            tiers.insert(AccountLimits::TIER.to_owned(), total);
+            total.limits = AccountLimits::ZERO;
         }
         AccountStats {
-            whole,
+            whole: total,
             domain,
             api,
             tiers,
@@ -438,6 +443,9 @@ pub struct ApiCounts {
     pub errors: u64,
 }
 
-fn as_object<S: serde::Serializer>(pairs: &[(String, u64)], to: S) -> Result<S::Ok, S::Error> {
-    to.collect_map(pairs.iter().map(|(name, count)| (name, count)))
+fn as_object<S: serde::Serializer>(
+    pairs: &[(String, u64)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(pairs.iter().map(|(name, count)| (name, count)))
 }

@@ -1,6 +1,6 @@
 //! Cron patterns with six fields: second, minute, hour, day of the month, month, day of the week.
 
-use super::nanos;
+use super::to_unix_nanos;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, ZonedDateTime};
@@ -22,7 +22,7 @@ struct Field {
     /// Bit `n` is set if the field matches the value `n`.
     values: u64,
     /// Whether the field contains a `*` or `?` with a step of 1.
-    is_any: bool,
+    is_wildcard: bool,
 }
 
 const MONTHS: &[&str] = &[
@@ -62,43 +62,45 @@ impl Cron {
         while time.year() <= last_year {
             let minute = i64::from(time.minute());
             let second = i64::from(time.second());
-            time = if !self.months.has(time.month()) {
-                self.start_of(time.date().first_of_month().checked_add(1.month()).ok()?)?
-            } else if !self.has_day(&time) {
-                self.start_of(time.date().tomorrow().ok()?)?
-            } else if !self.hours.has(time.hour()) {
+            time = if !self.months.contains(time.month()) {
+                self.start_of_day(time.date().first_of_month().checked_add(1.month()).ok()?)?
+            } else if !self.matches_date(&time) {
+                self.start_of_day(time.date().tomorrow().ok()?)?
+            } else if !self.hours.contains(time.hour()) {
                 time.checked_add((3600 - 60 * minute - second).seconds())
                     .ok()?
-            } else if !self.minutes.has(time.minute()) {
+            } else if !self.minutes.contains(time.minute()) {
                 time.checked_add((60 - second).seconds()).ok()?
-            } else if !self.seconds.has(time.second()) {
+            } else if !self.seconds.contains(time.second()) {
                 time.checked_add(1.second()).ok()?
             } else {
-                return Some(nanos(time.timestamp()));
+                return Some(to_unix_nanos(time.timestamp()));
             };
         }
         None
     }
 
-    fn start_of(&self, day: Date) -> Option<ZonedDateTime> {
+    fn start_of_day(&self, day: Date) -> Option<ZonedDateTime> {
         day.to_zoned_datetime(self.zone.clone()).ok()
     }
 
     /// Whether the date matches. If either day field is `*`, the other decides. Otherwise a match
     /// in either field is enough.
-    fn has_day(&self, time: &ZonedDateTime) -> bool {
-        let by_month = self.days.has(time.day());
-        let by_week = self.weekdays.has(time.weekday().to_sunday_zero_offset());
-        if self.days.is_any || self.weekdays.is_any {
-            by_month && by_week
+    fn matches_date(&self, time: &ZonedDateTime) -> bool {
+        let matches_day = self.days.contains(time.day());
+        let matches_weekday = self
+            .weekdays
+            .contains(time.weekday().to_sunday_zero_offset());
+        if self.days.is_wildcard || self.weekdays.is_wildcard {
+            matches_day && matches_weekday
         } else {
-            by_month || by_week
+            matches_day || matches_weekday
         }
     }
 }
 
 impl Field {
-    fn has(self, value: i8) -> bool {
+    fn contains(self, value: i8) -> bool {
         u32::try_from(value).is_ok_and(|value| self.values >> value & 1 == 1)
     }
 
@@ -107,20 +109,20 @@ impl Field {
         let mut field = Field::default();
         for range in text.split(',').filter(|range| !range.is_empty()) {
             let (range, step) = match range.split_once('/') {
-                Some((range, step)) => (range, Some(number(step)?)),
+                Some((range, step)) => (range, Some(parse_number(step)?)),
                 None => (range, None),
             };
             let value = |text: &str| {
-                let mut known = names.iter();
-                let index = known.position(|name| text.eq_ignore_ascii_case(name));
+                let mut candidates = names.iter();
+                let index = candidates.position(|name| text.eq_ignore_ascii_case(name));
                 match index.and_then(|index| u32::try_from(index).ok()) {
                     Some(index) => Some(index + min),
-                    None => number(text),
+                    None => parse_number(text),
                 }
             };
             let (first, last) = range.split_once('-').unwrap_or((range, ""));
-            let is_any = first == "*" || first == "?";
-            let (from, to) = if is_any {
+            let is_wildcard = first == "*" || first == "?";
+            let (from, to) = if is_wildcard {
                 (min, max)
             } else if range.contains('-') {
                 (value(first)?, value(last)?)
@@ -134,9 +136,9 @@ impl Field {
             if from < min || to > max || from > to || step == 0 {
                 return None;
             }
-            field.is_any |= is_any && step == 1;
+            field.is_wildcard |= is_wildcard && step == 1;
             let values = (from..=to).step_by(step as usize);
-            field.values |= values.fold(0, |all, value| all | 1 << value);
+            field.values |= values.fold(0, |bits, value| bits | 1 << value);
         }
         // Reject an empty field, which would make the search for the next time step through every
         // second.
@@ -144,6 +146,6 @@ impl Field {
     }
 }
 
-fn number(text: &str) -> Option<u32> {
+fn parse_number(text: &str) -> Option<u32> {
     text.parse().ok()
 }

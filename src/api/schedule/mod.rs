@@ -29,7 +29,7 @@ impl Schedule {
     pub fn read(pattern: &str, zone: Option<TimeZone>) -> Option<Schedule> {
         if let Some(time) = pattern.strip_prefix("@at ") {
             let time = read_time(time).filter(|_| zone.is_none())?;
-            return Some(Schedule::At(nanos(time)));
+            return Some(Schedule::At(to_unix_nanos(time)));
         }
         if let Some(period) = pattern.strip_prefix("@every ") {
             // Go rejects a duration without a unit.
@@ -58,32 +58,32 @@ impl Schedule {
     /// Returns the first occurrence at or after `now`, for a schedule that was stored at
     /// `stored_at`. A periodic schedule counts its periods from `stored_at`, because frequent
     /// restarts could otherwise postpone it forever.
-    pub fn first(&self, stored: u64, now: u64) -> Option<u64> {
+    pub fn first(&self, stored_at: u64, now: u64) -> Option<u64> {
         let period = match self {
             Schedule::At(time) => return Some(*time),
-            Schedule::Cron(cron) => return cron.next(stored.max(now.saturating_sub(1))),
+            Schedule::Cron(cron) => return cron.next(stored_at.max(now.saturating_sub(1))),
             Schedule::Every(period) => period,
         };
-        let start = rounded(stored);
+        let start = round_to_second(stored_at);
         let period = u64::try_from(period.as_nanos()).ok()?;
-        let beats = now.saturating_sub(start).div_ceil(period).max(1);
-        start.checked_add(beats.checked_mul(period)?)
+        let periods = now.saturating_sub(start).div_ceil(period).max(1);
+        start.checked_add(periods.checked_mul(period)?)
     }
 
     /// Returns the next occurrence after `after` or, if that is already in the past, the first one
     /// after `now`.
     pub fn next(&self, after: u64, now: u64) -> Option<u64> {
-        let find = |after: u64| match self {
+        let occurrence_after = |after: u64| match self {
             Schedule::At(time) => Some(*time),
             Schedule::Every(period) => {
                 let period = u64::try_from(period.as_nanos()).ok()?;
-                rounded(after).checked_add(period)
+                round_to_second(after).checked_add(period)
             }
             Schedule::Cron(cron) => cron.next(after),
         };
-        let next = find(after)?;
+        let next = occurrence_after(after)?;
         if next < now && self.repeats() {
-            find(rounded(now))
+            occurrence_after(round_to_second(now))
         } else {
             Some(next)
         }
@@ -91,13 +91,13 @@ impl Schedule {
 }
 
 /// Rounds to the nearest second.
-fn rounded(nanos: u64) -> u64 {
-    (nanos + NANOS_PER_SECOND / 2) / NANOS_PER_SECOND * NANOS_PER_SECOND
+fn round_to_second(to_unix_nanos: u64) -> u64 {
+    (to_unix_nanos + NANOS_PER_SECOND / 2) / NANOS_PER_SECOND * NANOS_PER_SECOND
 }
 
 /// Converts to nanoseconds since the Unix epoch. Times before 1970 become 0, which is equally in
 /// the past. Times after 2554 saturate, and never arrive.
-fn nanos(time: Timestamp) -> u64 {
+fn to_unix_nanos(time: Timestamp) -> u64 {
     u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX)
 }
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     fn at(text: &str) -> u64 {
-        nanos(text.parse().expect("a time"))
+        to_unix_nanos(text.parse().expect("a time"))
     }
 
     fn zone(name: &str) -> Option<TimeZone> {

@@ -6,14 +6,14 @@
 //! deployment's size. A check that costs more is skipped in the following audits.
 
 use crate::bucket::Error;
-use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate};
+use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate_object_error};
 use crate::format::checkpoints::Upload;
 use crate::format::names::{CheckpointName, ManifestKind, bundle_pattern};
-use crate::survey::Survey;
+use crate::survey::CheckpointScan;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of objects returned by one list request.
-const PAGE: usize = 1000;
+const LIST_PAGE_SIZE: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct Audit {
@@ -21,7 +21,7 @@ pub(super) struct Audit {
     pub(super) uploads: Vec<Upload>,
     /// The server's last full checkpoint. Reset to `None` if it is unreadable.
     pub(super) base: Option<CheckpointName>,
-    pub(super) pauses: AuditSkips,
+    pub(super) skips: AuditSkips,
     /// Streams whose latest point depends on a missing object, with an error that names one such
     /// object.
     pub(super) lost: BTreeMap<u64, Error>,
@@ -49,17 +49,17 @@ pub(super) struct Unconfirmed {
 impl Audit {
     pub(super) fn run(&mut self, deployment: &Deployment, is_cluster: bool) -> Result<(), Error> {
         if let Some(base) = self.base {
-            let head = deployment.get_range(&base.path(), 0..1);
-            self.base = tolerate(head, &mut BTreeSet::new())?.map(|_| base);
+            let first_byte = deployment.get_range(&base.path(), 0..1);
+            self.base = tolerate_object_error(first_byte, &mut BTreeSet::new())?.map(|_| base);
         }
         self.check_bundles(deployment)?;
         // A check that needed extra list requests is skipped for that many audits.
-        self.pauses.streams = match self.pauses.streams.checked_sub(1) {
-            Some(fewer) => fewer,
-            None => self.check_streams(deployment)? / PAGE,
+        self.skips.streams = match self.skips.streams.checked_sub(1) {
+            Some(remaining) => remaining,
+            None => self.check_streams(deployment)? / LIST_PAGE_SIZE,
         };
-        self.pauses.servers = match self.pauses.servers.checked_sub(1) {
-            Some(fewer) => fewer,
+        self.skips.servers = match self.skips.servers.checked_sub(1) {
+            Some(remaining) => remaining,
             None if is_cluster => self.check_servers(deployment)?,
             None => 0,
         };
@@ -67,18 +67,18 @@ impl Audit {
     }
 
     fn check_bundles(&mut self, deployment: &Deployment) -> Result<(), Error> {
-        let mut blocks = BTreeSet::new();
-        let mut there = BTreeSet::new();
-        let open = self.uploads.iter();
-        for upload in open.filter(|it| it.manifest.kind != ManifestKind::Closed) {
+        let mut listed_blocks = BTreeSet::new();
+        let mut existing = BTreeSet::new();
+        let open_uploads = self.uploads.iter();
+        for upload in open_uploads.filter(|it| it.manifest.kind != ManifestKind::Closed) {
             let writer = upload.manifest.writer;
             for number in &upload.bundles {
-                if blocks.insert((writer, number / BLOCK_BUNDLES)) {
-                    let all = deployment.bundle_block(writer, number / BLOCK_BUNDLES)?;
-                    there.extend(all.iter().map(|it| (writer, it.number)));
+                if listed_blocks.insert((writer, number / BLOCK_BUNDLES)) {
+                    let listed = deployment.bundle_block(writer, number / BLOCK_BUNDLES)?;
+                    existing.extend(listed.iter().map(|it| (writer, it.parse_number)));
                 }
-                if !there.contains(&(writer, number)) {
-                    let missing = deployment.missing(&bundle_pattern(writer, number));
+                if !existing.contains(&(writer, number)) {
+                    let missing = deployment.missing_error(&bundle_pattern(writer, number));
                     self.lost.insert(upload.manifest.stream, missing);
                 }
             }
@@ -89,13 +89,13 @@ impl Audit {
     /// Checks that the manifest and segments of each upload exist. Returns the number of objects
     /// listed.
     fn check_streams(&mut self, deployment: &Deployment) -> Result<usize, Error> {
-        let all = deployment.all_stream_objects()?;
-        let none = Default::default();
+        let listed = deployment.all_stream_objects()?;
+        let empty = Default::default();
         for upload in &self.uploads {
             let stream = upload.manifest.stream;
-            let objects = all.get(&stream).unwrap_or(&none);
+            let objects = listed.get(&stream).unwrap_or(&empty);
             let mut segments = upload.segments.as_deref().unwrap_or_default().iter();
-            let lost = if objects.manifests.iter().any(|it| it.0 == upload.manifest) {
+            let missing_path = if objects.manifests.iter().any(|it| it.0 == upload.manifest) {
                 segments
                     .find(|it| !objects.segments.contains(it))
                     .map(|it| it.path(stream))
@@ -103,9 +103,9 @@ impl Audit {
                 Some(upload.manifest.path())
             };
             self.lost
-                .extend(lost.map(|path| (stream, deployment.missing(&path))));
+                .extend(missing_path.map(|path| (stream, deployment.missing_error(&path))));
         }
-        let counts = all
+        let counts = listed
             .values()
             .map(|it| it.manifests.len() + it.segments.len());
         Ok(counts.sum())
@@ -114,19 +114,19 @@ impl Audit {
     /// Finds the streams that no server has confirmed. Returns the number of following audits that
     /// may skip this check.
     fn check_servers(&mut self, deployment: &Deployment) -> Result<usize, Error> {
-        let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
-        let newest = survey.newest().unwrap_or(0);
-        let all = survey
+        let scan = CheckpointScan::read(deployment, u64::MAX, &mut BTreeSet::new())?;
+        let newest = scan.newest().unwrap_or(0);
+        let unconfirmed = scan
             .unconfirmed()
-            .map(|(number, record, until)| Unconfirmed {
+            .map(|(number, record, current_until)| Unconfirmed {
                 number,
                 account: record.account.clone(),
                 name: record.name.clone(),
-                seconds: until.map(|it| newest.saturating_sub(it) / 1_000_000_000),
+                seconds: current_until.map(|it| newest.saturating_sub(it) / 1_000_000_000),
             });
-        let all = self.unconfirmed.insert(all.collect());
-        Ok(if all.is_empty() {
-            survey.store_count().saturating_sub(1)
+        let unconfirmed = self.unconfirmed.insert(unconfirmed.collect());
+        Ok(if unconfirmed.is_empty() {
+            scan.store_count().saturating_sub(1)
         } else {
             0
         })

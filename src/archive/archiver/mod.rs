@@ -23,13 +23,13 @@ mod streams;
 
 use crate::bucket::Error;
 use crate::claims::Claim;
-use crate::collector::Collection;
+use crate::collector::GcReport;
 use crate::deployment::Deployment;
 use crate::host::StreamListing;
 use crate::upload::{Bundle, Uploader};
 use audit::{Audit, AuditSkips, Unconfirmed};
-use job::{ClaimCheck, Work};
-use recorder::{Due, Recorder};
+use job::{ClaimCheck, JobKind};
+use recorder::{CheckpointBuilder, CheckpointDue};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ use trunkline_base::rng::Rng;
 use trunkline_log::Sequence;
 use trunkline_log::tap::{TapState, TappedStream};
 
-pub use job::{Job, Setup};
+pub use job::{ArchiverConfig, Job};
 
 /// The final erasures of deleted streams, keyed by stream number.
 pub type Deletions = BTreeMap<u64, Vec<Sequence>>;
@@ -48,127 +48,127 @@ pub type Deletions = BTreeMap<u64, Vec<Sequence>>;
 const HOUR: Duration = Duration::from_secs(3600);
 /// Delay before the first garbage collection. If this store is a copy, it will by then have seen
 /// the original's next claim, and so detected the fork.
-const FIRST_COLLECTION_AFTER: Duration = Duration::from_secs(2 * 3600);
-const COLLECTION_EVERY: Duration = Duration::from_secs(24 * 3600);
+const FIRST_GC_DELAY: Duration = Duration::from_secs(2 * 3600);
+const GC_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Number of intervals between claim checks. Each check is followed by an audit.
 const CHECK_INTERVALS: u32 = 30;
 const RETRY_MILLIS_MAX: u32 = 60_000;
 /// How long a stream must lag before its failures are reported.
-const FAILURE_SHOWN_AFTER: Duration = Duration::from_secs(30);
+const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct Archiver {
-    setup: Arc<Setup>,
+    config: Arc<ArchiverConfig>,
     /// The deployment and the server's latest claim. `None` until a claim has been uploaded.
     opened: Option<(Arc<Deployment>, Claim)>,
     streams: Streams,
-    recorder: Recorder,
+    checkpoint_builder: CheckpointBuilder,
     /// Whether the last stream list started work that has not yet been followed by another list.
     is_round_open: bool,
     is_audit_due: bool,
-    audit_pauses: AuditSkips,
+    audit_skips: AuditSkips,
     unconfirmed: Vec<Unconfirmed>,
     next_bundle: u64,
     /// A bundle whose upload failed and must be retried.
-    unsent: Option<Bundle>,
-    jobs_out: usize,
-    manifests_out: usize,
-    has_bundle_out: bool,
+    unsent_bundle: Option<Bundle>,
+    jobs_in_flight: usize,
+    manifests_in_flight: usize,
+    has_bundle_in_flight: bool,
     /// `claim_check_at` and `collect_at` are [`Now::NEVER`] while their job is in flight.
-    check_at: Now,
+    claim_check_at: Now,
     collect_at: Now,
-    claim_at: Now,
+    claim_renewal_at: Now,
     /// After a bucket failure, no job starts before this time.
     retry_at: Now,
     retry_millis: u32,
     rng: Rng,
-    pub troubles: ArchiveAlerts,
+    pub alerts: ArchiveAlerts,
     /// Pending lines for the server's log. The owner drains them.
-    pub records: Vec<Record>,
+    pub log_records: Vec<Record>,
 }
 
 #[derive(Debug, Default)]
 pub struct ArchiveAlerts {
     pub unreachable: Option<String>,
-    pub uncollected: Option<String>,
+    pub gc_error: Option<String>,
     pub damaged: Option<String>,
     pub is_forked: bool,
 }
 
 impl Archiver {
-    pub fn new(setup: Setup) -> Archiver {
+    pub fn new(config: ArchiverConfig) -> Archiver {
         Archiver {
-            rng: Rng::from_seed(setup.writer),
-            setup: Arc::new(setup),
+            rng: Rng::from_seed(config.writer),
+            config: Arc::new(config),
             opened: None,
             streams: Streams::default(),
-            recorder: Recorder::default(),
+            checkpoint_builder: CheckpointBuilder::default(),
             is_round_open: false,
             is_audit_due: false,
-            audit_pauses: AuditSkips::default(),
+            audit_skips: AuditSkips::default(),
             unconfirmed: Vec::new(),
             next_bundle: 1,
-            unsent: None,
-            jobs_out: 0,
-            manifests_out: 0,
-            has_bundle_out: false,
-            check_at: Now::NEVER,
+            unsent_bundle: None,
+            jobs_in_flight: 0,
+            manifests_in_flight: 0,
+            has_bundle_in_flight: false,
+            claim_check_at: Now::NEVER,
             collect_at: Now::NEVER,
-            claim_at: Now::NEVER,
+            claim_renewal_at: Now::NEVER,
             retry_at: Now::ZERO,
             retry_millis: 0,
-            troubles: ArchiveAlerts::default(),
-            records: Vec::new(),
+            alerts: ArchiveAlerts::default(),
+            log_records: Vec::new(),
         }
     }
 
-    pub fn follow_list(&mut self, census: StreamListing, now: Now) {
-        self.apply_stream_list(census, true);
-        self.streams.begin_round(self.terms(now));
+    pub fn start_round(&mut self, listing: StreamListing, now: Now) {
+        self.apply_stream_list(listing, true);
+        self.streams.start_round(self.upload_inputs(now));
         // The checkpoint normally waits for `finish_round`. Request it now if there is no work, or
         // if the previous round is still open, so that it is delayed by at most one round.
         let has_work = self.has_round_work();
         if std::mem::replace(&mut self.is_round_open, has_work) || !has_work {
-            self.recorder.ask_for(Due::IfNeeded);
+            self.checkpoint_builder.request(CheckpointDue::IfNeeded);
         }
     }
 
-    pub fn wants_list(&self) -> bool {
+    pub fn needs_list(&self) -> bool {
         self.is_round_open && !self.has_round_work()
     }
 
-    pub fn close_round(&mut self, census: StreamListing) {
-        self.apply_stream_list(census, false);
+    pub fn finish_round(&mut self, listing: StreamListing) {
+        self.apply_stream_list(listing, false);
         self.is_round_open = false;
-        self.recorder.ask_for(Due::IfNeeded);
+        self.checkpoint_builder.request(CheckpointDue::IfNeeded);
     }
 
     /// Forces a checkpoint at shutdown, to record the time of the last stream list.
     pub fn request_checkpoint(&mut self) {
-        self.recorder.ask_for(Due::Always);
+        self.checkpoint_builder.request(CheckpointDue::Always);
     }
 
-    fn apply_stream_list(&mut self, census: StreamListing, begins_round: bool) {
-        self.streams.take_list(census.streams);
-        let own = || {
-            self.setup
+    fn apply_stream_list(&mut self, listing: StreamListing, starts_round: bool) {
+        self.streams.apply_list(listing.streams);
+        let local_catalog = || {
+            self.config
                 .cluster
                 .is_none()
                 .then(|| self.streams.as_catalog())
         };
-        if let Some(catalog) = census.catalog.or_else(own) {
-            self.recorder.follow_catalog(catalog);
+        if let Some(catalog) = listing.catalog.or_else(local_catalog) {
+            self.checkpoint_builder.apply_catalog(catalog);
         }
-        self.recorder.listed_at = census.time;
+        self.checkpoint_builder.listed_at = listing.time;
         self.streams
-            .confirm(&mut self.recorder, self.next_bundle, begins_round);
+            .confirm(&mut self.checkpoint_builder, self.next_bundle, starts_round);
     }
 
     fn has_round_work(&self) -> bool {
         self.streams.has_queued()
-            || self.manifests_out > 0
-            || self.has_bundle_out
-            || self.unsent.is_some()
+            || self.manifests_in_flight > 0
+            || self.has_bundle_in_flight
+            || self.unsent_bundle.is_some()
     }
 
     /// Returns the deletions not yet uploaded. The owner persists them for the next start.
@@ -176,101 +176,111 @@ impl Archiver {
         let pending = self
             .streams
             .entries()
-            .filter(|it| it.listed.state == TapState::Deleted && !it.has_ended());
+            .filter(|entry| entry.listed.state == TapState::Deleted && !entry.has_ended());
         pending
-            .map(|it| (it.listed.number, it.listed.erasures.clone()))
+            .map(|entry| (entry.listed.number, entry.listed.erasures.clone()))
             .collect()
     }
 
     /// Restores the deletions that the previous run left pending. Call it before the first stream
     /// list.
     pub fn restore_deletions(&mut self, deletions: &Deletions, now: Now) {
-        let all = deletions
+        let streams = deletions
             .iter()
             .map(|(number, erasures)| TappedStream::deleted(*number, erasures.clone()));
-        self.streams.take_list(all.collect());
-        self.streams.begin_round(self.terms(now));
+        self.streams.apply_list(streams.collect());
+        self.streams.start_round(self.upload_inputs(now));
     }
 
     pub fn take_job(&mut self, now: Now) -> Option<Job> {
-        let work = self.next_work(now)?;
-        self.jobs_out += 1;
+        let kind = self.next_job_kind(now)?;
+        self.jobs_in_flight += 1;
         Some(Job {
-            setup: Arc::clone(&self.setup),
+            config: Arc::clone(&self.config),
             deployment: self
                 .opened
                 .as_ref()
                 .map(|(deployment, _)| Arc::clone(deployment)),
             next_bundle: self.next_bundle,
-            work,
+            kind,
             result: Ok(false),
         })
     }
 
     pub fn finish(&mut self, job: Job, now: Now) {
-        self.jobs_out -= 1;
+        self.jobs_in_flight -= 1;
         let is_probe = matches!(
-            job.work,
-            Work::CheckClaims(_) | Work::Audit(_) | Work::Checkpoint(_)
+            job.kind,
+            JobKind::CheckClaims(_) | JobKind::Audit(_) | JobKind::Checkpoint(_)
         );
-        match (&job.work, &job.result) {
-            (Work::Collect(..), _) | (_, Err(Error::Stream(_))) => {}
-            (_, Err(error)) => self.note_failure(error, now),
+        match (&job.kind, &job.result) {
+            (JobKind::Collect(..), _) | (_, Err(Error::Stream(_))) => {}
+            (_, Err(error)) => self.record_failure(error, now),
             // A full bucket may still serve a list request and accept a small object. So while
             // streams lag, such a success does not show that the bucket is writable.
             (_, Ok(_)) if is_probe && self.behind_since().is_some() => {}
-            (_, Ok(_)) => self.note_success(),
+            (_, Ok(_)) => self.record_success(),
         }
-        match (job.work, job.result) {
-            (Work::Open(..) | Work::Audit(_), Err(_)) => {}
-            (Work::Checkpoint(draft), result) => self.recorder.finish(draft, result.is_ok()),
-            (Work::Audit(audit), Ok(_)) => self.finish_audit(audit, now),
-            (Work::Open(check, last, readable), Ok(_)) => {
-                self.recorder.begin(last, readable);
-                let id = job.deployment.as_ref().expect("a successful open job has a deployment").id;
-                let writer = self.setup.writer;
+        match (job.kind, job.result) {
+            (JobKind::Open(..) | JobKind::Audit(_), Err(_)) => {}
+            (JobKind::Checkpoint(pending), result) => {
+                self.checkpoint_builder.finish(pending, result.is_ok())
+            }
+            (JobKind::Audit(audit), Ok(_)) => self.finish_audit(audit, now),
+            (JobKind::Open(check, last, readable), Ok(_)) => {
+                self.checkpoint_builder.resume(last, readable);
+                let id = job
+                    .deployment
+                    .as_ref()
+                    .expect("a successful open job has a deployment")
+                    .id;
+                let writer = self.config.writer;
                 self.log(Level::Info, format!("belongs to deployment {id:016x}, and this server is its writer {writer:016x}"));
-                self.collect_at = now.after(FIRST_COLLECTION_AFTER);
-                self.claim_at = now.after(HOUR);
-                self.finish_check(job.deployment, &check, now);
+                self.collect_at = now.after(FIRST_GC_DELAY);
+                self.claim_renewal_at = now.after(HOUR);
+                self.finish_claim_check(job.deployment, &check, now);
             }
-            (Work::CheckClaims(_), Err(_)) => {
-                self.check_at = now.after(self.setup.settings.interval)
+            (JobKind::CheckClaims(_), Err(_)) => {
+                self.claim_check_at = now.after(self.config.settings.interval)
             }
-            (Work::CheckClaims(check), Ok(_)) => {
-                self.finish_check(job.deployment, &check, now);
+            (JobKind::CheckClaims(check), Ok(_)) => {
+                self.finish_claim_check(job.deployment, &check, now);
                 self.is_audit_due = true;
             }
-            (Work::Collect(_, report), result) => {
+            (JobKind::Collect(_, report), result) => {
                 self.finish_collection(result.map(|_| report), now)
             }
-            (Work::Manifest(stream, uploader), result) => {
+            (JobKind::Manifest(stream, uploader), result) => {
                 let outcome = match result {
                     Ok(true) => Outcome::Stored,
                     Err(error @ Error::Stream(_)) => Outcome::Failed(error.into()),
                     Ok(false) | Err(_) => Outcome::Unfinished,
                 };
-                self.manifests_out -= 1;
-                self.streams
-                    .give_back(stream.number, uploader, outcome, self.terms(now));
+                self.manifests_in_flight -= 1;
+                self.streams.return_uploader(
+                    stream.number,
+                    uploader,
+                    outcome,
+                    self.upload_inputs(now),
+                );
             }
-            (Work::Bundle(bundle), Err(_)) => {
-                (self.unsent, self.has_bundle_out) = (Some(bundle), false)
+            (JobKind::Bundle(bundle), Err(_)) => {
+                (self.unsent_bundle, self.has_bundle_in_flight) = (Some(bundle), false)
             }
-            (Work::Bundle(bundle), Ok(is_written)) => {
+            (JobKind::Bundle(bundle), Ok(is_written)) => {
                 self.next_bundle += u64::from(is_written);
-                self.has_bundle_out = false;
+                self.has_bundle_in_flight = false;
                 for (number, follower, is_stored) in bundle.into_streams() {
                     let outcome = if is_stored {
                         Outcome::Stored
                     } else {
                         Outcome::Unfinished
                     };
-                    self.streams.give_back(
+                    self.streams.return_uploader(
                         number,
                         Uploader::Following(follower),
                         outcome,
-                        self.terms(now),
+                        self.upload_inputs(now),
                     );
                 }
             }
@@ -278,7 +288,7 @@ impl Archiver {
     }
 
     pub fn has_jobs_in_flight(&self) -> bool {
-        self.jobs_out > 0
+        self.jobs_in_flight > 0
     }
 
     /// When the bucket is retried after a failure.
@@ -290,124 +300,134 @@ impl Archiver {
     pub fn behind_since(&self) -> Option<Now> {
         self.streams
             .entries()
-            .filter_map(|it| it.behind_since)
+            .filter_map(|entry| entry.behind_since)
             .min()
     }
 
     /// Returns the account, name and reason for each stream that lags for a stream-specific reason.
     pub fn failed_streams(&self, now: Now) -> impl Iterator<Item = [String; 3]> {
-        let own = self.streams.entries().filter_map(move |it| {
-            let why = it.failure.as_ref()?;
-            let is_lasting = now.since(it.behind_since?) >= FAILURE_SHOWN_AFTER;
-            is_lasting.then(|| [&it.listed.account, &it.listed.name, why].map(String::clone))
+        let local_failures = self.streams.entries().filter_map(move |entry| {
+            let reason = entry.failure.as_ref()?;
+            let is_persistent = now.since(entry.behind_since?) >= FAILURE_REPORT_DELAY;
+            is_persistent
+                .then(|| [&entry.listed.account, &entry.listed.name, reason].map(String::clone))
         });
-        let others = self.unconfirmed.iter();
-        let others = others.filter(|it| !self.streams.is_responsible_for(it.number));
-        own.chain(others.map(|it| {
-            let state = match it.seconds {
+        let unconfirmed_elsewhere = self.unconfirmed.iter();
+        let unconfirmed_elsewhere =
+            unconfirmed_elsewhere.filter(|entry| !self.streams.is_responsible_for(entry.number));
+        local_failures.chain(unconfirmed_elsewhere.map(|entry| {
+            let state = match entry.seconds {
                 Some(seconds) => format!("no server has confirmed it for {seconds} s"),
                 None => "no server has uploaded it".to_owned(),
             };
-            let why = "Check that its leader has an `archive` block and can reach the bucket";
+            let reason = "Check that its leader has an `archive` block and can reach the bucket";
             [
-                it.account.clone(),
-                it.name.clone(),
-                format!("{state}. {why}"),
+                entry.account.clone(),
+                entry.name.clone(),
+                format!("{state}. {reason}"),
             ]
         }))
     }
 
-    fn next_work(&mut self, now: Now) -> Option<Work> {
+    fn next_job_kind(&mut self, now: Now) -> Option<JobKind> {
         if now < self.retry_at {
             return None;
         }
         let Some((_, claim)) = self.opened else {
-            return (self.jobs_out == 0).then(|| self.reopen_deployment(now));
+            return (self.jobs_in_flight == 0).then(|| self.reopen_deployment(now));
         };
-        if self.check_at <= now {
-            self.check_at = Now::NEVER;
-            return Some(Work::CheckClaims(ClaimCheck {
-                own: Some(claim),
-                renews: self.claim_at <= now,
+        if self.claim_check_at <= now {
+            self.claim_check_at = Now::NEVER;
+            return Some(JobKind::CheckClaims(ClaimCheck {
+                claim: Some(claim),
+                should_renew: self.claim_renewal_at <= now,
                 ..ClaimCheck::default()
             }));
         }
         if self.collect_at <= now {
             self.collect_at = Now::NEVER;
-            return Some(Work::Collect(claim, None));
+            return Some(JobKind::Collect(claim, None));
         }
-        let author = (self.setup.writer, self.next_bundle);
-        if let Some(draft) = self.recorder.take_draft(author, &self.setup.settings, now) {
-            return Some(Work::Checkpoint(draft));
+        let author = (self.config.writer, self.next_bundle);
+        if let Some(pending) =
+            self.checkpoint_builder
+                .poll_checkpoint(author, &self.config.settings, now)
+        {
+            return Some(JobKind::Checkpoint(pending));
         }
-        if !self.recorder.has_begun() {
+        if !self.checkpoint_builder.has_started() {
             return None;
         }
         if std::mem::take(&mut self.is_audit_due) {
-            return Some(Work::Audit(Audit {
-                uploads: self.streams.uploads(&mut self.recorder),
-                base: self.recorder.base(),
-                pauses: self.audit_pauses,
+            return Some(JobKind::Audit(Audit {
+                uploads: self.streams.uploads(&mut self.checkpoint_builder),
+                base: self.checkpoint_builder.base(),
+                skips: self.audit_skips,
                 ..Audit::default()
             }));
         }
-        let terms = self.terms(now);
-        if !self.has_bundle_out
+        let upload_inputs = self.upload_inputs(now);
+        if !self.has_bundle_in_flight
             && let Some(bundle) = self
-                .unsent
+                .unsent_bundle
                 .take()
-                .or_else(|| self.streams.take_bundle(terms))
+                .or_else(|| self.streams.take_bundle(upload_inputs))
         {
-            self.has_bundle_out = true;
-            return Some(Work::Bundle(bundle));
+            self.has_bundle_in_flight = true;
+            return Some(JobKind::Bundle(bundle));
         }
-        if self.manifests_out == self.setup.settings.uploads {
+        if self.manifests_in_flight == self.config.settings.max_uploads {
             return None;
         }
         let (stream, uploader) = self.streams.take_manifest()?;
-        self.manifests_out += 1;
-        Some(Work::Manifest(stream, uploader))
+        self.manifests_in_flight += 1;
+        Some(JobKind::Manifest(stream, uploader))
     }
 
     /// Reopens the deployment. Runs at startup, and when the server's claim has disappeared because
     /// an operator resolved a fork or emptied the bucket.
-    fn reopen_deployment(&mut self, now: Now) -> Work {
-        if let Some(bundle) = &mut self.unsent {
+    fn reopen_deployment(&mut self, now: Now) -> JobKind {
+        if let Some(bundle) = &mut self.unsent_bundle {
             for number in bundle.release_streams() {
-                self.streams.give_back(
+                self.streams.return_uploader(
                     number,
                     Uploader::Unknown,
                     Outcome::Unfinished,
-                    self.terms(now),
+                    self.upload_inputs(now),
                 );
             }
         }
-        self.streams.forget_uploads();
-        Work::Open(ClaimCheck::default(), Default::default(), None)
+        self.streams.reset_uploaders();
+        JobKind::Open(ClaimCheck::default(), Default::default(), None)
     }
 
-    fn finish_check(&mut self, deployment: Option<Arc<Deployment>>, check: &ClaimCheck, now: Now) {
-        self.opened = deployment.zip(check.own);
+    fn finish_claim_check(
+        &mut self,
+        deployment: Option<Arc<Deployment>>,
+        check: &ClaimCheck,
+        now: Now,
+    ) {
+        self.opened = deployment.zip(check.claim);
         if check.is_emptied {
             let text =
                 "its objects were deleted from the bucket, and its earlier restore points are lost";
             self.log(Level::Error, format!("is incomplete: {text}"));
-            self.troubles.damaged = Some(text.to_owned());
+            self.alerts.damaged = Some(text.to_owned());
         }
         if self.opened.is_none() {
             self.log(
                 Level::Warn,
                 "was resolved or emptied, so all streams are compared with it again".to_owned(),
             );
-            self.retry_at = now.after(self.setup.settings.interval);
+            self.retry_at = now.after(self.config.settings.interval);
         }
-        if check.renews {
-            self.claim_at = now.after(HOUR);
+        if check.should_renew {
+            self.claim_renewal_at = now.after(HOUR);
         }
-        self.check_at = now
-            .after(self.setup.settings.interval * CHECK_INTERVALS)
-            .min(self.claim_at);
-        if !std::mem::replace(&mut self.troubles.is_forked, check.is_forked) && check.is_forked {
+        self.claim_check_at = now
+            .after(self.config.settings.interval * CHECK_INTERVALS)
+            .min(self.claim_renewal_at);
+        if !std::mem::replace(&mut self.alerts.is_forked, check.is_forked) && check.is_forked {
             self.log(
                 Level::Error,
                 "has been written by two copies of one store: run `trunkline archive list`"
@@ -417,30 +437,31 @@ impl Archiver {
     }
 
     fn finish_audit(&mut self, audit: Audit, now: Now) {
-        self.audit_pauses = audit.pauses;
+        self.audit_skips = audit.skips;
         if audit.base.is_none() {
-            self.recorder.forget_base();
+            self.checkpoint_builder.clear_base();
         }
         if let Some(unconfirmed) = audit.unconfirmed {
             self.unconfirmed = unconfirmed;
         }
-        if let Some(fault) = audit.lost.values().next() {
+        if let Some(problem) = audit.lost.values().next() {
             let count = audit.lost.len();
             let text = format!(
-                "{fault}. Streams that get a new restore point because of such a loss: {count}"
+                "{problem}. Streams that get a new restore point because of such a loss: {count}"
             );
             self.log(Level::Error, format!("is incomplete: {text}"));
-            self.troubles.damaged.get_or_insert(text);
+            self.alerts.damaged.get_or_insert(text);
         }
         for number in audit.lost.into_keys() {
-            self.streams.doubt(number, self.terms(now));
+            self.streams
+                .mark_for_recheck(number, self.upload_inputs(now));
             self.is_round_open = true;
         }
     }
 
-    fn finish_collection(&mut self, result: Result<Option<Collection>, Error>, now: Now) {
-        self.troubles.uncollected = result.as_ref().err().map(Error::to_string);
-        self.troubles.damaged = None;
+    fn finish_collection(&mut self, result: Result<Option<GcReport>, Error>, now: Now) {
+        self.alerts.gc_error = result.as_ref().err().map(Error::to_string);
+        self.alerts.damaged = None;
         self.collect_at = now.after(HOUR);
         let report = match result {
             Ok(Some(report)) => report,
@@ -452,11 +473,11 @@ impl Archiver {
                 );
             }
         };
-        match report.faults.first() {
-            Some(fault) => self.log(Level::Error, format!("is incomplete: {fault}")),
-            None => self.collect_at = now.after(COLLECTION_EVERY),
+        match report.problems.first() {
+            Some(problem) => self.log(Level::Error, format!("is incomplete: {problem}")),
+            None => self.collect_at = now.after(GC_INTERVAL),
         }
-        self.troubles.damaged = report.faults.first().cloned();
+        self.alerts.damaged = report.problems.first().cloned();
         self.log(
             Level::Info,
             format!(
@@ -476,14 +497,9 @@ impl Archiver {
         }
     }
 
-    fn note_failure(&mut self, error: &Error, now: Now) {
-        self.recorder.note_failure();
-        if self
-            .troubles
-            .unreachable
-            .replace(error.to_string())
-            .is_none()
-        {
+    fn record_failure(&mut self, error: &Error, now: Now) {
+        self.checkpoint_builder.record_failure();
+        if self.alerts.unreachable.replace(error.to_string()).is_none() {
             self.log(Level::Error, format!("cannot be written: {error}"));
         }
         if self.retry_at <= now {
@@ -493,22 +509,22 @@ impl Archiver {
         }
     }
 
-    fn note_success(&mut self) {
+    fn record_success(&mut self) {
         self.retry_millis = 0;
-        if self.troubles.unreachable.take().is_some() {
+        if self.alerts.unreachable.take().is_some() {
             self.log(Level::Info, "is writable again".to_owned());
         }
     }
 
-    fn log(&mut self, level: Level, rest: String) {
-        self.records
-            .push(Record::new(level, format!("The archive {rest}")));
+    fn log(&mut self, level: Level, text: String) {
+        self.log_records
+            .push(Record::new(level, format!("The archive {text}")));
     }
 
-    fn terms(&self, now: Now) -> UploadInputs {
+    fn upload_inputs(&self, now: Now) -> UploadInputs {
         UploadInputs {
             next_bundle: self.next_bundle,
-            settings: self.setup.settings,
+            settings: self.config.settings,
             now,
         }
     }
@@ -517,38 +533,40 @@ impl Archiver {
     pub fn check_invariants(&self) {
         let Archiver {
             streams,
-            unsent,
-            jobs_out,
-            manifests_out,
-            has_bundle_out,
-            recorder,
+            unsent_bundle,
+            jobs_in_flight,
+            manifests_in_flight,
+            has_bundle_in_flight,
+            checkpoint_builder,
             // The claim can disappear at any time. An unsent bundle then waits for the next claim.
             opened: _,
             // Scheduling state only.
             is_round_open: _,
             is_audit_due: _,
-            audit_pauses: _,
-            check_at: _,
+            audit_skips: _,
+            claim_check_at: _,
             collect_at: _,
-            claim_at: _,
+            claim_renewal_at: _,
             retry_at: _,
             retry_millis: _,
             rng: _,
             // Settings, counters and outputs.
-            setup: _,
+            config: _,
             next_bundle: _,
-            troubles: _,
+            alerts: _,
             unconfirmed: _,
-            records: _,
+            log_records: _,
         } = self;
         streams.check_invariants();
         assert!(
-            manifests_out + usize::from(*has_bundle_out) + usize::from(recorder.is_out)
-                <= *jobs_out
+            manifests_in_flight
+                + usize::from(*has_bundle_in_flight)
+                + usize::from(checkpoint_builder.is_in_flight)
+                <= *jobs_in_flight
         );
 
         assert!(
-            unsent.is_none() || !has_bundle_out,
+            unsent_bundle.is_none() || !has_bundle_in_flight,
             "one bundle is made at a time"
         );
     }

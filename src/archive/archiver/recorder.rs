@@ -7,7 +7,7 @@
 //!   writer's restore points.
 //! - An upload is recorded only after all of its objects are stored.
 
-use crate::format::checkpoints::{Checkpoint, Encoded, Record, Upload};
+use crate::format::checkpoints::{Checkpoint, EncodedRecords, StreamRecord, Upload};
 use crate::format::names::CheckpointName;
 use crate::host::Settings;
 use crate::survey::HEARTBEAT_INTERVALS;
@@ -17,39 +17,39 @@ use trunkline_base::clock::Now;
 use trunkline_log::tap::{Catalog, CatalogStream};
 
 /// Checkpoints up to this size are always written in full.
-const SMALL_BYTES: usize = 4 << 10;
+const ALWAYS_FULL_BYTES_MAX: usize = 4 << 10;
 /// Maximum age of the base of an incremental checkpoint. This bounds how much of the record is lost
 /// with one full checkpoint.
-const FULL_EVERY: Duration = Duration::from_secs(3600);
+const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
-pub(super) struct Recorder {
+pub(super) struct CheckpointBuilder {
     /// The streams that should exist as of the last stream list, which was taken at `listed_at`.
-    records: BTreeMap<u64, Record>,
-    catalog: u64,
+    records: BTreeMap<u64, StreamRecord>,
+    catalog_revision: u64,
     pub(super) listed_at: u64,
     /// The store's last checkpoint in the bucket.
-    last: CheckpointName,
+    last_name: CheckpointName,
     attempts: u64,
     /// The records and time of this writer's last checkpoint. `None` before the first.
-    stored: Option<(Encoded, Now)>,
-    base: Option<Base>,
+    last_written: Option<(EncodedRecords, Now)>,
+    base: Option<BaseCheckpoint>,
     /// When the bucket first failed since the last stored checkpoint.
     failed_since: Option<u64>,
-    due: Due,
-    pub(super) is_out: bool,
+    due: CheckpointDue,
+    pub(super) is_in_flight: bool,
 }
 
 #[derive(Debug)]
-struct Base {
-    content: (CheckpointName, Encoded),
-    written: Now,
+struct BaseCheckpoint {
+    content: (CheckpointName, EncodedRecords),
+    written_at: Now,
     /// Bytes that incremental checkpoints on this base may still use before a full one is cheaper.
-    room: usize,
+    incremental_bytes_left: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(super) enum CheckpointDue {
     #[default]
     No,
     /// Only if the record changed or the last checkpoint is old.
@@ -62,142 +62,152 @@ pub(super) enum Due {
 pub(super) struct PendingCheckpoint {
     pub(super) name: CheckpointName,
     pub(super) content: Vec<u8>,
-    records: Encoded,
-    began: Now,
+    records: EncodedRecords,
+    started_at: Now,
 }
 
-impl Recorder {
+impl CheckpointBuilder {
     /// Replaces the set of streams that should exist.
-    pub(super) fn follow_catalog(&mut self, catalog: Catalog) {
-        let mut earlier = std::mem::take(&mut self.records);
-        let record = |stream: CatalogStream| {
-            let own = Record {
+    pub(super) fn apply_catalog(&mut self, catalog: Catalog) {
+        let mut previous = std::mem::take(&mut self.records);
+        let to_entry = |stream: CatalogStream| {
+            let new_record = StreamRecord {
                 account: stream.account,
                 name: stream.name,
                 created: stream.created,
                 is_excluded: stream.is_excluded,
-                upload: earlier.remove(&stream.number).and_then(|it| it.upload),
+                upload: previous
+                    .remove(&stream.number)
+                    .and_then(|existing| existing.upload),
             };
-            (stream.number, own)
+            (stream.number, new_record)
         };
-        self.records = catalog.streams.into_iter().map(record).collect();
-        self.catalog = catalog.revision;
+        self.records = catalog.streams.into_iter().map(to_entry).collect();
+        self.catalog_revision = catalog.revision;
     }
 
     /// Resumes after the store's last checkpoint, carrying over its uploads.
-    pub(super) fn begin(&mut self, last: CheckpointName, earlier: Option<Checkpoint>) {
-        let mut earlier = earlier.unwrap_or_default().records;
+    pub(super) fn resume(&mut self, last: CheckpointName, previous: Option<Checkpoint>) {
+        let mut previous = previous.unwrap_or_default().records;
         for (number, record) in &mut self.records {
-            record.upload = earlier.remove(number).and_then(|it| it.upload);
+            record.upload = previous.remove(number).and_then(|existing| existing.upload);
         }
-        self.last = last;
-        self.stored = None;
+        self.last_name = last;
+        self.last_written = None;
         self.base = None;
-        self.due = Due::Always;
+        self.due = CheckpointDue::Always;
     }
 
-    pub(super) fn has_begun(&self) -> bool {
-        self.stored.is_some()
+    pub(super) fn has_started(&self) -> bool {
+        self.last_written.is_some()
     }
 
-    pub(super) fn upload(&mut self, stream: u64) -> Option<&mut Option<Upload>> {
-        self.records.get_mut(&stream).map(|it| &mut it.upload)
+    pub(super) fn upload_mut(&mut self, stream: u64) -> Option<&mut Option<Upload>> {
+        self.records
+            .get_mut(&stream)
+            .map(|existing| &mut existing.upload)
     }
 
     /// The name of the full checkpoint that the next one builds on.
     pub(super) fn base(&self) -> Option<CheckpointName> {
-        self.base.as_ref().map(|it| it.content.0)
+        self.base.as_ref().map(|existing| existing.content.0)
     }
 
-    pub(super) fn forget_base(&mut self) {
+    pub(super) fn clear_base(&mut self) {
         self.base = None;
-        self.due = Due::Always;
+        self.due = CheckpointDue::Always;
     }
 
-    pub(super) fn ask_for(&mut self, due: Due) {
+    pub(super) fn request(&mut self, due: CheckpointDue) {
         self.due = self.due.max(due);
     }
 
-    pub(super) fn note_failure(&mut self) {
+    pub(super) fn record_failure(&mut self) {
         self.failed_since.get_or_insert(self.listed_at);
     }
 
     /// Returns the next checkpoint, if one is due.
-    pub(super) fn take_draft(
+    pub(super) fn poll_checkpoint(
         &mut self,
         (writer, next_bundle): (u64, u64),
         settings: &Settings,
         now: Now,
     ) -> Option<PendingCheckpoint> {
-        if self.is_out || self.due == Due::No {
+        if self.is_in_flight || self.due == CheckpointDue::No {
             return None;
         }
-        let number = self.last.number + 1;
-        let mut head = Checkpoint {
+        let parse_number = self.last_name.parse_number + 1;
+        let mut checkpoint = Checkpoint {
             name: CheckpointName {
-                store: self.last.store,
-                number,
+                store: self.last_name.store,
+                parse_number,
                 time: self.listed_at,
                 writer,
-                base: number,
+                base: parse_number,
                 attempt: self.attempts,
             },
             interval: settings.interval_nanos(),
-            catalog: self.catalog,
+            catalog_revision: self.catalog_revision,
             next_bundle,
             failed_since: self.failed_since,
             records: BTreeMap::new(),
         };
-        let all = self.records.iter();
-        let records: Encoded = all.map(|(key, it)| (*key, it.to_bytes(&head))).collect();
+        let entries = self.records.iter();
+        let records: EncodedRecords = entries
+            .map(|(key, existing)| (*key, existing.to_bytes(&checkpoint)))
+            .collect();
         // Allow for jitter: stream lists are not exactly one interval apart.
         let heartbeat = settings.interval * HEARTBEAT_INTERVALS - settings.interval / 2;
-        let is_known = self
-            .stored
+        let is_unchanged = self
+            .last_written
             .as_ref()
-            .is_some_and(|(earlier, at)| *earlier == records && now.since(*at) < heartbeat);
-        if std::mem::take(&mut self.due) == Due::IfNeeded && is_known {
+            .is_some_and(|(previous, at)| *previous == records && now.since(*at) < heartbeat);
+        if std::mem::take(&mut self.due) == CheckpointDue::IfNeeded && is_unchanged {
             return None;
         }
-        let mut content = head.write(&records, None);
+        let mut content = checkpoint.write(&records, None);
         if let Some(base) = &self.base
-            && content.len() > SMALL_BYTES
-            && now.since(base.written) < FULL_EVERY
+            && content.len() > ALWAYS_FULL_BYTES_MAX
+            && now.since(base.written_at) < FULL_CHECKPOINT_INTERVAL
         {
-            let changes = head.write(&records, Some(&base.content));
-            if changes.len() <= base.room {
-                content = changes;
-                head.name.base = base.content.0.number;
+            let incremental = checkpoint.write(&records, Some(&base.content));
+            if incremental.len() <= base.incremental_bytes_left {
+                content = incremental;
+                checkpoint.name.base = base.content.0.parse_number;
             }
         }
         self.attempts += 1;
-        self.is_out = true;
+        self.is_in_flight = true;
         Some(PendingCheckpoint {
-            name: head.name,
+            name: checkpoint.name,
             content,
             records,
-            began: now,
+            started_at: now,
         })
     }
 
-    pub(super) fn finish(&mut self, draft: PendingCheckpoint, is_stored: bool) {
-        self.is_out = false;
+    pub(super) fn finish(&mut self, pending: PendingCheckpoint, is_stored: bool) {
+        self.is_in_flight = false;
         if !is_stored {
-            return self.ask_for(Due::Always);
+            return self.request(CheckpointDue::Always);
         }
-        match self.base.as_mut().filter(|_| !draft.name.is_full()) {
-            Some(base) => base.room = base.room.saturating_sub(draft.content.len()),
-            None if draft.name.is_full() => {
-                self.base = Some(Base {
-                    content: (draft.name, draft.records.clone()),
-                    written: draft.began,
-                    room: draft.content.len(),
+        match self.base.as_mut().filter(|_| !pending.name.is_full()) {
+            Some(base) => {
+                base.incremental_bytes_left = base
+                    .incremental_bytes_left
+                    .saturating_sub(pending.content.len())
+            }
+            None if pending.name.is_full() => {
+                self.base = Some(BaseCheckpoint {
+                    content: (pending.name, pending.records.clone()),
+                    written_at: pending.started_at,
+                    incremental_bytes_left: pending.content.len(),
                 });
             }
             None => {}
         }
-        self.last = draft.name;
+        self.last_name = pending.name;
         self.failed_since = None;
-        self.stored = Some((draft.records, draft.began));
+        self.last_written = Some((pending.records, pending.started_at));
     }
 }

@@ -4,23 +4,23 @@
 //!
 //! Invariant: a stream holds its uploader unless a job has taken it, and is in at most one queue.
 
-use super::recorder::Recorder;
+use super::recorder::CheckpointBuilder;
 use crate::format::checkpoints::Upload;
 use crate::host::Settings;
-use crate::upload::{Bundle, Need, Uploader};
+use crate::upload::{Bundle, NextPoint, Uploader};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::clock::Now;
 use trunkline_log::tap::{Catalog, CatalogStream, TapState, TappedStream};
 
 #[derive(Debug, Default)]
 pub(super) struct Streams {
-    all: BTreeMap<u64, Entry>,
-    for_delta: VecDeque<u64>,
-    for_manifest: VecDeque<u64>,
+    by_number: BTreeMap<u64, StreamEntry>,
+    delta_queue: VecDeque<u64>,
+    manifest_queue: VecDeque<u64>,
 }
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct StreamEntry {
     pub(super) listed: TappedStream,
     uploader: Option<Uploader>,
     is_queued: bool,
@@ -32,11 +32,11 @@ pub(super) struct Entry {
     pub(super) failure: Option<String>,
     /// Whether an object of the latest point is missing, so that the stream must be compared with
     /// the bucket again.
-    is_doubted: bool,
+    needs_recheck: bool,
     /// The upload's `current_until` as of the previous interval. A deposed leader does not notice
     /// at once that it was deposed, so only this older time can be trusted after the stream has
     /// left the server.
-    surely_until: u64,
+    trusted_until: u64,
 }
 
 /// The result of a job for one stream.
@@ -48,7 +48,7 @@ pub(super) enum Outcome {
     Failed(String),
 }
 
-/// The inputs that determine a stream's [`Need`].
+/// The inputs that determine a stream's [`NextPoint`].
 #[derive(Clone, Copy)]
 pub(super) struct UploadInputs {
     pub(super) next_bundle: u64,
@@ -56,19 +56,24 @@ pub(super) struct UploadInputs {
     pub(super) now: Now,
 }
 
-impl Entry {
-    fn need(&self, terms: UploadInputs) -> Option<Need> {
+impl StreamEntry {
+    fn next_point(&self, inputs: UploadInputs) -> Option<NextPoint> {
         let uploader = self.uploader.as_ref()?;
-        uploader.need(&self.listed, terms.next_bundle, &terms.settings, terms.now)
+        uploader.next_point(
+            &self.listed,
+            inputs.next_bundle,
+            &inputs.settings,
+            inputs.now,
+        )
     }
 
     pub(super) fn has_ended(&self) -> bool {
         self.uploader
             .as_ref()
-            .is_some_and(|it| it.has_ended(&self.listed))
+            .is_some_and(|uploader| uploader.has_ended(&self.listed))
     }
 
-    fn is_over(&self) -> bool {
+    fn is_obsolete(&self) -> bool {
         match (&self.uploader, self.listed.state) {
             (None, _) => false,
             (Some(_), TapState::Deleted) => self.has_ended() && self.absences > 0,
@@ -78,24 +83,27 @@ impl Entry {
 }
 
 impl Streams {
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.all.values()
+    pub(super) fn entries(&self) -> impl Iterator<Item = &StreamEntry> {
+        self.by_number.values()
     }
 
     /// Applies a new stream list without queueing any work.
-    pub(super) fn take_list(&mut self, list: Vec<TappedStream>) {
-        self.all.values_mut().for_each(|it| it.absences += 1);
+    pub(super) fn apply_list(&mut self, list: Vec<TappedStream>) {
+        self.by_number.values_mut().for_each(|it| it.absences += 1);
         for mut listed in list {
-            let entry = self.all.entry(listed.number).or_insert_with(|| Entry {
-                listed: listed.clone(),
-                uploader: Some(Uploader::Unknown),
-                is_queued: false,
-                absences: 0,
-                behind_since: None,
-                failure: None,
-                is_doubted: false,
-                surely_until: 0,
-            });
+            let entry = self
+                .by_number
+                .entry(listed.number)
+                .or_insert_with(|| StreamEntry {
+                    listed: listed.clone(),
+                    uploader: Some(Uploader::Unknown),
+                    is_queued: false,
+                    absences: 0,
+                    behind_since: None,
+                    failure: None,
+                    needs_recheck: false,
+                    trusted_until: 0,
+                });
             // The catalog also reports deletions, but without the erasures.
             if listed.state == TapState::Deleted && listed.erasures.is_empty() {
                 listed.erasures = std::mem::take(&mut entry.listed.erasures);
@@ -107,14 +115,15 @@ impl Streams {
 
     /// Builds the catalog of a standalone server from its streams.
     pub(super) fn as_catalog(&self) -> Catalog {
-        let all = self.entries();
-        let all = all.filter(|it| it.listed.state != TapState::Deleted && it.absences <= 1);
-        let streams = all.map(|it| CatalogStream {
-            number: it.listed.number,
-            account: it.listed.account.clone(),
-            name: it.listed.name.clone(),
-            created: it.listed.created,
-            is_excluded: it.listed.state == TapState::Excluded,
+        let entries = self.entries();
+        let entries =
+            entries.filter(|entry| entry.listed.state != TapState::Deleted && entry.absences <= 1);
+        let streams = entries.map(|entry| CatalogStream {
+            number: entry.listed.number,
+            account: entry.listed.account.clone(),
+            name: entry.listed.name.clone(),
+            created: entry.listed.created,
+            is_excluded: entry.listed.state == TapState::Excluded,
         });
         Catalog {
             revision: 0,
@@ -126,69 +135,77 @@ impl Streams {
     /// unchanged when it was listed, the upload's `current_until` advances to the time of the list.
     pub(super) fn confirm(
         &mut self,
-        recorder: &mut Recorder,
+        checkpoint_builder: &mut CheckpointBuilder,
         next_bundle: u64,
-        begins_round: bool,
+        starts_round: bool,
     ) {
-        let listed_at = recorder.listed_at;
-        for (number, entry) in &mut self.all {
-            let Some(recorded) = recorder.upload(*number) else {
+        let listed_at = checkpoint_builder.listed_at;
+        for (number, entry) in &mut self.by_number {
+            let Some(recorded) = checkpoint_builder.upload_mut(*number) else {
                 continue;
             };
-            let home = entry.uploader.as_ref().filter(|_| !entry.is_doubted);
-            if let Some(stored) = home.and_then(Uploader::stored)
+            let idle_uploader = entry.uploader.as_ref().filter(|_| !entry.needs_recheck);
+            if let Some(stored) = idle_uploader.and_then(Uploader::stored)
                 && recorded
                     .as_ref()
-                    .is_none_or(|it| it.place() != stored.place())
+                    .is_none_or(|it| it.position() != stored.position())
             {
-                *recorded = Some(stored.succeeding(recorded.as_ref()));
+                *recorded = Some(stored.with_setbacks_from(recorded.as_ref()));
             }
-            let Some(own) = recorded else {
+            let Some(upload) = recorded else {
                 continue;
             };
             if entry.absences > 0 {
-                own.whole_until = own.whole_until.min(entry.surely_until.max(own.time));
-            } else if begins_round {
-                entry.surely_until = own.whole_until;
+                upload.current_until = upload
+                    .current_until
+                    .min(entry.trusted_until.max(upload.time));
+            } else if starts_round {
+                entry.trusted_until = upload.current_until;
             }
-            if entry.absences == 0 && home.is_some_and(|it| it.matches_stored(entry.listed.state)) {
-                own.whole_until = listed_at;
-                own.bundles_end = next_bundle;
+            if entry.absences == 0
+                && idle_uploader.is_some_and(|it| it.matches_stored(entry.listed.state))
+            {
+                upload.current_until = listed_at;
+                upload.bundles_end = next_bundle;
             }
         }
     }
 
     /// Queues the streams in the last list that need a new point.
-    pub(super) fn begin_round(&mut self, terms: UploadInputs) {
-        self.all.retain(|_, entry| !entry.is_over());
-        self.for_delta.retain(|it| self.all.contains_key(it));
-        self.for_manifest.retain(|it| self.all.contains_key(it));
+    pub(super) fn start_round(&mut self, inputs: UploadInputs) {
+        self.by_number.retain(|_, entry| !entry.is_obsolete());
+        self.delta_queue
+            .retain(|it| self.by_number.contains_key(it));
+        self.manifest_queue
+            .retain(|it| self.by_number.contains_key(it));
         let present = self
-            .all
+            .by_number
             .iter()
             .filter(|(_, it)| it.absences == 0 || it.listed.state == TapState::Deleted);
         for number in present.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.enqueue(number, terms);
+            self.enqueue(number, inputs);
         }
     }
 
     pub(super) fn has_queued(&self) -> bool {
-        !self.for_delta.is_empty() || !self.for_manifest.is_empty()
+        !self.delta_queue.is_empty() || !self.manifest_queue.is_empty()
     }
 
     pub(super) fn is_responsible_for(&self, number: u64) -> bool {
-        self.all.get(&number).is_some_and(|it| it.absences == 0)
+        self.by_number
+            .get(&number)
+            .is_some_and(|entry| entry.absences == 0)
     }
 
     /// Returns the latest uploaded point of each stream that this server is responsible for.
-    pub(super) fn uploads(&self, recorder: &mut Recorder) -> Vec<Upload> {
-        let is_archived = |it: &&Entry| {
-            let has_ended = matches!(it.listed.state, TapState::Deleted | TapState::Excluded);
-            it.absences == 0 && !has_ended && !it.is_doubted
+    pub(super) fn uploads(&self, checkpoint_builder: &mut CheckpointBuilder) -> Vec<Upload> {
+        let is_archived = |entry: &&StreamEntry| {
+            let has_ended = matches!(entry.listed.state, TapState::Deleted | TapState::Excluded);
+            entry.absences == 0 && !has_ended && !entry.needs_recheck
         };
-        let upload = |it: &Entry| match &it.uploader {
+        let upload = |entry: &StreamEntry| match &entry.uploader {
             Some(uploader) => uploader.stored().cloned(),
-            None => recorder.upload(it.listed.number)?.clone(),
+            None => checkpoint_builder.upload_mut(entry.listed.number)?.clone(),
         };
         self.entries()
             .filter(is_archived)
@@ -196,58 +213,64 @@ impl Streams {
             .collect()
     }
 
-    pub(super) fn doubt(&mut self, number: u64, terms: UploadInputs) {
-        if let Some(entry) = self.all.get_mut(&number) {
-            entry.is_doubted = true;
-            self.enqueue(number, terms);
+    pub(super) fn mark_for_recheck(&mut self, number: u64, inputs: UploadInputs) {
+        if let Some(entry) = self.by_number.get_mut(&number) {
+            entry.needs_recheck = true;
+            self.enqueue(number, inputs);
         }
     }
 
     /// Forces all streams to be compared with the bucket again. No job may hold a stream.
-    pub(super) fn forget_uploads(&mut self) {
-        for entry in self.all.values_mut() {
-            *entry.uploader.as_mut().expect("no job holds an uploader during a reset") = Uploader::Unknown;
+    pub(super) fn reset_uploaders(&mut self) {
+        for entry in self.by_number.values_mut() {
+            *entry
+                .uploader
+                .as_mut()
+                .expect("no job holds an uploader during a reset") = Uploader::Unknown;
         }
     }
 
-    pub(super) fn take_bundle(&mut self, terms: UploadInputs) -> Option<Bundle> {
+    pub(super) fn take_bundle(&mut self, inputs: UploadInputs) -> Option<Bundle> {
         let mut bundle = Bundle::default();
-        let mut total = 0;
-        while total < terms.settings.object_bytes
-            && let Some(number) = self.for_delta.pop_front()
+        let mut total_bytes = 0;
+        while total_bytes < inputs.settings.object_bytes
+            && let Some(number) = self.delta_queue.pop_front()
         {
-            let entry = self.dequeued(number);
-            let Some(Need::Delta(bytes)) = entry.need(terms) else {
-                self.enqueue(number, terms);
+            let entry = self.mark_dequeued(number);
+            let Some(NextPoint::Delta(bytes)) = entry.next_point(inputs) else {
+                self.enqueue(number, inputs);
                 continue;
             };
             let Some(Uploader::Following(follower)) = entry.uploader.take() else {
                 unreachable!("only a follower makes deltas");
             };
             bundle.add(follower);
-            total += bytes;
+            total_bytes += bytes;
         }
         Some(bundle).filter(|it| !it.is_empty())
     }
 
     pub(super) fn take_manifest(&mut self) -> Option<(TappedStream, Uploader)> {
-        let number = self.for_manifest.pop_front()?;
-        let entry = self.dequeued(number);
+        let number = self.manifest_queue.pop_front()?;
+        let entry = self.mark_dequeued(number);
         Some((
             entry.listed.clone(),
-            entry.uploader.take().expect("a queued stream holds its uploader"),
+            entry
+                .uploader
+                .take()
+                .expect("a queued stream holds its uploader"),
         ))
     }
 
-    pub(super) fn give_back(
+    pub(super) fn return_uploader(
         &mut self,
         number: u64,
         uploader: Uploader,
         outcome: Outcome,
-        terms: UploadInputs,
+        inputs: UploadInputs,
     ) {
         let entry = self
-            .all
+            .by_number
             .get_mut(&number)
             .expect("a stream's entry is kept while a job holds its uploader");
         // The job may have attached the tap (the stream's feed of changes for the archive) after
@@ -260,15 +283,18 @@ impl Streams {
         entry.uploader = Some(uploader);
         entry.failure = None;
         match outcome {
-            Outcome::Stored if entry.is_doubted => self.enqueue(number, terms),
+            Outcome::Stored if entry.needs_recheck => self.enqueue(number, inputs),
             Outcome::Stored => entry.behind_since = None,
-            Outcome::Unfinished => self.enqueue(number, terms),
-            Outcome::Failed(why) => entry.failure = Some(why),
+            Outcome::Unfinished => self.enqueue(number, inputs),
+            Outcome::Failed(reason) => entry.failure = Some(reason),
         }
     }
 
-    fn dequeued(&mut self, number: u64) -> &mut Entry {
-        let entry = self.all.get_mut(&number).expect("a queued stream is known");
+    fn mark_dequeued(&mut self, number: u64) -> &mut StreamEntry {
+        let entry = self
+            .by_number
+            .get_mut(&number)
+            .expect("a queued stream is known");
         assert!(
             std::mem::take(&mut entry.is_queued),
             "a stream is queued once"
@@ -276,37 +302,40 @@ impl Streams {
         entry
     }
 
-    fn enqueue(&mut self, number: u64, terms: UploadInputs) {
-        let entry = self.all.get_mut(&number).expect("the caller passes the number of a known stream");
+    fn enqueue(&mut self, number: u64, inputs: UploadInputs) {
+        let entry = self
+            .by_number
+            .get_mut(&number)
+            .expect("the caller passes the number of a known stream");
         if let Some(uploader) = &mut entry.uploader
-            && std::mem::take(&mut entry.is_doubted)
+            && std::mem::take(&mut entry.needs_recheck)
         {
             *uploader = Uploader::Unknown;
         }
-        match entry.need(terms) {
+        match entry.next_point(inputs) {
             _ if entry.is_queued || entry.uploader.is_none() => return,
-            Some(Need::Delta(_)) => self.for_delta.push_back(number),
-            Some(Need::Manifest) => self.for_manifest.push_back(number),
+            Some(NextPoint::Delta(_)) => self.delta_queue.push_back(number),
+            Some(NextPoint::Manifest) => self.manifest_queue.push_back(number),
             None => return entry.behind_since = None,
         }
         entry.is_queued = true;
-        entry.behind_since.get_or_insert(terms.now);
+        entry.behind_since.get_or_insert(inputs.now);
     }
 
     pub(super) fn check_invariants(&self) {
         let Streams {
-            all,
-            for_delta,
-            for_manifest,
+            by_number: entries,
+            delta_queue,
+            manifest_queue,
         } = self;
-        for (number, entry) in all {
-            let places = for_delta
+        for (number, entry) in entries {
+            let occurrences = delta_queue
                 .iter()
-                .chain(for_manifest)
+                .chain(manifest_queue)
                 .filter(|it| *it == number)
                 .count();
             assert!(
-                !entry.is_queued || places > 0,
+                !entry.is_queued || occurrences > 0,
                 "a stream that is due is in a queue"
             );
             assert!(

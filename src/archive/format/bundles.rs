@@ -16,7 +16,7 @@ use super::keys::MasterKey;
 use super::points::Delta;
 use crate::bucket::Error;
 use std::ops::Range;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 const MAGIC: &[u8; 8] = b"TRKLARC\x02";
 pub(crate) const HEAD_BYTES: usize = 12;
@@ -25,40 +25,45 @@ const SHARED_BYTES_MAX: usize = 8 << 10;
 
 /// The parts of an unsealed bundle, each with its stream numbers and encoded deltas.
 #[derive(Debug, Default)]
-pub(crate) struct Parts(Vec<(Vec<u64>, Vec<u8>)>);
+pub(crate) struct BundleParts(Vec<(Vec<u64>, Vec<u8>)>);
 
 /// An entry in the index.
 #[derive(Clone, Debug)]
 pub struct Part {
-    place: usize,
+    position: usize,
     pub(crate) range: Range<usize>,
     pub(crate) streams: Vec<u64>,
 }
 
-impl Parts {
+impl BundleParts {
     pub(crate) fn add(&mut self, delta: &Delta<'_>) {
-        let has_room = |it: &(_, Vec<u8>)| it.1.len() + delta.changes.len() <= SHARED_BYTES_MAX;
-        if !self.0.last().is_some_and(has_room) {
+        let has_capacity =
+            |part: &(_, Vec<u8>)| part.1.len() + delta.changes.len() <= SHARED_BYTES_MAX;
+        if !self.0.last().is_some_and(has_capacity) {
             self.0.push(Default::default());
         }
-        let (streams, content) = self.0.last_mut().expect("a part was just pushed if none existed");
+        let (streams, content) = self
+            .0
+            .last_mut()
+            .expect("a part was just pushed if none existed");
         // The first element of `manifest` is the stream number.
         streams.push(delta.manifest[0]);
         delta.write(content);
     }
 
     pub(crate) fn seal(&self, key: &MasterKey, name: &str) -> Vec<u8> {
-        let mut index = Vec::new();
+        let mut parse_index = Vec::new();
         let mut parts = Vec::new();
-        for (place, (streams, content)) in self.0.iter().enumerate() {
-            let part = frames::seal(key, &format!("{name}#{place}"), content);
-            index.numbers(&[part.len() as u64, streams.len() as u64]);
-            index.numbers(streams);
+        for (position, (streams, content)) in self.0.iter().enumerate() {
+            let part = frames::seal(key, &format!("{name}#{position}"), content);
+            parse_index.put_varints(&[part.len() as u64, streams.len() as u64]);
+            parse_index.put_varints(streams);
             parts.push(part);
         }
-        let index = frames::seal(key, &format!("{name}#"), &index);
-        let length = u32::try_from(index.len()).expect("a bundle's index is smaller than 4 GiB");
-        let head = [&MAGIC[..], &length.to_le_bytes(), &index].concat();
+        let parse_index = frames::seal(key, &format!("{name}#"), &parse_index);
+        let length =
+            u32::try_from(parse_index.len()).expect("a bundle's index is smaller than 4 GiB");
+        let head = [&MAGIC[..], &length.to_le_bytes(), &parse_index].concat();
         parts.insert(0, head);
         parts.concat()
     }
@@ -72,7 +77,7 @@ impl Part {
         name: &str,
         bytes: Vec<u8>,
     ) -> Result<Vec<u8>, Error> {
-        frames::open(key, &format!("{name}#{}", self.place), bytes)
+        frames::open(key, &format!("{name}#{}", self.position), bytes)
             .map_err(|_| Error::Damaged(name.to_owned()))
     }
 }
@@ -84,7 +89,7 @@ pub(crate) fn index_end(head: &[u8]) -> Option<usize> {
 }
 
 /// Parses the index at the start of a bundle.
-pub(crate) fn index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part>, Error> {
+pub(crate) fn parse_index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part>, Error> {
     let read = || {
         let mut end = index_end(head)?;
         let sealed = head.get(HEAD_BYTES..end)?.to_vec();
@@ -92,13 +97,15 @@ pub(crate) fn index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part
         let mut rest = &content[..];
         let mut parts = Vec::new();
         while !rest.is_empty() {
-            let [length, count] = rest.numbers()?;
+            let [length, count] = rest.take_varints()?;
             let start = end;
-            end = start.checked_add(usize::try_from(length).ok().filter(|it| *it > 0)?)?;
+            end = start.checked_add(usize::try_from(length).ok().filter(|len| *len > 0)?)?;
             parts.push(Part {
-                place: parts.len(),
+                position: parts.len(),
                 range: start..end,
-                streams: (0..count).map(|_| rest.number()).collect::<Option<_>>()?,
+                streams: (0..count)
+                    .map(|_| rest.take_varint())
+                    .collect::<Option<_>>()?,
             });
         }
         Some(parts)
@@ -115,7 +122,7 @@ pub fn open(key: &MasterKey, name: &str, object: Vec<u8>) -> Result<Vec<u8>, Err
         return frames::open(key, name, object);
     };
     let mut content = Vec::new();
-    for part in index(key, name, &object)? {
+    for part in parse_index(key, name, &object)? {
         let bytes = object.get(part.range.clone()).unwrap_or_default();
         content.extend(part.open(key, name, bytes.to_vec())?);
         end = part.range.end;

@@ -14,11 +14,11 @@
 //! stream therefore does not change, and only a *full* checkpoint repeats it.
 
 use super::names::{CheckpointName, ManifestName, SegmentName};
-use super::points::Place;
+use super::points::PointPosition;
 use roaring::RoaringTreemap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_log::Sequence;
 
 /// Maximum number of segments listed in an upload. A stream with more segments lists them only in
@@ -33,16 +33,16 @@ pub struct Checkpoint {
     /// Nanoseconds between two stream lists on the writing server.
     pub interval: u64,
     /// The revision of the cluster's catalog.
-    pub catalog: u64,
+    pub catalog_revision: u64,
     pub next_bundle: u64,
     /// Time of the first bucket failure since this writer's previous checkpoint.
     pub failed_since: Option<u64>,
-    pub records: BTreeMap<u64, Record>,
+    pub records: BTreeMap<u64, StreamRecord>,
 }
 
 /// A stream that should exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct StreamRecord {
     pub account: String,
     pub name: String,
     pub created: u64,
@@ -63,9 +63,9 @@ pub struct Upload {
     pub segments: Option<Arc<[SegmentName]>>,
     pub time: u64,
     pub messages: u64,
-    pub last: Sequence,
+    pub last_sequence: Sequence,
     /// The stream is known to have matched the point until this time.
-    pub whole_until: u64,
+    pub current_until: u64,
     /// The number of losses that the point lists. `None` if release 0.6 wrote the upload.
     pub losses: Option<u64>,
     /// The most recent setbacks that the store has detected.
@@ -77,17 +77,17 @@ pub struct Upload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Setback {
     /// The time of the last point before the setback.
-    pub before: u64,
+    pub last_point_time: u64,
     /// One past the last sequence of the first point after the setback.
-    pub first: Sequence,
+    pub first_lost: Sequence,
 }
 
 /// The encoded records of a checkpoint, keyed by stream number.
-pub(crate) type Encoded = BTreeMap<u64, Vec<u8>>;
+pub(crate) type EncodedRecords = BTreeMap<u64, Vec<u8>>;
 
 impl Upload {
-    pub fn place(&self) -> Place {
-        Place {
+    pub fn position(&self) -> PointPosition {
+        PointPosition {
             manifest: self.manifest,
             deltas: self.bundles.len(),
         }
@@ -95,99 +95,110 @@ impl Upload {
 
     /// Returns a copy of this upload that inherits the setbacks of `previous`, the upload that it
     /// replaces in the store's record. Adds a new setback if the last sequence has decreased.
-    pub(crate) fn succeeding(&self, earlier: Option<&Upload>) -> Upload {
-        let mut own = self.clone();
-        if let Some(earlier) = earlier {
-            own.setbacks.clone_from(&earlier.setbacks);
-            if own.last < earlier.last {
-                own.setbacks.push(Setback {
-                    before: earlier.time,
-                    first: own.last + 1,
+    pub(crate) fn with_setbacks_from(&self, previous: Option<&Upload>) -> Upload {
+        let mut upload = self.clone();
+        if let Some(previous) = previous {
+            upload.setbacks.clone_from(&previous.setbacks);
+            if upload.last_sequence < previous.last_sequence {
+                upload.setbacks.push(Setback {
+                    last_point_time: previous.time,
+                    first_lost: upload.last_sequence + 1,
                 });
             }
-            own.setbacks
-                .drain(..own.setbacks.len().saturating_sub(SETBACKS_MAX));
+            upload
+                .setbacks
+                .drain(..upload.setbacks.len().saturating_sub(SETBACKS_MAX));
         }
-        own
+        upload
     }
 
-    fn write(&self, head: &Checkpoint, out: &mut Vec<u8>) {
-        let unless = |value: u64, usual: u64| if value == usual { 0 } else { value.max(1) };
-        out.numbers(&self.manifest.numbers());
-        out.numbers(&[self.time, self.messages, self.last]);
-        out.number(unless(self.whole_until, head.name.time));
-        out.number(unless(self.bundles_end, head.next_bundle));
+    fn write(&self, checkpoint: &Checkpoint, out: &mut Vec<u8>) {
+        let encode_default = |value: u64, default_value: u64| {
+            if value == default_value {
+                0
+            } else {
+                value.max(1)
+            }
+        };
+        out.put_varints(&self.manifest.numbers());
+        out.put_varints(&[self.time, self.messages, self.last_sequence]);
+        out.put_varint(encode_default(self.current_until, checkpoint.name.time));
+        out.put_varint(encode_default(self.bundles_end, checkpoint.next_bundle));
         self.bundles
             .serialize_into(&mut *out)
             .expect("writing to a Vec cannot fail");
         let segments = self.segments.as_deref();
         let segments = segments.filter(|it| it.len() <= SEGMENTS_MAX);
-        out.number(segments.map_or(0, |it| it.len() as u64 + 1));
+        out.put_varint(segments.map_or(0, |it| it.len() as u64 + 1));
         for name in segments.unwrap_or_default() {
-            out.numbers(&[name.generation, name.random]);
+            out.put_varints(&[name.generation, name.random]);
         }
         if let Some(losses) = self.losses {
-            out.number(losses);
+            out.put_varint(losses);
             for setback in &self.setbacks {
-                out.numbers(&[setback.before, setback.first]);
+                out.put_varints(&[setback.last_point_time, setback.first_lost]);
             }
         }
     }
 
-    fn read(stream: u64, head: &Checkpoint, mut rest: &[u8]) -> Option<Upload> {
-        let or = |value: u64, usual: u64| if value == 0 { usual } else { value };
-        let manifest = ManifestName::of_numbers(stream, rest.numbers()?)?;
-        let [time, messages, last, whole_until, bundles_end] = rest.numbers()?;
+    fn read(stream: u64, checkpoint: &Checkpoint, mut rest: &[u8]) -> Option<Upload> {
+        let decode_default =
+            |value: u64, default_value: u64| if value == 0 { default_value } else { value };
+        let manifest = ManifestName::from_numbers(stream, rest.take_varints()?)?;
+        let [time, messages, last_sequence, current_until, bundles_end] = rest.take_varints()?;
         let bundles = RoaringTreemap::deserialize_from(&mut rest).ok()?;
-        let count = rest.number()?;
+        let count = rest.take_varint()?;
         // `count` is the number of segments plus one, or 0 if they are omitted.
         let segments = (1..count).map(|_| {
-            let [generation, random] = rest.numbers()?;
+            let [generation, random] = rest.take_varints()?;
             Some(SegmentName { generation, random })
         });
         let segments: Arc<[SegmentName]> = segments.collect::<Option<_>>()?;
         Some(Upload {
             manifest,
             bundles,
-            bundles_end: or(bundles_end, head.next_bundle),
+            bundles_end: decode_default(bundles_end, checkpoint.next_bundle),
             segments: (count > 0).then_some(segments),
             time,
             messages,
-            last,
-            whole_until: or(whole_until, head.name.time),
-            losses: rest.number(),
-            setbacks: std::iter::from_fn(|| rest.numbers())
-                .map(|[before, first]| Setback { before, first })
+            last_sequence,
+            current_until: decode_default(current_until, checkpoint.name.time),
+            losses: rest.take_varint(),
+            setbacks: std::iter::from_fn(|| rest.take_varints())
+                .map(|[last_point_time, first_lost]| Setback {
+                    last_point_time,
+                    first_lost,
+                })
                 .collect(),
         })
     }
 }
 
-impl Record {
-    pub(crate) fn to_bytes(&self, head: &Checkpoint) -> Vec<u8> {
+impl StreamRecord {
+    pub(crate) fn to_bytes(&self, checkpoint: &Checkpoint) -> Vec<u8> {
         let mut out = Vec::new();
-        out.string(self.account.as_bytes());
-        out.string(self.name.as_bytes());
-        out.numbers(&[self.created, self.is_excluded.into()]);
+        out.put_string(self.account.as_bytes());
+        out.put_string(self.name.as_bytes());
+        out.put_varints(&[self.created, self.is_excluded.into()]);
         if let Some(upload) = &self.upload {
-            upload.write(head, &mut out);
+            upload.write(checkpoint, &mut out);
         }
         out
     }
 
-    fn read(stream: u64, head: &Checkpoint, mut rest: &[u8]) -> Option<Record> {
-        let mut text = || String::from_utf8(rest.string()?.to_vec()).ok();
+    fn read(stream: u64, checkpoint: &Checkpoint, mut rest: &[u8]) -> Option<StreamRecord> {
+        let mut text = || String::from_utf8(rest.take_string()?.to_vec()).ok();
         let account = text()?;
         let name = text()?;
-        let [created, is_excluded] = rest.numbers()?;
-        Some(Record {
+        let [created, is_excluded] = rest.take_varints()?;
+        Some(StreamRecord {
             account,
             name,
             created,
             is_excluded: is_excluded != 0,
             upload: match rest {
                 [] => None,
-                _ => Some(Upload::read(stream, head, rest)?),
+                _ => Some(Upload::read(stream, checkpoint, rest)?),
             },
         })
     }
@@ -198,23 +209,23 @@ impl Checkpoint {
     /// `base`.
     pub(crate) fn write(
         &self,
-        records: &Encoded,
-        base: Option<&(CheckpointName, Encoded)>,
+        records: &EncodedRecords,
+        base: Option<&(CheckpointName, EncodedRecords)>,
     ) -> Vec<u8> {
         let mut out = Vec::new();
-        out.numbers(&[self.interval, self.catalog, self.next_bundle]);
-        out.number(self.failed_since.unwrap_or(0));
-        if let Some((name, earlier)) = base {
-            out.numbers(&name.numbers());
-            for gone in earlier.keys().filter(|it| !records.contains_key(it)) {
-                out.number(*gone);
-                out.string(b"");
+        out.put_varints(&[self.interval, self.catalog_revision, self.next_bundle]);
+        out.put_varint(self.failed_since.unwrap_or(0));
+        if let Some((name, previous)) = base {
+            out.put_varints(&name.numbers());
+            for removed in previous.keys().filter(|it| !records.contains_key(it)) {
+                out.put_varint(*removed);
+                out.put_string(b"");
             }
         }
         for (stream, record) in records {
-            if base.is_none_or(|(_, earlier)| earlier.get(stream) != Some(record)) {
-                out.number(*stream);
-                out.string(record);
+            if base.is_none_or(|(_, previous)| previous.get(stream) != Some(record)) {
+                out.put_varint(*stream);
+                out.put_string(record);
             }
         }
         out
@@ -222,7 +233,7 @@ impl Checkpoint {
 
     /// Returns the name of the full checkpoint that `content` builds on, if any.
     pub fn base_of(name: &CheckpointName, content: &[u8]) -> Option<CheckpointName> {
-        Checkpoint::read_head(*name, &mut { content })?.1
+        Checkpoint::read_header(*name, &mut { content })?.1
     }
 
     /// Decodes a checkpoint. `base` is the name and content of [`Checkpoint::base_of`]. Returns
@@ -232,42 +243,45 @@ impl Checkpoint {
         mut content: &[u8],
         base: Option<(CheckpointName, &[u8])>,
     ) -> Option<Checkpoint> {
-        let (mut own, _) = Checkpoint::read_head(name, &mut content)?;
-        if let Some((name, mut earlier)) = base {
-            Checkpoint::read_head(name, &mut earlier)?;
-            own.read_records(earlier)?;
+        let (mut checkpoint, _) = Checkpoint::read_header(name, &mut content)?;
+        if let Some((name, mut previous)) = base {
+            Checkpoint::read_header(name, &mut previous)?;
+            checkpoint.read_records(previous)?;
         }
-        own.read_records(content)?;
-        Some(own)
+        checkpoint.read_records(content)?;
+        Some(checkpoint)
     }
 
-    fn read_head(
+    fn read_header(
         name: CheckpointName,
         rest: &mut &[u8],
     ) -> Option<(Checkpoint, Option<CheckpointName>)> {
-        let [interval, catalog, next_bundle, failed_since] = rest.numbers()?;
+        let [interval, catalog_revision, next_bundle, failed_since] = rest.take_varints()?;
         let base = if name.is_full() {
             None
         } else {
-            Some(CheckpointName::of_numbers(name.store, rest.numbers()?)?)
+            Some(CheckpointName::from_numbers(
+                name.store,
+                rest.take_varints()?,
+            )?)
         };
-        let own = Checkpoint {
+        let checkpoint = Checkpoint {
             name,
             interval,
-            catalog,
+            catalog_revision,
             next_bundle,
             failed_since: Some(failed_since).filter(|it| *it > 0),
             records: BTreeMap::new(),
         };
-        Some((own, base))
+        Some((checkpoint, base))
     }
 
     fn read_records(&mut self, mut rest: &[u8]) -> Option<()> {
         while !rest.is_empty() {
-            match (rest.number()?, rest.string()?) {
+            match (rest.take_varint()?, rest.take_string()?) {
                 (stream, []) => self.records.remove(&stream),
                 (stream, bytes) => {
-                    let record = Record::read(stream, self, bytes)?;
+                    let record = StreamRecord::read(stream, self, bytes)?;
                     self.records.insert(stream, record)
                 }
             };

@@ -17,7 +17,7 @@ const HEAD_BYTES: usize = 32;
 const FRAME_BYTES: usize = 128 << 10;
 
 /// Checksums or encrypts the frames of one object.
-enum Guard {
+enum FrameProtector {
     Checksum(u32),
     Cipher(Box<LessSafeKey>),
 }
@@ -26,22 +26,26 @@ enum Guard {
 pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
     let mut object = Vec::with_capacity(content.len() + content.len() / 256 + 128);
     object.extend([&MAGIC[..], &master.id().to_le_bytes(), &random::<16>()].concat());
-    let guard = Guard::new(master, name, &object).expect("the header was just built with this key");
-    let mut packed = vec![0; snap::raw::max_compress_len(content.len().min(FRAME_BYTES))];
+    let protector = FrameProtector::new(master, name, &object)
+        .expect("the header was just built with this key");
+    let mut compressed = vec![0; snap::raw::max_compress_len(content.len().min(FRAME_BYTES))];
     let mut encoder = snap::raw::Encoder::new();
     let count = content.len().div_ceil(FRAME_BYTES).max(1);
     for index in 0..count {
         let plain = &content[index * FRAME_BYTES..content.len().min((index + 1) * FRAME_BYTES)];
         let length = encoder
-            .compress(plain, &mut packed)
+            .compress(plain, &mut compressed)
             .expect("the buffer fits the worst case of compression");
-        let tag = guard.seal(position(index, index + 1 == count), &mut packed[..length]);
+        let tag = protector.seal(
+            frame_position(index, index + 1 == count),
+            &mut compressed[..length],
+        );
         object.extend(
             u32::try_from(length + tag.len())
                 .expect("a frame is far below any size limit")
                 .to_le_bytes(),
         );
-        object.extend_from_slice(&packed[..length]);
+        object.extend_from_slice(&compressed[..length]);
         object.extend(tag);
     }
     object
@@ -52,28 +56,30 @@ pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
 /// # Errors
 /// Fails unless [`seal`] produced the object under this name.
 pub fn open(master: &MasterKey, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, Error> {
-    content_of(master, name, &mut object).ok_or_else(|| Error::Damaged(name.to_owned()))
+    decode(master, name, &mut object).ok_or_else(|| Error::Damaged(name.to_owned()))
 }
 
-fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec<u8>> {
-    let guard = Guard::new(master, name, rest.split_off_mut(..HEAD_BYTES)?)?;
+fn decode(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec<u8>> {
+    let protector = FrameProtector::new(master, name, rest.split_off_mut(..HEAD_BYTES)?)?;
     let mut frames = Vec::new();
     let mut total = 0;
     while frames.is_empty() || !rest.is_empty() {
         let length = u32::from_le_bytes(*rest.split_off_mut(..4)?.first_chunk()?);
         let frame = rest.split_off_mut(..length as usize)?;
-        let packed = guard.open(position(frames.len(), rest.is_empty()), frame)?;
+        let compressed = protector.open(frame_position(frames.len(), rest.is_empty()), frame)?;
         // Bound the claimed length before allocating. Snappy's best case compresses 64 bytes to 3,
         // a ratio below 22.
-        let is_possible = |bytes: &usize| *bytes <= FRAME_BYTES.min(packed.len() * 22);
-        total += snap::raw::decompress_len(packed).ok().filter(is_possible)?;
-        frames.push(packed);
+        let is_plausible = |bytes: &usize| *bytes <= FRAME_BYTES.min(compressed.len() * 22);
+        total += snap::raw::decompress_len(compressed)
+            .ok()
+            .filter(is_plausible)?;
+        frames.push(compressed);
     }
     let mut content = vec![0; total];
     let mut filled = 0;
-    for packed in frames {
+    for compressed in frames {
         filled += snap::raw::Decoder::new()
-            .decompress(packed, &mut content[filled..])
+            .decompress(compressed, &mut content[filled..])
             .ok()?;
     }
     Some(content)
@@ -81,44 +87,48 @@ fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec
 
 /// Encodes a frame's index and whether it is the last frame. This is the AES-GCM nonce, or part of
 /// the checksummed data.
-fn position(index: usize, is_last: bool) -> [u8; 12] {
-    let mut position = [0; 12];
-    position[..8].copy_from_slice(&(index as u64).to_le_bytes());
-    position[8] = u8::from(is_last);
-    position
+fn frame_position(index: usize, is_last: bool) -> [u8; 12] {
+    let mut frame_position = [0; 12];
+    frame_position[..8].copy_from_slice(&(index as u64).to_le_bytes());
+    frame_position[8] = u8::from(is_last);
+    frame_position
 }
 
-impl Guard {
-    fn new(master: &MasterKey, name: &str, head: &[u8]) -> Option<Guard> {
+impl FrameProtector {
+    fn new(master: &MasterKey, name: &str, head: &[u8]) -> Option<FrameProtector> {
         let id = u64::from_le_bytes(*head.strip_prefix(MAGIC)?.first_chunk()?);
         let identity = [head, name.as_bytes()].concat();
         (id == master.id()).then(|| match master.derive(&identity) {
-            None => Guard::Checksum(crc32c::crc32c(&identity)),
-            Some(key) => Guard::Cipher(Box::new(key)),
+            None => FrameProtector::Checksum(crc32c::crc32c(&identity)),
+            Some(key) => FrameProtector::Cipher(Box::new(key)),
         })
     }
 
     /// Protects a frame in place, and returns the tag or checksum to append.
-    fn seal(&self, position: [u8; 12], packed: &mut [u8]) -> Vec<u8> {
+    fn seal(&self, frame_position: [u8; 12], compressed: &mut [u8]) -> Vec<u8> {
         match self {
-            Guard::Checksum(start) => {
-                let start = crc32c::crc32c_append(*start, &position);
-                crc32c::crc32c_append(start, packed).to_le_bytes().to_vec()
+            FrameProtector::Checksum(start) => {
+                let start = crc32c::crc32c_append(*start, &frame_position);
+                crc32c::crc32c_append(start, compressed)
+                    .to_le_bytes()
+                    .to_vec()
             }
-            Guard::Cipher(key) => {
-                let nonce = Nonce::assume_unique_for_key(position);
-                let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), packed);
-                tag.expect("a frame is far below any size limit").as_ref().to_vec()
+            FrameProtector::Cipher(key) => {
+                let nonce = Nonce::assume_unique_for_key(frame_position);
+                let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), compressed);
+                tag.expect("a frame is far below any size limit")
+                    .as_ref()
+                    .to_vec()
             }
         }
     }
 
-    fn open<'a>(&self, position: [u8; 12], frame: &'a mut [u8]) -> Option<&'a [u8]> {
-        let Guard::Cipher(key) = self else {
-            let (packed, checksum) = frame.split_last_chunk_mut::<4>()?;
-            return (self.seal(position, packed) == *checksum).then_some(packed);
+    fn open<'a>(&self, frame_position: [u8; 12], frame: &'a mut [u8]) -> Option<&'a [u8]> {
+        let FrameProtector::Cipher(key) = self else {
+            let (compressed, checksum) = frame.split_last_chunk_mut::<4>()?;
+            return (self.seal(frame_position, compressed) == *checksum).then_some(compressed);
         };
-        let nonce = Nonce::assume_unique_for_key(position);
+        let nonce = Nonce::assume_unique_for_key(frame_position);
         Some(key.open_in_place(nonce, Aad::empty(), frame).ok()?)
     }
 }

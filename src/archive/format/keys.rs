@@ -9,7 +9,7 @@ use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use aws_lc_rs::{hmac, pbkdf2};
 use std::num::NonZeroU32;
 
-const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("the round count is not zero");
+const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("the round count is not zero");
 
 /// The default value disables encryption.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,7 @@ impl MasterKey {
             let mut secret = [0; 32];
             pbkdf2::derive(
                 pbkdf2::PBKDF2_HMAC_SHA256,
-                ROUNDS,
+                PBKDF2_ROUNDS,
                 salt.as_bytes(),
                 text.as_bytes(),
                 &mut secret,

@@ -26,7 +26,7 @@ pub(crate) const DISCARDED: &str = "discarded/";
 pub(crate) const DISMISSED: &str = "dismissed/";
 
 /// Number of consecutive bundles of a writer that may hold a manifest's deltas.
-const WINDOW: u64 = 2160;
+const WINDOW_BUNDLES: u64 = 2160;
 
 /// The name of a manifest. A stream's later manifests compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +61,7 @@ pub struct SegmentName {
 pub struct BundleName {
     pub writer: u64,
     /// A writer numbers its bundles without gaps.
-    pub number: u64,
+    pub parse_number: u64,
     /// The time of the earliest delta.
     pub time: u64,
 }
@@ -71,11 +71,11 @@ pub struct BundleName {
 pub struct CheckpointName {
     pub store: u64,
     /// The number of the store's previous checkpoint plus one.
-    pub number: u64,
+    pub parse_number: u64,
     /// When the server listed its streams.
     pub time: u64,
     pub writer: u64,
-    /// The number of the full checkpoint that this one builds on. Equals `number` for a full
+    /// The number of the full checkpoint that this one builds on. Equals `parse_number` for a full
     /// checkpoint.
     pub base: u64,
     /// Counts the writer's upload attempts, so that a retry gets a different name.
@@ -84,12 +84,12 @@ pub struct CheckpointName {
 
 impl CheckpointName {
     pub fn path(&self) -> String {
-        checkpoints_of(self.store) + &join(&self.numbers())
+        checkpoints_folder(self.store) + &join_numbers(&self.numbers())
     }
 
     pub(crate) fn numbers(&self) -> [u64; 5] {
         [
-            !self.number,
+            !self.parse_number,
             self.time,
             self.writer,
             self.base,
@@ -98,30 +98,30 @@ impl CheckpointName {
     }
 
     pub(crate) fn parse(store: u64, name: &str) -> Option<CheckpointName> {
-        CheckpointName::of_numbers(store, split(name)?)
+        CheckpointName::from_numbers(store, split_numbers(name)?)
     }
 
-    pub(crate) fn of_numbers(store: u64, numbers: [u64; 5]) -> Option<CheckpointName> {
-        let [number, time, writer, base, attempt] = numbers;
+    pub(crate) fn from_numbers(store: u64, numbers: [u64; 5]) -> Option<CheckpointName> {
+        let [parse_number, time, writer, base, attempt] = numbers;
         let name = CheckpointName {
             store,
-            number: !number,
+            parse_number: !parse_number,
             time,
             writer,
             base,
             attempt,
         };
-        (name.number < 1 << 63).then_some(name)
+        (name.parse_number < 1 << 63).then_some(name)
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.base == self.number
+        self.base == self.parse_number
     }
 }
 
 impl ManifestName {
     pub fn path(&self) -> String {
-        manifests_of(self.stream) + &join(&self.numbers())
+        manifests_folder(self.stream) + &join_numbers(&self.numbers())
     }
 
     pub(crate) fn numbers(&self) -> [u64; 4] {
@@ -134,10 +134,10 @@ impl ManifestName {
     }
 
     pub(crate) fn parse(stream: u64, name: &str) -> Option<ManifestName> {
-        ManifestName::of_numbers(stream, split(name)?)
+        ManifestName::from_numbers(stream, split_numbers(name)?)
     }
 
-    pub(crate) fn of_numbers(stream: u64, numbers: [u64; 4]) -> Option<ManifestName> {
+    pub(crate) fn from_numbers(stream: u64, numbers: [u64; 4]) -> Option<ManifestName> {
         let [generation, time, writer, bundle] = numbers;
         let kind = match bundle {
             0 => ManifestKind::Closed,
@@ -157,7 +157,7 @@ impl ManifestName {
     /// The range of bundle numbers that may hold this manifest's deltas.
     pub(crate) fn window(&self) -> Range<u64> {
         match self.kind {
-            ManifestKind::Open(first) => first..first.saturating_add(WINDOW),
+            ManifestKind::Open(first) => first..first.saturating_add(WINDOW_BUNDLES),
             ManifestKind::Closed | ManifestKind::End => 0..0,
         }
     }
@@ -165,64 +165,67 @@ impl ManifestName {
 
 impl SegmentName {
     pub fn path(&self, stream: u64) -> String {
-        segments_of(stream) + &join(&[self.generation, self.random])
+        segments_folder(stream) + &join_numbers(&[self.generation, self.random])
     }
 
     pub(crate) fn parse(name: &str) -> Option<SegmentName> {
-        split(name).map(|[generation, random]| SegmentName { generation, random })
+        split_numbers(name).map(|[generation, random]| SegmentName { generation, random })
     }
 }
 
 impl BundleName {
     pub fn path(&self) -> String {
-        BUNDLES.to_owned() + &join(&[self.writer, self.number, self.time])
+        BUNDLES.to_owned() + &join_numbers(&[self.writer, self.parse_number, self.time])
     }
 
     pub(crate) fn parse(name: &str) -> Option<BundleName> {
-        split(name).map(|[writer, number, time]| BundleName {
+        split_numbers(name).map(|[writer, parse_number, time]| BundleName {
             writer,
-            number,
+            parse_number,
             time,
         })
     }
 }
 
-pub(crate) fn checkpoints_of(store: u64) -> String {
+pub(crate) fn checkpoints_folder(store: u64) -> String {
     format!("{CHECKPOINTS}{store:016x}/")
 }
 
 /// Returns a wildcard name for a bundle whose time is unknown.
-pub(crate) fn bundle_pattern(writer: u64, number: u64) -> String {
-    format!("{BUNDLES}{}-*", join(&[writer, number]))
+pub(crate) fn bundle_pattern(writer: u64, parse_number: u64) -> String {
+    format!("{BUNDLES}{}-*", join_numbers(&[writer, parse_number]))
 }
 
-pub(crate) fn manifests_of(stream: u64) -> String {
+pub(crate) fn manifests_folder(stream: u64) -> String {
     format!("{STREAMS}{stream:016x}/manifests/")
 }
 
-pub(crate) fn segments_of(stream: u64) -> String {
+pub(crate) fn segments_folder(stream: u64) -> String {
     format!("{STREAMS}{stream:016x}/segments/")
 }
 
-pub(crate) fn join(numbers: &[u64]) -> String {
-    let words: Vec<String> = numbers.iter().map(|it| format!("{it:016x}")).collect();
+pub(crate) fn join_numbers(numbers: &[u64]) -> String {
+    let words: Vec<String> = numbers
+        .iter()
+        .map(|value| format!("{value:016x}"))
+        .collect();
     words.join("-")
 }
 
 /// Parses a name produced by [`join`]. Returns `None` for any other name.
-pub(crate) fn split<const COUNT: usize>(name: &str) -> Option<[u64; COUNT]> {
+pub(crate) fn split_numbers<const COUNT: usize>(name: &str) -> Option<[u64; COUNT]> {
     name.split('-')
-        .map(number)
+        .map(parse_number)
         .collect::<Option<Vec<u64>>>()?
         .try_into()
         .ok()
 }
 
 /// Parses a name that is a single number.
-pub fn number(word: &str) -> Option<u64> {
-    let is_ours = word.len() == 16
+pub fn parse_number(word: &str) -> Option<u64> {
+    let is_canonical = word.len() == 16
         && word
             .bytes()
-            .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
-    u64::from_str_radix(word, 16).ok().filter(|_| is_ours)
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    u64::from_str_radix(word, 16).ok().filter(|_| is_canonical)
 }

@@ -13,7 +13,7 @@
 use super::names::{ManifestName, SegmentName};
 use roaring::RoaringTreemap;
 use std::collections::BTreeMap;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_log::{Change, Losses, SavedState, Sequence};
 
 /// The part of a manifest that its successors build on.
@@ -22,7 +22,7 @@ pub struct Inventory {
     pub account: String,
     pub stream: String,
     /// The time of the stream's first point.
-    pub since: u64,
+    pub first_point_time: u64,
     /// In ascending order, without overlap.
     pub segments: Vec<Segment>,
     /// The sequences of live messages.
@@ -50,10 +50,10 @@ pub struct Point {
     /// The messages after the last segment, encoded as changes. Some may have been removed.
     pub tail: Vec<u8>,
     pub states: BTreeMap<Box<[u8]>, SavedState>,
-    pub next: Sequence,
+    pub next_sequence: Sequence,
     pub last_time: u64,
     /// Set only on points returned by a reader.
-    pub place: Option<Place>,
+    pub position: Option<PointPosition>,
     /// If earlier deltas were lost, the time of the last point before the gap.
     pub broken_after: Option<u64>,
 }
@@ -61,7 +61,7 @@ pub struct Point {
 /// The position of a point among its stream's points: its manifest, and the number of deltas
 /// applied on top of that manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct PointPosition {
     pub manifest: ManifestName,
     pub deltas: u64,
 }
@@ -80,7 +80,7 @@ pub struct Delta<'a> {
 impl Inventory {
     /// Returns one past the last sequence in any segment.
     pub(crate) fn segments_end(&self) -> Sequence {
-        self.segments.last().map_or(1, |it| it.last + 1)
+        self.segments.last().map_or(1, |segment| segment.last + 1)
     }
 
     /// Counts the live messages in `segment`.
@@ -91,12 +91,17 @@ impl Inventory {
     /// Encodes the first part of a manifest.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.string(self.account.as_bytes());
-        out.string(self.stream.as_bytes());
-        out.numbers(&[self.since, self.segments.len() as u64]);
-        for it in &self.segments {
-            out.numbers(&[it.name.generation, it.name.random, it.first, it.last]);
-            out.numbers(&[it.messages, it.bytes, it.last_checksum]);
+        out.put_string(self.account.as_bytes());
+        out.put_string(self.stream.as_bytes());
+        out.put_varints(&[self.first_point_time, self.segments.len() as u64]);
+        for segment in &self.segments {
+            out.put_varints(&[
+                segment.name.generation,
+                segment.name.random,
+                segment.first,
+                segment.last,
+            ]);
+            out.put_varints(&[segment.messages, segment.bytes, segment.last_checksum]);
         }
         for set in [&self.alive, &self.erased] {
             set.serialize_into(&mut out)
@@ -106,14 +111,14 @@ impl Inventory {
     }
 
     fn read(rest: &mut &[u8]) -> Option<Inventory> {
-        let mut text = || String::from_utf8(rest.string()?.to_vec()).ok();
+        let mut text = || String::from_utf8(rest.take_string()?.to_vec()).ok();
         let account = text()?;
         let stream = text()?;
-        let [since, count] = rest.numbers()?;
-        let mut own = Inventory {
+        let [first_point_time, count] = rest.take_varints()?;
+        let mut inventory = Inventory {
             account,
             stream,
-            since,
+            first_point_time,
             ..Inventory::default()
         };
         for _ in 0..count {
@@ -125,12 +130,15 @@ impl Inventory {
                 messages,
                 bytes,
                 last_checksum,
-            ] = rest.numbers()?;
-            if first < own.segments_end() || !(first..u64::MAX).contains(&last) || messages == 0 {
+            ] = rest.take_varints()?;
+            if first < inventory.segments_end()
+                || !(first..u64::MAX).contains(&last)
+                || messages == 0
+            {
                 return None;
             }
             let name = SegmentName { generation, random };
-            own.segments.push(Segment {
+            inventory.segments.push(Segment {
                 name,
                 first,
                 last,
@@ -139,28 +147,28 @@ impl Inventory {
                 last_checksum,
             });
         }
-        own.alive = RoaringTreemap::deserialize_from(&mut *rest).ok()?;
-        own.erased = RoaringTreemap::deserialize_from(rest).ok()?;
-        Some(own)
+        inventory.alive = RoaringTreemap::deserialize_from(&mut *rest).ok()?;
+        inventory.erased = RoaringTreemap::deserialize_from(rest).ok()?;
+        Some(inventory)
     }
 }
 
 impl Point {
     /// Decodes a manifest. Returns `None` if `content` is malformed.
-    pub fn of_manifest(time: u64, mut content: &[u8]) -> Option<Point> {
+    pub fn from_manifest(time: u64, mut content: &[u8]) -> Option<Point> {
         let mut inventory = Inventory::read(&mut content)?;
         // `apply` would mark every message in the tail as alive, so set the manifest's own set
         // aside and restore it afterwards.
         let alive = std::mem::take(&mut inventory.alive);
-        let next = inventory.segments_end();
+        let next_sequence = inventory.segments_end();
         let mut point = Point {
             inventory,
-            next,
+            next_sequence,
             ..Point::default()
         };
         point.apply(time, content)?;
         point.inventory.alive = alive;
-        (point.inventory.alive.max() < Some(point.next)).then_some(point)
+        (point.inventory.alive.max() < Some(point.next_sequence)).then_some(point)
     }
 
     /// Applies `changes` to advance to the next point. Returns `None` if they are malformed or
@@ -177,15 +185,17 @@ impl Point {
     ) -> Option<()> {
         while !changes.is_empty() {
             match Change::read(&mut changes)? {
-                Change::Append(next, _) | Change::SkipTo(next, _) if next < self.next => {
+                Change::Append(next, _) | Change::SkipTo(next, _) if next < self.next_sequence => {
                     return None;
                 }
                 message @ Change::Append(sequence, _) => {
                     message.write(&mut self.tail);
                     self.inventory.alive.insert(sequence);
-                    self.next = sequence + 1;
+                    self.next_sequence = sequence + 1;
                 }
-                Change::SkipTo(next, last_time) => (self.next, self.last_time) = (next, last_time),
+                Change::SkipTo(next, last_time) => {
+                    (self.next_sequence, self.last_time) = (next, last_time)
+                }
                 Change::Remove(first, last) if with_removals => {
                     self.inventory.alive.remove_range(first..=last);
                 }
@@ -221,53 +231,54 @@ impl Point {
                 Change::ChangeState(name, change).write(&mut content);
             }
         }
-        Change::SkipTo(self.next, self.last_time).write(&mut content);
+        Change::SkipTo(self.next_sequence, self.last_time).write(&mut content);
         content
     }
 
     /// The losses that the stream had recorded at this point.
     pub fn losses(&self) -> Losses {
-        Losses::among(&self.states)
+        Losses::from_states(&self.states)
     }
 
     /// Returns the segments that hold live messages of this point.
     pub fn needed_segments(&self) -> impl Iterator<Item = SegmentName> {
-        let all = self.inventory.segments.iter();
-        all.filter(|it| self.inventory.alive_in(it) > 0)
-            .map(|it| it.name)
+        let segments = self.inventory.segments.iter();
+        segments
+            .filter(|segment| self.inventory.alive_in(segment) > 0)
+            .map(|segment| segment.name)
     }
 }
 
 impl<'a> Delta<'a> {
     pub(crate) fn write(&self, bundle: &mut Vec<u8>) {
-        bundle.numbers(&self.manifest);
-        bundle.numbers(&[self.index, self.time]);
-        bundle.string(self.changes);
+        bundle.put_varints(&self.manifest);
+        bundle.put_varints(&[self.index, self.time]);
+        bundle.put_string(self.changes);
     }
 
     /// Decodes a sequence of deltas. Returns `None` if it is malformed.
-    pub fn all_in(mut bundle: &'a [u8]) -> Option<Vec<Delta<'a>>> {
-        let mut all = Vec::new();
+    pub fn parse_all(mut bundle: &'a [u8]) -> Option<Vec<Delta<'a>>> {
+        let mut deltas = Vec::new();
         while !bundle.is_empty() {
-            let manifest = bundle.numbers()?;
-            let [index, time] = bundle.numbers()?;
-            all.push(Delta {
+            let manifest = bundle.take_varints()?;
+            let [index, time] = bundle.take_varints()?;
+            deltas.push(Delta {
                 manifest,
                 index,
                 time,
-                changes: bundle.string()?,
+                changes: bundle.take_string()?,
             });
         }
-        Some(all)
+        Some(deltas)
     }
 }
 
 /// Iterates over the messages of a segment or chunk, each with its encoded bytes.
 pub(crate) fn encoded_messages(mut rest: &[u8]) -> impl Iterator<Item = (Sequence, &[u8])> {
     std::iter::from_fn(move || {
-        let before = rest;
+        let start = rest;
         match Change::read(&mut rest)? {
-            Change::Append(sequence, _) => Some((sequence, &before[..before.len() - rest.len()])),
+            Change::Append(sequence, _) => Some((sequence, &start[..start.len() - rest.len()])),
             _ => None,
         }
     })

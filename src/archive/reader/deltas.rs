@@ -5,7 +5,7 @@
 //! with the number of messages.
 
 use crate::bucket::Error;
-use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate};
+use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate_object_error};
 use crate::format::bundles::{self, Part};
 use crate::format::checkpoints::Upload;
 use crate::format::frames;
@@ -26,29 +26,29 @@ impl<T: Read + Write + Seek + Debug> Spool for T {}
 const INDEX_GUESS_BYTES: usize = 2 << 10;
 
 #[derive(Debug)]
-pub(super) struct Deltas<'a> {
+pub(super) struct DeltaFetcher<'a> {
     deployment: &'a Deployment,
     /// Bundle times, keyed by writer and bundle number.
-    listed: BTreeMap<(u64, u64), u64>,
+    bundle_times: BTreeMap<(u64, u64), u64>,
     /// The blocks (ranges of `BLOCK_BUNDLES` bundle numbers) already listed, as writer and block
     /// number. `None` once all bundles are listed.
-    blocks: Option<BTreeSet<(u64, u64)>>,
+    listed_blocks: Option<BTreeSet<(u64, u64)>>,
     /// For each manifest, the bundles that hold its deltas, and the number up to which that set is
     /// complete.
-    known: BTreeMap<ManifestName, (RoaringTreemap, u64)>,
+    known_bundles: BTreeMap<ManifestName, (RoaringTreemap, u64)>,
     /// The bundles in the spool, each with `None` if it was fetched whole, or with the stream whose
     /// part was fetched.
     fetched: BTreeSet<(BundleName, Option<u64>)>,
     indexes: BTreeMap<BundleName, Arc<[Part]>>,
     /// Keyed by manifest and delta index.
-    spooled: BTreeMap<([u64; 3], u64), Spooled>,
+    spooled: BTreeMap<([u64; 3], u64), SpooledDelta>,
     spool: Box<dyn Spool>,
     /// Whether to fetch only the parts for the stream being read.
     pub(super) is_selective: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Spooled {
+pub(super) struct SpooledDelta {
     pub(super) index: u64,
     pub(super) time: u64,
     offset: u64,
@@ -58,13 +58,13 @@ pub(super) struct Spooled {
 /// Deltas from a bundle, plus the bundle's index if only one part of the bundle was fetched.
 type Fetched = (Vec<u8>, Option<Arc<[Part]>>);
 
-impl<'a> Deltas<'a> {
-    pub(super) fn new(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Deltas<'a> {
-        Deltas {
+impl<'a> DeltaFetcher<'a> {
+    pub(super) fn new(deployment: &'a Deployment, spool: Box<dyn Spool>) -> DeltaFetcher<'a> {
+        DeltaFetcher {
             deployment,
-            listed: BTreeMap::new(),
-            blocks: Some(BTreeSet::new()),
-            known: BTreeMap::new(),
+            bundle_times: BTreeMap::new(),
+            listed_blocks: Some(BTreeSet::new()),
+            known_bundles: BTreeMap::new(),
             fetched: BTreeSet::new(),
             indexes: BTreeMap::new(),
             spooled: BTreeMap::new(),
@@ -74,123 +74,130 @@ impl<'a> Deltas<'a> {
     }
 
     pub(super) fn list_all(&mut self) -> Result<BTreeSet<BundleName>, Error> {
-        let all = self.deployment.names(BUNDLES, BundleName::parse)?;
-        self.listed = all
+        let listed = self.deployment.list_names(BUNDLES, BundleName::parse)?;
+        self.bundle_times = listed
             .iter()
-            .map(|it| ((it.writer, it.number), it.time))
+            .map(|it| ((it.writer, it.parse_number), it.time))
             .collect();
-        self.blocks = None;
-        Ok(all)
+        self.listed_blocks = None;
+        Ok(listed)
     }
 
-    pub(super) fn learn(&mut self, upload: &Upload) {
-        let (bundles, end) = self.known.entry(upload.manifest).or_default();
+    pub(super) fn add_known_bundles(&mut self, upload: &Upload) {
+        let (bundles, end) = self.known_bundles.entry(upload.manifest).or_default();
         *bundles |= &upload.bundles;
         *end = upload.bundles_end.max(*end);
     }
 
     /// Returns the bundles up to time `until` that may hold a manifest's deltas. Missing ones are
-    /// added to `faults`.
-    pub(super) fn window(
+    /// added to `problems`.
+    pub(super) fn candidate_bundles(
         &mut self,
         name: &ManifestName,
-        at: u64,
-        faults: &mut BTreeSet<String>,
+        until: u64,
+        problems: &mut BTreeSet<String>,
     ) -> Result<Vec<BundleName>, Error> {
         let writer = name.writer;
         let window = name.window();
         if window.is_empty() {
             return Ok(Vec::new());
         }
-        let (known, known_end) = self.known.get(name).cloned().unwrap_or_default();
+        let (known, known_end) = self.known_bundles.get(name).cloned().unwrap_or_default();
         let unknown = known_end.clamp(window.start, window.end)..window.end;
         let first_unknown = unknown.start;
         let known = known.iter().filter(|it| *it < first_unknown);
-        if let Some(blocks) = &mut self.blocks {
+        if let Some(blocks) = &mut self.listed_blocks {
             // List one bundle past the manifest's window of bundle numbers, because only a later
             // bundle reveals that the window's last bundles are missing.
             for block in window.start / BLOCK_BUNDLES..=window.end / BLOCK_BUNDLES {
                 if blocks.insert((writer, block)) {
-                    let all = self.deployment.bundle_block(writer, block)?.into_iter();
-                    self.listed
-                        .extend(all.map(|it| ((writer, it.number), it.time)));
+                    let listed = self.deployment.bundle_block(writer, block)?.into_iter();
+                    self.bundle_times
+                        .extend(listed.map(|it| ((writer, it.parse_number), it.time)));
                 }
             }
         }
         let newest = self
-            .listed
+            .bundle_times
             .range((writer, 0)..=(writer, u64::MAX))
             .next_back();
-        let newest = newest.map_or(0, |((_, number), _)| *number);
-        let mut found = Vec::new();
-        for number in known.chain(unknown.take_while(|it| *it <= newest)) {
-            match self.listed.get(&(writer, number)) {
-                Some(time) if *time > at => break,
-                Some(&time) => found.push(BundleName {
+        let newest = newest.map_or(0, |((_, parse_number), _)| *parse_number);
+        let mut bundles = Vec::new();
+        for parse_number in known.chain(unknown.take_while(|it| *it <= newest)) {
+            match self.bundle_times.get(&(writer, parse_number)) {
+                Some(time) if *time > until => break,
+                Some(&time) => bundles.push(BundleName {
                     writer,
-                    number,
+                    parse_number,
                     time,
                 }),
                 None => {
-                    let lost = self.deployment.missing(&bundle_pattern(writer, number));
-                    faults.insert(lost.into());
+                    let missing = self
+                        .deployment
+                        .missing_error(&bundle_pattern(writer, parse_number));
+                    problems.insert(missing.into());
                 }
             }
         }
-        Ok(found)
+        Ok(bundles)
     }
 
     /// Returns a manifest's readable deltas up to time `until`, in order.
-    pub(super) fn of(
+    pub(super) fn deltas_of(
         &mut self,
         name: &ManifestName,
-        at: u64,
-        faults: &mut BTreeSet<String>,
-    ) -> Result<Vec<Spooled>, Error> {
+        until: u64,
+        problems: &mut BTreeSet<String>,
+    ) -> Result<Vec<SpooledDelta>, Error> {
         let deployment = self.deployment;
-        let only = self.is_selective.then_some(name.stream);
-        let mut wanted = self.window(name, at, faults)?;
+        let only_stream = self.is_selective.then_some(name.stream);
+        let mut to_fetch = self.candidate_bundles(name, until, problems)?;
         // Skip the bundles that are already in the spool, and mark the others as fetched.
-        wanted
-            .retain(|it| !self.fetched.contains(&(*it, None)) && self.fetched.insert((*it, only)));
-        let wanted: Vec<_> = wanted
+        to_fetch.retain(|it| {
+            !self.fetched.contains(&(*it, None)) && self.fetched.insert((*it, only_stream))
+        });
+        let to_fetch: Vec<_> = to_fetch
             .into_iter()
             .map(|it| (it, self.indexes.get(&it).cloned()))
             .collect();
-        let fetch = |(bundle, index): &(BundleName, Option<Arc<[Part]>>)| match only {
+        let fetch = |(bundle, index): &(BundleName, Option<Arc<[Part]>>)| match only_stream {
             Some(stream) => fetch_part(deployment, &bundle.path(), index.clone(), stream),
             None => Ok((deployment.get(&bundle.path())?, None)),
         };
-        deployment.fetch_each(&wanted, &fetch, &mut |place, fetched| {
-            let bundle = wanted[place].0;
-            let (content, index) = tolerate(fetched, faults)?.unwrap_or_default();
+        deployment.fetch_each(&to_fetch, &fetch, &mut |position, fetched| {
+            let bundle = to_fetch[position].0;
+            let (content, index) = tolerate_object_error(fetched, problems)?.unwrap_or_default();
             match index {
                 Some(index) => drop(self.indexes.insert(bundle, index)),
                 None => drop(self.fetched.insert((bundle, None))),
             }
-            let deltas = Delta::all_in(&content).ok_or_else(|| deployment.damaged(&bundle.path()));
-            let deltas = tolerate(deltas, faults)?.unwrap_or_default();
+            let deltas =
+                Delta::parse_all(&content).ok_or_else(|| deployment.damaged_error(&bundle.path()));
+            let deltas = tolerate_object_error(deltas, problems)?.unwrap_or_default();
             deltas.iter().try_for_each(|it| self.put_in_spool(it))
         })?;
         let key = [name.stream, name.generation, name.time];
-        let all = self.spooled.range((key, 0)..=(key, u64::MAX));
-        Ok(all.map(|it| *it.1).take_while(|it| it.time <= at).collect())
+        let spooled = self.spooled.range((key, 0)..=(key, u64::MAX));
+        Ok(spooled
+            .map(|it| *it.1)
+            .take_while(|it| it.time <= until)
+            .collect())
     }
 
-    pub(super) fn changes(&mut self, delta: &Spooled) -> Result<Vec<u8>, Error> {
+    pub(super) fn read_changes(&mut self, delta: &SpooledDelta) -> Result<Vec<u8>, Error> {
         let mut sealed = vec![0; delta.length];
         self.spool
             .seek(SeekFrom::Start(delta.offset))
-            .map_err(spool_failure)?;
-        self.spool.read_exact(&mut sealed).map_err(spool_failure)?;
+            .map_err(spool_error)?;
+        self.spool.read_exact(&mut sealed).map_err(spool_error)?;
         frames::open(&self.deployment.key, "spool", sealed)
     }
 
     fn put_in_spool(&mut self, delta: &Delta<'_>) -> Result<(), Error> {
         let sealed = frames::seal(&self.deployment.key, "spool", delta.changes);
-        let offset = self.spool.seek(SeekFrom::End(0)).map_err(spool_failure)?;
-        self.spool.write_all(&sealed).map_err(spool_failure)?;
-        let spooled = Spooled {
+        let offset = self.spool.seek(SeekFrom::End(0)).map_err(spool_error)?;
+        self.spool.write_all(&sealed).map_err(spool_error)?;
+        let spooled = SpooledDelta {
             index: delta.index,
             time: delta.time,
             offset,
@@ -221,7 +228,7 @@ fn fetch_part(
             if end > head.len() {
                 head.extend(deployment.get_range(path, head.len()..end)?);
             }
-            bundles::index(key, &name, &head)?.into()
+            bundles::parse_index(key, &name, &head)?.into()
         }
     };
     let Some(part) = index.iter().find(|it| it.streams.contains(&stream)) else {
@@ -235,7 +242,7 @@ fn fetch_part(
     Ok((content, Some(index)))
 }
 
-fn spool_failure(error: io::Error) -> Error {
+fn spool_error(error: io::Error) -> Error {
     Error::Unavailable(format!(
         "a temporary file cannot be used: {error}. Set TMPDIR to use another directory"
     ))

@@ -10,44 +10,44 @@
 mod deltas;
 
 use crate::bucket::Error;
-use crate::deployment::{Deployment, tolerate};
+use crate::deployment::{Deployment, tolerate_object_error};
 use crate::format::checkpoints::Upload;
 use crate::format::names::{BundleName, ManifestKind, ManifestName};
-use crate::format::points::{Place, Point};
-use deltas::Deltas;
+use crate::format::points::{Point, PointPosition};
+use deltas::DeltaFetcher;
 use std::collections::BTreeSet;
-use trunkline_base::codec::Take;
+use trunkline_base::codec::Decode;
 use trunkline_log::{Change, NewMessage, Sequence};
 
 pub use deltas::Spool;
 
-pub type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Error> + 'a;
+pub type MessageVisitor<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Error> + 'a;
 
 #[derive(Debug)]
 pub struct Reader<'a> {
     pub deployment: &'a Deployment,
     /// Error messages about missing or damaged objects.
-    pub faults: BTreeSet<String>,
-    deltas: Deltas<'a>,
+    pub problems: BTreeSet<String>,
+    deltas: DeltaFetcher<'a>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader for reading most of the deployment's streams. It lists all bundles up
     /// front, and fetches them whole.
     pub fn new(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Result<Reader<'a>, Error> {
-        let mut own = Reader::selective(deployment, spool);
-        own.deltas.is_selective = false;
-        own.list_bundles()?;
-        Ok(own)
+        let mut reader = Reader::selective(deployment, spool);
+        reader.deltas.is_selective = false;
+        reader.list_bundles()?;
+        Ok(reader)
     }
 
     /// Creates a reader for reading only a few streams. It lists and fetches only what they need.
     pub fn selective(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Reader<'a> {
-        let mut deltas = Deltas::new(deployment, spool);
+        let mut deltas = DeltaFetcher::new(deployment, spool);
         deltas.is_selective = true;
         Reader {
             deployment,
-            faults: BTreeSet::new(),
+            problems: BTreeSet::new(),
             deltas,
         }
     }
@@ -57,18 +57,18 @@ impl<'a> Reader<'a> {
     }
 
     /// Records which bundles hold a manifest's deltas, according to a checkpoint.
-    pub(crate) fn learn(&mut self, upload: &Upload) {
-        self.deltas.learn(upload);
+    pub(crate) fn add_known_bundles(&mut self, upload: &Upload) {
+        self.deltas.add_known_bundles(upload);
     }
 
     /// Returns the bundles up to time `at` that may hold a manifest's deltas. Missing ones are
-    /// added to `faults`.
-    pub(crate) fn window(
+    /// added to `problems`.
+    pub(crate) fn candidate_bundles(
         &mut self,
         name: &ManifestName,
         at: u64,
     ) -> Result<Vec<BundleName>, Error> {
-        self.deltas.window(name, at, &mut self.faults)
+        self.deltas.candidate_bundles(name, at, &mut self.problems)
     }
 
     /// Returns the last reachable point up to time `at`. `manifests` are one stream's manifests,
@@ -77,15 +77,17 @@ impl<'a> Reader<'a> {
         let mut unreadable = Vec::new();
         for name in manifests.iter().rev().filter(|it| it.time <= at) {
             if name.kind == ManifestKind::End {
-                if tolerate(self.deployment.get(&name.path()), &mut self.faults)?.is_some() {
+                if tolerate_object_error(self.deployment.get(&name.path()), &mut self.problems)?
+                    .is_some()
+                {
                     break;
                 }
-            } else if let Some(mut point) = self.follow(name, at, at)? {
+            } else if let Some(mut point) = self.read_point(name, at, at)? {
                 // A delta holds complete messages and states, so it is useful even without its
                 // manifest. Apply the deltas of the later, unreadable manifests too.
-                for later in unreadable.iter().rev() {
+                for later_manifest in unreadable.iter().rev() {
                     point.broken_after.get_or_insert(point.time);
-                    self.apply_deltas(&mut point, later, at, at, &mut |_| {})?;
+                    self.apply_deltas(&mut point, later_manifest, at, at, &mut |_| {})?;
                 }
                 return Ok(Some(point));
             } else {
@@ -107,7 +109,7 @@ impl<'a> Reader<'a> {
         let first = manifests
             .iter()
             .find(|it| it.time > at && it.kind != ManifestKind::End);
-        first.map_or(Ok(None), |name| self.follow(name, name.time, name.time))
+        first.map_or(Ok(None), |name| self.read_point(name, name.time, name.time))
     }
 
     /// Like [`Reader::point`], but excludes messages that were erased later.
@@ -122,22 +124,23 @@ impl<'a> Reader<'a> {
         let mut erased = point.inventory.erased.clone();
         // Collect the erasures after `at`. A stream that was temporarily excluded starts over after
         // its end marker, so each run of manifests up to an end marker has its own erasures.
-        let own = manifests
+        let start = manifests
             .iter()
             .rposition(|it| it.time <= at)
             .filter(|_| at < u64::MAX);
-        for part in manifests[own.unwrap_or(manifests.len())..]
+        for run in manifests[start.unwrap_or(manifests.len())..]
             .split_inclusive(|it| it.kind == ManifestKind::End)
         {
-            let (points, end) =
-                part.split_at(part.partition_point(|it| it.kind != ManifestKind::End));
+            let (points, end_markers) =
+                run.split_at(run.partition_point(|it| it.kind != ManifestKind::End));
             let last = self.point(points, u64::MAX)?.unwrap_or_default();
             erased |= last.inventory.erased;
-            for name in end {
-                let content = tolerate(self.deployment.get(&name.path()), &mut self.faults)?
-                    .unwrap_or_default();
+            for name in end_markers {
+                let content =
+                    tolerate_object_error(self.deployment.get(&name.path()), &mut self.problems)?
+                        .unwrap_or_default();
                 let mut rest = &content[..];
-                erased.extend(std::iter::from_fn(|| rest.number()));
+                erased.extend(std::iter::from_fn(|| rest.take_varint()));
             }
         }
         point.inventory.alive -= &erased;
@@ -145,37 +148,37 @@ impl<'a> Reader<'a> {
         Ok(Some(point))
     }
 
-    /// Calls `each` with the point's messages in order. Returns the number of unreadable messages.
+    /// Calls `visit` with the point's messages in order. Returns the number of unreadable messages.
     pub fn messages(
         &mut self,
         stream: u64,
         point: &Point,
-        each: &mut EachMessage<'_>,
+        visit: &mut MessageVisitor<'_>,
     ) -> Result<u64, Error> {
         let inventory = &point.inventory;
         let paths: Vec<String> = point.needed_segments().map(|it| it.path(stream)).collect();
         let mut alive = inventory.alive.iter();
         // Counts down with each message that is visited.
         let mut lost = inventory.alive.len();
-        let mut wanted = alive.next();
-        let mut give = |mut rest: &[u8]| {
+        let mut next_live = alive.next();
+        let mut visit_messages = |mut rest: &[u8]| {
             while let Some(Change::Append(sequence, message)) = Change::read(&mut rest) {
-                if wanted.is_some_and(|it| it < sequence) {
+                if next_live.is_some_and(|it| it < sequence) {
                     alive.advance_to(sequence);
-                    wanted = alive.next();
+                    next_live = alive.next();
                 }
-                if wanted == Some(sequence) {
-                    each(sequence, &message)?;
-                    wanted = alive.next();
+                if next_live == Some(sequence) {
+                    visit(sequence, &message)?;
+                    next_live = alive.next();
                     lost -= 1;
                 }
             }
             Ok(())
         };
         self.deployment.get_each(&paths, &mut |_, content| {
-            give(&tolerate(content, &mut self.faults)?.unwrap_or_default())
+            visit_messages(&tolerate_object_error(content, &mut self.problems)?.unwrap_or_default())
         })?;
-        give(&point.tail)?;
+        visit_messages(&point.tail)?;
         Ok(lost)
     }
 
@@ -186,64 +189,71 @@ impl<'a> Reader<'a> {
         manifests: &[ManifestName],
         (since, at): (u64, u64),
         point: &mut Point,
-        each: &mut EachMessage<'_>,
+        visit: &mut MessageVisitor<'_>,
     ) -> Result<u64, Error> {
-        let own = point.place.expect("a point returned by a reader has a position").manifest;
-        let earlier = &manifests[..manifests.partition_point(|it| *it <= own)];
+        let manifest = point
+            .position
+            .expect("a point returned by a reader has a position")
+            .manifest;
+        let earlier = &manifests[..manifests.partition_point(|it| *it <= manifest)];
         let is_first = |it: &ManifestName| it.time <= since || it.kind == ManifestKind::End;
         let first = earlier.iter().rposition(is_first).unwrap_or(0);
         let mut lost = 0;
         // Each message is taken from the first manifest that has it, which keeps them in order.
-        let mut next = 0;
+        let mut next_sequence = 0;
         for name in earlier[first..]
             .iter()
             .filter(|it| it.kind != ManifestKind::End)
         {
-            let Some(mut layer) = self.follow(name, at, since)? else {
+            let Some(mut earlier_point) = self.read_point(name, at, since)? else {
                 continue;
             };
             let mut shared = point.inventory.alive.clone();
-            shared.remove_range(layer.next..);
-            let is_same_history =
-                layer.next <= point.next && shared.is_subset(&layer.inventory.alive);
+            shared.remove_range(earlier_point.next_sequence..);
+            let is_same_history = earlier_point.next_sequence <= point.next_sequence
+                && shared.is_subset(&earlier_point.inventory.alive);
             if is_same_history {
-                layer.inventory.alive -= &point.inventory.erased;
-                layer.inventory.alive.remove_range(..next);
-                lost += self.messages(own.stream, &layer, each)?;
-                next = next.max(layer.next);
+                earlier_point.inventory.alive -= &point.inventory.erased;
+                earlier_point.inventory.alive.remove_range(..next_sequence);
+                lost += self.messages(manifest.stream, &earlier_point, visit)?;
+                next_sequence = next_sequence.max(earlier_point.next_sequence);
                 point.inventory.alive -= shared;
             }
         }
-        Ok(lost + self.messages(own.stream, point, each)?)
+        Ok(lost + self.messages(manifest.stream, point, visit)?)
     }
 
-    /// Calls `each` with the manifest's own point, and then with each delta's point up to time
+    /// Calls `visit` with the manifest's own point, and then with each delta's point up to time
     /// `at`.
-    pub fn each_point(
+    pub fn for_each_point(
         &mut self,
         name: &ManifestName,
         at: u64,
-        each: &mut dyn FnMut(&Point),
+        visit: &mut dyn FnMut(&Point),
     ) -> Result<(), Error> {
-        let Some(mut point) = tolerate(self.deployment.manifest(name), &mut self.faults)? else {
+        let Some(mut point) =
+            tolerate_object_error(self.deployment.manifest(name), &mut self.problems)?
+        else {
             return Ok(());
         };
-        each(&point);
-        self.apply_deltas(&mut point, name, at, at, each)
+        visit(&point);
+        self.apply_deltas(&mut point, name, at, at, visit)
     }
 
     /// Reads a manifest and applies its deltas up to time `at`, ignoring removals after
     /// `removals_until`.
-    fn follow(
+    fn read_point(
         &mut self,
         name: &ManifestName,
         at: u64,
         removals_until: u64,
     ) -> Result<Option<Point>, Error> {
-        let Some(mut point) = tolerate(self.deployment.manifest(name), &mut self.faults)? else {
+        let Some(mut point) =
+            tolerate_object_error(self.deployment.manifest(name), &mut self.problems)?
+        else {
             return Ok(None);
         };
-        point.place = Some(Place {
+        point.position = Some(PointPosition {
             manifest: *name,
             deltas: 0,
         });
@@ -257,27 +267,27 @@ impl<'a> Reader<'a> {
         name: &ManifestName,
         at: u64,
         removals_until: u64,
-        each: &mut dyn FnMut(&Point),
+        visit: &mut dyn FnMut(&Point),
     ) -> Result<(), Error> {
-        let mut expected = 0;
-        for delta in self.deltas.of(name, at, &mut self.faults)? {
-            let changes = self.deltas.changes(&delta)?;
-            let before = point.time;
+        let mut expected_index = 0;
+        for delta in self.deltas.deltas_of(name, at, &mut self.problems)? {
+            let changes = self.deltas.read_changes(&delta)?;
+            let previous_time = point.time;
             let applied = point.apply_with(delta.time, &changes, delta.time <= removals_until);
-            if delta.index != expected || applied.is_none() {
-                point.broken_after.get_or_insert(before);
+            if delta.index != expected_index || applied.is_none() {
+                point.broken_after.get_or_insert(previous_time);
             }
             if applied.is_none() {
-                self.faults
-                    .insert(self.deployment.damaged(&name.path()).into());
+                self.problems
+                    .insert(self.deployment.damaged_error(&name.path()).into());
                 break;
             }
-            expected = delta.index + 1;
-            point.place = Some(Place {
+            expected_index = delta.index + 1;
+            point.position = Some(PointPosition {
                 manifest: *name,
-                deltas: expected,
+                deltas: expected_index,
             });
-            each(point);
+            visit(point);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! A simulated bucket that fails, stalls, drops responses, and applies writes hours late. It also
 //! owns the clock.
 
-use crate::{Bucket, Error, Listed};
+use crate::{Bucket, Error, ListedObject};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use trunkline_base::rng::Rng;
@@ -122,14 +122,14 @@ impl Bucket for SimBucket {
         found.ok_or_else(|| Error::Missing(name.to_owned()))
     }
 
-    fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error> {
+    fn list(&self, folder: &str, enough: usize) -> Result<Vec<ListedObject>, Error> {
         self.state().price += WRITE_PRICE;
         let state = self.request()?;
         let below = state
             .objects
             .range(folder.to_owned()..)
             .map_while(|(name, (_, modified))| {
-                Some(Listed {
+                Some(ListedObject {
                     name: name.strip_prefix(folder)?.to_owned(),
                     modified: *modified,
                 })

@@ -5,7 +5,7 @@ use super::busy_world;
 use super::store::Stream;
 use super::world::{World, reader_of};
 use crate::losses::{ArchivedLoss, dismiss};
-use crate::survey::{ArchiveStatus, whole_until};
+use crate::survey::{ArchiveStatus, complete_until};
 use crate::verify::verify;
 use trunkline_log::{LOSSES_STATE, Loss, LossCause, Losses, SavedState};
 
@@ -58,18 +58,24 @@ fn the_point_before_a_loss_outlives_the_history_and_a_second_loss() {
         panic!("{:?}", losses(&world));
     };
     assert!(messages > 0 && loss.messages == messages);
-    assert_eq!(whole_until(&world.findings(u64::MAX)), None);
+    assert_eq!(complete_until(&world.findings(u64::MAX)), None);
     let deployment = world.deployment();
     assert_eq!(verify(&deployment, &mut |_| {}), Ok([].into()));
-    let then = world.findings(loss.before).remove(0);
-    assert!(matches!(then.standing, ArchiveStatus::Whole(_)), "{then:?}");
+    let then = world.findings(loss.point_time).remove(0);
+    assert!(
+        matches!(then.status, ArchiveStatus::Complete(_)),
+        "{then:?}"
+    );
     let mut reader = reader_of(&deployment);
-    let point = reader.point(&then.manifests, loss.before).unwrap().unwrap();
+    let point = reader
+        .point(&then.manifests, loss.point_time)
+        .unwrap()
+        .unwrap();
     assert_eq!(point.inventory.alive.len(), messages);
     assert_eq!(reader.messages(1, &point, &mut |_, _| Ok(())), Ok(0));
 
     dismiss(&deployment, loss.id).unwrap();
-    assert!(whole_until(&world.findings(u64::MAX)).is_some());
+    assert!(complete_until(&world.findings(u64::MAX)).is_some());
     world.live(60, HOUR);
     assert_eq!(deployment.manifests(1).unwrap().len(), 1);
     assert_eq!(deployment.segments(1), Ok([].into()));

@@ -11,7 +11,7 @@ mod world;
 
 use crate::format::frames::{open, seal};
 use crate::format::keys::MasterKey;
-use crate::survey::{ArchiveStatus, whole_until};
+use crate::survey::{ArchiveStatus, complete_until};
 use crate::verify::verify;
 use bucket::{HOUR, SECOND};
 use store::Stream;
@@ -105,25 +105,28 @@ fn a_started_copy_is_a_trouble_until_it_is_resolved() {
     let mut world = busy_world();
     world.start_copy();
     world.live(32, 10 * SECOND);
-    assert!(world.server.archiver.troubles.is_forked);
+    assert!(world.server.archiver.alerts.is_forked);
     world.resolve();
     world.catch_up();
-    assert!(!world.server.archiver.troubles.is_forked);
-    assert_eq!(world.server.archiver.troubles.damaged, None);
+    assert!(!world.server.archiver.alerts.is_forked);
+    assert_eq!(world.server.archiver.alerts.damaged, None);
 }
 
 #[test]
 fn lost_objects_of_each_kind_are_a_gap_until_the_server_has_made_up_for_them() {
     for kind in ["segments/", "manifests/", "bundles/"] {
         let mut world = busy_world();
-        assert!(whole_until(&world.findings(u64::MAX)).is_some());
+        assert!(complete_until(&world.findings(u64::MAX)).is_some());
         (world.bucket.state().objects).retain(|name, _| !name.contains(kind));
-        assert_eq!(whole_until(&world.findings(u64::MAX)), None, "{kind}");
+        assert_eq!(complete_until(&world.findings(u64::MAX)), None, "{kind}");
         world.live(32, 10 * SECOND);
-        let damage = world.server.archiver.troubles.damaged.as_deref();
+        let damage = world.server.archiver.alerts.damaged.as_deref();
         assert!(damage.is_some_and(|it| it.contains("is missing")), "{kind}");
         world.catch_up();
-        assert!(whole_until(&world.findings(u64::MAX)).is_some(), "{kind}");
+        assert!(
+            complete_until(&world.findings(u64::MAX)).is_some(),
+            "{kind}"
+        );
     }
 }
 
@@ -134,11 +137,8 @@ fn a_stream_that_is_gone_is_a_gap_and_keeps_no_bundle() {
     world.live(100, HOUR);
     assert_eq!(names(&world, "bundles/"), [""; 0]);
     let first = world.findings(u64::MAX).remove(0);
-    assert!(
-        matches!(first.standing, ArchiveStatus::Gone(_)),
-        "{first:?}"
-    );
-    let messages = first.reached.unwrap().messages;
+    assert!(matches!(first.status, ArchiveStatus::Gone(_)), "{first:?}");
+    let messages = first.last_point.unwrap().messages;
     assert_eq!(messages, gone.run.model.messages.len() as u64);
 }
 
@@ -205,7 +205,7 @@ fn a_checkpoint_of_many_streams_has_only_what_has_changed() {
         bytes(&world) - before
     );
     let findings = world.findings(u64::MAX);
-    assert!(findings.len() == 199 && whole_until(&findings).is_some());
+    assert!(findings.len() == 199 && complete_until(&findings).is_some());
 }
 
 /// Amazon charges $0.005 per thousand writes or lists, and less than a tenth of that for reads.
@@ -224,7 +224,7 @@ fn an_emptied_bucket_is_filled_again() {
     let mut world = busy_world();
     world.bucket.state().objects.clear();
     world.catch_up();
-    let damage = world.server.archiver.troubles.damaged.as_deref();
+    let damage = world.server.archiver.alerts.damaged.as_deref();
     assert!(damage.is_some_and(|text| text.contains("were deleted")));
 }
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_log::tap::{
-    Catalog, CatalogStream, Chunk, ERASED_STATE, TapError, TapRequest, TapState, TappedStream,
+    Catalog, CatalogStream, ERASED_STATE, TapChunk, TapError, TapRequest, TapState, TappedStream,
 };
-use trunkline_log::testing::Run;
+use trunkline_log::testing::Harness;
 use trunkline_log::testing::model::{Message, Model};
-use trunkline_log::{Applied, Change, Position, Removal};
+use trunkline_log::{Applied, Change, Position, RemovalMode};
 
 /// The oracle's record: the state at each durable cut, keyed by time, and the stream and time of
 /// each cut that the archive reported as stored.
@@ -27,7 +27,7 @@ pub(super) struct Ledger {
 }
 
 pub(super) struct Stream {
-    pub run: Run,
+    pub run: Harness,
     pub erased: Vec<Rc<Message>>,
     cuts: Vec<(Position, u64, Model)>,
 }
@@ -47,8 +47,8 @@ pub(super) struct Store {
 
 impl Stream {
     pub(super) fn new(seed: u64) -> Stream {
-        let mut run = Run::new(seed);
-        run.how = Removal::Plain;
+        let mut run = Harness::new(seed);
+        run.removal_mode = RemovalMode::Plain;
         Stream {
             run,
             erased: Vec::new(),
@@ -58,10 +58,10 @@ impl Stream {
 
     pub(super) fn flush(&mut self) {
         self.run.log.flush();
-        self.run.settle();
+        self.run.run_until_idle();
     }
 
-    /// Publishes a message at `time`. Later messages of `Run` continue from that timestamp, so
+    /// Publishes a message at `time`. Later messages of `Harness` continue from that timestamp, so
     /// diverging histories have different messages.
     pub(super) fn publish_at(&mut self, time: u64) {
         let message = Message::random(&mut self.run.rng, time, 20);
@@ -99,8 +99,8 @@ impl Stream {
 
     /// Turns the stream into a deposed leader, which keeps running but commits nothing.
     pub(super) fn depose(&mut self) {
-        self.run.log.replicate(Applied::default(), None);
-        self.run.log.replicator().lead();
+        self.run.log.start_replication(Applied::default(), None);
+        self.run.log.replicator().become_leader();
     }
 
     fn copy(&mut self, seed: u64) -> Stream {
@@ -110,7 +110,7 @@ impl Stream {
         for message in &self.run.model.messages {
             copy.run
                 .log
-                .apply(&Change::Append(message.sequence, message.as_new()));
+                .apply(&Change::Append(message.sequence, message.as_new_message()));
         }
         self.run.log.copy_states(&mut states);
         let mut rest = &states[..];
@@ -153,8 +153,8 @@ impl Store {
         }
     }
 
-    pub(super) fn census(&mut self) -> StreamListing {
-        let time = self.time_of_day();
+    pub(super) fn snapshot(&mut self) -> StreamListing {
+        let time = self.wall_clock();
         let listed = |number: &u64| CatalogStream {
             number: *number,
             account: "A".to_owned(),
@@ -196,16 +196,16 @@ impl Store {
 }
 
 impl Host for Store {
-    fn ask(&self, number: u64, request: TapRequest) -> Result<Chunk, TapError> {
+    fn request_tap(&self, number: u64, request: TapRequest) -> Result<TapChunk, TapError> {
         let mut streams = self.streams.borrow_mut();
         let mut ledger = self.ledger.borrow_mut();
-        let stream = streams.get_mut(&number).ok_or(TapError::Elsewhere)?;
+        let stream = streams.get_mut(&number).ok_or(TapError::NotServedHere)?;
         if self.is_busy && self.random().is_multiple_of(3) {
-            stream.run.change(6);
+            stream.run.apply_random_op(6);
         }
         match request {
             TapRequest::Confirm if self.mutant == Some(Mutant::ConfirmsAtOnce) => {
-                return Ok(Chunk::default());
+                return Ok(TapChunk::default());
             }
             TapRequest::Stored {
                 archived: Some(archived),
@@ -213,9 +213,12 @@ impl Host for Store {
             } => ledger.stored.push((number, archived.time)),
             _ => {}
         }
-        let mut answer = stream.run.log.answer_tap(request, self.time_of_day());
+        let mut answer = stream
+            .run
+            .log
+            .handle_tap_request(request, self.wall_clock());
         match &mut answer {
-            Ok(Chunk {
+            Ok(TapChunk {
                 cut: Some(cut),
                 states,
                 ..
@@ -239,7 +242,7 @@ impl Host for Store {
         answer
     }
 
-    fn pause(&self) {
+    fn sleep_before_retry(&self) {
         self.bucket.pass(SECOND / 3);
     }
 
@@ -247,7 +250,7 @@ impl Host for Store {
         Now::from_duration(Duration::from_nanos(self.bucket.state().now))
     }
 
-    fn time_of_day(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         self.bucket.pass(1000) + self.skew
     }
 

@@ -7,14 +7,14 @@
 use super::Mutant;
 use super::bucket::{HOUR, SECOND, SimBucket};
 use super::store::{Store, Stream};
-use crate::archiver::{Archiver, Job, Setup};
-use crate::collector::forget;
+use crate::archiver::{Archiver, ArchiverConfig, Job};
+use crate::collector::mark_deleted;
 use crate::deployment::Deployment;
 use crate::format::names::ManifestKind;
 use crate::format::points::{Point, encoded_messages};
 use crate::losses::dismiss;
 use crate::reader::Reader;
-use crate::survey::{ArchiveStatus, StreamFinding, Survey, whole_until};
+use crate::survey::{ArchiveStatus, CheckpointScan, StreamReport, complete_until};
 use crate::{Host, Settings, claims, verify};
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -58,16 +58,16 @@ impl Server {
             .streams
             .borrow_mut()
             .values_mut()
-            .for_each(|it| it.publish_at(store.time_of_day()));
+            .for_each(|it| it.publish_at(store.wall_clock()));
         let settings = Settings {
             interval: Duration::from_secs(10),
             history: Duration::from_nanos(HISTORY),
             object_bytes: 6000,
-            uploads: 2,
+            max_uploads: 2,
         };
         let writer = store.random();
         let bucket = Arc::clone(bucket);
-        let archiver = Archiver::new(Setup {
+        let archiver = Archiver::new(ArchiverConfig {
             bucket,
             key: None,
             cluster: Some(CLUSTER),
@@ -85,10 +85,10 @@ impl Server {
     /// Runs one interval, in which at most `jobs` jobs complete, in random order.
     fn work(&mut self, jobs: u32, rng: &mut Rng) {
         self.archiver
-            .follow_list(self.store.census(), self.store.now());
+            .start_round(self.store.snapshot(), self.store.now());
         for _ in 0..jobs {
-            if self.archiver.wants_list() {
-                self.archiver.close_round(self.store.census());
+            if self.archiver.needs_list() {
+                self.archiver.finish_round(self.store.snapshot());
             }
             self.jobs.extend(std::iter::from_fn(|| {
                 self.archiver.take_job(self.store.now())
@@ -121,7 +121,8 @@ impl Server {
             } else {
                 4
             };
-            (0..[0, 0, 1, 3, 30][rng.below(5) as usize]).for_each(|_| stream.run.change(removals));
+            (0..[0, 0, 1, 3, 30][rng.below(5) as usize])
+                .for_each(|_| stream.run.apply_random_op(removals));
         }
     }
 }
@@ -320,9 +321,9 @@ impl World {
             );
         }
         assert!(
-            reader.faults.is_empty(),
+            reader.problems.is_empty(),
             "a kept point is lost: {:?}",
-            reader.faults
+            reader.problems
         );
         self.bucket.state().away_until = away_until;
     }
@@ -350,10 +351,10 @@ impl World {
         }
     }
 
-    pub(super) fn findings(&self, at: u64) -> Vec<StreamFinding> {
+    pub(super) fn findings(&self, at: u64) -> Vec<StreamReport> {
         let deployment = self.deployment();
         let mut reader = reader_of(&deployment);
-        let survey = Survey::read(&deployment, at, &mut reader.faults).unwrap();
+        let survey = CheckpointScan::read(&deployment, at, &mut reader.problems).unwrap();
         survey.all_streams(&mut reader, true).unwrap()
     }
 
@@ -379,8 +380,8 @@ impl World {
         self.dismiss_setbacks();
         // A crash may have lost some pending deletions.
         for one in self.findings(u64::MAX) {
-            if matches!(one.standing, ArchiveStatus::Gone(_)) {
-                forget(&self.deployment(), one.number, self.bucket.pass(0)).unwrap();
+            if matches!(one.status, ArchiveStatus::Gone(_)) {
+                mark_deleted(&self.deployment(), one.number, self.bucket.pass(0)).unwrap();
             }
         }
         let writes = self.bucket.state().writes_of_streams;
@@ -404,7 +405,7 @@ impl World {
         if self.copies.is_empty() {
             self.check_garbage(&deployment);
             let findings = self.findings(u64::MAX);
-            assert!(whole_until(&findings).is_some(), "{findings:?}");
+            assert!(complete_until(&findings).is_some(), "{findings:?}");
         }
     }
 
@@ -461,10 +462,10 @@ fn model_of(reader: &mut Reader<'_>, stream: u64, point: &Point) -> Model {
         }));
         Ok(())
     });
-    assert_eq!(lost, Ok(0), "a kept point is lost: {:?}", reader.faults);
+    assert_eq!(lost, Ok(0), "a kept point is lost: {:?}", reader.problems);
     Model {
         messages,
-        last: point.next - 1,
+        last: point.next_sequence - 1,
         last_time: point.last_time,
         states: point.states.clone(),
     }

@@ -4,9 +4,9 @@
 //! Invariant: a failed bundle upload is retried unchanged, so a gap in a writer's bundle numbers
 //! means a lost object.
 
-use super::{Context, Follower, STREAM_TIMEOUT, follow_request};
+use super::{JobContext, STREAM_TIMEOUT, TapFollower, follow_request};
 use crate::bucket::Error;
-use crate::format::bundles::Parts;
+use crate::format::bundles::BundleParts;
 use crate::format::names::BundleName;
 use crate::format::points::Delta;
 use trunkline_log::tap::{Cut, TapError, TapRequest};
@@ -14,15 +14,15 @@ use trunkline_log::{Change, Sequence};
 
 #[derive(Debug, Default)]
 pub(crate) struct Bundle {
-    drafts: Vec<PendingDelta>,
+    pending: Vec<PendingDelta>,
     /// The time of the earliest delta, and the content. `None` until the deltas are gathered.
-    gathered: Option<(Option<u64>, Parts)>,
+    gathered: Option<(Option<u64>, BundleParts)>,
 }
 
 #[derive(Debug)]
 struct PendingDelta {
-    follower: Box<Follower>,
-    from: Sequence,
+    follower: Box<TapFollower>,
+    next_sequence: Sequence,
     changes: Vec<u8>,
     state_bytes: usize,
     stage: Stage,
@@ -36,19 +36,19 @@ enum Stage {
     Confirming(Cut),
     Ready(Cut),
     /// The stream has dropped out of this bundle, and gets its restore point from a later job.
-    Left,
+    Dropped,
 }
 
 impl Bundle {
-    pub(crate) fn add(&mut self, follower: Box<Follower>) {
-        let from = follower
+    pub(crate) fn add(&mut self, follower: Box<TapFollower>) {
+        let next_sequence = follower
             .chain
             .as_ref()
             .expect("a delta has a manifest")
-            .next;
-        self.drafts.push(PendingDelta {
+            .next_sequence;
+        self.pending.push(PendingDelta {
             follower,
-            from,
+            next_sequence,
             changes: Vec::new(),
             state_bytes: 0,
             stage: Stage::Reading,
@@ -56,13 +56,13 @@ impl Bundle {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.drafts.is_empty()
+        self.pending.is_empty()
     }
 
     /// Returns the streams, each with whether the bundle holds its delta.
-    pub(crate) fn into_streams(self) -> impl Iterator<Item = (u64, Box<Follower>, bool)> {
-        let drafts = self.drafts.into_iter();
-        drafts.map(|it| {
+    pub(crate) fn into_streams(self) -> impl Iterator<Item = (u64, Box<TapFollower>, bool)> {
+        let pending = self.pending.into_iter();
+        pending.map(|it| {
             (
                 it.follower.stream,
                 it.follower,
@@ -73,37 +73,40 @@ impl Bundle {
 
     /// Releases the streams, but keeps the gathered content.
     pub(crate) fn release_streams(&mut self) -> Vec<u64> {
-        self.drafts.drain(..).map(|it| it.follower.stream).collect()
+        self.pending
+            .drain(..)
+            .map(|it| it.follower.stream)
+            .collect()
     }
 
     /// Uploads the bundle. Returns `false` if there was nothing to upload.
-    pub(crate) fn upload(&mut self, context: &Context<'_>) -> Result<bool, Error> {
+    pub(crate) fn upload(&mut self, context: &JobContext<'_>) -> Result<bool, Error> {
         let gathered = self
             .gathered
-            .get_or_insert_with(|| gather(&mut self.drafts, context));
+            .get_or_insert_with(|| gather(&mut self.pending, context));
         let (Some(time), ref content) = *gathered else {
             return Ok(false);
         };
         let name = BundleName {
             writer: context.writer,
-            number: context.next_bundle,
+            parse_number: context.next_bundle,
             time,
         };
         context.deployment.put_bundle(&name.path(), content)?;
-        for draft in &mut self.drafts {
-            if let Stage::Ready(cut) = &draft.stage {
-                let own = draft.follower.stored.as_mut();
-                let own = own.expect("a delta has a manifest");
-                own.bundles.insert(name.number);
-                own.bundles.optimize();
-                own.bundles_end = name.number + 1;
-                own.time = cut.time;
-                own.whole_until = cut.time;
-                own.messages = cut.messages;
-                own.last = cut.next - 1;
-                own.losses = Some(cut.losses);
+        for delta in &mut self.pending {
+            if let Stage::Ready(cut) = &delta.stage {
+                let upload = delta.follower.last_upload.as_mut();
+                let upload = upload.expect("a delta has a manifest");
+                upload.bundles.insert(name.parse_number);
+                upload.bundles.optimize();
+                upload.bundles_end = name.parse_number + 1;
+                upload.time = cut.time;
+                upload.current_until = cut.time;
+                upload.messages = cut.messages;
+                upload.last_sequence = cut.next - 1;
+                upload.losses = Some(cut.losses);
                 // A delta purges no erasures from the segments.
-                draft.follower.note_stored(cut, 0, context);
+                delta.follower.record_stored(cut, 0, context);
             }
         }
         Ok(true)
@@ -111,56 +114,60 @@ impl Bundle {
 }
 
 /// Polls the streams round-robin, so that their waits for disks and replicas overlap.
-fn gather(drafts: &mut [PendingDelta], context: &Context<'_>) -> (Option<u64>, Parts) {
+fn gather(pending: &mut [PendingDelta], context: &JobContext<'_>) -> (Option<u64>, BundleParts) {
     let host = context.host;
-    let mut room = 2 * context.settings.object_bytes;
-    let mut open: Vec<&mut PendingDelta> = drafts.iter_mut().collect();
-    let mut moved_at = host.now();
-    while !open.is_empty() && host.now().since(moved_at) < STREAM_TIMEOUT {
-        let mut has_moved = false;
-        for draft in &mut open {
-            match draft.step(&mut room, context) {
-                Ok(()) => has_moved = true,
+    let mut budget = 2 * context.settings.object_bytes;
+    let mut active: Vec<&mut PendingDelta> = pending.iter_mut().collect();
+    let mut last_progress_at = host.now();
+    while !active.is_empty() && host.now().since(last_progress_at) < STREAM_TIMEOUT {
+        let mut has_progress = false;
+        for delta in &mut active {
+            match delta.advance(&mut budget, context) {
+                Ok(()) => has_progress = true,
                 Err(TapError::Wait) => {}
-                Err(_) => (draft.stage, draft.follower.has_loose_changes) = (Stage::Left, true),
+                Err(_) => {
+                    (delta.stage, delta.follower.has_unsaved_changes) = (Stage::Dropped, true)
+                }
             }
         }
-        open.retain(|it| matches!(it.stage, Stage::Reading | Stage::Confirming(_)));
-        if has_moved {
-            moved_at = host.now();
+        active.retain(|it| matches!(it.stage, Stage::Reading | Stage::Confirming(_)));
+        if has_progress {
+            last_progress_at = host.now();
         } else {
-            host.pause()
+            host.sleep_before_retry()
         }
     }
     // A stalled stream must not delay the next bundle too. This flag makes its next point a
     // manifest.
-    for draft in open {
-        draft.follower.has_loose_changes = true;
+    for delta in active {
+        delta.follower.has_unsaved_changes = true;
     }
-    let mut content = Parts::default();
-    let earliest = drafts
+    let mut content = BundleParts::default();
+    let earliest = pending
         .iter_mut()
-        .filter_map(|draft| draft.write(&mut content))
+        .filter_map(|delta| delta.write(&mut content))
         .min();
     (earliest, content)
 }
 
 impl PendingDelta {
-    fn step(&mut self, room: &mut usize, context: &Context<'_>) -> Result<(), TapError> {
+    fn advance(&mut self, budget: &mut usize, context: &JobContext<'_>) -> Result<(), TapError> {
         if let Stage::Confirming(cut) = &mut self.stage {
-            self.follower.try_ask(TapRequest::Confirm, context.host)?;
+            self.follower
+                .try_request(TapRequest::Confirm, context.host)?;
             self.stage = Stage::Ready(std::mem::take(cut));
             return Ok(());
         }
-        if *room == 0 || self.changes.len() > context.settings.chain_bytes() {
-            self.stage = Stage::Left;
+        if *budget == 0 || self.changes.len() > context.settings.chain_bytes() {
+            self.stage = Stage::Dropped;
             return Ok(());
         }
-        let request = follow_request(self.from, self.state_bytes, &context.settings);
+        let request = follow_request(self.next_sequence, self.state_bytes, &context.settings);
         let known_erasures = self.follower.erasures.len();
-        let chunk = self.follower.try_ask(request, context.host)?;
-        let before = self.changes.len();
-        (self.from, self.state_bytes) = (chunk.next, self.state_bytes + chunk.states.len());
+        let chunk = self.follower.try_request(request, context.host)?;
+        let old_len = self.changes.len();
+        (self.next_sequence, self.state_bytes) =
+            (chunk.next, self.state_bytes + chunk.states.len());
         for (first, last) in chunk.removed {
             Change::Remove(first, last).write(&mut self.changes);
         }
@@ -174,18 +181,18 @@ impl PendingDelta {
             Change::SkipTo(cut.next, cut.last_time).write(&mut self.changes);
             self.stage = Stage::Confirming(cut);
         }
-        *room = room.saturating_sub(self.changes.len() - before);
+        *budget = budget.saturating_sub(self.changes.len() - old_len);
         Ok(())
     }
 
     /// Adds the stream's delta to `bundle` and returns its time, if the delta is ready.
-    fn write(&mut self, bundle: &mut Parts) -> Option<u64> {
+    fn write(&mut self, bundle: &mut BundleParts) -> Option<u64> {
         let changes = std::mem::take(&mut self.changes);
         let Stage::Ready(cut) = &self.stage else {
             return None;
         };
-        let own = self.follower.base.zip(self.follower.chain.as_mut());
-        let (base, chain) = own.expect("a delta has a manifest");
+        let base_and_chain = self.follower.base.zip(self.follower.chain.as_mut());
+        let (base, chain) = base_and_chain.expect("a delta has a manifest");
         let manifest = [base.stream, base.generation, base.time];
         bundle.add(&Delta {
             manifest,
@@ -193,7 +200,7 @@ impl PendingDelta {
             time: cut.time,
             changes: &changes,
         });
-        (chain.deltas, chain.bytes, chain.next) =
+        (chain.deltas, chain.bytes, chain.next_sequence) =
             (chain.deltas + 1, chain.bytes + changes.len(), cut.next);
         Some(cut.time)
     }

@@ -3,7 +3,7 @@
 //! Invariant: a manifest lists only segments of its predecessor, and new segments named after the
 //! predecessor's generation. The collector relies on this.
 
-use super::{Chain, Context, Follower, follow_request};
+use super::{DeltaChain, JobContext, TapFollower, follow_request};
 use crate::bucket::Error;
 use crate::format::checkpoints::Upload;
 use crate::format::names::{ManifestKind, ManifestName, SegmentName};
@@ -11,7 +11,7 @@ use crate::format::points::{Segment, encoded_messages};
 use roaring::RoaringTreemap;
 use std::ops::RangeInclusive;
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{Chunk, Cut, TapError, TapRequest};
+use trunkline_log::tap::{Cut, TapChunk, TapError, TapRequest};
 use trunkline_log::{Change, Sequence};
 
 /// Number of segments after which a job yields to other streams.
@@ -26,7 +26,7 @@ struct PendingSegment {
     first: Option<Sequence>,
     messages: u64,
     /// Offset of the last chunk that contains messages.
-    last_chunk: usize,
+    last_chunk_offset: usize,
 }
 
 impl PendingSegment {
@@ -35,59 +35,59 @@ impl PendingSegment {
         self.bytes.clear();
         self.first = None;
         self.messages = 0;
-        self.last_chunk = 0;
+        self.last_chunk_offset = 0;
     }
 
-    fn add(&mut self, chunk: &Chunk) {
+    fn add(&mut self, chunk: &TapChunk) {
         for (first, last) in &chunk.present {
             self.first.get_or_insert(*first);
             self.messages += last - first + 1;
-            self.last_chunk = self.bytes.len();
+            self.last_chunk_offset = self.bytes.len();
         }
         self.bytes.extend_from_slice(&chunk.messages);
     }
 }
 
-impl Follower {
+impl TapFollower {
     /// Returns `false` if the job yielded to other streams before writing the manifest.
     pub(super) fn write_manifest(
         &mut self,
         has_changes: bool,
-        context: &Context<'_>,
+        context: &JobContext<'_>,
     ) -> Result<bool, Error> {
         // An active stream gets an open manifest, which deltas may follow.
         let is_active = self
             .chain
             .as_ref()
             .is_some_and(|chain| has_changes || chain.deltas > 0);
-        self.has_loose_changes = true;
+        self.has_unsaved_changes = true;
         if self.planned_erasures.is_none() {
-            self.plan(is_active, context.host.now());
+            self.plan_rewrites(is_active, context.host.now());
         }
-        let mut uploads = 0;
-        let mut draft = PendingSegment::default();
+        let mut segments_uploaded = 0;
+        let mut pending = PendingSegment::default();
         let mut states = Vec::new();
         while let Some(range) = self.next_outdated(context) {
             self.rewrite(range, context)?;
-            uploads += 1;
-            if uploads == SEGMENTS_PER_JOB {
+            segments_uploaded += 1;
+            if segments_uploaded == SEGMENTS_PER_JOB {
                 return Ok(false);
             }
         }
-        self.ask(TapRequest::AllStates, context.host)?;
+        self.request(TapRequest::AllStates, context.host)?;
         let mut from = self.inventory.segments_end();
         loop {
-            let chunk = self.ask(
+            let chunk = self.request(
                 follow_request(from, states.len(), &context.settings),
                 context.host,
             )?;
-            draft.add(&chunk);
+            pending.add(&chunk);
             if chunk.cut.is_none() {
                 // Reserve the full size at once. Growing incrementally would copy the bytes and
                 // touch twice as many pages.
-                draft.bytes.reserve_exact(
+                pending.bytes.reserve_exact(
                     (context.settings.object_bytes + context.settings.chunk_bytes())
-                        .saturating_sub(draft.bytes.len()),
+                        .saturating_sub(pending.bytes.len()),
                 );
             }
             states.extend(chunk.states);
@@ -96,23 +96,23 @@ impl Follower {
                 Some(_) => context.settings.tail_bytes(),
                 None => context.settings.object_bytes - context.settings.chunk_bytes(),
             };
-            if draft.bytes.len() >= bytes_max {
-                let segment = self.upload(&draft, context)?;
-                draft.clear();
+            if pending.bytes.len() >= bytes_max {
+                let segment = self.upload_segment(&pending, context)?;
+                pending.clear();
                 self.inventory.segments.extend(segment);
-                uploads += 1;
+                segments_uploaded += 1;
             }
             if let Some(cut) = chunk.cut {
-                self.commit(&cut, [draft.bytes, states], is_active, context)?;
+                self.upload_manifest(&cut, [pending.bytes, states], is_active, context)?;
                 return Ok(true);
-            } else if uploads == SEGMENTS_PER_JOB {
+            } else if segments_uploaded == SEGMENTS_PER_JOB {
                 return Ok(false);
             }
         }
     }
 
     /// Chooses the segments to rewrite.
-    fn plan(&mut self, is_active: bool, now: Now) {
+    fn plan_rewrites(&mut self, is_active: bool, now: Now) {
         self.drop_empty_segments();
         let inventory = &self.inventory;
         let segments = &self.inventory.segments;
@@ -122,16 +122,19 @@ impl Follower {
             &[]
         };
         for sequence in erasures {
-            let segment = segments.get(segments.partition_point(|it| it.last < *sequence));
-            self.outdated
-                .extend(segment.filter(|it| it.first <= *sequence).map(|it| it.name));
+            let segment = segments.get(segments.partition_point(|entry| entry.last < *sequence));
+            self.outdated_segments.extend(
+                segment
+                    .filter(|entry| entry.first <= *sequence)
+                    .map(|entry| entry.name),
+            );
         }
         // Skip the first segment of an active stream, because the stream's limits will soon remove
         // the rest of that segment.
         let candidates = segments.iter().skip(usize::from(is_active));
-        let sparse = candidates.filter(|it| inventory.alive_in(it) * 2 < it.messages);
-        self.outdated
-            .extend(sparse.take(COMPACTED_MAX).map(|it| it.name));
+        let sparse = candidates.filter(|entry| inventory.alive_in(entry) * 2 < entry.messages);
+        self.outdated_segments
+            .extend(sparse.take(COMPACTED_MAX).map(|entry| entry.name));
         self.planned_erasures = Some(erasures.len());
     }
 
@@ -142,57 +145,61 @@ impl Follower {
     }
 
     /// Returns the index range of an outdated segment and the neighbours to merge with it.
-    fn next_outdated(&self, context: &Context<'_>) -> Option<RangeInclusive<usize>> {
+    fn next_outdated(&self, context: &JobContext<'_>) -> Option<RangeInclusive<usize>> {
         let segments = &self.inventory.segments;
         let settings = &context.settings;
-        let is_outdated = |it: &Segment| self.outdated.contains(&it.name);
+        let is_outdated = |it: &Segment| self.outdated_segments.contains(&it.name);
         let bytes_of =
             |it: &Segment| (it.bytes / it.messages).saturating_mul(self.inventory.alive_in(it));
-        let place = segments.iter().position(is_outdated)?;
-        let mut total = bytes_of(&segments[place]);
-        let mut joins = |it: &&Segment| {
+        let index = segments.iter().position(is_outdated)?;
+        let mut total = bytes_of(&segments[index]);
+        let mut can_merge = |it: &&Segment| {
             let bytes = bytes_of(it);
-            let room = (settings.object_bytes as u64).saturating_sub(total);
-            let fits = bytes <= room && (is_outdated(it) || bytes < settings.tail_bytes() as u64);
+            let remaining = (settings.object_bytes as u64).saturating_sub(total);
+            let fits =
+                bytes <= remaining && (is_outdated(it) || bytes < settings.tail_bytes() as u64);
             total += if fits { bytes } else { 0 };
             fits
         };
-        let before = segments[..place]
+        let merged_before = segments[..index]
             .iter()
             .rev()
-            .take_while(&mut joins)
+            .take_while(&mut can_merge)
             .count();
-        Some(place - before..=place + segments[place + 1..].iter().take_while(joins).count())
+        Some(
+            index - merged_before
+                ..=index + segments[index + 1..].iter().take_while(can_merge).count(),
+        )
     }
 
     fn rewrite(
         &mut self,
-        places: RangeInclusive<usize>,
-        context: &Context<'_>,
+        indexes: RangeInclusive<usize>,
+        context: &JobContext<'_>,
     ) -> Result<(), Error> {
         let segments = &self.inventory.segments;
         let bytes = context.settings.chunk_bytes();
-        let mut from = segments[*places.start()].first;
-        let end = segments[*places.end()].last + 1;
-        let mut draft = PendingSegment::default();
+        let mut from = segments[*indexes.start()].first;
+        let end = segments[*indexes.end()].last + 1;
+        let mut pending = PendingSegment::default();
         while from < end {
-            let chunk = self.ask(TapRequest::Read { from, end, bytes }, context.host)?;
-            draft.add(&chunk);
+            let chunk = self.request(TapRequest::Read { from, end, bytes }, context.host)?;
+            pending.add(&chunk);
             from = chunk.next;
         }
-        let segment = self.upload(&draft, context)?;
-        self.inventory.segments.splice(places, segment);
+        let segment = self.upload_segment(&pending, context)?;
+        self.inventory.segments.splice(indexes, segment);
         Ok(())
     }
 
-    /// Uploads `draft` as a segment. Returns `None` if it has no messages.
-    fn upload(
+    /// Uploads `pending` as a segment. Returns `None` if it has no messages.
+    fn upload_segment(
         &self,
-        draft: &PendingSegment,
-        context: &Context<'_>,
+        pending: &PendingSegment,
+        context: &JobContext<'_>,
     ) -> Result<Option<Segment>, Error> {
-        let last = encoded_messages(&draft.bytes[draft.last_chunk..]).last();
-        let Some((first, (last, message))) = draft.first.zip(last) else {
+        let last = encoded_messages(&pending.bytes[pending.last_chunk_offset..]).last();
+        let Some((first, (last, message))) = pending.first.zip(last) else {
             return Ok(None);
         };
         let name = SegmentName {
@@ -201,14 +208,14 @@ impl Follower {
         };
         context
             .deployment
-            .put(&name.path(self.stream), &draft.bytes)?;
-        let bytes = draft.bytes.len() as u64;
+            .put(&name.path(self.stream), &pending.bytes)?;
+        let bytes = pending.bytes.len() as u64;
         let last_checksum = crc32c::crc32c(message).into();
         Ok(Some(Segment {
             name,
             first,
             last,
-            messages: draft.messages,
+            messages: pending.messages,
             bytes,
             last_checksum,
         }))
@@ -216,14 +223,14 @@ impl Follower {
 
     /// Has the stream confirm `cut` (the consistent state that was read), and uploads the manifest
     /// for it. `changes` holds the encoded tail messages and states.
-    fn commit(
+    fn upload_manifest(
         &mut self,
         cut: &Cut,
         changes: [Vec<u8>; 2],
         is_active: bool,
-        context: &Context<'_>,
+        context: &JobContext<'_>,
     ) -> Result<(), Error> {
-        self.ask(TapRequest::Confirm, context.host)?;
+        self.request(TapRequest::Confirm, context.host)?;
         // Check that `base` is still the newest manifest. An upload that took effect late may have
         // allowed the collector to delete segments that the new manifest lists.
         if self.chain.take().is_none()
@@ -234,7 +241,7 @@ impl Follower {
         let name = ManifestName {
             stream: self.stream,
             generation: self.generation() + 1,
-            time: cut.time.max(self.failed_time + 1),
+            time: cut.time.max(self.failed_manifest_time + 1),
             writer: context.writer,
             kind: if is_active {
                 ManifestKind::Open(context.next_bundle)
@@ -244,8 +251,8 @@ impl Follower {
         };
         self.drop_empty_segments();
         let inventory = &mut self.inventory;
-        if !(1..=name.time).contains(&inventory.since) {
-            inventory.since = name.time;
+        if !(1..=name.time).contains(&inventory.first_point_time) {
+            inventory.first_point_time = name.time;
         }
         // A diverged history may have erased other messages with these sequences.
         inventory.erased -= &inventory.alive;
@@ -254,35 +261,35 @@ impl Follower {
         let mut content = inventory.to_bytes();
         changes.into_iter().for_each(|part| content.extend(part));
         Change::SkipTo(cut.next, cut.last_time).write(&mut content);
-        self.failed_time = name.time;
+        self.failed_manifest_time = name.time;
         context.deployment.put(&name.path(), &content)?;
 
         self.base = Some(name);
-        self.failed_time = 0;
-        self.chain = Some(Chain {
-            began: context.host.now(),
+        self.failed_manifest_time = 0;
+        self.chain = Some(DeltaChain {
+            started_at: context.host.now(),
             deltas: 0,
             bytes: 0,
-            next: cut.next,
+            next_sequence: cut.next,
         });
-        self.stored = Some(Upload {
+        self.last_upload = Some(Upload {
             manifest: name,
             bundles: RoaringTreemap::new(),
             bundles_end: context.next_bundle,
             segments: Some(self.inventory.segments.iter().map(|it| it.name).collect()),
             time: name.time,
             messages: cut.messages,
-            last: cut.next - 1,
-            whole_until: cut.time,
+            last_sequence: cut.next - 1,
+            current_until: cut.time,
             losses: Some(cut.losses),
             setbacks: Vec::new(),
         });
-        self.outdated.clear();
+        self.outdated_segments.clear();
         let erasures = self
             .planned_erasures
             .take()
             .expect("each manifest is planned");
-        self.note_stored(cut, erasures, context);
+        self.record_stored(cut, erasures, context);
         Ok(())
     }
 }

@@ -24,14 +24,14 @@ use crate::host::{Host, Settings};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::codec::Put;
+use trunkline_base::codec::Encode;
 use trunkline_log::Sequence;
-use trunkline_log::tap::{Archived, Chunk, Cut, TapError, TapRequest, TapState, TappedStream};
+use trunkline_log::tap::{Archived, Cut, TapChunk, TapError, TapRequest, TapState, TappedStream};
 
 pub(crate) use bundle::Bundle;
 
 /// How long a manifest accepts deltas. This limits how long bundles are needed.
-const OPEN_FOR: Duration = Duration::from_secs(6 * 3600);
+const MANIFEST_OPEN_TIME: Duration = Duration::from_secs(6 * 3600);
 /// Number of pending erasures that triggers a rewrite of their segments. A smaller number of
 /// erasures is batched for up to [`MANIFEST_OPEN_TIME`].
 const ERASURES_MAX: usize = 4096;
@@ -39,7 +39,7 @@ const ERASURES_MAX: usize = 4096;
 const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The environment of one job.
-pub(crate) struct Context<'a> {
+pub(crate) struct JobContext<'a> {
     pub(crate) deployment: &'a Deployment,
     pub(crate) host: &'a dyn Host,
     pub(crate) settings: Settings,
@@ -58,12 +58,12 @@ pub(crate) enum Uploader {
     /// The bucket has the stream's end marker, or no objects of the stream. Holds the last erasure
     /// in that marker.
     Ended(Option<Sequence>),
-    Following(Box<Follower>),
+    Following(Box<TapFollower>),
 }
 
 /// The kind of point that a stream needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum NextPoint {
     /// Holds the estimated size in bytes.
     Delta(usize),
     Manifest,
@@ -71,38 +71,38 @@ pub(crate) enum Need {
 
 /// The uploader's state for a stream whose tap is attached.
 #[derive(Debug, Default)]
-pub(crate) struct Follower {
+pub(crate) struct TapFollower {
     stream: u64,
     inventory: Inventory,
     /// The newest manifest in the bucket.
     base: Option<ManifestName>,
     /// `None` unless this uploader wrote `base` and has not attempted a later manifest.
-    chain: Option<Chain>,
+    chain: Option<DeltaChain>,
     /// Whether changes were read from the tap that are not in any point yet.
-    has_loose_changes: bool,
+    has_unsaved_changes: bool,
     /// The time of a manifest whose upload failed but may still take effect.
-    failed_time: u64,
+    failed_manifest_time: u64,
     /// The erasures of the last cut that the stream still lists.
     erasures: Vec<Sequence>,
     /// When the erased bytes must be purged from the segments. Until then, restores already omit
     /// them.
-    erasures_due: Option<Now>,
+    erasures_due_at: Option<Now>,
     /// The last point that this uploader stored.
-    stored: Option<Upload>,
+    last_upload: Option<Upload>,
     /// How many of `erasures` the next manifest purges. `None` until that manifest is planned.
     planned_erasures: Option<usize>,
     /// Segments to rewrite from the stream.
-    outdated: BTreeSet<SegmentName>,
+    outdated_segments: BTreeSet<SegmentName>,
 }
 
 /// The deltas that follow a manifest.
 #[derive(Debug)]
-struct Chain {
-    began: Now,
+struct DeltaChain {
+    started_at: Now,
     deltas: u64,
     bytes: usize,
     /// The first sequence that is not in any point.
-    next: Sequence,
+    next_sequence: Sequence,
 }
 
 impl Uploader {
@@ -114,7 +114,7 @@ impl Uploader {
     pub(crate) fn stored(&self) -> Option<&Upload> {
         match self {
             Uploader::Dormant(upload) => Some(upload),
-            Uploader::Following(own) => own.stored.as_ref(),
+            Uploader::Following(follower) => follower.last_upload.as_ref(),
             Uploader::Unknown | Uploader::Ended(_) => None,
         }
     }
@@ -123,40 +123,45 @@ impl Uploader {
     pub(crate) fn matches_stored(&self, state: TapState) -> bool {
         match (self, state) {
             (Uploader::Dormant(_), TapState::Unloaded) => true,
-            (Uploader::Following(own), TapState::Unchanged) => {
-                !own.has_loose_changes && own.stored.is_some()
+            (Uploader::Following(follower), TapState::Unchanged) => {
+                !follower.has_unsaved_changes && follower.last_upload.is_some()
             }
             _ => false,
         }
     }
 
-    pub(crate) fn need(
+    pub(crate) fn next_point(
         &self,
         stream: &TappedStream,
         next_bundle: u64,
         settings: &Settings,
         now: Now,
-    ) -> Option<Need> {
-        let (own, new_bytes) = match (self, stream.state) {
+    ) -> Option<NextPoint> {
+        let (follower, new_bytes) = match (self, stream.state) {
             (_, TapState::Deleted | TapState::Excluded) if self.has_ended(stream) => return None,
             (Uploader::Dormant(_), TapState::Unloaded) => return None,
-            (Uploader::Following(own), TapState::Unchanged) => (own, None),
-            (Uploader::Following(own), TapState::Changed(bytes)) => {
-                (own, usize::try_from(bytes).ok())
+            (Uploader::Following(follower), TapState::Unchanged) => (follower, None),
+            (Uploader::Following(follower), TapState::Changed(bytes)) => {
+                (follower, usize::try_from(bytes).ok())
             }
-            _ => return Some(Need::Manifest),
+            _ => return Some(NextPoint::Manifest),
         };
-        let is_settled = !own.has_loose_changes && !own.are_erasures_due(now);
-        let Some((base, chain)) = own.base.zip(own.chain.as_ref()).filter(|_| is_settled) else {
-            return Some(Need::Manifest);
+        let is_clean = !follower.has_unsaved_changes && !follower.are_erasures_due(now);
+        let Some((base, chain)) = follower
+            .base
+            .zip(follower.chain.as_ref())
+            .filter(|_| is_clean)
+        else {
+            return Some(NextPoint::Manifest);
         };
-        let is_open = base.window().contains(&next_bundle) && now.since(chain.began) < OPEN_FOR;
+        let is_open = base.window().contains(&next_bundle)
+            && now.since(chain.started_at) < MANIFEST_OPEN_TIME;
         match new_bytes {
             None if is_open || base.kind == ManifestKind::Closed => None,
             Some(bytes) if is_open && chain.bytes + bytes < settings.chain_bytes() => {
-                Some(Need::Delta(bytes))
+                Some(NextPoint::Delta(bytes))
             }
-            _ => Some(Need::Manifest),
+            _ => Some(NextPoint::Manifest),
         }
     }
 
@@ -165,18 +170,20 @@ impl Uploader {
     pub(crate) fn write_manifest(
         &mut self,
         stream: &TappedStream,
-        context: &Context<'_>,
+        context: &JobContext<'_>,
     ) -> Result<bool, Error> {
         match (&*self, stream.state) {
-            (_, TapState::Offline) => return Err(TapError::Elsewhere.into()),
+            (_, TapState::Offline) => return Err(TapError::NotServedHere.into()),
             (_, TapState::Deleted | TapState::Excluded) => {
                 *self = Uploader::Unknown;
-                let author = (context.host.time_of_day(), context.writer);
-                write_end(stream, context.deployment, author)?;
+                let author = (context.host.wall_clock(), context.writer);
+                write_end_marker(stream, context.deployment, author)?;
                 if let (TapState::Excluded, erasures @ 1..) = (stream.state, stream.erasures.len())
                 {
-                    context.host.ask(stream.number, TapRequest::Attach)?;
-                    context.host.ask(
+                    context
+                        .host
+                        .request_tap(stream.number, TapRequest::Attach)?;
+                    context.host.request_tap(
                         stream.number,
                         TapRequest::Stored {
                             archived: None,
@@ -193,10 +200,10 @@ impl Uploader {
                 *self = resume::resume(stream, context)?;
             }
         }
-        let Uploader::Following(own) = self else {
+        let Uploader::Following(follower) = self else {
             return Ok(true);
         };
-        let result = own.write_manifest(stream.state != TapState::Unchanged, context);
+        let result = follower.write_manifest(stream.state != TapState::Unchanged, context);
         if result == Err(Error::Stream(TapError::Detached)) {
             *self = Uploader::Unknown;
         }
@@ -205,14 +212,14 @@ impl Uploader {
 }
 
 /// Writes the end marker of a deleted or excluded stream.
-pub(crate) fn write_end(
+pub(crate) fn write_end_marker(
     listed: &TappedStream,
     deployment: &Deployment,
     (time, writer): (u64, u64),
 ) -> Result<(), Error> {
     let stream = listed.number;
     let mut content = Vec::new();
-    content.numbers(&listed.erasures);
+    content.put_varints(&listed.erasures);
     let generation = match deployment.newest_manifest(stream)? {
         // Skip a duplicate end marker only for an excluded stream. A deletion is reported just
         // once, and the existing marker may belong to a writer that is later discarded.
@@ -241,12 +248,12 @@ pub(crate) fn write_end(
     )
 }
 
-impl Follower {
+impl TapFollower {
     /// Sends one request to the stream, and applies the response to the inventory.
-    fn try_ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapError> {
-        let chunk = host.ask(self.stream, request)?;
+    fn try_request(&mut self, request: TapRequest, host: &dyn Host) -> Result<TapChunk, TapError> {
+        let chunk = host.request_tap(self.stream, request)?;
         let inventory = &mut self.inventory;
-        self.has_loose_changes = true;
+        self.has_unsaved_changes = true;
         for (first, last) in &chunk.removed {
             inventory.alive.remove_range(first..=last);
         }
@@ -265,27 +272,32 @@ impl Follower {
             inventory.erased.extend(&cut.erasures);
             self.erasures.clone_from(&cut.erasures);
             // Erasures inherited from an earlier uploader may already have waited a long time.
-            let wait = self.stored.as_ref().map_or(Duration::ZERO, |_| OPEN_FOR);
-            let due = self.erasures_due.unwrap_or_else(|| host.now().after(wait));
-            self.erasures_due = (!self.erasures.is_empty()).then_some(due);
+            let wait = self
+                .last_upload
+                .as_ref()
+                .map_or(Duration::ZERO, |_| MANIFEST_OPEN_TIME);
+            let due = self
+                .erasures_due_at
+                .unwrap_or_else(|| host.now().after(wait));
+            self.erasures_due_at = (!self.erasures.is_empty()).then_some(due);
         }
         Ok(chunk)
     }
 
-    fn ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapError> {
-        let until = host.now().after(STREAM_TIMEOUT);
+    fn request(&mut self, request: TapRequest, host: &dyn Host) -> Result<TapChunk, TapError> {
+        let deadline = host.now().after(STREAM_TIMEOUT);
         loop {
-            match self.try_ask(request, host) {
-                Err(TapError::Wait) if host.now() < until => host.pause(),
-                answer => return answer,
+            match self.try_request(request, host) {
+                Err(TapError::Wait) if host.now() < deadline => host.sleep_before_retry(),
+                response => return response,
             }
         }
     }
 
     /// Records that the point for `cut` is in the bucket, and that it has purged the first
     /// `purged_count` erasures.
-    fn note_stored(&mut self, cut: &Cut, erasures: usize, context: &Context<'_>) {
-        let since = self.inventory.since;
+    fn record_stored(&mut self, cut: &Cut, purged_count: usize, context: &JobContext<'_>) {
+        let since = self.inventory.first_point_time;
         let history = context.settings.history_nanos();
         let archived = Archived {
             last: cut.next - 1,
@@ -295,26 +307,26 @@ impl Follower {
         };
         // If the stream misses this request, it reports the erasures again.
         if self
-            .ask(
+            .request(
                 TapRequest::Stored {
                     archived: Some(archived),
-                    erasures,
+                    erasures: purged_count,
                 },
                 context.host,
             )
             .is_ok()
         {
-            self.erasures.drain(..erasures);
-            if erasures > 0 {
-                let due = context.host.now().after(OPEN_FOR);
-                self.erasures_due = (!self.erasures.is_empty()).then_some(due);
+            self.erasures.drain(..purged_count);
+            if purged_count > 0 {
+                let due = context.host.now().after(MANIFEST_OPEN_TIME);
+                self.erasures_due_at = (!self.erasures.is_empty()).then_some(due);
             }
         }
-        self.has_loose_changes = false;
+        self.has_unsaved_changes = false;
     }
 
     fn are_erasures_due(&self, now: Now) -> bool {
-        self.erasures.len() >= ERASURES_MAX || self.erasures_due.is_some_and(|due| due <= now)
+        self.erasures.len() >= ERASURES_MAX || self.erasures_due_at.is_some_and(|due| due <= now)
     }
 
     fn generation(&self) -> u64 {

@@ -6,41 +6,45 @@
 //!
 //! Invariant: a reused segment contains every message that the stream has in its range.
 
-use super::{Context, Follower, Uploader};
+use super::{JobContext, TapFollower, Uploader};
 use crate::bucket::Error;
-use crate::deployment::tolerate;
+use crate::deployment::tolerate_object_error;
 use crate::format::checkpoints::Upload;
 use crate::format::names::{ManifestKind, ManifestName};
 use crate::format::points::{Point, Segment, encoded_messages};
 use roaring::RoaringTreemap;
 use std::collections::BTreeSet;
 use trunkline_log::Sequence;
-use trunkline_log::tap::{Archived, Chunk, TapRequest, TapState, TappedStream};
+use trunkline_log::tap::{Archived, TapChunk, TapRequest, TapState, TappedStream};
 
-pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Uploader, Error> {
+pub(super) fn resume(stream: &TappedStream, context: &JobContext<'_>) -> Result<Uploader, Error> {
     let base = context.deployment.newest_manifest(stream.number)?;
-    let point = readable(base, context)?;
-    let stored = if point.inventory.segments.is_empty() {
+    let point = read_base(base, context)?;
+    let stored_segments = if point.inventory.segments.is_empty() {
         BTreeSet::new()
     } else {
         context.deployment.segments(stream.number)?
     };
     let listed = point.inventory.segments.iter().map(|it| it.name);
-    let outdated: BTreeSet<_> = listed.filter(|it| !stored.contains(it)).collect();
+    let outdated_segments: BTreeSet<_> =
+        listed.filter(|it| !stored_segments.contains(it)).collect();
     if stream.state == TapState::Unloaded
-        && outdated.is_empty()
+        && outdated_segments.is_empty()
         && let Some(manifest) = base.filter(|it| it.kind == ManifestKind::Closed)
-        && equals(&point, &context.host.ask(stream.number, TapRequest::Peek)?)
+        && matches_peek(
+            &point,
+            &context.host.request_tap(stream.number, TapRequest::Peek)?,
+        )
     {
-        let since = point.inventory.since;
+        let since = point.inventory.first_point_time;
         let history = context.settings.history_nanos();
         let archived = Archived {
-            last: point.next - 1,
+            last: point.next_sequence - 1,
             time: point.time,
             since,
             history,
         };
-        context.host.ask(
+        context.host.request_tap(
             stream.number,
             TapRequest::Stored {
                 archived: Some(archived),
@@ -54,78 +58,87 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
             segments: Some(point.needed_segments().collect()),
             time: point.time,
             messages: point.inventory.alive.len(),
-            last: point.next - 1,
-            whole_until: point.time,
+            last_sequence: point.next_sequence - 1,
+            current_until: point.time,
             losses: Some(point.losses().all().len() as u64),
             setbacks: Vec::new(),
         })));
     }
-    let mut own = Follower {
+    let mut follower = TapFollower {
         stream: stream.number,
         inventory: point.inventory,
         base,
-        outdated,
-        ..Follower::default()
+        outdated_segments,
+        ..TapFollower::default()
     };
-    own.inventory.account.clone_from(&stream.account);
-    own.inventory.stream.clone_from(&stream.name);
-    own.keep_complete_segments(context)?;
-    own.keep_common_history(context)?;
-    Ok(Uploader::Following(Box::new(own)))
+    follower.inventory.account.clone_from(&stream.account);
+    follower.inventory.stream.clone_from(&stream.name);
+    follower.keep_complete_segments(context)?;
+    follower.keep_common_history(context)?;
+    Ok(Uploader::Following(Box::new(follower)))
 }
 
 /// Reads the base manifest. Without a readable one, the stream starts from an empty point.
-fn readable(base: Option<ManifestName>, context: &Context<'_>) -> Result<Point, Error> {
+fn read_base(base: Option<ManifestName>, context: &JobContext<'_>) -> Result<Point, Error> {
     let Some(name) = base.filter(|it| it.kind != ManifestKind::End) else {
         return Ok(Point::default());
     };
-    Ok(tolerate(context.deployment.manifest(&name), &mut BTreeSet::new())?.unwrap_or_default())
+    Ok(
+        tolerate_object_error(context.deployment.manifest(&name), &mut BTreeSet::new())?
+            .unwrap_or_default(),
+    )
 }
 
 /// Whether the unloaded stream, as summarised in `peeked`, still equals `point`.
-fn equals(point: &Point, peeked: &Chunk) -> bool {
-    let mut own = Point::default();
-    let figures = (point.next, point.last_time, point.inventory.alive.len());
+fn matches_peek(point: &Point, peeked: &TapChunk) -> bool {
+    let mut peeked_point = Point::default();
+    let summary = (
+        point.next_sequence,
+        point.last_time,
+        point.inventory.alive.len(),
+    );
     peeked
         .cut
         .as_ref()
-        .is_some_and(|it| (it.next, it.last_time, it.messages) == figures)
-        && own.apply(0, &peeked.states).is_some()
-        && own.states == point.states
+        .is_some_and(|it| (it.next, it.last_time, it.messages) == summary)
+        && peeked_point.apply(0, &peeked.states).is_some()
+        && peeked_point.states == point.states
 }
 
-impl Follower {
+impl TapFollower {
     /// Attaches the tap (the stream's feed of changes), and keeps the segments before the first
     /// message that the manifest lacks.
-    fn keep_complete_segments(&mut self, context: &Context<'_>) -> Result<(), Error> {
+    fn keep_complete_segments(&mut self, context: &JobContext<'_>) -> Result<(), Error> {
         let archived = std::mem::take(&mut self.inventory.alive);
-        let next = self.ask(TapRequest::Attach, context.host)?.next;
+        let next = self.request(TapRequest::Attach, context.host)?.next;
         let mut from = 1;
         let end = self.inventory.segments_end().min(next);
         while from < end {
-            from = self.ask(TapRequest::Scan { from, end }, context.host)?.next;
+            from = self
+                .request(TapRequest::Scan { from, end }, context.host)?
+                .next;
         }
-        let lacking = (&self.inventory.alive - &archived).min().unwrap_or(next);
-        self.inventory.segments.retain(|it| it.last < lacking);
+        let first_missing = (&self.inventory.alive - &archived).min().unwrap_or(next);
+        self.inventory.segments.retain(|it| it.last < first_missing);
         Ok(())
     }
 
     /// Drops trailing segments until the last live message in them is identical to the stream's.
-    fn keep_common_history(&mut self, context: &Context<'_>) -> Result<(), Error> {
+    fn keep_common_history(&mut self, context: &JobContext<'_>) -> Result<(), Error> {
         while let Some(segment) = self.inventory.segments.last().copied() {
             let alive = &self.inventory.alive;
             // The highest live sequence up to the end of the segment.
-            let last = alive
+            let last_alive = alive
                 .rank(segment.last)
                 .checked_sub(1)
                 .and_then(|it| alive.select(it));
-            if let Some(from) = last.filter(|it| *it >= segment.first) {
-                let read = TapRequest::Read {
+            if let Some(from) = last_alive.filter(|it| *it >= segment.first) {
+                let request = TapRequest::Read {
                     from,
                     end: from + 1,
                     bytes: 1,
                 };
-                let message = self.ask(read, context.host)?.messages;
+                let message = self.request(request, context.host)?.messages;
                 if message.is_empty() {
                     self.inventory.alive.remove(from);
                     continue;
@@ -143,13 +156,13 @@ impl Follower {
         segment: &Segment,
         sequence: Sequence,
         message: &[u8],
-        context: &Context<'_>,
+        context: &JobContext<'_>,
     ) -> Result<bool, Error> {
         if sequence == segment.last {
             return Ok(u64::from(crc32c::crc32c(message)) == segment.last_checksum);
         }
         let content = context.deployment.get(&segment.name.path(self.stream));
-        let content = tolerate(content, &mut BTreeSet::new())?.unwrap_or_default();
+        let content = tolerate_object_error(content, &mut BTreeSet::new())?.unwrap_or_default();
         Ok(encoded_messages(&content).any(|it| it == (sequence, message)))
     }
 }

@@ -10,38 +10,38 @@ mod table;
 use crate::ids::ClientNumber;
 use std::borrow::Cow;
 
-pub use table::{FailureTable, Recent, RowKey, WINDOW};
+pub use table::{FailureTable, RecentFailure, RowKey, WINDOW};
 
 /// How the work failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
-    RefusedPublish,
-    RefusedRequest,
-    RefusedSubscription,
-    RefusedConnection,
+    RejectedPublish,
+    RejectedRequest,
+    RejectedSubscription,
+    RejectedConnection,
     /// The server closed a connection that it had admitted.
     Disconnected,
     /// A message was lost without any client being notified.
     Dropped,
     /// The server stopped trying to deliver a message or complete a batch.
-    GivenUp,
+    Abandoned,
     /// The server resent a message. Excludes the redeliveries that a JetStream consumer already
     /// counts.
-    Repeated,
+    Resent,
 }
 
 impl Outcome {
     /// The name used in metrics and lists.
     pub fn name(self) -> &'static str {
         match self {
-            Outcome::RefusedPublish => "refused_publish",
-            Outcome::RefusedRequest => "refused_request",
-            Outcome::RefusedSubscription => "refused_subscription",
-            Outcome::RefusedConnection => "refused_connection",
+            Outcome::RejectedPublish => "refused_publish",
+            Outcome::RejectedRequest => "refused_request",
+            Outcome::RejectedSubscription => "refused_subscription",
+            Outcome::RejectedConnection => "refused_connection",
             Outcome::Disconnected => "disconnected",
             Outcome::Dropped => "dropped",
-            Outcome::GivenUp => "given_up",
-            Outcome::Repeated => "repeated",
+            Outcome::Abandoned => "given_up",
+            Outcome::Resent => "repeated",
         }
     }
 }
@@ -53,7 +53,7 @@ pub struct Reason {
     pub name: &'static str,
     /// A broader reason that includes this one. Users' alert rules match on the broader reason.
     /// Metrics therefore put it in the label `reason`, and put `name` in the label `cause`.
-    pub wider: Option<&'static str>,
+    pub parent: Option<&'static str>,
     /// Whether healthy applications cause this failure, as with a lost compare-and-set. An expected
     /// failure raises an alert only if almost all attempts fail.
     pub is_expected: bool,
@@ -64,15 +64,15 @@ impl Reason {
         Reason {
             outcome,
             name,
-            wider: None,
+            parent: None,
             is_expected: false,
         }
     }
 
     #[must_use]
-    pub fn within(self, wider: &'static str) -> Reason {
+    pub fn with_parent(self, parent: &'static str) -> Reason {
         Reason {
-            wider: (wider != self.name).then_some(wider),
+            parent: (parent != self.name).then_some(parent),
             ..self
         }
     }
@@ -89,7 +89,7 @@ impl Reason {
 /// The account, stream, consumer and client that a failure affects. Unknown or inapplicable fields
 /// are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AffectedParty {
+pub struct FailureScope {
     pub account: String,
     pub stream: String,
     pub consumer: String,
@@ -100,7 +100,7 @@ pub struct AffectedParty {
 
 /// One instance of a failure. The console shows it only to logged-in users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Example {
+pub struct FailureExample {
     pub subject: String,
     /// The reply subject, which identifies the client on any server of the cluster.
     pub inbox: String,
@@ -111,7 +111,7 @@ pub struct Example {
     pub sequence: Option<u64>,
 }
 
-impl Example {
+impl FailureExample {
     /// The first token of the subject.
     pub fn topic(&self) -> &str {
         self.subject.split('.').next().unwrap_or_default()
@@ -125,15 +125,15 @@ pub struct Failure {
     /// A description of the reason, visible to everyone who may see alerts.
     pub text: Cow<'static, str>,
     pub count: u64,
-    pub whom: AffectedParty,
-    pub example: Example,
+    pub scope: FailureScope,
+    pub example: FailureExample,
 }
 
 /// Length at which a failure's texts are truncated. Stream and consumer names are never longer.
 const TEXT_BYTES_MAX: usize = 255;
 
 /// Truncates client-supplied text for storage in a failure.
-pub fn kept(text: impl AsRef<[u8]>) -> String {
+pub fn truncate_text(text: impl AsRef<[u8]>) -> String {
     let text = text.as_ref();
     String::from_utf8_lossy(&text[..text.len().min(TEXT_BYTES_MAX)]).into_owned()
 }
@@ -144,40 +144,40 @@ impl Failure {
         Failure {
             reason,
             text: if text.len() > TEXT_BYTES_MAX {
-                kept(&*text).into()
+                truncate_text(&*text).into()
             } else {
                 text
             },
             count: 1,
-            whom: AffectedParty::default(),
-            example: Example::default(),
+            scope: FailureScope::default(),
+            example: FailureExample::default(),
         }
     }
 
     #[must_use]
-    pub fn times(self, count: u64) -> Failure {
+    pub fn with_count(self, count: u64) -> Failure {
         Failure { count, ..self }
     }
 
     /// Sets the subject and reply subject of the affected message. Either may be empty.
     #[must_use]
-    pub fn of_message(mut self, subject: &[u8], reply: &[u8]) -> Failure {
-        self.example.subject = kept(subject);
-        self.example.inbox = kept(reply);
+    pub fn with_message(mut self, subject: &[u8], reply: &[u8]) -> Failure {
+        self.example.subject = truncate_text(subject);
+        self.example.inbox = truncate_text(reply);
         self
     }
 
     /// Sets the affected stream and consumer. `consumer` may be empty.
     #[must_use]
-    pub fn of_stream(mut self, stream: &str, consumer: &str) -> Failure {
-        self.whom.stream = kept(stream);
-        self.whom.consumer = kept(consumer);
+    pub fn with_stream(mut self, stream: &str, consumer: &str) -> Failure {
+        self.scope.stream = truncate_text(stream);
+        self.scope.consumer = truncate_text(consumer);
         self
     }
 
     #[must_use]
     pub fn with_detail(mut self, detail: &str) -> Failure {
-        self.example.detail = kept(detail);
+        self.example.detail = truncate_text(detail);
         self
     }
 }

@@ -9,7 +9,7 @@ mod repeats;
 use crate::clock::Now;
 use crate::ids::ClientNumber;
 use crate::peer_address::PeerAddress;
-use repeats::Repeats;
+use repeats::RateLimiter;
 use std::sync::Arc;
 
 /// nats-server's log levels. `Error` means that a person should investigate.
@@ -55,13 +55,17 @@ pub struct Record {
     pub level: Level,
     pub text: String,
     /// The connection named at the start of the text, if any.
-    pub about: Option<Box<About>>,
+    pub connection: Option<Box<ConnectionInfo>>,
 }
 
 impl Record {
     pub fn new(level: Level, line: impl Into<Line>) -> Record {
-        let Line { text, about } = line.into();
-        Record { level, text, about }
+        let Line { text, connection } = line.into();
+        Record {
+            level,
+            text,
+            connection,
+        }
     }
 }
 
@@ -69,19 +73,19 @@ impl Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     text: String,
-    about: Option<Box<About>>,
+    connection: Option<Box<ConnectionInfo>>,
 }
 
 impl Line {
     /// Creates a line whose first `connection.prefix_len` bytes name the connection.
-    pub fn about(about: About, text: String) -> Line {
+    pub fn for_connection(connection: ConnectionInfo, text: String) -> Line {
         assert!(
-            text.is_char_boundary(about.prefix),
+            text.is_char_boundary(connection.prefix_len),
             "the prefix is a part of the text"
         );
         Line {
             text,
-            about: Some(Box::new(about)),
+            connection: Some(Box::new(connection)),
         }
     }
 
@@ -92,7 +96,10 @@ impl Line {
 
 impl From<String> for Line {
     fn from(text: String) -> Line {
-        Line { text, about: None }
+        Line {
+            text,
+            connection: None,
+        }
     }
 }
 
@@ -104,13 +111,13 @@ impl From<&str> for Line {
 
 /// The connection that a log line concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct About {
+pub struct ConnectionInfo {
     pub number: ClientNumber,
     pub origin: PeerAddress,
     /// `None` until the client has logged in.
-    pub party: Option<Arc<ClientIdentity>>,
+    pub identity: Option<Arc<ClientIdentity>>,
     /// Length of the text prefix that repeats these fields.
-    pub prefix: usize,
+    pub prefix_len: usize,
 }
 
 /// The identity of a connection's client. Unknown fields are empty, and none is secret.
@@ -119,37 +126,37 @@ pub struct ClientIdentity {
     /// The concatenated fields. Every connection holds a `ClientIdentity`, so it must be small.
     text: Box<str>,
     /// The offsets of the second, third and fourth fields.
-    starts: [u32; 3],
+    field_starts: [u32; 3],
 }
 
 impl ClientIdentity {
-    pub fn new(shown: &str, program: &str, account: &str, user: &str) -> ClientIdentity {
+    pub fn new(display_name: &str, program: &str, account: &str, user: &str) -> ClientIdentity {
         let mut end = 0;
-        let starts = [shown, program, account].map(|field| {
+        let field_starts = [display_name, program, account].map(|field| {
             end += field.len();
             u32::try_from(end).expect("the fields are no longer than a control line")
         });
-        let text = [shown, program, account, user].concat().into();
-        ClientIdentity { text, starts }
+        let text = [display_name, program, account, user].concat().into();
+        ClientIdentity { text, field_starts }
     }
 
     /// The client as nats-server logs it, with quotes: `"v1.0:go:name" - "$G/user:bob"`.
-    pub fn shown(&self) -> &str {
-        &self.text[..self.starts[0] as usize]
+    pub fn display_name(&self) -> &str {
+        &self.text[..self.field_starts[0] as usize]
     }
 
     /// The client's version, language and name, such as `v1.0:go:name`.
     pub fn program(&self) -> &str {
-        &self.text[self.starts[0] as usize..self.starts[1] as usize]
+        &self.text[self.field_starts[0] as usize..self.field_starts[1] as usize]
     }
 
     pub fn account(&self) -> &str {
-        &self.text[self.starts[1] as usize..self.starts[2] as usize]
+        &self.text[self.field_starts[1] as usize..self.field_starts[2] as usize]
     }
 
     /// A user's name, or the public key of an nkey.
     pub fn user(&self) -> &str {
-        &self.text[self.starts[2] as usize..]
+        &self.text[self.field_starts[2] as usize..]
     }
 }
 
@@ -160,7 +167,7 @@ pub struct Log {
     pub debug: bool,
     pub trace: bool,
     records: Vec<Record>,
-    repeats: Repeats,
+    rate_limiter: RateLimiter,
 }
 
 impl Log {
@@ -180,8 +187,8 @@ impl Log {
     /// Only the first line per key is logged in each second. When the second ends, another line
     /// reports the key and the number of suppressed lines.
     pub fn add_rate_limited(&mut self, now: Now, level: Level, key: &str, line: impl Into<Line>) {
-        self.tell_repeats(now);
-        if self.repeats.admits(now, level, key) {
+        self.flush_repeats(now);
+        if self.rate_limiter.try_admit(now, level, key) {
             self.add(level, line);
         }
     }
@@ -189,20 +196,20 @@ impl Log {
     /// Like `add_rate_limited`, for a line about one client. The text is the key, and the number of
     /// keys per client is limited.
     pub fn add_rate_limited_for_client(&mut self, now: Now, level: Level, line: Line) {
-        self.tell_repeats(now);
-        if self.repeats.admits_of_client(now, level, &line) {
+        self.flush_repeats(now);
+        if self.rate_limiter.try_admit_for_client(now, level, &line) {
             self.add(level, line);
         }
     }
 
-    /// When [`Log::tell_repeats`] will have lines to add, if ever.
+    /// When [`Log::flush_repeats`] will have lines to add, if ever.
     pub fn deadline(&self) -> Option<Now> {
-        self.repeats.deadline()
+        self.rate_limiter.deadline()
     }
 
     /// Logs the numbers of suppressed lines, if the current second has ended.
-    pub fn tell_repeats(&mut self, now: Now) {
-        self.repeats.end(now, &mut self.records);
+    pub fn flush_repeats(&mut self, now: Now) {
+        self.rate_limiter.finish_period(now, &mut self.records);
     }
 
     pub fn debug<L: Into<Line>>(&mut self, line: impl FnOnce() -> L) {

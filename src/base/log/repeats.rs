@@ -10,7 +10,7 @@
 //! - Lines that are not about one client have keys chosen by the server, and a separate limit.
 //! - Each one-second period starts with its first line, so no timer runs while the log is quiet.
 
-use super::{About, Level, Line, Record};
+use super::{ConnectionInfo, Level, Line, Record};
 use crate::clock::Now;
 use crate::ids::ClientNumber;
 use std::collections::BTreeMap;
@@ -21,142 +21,153 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Maximum distinct lines per second. Applies separately to lines about clients and to all others.
 const LINES_MAX: usize = 256;
 /// Maximum distinct lines per second about one client.
-const LINES_OF_ONE_MAX: usize = 32;
+const LINES_PER_CLIENT_MAX: usize = 32;
 
 /// The lines seen in the current second.
 #[derive(Debug, Default)]
-pub(super) struct Repeats {
+pub(super) struct RateLimiter {
     /// When the second ends; `None` before its first line.
-    ends: Option<Now>,
+    period_end: Option<Now>,
     /// Lines about clients, keyed by text. `server_lines` has the other lines, by key.
-    of_clients: BTreeMap<Box<str>, Seen>,
-    of_all: BTreeMap<Box<str>, Seen>,
+    client_lines: BTreeMap<Box<str>, SeenLine>,
+    server_lines: BTreeMap<Box<str>, SeenLine>,
     clients: BTreeMap<ClientNumber, ClientLines>,
     /// Number of lines suppressed by [`LINES_MAX`].
-    others: u64,
-    left_out: bool,
+    over_limit: u64,
+    has_suppressed: bool,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct SeenLine {
     level: Level,
-    about: Option<Box<About>>,
-    left_out: u64,
+    connection: Option<Box<ConnectionInfo>>,
+    suppressed: u64,
 }
 
 /// The line counts of one client.
 #[derive(Debug)]
 struct ClientLines {
-    about: Box<About>,
+    connection: Box<ConnectionInfo>,
     /// The prefix of the client's lines.
-    label: Box<str>,
+    prefix: Box<str>,
     lines: usize,
-    /// Number of lines suppressed by [`LINES_OF_ONE_MAX`].
-    others: u64,
+    /// Number of lines suppressed by [`LINES_PER_CLIENT_MAX`].
+    over_limit: u64,
 }
 
-impl Repeats {
+impl RateLimiter {
     /// Counts a line with this key, and returns whether it may be logged now. Call
     /// [`RateLimiter::finish_period`] first.
-    pub(super) fn admits(&mut self, now: Now, level: Level, key: &str) -> bool {
-        self.ends.get_or_insert_with(|| now.after(PERIOD));
-        if let Some(seen) = self.of_all.get_mut(key) {
-            seen.left_out += 1;
-        } else if self.of_all.len() >= LINES_MAX {
-            self.others += 1;
+    pub(super) fn try_admit(&mut self, now: Now, level: Level, key: &str) -> bool {
+        self.period_end.get_or_insert_with(|| now.after(PERIOD));
+        if let Some(seen) = self.server_lines.get_mut(key) {
+            seen.suppressed += 1;
+        } else if self.server_lines.len() >= LINES_MAX {
+            self.over_limit += 1;
         } else {
-            self.of_all.insert(key.into(), Seen::first(level, None));
+            self.server_lines
+                .insert(key.into(), SeenLine::new(level, None));
             return true;
         }
-        self.left_out = true;
+        self.has_suppressed = true;
         false
     }
 
     /// Counts a line about a client, and returns whether it may be logged now. Call
     /// [`RateLimiter::finish_period`] first.
-    pub(super) fn admits_of_client(&mut self, now: Now, level: Level, line: &Line) -> bool {
-        let Some(about) = &line.about else {
-            return self.admits(now, level, line.text());
+    pub(super) fn try_admit_for_client(&mut self, now: Now, level: Level, line: &Line) -> bool {
+        let Some(connection) = &line.connection else {
+            return self.try_admit(now, level, line.text());
         };
-        self.ends.get_or_insert_with(|| now.after(PERIOD));
-        let is_full = self.of_clients.len() >= LINES_MAX;
-        let talker = self.clients.get_mut(&about.number);
-        if let Some(seen) = self.of_clients.get_mut(line.text()) {
-            seen.left_out += 1;
-        } else if let Some(talker) = talker.filter(|it| is_full || it.lines >= LINES_OF_ONE_MAX) {
-            talker.others += 1;
+        self.period_end.get_or_insert_with(|| now.after(PERIOD));
+        let is_full = self.client_lines.len() >= LINES_MAX;
+        let client = self.clients.get_mut(&connection.number);
+        if let Some(seen) = self.client_lines.get_mut(line.text()) {
+            seen.suppressed += 1;
+        } else if let Some(client) =
+            client.filter(|counts| is_full || counts.lines >= LINES_PER_CLIENT_MAX)
+        {
+            client.over_limit += 1;
         } else if is_full {
-            self.others += 1;
+            self.over_limit += 1;
         } else {
-            let seen = Seen::first(level, Some(about.clone()));
-            self.of_clients.insert(line.text().into(), seen);
-            let talker = self.clients.entry(about.number);
-            talker
-                .or_insert_with(|| ClientLines::new(line, about))
+            let seen = SeenLine::new(level, Some(connection.clone()));
+            self.client_lines.insert(line.text().into(), seen);
+            let client = self.clients.entry(connection.number);
+            client
+                .or_insert_with(|| ClientLines::new(line, connection))
                 .lines += 1;
             return true;
         }
-        self.left_out = true;
+        self.has_suppressed = true;
         false
     }
 
     pub(super) fn deadline(&self) -> Option<Now> {
-        self.ends.filter(|_| self.left_out)
+        self.period_end.filter(|_| self.has_suppressed)
     }
 
     /// If the second has ended, logs how many lines were suppressed.
-    pub(super) fn end(&mut self, now: Now, into: &mut Vec<Record>) {
-        if self.ends.is_none_or(|ends| now < ends) {
+    pub(super) fn finish_period(&mut self, now: Now, out: &mut Vec<Record>) {
+        if self.period_end.is_none_or(|period_end| now < period_end) {
             return;
         }
         let ended = std::mem::take(self);
-        for (key, seen) in ended.of_all.into_iter().chain(ended.of_clients) {
-            let Seen {
+        for (key, seen) in ended.server_lines.into_iter().chain(ended.client_lines) {
+            let SeenLine {
                 level,
-                about,
-                left_out,
+                connection,
+                suppressed,
             } = seen;
-            if left_out > 0 {
-                let text = format!("{key} ({left_out} more within one second)");
-                into.push(Record { level, text, about });
+            if suppressed > 0 {
+                let text = format!("{key} ({suppressed} more within one second)");
+                out.push(Record {
+                    level,
+                    text,
+                    connection,
+                });
             }
         }
-        for talker in ended.clients.into_values().filter(|it| it.others > 0) {
-            let label = &talker.label;
-            let others = talker.others;
-            into.push(Record {
+        for client in ended
+            .clients
+            .into_values()
+            .filter(|counts| counts.over_limit > 0)
+        {
+            let prefix = &client.prefix;
+            let over_limit = client.over_limit;
+            out.push(Record {
                 level: Level::Error,
-                text: format!("{label}{others} more lines of other kinds within one second"),
-                about: Some(talker.about),
+                text: format!("{prefix}{over_limit} more lines of other kinds within one second"),
+                connection: Some(client.connection),
             });
         }
-        if ended.others > 0 {
+        if ended.over_limit > 0 {
             let text = format!(
                 "{} more lines of other kinds within one second",
-                ended.others
+                ended.over_limit
             );
-            into.push(Record::new(Level::Error, text));
+            out.push(Record::new(Level::Error, text));
         }
     }
 }
 
-impl Seen {
-    fn first(level: Level, about: Option<Box<About>>) -> Seen {
-        Seen {
+impl SeenLine {
+    fn new(level: Level, connection: Option<Box<ConnectionInfo>>) -> SeenLine {
+        SeenLine {
             level,
-            about,
-            left_out: 0,
+            connection,
+            suppressed: 0,
         }
     }
 }
 
 impl ClientLines {
-    fn new(line: &Line, about: &About) -> ClientLines {
+    fn new(line: &Line, connection: &ConnectionInfo) -> ClientLines {
         ClientLines {
-            about: Box::new(about.clone()),
-            label: line.text()[..about.prefix].into(),
+            connection: Box::new(connection.clone()),
+            prefix: line.text()[..connection.prefix_len].into(),
             lines: 0,
-            others: 0,
+            over_limit: 0,
         }
     }
 }
@@ -189,9 +200,9 @@ mod tests {
             "the first of each"
         );
         assert_eq!(log.deadline(), Some(at(1000)));
-        log.tell_repeats(at(999));
+        log.flush_repeats(at(999));
         assert!(log.is_empty(), "the second is not over");
-        log.tell_repeats(at(1000));
+        log.flush_repeats(at(1000));
         assert_eq!(texts(&mut log), ["too many (3 more within one second)"]);
         assert_eq!(log.deadline(), None);
         log.add_rate_limited(at(1001), Level::Error, "too many", "cid:5 - too many");
@@ -212,36 +223,38 @@ mod tests {
 
     fn line_of(number: u64, text: &str) -> Line {
         let label = format!("cid:{number} - ");
-        let about = About {
+        let connection = ConnectionInfo {
             number: ClientNumber(number),
             origin: SocketAddr::from(([192, 0, 2, 1], 7)).into(),
-            party: None,
-            prefix: label.len(),
+            identity: None,
+            prefix_len: label.len(),
         };
-        Line::about(about, label + text)
+        Line::for_connection(connection, label + text)
     }
 
     #[test]
     fn lines_of_one_client_are_limited_and_hide_no_others() {
         let mut log = Log::default();
-        for number in 0..LINES_OF_ONE_MAX + 2 {
+        for number in 0..LINES_PER_CLIENT_MAX + 2 {
             log.add_rate_limited_for_client(
                 at(0),
                 Level::Error,
                 line_of(1, &format!("subject {number}")),
             );
         }
-        assert_eq!(texts(&mut log).len(), LINES_OF_ONE_MAX);
+        assert_eq!(texts(&mut log).len(), LINES_PER_CLIENT_MAX);
         log.add_rate_limited_for_client(at(0), Level::Error, line_of(1, "subject 0"));
         assert!(log.is_empty(), "an equal one is counted with its equals");
         log.add_rate_limited_for_client(at(0), Level::Error, line_of(2, "another"));
         log.add_rate_limited(at(0), Level::Error, "full", "the server is full");
         assert_eq!(texts(&mut log), ["cid:2 - another", "the server is full"]);
-        log.tell_repeats(at(1000));
+        log.flush_repeats(at(1000));
         let told = log.take();
-        let about: Vec<_> = told.iter().map(|one| one.about.as_ref()).collect();
-        assert!(about.iter().all(|about| {
-            about.is_some_and(|about| about.number == ClientNumber(1) && about.prefix == 8)
+        let connection: Vec<_> = told.iter().map(|one| one.connection.as_ref()).collect();
+        assert!(connection.iter().all(|connection| {
+            connection.is_some_and(|connection| {
+                connection.number == ClientNumber(1) && connection.prefix_len == 8
+            })
         }));
         let told: Vec<String> = told.into_iter().map(|record| record.text).collect();
         assert_eq!(
@@ -256,8 +269,8 @@ mod tests {
     #[test]
     fn lines_of_all_clients_are_limited() {
         let mut log = Log::default();
-        let clients = (LINES_MAX / LINES_OF_ONE_MAX) as u64;
-        for number in 0..LINES_OF_ONE_MAX {
+        let clients = (LINES_MAX / LINES_PER_CLIENT_MAX) as u64;
+        for number in 0..LINES_PER_CLIENT_MAX {
             for client in 0..clients {
                 let text = format!("subject {number}");
                 log.add_rate_limited_for_client(at(0), Level::Error, line_of(client, &text));
@@ -273,7 +286,7 @@ mod tests {
             LINES_MAX,
             "they have a limit of their own"
         );
-        log.tell_repeats(at(1000));
+        log.flush_repeats(at(1000));
         let told = texts(&mut log);
         assert_eq!(told, ["2 more lines of other kinds within one second"]);
     }

@@ -9,11 +9,11 @@
 const PREFIX: &str = "$NRG.TL.led.";
 
 /// Returns the leader marker's pattern for one of a stream's subjects.
-pub fn badge_of(pattern: &str) -> String {
+pub fn marker_for(pattern: &str) -> String {
     [PREFIX, pattern].concat()
 }
 
 /// Returns the stream's subject, if `pattern` is a leader marker.
-pub fn led_by(pattern: &[u8]) -> Option<&[u8]> {
+pub fn marked_subject(pattern: &[u8]) -> Option<&[u8]> {
     pattern.strip_prefix(PREFIX.as_bytes())
 }

@@ -11,27 +11,27 @@
 //!
 //! A subject is mapped only once. The result is not mapped again.
 
-use super::transform::{SPACE, Source, Transform, TransformError, numbered};
+use super::transform::{SPACE, Source, Transform, TransformError, number_wildcards};
 use super::{Pattern, is_short_enough, tokens};
 use crate::budget::price;
-use crate::keyed::Keyed;
+use crate::keyed::KeyedHasher;
 use hashbrown::HashMap;
 use std::fmt;
 
 /// The cost of mapping a subject is charged per chunk of this length.
-const PRICED_BYTES: usize = 64;
+const COST_UNIT_BYTES: usize = 64;
 
 /// The mappings of an account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mappings {
     /// Mappings without wildcards, by subject.
-    literals: HashMap<Box<[u8]>, Mapping, Keyed>,
+    literals: HashMap<Box<[u8]>, Mapping, KeyedHasher>,
     patterns: Vec<Mapping>,
     /// The total length of the sources in `patterns`.
     pattern_bytes: usize,
     /// The highest cost of any destination, in steps of the shard's work budget, for a subject of
     /// [`COST_UNIT_BYTES`].
-    price_max: usize,
+    cost_max: usize,
 }
 
 /// One source with its destinations.
@@ -39,8 +39,8 @@ pub struct Mappings {
 pub struct Mapping {
     source: String,
     pattern: Source,
-    literal: bool,
-    choices: Vec<Choice>,
+    is_literal: bool,
+    to_choices: Vec<Choice>,
 }
 
 /// A configured destination.
@@ -58,14 +58,14 @@ pub struct Destination<'a> {
 pub enum Mapped {
     To(Vec<u8>),
     /// The message is dropped.
-    Nowhere,
+    Dropped,
 }
 
 /// A compiled destination. For a random number from 0 to 99, the first choice with a greater
 /// `threshold` wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Choice {
-    below: u8,
+    threshold: u8,
     transform: Transform,
 }
 
@@ -79,17 +79,17 @@ impl Mappings {
         cluster: Option<&str>,
     ) -> Result<(), MappingError> {
         let mapping = Mapping::compile(source, destinations, cluster)?;
-        let prices = mapping
-            .choices
+        let costs = mapping
+            .to_choices
             .iter()
-            .map(|choice| choice.transform.price(PRICED_BYTES));
-        self.price_max = prices.fold(self.price_max, usize::max);
-        if mapping.literal {
+            .map(|choice| choice.transform.cost(COST_UNIT_BYTES));
+        self.cost_max = costs.fold(self.cost_max, usize::max);
+        if mapping.is_literal {
             self.literals.insert(source.as_bytes().into(), mapping);
             return Ok(());
         }
-        let known = self.patterns.iter_mut().find(|old| old.source == source);
-        match known {
+        let existing = self.patterns.iter_mut().find(|old| old.source == source);
+        match existing {
             Some(old) => *old = mapping,
             None => {
                 self.pattern_bytes += source.len();
@@ -104,9 +104,9 @@ impl Mappings {
     }
 
     /// An upper bound on the steps needed to find and apply the mapping for `subject`.
-    pub fn price(&self, subject: &[u8]) -> usize {
-        let pieces = subject.len().div_ceil(PRICED_BYTES);
-        self.pattern_bytes / price::SUBJECT_BYTES + self.price_max * pieces
+    pub fn cost(&self, subject: &[u8]) -> usize {
+        let units = subject.len().div_ceil(COST_UNIT_BYTES);
+        self.pattern_bytes / price::SUBJECT_BYTES + self.cost_max * units
     }
 
     /// The mapping for this subject.
@@ -117,9 +117,9 @@ impl Mappings {
         if self.patterns.is_empty() {
             return None;
         }
-        let words: Vec<&[u8]> = tokens(subject).collect();
+        let subject_tokens: Vec<&[u8]> = tokens(subject).collect();
         let mut patterns = self.patterns.iter();
-        patterns.find(|mapping| mapping.pattern.matches(&words))
+        patterns.find(|mapping| mapping.pattern.matches(&subject_tokens))
     }
 }
 
@@ -131,30 +131,38 @@ impl Mapping {
     ) -> Result<Mapping, MappingError> {
         let invalid = || MappingError::Transform(TransformError::invalid_subject());
         let pattern = Pattern::new(source.as_bytes()).filter(|_| !source.contains(SPACE));
-        let literal = pattern.ok_or_else(invalid)?.is_literal();
-        let mut weighed = Vec::with_capacity(destinations.len());
+        let is_literal = pattern.ok_or_else(invalid)?.is_literal();
+        let mut weighted = Vec::with_capacity(destinations.len());
         for (index, destination) in destinations.iter().enumerate() {
             check_weights(&destinations[..=index])?;
             let transform = Transform::compile_mapping(source, destination.subject);
             let transform = transform.map_err(MappingError::Transform)?;
-            weighed.push((destination.bound(), destination.weight, transform));
+            weighted.push((
+                destination.restricted_cluster(),
+                destination.weight,
+                transform,
+            ));
         }
         // Use the destinations for this server's cluster if there are any, and otherwise those
         // without a cluster.
-        let bound = cluster.filter(|_| weighed.iter().any(|(bound, ..)| *bound == cluster));
-        weighed.retain(|(of, ..)| *of == bound);
-        let total: u8 = weighed.iter().map(|(_, weight, _)| weight).sum();
+        let active_cluster = cluster.filter(|_| {
+            weighted
+                .iter()
+                .any(|(active_cluster, ..)| *active_cluster == cluster)
+        });
+        weighted.retain(|(destination_cluster, ..)| *destination_cluster == active_cluster);
+        let total_weight: u8 = weighted.iter().map(|(_, weight, _)| weight).sum();
         let drops_rest = destinations.iter().any(|other| other.subject == source);
-        if total < 100 && !drops_rest {
-            let unchanged = Transform::compile(source, &numbered(source));
-            let unchanged = unchanged.map_err(MappingError::Transform)?;
-            weighed.push((bound, 100 - total, unchanged));
+        if total_weight < 100 && !drops_rest {
+            let identity = Transform::compile(source, &number_wildcards(source));
+            let identity = identity.map_err(MappingError::Transform)?;
+            weighted.push((active_cluster, 100 - total_weight, identity));
         }
         Ok(Mapping {
             source: source.to_owned(),
             pattern: Source::compile(source).ok_or_else(invalid)?,
-            literal,
-            choices: choices(weighed.into_iter().map(|(_, weight, to)| (weight, to))),
+            is_literal,
+            to_choices: to_choices(weighted.into_iter().map(|(_, weight, to)| (weight, to))),
         })
     }
 
@@ -164,39 +172,41 @@ impl Mapping {
 
     /// Whether the result for one subject can vary.
     pub fn is_random(&self) -> bool {
-        match self.choices.as_slice() {
+        match self.to_choices.as_slice() {
             [] => false,
-            [only] if only.below == 100 => only.transform.is_random(),
+            [single] if single.threshold == 100 => single.transform.is_random(),
             _ => true,
         }
     }
 
     /// Maps a subject that matches the source. `random` picks a number below its argument.
     pub fn map(&self, subject: &[u8], random: &mut impl FnMut(u32) -> u32) -> Mapped {
-        let choice = match self.choices.as_slice() {
+        let choice = match self.to_choices.as_slice() {
             [] => None,
-            [only] if only.below == 100 => Some(only),
-            choices => {
+            [single] if single.threshold == 100 => Some(single),
+            to_choices => {
                 let number = random(100);
-                choices.iter().find(|one| number < u32::from(one.below))
+                to_choices
+                    .iter()
+                    .find(|candidate| number < u32::from(candidate.threshold))
             }
         };
         // For a literal source, nats-server usually hashes an empty string in `{{partition(n)}}`,
         // because it has not tokenized the subject. The result is a constant either way, so use the
         // same constant.
-        let subject = if self.literal { b"" } else { subject };
+        let subject = if self.is_literal { b"" } else { subject };
         // Drop an overlong result here, so that it appears in neither the log nor traces.
         let mapped = choice.map(|choice| choice.transform.rewrite(subject, random));
         match mapped.filter(|mapped| is_short_enough(mapped)) {
             Some(mapped) => Mapped::To(mapped),
-            None => Mapped::Nowhere,
+            None => Mapped::Dropped,
         }
     }
 }
 
 impl<'a> Destination<'a> {
     /// The cluster that the destination is restricted to. An empty name means none.
-    fn bound(&self) -> Option<&'a str> {
+    fn restricted_cluster(&self) -> Option<&'a str> {
         self.cluster.filter(|name| !name.is_empty())
     }
 }
@@ -215,8 +225,10 @@ fn check_weights(destinations: &[Destination<'_>]) -> Result<(), MappingError> {
     }
     let same_cluster = destinations
         .iter()
-        .filter(|one| one.bound() == last.bound());
-    let total: u32 = same_cluster.map(|one| u32::from(one.weight)).sum();
+        .filter(|candidate| candidate.restricted_cluster() == last.restricted_cluster());
+    let total: u32 = same_cluster
+        .map(|candidate| u32::from(candidate.weight))
+        .sum();
     if total > 100 {
         return Err(MappingError::TotalWeight);
     }
@@ -224,13 +236,16 @@ fn check_weights(destinations: &[Destination<'_>]) -> Result<(), MappingError> {
 }
 
 /// Converts weights to cumulative thresholds, omitting destinations with weight zero.
-fn choices(weighed: impl Iterator<Item = (u8, Transform)>) -> Vec<Choice> {
-    let mut below = 0;
-    weighed
+fn to_choices(weighted: impl Iterator<Item = (u8, Transform)>) -> Vec<Choice> {
+    let mut threshold = 0;
+    weighted
         .filter(|(weight, _)| *weight > 0)
         .map(|(weight, transform)| {
-            below += weight;
-            Choice { below, transform }
+            threshold += weight;
+            Choice {
+                threshold,
+                transform,
+            }
         })
         .collect()
 }
@@ -278,7 +293,7 @@ mod tests {
             unreachable!("no random number is needed")
         }) {
             Mapped::To(bytes) => Some(String::from_utf8(bytes).expect("text")),
-            Mapped::Nowhere => Some("dropped".to_owned()),
+            Mapped::Dropped => Some("dropped".to_owned()),
         }
     }
 
@@ -374,36 +389,36 @@ mod tests {
         mappings.add("a", &[to("a", 1)], None).expect("valid");
         let mapping = mappings.find(b"a").expect("it is mapped");
         assert_eq!(mapping.map(b"a", &mut |_| 0), Mapped::To(b"a".to_vec()));
-        assert_eq!(mapping.map(b"a", &mut |_| 1), Mapped::Nowhere);
+        assert_eq!(mapping.map(b"a", &mut |_| 1), Mapped::Dropped);
         mappings.add("a", &[to("a", 0)], None).expect("valid");
         assert_eq!(mapped(&mappings, "a").as_deref(), Some("dropped"));
     }
 
     #[test]
     fn weights_and_names_are_checked() {
-        let refused = |source: &str, destinations: &[Destination<'_>]| {
+        let rejected = |source: &str, destinations: &[Destination<'_>]| {
             let mut mappings = Mappings::default();
             let error = mappings.add(source, destinations, None).expect_err(source);
             assert!(mappings.is_empty());
             error.to_string()
         };
         assert_eq!(
-            refused("a", &[to("b", 101)]),
+            rejected("a", &[to("b", 101)]),
             "individual weights need to be <= 100"
         );
         assert_eq!(
-            refused("a", &[to("b", 60), to("c", 41)]),
+            rejected("a", &[to("b", 60), to("c", 41)]),
             "total weight needs to be <= 100"
         );
         assert_eq!(
-            refused("a", &[to("b", 1), to("b", 1)]),
+            rejected("a", &[to("b", 1), to("b", 1)]),
             "duplicate entry for \"b\""
         );
-        assert_eq!(refused("a b", &[to("b", 1)]), "invalid subject");
-        assert_eq!(refused("a..b", &[]), "invalid subject");
+        assert_eq!(rejected("a b", &[to("b", 1)]), "invalid subject");
+        assert_eq!(rejected("a..b", &[]), "invalid subject");
         // nats-server accepts this, and crashes at the first message.
         assert_eq!(
-            refused("a", &[to("", 1)]),
+            rejected("a", &[to("", 1)]),
             "invalid mapping destination: invalid transform"
         );
         let others = Destination {

@@ -25,7 +25,7 @@ use std::fmt;
 pub use mappings::{Destination, Mapped, Mapping, MappingError, Mappings};
 pub use pattern_set::{PatternSet, SHARE_PREFIX};
 pub use relation::{covers, intersection, matches};
-pub use transform::{Reason, Transform, TransformError, numbered, unnumbered};
+pub use transform::{Reason, Transform, TransformError, number_wildcards, unnumber_wildcards};
 
 // An alternative path to the module, for code outside this repository.
 #[doc(hidden)]
@@ -92,7 +92,7 @@ impl<'a> Subject<'a> {
 pub struct Pattern<'a> {
     bytes: &'a [u8],
     token_count: u32,
-    literal: bool,
+    is_literal: bool,
 }
 
 impl<'a> Pattern<'a> {
@@ -102,21 +102,21 @@ impl<'a> Pattern<'a> {
         if !is_short_enough(bytes) {
             return None;
         }
-        let mut literal = true;
-        let mut closed = false;
+        let mut is_literal = true;
+        let mut saw_full_wildcard = false;
         let mut token_count = 0;
         for token in tokens(bytes) {
-            if token.is_empty() || closed {
+            if token.is_empty() || saw_full_wildcard {
                 return None;
             }
-            closed = token == b">";
-            literal &= !closed && token != b"*";
+            saw_full_wildcard = token == b">";
+            is_literal &= !saw_full_wildcard && token != b"*";
             token_count += 1;
         }
         Some(Pattern {
             bytes,
             token_count,
-            literal,
+            is_literal,
         })
     }
 
@@ -126,7 +126,7 @@ impl<'a> Pattern<'a> {
 
     /// Whether the pattern has no wildcards.
     pub fn is_literal(self) -> bool {
-        self.literal
+        self.is_literal
     }
 
     pub fn tokens(self) -> impl Iterator<Item = &'a [u8]> {
@@ -135,7 +135,7 @@ impl<'a> Pattern<'a> {
 
     /// Whether the pattern ends in `>`.
     pub fn is_open_ended(self) -> bool {
-        !self.literal && matches!(self.bytes, [b'>'] | [.., b'.', b'>'])
+        !self.is_literal && matches!(self.bytes, [b'>'] | [.., b'.', b'>'])
     }
 
     pub fn token_count(self) -> usize {
@@ -145,12 +145,12 @@ impl<'a> Pattern<'a> {
     /// Whether the pattern matches `subject`. Meant for one-off comparisons. Routing uses the
     /// subscription index instead.
     pub fn matches(self, subject: Subject<'_>) -> bool {
-        let mut wanted = self.tokens();
-        let mut given = subject.tokens();
+        let mut expected = self.tokens();
+        let mut actual = subject.tokens();
         loop {
-            match (wanted.next(), given.next()) {
+            match (expected.next(), actual.next()) {
                 (Some(b">"), Some(_)) | (None, None) => return true,
-                (Some(wanted), Some(given)) if wanted == b"*" || wanted == given => {}
+                (Some(expected), Some(actual)) if expected == b"*" || expected == actual => {}
                 _ => return false,
             }
         }
@@ -180,21 +180,21 @@ pub fn tokens(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn has_no_empty_token(bytes: &[u8]) -> bool {
-    if let Some(last) = bytes.last_chunk::<17>() {
+    if let Some(last_window) = bytes.last_chunk::<17>() {
         // Check windows of 17 bytes, which hold 16 adjacent pairs. The check is branch-free, so
         // that it compiles to a few vector instructions.
-        let has_two_dots = |part: &[u8; 17]| {
-            let is_pair = |at: usize| u8::from(part[at] == b'.') & u8::from(part[at + 1] == b'.');
-            (0..16).fold(0, |any, at| any | is_pair(at)) != 0
+        let has_two_dots = |window: &[u8; 17]| {
+            let is_pair = |i: usize| u8::from(window[i] == b'.') & u8::from(window[i + 1] == b'.');
+            (0..16).fold(0, |any, i| any | is_pair(i)) != 0
         };
-        let mut left = bytes;
-        while let Some(part) = left.first_chunk() {
-            if has_two_dots(part) {
+        let mut remaining = bytes;
+        while let Some(window) = remaining.first_chunk() {
+            if has_two_dots(window) {
                 return false;
             }
-            left = &left[16..];
+            remaining = &remaining[16..];
         }
-        return !has_two_dots(last) && bytes[0] != b'.' && last[16] != b'.';
+        return !has_two_dots(last_window) && bytes[0] != b'.' && last_window[16] != b'.';
     }
     let mut after_dot = true;
     for byte in bytes {
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn an_empty_token_is_found_in_any_place() {
         for len in 1..70 {
-            for (first, second) in (0..len).flat_map(|at| (at..len).map(move |to| (at, to))) {
+            for (first, second) in (0..len).flat_map(|i| (i..len).map(move |to| (i, to))) {
                 let mut bytes = vec![b'x'; len];
                 bytes[first] = b'.';
                 bytes[second] = b'.';

@@ -6,19 +6,19 @@ use crate::fnv::fnv_1a_64;
 
 /// Nothing is published here. Orphaned requests are detected only while this subject has a
 /// subscriber.
-pub const LISTENING: &str = "$NRG.TL.late";
+pub const LISTENER_SUBJECT: &str = "$NRG.TL.late";
 
 /// The prefix for an orphaned request's subject. `None` stands for the system account.
 pub fn prefix(account: Option<&str>) -> String {
     match account {
-        Some(name) => format!("{LISTENING}.{:x}.", fnv_1a_64(name.as_bytes())),
-        None => format!("{LISTENING}.sys."),
+        Some(name) => format!("{LISTENER_SUBJECT}.{:x}.", fnv_1a_64(name.as_bytes())),
+        None => format!("{LISTENER_SUBJECT}.sys."),
     }
 }
 
 /// The subject that an orphaned request was sent to.
-pub fn original(subject: &[u8]) -> Option<&[u8]> {
-    let rest = subject.strip_prefix(LISTENING.as_bytes())?;
+pub fn original_subject(subject: &[u8]) -> Option<&[u8]> {
+    let rest = subject.strip_prefix(LISTENER_SUBJECT.as_bytes())?;
     // `rest` is `.ACCOUNT.SUBJECT`, so skip the empty first part and the account.
     rest.splitn(3, |byte| *byte == b'.').nth(2)
 }
@@ -41,7 +41,10 @@ mod tests {
         assert!(is_for_leader(request.as_bytes()));
         for account in [None, Some("A")] {
             let orphan = prefix(account) + request;
-            assert_eq!(original(orphan.as_bytes()), Some(request.as_bytes()));
+            assert_eq!(
+                original_subject(orphan.as_bytes()),
+                Some(request.as_bytes())
+            );
             assert!(!is_for_leader(orphan.as_bytes()));
         }
     }

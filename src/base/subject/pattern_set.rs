@@ -13,7 +13,7 @@
 
 use super::covers;
 use crate::budget::price;
-use crate::keyed::Keyed;
+use crate::keyed::KeyedHasher;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
@@ -22,7 +22,7 @@ use std::hash::BuildHasher;
 pub const SHARE_PREFIX: &[u8] = b"$share/";
 
 /// Returns the name by which permissions refer to a queue group.
-fn name_of_group(queue: &[u8]) -> &[u8] {
+fn group_name(queue: &[u8]) -> &[u8] {
     let shared = queue.strip_prefix(SHARE_PREFIX);
     let name = shared.and_then(|rest| Some(&rest[..memchr::memchr(b'/', rest)?]));
     name.filter(|name| !name.is_empty()).unwrap_or(queue)
@@ -34,32 +34,32 @@ pub struct PatternSet {
     /// The root is at index 0.
     nodes: Vec<Node>,
     /// Literal edges, keyed by parent node and token.
-    literals: HashTable<Literal>,
+    literals: HashTable<LiteralEdge>,
     tokens: Vec<u8>,
-    keyed: Keyed,
+    hasher: KeyedHasher,
     /// Lists of queue group names.
-    queues: Vec<Vec<Box<[u8]>>>,
+    queue_lists: Vec<Vec<Box<[u8]>>>,
     /// The token count of the longest pattern.
     depth: usize,
     /// Number of nodes at which a search can branch.
     forks: usize,
-    queue_names: usize,
+    queue_name_count: usize,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Node {
     has_literals: bool,
     /// The node for `*`.
-    any: Option<u32>,
+    star: Option<u32>,
     /// Patterns that end here.
-    ends: Members,
+    exact: Members,
     /// Patterns that end in a `>` after this node.
-    tails: Members,
+    open_ended: Members,
 }
 
 /// A trie edge labelled with a literal token.
 #[derive(Clone, Debug)]
-struct Literal {
+struct LiteralEdge {
     parent: u32,
     node: u32,
     /// The token's range in `tokens`.
@@ -71,9 +71,9 @@ struct Literal {
 /// group.
 #[derive(Clone, Copy, Debug, Default)]
 struct Members {
-    plain: bool,
+    has_plain: bool,
     /// The index of the members' queue group list in `queue_lists`.
-    queues: Option<u32>,
+    queue_list: Option<u32>,
 }
 
 /// How a `>` in a query is interpreted.
@@ -88,9 +88,9 @@ enum WildcardMeaning {
 /// The kinds of members that match a query for one queue group.
 #[derive(Default)]
 struct Hits {
-    plain: bool,
+    has_plain: bool,
     has_queues: bool,
-    own_queue: bool,
+    matches_queue: bool,
 }
 
 impl Default for PatternSet {
@@ -99,11 +99,11 @@ impl Default for PatternSet {
             nodes: vec![Node::default()],
             literals: HashTable::new(),
             tokens: Vec::new(),
-            keyed: Keyed::default(),
-            queues: Vec::new(),
+            hasher: KeyedHasher::default(),
+            queue_lists: Vec::new(),
             depth: 0,
             forks: 0,
-            queue_names: 0,
+            queue_name_count: 0,
         }
     }
 }
@@ -122,56 +122,56 @@ impl PatternSet {
 
     pub fn is_empty(&self) -> bool {
         let root = &self.nodes[0];
-        self.nodes.len() == 1 && !root.tails.plain && root.tails.queues.is_none()
+        self.nodes.len() == 1 && !root.open_ended.has_plain && root.open_ended.queue_list.is_none()
     }
 
     /// The number of nodes and queue group names.
     pub fn size(&self) -> usize {
-        self.nodes.len() + self.queue_names
+        self.nodes.len() + self.queue_name_count
     }
 
     /// An upper bound on the steps that one query takes.
-    pub fn price(&self) -> usize {
+    pub fn cost(&self) -> usize {
         let visits = self.nodes.len().min((1 + self.forks) * self.depth);
-        (visits + self.queue_names) * price::NODE
+        (visits + self.queue_name_count) * price::NODE
     }
 
     /// Adds a pattern. A non-empty `queue` restricts it to that queue group.
     pub fn insert(&mut self, pattern: super::Pattern<'_>, queue: &[u8]) {
-        let mut at = 0;
-        let mut is_tail = false;
+        let mut node_id = 0;
+        let mut is_open_ended = false;
         self.depth = self.depth.max(pattern.token_count());
         for token in pattern.tokens() {
-            let parent = at as usize;
-            let was_fork = self.nodes[at as usize].is_fork();
+            let parent = node_id as usize;
+            let was_fork = self.nodes[node_id as usize].is_fork();
             match token {
-                b">" => is_tail = true,
+                b">" => is_open_ended = true,
                 b"*" => {
-                    at = self.nodes[parent].any.unwrap_or_else(|| self.add_node());
-                    self.nodes[parent].any = Some(at);
+                    node_id = self.nodes[parent].star.unwrap_or_else(|| self.add_node());
+                    self.nodes[parent].star = Some(node_id);
                 }
                 _ => {
-                    let known = self.literal(at, token);
-                    at = known.unwrap_or_else(|| self.add_literal(at, token));
+                    let existing = self.literal_child(node_id, token);
+                    node_id = existing.unwrap_or_else(|| self.add_literal(node_id, token));
                 }
             }
             self.forks += usize::from(!was_fork && self.nodes[parent].is_fork());
         }
-        let node = &mut self.nodes[at as usize];
-        let members = if is_tail {
-            &mut node.tails
+        let node = &mut self.nodes[node_id as usize];
+        let members = if is_open_ended {
+            &mut node.open_ended
         } else {
-            &mut node.ends
+            &mut node.exact
         };
         if queue.is_empty() {
-            members.plain = true;
+            members.has_plain = true;
         } else {
-            let list = *members.queues.get_or_insert_with(|| {
-                self.queues.push(Vec::new());
-                narrow(self.queues.len() - 1)
+            let list = *members.queue_list.get_or_insert_with(|| {
+                self.queue_lists.push(Vec::new());
+                to_u32(self.queue_lists.len() - 1)
             });
-            self.queues[list as usize].push(queue.into());
-            self.queue_names += 1;
+            self.queue_lists[list as usize].push(queue.into());
+            self.queue_name_count += 1;
         }
     }
 
@@ -180,7 +180,7 @@ impl PatternSet {
     /// token never matches.
     pub fn matches(&self, subject: &[u8], queue: &[u8]) -> bool {
         let hits = self.hits(subject, queue, WildcardMeaning::Subject);
-        hits.plain || hits.own_queue
+        hits.has_plain || hits.matches_queue
     }
 
     /// Whether a member covers all subjects of `pattern` for a subscription in `queue`, or for a
@@ -189,69 +189,73 @@ impl PatternSet {
     pub fn covers(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let hits = self.hits(pattern, queue, WildcardMeaning::Pattern);
         if queue.is_empty() || !hits.has_queues {
-            hits.plain
+            hits.has_plain
         } else {
-            hits.own_queue
+            hits.matches_queue
         }
     }
 
     fn add_node(&mut self) -> u32 {
         self.nodes.push(Node::default());
-        narrow(self.nodes.len() - 1)
+        to_u32(self.nodes.len() - 1)
     }
 
     fn add_literal(&mut self, parent: u32, token: &[u8]) -> u32 {
         let node = self.add_node();
-        let start = narrow(self.tokens.len());
+        let start = to_u32(self.tokens.len());
         self.nodes[parent as usize].has_literals = true;
         self.tokens.extend_from_slice(token);
-        let literal = Literal {
+        let literal = LiteralEdge {
             parent,
             node,
             start,
-            end: narrow(self.tokens.len()),
+            end: to_u32(self.tokens.len()),
         };
-        let hash = |literal: &Literal| self.keyed.hash_one(literal.key(&self.tokens));
+        let hash = |literal: &LiteralEdge| self.hasher.hash_one(literal.key(&self.tokens));
         self.literals.insert_unique(hash(&literal), literal, hash);
         node
     }
 
     /// The node that `token` leads to from `parent`.
-    fn literal(&self, parent: u32, token: &[u8]) -> Option<u32> {
+    fn literal_child(&self, parent: u32, token: &[u8]) -> Option<u32> {
         if !self.nodes[parent as usize].has_literals {
             return None;
         }
         let key = (parent, token);
-        let is_it = |literal: &Literal| literal.key(&self.tokens) == key;
-        Some(self.literals.find(self.keyed.hash_one(key), is_it)?.node)
+        let is_match = |literal: &LiteralEdge| literal.key(&self.tokens) == key;
+        Some(
+            self.literals
+                .find(self.hasher.hash_one(key), is_match)?
+                .node,
+        )
     }
 
     fn hits(&self, bytes: &[u8], queue: &[u8], wildcards: WildcardMeaning) -> Hits {
         let mut hits = Hits::default();
-        let queue = name_of_group(queue);
+        let queue = group_name(queue);
         if !super::has_no_empty_token(bytes) {
             return hits;
         }
         // Nodes to visit, each with the rest of the subject; `None` is the end.
-        let mut visits: Vec<(u32, Option<&[u8]>)> = vec![(0, Some(bytes))];
-        while let Some((at, rest)) = visits.pop() {
-            let node = &self.nodes[at as usize];
+        let mut stack: Vec<(u32, Option<&[u8]>)> = vec![(0, Some(bytes))];
+        while let Some((node_id, rest)) = stack.pop() {
+            let node = &self.nodes[node_id as usize];
             let Some(rest) = rest else {
-                hits.add(node.ends, &self.queues, queue);
+                hits.add(node.exact, &self.queue_lists, queue);
                 continue;
             };
-            hits.add(node.tails, &self.queues, queue);
+            hits.add(node.open_ended, &self.queue_lists, queue);
             let (token, rest) = match memchr::memchr(b'.', rest) {
                 Some(dot) => (&rest[..dot], Some(&rest[dot + 1..])),
                 None => (rest, None),
             };
-            if let Some(next) = node.any
+            if let Some(next) = node.star
                 && (wildcards == WildcardMeaning::Subject || token != b">")
             {
-                visits.push((next, rest));
+                stack.push((next, rest));
             }
-            if let Some(next) = self.literal(at, token) {
-                visits.push((next, rest));
+            if let Some(next) = self.literal_child(node_id, token) {
+                stack.push((next, rest));
             }
         }
         hits
@@ -260,28 +264,28 @@ impl PatternSet {
 
 impl Node {
     fn is_fork(&self) -> bool {
-        self.any.is_some() && self.has_literals
+        self.star.is_some() && self.has_literals
     }
 }
 
-impl Literal {
+impl LiteralEdge {
     fn key<'a>(&self, tokens: &'a [u8]) -> (u32, &'a [u8]) {
         (self.parent, &tokens[self.start as usize..self.end as usize])
     }
 }
 
-fn narrow(count: usize) -> u32 {
+fn to_u32(count: usize) -> u32 {
     u32::try_from(count).expect("the permissions of a user are far below 4 GiB")
 }
 
 impl Hits {
     fn add(&mut self, members: Members, lists: &[Vec<Box<[u8]>>], queue: &[u8]) {
-        self.plain |= members.plain;
-        self.has_queues |= members.queues.is_some();
-        if let Some(list) = members.queues.filter(|_| !queue.is_empty()) {
+        self.has_plain |= members.has_plain;
+        self.has_queues |= members.queue_list.is_some();
+        if let Some(list) = members.queue_list.filter(|_| !queue.is_empty()) {
             // A group name in a rule may be a pattern. Try an exact match first.
-            let is_own = |name: &[u8]| name == queue || covers_queue(name, queue);
-            self.own_queue |= lists[list as usize].iter().any(|name| is_own(name));
+            let is_same_queue = |name: &[u8]| name == queue || covers_queue(name, queue);
+            self.matches_queue |= lists[list as usize].iter().any(|name| is_same_queue(name));
         }
     }
 }
@@ -290,7 +294,8 @@ impl Hits {
 /// name, and an empty token in it matches no token of the rule.
 fn covers_queue(rule: &[u8], queue: &[u8]) -> bool {
     let open_end = super::tokens(rule).position(|token| token == b">");
-    let mut compared = super::tokens(queue).take(open_end.map_or(usize::MAX, |place| place + 1));
+    let mut compared =
+        super::tokens(queue).take(open_end.map_or(usize::MAX, |position| position + 1));
     covers(rule, queue) && compared.all(|token| !token.is_empty())
 }
 

@@ -7,23 +7,23 @@ use super::tokens;
 
 /// Whether `pattern` matches the literal `subject`.
 pub fn matches(pattern: &[u8], subject: &[u8]) -> bool {
-    let mut wanted = tokens(pattern);
+    let mut pattern_tokens = tokens(pattern);
     for token in tokens(subject) {
-        match wanted.next() {
+        match pattern_tokens.next() {
             Some(b">") => return true,
             Some(b"*") => {}
             Some(literal) if literal == token => {}
             _ => return false,
         }
     }
-    wanted.next().is_none()
+    pattern_tokens.next().is_none()
 }
 
 /// Whether `outer` matches every subject that `inner` matches.
 pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
     let mut inner = tokens(inner);
-    for wide in tokens(outer) {
-        match (wide, inner.next()) {
+    for outer_token in tokens(outer) {
+        match (outer_token, inner.next()) {
             (_, None) => return false,
             (b">", Some(_)) => return true,
             (_, Some(b">")) => return false,
@@ -55,7 +55,7 @@ pub fn intersection(left: &[u8], right: &[u8]) -> Option<Vec<u8>> {
                 break;
             }
             (Some(b"*"), Some(token)) | (Some(token), Some(b"*")) => common.push(token),
-            (Some(one), Some(other)) if one == other => common.push(one),
+            (Some(a), Some(b)) if a == b => common.push(a),
             _ => return None,
         }
     }

@@ -27,14 +27,14 @@ impl UserInbox {
     /// Returns the server-side name of a subject or pattern, in two parts. `None` if it is not an
     /// inbox, or is already qualified for this user.
     #[inline]
-    pub fn parts<'a>(&'a self, subject: &'a [u8]) -> Option<[&'a [u8]; 2]> {
+    pub fn qualified_parts<'a>(&'a self, subject: &'a [u8]) -> Option<[&'a [u8]; 2]> {
         let rest = subject.strip_prefix(INBOX_PREFIX)?;
         (!subject.starts_with(&self.0)).then_some([&self.0, rest])
     }
 
     /// `qualified_parts`, concatenated.
     pub fn qualified(&self, subject: &[u8]) -> Option<Vec<u8>> {
-        self.parts(subject).map(|parts| parts.concat())
+        self.qualified_parts(subject).map(|parts| parts.concat())
     }
 }
 

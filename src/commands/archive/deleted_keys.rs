@@ -28,14 +28,15 @@ impl DeletedKeys {
         reader: &mut Reader<'_>,
         manifests: &[ManifestName],
         (since, at): (u64, u64),
-        last_then: Sequence,
+        last_seq_at_since: Sequence,
     ) -> Result<DeletedKeys, Error> {
-        let is_late_marker = |message: &NewMessage<'_>| message.time > since && is_marker(message);
+        let is_late_marker =
+            |message: &NewMessage<'_>| message.time > since && is_delete_marker(message);
         let mut last_values = HashMap::new();
         // First pass, over the messages after `since`: collect the keys whose last message is a
         // late delete marker.
         let mut recent = last_point(reader, manifests, at)?;
-        recent.inventory.alive.remove_range(..=last_then);
+        recent.inventory.alive.remove_range(..=last_seq_at_since);
         reader.messages(manifests[0].stream, &recent, &mut |_, message| {
             if is_late_marker(message) {
                 last_values.insert(message.subject.as_bytes().into(), None);
@@ -52,10 +53,10 @@ impl DeletedKeys {
                 (since, at),
                 &mut point,
                 &mut |sequence, message| {
-                    if let Some(last) = last_values.get_mut(message.subject.as_bytes())
+                    if let Some(last_value_seq) = last_values.get_mut(message.subject.as_bytes())
                         && !is_late_marker(message)
                     {
-                        *last = Some(sequence);
+                        *last_value_seq = Some(sequence);
                     }
                     Ok(())
                 },
@@ -69,12 +70,17 @@ impl DeletedKeys {
     }
 
     /// Returns the number of keys that are restored.
-    pub(super) fn restored(&self) -> usize {
+    pub(super) fn restored_count(&self) -> usize {
         self.last_values.values().flatten().count()
     }
 
     /// Whether a message belongs in the restored stream.
-    pub(super) fn keeps(&self, sequence: Sequence, subject: &[u8], is_in_last_point: bool) -> bool {
+    pub(super) fn should_keep(
+        &self,
+        sequence: Sequence,
+        subject: &[u8],
+        is_in_last_point: bool,
+    ) -> bool {
         match self.last_values.get(subject) {
             Some(Some(last)) => sequence == *last || sequence < *last && is_in_last_point,
             _ => is_in_last_point,
@@ -91,7 +97,7 @@ fn last_point(
     point.ok_or_else(|| Error::Unavailable("a manifest was deleted during the restore".to_owned()))
 }
 
-fn is_marker(message: &NewMessage<'_>) -> bool {
+fn is_delete_marker(message: &NewMessage<'_>) -> bool {
     headers::iter(message.headers)
         .any(|(name, value)| name == b"KV-Operation" && matches!(value, b"DEL" | b"PURGE"))
 }

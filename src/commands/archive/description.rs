@@ -9,7 +9,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     summary: "List, verify and restore the archive of streams in an S3 bucket",
     details: "Needs no server or store. Exits with 0 if every stream is complete up to the printed\n\
               time, 1 if it reports a gap, a loss or damage, and 2 if the command failed.",
-    forms: &["COMMAND -c FILE [options]"],
+    usages: &["COMMAND -c FILE [options]"],
     examples: &[
         ("See what can be restored", "archive list -c nats.conf"),
         (
@@ -25,7 +25,7 @@ pub(crate) const DESCRIPTION: Description = Description {
             details: "Compares the object names in the bucket with the servers' checkpoints. Also shows\n\
                       deployment IDs and the writers of a fork. Given a stream, shows that stream's\n\
                       restore points, which helps to choose a time for --at.",
-            forms: &["-c FILE [options] [[ACCOUNT/]STREAM]"],
+            usages: &["-c FILE [options] [[ACCOUNT/]STREAM]"],
             examples: &[
                 ("See what can be restored", "archive list -c nats.conf"),
                 (
@@ -35,7 +35,7 @@ pub(crate) const DESCRIPTION: Description = Description {
             ],
             arguments: || {
                 let stream = operand("stream", "STREAM", "The stream, as NAME or ACCOUNT/NAME");
-                [reading(), vec![stream]].concat()
+                [reading_command_arguments(), vec![stream]].concat()
             },
             commands: &[],
         },
@@ -44,9 +44,9 @@ pub(crate) const DESCRIPTION: Description = Description {
             summary: "Read and check all objects",
             details: "Exits with 1 if a stream has a gap or a loss, if an object is missing or damaged, or if the\n\
                       archive has a fork. With --at, each stream must reach that time.",
-            forms: &["-c FILE [options]"],
+            usages: &["-c FILE [options]"],
             examples: &[("Check the whole archive", "archive verify -c nats.conf")],
-            arguments: reading,
+            arguments: reading_command_arguments,
             commands: &[],
         },
         Description {
@@ -54,7 +54,7 @@ pub(crate) const DESCRIPTION: Description = Description {
             summary: "Restore all streams into a new store",
             details: "Afterwards, start a server with DIR as its store_dir. If interrupted, run it again: it\n\
                       keeps what it has downloaded.",
-            forms: &["-c FILE [options] DIR"],
+            usages: &["-c FILE [options] DIR"],
             examples: &[(
                 "Restore the streams to a point in time",
                 "archive restore -c nats.conf --at 2027-01-05T09:30:00Z restored",
@@ -65,7 +65,11 @@ pub(crate) const DESCRIPTION: Description = Description {
                     "latest-acks",
                     "Keep each stream's last acks and deletions, though jobs may then be missing",
                 );
-                [reading(), vec![acks, directory.required(true)]].concat()
+                [
+                    reading_command_arguments(),
+                    vec![acks, directory.required(true)],
+                ]
+                .concat()
             },
             commands: &[],
         },
@@ -73,7 +77,7 @@ pub(crate) const DESCRIPTION: Description = Description {
             name: "export",
             summary: "Export one stream as a snapshot",
             details: "`nats backup restore stream` loads the snapshot into a running server.",
-            forms: &["-c FILE [options] [ACCOUNT/]STREAM DIR"],
+            usages: &["-c FILE [options] [ACCOUNT/]STREAM DIR"],
             examples: &[(
                 "Recover one stream to a point in time",
                 "archive export -c nats.conf --at 2027-01-05T09:30:00Z SHOP/ORDERS orders",
@@ -82,7 +86,7 @@ pub(crate) const DESCRIPTION: Description = Description {
                 let stream = operand("stream", "STREAM", "The stream, as NAME or ACCOUNT/NAME");
                 let directory = operand("directory", "DIR", "The directory for the snapshot");
                 let own = vec![stream.required(true), directory.required(true)];
-                [reading(), own].concat()
+                [reading_command_arguments(), own].concat()
             },
             commands: &[],
         },
@@ -90,7 +94,7 @@ pub(crate) const DESCRIPTION: Description = Description {
             name: "resolve",
             summary: "Resolve a fork, so that the servers upload missing data",
             details: "A writer that you discard here is excluded from all later restores.",
-            forms: &["-c FILE [options]"],
+            usages: &["-c FILE [options]"],
             examples: &[(
                 "Discard the restore points of a writer shown by `archive list`",
                 "archive resolve -c nats.conf --discard 5f0c2a9be1d34477",
@@ -98,14 +102,14 @@ pub(crate) const DESCRIPTION: Description = Description {
             arguments: || {
                 let text = "Dismiss a loss, or a stream that vanished without being deleted";
                 let forget = option("forget", "ID", text).action(ArgAction::Append);
-                [common(), vec![forget]].concat()
+                [common_arguments(), vec![forget]].concat()
             },
             commands: &[],
         },
     ],
 };
 
-fn common() -> Vec<Arg> {
+fn common_arguments() -> Vec<Arg> {
     vec![
         config("Configuration file with an `archive` block"),
         option("deployment", "ID", "Deployment, if the prefix has several"),
@@ -115,12 +119,12 @@ fn common() -> Vec<Arg> {
 }
 
 /// Returns the arguments of the subcommands that read restore points.
-fn reading() -> Vec<Arg> {
+fn reading_command_arguments() -> Vec<Arg> {
     let at = "Use the last restore points up to this time [default: latest]";
     let bucket_at = "Read a versioned bucket as it was at this time";
-    let own = vec![
+    let extra = vec![
         option("at", "TIME", at),
         option("bucket-at", "TIME", bucket_at),
     ];
-    [common(), own].concat()
+    [common_arguments(), extra].concat()
 }

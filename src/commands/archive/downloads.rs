@@ -7,42 +7,42 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_archive::deployment::Cache;
-use trunkline_disk::offline::copying::failure;
+use trunkline_disk::offline::copying::path_error;
 use trunkline_disk::offline::staging::create_directories;
 
-const FOLDER: &str = "jetstream.downloads";
+const DIRECTORY_NAME: &str = "jetstream.downloads";
 /// The cache is abandoned below this much free space. This margin is far more than the unpacked
 /// size of the objects in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug)]
-pub(super) struct Downloads {
+pub(super) struct DownloadCache {
     path: PathBuf,
-    has_given_up: AtomicBool,
+    is_disabled: AtomicBool,
 }
 
-impl Downloads {
-    pub(super) fn open(to: &Path) -> Result<Downloads, String> {
-        let path = to.join(FOLDER);
-        create_directories(&path).map_err(failure(&path))?;
+impl DownloadCache {
+    pub(super) fn open(store_dir: &Path) -> Result<DownloadCache, String> {
+        let path = store_dir.join(DIRECTORY_NAME);
+        create_directories(&path).map_err(path_error(&path))?;
         if path.is_symlink() {
             return Err(format!("{} is a link: remove it", path.display()));
         }
-        Ok(Downloads {
+        Ok(DownloadCache {
             path,
-            has_given_up: AtomicBool::new(false),
+            is_disabled: AtomicBool::new(false),
         })
     }
 
     /// Returns the directory if it holds anything for the next run. An empty directory is removed.
-    pub(super) fn kept(&self) -> Option<&Path> {
+    pub(super) fn retained_dir(&self) -> Option<&Path> {
         // `remove_dir` fails on a directory that is not empty.
-        let is_kept = fs::remove_dir(&self.path).is_err() && self.path.exists();
-        is_kept.then_some(&self.path)
+        let is_retained = fs::remove_dir(&self.path).is_err() && self.path.exists();
+        is_retained.then_some(&self.path)
     }
 
     pub(super) fn remove(&self) {
-        self.has_given_up.store(true, Ordering::Relaxed);
+        self.is_disabled.store(true, Ordering::Relaxed);
         // A leftover directory only wastes disk space.
         let _ = fs::remove_dir_all(&self.path);
     }
@@ -50,28 +50,28 @@ impl Downloads {
     /// Returns whether the cache is still usable. If free space is low, deletes and disables the
     /// cache.
     fn check_free_space(&self) -> bool {
-        if self.has_given_up.load(Ordering::Relaxed) {
+        if self.is_disabled.load(Ordering::Relaxed) {
             return false;
         }
-        let free =
-            rustix::fs::statvfs(&self.path).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
-        let check_free_space = free.is_ok_and(|it| it >= FREE_BYTES_MIN);
-        if !check_free_space {
+        let free = rustix::fs::statvfs(&self.path)
+            .map(|value| value.f_bavail.saturating_mul(value.f_frsize));
+        let has_space = free.is_ok_and(|value| value >= FREE_BYTES_MIN);
+        if !has_space {
             self.remove();
         }
-        check_free_space
+        has_space
     }
 
     /// Returns the cache path of an object. Object names contain only digits, letters, dashes and
     /// slashes.
-    fn file(&self, name: &str) -> PathBuf {
+    fn path_for(&self, name: &str) -> PathBuf {
         self.path.join(name.replace('/', "+"))
     }
 }
 
-impl Cache for Downloads {
+impl Cache for DownloadCache {
     fn get(&self, name: &str) -> Option<Vec<u8>> {
-        let object = fs::read(self.file(name)).ok();
+        let object = fs::read(self.path_for(name)).ok();
         // Check the free space on reads too, because the restore writes each object that it reads
         // to the store, on the same disk.
         self.check_free_space();
@@ -79,12 +79,12 @@ impl Cache for Downloads {
     }
 
     fn put(&self, name: &str, object: &[u8]) {
-        if self.check_free_space() && fs::write(self.file(name), object).is_err() {
+        if self.check_free_space() && fs::write(self.path_for(name), object).is_err() {
             self.remove();
         }
     }
 
-    fn wants(&self, name: &str) -> bool {
-        self.check_free_space() && !self.file(name).exists()
+    fn would_accept(&self, name: &str) -> bool {
+        self.check_free_space() && !self.path_for(name).exists()
     }
 }

@@ -1,7 +1,7 @@
 //! `trunkline archive export`: writes one stream in the directory format of `nats backup stream`.
 
 use super::progress::Progress;
-use super::{Views, plan, quoted, spool, verdict};
+use super::{Views, create_spool, plan, shell_quote, verdict};
 use crate::output::show_line;
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,8 +9,8 @@ use std::path::Path;
 use trunkline_archive::Error;
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Survey, whole_until};
-use trunkline_disk::offline::copying::failure;
+use trunkline_archive::survey::{CheckpointScan, complete_until};
+use trunkline_disk::offline::copying::path_error;
 use trunkline_disk::offline::staging::create_directories;
 use trunkline_jetstream::backup::Entry;
 use trunkline_jetstream::portable::PortableStream;
@@ -24,81 +24,92 @@ const CONTENT_FILE: &str = "stream.arc.s2";
 
 /// Exports the stream `stream_name`, given as `NAME` or `ACCOUNT/NAME`, to the directory `dir`, as
 /// of its last restore point up to `at`. Returns whether the export is complete.
-pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<bool, String> {
-    if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(format!("{} exists, and is not empty", to.display()));
+pub(super) fn export(
+    views: &Views,
+    at: u64,
+    stream_name: &str,
+    dir: &Path,
+) -> Result<bool, String> {
+    if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} exists, and is not empty", dir.display()));
     }
-    let mut reader = Reader::selective(&views.best, spool()?);
-    let survey = Survey::read(&views.best, at, &mut reader.faults)?;
-    let mut findings = survey.named_streams(&mut reader, &|account, name| {
-        is_named(wanted, account, name)
+    let mut reader = Reader::selective(&views.best, create_spool()?);
+    let scan = CheckpointScan::read(&views.best, at, &mut reader.problems)?;
+    let mut stream_reports = scan.named_streams(&mut reader, &|account, name| {
+        matches_name(stream_name, account, name)
     })?;
-    let mut restored: Vec<_> = findings
+    let mut restorable: Vec<_> = stream_reports
         .iter_mut()
-        .filter(|it| it.standing.is_restored())
+        .filter(|it| it.status.is_restorable())
         .collect();
-    let one = match &mut restored[..] {
-        [only] => only,
+    let stream_report = match &mut restorable[..] {
+        [single] => single,
         [] => {
-            let is_missing = whole_until(&findings).is_none();
-            verdict::show_left_out(&findings);
-            if is_missing || !reader.faults.is_empty() {
-                verdict::report(views, &survey, &findings, &reader.faults)?;
+            let has_gaps = complete_until(&stream_reports).is_none();
+            verdict::show_omitted(&stream_reports);
+            if has_gaps || !reader.problems.is_empty() {
+                verdict::report(views, &scan, &stream_reports, &reader.problems)?;
             }
             return Err(format!(
-                "the archive has no restore point for stream {wanted:?}. `archive list` shows the streams and their time ranges. A deleted stream needs --at with a time in its range"
+                "the archive has no restore point for stream {stream_name:?}. `archive list` shows the streams and their time ranges. A deleted stream needs --at with a time in its range"
             ));
         }
         _ => {
             return Err(format!(
-                "several accounts have a stream {wanted:?}: name it as ACCOUNT/{wanted}"
+                "several accounts have a stream {stream_name:?}: name it as ACCOUNT/{stream_name}"
             ));
         }
     };
-    let point = plan::point_of(&mut reader, one, at)?;
+    let point = plan::restore_point(&mut reader, stream_report, at)?;
     let stream = plan::definition(&point)?;
-    if !stream.sessions.is_empty() {
+    if !stream.service_states.is_empty() {
         return Err(format!(
-            "{wanted:?} has sessions, which a snapshot cannot hold: use `archive restore`"
+            "{stream_name:?} has sessions, which a snapshot cannot hold: use `archive restore`"
         ));
     }
     if stream.config.storage == config::Storage::Memory {
-        write_definitions(&point, &stream, to)?;
+        write_definitions(&point, &stream, dir)?;
     } else {
-        let lost = write_snapshot(&mut reader, one.number, &point, &stream, to)?;
+        let lost = write_backup(&mut reader, stream_report.number, &point, &stream, dir)?;
         let messages = point.inventory.alive.len() - lost;
-        plan::show_reached(one, &point, stream.consumers.len(), messages, lost);
+        plan::report_restored(
+            stream_report,
+            &point,
+            stream.consumers.len(),
+            messages,
+            lost,
+        );
         show_line(format_args!(
             "A server without this stream loads it with: nats backup restore stream {}",
-            to.display()
+            dir.display()
         ));
     }
-    let account = one.account.clone();
-    findings
-        .retain(|it| it.account == account && (it.standing.is_restored() || !it.losses.is_empty()));
-    verdict::report(views, &survey, &findings, &reader.faults)
+    let account = stream_report.account.clone();
+    stream_reports
+        .retain(|it| it.account == account && (it.status.is_restorable() || !it.losses.is_empty()));
+    verdict::report(views, &scan, &stream_reports, &reader.problems)
 }
 
-pub(super) fn is_named(wanted: &str, account: &str, name: &str) -> bool {
-    wanted == name || wanted.rsplit_once('/') == Some((account, name))
+pub(super) fn matches_name(stream_name: &str, account: &str, name: &str) -> bool {
+    stream_name == name || stream_name.rsplit_once('/') == Some((account, name))
 }
 
 /// Writes the backup, and returns the number of lost messages. The messages are read twice, because
 /// the backup starts with their totals.
-fn write_snapshot(
+fn write_backup(
     reader: &mut Reader<'_>,
     number: u64,
     point: &Point,
     stream: &PortableStream,
-    to: &Path,
+    dir: &Path,
 ) -> Result<u64, String> {
     let mut progress = Progress::new(
         "messages, in two passes",
         Some(2 * point.inventory.alive.len()),
     );
     let mut state = LogState {
-        first: point.next,
-        last: point.next - 1,
+        first: point.next_sequence,
+        last: point.next_sequence - 1,
         last_time: point.last_time,
         ..LogState::default()
     };
@@ -112,12 +123,12 @@ fn write_snapshot(
         progress.add(message.payload.len());
         Ok(())
     })?;
-    let (request, mut writer) = stream.begin_backup(&state, unix_seconds().unsigned_abs());
-    let failed = failure(to);
-    let mut file = create_directories(to)
-        .and_then(|()| File::create(to.join(CONTENT_FILE)))
-        .map_err(&failed)?;
-    let lost_now = reader.messages(number, point, &mut |sequence, message| {
+    let (request, mut writer) = stream.start_backup(&state, unix_seconds().unsigned_abs());
+    let io_error = path_error(dir);
+    let mut file = create_directories(dir)
+        .and_then(|()| File::create(dir.join(CONTENT_FILE)))
+        .map_err(&io_error)?;
+    let lost_second_pass = reader.messages(number, point, &mut |sequence, message| {
         let name = message.subject.as_bytes();
         let time = message.time.cast_signed();
         writer.add(&Entry {
@@ -128,20 +139,20 @@ fn write_snapshot(
             payload: message.payload,
         });
         progress.add(message.payload.len());
-        file.write_all(&std::mem::take(&mut writer.packed))
-            .map_err(|error| Error::Unavailable(failed(error)))
+        file.write_all(&std::mem::take(&mut writer.compressed))
+            .map_err(|error| Error::Unavailable(io_error(error)))
     })?;
-    if lost_now != lost {
+    if lost_second_pass != lost {
         return Err(
             "archive objects changed during the export, so the snapshot is incomplete".to_owned(),
         );
     }
     writer.finish();
-    file.write_all(&writer.packed)
+    file.write_all(&writer.compressed)
         .and_then(|()| file.sync_all())
-        .map_err(&failed)?;
+        .map_err(&io_error)?;
     // Write this file last, so that no tool mistakes a partial backup for a complete one.
-    fs::write(to.join(REQUEST_FILE), request).map_err(failed)?;
+    fs::write(dir.join(REQUEST_FILE), request).map_err(io_error)?;
     Ok(lost)
 }
 
@@ -150,28 +161,28 @@ fn write_snapshot(
 pub(super) fn write_definitions(
     point: &Point,
     stream: &PortableStream,
-    to: &Path,
+    dir: &Path,
 ) -> Result<(), String> {
-    create_directories(to).map_err(failure(to))?;
+    create_directories(dir).map_err(path_error(dir))?;
     show_line(format_args!(
         "{} was in memory. These commands create it again, empty:",
         plan::title_of(point)
     ));
     let write = |kind: &str, file: &str, content: Vec<u8>| {
-        let path = to.join(file);
+        let path = dir.join(file);
         show_line(format_args!(
             "  nats {kind} add --config {} -- {}",
-            quoted(&path.to_string_lossy()),
-            quoted(&stream.config.name)
+            shell_quote(&path.to_string_lossy()),
+            shell_quote(&stream.config.name)
         ));
-        fs::write(&path, content).map_err(failure(&path))
+        fs::write(&path, content).map_err(path_error(&path))
     };
     write("stream", "stream.json", json::write(&stream.config))?;
-    let lasting = stream
+    let durables = stream
         .consumers
         .values()
-        .filter(|it| it.config.is_lasting());
-    lasting.zip(1..).try_for_each(|(it, count)| {
+        .filter(|it| it.config.is_long_lived());
+    durables.zip(1..).try_for_each(|(it, count)| {
         write(
             "consumer",
             &format!("consumer-{count}.json"),

@@ -1,36 +1,44 @@
 //! `trunkline archive list`: shows the streams of a deployment, and the time range that each can be
 //! restored to.
 
-use super::{Views, format_time, spool, verdict};
+use super::{Views, create_spool, format_time, verdict};
 use crate::output::show_line;
 use std::collections::BTreeMap;
 use trunkline_archive::claims::Claim;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{ArchiveStatus, Survey};
+use trunkline_archive::survey::{ArchiveStatus, CheckpointScan};
 use trunkline_base::cold::SortCold;
 
 /// Prints the table and the verdict. Returns whether every stream is complete.
 pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
     let deployment = &views.best;
-    let mut reader = Reader::selective(deployment, spool()?);
-    let survey = Survey::read(deployment, at, &mut reader.faults)?;
-    let findings = survey.all_streams(&mut reader, false)?;
+    let mut reader = Reader::selective(deployment, create_spool()?);
+    let scan = CheckpointScan::read(deployment, at, &mut reader.problems)?;
+    let stream_reports = scan.all_streams(&mut reader, false)?;
     let mut rows = Vec::new();
-    for one in &findings {
-        let Some((reached, first)) = one.reached.as_ref().zip(one.manifests.first()) else {
+    for stream_report in &stream_reports {
+        let Some((last_point, first)) = stream_report
+            .last_point
+            .as_ref()
+            .zip(stream_report.manifests.first())
+        else {
             continue;
         };
-        let end = match one.standing {
+        let end = match stream_report.status {
             ArchiveStatus::Deleted(time) => Some(time),
-            ArchiveStatus::Excluded => one.manifests.last().map(|it| it.time),
+            ArchiveStatus::Excluded => stream_report.manifests.last().map(|manifest| manifest.time),
             _ => None,
         };
         rows.push([
-            format!("{}/{}", one.account.escape_debug(), one.name.escape_debug()),
+            format!(
+                "{}/{}",
+                stream_report.account.escape_debug(),
+                stream_report.name.escape_debug()
+            ),
             format_time(first.time),
-            format_time(reached.time),
-            reached.messages.to_string(),
-            reached.last.to_string(),
+            format_time(last_point.time),
+            last_point.messages.to_string(),
+            last_point.last_sequence.to_string(),
             end.map(format_time).unwrap_or_default(),
         ]);
     }
@@ -60,7 +68,7 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
                 .trim_end(),
         );
     }
-    verdict::report(views, &survey, &findings, &reader.faults)
+    verdict::report(views, &scan, &stream_reports, &reader.problems)
 }
 
 /// Describes a fork: two copies of one store that have both written to the archive. `claims` are

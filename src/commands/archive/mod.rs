@@ -38,20 +38,20 @@ use std::os::unix::fs::OpenOptionsExt;
 use trunkline_archive::deployment::Deployment;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::reader::{Reader, Spool};
-use trunkline_archive::survey::Survey;
+use trunkline_archive::survey::CheckpointScan;
 use trunkline_archive::{claims, collector, losses, verify};
 use trunkline_configuration::config::Identity;
-use trunkline_disk::offline::copying::failure;
-use views::{Source, Views};
+use trunkline_disk::offline::copying::path_error;
+use views::{BucketSource, Views};
 
 pub(crate) use description::DESCRIPTION;
 
 /// Runs the command, and returns the exit code: 0 if every stream is complete up to the printed
 /// time, 1 if not or if that is unknown, 2 if the command failed.
-pub fn run(identity: &Identity, words: &[String]) -> u8 {
-    let result = Arguments::read(&identity.program, words).and_then(|it| run_with(identity, &it));
-    exit_code(result, &mut |why| {
-        show_error(format_args!("{}: {why}", identity.program))
+pub fn run(identity: &Identity, args: &[String]) -> u8 {
+    let result = Arguments::parse(&identity.program, args).and_then(|it| run_with(identity, &it));
+    exit_code(result, &mut |reason| {
+        show_error(format_args!("{}: {reason}", identity.program))
     })
 }
 
@@ -62,7 +62,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
     let options = jetstream.archive.as_ref();
     let options = options
         .ok_or_else(|| format!("{} has no `archive` block in `jetstream`", arguments.config))?;
-    let source = Source::open(options, arguments)?;
+    let source = BucketSource::open(options, arguments)?;
     let url = options.url();
     let views = match (&source.ids[..], &arguments.command) {
         ([], _) if arguments.deployment.is_some() => {
@@ -74,9 +74,9 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
             let show = |id: &u64| {
                 source
                     .views(*id)
-                    .and_then(|it| list::show(&it, arguments.at))
-                    .unwrap_or_else(|why| {
-                        show_line(format_args!("Deployment {id:016x}: {why}"));
+                    .and_then(|it| list::show(&it, arguments.restore_time))
+                    .unwrap_or_else(|reason| {
+                        show_line(format_args!("Deployment {id:016x}: {reason}"));
                         false
                     })
             };
@@ -92,43 +92,43 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
         }
     };
     match &arguments.command {
-        Command::List => list::show(&views, arguments.at),
-        Command::Points(stream) => points::show(&views, arguments.at, stream),
-        Command::Verify => verify_all(&views, arguments.at),
-        Command::Restore(to) => restore::restore(views, arguments, to, &jetstream.keys),
-        Command::Export(stream, to) => export::export(&views, arguments.at, stream, to),
-        Command::Resolve if arguments.forgotten.is_empty() => {
-            resolve(&views.current, &arguments.discarded)
+        Command::List => list::show(&views, arguments.restore_time),
+        Command::Points(stream) => points::show(&views, arguments.restore_time, stream),
+        Command::Verify => verify_all(&views, arguments.restore_time),
+        Command::Restore(dir) => restore::restore(views, arguments, dir, &jetstream.keys),
+        Command::Export(stream, dir) => export::export(&views, arguments.restore_time, stream, dir),
+        Command::Resolve if arguments.forget_ids.is_empty() => {
+            resolve(&views.current, &arguments.discarded_writers)
         }
-        Command::Resolve => forget(&views.current, &arguments.forgotten),
+        Command::Resolve => forget(&views.current, &arguments.forget_ids),
     }
 }
 
 fn verify_all(views: &Views, at: u64) -> Result<bool, String> {
     let deployment = &views.current;
-    let mut faults = BTreeSet::new();
-    let survey = Survey::read(deployment, at, &mut faults)?;
-    let mut reader = Reader::new(deployment, spool()?)?;
-    let findings = survey.all_streams(&mut reader, true)?;
+    let mut errors = BTreeSet::new();
+    let scan = CheckpointScan::read(deployment, at, &mut errors)?;
+    let mut reader = Reader::new(deployment, create_spool()?)?;
+    let stream_reports = scan.all_streams(&mut reader, true)?;
     let mut progress = Progress::new("objects", None);
-    faults.append(&mut reader.faults);
-    faults.extend(verify::verify(deployment, &mut |bytes| {
+    errors.append(&mut reader.problems);
+    errors.extend(verify::verify(deployment, &mut |bytes| {
         progress.add(bytes)
     })?);
     show_line(format_args!(
         "{} objects were read. Missing or damaged: {}",
         progress.count,
-        faults.len()
+        errors.len()
     ));
-    verdict::report(views, &survey, &findings, &faults)
+    verdict::report(views, &scan, &stream_reports, &errors)
 }
 
 /// Ends a fork, in which two copies of one store have written to the archive.
-fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
-    let all = claims::list(deployment)?;
-    if let Some(unknown) = discarded
+fn resolve(deployment: &Deployment, discarded_writers: &[u64]) -> Result<bool, String> {
+    let all_claims = claims::list(deployment)?;
+    if let Some(unknown) = discarded_writers
         .iter()
-        .find(|writer| all.iter().all(|it| it.writer != **writer))
+        .find(|writer| all_claims.iter().all(|it| it.writer != **writer))
     {
         return Err(format!("the archive has no claim by writer {unknown:016x}"));
     }
@@ -142,23 +142,24 @@ fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
 /// Dismisses losses, and records vanished streams as deleted. Nothing is written unless every id
 /// names either a loss or a vanished stream.
 fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
-    let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
-    let archived = deployment.streams()?;
-    let findings = survey.all_streams(&mut Reader::selective(deployment, spool()?), false)?;
+    let scan = CheckpointScan::read(deployment, u64::MAX, &mut BTreeSet::new())?;
+    let archived_streams = deployment.streams()?;
+    let stream_reports =
+        scan.all_streams(&mut Reader::selective(deployment, create_spool()?), false)?;
     let is_loss = |id: &u64| {
-        findings
+        stream_reports
             .iter()
             .flat_map(|it| &it.losses)
             .any(|it| it.id == *id)
     };
     for id in ids {
-        if let Some(record) = survey.expected.get(id) {
+        if let Some(record) = scan.expected.get(id) {
             let name = &record.name;
             let account = &record.account;
             return Err(format!(
                 "the deployment still has stream {name:?} of account {account:?}"
             ));
-        } else if !archived.contains(id) && !is_loss(id) {
+        } else if !archived_streams.contains(id) && !is_loss(id) {
             return Err(format!(
                 "the archive has no stream or open loss with the id {id:016x}"
             ));
@@ -166,8 +167,8 @@ fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
     }
     let now = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0);
     for id in ids {
-        if archived.contains(id) {
-            collector::forget(deployment, *id, now)?;
+        if archived_streams.contains(id) {
+            collector::mark_deleted(deployment, *id, now)?;
             show_line(format_args!(
                 "The stream {id:016x} is now marked as deleted. Its restore points are kept for \
                  the history period"
@@ -184,12 +185,12 @@ fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
 }
 
 /// Quotes a word for a shell.
-fn quoted(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Creates an unlinked temporary file.
-fn spool() -> Result<Box<dyn Spool>, String> {
+fn create_spool() -> Result<Box<dyn Spool>, String> {
     let path = std::env::temp_dir().join(format!(
         "trunkline-spool-{:x}",
         u64::from_le_bytes(random())
@@ -202,7 +203,7 @@ fn spool() -> Result<Box<dyn Spool>, String> {
         .open(&path);
     let file = file.and_then(|file| fs::remove_file(&path).map(|()| file));
     let file =
-        file.map_err(|error| failure(&path)(error) + ". Set TMPDIR to use another directory")?;
+        file.map_err(|error| path_error(&path)(error) + ". Set TMPDIR to use another directory")?;
     Ok(Box::new(file))
 }
 

@@ -14,7 +14,7 @@ use crate::output::show_line;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{ArchiveStatus, StreamFinding};
+use trunkline_archive::survey::{ArchiveStatus, StreamReport};
 use trunkline_jetstream::config::{Retention, Storage, StreamSource};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::portable::{PortableStream, SourcePositions};
@@ -25,59 +25,67 @@ use trunkline_log::{Applied, Change, Log, Sequence};
 type Definitions = BTreeMap<(String, String), PortableStream>;
 
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct RestorePlan {
     /// The time as of which acks are restored.
     pub(super) acks_at: u64,
     /// The time of the archive's first point.
-    pub(super) began: u64,
+    pub(super) archive_start: u64,
     /// The raised last sequences of origins whose mirrors are ahead of them, keyed by account and
     /// stream name.
-    pub(super) raised: BTreeMap<(String, String), Sequence>,
+    pub(super) raised_sequences: BTreeMap<(String, String), Sequence>,
     /// The rewound positions of sources that are ahead of their origins, keyed by account and
     /// stream name.
-    pub(super) lowered: BTreeMap<(String, String), SourcePositions>,
+    pub(super) rewound_sources: BTreeMap<(String, String), SourcePositions>,
 }
 
 /// Computes the plan, and prints each adjustment.
 pub(super) fn plan(
     reader: &mut Reader<'_>,
-    findings: &[StreamFinding],
+    stream_reports: &[StreamReport],
     at: u64,
-) -> Result<Plan, String> {
-    let mut all = Definitions::new();
-    for one in findings.iter().filter(|it| it.standing.is_restored()) {
-        let mut stream = definition(&point_of(reader, one, at)?)?;
+) -> Result<RestorePlan, String> {
+    let mut definitions = Definitions::new();
+    for stream_report in stream_reports.iter().filter(|it| it.status.is_restorable()) {
+        let mut stream = definition(&restore_point(reader, stream_report, at)?)?;
         // The plan does not need the consumers or the service states.
-        (stream.consumers, stream.sessions) = Default::default();
-        all.insert((one.account.clone(), one.name.clone()), stream);
+        (stream.consumers, stream.service_states) = Default::default();
+        definitions.insert(
+            (stream_report.account.clone(), stream_report.name.clone()),
+            stream,
+        );
     }
-    let reached = findings.iter().filter_map(reached_by).fold(at, u64::min);
+    let common_time = stream_reports
+        .iter()
+        .filter_map(complete_until)
+        .fold(at, u64::min);
     // Never rewind to before the archive began, even if some stream has not reached that time.
-    let first_points = findings.iter().filter_map(|it| it.manifests.first());
-    let began = first_points.map(|it| it.time).min().unwrap_or(0);
-    let mut plan = Plan {
-        acks_at: reached.max(began.min(at)),
-        began,
-        ..Plan::default()
+    let first_points = stream_reports.iter().filter_map(|it| it.manifests.first());
+    let archive_start = first_points.map(|it| it.time).min().unwrap_or(0);
+    let mut plan = RestorePlan {
+        acks_at: common_time.max(archive_start.min(at)),
+        archive_start,
+        ..RestorePlan::default()
     };
-    for (key, stream) in all.iter().filter(|it| it.1.config.mirror.is_some()) {
-        let root = root_of(&all, key);
-        if root != key && all[root].last < stream.last && all[root].config.storage == Storage::File
+    for (key, stream) in definitions.iter().filter(|it| it.1.config.mirror.is_some()) {
+        let root = mirror_root(&definitions, key);
+        if root != key
+            && definitions[root].last < stream.last
+            && definitions[root].config.storage == Storage::File
         {
-            let last = plan.raised.entry(root.clone()).or_default();
+            let last = plan.raised_sequences.entry(root.clone()).or_default();
             *last = stream.last.max(*last);
         }
     }
-    for ((account, name), last) in &plan.raised {
+    for ((account, name), last) in &plan.raised_sequences {
         show_line(format_args!(
             "Stream {name:?} of account {account:?} continues after sequence {last}: only a mirror \
              of it has its messages from {} on",
-            all[&(account.clone(), name.clone())].last + 1
+            definitions[&(account.clone(), name.clone())].last + 1
         ));
     }
-    for (key, stream) in &all {
+    for (key, stream) in &definitions {
         for source in stream.config.origins() {
-            plan.reconcile_source(&all, key, source);
+            plan.reconcile_source(&definitions, key, source);
         }
     }
     Ok(plan)
@@ -86,22 +94,22 @@ pub(super) fn plan(
 /// Brings back queues and streams with consumers that were deleted after `acks_at`. The results of
 /// processing their messages may be missing from the other restored streams, so that work must be
 /// repeatable.
-pub(super) fn undelete(
+pub(super) fn restore_deleted_streams(
     reader: &mut Reader<'_>,
-    findings: &mut [StreamFinding],
+    stream_reports: &mut [StreamReport],
     acks_at: u64,
 ) -> Result<(), String> {
-    let key = |it: &StreamFinding| (it.account.clone(), it.name.clone());
-    let restored = findings.iter().filter(|it| it.standing.is_restored());
-    let mut taken: BTreeSet<_> = restored.map(key).collect();
-    for one in findings {
-        let ArchiveStatus::Deleted(time) = one.standing else {
+    let key = |it: &StreamReport| (it.account.clone(), it.name.clone());
+    let restored = stream_reports.iter().filter(|it| it.status.is_restorable());
+    let mut restored_names: BTreeSet<_> = restored.map(key).collect();
+    for stream_report in stream_reports {
+        let ArchiveStatus::Deleted(time) = stream_report.status else {
             continue;
         };
         if time <= acks_at {
             continue;
         }
-        let Some(point) = reader.point(&one.manifests, time - 1)? else {
+        let Some(point) = reader.point(&stream_report.manifests, time - 1)? else {
             continue;
         };
         let stream = definition(&point)?;
@@ -112,16 +120,16 @@ pub(super) fn undelete(
         if stream.config.storage == Storage::Memory || !is_queue && stream.consumers.is_empty() {
             continue;
         }
-        let title = title(one);
+        let title = title(stream_report);
         let deleted = format_time(time);
-        if taken.insert(key(one)) {
+        if restored_names.insert(key(stream_report)) {
             show_line(format_args!(
                 "{title} was deleted at {deleted}, but is restored, because other streams may lack \
                  the results of its last messages"
             ));
-            one.standing = ArchiveStatus::Whole(time - 1);
+            stream_report.status = ArchiveStatus::Complete(time - 1);
         } else if is_queue {
-            reader.faults.insert(format!(
+            reader.problems.insert(format!(
                 "{title} was deleted at {deleted} and created again, and other streams may lack \
                  the results of its last messages. `export --at {}` recovers them",
                 format_time(acks_at)
@@ -133,11 +141,11 @@ pub(super) fn undelete(
 
 /// Returns the time up to which a stream's archive is complete, and so contains the results of work
 /// from other streams. `None` if the stream does not limit that time.
-fn reached_by(one: &StreamFinding) -> Option<u64> {
-    match one.standing {
+fn complete_until(stream_report: &StreamReport) -> Option<u64> {
+    match stream_report.status {
         // A time of 0 means that stored messages are lost, not the stream's latest changes.
-        ArchiveStatus::Broken(0) => one.reached.as_ref().map(|it| it.time),
-        ArchiveStatus::Whole(time)
+        ArchiveStatus::Broken(0) => stream_report.last_point.as_ref().map(|it| it.time),
+        ArchiveStatus::Complete(time)
         | ArchiveStatus::New(time)
         | ArchiveStatus::Missing(time)
         | ArchiveStatus::Behind(time)
@@ -148,15 +156,18 @@ fn reached_by(one: &StreamFinding) -> Option<u64> {
 }
 
 /// Follows a chain of mirrors to the stream that assigns the sequences.
-fn root_of<'a>(all: &'a Definitions, mut key: &'a (String, String)) -> &'a (String, String) {
+fn mirror_root<'a>(
+    definitions: &'a Definitions,
+    mut key: &'a (String, String),
+) -> &'a (String, String) {
     // Bound the loop, because mirrors may form a cycle.
-    for _ in 0..all.len() {
-        let mirror = all[key]
+    for _ in 0..definitions.len() {
+        let mirror = definitions[key]
             .config
             .mirror
             .as_ref()
             .filter(|it| it.external.is_none());
-        match mirror.and_then(|it| all.get_key_value(&(key.0.clone(), it.name.clone()))) {
+        match mirror.and_then(|it| definitions.get_key_value(&(key.0.clone(), it.name.clone()))) {
             Some((origin, _)) => key = origin,
             None => break,
         }
@@ -164,52 +175,54 @@ fn root_of<'a>(all: &'a Definitions, mut key: &'a (String, String)) -> &'a (Stri
     key
 }
 
-impl Plan {
+impl RestorePlan {
     /// Handles a stream that has copied further than its restored origin reaches. A source is
     /// rewound to the origin's last sequence. For a mirror, only a warning is printed.
     fn reconcile_source(
         &mut self,
-        all: &Definitions,
+        definitions: &Definitions,
         key: &(String, String),
         source: &StreamSource,
     ) {
-        let stream = &all[key];
+        let stream = &definitions[key];
         let position = stream.sources.0.get(source.key().as_bytes());
-        let (taken, identity) = position.cloned().unwrap_or((stream.last, Vec::new()));
+        let (source_seq, identity) = position.cloned().unwrap_or((stream.last, Vec::new()));
         let is_mirror = stream.config.mirror.is_some();
         let origin = match source.external {
-            None => all.get_key_value(&(key.0.clone(), source.name.clone())),
+            None => definitions.get_key_value(&(key.0.clone(), source.name.clone())),
             // An external origin may be in another account of this deployment.
-            Some(_) => all.iter().find(|(other, it)| {
-                let is_it = is_mirror || is_identity_of(&identity, it.created);
-                *other != key && other.1 == source.name && is_it
+            Some(_) => definitions.iter().find(|(other, it)| {
+                let is_same_stream = is_mirror || is_identity_of(&identity, it.created);
+                *other != key && other.1 == source.name && is_same_stream
             }),
         };
         // A memory origin is restored without its sequences, as after any restart.
         let Some((origin, _)) = origin.filter(|it| it.1.config.storage == Storage::File) else {
             return;
         };
-        let root = root_of(all, origin);
+        let root = mirror_root(definitions, origin);
         let last = self
-            .raised
+            .raised_sequences
             .get(root)
             .copied()
-            .unwrap_or_else(|| all[root].last);
+            .unwrap_or_else(|| definitions[root].last);
         let account = &key.0;
         let name = &key.1;
         let origin = &source.name;
-        if taken > last && is_mirror {
+        if source_seq > last && is_mirror {
             show_line(format_args!(
                 "Stream {name:?} of account {account:?} may be ahead of its origin {origin:?} in \
-                 another account, and then skips the new messages up to sequence {taken}"
+                 another account, and then skips the new messages up to sequence {source_seq}"
             ));
-        } else if taken > last && position.is_some() {
+        } else if source_seq > last && position.is_some() {
             show_line(format_args!(
                 "Stream {name:?} of account {account:?} keeps its copies of {origin:?} up to \
-                 sequence {taken}, and continues after sequence {last}, where that stream ends"
+                 sequence {source_seq}, and continues after sequence {last}, where that stream ends"
             ));
-            let own = self.lowered.entry(key.clone()).or_default();
-            own.0.insert(source.key().into_bytes(), (last, identity));
+            let positions = self.rewound_sources.entry(key.clone()).or_default();
+            positions
+                .0
+                .insert(source.key().into_bytes(), (last, identity));
         }
     }
 
@@ -221,24 +234,29 @@ impl Plan {
         ));
     }
 
-    pub(super) fn moment(&self) -> Time {
+    pub(super) fn acks_time(&self) -> Time {
         Time::since_epoch(self.acks_at)
     }
 }
 
 /// Returns a stream's last point up to `at`, without the messages that were erased later.
-pub(super) fn point_of(
+pub(super) fn restore_point(
     reader: &mut Reader<'_>,
-    one: &StreamFinding,
+    stream_report: &StreamReport,
     at: u64,
 ) -> Result<Point, String> {
-    let point = reader.point_to_restore(&one.manifests, at)?;
-    point.ok_or_else(|| format!("the manifest of {} was deleted in the meantime", title(one)))
+    let point = reader.point_to_restore(&stream_report.manifests, at)?;
+    point.ok_or_else(|| {
+        format!(
+            "the manifest of {} was deleted in the meantime",
+            title(stream_report)
+        )
+    })
 }
 
 /// Writes a point's states and its last sequence to `log`.
-pub(super) fn save(point: &Point, log: &mut Log) {
-    log.apply(&Change::SkipTo(point.next, point.last_time));
+pub(super) fn save_point(point: &Point, log: &mut Log) {
+    log.apply(&Change::SkipTo(point.next_sequence, point.last_time));
     for (name, state) in &point.states {
         log.put_state(name, &state.value);
         state
@@ -252,8 +270,8 @@ pub(super) fn save(point: &Point, log: &mut Log) {
 pub(super) fn definition(point: &Point) -> Result<PortableStream, String> {
     // An in-memory log keeps states only if it is replicated.
     let mut log = Log::in_memory(1, 0);
-    log.replicate(Applied::default(), None);
-    save(point, &mut log);
+    log.start_replication(Applied::default(), None);
+    save_point(point, &mut log);
     read_portable(&log, trunkline_disk::SERVICES).ok_or_else(|| {
         format!(
             "{} has a configuration that this version cannot read",
@@ -271,8 +289,8 @@ pub(super) fn title_of(point: &Point) -> String {
 
 /// Prints the point that a stream was restored to, and marks the stream as broken if messages were
 /// `lost`.
-pub(super) fn show_reached(
-    one: &mut StreamFinding,
+pub(super) fn report_restored(
+    stream_report: &mut StreamReport,
     point: &Point,
     consumers: usize,
     messages: u64,
@@ -281,12 +299,12 @@ pub(super) fn show_reached(
     let loss = (lost > 0).then(|| format!(". {lost} MESSAGES ARE LOST"));
     show_line(format_args!(
         "{}: as of {}, messages: {messages}, last sequence: {}, consumers: {consumers}{}",
-        title(one),
+        title(stream_report),
         format_time(point.time),
-        point.next - 1,
+        point.next_sequence - 1,
         loss.unwrap_or_default()
     ));
     if lost > 0 {
-        one.standing = ArchiveStatus::Broken(0);
+        stream_report.status = ArchiveStatus::Broken(0);
     }
 }

@@ -3,13 +3,13 @@
 //! A week has up to 60,000 points, so the table shows all of the newest ones up to `--at`, and
 //! samples earlier ones at growing intervals. Running it again with a time from the table zooms in.
 
-use super::export::is_named;
-use super::{Views, format_time, spool, verdict};
+use super::export::matches_name;
+use super::{Views, create_spool, format_time, verdict};
 use crate::output::show_line;
 use trunkline_archive::format::names::{ManifestKind, ManifestName};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey};
+use trunkline_archive::survey::{ArchiveStatus, CheckpointScan, StreamReport};
 
 /// The number of newest manifests (full descriptions of a stream) for which the incremental points
 /// that follow them are read too.
@@ -22,31 +22,35 @@ struct Row {
     last_sequence: u64,
 }
 
-pub(super) fn show(views: &Views, at: u64, wanted: &str) -> Result<bool, String> {
-    let mut reader = Reader::selective(&views.best, spool()?);
-    let survey = Survey::read(&views.best, at, &mut reader.faults)?;
-    let is_wanted = |account: &str, name: &str| is_named(wanted, account, name);
-    let findings = survey.named_streams(&mut reader, &is_wanted)?;
-    if findings.is_empty() {
+pub(super) fn show(views: &Views, at: u64, stream_name: &str) -> Result<bool, String> {
+    let mut reader = Reader::selective(&views.best, create_spool()?);
+    let scan = CheckpointScan::read(&views.best, at, &mut reader.problems)?;
+    let matches = |account: &str, name: &str| matches_name(stream_name, account, name);
+    let stream_reports = scan.named_streams(&mut reader, &matches)?;
+    if stream_reports.is_empty() {
         return Err(format!(
-            "the archive has no restore point for stream {wanted:?}. `archive list` shows the \
+            "the archive has no restore point for stream {stream_name:?}. `archive list` shows the \
              streams"
         ));
     }
-    for one in &findings {
-        show_line(verdict::title(one));
-        show_rows(&rows_of(&mut reader, one, at)?);
-        if let ArchiveStatus::Deleted(time) = one.standing {
+    for stream_report in &stream_reports {
+        show_line(verdict::title(stream_report));
+        show_rows(&sample_rows(&mut reader, stream_report, at)?);
+        if let ArchiveStatus::Deleted(time) = stream_report.status {
             show_line(format_args!("{}  deleted", format_time(time)));
         }
     }
     show_line("To see all restore points just before an earlier time, add --at TIME");
-    verdict::report(views, &survey, &findings, &reader.faults)
+    verdict::report(views, &scan, &stream_reports, &reader.problems)
 }
 
-fn rows_of(reader: &mut Reader<'_>, one: &StreamFinding, at: u64) -> Result<Vec<Row>, String> {
-    let is_shown = |it: &&ManifestName| it.time <= at && it.kind != ManifestKind::End;
-    let manifests: Vec<_> = one.manifests.iter().filter(is_shown).collect();
+fn sample_rows(
+    reader: &mut Reader<'_>,
+    stream_report: &StreamReport,
+    at: u64,
+) -> Result<Vec<Row>, String> {
+    let is_visible = |it: &&ManifestName| it.time <= at && it.kind != ManifestKind::End;
+    let manifests: Vec<_> = stream_report.manifests.iter().filter(is_visible).collect();
     let mut rows = Vec::new();
     for (index, name) in manifests.iter().enumerate() {
         let distance = manifests.len() - 1 - index;
@@ -56,10 +60,14 @@ fn rows_of(reader: &mut Reader<'_>, one: &StreamFinding, at: u64) -> Result<Vec<
         let is_detailed = distance < DETAILED_MANIFESTS;
         let mut points = Vec::new();
         let until = if is_detailed { at } else { name.time };
-        reader.each_point(name, until, &mut |point| points.push(Row::of(point)))?;
+        reader.for_each_point(name, until, &mut |point| {
+            points.push(Row::from_point(point))
+        })?;
         for (index, row) in points.iter().enumerate() {
-            let is_after_drop = index == 0 || points[index - 1].drops_to(row);
-            let is_before_drop = points.get(index + 1).is_some_and(|it| row.drops_to(it));
+            let is_after_drop = index == 0 || points[index - 1].shrinks_sharply_to(row);
+            let is_before_drop = points
+                .get(index + 1)
+                .is_some_and(|it| row.shrinks_sharply_to(it));
             if is_after_drop || is_before_drop || is_sampled(points.len() - 1 - index) {
                 rows.push(*row);
             }
@@ -80,29 +88,29 @@ fn show_rows(rows: &[Row]) {
         "RESTORE POINT", "MESSAGES", "LAST SEQ"
     ));
     for (index, row) in rows.iter().enumerate() {
-        let next = rows.get(index + 1).filter(|it| row.drops_to(it));
-        let note = next.map(|it| format!("  {} fewer after this", row.messages - it.messages));
+        let next = rows.get(index + 1).filter(|it| row.shrinks_sharply_to(it));
+        let remark = next.map(|it| format!("  {} fewer after this", row.messages - it.messages));
         show_line(format_args!(
             "{}  {:>10}  {:>10}{}",
             format_time(row.time),
             row.messages,
             row.last_sequence,
-            note.unwrap_or_default()
+            remark.unwrap_or_default()
         ));
     }
 }
 
 impl Row {
-    fn of(point: &Point) -> Row {
+    fn from_point(point: &Point) -> Row {
         Row {
             time: point.time,
             messages: point.inventory.alive.len(),
-            last_sequence: point.next - 1,
+            last_sequence: point.next_sequence - 1,
         }
     }
 
     /// Whether the next point has less than half as many messages, as after a purge.
-    fn drops_to(&self, next: &Row) -> bool {
+    fn shrinks_sharply_to(&self, next: &Row) -> bool {
         next.messages * 2 < self.messages
     }
 }

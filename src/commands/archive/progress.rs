@@ -15,7 +15,7 @@ pub(super) struct Progress {
     pub(super) count: u64,
     bytes: u64,
     clock: Clock,
-    shown_at: Now,
+    last_report: Now,
 }
 
 impl Progress {
@@ -26,7 +26,7 @@ impl Progress {
             count: 0,
             bytes: 0,
             clock: Clock::start(),
-            shown_at: Now::ZERO,
+            last_report: Now::ZERO,
         }
     }
 
@@ -36,10 +36,13 @@ impl Progress {
         self.bytes += bytes as u64;
         // Check whenever the total crosses a multiple of `CLOCK_CHECK_BYTES`, and for empty items,
         // which never cross one.
-        let looks = bytes == 0 || self.bytes % CLOCK_CHECK_BYTES < bytes as u64;
-        if looks && self.clock.now().since(self.shown_at) >= REPORT_INTERVAL {
-            self.shown_at = self.clock.now();
-            let total = self.total.map(|it| format!(" of {it}")).unwrap_or_default();
+        let should_check_clock = bytes == 0 || self.bytes % CLOCK_CHECK_BYTES < bytes as u64;
+        if should_check_clock && self.clock.now().since(self.last_report) >= REPORT_INTERVAL {
+            self.last_report = self.clock.now();
+            let total = self
+                .total
+                .map(|count| format!(" of {count}"))
+                .unwrap_or_default();
             let bytes = (self.bytes > 0).then(|| format!(", {} MB", self.bytes / 1_000_000));
             // The command continues even if standard error is closed.
             let _ = writeln!(

@@ -9,11 +9,11 @@
 
 use super::arguments::Arguments;
 use super::deleted_keys::DeletedKeys;
-use super::downloads::Downloads;
+use super::downloads::DownloadCache;
 use super::export::write_definitions;
-use super::plan::{self, Plan};
+use super::plan::{self, RestorePlan};
 use super::progress::Progress;
-use super::{Views, format_time, spool, verdict};
+use super::{Views, create_spool, format_time, verdict};
 use crate::output::show_line;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -21,84 +21,90 @@ use std::sync::Arc;
 use trunkline_archive::Error;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey};
+use trunkline_archive::survey::{ArchiveStatus, CheckpointScan, StreamReport};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_disk::directory::StoreDirectory;
-use trunkline_disk::offline::copying::Failure;
+use trunkline_disk::offline::copying::CopyError;
 use trunkline_disk::offline::staging::{Staging, check_empty};
 use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_jetstream::config::{Retention, Storage, StreamConfig};
 use trunkline_jetstream::json::Time;
-use trunkline_jetstream::stream::{make_room, rewind_consumers, rewind_sources, save_for_adoption};
+use trunkline_jetstream::stream::{
+    raise_limits, rewind_consumers, rewind_sources, save_for_adoption,
+};
 use trunkline_log::{NewMessage, StreamDirectory};
 
 /// The directory next to the store that receives the definitions of memory streams.
-const MEMORY_STREAMS: &str = "memory-streams";
+const MEMORY_STREAMS_DIR: &str = "memory-streams";
 
 /// Writes the restored streams one at a time.
 struct Restorer<'a> {
     reader: Reader<'a>,
-    plan: Plan,
+    plan: RestorePlan,
     at: u64,
     /// The deletion time of each deleted stream, keyed by stream number.
-    deleted: BTreeMap<u64, u64>,
+    deletion_times: BTreeMap<u64, u64>,
     /// The checkpoints around `plan.acks_at`, loaded on first use.
-    survey_of_acks: Option<Survey>,
+    acks_scan: Option<CheckpointScan>,
     store: StoreDirectory,
-    to: &'a Path,
+    target_dir: &'a Path,
     progress: Progress,
     /// The number of consumers that were rewound.
-    rewound: usize,
+    rewound_consumers: usize,
 }
 
 pub(super) fn restore(
     mut views: Views,
     arguments: &Arguments,
-    to: &Path,
+    target_dir: &Path,
     keys: &StoreKeys,
 ) -> Result<bool, String> {
-    check_empty(to).map_err(|why| format!("{why}. A restore never replaces a store"))?;
-    let staging = Staging::create(to)?;
-    let downloads = Arc::new(Downloads::open(to)?);
+    check_empty(target_dir)
+        .map_err(|reason| format!("{reason}. A restore never replaces a store"))?;
+    let staging = Staging::create(target_dir)?;
+    let downloads = Arc::new(DownloadCache::open(target_dir)?);
     views.best.cache = Some(Arc::clone(&downloads) as _);
-    let written = write_store(&views, arguments, &staging, to, keys);
-    let is_whole = written.map_err(|why| match downloads.kept() {
+    let result = write_store(&views, arguments, &staging, target_dir, keys);
+    let is_complete = result.map_err(|reason| match downloads.retained_dir() {
         Some(path) => format!(
-            "{why}. No store was written. Run the same command again to resume with the downloads \
+            "{reason}. No store was written. Run the same command again to resume with the downloads \
              in {}",
             path.display()
         ),
-        None => format!("{why}. No store was written"),
+        None => format!("{reason}. No store was written"),
     })?;
     let path = staging.publish()?;
     downloads.remove();
-    let faults = if is_whole {
+    let error_note = if is_complete {
         ""
     } else {
         ", WITH THE ERRORS ABOVE"
     };
-    show_line(format_args!("The store is in {}{faults}", path.display()));
-    Ok(is_whole)
+    show_line(format_args!(
+        "The store is in {}{error_note}",
+        path.display()
+    ));
+    Ok(is_complete)
 }
 
 fn write_store(
     views: &Views,
     arguments: &Arguments,
     staging: &Staging,
-    to: &Path,
+    target_dir: &Path,
     keys: &StoreKeys,
 ) -> Result<bool, String> {
     let deployment = &views.best;
-    let at = arguments.at;
-    let mut faults = BTreeSet::new();
-    let survey = Survey::read(deployment, at, &mut faults)?;
-    let mut reader = Reader::new(deployment, spool()?)?;
-    reader.faults = faults;
-    let mut findings = survey.all_streams(&mut reader, true)?;
-    if !findings.iter().any(|it| it.standing.is_restored()) {
-        if !findings.is_empty() || !reader.faults.is_empty() {
-            verdict::show_left_out(&findings);
-            verdict::report(views, &survey, &findings, &reader.faults)?;
+    let at = arguments.restore_time;
+    let mut errors = BTreeSet::new();
+    let scan = CheckpointScan::read(deployment, at, &mut errors)?;
+    let mut reader = Reader::new(deployment, create_spool()?)?;
+    reader.problems = errors;
+    let mut stream_reports = scan.all_streams(&mut reader, true)?;
+    if !stream_reports.iter().any(|it| it.status.is_restorable()) {
+        if !stream_reports.is_empty() || !reader.problems.is_empty() {
+            verdict::show_omitted(&stream_reports);
+            verdict::report(views, &scan, &stream_reports, &reader.problems)?;
         }
         return Err(
             "the archive has no stream at that time. `archive list` shows their time \
@@ -106,102 +112,110 @@ fn write_store(
                 .to_owned(),
         );
     }
-    let mut plan = plan::plan(&mut reader, &findings, at)?;
+    let mut plan = plan::plan(&mut reader, &stream_reports, at)?;
     if arguments.has_latest_acks {
         plan.acks_at = at;
     }
-    let deleted = findings.iter().filter_map(|it| match it.standing {
+    let deletion_times = stream_reports.iter().filter_map(|it| match it.status {
         ArchiveStatus::Deleted(time) => Some((it.number, time)),
         _ => None,
     });
-    let deleted = deleted.collect();
-    plan::undelete(&mut reader, &mut findings, plan.acks_at)?;
-    let reached = || {
-        let restored = findings.iter().filter(|it| it.standing.is_restored());
-        restored.filter_map(|it| Some((it.number, it.reached.as_ref()?)))
+    let deletion_times = deletion_times.collect();
+    plan::restore_deleted_streams(&mut reader, &mut stream_reports, plan.acks_at)?;
+    let last_points = || {
+        let restored = stream_reports.iter().filter(|it| it.status.is_restorable());
+        restored.filter_map(|it| Some((it.number, it.last_point.as_ref()?)))
     };
     // Prefetch only small streams. A larger stream's segments are downloaded in parallel while it
     // is written.
-    let small = reached().filter(|it| it.1.segments.len() < deployment.downloads);
-    let paths = small.flat_map(|(number, it)| it.segments.iter().map(move |it| it.path(number)));
+    let small_streams = last_points().filter(|it| it.1.segments.len() < deployment.max_downloads);
+    let paths =
+        small_streams.flat_map(|(number, it)| it.segments.iter().map(move |it| it.path(number)));
     deployment.prefetch(&paths.collect::<Vec<_>>())?;
     let mut restorer = Restorer {
         reader,
         plan,
         at,
-        deleted,
-        survey_of_acks: None,
+        deletion_times,
+        acks_scan: None,
         store: StoreDirectory::open_for(staging.path(), None, keys)?,
-        to,
-        progress: Progress::new("messages", Some(reached().map(|it| it.1.messages).sum())),
-        rewound: 0,
+        target_dir,
+        progress: Progress::new(
+            "messages",
+            Some(last_points().map(|it| it.1.messages).sum()),
+        ),
+        rewound_consumers: 0,
     };
-    staging.flush_during(|| {
-        let mut restored = findings.iter_mut().filter(|it| it.standing.is_restored());
-        restored.try_for_each(|one| restorer.write_stream(one))
+    staging.sync_during(|| {
+        let mut restored = stream_reports
+            .iter_mut()
+            .filter(|it| it.status.is_restorable());
+        restored.try_for_each(|stream_report| restorer.write_stream(stream_report))
     })??;
     drop(restorer.store);
     staging.make_durable()?;
-    if restorer.rewound > 0 {
-        restorer.plan.show_acks(restorer.rewound);
+    if restorer.rewound_consumers > 0 {
+        restorer.plan.show_acks(restorer.rewound_consumers);
     }
-    verdict::show_left_out(&findings);
-    verdict::report(views, &survey, &findings, &restorer.reader.faults)
+    verdict::show_omitted(&stream_reports);
+    verdict::report(views, &scan, &stream_reports, &restorer.reader.problems)
 }
 
 impl Restorer<'_> {
     /// Writes one stream as of its last restore point. If that point is newer than `acks_at`, the
     /// time that all streams have reached, its consumers are rewound to that time, and jobs
     /// (messages removed by an ack or a deletion) that finished later are restored.
-    fn write_stream(&mut self, one: &mut StreamFinding) -> Result<(), String> {
-        let text = |(Failure::Stream(why) | Failure::Target(why))| why;
+    fn write_stream(&mut self, stream_report: &mut StreamReport) -> Result<(), String> {
+        let error_text = |(CopyError::Stream(reason) | CopyError::Target(reason))| reason;
         let reader = &mut self.reader;
         let plan = &self.plan;
-        let end = self.deleted.get(&one.number);
-        let at = end.map_or(self.at, |time| self.at.min(time - 1));
-        let mut point = plan::point_of(reader, one, at)?;
+        let deleted_at = self.deletion_times.get(&stream_report.number);
+        let at = deleted_at.map_or(self.at, |time| self.at.min(time - 1));
+        let mut point = plan::restore_point(reader, stream_report, at)?;
         let stream = plan::definition(&point)?;
         if stream.config.storage == Storage::Memory {
-            let folder = self.to.join(MEMORY_STREAMS);
+            let dir = self.target_dir.join(MEMORY_STREAMS_DIR);
             return write_definitions(
                 &point,
                 &stream,
-                &folder.join(format!("{:016x}", one.number)),
+                &dir.join(format!("{:016x}", stream_report.number)),
             );
         }
-        let key = (one.account.clone(), one.name.clone());
+        let key = (stream_report.account.clone(), stream_report.name.clone());
         let directory = StreamDirectory {
             account: key.0.clone(),
             stream: key.1.clone(),
             number: u64::from_le_bytes(random()),
         };
-        let mut writer = StreamWriter::new(&self.store, directory, &stream.config).map_err(text)?;
-        let goes_back = plan.acks_at < point.time;
-        let earlier = if goes_back {
-            reader.point_or_first(&one.manifests, plan.acks_at)?
+        let mut writer =
+            StreamWriter::new(&self.store, directory, &stream.config).map_err(error_text)?;
+        let is_rewound = plan.acks_at < point.time;
+        let earlier_point = if is_rewound {
+            reader.point_or_first(&stream_report.manifests, plan.acks_at)?
         } else {
             None
         };
-        let then = earlier.as_ref().filter(|it| it.time <= plan.acks_at);
+        let point_at_acks = earlier_point.as_ref().filter(|it| it.time <= plan.acks_at);
         // A stream without a point at that time may have been empty then.
-        let last_then = then.map_or(0, |it| it.next - 1);
+        let last_seq_at_acks = point_at_acks.map_or(0, |it| it.next_sequence - 1);
         let period = (plan.acks_at, at);
         let is_queue = is_emptied_by_clients(&stream.config);
-        let mut keys = DeletedKeys::default();
-        if goes_back && !is_queue && stream.config.max_msgs_per_subject > 0 {
-            keys = DeletedKeys::find(reader, &one.manifests, period, last_then)?;
+        let mut deleted_keys = DeletedKeys::default();
+        if is_rewound && !is_queue && stream.config.max_msgs_per_subject > 0 {
+            deleted_keys =
+                DeletedKeys::find(reader, &stream_report.manifests, period, last_seq_at_acks)?;
         }
-        let has_jobs_back = goes_back && (is_queue || !keys.is_empty());
-        let in_last_point = (!keys.is_empty()).then(|| point.inventory.alive.clone());
-        let counts_subjects = has_jobs_back && stream.config.max_msgs_per_subject > 0;
+        let restores_jobs = is_rewound && (is_queue || !deleted_keys.is_empty());
+        let in_last_point = (!deleted_keys.is_empty()).then(|| point.inventory.alive.clone());
+        let counts_subjects = restores_jobs && stream.config.max_msgs_per_subject > 0;
         let mut messages = 0;
-        let mut later = 0;
+        let mut newer_count = 0;
         let mut by_subject: HashMap<Box<[u8]>, u64> = HashMap::new();
         let mut append = |sequence, message: &NewMessage<'_>| {
             self.progress.add(message.payload.len());
-            later += u64::from(sequence > last_then);
+            newer_count += u64::from(sequence > last_seq_at_acks);
             if let Some(alive) = &in_last_point
-                && !keys.keeps(
+                && !deleted_keys.should_keep(
                     sequence,
                     message.subject.as_bytes(),
                     alive.contains(sequence),
@@ -215,79 +229,93 @@ impl Restorer<'_> {
                     .entry(message.subject.as_bytes().into())
                     .or_default() += 1;
             }
-            let appended = writer.append(sequence, message);
-            appended.map_err(|why| Error::Unavailable(text(why)))
+            let result = writer.append(sequence, message);
+            result.map_err(|reason| Error::Unavailable(error_text(reason)))
         };
-        let lost = if has_jobs_back {
-            reader.messages_since(&one.manifests, period, &mut point, &mut append)?
+        let lost = if restores_jobs {
+            reader.messages_since(&stream_report.manifests, period, &mut point, &mut append)?
         } else {
-            reader.messages(one.number, &point, &mut append)?
+            reader.messages(stream_report.number, &point, &mut append)?
         };
-        if keys.restored() > 0 {
+        if deleted_keys.restored_count() > 0 {
             show_line(format_args!(
                 "{} gets {} keys back that were deleted after {}, because other streams may lack \
                  the results of that work. --latest-acks leaves them deleted",
-                verdict::title(one),
-                keys.restored(),
+                verdict::title(stream_report),
+                deleted_keys.restored_count(),
                 format_time(plan.acks_at)
             ));
         }
-        if let Some(earlier) = &earlier {
+        if let Some(earlier_point) = &earlier_point {
             // If the stream was created after `acks_at`, `earlier_point` is its first point. Ignore
             // that point's consumer states, because their acks are too new.
-            let is_young = then.is_none() && stream.created > Time::since_epoch(plan.began);
-            let states = if is_young {
+            let was_created_later =
+                point_at_acks.is_none() && stream.created > Time::since_epoch(plan.archive_start);
+            let states = if was_created_later {
                 &BTreeMap::new()
             } else {
-                &earlier.states
+                &earlier_point.states
             };
-            self.rewound += rewind_consumers(&mut point.states, states, last_then, plan.moment());
+            self.rewound_consumers += rewind_consumers(
+                &mut point.states,
+                states,
+                last_seq_at_acks,
+                plan.acks_time(),
+            );
         }
         // A job that was added and removed between two restore points is in neither, and its result
         // may be lost. If sequences are missing, lower the time up to which the stream counts as
         // complete.
-        if let (ArchiveStatus::Whole(until), true) = (one.standing, has_jobs_back)
-            && last_then + later + 1 < point.next
+        if let (ArchiveStatus::Complete(until), true) = (stream_report.status, restores_jobs)
+            && last_seq_at_acks + newer_count + 1 < point.next_sequence
         {
-            let survey = match &mut self.survey_of_acks {
-                Some(survey) => survey,
-                none => none.insert(Survey::read(
+            let scan = match &mut self.acks_scan {
+                Some(scan) => scan,
+                slot => slot.insert(CheckpointScan::read(
                     reader.deployment,
                     plan.acks_at,
-                    &mut reader.faults,
+                    &mut reader.problems,
                 )?),
             };
             let created = u64::try_from(stream.created.nanos()).unwrap_or(0);
-            let sure =
-                then.map_or_else(|| created.max(plan.began), |it| survey.confirmed_until(it));
-            one.standing = ArchiveStatus::Whole(until.min(sure));
+            let confirmed_until = point_at_acks.map_or_else(
+                || created.max(plan.archive_start),
+                |it| scan.confirmed_until(it),
+            );
+            stream_report.status = ArchiveStatus::Complete(until.min(confirmed_until));
         }
-        if let Some(positions) = plan.lowered.get(&key) {
+        if let Some(positions) = plan.rewound_sources.get(&key) {
             rewind_sources(&mut point.states, positions);
         }
-        point.next = plan
-            .raised
+        point.next_sequence = plan
+            .raised_sequences
             .get(&key)
-            .map_or(point.next, |last| last + 1)
-            .max(point.next);
+            .map_or(point.next_sequence, |last| last + 1)
+            .max(point.next_sequence);
         writer
             .finish_with(|log| {
-                if has_jobs_back {
-                    let most = by_subject.into_values().max().unwrap_or(0);
-                    let held = [messages, log.state().bytes, most];
-                    for (key, limit) in make_room(&mut point.states, held) {
+                if restores_jobs {
+                    let max_per_subject = by_subject.into_values().max().unwrap_or(0);
+                    let usage = [messages, log.state().bytes, max_per_subject];
+                    for (key, limit) in raise_limits(&mut point.states, usage) {
                         show_line(format_args!(
                             "{} gets {key} {limit}, so that its finished jobs do not evict others. \
                              Lower that again when they are done",
-                            verdict::title(one)
+                            verdict::title(stream_report)
                         ));
                     }
                 }
-                plan::save(&point, log);
+                plan::save_point(&point, log);
                 save_for_adoption(log);
             })
-            .map_err(text)?;
-        plan::show_reached(one, &point, stream.consumers.len(), messages, lost);
+            .map_err(error_text)?;
+        plan::report_restored(
+            stream_report,
+            &point,
+            stream.consumers.len(),
+            messages,
+            lost,
+        );
         Ok(())
     }
 }

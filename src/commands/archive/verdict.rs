@@ -3,17 +3,17 @@
 //!
 //! Invariant: a command exits with 0 only if this module has printed that time.
 
-use super::{Views, format_time, list, quoted};
+use super::{Views, format_time, list, shell_quote};
 use crate::output::show_line;
 use std::collections::BTreeSet;
 use trunkline_archive::claims;
 use trunkline_archive::losses::ArchivedLoss;
-use trunkline_archive::survey::{ArchiveStatus, StreamFinding, Survey, whole_until};
+use trunkline_archive::survey::{ArchiveStatus, CheckpointScan, StreamReport, complete_until};
 
 /// Prints the streams that a restore intentionally omits.
-pub(super) fn show_left_out(findings: &[StreamFinding]) {
-    for one in findings.iter().filter(|it| !it.name.is_empty()) {
-        let why = match one.standing {
+pub(super) fn show_omitted(stream_reports: &[StreamReport]) {
+    for stream_report in stream_reports.iter().filter(|it| !it.name.is_empty()) {
+        let reason = match stream_report.status {
             ArchiveStatus::Deleted(time) => format!("it was deleted at {}", format_time(time)),
             ArchiveStatus::Excluded => "its metadata excludes it from the archive".to_owned(),
             ArchiveStatus::New(time) => format!(
@@ -22,11 +22,11 @@ pub(super) fn show_left_out(findings: &[StreamFinding]) {
             ),
             ArchiveStatus::Superseded => format!(
                 "it no longer exists in the deployment, and it is empty or has a successor. Its id is {:016x}",
-                one.number
+                stream_report.number
             ),
             _ => continue,
         };
-        show_line(format_args!("Left out: {}: {why}", title(one)));
+        show_line(format_args!("Left out: {}: {reason}", title(stream_report)));
     }
 }
 
@@ -35,31 +35,39 @@ pub(super) fn show_left_out(findings: &[StreamFinding]) {
 /// and the checkpoints confirm that the archive is complete.
 pub(super) fn report(
     views: &Views,
-    survey: &Survey,
-    findings: &[StreamFinding],
-    faults: &BTreeSet<String>,
+    scan: &CheckpointScan,
+    stream_reports: &[StreamReport],
+    errors: &BTreeSet<String>,
 ) -> Result<bool, String> {
-    faults
+    errors
         .iter()
-        .for_each(|fault| show_line(format_args!("FAULT: {fault}")));
-    let gaps: Vec<_> = findings.iter().filter_map(gap_of).collect();
+        .for_each(|error| show_line(format_args!("FAULT: {error}")));
+    let gaps: Vec<_> = stream_reports.iter().filter_map(describe_gap).collect();
     gaps.iter().for_each(show_line);
     let mut losses = 0;
-    for one in findings {
-        losses += one.losses.len();
-        one.losses.iter().for_each(|it| show_loss(views, one, it));
+    for stream_report in stream_reports {
+        losses += stream_report.losses.len();
+        stream_report
+            .losses
+            .iter()
+            .for_each(|it| show_loss(views, stream_report, it));
     }
     let current = &views.current;
-    let all = claims::list(current)?;
-    let forked = claims::forked_stores(&all);
-    let is_open =
-        !forked.is_empty() && all.iter().all(|it| !current.discarded.contains(&it.writer));
-    if is_open {
-        list::show_fork(all.iter().filter(|it| forked.contains(&it.store)));
+    let all_claims = claims::list(current)?;
+    let forked = claims::forked_stores(&all_claims);
+    let has_unresolved_fork = !forked.is_empty()
+        && all_claims
+            .iter()
+            .all(|it| !current.discarded.contains(&it.writer));
+    if has_unresolved_fork {
+        list::show_fork(all_claims.iter().filter(|it| forked.contains(&it.store)));
     }
-    let until = whole_until(findings).filter(|_| faults.is_empty() && !is_open);
-    let is_unknown = |it: &StreamFinding| matches!(it.standing, ArchiveStatus::Unknown(_));
-    let newest = survey.newest().filter(|_| !findings.iter().any(is_unknown));
+    let until =
+        complete_until(stream_reports).filter(|_| errors.is_empty() && !has_unresolved_fork);
+    let is_unknown = |it: &StreamReport| matches!(it.status, ArchiveStatus::Unknown(_));
+    let newest = scan
+        .newest()
+        .filter(|_| !stream_reports.iter().any(is_unknown));
     match (newest, until) {
         (Some(newest), Some(until)) => {
             let until = if until == u64::MAX { newest } else { until };
@@ -77,33 +85,34 @@ pub(super) fn report(
         (Some(newest), None) => show_line(format_args!(
             "INCOMPLETE. Streams with a gap: {}, errors: {}, losses: {losses}. The last checkpoint is from {}",
             gaps.len(),
-            faults.len() + usize::from(is_open),
+            errors.len() + usize::from(has_unresolved_fork),
             format_time(newest)
         )),
     }
     Ok(false)
 }
 
-fn show_loss(views: &Views, one: &StreamFinding, loss: &ArchivedLoss) {
-    let options = &views.options;
-    let time = format_time(loss.before);
-    let what = if loss.id == one.number {
+fn show_loss(views: &Views, stream_report: &StreamReport, loss: &ArchivedLoss) {
+    let options = &views.cli_options;
+    let time = format_time(loss.point_time);
+    let verb = if loss.id == stream_report.number {
         "vanished, and was created again without"
     } else {
         "has lost"
     };
     show_line(format_args!(
-        "LOSS: {} {what} {} messages that its restore point of {time} has",
-        title(one),
+        "LOSS: {} {verb} {} messages that its restore point of {time} has",
+        title(stream_report),
         loss.messages,
     ));
     // A name can contain control characters, which must not reach the terminal.
-    let name = format!("{}/{}", one.account, one.name).replace(char::is_control, "?");
+    let name =
+        format!("{}/{}", stream_report.account, stream_report.name).replace(char::is_control, "?");
     show_line(format_args!(
         "  To get them back: trunkline archive export {options} --at {time} {} DIR",
-        quoted(&name)
+        shell_quote(&name)
     ));
-    if loss.before >= views.horizon {
+    if loss.point_time >= views.horizon {
         show_line(format_args!(
             "  To restore all streams to that time: trunkline archive restore {options} --at {time} DIR"
         ));
@@ -114,8 +123,8 @@ fn show_loss(views: &Views, one: &StreamFinding, loss: &ArchivedLoss) {
     ));
 }
 
-fn gap_of(one: &StreamFinding) -> Option<String> {
-    let text = match one.standing {
+fn describe_gap(stream_report: &StreamReport) -> Option<String> {
+    let text = match stream_report.status {
         ArchiveStatus::Behind(time) => format!(
             "is complete only up to {}: no server has confirmed it since",
             format_time(time)
@@ -136,13 +145,16 @@ fn gap_of(one: &StreamFinding) -> Option<String> {
             "is complete only up to {}, and disappeared from the deployment without being deleted. \
              If that is intended, run `archive resolve --forget {:016x}`",
             format_time(time),
-            one.number
+            stream_report.number
         ),
         _ => return None,
     };
-    Some(format!("GAP: {} {text}", title(one)))
+    Some(format!("GAP: {} {text}", title(stream_report)))
 }
 
-pub(super) fn title(one: &StreamFinding) -> String {
-    format!("Stream {:?} of account {:?}", one.name, one.account)
+pub(super) fn title(stream_report: &StreamReport) -> String {
+    format!(
+        "Stream {:?} of account {:?}",
+        stream_report.name, stream_report.account
+    )
 }

@@ -11,23 +11,23 @@ use crate::output::{show, show_error};
 use clap::{Arg, Command};
 use clap_complete::Shell;
 use trunkline_configuration::config::Identity;
-use trunkline_configuration::config::help::{dashed, described_rows};
+use trunkline_configuration::config::help::{described_rows, with_dashes};
 use trunkline_configuration::config::table::{OptionKind, Request};
 
 pub(super) const DESCRIPTION: Description = Description {
     name: "completions",
     summary: "Print a shell completion script for commands and flags",
     details: "The Debian package installs the scripts for all three shells.",
-    forms: &["bash|zsh|fish"],
-    examples: &[FOR_BASH],
+    usages: &["bash|zsh|fish"],
+    examples: &[BASH_EXAMPLE],
     arguments: Vec::new,
     commands: &[
         Description {
             name: "bash",
             summary: "Print the completions for bash",
             details: "The package bash-completion loads them from the folder in the example.",
-            forms: &[""],
-            examples: &[FOR_BASH],
+            usages: &[""],
+            examples: &[BASH_EXAMPLE],
             arguments: Vec::new,
             commands: &[],
         },
@@ -35,7 +35,7 @@ pub(super) const DESCRIPTION: Description = Description {
             name: "zsh",
             summary: "Print the completions for zsh",
             details: "The file must be in a folder of $fpath before compinit runs.",
-            forms: &[""],
+            usages: &[""],
             examples: &[(
                 "Install them, with fpath+=(~/.zfunc) in ~/.zshrc",
                 "completions zsh > ~/.zfunc/_trunkline",
@@ -47,7 +47,7 @@ pub(super) const DESCRIPTION: Description = Description {
             name: "fish",
             summary: "Print the completions for fish",
             details: "fish loads them from the folder in the example.",
-            forms: &[""],
+            usages: &[""],
             examples: &[(
                 "Install them for this user",
                 "completions fish > ~/.config/fish/completions/trunkline.fish",
@@ -58,7 +58,7 @@ pub(super) const DESCRIPTION: Description = Description {
     ],
 };
 
-const FOR_BASH: (&str, &str) = (
+const BASH_EXAMPLE: (&str, &str) = (
     "Install them for bash, for this user",
     "completions bash > ~/.local/share/bash-completion/completions/trunkline",
 );
@@ -66,12 +66,12 @@ const FOR_BASH: (&str, &str) = (
 /// The program name in the scripts, even if the program was started through a link.
 const PROGRAM: &str = "trunkline";
 /// The marker that prefixes a flag with one dash and several letters.
-const ONE_DASH: &str = "ONE_DASH_";
+const ONE_DASH_MARKER: &str = "ONE_DASH_";
 
 /// Appended to the bash script. clap's script offers flags everywhere, even where a file is
 /// expected. This wrapper offers them only after a dash, so that bash otherwise falls back to file
 /// names.
-const BASH_ENDING: &str = r#"
+const BASH_EPILOGUE: &str = r#"
 _trunkline_without_early_flags() {
     _trunkline "$@"
     [[ $2 == -* ]] && return
@@ -87,7 +87,7 @@ complete -F _trunkline_without_early_flags -o bashdefault -o default trunkline
 /// Appended to the fish script, to override clap's `__fish_trunkline_needs_command`, which gives up
 /// at a flag such as `-js`. If the command line already has a command, the function must print that
 /// command and return 1.
-const FISH_ENDING: &str = r#"
+const FISH_EPILOGUE: &str = r#"
 function __fish_trunkline_needs_command
     set -l words (commandline -opc)
     string match --invert -- '-*' $words[2]; and return 1
@@ -96,32 +96,32 @@ end
 "#;
 
 /// Returns the exit code of the process.
-pub(super) fn run(identity: &Identity, words: &[String]) -> u8 {
-    let words_as_text: Vec<&str> = words.iter().map(String::as_str).collect();
-    let (shell, ending) = match words_as_text[..] {
-        ["bash"] => (Shell::Bash, BASH_ENDING),
+pub(super) fn run(identity: &Identity, args: &[String]) -> u8 {
+    let arg_strs: Vec<&str> = args.iter().map(String::as_str).collect();
+    let (shell, epilogue) = match arg_strs[..] {
+        ["bash"] => (Shell::Bash, BASH_EPILOGUE),
         ["zsh"] => (Shell::Zsh, ""),
-        ["fish"] => (Shell::Fish, FISH_ENDING),
+        ["fish"] => (Shell::Fish, FISH_EPILOGUE),
         _ => {
             let program = &identity.program;
             show_error(format_args!(
                 "{program}: {}",
-                DESCRIPTION.refusal(program, words)
+                DESCRIPTION.usage_error(program, args)
             ));
             return 1;
         }
     };
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut whole_program(), PROGRAM, &mut script);
+    clap_complete::generate(shell, &mut root_command(), PROGRAM, &mut script);
     let script = String::from_utf8_lossy(&script)
-        .replace(&format!("--{ONE_DASH}"), "-")
-        .replace(&format!("-l {ONE_DASH}"), "-o ")
-        .replace(ONE_DASH, "");
-    show(script + ending);
+        .replace(&format!("--{ONE_DASH_MARKER}"), "-")
+        .replace(&format!("-l {ONE_DASH_MARKER}"), "-o ")
+        .replace(ONE_DASH_MARKER, "");
+    show(script + epilogue);
     0
 }
 
-fn whole_program() -> Command {
+fn root_command() -> Command {
     let help = Command::new("help").about(help::SUMMARY);
     Command::new(PROGRAM)
         .args(server_flags())
@@ -144,8 +144,8 @@ fn server_flags() -> Vec<Arg> {
     {
         for name in row.flags.iter().copied() {
             let flag = server_flag(name, row);
-            flags.push(if name.len() > 1 && !dashed(name).starts_with("--") {
-                flag.long(format!("{ONE_DASH}{name}"))
+            flags.push(if name.len() > 1 && !with_dashes(name).starts_with("--") {
+                flag.long(format!("{ONE_DASH_MARKER}{name}"))
             } else {
                 flag
             });

@@ -28,11 +28,11 @@ const FIRST_STEPS: &[Example] = &[
 /// topic shows the general help and is not an error.
 pub fn show_help(identity: &Identity, topic: &[String]) {
     let program = &identity.program;
-    let Some((name, words)) = topic.split_first() else {
+    let Some((name, args)) = topic.split_first() else {
         return show(general_help(program));
     };
     if let Some((description, _)) = find(name) {
-        return show(description.help(program, words));
+        return show(description.help(program, args));
     }
     show(general_help(program));
     if let Some(command) = suggestion::similar_command(name).filter(|it| it != "help") {

@@ -19,16 +19,16 @@ use crate::description::Description;
 use crate::output::{show, show_error, show_line};
 use crate::{archive, doctor, explain, health, jwt, migrate, store, top};
 use trunkline_configuration::config::{CommandLineError, Identity};
-use trunkline_server::supervisor::config_file::ProcessSurroundings;
+use trunkline_server::supervisor::config_file::ProcessConfigEnv;
 
 pub use help::show_help;
 
 /// A command's entry point. Takes the arguments after the command's name, and returns the exit
 /// code.
-type Run = fn(&Identity, &[String]) -> u8;
+type CommandFn = fn(&Identity, &[String]) -> u8;
 
 /// All commands, in the order that the help lists them.
-const COMMANDS: &[(&Description, Option<Run>)] = &[
+const COMMANDS: &[(&Description, Option<CommandFn>)] = &[
     // `doctor` has no entry point here. It takes the server's flags, so `parse_command_line` parses
     // it as a separate action.
     (&doctor::DESCRIPTION, None),
@@ -47,52 +47,55 @@ const VERSION: Description = Description {
     name: "version",
     summary: "Show the version",
     details: "Also shows the nats-server release whose behaviour this version matches.",
-    forms: &[""],
+    usages: &[""],
     examples: &[("Show both versions", "version")],
     arguments: Vec::new,
     commands: &[],
 };
 
-/// Runs the command `name`, or shows its help if `words` request it. Returns the exit code.
-pub fn run(identity: &Identity, name: &str, words: &[String]) -> u8 {
+/// Runs the command `name`, or shows its help if `args` request it. Returns the exit code.
+pub fn run(identity: &Identity, name: &str, args: &[String]) -> u8 {
     let Some((description, Some(run))) = find(name) else {
-        show_error(format_args!("{}", suggestion::refusal(identity, name)));
+        show_error(format_args!(
+            "{}",
+            suggestion::unknown_command_error(identity, name)
+        ));
         return CommandLineError::EXIT_CODE;
     };
-    if requests_help(description, words) {
-        show(description.help(&identity.program, words));
+    if requests_help(description, args) {
+        show(description.help(&identity.program, args));
         return 0;
     }
-    run(identity, words)
+    run(identity, args)
 }
 
 /// Looks up a command. As in nats-server, names are case-insensitive.
-fn find(name: &str) -> Option<(&'static Description, Option<Run>)> {
-    let mut all = COMMANDS.iter().copied();
-    all.find(|(it, _)| it.name.eq_ignore_ascii_case(name))
+fn find(name: &str) -> Option<(&'static Description, Option<CommandFn>)> {
+    let mut commands = COMMANDS.iter().copied();
+    commands.find(|(it, _)| it.name.eq_ignore_ascii_case(name))
 }
 
 fn descriptions() -> impl Iterator<Item = &'static Description> {
     COMMANDS.iter().map(|(description, _)| *description)
 }
 
-/// Whether `words` request help. The bare word `help` counts only in the position of a subcommand.
+/// Whether `args` request help. The bare word `help` counts only in the position of a subcommand.
 /// Elsewhere it may name a file or a host.
-fn requests_help(description: &Description, words: &[String]) -> bool {
-    let is_flag = |word: &String| matches!(word.as_str(), "-h" | "--h" | "-help" | "--help");
+fn requests_help(description: &Description, args: &[String]) -> bool {
+    let is_flag = |arg: &String| matches!(arg.as_str(), "-h" | "--h" | "-help" | "--help");
     let has_commands = !description.commands.is_empty();
-    words.iter().any(is_flag) || (has_commands && words.first().is_some_and(|it| it == "help"))
+    args.iter().any(is_flag) || (has_commands && args.first().is_some_and(|it| it == "help"))
 }
 
-fn run_store(identity: &Identity, words: &[String]) -> u8 {
+fn run_store(identity: &Identity, args: &[String]) -> u8 {
     let configure = &|flags: &[String]| migrate::configure(identity, flags);
-    let say = &mut |line: &str| show_line(line);
+    let report = &mut |line: &str| show_line(line);
     store::run(
         &identity.program,
-        words,
-        &ProcessSurroundings,
+        args,
+        &ProcessConfigEnv,
         configure,
-        say,
+        report,
     )
 }
 

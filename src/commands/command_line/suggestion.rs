@@ -6,22 +6,19 @@
 use super::descriptions;
 use std::path::Path;
 use trunkline_base::go_text::go_quote;
-use trunkline_configuration::config::help::{dashed, nearest};
+use trunkline_configuration::config::help::{closest_name, with_dashes};
 use trunkline_configuration::config::table::find_flag;
 use trunkline_configuration::config::{Identity, SignalCommand};
 
 /// Returns the error line for the unrecognized command `word`.
-pub(super) fn refusal(identity: &Identity, word: &str) -> String {
+pub(super) fn unknown_command_error(identity: &Identity, word: &str) -> String {
     let program = &identity.program;
-    let advice = match guess_arguments(word) {
-        Some(words) => format!("; did you mean `{program} {words}`?"),
+    let hint = match guess_arguments(word) {
+        Some(args) => format!("; did you mean `{program} {args}`?"),
         None if identity.is_nats_server() => String::new(),
         None => format!("; `{program} --help` lists the commands"),
     };
-    format!(
-        "{program}: unrecognized command: {}{advice}",
-        go_quote(word)
-    )
+    format!("{program}: unrecognized command: {}{hint}", go_quote(word))
 }
 
 /// Returns the command that `word` resembles, or the command that has a subcommand of that name.
@@ -30,35 +27,37 @@ pub(super) fn similar_command(word: &str) -> Option<String> {
     let parent = descriptions().find(|it| it.commands.iter().any(|it| it.name == word));
     match parent {
         Some(parent) => Some(format!("{} {word}", parent.name)),
-        None => nearest(&word, descriptions().map(|it| it.name).chain(["help"])).map(String::from),
+        None => {
+            closest_name(&word, descriptions().map(|it| it.name).chain(["help"])).map(String::from)
+        }
     }
 }
 
 /// Guesses the arguments that the user meant by `word`.
 fn guess_arguments(word: &str) -> Option<String> {
     let path = Path::new(word);
-    let with_file = |words: &str| Some(format!("{words} {}", shell_quote(word)));
+    let with_file = |args: &str| Some(format!("{args} {}", shell_quote(word)));
     match path.extension().and_then(|it| it.to_str()) {
         Some("conf" | "cfg" | "config") => with_file("-c"),
         Some("creds" | "jwt") => with_file("jwt"),
-        _ => signal(word)
-            .or_else(|| find_flag(word).map(|_| dashed(word)))
+        _ => signal_arguments(word)
+            .or_else(|| find_flag(word).map(|_| with_dashes(word)))
             .or_else(|| similar_command(word))
             .or_else(|| with_file("-c").filter(|_| path.is_file())),
     }
 }
 
-fn signal(word: &str) -> Option<String> {
-    let signal = match SignalCommand::ALL
+fn signal_arguments(word: &str) -> Option<String> {
+    let signal_arguments = match SignalCommand::ALL
         .into_iter()
         .find(|it| it.name() == word)?
     {
         // Suggest a graceful shutdown instead, because `--signal stop` kills the server, which is
         // more drastic than the word suggests.
         SignalCommand::Stop => SignalCommand::Term,
-        signal => signal,
+        signal_arguments => signal_arguments,
     };
-    Some(format!("--signal {}", signal.name()))
+    Some(format!("--signal {}", signal_arguments.name()))
 }
 
 fn shell_quote(word: &str) -> String {

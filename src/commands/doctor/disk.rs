@@ -12,86 +12,93 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use trunkline_base::cold::SortCold;
-use trunkline_disk::figures::FLUSH_STALL;
+use trunkline_disk::figures::STALL_THRESHOLD;
 use trunkline_disk::wal::WalFile;
 use trunkline_runtime::probe::{Diagnosis, Finding};
 
-/// Maximum number of fsyncs to measure. `FLUSHING_MAX` limits their total time.
-const FLUSHES: u64 = 1000;
+/// Maximum number of fsyncs to measure. `FSYNC_TIME_LIMIT` limits their total time.
+const MAX_FSYNCS: u64 = 1000;
 const WAL_WRITES: u64 = 256;
-const FLUSHING_MAX: Duration = Duration::from_secs(3);
+const FSYNC_TIME_LIMIT: Duration = Duration::from_secs(3);
 
 /// The data written before each measured fsync. It is the size of a small commit batch (the changes
 /// that a stream syncs at once).
 const BLOCK: [u8; 4096] = [b'x'; 4096];
 
 /// Maximum bytes and time for the bandwidth measurement.
-const WRITTEN_MAX: u64 = 256 << 20;
-const WRITING_MAX: Duration = Duration::from_secs(3);
-const PIECE_BYTES: usize = 1 << 20;
+const BANDWIDTH_BYTES_MAX: u64 = 256 << 20;
+const BANDWIDTH_TIME_LIMIT: Duration = Duration::from_secs(3);
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Measures the disk behind `directory`. A stall is only a warning, because such a disk can still
 /// hold a store.
-pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
+pub(super) fn check(directory: &str, diagnosis: &mut Diagnosis) {
     let directory = Path::new(directory);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let path = match directory.canonicalize() {
         Ok(path) => path,
         Err(error) => {
             return diagnosis.findings.push(Finding {
-                what: "store",
-                found: format!("{}: {error}", directory.display()),
+                name: "store",
+                detail: format!("{}: {error}", directory.display()),
                 remedy: Some("create the directory, or name another one".to_owned()),
             });
         }
     };
-    let mount = Mount::of(&mounts, &path).unwrap_or_default();
-    let Mount { kind, source, .. } = &mount;
-    let place = Finding {
-        what: "store",
-        found: format!("{} is on {kind} ({source})", directory.display()),
+    let mount = Mount::find(&mounts, &path).unwrap_or_default();
+    let Mount {
+        fs_type, source, ..
+    } = &mount;
+    let location = Finding {
+        name: "store",
+        detail: format!("{} is on {fs_type} ({source})", directory.display()),
         remedy: None,
     };
     let findings = &mut diagnosis.findings;
     let warnings = &mut diagnosis.warnings;
-    findings.extend([place, mount.durability(&path)]);
-    match Scratch::new(directory).and_then(|scratch| Ok((scratch.flush()?, scratch.write()?))) {
-        Ok((mut flushes, bandwidth)) => {
-            flushes.sort_cold();
-            let millis = |part: usize| {
-                let index = (flushes.len() * part / 100).min(flushes.len() - 1);
-                flushes[index].as_secs_f64() * 1000.0
+    findings.extend([location, mount.durability(&path)]);
+    match ScratchFile::new(directory)
+        .and_then(|scratch| Ok((scratch.measure_fsyncs()?, scratch.measure_bandwidth()?)))
+    {
+        Ok((mut fsync_times, bandwidth)) => {
+            fsync_times.sort_cold();
+            let percentile_ms = |percent: usize| {
+                let index = (fsync_times.len() * percent / 100).min(fsync_times.len() - 1);
+                fsync_times[index].as_secs_f64() * 1000.0
             };
-            let median = millis(50);
-            let slow = millis(99);
-            let count = flushes.len();
+            let median = percentile_ms(50);
+            let p99 = percentile_ms(99);
+            let count = fsync_times.len();
             let flush = Finding {
-                what: "flush",
-                found: format!("median {median:.3} ms, p99 {slow:.3} ms, of {count}"),
-                remedy: stall(&flushes),
+                name: "flush",
+                detail: format!("median {median:.3} ms, p99 {p99:.3} ms, of {count}"),
+                remedy: stall_advice(&fsync_times),
             };
             match flush.remedy {
                 Some(_) => warnings.push(flush),
                 None => findings.push(flush),
             }
             findings.push(Finding {
-                what: "bandwidth",
-                found: format!("{bandwidth:.0} MB/s written and flushed"),
+                name: "bandwidth",
+                detail: format!("{bandwidth:.0} MB/s written and flushed"),
                 remedy: None,
             });
-            findings.extend(examine_wal(directory).ok());
+            findings.extend(measure_wal(directory).ok());
         }
         Err(error) => findings.push(Finding {
-            what: "flush",
-            found: format!("could not be measured: {error}"),
+            name: "flush",
+            detail: format!("could not be measured: {error}"),
             remedy: Some("the server must be able to write to the directory".to_owned()),
         }),
     }
 }
 
 /// Returns advice for the user if any of the fsyncs stalled.
-fn stall(flushes: &[Duration]) -> Option<String> {
-    let longest = flushes.iter().max().filter(|it| **it >= FLUSH_STALL)?;
+fn stall_advice(fsync_times: &[Duration]) -> Option<String> {
+    let longest = fsync_times
+        .iter()
+        .max()
+        .filter(|it| **it >= STALL_THRESHOLD)?;
     Some(format!(
         "the disk stalled for {:.1} s, and publishers would wait just as long: check for other \
          writers and for an IOPS limit, or use another disk",
@@ -100,88 +107,88 @@ fn stall(flushes: &[Duration]) -> Option<String> {
 }
 
 /// Measures single-block writes, done the way the write-ahead log does them.
-fn examine_wal(directory: &Path) -> io::Result<Finding> {
+fn measure_wal(directory: &Path) -> io::Result<Finding> {
     let path = directory.join(format!("trunkline-doctor-wal-{}", std::process::id()));
-    let file = WalFile::make(&path, WAL_WRITES * BLOCK.len() as u64)?;
+    let file = WalFile::create(&path, WAL_WRITES * BLOCK.len() as u64)?;
     fs::remove_file(path)?;
     // Direct I/O needs an aligned buffer, so cut an aligned block out of two.
     let buffer = BLOCK.repeat(2);
     let address = buffer.as_ptr().addr();
     let block = &buffer[address.next_multiple_of(BLOCK.len()) - address..][..BLOCK.len()];
-    let begun = Instant::now();
-    let mut writes = Vec::new();
+    let start = Instant::now();
+    let mut write_times = Vec::new();
     for number in 0..WAL_WRITES {
-        let one = Instant::now();
+        let write_start = Instant::now();
         file.write(block, number * BLOCK.len() as u64)?;
-        writes.push(one.elapsed());
-        if begun.elapsed() > FLUSHING_MAX {
+        write_times.push(write_start.elapsed());
+        if start.elapsed() > FSYNC_TIME_LIMIT {
             break;
         }
     }
-    writes.sort_cold();
-    let median = writes[writes.len() / 2].as_secs_f64() * 1000.0;
-    let how = file
-        .direct()
+    write_times.sort_cold();
+    let median = write_times[write_times.len() / 2].as_secs_f64() * 1000.0;
+    let method = file
+        .direct_fd()
         .map_or("written and flushed", |_| "written directly");
     Ok(Finding {
-        what: "wal",
-        found: format!("median {median:.3} ms for a block of the write-ahead log, {how}"),
+        name: "wal",
+        detail: format!("median {median:.3} ms for a block of the write-ahead log, {method}"),
         remedy: None,
     })
 }
 
 /// A temporary file for the measurement, removed on drop.
-struct Scratch {
+struct ScratchFile {
     path: PathBuf,
     file: File,
 }
 
-impl Scratch {
-    fn new(directory: &Path) -> io::Result<Scratch> {
+impl ScratchFile {
+    fn new(directory: &Path) -> io::Result<ScratchFile> {
         let path = directory.join(format!("trunkline-doctor-{}", std::process::id()));
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).open(&path)?;
-        Ok(Scratch { path, file })
+        Ok(ScratchFile { path, file })
     }
 
     /// Writes and fsyncs small blocks sequentially, as streams do. Returns the duration of each.
-    fn flush(&self) -> io::Result<Vec<Duration>> {
+    fn measure_fsyncs(&self) -> io::Result<Vec<Duration>> {
         // Preallocate as streams do, since otherwise each fsync would also write metadata. Not all
         // file systems support preallocation, so an error is ignored.
-        let length = FLUSHES * BLOCK.len() as u64;
+        let length = MAX_FSYNCS * BLOCK.len() as u64;
         let _ = rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, length);
         self.file.sync_all()?;
-        let begun = Instant::now();
-        let mut flushes = Vec::new();
-        for number in 0..FLUSHES {
-            let one = Instant::now();
+        let start = Instant::now();
+        let mut fsync_times = Vec::new();
+        for number in 0..MAX_FSYNCS {
+            let write_start = Instant::now();
             self.file
                 .write_all_at(&BLOCK, number * BLOCK.len() as u64)?;
             self.file.sync_data()?;
-            flushes.push(one.elapsed());
-            if begun.elapsed() > FLUSHING_MAX {
+            fsync_times.push(write_start.elapsed());
+            if start.elapsed() > FSYNC_TIME_LIMIT {
                 break;
             }
         }
-        Ok(flushes)
+        Ok(fsync_times)
     }
 
     /// Writes and fsyncs a large file. Returns the bandwidth in MB/s.
-    fn write(&self) -> io::Result<f64> {
-        let piece = vec![b'x'; PIECE_BYTES];
-        let begun = Instant::now();
+    fn measure_bandwidth(&self) -> io::Result<f64> {
+        let chunk = vec![b'x'; CHUNK_BYTES];
+        let start = Instant::now();
         let mut written = 0;
-        while written < WRITTEN_MAX && begun.elapsed() < WRITING_MAX {
-            self.file.write_all_at(&piece, written)?;
-            written += PIECE_BYTES as u64;
+        while written < BANDWIDTH_BYTES_MAX && start.elapsed() < BANDWIDTH_TIME_LIMIT {
+            self.file.write_all_at(&chunk, written)?;
+            written += CHUNK_BYTES as u64;
         }
         self.file.sync_data()?;
         let megabytes = f64::from(u32::try_from(written / 1_000_000).unwrap_or(u32::MAX));
-        Ok(megabytes / begun.elapsed().as_secs_f64())
+        Ok(megabytes / start.elapsed().as_secs_f64())
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
@@ -191,7 +198,7 @@ impl Drop for Scratch {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Mount {
     /// The file system type, such as `ext4`.
-    kind: String,
+    fs_type: String,
     /// The mount source, such as `/dev/sda1`.
     source: String,
     /// The superblock options.
@@ -200,30 +207,30 @@ struct Mount {
 
 impl Mount {
     /// Finds the file system that contains `path`, given the text of `/proc/self/mountinfo`.
-    fn of(mounts: &str, path: &Path) -> Option<Mount> {
-        let mut found: Option<(usize, Mount)> = None;
+    fn find(mounts: &str, path: &Path) -> Option<Mount> {
+        let mut best: Option<(usize, Mount)> = None;
         for line in mounts.lines() {
-            let Some((place, file_system)) = line.split_once(" - ") else {
+            let Some((mount_fields, file_system)) = line.split_once(" - ") else {
                 continue;
             };
             // The fifth field is the mount point, in which a space is escaped as `\040`.
-            let point = place.split(' ').nth(4)?.replace("\\040", " ");
-            let mut words = file_system.split(' ');
-            let mut word = || words.next().unwrap_or_default().to_owned();
+            let mount_point = mount_fields.split(' ').nth(4)?.replace("\\040", " ");
+            let mut fields = file_system.split(' ');
+            let mut next_field = || fields.next().unwrap_or_default().to_owned();
             let mount = Mount {
-                kind: word(),
-                source: word(),
-                options: word(),
+                fs_type: next_field(),
+                source: next_field(),
+                options: next_field(),
             };
             // A later mount on the same mount point hides the earlier one.
-            let is_nearer = found
+            let is_better_match = best
                 .as_ref()
-                .is_none_or(|(length, _)| point.len() >= *length);
-            if path.starts_with(&point) && is_nearer {
-                found = Some((point.len(), mount));
+                .is_none_or(|(length, _)| mount_point.len() >= *length);
+            if path.starts_with(&mount_point) && is_better_match {
+                best = Some((mount_point.len(), mount));
             }
         }
-        found.map(|(_, mount)| mount)
+        best.map(|(_, mount)| mount)
     }
 
     /// Describes what an fsync guarantees on this file system.
@@ -232,7 +239,7 @@ impl Mount {
             .options
             .split(',')
             .any(|option| matches!(option, "nobarrier" | "barrier=0"));
-        let (found, remedy) = match self.kind.as_str() {
+        let (detail, remedy) = match self.fs_type.as_str() {
             "tmpfs" | "ramfs" => (
                 "the file system is in memory",
                 Some("streams are lost when the machine restarts: use a directory on a disk"),
@@ -278,8 +285,8 @@ impl Mount {
             },
         };
         Finding {
-            what: "power cut",
-            found: found.to_owned(),
+            name: "power cut",
+            detail: detail.to_owned(),
             remedy: remedy.map(str::to_owned),
         }
     }
@@ -312,15 +319,19 @@ mod tests {
 
     #[test]
     fn one_stall_among_many_flushes_is_a_warning() {
-        let mut flushes = vec![Duration::from_millis(200); 1000];
-        assert_eq!(stall(&flushes), None);
-        flushes[7] = Duration::from_millis(3036);
-        assert!(stall(&flushes).is_some_and(|text| text.contains("stalled for 3.0 s")));
+        let mut fsync_times = vec![Duration::from_millis(200); 1000];
+        assert_eq!(stall_advice(&fsync_times), None);
+        fsync_times[7] = Duration::from_millis(3036);
+        assert!(stall_advice(&fsync_times).is_some_and(|text| text.contains("stalled for 3.0 s")));
     }
 
     #[test]
     fn the_nearest_mount_counts() {
-        let kind = |path: &str| Mount::of(MOUNTS, Path::new(path)).expect("a mount").kind;
+        let kind = |path: &str| {
+            Mount::find(MOUNTS, Path::new(path))
+                .expect("a mount")
+                .fs_type
+        };
         assert_eq!(kind("/var/lib"), "ext4");
         assert_eq!(kind("/tmp/x"), "tmpfs");
         assert_eq!(kind("/tmpfile"), "ext4");
@@ -331,7 +342,7 @@ mod tests {
     fn file_systems_that_lose_data_are_findings() {
         let is_safe = |path: &str| {
             let path = Path::new(path);
-            let mount = Mount::of(MOUNTS, path).expect("a mount");
+            let mount = Mount::find(MOUNTS, path).expect("a mount");
             mount.durability(path).remedy.is_none()
         };
         assert!(is_safe("/var") && is_safe("/layers"));

@@ -21,7 +21,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     summary: "Check whether this machine can run a server, and say what to change",
     details: "Checks the kernel, io_uring, memory and cores, and exits with 1 if something needs a\n\
               change. Accepts all server flags, so you can pass it the server's command line.",
-    forms: &["[--store DIR] [-c FILE] [options]"],
+    usages: &["[--store DIR] [-c FILE] [options]"],
     examples: &[
         ("Check the machine", "doctor"),
         (
@@ -47,12 +47,12 @@ fn arguments() -> Vec<Arg> {
 
 /// Returns a finding if the file descriptor limit is too low. Only the hard limit matters, because
 /// the server raises its soft limit to that.
-fn too_few_descriptors() -> Option<Finding> {
+fn check_fd_limit() -> Option<Finding> {
     let limit = getrlimit(Resource::Nofile).maximum;
     let limit = limit.filter(|limit| *limit < DESCRIPTORS_MIN)?;
     Some(Finding {
-        what: "descriptors",
-        found: format!("the server may open {limit} files, and each connection takes one"),
+        name: "descriptors",
+        detail: format!("the server may open {limit} files, and each connection takes one"),
         remedy: Some(format!(
             "raise `ulimit -Hn` or LimitNOFILE to {DESCRIPTORS_MIN} or more"
         )),
@@ -70,13 +70,13 @@ pub fn run(
     store: Option<&str>,
     config: Option<&str>,
 ) -> ExitCode {
-    let mut diagnosis = probe::examine(shards, memory_limit, pin, io);
-    diagnosis.findings.extend(too_few_descriptors());
+    let mut diagnosis = probe::diagnose(shards, memory_limit, pin, io);
+    diagnosis.findings.extend(check_fd_limit());
     if let Some(store) = store {
-        disk::examine(store, &mut diagnosis);
+        disk::check(store, &mut diagnosis);
     }
     let findings = &mut diagnosis.findings;
-    findings.extend(config.and_then(|file| bucket::examine(identity, file)));
+    findings.extend(config.and_then(|file| bucket::check(identity, file)));
     show(&diagnosis);
     let findings = diagnosis.findings;
     if findings.iter().any(|finding| finding.remedy.is_some()) {

@@ -8,7 +8,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     summary: "Check, repair or convert the store of a stopped server",
     details: "Exits with 0 on success, 1 if a stream is damaged or cannot be converted, and 2 if\n\
               the command failed.",
-    forms: &[
+    usages: &[
         "check|repair|detach|downgrade DIR [-c FILE]",
         "import|export FROM TO [options]",
     ],
@@ -25,7 +25,7 @@ pub(crate) const DESCRIPTION: Description = Description {
             name: "check",
             summary: "Verify the files of all streams without changing them",
             details: "Exits with 0 if all streams are intact, and 1 otherwise.",
-            forms: &["DIR [-c FILE]"],
+            usages: &["DIR [-c FILE]"],
             examples: &[
                 ("Verify all streams", "store check /var/lib/trunkline"),
                 (
@@ -33,38 +33,38 @@ pub(crate) const DESCRIPTION: Description = Description {
                     "store check /var/lib/trunkline -c nats.conf",
                 ),
             ],
-            arguments: in_place,
+            arguments: in_place_arguments,
             commands: &[],
         },
         Description {
             name: "repair",
             summary: "Rebuild each damaged stream from its intact data",
             details: "Needs disk space for a copy of the stream. The old files are kept until you remove them.",
-            forms: &["DIR [-c FILE]"],
+            usages: &["DIR [-c FILE]"],
             examples: &[(
                 "Recover an offline stream",
                 "store repair /var/lib/trunkline",
             )],
-            arguments: in_place,
+            arguments: in_place_arguments,
             commands: &[],
         },
         Description {
             name: "detach",
             summary: "Convert a cluster member's store for a standalone server",
             details: "Each replica becomes a stream. If the command is interrupted, run it again.",
-            forms: &["DIR [-c FILE]"],
+            usages: &["DIR [-c FILE]"],
             examples: &[(
                 "Run one server without its cluster",
                 "store detach /var/lib/trunkline",
             )],
-            arguments: in_place,
+            arguments: in_place_arguments,
             commands: &[],
         },
         Description {
             name: "downgrade",
             summary: "Convert a store so that an earlier release can use it",
             details: "Run it as the server's user. If the command is interrupted, run it again.",
-            forms: &["DIR [-c FILE] [--to RELEASE]"],
+            usages: &["DIR [-c FILE] [--to RELEASE]"],
             examples: &[(
                 "Prepare a rollback to release 0.3",
                 "store downgrade /var/lib/trunkline",
@@ -75,7 +75,7 @@ pub(crate) const DESCRIPTION: Description = Description {
                     "RELEASE",
                     "The release to downgrade to: 0.3 to 0.6 [default: 0.3]",
                 );
-                [in_place(), vec![to]].concat()
+                [in_place_arguments(), vec![to]].concat()
             },
             commands: &[],
         },
@@ -84,24 +84,24 @@ pub(crate) const DESCRIPTION: Description = Description {
             summary: "Copy a store of nats-server or nats-streaming-server into a new store",
             details: "The old store is not modified. For nats-streaming-server, also pass that server's\n\
                       flags, because its files do not record its limits.",
-            forms: &["FROM TO [options]"],
+            usages: &["FROM TO [options]"],
             examples: &[(
                 "Preview the import and the space it needs",
                 "store import /var/lib/nats /var/lib/trunkline --dry-run",
             )],
-            arguments: || [copying(), streaming_flags()].concat(),
+            arguments: || [copy_arguments(), streaming_flags()].concat(),
             commands: &[],
         },
         Description {
             name: "export",
             summary: "Copy a store into a new store for nats-server",
             details: "Trunkline's store is not modified.",
-            forms: &["FROM TO [options]"],
+            usages: &["FROM TO [options]"],
             examples: &[(
                 "Go back to nats-server",
                 "store export /var/lib/trunkline /var/lib/nats",
             )],
-            arguments: || [copying(), vec![domain_flag()]].concat(),
+            arguments: || [copy_arguments(), vec![domain_flag()]].concat(),
             commands: &[],
         },
     ],
@@ -109,7 +109,7 @@ pub(crate) const DESCRIPTION: Description = Description {
 
 /// The flags common to all conversions. `Conversion::from_args` parses these, as well as
 /// `streaming_flags` and `domain_flag`.
-pub(crate) fn transfer_flags() -> Vec<Arg> {
+pub(crate) fn conversion_flags() -> Vec<Arg> {
     vec![
         switch(
             "dry-run",
@@ -147,17 +147,17 @@ pub(crate) fn domain_flag() -> Arg {
     )
 }
 
-fn in_place() -> Vec<Arg> {
+fn in_place_arguments() -> Vec<Arg> {
     let directory = operand("directory", "DIR", "The store_dir of the server");
-    vec![directory.required(true), key()]
+    vec![directory.required(true), key_config_flag()]
 }
 
-fn copying() -> Vec<Arg> {
+fn copy_arguments() -> Vec<Arg> {
     let from = operand("from", "FROM", "The store_dir to read").required(true);
     let to = operand("to", "TO", "The store_dir to write; must not hold a store").required(true);
-    [vec![from, to, key()], transfer_flags()].concat()
+    [vec![from, to, key_config_flag()], conversion_flags()].concat()
 }
 
-fn key() -> Arg {
+fn key_config_flag() -> Arg {
     config("Configuration file with the key of an encrypted store")
 }

@@ -11,13 +11,13 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
 /// Returns the number of table rows that fit on a screen of this height.
-pub(super) fn page(height: u16) -> usize {
-    usize::from(height.saturating_sub(lines_above(height) + LINES_BELOW))
+pub(super) fn page_rows(height: u16) -> usize {
+    usize::from(height.saturating_sub(header_lines(height) + FOOTER_LINES))
 }
 
 /// Returns the number of lines above the table rows: the server summary, the history and the column
 /// titles.
-fn lines_above(height: u16) -> u16 {
+fn header_lines(height: u16) -> u16 {
     // The sparklines take 3 lines.
     if has_history(height) { 8 + 3 } else { 8 }
 }
@@ -27,17 +27,17 @@ fn has_history(height: u16) -> bool {
     height >= 20
 }
 
-const LINES_BELOW: u16 = 1;
+const FOOTER_LINES: u16 = 1;
 
 pub(super) fn draw(frame: &mut Frame<'_>, state: &State, input: &Input) {
     let screen = frame.area();
-    let [body, foot] =
-        Layout::vertical([Constraint::Min(0), Constraint::Length(LINES_BELOW)]).areas(screen);
+    let [body, footer] =
+        Layout::vertical([Constraint::Min(0), Constraint::Length(FOOTER_LINES)]).areas(screen);
     match (&input.mode, state.server()) {
         (Mode::Help, _) => frame.render_widget(Paragraph::new(help()), body),
         (_, None) => {
-            let text = match state.fault() {
-                Some(why) => no_answer(state, why),
+            let text = match state.error() {
+                Some(reason) => no_response_text(state, reason),
                 None => format!("Waiting for {} …", state.address),
             };
             frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), body);
@@ -47,8 +47,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &State, input: &Input) {
             frame.render_widget(Paragraph::new(lines), body);
         }
     }
-    let (text, style) = foot_line(state, input);
-    frame.render_widget(Line::styled(text, style), foot);
+    let (text, style) = footer_line(state, input);
+    frame.render_widget(Line::styled(text, style), footer);
 }
 
 fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>> {
@@ -57,65 +57,68 @@ fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>
     if let Some(first) = lines.first_mut() {
         *first = std::mem::take(first).style(Style::new().add_modifier(Modifier::BOLD));
     }
-    let has_slow = state
+    let has_slow_consumers = state
         .server()
         .is_some_and(|server| server.slow_consumers > 0);
     // Line 2 of the summary shows the load, including the slow consumer count.
-    if let (true, Some(load)) = (has_slow, lines.get_mut(2)) {
+    if let (true, Some(load)) = (has_slow_consumers, lines.get_mut(2)) {
         *load = std::mem::take(load).style(Style::new().fg(Color::Yellow));
     }
     if has_history(screen.height) {
         let history = state.history.lines(width, &state.options);
         lines.extend(history.into_iter().map(Line::from));
     }
-    let troubles = summary::unassigned_alerts(state);
-    lines.push(Line::styled(troubles, Style::new().fg(Color::Yellow)));
-    lines.push(summary::list(state).into());
-    let (titles, rows) = Table::of(state).aligned(Some(width));
+    let alerts = summary::unassigned_alerts(state);
+    lines.push(Line::styled(alerts, Style::new().fg(Color::Yellow)));
+    lines.push(summary::table_heading(state).into());
+    let (titles, rows) = Table::from_state(state).aligned(Some(width));
     let reversed = Style::new().add_modifier(Modifier::REVERSED);
     lines.push(Line::styled(format!("{titles:width$}"), reversed));
-    let shown = rows.into_iter().skip(input.scroll);
-    lines.extend(shown.take(page(screen.height)).map(Line::from));
+    let visible = rows.into_iter().skip(input.scroll);
+    lines.extend(visible.take(page_rows(screen.height)).map(Line::from));
     lines
 }
 
 /// Returns the footer: the active prompt, the last error, or the key hints.
-fn foot_line(state: &State, input: &Input) -> (String, Style) {
-    let alarm = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
+fn footer_line(state: &State, input: &Input) -> (String, Style) {
+    let error_style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
     let options = &state.options;
     match &input.mode {
         Mode::Help => ("Press any key to continue".to_owned(), Style::new()),
-        Mode::Sort(typed) => {
-            let text = format!("sort by [{}]: {typed}_", options.sort.name());
+        Mode::Sort(input_text) => {
+            let text = format!("sort by [{}]: {input_text}_", options.sort.name());
             (text, Style::new())
         }
-        Mode::Limit(typed) => (format!("limit [{}]: {typed}_", options.limit), Style::new()),
+        Mode::Limit(input_text) => (
+            format!("limit [{}]: {input_text}_", options.limit),
+            Style::new(),
+        ),
         Mode::Normal => {
             if let Some(error) = &input.error {
-                (error.clone(), alarm)
-            } else if let (Some(_), Some(why)) = (state.server(), state.fault()) {
-                (no_answer(state, why), alarm)
+                (error.clone(), error_style)
+            } else if let (Some(_), Some(reason)) = (state.server(), state.error()) {
+                (no_response_text(state, reason), error_style)
             } else {
                 let direction = if options.is_reversed { " reversed" } else { "" };
-                let order = match options.with_streams {
+                let view_hint = match options.with_streams {
                     _ if options.with_edges => "e connections".to_owned(),
                     true => "v connections".to_owned(),
                     false => format!("o sort [{}{direction}]", options.sort.name()),
                 };
-                let text = format!("q quit  {order}  n limit [{}]  ? help", options.limit);
+                let text = format!("q quit  {view_hint}  n limit [{}]  ? help", options.limit);
                 (text, Style::new().add_modifier(Modifier::DIM))
             }
         }
     }
 }
 
-fn no_answer(state: &State, why: &str) -> String {
-    format!("No response from {}: {why}; retrying", state.address)
+fn no_response_text(state: &State, reason: &str) -> String {
+    format!("No response from {}: {reason}; retrying", state.address)
 }
 
 fn help() -> String {
     let keys: Vec<&str> = SortKey::ALL.into_iter().map(SortKey::name).collect();
-    let (some, others) = keys.split_at(keys.len() / 2);
+    let (first_half, second_half) = keys.split_at(keys.len() / 2);
     format!(
         "\
 Key              What it does
@@ -138,8 +141,8 @@ q                quit
 
 MSGS_TO, TO/S: messages from the server to the connection.
 MSGS_FROM, FROM/S: messages from the connection to the server.",
-        some.join(" "),
-        others.join(" ")
+        first_half.join(" "),
+        second_half.join(" ")
     )
 }
 
@@ -187,7 +190,7 @@ mod tests {
     #[test]
     fn a_server_that_does_not_answer_is_reported_and_its_figures_stay() {
         let mut state = state();
-        state.fail("Connection refused (os error 111)".to_owned());
+        state.set_error("Connection refused (os error 111)".to_owned());
         let lines = drawn(&state, &Input::default(), 100, 12);
         assert_eq!(lines[6], "Connections: 2");
         assert_eq!(
@@ -197,7 +200,7 @@ mod tests {
         let mut never_seen = State::new("http://127.0.0.1:1".to_owned(), options(), Duration::ZERO);
         let lines = drawn(&never_seen, &Input::default(), 60, 4);
         assert_eq!(lines[0], "Waiting for http://127.0.0.1:1 …");
-        never_seen.fail("the host is unknown".to_owned());
+        never_seen.set_error("the host is unknown".to_owned());
         let lines = drawn(&never_seen, &Input::default(), 60, 4);
         assert_eq!(
             lines[..2],
@@ -287,9 +290,9 @@ mod tests {
 
     #[test]
     fn a_page_is_the_rest_of_the_screen() {
-        assert_eq!(page(24), 12);
-        assert_eq!(page(19), 10);
-        assert_eq!(page(9), 0);
-        assert_eq!(page(1), 0);
+        assert_eq!(page_rows(24), 12);
+        assert_eq!(page_rows(19), 10);
+        assert_eq!(page_rows(9), 0);
+        assert_eq!(page_rows(1), 0);
     }
 }

@@ -2,7 +2,7 @@
 //! No I/O.
 
 use super::number_format;
-use super::sample::{Connection, Traffic, list, printable, text as printed, texts};
+use super::sample::{Connection, Traffic, list, sanitize, text as printed, texts};
 use super::state::{Options, Rates};
 use super::table::{Column, address, number, text};
 use serde::Deserialize;
@@ -17,7 +17,7 @@ pub(super) struct Leafz {
     #[serde(deserialize_with = "list")]
     leafs: Vec<Leaf>,
     #[serde(deserialize_with = "list")]
-    remotes_down: Vec<Down>,
+    remotes_down: Vec<DownLink>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -38,7 +38,7 @@ pub(super) struct Gatewayz {
     outbound_gateways: BTreeMap<String, Gateway>,
     inbound_gateways: BTreeMap<String, Vec<Gateway>>,
     #[serde(deserialize_with = "list")]
-    gateways_down: Vec<Down>,
+    gateways_down: Vec<DownLink>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -50,7 +50,7 @@ struct Gateway {
 /// A leaf node remote or a gateway that is not connected. Only Trunkline reports these.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-struct Down {
+struct DownLink {
     #[serde(deserialize_with = "printed")]
     name: String,
     #[serde(deserialize_with = "printed")]
@@ -80,32 +80,32 @@ pub(super) struct EdgeRow {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Edges {
     pub(super) rows: Vec<EdgeRow>,
-    pub(super) leafs: usize,
-    pub(super) gateways: usize,
-    pub(super) down: usize,
+    pub(super) leaf_count: usize,
+    pub(super) gateway_count: usize,
+    pub(super) down_count: usize,
 }
 
 impl Edges {
     /// Builds the rows: links that are down first, then gateways, then leaf nodes by descending
     /// message count.
     pub(super) fn new(mut leafz: Leafz, gatewayz: Gatewayz) -> Edges {
-        let gateways = gatewayz
+        let gateway_count = gatewayz
             .gateways_down
             .into_iter()
-            .map(|one| ("gateway out", one));
-        let remotes = leafz.remotes_down.into_iter().map(|one| ("hub", one));
-        let mut rows: Vec<EdgeRow> = gateways.chain(remotes).map(EdgeRow::down).collect();
-        let down = rows.len();
-        for (name, one) in gatewayz.outbound_gateways {
-            rows.push(EdgeRow::up("gateway out", printable(name), one.connection));
+            .map(|entry| ("gateway out", entry));
+        let remotes = leafz.remotes_down.into_iter().map(|entry| ("hub", entry));
+        let mut rows: Vec<EdgeRow> = gateway_count.chain(remotes).map(EdgeRow::down).collect();
+        let down_count = rows.len();
+        for (name, entry) in gatewayz.outbound_gateways {
+            rows.push(EdgeRow::up("gateway out", sanitize(name), entry.connection));
         }
-        for (name, all) in gatewayz.inbound_gateways {
-            let name = printable(name);
-            let row = |one: Gateway| EdgeRow::up("gateway in", name.clone(), one.connection);
-            rows.extend(all.into_iter().map(row));
+        for (name, inbound) in gatewayz.inbound_gateways {
+            let name = sanitize(name);
+            let row = |entry: Gateway| EdgeRow::up("gateway in", name.clone(), entry.connection);
+            rows.extend(inbound.into_iter().map(row));
         }
-        let leafs = leafz.leafs.len();
-        let gateways = rows.len() - down;
+        let leaf_count = leafz.leafs.len();
+        let gateway_count = rows.len() - down_count;
         leafz.leafs.sort_cold_by_key(|leaf| {
             let traffic = leaf.connection.traffic;
             (
@@ -122,9 +122,9 @@ impl Edges {
         }
         Edges {
             rows,
-            leafs,
-            gateways,
-            down,
+            leaf_count,
+            gateway_count,
+            down_count,
         }
     }
 }
@@ -142,7 +142,7 @@ impl EdgeRow {
         }
     }
 
-    fn down((kind, down): (&'static str, Down)) -> EdgeRow {
+    fn down((kind, down): (&'static str, DownLink)) -> EdgeRow {
         EdgeRow {
             kind,
             name: down.name,
@@ -161,18 +161,18 @@ impl EdgeRow {
         self.link.as_ref().map(|link| (link.cid, link.traffic))
     }
 
-    fn count(&self, options: &Options, of: fn(&Connection) -> u64) -> String {
-        let cell = |link| number_format::count(of(link), options.raw_counts);
+    fn count(&self, options: &Options, field: fn(&Connection) -> u64) -> String {
+        let cell = |link| number_format::count(field(link), options.raw_counts);
         self.link.as_ref().map(cell).unwrap_or_default()
     }
 
-    fn bytes(&self, options: &Options, of: fn(&Connection) -> u64) -> String {
-        let cell = |link| number_format::bytes(of(link), options.raw_bytes);
+    fn bytes(&self, options: &Options, field: fn(&Connection) -> u64) -> String {
+        let cell = |link| number_format::bytes(field(link), options.raw_bytes);
         self.link.as_ref().map(cell).unwrap_or_default()
     }
 
-    fn rate(&self, options: &Options, of: fn(Rates) -> f64) -> String {
-        let cell = |rates| number_format::rate(of(rates), options.raw_counts);
+    fn rate(&self, options: &Options, field: fn(Rates) -> f64) -> String {
+        let cell = |rates| number_format::rate(field(rates), options.raw_counts);
         self.rates.map_or_else(|| "-".to_owned(), cell)
     }
 }
@@ -246,7 +246,7 @@ mod tests {
             state.update(sample);
         }
         let cells = |line: &String| line.split_whitespace().collect::<Vec<_>>().join(" ");
-        let lines: Vec<String> = Table::of(&state)
+        let lines: Vec<String> = Table::from_state(&state)
             .aligned(None)
             .1
             .iter()

@@ -1,15 +1,15 @@
 //! A thread that periodically polls a server's monitoring endpoints.
 //!
 //! - After an error, it retries at the next refresh.
-//! - Responses are limited in time and size ([`RESPONSE_TIMEOUT`], [`PAGE_MAX`]), because some
-//!   other program may be listening at the address.
+//! - Responses are limited in time and size ([`RESPONSE_TIMEOUT`], [`RESPONSE_BYTES_MAX`]), because
+//!   some other program may be listening at the address.
 
 use super::edges::Edges;
 use super::request::Source;
 use super::sample::{Connections, Sample, Server};
 use super::state::Options;
 use super::streams::Streams;
-use super::troubles::{Listed, Trouble};
+use super::troubles::{Alert, ListResponse};
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};
 use std::path::Path;
@@ -21,55 +21,55 @@ use trunkline_net::https;
 /// Timeout for one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one response: enough for 100,000 connections of 1 KiB each.
-const PAGE_MAX: u64 = 128 << 20;
+const RESPONSE_BYTES_MAX: u64 = 128 << 20;
 
 /// A sample from the server, or an error message.
-type Answer = Result<Sample, String>;
+type PollResult = Result<Sample, String>;
 
 /// The handle to the polling thread.
 #[derive(Debug)]
 pub(super) struct Fetcher {
-    options: Sender<Options>,
-    answers: Receiver<Answer>,
+    options_sender: Sender<Options>,
+    results: Receiver<PollResult>,
 }
 
 impl Fetcher {
-    /// Starts the thread, which polls immediately and then at intervals of `every`.
+    /// Starts the thread, which polls immediately and then at intervals of `interval`.
     ///
     /// # Errors
     /// If a certificate file cannot be used, or the thread cannot be started.
     pub(super) fn start(
         source: &Source,
         options: Options,
-        every: Duration,
+        interval: Duration,
     ) -> Result<Fetcher, String> {
         let reader = Reader::new(source)?;
         let (options_sender, changes) = channel();
-        let (sender, answers) = channel();
+        let (sender, results) = channel();
         std::thread::Builder::new()
             .name("fetcher".to_owned())
-            .spawn(move || run(&reader, options, every, &changes, &sender))
+            .spawn(move || run(&reader, options, interval, &changes, &sender))
             .map_err(|error| error.to_string())?;
         Ok(Fetcher {
-            options: options_sender,
-            answers,
+            options_sender,
+            results,
         })
     }
 
     /// Replaces the options, and triggers an immediate poll.
-    pub(super) fn change(&self, options: &Options) {
+    pub(super) fn set_options(&self, options: &Options) {
         // The thread runs as long as its `Fetcher` exists, so sending cannot fail.
-        let _ = self.options.send(options.clone());
+        let _ = self.options_sender.send(options.clone());
     }
 
     /// Returns the next sample without blocking, if there is one.
-    pub(super) fn answer(&self) -> Option<Answer> {
-        self.answers.try_recv().ok()
+    pub(super) fn try_recv(&self) -> Option<PollResult> {
+        self.results.try_recv().ok()
     }
 
     /// Blocks until the next sample arrives.
-    pub(super) fn wait(&self) -> Answer {
-        self.answers
+    pub(super) fn recv(&self) -> PollResult {
+        self.results
             .recv()
             .unwrap_or_else(|_| Err("the polling thread has exited".to_owned()))
     }
@@ -78,16 +78,16 @@ impl Fetcher {
 fn run(
     reader: &Reader,
     mut options: Options,
-    every: Duration,
+    interval: Duration,
     changes: &Receiver<Options>,
-    answers: &Sender<Answer>,
+    results: &Sender<PollResult>,
 ) {
     loop {
-        if answers.send(reader.read(&options)).is_err() {
+        if results.send(reader.fetch_sample(&options)).is_err() {
             return;
         }
-        match changes.recv_timeout(every) {
-            Ok(changed) => options = changes.try_iter().last().unwrap_or(changed),
+        match changes.recv_timeout(interval) {
+            Ok(new_options) => options = changes.try_iter().last().unwrap_or(new_options),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -97,7 +97,7 @@ fn run(
 /// Fetches monitoring pages over one HTTP connection.
 struct Reader {
     agent: ureq::Agent,
-    base: String,
+    base_url: String,
     started: Instant,
 }
 
@@ -117,12 +117,12 @@ impl Reader {
             .build();
         Ok(Reader {
             agent: agent(config, source)?,
-            base: source.base.clone(),
+            base_url: source.base_url.clone(),
             started: Instant::now(),
         })
     }
 
-    fn read(&self, options: &Options) -> Result<Sample, String> {
+    fn fetch_sample(&self, options: &Options) -> Result<Sample, String> {
         let Options {
             sort,
             limit,
@@ -131,24 +131,25 @@ impl Reader {
             with_edges,
             ..
         } = options;
-        let sort = sort.of_server();
+        let sort = sort.server_sort();
         let subscriptions = u8::from(*with_subscriptions);
         let mut connections = Connections::default();
         let mut streams = Streams::default();
         let mut edges = Edges::default();
         if *with_edges {
-            edges = Edges::new(self.page("/leafz")?, self.page("/gatewayz")?);
+            edges = Edges::new(self.fetch_page("/leafz")?, self.fetch_page("/gatewayz")?);
         } else if *with_streams {
-            streams = self.page("/jsz?accounts=1&streams=1&consumers=1&troubles=1&ledger=1")?;
+            streams =
+                self.fetch_page("/jsz?accounts=1&streams=1&consumers=1&troubles=1&ledger=1")?;
         } else {
-            connections = self.page(&format!(
+            connections = self.fetch_page(&format!(
                 "/connz?limit={limit}&sort={sort}&subs={subscriptions}&auth=1"
             ))?;
         }
-        let server: Server = self.page("/varz")?;
+        let server: Server = self.fetch_page("/varz")?;
         if *with_streams && !*with_edges && !streams.disabled && !server.trunkline.is_empty() {
             streams.troubles = self.console_list("troubles");
-            streams.troubles.retain(Trouble::is_shown);
+            streams.troubles.retain(Alert::is_shown);
             streams.disks = self.console_list("servers");
         }
         Ok(Sample {
@@ -162,24 +163,28 @@ impl Reader {
 
     /// Fetches one of the console's lists, or an empty list on error. Even then, `/jsz` still
     /// provides this server's own alerts.
-    fn console_list<T: DeserializeOwned>(&self, of: &str) -> Vec<T> {
-        let list = self.page::<Listed<T>>(&format!("/dashboard/list?of={of}&limit=1000"));
+    fn console_list<T: DeserializeOwned>(&self, list_name: &str) -> Vec<T> {
+        let list = self
+            .fetch_page::<ListResponse<T>>(&format!("/dashboard/list?of={list_name}&limit=1000"));
         list.map(|list| list.rows).unwrap_or_default()
     }
 
-    fn page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {
+    fn fetch_page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {
         // Append `trunkline=1`, because with `strict_compatibility`, Trunkline includes its own
         // fields only on request.
         let separator = if page.contains('?') { '&' } else { '?' };
-        let url = format!("{}{page}{separator}trunkline=1", self.base);
-        let failed = |error: ureq::Error| why(&error, &self.base);
-        let response = self.agent.get(&url).call().map_err(failed)?;
+        let url = format!("{}{page}{separator}trunkline=1", self.base_url);
+        let describe = |error: ureq::Error| describe_error(&error, &self.base_url);
+        let response = self.agent.get(&url).call().map_err(describe)?;
         let status = response.status().as_u16();
-        let body = response.into_body().into_with_config().limit(PAGE_MAX);
+        let body = response
+            .into_body()
+            .into_with_config()
+            .limit(RESPONSE_BYTES_MAX);
         let mut text = Vec::new();
         body.reader()
             .read_to_end(&mut text)
-            .map_err(|error| failed(error.into()))?;
+            .map_err(|error| describe(error.into()))?;
         match status {
             200 => serde_json::from_slice(&text).map_err(|error| {
                 let name = page.split_once('?').map_or(page, |(name, _)| name);
@@ -187,9 +192,10 @@ impl Reader {
             }),
             // nats-server, Trunkline and most proxies mention HTTPS when they reject a plain HTTP
             // request on a TLS port.
-            400 if memchr::memmem::find(&text, b"HTTPS").is_some() => {
-                Err(format!("the port uses TLS; try {}", with_tls(&self.base)))
-            }
+            400 if memchr::memmem::find(&text, b"HTTPS").is_some() => Err(format!(
+                "the port uses TLS; try {}",
+                with_tls(&self.base_url)
+            )),
             404 => Err("there is no monitoring page at this address (404)".to_owned()),
             status => Err(format!("the server responded with status {status}")),
         }
@@ -202,20 +208,20 @@ fn with_tls(base: &str) -> String {
 }
 
 /// Describes an error, with advice for the user.
-fn why(error: &ureq::Error, base: &str) -> String {
+fn describe_error(error: &ureq::Error, base: &str) -> String {
     match error {
         ureq::Error::HostNotFound => "unknown host".to_owned(),
         ureq::Error::Protocol(_) => format!(
             "the response is not HTTP. Is this the monitoring port? With TLS, try {}",
             with_tls(base)
         ),
-        ureq::Error::Io(error) => explained(&error.to_string(), base),
-        error => explained(&error.to_string(), base),
+        ureq::Error::Io(error) => with_tls_advice(&error.to_string(), base),
+        error => with_tls_advice(&error.to_string(), base),
     }
 }
 
 /// Adds advice to rustls errors, which do not say what to do.
-fn explained(error: &str, base: &str) -> String {
+fn with_tls_advice(error: &str, base: &str) -> String {
     if error.contains("InvalidContentType") {
         let plain = base.replacen("https:", "http:", 1);
         format!("the port does not use TLS; try {plain}")
@@ -227,18 +233,18 @@ fn explained(error: &str, base: &str) -> String {
 }
 
 fn agent(config: ureq::config::Config, source: &Source) -> Result<ureq::Agent, String> {
-    if !source.base.starts_with("https:") {
+    if !source.base_url.starts_with("https:") {
         return Ok(config.new_agent());
     }
     let tls = ResolverTls {
-        ca_file: source.authorities.clone(),
+        ca_file: source.ca_file.clone(),
         identity: source.certificate.clone().zip(source.key.clone()),
-        insecure: source.is_unverified,
+        insecure: source.skip_verify,
     };
     https::agent(config, &tls, read)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let failed = |error: io::Error| format!("{}: {error}", path.display());
-    std::fs::read(path).map_err(failed)
+    let describe = |error: io::Error| format!("{}: {error}", path.display());
+    std::fs::read(path).map_err(describe)
 }

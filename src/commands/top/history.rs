@@ -15,7 +15,7 @@ pub(super) const POINTS_MAX: usize = 86_400;
 #[derive(Debug)]
 pub(super) struct History {
     /// The interval between samples.
-    every: Duration,
+    interval: Duration,
     points: VecDeque<Point>,
 }
 
@@ -29,9 +29,9 @@ struct Point {
 }
 
 impl History {
-    pub(super) fn new(every: Duration) -> History {
+    pub(super) fn new(interval: Duration) -> History {
         History {
-            every,
+            interval,
             points: VecDeque::new(),
         }
     }
@@ -52,11 +52,11 @@ impl History {
     /// Renders a sparkline of messages, a sparkline of bytes, and their time axis.
     pub(super) fn lines(&self, width: usize, options: &Options) -> [String; LINES] {
         let columns = width.saturating_sub(LABEL_WIDTH + PEAK_WIDTH);
-        let step = self.step(columns, options.recent_only);
-        let msgs = self.columns(columns, step, |point| point.msgs);
-        let bytes = self.columns(columns, step, |point| point.bytes);
-        let msgs_max = number_format::rate(highest(&msgs), options.raw_counts);
-        let bytes_max = number_format::byte_rate(highest(&bytes), options.raw_bytes);
+        let step = self.column_span(columns, options.recent_only);
+        let msgs = self.column_peaks(columns, step, |point| point.msgs);
+        let bytes = self.column_peaks(columns, step, |point| point.bytes);
+        let msgs_max = number_format::rate(peak(&msgs), options.raw_counts);
+        let bytes_max = number_format::byte_rate(peak(&bytes), options.raw_bytes);
         let ago = number_format::span(step * u32::try_from(columns).unwrap_or(u32::MAX));
         [
             format!("  Msgs/Sec   {}  max {msgs_max}", sparkline(&msgs)),
@@ -71,20 +71,27 @@ impl History {
 
     /// Returns the time span of one column. It is a multiple of the sample interval, so that all
     /// columns cover the same number of samples.
-    fn step(&self, columns: usize, is_recent_only: bool) -> Duration {
-        let ends = self.points.front().zip(self.points.back());
-        let shown = match ends {
+    fn column_span(&self, columns: usize, is_recent_only: bool) -> Duration {
+        let first_and_last = self.points.front().zip(self.points.back());
+        let visible_span = match first_and_last {
             Some((first, last)) if !is_recent_only => last.until.saturating_sub(first.since),
             _ => Duration::ZERO,
         };
         let columns = u32::try_from(columns).unwrap_or(u32::MAX);
-        let readings = shown.as_millis().div_ceil(self.every.as_millis().max(1));
-        let readings = u32::try_from(readings).unwrap_or(u32::MAX);
-        self.every * readings.div_ceil(columns.max(1)).max(1)
+        let samples = visible_span
+            .as_millis()
+            .div_ceil(self.interval.as_millis().max(1));
+        let samples = u32::try_from(samples).unwrap_or(u32::MAX);
+        self.interval * samples.div_ceil(columns.max(1)).max(1)
     }
 
     /// Returns the peak value of each column, newest last. `None` marks a column without samples.
-    fn columns(&self, count: usize, step: Duration, value: fn(&Point) -> f64) -> Vec<Option<f64>> {
+    fn column_peaks(
+        &self,
+        count: usize,
+        step: Duration,
+        value: fn(&Point) -> f64,
+    ) -> Vec<Option<f64>> {
         let mut columns = vec![None; count];
         // Columns start at fixed times, so that a peak stays in its column when a new sample
         // arrives.
@@ -97,13 +104,13 @@ impl History {
         };
         let end = column(last.until).max(column(last.since) + 1);
         for point in self.points.iter().rev() {
-            let begin = column(point.since);
+            let start = column(point.since);
             // `newest` and `oldest` count columns back from the right edge.
-            let newest = end - column(point.until).clamp(begin + 1, end);
+            let newest = end - column(point.until).clamp(start + 1, end);
             if newest >= count {
                 break;
             }
-            let oldest = (end - begin).min(count);
+            let oldest = (end - start).min(count);
             for column in &mut columns[count - oldest..count - newest] {
                 *column = Some(column.unwrap_or(0.0).max(value(point)));
             }
@@ -112,16 +119,16 @@ impl History {
     }
 }
 
-fn highest(columns: &[Option<f64>]) -> f64 {
+fn peak(columns: &[Option<f64>]) -> f64 {
     columns.iter().flatten().copied().fold(0.0, f64::max)
 }
 
 /// Draws bars scaled from zero to the peak. The lowest bar means exactly zero, and a space means no
 /// sample.
 fn sparkline(columns: &[Option<f64>]) -> String {
-    let highest = highest(columns);
+    let max_value = peak(columns);
     let bar = |value: f64| {
-        let steps = once(0.0).chain((1..).map(|step| highest * f64::from(step) / 7.0));
+        let steps = once(0.0).chain((1..).map(|step| max_value * f64::from(step) / 7.0));
         let bar = BARS.into_iter().zip(steps).find(|(_, top)| value <= *top);
         bar.map_or('█', |(bar, _)| bar)
     };
@@ -177,9 +184,9 @@ mod tests {
         let mut msgs = [1; 1000];
         msgs[300] = 100;
         let history = history(&msgs);
-        let shown = bars(&history, 50);
-        assert_eq!(shown.chars().filter(|bar| *bar == '█').count(), 1);
-        assert_eq!(shown.chars().position(|bar| bar == '█'), Some(14));
+        let visible_span = bars(&history, 50);
+        assert_eq!(visible_span.chars().filter(|bar| *bar == '█').count(), 1);
+        assert_eq!(visible_span.chars().position(|bar| bar == '█'), Some(14));
         let mut recent = options();
         recent.recent_only = true;
         let [msgs, _, time] = history.lines(75, &recent);

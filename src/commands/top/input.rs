@@ -27,141 +27,141 @@ pub(super) enum Mode {
 
 /// The action that the caller must take after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Nothing,
+pub(super) enum KeyAction {
+    None,
     /// Poll the server immediately, with the new options.
-    Ask,
+    Refresh,
     Quit,
 }
 
 /// Maximum length of prompt input. Longer than any valid value.
-const TYPED_MAX: usize = 16;
+const PROMPT_LEN_MAX: usize = 16;
 
 impl Input {
     /// Handles a key press. `page_rows` is the number of table rows that fit on the screen, and
     /// `total_rows` is the number of rows in the table.
-    pub(super) fn press(
+    pub(super) fn handle_key(
         &mut self,
         key: KeyEvent,
         options: &mut Options,
-        page: usize,
-        rows: usize,
-    ) -> Outcome {
+        page_rows: usize,
+        total_rows: usize,
+    ) -> KeyAction {
         self.error = None;
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return match key.code {
-                KeyCode::Char('c' | 'd') => Outcome::Quit,
-                _ => Outcome::Nothing,
+                KeyCode::Char('c' | 'd') => KeyAction::Quit,
+                _ => KeyAction::None,
             };
         }
         match &mut self.mode {
-            Mode::Normal => self.command(key.code, options, page, rows),
+            Mode::Normal => self.handle_command(key.code, options, page_rows, total_rows),
             Mode::Help => {
                 self.mode = Mode::Normal;
                 if key.code == KeyCode::Char('q') {
-                    Outcome::Quit
+                    KeyAction::Quit
                 } else {
-                    Outcome::Nothing
+                    KeyAction::None
                 }
             }
-            Mode::Sort(typed) | Mode::Limit(typed) => match key.code {
-                KeyCode::Char(c) if typed.len() < TYPED_MAX && c.is_ascii_graphic() => {
-                    typed.push(c);
-                    Outcome::Nothing
+            Mode::Sort(text) | Mode::Limit(text) => match key.code {
+                KeyCode::Char(c) if text.len() < PROMPT_LEN_MAX && c.is_ascii_graphic() => {
+                    text.push(c);
+                    KeyAction::None
                 }
                 KeyCode::Backspace => {
-                    typed.pop();
-                    Outcome::Nothing
+                    text.pop();
+                    KeyAction::None
                 }
                 KeyCode::Esc => {
                     self.mode = Mode::Normal;
-                    Outcome::Nothing
+                    KeyAction::None
                 }
-                KeyCode::Enter => self.answer(options),
-                _ => Outcome::Nothing,
+                KeyCode::Enter => self.submit_prompt(options),
+                _ => KeyAction::None,
             },
         }
     }
 
-    fn command(
+    fn handle_command(
         &mut self,
         code: KeyCode,
         options: &mut Options,
-        page: usize,
-        rows: usize,
-    ) -> Outcome {
+        page_rows: usize,
+        total_rows: usize,
+    ) -> KeyAction {
         match code {
-            KeyCode::Char('q') => return Outcome::Quit,
+            KeyCode::Char('q') => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') => self.mode = Mode::Help,
             KeyCode::Char('o') => self.mode = Mode::Sort(String::new()),
             KeyCode::Char('n') => self.mode = Mode::Limit(String::new()),
             KeyCode::Char('b') => options.raw_bytes = !options.raw_bytes,
             KeyCode::Char('r') => {
                 options.is_reversed = !options.is_reversed;
-                return Outcome::Ask;
+                return KeyAction::Refresh;
             }
             KeyCode::Char('v') => {
                 options.with_streams = !options.with_streams;
                 options.with_edges = false;
                 self.scroll = 0;
-                return Outcome::Ask;
+                return KeyAction::Refresh;
             }
             KeyCode::Char('e') => {
                 (options.with_streams, options.with_edges) = (false, !options.with_edges);
                 self.scroll = 0;
-                return Outcome::Ask;
+                return KeyAction::Refresh;
             }
             KeyCode::Char('s') => {
                 options.with_subscriptions = !options.with_subscriptions;
-                return Outcome::Ask;
+                return KeyAction::Refresh;
             }
             KeyCode::Char('d') => options.with_names = !options.with_names,
             KeyCode::Char(' ') => options.as_rates = !options.as_rates,
             KeyCode::Char('t') => options.recent_only = !options.recent_only,
             KeyCode::Down | KeyCode::Char('j') => self.scroll += 1,
             KeyCode::Up | KeyCode::Char('k') => self.scroll = self.scroll.saturating_sub(1),
-            KeyCode::PageDown => self.scroll += page,
-            KeyCode::PageUp => self.scroll = self.scroll.saturating_sub(page),
+            KeyCode::PageDown => self.scroll += page_rows,
+            KeyCode::PageUp => self.scroll = self.scroll.saturating_sub(page_rows),
             KeyCode::Home => self.scroll = 0,
-            KeyCode::End => self.scroll = rows,
+            KeyCode::End => self.scroll = total_rows,
             _ => {}
         }
-        self.clamp_scroll(page, rows);
-        Outcome::Nothing
+        self.clamp_scroll(page_rows, total_rows);
+        KeyAction::None
     }
 
     /// Clamps the scroll position, so that no empty lines show below the last row.
-    pub(super) fn clamp_scroll(&mut self, page: usize, rows: usize) {
-        self.scroll = self.scroll.min(rows.saturating_sub(page));
+    pub(super) fn clamp_scroll(&mut self, page_rows: usize, total_rows: usize) {
+        self.scroll = self.scroll.min(total_rows.saturating_sub(page_rows));
     }
 
     /// Applies the prompt input. Empty input changes nothing.
-    fn answer(&mut self, options: &mut Options) -> Outcome {
-        let outcome = match std::mem::take(&mut self.mode) {
-            Mode::Sort(typed) if !typed.is_empty() => match SortKey::named(&typed) {
+    fn submit_prompt(&mut self, options: &mut Options) -> KeyAction {
+        let result = match std::mem::take(&mut self.mode) {
+            Mode::Sort(text) if !text.is_empty() => match SortKey::from_name(&text) {
                 Some(key) => {
                     options.sort = key;
                     Ok(())
                 }
-                None => Err(format!("invalid order: {typed}; ? lists all")),
+                None => Err(format!("invalid order: {text}; ? lists all")),
             },
-            Mode::Limit(typed) if !typed.is_empty() => match typed.parse() {
+            Mode::Limit(text) if !text.is_empty() => match text.parse() {
                 Ok(limit) if (1..=LIMIT_MAX).contains(&limit) => {
                     options.limit = limit;
                     Ok(())
                 }
-                _ => Err(format!("invalid number: {typed}; use 1 to {LIMIT_MAX}")),
+                _ => Err(format!("invalid number: {text}; use 1 to {LIMIT_MAX}")),
             },
-            _ => return Outcome::Nothing,
+            _ => return KeyAction::None,
         };
-        match outcome {
+        match result {
             Ok(()) => {
                 self.scroll = 0;
-                Outcome::Ask
+                KeyAction::Refresh
             }
             Err(error) => {
                 self.error = Some(error);
-                Outcome::Nothing
+                KeyAction::None
             }
         }
     }
@@ -185,14 +185,14 @@ mod tests {
             }
         }
 
-        fn press(&mut self, code: KeyCode) -> Outcome {
+        fn handle_key(&mut self, code: KeyCode) -> KeyAction {
             let key = KeyEvent::new(code, KeyModifiers::NONE);
-            self.input.press(key, &mut self.options, 10, 25)
+            self.input.handle_key(key, &mut self.options, 10, 25)
         }
 
-        fn write(&mut self, text: &str) -> Outcome {
-            let typed = text.chars().map(|c| self.press(KeyCode::Char(c)));
-            typed.last().unwrap_or(Outcome::Nothing)
+        fn write(&mut self, text: &str) -> KeyAction {
+            let typed = text.chars().map(|c| self.handle_key(KeyCode::Char(c)));
+            typed.last().unwrap_or(KeyAction::None)
         }
     }
 
@@ -201,10 +201,10 @@ mod tests {
         let mut keyboard = Keyboard::new();
         keyboard.input.scroll = 3;
         keyboard.write("obytes_tx");
-        keyboard.press(KeyCode::Backspace);
+        keyboard.handle_key(KeyCode::Backspace);
         keyboard.write("o");
         assert_eq!(keyboard.input.mode, Mode::Sort("bytes_to".to_owned()));
-        assert_eq!(keyboard.press(KeyCode::Enter), Outcome::Ask);
+        assert_eq!(keyboard.handle_key(KeyCode::Enter), KeyAction::Refresh);
         assert_eq!(
             (
                 keyboard.options.sort,
@@ -214,7 +214,7 @@ mod tests {
             (SortKey::BytesTo, 0, &Mode::Normal)
         );
         keyboard.write("oq");
-        assert_eq!(keyboard.press(KeyCode::Enter), Outcome::Nothing);
+        assert_eq!(keyboard.handle_key(KeyCode::Enter), KeyAction::None);
         assert_eq!(
             keyboard.input.error.as_deref(),
             Some("invalid order: q; ? lists all")
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(keyboard.options.sort, SortKey::BytesTo);
         keyboard.write("o");
         assert_eq!(keyboard.input.error, None);
-        assert_eq!(keyboard.press(KeyCode::Enter), Outcome::Nothing);
+        assert_eq!(keyboard.handle_key(KeyCode::Enter), KeyAction::None);
         assert_eq!(keyboard.input.error, None);
     }
 
@@ -230,16 +230,16 @@ mod tests {
     fn n_and_a_number_limit() {
         let mut keyboard = Keyboard::new();
         keyboard.write("n100000");
-        assert_eq!(keyboard.press(KeyCode::Enter), Outcome::Ask);
+        assert_eq!(keyboard.handle_key(KeyCode::Enter), KeyAction::Refresh);
         assert_eq!(keyboard.options.limit, 100_000);
         for wrong in ["n0", "n100001", "n-1", "nmany", "n99999999999999999999"] {
             keyboard.write(wrong);
-            assert_eq!(keyboard.press(KeyCode::Enter), Outcome::Nothing);
+            assert_eq!(keyboard.handle_key(KeyCode::Enter), KeyAction::None);
             assert!(keyboard.input.error.is_some(), "{wrong}");
         }
         assert_eq!(keyboard.options.limit, 100_000);
         keyboard.write("n5");
-        keyboard.press(KeyCode::Esc);
+        keyboard.handle_key(KeyCode::Esc);
         assert_eq!(
             (keyboard.options.limit, &keyboard.input.mode),
             (100_000, &Mode::Normal)
@@ -251,19 +251,21 @@ mod tests {
         let mut keyboard = Keyboard::new();
         keyboard.write("o");
         keyboard.write(&"x".repeat(100));
-        assert_eq!(keyboard.input.mode, Mode::Sort("x".repeat(TYPED_MAX)));
+        assert_eq!(keyboard.input.mode, Mode::Sort("x".repeat(PROMPT_LEN_MAX)));
     }
 
     #[test]
     fn q_and_control_c_quit_but_a_q_in_an_answer_does_not() {
-        assert_eq!(Keyboard::new().write("q"), Outcome::Quit);
-        assert_eq!(Keyboard::new().write("?q"), Outcome::Quit);
+        assert_eq!(Keyboard::new().write("q"), KeyAction::Quit);
+        assert_eq!(Keyboard::new().write("?q"), KeyAction::Quit);
         let mut keyboard = Keyboard::new();
-        assert_eq!(keyboard.write("oq"), Outcome::Nothing);
+        assert_eq!(keyboard.write("oq"), KeyAction::None);
         let key = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
         assert_eq!(
-            keyboard.input.press(key, &mut keyboard.options, 10, 25),
-            Outcome::Quit
+            keyboard
+                .input
+                .handle_key(key, &mut keyboard.options, 10, 25),
+            KeyAction::Quit
         );
     }
 
@@ -280,7 +282,7 @@ mod tests {
             (KeyCode::End, 15),
             (KeyCode::Home, 0),
         ] {
-            keyboard.press(code);
+            keyboard.handle_key(code);
             assert_eq!(keyboard.input.scroll, line, "{code:?}");
         }
         keyboard.input.scroll = 15;
@@ -293,13 +295,13 @@ mod tests {
     #[test]
     fn single_keys_change_options() {
         let mut keyboard = Keyboard::new();
-        assert_eq!(keyboard.write("b"), Outcome::Nothing);
-        assert_eq!(keyboard.write("s"), Outcome::Ask);
-        assert_eq!(keyboard.write("v"), Outcome::Ask);
-        assert_eq!(keyboard.write("r"), Outcome::Ask);
-        assert_eq!(keyboard.write(" "), Outcome::Nothing);
-        assert_eq!(keyboard.write("d"), Outcome::Nothing);
-        assert_eq!(keyboard.write("t"), Outcome::Nothing);
+        assert_eq!(keyboard.write("b"), KeyAction::None);
+        assert_eq!(keyboard.write("s"), KeyAction::Refresh);
+        assert_eq!(keyboard.write("v"), KeyAction::Refresh);
+        assert_eq!(keyboard.write("r"), KeyAction::Refresh);
+        assert_eq!(keyboard.write(" "), KeyAction::None);
+        assert_eq!(keyboard.write("d"), KeyAction::None);
+        assert_eq!(keyboard.write("t"), KeyAction::None);
         let Options {
             raw_bytes,
             with_subscriptions,
@@ -312,13 +314,13 @@ mod tests {
         } = keyboard.options;
         assert!(raw_bytes && with_subscriptions && with_streams && is_reversed);
         assert!(with_names && as_rates && recent_only);
-        assert_eq!(keyboard.write("e"), Outcome::Ask);
+        assert_eq!(keyboard.write("e"), KeyAction::Refresh);
         assert!(keyboard.options.with_edges && !keyboard.options.with_streams);
         keyboard.write("?");
         assert_eq!(keyboard.input.mode, Mode::Help);
         assert_eq!(
             keyboard.write("s"),
-            Outcome::Nothing,
+            KeyAction::None,
             "any key leaves the help"
         );
         assert!(keyboard.options.with_subscriptions);

@@ -39,7 +39,7 @@ mod troubles;
 
 use super::output::{show, show_error};
 use fetch::Fetcher;
-use names::Names;
+use names::HostNameResolver;
 use request::{Output, ParseError, Request};
 use state::State;
 use std::io::{self, IsTerminal, Write};
@@ -47,19 +47,19 @@ use std::io::{self, IsTerminal, Write};
 pub(crate) use request::DESCRIPTION;
 
 /// Runs `trunkline top` with these arguments. Returns the exit code.
-pub fn run(words: &[String]) -> u8 {
-    let outcome = match request::parse(words) {
-        Ok(request) => start(&request).map_err(|why| format!("trunkline top: {why}")),
+pub fn run(args: &[String]) -> u8 {
+    let outcome = match request::parse(args) {
+        Ok(request) => start(&request).map_err(|reason| format!("trunkline top: {reason}")),
         Err(ParseError::Help(text)) => {
             show(text);
             Ok(())
         }
-        Err(ParseError::Mistake(text)) => Err(text),
+        Err(ParseError::Invalid(text)) => Err(text),
     };
     match outcome {
         Ok(()) => 0,
-        Err(why) => {
-            show_error(why);
+        Err(reason) => {
+            show_error(reason);
             1
         }
     }
@@ -69,39 +69,44 @@ fn start(request: &Request) -> Result<(), String> {
     let Request {
         source,
         options,
-        every,
-        rounds,
+        interval,
+        max_refreshes,
         output,
     } = request;
     if output.is_none() && !io::stdout().is_terminal() {
         return Err("standard output is not a terminal; use -o - to write to it".to_owned());
     }
-    let state = State::new(source.base.clone(), options.clone(), *every);
-    let fetcher = Fetcher::start(source, options.clone(), *every)?;
+    let state = State::new(source.base_url.clone(), options.clone(), *interval);
+    let fetcher = Fetcher::start(source, options.clone(), *interval)?;
     match output {
-        None => screen::show(state, &fetcher, *rounds),
-        Some(output) => write(state, &fetcher, rounds.unwrap_or(1), output),
+        None => screen::show(state, &fetcher, *max_refreshes),
+        Some(output) => write_snapshots(state, &fetcher, max_refreshes.unwrap_or(1), output),
     }
 }
 
 /// Writes `snapshot_count` snapshots. The first one needs two samples, because rates are
 /// differences.
-fn write(mut state: State, fetcher: &Fetcher, rounds: u32, output: &Output) -> Result<(), String> {
+fn write_snapshots(
+    mut state: State,
+    fetcher: &Fetcher,
+    snapshot_count: u32,
+    output: &Output,
+) -> Result<(), String> {
     let address = state.address.clone();
-    let sample = || {
-        let answer = fetcher.wait();
-        answer.map_err(|why| format!("no response from {address}: {why}"))
+    let next_sample = || {
+        let result = fetcher.recv();
+        result.map_err(|reason| format!("no response from {address}: {reason}"))
     };
-    let first = sample()?;
-    let mut names = Names::new();
-    let mut file = open(output)?;
+    let first = next_sample()?;
+    let mut names = HostNameResolver::new();
+    let mut file = open_output(output)?;
     state.update(first);
-    for round in 0..rounds {
-        state.update(sample()?);
+    for round in 0..snapshot_count {
+        state.update(next_sample()?);
         if state.options.with_names {
-            names.complete(&mut state);
+            names.resolve_all(&mut state);
         }
-        let text = snapshot::text(&state, output.delimiter.as_deref(), round);
+        let text = snapshot::text(&state, output.parse_delimiter.as_deref(), round);
         let written = file.write_all(text.as_bytes()).and_then(|()| file.flush());
         match written {
             // The reader closed the pipe, as `head` does.
@@ -112,7 +117,7 @@ fn write(mut state: State, fetcher: &Fetcher, rounds: u32, output: &Output) -> R
     Ok(())
 }
 
-fn open(output: &Output) -> Result<Box<dyn Write>, String> {
+fn open_output(output: &Output) -> Result<Box<dyn Write>, String> {
     let Some(path) = &output.path else {
         return Ok(Box::new(io::stdout()));
     };

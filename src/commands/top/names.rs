@@ -4,7 +4,7 @@
 //!   addresses are shown without a name.
 //! - An address's owner controls its name, so names are sanitized for the terminal.
 
-use super::sample::printable;
+use super::sample::sanitize;
 use super::state::State;
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -18,36 +18,36 @@ const NAMES_MAX: usize = 100_000;
 /// How long `resolve_all` waits for each further name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-type LookUp = fn(&IpAddr) -> Option<String>;
-type Answer = (IpAddr, Option<String>);
+type LookupFn = fn(&IpAddr) -> Option<String>;
+type LookupResult = (IpAddr, Option<String>);
 
 /// The resolver pool. Its threads are started on demand.
 #[derive(Debug)]
-pub(super) struct Names {
-    resolver: LookUp,
+pub(super) struct HostNameResolver {
+    lookup: LookupFn,
     workers: Vec<Sender<IpAddr>>,
-    answers: Receiver<Answer>,
+    results: Receiver<LookupResult>,
     /// Cloned for each new worker.
-    answer_sender: Sender<Answer>,
+    result_sender: Sender<LookupResult>,
     /// Every address that has been sent to a worker.
-    known: HashSet<IpAddr>,
+    requested: HashSet<IpAddr>,
     /// The number of lookups in flight.
     pending: usize,
 }
 
-impl Names {
-    pub(super) fn new() -> Names {
-        Names::with_resolver(|address| dns_lookup::lookup_addr(address).ok())
+impl HostNameResolver {
+    pub(super) fn new() -> HostNameResolver {
+        HostNameResolver::with_resolver(|address| dns_lookup::lookup_addr(address).ok())
     }
 
-    fn with_resolver(resolver: LookUp) -> Names {
-        let (answer_sender, answers) = channel();
-        Names {
-            resolver,
+    fn with_resolver(lookup: LookupFn) -> HostNameResolver {
+        let (result_sender, results) = channel();
+        HostNameResolver {
+            lookup,
             workers: Vec::new(),
-            answers,
-            answer_sender,
-            known: HashSet::new(),
+            results,
+            result_sender,
+            requested: HashSet::new(),
             pending: 0,
         }
     }
@@ -55,58 +55,58 @@ impl Names {
     /// Moves newly resolved names into `state`. Returns whether there were any.
     pub(super) fn update(&mut self, state: &mut State) -> bool {
         let mut names = Vec::new();
-        while let Ok(answer) = self.answers.try_recv() {
-            names.extend(self.name(answer));
+        while let Ok(result) = self.results.try_recv() {
+            names.extend(self.finish_lookup(result));
         }
-        let is_new = !names.is_empty();
-        if is_new {
+        let has_new = !names.is_empty();
+        if has_new {
             state.add_host_names(names);
         }
-        is_new
+        has_new
     }
 
     /// Looks up all addresses, and waits for the names.
-    pub(super) fn complete(&mut self, state: &mut State) {
-        self.look_up(state);
+    pub(super) fn resolve_all(&mut self, state: &mut State) {
+        self.start_lookups(state);
         let mut names = Vec::new();
         while self.pending > 0 {
-            let Ok(answer) = self.answers.recv_timeout(LOOKUP_TIMEOUT) else {
+            let Ok(result) = self.results.recv_timeout(LOOKUP_TIMEOUT) else {
                 break;
             };
-            names.extend(self.name(answer));
+            names.extend(self.finish_lookup(result));
         }
         state.add_host_names(names);
     }
 
     /// Starts lookups for addresses that have not been seen before.
-    pub(super) fn look_up(&mut self, state: &State) {
+    pub(super) fn start_lookups(&mut self, state: &State) {
         for row in state.rows() {
             let Ok(address) = row.connection.ip.parse() else {
                 continue;
             };
-            if self.known.len() >= NAMES_MAX || !self.known.insert(address) {
+            if self.requested.len() >= NAMES_MAX || !self.requested.insert(address) {
                 continue;
             }
             if self.workers.len() < WORKERS {
-                self.workers.extend(self.worker());
+                self.workers.extend(self.spawn_worker());
             }
             // If no thread could be started, addresses stay numeric.
-            let Some(worker) = self.known.len().checked_rem(self.workers.len()) else {
+            let Some(worker_index) = self.requested.len().checked_rem(self.workers.len()) else {
                 return;
             };
             // Sending cannot fail, because a worker runs as long as its sender exists.
-            let _ = self.workers[worker].send(address);
+            let _ = self.workers[worker_index].send(address);
             self.pending += 1;
         }
     }
 
-    fn worker(&self) -> Option<Sender<IpAddr>> {
+    fn spawn_worker(&self) -> Option<Sender<IpAddr>> {
         let (sender, addresses) = channel::<IpAddr>();
-        let resolver = self.resolver;
-        let answers = self.answer_sender.clone();
+        let resolver = self.lookup;
+        let results = self.result_sender.clone();
         let work = move || {
             for address in addresses {
-                if answers.send((address, resolver(&address))).is_err() {
+                if results.send((address, resolver(&address))).is_err() {
                     break;
                 }
             }
@@ -115,9 +115,9 @@ impl Names {
         thread.spawn(work).ok().map(|_| sender)
     }
 
-    fn name(&mut self, (address, name): Answer) -> Option<(IpAddr, String)> {
+    fn finish_lookup(&mut self, (address, name): LookupResult) -> Option<(IpAddr, String)> {
         self.pending -= 1;
-        Some((address, printable(name?)))
+        Some((address, sanitize(name?)))
     }
 }
 
@@ -128,14 +128,14 @@ mod tests {
 
     #[test]
     fn an_address_is_looked_up_once_and_its_name_made_printable() {
-        let mut names = Names::with_resolver(|address| {
+        let mut names = HostNameResolver::with_resolver(|address| {
             let is_known = address.to_string() == "127.0.0.1";
             is_known.then(|| "a\u{1b}b.example".to_owned())
         });
         let mut state = state();
-        names.complete(&mut state);
+        names.resolve_all(&mut state);
         // Two connections have this address.
-        assert_eq!((names.known.len(), names.pending), (1, 0));
+        assert_eq!((names.requested.len(), names.pending), (1, 0));
         for row in state.rows() {
             assert_eq!(row.host_name.as_deref(), Some("a?b.example"));
         }
@@ -144,9 +144,9 @@ mod tests {
 
     #[test]
     fn an_address_without_a_name_stays_a_number() {
-        let mut names = Names::with_resolver(|_| None);
+        let mut names = HostNameResolver::with_resolver(|_| None);
         let mut state = state();
-        names.complete(&mut state);
+        names.resolve_all(&mut state);
         assert!(state.rows().iter().all(|row| row.host_name.is_none()));
     }
 }

@@ -7,7 +7,7 @@ pub(super) fn count(number: u64, is_raw: bool) -> String {
     if is_raw {
         number.to_string()
     } else {
-        shortened(as_float(number), 1000.0)
+        abbreviate(as_float(number), 1000.0)
     }
 }
 
@@ -16,17 +16,17 @@ pub(super) fn bytes(number: u64, is_raw: bool) -> String {
     if is_raw {
         number.to_string()
     } else {
-        shortened(as_float(number), 1024.0)
+        abbreviate(as_float(number), 1024.0)
     }
 }
 
 /// Formats a count per second.
 pub(super) fn rate(per_second: f64, is_raw: bool) -> String {
-    let is_slow = per_second > 0.0 && per_second < 10.0;
-    if is_raw || is_slow {
+    let is_small = per_second > 0.0 && per_second < 10.0;
+    if is_raw || is_small {
         format!("{per_second:.1}")
     } else {
-        shortened(per_second.round(), 1000.0)
+        abbreviate(per_second.round(), 1000.0)
     }
 }
 
@@ -35,7 +35,7 @@ pub(super) fn byte_rate(per_second: f64, is_raw: bool) -> String {
     if is_raw {
         format!("{per_second:.0}")
     } else {
-        shortened(per_second.round(), 1024.0)
+        abbreviate(per_second.round(), 1024.0)
     }
 }
 
@@ -51,18 +51,18 @@ pub(super) fn span(span: Duration) -> String {
     }
 }
 
-fn shortened(number: f64, step: f64) -> String {
-    if number < step {
+fn abbreviate(number: f64, base: f64) -> String {
+    if number < base {
         return format!("{number:.0}");
     }
     let mut scaled = number;
     let mut unit = "";
     for next in UNITS {
         // Compare after rounding, so that 999.96K becomes 1.0M and not 1000.0K.
-        if (scaled * 10.0).round() / 10.0 < step {
+        if (scaled * 10.0).round() / 10.0 < base {
             break;
         }
-        scaled /= step;
+        scaled /= base;
         unit = next;
     }
     format!("{scaled:.1}{unit}")

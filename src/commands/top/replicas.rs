@@ -32,14 +32,17 @@ impl Group {
 
     /// Returns the lag of the slowest replica, in entries. Returns `None` unless `server`, the
     /// monitored server, is the leader, because only the leader knows the lags.
-    pub(super) fn lag(&self, server: &str) -> Option<u64> {
-        let lags = self.replicas.iter().map(|one| one.lag);
+    pub(super) fn max_lag(&self, server: &str) -> Option<u64> {
+        let lags = self.replicas.iter().map(|replica| replica.lag);
         lags.max().filter(|_| self.leader == server)
     }
 
     /// Returns the comma-separated names of the offline servers.
-    pub(super) fn missing(&self) -> String {
-        let offline = self.replicas.iter().filter(|one| one.offline);
-        offline.map(|one| &*one.name).collect::<Vec<_>>().join(",")
+    pub(super) fn offline_names(&self) -> String {
+        let offline = self.replicas.iter().filter(|replica| replica.offline);
+        offline
+            .map(|replica| &*replica.name)
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }

@@ -14,10 +14,10 @@ use std::time::Duration;
 pub(super) struct Request {
     pub(super) source: Source,
     pub(super) options: Options,
-    pub(super) every: Duration,
+    pub(super) interval: Duration,
     /// The number of refreshes after which to stop. `None` means unlimited on the screen, and 1 for
     /// a file.
-    pub(super) rounds: Option<u32>,
+    pub(super) max_refreshes: Option<u32>,
     pub(super) output: Option<Output>,
 }
 
@@ -25,12 +25,12 @@ pub(super) struct Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Source {
     /// The base URL without a trailing slash, such as `http://127.0.0.1:8222`.
-    pub(super) base: String,
-    pub(super) authorities: Option<PathBuf>,
+    pub(super) base_url: String,
+    pub(super) ca_file: Option<PathBuf>,
     pub(super) certificate: Option<PathBuf>,
     pub(super) key: Option<PathBuf>,
     /// Whether to skip verification of the server's certificate.
-    pub(super) is_unverified: bool,
+    pub(super) skip_verify: bool,
 }
 
 /// Where to write snapshots instead of showing them.
@@ -39,7 +39,7 @@ pub(super) struct Output {
     /// `None` means standard output.
     pub(super) path: Option<PathBuf>,
     /// The cell delimiter. With `None`, cells are aligned instead.
-    pub(super) delimiter: Option<String>,
+    pub(super) parse_delimiter: Option<String>,
 }
 
 /// The reason that parsing produced no `Request`.
@@ -47,14 +47,14 @@ pub(super) struct Output {
 pub(super) enum ParseError {
     /// The user asked for help or for the version.
     Help(String),
-    Mistake(String),
+    Invalid(String),
 }
 
-pub(super) fn parse(words: &[String]) -> Result<Request, ParseError> {
-    let words = words.iter().map(|word| normalize_dashes(word));
+pub(super) fn parse(args: &[String]) -> Result<Request, ParseError> {
+    let args = args.iter().map(|arg| normalize_dashes(arg));
     let matches = DESCRIPTION
         .to_clap("trunkline")
-        .try_get_matches_from(words)
+        .try_get_matches_from(args)
         .map_err(|error| {
             let text = error.to_string();
             if matches!(
@@ -63,26 +63,26 @@ pub(super) fn parse(words: &[String]) -> Result<Request, ParseError> {
             ) {
                 ParseError::Help(text)
             } else {
-                ParseError::Mistake(text.trim_end().to_owned())
+                ParseError::Invalid(text.trim_end().to_owned())
             }
         })?;
     let source = Source {
-        base: base(&matches)?,
-        authorities: matches.get_one("cacert").cloned(),
+        base_url: base_url(&matches)?,
+        ca_file: matches.get_one("cacert").cloned(),
         certificate: matches.get_one("cert").cloned(),
         key: matches.get_one("key").cloned(),
-        is_unverified: matches.get_flag("k"),
+        skip_verify: matches.get_flag("k"),
     };
     let sort = matches.get_one::<String>("sort");
-    let is_for_programs = matches.contains_id("l");
+    let is_machine_readable = matches.contains_id("l");
     let options = Options {
         sort: sort
-            .and_then(|name| SortKey::named(name))
+            .and_then(|name| SortKey::from_name(name))
             .unwrap_or(SortKey::Cid),
         is_reversed: false,
-        limit: matches.get_one("n").copied().unwrap_or(LIMIT),
-        raw_bytes: is_for_programs || matches.get_flag("b"),
-        raw_counts: is_for_programs,
+        limit: matches.get_one("n").copied().unwrap_or(DEFAULT_LIMIT),
+        raw_bytes: is_machine_readable || matches.get_flag("b"),
+        raw_counts: is_machine_readable,
         with_subscriptions: matches.get_flag("u"),
         with_streams: matches.get_flag("streams"),
         with_edges: matches.get_flag("edges"),
@@ -92,33 +92,33 @@ pub(super) fn parse(words: &[String]) -> Result<Request, ParseError> {
     };
     let output = matches.get_one::<String>("o").map(|path| Output {
         path: (path != "-").then(|| PathBuf::from(path)),
-        delimiter: matches.get_one("l").cloned(),
+        parse_delimiter: matches.get_one("l").cloned(),
     });
     // As in nats-top, 0 and negative numbers mean no limit.
-    let rounds: Option<i32> = matches.get_one("r").copied();
-    let rounds = rounds.and_then(|rounds| u32::try_from(rounds).ok());
-    let rounds = rounds.filter(|rounds| *rounds > 0);
-    let seconds = matches.get_one("d").copied().unwrap_or(1.0);
+    let max_refreshes: Option<i32> = matches.get_one("r").copied();
+    let max_refreshes = max_refreshes.and_then(|max_refreshes| u32::try_from(max_refreshes).ok());
+    let max_refreshes = max_refreshes.filter(|max_refreshes| *max_refreshes > 0);
+    let parse_interval = matches.get_one("d").copied().unwrap_or(1.0);
     Ok(Request {
         source,
         options,
-        every: Duration::from_secs_f64(seconds),
-        rounds,
+        interval: Duration::from_secs_f64(parse_interval),
+        max_refreshes,
         output,
     })
 }
 
 /// The default row limit, as in nats-top.
-const LIMIT: u32 = 1024;
+const DEFAULT_LIMIT: u32 = 1024;
 /// The default monitoring port.
-const PORT: u16 = 8222;
+const DEFAULT_PORT: u16 = 8222;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "top",
     summary: "Show live server activity in the terminal",
     details: "Reads the monitoring port of any NATS server, enabled by the server's -m flag. The flags\n\
               are those of nats-top, with one dash or two. Press ? to list the keys, and q to quit.",
-    forms: &["[options] [URL]"],
+    usages: &["[options] [URL]"],
     examples: &[
         (
             "Find slow consumers",
@@ -143,10 +143,10 @@ fn arguments() -> Vec<Arg> {
         |name, help: &str| option(name, "PORT", help).value_parser(value_parser!(u16).range(1..));
     let file = |name, help: &str| option(name, "FILE", help).value_parser(value_parser!(PathBuf));
     let sort_keys = SortKey::ALL.map(SortKey::name);
-    let lines_of_keys: Vec<String> = sort_keys.chunks(7).map(|keys| keys.join(", ")).collect();
+    let key_lines: Vec<String> = sort_keys.chunks(7).map(|keys| keys.join(", ")).collect();
     let sort = format!(
         "Sort order of the connections [default: cid]:\n{}",
-        lines_of_keys.join(",\n")
+        key_lines.join(",\n")
     );
     vec![
         operand("url", "URL", url),
@@ -159,7 +159,7 @@ fn arguments() -> Vec<Arg> {
             "Maximum connections to show [default: 1024]",
         )
         .value_parser(value_parser!(u32).range(1..=i64::from(LIMIT_MAX))),
-        option("d", "SECONDS", "Time between refreshes [default: 1]").value_parser(seconds),
+        option("d", "SECONDS", "Time between refreshes [default: 1]").value_parser(parse_interval),
         option(
             "r",
             "TIMES",
@@ -177,7 +177,7 @@ fn arguments() -> Vec<Arg> {
             "DELIMITER",
             "With -o: write a table with this delimiter and unabbreviated numbers",
         )
-        .value_parser(delimiter)
+        .value_parser(parse_delimiter)
         .requires("o"),
         one_of(option("sort", "KEY", sort), sort_keys),
         switch("b", "Show exact byte counts"),
@@ -207,37 +207,37 @@ fn arguments() -> Vec<Arg> {
 
 /// Normalizes a flag's dashes. clap requires one dash before a letter and two before a word, while
 /// Go accepts either for both.
-fn normalize_dashes(word: &str) -> String {
-    let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-        return word.to_owned();
+fn normalize_dashes(arg: &str) -> String {
+    let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
+        return arg.to_owned();
     };
     let name = flag.split_once('=').map_or(flag, |(name, _)| name);
     match name.len() {
-        0 => word.to_owned(),
+        0 => arg.to_owned(),
         // A negative number.
-        _ if flag.starts_with(|first: char| first.is_ascii_digit()) => word.to_owned(),
+        _ if flag.starts_with(|first: char| first.is_ascii_digit()) => arg.to_owned(),
         1 => format!("-{flag}"),
         _ => format!("--{flag}"),
     }
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
-    let seconds: f64 = text
+fn parse_interval(text: &str) -> Result<f64, String> {
+    let parse_interval: f64 = text
         .parse()
         .map_err(|_| "not a number of seconds".to_owned())?;
-    if SECONDS.contains(&seconds) {
-        Ok(seconds)
+    if INTERVAL_RANGE.contains(&parse_interval) {
+        Ok(parse_interval)
     } else {
         Err("use 0.1 to 3600".to_owned())
     }
 }
 
-const SECONDS: std::ops::RangeInclusive<f64> = 0.1..=3600.0;
+const INTERVAL_RANGE: std::ops::RangeInclusive<f64> = 0.1..=3600.0;
 
 /// Returns the base URL: either the URL argument, or one built from `-s`, `-m` and `-ms`.
-fn base(matches: &ArgMatches) -> Result<String, ParseError> {
+fn base_url(matches: &ArgMatches) -> Result<String, ParseError> {
     if let Some(url) = matches.get_one::<String>("url") {
-        return base_of_url(url);
+        return normalize_url(url);
     }
     let host: &str = matches
         .get_one::<String>("s")
@@ -250,53 +250,54 @@ fn base(matches: &ArgMatches) -> Result<String, ParseError> {
     let url = match matches.get_one::<u16>("ms") {
         Some(port) => format!("https://{host}:{port}"),
         None => {
-            let port = matches.get_one("m").copied().unwrap_or(PORT);
+            let port = matches.get_one("m").copied().unwrap_or(DEFAULT_PORT);
             format!("http://{host}:{port}")
         }
     };
-    base_of_url(&url)
+    normalize_url(&url)
 }
 
-fn base_of_url(url: &str) -> Result<String, ParseError> {
-    let mistake = |what: &str| ParseError::Mistake(format!("error: invalid URL '{url}': {what}"));
-    let whole = if url.contains("://") {
+fn normalize_url(url: &str) -> Result<String, ParseError> {
+    let invalid =
+        |reason: &str| ParseError::Invalid(format!("error: invalid URL '{url}': {reason}"));
+    let full_url = if url.contains("://") {
         url.to_owned()
     } else {
         format!("http://{url}")
     };
-    let whole = whole.trim_end_matches('/');
-    let uri: ureq::http::Uri = whole.parse().map_err(|_| mistake("it is not a URL"))?;
+    let full_url = full_url.trim_end_matches('/');
+    let uri: ureq::http::Uri = full_url.parse().map_err(|_| invalid("it is not a URL"))?;
     if !matches!(uri.scheme_str(), Some("http" | "https")) {
-        return Err(mistake("it must be http or https"));
+        return Err(invalid("it must be http or https"));
     }
-    let authority = uri.authority().ok_or_else(|| mistake("it has no host"))?;
+    let authority = uri.authority().ok_or_else(|| invalid("it has no host"))?;
     if authority.as_str().contains('@') {
         // Reject credentials, because `top` shows the URL on the screen, and monitoring ports have
         // no passwords.
-        return Err(ParseError::Mistake(
+        return Err(ParseError::Invalid(
             "error: invalid URL: it must not have a user or a password".to_owned(),
         ));
     }
     if authority.host().is_empty() {
-        return Err(mistake("it has no host"));
+        return Err(invalid("it has no host"));
     }
     if authority.as_str().ends_with(':') {
-        return Err(mistake("the port after the colon is missing"));
+        return Err(invalid("the port after the colon is missing"));
     }
     if uri.query().is_some() {
-        return Err(mistake("it must not have a query"));
+        return Err(invalid("it must not have a query"));
     }
     // Add the default port only to a bare host name, without a scheme, port or path.
     let has_port = uri.port().is_some() || uri.scheme_str() == Some("https");
     if has_port || uri.path().len() > 1 || url.contains("://") {
-        return Ok(whole.to_owned());
+        return Ok(full_url.to_owned());
     }
-    Ok(format!("{whole}:{PORT}"))
+    Ok(format!("{full_url}:{DEFAULT_PORT}"))
 }
 
 /// Validates a delimiter. Quotes and newlines are not allowed, because they have other meanings in
 /// the output.
-fn delimiter(text: &str) -> Result<String, &'static str> {
+fn parse_delimiter(text: &str) -> Result<String, &'static str> {
     if text.is_empty() || text.contains(['"', '\n', '\r']) {
         Err("expected a string without quotes or line breaks, such as , or ;")
     } else {
@@ -309,24 +310,24 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str) -> Result<Request, String> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        parse(&words).map_err(|refusal| match refusal {
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        parse(&args).map_err(|rejection| match rejection {
             ParseError::Help(text) => format!("help: {text}"),
-            ParseError::Mistake(text) => text,
+            ParseError::Invalid(text) => text,
         })
     }
 
     fn base(line: &str) -> String {
-        parsed(line).unwrap().source.base
+        parsed(line).unwrap().source.base_url
     }
 
     #[test]
     fn the_defaults_are_those_of_nats_top() {
         let request = parsed("").unwrap();
-        assert_eq!(request.source.base, "http://127.0.0.1:8222");
+        assert_eq!(request.source.base_url, "http://127.0.0.1:8222");
         assert_eq!(request.options, crate::top::state::tests::options());
-        assert_eq!(request.every, Duration::from_secs(1));
-        assert_eq!((request.rounds, request.output), (None, None));
+        assert_eq!(request.interval, Duration::from_secs(1));
+        assert_eq!((request.max_refreshes, request.output), (None, None));
     }
 
     #[test]
@@ -368,30 +369,30 @@ mod tests {
             let request = parsed(line).unwrap();
             assert_eq!(request.options.sort, SortKey::BytesTo, "{line}");
             assert_eq!(request.options.limit, 5);
-            assert_eq!(request.every, Duration::from_secs(2));
+            assert_eq!(request.interval, Duration::from_secs(2));
             assert!(request.options.raw_bytes && !request.options.with_subscriptions);
         }
         let request = parsed("-o - -l ; -r 3 -d 0.5 -u").unwrap();
-        let delimiter = Some(";".to_owned());
+        let parse_delimiter = Some(";".to_owned());
         assert_eq!(
             request.output,
             Some(Output {
                 path: None,
-                delimiter
+                parse_delimiter
             })
         );
-        assert_eq!(request.rounds, Some(3));
+        assert_eq!(request.max_refreshes, Some(3));
         assert!(request.options.raw_counts && request.options.raw_bytes);
         assert!(request.options.with_subscriptions);
         for never in ["-r 0", "-r -1", "-r -10"] {
-            assert_eq!(parsed(never).unwrap().rounds, None, "{never}");
+            assert_eq!(parsed(never).unwrap().max_refreshes, None, "{never}");
         }
         let request = parsed("-lookup --display-subscriptions-column -streams").unwrap();
         assert!(request.options.with_names && request.options.with_subscriptions);
         assert!(request.options.with_streams);
         let tls = parsed("-ms 8443 -cacert ca.pem -cert c.pem -key k.pem -k").unwrap();
-        assert_eq!(tls.source.authorities, Some(PathBuf::from("ca.pem")));
-        assert!(tls.source.key.is_some() && tls.source.is_unverified);
+        assert_eq!(tls.source.ca_file, Some(PathBuf::from("ca.pem")));
+        assert!(tls.source.key.is_some() && tls.source.skip_verify);
     }
 
     #[test]

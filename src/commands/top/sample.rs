@@ -111,12 +111,12 @@ pub(super) struct Traffic {
 /// Deserializes an optional string, and sanitizes it.
 pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text: Option<String> = Option::deserialize(deserializer)?;
-    Ok(printable(text.unwrap_or_default()))
+    Ok(sanitize(text.unwrap_or_default()))
 }
 
 pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let texts: Vec<String> = list(deserializer)?;
-    Ok(texts.into_iter().map(printable).collect())
+    Ok(texts.into_iter().map(sanitize).collect())
 }
 
 /// Deserializes a list that may be `null`, which is how Go encodes an empty one.
@@ -128,7 +128,7 @@ pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 
 /// Replaces control characters and invisible Unicode characters with `?`. Some of the latter
 /// reverse the text that follows them, and so can hide or spoof it.
-pub(super) fn printable(text: String) -> String {
+pub(super) fn sanitize(text: String) -> String {
     let is_harmful = |c: char| {
         c.is_control()
             || matches!(c,

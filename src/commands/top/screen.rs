@@ -5,8 +5,8 @@
 
 use super::draw;
 use super::fetch::Fetcher;
-use super::input::{Input, Outcome};
-use super::names::Names;
+use super::input::{Input, KeyAction};
+use super::names::HostNameResolver;
 use super::state::State;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
@@ -19,42 +19,46 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Poll timeout, which bounds the delay before a sample or a signal is noticed.
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Shows the server until the user quits, or until `rounds_left` samples have been shown.
-pub(super) fn show(state: State, fetcher: &Fetcher, rounds: Option<u32>) -> Result<(), String> {
-    let failed = |error: io::Error| format!("cannot use the terminal: {error}");
+pub(super) fn show(
+    state: State,
+    fetcher: &Fetcher,
+    rounds_left: Option<u32>,
+) -> Result<(), String> {
+    let terminal_error = |error: io::Error| format!("cannot use the terminal: {error}");
     let is_stopped = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, Arc::clone(&is_stopped)).map_err(failed)?;
+        signal_hook::flag::register(signal, Arc::clone(&is_stopped)).map_err(terminal_error)?;
     }
     // Check this up front, because `is_terminal` returns false once the terminal has hung up.
     let reads_stdin = io::stdin().is_terminal();
-    let mut terminal = ratatui::try_init().map_err(failed)?;
+    let mut terminal = ratatui::try_init().map_err(terminal_error)?;
     let mut view = View {
         state,
         input: Input::default(),
-        names: Names::new(),
-        rounds,
+        names: HostNameResolver::new(),
+        rounds_left,
         reads_stdin,
     };
-    let ended = view.run(&mut terminal, fetcher, &is_stopped);
+    let result = view.run(&mut terminal, fetcher, &is_stopped);
     if reads_stdin && !io::stdin().is_terminal() {
         // The terminal has hung up, so nothing can be restored. Dropping a `DefaultTerminal` would
         // panic when it fails to print its error.
         std::mem::forget(terminal);
         return Ok(());
     }
-    ratatui::try_restore().map_err(failed)?;
-    ended.map_err(failed)
+    ratatui::try_restore().map_err(terminal_error)?;
+    result.map_err(terminal_error)
 }
 
 struct View {
     state: State,
     input: Input,
-    names: Names,
+    names: HostNameResolver,
     /// The number of samples left to show.
-    rounds: Option<u32>,
+    rounds_left: Option<u32>,
     /// Whether keys come from standard input. Otherwise `crossterm` opens the terminal itself.
     reads_stdin: bool,
 }
@@ -66,73 +70,76 @@ impl View {
         fetcher: &Fetcher,
         is_stopped: &AtomicBool,
     ) -> io::Result<()> {
-        let mut is_stale = true;
+        let mut needs_redraw = true;
         // The timeout drops to zero after each event, because one read from the terminal may have
         // returned several keys.
-        let mut wait = POLL_EVERY;
-        let mut awaited = PollFlags::IN;
+        let mut timeout = POLL_TIMEOUT;
+        let mut interest = PollFlags::IN;
         while !is_stopped.load(Ordering::Relaxed) {
-            while let Some(answer) = fetcher.answer() {
-                match answer {
+            while let Some(result) = fetcher.try_recv() {
+                match result {
                     Ok(sample) => self.state.update(sample),
-                    Err(why) => self.state.fail(why),
+                    Err(reason) => self.state.set_error(reason),
                 }
-                is_stale = true;
-                if let Some(rounds) = &mut self.rounds {
+                needs_redraw = true;
+                if let Some(rounds) = &mut self.rounds_left {
                     *rounds -= 1;
                 }
             }
             if self.state.options.with_names {
-                if is_stale {
-                    self.names.look_up(&self.state);
+                if needs_redraw {
+                    self.names.start_lookups(&self.state);
                 }
-                is_stale |= self.names.update(&mut self.state);
+                needs_redraw |= self.names.update(&mut self.state);
             }
-            if is_stale {
-                let page = draw::page(terminal.size()?.height);
-                self.input.clamp_scroll(page, self.state.line_count());
+            if needs_redraw {
+                let page_rows = draw::page_rows(terminal.size()?.height);
+                self.input.clamp_scroll(page_rows, self.state.row_count());
                 terminal.draw(|frame| draw::draw(frame, &self.state, &self.input))?;
-                is_stale = false;
+                needs_redraw = false;
             }
-            if self.rounds == Some(0) {
+            if self.rounds_left == Some(0) {
                 break;
             }
             let mut ready = PollFlags::empty();
             if self.reads_stdin {
-                ready = poll_terminal(awaited, wait)?;
+                ready = poll_terminal(interest, timeout)?;
                 if ready.contains(PollFlags::HUP) {
                     break;
                 }
-                wait = Duration::ZERO;
+                timeout = Duration::ZERO;
             }
-            let has_event = event::poll(wait)?;
+            let has_event = event::poll(timeout)?;
             // If a key arrives together with a resize, `crossterm` does not read it until the next
             // key arrives. Until then the terminal stays readable, so stop polling for input to
             // avoid spinning.
-            awaited = if ready.contains(PollFlags::IN) && !has_event {
+            interest = if ready.contains(PollFlags::IN) && !has_event {
                 PollFlags::empty()
             } else {
                 PollFlags::IN
             };
-            wait = if has_event {
+            timeout = if has_event {
                 Duration::ZERO
             } else {
-                POLL_EVERY
+                POLL_TIMEOUT
             };
             if !has_event {
                 continue;
             }
-            is_stale = true;
+            needs_redraw = true;
             // A resize only needs a redraw.
             if let Event::Key(key) = event::read()?
                 && key.kind != KeyEventKind::Release
             {
-                let page = draw::page(terminal.size()?.height);
-                let rows = self.state.line_count();
-                match self.input.press(key, &mut self.state.options, page, rows) {
-                    Outcome::Nothing => {}
-                    Outcome::Ask => fetcher.change(&self.state.options),
-                    Outcome::Quit => break,
+                let page_rows = draw::page_rows(terminal.size()?.height);
+                let rows = self.state.row_count();
+                match self
+                    .input
+                    .handle_key(key, &mut self.state.options, page_rows, rows)
+                {
+                    KeyAction::None => {}
+                    KeyAction::Refresh => fetcher.set_options(&self.state.options),
+                    KeyAction::Quit => break,
                 }
             }
         }
@@ -143,12 +150,12 @@ impl View {
 /// Polls the terminal for `interest` events, a hangup or a signal, for at most `max_wait`. This is
 /// needed because `crossterm` would otherwise read from a hung-up terminal forever, with no way to
 /// stop it.
-fn poll_terminal(awaited: PollFlags, wait: Duration) -> io::Result<PollFlags> {
+fn poll_terminal(interest: PollFlags, max_wait: Duration) -> io::Result<PollFlags> {
     let stdin = io::stdin();
-    let mut terminal = [PollFd::new(&stdin, awaited)];
+    let mut terminal = [PollFd::new(&stdin, interest)];
     let timeout = Timespec {
         tv_sec: 0,
-        tv_nsec: wait.subsec_nanos().into(),
+        tv_nsec: max_wait.subsec_nanos().into(),
     };
     match rustix::event::poll(&mut terminal, Some(&timeout)) {
         Ok(_) => Ok(terminal[0].revents()),

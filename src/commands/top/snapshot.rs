@@ -13,7 +13,7 @@ use std::borrow::Cow;
 
 /// Formats one snapshot. `round` starts at 0.
 pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String {
-    let table = Table::of(state);
+    let table = Table::from_state(state);
     let mut text = String::new();
     let mut push = |line: &str| {
         text.push_str(line);
@@ -27,7 +27,7 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
             }
             summary::server(state).iter().for_each(|line| push(line));
             push(&summary::unassigned_alerts(state));
-            push(&summary::list(state));
+            push(&summary::table_heading(state));
             push(&titles);
             lines.iter().for_each(|line| push(line));
         }
@@ -35,7 +35,7 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
             if round == 0 {
                 let titles = table.columns.iter().map(|column| column.title);
                 let titles: Vec<&str> = std::iter::once("ROUND").chain(titles).collect();
-                push(&delimited(&titles, delimiter));
+                push(&join_cells(&titles, delimiter));
             }
             let number = (u64::from(round) + 1).to_string();
             for cells in &table.lines {
@@ -44,11 +44,11 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
                     if column.is_number {
                         Cow::from(cell)
                     } else {
-                        without_formula(cell)
+                        escape_formula(cell)
                     }
                 });
                 let cells: Vec<_> = std::iter::once(Cow::from(&number)).chain(cells).collect();
-                push(&delimited(&cells, delimiter));
+                push(&join_cells(&cells, delimiter));
             }
         }
     }
@@ -57,19 +57,20 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
 
 /// Prevents formula injection. Clients choose their own names, and spreadsheets evaluate a cell
 /// that starts with one of these characters.
-fn without_formula(text: &str) -> Cow<'_, str> {
-    const SIGNS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    if text.trim_start().starts_with(SIGNS) {
+fn escape_formula(text: &str) -> Cow<'_, str> {
+    const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+    if text.trim_start().starts_with(FORMULA_PREFIXES) {
         Cow::Owned(format!("'{text}"))
     } else {
         Cow::Borrowed(text)
     }
 }
 
-fn delimited(cells: &[impl AsRef<str>], delimiter: &str) -> String {
+fn join_cells(cells: &[impl AsRef<str>], delimiter: &str) -> String {
     // Quote a cell that contains any character of the delimiter. Otherwise, part of a
     // multi-character delimiter at the cell's edge would shift the cell boundary.
-    let is_special = |one: char| matches!(one, '"' | '\n' | '\r') || delimiter.contains(one);
+    let is_special =
+        |character: char| matches!(character, '"' | '\n' | '\r') || delimiter.contains(character);
     let quoted = |cell: &str| {
         if !cell.contains(is_special) {
             cell.to_owned()
@@ -90,8 +91,8 @@ pub(super) mod tests {
 
     /// Returns a state that has received two samples.
     pub(in crate::top) fn state() -> State {
-        let every = Duration::from_secs(2);
-        let mut state = State::new("http://127.0.0.1:8222".to_owned(), options(), every);
+        let interval = Duration::from_secs(2);
+        let mut state = State::new("http://127.0.0.1:8222".to_owned(), options(), interval);
         for (seconds, sum) in [(1, 0), (3, 2_000_000)] {
             state.update(sample(seconds, sum));
         }

@@ -94,12 +94,12 @@ impl SortKey {
         }
     }
 
-    pub(super) fn named(name: &str) -> Option<SortKey> {
+    pub(super) fn from_name(name: &str) -> Option<SortKey> {
         Self::ALL.into_iter().find(|key| key.name() == name)
     }
 
     /// Returns the sort order to request from the server.
-    pub(super) fn of_server(self) -> &'static str {
+    pub(super) fn server_sort(self) -> &'static str {
         match self {
             // Servers cannot sort by rate. Request the most recently active connections, which are
             // the likeliest to have traffic now.
@@ -121,11 +121,11 @@ pub(super) struct Rates {
 impl Rates {
     /// Computes the rates between two samples. Returns `None` if no time has passed, or if a
     /// counter decreased, which means that it was reset.
-    fn between(before: Traffic, after: Traffic, passed: Duration) -> Option<Rates> {
-        let seconds = passed.as_secs_f64();
+    fn between(before: Traffic, after: Traffic, elapsed: Duration) -> Option<Rates> {
+        let seconds = elapsed.as_secs_f64();
         let per_second = |before: u64, after: u64| {
-            let moved = after.checked_sub(before)?;
-            (seconds > 0.0).then(|| as_float(moved) / seconds)
+            let delta = after.checked_sub(before)?;
+            (seconds > 0.0).then(|| as_float(delta) / seconds)
         };
         Some(Rates {
             in_msgs: per_second(before.in_msgs, after.in_msgs)?,
@@ -151,7 +151,7 @@ pub(super) struct Row {
 
 /// The counters of an earlier sample.
 #[derive(Debug)]
-struct Counts {
+struct Baseline {
     at: Duration,
     server_id: String,
     server: Traffic,
@@ -165,9 +165,9 @@ pub(super) struct State {
     pub(super) address: String,
     pub(super) options: Options,
     server: Option<Server>,
-    at: Duration,
+    sampled_at: Duration,
     /// The baseline from which rates are computed.
-    before: Option<Counts>,
+    baseline: Option<Baseline>,
     rates: Option<Rates>,
     pub(super) history: History,
     connections_total: u64,
@@ -178,27 +178,27 @@ pub(super) struct State {
     edges: Edges,
     host_names: HashMap<IpAddr, Rc<str>>,
     /// The error of the last request, if it failed.
-    fault: Option<String>,
+    error: Option<String>,
 }
 
 impl State {
-    /// `every` is the time between two samples.
-    pub(super) fn new(address: String, options: Options, every: Duration) -> State {
+    /// `interval` is the time between two samples.
+    pub(super) fn new(address: String, options: Options, interval: Duration) -> State {
         State {
             address,
             options,
             server: None,
-            at: Duration::ZERO,
-            before: None,
+            sampled_at: Duration::ZERO,
+            baseline: None,
             rates: None,
-            history: History::new(every),
+            history: History::new(interval),
             connections_total: 0,
             rows: Vec::new(),
             stream_totals: Streams::default(),
             stream_rows: Vec::new(),
             edges: Edges::default(),
             host_names: HashMap::new(),
-            fault: None,
+            error: None,
         }
     }
 
@@ -213,32 +213,32 @@ impl State {
         } = sample;
         // A key press triggers an immediate sample, which may come right after the last one. In
         // that case, keep the older baseline for the rates.
-        if at.saturating_sub(self.at) >= RATE_SPAN_MIN {
-            self.before = self.counts();
+        if at.saturating_sub(self.sampled_at) >= RATE_INTERVAL_MIN {
+            self.baseline = self.to_baseline();
         }
         // A different server at the same address counts from zero and reuses connection ids.
-        self.before
+        self.baseline
             .take_if(|before| before.server_id != server.server_id);
-        let before = self.before.as_ref();
-        let passed = before.map_or(Duration::ZERO, |before| at.saturating_sub(before.at));
+        let before = self.baseline.as_ref();
+        let elapsed = before.map_or(Duration::ZERO, |before| at.saturating_sub(before.at));
         self.rates =
-            before.and_then(|before| Rates::between(before.server, server.traffic, passed));
+            before.and_then(|before| Rates::between(before.server, server.traffic, elapsed));
         if let Some(rates) = self.rates {
-            self.history.add(self.at, at, rates);
+            self.history.add(self.sampled_at, at, rates);
         }
         let names = &self.host_names;
         let row = |connection: Connection| Row {
             host_name: host_name(names, &connection),
             rates: before
                 .and_then(|before| before.connections.get(&connection.cid))
-                .and_then(|before| Rates::between(*before, connection.traffic, passed)),
+                .and_then(|before| Rates::between(*before, connection.traffic, elapsed)),
             connection,
         };
         self.rows = connections.list.into_iter().map(row).collect();
         self.stream_rows = streams.take_rows(&server.server_name);
         for row in &mut self.stream_rows {
             if let Some(before) = before {
-                row.set_rate(&before.streams, passed.as_secs_f64());
+                row.set_rate(&before.streams, elapsed.as_secs_f64());
             }
         }
         self.stream_totals = streams;
@@ -250,7 +250,7 @@ impl State {
             row.rates = before
                 .zip(row.traffic())
                 .and_then(|(before, (id, traffic))| {
-                    Rates::between(*before.connections.get(&id)?, traffic, passed)
+                    Rates::between(*before.connections.get(&id)?, traffic, elapsed)
                 });
         }
         self.edges = edges;
@@ -267,35 +267,39 @@ impl State {
         self.stream_rows.truncate(self.options.limit as usize);
         self.connections_total = connections.total;
         self.server = Some(server);
-        self.at = at;
-        self.fault = None;
+        self.sampled_at = at;
+        self.error = None;
     }
 
     /// The counters of the last sample.
-    fn counts(&self) -> Option<Counts> {
+    fn to_baseline(&self) -> Option<Baseline> {
         let server = self.server.as_ref()?;
-        let identified = |row: &Row| (row.connection.cid, row.connection.traffic);
+        let id_and_traffic = |row: &Row| (row.connection.cid, row.connection.traffic);
         // Leaf node and gateway links can share the map, because they get their ids from the same
         // sequence as connections.
         let links = self.edges.rows.iter().filter_map(EdgeRow::traffic);
-        Some(Counts {
-            at: self.at,
+        Some(Baseline {
+            at: self.sampled_at,
             server_id: server.server_id.clone(),
             server: server.traffic,
-            connections: self.rows.iter().map(identified).chain(links).collect(),
-            streams: self.stream_rows.iter().map(StreamRow::moved).collect(),
+            connections: self.rows.iter().map(id_and_traffic).chain(links).collect(),
+            streams: self
+                .stream_rows
+                .iter()
+                .map(StreamRow::message_count)
+                .collect(),
         })
     }
 
     /// Records a failed request. The last values stay on the screen.
-    pub(super) fn fail(&mut self, why: String) {
-        self.fault = Some(why);
+    pub(super) fn set_error(&mut self, reason: String) {
+        self.error = Some(reason);
     }
 
-    pub(super) fn add_host_names(&mut self, known: Vec<(IpAddr, String)>) {
-        let known = known.into_iter();
+    pub(super) fn add_host_names(&mut self, names: Vec<(IpAddr, String)>) {
+        let names = names.into_iter();
         self.host_names
-            .extend(known.map(|(address, name)| (address, name.into())));
+            .extend(names.map(|(address, name)| (address, name.into())));
         for row in &mut self.rows {
             row.host_name = host_name(&self.host_names, &row.connection);
         }
@@ -330,7 +334,7 @@ impl State {
     }
 
     /// The number of rows in the current table.
-    pub(super) fn line_count(&self) -> usize {
+    pub(super) fn row_count(&self) -> usize {
         match self.options.with_streams {
             _ if self.options.with_edges => self.edges.rows.len(),
             true => self.stream_rows.len(),
@@ -338,8 +342,8 @@ impl State {
         }
     }
 
-    pub(super) fn fault(&self) -> Option<&str> {
-        self.fault.as_deref()
+    pub(super) fn error(&self) -> Option<&str> {
+        self.error.as_deref()
     }
 }
 
@@ -352,7 +356,7 @@ fn host_name(names: &HashMap<IpAddr, Rc<str>>, connection: &Connection) -> Optio
 }
 
 /// Minimum interval for computing meaningful rates. `-d` cannot be set this low.
-const RATE_SPAN_MIN: Duration = Duration::from_millis(50);
+const RATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 pub(super) mod tests {
@@ -463,14 +467,14 @@ pub(super) mod tests {
     #[test]
     fn the_last_figures_stay_while_the_server_does_not_answer() {
         let mut state = state();
-        state.fail("connection refused".to_owned());
+        state.set_error("connection refused".to_owned());
         assert_eq!(
-            (state.server(), state.fault()),
+            (state.server(), state.error()),
             (None, Some("connection refused"))
         );
         state.update(sample(1, "NA", 100, &[(5, 50)]));
-        assert_eq!(state.fault(), None);
-        state.fail("gone".to_owned());
+        assert_eq!(state.error(), None);
+        state.set_error("gone".to_owned());
         assert_eq!(state.rows().len(), 1);
         // The rate covers the whole outage.
         state.update(sample(11, "NA", 200, &[(5, 60)]));
@@ -499,10 +503,10 @@ pub(super) mod tests {
     #[test]
     fn sort_keys_are_found_by_their_names() {
         for key in SortKey::ALL {
-            assert_eq!(SortKey::named(key.name()), Some(key));
+            assert_eq!(SortKey::from_name(key.name()), Some(key));
         }
-        assert_eq!(SortKey::named("CID"), None);
-        assert_eq!(SortKey::Rate.of_server(), "last");
-        assert_eq!(SortKey::MsgsTo.of_server(), "msgs_to");
+        assert_eq!(SortKey::from_name("CID"), None);
+        assert_eq!(SortKey::Rate.server_sort(), "last");
+        assert_eq!(SortKey::MsgsTo.server_sort(), "msgs_to");
     }
 }

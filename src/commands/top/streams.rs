@@ -5,7 +5,7 @@ use super::replicas::Group;
 use super::sample::{list, text as printed};
 use super::state::Options;
 use super::table::{Column, number, text};
-use super::troubles::{Disk, Trouble};
+use super::troubles::{Alert, Disk};
 use serde::Deserialize;
 use std::collections::HashMap;
 use trunkline_base::cold::SortCold;
@@ -29,7 +29,7 @@ pub(super) struct Streams {
     /// The alerts of the whole cluster, worst first. [`Streams::take_rows`] moves out those that
     /// belong to a row.
     #[serde(skip)]
-    pub(super) troubles: Vec<Trouble>,
+    pub(super) troubles: Vec<Alert>,
     #[serde(skip)]
     pub(super) disks: Vec<Disk>,
 }
@@ -54,7 +54,7 @@ struct Stream {
     #[serde(rename = "consumer_detail", deserialize_with = "list")]
     consumers: Vec<Consumer>,
     /// Alerts by consumer name. The stream's own alert has an empty name. nats-server reports none.
-    troubles: HashMap<String, Trouble>,
+    troubles: HashMap<String, Alert>,
     /// The stream's account of lost messages. Only Trunkline reports it.
     ledger: Option<Ledger>,
     consumer_ledgers: HashMap<String, Ledger>,
@@ -105,18 +105,18 @@ struct Delivered {
 }
 
 /// Identifies a row across samples: account, stream and consumer.
-type Key = [String; 3];
+type RowKey = [String; 3];
 
 /// The cumulative message count of each stream and consumer.
-pub(super) type MessageCounts = HashMap<Key, u64>;
+pub(super) type MessageCounts = HashMap<RowKey, u64>;
 
 /// A row of the table: a stream, or one of its consumers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct StreamRow {
     /// For a stream, the consumer name is empty.
-    key: Key,
+    key: RowKey,
     /// Messages that the stream has stored, or the consumer has delivered, since it was created.
-    moved: u64,
+    total_messages: u64,
     /// The growth of `total_messages` per second, known from the second sample on.
     rate: Option<f64>,
     messages: Option<u64>,
@@ -129,14 +129,14 @@ pub(super) struct StreamRow {
     lost: Option<u64>,
     replica_lag: Option<u64>,
     group: Option<Group>,
-    trouble: Option<Trouble>,
+    alert: Option<Alert>,
 }
 
 impl Streams {
     pub(super) fn columns(&self) -> Vec<Column<StreamRow>> {
         match self.catalog {
-            Some(_) => [COLUMNS, IN_CLUSTER, OF_LEDGER].concat(),
-            None => [COLUMNS, OF_LEDGER].concat(),
+            Some(_) => [COLUMNS, CLUSTER_COLUMNS, LEDGER_COLUMNS].concat(),
+            None => [COLUMNS, LEDGER_COLUMNS].concat(),
         }
     }
 
@@ -148,24 +148,27 @@ impl Streams {
             for mut stream in account.streams {
                 rows.push(StreamRow {
                     key: [account.name.clone(), stream.name.clone(), String::new()],
-                    moved: stream.state.last_seq,
+                    total_messages: stream.state.last_seq,
                     messages: Some(stream.state.messages),
                     bytes: Some(stream.state.bytes),
-                    replica_lag: stream.cluster.as_ref().and_then(|group| group.lag(server)),
+                    replica_lag: stream
+                        .cluster
+                        .as_ref()
+                        .and_then(|group| group.max_lag(server)),
                     group: stream.cluster,
-                    trouble: stream.troubles.remove(""),
+                    alert: stream.troubles.remove(""),
                     lost: stream.ledger.as_ref().map(Ledger::lost),
                     ..StreamRow::default()
                 });
                 rows.extend(stream.consumers.into_iter().map(|consumer| {
                     StreamRow {
-                        trouble: stream.troubles.remove(&consumer.name),
+                        alert: stream.troubles.remove(&consumer.name),
                         lost: stream
                             .consumer_ledgers
                             .get(&consumer.name)
                             .map(Ledger::lost),
                         key: [account.name.clone(), stream.name.clone(), consumer.name],
-                        moved: consumer.delivered.consumer_seq,
+                        total_messages: consumer.delivered.consumer_seq,
                         lag: Some(consumer.num_pending),
                         unacked: Some(consumer.num_ack_pending),
                         redelivered: Some(consumer.num_redelivered),
@@ -180,24 +183,24 @@ impl Streams {
         // Move each alert that concerns a row into that row, and keep the others. Iterate in
         // reverse, so that a row's worst alert is applied last and wins.
         self.troubles.reverse();
-        self.troubles.retain(|trouble| {
-            let key = trouble.key();
-            let place = rows.binary_search_by(|row| row.key.cmp(&key));
-            place
-                .map(|place| rows[place].trouble = Some(trouble.clone()))
+        self.troubles.retain(|alert| {
+            let key = alert.key();
+            let index = rows.binary_search_by(|row| row.key.cmp(&key));
+            index
+                .map(|index| rows[index].alert = Some(alert.clone()))
                 .is_err()
         });
         self.troubles.reverse();
-        let mut streams: Vec<&[StreamRow]> = rows
+        let mut stream_groups: Vec<&[StreamRow]> = rows
             .chunk_by(|left, right| left.key[..2] == right.key[..2])
             .collect();
-        streams.sort_cold_by_key(|rows| rows.iter().map(StreamRow::rank).min());
+        stream_groups.sort_cold_by_key(|rows| rows.iter().map(StreamRow::alert_rank).min());
         let mut sorted = Vec::with_capacity(rows.len());
-        for rows in streams {
+        for rows in stream_groups {
             let first = sorted.len();
             sorted.extend_from_slice(rows);
             // Consumers stay below their stream.
-            sorted[first + 1..].sort_cold_by_key(StreamRow::rank);
+            sorted[first + 1..].sort_cold_by_key(StreamRow::alert_rank);
         }
         sorted
     }
@@ -205,32 +208,32 @@ impl Streams {
 
 impl StreamRow {
     /// A sort key that puts the worst alert first.
-    fn rank(&self) -> u8 {
-        match &self.trouble {
-            Some(trouble) if trouble.level == "critical" => 0,
+    fn alert_rank(&self) -> u8 {
+        match &self.alert {
+            Some(alert) if alert.level == "critical" => 0,
             Some(_) => 1,
             None => 2,
         }
     }
 
-    pub(super) fn moved(&self) -> (Key, u64) {
-        (self.key.clone(), self.moved)
+    pub(super) fn message_count(&self) -> (RowKey, u64) {
+        (self.key.clone(), self.total_messages)
     }
 
     /// Computes the rate from `before`, the counts taken `seconds` ago. If the count has dropped,
     /// the stream or consumer was recreated, and there is no rate.
     pub(super) fn set_rate(&mut self, before: &MessageCounts, seconds: f64) {
         let before = before.get(&self.key);
-        let moved = before.and_then(|before| self.moved.checked_sub(*before));
-        self.rate = moved
+        let delta = before.and_then(|before| self.total_messages.checked_sub(*before));
+        self.rate = delta
             .filter(|_| seconds > 0.0)
-            .map(|moved| number_format::as_float(moved) / seconds);
+            .map(|delta| number_format::as_float(delta) / seconds);
     }
 }
 
 /// Formats a count, or an empty cell if the column does not apply to this kind of row.
-fn count(of: Option<u64>, options: &Options) -> String {
-    of.map_or_else(String::new, |count| {
+fn count(value: Option<u64>, options: &Options) -> String {
+    value.map_or_else(String::new, |count| {
         number_format::count(count, options.raw_counts)
     })
 }
@@ -255,14 +258,14 @@ const COLUMNS: &[Column<StreamRow>] = &[
     }),
     number("WAITING", 9, |row, options| count(row.waiting, options)),
     text("TROUBLE", 16, 1, |row, _| {
-        row.trouble
+        row.alert
             .as_ref()
             .map(|one| one.kind.clone())
             .unwrap_or_default()
     }),
 ];
 
-const IN_CLUSTER: &[Column<StreamRow>] = &[
+const CLUSTER_COLUMNS: &[Column<StreamRow>] = &[
     text("LEADER", 16, 6, |row, _| {
         row.group.as_ref().map_or("", Group::leader).to_owned()
     }),
@@ -270,12 +273,15 @@ const IN_CLUSTER: &[Column<StreamRow>] = &[
         count(row.replica_lag, options)
     }),
     text("MISSING", 24, 5, |row, _| {
-        row.group.as_ref().map(Group::missing).unwrap_or_default()
+        row.group
+            .as_ref()
+            .map(Group::offline_names)
+            .unwrap_or_default()
     }),
 ];
 
 /// New columns go last, because programs read the existing ones by position.
-const OF_LEDGER: &[Column<StreamRow>] =
+const LEDGER_COLUMNS: &[Column<StreamRow>] =
     &[number("LOST", 5, |row, options| count(row.lost, options))];
 
 #[cfg(test)]
@@ -303,13 +309,13 @@ pub(super) mod tests {
         let before: MessageCounts = page(10)
             .take_rows("a")
             .iter()
-            .map(StreamRow::moved)
+            .map(StreamRow::message_count)
             .collect();
         let mut rows = page(30).take_rows("a");
         for row in &mut rows {
             row.set_rate(&before, 2.0);
         }
-        let (titles, lines) = Table::with(COLUMNS, &rows, &options()).aligned(None);
+        let (titles, lines) = Table::from_rows(COLUMNS, &rows, &options()).aligned(None);
         let titles: Vec<&str> = titles.split_whitespace().collect();
         assert_eq!(titles.len(), COLUMNS.len());
         let cells = |line: &String| line.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -331,11 +337,11 @@ pub(super) mod tests {
             {"name":"LED","cluster":{"leader":"a","replicas":[{"name":"b","lag":2},{"name":"c","lag":7,"offline":true}]}},
             {"name":"LOST","cluster":{"replicas":[{"name":"b","offline":true},{"name":"c","offline":true}]}}]}]}"#;
         let mut page: Streams = serde_json::from_str(page).unwrap();
-        let table = Table::with(&page.columns(), &page.take_rows("a"), &options());
+        let table = Table::from_rows(&page.columns(), &page.take_rows("a"), &options());
         let added: Vec<_> = table
             .lines
             .iter()
-            .map(|cells| &cells[COLUMNS.len()..][..IN_CLUSTER.len()])
+            .map(|cells| &cells[COLUMNS.len()..][..CLUSTER_COLUMNS.len()])
             .collect();
         assert_eq!(
             added,
@@ -357,7 +363,7 @@ pub(super) mod tests {
             .map(|row| format!("{:.1}{:.1}", row.key[1], row.key[2]))
             .collect();
         assert_eq!(order, ["O", "Ob", "Oa", "B", "A"]);
-        let (titles, lines) = Table::with(COLUMNS, &rows, &options()).aligned(Some(80));
+        let (titles, lines) = Table::from_rows(COLUMNS, &rows, &options()).aligned(Some(80));
         for title in ["STREAM", "CONSUMER", "TROUBLE", "MSGS", "LAG", "UNACKED"] {
             assert!(
                 titles.split_whitespace().any(|shown| shown == title),
@@ -375,7 +381,7 @@ pub(super) mod tests {
         let before: MessageCounts = page(30)
             .take_rows("a")
             .iter()
-            .map(StreamRow::moved)
+            .map(StreamRow::message_count)
             .collect();
         let mut rows = page(10).take_rows("a");
         rows[1].set_rate(&before, 2.0);

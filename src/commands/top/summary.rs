@@ -9,11 +9,11 @@ pub(super) fn server(state: &State) -> Vec<String> {
     let Some(server) = state.server() else {
         return Vec::new();
     };
-    let mut first = format!("NATS server version {}", server.version);
+    let mut first_line = format!("NATS server version {}", server.version);
     if !server.trunkline.is_empty() {
-        first = format!("Trunkline {} ({first})", server.trunkline);
+        first_line = format!("Trunkline {} ({first_line})", server.trunkline);
     }
-    first.push_str(&format!(
+    first_line.push_str(&format!(
         "  {}  (uptime: {})",
         server.server_name, server.uptime
     ));
@@ -23,8 +23,8 @@ pub(super) fn server(state: &State) -> Vec<String> {
         ..
     } = state.options;
     let rates = state.rates();
-    let direction = |name: &str, msgs: u64, bytes: u64, of: fn(Rates) -> (f64, f64)| {
-        let (msgs_rate, bytes_rate) = match rates.map(of) {
+    let direction = |name: &str, msgs: u64, bytes: u64, select: fn(Rates) -> (f64, f64)| {
+        let (msgs_rate, bytes_rate) = match rates.map(select) {
             Some((msgs, bytes)) => (
                 number_format::rate(msgs, raw_counts),
                 number_format::byte_rate(bytes, raw_bytes),
@@ -39,7 +39,7 @@ pub(super) fn server(state: &State) -> Vec<String> {
     };
     let traffic = server.traffic;
     vec![
-        first,
+        first_line,
         format!("Server: {}", server.server_id),
         format!(
             "  Load: CPU: {:.1}%  Memory: {}  Slow Consumers: {}  Subscriptions: {}",
@@ -64,23 +64,23 @@ pub(super) fn unassigned_alerts(state: &State) -> String {
 }
 
 /// Formats the heading of the current table.
-pub(super) fn list(state: &State) -> String {
+pub(super) fn table_heading(state: &State) -> String {
     match state.options.with_streams {
-        _ if state.options.with_edges => edges(state),
-        true => streams(state),
-        false => connections(state),
+        _ if state.options.with_edges => edges_heading(state),
+        true => streams_heading(state),
+        false => connections_heading(state),
     }
 }
 
-fn edges(state: &State) -> String {
-    let edges = state.edges();
+fn edges_heading(state: &State) -> String {
+    let edges_heading = state.edges();
     format!(
         "Leaf nodes: {}  Gateway links: {}  Down: {}",
-        edges.leafs, edges.gateways, edges.down
+        edges_heading.leaf_count, edges_heading.gateway_count, edges_heading.down_count
     )
 }
 
-fn streams(state: &State) -> String {
+fn streams_heading(state: &State) -> String {
     let totals = state.stream_totals();
     if totals.disabled {
         return "The server has no JetStream".to_owned();
@@ -93,9 +93,9 @@ fn streams(state: &State) -> String {
         number_format::count(totals.messages, options.raw_counts),
         number_format::bytes(totals.bytes, options.raw_bytes),
     );
-    if let Some(catalog) = &totals.catalog {
-        line.push_str(&format!("  Meta leader: {}", catalog.leader()));
-        let missing = catalog.missing();
+    if let Some(meta_group) = &totals.catalog {
+        line.push_str(&format!("  Meta leader: {}", meta_group.leader()));
+        let missing = meta_group.offline_names();
         if !missing.is_empty() {
             line.push_str(&format!("  Missing: {missing}"));
         }
@@ -104,10 +104,10 @@ fn streams(state: &State) -> String {
 }
 
 /// Formats the total number of connections, and how many of them are shown.
-fn connections(state: &State) -> String {
+fn connections_heading(state: &State) -> String {
     let total = state.connections_total();
     match u64::try_from(state.rows().len()) {
-        Ok(shown) if shown < total => format!("Connections: {total}  ({shown} shown)"),
+        Ok(visible) if visible < total => format!("Connections: {total}  ({visible} shown)"),
         _ => format!("Connections: {total}"),
     }
 }

@@ -18,21 +18,21 @@ pub(super) struct Heading {
     /// On a screen, longer cells are truncated.
     width_max: usize,
     /// A narrow screen drops the column with the highest rank first.
-    rank: u8,
+    drop_rank: u8,
     /// Whether the column takes whatever width the others leave.
     is_elastic: bool,
 }
 
 pub(super) const fn number<R>(
     title: &'static str,
-    rank: u8,
+    drop_rank: u8,
     cell: fn(&R, &Options) -> String,
 ) -> Column<R> {
     let heading = Heading {
         title,
         is_number: true,
         width_max: 20,
-        rank,
+        drop_rank,
         is_elastic: false,
     };
     (heading, cell)
@@ -41,14 +41,14 @@ pub(super) const fn number<R>(
 pub(super) const fn text<R>(
     title: &'static str,
     width_max: usize,
-    rank: u8,
+    drop_rank: u8,
     cell: fn(&R, &Options) -> String,
 ) -> Column<R> {
     let heading = Heading {
         title,
         is_number: false,
         width_max,
-        rank,
+        drop_rank,
         is_elastic: false,
     };
     (heading, cell)
@@ -108,7 +108,7 @@ const RATES: &[Column<Row>] = &[
     }),
 ];
 
-const REST: &[Column<Row>] = &[
+const DETAILS: &[Column<Row>] = &[
     text("RTT", 12, 9, |row, _| row.connection.rtt.clone()),
     text("LANG", 12, 15, |row, _| row.connection.lang.clone()),
     text("VERSION", 12, 16, |row, _| row.connection.version.clone()),
@@ -129,19 +129,19 @@ const SUBSCRIPTIONS: Column<Row> = {
 };
 
 /// The placeholder for a rate before the second sample. A known rate of zero is shown as `0`.
-fn unknown() -> String {
+fn unknown_rate() -> String {
     "-".to_owned()
 }
 
-fn count_rate(row: &Row, options: &Options, of: fn(Rates) -> f64) -> String {
-    row.rates.map_or_else(unknown, |rates| {
-        number_format::rate(of(rates), options.raw_counts)
+fn count_rate(row: &Row, options: &Options, field: fn(Rates) -> f64) -> String {
+    row.rates.map_or_else(unknown_rate, |rates| {
+        number_format::rate(field(rates), options.raw_counts)
     })
 }
 
-fn byte_rate(row: &Row, options: &Options, of: fn(Rates) -> f64) -> String {
-    row.rates.map_or_else(unknown, |rates| {
-        number_format::byte_rate(of(rates), options.raw_bytes)
+fn byte_rate(row: &Row, options: &Options, field: fn(Rates) -> f64) -> String {
+    row.rates.map_or_else(unknown_rate, |rates| {
+        number_format::byte_rate(field(rates), options.raw_bytes)
     })
 }
 
@@ -164,8 +164,8 @@ pub(super) fn address(ip: &str, port: u32) -> String {
 }
 
 fn columns(options: &Options) -> Vec<Column<Row>> {
-    let moved = if options.as_rates { RATES } else { TRAFFIC };
-    let mut columns = [IDENTITY, moved, REST].concat();
+    let traffic = if options.as_rates { RATES } else { TRAFFIC };
+    let mut columns = [IDENTITY, traffic, DETAILS].concat();
     if options.with_subscriptions {
         columns.push(SUBSCRIPTIONS);
     }
@@ -181,21 +181,23 @@ pub(super) struct Table {
 
 impl Table {
     /// Builds the table that the options select.
-    pub(super) fn of(state: &State) -> Table {
+    pub(super) fn from_state(state: &State) -> Table {
         let options = &state.options;
         match options.with_streams {
-            _ if options.with_edges => Table::with(edges::COLUMNS, &state.edges().rows, options),
-            true => Table::with(&state.stream_totals().columns(), state.streams(), options),
-            false => Table::new(state.rows(), options),
+            _ if options.with_edges => {
+                Table::from_rows(edges::COLUMNS, &state.edges().rows, options)
+            }
+            true => Table::from_rows(&state.stream_totals().columns(), state.streams(), options),
+            false => Table::of_connections(state.rows(), options),
         }
     }
 
     /// Builds the table of connections.
-    fn new(rows: &[Row], options: &Options) -> Table {
-        Table::with(&columns(options), rows, options)
+    fn of_connections(rows: &[Row], options: &Options) -> Table {
+        Table::from_rows(&columns(options), rows, options)
     }
 
-    pub(super) fn with<R>(columns: &[Column<R>], rows: &[R], options: &Options) -> Table {
+    pub(super) fn from_rows<R>(columns: &[Column<R>], rows: &[R], options: &Options) -> Table {
         let line = |row| columns.iter().map(|(_, cell)| cell(row, options)).collect();
         Table {
             lines: rows.iter().map(line).collect(),
@@ -219,11 +221,15 @@ impl Table {
     }
 
     /// The width that each column needs.
-    fn widths(&self, is_cut: bool) -> Vec<Option<usize>> {
+    fn widths(&self, truncate: bool) -> Vec<Option<usize>> {
         let width_of = |(index, column): (usize, &Heading)| {
             let cells = self.lines.iter().map(|cells| cells[index].width());
-            let most = if is_cut { column.width_max } else { usize::MAX };
-            Some(cells.fold(column.title.width(), usize::max).min(most))
+            let max_width = if truncate {
+                column.width_max
+            } else {
+                usize::MAX
+            };
+            Some(cells.fold(column.title.width(), usize::max).min(max_width))
         };
         self.columns.iter().enumerate().map(width_of).collect()
     }
@@ -231,27 +237,27 @@ impl Table {
     /// Drops columns (sets them to `None`) until the rest fit. A column with a `drop_rank` of 0
     /// always stays.
     fn fit(&self, widths: &mut [Option<usize>], width: usize) {
-        let wanted = widths.to_vec();
+        let desired = widths.to_vec();
         for (column, width) in self.columns.iter().zip(&mut *widths) {
             if column.is_elastic {
                 *width = Some(column.title.width());
             }
         }
-        while taken(widths) > width {
-            let there = (0..widths.len()).filter(|index| widths[*index].is_some());
-            let last = there.max_by_key(|index| self.columns[*index].rank);
-            match last {
-                Some(index) if self.columns[index].rank > 0 => widths[index] = None,
+        while total_width(widths) > width {
+            let remaining = (0..widths.len()).filter(|index| widths[*index].is_some());
+            let next_to_drop = remaining.max_by_key(|index| self.columns[*index].drop_rank);
+            match next_to_drop {
+                Some(index) if self.columns[index].drop_rank > 0 => widths[index] = None,
                 _ => break,
             }
         }
         // Give the remaining width to the elastic column, which was shrunk to its title above.
-        let mut left = width.saturating_sub(taken(widths));
-        for (shown, wanted) in widths.iter_mut().zip(wanted) {
-            if let (Some(shown), Some(wanted)) = (shown, wanted) {
-                let more = left.min(wanted - *shown);
-                *shown += more;
-                left -= more;
+        let mut spare = width.saturating_sub(total_width(widths));
+        for (current, desired) in widths.iter_mut().zip(desired) {
+            if let (Some(current), Some(desired)) = (current, desired) {
+                let extra = spare.min(desired - *current);
+                *current += extra;
+                spare -= extra;
             }
         }
     }
@@ -263,7 +269,7 @@ impl Table {
             if !line.is_empty() {
                 line.push_str(GAP);
             }
-            let cell = cut(cell.as_ref(), width);
+            let cell = truncate_cell(cell.as_ref(), width);
             let padding = " ".repeat(width - cell.width());
             if column.is_number {
                 line.push_str(&padding);
@@ -279,29 +285,29 @@ impl Table {
 }
 
 /// The width of a line with columns of these widths.
-fn taken(widths: &[Option<usize>]) -> usize {
-    let all = widths.iter().flatten().map(|width| width + GAP.len());
-    all.sum::<usize>().saturating_sub(GAP.len())
+fn total_width(widths: &[Option<usize>]) -> usize {
+    let padded = widths.iter().flatten().map(|width| width + GAP.len());
+    padded.sum::<usize>().saturating_sub(GAP.len())
 }
 
 /// The space between two columns.
 const GAP: &str = "  ";
 
 /// Truncates `text` to at most `width` terminal cells. Truncated text ends in `…`.
-fn cut(text: &str, width: usize) -> String {
+fn truncate_cell(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();
     }
-    let mut cut = String::new();
+    let mut truncated = String::new();
     for c in text.chars() {
-        cut.push(c);
-        if cut.width() >= width {
-            cut.pop();
+        truncated.push(c);
+        if truncated.width() >= width {
+            truncated.pop();
             break;
         }
     }
-    cut.push('…');
-    cut
+    truncated.push('…');
+    truncated
 }
 
 #[cfg(test)]
@@ -328,7 +334,7 @@ mod tests {
             row(r#"{"cid":123456,"ip":"::1","port":1,"pending_bytes":12288}"#),
             row(r#"{"cid":7,"ip":"unix:pid=4,uid=0","port":0}"#),
         ];
-        let (titles, lines) = Table::new(&rows, &options()).aligned(None);
+        let (titles, lines) = Table::of_connections(&rows, &options()).aligned(None);
         assert_eq!(
             titles,
             "HOST                 CID  NAME  ACCOUNT  SUBS  PENDING  MSGS_TO  MSGS_FROM  BYTES_TO  BYTES_FROM  TO/S  \
@@ -360,7 +366,7 @@ mod tests {
             out_bytes: 8192.0,
         });
         let mut options = options();
-        let text = |options: &Options| Table::new(&rows, options).aligned(None);
+        let text = |options: &Options| Table::of_connections(&rows, options).aligned(None);
         assert!(text(&options).1[0].starts_with("127.0.0.1:38000 "));
         options.with_names = true;
         options.as_rates = true;
@@ -387,20 +393,20 @@ mod tests {
         let rows = [row(
             r#"{"cid":5,"ip":"127.0.0.1","port":38000,"name":"ann"}"#,
         )];
-        let table = Table::new(&rows, &options());
+        let table = Table::of_connections(&rows, &options());
         for width in 0..250 {
             let (titles, lines) = table.aligned(Some(width));
-            let shown: Vec<&str> = titles.split_whitespace().collect();
+            let current: Vec<&str> = titles.split_whitespace().collect();
             assert!(
-                titles.len() <= width || shown == ["HOST"],
+                titles.len() <= width || current == ["HOST"],
                 "{width}: {titles}"
             );
             assert!(lines[0].starts_with("127.0.0.1:38000"));
         }
         let (titles, _) = table.aligned(Some(60));
-        let shown: Vec<&str> = titles.split_whitespace().collect();
+        let current: Vec<&str> = titles.split_whitespace().collect();
         assert_eq!(
-            shown,
+            current,
             [
                 "HOST", "CID", "NAME", "PENDING", "MSGS_TO", "TO/S", "FROM/S"
             ]
@@ -409,18 +415,18 @@ mod tests {
 
     #[test]
     fn text_is_cut_by_its_width_on_the_screen() {
-        assert_eq!(cut("abcdef", 6), "abcdef");
-        assert_eq!(cut("abcdefg", 6), "abcde…");
+        assert_eq!(truncate_cell("abcdef", 6), "abcdef");
+        assert_eq!(truncate_cell("abcdefg", 6), "abcde…");
         // Each of these characters is two cells wide.
-        assert_eq!(cut("消息总线", 8), "消息总线");
-        assert_eq!(cut("消息总线", 7), "消息总…");
-        assert_eq!(cut("消息总线", 6), "消息…");
-        assert_eq!(cut("ab", 1), "…");
+        assert_eq!(truncate_cell("消息总线", 8), "消息总线");
+        assert_eq!(truncate_cell("消息总线", 7), "消息总…");
+        assert_eq!(truncate_cell("消息总线", 6), "消息…");
+        assert_eq!(truncate_cell("ab", 1), "…");
         let rows = [row(&format!(
             r#"{{"ip":"::","name":"{}"}}"#,
             "n".repeat(40)
         ))];
-        let table = Table::new(&rows, &options());
+        let table = Table::of_connections(&rows, &options());
         assert!(
             table.aligned(Some(250)).1[0].contains(&format!("  {}…  ", "n".repeat(23))),
             "cut on a screen"
@@ -437,9 +443,9 @@ mod tests {
             r#"{"cid":5,"subscriptions_list":["a.>","b"],"account":"ACME"}"#,
         )];
         let mut options = options();
-        assert!(!Table::new(&rows, &options).aligned(None).1[0].contains("a.>"));
+        assert!(!Table::of_connections(&rows, &options).aligned(None).1[0].contains("a.>"));
         options.with_subscriptions = true;
-        let (titles, lines) = Table::new(&rows, &options).aligned(None);
+        let (titles, lines) = Table::of_connections(&rows, &options).aligned(None);
         assert!(
             titles.ends_with("SUBSCRIPTIONS") && lines[0].ends_with("a.>, b"),
             "{lines:?}"
@@ -455,7 +461,7 @@ mod tests {
         );
         let mut options = options();
         options.with_subscriptions = true;
-        let table = Table::new(&[row(&page)], &options);
+        let table = Table::of_connections(&[row(&page)], &options);
         let (titles, lines) = table.aligned(Some(170));
         assert!(titles.contains("VERSION"), "{titles}");
         assert_eq!(lines[0].width(), 170);

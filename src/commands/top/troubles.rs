@@ -12,14 +12,14 @@ use trunkline_base::cold::SortCold;
 /// The response of one of the console's list endpoints.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(bound = "T: Deserialize<'de>")]
-pub(super) struct Listed<T> {
+pub(super) struct ListResponse<T> {
     #[serde(deserialize_with = "list")]
     pub(super) rows: Vec<T>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub(super) struct Trouble {
+pub(super) struct Alert {
     pub(super) level: String,
     #[serde(deserialize_with = "text")]
     pub(super) kind: String,
@@ -51,7 +51,7 @@ struct Flushes {
     longest_seconds: f64,
 }
 
-impl Trouble {
+impl Alert {
     /// Whether to display the alert. Of the notices, only restarts and lame duck mode are shown.
     /// The other notices are silenced alerts, or consequences of a planned restart.
     pub(super) fn is_shown(&self) -> bool {
@@ -65,45 +65,47 @@ impl Trouble {
 }
 
 /// Formats the alerts that no table row shows. Empty if there are none.
-pub(super) fn line(troubles: &[Trouble]) -> String {
-    let shown = troubles.iter().map(|one| {
-        let account = if one.account == "$G" {
+pub(super) fn line(alerts: &[Alert]) -> String {
+    let formatted = alerts.iter().map(|alert| {
+        let account = if alert.account == "$G" {
             ""
         } else {
-            &one.account
+            &alert.account
         };
-        let names = [account, &one.stream, &one.consumer, &one.about].into_iter();
-        let what = if one.failure.is_empty() {
-            &one.kind
+        let names = [account, &alert.stream, &alert.consumer, &alert.about].into_iter();
+        let label = if alert.failure.is_empty() {
+            &alert.kind
         } else {
-            &one.failure
+            &alert.failure
         };
         let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
-        format!("{what} ({})", names.join(", "))
+        format!("{label} ({})", names.join(", "))
     });
-    match troubles {
+    match alerts {
         [] => String::new(),
-        _ => format!("Troubles: {}", shown.collect::<Vec<_>>().join("  ")),
+        _ => format!("Troubles: {}", formatted.collect::<Vec<_>>().join("  ")),
     }
 }
 
 /// Formats each server's mean and longest fsync time, slowest first. Empty if no server has written
 /// anything.
 pub(super) fn flush_times(disks: &[Disk]) -> String {
-    let mut all: Vec<_> = disks
+    let mut entries: Vec<_> = disks
         .iter()
-        .filter_map(|it| Some((&it.name, it.flushes?)))
+        .filter_map(|disk| Some((&disk.name, disk.flushes?)))
         .collect();
-    all.sort_cold_by(|(_, one), (_, other)| other.longest_seconds.total_cmp(&one.longest_seconds));
-    let millis = |seconds: f64| match Duration::try_from_secs_f64(seconds) {
+    entries.sort_cold_by(|(_, left), (_, right)| {
+        right.longest_seconds.total_cmp(&left.longest_seconds)
+    });
+    let format_seconds = |seconds: f64| match Duration::try_from_secs_f64(seconds) {
         Ok(span) if span.as_secs() > 9 => number_format::span(span),
         _ => format!("{:.1}ms", seconds * 1000.0),
     };
-    let shown = all.iter().map(|(name, flushes)| {
-        let [mean, longest] = [flushes.mean_seconds, flushes.longest_seconds].map(millis);
+    let formatted = entries.iter().map(|(name, flushes)| {
+        let [mean, longest] = [flushes.mean_seconds, flushes.longest_seconds].map(format_seconds);
         format!("  Flush of {name}: {mean}, longest {longest}")
     });
-    shown.collect()
+    formatted.collect()
 }
 
 #[cfg(test)]
@@ -114,9 +116,11 @@ mod tests {
     fn the_slowest_disk_comes_first() {
         let page = r#"{"rows":[{"name":"a","flushes":{"mean_seconds":0.0004,"longest_seconds":0.002}},
             {"name":"b","flushes":null},{"name":"c\u001b","flushes":{"mean_seconds":0.02,"longest_seconds":3.04}}]}"#;
-        let disks: Listed<Disk> = serde_json::from_str(page).unwrap();
-        let shown = flush_times(&disks.rows);
-        assert!(shown.ends_with(": 20.0ms, longest 3040.0ms  Flush of a: 0.4ms, longest 2.0ms"));
-        assert!(!shown.contains('\u{1b}'));
+        let disks: ListResponse<Disk> = serde_json::from_str(page).unwrap();
+        let formatted = flush_times(&disks.rows);
+        assert!(
+            formatted.ends_with(": 20.0ms, longest 3040.0ms  Flush of a: 0.4ms, longest 2.0ms")
+        );
+        assert!(!formatted.contains('\u{1b}'));
     }
 }

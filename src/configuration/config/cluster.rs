@@ -12,9 +12,9 @@ use std::fmt;
 use std::time::Duration;
 
 /// The default port of a route URL.
-const ROUTE_PORT: u16 = 6222;
+const DEFAULT_ROUTE_PORT: u16 = 6222;
 /// The default number of route connections to each peer, not counting those of pinned accounts.
-const POOL_SIZE: u16 = 3;
+const DEFAULT_POOL_SIZE: u16 = 3;
 /// Maximum route pool size, for this server and for its peers.
 pub const POOL_SIZE_MAX: u16 = 256;
 /// nats-server pings routes at least this often.
@@ -118,7 +118,7 @@ impl Default for Cluster {
             auth_timeout: None,
             permissions: None,
             tls: None,
-            pool_size: POOL_SIZE,
+            pool_size: DEFAULT_POOL_SIZE,
             accounts: Vec::new(),
             compression: Compression::Accept,
             ping_interval: None,
@@ -144,14 +144,14 @@ impl RouteUrl {
     /// # Errors
     /// If the URL is invalid. The message does not quote the URL, which may contain a password.
     pub fn parse(text: &str) -> Result<RouteUrl, &'static str> {
-        RouteUrl::parse_with(text, ROUTE_PORT)
+        RouteUrl::parse_with_port(text, DEFAULT_ROUTE_PORT)
     }
 
     /// Parses a URL, using `port` as the default port.
     ///
     /// # Errors
     /// As for [`RouteUrl::parse`].
-    pub fn parse_with(text: &str, port: u16) -> Result<RouteUrl, &'static str> {
+    pub fn parse_with_port(text: &str, port: u16) -> Result<RouteUrl, &'static str> {
         let (login, address) = split_url(text)?;
         let address = HostPort::parse(address).ok_or(URL_EXPECTED)?;
         Ok(RouteUrl {
@@ -170,13 +170,13 @@ const URL_EXPECTED: &str = "expected a URL such as nats-route://host:6222";
 /// If the URL has no scheme.
 pub(super) fn split_url(text: &str) -> Result<(Option<Login>, &str), &'static str> {
     let (_, rest) = text.trim().split_once("://").ok_or(URL_EXPECTED)?;
-    let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let (login, rest) = match rest.rsplit_once('@') {
         None => (None, rest),
         Some((login, rest)) => {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
-            let user = decoded(user);
-            let password = Secret::new(decoded(password));
+            let user = decode(user);
+            let password = Secret::new(decode(password));
             (Some(Login { user, password }), rest)
         }
     };
@@ -195,7 +195,7 @@ impl Compression {
     pub const AUTO: Compression = Compression::Auto(Duration::from_millis(10));
 
     /// Parses a mode name from the configuration file or from `INFO`.
-    pub fn named(name: &str) -> Option<Compression> {
+    pub fn from_name(name: &str) -> Option<Compression> {
         Some(match name.to_ascii_lowercase().as_str() {
             "off" | "disabled" | "false" | "not supported" | "" => Compression::Off,
             "accept" => Compression::Accept,
@@ -222,15 +222,17 @@ impl Compression {
 
     /// Negotiates the mode for writing to a peer, given the peer's mode and the round-trip time.
     /// Never returns [`Compression::Accept`] or [`Compression::Auto`].
-    pub fn agreed(self, theirs: Compression, round_trip: Duration) -> Compression {
-        match (self, theirs) {
+    pub fn negotiate(self, peer_mode: Compression, round_trip: Duration) -> Compression {
+        match (self, peer_mode) {
             (Compression::Off, _) | (_, Compression::Off) => Compression::Off,
             (Compression::Accept, Compression::Accept) => Compression::Off,
             (Compression::Accept, Compression::Auto(_)) => Compression::Fast,
-            (Compression::Accept, theirs) => theirs,
-            (Compression::Auto(near), _) if round_trip <= near => Compression::Uncompressed,
+            (Compression::Accept, peer_mode) => peer_mode,
+            (Compression::Auto(threshold), _) if round_trip <= threshold => {
+                Compression::Uncompressed
+            }
             (Compression::Auto(_), _) => Compression::Fast,
-            (own, _) => own,
+            (local_mode, _) => local_mode,
         }
     }
 }
@@ -255,17 +257,18 @@ mod tests {
     #[test]
     fn both_ends_agree_whether_a_connection_is_framed() {
         let names = ["off", "accept", "s2_uncompressed", "s2_best", "s2_auto"];
-        let modes = names.map(|name| Compression::named(name).unwrap());
+        let modes = names.map(|name| Compression::from_name(name).unwrap());
         for (one, other) in modes
             .iter()
             .flat_map(|one| modes.map(|other| (*one, other)))
         {
-            let is_off =
-                |own: Compression, theirs| own.agreed(theirs, Duration::ZERO) == Compression::Off;
+            let is_off = |local_mode: Compression, peer_mode| {
+                local_mode.negotiate(peer_mode, Duration::ZERO) == Compression::Off
+            };
             assert_eq!(is_off(one, other), is_off(other, one), "{one:?} {other:?}");
         }
         let far = Duration::from_millis(11);
-        let agreed = Compression::AUTO.agreed(Compression::Accept, far);
-        assert_eq!(agreed, Compression::Fast);
+        let negotiate = Compression::AUTO.negotiate(Compression::Accept, far);
+        assert_eq!(negotiate, Compression::Fast);
     }
 }

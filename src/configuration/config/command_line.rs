@@ -19,13 +19,14 @@
 
 use super::file::FileRequest;
 use super::flags::{Flag, Flags};
-use super::help::{dashed, nearest};
+use super::help::{closest_name, with_dashes};
 use super::identity::Identity;
 use super::io::Io;
-use super::language::Surroundings;
+use super::language::ConfigEnv;
 use super::pin::Pin;
 use super::table::{
-    Draft, OptionKind, Options, Request, STREAMING, ValueError, find_flag, parse_go_bool, rows,
+    OptionKind, Options, OptionsBuilder, Request, STREAMING, ValueError, find_flag, parse_go_bool,
+    rows,
 };
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
@@ -134,16 +135,16 @@ impl std::error::Error for CommandLineError {}
 pub fn parse_command_line(
     identity: &Identity,
     arguments: &[OsString],
-    surroundings: &dyn Surroundings,
+    environment: &dyn ConfigEnv,
 ) -> Result<Action, CommandLineError> {
-    let named = |text| CommandLineError(format!("{}: {text}", identity.program));
-    action(identity, arguments, surroundings).map_err(named)
+    let with_program = |text| CommandLineError(format!("{}: {text}", identity.program));
+    parse_action(identity, arguments, environment).map_err(with_program)
 }
 
-fn action(
+fn parse_action(
     identity: &Identity,
     arguments: &[OsString],
-    surroundings: &dyn Surroundings,
+    environment: &dyn ConfigEnv,
 ) -> Result<Action, String> {
     let (mut flags, mut words) = flags(normalise(arguments)?)?;
     let store = if words
@@ -154,30 +155,30 @@ fn action(
     } else {
         None
     };
-    let is_of_streaming = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
-    let has_streaming = identity.is_streaming_server() || flags.iter().any(is_of_streaming);
+    let is_streaming_flag = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
+    let has_streaming = identity.is_streaming_server() || flags.iter().any(is_streaming_flag);
     // For nats-streaming-server, `max_subs` limits a channel rather than a NATS client.
-    if has_streaming && let Some(of_channel) = find_flag("msu") {
+    if has_streaming && let Some(channel_row) = find_flag("msu") {
         for flag in flags.iter_mut().filter(|flag| flag.name == "max_subs") {
-            flag.row = of_channel;
+            flag.row = channel_row;
         }
     }
-    let mut draft = Draft::default();
-    let mut requests = Requests::default();
+    let mut builder = OptionsBuilder::default();
+    let mut action_flags = ActionFlags::default();
     for flag in &flags {
-        let stored = flag.store(&mut draft);
+        let stored = flag.store(&mut builder);
         stored.map_err(|error| bad_value(flag, &error))?;
         if let OptionKind::Request(request) = flag.row.kind {
-            requests.note(request, flag)?;
+            action_flags.record(request, flag)?;
         }
     }
-    if requests.version {
+    if action_flags.version {
         return Ok(Action::Version);
     }
-    if requests.help {
+    if action_flags.help {
         return Ok(Action::Help(words));
     }
-    if requests.tls_help {
+    if action_flags.tls_help {
         return Ok(Action::TlsHelp);
     }
     match words.first().map(|word| word.to_lowercase()).as_deref() {
@@ -185,12 +186,12 @@ fn action(
         Some("help") => return Ok(Action::Help(words.split_off(1))),
         Some("doctor") => {
             return Ok(Action::Doctor {
-                shards: draft.options.shards,
-                memory_limit: draft.options.memory_limit,
-                pin: draft.options.pin,
-                io: draft.options.io,
+                shards: builder.options.shards,
+                memory_limit: builder.options.memory_limit,
+                pin: builder.options.pin,
+                io: builder.options.io,
                 store,
-                config: requests.config,
+                config: action_flags.config,
             });
         }
         Some(_) => {
@@ -198,68 +199,70 @@ fn action(
             return Ok(Action::Command { name, words });
         }
     }
-    if let Some(text) = requests.signal {
+    if let Some(text) = action_flags.signal {
         return parse_signal(&text).map(Action::Signal);
     }
     // As in nats-streaming-server, a single file configures both the server and streaming.
-    if let Some(path) = requests
+    if let Some(path) = action_flags
         .config
-        .or_else(|| requests.streaming_config.clone())
+        .or_else(|| action_flags.streaming_config.clone())
     {
         return Ok(Action::Configure(Box::new(FileRequest {
-            streaming_path: requests.streaming_config.filter(|own| *own != path),
+            streaming_path: action_flags
+                .streaming_config
+                .filter(|streaming_path| *streaming_path != path),
             has_streaming,
             path,
-            check_only: requests.check,
-            uses_jetstream_of_hub: false,
+            check_only: action_flags.check,
+            uses_hub_jetstream: false,
             flags: Flags(flags),
         })));
     }
-    if requests.check {
+    if action_flags.check {
         let text = "must specify [-c, --config] option to check configuration file syntax";
         return Err(text.to_owned());
     }
-    draft.streaming.is_on = has_streaming;
-    draft.streaming.read_key_variable(surroundings);
-    draft
+    builder.streaming.is_enabled = has_streaming;
+    builder.streaming.read_key_variable(environment);
+    builder
         .finish()
         .map(|options| Action::Run(Box::new(options)))
-        .map_err(|contradiction| contradiction.text)
+        .map_err(|conflict| conflict.text)
 }
 
-/// Parses the arguments after `doctor`, appending any server flags to `of_server`. Returns the
+/// Parses the arguments after `doctor`, appending any server flags to `server_flags`. Returns the
 /// directory whose disk should be benchmarked.
 fn parse_doctor_arguments(
     words: &[String],
-    of_server: &mut Vec<Flag>,
+    server_flags: &mut Vec<Flag>,
 ) -> Result<Option<String>, String> {
     let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
-    let (behind, others) = flags(normalise(&arguments)?)?;
-    if let Some(word) = others.first() {
+    let (parsed, positional) = flags(normalise(&arguments)?)?;
+    if let Some(word) = positional.first() {
         let word = go_quote(word);
         return Err(format!(
             "doctor takes only flags, such as --store DIR, but got {word}"
         ));
     }
     // For nats-streaming-server, `--store` names a type of store.
-    let is_type = |value: &str| ["memory", "file", "sql"].contains(&&*value.to_lowercase());
+    let is_store_type = |value: &str| ["memory", "file", "sql"].contains(&&*value.to_lowercase());
     let mut directory = None;
-    for flag in behind {
-        if flag.name == "store" && !is_type(&flag.value) {
+    for flag in parsed {
+        if flag.name == "store" && !is_store_type(&flag.value) {
             directory = Some(flag.value);
             continue;
         }
         if flag.name == "store_dir" {
             directory.get_or_insert_with(|| flag.value.clone());
         }
-        of_server.push(flag);
+        server_flags.push(flag);
     }
     Ok(directory)
 }
 
 /// Flags that request an action instead of setting an option.
 #[derive(Debug, Default)]
-struct Requests {
+struct ActionFlags {
     config: Option<String>,
     streaming_config: Option<String>,
     check: bool,
@@ -269,15 +272,15 @@ struct Requests {
     signal: Option<String>,
 }
 
-impl Requests {
-    fn note(&mut self, request: Request, flag: &Flag) -> Result<(), String> {
-        let switch =
+impl ActionFlags {
+    fn record(&mut self, request: Request, flag: &Flag) -> Result<(), String> {
+        let parse_switch =
             || parse_go_bool(&flag.value).ok_or_else(|| bad_value(flag, &ValueError::NotABoolean));
         match request {
-            Request::Help => self.help = switch()?,
-            Request::TlsHelp => self.tls_help = switch()?,
-            Request::Version => self.version = switch()?,
-            Request::Check => self.check = switch()?,
+            Request::Help => self.help = parse_switch()?,
+            Request::TlsHelp => self.tls_help = parse_switch()?,
+            Request::Version => self.version = parse_switch()?,
+            Request::Check => self.check = parse_switch()?,
             Request::Config if flag.value.is_empty() => self.config = None,
             Request::Config => self.config = Some(flag.value.clone()),
             Request::StreamingConfig if flag.value.is_empty() => self.streaming_config = None,
@@ -302,7 +305,7 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
         };
         words.push(word);
     }
-    let mut normal = Vec::with_capacity(words.len() + 1);
+    let mut normalised = Vec::with_capacity(words.len() + 1);
     let mut words = words.into_iter().peekable();
     while let Some(word) =
         words.next_if(|word| word.len() > 1 && word.starts_with('-') && *word != "--")
@@ -328,17 +331,17 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
                 .next()
                 .ok_or_else(|| format!("flag needs an argument: -{name}"))?,
         };
-        normal.push(format!("--{name}={value}"));
+        normalised.push(format!("--{name}={value}"));
     }
     words.next_if(|word| *word == "--");
-    normal.push("--".to_owned());
-    normal.extend(words.map(str::to_owned));
-    Ok(normal)
+    normalised.push("--".to_owned());
+    normalised.extend(words.map(str::to_owned));
+    Ok(normalised)
 }
 
 /// Returns the flags in command-line order, and the positional arguments after them.
 fn flags(words: Vec<String>) -> Result<(Vec<Flag>, Vec<String>), String> {
-    let matches = command()
+    let matches = clap_command()
         .try_get_matches_from(words)
         .map_err(|error| error.to_string().trim_end().to_owned())?;
     let mut flags = Vec::new();
@@ -353,7 +356,10 @@ fn flags(words: Vec<String>) -> Result<(Vec<Flag>, Vec<String>), String> {
         }
     }
     flags.sort_cold_by_key(|(index, _)| *index);
-    let words = matches.get_many::<String>(WORDS).into_iter().flatten();
+    let words = matches
+        .get_many::<String>(POSITIONAL_ID)
+        .into_iter()
+        .flatten();
     Ok((
         flags.into_iter().map(|(_, flag)| flag).collect(),
         words.cloned().collect(),
@@ -362,7 +368,7 @@ fn flags(words: Vec<String>) -> Result<(Vec<Flag>, Vec<String>), String> {
 
 /// Defines a separate clap argument for each alias of a flag, so that errors can quote the alias
 /// that was used.
-fn command() -> Command {
+fn clap_command() -> Command {
     let flags = rows().flat_map(|row| row.flags).map(|name| {
         Arg::new(*name)
             .long(*name)
@@ -376,7 +382,7 @@ fn command() -> Command {
         .disable_version_flag(true)
         .args(flags)
         .arg(
-            Arg::new(WORDS)
+            Arg::new(POSITIONAL_ID)
                 .num_args(0..)
                 .action(ArgAction::Append)
                 .last(true),
@@ -393,9 +399,9 @@ fn unknown_flag(name: &str) -> String {
             )
         })
         .flat_map(|row| row.flags);
-    if let Some(known) = nearest(name, names.copied()) {
+    if let Some(suggestion) = closest_name(name, names.copied()) {
         text.push_str("; did you mean ");
-        text.push_str(&dashed(known));
+        text.push_str(&with_dashes(suggestion));
         text.push('?');
     }
     text
@@ -409,8 +415,10 @@ fn bad_value(flag: &Flag, error: &ValueError) -> String {
             format!("invalid boolean value {value} for -{name}: parse error")
         }
         ValueError::Invalid(reason) => format!("invalid value {value} for flag -{name}: {reason}"),
-        ValueError::Unsupported => format!("{} is not supported yet", dashed(name)),
-        ValueError::Replaced(instead) => format!("{} is not supported: {instead}", dashed(name)),
+        ValueError::Unsupported => format!("{} is not supported yet", with_dashes(name)),
+        ValueError::Replaced(replacement) => {
+            format!("{} is not supported: {replacement}", with_dashes(name))
+        }
     }
 }
 
@@ -425,12 +433,13 @@ fn parse_signal(text: &str) -> Result<SignalRequest, String> {
     if !rest.is_empty() {
         return Err(format!("invalid signal parameters: [{}]", rest.join(" ")));
     }
-    let known = SignalCommand::ALL
+    let matching_command = SignalCommand::ALL
         .into_iter()
-        .find(|known| known.name() == command);
-    let command = known.ok_or_else(|| format!("unknown signal {}", go_quote(command)))?;
+        .find(|matching_command| matching_command.name() == command);
+    let command =
+        matching_command.ok_or_else(|| format!("unknown signal {}", go_quote(command)))?;
     Ok(SignalRequest { command, target })
 }
 
 /// The clap ID of the positional arguments.
-const WORDS: &str = "<words>";
+const POSITIONAL_ID: &str = "<words>";

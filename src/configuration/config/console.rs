@@ -4,7 +4,7 @@
 //! page send requests to it. The listener therefore rejects cross-site requests (`Origin`), and
 //! host names that another site could rebind to this machine (`Host`).
 
-use super::quoting::shown;
+use super::quoting::quote_value;
 use super::tls::Tls;
 use super::websocket::Origin;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub struct Console {
 
 impl Console {
     /// Sets the listen address. An empty host means loopback.
-    pub(super) fn at(self, host: &str, port: u16) -> Console {
+    pub(super) fn with_address(self, host: &str, port: u16) -> Console {
         let host = if host.is_empty() { DEFAULT_HOST } else { host };
         Console {
             host: host.to_owned(),
@@ -52,23 +52,30 @@ impl Console {
     /// # Errors
     /// The reason for the rejection, and how the operator can allow the request.
     pub fn check_request(&self, host: &str, origin: Option<&str>) -> Result<(), String> {
-        let own = Origin::of_host(host, self.tls.is_some());
-        let is_listed = |own: &Origin| self.allowed_origins.iter().any(|it| it.host == own.host);
-        let Some(own) = own.filter(|own| self.is_own_name(&own.host) || is_listed(own)) else {
+        let host_origin = Origin::from_host(host, self.tls.is_some());
+        let is_listed = |host_origin: &Origin| {
+            self.allowed_origins
+                .iter()
+                .any(|it| it.host == host_origin.host)
+        };
+        let Some(host_origin) = host_origin
+            .filter(|host_origin| self.is_safe_host(&host_origin.host) || is_listed(host_origin))
+        else {
             return Err(format!(
                 "the host {} is not allowed: open the console by an IP address or as localhost, \
                  or add its URL to allowed_origins in the console block",
-                shown(host)
+                quote_value(host)
             ));
         };
         let is_allowed = |origin: Origin| {
-            self.allowed_origins.contains(&origin) || origin == own && self.is_own_name(&own.host)
+            self.allowed_origins.contains(&origin)
+                || origin == host_origin && self.is_safe_host(&host_origin.host)
         };
         match origin {
             Some(origin) if !Origin::parse(origin).is_ok_and(is_allowed) => Err(format!(
                 "the origin {} is not allowed: if it is a proxy for this console, add it to \
                  allowed_origins in the console block",
-                shown(origin)
+                quote_value(origin)
             )),
             _ => Ok(()),
         }
@@ -76,7 +83,7 @@ impl Console {
 
     /// Whether `name` is safe from DNS rebinding: `localhost`, the configured host, or an IP
     /// address (for which a browser does no DNS lookup).
-    fn is_own_name(&self, name: &str) -> bool {
+    fn is_safe_host(&self, name: &str) -> bool {
         name == "localhost"
             || name.eq_ignore_ascii_case(&self.host)
             || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
@@ -109,7 +116,7 @@ mod tests {
     fn only_its_own_names_and_pages_reach_the_console() {
         let console = Console {
             allowed_origins: vec![Origin::parse("https://proxy.example").expect("an origin")],
-            ..Console::default().at("Broker.example", 8280)
+            ..Console::default().with_address("Broker.example", 8280)
         };
         for (host, origin, is_taken) in [
             ("127.0.0.1:8280", None, true),

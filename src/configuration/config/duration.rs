@@ -19,7 +19,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
             .bytes()
             .all(|byte| byte.is_ascii_digit() || byte == b'.')
     {
-        return part(text, NANOS_PER_SECOND).map(Duration::from_nanos);
+        return number_to_nanos(text, NANOS_PER_SECOND).map(Duration::from_nanos);
     }
     let mut rest = text;
     let mut nanos: u64 = 0;
@@ -30,7 +30,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
             .find(|c: char| c.is_ascii_digit() || c == '.')
             .unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_end);
-        nanos = nanos.checked_add(part(number, unit_nanos(unit)?)?)?;
+        nanos = nanos.checked_add(number_to_nanos(number, unit_nanos(unit)?)?)?;
         rest = tail;
         if rest.is_empty() {
             return Some(Duration::from_nanos(nanos));
@@ -39,7 +39,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 /// Converts a decimal number of units to nanoseconds, truncating as Go does.
-fn part(number: &str, unit_nanos: u64) -> Option<u64> {
+fn number_to_nanos(number: &str, unit_nanos: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
@@ -56,8 +56,8 @@ fn part(number: &str, unit_nanos: u64) -> Option<u64> {
     } else {
         digits.parse().ok()?
     };
-    let below = u64::try_from(digits * u128::from(unit_nanos) / scale).ok()?;
-    whole.checked_mul(unit_nanos)?.checked_add(below)
+    let fraction_nanos = u64::try_from(digits * u128::from(unit_nanos) / scale).ok()?;
+    whole.checked_mul(unit_nanos)?.checked_add(fraction_nanos)
 }
 
 fn unit_nanos(unit: &str) -> Option<u64> {
@@ -89,7 +89,7 @@ impl fmt::Display for GoDuration {
                 1_000..1_000_000 => (1_000, "µs"),
                 _ => (1_000_000, "ms"),
             };
-            return write!(f, "{}{name}", decimal(nanos, unit));
+            return write!(f, "{}{name}", format_decimal(nanos, unit));
         }
         let hours = nanos / second / 3600;
         let minutes = nanos / second / 60 % 60;
@@ -99,12 +99,12 @@ impl fmt::Display for GoDuration {
         if hours > 0 || minutes > 0 {
             write!(f, "{minutes}m")?;
         }
-        write!(f, "{}s", decimal(nanos % (60 * second), second))
+        write!(f, "{}s", format_decimal(nanos % (60 * second), second))
     }
 }
 
 /// `nanos / unit` as a decimal without trailing zeros.
-fn decimal(nanos: u128, unit: u128) -> String {
+fn format_decimal(nanos: u128, unit: u128) -> String {
     let whole = nanos / unit;
     let width = usize::try_from(unit.ilog10()).unwrap_or(0);
     let fraction = format!("{:0width$}", nanos % unit);

@@ -7,8 +7,8 @@ use super::duration::GoDuration;
 use super::flow::ByName;
 use super::jetstream::{RAFT_ACCOUNT, SyncInterval, map_default_domain};
 use super::leafnodes::Leafnodes;
-use super::shown;
-use super::table::{Draft, Options, TlsFlags};
+use super::quote_value;
+use super::table::{Options, OptionsBuilder, TlsFlags};
 use super::tls::{CertificateFiles, Tls, TlsVersion};
 use crate::model::{Account, Auth, Credentials, DEFAULT_USER, JetstreamLimits, Secret, User};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use std::time::Duration;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::ids::AccountId;
 
-impl Draft {
+impl OptionsBuilder {
     /// Validates the settings and builds the options.
     ///
     /// nats-server's command line accepts any mix of `--user`, `--pass` and `--auth`: the token
@@ -27,7 +27,7 @@ impl Draft {
     /// # Errors
     /// If options conflict.
     pub(super) fn finish(self) -> Result<Options, OptionConflict> {
-        let Draft {
+        let OptionsBuilder {
             mut options,
             user,
             password,
@@ -37,7 +37,7 @@ impl Draft {
             opens_global_account,
             auth_timeout,
             tls_flags,
-            jetstream_on,
+            jetstream_enabled,
             mut jetstream,
             store_dir,
             streaming,
@@ -52,24 +52,24 @@ impl Draft {
             (None, Some(tls)) => options.auth_timeout = tls.timeout + Duration::from_secs(1),
             (None, None) => {}
         }
-        let contradiction = |text: &str| {
+        let conflict = |text: &str| {
             Err(OptionConflict {
-                keys: CREDENTIALS,
+                keys: CREDENTIAL_KEYS,
                 text: text.to_owned(),
             })
         };
         // In this tuple, `true` means that the value is absent.
-        let single = match (user.is_empty(), password.is_empty(), token.is_empty()) {
+        let single_login = match (user.is_empty(), password.is_empty(), token.is_empty()) {
             (true, true, true) => Auth::None,
             (true, true, false) => Auth::Token(token),
             (false, _, true) => Auth::UserPassword { user, password },
             // With a user list, a lone `password` may just define a variable of that name. No
             // client can log in with it.
             (true, false, true) if !users.is_empty() => Auth::None,
-            (true, false, true) => return contradiction("a password needs a user"),
-            _ => return contradiction("Cannot have a user/pass and token"),
+            (true, false, true) => return conflict("a password needs a user"),
+            _ => return conflict("Cannot have a user/pass and token"),
         };
-        options.auth = match single {
+        options.auth = match single_login {
             _ if trust.is_some() && !options.oidc.is_empty() => {
                 return Err(OptionConflict {
                     keys: &["authorization.oidc"],
@@ -81,7 +81,7 @@ impl Draft {
                 None => Auth::None,
             },
             _ if trust.is_some() => {
-                return contradiction("operators do not allow users to be configured directly");
+                return conflict("operators do not allow users to be configured directly");
             }
             Auth::None => {
                 let is_open = opens_global_account && options.oidc.is_empty();
@@ -90,35 +90,35 @@ impl Draft {
                 }
                 Auth::Users(users)
             }
-            single if users.is_empty() => single,
-            Auth::Token(_) => return contradiction("Can not have a token and a users array"),
-            _ => return contradiction("Can not have a single user/pass and a users array"),
+            single_login if users.is_empty() => single_login,
+            Auth::Token(_) => return conflict("Can not have a token and a users array"),
+            _ => return conflict("Can not have a single user/pass and a users array"),
         };
         if store_dir.is_some() {
             jetstream.store_dir = store_dir;
         }
-        let of_streaming = |text| OptionConflict {
+        let streaming_conflict = |text| OptionConflict {
             keys: &["streaming"],
             text,
         };
-        if streaming.is_on {
+        if streaming.is_enabled {
             streaming
                 .prepare(&mut jetstream, options.port)
-                .map_err(of_streaming)?;
+                .map_err(streaming_conflict)?;
         }
-        let is_off = !jetstream_on && !streaming.is_on;
-        options.asks_hub = is_off && jetstream.will_extend && jetstream.domain.is_empty();
-        let is_joined = is_off && shares_system_account(&options);
+        let is_jetstream_off = !jetstream_enabled && !streaming.is_enabled;
+        options.asks_hub = is_jetstream_off && jetstream.will_extend && jetstream.domain.is_empty();
+        let joins_hub_domain = is_jetstream_off && shares_system_account(&options);
         options.joined_domain =
-            Some(jetstream.domain.clone()).filter(|it| is_joined && !it.is_empty());
-        options.jetstream = (jetstream_on || streaming.is_on).then_some(jetstream);
-        name_cluster(&options, &mut cluster, cluster_port)?;
+            Some(jetstream.domain.clone()).filter(|it| joins_hub_domain && !it.is_empty());
+        options.jetstream = (jetstream_enabled || streaming.is_enabled).then_some(jetstream);
+        resolve_cluster_name(&options, &mut cluster, cluster_port)?;
         options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
         options.cluster = finish_cluster(cluster, cluster_port)?;
         override_sync_interval(&mut options);
         enable_global_account_jetstream(&mut options);
-        if streaming.is_on {
-            let finished = streaming.finish(&mut options).map_err(of_streaming)?;
+        if streaming.is_enabled {
+            let finished = streaming.finish(&mut options).map_err(streaming_conflict)?;
             options.streaming = Some(Arc::new(finished));
         }
         map_domain(&mut options);
@@ -132,23 +132,23 @@ impl Draft {
 
 /// Derives the cluster name. It defaults to the gateway's name. A leaf node outside any cluster
 /// counts as a cluster named after the server.
-fn name_cluster(
+fn resolve_cluster_name(
     options: &Options,
     cluster: &mut Cluster,
     port: Option<u16>,
 ) -> Result<(), OptionConflict> {
-    let of_gateway = options.gateway.as_ref().map(|gateway| gateway.name.clone());
-    let dials = |leaf: &Leafnodes| !leaf.remotes.is_empty() && port.is_none();
-    let is_lone_leaf = options.leafnodes.as_ref().is_some_and(dials);
-    let of_server = options.server_name.clone().filter(|_| is_lone_leaf);
+    let gateway_name = options.gateway.as_ref().map(|gateway| gateway.name.clone());
+    let has_remotes = |leaf: &Leafnodes| !leaf.remotes.is_empty() && port.is_none();
+    let is_lone_leaf = options.leafnodes.as_ref().is_some_and(has_remotes);
+    let server_name = options.server_name.clone().filter(|_| is_lone_leaf);
     cluster.name = cluster
         .name
         .take()
-        .or_else(|| of_gateway.clone())
-        .or(of_server);
-    let text = if of_gateway.is_some() && of_gateway != cluster.name {
+        .or_else(|| gateway_name.clone())
+        .or(server_name);
+    let text = if gateway_name.is_some() && gateway_name != cluster.name {
         "cluster name conflicts between cluster and gateway definitions"
-    } else if options.has_edges() && cluster.name.as_deref() == Some("_") {
+    } else if options.has_leafs_or_gateways() && cluster.name.as_deref() == Some("_") {
         "cluster name is reserved"
     } else {
         return Ok(());
@@ -161,8 +161,8 @@ fn name_cluster(
 
 /// Validates the cluster options. Returns `None` if there is no route port.
 fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>, OptionConflict> {
-    let has_blank = |name: &String| name.contains(char::is_whitespace);
-    let text = if cluster.name.as_ref().is_some_and(has_blank) {
+    let has_whitespace = |name: &String| name.contains(char::is_whitespace);
+    let text = if cluster.name.as_ref().is_some_and(has_whitespace) {
         "cluster name cannot contain spaces"
     } else if cluster.pool_size == 0 && !cluster.accounts.is_empty() {
         "pool_size cannot be negative if pinned accounts are specified"
@@ -184,8 +184,8 @@ fn override_sync_interval(options: &mut Options) {
     if let Some(jetstream) = &mut options.jetstream
         && (options.cluster.is_some() || jetstream.durability.is_some())
     {
-        let asked = std::mem::replace(&mut jetstream.sync_interval, SyncInterval::Always);
-        jetstream.ignores_sync_interval = asked != SyncInterval::Always;
+        let requested = std::mem::replace(&mut jetstream.sync_interval, SyncInterval::Always);
+        jetstream.ignores_sync_interval = requested != SyncInterval::Always;
     }
 }
 
@@ -198,33 +198,33 @@ pub(super) struct OptionConflict {
 }
 
 impl TlsFlags {
-    /// Applies the TLS flags on top of `of_file`, the settings from the configuration file.
+    /// Applies the TLS flags on top of `file_tls`, the settings from the configuration file.
     ///
     /// # Errors
     /// If the certificate or key flag is missing. The message matches nats-server's.
-    fn apply(self, of_file: Option<Tls>) -> Result<Option<Tls>, OptionConflict> {
-        if self.on == Some(false) {
+    fn apply(self, file_tls: Option<Tls>) -> Result<Option<Tls>, OptionConflict> {
+        if self.enabled == Some(false) {
             return Ok(None);
         }
         if self == TlsFlags::default() {
-            return Ok(of_file);
+            return Ok(file_tls);
         }
-        let named = |file: Option<PathBuf>| file.filter(|file| !file.as_os_str().is_empty());
-        let missing = |what: &str| OptionConflict {
+        let non_empty = |file: Option<PathBuf>| file.filter(|file| !file.as_os_str().is_empty());
+        let missing = |item: &str| OptionConflict {
             keys: &["tls"],
-            text: format!("TLS Server {what} must be present and valid"),
+            text: format!("TLS Server {item} must be present and valid"),
         };
-        let certificate = named(self.certificate).ok_or_else(|| missing("certificate"))?;
-        let key = named(self.key).ok_or_else(|| missing("private key"))?;
-        let of_file = of_file.unwrap_or_default();
+        let certificate = non_empty(self.certificate).ok_or_else(|| missing("certificate"))?;
+        let key = non_empty(self.key).ok_or_else(|| missing("private key"))?;
+        let file_tls = file_tls.unwrap_or_default();
         Ok(Some(Tls {
             certificates: vec![CertificateFiles { certificate, key }],
-            ca_file: named(self.ca_file),
-            verify: self.verify == Some(true) || of_file.map,
+            ca_file: non_empty(self.ca_file),
+            verify: self.verify == Some(true) || file_tls.map,
             cipher_suites: Vec::new(),
             curves: Vec::new(),
             min_version: TlsVersion::default(),
-            ..of_file
+            ..file_tls
         }))
     }
 }
@@ -232,9 +232,9 @@ impl TlsFlags {
 /// Enables JetStream for `$G` if the only other account is the system account.
 fn enable_global_account_jetstream(options: &mut Options) {
     let system = options.system_account;
-    let mut configured = options.accounts.iter().enumerate().skip(PREDEFINED);
+    let mut configured = options.accounts.iter().enumerate().skip(BUILTIN_ACCOUNTS);
     let has_others =
-        configured.any(|(index, account)| index != system.index() && !account.is_former);
+        configured.any(|(index, account)| index != system.index() && !account.is_removed);
     let has_operators = matches!(options.auth, Auth::Operators(_));
     let has_others = has_others || has_operators;
     if options.jetstream.is_some() && !has_others && system != AccountId::GLOBAL {
@@ -263,8 +263,8 @@ impl Options {
     /// Whether the server has JetStream, and would use its hub's JetStream if its own were
     /// disabled.
     pub fn may_join_domain(&self) -> bool {
-        let own = self.jetstream.as_ref();
-        own.is_some_and(|it| !it.domain.is_empty() && !it.never_extends)
+        let jetstream = self.jetstream.as_ref();
+        jetstream.is_some_and(|it| !it.domain.is_empty() && !it.never_extends)
             && self.streaming.is_none()
             && shares_system_account(self)
     }
@@ -278,7 +278,10 @@ impl Options {
 
 fn shares_system_account(options: &Options) -> bool {
     let system = options.accounts.get(options.system_account.index());
-    let mut remotes = options.leafnodes.iter().flat_map(|own| &own.remotes);
+    let mut remotes = options
+        .leafnodes
+        .iter()
+        .flat_map(|leafnodes| &leafnodes.remotes);
     remotes.any(|remote| system.is_some_and(|system| system.name == remote.account))
 }
 
@@ -292,7 +295,7 @@ fn map_default_domains(options: &mut Options) {
 }
 
 /// The number of accounts that every server has.
-const PREDEFINED: usize = 2;
+const BUILTIN_ACCOUNTS: usize = 2;
 
 /// Interprets a host of the form `unix:<path>` as a Unix socket, and disables the TCP listener.
 ///
@@ -321,7 +324,7 @@ pub(super) const UNIX_PREFIX: &str = "unix:";
 /// Adds a user of `$G` for clients without credentials. Returns its name.
 fn add_default_user(users: &mut Vec<User>) -> String {
     let mut name = DEFAULT_USER.to_owned();
-    while users.iter().any(|user| user.is_called(&name)) {
+    while users.iter().any(|user| user.has_name(&name)) {
         name.push('+');
     }
     users.push(User {
@@ -339,7 +342,7 @@ fn add_default_user(users: &mut Vec<User>) -> String {
     name
 }
 
-const CREDENTIALS: &[&str] = &[
+const CREDENTIAL_KEYS: &[&str] = &[
     "authorization.user",
     "authorization.password",
     "authorization.token",
@@ -349,23 +352,23 @@ const CREDENTIALS: &[&str] = &[
 fn check(options: &Options) -> Result<(), OptionConflict> {
     check_names(options, &options.rate_limits.shared, &["rate_limits"])?;
     check_names(options, &options.slow_consumers, &["slow_consumers"])?;
-    let contradiction = |keys, text| Err(OptionConflict { keys, text });
+    let conflict = |keys, text| Err(OptionConflict { keys, text });
     if options.lame_duck_grace_period >= options.lame_duck_duration {
         let grace = options.lame_duck_grace_period;
-        let whole = options.lame_duck_duration;
-        return contradiction(
+        let duration = options.lame_duck_duration;
+        return conflict(
             &["lame_duck_grace_period", "lame_duck_duration"],
             format!(
                 "lame duck grace period ({}) should be strictly lower than lame duck duration ({})",
                 GoDuration(grace),
-                GoDuration(whole)
+                GoDuration(duration)
             ),
         );
     }
     if usize::try_from(options.max_payload).is_ok_and(|payload| payload > options.max_pending) {
         let payload = options.max_payload;
         let pending = options.max_pending;
-        return contradiction(
+        return conflict(
             &["max_payload", "max_pending"],
             format!("max_payload ({payload}) cannot be higher than max_pending ({pending})"),
         );
@@ -373,32 +376,36 @@ fn check(options: &Options) -> Result<(), OptionConflict> {
     let system = options.accounts.get(options.system_account.index());
     if options.jetstream.is_some() && system.is_some_and(|account| account.jetstream.is_some()) {
         let text = "Not allowed to enable JetStream on the system account".to_owned();
-        return contradiction(&["accounts"], text);
+        return conflict(&["accounts"], text);
     }
     let name = options.server_name.as_deref().unwrap_or_default();
     if name.contains(' ') {
         let text = "server name cannot contain spaces".to_owned();
-        return contradiction(&["server_name"], text);
+        return conflict(&["server_name"], text);
     }
     if let Some(path) = &options.unix_socket
-        && let Err(why) = checked_unix_path(path)
+        && let Err(reason) = check_unix_path(path)
     {
-        return contradiction(&["unix_socket"], format!("unix_socket: {why}"));
+        return conflict(&["unix_socket"], format!("unix_socket: {reason}"));
     }
     let websocket = options.websocket.as_ref();
-    let of_websocket = websocket.and_then(|websocket| websocket.no_auth_user.as_ref());
+    let websocket_no_auth_user = websocket.and_then(|websocket| websocket.no_auth_user.as_ref());
     let cookie = websocket.map_or("", |websocket| websocket.cookies.jwt.as_str());
     if !cookie.is_empty() && !matches!(options.auth, Auth::Operators(_)) {
         let text = "trusted operators or trusted keys configuration is required for JWT authentication via cookie";
-        return contradiction(&["websocket"], format!("{text} {}", go_quote(cookie)));
+        return conflict(&["websocket"], format!("{text} {}", go_quote(cookie)));
     }
     check_replication(options)?;
     check_mqtt(options)?;
     check_callout(options)?;
     check_http_gateway_certificates(options)?;
     check_console(options)?;
-    check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
-    check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
+    check_no_auth_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
+    check_no_auth_user(
+        options,
+        websocket_no_auth_user.map(String::as_str),
+        &["websocket"],
+    )
 }
 
 /// Validates the MQTT options. Error messages match nats-server's.
@@ -415,7 +422,7 @@ fn check_mqtt(options: &Options) -> Result<(), OptionConflict> {
     } else if options.jetstream.is_none() && !options.has_peers() {
         "mqtt requires JetStream to be enabled if running in standalone mode"
     } else {
-        return check_default_user(options, mqtt.no_auth_user.as_deref(), &["mqtt"]);
+        return check_no_auth_user(options, mqtt.no_auth_user.as_deref(), &["mqtt"]);
     };
     let keys = &["mqtt"];
     let text = text.to_owned();
@@ -426,16 +433,17 @@ fn check_mqtt(options: &Options) -> Result<(), OptionConflict> {
 fn check_replication(options: &Options) -> Result<(), OptionConflict> {
     // Gateways join all servers into one JetStream cluster, so a server without routes cannot run
     // its own.
-    let of_gateway = options.gateway.as_ref().map(|gateway| Cluster {
+    let gateway_cluster = options.gateway.as_ref().map(|gateway| Cluster {
         name: Some(gateway.name.clone()),
         ..Cluster::default()
     });
-    let cluster = options.cluster.as_ref().or(of_gateway.as_ref());
+    let cluster = options.cluster.as_ref().or(gateway_cluster.as_ref());
     let (Some(cluster), Some(_)) = (cluster, &options.jetstream) else {
         return Ok(());
     };
     let is_unset = |name: &Option<String>| name.as_deref().is_none_or(str::is_empty);
-    let is_reserved = |one: &Account| one.name == RAFT_ACCOUNT && one.jetstream.is_some();
+    let is_reserved =
+        |account: &Account| account.name == RAFT_ACCOUNT && account.jetstream.is_some();
     let (keys, text): (&[&str], _) = if is_unset(&options.server_name) {
         (
             &["cluster"],
@@ -471,11 +479,11 @@ fn check_http_gateway_certificates(options: &Options) -> Result<(), OptionConfli
     let (Some(gateway), Some(tls)) = (&options.http_gateway, &options.tls) else {
         return Ok(());
     };
-    let own = gateway.tls.clone().unwrap_or_default();
+    let gateway_tls = gateway.tls.clone().unwrap_or_default();
     let has_no_password = |user: &User| matches!(&user.credentials, Credentials::Password { password, .. } if password.is_empty());
     let missing = match &options.auth {
-        Auth::None if tls.verify && !own.verify => "verify",
-        Auth::Users(users) if tls.map && !own.map && users.iter().any(has_no_password) => {
+        Auth::None if tls.verify && !gateway_tls.verify => "verify",
+        Auth::Users(users) if tls.map && !gateway_tls.map && users.iter().any(has_no_password) => {
             "verify_and_map"
         }
         _ => return Ok(()),
@@ -513,13 +521,13 @@ fn check_console(options: &Options) -> Result<(), OptionConflict> {
 /// limit. Names that may come from JWTs or callouts cannot be checked.
 fn check_names<T>(
     options: &Options,
-    named: &ByName<T>,
+    settings: &ByName<T>,
     keys: &'static [&'static str],
 ) -> Result<(), OptionConflict> {
     let is_user = |name: &String| match &options.auth {
         _ if options.auth_callout.is_some() || !options.oidc.is_empty() => true,
         Auth::Operators(_) => true,
-        Auth::Users(users) => users.iter().any(|user| user.is_called(name)),
+        Auth::Users(users) => users.iter().any(|user| user.has_name(name)),
         Auth::UserPassword { user, .. } => user == name,
         Auth::None | Auth::Token(_) => false,
     };
@@ -527,11 +535,11 @@ fn check_names<T>(
         Some(_) => nkeys::KeyPair::from_public_key(name).is_ok(),
         None => options.accounts.iter().any(|account| account.name == *name),
     };
-    let user = named.users.keys().find(|name| !is_user(name));
-    let account = named.accounts.keys().find(|name| !is_account(name));
+    let user = settings.users.keys().find(|name| !is_user(name));
+    let account = settings.accounts.keys().find(|name| !is_account(name));
     let text = match (
-        user.map(|name| shown(name)),
-        account.map(|name| shown(name)),
+        user.map(|name| quote_value(name)),
+        account.map(|name| quote_value(name)),
     ) {
         (Some(name), _) => format!("there is no user {name}"),
         (_, Some(name)) if options.trust().is_some() => {
@@ -565,7 +573,7 @@ fn check_callout(options: &Options) -> Result<(), OptionConflict> {
 }
 
 /// Validates a `no_auth_user` setting.
-fn check_default_user(
+fn check_no_auth_user(
     options: &Options,
     name: Option<&str>,
     keys: &'static [&'static str],
@@ -574,14 +582,14 @@ fn check_default_user(
         return Ok(());
     };
     let is_process = |user: &User| {
-        user.is_called(name) && matches!(user.credentials, Credentials::Process { .. })
+        user.has_name(name) && matches!(user.credentials, Credentials::Process { .. })
     };
     let text = match &options.auth {
         Auth::Operators(_) => "not compatible with Trusted Operator",
         Auth::Users(users) if users.iter().any(is_process) => {
             "is a user with peer_user or peer_group, which no other client can log in as"
         }
-        Auth::Users(users) if users.iter().any(|user| user.is_called(name)) => {
+        Auth::Users(users) if users.iter().any(|user| user.has_name(name)) => {
             return Ok(());
         }
         Auth::Users(_) => {
@@ -600,17 +608,17 @@ const UNIX_PATH_BYTES_MAX: usize = 107;
 ///
 /// # Errors
 /// If the path is abstract, empty or too long.
-fn checked_unix_path(path: &Path) -> Result<(), String> {
+fn check_unix_path(path: &Path) -> Result<(), String> {
     let bytes = path.as_os_str().as_encoded_bytes();
     if bytes.contains(&0) || bytes.starts_with(b"@") {
-        let why = "an abstract socket has no permissions: it has to be a file";
-        return Err(format!("{why} (one whose name begins with @ is ./@…)"));
+        let reason = "an abstract socket has no permissions: it has to be a file";
+        return Err(format!("{reason} (one whose name begins with @ is ./@…)"));
     }
     if !(1..=UNIX_PATH_BYTES_MAX).contains(&bytes.len()) {
-        let most = UNIX_PATH_BYTES_MAX;
+        let max_bytes = UNIX_PATH_BYTES_MAX;
         let length = bytes.len();
         return Err(format!(
-            "expected a path of 1 to {most} bytes, not {length}"
+            "expected a path of 1 to {max_bytes} bytes, not {length}"
         ));
     }
     Ok(())

@@ -3,8 +3,8 @@
 //!
 //! *Control path.* No I/O.
 
-use super::help::dashed;
-use super::table::{Draft, Expected, OptionKind, Row, ValueError};
+use super::help::with_dashes;
+use super::table::{IgnoredType, OptionKind, OptionsBuilder, Row, ValueError};
 use std::fmt;
 
 /// Validated option flags, in command-line order.
@@ -12,13 +12,13 @@ use std::fmt;
 pub(super) struct Flags(pub(super) Vec<Flag>);
 
 impl Flags {
-    /// Stores the flags' values in `draft`.
-    pub(super) fn apply(&self, draft: &mut Draft) {
+    /// Stores the flags' values in `builder`.
+    pub(super) fn apply(&self, builder: &mut OptionsBuilder) {
         for flag in &self.0 {
-            let stored = flag.store(draft);
+            let result = flag.store(builder);
             assert!(
-                stored.is_ok(),
-                "-{} was valid before: {stored:?}",
+                result.is_ok(),
+                "-{} was valid before: {result:?}",
                 flag.name
             );
         }
@@ -35,15 +35,19 @@ pub(super) struct Flag {
 }
 
 impl Flag {
-    /// Stores the value in `draft`, or a warning if the flag has no effect.
-    pub(super) fn store(&self, draft: &mut Draft) -> Result<(), ValueError> {
+    /// Stores the value in `builder`, or a warning if the flag has no effect.
+    pub(super) fn store(&self, builder: &mut OptionsBuilder) -> Result<(), ValueError> {
         match self.row.kind {
-            OptionKind::Ignored(Expected::Integer) if self.value == "0" => {}
+            OptionKind::Ignored(IgnoredType::Integer) if self.value == "0" => {}
             OptionKind::Ignored(_) => {
-                let note = format!("{} has no effect: {}", dashed(self.name), self.row.help);
-                draft.options.flag_notes.push(note);
+                let note = format!(
+                    "{} has no effect: {}",
+                    with_dashes(self.name),
+                    self.row.help
+                );
+                builder.options.flag_notes.push(note);
             }
-            _ => self.row.set(draft, &self.value)?,
+            _ => self.row.set(builder, &self.value)?,
         }
         Ok(())
     }

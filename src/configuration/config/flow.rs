@@ -58,8 +58,8 @@ impl SlowPolicy {
 
 impl ByName<SlowPolicy> {
     /// The policy of a user, or else that of its account.
-    pub fn of(&self, user: &str, account: &str) -> SlowPolicy {
-        let own = self.users.get(user).or_else(|| self.accounts.get(account));
-        own.copied().unwrap_or_default()
+    pub fn policy_for(&self, user: &str, account: &str) -> SlowPolicy {
+        let policy = self.users.get(user).or_else(|| self.accounts.get(account));
+        policy.copied().unwrap_or_default()
     }
 }

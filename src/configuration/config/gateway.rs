@@ -52,7 +52,7 @@ pub struct RemoteGateway {
 impl Gateway {
     /// Converts the gateway's authentication settings to cluster options. A route port with those
     /// options would admit the same servers as the gateway port.
-    pub fn admission(&self) -> Cluster {
+    pub fn to_cluster_auth(&self) -> Cluster {
         let urls = self.gateways.iter().flat_map(|remote| &remote.urls);
         Cluster {
             login: self.login.clone(),

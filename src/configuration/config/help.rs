@@ -15,12 +15,12 @@ pub fn flags_help_text() -> String {
             push_row(&mut text, row);
         }
     }
-    for (group, title) in LISTS {
+    for (group, title) in NAME_ONLY_GROUPS {
         let _ = write!(text, "\n{title}:\n");
         let flags = rows().filter(|row| row.group == *group);
         let names: Vec<String> = flags
             .flat_map(|row| row.flags)
-            .map(|name| dashed(name))
+            .map(|name| with_dashes(name))
             .collect();
         for line in names.chunks(NAMES_PER_LINE) {
             let _ = writeln!(text, "    {}", line.join(", "));
@@ -36,7 +36,7 @@ pub fn described_rows() -> impl Iterator<Item = &'static Row> {
 }
 
 /// The name closest to `word`, if the edit distance is at most a third of that name's length.
-pub fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_name<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     names
         .map(|name| (strsim::damerau_levenshtein(word, name), name))
         .filter(|(distance, name)| *distance <= name.len() / 3)
@@ -65,27 +65,27 @@ pub fn tls_help_text() -> String {
 
 /// Prefixes a flag with dashes as nats-server's help does: one for short or uppercase names, and
 /// otherwise two.
-pub fn dashed(name: &str) -> String {
-    let short = name.len() <= 2 || name.bytes().all(|byte| byte.is_ascii_uppercase());
-    format!("{}{name}", if short { "-" } else { "--" })
+pub fn with_dashes(name: &str) -> String {
+    let has_one_dash = name.len() <= 2 || name.bytes().all(|byte| byte.is_ascii_uppercase());
+    format!("{}{name}", if has_one_dash { "-" } else { "--" })
 }
 
 fn push_row(text: &mut String, row: &Row) {
-    let names: Vec<String> = row.flags.iter().map(|name| dashed(name)).collect();
+    let names: Vec<String> = row.flags.iter().map(|name| with_dashes(name)).collect();
     let indent = if names[0].starts_with("--") {
         "        "
     } else {
         "    "
     };
-    let mut left = format!("{indent}{} {}", names.join(", "), row.operand);
-    if left.len() >= HELP_COLUMN {
-        let _ = writeln!(text, "{}", left.trim_end());
-        left.clear();
+    let mut left_column = format!("{indent}{} {}", names.join(", "), row.operand);
+    if left_column.len() >= HELP_COLUMN {
+        let _ = writeln!(text, "{}", left_column.trim_end());
+        left_column.clear();
     }
     let mut lines = row.help.lines();
     let _ = write!(
         text,
-        "{left:HELP_COLUMN$}{}",
+        "{left_column:HELP_COLUMN$}{}",
         lines.next().unwrap_or_default()
     );
     for line in lines {
@@ -112,7 +112,7 @@ pub(super) const HEADINGS: &[(Group, &str)] = &[
 ];
 
 /// Groups whose flags are listed by name only.
-const LISTS: &[(Group, &str)] = &[
+const NAME_ONLY_GROUPS: &[(Group, &str)] = &[
     (Group::Ignored, "Without effect"),
     (Group::Replaced, "Of NATS Streaming, refused"),
 ];

@@ -22,15 +22,15 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The identity of a program started as `argument_zero`. It is `trunkline` if there is no
+    /// The identity of a program started as `argv0`. It is `trunkline` if there is no
     /// usable name.
-    pub fn from_argument_zero(argument_zero: Option<&OsStr>) -> Identity {
-        let name = argument_zero
+    pub fn from_argv0(argv0: Option<&OsStr>) -> Identity {
+        let name = argv0
             .map(Path::new)
             .and_then(Path::file_name)
             .and_then(OsStr::to_str);
         Identity {
-            program: name.unwrap_or(OWN_NAME).to_owned(),
+            program: name.unwrap_or(DEFAULT_NAME).to_owned(),
         }
     }
 
@@ -38,16 +38,16 @@ impl Identity {
     ///
     /// The entrypoint of nats-server's Alpine image takes a command, so a container's arguments may
     /// start with the program name. If so, that name is used.
-    pub fn from_command_line(words: &[OsString]) -> (Identity, &[OsString]) {
-        let is_name = |word: &OsString| {
+    pub fn from_command_line(args: &[OsString]) -> (Identity, &[OsString]) {
+        let is_program_name = |word: &OsString| {
             let name = std::path::Path::new(word).file_name();
             name.is_some_and(|name| {
-                name == "nats-server" || name == STREAMING_NAME || name == OWN_NAME
+                name == "nats-server" || name == STREAMING_NAME || name == DEFAULT_NAME
             })
         };
-        let at = usize::from(words.get(1).is_some_and(is_name));
-        let identity = Identity::from_argument_zero(words.get(at).map(OsString::as_os_str));
-        (identity, words.get(at + 1..).unwrap_or_default())
+        let name_index = usize::from(args.get(1).is_some_and(is_program_name));
+        let identity = Identity::from_argv0(args.get(name_index).map(OsString::as_os_str));
+        (identity, args.get(name_index + 1..).unwrap_or_default())
     }
 
     /// Whether the program was invoked as `nats-server`, in which case it uses nats-server's
@@ -66,23 +66,23 @@ impl Identity {
         if self.is_nats_server() {
             return format!("{}: v{NATS_SERVER_VERSION}", self.program);
         }
-        let own = env!("CARGO_PKG_VERSION");
+        let version = env!("CARGO_PKG_VERSION");
         format!(
-            "{}: v{own} (nats-server v{NATS_SERVER_VERSION})",
+            "{}: v{version} (nats-server v{NATS_SERVER_VERSION})",
             self.program
         )
     }
 }
 
-const OWN_NAME: &str = "trunkline";
+const DEFAULT_NAME: &str = "trunkline";
 const STREAMING_NAME: &str = "nats-streaming-server";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn identity(argument_zero: &str) -> Identity {
-        Identity::from_argument_zero(Some(OsStr::new(argument_zero)))
+    fn identity(argv0: &str) -> Identity {
+        Identity::from_argv0(Some(OsStr::new(argv0)))
     }
 
     #[test]
@@ -91,12 +91,12 @@ mod tests {
             identity("./bin/nats-server").version_line(),
             "nats-server: v2.15.1"
         );
-        let own = identity("trunkline").version_line();
+        let version = identity("trunkline").version_line();
         assert!(
-            own.starts_with("trunkline: v") && own.ends_with("(nats-server v2.15.1)"),
-            "{own}"
+            version.starts_with("trunkline: v") && version.ends_with("(nats-server v2.15.1)"),
+            "{version}"
         );
-        assert_eq!(Identity::from_argument_zero(None).program, "trunkline");
+        assert_eq!(Identity::from_argv0(None).program, "trunkline");
         assert_eq!(identity("..").program, "trunkline");
     }
 }

@@ -15,8 +15,8 @@ pub enum Io {
 
 impl Io {
     pub fn parse(text: &str) -> Option<Io> {
-        let all = [Io::Auto, Io::IoUring, Io::Epoll];
-        all.into_iter().find(|io| io.name() == text)
+        let variants = [Io::Auto, Io::IoUring, Io::Epoll];
+        variants.into_iter().find(|io| io.name() == text)
     }
 
     pub fn name(self) -> &'static str {

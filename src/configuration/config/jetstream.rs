@@ -10,7 +10,7 @@ use crate::model::{Account, Destination, Durability, ImportKind, Mapping};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use trunkline_base::subject::{intersection, unnumbered};
+use trunkline_base::subject::{intersection, unnumber_wildcards};
 
 pub use trunkline_base::ids::RAFT_ACCOUNT;
 
@@ -33,7 +33,7 @@ pub struct Jetstream {
     /// `memory_limit`.
     pub max_asset_memory: Option<u64>,
     /// The defaults for the limits above, as detected at startup.
-    pub found: DetectedStoreLimits,
+    pub detected: DetectedStoreLimits,
     pub keys: StoreKeys,
     pub archive: Option<Archive>,
     /// Whether the configuration sets an empty `key`, which does not encrypt anything.
@@ -137,56 +137,65 @@ impl Jetstream {
 
 impl Jetstream {
     /// The store's root, a subdirectory of the configured directory.
-    pub fn store(&self) -> PathBuf {
+    pub fn store_root(&self) -> PathBuf {
         self.directory().join("jetstream")
     }
 
     /// The store's path, as shown in nats-server's log and monitoring pages.
     pub fn display_directory(&self) -> String {
-        self.store().display().to_string()
+        self.store_root().display().to_string()
     }
 
     /// The effective limit on bytes in memory streams, across all accounts.
-    pub fn memory_store(&self) -> u64 {
-        self.max_memory_store.unwrap_or(self.found.memory)
+    pub fn memory_store_limit(&self) -> u64 {
+        self.max_memory_store.unwrap_or(self.detected.memory)
     }
 
     /// The limit on the sum of all accounts' `max_memory`.
     pub fn reservable_memory(&self) -> u64 {
         self.max_memory_store
-            .unwrap_or(self.found.reservable_memory)
+            .unwrap_or(self.detected.reservable_memory)
     }
 
     /// The effective limit on bytes in file streams, across all accounts.
-    pub fn file_store(&self) -> u64 {
-        self.max_file_store.unwrap_or(self.found.files)
+    pub fn file_store_limit(&self) -> u64 {
+        self.max_file_store.unwrap_or(self.detected.files)
     }
 
     /// The effective limit on bytes of file stream messages cached in memory.
-    pub fn cache(&self) -> u64 {
-        self.max_cache.unwrap_or(self.found.cache)
+    pub fn cache_limit(&self) -> u64 {
+        self.max_cache.unwrap_or(self.detected.cache)
     }
 
     /// The effective limit on bytes for the indexes of all streams.
-    pub fn index(&self) -> u64 {
-        self.max_index.unwrap_or(self.found.index)
+    pub fn index_limit(&self) -> u64 {
+        self.max_index.unwrap_or(self.detected.index)
     }
 
     /// The effective limit on bytes for all streams and consumers, excluding messages and indexes.
-    pub fn asset_memory(&self) -> u64 {
-        self.max_asset_memory.unwrap_or(self.found.assets)
+    pub fn asset_memory_limit(&self) -> u64 {
+        self.max_asset_memory.unwrap_or(self.detected.assets)
     }
 
     /// The lines that describe JetStream in the startup log.
-    pub fn announcement(&self) -> Vec<String> {
+    pub fn startup_lines(&self) -> Vec<String> {
         let mut lines = vec![
             "Starting JetStream".to_owned(),
             format!("  Strict:          {}", self.strict),
-            format!("  Max Memory:      {}", friendly_bytes(self.memory_store())),
-            format!("  Max Storage:     {}", friendly_bytes(self.file_store())),
-            format!("  Max Cache:       {}", friendly_bytes(self.cache())),
-            format!("  Max Index:       {}", friendly_bytes(self.index())),
-            format!("  Max Assets:      {}", friendly_bytes(self.asset_memory())),
+            format!(
+                "  Max Memory:      {}",
+                friendly_bytes(self.memory_store_limit())
+            ),
+            format!(
+                "  Max Storage:     {}",
+                friendly_bytes(self.file_store_limit())
+            ),
+            format!("  Max Cache:       {}", friendly_bytes(self.cache_limit())),
+            format!("  Max Index:       {}", friendly_bytes(self.index_limit())),
+            format!(
+                "  Max Assets:      {}",
+                friendly_bytes(self.asset_memory_limit())
+            ),
             format!("  Store Directory: {:?}", self.display_directory()),
         ];
         if self.keys.key.is_some() {
@@ -205,7 +214,9 @@ impl Jetstream {
                 "  Synced:          just after each acknowledgement".to_owned()
             }
             SyncInterval::Always => "  Synced:          before each acknowledgement".to_owned(),
-            SyncInterval::Every(span) => format!("  Synced:          every {}", GoDuration(span)),
+            SyncInterval::Every(interval) => {
+                format!("  Synced:          every {}", GoDuration(interval))
+            }
         });
         lines
     }
@@ -213,10 +224,10 @@ impl Jetstream {
     /// Mappings for `$JS.<domain>.API`, by which clients reach the JetStream of a domain.
     pub fn domain_mappings(&self) -> impl Iterator<Item = Mapping> + '_ {
         let subjects = API_SUBJECTS.iter().filter(|_| !self.domain.is_empty());
-        subjects.map(|(beginning, subject)| Mapping {
+        subjects.map(|(prefix, subject)| Mapping {
             source: format!("$JS.{}.API.{subject}", self.domain),
             destinations: vec![Destination {
-                subject: format!("{beginning}{subject}"),
+                subject: format!("{prefix}{subject}"),
                 weight: 100,
                 cluster: None,
             }],
@@ -226,8 +237,11 @@ impl Jetstream {
     /// Adds the domain mappings for the `META`, `SERVER` and `ACCOUNT` APIs to the system account.
     pub fn map_domain_for_operators(&self, system: &mut Account) {
         for mapping in self.domain_mappings() {
-            let ends = ["META.>", "SERVER.>", "ACCOUNT.>"];
-            if ends.iter().any(|end| mapping.source.ends_with(end)) {
+            let suffixes = ["META.>", "SERVER.>", "ACCOUNT.>"];
+            if suffixes
+                .iter()
+                .any(|suffix| mapping.source.ends_with(suffix))
+            {
                 add_unless_mapped(system, mapping);
             }
         }
@@ -238,9 +252,9 @@ impl Jetstream {
     pub fn map_domain_for_imports(&self, account: &mut Account) {
         for mapping in self.domain_mappings() {
             let leads_to_import = |to: &Destination| imports_any(account, &to.subject);
-            let is_wanted = mapping.destinations.iter().any(leads_to_import)
+            let is_needed = mapping.destinations.iter().any(leads_to_import)
                 && !imports_any(account, &mapping.source);
-            if is_wanted {
+            if is_needed {
                 add_unless_mapped(account, mapping);
             }
         }
@@ -253,8 +267,8 @@ fn imports_any(account: &Account, pattern: &str) -> bool {
         let ImportKind::Service { to, .. } = &import.kind else {
             return false;
         };
-        let here = unnumbered(to.as_deref().unwrap_or(&import.subject));
-        intersection(here.as_bytes(), pattern.as_bytes()).is_some()
+        let local = unnumber_wildcards(to.as_deref().unwrap_or(&import.subject));
+        intersection(local.as_bytes(), pattern.as_bytes()).is_some()
     })
 }
 
@@ -263,7 +277,7 @@ fn add_unless_mapped(account: &mut Account, mapping: Mapping) {
     if !account
         .mappings
         .iter()
-        .any(|own| own.source == mapping.source)
+        .any(|existing| existing.source == mapping.source)
     {
         account.mappings.push(mapping);
     }
@@ -278,13 +292,15 @@ pub fn map_default_domain(
     domains: &BTreeMap<String, String>,
     joined: Option<&String>,
 ) {
-    let named = domains.get(&account.name);
-    let domain = named.filter(|_| account.jetstream.is_none()).or(joined);
-    let Some(domain) = domain.filter(|name| !name.is_empty() && !account.is_former) else {
+    let configured = domains.get(&account.name);
+    let domain = configured
+        .filter(|_| account.jetstream.is_none())
+        .or(joined);
+    let Some(domain) = domain.filter(|name| !name.is_empty() && !account.is_removed) else {
         return;
     };
-    let mappings = API_SUBJECTS.iter().map(|(beginning, subject)| Mapping {
-        source: format!("{beginning}{subject}"),
+    let mappings = API_SUBJECTS.iter().map(|(prefix, subject)| Mapping {
+        source: format!("{prefix}{subject}"),
         destinations: vec![Destination {
             subject: format!("$JS.{domain}.API.{subject}"),
             weight: 100,
@@ -292,7 +308,7 @@ pub fn map_default_domain(
         }],
     });
     for mapping in mappings {
-        match named {
+        match configured {
             Some(_) => account.mappings.push(mapping),
             None => add_unless_mapped(account, mapping),
         }
@@ -322,7 +338,7 @@ pub(in crate::config) fn friendly_bytes(bytes: u64) -> String {
     }
     let Some(letter) = power
         .checked_sub(1)
-        .and_then(|place| "KMGTPE".chars().nth(place))
+        .and_then(|index| "KMGTPE".chars().nth(index))
     else {
         return format!("{bytes} B");
     };
@@ -340,7 +356,7 @@ impl Default for Jetstream {
             max_cache: None,
             max_index: None,
             max_asset_memory: None,
-            found: DetectedStoreLimits::default(),
+            detected: DetectedStoreLimits::default(),
             keys: StoreKeys::default(),
             archive: None,
             has_empty_key: false,
@@ -396,7 +412,7 @@ mod tests {
     fn the_log_tells_limits_directory_and_domain() {
         let jetstream = Jetstream {
             max_file_store: Some(1024),
-            found: DetectedStoreLimits {
+            detected: DetectedStoreLimits {
                 memory: 2048,
                 reservable_memory: 8192,
                 files: 4096,
@@ -407,7 +423,7 @@ mod tests {
             domain: "hub".to_owned(),
             ..Jetstream::default()
         };
-        let lines = jetstream.announcement().join("\n");
+        let lines = jetstream.startup_lines().join("\n");
         for part in [
             "2.00 KB",
             "1.00 KB",

@@ -20,7 +20,7 @@ impl Labels {
 
     /// Adds a tag. As in nats-server, an empty tag or a duplicate changes nothing.
     pub fn add_tag(&mut self, text: &str) {
-        let tag = plain(text);
+        let tag = normalize(text);
         if !tag.is_empty() && !self.tags.contains(&tag) {
             self.tags.push(tag);
         }
@@ -28,11 +28,11 @@ impl Labels {
 
     /// Whether the server has a tag, ignoring case.
     pub fn has_tag(&self, text: &str) -> bool {
-        self.tags.contains(&plain(text))
+        self.tags.contains(&normalize(text))
     }
 }
 
-fn plain(tag: &str) -> String {
+fn normalize(tag: &str) -> String {
     tag.trim().to_lowercase()
 }
 

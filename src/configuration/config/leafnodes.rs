@@ -13,7 +13,7 @@ use std::time::Duration;
 use trunkline_base::ids::AccountId;
 
 /// The default port of a remote URL.
-const LEAF_PORT: u16 = 7422;
+const DEFAULT_LEAF_PORT: u16 = 7422;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The port for leaf nodes, and the servers to dial as a leaf node.
@@ -38,7 +38,7 @@ pub struct Leafnodes {
     /// Applies to accepted leaf nodes. Each remote has its own setting.
     pub compression: Compression,
     /// Whether to keep each leaf node's subscriptions from propagating to the other leaf nodes.
-    pub isolates: bool,
+    pub isolates_interest: bool,
     /// Overrides the server-wide write deadline for leaf nodes.
     pub write_deadline: Option<Duration>,
     /// Maximum bytes of messages queued for one connection.
@@ -61,7 +61,7 @@ pub struct LeafRemote {
     pub ignores_discovered: bool,
     /// The name of the local account.
     pub account: String,
-    pub proof: Option<LeafCredentials>,
+    pub credentials: Option<LeafCredentials>,
     /// The TLS settings for dialling. They need not include a certificate.
     pub tls: Option<Tls>,
     /// Whether this server acts as the hub, although it is the one that dials.
@@ -72,7 +72,7 @@ pub struct LeafRemote {
     /// Whether to ask the remote to accept unmasked WebSocket frames.
     pub ws_no_masking: bool,
     /// Whether to withhold the subscriptions of this server's leaf nodes from the remote.
-    pub isolates: bool,
+    pub isolates_interest: bool,
     /// Whether to ask the remote to withhold the subscriptions of its leaf nodes.
     pub requests_isolation: bool,
     pub dial_timeout: Duration,
@@ -128,7 +128,7 @@ impl Default for Leafnodes {
             auth_timeout: 2 * SECOND,
             min_version: None,
             compression: Compression::AUTO,
-            isolates: false,
+            isolates_interest: false,
             write_deadline: None,
             max_pending: 64 << 20,
             max_interest: 512 << 20,
@@ -145,14 +145,14 @@ impl Default for LeafRemote {
             no_randomize: false,
             ignores_discovered: false,
             account: "$G".to_owned(),
-            proof: None,
+            credentials: None,
             tls: None,
             is_hub: false,
             deny_imports: Vec::new(),
             deny_exports: Vec::new(),
             compression: Compression::AUTO,
             ws_no_masking: false,
-            isolates: false,
+            isolates_interest: false,
             requests_isolation: false,
             dial_timeout: SECOND,
             first_info_timeout: SECOND,
@@ -165,7 +165,8 @@ impl Default for LeafRemote {
 impl LeafRemote {
     /// Whether two entries describe the same connection, within one file or across a reload.
     pub fn is_same_as(&self, other: &LeafRemote) -> bool {
-        (&self.urls, &self.account, &self.proof) == (&other.urls, &other.account, &other.proof)
+        (&self.urls, &self.account, &self.credentials)
+            == (&other.urls, &other.account, &other.credentials)
     }
 }
 
@@ -191,7 +192,7 @@ impl LeafUrl {
             is_websocket: matches!(&*scheme, "ws" | "wss"),
             is_secure: matches!(&*scheme, "tls" | "wss"),
             host: address.host,
-            port: address.port.unwrap_or(LEAF_PORT),
+            port: address.port.unwrap_or(DEFAULT_LEAF_PORT),
             login,
             path: path.trim_end_matches('/').to_owned(),
         })
@@ -206,7 +207,7 @@ impl fmt::Display for LeafUrl {
 }
 
 /// The three numbers at the start of a version such as `v2.10.1-beta`.
-pub fn version_numbers(text: &str) -> Option<[u32; 3]> {
+pub fn parse_version(text: &str) -> Option<[u32; 3]> {
     let text = text.strip_prefix('v').unwrap_or(text);
     let mut numbers = text.split(['-', '+']).next()?.split('.');
     let mut next = || numbers.next()?.parse().ok();
@@ -234,9 +235,9 @@ mod tests {
 
     #[test]
     fn a_version_has_three_numbers() {
-        assert_eq!(version_numbers("v2.10.1-beta.3"), Some([2, 10, 1]));
+        assert_eq!(parse_version("v2.10.1-beta.3"), Some([2, 10, 1]));
         for wrong in ["2.10", "2.10.1.4", "two", ""] {
-            assert_eq!(version_numbers(wrong), None, "{wrong}");
+            assert_eq!(parse_version(wrong), None, "{wrong}");
         }
     }
 }

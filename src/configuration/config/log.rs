@@ -85,12 +85,12 @@ fn with_port(authority: &str) -> Option<String> {
         Some((host, port)) if !is_bracketed || host.ends_with(']') => (host, port.parse().ok()?),
         _ => (authority, SYSLOG_PORT),
     };
-    let is_whole = if is_bracketed {
+    let is_valid_host = if is_bracketed {
         host.ends_with(']') && host.len() > 2
     } else {
         !host.is_empty() && !host.contains(':')
     };
-    (is_whole && port > 0).then(|| format!("{host}:{port}"))
+    (is_valid_host && port > 0).then(|| format!("{host}:{port}"))
 }
 
 const SYSLOG_PORT: u16 = 514;

@@ -26,19 +26,20 @@ pub enum MemorySource {
 
 /// A use of memory that gets a share of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum MemoryUse {
     MemoryStreams,
     Index,
     Assets,
     Cache,
     /// Messages of file streams that are not yet written to disk.
     Unwritten,
-    /// The Raft entries and snapshots of replicas. They share a budget with [`Part::Unwritten`].
-    Entries,
+    /// The Raft entries and snapshots of replicas. They share a budget with
+    /// [`MemoryUse::Unwritten`].
+    RaftEntries,
     /// Outgoing bytes queued for connections.
     Backlogs,
     /// The lookup caches of all shards.
-    LookUps,
+    Lookups,
 }
 
 /// Memory reserved for the program itself, its threads, buffers and connections. Capped at half of
@@ -47,7 +48,7 @@ const RESERVE_BYTES: u64 = 64 << 20;
 
 /// The first tier of the budget: what a 256 MiB limit leaves after the reserve. Memory beyond it is
 /// divided in different proportions.
-const FIRST_BYTES: u64 = 192 << 20;
+const FIRST_TIER_BYTES: u64 = 192 << 20;
 
 /// The default of `max_pending`.
 const DEFAULT_PENDING_BYTES: u64 = 64 << 20;
@@ -75,31 +76,31 @@ impl MemoryBudget {
         MemoryBudget { bytes, source }
     }
 
-    /// The share of `part` in bytes, on a server with JetStream.
-    pub fn part(&self, part: Part) -> u64 {
+    /// The share of `usage` in bytes, on a server with JetStream.
+    pub fn share_of(&self, usage: MemoryUse) -> u64 {
         // The share is the first tier divided by `first_divisor`, plus the remaining memory divided
         // by `rest_divisor`.
-        let (of_first, of_further) = match part {
-            Part::MemoryStreams | Part::Index => (4, 4),
-            Part::Assets => (8, 4),
+        let (first_divisor, rest_divisor) = match usage {
+            MemoryUse::MemoryStreams | MemoryUse::Index => (4, 4),
+            MemoryUse::Assets => (8, 4),
             // Unwritten data scales with the load, not with the size of the server.
-            Part::Unwritten => (8, 32),
-            Part::Entries => (16, 32),
-            Part::Backlogs => (8, 8),
-            Part::Cache | Part::LookUps => (32, 32),
+            MemoryUse::Unwritten => (8, 32),
+            MemoryUse::RaftEntries => (16, 32),
+            MemoryUse::Backlogs => (8, 8),
+            MemoryUse::Cache | MemoryUse::Lookups => (32, 32),
         };
-        let first = self.without_reserve().min(FIRST_BYTES);
-        first / of_first + (self.without_reserve() - first) / of_further
+        let first_tier = self.without_reserve().min(FIRST_TIER_BYTES);
+        first_tier / first_divisor + (self.without_reserve() - first_tier) / rest_divisor
     }
 
     /// The total that account limits may reserve for memory streams: 75% of the limit, as in
     /// nats-server.
-    pub fn promisable(&self) -> u64 {
+    pub fn reservable(&self) -> u64 {
         self.bytes / 4 * 3
     }
 
     /// The limit and its source, for the log.
-    pub fn described(&self) -> String {
+    pub fn describe(&self) -> String {
         let source = match self.source {
             MemorySource::Configuration => "memory_limit",
             MemorySource::Machine => "the machine's memory",
@@ -119,30 +120,30 @@ impl Options {
     /// default, the result is at least `max_pending`, so that one connection can reach its own
     /// limit.
     pub fn backlogs_max(&self) -> u64 {
-        let part = match self.jetstream {
-            Some(_) => self.memory.part(Part::Backlogs),
+        let share = match self.jetstream {
+            Some(_) => self.memory.share_of(MemoryUse::Backlogs),
             None => self.memory.without_reserve() / 2,
         };
         match self.max_pending as u64 {
-            raised if raised > DEFAULT_PENDING_BYTES => part.max(raised),
-            _ => part,
+            max_pending if max_pending > DEFAULT_PENDING_BYTES => share.max(max_pending),
+            _ => share,
         }
     }
 
     /// Maximum size of one shard's lookup cache, given the number of `shards`.
     pub fn lookup_cache_bytes_max(&self, shards: usize) -> usize {
-        let part = self.memory.part(Part::LookUps) / shards as u64;
-        usize::try_from(part).map_or(CACHED_BYTES_MAX, |part| part.min(CACHED_BYTES_MAX))
+        let share = self.memory.share_of(MemoryUse::Lookups) / shards as u64;
+        usize::try_from(share).map_or(CACHED_BYTES_MAX, |share| share.min(CACHED_BYTES_MAX))
     }
 
     /// Returns a warning if JetStream's limits add up to more than the memory limit allows.
     pub fn memory_warning(&self) -> Option<String> {
         let jetstream = self.jetstream.as_ref()?;
         let limits = [
-            jetstream.memory_store(),
-            jetstream.index(),
-            jetstream.asset_memory(),
-            jetstream.cache(),
+            jetstream.memory_store_limit(),
+            jetstream.index_limit(),
+            jetstream.asset_memory_limit(),
+            jetstream.cache_limit(),
         ];
         let sum = limits.into_iter().fold(0, u64::saturating_add);
         (sum > self.memory.without_reserve()).then(|| {
@@ -162,7 +163,9 @@ mod tests {
 
     #[test]
     fn the_parts_fit_into_any_limit() {
-        use Part::{Assets, Backlogs, Cache, Entries, Index, LookUps, MemoryStreams, Unwritten};
+        use MemoryUse::{
+            Assets, Backlogs, Cache, Index, Lookups, MemoryStreams, RaftEntries, Unwritten,
+        };
         for bytes in [0, 1, 32 << 20, 256 << 20, 1 << 40, u64::MAX] {
             let budget = MemoryBudget::new(bytes, MemorySource::Cgroup);
             let parts = [
@@ -171,11 +174,11 @@ mod tests {
                 Assets,
                 Cache,
                 Unwritten,
-                Entries,
+                RaftEntries,
                 Backlogs,
-                LookUps,
+                Lookups,
             ];
-            let sum: u64 = parts.into_iter().map(|part| budget.part(part)).sum();
+            let sum: u64 = parts.into_iter().map(|part| budget.share_of(part)).sum();
             assert!(sum <= bytes - RESERVE_BYTES.min(bytes / 2), "{bytes}");
         }
     }

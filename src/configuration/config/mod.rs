@@ -91,7 +91,7 @@ pub use command_line::{
     Action, CommandLineError, SignalCommand, SignalRequest, parse_command_line,
 };
 pub use console::Console;
-pub use file::{Configured, FileRequest, StoreCipher, StoreKeys};
+pub use file::{FileRequest, LoadedConfig, StoreCipher, StoreKeys};
 pub use gateway::Gateway;
 pub use host_port::{HostPort, host_port, listening_host};
 pub use identity::{Identity, JETSTREAM_API_LEVEL, NATS_SERVER_VERSION};
@@ -102,7 +102,7 @@ pub use leafnodes::Leafnodes;
 pub use log::{LogFormat, RemoteSyslog};
 pub use pin::Pin;
 pub use placement::Placement;
-pub use quoting::shown;
+pub use quoting::quote_value;
 pub use source::ConfigFile;
 pub use table::Options;
 pub use tls::Tls;

@@ -47,8 +47,10 @@ pub fn is_copy(subject: &[u8]) -> bool {
 }
 
 /// Hashes a JetStream domain, or the name of a single server, to a non-zero site ID.
-pub fn site_named(name: &str) -> u32 {
-    u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("a u64 shifted right by 33 fits in a u32") + 1
+pub fn site_id(name: &str) -> u32 {
+    u32::try_from(fnv_1a_64(name.as_bytes()) >> 33)
+        .expect("a u64 shifted right by 33 fits in a u32")
+        + 1
 }
 
 /// The MQTT listener, and the settings for MQTT clients, including those on WebSocket.
@@ -104,7 +106,7 @@ impl Default for Mqtt {
 
 impl Mqtt {
     /// How long until unacknowledged messages are resent to an MQTT 3.1.1 client.
-    pub fn resend_after(&self) -> Duration {
+    pub fn resend_interval(&self) -> Duration {
         self.ack_wait.unwrap_or(Duration::from_secs(30))
     }
 
@@ -125,11 +127,14 @@ impl Options {
     /// The JetStream domain that holds an account's MQTT sessions. Empty for the server's own
     /// JetStream.
     pub fn mqtt_domain(&self, account: &str) -> &str {
-        let of_block = self.mqtt.as_ref().map(|mqtt| &mqtt.js_domain);
-        let wanted = self.default_js_domains.get(account).or(of_block);
-        let own = self.jetstream.as_ref().map(|own| &own.domain);
-        wanted
-            .filter(|wanted| Some(*wanted) != own)
+        let block_domain = self.mqtt.as_ref().map(|mqtt| &mqtt.js_domain);
+        let configured = self.default_js_domains.get(account).or(block_domain);
+        let local_domain = self
+            .jetstream
+            .as_ref()
+            .map(|local_domain| &local_domain.domain);
+        configured
+            .filter(|configured| Some(*configured) != local_domain)
             .map_or("", String::as_str)
     }
 
@@ -137,18 +142,21 @@ impl Options {
     /// All clusters without a domain get the same ID, because the clusters of one JetStream must
     /// agree on it.
     pub fn mqtt_site(&self, server_name: &str) -> Option<u32> {
-        let is_joined = self.cluster.is_some() || self.gateway.is_some();
-        let domain = self.jetstream.as_ref().map_or("", |own| &own.domain);
-        let name = if is_joined || !domain.is_empty() {
+        let is_clustered = self.cluster.is_some() || self.gateway.is_some();
+        let domain = self
+            .jetstream
+            .as_ref()
+            .map_or("", |jetstream| &jetstream.domain);
+        let name = if is_clustered || !domain.is_empty() {
             domain
         } else {
             server_name
         };
-        (is_joined || self.has_edges()).then(|| site_named(name))
+        (is_clustered || self.has_leafs_or_gateways()).then(|| site_id(name))
     }
 
     /// Whether an account's session store is outside the server's own JetStream.
-    pub fn has_mqtt_elsewhere(&self, account: &str) -> bool {
+    pub fn has_remote_mqtt_store(&self, account: &str) -> bool {
         self.jetstream.is_none()
             || !self.mqtt_domain(account).is_empty()
             || self.default_js_domains.contains_key(account)
@@ -162,8 +170,8 @@ impl Options {
             || self
                 .leafnodes
                 .as_ref()
-                .is_some_and(|own| own.port.is_some())
-            || self.has_mqtt_elsewhere(account)
+                .is_some_and(|leafnodes| leafnodes.port.is_some())
+            || self.has_remote_mqtt_store(account)
     }
 
     /// Whether an account's session store may be across a network link, and so can become
@@ -171,7 +179,7 @@ impl Options {
     pub fn can_lose_mqtt_session_store(&self, account: &str) -> bool {
         self.cluster.is_some()
             || self.gateway.is_some()
-            || self.has_edges() && self.has_mqtt_elsewhere(account)
+            || self.has_leafs_or_gateways() && self.has_remote_mqtt_store(account)
     }
 
     /// The replica count for a new MQTT session stream.
@@ -180,7 +188,7 @@ impl Options {
             0 => self
                 .cluster
                 .as_ref()
-                .map_or(1, |own| own.routes.len().clamp(1, 3)),
+                .map_or(1, |cluster| cluster.routes.len().clamp(1, 3)),
             replicas => replicas.into(),
         }
     }

@@ -24,11 +24,11 @@ impl Options {
 
     /// Whether the server may have links to other servers.
     pub fn has_peers(&self) -> bool {
-        self.cluster.is_some() || self.has_edges()
+        self.cluster.is_some() || self.has_leafs_or_gateways()
     }
 
     /// Whether the server may have leaf nodes or gateways.
-    pub fn has_edges(&self) -> bool {
+    pub fn has_leafs_or_gateways(&self) -> bool {
         self.leafnodes.is_some() || self.gateway.is_some()
     }
 
@@ -74,16 +74,16 @@ impl Options {
     fn leaf_access<'a>(&'a self, leaf: &'a Leafnodes, kind: ConnectionType) -> Access<'a> {
         let websocket = self.websocket.as_ref();
         let websocket = websocket.filter(|_| kind == ConnectionType::LeafnodeWebsocket);
-        let of_port = websocket.and_then(|own| own.no_auth_user.as_deref());
-        let as_clients = Access {
-            no_auth_user: of_port.or(self.no_auth_user.as_deref()),
+        let listener_user = websocket.and_then(|block| block.no_auth_user.as_deref());
+        let client_access = Access {
+            no_auth_user: listener_user.or(self.no_auth_user.as_deref()),
             maps_certificates: leaf.tls.as_ref().is_some_and(|tls| tls.map),
             open_account: leaf.account,
             needs_nonce: true,
             ..self.access()
         };
         let Some(auth) = &leaf.auth else {
-            return as_clients;
+            return client_access;
         };
         Access {
             auth,
@@ -91,16 +91,16 @@ impl Options {
             cert_mapped_types: CertMappedTypes::default(),
             callout: None,
             oidc: &[],
-            ..as_clients
+            ..client_access
         }
     }
 
     fn cert_mapped_types(&self) -> CertMappedTypes {
         use ConnectionType::{Console, Http, Leafnode, Mqtt, MqttWebsocket, Standard, Websocket};
         let maps = |kind: &ConnectionType| self.maps_certificates(*kind);
-        let shares_users = self.leaf_port().is_some_and(|leaf| leaf.auth.is_none());
-        let leaf = Some(Leafnode).filter(|_| shares_users);
-        let ways = [
+        let leaf_port_shares_users = self.leaf_port().is_some_and(|leaf| leaf.auth.is_none());
+        let leaf = Some(Leafnode).filter(|_| leaf_port_shares_users);
+        let kinds = [
             Some(Standard),
             Some(Websocket),
             Some(Http),
@@ -109,7 +109,7 @@ impl Options {
             Some(Mqtt),
             Some(MqttWebsocket),
         ];
-        CertMappedTypes(ways.map(|kind| kind.filter(maps)))
+        CertMappedTypes(kinds.map(|kind| kind.filter(maps)))
     }
 
     /// Whether certificates are mapped to users for `kind`. As in nats-server, the `mqtt` block
@@ -128,8 +128,9 @@ impl Options {
     pub fn needs_lookups(&self) -> bool {
         let has_grants = match &self.auth {
             Auth::Users(users) => {
-                let mut all = users.iter().filter_map(|user| user.permissions.as_ref());
-                all.any(|permissions| permissions.grants.is_some())
+                let mut user_permissions =
+                    users.iter().filter_map(|user| user.permissions.as_ref());
+                user_permissions.any(|permissions| permissions.grants.is_some())
             }
             _ => false,
         };
@@ -145,14 +146,14 @@ impl Options {
     }
 
     /// The access rules of the listeners whose rules differ from those of the client port.
-    pub fn other_accesses(&self) -> impl Iterator<Item = (ConnectionType, Access<'_>)> {
+    pub fn listener_accesses(&self) -> impl Iterator<Item = (ConnectionType, Access<'_>)> {
         let websocket = self.websocket.as_ref();
-        let websocket = websocket.map(|own| {
+        let websocket = websocket.map(|block| {
             (
                 ConnectionType::Websocket,
                 // In operator mode, every client needs a user JWT.
-                own.auth.as_ref().filter(|_| self.trust().is_none()),
-                own.no_auth_user.as_deref(),
+                block.auth.as_ref().filter(|_| self.trust().is_none()),
+                block.no_auth_user.as_deref(),
             )
         });
         let gateway = self
@@ -164,13 +165,13 @@ impl Options {
             .console
             .as_ref()
             .map(|_| (ConnectionType::Console, None, None));
-        let mqtt = self.mqtt.iter().flat_map(|own| {
-            let auth = own.auth.as_ref().filter(|_| self.trust().is_none());
+        let mqtt = self.mqtt.iter().flat_map(|block| {
+            let auth = block.auth.as_ref().filter(|_| self.trust().is_none());
             [ConnectionType::Mqtt, ConnectionType::MqttWebsocket]
-                .map(|kind| (kind, auth, own.no_auth_user.as_deref()))
+                .map(|kind| (kind, auth, block.no_auth_user.as_deref()))
         });
-        let usual = self.access();
-        let of_leafs = self.leaf_port().into_iter().flat_map(|leaf| {
+        let client_access = self.access();
+        let leaf_accesses = self.leaf_port().into_iter().flat_map(|leaf| {
             [ConnectionType::Leafnode, ConnectionType::LeafnodeWebsocket]
                 .map(|kind| (kind, self.leaf_access(leaf, kind)))
         });
@@ -181,19 +182,23 @@ impl Options {
             .chain(mqtt)
             .filter_map(move |(kind, auth, no_auth_user)| {
                 let maps_certificates = self.maps_certificates(kind);
-                let is_usual = auth.is_none()
+                let is_default = auth.is_none()
                     && no_auth_user.is_none()
-                    && maps_certificates == usual.maps_certificates;
+                    && maps_certificates == client_access.maps_certificates;
                 let access = Access {
-                    auth: auth.unwrap_or(usual.auth),
-                    oidc: if auth.is_some() { &[] } else { usual.oidc },
-                    no_auth_user: no_auth_user.or(usual.no_auth_user),
+                    auth: auth.unwrap_or(client_access.auth),
+                    oidc: if auth.is_some() {
+                        &[]
+                    } else {
+                        client_access.oidc
+                    },
+                    no_auth_user: no_auth_user.or(client_access.no_auth_user),
                     maps_certificates,
-                    ..usual
+                    ..client_access
                 };
-                (!is_usual).then_some((kind, access))
+                (!is_default).then_some((kind, access))
             })
-            .chain(of_leafs)
+            .chain(leaf_accesses)
     }
 
     /// The TLS settings of the listener for this connection type.
@@ -246,7 +251,7 @@ impl Options {
     /// Warnings for the log, one per line.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if self.max_payload > MAX_PAYLOAD_UNWARNED {
+        if self.max_payload > MAX_PAYLOAD_WARN_THRESHOLD {
             warnings.push(
                 "Maximum payloads over 8.00 MB are generally discouraged and could lead to poor performance"
                     .to_owned(),
@@ -255,11 +260,11 @@ impl Options {
         let stores = usize::from(self.mqtt.as_ref().map_or(0, |mqtt| mqtt.session_stores));
         // Each store may exceed its share of a client's backlog by one redelivered and one new
         // message.
-        let needed = 3 * stores * usize::try_from(self.max_payload).unwrap_or(0);
-        if stores > 1 && self.max_pending < needed {
+        let needed_bytes = 3 * stores * usize::try_from(self.max_payload).unwrap_or(0);
+        if stores > 1 && self.max_pending < needed_bytes {
             warnings.push(format!(
                 "With {stores} MQTT session stores, messages of max_payload can get a device \
-                 disconnected as a slow consumer: raise max_pending to {needed}, or lower \
+                 disconnected as a slow consumer: raise max_pending to {needed_bytes}, or lower \
                  max_payload"
             ));
         }
@@ -286,11 +291,11 @@ impl Options {
                 "Clients that are not using \"TLS Handshake First\" option will fail to connect";
             warnings.push(text.to_owned());
         }
-        if websocket.is_some_and(|own| own.tls.is_none()) {
+        if websocket.is_some_and(|block| block.tls.is_none()) {
             warnings
                 .push("Websocket not configured with TLS. DO NOT USE IN PRODUCTION!".to_owned());
         }
-        if self.trust().is_some() && websocket.is_some_and(|own| own.auth.is_some()) {
+        if self.trust().is_some() && websocket.is_some_and(|block| block.auth.is_some()) {
             warnings.push(
                 "The user or token of the websocket block has no effect with operators".to_owned(),
             );
@@ -308,17 +313,17 @@ impl Options {
         {
             warnings.push("The HTTP gateway has no TLS: passwords travel unencrypted".to_owned());
         }
-        if let Some(console) = self.console.as_ref().filter(|own| !own.is_local()) {
-            let exposed = match &console.tls {
+        if let Some(console) = self.console.as_ref().filter(|block| !block.is_local()) {
+            let risk = match &console.tls {
                 None => Some("passwords travel unencrypted, and its lists need no login"),
                 Some(tls) => (!tls.verify).then_some("its lists need no login"),
             };
-            warnings.extend(
-                exposed.map(|what| format!("The console listens on {}: {what}", console.host)),
-            );
+            warnings.extend(risk.map(|description| {
+                format!("The console listens on {}: {description}", console.host)
+            }));
         }
-        warnings.extend(self.unverified_dials().map(|what| {
-            format!("TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN PRODUCTION!")
+        warnings.extend(self.unverified_dials().map(|description| {
+            format!("TLS certificate chain and hostname of solicited {description} will not be verified. DO NOT USE IN PRODUCTION!")
         }));
         let jetstream = self.jetstream.as_ref();
         if jetstream.is_some_and(|jetstream| jetstream.directory().starts_with(TEMPORARY_DIRECTORY))
@@ -355,12 +360,12 @@ impl Options {
     /// The kinds of outbound connections that skip certificate verification.
     fn unverified_dials(&self) -> impl Iterator<Item = &'static str> {
         let is_insecure = |tls: &Option<Tls>| tls.as_ref().is_some_and(|tls| tls.insecure);
-        let routes = self.cluster.iter().any(|one| is_insecure(&one.tls));
-        let gateways = self.gateway.iter().any(|own| {
-            is_insecure(&own.tls) || own.gateways.iter().any(|one| is_insecure(&one.tls))
+        let routes = self.cluster.iter().any(|peer| is_insecure(&peer.tls));
+        let gateways = self.gateway.iter().any(|block| {
+            is_insecure(&block.tls) || block.gateways.iter().any(|peer| is_insecure(&peer.tls))
         });
         let mut remotes = self.leafnodes.iter().flat_map(|leaf| &leaf.remotes);
-        let leafnodes = remotes.any(|one| is_insecure(&one.tls));
+        let leafnodes = remotes.any(|peer| is_insecure(&peer.tls));
         let kinds = [
             (routes, "routes"),
             (gateways, "gateways"),
@@ -368,7 +373,7 @@ impl Options {
         ];
         kinds
             .into_iter()
-            .filter_map(|(is, what)| is.then_some(what))
+            .filter_map(|(is_present, kind)| is_present.then_some(kind))
     }
 
     /// Whether any user authenticates by peer credentials.
@@ -384,16 +389,16 @@ impl Options {
             return None;
         };
         let cert_mapped_types = self.cert_mapped_types();
-        let is_meant =
+        let is_intended =
             |name: &str| is_default_user(name) || self.no_auth_user.as_deref() == Some(name);
-        let without = |user: &&User| match &user.credentials {
-            Credentials::Password { name, password } => password.is_empty() && !is_meant(name),
+        let lacks_password = |user: &&User| match &user.credentials {
+            Credentials::Password { name, password } => password.is_empty() && !is_intended(name),
             Credentials::Nkey(_) | Credentials::Process { .. } => false,
         };
-        let mut others = users
+        let mut candidates = users
             .iter()
             .filter(|user| !cert_mapped_types.is_only_credential_of(user));
-        others.find(without).map(User::name)
+        candidates.find(lacks_password).map(User::name)
     }
 
     /// Whether a password in the configuration is not hashed. Nkeys and processes need no password.
@@ -412,4 +417,4 @@ impl Options {
 }
 
 /// The largest `max_payload` that nats-server accepts without a warning.
-const MAX_PAYLOAD_UNWARNED: u32 = 8 * 1024 * 1024;
+const MAX_PAYLOAD_WARN_THRESHOLD: u32 = 8 * 1024 * 1024;

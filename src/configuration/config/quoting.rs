@@ -3,13 +3,13 @@
 use trunkline_base::go_text::go_quote;
 
 /// Quotes `text`, truncating it if it is long.
-pub fn shown(text: &str) -> String {
-    let mut letters = text.chars();
-    let mut short: String = letters.by_ref().take(SHOWN_MAX).collect();
-    if letters.next().is_some() {
-        short.push('…');
+pub fn quote_value(text: &str) -> String {
+    let mut chars = text.chars();
+    let mut truncated: String = chars.by_ref().take(QUOTED_CHARS_MAX).collect();
+    if chars.next().is_some() {
+        truncated.push('…');
     }
-    go_quote(&short)
+    go_quote(&truncated)
 }
 
-const SHOWN_MAX: usize = 60;
+const QUOTED_CHARS_MAX: usize = 60;

@@ -2,9 +2,9 @@
 //!
 //! *Control path.* No I/O. `tests/commands/config_files` checks that the page is up to date.
 
-use super::help::{HEADINGS, dashed};
+use super::help::{HEADINGS, with_dashes};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
-use super::table::{Effect, Group, OptionKind, Row, Seconds, format_range, rows};
+use super::table::{BareNumber, Group, OptionKind, ReloadEffect, Row, format_range, rows};
 use std::fmt::Write;
 
 /// Keys that Trunkline does not support, and that nats-server supports only on Windows.
@@ -23,8 +23,8 @@ pub fn reference() -> String {
     for (group, title) in HEADINGS {
         // `--help` and similar flags are not server options.
         let is_option = |row: &&Row| !matches!(row.kind, OptionKind::Request(_));
-        let of_group = rows().filter(|row| row.group == *group);
-        let mut rows = of_group.filter(is_option).peekable();
+        let group_rows = rows().filter(|row| row.group == *group);
+        let mut rows = group_rows.filter(is_option).peekable();
         if rows.peek().is_none() {
             continue;
         }
@@ -51,7 +51,7 @@ pub fn reference() -> String {
         );
         for row in BLOCKS {
             if row.group == Group::Part(heading) {
-                push_part(&mut text, row);
+                push_field_row(&mut text, row);
             }
         }
         text.push('\n');
@@ -67,16 +67,16 @@ pub fn reference() -> String {
     }
     text.push_str("\n### Not supported yet\n\n");
     text.push_str("A block that asks for nothing, such as `mqtt {}`, gets only a warning.\n\n");
-    let refused = || rows().filter(|row| row.group == Group::Unsupported && !row.keys.is_empty());
+    let rejected = || rows().filter(|row| row.group == Group::Unsupported && !row.keys.is_empty());
     text.push_str("- `write_timeout`, with the value `retry`\n");
-    for row in refused().filter(|row| !is_windows_only(row)) {
-        push_refused(&mut text, row);
+    for row in rejected().filter(|row| !is_windows_only(row)) {
+        push_unsupported(&mut text, row);
     }
     text.push_str("\n### Only on Windows\n\n");
     text.push_str("nats-server has a TPM and a certificate store only on Windows. ");
     text.push_str("Trunkline runs only on Linux, so it\nrefuses their keys.\n\n");
-    for row in refused().filter(|row| is_windows_only(row)) {
-        push_refused(&mut text, row);
+    for row in rejected().filter(|row| is_windows_only(row)) {
+        push_unsupported(&mut text, row);
     }
     text
 }
@@ -85,23 +85,26 @@ fn is_windows_only(row: &Row) -> bool {
     row.keys.iter().any(|key| WINDOWS_ONLY.contains(key))
 }
 
-fn push_refused(text: &mut String, row: &Row) {
-    let but = match row.kind {
+fn push_unsupported(text: &mut String, row: &Row) {
+    let exception = match row.kind {
         OptionKind::Unsupported { takes_value: false } => ", unless `false`",
         _ => "",
     };
-    let _ = writeln!(text, "- {}{but}", keys(row));
+    let _ = writeln!(text, "- {}{exception}", keys(row));
 }
 
 fn flags(row: &Row) -> String {
-    let names = row.flags.iter().map(|name| format!("`{}`", dashed(name)));
+    let names = row
+        .flags
+        .iter()
+        .map(|name| format!("`{}`", with_dashes(name)));
     names.collect::<Vec<_>>().join(", ")
 }
 
 fn names(row: &Row) -> String {
-    let both = [keys(row), flags(row)].into_iter();
-    let named: Vec<String> = both.filter(|names| !names.is_empty()).collect();
-    named.join(", ")
+    let lists = [keys(row), flags(row)].into_iter();
+    let non_empty: Vec<String> = lists.filter(|names| !names.is_empty()).collect();
+    non_empty.join(", ")
 }
 
 fn push_row(text: &mut String, row: &Row) {
@@ -118,7 +121,7 @@ fn push_row(text: &mut String, row: &Row) {
 }
 
 /// Renders a field of a block. There is no flag column, because blocks exist only in files.
-fn push_part(text: &mut String, row: &Row) {
+fn push_field_row(text: &mut String, row: &Row) {
     let keys: Vec<String> = row
         .keys
         .iter()
@@ -144,23 +147,25 @@ fn default(row: &Row) -> String {
 
 fn reload(row: &Row) -> &'static str {
     match row.reload.effect() {
-        Some(Effect::Applied) => "takes effect",
-        Some(Effect::Refused) => "refused",
+        Some(ReloadEffect::Applied) => "takes effect",
+        Some(ReloadEffect::Rejected) => "refused",
         None => "",
     }
 }
 
 /// The keys of a row. Only the first one shows its section.
 fn keys(row: &Row) -> String {
-    let mut shown = Vec::new();
+    let mut rendered = Vec::new();
     for (index, key) in row.keys.iter().enumerate() {
         match key.rsplit_once('.') {
-            Some((section, key)) if index == 0 => shown.push(format!("`{}`", nested(section, key))),
-            Some((_, key)) => shown.push(format!("`{key}`")),
-            None => shown.push(format!("`{key}`")),
+            Some((section, key)) if index == 0 => {
+                rendered.push(format!("`{}`", nested(section, key)))
+            }
+            Some((_, key)) => rendered.push(format!("`{key}`")),
+            None => rendered.push(format!("`{key}`")),
         }
     }
-    shown.join(", ")
+    rendered.join(", ")
 }
 
 /// Formats a key inside its enclosing blocks, as it would appear in a file.
@@ -180,16 +185,16 @@ fn value(row: &Row) -> String {
         OptionKind::Integer(range, ..) => format!("number, {}", format_range(range)),
         OptionKind::Size(range, ..) => format!("size, {}", format_range(range)),
         OptionKind::Span(..) => match row.seconds {
-            Seconds::Plain { .. } => "duration, or seconds".to_owned(),
-            Seconds::Refused { min } if !min.is_zero() => {
+            BareNumber::Plain { .. } => "duration, or seconds".to_owned(),
+            BareNumber::Rejected { min } if !min.is_zero() => {
                 format!("duration, in a file at least {}s", min.as_secs())
             }
             _ => "duration".to_owned(),
         },
         OptionKind::Address(..) => "`host:port`, or a port".to_owned(),
         OptionKind::Block(shape) | OptionKind::Part(shape) => {
-            let shown = shape.shown;
-            shown.strip_prefix("a ").unwrap_or(shown).to_owned()
+            let rendered = shape.description;
+            rendered.strip_prefix("a ").unwrap_or(rendered).to_owned()
         }
         OptionKind::Request(_)
         | OptionKind::Unsupported { .. }

@@ -20,20 +20,20 @@ pub fn parse_size(text: &str) -> Option<i64> {
 /// Advice on how to rewrite a fractional size such as `1.5MB`. `None` for any other input.
 pub(super) fn advice_for_fraction(text: &str) -> Option<String> {
     let (whole, rest) = text.split_once('.')?;
-    let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+    let fraction_digits = rest.bytes().take_while(u8::is_ascii_digit).count();
     let scaled = parse_size(&format!("{whole}{rest}"))?;
-    let bytes = scaled / 10_i64.checked_pow(u32::try_from(digits).ok()?)?;
+    let bytes = scaled / 10_i64.checked_pow(u32::try_from(fraction_digits).ok()?)?;
     Some(format!("write it without a fraction, as {bytes}"))
 }
 
 fn multiplier(suffix: &str) -> Option<i64> {
     let suffix = suffix.to_ascii_lowercase();
-    let mut letters = suffix.chars();
-    let Some(letter) = letters.next() else {
+    let mut chars = suffix.chars();
+    let Some(unit) = chars.next() else {
         return Some(1);
     };
-    let power = 1 + u32::try_from("kmgtpe".find(letter)?).ok()?;
-    let base: i64 = match letters.as_str() {
+    let power = 1 + u32::try_from("kmgtpe".find(unit)?).ok()?;
+    let base: i64 = match chars.as_str() {
         "" => 1000,
         "b" | "i" | "ib" => 1024,
         _ => return None,

@@ -8,15 +8,15 @@ pub const GROUPS_FILE: &str = "/etc/group";
 
 /// Parses a numeric ID, or looks up a name in `file`, the contents of one of the two files.
 /// `u32::MAX` is rejected, because the kernel uses it for unknown users and for "do not change".
-pub fn number(text: &str, file: &[u8]) -> Option<u32> {
-    let number = text.parse().ok().or_else(|| listed(text, file));
-    number.filter(|number| *number != NOBODY)
+pub fn resolve_id(text: &str, file: &[u8]) -> Option<u32> {
+    let id = text.parse().ok().or_else(|| look_up(text, file));
+    id.filter(|id| *id != INVALID_ID)
 }
 
-const NOBODY: u32 = u32::MAX;
+const INVALID_ID: u32 = u32::MAX;
 
 /// Looks up `name`. In both files, a line starts with `name:password:id`.
-fn listed(name: &str, file: &[u8]) -> Option<u32> {
+fn look_up(name: &str, file: &[u8]) -> Option<u32> {
     let mut lines = file.split(|byte| *byte == b'\n');
     lines.find_map(|line| {
         let mut fields = line.split(|byte| *byte == b':');
@@ -52,7 +52,7 @@ mod tests {
             ("+", None),
             ("", None),
         ] {
-            assert_eq!(number(text, FILE), wanted, "{text:?}");
+            assert_eq!(resolve_id(text, FILE), wanted, "{text:?}");
         }
     }
 }

@@ -6,13 +6,13 @@ use duration::GoDuration;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::time::Duration;
-use table::{Draft, OptionKind, TABLE, rows};
+use table::{OptionKind, OptionsBuilder, TABLE, rows};
 use tls::CertificateFiles;
 
 /// No files, and an empty environment.
 struct Nothing;
 
-impl language::Surroundings for Nothing {
+impl language::ConfigEnv for Nothing {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         Err(format!("open {path}: no such file or directory"))
     }
@@ -24,7 +24,7 @@ impl language::Surroundings for Nothing {
 
 fn read(words: &[&str]) -> Result<Action, String> {
     let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-    let identity = Identity::from_argument_zero(Some(OsStr::new("/usr/bin/trunkline")));
+    let identity = Identity::from_argv0(Some(OsStr::new("/usr/bin/trunkline")));
     parse_command_line(&identity, &words, &Nothing).map_err(|error| error.to_string())
 }
 
@@ -205,8 +205,8 @@ fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
         ("doctor --store", "flag needs an argument: -store"),
         ("doctor /d", "such as --store DIR, but got"),
     ] {
-        let refusal = read(&words.split(' ').collect::<Vec<_>>()).unwrap_err();
-        assert!(refusal.contains(expected), "{words}: {refusal}");
+        let rejection = read(&words.split(' ').collect::<Vec<_>>()).unwrap_err();
+        assert!(rejection.contains(expected), "{words}: {rejection}");
     }
 }
 
@@ -426,7 +426,7 @@ fn an_advertised_address_may_lack_a_port() {
 #[test]
 fn the_limits_of_every_range_fit_their_fields() {
     for row in TABLE.iter().chain(table::STREAMING) {
-        let mut draft = Draft::default();
+        let mut draft = OptionsBuilder::default();
         let ends = match &row.kind {
             OptionKind::Integer(range, ..) | OptionKind::Size(range, ..) => {
                 [range.start().to_string(), range.end().to_string()]

@@ -47,7 +47,7 @@ pub struct Tls {
 pub enum Availability {
     Available,
     /// Not implemented by rustls, because it is rare or insecure.
-    Missing,
+    Unimplemented,
     /// Classified as insecure by Go, so nats-server accepts it only with
     /// `allow_insecure_cipher_suites`. rustls implements none of these.
     Insecure,
@@ -84,14 +84,20 @@ pub const CIPHER_SUITES: &[(&str, Availability)] = &[
     ),
     (
         "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
-        Availability::Missing,
+        Availability::Unimplemented,
     ),
     (
         "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
-        Availability::Missing,
+        Availability::Unimplemented,
     ),
-    ("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA", Availability::Missing),
-    ("TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA", Availability::Missing),
+    (
+        "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+        Availability::Unimplemented,
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+        Availability::Unimplemented,
+    ),
     (
         "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
         Availability::Insecure,
@@ -123,7 +129,7 @@ pub const CURVES: &[(&str, Availability)] = &[
     ("CurveP256", Availability::Available),
     ("CurveP384", Availability::Available),
     ("CurveP521", Availability::Available),
-    ("SecP384r1MLKEM1024", Availability::Missing),
+    ("SecP384r1MLKEM1024", Availability::Unimplemented),
 ];
 
 /// The names of the supported entries in `list`.
@@ -143,8 +149,8 @@ impl Tls {
     /// All files that the block names.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
         let pairs = self.certificates.iter();
-        let own = pairs.flat_map(|pair| [&pair.certificate, &pair.key]);
-        own.chain(&self.ca_file).chain(&self.crl_file)
+        let paths = pairs.flat_map(|pair| [&pair.certificate, &pair.key]);
+        paths.chain(&self.ca_file).chain(&self.crl_file)
     }
 }
 

@@ -93,10 +93,10 @@ impl Websocket {
 
     /// The effective combined timeout for TLS and the upgrade request. The default is never shorter
     /// than the TLS timeout.
-    pub fn handshake_time(&self) -> Duration {
-        let of_tls = self.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
+    pub fn effective_handshake_timeout(&self) -> Duration {
+        let tls_timeout = self.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
         match self.handshake_timeout {
-            Duration::ZERO => HANDSHAKE_TIMEOUT.max(of_tls),
+            Duration::ZERO => HANDSHAKE_TIMEOUT.max(tls_timeout),
             timeout => timeout,
         }
     }
@@ -127,7 +127,7 @@ impl Origin {
     }
 
     /// The origin of pages served under this `Host` header.
-    pub fn of_host(host: &str, is_secure: bool) -> Option<Origin> {
+    pub fn from_host(host: &str, is_secure: bool) -> Option<Origin> {
         let scheme = if is_secure { "https" } else { "http" };
         Origin::parse(&format!("{scheme}://{host}")).ok()
     }
@@ -173,8 +173,14 @@ mod tests {
 
     #[test]
     fn a_host_without_a_port_has_that_of_its_scheme() {
-        assert_eq!(Origin::of_host("a:80", false), Origin::of_host("A", false));
-        assert_ne!(Origin::of_host("a:80", true), Origin::of_host("a", true));
-        assert_eq!(Origin::of_host("a b", true), None);
+        assert_eq!(
+            Origin::from_host("a:80", false),
+            Origin::from_host("A", false)
+        );
+        assert_ne!(
+            Origin::from_host("a:80", true),
+            Origin::from_host("a", true)
+        );
+        assert_eq!(Origin::from_host("a b", true), None);
     }
 }

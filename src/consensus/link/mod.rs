@@ -36,9 +36,9 @@ pub struct Address {
 
 /// Receives the connection's outgoing bytes, in order.
 pub trait Sink {
-    fn write(&mut self, say: impl FnOnce(&mut Vec<u8>));
+    fn write(&mut self, fill: impl FnOnce(&mut Vec<u8>));
     /// Appends bytes without copying them.
-    fn share(&mut self, bytes: Bytes);
+    fn write_shared(&mut self, bytes: Bytes);
     /// Number of bytes not yet written to the socket.
     fn pending(&self) -> usize;
 }
@@ -46,7 +46,7 @@ pub trait Sink {
 /// A received record that the owner must handle.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
-pub enum Arrival {
+pub enum Incoming {
     Frame(Address, Frame),
     /// A stream's number, and the shard on which the peer runs that stream.
     Moved(u64, u8),
@@ -63,10 +63,10 @@ pub struct Channel {
     entries: Queue,
     snapshots: Queue,
     /// Bytes of entries sent while a snapshot was queued.
-    overtaken: usize,
+    bytes_since_snapshot_part: usize,
     /// Total bytes received, and how many of them have been acknowledged.
     received: u64,
-    reported: u64,
+    acked: u64,
     /// From this time on, the lower threshold `TRICKLE_BYTES` triggers an acknowledgement.
     trickle_at: Now,
 }
@@ -80,14 +80,14 @@ const PART_BYTES: usize = 16 << 10;
 /// Number of unacknowledged bytes that triggers an acknowledgement. From `PIGGYBACK_ACK_BYTES` on,
 /// an acknowledgement is also sent along with an outgoing frame.
 const ACK_BYTES: u64 = 16 << 10;
-const ACK_BESIDE_BYTES: u64 = 2 << 10;
+const PIGGYBACK_ACK_BYTES: u64 = 2 << 10;
 /// A lower acknowledgement threshold for bytes that arrive slowly. Without it, the sender would
 /// give up on the link.
 const TRICKLE_BYTES: u64 = 4 << 10;
 const TRICKLE_AFTER: Duration = Duration::from_millis(250);
 /// Queued frames are moved to the sink while it holds less than this. This also bounds the work of
 /// one call.
-const PENDING_BYTES: usize = 1 << 20;
+const SINK_FILL_BYTES: usize = 1 << 20;
 /// A sink that holds more than this is not being read by the peer, so nothing more is added.
 const PENDING_BYTES_MAX: usize = 8 << 20;
 /// Size limits of the queues. Queued entries share their memory with the groups.
@@ -96,7 +96,7 @@ const ENTRIES_BYTES_MIN: usize = 4 << 20;
 const SNAPSHOTS_BYTES_MAX: usize = 128 << 20;
 /// A queued snapshot sends one part after this many bytes of entries. If it were starved, the
 /// receiver would abort it.
-const OVERTAKEN_BYTES_MAX: usize = 7 * PART_BYTES;
+const BYTES_BETWEEN_SNAPSHOT_PARTS_MAX: usize = 7 * PART_BYTES;
 
 impl Channel {
     /// `round_trip` is the round-trip time of the handshake.
@@ -106,16 +106,16 @@ impl Channel {
             pacing: Pacing::new(round_trip, now),
             entries: Queue::new(0, ENTRIES_BYTES_MAX),
             snapshots: Queue::new(1, SNAPSHOTS_BYTES_MAX),
-            overtaken: 0,
+            bytes_since_snapshot_part: 0,
             received: 0,
-            reported: 0,
+            acked: 0,
             trickle_at: now.after(TRICKLE_AFTER),
         }
     }
 
     /// Sizes the entry queue for a server whose [`crate::Budget`] has this limit. The queue of a
     /// slow link keeps entries in memory after their group has dropped them.
-    pub fn fit_budget(&mut self, limit: u64) {
+    pub fn set_budget(&mut self, limit: u64) {
         let half = usize::try_from(limit / 2).unwrap_or(usize::MAX);
         self.entries.bytes_max = half.clamp(ENTRIES_BYTES_MIN, ENTRIES_BYTES_MAX);
     }
@@ -126,8 +126,8 @@ impl Channel {
     }
 
     /// When the peer last acknowledged part of a backlog.
-    pub fn moved_at(&self) -> Now {
-        self.pacing.moved_at
+    pub fn last_progress_at(&self) -> Now {
+        self.pacing.last_progress_at
     }
 
     pub fn queued_bytes(&self) -> usize {
@@ -137,30 +137,35 @@ impl Channel {
     /// Sends or queues a frame. Returns `false` if the queue or the sink is full.
     pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: Now) -> bool {
         let queue = match &frame.body {
-            Body::Snapshot(_, SnapshotStep::Piece { .. })
-            | Body::Repair(_, RepairStep::Piece { .. }) => Some(&mut self.snapshots),
-            Body::Raft(it) if !it.entries.is_empty() => {
-                let is_next = self.entries.is_empty() && frame.size_max() <= PART_BYTES;
-                (!is_next || !self.pacing.has_room(now)).then_some(&mut self.entries)
+            Body::Snapshot(_, SnapshotStep::Chunk { .. })
+            | Body::Repair(_, RepairStep::Chunk { .. }) => Some(&mut self.snapshots),
+            Body::Raft(message) if !message.entries.is_empty() => {
+                let can_bypass_queue =
+                    self.entries.is_empty() && frame.max_encoded_len() <= PART_BYTES;
+                (!can_bypass_queue || !self.pacing.has_capacity(now)).then_some(&mut self.entries)
             }
-            Body::Raft(it) if it.msg_type != MessageType::MsgAppend => None,
+            Body::Raft(message) if message.msg_type != MessageType::MsgAppend => None,
             // An empty append or a quiesce frame must not overtake the stream's queued appends. An
             // append that arrived after the quiesce frame would keep the follower awake forever.
-            Body::Raft(_) | Body::Quiesce(_) => Some(&mut self.entries).filter(|it| it.has(to)),
+            Body::Raft(_) | Body::Quiesce(_) => {
+                Some(&mut self.entries).filter(|message| message.contains(to))
+            }
             Body::Join { .. } | Body::Invite | Body::Snapshot(..) | Body::Repair(..) => None,
-            Body::ReadQuestion { .. } | Body::ReadAnswer { .. } | Body::Written { .. } => None,
+            Body::ReadIndexRequest { .. }
+            | Body::ReadIndexResponse { .. }
+            | Body::Written { .. } => None,
         };
         if let Some(queue) = queue {
             let is_queued = queue.push(to, frame);
             self.send_queued(sink, now);
             return is_queued;
         }
-        let has_room = sink.pending() < PENDING_BYTES_MAX;
-        if has_room {
-            self.acknowledge(ACK_BESIDE_BYTES, sink);
+        let has_capacity = sink.pending() < PENDING_BYTES_MAX;
+        if has_capacity {
+            self.acknowledge(PIGGYBACK_ACK_BYTES, sink);
             self.writer(sink).frame(to, &frame);
         }
-        has_room
+        has_capacity
     }
 
     /// Notifies the peer that a stream is on another shard of this server.
@@ -187,22 +192,22 @@ impl Channel {
         bytes: &mut &[u8],
         sink: &mut impl Sink,
         now: Now,
-    ) -> Result<Option<Arrival>, Malformed> {
+    ) -> Result<Option<Incoming>, Malformed> {
         loop {
-            let before = bytes.len();
+            let len_before = bytes.len();
             let record = self.reader.next(bytes)?;
-            self.received += (before - bytes.len()) as u64;
+            self.received += (len_before - bytes.len()) as u64;
             match record {
                 None => return Ok(None),
-                Some(Record::Arrival(arrival)) => return Ok(Some(arrival)),
-                Some(Record::Ack(total)) => self.pacing.note_ack(total, now)?,
+                Some(Record::Incoming(incoming)) => return Ok(Some(incoming)),
+                Some(Record::Ack(total)) => self.pacing.handle_ack(total, now)?,
                 // The peer keeps probing without reading the echoes.
                 Some(Record::Probe(_)) if sink.pending() >= 2 * PENDING_BYTES_MAX => {
                     return Err(Malformed);
                 }
                 Some(Record::Probe(is_timed)) => self.writer(sink).echo(is_timed),
                 // Only the echo of a timed probe measures the round trip.
-                Some(Record::Echo(true)) => self.pacing.note_echo(now),
+                Some(Record::Echo(true)) => self.pacing.handle_echo(now),
                 Some(Record::Echo(false)) => {}
             }
         }
@@ -211,43 +216,44 @@ impl Channel {
     /// Acknowledges the received bytes, and sends queued frames if the peer's acknowledgements have
     /// freed capacity.
     pub fn finish_reading(&mut self, sink: &mut impl Sink, now: Now) {
-        let at_least = if self.trickle_at <= now {
+        let threshold = if self.trickle_at <= now {
             TRICKLE_BYTES
         } else {
             ACK_BYTES
         };
-        if self.received - self.reported >= at_least {
+        if self.received - self.acked >= threshold {
             self.trickle_at = now.after(TRICKLE_AFTER);
-            self.acknowledge(at_least, sink);
+            self.acknowledge(threshold, sink);
         }
         self.send_queued(sink, now);
     }
 
-    fn acknowledge(&mut self, at_least: u64, sink: &mut impl Sink) {
+    fn acknowledge(&mut self, threshold: u64, sink: &mut impl Sink) {
         let total = self.received;
-        if total - self.reported >= at_least {
-            self.reported = total;
+        if total - self.acked >= threshold {
+            self.acked = total;
             self.writer(sink).ack(total);
         }
     }
 
     fn send_queued(&mut self, sink: &mut impl Sink, now: Now) {
         while !(self.entries.is_empty() && self.snapshots.is_empty()) {
-            if self.pacing.begin_probe(now) {
+            if self.pacing.poll_probe(now) {
                 self.writer(sink).probe(true);
             }
-            if !self.pacing.has_room(now) || sink.pending() >= PENDING_BYTES {
+            if !self.pacing.has_capacity(now) || sink.pending() >= SINK_FILL_BYTES {
                 return;
             }
-            let is_due = self.entries.is_empty() || self.overtaken >= OVERTAKEN_BYTES_MAX;
+            let is_snapshot_due = self.entries.is_empty()
+                || self.bytes_since_snapshot_part >= BYTES_BETWEEN_SNAPSHOT_PARTS_MAX;
             let mut writer = Writer::new(sink, &mut self.pacing.sent);
             if self.snapshots.is_empty() {
                 self.entries.send_next(&mut writer);
-            } else if is_due {
+            } else if is_snapshot_due {
                 self.snapshots.send_next(&mut writer);
-                self.overtaken = 0;
+                self.bytes_since_snapshot_part = 0;
             } else {
-                self.overtaken += self.entries.send_next(&mut writer);
+                self.bytes_since_snapshot_part += self.entries.send_next(&mut writer);
             }
         }
     }
@@ -264,9 +270,9 @@ impl Channel {
             // No invariants to check.
             reader: _,
             pacing: _,
-            overtaken: _,
+            bytes_since_snapshot_part: _,
             received: _,
-            reported: _,
+            acked: _,
             trickle_at: _,
         } = self;
         entries.check_invariants();
@@ -281,7 +287,7 @@ impl Tap {
     /// Same as [`Channel::read`].
     pub fn next_frame(&mut self, bytes: &mut &[u8]) -> Result<Option<(Address, Frame)>, Malformed> {
         while let Some(record) = self.0.next(bytes)? {
-            if let Record::Arrival(Arrival::Frame(to, frame)) = record {
+            if let Record::Incoming(Incoming::Frame(to, frame)) = record {
                 return Ok(Some((to, frame)));
             }
         }

@@ -18,14 +18,14 @@ pub(super) struct Pacing {
     pub(super) sent: u64,
     acked: u64,
     /// When part of a backlog was last acknowledged. Heartbeats alone do not count as a backlog.
-    pub(super) moved_at: Now,
+    pub(super) last_progress_at: Now,
     limit: u64,
     period: Duration,
     /// The start of the current period, and the bytes acknowledged during it.
-    began_at: Now,
-    carried: u64,
+    period_start: Now,
+    acked_in_period: u64,
     /// Whether the limit delayed a frame in the current period.
-    was_reached: bool,
+    was_limited: bool,
     /// The latest round-trip samples. The minimum is used, because other traffic may have congested
     /// the network.
     round_trips: [Duration; 6],
@@ -40,13 +40,13 @@ enum Probe {
     SentAt(Now),
 }
 
-const DELAY: Duration = Duration::from_millis(50);
+const TARGET_DELAY: Duration = Duration::from_millis(50);
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 const LIMIT_MIN: u64 = 4 * ACK_BYTES;
 const LIMIT_MAX: u64 = 64 << 20;
 /// Interval between probes, in round trips. Each probe leaves the link idle for one round trip.
-const ROUND_TRIPS_A_PROBE: u32 = 32;
-const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
+const ROUND_TRIPS_PER_PROBE: u32 = 32;
+const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Pacing {
     pub(super) fn new(round_trip: Duration, now: Now) -> Pacing {
@@ -54,12 +54,12 @@ impl Pacing {
         Pacing {
             sent: 0,
             acked: 0,
-            moved_at: Now::ZERO,
+            last_progress_at: Now::ZERO,
             limit: LIMIT_MIN,
             period: period_for(round_trip),
-            began_at: now,
-            carried: 0,
-            was_reached: false,
+            period_start: now,
+            acked_in_period: 0,
+            was_limited: false,
             round_trips: [round_trip; 6],
             probe: Probe::DueAt(now),
         }
@@ -67,30 +67,30 @@ impl Pacing {
 
     /// Whether more entries may be sent.
     #[inline]
-    pub(super) fn has_room(&mut self, now: Now) -> bool {
+    pub(super) fn has_capacity(&mut self, now: Now) -> bool {
         let in_flight = self.sent - self.acked;
         if in_flight >= LIMIT_MIN {
-            self.end_period(now);
-            self.was_reached |= in_flight >= self.limit;
+            self.end_period_if_due(now);
+            self.was_limited |= in_flight >= self.limit;
         }
         in_flight < self.limit && !matches!(self.probe, Probe::Draining(_))
     }
 
-    pub(super) fn note_ack(&mut self, total: u64, now: Now) -> Result<(), Malformed> {
+    pub(super) fn handle_ack(&mut self, total: u64, now: Now) -> Result<(), Malformed> {
         if !(self.acked..=self.sent).contains(&total) {
             return Err(Malformed);
         }
         if total > self.acked && self.sent - self.acked >= ACK_BYTES {
-            self.moved_at = now;
+            self.last_progress_at = now;
         }
-        self.carried += total - std::mem::replace(&mut self.acked, total);
-        self.end_period(now);
-        self.limit = self.limit.max(self.carried).min(LIMIT_MAX);
+        self.acked_in_period += total - std::mem::replace(&mut self.acked, total);
+        self.end_period_if_due(now);
+        self.limit = self.limit.max(self.acked_in_period).min(LIMIT_MAX);
         Ok(())
     }
 
-    fn end_period(&mut self, now: Now) {
-        let elapsed = now.since(self.began_at);
+    fn end_period_if_due(&mut self, now: Now) {
+        let elapsed = now.since(self.period_start);
         let period = self.period;
         if elapsed < period {
             return;
@@ -98,18 +98,20 @@ impl Pacing {
         let elapsed = elapsed.as_nanos();
         let period = period.as_nanos();
         // Scale the acknowledged bytes to exactly one period, because more time may have passed.
-        let carried = u64::try_from(u128::from(self.carried) * period / elapsed);
+        let acked_in_period = u64::try_from(u128::from(self.acked_in_period) * period / elapsed);
         // A limit that was not reached says little about the link, so it decays more slowly.
-        let part = if self.was_reached { 2 } else { 8 };
-        let kept = (0..(elapsed / period).min(64)).fold(self.limit, |it, _| it - it / part);
-        self.limit = (carried.unwrap_or(LIMIT_MAX).max(kept)).clamp(LIMIT_MIN, LIMIT_MAX);
-        self.began_at = now;
-        self.carried = 0;
-        self.was_reached = false;
+        let decay_divisor = if self.was_limited { 2 } else { 8 };
+        let decayed = (0..(elapsed / period).min(64))
+            .fold(self.limit, |limit, _| limit - limit / decay_divisor);
+        self.limit =
+            (acked_in_period.unwrap_or(LIMIT_MAX).max(decayed)).clamp(LIMIT_MIN, LIMIT_MAX);
+        self.period_start = now;
+        self.acked_in_period = 0;
+        self.was_limited = false;
     }
 
     /// Returns whether to send a timed probe now.
-    pub(super) fn begin_probe(&mut self, now: Now) -> bool {
+    pub(super) fn poll_probe(&mut self, now: Now) -> bool {
         let end = match self.probe {
             Probe::DueAt(at) if at <= now => self.sent,
             Probe::Draining(end) => end,
@@ -125,7 +127,7 @@ impl Pacing {
         is_drained
     }
 
-    pub(super) fn note_echo(&mut self, now: Now) {
+    pub(super) fn handle_echo(&mut self, now: Now) {
         let Probe::SentAt(at) = self.probe else {
             return;
         };
@@ -133,11 +135,11 @@ impl Pacing {
         self.round_trips[0] = now.since(at);
         let round_trip = self.round_trips.into_iter().fold(ROUND_TRIP_MAX, Ord::min);
         self.period = period_for(round_trip);
-        let pause = PROBE_PAUSE_MIN.max(round_trip * ROUND_TRIPS_A_PROBE);
-        self.probe = Probe::DueAt(now.after(pause));
+        let interval = PROBE_INTERVAL_MIN.max(round_trip * ROUND_TRIPS_PER_PROBE);
+        self.probe = Probe::DueAt(now.after(interval));
     }
 }
 
 fn period_for(round_trip: Duration) -> Duration {
-    round_trip * 3 / 2 + DELAY
+    round_trip * 3 / 2 + TARGET_DELAY
 }

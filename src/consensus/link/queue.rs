@@ -18,12 +18,12 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 #[derive(Debug)]
 pub(super) struct Queue {
     /// Identifies this queue in the records of a large frame.
-    number: u8,
-    lines: BTreeMap<Address, VecDeque<Frame>>,
+    id: u8,
+    per_stream: BTreeMap<Address, VecDeque<Frame>>,
     /// The streams whose next frame is small, and the streams whose next frame is large.
     small: VecDeque<Address>,
     large: VecDeque<Address>,
-    cut: Option<PartialFrame>,
+    partial: Option<PartialFrame>,
     /// Bytes of small frames that may be sent before the next part.
     credit: usize,
     bytes: usize,
@@ -35,17 +35,17 @@ pub(super) struct Queue {
 struct PartialFrame {
     to: Address,
     chunks: VecDeque<Bytes>,
-    left: usize,
+    remaining: usize,
 }
 
 impl Queue {
-    pub(super) fn new(number: u8, bytes_max: usize) -> Queue {
+    pub(super) fn new(id: u8, bytes_max: usize) -> Queue {
         Queue {
-            number,
-            lines: BTreeMap::new(),
+            id,
+            per_stream: BTreeMap::new(),
             small: VecDeque::new(),
             large: VecDeque::new(),
-            cut: None,
+            partial: None,
             credit: 0,
             bytes: 0,
             bytes_max,
@@ -53,109 +53,119 @@ impl Queue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lines.is_empty()
+        self.per_stream.is_empty()
     }
 
-    pub(super) fn has(&self, to: Address) -> bool {
-        self.lines.contains_key(&to)
+    pub(super) fn contains(&self, to: Address) -> bool {
+        self.per_stream.contains_key(&to)
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.cut.as_ref().map_or(0, |cut| cut.left)
+        self.bytes + self.partial.as_ref().map_or(0, |partial| partial.remaining)
     }
 
     /// Queues a frame, replacing those that it supersedes. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, to: Address, frame: Frame) -> bool {
-        if self.bytes + weight(&frame) > self.bytes_max {
+        if self.bytes + queued_size(&frame) > self.bytes_max {
             return false;
         }
-        self.bytes += weight(&frame);
-        let is_new = !self.has(to);
-        let line = self.lines.entry(to).or_default();
-        while line.back().is_some_and(|last| supersedes(&frame, last))
-            && let Some(old) = line.pop_back()
+        self.bytes += queued_size(&frame);
+        let is_new = !self.contains(to);
+        let frames = self.per_stream.entry(to).or_default();
+        while frames.back().is_some_and(|last| supersedes(&frame, last))
+            && let Some(old) = frames.pop_back()
         {
-            self.bytes -= weight(&old);
+            self.bytes -= queued_size(&old);
         }
-        line.push_back(frame);
+        frames.push_back(frame);
         if is_new {
-            self.list(to);
+            self.schedule(to);
         }
         true
     }
 
     /// Writes one small frame or one part. Returns its approximate size.
     pub(super) fn send_next(&mut self, writer: &mut Writer<'_, impl Sink>) -> usize {
-        let has_large = self.cut.is_some() || !self.large.is_empty();
+        let has_large = self.partial.is_some() || !self.large.is_empty();
         if (self.credit > 0 || !has_large)
             && let Some(to) = self.small.pop_front()
         {
             // A larger frame may have superseded the one that was scheduled.
-            if self.lines[&to].front().is_some_and(is_large) {
+            if self.per_stream[&to].front().is_some_and(is_large) {
                 self.large.push_back(to);
                 return 0;
             }
             let frame = self.pop(to);
             writer.frame(to, &frame);
-            self.credit = self.credit.saturating_sub(frame.size_max());
-            self.list(to);
-            return frame.size_max();
+            self.credit = self.credit.saturating_sub(frame.max_encoded_len());
+            self.schedule(to);
+            return frame.max_encoded_len();
         }
-        let mut cut = self.cut.take().unwrap_or_else(|| {
-            let to = self.large.pop_front().expect("the queue is not empty, so a large frame is waiting");
-            let cut = PartialFrame::new(to, &self.pop(to));
-            writer.begin(self.number, to, cut.left);
-            cut
+        let mut partial = self.partial.take().unwrap_or_else(|| {
+            let to = self
+                .large
+                .pop_front()
+                .expect("the queue is not empty, so a large frame is waiting");
+            let partial = PartialFrame::new(to, &self.pop(to));
+            writer.begin(self.id, to, partial.remaining);
+            partial
         });
-        let bytes = cut.left.min(PART_BYTES);
-        writer.part(self.number, bytes, &mut cut.chunks);
-        cut.left -= bytes;
+        let bytes = partial.remaining.min(PART_BYTES);
+        writer.part(self.id, bytes, &mut partial.chunks);
+        partial.remaining -= bytes;
         self.credit = bytes;
-        match cut.left {
-            0 => self.list(cut.to),
-            _ => self.cut = Some(cut),
+        match partial.remaining {
+            0 => self.schedule(partial.to),
+            _ => self.partial = Some(partial),
         }
         bytes
     }
 
     fn pop(&mut self, to: Address) -> Frame {
-        let frame = self.lines.get_mut(&to).and_then(VecDeque::pop_front);
+        let frame = self.per_stream.get_mut(&to).and_then(VecDeque::pop_front);
         let frame = frame.expect("a scheduled stream has a frame");
-        self.bytes -= weight(&frame);
+        self.bytes -= queued_size(&frame);
         frame
     }
 
     /// Schedules a stream at the back of the rotation, or removes it if it has no more frames.
-    fn list(&mut self, to: Address) {
-        match self.lines[&to].front().map(is_large) {
+    fn schedule(&mut self, to: Address) {
+        match self.per_stream[&to].front().map(is_large) {
             Some(true) => self.large.push_back(to),
             Some(false) => self.small.push_back(to),
-            None => drop(self.lines.remove(&to)),
+            None => drop(self.per_stream.remove(&to)),
         }
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
-            lines,
+            per_stream,
             small,
             large,
-            cut: own_cut,
+            partial: partial_frame,
             bytes,
             // No invariants to check.
-            number: _,
+            id: _,
             credit: _,
             bytes_max: _,
         } = self;
-        let cut = own_cut.iter().map(|cut| &cut.to);
-        let turns: Vec<&Address> = small.iter().chain(large).chain(cut).collect();
-        for to in lines.keys() {
+        let partial = partial_frame.iter().map(|partial| &partial.to);
+        let scheduled: Vec<&Address> = small.iter().chain(large).chain(partial).collect();
+        for to in per_stream.keys() {
             assert_eq!(
-                turns.iter().filter(|it| **it == to).count(),
+                scheduled.iter().filter(|address| **address == to).count(),
                 1,
                 "a stream with frames has one turn"
             );
         }
-        assert_eq!(*bytes, lines.values().flatten().map(weight).sum::<usize>());
+        assert_eq!(
+            *bytes,
+            per_stream
+                .values()
+                .flatten()
+                .map(queued_size)
+                .sum::<usize>()
+        );
     }
 }
 
@@ -163,7 +173,7 @@ impl PartialFrame {
     fn new(to: Address, frame: &Frame) -> PartialFrame {
         let mut chunks = VecDeque::new();
         let mut copied = Vec::new();
-        let written = frame.write_around(&mut copied, |copied, payload| {
+        let written = frame.write_with(&mut copied, |copied, payload| {
             if payload.len() < SHARED_TAIL_BYTES {
                 return copied.extend_from_slice(payload);
             }
@@ -171,17 +181,21 @@ impl PartialFrame {
         });
         written.expect("appends and chunks can always be encoded");
         chunks.push_back(copied.into());
-        let left = chunks.iter().map(Bytes::len).sum();
-        PartialFrame { to, chunks, left }
+        let remaining = chunks.iter().map(Bytes::len).sum();
+        PartialFrame {
+            to,
+            chunks,
+            remaining,
+        }
     }
 }
 
 fn is_large(frame: &Frame) -> bool {
-    frame.size_max() > PART_BYTES
+    frame.max_encoded_len() > PART_BYTES
 }
 
-fn weight(frame: &Frame) -> usize {
-    size_of::<Frame>() + frame.size_max()
+fn queued_size(frame: &Frame) -> usize {
+    size_of::<Frame>() + frame.max_encoded_len()
 }
 
 /// Whether the append `new` makes the queued append `old` redundant. Either `old` only carried a

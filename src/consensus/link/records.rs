@@ -15,7 +15,7 @@
 //!
 //! Invariant: the reader copies each byte of an entry once.
 
-use super::{Address, Arrival, ENTRIES_BYTES_MAX, Malformed, PART_BYTES, Sink};
+use super::{Address, ENTRIES_BYTES_MAX, Incoming, Malformed, PART_BYTES, Sink};
 use crate::Frame;
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
@@ -30,13 +30,13 @@ const MOVED: u8 = 5;
 const BEGIN: u8 = 6;
 const PART: u8 = 8;
 
-const HEAD_BYTES: usize = 4;
+const HEADER_BYTES: usize = 4;
 const BODY_BYTES_MAX: usize = 4 * PART_BYTES;
 
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
 pub(super) enum Record {
-    Arrival(Arrival),
+    Incoming(Incoming),
     Ack(u64),
     /// The flag of this and of `Echo` says whether the round trip is timed.
     Probe(bool),
@@ -52,21 +52,21 @@ pub(super) struct Writer<'a, S> {
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     /// The header of the current record, and how many of its bytes have arrived.
-    head: [u8; HEAD_BYTES],
-    head_len: usize,
+    header: [u8; HEADER_BYTES],
+    header_len: usize,
     /// Bytes of the current record's body that have not arrived yet.
-    left: usize,
+    remaining: usize,
     /// Buffers the incomplete body of any record other than `PART`.
     body: Vec<u8>,
     /// The large frame being reassembled, for each queue.
-    large: [Large; 2],
+    large: [PartialFrame; 2],
 }
 
 #[derive(Debug, Default)]
-struct Large {
+struct PartialFrame {
     to: Address,
     bytes: Vec<u8>,
-    left: usize,
+    remaining: usize,
 }
 
 impl<'a, S: Sink> Writer<'a, S> {
@@ -75,33 +75,35 @@ impl<'a, S: Sink> Writer<'a, S> {
     }
 
     pub(super) fn frame(&mut self, to: Address, frame: &Frame) {
-        self.record(FRAME, |out| {
-            put(out, [to.cluster, to.stream]);
+        self.write_record(FRAME, |out| {
+            put_u64s(out, [to.cluster, to.stream]);
             // A local raft-rs message encodes to nothing. The peer skips a record that contains no
             // frame.
-            let _ = frame.write_around(out, |out, payload| out.extend_from_slice(payload));
+            let _ = frame.write_with(out, |out, payload| out.extend_from_slice(payload));
         });
     }
 
     pub(super) fn begin(&mut self, queue: u8, to: Address, len: usize) {
-        self.record(BEGIN + queue, |out| {
-            put(out, [to.cluster, to.stream, len as u64])
+        self.write_record(BEGIN + queue, |out| {
+            put_u64s(out, [to.cluster, to.stream, len as u64])
         });
     }
 
     /// Writes a `PART` record with the next `len` bytes of `chunks`.
     pub(super) fn part(&mut self, queue: u8, mut len: usize, chunks: &mut VecDeque<Bytes>) {
-        *self.sent += (HEAD_BYTES + len) as u64;
-        self.sink.write(|out| out.extend(head(PART + queue, len)));
+        *self.sent += (HEADER_BYTES + len) as u64;
+        self.sink.write(|out| out.extend(header(PART + queue, len)));
         while len > 0 {
-            let chunk = chunks.front_mut().expect("the chunks hold at least `len` bytes");
+            let chunk = chunks
+                .front_mut()
+                .expect("the chunks hold at least `len` bytes");
             let count = len.min(chunk.len());
             if count < SHARED_TAIL_BYTES {
                 self.sink
                     .write(|out| out.extend_from_slice(&chunk[..count]));
                 chunk.advance(count);
             } else {
-                self.sink.share(chunk.split_to(count));
+                self.sink.write_shared(chunk.split_to(count));
             }
             len -= count;
             if chunk.is_empty() {
@@ -111,34 +113,34 @@ impl<'a, S: Sink> Writer<'a, S> {
     }
 
     pub(super) fn ack(&mut self, total: u64) {
-        self.record(ACK, |out| put(out, [total]));
+        self.write_record(ACK, |out| put_u64s(out, [total]));
     }
 
     pub(super) fn probe(&mut self, is_timed: bool) {
-        self.record(PROBE, |out| out.push(is_timed.into()));
+        self.write_record(PROBE, |out| out.push(is_timed.into()));
     }
 
     pub(super) fn echo(&mut self, is_timed: bool) {
-        self.record(ECHO, |out| out.push(is_timed.into()));
+        self.write_record(ECHO, |out| out.push(is_timed.into()));
     }
 
     pub(super) fn moved(&mut self, stream: u64, shard: u8) {
-        self.record(MOVED, |out| {
-            put(out, [stream]);
+        self.write_record(MOVED, |out| {
+            put_u64s(out, [stream]);
             out.push(shard);
         });
     }
 
     #[inline]
-    fn record(&mut self, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
+    fn write_record(&mut self, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
         let sent = &mut *self.sent;
         self.sink.write(|out| {
-            let at = out.len();
-            out.extend([0; HEAD_BYTES]);
+            let start = out.len();
+            out.extend([0; HEADER_BYTES]);
             body(out);
-            let len = out.len() - at - HEAD_BYTES;
-            out[at..][..HEAD_BYTES].copy_from_slice(&head(kind, len));
-            *sent += (HEAD_BYTES + len) as u64;
+            let len = out.len() - start - HEADER_BYTES;
+            out[start..][..HEADER_BYTES].copy_from_slice(&header(kind, len));
+            *sent += (HEADER_BYTES + len) as u64;
         });
     }
 }
@@ -147,38 +149,40 @@ impl Reader {
     /// Consumes `bytes` until a record is complete or the input is exhausted.
     pub(super) fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Record>, Malformed> {
         while !bytes.is_empty() {
-            if self.head_len < HEAD_BYTES {
-                let some = take_up_to(bytes, HEAD_BYTES - self.head_len);
-                self.head[self.head_len..][..some.len()].copy_from_slice(some);
-                self.head_len += some.len();
-                if self.head_len < HEAD_BYTES {
+            if self.header_len < HEADER_BYTES {
+                let slice = take_up_to(bytes, HEADER_BYTES - self.header_len);
+                self.header[self.header_len..][..slice.len()].copy_from_slice(slice);
+                self.header_len += slice.len();
+                if self.header_len < HEADER_BYTES {
                     break;
                 }
-                let [_, low, middle, high] = self.head.map(usize::from);
-                self.left = low | middle << 8 | high << 16;
-                if self.left > BODY_BYTES_MAX {
+                let [_, low, middle, high] = self.header.map(usize::from);
+                self.remaining = low | middle << 8 | high << 16;
+                if self.remaining > BODY_BYTES_MAX {
                     return Err(Malformed);
                 }
             }
-            let kind = self.head[0];
-            let some = take_up_to(bytes, self.left);
-            self.left -= some.len();
-            if self.left == 0 {
-                self.head_len = 0;
+            let kind = self.header[0];
+            let slice = take_up_to(bytes, self.remaining);
+            self.remaining -= slice.len();
+            if self.remaining == 0 {
+                self.header_len = 0;
             }
             // The lowest bit of the kind selects the queue.
             let record = if kind & !1 == PART {
-                self.large[usize::from(kind & 1)].add(some)?
-            } else if self.left == 0 && self.body.is_empty() {
-                self.read(kind, some, Frame::read)?
+                self.large[usize::from(kind & 1)].add(slice)?
+            } else if self.remaining == 0 && self.body.is_empty() {
+                self.parse_body(kind, slice, Frame::read)?
             } else {
-                self.body.reserve_exact(some.len() + self.left);
-                self.body.extend_from_slice(some);
-                if self.left > 0 {
+                self.body.reserve_exact(slice.len() + self.remaining);
+                self.body.extend_from_slice(slice);
+                if self.remaining > 0 {
                     break;
                 }
                 let body = Bytes::from(std::mem::take(&mut self.body));
-                self.read(kind, &body, |it| Frame::read_shared(&body.slice_ref(it)))?
+                self.parse_body(kind, &body, |data| {
+                    Frame::read_shared(&body.slice_ref(data))
+                })?
             };
             if record.is_some() {
                 return Ok(record);
@@ -187,34 +191,39 @@ impl Reader {
         Ok(None)
     }
 
-    fn read(
+    fn parse_body(
         &mut self,
         kind: u8,
         mut body: &[u8],
-        frame: impl FnOnce(&[u8]) -> Option<Frame>,
+        decode_frame: impl FnOnce(&[u8]) -> Option<Frame>,
     ) -> Result<Option<Record>, Malformed> {
         Ok(Some(match kind {
             FRAME => {
-                let to = address(&mut body)?;
-                return Ok(frame(body).map(|frame| Record::Arrival(Arrival::Frame(to, frame))));
+                let to = read_address(&mut body)?;
+                return Ok(decode_frame(body)
+                    .map(|decode_frame| Record::Incoming(Incoming::Frame(to, decode_frame))));
             }
-            ACK => Record::Ack(number(&mut body)?),
+            ACK => Record::Ack(read_u64(&mut body)?),
             PROBE => Record::Probe(body == [1]),
             ECHO => Record::Echo(body == [1]),
             MOVED => {
-                let stream = number(&mut body)?;
-                Record::Arrival(Arrival::Moved(stream, *body.first().ok_or(Malformed)?))
+                let stream = read_u64(&mut body)?;
+                Record::Incoming(Incoming::Moved(stream, *body.first().ok_or(Malformed)?))
             }
             _ if kind & !1 == BEGIN => {
-                let to = address(&mut body)?;
-                let len = number(&mut body)?;
+                let to = read_address(&mut body)?;
+                let len = read_u64(&mut body)?;
                 let large = &mut self.large[usize::from(kind & 1)];
-                let left = usize::try_from(len).map_err(|_| Malformed)?;
-                if large.left > 0 || !(1..=ENTRIES_BYTES_MAX).contains(&left) {
+                let remaining = usize::try_from(len).map_err(|_| Malformed)?;
+                if large.remaining > 0 || !(1..=ENTRIES_BYTES_MAX).contains(&remaining) {
                     return Err(Malformed);
                 }
-                let bytes = Vec::with_capacity(left);
-                *large = Large { to, bytes, left };
+                let bytes = Vec::with_capacity(remaining);
+                *large = PartialFrame {
+                    to,
+                    bytes,
+                    remaining,
+                };
                 return Ok(None);
             }
             _ => return Ok(None),
@@ -222,41 +231,41 @@ impl Reader {
     }
 }
 
-impl Large {
-    fn add(&mut self, some: &[u8]) -> Result<Option<Record>, Malformed> {
-        self.left = self.left.checked_sub(some.len()).ok_or(Malformed)?;
-        self.bytes.extend_from_slice(some);
-        if self.left > 0 {
+impl PartialFrame {
+    fn add(&mut self, slice: &[u8]) -> Result<Option<Record>, Malformed> {
+        self.remaining = self.remaining.checked_sub(slice.len()).ok_or(Malformed)?;
+        self.bytes.extend_from_slice(slice);
+        if self.remaining > 0 {
             return Ok(None);
         }
         let frame = Frame::read_shared(&std::mem::take(&mut self.bytes).into());
-        Ok(frame.map(|frame| Record::Arrival(Arrival::Frame(self.to, frame))))
+        Ok(frame.map(|frame| Record::Incoming(Incoming::Frame(self.to, frame))))
     }
 }
 
-fn head(kind: u8, len: usize) -> [u8; HEAD_BYTES] {
+fn header(kind: u8, len: usize) -> [u8; HEADER_BYTES] {
     assert!(len <= BODY_BYTES_MAX, "a large frame leaves in parts");
     let [low, middle, high, ..] = len.to_le_bytes();
     [kind, low, middle, high]
 }
 
-fn put<const COUNT: usize>(out: &mut Vec<u8>, numbers: [u64; COUNT]) {
+fn put_u64s<const COUNT: usize>(out: &mut Vec<u8>, numbers: [u64; COUNT]) {
     out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
 }
 
 fn take_up_to<'a>(bytes: &mut &'a [u8], count: usize) -> &'a [u8] {
-    let (some, rest) = bytes.split_at(count.min(bytes.len()));
+    let (slice, rest) = bytes.split_at(count.min(bytes.len()));
     *bytes = rest;
-    some
+    slice
 }
 
-fn number(body: &mut &[u8]) -> Result<u64, Malformed> {
+fn read_u64(body: &mut &[u8]) -> Result<u64, Malformed> {
     body.try_get_u64_le().map_err(|_| Malformed)
 }
 
-fn address(body: &mut &[u8]) -> Result<Address, Malformed> {
+fn read_address(body: &mut &[u8]) -> Result<Address, Malformed> {
     Ok(Address {
-        cluster: number(body)?,
-        stream: number(body)?,
+        cluster: read_u64(body)?,
+        stream: read_u64(body)?,
     })
 }

@@ -12,7 +12,7 @@ impl Sink for Vec<u8> {
         say(self);
     }
 
-    fn share(&mut self, bytes: Bytes) {
+    fn write_shared(&mut self, bytes: Bytes) {
         self.extend_from_slice(&bytes);
     }
 
@@ -86,7 +86,7 @@ impl Wire {
         {
             let mut bytes = &packet[..];
             while let Some(arrival) = channel.read(&mut bytes, sink, now).expect("well formed") {
-                if let (0, Arrival::Frame(to, frame)) = (side, arrival) {
+                if let (0, Incoming::Frame(to, frame)) = (side, arrival) {
                     self.arrived.push((now, to.stream, frame));
                 }
             }
@@ -152,8 +152,8 @@ fn append(index: u64, all: &[Bytes]) -> Frame {
     frame(Body::Raft(message))
 }
 
-fn piece(number: u64, bytes: Bytes) -> Frame {
-    let step = SnapshotStep::Piece {
+fn chunk(number: u64, bytes: Bytes) -> Frame {
+    let step = SnapshotStep::Chunk {
         number,
         is_last: true,
         bytes,
@@ -182,7 +182,7 @@ fn frames_arrive_whole_and_in_order_however_the_bytes_are_cut() {
             };
             let frame = match kind {
                 0 => vote(),
-                1 => piece(index, some()),
+                1 => chunk(index, some()),
                 _ => append(index, &(0..count).map(|_| some()).collect::<Vec<_>>()),
             };
             let line = sent.entry((stream, class(&frame))).or_default();
@@ -230,7 +230,7 @@ fn a_copy_gets_little_beside_entries_but_goes_on() {
     let mut wire = Wire::new(4000, 1, 1);
     wire.flood(&[1], 100);
     for number in 0..16 {
-        assert!(wire.send(0, 2, piece(number, data(256 << 10))));
+        assert!(wire.send(0, 2, chunk(number, data(256 << 10))));
     }
     wire.flood(&[1], 2000);
     assert!(

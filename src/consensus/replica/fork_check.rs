@@ -12,11 +12,11 @@
 //!   end up equal.
 
 use crate::Group;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_log::{Log, Sequence};
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Check {
+pub(super) struct ForkCheck {
     /// The sequence and timestamp of a message on the leader, or zeros if there is none.
     message: (Sequence, u64),
     /// The index and term of the leader's last entry.
@@ -32,7 +32,7 @@ pub(super) struct Check {
     messages_min: u64,
 }
 
-impl Check {
+impl ForkCheck {
     /// Builds the check for a member whose next sequence is `next` and that has the entries up to
     /// `applied`. Returns `None` while a segment's index is being loaded.
     pub(super) fn before_snapshot(
@@ -40,52 +40,53 @@ impl Check {
         group: &Group,
         next: Sequence,
         applied: u64,
-    ) -> Option<Check> {
+    ) -> Option<ForkCheck> {
         let message = match last_before(log, next) {
             Some(sequence) if !log.is_indexed(sequence) => return None,
             found => found.and_then(|sequence| Some((sequence, log.time_of(sequence)?))),
         };
-        Some(Check {
+        Some(ForkCheck {
             message: message.unwrap_or_default(),
             earlier: group
                 .node
                 .store()
                 .term_start(applied)
                 .unwrap_or_else(|| group.last()),
-            ..Check::after_snapshot(log, group, 0)
+            ..ForkCheck::after_snapshot(log, group, 0)
         })
     }
 
     /// Builds the check for a member that has received all messages before `next`. Some may have
     /// been removed since.
-    pub(super) fn after_snapshot(log: &Log, group: &Group, next: Sequence) -> Check {
+    pub(super) fn after_snapshot(log: &Log, group: &Group, next: Sequence) -> ForkCheck {
         // A new leader's last entry only marks the start of its term.
-        let is_new = !group.node.raft.commit_to_current_term();
-        let has_all = log.is_leading() || is_new && log.applied().index + 1 >= group.last().0;
+        let is_new_leader = !group.node.raft.commit_to_current_term();
+        let has_all_committed =
+            log.is_leading() || is_new_leader && log.applied().index + 1 >= group.last().0;
         // Corruption may have brought back removed messages.
-        let is_sound = log.damage().is_none() && group.members().voters().count() > 1;
-        Check {
+        let is_intact = log.damage().is_none() && group.members().voters().count() > 1;
+        ForkCheck {
             message: (0, 0),
             last: group.last(),
             earlier: group.last(),
-            is_complete: has_all && is_sound,
+            is_complete: has_all_committed && is_intact,
             next: log.next_sequence(),
             messages_min: (log.state().messages).saturating_sub(log.next_sequence() - next),
         }
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.numbers(&[self.message.0, self.message.1, self.last.0, self.last.1]);
-        out.numbers(&[self.is_complete.into(), self.next, self.messages_min]);
-        out.numbers(&[self.earlier.0, self.earlier.1]);
+        out.put_varints(&[self.message.0, self.message.1, self.last.0, self.last.1]);
+        out.put_varints(&[self.is_complete.into(), self.next, self.messages_min]);
+        out.put_varints(&[self.earlier.0, self.earlier.1]);
     }
 
-    pub(super) fn read(mut rest: &[u8]) -> Option<Check> {
-        let [sequence, time, index, term, is_complete, next, messages_min] = rest.numbers()?;
-        Some(Check {
+    pub(super) fn read(mut rest: &[u8]) -> Option<ForkCheck> {
+        let [sequence, time, index, term, is_complete, next, messages_min] = rest.take_varints()?;
+        Some(ForkCheck {
             message: (sequence, time),
             last: (index, term),
-            earlier: rest.numbers::<2>()?.into(),
+            earlier: rest.take_varints::<2>()?.into(),
             is_complete: is_complete != 0,
             next,
             messages_min,
@@ -100,16 +101,19 @@ impl Check {
         if !log.is_indexed(sequence) {
             return None;
         }
-        let has_it = log.contains(sequence);
-        let differs = has_it && log.time_of(sequence).is_some_and(|own| own != time);
+        let has_message = log.contains(sequence);
+        let time_differs = has_message
+            && log
+                .time_of(sequence)
+                .is_some_and(|local_time| local_time != time);
         let has_more = applied > self.last.0 || log.next_sequence() > self.next;
-        let has_less = sequence > 0 && !has_it || log.state().messages < self.messages_min;
+        let has_less = sequence > 0 && !has_message || log.state().messages < self.messages_min;
         // A member without entries has only what snapshots have delivered, so it cannot be on a
         // fork.
-        let is_unequal = self.is_complete && applied > 0 && (has_more || has_less);
+        let is_mismatch = self.is_complete && applied > 0 && (has_more || has_less);
         Some(
-            differs
-                || is_unequal
+            time_differs
+                || is_mismatch
                 || group.contradicts(self.last)
                 || group.contradicts(self.earlier),
         )

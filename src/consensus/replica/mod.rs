@@ -25,7 +25,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
-use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Rest, Sequence};
+use trunkline_log::{Applied, Change, EntryParts, Log, RemovalProgress, Sequence, SliceStatus};
 
 pub use repair::{Donors, Repair};
 
@@ -34,7 +34,7 @@ pub trait StateMachine {
     fn log(&mut self) -> &mut Log;
 
     /// Applies a committed change to the log ([`Log::apply`]) and to the owner's own state.
-    fn apply(&mut self, change: &Change<'_>) -> Forgotten;
+    fn apply(&mut self, change: &Change<'_>) -> RemovalProgress;
 
     /// Adds the owner's own state to a snapshot: state about messages that is not part of the log.
     /// It is appended to `out` as changes. `from` is a cursor that starts at 0. The implementation
@@ -58,12 +58,12 @@ pub struct Replica {
     senders: Vec<SnapshotSender>,
     receiver: Option<SnapshotReceiver>,
     /// When to propose open changes that no client is waiting for.
-    close_at: Now,
+    propose_at: Now,
     /// Since when proposed entries have been waiting without a commit or any other progress.
     stalled_since: Now,
     /// The last index of the slowest follower that lacks stored entries, and since when it has been
     /// at that index.
-    slowest: Option<(u64, Now)>,
+    slowest_follower: Option<(u64, Now)>,
     rng: Rng,
 }
 
@@ -74,12 +74,12 @@ pub const ENTRY_BYTES: usize = EntryParts::PART_BYTES / 4 * 3;
 /// Maximum number of uncommitted entries in flight. Beyond it, new changes are batched into the
 /// open entry.
 const UNCOMMITTED_MAX: usize = 2;
-const CLOSE_AFTER: Duration = Duration::from_millis(50);
+const PROPOSE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of an entry's changes that are applied in one step. Direct gets may observe a
 /// longer entry half applied.
-const CHANGES_AT_ONCE: usize = 8192;
+const CHANGES_PER_STEP_MAX: usize = 8192;
 /// How long a leader may go without a commit while other groups on its server are committing.
-pub const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
+pub const MAX_COMMIT_WAIT: Duration = Duration::from_secs(30);
 
 impl Replica {
     pub fn new(group: Group, seed: u64) -> Replica {
@@ -88,16 +88,16 @@ impl Replica {
             applying: None,
             senders: Vec::new(),
             receiver: None,
-            close_at: Now::NEVER,
+            propose_at: Now::NEVER,
             stalled_since: Now::NEVER,
-            slowest: None,
+            slowest_follower: None,
             rng: Rng::from_seed(seed),
         }
     }
 
     /// Handles an incoming frame. `log` is `None` while the files are not open. If the frame offers
     /// a snapshot that cannot be accepted for that reason, returns the gaps in the leader's log.
-    pub fn take(
+    pub fn handle_frame(
         &mut self,
         frame: Frame,
         log: Option<&Log>,
@@ -107,7 +107,7 @@ impl Replica {
             from,
             body: Body::Snapshot(number, step),
             ..
-        }) = self.group.take(frame, now)
+        }) = self.group.handle_frame(frame, now)
         else {
             return None;
         };
@@ -121,19 +121,20 @@ impl Replica {
                 self.accept_snapshot((from, term), number, log, now)
             }
             (
-                SnapshotStep::Piece {
-                    number: piece,
+                SnapshotStep::Chunk {
+                    number: chunk,
                     is_last,
                     bytes,
                 },
                 _,
             ) => {
-                self.take_piece((from, number), piece, is_last, &bytes, now);
+                self.handle_chunk((from, number), chunk, is_last, &bytes, now);
             }
             (step, _) => {
-                let is_it = |one: &&mut SnapshotSender| (one.to, one.number) == (from, number);
-                if let Some(sender) = self.senders.iter_mut().find(is_it) {
-                    sender.hear(&step, now);
+                let is_match =
+                    |sender: &&mut SnapshotSender| (sender.to, sender.number) == (from, number);
+                if let Some(sender) = self.senders.iter_mut().find(is_match) {
+                    sender.handle_step(&step, now);
                 }
             }
         }
@@ -141,7 +142,7 @@ impl Replica {
     }
 
     /// Whether an entry is partly applied.
-    pub fn is_amid_entry(&self) -> bool {
+    pub fn is_mid_entry(&self) -> bool {
         self.applying.is_some()
     }
 
@@ -155,62 +156,64 @@ impl Replica {
     }
 
     /// Runs one slice (a bounded amount) of a follower's work.
-    pub fn follow(&mut self, machine: &mut impl StateMachine, now: Now) -> Rest {
+    pub fn run_follower(&mut self, machine: &mut impl StateMachine, now: Now) -> SliceStatus {
         let log = machine.log();
         // No commit batch (a write to the stream's files) can start in the middle of an entry, so a
         // started entry must be applied to its end.
-        let has_memory = self.applying.is_some() || self.group.share.may_apply(log.waiting_bytes());
-        if log.fault().is_some() || !has_memory || log.awaits_messages() {
+        let has_memory =
+            self.applying.is_some() || self.group.budget_share.may_apply(log.pending_bytes());
+        if log.write_error().is_some() || !has_memory || log.awaits_messages() {
             // `Reading` means that the work is blocked for now, here by the disk or by missing
             // messages.
-            return Rest::Reading;
+            return SliceStatus::Reading;
         }
-        match self.run_receiving(machine, now) {
-            Some(rest) => rest,
+        match self.run_receiver(machine, now) {
+            Some(status) => status,
             None => self.apply_up_to(self.group.committed(), machine),
         }
     }
 
     /// Applies the entries up to `end`, for one slice of work.
-    pub fn apply_up_to(&mut self, end: u64, machine: &mut impl StateMachine) -> Rest {
-        let slice = machine.log().slice();
+    pub fn apply_up_to(&mut self, end: u64, machine: &mut impl StateMachine) -> SliceStatus {
+        let slice_end = machine.log().slice_end();
         loop {
-            let before = machine.log().applied();
-            let next = || match self.group.next_after(before.index, end) {
-                Next::Entry(index, proposal) => Some((Applied { index, ..before }, proposal)),
+            let previous = machine.log().applied();
+            let next = || match self.group.next_after(previous.index, end) {
+                Next::Entry(index, proposal) => Some((Applied { index, ..previous }, proposal)),
                 Next::None => None,
             };
             let Some((mut applied, mut proposal)) = self.applying.take().or_else(next) else {
-                return Rest::Idle;
+                return SliceStatus::Idle;
             };
             let mut count = 0;
-            let rest = loop {
-                let rest = apply_some(&mut proposal.part, &mut count, machine, |change| {
+            let status = loop {
+                let status = apply_changes(&mut proposal.part, &mut count, machine, |change| {
                     if matches!(change, Change::Erase(_)) {
                         applied.erased_at = applied.index;
                     }
                 });
-                match rest {
-                    Some(Rest::Idle) if proposal.advance() => {}
+                match status {
+                    Some(SliceStatus::Idle) if proposal.advance() => {}
                     // The change may continue in the next part.
                     None if proposal.join() => {}
-                    rest => break rest,
+                    status => break status,
                 }
             };
             let log = machine.log();
-            log.replicator().set_amid_entry(rest != Some(Rest::Idle));
-            match rest {
-                Some(Rest::Idle) => log.replicator().set_applied(applied),
-                rest => {
+            log.replicator()
+                .set_mid_entry(status != Some(SliceStatus::Idle));
+            match status {
+                Some(SliceStatus::Idle) => log.replicator().set_applied(applied),
+                status => {
                     self.applying = Some((applied, proposal));
-                    if rest.is_none() {
+                    if status.is_none() {
                         self.group.set_broken();
                     }
-                    return rest.unwrap_or(Rest::Idle);
+                    return status.unwrap_or(SliceStatus::Idle);
                 }
             }
-            if log.meter.has_reached(slice) {
-                return Rest::More;
+            if log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
         }
     }
@@ -227,153 +230,169 @@ impl Replica {
     /// Runs a leader's work: commits, and proposes the open changes when they are due. `is_awaited`
     /// means that some output depends on these changes. `has_change_in_progress` means that an
     /// entry must not end now. Returns whether the commit has advanced.
-    pub fn lead(
+    pub fn run_leader(
         &mut self,
         log: &mut Log,
         is_awaited: bool,
         has_change_in_progress: bool,
         now: Now,
     ) -> bool {
-        let mut is_news = self.commit(log, now);
-        let open = log
+        let mut has_advanced = self.commit(log, now);
+        let open_bytes = log
             .replication()
-            .and_then(|own| own.open_bytes())
+            .and_then(|replication| replication.open_bytes())
             .filter(|_| self.group.can_propose());
-        match open {
-            None => self.close_at = Now::NEVER,
+        match open_bytes {
+            None => self.propose_at = Now::NEVER,
             Some(bytes) => {
-                self.close_at = self.close_at.min(now.after(CLOSE_AFTER));
-                let is_wanted = is_awaited || self.close_at <= now || self.holds_snapshots();
-                let is_due = is_wanted
-                    && log.replication().map_or(0, |own| own.unanswered_count()) < UNCOMMITTED_MAX
+                self.propose_at = self.propose_at.min(now.after(PROPOSE_DELAY));
+                let is_needed =
+                    is_awaited || self.propose_at <= now || self.has_snapshot_awaiting_commit();
+                let is_due = is_needed
+                    && log
+                        .replication()
+                        .map_or(0, |replication| replication.unacked_count())
+                        < UNCOMMITTED_MAX
                     || bytes >= ENTRY_BYTES;
                 if is_due && !has_change_in_progress {
                     self.close_entry(log, now);
-                    is_news |= self.commit(log, now);
-                } else if self.close_at <= now {
-                    self.close_at = now.after(CLOSE_AFTER);
+                    has_advanced |= self.commit(log, now);
+                } else if self.propose_at <= now {
+                    self.propose_at = now.after(PROPOSE_DELAY);
                 }
             }
         }
-        is_news
+        has_advanced
     }
 
     /// Proposes the open changes, or requests a read if there are none. [`Group::can_propose`] must
     /// be true.
     pub fn close_entry(&mut self, log: &mut Log, now: Now) {
-        let open = log.replication().and_then(|own| own.open_bytes());
-        let steps = price::LOOK_UP + 3 * open.unwrap_or(0) / price::COPIED;
+        let open_bytes = log
+            .replication()
+            .and_then(|replication| replication.open_bytes());
+        let steps = price::LOOKUP + 3 * open_bytes.unwrap_or(0) / price::COPIED_BYTES_PER_STEP;
         log.meter.count(steps);
-        self.group.request_write_reports(log.is_early());
+        self.group.request_write_reports(log.allows_early_ack());
         log.replicator().close_entry(|changes| {
             if changes.is_empty() {
-                self.group.read(now)
+                self.group.start_read(now)
             } else {
                 self.group.propose_parts(changes, now)
             }
         });
-        self.close_at = Now::NEVER;
+        self.propose_at = Now::NEVER;
     }
 
     /// Passes the committed and written indexes to a leader's log. Returns whether either has
     /// advanced.
     pub fn commit(&mut self, log: &mut Log, now: Now) -> bool {
         self.group.advance(now);
-        let is_news = log
+        let has_advanced = log
             .replicator()
             .commit(self.group.committed(), self.group.confirmed_read());
-        if is_news {
-            self.group.note_commit(now);
+        if has_advanced {
+            self.group.record_commit(now);
         }
         self.stalled_since = match (
-            log.replication().map_or(0, |own| own.closed_count()),
-            is_news,
+            log.replication()
+                .map_or(0, |replication| replication.closed_count()),
+            has_advanced,
         ) {
             (0, _) => Now::NEVER,
             (_, true) => now,
             (_, false) => self.stalled_since.min(now),
         };
-        let is_early = log.is_early()
+        let has_released_early = log.allows_early_ack()
             && log
                 .replicator()
                 .release(self.group.written_index(), self.group.confirmed_read());
-        is_news || is_early
+        has_advanced || has_released_early
     }
 
     /// Resets the state that is tied to the log, after the log has lost leadership or was reopened.
-    pub fn forget_log(&mut self) {
+    pub fn reset_log_state(&mut self) {
         self.applying = None;
         self.receiver = None;
         self.senders = Vec::new();
-        self.close_at = Now::NEVER;
+        self.propose_at = Now::NEVER;
         self.stalled_since = Now::NEVER;
     }
 
     /// Runs the timers, processes ready messages and writes, and releases the entries that the log
     /// has stored.
-    pub fn finish(&mut self, log: Option<&Log>, known_peers: &Peers, others: &[Peer], now: Now) {
+    pub fn finish_turn(
+        &mut self,
+        log: Option<&Log>,
+        known_peers: &Peers,
+        others: &[Peer],
+        now: Now,
+    ) {
         let has_fault = self.has_fault(log);
-        let is_whole = log.is_some_and(|log| !log.awaits_messages());
-        let is_fit = is_whole && !has_fault && known_peers.can_lead(known_peers.me);
+        let is_complete = log.is_some_and(|log| !log.awaits_messages());
+        let is_fit = is_complete && !has_fault && known_peers.can_lead(known_peers.me);
         let is_busy = !self.senders.is_empty() || self.receiver.is_some();
         self.group
             .run_timers(known_peers, others, is_fit, is_busy, now);
         self.group.advance(now);
         if let Some(stored) = log.map(Log::stored) {
             let members = self.group.members().0.iter();
-            let mut up =
+            let mut live =
                 members.filter(|it| it.peer != known_peers.me && known_peers.is_up(it.peer));
-            let is_lacked = self.group.is_leader()
-                && up.any(|member| {
+            let has_lagging_member = self.group.is_leader()
+                && live.any(|member| {
                     self.group.progress(member.id, now).matched < stored.index
-                        && self.group.share.keeps_for(member.peer)
+                        && self.group.budget_share.retains_for(member.peer)
                 });
-            self.group.share.awaited_after =
-                self.await_followers(is_lacked.then_some(stored.index), known_peers, now);
+            self.group.budget_share.awaited_after =
+                self.awaited_index(has_lagging_member.then_some(stored.index), known_peers, now);
             self.group
-                .release(stored.index, stored.erased_at, is_lacked);
+                .release(stored.index, stored.erased_at, has_lagging_member);
         } else {
-            self.group.share.awaited_after = None;
+            self.group.budget_share.awaited_after = None;
         }
-        let open = log.and_then(|log| log.replication()?.open_bytes());
-        let beside = BytesOutsideCache {
-            open: open.unwrap_or(0) as u64,
-            sent: self.senders.iter().map(SnapshotSender::bytes).sum(),
-            received: self.receiver.as_ref().map_or(0, SnapshotReceiver::bytes),
+        let open_bytes = log.and_then(|log| log.replication()?.open_bytes());
+        let outside = BytesOutsideCache {
+            unproposed: open_bytes.unwrap_or(0) as u64,
+            snapshots_out: self.senders.iter().map(SnapshotSender::bytes).sum(),
+            snapshot_in: self.receiver.as_ref().map_or(0, SnapshotReceiver::bytes),
         };
         let stored = log.map_or(0, |log| log.stored().index);
-        self.group.count(stored, beside, has_fault || log.is_none());
+        self.group
+            .update_memory_usage(stored, outside, has_fault || log.is_none());
     }
 
     /// Returns the index after which entries are awaited by followers that are still making
     /// progress. Only followers below `stored_index` count.
-    fn await_followers(
+    fn awaited_index(
         &mut self,
-        lacked: Option<u64>,
+        stored_index: Option<u64>,
         known_peers: &Peers,
         now: Now,
     ) -> Option<u64> {
         let group = &self.group;
-        let slowest = lacked.and_then(|end| {
+        let slowest = stored_index.and_then(|end| {
             let working = group.members().voters().filter(|it| {
                 it.peer != known_peers.me
                     && known_peers.is_working(it.peer, now)
-                    && group.share.keeps_for(it.peer)
+                    && group.budget_share.retains_for(it.peer)
             });
             let matched = working.map(|it| group.progress(it.id, now).matched);
             matched
-                .filter(|it| (group.cache().0..end).contains(it))
+                .filter(|it| (group.cache_extent().0..end).contains(it))
                 .min()
         });
-        self.slowest.take_if(|(index, _)| Some(*index) != slowest);
-        let (index, since) = *self.slowest.get_or_insert((slowest?, now));
-        (now < since.after(known_peers.patience().saturating_mul(2))).then_some(index)
+        self.slowest_follower
+            .take_if(|(index, _)| Some(*index) != slowest);
+        let (index, since) = *self.slowest_follower.get_or_insert((slowest?, now));
+        (now < since.after(known_peers.stall_timeout().saturating_mul(2))).then_some(index)
     }
 
     /// Whether the Raft log or the stream's log is currently unable to write.
     pub fn has_fault(&self, log: Option<&Log>) -> bool {
         let raft_log = self.group.raft_log.as_ref();
-        raft_log.is_some_and(|log| log.has_fault()) || log.is_some_and(|log| log.fault().is_some())
+        raft_log.is_some_and(|log| log.has_fault())
+            || log.is_some_and(|log| log.write_error().is_some())
     }
 
     /// Whether a snapshot is being sent or received.
@@ -386,8 +405,8 @@ impl Replica {
     }
 
     /// The next time at which the replica has work, unless an event arrives first.
-    pub fn next_time(&self) -> Now {
-        self.group.next_time().min(self.close_at)
+    pub fn next_deadline(&self) -> Now {
+        self.group.next_deadline().min(self.propose_at)
     }
 
     /// Panics if the replica's state is inconsistent. The simulators call this after each step.
@@ -398,15 +417,15 @@ impl Replica {
             senders,
             // No invariants to check.
             receiver: _,
-            close_at: _,
+            propose_at: _,
             stalled_since: _,
-            slowest: _,
+            slowest_follower: _,
             rng: _,
         } = self;
         group.check_invariants();
-        for (place, one) in senders.iter().enumerate() {
+        for (index, sender) in senders.iter().enumerate() {
             assert!(
-                senders[..place].iter().all(|it| it.to != one.to),
+                senders[..index].iter().all(|it| it.to != sender.to),
                 "a member gets one copy at a time"
             );
         }
@@ -422,41 +441,42 @@ impl Replica {
 /// Applies changes from the front of `bytes`, and consumes them. `count` is the number of changes
 /// applied in this slice. `adapt` is called on each change first. Returns `None` if the next change
 /// cannot be decoded.
-fn apply_some(
+fn apply_changes(
     bytes: &mut Bytes,
     count: &mut usize,
     machine: &mut impl StateMachine,
     mut adapt: impl FnMut(&mut Change<'_>),
-) -> Option<Rest> {
-    let mut left = &bytes[..];
-    let before = *count;
-    let rest = loop {
-        if left.is_empty() {
-            break Some(Rest::Idle);
+) -> Option<SliceStatus> {
+    let mut remaining = &bytes[..];
+    let count_before = *count;
+    let status = loop {
+        if remaining.is_empty() {
+            break Some(SliceStatus::Idle);
         }
-        if *count == CHANGES_AT_ONCE {
-            break Some(Rest::More);
+        if *count == CHANGES_PER_STEP_MAX {
+            break Some(SliceStatus::More);
         }
-        let mut after = left;
-        let Some(mut change) = Change::read(&mut after) else {
+        let mut tail = remaining;
+        let Some(mut change) = Change::read(&mut tail) else {
             break None;
         };
         adapt(&mut change);
         *count += 1;
         match machine.apply(&change) {
-            Forgotten::All => left = after,
-            Forgotten::More => break Some(Rest::More),
-            Forgotten::Waiting => break Some(Rest::Reading),
+            RemovalProgress::Done => remaining = tail,
+            RemovalProgress::More => break Some(SliceStatus::More),
+            RemovalProgress::Waiting => break Some(SliceStatus::Reading),
         }
     };
-    let used = bytes.len() - left.len();
-    let more = usize::from(rest == Some(Rest::More)) * price::SLICE;
-    machine
-        .log()
-        .meter
-        .count((*count - before) * price::STORED / 2 + used / price::COPIED + more);
-    bytes.advance(used);
-    rest
+    let consumed = bytes.len() - remaining.len();
+    let extra_cost = usize::from(status == Some(SliceStatus::More)) * price::SLICE;
+    machine.log().meter.count(
+        (*count - count_before) * price::STORE_MESSAGE / 2
+            + consumed / price::COPIED_BYTES_PER_STEP
+            + extra_cost,
+    );
+    bytes.advance(consumed);
+    status
 }
 
 #[cfg(test)]

@@ -24,15 +24,15 @@
 //! Invariant: a slice is sent only once all earlier changes are committed. So a member never misses
 //! a message whose removal is rolled back.
 
-use super::fork_check::Check;
-use super::{Replica, StateMachine, TURN_WAIT_MAX};
+use super::fork_check::ForkCheck;
+use super::{MAX_COMMIT_WAIT, Replica, StateMachine};
 use crate::{Body, Group, Peers, SnapshotStep};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::codec::Put;
-use trunkline_log::{Copied, LOSS_STATE, Log, Position, Rest, Sequence};
+use trunkline_base::codec::Encode;
+use trunkline_log::{CopyStatus, Log, PENDING_LOSS_STATE, Position, Sequence, SliceStatus};
 
 /// Slice kind (the first byte of a slice): a sequence of changes.
 pub(super) const CHANGES: u8 = 1;
@@ -49,23 +49,23 @@ pub(super) struct SnapshotSender {
     pub(super) number: u64,
     phase: Phase,
     /// The next message or hole to send.
-    from: Sequence,
+    cursor: Sequence,
     /// The cursor for [`StateMachine::extend_snapshot`].
-    told: Sequence,
+    owner_cursor: Sequence,
     /// The member's applied index when it accepted the snapshot.
     applied: u64,
-    takes_checks: bool,
+    supports_checks: bool,
     /// Queued slices, each with the log position and the index that must be committed before it is
     /// sent.
     slices: VecDeque<(Position, u64, Bytes)>,
     /// The number of chunks sent, and the number that the member has applied.
-    sent: u64,
-    taken: u64,
+    sent_chunks: u64,
+    acked_chunks: u64,
     /// An upper bound on the bytes of the chunks that are sent but not applied.
-    in_flight: u64,
-    heard_at: Now,
+    in_flight_bytes: u64,
+    last_progress_at: Now,
     offer_at: Now,
-    need: CommitDependency,
+    commit_dependency: CommitDependency,
 }
 
 /// Whether commits depend on the member that receives a snapshot.
@@ -88,169 +88,175 @@ enum Phase {
     Offered,
     Check,
     FirstHoles,
-    Messages(Option<Point>),
-    Holes(Point),
-    Knowledge(Point),
-    States(Point),
+    Messages(Option<SnapshotPoint>),
+    Holes(SnapshotPoint),
+    OwnerState(SnapshotPoint),
+    States(SnapshotPoint),
     /// Contains the index of the point.
     Finished(u64),
 }
 
 #[derive(Debug)]
-struct Point {
+struct SnapshotPoint {
     index: u64,
     next: Sequence,
     erased_at: u64,
-    end: Vec<u8>,
+    end_slice: Vec<u8>,
 }
 
-const PIECE_BYTES: usize = 256 << 10;
-const PIECES_IN_FLIGHT_MAX: u64 = 16;
-const SLICES_WAITING_MAX: usize = 8;
+const CHUNK_BYTES: usize = 256 << 10;
+const CHUNKS_IN_FLIGHT_MAX: u64 = 16;
+const QUEUED_SLICES_MAX: usize = 8;
 /// The point is chosen when this many sequences remain.
-const LEFT_AT_POINT: u64 = 1024;
-const OFFER_EVERY: Duration = Duration::from_millis(100);
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+const POINT_DISTANCE: u64 = 1024;
+const OFFER_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader goes without a commit before it counts as deadlocked, if it has no majority
 /// apart from the members that are waiting for snapshots.
-const STALL_MAX: Duration = Duration::from_secs(1);
+const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl SnapshotSender {
-    pub(super) fn hear(&mut self, step: &SnapshotStep, now: Now) {
+    pub(super) fn handle_step(&mut self, step: &SnapshotStep, now: Now) {
         match (step, &self.phase) {
             (
                 &SnapshotStep::Accept {
                     next,
                     applied,
-                    takes_checks,
+                    supports_checks,
                 },
                 Phase::Offered,
             ) => {
-                self.from = next;
+                self.cursor = next;
                 self.applied = applied;
-                self.takes_checks = takes_checks;
-                self.phase = if takes_checks {
+                self.supports_checks = supports_checks;
+                self.phase = if supports_checks {
                     Phase::Check
                 } else {
                     Phase::FirstHoles
                 };
             }
-            (&SnapshotStep::Taken(pieces), _) => {
-                self.taken = pieces.clamp(self.taken, self.sent);
-                self.in_flight =
-                    (self.in_flight).min((self.sent - self.taken) * PIECE_BYTES as u64);
+            (&SnapshotStep::Ack(chunks), _) => {
+                self.acked_chunks = chunks.clamp(self.acked_chunks, self.sent_chunks);
+                self.in_flight_bytes = (self.in_flight_bytes)
+                    .min((self.sent_chunks - self.acked_chunks) * CHUNK_BYTES as u64);
             }
             _ => return,
         }
-        self.heard_at = now;
+        self.last_progress_at = now;
     }
 
     /// Memory used by the queued and in-flight slices.
     pub(super) fn bytes(&self) -> u64 {
-        let waiting = self.slices.iter().map(|(.., slice)| slice.len() as u64);
-        self.in_flight + waiting.sum::<u64>()
+        let queued = self.slices.iter().map(|(.., slice)| slice.len() as u64);
+        self.in_flight_bytes + queued.sum::<u64>()
     }
 
     /// Queues a check. Like any other slice, it is sent once everything that it depends on is
     /// committed.
-    fn add_check(&mut self, check: Check, log: &Log) {
+    fn add_check(&mut self, check: ForkCheck, log: &Log) {
         let mut slice = vec![CHECK];
         check.write(&mut slice);
         self.slices.push_back((log.end(), 0, slice.into()));
     }
 
     /// Produces the next slice, if possible.
-    fn read(&mut self, machine: &mut impl StateMachine, group: &Group) -> Rest {
+    fn next_slice(&mut self, machine: &mut impl StateMachine, group: &Group) -> SliceStatus {
         let mut slice = vec![CHANGES];
-        let is_near_end = self.from.saturating_add(LEFT_AT_POINT) >= machine.log().next_sequence();
-        let knows_more = match &self.phase {
+        let is_near_end =
+            self.cursor.saturating_add(POINT_DISTANCE) >= machine.log().next_sequence();
+        let has_more_state = match &self.phase {
             Phase::Messages(None) if is_near_end => {
-                machine.extend_snapshot(&mut self.told, None, &mut slice)
+                machine.extend_snapshot(&mut self.owner_cursor, None, &mut slice)
             }
-            Phase::Knowledge(point) => {
-                machine.extend_snapshot(&mut self.told, Some(point.next), &mut slice)
+            Phase::OwnerState(point) => {
+                machine.extend_snapshot(&mut self.owner_cursor, Some(point.next), &mut slice)
             }
             _ => false,
         };
         let log = machine.log();
-        let mut rest = Rest::More;
+        let mut status = SliceStatus::More;
         let mut index = 0;
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
-            phase if knows_more => phase,
+            phase if has_more_state => phase,
             Phase::Verifying(mut next) => match log.verify_messages(&mut next) {
-                Rest::Idle => Phase::Offered,
+                SliceStatus::Idle => Phase::Offered,
                 unfinished => {
-                    rest = unfinished;
+                    status = unfinished;
                     Phase::Verifying(next)
                 }
             },
-            Phase::Check => match Check::before_snapshot(log, group, self.from, self.applied) {
+            Phase::Check => match ForkCheck::before_snapshot(log, group, self.cursor, self.applied)
+            {
                 Some(check) => {
                     self.add_check(check, log);
                     Phase::FirstHoles
                 }
                 None => {
-                    rest = Rest::Reading;
+                    status = SliceStatus::Reading;
                     Phase::Check
                 }
             },
             // Wait until the open changes are proposed, because one of them may be an erasure.
-            Phase::FirstHoles if log.replication().is_some_and(|own| own.has_open_changes()) => {
-                rest = Rest::Reading;
+            Phase::FirstHoles
+                if log
+                    .replication()
+                    .is_some_and(|replication| replication.has_open_changes()) =>
+            {
+                status = SliceStatus::Reading;
                 Phase::FirstHoles
             }
             Phase::FirstHoles => {
                 if log.applied().erased_at > self.applied && self.applied > 0 {
                     slice[0] = ERASURES;
                 }
-                log.copy_holes(&mut 1, self.from.min(log.next_sequence()), &mut slice);
+                log.copy_gaps(&mut 1, self.cursor.min(log.next_sequence()), &mut slice);
                 Phase::Messages(None)
             }
             Phase::Messages(mut point) => {
                 if point.is_none() && is_near_end {
-                    point = Point::now(log, group, self.to);
+                    point = SnapshotPoint::capture(log, group, self.to);
                 }
                 let end = point
                     .as_ref()
                     .map_or_else(|| log.next_sequence(), |point| point.next);
                 match (
-                    log.copy_messages(&mut self.from, end, PIECE_BYTES - 4096, &mut slice),
+                    log.copy_messages(&mut self.cursor, end, CHUNK_BYTES - 4096, &mut slice),
                     point,
                 ) {
-                    (Copied::All, Some(point)) => {
-                        self.from = 1;
+                    (CopyStatus::Done, Some(point)) => {
+                        self.cursor = 1;
                         Phase::Holes(point)
                     }
                     // A corrupt message will be repaired or removed in the meantime.
-                    (copied, point) => {
-                        rest = if copied == Copied::More {
-                            Rest::More
+                    (copy_status, point) => {
+                        status = if copy_status == CopyStatus::More {
+                            SliceStatus::More
                         } else {
-                            Rest::Reading
+                            SliceStatus::Reading
                         };
                         Phase::Messages(point)
                     }
                 }
             }
-            Phase::Holes(point) if self.from < point.next => {
+            Phase::Holes(point) if self.cursor < point.next => {
                 if point.erased_at > self.applied && self.applied > 0 {
                     slice[0] = ERASURES;
                 }
-                log.copy_holes(&mut self.from, point.next, &mut slice);
+                log.copy_gaps(&mut self.cursor, point.next, &mut slice);
                 Phase::Holes(point)
             }
-            Phase::Holes(point) if self.told > 0 => Phase::Knowledge(point),
-            Phase::Knowledge(point) => Phase::States(point),
+            Phase::Holes(point) if self.owner_cursor > 0 => Phase::OwnerState(point),
+            Phase::OwnerState(point) => Phase::States(point),
             Phase::Holes(point) | Phase::States(point) => {
-                if self.takes_checks {
-                    self.add_check(Check::after_snapshot(log, group, point.next), log);
+                if self.supports_checks {
+                    self.add_check(ForkCheck::after_snapshot(log, group, point.next), log);
                 }
-                slice = point.end;
+                slice = point.end_slice;
                 index = point.index;
                 Phase::Finished(index)
             }
             phase @ (Phase::Offered | Phase::Finished(_)) => {
-                rest = Rest::Idle;
+                status = SliceStatus::Idle;
                 phase
             }
         };
@@ -258,7 +264,7 @@ impl SnapshotSender {
         if slice.len() > 1 {
             self.slices.push_back((log.end(), index, slice.into()));
         }
-        rest
+        status
     }
 
     /// Notifies the member that its snapshot is cancelled, because it applies no entries while it
@@ -266,7 +272,7 @@ impl SnapshotSender {
     /// release.
     fn cancel_transfer(&self, group: &mut Group) {
         if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
-            let step = SnapshotStep::Piece {
+            let step = SnapshotStep::Chunk {
                 number: 0,
                 is_last: true,
                 bytes: Bytes::new(),
@@ -277,26 +283,26 @@ impl SnapshotSender {
 
     /// Sends committed slices, up to the limit on chunks in flight.
     fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
-        while self.sent < self.taken + PIECES_IN_FLIGHT_MAX
+        while self.sent_chunks < self.acked_chunks + CHUNKS_IN_FLIGHT_MAX
             && let Some((position, index, slice)) = self.slices.front_mut()
             && log
                 .replication()
-                .is_some_and(|own| own.is_committed(*position))
+                .is_some_and(|replication| replication.is_committed(*position))
             && *index <= group.committed()
         {
-            if self.sent == self.taken {
-                self.heard_at = now;
+            if self.sent_chunks == self.acked_chunks {
+                self.last_progress_at = now;
             }
-            let bytes = slice.split_to(slice.len().min(PIECE_BYTES));
-            self.sent += 1;
-            self.in_flight += bytes.len() as u64;
-            let number = self.sent;
+            let bytes = slice.split_to(slice.len().min(CHUNK_BYTES));
+            self.sent_chunks += 1;
+            self.in_flight_bytes += bytes.len() as u64;
+            let number = self.sent_chunks;
             let is_last = slice.is_empty();
             group.send(
                 self.to,
                 Body::Snapshot(
                     self.number,
-                    SnapshotStep::Piece {
+                    SnapshotStep::Chunk {
                         number,
                         is_last,
                         bytes,
@@ -310,80 +316,82 @@ impl SnapshotSender {
     }
 }
 
-impl Point {
+impl SnapshotPoint {
     /// Returns `None` unless the log is at an entry boundary, at which `member` belongs to the
     /// group.
-    fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
+    fn capture(log: &Log, group: &Group, member: u64) -> Option<SnapshotPoint> {
         let applied = log.applied();
         let is_leading = log.is_leading();
-        let has_entries_out = || {
+        let has_entries_in_flight = || {
             log.replication()
-                .is_some_and(|own| own.has_closed_entries())
+                .is_some_and(|replication| replication.has_closed_entries())
         };
         let index = match is_leading {
-            true if has_entries_out() => group.last().0,
+            true if has_entries_in_flight() => group.last().0,
             // Any later entry is only a membership change, and committing it may require this very
             // member.
             true => group.committed(),
             false => applied.index,
         };
-        if log.replication().is_some_and(|own| own.has_open_changes())
+        if log
+            .replication()
+            .is_some_and(|replication| replication.has_open_changes())
             || !is_leading && index > group.committed()
         {
             return None;
         }
         let (term, members) = group
-            .at(index)
-            .filter(|(_, all)| all.get(member).is_some())?;
-        let mut end = vec![END];
-        end.numbers(&[index, term, applied.erased_at]);
-        members.write(&mut end);
-        log.copy_states(&mut end);
-        Some(Point {
+            .term_and_members_at(index)
+            .filter(|(_, membership)| membership.get(member).is_some())?;
+        let mut end_slice = vec![END];
+        end_slice.put_varints(&[index, term, applied.erased_at]);
+        members.write(&mut end_slice);
+        log.copy_states(&mut end_slice);
+        Some(SnapshotPoint {
             index,
             next: log.next_sequence(),
             erased_at: applied.erased_at,
-            end,
+            end_slice,
         })
     }
 }
 
 /// The gaps left by data loss, including one that the log is about to record.
-fn gaps_of(log: &Log) -> Vec<(Sequence, Sequence)> {
+fn loss_gaps(log: &Log) -> Vec<(Sequence, Sequence)> {
     let losses = log.losses();
     let listed = losses.gaps().map(|gap| (*gap.start(), *gap.end()));
-    let has_lost_end = log.states().contains_key(LOSS_STATE);
+    let has_lost_end = log.states().contains_key(PENDING_LOSS_STATE);
     let end = has_lost_end.then(|| (log.next_sequence(), Sequence::MAX));
     listed.chain(end).collect()
 }
 
 impl Replica {
     /// Whether a snapshot is waiting for the log's changes to be committed.
-    pub(super) fn holds_snapshots(&self) -> bool {
-        let is_reading = |one: &SnapshotSender| {
+    pub(super) fn has_snapshot_awaiting_commit(&self) -> bool {
+        let is_reading = |sender: &SnapshotSender| {
             !matches!(
-                one.phase,
+                sender.phase,
                 Phase::Verifying(_) | Phase::Offered | Phase::Finished(_)
             )
         };
         self.senders
             .iter()
-            .any(|one| !one.slices.is_empty() || is_reading(one))
+            .any(|sender| !sender.slices.is_empty() || is_reading(sender))
     }
 
     /// Whether the log must give up leadership, so that a snapshot can be built from committed
     /// state.
     pub fn is_deadlocked(&self, now: Now) -> bool {
         let since = self.stalled_since;
-        let is_over = |one: &SnapshotSender| match one.need {
+        let has_timed_out = |sender: &SnapshotSender| match sender.commit_dependency {
             CommitDependency::None => false,
             CommitDependency::IfOthersFail(wait) => {
                 since.max(self.group.server_committed_at()).after(wait) <= now
-                    || since.after(TURN_WAIT_MAX.max(wait)) <= now
+                    || since.after(MAX_COMMIT_WAIT.max(wait)) <= now
             }
-            CommitDependency::Certain => since.after(STALL_MAX) <= now,
+            CommitDependency::Certain => since.after(DEADLOCK_TIMEOUT) <= now,
         };
-        self.holds_snapshots() && self.senders.iter().any(is_over)
+        self.has_snapshot_awaiting_commit() && self.senders.iter().any(has_timed_out)
     }
 
     /// Runs one slice of work on the snapshots for lagging members.
@@ -392,19 +400,19 @@ impl Replica {
         machine: &mut impl StateMachine,
         known_peers: &Peers,
         now: Now,
-    ) -> Rest {
+    ) -> SliceStatus {
         let group = &mut self.group;
         let log = machine.log();
         if !log.is_leading() {
-            group.note_committed(log.applied().index);
+            group.mark_committed(log.applied().index);
         }
         // Send no snapshot while messages are missing from the log, because they would look
         // removed.
-        let is_whole =
+        let is_complete =
             log.damage().is_none() || !log.awaits_messages() && log.unlisted_losses().is_empty();
-        let base = group.cache().0;
+        let base = group.cache_extent().0;
         for to in group.take_lagging_members() {
-            if !self.senders.iter().any(|one| one.to == to) {
+            if !self.senders.iter().any(|sender| sender.to == to) {
                 self.senders.push(SnapshotSender {
                     to,
                     number: self.rng.next_u64(),
@@ -413,47 +421,48 @@ impl Replica {
                     } else {
                         Phase::Offered
                     },
-                    from: 0,
-                    told: 0,
+                    cursor: 0,
+                    owner_cursor: 0,
                     applied: 0,
-                    takes_checks: false,
+                    supports_checks: false,
                     slices: VecDeque::new(),
-                    sent: 0,
-                    taken: 0,
-                    in_flight: 0,
-                    heard_at: now,
+                    sent_chunks: 0,
+                    acked_chunks: 0,
+                    in_flight_bytes: 0,
+                    last_progress_at: now,
                     offer_at: now,
-                    need: CommitDependency::None,
+                    commit_dependency: CommitDependency::None,
                 });
             }
         }
-        self.senders.retain_mut(|one| {
-            let server = group.members().get(one.to).map(|it| it.peer);
+        self.senders.retain_mut(|sender| {
+            let server = group.members().get(sender.to).map(|it| it.peer);
             let is_up = server.is_some_and(|it| known_peers.is_up(it));
             // The server's responses are delayed like its heartbeats, and a new snapshot would be
             // no faster.
             let is_late = server.is_some_and(|it| known_peers.is_late(it, now));
-            if is_late || matches!(one.phase, Phase::Verifying(_)) {
-                one.heard_at = now;
+            if is_late || matches!(sender.phase, Phase::Verifying(_)) {
+                sender.last_progress_at = now;
             }
-            let (goal, is_awaited) = match one.phase {
+            let (goal, awaits_response) = match sender.phase {
                 Phase::Offered => (base, true),
                 Phase::Finished(index) => (
                     index.min(base),
-                    one.slices.is_empty() || one.sent > one.taken,
+                    sender.slices.is_empty() || sender.sent_chunks > sender.acked_chunks,
                 ),
-                _ => (base, one.sent > one.taken),
+                _ => (base, sender.sent_chunks > sender.acked_chunks),
             };
-            let is_silent = is_awaited && one.heard_at.after(SILENCE_MAX) <= now;
-            let is_open = group.is_leader() && is_up;
-            let goes_on = is_open && !is_silent && group.progress(one.to, now).matched < goal;
-            if is_open && !goes_on {
-                one.cancel_transfer(group);
+            let is_silent =
+                awaits_response && sender.last_progress_at.after(RESPONSE_TIMEOUT) <= now;
+            let is_reachable = group.is_leader() && is_up;
+            let keep = is_reachable && !is_silent && group.progress(sender.to, now).matched < goal;
+            if is_reachable && !keep {
+                sender.cancel_transfer(group);
             }
-            goes_on
+            keep
         });
         if !self.senders.is_empty() {
-            if group.has_moved_since(self.stalled_since, known_peers, now) {
+            if group.has_progressed_since(self.stalled_since, known_peers, now) {
                 self.stalled_since = now;
             }
             let can_commit = group.is_majority(|voter| {
@@ -462,33 +471,35 @@ impl Replica {
                     && !group.is_joining(voter.peer)
                     && self.senders.iter().all(|it| it.to != voter.id)
             });
-            for one in &mut self.senders {
-                one.need = match (group.members().is_voter(one.to), can_commit) {
+            for sender in &mut self.senders {
+                sender.commit_dependency = match (group.members().is_voter(sender.to), can_commit) {
                     (false, _) => CommitDependency::None,
-                    (true, true) => {
-                        CommitDependency::IfOthersFail(known_peers.patience().saturating_mul(2))
-                    }
+                    (true, true) => CommitDependency::IfOthersFail(
+                        known_peers.stall_timeout().saturating_mul(2),
+                    ),
                     (true, false) => CommitDependency::Certain,
                 };
             }
         }
-        let mut rest = Rest::Idle;
-        for one in self.senders.iter_mut().filter(|_| is_whole) {
-            if matches!(one.phase, Phase::Offered) && one.offer_at <= now {
-                one.offer_at = now.after(OFFER_EVERY);
+        let mut status = SliceStatus::Idle;
+        for sender in self.senders.iter_mut().filter(|_| is_complete) {
+            if matches!(sender.phase, Phase::Offered) && sender.offer_at <= now {
+                sender.offer_at = now.after(OFFER_INTERVAL);
                 let term = group.term();
-                let gaps = gaps_of(machine.log());
+                let gaps = loss_gaps(machine.log());
                 group.send(
-                    one.to,
-                    Body::Snapshot(one.number, SnapshotStep::Offer { term, gaps }),
+                    sender.to,
+                    Body::Snapshot(sender.number, SnapshotStep::Offer { term, gaps }),
                 );
             }
-            one.send(machine.log(), group, now);
-            if one.slices.len() < SLICES_WAITING_MAX && group.share.may_send_snapshot(one.bytes()) {
-                rest = rest.or(one.read(machine, group));
-                one.send(machine.log(), group, now);
+            sender.send(machine.log(), group, now);
+            if sender.slices.len() < QUEUED_SLICES_MAX
+                && group.budget_share.may_send_snapshot(sender.bytes())
+            {
+                status = status.or(sender.next_slice(machine, group));
+                sender.send(machine.log(), group, now);
             }
         }
-        rest
+        status
     }
 }

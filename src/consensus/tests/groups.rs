@@ -10,7 +10,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::testing::seeds;
-use trunkline_wal::{self as wal, Change, MemberEvent, Receipt, Update};
+use trunkline_wal::{self as wal, MemberChange, MemberEvent, MemberUpdate, Receipt};
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 
@@ -21,7 +21,7 @@ struct Node {
     holder: ShardId,
     /// The durable state, and the updates that are not durable yet.
     written: wal::Member,
-    updates: VecDeque<Update>,
+    updates: VecDeque<MemberUpdate>,
     known_peers: Peers,
     promised: Promised,
 }
@@ -55,15 +55,17 @@ impl Node {
     /// Makes one update durable, and checks that a write-ahead log would accept it.
     fn work(&mut self) -> bool {
         (self.group).take_updates(self.shard, |update| self.updates.push_back(update));
-        let Some(Update { number, change, .. }) = self.updates.pop_front() else {
+        let Some(MemberUpdate { number, change, .. }) = self.updates.pop_front() else {
             return false;
         };
         let wal::Member { state, entries } = &mut self.written;
         let base = state.base.0;
         let place = |index: u64| usize::try_from(index - base).expect("few");
         match change {
-            Change::Whole { member, .. } => (self.written, self.holder) = (member, self.shard),
-            Change::Append {
+            MemberChange::Replace { member, .. } => {
+                (self.written, self.holder) = (member, self.shard)
+            }
+            MemberChange::Append {
                 is_early: _,
                 state: new,
                 after,
@@ -75,17 +77,17 @@ impl Node {
                 entries.drain(..place(new.base.0));
                 *state = new;
             }
-            Change::Stored { base, head, .. } => {
+            MemberChange::Stored { base, head, .. } => {
                 entries.drain(..place(base.0));
                 state.base = base;
                 state.head = head;
             }
-            Change::End { .. } => unreachable!("no member is deleted"),
+            MemberChange::End { .. } => unreachable!("no member is deleted"),
         }
         assert_eq!(self.holder, self.shard);
-        let receipt = Receipt::FOUND;
+        let receipt = Receipt::RECOVERED;
         let log = self.group.raft_log.as_mut().expect("it has made an update");
-        log.hear(MemberEvent::Durable { number, receipt });
+        log.handle_event(MemberEvent::Durable { number, receipt });
         true
     }
 }
@@ -131,9 +133,9 @@ impl Net {
     fn cut_off(&mut self, cut: Option<Peer>) {
         for node in &mut self.nodes {
             for peer in PEERS {
-                let presence = Presence {
+                let presence = PeerInfo {
                     is_up: cut != Some(node.known_peers.me) && cut != Some(peer),
-                    ..Presence::default()
+                    ..PeerInfo::default()
                 };
                 node.known_peers.servers.insert(peer, presence);
             }
@@ -160,8 +162,10 @@ impl Net {
             900..950 if group.can_propose() => {
                 group.propose(&self.rng.next_u64().to_le_bytes(), now);
             }
-            950..960 if group.can_propose() => drop(group.read(now)),
-            960..963 if group.can_propose() => group.transfer(PEERS[other].0, "a test asks", now),
+            950..960 if group.can_propose() => drop(group.start_read(now)),
+            960..963 if group.can_propose() => {
+                group.transfer_leadership(PEERS[other].0, "a test asks", now)
+            }
             963..990 => {
                 if other == 0 {
                     self.erased_at = group.committed();
@@ -198,7 +202,7 @@ impl Net {
             {
                 return;
             }
-            group.take(frame, self.now);
+            group.handle_frame(frame, self.now);
             self.finish(place);
         }
     }
@@ -275,7 +279,7 @@ impl Net {
             let index = group.committed();
             if group.is_leader()
                 && known_peers.is_up(Peer(to))
-                && let Some((term, all)) = group.at(index)
+                && let Some((term, all)) = group.term_and_members_at(index)
                 && let Some(node) = self.nodes.iter_mut().find(|it| it.known_peers.me.0 == to)
             {
                 node.group.restore(leader, (index, term), all, self.now);
@@ -293,7 +297,7 @@ impl Net {
             self.latest = (group.term(), BTreeMap::new());
         }
         let is_latest = group.is_leader() && group.term() == self.latest.0;
-        for entry in cache.after(commit.saturating_sub(8).max(cache.base.0)) {
+        for entry in cache.entries_after(commit.saturating_sub(8).max(cache.base.0)) {
             let new = || entry.clone();
             if entry.index <= commit {
                 assert_eq!(self.committed.entry(entry.index).or_insert_with(new), entry);
@@ -336,23 +340,26 @@ impl Net {
         let shard = ShardId(u8::from(self.below(2) == 0));
         let node = &mut self.nodes[place];
         node.shard = shard;
-        node.holder = Receipt::FOUND.shard();
+        node.holder = Receipt::RECOVERED.shard();
         node.updates.clear();
-        let (raft_log, saved) = RaftLog::found(0, &node.written);
+        let (raft_log, saved) = RaftLog::recovered(0, &node.written);
         let saved = saved.expect("a crash does no damage");
         let promised = &node.promised;
         let cache = &saved.cache;
         assert_eq!(saved.identity, node.group.identity());
         assert_eq!(saved.members(), members(&[1, 2, 3], &[]));
-        assert!(cache.hard.term >= promised.term, "{promised:?}");
-        if cache.hard.term == promised.vote.0 {
-            assert_eq!(cache.hard.vote, promised.vote.1);
+        assert!(cache.hard_state.term >= promised.term, "{promised:?}");
+        if cache.hard_state.term == promised.vote.0 {
+            assert_eq!(cache.hard_state.vote, promised.vote.1);
         }
         // Only a later leader replaces entries, and never committed ones.
         let is_latest = promised.ack.0 == self.latest.0;
         let acknowledged = if is_latest { promised.ack.1 } else { 0 };
         for (last, entries) in [
-            (promised.committed.max(cache.hard.commit), &self.committed),
+            (
+                promised.committed.max(cache.hard_state.commit),
+                &self.committed,
+            ),
             (acknowledged, &self.latest.1),
         ] {
             assert!(saved.last().0 >= last, "{promised:?} {:?}", saved.last());
@@ -361,7 +368,7 @@ impl Net {
             }
         }
         let seed = self.rng.next_u64();
-        node.group = Group::restored(saved, node.known_peers.me, Some(raft_log), seed);
+        node.group = Group::from_saved(saved, node.known_peers.me, Some(raft_log), seed);
     }
 }
 

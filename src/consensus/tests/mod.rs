@@ -6,7 +6,7 @@ use super::entry_cache::{LAST_PART, MEMBERS, NUMBER_MAX};
 use super::*;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
 use trunkline_base::clock::Now;
-use trunkline_base::codec::Put;
+use trunkline_base::codec::Encode;
 
 const GROUP: u64 = 7;
 
@@ -72,7 +72,7 @@ fn bytes_of(frame: &Frame) -> Vec<u8> {
 
 fn give(group: &mut Group, bytes: &[u8]) {
     if let Some(frame) = Frame::read(bytes) {
-        group.take(frame, Now::ZERO);
+        group.handle_frame(frame, Now::ZERO);
     }
     group.advance(Now::ZERO);
 }
@@ -142,7 +142,7 @@ fn a_frame_is_read_as_it_was_written() {
     ];
     let next = u64::MAX;
     let applied = 3;
-    let piece = |is_last| SnapshotStep::Piece {
+    let chunk = |is_last| SnapshotStep::Chunk {
         number: 2,
         is_last,
         bytes: b"bytes"[..].into(),
@@ -153,7 +153,7 @@ fn a_frame_is_read_as_it_was_written() {
         Body::Join { is_empty: true },
         Body::Repair(
             7,
-            RepairStep::Ask {
+            RepairStep::Request {
                 group: 1,
                 offset: 2,
                 is_urgent: true,
@@ -161,7 +161,7 @@ fn a_frame_is_read_as_it_was_written() {
         ),
         Body::Repair(
             7,
-            RepairStep::Piece {
+            RepairStep::Chunk {
                 offset: 2,
                 length: 9,
                 bytes: "part".into(),
@@ -179,18 +179,18 @@ fn a_frame_is_read_as_it_was_written() {
         Body::Snapshot(
             1,
             SnapshotStep::Accept {
-                takes_checks: true,
+                supports_checks: true,
                 next,
                 applied,
             },
         ),
-        Body::Snapshot(1, piece(false)),
-        Body::Snapshot(1, piece(true)),
-        Body::Snapshot(1, SnapshotStep::Taken(200)),
-        Body::ReadQuestion { round: 9, term: 4 },
+        Body::Snapshot(1, chunk(false)),
+        Body::Snapshot(1, chunk(true)),
+        Body::Snapshot(1, SnapshotStep::Ack(200)),
+        Body::ReadIndexRequest { round: 9, term: 4 },
         Body::Written { term: 4, index: 9 },
-        Body::ReadAnswer {
-            answer: ReadIndex { round: 9, index: 3 },
+        Body::ReadIndexResponse {
+            read_index: ReadIndex { round: 9, index: 3 },
             term: 4,
         },
     ];
@@ -232,7 +232,7 @@ fn malformed_and_newer_frames_are_not_read() {
         )))
     };
     let mut endless = changed(|_| {});
-    endless.numbers(&[3, u64::MAX]);
+    endless.put_varints(&[3, u64::MAX]);
     assert!(Frame::read(&changed(|_| {})).is_some());
     for (what, bytes) in [
         ("a newer version", with_byte(0, VERSION + 1)),

@@ -17,18 +17,18 @@ use trunkline_base::clock::Now;
 
 /// How much of its timeouts a member has used up.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct TimeoutState {
     /// How long a follower has waited for its leader, or a leader for a majority.
     waited: WaitTime,
     disk_lag: DiskLag,
 }
 
-impl Patience {
-    pub(super) fn forget_silence(&mut self) {
+impl TimeoutState {
+    pub(super) fn reset_silence(&mut self) {
         self.waited = WaitTime::default();
     }
 
-    pub(super) fn forget_disk_lag(&mut self) {
+    pub(super) fn reset_disk_lag(&mut self) {
         self.disk_lag = DiskLag::default();
     }
 }
@@ -45,23 +45,27 @@ struct DiskLag {
     /// The other voter has written the entries up to this index.
     index: u64,
     /// How long the leader has failed to write those entries.
-    behind: WaitTime,
+    lagging_for: WaitTime,
 }
 
 /// Waiting time is divided by this while the awaited server is known to be slow.
 const SLOW_DIVISOR: u32 = 8;
 /// Interval at which a follower asks a silent leader for a heartbeat.
-const ASK_EVERY_MILLIS: u32 = 1000;
+const PROBE_INTERVAL_MILLIS: u32 = 1000;
 
 impl WaitTime {
-    pub(super) fn add(&mut self, time: Duration, is_slow: bool) {
-        let time = if is_slow { time / SLOW_DIVISOR } else { time };
-        let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+    pub(super) fn add(&mut self, elapsed: Duration, is_slow: bool) {
+        let elapsed = if is_slow {
+            elapsed / SLOW_DIVISOR
+        } else {
+            elapsed
+        };
+        let millis = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
         self.millis = self.millis.saturating_add(millis);
     }
 
-    pub(super) fn is_over(self, known_peers: &Peers) -> bool {
-        Duration::from_millis(self.millis.into()) >= known_peers.patience()
+    pub(super) fn has_expired(self, known_peers: &Peers) -> bool {
+        Duration::from_millis(self.millis.into()) >= known_peers.stall_timeout()
     }
 }
 
@@ -72,20 +76,20 @@ impl Group {
         // frame has arrived since the last tick. Keeping the value low also stops the member from
         // voting for anyone else.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
-            self.patience.waited = WaitTime::default();
+            self.timeouts.waited = WaitTime::default();
         }
         let Some(leader) = self.leader() else {
             return true;
         };
-        let before = self.patience.waited.millis / ASK_EVERY_MILLIS;
+        let previous_probes = self.timeouts.waited.millis / PROBE_INTERVAL_MILLIS;
         let is_late = known_peers.is_late(leader, now);
-        self.patience.waited.add(TICK, is_late);
+        self.timeouts.waited.add(TICK, is_late);
         // The leader may be quiescent (idle, and sending no heartbeats), while something has woken
         // only this member. A join request makes the leader send a heartbeat.
-        if self.patience.waited.millis / ASK_EVERY_MILLIS > before {
+        if self.timeouts.waited.millis / PROBE_INTERVAL_MILLIS > previous_probes {
             self.send_join_request(leader);
         }
-        self.patience.waited.is_over(known_peers)
+        self.timeouts.waited.has_expired(known_peers)
     }
 
     /// Runs one tick of a leader. Every [`ELECTION_TICKS`], raft-rs makes the leader step down
@@ -93,26 +97,27 @@ impl Group {
     pub(super) fn tick_leader(&mut self, known_peers: &Peers, now: Now) {
         self.track_disk_lag(known_peers, now);
         let is_due = self.node.raft.election_elapsed + 1 >= ELECTION_TICKS;
-        let waits = is_due && self.waits_for_majority(known_peers, now);
-        self.node.raft.check_quorum = !waits;
+        let keep_waiting = is_due && self.waits_for_majority(known_peers, now);
+        self.node.raft.check_quorum = !keep_waiting;
         self.node.tick();
         self.node.raft.check_quorum = true;
         if is_due {
-            self.repeat_commit(known_peers, now);
+            self.resend_commit(known_peers, now);
         }
     }
 
     /// A restarted member learns the commit index from an append or when the group quiesces, but
     /// not from a heartbeat. So if a lagging member keeps the group from quiescing, the leader
     /// resends the commit index.
-    fn repeat_commit(&mut self, known_peers: &Peers, now: Now) {
+    fn resend_commit(&mut self, known_peers: &Peers, now: Now) {
         let last = self.last().0;
         let others = self.members().0.iter();
-        let up = others.filter(|it| it.peer != self.me && known_peers.is_up(it.peer));
-        let has_all = |id: &u64| self.progress(*id, now).matched == last;
-        let (current, behind): (Vec<u64>, Vec<u64>) = up.map(|it| it.id).partition(has_all);
-        if self.is_leader() && !behind.is_empty() {
-            for id in current {
+        let up = others.filter(|it| it.peer != self.local_peer && known_peers.is_up(it.peer));
+        let has_all_entries = |id: &u64| self.progress(*id, now).matched == last;
+        let (up_to_date, lagging): (Vec<u64>, Vec<u64>) =
+            up.map(|it| it.id).partition(has_all_entries);
+        if self.is_leader() && !lagging.is_empty() {
+            for id in up_to_date {
                 self.node.raft.send_append(id);
             }
         }
@@ -120,48 +125,48 @@ impl Group {
 
     fn waits_for_majority(&mut self, known_peers: &Peers, now: Now) -> bool {
         let raft = &self.node.raft;
-        let has_answered = |voter: &Member| {
+        let has_responded = |voter: &Member| {
             voter.id == raft.id || raft.prs().get(voter.id).is_some_and(|it| it.recent_active)
         };
-        if self.is_majority(has_answered) {
-            self.patience.waited = WaitTime::default();
+        if self.is_majority(has_responded) {
+            self.timeouts.waited = WaitTime::default();
             return false;
         }
-        let is_held_up = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
+        let is_delayed = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
         let period = TICK * u32::try_from(ELECTION_TICKS).expect("ELECTION_TICKS fits in a u32");
-        let began_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(period));
+        let period_start = Now::from_duration(now.since(Now::ZERO).saturating_sub(period));
         // Heartbeats cannot overtake the bytes in flight, and a link may slow down while those are
         // in flight.
-        let is_slow = self.is_majority(|voter| has_answered(voter) || is_held_up(voter.peer))
-            || self.has_moved_since(began_at, known_peers, now);
-        self.patience.waited.add(period, is_slow);
+        let is_slow = self.is_majority(|voter| has_responded(voter) || is_delayed(voter.peer))
+            || self.has_progressed_since(period_start, known_peers, now);
+        self.timeouts.waited.add(period, is_slow);
         self.is_majority(|voter| known_peers.is_up(voter.peer))
-            && !self.patience.waited.is_over(known_peers)
+            && !self.timeouts.waited.has_expired(known_peers)
     }
 
-    pub(super) fn is_majority(&self, counts: impl Fn(&Member) -> bool) -> bool {
+    pub(super) fn is_majority(&self, predicate: impl Fn(&Member) -> bool) -> bool {
         let voters = || self.members().voters();
-        voters().filter(|voter| counts(voter)).count() >= majority(voters().count())
+        voters().filter(|voter| predicate(voter)).count() >= majority(voters().count())
     }
 
     fn track_disk_lag(&mut self, known_peers: &Peers, now: Now) {
-        if self.node.raft.raft_log.persisted < self.patience.disk_lag.index {
-            return self.patience.disk_lag.behind.add(TICK, false);
+        if self.node.raft.raft_log.persisted < self.timeouts.disk_lag.index {
+            return self.timeouts.disk_lag.lagging_for.add(TICK, false);
         }
-        self.patience.disk_lag = DiskLag {
+        self.timeouts.disk_lag = DiskLag {
             index: self.written_elsewhere(known_peers, now),
-            behind: WaitTime::default(),
+            lagging_for: WaitTime::default(),
         };
     }
 
     /// The highest index written by another voter that could take over immediately.
     fn written_elsewhere(&self, known_peers: &Peers, now: Now) -> u64 {
-        let able = self.members().voters().filter(|voter| {
-            voter.peer != self.me
+        let eligible = self.members().voters().filter(|voter| {
+            voter.peer != self.local_peer
                 && known_peers.can_lead(voter.peer)
                 && !known_peers.is_slow(voter.peer, now)
         });
-        let written = able.map(|voter| self.progress(voter.id, now).matched);
+        let written = eligible.map(|voter| self.progress(voter.id, now).matched);
         written.max().unwrap_or(0)
     }
 
@@ -169,10 +174,10 @@ impl Group {
     /// written. [`Group::successor`] then finds such a voter.
     #[inline]
     pub fn has_slower_disk(&self, known_peers: &Peers, now: Now) -> bool {
-        let DiskLag { index, behind } = self.patience.disk_lag;
+        let DiskLag { index, lagging_for } = self.timeouts.disk_lag;
         self.node.raft.raft_log.persisted < index
             && self.is_leader()
-            && behind.is_over(known_peers)
+            && lagging_for.has_expired(known_peers)
             && self.written_elsewhere(known_peers, now) >= index
     }
 }

@@ -1,6 +1,6 @@
 //! Tests three members with paused threads, and with slow or lost frames.
 
-use crate::{Frame, Group, Identity, Liveness, Member, Members, Peer, Peers, Presence};
+use crate::{Frame, Group, Identity, Liveness, Member, Members, Peer, PeerInfo, Peers};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -14,7 +14,7 @@ struct Node {
     /// Incoming frames, each with its arrival time.
     inbox: VecDeque<(Now, Vec<u8>)>,
     runs: bool,
-    beats: bool,
+    heartbeats: bool,
     is_deaf: bool,
 }
 
@@ -28,10 +28,10 @@ struct Net {
 impl Net {
     fn new(seed: u64, delay_max: u32) -> Net {
         let all = Liveness::default();
-        let presence = |peer: Peer| Presence {
+        let presence = |peer: Peer| PeerInfo {
             is_up: true,
-            signs: all.of(&peer.to_string()),
-            ..Presence::default()
+            liveness: all.handle_for(&peer.to_string()),
+            ..PeerInfo::default()
         };
         let voter = |peer: Peer| Member {
             id: peer.0,
@@ -55,7 +55,7 @@ impl Net {
                 },
                 inbox: VecDeque::new(),
                 runs: true,
-                beats: true,
+                heartbeats: true,
                 is_deaf: false,
             }
         };
@@ -85,9 +85,9 @@ impl Net {
     fn turn(&mut self, place: usize) {
         let node = &mut self.nodes[place];
         let now = self.now;
-        if node.beats {
+        if node.heartbeats {
             let own = &node.known_peers.servers[&PEERS[place]];
-            own.signs.record_heartbeat(false, now);
+            own.liveness.record_heartbeat(false, now);
         }
         if !node.runs {
             return;
@@ -95,7 +95,8 @@ impl Net {
         while node.inbox.front().is_some_and(|(at, _)| *at <= now) {
             let (_, bytes) = node.inbox.pop_front().expect("it is there");
             if !node.is_deaf {
-                node.group.take(Frame::read(&bytes).expect("a frame"), now);
+                node.group
+                    .handle_frame(Frame::read(&bytes).expect("a frame"), now);
                 node.group.advance(now);
             }
         }
@@ -113,7 +114,7 @@ impl Net {
     fn set_paused(&mut self, places: &[usize], is_paused: bool) {
         for place in places {
             self.nodes[*place].runs = !is_paused;
-            self.nodes[*place].beats = !is_paused;
+            self.nodes[*place].heartbeats = !is_paused;
         }
     }
 

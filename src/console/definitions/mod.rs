@@ -15,7 +15,7 @@
 //! | `outcome` | the configuration that the server would store |
 //! | `diagnostics` | the keys that the server's parser rejects or ignores |
 
-mod mistakes;
+mod diagnostics;
 mod outcome;
 
 use data_encoding::BASE64URL_NOPAD;
@@ -31,12 +31,12 @@ use trunkline_jetstream::consumer::config::ConsumerConfig;
 use trunkline_jetstream::json::{self, UnknownFields};
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 
 /// The limits of one request. The client, `web/jetstream.js`, stays within them. `BYTES_MAX`
 /// applies after decompression. It has space for an update whose old and new configurations both
 /// have the largest allowed metadata.
-const QUESTIONS_MAX: usize = 200;
+const DEFINITIONS_MAX: usize = 200;
 const BYTES_MAX: usize = 512 * 1024;
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -82,28 +82,31 @@ struct Difference {
     wanted: Value,
 }
 
-pub(crate) async fn definitions(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(crate) async fn definitions(
+    context: &MonitorContext,
+    query: &Query,
+) -> Result<Reply, Rejection> {
     let unknown = match &context.server_state.options.jetstream {
         Some(options) if !options.strict => UnknownFields::Ignore,
-        _ => UnknownFields::Refuse,
+        _ => UnknownFields::Reject,
     };
-    let mut readings = Vec::new();
-    for question in unpack(query.text("packed")).map_err(Refusal::Bad)? {
-        let reading = match question.kind {
-            Kind::Stream => read::<StreamConfig>(&question, unknown),
-            Kind::Consumer => read::<ConsumerConfig>(&question, unknown),
+    let mut results = Vec::new();
+    for request in decode_requests(query.text("packed")).map_err(Rejection::BadRequest)? {
+        let result = match request.kind {
+            Kind::Stream => check_definition::<StreamConfig>(&request, unknown),
+            Kind::Consumer => check_definition::<ConsumerConfig>(&request, unknown),
         };
-        readings.push(reading.unwrap_or_else(|error| DefinitionResult {
+        results.push(result.unwrap_or_else(|error| DefinitionResult {
             error: Some(error),
             ..DefinitionResult::default()
         }));
         // Yield, because health checks run on this thread too.
         yield_now().await;
     }
-    Ok(Reply::page(JSON, json::write(&readings)))
+    Ok(Reply::page(JSON, json::write(&results)))
 }
 
-fn unpack(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
+fn decode_requests(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
     let compressed = (BASE64URL_NOPAD.decode(packed.as_bytes()))
         .map_err(|error| format!("packed is not base64 for URLs: {error}"))?;
     let mut text = Vec::new();
@@ -113,32 +116,35 @@ fn unpack(packed: &str) -> Result<Vec<DefinitionRequest>, String> {
     if text.len() > BYTES_MAX {
         return Err(format!("packed has more than {BYTES_MAX} bytes"));
     }
-    let questions: Vec<DefinitionRequest> = serde_json::from_slice(&text)
+    let requests: Vec<DefinitionRequest> = serde_json::from_slice(&text)
         .map_err(|error| format!("packed is not a list of definitions: {error}"))?;
-    if questions.len() > QUESTIONS_MAX {
-        return Err(format!("packed has more than {QUESTIONS_MAX} definitions"));
+    if requests.len() > DEFINITIONS_MAX {
+        return Err(format!(
+            "packed has more than {DEFINITIONS_MAX} definitions"
+        ));
     }
-    Ok(questions)
+    Ok(requests)
 }
 
 /// Checks one configuration.
 ///
 /// # Errors
 /// If a configuration cannot be parsed.
-fn read<T: Definition>(
-    question: &DefinitionRequest,
+fn check_definition<T: Definition>(
+    request: &DefinitionRequest,
     unknown: UnknownFields,
 ) -> Result<DefinitionResult, String> {
-    let (given, mut hints) = mistakes::read::<T>(&question.config, unknown)?;
-    let existing = (question.existing.as_ref())
+    let (parsed, mut hints) = diagnostics::read::<T>(&request.config, unknown)?;
+    let existing = (request.existing.as_ref())
         .map(|text| T::read(text.as_bytes(), UnknownFields::Ignore))
         .transpose()?;
-    hints.extend(given.warning());
-    let (config, error) = match given.stored(existing.as_ref(), question.consumer_limits) {
+    hints.extend(parsed.warning());
+    let (config, error) = match parsed.effective_config(existing.as_ref(), request.consumer_limits)
+    {
         Ok(stored) => (stored.settings(), None),
-        Err(error) => (given.settings(), Some(error.description.into_owned())),
+        Err(error) => (parsed.settings(), Some(error.description.into_owned())),
     };
-    let differences = existing.map(|it| differences(&it.settings(), &config));
+    let differences = existing.map(|old| differences(&old.settings(), &config));
     Ok(DefinitionResult {
         config: Some(config),
         error,
@@ -147,14 +153,14 @@ fn read<T: Definition>(
     })
 }
 
-fn differences(now: &Value, wanted: &Value) -> Vec<Difference> {
-    let both = [now, wanted].into_iter().filter_map(Value::as_object);
-    let keys: BTreeSet<&String> = both.flat_map(serde_json::Map::keys).collect();
-    let changed = keys.into_iter().filter(|key| now[key] != wanted[key]);
+fn differences(current: &Value, proposed: &Value) -> Vec<Difference> {
+    let objects = [current, proposed].into_iter().filter_map(Value::as_object);
+    let keys: BTreeSet<&String> = objects.flat_map(serde_json::Map::keys).collect();
+    let changed = keys.into_iter().filter(|key| current[key] != proposed[key]);
     let difference = |key: &String| Difference {
         key: key.clone(),
-        now: now[key].clone(),
-        wanted: wanted[key].clone(),
+        now: current[key].clone(),
+        wanted: proposed[key].clone(),
     };
     changed.map(difference).collect()
 }

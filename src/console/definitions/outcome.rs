@@ -8,12 +8,12 @@
 
 use serde::Serialize;
 use serde_json::Value;
-use trunkline_jetstream::config::extensions::{Metadata, OF_CONSUMERS, OF_STREAMS};
+use trunkline_jetstream::config::extensions::{CONSUMER_EXTENSIONS, Metadata, STREAM_EXTENSIONS};
 use trunkline_jetstream::config::{
     self as streams, AccountLimits, ConsumerLimits, ServerLimits, StreamConfig,
 };
 use trunkline_jetstream::config_readers::ReadConfig;
-use trunkline_jetstream::consumer::config::{self as consumers, ConsumerConfig, Surroundings};
+use trunkline_jetstream::consumer::config::{self as consumers, ConfigContext, ConsumerConfig};
 use trunkline_jetstream::errors::ApiError;
 use trunkline_jetstream::json::Nanos;
 
@@ -21,7 +21,11 @@ use trunkline_jetstream::json::Nanos;
 pub(super) trait Definition: ReadConfig + Serialize {
     /// The configuration that the server would store in place of `existing`. `limits` are those of
     /// a consumer's stream.
-    fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError>;
+    fn effective_config(
+        &self,
+        existing: Option<&Self>,
+        limits: ConsumerLimits,
+    ) -> Result<Self, ApiError>;
 
     /// A warning about metadata that probably does not have the intended effect.
     fn warning(&self) -> Option<String>;
@@ -32,19 +36,23 @@ pub(super) trait Definition: ReadConfig + Serialize {
 }
 
 impl Definition for StreamConfig {
-    fn stored(&self, existing: Option<&Self>, _: ConsumerLimits) -> Result<Self, ApiError> {
+    fn effective_config(
+        &self,
+        existing: Option<&Self>,
+        _: ConsumerLimits,
+    ) -> Result<Self, ApiError> {
         let account = AccountLimits::default();
         let server = ServerLimits::default();
         let mut config = streams::check(self.clone(), &account, &server)?;
         if self.duplicate_window == Nanos::ZERO {
-            let kept = existing.map_or(Nanos::ZERO, |it| it.duplicate_window);
+            let existing_window = existing.map_or(Nanos::ZERO, |old| old.duplicate_window);
             config.duplicate_window = match config.max_age {
-                Nanos::ZERO => kept,
-                age => kept.min(age),
+                Nanos::ZERO => existing_window,
+                age => existing_window.min(age),
             };
         }
         let Some(existing) = existing else {
-            return streams::check_switches(None, &config).map(|()| config);
+            return streams::check_extension_values(None, &config).map(|()| config);
         };
         // A mirror inherits `mirror_direct` from an origin in the same account. This endpoint
         // cannot see the origin, so keep the existing value.
@@ -55,21 +63,25 @@ impl Definition for StreamConfig {
     }
 
     fn warning(&self) -> Option<String> {
-        let text = OF_STREAMS.warning(&user_metadata(&self.metadata))?;
-        Some(sentence(&text))
+        let text = STREAM_EXTENSIONS.warning(&user_metadata(&self.metadata))?;
+        Some(to_sentence(&text))
     }
 
     fn settings(&self) -> Value {
-        let own = StreamConfig {
+        let user_config = StreamConfig {
             metadata: user_metadata(&self.metadata),
             ..self.clone()
         };
-        serde_json::to_value(own).unwrap_or_default()
+        serde_json::to_value(user_config).unwrap_or_default()
     }
 }
 
 impl Definition for ConsumerConfig {
-    fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError> {
+    fn effective_config(
+        &self,
+        existing: Option<&Self>,
+        limits: ConsumerLimits,
+    ) -> Result<Self, ApiError> {
         let mut config = self.clone();
         if config.name.is_empty() {
             config.name.clone_from(&config.durable);
@@ -80,17 +92,17 @@ impl Definition for ConsumerConfig {
             ..StreamConfig::default()
         };
         let account = AccountLimits::default();
-        consumers::fill_in(&mut config, &around(&stream, &account), false)?;
+        consumers::fill_defaults(&mut config, &consumer_context(&stream, &account), false)?;
         if self.max_ack_pending == 0 {
-            config.max_ack_pending = existing.map_or(0, |it| it.max_ack_pending);
+            config.max_ack_pending = existing.map_or(0, |old| old.max_ack_pending);
         }
         if self.max_batch == 0 {
-            config.max_batch = existing.map_or(0, |it| it.max_batch);
+            config.max_batch = existing.map_or(0, |old| old.max_batch);
         }
         // Validate without the stream's current consumer limits. The user may be importing several
         // definitions, one of which changes those limits first.
         stream.consumer_limits = ConsumerLimits::default();
-        consumers::check(&config, &around(&stream, &account))?;
+        consumers::check(&config, &consumer_context(&stream, &account))?;
         if let Some(existing) = existing {
             consumers::update(existing, &config, false)?;
         }
@@ -98,22 +110,22 @@ impl Definition for ConsumerConfig {
     }
 
     fn warning(&self) -> Option<String> {
-        let text = OF_CONSUMERS.warning(&user_metadata(&self.metadata))?;
-        Some(sentence(&text))
+        let text = CONSUMER_EXTENSIONS.warning(&user_metadata(&self.metadata))?;
+        Some(to_sentence(&text))
     }
 
     fn settings(&self) -> Value {
-        let own = ConsumerConfig {
+        let user_config = ConsumerConfig {
             metadata: user_metadata(&self.metadata),
             pause_until: None,
             ..self.clone()
         };
-        serde_json::to_value(own).unwrap_or_default()
+        serde_json::to_value(user_config).unwrap_or_default()
     }
 }
 
-fn around<'a>(stream: &'a StreamConfig, account: &'a AccountLimits) -> Surroundings<'a> {
-    Surroundings {
+fn consumer_context<'a>(stream: &'a StreamConfig, account: &'a AccountLimits) -> ConfigContext<'a> {
+    ConfigContext {
         stream,
         account,
         max_ack_pending: 0,
@@ -122,14 +134,14 @@ fn around<'a>(stream: &'a StreamConfig, account: &'a AccountLimits) -> Surroundi
 }
 
 fn user_metadata(metadata: &Metadata) -> Metadata {
-    let mut own = metadata.clone();
-    own.retain(|key, _| !key.starts_with("_nats."));
-    own
+    let mut filtered = metadata.clone();
+    filtered.retain(|key, _| !key.starts_with("_nats."));
+    filtered
 }
 
 /// Turns a server warning into a sentence. The warning starts with a verb, and may end with a
 /// question mark.
-fn sentence(warning: &str) -> String {
+fn to_sentence(warning: &str) -> String {
     let end = if warning.ends_with('?') { "" } else { "." };
     format!("It {warning}{end}")
 }

@@ -7,47 +7,55 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::reply::Rejection;
 use trunkline_monitor::troubles::account_limits::{self, Limit};
-use trunkline_monitor::troubles::census::Census;
+use trunkline_monitor::troubles::census::Snapshot;
 
 /// Returns all matching rows, unsorted and with a sort value of 0, because their order is known
 /// only after the servers' numbers have been summed.
 pub(super) async fn part(
     context: &MonitorContext,
-    census: &Census,
-    wanted: &ListQuery,
+    snapshot: &Snapshot,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
-    let figures = context.surveyor.scan().await?.accounts().await?;
-    let stored = account_limits::stored(census);
-    let all = context.accounts().filter(|(_, one)| {
-        matches_filter(query, "acc", &one.name)
-            && wanted.matches_search(&format!("{} {}", one.name, one.tag()).to_lowercase())
+) -> Result<Part, Rejection> {
+    let stats = context.collector.scan().await?.accounts().await?;
+    let stream_usage = account_limits::stream_usage(snapshot);
+    let accounts = context.accounts().filter(|(_, account)| {
+        matches_filter(query, "acc", &account.name)
+            && list_query.matches_search(
+                &format!("{} {}", account.name, account.display_name()).to_lowercase(),
+            )
     });
-    let rows = all.map(|(id, account)| {
-        let own = figures.of(id);
-        let stored = stored.get(&*account.name).copied().unwrap_or_default();
+    let rows = accounts.map(|(id, account)| {
+        let account_stats = stats.get(id);
+        let stream_usage = stream_usage
+            .get(&*account.name)
+            .copied()
+            .unwrap_or_default();
         let limits = Limit::ALL.into_iter();
         let limits: BTreeMap<_, _> = limits
-            .filter_map(|it| Some((it.key(), it.of(account)?)))
+            .filter_map(|it| Some((it.key(), it.value_for(account)?)))
             .collect();
         let row = json!({
             "account": account.name,
-            "name": account.tag(),
-            "connections": own.sums.connections,
+            "name": account.display_name(),
+            "connections": account_stats.open.connections,
             "leafnodes": context.server_state.accounts.get(id).map_or(0, |it| it.leafnodes()),
-            "subscriptions": own.subscriptions,
-            "in_msgs": own.received().messages,
-            "out_msgs": own.sent().messages,
-            "slow_consumers": own.ended.slow_consumers,
-            "streams": stored.streams,
-            "bytes": stored.bytes,
-            "file_bytes": stored.file_bytes,
-            "memory_bytes": stored.memory_bytes,
+            "subscriptions": account_stats.subscriptions,
+            "in_msgs": account_stats.received().messages,
+            "out_msgs": account_stats.sent().messages,
+            "slow_consumers": account_stats.closed.slow_consumers,
+            "streams": stream_usage.streams,
+            "bytes": stream_usage.bytes,
+            "file_bytes": stream_usage.file_bytes,
+            "memory_bytes": stream_usage.memory_bytes,
             "limits": limits,
         });
-        ((0, format!("{} {}", account.tag(), account.name)), row)
+        (
+            (0, format!("{} {}", account.display_name(), account.name)),
+            row,
+        )
     });
     let rows: Vec<_> = rows.collect();
     Ok(Part {

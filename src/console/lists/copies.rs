@@ -6,38 +6,38 @@ use super::parts::severity_key;
 use serde_json::json;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::Refusal;
-use trunkline_monitor::troubles::census::{Census, local_origins};
+use trunkline_monitor::reply::Rejection;
+use trunkline_monitor::troubles::census::{Snapshot, local_origins};
 
 /// Returns this server's part of the cluster-wide list: the mirrors and sourcing streams of the
 /// stream that the query parameters `acc` and `stream` name, those with alerts first. Each row's
 /// `origin` holds the state of its link to that stream.
 pub(super) async fn part(
     context: &MonitorContext,
-    census: &Census,
-    wanted: &ListQuery,
+    snapshot: &Snapshot,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
+) -> Result<Part, Rejection> {
     let account = query.text("acc");
     let origin = query.text("stream");
-    let Some((id, _)) = context.account_named(account) else {
+    let Some((account_id, _)) = context.account_named(account) else {
         return Ok(Part::default());
     };
-    let rows = census.streams.iter();
+    let rows = snapshot.streams.iter();
     let rows = rows.filter(|row| {
-        row.shown.account == account && row.shown.origins.iter().any(|it| it == origin)
+        row.data.account == account && row.data.origins.iter().any(|name| name == origin)
     });
     let rows = rows.map(|row| {
-        let figure = severity_key(row.shown.trouble.as_ref(), 0);
-        (largest_first(figure), &*row.key, &row.shown)
+        let sort_value = severity_key(row.data.trouble.as_ref(), 0);
+        (largest_first(sort_value), &*row.key, &row.data)
     });
-    let mut part = wanted.part(rows, |one| json!(one));
-    let scan = context.surveyor.scan().await?;
+    let mut part = list_query.build_part(rows, |item| json!(item));
+    let scan = context.collector.scan().await?;
     for (_, row) in &mut part.rows {
         let name = row["name"].as_str().unwrap_or_default();
-        if let Some((_, info)) = scan.stream(id, name).await? {
+        if let Some((_, info)) = scan.stream(account_id, name).await? {
             row["is_mirror"] = json!(info.mirror.is_some());
-            row["origin"] = json!(local_origins(&info).find(|one| one.name == origin));
+            row["origin"] = json!(local_origins(&info).find(|item| item.name == origin));
         }
     }
     Ok(part)

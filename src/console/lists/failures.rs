@@ -10,40 +10,39 @@ use super::parts::matches_filter;
 use serde_json::json;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::Refusal;
-use trunkline_monitor::troubles::failures::{self, Listed};
+use trunkline_monitor::reply::Rejection;
+use trunkline_monitor::troubles::failures::{self, FailureRow};
 
 pub(super) async fn part(
     context: &MonitorContext,
-    wanted: &ListQuery,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
+) -> Result<Part, Rejection> {
     let recent = failures::recent(context).await?;
     let with_expected = query.boolean("expected")?;
-    let rows = recent.iter().map(|row| Listed::new(context, row));
-    let rows = rows.filter(|one| {
+    let rows = recent.iter().map(|row| FailureRow::new(context, row));
+    let rows = rows.filter(|row| {
         let names = [
-            ("acc", one.account),
-            ("stream", one.stream),
-            ("consumer", one.consumer),
-            ("failure", &one.failure),
+            ("acc", row.account),
+            ("stream", row.stream),
+            ("consumer", row.consumer),
+            ("failure", &row.failure),
         ];
-        (with_expected || !one.expected || !query.text("failure").is_empty())
+        (with_expected || !row.expected || !query.text("failure").is_empty())
             && names
                 .iter()
-                .all(|(argument, name)| matches_filter(query, argument, name))
+                .all(|(parameter, name)| matches_filter(query, parameter, name))
     });
-    let keyed: Vec<_> = rows.map(|one| (one.words(), one)).collect();
-    let found = keyed
+    let keyed: Vec<_> = rows.map(|row| (row.search_text(), row)).collect();
+    let matching = keyed
         .iter()
-        .filter(|(key, _)| wanted.matches_search(&key.to_lowercase()));
-    let figure = |one: &Listed<'_>| match wanted.sort {
-        "last" => one.quiet_millis,
-        _ => largest_first(one.count),
+        .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()));
+    let sort_value = |row: &FailureRow<'_>| match list_query.sort {
+        "last" => row.quiet_millis,
+        _ => largest_first(row.count),
     };
-    Ok(
-        wanted.part(found.map(|(key, one)| (figure(one), &**key, one)), |one| {
-            json!(one)
-        }),
-    )
+    Ok(list_query.build_part(
+        matching.map(|(key, row)| (sort_value(row), &**key, row)),
+        |row| json!(row),
+    ))
 }

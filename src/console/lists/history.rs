@@ -9,13 +9,13 @@ use trunkline_jetstream::history::Event;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::events::{is_major, public_json, summary};
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::reply::Rejection;
 
 pub(super) fn part(
     context: &MonitorContext,
-    wanted: &ListQuery,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
+) -> Result<Part, Rejection> {
     let only_major = query.boolean("major")?;
     let with_clients = query.boolean("clients")?;
     let is_search = !query.text("search").is_empty();
@@ -25,7 +25,7 @@ pub(super) fn part(
             && matches_filter(query, "stream", &event.stream)
             && matches_filter(query, "consumer", &event.consumer)
             && (!only_major || is_major(event))
-            && (!is_search || wanted.matches_search(&searched_text(event, with_clients)))
+            && (!is_search || list_query.matches_search(&searched_text(event, with_clients)))
     });
     // Events from one iteration of a shard's event loop share a timestamp, so their IDs break the
     // tie. The ID's bytes are inverted, so that the newest sorts first.
@@ -45,15 +45,15 @@ pub(super) fn part(
         let time = event.time.nanos().try_into().unwrap_or(0);
         (largest_first(time), &**key, *event)
     });
-    Ok(wanted.part(rows, |event| public_json(event, with_clients)))
+    Ok(list_query.build_part(rows, |event| public_json(event, with_clients)))
 }
 
 fn searched_text(event: &Event, with_clients: bool) -> String {
-    let mut words = vec![summary(event)];
-    words.extend([&event.account, &event.stream, &event.consumer].map(String::clone));
+    let mut terms = vec![summary(event)];
+    terms.extend([&event.account, &event.stream, &event.consumer].map(String::clone));
     let changes = event.changes.iter();
-    words.extend(changes.map(|it| format!("{} {} {}", it.field, it.old, it.new)));
+    terms.extend(changes.map(|it| format!("{} {} {}", it.field, it.old, it.new)));
     let actor = event.by.iter().filter(|_| with_clients);
-    words.extend(actor.map(|it| format!("{} {} {}", it.user, it.name, it.host)));
-    words.join(" ").to_lowercase()
+    terms.extend(actor.map(|it| format!("{} {} {}", it.user, it.name, it.host)));
+    terms.join(" ").to_lowercase()
 }

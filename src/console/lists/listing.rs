@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::cold::SortCold;
 use trunkline_base::subject::{Pattern, intersection, matches};
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::reply::Rejection;
 
 const LIMIT_DEFAULT: usize = 50;
 const LIMIT_MAX: usize = 1000;
@@ -16,8 +16,8 @@ const LIMIT_MAX: usize = 1000;
 const ROWS_MAX: usize = 20_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum List {
-    Troubles,
+pub(super) enum ListKind {
+    Alerts,
     Failures,
     History,
     Servers,
@@ -34,7 +34,7 @@ pub(super) enum List {
     /// The consumers that deliver to a client with the subscriptions in `inboxes`.
     ConsumersOfClient,
     /// The subjects that have dead letters.
-    Letters,
+    DeadLetters,
     Connections,
     /// The connections that have subscribed to one of `inboxes`.
     ClientsOfConsumer,
@@ -42,33 +42,37 @@ pub(super) enum List {
 }
 
 /// The lists, each with its sort orders. The first order is the default.
-const LISTS: &[(&str, List, &[&str])] = &[
-    ("troubles", List::Troubles, &["trouble"]),
-    ("failures", List::Failures, &["count", "last"]),
-    ("history", List::History, &["time"]),
-    ("servers", List::Servers, &["name"]),
+const LISTS: &[(&str, ListKind, &[&str])] = &[
+    ("troubles", ListKind::Alerts, &["trouble"]),
+    ("failures", ListKind::Failures, &["count", "last"]),
+    ("history", ListKind::History, &["time"]),
+    ("servers", ListKind::Servers, &["name"]),
     (
         "links",
-        List::Links,
+        ListKind::Links,
         &["name", "pending", "in_msgs", "out_msgs", "dropped"],
     ),
-    ("pairs", List::Pairs, &["trouble"]),
-    ("streams", List::Streams, OF_STREAMS),
-    ("copies", List::Copies, &["trouble"]),
-    ("flow", List::Flow, &["name"]),
-    ("stores", List::Stores, OF_STREAMS),
-    ("consumers", List::Consumers, OF_CONSUMERS),
-    ("consumers_of_client", List::ConsumersOfClient, OF_CONSUMERS),
-    ("letters", List::Letters, &["messages"]),
-    ("connections", List::Connections, OF_CONNECTIONS),
+    ("pairs", ListKind::Pairs, &["trouble"]),
+    ("streams", ListKind::Streams, STREAM_SORTS),
+    ("copies", ListKind::Copies, &["trouble"]),
+    ("flow", ListKind::Flow, &["name"]),
+    ("stores", ListKind::Stores, STREAM_SORTS),
+    ("consumers", ListKind::Consumers, CONSUMER_SORTS),
+    (
+        "consumers_of_client",
+        ListKind::ConsumersOfClient,
+        CONSUMER_SORTS,
+    ),
+    ("letters", ListKind::DeadLetters, &["messages"]),
+    ("connections", ListKind::Connections, CONNECTION_SORTS),
     (
         "clients_of_consumer",
-        List::ClientsOfConsumer,
-        OF_CONNECTIONS,
+        ListKind::ClientsOfConsumer,
+        CONNECTION_SORTS,
     ),
     (
         "accounts",
-        List::Accounts,
+        ListKind::Accounts,
         &[
             "connections",
             "name",
@@ -81,7 +85,7 @@ const LISTS: &[(&str, List, &[&str])] = &[
         ],
     ),
 ];
-const OF_CONSUMERS: &[&str] = &[
+const CONSUMER_SORTS: &[&str] = &[
     "trouble",
     "name",
     "pending",
@@ -89,7 +93,7 @@ const OF_CONSUMERS: &[&str] = &[
     "redelivered",
     "waiting",
 ];
-const OF_CONNECTIONS: &[&str] = &[
+const CONNECTION_SORTS: &[&str] = &[
     "pending",
     "cid",
     "subs",
@@ -100,7 +104,7 @@ const OF_CONNECTIONS: &[&str] = &[
     "rtt",
     "idle",
 ];
-const OF_STREAMS: &[&str] = &[
+const STREAM_SORTS: &[&str] = &[
     "trouble",
     "name",
     "messages",
@@ -113,7 +117,7 @@ const OF_STREAMS: &[&str] = &[
 
 #[derive(Debug)]
 pub(super) struct ListQuery {
-    pub(super) list: List,
+    pub(super) list: ListKind,
     pub(super) sort: &'static str,
     pub(super) is_reversed: bool,
     /// The search term, in lowercase.
@@ -126,14 +130,14 @@ pub(super) struct ListQuery {
 }
 
 /// The sort key of a row: a number, then a unique name. Rows sort in ascending order.
-pub(super) type Key = (u64, String);
+pub(super) type SortKey = (u64, String);
 
 /// One server's contribution to a list: its first rows.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Part {
     /// The total number of matching rows on that server.
     pub(super) total: usize,
-    pub(super) rows: Vec<(Key, Value)>,
+    pub(super) rows: Vec<(SortKey, Value)>,
     /// The age of the data, in seconds.
     pub(super) age: u64,
 }
@@ -144,41 +148,42 @@ pub(super) fn largest_first(value: u64) -> u64 {
 }
 
 impl ListQuery {
-    pub(super) fn read(query: &Query) -> Result<ListQuery, Refusal> {
-        let refuse = |what: &str, known: &[&str]| {
-            Refusal::Bad(format!("{what} must be one of {}", known.join(", ")))
+    pub(super) fn parse(query: &Query) -> Result<ListQuery, Rejection> {
+        let invalid = |parameter: &str, choices: &[&str]| {
+            Rejection::BadRequest(format!("{parameter} must be one of {}", choices.join(", ")))
         };
         let found = LISTS.iter().find(|(name, ..)| *name == query.text("of"));
         let names = || LISTS.iter().map(|(name, ..)| *name).collect::<Vec<_>>();
-        let (_, list, sorts) = found.ok_or_else(|| refuse("of", &names()))?;
+        let (_, list, sorts) = found.ok_or_else(|| invalid("of", &names()))?;
         // An empty `sort` parameter matches the first order, which is the default.
         let sort = sorts
             .iter()
             .find(|sort| [**sort, ""].contains(&query.text("sort")));
         let number =
-            |name| Ok::<_, Refusal>(usize::try_from(query.unsigned(name)?).unwrap_or(usize::MAX));
+            |name| Ok::<_, Rejection>(usize::try_from(query.unsigned(name)?).unwrap_or(usize::MAX));
         let limit = Some(number("limit")?).filter(|limit| *limit > 0);
         let offset = number("offset")?;
         let limit = limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX);
         if offset > ROWS_MAX - limit {
-            return Err(Refusal::Bad(format!(
+            return Err(Rejection::BadRequest(format!(
                 "a list ends after {ROWS_MAX} rows: search, or sort the other way"
             )));
         }
         let search = query.text("search").trim();
         Ok(ListQuery {
             list: *list,
-            sort: sort.ok_or_else(|| refuse("sort", sorts))?,
+            sort: sort.ok_or_else(|| invalid("sort", sorts))?,
             is_reversed: query.boolean("reverse")?,
             search: search.to_lowercase(),
-            subject: Pattern::new(search.as_bytes()).map(|it| (search.to_owned(), it.is_literal())),
+            subject: Pattern::new(search.as_bytes())
+                .map(|pattern| (search.to_owned(), pattern.is_literal())),
             offset,
             limit,
         })
     }
 
     /// The number of rows that each part must supply.
-    pub(super) fn end(&self) -> usize {
+    pub(super) fn rows_needed(&self) -> usize {
         self.offset + self.limit
     }
 
@@ -192,12 +197,12 @@ impl ListQuery {
         &self,
         mut subjects: impl Iterator<Item = &'a String>,
     ) -> bool {
-        self.subject.as_ref().is_some_and(|(wanted, is_literal)| {
-            subjects.any(|own| {
+        self.subject.as_ref().is_some_and(|(search, is_literal)| {
+            subjects.any(|stream_subject| {
                 if *is_literal {
-                    matches(own.as_bytes(), wanted.as_bytes())
+                    matches(stream_subject.as_bytes(), search.as_bytes())
                 } else {
-                    intersection(own.as_bytes(), wanted.as_bytes()).is_some()
+                    intersection(stream_subject.as_bytes(), search.as_bytes()).is_some()
                 }
             })
         })
@@ -205,23 +210,23 @@ impl ListQuery {
 
     /// Builds a part from the first rows in the requested order. Each item holds the sort key's
     /// number, the sort key's name, and the row.
-    pub(super) fn part<'a, T>(
+    pub(super) fn build_part<'a, T>(
         &self,
         rows: impl Iterator<Item = (u64, &'a str, T)>,
-        show: impl Fn(T) -> Value,
+        to_json: impl Fn(T) -> Value,
     ) -> Part {
         let mut rows: Vec<_> = rows.collect();
         let total = rows.len();
-        let order = |one: &(u64, &str, T), other: &(u64, &str, T)| {
-            self.directed((one.0, one.1).cmp(&(other.0, other.1)))
+        let compare = |left: &(u64, &str, T), right: &(u64, &str, T)| {
+            self.apply_direction((left.0, left.1).cmp(&(right.0, right.1)))
         };
-        if total > self.end() {
-            rows.select_nth_unstable_by(self.end(), order);
-            rows.truncate(self.end());
+        if total > self.rows_needed() {
+            rows.select_nth_unstable_by(self.rows_needed(), compare);
+            rows.truncate(self.rows_needed());
         }
         let rows = rows
             .into_iter()
-            .map(|(figure, name, row)| ((figure, name.to_owned()), show(row)));
+            .map(|(sort_value, name, row)| ((sort_value, name.to_owned()), to_json(row)));
         Part {
             total,
             rows: rows.collect(),
@@ -229,9 +234,9 @@ impl ListQuery {
         }
     }
 
-    /// Merges the parts into the requested page. `silent` is the number of servers that did not
-    /// respond.
-    pub(super) fn merge(&self, parts: impl Iterator<Item = Part>, silent: usize) -> Value {
+    /// Merges the parts into the requested page. `unresponsive` is the number of servers that did
+    /// not respond.
+    pub(super) fn merge(&self, parts: impl Iterator<Item = Part>, unresponsive: usize) -> Value {
         let mut rows = Vec::new();
         let mut total = 0_usize;
         let mut age = 0;
@@ -240,35 +245,35 @@ impl ListQuery {
             age = age.max(part.age);
             rows.extend(part.rows);
         }
-        let sent = rows.len();
-        if self.list == List::Accounts {
+        let received_count = rows.len();
+        if self.list == ListKind::Accounts {
             rows = self.sum_rows_by_name(rows);
         }
-        rows.sort_cold_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
+        rows.sort_cold_by(|(left, _), (right, _)| self.apply_direction(left.cmp(right)));
         // Several servers may report the same alert.
-        rows.dedup_by(|(key, row), (kept_key, kept)| {
+        rows.dedup_by(|(key, row), (previous_key, previous)| {
             // Of two equal alerts, keep the one with a `reached` field. It is a replica's own
             // report of its progress, which is preferred to its leader's report.
-            if key == kept_key && row.get("reached").is_some() {
-                std::mem::swap(row, kept);
+            if key == previous_key && row.get("reached").is_some() {
+                std::mem::swap(row, previous);
             }
-            key == kept_key
+            key == previous_key
         });
-        if self.list == List::Troubles {
+        if self.list == ListKind::Alerts {
             // Duplicates may also differ in their sort keys: in their level, or in their rank among
             // similar alerts.
             let mut names = BTreeSet::new();
             rows.retain(|((_, name), _)| names.insert(name.clone()));
         }
         // Do not count the rows that were merged or removed as duplicates.
-        let total = total.saturating_sub(sent - rows.len());
+        let total = total.saturating_sub(received_count - rows.len());
         let page = rows.into_iter().skip(self.offset).take(self.limit);
         let rows: Vec<Value> = page.map(|(_, row)| row).collect();
-        json!({"total": total, "offset": self.offset, "limit": self.limit, "age": age, "silent": silent, "rows": rows})
+        json!({"total": total, "offset": self.offset, "limit": self.limit, "age": age, "silent": unresponsive, "rows": rows})
     }
 
     /// Combines rows with the same name by summing their numeric fields.
-    fn sum_rows_by_name(&self, rows: Vec<(Key, Value)>) -> Vec<(Key, Value)> {
+    fn sum_rows_by_name(&self, rows: Vec<(SortKey, Value)>) -> Vec<(SortKey, Value)> {
         let mut sums: BTreeMap<String, Value> = BTreeMap::new();
         for ((_, name), row) in rows {
             let Some(Value::Object(sum)) = sums.get_mut(&name) else {
@@ -276,18 +281,18 @@ impl ListQuery {
                 continue;
             };
             for (field, value) in sum {
-                if let Some((one, other)) = value.as_u64().zip(row[field].as_u64()) {
-                    *value = one.saturating_add(other).into();
+                if let Some((left, right)) = value.as_u64().zip(row[field].as_u64()) {
+                    *value = left.saturating_add(right).into();
                 }
             }
         }
-        let figure = |row: &Value| row[self.sort].as_u64().map_or(0, largest_first);
+        let sort_value = |row: &Value| row[self.sort].as_u64().map_or(0, largest_first);
         sums.into_iter()
-            .map(|(name, row)| ((figure(&row), name), row))
+            .map(|(name, row)| ((sort_value(&row), name), row))
             .collect()
     }
 
-    fn directed(&self, order: std::cmp::Ordering) -> std::cmp::Ordering {
+    fn apply_direction(&self, order: std::cmp::Ordering) -> std::cmp::Ordering {
         if self.is_reversed {
             order.reverse()
         } else {
@@ -301,17 +306,17 @@ mod tests {
     use super::*;
 
     fn page(query: &str, servers: &[&[(u64, &'static str)]]) -> Value {
-        let wanted = ListQuery::read(&Query::parse(query)).expect("a valid query");
+        let search = ListQuery::parse(&Query::parse(query)).expect("a valid query");
         let part = |rows: &&[(u64, &'static str)]| {
             let rows = rows
                 .iter()
                 .map(|(count, name)| (largest_first(*count), *name, (*count, *name)));
-            wanted.part(
+            search.build_part(
                 rows,
                 |(count, name)| json!({"name": name, "connections": count}),
             )
         };
-        wanted.merge(servers.iter().map(part), 0)
+        search.merge(servers.iter().map(part), 0)
     }
 
     fn names(page: &Value) -> String {
@@ -354,7 +359,7 @@ mod tests {
             ("orders..", false),
         ] {
             let query = Query::parse(&format!("of=streams&search={search}"));
-            let wanted = ListQuery::read(&query).expect("a valid query");
+            let wanted = ListQuery::parse(&query).expect("a valid query");
             assert_eq!(
                 wanted.matches_subject(subjects.iter()),
                 is_found,
@@ -370,9 +375,9 @@ mod tests {
             ("of=streams&sort=x", "sort must"),
             ("of=streams&offset=20000", "ends after"),
         ] {
-            let refusal = ListQuery::read(&Query::parse(query)).expect_err("it is wrong");
+            let rejection = ListQuery::parse(&Query::parse(query)).expect_err("it is wrong");
             assert!(
-                matches!(refusal, Refusal::Bad(text) if text.contains(cause)),
+                matches!(rejection, Rejection::BadRequest(text) if text.contains(cause)),
                 "{query}"
             );
         }

@@ -26,48 +26,51 @@ mod pairs;
 mod parts;
 mod peers;
 
-use listing::{List, ListQuery};
+use listing::{ListKind, ListQuery};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 
 pub use peers::SUBJECT;
 
-const NOT_FROM_A_CONSOLE: &str = "this request is for the consoles of other servers, which send a \
+const NOT_A_CONSOLE_ERROR: &str = "this request is for the consoles of other servers, which send a \
     query with it: for monitoring, use requests such as $SYS.REQ.SERVER.PING.CONNZ";
 
 /// Whether the requested list reveals clients or their inboxes, as a consumer's details do.
 pub(super) fn reveals_clients(query: &Query) -> bool {
-    let of_clients = [
-        List::Connections,
-        List::ClientsOfConsumer,
-        List::ConsumersOfClient,
-        List::Failures,
+    let client_lists = [
+        ListKind::Connections,
+        ListKind::ClientsOfConsumer,
+        ListKind::ConsumersOfClient,
+        ListKind::Failures,
     ];
     // A flag that cannot be parsed counts as set, so that a malformed query needs a login.
-    ListQuery::read(query).is_ok_and(|it| of_clients.contains(&it.list))
+    ListQuery::parse(query).is_ok_and(|parsed| client_lists.contains(&parsed.list))
         || query.boolean("clients").unwrap_or(true)
         || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()
 }
 
 /// Handles `/dashboard/list`.
-pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let wanted = ListQuery::read(query)?;
-    let of_peers = async {
+pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let list_query = ListQuery::parse(query)?;
+    let peer_parts = async {
         // Every server has the complete history, so there is no need to ask peers.
-        if wanted.list == List::History {
+        if list_query.list == ListKind::History {
             Default::default()
         } else {
-            peers::ask(context, query).await
+            peers::fetch_parts(context, query).await
         }
     };
-    let (own, (others, silent)) =
-        futures_lite::future::zip(parts::own(context, &wanted, query), of_peers).await;
-    let offline = parts::offline(context, &wanted, query).await?;
-    let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent.len());
-    page["silent_servers"] = json!(peers::names(context, &silent).await?);
+    let (local, (remote, unresponsive)) =
+        futures_lite::future::zip(parts::local_part(context, &list_query, query), peer_parts).await;
+    let offline = parts::offline_streams(context, &list_query, query).await?;
+    let mut page = list_query.merge(
+        [local?, offline].into_iter().chain(remote),
+        unresponsive.len(),
+    );
+    page["silent_servers"] = json!(peers::names(context, &unresponsive).await?);
     parts::add_account_names(context, page["rows"].as_array_mut().into_iter().flatten());
     // Serializing plain data cannot fail.
     Ok(Reply::page(
@@ -78,20 +81,26 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
 
 /// Handles a peer's request for this server's part. Returns `None` if the request came from this
 /// server.
-pub async fn part(
+pub async fn handle_peer_request(
     context: &MonitorContext,
     arguments: &BTreeMap<&'static str, Vec<String>>,
-) -> Result<Option<Vec<u8>>, Refusal> {
-    let arguments = Query::of(arguments);
+) -> Result<Option<Vec<u8>>, Rejection> {
+    let arguments = Query::from_arguments(arguments);
     if arguments.text("asker") == context.server_state.info.server_id {
         return Ok(None);
     }
     if arguments.text("query").is_empty() {
-        return Err(Refusal::Bad(NOT_FROM_A_CONSOLE.to_owned()));
+        return Err(Rejection::BadRequest(NOT_A_CONSOLE_ERROR.to_owned()));
     }
     let query = Query::parse(arguments.text("query"));
-    let mut part = parts::own(context, &ListQuery::read(&query)?, &query).await?;
+    let mut handle_peer_request =
+        parts::local_part(context, &ListQuery::parse(&query)?, &query).await?;
     // The requesting server may not have loaded these accounts.
-    parts::add_account_names(context, part.rows.iter_mut().map(|(_, row)| row));
-    Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
+    parts::add_account_names(
+        context,
+        handle_peer_request.rows.iter_mut().map(|(_, row)| row),
+    );
+    Ok(Some(
+        serde_json::to_vec(&handle_peer_request).unwrap_or_default(),
+    ))
 }

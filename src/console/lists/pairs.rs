@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::dials;
-use trunkline_monitor::pages::gatewayz::cluster_of;
-use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::pages::gatewayz::remote_cluster;
+use trunkline_monitor::reply::Rejection;
 use trunkline_routing::links::LinkKind;
 use trunkline_shards::session::route::RouteRecord;
 
@@ -18,7 +18,7 @@ enum SortRank {
     /// A route, a gateway, or the link to a hub.
     Backbone,
     Down,
-    StrainedLeaf,
+    CongestedLeaf,
     Leaf,
 }
 
@@ -43,7 +43,7 @@ struct Pair<'a> {
 impl Pair<'_> {
     fn add(&mut self, link: &RouteRecord) {
         self.links += 1;
-        self.rtt_us = self.rtt_us.max(link.facts.round_trip.as_micros());
+        self.rtt_us = self.rtt_us.max(link.info.round_trip.as_micros());
         self.pending = self.pending.max(link.pending);
         self.in_msgs += link.received.messages;
         self.in_bytes += link.received.bytes;
@@ -52,9 +52,9 @@ impl Pair<'_> {
         self.dropped += link.dropped;
     }
 
-    fn place(&self) -> SortRank {
+    fn rank(&self) -> SortRank {
         match self.kind {
-            "leaf" if self.pending > 0 || self.dropped > 0 => SortRank::StrainedLeaf,
+            "leaf" if self.pending > 0 || self.dropped > 0 => SortRank::CongestedLeaf,
             "leaf" => SortRank::Leaf,
             _ => SortRank::Backbone,
         }
@@ -63,7 +63,7 @@ impl Pair<'_> {
 
 /// The role of the remote end. Both directions of a gateway count as one kind.
 pub(super) fn kind_of(link: &RouteRecord) -> &'static str {
-    match link.facts.kind() {
+    match link.info.kind() {
         LinkKind::Route => "route",
         LinkKind::Spoke => "leaf",
         LinkKind::Hub => "hub",
@@ -72,46 +72,49 @@ pub(super) fn kind_of(link: &RouteRecord) -> &'static str {
 }
 
 /// The routes, gateways and leaf node links of this server.
-pub(super) async fn all_links(context: &MonitorContext) -> Result<Vec<RouteRecord>, Refusal> {
-    let mut all = context.links().await?;
-    all.extend(context.gateways().await?);
-    all.extend(context.leafs().await?);
-    Ok(all)
+pub(super) async fn all_links(context: &MonitorContext) -> Result<Vec<RouteRecord>, Rejection> {
+    let mut links = context.links().await?;
+    links.extend(context.gateways().await?);
+    links.extend(context.leafs().await?);
+    Ok(links)
 }
 
 /// Returns this server's rows of the cluster-wide list of pairs. Each row includes this server's
 /// clock as `at_ms`, so that rates can be computed from two responses.
-pub(super) async fn part(context: &MonitorContext, wanted: &ListQuery) -> Result<Part, Refusal> {
+pub(super) async fn part(
+    context: &MonitorContext,
+    list_query: &ListQuery,
+) -> Result<Part, Rejection> {
     let links = all_links(context).await?;
     let at_ms = context.clock().nanos() / 1_000_000;
     let mut pairs: BTreeMap<[&str; 3], Pair<'_>> = BTreeMap::new();
     for link in &links {
         let kind = kind_of(link);
-        let name = &*link.facts.server_name;
-        let cluster = cluster_of(link);
-        let new = || Pair {
+        let name = &*link.info.server_name;
+        let cluster = remote_cluster(link);
+        let new_pair = || Pair {
             kind,
             name,
             cluster,
             ..Pair::default()
         };
-        let pair = pairs.entry([name, cluster, kind]).or_insert_with(new);
+        let pair = pairs.entry([name, cluster, kind]).or_insert_with(new_pair);
         pair.add(link);
     }
     let up = pairs
         .iter()
-        .map(|(names, pair)| (pair.place(), names.join(" "), json!(pair)));
+        .map(|(names, pair)| (pair.rank(), names.join(" "), json!(pair)));
     let down = down(context).into_iter().enumerate();
     let down = down.map(|(index, row)| (SortRank::Down, format!("{index:06}"), row));
     let info = &context.server_state.info;
-    let all: Vec<(SortRank, String, Value)> = up
+    let entries: Vec<(SortRank, String, Value)> = up
         .chain(down)
-        .map(|(place, key, row)| (place, format!("{key} {}", info.server_id), row))
+        .map(|(rank, key, row)| (rank, format!("{key} {}", info.server_id), row))
         .collect();
-    let rows = all
+    let rows = entries
         .iter()
-        .map(|(place, key, row)| (*place as u64, &**key, row));
-    Ok(wanted.part(rows, |row| {
+        .map(|(rank, key, row)| (*rank as u64, &**key, row));
+    Ok(list_query.build_part(rows, |row| {
         let mut row = row.clone();
         row["server"] = json!(info.server_name);
         row["at_ms"] = json!(at_ms);
@@ -122,9 +125,9 @@ pub(super) async fn part(context: &MonitorContext, wanted: &ListQuery) -> Result
 /// The links that this server is failing to establish. For a route to a server that has left,
 /// `name` is that server's name.
 fn down(context: &MonitorContext) -> Vec<Value> {
-    let faults = context.server_state.mesh.route_faults.iter();
-    let routes = faults.filter(|one| !one.is_namesake).map(|one| {
-        let dial = json!({"name": one.departed, "urls": [one.address], "error": one.reason});
+    let failures = context.server_state.mesh.route_failures.iter();
+    let routes = failures.filter(|failure| !failure.is_duplicate_name).map(|failure| {
+        let dial = json!({"name": failure.departed, "urls": [failure.address], "error": failure.reason});
         json!({"kind": "route", "down": dial})
     });
     let edges = [
@@ -132,8 +135,8 @@ fn down(context: &MonitorContext) -> Vec<Value> {
         ("hub", dials::remotes(context)),
     ];
     let edges = edges.into_iter().flat_map(|(kind, dials)| {
-        let down = dials.into_iter().filter(|dial| !dial.is_up);
-        down.map(move |dial| json!({"kind": kind, "down": dial}))
+        let down_dials = dials.into_iter().filter(|dial| !dial.is_up);
+        down_dials.map(move |dial| json!({"kind": kind, "down": dial}))
     });
     routes.chain(edges).collect()
 }

@@ -4,7 +4,7 @@
 //! `detail`, the row of a stream or consumer includes its complete, current state and
 //! configuration.
 
-use super::listing::{List, ListQuery, Part, largest_first};
+use super::listing::{ListKind, ListQuery, Part, largest_first};
 use super::{accounts, copies, failures, flow, history as events, pairs};
 use crate::summaries::edges::Link;
 use serde_json::{Value, json};
@@ -14,13 +14,13 @@ use trunkline_jetstream::cluster::report::StrandedReport;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::uptime;
 use trunkline_monitor::pages::connz;
-use trunkline_monitor::pages::gatewayz::cluster_of;
+use trunkline_monitor::pages::gatewayz::remote_cluster;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::Refusal;
-use trunkline_monitor::troubles::census::{self, Census, Freshness};
+use trunkline_monitor::reply::Rejection;
+use trunkline_monitor::troubles::census::{self, Freshness, Snapshot};
 use trunkline_monitor::troubles::history::{self, Sample};
-use trunkline_monitor::troubles::link_rules::{of_stalled, of_stranded};
-use trunkline_monitor::troubles::rules::{self, Level, Trouble};
+use trunkline_monitor::troubles::link_rules::{stalled_disk_alert, stranded_alert};
+use trunkline_monitor::troubles::rules::{self, Alert, Level};
 use trunkline_os::machine::usage;
 use trunkline_shards::shard::survey::Inboxes;
 
@@ -28,88 +28,101 @@ use trunkline_shards::shard::survey::Inboxes;
 /// this many to fold them into an expandable row.
 const FOLD_THRESHOLD: usize = 4;
 
-pub(super) async fn own(
+pub(super) async fn local_part(
     context: &MonitorContext,
-    wanted: &ListQuery,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
+) -> Result<Part, Rejection> {
     if !matches_filter(query, "server", &context.server_state.info.server_name) {
         return Ok(Part::default());
     }
-    match wanted.list {
-        List::Servers => return server(context, query).await,
-        List::Links => return links(context, wanted, query).await,
-        List::Failures => return failures::part(context, wanted, query).await,
-        List::History => return events::part(context, wanted, query),
-        List::Pairs => return pairs::part(context, wanted).await,
-        List::Connections | List::ClientsOfConsumer => {
-            return connections(context, wanted, query).await;
+    match list_query.list {
+        ListKind::Servers => return server(context, query).await,
+        ListKind::Links => return links(context, list_query, query).await,
+        ListKind::Failures => return failures::part(context, list_query, query).await,
+        ListKind::History => return events::part(context, list_query, query),
+        ListKind::Pairs => return pairs::part(context, list_query).await,
+        ListKind::Connections | ListKind::ClientsOfConsumer => {
+            return connections(context, list_query, query).await;
         }
         _ => {}
     }
-    let urgency = if query.boolean("fresh")? {
+    let freshness = if query.boolean("fresh")? {
         Freshness::Fresh
     } else {
-        Freshness::Usual
+        Freshness::Normal
     };
-    let census = census::take(context, urgency).await?;
-    let mut part = match wanted.list {
-        List::Troubles => troubles(rules::find(context, &census).await?, wanted, query)?,
-        List::Consumers => consumers(&census, wanted, query, |_| true),
-        List::ConsumersOfClient => consumers_of_client(context, &census, wanted, query).await?,
-        List::Copies => copies::part(context, &census, wanted, query).await?,
-        List::Flow => flow::part(&census, wanted, query),
-        List::Letters => letters(&census, wanted, query),
-        List::Accounts => accounts::part(context, &census, wanted, query).await?,
-        _ => streams(context, &census, wanted, query).await?,
+    let snapshot = census::get_or_refresh(context, freshness).await?;
+    let mut part = match list_query.list {
+        ListKind::Alerts => alerts(
+            rules::evaluate(context, &snapshot).await?,
+            list_query,
+            query,
+        )?,
+        ListKind::Consumers => consumers(&snapshot, list_query, query, |_| true),
+        ListKind::ConsumersOfClient => {
+            consumers_of_client(context, &snapshot, list_query, query).await?
+        }
+        ListKind::Copies => copies::part(context, &snapshot, list_query, query).await?,
+        ListKind::Flow => flow::part(&snapshot, list_query, query),
+        ListKind::DeadLetters => dead_letters(&snapshot, list_query, query),
+        ListKind::Accounts => accounts::part(context, &snapshot, list_query, query).await?,
+        _ => streams(context, &snapshot, list_query, query).await?,
     };
     if let ([(_, row)], true) = (&mut part.rows[..], query.boolean("detail")?) {
         row["detail"] = detail(context, query).await?;
     }
-    part.age = census
-        .at
+    part.age = snapshot
+        .taken_at
         .map_or(0, |at| context.clock().since(at).as_secs());
     Ok(part)
 }
 
 /// The streams whose servers are all down. Every server in the cluster knows them, so only the one
 /// that received the request adds them.
-pub(super) async fn offline(
+pub(super) async fn offline_streams(
     context: &MonitorContext,
-    wanted: &ListQuery,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
-    if !matches!(wanted.list, List::Streams | List::Stores) || !query.text("server").is_empty() {
+) -> Result<Part, Rejection> {
+    if !matches!(list_query.list, ListKind::Streams | ListKind::Stores)
+        || !query.text("server").is_empty()
+    {
         return Ok(Part::default());
     }
-    let all = context.catalog().await?.unwrap_or_default().stranded;
-    let keyed = all
+    let items = context
+        .meta_report()
+        .await?
+        .unwrap_or_default()
+        .stranded_streams;
+    let keyed = items
         .iter()
-        .map(|one| (format!("{} {}", one.stream, one.account), one));
+        .map(|item| (format!("{} {}", item.stream, item.account), item));
     let keyed: Vec<(String, &StrandedReport)> = keyed.collect();
-    let rows = keyed.iter().filter(|(key, one)| {
-        let text = format!("{key} {}", one.subjects.join(" ")).to_lowercase();
-        matches_filter(query, "acc", &one.account)
-            && matches_filter(query, "stream", &one.stream)
-            && (wanted.list == List::Streams || census::is_store(&one.stream))
-            && (wanted.matches_search(&text) || wanted.matches_subject(one.subjects.iter()))
+    let rows = keyed.iter().filter(|(key, item)| {
+        let text = format!("{key} {}", item.subjects.join(" ")).to_lowercase();
+        matches_filter(query, "acc", &item.account)
+            && matches_filter(query, "stream", &item.stream)
+            && (list_query.list == ListKind::Streams || census::is_store(&item.stream))
+            && (list_query.matches_search(&text)
+                || list_query.matches_subject(item.subjects.iter()))
     });
-    let figure = |one| match wanted.sort {
-        "trouble" => severity_key(Some(&of_stranded(one)), 0),
+    let sort_value = |item| match list_query.sort {
+        "trouble" => severity_key(Some(&stranded_alert(item)), 0),
         _ => 0,
     };
-    let rows = rows.map(|(key, one)| (largest_first(figure(one)), &**key, *one));
-    Ok(wanted.part(rows, |one| {
+    let rows = rows.map(|(key, item)| (largest_first(sort_value(item)), &**key, *item));
+    Ok(list_query.build_part(rows, |item| {
         json!({
-            "account": one.account,
-            "name": one.stream,
-            "subjects": one.subjects,
-            "storage": one.storage,
-            "retention": one.retention,
-            "replicas": one.replicas,
+            "account": item.account,
+            "name": item.stream,
+            "subjects": item.subjects,
+            "storage": item.storage,
+            "retention": item.retention,
+            "replicas": item.replicas,
             "full": null,
             "offline": true,
-            "trouble": of_stranded(one),
+            "trouble": stranded_alert(item),
         })
     }))
 }
@@ -120,7 +133,9 @@ pub(super) fn add_account_names<'a>(
     context: &MonitorContext,
     rows: impl Iterator<Item = &'a mut Value>,
 ) {
-    let accounts = context.accounts().map(|(_, one)| (&*one.name, one.tag()));
+    let accounts = context
+        .accounts()
+        .map(|(_, item)| (&*item.name, item.display_name()));
     let names: HashMap<&str, &str> = accounts.filter(|(key, name)| key != name).collect();
     for row in rows {
         if let Some(name) = row["account"].as_str().and_then(|key| names.get(key)) {
@@ -137,14 +152,14 @@ fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
         .map(str::as_bytes)
 }
 
-/// Whether the filter `argument` is absent or equals `name`.
-pub(super) fn matches_filter(query: &Query, argument: &str, name: &str) -> bool {
-    ["", name].contains(&query.text(argument))
+/// Whether the filter `parameter` is absent or equals `name`.
+pub(super) fn matches_filter(query: &Query, parameter: &str, name: &str) -> bool {
+    ["", name].contains(&query.text(parameter))
 }
 
 /// A sort value that ranks by alert severity first, and then by `size`.
-pub(super) fn severity_key(trouble: Option<&Trouble>, size: u64) -> u64 {
-    let rank = match trouble.map(|trouble| trouble.level) {
+pub(super) fn severity_key(alert: Option<&Alert>, size: u64) -> u64 {
+    let rank = match alert.map(|alert| alert.level) {
         Some(Level::Critical) => 2,
         Some(Level::Warning) => 1,
         Some(Level::Notice) | None => 0,
@@ -158,149 +173,161 @@ pub(super) fn severity_key(trouble: Option<&Trouble>, size: u64) -> u64 {
 /// - `cause` selects only the alerts that are caused by the missing server with this name.
 /// - `varied` moves the first few alerts of each kind to the front, so that many alerts of one kind
 ///   do not hide the others.
-fn troubles(mut all: Vec<Trouble>, wanted: &ListQuery, query: &Query) -> Result<Part, Refusal> {
+fn alerts(mut items: Vec<Alert>, list_query: &ListQuery, query: &Query) -> Result<Part, Rejection> {
     if query.boolean("of_servers")? {
-        all.retain(|one| one.stream.is_empty());
+        items.retain(|item| item.stream.is_empty());
     }
     if !query.text("cause").is_empty() || query.boolean("grouped")? {
-        all.retain(|one| one.cause == query.text("cause"));
+        items.retain(|item| item.cause == query.text("cause"));
     }
-    let keys: Vec<String> = all.iter().map(Trouble::key).collect();
-    let found = all
+    let keys: Vec<String> = items.iter().map(Alert::key).collect();
+    let matching = items
         .iter()
         .zip(&keys)
-        .filter(|(_, key)| wanted.matches_search(&key.to_lowercase()));
+        .filter(|(_, key)| list_query.matches_search(&key.to_lowercase()));
     let is_varied = query.boolean("varied")?;
-    let mut alike: HashMap<_, usize> = HashMap::new();
-    let rows = found.map(|(one, key)| {
-        let count = alike.entry(one.group()).or_default();
+    let mut counts_by_group: HashMap<_, usize> = HashMap::new();
+    let rows = matching.map(|(item, key)| {
+        let count = counts_by_group.entry(item.group()).or_default();
         *count += 1;
-        let is_further = is_varied && *count > FOLD_THRESHOLD;
+        let is_overflow = is_varied && *count > FOLD_THRESHOLD;
         // Sort by level, but put the surplus alerts of each kind after all others.
-        (u64::from(is_further) << 8 | one.level as u64, &**key, one)
+        (
+            u64::from(is_overflow) << 8 | item.level as u64,
+            &**key,
+            item,
+        )
     });
-    Ok(wanted.part(rows, |one| json!(one)))
+    Ok(list_query.build_part(rows, |item| json!(item)))
 }
 
 /// Lists streams. A stalled disk is a single server alert, but it also appears in the row of each
 /// stream that has no replica on another disk.
 async fn streams(
     context: &MonitorContext,
-    census: &Census,
-    wanted: &ListQuery,
+    snapshot: &Snapshot,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
-    let own = &context.server_state.info.server_name;
-    let stuck_for = context.catalog().await?.and_then(|it| it.disk_stuck_for);
-    let stalled = |one: &census::Stream| of_stalled(one, own, stuck_for?);
-    let rows = census.streams.iter().filter(|row| {
-        let one = &row.shown;
-        let is_chosen = matches_filter(query, "acc", &one.account)
-            && matches_filter(query, "stream", &one.name);
-        is_chosen
-            && (wanted.list == List::Streams || one.is_store())
-            && (wanted.matches_search(&row.text) || wanted.matches_subject(one.subjects()))
+) -> Result<Part, Rejection> {
+    let server_name = &context.server_state.info.server_name;
+    let stuck_for = context
+        .meta_report()
+        .await?
+        .and_then(|report| report.disk_stuck_for);
+    let disk_alert_for = |item: &census::Stream| stalled_disk_alert(item, server_name, stuck_for?);
+    let rows = snapshot.streams.iter().filter(|row| {
+        let item = &row.data;
+        let matches_filters = matches_filter(query, "acc", &item.account)
+            && matches_filter(query, "stream", &item.name);
+        matches_filters
+            && (list_query.list == ListKind::Streams || item.is_store())
+            && (list_query.matches_search(&row.search_text)
+                || list_query.matches_subject(item.subjects()))
     });
-    let figure = |one: &census::Stream| match wanted.sort {
-        "trouble" => severity_key(stalled(one).as_ref().or(one.trouble.as_ref()), one.bytes),
-        "messages" => one.messages,
-        "bytes" => one.bytes,
-        "full" => one.full.map_or(0, |full| full + 1),
-        "rate" => one.rate.unwrap_or(0),
-        "consumers" => one.consumers as u64,
-        "lag" => one.lag,
+    let sort_value = |item: &census::Stream| match list_query.sort {
+        "trouble" => severity_key(
+            disk_alert_for(item).as_ref().or(item.trouble.as_ref()),
+            item.bytes,
+        ),
+        "messages" => item.messages,
+        "bytes" => item.bytes,
+        "full" => item.full.map_or(0, |full| full + 1),
+        "rate" => item.rate.unwrap_or(0),
+        "consumers" => item.consumers as u64,
+        "lag" => item.lag,
         _ => 0,
     };
-    let rows = rows.map(|row| (largest_first(figure(&row.shown)), &*row.key, &row.shown));
-    Ok(wanted.part(rows, |one| {
-        let mut row = json!(one);
-        if let Some(trouble) = stalled(one) {
-            row["trouble"] = json!(trouble);
+    let rows = rows.map(|row| (largest_first(sort_value(&row.data)), &*row.key, &row.data));
+    Ok(list_query.build_part(rows, |item| {
+        let mut row = json!(item);
+        if let Some(alert) = disk_alert_for(item) {
+            row["trouble"] = json!(alert);
         }
         row
     }))
 }
 
-fn letters(census: &Census, wanted: &ListQuery, query: &Query) -> Part {
-    let all = census.letters.iter().filter(|one| {
-        matches_filter(query, "acc", &one.account) && matches_filter(query, "subject", &one.subject)
+fn dead_letters(snapshot: &Snapshot, list_query: &ListQuery, query: &Query) -> Part {
+    let items = snapshot.dead_letters.iter().filter(|item| {
+        matches_filter(query, "acc", &item.account)
+            && matches_filter(query, "subject", &item.subject)
     });
-    let keyed: Vec<_> = all
-        .map(|one| (format!("{} {}", one.subject, one.account), one))
+    let keyed: Vec<_> = items
+        .map(|item| (format!("{} {}", item.subject, item.account), item))
         .collect();
     let rows = keyed
         .iter()
-        .filter(|(key, _)| wanted.matches_search(&key.to_lowercase()));
-    let rows = rows.map(|(key, one)| (largest_first(one.stored.messages), &**key, one));
-    wanted.part(rows, |one| json!(one))
+        .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()));
+    let rows = rows.map(|(key, item)| (largest_first(item.stored.messages), &**key, item));
+    list_query.build_part(rows, |item| json!(item))
 }
 
 async fn consumers_of_client(
     context: &MonitorContext,
-    census: &Census,
-    wanted: &ListQuery,
+    snapshot: &Snapshot,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
+) -> Result<Part, Rejection> {
     let Some((account, _)) = context.account_named(query.text("acc")) else {
         return Ok(Part::default());
     };
-    let scan = context.surveyor.scan().await?;
-    let found = scan
-        .consumers_of_client(account, Inboxes::of_client(inboxes(query)))
+    let scan = context.collector.scan().await?;
+    let matching = scan
+        .consumers_of_client(account, Inboxes::for_client(inboxes(query)))
         .await?;
-    let found: HashSet<[&str; 2]> = found
+    let matching: HashSet<[&str; 2]> = matching
         .iter()
         .map(|[stream, name]| [&**stream, &**name])
         .collect();
-    Ok(consumers(census, wanted, query, |one| {
-        found.contains(&[&*one.stream, &*one.name])
+    Ok(consumers(snapshot, list_query, query, |item| {
+        matching.contains(&[&*item.stream, &*item.name])
     }))
 }
 
 fn consumers<'a>(
-    census: &'a Census,
-    wanted: &ListQuery,
+    snapshot: &'a Snapshot,
+    list_query: &ListQuery,
     query: &Query,
-    is_meant: impl Fn(&'a census::Consumer) -> bool,
+    is_selected: impl Fn(&'a census::Consumer) -> bool,
 ) -> Part {
-    let wants_letters = !query.text("dead_letters").is_empty();
-    let rows = census.consumers.iter().filter(|row| {
-        let one = &row.shown;
+    let wants_dead_letters = !query.text("dead_letters").is_empty();
+    let rows = snapshot.consumers.iter().filter(|row| {
+        let item = &row.data;
         let names = [
-            ("acc", &*one.account),
-            ("stream", &one.stream),
-            ("consumer", &one.name),
+            ("acc", &*item.account),
+            ("stream", &item.stream),
+            ("consumer", &item.name),
         ];
-        let is_chosen = names
+        let matches_filters = names
             .iter()
-            .all(|(argument, name)| matches_filter(query, argument, name));
-        is_chosen
-            && is_meant(one)
-            && (!wants_letters || one.dead_letter_subject.is_some())
-            && wanted.matches_search(&row.text)
+            .all(|(parameter, name)| matches_filter(query, parameter, name));
+        matches_filters
+            && is_selected(item)
+            && (!wants_dead_letters || item.dead_letter_subject.is_some())
+            && list_query.matches_search(&row.search_text)
     });
-    let figure = |one: &census::Consumer| match wanted.sort {
-        "trouble" => severity_key(one.trouble.as_ref(), one.lag()),
-        "pending" => one.pending,
-        "ack_pending" => one.ack_pending,
-        "redelivered" => one.redelivered,
-        "waiting" => one.waiting,
+    let sort_value = |item: &census::Consumer| match list_query.sort {
+        "trouble" => severity_key(item.trouble.as_ref(), item.lag()),
+        "pending" => item.pending,
+        "ack_pending" => item.ack_pending,
+        "redelivered" => item.redelivered,
+        "waiting" => item.waiting,
         _ => 0,
     };
-    wanted.part(
-        rows.map(|row| (largest_first(figure(&row.shown)), &*row.key, &row.shown)),
-        |one| json!(one),
+    list_query.build_part(
+        rows.map(|row| (largest_first(sort_value(&row.data)), &*row.key, &row.data)),
+        |item| json!(item),
     )
 }
 
 /// The details of the requested stream or consumer, or null if it no longer exists.
-async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusal> {
+async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Rejection> {
     let stream = query.text("stream");
     let consumer = query.text("consumer");
     let Some((account, _)) = context.account_named(query.text("acc")) else {
         return Ok(Value::Null);
     };
-    let scan = context.surveyor.scan().await?;
+    let scan = context.collector.scan().await?;
     Ok(match (scan.stream(account, stream).await?, consumer) {
         (None, _) => Value::Null,
         (Some((_, info)), "") => {
@@ -310,8 +337,8 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
             detail
         }
         (Some((shard, _)), _) => {
-            let all = scan.consumers(shard, account, stream).await?;
-            let info = all.iter().find(|info| info.name == consumer);
+            let items = scan.consumers(shard, account, stream).await?;
+            let info = items.iter().find(|info| info.name == consumer);
             let mut detail = json!(info);
             if let Some(info) = info {
                 detail["ledger"] = json!(info.ledger);
@@ -325,27 +352,30 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
 
 async fn connections(
     context: &MonitorContext,
-    wanted: &ListQuery,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
+) -> Result<Part, Rejection> {
     let server = &context.server_state.info.server_name;
-    let (total, first) = connz::first(
+    let (total, first_rows) = connz::first_sorted(
         context,
         query,
-        wanted.sort,
-        wanted.is_reversed,
-        wanted.end(),
-        (wanted.list == List::ClientsOfConsumer).then(|| Inboxes::of_consumer(inboxes(query))),
+        list_query.sort,
+        list_query.is_reversed,
+        list_query.rows_needed(),
+        (list_query.list == ListKind::ClientsOfConsumer)
+            .then(|| Inboxes::for_consumer(inboxes(query))),
     )
     .await?;
-    let rows = first.into_iter().map(|((figure, number), mut row)| {
-        row["server"] = json!(server);
-        // With these two fields, a user of the system account can ask this server to close the
-        // connection.
-        row["server_id"] = json!(context.server_state.info.server_id);
-        row["system_account"] = json!(context.system_account());
-        ((figure, format!("{number:020} {server}")), row)
-    });
+    let rows = first_rows
+        .into_iter()
+        .map(|((sort_value, number), mut row)| {
+            row["server"] = json!(server);
+            // With these two fields, a user of the system account can ask this server to close the
+            // connection.
+            row["server_id"] = json!(context.server_state.info.server_id);
+            row["system_account"] = json!(context.system_account());
+            ((sort_value, format!("{number:020} {server}")), row)
+        });
     Ok(Part {
         total,
         rows: rows.collect(),
@@ -356,70 +386,73 @@ async fn connections(
 /// Lists links. `kind`, `peer` and `cluster` select the links to one remote server.
 async fn links(
     context: &MonitorContext,
-    wanted: &ListQuery,
+    list_query: &ListQuery,
     query: &Query,
-) -> Result<Part, Refusal> {
-    let own = &context.server_state.info.server_name;
-    let all = pairs::all_links(context).await?;
-    let keyed: Vec<_> = all
+) -> Result<Part, Rejection> {
+    let server_name = &context.server_state.info.server_name;
+    let items = pairs::all_links(context).await?;
+    let keyed: Vec<_> = items
         .iter()
         .filter(|link| {
             matches_filter(query, "kind", pairs::kind_of(link))
-                && matches_filter(query, "peer", &link.facts.server_name)
-                && matches_filter(query, "cluster", cluster_of(link))
+                && matches_filter(query, "peer", &link.info.server_name)
+                && matches_filter(query, "cluster", remote_cluster(link))
         })
         .map(|link| {
-            let facts = &link.facts;
+            let info = &link.info;
             (
-                format!("{own} {} {:020}", facts.server_name, facts.link.number.0),
+                format!(
+                    "{server_name} {} {:020}",
+                    info.server_name, info.link.number.0
+                ),
                 link,
             )
         })
         .collect();
     let rows = keyed
         .iter()
-        .filter(|(key, _)| wanted.matches_search(&key.to_lowercase()))
+        .filter(|(key, _)| list_query.matches_search(&key.to_lowercase()))
         .map(|(key, link)| {
-            let figure = match wanted.sort {
+            let sort_value = match list_query.sort {
                 "pending" => link.pending as u64,
                 "in_msgs" => link.received.messages,
                 "out_msgs" => link.sent.messages,
                 "dropped" => link.dropped,
                 _ => 0,
             };
-            (largest_first(figure), &**key, *link)
+            (largest_first(sort_value), &**key, *link)
         });
-    Ok(wanted.part(rows, |link| {
+    Ok(list_query.build_part(rows, |link| {
         let mut row = json!(Link::new(link));
-        row["server"] = json!(own);
+        row["server"] = json!(server_name);
         row
     }))
 }
 
 /// This server's row, with the samples of the last `history` seconds plus a current one.
-async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal> {
+async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Rejection> {
     let state = &context.server_state;
     let seconds = query.unsigned("history")?;
     // Record the servers that are present now. A server that appears on this page is then reported
     // as missing later, even if it leaves immediately.
     history::record_servers(context).await?;
-    let now = Sample::new(context, &context.surveyor.counts().await?);
-    let totals = context.surveyor.scan().await?.stream_totals().await?;
+    let now = Sample::new(context, &context.collector.counts().await?);
+    let totals = context.collector.scan().await?.stream_totals().await?;
     let samples: Vec<Sample> = context
-        .trends
+        .alert_state
         .history
         .borrow()
-        .of_last(seconds)
+        .last_seconds(seconds)
         .chain([now])
         .collect();
     let stores = state.options.jetstream.as_ref().map(|options| {
-        json!({"file": [totals.storage, options.file_store()], "memory": [totals.memory, options.memory_store()]})
+        json!({"file": [totals.storage, options.file_store_limit()], "memory": [totals.memory, options.memory_store_limit()]})
     });
-    let catalog = context.catalog().await?;
+    let meta_group = context.meta_report().await?;
     let row = json!({
         "name": state.info.server_name,
         "system_account": context.system_account(),
-        "leads_catalog": catalog.is_some_and(|it| it.cluster.leader == state.info.server_name),
+        "leads_catalog": meta_group.is_some_and(|report| report.cluster.leader == state.info.server_name),
         "id": state.info.server_id,
         "cluster": state.info.topology.cluster,
         "version": state.info.trunkline,
@@ -427,7 +460,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal
         "streams": totals.streams,
         "stores": stores,
         "descriptors": [usage::open_descriptors() as u64, usage::descriptors_max()],
-        "flushes": context.trends.history.borrow().flushes.times(),
+        "flushes": context.alert_state.history.borrow().write_latency.times(),
         "samples": samples,
     });
     let key = (

@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use trunkline_base::cold::SortCold;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::{Time, pretty};
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 use trunkline_shards::session::route::RouteRecord;
 
-pub(crate) async fn cluster(context: &MonitorContext) -> Result<Reply, Refusal> {
+pub(crate) async fn cluster(context: &MonitorContext) -> Result<Reply, Rejection> {
     let mut links = context.links().await?;
-    links.sort_cold_by(|one, other| server_of(one).cmp(&server_of(other)));
-    let by_server = links.chunk_by(|one, other| server_of(one) == server_of(other));
+    links.sort_cold_by(|left, right| server_of(left).cmp(&server_of(right)));
+    let by_server = links.chunk_by(|left, right| server_of(left) == server_of(right));
     let state = &context.server_state;
     let options = state.options.cluster.as_ref();
     let page = Cluster {
@@ -27,7 +27,7 @@ pub(crate) async fn cluster(context: &MonitorContext) -> Result<Reply, Refusal> 
 }
 
 fn server_of(link: &RouteRecord) -> (&str, &str) {
-    (&link.facts.server_name, &link.facts.server_id)
+    (&link.info.server_name, &link.info.server_id)
 }
 
 #[derive(Debug, Serialize)]
@@ -62,14 +62,14 @@ struct Server<'a> {
 impl<'a> Server<'a> {
     /// Aggregates the links to one server. Returns `None` if there are none.
     fn new(links: &'a [RouteRecord]) -> Option<Server<'a>> {
-        let facts = &links.first()?.facts;
+        let info = &links.first()?.info;
         let sum = |counter: fn(&RouteRecord) -> u64| links.iter().map(counter).sum();
-        let round_trips = links.iter().map(|link| link.facts.round_trip);
+        let round_trips = links.iter().map(|link| link.info.round_trip);
         Some(Server {
-            id: &facts.server_id,
-            name: &facts.server_name,
-            version: facts.program(),
-            ip: facts.address.ip(),
+            id: &info.server_id,
+            name: &info.server_name,
+            version: info.product_version(),
+            ip: info.address.ip(),
             links: links.len(),
             rtt_us: round_trips.max()?.as_micros(),
             pending: links.iter().map(|link| link.pending).max()?,

@@ -5,26 +5,26 @@ use std::cmp::Reverse;
 use std::net::IpAddr;
 use trunkline_base::cold::SortCold;
 use trunkline_monitor::context::MonitorContext;
-use trunkline_monitor::dials::{self, Dialled};
+use trunkline_monitor::dials::{self, DialTarget};
 use trunkline_monitor::go_json::{Time, pretty};
-use trunkline_monitor::pages::gatewayz::cluster_of;
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::pages::gatewayz::remote_cluster;
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 use trunkline_routing::links::LinkKind;
 use trunkline_shards::session::route::RouteRecord;
 
 /// Maximum length of each of the three lists: leaf nodes, gateway links, and links that are down.
 const LISTED_MAX: usize = 50;
 
-pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
+pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Rejection> {
     let mut gateways = context.gateways().await?;
     let mut leafs = context.leafs().await?;
-    gateways.sort_cold_by(|one, other| cluster_of(one).cmp(cluster_of(other)));
+    gateways.sort_cold_by(|item, other| remote_cluster(item).cmp(remote_cluster(other)));
     leafs.sort_cold_by_key(|link| {
         Reverse((link.pending, link.received.messages + link.sent.messages))
     });
     let mut down = dials::gateways(context);
     down.extend(dials::remotes(context));
-    down.retain(|one| !one.is_up);
+    down.retain(|item| !item.is_up);
     let listed = gateways.iter().take(LISTED_MAX);
     let listed = listed.chain(leafs.iter().take(LISTED_MAX));
     let page = Edges {
@@ -47,7 +47,7 @@ struct Edges<'a> {
     gateways: usize,
     links: Vec<Link<'a>>,
     down_total: usize,
-    down: &'a [Dialled<'a>],
+    down: &'a [DialTarget<'a>],
 }
 
 #[derive(Debug, Serialize)]
@@ -74,23 +74,23 @@ pub(crate) struct Link<'a> {
 
 impl<'a> Link<'a> {
     pub(crate) fn new(link: &'a RouteRecord) -> Link<'a> {
-        let facts = &link.facts;
+        let info = &link.info;
         Link {
-            id: facts.link.number.0,
-            kind: match facts.kind() {
+            id: info.link.number.0,
+            kind: match info.kind() {
                 LinkKind::Route => "route",
                 LinkKind::Spoke => "leaf node",
                 LinkKind::Hub => "hub",
                 LinkKind::GatewayIn => "gateway in",
                 LinkKind::GatewayOut => "gateway out",
             },
-            name: &facts.server_name,
-            cluster: cluster_of(link),
-            account: facts.share.pinned_account().unwrap_or_default(),
-            version: facts.program(),
-            ip: facts.address.ip(),
-            port: facts.address.port(),
-            rtt_us: facts.round_trip.as_micros(),
+            name: &info.server_name,
+            cluster: remote_cluster(link),
+            account: info.share.pinned_account().unwrap_or_default(),
+            version: info.product_version(),
+            ip: info.address.ip(),
+            port: info.address.port(),
+            rtt_us: info.round_trip.as_micros(),
             pending: link.pending,
             in_msgs: link.received.messages,
             in_bytes: link.received.bytes,

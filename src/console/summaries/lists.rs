@@ -8,10 +8,10 @@ use trunkline_monitor::go_json::{Time, pretty, text};
 use trunkline_monitor::pages::accounts::{AccountStat, Accstatz};
 use trunkline_monitor::pages::subsz::SubscriptionDetail;
 use trunkline_monitor::query::Query;
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 use trunkline_monitor::slow_consumers::newest_slow_consumers;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
-use trunkline_shards::shard::survey::{Below, Branch};
+use trunkline_shards::shard::survey::{Branch, SubjectLevel};
 
 /// Maximum lengths of the lists. Users would not read more on one page.
 const BRANCHES_MAX: usize = 200;
@@ -20,32 +20,41 @@ const SLOW_CONSUMERS_MAX: usize = 50;
 
 /// Lists one level of the subscription tree: the tokens that follow the prefix in the query
 /// parameter `below`. Covers the account `acc`, or all accounts.
-pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let name = query.text("acc");
     let account = match name {
         "" => None,
         name => match context.account_named(name) {
             Some((id, _)) => Some(id),
-            None => return Err(Refusal::Bad(format!("Account {name} does not exist"))),
+            None => {
+                return Err(Rejection::BadRequest(format!(
+                    "Account {name} does not exist"
+                )));
+            }
         },
     };
-    let below = query.text("below");
-    let wanted = Below {
-        beginning: below.as_bytes().into(),
+    let prefix = query.text("below");
+    let prefix_filter = SubjectLevel {
+        prefix: prefix.as_bytes().into(),
         account,
     };
-    let mut level = context.surveyor.scan().await?.subjects(wanted).await?;
-    let branches = level.heaviest_first();
-    let page = Subjects {
-        below,
+    let mut level = context
+        .collector
+        .scan()
+        .await?
+        .subjects(prefix_filter)
+        .await?;
+    let branches = level.drain_by_count();
+    let page = SubjectsPage {
+        below: prefix,
         here: level
-            .here
+            .exact_matches
             .iter()
-            .map(|one| SubscriptionDetail::with_account(context, one))
+            .map(|item| SubscriptionDetail::with_account(context, item))
             .collect(),
-        ending_here: level.ending_here,
+        ending_here: level.exact_match_count,
         more_tokens: branches.len().saturating_sub(BRANCHES_MAX),
-        uncounted: level.left_out,
+        uncounted: level.omitted,
         branches: branches
             .iter()
             .take(BRANCHES_MAX)
@@ -56,33 +65,36 @@ pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<
 }
 
 /// The accounts with the most messages.
-pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let figures = context.surveyor.scan().await?.accounts().await?;
-    let mut stats = Accstatz::new(context, &figures, true).account_statz;
-    stats.sort_cold_by_key(|one| Reverse(one.weight()));
+pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let stats_by_account = context.collector.scan().await?.accounts().await?;
+    let mut stats = Accstatz::new(context, &stats_by_account, true).account_statz;
+    stats.sort_cold_by_key(|item| Reverse(item.total_messages()));
     let total = stats.len();
     stats.truncate(ACCOUNTS_MAX);
-    let page = Busiest {
+    let page = AccountsPage {
         now: Time(context.now()),
         total,
-        together: AccountStat::new("", "", &figures.together(), context.leaf_count()),
+        together: AccountStat::new("", "", &stats_by_account.total(), context.leaf_count()),
         accounts: stats,
     };
     Ok(Reply::page(JSON, pretty(&page)))
 }
 
 /// The most recent slow consumers.
-pub(crate) async fn slow(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let all = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
+pub(crate) async fn slow(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let slow_consumers = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
     let page = SlowConsumers {
         server_name: &context.server_state.info.server_name,
-        slow_consumers: all.iter().map(|one| Slow::new(context, one)).collect(),
+        slow_consumers: slow_consumers
+            .iter()
+            .map(|item| SlowConsumerRow::new(context, item))
+            .collect(),
     };
     Ok(Reply::page(JSON, pretty(&page)))
 }
 
 #[derive(Debug, Serialize)]
-struct Subjects<'a> {
+struct SubjectsPage<'a> {
     below: &'a str,
     /// A sample of the subscriptions to `below` itself. `ending_here` is their total number.
     here: Vec<SubscriptionDetail<'a>>,
@@ -107,14 +119,14 @@ impl From<&Branch> for Token {
     fn from(branch: &Branch) -> Token {
         Token {
             token: text(&branch.token),
-            ending: branch.ending,
+            ending: branch.ending_here,
             below: branch.below,
         }
     }
 }
 
 #[derive(Debug, Serialize)]
-struct Busiest<'a> {
+struct AccountsPage<'a> {
     now: Time,
     total: usize,
     /// The total over all accounts, including those not listed.
@@ -125,11 +137,11 @@ struct Busiest<'a> {
 #[derive(Debug, Serialize)]
 struct SlowConsumers<'a> {
     server_name: &'a str,
-    slow_consumers: Vec<Slow<'a>>,
+    slow_consumers: Vec<SlowConsumerRow<'a>>,
 }
 
 #[derive(Debug, Serialize)]
-struct Slow<'a> {
+struct SlowConsumerRow<'a> {
     at: Time,
     cid: u64,
     address: String,
@@ -145,14 +157,14 @@ struct Slow<'a> {
     subscription_percent: u8,
 }
 
-impl<'a> Slow<'a> {
-    fn new(context: &'a MonitorContext, slow: &SlowConsumer) -> Slow<'a> {
+impl<'a> SlowConsumerRow<'a> {
+    fn new(context: &'a MonitorContext, slow: &SlowConsumer) -> SlowConsumerRow<'a> {
         let report = slow.report();
         let backlog_sample = slow.backlog_sample.as_ref();
-        Slow {
+        SlowConsumerRow {
             at: Time(context.time_of_day(slow.closed_at)),
             cid: slow.number.0,
-            address: slow.origin.to_string(),
+            address: slow.address.to_string(),
             account: context.account_name(slow.account),
             reason: slow.reason.to_string(),
             pending_bytes: report.pending_bytes,

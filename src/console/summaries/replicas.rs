@@ -7,30 +7,30 @@ use trunkline_base::cold::SortCold;
 use trunkline_jetstream::cluster::report::ReplicaReport;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::pretty;
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 
 /// Maximum length of the list. Users would not read more on one page.
 const STREAMS_MAX: usize = 50;
 
-pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let Some(catalog) = context.catalog().await? else {
-        return Err(Refusal::NotFound("JetStream is not in a cluster"));
+pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let Some(meta_group) = context.meta_report().await? else {
+        return Err(Rejection::NotFound("JetStream is not in a cluster"));
     };
-    let replicas = context.surveyor.scan().await?.replicas().await?;
+    let replicas = context.collector.scan().await?.replicas().await?;
     let streams = replicas
         .iter()
-        .map(|(id, one)| Stream::new(context.account_name(*id), one));
+        .map(|(id, item)| Stream::new(context.account_name(*id), item));
     let mut streams: Vec<Stream<'_>> = streams.collect();
-    streams.sort_cold_by_key(|one| Reverse(one.urgency()));
+    streams.sort_cold_by_key(|item| Reverse(item.urgency()));
     streams.truncate(STREAMS_MAX);
-    let offline = catalog.servers.iter().filter(|server| !server.is_up);
+    let offline = meta_group.servers.iter().filter(|server| !server.is_up);
     let page = Replicas {
-        leader: &catalog.cluster.leader,
-        servers: catalog.servers.len(),
+        leader: &meta_group.cluster.leader,
+        servers: meta_group.servers.len(),
         missing: offline.map(|server| &*server.name).collect(),
-        trouble: catalog.trouble.as_deref(),
+        trouble: meta_group.alert.as_deref(),
         total: replicas.len(),
-        led: replicas.iter().filter(|(_, one)| one.is_leader).count(),
+        led: replicas.iter().filter(|(_, item)| item.is_leader).count(),
         streams,
     };
     Ok(Reply::page(JSON, pretty(&page)))
@@ -79,7 +79,7 @@ impl<'a> Stream<'a> {
                 .max()
                 .filter(|_| replica.is_leader),
             missing: offline.map(|peer| &*peer.name).collect(),
-            trouble: replica.trouble.as_deref(),
+            trouble: replica.alert.as_deref(),
         }
     }
 

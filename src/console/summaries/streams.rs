@@ -7,16 +7,16 @@ use trunkline_configuration::config::Jetstream;
 use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::{Time, pretty};
-use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_monitor::reply::{JSON, Rejection, Reply};
 
 /// Maximum lengths of the lists. Users would not read more on one page.
 const STREAMS_MAX: usize = 50;
 const CONSUMERS_MAX: usize = 50;
 
-pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let scan = context.surveyor.scan().await?;
-    let accounts = scan.streams().await?;
-    let streams = accounts.iter().flat_map(|(id, account)| {
+pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let scan = context.collector.scan().await?;
+    let streams_by_account = scan.streams().await?;
+    let streams = streams_by_account.iter().flat_map(|(id, account)| {
         let streams = account.streams.iter();
         streams.map(move |stream| (*id, account.shards[&stream.config.name], stream))
     });
@@ -28,13 +28,13 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Refusal> 
     for (account, shard, stream) in &streams {
         if stream.state.consumer_count > 0 {
             let name = &stream.config.name;
-            let found = scan.consumers(*shard, *account, name).await?;
+            let infos = scan.consumers(*shard, *account, name).await?;
             let account = context.account_name(*account);
-            consumers.extend(found.iter().map(|info| Consumer::new(account, info)));
+            consumers.extend(infos.iter().map(|info| Consumer::new(account, info)));
         }
     }
     let consumers_total = consumers.len();
-    consumers.sort_cold_by_key(|one| Reverse(one.behind()));
+    consumers.sort_cold_by_key(|consumer| Reverse(consumer.backlog()));
     consumers.truncate(CONSUMERS_MAX);
     let streams = streams.iter().map(|(account, _, stream)| Stream {
         account: context.account_name(*account),
@@ -46,14 +46,18 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Refusal> 
     });
     let cache_bytes = scan.stream_totals().await?.cache_bytes;
     let state = &context.server_state;
-    let store = state.store.as_ref().map(|store| store.get());
-    let store = store.map(|figures| Store {
-        writes: figures.commit_batches.counts().iter().sum(),
-        write_seconds: figures.commit_batches.sum().as_secs_f64(),
-        waiting_bytes: figures.waiting_bytes,
-        failures: figures.failures,
+    let store = state.store.as_ref().map(|store| store.snapshot());
+    let store = store.map(|stats| Store {
+        writes: stats.commit_batches.counts().iter().sum(),
+        write_seconds: stats.commit_batches.sum().as_secs_f64(),
+        waiting_bytes: stats.waiting_bytes,
+        failures: stats.failures,
         cache_bytes,
-        cache_max_bytes: state.options.jetstream.as_ref().map_or(0, Jetstream::cache),
+        cache_max_bytes: state
+            .options
+            .jetstream
+            .as_ref()
+            .map_or(0, Jetstream::cache_limit),
     });
     let page = Streams {
         now: Time(context.now()),
@@ -123,7 +127,7 @@ impl<'a> Consumer<'a> {
     }
 
     /// The number of messages that are undelivered or unacknowledged.
-    fn behind(&self) -> u64 {
+    fn backlog(&self) -> u64 {
         self.pending + self.ack_pending as u64
     }
 }

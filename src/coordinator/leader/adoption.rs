@@ -5,7 +5,7 @@
 //! catalog.
 
 use super::ClusterView;
-use super::awaited::AwaitedAnswers;
+use super::awaited::PendingResponses;
 use super::offers::{self, Offers};
 use super::outcome::Outcome;
 use super::round::RoundContext;
@@ -25,36 +25,42 @@ pub(super) fn is_imminent(
     account: &str,
     name: &str,
     offers: &Offers,
-    awaited: &AwaitedAnswers,
+    pending_responses: &PendingResponses,
     round: &RoundContext<'_>,
 ) -> bool {
     let ClusterView {
         found, detector, ..
     } = round.view;
     let has_offers = || {
-        found.offer_count(Some(round.catalog)) > 0 || detector.up().any(|(_, beat)| beat.offers > 0)
+        found.offer_count(Some(round.catalog)) > 0
+            || detector.up().any(|(_, heartbeat)| heartbeat.offers > 0)
     };
     offers.has(account, name)
-        || awaited.adoptions().any(|(other, _)| other == account)
-        || round.led_for < offers::OFFER_FOR && has_offers()
+        || pending_responses
+            .adoptions()
+            .any(|(other, _)| other == account)
+        || round.time_as_leader < offers::OFFER_TTL && has_offers()
 }
 
 /// Stops waiting for offers once all servers have made theirs.
-pub(super) fn review_offers(offers: &mut Offers, round: &RoundContext<'_>) {
+pub(super) fn update_offers(offers: &mut Offers, round: &RoundContext<'_>) {
     if offers.is_empty() {
         return;
     }
     // A server without a cluster is about to join this one.
     let others = round.view.detector.up();
-    let others =
-        others.filter(|(_, beat)| [0, round.context.known_peers.cluster].contains(&beat.cluster));
-    let mut up: Vec<_> = others.map(|(peer, beat)| (peer, beat.offers)).collect();
-    up.push((
+    let others = others.filter(|(_, heartbeat)| {
+        [0, round.context.known_peers.cluster].contains(&heartbeat.cluster)
+    });
+    let mut offer_counts: Vec<_> = others
+        .map(|(peer, heartbeat)| (peer, heartbeat.offers))
+        .collect();
+    offer_counts.push((
         round.context.known_peers.me,
         round.view.found.offer_count(Some(round.catalog)),
     ));
     let expected = round.quorum().servers_expected();
-    offers.review(&up, expected, round.context.time.now);
+    offers.update(&offer_counts, expected, round.context.time.now);
 }
 
 /// Handles a server's offer of a stream. Returns the stream if it is adopted now.
@@ -62,55 +68,60 @@ pub(super) fn handle_offer(
     from: Peer,
     stream: Assignment,
     offers: &mut Offers,
-    awaited: &AwaitedAnswers,
+    pending_responses: &PendingResponses,
     round: &mut RoundContext<'_>,
-    draft: &CatalogChangeSet,
+    changes: &CatalogChangeSet,
 ) -> Option<Assignment> {
     let name = stream.name();
     let account = &stream.account;
     let meter = Meter::default();
     let catalog = &mut *round.catalog;
-    let mut drafted = draft.streams.values().filter(|it| it.account == *account);
+    let mut pending_streams = changes
+        .streams
+        .values()
+        .filter(|other_stream| other_stream.account == *account);
     let subjects = &stream.config.subjects;
-    let is_free = !catalog.streams.contains_key(&stream.number)
-        && !draft.streams.contains_key(&stream.number)
-        && catalog.named(account, name).is_none()
-        && !drafted.clone().any(|it| it.name() == name)
+    let has_no_conflict = !catalog.streams.contains_key(&stream.number)
+        && !changes.streams.contains_key(&stream.number)
+        && catalog.stream_by_name(account, name).is_none()
+        && !pending_streams
+            .clone()
+            .any(|other_stream| other_stream.name() == name)
         && catalog
-            .are_free(account, subjects, &[], Comparison::unlimited(&meter))
+            .check_subjects_free(account, subjects, &[], Comparison::unlimited(&meter))
             .is_ok();
-    let is_only_there = [&stream.wanted, &stream.active, &stream.holders]
+    let is_only_on_sender = [&stream.wanted, &stream.active, &stream.holders]
         .iter()
         .all(|servers| **servers == [from]);
-    if !is_free || !is_only_there {
+    if !has_no_conflict || !is_only_on_sender {
         return None;
     }
-    let is_ordered = awaited
+    let is_requested = pending_responses
         .adoptions()
         .any(|(_, number)| number == stream.number);
-    let is_first = offers.is_empty();
+    let is_first_offer = offers.is_empty();
     offers.add(from, &stream, round.context.time.now);
     // Offers from two servers in one round (one batch of catalog changes) could conflict, so adopt
     // only one server's. The other server will repeat its offer.
-    let is_taken =
-        drafted.all(|it| it.wanted == [from]) && (is_ordered || offers.take(from, &stream));
-    if is_taken {
-        offers.close(&stream);
+    let is_adopted = pending_streams.all(|other_stream| other_stream.wanted == [from])
+        && (is_requested || offers.try_accept(from, &stream));
+    if is_adopted {
+        offers.discard(&stream);
         let server = round.context.known_peers.name(from);
-        let last = stream.adopted_at.unwrap_or(0);
+        let last_seq = stream.adopted_at.unwrap_or(0);
         let text = format!(
             "Stream {name:?} of account {account:?} is adopted from server {server:?}, with \
-                 the last sequence {last}"
+                 the last sequence {last_seq}"
         );
         round.context.outbox.log(Level::Info, text);
-    } else if is_first {
+    } else if is_first_offer {
         let text = format!(
             "Streams are adopted when all configured servers have offered theirs, or in {} s",
-            offers::WAIT_MAX.as_secs()
+            offers::OFFERS_TIMEOUT.as_secs()
         );
         round.context.outbox.log(Level::Info, text);
     }
-    is_taken.then_some(stream)
+    is_adopted.then_some(stream)
 }
 
 /// Handles an adoption request, by letting the server with the newest declined copy of the stream
@@ -119,26 +130,26 @@ pub(super) fn decide(
     account: &str,
     call: &Call<'_>,
     round: &RoundContext<'_>,
-    draft: &mut CatalogChangeSet,
+    changes: &mut CatalogChangeSet,
 ) -> Result<Outcome, ApiError> {
-    let own = round.view.found.declined();
-    let key = left_out::key_of(account, call.stream);
+    let local_declined = round.view.found.declined();
+    let key = left_out::stream_key(account, call.stream);
     let others = round.view.detector.up_in(round.context.known_peers.cluster);
-    let all = others.map(|(peer, beat)| (peer, &beat.declined));
-    let copies = all
-        .chain([(round.context.known_peers.me, &own)])
-        .flat_map(|(peer, all)| all.iter().map(move |copy| (peer, copy)));
+    let declined = others.map(|(peer, heartbeat)| (peer, &heartbeat.declined));
+    let copies = declined
+        .chain([(round.context.known_peers.me, &local_declined)])
+        .flat_map(|(peer, declined)| declined.iter().map(move |copy| (peer, copy)));
     let newest = copies
         .filter(|(_, copy)| copy.key == key)
         .max_by_key(|(_, copy)| copy.last);
     let (server, copy) = newest.ok_or(errors::STREAM_NOT_FOUND)?;
-    if round.catalog.named(account, call.stream).is_some() {
+    if round.catalog.stream_by_name(account, call.stream).is_some() {
         return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
     }
     let record = round.catalog.servers.get(&server).cloned();
     let mut record = record.ok_or(errors::CLUSTER_NOT_AVAILABLE)?;
     record.declined.retain(|number| *number != copy.number);
-    draft.servers.insert(server, record);
-    let payload = api::answer(call.answer, Ok(Success::DONE));
-    Ok(Outcome::Adoption(copy.number, payload))
+    changes.servers.insert(server, record);
+    let payload = api::serialize_response(call.response_type, Ok(Success::DONE));
+    Ok(Outcome::AwaitAdoption(copy.number, payload))
 }

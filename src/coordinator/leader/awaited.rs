@@ -6,8 +6,8 @@
 use super::outcome::Outcome;
 use crate::catalog::Catalog;
 use crate::context::Context;
-use crate::decision_queue::WAIT_MAX;
-use crate::requests::{HOLD_MAX, WaitingRequests};
+use crate::decision_queue::QUEUE_TIMEOUT;
+use crate::requests::{ELECTION_WAIT_TIMEOUT, PendingRequests};
 use std::collections::BTreeMap;
 use trunkline_api::errors::{self, ApiError};
 use trunkline_base::clock::Now;
@@ -16,75 +16,75 @@ use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug, Default)]
-pub(super) struct AwaitedAnswers {
-    waiting: Vec<Awaited>,
+pub(super) struct PendingResponses {
+    pending: Vec<PendingResponse>,
     /// The errors with which stream leaders have rejected a revision, by stream number.
-    refusals: BTreeMap<u64, ApiError>,
+    rejections: BTreeMap<u64, ApiError>,
 }
 
 #[derive(Debug)]
-struct Awaited {
-    asked: ClientRequest,
+struct PendingResponse {
+    request: ClientRequest,
     outcome: Outcome,
-    until: Now,
+    deadline: Now,
 }
 
-impl AwaitedAnswers {
+impl PendingResponses {
     /// Holds a request if its outcome has to wait, and completes it otherwise.
     pub(super) fn add(
         &mut self,
-        asked: ClientRequest,
+        request: ClientRequest,
         outcome: Outcome,
-        requests: &mut WaitingRequests,
+        requests: &mut PendingRequests,
         context: &mut Context,
     ) {
-        let wait = match outcome {
-            Outcome::Show(..) => WAIT_MAX + HOLD_MAX,
-            Outcome::Removal(..) => HOLD_MAX,
-            Outcome::Adoption(..) => WAIT_MAX,
-            outcome => return outcome.conclude(asked, requests, context),
+        let timeout = match outcome {
+            Outcome::AwaitRevision(..) => QUEUE_TIMEOUT + ELECTION_WAIT_TIMEOUT,
+            Outcome::AwaitRemoval(..) => ELECTION_WAIT_TIMEOUT,
+            Outcome::AwaitAdoption(..) => QUEUE_TIMEOUT,
+            outcome => return outcome.complete(request, requests, context),
         };
-        let until = context.time.now.after(wait);
-        self.waiting.push(Awaited {
-            asked,
+        let deadline = context.time.now.after(timeout);
+        self.pending.push(PendingResponse {
+            request,
             outcome,
-            until,
+            deadline,
         });
     }
 
     /// Records that a stream's leader has rejected the latest revision.
-    pub(super) fn record_refusal(&mut self, number: u64, error: ApiError) {
-        self.refusals.insert(number, error);
+    pub(super) fn record_rejection(&mut self, number: u64, error: ApiError) {
+        self.rejections.insert(number, error);
     }
 
     /// Clears an earlier rejection, because the stream gets a new revision.
-    pub(super) fn forget_refusal(&mut self, number: u64) {
-        self.refusals.remove(&number);
+    pub(super) fn clear_rejection(&mut self, number: u64) {
+        self.rejections.remove(&number);
     }
 
     /// The account and number of each stream whose adoption an operator is waiting for.
     pub(super) fn adoptions(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.waiting.iter().filter_map(|one| match one.outcome {
-            Outcome::Adoption(number, _) => Some((one.asked.account.as_str(), number)),
+        self.pending.iter().filter_map(|entry| match entry.outcome {
+            Outcome::AwaitAdoption(number, _) => Some((entry.request.account.as_str(), number)),
             _ => None,
         })
     }
 
     /// Completes the requests whose streams are ready, and those that have timed out.
-    pub(super) fn review(
+    pub(super) fn complete_ready(
         &mut self,
         catalog: &Catalog,
-        requests: &mut WaitingRequests,
+        requests: &mut PendingRequests,
         context: &mut Context,
     ) {
         let now = context.time.now;
         let streams = &catalog.streams;
-        let is_over = |one: &mut Awaited| match &one.outcome {
-            Outcome::Show(number, revision, _) => {
+        let is_done = |entry: &mut PendingResponse| match &entry.outcome {
+            Outcome::AwaitRevision(number, revision, _) => {
                 let stream = streams
                     .get(number)
                     .filter(|stream| stream.phase != Phase::Deleted);
-                let is_open = |it: &Assignment| {
+                let is_in_progress = |it: &Assignment| {
                     it.phase == Phase::Creating || it.previous.is_some() && it.revision == *revision
                 };
                 // A stream that has lost most of its voters cannot confirm the revision, not even
@@ -98,52 +98,56 @@ impl AwaitedAnswers {
                     !it.is_forced && down.count() >= majority(it.voters.len())
                 };
                 if stream.is_some_and(|stream| is_stuck(stream)) {
-                    one.until = one.until.min(now.after(HOLD_MAX));
+                    entry.deadline = entry.deadline.min(now.after(ELECTION_WAIT_TIMEOUT));
                 }
-                if stream.is_some_and(|stream| is_open(stream)) && one.until > now {
+                if stream.is_some_and(|stream| is_in_progress(stream)) && entry.deadline > now {
                     return false;
                 }
-                let late = stream
-                    .is_none_or(|stream| is_open(stream))
+                let timeout_error = stream
+                    .is_none_or(|stream| is_in_progress(stream))
                     .then_some(errors::CLUSTER_NOT_AVAILABLE);
-                if let Some(error) = self.refusals.remove(number).or(late) {
-                    one.outcome = Outcome::Refuse(error);
+                if let Some(error) = self.rejections.remove(number).or(timeout_error) {
+                    entry.outcome = Outcome::Reject(error);
                 }
                 true
             }
-            Outcome::Removal(numbers, ..) => {
+            Outcome::AwaitRemoval(numbers, ..) => {
                 let mut holders = numbers
                     .iter()
                     .filter_map(|it| streams.get(it))
                     .flat_map(|it| &it.holders);
-                one.until <= now || !holders.any(|peer| context.known_peers.is_up(*peer))
+                entry.deadline <= now || !holders.any(|peer| context.known_peers.is_up(*peer))
             }
-            Outcome::Adoption(number, payload) => {
+            Outcome::AwaitAdoption(number, payload) => {
                 let mut records = catalog.servers.values();
-                one.outcome = if streams.contains_key(number) {
-                    Outcome::Answer(payload.clone())
+                entry.outcome = if streams.contains_key(number) {
+                    Outcome::Respond(payload.clone())
                 } else if records.any(|it| it.declined.contains(number)) {
                     // The stream was declined again. Its name was free, and no stream was created
                     // in between, so the subjects must overlap.
-                    Outcome::Refuse(errors::STREAM_SUBJECT_OVERLAP)
+                    Outcome::Reject(errors::STREAM_SUBJECT_OVERLAP)
                 } else {
-                    return one.until <= now;
+                    return entry.deadline <= now;
                 };
                 true
             }
             other => unreachable!("{other:?} waits for nothing"),
         };
-        for Awaited { asked, outcome, .. } in
-            self.waiting.extract_if(.., is_over).collect::<Vec<_>>()
+        for PendingResponse {
+            request, outcome, ..
+        } in self.pending.extract_if(.., is_done).collect::<Vec<_>>()
         {
-            outcome.conclude(asked, requests, context);
+            outcome.complete(request, requests, context);
         }
     }
 
     /// Completes all requests, because this server is no longer the meta leader.
-    pub(super) fn conclude_all(self, requests: &mut WaitingRequests, context: &mut Context) {
-        for Awaited { asked, outcome, .. } in self.waiting {
-            outcome.conclude(asked, requests, context);
+    pub(super) fn complete_all(self, requests: &mut PendingRequests, context: &mut Context) {
+        for PendingResponse {
+            request, outcome, ..
+        } in self.pending
+        {
+            outcome.complete(request, requests, context);
         }
     }
 }

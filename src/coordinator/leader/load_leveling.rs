@@ -38,41 +38,49 @@ pub(super) fn even_out(
 ) -> usize {
     let mut queues = vec![VecDeque::new(); loads.len()];
     items.for_each(|item| queues[item.server].push_back(item));
-    let fair = fair_levels(loads, scales, percent);
+    let fair_range = fair_levels(loads, scales, percent);
 
-    let mut hopeless = BTreeSet::new();
+    let mut exhausted_pairs = BTreeSet::new();
     let mut moves = 0;
     while moves < moves_max {
         let level = |server: usize| scales[server].level(loads[server]);
         let pairs = (0..loads.len()).flat_map(|from| (0..loads.len()).map(move |to| (from, to)));
-        let widest = pairs
-            .filter(|(from, to)| level(*from) > *fair.end() || level(*to) < *fair.start())
-            .filter(|(from, to)| level(*from) > level(*to) && !hopeless.contains(&(*from, *to)))
+        let widest_gap = pairs
+            .filter(|(from, to)| {
+                level(*from) > *fair_range.end() || level(*to) < *fair_range.start()
+            })
+            .filter(|(from, to)| {
+                level(*from) > level(*to) && !exhausted_pairs.contains(&(*from, *to))
+            })
             .max_by_key(|(from, to)| level(*from) - level(*to));
-        let Some((from, to)) = widest else {
+        let Some((from, to)) = widest_gap else {
             break;
         };
 
         // Do not move small items off a server to compensate for one large item that cannot move.
         let gap = level(from) - level(to);
         let queue = &mut queues[from];
-        let least = gap / (10 * queue.len().max(1) as u64);
+        let item_level_min = gap / (10 * queue.len().max(1) as u64);
         // An item must be well below the gap, so that its move narrows the gap instead of reversing
         // it.
-        let most = gap.saturating_mul(7) / 10;
-        let helps =
-            |weight| scales[from].level(weight) >= least && scales[to].level(weight) <= most;
-        let moves_now = |item: &Item| helps(item.weight) && try_move(*item, to);
-        match queue.iter().position(moves_now) {
-            Some(place) => {
+        let item_level_max = gap.saturating_mul(7) / 10;
+        let helps = |weight| {
+            scales[from].level(weight) >= item_level_min
+                && scales[to].level(weight) <= item_level_max
+        };
+        let try_item = |item: &Item| helps(item.weight) && try_move(*item, to);
+        match queue.iter().position(try_item) {
+            Some(index) => {
                 // Move the skipped items to the back, so that the next search starts after them.
-                queue.rotate_left(place);
-                let item = queue.pop_front().expect("the item was just rotated to the front");
+                queue.rotate_left(index);
+                let item = queue
+                    .pop_front()
+                    .expect("the item was just rotated to the front");
                 loads[from] -= item.weight;
                 loads[to] += item.weight;
                 moves += 1;
             }
-            None => drop(hopeless.insert((from, to))),
+            None => drop(exhausted_pairs.insert((from, to))),
         }
     }
     moves
@@ -81,7 +89,7 @@ pub(super) fn even_out(
 /// Balances the `counts` of items when a few large items prevent balancing the `loads`. Only
 /// servers below their share of the load receive items, so [`even_out`] never moves the items back.
 /// `limits` is `(percent, moves_max)`.
-pub(super) fn spread(
+pub(super) fn even_out_counts(
     loads: &mut [u64],
     counts: &mut [u64],
     scales: &[Scale],
@@ -89,22 +97,22 @@ pub(super) fn spread(
     limits: (u64, usize),
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) {
-    let fair = *fair_levels(loads, scales, limits.0).start();
-    let as_one = |(id, item): (usize, &Item)| Item {
+    let min_fair_level = *fair_levels(loads, scales, limits.0).start();
+    let unit_weight = |(id, item): (usize, &Item)| Item {
         id,
         weight: 1,
         ..*item
     };
-    let ones = items.iter().enumerate().map(as_one);
-    even_out(counts, scales, ones, limits, |one, to| {
-        let item = items[one.id];
-        let after = loads[to] + item.weight;
-        let level = scales[to].level(after);
-        let left = scales[item.server].level(loads[item.server] - item.weight);
-        let is_moved = level < fair && level <= left && try_move(item, to);
+    let unit_items = items.iter().enumerate().map(unit_weight);
+    even_out(counts, scales, unit_items, limits, |unit, to| {
+        let item = items[unit.id];
+        let target_load = loads[to] + item.weight;
+        let level = scales[to].level(target_load);
+        let source_level = scales[item.server].level(loads[item.server] - item.weight);
+        let is_moved = level < min_fair_level && level <= source_level && try_move(item, to);
         if is_moved {
             loads[item.server] -= item.weight;
-            loads[to] = after;
+            loads[to] = target_load;
         }
         is_moved
     });
@@ -165,7 +173,7 @@ mod tests {
         let mut loads = [1_000_290, 0, 0];
         let mut counts = [30, 0, 0];
         let servers = loads.len();
-        spread(
+        even_out_counts(
             &mut loads,
             &mut counts,
             &vec![Scale::EQUAL; servers],
@@ -178,7 +186,7 @@ mod tests {
         let mut loads = [1_000_290; 2];
         let mut counts = [30, 1];
         let servers = loads.len();
-        spread(
+        even_out_counts(
             &mut loads,
             &mut counts,
             &vec![Scale::EQUAL; servers],
@@ -191,7 +199,7 @@ mod tests {
 
     #[test]
     fn loads_follow_the_capacities() {
-        let scales = Scale::of_all(&[4000, 3900, 1000, 10]);
+        let scales = Scale::from_capacities(&[4000, 3900, 1000, 10]);
         for server in 0..4 {
             let mut loads = [0; 4];
             loads[server] = 9000;

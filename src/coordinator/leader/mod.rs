@@ -57,11 +57,11 @@ use super::catalog::CatalogChangeSet;
 use super::catalog_replica::CatalogReplica;
 use super::context::Context;
 use super::decision_queue::DecisionQueue;
-use super::requests::WaitingRequests;
+use super::requests::PendingRequests;
 use super::setup::Network;
-use awaited::AwaitedAnswers;
+use awaited::PendingResponses;
 use decider::Decider;
-use gathering::Gatherings;
+use gathering::StatsQueries;
 use outcome::Outcome;
 use rebalancing::Rebalancing;
 use round::RoundContext;
@@ -75,20 +75,20 @@ use trunkline_jetstream::cluster::messages::ClientRequest;
 use upkeep::Upkeep;
 
 #[derive(Debug)]
-pub(super) struct Leader {
+pub(super) struct MetaLeader {
     term: u64,
     since: Time,
     /// When the term began, on the monotonic clock. `since` is the same moment on the wall clock.
-    began: Now,
+    started_at: Now,
     pub(super) queue: DecisionQueue,
     pub(super) upkeep: Upkeep,
-    pub(super) gatherings: Gatherings,
+    pub(super) stats_queries: StatsQueries,
     pub(super) rebalancing: Rebalancing,
-    awaited: AwaitedAnswers,
+    pending_responses: PendingResponses,
     round: Option<Round>,
     /// Whether the next round starts with upkeep. It is cleared after a round in which upkeep made
     /// changes, so that requests get a turn.
-    were_requests_last: bool,
+    is_upkeep_due: bool,
 }
 
 #[derive(Debug)]
@@ -96,32 +96,32 @@ struct Round {
     /// The index of the round's Raft entry, or 0 if the round changes nothing.
     index: u64,
     /// The id of the Raft read that confirms a round without changes, or 0.
-    read: u64,
+    read_id: u64,
     outcomes: Vec<(ClientRequest, Outcome)>,
 }
 
-const REQUESTS_A_ROUND: usize = 32;
+const REQUESTS_PER_ROUND_MAX: usize = 32;
 
-impl Leader {
+impl MetaLeader {
     /// Starts a term as meta leader, and publishes an advisory in the system account.
-    pub(super) fn begin(own: &CatalogReplica, context: &mut Context) -> Leader {
-        context.beat_timer.send_soon();
+    pub(super) fn start(catalog_replica: &CatalogReplica, context: &mut Context) -> MetaLeader {
+        context.heartbeat_timer.send_soon();
         context.has_work = true;
-        let mut cluster = own.describe(&context.known_peers, context.time.now);
+        let mut cluster = catalog_replica.describe(&context.known_peers, context.time.now);
         // Unlike a stream's advisory, this one contains the peer id.
         cluster.leader = context.known_peers.me.to_string();
-        context.advise(&ClusterEvent::CatalogLeader(&cluster));
-        Leader {
-            term: own.group().term(),
+        context.publish_advisory(&ClusterEvent::MetaLeader(&cluster));
+        MetaLeader {
+            term: catalog_replica.group().term(),
             since: Time::since_epoch(context.time.wall),
-            began: context.time.now,
+            started_at: context.time.now,
             queue: DecisionQueue::default(),
             upkeep: Upkeep::new(),
-            gatherings: Gatherings::default(),
+            stats_queries: StatsQueries::default(),
             rebalancing: Rebalancing::default(),
-            awaited: AwaitedAnswers::default(),
+            pending_responses: PendingResponses::default(),
             round: None,
-            were_requests_last: false,
+            is_upkeep_due: false,
         }
     }
 
@@ -130,140 +130,148 @@ impl Leader {
     }
 
     /// Whether this server is still the group's leader, in the same term.
-    pub(super) fn is_in_office(&self, group: &Group) -> bool {
+    pub(super) fn is_still_leader(&self, group: &Group) -> bool {
         group.is_leader() && self.term == group.term()
     }
 
     /// Ends the term. Undecided requests are passed to the next leader.
-    pub(super) fn end(mut self, requests: &mut WaitingRequests, context: &mut Context) {
-        let is_read = self.round.as_ref().is_some_and(|round| round.read > 0);
-        for (asked, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
+    pub(super) fn step_down(mut self, requests: &mut PendingRequests, context: &mut Context) {
+        let is_read = self.round.as_ref().is_some_and(|round| round.read_id > 0);
+        for (request, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
             // The entry may or may not be committed. So retry a request only if its round changed
             // nothing, or if it creates a stream, which is idempotent.
-            let call = Call::of(asked.subject.as_bytes());
+            let call = Call::parse(request.subject.as_bytes());
             if is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
-                requests.hold(asked, context)
+                requests.enqueue(request, context)
             } else {
-                context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE)
+                context.reject(request, errors::CLUSTER_NOT_AVAILABLE)
             }
         }
-        while let Some((asked, _)) = self.queue.pop() {
-            requests.hold(asked, context);
+        while let Some((request, _)) = self.queue.pop() {
+            requests.enqueue(request, context);
         }
-        self.awaited.conclude_all(requests, context);
-        context.beat_timer.send_soon();
+        self.pending_responses.complete_all(requests, context);
+        context.heartbeat_timer.send_soon();
     }
 
     /// Completes a finished round, responds to waiting requests, and starts the next round.
     pub(super) fn run(
         &mut self,
-        own: &mut CatalogReplica,
+        catalog_replica: &mut CatalogReplica,
         view: ClusterView<'_>,
-        requests: &mut WaitingRequests,
+        requests: &mut PendingRequests,
         context: &mut Context,
         network: &mut dyn Network,
     ) {
         assert!(
-            self.is_in_office(own.group()),
+            self.is_still_leader(catalog_replica.group()),
             "a leader ends with its term"
         );
-        let applied = own.catalog.log.applied().index;
-        let confirmed = own.group().confirmed_read();
-        let is_over = |round: &mut Round| round.index <= applied && round.read <= confirmed;
-        for (asked, outcome) in self
+        let applied = catalog_replica.catalog.log.applied().index;
+        let confirmed = catalog_replica.group().confirmed_read();
+        let is_complete = |round: &mut Round| round.index <= applied && round.read_id <= confirmed;
+        for (request, outcome) in self
             .round
-            .take_if(is_over)
+            .take_if(is_complete)
             .into_iter()
-            .flat_map(|it| it.outcomes)
+            .flat_map(|finished| finished.outcomes)
         {
             if let Outcome::StepDown(Some(next), _) = outcome {
-                own.replica
-                    .group
-                    .transfer(next, "a step-down was requested", context.time.now);
+                catalog_replica.replica.group.transfer_leadership(
+                    next,
+                    "a step-down was requested",
+                    context.time.now,
+                );
             }
             match outcome {
-                Outcome::Gather(mut gathering) => {
-                    gathering.narrow(&asked, &own.catalog, view.usage);
-                    self.gatherings.begin(asked, *gathering, context, network)
+                Outcome::QueryStats(mut query) => {
+                    query.limit_to_recent(&request, &catalog_replica.catalog, view.usage);
+                    self.stats_queries.start(request, *query, context, network)
                 }
-                outcome => self.awaited.add(asked, outcome, requests, context),
+                outcome => self
+                    .pending_responses
+                    .add(request, outcome, requests, context),
             }
         }
-        self.awaited.review(&own.catalog, requests, context);
-        self.gatherings.review(view.usage, context);
-        if own.is_ready_to_lead() && self.round.is_none() {
-            self.begin_round(own, view, context, network);
+        self.pending_responses
+            .complete_ready(&catalog_replica.catalog, requests, context);
+        self.stats_queries.complete_ready(view.usage, context);
+        if catalog_replica.is_ready_to_lead() && self.round.is_none() {
+            self.start_round(catalog_replica, view, context, network);
         }
     }
 
-    fn begin_round(
+    fn start_round(
         &mut self,
-        own: &mut CatalogReplica,
+        catalog_replica: &mut CatalogReplica,
         view: ClusterView<'_>,
         context: &mut Context,
         network: &mut dyn Network,
     ) {
-        let mut draft = CatalogChangeSet::default();
+        let mut changes = CatalogChangeSet::default();
         let mut outcomes = Vec::new();
         let now = context.time.now;
         // No request is decided until a first catalog entry has reached a majority of the
         // configured servers.
-        let is_established = own.is_established();
+        let is_established = catalog_replica.is_established();
         let mut round = RoundContext {
-            catalog: &mut own.catalog,
-            group: &own.replica.group,
+            catalog: &mut catalog_replica.catalog,
+            group: &catalog_replica.replica.group,
             view,
-            led_for: context.time.now.since(self.began),
+            time_as_leader: context.time.now.since(self.started_at),
             context,
         };
-        let is_turn_of_upkeep = self.were_requests_last || self.queue.is_empty();
-        if is_turn_of_upkeep {
-            self.upkeep.draft(&mut self.awaited, &mut round, &mut draft);
-            if draft.is_empty() && is_established {
-                self.rebalancing.draft(&mut round, &mut draft);
+        let is_upkeep_turn = self.is_upkeep_due || self.queue.is_empty();
+        if is_upkeep_turn {
+            self.upkeep
+                .add_to_round(&mut self.pending_responses, &mut round, &mut changes);
+            if changes.is_empty() && is_established {
+                self.rebalancing.add_due_steps(&mut round, &mut changes);
             }
         }
-        self.were_requests_last = draft.is_empty();
+        self.is_upkeep_due = changes.is_empty();
         let mut decider = Decider {
             round,
-            awaited: &mut self.awaited,
+            pending_responses: &mut self.pending_responses,
             rebalancing: &mut self.rebalancing,
-            gatherings: &self.gatherings,
+            stats_queries: &self.stats_queries,
             offers: &self.upkeep.offers,
             statuses: &self.upkeep.statuses,
         };
-        let mut later = Vec::new();
-        while draft.is_empty()
+        let mut deferred = Vec::new();
+        while changes.is_empty()
             && is_established
-            && outcomes.len() < REQUESTS_A_ROUND
-            && let Some((asked, until)) = self.queue.pop()
+            && outcomes.len() < REQUESTS_PER_ROUND_MAX
+            && let Some((request, deadline)) = self.queue.pop()
         {
-            let decision = decider.decide(&asked, &mut draft, network);
-            debug_assert!(draft.is_empty() || !matches!(decision, Err(_) | Ok(Outcome::Later)));
+            let decision = decider.decide(&request, &mut changes, network);
+            debug_assert!(
+                changes.is_empty() || !matches!(decision, Err(_) | Ok(Outcome::RetryLater))
+            );
             match decision {
-                Ok(Outcome::Later) if until > now => later.push((asked, until)),
-                Ok(Outcome::Later) => {
-                    outcomes.push((asked, Outcome::Refuse(errors::CLUSTER_NOT_AVAILABLE)))
+                Ok(Outcome::RetryLater) if deadline > now => deferred.push((request, deadline)),
+                Ok(Outcome::RetryLater) => {
+                    outcomes.push((request, Outcome::Reject(errors::CLUSTER_NOT_AVAILABLE)))
                 }
-                Ok(outcome) => outcomes.push((asked, outcome)),
-                Err(error) => outcomes.push((asked, Outcome::Refuse(error))),
+                Ok(outcome) => outcomes.push((request, outcome)),
+                Err(error) => outcomes.push((request, Outcome::Reject(error))),
             }
         }
-        self.queue.put_back(later);
-        let group = &mut own.replica.group;
-        self.round = match (draft.is_empty(), outcomes.is_empty()) {
+        self.queue.put_back(deferred);
+        let group = &mut catalog_replica.replica.group;
+        self.round = match (changes.is_empty(), outcomes.is_empty()) {
             (true, true) => {
-                context.has_work |= !is_turn_of_upkeep;
+                context.has_work |= !is_upkeep_turn;
                 None
             }
             (true, false) => Some(Round {
                 index: 0,
-                read: group.read(now),
+                read_id: group.start_read(now),
                 outcomes,
             }),
             (false, _) => Some(Round {
-                index: group.propose(&draft.to_changes(), now),
-                read: 0,
+                index: group.propose(&changes.to_changes(), now),
+                read_id: 0,
                 outcomes,
             }),
         };

@@ -11,18 +11,18 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::Assignment;
 
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
+pub(super) const OFFERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an offer stays valid. A server repeats its offers with every heartbeat, until they are
 /// accepted or withdrawn.
-pub(super) const OFFER_FOR: Duration = Duration::from_secs(10);
+pub(super) const OFFER_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Offers {
     /// Keyed by account and name: each copy's last sequence, and when it was last offered.
     copies: BTreeMap<(String, String), BTreeMap<Peer, (u64, Now)>>,
     /// When the first offer arrived.
-    since: Option<Now>,
-    is_decided: bool,
+    first_offer_at: Option<Now>,
+    is_wait_over: bool,
 }
 
 fn key(account: &str, name: &str) -> (String, String) {
@@ -40,50 +40,53 @@ impl Offers {
 
     pub(super) fn add(&mut self, from: Peer, stream: &Assignment, now: Now) {
         if self.is_empty() {
-            self.since = Some(now);
-            self.is_decided = false;
+            self.first_offer_at = Some(now);
+            self.is_wait_over = false;
         }
         let copies = self.copies.entry(key(&stream.account, stream.name()));
-        let last = stream.adopted_at.unwrap_or(0);
-        copies.or_default().insert(from, (last, now));
+        let last_seq = stream.adopted_at.unwrap_or(0);
+        copies.or_default().insert(from, (last_seq, now));
     }
 
     /// Expires old offers, and ends the wait if all `expected` servers have made theirs or the
     /// timeout has passed. `live_servers` lists each live server with the number of streams that it
     /// offers.
-    pub(super) fn review(&mut self, up: &[(Peer, usize)], expected: usize, now: Now) {
+    pub(super) fn update(&mut self, live_servers: &[(Peer, usize)], expected: usize, now: Now) {
         let mut counts = BTreeMap::<Peer, usize>::new();
         self.copies.retain(|_, copies| {
-            copies.retain(|_, (_, at)| now.since(*at) < OFFER_FOR);
+            copies.retain(|_, (_, at)| now.since(*at) < OFFER_TTL);
             for peer in copies.keys() {
                 *counts.entry(*peer).or_default() += 1;
             }
             !copies.is_empty()
         });
-        let has_offered =
+        let has_offered_all =
             |(peer, count): &(Peer, usize)| counts.get(peer).copied().unwrap_or(0) >= *count;
-        self.is_decided |= up.len() >= expected && up.iter().all(has_offered)
-            || self.since.is_some_and(|since| now.since(since) >= WAIT_MAX);
+        self.is_wait_over |= live_servers.len() >= expected
+            && live_servers.iter().all(has_offered_all)
+            || self
+                .first_offer_at
+                .is_some_and(|first_offer_at| now.since(first_offer_at) >= OFFERS_TIMEOUT);
     }
 
     /// Discards all offers for the stream's name.
-    pub(super) fn close(&mut self, stream: &Assignment) {
+    pub(super) fn discard(&mut self, stream: &Assignment) {
         self.copies.remove(&key(&stream.account, stream.name()));
     }
 
     /// Returns whether the copy on `from` should be adopted now. If so, discards all offers for its
     /// name.
-    pub(super) fn take(&mut self, from: Peer, stream: &Assignment) -> bool {
+    pub(super) fn try_accept(&mut self, from: Peer, stream: &Assignment) -> bool {
         let key = key(&stream.account, stream.name());
         let is_best = self.copies.get(&key).is_some_and(|copies| {
-            let best = copies.values().map(|(last, _)| *last).max();
-            copies.get(&from).map(|(last, _)| *last) == best
+            let highest_seq = copies.values().map(|(last_seq, _)| *last_seq).max();
+            copies.get(&from).map(|(last_seq, _)| *last_seq) == highest_seq
         });
-        let is_taken = self.is_decided && is_best;
-        if is_taken {
+        let is_accepted = self.is_wait_over && is_best;
+        if is_accepted {
             self.copies.remove(&key);
         }
-        is_taken
+        is_accepted
     }
 }
 
@@ -104,14 +107,14 @@ mod tests {
         let now = Now::ZERO;
         let all = [(Peer(1), 1), (Peer(2), 0), (Peer(3), 1)];
         offers.add(Peer(1), &copy(10), now);
-        for up in [&all[..2], &all] {
-            offers.review(up, 3, now);
-            assert!(!offers.take(Peer(1), &copy(10)));
+        for live_servers in [&all[..2], &all] {
+            offers.update(live_servers, 3, now);
+            assert!(!offers.try_accept(Peer(1), &copy(10)));
         }
         offers.add(Peer(3), &copy(20), now);
-        offers.review(&all, 3, now);
-        assert!(!offers.take(Peer(1), &copy(10)));
-        assert!(offers.take(Peer(3), &copy(20)) && offers.is_empty());
+        offers.update(&all, 3, now);
+        assert!(!offers.try_accept(Peer(1), &copy(10)));
+        assert!(offers.try_accept(Peer(3), &copy(20)) && offers.is_empty());
     }
 
     #[test]
@@ -121,9 +124,9 @@ mod tests {
         let taken_at = (0..100).map(Duration::from_secs).find(|waited| {
             let now = Now::ZERO.after(*waited);
             offers.add(Peer(1), &copy(10), now);
-            offers.review(&[(Peer(1), 1)], 3, now);
-            offers.take(Peer(1), &copy(10))
+            offers.update(&[(Peer(1), 1)], 3, now);
+            offers.try_accept(Peer(1), &copy(10))
         });
-        assert_eq!(taken_at, Some(WAIT_MAX));
+        assert_eq!(taken_at, Some(OFFERS_TIMEOUT));
     }
 }

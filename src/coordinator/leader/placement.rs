@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use trunkline_api::config::{Storage, StreamConfig};
 use trunkline_api::errors::{ApiError, CLUSTER_NO_PEERS};
 use trunkline_base::cold::SortCold;
-use trunkline_consensus::{Peer, Presence, majority};
+use trunkline_consensus::{Peer, PeerInfo, majority};
 use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::storage_index;
 
@@ -21,7 +21,7 @@ use trunkline_jetstream::cluster::storage_index;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate<'a> {
     pub(super) peer: Peer,
-    pub(super) presence: &'a Presence,
+    pub(super) info: &'a PeerInfo,
     pub(super) load: Load,
     /// The bytes that its streams may reserve, in memory and in files.
     pub(super) capacity: [u64; 2],
@@ -44,21 +44,21 @@ pub(super) struct PlacementRules<'a> {
     pub(super) replicated_max: u64,
     /// Allows a minority of the chosen servers to be down or have full disks. They get their
     /// replicas later.
-    pub(super) takes_offline: bool,
+    pub(super) allow_offline: bool,
     /// The size of the stream's messages.
     pub(super) bytes: u64,
 }
 
 /// The reasons why servers were skipped, across all clusters that were tried.
 #[derive(Debug, Default)]
-struct Reasons<'a> {
+struct SkipReasons<'a> {
     /// Each reason with its position in the error text.
     texts: BTreeSet<(u8, &'static str)>,
-    lacked: BTreeSet<&'a String>,
+    unmet_tags: BTreeSet<&'a String>,
 }
 
 /// A server with this tag gets no streams.
-const EXCLUDED: &str = "!jetstream";
+const EXCLUDE_TAG: &str = "!jetstream";
 /// Servers whose fill levels differ by less than this count as equally full. Otherwise all new
 /// streams would go to the same servers, because an empty stream does not change the fill level.
 const FILL_STEP_PERCENT: u64 = 10;
@@ -66,9 +66,12 @@ const FILL_STEP_PERCENT: u64 = 10;
 /// The placement tags that a server does not satisfy. A tag that starts with `!` is an exclusion.
 pub(super) fn unmet_tags<'t>(
     config: &'t StreamConfig,
-    server: &Presence,
+    server: &PeerInfo,
 ) -> impl Iterator<Item = &'t String> {
-    let tags = config.placement.iter().flat_map(|it| &it.tags);
+    let tags = config
+        .placement
+        .iter()
+        .flat_map(|placement| &placement.tags);
     tags.filter(|tag| match tag.strip_prefix('!') {
         Some(excluded) => server.has_tag(excluded),
         None => !server.has_tag(tag),
@@ -80,7 +83,10 @@ impl<'a> PlacementRules<'a> {
     fn unique_prefix(&self, config: &StreamConfig) -> Option<&'a str> {
         // If the stream's placement names a tag with this prefix, all its servers must share that
         // tag, so the rule cannot apply.
-        let mut tags = config.placement.iter().flat_map(|it| &it.tags);
+        let mut tags = config
+            .placement
+            .iter()
+            .flat_map(|placement| &placement.tags);
         Some(self.unique_tag).filter(|prefix| {
             !prefix.is_empty() && !tags.any(|tag| tag.to_lowercase().starts_with(prefix))
         })
@@ -89,17 +95,20 @@ impl<'a> PlacementRules<'a> {
 
 impl Candidate<'_> {
     /// The placement tags that this server does not satisfy.
-    pub(super) fn lacks<'t>(&self, config: &'t StreamConfig) -> impl Iterator<Item = &'t String> {
-        unmet_tags(config, self.presence)
+    pub(super) fn missing_tags<'t>(
+        &self,
+        config: &'t StreamConfig,
+    ) -> impl Iterator<Item = &'t String> {
+        unmet_tags(config, self.info)
     }
 
     pub(super) fn is_excluded(&self) -> bool {
-        self.presence.has_tag(EXCLUDED)
+        self.info.has_tag(EXCLUDE_TAG)
     }
 
     /// Whether this server should be given non-urgent work.
     pub(super) fn is_ready(&self) -> bool {
-        self.presence.is_up && !self.presence.is_leaving && !self.is_stalled
+        self.info.is_up && !self.info.is_leaving && !self.is_stalled
     }
 
     /// Whether [`choose`] would add this server to `others`. Fast enough to be called for many
@@ -111,50 +120,50 @@ impl Candidate<'_> {
         rules: &PlacementRules<'_>,
     ) -> bool {
         let is_unique = |prefix| {
-            let own = self.unique_tag(prefix);
-            own.is_some() && others.all(|it| it.unique_tag(prefix) != own)
+            let tag = self.unique_tag(prefix);
+            tag.is_some() && others.all(|candidate| candidate.unique_tag(prefix) != tag)
         };
-        self.lacks(config).next().is_none()
-            && self.free(config) >= reservation(config).max(1)
-            && (config.num_replicas <= 1 || !self.is_crowded(rules))
+        self.missing_tags(config).next().is_none()
+            && self.free_bytes(config) >= reservation(config).max(1)
+            && (config.num_replicas <= 1 || !self.at_replica_limit(rules))
             && rules.unique_prefix(config).is_none_or(is_unique)
     }
 
-    fn is_crowded(&self, rules: &PlacementRules<'_>) -> bool {
+    fn at_replica_limit(&self, rules: &PlacementRules<'_>) -> bool {
         // A limit of 0 means none, and is never in this range.
         (1..=self.load.replicated).contains(&rules.replicated_max)
     }
 
-    fn free(&self, config: &StreamConfig) -> u64 {
-        let kind = storage_index(config.storage);
-        self.capacity[kind].saturating_sub(self.load.reserved[kind])
+    fn free_bytes(&self, config: &StreamConfig) -> u64 {
+        let storage = storage_index(config.storage);
+        self.capacity[storage].saturating_sub(self.load.reserved[storage])
     }
 
     /// Whether this server has space for the stream's reservation, and for the stream's existing
     /// messages.
-    fn has_room(&self, config: &StreamConfig, rules: &PlacementRules<'_>) -> bool {
-        let kind = storage_index(config.storage);
-        self.free(config) >= reservation(config).max(1)
-            && self.capacity[kind].saturating_sub(self.claimed[kind]) >= rules.bytes
+    fn has_space(&self, config: &StreamConfig, rules: &PlacementRules<'_>) -> bool {
+        let storage = storage_index(config.storage);
+        self.free_bytes(config) >= reservation(config).max(1)
+            && self.capacity[storage].saturating_sub(self.claimed[storage]) >= rules.bytes
     }
 
     /// How full this server would be with the stream.
     fn fill_percent(&self, config: &StreamConfig, rules: &PlacementRules<'_>) -> u64 {
-        let kind = storage_index(config.storage);
-        let bytes = self.claimed[kind].saturating_add(rules.bytes.max(reservation(config)));
-        let percent = u128::from(bytes) * 100 / u128::from(self.capacity[kind].max(1));
+        let storage = storage_index(config.storage);
+        let bytes = self.claimed[storage].saturating_add(rules.bytes.max(reservation(config)));
+        let percent = u128::from(bytes) * 100 / u128::from(self.capacity[storage].max(1));
         u64::try_from(percent).unwrap_or(u64::MAX)
     }
 
     /// Whether the stream uses file storage, and this server reports a full disk.
     fn has_full_disk(&self, config: &StreamConfig) -> bool {
         config.storage == Storage::File
-            && self.presence.is_leaving
+            && self.info.is_leaving
             && self.capacity[storage_index(Storage::File)] == 0
     }
 
     fn unique_tag(&self, prefix: &str) -> Option<&str> {
-        self.presence
+        self.info
             .tags
             .iter()
             .map(String::as_str)
@@ -170,36 +179,43 @@ impl Candidate<'_> {
 pub(super) fn choose(
     config: &StreamConfig,
     count: usize,
-    kept: &[Peer],
+    retained: &[Peer],
     candidates: &[Candidate<'_>],
     rules: &PlacementRules<'_>,
 ) -> Result<Vec<Peer>, ApiError> {
-    let named = config.placement.as_ref().map(|it| it.cluster.as_str());
-    let named = named.filter(|name| !name.is_empty());
-    let mut reasons = Reasons::default();
-    for cluster in named.as_ref().map_or(rules.clusters, std::slice::from_ref) {
+    let named_cluster = config.placement.as_ref().map(|it| it.cluster.as_str());
+    let named_cluster = named_cluster.filter(|name| !name.is_empty());
+    let mut reasons = SkipReasons::default();
+    for cluster in named_cluster
+        .as_ref()
+        .map_or(rules.clusters, std::slice::from_ref)
+    {
         let (inside, outside): (Vec<Candidate<'_>>, Vec<_>) = candidates
             .iter()
-            .partition(|it| it.presence.cluster_name == *cluster);
+            .partition(|it| it.info.cluster_name == *cluster);
         let is_outside = |peer: &Peer| {
-            let mut known = outside
-                .iter()
-                .filter(|it| !it.presence.cluster_name.is_empty());
-            known.any(|it| it.peer == *peer)
+            let mut named_servers = outside.iter().filter(|it| !it.info.cluster_name.is_empty());
+            named_servers.any(|it| it.peer == *peer)
         };
-        let kept: Vec<Peer> = kept.iter().copied().filter(|it| !is_outside(it)).collect();
-        if let Some(chosen) = choose_among(config, count, &kept, &inside, rules, &mut reasons) {
+        let retained: Vec<Peer> = retained
+            .iter()
+            .copied()
+            .filter(|it| !is_outside(it))
+            .collect();
+        if let Some(chosen) = choose_among(config, count, &retained, &inside, rules, &mut reasons) {
             return Ok(chosen);
         }
     }
-    let Reasons { texts, lacked } = reasons;
+    let SkipReasons { texts, unmet_tags } = reasons;
     let mut text: String = texts.iter().flat_map(|(_, text)| [", ", text]).collect();
-    for (what, excludes) in [("not matched", false), ("excluded", true)] {
-        let own = lacked.iter().filter(|tag| tag.starts_with('!') == excludes);
-        let own = own.map(|tag| format!("'{}'", tag.trim_start_matches('!')));
-        let tags: Vec<String> = own.collect();
+    for (label, excludes) in [("not matched", false), ("excluded", true)] {
+        let matching_tags = unmet_tags
+            .iter()
+            .filter(|tag| tag.starts_with('!') == excludes);
+        let matching_tags = matching_tags.map(|tag| format!("'{}'", tag.trim_start_matches('!')));
+        let tags: Vec<String> = matching_tags.collect();
         if !tags.is_empty() {
-            text += &format!(", tags {what} [{}]", tags.join(", "));
+            text += &format!(", tags {label} [{}]", tags.join(", "));
         }
     }
     Err(CLUSTER_NO_PEERS.with(text))
@@ -213,25 +229,35 @@ fn sort_by_preference(
     count: usize,
     rules: &PlacementRules<'_>,
 ) {
-    let kind = storage_index(config.storage);
-    let scales = Scale::of_all(&Vec::from_iter(servers.iter().map(|it| it.capacity[kind])));
-    let fills = servers.iter().map(|it| it.fill_percent(config, rules));
-    let lowest = fills.min().unwrap_or(0);
+    let storage = storage_index(config.storage);
+    let scales = Scale::from_capacities(&Vec::from_iter(
+        servers.iter().map(|candidate| candidate.capacity[storage]),
+    ));
+    let fills = servers
+        .iter()
+        .map(|candidate| candidate.fill_percent(config, rules));
+    let lowest_fill = fills.min().unwrap_or(0);
     let mut scaled: Vec<_> = servers.drain(..).zip(scales).collect();
-    scaled.sort_cold_by_key(|(it, scale)| {
+    scaled.sort_cold_by_key(|(candidate, scale)| {
         // The key lists the criteria in order of priority. Smaller values, and `false`, are
         // preferred.
-        let fill = it.fill_percent(config, rules);
-        let replicated = if count > 1 { it.load.replicated + 1 } else { 0 };
+        let fill = candidate.fill_percent(config, rules);
+        let replicated = if count > 1 {
+            candidate.load.replicated + 1
+        } else {
+            0
+        };
         (
-            !it.presence.is_up,
-            it.presence.is_leaving,
-            it.has_full_disk(config),
-            it.is_stalled,
-            (fill >= 100, (fill - lowest) / FILL_STEP_PERCENT),
+            !candidate.info.is_up,
+            candidate.info.is_leaving,
+            candidate.has_full_disk(config),
+            candidate.is_stalled,
+            (fill >= 100, (fill - lowest_fill) / FILL_STEP_PERCENT),
             scale.level(replicated),
-            scale.level(it.load.streams + 1),
-            std::cmp::Reverse(it.capacity[kind].saturating_sub(it.claimed[kind])),
+            scale.level(candidate.load.streams + 1),
+            std::cmp::Reverse(
+                candidate.capacity[storage].saturating_sub(candidate.claimed[storage]),
+            ),
         )
     });
     servers.extend(scaled.into_iter().map(|(server, _)| server));
@@ -241,64 +267,73 @@ fn sort_by_preference(
 fn choose_among<'a>(
     config: &'a StreamConfig,
     count: usize,
-    kept: &[Peer],
+    retained: &[Peer],
     candidates: &[Candidate<'_>],
     rules: &PlacementRules<'_>,
-    reasons: &mut Reasons<'a>,
+    reasons: &mut SkipReasons<'a>,
 ) -> Option<Vec<Peer>> {
     let prefix = rules.unique_prefix(config);
-    let (old, mut new): (Vec<_>, Vec<_>) =
-        candidates.iter().partition(|it| kept.contains(&it.peer));
-    let tag_of = |it: &&Candidate<'_>| it.unique_tag(prefix?).map(str::to_owned);
-    let mut taken: BTreeSet<String> = old.iter().filter_map(tag_of).collect();
-    sort_by_preference(&mut new, config, count, rules);
-    let can_store = |it: &Candidate<'_>| it.presence.is_up && !it.has_full_disk(config);
-    let mut up = old.iter().filter(|it| can_store(it)).count();
+    let (retained_candidates, mut others): (Vec<_>, Vec<_>) = candidates
+        .iter()
+        .partition(|candidate| retained.contains(&candidate.peer));
+    let tag_of = |candidate: &&Candidate<'_>| candidate.unique_tag(prefix?).map(str::to_owned);
+    let mut used_tags: BTreeSet<String> = retained_candidates.iter().filter_map(tag_of).collect();
+    sort_by_preference(&mut others, config, count, rules);
+    let can_store =
+        |candidate: &Candidate<'_>| candidate.info.is_up && !candidate.has_full_disk(config);
+    let mut usable_count = retained_candidates
+        .iter()
+        .filter(|candidate| can_store(candidate))
+        .count();
     let mut chosen = Vec::new();
-    for it in new {
-        let is_crowded = count > 1 && it.is_crowded(rules);
-        let may_come_later = rules.takes_offline && up >= majority(count);
+    for candidate in others {
+        let at_replica_limit = count > 1 && candidate.at_replica_limit(rules);
+        let may_be_offline = rules.allow_offline && usable_count >= majority(count);
         // The meta leader cannot know how much a server with a full disk can reserve.
-        let may_be_full = may_come_later && it.has_full_disk(config) && reservation(config) == 0;
-        let reason = if kept.len() + chosen.len() >= count {
+        let may_be_full =
+            may_be_offline && candidate.has_full_disk(config) && reservation(config) == 0;
+        let reason = if retained.len() + chosen.len() >= count {
             break;
-        } else if !(it.presence.is_up || may_come_later) {
+        } else if !(candidate.info.is_up || may_be_offline) {
             (0, "peer offline")
-        } else if it.is_excluded() {
+        } else if candidate.is_excluded() {
             (1, "exclude tag set")
-        } else if it.lacks(config).next().is_some() {
-            reasons.lacked.extend(it.lacks(config).take(1));
+        } else if candidate.missing_tags(config).next().is_some() {
+            reasons
+                .unmet_tags
+                .extend(candidate.missing_tags(config).take(1));
             continue;
-        } else if !it.has_room(config, rules) && !may_be_full {
+        } else if !candidate.has_space(config, rules) && !may_be_full {
             (2, "insufficient storage")
-        } else if is_crowded {
+        } else if at_replica_limit {
             (4, "miscellaneous issue")
-        } else if prefix.is_some() && !tag_of(&it).is_some_and(|tag| taken.insert(tag)) {
+        } else if prefix.is_some() && !tag_of(&candidate).is_some_and(|tag| used_tags.insert(tag)) {
             (3, "server tag not unique")
         } else {
-            up += usize::from(can_store(it));
-            chosen.push(it);
+            usable_count += usize::from(can_store(candidate));
+            chosen.push(candidate);
             continue;
         };
         reasons.texts.insert(reason);
     }
-    if kept.len() + chosen.len() < count {
+    if retained.len() + chosen.len() < count {
         return None;
     }
     // Put the best leader first. `false` sorts before `true`.
-    chosen.sort_cold_by_key(|it| {
+    chosen.sort_cold_by_key(|candidate| {
         (
-            !it.presence.is_up,
-            it.presence.is_leaving,
-            it.has_full_disk(config),
-            it.is_stalled,
-            it.load.first,
+            !candidate.info.is_up,
+            candidate.info.is_leaving,
+            candidate.has_full_disk(config),
+            candidate.is_stalled,
+            candidate.load.preferred_leader,
         )
     });
     Some(
-        kept.iter()
+        retained
+            .iter()
             .copied()
-            .chain(chosen.iter().map(|it| it.peer))
+            .chain(chosen.iter().map(|candidate| candidate.peer))
             .collect(),
     )
 }

@@ -31,16 +31,16 @@ pub(super) struct Placer<'a> {
 pub(super) struct PlacementCapacity([u64; 4]);
 
 impl PlacementCapacity {
-    pub(super) fn has(self, claim: PlacementCapacity) -> bool {
+    pub(super) fn fits(self, required: PlacementCapacity) -> bool {
         self.0
             .iter()
-            .zip(claim.0)
-            .all(|(own, needed)| *own >= needed)
+            .zip(required.0)
+            .all(|(available, needed)| *available >= needed)
     }
 
-    pub(super) fn take(&mut self, claim: PlacementCapacity) {
-        for (own, needed) in self.0.iter_mut().zip(claim.0) {
-            *own = own.saturating_sub(needed);
+    pub(super) fn subtract(&mut self, required: PlacementCapacity) {
+        for (available, needed) in self.0.iter_mut().zip(required.0) {
+            *available = available.saturating_sub(needed);
         }
     }
 }
@@ -54,14 +54,15 @@ impl Placer<'_> {
             .iter()
             .filter(|(peer, it)| it.dismissed.is_none() && !excluded.contains(peer));
         let all = admitted.filter_map(|(peer, _)| {
-            let heard = self.detector.last_heartbeat(*peer);
+            let heartbeat = self.detector.last_heartbeat(*peer);
             Some(Candidate {
                 peer: *peer,
-                presence: self.context.known_peers.servers.get(peer)?,
+                info: self.context.known_peers.servers.get(peer)?,
                 load: catalog.loads.get(peer).copied().unwrap_or_default(),
-                capacity: heard.map_or_else(|| self.context.free_capacity(), |beat| beat.capacity),
+                capacity: heartbeat
+                    .map_or_else(|| self.context.reservable_bytes(), |beat| beat.capacity),
                 claimed: self.usage.claimed_on(*peer),
-                is_stalled: heard.map_or_else(
+                is_stalled: heartbeat.map_or_else(
                     || self.context.disk.is_stalled(self.context.time.now),
                     |beat| beat.is_stalled,
                 ),
@@ -71,8 +72,8 @@ impl Placer<'_> {
     }
 
     /// The size of a stream's messages, as last reported by its leader.
-    pub(super) fn bytes_of(&self, stream: &Assignment) -> u64 {
-        self.usage.of(stream.number).map_or(0, |(it, _)| it.bytes)
+    pub(super) fn stream_bytes(&self, stream: &Assignment) -> u64 {
+        self.usage.get(stream.number).map_or(0, |(it, _)| it.bytes)
     }
 
     /// Chooses the servers for a stream of size `bytes` in one of `clusters`: those in `retained`,
@@ -81,17 +82,17 @@ impl Placer<'_> {
         &self,
         config: &StreamConfig,
         bytes: u64,
-        kept: &[Peer],
+        retained: &[Peer],
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
         let count = usize::try_from(config.num_replicas).unwrap_or(1);
         let rules = PlacementRules {
-            takes_offline: true,
+            allow_offline: true,
             bytes,
             ..self.rules(clusters)
         };
-        placement::choose(config, count, kept, &self.candidates(&[]), &rules)
-            .map_err(|error| self.with_absent(error))
+        placement::choose(config, count, retained, &self.candidates(&[]), &rules)
+            .map_err(|error| self.add_absent_servers(error))
     }
 
     /// Adds one server to `retained`. The new server is up, and not in `excluded`.
@@ -99,7 +100,7 @@ impl Placer<'_> {
         &self,
         config: &StreamConfig,
         bytes: u64,
-        kept: &[Peer],
+        retained: &[Peer],
         excluded: &[Peer],
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
@@ -109,26 +110,27 @@ impl Placer<'_> {
         };
         placement::choose(
             config,
-            kept.len() + 1,
-            kept,
+            retained.len() + 1,
+            retained,
             &self.candidates(excluded),
             &rules,
         )
-        .map_err(|error| self.with_absent(error))
+        .map_err(|error| self.add_absent_servers(error))
     }
 
     /// Extends a placement error to mention servers that are down or have never joined.
-    fn with_absent(&self, mut error: ApiError) -> ApiError {
+    fn add_absent_servers(&self, mut error: ApiError) -> ApiError {
         let records = self.catalog.servers.iter();
         let members = records.filter(|(_, it)| !it.is_removed);
         let running = members
             .clone()
             .filter(|(peer, _)| self.context.known_peers.is_up(**peer));
         let running = running.count();
-        let all = (running + self.context.setup.routed.unanswered.len()).max(members.count());
-        if running < all {
+        let total =
+            (running + self.context.setup.routed.unreachable_routes.len()).max(members.count());
+        if running < total {
             let text = &error.description;
-            error.description = format!("{text}, {running} of {all} servers are running").into();
+            error.description = format!("{text}, {running} of {total} servers are running").into();
         }
         error
     }
@@ -138,14 +140,14 @@ impl Placer<'_> {
             clusters,
             unique_tag: &self.context.setup.unique_tag,
             replicated_max: self.context.setup.max_ha_assets,
-            takes_offline: false,
+            allow_offline: false,
             bytes: 0,
         }
     }
 
     /// Returns `old` with the servers that it needs for the new `config`, which a client of the
     /// server `origin` has sent.
-    pub(super) fn replace(
+    pub(super) fn reconfigure(
         &self,
         old: &Assignment,
         config: &StreamConfig,
@@ -161,23 +163,26 @@ impl Placer<'_> {
         let is_moving = old
             .origin
             .as_ref()
-            .is_some_and(|(_, before)| before.placement != old.config.placement);
+            .is_some_and(|(_, previous)| previous.placement != old.config.placement);
         if (is_moved || is_scaled) && is_moving {
             return Err(errors::STREAM_MOVE_IN_PROGRESS);
         }
         if is_moved && old.origin.is_some() {
             return Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS);
         }
-        let all = self.candidates(&[]);
-        let mut kept = old.wanted.clone();
-        let more = reservation(config).saturating_sub(reservation(&old.config));
-        let kind = storage_index(config.storage);
+        let candidates = self.candidates(&[]);
+        let mut retained = old.wanted.clone();
+        let extra_bytes = reservation(config).saturating_sub(reservation(&old.config));
+        let storage = storage_index(config.storage);
         let is_short = |it: &Candidate<'_>| {
-            more > 0
-                && it.presence.is_up
-                && it.capacity[kind].saturating_sub(it.load.reserved[kind]) < more
+            extra_bytes > 0
+                && it.info.is_up
+                && it.capacity[storage].saturating_sub(it.load.reserved[storage]) < extra_bytes
         };
-        if all.iter().any(|it| kept.contains(&it.peer) && is_short(it)) {
+        if candidates
+            .iter()
+            .any(|it| retained.contains(&it.peer) && is_short(it))
+        {
             return Err(match config.storage {
                 Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
                 Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
@@ -185,30 +190,31 @@ impl Placer<'_> {
         }
         let mut new = old.clone();
         if is_moved || is_scaled {
-            let suits = |peer: &Peer| {
-                all.iter()
-                    .any(|it| it.peer == *peer && it.lacks(config).next().is_none())
+            let has_tags = |peer: &Peer| {
+                candidates
+                    .iter()
+                    .any(|it| it.peer == *peer && it.missing_tags(config).next().is_none())
             };
-            kept.retain(|peer| !is_moved || suits(peer));
-            if kept.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
-                let leader = self.usage.of(old.number).map(|(_, leader)| leader);
+            retained.retain(|peer| !is_moved || has_tags(peer));
+            if retained.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
+                let leader = self.usage.get(old.number).map(|(_, leader)| leader);
                 // Keep live servers first, then the leader, then voters. `false` sorts first.
-                kept.sort_cold_by_key(|peer| {
+                retained.sort_cold_by_key(|peer| {
                     (
                         !self.context.known_peers.is_up(*peer),
                         Some(*peer) != leader,
                         !old.voters.contains(peer),
                     )
                 });
-                kept.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
+                retained.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
             }
             let clusters = if is_moved {
                 self.context.known_peers.clusters_from(&[origin])
             } else {
                 vec![self.context.known_peers.cluster_of(&old.wanted)]
             };
-            let wanted = self.place(config, self.bytes_of(old), &kept, &clusters)?;
-            new.move_to(wanted, |peer| self.context.boot_of(peer));
+            let targets = self.place(config, self.stream_bytes(old), &retained, &clusters)?;
+            new.move_to(targets, |peer| self.context.boot_id_of(peer));
         }
         Ok(new)
     }
@@ -216,7 +222,7 @@ impl Placer<'_> {
     /// During an unfinished scale-down, keeps live replicas in place of chosen ones that have since
     /// gone down. Returns `None` if there is nothing to swap.
     pub(super) fn keep_running_replicas(&self, stream: &Assignment) -> Option<Assignment> {
-        let (before, config) = stream.origin.as_ref()?;
+        let (previous, config) = stream.origin.as_ref()?;
         // The operator may have abandoned one of the surplus replicas.
         if config.num_replicas <= stream.config.num_replicas || stream.is_forced {
             return None;
@@ -226,107 +232,125 @@ impl Placer<'_> {
             let record = self.catalog.servers.get(peer);
             record.is_some_and(|it| it.dismissed.is_some())
         };
-        let spare = before.iter().filter(|it| {
+        let spare = previous.iter().filter(|it| {
             stream.voters.contains(it) && !stream.wanted.contains(it) && !is_dismissed(it)
         });
-        let mut wanted = stream.wanted.clone();
-        let down = wanted.iter_mut().filter(|it| !is_up(it));
-        for (place, peer) in down.zip(spare.filter(|it| is_up(it))) {
-            *place = *peer;
+        let mut targets = stream.wanted.clone();
+        let down = targets.iter_mut().filter(|it| !is_up(it));
+        for (slot, peer) in down.zip(spare.filter(|it| is_up(it))) {
+            *slot = *peer;
         }
-        (wanted != stream.wanted).then(|| {
+        (targets != stream.wanted).then(|| {
             let mut new = stream.clone();
-            new.move_to(wanted, |peer| self.context.boot_of(peer));
+            new.move_to(targets, |peer| self.context.boot_id_of(peer));
             new
         })
     }
 
     /// Returns the stream with `peer` replaced by another server.
-    pub(super) fn without(
+    pub(super) fn replace_peer(
         &self,
         stream: &Assignment,
         config: &StreamConfig,
         peer: Peer,
     ) -> Result<Assignment, ApiError> {
-        let own = self.context.known_peers.cluster_of(&stream.wanted);
-        self.without_in(stream, config, peer, &[own])
+        let cluster = self.context.known_peers.cluster_of(&stream.wanted);
+        self.replace_peer_in(stream, config, peer, &[cluster])
     }
 
     /// Replaces `peer` with a server from the first of `clusters` that has space.
-    fn without_in(
+    fn replace_peer_in(
         &self,
         stream: &Assignment,
         config: &StreamConfig,
         peer: Peer,
         clusters: &[&str],
     ) -> Result<Assignment, ApiError> {
-        let kept: Vec<Peer> = stream
+        let retained: Vec<Peer> = stream
             .wanted
             .iter()
             .copied()
             .filter(|it| *it != peer)
             .collect();
-        let wanted = self.place_one(config, self.bytes_of(stream), &kept, &[peer], clusters)?;
+        let targets = self.place_one(
+            config,
+            self.stream_bytes(stream),
+            &retained,
+            &[peer],
+            clusters,
+        )?;
         let mut new = stream.clone();
-        new.move_to(wanted, |peer| self.context.boot_of(peer));
+        new.move_to(targets, |peer| self.context.boot_id_of(peer));
         Ok(new)
     }
 
     /// The bytes that rebalancing may still move to a server.
-    pub(super) fn room_of(&self, server: &Candidate<'_>) -> PlacementCapacity {
+    pub(super) fn free_capacity(&self, server: &Candidate<'_>) -> PlacementCapacity {
         let [index, assets] = match self.detector.last_heartbeat(server.peer) {
-            Some(beat) => beat.spare_memory,
+            Some(heartbeat) => heartbeat.spare_memory,
             None => self.context.setup.server.capacity.spare_memory(),
         };
         // Rebalancing fills a store to at most 80%.
         let [in_memory, in_files] = server.capacity.map(|it| it / 5 * 4);
-        let mut room = PlacementCapacity([in_memory, in_files, index, assets]);
+        let mut capacity = PlacementCapacity([in_memory, in_files, index, assets]);
         let streams = self.catalog.streams.values();
         for stream in streams.filter(|it| it.is_active_on(server.peer)) {
-            let mut claim = self.claim_of(stream);
+            let mut required = self.required_capacity(stream);
             // The server's own report already includes the memory of a replica that has arrived.
             if stream
                 .origin
                 .as_ref()
-                .is_none_or(|(before, _)| before.contains(&server.peer))
+                .is_none_or(|(previous, _)| previous.contains(&server.peer))
             {
-                claim.0[2..].fill(0);
+                required.0[2..].fill(0);
             }
-            room.take(claim);
+            capacity.subtract(required);
         }
-        room
+        capacity
     }
 
     /// The bytes that one replica of a stream needs. A stream counts with the larger of its size
     /// and its reservation.
-    pub(super) fn claim_of(&self, stream: &Assignment) -> PlacementCapacity {
-        let (figures, _) = self.usage.of(stream.number).unwrap_or_default();
-        let mut claim = [0, 0, figures.memory[0], figures.memory[1]];
-        claim[storage_index(stream.config.storage)] =
-            figures.bytes.max(reservation(&stream.config)).max(1);
-        PlacementCapacity(claim)
+    pub(super) fn required_capacity(&self, stream: &Assignment) -> PlacementCapacity {
+        let (usage, _) = self.usage.get(stream.number).unwrap_or_default();
+        let mut required = [0, 0, usage.memory[0], usage.memory[1]];
+        required[storage_index(stream.config.storage)] =
+            usage.bytes.max(reservation(&stream.config)).max(1);
+        PlacementCapacity(required)
     }
 
     /// Returns the stream with its replica moved from `from` to `to`, if `to` has space and the
     /// placement rules allow it.
-    pub(super) fn moved(&self, stream: &Assignment, from: Peer, to: Peer) -> Option<Assignment> {
-        let mut kept = stream.wanted.clone();
-        kept.remove(kept.iter().position(|it| *it == from)?);
+    pub(super) fn move_replica(
+        &self,
+        stream: &Assignment,
+        from: Peer,
+        to: Peer,
+    ) -> Option<Assignment> {
+        let mut retained = stream.wanted.clone();
+        retained.remove(retained.iter().position(|it| *it == from)?);
         let mut servers = self.candidates(&[from]);
-        let claim = self.claim_of(stream);
-        let takes_it = |it: &Candidate<'_>| it.is_ready() && self.room_of(it).has(claim);
-        servers.retain(|it| kept.contains(&it.peer) || it.peer == to && takes_it(it));
-        let own = [self.context.known_peers.cluster_of(&stream.wanted)];
+        let required = self.required_capacity(stream);
+        let can_accept =
+            |it: &Candidate<'_>| it.is_ready() && self.free_capacity(it).fits(required);
+        servers.retain(|it| retained.contains(&it.peer) || it.peer == to && can_accept(it));
+        let clusters = [self.context.known_peers.cluster_of(&stream.wanted)];
         let count = stream.wanted.len();
-        let wanted = placement::choose(&stream.config, count, &kept, &servers, &self.rules(&own));
+        let targets = placement::choose(
+            &stream.config,
+            count,
+            &retained,
+            &servers,
+            &self.rules(&clusters),
+        );
         let mut new = stream.clone();
-        new.move_to(wanted.ok()?, |peer| self.context.boot_of(peer));
+        new.move_to(targets.ok()?, |peer| self.context.boot_id_of(peer));
         Some(new)
     }
 
     /// Replaces one of a stream's servers: the one named in the request, or else preferably one
     /// that lacks a required tag.
-    pub(super) fn move_off(
+    pub(super) fn handle_move_request(
         &self,
         stream: &Assignment,
         body: &[u8],
@@ -337,20 +361,23 @@ impl Placer<'_> {
             domain,
             tags,
         } = read(body, &self.context.setup.server)?;
-        let is_meant = |peer: &Peer| {
+        let matches_request = |peer: &Peer| {
             (cluster.is_empty() || cluster == self.context.known_peers.cluster_of(&[*peer]))
                 && (domain.is_empty() || domain == self.context.setup.server.domain)
         };
         let mut config = stream.config.clone();
         config.placement.get_or_insert_default().tags.extend(tags);
-        let suits = |peer: &Peer| {
-            let presence = self.context.known_peers.servers.get(peer);
-            presence.is_some_and(|it| unmet_tags(&config, it).next().is_none())
+        let has_tags = |peer: &Peer| {
+            let info = self.context.known_peers.servers.get(peer);
+            info.is_some_and(|it| unmet_tags(&config, it).next().is_none())
         };
         let peer = if server.is_empty() {
-            stream.wanted.iter().copied().min_by_key(suits)
+            stream.wanted.iter().copied().min_by_key(has_tags)
         } else {
-            self.context.known_peers.find(&server).filter(is_meant)
+            self.context
+                .known_peers
+                .find(&server)
+                .filter(matches_request)
         };
         let peer = peer.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         if !stream.wanted.contains(&peer) {
@@ -360,19 +387,19 @@ impl Placer<'_> {
             return Err(errors::STREAM_MOVE_IN_PROGRESS);
         }
         let clusters = self.context.known_peers.clusters_from(&stream.wanted);
-        self.without_in(stream, &config, peer, &clusters)
+        self.replace_peer_in(stream, &config, peer, &clusters)
     }
 
     /// Returns the stream with the servers that it had before its current move or scaling.
     pub(super) fn cancel_move(&self, stream: &Assignment) -> Result<Assignment, ApiError> {
-        let (wanted, before) = stream
+        let (targets, previous) = stream
             .origin
             .clone()
             .ok_or(errors::STREAM_MOVE_NOT_IN_PROGRESS)?;
         let mut new = stream.clone();
-        new.move_to(wanted, |peer| self.context.boot_of(peer));
-        new.config.placement = before.placement;
-        new.config.num_replicas = before.num_replicas;
+        new.move_to(targets, |peer| self.context.boot_id_of(peer));
+        new.config.placement = previous.placement;
+        new.config.num_replicas = previous.num_replicas;
         new.revision = stream.revision + 1;
         Ok(new)
     }
@@ -380,7 +407,7 @@ impl Placer<'_> {
     /// Returns the stream without the server `peer`, which an operator has removed or evacuated.
     /// The stream has fewer replicas if no other server is eligible. With `is_gone`, the replica on
     /// `peer` is abandoned. Returns `None` if its only replica is on `peer` and cannot be copied.
-    pub(super) fn take_off(
+    pub(super) fn remove_server(
         &self,
         stream: &Assignment,
         peer: Peer,
@@ -390,17 +417,17 @@ impl Placer<'_> {
             return None;
         }
         let mut new = self
-            .without(stream, &stream.config, peer)
+            .replace_peer(stream, &stream.config, peer)
             .ok()
             .or_else(|| {
                 let mut new = stream.clone();
-                let kept = stream
+                let retained = stream
                     .wanted
                     .iter()
                     .copied()
                     .filter(|it| *it != peer)
                     .collect();
-                new.move_to(kept, |peer| self.context.boot_of(peer));
+                new.move_to(retained, |peer| self.context.boot_id_of(peer));
                 if new.wanted.is_empty() && !stream.voters.contains(&peer) {
                     // `peer` was only the target of a move, and there is no other target.
                     return self
@@ -411,7 +438,7 @@ impl Placer<'_> {
                 (!new.wanted.is_empty()).then_some(new)
             })?;
         if is_gone {
-            new.give_up(peer);
+            new.abandon_replica(peer);
         }
         Some(new)
     }
@@ -419,8 +446,10 @@ impl Placer<'_> {
     /// Checks that every stream can be moved off `server`.
     pub(super) fn check_evacuation(&self, server: Peer) -> Result<(), ApiError> {
         let streams = self.catalog.streams.values();
-        let mut alone = streams.filter(|it| it.phase != Phase::Deleted && it.wanted == [server]);
-        let Some(stuck) = alone.find(|it| self.take_off(it, server, false).is_none()) else {
+        let mut single_replica =
+            streams.filter(|it| it.phase != Phase::Deleted && it.wanted == [server]);
+        let Some(stuck) = single_replica.find(|it| self.remove_server(it, server, false).is_none())
+        else {
             return Ok(());
         };
         let text = format!(
@@ -437,7 +466,7 @@ impl Placer<'_> {
 
     /// Abandons the replica on `peer` at an operator's request, although the stream has no leader.
     /// `moved` is the stream with a spare server in place of `peer`.
-    pub(super) fn give_up_replica(
+    pub(super) fn abandon_replica(
         &self,
         stream: &Assignment,
         peer: Peer,
@@ -452,7 +481,7 @@ impl Placer<'_> {
         if !is_up && new.wanted.len() > 1 {
             new.wanted.retain(|it| *it != peer);
         }
-        new.give_up(peer);
+        new.abandon_replica(peer);
         new.revision = stream.revision + 1;
         Ok(new)
     }

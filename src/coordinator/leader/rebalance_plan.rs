@@ -3,7 +3,7 @@
 //! Planning changes nothing. A plan soon becomes stale, so each step is rechecked just before it
 //! runs.
 
-use super::load_leveling::{Item, even_out, fair_levels, spread};
+use super::load_leveling::{Item, even_out, even_out_counts, fair_levels};
 use super::placement::Candidate;
 use super::placer::{PlacementCapacity, Placer};
 use super::scale::Scale;
@@ -26,7 +26,7 @@ pub(super) struct Plan {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) number: u64,
-    pub(super) what: MoveKind,
+    pub(super) move_kind: MoveKind,
     pub(super) from: Peer,
     pub(super) to: Peer,
     pub(super) bytes: u64,
@@ -57,27 +57,27 @@ pub(super) const UNEVEN_PERCENT: u64 = 15;
 pub(super) const STEPS_MAX: usize = 1024;
 /// The weight of a replica in addition to its bytes. It makes empty streams spread too, and keeps
 /// small changes of small streams from triggering moves.
-const REPLICA_BYTES: u64 = 64 << 10;
+const REPLICA_OVERHEAD_BYTES: u64 = 64 << 10;
 /// Caps the size of a stream, so that sums cannot overflow.
 const STREAM_BYTES_MAX: u64 = 1 << 44;
 
 /// The planning state for one cluster. Servers are identified by their index in `servers`.
-struct Planning<'a> {
+struct Planner<'a> {
     placer: &'a Placer<'a>,
     servers: Vec<Candidate<'a>>,
-    streams: Vec<Planned<'a>>,
-    held: Vec<ServerLoad>,
+    streams: Vec<PlannedStream<'a>>,
+    server_loads: Vec<ServerLoad>,
     /// Each server's free capacity. Space that a departing replica frees only counts in the next
     /// plan.
-    room: Vec<PlacementCapacity>,
+    free_capacity: Vec<PlacementCapacity>,
     is_recent: IsRecent<'a>,
-    percent: u64,
+    tolerance_percent: u64,
 }
 
-struct Planned<'a> {
+struct PlannedStream<'a> {
     stream: &'a Assignment,
     bytes: u64,
-    places: Vec<usize>,
+    server_indexes: Vec<usize>,
     leader: Option<usize>,
 }
 
@@ -87,25 +87,25 @@ impl Plan {
         let mut clusters: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
         for server in placer.candidates(&[]) {
             if !server.is_excluded() {
-                let name = &server.presence.cluster_name;
+                let name = &server.info.cluster_name;
                 clusters.entry(name).or_default().push(server);
             }
         }
 
         let mut plan = Plan::default();
         for servers in clusters.into_values() {
-            let mut planning = Planning::new(placer, servers, percent, is_recent);
-            let before = planning.held_now();
+            let mut planner = Planner::new(placer, servers, percent, is_recent);
+            let previous = planner.current_loads();
             // Balance memory storage (0) and file storage (1) separately.
-            planning.move_replicas(0, &mut plan);
-            planning.move_replicas(1, &mut plan);
-            planning.move_leaders(&mut plan.steps);
-            let held = before
+            planner.move_replicas(0, &mut plan);
+            planner.move_replicas(1, &mut plan);
+            planner.move_leaders(&mut plan.steps);
+            let server_loads = previous
                 .into_iter()
-                .zip(planning.held)
+                .zip(planner.server_loads)
                 .map(<[ServerLoad; 2]>::from);
             plan.servers
-                .extend(planning.servers.iter().map(|it| it.peer).zip(held));
+                .extend(planner.servers.iter().map(|it| it.peer).zip(server_loads));
         }
         plan
     }
@@ -119,79 +119,84 @@ pub(super) fn is_movable(stream: &Assignment) -> bool {
         && (stream.group == 0 || stream.wanted.iter().all(|it| stream.voters.contains(it)))
 }
 
-impl<'a> Planning<'a> {
+impl<'a> Planner<'a> {
     fn new(
         placer: &'a Placer<'a>,
         servers: Vec<Candidate<'a>>,
-        percent: u64,
+        tolerance_percent: u64,
         is_recent: IsRecent<'a>,
-    ) -> Planning<'a> {
-        let place_of = |peer: &Peer| servers.iter().position(|it| it.peer == *peer);
+    ) -> Planner<'a> {
+        let index_of = |peer: &Peer| servers.iter().position(|it| it.peer == *peer);
         let all = placer.catalog.streams.values();
         let streams = all.filter(|it| it.phase != Phase::Deleted).map(|stream| {
-            let figures = placer.usage.of(stream.number);
-            Planned {
+            let usage = placer.usage.get(stream.number);
+            PlannedStream {
                 stream,
-                bytes: figures.map_or(0, |(it, _)| it.bytes.min(STREAM_BYTES_MAX)),
-                places: stream.wanted.iter().filter_map(place_of).collect(),
-                leader: figures.and_then(|(_, leader)| place_of(&leader)),
+                bytes: usage.map_or(0, |(it, _)| it.bytes.min(STREAM_BYTES_MAX)),
+                server_indexes: stream.wanted.iter().filter_map(index_of).collect(),
+                leader: usage.and_then(|(_, leader)| index_of(&leader)),
             }
         });
-        let streams: Vec<_> = streams.filter(|it| !it.places.is_empty()).collect();
+        let streams: Vec<_> = streams.filter(|it| !it.server_indexes.is_empty()).collect();
 
-        let mut held = vec![ServerLoad::default(); servers.len()];
-        for one in &streams {
-            for place in &one.places {
-                held[*place].bytes[one.kind()] += one.bytes;
+        let mut server_loads = vec![ServerLoad::default(); servers.len()];
+        for planned in &streams {
+            for index in &planned.server_indexes {
+                server_loads[*index].bytes[planned.storage()] += planned.bytes;
             }
-            if let Some(leader) = one.counted_leader() {
-                held[leader].leaders += 1;
+            if let Some(leader) = planned.counted_leader() {
+                server_loads[leader].leaders += 1;
             }
         }
-        Planning {
+        Planner {
             placer,
-            room: servers.iter().map(|it| placer.room_of(it)).collect(),
+            free_capacity: servers.iter().map(|it| placer.free_capacity(it)).collect(),
             servers,
             streams,
-            held,
+            server_loads,
             is_recent,
-            percent,
+            tolerance_percent,
         }
     }
 
     /// The servers' loads before any step. A replica that is being moved counts for its old server.
-    fn held_now(&self) -> Vec<ServerLoad> {
-        let mut held = self.held.clone();
-        for one in &self.streams {
-            let Some((before, _)) = &one.stream.origin else {
+    fn current_loads(&self) -> Vec<ServerLoad> {
+        let mut server_loads = self.server_loads.clone();
+        for planned in &self.streams {
+            let Some((previous, _)) = &planned.stream.origin else {
                 continue;
             };
-            for (place, server) in self.servers.iter().enumerate() {
-                let bytes = &mut held[place].bytes[one.kind()];
-                *bytes += one.bytes * u64::from(before.contains(&server.peer));
-                *bytes -= one.bytes * u64::from(one.places.contains(&place));
+            for (index, server) in self.servers.iter().enumerate() {
+                let bytes = &mut server_loads[index].bytes[planned.storage()];
+                *bytes += planned.bytes * u64::from(previous.contains(&server.peer));
+                *bytes -= planned.bytes * u64::from(planned.server_indexes.contains(&index));
             }
         }
-        held
+        server_loads
     }
 
-    fn move_replicas(&mut self, kind: usize, plan: &mut Plan) {
+    fn move_replicas(&mut self, storage: usize, plan: &mut Plan) {
         let mut loads = vec![0; self.servers.len()];
         let mut items = Vec::new();
         let mut counts = loads.clone();
-        for (id, one) in self.streams.iter().enumerate() {
-            for server in one.places.iter().copied().filter(|_| one.kind() == kind) {
-                let weight = one.bytes + REPLICA_BYTES;
+        for (id, planned) in self.streams.iter().enumerate() {
+            for server in planned
+                .server_indexes
+                .iter()
+                .copied()
+                .filter(|_| planned.storage() == storage)
+            {
+                let weight = planned.bytes + REPLICA_OVERHEAD_BYTES;
                 loads[server] += weight;
                 counts[server] += 1;
-                if self.may_leave(one, MoveKind::Replica, server) {
+                if self.can_move_from(planned, MoveKind::Replica, server) {
                     items.push(Item { id, server, weight });
                 }
             }
         }
-        let limits = (self.percent, STEPS_MAX - plan.steps.len());
-        let scales = Scale::of_all(&Vec::from_iter(
-            self.servers.iter().map(|it| it.capacity[kind]),
+        let limits = (self.tolerance_percent, STEPS_MAX - plan.steps.len());
+        let scales = Scale::from_capacities(&Vec::from_iter(
+            self.servers.iter().map(|it| it.capacity[storage]),
         ));
         let mut try_move = |item, to| {
             let step = self.move_replica(item, to);
@@ -206,7 +211,7 @@ impl<'a> Planning<'a> {
             &mut try_move,
         ) == 0
         {
-            spread(&mut loads, &mut counts, &scales, &items, limits, try_move);
+            even_out_counts(&mut loads, &mut counts, &scales, &items, limits, try_move);
         }
 
         let fair = fair_levels(&loads, &scales, UNEVEN_PERCENT);
@@ -220,48 +225,48 @@ impl<'a> Planning<'a> {
     }
 
     fn move_replica(&mut self, item: Item, to: usize) -> Option<Step> {
-        let one = &self.streams[item.id];
+        let planned = &self.streams[item.id];
         let from = item.server;
-        let kind = one.kind();
-        let config = &one.stream.config;
-        let others = one.places.iter().filter(|it| **it != from);
-        let others = others.map(|place| &self.servers[*place]);
-        let claim = self.placer.claim_of(one.stream);
-        if one.places.contains(&to)
-            || !self.room[to].has(claim)
-            || !self.may_come(one, MoveKind::Replica, to)
+        let storage = planned.storage();
+        let config = &planned.stream.config;
+        let others = planned.server_indexes.iter().filter(|it| **it != from);
+        let others = others.map(|index| &self.servers[*index]);
+        let required = self.placer.required_capacity(planned.stream);
+        if planned.server_indexes.contains(&to)
+            || !self.free_capacity[to].fits(required)
+            || !self.can_move_to(planned, MoveKind::Replica, to)
             || !self.servers[to].can_join(config, others, &self.placer.rules(&[]))
         {
             return None;
         }
 
-        let step = self.step(one, MoveKind::Replica, from, to);
-        self.room[to].take(claim);
-        self.held[from].bytes[kind] -= one.bytes;
-        self.held[to].bytes[kind] += one.bytes;
+        let step = self.step(planned, MoveKind::Replica, from, to);
+        self.free_capacity[to].subtract(required);
+        self.server_loads[from].bytes[storage] -= planned.bytes;
+        self.server_loads[to].bytes[storage] += planned.bytes;
         let load = &mut self.servers[to].load;
-        load.reserved[kind] = load.reserved[kind].saturating_add(reservation(config));
-        load.replicated += u64::from(one.places.len() > 1);
+        load.reserved[storage] = load.reserved[storage].saturating_add(reservation(config));
+        load.replicated += u64::from(planned.server_indexes.len() > 1);
         // The group elects its next leader itself, so this is a guess.
-        if one.counted_leader() == Some(from) {
-            self.move_lead(item.id, to);
+        if planned.counted_leader() == Some(from) {
+            self.move_leader(item.id, to);
         }
-        let places = &mut self.streams[item.id].places;
-        places.retain(|it| *it != from);
-        places.push(to);
+        let server_indexes = &mut self.streams[item.id].server_indexes;
+        server_indexes.retain(|it| *it != from);
+        server_indexes.push(to);
         Some(step)
     }
 
     fn move_leaders(&mut self, steps: &mut Vec<Step>) {
-        let mut loads: Vec<u64> = self.held.iter().map(|it| it.leaders).collect();
-        let items = self.streams.iter().enumerate().filter_map(|(id, one)| {
-            let server = one.counted_leader()?;
+        let mut loads: Vec<u64> = self.server_loads.iter().map(|it| it.leaders).collect();
+        let items = self.streams.iter().enumerate().filter_map(|(id, planned)| {
+            let server = planned.counted_leader()?;
             let weight = 1;
-            self.may_leave(one, MoveKind::Leader, server)
+            self.can_move_from(planned, MoveKind::Leader, server)
                 .then_some(Item { id, server, weight })
         });
         let items: Vec<Item> = items.collect();
-        let limits = (self.percent, STEPS_MAX - steps.len());
+        let limits = (self.tolerance_percent, STEPS_MAX - steps.len());
         let scales = vec![Scale::EQUAL; loads.len()];
         even_out(
             &mut loads,
@@ -269,47 +274,54 @@ impl<'a> Planning<'a> {
             items.into_iter(),
             limits,
             |item, to| {
-                let one = &self.streams[item.id];
-                let suits = one.places.contains(&to) && self.may_come(one, MoveKind::Leader, to);
-                if suits {
-                    steps.push(self.step(one, MoveKind::Leader, item.server, to));
-                    self.move_lead(item.id, to);
+                let planned = &self.streams[item.id];
+                let is_allowed = planned.server_indexes.contains(&to)
+                    && self.can_move_to(planned, MoveKind::Leader, to);
+                if is_allowed {
+                    steps.push(self.step(planned, MoveKind::Leader, item.server, to));
+                    self.move_leader(item.id, to);
                 }
-                suits
+                is_allowed
             },
         );
     }
 
-    fn move_lead(&mut self, id: usize, to: usize) {
+    fn move_leader(&mut self, id: usize, to: usize) {
         let from = self.streams[id]
             .leader
             .replace(to)
             .expect("only a stream with a leader has its leader moved");
-        self.held[from].leaders -= 1;
-        self.held[to].leaders += 1;
+        self.server_loads[from].leaders -= 1;
+        self.server_loads[to].leaders += 1;
     }
 
-    fn may_leave(&self, one: &Planned<'_>, what: MoveKind, from: usize) -> bool {
-        let is_whole = one.places.len() == one.stream.replicas();
-        is_whole
-            && one.leader.is_some()
-            && is_movable(one.stream)
-            && !(self.is_recent)(one.stream.number, what, self.servers[from].peer)
+    fn can_move_from(&self, planned: &PlannedStream<'_>, move_kind: MoveKind, from: usize) -> bool {
+        let has_all_replicas = planned.server_indexes.len() == planned.stream.replicas();
+        has_all_replicas
+            && planned.leader.is_some()
+            && is_movable(planned.stream)
+            && !(self.is_recent)(planned.stream.number, move_kind, self.servers[from].peer)
     }
 
-    fn may_come(&self, one: &Planned<'_>, what: MoveKind, to: usize) -> bool {
+    fn can_move_to(&self, planned: &PlannedStream<'_>, move_kind: MoveKind, to: usize) -> bool {
         let server = &self.servers[to];
-        server.is_ready() && !(self.is_recent)(one.stream.number, what, server.peer)
+        server.is_ready() && !(self.is_recent)(planned.stream.number, move_kind, server.peer)
     }
 
-    fn step(&self, one: &Planned<'_>, what: MoveKind, from: usize, to: usize) -> Step {
+    fn step(
+        &self,
+        planned: &PlannedStream<'_>,
+        move_kind: MoveKind,
+        from: usize,
+        to: usize,
+    ) -> Step {
         Step {
-            number: one.stream.number,
-            what,
+            number: planned.stream.number,
+            move_kind,
             from: self.servers[from].peer,
             to: self.servers[to].peer,
-            bytes: if what == MoveKind::Replica {
-                one.bytes
+            bytes: if move_kind == MoveKind::Replica {
+                planned.bytes
             } else {
                 0
             },
@@ -317,8 +329,8 @@ impl<'a> Planning<'a> {
     }
 }
 
-impl Planned<'_> {
-    fn kind(&self) -> usize {
+impl PlannedStream<'_> {
+    fn storage(&self) -> usize {
         storage_index(self.stream.config.storage)
     }
 

@@ -5,7 +5,7 @@
 //! Invariants
 //! - A step is an ordinary move or leadership transfer, so a replica is removed only once its
 //!   successor is a voter.
-//! - Whatever was moved to a server stays there for [`RESTS_FOR`], so every run terminates.
+//! - Whatever was moved to a server stays there for [`MOVE_COOLDOWN`], so every run terminates.
 //! - No step starts while a server is down.
 //! - A stuck move delays the others only for a limited time, and its target server gets no more
 //!   moves.
@@ -29,14 +29,14 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 pub(crate) struct Rebalancing {
     run: Option<Run>,
     /// Nothing is due before this time.
-    next_at: Option<Now>,
+    next_check_at: Option<Now>,
     /// Whether the last check found the servers unbalanced.
     was_uneven: bool,
     /// When a stream's replica or leadership was moved to a server.
-    sent: BTreeMap<(u64, MoveKind, Peer), Now>,
+    recent_moves: BTreeMap<(u64, MoveKind, Peer), Now>,
     /// Leadership transfers, as `(from, stream number, to)`, that the coordinator has yet to send
     /// to the streams' leaders.
-    pub(crate) handovers: Vec<(Peer, u64, Peer)>,
+    pub(crate) leader_transfers: Vec<(Peer, u64, Peer)>,
 }
 
 #[derive(Debug, Default)]
@@ -48,9 +48,9 @@ struct Run {
     /// The start time and size of the last replica move.
     last_move: Option<(Now, u64)>,
     /// Whether the stream leaders have had time to report the results of the last steps.
-    has_rested: bool,
-    replicas: usize,
-    leaders: usize,
+    has_settled: bool,
+    replicas_moved: usize,
+    leaders_moved: usize,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -61,7 +61,7 @@ pub(super) struct RebalanceRequest {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct RebalanceAnswer {
+pub(super) struct RebalanceResponse {
     /// No run is active, nothing is pending or unknown, and no move would help.
     done: bool,
     running: bool,
@@ -69,46 +69,46 @@ pub(super) struct RebalanceAnswer {
     moving: usize,
     /// The first few streams that are moving or whose size is unknown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    waiting_for: Vec<ShownStream>,
+    waiting_for: Vec<StreamJson>,
     /// Why rebalancing is paused, if it is.
     #[serde(skip_serializing_if = "String::is_empty")]
     paused: String,
-    servers: Vec<ShownServer>,
+    servers: Vec<ServerJson>,
     /// The servers whose bytes remain far from the mean even after all of `moves`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     uneven: Vec<String>,
-    moves: Vec<ShownStep>,
+    moves: Vec<StepJson>,
     /// More moves may follow those in `moves`.
     #[serde(skip_serializing_if = "is_default")]
     more: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct ShownServer {
+struct ServerJson {
     name: String,
     cluster: String,
     #[serde(flatten)]
-    now: ShownHeld,
-    planned: ShownHeld,
+    now: LoadJson,
+    planned: LoadJson,
 }
 
 #[derive(Debug, Serialize)]
-struct ShownHeld {
+struct LoadJson {
     memory: u64,
     storage: u64,
     leaders: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct ShownStream {
+struct StreamJson {
     account: String,
     stream: String,
 }
 
 #[derive(Debug, Serialize)]
-struct ShownStep {
+struct StepJson {
     #[serde(flatten)]
-    stream: ShownStream,
+    stream: StreamJson,
     kind: MoveKind,
     from: String,
     to: String,
@@ -117,48 +117,57 @@ struct ShownStep {
 
 /// A run starts automatically when a server is more than `UNEVEN_PERCENT` from the mean, and
 /// continues until all servers are within this percentage of the mean.
-const END_PERCENT: u64 = 5;
-const MOVING_MAX: usize = 4;
-const WAITING_SHOWN_MAX: usize = 16;
+const TARGET_PERCENT: u64 = 5;
+const CONCURRENT_MOVES_MAX: usize = 4;
+const LISTED_STREAMS_MAX: usize = 16;
 /// A run waits for a move for this many peer timeouts, plus the time to copy it at
 /// `MIN_BYTES_PER_SECOND`.
-const MOVE_TIMEOUTS: u32 = 15;
-const SLOW_BYTES_A_SECOND: u64 = 1 << 20;
-const RESTS_FOR: Duration = Duration::from_secs(3600);
+const MOVE_PEER_TIMEOUTS: u32 = 15;
+const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
+const MOVE_COOLDOWN: Duration = Duration::from_secs(3600);
 /// Number of leadership transfers per batch. `TRANSFER_BATCH_DELAY` is the delay between batches,
 /// and `REPLAN_DELAY` is the delay before a run's next plan.
-const HANDOVERS_AT_ONCE: usize = 8;
-const HANDOVER_REST: Duration = Duration::from_millis(200);
-const PLAN_REST: Duration = Duration::from_secs(1);
+const TRANSFER_BATCH_SIZE: usize = 8;
+const TRANSFER_BATCH_DELAY: Duration = Duration::from_millis(200);
+const REPLAN_DELAY: Duration = Duration::from_secs(1);
 
 impl Rebalancing {
     /// Adds the steps that are due to a round (the meta leader's next batch of changes) that is
     /// otherwise empty.
-    pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut CatalogChangeSet) {
+    pub(super) fn add_due_steps(
+        &mut self,
+        round: &mut RoundContext<'_>,
+        changes: &mut CatalogChangeSet,
+    ) {
         let setup = &round.context.setup;
         let now = round.context.time.now;
-        let look_every = setup.peer_timeout * 5 / 2;
-        if !setup.rebalances && self.run.as_ref().is_none_or(|it| !it.is_requested) {
-            return self.end("is switched off", round);
+        let check_interval = setup.peer_timeout * 5 / 2;
+        if !setup.auto_rebalance && self.run.as_ref().is_none_or(|it| !it.is_requested) {
+            return self.end_run("is switched off", round);
         }
         // A new meta leader has not yet received usage reports for all streams.
-        if *self.next_at.get_or_insert_with(|| now.after(look_every)) > now {
+        if *self
+            .next_check_at
+            .get_or_insert_with(|| now.after(check_interval))
+            > now
+        {
             return;
         }
 
         if reason_to_pause(round).is_some() {
             self.was_uneven = false;
-            self.next_at = Some(now.after(look_every));
+            self.next_check_at = Some(now.after(check_interval));
         } else if self.run.is_some() {
-            self.go_on(round, draft);
+            self.advance_run(round, changes);
         } else {
-            self.sent.retain(|_, at| now.since(*at) < RESTS_FOR);
+            self.recent_moves
+                .retain(|_, at| now.since(*at) < MOVE_COOLDOWN);
             let is_uneven = !self.plan(round, UNEVEN_PERCENT).steps.is_empty();
             // Start a run only after two consecutive checks have found the servers uneven.
             if std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
-                self.begin(false, round)
+                self.start_run(false, round)
             } else {
-                self.next_at = Some(now.after(look_every));
+                self.next_check_at = Some(now.after(check_interval));
             }
         }
     }
@@ -167,57 +176,57 @@ impl Rebalancing {
         &mut self,
         request: &RebalanceRequest,
         round: &mut RoundContext<'_>,
-    ) -> RebalanceAnswer {
+    ) -> RebalanceResponse {
         match (request.run, &self.run) {
             (Some(true), None) => {
-                self.sent.clear();
-                self.begin(true, round);
+                self.recent_moves.clear();
+                self.start_run(true, round);
             }
-            (Some(false), Some(_)) => self.end("is stopped", round),
+            (Some(false), Some(_)) => self.end_run("is stopped", round),
             _ => {}
         }
         // Without a run, the response shows what a requested run would do.
         let plan = match self.run {
-            Some(_) => self.plan(round, END_PERCENT),
-            None => Plan::new(&round.placer(), END_PERCENT, &|_, _, _| false),
+            Some(_) => self.plan(round, TARGET_PERCENT),
+            None => Plan::new(&round.placer(), TARGET_PERCENT, &|_, _, _| false),
         };
 
         let peers = &round.context.known_peers;
-        let held = |it: ServerLoad| ShownHeld {
+        let load_json = |it: ServerLoad| LoadJson {
             memory: it.bytes[0],
             storage: it.bytes[1],
             leaders: it.leaders,
         };
-        let server = |(peer, [now, planned]): &(Peer, [ServerLoad; 2])| ShownServer {
+        let server = |(peer, [now, planned]): &(Peer, [ServerLoad; 2])| ServerJson {
             name: peers.name(*peer),
             cluster: peers.cluster_of(&[*peer]).to_owned(),
-            now: held(*now),
-            planned: held(*planned),
+            now: load_json(*now),
+            planned: load_json(*planned),
         };
-        let shown = |stream: &Assignment| ShownStream {
+        let stream_json = |stream: &Assignment| StreamJson {
             account: stream.account.clone(),
             stream: stream.name().to_owned(),
         };
-        let step = |step: &Step| ShownStep {
-            stream: shown(&round.catalog.streams[&step.number]),
-            kind: step.what,
+        let step = |step: &Step| StepJson {
+            stream: stream_json(&round.catalog.streams[&step.number]),
+            kind: step.move_kind,
             from: peers.name(step.from),
             to: peers.name(step.to),
             bytes: step.bytes,
         };
         let usage = round.view.usage;
         let streams = round.catalog.streams.values();
-        let awaited = streams.filter(|it| {
-            it.phase != Phase::Deleted && (!it.is_settled() || usage.of(it.number).is_none())
+        let unsettled_streams = streams.filter(|it| {
+            it.phase != Phase::Deleted && (!it.is_settled() || usage.get(it.number).is_none())
         });
-        let waiting_for: Vec<_> = awaited
-            .take(WAITING_SHOWN_MAX)
-            .map(|it| shown(it))
+        let waiting_for: Vec<_> = unsettled_streams
+            .take(LISTED_STREAMS_MAX)
+            .map(|it| stream_json(it))
             .collect();
         let paused = reason_to_pause(round);
-        let is_at_rest = self.run.is_none() && paused.is_none() && waiting_for.is_empty();
-        RebalanceAnswer {
-            done: is_at_rest && plan.steps.is_empty(),
+        let is_idle = self.run.is_none() && paused.is_none() && waiting_for.is_empty();
+        RebalanceResponse {
+            done: is_idle && plan.steps.is_empty(),
             running: self.run.is_some(),
             moving: unsettled(round).count(),
             waiting_for,
@@ -230,34 +239,36 @@ impl Rebalancing {
     }
 
     fn plan(&self, round: &RoundContext<'_>, percent: u64) -> Plan {
-        let is_recent = |number, what, peer| self.sent.contains_key(&(number, what, peer));
+        let is_recent = |number, kind, peer| self.recent_moves.contains_key(&(number, kind, peer));
         Plan::new(&round.placer(), percent, &is_recent)
     }
 
-    fn begin(&mut self, is_requested: bool, round: &mut RoundContext<'_>) {
+    fn start_run(&mut self, is_requested: bool, round: &mut RoundContext<'_>) {
         self.run = Some(Run {
             is_requested,
             ..Run::default()
         });
         self.was_uneven = false;
-        self.next_at = Some(round.context.time.now);
+        self.next_check_at = Some(round.context.time.now);
         (round.context.outbox).log(Level::Info, "Rebalancing started".to_owned());
     }
 
-    fn end(&mut self, how: &str, round: &mut RoundContext<'_>) {
-        self.next_at = None;
+    fn end_run(&mut self, outcome: &str, round: &mut RoundContext<'_>) {
+        self.next_check_at = None;
         if let Some(Run {
-            replicas, leaders, ..
+            replicas_moved,
+            leaders_moved,
+            ..
         }) = self.run.take()
         {
             let text = format!(
-                "Rebalancing {how}, after moving {replicas} replicas and {leaders} leaders"
+                "Rebalancing {outcome}, after moving {replicas_moved} replicas and {leaders_moved} leaders"
             );
             round.context.outbox.log(Level::Info, text);
         }
     }
 
-    fn go_on(&mut self, round: &mut RoundContext<'_>, draft: &mut CatalogChangeSet) {
+    fn advance_run(&mut self, round: &mut RoundContext<'_>, changes: &mut CatalogChangeSet) {
         let run = self.run.as_mut().expect("a run is active");
         let now = round.context.time.now;
         let streams = &round.catalog.streams;
@@ -266,51 +277,64 @@ impl Rebalancing {
             stream.is_some_and(|it| !it.is_settled())
         };
         run.moving.retain(|number, _| is_moving(number));
-        let hanging = run.moving.iter().filter(|(_, until)| **until <= now);
-        let hanging = Vec::from_iter(hanging.map(|(number, _)| &streams[number]));
+        let stuck = run
+            .moving
+            .iter()
+            .filter(|(_, move_deadline)| **move_deadline <= now);
+        let stuck = Vec::from_iter(stuck.map(|(number, _)| &streams[number]));
         run.steps.retain(|step| {
-            let hangs_there =
+            let is_stuck_on_target =
                 |it: &Assignment| it.wanted.contains(&step.to) && !it.voters.contains(&step.to);
-            let is_blocked = (hanging.iter()).any(|it| it.number == step.number || hangs_there(it));
+            let is_blocked =
+                (stuck.iter()).any(|it| it.number == step.number || is_stuck_on_target(it));
             if is_blocked {
-                self.sent.insert((step.number, step.what, step.to), now);
+                self.recent_moves
+                    .insert((step.number, step.move_kind, step.to), now);
             }
             !is_blocked
         });
-        let under_way = run.moving.len() - hanging.len();
+        let active_moves = run.moving.len() - stuck.len();
         if run.steps.is_empty() {
-            if under_way == 0 {
+            if active_moves == 0 {
                 self.plan_next(round);
             }
             return;
         }
 
         // A step waits for any earlier step of the same stream.
-        while under_way < MOVING_MAX
-            && self.handovers.len() < HANDOVERS_AT_ONCE
-            && let Some(place) =
+        while active_moves < CONCURRENT_MOVES_MAX
+            && self.leader_transfers.len() < TRANSFER_BATCH_SIZE
+            && let Some(index) =
                 (run.steps.iter()).position(|it| !run.moving.contains_key(&it.number))
         {
             // A configuration reload may change the rate during a run.
             let rate = round.context.setup.rebalance_rate.max(1);
             let is_early = |(at, bytes)| now.since(at) < Duration::from_millis(bytes * 1000 / rate);
-            if run.steps[place].what == MoveKind::Replica && run.last_move.is_some_and(is_early) {
+            if run.steps[index].move_kind == MoveKind::Replica
+                && run.last_move.is_some_and(is_early)
+            {
                 return;
             }
-            let step = run.steps.remove(place).expect("the index comes from `position`");
-            self.sent.insert((step.number, step.what, step.to), now);
+            let step = run
+                .steps
+                .remove(index)
+                .expect("the index comes from `position`");
+            self.recent_moves
+                .insert((step.number, step.move_kind, step.to), now);
             let Some(stream) = streams.get(&step.number).filter(|it| is_movable(it)) else {
                 continue;
             };
-            if step.what == MoveKind::Leader {
-                self.handovers.push((step.from, step.number, step.to));
-                self.next_at = Some(now.after(HANDOVER_REST));
-                run.leaders += 1;
-            } else if let Some(new) = round.placer().moved(stream, step.from, step.to) {
-                draft.put(new);
-                run.moving.insert(step.number, deadline(step.number, round));
+            if step.move_kind == MoveKind::Leader {
+                self.leader_transfers
+                    .push((step.from, step.number, step.to));
+                self.next_check_at = Some(now.after(TRANSFER_BATCH_DELAY));
+                run.leaders_moved += 1;
+            } else if let Some(new) = round.placer().move_replica(stream, step.from, step.to) {
+                changes.put(new);
+                run.moving
+                    .insert(step.number, move_deadline_for(step.number, round));
                 run.last_move = Some((now, step.bytes));
-                run.replicas += 1;
+                run.replicas_moved += 1;
                 // The server loads include a move only once it is committed.
                 return;
             }
@@ -319,16 +343,16 @@ impl Rebalancing {
 
     fn plan_next(&mut self, round: &mut RoundContext<'_>) {
         let run = self.run.as_mut().expect("a run is active");
-        if !std::mem::replace(&mut run.has_rested, true) {
-            return self.next_at = Some(round.context.time.now.after(PLAN_REST));
+        if !std::mem::replace(&mut run.has_settled, true) {
+            return self.next_check_at = Some(round.context.time.now.after(REPLAN_DELAY));
         }
 
-        let mut steps = self.plan(round, END_PERCENT).steps;
-        if steps.iter().any(|it| it.what == MoveKind::Replica) {
-            steps.retain(|it| it.what == MoveKind::Replica);
+        let mut steps = self.plan(round, TARGET_PERCENT).steps;
+        if steps.iter().any(|it| it.move_kind == MoveKind::Replica) {
+            steps.retain(|it| it.move_kind == MoveKind::Replica);
         }
         if steps.is_empty() {
-            let how = match unsettled(round).next() {
+            let outcome = match unsettled(round).next() {
                 Some(it) => format!(
                     "ended while stream {:?} of account {:?} is still moving",
                     it.name(),
@@ -336,27 +360,29 @@ impl Rebalancing {
                 ),
                 None => "found no further useful move".to_owned(),
             };
-            return self.end(&how, round);
+            return self.end_run(&outcome, round);
         }
         let run = self.run.as_mut().expect("a run is active");
         run.steps = steps.into();
-        run.has_rested = false;
+        run.has_settled = false;
         for stream in unsettled(round) {
-            let until = || deadline(stream.number, round);
-            run.moving.entry(stream.number).or_insert_with(until);
+            let move_deadline = || move_deadline_for(stream.number, round);
+            run.moving
+                .entry(stream.number)
+                .or_insert_with(move_deadline);
         }
     }
 }
 
 /// The time after which a move that starts now is considered stuck.
-fn deadline(number: u64, round: &RoundContext<'_>) -> Now {
-    let bytes = round.view.usage.of(number).map_or(0, |(it, _)| it.bytes);
-    let copy = Duration::from_secs(bytes / SLOW_BYTES_A_SECOND);
+fn move_deadline_for(number: u64, round: &RoundContext<'_>) -> Now {
+    let bytes = round.view.usage.get(number).map_or(0, |(it, _)| it.bytes);
+    let copy_time = Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
     let context = &round.context;
     context
         .time
         .now
-        .after(context.setup.peer_timeout * MOVE_TIMEOUTS + copy)
+        .after(context.setup.peer_timeout * MOVE_PEER_TIMEOUTS + copy_time)
 }
 
 fn unsettled<'a>(round: &'a RoundContext<'_>) -> impl Iterator<Item = &'a Arc<Assignment>> {

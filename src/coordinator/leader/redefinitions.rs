@@ -13,67 +13,70 @@ use trunkline_jetstream::cluster::messages::DefinitionChanges;
 /// The latest message from each stream, which the meta leader holds until it commits the changes.
 #[derive(Debug, Default)]
 pub(crate) struct Redefinitions {
-    waiting: BTreeMap<u64, (Peer, DefinitionChanges)>,
+    pending: BTreeMap<u64, (Peer, DefinitionChanges)>,
     bytes: usize,
 }
 
 /// Maximum size of the pending messages. Further ones are dropped, and the stream leaders resend
 /// them.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const PENDING_BYTES_MAX: usize = 4 << 20;
 /// Once the catalog's states reach this size, no more definitions are accepted.
 const CATALOG_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of definitions of deleted streams that one round (a batch of catalog changes)
 /// removes.
-const REMOVALS_A_ROUND: usize = 1024;
+const REMOVALS_PER_ROUND_MAX: usize = 1024;
 
 impl Redefinitions {
-    pub(crate) fn handle_changes(&mut self, from: Peer, redefined: DefinitionChanges) {
-        if self.bytes < WAITING_BYTES_MAX {
-            self.bytes += redefined.bytes();
-            let earlier = self.waiting.insert(redefined.number, (from, redefined));
+    pub(crate) fn handle_changes(&mut self, from: Peer, update: DefinitionChanges) {
+        if self.bytes < PENDING_BYTES_MAX {
+            self.bytes += update.bytes();
+            let earlier = self.pending.insert(update.number, (from, update));
             self.bytes -= earlier.map_or(0, |(_, it)| it.bytes());
         }
     }
 
     /// Adds the pending changes to a round, and removes the definitions of deleted streams.
-    pub(super) fn draft(
+    pub(super) fn add_to_round(
         &mut self,
         catalog: &Catalog,
-        draft: &mut CatalogChangeSet,
+        changes: &mut CatalogChangeSet,
         outbox: &mut Outbox,
     ) {
-        let Redefinitions { waiting, bytes } = std::mem::take(self);
+        let Redefinitions { pending, bytes } = std::mem::take(self);
         debug_assert_eq!(
             bytes,
-            waiting.values().map(|(_, it)| it.bytes()).sum::<usize>()
+            pending.values().map(|(_, it)| it.bytes()).sum::<usize>()
         );
         let log = &catalog.log;
-        let mut has_refused = false;
+        let mut has_rejected = false;
         let is_full = log.files().states_bytes() > CATALOG_BYTES_MAX;
-        for (number, (from, redefined)) in waiting {
+        for (number, (from, update)) in pending {
             let stream = catalog.streams.get(&number);
-            if !stream.is_some_and(|it| it.group == redefined.group && it.is_active_on(from)) {
+            if !stream.is_some_and(|it| it.group == update.group && it.is_active_on(from)) {
                 continue;
             }
-            for (name, new) in redefined.consumers {
+            for (name, new) in update.consumers {
                 let old = definitions::get(log, number, &name);
                 let new = new.map(|it| it.0);
                 // A full catalog still accepts removals, and definitions that do not grow. `None`
                 // is less than any length.
                 if is_full && new.as_ref().map(Vec::len) > old.map(<[u8]>::len) {
-                    has_refused = true;
+                    has_rejected = true;
                 } else if new.as_deref() != old {
-                    let state = definitions::state_of(number, &name);
-                    draft.definitions.insert(state, new);
+                    let state_name = definitions::state_name(number, &name);
+                    changes.definitions.insert(state_name, new);
                 }
             }
         }
         let orphans = catalog.definitions.orphaned.iter().flat_map(|number| {
-            definitions::of_stream(log, *number).map(|(it, _)| definitions::state_of(*number, it))
+            definitions::for_stream(log, *number)
+                .map(|(it, _)| definitions::state_name(*number, it))
         });
-        let removals = orphans.take(REMOVALS_A_ROUND).map(|state| (state, None));
-        draft.definitions.extend(removals);
-        if has_refused {
+        let removals = orphans
+            .take(REMOVALS_PER_ROUND_MAX)
+            .map(|state_name| (state_name, None));
+        changes.definitions.extend(removals);
+        if has_rejected {
             outbox.log_once(
                 "The cluster metadata has no space for more consumer definitions. These consumers \
                  are not restored if all replicas of their stream lose their data",

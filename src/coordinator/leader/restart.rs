@@ -25,18 +25,18 @@ use trunkline_api::config::Storage;
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Members, Peer, Witnesses, is_vote_won, majority};
 use trunkline_jetstream::cluster::messages::ReplicaStatus;
-use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
+use trunkline_jetstream::cluster::{Assignment, Phase, TailLoss};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Wait(Wait),
     /// The replicas must leave their group, and then report their state again.
-    Close,
+    CloseGroup,
     /// `founder` founds a new group with the number `group`.
-    Found {
+    FoundGroup {
         founder: Peer,
         group: u64,
-        loss: Option<LostEnd>,
+        loss: Option<TailLoss>,
     },
 }
 
@@ -58,7 +58,7 @@ pub(super) enum Wait {
 /// A stream, and the statuses reported by its leaderless replicas.
 pub(super) struct RestartSituation<'a> {
     pub(super) stream: &'a Assignment,
-    pub(super) heard: &'a BTreeMap<Peer, ReplicaStatus>,
+    pub(super) statuses: &'a BTreeMap<Peer, ReplicaStatus>,
     /// Returns whether a server has been down so briefly that even a lossless restart should wait
     /// for it.
     pub(super) may_return: &'a dyn Fn(Peer) -> bool,
@@ -68,57 +68,57 @@ pub(super) struct RestartSituation<'a> {
 }
 
 impl RestartSituation<'_> {
-    pub(super) fn judge(&self) -> Verdict {
+    pub(super) fn decide(&self) -> Verdict {
         let Some(newest) = self.newest() else {
             return Verdict::Wait(Wait::Election);
         };
-        let needed = majority(self.voter_count(newest));
+        let quorum = majority(self.voter_count(newest));
         let absent = self.absent_voters(newest);
-        if let Some(wait) = self.wait_for_election(newest, needed, &absent) {
+        if let Some(wait) = self.wait_for_election(newest, quorum, &absent) {
             return Verdict::Wait(wait);
         }
-        let is_won = self.is_won(newest);
+        let has_won_vote = self.has_won_vote(newest);
         if let Some(verdict) = self
-            .without_absent()
-            .filter(|_| !absent.is_empty() || !is_won)
+            .restart_without_absent()
+            .filter(|_| !absent.is_empty() || !has_won_vote)
         {
             return verdict;
         }
-        let Some((founder, best)) = self.best() else {
+        let Some((founder, best_replica)) = self.best_replica() else {
             return Verdict::Wait(Wait::Files);
         };
         let present = self.present_voters(newest);
-        if !absent.is_empty() && present.len() < needed {
+        if !absent.is_empty() && present.len() < quorum {
             return Verdict::Wait(Wait::Majority(absent));
         }
-        if !is_won {
+        if !has_won_vote {
             return Verdict::Wait(Wait::Majority(self.silent_servers().collect()));
         }
-        if absent.is_empty() && self.has_lost_nothing(newest, best) {
+        if absent.is_empty() && self.has_lost_nothing(newest, best_replica) {
             return self.restart(founder, newest, None);
         }
 
         let stream = self.stream;
         let (with_data, empty): (Vec<Peer>, Vec<Peer>) =
-            (present.into_iter()).partition(|it| self.heard[it].applied > 0);
-        let needs_no_data = self.continues_without_majority
+            (present.into_iter()).partition(|it| self.statuses[it].applied > 0);
+        let may_lose_data = self.continues_without_majority
             || stream.is_forced
             || stream.config.storage == Storage::Memory
             // A single replica has no more to lose than a standalone server.
             || stream.active == [founder];
-        if with_data.len() < needed && !needs_no_data {
+        if with_data.len() < quorum && !may_lose_data {
             return Verdict::Wait(Wait::Operator { empty, absent });
         }
         if !absent.is_empty() && !self.is_overdue {
             return Verdict::Wait(Wait::Absent(absent));
         }
         let is_flushed = |it: &ReplicaStatus| !it.is_torn || absent.is_empty();
-        let loss = if self.has_all(newest, best, is_flushed, &[]) {
-            Some(LostEnd::Unflushed)
-        } else if stream.config.storage == Storage::Memory && best.applied == 0 {
+        let loss = if self.has_all_committed(newest, best_replica, is_flushed, &[]) {
+            Some(TailLoss::Unflushed)
+        } else if stream.config.storage == Storage::Memory && best_replica.applied == 0 {
             None
         } else {
-            Some(LostEnd::Unknown)
+            Some(TailLoss::Unknown)
         };
         self.restart(founder, newest, loss)
     }
@@ -126,16 +126,17 @@ impl RestartSituation<'_> {
     /// The *witnesses*: the absent voters whose logs, together with the present ones, would rule
     /// out a loss.
     pub(super) fn witnesses(&self) -> Option<Witnesses> {
-        let (newest, (_, best)) = self.newest().zip(self.best())?;
+        let (newest, (_, best_replica)) = self.newest().zip(self.best_replica())?;
         let absent = self.absent_voters(newest);
         let members = newest
             .members
             .voters()
             .filter(|it| absent.contains(&it.peer));
         let members: Vec<u64> = members.map(|it| it.id).collect();
-        let would_prove = self.has_all(newest, best, |it| !it.is_suspect, &members);
+        let would_prove =
+            self.has_all_committed(newest, best_replica, |it| !it.is_suspect, &members);
         (!absent.is_empty() && members.len() == absent.len() && would_prove).then_some(Witnesses {
-            survivor: best.reach()?,
+            survivor: best_replica.reach()?,
             term: u64::MAX,
             members,
         })
@@ -143,39 +144,48 @@ impl RestartSituation<'_> {
 
     /// The status with the most recent log, and therefore the most recent membership.
     fn newest(&self) -> Option<&ReplicaStatus> {
-        let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);
-        (self.heard.values()).max_by_key(|it| (it.applied > 0, it.group, last(it), it.rank()))
+        let last_entry = |status: &ReplicaStatus| status.log.map(|(_, last_entry)| last_entry);
+        (self.statuses.values()).max_by_key(|status| {
+            (
+                status.applied > 0,
+                status.group,
+                last_entry(status),
+                status.rank(),
+            )
+        })
     }
 
     /// The servers that may be running a Raft member of the stream, and have not sent a status.
     fn silent_servers(&self) -> impl Iterator<Item = Peer> {
         let active = self.stream.active.iter().copied();
-        active.filter(|it| !self.heard.contains_key(it) && !self.stream.given_up.contains(it))
+        active.filter(|peer| {
+            !self.statuses.contains_key(peer) && !self.stream.given_up.contains(peer)
+        })
     }
 
     /// Whether the silent servers cannot form a quorum. The group may have changed its membership
     /// without the catalog's knowledge, so the vote includes all servers that run a replica.
-    fn is_won(&self, newest: &ReplicaStatus) -> bool {
+    fn has_won_vote(&self, newest: &ReplicaStatus) -> bool {
         let silent: Vec<Peer> = self.silent_servers().collect();
-        let lists = member_lists(newest).map(|it| it.voters().count());
-        let fewest = lists.fold(self.stream.fewest_replicas(), usize::min);
-        is_vote_won(&self.stream.active, fewest, |it| !silent.contains(&it))
+        let memberships = known_memberships(newest).map(|it| it.voters().count());
+        let min_voters = memberships.fold(self.stream.min_replicas(), usize::min);
+        is_vote_won(&self.stream.active, min_voters, |it| !silent.contains(&it))
     }
 
     /// The number of voters, including placeholders, which count towards the majority size.
     fn voter_count(&self, newest: &ReplicaStatus) -> usize {
-        let latest = member_lists(newest).next();
-        latest.map_or(self.stream.voters.len(), |it| it.voters().count())
+        let latest = known_memberships(newest).next();
+        latest.map_or(self.stream.voters.len(), |members| members.voters().count())
     }
 
     /// The voters that have responded, from the same list that [`RestartSituation::voter_count`]
     /// counts.
     fn present_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
-        let mut servers: Vec<Peer> = match member_lists(newest).next() {
+        let mut servers: Vec<Peer> = match known_memberships(newest).next() {
             Some(members) => members.voting_replicas().collect(),
             None => self.stream.voters.clone(),
         };
-        servers.retain(|it| self.heard.contains_key(it));
+        servers.retain(|peer| self.statuses.contains_key(peer));
         servers.sort_cold();
         servers.dedup();
         servers
@@ -184,12 +194,12 @@ impl RestartSituation<'_> {
     /// The silent servers that are voters in any known membership, and so may have committed
     /// entries.
     fn absent_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
-        let votes = |peer: &Peer| {
-            let mut lists = member_lists(newest);
+        let is_voter = |peer: &Peer| {
+            let mut memberships = known_memberships(newest);
             self.stream.voters.contains(peer)
-                || lists.any(|it| it.voting_replicas().any(|voter| voter == *peer))
+                || memberships.any(|members| members.voting_replicas().any(|voter| voter == *peer))
         };
-        let mut absent: Vec<Peer> = self.silent_servers().filter(votes).collect();
+        let mut absent: Vec<Peer> = self.silent_servers().filter(is_voter).collect();
         absent.sort_cold();
         absent
     }
@@ -197,57 +207,66 @@ impl RestartSituation<'_> {
     /// Whether `best_replica` has every committed entry. Each such entry is on a majority, so the
     /// newest log has it if fewer than a majority of the logs are unknown. A log is known if its
     /// status passes `is_trusted`. The members in `assumed` also count as known.
-    fn has_all(
+    fn has_all_committed(
         &self,
         newest: &ReplicaStatus,
-        best: &ReplicaStatus,
-        is_sure: impl Fn(&ReplicaStatus) -> bool,
+        best_replica: &ReplicaStatus,
+        is_trusted: impl Fn(&ReplicaStatus) -> bool,
         assumed: &[u64],
     ) -> bool {
         let is_covered = |members: &Members| {
-            let logs = self.heard.values().filter(|it| it.group == newest.group);
-            let sure = logs.filter(|it| it.is_voter_of(members) && is_sure(it));
-            let known = sure.count() + assumed.iter().filter(|it| members.is_voter(**it)).count();
+            let logs = self.statuses.values().filter(|it| it.group == newest.group);
+            let trusted = logs.filter(|it| it.is_voter_of(members) && is_trusted(it));
+            let known_logs =
+                trusted.count() + assumed.iter().filter(|it| members.is_voter(**it)).count();
             let count = members.voters().count();
-            count.saturating_sub(known) < majority(count)
+            count.saturating_sub(known_logs) < majority(count)
         };
-        let reaches_end = best.group == newest.group && best.reach() >= newest.log.map(|it| it.1);
-        let mut lists = member_lists(newest).peekable();
-        reaches_end && best.applied > 0 && lists.peek().is_some() && lists.all(is_covered)
+        let reaches_end =
+            best_replica.group == newest.group && best_replica.reach() >= newest.log.map(|it| it.1);
+        let mut memberships = known_memberships(newest).peekable();
+        reaches_end
+            && best_replica.applied > 0
+            && memberships.peek().is_some()
+            && memberships.all(is_covered)
     }
 
-    /// Whether `best` has everything that was acknowledged, given that no voter is absent.
-    fn has_lost_nothing(&self, newest: &ReplicaStatus, best: &ReplicaStatus) -> bool {
+    /// Whether `best_replica` has everything that was acknowledged, given that no voter is absent.
+    fn has_lost_nothing(&self, newest: &ReplicaStatus, best_replica: &ReplicaStatus) -> bool {
         let stream = self.stream;
         // A group that has never reported to the catalog cannot have responded to any client.
-        let has_just_begun = stream.committed == 0 && best.applied == 1 && newest.log.is_none();
-        let was_alone = self.voter_count(newest) <= 1
-            && best.group == newest.group
-            && best.applied > 0
-            && (best.group == 0 || has_just_begun);
-        let is_unused =
-            stream.phase == Phase::Restarting && best.group == stream.group && best.applied > 0;
-        was_alone || is_unused || self.has_all(newest, best, |it| !it.is_suspect, &[])
+        let has_just_started =
+            stream.committed == 0 && best_replica.applied == 1 && newest.log.is_none();
+        let was_sole_voter = self.voter_count(newest) <= 1
+            && best_replica.group == newest.group
+            && best_replica.applied > 0
+            && (best_replica.group == 0 || has_just_started);
+        let is_unused = stream.phase == Phase::Restarting
+            && best_replica.group == stream.group
+            && best_replica.applied > 0;
+        was_sole_voter
+            || is_unused
+            || self.has_all_committed(newest, best_replica, |status| !status.is_suspect, &[])
     }
 
     /// Returns `CloseGroup` first, and `FoundGroup` only once the statuses are promises.
-    fn restart(&self, founder: Peer, newest: &ReplicaStatus, loss: Option<LostEnd>) -> Verdict {
+    fn restart(&self, founder: Peer, newest: &ReplicaStatus, loss: Option<TailLoss>) -> Verdict {
         let stream = self.stream;
         let is_running = |it: &&ReplicaStatus| {
             it.is_whole && it.group == stream.group && it.is_voter_of(&newest.members)
         };
-        let running = self.heard.values().filter(is_running).count();
-        let unheard = stream
+        let running = self.statuses.values().filter(is_running).count();
+        let silent = stream
             .active
             .iter()
-            .filter(|it| !self.heard.contains_key(it));
+            .filter(|it| !self.statuses.contains_key(it));
         // The members of an unfinished restart serve no clients, but may still commit entries.
         let may_commit = newest.group == stream.group
-            && running + unheard.count() >= majority(self.voter_count(newest));
+            && running + silent.count() >= majority(self.voter_count(newest));
         if stream.phase != Phase::Restarting || may_commit {
-            return Verdict::Close;
+            return Verdict::CloseGroup;
         }
-        Verdict::Found {
+        Verdict::FoundGroup {
             founder,
             group: stream.group.max(newest.group) + 1,
             loss,
@@ -259,22 +278,28 @@ impl RestartSituation<'_> {
     fn wait_for_election(
         &self,
         newest: &ReplicaStatus,
-        needed: usize,
+        quorum: usize,
         absent: &[Peer],
     ) -> Option<Wait> {
-        let all = self.heard.values();
-        let members = all.clone().filter(|it| {
-            it.group == newest.group && it.is_whole && it.is_voter_of(&newest.members)
+        let all = self.statuses.values();
+        let members = all.clone().filter(|status| {
+            status.group == newest.group && status.is_whole && status.is_voter_of(&newest.members)
         });
-        if newest.group != self.stream.group || members.clone().count() < needed {
+        if newest.group != self.stream.group || members.clone().count() < quorum {
             return None;
         }
-        if members.filter(|it| !it.is_suspect && !it.is_torn).count() >= needed {
+        if members
+            .filter(|status| !status.is_suspect && !status.is_torn)
+            .count()
+            >= quorum
+        {
             return Some(Wait::Election);
         }
         // Suspect members (those whose logs may have lost entries) cannot compare their logs with a
         // stale replica's.
-        let has_stale_data = all.into_iter().any(|it| !it.is_whole && it.applied > 0);
+        let has_stale_data = all
+            .into_iter()
+            .any(|status| !status.is_whole && status.applied > 0);
         (!has_stale_data).then(|| match absent {
             [] => Wait::Election,
             _ => Wait::Absent(absent.to_vec()),
@@ -282,68 +307,87 @@ impl RestartSituation<'_> {
     }
 
     /// The replica from which a new group would retain the most data.
-    fn best(&self) -> Option<(Peer, &ReplicaStatus)> {
-        let able = || self.heard.iter().filter(|(_, it)| it.can_found);
-        let (peer, best) = able().max_by_key(|(_, it)| {
-            let (has_data, group, reach, applied) = it.rank();
-            (has_data, group, reach, !it.is_damaged, it.is_whole, applied)
+    fn best_replica(&self) -> Option<(Peer, &ReplicaStatus)> {
+        let candidates = || self.statuses.iter().filter(|(_, status)| status.can_found);
+        let (peer, candidate) = candidates().max_by_key(|(_, status)| {
+            let (has_data, group, reach, applied) = status.rank();
+            (
+                has_data,
+                group,
+                reach,
+                !status.is_damaged,
+                status.is_whole,
+                applied,
+            )
         })?;
         // Stream files contain only committed entries, even if no remaining Raft log knows their
         // terms.
-        let reached = best.reach().map_or(best.applied, |(_, index)| index);
-        let further = able().filter(|(_, it)| it.group == best.group && it.applied > reached);
-        let (peer, best) = further
-            .max_by_key(|(_, it)| it.applied)
-            .unwrap_or((peer, best));
-        Some((*peer, best))
+        let reached = candidate
+            .reach()
+            .map_or(candidate.applied, |(_, index)| index);
+        let further_ahead = candidates()
+            .filter(|(_, status)| status.group == candidate.group && status.applied > reached);
+        let (peer, candidate) = further_ahead
+            .max_by_key(|(_, status)| status.applied)
+            .unwrap_or((peer, candidate));
+        Some((*peer, candidate))
     }
 
     /// Decides whether a stream can continue without loss although voters are absent. With two
     /// voters, each has every committed entry, but neither can be elected alone. So the stream
     /// needs a new group once a majority of its desired servers is present: either a third server
     /// has joined, or an operator has lowered the number of replicas.
-    fn without_absent(&self) -> Option<Verdict> {
+    fn restart_without_absent(&self) -> Option<Verdict> {
         let stream = self.stream;
-        let heard = self.heard;
+        let statuses = self.statuses;
         let group = stream.closed_group.unwrap_or(stream.group);
-        let of_group = || heard.iter().filter(|(_, it)| it.group == group);
-        let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);
+        let group_statuses = || statuses.iter().filter(|(_, it)| it.group == group);
+        let last_entry = |it: &ReplicaStatus| it.log.map(|(_, last_entry)| last_entry);
         let (founder, newest) =
-            of_group().max_by_key(|(_, it)| (last(it), it.is_whole, it.applied))?;
+            group_statuses().max_by_key(|(_, it)| (last_entry(it), it.is_whole, it.applied))?;
         // A truncated or stale log may list too few voters.
-        let is_recent = last(newest).is_some_and(|(_, index)| index >= stream.committed);
-        let whole = |members: &Members| {
-            let sure = of_group().filter(|(_, it)| it.is_whole && !it.is_suspect && !it.is_torn);
-            sure.filter(|(_, it)| it.is_voter_of(members)).count()
+        let is_recent = last_entry(newest).is_some_and(|(_, index)| index >= stream.committed);
+        let intact_voters = |members: &Members| {
+            let trusted =
+                group_statuses().filter(|(_, it)| it.is_whole && !it.is_suspect && !it.is_torn);
+            trusted.filter(|(_, it)| it.is_voter_of(members)).count()
         };
         // Each committed entry is on a majority of one of these two lists.
-        let has_all = [&newest.members, newest.last_members.as_ref()?]
+        let has_all_committed = [&newest.members, newest.last_members.as_ref()?]
             .into_iter()
             .all(|members| {
                 let count = members.voters().count();
-                let mut absent = members.voters().filter(|it| !heard.contains_key(&it.peer));
+                let mut absent = members
+                    .voters()
+                    .filter(|it| !statuses.contains_key(&it.peer));
                 count > 0
-                    && count.saturating_sub(whole(members)) < majority(count)
+                    && count.saturating_sub(intact_voters(members)) < majority(count)
                     && !absent.any(|it| (self.may_return)(it.peer))
             });
-        if !(has_all && is_recent && newest.is_whole && newest.can_found && newest.applied > 0) {
+        if !(has_all_committed
+            && is_recent
+            && newest.is_whole
+            && newest.can_found
+            && newest.applied > 0)
+        {
             return None;
         }
         if stream.closed_group.is_some() {
-            return Some(Verdict::Found {
+            return Some(Verdict::FoundGroup {
                 founder: *founder,
                 group: stream.group + 1,
                 loss: None,
             });
         }
-        let can_elect = whole(&newest.members) >= majority(newest.members.voters().count());
-        let present = stream.wanted.iter().filter(|it| heard.contains_key(it));
-        (!can_elect && present.count() >= majority(stream.wanted.len())).then_some(Verdict::Close)
+        let can_elect = intact_voters(&newest.members) >= majority(newest.members.voters().count());
+        let present = stream.wanted.iter().filter(|it| statuses.contains_key(it));
+        (!can_elect && present.count() >= majority(stream.wanted.len()))
+            .then_some(Verdict::CloseGroup)
     }
 }
 
 /// The memberships that a replica knows: the committed one, and the one as of its last entry.
-fn member_lists(status: &ReplicaStatus) -> impl Iterator<Item = &Members> {
-    let lists = [&status.members].into_iter().chain(&status.last_members);
-    lists.filter(|it| !it.0.is_empty())
+fn known_memberships(status: &ReplicaStatus) -> impl Iterator<Item = &Members> {
+    let memberships = [&status.members].into_iter().chain(&status.last_members);
+    memberships.filter(|status| !status.0.is_empty())
 }

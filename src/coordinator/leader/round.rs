@@ -33,14 +33,14 @@ pub(super) struct RoundContext<'a> {
     pub(super) view: ClusterView<'a>,
     pub(super) context: &'a mut Context,
     /// How long this server has been the meta leader.
-    pub(super) led_for: Duration,
+    pub(super) time_as_leader: Duration,
 }
 
 /// Maximum number of streams that one round changes.
-pub(super) const CHANGES_A_ROUND: usize = 256;
+pub(super) const CHANGES_PER_ROUND_MAX: usize = 256;
 /// A stream's Raft group restarts without a server once that server has been silent for this long.
 /// The server then needs a new snapshot.
-const RETURN_WITHIN: Duration = Duration::from_secs(3);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the subject of a stream's leader, if it has one that is serving requests.
 pub(super) fn leader_subject(
@@ -49,7 +49,7 @@ pub(super) fn leader_subject(
     network: &mut dyn Network,
 ) -> Option<String> {
     let subject = subjects::leader(known_peers.cluster, &stream.account, stream.name());
-    network.has_receiver(&subject).then_some(subject)
+    network.has_subscriber(&subject).then_some(subject)
 }
 
 impl RoundContext<'_> {
@@ -67,25 +67,25 @@ impl RoundContext<'_> {
     }
 
     /// A stream, including the changes made so far in this round.
-    pub(super) fn drafted<'a>(
+    pub(super) fn pending_stream<'a>(
         &'a self,
         number: u64,
-        draft: &'a CatalogChangeSet,
+        changes: &'a CatalogChangeSet,
     ) -> Option<&'a Assignment> {
-        draft
+        changes
             .streams
             .get(&number)
             .or_else(|| self.catalog.streams.get(&number).map(|it| &**it))
     }
 
     /// Whether a stream has a leader that is serving requests.
-    pub(super) fn is_led(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
+    pub(super) fn has_leader(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
         leader_subject(stream, &self.context.known_peers, network).is_some()
     }
 
     /// Whether some servers of a replicated stream are down while others are up. If it has no
     /// leader, moving it to other servers may be exactly what it needs.
-    pub(super) fn lacks_server(&self, stream: &Assignment) -> bool {
+    pub(super) fn is_partly_down(&self, stream: &Assignment) -> bool {
         let up = stream
             .active
             .iter()
@@ -96,31 +96,35 @@ impl RoundContext<'_> {
     /// Whether an account's MQTT sessions may be spread over several streams. That requires that no
     /// server of an earlier release is a member or can become one.
     pub(super) fn can_spread_sessions(&self) -> bool {
-        let known = &self.context.known_peers;
-        let can = |peer: Peer| {
-            let beat = self.view.detector.last_heartbeat(peer);
-            peer == known.me || known.is_up(peer) && beat.is_some_and(|it| it.spreads_sessions)
+        let peers = &self.context.known_peers;
+        let supports = |peer: Peer| {
+            let heartbeat = self.view.detector.last_heartbeat(peer);
+            peer == peers.me || peers.is_up(peer) && heartbeat.is_some_and(|it| it.spreads_sessions)
         };
         let mut servers = self.catalog.servers.iter();
-        self.catalog.further_session_stores > 0
-            || servers.all(|(peer, record)| can(*peer) || record.is_removed && !known.is_up(*peer))
+        self.catalog.extra_session_stores > 0
+            || servers
+                .all(|(peer, record)| supports(*peer) || record.is_removed && !peers.is_up(*peer))
     }
 
     /// The name of a member whose last heartbeat came from a release without consistent reads.
     pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
-        let lacks = |peer: Peer| {
-            let beat = self.view.detector.last_heartbeat(peer);
-            beat.is_some_and(|it| !it.has_metadata_settings)
+        let lacks_support = |peer: Peer| {
+            let heartbeat = self.view.detector.last_heartbeat(peer);
+            heartbeat.is_some_and(|it| !it.has_metadata_settings)
         };
         let mut servers = self.catalog.servers.iter();
-        let found = servers.find(|(peer, record)| !record.is_removed && lacks(**peer));
+        let found = servers.find(|(peer, record)| !record.is_removed && lacks_support(**peer));
         found.map(|(_, record)| &*record.name)
     }
 
     /// Whether a server is up, or went down only moments ago.
     pub(super) fn may_return(&self, server: Peer) -> bool {
-        let silence = self.view.detector.silence(server, self.context.time.now);
-        let silence = silence.unwrap_or(self.led_for);
-        self.context.known_peers.is_up(server) || silence < RETURN_WITHIN
+        let silence = self
+            .view
+            .detector
+            .time_since_heartbeat(server, self.context.time.now);
+        let silence = silence.unwrap_or(self.time_as_leader);
+        self.context.known_peers.is_up(server) || silence < RETURN_TIMEOUT
     }
 }

@@ -17,7 +17,7 @@ impl Scale {
 
     /// Computes the scales for servers with these capacities. A capacity of 0, which a server
     /// reports while its disk is full, means unknown.
-    pub(super) fn of_all(capacities: &[u64]) -> Vec<Scale> {
+    pub(super) fn from_capacities(capacities: &[u64]) -> Vec<Scale> {
         let largest = capacities.iter().copied().max().unwrap_or(0);
         let scale = |capacity: &u64| {
             if *capacity == 0 || *capacity >= largest - largest / TOLERANCE_DIVISOR {
@@ -29,18 +29,18 @@ impl Scale {
     }
 
     pub(super) fn level(self, load: u64) -> u64 {
-        saturated(u128::from(load) * self.0 / ONE)
+        saturate_u64(u128::from(load) * self.0 / ONE)
     }
 
     /// The level of every server if the loads were spread in proportion to the capacities.
     pub(super) fn mean_level(scales: &[Scale], loads: &[u64]) -> u64 {
         const PRECISION: u128 = 1 << 48;
-        let shares: u128 = scales.iter().map(|it| PRECISION * ONE / it.0).sum();
+        let relative_capacity: u128 = scales.iter().map(|scale| PRECISION * ONE / scale.0).sum();
         let total: u128 = loads.iter().copied().map(u128::from).sum();
-        saturated(total * PRECISION / shares.max(1))
+        saturate_u64(total * PRECISION / relative_capacity.max(1))
     }
 }
 
-fn saturated(value: u128) -> u64 {
+fn saturate_u64(value: u128) -> u64 {
     u64::try_from(value).unwrap_or(u64::MAX)
 }

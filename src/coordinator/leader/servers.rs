@@ -1,6 +1,6 @@
 //! Updates the catalog (the meta group's state) as servers join and leave. *Control path.*
 
-use super::round::{CHANGES_A_ROUND, RoundContext};
+use super::round::{CHANGES_PER_ROUND_MAX, RoundContext};
 use crate::catalog::{CatalogChangeSet, ServerRecord};
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::{Assignment, Phase};
@@ -8,10 +8,10 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 /// One round (a batch of catalog changes) places up to this many streams of at most
 /// `SMALL_STREAM_BYTES`, or a single larger stream.
 const SMALL_PLACEMENTS_MAX: usize = 16;
-const SMALL_BYTES: u64 = 64 << 10;
+const SMALL_STREAM_BYTES: u64 = 64 << 10;
 
 /// Adds to `changes` the records of servers that have joined, returned, or changed their cluster.
-pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
+pub(super) fn admit_servers(round: &RoundContext<'_>, changes: &mut CatalogChangeSet) {
     let records = &round.catalog.servers;
     let group = round.group;
     let now = round.context.time.now;
@@ -34,10 +34,10 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
     {
         // A dismissed server (one that an operator has removed or evacuated) is readmitted after
         // its next restart.
-        let is_back =
+        let has_restarted =
             |record: &ServerRecord| record.dismissed.is_some_and(|boot| boot != server.boot);
-        if records.get(peer).is_none_or(is_back) {
-            draft.servers.insert(
+        if records.get(peer).is_none_or(has_restarted) {
+            changes.servers.insert(
                 *peer,
                 ServerRecord {
                     name: server.name.clone(),
@@ -55,7 +55,7 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
         {
             let mut record = record.clone();
             record.cluster_name.clone_from(&server.cluster_name);
-            draft.servers.insert(*peer, record);
+            changes.servers.insert(*peer, record);
         }
     }
     // In the first round, give every founding member of the meta group a record, even if its
@@ -66,9 +66,9 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
                 .view
                 .detector
                 .last_heartbeat(member.peer)
-                .map(|beat| beat.name.clone());
+                .map(|heartbeat| heartbeat.name.clone());
             let name = name.unwrap_or_else(|| round.context.known_peers.name(member.peer));
-            draft
+            changes
                 .servers
                 .entry(member.peer)
                 .or_insert_with(|| ServerRecord {
@@ -81,24 +81,25 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
 
 /// Moves streams off dismissed servers, and adds servers to under-replicated streams. A stream that
 /// is scaling down keeps the servers that are up.
-pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
+pub(super) fn repair_streams(round: &RoundContext<'_>, changes: &mut CatalogChangeSet) {
     let catalog = &*round.catalog;
     let placer = round.placer();
-    let record = |peer: &Peer| {
+    let dismissed_record = |peer: &Peer| {
         catalog
             .servers
             .get(peer)
             .filter(|it| it.dismissed.is_some())
     };
     let is_gone = |peer: &Peer| {
-        record(peer).is_some_and(|it| it.is_removed) && !round.context.known_peers.is_up(*peer)
+        dismissed_record(peer).is_some_and(|it| it.is_removed)
+            && !round.context.known_peers.is_up(*peer)
     };
-    let mut has_placed = false;
+    let mut is_placement_done = false;
     for stream in catalog.streams.values() {
         let dismissed = stream
             .wanted
             .iter()
-            .find(|peer| record(peer).is_some())
+            .find(|peer| dismissed_record(peer).is_some())
             .copied();
         let mut new = None;
         if stream
@@ -115,19 +116,25 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut CatalogChange
                 holders: holders.collect(),
                 ..(**stream).clone()
             });
-        } else if matches!(stream.phase, Phase::Creating | Phase::Deleted) || has_placed {
+        } else if matches!(stream.phase, Phase::Creating | Phase::Deleted) || is_placement_done {
             continue;
         } else if let Some(peer) = dismissed {
-            new = placer.take_off(stream, peer, is_gone(&peer));
+            new = placer.remove_server(stream, peer, is_gone(&peer));
         } else if stream.wanted.len() < stream.replicas() {
-            let kept = &stream.wanted;
-            let own = round.context.known_peers.cluster_of(&stream.wanted);
+            let retained = &stream.wanted;
+            let cluster = round.context.known_peers.cluster_of(&stream.wanted);
             new = placer
-                .place_one(&stream.config, placer.bytes_of(stream), kept, &[], &[own])
+                .place_one(
+                    &stream.config,
+                    placer.stream_bytes(stream),
+                    retained,
+                    &[],
+                    &[cluster],
+                )
                 .ok()
-                .map(|wanted| {
+                .map(|targets| {
                     let mut new = (**stream).clone();
-                    new.move_to(wanted, |peer| round.context.boot_of(peer));
+                    new.move_to(targets, |peer| round.context.boot_id_of(peer));
                     new
                 });
         } else if stream.phase == Phase::Ready {
@@ -135,11 +142,11 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut CatalogChange
         }
         // The server loads include a placement only once it is committed, so limit the placements
         // in one round.
-        has_placed |= new.as_ref().is_some_and(|it| it.wanted != stream.wanted)
-            && (draft.streams.len() >= SMALL_PLACEMENTS_MAX
-                || placer.bytes_of(stream) > SMALL_BYTES);
-        new.into_iter().for_each(|new| draft.put(new));
-        if draft.streams.len() >= CHANGES_A_ROUND {
+        is_placement_done |= new.as_ref().is_some_and(|it| it.wanted != stream.wanted)
+            && (changes.streams.len() >= SMALL_PLACEMENTS_MAX
+                || placer.stream_bytes(stream) > SMALL_STREAM_BYTES);
+        new.into_iter().for_each(|new| changes.put(new));
+        if changes.streams.len() >= CHANGES_PER_ROUND_MAX {
             break;
         }
     }

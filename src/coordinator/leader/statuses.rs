@@ -15,20 +15,20 @@ use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
 use trunkline_consensus::{ABSENT_WAIT, Peer, Peers};
 use trunkline_jetstream::cluster::messages::ReplicaStatus;
-use trunkline_jetstream::cluster::report::WaitReport;
-use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
+use trunkline_jetstream::cluster::report::LeaderlessReport;
+use trunkline_jetstream::cluster::{Assignment, Phase, TailLoss};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaStatuses {
     /// Keyed by stream number.
-    streams: BTreeMap<u64, Leaderless>,
+    streams: BTreeMap<u64, LeaderlessStream>,
     /// Backoff for recently restarted streams, because a founder may fail repeatedly.
     restarts: BTreeMap<u64, Backoff>,
 }
 
 /// A stream without a leader.
 #[derive(Debug, Default)]
-struct Leaderless {
+struct LeaderlessStream {
     /// Each status with its arrival time.
     statuses: BTreeMap<Peer, (ReplicaStatus, Now)>,
     /// What the stream is waiting for, and since when.
@@ -36,23 +36,23 @@ struct Leaderless {
     /// Since when the stream has been waiting for any absent replicas.
     absent_since: Option<Now>,
     /// The report on the wait, once it has lasted long enough to be logged.
-    told: Option<WaitReport>,
+    reported_wait: Option<LeaderlessReport>,
 }
 
 /// How long a status stays valid. A leaderless replica repeats its status every second.
-const STATUS_FOR: Duration = Duration::from_millis(2500);
+const STATUS_TTL: Duration = Duration::from_millis(2500);
 /// A wait is logged after this long. Shorter waits are normal whenever a cluster starts.
-const TELL_AFTER: Duration = Duration::from_secs(3);
+const LOG_DELAY: Duration = Duration::from_secs(3);
 
 impl ReplicaStatuses {
-    pub(super) fn has(&self, number: u64) -> bool {
+    pub(super) fn contains(&self, number: u64) -> bool {
         let stream = self.streams.get(&number);
         debug_assert!(stream.is_none_or(|it| !it.statuses.is_empty()));
         stream.is_some()
     }
 
     /// Forgets a stream that has a leader again.
-    pub(super) fn forget(&mut self, number: u64) {
+    pub(super) fn remove(&mut self, number: u64) {
         self.streams.remove(&number);
     }
 
@@ -61,14 +61,16 @@ impl ReplicaStatuses {
         self.streams.retain(|_, stream| {
             stream
                 .statuses
-                .retain(|_, (_, at)| now.since(*at) < STATUS_FOR);
+                .retain(|_, (_, at)| now.since(*at) < STATUS_TTL);
             !stream.statuses.is_empty()
         });
     }
 
     /// The streams whose wait has lasted long enough to be reported.
-    pub(super) fn waits(&self) -> impl Iterator<Item = &WaitReport> {
-        self.streams.values().filter_map(|it| it.told.as_ref())
+    pub(super) fn waits(&self) -> impl Iterator<Item = &LeaderlessReport> {
+        self.streams
+            .values()
+            .filter_map(|it| it.reported_wait.as_ref())
     }
 
     /// Records a status. Returns the stream's new assignment if its group can now make progress.
@@ -77,15 +79,15 @@ impl ReplicaStatuses {
         from: Peer,
         status: ReplicaStatus,
         round: &mut RoundContext<'_>,
-        draft: &CatalogChangeSet,
+        changes: &CatalogChangeSet,
     ) -> Option<Assignment> {
         if status.has_leader {
-            self.forget(status.number);
+            self.remove(status.number);
             return None;
         }
-        let stream = round.drafted(status.number, draft)?.clone();
-        let knows = (stream.revision, stream.group);
-        if status.knows != knows || !stream.is_active_on(from) {
+        let stream = round.pending_stream(status.number, changes)?.clone();
+        let current_version = (stream.revision, stream.group);
+        if status.knows != current_version || !stream.is_active_on(from) {
             return None;
         }
         if let Some((founder, _)) = stream.founder {
@@ -97,28 +99,32 @@ impl ReplicaStatuses {
             });
         }
         let now = round.context.time.now;
-        let own = self.streams.entry(stream.number).or_default();
-        own.statuses.insert(from, (status, now));
-        let heard = own.statuses.iter().filter(|(_, (it, _))| it.knows == knows);
-        let heard: BTreeMap<Peer, ReplicaStatus> =
-            heard.map(|(peer, (it, _))| (*peer, it.clone())).collect();
+        let entry = self.streams.entry(stream.number).or_default();
+        entry.statuses.insert(from, (status, now));
+        let statuses = entry
+            .statuses
+            .iter()
+            .filter(|(_, (it, _))| it.knows == current_version);
+        let statuses: BTreeMap<Peer, ReplicaStatus> = statuses
+            .map(|(peer, (it, _))| (*peer, it.clone()))
+            .collect();
         let known_peers = &round.context.known_peers;
-        let has_waited = own
+        let has_waited = entry
             .absent_since
             .is_some_and(|it| it.after(ABSENT_WAIT) <= now);
-        let mut silent = stream.active.iter().filter(|it| !heard.contains_key(it));
+        let mut silent = stream.active.iter().filter(|it| !statuses.contains_key(it));
         let situation = RestartSituation {
             stream: &stream,
-            heard: &heard,
+            statuses: &statuses,
             may_return: &|it| round.may_return(it),
             is_overdue: has_waited || silent.all(|it| known_peers.is_overdue(*it)),
             continues_without_majority: known_peers.continues_without_majority,
         };
-        let verdict = situation.judge();
+        let verdict = situation.decide();
         // Witnesses are the absent voters whose logs could later rule out the loss. If the stream
         // already has a loss, they cannot rule out both, so none are recorded.
         let witnesses = situation.witnesses().filter(|_| stream.loss.is_none());
-        let lists_losses = |peer| {
+        let records_losses = |peer| {
             known_peers
                 .servers
                 .get(&peer)
@@ -126,11 +132,11 @@ impl ReplicaStatuses {
         };
         let verdict = match verdict {
             // A founder of an earlier release would continue without reporting the loss.
-            Verdict::Found {
+            Verdict::FoundGroup {
                 founder,
-                loss: Some(LostEnd::Unknown),
+                loss: Some(TailLoss::Unknown),
                 ..
-            } if !lists_losses(founder)
+            } if !records_losses(founder)
                 && !stream.is_forced
                 && stream.config.storage == Storage::File =>
             {
@@ -143,16 +149,16 @@ impl ReplicaStatuses {
         };
         match verdict {
             Verdict::Wait(wait) => {
-                own.note_wait(wait, &stream, round);
+                entry.record_wait(wait, &stream, round);
                 None
             }
-            Verdict::Close => Some(Assignment {
+            Verdict::CloseGroup => Some(Assignment {
                 phase: Phase::Restarting,
                 closed_group: Some(stream.group),
                 group: stream.group + 1,
                 ..stream
             }),
-            Verdict::Found {
+            Verdict::FoundGroup {
                 founder,
                 group,
                 loss,
@@ -174,15 +180,19 @@ impl ReplicaStatuses {
                     "Stream {name:?} of account {account:?} continues from its replica on {server:?}{risk}"
                 );
                 round.context.outbox.log(Level::Warn, text);
-                let unheard = stream.holders.iter().filter(|it| !heard.contains_key(it));
+                let silent_holders = stream
+                    .holders
+                    .iter()
+                    .filter(|it| !statuses.contains_key(it));
                 let mut bypassed = stream.bypassed.clone();
-                bypassed
-                    .extend(unheard.filter(|it| loss.is_some() && !stream.bypassed.contains(it)));
+                bypassed.extend(
+                    silent_holders.filter(|it| loss.is_some() && !stream.bypassed.contains(it)),
+                );
                 Some(Assignment {
                     phase: Phase::Restarting,
                     committed: 0,
                     group,
-                    founder: Some((founder, round.context.boot_of(founder))),
+                    founder: Some((founder, round.context.boot_id_of(founder))),
                     loss,
                     witnesses: witnesses.filter(|_| loss.is_some()),
                     bypassed,
@@ -193,29 +203,33 @@ impl ReplicaStatuses {
     }
 }
 
-impl Leaderless {
+impl LeaderlessStream {
     /// Tracks how long a wait has lasted, and logs a long one.
-    fn note_wait(&mut self, wait: Wait, stream: &Assignment, round: &mut RoundContext<'_>) {
+    fn record_wait(&mut self, wait: Wait, stream: &Assignment, round: &mut RoundContext<'_>) {
         let now = round.context.time.now;
         // After the group is closed, the replicas need a moment to resend their statuses.
-        let goes_on = matches!(wait, Wait::Absent(_)) || stream.closed_group.is_some();
-        self.absent_since = goes_on.then(|| self.absent_since.unwrap_or(now));
-        if self.wait.take_if(|(before, _)| *before != wait).is_some() {
-            self.told = None;
+        let is_still_absent = matches!(wait, Wait::Absent(_)) || stream.closed_group.is_some();
+        self.absent_since = is_still_absent.then(|| self.absent_since.unwrap_or(now));
+        if self
+            .wait
+            .take_if(|(previous, _)| *previous != wait)
+            .is_some()
+        {
+            self.reported_wait = None;
         }
         let (wait, since) = self.wait.get_or_insert((wait, now));
-        if self.told.is_none()
-            && now.since(*since) >= TELL_AFTER
-            && let Some(why) = explain(wait, &round.context.known_peers)
+        if self.reported_wait.is_none()
+            && now.since(*since) >= LOG_DELAY
+            && let Some(reason) = describe_wait(wait, &round.context.known_peers)
         {
             let name = stream.name();
             let account = &stream.account;
-            let text = format!("Stream {name:?} of account {account:?} {why}");
+            let text = format!("Stream {name:?} of account {account:?} {reason}");
             round.context.outbox.log(Level::Error, text);
-            self.told = Some(WaitReport {
+            self.reported_wait = Some(LeaderlessReport {
                 account: account.clone(),
                 stream: name.to_owned(),
-                why,
+                reason,
             });
         }
     }
@@ -223,24 +237,24 @@ impl Leaderless {
 
 /// Describes a wait, as the predicate of a sentence about the stream. Returns `None` for an
 /// election, which is simply retried.
-fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
+fn describe_wait(wait: &Wait, known_peers: &Peers) -> Option<String> {
     Some(match wait {
         Wait::Election => return None,
         Wait::Majority(absent) => format!(
             "is waiting for {}: too few of its replicas are running",
-            known_peers.names(absent)
+            known_peers.format_names(absent)
         ),
         Wait::Absent(absent) => format!(
             "is waiting for {}, which may have messages that the other replicas lack. After a \
              minute, it continues without these messages, and reports a loss",
-            known_peers.names(absent)
+            known_peers.format_names(absent)
         ),
         Wait::Operator { empty, absent } => {
             let servers: Vec<Peer> = empty.iter().chain(absent).copied().collect();
             let awaited = if servers.is_empty() {
                 String::new()
             } else {
-                format!(" for the data of {}", known_peers.names(&servers))
+                format!(" for the data of {}", known_peers.format_names(&servers))
             };
             format!(
                 "has lost data on a majority of its replicas, and is waiting{awaited}. To continue \

@@ -6,8 +6,8 @@ use super::restart::{RestartSituation, Verdict, Wait};
 use crate::catalog::Load;
 use trunkline_api::config::{Placement, Storage, StreamConfig};
 use trunkline_api::errors::CLUSTER_NOT_AVAILABLE;
-use trunkline_consensus::{Member, Members, Peer, Presence};
-use trunkline_jetstream::cluster::LostEnd;
+use trunkline_consensus::{Member, Members, Peer, PeerInfo};
+use trunkline_jetstream::cluster::TailLoss;
 use trunkline_jetstream::cluster::messages::{LeaderReport, ReplicaStatus};
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
@@ -21,7 +21,7 @@ fn texts(texts: &[&str]) -> Vec<String> {
 
 /// The default fixture: servers 1 to 4, and a stream with three replicas.
 struct Placing {
-    servers: [(Presence, Load); 4],
+    servers: [(PeerInfo, Load); 4],
     /// `capacities` and `stored` are for file storage.
     capacities: [u64; 4],
     stored: [u64; 4],
@@ -34,13 +34,13 @@ struct Placing {
 impl Placing {
     fn with(change: fn(&mut Placing)) -> Result<Vec<Peer>, String> {
         let server = |zone| {
-            let presence = Presence {
+            let info = PeerInfo {
                 cluster_name: "C".to_owned(),
                 tags: texts(&[zone]),
                 is_up: true,
-                ..Presence::default()
+                ..PeerInfo::default()
             };
-            (presence, Load::default())
+            (info, Load::default())
         };
         let mut own = Placing {
             servers: ["az:a", "az:a", "az:b", "az:c"].map(server),
@@ -51,7 +51,7 @@ impl Placing {
                 clusters: &["C", "D"],
                 unique_tag: "",
                 replicated_max: 0,
-                takes_offline: false,
+                allow_offline: false,
                 bytes: 0,
             },
             count: 3,
@@ -59,9 +59,9 @@ impl Placing {
         };
         change(&mut own);
         let numbered = own.servers.iter().enumerate();
-        let candidates = numbered.map(|(place, (presence, load))| Candidate {
+        let candidates = numbered.map(|(place, (info, load))| Candidate {
             peer: Peer(place as u64 + 1),
-            presence,
+            info,
             load: *load,
             capacity: [100, own.capacities[place]],
             claimed: [0, own.stored[place].max(load.reserved[1])],
@@ -72,7 +72,7 @@ impl Placing {
             .map_err(|error| error.description.into_owned())
     }
 
-    fn presence(&mut self, server: usize) -> &mut Presence {
+    fn presence(&mut self, server: usize) -> &mut PeerInfo {
         &mut self.servers[server - 1].0
     }
 
@@ -103,7 +103,7 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
     // A server that is down comes last, and never leads.
     case(&[2, 3, 4, 1], |it| {
         it.count = 4;
-        it.rules.takes_offline = true;
+        it.rules.allow_offline = true;
         it.presence(1).is_up = false;
     });
     case(&[1, 3, 4], |it| {
@@ -122,11 +122,11 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
         it.rules.replicated_max = 1;
     });
     // The first server is the leader. It should lead few streams, and not be leaving.
-    case(&[2, 3, 1], |it| it.load(1).first = 1);
+    case(&[2, 3, 1], |it| it.load(1).preferred_leader = 1);
     case(&[3, 4, 2, 1], |it| {
         it.count = 4;
         it.presence(1).is_leaving = true;
-        it.load(2).first = 1;
+        it.load(2).preferred_leader = 1;
     });
     case(&[1, 2], |it| {
         it.count = 2;
@@ -296,8 +296,10 @@ fn outcome(stream: &Assignment, heard: &Heard, change: fn(&mut RestartSituation<
         ..stream.clone()
     };
     match judge_with(stream, heard, change) {
-        Verdict::Close => judge_with(&closed, heard, change),
-        Verdict::Found { .. } if stream.phase == Phase::Ready => panic!("no replica has promised"),
+        Verdict::CloseGroup => judge_with(&closed, heard, change),
+        Verdict::FoundGroup { .. } if stream.phase == Phase::Ready => {
+            panic!("no replica has promised")
+        }
         verdict => verdict,
     }
 }
@@ -314,18 +316,18 @@ fn judge_with(
 ) -> Verdict {
     let mut situation = RestartSituation {
         stream,
-        heard: &heard.iter().cloned().collect(),
+        statuses: &heard.iter().cloned().collect(),
         may_return: &|_| false,
         is_overdue: false,
         continues_without_majority: false,
     };
     change(&mut situation);
-    situation.judge()
+    situation.decide()
 }
 
-fn found(server: u64, group: u64, loss: Option<LostEnd>) -> Verdict {
+fn found(server: u64, group: u64, loss: Option<TailLoss>) -> Verdict {
     let founder = Peer(server);
-    Verdict::Found {
+    Verdict::FoundGroup {
         founder,
         group,
         loss,
@@ -347,7 +349,7 @@ fn cut(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
 
 const OLD: (u64, u64) = (2, 9);
 const NEW: (u64, u64) = (3, 7);
-const UNKNOWN: Option<LostEnd> = Some(LostEnd::Unknown);
+const UNKNOWN: Option<TailLoss> = Some(TailLoss::Unknown);
 
 #[track_caller]
 fn case(wanted: &Verdict, heard: &Heard, change: fn(&mut Assignment)) {
@@ -424,8 +426,8 @@ fn an_empty_majority_waits_for_an_operator_or_a_policy() {
         it.config.storage = Storage::Memory
     });
     case(&found(1, 3, UNKNOWN), &[whole(1, OLD)], |it| {
-        it.give_up(Peer(2));
-        it.give_up(Peer(3));
+        it.abandon_replica(Peer(2));
+        it.abandon_replica(Peer(3));
     });
     let continues = |it: &mut RestartSituation<'_>| {
         (it.continues_without_majority, it.is_overdue) = (true, true)
@@ -447,7 +449,7 @@ fn an_absent_replica_is_awaited_until_the_deadline() {
         Verdict::Wait(Wait::Absent(peers(&[3])))
     );
     let overdue = |it: &mut RestartSituation<'_>| it.is_overdue = true;
-    assert_eq!(judge_with(&stream, &heard, overdue), Verdict::Close);
+    assert_eq!(judge_with(&stream, &heard, overdue), Verdict::CloseGroup);
     assert_eq!(outcome(&stream, &heard, overdue), found(1, 3, UNKNOWN));
 }
 
@@ -482,7 +484,7 @@ fn servers_of_two_member_lists_are_no_majority() {
 #[test]
 fn only_the_replica_that_an_operator_has_removed_is_given_up() {
     let mut stream = moved(moved(ready(&[1]), &[2]), &[3]);
-    stream.give_up(Peer(2));
+    stream.abandon_replica(Peer(2));
     let waits = Verdict::Wait(Wait::Majority(peers(&[1])));
     assert_eq!(
         outcome(&stream, &[wiped(3)], |it| it.is_overdue = true),
@@ -496,7 +498,7 @@ fn the_server_of_a_stand_in_is_not_awaited() {
     stream.voters = peers(&[1, 2, 3]);
     let voter = |server| {
         let (peer, mut standing) = whole(server, (2, 9 - server));
-        standing.members.0.push(Member::stand_in(Peer(4), 7));
+        standing.members.0.push(Member::placeholder(Peer(4), 7));
         (peer, standing)
     };
     let all = [voter(1), voter(2), voter(3)];
@@ -536,13 +538,13 @@ fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
         );
         assert_eq!(judge(&stream, &heard), wanted.unwrap_or(waits));
     }
-    case(Some(Verdict::Close), |_, _| {});
+    case(Some(Verdict::CloseGroup), |_, _| {});
     case(Some(found(2, 3, None)), |stream, _| {
         stream.group = 2;
         stream.closed_group = Some(1);
     });
     case(None, |stream, _| stream.wanted = peers(&[1, 2]));
-    case(Some(Verdict::Close), |stream, _| {
+    case(Some(Verdict::CloseGroup), |stream, _| {
         stream.wanted = peers(&[2])
     });
     // The voter's log may lack committed entries.
@@ -595,11 +597,13 @@ fn a_move_keeps_the_old_servers_until_the_leader_is_done() {
         voters: peers(&[2, 3, 4]),
         ..done(&moving)
     };
-    let moving = moving.after(&halfway).expect("the voters are news");
+    let moving = moving.apply_report(&halfway).expect("the voters are news");
     assert_eq!((&moving.voters, &moving.active), (&halfway.voters, &all));
-    assert!(!moving.is_settled() && moving.after(&halfway).is_none());
+    assert!(!moving.is_settled() && moving.apply_report(&halfway).is_none());
 
-    let settled = moving.after(&done(&moving)).expect("the end is news");
+    let settled = moving
+        .apply_report(&done(&moving))
+        .expect("the end is news");
     assert_eq!((&settled.active, &settled.holders), (&settled.wanted, &all));
     assert!(settled.is_settled() && !settled.is_active_on(Peer(1)));
 }
@@ -608,7 +612,7 @@ fn a_move_keeps_the_old_servers_until_the_leader_is_done() {
 fn the_only_replica_founds_the_group_of_a_stream_that_grows() {
     let grown = moved(ready(&[2]), &[1, 2, 3]);
     assert_eq!((grown.group, grown.founder), (1, Some((Peer(2), 102))));
-    let settled = grown.after(&done(&grown)).expect("it is news");
+    let settled = grown.apply_report(&done(&grown)).expect("it is news");
     assert_eq!((settled.group, settled.founder), (1, None));
 }
 
@@ -624,11 +628,11 @@ fn a_report_changes_the_phase_only_if_it_is_current() {
         };
         let mut report = done(&stream);
         change(&mut report);
-        let after = stream.after(&report);
+        let after = stream.apply_report(&report);
         assert_eq!(after.as_ref().map(|it| it.phase), wanted);
         assert!(after.is_none_or(|it| it.phase != Ready || !it.is_forced));
     }
-    let refuse = |it: &mut LeaderReport| it.refusal = Some(CLUSTER_NOT_AVAILABLE);
+    let reject = |it: &mut LeaderReport| it.refusal = Some(CLUSTER_NOT_AVAILABLE);
     for phase in [Creating, Restarting] {
         case(phase, Some(Ready), |_| {});
         case(phase, None, |it| it.is_established = false);
@@ -636,8 +640,8 @@ fn a_report_changes_the_phase_only_if_it_is_current() {
         case(phase, None, |it| it.group += 1);
     }
     case(Deleted, None, |_| {});
-    case(Creating, Some(Deleted), refuse);
-    case(Ready, None, refuse);
+    case(Creating, Some(Deleted), reject);
+    case(Ready, None, reject);
 }
 
 #[test]
@@ -647,18 +651,18 @@ fn a_refused_update_goes_back_with_its_scaling() {
     updated.previous = Some(before.config.clone());
     updated.config.num_replicas = 5;
     let mut report = done(&updated);
-    let taken = updated.after(&report).expect("it is news");
+    let taken = updated.apply_report(&report).expect("it is news");
     assert_eq!((&taken.config, taken.previous), (&updated.config, None));
 
     report.refusal = Some(CLUSTER_NOT_AVAILABLE);
-    let back = updated.after(&report).expect("it is news");
+    let back = updated.apply_report(&report).expect("it is news");
     assert_eq!(
         (&back.config, &back.wanted),
         (&before.config, &before.wanted)
     );
     // The new servers may have members already.
     assert_eq!((back.revision, &back.active), (6, &updated.active));
-    assert_eq!((back.after(&report), back.previous), (None, None));
+    assert_eq!((back.apply_report(&report), back.previous), (None, None));
 }
 
 #[test]
@@ -673,12 +677,12 @@ fn a_refused_scaling_goes_back_to_one_that_is_not_over() {
         [&[1, 2], &[1, 2, 3], &[1, 2, 3, 4, 5]],
         [&[1, 2], &[1, 2, 3, 4, 5], &[1, 2, 3, 4]],
     ];
-    for [first, second, refused] in cases {
-        let mut updated = scaled(&scaled(&ready(first), second), refused);
+    for [first, second, rejected] in cases {
+        let mut updated = scaled(&scaled(&ready(first), second), rejected);
         updated.voters = peers(first);
         let mut report = done(&updated);
         report.refusal = Some(CLUSTER_NOT_AVAILABLE);
-        let back = updated.after(&report).expect("it is news");
+        let back = updated.apply_report(&report).expect("it is news");
         assert_eq!(
             (back.replicas(), back.wanted),
             (second.len(), peers(second))

@@ -3,10 +3,10 @@
 //!
 //! Invariant: a round that changes the set of admitted servers changes nothing else.
 
-use super::awaited::AwaitedAnswers;
+use super::awaited::PendingResponses;
 use super::offers::Offers;
 use super::redefinitions::Redefinitions;
-use super::round::{CHANGES_A_ROUND, RoundContext};
+use super::round::{CHANGES_PER_ROUND_MAX, RoundContext};
 use super::statuses::ReplicaStatuses;
 use super::{adoption, servers};
 use crate::catalog::CatalogChangeSet;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{ABSENT_WAIT, Peer};
 use trunkline_jetstream::cluster::messages::StatusUpdate;
-use trunkline_jetstream::cluster::report::WaitReport;
+use trunkline_jetstream::cluster::report::LeaderlessReport;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug)]
@@ -26,14 +26,14 @@ pub(crate) struct Upkeep {
     pub(crate) redefinitions: Redefinitions,
     /// For each stream that is waiting for its founder (the server that creates the stream, or its
     /// new Raft group), when the wait was first observed.
-    creating: BTreeMap<u64, Now>,
+    founder_wait_since: BTreeMap<u64, Now>,
     /// Servers have joined, left or changed, so any stream may need repair.
-    must_review: bool,
+    needs_repair: bool,
 }
 
 /// Maximum number of pending updates. Servers resend the dropped ones.
 const UPDATES_MAX: usize = 1 << 16;
-const CREATION_MAX: Duration = Duration::from_secs(10);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Upkeep {
     pub(super) fn new() -> Upkeep {
@@ -42,8 +42,8 @@ impl Upkeep {
             offers: Offers::default(),
             statuses: ReplicaStatuses::default(),
             redefinitions: Redefinitions::default(),
-            creating: BTreeMap::new(),
-            must_review: true,
+            founder_wait_since: BTreeMap::new(),
+            needs_repair: true,
         }
     }
 
@@ -55,65 +55,65 @@ impl Upkeep {
     }
 
     /// The streams whose wait has lasted long enough to be reported.
-    pub(crate) fn waits(&self) -> impl Iterator<Item = &WaitReport> {
+    pub(crate) fn waits(&self) -> impl Iterator<Item = &LeaderlessReport> {
         self.statuses.waits()
     }
 
     pub(crate) fn handle_server_change(&mut self) {
-        self.must_review = true;
+        self.needs_repair = true;
     }
 
     /// Adds the changes that are due to a round, which is the meta leader's next batch of catalog
     /// changes.
-    pub(super) fn draft(
+    pub(super) fn add_to_round(
         &mut self,
-        awaited: &mut AwaitedAnswers,
+        pending_responses: &mut PendingResponses,
         round: &mut RoundContext<'_>,
-        draft: &mut CatalogChangeSet,
+        changes: &mut CatalogChangeSet,
     ) {
-        assert!(draft.is_empty(), "upkeep comes first in a round");
-        servers::admit(round, draft);
-        if !draft.is_empty() || round.catalog.servers.is_empty() {
+        assert!(changes.is_empty(), "upkeep comes first in a round");
+        servers::admit_servers(round, changes);
+        if !changes.is_empty() || round.catalog.servers.is_empty() {
             return;
         }
-        adoption::review_offers(&mut self.offers, round);
+        adoption::update_offers(&mut self.offers, round);
         self.statuses.expire(round.context.time.now);
-        let count = self.updates.len().min(CHANGES_A_ROUND);
+        let count = self.updates.len().min(CHANGES_PER_ROUND_MAX);
         let updates: Vec<_> = self.updates.drain(..count).collect();
         round.context.has_work |= !self.updates.is_empty();
         for (from, update) in updates {
-            self.draft_update(from, update, awaited, round, draft);
+            self.apply_update(from, update, pending_responses, round, changes);
         }
-        self.watch_founders(round, draft);
-        if draft.is_empty() && self.must_review {
-            servers::repair_streams(round, draft);
-            self.must_review = !draft.is_empty();
+        self.check_founders(round, changes);
+        if changes.is_empty() && self.needs_repair {
+            servers::repair_streams(round, changes);
+            self.needs_repair = !changes.is_empty();
         }
         self.redefinitions
-            .draft(round.catalog, draft, &mut round.context.outbox);
+            .add_to_round(round.catalog, changes, &mut round.context.outbox);
     }
 
-    fn draft_update(
+    fn apply_update(
         &mut self,
         from: Peer,
         update: StatusUpdate,
-        awaited: &mut AwaitedAnswers,
+        pending_responses: &mut PendingResponses,
         round: &mut RoundContext<'_>,
-        draft: &mut CatalogChangeSet,
+        changes: &mut CatalogChangeSet,
     ) {
         let new = match update {
             StatusUpdate::Report(report) => {
                 let new = round
-                    .drafted(report.number, draft)
-                    .and_then(|it| it.after(&report));
-                self.statuses.forget(report.number);
+                    .pending_stream(report.number, changes)
+                    .and_then(|it| it.apply_report(&report));
+                self.statuses.remove(report.number);
                 if let Some(error) = report.refusal.filter(|_| new.is_some()) {
-                    awaited.record_refusal(report.number, error);
+                    pending_responses.record_rejection(report.number, error);
                 }
                 new
             }
             StatusUpdate::Gone(number) => {
-                let stream = round.drafted(number, draft);
+                let stream = round.pending_stream(number, changes);
                 stream
                     .filter(|it| it.holders.contains(&from) && !it.is_active_on(from))
                     .map(|it| {
@@ -130,7 +130,7 @@ impl Upkeep {
                     })
             }
             StatusUpdate::Decline(number) => {
-                let record = draft
+                let record = changes
                     .servers
                     .get(&from)
                     .or_else(|| round.catalog.servers.get(&from));
@@ -138,39 +138,45 @@ impl Upkeep {
                     record.filter(|it| !it.declined.contains(&number)).cloned()
                 {
                     record.declined.push(number);
-                    draft.servers.insert(from, record);
+                    changes.servers.insert(from, record);
                 }
                 None
             }
             StatusUpdate::Replica(status) => {
-                self.statuses.handle_status(from, status, round, draft)
+                self.statuses.handle_status(from, status, round, changes)
             }
             StatusUpdate::Adopt(stream) => {
-                let new =
-                    adoption::handle_offer(from, *stream, &mut self.offers, awaited, round, draft);
+                let new = adoption::handle_offer(
+                    from,
+                    *stream,
+                    &mut self.offers,
+                    pending_responses,
+                    round,
+                    changes,
+                );
                 // A stream restored from the archive arrives with one replica, and may need more.
-                self.must_review |= new.as_ref().is_some_and(|it| it.replicas() > 1);
+                self.needs_repair |= new.as_ref().is_some_and(|it| it.replicas() > 1);
                 new
             }
         };
-        new.into_iter().for_each(|new| draft.put(new));
+        new.into_iter().for_each(|new| changes.put(new));
     }
 
     /// Gives up on founders that have failed. A stream that is still being created can be deleted,
     /// because no client knows of it yet.
-    fn watch_founders(&mut self, round: &RoundContext<'_>, draft: &mut CatalogChangeSet) {
+    fn check_founders(&mut self, round: &RoundContext<'_>, changes: &mut CatalogChangeSet) {
         let catalog = &*round.catalog;
         let now = round.context.time.now;
-        self.creating
+        self.founder_wait_since
             .retain(|number, _| catalog.unfounded.contains(number));
         for stream in catalog
             .unfounded
             .iter()
             .filter_map(|it| catalog.streams.get(it))
         {
-            let Some((founder, boot)) = stream
+            let Some((founder, boot_id)) = stream
                 .founder
-                .filter(|_| !draft.streams.contains_key(&stream.number))
+                .filter(|_| !changes.streams.contains_key(&stream.number))
             else {
                 continue;
             };
@@ -180,22 +186,24 @@ impl Upkeep {
                 .servers
                 .get(&founder)
                 .filter(|server| server.is_up);
-            let has_restarted = server.is_some_and(|server| server.boot != boot);
-            let since = self.creating.entry(stream.number).or_insert(now);
+            let has_restarted = server.is_some_and(|server| server.boot != boot_id);
+            let since = self.founder_wait_since.entry(stream.number).or_insert(now);
             // Founding a new group for an existing stream may take a long time, so count only the
             // time during which the founder is down.
             if stream.phase != Phase::Creating && server.is_some() {
                 *since = now;
             }
             let since = *since;
-            let is_late = now.since(since) > CREATION_MAX && stream.restore_for.is_none();
-            if stream.phase == Phase::Creating && (has_restarted || server.is_none() || is_late) {
-                draft.put(Assignment {
+            let has_timed_out = now.since(since) > CREATION_TIMEOUT && stream.restore_for.is_none();
+            if stream.phase == Phase::Creating
+                && (has_restarted || server.is_none() || has_timed_out)
+            {
+                changes.put(Assignment {
                     phase: Phase::Deleted,
                     ..(**stream).clone()
                 });
             } else if has_restarted || server.is_none() && now.since(since) > ABSENT_WAIT {
-                draft.put(Assignment {
+                changes.put(Assignment {
                     founder: None,
                     ..(**stream).clone()
                 });

@@ -54,7 +54,7 @@ pub(super) struct Voter {
 
 impl Voter {
     /// Opens a ballot, unless the server already has one or has made a promise.
-    pub(super) fn stand(&mut self) {
+    pub(super) fn open_ballot(&mut self) {
         let ballot = &mut self.ballot;
         if ballot.stage == Stage::Closed && ballot.promise.is_none() {
             ballot.number += 1;
@@ -79,10 +79,10 @@ impl Voter {
     }
 
     /// Releases the promise if `other` is its candidate and has abandoned that ballot.
-    pub(super) fn release_by(&mut self, other: &Voter) {
+    pub(super) fn release_if_abandoned(&mut self, other: &Voter) {
         let Ballot { number, stage, .. } = other.ballot;
         self.ballot.promise.take_if(|promise| {
-            let is_over = if other.boot == promise.boot {
+            let is_closed = if other.boot == promise.boot {
                 number > promise.number || number == promise.number && stage == Stage::Closed
             } else {
                 // The candidate has restarted, which closes its ballot. But if it has lost its
@@ -92,18 +92,18 @@ impl Voter {
             // A different group number also shows that the candidate has won, and has started the
             // new group.
             let has_won = stage == Stage::Won || other.position.0 != promise.position.0;
-            other.peer == promise.candidate && is_over && !has_won
+            other.peer == promise.candidate && is_closed && !has_won
         });
     }
 
     /// Whether `other` has made a promise for this server's open ballot.
     pub(super) fn is_backed_by(&self, other: &Voter) -> bool {
-        let own = (self.peer, self.boot, self.ballot.number);
+        let ballot_id = (self.peer, self.boot, self.ballot.number);
         let promised = other
             .ballot
             .promise
-            .map(|it| (it.candidate, it.boot, it.number));
-        self.ballot.stage == Stage::Open && promised == Some(own)
+            .map(|promise| (promise.candidate, promise.boot, promise.number));
+        self.ballot.stage == Stage::Open && promised == Some(ballot_id)
     }
 
     fn as_promise(&self) -> Promise {

@@ -69,7 +69,7 @@ impl State {
         for place in 0..SERVERS {
             if self.ballots < BALLOTS_MAX {
                 add(&|it| {
-                    it.servers[place].stand();
+                    it.servers[place].open_ballot();
                     it.ballots += u8::from(it.servers != self.servers);
                 });
             }
@@ -84,7 +84,7 @@ impl State {
                 add(&|it| it.receive(place, other));
                 if let Some(heard) = &self.heard[place][other] {
                     add(&|it| it.servers[place].promise_to(heard));
-                    add(&|it| it.servers[place].release_by(heard));
+                    add(&|it| it.servers[place].release_if_abandoned(heard));
                 }
             }
         }

@@ -13,10 +13,10 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Group, Identity, Members, RaftLog, Saved};
+use trunkline_consensus::{Group, Identity, Members, RaftLog, SavedMember};
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::restored::Restored;
-use trunkline_log::{Applied, Log, Shortage, StreamDirectory};
+use trunkline_log::{Applied, EvictionReason, Log, StreamDirectory};
 use trunkline_wal::Member;
 
 /// The catalog as found at startup.
@@ -37,9 +37,9 @@ pub(super) struct StaleCatalog {
     log: Log,
     member: Option<Member>,
     /// The last applied entry, if the log is intact and only the Raft log is damaged or missing.
-    mark: Option<Applied>,
+    last_applied: Option<Applied>,
     /// The decoded member, if it is valid.
-    saved: Option<Box<Saved>>,
+    saved: Option<Box<SavedMember>>,
     /// The voters known to that member, or else the servers recorded in the log.
     members: Members,
 }
@@ -48,11 +48,11 @@ impl StaleCatalog {
     /// Like [`CatalogReplica::position`]. Returns `None` unless a rescue can continue from these
     /// files.
     pub(super) fn position(&self) -> Option<(u64, u64, u64)> {
-        let mark = self.mark?;
-        let (term, index) = self
-            .continuation()
-            .map_or((0, mark.index), |it| it.reach(mark.index));
-        Some((mark.group, term, index))
+        let last_applied = self.last_applied?;
+        let (term, index) = self.continuation().map_or((0, last_applied.index), |it| {
+            it.last_intact(last_applied.index)
+        });
+        Some((last_applied.group, term, index))
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -66,44 +66,62 @@ impl StaleCatalog {
     }
 
     /// The saved member, if its entries continue the log.
-    fn continuation(&self) -> Option<&Saved> {
-        let (mark, saved) = self.mark.zip(self.saved.as_deref())?;
-        (saved.identity.group == mark.group && saved.base() <= mark.index).then_some(saved)
+    fn continuation(&self) -> Option<&SavedMember> {
+        let (last_applied, saved) = self.last_applied.zip(self.saved.as_deref())?;
+        (saved.identity.group == last_applied.group && saved.base() <= last_applied.index)
+            .then_some(saved)
     }
 
     /// Discards the files. `is_replaced` means that a leader has everything that is committed.
     /// Otherwise the files are set aside instead of deleted.
-    pub(super) fn give_up(mut self, is_replaced: bool, removals: &mut Removals) {
+    pub(super) fn discard(mut self, is_replaced: bool, removals: &mut Removals) {
         if let Some(member) = &self.member {
             removals.remove_member(CATALOG, member);
         }
         if !is_replaced {
-            self.log.keep_files();
+            self.log.quarantine_on_delete();
         }
         removals.remove_log(self.log, LogId::Stream(StreamId::CATALOG), 0);
     }
 
     /// Builds a replica from these files for a rescue. If the cluster id was lost with the Raft
     /// log, uses the id that another server knows, or a new one.
-    pub(super) fn revive(mut self, cluster: Option<u64>, context: &mut Context) -> CatalogReplica {
-        let mark = self.mark.expect("only a catalog with a position is rescued");
+    pub(super) fn into_replica(
+        mut self,
+        cluster: Option<u64>,
+        context: &mut Context,
+    ) -> CatalogReplica {
+        let last_applied = self
+            .last_applied
+            .expect("only a catalog with a position is rescued");
         let rng = &mut context.rng;
-        self.log.replicate(mark, Some(mark));
-        let me = context.known_peers.me;
-        let found = self.member.as_ref().map(|it| RaftLog::found(CATALOG, it).0);
-        let raft_log = Some(found.unwrap_or_else(|| RaftLog::new(CATALOG)));
+        self.log.start_replication(last_applied, Some(last_applied));
+        let local_peer = context.known_peers.me;
+        let found_log = self
+            .member
+            .as_ref()
+            .map(|it| RaftLog::recovered(CATALOG, it).0);
+        let raft_log = Some(found_log.unwrap_or_else(|| RaftLog::new(CATALOG)));
         let has_entries = self.continuation().is_some();
         let group = match self.saved.map(|it| *it) {
-            Some(saved) if has_entries => Group::restored(saved, me, raft_log, rng.next_u64()),
+            Some(saved) if has_entries => {
+                Group::from_saved(saved, local_peer, raft_log, rng.next_u64())
+            }
             saved => {
                 let identity = Identity {
                     cluster: (saved.map(|it| it.identity.cluster).or(cluster))
                         .unwrap_or_else(|| rng.next_u64() | 1),
-                    group: mark.group,
+                    group: last_applied.group,
                     // Ids are never 0.
                     member: rng.next_u64() | 1,
                 };
-                Group::new(identity, me, Members::default(), raft_log, rng.next_u64())
+                Group::new(
+                    identity,
+                    local_peer,
+                    Members::default(),
+                    raft_log,
+                    rng.next_u64(),
+                )
             }
         };
         CatalogReplica::new(self.log, group, rng.next_u64())
@@ -120,8 +138,8 @@ pub(super) struct WriteTimers {
 /// The coordinator runs on the first shard.
 const SHARD: ShardId = ShardId(0);
 
-const FLUSH_AFTER: Duration = Duration::from_millis(500);
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const FLUSH_DELAY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Opens the catalog from whatever directory and member were found at startup.
 pub(super) fn open(
@@ -131,40 +149,46 @@ pub(super) fn open(
     context: &mut Context,
 ) -> OpenedCatalog {
     let (directory, restored) = found.unzip();
-    let (log, is_sound) = match restored {
+    let (log, is_intact) = match restored {
         Some(Restored::Read(opened)) => {
             // Damage to a superseded record loses nothing.
-            let is_sound = !opened.report.has_losses();
-            let log = (Applied::among(&opened.states), opened.log);
-            (Some(log), is_sound)
+            let is_intact = !opened.report.has_losses();
+            let log = (Applied::from_states(&opened.states), opened.log);
+            (Some(log), is_intact)
         }
         other => (None, other.is_none()),
     };
-    let raft = member.as_ref().map(|it| RaftLog::found(CATALOG, it));
+    let recovered_raft = member.as_ref().map(|it| RaftLog::recovered(CATALOG, it));
     let seed = context.rng.next_u64();
-    let (mut mark, mut log) =
+    let (mut last_applied, mut log) =
         log.unwrap_or_else(|| (None, Log::in_files(CatalogReplica::directory(), 1, seed)));
-    let had_entries = mark.is_some_and(|mark| mark.index > 1) || !is_sound;
+    let had_entries = last_applied.is_some_and(|last_applied| last_applied.index > 1) || !is_intact;
     let mut former_cluster = 0;
-    let mut unusable = None;
-    if let Some((raft_log, Some(saved))) = raft {
+    let mut unusable_member = None;
+    if let Some((raft_log, Some(saved))) = recovered_raft {
         let Identity { cluster, group, .. } = saved.identity;
         former_cluster = cluster;
         // The first entry of the first group is empty.
-        let is_empty = saved.base() == 0 || (group, saved.base()) == (1, 1);
-        let empty = is_empty.then_some(Applied {
+        let starts_empty = saved.base() == 0 || (group, saved.base()) == (1, 1);
+        let initial_applied = starts_empty.then_some(Applied {
             group,
             index: saved.base(),
             erased_at: 0,
         });
-        let is_rescued = |mark: &Applied| mark.group > group && mark.index == 1;
-        let fits =
-            |mark: &Applied| mark.group == group && mark.index >= saved.base() || is_rescued(mark);
-        let is_whole = is_sound && !saved.has_holes();
-        if let Some(applied) = mark.or(empty).filter(|mark| is_whole && fits(mark)) {
+        let is_rescued =
+            |last_applied: &Applied| last_applied.group > group && last_applied.index == 1;
+        let is_consistent = |last_applied: &Applied| {
+            last_applied.group == group && last_applied.index >= saved.base()
+                || is_rescued(last_applied)
+        };
+        let is_complete = is_intact && !saved.has_holes();
+        if let Some(applied) = last_applied
+            .or(initial_applied)
+            .filter(|last_applied| is_complete && is_consistent(last_applied))
+        {
             let rescued_group = is_rescued(&applied).then_some(applied.group);
-            log.replicate(applied, mark);
-            let group = Group::restored(saved, context.known_peers.me, Some(raft_log), seed);
+            log.start_replication(applied, last_applied);
+            let group = Group::from_saved(saved, context.known_peers.me, Some(raft_log), seed);
             let replica = Some(CatalogReplica::new(log, group, context.rng.next_u64()));
             return OpenedCatalog {
                 replica,
@@ -173,24 +197,24 @@ pub(super) fn open(
             };
         }
         // A newly founded catalog's files may still be empty, while its Raft log has everything.
-        mark = mark.or_else(|| empty.filter(|_| saved.has_holes()));
-        unusable = Some(Box::new(saved));
+        last_applied = last_applied.or_else(|| initial_applied.filter(|_| saved.has_holes()));
+        unusable_member = Some(Box::new(saved));
     }
-    if had_entries || unusable.as_ref().is_some_and(|it| it.has_holes()) {
+    if had_entries || unusable_member.as_ref().is_some_and(|it| it.has_holes()) {
         let text =
             "The JetStream cluster metadata on this server is damaged, and will be fetched again";
         context.outbox.log(Level::Error, text.to_owned());
-        let mark = mark.filter(|_| is_sound);
-        let members = unusable
+        let last_applied = last_applied.filter(|_| is_intact);
+        let members = unusable_member
             .as_ref()
-            .map_or_else(|| servers_in(&log), |it| it.members());
+            .map_or_else(|| recorded_voters(&log), |it| it.members());
         return OpenedCatalog {
             former_cluster,
             stale: Some(StaleCatalog {
                 log,
                 member,
-                mark,
-                saved: unusable,
+                last_applied,
+                saved: unusable_member,
                 members,
             }),
             ..OpenedCatalog::default()
@@ -209,11 +233,11 @@ pub(super) fn open(
 }
 
 /// The servers recorded in a catalog, as voters with unknown ids.
-fn servers_in(log: &Log) -> Members {
+fn recorded_voters(log: &Log) -> Members {
     let servers = log
         .states()
         .keys()
-        .filter_map(|name| catalog::server_named(name));
+        .filter_map(|name| catalog::parse_server_state(name));
     let voter = |peer| trunkline_consensus::Member {
         id: u64::MAX,
         peer,
@@ -232,11 +256,11 @@ impl WriteTimers {
     /// during shutdown.
     pub(super) fn submit_file_ops(
         &mut self,
-        own: &mut CatalogReplica,
+        catalog_replica: &mut CatalogReplica,
         now: Now,
         context: &mut Context,
     ) {
-        let CatalogReplica { catalog, replica } = own;
+        let CatalogReplica { catalog, replica } = catalog_replica;
         let log = &mut catalog.log;
         let mut ops = Vec::new();
         if self.retry_at <= now && self.retry_at < Now::NEVER {
@@ -244,19 +268,19 @@ impl WriteTimers {
             log.retry();
         }
         if now == Now::NEVER {
-            log.upkeep().mark_end();
+            log.maintenance().request_end_mark();
         }
         if self.flush_at <= now {
             self.flush_at = Now::NEVER;
             log.flush();
-            log.cache().free(Shortage::None);
+            log.cache().evict(EvictionReason::Periodic);
         }
-        log.take_orders(&mut ops);
-        if log.written() < log.changed() {
-            self.flush_at = self.flush_at.min(context.time.now.after(FLUSH_AFTER));
+        log.take_requests(&mut ops);
+        if log.local_durable() < log.local_end() {
+            self.flush_at = self.flush_at.min(context.time.now.after(FLUSH_DELAY));
         }
-        if log.wants_retry() {
-            self.retry_at = self.retry_at.min(context.time.now.after(RETRY_AFTER));
+        if log.needs_retry() {
+            self.retry_at = self.retry_at.min(context.time.now.after(RETRY_DELAY));
         }
         let outbox = &mut context.outbox;
         outbox.submit(LogId::Stream(StreamId::CATALOG), ops);

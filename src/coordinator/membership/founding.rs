@@ -21,7 +21,7 @@ use crate::setup::Network;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::codec::Put;
+use trunkline_base::codec::Encode;
 use trunkline_base::cold::SortCold;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::log::Level;
@@ -31,12 +31,12 @@ use trunkline_consensus::{Member, Members, Peer};
 #[derive(Debug)]
 pub(crate) struct Founding {
     /// The id of this server's next member of the meta group.
-    member: u64,
+    next_member_id: u64,
     /// A hash of the proposed founders, and when it last changed. The hash is 0 while waiting for
     /// more servers.
     proposal: (u64, Now),
     /// For each configured cluster with a gateway link, when the link came up.
-    gateways: BTreeMap<String, Now>,
+    gateway_linked_at: BTreeMap<String, Now>,
     /// Set while there are enough founders but other servers are absent: the number of founders,
     /// and a description of the absent servers.
     waiting: Option<(usize, String)>,
@@ -44,38 +44,38 @@ pub(crate) struct Founding {
     waiting_since: Option<Now>,
     warned_at: Option<Now>,
     /// The wait is over, regardless of which servers are absent.
-    is_released: bool,
+    is_wait_over: bool,
 }
 
 /// How long founders wait for more to appear, unless all configured servers are present.
-const SETTLE_FOR: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Servers that start together find each other within this time.
-const STARTED_WITHIN: Duration = Duration::from_secs(2);
+const STARTUP_GRACE: Duration = Duration::from_secs(2);
 /// Maximum wait for absent servers. Kubernetes replaces the last pod of a rollout within this time.
-const ABSENCE_MAX: Duration = Duration::from_secs(300);
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(300);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Founding {
     pub(crate) fn new(context: &mut Context) -> Founding {
         Founding {
-            member: context.rng.next_u64() | 1,
+            next_member_id: context.rng.next_u64() | 1,
             proposal: (0, context.time.now),
-            gateways: BTreeMap::new(),
+            gateway_linked_at: BTreeMap::new(),
             waiting: None,
             waiting_since: None,
             warned_at: None,
-            is_released: false,
+            is_wait_over: false,
         }
     }
 
     /// The next member id and the hash of the proposed founders, for a heartbeat.
     pub(crate) fn offer(&self) -> (u64, u64) {
-        (self.member, self.proposal.0)
+        (self.next_member_id, self.proposal.0)
     }
 
     /// Describes the absent servers. Returns `None` until the first warning, because they may just
     /// be starting slightly later.
-    pub(crate) fn awaited(&self) -> Option<&str> {
+    pub(crate) fn absent_servers(&self) -> Option<&str> {
         let waiting = self.waiting.as_ref().filter(|_| self.warned_at.is_some());
         waiting.map(|(_, absent)| absent.as_str())
     }
@@ -86,7 +86,7 @@ impl Founding {
         context: &'a Context,
     ) -> FoundingQuorum<'a> {
         FoundingQuorum {
-            linked_since: &self.gateways,
+            gateway_linked_at: &self.gateway_linked_at,
             detector,
             context,
         }
@@ -94,13 +94,13 @@ impl Founding {
 
     /// Returns the id for a new member, and generates the next one.
     pub(super) fn take_member_id(&mut self, rng: &mut Rng) -> u64 {
-        assert_ne!(self.member, 0);
-        std::mem::replace(&mut self.member, rng.next_u64() | 1)
+        assert_ne!(self.next_member_id, 0);
+        std::mem::replace(&mut self.next_member_id, rng.next_u64() | 1)
     }
 
     /// Starts a run of the coordinator, and updates the gateway link times. Clears `waiting`, which
     /// the run sets again if it still applies.
-    pub(super) fn begin_run(
+    pub(super) fn start_run(
         &mut self,
         is_established: bool,
         context: &Context,
@@ -108,12 +108,12 @@ impl Founding {
     ) {
         self.waiting = None;
 
-        let before = std::mem::take(&mut self.gateways);
+        let previous = std::mem::take(&mut self.gateway_linked_at);
         let now = context.time.now;
         for (name, _) in context.setup.gateways.iter().filter(|_| !is_established) {
             if network.has_gateway(name) {
-                let since = before.get(name).copied().unwrap_or(now);
-                self.gateways.insert(name.clone(), since);
+                let since = previous.get(name).copied().unwrap_or(now);
+                self.gateway_linked_at.insert(name.clone(), since);
             }
         }
     }
@@ -128,61 +128,70 @@ impl Founding {
         context: &mut Context,
     ) -> Option<(u64, Members)> {
         let now = context.time.now;
-        let member = self.member;
+        let member_id = self.next_member_id;
         // Another server may already have founded the cluster, with this server as a founder.
-        let invited = detector
+        let inviter = detector
             .up()
-            .find(|(_, beat)| beat.founders.is_voter(member));
-        if let Some((cluster, founders)) = invited.map(|(_, it)| (it.cluster, it.founders.clone()))
+            .find(|(_, heartbeat)| heartbeat.founders.is_voter(member_id));
+        if let Some((cluster, founders)) =
+            inviter.map(|(_, heartbeat)| (heartbeat.cluster, heartbeat.founders.clone()))
         {
             return Some((cluster, founders));
         }
-        let free = || {
+        let unclustered = || {
             detector
                 .up()
-                .filter(|(_, beat)| beat.cluster == 0 && beat.offer.0 != 0)
+                .filter(|(_, heartbeat)| heartbeat.cluster == 0 && heartbeat.offer.0 != 0)
         };
-        let mut all: Vec<(Peer, u64)> = free().map(|(peer, beat)| (peer, beat.offer.0)).collect();
-        all.push((context.known_peers.me, member));
-        all.sort_cold();
+        let mut candidates: Vec<(Peer, u64)> = unclustered()
+            .map(|(peer, heartbeat)| (peer, heartbeat.offer.0))
+            .collect();
+        candidates.push((context.known_peers.me, member_id));
+        candidates.sort_cold();
         let mut bytes = Vec::new();
-        all.iter()
-            .for_each(|(peer, id)| bytes.numbers(&[peer.0, *id]));
+        candidates
+            .iter()
+            .for_each(|(peer, id)| bytes.put_varints(&[peer.0, *id]));
         // The hash is never 0, which means that there is no proposal. It also becomes the cluster's
         // id.
         let hash = fnv_1a_64(&bytes) | 1;
-        let is_agreed = free().all(|(_, beat)| beat.offer.1 == hash);
-        let peers: Vec<Peer> = all.iter().map(|(peer, _)| *peer).collect();
-        let is_accepted = self.accepts(&peers, found, detector, context);
+        let is_agreed = unclustered().all(|(_, heartbeat)| heartbeat.offer.1 == hash);
+        let peers: Vec<Peer> = candidates.iter().map(|(peer, _)| *peer).collect();
+        let is_accepted = self.agrees_to_found(&peers, found, detector, context);
         let proposed = if is_accepted { hash } else { 0 };
         if self.proposal.0 != proposed {
             self.proposal = (proposed, now);
-            context.beat_timer.send_soon();
+            context.heartbeat_timer.send_soon();
         }
         let quorum = self.quorum(detector, context);
-        let is_settled = all.len() >= quorum.servers_expected().max(3)
-            || self.proposal.1.after(SETTLE_FOR) <= now;
-        let is_distinct = all.iter().map(|(_, id)| id).collect::<BTreeSet<_>>().len() == all.len();
-        let are_enough = quorum.may_found(peers.into_iter());
-        if is_accepted && is_agreed && is_settled && is_distinct && are_enough {
-            let founders = all.into_iter().map(|(peer, id)| Member {
+        let is_settled = candidates.len() >= quorum.servers_expected().max(3)
+            || self.proposal.1.after(SETTLE_TIME) <= now;
+        let has_distinct_ids = candidates
+            .iter()
+            .map(|(_, id)| id)
+            .collect::<BTreeSet<_>>()
+            .len()
+            == candidates.len();
+        let has_quorum = quorum.may_found(peers.into_iter());
+        if is_accepted && is_agreed && is_settled && has_distinct_ids && has_quorum {
+            let founders = candidates.into_iter().map(|(peer, id)| Member {
                 id,
                 peer,
                 is_voter: true,
             });
             let founders = Members(founders.collect());
-            debug_assert!(founders.is_voter(member));
+            debug_assert!(founders.is_voter(member_id));
             return Some((hash, founders));
         }
-        if !are_enough && is_overdue {
-            let text = quorum.why_not_founded();
+        if !has_quorum && is_overdue {
+            let text = quorum.describe_missing_quorum();
             context.outbox.log_once(&text);
         }
         None
     }
 
     /// Whether this server agrees to found a cluster with `founders`. If not, logs why.
-    fn accepts(
+    fn agrees_to_found(
         &mut self,
         founders: &[Peer],
         found: &FoundStreams,
@@ -192,23 +201,23 @@ impl Founding {
         let quorum = self.quorum(detector, context);
         let absent = quorum.absent(founders).join(", ");
         let now = context.time.now;
-        if absent.is_empty() || self.is_released {
+        if absent.is_empty() || self.is_wait_over {
             return true;
         }
         if !quorum.may_found(founders.iter().copied()) {
             return false;
         }
         let waited = now.since(*self.waiting_since.get_or_insert(now));
-        if waited >= ABSENCE_MAX {
-            self.release(&absent, &mut context.outbox);
+        if waited >= ABSENCE_TIMEOUT {
+            self.stop_waiting(&absent, &mut context.outbox);
             return true;
         }
         let warned_at = self.warned_at;
-        if waited >= STARTED_WITHIN && warned_at.is_none_or(|at| now.since(at) >= WARN_EVERY) {
-            let left = ABSENCE_MAX.saturating_sub(waited).as_secs();
+        if waited >= STARTUP_GRACE && warned_at.is_none_or(|at| now.since(at) >= WARN_INTERVAL) {
+            let remaining_secs = ABSENCE_TIMEOUT.saturating_sub(waited).as_secs();
             let count = founders.len();
             let text = format!(
-                "JetStream is waiting for {absent}, which may have streams. In {left} s, a new \
+                "JetStream is waiting for {absent}, which may have streams. In {remaining_secs} s, a new \
                  cluster will be formed without waiting further. To form it now, request \
                  $JS.API.META.RESCUE with {{\"quorum_needed\":{count}}} in the system account"
             );
@@ -232,14 +241,14 @@ impl Founding {
             None => Err("the server has not joined a cluster".to_owned()),
             Some((count, _)) if count < needed => Err(format!("only {count} servers are running")),
             Some((_, absent)) => {
-                self.release(&absent, outbox);
+                self.stop_waiting(&absent, outbox);
                 Ok(())
             }
         }
     }
 
-    fn release(&mut self, absent: &str, outbox: &mut Outbox) {
-        self.is_released = true;
+    fn stop_waiting(&mut self, absent: &str, outbox: &mut Outbox) {
+        self.is_wait_over = true;
         let text = format!("Forming a new JetStream cluster without {absent}");
         outbox.log(Level::Warn, text);
     }

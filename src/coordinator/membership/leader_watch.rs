@@ -12,20 +12,20 @@ use trunkline_consensus::{Group, Peer};
 pub(super) struct LeaderWatch {
     leaderless_since: Now,
     /// The leader that was logged last.
-    told_leader: Option<Peer>,
+    logged_leader: Option<Peer>,
     /// Whether the absence of a leader has been logged.
-    has_told_loss: bool,
+    has_logged_leaderless: bool,
 }
 
 /// A missing leader or cluster is logged after this time.
-const TELL_AFTER: Duration = Duration::from_secs(10);
+const LOG_DELAY: Duration = Duration::from_secs(10);
 
 impl LeaderWatch {
     pub(super) fn new(now: Now) -> LeaderWatch {
         LeaderWatch {
             leaderless_since: now,
-            told_leader: None,
-            has_told_loss: false,
+            logged_leader: None,
+            has_logged_leaderless: false,
         }
     }
 
@@ -34,13 +34,13 @@ impl LeaderWatch {
         self.leaderless_since = now;
     }
 
-    pub(super) fn is_leaderless_for(&self, time: Duration, now: Now) -> bool {
-        self.leaderless_since.after(time) <= now
+    pub(super) fn is_leaderless_for(&self, duration: Duration, now: Now) -> bool {
+        self.leaderless_since.after(duration) <= now
     }
 
     /// Whether the server has been leaderless for long enough to log the reason.
     pub(super) fn is_overdue(&self, now: Now) -> bool {
-        self.is_leaderless_for(TELL_AFTER, now)
+        self.is_leaderless_for(LOG_DELAY, now)
     }
 
     /// Records the group's current leader, and logs a change. Returns whether the group has a new
@@ -50,22 +50,22 @@ impl LeaderWatch {
         let now = context.time.now;
         if leader.is_some() {
             self.leaderless_since = now;
-            self.has_told_loss = false;
+            self.has_logged_leaderless = false;
         } else if self.is_overdue(now)
-            && !self.has_told_loss
-            && (self.told_leader.is_some() || group.is_voter())
+            && !self.has_logged_leaderless
+            && (self.logged_leader.is_some() || group.is_voter())
         {
-            self.told_leader = None;
-            self.has_told_loss = true;
+            self.logged_leader = None;
+            self.has_logged_leaderless = true;
             let text = "JetStream cluster has no metadata leader: a majority of its servers is \
                         missing, or has lost its store. If that is permanent, request a rescue";
             context.outbox.log(Level::Warn, text.to_owned());
         }
-        debug_assert!(!self.has_told_loss || self.told_leader.is_none());
-        let Some(leader) = leader.filter(|leader| self.told_leader != Some(*leader)) else {
+        debug_assert!(!self.has_logged_leaderless || self.logged_leader.is_none());
+        let Some(leader) = leader.filter(|leader| self.logged_leader != Some(*leader)) else {
             return false;
         };
-        self.told_leader = Some(leader);
+        self.logged_leader = Some(leader);
         context.outbox.log(
             Level::Info,
             if leader == context.known_peers.me {

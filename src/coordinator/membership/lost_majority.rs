@@ -14,7 +14,7 @@ use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, is_vote_won, major
 
 /// The state of this server's own catalog.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OwnCatalog<'a> {
+pub(super) struct LocalCatalog<'a> {
     pub(super) members: &'a Members,
     /// The membership as of its last entry, which may be committed without its knowledge.
     pub(super) last_members: Option<&'a Members>,
@@ -26,14 +26,14 @@ pub(super) struct OwnCatalog<'a> {
     pub(super) is_damaged: bool,
 }
 
-impl OwnCatalog<'_> {
+impl LocalCatalog<'_> {
     /// Whether the promises of `supporters` win the vote under every membership that may be in
     /// force.
-    pub(super) fn is_won_by(&self, backers: &[Peer]) -> bool {
-        let mut lists = [self.members].into_iter().chain(self.last_members);
-        lists.all(|members| {
+    pub(super) fn is_won_by(&self, supporters: &[Peer]) -> bool {
+        let mut memberships = [self.members].into_iter().chain(self.last_members);
+        memberships.all(|members| {
             let servers: Vec<Peer> = members.voters().map(|it| it.peer).collect();
-            is_vote_won(&servers, servers.len(), |it| backers.contains(&it))
+            is_vote_won(&servers, servers.len(), |it| supporters.contains(&it))
         })
     }
 }
@@ -43,11 +43,11 @@ pub(super) struct LostMajority {
     /// Since when enough servers have been running for a vote.
     since: Option<Now>,
     /// Why no vote has started yet, for the log and the monitor.
-    wait: Option<String>,
+    wait_reason: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Voter {
+enum VoterState {
     Voting,
     Damaged,
     Empty,
@@ -55,96 +55,103 @@ enum Voter {
 }
 
 /// Servers that start together have exchanged their state within this time.
-const SETTLE_FOR: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 impl LostMajority {
-    pub(super) fn wait(&self) -> Option<&str> {
-        self.wait.as_deref()
+    pub(super) fn wait_reason(&self) -> Option<&str> {
+        self.wait_reason.as_deref()
     }
 
     /// Returns whether this server is a candidate. `local` is `None` while the server has a meta
     /// leader, or has no catalog to continue from.
-    pub(super) fn review(
+    pub(super) fn is_candidate(
         &mut self,
-        own: Option<OwnCatalog<'_>>,
+        local: Option<LocalCatalog<'_>>,
         detector: &FailureDetector,
         context: &Context,
     ) -> bool {
         let since = self.since.take();
-        self.wait = None;
-        let Some(own) = own else {
+        self.wait_reason = None;
+        let Some(local) = local else {
             return false;
         };
         let known_peers = &context.known_peers;
         let now = context.time.now;
         let running = || {
-            let all = detector.up();
-            all.filter(|(_, beat)| {
-                known_peers.cluster == 0 || [0, known_peers.cluster].contains(&beat.cluster)
+            let up = detector.up();
+            up.filter(|(_, heartbeat)| {
+                known_peers.cluster == 0 || [0, known_peers.cluster].contains(&heartbeat.cluster)
             })
         };
         // No vote is needed if another server leads, or is already in a later group.
-        if running().any(|(_, beat)| beat.lead.is_some() || beat.log.0 > own.position.0) {
+        if running()
+            .any(|(_, heartbeat)| heartbeat.lead.is_some() || heartbeat.log.0 > local.position.0)
+        {
             return false;
         }
         let state_of = |voter: Member| match running().find(|(peer, _)| *peer == voter.peer) {
-            _ if voter.peer == known_peers.me && voter.id == own.member => Voter::Voting,
-            _ if voter.peer == known_peers.me && own.is_damaged => Voter::Damaged,
-            _ if voter.peer == known_peers.me => Voter::Empty,
-            Some((_, beat)) => state_in(beat, voter),
-            None => Voter::Absent,
+            _ if voter.peer == known_peers.me && voter.id == local.member => VoterState::Voting,
+            _ if voter.peer == known_peers.me && local.is_damaged => VoterState::Damaged,
+            _ if voter.peer == known_peers.me => VoterState::Empty,
+            Some((_, heartbeat)) => voter_state(heartbeat, voter),
+            None => VoterState::Absent,
         };
-        let voters: Vec<(Peer, Voter)> = own
+        let voters: Vec<(Peer, VoterState)> = local
             .members
             .voters()
             .map(|it| (it.peer, state_of(it)))
             .collect();
         let servers = |state| {
-            let those = voters.iter().filter(|(_, it)| *it == state);
-            those.map(|(peer, _)| *peer).collect::<Vec<Peer>>()
+            let matching = voters.iter().filter(|(_, it)| *it == state);
+            matching.map(|(peer, _)| *peer).collect::<Vec<Peer>>()
         };
-        let [voting, damaged, empty, absent] =
-            [Voter::Voting, Voter::Damaged, Voter::Empty, Voter::Absent].map(servers);
-        let needed = majority(voters.len());
+        let [voting, damaged, empty, absent] = [
+            VoterState::Voting,
+            VoterState::Damaged,
+            VoterState::Empty,
+            VoterState::Absent,
+        ]
+        .map(servers);
+        let quorum = majority(voters.len());
         // Either an ordinary election can succeed, or too few servers are running for a vote.
-        if voting.len() >= needed || voters.len() - absent.len() < needed {
+        if voting.len() >= quorum || voters.len() - absent.len() < quorum {
             return false;
         }
-        let goes_on =
-            voting.len() + damaged.len() >= needed || known_peers.continues_without_majority;
+        let may_continue =
+            voting.len() + damaged.len() >= quorum || known_peers.continues_without_majority;
         let since = since.unwrap_or(now);
         self.since = Some(since);
-        if now.since(since) < SETTLE_FOR {
+        if now.since(since) < SETTLE_TIME {
             return false;
         }
-        if !goes_on {
-            self.wait = Some(format!(
+        if !may_continue {
+            self.wait_reason = Some(format!(
                 "A majority of the JetStream servers has lost its data, so the cluster is waiting \
                  for the data of {}. To continue with the remaining data, request a rescue, or set \
                  `on_lost_majority: continue`",
-                known_peers.names(&[empty, absent].concat())
+                known_peers.format_names(&[empty, absent].concat())
             ));
             return false;
         }
         if !absent.is_empty() && now.since(since) < ABSENT_WAIT {
-            self.wait = Some(format!(
+            self.wait_reason = Some(format!(
                 "The JetStream cluster is waiting for {}, which may have newer metadata than the \
                  others. After a minute, it continues without that metadata",
-                known_peers.names(&absent)
+                known_peers.format_names(&absent)
             ));
             return false;
         }
         // Only the server with the newest log is a candidate. The peer id breaks a tie.
-        running().all(|(peer, beat)| (beat.log, peer) < (own.position, known_peers.me))
+        running().all(|(peer, heartbeat)| (heartbeat.log, peer) < (local.position, known_peers.me))
     }
 }
 
-fn state_in(beat: &Heartbeat, voter: Member) -> Voter {
-    match beat.member {
+fn voter_state(heartbeat: &Heartbeat, voter: Member) -> VoterState {
+    match heartbeat.member {
         // Releases before 0.6 do not report their member id.
-        None => Voter::Voting,
-        Some(id) if id == voter.id => Voter::Voting,
-        Some(_) if beat.has_damaged_catalog => Voter::Damaged,
-        Some(_) => Voter::Empty,
+        None => VoterState::Voting,
+        Some(id) if id == voter.id => VoterState::Voting,
+        Some(_) if heartbeat.has_damaged_catalog => VoterState::Damaged,
+        Some(_) => VoterState::Empty,
     }
 }

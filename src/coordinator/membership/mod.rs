@@ -50,7 +50,7 @@ use super::removals::Removals;
 use super::setup::Network;
 use files::{StaleCatalog, WriteTimers};
 use leader_watch::LeaderWatch;
-use lost_majority::{LostMajority, OwnCatalog};
+use lost_majority::{LocalCatalog, LostMajority};
 use rescue::Rescue;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +90,7 @@ pub(super) struct Membership {
     is_shut_out: bool,
     /// Whether the catalog has caught up at any time since startup.
     has_been_current: bool,
-    trouble: Option<String>,
+    alert: Option<String>,
 }
 
 /// The changes in one run that other parts must react to.
@@ -101,7 +101,7 @@ pub(super) struct CatalogChanges {
 }
 
 /// A cluster that is not established is abandoned after this long without a leader.
-const FOUNDING_MAX: Duration = Duration::from_secs(3);
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Membership {
     /// Removes the catalog's member and the stored promise (see `ballot`) from `replay`.
@@ -135,7 +135,7 @@ impl Membership {
             write_timers: WriteTimers::IDLE,
             is_shut_out: false,
             has_been_current: false,
-            trouble: None,
+            alert: None,
         }
     }
 
@@ -160,28 +160,32 @@ impl Membership {
     /// The group number, last term and last index of the replica, or else of the files that a
     /// rescue could continue from.
     fn position(&self) -> (u64, u64, u64) {
-        let of_replica = self.replica().map(CatalogReplica::position);
-        of_replica
+        let replica_position = self.replica().map(CatalogReplica::position);
+        replica_position
             .or_else(|| self.stale_position())
             .unwrap_or_default()
     }
 
     pub(super) fn ballot(&self) -> Ballot {
-        self.vote.for_beat()
+        self.vote.for_heartbeat()
     }
 
-    pub(super) fn handle_promise_event(&mut self, news: MemberEvent, context: &mut Context) {
-        self.vote.handle_member_event(news, context);
+    pub(super) fn handle_promise_event(&mut self, event: MemberEvent, context: &mut Context) {
+        self.vote.handle_member_event(event, context);
     }
 
     pub(super) fn catalog(&self) -> Option<&Catalog> {
-        self.replica.as_ref().map(|own| &own.catalog)
+        self.replica
+            .as_ref()
+            .map(|catalog_replica| &catalog_replica.catalog)
     }
 
     /// The id of the server's JetStream cluster, or 0.
     pub(super) fn cluster(&self) -> u64 {
         self.replica()
-            .map_or(self.former_cluster, |own| own.group().identity().cluster)
+            .map_or(self.former_cluster, |catalog_replica| {
+                catalog_replica.group().identity().cluster
+            })
     }
 
     /// The position of a catalog without a usable Raft log, from which a rescue could continue.
@@ -202,12 +206,12 @@ impl Membership {
         self.is_shut_out
     }
 
-    pub(super) fn trouble(&self) -> Option<&str> {
-        self.trouble.as_deref()
+    pub(super) fn alert(&self) -> Option<&str> {
+        self.alert.as_deref()
     }
 
     pub(super) fn rescued_at(&self) -> Option<Now> {
-        self.rescue.done_at
+        self.rescue.rescued_at
     }
 
     pub(super) fn is_rescuing(&self, now: Now) -> bool {
@@ -215,22 +219,24 @@ impl Membership {
     }
 
     /// The meta leader's server.
-    pub(super) fn catalog_leader(
+    pub(super) fn meta_leader(
         &self,
         detector: &FailureDetector,
         known_peers: &Peers,
     ) -> Option<Peer> {
-        let of_group = self.replica().and_then(|own| own.group().leader());
+        let group_leader = self
+            .replica()
+            .and_then(|catalog_replica| catalog_replica.group().leader());
         // A server that is not a member learns the leader from heartbeats.
-        let is_member = self.replica().is_some_and(|own| {
-            let record = own.catalog.servers.get(&known_peers.me);
-            own.group().is_voter() && !record.is_some_and(|record| record.is_removed)
+        let is_member = self.replica().is_some_and(|catalog_replica| {
+            let record = catalog_replica.catalog.servers.get(&known_peers.me);
+            catalog_replica.group().is_voter() && !record.is_some_and(|record| record.is_removed)
         });
-        let leading = detector.up_in(known_peers.cluster);
-        let leading = leading
-            .filter_map(|(peer, beat)| Some((beat.lead?, peer)))
+        let leaders = detector.up_in(known_peers.cluster);
+        let leaders = leaders
+            .filter_map(|(peer, heartbeat)| Some((heartbeat.lead?, peer)))
             .max();
-        of_group.or_else(|| leading.filter(|_| !is_member).map(|(_, peer)| peer))
+        group_leader.or_else(|| leaders.filter(|_| !is_member).map(|(_, peer)| peer))
     }
 
     /// Whether the catalog has everything that the meta leader had applied at its last heartbeat.
@@ -238,16 +244,16 @@ impl Membership {
         &self,
         is_leading: bool,
         detector: &FailureDetector,
-        me: Peer,
+        local_peer: Peer,
     ) -> bool {
         let Some(CatalogReplica { catalog, replica }) = &self.replica else {
             return false;
         };
         let leader = replica.group.leader();
         let applied = catalog.log.applied().index;
-        let of_leader = leader.and_then(|leader| detector.last_heartbeat(leader)?.lead);
-        let has_all = is_leading || of_leader.is_some_and(|(_, index)| applied >= index);
-        has_all && catalog.servers.contains_key(&me)
+        let leader_progress = leader.and_then(|leader| detector.last_heartbeat(leader)?.lead);
+        let is_caught_up = is_leading || leader_progress.is_some_and(|(_, index)| applied >= index);
+        is_caught_up && catalog.servers.contains_key(&local_peer)
     }
 
     /// Records that the catalog has caught up. Returns `true` the first time.
@@ -257,45 +263,50 @@ impl Membership {
     }
 
     /// Founds, joins, leaves or rescues a cluster, based on the other servers' heartbeats.
-    pub(super) fn review(
+    pub(super) fn update(
         &mut self,
         founding: &mut Founding,
-        local: &LocalAssignments,
+        assignments: &LocalAssignments,
         removals: &mut Removals,
         detector: &FailureDetector,
         context: &mut Context,
         network: &mut dyn Network,
     ) {
         let is_established = self.replica().is_some_and(CatalogReplica::is_established);
-        founding.begin_run(is_established, context, network);
+        founding.start_run(is_established, context, network);
         let cluster = context.known_peers.cluster;
         let now = context.time.now;
-        let established = detector.up().filter(|(_, beat)| beat.is_established);
+        let established = detector
+            .up()
+            .filter(|(_, heartbeat)| heartbeat.is_established);
         let foreign = established
             .clone()
-            .find(|(_, beat)| cluster != 0 && beat.cluster != cluster);
-        let foreign = foreign.map(|(_, beat)| beat.name.clone());
-        let known = established.filter(|(_, beat)| cluster == 0 || beat.cluster == cluster);
-        let known = known.map(|(_, beat)| (beat.log.0, beat.cluster)).max();
+            .find(|(_, heartbeat)| cluster != 0 && heartbeat.cluster != cluster);
+        let foreign = foreign.map(|(_, heartbeat)| heartbeat.name.clone());
+        let newest_group =
+            established.filter(|(_, heartbeat)| cluster == 0 || heartbeat.cluster == cluster);
+        let newest_group = newest_group
+            .map(|(_, heartbeat)| (heartbeat.log.0, heartbeat.cluster))
+            .max();
         self.is_shut_out = foreign.is_some()
             && !self.has_been_current
-            && self.leader_watch.is_leaderless_for(FOUNDING_MAX, now);
+            && self.leader_watch.is_leaderless_for(FOUNDING_TIMEOUT, now);
         let has_nats_server = network.has_foreign_jetstream();
-        let goes_on = self.review_vote(detector, context);
+        let has_won_vote = self.run_vote(detector, context);
         let candidate = self.vote.promised_in(self.position().0);
         // The candidate to which this server has made a promise is down, or has no log entries any
         // more.
         let lost_candidate = candidate.filter(|it| {
             !detector
                 .up()
-                .any(|(peer, beat)| peer == *it && beat.log.2 > 0)
+                .any(|(peer, heartbeat)| peer == *it && heartbeat.log.2 > 0)
         });
-        let trouble = match &self.replica {
+        let alert = match &self.replica {
             _ if has_nats_server => Some(
                 "A nats-server with JetStream is among the routes. The two cannot share a JetStream \
                  cluster: turn JetStream off there, or remove the route".to_owned(),
             ),
-            Some(own) if own.is_established() && foreign.is_some() => foreign.map(|name| {
+            Some(catalog_replica) if catalog_replica.is_established() && foreign.is_some() => foreign.map(|name| {
                 format!(
                     "Server {name:?} belongs to another JetStream cluster, and is excluded from \
                      this one. If the route or gateway is a mistake, remove it. To let a server \
@@ -303,11 +314,11 @@ impl Membership {
                      detach\" on its store, and start it again"
                 )
             }),
-            Some(own) if !own.catalog.unreadable.is_empty() => {
+            Some(catalog_replica) if !catalog_replica.catalog.unreadable.is_empty() => {
                 Some("The cluster metadata has entries of a newer version: \
                       upgrade this server".to_owned())
             }
-            None if known.is_none() && self.stale_position().is_some() && !self.has_damaged_catalog() => Some(
+            None if newest_group.is_none() && self.stale_position().is_some() && !self.has_damaged_catalog() => Some(
                 "This server has the metadata of a JetStream cluster, but not its write-ahead log. \
                  It is waiting for a server that has both. If none has, stop all servers and put \
                  their directories %wal back. To continue without them, request a \
@@ -321,34 +332,40 @@ impl Membership {
                     context.known_peers.name(peer)
                 )
             }),
-            _ if self.lost_majority.wait().is_some() => self.lost_majority.wait().map(str::to_owned),
-            None if known.is_none() && (cluster != 0 || local.has_streams_of_cluster()) => Some(
+            _ if self.lost_majority.wait_reason().is_some() => self.lost_majority.wait_reason().map(str::to_owned),
+            None if newest_group.is_none() && (cluster != 0 || assignments.has_clustered_streams()) => Some(
                 "This server has streams of a JetStream cluster, but not its metadata. It is \
                  waiting for a server that has it. To continue without it, run \"trunkline store \
                  detach\"".to_owned(),
             ).filter(|_| self.leader_watch.is_overdue(now)),
             _ => None,
         };
-        if trouble != self.trouble {
-            if let Some(text) = &trouble {
+        if alert != self.alert {
+            if let Some(text) = &alert {
                 context.outbox.log(Level::Error, text.clone());
             }
-            self.trouble = trouble;
+            self.alert = alert;
         }
         if self.replica.is_some() {
-            if goes_on {
-                self.rescue.begin();
+            if has_won_vote {
+                self.rescue.start();
             }
-            self.review_replica(known.map(|(group, _)| group), removals, detector, context);
+            self.check_replica(
+                newest_group.map(|(group, _)| group),
+                removals,
+                detector,
+                context,
+            );
         } else if !removals.is_removing(CATALOG) && !has_nats_server {
-            let mut next = known.map(|(group, cluster)| (cluster, group, Members::default()));
-            if next.is_none() && cluster == 0 && !local.has_streams_of_cluster() {
+            let mut to_join =
+                newest_group.map(|(group, cluster)| (cluster, group, Members::default()));
+            if to_join.is_none() && cluster == 0 && !assignments.has_clustered_streams() {
                 let is_overdue = self.leader_watch.is_overdue(now);
-                let agreed = founding.negotiate(is_overdue, &local.found, detector, context);
+                let agreed = founding.negotiate(is_overdue, &assignments.found, detector, context);
                 // A new cluster starts with group number 1.
-                next = agreed.map(|(cluster, founders)| (cluster, 1, founders));
+                to_join = agreed.map(|(cluster, founders)| (cluster, 1, founders));
             }
-            match (next, self.stale.take()) {
+            match (to_join, self.stale.take()) {
                 (Some((cluster, group, founders)), None) => {
                     self.join(cluster, group, founders, founding, context);
                 }
@@ -356,12 +373,12 @@ impl Membership {
                     let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
                     // Without a leader, the cluster may have to continue from these files.
                     if has_leader || !stale.has_raft_log() {
-                        stale.give_up(has_leader && known.is_some(), removals)
+                        stale.discard(has_leader && newest_group.is_some(), removals)
                     } else {
-                        self.keep_or_rescue(stale, goes_on, detector, context)
+                        self.keep_or_rescue(stale, has_won_vote, detector, context)
                     }
                 }
-                (None, Some(stale)) => self.keep_or_rescue(stale, goes_on, detector, context),
+                (None, Some(stale)) => self.keep_or_rescue(stale, has_won_vote, detector, context),
                 (None, None) => {}
             }
         }
@@ -373,23 +390,24 @@ impl Membership {
 
     /// Takes part in a vote on a new group, as candidate or by promising. Returns whether this
     /// server has won.
-    fn review_vote(&mut self, detector: &FailureDetector, context: &mut Context) -> bool {
-        let of_replica = self.replica.as_ref().filter(|own| {
-            own.is_established()
-                && own.group().leader().is_none()
+    fn run_vote(&mut self, detector: &FailureDetector, context: &mut Context) -> bool {
+        let from_replica = self.replica.as_ref().filter(|local| {
+            local.is_established()
+                && local.group().leader().is_none()
                 && !self.rescue.is_between_groups()
         });
-        let last = of_replica.and_then(|own| own.group().at(own.group().last().0));
-        let of_replica = of_replica.map(|own| OwnCatalog {
-            members: own.group().members(),
+        let last = from_replica
+            .and_then(|local| local.group().term_and_members_at(local.group().last().0));
+        let from_replica = from_replica.map(|local| LocalCatalog {
+            members: local.group().members(),
             last_members: last.as_ref().map(|(_, members)| members),
-            position: own.position(),
-            member: own.group().identity().member,
+            position: local.position(),
+            member: local.group().identity().member,
             is_damaged: false,
         });
-        let of_stale = || {
+        let from_stale = || {
             let stale = self.stale.as_ref()?;
-            Some(OwnCatalog {
+            Some(LocalCatalog {
                 members: stale.members(),
                 last_members: None,
                 position: stale.position()?,
@@ -397,39 +415,40 @@ impl Membership {
                 is_damaged: stale.has_raft_log(),
             })
         };
-        let own = of_replica.or_else(of_stale);
-        let is_by_policy = self.lost_majority.review(own, detector, context);
-        let is_requested = own.is_some_and(|it| self.rescue.is_due(it.position, detector, context));
-        let standing = CandidacyStatus {
+        let local = from_replica.or_else(from_stale);
+        let is_allowed_by_policy = self.lost_majority.is_candidate(local, detector, context);
+        let is_requested =
+            local.is_some_and(|it| self.rescue.is_due(it.position, detector, context));
+        let status = CandidacyStatus {
             position: self.position(),
             has_leader: self
                 .replica()
                 .is_some_and(|it| it.group().leader().is_some()),
-            is_candidate: is_by_policy || is_requested,
+            is_candidate: is_allowed_by_policy || is_requested,
             has_won: self.rescue.is_between_groups(),
         };
-        let backers = self.vote.review(standing, detector, context);
+        let supporters = self.vote.update(status, detector, context);
         let cluster = context.known_peers.cluster;
-        let is_won = is_by_policy && own.is_some_and(|it| it.is_won_by(&backers))
-            || is_requested && self.rescue.is_won_by(&backers, detector, cluster);
-        is_won && !backers.is_empty()
+        let is_won = is_allowed_by_policy && local.is_some_and(|it| it.is_won_by(&supporters))
+            || is_requested && self.rescue.is_won_by(&supporters, detector, cluster);
+        is_won && !supporters.is_empty()
     }
 
     fn keep_or_rescue(
         &mut self,
         stale: StaleCatalog,
-        goes_on: bool,
+        has_won_vote: bool,
         detector: &FailureDetector,
         context: &mut Context,
     ) {
-        if goes_on {
+        if has_won_vote {
             let cluster = detector
                 .up()
-                .map(|(_, beat)| beat.cluster)
+                .map(|(_, heartbeat)| heartbeat.cluster)
                 .find(|it| *it != 0);
-            self.replica = Some(stale.revive(cluster, context));
+            self.replica = Some(stale.into_replica(cluster, context));
             self.former_cluster = 0;
-            self.rescue.begin();
+            self.rescue.start();
             context.has_work = true;
         } else {
             self.stale = Some(stale);
@@ -438,22 +457,23 @@ impl Membership {
 
     /// Abandons a replica that cannot make progress, or continues its rescue. `known_group` is the
     /// cluster's newest established group on any other server.
-    fn review_replica(
+    fn check_replica(
         &mut self,
         known_group: Option<u64>,
         removals: &mut Removals,
         detector: &FailureDetector,
         context: &mut Context,
     ) {
-        let own = self.replica.as_mut().expect("the server has a replica");
-        let group = own.group();
+        let catalog_replica = self.replica.as_mut().expect("the server has a replica");
+        let group = catalog_replica.group();
         let now = context.time.now;
         // A founder that has lost its replica counts as a new server, which cannot join yet.
-        let has_others = self.joined_at.after(FOUNDING_MAX) <= now
-            && detector.up().any(|(_, beat)| beat.cluster == 0);
-        let is_stuck = self.leader_watch.is_leaderless_for(FOUNDING_MAX, now)
-            || has_others
-            || group.leader().is_some() && detector.up().any(|(_, beat)| beat.is_established);
+        let has_unclustered_peers = self.joined_at.after(FOUNDING_TIMEOUT) <= now
+            && detector.up().any(|(_, heartbeat)| heartbeat.cluster == 0);
+        let is_stuck = self.leader_watch.is_leaderless_for(FOUNDING_TIMEOUT, now)
+            || has_unclustered_peers
+            || group.leader().is_some()
+                && detector.up().any(|(_, heartbeat)| heartbeat.is_established);
         let is_founder = group.identity().group == 1 && group.last().0 > 0;
         if group.is_broken() || known_group.is_some_and(|number| number > group.identity().group) {
             let text = "The JetStream cluster metadata on this server is out of date, and \
@@ -461,10 +481,14 @@ impl Membership {
             context.outbox.log(Level::Warn, text.to_owned());
             self.former_cluster = group.identity().cluster;
             self.remove_replica(removals);
-        } else if is_stuck && is_founder && !own.is_established() && known_group.is_none() {
+        } else if is_stuck
+            && is_founder
+            && !catalog_replica.is_established()
+            && known_group.is_none()
+        {
             self.remove_replica(removals);
         } else {
-            self.rescue.run(own, context);
+            self.rescue.run(catalog_replica, context);
         }
     }
 
@@ -489,23 +513,23 @@ impl Membership {
         self.former_cluster = 0;
         self.joined_at = context.time.now;
         self.leader_watch.restart(context.time.now);
-        context.beat_timer.send_soon();
+        context.heartbeat_timer.send_soon();
         context.has_work = true;
     }
 
     fn remove_replica(&mut self, removals: &mut Removals) {
-        let own = self.replica.take().expect("the server has a replica");
+        let catalog_replica = self.replica.take().expect("the server has a replica");
         self.rescue.set_next_group(None);
         self.has_been_current = false;
-        own.remove_files(removals);
+        catalog_replica.remove_files(removals);
     }
 
     /// Subscribes to the frames of the server's current cluster. Returns whether the cluster has
     /// changed.
     pub(super) fn update_inbox(&mut self, context: &mut Context) -> bool {
-        let (id, before) = self.inbox;
+        let (id, previous) = self.inbox;
         let cluster = self.cluster();
-        if before == cluster {
+        if previous == cluster {
             return false;
         }
         context
@@ -533,13 +557,13 @@ impl Membership {
             return Err(errors::BAD_REQUEST);
         }
         let RescueRequest { quorum_needed } = read(body, &context.setup.server)?;
-        let needed = usize::try_from(quorum_needed)
+        let new_quorum = usize::try_from(quorum_needed)
             .ok()
             .filter(|it| *it > 0)
             .ok_or(errors::BAD_REQUEST)?;
         self.vote.handle_rescue(detector, context);
         let expected = founding.quorum(detector, context).servers_expected();
-        let before = match self.replica().map(CatalogReplica::group) {
+        let old_quorum = match self.replica().map(CatalogReplica::group) {
             Some(group) if group.leader().is_some() => {
                 return Err(errors::CLUSTER_RESCUE.with("meta leader is known"));
             }
@@ -548,37 +572,37 @@ impl Membership {
                 majority(expected)
             }
             None => {
-                let ordered = founding.end_wait(needed, &mut context.outbox);
-                ordered.map_err(|why| errors::CLUSTER_RESCUE.with(why))?;
-                return Ok((expected, needed));
+                let result = founding.end_wait(new_quorum, &mut context.outbox);
+                result.map_err(|reason| errors::CLUSTER_RESCUE.with(reason))?;
+                return Ok((expected, new_quorum));
             }
         };
-        self.rescue.request(needed, context.time.now);
-        context.beat_timer.send_soon();
+        self.rescue.request(new_quorum, context.time.now);
+        context.heartbeat_timer.send_soon();
         context.outbox.log(
             Level::Warn,
             format!(
-                "JetStream rescue requested: {needed} servers will continue without the others"
+                "JetStream rescue requested: {new_quorum} servers will continue without the others"
             ),
         );
         let server = context.setup.server.name.clone();
-        context.advise(&ClusterEvent::Rescue {
+        context.publish_advisory(&ClusterEvent::Rescue {
             server: &server,
-            before,
-            needed,
+            previous_quorum: old_quorum,
+            new_quorum,
         });
-        Ok((before, needed))
+        Ok((old_quorum, new_quorum))
     }
 
     /// Applies committed entries, and keeps the group's membership in sync with the server records.
     pub(super) fn run_replica(&mut self, context: &mut Context) -> CatalogChanges {
         let is_running = self.is_running();
-        let Some(own) = self.replica.as_mut().filter(|_| is_running) else {
+        let Some(catalog_replica) = self.replica.as_mut().filter(|_| is_running) else {
             return CatalogChanges::default();
         };
-        let have_servers_changed = own.apply(context);
-        own.change_membership(&context.known_peers, context.time.now);
-        let has_new_leader = self.leader_watch.observe(own.group(), context);
+        let have_servers_changed = catalog_replica.apply(context);
+        catalog_replica.change_membership(&context.known_peers, context.time.now);
+        let has_new_leader = self.leader_watch.observe(catalog_replica.group(), context);
         CatalogChanges {
             have_servers_changed,
             has_new_leader,
@@ -586,15 +610,16 @@ impl Membership {
     }
 
     pub(super) fn finish_run(&mut self, context: &mut Context) {
-        if let Some(own) = self.running_replica() {
-            own.send_frames(context);
+        if let Some(catalog_replica) = self.running_replica() {
+            catalog_replica.send_frames(context);
         }
     }
 
     /// Submits the replica's pending file operations. `now` is [`Now::NEVER`] during shutdown.
     pub(super) fn submit_file_ops(&mut self, now: Now, context: &mut Context) {
-        if let Some(own) = &mut self.replica {
-            self.write_timers.submit_file_ops(own, now, context);
+        if let Some(catalog_replica) = &mut self.replica {
+            self.write_timers
+                .submit_file_ops(catalog_replica, now, context);
         }
     }
 }

@@ -20,54 +20,63 @@ use trunkline_consensus::{Peer, majority};
 /// Counts the configured servers and clusters, according to this server's current knowledge.
 pub(crate) struct FoundingQuorum<'a> {
     /// For each configured cluster with a gateway link, when the link came up.
-    pub(super) linked_since: &'a BTreeMap<String, Now>,
+    pub(super) gateway_linked_at: &'a BTreeMap<String, Now>,
     pub(super) detector: &'a FailureDetector,
     pub(super) context: &'a Context,
 }
 
 /// Time allowed for the other cluster to dial back, and for its first heartbeats to arrive.
-const BEATS_WITHIN: Duration = Duration::from_secs(3);
+const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl FoundingQuorum<'_> {
     /// The other clusters that may have JetStream, each with its number of URLs. A cluster is ruled
     /// out once its link has been up for `FIRST_HEARTBEAT_TIMEOUT` without a heartbeat.
     fn other_clusters(&self) -> impl Iterator<Item = &(String, usize)> {
         self.context.setup.gateways.iter().filter(|(name, _)| {
-            let linked_at = self.linked_since.get(name);
-            let known_at = linked_at.map(|it| it.after(BEATS_WITHIN));
-            known_at.is_none_or(|at| !self.detector.has_waited_for(at, self.context.time.now))
-                || self.beats_of(name).next().is_some()
+            let linked_at = self.gateway_linked_at.get(name);
+            let deadline = linked_at.map(|it| it.after(FIRST_HEARTBEAT_TIMEOUT));
+            deadline.is_none_or(|at| !self.detector.has_waited_for(at, self.context.time.now))
+                || self.heartbeats_from(name).next().is_some()
         })
     }
 
-    fn beats_of(&self, cluster: &str) -> impl Iterator<Item = (Peer, &Heartbeat)> {
-        let beats = self.detector.all().map(|(peer, beat, _)| (peer, beat));
-        beats.filter(move |(_, beat)| beat.cluster_name == cluster)
+    fn heartbeats_from(&self, cluster: &str) -> impl Iterator<Item = (Peer, &Heartbeat)> {
+        let heartbeats = self
+            .detector
+            .all()
+            .map(|(peer, heartbeat, _)| (peer, heartbeat));
+        heartbeats.filter(move |(_, heartbeat)| heartbeat.cluster_name == cluster)
     }
 
     /// The number of JetStream servers that another cluster's URLs represent.
     fn expected_in(&self, (cluster, urls): &(String, usize)) -> usize {
-        let plain = self.beats_of(cluster).map(|(_, beat)| beat.plain_servers);
-        urls.saturating_sub(plain.max().unwrap_or(0)).max(1)
+        let without_jetstream = self
+            .heartbeats_from(cluster)
+            .map(|(_, heartbeat)| heartbeat.plain_servers);
+        urls.saturating_sub(without_jetstream.max().unwrap_or(0))
+            .max(1)
     }
 
     pub(crate) fn servers_expected(&self) -> usize {
         let others = self.other_clusters().map(|it| self.expected_in(it));
-        let plain = self.context.setup.routed.plain_routes;
-        self.context.setup.routes.saturating_sub(plain) + others.sum::<usize>()
+        let without_jetstream = self.context.setup.routed.routes_without_jetstream;
+        self.context.setup.routes.saturating_sub(without_jetstream) + others.sum::<usize>()
     }
 
     /// Describes the known servers that are not among `founders`.
     pub(super) fn absent(&self, founders: &[Peer]) -> Vec<String> {
         let routed = &self.context.setup.routed;
-        let routes = routed.unanswered.iter();
+        let unreachable = routed.unreachable_routes.iter();
         let linked = routed.with_jetstream.iter();
         let linked = linked.filter(|name| !founders.contains(&Peer::named(name)));
         let clusters = self.other_clusters().filter(|cluster| {
-            let own = self.beats_of(&cluster.0);
-            own.filter(|(peer, _)| founders.contains(peer)).count() < self.expected_in(cluster)
+            let heartbeats = self.heartbeats_from(&cluster.0);
+            heartbeats
+                .filter(|(peer, _)| founders.contains(peer))
+                .count()
+                < self.expected_in(cluster)
         });
-        routes
+        unreachable
             .map(|address| format!("the server at {address}"))
             .chain(linked.map(|name| format!("server {name:?}")))
             .chain(clusters.map(|(name, _)| format!("servers of cluster {name:?}")))
@@ -82,17 +91,19 @@ impl FoundingQuorum<'_> {
 
     /// Whether `founders`, which includes this server, is enough.
     pub(crate) fn may_found(&self, founders: impl Iterator<Item = Peer>) -> bool {
-        let heard: Vec<_> = founders
+        let last_heartbeats: Vec<_> = founders
             .map(|it| self.detector.last_heartbeat(it))
             .collect();
-        let beats = heard.iter().flatten();
-        let names: BTreeSet<&String> = beats.map(|beat| &beat.cluster_name).collect();
+        let heartbeats = last_heartbeats.iter().flatten();
+        let names: BTreeSet<&String> = heartbeats
+            .map(|heartbeat| &heartbeat.cluster_name)
+            .collect();
         let others = self.other_clusters().filter(|(it, _)| names.contains(it));
         let (servers, clusters) = self.founders_needed();
-        heard.len() >= servers && others.count() + 1 >= clusters
+        last_heartbeats.len() >= servers && others.count() + 1 >= clusters
     }
 
-    pub(super) fn why_not_founded(&self) -> String {
+    pub(super) fn describe_missing_quorum(&self) -> String {
         let links = match self.founders_needed() {
             (servers, 1) => format!("{servers} with JetStream must have routes"),
             (servers, clusters) => format!(

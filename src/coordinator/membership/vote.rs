@@ -17,7 +17,7 @@ use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages;
 use trunkline_jetstream::ids::StreamId;
-use trunkline_wal::{Change, Member, MemberEvent, Receipt, State, Update};
+use trunkline_wal::{Member, MemberChange, MemberEvent, MemberState, MemberUpdate, Receipt};
 
 #[derive(Debug, Default)]
 pub(super) struct Vote {
@@ -25,8 +25,8 @@ pub(super) struct Vote {
     /// When the open ballot is abandoned, or else when the next ballot may open.
     due_at: Now,
     /// The number of updates submitted to the WAL, and how many of them are durable.
-    submitted: u64,
-    durable: u64,
+    submitted_count: u64,
+    durable_count: u64,
     /// The WAL's receipt for the stored promise, which the next update must present.
     receipt: Option<Receipt>,
 }
@@ -44,28 +44,28 @@ pub(super) struct CandidacyStatus {
 
 /// Lifetime of a ballot. Two candidates that cannot reach each other may split the promises, so a
 /// ballot ends after this time, and the next one opens after a random fraction of it.
-const BALLOT_MILLIS: u32 = 5_000;
+const BALLOT_TIMEOUT_MILLIS: u32 = 5_000;
 
 impl Vote {
     /// `stored` is the member found under [`StreamId::PROMISE`] at startup.
     pub(super) fn new(stored: Option<&Member>) -> Vote {
         let ballot = Ballot {
-            promise: stored.and_then(|it| messages::read(&it.state.head)),
+            promise: stored.and_then(|it| messages::decode(&it.state.head)),
             ..Ballot::default()
         };
         Vote {
             ballot,
-            receipt: stored.map(|_| Receipt::FOUND),
+            receipt: stored.map(|_| Receipt::RECOVERED),
             ..Vote::default()
         }
     }
 
-    pub(super) fn for_beat(&self) -> Ballot {
+    pub(super) fn for_heartbeat(&self) -> Ballot {
         Ballot {
             promise: self
                 .ballot
                 .promise
-                .filter(|_| self.durable == self.submitted),
+                .filter(|_| self.durable_count == self.submitted_count),
             ..self.ballot
         }
     }
@@ -77,61 +77,66 @@ impl Vote {
     }
 
     /// Updates the ballot. Returns the servers that support this server's ballot, including itself.
-    pub(super) fn review(
+    pub(super) fn update(
         &mut self,
-        standing: CandidacyStatus,
+        status: CandidacyStatus,
         detector: &FailureDetector,
         context: &mut Context,
     ) -> Vec<Peer> {
-        let mut own = Voter {
+        let mut local = Voter {
             peer: context.known_peers.me,
-            boot: context.boot,
-            position: standing.position,
+            boot: context.boot_id,
+            position: status.position,
             ballot: self.ballot,
         };
         let cluster = context.known_peers.cluster;
-        let is_related = |it: &Heartbeat| cluster == 0 || [0, cluster].contains(&it.cluster);
-        let others = detector.up().filter(|(_, beat)| is_related(beat));
-        let sees_leader = standing.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
-        let others = others.filter_map(|(peer, beat)| voter_in(peer, beat));
+        let is_same_cluster = |it: &Heartbeat| cluster == 0 || [0, cluster].contains(&it.cluster);
+        let others = detector
+            .up()
+            .filter(|(_, heartbeat)| is_same_cluster(heartbeat));
+        let sees_leader = status.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
+        let others = others.filter_map(|(peer, heartbeat)| voter_from_heartbeat(peer, heartbeat));
 
         // A promise ends once this server is in a later group than the one that the promise is
         // about.
-        own.ballot
+        local
+            .ballot
             .promise
-            .take_if(|it| standing.position.0 > it.position.0);
-        others.clone().for_each(|other| own.release_by(&other));
-        self.review_candidacy(&mut own, standing, context);
+            .take_if(|it| status.position.0 > it.position.0);
+        others
+            .clone()
+            .for_each(|other| local.release_if_abandoned(&other));
+        self.update_candidacy(&mut local, status, context);
         if !sees_leader && let Some(best) = others.clone().max_by_key(|it| (it.position, it.peer)) {
-            own.promise_to(&best);
+            local.promise_to(&best);
         }
-        self.set_ballot(own.ballot, context);
+        self.set_ballot(local.ballot, context);
 
-        if own.ballot.stage != Stage::Open {
+        if local.ballot.stage != Stage::Open {
             return Vec::new();
         }
-        let backers = others.filter(|it| own.is_backed_by(it)).map(|it| it.peer);
-        backers.chain([own.peer]).collect()
+        let supporters = others.filter(|it| local.is_backed_by(it)).map(|it| it.peer);
+        supporters.chain([local.peer]).collect()
     }
 
-    fn review_candidacy(
+    fn update_candidacy(
         &mut self,
-        own: &mut Voter,
-        standing: CandidacyStatus,
+        local: &mut Voter,
+        status: CandidacyStatus,
         context: &mut Context,
     ) {
         let now = context.time.now;
         let after = |millis: u32| now.after(Duration::from_millis(millis.into()));
-        match own.ballot.stage {
-            _ if standing.has_won => own.ballot.stage = Stage::Won,
-            Stage::Won => own.ballot.stage = Stage::Closed,
-            Stage::Open if !standing.is_candidate || self.due_at <= now => {
-                own.withdraw();
-                self.due_at = after(context.rng.below(BALLOT_MILLIS));
+        match local.ballot.stage {
+            _ if status.has_won => local.ballot.stage = Stage::Won,
+            Stage::Won => local.ballot.stage = Stage::Closed,
+            Stage::Open if !status.is_candidate || self.due_at <= now => {
+                local.withdraw();
+                self.due_at = after(context.rng.below(BALLOT_TIMEOUT_MILLIS));
             }
-            Stage::Closed if standing.is_candidate && self.due_at <= now => {
-                own.stand();
-                self.due_at = after(BALLOT_MILLIS);
+            Stage::Closed if status.is_candidate && self.due_at <= now => {
+                local.open_ballot();
+                self.due_at = after(BALLOT_TIMEOUT_MILLIS);
             }
             Stage::Open | Stage::Closed => {}
         }
@@ -143,7 +148,9 @@ impl Vote {
         let mut ballot = self.ballot;
         ballot.promise.take_if(|promise| {
             let mut up = detector.up();
-            !up.any(|(peer, beat)| peer == promise.candidate && beat.log >= promise.position)
+            !up.any(|(peer, heartbeat)| {
+                peer == promise.candidate && heartbeat.log >= promise.position
+            })
         });
         self.set_ballot(ballot, context);
     }
@@ -151,7 +158,7 @@ impl Vote {
     fn set_ballot(&mut self, new: Ballot, context: &mut Context) {
         let old = std::mem::replace(&mut self.ballot, new);
         if old != new {
-            context.beat_timer.send_soon();
+            context.heartbeat_timer.send_soon();
         }
         if old.promise != new.promise {
             self.store(new.promise, context);
@@ -159,44 +166,53 @@ impl Vote {
     }
 
     fn store(&mut self, promise: Option<Promise>, context: &mut Context) {
-        let earlier = self.receipt;
-        let change = promise.map_or(Change::End { earlier }, |promise| {
-            let name = context.known_peers.name(promise.candidate);
-            let text = format!("JetStream votes to continue from the metadata of server {name:?}");
-            context.outbox.log(Level::Warn, text);
-            let state = State {
-                member: 1,
-                head: messages::write(&promise).into(),
-                ..State::default()
-            };
-            let entries = Vec::new();
-            let member = Member { state, entries };
-            Change::Whole { member, earlier }
-        });
-        self.submitted += 1;
-        context.outbox.update_wal(Update {
+        let previous_receipt = self.receipt;
+        let change = promise.map_or(
+            MemberChange::End {
+                previous: previous_receipt,
+            },
+            |promise| {
+                let name = context.known_peers.name(promise.candidate);
+                let text =
+                    format!("JetStream votes to continue from the metadata of server {name:?}");
+                context.outbox.log(Level::Warn, text);
+                let state = MemberState {
+                    member: 1,
+                    head: messages::encode(&promise).into(),
+                    ..MemberState::default()
+                };
+                let entries = Vec::new();
+                let member = Member { state, entries };
+                MemberChange::Replace {
+                    member,
+                    previous: previous_receipt,
+                }
+            },
+        );
+        self.submitted_count += 1;
+        context.outbox.update_wal(MemberUpdate {
             stream: StreamId::PROMISE.0,
-            number: self.submitted,
+            number: self.submitted_count,
             change,
         });
     }
 
-    pub(super) fn handle_member_event(&mut self, news: MemberEvent, context: &mut Context) {
-        if let MemberEvent::Durable { number, receipt } = news {
-            self.durable = self.durable.max(number);
+    pub(super) fn handle_member_event(&mut self, event: MemberEvent, context: &mut Context) {
+        if let MemberEvent::Durable { number, receipt } = event {
+            self.durable_count = self.durable_count.max(number);
             self.receipt = Some(receipt);
-            context.beat_timer.send_soon();
+            context.heartbeat_timer.send_soon();
         }
     }
 }
 
 /// Reads a server's voting state from its heartbeat. Returns `None` for a release up to 0.6, which
 /// does not vote.
-fn voter_in(peer: Peer, beat: &Heartbeat) -> Option<Voter> {
+fn voter_from_heartbeat(peer: Peer, heartbeat: &Heartbeat) -> Option<Voter> {
     Some(Voter {
         peer,
-        boot: beat.boot,
-        position: beat.log,
-        ballot: beat.ballot?,
+        boot: heartbeat.boot,
+        position: heartbeat.log,
+        ballot: heartbeat.ballot?,
     })
 }

@@ -15,7 +15,7 @@ pub(super) mod tests;
 use super::accounts::AccountDirectories;
 use super::format::{self, Format};
 use super::layers::StoreKey;
-use super::layers::keys::{self, Unlocked};
+use super::layers::keys::{self, UnlockedKey};
 use super::removal::{self, DELETED_FILE};
 use super::streaming_files::{self, is_streaming_store};
 use super::{names, server_name};
@@ -34,8 +34,8 @@ use trunkline_wal::Cipher;
 
 pub use super::foreign_stores::{foreign_writer, is_nats_server_store};
 pub use super::format::is_store;
-pub(super) use super::listing::segments_in;
-pub use super::listing::{Found, Listed, find_files};
+pub(super) use super::listing::list_log_files;
+pub use super::listing::{StoreListing, StreamListing, find_files};
 
 /// The name of a stream's checkpoint file.
 pub(super) const CHECKPOINT: &str = "checkpoint";
@@ -49,27 +49,27 @@ pub struct StoreDirectory {
     has_wal: bool,
     has_layers: AtomicBool,
     has_sessions: AtomicBool,
-    has_further_stores: AtomicBool,
+    has_extra_session_stores: AtomicBool,
     has_early_logs: AtomicBool,
     has_unsynced_batches: AtomicBool,
     #[allow(
         clippy::disallowed_types,
         reason = "only threads that may wait raise the format"
     )]
-    raising: std::sync::Mutex<()>,
+    format_lock: std::sync::Mutex<()>,
     /// Held shared while creating directories, and exclusively while removing an account's
     /// directory.
     #[allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
-    pruning: std::sync::RwLock<()>,
+    prune_lock: std::sync::RwLock<()>,
     key: Option<Arc<StoreKey>>,
-    format_file: Arc<Locked>,
+    format_file: Arc<LockedFile>,
 }
 
 /// A file that is unlocked on drop, even if a child process has inherited its descriptor.
 #[derive(Debug)]
-struct Locked(File);
+struct LockedFile(File);
 
-impl Drop for Locked {
+impl Drop for LockedFile {
     fn drop(&mut self) {
         // If this fails, closing the file releases the lock.
         drop(self.0.unlock());
@@ -85,43 +85,44 @@ impl StoreDirectory {
         StoreDirectory::open_for(parent, None, &StoreKeys::default())
     }
 
-    /// Like `open`, for any server. `member` is the server's name, if it is clustered.
+    /// Like `open`, for any server. `server_name_in_cluster` is the server's name, if it is
+    /// clustered.
     ///
     /// # Errors
     /// Returns a message for the operator if the store is unusable.
     pub fn open_for(
         parent: &Path,
-        member: Option<&str>,
+        server_name_in_cluster: Option<&str>,
         keys: &StoreKeys,
     ) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
-        let shown = path.display();
-        let format_file = path.join(format::FILE);
-        let failed = |error: io::Error| {
-            let advice = ownership::advice(&format_file, &error);
-            format!("Could not use the store directory {shown}: {error}{advice}")
+        let path_display = path.display();
+        let format_path = path.join(format::FILE);
+        let to_message = |error: io::Error| {
+            let advice = ownership::advice(&format_path, &error);
+            format!("Could not use the store directory {path_display}: {error}{advice}")
         };
-        let is_new = !format_file.try_exists().map_err(failed)?;
+        let is_new = !format_path.try_exists().map_err(to_message)?;
         if is_new && is_store(parent) {
             return Err(format!(
-                "The store_dir {} directly contains the files of a store. They belong in {shown}: \
+                "The store_dir {} directly contains the files of a store. They belong in {path_display}: \
                  move them there",
                 parent.display()
             ));
         }
         if is_new && is_streaming_store(parent) {
-            return Err(streaming_files::refusal(parent, parent));
+            return Err(streaming_files::rejection_message(parent, parent));
         }
         // The operator may have set `store_dir` either to the `jetstream` directory that
         // nats-server reports, or to its parent, so check both.
         let is_in_parent = is_new && is_nats_server_store(parent).unwrap_or(false);
         if !is_in_parent {
-            create_directories(&path).map_err(failed)?;
+            create_directories(&path).map_err(to_message)?;
         }
-        if is_in_parent || is_new && is_nats_server_store(&path).map_err(failed)? {
-            let shown = if is_in_parent { parent } else { &path }.display();
+        if is_in_parent || is_new && is_nats_server_store(&path).map_err(to_message)? {
+            let path_display = if is_in_parent { parent } else { &path }.display();
             return Err(format!(
-                "The store directory {shown} was written by nats-server. To migrate its streams, \
+                "The store directory {path_display} was written by nats-server. To migrate its streams, \
                  run `trunkline migrate` with the flags of this server, or `trunkline store import \
                  FROM TO`. Otherwise use another directory"
             ));
@@ -132,31 +133,32 @@ impl StoreDirectory {
             .create(true)
             .truncate(false)
             .mode(0o600)
-            .open(&format_file)
-            .map_err(failed)?;
+            .open(&format_path)
+            .map_err(to_message)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(format!(
-                    "Another server is using the store directory {shown}"
+                    "Another server is using the store directory {path_display}"
                 ));
             }
-            Err(TryLockError::Error(error)) => return Err(failed(error)),
+            Err(TryLockError::Error(error)) => return Err(to_message(error)),
         }
-        let file = Locked(file);
-        let text = format::read(&file.0).map_err(failed)?;
+        let file = LockedFile(file);
+        let text = format::read(&file.0).map_err(to_message)?;
         if format::is_unfinished(&text) {
             // Every start repeats this until the format file is complete.
-            sync_ancestors(&path).map_err(failed)?;
+            sync_ancestors(&path).map_err(to_message)?;
         }
-        let found = Format::parse(&text, &path)?;
-        let unlocked = unlock(&path, found, keys)?;
-        let mut store = StoreDirectory::locked(&path, Arc::new(file), found).map_err(failed)?;
-        match member {
-            Some(name) => store.claim(name)?,
+        let stored_format = Format::parse(&text, &path)?;
+        let unlocked = unlock(&path, stored_format, keys)?;
+        let mut store = StoreDirectory::from_locked(&path, Arc::new(file), stored_format)
+            .map_err(to_message)?;
+        match server_name_in_cluster {
+            Some(name) => store.claim_for_server(name)?,
             None if store.is_replicated => {
                 return Err(format!(
-                    "The store directory {shown} belongs to a server of a cluster. Configure the \
+                    "The store directory {path_display} belongs to a server of a cluster. Configure the \
                      cluster again, or run `trunkline store detach {}` to use its streams on a \
                      single server",
                     parent.display()
@@ -164,53 +166,58 @@ impl StoreDirectory {
             }
             None => {}
         }
-        store.is_replicated = member.is_some();
+        store.is_replicated = server_name_in_cluster.is_some();
         *store.has_layers.get_mut() |= keys.key.is_some();
         store.has_wal = true;
-        store.format().write(&store.format_file.0).map_err(failed)?;
+        store
+            .format()
+            .write(&store.format_file.0)
+            .map_err(to_message)?;
         if let Some(key) = &keys.key {
             let unlocked = unlocked
-                .map_or_else(|| Unlocked::create(&path), Ok)
-                .map_err(failed)?;
-            unlocked.save(&path, key).map_err(failed)?;
-            store.key = Some(Arc::new(unlocked.key(keys).map_err(failed)?));
+                .map_or_else(|| UnlockedKey::create(&path), Ok)
+                .map_err(to_message)?;
+            unlocked.save(&path, key).map_err(to_message)?;
+            store.key = Some(Arc::new(unlocked.to_store_key(keys).map_err(to_message)?));
         }
         Ok(store)
     }
 
     /// Checks that the clustered server `name` may use the store, and records its name.
-    fn claim(&self, name: &str) -> Result<(), String> {
-        let shown = self.path.display();
-        let failed = |error| format!("Could not use the store directory {shown}: {error}");
+    fn claim_for_server(&self, name: &str) -> Result<(), String> {
+        let path_display = self.path.display();
+        let to_message =
+            |error| format!("Could not use the store directory {path_display}: {error}");
         if self.is_replicated {
-            match server_name::read(&self.path).map_err(failed)? {
+            match server_name::read(&self.path).map_err(to_message)? {
                 Some(owner) if owner == name => return Ok(()),
                 Some(owner) if owner == server_name::DETACHING => {
                     return Err(format!(
                         "`trunkline store detach` has not finished with the store directory \
-                         {shown}: run it again"
+                         {path_display}: run it again"
                     ));
                 }
                 Some(owner) => {
                     return Err(format!(
-                        "The store directory {shown} belongs to the server {owner:?}, and this \
+                        "The store directory {path_display} belongs to the server {owner:?}, and this \
                          server_name is {name:?}. Servers of a cluster cannot share or copy a \
                          store: set the name back, or give this server an empty store_dir"
                     ));
                 }
                 None => {}
             }
-        } else if (self.list_account(RAFT_ACCOUNT)).is_ok_and(|own| !own.streams.is_empty()) {
+        } else if (self.list_account(RAFT_ACCOUNT)).is_ok_and(|listing| !listing.streams.is_empty())
+        {
             return Err(format!(
-                "The store directory {shown} has streams of an account {RAFT_ACCOUNT}, and a \
+                "The store directory {path_display} has streams of an account {RAFT_ACCOUNT}, and a \
                  cluster needs this name: delete them first"
             ));
         }
-        server_name::write(&self.path, name).map_err(failed)
+        server_name::write(&self.path, name).map_err(to_message)
     }
 
     /// Converts the store's format to that of a standalone server.
-    pub(super) fn end_replication(&mut self) -> io::Result<()> {
+    pub(super) fn disable_replication(&mut self) -> io::Result<()> {
         self.is_replicated = false;
         self.format().write(&self.format_file.0)
     }
@@ -231,7 +238,7 @@ impl StoreDirectory {
     /// Downgrades the store to a numbered format of earlier versions, and returns the number.
     pub(super) fn disable_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;
-        *self.has_further_stores.get_mut() = false;
+        *self.has_extra_session_stores.get_mut() = false;
         *self.has_early_logs.get_mut() = false;
         self.format().write(&self.format_file.0)?;
         Ok(self.format().number())
@@ -242,8 +249,8 @@ impl StoreDirectory {
             has_wal: self.has_wal,
             is_replicated: self.is_replicated,
             has_layers: self.has_layers(),
-            has_sessions: self.has_sessions.load(Ordering::SeqCst),
-            has_further_stores: self.has_further_stores(),
+            has_mqtt_sessions: self.has_sessions.load(Ordering::SeqCst),
+            has_extra_session_stores: self.has_extra_session_stores(),
             has_early_logs: self.has_early_logs.load(Ordering::SeqCst),
             has_unsynced_batches: self.has_unsynced_batches(),
         }
@@ -256,14 +263,16 @@ impl StoreDirectory {
 
     /// Upgrades the format before the first compressed file.
     pub(super) fn enable_layers(&self) -> io::Result<()> {
-        self.raise(&self.has_layers, |format| format.has_layers = true)
+        self.enable_feature(&self.has_layers, |format| format.has_layers = true)
     }
 
     /// Upgrades the format before an MQTT session store's stream gets a file.
-    pub(super) fn admit(&self, directory: &StreamDirectory) -> io::Result<()> {
-        match trunkline_mqtt::layout::index_of(&directory.stream) {
-            Some(0) => self.raise(&self.has_sessions, |format| format.has_sessions = true),
-            Some(_) => self.enable_further_stores(),
+    pub(super) fn prepare_for_stream(&self, directory: &StreamDirectory) -> io::Result<()> {
+        match trunkline_mqtt::layout::store_index(&directory.stream) {
+            Some(0) => {
+                self.enable_feature(&self.has_sessions, |format| format.has_mqtt_sessions = true)
+            }
+            Some(_) => self.enable_extra_session_stores(),
             None => Ok(()),
         }
     }
@@ -271,29 +280,33 @@ impl StoreDirectory {
     /// Upgrades the format before a cluster's catalog names an additional MQTT session store. This
     /// server may have a replica of the first session store even if it has no replica of the new
     /// one.
-    pub(super) fn admit_to_catalog(&self, pieces: &[Bytes]) -> io::Result<()> {
+    pub(super) fn prepare_for_catalog(&self, chunks: &[Bytes]) -> io::Result<()> {
         let name = format!("\"name\":\"{EXTRA_STREAM_PREFIX}1\"");
-        let names_it = |piece: &Bytes| piece.windows(name.len()).any(|it| it == name.as_bytes());
-        if !self.has_further_stores() && pieces.iter().any(names_it) {
-            self.enable_further_stores()
+        let contains_name = |chunk: &Bytes| {
+            chunk
+                .windows(name.len())
+                .any(|window| window == name.as_bytes())
+        };
+        if !self.has_extra_session_stores() && chunks.iter().any(contains_name) {
+            self.enable_extra_session_stores()
         } else {
             Ok(())
         }
     }
 
-    pub(super) fn has_further_stores(&self) -> bool {
-        self.has_further_stores.load(Ordering::SeqCst)
+    pub(super) fn has_extra_session_stores(&self) -> bool {
+        self.has_extra_session_stores.load(Ordering::SeqCst)
     }
 
-    fn enable_further_stores(&self) -> io::Result<()> {
-        self.raise(&self.has_further_stores, |format| {
-            format.has_further_stores = true
+    fn enable_extra_session_stores(&self) -> io::Result<()> {
+        self.enable_feature(&self.has_extra_session_stores, |format| {
+            format.has_extra_session_stores = true
         })
     }
 
     /// Upgrades the format before the first ack with `durability: written`.
     pub(super) fn enable_early_logs(&self) -> io::Result<()> {
-        self.raise(&self.has_early_logs, |format| format.has_early_logs = true)
+        self.enable_feature(&self.has_early_logs, |format| format.has_early_logs = true)
     }
 
     pub(super) fn has_unsynced_batches(&self) -> bool {
@@ -302,18 +315,18 @@ impl StoreDirectory {
 
     /// Upgrades the format before the first commit batch without its own fsync.
     pub(super) fn enable_unsynced_batches(&self) -> io::Result<()> {
-        self.raise(&self.has_unsynced_batches, |format| {
+        self.enable_feature(&self.has_unsynced_batches, |format| {
             format.has_unsynced_batches = true;
         })
     }
 
-    fn raise(&self, is_raised: &AtomicBool, change: fn(&mut Format)) -> io::Result<()> {
-        if !is_raised.load(Ordering::SeqCst) {
-            let _alone = self.raising.lock();
+    fn enable_feature(&self, is_enabled: &AtomicBool, change: fn(&mut Format)) -> io::Result<()> {
+        if !is_enabled.load(Ordering::SeqCst) {
+            let _alone = self.format_lock.lock();
             let mut format = self.format();
             change(&mut format);
             format.write(&self.format_file.0)?;
-            is_raised.store(true, Ordering::SeqCst);
+            is_enabled.store(true, Ordering::SeqCst);
         }
         Ok(())
     }
@@ -328,30 +341,35 @@ impl StoreDirectory {
         self.key.clone().map(|key| key as Arc<dyn Cipher>)
     }
 
-    fn locked(path: &Path, format_file: Arc<Locked>, format: Format) -> io::Result<StoreDirectory> {
+    fn from_locked(
+        path: &Path,
+        format_file: Arc<LockedFile>,
+        format: Format,
+    ) -> io::Result<StoreDirectory> {
         Ok(StoreDirectory {
             path: path.to_owned(),
             accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
             is_replicated: format.is_replicated,
             has_wal: format.has_wal,
             has_layers: AtomicBool::new(format.has_layers),
-            has_sessions: AtomicBool::new(format.has_sessions),
-            has_further_stores: AtomicBool::new(format.has_further_stores),
+            has_sessions: AtomicBool::new(format.has_mqtt_sessions),
+            has_extra_session_stores: AtomicBool::new(format.has_extra_session_stores),
             has_early_logs: AtomicBool::new(format.has_early_logs),
             has_unsynced_batches: AtomicBool::new(format.has_unsynced_batches),
-            raising: ().into(),
-            pruning: ().into(),
+            format_lock: ().into(),
+            prune_lock: ().into(),
             key: None,
             format_file,
         })
     }
 
     /// Opens an empty staging directory for streams that will be moved into this store.
-    pub(super) fn annex(&self, path: &Path) -> io::Result<StoreDirectory> {
-        let annex = StoreDirectory::locked(path, Arc::clone(&self.format_file), self.format())?;
+    pub(super) fn staging(&self, path: &Path) -> io::Result<StoreDirectory> {
+        let staging =
+            StoreDirectory::from_locked(path, Arc::clone(&self.format_file), self.format())?;
         Ok(StoreDirectory {
             key: self.key.clone(),
-            ..annex
+            ..staging
         })
     }
 
@@ -359,13 +377,17 @@ impl StoreDirectory {
     ///
     /// # Errors
     /// Returns a message for the operator if there is no store, or a server is using it.
-    pub fn inspect(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
+    pub fn open_read_only(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
         // `false`: without write access.
         StoreDirectory::open_existing(parent, false, keys)
     }
 
-    /// Like `inspect`, for a command that modifies the store, whichever server it belongs to.
-    pub(super) fn take_over(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
+    /// Like `open_read_only`, for a command that modifies the store, whichever server it belongs
+    /// to.
+    pub(super) fn open_for_update(
+        parent: &Path,
+        keys: &StoreKeys,
+    ) -> Result<StoreDirectory, String> {
         StoreDirectory::open_existing(parent, true, keys)
     }
 
@@ -375,16 +397,16 @@ impl StoreDirectory {
         keys: &StoreKeys,
     ) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
-        let shown = path.display();
-        let failed = |error: io::Error| match error.kind() {
+        let path_display = path.display();
+        let to_message = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => format!("{} contains no Trunkline store", parent.display()),
-            _ => format!("{shown} cannot be read: {error}"),
+            _ => format!("{path_display} cannot be read: {error}"),
         };
         let file = OpenOptions::new()
             .read(true)
             .write(will_write)
             .open(path.join(format::FILE));
-        let file = file.map_err(failed)?;
+        let file = file.map_err(to_message)?;
         // NFS grants an exclusive lock only on a file that is open for writing.
         let lock = if will_write {
             File::try_lock
@@ -394,15 +416,16 @@ impl StoreDirectory {
         match lock(&file) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(format!("A server is using {shown}: stop it first"));
+                return Err(format!("A server is using {path_display}: stop it first"));
             }
-            Err(TryLockError::Error(error)) => return Err(failed(error)),
+            Err(TryLockError::Error(error)) => return Err(to_message(error)),
         }
-        let file = Locked(file);
-        let found = Format::parse(&format::read(&file.0).map_err(failed)?, &path)?;
-        let key = unlock(&path, found, keys)?.map(|unlocked| unlocked.key(keys));
-        let key = key.transpose().map_err(failed)?.map(Arc::new);
-        let store = StoreDirectory::locked(&path, Arc::new(file), found).map_err(failed)?;
+        let file = LockedFile(file);
+        let stored_format = Format::parse(&format::read(&file.0).map_err(to_message)?, &path)?;
+        let key = unlock(&path, stored_format, keys)?.map(|unlocked| unlocked.to_store_key(keys));
+        let key = key.transpose().map_err(to_message)?.map(Arc::new);
+        let store = StoreDirectory::from_locked(&path, Arc::new(file), stored_format)
+            .map_err(to_message)?;
         Ok(StoreDirectory { key, ..store })
     }
 
@@ -434,14 +457,16 @@ impl StoreDirectory {
         self.is_replicated && directory.account == RAFT_ACCOUNT
     }
 
-    pub(super) fn of_account(&self, account: &str) -> PathBuf {
-        self.accounts.of(&self.path, account)
+    pub(super) fn account_path(&self, account: &str) -> PathBuf {
+        self.accounts.path_for(&self.path, account)
     }
 
     /// The directory of a stream.
-    pub fn of(&self, directory: &StreamDirectory) -> PathBuf {
-        let account = self.of_account(&directory.account);
-        account.join("streams").join(names::of_stream(directory))
+    pub fn stream_path(&self, directory: &StreamDirectory) -> PathBuf {
+        let account = self.account_path(&directory.account);
+        account
+            .join("streams")
+            .join(names::stream_dir_name(directory))
     }
 
     /// The directories to fsync for a stream, from its own up to the store's.
@@ -456,7 +481,10 @@ impl StoreDirectory {
 
     /// Creates a stream's directory and any missing parents.
     pub(super) fn create(&self, stream: &Path) -> io::Result<()> {
-        let _kept = self.pruning.read().unwrap_or_else(PoisonError::into_inner);
+        let _kept = self
+            .prune_lock
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
         create_directories(stream)
     }
 
@@ -471,7 +499,10 @@ impl StoreDirectory {
         if name.as_encoded_bytes().starts_with(b"$") || account.is_symlink() {
             return;
         }
-        let _alone = self.pruning.write().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self
+            .prune_lock
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         if fs::remove_dir(streams).is_ok() && fs::remove_dir(account).is_err() {
             // Without `streams`, the next start would report the account's directory as foreign.
             let _ = create_directories(streams);
@@ -480,9 +511,9 @@ impl StoreDirectory {
 
     /// Removes anything that a deletion left in a stream's directory, because a repaired replica
     /// reuses the directory's name.
-    pub(super) fn clear_remains(&self, stream: &Path) -> io::Result<()> {
+    pub(super) fn clear_leftovers(&self, stream: &Path) -> io::Result<()> {
         if self.is_replicated && stream.join(DELETED_FILE).try_exists()? {
-            removal::remove_remains(stream)
+            removal::remove_leftovers(stream)
         } else {
             Ok(())
         }
@@ -493,16 +524,16 @@ impl StoreDirectory {
     }
 }
 
-fn unlock(store: &Path, format: Format, keys: &StoreKeys) -> Result<Option<Unlocked>, String> {
+fn unlock(store: &Path, format: Format, keys: &StoreKeys) -> Result<Option<UnlockedKey>, String> {
     let unlocked = keys::unlock(store, format.has_layers, keys);
-    unlocked.map_err(|why| format!("The store directory {} {why}", store.display()))
+    unlocked.map_err(|reason| format!("The store directory {} {reason}", store.display()))
 }
 
 /// Collects the names and paths in a directory. A name that is not UTF-8 cannot belong to the
 /// store, and is returned as empty.
-pub(super) fn entries(listed: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {
+pub(super) fn entries(read_dir: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {
     let mut entries = Vec::new();
-    for entry in listed {
+    for entry in read_dir {
         let entry = entry?;
         let name = entry.file_name().into_string().unwrap_or_default();
         entries.push((name, entry.path()));

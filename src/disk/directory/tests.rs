@@ -36,8 +36,11 @@ fn a_store_is_for_one_server_and_one_user() {
     let store = StoreDirectory::open(&scratch.0).expect("a new store");
     let mode = fs::metadata(store.path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
-    let refused = StoreDirectory::open(&scratch.0).unwrap_err();
-    assert!(refused.starts_with("Another server is using"), "{refused}");
+    let rejected = StoreDirectory::open(&scratch.0).unwrap_err();
+    assert!(
+        rejected.starts_with("Another server is using"),
+        "{rejected}"
+    );
     drop(store);
     StoreDirectory::open(&scratch.0).expect("the lock is gone");
 }
@@ -48,20 +51,23 @@ fn stores_of_others_are_refused_and_stay() {
     let stream = scratch.0.join("jetstream/$G/streams/ORDERS");
     fs::create_dir_all(&stream).unwrap();
     fs::write(stream.join("meta.inf"), "{}").unwrap();
-    let refused = StoreDirectory::open(&scratch.0).unwrap_err();
-    assert!(refused.contains("written by nats-server"), "{refused}");
+    let rejected = StoreDirectory::open(&scratch.0).unwrap_err();
+    assert!(rejected.contains("written by nats-server"), "{rejected}");
     assert!(!scratch.0.join("jetstream").join(format::FILE).exists());
     fs::remove_file(stream.join("meta.inf")).unwrap();
     drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
     let format = scratch.0.join("jetstream").join(format::FILE);
     for unknown in ["trunkline store 12\n", "something else"] {
         fs::write(&format, unknown).unwrap();
-        let refused = StoreDirectory::open(&scratch.0).unwrap_err();
-        assert!(refused.contains(unknown.trim_end()), "{refused}");
+        let rejected = StoreDirectory::open(&scratch.0).unwrap_err();
+        assert!(rejected.contains(unknown.trim_end()), "{rejected}");
         assert_eq!(fs::read_to_string(&format).unwrap(), unknown);
     }
     fs::write(&format, EARLIER_FORMAT).unwrap();
-    drop(StoreDirectory::inspect(&scratch.0, &StoreKeys::default()).expect("an earlier format"));
+    drop(
+        StoreDirectory::open_read_only(&scratch.0, &StoreKeys::default())
+            .expect("an earlier format"),
+    );
     assert_eq!(fs::read_to_string(&format).unwrap(), EARLIER_FORMAT);
     drop(StoreDirectory::open(&scratch.0).expect("an earlier format"));
     assert_eq!(fs::read_to_string(&format).unwrap(), FORMAT);
@@ -80,7 +86,7 @@ fn only_streams_are_listed_and_nothing_else_goes() {
         stream: "S".to_owned(),
         number: 7,
     };
-    let stream = store.of(&directory);
+    let stream = store.stream_path(&directory);
     store.create(&stream).unwrap();
     fs::write(stream.join("00000001.seg"), "123").unwrap();
     fs::write(stream.join("00000002.seg.damaged"), "123").unwrap();
@@ -106,7 +112,7 @@ fn only_streams_are_listed_and_nothing_else_goes() {
     assert_eq!(found[0].directory, directory);
     let number = FileNumber::parse("00000001.seg").expect("a number");
     assert_eq!(found[0].files, [(number, 3)]);
-    assert_eq!(found[0].others.len(), 1);
+    assert_eq!(found[0].other_files.len(), 1);
     store.remove(&stream).expect("it is there");
     store.remove(&stream).expect("it is gone already");
     assert!(!stream.exists() && store.list().unwrap().streams.is_empty());
@@ -120,10 +126,10 @@ fn the_store_of_a_cluster_belongs_to_one_server() {
     drop(open(None).expect("a new store"));
     let own = scratch.0.join("jetstream/$RAFT/streams/S.0000000000000007");
     fs::create_dir_all(&own).unwrap();
-    let refused = open(Some("a")).unwrap_err();
+    let rejected = open(Some("a")).unwrap_err();
     assert!(
-        refused.contains("an account $RAFT") && format() == FORMAT,
-        "{refused}"
+        rejected.contains("an account $RAFT") && format() == FORMAT,
+        "{rejected}"
     );
     fs::remove_dir(own).unwrap();
     drop(open(Some("a")).expect("it joins a cluster"));
@@ -131,8 +137,8 @@ fn the_store_of_a_cluster_belongs_to_one_server() {
         (Some("b"), "the server \"a\""),
         (None, "trunkline store detach"),
     ] {
-        let refused = open(member).unwrap_err();
-        assert!(refused.contains(expected), "{refused}");
+        let rejected = open(member).unwrap_err();
+        assert!(rejected.contains(expected), "{rejected}");
         assert_eq!(format(), REPLICATED_FORMAT);
     }
     let store = open(Some("a")).expect("nothing has changed");

@@ -25,7 +25,7 @@ use std::{fmt, io};
 use trunkline_configuration::config::StoreCipher;
 
 pub(crate) const HEADER_BYTES: u32 = 64;
-const COPY_BYTES: usize = HEADER_BYTES as usize / 2;
+const HEADER_COPY_BYTES: usize = HEADER_BYTES as usize / 2;
 const MAGIC: &[u8; 8] = b"TRKLENC\x01";
 
 /// The key from which the keys of all of a store's files are derived.
@@ -36,9 +36,9 @@ pub(crate) struct StoreKey {
     /// The cipher for new files.
     cipher: StoreCipher,
     /// A random prefix for the ids of the appendable files that this process creates.
-    run: [u8; 6],
+    run_prefix: [u8; 6],
     /// The ids of such files that this process has since truncated.
-    closed: Mutex<BTreeSet<[u8; 16]>>,
+    closed_ids: Mutex<BTreeSet<[u8; 16]>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,13 +53,13 @@ pub(super) struct FileCipher {
     key: [u8; 32],
 }
 
-pub(super) fn fill(bytes: &mut [u8]) -> io::Result<()> {
+pub(super) fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
     rand::fill(bytes).map_err(|_| io::Error::other("the system returned no random bytes"))
 }
 
 pub(super) fn random<const BYTES: usize>() -> io::Result<[u8; BYTES]> {
     let mut bytes = [0; BYTES];
-    fill(&mut bytes).map(|()| bytes)
+    fill_random(&mut bytes).map(|()| bytes)
 }
 
 impl StoreKey {
@@ -73,28 +73,30 @@ impl StoreKey {
             key,
             name,
             cipher,
-            run: random()?,
-            closed: Mutex::default(),
+            run_prefix: random()?,
+            closed_ids: Mutex::default(),
         })
     }
 
     /// Derives a file's cipher. `None` if the file was encrypted with another store's key.
-    pub(super) fn cipher_of(&self, header: Header) -> Option<FileCipher> {
+    pub(super) fn cipher_for(&self, header: Header) -> Option<FileCipher> {
         let key = hmac::sign(&self.key, &header.id).as_ref().try_into().ok()?;
         (header.key_name == self.name).then_some(FileCipher { header, key })
     }
 
-    pub(super) fn new_cipher(&self, takes_commit_batches: bool) -> io::Result<FileCipher> {
+    pub(super) fn new_cipher(&self, is_appendable: bool) -> io::Result<FileCipher> {
         let mut id = random()?;
-        if takes_commit_batches {
-            id[..self.run.len()].copy_from_slice(&self.run);
+        if is_appendable {
+            id[..self.run_prefix.len()].copy_from_slice(&self.run_prefix);
         }
         let header = Header {
             cipher: self.cipher,
             key_name: self.name,
             id,
         };
-        Ok(self.cipher_of(header).expect("the header was built with this key's name"))
+        Ok(self
+            .cipher_for(header)
+            .expect("the header was built with this key's name"))
     }
 
     /// Encrypts the whole content of a new file, and prepends its header.
@@ -106,34 +108,36 @@ impl StoreKey {
 
     /// Decrypts a whole file. `None` unless it has an intact header with this key's name.
     pub(crate) fn decrypt_file(&self, stored: &[u8]) -> Option<Vec<u8>> {
-        let cipher = self.cipher_of(Header::read(stored)?)?;
+        let cipher = self.cipher_for(Header::parse(stored)?)?;
         let mut content = stored[HEADER_BYTES as usize..].to_vec();
         cipher.apply(0, &mut content);
         Some(content)
     }
 
     /// Whether the file accepts further commit batches.
-    pub(super) fn is_open(&self, header: Header) -> bool {
-        header.id.starts_with(&self.run) && !self.closed().contains(&header.id)
+    pub(super) fn accepts_appends(&self, header: Header) -> bool {
+        header.id.starts_with(&self.run_prefix) && !self.lock_closed_ids().contains(&header.id)
     }
 
     pub(super) fn close(&self, header: Header) {
-        if self.is_open(header) {
-            self.closed().insert(header.id);
+        if self.accepts_appends(header) {
+            self.lock_closed_ids().insert(header.id);
         }
     }
 
-    fn closed(&self) -> MutexGuard<'_, BTreeSet<[u8; 16]>> {
-        self.closed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_closed_ids(&self) -> MutexGuard<'_, BTreeSet<[u8; 16]>> {
+        self.closed_ids
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Header {
     /// Parses the start of a file. `None` unless one of the two copies is intact.
-    pub(super) fn read(start: &[u8]) -> Option<Header> {
+    pub(super) fn parse(start: &[u8]) -> Option<Header> {
         let copies = start
             .get(..HEADER_BYTES as usize)?
-            .as_chunks::<COPY_BYTES>()
+            .as_chunks::<HEADER_COPY_BYTES>()
             .0;
         copies.iter().find_map(|copy| {
             let (fields, crc) = copy.split_last_chunk()?;
@@ -183,7 +187,10 @@ impl FileCipher {
 impl trunkline_wal::Cipher for StoreKey {
     fn apply(&self, wal: u64, batch: u64, body: &mut [u8]) {
         let key = hmac::sign(&self.key, &wal.to_le_bytes());
-        let key: [u8; 32] = key.as_ref().try_into().expect("an HMAC-SHA-256 tag has 32 bytes");
+        let key: [u8; 32] = key
+            .as_ref()
+            .try_into()
+            .expect("an HMAC-SHA-256 tag has 32 bytes");
         let mut nonce = [0; 12];
         nonce[..8].copy_from_slice(&batch.to_le_bytes());
         ChaCha20::new(&key.into(), &nonce.into()).apply_keystream(body);

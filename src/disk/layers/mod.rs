@@ -15,9 +15,9 @@
 //! Invariant: the store's format declares layers before the first such file exists. Other stores
 //! pay nothing for them.
 
+mod compressed;
 mod encrypted;
 pub(super) mod keys;
-mod packed;
 pub(super) mod rewriting;
 pub(super) mod spare_headers;
 pub(super) mod sweep;
@@ -31,12 +31,12 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use trunkline_log::refill_erased;
+use trunkline_log::overwrite_erased_padding;
 
 pub(super) use encrypted::StoreKey;
 
 /// The raw bytes of a file as stored.
-pub(super) trait Stored {
+pub(super) trait RawFile {
     /// Reads a range. The result is shorter at the end of the file.
     fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>>;
     fn length(&self) -> io::Result<u64>;
@@ -45,16 +45,16 @@ pub(super) trait Stored {
 /// A file of a log, with its layers.
 #[derive(Debug)]
 pub(super) struct LogFile<S = File> {
-    stored: S,
+    raw: S,
     cipher: Option<FileCipher>,
     /// The uncompressed length, if the file is compressed.
-    packed: Option<u32>,
+    uncompressed_len: Option<u32>,
 }
 
 /// The error for a commit batch on a file that accepts no more. The log continues in a new file.
 pub(super) const CLOSED: ErrorKind = ErrorKind::ResourceBusy;
 
-impl Stored for File {
+impl RawFile for File {
     fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
         work::read(self, offset, bytes).map(Vec::from)
     }
@@ -64,59 +64,59 @@ impl Stored for File {
     }
 }
 
-impl<S: Stored> LogFile<S> {
+impl<S: RawFile> LogFile<S> {
     /// Detects the layers of an open file.
-    pub(super) fn of(store: &StoreDirectory, path: &Path, stored: S) -> io::Result<LogFile<S>> {
+    pub(super) fn detect(store: &StoreDirectory, path: &Path, raw: S) -> io::Result<LogFile<S>> {
         let cipher = None;
-        let packed = None;
-        let mut own = LogFile {
-            stored,
+        let uncompressed_len = None;
+        let mut file = LogFile {
+            raw,
             cipher,
-            packed,
+            uncompressed_len,
         };
         if !store.has_layers() {
-            return Ok(own);
+            return Ok(file);
         }
-        let mut start = own
-            .stored
-            .read_range(0, HEADER_BYTES + packed::HEAD_BYTES)?;
-        let mut header = Header::read(&start);
-        if header.is_none() && store.key().is_some() && !is_plain(&start) {
-            header = spare_headers::find(path, &own.stored)?;
+        let mut prefix = file
+            .raw
+            .read_range(0, HEADER_BYTES + compressed::HEAD_BYTES)?;
+        let mut header = Header::parse(&prefix);
+        if header.is_none() && store.key().is_some() && !is_plain(&prefix) {
+            header = spare_headers::find(path, &file.raw)?;
         }
         if let Some(header) = header {
-            let cipher = store.key().and_then(|key| key.cipher_of(header));
-            let cipher = cipher.ok_or_else(foreign)?;
-            start.drain(..HEADER_BYTES as usize);
-            cipher.apply(0, &mut start);
-            own.cipher = Some(cipher);
+            let cipher = store.key().and_then(|key| key.cipher_for(header));
+            let cipher = cipher.ok_or_else(foreign_file_error)?;
+            prefix.drain(..HEADER_BYTES as usize);
+            cipher.apply(0, &mut prefix);
+            file.cipher = Some(cipher);
         }
-        own.packed = packed::content_length(&start, &own)?;
-        Ok(own)
+        file.uncompressed_len = compressed::content_length(&prefix, &file)?;
+        Ok(file)
     }
 
     /// The length of the content.
     pub(super) fn length(&self) -> io::Result<u64> {
-        self.packed
+        self.uncompressed_len
             .map_or_else(|| self.decrypted_length(), |length| Ok(length.into()))
     }
 
     /// Reads a range of the content. The result is shorter at the end.
     pub(super) fn read(&self, offset: u32, bytes: u32) -> io::Result<Bytes> {
-        let content = match self.packed {
-            Some(length) => packed::read(self, length, offset, bytes)?,
-            None => self.decrypted(offset, bytes)?,
+        let content = match self.uncompressed_len {
+            Some(length) => compressed::read(self, length, offset, bytes)?,
+            None => self.read_decrypted(offset, bytes)?,
         };
         // If the content still starts with a layer's header, the file comes from another store.
         // Fail, because the log would mistake those bytes for corruption.
-        if offset == 0 && (Header::read(&content).is_some() || packed::is_head(&content)) {
-            return Err(foreign());
+        if offset == 0 && (Header::parse(&content).is_some() || compressed::is_head(&content)) {
+            return Err(foreign_file_error());
         }
-        Ok(READ_BUFFERS.lend(content))
+        Ok(READ_BUFFERS.share(content))
     }
 
-    fn decrypted(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
-        let mut content = self.stored.read_range(self.stored_offset(offset), bytes)?;
+    fn read_decrypted(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
+        let mut content = self.raw.read_range(self.stored_offset(offset), bytes)?;
         self.cipher
             .iter()
             .for_each(|cipher| cipher.apply(offset, &mut content));
@@ -125,13 +125,13 @@ impl<S: Stored> LogFile<S> {
 
     fn decrypted_length(&self) -> io::Result<u64> {
         Ok(self
-            .stored
+            .raw
             .length()?
             .saturating_sub(self.stored_offset(0).into()))
     }
 
-    pub(super) fn is_packed(&self) -> bool {
-        self.packed.is_some()
+    pub(super) fn is_compressed(&self) -> bool {
+        self.uncompressed_len.is_some()
     }
 
     /// Encrypts, in place, the content bytes at `offset`. The result belongs at
@@ -150,10 +150,10 @@ impl<S: Stored> LogFile<S> {
 
 /// Whether the stored bytes start like those of an unencrypted file.
 fn is_plain(start: &[u8]) -> bool {
-    packed::is_unpacked(start) || packed::is_head(start)
+    compressed::is_uncompressed(start) || compressed::is_head(start)
 }
 
-fn foreign() -> io::Error {
+fn foreign_file_error() -> io::Error {
     io::Error::other("it is an encrypted or compressed file of another store")
 }
 
@@ -163,7 +163,7 @@ impl LogFile {
         path: &Path,
         will_write: bool,
     ) -> io::Result<LogFile> {
-        LogFile::of(
+        LogFile::detect(
             store,
             path,
             OpenOptions::new().read(true).write(will_write).open(path)?,
@@ -171,41 +171,39 @@ impl LogFile {
     }
 
     /// Creates or truncates a file, encrypted if there is a key. Only a file that
-    /// `takes_commit_batches` can be a log's open segment.
+    /// `is_appendable` can be a log's open segment.
     pub(super) fn create(
         key: Option<&StoreKey>,
         path: &Path,
-        takes_commit_batches: bool,
+        is_appendable: bool,
     ) -> io::Result<LogFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        let stored = options.mode(0o600).open(path)?;
-        let cipher = key
-            .map(|key| key.new_cipher(takes_commit_batches))
-            .transpose()?;
+        let raw = options.mode(0o600).open(path)?;
+        let cipher = key.map(|key| key.new_cipher(is_appendable)).transpose()?;
         if let Some(cipher) = &cipher {
-            stored.write_all_at(&cipher.header.to_bytes(), 0)?;
+            raw.write_all_at(&cipher.header.to_bytes(), 0)?;
         }
         Ok(LogFile {
-            stored,
+            raw,
             cipher,
-            packed: None,
+            uncompressed_len: None,
         })
     }
 
     pub(super) fn file(&self) -> &File {
-        &self.stored
+        &self.raw
     }
 
     /// Fails with [`CLOSED`] unless a commit batch may be appended. A keystream position must not
     /// be reused, and an earlier process may have written more than the file now holds.
-    pub(super) fn check_open(&self, store: &StoreDirectory) -> io::Result<()> {
+    pub(super) fn check_appendable(&self, store: &StoreDirectory) -> io::Result<()> {
         let is_open = |key: &StoreKey| {
             self.cipher
                 .as_ref()
-                .is_some_and(|it| key.is_open(it.header))
+                .is_some_and(|cipher| key.accepts_appends(cipher.header))
         };
-        if self.packed.is_none() && store.key().is_none_or(is_open) {
+        if self.uncompressed_len.is_none() && store.key().is_none_or(is_open) {
             Ok(())
         } else {
             Err(CLOSED.into())
@@ -216,46 +214,52 @@ impl LogFile {
     pub(super) fn allocate(&self, bytes: u32) -> io::Result<()> {
         match self.cipher {
             Some(_) => Ok(()),
-            None => work::allocate(&self.stored, bytes),
+            None => work::allocate(&self.raw, bytes),
         }
     }
 
-    /// Writes `pieces` consecutively, starting at `offset`.
-    pub(super) fn write(&self, offset: u32, pieces: &[Bytes]) -> io::Result<()> {
-        assert!(self.packed.is_none(), "a file is unpacked for a write");
+    /// Writes `chunks` consecutively, starting at `offset`.
+    pub(super) fn write(&self, offset: u32, chunks: &[Bytes]) -> io::Result<()> {
+        assert!(
+            self.uncompressed_len.is_none(),
+            "a file is unpacked for a write"
+        );
         if self.cipher.is_some() {
-            let mut bytes = pieces.concat();
-            let mut filled = Ok(());
+            let mut bytes = chunks.concat();
+            let mut fill_result = Ok(());
             // If this write erases a message, replace its zero padding with random bytes. Encrypted
             // zeros would reveal the keystream, and so the erased message.
-            refill_erased(&mut bytes, offset, |content| {
-                filled = encrypted::fill(content)
+            overwrite_erased_padding(&mut bytes, offset, |content| {
+                fill_result = encrypted::fill_random(content)
             });
-            return filled.and_then(|()| self.write_whole(offset, &mut bytes));
+            return fill_result.and_then(|()| self.encrypt_and_write(offset, &mut bytes));
         }
         let mut offset = u64::from(offset);
-        for piece in pieces {
-            self.stored.write_all_at(piece, offset)?;
-            offset += piece.len() as u64;
+        for chunk in chunks {
+            self.raw.write_all_at(chunk, offset)?;
+            offset += chunk.len() as u64;
         }
         Ok(())
     }
 
     /// Encrypts `bytes` in place, and writes them.
-    fn write_whole(&self, offset: u32, bytes: &mut [u8]) -> io::Result<()> {
+    fn encrypt_and_write(&self, offset: u32, bytes: &mut [u8]) -> io::Result<()> {
         self.encrypt(offset, bytes);
-        self.stored
+        self.raw
             .write_all_at(bytes, self.stored_offset(offset).into())
     }
 
     pub(super) fn truncate(&self, store: &StoreDirectory, bytes: u32) -> io::Result<()> {
-        assert!(self.packed.is_none(), "a file is unpacked for a cut");
+        assert!(
+            self.uncompressed_len.is_none(),
+            "a file is unpacked for a cut"
+        );
         if let Some((key, cipher)) = store.key().zip(self.cipher.as_ref())
             && self.length()? > bytes.into()
         {
             key.close(cipher.header);
         }
-        self.stored.set_len(self.stored_offset(bytes).into())
+        self.raw.set_len(self.stored_offset(bytes).into())
     }
 }
 

@@ -9,7 +9,7 @@
 //! stale spares.
 
 use super::encrypted::Header;
-use super::{HEADER_BYTES, Stored};
+use super::{HEADER_BYTES, RawFile};
 use crate::directory::StoreDirectory;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -17,13 +17,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use trunkline_log::FileNumber;
 
-const ENDING: &str = ".id";
+const SUFFIX: &str = ".id";
 /// Read size when checking whether a file contains only zeros.
 const SLICE_BYTES: u32 = 64 << 10;
 
 /// Whether an entry of a stream's directory is a spare.
-pub(crate) fn is_file(name: &str) -> bool {
-    name.strip_suffix(ENDING).is_some_and(is_segment)
+pub(crate) fn is_spare_file(name: &str) -> bool {
+    name.strip_suffix(SUFFIX).is_some_and(is_segment)
 }
 
 /// Whether `name` is a segment, including one that was renamed because it is damaged.
@@ -35,26 +35,26 @@ fn is_segment(name: &str) -> bool {
 /// The path of a file's spare. `None` unless the file is a segment.
 fn path_of(file: &Path) -> Option<PathBuf> {
     let name = file.file_name()?.to_str().filter(|name| is_segment(name))?;
-    Some(file.with_file_name(format!("{name}{ENDING}")))
+    Some(file.with_file_name(format!("{name}{SUFFIX}")))
 }
 
 fn read(file: &Path) -> io::Result<Option<Header>> {
     match path_of(file).map(File::open) {
         None => Ok(None),
         Some(Err(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Some(spare) => Ok(Header::read(&spare?.read_range(0, HEADER_BYTES)?)),
+        Some(spare) => Ok(Header::parse(&spare?.read_range(0, HEADER_BYTES)?)),
     }
 }
 
 /// Returns the spare header for a file that has lost its own.
-pub(super) fn find(file: &Path, stored: &impl Stored) -> io::Result<Option<Header>> {
+pub(super) fn find(file: &Path, raw_file: &impl RawFile) -> io::Result<Option<Header>> {
     let Some(header) = read(file)? else {
         return Ok(None);
     };
     // A crash can leave a file that was never written full of zeros. Such a file has nothing to
     // decrypt, so the spare is returned only if some byte is nonzero.
     for offset in (HEADER_BYTES..u32::MAX).step_by(SLICE_BYTES as usize) {
-        match stored.read_range(offset, SLICE_BYTES)? {
+        match raw_file.read_range(offset, SLICE_BYTES)? {
             slice if slice.is_empty() => break,
             slice if slice.iter().any(|byte| *byte != 0) => return Ok(Some(header)),
             _ => {}
@@ -64,11 +64,11 @@ pub(super) fn find(file: &Path, stored: &impl Stored) -> io::Result<Option<Heade
 }
 
 /// Writes the spare for a new or rewritten segment.
-pub(crate) fn renew(store: &StoreDirectory, file: &Path) {
+pub(crate) fn refresh(store: &StoreDirectory, file: &Path) {
     if store.key().is_some()
         && path_of(file).is_some()
-        && let Ok(start) = File::open(file).and_then(|it| it.read_range(0, HEADER_BYTES))
-        && let Some(header) = Header::read(&start)
+        && let Ok(start) = File::open(file).and_then(|opened| opened.read_range(0, HEADER_BYTES))
+        && let Some(header) = Header::parse(&start)
     {
         save(file, header);
     }
@@ -76,8 +76,8 @@ pub(crate) fn renew(store: &StoreDirectory, file: &Path) {
 
 /// Writes a segment's spare, unless it already matches `header`.
 pub(super) fn save(file: &Path, header: Header) {
-    let is_there = || read(file).is_ok_and(|spare| spare == Some(header));
-    if let Some(path) = path_of(file).filter(|_| !is_there()) {
+    let is_current = || read(file).is_ok_and(|spare| spare == Some(header));
+    if let Some(path) = path_of(file).filter(|_| !is_current()) {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
         let spare = options.open(path);
@@ -86,7 +86,7 @@ pub(super) fn save(file: &Path, header: Header) {
 }
 
 /// Renames the spare along with its segment, or removes it if `to` is `None`.
-pub(crate) fn follow(store: &StoreDirectory, file: &Path, to: Option<&Path>) {
+pub(crate) fn move_with_segment(store: &StoreDirectory, file: &Path, to: Option<&Path>) {
     if let Some(path) = store.key().and_then(|_| path_of(file)) {
         drop(match to.and_then(path_of) {
             Some(to) => fs::rename(path, to),

@@ -8,8 +8,8 @@
 //! prevent startup. Its stream reports the error.
 
 use super::encrypted::Header;
-use super::keys::HAS_PLAIN;
-use super::{HEADER_BYTES, Stored, is_plain, rewriting, spare_headers};
+use super::keys::PLAINTEXT_MARKER;
+use super::{HEADER_BYTES, RawFile, is_plain, rewriting, spare_headers};
 use crate::directory::StoreDirectory;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -34,52 +34,52 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
         return Ok(());
     }
     let root = store.path();
-    let is_first_key = root.join(HAS_PLAIN).exists();
-    let mut plain = Vec::new();
-    for files in files_of_logs(root) {
+    let is_initial_encryption = root.join(PLAINTEXT_MARKER).exists();
+    let mut plaintext_files = Vec::new();
+    for files in list_all_log_files(root) {
         let files = match files {
-            Err(error) if is_first_key => return Err(failure(root, &error)),
+            Err(error) if is_initial_encryption => return Err(failure_message(root, &error)),
             files => files.unwrap_or_default(),
         };
-        let mut has_plain = is_first_key;
+        let mut has_plaintext = is_initial_encryption;
         for path in &files {
-            has_plain |= repair_header(path, logger).unwrap_or(false);
+            has_plaintext |= repair_header(path, logger).unwrap_or(false);
             progress::advance();
         }
         // If one file is plaintext, queue all files of the directory, because a damaged plaintext
         // file may not be recognisable as such.
-        plain.extend(files.into_iter().filter(|_| has_plain));
+        plaintext_files.extend(files.into_iter().filter(|_| has_plaintext));
     }
-    if plain.is_empty() && !is_first_key {
+    if plaintext_files.is_empty() && !is_initial_encryption {
         return Ok(());
     }
     let mut bytes = 0;
-    for (done, path) in plain.iter().enumerate() {
-        let before = bytes;
-        let all = plain.len();
+    for (done, path) in plaintext_files.iter().enumerate() {
+        let bytes_before = bytes;
+        let total = plaintext_files.len();
         match rewriting::encrypt(store, path) {
-            Ok(own) => bytes += own,
-            Err(error) if is_first_key => return Err(failure(path, &error)),
-            Err(error) => logger.log(Record::new(Level::Error, failure(path, &error))),
+            Ok(written) => bytes += written,
+            Err(error) if is_initial_encryption => return Err(failure_message(path, &error)),
+            Err(error) => logger.log(Record::new(Level::Error, failure_message(path, &error))),
         }
-        if before.div_ceil(PROGRESS_LOG_BYTES) < bytes.div_ceil(PROGRESS_LOG_BYTES) {
-            let text = format!("Encrypting the files of the store: {done} of {all} are done");
+        if bytes_before.div_ceil(PROGRESS_LOG_BYTES) < bytes.div_ceil(PROGRESS_LOG_BYTES) {
+            let text = format!("Encrypting the files of the store: {done} of {total} are done");
             logger.log(Record::new(Level::Info, text));
         }
         progress::advance();
     }
     let finish = || -> io::Result<()> {
         rustix::fs::syncfs(File::open(root)?)?;
-        if is_first_key {
-            fs::remove_file(root.join(HAS_PLAIN))
+        if is_initial_encryption {
+            fs::remove_file(root.join(PLAINTEXT_MARKER))
         } else {
             Ok(())
         }
     };
-    finish().map_err(|error| failure(root, &error))
+    finish().map_err(|error| failure_message(root, &error))
 }
 
-fn failure(path: &Path, error: &io::Error) -> String {
+fn failure_message(path: &Path, error: &io::Error) -> String {
     let advice = ownership::advice(path, error);
     format!("Could not encrypt {}: {error}{advice}", path.display())
 }
@@ -91,67 +91,70 @@ fn repair_header(path: &Path, logger: &Logger) -> io::Result<bool> {
     if is_plain(&start) {
         return Ok(true);
     }
-    if let Some(header) = Header::read(&start) {
+    if let Some(header) = Header::parse(&start) {
         spare_headers::save(path, header);
     } else if let Some(header) = spare_headers::find(path, &file)? {
         let file = OpenOptions::new().write(true).open(path)?;
         file.write_all_at(&header.to_bytes(), 0)?;
-        let shown = path.display();
-        let text = format!("Store: {shown} had lost its header, which was restored from a copy");
+        let path_display = path.display();
+        let text =
+            format!("Store: {path_display} had lost its header, which was restored from a copy");
         logger.log(Record::new(Level::Warn, text));
     }
     Ok(false)
 }
 
 /// Whether startup would encrypt files in a stream's directory.
-pub(crate) fn has_plain_files(store: &StoreDirectory, stream: &Path) -> bool {
-    store.key().is_some() && has_file(&files_of_log(stream).unwrap_or_default(), is_plain)
+pub(crate) fn has_plaintext_files(store: &StoreDirectory, stream: &Path) -> bool {
+    store.key().is_some() && any_file(&list_log_files(stream).unwrap_or_default(), is_plain)
 }
 
 /// Whether any readable file in the store is encrypted.
 pub(super) fn has_encrypted_files(store: &Path) -> bool {
-    let mut logs = files_of_logs(store).into_iter().flatten();
-    logs.any(|files| has_file(&files, |start| Header::read(start).is_some()))
+    let mut logs = list_all_log_files(store).into_iter().flatten();
+    logs.any(|files| any_file(&files, |start| Header::parse(start).is_some()))
 }
 
-fn has_file(files: &[PathBuf], begins_so: impl Fn(&[u8]) -> bool) -> bool {
+fn any_file(files: &[PathBuf], header_matches: impl Fn(&[u8]) -> bool) -> bool {
     let start = |path: &PathBuf| File::open(path)?.read_range(0, HEADER_BYTES);
     files
         .iter()
-        .any(|path| start(path).is_ok_and(|start| begins_so(&start)))
+        .any(|path| start(path).is_ok_and(|start| header_matches(&start)))
 }
 
 /// Lists the files subject to encryption, grouped by directory, including directories that were set
 /// aside.
-fn files_of_logs(store: &Path) -> Vec<io::Result<Vec<PathBuf>>> {
-    let accounts = match inside(store) {
+fn list_all_log_files(store: &Path) -> Vec<io::Result<Vec<PathBuf>>> {
+    let accounts = match list_dir(store) {
         Ok(accounts) => accounts,
         Err(error) => return vec![Err(error)],
     };
     let mut logs = Vec::new();
     for account in accounts {
-        match inside(&account.join("streams")) {
-            Ok(streams) => logs.extend(streams.iter().map(|stream| files_of_log(stream))),
+        match list_dir(&account.join("streams")) {
+            Ok(streams) => logs.extend(streams.iter().map(|stream| list_log_files(stream))),
             Err(error) => logs.push(Err(error)),
         }
     }
     logs
 }
 
-fn files_of_log(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut files = inside(directory)?;
+fn list_log_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = list_dir(directory)?;
     files.retain(|path| {
-        let whole = path.file_name().unwrap_or_default().to_string_lossy();
-        let name = whole.split_once(".damaged-").map_or(&*whole, |it| it.0);
+        let full_name = path.file_name().unwrap_or_default().to_string_lossy();
+        let name = full_name
+            .split_once(".damaged-")
+            .map_or(&*full_name, |parts| parts.0);
         let number = FileNumber::parse(name).or_else(|| FileNumber::parse_index(name));
         number.is_some_and(|number| number != FileNumber::END_MARK)
-            && !spare_headers::is_file(&whole)
+            && !spare_headers::is_spare_file(&full_name)
     });
     progress::advance();
     Ok(files)
 }
 
-fn inside(path: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     if path.is_dir() {
         fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect()
     } else {

@@ -19,7 +19,7 @@ fn open(scratch: &Scratch, cipher: Option<StoreCipher>) -> StoreDirectory {
 /// Creates a 200 kB segment that compresses well, except for its third frame.
 fn segment(store: &StoreDirectory) -> (PathBuf, Vec<u8>) {
     let mut content = b"TRKLSEG some text ".repeat(11_111);
-    encrypted::fill(&mut content[64 << 10..96 << 10]).unwrap();
+    encrypted::fill_random(&mut content[64 << 10..96 << 10]).unwrap();
     let path = store.path().join("00000001.seg");
     let file = LogFile::create(store.key(), &path, true).unwrap();
     let (one, other) = content.split_at(77);
@@ -34,12 +34,12 @@ fn expensive_any_range_reads_as_it_was_written() {
         let scratch = Scratch::new("layers");
         let store = open(&scratch, cipher);
         let (path, content) = segment(&store);
-        for rewrite in [rewriting::pack, rewriting::unpack] {
+        for rewrite in [rewriting::compress, rewriting::decompress] {
             rewrite(&store, &path).unwrap();
             let file = LogFile::open(&store, &path, false).unwrap();
             let stored = fs::read(&path).unwrap();
             assert_eq!(file.length().unwrap(), content.len() as u64);
-            assert_eq!(stored.len() < content.len() / 2, file.is_packed());
+            assert_eq!(stored.len() < content.len() / 2, file.is_compressed());
             assert_eq!(
                 memchr::memmem::find(&stored, b"some text").is_none(),
                 cipher.is_some()
@@ -58,7 +58,7 @@ fn expensive_a_damaged_byte_costs_two_frames_at_most() {
         let scratch = Scratch::new("frames");
         let store = open(&scratch, cipher);
         let (path, content) = segment(&store);
-        rewriting::pack(&store, &path).unwrap();
+        rewriting::compress(&store, &path).unwrap();
         let stored = fs::read(&path).unwrap();
         for at in (0..200).chain((200..stored.len()).step_by(997)) {
             let mut damaged = stored.clone();
@@ -85,7 +85,7 @@ fn no_commit_batch_goes_where_a_cipher_may_have_been() {
     let is_open = |store: &StoreDirectory, path| {
         LogFile::open(store, path, true)
             .unwrap()
-            .check_open(store)
+            .check_appendable(store)
             .is_ok()
     };
     let (path, content) = segment(&store);

@@ -9,9 +9,9 @@
 //! Invariant: a Raft log is replaced only while a WAL still holds the same member's state. After a
 //! kill at any step, this version can therefore still start, and the command can be rerun.
 
-use super::check::{Files, check_log};
-use super::copying::{failure, list_all_or_fail, random};
-use super::detach::{open, run_file_ops, stuck, sync};
+use super::check::{LogFiles, check_log};
+use super::copying::{list_all_or_fail, path_error, random};
+use super::detach::{open_log, run_file_ops, stuck_message, sync};
 use super::staging;
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
@@ -32,7 +32,7 @@ use trunkline_wal::Member;
 
 /// The release that must be able to open the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum TargetRelease {
     /// Release 0.3.
     WithoutWal,
     /// Release 0.4.
@@ -41,7 +41,7 @@ pub enum Target {
     WithoutUnsyncedBatches,
 }
 
-/// Downgrades the store in `parent`, passing each report line to `say`. Returns whether the store
+/// Downgrades the store in `parent`, passing each report line to `print`. Returns whether the store
 /// kept all the data that the server had.
 ///
 /// # Errors
@@ -49,14 +49,16 @@ pub enum Target {
 pub fn run(
     parent: &Path,
     keys: &StoreKeys,
-    target: Target,
-    say: &mut dyn FnMut(&str),
+    target: TargetRelease,
+    print: &mut dyn FnMut(&str),
 ) -> Result<bool, String> {
-    let mut store = StoreDirectory::take_over(parent, keys)?;
+    let mut store = StoreDirectory::open_for_update(parent, keys)?;
     let root = store.path().to_owned();
-    if target == Target::WithoutWal && store.has_further_stores() {
-        let streams = store.list().map_err(failure(&root))?.streams;
-        let mut names = streams.iter().map(|found| &found.directory.stream);
+    if target == TargetRelease::WithoutWal && store.has_extra_session_stores() {
+        let streams = store.list().map_err(path_error(&root))?.streams;
+        let mut names = streams
+            .iter()
+            .map(|stream_listing| &stream_listing.directory.stream);
         if store.is_replicated() || names.any(|name| extra_store_index(name).is_some()) {
             return Err(format!(
                 "{} cannot be downgraded: an account has had several MQTT session stores, which \
@@ -65,32 +67,34 @@ pub fn run(
             ));
         }
     }
-    if target == Target::WithoutWal {
+    if target == TargetRelease::WithoutWal {
         reject_key_order(&store)?;
     }
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
-    let result = empty_wals(&store, &logger)
-        .and_then(|is_whole| mark_ends(&store, &logger).map(|()| is_whole));
+    let result = drain_wals(&store, &logger)
+        .and_then(|is_complete| write_end_marks(&store, &logger).map(|()| is_complete));
     logger.flush_and_stop();
-    let is_whole = result?;
-    store.disable_unsynced_batches().map_err(failure(&root))?;
-    if target == Target::WithoutUnsyncedBatches {
+    let is_complete = result?;
+    store
+        .disable_unsynced_batches()
+        .map_err(path_error(&root))?;
+    if target == TargetRelease::WithoutUnsyncedBatches {
         let root = root.display();
-        say(&format!("Releases 0.5 and 0.6 can use {root} now"));
-        return Ok(is_whole);
+        print(&format!("Releases 0.5 and 0.6 can use {root} now"));
+        return Ok(is_complete);
     }
-    if target == Target::WithoutEarlyLogs {
-        store.disable_early_logs().map_err(failure(&root))?;
-        say(&format!("Release 0.4 can use {} now", root.display()));
-        return Ok(is_whole);
+    if target == TargetRelease::WithoutEarlyLogs {
+        store.disable_early_logs().map_err(path_error(&root))?;
+        print(&format!("Release 0.4 can use {} now", root.display()));
+        return Ok(is_complete);
     }
-    let number = store.disable_wal().map_err(failure(&root))?;
-    say(&format!(
-        "{} now has the format {number}, without a write-ahead log. A version that knows the \
+    let format_number = store.disable_wal().map_err(path_error(&root))?;
+    print(&format!(
+        "{} now has the format {format_number}, without a write-ahead log. A version that knows the \
          formats 1 to 10 can use it",
         root.display()
     ));
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
 /// Rejects a store with a consumer that orders by key, because release 0.3 cannot read such a
@@ -98,16 +102,16 @@ pub fn run(
 fn reject_key_order(store: &StoreDirectory) -> Result<(), String> {
     let root = store.path();
     let replay = &Replay::read(store)?;
-    let streams = store.list().map_err(failure(root))?.streams;
-    for found in streams
+    let streams = store.list().map_err(path_error(root))?.streams;
+    for stream_listing in streams
         .into_iter()
         .filter(|it| !store.is_internal(&it.directory))
     {
-        let account = found.directory.account.clone();
-        let path = &store.of(&found.directory);
+        let account = stream_listing.directory.account.clone();
+        let path = &store.stream_path(&stream_listing.directory);
         let opened = check_log(
-            found,
-            Files {
+            stream_listing,
+            LogFiles {
                 store,
                 path,
                 replay,
@@ -131,7 +135,7 @@ fn reject_key_order(store: &StoreDirectory) -> Result<(), String> {
 }
 
 /// Replays and removes the WALs. Returns whether they were intact.
-fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
+fn drain_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let root = store.path();
     let mut replay = Replay::read(store)?;
     if replay
@@ -147,42 +151,44 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
         ));
     }
     replay.perform(store, logger)?;
-    let mut is_whole = replay.faults().next().is_none();
+    let mut is_complete = replay.problems().next().is_none();
     if store.is_replicated() {
-        is_whole &= write_raft_logs(store, &replay.wal.members, logger)?;
-        chown_to_store_owner(store, &store.of_account(RAFT_ACCOUNT))?;
+        is_complete &= write_raft_logs(store, &replay.wal.members, logger)?;
+        chown_to_store_owner(store, &store.account_path(RAFT_ACCOUNT))?;
     }
     sync(root)?;
     let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
-    removed.map(|()| is_whole).map_err(failure(root))
+    removed.map(|()| is_complete).map_err(path_error(root))
 }
 
 /// Writes the end marks that are missing after a crash. Earlier releases accept unsynced batches
 /// only if a later batch or an end mark shows that those batches are durable.
-fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
+fn write_end_marks(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     if !store.has_unsynced_batches() {
         return Ok(());
     }
-    for found in list_all_or_fail(store)?.streams {
-        let path = store.of(&found.directory);
-        let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
-        if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
+    for stream_listing in list_all_or_fail(store)?.streams {
+        let path = store.stream_path(&stream_listing.directory);
+        let end_mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
+        if store.is_internal(&stream_listing.directory)
+            || ends_at_mark(&end_mark, &stream_listing.files)
+        {
             continue;
         }
-        let mut log = open(store, found, logger)?.log;
-        log.upkeep().mark_end();
-        let worked = run_file_ops(store, &mut log, logger);
+        let mut log = open_log(store, stream_listing, logger)?.log;
+        log.maintenance().request_end_mark();
+        let outcome = run_file_ops(store, &mut log, logger);
         chown_to_store_owner(store, &path)?;
-        worked.ok_or_else(|| stuck(&path))?;
+        outcome.ok_or_else(|| stuck_message(&path))?;
     }
     sync(store.path())
 }
 
 /// When running as root, changes the owner of the files under `path` to the store's owner.
 fn chown_to_store_owner(store: &StoreDirectory, path: &Path) -> Result<(), String> {
-    let owner = store.path().metadata().map_err(failure(store.path()))?;
+    let owner = store.path().metadata().map_err(path_error(store.path()))?;
     if rustix::process::geteuid().is_root() && owner.uid() != 0 && path.exists() {
-        staging::hand_over(path, owner.uid(), owner.gid()).map_err(failure(path))?;
+        staging::chown_recursive(path, owner.uid(), owner.gid()).map_err(path_error(path))?;
     }
     Ok(())
 }
@@ -195,40 +201,43 @@ fn write_raft_logs(
     logger: &Logger,
 ) -> Result<bool, String> {
     let root = store.path();
-    let listed = store.list().map_err(failure(root))?;
-    if let Some((path, error)) = listed.unreadable.into_iter().next() {
-        return Err(failure(&path)(error));
+    let listing = store.list().map_err(path_error(root))?;
+    if let Some((path, error)) = listing.unreadable.into_iter().next() {
+        return Err(path_error(&path)(error));
     }
-    let old = raft_logs::read_all(store, &Replay::default());
-    let old = old.map_err(|(path, error)| failure(&path)(error))?;
+    let legacy_members = raft_logs::read_all(store, &Replay::default());
+    let legacy_members = legacy_members.map_err(|(path, error)| path_error(&path)(error))?;
     // Whether the stream already has a Raft log with the same content as its member in the WAL.
-    let is_current = |stream: u64| {
-        let member = old.get(&stream).and_then(Option::as_ref);
+    let has_current_log = |stream: u64| {
+        let member = legacy_members.get(&stream).and_then(Option::as_ref);
         member.is_some() && member == members.get(&stream)
     };
-    for directory in raft_logs::list(store).map_err(failure(root))? {
-        let path = store.of(&directory);
-        if !is_current(LogId::of_directory(&directory).stream().0) {
-            store.remove(&path).map_err(failure(&path))?;
+    for directory in raft_logs::list(store).map_err(path_error(root))? {
+        let path = store.stream_path(&directory);
+        if !has_current_log(LogId::from_directory(&directory).stream().0) {
+            store.remove(&path).map_err(path_error(&path))?;
         }
     }
-    let streams = listed.streams.iter().map(|found| &found.directory);
+    let streams = listing
+        .streams
+        .iter()
+        .map(|stream_listing| &stream_listing.directory);
     let streams = streams.filter(|directory| !store.is_internal(directory));
     let names = streams.map(|directory| (directory.number, directory.stream.as_str()));
     let names: BTreeMap<u64, &str> = names.chain([(StreamId::CATALOG.0, CATALOG_NAME)]).collect();
-    let mut is_whole = true;
+    let mut is_complete = true;
     for (stream, name) in names {
-        let Some(member) = members.get(&stream).filter(|_| !is_current(stream)) else {
+        let Some(member) = members.get(&stream).filter(|_| !has_current_log(stream)) else {
             continue;
         };
         let directory = legacy_logs::directory_for(name, stream);
-        let path = store.of(&directory);
+        let path = store.stream_path(&directory);
         let seed = random().map_err(|_| "Could not get random bytes".to_owned())?;
         let mut log = Log::in_files(directory, 1, u64::from_le_bytes(seed));
-        is_whole &= legacy_logs::write(member, &mut log);
+        is_complete &= legacy_logs::write(member, &mut log);
         log.flush();
-        let worked = run_file_ops(store, &mut log, logger);
-        if worked.is_none() || log.durable() != log.end() {
+        let outcome = run_file_ops(store, &mut log, logger);
+        if outcome.is_none() || log.durable() != log.end() {
             return Err(format!(
                 "Could not write {}. Free space on the disk if it is full, or remove the cause \
                  that is named above, and run the command again. Do not remove anything from the \
@@ -237,5 +246,5 @@ fn write_raft_logs(
             ));
         }
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }

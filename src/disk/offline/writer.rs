@@ -1,9 +1,9 @@
 //! Writes a new stream through its log, as a server does, but without fsyncs.
 
-use super::copying::{Failure, failure, random};
+use super::copying::{CopyError, path_error, random};
 use crate::directory::StoreDirectory;
 use crate::linked;
-use crate::work::{self, Syncs};
+use crate::work::{self, SyncMode};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_jetstream::config::{Compression, StreamConfig};
@@ -17,7 +17,7 @@ pub struct StreamWriter<'a> {
     store: &'a StoreDirectory,
     path: PathBuf,
     log: Log,
-    bytes_max: u64,
+    stream_bytes_max: u64,
 }
 
 impl<'a> StreamWriter<'a> {
@@ -25,66 +25,70 @@ impl<'a> StreamWriter<'a> {
         store: &'a StoreDirectory,
         directory: StreamDirectory,
         config: &StreamConfig,
-    ) -> Result<StreamWriter<'a>, Failure> {
-        let path = store.of(&directory);
+    ) -> Result<StreamWriter<'a>, CopyError> {
+        let path = store.stream_path(&directory);
         let mut log = Log::in_files(Arc::new(directory), 1, u64::from_le_bytes(random()?));
         log.cache().pin_index(Pinned::Nothing);
-        log.upkeep()
-            .set_packing(config.compression == Compression::S2);
+        log.maintenance()
+            .set_compression(config.compression == Compression::S2);
         Ok(StreamWriter {
             store,
             path,
             log,
-            bytes_max: StreamConfig::limit(config.max_bytes).unwrap_or(u64::MAX),
+            stream_bytes_max: StreamConfig::limit(config.max_bytes).unwrap_or(u64::MAX),
         })
     }
 
-    pub fn append(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure> {
+    pub fn append(
+        &mut self,
+        sequence: Sequence,
+        message: &NewMessage<'_>,
+    ) -> Result<(), CopyError> {
         self.log.apply(&Change::Append(sequence, *message));
-        if self.log.waiting_bytes() < COMMIT_BATCH_BYTES {
+        if self.log.pending_bytes() < COMMIT_BATCH_BYTES {
             Ok(())
         } else {
-            self.work(false)
+            self.run_file_ops(false)
         }
     }
 
     /// Lets `save` add its final changes to the log, writes them, and closes the log. Returns the
     /// stream's directory.
-    pub fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
+    pub fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, CopyError> {
         save(&mut self.log);
-        self.work(false)?;
-        self.log.upkeep().mark_end();
-        self.work(true)?;
+        self.run_file_ops(false)?;
+        self.log.maintenance().request_end_mark();
+        self.run_file_ops(true)?;
         Ok(self.path.clone())
     }
 
-    /// Writes all changes, and executes the log's other file operations. With `is_end`, also writes
-    /// a checkpoint.
-    fn work(&mut self, is_end: bool) -> Result<(), Failure> {
-        self.log.fit_segments(self.bytes_max, false);
+    /// Writes all changes, and executes the log's other file operations. With `is_final`, also
+    /// writes a checkpoint.
+    fn run_file_ops(&mut self, is_final: bool) -> Result<(), CopyError> {
+        self.log.choose_segment_size(self.stream_bytes_max, false);
         self.log.flush();
         loop {
-            let mut orders = Vec::new();
-            let mut failed = None;
-            self.log.take_orders(&mut orders);
-            if is_end && self.log.wants_checkpoint() {
+            let mut requests = Vec::new();
+            let mut first_error = None;
+            self.log.take_requests(&mut requests);
+            if is_final && self.log.needs_checkpoint() {
                 // The empty callback omits the state that a running stream derives from its
                 // messages. The server then rebuilds message ids, lifetimes and schedules from the
                 // messages.
                 self.log.checkpointer().write(&mut |_, _| {});
-                self.log.take_orders(&mut orders);
+                self.log.take_requests(&mut requests);
             }
-            if orders.is_empty() {
+            if requests.is_empty() {
                 return Ok(());
             }
-            for chain in linked::chains(orders) {
-                let report = |path: &Path, error| failed = Some(failure(path)(error));
-                let results = work::perform(self.store, Syncs::ByCaller, chain, report);
-                if let Some(why) = failed.take() {
-                    return Err(Failure::Target(why));
+            for chain in linked::chains(requests) {
+                let report = |path: &Path, error| first_error = Some(path_error(path)(error));
+                let results = work::perform(self.store, SyncMode::ByCaller, chain, report);
+                if let Some(reason) = first_error.take() {
+                    return Err(CopyError::Target(reason));
                 }
                 for (ticket, result) in results {
-                    self.log.completed(ticket, result);
+                    self.log.handle_completion(ticket, result);
                 }
             }
         }

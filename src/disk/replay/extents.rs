@@ -60,23 +60,23 @@ impl Extents {
     /// Writes all extents to their segments, and fsyncs them. An error includes the file's path.
     pub(super) fn make_durable(&self, store: &Path) -> Result<(), (PathBuf, io::Error)> {
         let files: Vec<_> = self.0.iter().collect();
-        let apply_all = |files: &[(&Vec<u8>, &Vec<Extent>)]| {
+        let write_files = |files: &[(&Vec<u8>, &Vec<Extent>)]| {
             files.iter().try_for_each(|(path, extents)| {
-                let path = path_in(store, path);
-                apply(&path, extents).map_err(|error| (path, error))
+                let path = resolve_path(store, path);
+                write_extents(&path, extents).map_err(|error| (path, error))
             })
         };
-        let mut shares = files.chunks(files.len().div_ceil(THREADS).max(FILES_PER_THREAD_MIN));
-        let own = shares.next().unwrap_or_default();
+        let mut batches = files.chunks(files.len().div_ceil(THREADS).max(FILES_PER_THREAD_MIN));
+        let local_batch = batches.next().unwrap_or_default();
         thread::scope(|scope| {
             let mut threads = Vec::new();
-            for share in shares {
-                match thread::Builder::new().spawn_scoped(scope, move || apply_all(share)) {
+            for batch in batches {
+                match thread::Builder::new().spawn_scoped(scope, move || write_files(batch)) {
                     Ok(thread) => threads.push(thread),
-                    Err(_) => apply_all(share)?,
+                    Err(_) => write_files(batch)?,
                 }
             }
-            apply_all(own)?;
+            write_files(local_batch)?;
             let mut threads = threads.into_iter();
             threads.try_for_each(|thread| thread.join().expect("a panic ends the process"))
         })
@@ -84,14 +84,14 @@ impl Extents {
 }
 
 /// Resolves a key of `Extents` to a path.
-pub(super) fn path_in(store: &Path, name: &[u8]) -> PathBuf {
-    store.join(OsStr::from_bytes(name))
+pub(super) fn resolve_path(store: &Path, key: &[u8]) -> PathBuf {
+    store.join(OsStr::from_bytes(key))
 }
 
 /// Writes the extents and fsyncs the file, even if it appears to contain them already. After a
 /// failed writeback, Linux marks the pages clean, and may have reported the error to another
 /// descriptor.
-fn apply(path: &Path, extents: &[Extent]) -> io::Result<()> {
+fn write_extents(path: &Path, extents: &[Extent]) -> io::Result<()> {
     let file = match OpenOptions::new().write(true).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return sync_removal(path),
         file => file?,

@@ -3,10 +3,10 @@
 //! segments). An extent's anchor identifies its segment by file identity and by a checksum of the
 //! preceding bytes. *At startup, and in the store commands.*
 
-use super::extents::{ANCHOR_BYTES, Extent, Extents, path_in};
-use super::journal_format::{Anchor, HALF_BYTES, Head};
-use super::{Failure, has_stream};
-use crate::work::{self, identity};
+use super::extents::{ANCHOR_BYTES, Extent, Extents, resolve_path};
+use super::journal_format::{Anchor, HALF_BYTES, JournalHeader};
+use super::{PathError, stream_dir_exists};
+use crate::work::{self, file_identity};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path};
@@ -17,35 +17,37 @@ pub(crate) const NAME: &str = "%journal";
 
 /// Returns the extents that must be written back to their segments. For each unusable extent, the
 /// reason is added to `problems`.
-pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Failure> {
+pub(super) fn read(store: &Path, problems: &mut Vec<String>) -> Result<Extents, PathError> {
     let path = store.join(NAME);
     let mut bytes = Vec::new();
-    let read = File::open(&path).and_then(|file| {
-        let identity = identity(&file.metadata()?);
+    let result = File::open(&path).and_then(|file| {
+        let identity = file_identity(&file.metadata()?);
         file.take(2 * HALF_BYTES as u64).read_to_end(&mut bytes)?;
         Ok(identity)
     });
-    let identity = match read {
+    let identity = match result {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err((path, error)),
-        read => read.ok(),
+        result => result.ok(),
     };
-    let mut heads = bytes.chunks(HALF_BYTES).filter_map(Head::from_bytes);
-    let is_original = heads.any(|head| Some(head.identity) == identity);
+    let mut headers = bytes
+        .chunks(HALF_BYTES)
+        .filter_map(JournalHeader::from_bytes);
+    let is_original = headers.any(|header| Some(header.identity) == identity);
     let (mut extents, is_damaged) = parse(&bytes);
     if is_damaged {
         // Skip the anchor checks, because the bytes that an anchor covers may be among the missing
         // data. The logs detect and report their own gaps.
-        faults.push("the journal is damaged: the last messages may be lost".to_owned());
+        problems.push("the journal is damaged: the last messages may be lost".to_owned());
         return Ok(extents);
     }
     for (segment, extents) in &mut extents.0 {
-        let segment = path_in(store, segment);
-        let fitting = count_fitting(&segment, extents, is_original);
-        let fitting = fitting.map_err(|error| (segment.clone(), error))?;
-        if fitting < extents.len() {
-            extents.truncate(fitting);
+        let segment = resolve_path(store, segment);
+        let matching = count_matching(&segment, extents, is_original);
+        let matching = matching.map_err(|error| (segment.clone(), error))?;
+        if matching < extents.len() {
+            extents.truncate(matching);
             let segment = segment.display();
-            faults.push(format!(
+            problems.push(format!(
                 "the journal has writes for {segment}, which was replaced or moved"
             ));
         }
@@ -59,34 +61,34 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
     let mut halves = Vec::new();
     let mut is_damaged = false;
     for half in bytes.chunks(HALF_BYTES) {
-        match Head::from_bytes(half) {
-            Some(head) => halves.push((head, half)),
+        match JournalHeader::from_bytes(half) {
+            Some(header) => halves.push((header, half)),
             None => is_damaged |= half.iter().any(|byte| *byte != 0),
         }
     }
-    halves.sort_cold_by_key(|(head, _)| head.epoch);
-    let mut all = Extents::default();
-    for (head, half) in halves {
+    halves.sort_cold_by_key(|(header, _)| header.epoch);
+    let mut extents = Extents::default();
+    for (header, half) in halves {
         // `read` returns `true` if a batch is missing.
-        is_damaged |= head.read(half, |entry| {
-            let path = path_in(Path::new(""), entry.path);
+        is_damaged |= header.read(half, |entry| {
+            let path = resolve_path(Path::new(""), entry.path);
             let mut parts = path.components();
             let is_inside = parts.all(|part| matches!(part, Component::Normal(_)));
             if is_inside && entry.path.ends_with(b".seg") {
-                all.add(entry);
+                extents.add(entry);
             }
         });
     }
-    (all, is_damaged)
+    (extents, is_damaged)
 }
 
 /// Counts the leading extents whose anchors match the segment file. A mismatch can mean that an
 /// operator has restored the file from a backup. In a copy of the whole store, `is_original` is
 /// false, and only the content can be compared.
-fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
+fn count_matching(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
     let file = match File::open(segment) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Ok(if has_stream(segment)? {
+            return Ok(if stream_dir_exists(segment)? {
                 extents.len()
             } else {
                 0
@@ -94,17 +96,17 @@ fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::R
         }
         file => file?,
     };
-    let identity = identity(&file.metadata()?);
-    for (count, extent) in extents.iter().enumerate() {
+    let identity = file_identity(&file.metadata()?);
+    for (index, extent) in extents.iter().enumerate() {
         // Read the bytes that precede the extent.
-        let before = extent.offset.saturating_sub(ANCHOR_BYTES);
-        let before = work::read(&file, before, ANCHOR_BYTES)?;
-        let fits = |anchor: Anchor| {
-            anchor.checksum == crc32c::crc32c(&before)
+        let anchor_bytes = extent.offset.saturating_sub(ANCHOR_BYTES);
+        let anchor_bytes = work::read(&file, anchor_bytes, ANCHOR_BYTES)?;
+        let matches_file = |anchor: Anchor| {
+            anchor.checksum == crc32c::crc32c(&anchor_bytes)
                 && (anchor.identity == identity || !is_original)
         };
-        if !extent.anchor.is_some_and(fits) {
-            return Ok(count);
+        if !extent.anchor.is_some_and(matches_file) {
+            return Ok(index);
         }
     }
     Ok(extents.len())

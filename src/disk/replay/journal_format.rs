@@ -12,14 +12,14 @@
 
 use crc32c::{crc32c, crc32c_append};
 
-const BLOCK: usize = 4096;
+const BLOCK_BYTES: usize = 4096;
 pub(super) const HALF_BYTES: usize = 8 << 20;
-const BATCH_HEAD_BYTES: usize = 16;
-const ENTRY_HEAD_BYTES: usize = 20;
+const BATCH_HEADER_BYTES: usize = 16;
+const ENTRY_HEADER_BYTES: usize = 20;
 const MAGIC: [u8; 8] = *b"TRKLJNL\x01";
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Head {
+pub(super) struct JournalHeader {
     /// The half with the lower epoch was written first.
     pub(super) epoch: u64,
     pub(super) salt: u64,
@@ -48,19 +48,19 @@ pub(super) struct JournalEntry<'a> {
     pub(super) data: &'a [u8],
 }
 
-fn narrow(number: usize) -> u32 {
+fn to_u32(number: usize) -> u32 {
     u32::try_from(number).expect("a half is far smaller than 4 GiB")
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-impl Head {
+impl JournalHeader {
     fn to_bytes(self) -> Vec<u8> {
         let mut bytes = [MAGIC, self.epoch.to_le_bytes(), self.salt.to_le_bytes()].concat();
         bytes.extend(self.identity.to_le_bytes());
@@ -68,39 +68,46 @@ impl Head {
         bytes
     }
 
-    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Head> {
-        let head = Head {
+    pub(super) fn from_bytes(bytes: &[u8]) -> Option<JournalHeader> {
+        let header = JournalHeader {
             epoch: u64_at(bytes, 8)?,
             salt: u64_at(bytes, 16)?,
             identity: u32_at(bytes, 24)?,
         };
         // Re-encoding the header checks both the magic and the CRC.
-        bytes.starts_with(&head.to_bytes()).then_some(head)
+        bytes.starts_with(&header.to_bytes()).then_some(header)
     }
 
-    /// Builds the header of a batch at offset `at` of the half.
-    fn of_batch(self, at: usize, entries: &[u8]) -> Vec<u8> {
+    /// Builds the header of a batch at offset `offset` of the half.
+    fn batch_header(self, offset: usize, entries: &[u8]) -> Vec<u8> {
         let mut bytes = self.salt.to_le_bytes().to_vec();
-        bytes.extend(narrow(entries.len()).to_le_bytes());
-        bytes.extend(crc32c_append(narrow(at), entries).to_le_bytes());
+        bytes.extend(to_u32(entries.len()).to_le_bytes());
+        bytes.extend(crc32c_append(to_u32(offset), entries).to_le_bytes());
         bytes
     }
 
-    /// Calls `take` with the entries of all valid batches. Returns whether a batch is missing
+    /// Calls `on_entry` with the entries of all valid batches. Returns whether a batch is missing
     /// before a valid one. An invalid batch at the end is just a torn write.
-    pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(JournalEntry<'a>)) -> bool {
-        let mut end = BLOCK;
+    pub(super) fn read<'a>(
+        self,
+        half: &'a [u8],
+        mut on_entry: impl FnMut(JournalEntry<'a>),
+    ) -> bool {
+        let mut previous_batch_end = BLOCK_BYTES;
         let mut has_gap = false;
         // Every batch starts with the salt, so searching for the salt also finds the batches after
         // a damaged one.
-        for at in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
-            let Some(mut entries) = self.batch_at(half, at).filter(|_| at >= end) else {
+        for offset in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
+            let Some(mut entries) = self
+                .batch_at(half, offset)
+                .filter(|_| offset >= previous_batch_end)
+            else {
                 continue;
             };
-            has_gap |= at > end;
-            end = at + BATCH_HEAD_BYTES + entries.len();
-            while let Some((entry, rest)) = JournalEntry::first(entries) {
-                take(entry);
+            has_gap |= offset > previous_batch_end;
+            previous_batch_end = offset + BATCH_HEADER_BYTES + entries.len();
+            while let Some((entry, rest)) = JournalEntry::split_first(entries) {
+                on_entry(entry);
                 entries = rest;
             }
             has_gap |= !entries.is_empty();
@@ -109,18 +116,18 @@ impl Head {
     }
 
     /// Returns the entries of the batch at `offset`, or `None` if no valid batch starts there.
-    fn batch_at(self, half: &[u8], at: usize) -> Option<&[u8]> {
-        let length = u32_at(half, at + 8)? as usize;
-        let entries = half.get(at + BATCH_HEAD_BYTES..)?.get(..length)?;
-        half[at..]
-            .starts_with(&self.of_batch(at, entries))
+    fn batch_at(self, half: &[u8], offset: usize) -> Option<&[u8]> {
+        let length = u32_at(half, offset + 8)? as usize;
+        let entries = half.get(offset + BATCH_HEADER_BYTES..)?.get(..length)?;
+        half[offset..]
+            .starts_with(&self.batch_header(offset, entries))
             .then_some(entries)
     }
 }
 
 impl<'a> JournalEntry<'a> {
-    fn first(bytes: &'a [u8]) -> Option<(JournalEntry<'a>, &'a [u8])> {
-        let rest = bytes.get(ENTRY_HEAD_BYTES..)?;
+    fn split_first(bytes: &'a [u8]) -> Option<(JournalEntry<'a>, &'a [u8])> {
+        let rest = bytes.get(ENTRY_HEADER_BYTES..)?;
         let (path, rest) = rest.split_at_checked(u32_at(bytes, 0)? as usize)?;
         let (data, rest) = rest.split_at_checked(u32_at(bytes, 4)? as usize)?;
         let identity = u32_at(bytes, 12)?;
@@ -143,7 +150,7 @@ impl<'a> JournalEntry<'a> {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head {
+    const HEAD: JournalHeader = JournalHeader {
         epoch: 3,
         salt: 0x1234_5678_9abc_def0,
         identity: 1,
@@ -152,8 +159,8 @@ mod tests {
     impl JournalEntry<'_> {
         fn write(&self, batch: &mut Vec<u8>) {
             let numbers = [
-                narrow(self.path.len()),
-                narrow(self.data.len()),
+                to_u32(self.path.len()),
+                to_u32(self.data.len()),
                 self.offset,
                 self.anchor.map_or(0, |anchor| anchor.identity),
                 self.anchor.map_or(0, |anchor| anchor.checksum),
@@ -168,7 +175,7 @@ mod tests {
     fn half(data: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
         let mut half = HEAD.to_bytes();
         let mut ends = Vec::new();
-        half.resize(BLOCK, 0);
+        half.resize(BLOCK_BYTES, 0);
         for data in data {
             let mut entries = Vec::new();
             let entry = JournalEntry {
@@ -178,14 +185,14 @@ mod tests {
                 data,
             };
             entry.write(&mut entries);
-            half.extend(HEAD.of_batch(half.len(), &entries));
+            half.extend(HEAD.batch_header(half.len(), &entries));
             half.extend(entries);
             ends.push(half.len());
         }
         (half, ends)
     }
 
-    fn read(head: Head, half: &[u8]) -> (Vec<&[u8]>, bool) {
+    fn read(head: JournalHeader, half: &[u8]) -> (Vec<&[u8]>, bool) {
         let mut data = Vec::new();
         let has_gap = head.read(half, |entry| data.push(entry.data));
         (data, has_gap)
@@ -195,18 +202,25 @@ mod tests {
     fn a_torn_batch_is_absent_and_a_damaged_one_is_a_gap() {
         let (whole, ends) = half(&[b"one", b"two"]);
         assert_eq!(read(HEAD, &whole), (vec![&b"one"[..], b"two"], false));
-        for at in BLOCK..ends[1] {
+        for offset in BLOCK_BYTES..ends[1] {
             let mut half = whole.clone();
-            half[at] ^= 1;
-            let left: &[u8] = if at < ends[0] { b"two" } else { b"one" };
-            assert_eq!(read(HEAD, &half), (vec![left], at < ends[0]), "{at}");
-            assert_eq!(read(HEAD, &whole[..at]).0.len(), usize::from(at >= ends[0]));
+            half[offset] ^= 1;
+            let left: &[u8] = if offset < ends[0] { b"two" } else { b"one" };
+            assert_eq!(
+                read(HEAD, &half),
+                (vec![left], offset < ends[0]),
+                "{offset}"
+            );
+            assert_eq!(
+                read(HEAD, &whole[..offset]).0.len(),
+                usize::from(offset >= ends[0])
+            );
         }
     }
 
     #[test]
     fn batches_of_an_earlier_use_do_not_count() {
-        let renewed = Head {
+        let renewed = JournalHeader {
             epoch: 5,
             salt: 7,
             ..HEAD

@@ -7,8 +7,8 @@
 //! between as lost, and never reuses them. After a power cut, the stream reports and skips those
 //! sequences itself.
 
-use super::{Failure, Replay};
-use crate::directory::{CHECKPOINT, Found, StoreDirectory};
+use super::{PathError, Replay};
+use crate::directory::{CHECKPOINT, StoreDirectory, StreamListing};
 use crate::removal::remove_file;
 use bytes::Bytes;
 use std::fs::{self, File, OpenOptions};
@@ -17,23 +17,25 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_jetstream::catalog::Entry;
-use trunkline_log::{Applied, FileNumber, Opened, Opening, Step, Work, ends_at_mark};
+use trunkline_log::{
+    Applied, FileNumber, FileOpKind, LogOpener, OpenStep, OpenedLog, ends_at_mark,
+};
 use trunkline_os::progress;
 use trunkline_wal::DEFERRED_MESSAGES_MAX;
 
-const _: () = assert!(DEFERRED_MESSAGES_MAX <= trunkline_log::EARLY_SEQUENCES_MAX);
+const _: () = assert!(DEFERRED_MESSAGES_MAX <= trunkline_log::RELEASED_SEQUENCES_MAX);
 
 /// The directory of an affected stream, and its new end mark.
 #[derive(Debug)]
-pub(super) struct Loss {
+pub(super) struct LostTail {
     stream: PathBuf,
     end_mark: Vec<u8>,
     /// `true` if a damaged WAL caused the loss, and `false` if a power cut did.
-    is_damage: bool,
+    is_wal_damaged: bool,
 }
 
-impl Loss {
-    pub(super) fn make_durable(&self) -> Result<(), Failure> {
+impl LostTail {
+    pub(super) fn make_durable(&self) -> Result<(), PathError> {
         let path = self.stream.join(FileNumber::END_MARK.name());
         let write = || {
             // Remove the checkpoint. With it, the stream would not report the loss until its first
@@ -55,39 +57,45 @@ impl Replay {
     pub(crate) fn has_unflushed_end(&self, stream: &Path) -> bool {
         self.losses
             .iter()
-            .any(|it| it.stream == stream && !it.is_damage)
+            .any(|it| it.stream == stream && !it.is_wal_damaged)
     }
 
-    pub(super) fn find_losses(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
+    pub(super) fn find_losses(&mut self, store: &StoreDirectory) -> Result<(), PathError> {
         if self.wal.damage.is_empty() && self.wal.suspect.is_empty() {
             return Ok(());
         }
-        let listed = store.list().map_err(|error| (self.store.clone(), error))?;
-        for mut found in listed.streams {
-            let number = found.directory.number;
-            let path = store.of(&found.directory);
-            let is_damaged = self.wal.damage.iter().any(|it| it.may_cut(number));
+        let listing = store.list().map_err(|error| (self.store.clone(), error))?;
+        for mut stream_listing in listing.streams {
+            let number = stream_listing.directory.number;
+            let path = store.stream_path(&stream_listing.directory);
+            let is_damaged = self
+                .wal
+                .damage
+                .iter()
+                .any(|it| it.may_have_truncated(number));
             let is_suspect =
                 self.wal.suspect.contains(&number) && !self.wal.members.contains_key(&number);
             if !is_damaged && !is_suspect {
                 continue;
             }
-            self.lengthen(store, &path, &mut found.files);
-            let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
-            if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
+            self.update_lengths(store, &path, &mut stream_listing.files);
+            let old_end_mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
+            if store.is_internal(&stream_listing.directory)
+                || ends_at_mark(&old_end_mark, &stream_listing.files)
+            {
                 continue;
             }
-            let opened = self.open_read_only(store, &path, &found)?;
+            let opened = self.open_read_only(store, &path, &stream_listing)?;
             // Only a stream that assigns its own sequences needs the mark. A replica refetches its
             // messages from its group, and a mirror from the stream that it copies.
-            let gives_sequences = Applied::among(&opened.states).is_none()
+            let assigns_sequences = Applied::from_states(&opened.states).is_none()
                 && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
             let end_mark = opened
                 .log
                 .end_mark_beyond(DEFERRED_MESSAGES_MAX, is_damaged);
-            if let Some(end_mark) = end_mark.filter(|_| gives_sequences) {
-                let name = &found.directory.stream;
-                let account = &found.directory.account;
+            if let Some(end_mark) = end_mark.filter(|_| assigns_sequences) {
+                let name = &stream_listing.directory.stream;
+                let account = &stream_listing.directory.account;
                 let next = opened.log.next_sequence();
                 let report = format!(
                     "stream {name:?} of account {account:?} may have lost messages from {next} on \
@@ -95,9 +103,9 @@ impl Replay {
                     next + DEFERRED_MESSAGES_MAX
                 );
                 self.loss_reports.extend(is_damaged.then_some(report));
-                self.losses.push(Loss {
+                self.losses.push(LostTail {
                     stream: path,
-                    is_damage: is_damaged,
+                    is_wal_damaged: is_damaged,
                     end_mark,
                 });
             }
@@ -110,30 +118,31 @@ impl Replay {
         &self,
         store: &StoreDirectory,
         stream: &Path,
-        found: &Found,
-    ) -> Result<Box<Opened>, Failure> {
-        let directory = Arc::new(found.directory.clone());
-        let mut opening = Opening::new(directory, found.files.clone(), 1, 0);
+        stream_listing: &StreamListing,
+    ) -> Result<Box<OpenedLog>, PathError> {
+        let directory = Arc::new(stream_listing.directory.clone());
+        let mut opener = LogOpener::new(directory, stream_listing.files.clone(), 1, 0);
         loop {
-            let mut orders = Vec::new();
-            opening.take_orders(&mut orders);
-            for order in orders {
-                let path = stream.join(order.file.name());
-                let result = match order.work {
-                    Work::Read { offset, bytes } => {
+            let mut requests = Vec::new();
+            opener.take_requests(&mut requests);
+            for request in requests {
+                let path = stream.join(request.file.name());
+                let result = match request.kind {
+                    FileOpKind::Read { offset, bytes } => {
                         let file = self.open(store, &path);
                         file.and_then(|file| file.read(offset, bytes))
                     }
-                    Work::List => Ok(FileNumber::listing(&found.files)),
+                    FileOpKind::List => Ok(FileNumber::encode_listing(&stream_listing.files)),
                     _ => Ok(Bytes::new()),
                 };
-                opening.completed(order.ticket, Ok(result.map_err(|error| (path, error))?));
+                opener
+                    .handle_completion(request.ticket, Ok(result.map_err(|error| (path, error))?));
                 progress::advance();
             }
-            match opening.step() {
-                Step::More | Step::Waiting => {}
-                Step::Done(opened) => return Ok(opened),
-                Step::Failed(_) => {
+            match opener.step() {
+                OpenStep::More | OpenStep::Waiting => {}
+                OpenStep::Done(opened) => return Ok(opened),
+                OpenStep::Failed(_) => {
                     return Err((stream.to_owned(), io::Error::other("it cannot be opened")));
                 }
             }

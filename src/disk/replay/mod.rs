@@ -19,12 +19,12 @@ mod losses;
 mod wal;
 
 use crate::directory::StoreDirectory;
-use crate::layers::{LogFile, Stored};
-use crate::wal::directory::{WalDirectory, shorten};
-use crate::wal::witness::{self, WalId};
+use crate::layers::{LogFile, RawFile};
+use crate::wal::directory::{WalDirectory, truncate_early_log};
+use crate::wal::sentinel::{self, WalId};
 use crate::{removal, reserve};
 use extents::{Extent, Extents, sync_removal};
-use losses::Loss;
+use losses::LostTail;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -36,7 +36,7 @@ use trunkline_os::ownership;
 use trunkline_wal::DIRECTORY;
 
 /// An error, and the file that caused it.
-pub(crate) type Failure = (PathBuf, io::Error);
+pub(crate) type PathError = (PathBuf, io::Error);
 
 /// The contents of the files that streams share: the WALs and the journal.
 #[derive(Debug, Default)]
@@ -51,11 +51,11 @@ pub struct Replay {
     pub(crate) wal: trunkline_wal::Replay,
     /// Whether the WAL has bytes that match no segment.
     has_unused_extents: bool,
-    journal_faults: Vec<String>,
-    wal_faults: Vec<String>,
+    journal_problems: Vec<String>,
+    wal_problems: Vec<String>,
     /// The WALs that are expected to exist, according to the store's sentinel files.
-    witnesses: Vec<WalId>,
-    losses: Vec<Loss>,
+    sentinels: Vec<WalId>,
+    losses: Vec<LostTail>,
     loss_reports: Vec<String>,
 }
 
@@ -65,8 +65,8 @@ pub(crate) fn replay(
     store: &StoreDirectory,
     logger: &Logger,
 ) -> Result<trunkline_wal::Replay, String> {
-    take_earlier_error(store.path(), logger)
-        .map_err(|it| explain((store.path().to_owned(), it)))?;
+    check_writeback_error(store.path(), logger)
+        .map_err(|it| error_message((store.path().to_owned(), it)))?;
     let mut replay = Replay::read(store)?;
     replay.perform(store, logger)?;
     Ok(replay.wal)
@@ -75,7 +75,7 @@ pub(crate) fn replay(
 /// Collects any pending writeback error. The kernel reports a failed write to the file system once,
 /// however old it is. The error may stem from an fsync during which the server was killed. So if
 /// there is an error, the page cache is not trusted.
-fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
+fn check_writeback_error(store: &Path, logger: &Logger) -> io::Result<()> {
     // A store without subdirectories holds no data.
     if !fs::read_dir(store)?.flatten().any(|it| it.path().is_dir()) {
         return Ok(());
@@ -84,8 +84,8 @@ fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
         return Ok(());
     };
     let files = WalDirectory::list(store)?.files.into_iter();
-    for early_log in files.filter(|it| it.is_early_log()) {
-        shorten(store, early_log)?;
+    for early_log_name in files.filter(|it| it.is_early_log()) {
+        truncate_early_log(store, early_log_name)?;
     }
     let error = io::Error::from(error);
     let text = format!("Store: an earlier write to its file system failed: {error}");
@@ -93,26 +93,28 @@ fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
     Ok(())
 }
 
-fn explain((path, error): Failure) -> String {
+fn error_message((path, error): PathError) -> String {
     let advice = ownership::advice(&path, &error);
-    let way_out = if path.extension().is_some_and(|ending| ending == "seg") {
+    let workaround = if path.extension().is_some_and(|extension| extension == "seg") {
         ". To start without this stream, move its directory out of the store"
     } else {
         ""
     };
     let path = path.display();
-    format!("Could not replay the write-ahead log of the store: {path}: {error}{advice}{way_out}")
+    format!(
+        "Could not replay the write-ahead log of the store: {path}: {error}{advice}{workaround}"
+    )
 }
 
 /// Returns a segment's key in `Extents`.
-fn relative<'a>(store: &Path, path: &'a Path) -> &'a [u8] {
+fn extent_key<'a>(store: &Path, path: &'a Path) -> &'a [u8] {
     let relative = path.strip_prefix(store).expect("a path in the store");
     relative.as_os_str().as_bytes()
 }
 
 /// Whether the segment's stream directory exists. A log may remove a segment that still has
 /// extents, but the stream's directory is removed only when no extents remain.
-fn has_stream(segment: &Path) -> io::Result<bool> {
+fn stream_dir_exists(segment: &Path) -> io::Result<bool> {
     segment.parent().map_or(Ok(false), Path::try_exists)
 }
 
@@ -120,26 +122,27 @@ impl Replay {
     /// Reads the WALs and the files of earlier formats, without modifying anything.
     pub fn read(store: &StoreDirectory) -> Result<Replay, String> {
         let root = store.path();
-        let mut journal_faults = Vec::new();
+        let mut journal_problems = Vec::new();
         let directory = WalDirectory::list(root);
         let mut replay = Replay {
             store: root.to_owned(),
-            extents: journal::read(root, &mut journal_faults).map_err(explain)?,
-            directory: directory.map_err(|error| explain((root.join(DIRECTORY), error)))?,
-            journal_faults,
-            witnesses: witness::list(root).map_err(|error| explain((root.to_owned(), error)))?,
+            extents: journal::read(root, &mut journal_problems).map_err(error_message)?,
+            directory: directory.map_err(|error| error_message((root.join(DIRECTORY), error)))?,
+            journal_problems,
+            sentinels: sentinel::list(root)
+                .map_err(|error| error_message((root.to_owned(), error)))?,
             ..Replay::default()
         };
-        replay.read_wal(store).map_err(explain)?;
-        replay.find_losses(store).map_err(explain)?;
+        replay.read_wal(store).map_err(error_message)?;
+        replay.find_losses(store).map_err(error_message)?;
         Ok(replay)
     }
 
     /// Describes the parts that cannot be replayed.
-    pub fn faults(&self) -> impl Iterator<Item = &String> {
-        self.journal_faults
+    pub fn problems(&self) -> impl Iterator<Item = &String> {
+        self.journal_problems
             .iter()
-            .chain(&self.wal_faults)
+            .chain(&self.wal_problems)
             .chain(&self.loss_reports)
     }
 
@@ -150,24 +153,24 @@ impl Replay {
         store: &StoreDirectory,
         logger: &Logger,
     ) -> Result<(), String> {
-        self.apply(store, logger).map_err(explain)
+        self.apply(store, logger).map_err(error_message)
     }
 
-    fn apply(&mut self, store: &StoreDirectory, logger: &Logger) -> Result<(), Failure> {
+    fn apply(&mut self, store: &StoreDirectory, logger: &Logger) -> Result<(), PathError> {
         let root = store.path();
-        self.directory.clear_remains();
-        if !self.wal.spare.is_empty() && reserve::is_low(root) {
+        self.directory.clear_leftovers();
+        if !self.wal.unneeded_files.is_empty() && reserve::is_low(root) {
             // Free some space. An error is ignored, because the next steps may succeed without that
             // space.
-            let _ = self.directory.vacate(&self.wal.spare);
-            let listed = WalDirectory::list(root);
-            self.directory = listed.map_err(|error| (root.join(DIRECTORY), error))?;
+            let _ = self.directory.vacate(&self.wal.unneeded_files);
+            let listing = WalDirectory::list(root);
+            self.directory = listing.map_err(|error| (root.join(DIRECTORY), error))?;
         }
         self.extents.make_durable(root)?;
         for path in &self.removed {
             sync_removal(path).map_err(|error| (path.clone(), error))?;
         }
-        self.losses.iter().try_for_each(Loss::make_durable)?;
+        self.losses.iter().try_for_each(LostTail::make_durable)?;
         let retired = self.retire_journal(logger);
         retired.map_err(|error| (root.join(journal::NAME), error))?;
         let retired = self.retire_extents(store, logger);
@@ -176,9 +179,9 @@ impl Replay {
 
     fn retire_journal(&self, logger: &Logger) -> io::Result<()> {
         let path = self.store.join(journal::NAME);
-        if !self.journal_faults.is_empty() {
-            let kept = removal::set_aside(&path)?;
-            log_faults(&self.journal_faults, Some(&kept), logger);
+        if !self.journal_problems.is_empty() {
+            let aside_path = removal::set_aside(&path)?;
+            log_problems(&self.journal_problems, Some(&aside_path), logger);
         }
         removal::remove_file(&path)?;
         // Sync even if there was no journal, so that a power cut cannot undo an earlier removal.
@@ -188,28 +191,28 @@ impl Replay {
     /// Prevents later starts from replaying the extents again. After that, only Raft members need
     /// the WAL files.
     fn retire_extents(&mut self, store: &StoreDirectory, logger: &Logger) -> io::Result<()> {
-        let is_wanted = if store.is_replicated() {
+        let should_preserve = if store.is_replicated() {
             // The other servers still have whatever a member lost.
             self.has_unused_extents
         } else {
-            !self.wal_faults.is_empty()
+            !self.wal_problems.is_empty()
         };
-        let is_kept = is_wanted && !self.directory.files.is_empty();
-        let kept = is_kept.then(|| self.directory.keep_aside().ok());
-        log_faults(&self.wal_faults, kept.flatten().as_deref(), logger);
-        log_faults(&self.loss_reports, None, logger);
-        if !self.witnesses.is_empty() {
-            witness::remove(&self.store, &self.witnesses)?;
+        let is_preserved = should_preserve && !self.directory.files.is_empty();
+        let aside_path = is_preserved.then(|| self.directory.preserve_aside().ok());
+        log_problems(&self.wal_problems, aside_path.flatten().as_deref(), logger);
+        log_problems(&self.loss_reports, None, logger);
+        if !self.sentinels.is_empty() {
+            sentinel::remove(&self.store, &self.sentinels)?;
         }
         if store.is_replicated() {
-            self.directory.mark(self.wal.run)
+            self.directory.set_marker(self.wal.run)
         } else {
             self.directory.remove()
         }
     }
 
-    fn of(&self, segment: &Path) -> &[Extent] {
-        let extents = self.extents.0.get(relative(&self.store, segment));
+    fn extents_of(&self, segment: &Path) -> &[Extent] {
+        let extents = self.extents.0.get(extent_key(&self.store, segment));
         extents.map_or(&[], Vec::as_slice)
     }
 
@@ -218,12 +221,16 @@ impl Replay {
         &self,
         store: &StoreDirectory,
         path: &Path,
-    ) -> io::Result<LogFile<Replayed<'_>>> {
-        LogFile::of(store, path, Replayed(File::open(path)?, self.of(path)))
+    ) -> io::Result<LogFile<ReplayedFile<'_>>> {
+        LogFile::detect(
+            store,
+            path,
+            ReplayedFile(File::open(path)?, self.extents_of(path)),
+        )
     }
 
     /// Updates `files` to the lengths that they will have after the replay.
-    pub(crate) fn lengthen(
+    pub(crate) fn update_lengths(
         &self,
         store: &StoreDirectory,
         stream: &Path,
@@ -231,7 +238,7 @@ impl Replay {
     ) {
         for (file, length) in files {
             let path = stream.join(file.name());
-            if !self.of(&path).is_empty() {
+            if !self.extents_of(&path).is_empty() {
                 // A file that cannot be opened is reported by its first read.
                 *length = self
                     .open(store, &path)
@@ -244,9 +251,9 @@ impl Replay {
 
 /// A file with the replay's extents overlaid.
 #[derive(Debug)]
-pub(crate) struct Replayed<'a>(File, &'a [Extent]);
+pub(crate) struct ReplayedFile<'a>(File, &'a [Extent]);
 
-impl Stored for Replayed<'_> {
+impl RawFile for ReplayedFile<'_> {
     fn length(&self) -> io::Result<u64> {
         Ok(self
             .1
@@ -275,10 +282,14 @@ impl Stored for Replayed<'_> {
     }
 }
 
-fn log_faults(faults: &[String], kept: Option<&Path>, logger: &Logger) {
-    let kept = kept.map(|kept| format!(". It is set aside as {}", kept.display()));
-    for fault in faults {
-        let text = format!("Store: {fault}{}", kept.as_deref().unwrap_or_default());
+fn log_problems(problems: &[String], aside_path: Option<&Path>, logger: &Logger) {
+    let aside_path =
+        aside_path.map(|aside_path| format!(". It is set aside as {}", aside_path.display()));
+    for problem in problems {
+        let text = format!(
+            "Store: {problem}{}",
+            aside_path.as_deref().unwrap_or_default()
+        );
         logger.log(Record::new(Level::Error, text));
     }
 }

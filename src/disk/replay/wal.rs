@@ -2,61 +2,69 @@
 //! store commands.*
 
 use super::extents::Extent;
-use super::{Failure, Replay, has_stream, relative};
+use super::{PathError, Replay, extent_key, stream_dir_exists};
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
-use crate::wal::{has_direct_writes, page_cache_of};
-use crate::work::identity;
+use crate::wal::{has_direct_writes, page_cache_id};
+use crate::work::file_identity;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use trunkline_wal::{ANCHOR_BYTES, Reader};
+use trunkline_wal::{ANCHOR_BYTES, ReplayReader};
 
 impl Replay {
     /// Adds the contents of the WALs.
-    pub(super) fn read_wal(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
-        let mut reader = Reader::new(self.directory.run(), store.wal_cipher());
+    pub(super) fn read_wal(&mut self, store: &StoreDirectory) -> Result<(), PathError> {
+        let mut reader = ReplayReader::new(self.directory.run(), store.wal_cipher());
         if self.directory.is_original() {
-            reader.set_page_cache(page_cache_of(store.path()));
+            reader.set_page_cache(page_cache_id(store.path()));
         }
-        let mut files = self.directory.files.iter().filter(|it| !it.is_early_log());
+        let mut files = self
+            .directory
+            .files
+            .iter()
+            .filter(|name| !name.is_early_log());
         if files.all(|name| has_direct_writes(&self.directory.path.join(name.to_string()))) {
-            reader.note_direct_writes();
+            reader.assume_direct_writes();
         }
         for name in &self.directory.files {
-            let failed = |error| (self.directory.path.join(name.to_string()), error);
-            if name.is_early_log() && !self.directory.flush(*name) {
+            let with_path = |error| (self.directory.path.join(name.to_string()), error);
+            if name.is_early_log() && !self.directory.sync_file(*name) {
                 continue;
             }
-            let bytes = self.directory.read(*name).map_err(failed)?;
+            let bytes = self.directory.read(*name).map_err(with_path)?;
             let added = reader.add_file(*name, &bytes);
-            added.map_err(|_| failed(io::Error::other("it is encrypted with a different key")))?;
+            added
+                .map_err(|_| with_path(io::Error::other("it is encrypted with a different key")))?;
         }
-        for (run, wal) in &self.witnesses {
-            reader.expect(*run, *wal);
+        for (run, wal) in &self.sentinels {
+            reader.expect_wal(*run, *wal);
         }
         for (stream, member) in raft_logs::read_all(store, self)? {
-            reader.add_old(stream, member);
+            reader.add_legacy(stream, member);
         }
         self.wal = reader.finish();
         let damage = self.wal.damage.iter();
-        self.wal_faults.extend(damage.map(ToString::to_string));
-        let mut replaced = BTreeSet::new();
+        self.wal_problems.extend(damage.map(ToString::to_string));
+        let mut replaced_segments = BTreeSet::new();
         for extent in std::mem::take(&mut self.wal.extents) {
-            let segment = store.of(&extent.directory).join(extent.file.name());
-            if replaced.contains(&segment) {
+            let segment = store
+                .stream_path(&extent.directory)
+                .join(extent.file.name());
+            if replaced_segments.contains(&segment) {
                 continue;
             }
             match self.add_extent(store, extent) {
                 Ok(true) => {}
-                Ok(false) => drop(replaced.insert(segment)),
+                Ok(false) => drop(replaced_segments.insert(segment)),
                 Err(error) => return Err((segment, error)),
             }
         }
-        self.has_unused_extents = !replaced.is_empty();
-        self.wal_faults.extend(replaced.iter().map(|segment| {
-            let segment = segment.display();
-            format!("the write-ahead log has writes for {segment}, which was replaced or moved")
-        }));
+        self.has_unused_extents = !replaced_segments.is_empty();
+        self.wal_problems
+            .extend(replaced_segments.iter().map(|segment| {
+                let segment = segment.display();
+                format!("the write-ahead log has writes for {segment}, which was replaced or moved")
+            }));
         Ok(())
     }
 
@@ -69,35 +77,37 @@ impl Replay {
         store: &StoreDirectory,
         mut extent: trunkline_wal::Extent,
     ) -> io::Result<bool> {
-        let segment = store.of(&extent.directory).join(extent.file.name());
+        let segment = store
+            .stream_path(&extent.directory)
+            .join(extent.file.name());
         let file = match self.open(store, &segment) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 self.removed.push(segment.clone());
-                return has_stream(&segment);
+                return stream_dir_exists(&segment);
             }
             file => file?,
         };
-        let is_same = identity(&segment.metadata()?) == extent.anchor.identity;
+        let is_same_file = file_identity(&segment.metadata()?) == extent.anchor.identity;
         // If the WAL is damaged, the anchor's bytes may be among the missing data, so they are not
         // compared. The log detects and reports its own gaps.
         let may_have_gap = self.wal.damage.iter().any(|damage| {
             let streams = damage.streams.as_ref();
             streams.is_none_or(|streams| streams.contains(&extent.directory.number))
         });
-        let before = file.read(extent.offset.saturating_sub(ANCHOR_BYTES), ANCHOR_BYTES)?;
-        let fits = (is_same || !self.directory.is_original())
-            && (may_have_gap || extent.anchor.follows(&before))
-            && !file.is_packed();
-        if fits {
+        let anchor_bytes = file.read(extent.offset.saturating_sub(ANCHOR_BYTES), ANCHOR_BYTES)?;
+        let matches_segment = (is_same_file || !self.directory.is_original())
+            && (may_have_gap || extent.anchor.matches(&anchor_bytes))
+            && !file.is_compressed();
+        if matches_segment {
             file.encrypt(extent.offset, &mut extent.data);
             let stored = Extent {
                 offset: file.stored_offset(extent.offset),
                 anchor: None,
                 data: extent.data,
             };
-            let name = relative(store.path(), &segment).to_vec();
-            self.extents.0.entry(name).or_default().push(stored);
+            let key = extent_key(store.path(), &segment).to_vec();
+            self.extents.0.entry(key).or_default().push(stored);
         }
-        Ok(fits)
+        Ok(matches_segment)
     }
 }

@@ -5,9 +5,9 @@
 //! segments. `IDENTITY` is the marker's own file identity, which distinguishes a store from its
 //! copies. The marker is updated by a rename, which needs no free space.
 
-use super::witness;
-use crate::removal::{self, DELETED};
-use crate::work::{self, identity};
+use super::sentinel;
+use crate::removal::{self, DELETED_SUFFIX};
+use crate::work::{self, file_identity};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -17,7 +17,7 @@ use trunkline_os::progress;
 use trunkline_wal::{BLOCK, DIRECTORY, FileName};
 
 /// The suffix of a file that is still being created.
-pub(super) const UNFINISHED: &str = "unfinished";
+pub(super) const TEMP_SUFFIX: &str = "unfinished";
 
 const READ_BYTES: u32 = 1 << 20;
 /// Number of failed reads after which a block counts as lost.
@@ -33,7 +33,7 @@ pub(crate) struct WalDirectory {
     exists: bool,
     /// Whether the marker or a WAL file is a copy of the one that the server created.
     has_copies: bool,
-    unfinished: Vec<PathBuf>,
+    temp_files: Vec<PathBuf>,
 }
 
 fn marker_name((run, identity): (u64, u32)) -> String {
@@ -51,7 +51,7 @@ pub(crate) fn path_of(store: &Path, file: FileName) -> PathBuf {
 }
 
 /// Executes a `WalJob::TruncateEarlyLog`, by cutting off the file's last block.
-pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
+pub(crate) fn truncate_early_log(store: &Path, early_log: FileName) -> io::Result<()> {
     let file = File::options()
         .write(true)
         .open(path_of(store, early_log))?;
@@ -60,44 +60,45 @@ pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
 
 /// Whether an entry of the store is the WAL directory, its remains after a removal, or a WAL's
 /// sentinel file.
-pub(crate) fn is_entry(name: &str) -> bool {
-    name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY || witness::parse(name).is_some()
+pub(crate) fn is_wal_entry(name: &str) -> bool {
+    name.strip_suffix(DELETED_SUFFIX).unwrap_or(name) == DIRECTORY
+        || sentinel::parse(name).is_some()
 }
 
 /// Detects copies made by `tar` and `rsync`, which preserve the original's mtime.
-fn is_older_than_its_birth(metadata: &fs::Metadata) -> bool {
+fn is_mtime_before_birth(metadata: &fs::Metadata) -> bool {
     let times = metadata.modified().ok().zip(metadata.created().ok());
     times.is_some_and(|(modified, birth)| modified < birth)
 }
 
 impl WalDirectory {
     pub(crate) fn list(store: &Path) -> io::Result<WalDirectory> {
-        let mut own = WalDirectory {
+        let mut directory = WalDirectory {
             path: store.join(DIRECTORY),
             ..WalDirectory::default()
         };
-        let entries = match fs::read_dir(&own.path) {
-            Err(error) if error.kind() == ErrorKind::NotFound && !own.path.is_symlink() => {
-                return Ok(own);
+        let entries = match fs::read_dir(&directory.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound && !directory.path.is_symlink() => {
+                return Ok(directory);
             }
             entries => entries?,
         };
-        own.exists = true;
+        directory.exists = true;
         for entry in entries {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            own.files.extend(FileName::parse(&name));
-            own.marker = own.marker.max(parse_marker(&name));
-            own.has_copies |= fs::metadata(&path).is_ok_and(|it| {
-                let is_other = |(_, marked)| marked != identity(&it);
-                is_older_than_its_birth(&it) || parse_marker(&name).is_some_and(is_other)
+            directory.files.extend(FileName::parse(&name));
+            directory.marker = directory.marker.max(parse_marker(&name));
+            directory.has_copies |= fs::metadata(&path).is_ok_and(|it| {
+                let is_other_file = |(_, marker_identity)| marker_identity != file_identity(&it);
+                is_mtime_before_birth(&it) || parse_marker(&name).is_some_and(is_other_file)
             });
-            if name.ends_with(UNFINISHED) {
-                own.unfinished.push(path);
+            if name.ends_with(TEMP_SUFFIX) {
+                directory.temp_files.push(path);
             }
         }
-        own.files.sort_cold();
-        Ok(own)
+        directory.files.sort_cold();
+        Ok(directory)
     }
 
     /// Creates the directory and its marker, unless they exist.
@@ -105,8 +106,8 @@ impl WalDirectory {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
         builder.create(store.join(DIRECTORY))?;
-        let mut own = WalDirectory::list(store)?;
-        own.mark(own.run())?;
+        let mut directory = WalDirectory::list(store)?;
+        directory.set_marker(directory.run())?;
         File::open(store)?.sync_all()
     }
 
@@ -121,16 +122,16 @@ impl WalDirectory {
     }
 
     /// Durably sets the marker to `run`.
-    pub(crate) fn mark(&mut self, run: u64) -> io::Result<()> {
+    pub(crate) fn set_marker(&mut self, run: u64) -> io::Result<()> {
         if !self.exists {
             return Ok(());
         }
-        let old = self.path.join(marker_name(self.marker.unwrap_or_default()));
+        let old_path = self.path.join(marker_name(self.marker.unwrap_or_default()));
         let mut options = OpenOptions::new();
         // Truncating updates the mtime of a copied marker.
         options.write(true).create(true).truncate(true).mode(0o600);
-        let marker = (run, identity(&options.open(&old)?.metadata()?));
-        fs::rename(old, self.path.join(marker_name(marker)))?;
+        let marker = (run, file_identity(&options.open(&old_path)?.metadata()?));
+        fs::rename(old_path, self.path.join(marker_name(marker)))?;
         self.marker = Some(marker);
         self.sync()
     }
@@ -140,7 +141,7 @@ impl WalDirectory {
         let file = File::open(self.path.join(name.to_string()))?;
         let length = file.metadata()?.len().min(name.bytes());
         let length = u32::try_from(length).map_err(io::Error::other)?;
-        let block = u32::try_from(BLOCK).expect("the block size fits in a u32");
+        let block_bytes = u32::try_from(BLOCK).expect("the block size fits in a u32");
         let mut content = Vec::with_capacity(length as usize);
         for start in (0..length).step_by(READ_BYTES as usize) {
             let bytes = READ_BYTES.min(length - start);
@@ -149,8 +150,8 @@ impl WalDirectory {
                 continue;
             }
             // The large read failed, so read block by block to lose as little as possible.
-            for at in (start..start + bytes).step_by(BLOCK) {
-                let read = || work::read(&file, at, block);
+            for offset in (start..start + bytes).step_by(BLOCK) {
+                let read = || work::read(&file, offset, block_bytes);
                 // Retry until a read succeeds, up to `READ_ATTEMPTS` in total.
                 match (1..READ_ATTEMPTS).fold(read(), |last, _| last.or_else(|_| read())) {
                     Ok(slice) => content.extend_from_slice(&slice),
@@ -166,7 +167,7 @@ impl WalDirectory {
     }
 
     /// Fsyncs a file. Returns whether everything readable from it is durable.
-    pub(crate) fn flush(&self, name: FileName) -> bool {
+    pub(crate) fn sync_file(&self, name: FileName) -> bool {
         let file = File::open(self.path.join(name.to_string()));
         // A file that cannot be opened is reported by its read.
         let error = file.ok().and_then(|file| file.sync_data().err());
@@ -181,39 +182,39 @@ impl WalDirectory {
 
     /// Frees the space of the `unneeded` files in two steps: renames each one to its vacated name,
     /// and then truncates it to zero.
-    pub(crate) fn vacate(&self, spare: &[FileName]) -> io::Result<()> {
+    pub(crate) fn vacate(&self, unneeded: &[FileName]) -> io::Result<()> {
         let path = |name: FileName| self.path.join(name.to_string());
-        for name in spare {
+        for name in unneeded {
             fs::rename(path(*name), path(name.vacated()))?;
         }
         self.sync()?;
         // An earlier start may have been interrupted between the two steps.
-        let earlier = self.files.iter().filter(|name| name.bytes() == 0);
-        spare.iter().chain(earlier).try_for_each(|name| {
+        let already_vacated = self.files.iter().filter(|name| name.bytes() == 0);
+        unneeded.iter().chain(already_vacated).try_for_each(|name| {
             let file = OpenOptions::new().write(true).open(path(name.vacated()));
             file?.set_len(0)
         })
     }
 
     /// Removes what a crash left of files that were being created or removed.
-    pub(crate) fn clear_remains(&self) {
-        for path in &self.unfinished {
+    pub(crate) fn clear_leftovers(&self) {
+        for path in &self.temp_files {
             let _ = fs::remove_file(path);
         }
-        let _ = removal::remove_remains(&removal::with_suffix(&self.path, DELETED));
+        let _ = removal::remove_leftovers(&removal::with_suffix(&self.path, DELETED_SUFFIX));
     }
 
     /// Preserves the files in another directory for the operator, and returns its path.
-    pub(crate) fn keep_aside(&self) -> io::Result<PathBuf> {
-        let kept = removal::name_aside(&self.path)?;
-        DirBuilder::new().mode(0o700).create(&kept)?;
+    pub(crate) fn preserve_aside(&self) -> io::Result<PathBuf> {
+        let aside_path = removal::unused_aside_path(&self.path)?;
+        DirBuilder::new().mode(0o700).create(&aside_path)?;
         for name in self.files.iter().map(FileName::to_string) {
             let from = self.path.join(&name);
-            let to = kept.join(&name);
+            let to = aside_path.join(&name);
             // The directory may be on another volume.
             fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop))?;
         }
-        Ok(kept)
+        Ok(aside_path)
     }
 
     /// Removes all files atomically, because a subset would look like damage.
@@ -221,14 +222,17 @@ impl WalDirectory {
         if !self.exists {
             return Ok(());
         }
-        let store = self.path.parent().expect("the WAL directory has the store as its parent");
+        let store = self
+            .path
+            .parent()
+            .expect("the WAL directory has the store as its parent");
         if !self.path.is_symlink() && self.path.metadata()?.dev() == store.metadata()?.dev() {
             return removal::remove(&self.path);
         }
         // The directory is an operator's symlink or mount point, so it must stay. Advancing the
         // marker past all files serves as the atomic step instead.
         let next_runs = self.files.iter().map(|name| name.run.saturating_add(1));
-        self.mark(next_runs.fold(self.run(), u64::max))?;
+        self.set_marker(next_runs.fold(self.run(), u64::max))?;
         for name in &self.files {
             removal::remove_file(&self.path.join(name.to_string()))?;
         }

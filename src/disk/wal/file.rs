@@ -1,7 +1,7 @@
 //! A WAL file. It is prewritten, so a later write changes no metadata and is durable after a single
 //! disk request. *On threads that may block.*
 
-use super::directory::UNFINISHED;
+use super::directory::TEMP_SUFFIX;
 use crate::removal::remove_file;
 use rustix::fs::{
     AtFlags, CWD, FallocateFlags, IFlags, SeekFrom, StatxFlags, fallocate, ioctl_setflags, seek,
@@ -44,42 +44,43 @@ pub struct WalFile {
 
 impl WalFile {
     /// Durably creates a blank file. On failure, no file is left.
-    pub fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
-        WalFile::make_with(path, bytes, true)
+    pub fn create(path: &Path, bytes: u64) -> io::Result<WalFile> {
+        WalFile::create_with(path, bytes, true)
     }
 
     /// Like `create`, but if `is_prewritten` is false and the file supports direct writes, the
     /// space is only allocated instead of being filled with zeros.
-    pub(super) fn make_with(path: &Path, bytes: u64, is_prewritten: bool) -> io::Result<WalFile> {
+    pub(super) fn create_with(path: &Path, bytes: u64, is_prewritten: bool) -> io::Result<WalFile> {
         let directory = File::open(path.parent().expect("a WAL file has a parent directory"))?;
-        let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
-        let may_be_direct = kind.is_ok_and(|kind| DIRECT_FILE_SYSTEMS.contains(&kind));
-        let is_local = may_be_direct || kind.is_ok_and(|it| OTHER_LOCAL_FILE_SYSTEMS.contains(&it));
-        let unfinished = path.with_extension(UNFINISHED);
-        let make = |is_direct| -> io::Result<WalFile> {
+        let fs_type = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
+        let may_be_direct = fs_type.is_ok_and(|fs_type| DIRECT_FILE_SYSTEMS.contains(&fs_type));
+        let is_local =
+            may_be_direct || fs_type.is_ok_and(|it| OTHER_LOCAL_FILE_SYSTEMS.contains(&it));
+        let temp_path = path.with_extension(TEMP_SUFFIX);
+        let try_create = |is_direct| -> io::Result<WalFile> {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
             let flags = if is_direct { libc::O_DIRECT } else { 0 };
-            let filled = options.custom_flags(flags).open(&unfinished)?;
-            if is_direct && !honours_o_direct(&unfinished) {
+            let temp_file = options.custom_flags(flags).open(&temp_path)?;
+            if is_direct && !honours_o_direct(&temp_path) {
                 return Err(ErrorKind::InvalidInput.into());
             }
-            if kind == Ok(BTRFS) {
+            if fs_type == Ok(BTRFS) {
                 // Disable copy-on-write, or each write would get new blocks and change metadata. A
                 // failure here only costs speed.
-                let _ = ioctl_setflags(&filled, IFlags::NOCOW);
+                let _ = ioctl_setflags(&temp_file, IFlags::NOCOW);
             }
             // Probe with one block, because some file systems require direct writes larger than the
             // smallest batch.
-            write_blank(&filled, BLOCK as u64)?;
+            write_blank(&temp_file, BLOCK as u64)?;
             if is_prewritten
                 || !is_direct
-                || fallocate(&filled, FallocateFlags::empty(), 0, bytes).is_err()
+                || fallocate(&temp_file, FallocateFlags::empty(), 0, bytes).is_err()
             {
-                write_blank(&filled, bytes)?;
+                write_blank(&temp_file, bytes)?;
             }
-            filled.sync_all()?;
-            fs::rename(&unfinished, path)?;
+            temp_file.sync_all()?;
+            fs::rename(&temp_path, path)?;
             directory.sync_all()?;
             let flags = if is_direct { flags | libc::O_DSYNC } else { 0 };
             let mut options = OpenOptions::new();
@@ -91,19 +92,21 @@ impl WalFile {
                 inode: inode_at(path).filter(|_| is_local),
             })
         };
-        let made = match make(may_be_direct) {
-            Err(error) if may_be_direct && error.kind() == ErrorKind::InvalidInput => make(false),
-            made => made,
+        let created = match try_create(may_be_direct) {
+            Err(error) if may_be_direct && error.kind() == ErrorKind::InvalidInput => {
+                try_create(false)
+            }
+            created => created,
         };
-        made.inspect_err(|_| {
-            let _ = remove_file(&unfinished);
+        created.inspect_err(|_| {
+            let _ = remove_file(&temp_path);
             let _ = remove_file(path);
         })
     }
 
     /// Creates an early log: a WAL file that is written through the page cache, without an fsync.
     /// On failure, no file is left.
-    pub(super) fn make_cached(path: &Path, bytes: u64) -> io::Result<WalFile> {
+    pub(super) fn create_cached(path: &Path, bytes: u64) -> io::Result<WalFile> {
         let fill = |file: &File| {
             match fallocate(file, FallocateFlags::empty(), 0, bytes) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
@@ -112,9 +115,9 @@ impl WalFile {
             // The file has two halves. Populate the page cache in advance only for the start of
             // each half, which is always in use.
             let half = bytes / 2;
-            let usual = half.min(EARLY_LOG_USUAL_HALF_BYTES as u64);
-            zero_by_blocks(file, 0..usual)?;
-            zero_by_blocks(file, half..half + usual)
+            let usual_half_bytes = half.min(EARLY_LOG_USUAL_HALF_BYTES as u64);
+            zero_by_blocks(file, 0..usual_half_bytes)?;
+            zero_by_blocks(file, half..half + usual_half_bytes)
         };
         let file = replace(path, fill).inspect_err(|_| drop(remove_file(path)))?;
         Ok(WalFile {
@@ -131,7 +134,7 @@ impl WalFile {
     }
 
     /// The file's descriptor, if a single write to it is durable.
-    pub fn direct(&self) -> Option<BorrowedFd<'_>> {
+    pub fn direct_fd(&self) -> Option<BorrowedFd<'_>> {
         self.is_direct.then(|| self.file.as_fd())
     }
 
@@ -140,20 +143,20 @@ impl WalFile {
     pub fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self
             .inode
-            .is_some_and(|own| inode_at(&self.path) != Some(own))
+            .is_some_and(|inode| inode_at(&self.path) != Some(inode))
         {
             return Err(io::Error::other(
                 "it has been removed or replaced: restart the server",
             ));
         }
         self.file.write_all_at(bytes, offset)?;
-        self.flush()
+        self.sync_unless_direct()
     }
 
     /// Durably blanks the first `bytes` of the file.
     pub(super) fn zero(&self, bytes: u64) -> io::Result<()> {
         write_blank(&self.file, bytes)?;
-        self.flush()
+        self.sync_unless_direct()
     }
 
     /// Durably zeroes the parts of an early log that have ever been written.
@@ -161,7 +164,7 @@ impl WalFile {
         let mut end = 0;
         loop {
             let start = match seek(&self.file, SeekFrom::Data(end)) {
-                Err(Errno::NXIO) => return self.flush(),
+                Err(Errno::NXIO) => return self.sync_unless_direct(),
                 start => start?,
             };
             end = seek(&self.file, SeekFrom::Hole(start))?;
@@ -169,7 +172,7 @@ impl WalFile {
         }
     }
 
-    fn flush(&self) -> io::Result<()> {
+    fn sync_unless_direct(&self) -> io::Result<()> {
         if self.is_direct {
             Ok(())
         } else {
@@ -180,42 +183,43 @@ impl WalFile {
 
 /// Whether writes to this WAL file bypass the page cache.
 pub(crate) fn has_direct_writes(path: &Path) -> bool {
-    let kind = rustix::fs::statfs(path).map(|it| u32::try_from(it.f_type));
-    matches!(kind, Ok(Ok(kind)) if DIRECT_FILE_SYSTEMS.contains(&kind)) && honours_o_direct(path)
+    let fs_type = rustix::fs::statfs(path).map(|stats| u32::try_from(stats.f_type));
+    matches!(fs_type, Ok(Ok(fs_type)) if DIRECT_FILE_SYSTEMS.contains(&fs_type))
+        && honours_o_direct(path)
 }
 
 /// Whether `O_DIRECT` really bypasses the page cache for this file. ext4 with `data=journal`
 /// accepts the flag, but still uses the page cache. Linux reports this since 6.1. On older kernels
 /// this returns `true`, so the file system type alone decides.
 fn honours_o_direct(path: &Path) -> bool {
-    statx(CWD, path, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|it| {
-        it.stx_mask & StatxFlags::DIOALIGN.bits() == 0 || it.stx_dio_offset_align > 0
+    statx(CWD, path, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|stats| {
+        stats.stx_mask & StatxFlags::DIOALIGN.bits() == 0 || stats.stx_dio_offset_align > 0
     })
 }
 
 /// Creates or replaces a file atomically and durably.
 pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io::Result<File> {
-    let unfinished = path.with_extension(UNFINISHED);
+    let temp_path = path.with_extension(TEMP_SUFFIX);
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let file = options.open(&unfinished)?;
+    let file = options.open(&temp_path)?;
     // On btrfs, disable copy-on-write, so that a later write needs no new blocks.
     let directory = File::open(path.parent().expect("a WAL file has a parent directory"))?;
     if u32::try_from(rustix::fs::fstatfs(&directory)?.f_type) == Ok(BTRFS) {
         let _ = ioctl_setflags(&file, IFlags::NOCOW);
     }
-    let filled = fill(&file).and_then(|()| file.sync_all());
-    filled
-        .and_then(|()| fs::rename(&unfinished, path))
-        .inspect_err(|_| drop(remove_file(&unfinished)))?;
+    let result = fill(&file).and_then(|()| file.sync_all());
+    result
+        .and_then(|()| fs::rename(&temp_path, path))
+        .inspect_err(|_| drop(remove_file(&temp_path)))?;
     directory.sync_all().map(|()| file)
 }
 
 /// Returns the inode number. Timestamps are not requested, because the next write would then have
 /// to update the inode.
 fn inode_at(path: &Path) -> Option<u64> {
-    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
-    found.ok().map(|it| it.stx_ino)
+    let result = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+    result.ok().map(|stats| stats.stx_ino)
 }
 
 /// Zeroes a range block by block. Larger writes would create large folios, which make each small
@@ -230,12 +234,12 @@ fn zero_by_blocks(file: &File, range: Range<u64>) -> io::Result<()> {
 fn write_blank(file: &File, bytes: u64) -> io::Result<()> {
     let mut buffer = vec![0; ZEROS_BYTES + BLOCK];
     let address = buffer.as_ptr().addr();
-    let piece = &mut buffer[address.next_multiple_of(BLOCK) - address..][..ZEROS_BYTES];
-    piece[..BLANK_FILE_HEAD.len()].copy_from_slice(&BLANK_FILE_HEAD);
-    for at in (0..bytes).step_by(ZEROS_BYTES) {
-        let length = usize::try_from(bytes - at).map_or(ZEROS_BYTES, |it| it.min(ZEROS_BYTES));
-        file.write_all_at(&piece[..length], at)?;
-        piece[..BLANK_FILE_HEAD.len()].fill(0);
+    let chunk = &mut buffer[address.next_multiple_of(BLOCK) - address..][..ZEROS_BYTES];
+    chunk[..BLANK_FILE_HEAD.len()].copy_from_slice(&BLANK_FILE_HEAD);
+    for offset in (0..bytes).step_by(ZEROS_BYTES) {
+        let length = usize::try_from(bytes - offset).map_or(ZEROS_BYTES, |it| it.min(ZEROS_BYTES));
+        file.write_all_at(&chunk[..length], offset)?;
+        chunk[..BLANK_FILE_HEAD.len()].fill(0);
         progress::advance();
     }
     Ok(())
@@ -253,8 +257,8 @@ mod journal_tests {
         const MOUNT_POINT: &str = "JOURNALLED_EXT4";
         if let Some(directory) = std::env::var_os(MOUNT_POINT) {
             let path = Path::new(&directory).join("wal");
-            let file = WalFile::make(&path, 1 << 20).expect("a file");
-            assert!(file.direct().is_none());
+            let file = WalFile::create(&path, 1 << 20).expect("a file");
+            assert!(file.direct_fd().is_none());
             assert!(!has_direct_writes(&path));
             return;
         }

@@ -11,18 +11,18 @@
 //! | `writer` | owns the open files of one shard's WAL, and decides who writes each batch |
 //! | `thread` | writes the batches of one shard's WAL or early log |
 
-pub(crate) mod chores;
 pub(crate) mod directory;
 mod file;
+pub(crate) mod jobs;
 mod page_cache;
+pub(crate) mod sentinel;
 pub(crate) mod thread;
-pub(crate) mod witness;
 pub(crate) mod writer;
 
-pub use chores::ChoreDone;
 pub use file::WalFile;
 pub(crate) use file::has_direct_writes;
-pub use page_cache::page_cache_of;
+pub use jobs::WalJobDone;
+pub use page_cache::page_cache_id;
 pub use writer::WalWriter;
 
 #[cfg(test)]

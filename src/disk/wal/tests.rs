@@ -5,7 +5,7 @@ use crate::directory::StoreDirectory;
 use crate::directory::tests::Scratch;
 use crate::offline::{check, downgrade};
 use crate::recovery::recover;
-use crate::workers::{Done, StoreWorkers};
+use crate::workers::{Completion, StoreWorkers};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use trunkline_base::clock::Now;
@@ -13,12 +13,14 @@ use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_configuration::config::{Options, StoreKeys};
-use trunkline_jetstream::file_work::FileWork;
+use trunkline_jetstream::file_work::FileRequest;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, NewMessage, StreamDirectory};
 use trunkline_os::logger::Logger;
-use trunkline_wal::{Change, Entry, Member, Output, Settings, State, Update, Wal};
+use trunkline_wal::{
+    Entry, Member, MemberChange, MemberState, MemberUpdate, Output, Wal, WalSettings,
+};
 
 const SHARD: ShardId = ShardId(0);
 const STREAM: u64 = 7;
@@ -29,7 +31,7 @@ struct Stage {
     wal: Wal<()>,
     writer: WalWriter,
     workers: StoreWorkers,
-    done: Receiver<Done>,
+    done: Receiver<Completion>,
     log: Log,
 }
 
@@ -50,10 +52,10 @@ impl Stage {
             Arc::new(report),
         );
         let workers = workers.expect("threads");
-        let settings = Settings {
+        let settings = WalSettings {
             busy_commit_batches: Some(1),
             cipher: store.wal_cipher(),
-            ..Settings::new(SHARD, 1, 0x5ec2_e71d)
+            ..WalSettings::new(SHARD, 1, 0x5ec2_e71d)
         };
         let directory = StreamDirectory {
             account: "$G".to_owned(),
@@ -78,7 +80,7 @@ impl Stage {
         loop {
             let mut orders = Vec::new();
             let mut outputs = Vec::new();
-            self.log.take_orders(&mut orders);
+            self.log.take_requests(&mut orders);
             for order in orders {
                 self.wal
                     .submit((), order, trunkline_wal::Deferral::Flushed, NOW);
@@ -99,27 +101,23 @@ impl Stage {
     /// Starts an output. Returns whether a result will follow.
     fn begin(&mut self, output: Output<()>) -> bool {
         match output {
-            Output::File((), order) => {
+            Output::File((), op) => {
                 let slot = Slot(0);
                 let log = LogId::Stream(StreamId(STREAM));
-                let session = ConnectionId { slot, reuse: 0 };
-                self.workers.submit(
-                    SHARD,
-                    FileWork {
-                        session,
-                        log,
-                        order,
-                    },
-                );
+                let session = ConnectionId {
+                    slot,
+                    generation: 0,
+                };
+                self.workers.submit(SHARD, FileRequest { session, log, op });
             }
-            Output::Write(write) => self.writer.write_on_thread(write),
-            Output::Chore(id, chore) => self.writer.begin_chore(id, chore),
+            Output::BatchWrite(write) => self.writer.write_on_thread(write),
+            Output::Job(id, job) => self.writer.submit_job(id, job),
             Output::FileDone((), ticket, result) => {
                 self.log
-                    .completed(ticket, result.map(|()| Default::default()));
+                    .handle_completion(ticket, result.map(|()| Default::default()));
                 return false;
             }
-            Output::MemberEvent(..) | Output::Note(..) | Output::Left(..) => return false,
+            Output::MemberEvent(..) | Output::Message(..) | Output::Detached(..) => return false,
         }
         true
     }
@@ -127,18 +125,19 @@ impl Stage {
     /// Waits for the next completion. Returns how many results it carried.
     fn take_result(&mut self) -> usize {
         match self.done.recv().expect("a result") {
-            Done::Files(all) => {
+            Completion::Files(all) => {
                 let count = all.len();
                 for mut done in all {
-                    self.wal.file_done((), done.ticket, &mut done.result, NOW);
-                    self.log.completed(done.ticket, done.result);
+                    self.wal
+                        .handle_file_result((), done.ticket, &mut done.result, NOW);
+                    self.log.handle_completion(done.ticket, done.result);
                 }
                 return count;
             }
-            Done::Written(write, result) => self.wal.written(write, result, NOW),
-            Done::Chore(done) => {
-                let (id, result) = self.writer.chore_done(done);
-                self.wal.chore_done(id, result, NOW);
+            Completion::Written(write, result) => self.wal.handle_write_result(write, result, NOW),
+            Completion::WalJob(done) => {
+                let (id, result) = self.writer.handle_job_done(done);
+                self.wal.handle_job_result(id, result, NOW);
             }
         }
         1
@@ -165,7 +164,7 @@ fn a_start_writes_the_commit_batches_that_only_the_wal_has() {
             });
             stage.settle();
         }
-        let is_deferred = stage.wal.figures().behind_bytes > 0;
+        let is_deferred = stage.wal.metrics().write_behind_bytes > 0;
         assert!(is_deferred || crate::reserve::is_low(store.path()));
         let (mut streams, _) = recover(&store, 1, &logger()).expect("it can be read");
         let Some(Restored::Read(opened)) = streams.pop().map(|one| one.restored) else {
@@ -187,7 +186,7 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
         Vec::from_iter(replay.members)
     };
     let member = Member {
-        state: State {
+        state: MemberState {
             member: 3,
             term: 2,
             vote: 3,
@@ -204,12 +203,12 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
     };
     let store = Arc::new(open().expect("a store"));
     let mut stage = Stage::new(&store);
-    let update = Update {
+    let update = MemberUpdate {
         stream: STREAM,
         number: 1,
-        change: Change::Whole {
+        change: MemberChange::Replace {
             member: member.clone(),
-            earlier: None,
+            previous: None,
         },
     };
     stage.wal.update((), update, NOW);
@@ -227,7 +226,7 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
             downgrade::run(
                 scratch.path(),
                 &keys,
-                downgrade::Target::WithoutWal,
+                downgrade::TargetRelease::WithoutWal,
                 &mut |_| {}
             ),
             Ok(true)

@@ -6,17 +6,17 @@
 //! shard waits, which costs a third as much as a wakeup on another core.
 
 use super::directory::path_of;
-use super::{WalFile, witness};
+use super::{WalFile, sentinel};
 use crate::job::Disk;
 use crate::work::classify_error;
-use crate::workers::Done;
+use crate::workers::Completion;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
 use trunkline_os::machine::cores::{self, Core};
 use trunkline_os::work_queue::WorkQueue;
-use trunkline_wal::Write;
+use trunkline_wal::BatchWrite;
 
 /// Maximum time that a shard waits for a write to the page cache, which normally takes
 /// microseconds. If a write takes longer, the shard continues, and acks wait for the WAL's fsync
@@ -27,106 +27,108 @@ const WAIT_MAX: Duration = Duration::from_millis(1);
 const WAIT_PER_KIB: Duration = Duration::from_micros(2);
 
 /// The channel between a shard and its writer thread.
-pub(crate) type WriterQueue = WorkQueue<WriterThread>;
+pub(crate) type WriterQueue = WorkQueue<WriterState>;
 
 #[derive(Debug, Default)]
-pub(crate) struct WriterThread {
+pub(crate) struct WriterState {
     pub(crate) is_running: bool,
-    waiting: Option<WriteJob>,
-    shard: ShardState,
+    pending_job: Option<WriteJob>,
+    shard_state: ShardState,
     /// The result, for a shard that is waiting for it.
-    result: Option<Done>,
+    result: Option<Completion>,
 }
 
 /// What the shard is doing while its batch is in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ShardState {
     #[default]
-    GoesOn,
+    Running,
     /// The shard has woken the thread, and is about to poll for the result.
-    Looks(Core),
-    Sleeps(Core),
+    Polling(Core),
+    Sleeping(Core),
 }
 
 /// A batch to be written by a thread.
 #[derive(Debug)]
 pub(crate) struct WriteJob {
     file: Arc<WalFile>,
-    write: Write,
+    write: BatchWrite,
     /// Whether the WAL has no durable batch yet.
-    pub(crate) is_first: bool,
+    pub(crate) is_first_batch: bool,
 }
 
-/// Hands a batch to the thread. If `is_awaited`, waits briefly and returns the result if it is
+/// Hands a batch to the thread. If `should_wait`, waits briefly and returns the result if it is
 /// ready.
 ///
 /// # Errors
 /// Returns the batch if the thread is not running.
 pub(super) fn submit_write(
-    handover: &WriterQueue,
+    queue: &WriterQueue,
     job: WriteJob,
-    is_awaited: bool,
-) -> Result<Option<Done>, WriteJob> {
-    let mut thread = handover.lock();
-    if !thread.work.is_running {
+    should_wait: bool,
+) -> Result<Option<Completion>, WriteJob> {
+    let mut guard = queue.lock();
+    if !guard.work.is_running {
         return Err(job);
     }
-    let kib = u32::try_from(job.write.bytes().len() >> 10).expect("a batch's size in KiB fits in a u32");
+    let kib =
+        u32::try_from(job.write.bytes().len() >> 10).expect("a batch's size in KiB fits in a u32");
     let wait_max = WAIT_MAX + WAIT_PER_KIB * kib;
-    let earlier = thread.work.waiting.replace(job);
-    assert!(earlier.is_none(), "one batch is out at a time");
-    let core = is_awaited.then(Core::current);
-    thread.work.shard = core.map_or(ShardState::GoesOn, ShardState::Looks);
-    drop(thread);
-    handover.wake_one();
+    let previous = guard.work.pending_job.replace(job);
+    assert!(previous.is_none(), "one batch is out at a time");
+    let core = should_wait.then(Core::current);
+    guard.work.shard_state = core.map_or(ShardState::Running, ShardState::Polling);
+    drop(guard);
+    queue.wake_one();
     let Some(core) = core else {
         return Ok(None);
     };
-    let mut thread = handover.lock();
-    thread.work.shard = ShardState::Sleeps(core);
-    let mut thread = handover.wait_while(thread, wait_max, |it| it.result.is_none());
-    thread.work.shard = ShardState::GoesOn;
-    Ok(thread.work.result.take())
+    let mut guard = queue.lock();
+    guard.work.shard_state = ShardState::Sleeping(core);
+    let mut guard = queue.wait_while(guard, wait_max, |state| state.result.is_none());
+    guard.work.shard_state = ShardState::Running;
+    Ok(guard.work.result.take())
 }
 
 /// The writer thread's main loop.
-pub(crate) fn write_batches(disk: &Disk, handover: &WriterQueue, done: impl Fn(Done)) {
-    let mut own_core = None;
-    let take = |thread: &mut WriterThread| Some((thread.waiting.take()?, thread.shard));
-    while let Some((job, shard)) = handover.next(take) {
-        if let ShardState::Looks(core) | ShardState::Sleeps(core) = shard
-            && own_core.replace(core) != Some(core)
+pub(crate) fn write_batches(disk: &Disk, queue: &WriterQueue, on_done: impl Fn(Completion)) {
+    let mut pinned_core = None;
+    let take_job =
+        |thread: &mut WriterState| Some((thread.pending_job.take()?, thread.shard_state));
+    while let Some((job, shard_state)) = queue.next(take_job) {
+        if let ShardState::Polling(core) | ShardState::Sleeping(core) = shard_state
+            && pinned_core.replace(core) != Some(core)
         {
             // If pinning fails, the write is only slower.
             let _ = cores::pin_this_thread(core);
         }
         let result = job.perform(disk);
-        let mut thread = handover.lock();
-        let shard = thread.work.shard;
-        if shard == ShardState::GoesOn {
+        let mut thread = queue.lock();
+        let shard_state = thread.work.shard_state;
+        if shard_state == ShardState::Running {
             drop(thread);
-            done(result);
+            on_done(result);
             continue;
         }
         thread.work.result = Some(result);
         drop(thread);
-        if matches!(shard, ShardState::Sleeps(_)) {
-            handover.wake_one();
+        if matches!(shard_state, ShardState::Sleeping(_)) {
+            queue.wake_one();
         }
     }
 }
 
 impl WriteJob {
-    pub(super) fn new(file: &Arc<WalFile>, write: Write, is_first: bool) -> WriteJob {
+    pub(super) fn new(file: &Arc<WalFile>, write: BatchWrite, is_first_batch: bool) -> WriteJob {
         let file = Arc::clone(file);
         WriteJob {
             file,
             write,
-            is_first,
+            is_first_batch,
         }
     }
 
-    pub(crate) fn perform(self, disk: &Disk) -> Done {
+    pub(crate) fn perform(self, disk: &Disk) -> Completion {
         let result = if self.write.file.is_early_log() {
             self.write_cached(disk)
         } else {
@@ -135,7 +137,7 @@ impl WriteJob {
         // Drop this reference first, so that the worker that removes the file is the one that
         // closes it.
         drop(self.file);
-        Done::Written(self.write, result.map_err(|it| classify_error(&it)))
+        Completion::Written(self.write, result.map_err(|error| classify_error(&error)))
     }
 
     fn write_cached(&self, disk: &Disk) -> io::Result<()> {
@@ -156,16 +158,16 @@ impl WriteJob {
         let store = disk.store.path();
         let attempt = || self.file.write(write.bytes(), write.offset);
         attempt().or_else(|_| {
-            let result = disk.attempt(&path_of(store, write.file), attempt);
-            disk.reserve.note_change();
+            let result = disk.retry_with_reserve(&path_of(store, write.file), attempt);
+            disk.reserve.remeasure();
             result
         })?;
-        if self.is_first {
+        if self.is_first_batch {
             // Create the sentinel, the file by which startup detects a missing WAL. A failure is
             // only logged, because it must not prevent a Raft member on a full disk from voting.
-            let id = (write.file.run, write.file.wal);
-            let _ = disk.attempt(store, || witness::create(store, id));
-            disk.reserve.note_change();
+            let id = (write.file.run, write.file.wal_id);
+            let _ = disk.retry_with_reserve(store, || sentinel::create(store, id));
+            disk.reserve.remeasure();
         }
         Ok(())
     }

@@ -8,17 +8,17 @@
 //! long as the dedicated thread cannot be started.
 
 use super::WalFile;
-use super::chores::{ChoreDone, ChoreJob};
+use super::jobs::{WalJobDone, WalJobRequest};
 use super::thread::{self, WriteJob, WriterQueue};
-use crate::figures::Kind;
-use crate::workers::{Done, Shared, Task};
+use crate::figures::JobKind;
+use crate::workers::{Completion, Shared, Task};
 use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_log::{FileError, StreamDirectory};
-use trunkline_wal::{Chore, ChoreId, FileName, Write};
+use trunkline_wal::{BatchWrite, FileName, WalJob, WalJobId};
 
 /// The open files of one WAL, and the statistics of its writes.
 #[derive(Debug)]
@@ -26,16 +26,16 @@ pub struct WalWriter {
     shard: ShardId,
     shared: Arc<Shared>,
     files: BTreeMap<FileName, Arc<WalFile>>,
-    thread: Arc<WriterQueue>,
+    writer_queue: Arc<WriterQueue>,
     /// The early log, which is written without fsync, has its own thread, because the main writer
     /// thread spends its time in fsyncs.
-    early_thread: Arc<WriterQueue>,
-    has_written: bool,
+    early_log_queue: Arc<WriterQueue>,
+    has_durable_batch: bool,
     /// When the in-flight write started.
-    begun: Now,
+    write_started_at: Now,
     /// The statistics last published to the monitor.
-    figures: trunkline_wal::Figures,
-    fault: Option<FileError>,
+    metrics: trunkline_wal::WalMetrics,
+    write_error: Option<FileError>,
 }
 
 impl WalWriter {
@@ -44,34 +44,34 @@ impl WalWriter {
             shard,
             shared,
             files: BTreeMap::new(),
-            thread: Arc::default(),
-            early_thread: Arc::default(),
-            has_written: false,
-            begun: Now::ZERO,
-            figures: trunkline_wal::Figures::default(),
-            fault: None,
+            writer_queue: Arc::default(),
+            early_log_queue: Arc::default(),
+            has_durable_batch: false,
+            write_started_at: Now::ZERO,
+            metrics: trunkline_wal::WalMetrics::default(),
+            write_error: None,
         }
     }
 
-    /// Counts a batch as waiting for the disk until [`WalWriter::end`].
-    pub fn begin(&mut self, write: &Write, now: Now) {
+    /// Counts a batch as waiting for the disk until [`WalWriter::record_write_end`].
+    pub fn record_write_start(&mut self, write: &BatchWrite, now: Now) {
         let disk = &self.shared.disk;
-        disk.figures.waits(write.bytes().len() as u64);
+        disk.stats.record_queued(write.bytes().len() as u64);
         disk.space.begin_commit_batch();
-        self.begun = now;
+        self.write_started_at = now;
     }
 
-    pub fn end(&mut self, write: &Write, is_durable: bool, now: Now) {
-        self.has_written |= is_durable;
+    pub fn record_write_end(&mut self, write: &BatchWrite, is_durable: bool, now: Now) {
+        self.has_durable_batch |= is_durable;
         let disk = &self.shared.disk;
         let bytes = write.bytes().len() as u64;
-        let took = now.since(self.begun);
-        disk.figures.count_done(Kind::CommitBatch, bytes, took);
+        let elapsed = now.since(self.write_started_at);
+        disk.stats.record_done(JobKind::CommitBatch, bytes, elapsed);
         disk.space.end_commit_batch();
     }
 
     /// Returns a batch's file, which stays open while the batch is in flight.
-    fn file_of(&self, write: &Write) -> &Arc<WalFile> {
+    fn file_of(&self, write: &BatchWrite) -> &Arc<WalFile> {
         let file = self.files.get(&write.file);
         file.expect("a batch's file is open in this writer")
     }
@@ -79,105 +79,109 @@ impl WalWriter {
     /// Returns the descriptor for a write on the shard's ring, or `None` if the thread should write
     /// the batch. The ring uses less CPU time, which matters on every replica. On a standalone
     /// server, the thread gives waiting clients higher throughput.
-    pub fn for_ring(&self, write: &Write) -> Option<BorrowedFd<'_>> {
+    pub fn ring_fd(&self, write: &BatchWrite) -> Option<BorrowedFd<'_>> {
         let is_replicated = self.shared.disk.store.is_replicated();
         self.file_of(write)
-            .direct()
-            .filter(|_| is_replicated && self.has_written)
+            .direct_fd()
+            .filter(|_| is_replicated && self.has_durable_batch)
     }
 
     /// Submits an early log batch to its thread, and briefly yields the shard's core to it. If no
-    /// result is returned, it arrives later as a [`Done::Written`].
-    pub fn write_early(&mut self, write: Write) -> Option<Done> {
+    /// result is returned, it arrives later as a [`Completion::Written`].
+    pub fn write_early(&mut self, write: BatchWrite) -> Option<Completion> {
         let job = WriteJob::new(self.file_of(&write), write, false);
-        self.submit_write(job, &self.early_thread, true)
+        self.submit_write(job, &self.early_log_queue, true)
     }
 
-    /// Submits a batch to the writer thread. The result arrives as a [`Done::Written`].
-    pub fn write_on_thread(&mut self, write: Write) {
-        let job = WriteJob::new(self.file_of(&write), write, !self.has_written);
-        self.submit_write(job, &self.thread, false);
+    /// Submits a batch to the writer thread. The result arrives as a [`Completion::Written`].
+    pub fn write_on_thread(&mut self, write: BatchWrite) {
+        let job = WriteJob::new(self.file_of(&write), write, !self.has_durable_batch);
+        self.submit_write(job, &self.writer_queue, false);
     }
 
     fn submit_write(
         &self,
         job: WriteJob,
-        thread: &Arc<WriterQueue>,
-        is_awaited: bool,
-    ) -> Option<Done> {
+        queue: &Arc<WriterQueue>,
+        should_wait: bool,
+    ) -> Option<Completion> {
         // If the thread is not running, a worker writes the batch instead.
-        thread::submit_write(thread, job, is_awaited).unwrap_or_else(|job| {
-            let task = Task::Write(self.shard, job, Arc::clone(thread));
+        thread::submit_write(queue, job, should_wait).unwrap_or_else(|job| {
+            let task = Task::Write(self.shard, job, Arc::clone(queue));
             self.shared.submit_task(task);
             None
         })
     }
 
-    /// Submits a background job to the workers. The result arrives as a [`Done::Chore`].
-    pub fn begin_chore(&mut self, id: ChoreId, chore: Chore) {
-        let file = match &chore {
-            Chore::Zero { file, .. } => self.files.get(file).cloned(),
-            Chore::Remove(file) => self.files.remove(file),
-            Chore::Make { .. }
-            | Chore::Put { .. }
-            | Chore::Shorten(_)
-            | Chore::RemoveEarlier { .. }
-            | Chore::Append { .. } => None,
+    /// Submits a background job to the workers. The result arrives as a [`Completion::WalJob`].
+    pub fn submit_job(&mut self, id: WalJobId, job: WalJob) {
+        let file = match &job {
+            WalJob::Zero { file, .. } => self.files.get(file).cloned(),
+            WalJob::Remove(file) => self.files.remove(file),
+            WalJob::Create { .. }
+            | WalJob::Put { .. }
+            | WalJob::TruncateEarlyLog(_)
+            | WalJob::RemoveEarlier { .. }
+            | WalJob::Append { .. } => None,
         };
         // Batches may be waiting for the job, so count it like a commit batch for the detection of
         // a stalled disk.
         self.shared.disk.space.begin_commit_batch();
-        self.shared.submit_task(Task::Chore(ChoreJob {
+        self.shared.submit_task(Task::WalJob(WalJobRequest {
             shard: self.shard,
             id,
-            chore,
+            job,
             file,
-            is_last: self.files.keys().all(|it| it.is_early_log()),
+            is_last_file: self.files.keys().all(|name| name.is_early_log()),
         }));
     }
 
     /// Registers a completed job, and returns the id and result to pass to the WAL.
-    pub fn chore_done(&mut self, done: ChoreDone) -> (ChoreId, Result<(), FileError>) {
+    pub fn handle_job_done(&mut self, done: WalJobDone) -> (WalJobId, Result<(), FileError>) {
         self.shared.disk.space.end_commit_batch();
-        let result = done.result.map(|made| {
-            let made = made.map(|(name, file)| (name, Arc::new(file)));
-            self.files.extend(made);
+        let result = done.result.map(|created| {
+            let created = created.map(|(name, file)| (name, Arc::new(file)));
+            self.files.extend(created);
         });
         (done.id, result)
     }
 
     /// The free space on a clustered server's disk. A standalone server needs no such limit,
     /// because its commit batches bypass the WAL when space is low.
-    pub fn disk_room(&self) -> Option<u64> {
+    pub fn free_space(&self) -> Option<u64> {
         let disk = &self.shared.disk;
-        disk.store.is_replicated().then(|| disk.space.room())
+        disk.store.is_replicated().then(|| disk.space.available())
     }
 
     /// Publishes the WAL's current state to the monitor and the streams.
-    pub fn show(&mut self, figures: trunkline_wal::Figures, fault: Option<FileError>) {
-        let shown = &self.shared.disk.figures;
-        if figures != self.figures {
-            shown.recount_wal(&self.figures, &figures);
+    pub fn publish_state(
+        &mut self,
+        metrics: trunkline_wal::WalMetrics,
+        write_error: Option<FileError>,
+    ) {
+        let stats = &self.shared.disk.stats;
+        if metrics != self.metrics {
+            stats.update_wal(&self.metrics, &metrics);
             let space = &self.shared.disk.space;
-            space.recount_wal_surplus(self.figures.surplus_bytes, figures.surplus_bytes);
-            self.figures = figures;
+            space.update_wal_surplus(self.metrics.surplus_bytes, metrics.surplus_bytes);
+            self.metrics = metrics;
         }
-        if std::mem::replace(&mut self.fault, fault) != fault {
+        if std::mem::replace(&mut self.write_error, write_error) != write_error {
             // The fault belongs to no stream, so use a number that no stream has.
-            let nameless = Arc::new(StreamDirectory {
+            let placeholder = Arc::new(StreamDirectory {
                 account: String::new(),
                 stream: String::new(),
                 number: u64::MAX - u64::from(self.shard.0),
             });
             // Record the result twice, because a fault is reported only once it repeats.
-            (0..2).for_each(|_| shown.faults.note(&nameless, fault));
+            (0..2).for_each(|_| stats.faults.record_write(&placeholder, write_error));
         }
     }
 }
 
 impl Drop for WalWriter {
     fn drop(&mut self) {
-        self.thread.close();
-        self.early_thread.close();
+        self.writer_queue.close();
+        self.early_log_queue.close();
     }
 }

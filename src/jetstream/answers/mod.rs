@@ -10,20 +10,20 @@ mod acks;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_log::Position;
-use trunkline_log::buffers::{KEPT_BYTES, shrink};
+use trunkline_log::buffers::{IDLE_CAPACITY_BYTES, shrink};
 
 pub(crate) use acks::AckWriter;
 
 /// The queue of a stream's unsent responses.
 #[derive(Debug, Default)]
-pub struct Answers {
-    waiting: VecDeque<Waiting>,
+pub struct ResponseQueue {
+    entries: VecDeque<QueueEntry>,
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that has been sent.
-    left: usize,
-    /// The buffer's length before the last [`Answers::shrink`]. The next responses often need as
-    /// much, so reserving it avoids growing the buffer step by step.
-    last_size: usize,
+    sent_len: usize,
+    /// The buffer's length before the last [`ResponseQueue::shrink`]. The next responses often need
+    /// as much, so reserving it avoids growing the buffer step by step.
+    reserve_hint: usize,
 }
 
 /// Maximum number of bytes reserved in advance.
@@ -31,16 +31,16 @@ const RESERVED_BYTES_MAX: usize = 64 << 10;
 
 /// A message for a client. Empty `headers` means that it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer<'a> {
-    pub to: &'a [u8],
+pub struct Response<'a> {
+    pub subject: &'a [u8],
     pub headers: &'a [u8],
     pub payload: &'a [u8],
 }
 
-impl Answer<'_> {
+impl Response<'_> {
     /// The CPU cost of writing this response, in steps of the shard's work budget. Only JSON is
     /// charged. A response with headers is a status or a copy of a message, so it has none.
-    pub(super) fn price(&self) -> usize {
+    pub(super) fn cost(&self) -> usize {
         if self.headers.is_empty() {
             self.payload.len() * price::JSON_BYTE
         } else {
@@ -51,7 +51,7 @@ impl Answer<'_> {
 
 /// The kind of a response, which determines what replaces it if it cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Topic {
+pub enum ResponseKind {
     /// The response to a publish or a request, as JSON or a status.
     Reply,
     /// A stored message, for a direct get.
@@ -67,284 +67,311 @@ pub enum Topic {
 
 /// A response that was popped regardless of its durability.
 #[derive(Clone, Copy, Debug)]
-pub struct Held<'a> {
-    pub answer: Answer<'a>,
+pub struct HeldResponse<'a> {
+    pub response: Response<'a>,
     reply: &'a [u8],
-    waiting: Waiting,
+    entry: QueueEntry,
 }
 
-impl Held<'_> {
-    pub fn topic(&self) -> Topic {
-        self.waiting.topic
+impl HeldResponse<'_> {
+    pub fn kind(&self) -> ResponseKind {
+        self.entry.kind
     }
 
     /// Whether this is an API response that makes no durability promise.
     pub fn is_report(&self) -> bool {
-        self.waiting.is_report
+        self.entry.is_report
     }
 }
 
 /// Describes one response in `bytes`, which is stored as its subject, headers, payload and reply
 /// subject.
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
-    waits_for: Position,
-    to: usize,
-    headers: usize,
-    payload: usize,
-    reply: u32,
-    topic: Topic,
+struct QueueEntry {
+    durable_at: Position,
+    subject_len: usize,
+    headers_len: usize,
+    payload_len: usize,
+    reply_len: u32,
+    kind: ResponseKind,
     /// For an API response, the number of `expire_waits` calls left until it times out. 0 means
     /// that it never times out.
-    reviews_left: u8,
+    checks_left: u8,
     /// Whether this is a *report*: a response that makes no durability promise, so it need not be
     /// replaced by an error.
     is_report: bool,
-    form: Form,
+    form: EntryForm,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum EntryForm {
     Single,
     /// A batch of acknowledgements. `subject_len` is the total length of their length-prefixed
     /// subjects.
     Batch,
     /// A partly sent batch. The payload is that of the last acknowledgement sent.
-    BegunBatch,
+    PartialBatch,
 }
 
-impl Waiting {
+impl QueueEntry {
     /// An empty reply.
     #[inline]
-    fn empty(waits_for: Position) -> Waiting {
-        Waiting {
-            waits_for,
-            to: 0,
-            headers: 0,
-            payload: 0,
-            reply: 0,
-            topic: Topic::Reply,
-            reviews_left: 0,
+    fn empty(durable_at: Position) -> QueueEntry {
+        QueueEntry {
+            durable_at,
+            subject_len: 0,
+            headers_len: 0,
+            payload_len: 0,
+            reply_len: 0,
+            kind: ResponseKind::Reply,
+            checks_left: 0,
             is_report: false,
-            form: Form::Single,
+            form: EntryForm::Single,
         }
     }
 }
 
-impl Answers {
-    /// Queues a response that is held until the log is durable up to `waits_for`.
-    pub fn push(&mut self, waits_for: Position, answer: Answer<'_>) {
-        self.write(waits_for, answer.to, answer.headers, |bytes| {
-            bytes.extend_from_slice(answer.payload);
+impl ResponseQueue {
+    /// Queues a response that is held until the log is durable up to `durable_at`.
+    pub fn push(&mut self, durable_at: Position, response: Response<'_>) {
+        self.write(durable_at, response.subject, response.headers, |bytes| {
+            bytes.extend_from_slice(response.payload);
         });
     }
 
     /// Marks the last response as a service's message, and sets its reply subject.
-    pub fn mark_as_of_service(&mut self, reply: &[u8]) {
-        let last = self.waiting.back_mut().expect("the caller has just queued a response");
-        last.reply = u32::try_from(reply.len()).expect("a reply subject is shorter than 4 GiB");
-        last.topic = Topic::Service;
-        last.reviews_left = 0;
+    pub fn mark_as_service_message(&mut self, reply: &[u8]) {
+        let last = self
+            .entries
+            .back_mut()
+            .expect("the caller has just queued a response");
+        last.reply_len = u32::try_from(reply.len()).expect("a reply subject is shorter than 4 GiB");
+        last.kind = ResponseKind::Service;
+        last.checks_left = 0;
         self.bytes.extend_from_slice(reply);
     }
 
-    /// Sets the kind of the last response. The default is [`Topic::Reply`].
+    /// Sets the kind of the last response. The default is [`ResponseKind::Reply`].
     #[inline]
-    pub fn mark(&mut self, topic: Topic) {
-        let last = self.waiting.back_mut().expect("the caller has just queued a response");
-        last.topic = topic;
+    pub fn set_kind(&mut self, kind: ResponseKind) {
+        let last = self
+            .entries
+            .back_mut()
+            .expect("the caller has just queued a response");
+        last.kind = kind;
     }
 
-    /// Removes the responses that are not durable yet and for which `is_over` returns `true`.
+    /// Removes the responses that are not durable yet and for which `should_remove` returns `true`.
     #[cold]
-    pub fn take_out(&mut self, durable: Position, mut is_over: impl FnMut(&Held<'_>) -> bool) {
-        let mut all = std::mem::take(self);
-        while let Some(held) = all.pop_held() {
-            if held.waiting.waits_for <= durable || !is_over(&held) {
-                let Answer {
-                    to,
+    pub fn remove_pending_if(
+        &mut self,
+        durable: Position,
+        mut should_remove: impl FnMut(&HeldResponse<'_>) -> bool,
+    ) {
+        let mut old_queue = std::mem::take(self);
+        while let Some(held) = old_queue.pop_held() {
+            if held.entry.durable_at <= durable || !should_remove(&held) {
+                let Response {
+                    subject,
                     headers,
                     payload,
-                } = held.answer;
-                for part in [to, headers, payload, held.reply] {
+                } = held.response;
+                for part in [subject, headers, payload, held.reply] {
                     self.bytes.extend_from_slice(part);
                 }
-                self.waiting.push_back(held.waiting);
+                self.entries.push_back(held.entry);
             }
         }
     }
 
-    /// Limits the wait of the last response to `reviews` calls of [`Answers::review`].
-    pub fn limit_wait(&mut self, reviews: u8, is_report: bool) {
-        let last = self.waiting.back_mut().expect("the caller has just queued a response");
-        last.reviews_left = reviews;
+    /// Limits the wait of the last response to `checks` calls of [`ResponseQueue::expire_waits`].
+    pub fn limit_wait(&mut self, checks: u8, is_report: bool) {
+        let last = self
+            .entries
+            .back_mut()
+            .expect("the caller has just queued a response");
+        last.checks_left = checks;
         last.is_report = is_report;
     }
 
     /// Removes the responses that have timed out before becoming durable. Calls `on_timeout` with
     /// each such response and its `is_report` flag.
     #[cold]
-    pub fn review(&mut self, durable: Position, mut give_up: impl FnMut(Answer<'_>, bool)) {
+    pub fn expire_waits(
+        &mut self,
+        durable: Position,
+        mut on_timeout: impl FnMut(Response<'_>, bool),
+    ) {
         let bytes = &mut self.bytes;
-        let mut from = self.left;
-        let mut end = self.left;
-        self.waiting.retain_mut(|one| {
-            let own = from..from + one.to + one.headers + one.payload + one.reply as usize;
-            from = own.end;
-            if one.reviews_left == 1 && one.waits_for > durable {
-                let (to, rest) = bytes[own].split_at(one.to);
-                let (headers, payload) = rest.split_at(one.headers);
-                give_up(
-                    Answer {
-                        to,
+        let mut read_offset = self.sent_len;
+        let mut write_offset = self.sent_len;
+        self.entries.retain_mut(|entry| {
+            let range = read_offset
+                ..read_offset
+                    + entry.subject_len
+                    + entry.headers_len
+                    + entry.payload_len
+                    + entry.reply_len as usize;
+            read_offset = range.end;
+            if entry.checks_left == 1 && entry.durable_at > durable {
+                let (subject, rest) = bytes[range].split_at(entry.subject_len);
+                let (headers, payload) = rest.split_at(entry.headers_len);
+                on_timeout(
+                    Response {
+                        subject,
                         headers,
                         payload,
                     },
-                    one.is_report,
+                    entry.is_report,
                 );
                 return false;
             }
-            one.reviews_left = one.reviews_left.saturating_sub(1);
-            let start = end;
-            end += own.len();
-            if start < own.start {
-                bytes.copy_within(own, start);
+            entry.checks_left = entry.checks_left.saturating_sub(1);
+            let start = write_offset;
+            write_offset += range.len();
+            if start < range.start {
+                bytes.copy_within(range, start);
             }
             true
         });
-        bytes.truncate(end);
+        bytes.truncate(write_offset);
     }
 
-    /// Like [`Answers::push`], but `write` appends the payload.
+    /// Like [`ResponseQueue::push`], but `write` appends the payload.
     #[inline]
     pub fn write(
         &mut self,
-        waits_for: Position,
-        to: &[u8],
+        durable_at: Position,
+        subject: &[u8],
         headers: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        self.make_space();
-        self.bytes.extend_from_slice(to);
+        self.prepare_buffer();
+        self.bytes.extend_from_slice(subject);
         if !headers.is_empty() {
             self.bytes.extend_from_slice(headers);
         }
-        let before = self.bytes.len();
+        let payload_start = self.bytes.len();
         write(&mut self.bytes);
-        self.waiting.push_back(Waiting {
-            to: to.len(),
-            headers: headers.len(),
-            payload: self.bytes.len() - before,
-            ..Waiting::empty(waits_for)
+        self.entries.push_back(QueueEntry {
+            subject_len: subject.len(),
+            headers_len: headers.len(),
+            payload_len: self.bytes.len() - payload_start,
+            ..QueueEntry::empty(durable_at)
         });
     }
 
-    /// Like [`Answers::push`], but `write` appends the headers.
+    /// Like [`ResponseQueue::push`], but `write` appends the headers.
     #[inline]
     pub(crate) fn write_headers(
         &mut self,
-        waits_for: Position,
-        to: &[u8],
+        durable_at: Position,
+        subject: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
         payload: &[u8],
     ) {
-        self.make_space();
-        self.bytes.extend_from_slice(to);
-        let before = self.bytes.len();
+        self.prepare_buffer();
+        self.bytes.extend_from_slice(subject);
+        let headers_start = self.bytes.len();
         write(&mut self.bytes);
-        self.waiting.push_back(Waiting {
-            to: to.len(),
-            headers: self.bytes.len() - before,
-            payload: payload.len(),
-            ..Waiting::empty(waits_for)
+        self.entries.push_back(QueueEntry {
+            subject_len: subject.len(),
+            headers_len: self.bytes.len() - headers_start,
+            payload_len: payload.len(),
+            ..QueueEntry::empty(durable_at)
         });
         self.bytes.extend_from_slice(payload);
     }
 
     /// Prepares the buffer for another response.
     #[inline]
-    fn make_space(&mut self) {
-        if self.left > 0 {
-            self.free();
+    fn prepare_buffer(&mut self) {
+        if self.sent_len > 0 {
+            self.compact();
         } else if self.bytes.capacity() == 0 {
-            self.bytes.reserve(self.last_size);
+            self.bytes.reserve(self.reserve_hint);
         }
     }
 
     /// Whether the next response can be sent, given that the log is durable up to `durable`.
     #[inline]
     pub fn is_ready(&self, durable: Position) -> bool {
-        let next = self.waiting.front();
-        next.is_some_and(|next| next.waits_for <= durable)
+        let next = self.entries.front();
+        next.is_some_and(|next| next.durable_at <= durable)
     }
 
     /// Pops the next response that can be sent, given that the log is durable up to `durable`.
     #[inline]
-    pub fn pop(&mut self, durable: Position) -> Option<Answer<'_>> {
-        self.pop_with_reply(durable).map(|(answer, ..)| answer)
+    pub fn pop(&mut self, durable: Position) -> Option<Response<'_>> {
+        self.pop_with_reply(durable).map(|(response, ..)| response)
     }
 
     /// Pops the next durable response, with its reply subject (usually empty) and whether it comes
     /// from the service.
     #[inline]
-    pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Answer<'_>, &[u8], bool)> {
+    pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Response<'_>, &[u8], bool)> {
         if !self.is_ready(durable) {
             return None;
         }
         let held = self.pop_held()?;
-        Some((held.answer, held.reply, held.topic() == Topic::Service))
+        Some((
+            held.response,
+            held.reply,
+            held.kind() == ResponseKind::Service,
+        ))
     }
 
     /// Pops the next response, whether or not it is durable.
     #[inline]
-    pub fn pop_held(&mut self) -> Option<Held<'_>> {
-        if self.waiting.front()?.form != Form::Single {
-            return self.pop_of_batch();
+    pub fn pop_held(&mut self) -> Option<HeldResponse<'_>> {
+        if self.entries.front()?.form != EntryForm::Single {
+            return self.pop_from_batch();
         }
-        let next = self.waiting.pop_front()?;
-        let start = self.left;
-        self.left += next.to + next.headers + next.payload + next.reply as usize;
-        let (to, rest) = self.bytes[start..self.left].split_at(next.to);
-        let (headers, rest) = rest.split_at(next.headers);
-        let (payload, reply) = rest.split_at(next.payload);
-        let answer = Answer {
-            to,
+        let next = self.entries.pop_front()?;
+        let start = self.sent_len;
+        self.sent_len +=
+            next.subject_len + next.headers_len + next.payload_len + next.reply_len as usize;
+        let (subject, rest) = self.bytes[start..self.sent_len].split_at(next.subject_len);
+        let (headers, rest) = rest.split_at(next.headers_len);
+        let (payload, reply) = rest.split_at(next.payload_len);
+        let response = Response {
+            subject,
             headers,
             payload,
         };
-        Some(Held {
-            answer,
+        Some(HeldResponse {
+            response,
             reply,
-            waiting: next,
+            entry: next,
         })
     }
 
     /// Number of queued bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes.len() - self.left
+    pub fn queued_bytes(&self) -> usize {
+        self.bytes.len() - self.sent_len
     }
 
     /// Releases memory if the queue is empty.
     pub fn shrink(&mut self) {
-        if self.waiting.is_empty() {
+        if self.entries.is_empty() {
             if !self.bytes.is_empty() {
-                self.last_size = self.bytes.len().min(RESERVED_BYTES_MAX);
+                self.reserve_hint = self.bytes.len().min(RESERVED_BYTES_MAX);
             }
-            self.left = 0;
+            self.sent_len = 0;
             self.bytes.clear();
-            if self.bytes.capacity() > KEPT_BYTES {
+            if self.bytes.capacity() > IDLE_CAPACITY_BYTES {
                 self.bytes = Vec::new();
             }
-            shrink(&mut self.waiting);
+            shrink(&mut self.entries);
         }
     }
 
     /// Compacts the buffer once the sent bytes outnumber the queued ones, so that each byte is
     /// moved at most once.
-    fn free(&mut self) {
-        if self.left * 2 >= self.bytes.len() {
-            self.bytes.drain(..self.left);
-            self.left = 0;
+    fn compact(&mut self) {
+        if self.sent_len * 2 >= self.bytes.len() {
+            self.bytes.drain(..self.sent_len);
+            self.sent_len = 0;
         }
     }
 }
@@ -356,47 +383,49 @@ mod tests {
 
     #[test]
     fn memory_is_given_back_when_all_have_left() {
-        let mut answers = Answers::default();
-        let answer = Answer {
-            to: b"to",
+        let mut answers = ResponseQueue::default();
+        let response = Response {
+            subject: b"to",
             headers: b"",
             payload: &[7; 1000],
         };
-        (0..1000).for_each(|_| answers.push(Position::default(), answer));
+        (0..1000).for_each(|_| answers.push(Position::default(), response));
         for _ in 0..1000 {
             answers.shrink();
-            assert_eq!(answers.pop(Position::default()), Some(answer));
+            assert_eq!(answers.pop(Position::default()), Some(response));
         }
         answers.shrink();
-        assert!(answers.bytes.capacity() <= KEPT_BYTES && answers.waiting.capacity() < 100);
+        assert!(
+            answers.bytes.capacity() <= IDLE_CAPACITY_BYTES && answers.entries.capacity() < 100
+        );
     }
 
     #[test]
     fn answers_leave_in_order_when_they_are_durable() {
         let mut log = Log::in_memory(1, 1);
-        let mut answers = Answers::default();
+        let mut answers = ResponseQueue::default();
         let mut positions = Vec::new();
         for number in 0..50_u8 {
-            log.skip();
+            log.skip_one();
             positions.push(log.end());
             let payload = vec![number; usize::from(number)];
             let headers = if number % 2 == 0 { &b"H"[..] } else { b"" };
-            let answer = Answer {
-                to: &[number],
+            let response = Response {
+                subject: &[number],
                 headers,
                 payload: &payload,
             };
-            answers.push(log.end(), answer);
+            answers.push(log.end(), response);
         }
         assert_eq!(answers.pop(Position::default()), None);
         for number in 0..50_u8 {
             let durable = positions[usize::from(number)];
-            let answer = answers.pop(durable).expect("it may leave");
-            assert_eq!(answer.to, [number]);
-            assert_eq!(answer.headers.len(), usize::from(number % 2 == 0));
-            assert_eq!(answer.payload, vec![number; usize::from(number)]);
+            let response = answers.pop(durable).expect("it may leave");
+            assert_eq!(response.subject, [number]);
+            assert_eq!(response.headers.len(), usize::from(number % 2 == 0));
+            assert_eq!(response.payload, vec![number; usize::from(number)]);
             assert_eq!(answers.pop(durable), None, "the next one is not durable");
         }
-        assert_eq!(answers.bytes(), 0);
+        assert_eq!(answers.queued_bytes(), 0);
     }
 }

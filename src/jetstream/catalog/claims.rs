@@ -25,12 +25,12 @@ impl Claims {
                 return Err(STREAM_SUBJECT_OVERLAP);
             }
         }
-        self.put_back(subjects);
+        self.restore(subjects);
         Ok(())
     }
 
     /// Restores a stream's earlier claims, without checking for overlap.
-    pub fn put_back(&mut self, subjects: &[String]) {
+    pub fn restore(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.insert(subject.as_bytes(), OWNER);
         }

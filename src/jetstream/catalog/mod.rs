@@ -13,7 +13,7 @@ mod placement;
 
 use super::api::{
     self, AccountInfo, AccountStats, ApiCounts, Call, Kind, List, NamesRequest, Page,
-    RestoreRequest, Server, StreamInfo, StreamList, Success, needs_higher_level,
+    RestoreRequest, Server, StreamInfo, StreamList, Success, requires_higher_level,
 };
 use super::capacity::Capacity;
 use super::config::{self, AccountLimits, Storage, StreamConfig};
@@ -29,14 +29,14 @@ use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
 use trunkline_log::SavedState;
 
-pub(crate) use placement::{Placed, Placement};
+pub(crate) use placement::{Placement, StreamLocation};
 
 /// Maximum number of names in one response.
-pub const NAMES_SHOWN: usize = 1024;
+pub const NAMES_PAGE_SIZE: usize = 1024;
 /// Approximate size of a mirror or source in a list response, excluding its subjects.
-const ORIGIN_SHOWN_BYTES: usize = 512;
+const ORIGIN_JSON_BYTES: usize = 512;
 /// Maximum number of streams in one response.
-pub const STREAMS_SHOWN: usize = 256;
+pub const STREAMS_PAGE_SIZE: usize = 256;
 
 /// The streams of one account.
 #[derive(Debug, Default)]
@@ -72,8 +72,8 @@ impl Entry {
 
 /// Whether a stream's subjects are exclusively its own after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claimed {
-    Alone,
+pub enum ClaimStatus {
+    Exclusive,
     /// The subjects overlap another stream's. One stream took subjects over from the other, and the
     /// server crashed before both had persisted that. Both streams store the matching messages
     /// until the client repeats its request.
@@ -90,10 +90,10 @@ pub struct Reserved {
 /// The catalog's decision on a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
-    Answer(Vec<u8>),
-    Refuse(ApiError),
+    Respond(Vec<u8>),
+    Reject(ApiError),
     /// The stream's host executes the operation and responds.
-    Order(Order),
+    HostOperation(HostOperation),
     /// The response needs information from the hosts of these streams. [`Catalog::list`] builds it.
     List {
         page: Page,
@@ -105,10 +105,10 @@ pub enum Decision {
 
 /// An operation that a stream's host executes before it responds.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Order {
+pub enum HostOperation {
     Create(Box<Entry>),
     /// The stream already exists with the requested configuration.
-    Show(String),
+    Describe(String),
     Update(Box<StreamConfig>),
     Delete(String),
 }
@@ -126,21 +126,21 @@ impl Catalog {
     ///
     /// # Errors
     /// If another stream has the same name.
-    pub fn restore(&mut self, entry: Entry) -> Result<Claimed, &'static str> {
+    pub fn restore(&mut self, entry: Entry) -> Result<ClaimStatus, &'static str> {
         let name = entry.config.name.clone();
         if self.streams.contains_key(&name) {
             return Err("another stream has the same name");
         }
         let subjects = &entry.config.subjects;
         let comparison = Comparison::unlimited(&self.meter);
-        let mut claimed = Claimed::Alone;
+        let mut status = ClaimStatus::Exclusive;
         if self.claims.add(subjects, comparison).is_err() {
-            self.claims.put_back(subjects);
-            claimed = Claimed::Shared;
+            self.claims.restore(subjects);
+            status = ClaimStatus::Shared;
         }
         self.change_reservation(entry.config.storage, 0, reservation(&entry.config));
         self.streams.insert(name, entry);
-        Ok(claimed)
+        Ok(status)
     }
 
     pub fn entry(&self, name: &str) -> Option<&Entry> {
@@ -152,9 +152,9 @@ impl Catalog {
     }
 
     /// Records why a stream's files cannot be opened. The stream stays offline until it is removed.
-    pub fn set_offline(&mut self, name: &str, why: &'static str) {
+    pub fn set_offline(&mut self, name: &str, reason: &'static str) {
         debug_assert!(self.streams.contains_key(name));
-        self.offline.insert(name.to_owned(), why);
+        self.offline.insert(name.to_owned(), reason);
     }
 
     /// The streams whose files cannot be opened, each with the reason.
@@ -177,22 +177,22 @@ impl Catalog {
     /// Decides a request. The decision takes effect immediately, so the next request sees it.
     pub fn decide(&mut self, request: &Request<'_>, server: &Server, now: u64) -> Decision {
         let call = &request.call;
-        if needs_higher_level(request.headers) {
-            return Decision::Refuse(errors::REQUIRED_API_LEVEL);
+        if requires_higher_level(request.headers) {
+            return Decision::Reject(errors::REQUIRED_API_LEVEL);
         }
         let result = match call.kind {
             Kind::AccountInfo => Ok(Decision::AccountInfo),
             Kind::StreamCreate | Kind::Restore => self.create(request, server, now),
             Kind::StreamUpdate => self.update(request, server),
             Kind::StreamDelete => self.delete(request),
-            Kind::StreamNames => self.names(request, server),
-            Kind::StreamList => self.page(request, server),
-            Kind::OfCluster => Err(errors::CLUSTER_REQUIRED),
+            Kind::StreamNames => self.names_response(request, server),
+            Kind::StreamList => self.plan_list(request, server),
+            Kind::Clustered => Err(errors::CLUSTER_REQUIRED),
 
             // If the stream existed, its host would have handled the request.
-            _ => Err(request.without_stream(server, false)),
+            _ => Err(request.missing_stream_error(server, false)),
         };
-        result.unwrap_or_else(Decision::Refuse)
+        result.unwrap_or_else(Decision::Reject)
     }
 
     fn create(
@@ -201,17 +201,18 @@ impl Catalog {
         server: &Server,
         now: u64,
     ) -> Result<Decision, ApiError> {
-        let mut config = read_new(request, server)?;
+        let mut config = parse_new_config(request, server)?;
         let name = request.call.stream;
         if request.call.kind == Kind::Restore && (2..=5).contains(&config.num_replicas) {
             // The backup was taken in a cluster, but a standalone server has only one replica.
             config.num_replicas = 1;
         }
         // The account must have limits for the single-replica tier.
-        self.limits.of_replicas(1).ok_or(errors::NO_LIMITS)?;
-        let others = self.streams.len() - usize::from(self.streams.contains_key(name));
-        let max = StreamConfig::limit(self.limits.max_streams).filter(|max| *max > 0);
-        if max.is_some_and(|max| others as u64 >= max) {
+        self.limits.for_replicas(1).ok_or(errors::NO_LIMITS)?;
+        let other_streams = self.streams.len() - usize::from(self.streams.contains_key(name));
+        let max_streams =
+            StreamConfig::limit(self.limits.max_streams).filter(|max_streams| *max_streams > 0);
+        if max_streams.is_some_and(|max_streams| other_streams as u64 >= max_streams) {
             return Err(errors::MAXIMUM_STREAMS_LIMIT);
         }
         let existing = self.streams.get(name);
@@ -219,7 +220,7 @@ impl Catalog {
             // nats-server counts one byte for a stream without a limit.
             self.check_reservation(config.storage, reservation(&config).max(1))?;
         }
-        let config = self.check(config, server)?;
+        let config = self.validate_config(config, server)?;
         if config.num_replicas > 1 {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
@@ -228,7 +229,9 @@ impl Catalog {
                 return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
             }
             return if config::is_same(&existing.config, &config) {
-                Ok(Decision::Order(Order::Show(name.to_owned())))
+                Ok(Decision::HostOperation(HostOperation::Describe(
+                    name.to_owned(),
+                )))
             } else {
                 Err(errors::STREAM_NAME_IN_USE)
             };
@@ -244,10 +247,16 @@ impl Catalog {
             config,
         };
         self.streams.insert(name.to_owned(), entry.clone());
-        Ok(Decision::Order(Order::Create(Box::new(entry))))
+        Ok(Decision::HostOperation(HostOperation::Create(Box::new(
+            entry,
+        ))))
     }
 
-    fn check(&self, config: StreamConfig, server: &Server) -> Result<StreamConfig, ApiError> {
+    fn validate_config(
+        &self,
+        config: StreamConfig,
+        server: &Server,
+    ) -> Result<StreamConfig, ApiError> {
         let pedantic = config.pedantic;
         let mut config = config::check(config, &self.limits, &server.limits)?;
         config::check_origins(&mut config, pedantic, |name| {
@@ -258,7 +267,7 @@ impl Catalog {
 
     fn update(&mut self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
         let config: StreamConfig = read(request.body, server)?;
-        let config = self.check(config, server)?;
+        let config = self.validate_config(config, server)?;
         let name = request.call.stream;
         if config.name != name {
             return Err(errors::STREAM_MISMATCH);
@@ -268,22 +277,24 @@ impl Catalog {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
         let config = config::update(&old.config, config)?;
-        let before = reservation(&old.config);
+        let old_bytes = reservation(&old.config);
         let old_subjects = old.config.subjects.clone();
-        self.reserve(&config, before)?;
+        self.reserve(&config, old_bytes)?;
         self.claims.remove(&old_subjects);
         if let Err(error) = self
             .claims
             .add(&config.subjects, Comparison::new(&self.meter))
         {
-            self.claims.put_back(&old_subjects);
-            self.change_reservation(config.storage, reservation(&config), before);
+            self.claims.restore(&old_subjects);
+            self.change_reservation(config.storage, reservation(&config), old_bytes);
             return Err(error);
         }
         if let Some(entry) = self.streams.get_mut(name) {
             entry.config = config.clone();
         }
-        Ok(Decision::Order(Order::Update(Box::new(config))))
+        Ok(Decision::HostOperation(HostOperation::Update(Box::new(
+            config,
+        ))))
     }
 
     /// Reverts an update, because the stream's host has rejected the new configuration.
@@ -291,12 +302,12 @@ impl Catalog {
         if let Some(entry) = self.streams.get_mut(&old.name) {
             self.claims.remove(&entry.config.subjects);
             // These subjects were free before the update, and no other request ran in between.
-            self.claims.put_back(&old.subjects);
-            let refused = reservation(&entry.config);
-            let kept = reservation(&old);
+            self.claims.restore(&old.subjects);
+            let rejected_bytes = reservation(&entry.config);
+            let restored_bytes = reservation(&old);
             let storage = old.storage;
             entry.config = old;
-            self.change_reservation(storage, refused, kept);
+            self.change_reservation(storage, rejected_bytes, restored_bytes);
         }
     }
 
@@ -306,7 +317,9 @@ impl Catalog {
         }
         let name = request.call.stream;
         if self.remove(name) {
-            Ok(Decision::Order(Order::Delete(name.to_owned())))
+            Ok(Decision::HostOperation(HostOperation::Delete(
+                name.to_owned(),
+            )))
         } else {
             Err(errors::STREAM_NOT_FOUND)
         }
@@ -326,35 +339,40 @@ impl Catalog {
 
     /// The response to a delete request, to be sent once the host has removed all traces of the
     /// stream.
-    pub fn deleted(call: &Call<'_>) -> Vec<u8> {
-        api::answer(call.answer, Ok(Success::DONE))
+    pub fn delete_response(call: &Call<'_>) -> Vec<u8> {
+        api::serialize_response(call.response_type, Ok(Success::DONE))
     }
 
-    fn names(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
-        let (page, names) = self.select(request, server, NAMES_SHOWN, |_| true)?;
+    fn names_response(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
+        let (page, names) = self.select_page(request, server, NAMES_PAGE_SIZE, |_| true)?;
         let list = List {
             page,
             streams: Some(names).filter(|names| !names.is_empty()),
         };
-        Ok(Decision::Answer(api::answer(request.call.answer, Ok(list))))
+        Ok(Decision::Respond(api::serialize_response(
+            request.call.response_type,
+            Ok(list),
+        )))
     }
 
-    fn page(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
+    fn plan_list(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
         // Clients paginate by the number of streams that they have received, so the total excludes
         // offline streams.
         let is_online = |name: &str| !self.offline.contains_key(name);
-        let (page, mut names) = self.select(request, server, STREAMS_SHOWN, is_online)?;
+        let (page, mut names) = self.select_page(request, server, STREAMS_PAGE_SIZE, is_online)?;
         let configs = names.iter().filter_map(|name| self.streams.get(name));
-        let count = api::fitting(configs.map(|entry| shown_bytes(&entry.config)));
+        let count = api::count_fitting(configs.map(|entry| estimated_json_bytes(&entry.config)));
         names.truncate(count);
-        let page = page.cut_to(count);
+        let page = page.truncate(count);
         Ok(Decision::List { page, names })
     }
 
     /// Builds the response to a list request from the hosts' stream infos.
     pub fn list(&self, call: &Call<'_>, page: Page, streams: Vec<StreamInfo>) -> Vec<u8> {
-        let offline = self.offline.iter().take(NAMES_SHOWN);
-        let offline: BTreeMap<_, _> = offline.map(|(name, why)| (name.clone(), *why)).collect();
+        let offline = self.offline.iter().take(NAMES_PAGE_SIZE);
+        let offline: BTreeMap<_, _> = offline
+            .map(|(name, reason)| (name.clone(), *reason))
+            .collect();
         let list = StreamList {
             list: List {
                 page,
@@ -363,11 +381,11 @@ impl Catalog {
             missing: offline.keys().cloned().collect(),
             offline,
         };
-        api::answer(call.answer, Ok(list))
+        api::serialize_response(call.response_type, Ok(list))
     }
 
     /// Selects the page of stream names that a request asks for.
-    fn select(
+    fn select_page(
         &self,
         request: &Request<'_>,
         server: &Server,
@@ -379,16 +397,17 @@ impl Catalog {
             options = read(request.body, server)?;
         }
         let subject = &options.subject;
-        let is_asked_for = |entry: &Entry| {
+        let matches_filter = |entry: &Entry| {
             let mut subjects = entry.config.subjects.iter();
             self.meter.count(subjects.len() * price::NODE);
-            subject.is_empty() || subjects.any(|own| config::overlap(own, subject))
+            subject.is_empty()
+                || subjects.any(|stream_subject| config::overlap(stream_subject, subject))
         };
-        let all = self
+        let matching = self
             .streams
             .iter()
-            .filter(|(name, entry)| is_listed(name) && is_asked_for(entry));
-        let names: Vec<&String> = all.map(|(name, _)| name).collect();
+            .filter(|(name, entry)| is_listed(name) && matches_filter(entry));
+        let names: Vec<&String> = matching.map(|(name, _)| name).collect();
         let offset = usize::try_from(options.offset)
             .unwrap_or(0)
             .min(names.len());
@@ -397,8 +416,8 @@ impl Catalog {
             offset,
             limit,
         };
-        let shown = names[offset..].iter().take(limit);
-        Ok((page, shown.map(|name| (*name).clone()).collect()))
+        let page_names = names[offset..].iter().take(limit);
+        Ok((page, page_names.map(|name| (*name).clone()).collect()))
     }
 
     /// The total reservations of the account's streams.
@@ -411,65 +430,65 @@ impl Catalog {
         &self,
         call: &Call<'_>,
         server: &Server,
-        used: &Used,
+        usage: &Usage,
         requests: &ApiCounts,
     ) -> Vec<u8> {
         let reserved = &self.reserved;
-        let whole = api::Tier {
-            memory: used.memory,
-            storage: used.storage,
+        let tier = api::Tier {
+            memory: usage.memory,
+            storage: usage.storage,
             reserved_memory: reserved.memory,
             reserved_storage: reserved.storage,
             streams: self.streams.len(),
-            consumers: used.consumers,
+            consumers: usage.consumers,
             limits: self.limits,
         };
-        let stats = AccountStats::new(whole, server.domain.clone(), *requests);
-        api::answer(call.answer, Ok(AccountInfo { stats: Some(stats) }))
+        let stats = AccountStats::new(tier, server.domain.clone(), *requests);
+        api::serialize_response(call.response_type, Ok(AccountInfo { stats: Some(stats) }))
     }
 
     /// Checks whether a stream can reserve `bytes` more.
     fn check_reservation(&self, storage: Storage, bytes: u64) -> Result<(), ApiError> {
         let mut reserved = self.reserved;
-        let by_account = *reserved.of(storage);
-        let unreserved = self.capacity.of(storage).unreserved();
-        crate::config::check_reservation(&self.limits, storage, bytes, by_account, unreserved)
+        let account_reserved = *reserved.for_storage_mut(storage);
+        let unreserved = self.capacity.pool(storage).unreserved();
+        crate::config::check_reservation(&self.limits, storage, bytes, account_reserved, unreserved)
     }
 
     /// Changes a stream's reservation from `old_bytes` to what `config` requires.
-    fn reserve(&mut self, config: &StreamConfig, before: u64) -> Result<(), ApiError> {
+    fn reserve(&mut self, config: &StreamConfig, old_bytes: u64) -> Result<(), ApiError> {
         let storage = config.storage;
         let bytes = reservation(config);
-        let Some(more) = bytes.checked_sub(before) else {
-            self.change_reservation(storage, before, bytes);
+        let Some(extra_bytes) = bytes.checked_sub(old_bytes) else {
+            self.change_reservation(storage, old_bytes, bytes);
             return Ok(());
         };
-        self.check_reservation(storage, more)?;
+        self.check_reservation(storage, extra_bytes)?;
         // An account on another shard may have reserved the space in the meantime.
-        if !self.capacity.of(storage).reserve(more) {
+        if !self.capacity.pool(storage).reserve(extra_bytes) {
             return Err(match storage {
                 Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
                 Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
             });
         }
-        let sum = self.reserved.of(storage);
-        *sum = sum.saturating_add(more);
+        let sum = self.reserved.for_storage_mut(storage);
+        *sum = sum.saturating_add(extra_bytes);
         Ok(())
     }
 
     /// Changes a reservation, ignoring the limits.
-    fn change_reservation(&mut self, storage: Storage, before: u64, now: u64) {
-        let pool = self.capacity.of(storage);
-        pool.release(before);
-        pool.keep_reserved(now);
-        let sum = self.reserved.of(storage);
-        *sum = sum.saturating_sub(before).saturating_add(now);
+    fn change_reservation(&mut self, storage: Storage, old_bytes: u64, new_bytes: u64) {
+        let pool = self.capacity.pool(storage);
+        pool.release_reservation(old_bytes);
+        pool.force_reserve(new_bytes);
+        let sum = self.reserved.for_storage_mut(storage);
+        *sum = sum.saturating_sub(old_bytes).saturating_add(new_bytes);
     }
 }
 
 /// Parses the configuration in a create or restore request, and runs the checks that involve no
 /// other stream.
-pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
+pub fn parse_new_config(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
     let name = request.call.stream;
     let is_restore = request.call.kind == Kind::Restore;
     let mut config: StreamConfig = match is_restore {
@@ -490,22 +509,22 @@ pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, 
     if is_restore {
         return Ok(config);
     }
-    let refuse = |text: &str| Err(errors::STREAM_INVALID_CONFIG.with(text));
+    let reject = |text: &str| Err(errors::STREAM_INVALID_CONFIG.with(text));
     if config.sealed {
-        return refuse("stream configuration for create can not be sealed");
+        return reject("stream configuration for create can not be sealed");
     }
     if config.mirror_direct && config.mirror.is_none() {
-        return refuse("stream has no mirror but does have mirror direct");
+        return reject("stream has no mirror but does have mirror direct");
     }
-    config::check_switches(None, &config)?;
+    config::check_extension_values(None, &config)?;
     Ok(config)
 }
 
 /// Estimates the JSON size of the client-controlled parts of a configuration.
-pub fn shown_bytes(config: &StreamConfig) -> usize {
+pub fn estimated_json_bytes(config: &StreamConfig) -> usize {
     let origins = config
         .origins()
-        .map(|it| ORIGIN_SHOWN_BYTES + 2 * it.selection().len());
+        .map(|origin| ORIGIN_JSON_BYTES + 2 * origin.filter_key().len());
     origins.sum::<usize>()
         + config.description.len()
         + api::listed_bytes(&config.subjects, &config.metadata)
@@ -520,14 +539,14 @@ pub fn reservation(config: &StreamConfig) -> u64 {
 
 /// The usage of an account's streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Used {
+pub struct Usage {
     pub memory: u64,
     pub storage: u64,
     pub consumers: usize,
 }
 
 impl Reserved {
-    fn of(&mut self, storage: Storage) -> &mut u64 {
+    fn for_storage_mut(&mut self, storage: Storage) -> &mut u64 {
         match storage {
             Storage::Memory => &mut self.memory,
             Storage::File => &mut self.storage,

@@ -62,7 +62,7 @@ pub struct Assignment {
     pub adopted_at: Option<u64>,
     /// During a restart of the group: what the founder may lack.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub loss: Option<LostEnd>,
+    pub loss: Option<TailLoss>,
     /// The holders that were absent when the stream continued with a loss. When they return, they
     /// set their files aside instead of deleting them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -102,17 +102,17 @@ pub enum Phase {
 /// What the founder of a new group may lack at the end of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum LostEnd {
+pub enum TailLoss {
     /// Only messages that were acknowledged before their fsync.
     Unflushed,
     Unknown,
 }
 
-impl LostEnd {
+impl TailLoss {
     pub(crate) fn cause(self) -> LossCause {
         match self {
-            LostEnd::Unflushed => LossCause::PowerCut,
-            LostEnd::Unknown => LossCause::LostMajority,
+            TailLoss::Unflushed => LossCause::PowerCut,
+            TailLoss::Unknown => LossCause::LostMajority,
         }
     }
 }
@@ -121,16 +121,16 @@ impl Assignment {
     /// The subjects that the stream claims, including those of the previous configuration while an
     /// update is unconfirmed.
     pub fn subjects(&self) -> Vec<String> {
-        let mut all: Vec<String> = self
+        let mut subjects: Vec<String> = self
             .previous
             .iter()
             .chain([&self.config])
             .flat_map(|config| &config.subjects)
             .cloned()
             .collect();
-        all.sort_cold();
-        all.dedup();
-        all
+        subjects.sort_cold();
+        subjects.dedup();
+        subjects
     }
 
     pub fn name(&self) -> &str {
@@ -180,14 +180,14 @@ impl Assignment {
 
     /// The smallest replica count that any leader can have targeted since the stream was last
     /// settled.
-    pub fn fewest_replicas(&self) -> usize {
-        let before = self.origin.as_ref().map(|(wanted, _)| wanted.len());
-        let earlier = before.into_iter().chain(self.fewest_wanted);
-        earlier.fold(self.wanted.len(), usize::min)
+    pub fn min_replicas(&self) -> usize {
+        let origin_count = self.origin.as_ref().map(|(wanted, _)| wanted.len());
+        let earlier_counts = origin_count.into_iter().chain(self.fewest_wanted);
+        earlier_counts.fold(self.wanted.len(), usize::min)
     }
 
     /// Lets the stream continue without the replica on `peer`, even if that loses data.
-    pub fn give_up(&mut self, peer: Peer) {
+    pub fn abandon_replica(&mut self, peer: Peer) {
         self.is_forced = true;
         self.founder.take_if(|(founder, _)| *founder == peer);
         if !self.given_up.contains(&peer) {
@@ -195,31 +195,31 @@ impl Assignment {
         }
     }
 
-    /// Changes the desired servers. `boot_of` returns a server's current boot id.
-    pub fn move_to(&mut self, wanted: Vec<Peer>, boot_of: impl Fn(Peer) -> u64) {
-        let is_same =
-            wanted.len() == self.wanted.len() && wanted.iter().all(|it| self.wanted.contains(it));
+    /// Changes the desired servers. `boot_id_of` returns a server's current boot id.
+    pub fn move_to(&mut self, wanted: Vec<Peer>, boot_id_of: impl Fn(Peer) -> u64) {
+        let is_same = wanted.len() == self.wanted.len()
+            && wanted.iter().all(|peer| self.wanted.contains(peer));
         if is_same {
             return;
         }
         // A stream without a Raft group needs one in order to move. Its only server founds that
         // group.
-        if let (0, Some(only)) = (self.group, self.active.first().copied()) {
+        if let (0, Some(sole_server)) = (self.group, self.active.first().copied()) {
             self.group = 1;
-            self.founder = Some((only, boot_of(only)));
+            self.founder = Some((sole_server, boot_id_of(sole_server)));
         }
         if self.origin.is_some() {
-            self.fewest_wanted = Some(self.fewest_replicas());
+            self.fewest_wanted = Some(self.min_replicas());
         }
         self.origin
             .get_or_insert_with(|| (self.wanted.clone(), self.config.clone()));
         for list in [&mut self.active, &mut self.holders] {
-            let new: Vec<Peer> = wanted
+            let added: Vec<Peer> = wanted
                 .iter()
                 .copied()
-                .filter(|it| !list.contains(it))
+                .filter(|peer| !list.contains(peer))
                 .collect();
-            list.extend(new);
+            list.extend(added);
         }
         self.wanted = wanted;
         self.revision += 1;
@@ -231,86 +231,88 @@ impl Assignment {
     /// leave.
     fn fit_wanted_to_replicas(&mut self) {
         let spare = self.active.iter().rev();
-        let spare = spare.filter(|it| !self.wanted.contains(it));
-        let mut all: Vec<Peer> = self.wanted.iter().chain(spare).copied().collect();
+        let spare = spare.filter(|peer| !self.wanted.contains(peer));
+        let mut candidates: Vec<Peer> = self.wanted.iter().chain(spare).copied().collect();
         // Among the wanted servers, voters sort first, so that truncation keeps them.
-        all[..self.wanted.len()].sort_cold_by_key(|it| !self.voters.contains(it));
-        all.truncate(self.replicas());
-        if all.len() != self.wanted.len() {
-            self.wanted = all;
+        candidates[..self.wanted.len()].sort_cold_by_key(|peer| !self.voters.contains(peer));
+        candidates.truncate(self.replicas());
+        if candidates.len() != self.wanted.len() {
+            self.wanted = candidates;
         }
     }
 
     /// Applies a leader's report. Returns `None` if it changes nothing.
-    pub fn after(&self, report: &LeaderReport) -> Option<Assignment> {
+    pub fn apply_report(&self, report: &LeaderReport) -> Option<Assignment> {
         let is_current = (report.group, report.revision) == (self.group, self.revision);
         if !is_current || self.phase == Phase::Deleted {
             return None;
         }
-        let mut new = self.clone();
+        let mut updated = self.clone();
         if let Some((revision, config)) = &report.later_config {
             // The meta leader, not the stream, chooses the servers.
-            new.config = StreamConfig {
+            updated.config = StreamConfig {
                 num_replicas: self.config.num_replicas,
                 placement: self.config.placement.clone(),
                 ..StreamConfig::clone(config)
             };
-            new.revision = revision + 1;
-            new.previous = None;
-            return Some(new);
+            updated.revision = revision + 1;
+            updated.previous = None;
+            return Some(updated);
         }
         // The leader has rejected the configuration: delete a new stream, or revert an update.
         if report.refusal.is_some() {
-            match (self.phase, new.previous.take()) {
-                (Phase::Creating, _) => new.phase = Phase::Deleted,
+            match (self.phase, updated.previous.take()) {
+                (Phase::Creating, _) => updated.phase = Phase::Deleted,
                 (_, Some(previous)) => {
                     // Scaling that was part of the same update is reverted with it.
                     let origin = self
                         .origin
                         .as_ref()
                         .filter(|(_, config)| *config == previous);
-                    new.fewest_wanted = self.origin.as_ref().map(|_| self.fewest_replicas());
-                    new.wanted = origin.map_or(new.wanted, |(wanted, _)| wanted.clone());
-                    new.config = previous;
-                    new.revision = self.revision + 1;
-                    if origin.is_none() && new.replicas() != self.replicas() {
-                        new.fit_wanted_to_replicas();
+                    updated.fewest_wanted = self.origin.as_ref().map(|_| self.min_replicas());
+                    updated.wanted = origin.map_or(updated.wanted, |(wanted, _)| wanted.clone());
+                    updated.config = previous;
+                    updated.revision = self.revision + 1;
+                    if origin.is_none() && updated.replicas() != self.replicas() {
+                        updated.fit_wanted_to_replicas();
                     }
                 }
                 (_, None) => return None,
             }
-            return Some(new);
+            return Some(updated);
         }
         if self.phase != Phase::Ready && !report.is_established {
             return None;
         }
-        new.phase = Phase::Ready;
-        new.previous = None;
-        new.founder = None;
-        new.is_forced = false;
-        new.restore_for = None;
-        new.closed_group = None;
-        new.loss = None;
-        new.witnesses = None;
-        new.given_up.clear();
-        new.bypassed
-            .retain(|it| new.holders.contains(it) && !report.voters.contains(it));
-        new.voters.clone_from(&report.voters);
+        updated.phase = Phase::Ready;
+        updated.previous = None;
+        updated.founder = None;
+        updated.is_forced = false;
+        updated.restore_for = None;
+        updated.closed_group = None;
+        updated.loss = None;
+        updated.witnesses = None;
+        updated.given_up.clear();
+        updated
+            .bypassed
+            .retain(|peer| updated.holders.contains(peer) && !report.voters.contains(peer));
+        updated.voters.clone_from(&report.voters);
         if report.is_done {
-            let has_more = |it: &&Peer| report.has_damage_loss && !self.wanted.contains(it);
-            for peer in self.active.iter().filter(has_more) {
-                if !new.bypassed.contains(peer) {
-                    new.bypassed.push(*peer);
+            let may_have_more_data =
+                |peer: &&Peer| report.has_damage_loss && !self.wanted.contains(peer);
+            for peer in self.active.iter().filter(may_have_more_data) {
+                if !updated.bypassed.contains(peer) {
+                    updated.bypassed.push(*peer);
                 }
             }
-            new.active = new.wanted.clone();
-            new.origin = None;
-            new.fewest_wanted = None;
+            updated.active = updated.wanted.clone();
+            updated.origin = None;
+            updated.fewest_wanted = None;
         }
-        (new != *self).then_some(Assignment {
+        (updated != *self).then_some(Assignment {
             committed: report.committed,
             reached: report.last_sequence.max(self.reached),
-            ..new
+            ..updated
         })
     }
 }

@@ -7,17 +7,19 @@
 //! Invariant: the stream's log keeps its record of the applied index until all Raft entries have
 //! been applied, so a repeated attempt never applies an entry twice.
 
-use crate::stream::save_as_single;
-use trunkline_consensus::{Next, Saved, Suspicion};
-use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, LossCause, MARK_STATE};
+use crate::stream::save_as_standalone;
+use trunkline_consensus::{Next, SavedMember, Suspicion};
+use trunkline_log::{
+    APPLIED_STATE, Applied, Change, Log, LossCause, PENDING_LOSS_STATE, RemovalProgress,
+};
 
 /// The result of detaching a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Detached {
+pub enum DetachOutcome {
     /// The stream has all the data that its replica had.
-    Whole,
+    Complete,
     /// The stream may lack the newest changes, because its Raft log is damaged or missing.
-    WithoutEntries,
+    MissingEntries,
     /// The replica cannot become a stream, because it has no configuration. This is the case before
     /// it has received its first snapshot.
     Unusable,
@@ -28,47 +30,49 @@ pub enum Detached {
 /// Returns `None` on an I/O failure.
 pub fn detach(
     log: &mut Log,
-    saved: Option<Saved>,
-    mut work: impl FnMut(&mut Log) -> Option<bool>,
-) -> Option<Detached> {
-    let mut result = Detached::Whole;
-    if let Some(mark) = Applied::among(log.states()) {
-        let fits = |saved: &Saved| saved.identity.group == mark.group && saved.base() <= mark.index;
-        log.replicate(mark, Some(mark));
+    saved: Option<SavedMember>,
+    mut run_io: impl FnMut(&mut Log) -> Option<bool>,
+) -> Option<DetachOutcome> {
+    let mut outcome = DetachOutcome::Complete;
+    if let Some(applied) = Applied::from_states(log.states()) {
+        let matches_log = |saved: &SavedMember| {
+            saved.identity.group == applied.group && saved.base() <= applied.index
+        };
+        log.start_replication(applied, Some(applied));
         let is_suspect = saved
             .as_ref()
             .is_some_and(|it| it.suspicion() == Suspicion::Unflushed);
-        let has_all = match saved.filter(fits) {
-            Some(saved) => apply_entries(log, &saved, &mut work)? && !saved.has_holes(),
+        let applied_all = match saved.filter(matches_log) {
+            Some(saved) => apply_entries(log, &saved, &mut run_io)? && !saved.has_holes(),
             None => false,
         };
-        if !has_all {
-            result = Detached::WithoutEntries;
-            log.put_state(LOSS_STATE, LossCause::LostMajority.as_state());
+        if !applied_all {
+            outcome = DetachOutcome::MissingEntries;
+            log.put_state(PENDING_LOSS_STATE, LossCause::LostMajority.as_state());
         } else if is_suspect {
-            log.put_state(LOSS_STATE, LossCause::PowerCut.as_state());
+            log.put_state(PENDING_LOSS_STATE, LossCause::PowerCut.as_state());
         }
-        log.store_applied();
-        work(log)?;
+        log.persist_applied();
+        run_io(log)?;
         log.end_replication();
     }
-    if !save_as_single(log) {
-        return Some(Detached::Unusable);
+    if !save_as_standalone(log) {
+        return Some(DetachOutcome::Unusable);
     }
-    if log.states().contains_key(MARK_STATE) {
-        log.remove_state(MARK_STATE);
+    if log.states().contains_key(APPLIED_STATE) {
+        log.remove_state(APPLIED_STATE);
     }
     log.flush();
-    work(log)?;
-    (log.durable() == log.end()).then_some(result)
+    run_io(log)?;
+    (log.durable() == log.end()).then_some(outcome)
 }
 
 /// Applies the Raft entries that `log` lacks. Returns whether all of them were valid, or `None` on
 /// an I/O failure.
 fn apply_entries(
     log: &mut Log,
-    saved: &Saved,
-    work: &mut impl FnMut(&mut Log) -> Option<bool>,
+    saved: &SavedMember,
+    run_io: &mut impl FnMut(&mut Log) -> Option<bool>,
 ) -> Option<bool> {
     while let Next::Entry(index, proposal) = saved.next_after(log.applied().index) {
         let bytes = proposal.into_bytes();
@@ -80,17 +84,17 @@ fn apply_entries(
             };
             changes.push(change);
         }
-        log.replicator().set_amid_entry(true);
+        log.replicator().set_mid_entry(true);
         for change in &changes {
             loop {
                 match log.apply(change) {
-                    Forgotten::All => break,
-                    Forgotten::More => {}
-                    Forgotten::Waiting => work(log)?.then_some(())?,
+                    RemovalProgress::Done => break,
+                    RemovalProgress::More => {}
+                    RemovalProgress::Waiting => run_io(log)?.then_some(())?,
                 }
             }
         }
-        log.replicator().set_amid_entry(false);
+        log.replicator().set_mid_entry(false);
         let applied = Applied {
             index,
             ..log.applied()

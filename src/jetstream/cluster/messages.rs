@@ -206,8 +206,8 @@ impl ReplicaStatus {
 
     pub fn reach(&self) -> Option<(u64, u64)> {
         // Releases before 0.6 do not report `reach`.
-        let whole_log = self.log.filter(|_| self.is_whole);
-        self.reach.or_else(|| whole_log.map(|(_, last)| last))
+        let intact_log = self.log.filter(|_| self.is_whole);
+        self.reach.or_else(|| intact_log.map(|(_, last)| last))
     }
 
     pub fn is_voter_of(&self, members: &Members) -> bool {
@@ -240,7 +240,7 @@ pub type BytesByTier = [[u64; 2]; 6];
 pub struct ToCoordinator {
     pub account: AccountId,
     pub shard: ShardId,
-    pub news: HostEvent,
+    pub event: HostEvent,
 }
 
 /// A command from the coordinator to a host on the same server.
@@ -254,29 +254,29 @@ pub enum HostEvent {
     Status(StatusUpdate),
     Redefined(DefinitionChanges),
     /// The usage of a stream that the host leads.
-    Figures(StreamUsage),
+    Usage(StreamUsage),
     /// The API requests that the host has counted for this account since its last report.
-    Requests(String, ApiCounts),
+    ApiCounts(String, ApiCounts),
     /// The server's streams have grown or shrunk enough that the other servers should be notified.
     Resized,
     /// An operator has chosen another leader for this stream.
-    StepsDown(u64),
+    SteppingDown(u64),
     /// The host no longer leads this stream.
     Resigned(u64),
     /// This stream is ready to move to the given shard. The coordinator may ignore the request.
-    WantsMove(u64, ShardId),
+    MoveRequested(u64, ShardId),
     /// The two responses to [`HostCommand::Move`]: `MoveCompleted` from the new host, `MoveAborted`
     /// from the old one.
-    Arrived(u64),
-    Stayed(u64),
+    MoveCompleted(u64),
+    MoveAborted(u64),
     /// The files of this stream are gone.
     Removed(u64),
     /// The host has become leader of the replicated stream with this account and name.
-    Leads(String, String),
+    BecameLeader(String, String),
     /// The history of the replica with this account and name has forked.
     Forked(String, String),
     /// This stream's files are ready to be set aside instead of removed.
-    Kept(u64),
+    ReadyToSetAside(u64),
 }
 
 /// A message from the coordinator to a host.
@@ -288,7 +288,7 @@ pub enum HostCommand {
     Assign(
         Arc<Assignment>,
         Arc<AccountCapacity>,
-        Option<Box<FoundFiles>>,
+        Option<Box<RecoveredFiles>>,
         Vec<Arc<Assignment>>,
     ),
     /// All of the catalog's consumer definitions for a stream, by name. Precedes every `Assign`.
@@ -300,20 +300,20 @@ pub enum HostCommand {
     /// The catalog does not place the stream here. The host stops it, but keeps its files.
     Abandon(u64),
     /// Transfers a stream's leadership to the given server, if possible.
-    HandOver(u64, Peer),
+    TransferLeadership(u64, Peer),
     /// Allows the host to move a stream to the shard that it requested.
     Move(u64, ShardId),
     /// The usage of the account's streams that this host does not lead.
-    Elsewhere(Box<BytesByTier>),
+    RemoteUsage(Box<BytesByTier>),
     /// A response for the frontend. The flag is `true` for an error response.
-    Answer(Box<ClientRequest>, Vec<u8>, bool),
+    Response(Box<ClientRequest>, Vec<u8>, bool),
     /// For the frontend: the tickets of requests that have been answered.
     Receipts(Vec<u64>),
 }
 
 /// A stream's files as found at startup.
 #[derive(Debug)]
-pub struct FoundFiles {
+pub struct RecoveredFiles {
     pub directory: Arc<StreamDirectory>,
     pub restored: Restored,
     /// Its member in the write-ahead log, unless that is lost.
@@ -340,18 +340,18 @@ impl ClientRequest {
 impl DefinitionChanges {
     /// Approximate memory usage.
     pub fn bytes(&self) -> usize {
-        let of = |(name, value): &(String, Option<Base64Bytes>)| {
-            100 + name.len() + value.as_ref().map_or(0, |it| it.0.len())
+        let entry_bytes = |(name, value): &(String, Option<Base64Bytes>)| {
+            100 + name.len() + value.as_ref().map_or(0, |definition| definition.0.len())
         };
-        100 + self.consumers.iter().map(of).sum::<usize>()
+        100 + self.consumers.iter().map(entry_bytes).sum::<usize>()
     }
 }
 
-pub fn write(message: &impl Serialize) -> Vec<u8> {
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(message).expect("all map keys in these messages are strings")
 }
 
-pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(bytes).ok()
 }
 

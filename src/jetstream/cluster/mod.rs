@@ -26,7 +26,7 @@ pub mod report;
 pub mod stepdown;
 pub mod subjects;
 
-pub use assignment::{Assignment, LostEnd, Phase};
+pub use assignment::{Assignment, Phase, TailLoss};
 pub use messages::{FromCoordinator, ToCoordinator};
 pub use subjects::PREFIX;
 
@@ -35,7 +35,7 @@ use crate::config::Storage;
 use std::time::Duration;
 
 /// Interval between a server's heartbeats.
-pub const BEAT_EVERY: Duration = Duration::from_millis(250);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The index of a storage type in a `[memory, files]` pair.
 pub fn storage_index(storage: Storage) -> usize {
@@ -49,4 +49,4 @@ pub fn is_for_stream(call: &Call<'_>) -> bool {
 
 /// Marks a consumer that was deleted while its stream was offline, by replacing the opening brace
 /// of its JSON definition. When the stream comes back online, it deletes the consumer.
-pub const DELETED_MARK: &[u8] = br#"{"deleted":true,"#;
+pub const DELETED_PREFIX: &[u8] = br#"{"deleted":true,"#;

@@ -10,10 +10,10 @@ use trunkline_consensus::{Peer, Peers};
 
 /// A follower that lacks at most this many committed entries counts as current. Under load, some
 /// entries are always in flight.
-const LAG_MAX: u64 = 8;
+const MAX_CURRENT_LAG: u64 = 8;
 /// A follower that has been silent for longer than this is not current, even if its server is up.
 /// The server may have come back without the replica.
-const SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(5);
+const CONTACT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Converts a replica's state into API values.
 #[derive(Debug)]
@@ -24,35 +24,35 @@ impl ReplicaView<'_> {
     /// replica or should have one.
     pub fn describe(
         &self,
-        name: String,
+        group_name: String,
         servers: &[Peer],
         known_peers: &Peers,
         now: Now,
     ) -> Cluster {
-        self.describe_under(self.0.group.leader(), name, servers, known_peers, now)
+        self.describe_with_leader(self.0.group.leader(), group_name, servers, known_peers, now)
     }
 
     /// Like `describe`, with a leader supplied by the caller. Without a leader, no replica is
     /// current.
-    pub(crate) fn describe_under(
+    pub(crate) fn describe_with_leader(
         &self,
         leader: Option<Peer>,
-        name: String,
+        group_name: String,
         servers: &[Peer],
         known_peers: &Peers,
         now: Now,
     ) -> Cluster {
         let group = &self.0.group;
-        let others = servers.iter().filter(|peer| Some(**peer) != leader);
-        let others = others
+        let other_peers = servers.iter().filter(|peer| Some(**peer) != leader);
+        let other_peers = other_peers
             .filter(|peer| leader.is_none() || **peer != known_peers.me || !group.is_leader());
-        let mut replicas: Vec<_> = others
+        let mut replicas: Vec<_> = other_peers
             .map(|peer| self.describe_peer(*peer, leader.is_some(), known_peers, now))
             .collect();
-        replicas.sort_cold_by(|one, other| one.name.cmp(&other.name));
+        replicas.sort_cold_by(|a, b| a.name.cmp(&b.name));
         Cluster {
             name: known_peers.cluster_name.clone(),
-            raft_group: name,
+            raft_group: group_name,
             leader: leader
                 .map(|leader| known_peers.name(leader))
                 .unwrap_or_default(),
@@ -87,23 +87,26 @@ impl ReplicaView<'_> {
         let is_joining = group.is_joining(peer);
         // A quiescent (idle) group sends no Raft heartbeats, so a server's own heartbeats count as
         // activity of its members.
-        let silence = progress
+        let since_contact = progress
             .and_then(|progress| progress.silence)
             .unwrap_or_default();
-        let silence = match is_up && (group.is_quiescent() || !group.is_leader()) {
-            true => silence.min(crate::cluster::BEAT_EVERY),
-            false if is_up => silence.min(crate::cluster::BEAT_EVERY + group.awake_for(now)),
-            false => silence,
+        let since_contact = match is_up && (group.is_quiescent() || !group.is_leader()) {
+            true => since_contact.min(crate::cluster::HEARTBEAT_INTERVAL),
+            false if is_up => {
+                since_contact.min(crate::cluster::HEARTBEAT_INTERVAL + group.awake_for(now))
+            }
+            false => since_contact,
         };
-        let has_answered =
-            !group.is_leader() || progress.is_some_and(|own| own.matched > 0 && own.is_replicating);
-        let is_in_sync = has_answered && lag <= LAG_MAX && silence <= SILENCE_MAX;
+        let has_responded = !group.is_leader()
+            || progress.is_some_and(|progress| progress.matched > 0 && progress.is_replicating);
+        let is_in_sync =
+            has_responded && lag <= MAX_CURRENT_LAG && since_contact <= CONTACT_TIMEOUT;
         let current = is_up && is_voter && !is_joining && is_in_sync && has_leader;
         PeerInfo {
             name: known_peers.name(peer),
             current,
             offline: !is_up,
-            active: Nanos(i64::try_from(silence.as_nanos()).unwrap_or(i64::MAX)),
+            active: Nanos(i64::try_from(since_contact.as_nanos()).unwrap_or(i64::MAX)),
             lag: if current { 0 } else { lag },
             peer: peer.to_string(),
             pending: !is_voter,
@@ -112,7 +115,7 @@ impl ReplicaView<'_> {
 
     /// Returns why this replica is not current, or `None` if it is. `applied` is the index of the
     /// last entry that it has applied.
-    pub(crate) fn trouble(&self, applied: u64) -> Option<&'static str> {
+    pub(crate) fn not_current_reason(&self, applied: u64) -> Option<&'static str> {
         let group = &self.0.group;
         Some(if group.leader().is_none() {
             "its group has no leader"
@@ -121,7 +124,7 @@ impl ReplicaView<'_> {
         } else if !group.is_voter() || self.0.is_receiving() {
             "it is receiving a copy from its leader"
         } else if !group.has_caught_up()
-            || !group.is_leader() && applied + LAG_MAX < group.committed()
+            || !group.is_leader() && applied + MAX_CURRENT_LAG < group.committed()
         {
             "it is catching up with its leader"
         } else {
@@ -132,22 +135,23 @@ impl ReplicaView<'_> {
     /// Builds the monitor's report on this replica's Raft group.
     pub fn report(
         &self,
-        name: String,
+        group_name: String,
         applied: u64,
-        since: Option<Time>,
+        leader_since: Option<Time>,
         known_peers: &Peers,
         now: Now,
     ) -> GroupReport {
         let group = &self.0.group;
         let (last_index, last_term) = group.last();
-        let (base, bytes) = group.cache();
-        let shown = |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
-        let others = group
+        let (cache_base, bytes) = group.cache_extent();
+        let format_peer =
+            |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
+        let other_members = group
             .members()
             .0
             .iter()
             .filter(|member| member.id != group.identity().member);
-        let peers = others.map(|member| {
+        let peers = other_members.map(|member| {
             let progress = group.progress(member.id, now);
             MemberReport {
                 name: known_peers.name(member.peer),
@@ -158,7 +162,7 @@ impl ReplicaView<'_> {
             }
         });
         GroupReport {
-            name,
+            name: group_name,
             peer: known_peers.me.to_string(),
             state: match (group.is_leader(), group.is_candidate()) {
                 (true, _) => "LEADER",
@@ -174,14 +178,14 @@ impl ReplicaView<'_> {
             },
             is_catching_up: !group.is_voter() || self.0.is_receiving(),
             is_quiescent: group.is_quiescent(),
-            leader: shown(group.leader()),
-            leader_since: since.filter(|_| group.is_leader()),
+            leader: format_peer(group.leader()),
+            leader_since: leader_since.filter(|_| group.is_leader()),
             ever_had_leader: group.ever_had_leader(),
             term: group.term(),
-            voted_for: shown(group.voted_for()),
+            voted_for: format_peer(group.voted_for()),
             last_term,
             last_index,
-            first_index: base + 1,
+            first_index: cache_base + 1,
             bytes: bytes as u64,
             peers: peers.collect(),
         }

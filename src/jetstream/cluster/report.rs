@@ -25,24 +25,24 @@ pub struct CatalogReport {
     /// Number of requests waiting on this server.
     pub pending_requests: usize,
     /// The account and name of each stream that is placed here but whose account is unavailable.
-    pub unplaced: Vec<(String, String)>,
-    pub stranded: Vec<StrandedReport>,
+    pub unplaced_streams: Vec<(String, String)>,
+    pub stranded_streams: Vec<StrandedReport>,
     /// Why the server cannot found or join a cluster, or any other problem that an operator must
     /// fix.
-    pub trouble: Option<String>,
+    pub alert: Option<String>,
     /// The absent servers that are delaying the founding of a cluster, although enough others are
     /// present.
-    pub awaited: Option<String>,
+    pub awaited_servers: Option<String>,
     /// Whether the server is only waiting for `awaited_servers`, and has no streams. A rollout may
     /// proceed to the next server.
     pub is_standing_by: bool,
     /// Whether a recent rescue continued the catalog from this server's copy, without a majority.
     pub was_rescued: bool,
-    pub left_out: Vec<LeftOutReport>,
+    pub excluded_streams: Vec<ExcludedStreamReport>,
     /// On the meta leader: some of the streams that are waiting without a leader.
-    pub waits: Vec<WaitReport>,
+    pub leaderless_streams: Vec<LeaderlessReport>,
     /// The account and name of each stream whose local replica was recently found to have forked.
-    pub forked: Vec<(String, String)>,
+    pub forked_streams: Vec<(String, String)>,
     /// How long the disk has had pending work without progress. `None` unless that time is too long
     /// for an ordinary pause.
     pub disk_stuck_for: Option<std::time::Duration>,
@@ -53,22 +53,22 @@ pub struct CatalogReport {
 
 /// A stream whose files are on this server, but that the cluster does not run from those files.
 #[derive(Clone, Debug, Default)]
-pub struct LeftOutReport {
+pub struct ExcludedStreamReport {
     pub account: String,
     pub stream: String,
     /// The reason, and what an operator can do.
-    pub why: String,
+    pub reason: String,
     /// The cluster has the same stream, with at least the same messages.
     pub is_superseded: bool,
 }
 
 /// A stream that has no leader and cannot elect one.
 #[derive(Clone, Debug)]
-pub struct WaitReport {
+pub struct LeaderlessReport {
     pub account: String,
     pub stream: String,
     /// What the stream is waiting for, as text that follows the stream's name in a message.
-    pub why: String,
+    pub reason: String,
 }
 
 /// A stream whose servers are all down.
@@ -87,7 +87,7 @@ pub struct StrandedReport {
 
 /// One page of the dead letter subjects of a cluster's consumers.
 #[derive(Clone, Debug, Default)]
-pub struct LetterSubjects {
+pub struct DeadLetterSubjects {
     /// Pairs of account and subject.
     pub subjects: Vec<(String, String)>,
     /// The name of the catalog record at which the next page starts.
@@ -173,5 +173,5 @@ pub struct ReplicaReport {
     pub scrubbed_at: Option<Time>,
 
     /// Why the replica is not current, as the end of a sentence. If set, `/healthz` fails.
-    pub trouble: Option<String>,
+    pub alert: Option<String>,
 }

@@ -41,33 +41,33 @@ pub fn successor(
             .successor(known_peers, now, |_| true)
             .map(|member| member.id));
     };
-    let refuse = |why: String| ApiError {
-        description: why.into(),
+    let reject = |description: String| ApiError {
+        description: description.into(),
         ..CLUSTER_NO_PEERS
     };
-    let mut wanted = None;
+    let mut preferred_peer = None;
     if !preferred.is_empty() {
-        let is_member = |peer: &Peer| group.members().voters().any(|voter| voter.peer == *peer);
-        wanted = known_peers.find(&preferred).filter(is_member);
-        match wanted {
-            None => return Err(refuse(format!("preferred server {preferred:?} not known"))),
+        let is_voter = |peer: &Peer| group.members().voters().any(|voter| voter.peer == *peer);
+        preferred_peer = known_peers.find(&preferred).filter(is_voter);
+        match preferred_peer {
+            None => return Err(reject(format!("preferred server {preferred:?} not known"))),
             Some(peer) if peer == known_peers.me => {
-                return Err(refuse(format!(
+                return Err(reject(format!(
                     "preferred server {preferred:?} is already leader"
                 )));
             }
             Some(_) => {}
         }
     }
-    let suits = |peer: Peer| match wanted {
-        Some(wanted) => peer == wanted,
-        None => known_peers.servers.get(&peer).is_some_and(|it| {
-            tags.iter().all(|tag| it.has_tag(tag))
-                && (cluster.is_empty() || cluster == it.cluster_name)
+    let is_eligible = |peer: Peer| match preferred_peer {
+        Some(preferred_peer) => peer == preferred_peer,
+        None => known_peers.servers.get(&peer).is_some_and(|info| {
+            tags.iter().all(|tag| info.has_tag(tag))
+                && (cluster.is_empty() || cluster == info.cluster_name)
         }),
     };
-    let member = group.successor(known_peers, now, suits);
+    let member = group.successor(known_peers, now, is_eligible);
     member
         .map(|member| Some(member.id))
-        .ok_or_else(|| refuse("no replacement peer connected".to_owned()))
+        .ok_or_else(|| reject("no replacement peer connected".to_owned()))
 }

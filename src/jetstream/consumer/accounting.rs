@@ -2,7 +2,7 @@
 //! removes messages. Also decides which removals are *lost work*: messages that a client should
 //! have processed, but never will. *Hot path* of removals.
 
-use super::progress::Recount;
+use super::progress::RecountReason;
 use super::{Consumer, Moment};
 use trunkline_api::ledger::{Cause, ConsumerLedger, LostWork};
 use trunkline_log::Sequence;
@@ -12,14 +12,14 @@ use trunkline_log::Sequence;
 pub const LOST_WORK_PREFIX: &[u8] = b".ledger.";
 
 /// Returns the name of the state that stores a consumer's lost work.
-pub fn lost_work_of(consumer: &str) -> Vec<u8> {
+pub fn lost_work_state_name(consumer: &str) -> Vec<u8> {
     [LOST_WORK_PREFIX, consumer.as_bytes()].concat()
 }
 
 impl Consumer {
     pub fn ledger(&self) -> ConsumerLedger {
         let pending = self.progress.pending().len() as u64;
-        self.progress.ledger().shown(pending, self.left())
+        self.progress.ledger().to_api(pending, self.remaining())
     }
 
     pub fn has_lost_work(&self) -> bool {
@@ -42,21 +42,21 @@ impl Consumer {
     }
 
     /// Returns the number of messages that are pending or not yet delivered.
-    pub(super) fn open_count(&self) -> u64 {
-        self.progress.pending().len() as u64 + self.left()
+    pub(super) fn outstanding_count(&self) -> u64 {
+        self.progress.pending().len() as u64 + self.remaining()
     }
 
     /// Counts a message that was removed before it was delivered.
     #[inline]
     pub(super) fn count_undelivered(&mut self, cause: Cause, time: Moment) {
-        self.progress.ledger_mut().removed_undelivered(cause, 1);
+        self.progress.ledger_mut().record_removed(cause, 1);
         self.count_if_lost(cause, 1, time);
     }
 
     /// Counts a pending message that ended without an ack.
     pub(super) fn count_unacknowledged(&mut self, sequence: Sequence, cause: Cause, time: Moment) {
         if self.is_loss(cause) {
-            self.progress.ledger_mut().lose(cause, 1, time);
+            self.progress.ledger_mut().record_loss(cause, 1, time);
             self.progress.ledger_mut().await_late_ack(sequence, cause);
         }
     }
@@ -65,7 +65,7 @@ impl Consumer {
     #[inline]
     fn count_if_lost(&mut self, cause: Cause, count: u64, time: Moment) {
         if self.is_loss(cause) && count > 0 {
-            self.progress.ledger_mut().lose(cause, count, time);
+            self.progress.ledger_mut().record_loss(cause, count, time);
         }
     }
 
@@ -73,7 +73,7 @@ impl Consumer {
     /// rely on receiving every message.
     #[inline]
     fn is_loss(&self, cause: Cause) -> bool {
-        let is_queue = self.terms.releases;
+        let is_queue = self.context.releases_on_ack;
         cause.loses_work(is_queue) && (self.config.is_durable() || is_queue && self.awaits_acks())
     }
 
@@ -81,25 +81,25 @@ impl Consumer {
     /// up to `last` were removed at once.
     pub(super) fn can_count_range(&self, last: Sequence) -> bool {
         match self.progress.ledger().recount() {
-            None | Some(Recount::Removed(..)) => true,
-            Some(Recount::First | Recount::Ordered) => self.cursor.next() > last,
+            None | Some(RecountReason::Removed(..)) => true,
+            Some(RecountReason::Initial | RecountReason::UserChange) => self.cursor.next() > last,
         }
     }
 
     /// Records that the number of undelivered messages has changed by an unknown amount. The ledger
     /// is updated as soon as the consumer has counted them again.
-    pub(super) fn begin_recount(&mut self, why: Recount) {
-        self.progress.ledger_mut().begin_recount(why);
-        self.end_recount_if_prepared();
+    pub(super) fn start_recount(&mut self, reason: RecountReason) {
+        self.progress.ledger_mut().start_recount(reason);
+        self.finish_recount_if_prepared();
     }
 
-    pub(super) fn end_recount_if_prepared(&mut self) {
+    pub(super) fn finish_recount_if_prepared(&mut self) {
         if !self.is_prepared() {
             return;
         }
-        let open = self.open_count();
-        if let Some((Recount::Removed(cause, time), missing)) =
-            self.progress.ledger_mut().end_recount(open)
+        let outstanding = self.outstanding_count();
+        if let Some((RecountReason::Removed(cause, time), missing)) =
+            self.progress.ledger_mut().finish_recount(outstanding)
         {
             self.count_if_lost(cause, missing, time);
         }

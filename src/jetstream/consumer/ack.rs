@@ -11,9 +11,9 @@ use trunkline_protocols::protocol::route::delivery::DISCONNECTED;
 pub(super) enum Ack<'a> {
     Done,
     /// `-NAK`: redeliver the message, immediately or after a delay.
-    Again(Option<Duration>),
+    Nak(Option<Duration>),
     /// `+WPI`: the client is still working on the message.
-    Progress,
+    InProgress,
     /// `+NXT`: an ack, followed by a pull request.
     Next(&'a [u8]),
     /// `+TERM`: never redeliver the message. Holds the reason.
@@ -31,16 +31,16 @@ impl<'a> Ack<'a> {
         matches!(body, b"" | b"+ACK" | b"+OK")
     }
 
-    pub(super) fn read(body: &'a [u8]) -> Ack<'a> {
+    pub(super) fn parse(body: &'a [u8]) -> Ack<'a> {
         match body {
             _ if Ack::is_plain(body) => Ack::Done,
-            b"+WPI" => Ack::Progress,
+            b"+WPI" => Ack::InProgress,
             DISCONNECTED => Ack::Disconnected,
             _ => {
                 if let Some(request) = body.strip_prefix(b"+NXT") {
                     Ack::Next(request)
                 } else if let Some(delay) = body.strip_prefix(b"-NAK") {
-                    Ack::Again(read_delay(delay.trim_ascii()))
+                    Ack::Nak(parse_delay(delay.trim_ascii()))
                 } else if let Some(reason) = body.strip_prefix(b"+TERM") {
                     Ack::Terminate(reason.trim_ascii())
                 } else {
@@ -53,7 +53,7 @@ impl<'a> Ack<'a> {
 
 /// Parses a nak's delay: a Go duration, or a JSON object with nanoseconds. Anything else means no
 /// delay.
-fn read_delay(text: &[u8]) -> Option<Duration> {
+fn parse_delay(text: &[u8]) -> Option<Duration> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Options {
@@ -77,30 +77,30 @@ mod tests {
 
     #[test]
     fn bodies_are_read_as_nats_server_reads_them() {
-        let delay = |seconds| Ack::Again(Some(Duration::from_secs(seconds)));
+        let delay = |seconds| Ack::Nak(Some(Duration::from_secs(seconds)));
         for (body, ack) in [
             ("", Ack::Done),
             ("+ACK", Ack::Done),
             ("+OK", Ack::Done),
             ("+ACK ", Ack::Other),
-            ("+WPI", Ack::Progress),
+            ("+WPI", Ack::InProgress),
             ("+WPIx", Ack::Other),
             ("+NXT", Ack::Next(b"")),
             ("+NXT 5", Ack::Next(b" 5")),
             ("+TERM", Ack::Terminate(b"")),
             ("+TERM bad input ", Ack::Terminate(b"bad input")),
-            ("-NAK", Ack::Again(None)),
+            ("-NAK", Ack::Nak(None)),
             ("-NAK 2s", delay(2)),
             ("-NAK 1m1s", delay(61)),
             (r#"-NAK {"delay": 3000000000}"#, delay(3)),
             (r#"-NAK {"Delay": 3000000000, "x": 1}"#, delay(3)),
-            ("-NAK 5", Ack::Again(None)),
-            ("-NAK -2s", Ack::Again(None)),
-            (r#"-NAK {"delay": -5}"#, Ack::Again(None)),
-            ("-NAK {", Ack::Again(None)),
-            ("-NAK \u{e9}s", Ack::Again(None)),
+            ("-NAK 5", Ack::Nak(None)),
+            ("-NAK -2s", Ack::Nak(None)),
+            (r#"-NAK {"delay": -5}"#, Ack::Nak(None)),
+            ("-NAK {", Ack::Nak(None)),
+            ("-NAK \u{e9}s", Ack::Nak(None)),
         ] {
-            assert_eq!(Ack::read(body.as_bytes()), ack, "{body}");
+            assert_eq!(Ack::parse(body.as_bytes()), ack, "{body}");
         }
     }
 }

@@ -28,11 +28,11 @@ impl Consumer {
         let mut range: Option<AckedRange> = None;
         for ack in acks {
             let sequence = ack.sequence;
-            let is_usual = is_explicit
+            let use_fast_path = is_explicit
                 && self.early_acks.is_empty()
                 && !(may_be_superseded && self.is_superseded(&ack.numbers()));
-            let taken = is_usual.then(|| self.progress.take_acked(sequence));
-            let Some((entry, next)) = taken.flatten() else {
+            let removed = use_fast_path.then(|| self.progress.take_acked(sequence));
+            let Some((entry, next_range)) = removed.flatten() else {
                 self.settle_range(range.take(), true, time.now, outputs);
                 let ack = ClientAck {
                     numbers: ack.numbers(),
@@ -48,10 +48,10 @@ impl Consumer {
             self.progress.confirm_when_durable(ack.reply, time.now);
             match &mut range {
                 Some(range) => {
-                    let before = range.join(next);
-                    self.settle_range(before, false, time.now, outputs);
+                    let finished_range = range.join(next_range);
+                    self.settle_range(finished_range, false, time.now, outputs);
                 }
-                None => range = Some(next),
+                None => range = Some(next_range),
             }
         }
         self.settle_range(range, true, time.now, outputs);
@@ -68,8 +68,8 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         if let Some(range) = range {
-            self.activity.seen(now);
-            self.activity.acked(now);
+            self.activity.record_use(now);
+            self.activity.record_ack(now);
             let (first, last) = self.progress.settle_range(range, is_last, now);
             self.release(first, last, outputs);
         }

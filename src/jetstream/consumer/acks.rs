@@ -5,15 +5,15 @@
 //! those, only the delivery count matters, because it reveals an ack for an earlier delivery.
 
 use super::ack::Ack;
-use super::activity::Retry;
-use super::bulk::Bulk;
+use super::activity::RetryCause;
+use super::bulk::BulkAck;
 use super::config::AckPolicy;
 use super::dead_letters::Cause;
 use super::output::Output;
 use super::pending::Unacked;
-use super::progress::Ending;
-use super::progress::Worker;
-use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, push_output};
+use super::progress::Disposition;
+use super::progress::WorkerState;
+use super::{Action, Consumer, DeliveryMetadata, Interest, Moment, push_output};
 use crate::advisory::Event;
 use std::time::Duration;
 use trunkline_api::ledger;
@@ -22,7 +22,7 @@ use trunkline_log::Sequence;
 
 /// Maximum number of messages that one ack removes from the pending set immediately.
 /// [`Consumer::run`] removes the rest.
-const SETTLE_BATCH_MAX: usize = 1024;
+const MAX_SETTLE_BATCH: usize = 1024;
 
 impl Consumer {
     /// Whether the consumer listens for acks. If not, clients get a "no responders" status.
@@ -33,34 +33,34 @@ impl Consumer {
     /// Handles an ack. `reply` is empty unless the client wants a confirmation.
     pub fn ack(
         &mut self,
-        numbers: &DeliveryNumbers,
+        numbers: &DeliveryMetadata,
         body: &[u8],
         reply: &[u8],
         time: Moment,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) {
-        self.activity.seen(time.now);
+        self.activity.record_use(time.now);
         let sequence = numbers.stream_sequence;
-        let is_ahead = sequence >= self.cursor.next();
-        let ack = Ack::read(body);
+        let is_undelivered = sequence >= self.cursor.next();
+        let ack = Ack::parse(body);
         if matches!(ack, Ack::Done | Ack::Next(_) | Ack::Terminate(_)) {
-            self.activity.acked(time.now);
+            self.activity.record_ack(time.now);
         }
-        self.answer_for_lingering(numbers, &ack, time.now);
+        self.ack_lingering(numbers, &ack, time.now);
         match ack {
             // With per-key ordering, ignore these acks for an earlier delivery. The worker that
             // holds the latest delivery controls the message's key.
-            Ack::Again(_) | Ack::Progress | Ack::Terminate(_)
+            Ack::Nak(_) | Ack::InProgress | Ack::Terminate(_)
                 if self.orders_keys() && self.is_superseded(numbers) => {}
             Ack::Disconnected => self.shorten_ack_wait(numbers, time.now),
-            Ack::Done => self.settle(numbers, Ending::Acknowledged, time.now, outputs),
+            Ack::Done => self.settle(numbers, Disposition::Acknowledged, time.now, outputs),
             Ack::Next(request) => {
-                self.settle(numbers, Ending::Acknowledged, time.now, outputs);
+                self.settle(numbers, Disposition::Acknowledged, time.now, outputs);
                 // The reply subject is for the pulled messages, not for confirming the ack.
-                return self.request(request, reply, time, interest, outputs);
+                return self.handle_pull_request(request, reply, time, interest, outputs);
             }
-            Ack::Again(delay) => {
+            Ack::Nak(delay) => {
                 if self.progress.pending().get(sequence).is_some() {
                     push_output(
                         outputs,
@@ -71,8 +71,8 @@ impl Consumer {
                         }),
                     );
                     let delay = delay.or_else(|| self.backoff_after_nak(sequence));
-                    let retry = delay.map_or(Retry::Nak, |_| Retry::DelayedNak);
-                    self.activity.retried(retry, time.now);
+                    let retry = delay.map_or(RetryCause::Nak, |_| RetryCause::DelayedNak);
+                    self.activity.record_retry(retry, time.now);
                     match delay {
                         Some(delay) => {
                             self.progress
@@ -82,15 +82,15 @@ impl Consumer {
                     }
                 }
             }
-            Ack::Progress => {
-                self.activity.progressed(time.now);
-                self.progress.renew_wait(sequence, time.now);
+            Ack::InProgress => {
+                self.activity.record_progress(time.now);
+                self.progress.renew_ack_wait(sequence, time.now);
             }
             Ack::Terminate(reason) => {
                 let cause = Cause::terminated(reason, reply);
-                let is_dead = self.make_dead_letter(sequence, cause, time.now, outputs);
-                if !is_dead {
-                    self.settle(numbers, Ending::Terminated, time.now, outputs);
+                let is_dead_letter = self.make_dead_letter(sequence, cause, time.now, outputs);
+                if !is_dead_letter {
+                    self.settle(numbers, Disposition::Terminated, time.now, outputs);
                 }
                 let reason = String::from_utf8_lossy(reason).into_owned();
                 push_output(
@@ -102,55 +102,58 @@ impl Consumer {
                         reason,
                     }),
                 );
-                if is_dead {
+                if is_dead_letter {
                     return;
                 }
             }
             Ack::Other => {
-                if let Some(bulk) = Bulk::read(body) {
-                    self.ack_in_bulk(bulk, *numbers, time.now, outputs);
+                if let Some(bulk) = BulkAck::parse(body) {
+                    self.handle_bulk_ack(bulk, *numbers, time.now, outputs);
                 }
             }
         }
         // nats-server does not confirm acks for messages that it has not delivered.
-        if !is_ahead || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
+        if !is_undelivered || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
             self.progress.confirm_when_durable(reply, time.now);
         }
     }
 
     /// Whether the message is pending, and was redelivered after the delivery that `numbers`
     /// describes.
-    pub(super) fn is_superseded(&self, numbers: &DeliveryNumbers) -> bool {
+    pub(super) fn is_superseded(&self, numbers: &DeliveryMetadata) -> bool {
         let entry = self.progress.pending().get(numbers.stream_sequence);
-        entry.is_some_and(|it| u64::from(it.deliveries) > numbers.deliveries)
+        entry.is_some_and(|entry| u64::from(entry.deliveries) > numbers.deliveries)
     }
 
     /// Returns the backoff delay for a nak. It is `None` after the last allowed delivery, as there
     /// is nothing to wait for.
     fn backoff_after_nak(&self, sequence: Sequence) -> Option<Duration> {
         let deliveries = self.progress.pending().get(sequence)?.deliveries;
-        let waits = self.redelivery.has_nak_backoff && deliveries < self.deliveries_max();
-        self.progress.waits().after(deliveries).filter(|_| waits)
+        let use_backoff = self.redelivery.has_nak_backoff && deliveries < self.max_deliveries();
+        self.progress
+            .ack_waits()
+            .after_delivery(deliveries)
+            .filter(|_| use_backoff)
     }
 
     /// Shortens the ack wait of a delivery whose worker has disconnected.
-    fn shorten_ack_wait(&mut self, numbers: &DeliveryNumbers, now: Now) {
+    fn shorten_ack_wait(&mut self, numbers: &DeliveryMetadata, now: Now) {
         let sequence = numbers.stream_sequence;
-        if let Some(until) = self.redelivery.grace.map(|grace| now.after(grace))
+        if let Some(deadline) = self.redelivery.grace.map(|grace| now.after(grace))
             && let Some(entry) = self.progress.pending().get(sequence)
-            && entry.ack_deadline(self.progress.waits()) > Some(until)
+            && entry.ack_deadline(self.progress.ack_waits()) > Some(deadline)
             && !self.is_superseded(numbers)
-            && !self.is_dead(sequence)
+            && !self.is_dead_letter(sequence)
         {
-            self.progress.delay(sequence, until, now);
+            self.progress.delay(sequence, deadline, now);
         }
     }
 
     /// Settles a message that its client has acked or terminated.
     pub(super) fn settle(
         &mut self,
-        numbers: &DeliveryNumbers,
-        ending: Ending,
+        numbers: &DeliveryMetadata,
+        disposition: Disposition,
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
@@ -158,37 +161,37 @@ impl Consumer {
         if sequence >= self.cursor.next() {
             return;
         }
-        if ending == Ending::Acknowledged
+        if disposition == Disposition::Acknowledged
             && self.has_lost_work()
             && self.progress.pending().get(sequence).is_none()
         {
-            self.progress.ledger_mut().take_late_ack(sequence, now);
+            self.progress.ledger_mut().handle_late_ack(sequence, now);
         }
         if self.config.ack_policy != AckPolicy::Explicit {
-            let is_terminated = ending == Ending::Terminated
+            let is_terminated = disposition == Disposition::Terminated
                 && self.progress.pending().get(sequence).is_some()
                 && sequence > self.progress.floor().stream_sequence;
             // The ack may refer to a redelivery.
             self.settle_through(sequence, numbers.consumer_sequence, now, outputs);
             if is_terminated {
-                self.progress.ledger_mut().terminated_among_acknowledged();
+                self.progress.ledger_mut().reclassify_as_terminated();
             }
             return;
         }
         let worker = if self.orders_keys() && self.is_superseded(numbers) {
-            Worker::MayGoOn
+            WorkerState::MayBeWorking
         } else {
-            Worker::IsDone
+            WorkerState::Done
         };
-        let settled = self.progress.settle(sequence, ending, worker, now);
-        let may_sample = ending == Ending::Acknowledged;
+        let settled = self.progress.settle(sequence, disposition, worker, now);
+        let may_sample = disposition == Disposition::Acknowledged;
         if let Some(entry) = settled.as_ref().filter(|_| may_sample) {
             self.sample(entry, now, outputs);
         }
         // An ack can also arrive after the message has exhausted its deliveries.
         if self.progress.forget_given_up(sequence, now) || settled.is_some() {
             self.release(sequence, sequence, outputs);
-        } else if self.terms.releases {
+        } else if self.context.releases_on_ack {
             push_output(outputs, Action::ReleaseIfMatching(sequence));
         }
     }
@@ -198,7 +201,7 @@ impl Consumer {
     pub(super) fn settle_through(
         &mut self,
         sequence: Sequence,
-        delivery: u64,
+        consumer_sequence: u64,
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
@@ -209,9 +212,10 @@ impl Consumer {
         for (first, last) in ranges.take_while(|(first, _)| *first <= sequence) {
             self.release(first, last.min(sequence), outputs);
         }
-        let is_new = sequence > self.progress.floor().stream_sequence;
-        self.progress.settle_through(sequence, delivery, now);
-        if is_new {
+        let raises_floor = sequence > self.progress.floor().stream_sequence;
+        self.progress
+            .settle_through(sequence, consumer_sequence, now);
+        if raises_floor {
             self.drop_below_floor(outputs);
         }
     }
@@ -219,7 +223,7 @@ impl Consumer {
     /// Removes a bounded number of pending messages that a cumulative ack has settled. Returns
     /// whether all were removed.
     pub(super) fn drop_below_floor(&mut self, outputs: &mut Vec<Output>) -> bool {
-        for _ in 0..SETTLE_BATCH_MAX {
+        for _ in 0..MAX_SETTLE_BATCH {
             let Some(first) = self.progress.drop_first_settled() else {
                 return true;
             };
@@ -240,8 +244,8 @@ impl Consumer {
             .pending()
             .get(sequence)
             .map(|entry| entry.deliveries);
-        if deliveries.is_some_and(|deliveries| deliveries >= self.deliveries_max())
-            || self.is_dead(sequence)
+        if deliveries.is_some_and(|deliveries| deliveries >= self.max_deliveries())
+            || self.is_dead_letter(sequence)
         {
             self.give_up(sequence, now, outputs);
         } else {
@@ -279,7 +283,7 @@ impl Consumer {
 
     /// Notifies the stream that this consumer no longer needs the messages `first..=last`.
     pub(super) fn release(&self, first: Sequence, last: Sequence, outputs: &mut Vec<Output>) {
-        if !self.terms.releases {
+        if !self.context.releases_on_ack {
             return;
         }
         match outputs.last_mut().map(|output| &mut output.action) {
@@ -290,16 +294,16 @@ impl Consumer {
 
     /// Emits an ack metric for the configured percentage of acks.
     pub(super) fn sample(&mut self, entry: &Unacked, now: Now, outputs: &mut Vec<Output>) {
-        let (percent, progress) = &mut self.sampling;
-        *progress += (*percent).min(100);
-        if *progress >= 100 {
-            *progress -= 100;
-            let took = entry.held_for(now).as_nanos();
+        let (percent, accumulator) = &mut self.sampling;
+        *accumulator += (*percent).min(100);
+        if *accumulator >= 100 {
+            *accumulator -= 100;
+            let latency_ns = entry.time_in_flight(now).as_nanos();
             let event = Event::Acked {
                 sequence: entry.sequence,
                 consumer_sequence: entry.consumer_sequence,
                 deliveries: entry.deliveries.into(),
-                took: u64::try_from(took).unwrap_or(u64::MAX),
+                latency_nanos: u64::try_from(latency_ns).unwrap_or(u64::MAX),
             };
             push_output(outputs, Action::Event(event));
         }

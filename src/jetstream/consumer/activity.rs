@@ -12,27 +12,27 @@ pub(super) struct Activity {
     /// The consumer is deleted after this long without clients. Zero means never.
     threshold: Duration,
     /// Jitter, so that consumers do not all expire at once.
-    extra: Duration,
+    jitter: Duration,
     /// The end of the latest use.
-    last: Now,
+    last_used: Now,
     /// While pull requests are waiting: when to next check that their clients are still subscribed.
-    next_look: Option<Now>,
+    next_interest_check: Option<Now>,
     last_delivery: Now,
     has_delivered: bool,
     last_ack: Option<Now>,
     /// When a client last sent an in-progress ack. Initially, when the consumer started.
     last_progress: Now,
     /// The cause of the latest redelivery.
-    last_retry: Option<Retry>,
+    last_retry: Option<RetryCause>,
     /// When a client last sent a nak.
     last_nak: Now,
-    last_pull: Option<Pull>,
+    last_pull: Option<LastPull>,
     /// The activity under previous leaders of the stream.
-    pub(super) earlier: LastActive,
+    pub(super) inherited: LastActive,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pull {
+struct LastPull {
     at: Now,
     /// Whether the consumer had messages to deliver at that time.
     had_backlog: bool,
@@ -40,7 +40,7 @@ struct Pull {
 
 /// Why a message is due for redelivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retry {
+pub(super) enum RetryCause {
     Nak,
     DelayedNak,
     AckWait,
@@ -56,9 +56,9 @@ impl Activity {
     pub(super) fn new(created: Moment) -> Activity {
         Activity {
             threshold: Duration::ZERO,
-            extra: Duration::from_millis(100 + created.wall % 900),
-            last: created.now,
-            next_look: None,
+            jitter: Duration::from_millis(100 + created.wall % 900),
+            last_used: created.now,
+            next_interest_check: None,
             last_delivery: created.now,
             has_delivered: false,
             last_ack: None,
@@ -66,57 +66,57 @@ impl Activity {
             last_retry: None,
             last_nak: Now::ZERO,
             last_pull: None,
-            earlier: [None; 2],
+            inherited: [None; 2],
         }
     }
 
-    pub(super) fn set_threshold(&mut self, threshold: Duration, is_pull: bool) {
+    pub(super) fn set_threshold(&mut self, threshold: Duration, is_pull_consumer: bool) {
         self.threshold = threshold;
         if threshold.is_zero() {
-            self.next_look = None;
+            self.next_interest_check = None;
         }
-        if is_pull && !threshold.is_zero() {
-            self.threshold += self.extra;
+        if is_pull_consumer && !threshold.is_zero() {
+            self.threshold += self.jitter;
         }
     }
 
     /// Sets the time until which the consumer is expected to be in use, which may be in the future.
     /// Only a delivery, or the end of a pull request, moves that time earlier.
-    pub(super) fn expect_until(&mut self, until: Now) {
-        self.last = until;
+    pub(super) fn set_expected_end(&mut self, until: Now) {
+        self.last_used = until;
     }
 
-    pub(super) fn seen(&mut self, at: Now) {
-        self.last = at.max(self.last);
+    pub(super) fn record_use(&mut self, at: Now) {
+        self.last_used = at.max(self.last_used);
     }
 
     /// Records whether any pull requests are waiting.
     pub(super) fn set_waiting(&mut self, is_waiting: bool, now: Now) {
-        match (is_waiting, self.next_look) {
+        match (is_waiting, self.next_interest_check) {
             (true, Some(next)) if next > now => {}
             (true, _) if self.threshold.is_zero() => {}
             (true, _) => {
-                self.next_look =
+                self.next_interest_check =
                     Some(now.after((self.threshold / 4).max(INTEREST_CHECK_INTERVAL_MIN)))
             }
-            (false, Some(_)) => (self.last, self.next_look) = (now, None),
+            (false, Some(_)) => (self.last_used, self.next_interest_check) = (now, None),
             (false, None) => {}
         }
     }
 
     /// Returns when to check that the clients of waiting requests are still subscribed.
-    pub(super) fn next_look(&self) -> Now {
-        self.next_look.unwrap_or(Now::NEVER)
+    pub(super) fn next_interest_check(&self) -> Now {
+        self.next_interest_check.unwrap_or(Now::NEVER)
     }
 
-    pub(super) fn delivered(&mut self, now: Now) {
-        self.last = now;
+    pub(super) fn record_delivery(&mut self, now: Now) {
+        self.last_used = now;
         self.last_delivery = now;
         self.has_delivered = true;
     }
 
-    pub(super) fn pulled(&mut self, at: Now, had_backlog: bool) {
-        self.last_pull = Some(Pull { at, had_backlog });
+    pub(super) fn record_pull(&mut self, at: Now, had_backlog: bool) {
+        self.last_pull = Some(LastPull { at, had_backlog });
     }
 
     /// When a client last pulled successfully, which includes finding no messages. `None` if the
@@ -130,23 +130,23 @@ impl Activity {
     }
 
     /// Records that a client settled a message.
-    pub(super) fn acked(&mut self, now: Now) {
+    pub(super) fn record_ack(&mut self, now: Now) {
         self.last_ack = Some(now);
     }
 
     /// Records an in-progress ack.
-    pub(super) fn progressed(&mut self, now: Now) {
+    pub(super) fn record_progress(&mut self, now: Now) {
         self.last_progress = now;
     }
 
-    pub(super) fn retried(&mut self, retry: Retry, now: Now) {
+    pub(super) fn record_retry(&mut self, retry: RetryCause, now: Now) {
         self.last_retry = Some(retry);
-        if retry != Retry::AckWait {
+        if retry != RetryCause::AckWait {
             self.last_nak = now;
         }
     }
 
-    pub(super) fn last_retry(&self) -> Option<Retry> {
+    pub(super) fn last_retry(&self) -> Option<RetryCause> {
         self.last_retry
     }
 
@@ -156,7 +156,7 @@ impl Activity {
 
     /// Returns the time of the last delivery, and the time of the last ack, counting in-progress
     /// acks. Both default to the time when the consumer started.
-    pub(super) fn quiet_since(&self) -> [Now; 2] {
+    pub(super) fn idle_since(&self) -> [Now; 2] {
         [
             self.last_delivery,
             self.last_progress.max(self.last_ack.unwrap_or(Now::ZERO)),
@@ -172,11 +172,11 @@ impl Activity {
 
     /// Returns when the consumer expires unless it is used before then. `last_ack_deadline` gives
     /// the latest ack deadline of its pending messages.
-    pub(super) fn ends_at(&self, last_due: impl FnOnce() -> Option<Now>) -> Now {
-        if self.threshold.is_zero() || self.next_look.is_some() {
+    pub(super) fn expires_at(&self, last_ack_deadline: impl FnOnce() -> Option<Now>) -> Now {
+        if self.threshold.is_zero() || self.next_interest_check.is_some() {
             return Now::NEVER;
         }
-        let last = self.last.max(last_due().unwrap_or(Now::ZERO));
+        let last = self.last_used.max(last_ack_deadline().unwrap_or(Now::ZERO));
         last.after(self.threshold)
     }
 }

@@ -2,8 +2,8 @@
 //! Streaming clients on top of JetStream) sends them. *Hot path* of the adapter.
 
 use super::output::Output;
-use super::progress::Ending;
-use super::{Consumer, DeliveryNumbers, Side};
+use super::progress::Disposition;
+use super::{Consumer, DeliveryMetadata, DeliveryMode};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
@@ -13,63 +13,63 @@ pub const BULK_CLIENT_PREFIX: &str = "$STAN.";
 /// The kind of a bulk ack. The body consists of `$STAN`, this byte, and 8 bytes for each sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Bulk {
+pub enum BulkAck {
     // Acknowledge the listed messages.
     Done = b'+',
     /// Redeliver the messages, because their client has left. No advisory is published.
-    Again = b'-',
+    Redeliver = b'-',
     /// Redeliver everything, because the adapter has none of the pending messages, and no
     /// outstanding pull request. The body lists no sequences.
-    AllAgain = b'*',
+    RedeliverAll = b'*',
 }
 
-const BEGIN: &[u8] = b"$STAN";
+const BODY_PREFIX: &[u8] = b"$STAN";
 
-/// Maximum number of messages that `AllAgain` redelivers. The rest are redelivered when their ack
-/// wait expires.
+/// Maximum number of messages that `RedeliverAll` redelivers. The rest are redelivered when their
+/// ack wait expires.
 const REDELIVERIES_MAX: usize = 1 << 16;
 
-impl Bulk {
+impl BulkAck {
     /// Maximum number of sequences in one body.
-    pub const MAX: usize = 512;
+    pub const MAX_SEQUENCES: usize = 512;
 
-    pub fn body(self, sequences: &[Sequence]) -> Vec<u8> {
-        let mut body = Vec::with_capacity(BEGIN.len() + 1 + 8 * sequences.len());
-        body.extend_from_slice(BEGIN);
+    pub fn encode(self, sequences: &[Sequence]) -> Vec<u8> {
+        let mut body = Vec::with_capacity(BODY_PREFIX.len() + 1 + 8 * sequences.len());
+        body.extend_from_slice(BODY_PREFIX);
         body.push(self as u8);
         body.extend(sequences.iter().flat_map(|it| it.to_le_bytes()));
         body
     }
 
-    pub(super) fn read(body: &[u8]) -> Option<(Bulk, &[[u8; 8]])> {
-        let (kind, sequences) = body.strip_prefix(BEGIN)?.split_first()?;
-        let mut kinds = [Bulk::Done, Bulk::Again, Bulk::AllAgain].into_iter();
+    pub(super) fn parse(body: &[u8]) -> Option<(BulkAck, &[[u8; 8]])> {
+        let (kind, sequences) = body.strip_prefix(BODY_PREFIX)?.split_first()?;
+        let mut kinds = [BulkAck::Done, BulkAck::Redeliver, BulkAck::RedeliverAll].into_iter();
         let kind = kinds.find(|it| *it as u8 == *kind)?;
         let (sequences, rest) = sequences.as_chunks();
-        (rest.is_empty() && sequences.len() <= Bulk::MAX).then_some((kind, sequences))
+        (rest.is_empty() && sequences.len() <= BulkAck::MAX_SEQUENCES).then_some((kind, sequences))
     }
 }
 
 impl Consumer {
-    pub(super) fn ack_in_bulk(
+    pub(super) fn handle_bulk_ack(
         &mut self,
-        (kind, sequences): (Bulk, &[[u8; 8]]),
-        mut numbers: DeliveryNumbers,
+        (kind, sequences): (BulkAck, &[[u8; 8]]),
+        mut numbers: DeliveryMetadata,
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
         let sequences = sequences.iter().map(|it| Sequence::from_le_bytes(*it));
         match kind {
-            Bulk::Done => {
+            BulkAck::Done => {
                 for sequence in sequences {
-                    self.activity.acked(now);
+                    self.activity.record_ack(now);
                     numbers.stream_sequence = sequence;
-                    self.settle(&numbers, Ending::Acknowledged, now, outputs);
+                    self.settle(&numbers, Disposition::Acknowledged, now, outputs);
                 }
             }
-            Bulk::Again => sequences.for_each(|it| self.queue_redelivery(it, now, outputs)),
-            Bulk::AllAgain => {
-                if let Side::Pull(requests) = &mut self.side {
+            BulkAck::Redeliver => sequences.for_each(|it| self.queue_redelivery(it, now, outputs)),
+            BulkAck::RedeliverAll => {
+                if let DeliveryMode::Pull(requests) = &mut self.mode {
                     // Drop the adapter's old pull requests. If its server has failed, they still
                     // appear to have a subscriber until that server's routes time out.
                     requests.drop_if(|reply| reply.starts_with(BULK_CLIENT_PREFIX.as_bytes()));
@@ -77,7 +77,7 @@ impl Consumer {
                 // If ordinary JetStream clients also use this consumer, they may still be
                 // processing some of the messages.
                 if !self.has_other_clients {
-                    self.progress.deliver_first_again(REDELIVERIES_MAX);
+                    self.progress.redeliver_first(REDELIVERIES_MAX);
                 }
             }
         }

@@ -4,14 +4,14 @@
 use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::Output;
 use super::pending::AckWaits;
-use super::progress::{Ending, Recount, Worker};
-use super::{Action, Consumer, Moment, Side, filter_of, push_output};
+use super::progress::{Disposition, RecountReason, WorkerState};
+use super::{Action, Consumer, DeliveryMode, Moment, filter_of, push_output};
 use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use trunkline_api::ledger::Cause;
 use trunkline_base::clock::Now;
-use trunkline_log::{Leading, Log, Sequence};
+use trunkline_log::{LeadingSegment, Log, Sequence};
 
 /// How a message was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Removal {
 
     /// Whether removing a pending message this way publishes an advisory. nats-server publishes
     /// none for purges.
-    fn is_reported(self) -> bool {
+    fn needs_advisory(self) -> bool {
         matches!(self, Removal::Single(_) | Removal::Displaced(_))
     }
 }
@@ -52,49 +52,49 @@ impl Removal {
 impl Consumer {
     /// Handles an appended message that matches the filter.
     #[inline]
-    pub fn appended(&mut self, sequence: Sequence) {
-        self.appended_range(sequence, 1);
+    pub fn handle_append(&mut self, sequence: Sequence) {
+        self.handle_append_range(sequence, 1);
     }
 
     /// Handles `count` appended messages with consecutive sequences, which all match the filter.
     #[inline]
-    pub fn appended_range(&mut self, first: Sequence, count: u64) {
-        let ahead = self.cursor.appended(first, count);
-        self.progress.ledger_mut().arrived(ahead);
+    pub fn handle_append_range(&mut self, first: Sequence, count: u64) {
+        let deliverable = self.cursor.handle_append(first, count);
+        self.progress.ledger_mut().record_arrivals(deliverable);
     }
 
     /// Handles the removal of a message that matches the filter.
-    pub fn removed(
+    pub fn handle_removal(
         &mut self,
         sequence: Sequence,
-        why: Removal,
+        removal: Removal,
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
-        if self.cursor.removed(sequence) {
-            self.count_undelivered(why.cause(), time);
+        if self.cursor.handle_removal(sequence) {
+            self.count_undelivered(removal.cause(), time);
         }
-        self.forget(sequence, why, time, outputs);
+        self.forget(sequence, removal, time, outputs);
     }
 
     /// Handles the removal of the log's oldest segment, in which `matching` messages matched the
     /// filter.
-    pub fn dropped(
+    pub fn handle_segment_dropped(
         &mut self,
-        segment: &Leading,
+        segment: &LeadingSegment,
         matching: u64,
-        why: Removal,
+        removal: Removal,
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
-        self.cursor.dropped(segment, matching);
+        self.cursor.handle_segment_dropped(segment, matching);
         self.progress
             .forget_given_up_through(segment.last, time.now);
         for sequence in self.pending_up_to(segment.last).collect::<Vec<_>>() {
-            self.forget(sequence, why, time, outputs);
+            self.forget(sequence, removal, time, outputs);
         }
-        if self.progress.ledger().recount() != Some(Recount::Ordered) {
-            self.begin_recount(Recount::Removed(why.cause(), time));
+        if self.progress.ledger().recount() != Some(RecountReason::UserChange) {
+            self.start_recount(RecountReason::Removed(removal.cause(), time));
         }
     }
 
@@ -103,25 +103,25 @@ impl Consumer {
     pub fn forget(
         &mut self,
         sequence: Sequence,
-        why: Removal,
+        removal: Removal,
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
         self.progress.forget_given_up(sequence, time.now);
-        let ending = Ending::Removed(why.cause());
-        let settled = self
-            .progress
-            .settle(sequence, ending, Worker::MayGoOn, time.now);
+        let disposition = Disposition::Removed(removal.cause());
+        let settled =
+            self.progress
+                .settle(sequence, disposition, WorkerState::MayBeWorking, time.now);
         let Some(entry) = settled else {
             return;
         };
 
-        self.count_unacknowledged(sequence, why.cause(), time);
+        self.count_unacknowledged(sequence, removal.cause(), time);
         if !entry.is_due() && !self.config.is_push() {
             // A client was processing the message until now, which counts as activity.
-            self.activity.seen(time.now);
+            self.activity.record_use(time.now);
         }
-        if why.is_reported() {
+        if removal.needs_advisory() {
             push_output(
                 outputs,
                 Action::Event(Event::Terminated {
@@ -136,41 +136,41 @@ impl Consumer {
 
     /// Handles a purge that left no matching message before `first`. The purged messages count as
     /// delivered and acknowledged.
-    pub fn purged(&mut self, first: Sequence, time: Moment) {
-        if self.displaced.len() > 0 || self.cursor.lasts_end() > 0 {
+    pub fn handle_purge(&mut self, first: Sequence, time: Moment) {
+        if self.displaced.len() > 0 || self.cursor.last_per_subject_end() > 0 {
             // The consumer still has copies of displaced messages, or last-per-subject messages, to
             // deliver. Delivering those will advance its positions.
             return;
         }
         self.cursor.skip_to(first);
         self.progress
-            .follow_purge(first, self.cursor.next(), time.now);
+            .handle_purge(first, self.cursor.next(), time.now);
     }
 
-    /// Replaces the configuration. `new` must have its defaults filled in, and have passed
+    /// Replaces the configuration. `new_config` must have its defaults filled in, and have passed
     /// [`config::update`].
-    pub fn update(&mut self, new: ConsumerConfig, time: Moment, outputs: &mut Vec<Output>) {
-        let old = std::mem::take(&mut *self.config);
-        let has_new_filter = filter_of(&old) != filter_of(&new);
-        let has_new_pause = old.pause_until != new.pause_until;
-        let has_new_receiver = old.deliver_subject != new.deliver_subject;
-        let has_new_rate = old.rate_limit != new.rate_limit;
-        self.apply_config(new, time);
+    pub fn update(&mut self, new_config: ConsumerConfig, time: Moment, outputs: &mut Vec<Output>) {
+        let old_config = std::mem::take(&mut *self.config);
+        let has_new_filter = filter_of(&old_config) != filter_of(&new_config);
+        let has_new_pause = old_config.pause_until != new_config.pause_until;
+        let has_new_deliver_subject = old_config.deliver_subject != new_config.deliver_subject;
+        let has_new_rate = old_config.rate_limit != new_config.rate_limit;
+        self.apply_config(new_config, time);
         if has_new_filter {
             self.filtered_since = self.cursor.next();
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
-            self.progress.follow_filter(time.now);
-            self.begin_recount(Recount::Ordered);
+            self.progress.handle_filter_change(time.now);
+            self.start_recount(RecountReason::UserChange);
         }
-        if old.inactive_threshold != self.config.inactive_threshold {
-            self.activity.seen(time.now);
+        if old_config.inactive_threshold != self.config.inactive_threshold {
+            self.activity.record_use(time.now);
         }
-        if let Side::Pull(requests) = &mut self.side {
+        if let DeliveryMode::Pull(requests) = &mut self.mode {
             requests.update(&self.config, time.now);
         }
-        if let Side::Push(receiver) = &mut self.side {
-            if has_new_receiver {
+        if let DeliveryMode::Push(receiver) = &mut self.mode {
+            if has_new_deliver_subject {
                 receiver.subject = self.config.deliver_subject.as_bytes().into();
                 receiver.is_listening = false;
             }
@@ -178,15 +178,15 @@ impl Consumer {
                 receiver.set_rate(self.config.rate_limit, self.message_bytes_max, time.now);
             }
         }
-        if has_new_receiver {
+        if has_new_deliver_subject {
             // The new receiver gets everything that the old one did not acknowledge.
-            let waiting = self
+            let unacked = self
                 .progress
                 .pending()
                 .iter()
                 .filter(|entry| !entry.is_due());
-            self.inherited = waiting.map(|entry| entry.sequence).collect();
-            self.inherited.reverse();
+            self.inherited_pending = unacked.map(|entry| entry.sequence).collect();
+            self.inherited_pending.reverse();
         }
         if has_new_pause {
             let event = match self.paused_until {
@@ -200,33 +200,33 @@ impl Consumer {
     /// Treats the consumer as in use until `until`. `inactive_threshold` counts from then, or from
     /// the client's actual use if that comes earlier.
     pub(crate) fn expect_client_until(&mut self, until: Now) {
-        self.activity.expect_until(until);
+        self.activity.set_expected_end(until);
     }
 
     pub(super) fn apply_config(&mut self, config: ConsumerConfig, time: Moment) {
-        self.progress.set_waits(AckWaits {
-            usual: config.ack_wait.duration(),
-            steps: config.backoff.iter().map(|wait| wait.duration()).collect(),
+        self.progress.set_ack_waits(AckWaits {
+            ack_wait: config.ack_wait.duration(),
+            backoff: config.backoff.iter().map(|wait| wait.duration()).collect(),
         });
-        self.redelivery = config::Redelivery::of(&config);
-        self.sampling.0 = config::sampling(&config.sample_frequency).unwrap_or(0);
+        self.redelivery = config::Redelivery::from_config(&config);
+        self.sampling.0 = config::parse_sampling(&config.sample_frequency).unwrap_or(0);
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());
-        self.config_bytes = config.memory();
+        self.config_bytes = config.memory_bytes();
         *self.config = config;
-        self.owner_verdict = None;
+        self.owner_authorization = None;
         self.paused_until = self.end_of_pause(time).filter(|end| *end > time.now);
     }
 
     fn end_of_pause(&self, time: Moment) -> Option<Now> {
-        let date = u64::try_from(self.config.pause_until?.time.nanos()).unwrap_or(0);
-        Some(time.when(date))
+        let wall_ns = u64::try_from(self.config.pause_until?.time.nanos()).unwrap_or(0);
+        Some(time.to_monotonic(wall_ns))
     }
 
     /// Handles a step of the wall clock. A pause still ends at its wall-clock time, and all waits
-    /// keep their durations. Returns whether [`Consumer::next_time`] may have changed.
-    pub fn follow_clock(&mut self, time: Moment) -> bool {
-        self.progress.follow_clock(time);
+    /// keep their durations. Returns whether [`Consumer::next_deadline`] may have changed.
+    pub fn handle_clock_step(&mut self, time: Moment) -> bool {
+        self.progress.update_clock(time);
         self.paused_until = self.paused_until.and_then(|_| self.end_of_pause(time));
         self.paused_until.is_some()
     }
@@ -241,35 +241,38 @@ impl Consumer {
         from: Option<Sequence>,
         log: &Log,
     ) -> Result<Option<Sequence>, ApiError> {
-        let refuse = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
-        let start_time = self.config.opt_start_time.map_or(0, |it| it.time.nanos());
+        let reject = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
+        let start_time = self
+            .config
+            .opt_start_time
+            .map_or(0, |start| start.time.nanos());
         let Some(from) = from else {
             return Ok(Some(self.progress.floor().stream_sequence + 1));
         };
         match self.config.deliver_policy {
             DeliverPolicy::ByStartSequence if from < self.config.opt_start_seq => {
-                refuse("below start seq")
+                reject("below start seq")
             }
             DeliverPolicy::All | DeliverPolicy::ByStartSequence => Ok(Some(from)),
             DeliverPolicy::ByStartTime => {
                 match log.find_time(u64::try_from(start_time).unwrap_or(0)) {
-                    Some(start) if from < start => refuse("below start time"),
+                    Some(start) if from < start => reject("below start time"),
                     start => Ok(start.map(|_| from)),
                 }
             }
-            _ => refuse("not allowed"),
+            _ => reject("not allowed"),
         }
     }
 
     /// Discards all delivery state, and restarts at `next`.
     pub fn reset(&mut self, next: Sequence, time: Moment) {
         self.first_pending_seen.set((0, time.now));
-        self.inherited = Vec::new();
+        self.inherited_pending = Vec::new();
 
         self.dead_letters = None;
         self.displaced.clear();
-        self.unnoted_before = 0;
+        self.unrecorded_before = 0;
         self.progress.reset(next, &mut self.cursor, time.now);
-        self.begin_recount(Recount::Ordered);
+        self.start_recount(RecountReason::UserChange);
     }
 }

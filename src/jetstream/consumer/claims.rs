@@ -7,14 +7,14 @@
 use super::Consumer;
 use trunkline_log::Sequence;
 
-/// The claims of consumers on up to [`Claims::SPAN`] sequences. Bit `n` of each mask stands for the
-/// sequence `first + n`.
+/// The claims of consumers on up to [`Claims::MAX_SPAN`] sequences. Bit `n` of each mask stands for
+/// the sequence `first + n`.
 #[derive(Clone, Copy, Debug)]
 pub struct Claims {
     first: Sequence,
     last: Sequence,
     needed: u64,
-    unsure: u64,
+    unknown: u64,
 }
 
 /// The claim on one message.
@@ -25,19 +25,19 @@ pub enum Claim {
     /// No consumer needs the message, and none has to be notified of its removal.
     Free,
     /// The consumers must be queried with the message's subject, and notified of its removal.
-    Unsure,
+    Unknown,
 }
 
 impl Claims {
-    pub const SPAN: u64 = u64::BITS as u64;
+    pub const MAX_SPAN: u64 = u64::BITS as u64;
 
     /// Creates empty claims for a range that starts at `first` and ends at `last` at the latest.
-    pub fn none(first: Sequence, last: Sequence) -> Claims {
+    pub fn empty(first: Sequence, last: Sequence) -> Claims {
         Claims {
             first,
-            last: last.min(first + (Claims::SPAN - 1)),
+            last: last.min(first + (Claims::MAX_SPAN - 1)),
             needed: 0,
-            unsure: 0,
+            unknown: 0,
         }
     }
 
@@ -56,22 +56,22 @@ impl Claims {
     }
 
     /// Marks every message as `Unknown`, unless it is or becomes `Needed`.
-    pub fn mark_all_unsure(&mut self) {
-        self.unsure = u64::MAX;
+    pub fn mark_all_unknown(&mut self) {
+        self.unknown = u64::MAX;
     }
 
     /// Returns the claim on `sequence`, and the last sequence of the run of messages with the same
     /// claim.
-    pub fn at(&self, sequence: Sequence) -> (Claim, Sequence) {
+    pub fn claim_at(&self, sequence: Sequence) -> (Claim, Sequence) {
         let shift = sequence - self.first;
         let needed = self.needed >> shift;
-        let unsure = self.unsure >> shift;
-        let (claim, alike) = match (needed & 1, unsure & 1) {
+        let unknown = self.unknown >> shift;
+        let (claim, same_claim_mask) = match (needed & 1, unknown & 1) {
             (1, _) => (Claim::Needed, needed),
-            (_, 1) => (Claim::Unsure, unsure & !needed),
-            _ => (Claim::Free, !(needed | unsure)),
+            (_, 1) => (Claim::Unknown, unknown & !needed),
+            _ => (Claim::Free, !(needed | unknown)),
         };
-        let last = sequence + u64::from(alike.trailing_ones()) - 1;
+        let last = sequence + u64::from(same_claim_mask.trailing_ones()) - 1;
         (claim, last.min(self.last))
     }
 
@@ -80,46 +80,47 @@ impl Claims {
         if sequence > self.last {
             return 0;
         }
-        let all = u64::MAX >> (Claims::SPAN - 1 - (self.last - self.first));
-        all & (u64::MAX << sequence.saturating_sub(self.first))
+        let range_mask = u64::MAX >> (Claims::MAX_SPAN - 1 - (self.last - self.first));
+        range_mask & (u64::MAX << sequence.saturating_sub(self.first))
     }
 }
 
 impl Consumer {
     /// Adds this consumer's claims. If `is_work_done`, the work on these messages is finished, so a
     /// consumer that serves clients does not need them. Returns the number of sequences looked up.
-    pub fn claim(&self, claims: &mut Claims, is_done: bool) -> usize {
+    pub fn claim(&self, claims: &mut Claims, is_work_done: bool) -> usize {
         let first = claims.first;
         let last = claims.last;
         // In these cases, sequences alone do not show what the consumer needs.
-        let is_plain = self.cursor.is_prepared() && self.cursor.lasts_end() == 0;
-        if !is_plain || self.progress.given_up().overlaps(first, last) {
-            claims.mark_all_unsure();
+        let has_simple_cursor =
+            self.cursor.is_prepared() && self.cursor.last_per_subject_end() == 0;
+        if !has_simple_cursor || self.progress.given_up().overlaps(first, last) {
+            claims.mark_all_unknown();
             return 0;
         }
-        let ahead = claims.mask_from(self.cursor.next());
-        let oldest =
+        let undelivered = claims.mask_from(self.cursor.next());
+        let oldest_pending =
             (self.progress.pending().first()).map_or(Sequence::MAX, |entry| entry.sequence);
         let mut pending = 0;
-        let mut looked_up = 0;
-        for sequence in oldest.max(first)..self.cursor.next().min(last + 1) {
+        let mut lookups = 0;
+        for sequence in oldest_pending.max(first)..self.cursor.next().min(last + 1) {
             pending |=
                 u64::from(self.progress.pending().get(sequence).is_some()) << (sequence - first);
-            looked_up += 1;
+            lookups += 1;
         }
-        claims.unsure |= ahead | pending;
+        claims.unknown |= undelivered | pending;
         if self.may_defer_up_to(last) {
-            claims.unsure |= claims.mask_from(self.progress.floor().stream_sequence + 1);
+            claims.unknown |= claims.mask_from(self.progress.floor().stream_sequence + 1);
         }
-        if !(is_done && self.config.is_worker()) {
+        if !(is_work_done && self.config.serves_clients()) {
             if self.filter().is_all() {
-                claims.needed |= ahead;
+                claims.needed |= undelivered;
             }
-            if self.filter().is_all() || oldest >= self.filtered_since {
+            if self.filter().is_all() || oldest_pending >= self.filtered_since {
                 claims.needed |=
                     pending & claims.mask_from(self.progress.floor().stream_sequence + 1);
             }
         }
-        looked_up
+        lookups
     }
 }

@@ -7,14 +7,14 @@ use super::delivery::ReplySubject;
 use super::output::Output;
 use super::pull_request::PullRequest;
 use super::requests::Requests;
-use super::{Action, Consumer, Interest, Moment, Side, Status, push_output, send_status};
+use super::{Action, Consumer, DeliveryMode, Interest, Moment, Status, push_output, send_status};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 impl Consumer {
     /// Handles a pull request. The messages are delivered to `reply`.
-    pub fn request(
+    pub fn handle_pull_request(
         &mut self,
         body: &[u8],
         reply: &[u8],
@@ -27,21 +27,21 @@ impl Consumer {
         }
         self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
-        let ahead = self.cursor.left() + self.deliverable_deferred();
-        let ahead = ahead + self.progress.pending().redeliveries_len() as u64;
+        let available = self.cursor.remaining() + self.deliverable_deferred_count();
+        let available = available + self.progress.pending().redeliveries_len() as u64;
         let is_prepared = self.is_prepared();
-        let Side::Pull(requests) = &mut self.side else {
+        let DeliveryMode::Pull(requests) = &mut self.mode else {
             return send_status(outputs, reply, Status::PushBased);
         };
-        self.activity.pulled(time.now, ahead > 0);
-        let request = PullRequest::read(body);
-        let checked = request.and_then(|request| request.check(&self.config).map(|()| request));
+        self.activity.record_pull(time.now, available > 0);
+        let request = PullRequest::parse(body);
+        let checked = request.and_then(|request| request.validate(&self.config).map(|()| request));
         let request = match checked {
             Ok(request) => request,
             Err(status) => return send_status(outputs, reply, status),
         };
         if request.no_wait {
-            self.activity.seen(time.now);
+            self.activity.record_use(time.now);
         }
         if let Some(pins) = requests.pins.as_mut().filter(|pins| pins.is_set())
             && !request.id.is_empty()
@@ -51,11 +51,12 @@ impl Consumer {
         }
         // Until the consumer has counted its remaining messages, `available` is unreliable. A
         // no-wait request is then queued, and decided when it is served.
-        if is_prepared && let Some(status) = refusal(&request, requests, ahead, interest) {
+        if is_prepared && let Some(status) = no_wait_status(&request, requests, available, interest)
+        {
             return send_status(outputs, reply, status);
         }
-        if !requests.make_room(time.now, interest)
-            || self.terms.is_short_of_memory && !requests.are_few()
+        if !requests.ensure_capacity(time.now, interest)
+            || self.context.is_short_of_memory && !requests.is_within_low_memory_limit()
         {
             // A client that expects heartbeats would retry immediately after an error.
             if request.idle_heartbeat.0 <= 0 {
@@ -63,15 +64,15 @@ impl Consumer {
             }
             return;
         }
-        self.activity.seen(time.now);
+        self.activity.record_use(time.now);
         requests.add(&request, reply, time.now);
     }
 
     /// Rejects a pull request that requires a higher API level.
     pub fn reject_api_level(&self, reply: &[u8], outputs: &mut Vec<Output>) {
-        let status = match self.side {
-            Side::Pull(_) => Status::RequiredApiLevel,
-            Side::Push(_) => Status::PushBased,
+        let status = match self.mode {
+            DeliveryMode::Pull(_) => Status::RequiredApiLevel,
+            DeliveryMode::Push(_) => Status::PushBased,
         };
         if !reply.is_empty() {
             send_status(outputs, reply.into(), status);
@@ -80,31 +81,31 @@ impl Consumer {
 
     /// Unpins the pinned client.
     pub fn unpin(&mut self, outputs: &mut Vec<Output>) {
-        if let Side::Pull(requests) = &mut self.side
-            && let Some(unpinned) = requests.pins.as_mut().and_then(|pins| pins.take("admin"))
+        if let DeliveryMode::Pull(requests) = &mut self.mode
+            && let Some(unpinned) = requests.pins.as_mut().and_then(|pins| pins.revoke("admin"))
         {
             push_output(outputs, Action::Event(unpinned));
         }
     }
 
     /// Returns the pinned client's ID, and when it was pinned in nanoseconds since the epoch.
-    pub fn pinned(&self) -> Option<(Arc<str>, u64)> {
-        match &self.side {
-            Side::Pull(requests) => requests
+    pub fn pinned_client(&self) -> Option<(Arc<str>, u64)> {
+        match &self.mode {
+            DeliveryMode::Pull(requests) => requests
                 .pins
                 .as_ref()?
                 .id()
-                .zip(requests.pins.as_ref()?.since()),
-            Side::Push(_) => None,
+                .zip(requests.pins.as_ref()?.pinned_at()),
+            DeliveryMode::Push(_) => None,
         }
     }
 
     /// Checks which clients are still subscribed. Call this before a response that reports them or
     /// depends on them.
     pub fn check_client_interest(&mut self, time: Moment, interest: &mut dyn Interest) {
-        match &mut self.side {
-            Side::Pull(requests) => requests.drop_without_interest(interest),
-            Side::Push(_) => _ = self.check_push_interest(time, interest),
+        match &mut self.mode {
+            DeliveryMode::Pull(requests) => requests.drop_without_interest(interest),
+            DeliveryMode::Push(_) => _ = self.check_push_interest(time, interest),
         }
     }
 
@@ -126,70 +127,71 @@ impl Consumer {
     /// Whether the consumer's owner has lost a grant (a permission) that the consumer requires.
     #[inline]
     pub(super) fn is_forbidden(&self) -> bool {
-        matches!(self.owner_verdict, Some(Err(_)))
+        matches!(self.owner_authorization, Some(Err(_)))
     }
 
     /// Records whether a push consumer's deliver subject has a subscriber, in the deliver group if
     /// there is one.
     pub fn set_listening(&mut self, is_listening: bool, time: Moment) {
-        if let Side::Push(receiver) = &mut self.side
+        if let DeliveryMode::Push(receiver) = &mut self.mode
             && std::mem::replace(&mut receiver.is_listening, is_listening) != is_listening
         {
-            self.activity.seen(time.now);
-            receiver.beat(time.now);
+            self.activity.record_use(time.now);
+            receiver.record_heartbeat(time.now);
         }
     }
 
-    /// Handles a flow control response. `question` is the last token of its subject, and `handled`
-    /// is the last sequence that the client reports as processed, if any.
-    pub fn flow_control_answered(
+    /// Handles a flow control response. `request_id` is the last token of its subject, and
+    /// `processed_seq` is the last sequence that the client reports as processed, if any.
+    pub fn handle_flow_control_response(
         &mut self,
-        question: &[u8],
-        handled: Option<Sequence>,
+        request_id: &[u8],
+        processed_seq: Option<Sequence>,
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
-        let number = std::str::from_utf8(question).ok();
-        let number = number.and_then(|text| text.parse().ok());
-        let Side::Push(receiver) = &mut self.side else {
+        let parsed_id = std::str::from_utf8(request_id).ok();
+        let parsed_id = parsed_id.and_then(|text| text.parse().ok());
+        let DeliveryMode::Push(receiver) = &mut self.mode else {
             return;
         };
-        let answered = number.zip(receiver.window.as_mut());
-        let is_answer = answered.is_some_and(|(number, window)| window.answered(number));
-        if is_answer && self.config.ack_policy == AckPolicy::FlowControl {
-            self.settle_through(handled.unwrap_or(0), 0, time.now, outputs);
+        let number_and_window = parsed_id.zip(receiver.window.as_mut());
+        let is_expected =
+            number_and_window.is_some_and(|(parsed_id, window)| window.handle_response(parsed_id));
+        if is_expected && self.config.ack_policy == AckPolicy::FlowControl {
+            self.settle_through(processed_seq.unwrap_or(0), 0, time.now, outputs);
         }
     }
 
     /// Handles a delivery that reached no client. The message is redelivered immediately, or is
     /// lost if the consumer uses no acks.
-    pub fn undelivered(&mut self, to: &[u8], sequence: Sequence, now: Now) {
-        match &mut self.side {
-            Side::Pull(requests) => requests.give_up(to),
-            Side::Push(receiver) => receiver.is_listening = false,
+    pub fn handle_undelivered(&mut self, subject: &[u8], sequence: Sequence, now: Now) {
+        match &mut self.mode {
+            DeliveryMode::Pull(requests) => requests.drop_request(subject),
+            DeliveryMode::Push(receiver) => receiver.is_listening = false,
         }
         self.progress.undo_delivery(sequence, now);
     }
 }
 
-/// Returns the status with which a no-wait request ends immediately, if any. `ahead` is the number
-/// of messages available to all requests.
-fn refusal(
+/// Returns the status with which a no-wait request ends immediately, if any. `available` is the
+/// number of messages available to all requests.
+fn no_wait_status(
     request: &PullRequest,
     requests: &mut Requests,
-    ahead: u64,
+    available: u64,
     interest: &mut dyn Interest,
 ) -> Option<Status> {
     if !request.no_wait {
         return None;
     }
-    if ahead == 0 {
+    if available == 0 {
         // A no-wait request with an expiry waits for messages after all.
         return (request.expires.0 <= 0).then_some(Status::NoMessages);
     }
-    if ahead < requests.wanted() {
+    if available < requests.demand() {
         // Do not count the demand of clients that have left.
         requests.drop_without_interest(interest);
     }
-    (ahead < requests.wanted()).then_some(Status::RequestsPending)
+    (available < requests.demand()).then_some(Status::RequestsPending)
 }

@@ -6,13 +6,13 @@
 //! message, or determines why none can be delivered.
 
 use super::config::AckPolicy;
-use super::cursor::Next;
+use super::cursor::PeekResult;
 use super::delivery::ReplySubject;
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::displaced::MessageCopy;
 use super::output::Output;
 use super::{
-    Action, Consumer, DeliveryNumbers, Interest, LOW_MEMORY_LIMIT, Moment, Side, Status,
+    Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, LOW_MEMORY_LIMIT, Moment, Status,
     ack_subject, push_output, send_end_statuses,
 };
 use std::ops::AddAssign;
@@ -24,54 +24,54 @@ use trunkline_protocols::protocol::route::delivery::tracked_len;
 
 /// Why a slice of work ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rest {
+pub enum RunState {
     /// More work remains. Call again in a later turn.
-    More,
+    MoreWork,
     /// A message is being read from a file. Call again when the read completes.
     Reading,
     /// The next message is not durable yet.
-    Undurable,
-    /// There is nothing to do until the next event or [`Consumer::next_time`].
+    AwaitingSync,
+    /// There is nothing to do until the next event or [`Consumer::next_deadline`].
     Idle,
 }
 
-impl Rest {
+impl RunState {
     /// Returns why a search of the log ended without a result.
-    pub(super) fn of_search(log: &Log) -> Rest {
+    pub(super) fn after_search(log: &Log) -> RunState {
         if log.awaits_index() {
-            Rest::Reading
+            RunState::Reading
         } else {
-            Rest::More
+            RunState::MoreWork
         }
     }
 }
 
 /// A number of messages, and their total size as clients see them.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Amount {
+pub(super) struct BatchSize {
     pub(super) messages: u64,
     pub(super) bytes: u64,
 }
 
-impl Amount {
-    pub(super) fn one(bytes: u64) -> Amount {
-        Amount { messages: 1, bytes }
+impl BatchSize {
+    pub(super) fn one(bytes: u64) -> BatchSize {
+        BatchSize { messages: 1, bytes }
     }
 
-    pub(super) fn reaches(self, limit: Amount) -> bool {
+    pub(super) fn reaches(self, limit: BatchSize) -> bool {
         self.messages >= limit.messages || self.bytes >= limit.bytes
     }
 }
 
-impl AddAssign for Amount {
-    fn add_assign(&mut self, more: Amount) {
-        self.messages += more.messages;
-        self.bytes += more.bytes;
+impl AddAssign for BatchSize {
+    fn add_assign(&mut self, other: BatchSize) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
     }
 }
 
 /// The most that one slice delivers.
-const SLICE: Amount = Amount {
+const SLICE_LIMIT: BatchSize = BatchSize {
     messages: 256,
     bytes: 64 * 1024,
 };
@@ -81,8 +81,8 @@ const REQUESTS_PER_SLICE: usize = 2048;
 
 /// A message that can be delivered now.
 struct Candidate {
-    numbers: DeliveryNumbers,
-    is_again: bool,
+    numbers: DeliveryMetadata,
+    is_redelivery: bool,
     /// The size as the client sees it, including the ack subject.
     size: u64,
     /// A copy of the message, if a newer one has displaced it.
@@ -95,7 +95,7 @@ pub(super) struct DeliveryFormat {
     pub(super) headers_only: bool,
     /// Whether the client's server must report when that client disconnects.
     pub(super) is_tracked: bool,
-    pub(super) releases: bool,
+    pub(super) releases_on_send: bool,
 }
 
 impl DeliveryFormat {
@@ -106,44 +106,44 @@ impl DeliveryFormat {
         if self.is_tracked {
             headers = tracked_len(headers);
         }
-        let shown = if self.headers_only {
+        let body_len = if self.headers_only {
             headers_with_size(headers, payload)
         } else {
             headers + payload
         };
-        subject + shown
+        subject + body_len
     }
 
     fn push_output(
         self,
         message: &Candidate,
-        to: &ReplySubject,
+        subject: &ReplySubject,
         pin: Option<Arc<str>>,
         outputs: &mut Vec<Output>,
     ) {
         let delivery = Delivery {
-            to: Recipients::only(to),
+            recipients: Recipients::single(subject),
             numbers: message.numbers,
-            sequences: Sequences::only(message.numbers.stream_sequence),
+            sequences: Sequences::single(message.numbers.stream_sequence),
             headers_only: self.headers_only,
             is_tracked: self.is_tracked,
             pin,
-            releases: self.releases,
+            releases_on_send: self.releases_on_send,
             copy: message.copy.clone(),
-            removed: Vec::new(),
+            removed_copies: Vec::new(),
         };
         push_output(outputs, Action::Deliver(delivery));
     }
 }
 
 /// Why no message can be delivered now.
-pub(super) enum Stop {
+pub(super) enum StopReason {
     /// The slice must end, for the given reason.
-    Rest(Rest),
+    Yield(RunState),
     /// There are no further messages.
-    End,
+    NoMessages,
     /// The limit on pending acks is reached.
-    Full,
+    MaxAckPending,
 }
 
 impl Consumer {
@@ -154,55 +154,61 @@ impl Consumer {
         log: &mut Log,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
-    ) -> Rest {
-        self.progress.follow_clock(time);
+    ) -> RunState {
+        self.progress.update_clock(time);
         self.not_before = None;
-        let prepared = match self.prepare(log) {
-            Rest::Idle if !self.early_acks.is_empty() => {
-                self.take_early_acks(log, time, interest, outputs)
+        let prepare_state = match self.prepare(log) {
+            RunState::Idle if !self.early_acks.is_empty() => {
+                self.process_early_acks(log, time, interest, outputs)
             }
-            rest => rest,
+            state => state,
         };
-        if prepared == Rest::More || !self.drop_below_floor(outputs) {
-            return Rest::More;
+        if prepare_state == RunState::MoreWork || !self.drop_below_floor(outputs) {
+            return RunState::MoreWork;
         }
         // Requests still expire and heartbeats are still sent while `prepare` waits for a disk
         // read.
         let has_more_due = self.handle_timeouts(time, interest, outputs);
-        let stop = match prepared {
-            Rest::Idle if self.orders_keys() => self.deliver_in_order(time, log, interest, outputs),
-            Rest::Idle => self.deliver(time, log, interest, outputs),
-            rest => Stop::Rest(rest),
+        let stop = match prepare_state {
+            RunState::Idle if self.orders_keys() => {
+                self.deliver_in_order(time, log, interest, outputs)
+            }
+            RunState::Idle => self.deliver(time, log, interest, outputs),
+            state => StopReason::Yield(state),
         };
-        let rest = match stop {
-            Stop::Rest(Rest::Idle) if has_more_due => Rest::More,
-            Stop::Rest(rest) => rest,
+        let state = match stop {
+            StopReason::Yield(RunState::Idle) if has_more_due => RunState::MoreWork,
+            StopReason::Yield(state) => state,
             stop => {
                 self.displaced.clear();
-                if matches!(stop, Stop::Full) {
-                    self.ask_for_acks(outputs);
+                if matches!(stop, StopReason::MaxAckPending) {
+                    self.request_acks(outputs);
                 }
                 let times_out = self.times_out_partial_pulls();
-                if let Side::Pull(requests) = &mut self.side {
-                    if matches!(stop, Stop::End) {
+                if let DeliveryMode::Pull(requests) = &mut self.mode {
+                    if matches!(stop, StopReason::NoMessages) {
                         let mut ended = Vec::new();
                         requests.end_no_wait_requests(time.now, times_out, &mut ended);
                         send_end_statuses(&mut ended, outputs);
                     }
-                    requests.rest();
+                    requests.mark_idle();
                 }
-                if has_more_due { Rest::More } else { Rest::Idle }
+                if has_more_due {
+                    RunState::MoreWork
+                } else {
+                    RunState::Idle
+                }
             }
         };
         self.displaced.was_full = self.is_full();
-        self.note_waiting(time.now);
+        self.update_waiting(time.now);
         if self.dead_letters.is_none() {
-            return rest;
+            return state;
         }
         match self.send_dead_letters(time.now, log, outputs) {
-            Rest::Idle => rest,
-            _ if rest == Rest::More => rest,
-            own => own,
+            RunState::Idle => state,
+            _ if state == RunState::MoreWork => state,
+            dead_letter_state => dead_letter_state,
         }
     }
 
@@ -211,10 +217,10 @@ impl Consumer {
     /// is not replicated unless it asks to be or its stream requires it.
     fn times_out_partial_pulls(&self) -> bool {
         let is_replicated = || match self.config.num_replicas {
-            0 => self.config.is_durable() || self.terms.releases,
-            asked => asked > 1,
+            0 => self.config.is_durable() || self.context.releases_on_ack,
+            replicas => replicas > 1,
         };
-        self.terms.has_replicas && self.awaits_acks() && is_replicated()
+        self.context.has_replicas && self.awaits_acks() && is_replicated()
     }
 
     /// Delivers with per-key ordering, and advances the search for deferred messages (those that
@@ -225,17 +231,20 @@ impl Consumer {
         log: &mut Log,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
-    ) -> Stop {
-        let search =
-            self.progress
-                .maintain_keys(&self.cursor, self.terms.is_short_of_memory, log, time.now);
+    ) -> StopReason {
+        let search = self.progress.maintain_keys(
+            &self.cursor,
+            self.context.is_short_of_memory,
+            log,
+            time.now,
+        );
         let stop = self.deliver(time, log, interest, outputs);
         self.progress.raise_floor();
-        let is_seeking = self.progress.keys().is_some_and(|keys| keys.is_seeking());
+        let is_refilling = self.progress.keys().is_some_and(|keys| keys.is_refilling());
         match (search, stop) {
-            (_, stop @ Stop::Rest(Rest::More)) => stop,
-            (Rest::Reading, _) => Stop::Rest(Rest::Reading),
-            _ if is_seeking => Stop::Rest(Rest::More),
+            (_, stop @ StopReason::Yield(RunState::MoreWork)) => stop,
+            (RunState::Reading, _) => StopReason::Yield(RunState::Reading),
+            _ if is_refilling => StopReason::Yield(RunState::MoreWork),
             (_, stop) => stop,
         }
     }
@@ -246,46 +255,47 @@ impl Consumer {
         log: &mut Log,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
-    ) -> Stop {
-        let mut done = Amount::default();
-        let mut steps = REQUESTS_PER_SLICE;
-        let slice = log.slice();
-        if let Side::Pull(requests) = &mut self.side {
-            requests.begin_slice();
+    ) -> StopReason {
+        let mut delivered = BatchSize::default();
+        let mut request_budget = REQUESTS_PER_SLICE;
+        let slice_end = log.slice_end();
+        if let DeliveryMode::Pull(requests) = &mut self.mode {
+            requests.start_slice();
         }
         loop {
-            let has_receiver = match &self.side {
-                Side::Pull(requests) => !requests.is_empty(),
-                Side::Push(receiver) => receiver.has_room(),
+            let has_receiver = match &self.mode {
+                DeliveryMode::Pull(requests) => !requests.is_empty(),
+                DeliveryMode::Push(receiver) => receiver.has_capacity(),
             };
             if !has_receiver || self.paused_until.is_some() || self.is_forbidden() {
-                return Stop::End;
+                return StopReason::NoMessages;
             }
-            let limit = Amount {
-                messages: SLICE.messages - done.messages,
-                bytes: SLICE.bytes - done.bytes,
+            let limit = BatchSize {
+                messages: SLICE_LIMIT.messages - delivered.messages,
+                bytes: SLICE_LIMIT.bytes - delivered.bytes,
             };
-            let before = self.cursor.next();
-            let run = self.deliver_batch(limit, time.now, log, interest, outputs);
-            done += run;
-            let has_searched_enough = self.cursor.next() != before && log.meter.has_reached(slice);
-            if run.messages == 0 && !has_searched_enough {
-                match self.deliver_one(time, log, interest, &mut steps, outputs) {
-                    Ok(size) => done += Amount::one(size),
+            let cursor_before = self.cursor.next();
+            let batch = self.deliver_batch(limit, time.now, log, interest, outputs);
+            delivered += batch;
+            let is_slice_used_up =
+                self.cursor.next() != cursor_before && log.meter.has_reached(slice_end);
+            if batch.messages == 0 && !is_slice_used_up {
+                match self.deliver_one(time, log, interest, &mut request_budget, outputs) {
+                    Ok(size) => delivered += BatchSize::one(size),
                     Err(stop) => return stop,
                 }
             }
-            if done.reaches(SLICE) || log.meter.has_reached(slice) {
-                return Stop::Rest(Rest::More);
+            if delivered.reaches(SLICE_LIMIT) || log.meter.has_reached(slice_end) {
+                return StopReason::Yield(RunState::MoreWork);
             }
         }
     }
 
-    pub(super) fn format(&self) -> DeliveryFormat {
+    pub(super) fn delivery_format(&self) -> DeliveryFormat {
         DeliveryFormat {
             headers_only: self.config.headers_only,
             is_tracked: self.redelivery.grace.is_some(),
-            releases: self.terms.releases && !self.awaits_acks(),
+            releases_on_send: self.context.releases_on_ack && !self.awaits_acks(),
         }
     }
 
@@ -296,29 +306,36 @@ impl Consumer {
         time: Moment,
         log: &mut Log,
         interest: &mut dyn Interest,
-        steps: &mut usize,
+        request_budget: &mut usize,
         outputs: &mut Vec<Output>,
-    ) -> Result<u64, Stop> {
-        let candidate = self.candidate(time, log, outputs)?;
-        let format = self.format();
+    ) -> Result<u64, StopReason> {
+        let candidate = self.next_candidate(time, log, outputs)?;
+        let format = self.delivery_format();
         let ack_pending = self.progress.pending().len();
         // `queued` decides whether a client with overflow priority is served. Such a client can
         // help with a long backlog, but not with messages that are deferred by per-key ordering.
-        let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
+        let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred_count());
         let mut ended = Vec::new();
-        match &mut self.side {
-            Side::Push(receiver) => {
+        match &mut self.mode {
+            DeliveryMode::Push(receiver) => {
                 format.push_output(&candidate, &receiver.subject, None, outputs)
             }
-            Side::Pull(requests) => {
+            DeliveryMode::Pull(requests) => {
                 let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
-                let has = (queued, ack_pending);
-                let chosen = requests.choose(size, has, time.now, interest, steps, &mut ended);
+                let backlog = (queued, ack_pending);
+                let chosen = requests.choose(
+                    size,
+                    backlog,
+                    time.now,
+                    interest,
+                    request_budget,
+                    &mut ended,
+                );
                 send_end_statuses(&mut ended, outputs);
                 let request = match chosen {
                     Ok(request) => request,
-                    Err(Rest::More) => return Err(Stop::Rest(Rest::More)),
-                    Err(_) => return Err(Stop::End),
+                    Err(RunState::MoreWork) => return Err(StopReason::Yield(RunState::MoreWork)),
+                    Err(_) => return Err(StopReason::NoMessages),
                 };
                 if let Some(pinned) = requests.pin(request, time) {
                     push_output(outputs, Action::Event(pinned));
@@ -329,24 +346,24 @@ impl Consumer {
             }
         }
         self.record_delivery(&candidate, time.now, log);
-        log.meter.count(self.progress.pending().price_of_growth());
+        log.meter.count(self.progress.pending().growth_cost());
         send_end_statuses(&mut ended, outputs);
         self.request_flow_control_if_half_full(candidate.size, time.now, outputs);
         Ok(candidate.size)
     }
 
     /// Returns the next message, if it can be delivered now.
-    fn candidate(
+    fn next_candidate(
         &mut self,
         time: Moment,
         log: &mut Log,
         outputs: &mut Vec<Output>,
-    ) -> Result<Candidate, Stop> {
+    ) -> Result<Candidate, StopReason> {
         loop {
             let (sequence, deliveries) = match self.progress.pending().next_redelivery() {
                 Some(entry)
-                    if entry.deliveries >= self.deliveries_max()
-                        || self.is_dead(entry.sequence) =>
+                    if entry.deliveries >= self.max_deliveries()
+                        || self.is_dead_letter(entry.sequence) =>
                 {
                     let sequence = entry.sequence;
                     self.give_up(sequence, time.now, outputs);
@@ -355,67 +372,74 @@ impl Consumer {
                 Some(entry) => (entry.sequence, entry.deliveries),
                 None => (self.next_new(time.now, log)?, 0),
             };
-            let is_again = self.progress.pending().has_redeliveries();
-            let numbers = |time| DeliveryNumbers {
+            let is_redelivery = self.progress.pending().has_redeliveries();
+            let metadata_at = |time| DeliveryMetadata {
                 deliveries: u64::from(deliveries) + 1,
                 stream_sequence: sequence,
                 consumer_sequence: self.progress.delivered().consumer_sequence + 1,
                 time,
-                pending: (self.left() + self.displaced.len()).saturating_sub(u64::from(!is_again)),
+                pending: (self.remaining() + self.displaced.len())
+                    .saturating_sub(u64::from(!is_redelivery)),
             };
-            let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
+            let copy = self
+                .displaced
+                .first()
+                .filter(|(copy_seq, _)| *copy_seq == sequence);
             if let Some((_, copy)) = copy {
-                let numbers = numbers(copy.time);
-                let body = self.format().delivered_size(copy.parts());
+                let metadata_at = metadata_at(copy.time);
+                let body_len = self.delivery_format().delivered_size(copy.parts());
                 let copy = Some(Arc::clone(copy));
-                return self.when_ready(numbers, body, copy, time.now);
+                return self.candidate_if_ready(metadata_at, body_len, copy, time.now);
             }
-            let (numbers, body) = match log.get(sequence) {
+            let (metadata_at, body_len) = match log.get(sequence) {
                 Lookup::Ready(message) => {
                     let parts = [message.subject, message.headers(), message.payload()];
-                    (numbers(message.time), self.format().delivered_size(parts))
+                    (
+                        metadata_at(message.time),
+                        self.delivery_format().delivered_size(parts),
+                    )
                 }
-                Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
-                Lookup::Gone | Lookup::Damaged if is_again => {
+                Lookup::Reading => return Err(StopReason::Yield(RunState::Reading)),
+                Lookup::NotFound | Lookup::Damaged if is_redelivery => {
                     // The stream would have reported an ordinary removal, so this message was lost
                     // with a corrupt file.
-                    let why = super::Removal::Single(Cause::Damaged);
-                    self.removed(sequence, why, time, outputs);
+                    let removal = super::Removal::Single(Cause::Damaged);
+                    self.handle_removal(sequence, removal, time, outputs);
                     continue;
                 }
-                Lookup::Gone | Lookup::Damaged => {
-                    self.progress.pass_over(sequence, &mut self.cursor);
+                Lookup::NotFound | Lookup::Damaged => {
+                    self.progress.skip_unreadable(sequence, &mut self.cursor);
                     self.count_undelivered(Cause::Damaged, time);
                     continue;
                 }
             };
-            return self.when_ready(numbers, body, None, time.now);
+            return self.candidate_if_ready(metadata_at, body_len, None, time.now);
         }
     }
 
     /// Builds the candidate, unless the rate limit or the replay policy holds it back.
-    fn when_ready(
+    fn candidate_if_ready(
         &mut self,
-        numbers: DeliveryNumbers,
-        body: usize,
+        numbers: DeliveryMetadata,
+        body_len: usize,
         copy: Option<Arc<MessageCopy>>,
         now: Now,
-    ) -> Result<Candidate, Stop> {
-        let size = (body + numbers.subject_len(&self.ack_tokens, &self.name)) as u64;
-        let paced = self
+    ) -> Result<Candidate, StopReason> {
+        let size = (body_len + numbers.subject_len(&self.ack_tokens, &self.name)) as u64;
+        let replay_at = self
             .replay
             .ready_at(numbers.stream_sequence, numbers.time, now);
-        let ready = match &self.side {
-            Side::Push(receiver) => paced.max(receiver.ready_at(size, now)),
-            Side::Pull(_) => paced,
+        let ready_at = match &self.mode {
+            DeliveryMode::Push(receiver) => replay_at.max(receiver.ready_at(size, now)),
+            DeliveryMode::Pull(_) => replay_at,
         };
-        if ready > now {
-            self.not_before = Some(ready);
-            return Err(Stop::Rest(Rest::Idle));
+        if ready_at > now {
+            self.not_before = Some(ready_at);
+            return Err(StopReason::Yield(RunState::Idle));
         }
         Ok(Candidate {
             numbers,
-            is_again: self.progress.pending().has_redeliveries(),
+            is_redelivery: self.progress.pending().has_redeliveries(),
             size,
             copy,
         })
@@ -437,59 +461,59 @@ impl Consumer {
             ..=0 => u64::MAX,
             limit => limit.unsigned_abs(),
         };
-        if self.terms.is_short_of_memory {
+        if self.context.is_short_of_memory {
             limit = limit.min(LOW_MEMORY_LIMIT as u64);
         }
         limit.saturating_sub(self.progress.pending().len() as u64)
     }
 
     /// Returns the next message that has not been delivered yet.
-    fn next_new(&mut self, now: Now, log: &Log) -> Result<Sequence, Stop> {
+    fn next_new(&mut self, now: Now, log: &Log) -> Result<Sequence, StopReason> {
         match self.orders_keys() {
-            _ if self.is_full() => Err(Stop::Full),
+            _ if self.is_full() => Err(StopReason::MaxAckPending),
             true => self.next_in_order(now, log),
-            false => self.next_ahead(log),
+            false => self.next_from_cursor(log),
         }
     }
 
     /// Returns the next message that the consumer has not examined yet.
-    pub(super) fn next_ahead(&mut self, log: &Log) -> Result<Sequence, Stop> {
-        let stored = self.cursor.peek(log);
+    pub(super) fn next_from_cursor(&mut self, log: &Log) -> Result<Sequence, StopReason> {
+        let peeked = self.cursor.peek(log);
         if let Some((sequence, copy)) = self.displaced.first()
-            && (stored == Next::End || sequence < self.cursor.next())
+            && (peeked == PeekResult::End || sequence < self.cursor.next())
         {
             return if copy.position > log.durable() {
-                Err(Stop::Rest(Rest::Undurable))
+                Err(StopReason::Yield(RunState::AwaitingSync))
             } else {
                 Ok(sequence)
             };
         }
-        match stored {
-            Next::Message(sequence) if log.position_of(sequence) > log.durable() => {
-                Err(Stop::Rest(Rest::Undurable))
+        match peeked {
+            PeekResult::Message(sequence) if log.position_of(sequence) > log.durable() => {
+                Err(StopReason::Yield(RunState::AwaitingSync))
             }
-            Next::Message(sequence) => Ok(sequence),
-            Next::Searching => Err(Stop::Rest(Rest::of_search(log))),
-            Next::End => Err(Stop::End),
+            PeekResult::Message(sequence) => Ok(sequence),
+            PeekResult::Searching => Err(StopReason::Yield(RunState::after_search(log))),
+            PeekResult::End => Err(StopReason::NoMessages),
         }
     }
 
     fn record_delivery(&mut self, candidate: &Candidate, now: Now, log: &Log) {
-        let DeliveryNumbers {
+        let DeliveryMetadata {
             deliveries,
             stream_sequence: sequence,
             time,
             ..
         } = candidate.numbers;
-        self.activity.delivered(now);
+        self.activity.record_delivery(now);
         if candidate.copy.is_some() {
             self.displaced.remove_first();
-            return self.progress.note_copy(sequence, now);
+            return self.progress.record_copy_delivery(sequence, now);
         }
 
-        if !candidate.is_again && !self.progress.hold_key(sequence, log, now) {
-            self.cursor.pass(sequence);
-            self.replay.delivered(sequence, time, now);
+        if !candidate.is_redelivery && !self.progress.acquire_key(sequence, log, now) {
+            self.cursor.advance(sequence);
+            self.replay.record_delivery(sequence, time, now);
         }
         let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
         let deliveries = self.awaits_acks().then_some(deliveries);
@@ -504,44 +528,51 @@ impl Consumer {
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
-        if let Side::Push(receiver) = &mut self.side
-            && let Some(question) = receiver.sent(size, now)
+        if let DeliveryMode::Push(receiver) = &mut self.mode
+            && let Some(request_id) = receiver.record_sent(size, now)
         {
-            let to = ReplySubject::clone(&receiver.subject);
-            self.send_flow_control_request(to, question, outputs);
+            let subject = ReplySubject::clone(&receiver.subject);
+            self.send_flow_control_request(subject, request_id, outputs);
         }
     }
 
     /// Sends a flow control request if the responses serve as acks and messages are pending.
-    pub(super) fn ask_for_acks(&mut self, outputs: &mut Vec<Output>) {
+    pub(super) fn request_acks(&mut self, outputs: &mut Vec<Output>) {
         if self.config.ack_policy == AckPolicy::FlowControl
             && !self.progress.pending().is_empty()
-            && let Side::Push(receiver) = &mut self.side
+            && let DeliveryMode::Push(receiver) = &mut self.mode
             && let Some(window) = &mut receiver.window
             && window.outstanding_request().is_none()
         {
-            let question = window.ask();
-            let to = ReplySubject::clone(&receiver.subject);
-            self.send_flow_control_request(to, question, outputs);
+            let request_id = window.start_request();
+            let subject = ReplySubject::clone(&receiver.subject);
+            self.send_flow_control_request(subject, request_id, outputs);
         }
     }
 
     fn send_flow_control_request(
         &self,
-        to: ReplySubject,
-        question: u32,
+        subject: ReplySubject,
+        request_id: u32,
         outputs: &mut Vec<Output>,
     ) {
-        let reply = ack_subject::flow_control(&self.ack_tokens, &self.name, question).into();
+        let reply = ack_subject::flow_control(&self.ack_tokens, &self.name, request_id).into();
         let status = Status::FlowControl;
-        push_output(outputs, Action::Status { to, reply, status });
+        push_output(
+            outputs,
+            Action::Status {
+                to: subject,
+                reply,
+                status,
+            },
+        );
     }
 }
 
 /// Returns the size of a header block once `Nats-Msg-Size` is added to it.
-fn headers_with_size(headers: usize, payload: usize) -> usize {
-    const VERSION: usize = "NATS/1.0\r\n\r\n".len();
-    const LINE: usize = "Nats-Msg-Size: \r\n".len();
-    let digits = payload.checked_ilog10().unwrap_or(0) as usize + 1;
-    headers.max(VERSION) + LINE + digits
+fn headers_with_size(headers_len: usize, payload_len: usize) -> usize {
+    const EMPTY_HEADERS_LEN: usize = "NATS/1.0\r\n\r\n".len();
+    const SIZE_HEADER_LEN: usize = "Nats-Msg-Size: \r\n".len();
+    let digits = payload_len.checked_ilog10().unwrap_or(0) as usize + 1;
+    headers_len.max(EMPTY_HEADERS_LEN) + SIZE_HEADER_LEN + digits
 }

@@ -8,45 +8,46 @@
 //! With batches of one message, the `stream-consume` benchmark uses 2.8 times the CPU time.
 
 use super::ack_subject::AckLength;
-use super::cursor::Ahead;
-use super::deliver::{Amount, DeliveryFormat};
+use super::cursor::Lookahead;
+use super::deliver::{BatchSize, DeliveryFormat};
+use super::delivery::{BatchOutcome, MessageSource};
 use super::delivery::{Delivery, Recipients, Sequences};
-use super::delivery::{Outcome, Source};
-use super::requests::Ended;
+use super::requests::EndedRequest;
 use super::{
-    Action, Consumer, DeliveryNumbers, Interest, Output, Side, push_output, send_end_statuses,
+    Action, Consumer, DeliveryMetadata, DeliveryMode, Interest, Output, push_output,
+    send_end_statuses,
 };
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
 /// Whether a recipient accepts a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Taken {
-    No,
-    Yes,
+pub(super) enum Acceptance {
+    Rejected,
+    Accepted,
     /// Accepted, as the last message of the batch.
-    AsLast,
+    AcceptedLast,
 }
 
-/// A `Source` that yields the messages ahead of the cursor in order.
-struct Plain<'a> {
-    ahead: Ahead<'a>,
+/// A `MessageSource` that yields the messages ahead of the cursor in order.
+struct CursorSource<'a> {
+    lookahead: Lookahead<'a>,
     /// Where the search stopped, if it ran out of messages.
     searched_to: Option<Sequence>,
 }
 
-impl<'a> Source<'a> for Plain<'a> {
+impl<'a> MessageSource<'a> for CursorSource<'a> {
     #[inline]
-    fn offer(&mut self) -> Option<Stored<'a>> {
-        let message = self.ahead.next();
+    fn peek(&mut self) -> Option<Stored<'a>> {
+        let message = self.lookahead.next();
         if message.is_none() {
-            self.searched_to = self.ahead.searched_to();
+            self.searched_to = self.lookahead.searched_to();
         }
         message
     }
 
     #[inline]
-    fn taken(&mut self, _: Sequence) {}
+    fn consume(&mut self, _: Sequence) {}
 }
 
 /// Selects the messages of a batch.
@@ -54,91 +55,95 @@ struct BatchBuilder<'a> {
     log: &'a Log,
     format: DeliveryFormat,
     /// The delivery metadata of the first message, except for its sequence and timestamp.
-    numbers: DeliveryNumbers,
+    first_metadata: DeliveryMetadata,
     ack_length: AckLength,
     /// The batch ends with the message that reaches either limit.
-    limit: Amount,
+    limit: BatchSize,
     /// The batch also ends before this sequence.
     end: Sequence,
 }
 
 /// The messages selected for a batch.
 struct DeliveryBatch {
-    numbers: DeliveryNumbers,
+    first_metadata: DeliveryMetadata,
     sequences: Sequences,
-    amount: Amount,
+    size: BatchSize,
 }
 
 impl<'a> BatchBuilder<'a> {
     /// Gathers a batch, and returns it together with its recipients.
     #[inline]
-    fn share(
+    fn build(
         &mut self,
-        source: &mut impl Source<'a>,
-        side: &mut Side,
+        source: &mut impl MessageSource<'a>,
+        mode: &mut DeliveryMode,
         now: Now,
         interest: &mut dyn Interest,
-        ended: &mut Vec<Ended>,
+        ended: &mut Vec<EndedRequest>,
     ) -> Option<(DeliveryBatch, Recipients)> {
-        match side {
-            Side::Push(receiver) => {
-                let batch = self.gather(source, |_| Taken::Yes);
-                batch.map(|batch| (batch, Recipients::only(&receiver.subject)))
+        match mode {
+            DeliveryMode::Push(receiver) => {
+                let batch = self.gather(source, |_| Acceptance::Accepted);
+                batch.map(|batch| (batch, Recipients::single(&receiver.subject)))
             }
-            Side::Pull(requests) => requests.round(now).and_then(|mut round| {
+            DeliveryMode::Pull(requests) => requests.start_round(now).and_then(|mut round| {
                 let batch = self.gather(source, |size| round.offer(size, interest));
                 batch.zip(round.finish(ended))
             }),
         }
     }
 
-    /// Calls `offer` with the size of each message until a limit is reached. Returns `None` if no
-    /// message is accepted.
+    /// Calls `try_accept` with the size of each message until a limit is reached. Returns `None` if
+    /// no message is accepted.
     #[inline]
     fn gather(
         &mut self,
-        source: &mut impl Source<'a>,
-        mut offer: impl FnMut(u64) -> Taken,
+        source: &mut impl MessageSource<'a>,
+        mut try_accept: impl FnMut(u64) -> Acceptance,
     ) -> Option<DeliveryBatch> {
         let mut batch = None::<DeliveryBatch>;
-        let mut amount = Amount::default();
+        let mut amount = BatchSize::default();
         let durable = self.log.durable();
         while !amount.reaches(self.limit) {
-            let Some(message) = source.offer() else {
+            let Some(message) = source.peek() else {
                 break;
             };
             let sequence = message.sequence;
             if sequence >= self.end || self.log.position_of(sequence) > durable {
                 break;
             }
-            let numbers = self
-                .numbers
-                .in_batch(amount.messages, sequence, message.time);
+            let first_metadata =
+                self.first_metadata
+                    .in_batch(amount.messages, sequence, message.time);
             let parts = [message.subject, message.headers(), message.payload()];
-            let size = (self.format.delivered_size(parts) + self.ack_length.of(&numbers)) as u64;
-            let taken = offer(size);
-            if taken == Taken::No {
+            let size = (self.format.delivered_size(parts)
+                + self.ack_length.length_of(&first_metadata)) as u64;
+            let acceptance = try_accept(size);
+            if acceptance == Acceptance::Rejected {
                 break;
             }
-            source.taken(sequence);
-            amount += Amount::one(size);
+            source.consume(sequence);
+            amount += BatchSize::one(size);
             match &mut batch {
                 Some(batch) => {
                     (batch.sequences).push(sequence, self.limit.messages - amount.messages)
                 }
                 None => {
                     batch = Some(DeliveryBatch {
-                        numbers,
-                        sequences: Sequences::only(sequence),
-                        amount,
+                        first_metadata,
+                        sequences: Sequences::single(sequence),
+                        size: amount,
                     });
                 }
             }
-            if taken == Taken::AsLast {
+            if acceptance == Acceptance::AcceptedLast {
                 break;
             }
         }
-        batch.map(|batch| DeliveryBatch { amount, ..batch })
+        batch.map(|batch| DeliveryBatch {
+            size: amount,
+            ..batch
+        })
     }
 }
 
@@ -147,84 +152,93 @@ impl Consumer {
     /// even if nothing is delivered, because it skips messages that do not match.
     pub(super) fn deliver_batch(
         &mut self,
-        limit: Amount,
+        limit: BatchSize,
         now: Now,
         log: &Log,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
-    ) -> Amount {
-        let Some((limit, end)) = self.limits_of_batch(limit, log) else {
-            return Amount::default();
+    ) -> BatchSize {
+        let Some((limit, end)) = self.batch_limits(limit, log) else {
+            return BatchSize::default();
         };
-        let format = self.format();
-        let mut gatherer = BatchBuilder {
+        let format = self.delivery_format();
+        let mut builder = BatchBuilder {
             log,
             format,
-            numbers: DeliveryNumbers {
+            first_metadata: DeliveryMetadata {
                 deliveries: 1,
                 stream_sequence: 0,
                 consumer_sequence: self.progress.delivered().consumer_sequence + 1,
                 time: 0,
-                pending: self.left() + self.displaced.len() - 1,
+                pending: self.remaining() + self.displaced.len() - 1,
             },
             ack_length: AckLength::new(&self.ack_tokens, &self.name),
             limit,
             end,
         };
-        let pin = match &self.side {
-            Side::Pull(requests) => requests.pins.as_ref().and_then(|pins| pins.id()),
-            Side::Push(_) => None,
+        let pin = match &self.mode {
+            DeliveryMode::Pull(requests) => requests.pins.as_ref().and_then(|pins| pins.id()),
+            DeliveryMode::Push(_) => None,
         };
-        let side = &mut self.side;
+        let mode = &mut self.mode;
         let mut ended = Vec::new();
         // Without per-key ordering, `in_order_source` hands the lookahead back as `Err`.
-        let (gathered, outcome) = match self.progress.in_order(self.cursor.ahead(log), log, now) {
-            Ok(mut source) => {
-                let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
-                (gathered, source.outcome)
-            }
-            Err(ahead) => {
-                let searched_to = None;
-                let mut source = Plain { ahead, searched_to };
-                let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
-                let batch = gathered.as_ref().map(|(batch, _)| batch);
-                let outcome = Outcome {
-                    late: 0,
-                    passed: batch.map_or(0, |batch| batch.amount.messages),
-                    last: batch.map_or(0, |batch| batch.sequences.last()),
-                    searched_to: source.searched_to,
-                };
-                (gathered, outcome)
-            }
-        };
-        if outcome.passed > 0 {
-            self.cursor.pass_batch(outcome.passed, outcome.last);
+        let (built, outcome) =
+            match self
+                .progress
+                .in_order_source(self.cursor.lookahead(log), log, now)
+            {
+                Ok(mut source) => {
+                    let built = builder.build(&mut source, mode, now, interest, &mut ended);
+                    (built, source.outcome)
+                }
+                Err(lookahead) => {
+                    let searched_to = None;
+                    let mut source = CursorSource {
+                        lookahead,
+                        searched_to,
+                    };
+                    let built = builder.build(&mut source, mode, now, interest, &mut ended);
+                    let batch = built.as_ref().map(|(batch, _)| batch);
+                    let outcome = BatchOutcome {
+                        deferred_count: 0,
+                        advanced_count: batch.map_or(0, |batch| batch.size.messages),
+                        last: batch.map_or(0, |batch| batch.sequences.last()),
+                        searched_to: source.searched_to,
+                    };
+                    (built, outcome)
+                }
+            };
+        if outcome.advanced_count > 0 {
+            self.cursor
+                .advance_batch(outcome.advanced_count, outcome.last);
         }
-        let mut amount = Amount::default();
-        if let Some((batch, to)) = gathered {
-            amount = batch.amount;
+        let mut amount = BatchSize::default();
+        if let Some((batch, recipients)) = built {
+            amount = batch.size;
             let sequences = &batch.sequences;
             if self.awaits_acks() {
                 self.progress
-                    .record_batch(sequences, amount.messages, outcome.late, now)
+                    .record_batch(sequences, amount.messages, outcome.deferred_count, now)
             } else {
                 self.progress
                     .record_batch_without_acks(amount.messages, sequences.last(), now)
             }
-            self.activity.delivered(now);
-            let count = usize::try_from(amount.messages).expect("the length of a batch fits in a usize");
+            self.activity.record_delivery(now);
+            let count =
+                usize::try_from(amount.messages).expect("the length of a batch fits in a usize");
             log.meter
-                .count(count * self.progress.pending().price_of_growth());
+                .count(count * self.progress.pending().growth_cost());
             let delivery = Delivery {
-                to,
-                numbers: batch.numbers,
+                recipients,
+                numbers: batch.first_metadata,
                 sequences: batch.sequences,
                 headers_only: format.headers_only,
                 is_tracked: format.is_tracked,
                 pin,
                 copy: None,
-                removed: Vec::new(),
-                releases: format.releases,
+                removed_copies: Vec::new(),
+                releases_on_send: format.releases_on_send,
             };
             push_output(outputs, Action::Deliver(delivery));
             send_end_statuses(&mut ended, outputs);
@@ -239,24 +253,28 @@ impl Consumer {
     /// Returns the maximum size of a batch within `limit`, and the sequence before which it must
     /// end. Returns `None` if the next delivery cannot be batched.
     #[inline]
-    fn limits_of_batch(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
-        let ready = self.deliverable_deferred().min(self.deferred());
-        let messages =
-            (limit.messages.min(self.cursor.left() + ready)).min(self.pending_capacity());
+    fn batch_limits(&self, limit: BatchSize, log: &Log) -> Option<(BatchSize, Sequence)> {
+        let ready_deferred = self.deliverable_deferred_count().min(self.deferred_count());
+        let messages = (limit.messages.min(self.cursor.remaining() + ready_deferred))
+            .min(self.pending_capacity());
         let next = self.cursor.next();
-        if messages == 0 || self.progress.pending().has_redeliveries() || self.replay.paces(next) {
+        if messages == 0 || self.progress.pending().has_redeliveries() || self.replay.is_paced(next)
+        {
             return None;
         }
         // The copy of a displaced message must be delivered in stream order, so the batch ends
         // before the first such copy.
-        let end = self.displaced.first().map_or(Sequence::MAX, |(at, _)| at);
-        if next >= end || ready == 0 && log.position_of(next) > log.durable() {
+        let end = self
+            .displaced
+            .first()
+            .map_or(Sequence::MAX, |(copy_seq, _)| copy_seq);
+        if next >= end || ready_deferred == 0 && log.position_of(next) > log.durable() {
             return None;
         }
-        let bytes = match &self.side {
-            Side::Push(receiver) => limit.bytes.min(receiver.bytes_of_batch()?),
-            Side::Pull(_) => limit.bytes,
+        let bytes = match &self.mode {
+            DeliveryMode::Push(receiver) => limit.bytes.min(receiver.max_batch_bytes()?),
+            DeliveryMode::Pull(_) => limit.bytes,
         };
-        Some((Amount { messages, bytes }, end))
+        Some((BatchSize { messages, bytes }, end))
     }
 }

@@ -11,7 +11,7 @@
 //! - Copies are dropped as soon as the clients fall behind.
 //! - A copy is never pending, so it cannot be redelivered.
 
-use super::{Consumer, Side};
+use super::{Consumer, DeliveryMode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_log::{Position, Sequence, Stored};
@@ -21,15 +21,15 @@ use trunkline_log::{Position, Sequence, Stored};
 pub struct MessageCopy {
     /// The subject, headers and payload, concatenated.
     bytes: Box<[u8]>,
-    headers_at: usize,
-    payload_at: usize,
+    headers_offset: usize,
+    payload_offset: usize,
     pub(super) time: u64,
     /// The copy may be delivered once the log is durable up to this position.
     pub(super) position: Position,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Displaced {
+pub(super) struct DisplacedCopies {
     copies: BTreeMap<Sequence, Arc<MessageCopy>>,
     bytes: usize,
     /// Whether the limit on pending acks was reached at the end of the last `Consumer::run`. If so,
@@ -39,20 +39,20 @@ pub(super) struct Displaced {
 }
 
 /// A consumer with a larger backlog than this is not keeping up.
-pub(crate) const KEEPING_UP_LEFT_MAX: u64 = 16_384;
+pub(crate) const MAX_BACKLOG: u64 = 16_384;
 /// A consumer whose copies use this many bytes is not keeping up either.
-const BYTES_MAX: usize = 4 << 20;
+const MAX_COPY_BYTES: usize = 4 << 20;
 /// The overhead of a copy, including its entry in the tree.
-const COPY_BYTES: usize = size_of::<MessageCopy>() + 64;
+const COPY_OVERHEAD_BYTES: usize = size_of::<MessageCopy>() + 64;
 
 impl MessageCopy {
-    pub fn of(message: &Stored<'_>, position: Position) -> MessageCopy {
+    pub fn from_stored(message: &Stored<'_>, position: Position) -> MessageCopy {
         let subject = message.subject;
         let headers = message.headers();
         MessageCopy {
             bytes: [subject, headers, message.payload()].concat().into(),
-            headers_at: subject.len(),
-            payload_at: subject.len() + headers.len(),
+            headers_offset: subject.len(),
+            payload_offset: subject.len() + headers.len(),
             time: message.time,
             position,
         }
@@ -60,8 +60,8 @@ impl MessageCopy {
 
     /// Returns the subject, headers and payload.
     pub fn parts(&self) -> [&[u8]; 3] {
-        let (head, payload) = self.bytes.split_at(self.payload_at);
-        let (subject, headers) = head.split_at(self.headers_at);
+        let (head, payload) = self.bytes.split_at(self.payload_offset);
+        let (subject, headers) = head.split_at(self.headers_offset);
         [subject, headers, payload]
     }
 
@@ -70,12 +70,12 @@ impl MessageCopy {
         self.time
     }
 
-    fn memory(&self) -> usize {
-        COPY_BYTES + self.bytes.len()
+    fn memory_bytes(&self) -> usize {
+        COPY_OVERHEAD_BYTES + self.bytes.len()
     }
 }
 
-impl Displaced {
+impl DisplacedCopies {
     pub(super) fn len(&self) -> u64 {
         self.copies.len() as u64
     }
@@ -92,17 +92,20 @@ impl Displaced {
 
     pub(super) fn remove_first(&mut self) {
         let (_, copy) = self.copies.pop_first().expect("a copy was delivered");
-        self.bytes -= copy.memory();
+        self.bytes -= copy.memory_bytes();
     }
 
     pub(super) fn check_invariants(&self) {
-        let Displaced {
+        let DisplacedCopies {
             copies,
             bytes,
             was_full: _,
         } = self;
         assert_eq!(
-            copies.values().map(|copy| copy.memory()).sum::<usize>(),
+            copies
+                .values()
+                .map(|copy| copy.memory_bytes())
+                .sum::<usize>(),
             *bytes
         );
     }
@@ -118,19 +121,19 @@ impl Displaced {
 impl Consumer {
     /// Whether this matching message would be delivered soon if it stayed in the stream.
     pub fn keeps_up_with(&self, sequence: Sequence) -> bool {
-        let is_awaited = match &self.side {
-            Side::Pull(requests) => requests.wanted() > self.displaced.len(),
-            Side::Push(receiver) => receiver.has_room(),
+        let has_demand = match &self.mode {
+            DeliveryMode::Pull(requests) => requests.demand() > self.displaced.len(),
+            DeliveryMode::Push(receiver) => receiver.has_capacity(),
         };
-        let is_held_up = self.paused_until.is_some() || self.not_before.is_some() || self.is_full();
-        let has_memory = self.displaced.bytes < BYTES_MAX && !self.terms.is_short_of_memory;
-        is_awaited
-            && !is_held_up
+        let is_blocked = self.paused_until.is_some() || self.not_before.is_some() || self.is_full();
+        let has_memory = self.displaced.bytes < MAX_COPY_BYTES && !self.context.is_short_of_memory;
+        has_demand
+            && !is_blocked
             && !self.displaced.was_full
             && has_memory
-            && self.cursor.left() <= KEEPING_UP_LEFT_MAX
+            && self.cursor.remaining() <= MAX_BACKLOG
             && sequence >= self.cursor.next()
-            && self.cursor.lasts_end() == 0
+            && self.cursor.last_per_subject_end() == 0
             && self.cursor.is_prepared()
             && !self.orders_keys()
     }
@@ -138,8 +141,8 @@ impl Consumer {
     /// Keeps a copy of a message that is about to be displaced, and that the consumer [keeps up
     /// with](Consumer::keeps_up_with).
     pub fn keep_copy(&mut self, sequence: Sequence, copy: &Arc<MessageCopy>) {
-        self.displaced.bytes += copy.memory();
-        let before = self.displaced.copies.insert(sequence, Arc::clone(copy));
-        assert!(before.is_none(), "a message is removed once");
+        self.displaced.bytes += copy.memory_bytes();
+        let previous = self.displaced.copies.insert(sequence, Arc::clone(copy));
+        assert!(previous.is_none(), "a message is removed once");
     }
 }

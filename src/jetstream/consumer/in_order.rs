@@ -12,18 +12,18 @@
 
 use super::Removal;
 use super::ack::Ack;
-use super::ack_subject::DeliveryNumbers;
-use super::deliver::{Rest, Stop};
+use super::ack_subject::DeliveryMetadata;
+use super::deliver::{RunState, StopReason};
 use super::{Consumer, Moment};
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence};
 
 /// Maximum number of blocked keys listed in a response.
-const SHOWN_MAX: usize = 10;
+const MAX_LISTED_KEYS: usize = 10;
 
 /// Per-key ordering statistics, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyCounts {
+pub struct KeyStats {
     pub deferred: u64,
     /// The number of keys with messages waiting behind one in flight.
     pub blocked: usize,
@@ -51,13 +51,13 @@ impl Consumer {
 
     /// Returns the number of deferred messages.
     #[inline]
-    pub(super) fn deferred(&self) -> u64 {
+    pub(super) fn deferred_count(&self) -> u64 {
         self.progress.keys().map_or(0, |keys| keys.deferred())
     }
 
     /// Returns how many deferred messages can be delivered now.
     #[inline]
-    pub(super) fn deliverable_deferred(&self) -> u64 {
+    pub(super) fn deliverable_deferred_count(&self) -> u64 {
         self.progress.keys().map_or(0, |keys| keys.deliverable())
     }
 
@@ -80,7 +80,7 @@ impl Consumer {
     /// Whether a message is deferred. The message must match the filter and its index entry must be
     /// in memory.
     #[inline]
-    pub fn defers(&mut self, sequence: Sequence, log: &Log) -> bool {
+    pub fn is_deferred(&mut self, sequence: Sequence, log: &Log) -> bool {
         self.deferring_key(sequence, log).is_some()
     }
 
@@ -93,12 +93,18 @@ impl Consumer {
     }
 
     /// Updates the deferred messages before the stream removes a matching, indexed message.
-    /// [`Consumer::removed`] must follow.
+    /// [`Consumer::handle_removal`] must follow.
     #[inline]
-    pub fn before_removal(&mut self, sequence: Sequence, why: Removal, log: &Log, time: Moment) {
+    pub fn before_removal(
+        &mut self,
+        sequence: Sequence,
+        removal: Removal,
+        log: &Log,
+        time: Moment,
+    ) {
         if let Some(key) = self.deferring_key(sequence, log) {
             self.progress.remove_deferred(key, sequence, time.now);
-            self.count_undelivered(why.cause(), time);
+            self.count_undelivered(removal.cause(), time);
         }
     }
 
@@ -109,17 +115,17 @@ impl Consumer {
     }
 
     /// Returns the next undelivered message whose key is free.
-    pub(super) fn next_in_order(&mut self, now: Now, log: &Log) -> Result<Sequence, Stop> {
-        let slice = log.slice();
+    pub(super) fn next_in_order(&mut self, now: Now, log: &Log) -> Result<Sequence, StopReason> {
+        let slice_end = log.slice_end();
         loop {
             if let Some(sequence) = self.progress.keys().and_then(|keys| keys.first_ready()) {
                 return Ok(sequence);
-            } else if log.meter.has_reached(slice) {
-                return Err(Stop::Rest(Rest::More));
+            } else if log.meter.has_reached(slice_end) {
+                return Err(StopReason::Yield(RunState::MoreWork));
             }
-            let sequence = self.next_ahead(log)?;
+            let sequence = self.next_from_cursor(log)?;
             if !log.is_indexed(sequence) {
-                return Err(Stop::Rest(Rest::Reading));
+                return Err(StopReason::Yield(RunState::Reading));
             }
             if !self.progress.defer(sequence, &mut self.cursor, log, now) {
                 return Ok(sequence);
@@ -131,47 +137,44 @@ impl Consumer {
     /// from the stream while a client was still processing it. Only an ack for the message's last
     /// delivery counts.
     #[inline]
-    pub(super) fn answer_for_lingering(
-        &mut self,
-        numbers: &DeliveryNumbers,
-        ack: &Ack<'_>,
-        now: Now,
-    ) {
+    pub(super) fn ack_lingering(&mut self, numbers: &DeliveryMetadata, ack: &Ack<'_>, now: Now) {
         let Some(keys) = self.progress.keys() else {
             return;
         };
         let sequence = numbers.stream_sequence;
-        let is_last = |(deliveries, _): &(u32, Now)| numbers.deliveries >= u64::from(*deliveries);
+        let is_last_delivery =
+            |(deliveries, _): &(u32, Now)| numbers.deliveries >= u64::from(*deliveries);
         // A deadline keeps the message lingering until then. `None` frees its key.
-        let ends_at = match (keys.lingering(sequence).filter(is_last), ack) {
+        let deadline = match (keys.lingering(sequence).filter(is_last_delivery), ack) {
             (None, _) | (_, Ack::Other) => return,
-            (Some((_, before)), Ack::Progress) => {
-                Some(before.max(now.after(self.progress.waits().usual)))
+            (Some((_, old_deadline)), Ack::InProgress) => {
+                Some(old_deadline.max(now.after(self.progress.ack_waits().ack_wait)))
             }
-            (Some((_, before)), Ack::Disconnected) => {
-                Some((self.redelivery.grace).map_or(before, |it| before.min(now.after(it))))
-            }
+            (Some((_, old_deadline)), Ack::Disconnected) => Some(
+                (self.redelivery.grace)
+                    .map_or(old_deadline, |grace| old_deadline.min(now.after(grace))),
+            ),
             _ => None,
         };
-        self.progress.answer_for_lingering(sequence, ends_at, now);
+        self.progress.ack_lingering(sequence, deadline, now);
     }
 
     /// Returns `None` unless the consumer uses per-key ordering.
-    pub fn key_counts(&self, time: Moment) -> Option<KeyCounts> {
+    pub fn key_stats(&self, time: Moment) -> Option<KeyStats> {
         let keys = self.progress.keys()?;
         let (blocked, longest) = keys.blocked();
-        let longest = longest.take(SHOWN_MAX).map(|one| {
-            let ago = u64::try_from(time.now.since(one.since).as_nanos()).unwrap_or(u64::MAX);
+        let longest = longest.take(MAX_LISTED_KEYS).map(|key| {
+            let age_ns = u64::try_from(time.now.since(key.since).as_nanos()).unwrap_or(u64::MAX);
             BlockedKey {
-                key: one.key,
-                sequence: one.sequence,
-                deliveries: (self.progress.pending().get(one.sequence))
+                key: key.key,
+                sequence: key.sequence,
+                deliveries: (self.progress.pending().get(key.sequence))
                     .map_or(1, |entry| entry.deliveries),
-                since: time.wall.saturating_sub(ago),
-                deferred: one.deferred,
+                since: time.wall.saturating_sub(age_ns),
+                deferred: key.deferred,
             }
         });
-        Some(KeyCounts {
+        Some(KeyStats {
             deferred: keys.deferred(),
             blocked,
             longest_blocked: longest.collect(),

@@ -1,22 +1,20 @@
 //! Builds a consumer's info for API responses and the monitor. *Control path.*
 
 use super::config::{ConsumerConfig, ORDER_KEY};
-use super::in_order::KeyCounts;
+use super::in_order::KeyStats;
 use super::{Consumer, Moment};
 use crate::config::add_key_order;
 use crate::json::{Nanos, Time};
-use trunkline_api::requests::{
-    ConsumerInfo, KeyOrder, LongestBlocked, PriorityGroup, SequenceInfo,
-};
+use trunkline_api::requests::{BlockedKey, ConsumerInfo, KeyOrder, PriorityGroup, SequenceInfo};
 
 impl Consumer {
     pub fn info(&self, created: Time, time: Moment) -> ConsumerInfo {
         let config = self.config();
         let counts = self.counts(time);
-        let remaining = counts.pause_remaining.unwrap_or_default().as_nanos();
+        let pause_remaining_ns = counts.pause_remaining.unwrap_or_default().as_nanos();
         // Only the first priority group can have a pinned client, so `take` leaves none for the
         // others.
-        let mut pinned = self.pinned();
+        let mut pinned = self.pinned_client();
         let groups = config.priority_groups.iter().map(|group| {
             let (id, since) = pinned.take().unzip();
             PriorityGroup {
@@ -25,21 +23,21 @@ impl Consumer {
                 pinned_since: since.map(Time::since_epoch).unwrap_or_default(),
             }
         });
-        let [delivered, acked] = self.last_active(time);
-        let keys = self.key_counts(time);
-        let num_deferred = keys.as_ref().map_or(0, |keys| keys.deferred);
-        let order_by = keys.map(|keys| key_order(config, keys));
-        let mut shown = config.clone();
+        let [last_delivered_at, last_acked_at] = self.last_active(time);
+        let key_stats = self.key_stats(time);
+        let num_deferred = key_stats.as_ref().map_or(0, |key_stats| key_stats.deferred);
+        let order_by = key_stats.map(|key_stats| key_order(config, key_stats));
+        let mut reported_config = config.clone();
         if let Some(order) = &order_by {
-            add_key_order(&mut shown.metadata, &order.pattern, num_deferred);
+            add_key_order(&mut reported_config.metadata, &order.pattern, num_deferred);
         }
         ConsumerInfo {
             stream: self.stream.to_string(),
             name: self.name().to_owned(),
             created,
-            config: shown,
-            delivered: SequenceInfo::new(counts.delivered, delivered),
-            ack_floor: SequenceInfo::new(counts.ack_floor, acked),
+            config: reported_config,
+            delivered: SequenceInfo::new(counts.delivered, last_delivered_at),
+            ack_floor: SequenceInfo::new(counts.ack_floor, last_acked_at),
             num_ack_pending: counts.ack_pending,
             num_redelivered: counts.redelivered,
             num_waiting: counts.waiting,
@@ -49,7 +47,7 @@ impl Consumer {
             cluster: None,
             push_bound: counts.is_bound,
             paused: counts.pause_remaining.is_some(),
-            pause_remaining: Nanos(i64::try_from(remaining).unwrap_or(i64::MAX)),
+            pause_remaining: Nanos(i64::try_from(pause_remaining_ns).unwrap_or(i64::MAX)),
             time: Time::since_epoch(time.wall),
             priority_groups: groups.collect(),
             status: None,
@@ -61,20 +59,17 @@ impl Consumer {
     }
 }
 
-fn key_order(config: &ConsumerConfig, counts: KeyCounts) -> Box<KeyOrder> {
-    let longest = counts
-        .longest_blocked
-        .into_iter()
-        .map(|one| LongestBlocked {
-            key: one.key,
-            stream_seq: one.sequence,
-            deliveries: one.deliveries,
-            since: Time::since_epoch(one.since),
-            num_deferred: one.deferred,
-        });
+fn key_order(config: &ConsumerConfig, stats: KeyStats) -> Box<KeyOrder> {
+    let longest = stats.longest_blocked.into_iter().map(|blocked| BlockedKey {
+        key: blocked.key,
+        stream_seq: blocked.sequence,
+        deliveries: blocked.deliveries,
+        since: Time::since_epoch(blocked.since),
+        num_deferred: blocked.deferred,
+    });
     Box::new(KeyOrder {
         pattern: config.metadata.get(ORDER_KEY).cloned().unwrap_or_default(),
-        blocked_keys: counts.blocked,
+        blocked_keys: stats.blocked,
         longest_blocked: longest.collect(),
     })
 }

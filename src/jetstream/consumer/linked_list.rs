@@ -6,8 +6,8 @@ use trunkline_base::slab::Slab;
 /// The neighbours of an entry in one list.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Links {
-    before: u32,
-    after: u32,
+    prev: u32,
+    next: u32,
 }
 
 /// An entry that can be linked into list number `LIST`. An entry can be in several lists at once.
@@ -28,14 +28,14 @@ const NONE: u32 = u32::MAX;
 
 impl Links {
     pub(super) const UNLINKED: Links = Links {
-        before: NONE,
-        after: NONE,
+        prev: NONE,
+        next: NONE,
     };
 
     /// Returns the key of the next entry.
     #[inline]
-    pub(super) fn after(&self) -> Option<u32> {
-        (self.after != NONE).then_some(self.after)
+    pub(super) fn next(&self) -> Option<u32> {
+        (self.next != NONE).then_some(self.next)
     }
 }
 
@@ -63,11 +63,11 @@ impl<const LIST: usize> SlabList<LIST> {
     #[inline]
     pub(super) fn push<T: Linked<LIST>>(&mut self, entries: &mut Slab<T>, key: u32) {
         *entries[key].links_mut() = Links {
-            before: self.last,
-            after: NONE,
+            prev: self.last,
+            next: NONE,
         };
         match entries.get_mut(self.last) {
-            Some(last) => last.links_mut().after = key,
+            Some(last) => last.links_mut().next = key,
             None => self.first = key,
         }
         self.last = key;
@@ -77,13 +77,13 @@ impl<const LIST: usize> SlabList<LIST> {
     #[inline]
     pub(super) fn remove<T: Linked<LIST>>(&mut self, entries: &mut Slab<T>, key: u32) {
         let links = *entries[key].links();
-        match entries.get_mut(links.before) {
-            Some(before) => before.links_mut().after = links.after,
-            None => self.first = links.after,
+        match entries.get_mut(links.prev) {
+            Some(prev) => prev.links_mut().next = links.next,
+            None => self.first = links.next,
         }
-        match entries.get_mut(links.after) {
-            Some(after) => after.links_mut().before = links.before,
-            None => self.last = links.before,
+        match entries.get_mut(links.next) {
+            Some(next) => next.links_mut().prev = links.prev,
+            None => self.last = links.prev,
         }
     }
 
@@ -92,8 +92,8 @@ impl<const LIST: usize> SlabList<LIST> {
         &self,
         entries: &'a Slab<T>,
     ) -> impl Iterator<Item = u32> + use<'a, T, LIST> {
-        let key_after = |key: &u32| entries.get(*key)?.links().after();
-        std::iter::successors(self.first(), key_after)
+        let next_key = |key: &u32| entries.get(*key)?.links().next();
+        std::iter::successors(self.first(), next_key)
     }
 }
 

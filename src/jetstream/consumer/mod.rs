@@ -106,29 +106,29 @@ mod status;
 mod timeouts;
 
 pub use crate::advisory::Event;
-pub use accounting::{LOST_WORK_PREFIX, lost_work_of};
+pub use accounting::{LOST_WORK_PREFIX, lost_work_state_name};
 pub use ack_subject::{
-    AckForm, AckTemplate, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control,
+    AckFormat, AckTemplate, ConsumerAddress, DeliveryMetadata, parse_ack, parse_flow_control,
 };
 pub use activity::{INTEREST_CHECK_INTERVAL_MIN, LastActive};
-pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
+pub use bulk::{BULK_CLIENT_PREFIX, BulkAck};
 pub use changes::Removal;
 pub use claims::{Claim, Claims};
-pub use dead_letters::{DeadLetter, LetterFailure};
-pub use deliver::Rest;
+pub use dead_letters::{DeadLetter, DeadLetterFailure};
+pub use deliver::RunState;
 pub use delivery::{Delivery, Recipients, ReplySubject, Sequences};
-pub(crate) use displaced::KEEPING_UP_LEFT_MAX;
+pub(crate) use displaced::MAX_BACKLOG;
 pub use displaced::MessageCopy;
-pub use in_order::{BlockedKey, KeyCounts};
+pub use in_order::{BlockedKey, KeyStats};
 pub use output::{Action, Output};
 pub use plain_ack::{AckPrefix, PlainAck};
 pub use requests::Interest;
 pub use restart::ClientAck;
 pub use stall::{BATCH_INTERVAL_MAX, PendingMessage};
-pub use status::{Status, Unfilled};
+pub use status::{PullRemainder, Status};
 pub use trunkline_api::consumer_config as config;
 pub use trunkline_api::progress::{
-    BackupProgress, ConsumerState, Malformed, PortablePending, PortableProgress, SavedKeys,
+    BackupProgress, ConsumerState, MalformedRecord, PortablePending, PortableProgress, SavedKeys,
     SequencePair, SequenceSet,
 };
 pub use trunkline_api::requests::Stall;
@@ -137,7 +137,7 @@ use activity::Activity;
 use config::KeyRule;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
 use cursor::Cursor;
-use displaced::Displaced;
+use displaced::DisplacedCopies;
 use keys::Keys;
 use progress::Progress;
 use push::Receiver;
@@ -161,7 +161,7 @@ pub struct Moment {
 
 impl Moment {
     #[inline]
-    pub fn on(clock: WallClock, now: Now) -> Moment {
+    pub fn from_clock(clock: WallClock, now: Now) -> Moment {
         let wall = u64::try_from(clock.at(now).as_nanos()).unwrap_or(u64::MAX);
         Moment { now, wall }
     }
@@ -169,15 +169,15 @@ impl Moment {
     /// Returns the wall clock from which this moment was read.
     #[inline]
     pub fn clock(self) -> WallClock {
-        WallClock::showing(Duration::from_nanos(self.wall), self.now)
+        WallClock::from_reading(Duration::from_nanos(self.wall), self.now)
     }
 
     /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped. A past
     /// time maps to now.
     #[inline]
-    pub fn when(self, date: u64) -> Now {
+    pub fn to_monotonic(self, wall_ns: u64) -> Now {
         self.now
-            .after(Duration::from_nanos(date.saturating_sub(self.wall)))
+            .after(Duration::from_nanos(wall_ns.saturating_sub(self.wall)))
     }
 }
 
@@ -185,7 +185,7 @@ impl Moment {
 #[derive(Clone, Copy, Debug)]
 pub struct ParentStream<'a> {
     pub name: &'a str,
-    /// See [`AckForm::stream_tokens`].
+    /// See [`AckFormat::stream_tokens`].
     pub ack_tokens: &'a str,
     /// Whether the stream keeps at most one message per subject.
     pub keeps_one_per_subject: bool,
@@ -197,7 +197,7 @@ pub struct ParentStream<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConsumerContext {
     /// Whether the stream keeps messages only while its consumers need them.
-    pub releases: bool,
+    pub releases_on_ack: bool,
     /// Whether the account's consumers have exhausted their memory budget. Each is then limited to
     /// a few pending messages and waiting requests.
     pub is_short_of_memory: bool,
@@ -206,9 +206,9 @@ pub struct ConsumerContext {
 }
 
 /// The base memory usage of a consumer, excluding its configuration, messages and requests.
-pub const OWN_BYTES: usize = 2560;
-/// `OWN_BYTES` plus a typical configuration.
-pub const USUAL_BYTES: usize = OWN_BYTES + 1024;
+pub const BASE_BYTES: usize = 2560;
+/// `BASE_BYTES` plus a typical configuration.
+pub const TYPICAL_BYTES: usize = BASE_BYTES + 1024;
 
 /// The limit on a consumer's pending messages, and on its waiting requests, while memory is short.
 const LOW_MEMORY_LIMIT: usize = 32;
@@ -225,7 +225,7 @@ pub struct Consumer {
     /// The memory used by `config`.
     config_bytes: usize,
     /// Set by the stream before each call.
-    pub terms: ConsumerContext,
+    pub context: ConsumerContext,
     message_bytes_max: u64,
     redelivery: config::Redelivery,
     /// The percentage of acks to sample, and an accumulator that triggers a sample at 100.
@@ -234,21 +234,21 @@ pub struct Consumer {
     progress: Progress,
     /// After a change of the deliver subject: the pending messages that went to the old subject,
     /// and have yet to be sent to the new one. They are in descending order.
-    inherited: Vec<Sequence>,
+    inherited_pending: Vec<Sequence>,
 
     /// Delivered messages before this sequence may have been selected by an earlier filter, and
     /// need not match the current one.
     filtered_since: Sequence,
     /// Messages before this sequence may have been delivered before a crash, without a record in
     /// the log.
-    unnoted_before: Sequence,
+    unrecorded_before: Sequence,
 
     early_acks: EarlyAcks,
-    displaced: Displaced,
+    displaced: DisplacedCopies,
     /// `None` while there are no dead letters to store.
     dead_letters: Option<Box<dead_letters::DeadLetters>>,
 
-    side: Side,
+    mode: DeliveryMode,
     replay: Replay,
     /// Whether any client other than the NATS Streaming adapter has pulled.
     has_other_clients: bool,
@@ -260,14 +260,14 @@ pub struct Consumer {
     /// Whether the owner's grants (permissions) allow this consumer, or why not. Nothing is
     /// delivered after a rejection. `None` until the stream checks, which it does before the
     /// consumer next runs.
-    pub(crate) owner_verdict: Option<Result<(), Box<str>>>,
+    pub(crate) owner_authorization: Option<Result<(), Box<str>>>,
     /// The earliest time at which the rate limit and the replay policy allow the next delivery.
     not_before: Option<Now>,
 }
 
 /// The pull-specific or push-specific state.
 #[derive(Debug)]
-enum Side {
+enum DeliveryMode {
     Pull(Box<Requests>),
     Push(Box<Receiver>),
 }
@@ -306,15 +306,15 @@ impl Consumer {
         };
         let cursor = Cursor::new(filter_of(&config), policy, start, log);
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
-        consumer.replay_from(log);
-        consumer.progress.record_whole(time.now);
+        consumer.init_replay(log);
+        consumer.progress.request_full_record(time.now);
         consumer.progress.start_before(consumer.cursor.next());
         consumer
     }
 
     /// Restores a consumer from its state in the log. Ack waits and delays continue where they left
     /// off.
-    pub fn restored(
+    pub fn from_saved(
         name: &str,
         config: ConsumerConfig,
         stream: &ParentStream<'_>,
@@ -322,10 +322,14 @@ impl Consumer {
         log: &Log,
         time: Moment,
     ) -> Consumer {
-        let marks = state.marks;
-        let cursor = Cursor::among_lasts(filter_of(&config), marks.next, marks.lasts_end);
+        let positions = state.positions;
+        let cursor = Cursor::resume_last_per_subject(
+            filter_of(&config),
+            positions.next,
+            positions.lasts_end,
+        );
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
-        consumer.replay_from(log);
+        consumer.init_replay(log);
         consumer.restore(state, log, time.now);
         consumer
     }
@@ -337,45 +341,46 @@ impl Consumer {
         cursor: Cursor,
         time: Moment,
     ) -> Consumer {
-        let side = if config.is_push() {
-            Side::Push(Box::new(Receiver::new(
+        let mode = if config.is_push() {
+            DeliveryMode::Push(Box::new(Receiver::new(
                 &config,
                 stream.message_bytes_max,
                 time.now,
             )))
         } else {
-            Side::Pull(Box::new(Requests::new(&config)))
+            DeliveryMode::Pull(Box::new(Requests::new(&config)))
         };
-        let keys = KeyRule::of(&config).map(|rule| Keys::new(rule, cursor.lasts_end()));
+        let keys = KeyRule::from_config(&config)
+            .map(|rule| Keys::new(rule, cursor.last_per_subject_end()));
         let mut consumer = Consumer {
             stream: stream.name.into(),
             ack_tokens: stream.ack_tokens.into(),
             name: name.into(),
             config: Box::default(),
             config_bytes: 0,
-            terms: ConsumerContext::default(),
+            context: ConsumerContext::default(),
             message_bytes_max: stream.message_bytes_max,
 
             redelivery: config::Redelivery::default(),
             sampling: (0, 0),
             cursor,
             progress: Progress::new(keys, time),
-            inherited: Vec::new(),
+            inherited_pending: Vec::new(),
 
             filtered_since: 0,
-            unnoted_before: 0,
+            unrecorded_before: 0,
 
             early_acks: EarlyAcks::default(),
-            displaced: Displaced::default(),
+            displaced: DisplacedCopies::default(),
             dead_letters: None,
 
-            side,
+            mode,
             replay: Replay::default(),
             has_other_clients: false,
             activity: Activity::new(time),
             first_pending_seen: Cell::new((0, time.now)),
             paused_until: None,
-            owner_verdict: None,
+            owner_authorization: None,
             not_before: None,
         };
         consumer.apply_config(config, time);
@@ -383,36 +388,36 @@ impl Consumer {
     }
 
     /// Applies the replay policy, which only paces the messages that are already stored.
-    fn replay_from(&mut self, log: &Log) {
+    fn init_replay(&mut self, log: &Log) {
         if self.config.replay_policy == ReplayPolicy::Original {
             self.replay = Replay::until(log.state().last + 1);
         }
     }
 
-    /// Resolves the start position and counts the messages. Returns [`Rest::Idle`] once both are
-    /// known. Responses that include the consumer's info wait for this.
+    /// Resolves the start position and counts the messages. Returns [`RunState::Idle`] once both
+    /// are known. Responses that include the consumer's info wait for this.
     #[inline]
-    pub fn prepare(&mut self, log: &Log) -> Rest {
+    pub fn prepare(&mut self, log: &Log) -> RunState {
         if self.is_prepared() {
-            Rest::Idle
+            RunState::Idle
         } else {
             self.prepare_slice(log)
         }
     }
 
     #[inline(never)]
-    fn prepare_slice(&mut self, log: &Log) -> Rest {
-        let before = self.cursor.next();
-        let rest = self.cursor.prepare(log);
-        if self.cursor.next() != before {
+    fn prepare_slice(&mut self, log: &Log) -> RunState {
+        let cursor_before = self.cursor.next();
+        let state = self.cursor.prepare(log);
+        if self.cursor.next() != cursor_before {
             self.progress.start_before(self.cursor.next());
         }
-        let rest = match rest {
-            Rest::Idle if !self.is_prepared() => self.progress.prepare_keys(&self.cursor, log),
-            rest => rest,
+        let state = match state {
+            RunState::Idle if !self.is_prepared() => self.progress.prepare_keys(&self.cursor, log),
+            state => state,
         };
-        self.end_recount_if_prepared();
-        rest
+        self.finish_recount_if_prepared();
+        state
     }
 
     /// Whether [`Consumer::prepare`] has finished.
@@ -423,8 +428,8 @@ impl Consumer {
 
     /// Returns the number of stored messages that still await their first delivery.
     #[inline]
-    fn left(&self) -> u64 {
-        self.cursor.left() + self.deferred()
+    fn remaining(&self) -> u64 {
+        self.cursor.remaining() + self.deferred_count()
     }
 
     pub fn name(&self) -> &str {
@@ -437,15 +442,20 @@ impl Consumer {
 
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
-        let requests = match &self.side {
-            Side::Pull(requests) => requests.bytes(),
-            Side::Push(_) => 0,
+        let request_bytes = match &self.mode {
+            DeliveryMode::Pull(request_bytes) => request_bytes.bytes(),
+            DeliveryMode::Push(_) => 0,
         };
-        let messages = self.progress.bytes() + self.cursor.bytes();
-        let copies = self.displaced.bytes() + self.early_acks.bytes;
-        let letters = self.dead_letters.as_ref().map_or(0, |own| own.bytes());
+        let message_bytes = self.progress.bytes() + self.cursor.bytes();
+        let copy_bytes = self.displaced.bytes() + self.early_acks.bytes;
+        let dead_letter_bytes = self.dead_letters.as_ref().map_or(0, |queue| queue.bytes());
 
-        OWN_BYTES + self.config_bytes + requests + messages + copies + letters
+        BASE_BYTES
+            + self.config_bytes
+            + request_bytes
+            + message_bytes
+            + copy_bytes
+            + dead_letter_bytes
     }
 
     /// Returns the filter for the messages that the consumer must be notified of.
@@ -454,7 +464,7 @@ impl Consumer {
     }
 
     /// Whether a work queue or interest stream must keep this matching message for the consumer. It
-    /// must also keep the messages that the consumer [defers](Consumer::defers).
+    /// must also keep the messages that the consumer [defers](Consumer::is_deferred).
     pub fn needs(&self, sequence: Sequence) -> bool {
         self.cursor.will_deliver(sequence)
             || self.progress.given_up().contains(sequence)
@@ -465,26 +475,30 @@ impl Consumer {
     /// Whether the consumer needs no message up to `last`, on any subject.
     pub fn is_past(&self, last: Sequence) -> bool {
         let pending = self.progress.pending().first().map(|entry| entry.sequence);
-        let firsts = [
+        let first_sequences = [
             pending,
             self.progress.given_up().first(),
             Some(self.cursor.next()),
         ];
-        firsts.into_iter().flatten().all(|first| first > last) && !self.may_defer_up_to(last)
+        first_sequences
+            .into_iter()
+            .flatten()
+            .all(|first| first > last)
+            && !self.may_defer_up_to(last)
     }
 
     /// Iterates over the pending messages up to `last`, in ascending order.
     pub fn pending_up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
-        let all = self.progress.pending().iter().map(|entry| entry.sequence);
-        all.take_while(move |sequence| *sequence <= last)
+        let sequences = self.progress.pending().iter().map(|entry| entry.sequence);
+        sequences.take_while(move |sequence| *sequence <= last)
     }
 
     /// Whether the consumer may have delivered messages that no longer match its filter. It must be
     /// notified of their removal too, with [`Consumer::forget`].
-    pub fn has_earlier_filter(&self) -> bool {
+    pub fn has_old_filter_messages(&self) -> bool {
         let pending = self.progress.pending().first().map(|entry| entry.sequence);
-        let firsts = [pending, self.progress.given_up().first()];
-        firsts
+        let first_sequences = [pending, self.progress.given_up().first()];
+        first_sequences
             .into_iter()
             .flatten()
             .any(|first| first < self.filtered_since)
@@ -504,42 +518,46 @@ impl Consumer {
             1 => 0,
             _ => self.progress.pending().redelivered() as u64 + self.progress.given_up().len(),
         };
-        let (waiting, is_bound) = match &self.side {
-            Side::Pull(requests) => (requests.len(), false),
-            Side::Push(receiver) => (0, receiver.is_listening),
+        let (waiting, is_bound) = match &self.mode {
+            DeliveryMode::Pull(requests) => (requests.len(), false),
+            DeliveryMode::Push(receiver) => (0, receiver.is_listening),
         };
-        let until = self.paused_until.filter(|until| *until > time.now);
+        let pause_end = self.paused_until.filter(|pause_end| *pause_end > time.now);
         ConsumerCounts {
             delivered,
             ack_floor: self.progress.floor(),
             ack_pending: self.progress.pending().len(),
             redelivered,
             waiting,
-            pending: self.left(),
+            pending: self.remaining(),
             is_bound,
-            pause_remaining: until.map(|until| until.since(time.now)),
+            pause_remaining: pause_end.map(|pause_end| pause_end.since(time.now)),
         }
     }
 
     pub fn last_active(&self, time: Moment) -> LastActive {
-        let ago = |then: Now| u64::try_from(time.now.since(then).as_nanos()).unwrap_or(u64::MAX);
-        let date = |then| time.wall.saturating_sub(ago(then));
-        let [delivered, acked] = self.activity.last_times().map(|then| then.map(date));
-        let earlier = self.activity.earlier;
-        [delivered.or(earlier[0]), acked.or(earlier[1])]
+        let age_ns = |at: Now| u64::try_from(time.now.since(at).as_nanos()).unwrap_or(u64::MAX);
+        let to_wall_ns = |at| time.wall.saturating_sub(age_ns(at));
+        let [delivered, acked] = self.activity.last_times().map(|at| at.map(to_wall_ns));
+        let inherited = self.activity.inherited;
+        [delivered.or(inherited[0]), acked.or(inherited[1])]
     }
 
     /// Sets the times of the last activity under previous leaders.
-    pub fn set_earlier_activity(&mut self, [delivered, acked]: LastActive) {
+    pub fn set_inherited_activity(&mut self, [delivered, acked]: LastActive) {
         // A consumer without acks has no last ack to inherit, because its deliveries advance the
         // ack floor.
-        self.activity.earlier = [delivered, acked.filter(|_| self.awaits_acks())];
+        self.activity.inherited = [delivered, acked.filter(|_| self.awaits_acks())];
     }
 
     /// Ends all waiting pull requests with `status`, because the consumer or the server is
     /// stopping.
-    pub fn end(&mut self, status: impl Fn(Unfilled) -> Status, outputs: &mut Vec<Output>) {
-        if let Side::Pull(requests) = &mut self.side {
+    pub fn end_requests(
+        &mut self,
+        status: impl Fn(PullRemainder) -> Status,
+        outputs: &mut Vec<Output>,
+    ) {
+        if let DeliveryMode::Pull(requests) = &mut self.mode {
             let mut ended = Vec::new();
             requests.end_all(status, &mut ended);
             send_end_statuses(&mut ended, outputs);
@@ -548,16 +566,18 @@ impl Consumer {
 
     /// Calls `visit` with the reply subject of each waiting pull request.
     pub fn visit_pulls(&self, visit: impl FnMut(&[u8])) {
-        if let Side::Pull(requests) = &self.side {
+        if let DeliveryMode::Pull(requests) = &self.mode {
             requests.replies().for_each(visit);
         }
     }
 
     /// Removes the pull requests that another leader can continue, and returns their reply subjects
     /// and bodies.
-    pub fn hand_over_pulls(&mut self, now: Now) -> Vec<(ReplySubject, String)> {
-        match &mut self.side {
-            Side::Pull(requests) => requests.hand_over(self.config.priority_groups.first(), now),
+    pub fn take_transferable_pulls(&mut self, now: Now) -> Vec<(ReplySubject, String)> {
+        match &mut self.mode {
+            DeliveryMode::Pull(requests) => {
+                requests.take_for_transfer(self.config.priority_groups.first(), now)
+            }
             _ => Vec::new(),
         }
     }
@@ -567,10 +587,10 @@ impl Consumer {
     }
 
     /// The number of deliveries after which a message is given up.
-    fn deliveries_max(&self) -> u32 {
-        let limited = self.config.max_deliver > 0;
+    fn max_deliveries(&self) -> u32 {
+        let is_limited = self.config.max_deliver > 0;
         let max = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
-        if limited { max } else { u32::MAX }
+        if is_limited { max } else { u32::MAX }
     }
 
     /// Panics if the consumer's state is inconsistent. The simulators call this after each step.
@@ -579,12 +599,12 @@ impl Consumer {
             config,
             cursor,
             progress,
-            inherited,
+            inherited_pending,
             filtered_since,
             early_acks,
             displaced,
             dead_letters,
-            side,
+            mode,
             sampling,
             paused_until,
             // Derived from the stream and the configuration.
@@ -592,12 +612,12 @@ impl Consumer {
             ack_tokens: _,
             name: _,
             config_bytes: _,
-            terms: _,
+            context: _,
             message_bytes_max: _,
             redelivery: _,
-            owner_verdict: _,
+            owner_authorization: _,
             // Any value is valid for these.
-            unnoted_before: _,
+            unrecorded_before: _,
             replay: _,
             has_other_clients: _,
             activity: _,
@@ -605,19 +625,19 @@ impl Consumer {
             not_before: _,
         } = self;
         progress.check_invariants();
-        progress.ledger().check_invariants(self.open_count());
+        progress.ledger().check_invariants(self.outstanding_count());
         early_acks.check_invariants();
         displaced.check_invariants();
         if let Some(letters) = dead_letters {
             letters.check_invariants();
         }
-        match side {
-            Side::Pull(requests) => requests.check_invariants(),
-            Side::Push(receiver) => {
+        match mode {
+            DeliveryMode::Pull(requests) => requests.check_invariants(),
+            DeliveryMode::Push(receiver) => {
                 assert_eq!(*receiver.subject, *config.deliver_subject.as_bytes())
             }
         }
-        let has_keys = KeyRule::of(config).is_some();
+        let has_keys = KeyRule::from_config(config).is_some();
         assert_eq!(
             progress.keys().is_some(),
             has_keys,
@@ -627,10 +647,10 @@ impl Consumer {
             !has_keys || displaced.len() == 0,
             "a copy would pass its key"
         );
-        assert!(inherited.is_sorted_by(|later, earlier| later > earlier));
-        let reached = cursor.next().max(progress.reset_from());
+        assert!(inherited_pending.is_sorted_by(|later, earlier| later > earlier));
+        let max_seen = cursor.next().max(progress.reset_from());
         assert!(
-            *filtered_since <= reached,
+            *filtered_since <= max_seen,
             "an earlier filter has let through only what it has seen"
         );
         assert!(sampling.1 < 100);
@@ -652,19 +672,26 @@ fn push_output(outputs: &mut Vec<Output>, action: Action) {
     });
 }
 
-fn send_status(outputs: &mut Vec<Output>, to: ReplySubject, status: Status) {
+fn send_status(outputs: &mut Vec<Output>, subject: ReplySubject, status: Status) {
     let reply = Box::default();
-    push_output(outputs, Action::Status { to, reply, status });
+    push_output(
+        outputs,
+        Action::Status {
+            to: subject,
+            reply,
+            status,
+        },
+    );
 }
 
 /// Queues the final status for each pull request in `ended`.
 #[inline]
-fn send_end_statuses(ended: &mut Vec<requests::Ended>, outputs: &mut Vec<Output>) {
+fn send_end_statuses(ended: &mut Vec<requests::EndedRequest>, outputs: &mut Vec<Output>) {
     if ended.is_empty() {
         return;
     }
-    for (to, status) in ended.drain(..) {
-        send_status(outputs, to, status);
+    for (subject, status) in ended.drain(..) {
+        send_status(outputs, subject, status);
     }
 }
 

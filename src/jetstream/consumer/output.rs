@@ -23,7 +23,7 @@ pub enum Action {
         status: Status,
     },
     /// An empty message that confirms an ack to the client.
-    AnswerAck {
+    ConfirmAck {
         to: Box<[u8]>,
     },
     /// A message for the dead-letter subject. The target stream acknowledges it.

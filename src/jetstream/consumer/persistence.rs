@@ -2,7 +2,7 @@
 //! the hot path and the control path.
 
 use super::Consumer;
-use super::lost_work_of;
+use super::lost_work_state_name;
 use super::output::{Action, Output};
 use super::progress::Record;
 use crate::config::Retention;
@@ -10,30 +10,32 @@ use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position};
 
 impl Consumer {
-    /// Returns the deadline for calling [`Consumer::note`]. It may be called earlier, if the log is
-    /// about to write anyway.
+    /// Returns the deadline for calling [`Consumer::save_progress`]. It may be called earlier, if
+    /// the log is about to write anyway.
     pub fn save_deadline(&self) -> Option<Now> {
-        let of_progress = self.progress.record_due(&self.cursor);
+        let progress_due = self.progress.record_due(&self.cursor);
         match self.progress.ledger().save_due() {
-            None => of_progress,
-            Some(due) => Some(of_progress.map_or(due, |other| other.min(due))),
+            None => progress_due,
+            Some(ledger_due) => {
+                Some(progress_due.map_or(ledger_due, |other| other.min(ledger_due)))
+            }
         }
     }
 
     /// Encodes the full state as one record, so that the log can discard the earlier records.
-    pub fn whole_state(&mut self) -> Vec<u8> {
-        self.progress.whole_state(&self.cursor)
+    pub fn encode_full_state(&mut self) -> Vec<u8> {
+        self.progress.encode_full_state(&self.cursor)
     }
 
     /// Writes the changes since the last call to the log. Acks are confirmed once that write is
     /// durable.
-    pub fn note(&mut self, log: &mut Log, outputs: &mut Vec<Output>) {
+    pub fn save_progress(&mut self, log: &mut Log, outputs: &mut Vec<Output>) {
         // A memory consumer on an unreplicated stream does not survive a restart, so nothing is
         // stored for it.
         let is_stored = !self.config.mem_storage || log.is_replicated();
         if let Some(state) = self.progress.ledger_mut().take_unsaved_state() {
             if is_stored {
-                log.put_state(&lost_work_of(&self.name), &state);
+                log.put_state(&lost_work_state_name(&self.name), &state);
             }
             let losses = self.take_unrecorded_losses().into_iter();
             outputs.extend(losses.map(|(cause, count)| Output {
@@ -45,16 +47,16 @@ impl Consumer {
         match self.progress.take_record(&self.cursor) {
             None => return,
             Some(_) if !is_stored => {}
-            Some(Record::Whole(state)) => log.put_state(self.name.as_bytes(), &state),
-            Some(Record::Change(change)) => log.change_state(self.name.as_bytes(), &change),
+            Some(Record::Full(state)) => log.put_state(self.name.as_bytes(), &state),
+            Some(Record::Delta(change)) => log.change_state(self.name.as_bytes(), &change),
         }
-        self.answer_acks(log.end(), outputs);
+        self.confirm_acks(log.end(), outputs);
     }
 
-    /// Like `note`, but writes the full state, for a log that may have none of it.
+    /// Like `save_progress`, but writes the full state, for a log that may have none of it.
     pub fn save_full_state(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
-        self.progress.record_whole(now);
-        self.note(log, outputs);
+        self.progress.request_full_record(now);
+        self.save_progress(log, outputs);
     }
 
     /// Prepares for a leader change: makes the next record list the messages that are due for
@@ -63,12 +65,12 @@ impl Consumer {
     /// This only applies if nats-server would give this consumer a single replica. In nats-server,
     /// such a consumer is unaffected by a stepdown of its stream. A replicated consumer instead
     /// waits for these messages' acks again.
-    pub fn hand_over_due(&mut self, retention: Retention, now: Now) {
-        let is_single = match self.config.num_replicas {
+    pub fn record_due_for_next_leader(&mut self, retention: Retention, now: Now) {
+        let is_single_replica = match self.config.num_replicas {
             0 => !self.config.is_durable() && retention == Retention::Limits,
             count => count == 1,
         };
-        if is_single {
+        if is_single_replica {
             self.progress.record_due_messages(now);
         }
     }
@@ -78,16 +80,16 @@ impl Consumer {
     /// that it serves detects repeated deliveries by itself.
     #[inline]
     pub fn logs_deliveries(&self, is_replicated: bool) -> bool {
-        let is_shared = is_replicated && self.config.num_replicas != 1;
-        is_shared && (self.awaits_acks() || !self.config.direct) || self.orders_keys()
+        let has_other_replicas = is_replicated && self.config.num_replicas != 1;
+        has_other_replicas && (self.awaits_acks() || !self.config.direct) || self.orders_keys()
     }
 
     /// Confirms all acks so far, once the log is durable up to `waits_for`.
-    pub fn answer_acks(&mut self, waits_for: Position, outputs: &mut Vec<Output>) {
-        let answers = self.progress.take_answers();
-        outputs.extend(answers.into_iter().map(|to| Output {
+    pub fn confirm_acks(&mut self, waits_for: Position, outputs: &mut Vec<Output>) {
+        let replies = self.progress.take_ack_replies();
+        outputs.extend(replies.into_iter().map(|to| Output {
             waits_for,
-            action: Action::AnswerAck { to },
+            action: Action::ConfirmAck { to },
         }));
     }
 }

@@ -10,7 +10,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::secrets::Secrets;
 
 #[derive(Debug)]
@@ -19,16 +19,16 @@ pub(super) struct Pins {
     timeout: Duration,
     current: Option<Pin>,
     /// The number of pins issued so far.
-    given: u64,
-    hasher: Keyed,
+    issued_count: u64,
+    hasher: KeyedHasher,
 }
 
 #[derive(Debug)]
 struct Pin {
     id: Arc<str>,
     /// Nanoseconds since the epoch.
-    since: u64,
-    ends: Now,
+    pinned_at: u64,
+    expires_at: Now,
 }
 
 impl Pins {
@@ -39,8 +39,8 @@ impl Pins {
             group: group.map_or("", String::as_str).into(),
             timeout: config.priority_timeout.duration(),
             current: None,
-            given: 0,
-            hasher: Keyed::default(),
+            issued_count: 0,
+            hasher: KeyedHasher::default(),
         }
     }
 
@@ -48,7 +48,7 @@ impl Pins {
     pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
         let Pins { group, timeout, .. } = Pins::new(config);
         if let Some(pin) = self.current.as_mut().filter(|_| timeout != self.timeout) {
-            pin.ends = now.after(timeout);
+            pin.expires_at = now.after(timeout);
         }
         self.group = group;
         self.timeout = timeout;
@@ -63,24 +63,26 @@ impl Pins {
     }
 
     /// Returns when the current client was pinned, in nanoseconds since the epoch.
-    pub(super) fn since(&self) -> Option<u64> {
-        self.current.as_ref().map(|pin| pin.since)
+    pub(super) fn pinned_at(&self) -> Option<u64> {
+        self.current.as_ref().map(|pin| pin.pinned_at)
     }
 
     /// Returns when the pin expires, unless its client pulls again.
-    pub(super) fn ends_at(&self) -> Now {
-        self.current.as_ref().map_or(Now::NEVER, |pin| pin.ends)
+    pub(super) fn expires_at(&self) -> Now {
+        self.current
+            .as_ref()
+            .map_or(Now::NEVER, |pin| pin.expires_at)
     }
 
     /// Issues a pin to a new client.
-    pub(super) fn give(&mut self, time: Moment) -> Event {
-        self.given += 1;
-        let seed = self.hasher.hash_one((time.wall, self.given));
-        let id: Arc<str> = Secrets::from_seed(seed).name().into();
+    pub(super) fn issue(&mut self, time: Moment) -> Event {
+        self.issued_count += 1;
+        let seed = self.hasher.hash_one((time.wall, self.issued_count));
+        let id: Arc<str> = Secrets::from_seed(seed).next_name().into();
         self.current = Some(Pin {
             id: Arc::clone(&id),
-            since: time.wall,
-            ends: time.now.after(self.timeout),
+            pinned_at: time.wall,
+            expires_at: time.now.after(self.timeout),
         });
         let group = self.group.to_string();
         Event::Pinned { group, pin: id }
@@ -88,14 +90,14 @@ impl Pins {
 
     /// Extends the pin if `id` is the current one, and returns whether it is.
     pub(super) fn renew(&mut self, id: &str, now: Now) -> bool {
-        let ends = now.after(self.timeout);
+        let expires_at = now.after(self.timeout);
         let current = self.current.as_mut().filter(|pin| *pin.id == *id);
-        current.map(|pin| pin.ends = ends).is_some()
+        current.map(|pin| pin.expires_at = expires_at).is_some()
     }
 
     /// Revokes the pin, and returns the event that reports this. Returns `None` if no client is
     /// pinned.
-    pub(super) fn take(&mut self, reason: &'static str) -> Option<Event> {
+    pub(super) fn revoke(&mut self, reason: &'static str) -> Option<Event> {
         self.current.take()?;
         let group = self.group.to_string();
         Some(Event::Unpinned { group, reason })

@@ -7,7 +7,9 @@
 //! yields the same consumer and the same numbers.
 
 use super::ack::Ack;
-use super::ack_subject::{ConsumerAddress, DeliveryNumbers, read_numbers, split_ack, take_decimal};
+use super::ack_subject::{
+    ConsumerAddress, DeliveryMetadata, parse_numbers, split_ack, take_decimal,
+};
 use trunkline_log::Sequence;
 
 /// The prefix shared by all ack subjects of one consumer, up to the first number.
@@ -19,7 +21,7 @@ pub struct AckPrefix<'a>(&'a [u8]);
 pub struct PlainAck<'a> {
     pub(super) sequence: Sequence,
     /// The part of the subject after the prefix.
-    numbers: &'a [u8],
+    number_tokens: &'a [u8],
     /// Empty unless the client wants a confirmation.
     pub(super) reply: &'a [u8],
 }
@@ -30,7 +32,7 @@ const DOTS: u64 = 4;
 impl<'a> AckPrefix<'a> {
     /// Returns the prefix of an ack subject, and the consumer that it names.
     #[inline]
-    pub fn of(subject: &'a [u8]) -> Option<(AckPrefix<'a>, ConsumerAddress<'a>)> {
+    pub fn from_subject(subject: &'a [u8]) -> Option<(AckPrefix<'a>, ConsumerAddress<'a>)> {
         let (address, numbers) = split_ack(subject)?;
         let prefix = &subject[..subject.len() - numbers.len()];
         Some((AckPrefix(prefix), address))
@@ -39,27 +41,32 @@ impl<'a> AckPrefix<'a> {
     /// Parses a message if it is a plain ack for this consumer, with no extra tokens after the
     /// numbers.
     #[inline]
-    pub fn read<'b>(self, subject: &'b [u8], body: &[u8], reply: &'b [u8]) -> Option<PlainAck<'b>> {
-        let numbers = subject.strip_prefix(self.0)?;
-        if !Ack::is_plain(body) || count_dots(numbers) != DOTS {
+    pub fn parse<'b>(
+        self,
+        subject: &'b [u8],
+        body: &[u8],
+        reply: &'b [u8],
+    ) -> Option<PlainAck<'b>> {
+        let number_tokens = subject.strip_prefix(self.0)?;
+        if !Ack::is_plain(body) || count_dots(number_tokens) != DOTS {
             return None;
         }
         // Skip the delivery count, which is usually 1. The stream sequence follows it.
-        let mut rest = match numbers {
+        let mut rest = match number_tokens {
             [b'1', b'.', rest @ ..] => rest,
-            _ => &numbers[memchr::memchr(b'.', numbers)? + 1..],
+            _ => &number_tokens[memchr::memchr(b'.', number_tokens)? + 1..],
         };
         Some(PlainAck {
             sequence: take_decimal(&mut rest),
-            numbers,
+            number_tokens,
             reply,
         })
     }
 }
 
 impl PlainAck<'_> {
-    pub(super) fn numbers(&self) -> DeliveryNumbers {
-        read_numbers(self.numbers)
+    pub(super) fn numbers(&self) -> DeliveryMetadata {
+        parse_numbers(self.number_tokens)
     }
 }
 
@@ -67,35 +74,37 @@ impl PlainAck<'_> {
 /// bytes, or longer than five numbers can be.
 #[inline]
 fn count_dots(text: &[u8]) -> u64 {
-    const EACH: u64 = u64::from_le_bytes([1; 8]);
-    const LOW_BITS: u64 = EACH * 0x7f;
+    const ONE_PER_BYTE: u64 = u64::from_le_bytes([1; 8]);
+    const LOW_BITS: u64 = ONE_PER_BYTE * 0x7f;
     // Sets each byte to 1 if it is a dot, and to 0 otherwise.
     let dots_in = |word: &[u8; 8]| {
-        let other = u64::from_le_bytes(*word) ^ (EACH * u64::from(b'.'));
-        !(((other & LOW_BITS) + LOW_BITS) | other | LOW_BITS) >> 7
+        let diff = u64::from_le_bytes(*word) ^ (ONE_PER_BYTE * u64::from(b'.'));
+        !(((diff & LOW_BITS) + LOW_BITS) | diff | LOW_BITS) >> 7
     };
-    let Some(end) = text.last_chunk::<8>().filter(|_| text.len() < 128) else {
+    let Some(last_word) = text.last_chunk::<8>().filter(|_| text.len() < 128) else {
         return 0;
     };
     let (words, rest) = text.as_chunks::<8>();
     // `last_word` overlaps the full words, so shift out the bytes that those already cover. Two
     // shifts avoid a shift by 64.
-    let of_rest = (dots_in(end) >> 8) >> (56 - 8 * rest.len());
-    let sums = words.iter().fold(of_rest, |sums, it| sums + dots_in(it));
+    let tail_dots = (dots_in(last_word) >> 8) >> (56 - 8 * rest.len());
+    let dots_per_byte = words.iter().fold(tail_dots, |dots_per_byte, word| {
+        dots_per_byte + dots_in(word)
+    });
     // The multiplication adds all eight bytes up into the top byte.
-    sums.wrapping_mul(EACH) >> 56
+    dots_per_byte.wrapping_mul(ONE_PER_BYTE) >> 56
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consumer::read_ack;
+    use crate::consumer::parse_ack;
     use proptest::prelude::*;
 
     #[test]
     fn only_plain_acks_of_the_same_consumer_are_read() {
         let first = "$JS.ACK.S.c.1.7.3.1797990197630062714.0";
-        let (prefix, _) = AckPrefix::of(first.as_bytes()).expect("an ack subject");
+        let (prefix, _) = AckPrefix::from_subject(first.as_bytes()).expect("an ack subject");
         for (subject, body, sequence) in [
             (first, "", Some(7)),
             ("$JS.ACK.S.c.12.8.3.4.5", "+ACK", Some(8)),
@@ -104,7 +113,7 @@ mod tests {
             ("$JS.ACK.S.c.1.7.3.4444", "", None),
             ("$JS.ACK.S.c.T.d.1.7.3.4.5", "", None),
         ] {
-            let ack = prefix.read(subject.as_bytes(), body.as_bytes(), b"");
+            let ack = prefix.parse(subject.as_bytes(), body.as_bytes(), b"");
             assert_eq!(ack.map(|ack| ack.sequence), sequence, "{subject} {body}");
         }
     }
@@ -117,13 +126,13 @@ mod tests {
         }
 
         #[test]
-        fn it_reads_as_the_general_way_does(is_newer: bool, end in "([0-9x]{0,21}\\.){3,6}[0-9]{1,3}") {
+        fn it_reads_as_the_general_way_does(is_newer: bool, last_word in "([0-9x]{0,21}\\.){3,6}[0-9]{1,3}") {
             let start = if is_newer { "$JS.ACK._.hash.S.c." } else { "$JS.ACK.S.c." };
             let first = format!("{start}1.2.3.4.5");
-            let subject = format!("{start}{end}");
-            let (prefix, address) = AckPrefix::of(first.as_bytes()).expect("an ack subject");
-            if let Some(ack) = prefix.read(subject.as_bytes(), b"", b"") {
-                prop_assert_eq!(read_ack(subject.as_bytes()), Some((address, ack.numbers())));
+            let subject = format!("{start}{last_word}");
+            let (prefix, address) = AckPrefix::from_subject(first.as_bytes()).expect("an ack subject");
+            if let Some(ack) = prefix.parse(subject.as_bytes(), b"", b"") {
+                prop_assert_eq!(parse_ack(subject.as_bytes()), Some((address, ack.numbers())));
                 prop_assert_eq!(ack.sequence, ack.numbers().stream_sequence);
             }
         }

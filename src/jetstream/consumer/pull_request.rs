@@ -33,14 +33,14 @@ pub(super) struct PullRequest {
 
 impl PullRequest {
     /// Parses a JSON object, a number or an empty body. Any other text requests one message.
-    pub(super) fn read(body: &[u8]) -> Result<PullRequest, Status> {
+    pub(super) fn parse(body: &[u8]) -> Result<PullRequest, Status> {
         let body = body.trim_ascii();
         if body.starts_with(b"{") {
-            let mut request: PullRequest =
-                read(body, UnknownFields::Ignore).map_err(|text| bad(of_unmarshal(&text)))?;
+            let mut request: PullRequest = read(body, UnknownFields::Ignore)
+                .map_err(|text| bad_request(to_unmarshal_error(&text)))?;
             let heartbeat = request.idle_heartbeat.0;
             if heartbeat > 0 && heartbeat.saturating_mul(2) > request.expires.0 {
-                return Err(bad("heartbeat value too large"));
+                return Err(bad_request("heartbeat value too large"));
             }
             request.is_object = true;
             return Ok(request);
@@ -54,35 +54,35 @@ impl PullRequest {
     }
 
     /// Validates the request, checking in nats-server's order.
-    pub(super) fn check(&self, config: &ConsumerConfig) -> Result<(), Status> {
-        let exceeds = |asked: i64, limit: i64| limit > 0 && asked > limit;
+    pub(super) fn validate(&self, config: &ConsumerConfig) -> Result<(), Status> {
+        let exceeds = |requested: i64, limit: i64| limit > 0 && requested > limit;
         if exceeds(self.batch, config.max_batch) {
             return Err(Status::BatchTooLarge(config.max_batch));
         }
         if exceeds(self.expires.0, config.max_expires.0) {
-            return Err(Status::ExpiresTooLate(config.max_expires));
+            return Err(Status::ExpiresTooLarge(config.max_expires));
         }
         if exceeds(self.max_bytes, config.max_bytes) {
-            return Err(Status::BytesTooMany(config.max_bytes));
+            return Err(Status::MaxBytesTooLarge(config.max_bytes));
         }
         let policy = config.priority_policy;
         if (self.min_pending != 0 || self.min_ack_pending != 0)
             && policy != PriorityPolicy::Overflow
         {
-            return Err(bad("Not a Overflow Priority consumer"));
+            return Err(bad_request("Not a Overflow Priority consumer"));
         }
         if !self.id.is_empty() && policy != PriorityPolicy::PinnedClient {
-            return Err(bad("Not a Pinned Client Priority consumer"));
+            return Err(bad_request("Not a Pinned Client Priority consumer"));
         }
         if !(0..=9).contains(&self.priority) {
-            return Err(bad("Priority must be between 0 and 9"));
+            return Err(bad_request("Priority must be between 0 and 9"));
         }
         if policy != PriorityPolicy::None && self.is_object {
             if self.group.is_empty() {
-                return Err(bad("Priority Group missing"));
+                return Err(bad_request("Priority Group missing"));
             }
             if !config.priority_groups.contains(&self.group) {
-                return Err(bad("Invalid Priority Group"));
+                return Err(bad_request("Invalid Priority Group"));
             }
         }
         Ok(())
@@ -91,7 +91,7 @@ impl PullRequest {
 
 /// Rewords a JSON error to match nats-server. It parses pull requests and API requests with
 /// different Go functions, which word the error for truncated input differently.
-fn of_unmarshal(text: &str) -> &str {
+fn to_unmarshal_error(text: &str) -> &str {
     if text == "unexpected EOF" {
         "unexpected end of JSON input"
     } else {
@@ -99,7 +99,7 @@ fn of_unmarshal(text: &str) -> &str {
     }
 }
 
-fn bad(reason: &str) -> Status {
+fn bad_request(reason: &str) -> Status {
     Status::BadRequest(reason.to_owned())
 }
 
@@ -165,9 +165,9 @@ mod tests {
                 Err("400 Bad Request - Priority must be between 0 and 9"),
             ),
         ] {
-            let request = PullRequest::read(body.as_bytes());
+            let request = PullRequest::parse(body.as_bytes());
             let checked =
-                request.and_then(|request| request.check(&config).map(|()| request.batch));
+                request.and_then(|request| request.validate(&config).map(|()| request.batch));
             let expected = outcome.map_err(|text| format!("NATS/1.0 {text}\r\n\r\n"));
             assert_eq!(
                 checked.map_err(|status| status.to_string()),
@@ -190,14 +190,15 @@ mod tests {
             ("{}", Some("Priority Group missing")),
             (r#"{"group":"h"}"#, Some("Invalid Priority Group")),
         ] {
-            let checked = PullRequest::read(body.as_bytes()).and_then(|read| read.check(&config));
-            assert_eq!(checked.err(), reason.map(bad), "{body}");
+            let checked =
+                PullRequest::parse(body.as_bytes()).and_then(|read| read.validate(&config));
+            assert_eq!(checked.err(), reason.map(bad_request), "{body}");
         }
     }
 
     #[test]
     fn mistakes_are_told_in_gos_words() {
-        let status = PullRequest::read(br#"{"batch":"x"}"#).expect_err("no number");
+        let status = PullRequest::parse(br#"{"batch":"x"}"#).expect_err("no number");
         let text = "json: cannot unmarshal string into Go struct field .batch of type int";
         assert!(status.to_string().contains(text), "{status}");
     }

@@ -13,10 +13,10 @@ pub(super) struct Receiver {
     /// Whether the subject has a subscriber, in the deliver group if there is one.
     pub(super) is_listening: bool,
     /// The heartbeat interval. Zero disables heartbeats.
-    heartbeat: Duration,
+    heartbeat_interval: Duration,
     pub(super) next_heartbeat: Now,
-    pub(super) window: Option<Window>,
-    rate: Option<Rate>,
+    pub(super) window: Option<FlowWindow>,
+    rate: Option<RateLimiter>,
 }
 
 /// The flow control window, which limits the bytes in flight to the client.
@@ -24,21 +24,21 @@ pub(super) struct Receiver {
 /// When half of the window is used, the client is sent a flow control request. It responds once it
 /// has processed everything before that request.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct FlowWindow {
     bytes_max: u64,
     /// The bytes sent and not yet covered by a response.
-    sent: u64,
-    question: Option<FlowControlRequest>,
+    in_flight_bytes: u64,
+    request: Option<FlowControlRequest>,
     next_number: u32,
     /// Whether the receiver is a mirror or source, which gets a heartbeat every second.
-    is_of_feed: bool,
+    is_feed: bool,
 }
 
 #[derive(Debug)]
 struct FlowControlRequest {
     number: u32,
     /// The bytes that the response will cover.
-    covers: u64,
+    covered_bytes: u64,
     /// Whether a feed (a mirror or source) has left the request unanswered for a whole heartbeat
     /// interval. A larger window would then only fill up the link.
     is_overdue: bool,
@@ -47,54 +47,54 @@ struct FlowControlRequest {
 /// A rate limit in bytes per second. After an idle period, the data for a period of length `burst`
 /// may be sent at once.
 #[derive(Debug)]
-struct Rate {
+struct RateLimiter {
     bytes_per_second: u64,
     burst: Duration,
     /// The time at which everything sent so far would have been sent at a steady rate.
-    even: Now,
+    steady_time: Now,
 }
 
 /// The window starts small and doubles with each response, as in nats-server.
-const WINDOW_BYTES_FIRST: u64 = 2 << 20;
+const INITIAL_WINDOW_BYTES: u64 = 2 << 20;
 const WINDOW_BYTES_MAX: u64 = 32 << 20;
 
 impl Receiver {
     /// `burst` is the size of the largest message, in bytes. The rate limit lets that much be sent
     /// at once.
     pub(super) fn new(config: &ConsumerConfig, burst: u64, now: Now) -> Receiver {
-        let heartbeat = config.idle_heartbeat.duration();
+        let heartbeat_interval = config.idle_heartbeat.duration();
         Receiver {
             subject: config.deliver_subject.as_bytes().into(),
             is_listening: false,
-            heartbeat,
-            next_heartbeat: after(now, heartbeat),
-            window: config.flow_control.then_some(Window {
-                bytes_max: WINDOW_BYTES_FIRST,
-                sent: 0,
-                question: None,
+            heartbeat_interval,
+            next_heartbeat: period_end(now, heartbeat_interval),
+            window: config.flow_control.then_some(FlowWindow {
+                bytes_max: INITIAL_WINDOW_BYTES,
+                in_flight_bytes: 0,
+                request: None,
                 next_number: 0,
-                is_of_feed: !config.is_worker(),
+                is_feed: !config.serves_clients(),
             }),
-            rate: Rate::new(config.rate_limit, burst, now),
+            rate: RateLimiter::new(config.rate_limit, burst, now),
         }
     }
 
-    pub(super) fn set_rate(&mut self, bits_per_second: u64, burst: u64, now: Now) {
-        self.rate = Rate::new(bits_per_second, burst, now);
+    pub(super) fn set_rate(&mut self, bits_per_second: u64, burst_bytes: u64, now: Now) {
+        self.rate = RateLimiter::new(bits_per_second, burst_bytes, now);
     }
 
     /// Whether the receiver can accept a message now.
-    pub(super) fn has_room(&self) -> bool {
-        self.is_listening && self.window.as_ref().is_none_or(Window::is_open)
+    pub(super) fn has_capacity(&self) -> bool {
+        self.is_listening && self.window.as_ref().is_none_or(FlowWindow::is_open)
     }
 
     /// Returns the size at which a batch must end, because a flow control request is due or the
     /// window is full. Returns `None` with a rate limit, under which messages are sent one by one.
-    pub(super) fn bytes_of_batch(&self) -> Option<u64> {
+    pub(super) fn max_batch_bytes(&self) -> Option<u64> {
         let bytes = self
             .window
             .as_ref()
-            .map_or(u64::MAX, Window::bytes_of_batch);
+            .map_or(u64::MAX, FlowWindow::max_batch_bytes);
         self.rate.is_none().then_some(bytes)
     }
 
@@ -107,51 +107,52 @@ impl Receiver {
 
     /// Records that `size` bytes were sent. Returns the number of a new flow control request, if
     /// one is due.
-    pub(super) fn sent(&mut self, size: u64, now: Now) -> Option<u32> {
-        self.next_heartbeat = after(now, self.heartbeat);
+    pub(super) fn record_sent(&mut self, size: u64, now: Now) -> Option<u32> {
+        self.next_heartbeat = period_end(now, self.heartbeat_interval);
         if let Some(rate) = &mut self.rate {
-            rate.sent(size, now);
+            rate.record_sent(size, now);
         }
-        self.window.as_mut()?.sent(size)
+        self.window.as_mut()?.record_sent(size)
     }
 
     /// Records that a heartbeat was sent.
-    pub(super) fn beat(&mut self, now: Now) {
-        self.next_heartbeat = after(now, self.heartbeat);
+    pub(super) fn record_heartbeat(&mut self, now: Now) {
+        self.next_heartbeat = period_end(now, self.heartbeat_interval);
         if let Some(window) = &mut self.window
-            && let Some(question) = &mut window.question
+            && let Some(request) = &mut window.request
         {
-            question.is_overdue = window.is_of_feed;
+            request.is_overdue = window.is_feed;
         }
     }
 }
 
-impl Window {
+impl FlowWindow {
     fn is_open(&self) -> bool {
-        self.sent <= self.bytes_max
+        self.in_flight_bytes <= self.bytes_max
     }
 
-    fn bytes_of_batch(&self) -> u64 {
-        let mark = match self.question {
+    fn max_batch_bytes(&self) -> u64 {
+        let threshold = match self.request {
             None => self.bytes_max / 2,
             Some(_) => self.bytes_max,
         };
         // The threshold must be exceeded, not just reached.
-        mark.saturating_sub(self.sent) + 1
+        threshold.saturating_sub(self.in_flight_bytes) + 1
     }
 
-    fn sent(&mut self, size: u64) -> Option<u32> {
-        self.sent += size;
-        (self.question.is_none() && self.sent > self.bytes_max / 2).then(|| self.ask())
+    fn record_sent(&mut self, size: u64) -> Option<u32> {
+        self.in_flight_bytes += size;
+        (self.request.is_none() && self.in_flight_bytes > self.bytes_max / 2)
+            .then(|| self.start_request())
     }
 
     /// Starts a flow control request that covers everything sent so far, and returns its number.
-    pub(super) fn ask(&mut self) -> u32 {
+    pub(super) fn start_request(&mut self) -> u32 {
         let number = self.next_number;
         self.next_number = number.wrapping_add(1);
-        self.question = Some(FlowControlRequest {
+        self.request = Some(FlowControlRequest {
             number,
-            covers: self.sent,
+            covered_bytes: self.in_flight_bytes,
             is_overdue: false,
         });
         number
@@ -159,56 +160,56 @@ impl Window {
 
     /// Returns the number of the outstanding flow control request.
     pub(super) fn outstanding_request(&self) -> Option<u32> {
-        self.question.as_ref().map(|question| question.number)
+        self.request.as_ref().map(|request| request.number)
     }
 
     /// Handles a flow control response. Returns whether it matches the outstanding request.
-    pub(super) fn answered(&mut self, number: u32) -> bool {
-        let is_it = |question: &mut FlowControlRequest| question.number == number;
-        let Some(question) = self.question.take_if(is_it) else {
+    pub(super) fn handle_response(&mut self, number: u32) -> bool {
+        let is_match = |request: &mut FlowControlRequest| request.number == number;
+        let Some(request) = self.request.take_if(is_match) else {
             return false;
         };
-        self.sent -= question.covers;
-        if !question.is_overdue {
+        self.in_flight_bytes -= request.covered_bytes;
+        if !request.is_overdue {
             self.bytes_max = (self.bytes_max * 2).min(WINDOW_BYTES_MAX);
         }
         true
     }
 }
 
-impl Rate {
-    fn new(bits_per_second: u64, burst: u64, now: Now) -> Option<Rate> {
+impl RateLimiter {
+    fn new(bits_per_second: u64, burst: u64, now: Now) -> Option<RateLimiter> {
         let bytes_per_second = bits_per_second / 8;
-        (bits_per_second > 0).then(|| Rate {
+        (bits_per_second > 0).then(|| RateLimiter {
             bytes_per_second: bytes_per_second.max(1),
-            burst: time_for(burst, bytes_per_second.max(1)),
-            even: now,
+            burst: transfer_time(burst, bytes_per_second.max(1)),
+            steady_time: now,
         })
     }
 
     fn ready_at(&self, size: u64, now: Now) -> Now {
         // A message that is larger than the burst would never fit, so cap its cost at the burst.
-        let own = time_for(size, self.bytes_per_second).min(self.burst);
-        let behind = self.even.since(now) + own;
-        now.after(behind.saturating_sub(self.burst))
+        let send_time = transfer_time(size, self.bytes_per_second).min(self.burst);
+        let backlog_time = self.steady_time.since(now) + send_time;
+        now.after(backlog_time.saturating_sub(self.burst))
     }
 
-    fn sent(&mut self, size: u64, now: Now) {
-        self.even = self
-            .even
+    fn record_sent(&mut self, size: u64, now: Now) {
+        self.steady_time = self
+            .steady_time
             .max(now)
-            .after(time_for(size, self.bytes_per_second));
+            .after(transfer_time(size, self.bytes_per_second));
     }
 }
 
 /// Returns how long sending `bytes` takes at this rate.
-fn time_for(bytes: u64, bytes_per_second: u64) -> Duration {
+fn transfer_time(bytes: u64, bytes_per_second: u64) -> Duration {
     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second);
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
 /// Returns the end of a period. A period of zero never ends.
-fn after(now: Now, period: Duration) -> Now {
+fn period_end(now: Now, period: Duration) -> Now {
     if period.is_zero() {
         Now::NEVER
     } else {
@@ -239,34 +240,40 @@ mod tests {
     #[test]
     fn a_full_window_waits_for_its_answer() {
         let mut receiver = receiver(|config| config.flow_control = true);
-        assert_eq!(receiver.sent(WINDOW_BYTES_FIRST / 2, at(0)), None);
-        assert_eq!(receiver.sent(1, at(0)), Some(0));
-        assert_eq!(receiver.sent(WINDOW_BYTES_FIRST / 2 - 1, at(0)), None);
-        assert!(receiver.has_room());
-        assert_eq!(receiver.sent(1, at(0)), None);
-        assert!(!receiver.has_room());
-        let window = receiver.window.as_mut().expect("it has flow control");
-        assert!(!window.answered(1));
-        assert!(window.answered(0) && !window.answered(0));
+        assert_eq!(receiver.record_sent(INITIAL_WINDOW_BYTES / 2, at(0)), None);
+        assert_eq!(receiver.record_sent(1, at(0)), Some(0));
         assert_eq!(
-            (window.bytes_max, window.sent),
-            (2 * WINDOW_BYTES_FIRST, WINDOW_BYTES_FIRST / 2)
+            receiver.record_sent(INITIAL_WINDOW_BYTES / 2 - 1, at(0)),
+            None
+        );
+        assert!(receiver.has_capacity());
+        assert_eq!(receiver.record_sent(1, at(0)), None);
+        assert!(!receiver.has_capacity());
+        let window = receiver.window.as_mut().expect("it has flow control");
+        assert!(!window.handle_response(1));
+        assert!(window.handle_response(0) && !window.handle_response(0));
+        assert_eq!(
+            (window.bytes_max, window.in_flight_bytes),
+            (2 * INITIAL_WINDOW_BYTES, INITIAL_WINDOW_BYTES / 2)
         );
         for _ in 0..10 {
-            let number = window.ask();
-            assert!(window.answered(number));
+            let number = window.start_request();
+            assert!(window.handle_response(number));
         }
-        assert_eq!((window.bytes_max, window.sent), (WINDOW_BYTES_MAX, 0));
+        assert_eq!(
+            (window.bytes_max, window.in_flight_bytes),
+            (WINDOW_BYTES_MAX, 0)
+        );
     }
 
     #[test]
     fn a_rate_limit_spreads_what_exceeds_the_burst() {
         let mut receiver = receiver(|config| config.rate_limit = 8 * 1000);
         assert_eq!(receiver.ready_at(1000, at(0)), at(0));
-        receiver.sent(1000, at(0));
+        receiver.record_sent(1000, at(0));
         assert_eq!(receiver.ready_at(100, at(0)), at(100));
         assert_eq!(receiver.ready_at(100, at(50)), at(100));
-        receiver.sent(100, at(100));
+        receiver.record_sent(100, at(100));
         assert_eq!(receiver.ready_at(100, at(100)), at(200));
         assert_eq!(receiver.ready_at(1000, at(5000)), at(5000));
     }
@@ -275,9 +282,9 @@ mod tests {
     fn heartbeats_follow_the_last_message() {
         let mut receiver = receiver(|config| config.idle_heartbeat = Nanos::from_millis(100));
         assert_eq!(receiver.next_heartbeat, at(100));
-        receiver.sent(1, at(50));
+        receiver.record_sent(1, at(50));
         assert_eq!(receiver.next_heartbeat, at(150));
-        receiver.beat(at(150));
+        receiver.record_heartbeat(at(150));
         assert_eq!(receiver.next_heartbeat, at(250));
     }
 }

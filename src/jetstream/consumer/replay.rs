@@ -8,40 +8,45 @@ use trunkline_log::Sequence;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replay {
     /// The first sequence that is not paced.
-    until: Sequence,
+    end_seq: Sequence,
     /// The timestamp of the last delivered message, and the time of its delivery.
-    last: Option<(u64, Now)>,
+    last_delivery: Option<(u64, Now)>,
 }
 
 /// Intervals up to this length cause no delay, as in nats-server.
-const SHORTEST: Duration = Duration::from_millis(1);
+const MIN_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Replay {
-    pub(super) fn until(until: Sequence) -> Replay {
-        Replay { until, last: None }
+    pub(super) fn until(end_seq: Sequence) -> Replay {
+        Replay {
+            end_seq,
+            last_delivery: None,
+        }
     }
 
     /// Whether this message is paced.
-    pub(super) fn paces(&self, sequence: Sequence) -> bool {
-        sequence < self.until
+    pub(super) fn is_paced(&self, sequence: Sequence) -> bool {
+        sequence < self.end_seq
     }
 
     /// Returns when a message with this `timestamp` may be delivered.
-    pub(super) fn ready_at(&self, sequence: Sequence, time: u64, now: Now) -> Now {
-        let Some((last_time, delivered)) = self.last.filter(|_| self.paces(sequence)) else {
+    pub(super) fn ready_at(&self, sequence: Sequence, timestamp: u64, now: Now) -> Now {
+        let Some((last_time, delivered_at)) =
+            self.last_delivery.filter(|_| self.is_paced(sequence))
+        else {
             return now;
         };
-        let pause = Duration::from_nanos(time.saturating_sub(last_time));
-        if pause > SHORTEST {
-            delivered.after(pause)
+        let interval = Duration::from_nanos(timestamp.saturating_sub(last_time));
+        if interval > MIN_INTERVAL {
+            delivered_at.after(interval)
         } else {
             now
         }
     }
 
-    pub(super) fn delivered(&mut self, sequence: Sequence, time: u64, now: Now) {
-        if self.paces(sequence) {
-            self.last = Some((time, now));
+    pub(super) fn record_delivery(&mut self, sequence: Sequence, timestamp: u64, now: Now) {
+        if self.is_paced(sequence) {
+            self.last_delivery = Some((timestamp, now));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Recovers a consumer after a restart: restores the progress in the log, and infers the deliveries
 //! that a crash left unrecorded. *Control path.*
 
-use super::cursor::Next;
-use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
+use super::cursor::PeekResult;
+use super::{Consumer, DeliveryMetadata, Interest, Moment, Output, RunState};
 use std::collections::VecDeque;
 use trunkline_api::progress::state::ConsumerState;
 use trunkline_base::budget::price;
@@ -11,16 +11,16 @@ use trunkline_log::{Filter, Log, Sequence};
 
 /// Maximum number of deliveries that one ack can recover. A client that gets no confirmation
 /// repeats its ack.
-const RECALLED_AT_ONCE: usize = 8192;
+const MAX_RECOVERED_PER_ACK: usize = 8192;
 
 /// Maximum total size of buffered early acks. Further acks are dropped, and their messages are
 /// redelivered.
-const EARLY_BYTES_MAX: usize = 1 << 20;
+const MAX_EARLY_ACK_BYTES: usize = 1 << 20;
 
 /// An ack as received from a client.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAck<'a> {
-    pub numbers: DeliveryNumbers,
+    pub numbers: DeliveryMetadata,
     pub body: &'a [u8],
     /// Empty unless the client wants a confirmation.
     pub reply: &'a [u8],
@@ -35,7 +35,7 @@ pub(super) struct EarlyAcks {
 
 #[derive(Debug)]
 struct EarlyAck {
-    numbers: DeliveryNumbers,
+    numbers: DeliveryMetadata,
     body: Box<[u8]>,
     reply: Box<[u8]>,
 }
@@ -58,7 +58,7 @@ impl EarlyAcks {
     }
 
     fn push(&mut self, ack: &ClientAck<'_>) {
-        if self.bytes < EARLY_BYTES_MAX {
+        if self.bytes < MAX_EARLY_ACK_BYTES {
             let ack = EarlyAck {
                 numbers: ack.numbers,
                 body: ack.body.into(),
@@ -70,7 +70,10 @@ impl EarlyAcks {
     }
 
     fn pop(&mut self) -> EarlyAck {
-        let ack = self.acks.pop_front().expect("the queue of early acks is not empty");
+        let ack = self
+            .acks
+            .pop_front()
+            .expect("the queue of early acks is not empty");
         self.bytes -= ack.bytes();
         if self.acks.is_empty() {
             self.acks = VecDeque::new();
@@ -83,10 +86,13 @@ impl Consumer {
     /// Restores a saved state, omitting messages that no longer exist.
     pub(super) fn restore(&mut self, state: &ConsumerState, log: &Log, now: Now) {
         let filter = self.cursor.filter();
-        let mut name = Vec::new();
+        let mut subject_buffer = Vec::new();
         let is_stored = |sequence| {
             let is_stored = log.contains(sequence);
-            if is_stored && !filter.is_all() && !matches(filter, sequence, log, &mut name) {
+            if is_stored
+                && !filter.is_all()
+                && !matches_filter(filter, sequence, log, &mut subject_buffer)
+            {
                 self.filtered_since = self.filtered_since.max(sequence + 1);
             }
             is_stored
@@ -95,7 +101,7 @@ impl Consumer {
         // With per-key ordering, no delivery is sent before its record is durable, so a crash
         // leaves none unrecorded.
         if !self.orders_keys() {
-            self.unnoted_before = log.state().last + 1;
+            self.unrecorded_before = log.state().last + 1;
         }
     }
 
@@ -115,7 +121,9 @@ impl Consumer {
             body,
             reply,
         } = *ack;
-        if self.early_acks.is_empty() && self.recall_delivery(&numbers, log, time) == Rest::Idle {
+        if self.early_acks.is_empty()
+            && self.recover_deliveries(&numbers, log, time) == RunState::Idle
+        {
             self.ack(&numbers, body, reply, time, interest, outputs);
         } else {
             self.early_acks.push(ack);
@@ -123,80 +131,96 @@ impl Consumer {
     }
 
     /// Processes one slice (a bounded amount) of the queued early acks.
-    pub(super) fn take_early_acks(
+    pub(super) fn process_early_acks(
         &mut self,
         log: &Log,
         time: Moment,
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
-    ) -> Rest {
-        let slice = log.slice();
+    ) -> RunState {
+        let slice_end = log.slice_end();
         while let Some(numbers) = self.early_acks.acks.front().map(|ack| ack.numbers) {
-            if log.meter.has_reached(slice) {
-                return Rest::More;
+            if log.meter.has_reached(slice_end) {
+                return RunState::MoreWork;
             }
-            match self.recall_delivery(&numbers, log, time) {
-                Rest::Idle => {}
-                rest => return rest,
+            match self.recover_deliveries(&numbers, log, time) {
+                RunState::Idle => {}
+                state => return state,
             }
             let EarlyAck { body, reply, .. } = self.early_acks.pop();
             log.meter
-                .count(price::LOOK_UP + body.len() * price::JSON_BYTE);
+                .count(price::LOOKUP + body.len() * price::JSON_BYTE);
             self.ack(&numbers, &body, &reply, time, interest, outputs);
         }
-        Rest::Idle
+        RunState::Idle
     }
 
     /// Recovers the deliveries that an ack implies. An ack for a seemingly undelivered message
     /// proves that it, and all messages before it, were delivered just before a crash. They become
     /// pending again, so that their acks count. An ack from before a reset proves nothing. Returns
-    /// [`Rest::Idle`] when finished.
+    /// [`RunState::Idle`] when finished.
     #[inline]
-    fn recall_delivery(&mut self, numbers: &DeliveryNumbers, log: &Log, time: Moment) -> Rest {
-        let acked = numbers.stream_sequence;
-        if acked < self.cursor.next().max(self.progress.reset_from())
-            || acked >= self.unnoted_before
+    fn recover_deliveries(
+        &mut self,
+        numbers: &DeliveryMetadata,
+        log: &Log,
+        time: Moment,
+    ) -> RunState {
+        let acked_seq = numbers.stream_sequence;
+        if acked_seq < self.cursor.next().max(self.progress.reset_from())
+            || acked_seq >= self.unrecorded_before
         {
-            return Rest::Idle;
+            return RunState::Idle;
         }
         match self.prepare(log) {
-            Rest::Idle if !log.is_indexed(acked) => Rest::Reading,
+            RunState::Idle if !log.is_indexed(acked_seq) => RunState::Reading,
             // The ack's timestamp is not that of the stored message, so the ack proves nothing.
-            Rest::Idle if log.time_of(acked).is_some_and(|at| at != numbers.time) => Rest::Idle,
-            Rest::Idle => self.recall_through(acked, log, time),
-            rest => rest,
+            RunState::Idle
+                if log
+                    .time_of(acked_seq)
+                    .is_some_and(|stored_at| stored_at != numbers.time) =>
+            {
+                RunState::Idle
+            }
+            RunState::Idle => self.recover_through(acked_seq, log, time),
+            state => state,
         }
     }
 
-    fn recall_through(&mut self, acked: Sequence, log: &Log, time: Moment) -> Rest {
-        let slice = log.slice();
-        for _ in 0..RECALLED_AT_ONCE {
+    fn recover_through(&mut self, acked_seq: Sequence, log: &Log, time: Moment) -> RunState {
+        let slice_end = log.slice_end();
+        for _ in 0..MAX_RECOVERED_PER_ACK {
             match self.cursor.peek(log) {
-                Next::Message(sequence) if sequence <= acked => {
-                    self.cursor.pass(sequence);
-                    self.progress.recall_delivery(sequence, time.now);
+                PeekResult::Message(sequence) if sequence <= acked_seq => {
+                    self.cursor.advance(sequence);
+                    self.progress.recover_delivery(sequence, time.now);
                 }
-                Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
-                    return if self.cursor.next() > acked {
-                        Rest::Idle
+                PeekResult::Searching if log.awaits_index() || log.meter.has_reached(slice_end) => {
+                    return if self.cursor.next() > acked_seq {
+                        RunState::Idle
                     } else {
-                        Rest::of_search(log)
+                        RunState::after_search(log)
                     };
                 }
-                Next::Searching => {}
-                Next::Message(_) | Next::End => break,
+                PeekResult::Searching => {}
+                PeekResult::Message(_) | PeekResult::End => break,
             }
         }
-        Rest::Idle
+        RunState::Idle
     }
 }
 
 /// Whether a stored message is known to match the filter, without reading from disk.
 /// `subject_buffer` is scratch space.
-fn matches(filter: &Filter, sequence: Sequence, log: &Log, name: &mut Vec<u8>) -> bool {
+fn matches_filter(
+    filter: &Filter,
+    sequence: Sequence,
+    log: &Log,
+    subject_buffer: &mut Vec<u8>,
+) -> bool {
     let subject = log.is_indexed(sequence).then(|| log.subject_of(sequence));
     subject.flatten().is_some_and(|subject| {
-        log.subject_name(subject, name);
-        filter.matches(name)
+        log.subject_name(subject, subject_buffer);
+        filter.matches(subject_buffer)
     })
 }

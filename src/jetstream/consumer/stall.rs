@@ -1,8 +1,8 @@
 //! Diagnoses why a consumer with work to do makes no progress. *Control path*, for operators.
 
-use super::activity::Retry;
+use super::activity::RetryCause;
 use super::pending::Unacked;
-use super::{Consumer, Moment, Side};
+use super::{Consumer, DeliveryMode, Moment};
 use serde::Serialize;
 use std::time::Duration;
 use trunkline_api::requests::Stall;
@@ -17,7 +17,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 pub const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
 /// The delivery count from which a message is considered to be failing, and so to hold back the ack
 /// floor. A single retry is normal.
-const DELIVERIES_TO_STALL: u32 = 3;
+const STALL_DELIVERY_COUNT: u32 = 3;
 
 /// A pending message, as shown to operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -35,21 +35,22 @@ pub struct PendingMessage {
 impl Consumer {
     /// Returns why the consumer is stalled, if it is.
     pub fn stall(&self, now: Now) -> Option<Stall> {
-        if let Some(Err(why)) = &self.owner_verdict {
-            return Some(Stall::Forbidden(why.clone()));
+        if let Some(Err(reason)) = &self.owner_authorization {
+            return Some(Stall::Forbidden(reason.clone()));
         }
-        if let Some(refusal) = self.dead_letter_failure() {
-            return Some(Stall::DeadLetters(refusal.text().to_owned()));
+        if let Some(failure) = self.dead_letter_failure() {
+            return Some(Stall::DeadLetters(failure.text().to_owned()));
         }
         if self.paused_until.is_some_and(|until| until > now) {
             return Some(Stall::Paused);
         }
-        let has_client = match &self.side {
-            Side::Pull(requests) => !requests.is_empty(),
-            Side::Push(receiver) => receiver.is_listening,
+        let has_client = match &self.mode {
+            DeliveryMode::Pull(requests) => !requests.is_empty(),
+            DeliveryMode::Push(receiver) => receiver.is_listening,
         };
-        let is_window_closed = has_client && matches!(&self.side, Side::Push(it) if !it.has_room());
-        let [delivered, acked] = self.activity.quiet_since().map(|since| now.since(since));
+        let is_window_closed = has_client
+            && matches!(&self.mode, DeliveryMode::Push(receiver) if !receiver.has_capacity());
+        let [since_delivery, since_ack] = self.activity.idle_since().map(|since| now.since(since));
         let floor_stall = self.floor_stall(now);
         let deliveries = self
             .progress
@@ -57,34 +58,39 @@ impl Consumer {
             .first()
             .map_or(0, |first| first.deliveries);
         // Processing a message may take the whole ack wait, during which its worker is silent.
-        let ack_wait = self.progress.waits().after(deliveries.max(1));
-        let patience = STALL_THRESHOLD.max(ack_wait.unwrap_or_default());
-        let silent = acked.min(now.since(self.activity.last_nak()));
+        let ack_wait = self.progress.ack_waits().after_delivery(deliveries.max(1));
+        let timeout = STALL_THRESHOLD.max(ack_wait.unwrap_or_default());
+        let since_response = since_ack.min(now.since(self.activity.last_nak()));
         let last_retry = self.activity.last_retry();
-        let is_overdue = last_retry == Some(Retry::AckWait)
+        let are_acks_overdue = last_retry == Some(RetryCause::AckWait)
             && self.progress.pending().redelivered() > 0
-            && silent >= patience;
-        let has_work = self.cursor.left() + self.deliverable_deferred() > 0
+            && since_response >= timeout;
+        let has_work = self.cursor.remaining() + self.deliverable_deferred_count() > 0
             || self.progress.pending().has_redeliveries();
         // Clients do not pull while they are processing messages.
-        let is_worked_on =
+        let is_being_processed =
             self.progress.pending().len() > self.progress.pending().redeliveries_len();
-        if has_work && !has_client && !is_worked_on && delivered.min(acked) >= patience {
+        if has_work
+            && !has_client
+            && !is_being_processed
+            && since_delivery.min(since_ack) >= timeout
+        {
             (!self.is_between_batches(now)).then_some(Stall::NoClient)
-        } else if has_work && is_window_closed && delivered.min(acked) >= patience {
+        } else if has_work && is_window_closed && since_delivery.min(since_ack) >= timeout {
             Some(Stall::FlowControl)
-        } else if has_work && self.is_full() && is_overdue {
+        } else if has_work && self.is_full() && are_acks_overdue {
             Some(Stall::AckPending)
         } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()
-            && self.is_beyond_retries(deliveries)
-            && acked >= STALL_THRESHOLD
+            && self.exceeds_planned_retries(deliveries)
+            && since_ack >= STALL_THRESHOLD
         {
             // Redeliveries are expected if the client asked for a delay, or if `max_deliver` will
             // end them.
-            let is_planned = last_retry == Some(Retry::DelayedNak) || self.config.max_deliver > 0;
+            let is_expected =
+                last_retry == Some(RetryCause::DelayedNak) || self.config.max_deliver > 0;
             Some(Stall::Redelivering {
                 deliveries,
-                is_planned,
+                is_expected,
             })
         } else {
             floor_stall
@@ -95,14 +101,15 @@ impl Consumer {
     fn is_between_batches(&self, now: Now) -> bool {
         let has_ever_delivered = self.progress.delivered().consumer_sequence > 0;
         let last_pull = self.activity.last_successful_pull(has_ever_delivered);
-        matches!(self.side, Side::Pull(_))
+        matches!(self.mode, DeliveryMode::Pull(_))
             && self.progress.pending().first().is_none()
             && last_pull.is_some_and(|at| now.since(at) < BATCH_INTERVAL_MAX)
     }
 
     /// Whether a delivery count exceeds both what is normal and what `backoff` plans for.
-    fn is_beyond_retries(&self, deliveries: u32) -> bool {
-        deliveries >= DELIVERIES_TO_STALL && deliveries as usize > self.progress.waits().steps.len()
+    fn exceeds_planned_retries(&self, deliveries: u32) -> bool {
+        deliveries >= STALL_DELIVERY_COUNT
+            && deliveries as usize > self.progress.ack_waits().backoff.len()
     }
 
     /// Detects a stuck ack floor. To keep acks cheap, the floor has no timestamp. Instead, its age
@@ -113,9 +120,10 @@ impl Consumer {
             self.first_pending_seen.set((first.sequence, now));
         }
         let deliveries = first.deliveries;
-        let is_failing = self.is_beyond_retries(deliveries)
+        let is_failing = self.exceeds_planned_retries(deliveries)
             && now.since(self.first_pending_seen.get().1) >= STALL_THRESHOLD;
-        (is_failing && !self.is_dead(first.sequence)).then_some(Stall::AckFloor { deliveries })
+        (is_failing && !self.is_dead_letter(first.sequence))
+            .then_some(Stall::AckFloor { deliveries })
     }
 
     /// Returns the message that holds back the ack floor.
@@ -125,29 +133,33 @@ impl Consumer {
 
     /// Iterates over the pending messages in stream order.
     pub fn pending_messages(&self, now: Now) -> impl Iterator<Item = PendingMessage> {
-        let awaits = |one: &Unacked| match one.ack_deadline(self.progress.waits()) {
-            _ if self.is_dead(one.sequence) => "dead_letter",
+        let awaits = |entry: &Unacked| match entry.ack_deadline(self.progress.ack_waits()) {
+            _ if self.is_dead_letter(entry.sequence) => "dead_letter",
             Some(_) => "ack",
-            None if one.is_due() => "client",
+            None if entry.is_due() => "client",
             None => "delay",
         };
         self.progress
             .pending()
             .iter()
-            .map(move |one| PendingMessage {
-                stream_seq: one.sequence,
-                consumer_seq: one.consumer_sequence,
-                deliveries: one.deliveries,
-                awaits: awaits(&one),
-                held_ms: one.held_for(now).as_millis(),
+            .map(move |entry| PendingMessage {
+                stream_seq: entry.sequence,
+                consumer_seq: entry.consumer_sequence,
+                deliveries: entry.deliveries,
+                awaits: awaits(&entry),
+                held_ms: entry.time_in_flight(now).as_millis(),
             })
     }
 
     /// Returns the age of the oldest message that is undelivered or unacked.
-    pub fn age_of_backlog(&self, log: &Log, time: Moment) -> Option<Duration> {
-        let next = (self.cursor.left() > 0).then(|| self.cursor.next());
-        let first = self.first_pending().into_iter().chain(next).min()?;
-        let stored_at = log.rough_time_from(first)?;
+    pub fn backlog_age(&self, log: &Log, time: Moment) -> Option<Duration> {
+        let first_undelivered = (self.cursor.remaining() > 0).then(|| self.cursor.next());
+        let first = self
+            .first_pending()
+            .into_iter()
+            .chain(first_undelivered)
+            .min()?;
+        let stored_at = log.approx_time_from(first)?;
         Some(Duration::from_nanos(time.wall.saturating_sub(stored_at)))
     }
 }

@@ -10,7 +10,7 @@ use trunkline_log::Sequence;
 
 /// The part of a pull request that was not delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unfilled {
+pub struct PullRemainder {
     pub messages: i64,
     pub bytes: i64,
 }
@@ -26,22 +26,22 @@ pub enum Status {
     FlowControl,
     BadRequest(String),
     NoMessages,
-    Timeout(Unfilled),
+    Timeout(PullRemainder),
     RequestsPending,
     PushBased,
     BatchTooLarge(i64),
-    ExpiresTooLate(Nanos),
-    BytesTooMany(i64),
+    ExpiresTooLarge(Nanos),
+    MaxBytesTooLarge(i64),
     TooManyWaiting,
-    MessageTooLarge(Unfilled),
-    BatchCompleted(Unfilled),
+    MessageTooLarge(PullRemainder),
+    BatchCompleted(PullRemainder),
     ConsumerDeleted,
     LeadershipChange,
-    ServerShutdown(Unfilled),
+    ServerShutdown(PullRemainder),
     RequiredApiLevel,
     /// The request's pin ID is no longer valid. A pin marks the one client that a consumer serves
     /// at a time.
-    WrongPin(Unfilled),
+    WrongPin(PullRemainder),
     /// The request has a pin ID, but another client is pinned.
     PinMismatch,
 }
@@ -63,22 +63,24 @@ impl Status {
             Status::BadRequest(_) | Status::RequiredApiLevel => ("bad_request", false),
             Status::PushBased => ("consumer_is_push_based", false),
             Status::BatchTooLarge(_) => ("max_batch", false),
-            Status::ExpiresTooLate(_) => ("max_expires", false),
-            Status::BytesTooMany(_) => ("max_bytes", false),
+            Status::ExpiresTooLarge(_) => ("max_expires", false),
+            Status::MaxBytesTooLarge(_) => ("max_bytes", false),
             Status::TooManyWaiting => ("max_waiting", false),
             // A pull with a byte limit ends this way whenever the next message does not fit.
             Status::MessageTooLarge(_) => ("message_exceeds_pull", true),
             Status::ConsumerDeleted => ("consumer_deleted", true),
             Status::WrongPin(_) | Status::PinMismatch => ("wrong_pin", true),
         };
-        Some(self.failure_as(Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected)))
+        Some(self.failure_with_reason(
+            Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected),
+        ))
     }
 
     #[cold]
-    fn failure_as(&self, reason: Reason) -> Failure {
-        let block = self.to_string();
-        let line = block.trim_start_matches("NATS/1.0 ").lines().next();
-        Failure::new(reason, line.unwrap_or_default().to_owned())
+    fn failure_with_reason(&self, reason: Reason) -> Failure {
+        let header_block = self.to_string();
+        let status_line = header_block.trim_start_matches("NATS/1.0 ").lines().next();
+        Failure::new(reason, status_line.unwrap_or_default().to_owned())
     }
 }
 
@@ -103,34 +105,36 @@ impl fmt::Display for Status {
             Status::FlowControl => f.write_str("100 FlowControl Request")?,
             Status::BadRequest(reason) => write!(f, "400 Bad Request - {reason}")?,
             Status::NoMessages => f.write_str("404 No Messages")?,
-            Status::Timeout(unfilled) => write!(f, "408 Request Timeout{unfilled}")?,
+            Status::Timeout(remainder) => write!(f, "408 Request Timeout{remainder}")?,
             Status::RequestsPending => f.write_str("408 Requests Pending")?,
             Status::PushBased => f.write_str("409 Consumer is push based")?,
             Status::BatchTooLarge(limit) => write!(f, "409 Exceeded MaxRequestBatch of {limit}")?,
-            Status::ExpiresTooLate(limit) => {
+            Status::ExpiresTooLarge(limit) => {
                 let limit = GoDuration(limit.duration());
                 write!(f, "409 Exceeded MaxRequestExpires of {limit}")?;
             }
-            Status::BytesTooMany(limit) => write!(f, "409 Exceeded MaxRequestMaxBytes of {limit}")?,
-            Status::TooManyWaiting => f.write_str("409 Exceeded MaxWaiting")?,
-            Status::MessageTooLarge(unfilled) => {
-                write!(f, "409 Message Size Exceeds MaxBytes{unfilled}")?;
+            Status::MaxBytesTooLarge(limit) => {
+                write!(f, "409 Exceeded MaxRequestMaxBytes of {limit}")?
             }
-            Status::BatchCompleted(unfilled) => write!(f, "409 Batch Completed{unfilled}")?,
+            Status::TooManyWaiting => f.write_str("409 Exceeded MaxWaiting")?,
+            Status::MessageTooLarge(remainder) => {
+                write!(f, "409 Message Size Exceeds MaxBytes{remainder}")?;
+            }
+            Status::BatchCompleted(remainder) => write!(f, "409 Batch Completed{remainder}")?,
             Status::ConsumerDeleted => f.write_str("409 Consumer Deleted")?,
             Status::LeadershipChange => f.write_str("409 Leadership Change")?,
-            Status::ServerShutdown(unfilled) => write!(f, "409 Server Shutdown{unfilled}")?,
+            Status::ServerShutdown(remainder) => write!(f, "409 Server Shutdown{remainder}")?,
             Status::RequiredApiLevel => f.write_str("412 Required Api Level")?,
-            Status::WrongPin(unfilled) => write!(f, "423 Nats-Wrong-Pin-Id{unfilled}")?,
+            Status::WrongPin(remainder) => write!(f, "423 Nats-Wrong-Pin-Id{remainder}")?,
             Status::PinMismatch => f.write_str("423 Nats-Pin-Id mismatch")?,
         }
         f.write_str("\r\n\r\n")
     }
 }
 
-impl fmt::Display for Unfilled {
+impl fmt::Display for PullRemainder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Unfilled { messages, bytes } = self;
+        let PullRemainder { messages, bytes } = self;
         write!(
             f,
             "\r\nNats-Pending-Messages: {messages}\r\nNats-Pending-Bytes: {bytes}"
@@ -145,7 +149,7 @@ mod tests {
     /// The expected blocks come from nats-server 2.15.1.
     #[test]
     fn blocks_are_nats_servers() {
-        let unfilled = Unfilled {
+        let remainder = PullRemainder {
             messages: 4,
             bytes: 676,
         };
@@ -161,19 +165,19 @@ mod tests {
                 "100 Idle Heartbeat\r\nNats-Last-Consumer: 6\r\nNats-Last-Stream: 7",
             ),
             (
-                Status::Timeout(unfilled),
+                Status::Timeout(remainder),
                 &format!("408 Request Timeout{rest}"),
             ),
             (
-                Status::MessageTooLarge(unfilled),
+                Status::MessageTooLarge(remainder),
                 &format!("409 Message Size Exceeds MaxBytes{rest}"),
             ),
             (
-                Status::BatchCompleted(unfilled),
+                Status::BatchCompleted(remainder),
                 &format!("409 Batch Completed{rest}"),
             ),
             (
-                Status::ExpiresTooLate(Nanos(60_500_000_000)),
+                Status::ExpiresTooLarge(Nanos(60_500_000_000)),
                 "409 Exceeded MaxRequestExpires of 1m0.5s",
             ),
             (

@@ -14,22 +14,22 @@ impl StreamView<'_> {
             && let Some((batch, reason)) = open.stream.intake().next_abandoned_batch()
         {
             let stream = open.stream.config().name.clone();
-            let abandoned = Reason::new(Outcome::GivenUp, "batch_abandoned");
+            let failure_reason = Reason::new(Outcome::Abandoned, "batch_abandoned");
             let text = format!("an atomic batch was abandoned ({reason:?})").to_lowercase();
-            let failure = Failure::new(abandoned, text).of_stream(&stream, "");
+            let failure = Failure::new(failure_reason, text).with_stream(&stream, "");
             self.context.responder.failures.add(failure);
             let advisory = Advisory::BatchAbandoned {
                 stream: &stream,
                 batch: &batch,
                 reason,
             };
-            self.context.responder.tell(&advisory, clients);
+            self.context.responder.publish_advisory(&advisory, clients);
         }
     }
 
     /// Publishes all of the stream's pending advisories: for batches, transfers, lost messages and
     /// consumer events.
-    pub(super) fn publish_consumer_advisories(&mut self, clients: &mut dyn Interest) {
+    pub(super) fn publish_stream_advisories(&mut self, clients: &mut dyn Interest) {
         self.publish_batch_advisories(clients);
         self.publish_transfer_advisories(clients);
         let losses = self
@@ -42,10 +42,10 @@ impl StreamView<'_> {
             let loss = &Loss::from(loss);
             self.context
                 .responder
-                .tell(&Advisory::MessagesLost { stream, loss }, clients);
+                .publish_advisory(&Advisory::MessagesLost { stream, loss }, clients);
         }
         while let Some(open) = self.slot.as_open_mut()
-            && let Some((name, event)) = open.stream.next_event()
+            && let Some((name, event)) = open.stream.poll_event()
         {
             let stream = open.stream.config().name.clone();
             let consumer = open.stream.consumers().get(&name);
@@ -53,25 +53,25 @@ impl StreamView<'_> {
             let failure = consumer.and_then(|it| event.failure(open.stream.config(), it.config()));
             if let Some(failure) = failure {
                 let failures = &mut self.context.responder.failures;
-                failures.add(failure.of_stream(&stream, &name));
+                failures.add(failure.with_stream(&stream, &name));
             }
             let is_new = matches!(event, Event::Created) && self.context.cluster.is_some();
-            if is_new && let Some(cluster) = &open.stream.replicas_of_consumer(&name) {
-                let elected = ClusterEvent::Leader {
+            if is_new && let Some(cluster) = &open.stream.consumer_cluster_info(&name) {
+                let leader_event = ClusterEvent::Leader {
                     stream: &stream,
                     consumer: Some(&name),
                     cluster,
                     is_lost: false,
                 };
-                self.context.announce(&elected, clients);
+                self.context.publish_cluster_event(&leader_event, clients);
             }
-            let advisory = Advisory::OfConsumer {
+            let advisory = Advisory::Consumer {
                 stream: &stream,
                 name: &name,
                 event: &event,
                 pause_until: pause_until.unwrap_or_default().time,
             };
-            self.context.responder.tell(&advisory, clients);
+            self.context.responder.publish_advisory(&advisory, clients);
         }
     }
 }

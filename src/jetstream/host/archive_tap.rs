@@ -5,15 +5,15 @@
 
 use super::JetStreamAccount;
 use super::context::HostContext;
-use super::slot::{State, StreamSlot};
-use crate::config::extensions::{ARCHIVE_KEY, switch};
+use super::slot::{SlotState, StreamSlot};
+use crate::config::extensions::{ARCHIVE_KEY, bool_setting};
 use crate::consumer::Moment;
 use crate::ids::StreamId;
 use crate::stream::Role;
-use trunkline_log::tap::{Chunk, TapError, TapRequest, TapState, TappedStream};
+use trunkline_log::tap::{TapChunk, TapError, TapRequest, TapState, TappedStream};
 
 /// Maximum number of streams examined in one call.
-const LISTED_MAX: usize = 256;
+const MAX_LIST_PAGE: usize = 256;
 
 impl JetStreamAccount {
     /// Lists the next page of streams in the order of their ids. Returns the id to continue after,
@@ -27,10 +27,12 @@ impl JetStreamAccount {
         let context = &mut self.host.context;
         out.append(&mut context.deleted_for_archive);
         let mut last = None;
-        for (id, key) in streams.by_id(after).take(LISTED_MAX) {
+        for (id, key) in streams.by_id(after).take(MAX_LIST_PAGE) {
             let slot = &streams[key];
-            let state = slot.tap_state().filter(|_| context.answers_for(slot));
-            out.extend(state.map(|state| context.tapped(slot, state)));
+            let state = slot
+                .tap_state()
+                .filter(|_| context.is_responsible_for(slot));
+            out.extend(state.map(|state| context.to_tapped_stream(slot, state)));
             last = Some(id);
         }
         last.filter(|_| streams.by_id(last).next().is_some())
@@ -40,21 +42,21 @@ impl JetStreamAccount {
     ///
     /// # Errors
     /// If the request cannot be answered now. A stream that is not loaded starts loading.
-    pub fn answer_tap(
+    pub fn handle_tap_request(
         &mut self,
         id: StreamId,
         request: TapRequest,
         time: Moment,
-    ) -> Result<Chunk, TapError> {
+    ) -> Result<TapChunk, TapError> {
         let host = &mut self.host;
         host.context.responder.time = time;
-        let key = host.streams.key_of(id).ok_or(TapError::Elsewhere)?;
+        let key = host.streams.key_of(id).ok_or(TapError::NotServedHere)?;
         let mut view = host.view(key);
         if view.slot.is_leaving || view.slot.is_switching() {
             return Err(TapError::Wait);
         }
-        if !view.context.answers_for(view.slot) {
-            return Err(TapError::Elsewhere);
+        if !view.context.is_responsible_for(view.slot) {
+            return Err(TapError::NotServedHere);
         }
         if request == TapRequest::Peek {
             return Ok(view.slot.unloaded().map(|it| it.peek()).unwrap_or_default());
@@ -63,22 +65,25 @@ impl JetStreamAccount {
             (request, view.slot.unloaded())
         {
             unloaded.archived.set(archived);
-            return Ok(Chunk::default());
+            return Ok(TapChunk::default());
         }
         match &mut view.slot.state {
-            State::Open(open) if open.stream.role() == Role::Leading => {
-                let answer = open.stream.answer_tap(request, time.wall);
+            SlotState::Open(open) if open.stream.role() == Role::Leading => {
+                let response = open.stream.handle_tap_request(request, time.wall);
                 view.touch();
-                answer
+                response
             }
-            State::Unloaded(_) => {
+            SlotState::Unloaded(_) => {
                 view.load();
                 Err(TapError::Wait)
             }
-            State::Loading(..) | State::Recovering(_) | State::Arriving(_) => Err(TapError::Wait),
-            State::Open(_) | State::Failed(_) | State::Deleting(_) | State::Deleted => {
-                Err(TapError::Elsewhere)
+            SlotState::Loading(..) | SlotState::Recovering(_) | SlotState::Arriving(_) => {
+                Err(TapError::Wait)
             }
+            SlotState::Open(_)
+            | SlotState::Failed(_)
+            | SlotState::Deleting(_)
+            | SlotState::Deleted => Err(TapError::NotServedHere),
         }
     }
 }
@@ -86,19 +91,19 @@ impl JetStreamAccount {
 impl HostContext {
     /// Records that a client has deleted the stream. Do not call this for a replica that merely
     /// leaves this server.
-    pub(super) fn note_deletion(&mut self, slot: &StreamSlot) {
+    pub(super) fn record_deletion(&mut self, slot: &StreamSlot) {
         if self.responder.server.limits.has_archive {
             self.deleted_for_archive
-                .push(self.tapped(slot, TapState::Deleted));
+                .push(self.to_tapped_stream(slot, TapState::Deleted));
         }
     }
 
-    fn answers_for(&self, slot: &StreamSlot) -> bool {
+    fn is_responsible_for(&self, slot: &StreamSlot) -> bool {
         self.cluster.is_none() || slot.is_serving
     }
 
-    fn tapped(&self, slot: &StreamSlot, state: TapState) -> TappedStream {
-        let ended = slot
+    fn to_tapped_stream(&self, slot: &StreamSlot, state: TapState) -> TappedStream {
+        let ended_stream = slot
             .as_open()
             .filter(|_| matches!(state, TapState::Excluded | TapState::Deleted));
         let created = match slot.as_open() {
@@ -111,7 +116,7 @@ impl HostContext {
             account: self.responder.account.to_string(),
             name: slot.name.clone(),
             state,
-            erasures: ended
+            erasures: ended_stream
                 .map(|it| it.stream.log().erasures())
                 .unwrap_or_default(),
         }
@@ -120,7 +125,7 @@ impl HostContext {
 
 impl StreamSlot {
     fn tap_state(&self) -> Option<TapState> {
-        if switch(&self.config()?.metadata, ARCHIVE_KEY) == Some(false) {
+        if bool_setting(&self.config()?.metadata, ARCHIVE_KEY) == Some(false) {
             return Some(TapState::Excluded);
         }
         Some(match self.as_open() {
@@ -128,7 +133,7 @@ impl StreamSlot {
             Some(open) => open.stream.tap_state(),
             None if self.is_arriving() => TapState::Changed(0),
             None if self.failure().is_some() => TapState::Offline,
-            None if self.unloaded().is_some_and(|it| !it.loads_at_once()) => TapState::Unloaded,
+            None if self.unloaded().is_some_and(|it| !it.loads_at_startup()) => TapState::Unloaded,
             None => TapState::Detached,
         })
     }

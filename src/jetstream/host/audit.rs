@@ -11,82 +11,82 @@ use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Pending requests that get an audit advisory when they are answered.
 #[derive(Debug, Default)]
-pub(super) struct Audits {
+pub(super) struct PendingAudits {
     /// Keyed by ticket number, so the first entry is the oldest.
-    reported: BTreeMap<u64, Audited>,
+    pending: BTreeMap<u64, AuditedRequest>,
     bytes: usize,
     /// The number of the last ticket.
-    last: u64,
+    last_ticket: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Audited {
+pub(super) struct AuditedRequest {
     pub(super) subject: String,
     pub(super) request: String,
     pub(super) client: ClientInfo,
 }
 
 /// Maximum memory for pending requests. Beyond it, the oldest ones get no audit advisory.
-const BYTES_MAX: usize = 8 << 20;
+const MAX_PENDING_BYTES: usize = 8 << 20;
 
 /// Memory overhead of a request, excluding its content.
-const REQUEST_BYTES: usize = 1000;
+const REQUEST_OVERHEAD_BYTES: usize = 1000;
 
 /// The prefix of a ticket. It is followed by the ticket's number and the reply subject. Subjects
 /// cannot contain spaces, and this prefix does, so no client can forge a ticket.
-pub(super) const TICKET: &[u8] = b"audit ";
+pub(super) const TICKET_PREFIX: &[u8] = b"audit ";
 /// Number of digits in a ticket's number.
-pub(super) const DIGITS: usize = 20;
+pub(super) const TICKET_DIGITS: usize = 20;
 
-impl Audited {
+impl AuditedRequest {
     fn bytes(&self) -> usize {
-        REQUEST_BYTES + self.subject.len() + self.request.len()
+        REQUEST_OVERHEAD_BYTES + self.subject.len() + self.request.len()
     }
 }
 
-impl Audits {
+impl PendingAudits {
     /// Whether any ticket has been issued.
-    pub(super) fn have_begun(&self) -> bool {
-        self.last > 0
+    pub(super) fn has_issued_tickets(&self) -> bool {
+        self.last_ticket > 0
     }
 
     /// Whether no audited request is pending.
-    pub(super) fn are_answered(&self) -> bool {
-        self.reported.is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
     }
 
     /// Records a request, and returns a ticket that contains `reply`.
-    pub(super) fn add(&mut self, audited: Audited, reply: &[u8]) -> Vec<u8> {
-        self.last += 1;
+    pub(super) fn add(&mut self, audited: AuditedRequest, reply: &[u8]) -> Vec<u8> {
+        self.last_ticket += 1;
         self.bytes += audited.bytes();
-        self.reported.insert(self.last, audited);
-        while self.bytes > BYTES_MAX
-            && let Some((_, oldest)) = self.reported.pop_first()
+        self.pending.insert(self.last_ticket, audited);
+        while self.bytes > MAX_PENDING_BYTES
+            && let Some((_, oldest)) = self.pending.pop_first()
         {
             self.bytes -= oldest.bytes();
         }
-        let number = format!("{:0DIGITS$}", self.last);
-        [TICKET, number.as_bytes(), reply].concat()
+        let number = format!("{:0TICKET_DIGITS$}", self.last_ticket);
+        [TICKET_PREFIX, number.as_bytes(), reply].concat()
     }
 
-    pub(super) fn take(&mut self, number: &[u8]) -> Option<Audited> {
-        let number = std::str::from_utf8(number).ok()?.parse().ok()?;
-        let audited = self.reported.remove(&number)?;
+    pub(super) fn take(&mut self, digits: &[u8]) -> Option<AuditedRequest> {
+        let digits = std::str::from_utf8(digits).ok()?.parse().ok()?;
+        let audited = self.pending.remove(&digits)?;
         self.bytes -= audited.bytes();
         Some(audited)
     }
 }
 
 /// Whether `subject` is a ticket rather than a plain reply subject.
-pub(super) fn is_ticket(to: &[u8]) -> bool {
-    to.starts_with(TICKET) && to.len() >= TICKET.len() + DIGITS
+pub(super) fn is_ticket(subject: &[u8]) -> bool {
+    subject.starts_with(TICKET_PREFIX) && subject.len() >= TICKET_PREFIX.len() + TICKET_DIGITS
 }
 
 /// Extracts the client's reply subject from a ticket. Returns any other subject unchanged.
-pub(super) fn reply_in(to: &[u8]) -> &[u8] {
-    if is_ticket(to) {
-        &to[TICKET.len() + DIGITS..]
+pub(super) fn strip_ticket(subject: &[u8]) -> &[u8] {
+    if is_ticket(subject) {
+        &subject[TICKET_PREFIX.len() + TICKET_DIGITS..]
     } else {
-        to
+        subject
     }
 }

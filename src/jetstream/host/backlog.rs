@@ -25,7 +25,7 @@ pub(super) struct QueuedMessage {
 pub(super) const BACKLOG_BYTES_MAX: usize = crate::admission::ACCOUNT_QUEUE_BYTES;
 
 /// Memory overhead of a message, excluding its content.
-const MESSAGE_BYTES: usize = 200;
+const MESSAGE_OVERHEAD_BYTES: usize = 200;
 
 impl<T> Default for Backlog<T> {
     fn default() -> Backlog<T> {
@@ -73,7 +73,7 @@ impl QueuedMessage {
         }
     }
 
-    pub(super) fn get(&self) -> Publication<'_> {
+    pub(super) fn as_publication(&self) -> Publication<'_> {
         let (subject, rest) = self.bytes.split_at(self.lengths[0]);
         let (reply, rest) = rest.split_at(self.lengths[1]);
         let (headers, payload) = rest.split_at(self.lengths[2]);
@@ -87,6 +87,6 @@ impl QueuedMessage {
 
     /// The memory that the message uses in a queue.
     pub(super) fn size(&self) -> usize {
-        MESSAGE_BYTES + self.bytes.len()
+        MESSAGE_OVERHEAD_BYTES + self.bytes.len()
     }
 }

@@ -14,7 +14,7 @@ use crate::capacity::Share;
 use crate::host::open_stream::OpenStream;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::Shortage;
+use trunkline_log::EvictionReason;
 
 #[derive(Debug)]
 pub(super) struct HostCache {
@@ -22,24 +22,24 @@ pub(super) struct HostCache {
     /// The bytes that the streams have cached. Reported to `share` in each call to `run`.
     bytes: u64,
     hits: u64,
-    holders: ReadyQueue,
+    eviction_queue: ReadyQueue,
     /// The bytes that the host must free.
-    excess: u64,
+    excess_bytes: u64,
     /// The cache's free space at the last check.
-    room: u64,
+    free_bytes: u64,
     /// Number of laps that have freed nothing since a stream was last active.
-    vain_laps: usize,
+    fruitless_laps: usize,
     /// Number of laps remaining in the current round.
-    round_laps: usize,
+    round_laps_left: usize,
     /// When the last round started, or when the first stream joined the queue.
-    round_at: Now,
+    round_started_at: Now,
 }
 
-const ROUND_EVERY: Duration = Duration::from_secs(10);
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval between rounds while the host holds too much but can free nothing. A round evicts the
 /// chunks that were read for clients that have gone.
-const ROUND_EVERY_WHEN_FULL: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(1);
 
 /// Number of laps that free everything evictable: one closes the log's tail or marks a chunk, and
 /// the next frees it. A third is needed because the first lap may already have been in progress.
@@ -47,20 +47,20 @@ const LAPS_TO_FREE: usize = 3;
 
 /// Maximum number of streams visited in one slice (a call to `run`), as long as they have little to
 /// free.
-const STREAMS_A_SLICE: usize = 8;
+const STREAMS_PER_SLICE: usize = 8;
 
 impl HostCache {
     pub(super) fn new(share: Share) -> HostCache {
         HostCache {
-            room: share.room(),
+            free_bytes: share.free_bytes(),
             share,
             bytes: 0,
             hits: 0,
-            holders: ReadyQueue::default(),
-            excess: 0,
-            vain_laps: 0,
-            round_laps: 0,
-            round_at: Now::NEVER,
+            eviction_queue: ReadyQueue::default(),
+            excess_bytes: 0,
+            fruitless_laps: 0,
+            round_laps_left: 0,
+            round_started_at: Now::NEVER,
         }
     }
 
@@ -76,102 +76,106 @@ impl HostCache {
     /// Updates the accounting for a stream that has been active.
     #[inline]
     pub(super) fn update(&mut self, key: u32, open: &mut OpenStream) {
-        self.count(key, open);
-        self.vain_laps = 0;
+        self.recount(key, open);
+        self.fruitless_laps = 0;
         let log = open.stream.log_mut();
         self.hits += log.cache().take_hits();
-        let taken_since = self.bytes.saturating_sub(self.share.bytes());
-        log.cache().set_room(self.room.saturating_sub(taken_since));
+        let unreported_bytes = self.bytes.saturating_sub(self.share.bytes());
+        log.cache()
+            .set_free_space(self.free_bytes.saturating_sub(unreported_bytes));
     }
 
-    fn count(&mut self, key: u32, open: &mut OpenStream) {
+    fn recount(&mut self, key: u32, open: &mut OpenStream) {
         let bytes = open.stream.log().files().cache_bytes();
-        self.bytes = self.bytes - open.cached + bytes;
-        open.cached = bytes;
+        self.bytes = self.bytes - open.cached_bytes + bytes;
+        open.cached_bytes = bytes;
         if bytes > 0 {
-            self.holders.add(key);
+            self.eviction_queue.push(key);
         }
     }
 
     /// Removes a stream from the accounting.
-    pub(super) fn forget(&mut self, key: u32, open: &OpenStream) {
-        self.bytes -= open.cached;
-        self.holders.remove(key);
+    pub(super) fn remove(&mut self, key: u32, open: &OpenStream) {
+        self.bytes -= open.cached_bytes;
+        self.eviction_queue.remove(key);
     }
 
     /// Runs one slice of the eviction that is due.
     pub(super) fn run(&mut self, streams: &mut StreamTable, now: Now) {
-        self.settle();
-        if self.round_laps == 0 && self.next_round() <= now {
-            self.round_laps = self.holders.len();
-            self.round_at = now;
+        self.sync_share();
+        if self.round_laps_left == 0 && self.next_round_at() <= now {
+            self.round_laps_left = self.eviction_queue.len();
+            self.round_started_at = now;
         }
-        for _ in 0..STREAMS_A_SLICE {
-            let shortage = match (self.round_laps, self.can_free()) {
+        for _ in 0..STREAMS_PER_SLICE {
+            let reason = match (self.round_laps_left, self.can_free()) {
                 (0, false) => break,
-                (0, true) => Shortage::Bytes(self.excess),
-                _ => Shortage::None,
+                (0, true) => EvictionReason::NeedBytes(self.excess_bytes),
+                _ => EvictionReason::Periodic,
             };
-            if !self.visit_first(streams, shortage) {
+            if !self.evict_from_first(streams, reason) {
                 break;
             }
         }
-        self.settle();
-        self.round_at = if self.holders.is_empty() {
+        self.sync_share();
+        self.round_started_at = if self.eviction_queue.is_empty() {
             Now::NEVER
         } else {
-            self.round_at.min(now)
+            self.round_started_at.min(now)
         };
     }
 
     /// Continues the lap of the first stream. Returns whether the lap is complete.
-    fn visit_first(&mut self, streams: &mut StreamTable, shortage: Shortage) -> bool {
-        let first = self.holders.first();
+    fn evict_from_first(&mut self, streams: &mut StreamTable, reason: EvictionReason) -> bool {
+        let first = self.eviction_queue.first();
         let Some((key, open)) = first.and_then(|key| Some((key, streams[key].as_open_mut()?)))
         else {
-            self.round_laps = 0;
+            self.round_laps_left = 0;
             return false;
         };
-        let before = self.bytes;
-        let is_over = open.stream.log_mut().cache().free(shortage);
-        if is_over {
-            self.holders.take();
-            self.round_laps = self.round_laps.saturating_sub(1);
-            self.vain_laps += 1;
+        let bytes_before = self.bytes;
+        let is_lap_done = open.stream.log_mut().cache().evict(reason);
+        if is_lap_done {
+            self.eviction_queue.pop();
+            self.round_laps_left = self.round_laps_left.saturating_sub(1);
+            self.fruitless_laps += 1;
         }
-        self.count(key, open);
-        if self.bytes < before || shortage == Shortage::None {
-            self.excess = self
-                .excess
-                .saturating_sub(before.saturating_sub(self.bytes));
-            self.vain_laps = 0;
+        self.recount(key, open);
+        if self.bytes < bytes_before || reason == EvictionReason::Periodic {
+            self.excess_bytes = self
+                .excess_bytes
+                .saturating_sub(bytes_before.saturating_sub(self.bytes));
+            self.fruitless_laps = 0;
         }
-        is_over
+        is_lap_done
     }
 
-    fn settle(&mut self) {
+    fn sync_share(&mut self) {
         self.share.set_bytes(self.bytes);
-        (self.excess, self.room) = (self.share.excess(), self.share.room());
+        (self.excess_bytes, self.free_bytes) = (self.share.excess(), self.share.free_bytes());
     }
 
     fn can_free(&self) -> bool {
-        self.excess > 0 && self.vain_laps < LAPS_TO_FREE * self.holders.len()
+        self.excess_bytes > 0 && self.fruitless_laps < LAPS_TO_FREE * self.eviction_queue.len()
     }
 
-    fn next_round(&self) -> Now {
-        match (self.round_at, self.excess > 0 && !self.can_free()) {
+    fn next_round_at(&self) -> Now {
+        match (
+            self.round_started_at,
+            self.excess_bytes > 0 && !self.can_free(),
+        ) {
             (Now::NEVER, _) => Now::NEVER,
-            (last, true) => last.after(ROUND_EVERY_WHEN_FULL),
-            (last, false) => last.after(ROUND_EVERY),
+            (last, true) => last.after(ROUND_INTERVAL_WHEN_FULL),
+            (last, false) => last.after(ROUND_INTERVAL),
         }
     }
 
     /// The next time at which [`HostCache::run`] has work.
-    pub(super) fn next_time(&self) -> Now {
-        if self.round_laps > 0 || self.can_free() || self.bytes != self.share.bytes() {
+    pub(super) fn next_deadline(&self) -> Now {
+        if self.round_laps_left > 0 || self.can_free() || self.bytes != self.share.bytes() {
             Now::ZERO
         } else {
-            self.next_round()
+            self.next_round_at()
         }
     }
 }

@@ -26,16 +26,16 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Position;
 
-const DELAY_MAX: Duration = Duration::from_millis(20);
+const MAX_DELAY: Duration = Duration::from_millis(20);
 /// A round with more messages than this is not delayed. So many messages come from clients with
 /// several publishes in flight, or from clients that keep the server busy during an fsync.
-const MESSAGES_MAX: usize = 256;
+const MAX_ROUND_MESSAGES: usize = 256;
 /// A round with more streams than this is not delayed, because so many streams also keep the server
 /// busy during an fsync.
-const STREAMS_MAX: usize = 32;
+const MAX_ROUND_STREAMS: usize = 32;
 /// Minimum number of acks that makes a round a *group*. A group waits longer, and the wait succeeds
 /// if most of its clients publish again. With fewer acks, that happens by chance too often.
-const GROUP_MIN: usize = 4;
+const MIN_GROUP_SIZE: usize = 4;
 /// Additional wait for a group, capped at two fsync times. Each write also costs several wake-ups
 /// on the cores that the clients' messages need, which matters when the fsync is short.
 const GROUP_EXTRA_WAIT: Duration = Duration::from_micros(160);
@@ -45,26 +45,26 @@ const PENALTY_MAX: u32 = 9;
 #[derive(Debug, Default)]
 pub(super) struct CommitDelay {
     /// The streams that are waiting for the next round, and their number of messages.
-    held: Vec<StreamId>,
-    messages: usize,
+    held_streams: Vec<StreamId>,
+    held_messages: usize,
     /// Number of held messages that arrived while an fsync was in flight.
-    late: usize,
+    late_messages: usize,
     /// Whether any held message was actually delayed.
     has_delayed: bool,
     /// The streams in the round being synced, each with its end position.
-    flushing: Vec<(StreamId, Position)>,
-    begun_at: Now,
+    syncing: Vec<(StreamId, Position)>,
+    round_started_at: Now,
     /// Number of acks that the last round sent.
-    answered: usize,
+    acks_sent: usize,
     /// Number of those acks that no new message has followed yet.
-    missing: usize,
+    missing_clients: usize,
     /// The time by which the next round must start.
     deadline: Now,
     /// Moving average of a round's duration.
-    flush_time: Duration,
+    sync_time: Duration,
     /// The next wasted wait disables the delay for about 2 to the power of `penalty` fsync times.
     penalty: u32,
-    paused_until: Now,
+    disabled_until: Now,
     /// The next round is the first after the delay was disabled, so the clients still alternate in
     /// two sets.
     is_probing: bool,
@@ -74,35 +74,35 @@ impl CommitDelay {
     /// Records that a stream has accepted `count` messages whose acknowledgements wait for an
     /// fsync.
     #[inline]
-    pub(super) fn note_messages(&mut self, stream: StreamId, count: usize, now: Now) {
-        if now < self.paused_until || self.is_crowded() {
+    pub(super) fn record_messages(&mut self, stream: StreamId, count: usize, now: Now) {
+        if now < self.disabled_until || self.is_oversized() {
             return;
         }
-        if !self.holds(stream) {
-            self.held.push(stream);
+        if !self.is_holding(stream) {
+            self.held_streams.push(stream);
         }
-        self.messages += count;
-        if self.flushing.is_empty() {
-            self.missing = self.missing.saturating_sub(count);
+        self.held_messages += count;
+        if self.syncing.is_empty() {
+            self.missing_clients = self.missing_clients.saturating_sub(count);
         } else {
-            self.late += count;
+            self.late_messages += count;
         }
     }
 
     #[inline]
-    fn is_crowded(&self) -> bool {
-        self.messages > MESSAGES_MAX || self.held.len() > STREAMS_MAX
+    fn is_oversized(&self) -> bool {
+        self.held_messages > MAX_ROUND_MESSAGES || self.held_streams.len() > MAX_ROUND_STREAMS
     }
 
     /// Whether a stream's changes are held for the next round.
     #[inline]
-    pub(super) fn holds(&self, stream: StreamId) -> bool {
-        self.held.contains(&stream)
+    pub(super) fn is_holding(&self, stream: StreamId) -> bool {
+        self.held_streams.contains(&stream)
     }
 
     #[inline]
-    pub(super) fn next_time(&self) -> Now {
-        if self.held.is_empty() {
+    pub(super) fn next_deadline(&self) -> Now {
+        if self.held_streams.is_empty() {
             Now::NEVER
         } else {
             self.deadline
@@ -112,85 +112,89 @@ impl CommitDelay {
     /// Starts the next round, if it is due. `release` lets a stream commit, and returns its end
     /// position.
     #[inline]
-    pub(super) fn begin_round(
+    pub(super) fn start_round(
         &mut self,
         now: Now,
         mut release: impl FnMut(StreamId) -> Option<Position>,
     ) {
-        if self.held.is_empty() {
+        if self.held_streams.is_empty() {
             return;
         }
-        let is_complete = self.flushing.is_empty() && self.missing == 0;
-        let is_crowded = self.is_crowded();
-        if !is_complete && !is_crowded && now < self.deadline {
+        let is_complete = self.syncing.is_empty() && self.missing_clients == 0;
+        let is_oversized = self.is_oversized();
+        if !is_complete && !is_oversized && now < self.deadline {
             self.has_delayed = true;
             return;
         }
-        let is_in_vain = is_crowded || self.has_delayed && !self.has_wait_paid();
-        self.is_probing = is_in_vain;
-        if is_in_vain {
-            self.paused_until = now.after(self.flush_time * ((1 << self.penalty) - 1));
+        let was_wasted = is_oversized || self.has_delayed && !self.was_wait_useful();
+        self.is_probing = was_wasted;
+        if was_wasted {
+            self.disabled_until = now.after(self.sync_time * ((1 << self.penalty) - 1));
             self.penalty = PENALTY_MAX.min(self.penalty + 2);
         } else if self.has_delayed {
             self.penalty = self.penalty.saturating_sub(1);
         }
         let ends = self
-            .held
+            .held_streams
             .drain(..)
-            .filter_map(|it| Some((it, release(it)?)));
+            .filter_map(|stream| Some((stream, release(stream)?)));
         // If the previous round is still syncing, keep tracking it instead of the new one, so that
         // its fsync time can be measured.
-        if !self.flushing.is_empty() && now.since(self.begun_at) < 4 * DELAY_MAX {
+        if !self.syncing.is_empty() && now.since(self.round_started_at) < 4 * MAX_DELAY {
             ends.for_each(drop);
         } else {
-            self.flushing.clear();
-            self.flushing.extend(ends);
-            self.begun_at = now;
-            self.answered = self.messages;
-            self.missing = self.messages;
-            self.deadline = now.after(DELAY_MAX.min(3 * self.flush_time));
+            self.syncing.clear();
+            self.syncing.extend(ends);
+            self.round_started_at = now;
+            self.acks_sent = self.held_messages;
+            self.missing_clients = self.held_messages;
+            self.deadline = now.after(MAX_DELAY.min(3 * self.sync_time));
         }
-        self.messages = 0;
-        self.late = 0;
+        self.held_messages = 0;
+        self.late_messages = 0;
         self.has_delayed = false;
     }
 
     /// Whether this round's messages look like the acknowledged clients coming back.
-    fn has_wait_paid(&self) -> bool {
-        if !self.flushing.is_empty() {
+    fn was_wait_useful(&self) -> bool {
+        if !self.syncing.is_empty() {
             return false;
         }
-        if self.missing == 0 && self.answered < GROUP_MIN {
+        if self.missing_clients == 0 && self.acks_sent < MIN_GROUP_SIZE {
             return true;
         }
-        let returned = self.messages - self.late;
-        let late_max = if self.is_probing {
+        let returned = self.held_messages - self.late_messages;
+        let max_late = if self.is_probing {
             returned
         } else {
-            returned / GROUP_MIN
+            returned / MIN_GROUP_SIZE
         };
-        2 * self.missing < self.answered && self.late <= late_max
+        2 * self.missing_clients < self.acks_sent && self.late_messages <= max_late
     }
 
     /// Ends the round if all of its streams are durable.
     #[inline]
-    pub(super) fn end_round(&mut self, now: Now, is_durable: impl Fn(StreamId, Position) -> bool) {
-        if self.flushing.is_empty() {
+    pub(super) fn finish_round(
+        &mut self,
+        now: Now,
+        is_durable: impl Fn(StreamId, Position) -> bool,
+    ) {
+        if self.syncing.is_empty() {
             return;
         }
         while self
-            .flushing
-            .pop_if(|(it, end)| is_durable(*it, *end))
+            .syncing
+            .pop_if(|(stream, end)| is_durable(*stream, *end))
             .is_some()
         {}
-        if self.flushing.is_empty() {
-            let took = now.since(self.begun_at).min(DELAY_MAX);
-            self.flush_time = (7 * self.flush_time + took) / 8;
+        if self.syncing.is_empty() {
+            let elapsed = now.since(self.round_started_at).min(MAX_DELAY);
+            self.sync_time = (7 * self.sync_time + elapsed) / 8;
             // If the wait took a whole fsync time, two alternating sets of clients would be just as
             // fast.
-            let mut wait = self.flush_time * 3 / 4;
-            if self.answered >= GROUP_MIN {
-                wait += GROUP_EXTRA_WAIT.min(2 * self.flush_time);
+            let mut wait = self.sync_time * 3 / 4;
+            if self.acks_sent >= MIN_GROUP_SIZE {
+                wait += GROUP_EXTRA_WAIT.min(2 * self.sync_time);
             }
             self.deadline = now.after(wait);
         }
@@ -225,9 +229,9 @@ mod tests {
         for step in 0..FLUSHES * flush {
             let now = Now::from_duration(Duration::from_micros(10 * step));
             while times.pop_if(|at| *at <= step).is_some() {
-                log.skip();
+                log.skip_one();
                 open.push(step);
-                delay.note_messages(stream, 1, now);
+                delay.record_messages(stream, 1, now);
             }
             if step == done_at {
                 durable = submitted;
@@ -239,9 +243,9 @@ mod tests {
                     times.sort_unstable_by(|a, b| b.cmp(a));
                 }
             }
-            delay.begin_round(now, |_| Some(log.end()));
-            delay.end_round(now, |_, end| end <= durable);
-            if out.is_empty() && !(has_delay && delay.holds(stream)) {
+            delay.start_round(now, |_| Some(log.end()));
+            delay.finish_round(now, |_, end| end <= durable);
+            if out.is_empty() && !(has_delay && delay.is_holding(stream)) {
                 out = std::mem::take(&mut open);
                 submitted = log.end();
                 done_at = step + flush;
@@ -260,7 +264,7 @@ mod tests {
     #[test]
     fn a_group_is_gathered_on_a_fast_disk() {
         let mut delay = CommitDelay {
-            flush_time: Duration::from_micros(10 * FAST),
+            sync_time: Duration::from_micros(10 * FAST),
             ..CommitDelay::default()
         };
         let end = Log::in_memory(1, 1).end();
@@ -268,14 +272,18 @@ mod tests {
         for round in 0..100 {
             for client in 0..8 {
                 now = now.after(Duration::from_micros(25));
-                delay.note_messages(StreamId(1), 1, now);
+                delay.record_messages(StreamId(1), 1, now);
                 if round > 0 || client == 7 {
-                    delay.begin_round(now, |_| Some(end));
+                    delay.start_round(now, |_| Some(end));
                 }
-                assert_eq!(delay.holds(StreamId(1)), client < 7, "in round {round}");
+                assert_eq!(
+                    delay.is_holding(StreamId(1)),
+                    client < 7,
+                    "in round {round}"
+                );
             }
             now = now.after(Duration::from_micros(10 * FAST));
-            delay.end_round(now, |_, _| true);
+            delay.finish_round(now, |_, _| true);
         }
     }
 

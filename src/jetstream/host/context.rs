@@ -5,18 +5,18 @@
 //! account's limits across its servers, and its hosts do not report to a frontend (the part that
 //! takes an account's API requests).
 
-use super::FIRST_OF_HOST;
+use super::FIRST_HOST_INTEREST;
 use super::commit_delay::CommitDelay;
 use super::deletions::Deletions;
-use super::interests::{Interests, Role};
-use super::messages::ToFront;
+use super::interests::{Interests, SubscriptionRole};
+use super::messages::ToFrontend;
 use super::open_stream::OpenStream;
-use super::refusals::Refusals;
+use super::refusals::Rejections;
 use super::replica::ClusterContext;
 use super::responder::Responder;
 use super::scheduler::Scheduler;
 use super::slot::StreamSlot;
-use super::survey::Survey;
+use super::stats::StatsRequest;
 use super::usage::Usage;
 use crate::api::Server;
 use crate::config::AccountLimits;
@@ -31,9 +31,9 @@ use trunkline_log::tap::TappedStream;
 #[derive(Debug)]
 pub(super) struct HostContext {
     pub(super) responder: Responder,
-    pub(super) interests: Interests<(u32, Role)>,
+    pub(super) interests: Interests<(u32, SubscriptionRole)>,
     /// Messages for the frontend.
-    pub(super) outbox: VecDeque<ToFront>,
+    pub(super) outbox: VecDeque<ToFrontend>,
     /// Outgoing messages of feeds (mirrors and sources) and transfers (backups and restores).
     pub(super) outbound: VecDeque<OutboundMessage>,
     pub(super) services: Services,
@@ -41,10 +41,10 @@ pub(super) struct HostContext {
     /// Generates keys that are never visible to clients.
     pub(super) rng: Rng,
     pub(super) usage: Usage,
-    pub(super) refusals: Refusals,
+    pub(super) rejections: Rejections,
     pub(super) scheduler: Scheduler,
     pub(super) commit_delay: CommitDelay,
-    pub(super) start: Start,
+    pub(super) startup: StartupLoads,
     pub(super) deletions: Deletions,
     /// The deleted streams that the archive has not listed yet.
     pub(super) deleted_for_archive: Vec<TappedStream>,
@@ -56,13 +56,13 @@ pub(super) struct HostContext {
 
 /// The streams that are loaded at server startup.
 #[derive(Debug, Default)]
-pub(super) struct Start {
+pub(super) struct StartupLoads {
     /// The streams waiting for their turn to load.
     pub(super) waiting: VecDeque<StreamId>,
     /// The number of streams that are loading and not open yet.
-    pub(super) loading: usize,
+    pub(super) loading_count: usize,
     /// List requests that are waiting for these streams.
-    pub(super) surveys: Vec<Survey>,
+    pub(super) list_requests: Vec<StatsRequest>,
 }
 
 impl HostContext {
@@ -76,16 +76,16 @@ impl HostContext {
         HostContext {
             usage: Usage::new(&limits, Arc::default(), Arc::clone(&server.capacity)),
             responder: Responder::new(account, server, rng.next_u64()),
-            interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
+            interests: Interests::new(FIRST_HOST_INTEREST, rng.next_u64()),
             outbox: VecDeque::new(),
             outbound: VecDeque::new(),
             services: Services::NONE,
             limits,
             rng,
-            refusals: Refusals::default(),
+            rejections: Rejections::default(),
             scheduler: Scheduler::default(),
             commit_delay: CommitDelay::default(),
-            start: Start::default(),
+            startup: StartupLoads::default(),
             deletions: Deletions::default(),
             deleted_for_archive: Vec::new(),
             damaged: BTreeSet::new(),
@@ -107,7 +107,7 @@ impl HostContext {
         self.interests.shrink();
         self.outbox.shrink_to_fit();
         self.outbound.shrink_to_fit();
-        self.scheduler.orders.shrink_to_fit();
+        self.scheduler.file_ops.shrink_to_fit();
         self.scheduler.wal_requests.shrink_to_fit();
         self.deletions.logs.shrink_to_fit();
         self.deletions.consumers.shrink_to_fit();
@@ -119,17 +119,17 @@ impl HostContext {
     /// The quota for `message`, or, if `message` is `None`, for messages that the stream generates
     /// itself.
     #[inline]
-    pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
-        let mut room = self.usage.room(open, message);
+    pub(super) fn quota(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
+        let mut quota = self.usage.quota(open, message);
         if let Some(cluster) = &self.cluster {
-            room.account = cluster.room(&self.limits, open.stream.config());
+            quota.account = cluster.available_bytes(&self.limits, open.stream.config());
         }
         if let Some(claim) = &open.claim {
-            let majority = claim.majority_room(open.stream.log().bytes());
-            room.server = room.server.min(majority.store);
-            room.disks = majority.disk;
+            let majority_quota = claim.majority_free_space(open.stream.log().bytes());
+            quota.server = quota.server.min(majority_quota.store);
+            quota.disks = majority_quota.disk;
         }
-        room
+        quota
     }
 
     /// Recounts a stream's usage against its account's cluster-wide limits.
@@ -142,7 +142,7 @@ impl HostContext {
 
     /// Queues a message for the frontend. In a cluster, the catalog needs none of these messages,
     /// so they are dropped.
-    pub(super) fn send_to_front(&mut self, message: ToFront) {
+    pub(super) fn send_to_frontend(&mut self, message: ToFrontend) {
         if self.cluster.is_none() {
             self.outbox.push_back(message);
         }

@@ -2,8 +2,8 @@
 //! *Control path.*
 
 use super::responder::Responder;
-use crate::answers::Answers;
-use crate::stream::{Consumers, REVIEWS_MAX, error_in_place_of, error_of_unwritten};
+use crate::answers::ResponseQueue;
+use crate::stream::{Consumers, MAX_STALL_CHECKS, replace_with_error, write_failure_error};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -14,28 +14,28 @@ use trunkline_log::{FileError, FileOp, Log};
 pub(super) struct Deleting {
     pub(super) log: Log,
     /// The stream's unsent responses, mainly to clients that published before the deletion.
-    pub(super) answers: [Answers; 2],
+    pub(super) responses: [ResponseQueue; 2],
     pub(super) deletion_reply: DeletionReply,
     /// When to retry the removal, if it has failed.
     pub(super) retry_at: Option<Now>,
     /// The number of failed removal attempts.
-    pub(super) failures: u8,
+    pub(super) failure_count: u8,
 }
 
 /// The response to the client that deleted a stream.
 #[derive(Debug, Default)]
 pub(super) struct DeletionReply {
-    pub(super) to: Box<[u8]>,
+    pub(super) subject: Box<[u8]>,
     pub(super) payload: Vec<u8>,
     /// The response is already an error, so it need not be replaced by one.
-    pub(super) is_refusal: bool,
+    pub(super) is_error: bool,
 }
 
 /// The deleted streams of an account on this shard that are not completely gone yet.
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
     /// The streams whose files are being removed.
-    pub(super) keys: BTreeSet<u32>,
+    pub(super) stream_keys: BTreeSet<u32>,
     /// The logs and consumers of deleted streams. `free_step` frees their memory a little at a
     /// time.
     pub(super) logs: Vec<Log>,
@@ -43,42 +43,42 @@ pub(super) struct Deletions {
 }
 
 /// Time that a file system gets to recover before a retry.
-pub(super) const RETRY_AFTER: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Deleting {
-    pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
-        self.log.take_orders(orders);
+    pub(super) fn take_file_ops(&mut self, ops: &mut Vec<FileOp>) {
+        self.log.take_requests(ops);
     }
 
     /// Records a failed removal attempt. Requests that have waited long enough get an error, as
     /// they would from a stream whose writes fail. They get no second response if the removal
     /// succeeds later.
-    pub(super) fn note_failure(&mut self, obstacle: FileError, responder: &mut Responder) {
-        let error = error_of_unwritten(obstacle);
+    pub(super) fn record_failure(&mut self, file_error: FileError, responder: &mut Responder) {
+        let error = write_failure_error(file_error);
         let durable = self.log.durable();
-        for answers in &mut self.answers {
-            while let Some(answer) = answers.pop(durable) {
-                responder.answer(answer.to, answer.headers, answer.payload);
+        for responses in &mut self.responses {
+            while let Some(response) = responses.pop(durable) {
+                responder.respond(response.subject, response.headers, response.payload);
             }
-            answers.review(durable, |answer, is_report| {
+            responses.expire_waits(durable, |response, is_report| {
                 if is_report {
-                    responder.answer(answer.to, answer.headers, answer.payload)
+                    responder.respond(response.subject, response.headers, response.payload)
                 } else {
-                    let payload = error_in_place_of(answer.payload, &error);
-                    responder.answer(answer.to, b"", &payload);
+                    let payload = replace_with_error(response.payload, &error);
+                    responder.respond(response.subject, b"", &payload);
                 }
             });
         }
-        self.failures = self.failures.saturating_add(1);
+        self.failure_count = self.failure_count.saturating_add(1);
         // The client that deleted the stream has waited long enough, so it gets an error too.
-        if self.failures == REVIEWS_MAX {
+        if self.failure_count == MAX_STALL_CHECKS {
             let deletion_reply = std::mem::take(&mut self.deletion_reply);
-            let payload = if deletion_reply.is_refusal {
+            let payload = if deletion_reply.is_error {
                 deletion_reply.payload
             } else {
-                error_in_place_of(&deletion_reply.payload, &error)
+                replace_with_error(&deletion_reply.payload, &error)
             };
-            responder.answer(&deletion_reply.to, b"", &payload);
+            responder.respond(&deletion_reply.subject, b"", &payload);
         }
     }
 }
@@ -98,8 +98,8 @@ impl Deletions {
         self.consumers.push(consumers);
     }
 
-    pub(super) fn free_some(&mut self) {
+    pub(super) fn free_step(&mut self) {
         self.logs.pop_if(Log::free_some);
-        self.consumers.pop_if(Consumers::free_some);
+        self.consumers.pop_if(Consumers::free_step);
     }
 }

@@ -7,10 +7,10 @@ use crate::json::Time;
 use crate::stream::Stream;
 use serde::Serialize;
 use std::collections::BTreeSet;
-use trunkline_base::limits::SURVEYED_RECORDS;
+use trunkline_base::limits::MONITOR_RECORDS_PER_TURN;
 
 /// Maximum number of pending messages, and of inboxes, listed for one consumer.
-const LISTED_MAX: usize = 50;
+const MAX_LISTED: usize = 50;
 /// Maximum length of a listed inbox. Longer ones are omitted, because the list is passed in a URL.
 const INBOX_BYTES_MAX: usize = 256;
 
@@ -37,14 +37,14 @@ pub struct StoredSubject {
 impl JetStreamAccount {
     /// Returns the consumer's work in flight, or `None` unless the consumer runs here.
     pub fn in_flight(&self, stream: &str, consumer: &str, time: Moment) -> Option<InFlight> {
-        let consumer = self.open_stream_named(stream)?.consumers().get(consumer)?;
+        let consumer = self.find_open_stream(stream)?.consumers().get(consumer)?;
         let mut inboxes = BTreeSet::new();
         visit_inboxes(consumer, |inbox| {
-            if inboxes.len() < LISTED_MAX && inbox.len() <= INBOX_BYTES_MAX {
+            if inboxes.len() < MAX_LISTED && inbox.len() <= INBOX_BYTES_MAX {
                 inboxes.insert(String::from_utf8_lossy(inbox).into_owned());
             }
         });
-        let messages = consumer.pending_messages(time.now).take(LISTED_MAX);
+        let messages = consumer.pending_messages(time.now).take(MAX_LISTED);
         Some(InFlight {
             messages: messages.collect(),
             inboxes,
@@ -53,24 +53,24 @@ impl JetStreamAccount {
 
     /// Calls `visit` with each subject on which a client is waiting for the consumer's messages.
     pub fn visit_inboxes(&self, stream: &str, consumer: &str, visit: impl FnMut(&[u8])) {
-        let stream = self.open_stream_named(stream);
+        let stream = self.find_open_stream(stream);
         if let Some(consumer) = stream.and_then(|stream| stream.consumers().get(consumer)) {
             visit_inboxes(consumer, visit);
         }
     }
 
     /// One page of the names of a stream's local consumers, starting after `after`. A page with
-    /// fewer than `SURVEYED_RECORDS` names is the last.
+    /// fewer than `MONITOR_RECORDS_PER_TURN` names is the last.
     pub fn running_consumers<'a>(&'a self, stream: &str, after: &'a str) -> Vec<&'a str> {
-        let stream = self.open_stream_named(stream).into_iter();
+        let stream = self.find_open_stream(stream).into_iter();
         let names = stream.flat_map(|stream| stream.consumers().names_after(after));
-        names.take(SURVEYED_RECORDS).collect()
+        names.take(MONITOR_RECORDS_PER_TURN).collect()
     }
 
     /// Summarizes the stream's messages on `subject`. Returns `None` if the stream is not here, or
     /// has no message on this subject.
     pub fn stored_subject(&self, stream: &str, subject: &str) -> Option<StoredSubject> {
-        let slot = &self.host.streams[self.host.streams.key_named(stream)?];
+        let slot = &self.host.streams[self.host.streams.key_by_name(stream)?];
         let Some(open) = slot.as_open() else {
             let state = slot.unloaded()?.state();
             return (state.messages > 0).then_some(StoredSubject {
@@ -87,15 +87,15 @@ impl JetStreamAccount {
         Some(StoredSubject {
             messages: state.count,
             last_seq: state.last,
-            oldest: Time::since_epoch(log.rough_time_from(state.earliest())?),
-            newest: Time::since_epoch(log.rough_time_from(state.last)?),
+            oldest: Time::since_epoch(log.approx_time_from(state.first_lower_bound())?),
+            newest: Time::since_epoch(log.approx_time_from(state.last)?),
             is_exact: true,
         })
     }
 
-    fn open_stream_named(&self, name: &str) -> Option<&Stream> {
+    fn find_open_stream(&self, name: &str) -> Option<&Stream> {
         let streams = &self.host.streams;
-        Some(&streams[streams.key_named(name)?].as_open()?.stream)
+        Some(&streams[streams.key_by_name(name)?].as_open()?.stream)
     }
 }
 

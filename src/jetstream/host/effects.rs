@@ -3,13 +3,13 @@
 //! *effect* is an action that this work asks for, such as subscribing or sending a message. *Hot
 //! path* of such streams.
 
-use super::interests::{InterestKind, Role, api_patterns};
+use super::interests::{InterestKind, SubscriptionRole, api_patterns};
 use super::view::StreamView;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
-use crate::host::messages::ToFront;
+use crate::host::messages::ToFrontend;
 use crate::stream::service::{ServiceSubscription, Traffic};
-use crate::stream::{Publication, Quota, Rest, StreamEffect, StreamSubscription};
+use crate::stream::{Publication, Quota, SliceStatus, StreamEffect, StreamSubscription};
 
 impl StreamView<'_> {
     /// Passes a message from one of the stream's own subscriptions to the stream.
@@ -23,31 +23,31 @@ impl StreamView<'_> {
             return;
         };
         open.stream
-            .allow_memory(self.context.usage.assets.for_stream());
+            .set_memory_allowance(self.context.usage.assets.for_stream());
         if let StreamSubscription::Feed(id) = subscription {
-            let room = self.context.room(open, Some(message));
+            let quota = self.context.quota(open, Some(message));
             open.stream
                 .feeds()
-                .handle_origin_message(id, message, &room, time);
-        } else if let StreamSubscription::FeedAnswers(id) = subscription {
+                .handle_origin_message(id, message, &quota, time);
+        } else if let StreamSubscription::FeedResponses(id) = subscription {
             open.stream
                 .feeds()
                 .handle_origin_response(id, message, time);
         } else if let StreamSubscription::Service(subscription) = subscription {
-            let mut room = Quota::UNLIMITED;
+            let mut quota = Quota::UNLIMITED;
             if subscription.traffic == Traffic::Copies {
                 // The service may store the message several times.
-                room = self.context.room(open, None);
+                quota = self.context.quota(open, None);
             }
             open.stream.service_runner().handle_service_message(
                 subscription,
                 message,
-                &room,
+                &quota,
                 time,
                 clients,
             );
-            if !subscription.traffic.is_counted_at_once() {
-                self.context.scheduler.busy.add(self.key);
+            if !subscription.traffic.needs_immediate_accounting() {
+                self.context.scheduler.busy.push(self.key);
                 return;
             }
         } else if subscription == StreamSubscription::ConsistentOrigin {
@@ -66,40 +66,40 @@ impl StreamView<'_> {
 
     /// Runs one slice (a bounded amount of work) of the stream's feeds, service and transfers.
     #[inline(never)]
-    pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
+    pub(super) fn run_background(&mut self, mut quota: Quota, clients: &mut dyn Interest) {
         let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
         let slot = &mut *self.slot;
         let time = self.context.responder.time;
         let stream = &mut slot.as_open_mut().expect("only an open stream runs").stream;
-        let mut rest = Rest::Idle;
+        let mut status = SliceStatus::Idle;
         if is_serving {
-            rest = stream
+            status = stream
                 .feeds()
-                .run_feeds(&self.context.responder.account, &room, time);
-            rest = rest.or(stream.service_runner().run_service(
+                .run_feeds(&self.context.responder.account, &quota, time);
+            status = status.or(stream.service_runner().run_service(
                 &self.context.responder.account,
-                &room,
+                &quota,
                 time,
                 clients,
             ));
         } else {
             // The account's usage in a cluster only includes streams that are serving, so subtract
             // this stream's bytes here.
-            room.account = room.account.saturating_sub(stream.log().bytes());
+            quota.account = quota.account.saturating_sub(stream.log().bytes());
         }
-        if rest.or(stream.run_transfers(&room, is_serving, time, clients)) == Rest::More {
-            self.context.scheduler.busy.add(self.key);
+        if status.or(stream.run_transfers(&quota, is_serving, time, clients)) == SliceStatus::More {
+            self.context.scheduler.busy.push(self.key);
         }
     }
 
     /// Stops the stream's feeds, transfers and service. `is_deleted` means that a user has deleted
     /// the stream.
-    pub(super) fn end_background(&mut self, is_for_good: bool) {
+    pub(super) fn stop_background(&mut self, is_deleted: bool) {
         if let Some(open) = self.slot.as_open_mut() {
-            open.stream.feeds().stop_feeds(is_for_good);
+            open.stream.feeds().stop_feeds(is_deleted);
             open.stream.transfers().stop_transfers();
             open.stream.service_runner().stop_service();
-            open.stream.dispatcher().close_letter_inbox();
+            open.stream.dispatcher().close_dead_letter_inbox();
             self.apply_effects();
         }
     }
@@ -114,66 +114,66 @@ impl StreamView<'_> {
         {
             let slot = &*self.slot;
             match effect {
-                StreamEffect::Listen(
+                StreamEffect::Subscribe(
                     subscription @ (StreamSubscription::Feed(_)
                     | StreamSubscription::Service(ServiceSubscription {
                         traffic: Traffic::Deliveries,
                         ..
                     })),
                     subject,
-                ) => self.context.interests.set_in(
+                ) => self.context.interests.set_with_kind(
                     InterestKind::Deliveries,
-                    (self.key, Role::Requested(subscription)),
+                    (self.key, SubscriptionRole::Requested(subscription)),
                     subject.as_slice(),
                 ),
-                StreamEffect::Listen(subscription, subject) => self.context.interests.set(
-                    (self.key, Role::Requested(subscription)),
+                StreamEffect::Subscribe(subscription, subject) => self.context.interests.set(
+                    (self.key, SubscriptionRole::Requested(subscription)),
                     subject.as_slice(),
                 ),
                 StreamEffect::Send(message) => self.context.outbound.push_back(message),
-                StreamEffect::AnswerFor(origin) => {
+                StreamEffect::ServeGetsFor(origin) => {
                     let mirror = slot.config().and_then(|it| it.mirror.as_ref());
                     let is_external = mirror.is_some_and(|it| it.external.is_some());
                     if is_external || origin.is_none() {
-                        let message = ToFront::AnswersFor(slot.id, origin.clone());
-                        self.context.send_to_front(message);
+                        let message = ToFrontend::ServesGetsFor(slot.id, origin.clone());
+                        self.context.send_to_frontend(message);
                     }
                     let patterns = origin.map(|name| {
-                        let get = format!("DIRECT.GET.{name}");
+                        let get_suffix = format!("DIRECT.GET.{name}");
                         api_patterns(
                             &self.context.responder.server.domain,
-                            &[&get, &format!("{get}.>")],
+                            &[&get_suffix, &format!("{get_suffix}.>")],
                         )
                     });
-                    let purpose = (self.key, Role::GetsOfOrigin);
-                    self.context.interests.set_in(
+                    let purpose = (self.key, SubscriptionRole::OriginGets);
+                    self.context.interests.set_with_kind(
                         InterestKind::Shared,
                         purpose,
                         &patterns.unwrap_or_default(),
                     );
                 }
-                StreamEffect::Warn(what) => {
+                StreamEffect::Warn(text) => {
                     let name = &slot.name;
                     let account = &self.context.responder.account;
                     let warning =
-                        format!("JetStream stream {name:?} of account {account:?} {what}");
-                    self.context.refusals.warnings.push(warning);
+                        format!("JetStream stream {name:?} of account {account:?} {text}");
+                    self.context.rejections.warnings.push(warning);
                 }
-                StreamEffect::Inform(what) => {
+                StreamEffect::Notice(text) => {
                     let name = &slot.name;
                     let account = &self.context.responder.account;
-                    let line = format!("JetStream stream {name:?} of account {account:?} {what}");
-                    self.context.refusals.notices.push(line);
+                    let line = format!("JetStream stream {name:?} of account {account:?} {text}");
+                    self.context.rejections.notices.push(line);
                 }
                 // In a cluster these two do nothing, because the stream's replica reports to the
                 // meta leader.
-                StreamEffect::Open => {
+                StreamEffect::RestoreCompleted => {
                     let subjects = slot.config().map(|it| it.served_subjects().to_vec());
-                    self.subscribe_alone(&subjects.unwrap_or_default());
+                    self.subscribe_standalone(&subjects.unwrap_or_default());
                 }
-                StreamEffect::GiveUp => self
+                StreamEffect::RestoreFailed => self
                     .context
-                    .send_to_front(ToFront::GivenUp(slot.id, slot.name.clone())),
+                    .send_to_frontend(ToFrontend::RestoreFailed(slot.id, slot.name.clone())),
             }
         }
     }
@@ -183,13 +183,13 @@ impl StreamView<'_> {
         while let Some(event) = self
             .slot
             .as_open_mut()
-            .and_then(|it| it.stream.transfers().next_transfer())
+            .and_then(|it| it.stream.transfers().poll_transfer_event())
         {
             let stream = &self.slot.name;
             let event = &event;
             self.context
                 .responder
-                .tell(&Advisory::Transfer { stream, event }, clients);
+                .publish_advisory(&Advisory::Transfer { stream, event }, clients);
         }
     }
 }

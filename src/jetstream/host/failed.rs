@@ -6,11 +6,11 @@
 //!
 //! Invariant: an offline stream is never mistaken for a missing or an empty one.
 
-use super::interests::Role;
-use super::messages::{Status, ToFront};
-use super::open_failure::{Failure, SMALL_BYTES, WAIT_MIN};
+use super::interests::SubscriptionRole;
+use super::messages::{OpenStatus, ToFrontend};
+use super::open_failure::{MIN_BACKOFF, OpenFailure, SMALL_STREAM_BYTES};
 use super::responder::Responder;
-use super::slot::{Cause, Closed, State};
+use super::slot::{ClosedReason, ClosedStream, SlotState};
 use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::catalog::Entry;
@@ -25,15 +25,15 @@ use trunkline_base::clock::Now;
 /// The response to a pull request or a direct get for an offline stream.
 pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
 
-impl Closed {
+impl ClosedStream {
     /// Whether a client's message should wait while the files are being opened.
-    pub(super) fn is_worth_waiting_for(&self, now: Now) -> bool {
-        match &self.cause {
-            Cause::Unloaded(_) | Cause::RolledBack => true,
-            Cause::Failed(failure) => {
+    pub(super) fn should_queue_messages(&self, now: Now) -> bool {
+        match &self.reason {
+            ClosedReason::Unloaded(_) | ClosedReason::RolledBack => true,
+            ClosedReason::Failed(failure) => {
                 // After a failure, messages only wait for a small stream, and only if that failure
                 // was not just now.
-                self.bytes <= SMALL_BYTES && failure.failed_at.after(WAIT_MIN) <= now
+                self.bytes <= SMALL_STREAM_BYTES && failure.failed_at.after(MIN_BACKOFF) <= now
             }
         }
     }
@@ -42,60 +42,69 @@ impl Closed {
 impl StreamView<'_> {
     /// Handles a failed attempt to open the stream's files. `misnamed_entry` is the stream found in
     /// the files, if it has a different name.
-    pub(super) fn fail(&mut self, outage: Outage, misnamed: Option<Entry>) {
+    pub(super) fn handle_open_failure(&mut self, outage: Outage, misnamed_entry: Option<Entry>) {
         let slot = &mut *self.slot;
-        let (earlier, is_known) = match slot.failure() {
-            Some(before) => (before.attempts, before.outage == outage),
+        let (prior_attempts, is_same_outage) = match slot.failure() {
+            Some(previous) => (previous.attempts, previous.outage == outage),
             None => (0, false),
         };
-        let State::Loading(mut closed, _) = slot.take_state() else {
+        let SlotState::Loading(mut closed, _) = slot.take_state() else {
             unreachable!("only a stream that loads can fail");
         };
-        let failure = Failure::new(
+        let failure = OpenFailure::new(
             outage,
-            earlier,
+            prior_attempts,
             closed.bytes,
             self.context.responder.time.now,
         );
-        closed.cause = Cause::Failed(failure);
-        slot.state = State::Failed(closed);
-        if !is_known || misnamed.is_some() {
-            self.announce_failure(misnamed);
+        closed.reason = ClosedReason::Failed(failure);
+        slot.state = SlotState::Failed(closed);
+        if !is_same_outage || misnamed_entry.is_some() {
+            self.notify_frontend_of_failure(misnamed_entry);
         }
-        if !is_known {
+        if !is_same_outage {
             self.report_failure();
         }
         self.sync_subscriptions();
-        self.context.scheduler.busy.add(self.key);
-        self.end_start();
+        self.context.scheduler.busy.push(self.key);
+        self.finish_startup_load();
     }
 
-    pub(super) fn announce_failure(&mut self, misnamed: Option<Entry>) {
+    pub(super) fn notify_frontend_of_failure(&mut self, misnamed_entry: Option<Entry>) {
         let slot = &*self.slot;
-        let (closed, failure) = (slot.closed().zip(slot.failure())).expect("the stream is in the failed state");
-        self.context.send_to_front(ToFront::Status(Box::new(Status {
-            id: slot.id,
-            name: slot.name.clone(),
-            entry: misnamed.unwrap_or_else(|| closed.entry.clone()),
-            outage: Some(failure.outage.text()),
-        })));
+        let (closed, failure) =
+            (slot.closed().zip(slot.failure())).expect("the stream is in the failed state");
+        self.context
+            .send_to_frontend(ToFrontend::Status(Box::new(OpenStatus {
+                id: slot.id,
+                name: slot.name.clone(),
+                entry: misnamed_entry.unwrap_or_else(|| closed.entry.clone()),
+                outage: Some(failure.outage.text()),
+            })));
     }
 
     pub(super) fn report_failure(&mut self) {
         let slot = &*self.slot;
-        let why = slot.failure().expect("the stream is in the failed state").outage.text();
-        let what = format!("is offline, and will be retried: {why}");
-        self.context.responder.report(&slot.name, &what);
+        let reason = slot
+            .failure()
+            .expect("the stream is in the failed state")
+            .outage
+            .text();
+        let text = format!("is offline, and will be retried: {reason}");
+        self.context.responder.raise_alert(&slot.name, &text);
     }
 
     /// Starts the next attempt if it is due, or else sets the timer for it.
     pub(super) fn run_failed(&mut self) {
         let slot = &mut *self.slot;
-        let retry_at = slot.failure().expect("the stream is in the failed state").retry_at;
+        let retry_at = slot
+            .failure()
+            .expect("the stream is in the failed state")
+            .retry_at;
         if retry_at > self.context.responder.time.now {
             self.context
                 .scheduler
-                .set_wake(self.key, &mut slot.wake, retry_at);
+                .set_timer(self.key, &mut slot.wake_at, retry_at);
         } else if !self.context.scheduler.is_stopping {
             self.load();
         }
@@ -103,10 +112,10 @@ impl StreamView<'_> {
 
     /// Rejects a published message because its stream is offline.
     #[cold]
-    pub(super) fn refuse_offline_message(&mut self, message: &Publication<'_>) {
+    pub(super) fn reject_offline_message(&mut self, message: &Publication<'_>) {
         let slot = &*self.slot;
         if let Some((closed, failure)) = slot.closed().zip(slot.failure()) {
-            refuse_message(
+            reject_message(
                 &mut self.context.responder,
                 &closed.entry.config,
                 message,
@@ -119,17 +128,22 @@ impl StreamView<'_> {
 impl StreamHost {
     /// Renames an offline stream, after the catalog has given it the name found in its files.
     pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
-        let key = self.streams.key_of(id).expect("the frontend only renames streams that this host has");
+        let key = self
+            .streams
+            .key_of(id)
+            .expect("the frontend only renames streams that this host has");
         // Drop the subscriptions for the old name.
-        self.view(key).serve(false, false);
+        self.view(key).set_subscriptions(false, false);
         self.streams.rename(key, &entry.config.name);
         let slot = &mut self.streams[key];
-        let (State::Failed(closed) | State::Loading(closed, _)) = &mut slot.state else {
+        let (SlotState::Failed(closed) | SlotState::Loading(closed, _)) = &mut slot.state else {
             unreachable!("a stream under a wrong name does not open");
         };
 
         let subjects = entry.config.served_subjects();
-        self.context.interests.set((key, Role::Messages), subjects);
+        self.context
+            .interests
+            .set((key, SubscriptionRole::Messages), subjects);
         closed.entry = entry;
         self.view(key).sync_subscriptions();
         self.view(key).load();
@@ -137,17 +151,17 @@ impl StreamHost {
 }
 
 /// Responds to a published message with an error, on behalf of its stream.
-pub(super) fn refuse_message(
+pub(super) fn reject_message(
     responder: &mut Responder,
     config: &StreamConfig,
     message: &Publication<'_>,
     error: ApiError,
 ) {
-    let failure = failures::of_publish(&error, config).of_stream(&config.name, "");
-    let failure = failure.of_message(message.subject.as_bytes(), message.reply);
+    let failure = failures::from_publish_error(&error, config).with_stream(&config.name, "");
+    let failure = failure.with_message(message.subject.as_bytes(), message.reply);
     responder.failures.add(failure);
     if !config.no_ack {
         let payload = publish_error_ack(&config.name, &error);
-        responder.answer(message.reply, b"", &payload);
+        responder.respond(message.reply, b"", &payload);
     }
 }

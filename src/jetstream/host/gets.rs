@@ -20,33 +20,39 @@ impl StreamHost {
         let mut view = self.streams.view(key, &mut self.context);
         // A replica may have to apply more Raft entries before it serves a get. If the first get
         // need not wait for that, neither do the others.
-        if (self.replicas.as_mut()).is_some_and(|all| all[key].defer_direct_get(&mut view, first)) {
+        if (self.replicas.as_mut())
+            .is_some_and(|replicas| replicas[key].defer_direct_get(&mut view, first))
+        {
             return;
         }
-        view.answer_gets(first, rest, clients);
+        view.serve_gets(first, rest, clients);
     }
 }
 
 impl StreamView<'_> {
     /// Serves gets that need not wait for Raft entries to be applied.
     #[inline]
-    pub(super) fn answer_gets<'a>(
+    pub(super) fn serve_gets<'a>(
         &mut self,
         first: &Publication<'a>,
         rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
         let time = self.context.responder.time;
-        let taken = self.slot.as_open_mut().and_then(|open| {
-            let further = open.stream.get_batch(first, rest, time)?;
-            Some((further, open.stream.has_open_requests()))
+        let outcome = self.slot.as_open_mut().and_then(|open| {
+            let batched_count = open.stream.handle_get_batch(first, rest, time)?;
+            Some((batched_count, open.stream.has_open_requests()))
         });
         // The stream is not open, or the get cannot take the fast path, so handle it as a general
         // request.
-        let Some((further, must_run)) = taken else {
-            return self.request(first, None, clients);
+        let Some((batched_count, must_run)) = outcome else {
+            return self.handle_request(first, None, clients);
         };
-        self.slot.steps += (further * price::IN_RUN) as u64;
-        if must_run { self.touch() } else { self.count() }
+        self.slot.steps += (batched_count * price::BATCHED_MESSAGE) as u64;
+        if must_run {
+            self.touch()
+        } else {
+            self.account_work()
+        }
     }
 }

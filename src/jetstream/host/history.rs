@@ -1,9 +1,9 @@
 //! Records the history events for changes that the host (the part that runs an account's streams on
 //! one shard) makes to a stream. *Control path.*
 
-use super::messages::Forwarded;
-use super::requests::call_of;
-use super::slot::Cause;
+use super::messages::ForwardedRequest;
+use super::requests::parse_call;
+use super::slot::ClosedReason;
 use super::view::StreamView;
 use crate::api::Kind;
 use crate::history::{Action, Actor, Event, FieldChange, initial_fields};
@@ -17,29 +17,33 @@ impl StreamView<'_> {
 
     /// Records the creation or update of a stream on a standalone server. In a cluster, the meta
     /// leader records these.
-    pub(super) fn record_change(&mut self, request: &Forwarded, changes: Vec<FieldChange>) {
+    pub(super) fn record_change(
+        &mut self,
+        request: &ForwardedRequest,
+        updated_fields: Vec<FieldChange>,
+    ) {
         let responder = &self.context.responder;
-        let subject = responder.without_domain(request.message.get().subject.as_bytes());
-        let action = match call_of(&subject).kind {
+        let subject = responder.without_domain(request.message.as_publication().subject.as_bytes());
+        let action = match parse_call(&subject).kind {
             Kind::StreamUpdate => Action::StreamUpdated,
             Kind::Restore => Action::StreamRestored,
             _ => Action::StreamCreated,
         };
         if let Some(open) = self.slot.as_open_mut() {
-            let changes = match action {
-                Action::StreamUpdated => changes,
+            let updated_fields = match action {
+                Action::StreamUpdated => updated_fields,
                 _ => initial_fields(open.stream.config()),
             };
             open.stream.record(action, responder.time, |event| {
                 event.by = request.actor.as_deref().cloned();
-                event.changes = changes;
+                event.changes = updated_fields;
             });
         }
     }
 
     /// Records an event that involves no change to the stream's log.
     pub(super) fn record_now(&mut self, action: Action, actor: Option<&Actor>) {
-        let event = self.event(action, actor);
+        let event = self.new_event(action, actor);
         self.context.responder.events.push(event);
     }
 
@@ -48,7 +52,7 @@ impl StreamView<'_> {
         let time = self.context.responder.time;
         let mut events = match self.slot.as_open_mut() {
             Some(open) => open.stream.take_final_events(time),
-            None => vec![self.deletion_of_closed()],
+            None => vec![self.closed_deletion_event()],
         };
         let deletion = events.last_mut().expect("the deletion is the last event");
         deletion.by = actor.cloned();
@@ -60,23 +64,26 @@ impl StreamView<'_> {
 
     /// The event for deleting a stream that is not open. A stream that has not been loaded since
     /// startup has its counts in its checkpoint.
-    fn deletion_of_closed(&self) -> Event {
+    fn closed_deletion_event(&self) -> Event {
         let responder = &self.context.responder;
-        let mut event = self.event(Action::StreamDeleted, None);
+        let mut event = self.new_event(Action::StreamDeleted, None);
         event.uncounted = true;
         if let Some(closed) = self.slot.closed()
-            && let Cause::Unloaded(unloaded) = &closed.cause
+            && let ClosedReason::Unloaded(unloaded) = &closed.reason
         {
             let consumers =
                 unloaded.consumers_after("", usize::MAX, &responder.server, responder.time);
-            let durables = consumers.iter().filter(|it| it.config.is_durable());
-            let backlogs = durables.map(|it| it.num_pending + it.num_ack_pending as u64);
+            let durables = consumers
+                .iter()
+                .filter(|consumer| consumer.config.is_durable());
+            let backlogs =
+                durables.map(|consumer| consumer.num_pending + consumer.num_ack_pending as u64);
             event.count_deletion(&closed.entry.config, unloaded.state().messages, backlogs);
         }
         event
     }
 
-    fn event(&self, action: Action, actor: Option<&Actor>) -> Event {
+    fn new_event(&self, action: Action, actor: Option<&Actor>) -> Event {
         let responder = &self.context.responder;
         let wall = responder.time.wall;
         Event {

@@ -10,12 +10,12 @@ use crate::interest::{InterestChange, InterestId};
 use crate::stream::StreamSubscription;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 
 /// Selects the [`InterestChange`] variant that adds a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InterestKind {
-    Own,
+    Plain,
     Deliveries,
     Shared,
     System,
@@ -24,7 +24,7 @@ pub(super) enum InterestKind {
 impl InterestKind {
     fn add(self, id: InterestId, pattern: Box<str>) -> InterestChange {
         match self {
-            InterestKind::Own => InterestChange::Add { id, pattern },
+            InterestKind::Plain => InterestChange::Add { id, pattern },
             InterestKind::Deliveries => InterestChange::AddForDeliveries { id, pattern },
             InterestKind::Shared => InterestChange::AddShared { id, pattern },
             InterestKind::System => InterestChange::AddInSystem { id, pattern },
@@ -34,80 +34,80 @@ impl InterestKind {
 
 /// The purpose of a stream's subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub(super) enum SubscriptionRole {
     Messages,
     Pulls,
     DirectGets,
     Acks,
     FlowControl,
     /// Like `Acks` and `FlowControl`, for subjects that include the domain and the account.
-    NewerAcks,
-    NewerFlowControl,
+    AcksV2,
+    FlowControlV2,
     /// Requested by the stream, for a feed (a mirror or source), a transfer (a backup or restore),
     /// dead letters or its service.
     Requested(StreamSubscription),
     /// The direct gets that a mirror serves for its origin.
-    GetsOfOrigin,
+    OriginGets,
     /// In a cluster: the messages of the stream's Raft group. `Requests` carries the requests for
     /// its leader.
     Frames,
     Requests,
     /// In a cluster: the leader markers, which are subscriptions that advertise to other servers
     /// which subjects this leader serves.
-    Badges,
+    LeaderMarkers,
     /// In a cluster: the API requests of the account's clients. Not tied to a stream.
-    Front,
+    Frontend,
     /// In a cluster: requests that reach a former leader after its subscription has ended. The key
     /// paired with this role belongs to no stream.
     Orphans,
 }
 
-impl Role {
+impl SubscriptionRole {
     /// Whether only a host in a cluster has such a subscription.
     #[inline]
-    pub(super) fn is_of_cluster(self) -> bool {
+    pub(super) fn is_cluster_only(self) -> bool {
         // Relies on the cluster-only variants being declared last.
-        self >= Role::Frames
+        self >= SubscriptionRole::Frames
     }
 }
 
 /// A set of subscriptions, each with its purpose.
 #[derive(Debug)]
 pub(super) struct Interests<T> {
-    wanted: HashMap<InterestId, T, Keyed>,
+    purposes: HashMap<InterestId, T, KeyedHasher>,
     /// Keyed by purpose and pattern.
     ids: BTreeMap<(T, Box<str>), InterestId>,
-    next: InterestId,
+    next_id: InterestId,
     changes: VecDeque<InterestChange>,
 }
 
 /// The API subject patterns for each of `suffixes`, both without and with the domain. `domain` is
 /// the server's domain, or empty for none.
-pub(super) fn api_patterns(domain: &str, endings: &[&str]) -> Vec<String> {
-    let usual = endings.iter().map(|ending| format!("$JS.API.{ending}"));
-    let endings = endings.iter().filter(|_| !domain.is_empty());
-    let with_domain = endings.map(|ending| format!("$JS.{domain}.API.{ending}"));
-    usual.chain(with_domain).collect()
+pub(super) fn api_patterns(domain: &str, suffixes: &[&str]) -> Vec<String> {
+    let plain = suffixes.iter().map(|suffix| format!("$JS.API.{suffix}"));
+    let suffixes = suffixes.iter().filter(|_| !domain.is_empty());
+    let with_domain = suffixes.map(|suffix| format!("$JS.{domain}.API.{suffix}"));
+    plain.chain(with_domain).collect()
 }
 
 impl<T: Copy + Ord> Interests<T> {
     pub(super) fn new(first: InterestId, seed: u64) -> Interests<T> {
         Interests {
-            wanted: HashMap::with_hasher(Keyed::with_seed(seed)),
+            purposes: HashMap::with_hasher(KeyedHasher::with_seed(seed)),
             ids: BTreeMap::new(),
-            next: first,
+            next_id: first,
             changes: VecDeque::new(),
         }
     }
 
     pub(super) fn shrink(&mut self) {
-        self.wanted.shrink_to_fit();
+        self.purposes.shrink_to_fit();
         self.changes.shrink_to_fit();
     }
 
     #[inline]
     pub(super) fn get(&self, id: InterestId) -> Option<T> {
-        self.wanted.get(&id).copied()
+        self.purposes.get(&id).copied()
     }
 
     #[inline]
@@ -117,28 +117,28 @@ impl<T: Copy + Ord> Interests<T> {
 
     /// Replaces the patterns for one purpose.
     pub(super) fn set(&mut self, purpose: T, patterns: &[String]) {
-        self.set_in(InterestKind::Own, purpose, patterns);
+        self.set_with_kind(InterestKind::Plain, purpose, patterns);
     }
 
-    pub(super) fn set_in(&mut self, kind: InterestKind, purpose: T, patterns: &[String]) {
-        let known = self.ids.range((purpose, Box::default())..);
-        let known = known.take_while(|((other, _), _)| *other == purpose);
-        let known: Vec<_> = known.map(|(place, id)| (place.clone(), *id)).collect();
-        for (place, id) in known {
-            if !patterns.iter().any(|new| **new == *place.1) {
-                self.ids.remove(&place);
-                self.wanted.remove(&id);
+    pub(super) fn set_with_kind(&mut self, kind: InterestKind, purpose: T, patterns: &[String]) {
+        let existing = self.ids.range((purpose, Box::default())..);
+        let existing = existing.take_while(|((other, _), _)| *other == purpose);
+        let existing: Vec<_> = existing.map(|(key, id)| (key.clone(), *id)).collect();
+        for (key, id) in existing {
+            if !patterns.iter().any(|new| **new == *key.1) {
+                self.ids.remove(&key);
+                self.purposes.remove(&id);
                 self.changes.push_back(InterestChange::Remove { id });
             }
         }
         for pattern in patterns {
-            let place = (purpose, Box::from(&**pattern));
-            if !self.ids.contains_key(&place) {
-                let id = self.next;
-                let pattern = place.1.clone();
-                self.next.0 += 1;
-                self.wanted.insert(id, purpose);
-                self.ids.insert(place, id);
+            let key = (purpose, Box::from(&**pattern));
+            if !self.ids.contains_key(&key) {
+                let id = self.next_id;
+                let pattern = key.1.clone();
+                self.next_id.0 += 1;
+                self.purposes.insert(id, purpose);
+                self.ids.insert(key, id);
                 self.changes.push_back(kind.add(id, pattern));
             }
         }
@@ -146,26 +146,31 @@ impl<T: Copy + Ord> Interests<T> {
 
     /// Resubscribes for one purpose with a different kind. The ids stay the same, so messages in
     /// flight are still accepted.
-    pub(super) fn move_to(&mut self, kind: InterestKind, purpose: T) {
-        let known = self.ids.range((purpose, Box::default())..);
-        for ((_, pattern), &id) in known.take_while(|((other, _), _)| *other == purpose) {
+    pub(super) fn change_kind(&mut self, kind: InterestKind, purpose: T) {
+        let existing = self.ids.range((purpose, Box::default())..);
+        for ((_, pattern), &id) in existing.take_while(|((other, _), _)| *other == purpose) {
             let changes = [InterestChange::Remove { id }, kind.add(id, pattern.clone())];
             self.changes.extend(changes);
         }
     }
 }
 
-impl Interests<(u32, Role)> {
+impl Interests<(u32, SubscriptionRole)> {
     /// All subscriptions of one stream.
-    pub(super) fn of_stream(&self, key: u32) -> Vec<InterestId> {
-        self.described(key).map(|(id, ..)| id).collect()
+    pub(super) fn subscription_ids(&self, key: u32) -> Vec<InterestId> {
+        self.stream_subscriptions(key).map(|(id, ..)| id).collect()
     }
 
     /// All subscriptions of one stream, with their roles and patterns.
-    pub(super) fn described(&self, key: u32) -> impl Iterator<Item = (InterestId, Role, &str)> {
-        let from = self.ids.range(((key, Role::Messages), Box::default())..);
-        let own = from.take_while(move |(((other, _), _), _)| *other == key);
-        own.map(|(((_, role), pattern), id)| (*id, *role, &**pattern))
+    pub(super) fn stream_subscriptions(
+        &self,
+        key: u32,
+    ) -> impl Iterator<Item = (InterestId, SubscriptionRole, &str)> {
+        let tail = self
+            .ids
+            .range(((key, SubscriptionRole::Messages), Box::default())..);
+        let entries = tail.take_while(move |(((other, _), _), _)| *other == key);
+        entries.map(|(((_, role), pattern), id)| (*id, *role, &**pattern))
     }
 }
 
@@ -179,11 +184,11 @@ mod tests {
         let subjects = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let before: Vec<_> = subjects(&["a", "b"]);
         let after: Vec<_> = subjects(&["b", "c"]);
-        interests.set((7, Role::Messages), &before);
-        interests.set((8, Role::Messages), &before);
+        interests.set((7, SubscriptionRole::Messages), &before);
+        interests.set((8, SubscriptionRole::Messages), &before);
         let ids: Vec<_> = std::iter::from_fn(|| interests.next_change()).collect();
         assert_eq!(ids.len(), 4);
-        interests.set((7, Role::Messages), &after);
+        interests.set((7, SubscriptionRole::Messages), &after);
         let InterestChange::Add { id: removed, .. } = ids[0] else {
             panic!("it was added");
         };
@@ -198,7 +203,7 @@ mod tests {
         assert_eq!((&*pattern, interests.next_change()), ("c", None));
         assert_eq!(
             (interests.get(id), interests.get(removed)),
-            (Some((7, Role::Messages)), None)
+            (Some((7, SubscriptionRole::Messages)), None)
         );
     }
 }

@@ -13,29 +13,31 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 
 /// Maximum time before a change is written to the segments.
-const AGE_MAX: Duration = Duration::from_secs(10);
+const MAX_FLUSH_DELAY: Duration = Duration::from_secs(10);
 
 /// Maximum time before a change that erases a message or frees space is written to the segments.
-const PROMPT_AGE_MAX: Duration = Duration::from_millis(500);
+const MAX_URGENT_FLUSH_DELAY: Duration = Duration::from_millis(500);
 
-/// Burst size for flushes on quiescence. After the burst, one is allowed per [`AGE_MAX`].
-const QUIESCENT_FLUSHES_MAX: u32 = 8;
+/// Burst size for flushes on quiescence. After the burst, one is allowed per [`MAX_FLUSH_DELAY`].
+const QUIESCENT_FLUSH_BURST: u32 = 8;
 
 /// Rate-limits the flushes that a replica makes when its group quiesces.
 #[derive(Debug)]
-pub(super) struct QuiescentFlushes {
-    /// The time at which a full burst of [`QUIESCENT_FLUSHES_MAX`] is available again.
-    paid_at: Now,
+pub(super) struct FlushRateLimiter {
+    /// The time at which a full burst of [`QUIESCENT_FLUSH_BURST`] is available again.
+    refilled_at: Now,
 }
 
-impl QuiescentFlushes {
-    pub(super) const NONE: QuiescentFlushes = QuiescentFlushes { paid_at: Now::ZERO };
+impl FlushRateLimiter {
+    pub(super) const FULL: FlushRateLimiter = FlushRateLimiter {
+        refilled_at: Now::ZERO,
+    };
 
     /// Takes a permit for one flush. Returns `false` if none is available.
-    pub(super) fn take(&mut self, now: Now) -> bool {
-        let is_allowed = self.paid_at < now.after(AGE_MAX * QUIESCENT_FLUSHES_MAX);
+    pub(super) fn try_acquire(&mut self, now: Now) -> bool {
+        let is_allowed = self.refilled_at < now.after(MAX_FLUSH_DELAY * QUIESCENT_FLUSH_BURST);
         if is_allowed {
-            self.paid_at = self.paid_at.max(now).after(AGE_MAX);
+            self.refilled_at = self.refilled_at.max(now).after(MAX_FLUSH_DELAY);
         }
         is_allowed
     }
@@ -43,13 +45,13 @@ impl QuiescentFlushes {
 
 /// How long a replica's changes may be batched before they are written.
 #[inline]
-pub(super) fn age_max(stream: &Stream) -> Duration {
+pub(super) fn max_flush_delay(stream: &Stream) -> Duration {
     let log = stream.log();
-    let has_erased = log.stored().erased_at < log.applied().erased_at;
-    if has_erased || log.files().has_empty_files() || stream.is_disk_full() {
-        PROMPT_AGE_MAX
+    let has_unwritten_erasure = log.stored().erased_at < log.applied().erased_at;
+    if has_unwritten_erasure || log.files().has_empty_files() || stream.is_disk_full() {
+        MAX_URGENT_FLUSH_DELAY
     } else {
-        AGE_MAX
+        MAX_FLUSH_DELAY
     }
 }
 
@@ -59,10 +61,10 @@ mod tests {
 
     #[test]
     fn a_group_that_rests_every_second_flushes_once_in_ten() {
-        let mut flushes = QuiescentFlushes::NONE;
+        let mut flushes = FlushRateLimiter::FULL;
         let mut count = |seconds: std::ops::Range<u64>| {
             let times = seconds.map(|second| Now::ZERO.after(Duration::from_secs(second)));
-            times.filter(|now| flushes.take(*now)).count()
+            times.filter(|now| flushes.try_acquire(*now)).count()
         };
         assert_eq!(count(0..8), 8);
         count(8..20);

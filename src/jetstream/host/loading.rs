@@ -2,10 +2,10 @@
 //! client's first request for the others. Streams load concurrently. *Control path.*
 
 use super::context::HostContext;
-use super::messages::{Status, ToFront};
+use super::messages::{OpenStatus, ToFrontend};
 use super::open_failure::Salvage;
 use super::open_stream::OpenStream;
-use super::slot::{Cause, Closed, State};
+use super::slot::{ClosedReason, ClosedStream, SlotState};
 use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::catalog::Entry;
@@ -15,18 +15,18 @@ use crate::stream::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
-use trunkline_log::{Applied, Log, Opened, Opening, Report, SavedState, Step};
+use trunkline_log::{Applied, DamageReport, Log, LogOpener, OpenStep, OpenedLog, SavedState};
 
 /// Maximum number of an account's streams on this shard that load concurrently at startup. Loads
 /// triggered by clients are not limited.
-const LOADS_MAX: usize = 8;
+const MAX_STARTUP_LOADS: usize = 8;
 
 impl StreamView<'_> {
     /// Handles a message for a stream that is not open. Returns `true` if the message must wait in
     /// the stream's backlog, and starts loading the stream if necessary. Returns `false` if the
     /// stream is offline.
     #[cold]
-    pub(super) fn must_wait(&mut self) -> bool {
+    pub(super) fn load_or_wait(&mut self) -> bool {
         let slot = &*self.slot;
         let now = self.context.responder.time.now;
         if !slot.backlog.is_empty() {
@@ -36,30 +36,35 @@ impl StreamView<'_> {
         let Some(closed) = slot.closed() else {
             return slot.config().is_some();
         };
-        if !closed.is_worth_waiting_for(now) {
+        if !closed.should_queue_messages(now) {
             return false;
         }
         self.load();
-        !self.slot.is_settled()
+        !self.slot.can_respond()
     }
 
     /// Starts opening the stream's files, unless that is already in progress.
     pub(super) fn load(&mut self) {
         let slot = &mut *self.slot;
         slot.state = match slot.take_state() {
-            State::Unloaded(closed) | State::Failed(closed) if slot.opening_orders == 0 => {
+            SlotState::Unloaded(closed) | SlotState::Failed(closed)
+                if slot.opening_ops_in_flight == 0 =>
+            {
                 let directory = Arc::clone(&closed.directory);
                 let seed = self.context.rng.next_u64();
-                let opening = match &closed.cause {
-                    Cause::Unloaded(unloaded) => {
-                        slot.is_starting = unloaded.loads_at_once();
-                        self.context.start.loading += usize::from(slot.is_starting);
-                        unloaded.opening(directory, seed)
+                let opening = match &closed.reason {
+                    ClosedReason::Unloaded(unloaded) => {
+                        slot.is_loading_for_startup = unloaded.loads_at_startup();
+                        self.context.startup.loading_count +=
+                            usize::from(slot.is_loading_for_startup);
+                        unloaded.start_opening(directory, seed)
                     }
-                    Cause::Failed(_) | Cause::RolledBack => Opening::listing(directory, seed),
+                    ClosedReason::Failed(_) | ClosedReason::RolledBack => {
+                        LogOpener::from_directory(directory, seed)
+                    }
                 };
-                self.context.scheduler.busy.add(self.key);
-                State::Loading(closed, Box::new(opening))
+                self.context.scheduler.busy.push(self.key);
+                SlotState::Loading(closed, Box::new(opening))
             }
             other => other,
         };
@@ -67,139 +72,146 @@ impl StreamView<'_> {
 
     /// Stops counting the stream as loading for startup, because it is open, has failed or was
     /// deleted.
-    pub(super) fn end_start(&mut self) {
-        let was_starting = std::mem::take(&mut self.slot.is_starting);
-        self.context.start.loading -= usize::from(was_starting);
+    pub(super) fn finish_startup_load(&mut self) {
+        let was_starting = std::mem::take(&mut self.slot.is_loading_for_startup);
+        self.context.startup.loading_count -= usize::from(was_starting);
     }
 
     /// Runs one step of reading the stream's files.
     pub(super) fn run_loading(&mut self) {
         let slot = &mut *self.slot;
-        let State::Loading(_, opening) = &mut slot.state else {
+        let SlotState::Loading(_, opening) = &mut slot.state else {
             unreachable!("the stream loads");
         };
         let step = opening.step();
-        if matches!(step, Step::More | Step::Waiting) {
-            let mut orders = Vec::new();
-            opening.take_orders(&mut orders);
-            slot.opening_orders += orders.len();
-            let orders = orders
-                .into_iter()
-                .map(|order| (LogId::Stream(slot.id), order));
-            self.context.scheduler.orders.extend(orders);
+        if matches!(step, OpenStep::More | OpenStep::Waiting) {
+            let mut ops = Vec::new();
+            opening.take_requests(&mut ops);
+            slot.opening_ops_in_flight += ops.len();
+            let ops = ops.into_iter().map(|op| (LogId::Stream(slot.id), op));
+            self.context.scheduler.file_ops.extend(ops);
         }
         match step {
-            Step::Waiting => {}
-            Step::More => {
+            OpenStep::Waiting => {}
+            OpenStep::More => {
                 self.context.responder.meter.count(price::SLICE);
-                self.context.scheduler.busy.add(self.key);
+                self.context.scheduler.busy.push(self.key);
             }
-            Step::Failed(_) => self.fail(Outage::Unreadable, None),
-            Step::Done(opened) => self.finish_loading(*opened),
+            OpenStep::Failed(_) => self.handle_open_failure(Outage::Unreadable, None),
+            OpenStep::Done(opened) => self.finish_loading(*opened),
         }
     }
 
     /// Replaces the closed stream's summary with the stream that was read from its files.
-    fn finish_loading(&mut self, opened: Opened) {
-        let orders = self.slot.opening_orders;
-        assert_eq!(orders, 0, "an opening is done while its file work is out");
-        let Opened {
+    fn finish_loading(&mut self, opened: OpenedLog) {
+        let ops_in_flight = self.slot.opening_ops_in_flight;
+        assert_eq!(
+            ops_in_flight, 0,
+            "an opening is done while its file work is out"
+        );
+        let OpenedLog {
             log,
             states,
             report,
             ..
         } = opened;
         if Entry::read(&states).is_none() {
-            return self.salvage(log, Applied::among(&states));
+            return self.salvage(log, Applied::from_states(&states));
         }
         let Some(stream) = self.context.restore_stream(log, &states) else {
-            return self.fail_for_config(Salvage::Nothing);
+            return self.fail_without_config(Salvage::Nothing);
         };
         let name = stream.config().name.clone();
         if name != self.slot.name {
-            return self.fail(Outage::NameTaken, Some(entry_of(&stream)));
+            return self.handle_open_failure(Outage::NameTaken, Some(entry_of(&stream)));
         }
         // A replica reports losses only after its repair.
         for lost in report.lost.iter().filter(|_| !stream.log().is_replicated()) {
             let first = lost.start();
             let last = lost.end();
-            let what = format!("has lost messages {first} to {last}");
-            self.context.responder.report(&name, &what);
+            let text = format!("has lost messages {first} to {last}");
+            self.context.responder.raise_alert(&name, &text);
         }
         for file in &report.missing {
-            let what = format!("is missing its file {}", file.name());
-            self.context.responder.report(&name, &what);
+            let text = format!("is missing its file {}", file.name());
+            self.context.responder.raise_alert(&name, &text);
         }
         // A replica raises no alert, because it is repaired from the other replicas.
-        if report != Report::default() && !stream.log().is_replicated() {
-            let what = "has damaged files: stop the server and check them";
-            self.context.responder.report(&name, what);
+        if report != DamageReport::default() && !stream.log().is_replicated() {
+            let text = "has damaged files: stop the server and check them";
+            self.context.responder.raise_alert(&name, text);
         }
-        self.subscribe_alone(stream.config().served_subjects());
+        self.subscribe_standalone(stream.config().served_subjects());
         let slot = &mut *self.slot;
-        let counted = slot.closed().map_or(0, |closed: &Closed| closed.bytes);
-        self.context.usage.storage_changes(counted, 0);
-        slot.state = State::Recovering(Box::new(OpenStream::new(stream)));
+        let accounted_bytes = slot
+            .closed()
+            .map_or(0, |closed: &ClosedStream| closed.bytes);
+        self.context.usage.adjust_storage(accounted_bytes, 0);
+        slot.state = SlotState::Recovering(Box::new(OpenStream::new(stream)));
         self.touch();
     }
 
     /// Keeps the log of a replica whose configuration is lost, so that other replicas can repair
     /// from it.
-    fn salvage(&mut self, mut log: Log, mark: Option<Applied>) {
-        let Some(mark) = mark.filter(|_| self.context.cluster.is_some()) else {
-            return self.fail_for_config(Salvage::Nothing);
+    fn salvage(&mut self, mut log: Log, applied: Option<Applied>) {
+        let Some(applied) = applied.filter(|_| self.context.cluster.is_some()) else {
+            return self.fail_without_config(Salvage::Nothing);
         };
         if !log.is_replicated() {
-            log.replicate(mark, Some(mark));
+            log.start_replication(applied, Some(applied));
         }
-        self.fail_for_config(Salvage::Messages(Box::new(log)));
+        self.fail_without_config(Salvage::Messages(Box::new(log)));
     }
 
-    fn fail_for_config(&mut self, salvage: Salvage) {
-        self.fail(Outage::LostConfig, None);
-        *self.slot.salvage().expect("`handle_open_failure` has put the stream in the failed state") = salvage;
+    fn fail_without_config(&mut self, salvage: Salvage) {
+        self.handle_open_failure(Outage::LostConfig, None);
+        *self
+            .slot
+            .salvage()
+            .expect("`handle_open_failure` has put the stream in the failed state") = salvage;
     }
 
     /// Opens the stream for messages, once it has reread the state that it needs.
     pub(super) fn finish_recovering(&mut self) {
         let slot = &mut *self.slot;
-        let State::Recovering(open) = slot.take_state() else {
+        let SlotState::Recovering(open) = slot.take_state() else {
             unreachable!("the stream recovers");
         };
-        slot.state = State::Open(open);
-        self.context.scheduler.busy.add(self.key);
-        self.end_start();
+        slot.state = SlotState::Open(open);
+        self.context.scheduler.busy.push(self.key);
+        self.finish_startup_load();
     }
 
     /// Reports the opened stream's configuration to the frontend, which owns the account's catalog.
     /// Call this only when the backlog is empty, or when its next item is a request for the
     /// catalog, so that no update overtakes the backlog.
-    pub(super) fn announce_open(&mut self) {
+    pub(super) fn report_open(&mut self) {
         let slot = &mut *self.slot;
-        if let State::Open(open) = &slot.state
-            && !std::mem::replace(&mut slot.is_announced, true)
+        if let SlotState::Open(open) = &slot.state
+            && !std::mem::replace(&mut slot.is_reported_open, true)
         {
-            self.context.send_to_front(ToFront::Status(Box::new(Status {
-                id: slot.id,
-                name: slot.name.clone(),
-                entry: entry_of(&open.stream),
-                outage: None,
-            })));
+            self.context
+                .send_to_frontend(ToFrontend::Status(Box::new(OpenStatus {
+                    id: slot.id,
+                    name: slot.name.clone(),
+                    entry: entry_of(&open.stream),
+                    outage: None,
+                })));
         }
     }
 }
 
 impl HostContext {
     #[inline]
-    pub(super) fn can_load_for_start(&self) -> bool {
-        !self.start.waiting.is_empty()
-            && self.start.loading < LOADS_MAX
+    pub(super) fn can_start_next_load(&self) -> bool {
+        !self.startup.waiting.is_empty()
+            && self.startup.loading_count < MAX_STARTUP_LOADS
             && !self.scheduler.is_stopping
     }
 
     /// Whether streams are still loading for startup.
-    pub(super) fn is_restoring(&self) -> bool {
-        self.start.loading > 0 || !self.start.waiting.is_empty()
+    pub(super) fn is_loading_at_startup(&self) -> bool {
+        self.startup.loading_count > 0 || !self.startup.waiting.is_empty()
     }
 
     /// Restores a stream from its log. Returns `None` if its configuration cannot be read.
@@ -212,18 +224,19 @@ impl HostContext {
         let time = self.responder.time;
         let seed = self.rng.next_u64();
         server.capacity.tune(&mut log);
-        let mut stream = Stream::restored(Arc::clone(&server), log, states, seed, time)?;
+        let mut stream = Stream::restore(Arc::clone(&server), log, states, seed, time)?;
         stream.set_limits(self.limits, server);
         stream.attach_service(self.services);
         let name = &stream.config().name;
-        for (consumer, what) in stream.damaged_consumers() {
+        for (consumer, problem) in stream.damaged_consumers() {
             let account = &self.responder.account;
-            let text =
-                format!("Consumer {consumer:?} of stream {name:?} of account {account:?} {what}");
-            self.responder.troubles.push(text);
+            let text = format!(
+                "Consumer {consumer:?} of stream {name:?} of account {account:?} {problem}"
+            );
+            self.responder.alerts.push(text);
         }
-        if let Some(what) = stream.open_damage() {
-            self.responder.report(name, &what);
+        if let Some(problem) = stream.unresolved_damage() {
+            self.responder.raise_alert(name, &problem);
             self.damaged.insert(name.clone());
         }
         Some(stream)
@@ -233,14 +246,15 @@ impl HostContext {
 impl StreamHost {
     /// Starts loading one more of the streams that load without waiting for a client.
     #[inline]
-    pub(super) fn load_for_start(&mut self) {
-        if self.context.can_load_for_start()
-            && let Some(id) = self.context.start.waiting.pop_front()
+    pub(super) fn start_next_load(&mut self) {
+        if self.context.can_start_next_load()
+            && let Some(id) = self.context.startup.waiting.pop_front()
         {
-            let is_unloaded = |key: &u32| matches!(self.streams[*key].state, State::Unloaded(_));
+            let is_unloaded =
+                |key: &u32| matches!(self.streams[*key].state, SlotState::Unloaded(_));
             match self.streams.key_of(id).filter(is_unloaded) {
                 Some(key) => self.view(key).load(),
-                None => self.answer_surveys(),
+                None => self.retry_stats_requests(),
             }
         }
     }

@@ -6,9 +6,9 @@
 //!
 //! Invariant: the result is the same as handling the messages one by one, in order.
 
-use super::interests::Role;
+use super::interests::SubscriptionRole;
 use super::stream_host::StreamHost;
-use super::{FIRST_OF_HOST, JetStreamAccount};
+use super::{FIRST_HOST_INTEREST, JetStreamAccount};
 use crate::consumer::{Interest, Moment};
 use crate::interest::InterestId;
 use crate::stream::{MessageBatch, Publication};
@@ -21,7 +21,7 @@ impl JetStreamAccount {
     /// The caller charges `price::BATCHED_MESSAGE` for each further message that is consumed, and
     /// for its bytes. [`JetStreamAccount::take_steps`] reports any work beyond that.
     #[inline]
-    pub fn take_run<'a>(
+    pub fn handle_batch<'a>(
         &mut self,
         id: InterestId,
         first: &Publication<'a>,
@@ -29,34 +29,37 @@ impl JetStreamAccount {
         time: Moment,
         clients: &mut dyn Interest,
     ) {
-        if id < FIRST_OF_HOST {
-            return self.take(id, first, time, clients);
+        if id < FIRST_HOST_INTEREST {
+            return self.handle_message(id, first, time, clients);
         }
         self.host.context.responder.time = time;
-        self.host.take_run(id, first, rest, clients);
+        self.host.handle_batch(id, first, rest, clients);
     }
 }
 
 impl StreamHost {
     #[inline]
-    fn take_run<'a>(
+    fn handle_batch<'a>(
         &mut self,
         id: InterestId,
         first: &Publication<'a>,
         rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
-        let known = self.context.interests.get(id);
-        let is_open =
-            |&(key, role): &(u32, Role)| !role.is_of_cluster() && self.streams[key].is_open();
-        let Some((key, role)) = known.filter(is_open) else {
-            return self.take(id, first, clients);
+        let purpose = self.context.interests.get(id);
+        let is_open = |&(key, role): &(u32, SubscriptionRole)| {
+            !role.is_cluster_only() && self.streams[key].is_open()
+        };
+        let Some((key, role)) = purpose.filter(is_open) else {
+            return self.handle_message(id, first, clients);
         };
         match role {
-            Role::Messages => self.handle_publishes(key, first, rest, clients),
-            Role::Acks | Role::NewerAcks => self.handle_acks(key, role, first, rest, clients),
-            Role::DirectGets => self.handle_direct_gets(key, first, rest, clients),
-            _ => self.handle(key, role, first, clients),
+            SubscriptionRole::Messages => self.handle_publishes(key, first, rest, clients),
+            SubscriptionRole::Acks | SubscriptionRole::AcksV2 => {
+                self.handle_acks(key, role, first, rest, clients)
+            }
+            SubscriptionRole::DirectGets => self.handle_direct_gets(key, first, rest, clients),
+            _ => self.dispatch(key, role, first, clients),
         }
     }
 
@@ -65,12 +68,12 @@ impl StreamHost {
     fn handle_acks<'a>(
         &mut self,
         key: u32,
-        role: Role,
+        role: SubscriptionRole,
         first: &Publication<'a>,
         rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
-        let is_newer = role == Role::NewerAcks;
-        self.view(key).ack_batch(first, rest, is_newer, clients);
+        let is_v2 = role == SubscriptionRole::AcksV2;
+        self.view(key).handle_ack_batch(first, rest, is_v2, clients);
     }
 }

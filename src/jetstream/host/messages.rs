@@ -6,10 +6,10 @@
 
 use super::backlog::QueuedMessage;
 use super::open_stream::OpenStream;
-use super::replica::{Carried, Expected};
+use super::replica::{IncomingReplica, ReplicaInTransit};
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
-use crate::catalog::{Entry, Used};
+use crate::catalog::{Entry, Usage};
 use crate::cluster::FromCoordinator;
 use crate::cluster::messages::HostCommand;
 use crate::config::StreamConfig;
@@ -22,36 +22,36 @@ use trunkline_protocols::events::client_info::ClientInfo;
 
 /// A message for the same account's JetStream on another shard.
 #[derive(Debug)]
-pub struct HostMessage(pub(super) Content);
+pub struct HostMessage(pub(super) Envelope);
 
 #[derive(Debug)]
-pub(super) enum Content {
+pub(super) enum Envelope {
     ToHost(ToHost),
-    ToFront(ShardId, ToFront),
+    ToFrontend(ShardId, ToFrontend),
 }
 
 /// A client's request that the frontend has forwarded.
 #[derive(Debug)]
-pub(super) struct Forwarded {
+pub(super) struct ForwardedRequest {
     pub(super) message: QueuedMessage,
     /// The requesting client, if the request gets an audit advisory.
-    pub(super) audited: Option<Box<ClientInfo>>,
+    pub(super) audit_client: Option<Box<ClientInfo>>,
     /// The client to name in the stream's history.
     pub(super) actor: Option<Box<Actor>>,
 }
 
 #[derive(Debug)]
 pub(super) enum ToHost {
-    /// Confirmed with [`ToFront::Changed`].
-    Change(StreamId, Change),
+    /// Confirmed with [`ToFrontend::Changed`].
+    Change(StreamId, StreamChange),
     /// A client's request, to which the host responds.
-    Ask(StreamId, ForwardReason, Forwarded),
+    Forward(StreamId, ForwardReason, ForwardedRequest),
     /// Renames the stream to the name found in its files.
     Rename(StreamId, Box<Entry>),
-    /// Answered with [`ToFront::Surveyed`].
-    Survey { number: u64, streams: Vec<StreamId> },
+    /// Answered with [`ToFrontend::Stats`].
+    GetStats { number: u64, streams: Vec<StreamId> },
     /// A command from the coordinator of a clustered server.
-    Order(HostCommand),
+    Command(HostCommand),
     /// Moves the stream's direct gets into the mirrors' queue group (`true`), or out of it.
     ShareGets(StreamId, bool),
     /// A step in moving a stream, sent by the other host.
@@ -60,12 +60,12 @@ pub(super) enum ToHost {
 
 /// A change that the catalog has decided. The host responds to the client.
 #[derive(Debug)]
-pub(super) enum Change {
-    Create(Box<Entry>, Arc<AccountCapacity>, Forwarded),
-    Update(Box<StreamConfig>, Forwarded),
+pub(super) enum StreamChange {
+    Create(Box<Entry>, Arc<AccountCapacity>, ForwardedRequest),
+    Update(Box<StreamConfig>, ForwardedRequest),
     /// Has no request if no client asked for the deletion, as when the whole account is being
     /// purged.
-    Delete(Option<Forwarded>),
+    Delete(Option<ForwardedRequest>),
     /// A move that the host has requested. The new host confirms it, unless the old one declines.
     Move(ShardId),
 }
@@ -76,39 +76,39 @@ pub(super) enum ForwardReason {
     /// The stream handles the request.
     Request,
     /// A create request that matches the existing stream.
-    Show,
+    Describe,
     /// The catalog first needs the configuration from the files. The request comes back as
-    /// [`ToFront::Returned`].
+    /// [`ToFrontend::Returned`].
     Load,
 }
 
 #[derive(Debug)]
-pub(super) enum ToFront {
+pub(super) enum ToFrontend {
     /// The host has applied or rejected the change.
     Changed {
-        is_made: bool,
+        is_applied: bool,
     },
-    Status(Box<Status>),
+    Status(Box<OpenStatus>),
     /// Returns a request after the stream has opened or failed. Its [`Status`] has already been
     /// sent.
-    Returned(StreamId, Forwarded),
+    Returned(StreamId, ForwardedRequest),
     /// The host has rejected a `ForwardReason::Load` request for the named stream, and will not
     /// return it.
-    Refused(StreamId, String),
-    Surveyed(u64, Box<HostStats>),
-    /// The host has received this many more bytes of [`ToHost::Ask`].
-    Taken(usize),
+    Rejected(StreamId, String),
+    Stats(u64, Box<HostStats>),
+    /// The host has received this many more bytes of [`ToHost::Forward`].
+    Received(usize),
     /// The restore of the named stream has failed. The frontend then deletes it.
-    GivenUp(StreamId, String),
+    RestoreFailed(StreamId, String),
     /// The mirror now serves direct gets for the named external origin, or for none.
-    AnswersFor(StreamId, Option<String>),
+    ServesGetsFor(StreamId, Option<String>),
     /// The named stream is ready to move to the given shard. The frontend may ignore the request.
-    WantsMove(StreamId, String, ShardId),
+    MoveRequested(StreamId, String, ShardId),
 }
 
 /// The result of opening a stream that existed before a restart.
 #[derive(Debug)]
-pub(super) struct Status {
+pub(super) struct OpenStatus {
     pub(super) id: StreamId,
     /// The name under which the host knows the stream.
     pub(super) name: String,
@@ -123,7 +123,7 @@ pub(super) struct Status {
 #[derive(Debug, Default)]
 pub(super) struct HostStats {
     pub(super) streams: Vec<StreamInfo>,
-    pub(super) used: Used,
+    pub(super) usage: Usage,
     pub(super) requests: ApiCounts,
 }
 
@@ -135,7 +135,7 @@ pub(super) enum MoveStep {
         ShardId,
         Box<StreamConfig>,
         Arc<AccountCapacity>,
-        Option<Box<Expected>>,
+        Option<Box<IncomingReplica>>,
     ),
     /// To the old host: the new shard is not accepting streams now.
     Declined,
@@ -143,16 +143,20 @@ pub(super) enum MoveStep {
     /// new host.
     Switched,
     /// To the new host, with the requests that found no responder during the move.
-    Arrive(Box<OpenStream>, Vec<QueuedMessage>, Option<Box<Carried>>),
+    Arrive(
+        Box<OpenStream>,
+        Vec<QueuedMessage>,
+        Option<Box<ReplicaInTransit>>,
+    ),
 }
 
 /// A host sends `ToFrontend::Received` each time it has received this many more bytes of forwarded
 /// requests.
-pub(super) const TAKEN_STEP: usize = 16 << 10;
+pub(super) const RECEIVED_REPORT_BYTES: usize = 16 << 10;
 
 impl From<FromCoordinator> for HostMessage {
     fn from(command: FromCoordinator) -> HostMessage {
-        HostMessage(Content::ToHost(ToHost::Order(command.0)))
+        HostMessage(Envelope::ToHost(ToHost::Command(command.0)))
     }
 }
 
@@ -161,25 +165,28 @@ impl HostMessage {
     ///
     /// [`Gate`]: crate::host::Gate
     pub fn switched(stream: StreamId) -> HostMessage {
-        HostMessage(Content::ToHost(ToHost::Move(stream, MoveStep::Switched)))
+        HostMessage(Envelope::ToHost(ToHost::Move(stream, MoveStep::Switched)))
     }
 
     /// If this message announces an incoming stream, returns the response of a shard that accepts
     /// none.
-    pub fn refusal(&self) -> Option<(ShardId, HostMessage)> {
-        let Content::ToHost(ToHost::Move(id, MoveStep::Expect(from, ..))) = self.0 else {
+    pub fn decline_move(&self) -> Option<(ShardId, HostMessage)> {
+        let Envelope::ToHost(ToHost::Move(id, MoveStep::Expect(from, ..))) = self.0 else {
             return None;
         };
         let message = ToHost::Move(id, MoveStep::Declined);
-        Some((from, HostMessage(Content::ToHost(message))))
+        Some((from, HostMessage(Envelope::ToHost(message))))
     }
 }
 
-impl Forwarded {
-    pub(super) fn new(message: &Publication<'_>, audited: Option<Box<ClientInfo>>) -> Forwarded {
-        Forwarded {
+impl ForwardedRequest {
+    pub(super) fn new(
+        message: &Publication<'_>,
+        audit_client: Option<Box<ClientInfo>>,
+    ) -> ForwardedRequest {
+        ForwardedRequest {
             message: QueuedMessage::new(message),
-            audited,
+            audit_client,
             actor: None,
         }
     }

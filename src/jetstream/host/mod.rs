@@ -100,12 +100,12 @@ mod deletions;
 mod diagnosis;
 mod effects;
 mod failed;
-mod front;
-mod full;
+mod frontend;
 mod gets;
 mod history;
 mod interests;
 mod late_flush;
+mod limit_rejections;
 mod loading;
 mod message_batch;
 mod messages;
@@ -122,11 +122,11 @@ mod scheduler;
 mod services;
 mod slot;
 mod startup;
+mod stats;
 mod stream_host;
 mod stream_move;
 mod stream_outlet;
 mod subscriptions;
-mod survey;
 mod table;
 mod traced;
 mod unloaded;
@@ -134,7 +134,7 @@ mod usage;
 mod view;
 
 use crate::api::Server;
-use crate::catalog::Claimed;
+use crate::catalog::ClaimStatus;
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, Moment};
 use crate::file_work::{WalEvent, WalRequest};
@@ -143,10 +143,10 @@ use crate::interest::InterestId;
 use crate::restored::Restored;
 use crate::stream::StreamSubscription;
 use crate::stream::{GET_WEIGHT, Publication};
-use front::Front;
-use interests::Role;
-use messages::Content;
-use services::{Founding, OF_FOUNDER};
+use frontend::Frontend;
+use interests::SubscriptionRole;
+use messages::Envelope;
+use services::{FOUNDER_INTEREST, FounderState};
 use startup::Part;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -158,17 +158,17 @@ use trunkline_log::{FileOp, FileResult, Ticket};
 
 pub use diagnosis::{InFlight, StoredSubject};
 pub use messages::HostMessage;
-pub use outputs::{Messages, Output};
+pub use outputs::{Output, PendingMessages};
 pub use refusals::Limit;
 pub use replica::frame_subject;
-pub use startup::{Inherited, spread, superseded};
+pub use startup::{RecoveredPart, distribute, superseded};
+pub use stats::{StreamTotals, Unhealthy};
 pub use stream_move::Gate;
-pub use survey::{StreamTotals, Unhealthy};
 
 /// The progress of deleting an account's streams. The variants are ordered, and the overall
 /// progress is the maximum over all shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Purging {
+pub enum PurgeProgress {
     /// No restart can bring any of the streams back.
     Done,
     /// Some files could not be removed.
@@ -184,16 +184,16 @@ pub enum Purging {
 pub struct Location {
     pub shard: ShardId,
     /// The shard of the account's frontend.
-    pub front: ShardId,
+    pub frontend: ShardId,
     /// The number of shards.
     pub shards: usize,
 }
 
 impl Location {
     /// The location on a server with a single shard.
-    pub const ALONE: Location = Location {
+    pub const SINGLE_SHARD: Location = Location {
         shard: ShardId(0),
-        front: ShardId(0),
+        frontend: ShardId(0),
         shards: 1,
     };
 }
@@ -202,16 +202,16 @@ impl Location {
 #[derive(Debug)]
 pub struct JetStreamAccount {
     location: Location,
-    front: Option<Box<Front>>,
+    frontend: Option<Box<Frontend>>,
     /// The state of the founder, which creates the streams that the account's services need.
-    founding: Option<Box<Founding>>,
+    founding: Option<Box<FounderState>>,
     host: StreamHost,
     /// Messages for other shards.
     outbox: VecDeque<(ShardId, HostMessage)>,
 }
 
 /// The first subscription id of a host. The frontend uses the lower ids.
-const FIRST_OF_HOST: InterestId = InterestId(100);
+const FIRST_HOST_INTEREST: InterestId = InterestId(100);
 
 impl JetStreamAccount {
     /// Creates an account without streams. `seed` must be secret, and must differ on every start.
@@ -223,14 +223,14 @@ impl JetStreamAccount {
         seed: u64,
     ) -> JetStreamAccount {
         let mut rng = Rng::from_seed(seed);
-        let front = (location.shard == location.front).then(|| {
+        let frontend = (location.shard == location.frontend).then(|| {
             let server = Arc::clone(&server);
             let seed = rng.next_u64();
-            Box::new(Front::new(account, server, limits, location, seed))
+            Box::new(Frontend::new(account, server, limits, location, seed))
         });
         JetStreamAccount {
             location,
-            front,
+            frontend,
             host: StreamHost::new(account, server, limits, rng.next_u64()),
             founding: None,
             outbox: VecDeque::new(),
@@ -249,12 +249,12 @@ impl JetStreamAccount {
     ) -> JetStreamAccount {
         let mut host = StreamHost::new(account, server, limits, seed);
         host.join_cluster(id);
-        if location.shard == location.front {
-            host.context.become_front();
+        if location.shard == location.frontend {
+            host.context.become_frontend();
         }
         JetStreamAccount {
             location,
-            front: None,
+            frontend: None,
             founding: None,
             host,
             outbox: VecDeque::new(),
@@ -265,32 +265,36 @@ impl JetStreamAccount {
     ///
     /// # Errors
     /// The reason why the stream cannot be used. Its files stay untouched.
-    pub fn inherit(&mut self, inherited: Inherited, time: Moment) -> Result<Claimed, &'static str> {
+    pub fn inherit(
+        &mut self,
+        inherited: RecoveredPart,
+        time: Moment,
+    ) -> Result<ClaimStatus, &'static str> {
         let is_purged = inherited.is_purged();
-        let Inherited {
+        let RecoveredPart {
             directory,
             capacity,
             part,
             ..
         } = inherited;
         self.host.context.responder.time = time;
-        if let Some(front) = &mut self.front
+        if let Some(frontend) = &mut self.frontend
             && !matches!(part, Part::EndOfListing)
         {
-            front.capacity = Arc::clone(&capacity);
+            frontend.capacity = Arc::clone(&capacity);
         }
         match part {
-            Part::Catalog(_) if is_purged => Ok(Claimed::Alone),
+            Part::Catalog(_) if is_purged => Ok(ClaimStatus::Exclusive),
             Part::Catalog(listed) => self
-                .front_mut()
+                .frontend_mut()
                 .restore(StreamId(directory.number), *listed),
             Part::Host(Restored::Unlisted) => {
-                self.front_mut().set_unlisted(true);
-                Ok(Claimed::Alone)
+                self.frontend_mut().set_unlisted(true);
+                Ok(ClaimStatus::Exclusive)
             }
             Part::EndOfListing => {
-                self.front_mut().set_unlisted(false);
-                Ok(Claimed::Alone)
+                self.frontend_mut().set_unlisted(false);
+                Ok(ClaimStatus::Exclusive)
             }
             Part::Host(restored) => {
                 self.host
@@ -301,21 +305,23 @@ impl JetStreamAccount {
                     self.host
                         .streams
                         .restore(&mut self.host.context, directory, restored);
-                restored.map(|()| Claimed::Alone)
+                restored.map(|()| ClaimStatus::Exclusive)
             }
         }
     }
 
-    fn front_mut(&mut self) -> &mut Front {
-        self.front.as_mut().expect("the frontend is on this shard")
+    fn frontend_mut(&mut self) -> &mut Frontend {
+        self.frontend
+            .as_mut()
+            .expect("the frontend is on this shard")
     }
 
     /// Changes the account's and the server's limits. Data that is already stored stays.
     pub fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         self.host.set_limits(limits, server);
-        if let Some(front) = &mut self.front {
-            front.responder.set_server(server);
-            front.catalog.set_limits(limits);
+        if let Some(frontend) = &mut self.frontend {
+            frontend.responder.set_server(server);
+            frontend.catalog.set_limits(limits);
         }
     }
 
@@ -330,18 +336,18 @@ impl JetStreamAccount {
 
     /// Call this when the account has no JetStream for now. If it has no streams, releases the
     /// memory of its empty tables and queues.
-    pub fn rest(&mut self) {
+    pub fn shrink_if_empty(&mut self) {
         if !self.host.streams.is_empty() {
             return;
         }
         self.host.streams = Default::default();
         self.host.context.shrink();
         self.outbox.shrink_to_fit();
-        if let Some(front) = &mut self.front {
-            front.catalog.shrink();
-            front.responder.shrink();
-            front.interests.shrink();
-            front.outbox.shrink_to_fit();
+        if let Some(frontend) = &mut self.frontend {
+            frontend.catalog.shrink();
+            frontend.responder.shrink();
+            frontend.interests.shrink();
+            frontend.outbox.shrink_to_fit();
         }
     }
 
@@ -351,7 +357,7 @@ impl JetStreamAccount {
     }
 
     /// Handles a message for one of the account's subscriptions.
-    pub fn take(
+    pub fn handle_message(
         &mut self,
         id: InterestId,
         message: &Publication<'_>,
@@ -359,50 +365,57 @@ impl JetStreamAccount {
         clients: &mut dyn Interest,
     ) {
         self.host.context.responder.time = time;
-        if id >= FIRST_OF_HOST {
-            return self.host.take(id, message, clients);
+        if id >= FIRST_HOST_INTEREST {
+            return self.host.handle_message(id, message, clients);
         }
-        if id == OF_FOUNDER {
-            return self.take_for_founder(message, time);
+        if id == FOUNDER_INTEREST {
+            return self.handle_founder_response(message, time);
         }
         // Deliver the host's pending messages first, so that the request sees their effects.
-        self.pass_host_messages(clients);
-        self.front_mut().take(id, message, clients);
-        self.pass_host_messages(clients);
+        self.route_host_messages(clients);
+        self.frontend_mut().handle_message(id, message, clients);
+        self.route_host_messages(clients);
     }
 
     /// Whether a subscription carries data rather than requests or acks. Data means publishes to a
     /// stream, messages that it mirrors or sources, and responses.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let context = &self.host.context;
-        let known = context.interests.get(id).or_else(|| context.retired(id));
-        match known.map(|(_, role)| role) {
+        let purpose = context
+            .interests
+            .get(id)
+            .or_else(|| context.retired_interest(id));
+        match purpose.map(|(_, role)| role) {
             Some(
-                Role::Messages
-                | Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::DeadLetters),
+                SubscriptionRole::Messages
+                | SubscriptionRole::Requested(
+                    StreamSubscription::Feed(_) | StreamSubscription::DeadLetters,
+                ),
             ) => true,
-            Some(Role::Requested(
-                StreamSubscription::FeedAnswers(_) | StreamSubscription::ConsistentOrigin,
+            Some(SubscriptionRole::Requested(
+                StreamSubscription::FeedResponses(_) | StreamSubscription::ConsistentOrigin,
             )) => true,
-            Some(Role::Requested(StreamSubscription::Service(it))) => it.traffic.is_from_streams(),
-            _ => id == OF_FOUNDER,
+            Some(SubscriptionRole::Requested(StreamSubscription::Service(it))) => {
+                it.traffic.accepts_stream_messages()
+            }
+            _ => id == FOUNDER_INTEREST,
         }
     }
 
     /// Rejects a message for a subscription because its queue is full.
-    pub fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
-        match id >= FIRST_OF_HOST {
-            true => self.host.refuse_busy(id, message),
-            false if id == OF_FOUNDER => {}
-            false => self.front_mut().refuse_busy(message),
+    pub fn reject_busy(&mut self, id: InterestId, message: &Publication<'_>) {
+        match id >= FIRST_HOST_INTEREST {
+            true => self.host.reject_busy(id, message),
+            false if id == FOUNDER_INTEREST => {}
+            false => self.frontend_mut().reject_busy(message),
         }
     }
 
     /// The bytes queued behind a subscription: for the disk, for a loading stream, or for the
     /// frontend. Publishers should be slowed down while this is high.
-    pub fn waiting_bytes(&self, id: InterestId) -> u64 {
-        match &self.front {
-            Some(front) if id < FIRST_OF_HOST => front.waiting_bytes() as u64,
+    pub fn queued_bytes(&self, id: InterestId) -> u64 {
+        match &self.frontend {
+            Some(frontend) if id < FIRST_HOST_INTEREST => frontend.queued_bytes() as u64,
             _ => self.host.waiting_bytes(id),
         }
     }
@@ -410,7 +423,7 @@ impl JetStreamAccount {
     /// How many queued bytes each byte of a message for this subscription adds.
     pub fn weight(&self, id: InterestId) -> u64 {
         match self.host.context.interests.get(id) {
-            Some((_, Role::DirectGets | Role::GetsOfOrigin)) => GET_WEIGHT,
+            Some((_, SubscriptionRole::DirectGets | SubscriptionRole::OriginGets)) => GET_WEIGHT,
             _ => 1,
         }
     }
@@ -424,39 +437,41 @@ impl JetStreamAccount {
     ) {
         self.host.context.responder.time = time;
         match message.0 {
-            Content::ToHost(message) => self.host.handle_host_message(message, clients),
-            Content::ToFront(from, message) => {
-                let front = self.front_mut();
-                front.responder.time = time;
-                front.handle_host_message(from, message);
+            Envelope::ToHost(message) => self.host.handle_host_message(message, clients),
+            Envelope::ToFrontend(from, message) => {
+                let frontend = self.frontend_mut();
+                frontend.responder.time = time;
+                frontend.handle_host_message(from, message);
             }
         }
-        self.pass_host_messages(clients);
+        self.route_host_messages(clients);
     }
 
     /// Delivers the messages between the local frontend and host, and queues those for other
     /// shards.
-    fn pass_host_messages(&mut self, clients: &mut dyn Interest) {
-        let here = self.location.shard;
+    fn route_host_messages(&mut self, clients: &mut dyn Interest) {
+        let local_shard = self.location.shard;
         let host = &mut self.host;
-        let Some(front) = &mut self.front else {
+        let Some(frontend) = &mut self.frontend else {
             for message in host.context.outbox.drain(..) {
-                let message = HostMessage(Content::ToFront(here, message));
-                self.outbox.push_back((self.location.front, message));
+                let message = HostMessage(Envelope::ToFrontend(local_shard, message));
+                self.outbox.push_back((self.location.frontend, message));
             }
             return;
         };
-        front.responder.time = host.context.responder.time;
+        frontend.responder.time = host.context.responder.time;
         loop {
             if let Some(message) = host.context.outbox.pop_front() {
-                front.handle_host_message(here, message);
+                frontend.handle_host_message(local_shard, message);
                 continue;
             }
-            match front.outbox.pop_front() {
-                Some((to, message)) if to == here => host.handle_host_message(message, clients),
-                Some((to, message)) => {
-                    let message = HostMessage(Content::ToHost(message));
-                    self.outbox.push_back((to, message));
+            match frontend.outbox.pop_front() {
+                Some((target, message)) if target == local_shard => {
+                    host.handle_host_message(message, clients)
+                }
+                Some((target, message)) => {
+                    let message = HostMessage(Envelope::ToHost(message));
+                    self.outbox.push_back((target, message));
                 }
                 None => break,
             }
@@ -464,47 +479,50 @@ impl JetStreamAccount {
         host.context
             .responder
             .meter
-            .count(front.responder.meter.take());
+            .count(frontend.responder.meter.take());
     }
 
     /// Starts moving a stream to another shard. Returns whether a move is possible. Even then, the
     /// move may be abandoned later.
-    pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
-        assert_ne!(to, self.location.shard, "a stream moves to another shard");
+    pub fn move_stream(&mut self, id: StreamId, target: ShardId, time: Moment) -> bool {
+        assert_ne!(
+            target, self.location.shard,
+            "a stream moves to another shard"
+        );
         self.host.context.responder.time = time;
-        self.host.begin_move(id, [self.location.shard, to])
+        self.host.start_move(id, [self.location.shard, target])
     }
 
     /// Whether a stream is about to leave this shard, or is moving to it.
     pub fn has_moving_streams(&self) -> bool {
-        self.host.moves.are_under_way()
+        self.host.moves.in_progress()
     }
 
     /// Reports each stream that has done work since the last call, with the amount of that work in
     /// budget steps.
-    pub fn take_work(&mut self, report: impl FnMut(StreamId, u64)) {
-        self.host.take_work(report);
+    pub fn drain_work_stats(&mut self, report: impl FnMut(StreamId, u64)) {
+        self.host.drain_work_stats(report);
     }
 
     /// The time to pass to the other methods. In a cluster, the cluster's clock overrides
     /// `server_clock`.
     #[inline]
-    pub fn time(&self, own: WallClock, now: Now) -> Moment {
+    pub fn time(&self, server_clock: WallClock, now: Now) -> Moment {
         let context = &self.host.context;
-        let of_cluster = context
+        let cluster_clock = context
             .cluster
             .as_ref()
             .and_then(|_| context.known_peers().clock);
-        Moment::on(of_cluster.unwrap_or(own), now)
+        Moment::from_clock(cluster_clock.unwrap_or(server_clock), now)
     }
 
     /// Makes all streams reset their timers after a clock step.
     #[cold]
-    fn follow_clock(&mut self, time: Moment) {
+    fn handle_clock_step(&mut self, time: Moment) {
         for key in self.host.streams.keys_by_name() {
             if let Some(open) = self.host.streams[key].as_open_mut() {
-                open.stream.follow_clock(time);
-                self.host.context.scheduler.busy.add(key);
+                open.stream.handle_clock_step(time);
+                self.host.context.scheduler.busy.push(key);
             }
         }
     }
@@ -512,92 +530,100 @@ impl JetStreamAccount {
     /// Runs one slice of the pending work.
     pub fn run(&mut self, time: Moment, clients: &mut dyn Interest) {
         self.host.context.responder.time = time;
-        let before = self.host.context.scheduler.clock.replace(time.clock());
-        if before.is_some_and(|before| before != time.clock()) {
-            self.follow_clock(time);
+        let old_clock = self.host.context.scheduler.clock.replace(time.clock());
+        if old_clock.is_some_and(|old_clock| old_clock != time.clock()) {
+            self.handle_clock_step(time);
         }
-        if let Some(front) = self.front.as_mut().filter(|front| front.has_work()) {
-            front.responder.time = time;
-            front.run();
-            self.pass_host_messages(clients);
+        if let Some(frontend) = self
+            .frontend
+            .as_mut()
+            .filter(|frontend| frontend.has_work())
+        {
+            frontend.responder.time = time;
+            frontend.run();
+            self.route_host_messages(clients);
         }
         self.host.run(clients);
         if self.founding.is_some() {
             self.run_founder(time, clients);
         }
         if !self.host.context.outbox.is_empty() {
-            self.pass_host_messages(clients);
+            self.route_host_messages(clients);
         }
     }
 
     /// The next time at which [`JetStreamAccount::run`] has work.
     pub fn poll_timeout(&self) -> Now {
-        let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
+        let has_requests = self
+            .frontend
+            .as_ref()
+            .is_some_and(|frontend| frontend.has_work());
         if has_requests || !self.host.context.outbox.is_empty() {
             Now::ZERO
         } else {
             match &self.founding {
-                Some(own) => self.host.next_time().min(own.founder.next_time()),
-                None => self.host.next_time(),
+                Some(founding) => self
+                    .host
+                    .next_deadline()
+                    .min(founding.founder.next_deadline()),
+                None => self.host.next_deadline(),
             }
         }
     }
 
     /// Handles changed subscriptions for the patterns with these hashes: push consumers recheck
     /// whether they have a subscriber.
-    pub fn look_for_receivers(&mut self, patterns: &[u64]) {
-        self.host.look_for_receivers(patterns);
+    pub fn recheck_push_interest(&mut self, patterns: &[u64]) {
+        self.host.recheck_push_interest(patterns);
     }
 
     /// Returns the next file operation of any stream.
     pub fn poll_file_op(&mut self) -> Option<(LogId, FileOp)> {
-        self.host.next_order(self.location.shard)
+        self.host.poll_file_op(self.location.shard)
     }
 
     /// Passes all file operations, and all other requests for the write-ahead log, to `emit`.
     #[inline]
-    pub fn take_wal_requests(&mut self, mut give: impl FnMut(WalRequest)) {
-        while let Some((log, order)) = self.poll_file_op() {
+    pub fn take_wal_requests(&mut self, mut emit: impl FnMut(WalRequest)) {
+        while let Some((log, op)) = self.poll_file_op() {
             let deferral = self.host.deferral(log);
-            give(WalRequest::File {
-                log,
-                order,
-                deferral,
-            });
+            emit(WalRequest::File { log, op, deferral });
         }
         self.host
             .context
             .scheduler
             .wal_requests
             .drain(..)
-            .for_each(give);
+            .for_each(emit);
     }
 
-    pub fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
-        self.host.hear_wal(stream, news);
+    pub fn handle_wal_event(&mut self, stream: StreamId, event: WalEvent) {
+        self.host.handle_wal_event(stream, event);
     }
 
     /// Handles the result of a file operation.
-    pub fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
-        self.host.file_done(log, ticket, result);
+    pub fn handle_file_result(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
+        self.host.handle_file_result(log, ticket, result);
     }
 
     /// Runs the next step of deleting all of the account's streams. The caller repeats this on all
     /// shards, starting with the frontend's, until all are done or have failed. In between, it must
     /// deliver messages and execute file operations, but need not call [`JetStreamAccount::run`].
-    pub fn purge_some(&mut self, time: Moment, clients: &mut dyn Interest) -> Purging {
+    pub fn purge_step(&mut self, time: Moment, clients: &mut dyn Interest) -> PurgeProgress {
         self.host.context.responder.time = time;
-        let of_front = self.front.as_mut().map(|front| front.purge_some());
-        self.pass_host_messages(clients);
-        let of_host = self.host.purge_some();
-        of_front.unwrap_or(Purging::Done).max(of_host)
+        let frontend_progress = self.frontend.as_mut().map(|frontend| frontend.purge_step());
+        self.route_host_messages(clients);
+        let host_progress = self.host.purge_step();
+        frontend_progress
+            .unwrap_or(PurgeProgress::Done)
+            .max(host_progress)
     }
 
     /// Whether this server leads a stream that another server could take over, or still owes
     /// responses for a stream that it used to lead.
-    pub fn has_to_hand_over(&self, now: Now) -> bool {
+    pub fn needs_leader_transfer(&self, now: Now) -> bool {
         let replicas = self.host.replicas.as_ref();
-        replicas.is_some_and(|all| all.have_to_hand_over(self.host.context.cluster(), now))
+        replicas.is_some_and(|all| all.any_needs_leader_transfer(self.host.context.cluster(), now))
     }
 
     /// Prepares for shutdown by responding to the waiting pull requests.
@@ -614,14 +640,14 @@ impl JetStreamAccount {
     /// Panics if the account's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
-            host: own_host,
+            host: stream_host,
             // No invariants to check.
             location: _,
-            front: _,
+            frontend: _,
             founding: _,
             outbox: _,
         } = self;
-        let host = own_host;
+        let host = stream_host;
         for (key, slot) in host.streams.iter() {
             assert_eq!(host.streams.key_of(slot.id), Some(key));
             slot.as_open()

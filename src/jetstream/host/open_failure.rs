@@ -8,7 +8,7 @@ use trunkline_log::Log;
 
 /// The retry state of an offline stream.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct OpenFailure {
     pub(super) outage: Outage,
     pub(super) attempts: u32,
     pub(super) failed_at: Now,
@@ -29,35 +29,35 @@ pub(super) enum Salvage {
 }
 
 /// Backoff after the first failure. It doubles with each further failure.
-pub(super) const WAIT_MIN: Duration = Duration::from_millis(250);
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Maximum backoff for a small stream.
-const WAIT_MAX: Duration = Duration::from_secs(4);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
 /// The size up to which a client waits for a stream to open. Reading this much takes a few
 /// milliseconds. For a larger stream, each multiple of this size adds one second to the maximum
 /// backoff.
-pub(super) const SMALL_BYTES: u64 = 4 << 20;
+pub(super) const SMALL_STREAM_BYTES: u64 = 4 << 20;
 
 /// Number of attempts after which a failure counts as permanent. That many attempts take about
 /// eight seconds.
-const PASSING_ATTEMPTS_MAX: u32 = 6;
+const MAX_TRANSIENT_ATTEMPTS: u32 = 6;
 
-impl Failure {
+impl OpenFailure {
     /// Whether further attempts are unlikely to open the files.
-    pub(super) fn is_lasting(&self) -> bool {
-        self.outage != Outage::Unreadable || self.attempts >= PASSING_ATTEMPTS_MAX
+    pub(super) fn is_permanent(&self) -> bool {
+        self.outage != Outage::Unreadable || self.attempts >= MAX_TRANSIENT_ATTEMPTS
     }
 
     /// Records a failed attempt that follows `prior_attempts` others, for a stream of size `bytes`.
-    pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
-        let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);
-        let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(earlier));
-        Failure {
+    pub(super) fn new(outage: Outage, prior_attempts: u32, bytes: u64, now: Now) -> OpenFailure {
+        let max_backoff = MAX_BACKOFF + Duration::from_secs(bytes / SMALL_STREAM_BYTES);
+        let backoff = MIN_BACKOFF.saturating_mul(2_u32.saturating_pow(prior_attempts));
+        OpenFailure {
             outage,
-            attempts: earlier.saturating_add(1),
+            attempts: prior_attempts.saturating_add(1),
             failed_at: now,
-            retry_at: now.after(wait.min(longest)),
+            retry_at: now.after(backoff.min(max_backoff)),
             salvage: match outage {
                 Outage::LostConfig => Salvage::Unknown,
                 Outage::Unreadable | Outage::NameTaken => Salvage::Nothing,

@@ -5,7 +5,7 @@
 //! created.
 
 use super::JetStreamAccount;
-use super::messages::{Content, HostMessage};
+use super::messages::{Envelope, HostMessage};
 use super::stream_move::Gate;
 use crate::cluster::ToCoordinator;
 use crate::interest::InterestChange;
@@ -17,7 +17,7 @@ use trunkline_base::ids::ShardId;
 #[derive(Debug)]
 pub enum Output {
     /// An error about files, for the log.
-    Trouble(String),
+    Alert(String),
     /// A warning about a limit, for the log. It is repeated while the limit is reached.
     Warning(String),
     /// An informational line for the log.
@@ -40,95 +40,103 @@ pub enum Output {
 /// An account's pending messages for its clients.
 #[derive(Debug)]
 #[must_use = "clients wait for these messages"]
-pub struct Messages<'a> {
+pub struct PendingMessages<'a> {
     account: &'a mut JetStreamAccount,
 }
 
 impl JetStreamAccount {
     /// Passes all outputs to `emit`, and returns the messages that must follow them.
     #[inline]
-    pub fn poll_outputs(&mut self, mut take: impl FnMut(Output)) -> Messages<'_> {
+    pub fn poll_outputs(&mut self, mut emit: impl FnMut(Output)) -> PendingMessages<'_> {
         let context = &mut self.host.context;
-        let front = &mut self.front;
+        let frontend = &mut self.frontend;
         while let Some(line) =
-            (context.responder.troubles.pop()).or_else(|| front.as_mut()?.responder.troubles.pop())
+            (context.responder.alerts.pop()).or_else(|| frontend.as_mut()?.responder.alerts.pop())
         {
-            take(Output::Trouble(line));
+            emit(Output::Alert(line));
         }
-        while let Some(line) = context.refusals.warnings.pop() {
-            take(Output::Warning(line));
+        while let Some(line) = context.rejections.warnings.pop() {
+            emit(Output::Warning(line));
         }
-        for line in context.refusals.notices.drain(..) {
-            take(Output::Notice(line));
+        for line in context.rejections.notices.drain(..) {
+            emit(Output::Notice(line));
         }
-        if !context.refusals.debug_lines.is_empty() {
-            for line in std::mem::take(&mut context.refusals.debug_lines) {
-                take(Output::Debug(line));
+        if !context.rejections.debug_lines.is_empty() {
+            for line in std::mem::take(&mut context.rejections.debug_lines) {
+                emit(Output::Debug(line));
             }
         }
-        if let Some(line) = self.founding.as_mut().and_then(|own| own.notice.take()) {
-            take(Output::Notice(line.to_owned()));
+        if let Some(line) = self
+            .founding
+            .as_mut()
+            .and_then(|founding| founding.notice.take())
+        {
+            emit(Output::Notice(line.to_owned()));
         }
         while let Some(change) = (context.interests.next_change())
-            .or_else(|| front.as_mut()?.interests.next_change())
+            .or_else(|| frontend.as_mut()?.interests.next_change())
             .or_else(|| self.founding.as_mut()?.interest.take())
         {
-            take(Output::Interest(change));
+            emit(Output::Interest(change));
         }
-        self.poll_shard_outputs(&mut take);
+        self.poll_shard_outputs(&mut emit);
         let context = &mut self.host.context;
         if let Some(cluster) = &mut context.cluster {
             while let Some((subject, payload)) = cluster.messages.pop_front() {
-                take(Output::SystemMessage(subject, payload));
+                emit(Output::SystemMessage(subject, payload));
             }
         }
         while let Some(message) = context.outbound.pop_front() {
-            take(Output::Outbound(message));
+            emit(Output::Outbound(message));
         }
-        Messages { account: self }
+        PendingMessages { account: self }
     }
 
     /// Passes only the outputs that stay within the server to `emit`. Use this for an account that
     /// has lost JetStream, but whose purge must continue.
     #[inline]
-    pub fn poll_shard_outputs(&mut self, mut take: impl FnMut(Output)) {
+    pub fn poll_shard_outputs(&mut self, mut emit: impl FnMut(Output)) {
         while let Some(gate) = self.host.moves.gates.pop_front() {
-            take(Output::Gate(gate));
+            emit(Output::Gate(gate));
         }
-        while let Some((to, message)) = self.outbox.pop_front() {
-            take(Output::ToShard(to, message));
+        while let Some((shard, message)) = self.outbox.pop_front() {
+            emit(Output::ToShard(shard, message));
         }
-        while let Some((to, message)) = self.host.moves.outbox.pop_front() {
-            take(Output::ToShard(to, HostMessage(Content::ToHost(message))));
+        while let Some((shard, message)) = self.host.moves.outbox.pop_front() {
+            emit(Output::ToShard(
+                shard,
+                HostMessage(Envelope::ToHost(message)),
+            ));
         }
         if let Some(cluster) = &mut self.host.context.cluster {
-            while let Some(news) = cluster.news.pop_front() {
-                take(Output::ToCoordinator(ToCoordinator {
+            while let Some(event) = cluster.events.pop_front() {
+                emit(Output::ToCoordinator(ToCoordinator {
                     account: cluster.account,
                     shard: self.location.shard,
-                    news,
+                    event,
                 }));
             }
         }
     }
 }
 
-impl Messages<'_> {
+impl PendingMessages<'_> {
     /// Passes the requests for stream leaders to `send`, each as a system account subject and a
     /// payload. `send` returns whether the subject still has a leader. Returns `true` if any
     /// subject had no leader. The caller must then poll for outputs again.
     #[inline]
-    pub fn ask_leaders(&mut self, send: impl FnMut(&str, &[u8]) -> bool) -> bool {
+    pub fn send_leader_requests(&mut self, send: impl FnMut(&str, &[u8]) -> bool) -> bool {
         let context = &mut self.account.host.context;
-        let has_any = (context.cluster.as_ref()).is_some_and(|it| !it.for_leaders.is_empty());
-        has_any && context.relay().ask_leaders(send)
+        let has_requests =
+            (context.cluster.as_ref()).is_some_and(|it| !it.leader_requests.is_empty());
+        has_requests && context.relay().send_leader_requests(send)
     }
 
     /// Sends all messages that are ready.
     #[inline]
     pub fn drain(self, outlet: &mut impl Outlet) {
-        if let Some(front) = &mut self.account.front {
-            front.responder.drain(outlet);
+        if let Some(frontend) = &mut self.account.frontend {
+            frontend.responder.drain(outlet);
         }
         self.account.host.drain(outlet);
     }

@@ -12,10 +12,10 @@ use trunkline_consensus::replica::ENTRY_BYTES;
 
 /// Upper bound on the index memory that one byte of a message can need. A two-byte subject token
 /// may need a whole node of the subject tree.
-const INDEX_FACTOR: u64 = 64;
+const MAX_INDEX_BYTES_PER_BYTE: u64 = 64;
 
 /// The index bytes needed for one message with the longest subject.
-const INDEX_BYTES_OF_MESSAGE: u64 = 32 << 10;
+const MAX_INDEX_BYTES_PER_MESSAGE: u64 = 32 << 10;
 
 impl StreamHost {
     /// Passes the message `first` to the stream, along with as many messages from `rest` as the
@@ -30,25 +30,27 @@ impl StreamHost {
     ) {
         let mut view = self.streams.view(key, &mut self.context);
         let Some(open) = view.slot.as_open_mut() else {
-            return view.refuse_offline_message(first);
+            return view.reject_offline_message(first);
         };
-        let mut room = view.context.room(open, Some(first));
-        room.is_paced = clients.is_publisher_paced();
-        let index = view.context.usage.index.allowance();
-        let mut bytes_max = index.saturating_sub(INDEX_BYTES_OF_MESSAGE) / INDEX_FACTOR;
-        if let Some(own) = open.stream.log().replication() {
+        let mut quota = view.context.quota(open, Some(first));
+        quota.is_paced = clients.is_publisher_paced();
+        let index_allowance = view.context.usage.index.allowance();
+        let mut max_bytes =
+            index_allowance.saturating_sub(MAX_INDEX_BYTES_PER_MESSAGE) / MAX_INDEX_BYTES_PER_BYTE;
+        if let Some(replication) = open.stream.log().replication() {
             // If the open entry could not be closed, it may already exceed `ENTRY_BYTES`, hence the
             // modulo.
-            let left = ENTRY_BYTES - own.open_bytes().unwrap_or(0) % ENTRY_BYTES;
-            bytes_max = bytes_max.min(left.saturating_sub(first.payload.len()) as u64);
+            let entry_remaining = ENTRY_BYTES - replication.open_bytes().unwrap_or(0) % ENTRY_BYTES;
+            max_bytes = max_bytes.min(entry_remaining.saturating_sub(first.payload.len()) as u64);
         }
         let time = view.context.responder.time;
-        let further = (open.stream.intake()).publish_plain(first, rest, bytes_max, &room, time);
-        view.slot.steps += (further * price::IN_RUN) as u64;
-        view.note_waiting(first.reply, 1 + further);
+        let batched_count =
+            (open.stream.intake()).publish_plain(first, rest, max_bytes, &quota, time);
+        view.slot.steps += (batched_count * price::BATCHED_MESSAGE) as u64;
+        view.record_awaiting_ack(first.reply, 1 + batched_count);
         view.touch();
         if let Some(replicas) = &mut self.replicas {
-            replicas[key].end_full_entry(&mut view);
+            replicas[key].propose_full_entry(&mut view);
         }
     }
 }

@@ -6,17 +6,17 @@ use std::collections::VecDeque;
 pub(super) struct ReadyQueue {
     keys: VecDeque<u32>,
     /// Indexed by key: whether the key is in the queue.
-    is_in: Vec<bool>,
+    is_queued: Vec<bool>,
 }
 
 impl ReadyQueue {
     #[inline]
-    pub(super) fn add(&mut self, key: u32) {
+    pub(super) fn push(&mut self, key: u32) {
         let index = key as usize;
-        if index >= self.is_in.len() {
-            self.is_in.resize(index + 1, false);
+        if index >= self.is_queued.len() {
+            self.is_queued.resize(index + 1, false);
         }
-        if !std::mem::replace(&mut self.is_in[index], true) {
+        if !std::mem::replace(&mut self.is_queued[index], true) {
             self.keys.push_back(key);
         }
     }
@@ -25,15 +25,15 @@ impl ReadyQueue {
         self.keys.front().copied()
     }
 
-    pub(super) fn take(&mut self) -> Option<u32> {
+    pub(super) fn pop(&mut self) -> Option<u32> {
         let key = self.keys.pop_front()?;
-        self.is_in[key as usize] = false;
+        self.is_queued[key as usize] = false;
         Some(key)
     }
 
     pub(super) fn remove(&mut self, key: u32) {
-        if self.is_in.get(key as usize) == Some(&true) {
-            self.is_in[key as usize] = false;
+        if self.is_queued.get(key as usize) == Some(&true) {
+            self.is_queued[key as usize] = false;
             self.keys.retain(|other| *other != key);
         }
     }

@@ -17,7 +17,7 @@ pub enum Limit {
 
 /// An account's rejection counts, in the order of [`Limit::ALL`].
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct Rejections {
     pub(super) counts: [u64; Limit::ALL.len()],
     /// Number of consistent gets that failed because a majority of replicas did not confirm the
     /// read in time.
@@ -40,7 +40,7 @@ impl Limit {
         Limit::Backlog,
     ];
 
-    pub(super) fn of_server(storage: Storage) -> Limit {
+    pub(super) fn for_server(storage: Storage) -> Limit {
         match storage {
             Storage::Memory => Limit::ServerMemory,
             Storage::File => Limit::ServerFiles,
@@ -62,22 +62,22 @@ impl Limit {
 
     /// The log line for a rejection in `account`. It starts with the same words as nats-server's
     /// line.
-    pub(super) fn line(self, account: &str) -> String {
-        let (whose, what) = match self {
+    pub(super) fn log_line(self, account: &str) -> String {
+        let (scope, rejected_items) = match self {
             Limit::AccountMemory | Limit::AccountFiles => ("account", "messages"),
             Limit::Assets => ("server", "streams and consumers"),
             _ => ("server", "messages"),
         };
         format!(
-            "JetStream resource limits exceeded for {whose}: {} is reached, so {what} of account \
+            "JetStream resource limits exceeded for {scope}: {} is reached, so {rejected_items} of account \
              {account:?} are rejected",
             self.name()
         )
     }
 }
 
-impl Refusals {
-    pub(super) fn note(&mut self, limit: Limit, count: u64, line: String) {
+impl Rejections {
+    pub(super) fn record(&mut self, limit: Limit, count: u64, line: String) {
         self.counts[limit as usize] += count;
         if !self.warnings.contains(&line) {
             self.warnings.push(line);

@@ -5,19 +5,21 @@
 use super::context::HostContext;
 use super::deletions::DeletionReply;
 use super::failed::OFFLINE_STATUS;
-use super::interests::Role;
-use super::messages::{Change, ForwardReason, Forwarded, TAKEN_STEP, ToFront, ToHost};
+use super::interests::SubscriptionRole;
+use super::messages::{
+    ForwardReason, ForwardedRequest, RECEIVED_REPORT_BYTES, StreamChange, ToFrontend, ToHost,
+};
 use super::open_stream::OpenStream;
-use super::slot::{Queued, State, StreamSlot};
+use super::slot::{BacklogItem, SlotState, StreamSlot};
 use super::stream_host::StreamHost;
 use super::table::StreamTable;
 use super::view::StreamView;
-use crate::account_directory::fits_a_directory;
+use crate::account_directory::fits_directory_name;
 use crate::advisory::{Action, Advisory};
 use crate::api::{Call, Kind};
 use crate::capacity::Shortage;
 use crate::catalog::{Catalog, Entry};
-use crate::config::{Storage, StreamConfig, memory_of};
+use crate::config::{Storage, StreamConfig, estimate_memory};
 use crate::consumer::Interest;
 use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
@@ -42,13 +44,13 @@ impl StreamHost {
         self.context.usage.assets.settle();
         match message {
             ToHost::Change(id, change) => {
-                let is_made = self.change(id, change, clients);
-                let confirmation = is_made.map(|is_made| ToFront::Changed { is_made });
+                let is_applied = self.apply_change(id, change, clients);
+                let confirmation = is_applied.map(|is_applied| ToFrontend::Changed { is_applied });
                 if let Some(confirmation) = confirmation {
-                    self.context.send_to_front(confirmation);
+                    self.context.send_to_frontend(confirmation);
                 }
             }
-            ToHost::Order(order) => self.handle_coordinator_command(order, clients),
+            ToHost::Command(command) => self.handle_coordinator_command(command, clients),
             ToHost::Move(id, step) => {
                 let replicas = self.replicas.as_deref_mut();
                 self.moves
@@ -59,56 +61,63 @@ impl StreamHost {
                     self.view(key).share_gets(is_shared);
                 }
             }
-            ToHost::Ask(id, question, request) => {
-                self.take_question(id, question, request, clients)
+            ToHost::Forward(id, reason, request) => {
+                self.handle_forwarded(id, reason, request, clients)
             }
             ToHost::Rename(id, entry) => self.rename(id, *entry),
-            ToHost::Survey { number, streams } => self.survey(number, streams),
+            ToHost::GetStats { number, streams } => self.handle_stats_request(number, streams),
         }
     }
 
-    fn take_question(
+    fn handle_forwarded(
         &mut self,
         id: StreamId,
-        question: ForwardReason,
-        request: Forwarded,
+        reason: ForwardReason,
+        request: ForwardedRequest,
         clients: &mut dyn Interest,
     ) {
         let bytes = request.message.size();
-        self.taken_bytes += bytes;
-        if self.taken_bytes >= TAKEN_STEP {
-            let taken = std::mem::take(&mut self.taken_bytes);
-            self.context.send_to_front(ToFront::Taken(taken));
+        self.received_bytes += bytes;
+        if self.received_bytes >= RECEIVED_REPORT_BYTES {
+            let received = std::mem::take(&mut self.received_bytes);
+            self.context
+                .send_to_frontend(ToFrontend::Received(received));
         }
         let error = match self.streams.key_of(id) {
-            Some(key) if self.streams[key].is_open() || !self.view(key).must_wait() => {
-                return self.view(key).answer_question(question, request, clients);
+            Some(key) if self.streams[key].is_open() || !self.view(key).load_or_wait() => {
+                return self.view(key).dispatch_forwarded(reason, request, clients);
             }
-            Some(key) if self.has_room(key, bytes) => {
-                return self.enqueue(key, Queued::Forwarded(question, request), bytes);
+            Some(key) if self.backlog_has_capacity(key, bytes) => {
+                return self.enqueue(key, BacklogItem::Forwarded(reason, request), bytes);
             }
             Some(key) => {
-                self.view(key).note_backlog_refusals(1);
+                self.view(key).record_backlog_rejections(1);
                 STREAM_TOO_MANY_REQUESTS
             }
             // An account purge has removed the stream.
             None => STREAM_NOT_FOUND,
         };
-        self.context.refuse_forwarded(&request, error);
-        if question == ForwardReason::Load {
-            let subject = request.message.get().subject;
+        self.context.reject_forwarded(&request, error);
+        if reason == ForwardReason::Load {
+            let subject = request.message.as_publication().subject;
             let subject = self.context.responder.without_domain(subject.as_bytes());
-            let name = call_of(&subject).stream.to_owned();
-            self.context.send_to_front(ToFront::Refused(id, name));
+            let name = parse_call(&subject).stream.to_owned();
+            self.context
+                .send_to_frontend(ToFrontend::Rejected(id, name));
         }
     }
 
     /// Applies a change that the catalog has decided. Returns whether it succeeded, or `None` if
     /// that is not known yet.
-    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
+    fn apply_change(
+        &mut self,
+        id: StreamId,
+        change: StreamChange,
+        clients: &mut dyn Interest,
+    ) -> Option<bool> {
         let mut changes = Vec::new();
         let (result, action, request) = match change {
-            Change::Create(entry, capacity, request) => {
+            StreamChange::Create(entry, capacity, request) => {
                 self.context.usage.join(&self.context.limits, &capacity);
                 (
                     self.streams.create(&mut self.context, id, *entry, true),
@@ -116,36 +125,40 @@ impl StreamHost {
                     request,
                 )
             }
-            Change::Update(config, request) => {
+            StreamChange::Update(config, request) => {
                 let key = self.streams.key_of(id);
                 if let Some(open) = key.and_then(|key| self.streams[key].as_open()) {
                     changes = changed_fields(open.stream.config(), &config);
                 }
                 (self.update(id, *config), Action::Update, request)
             }
-            Change::Delete(request) => {
-                self.delete_for(id, request.as_ref(), clients);
+            StreamChange::Delete(request) => {
+                self.delete_stream(id, request.as_ref(), clients);
                 return Some(true);
             }
-            Change::Move(to) => {
+            StreamChange::Move(target) => {
                 // If the move starts, the new host confirms it later. Otherwise it has failed.
-                return (!self
-                    .moves
-                    .leave(&mut self.streams, &mut self.context, id, to, None))
+                return (!self.moves.handle_approval(
+                    &mut self.streams,
+                    &mut self.context,
+                    id,
+                    target,
+                    None,
+                ))
                 .then_some(false);
             }
         };
         match result {
             Ok(key) => {
                 self.view(key).record_change(&request, changes);
-                self.view(key).show(&request, true);
+                self.view(key).respond_with_info(&request, true);
                 let name = &self.streams[key].name;
                 let advisory = Advisory::Stream { name, action };
-                self.context.responder.tell(&advisory, clients);
+                self.context.responder.publish_advisory(&advisory, clients);
                 Some(true)
             }
             Err(error) => {
-                self.context.refuse_forwarded(&request, error);
+                self.context.reject_forwarded(&request, error);
                 Some(false)
             }
         }
@@ -153,130 +166,134 @@ impl StreamHost {
 
     pub(super) fn update(&mut self, id: StreamId, config: StreamConfig) -> Result<u32, ApiError> {
         let key = self.streams.key_of(id).ok_or(STREAM_NOT_FOUND)?;
-        let State::Open(open) = &mut self.streams[key].state else {
+        let SlotState::Open(open) = &mut self.streams[key].state else {
             unreachable!("the catalog updates only streams that are open");
         };
         if open.stream.is_restoring() {
             return Err(STREAM_NOT_FOUND);
         }
         open.stream
-            .allow_memory(self.context.usage.assets.for_stream());
+            .set_memory_allowance(self.context.usage.assets.for_stream());
         open.stream.update(config)?;
         let subjects = open.stream.config().served_subjects();
-        self.context.interests.set((key, Role::Messages), subjects);
+        self.context
+            .interests
+            .set((key, SubscriptionRole::Messages), subjects);
         Ok(key)
     }
 
-    fn delete_for(
+    fn delete_stream(
         &mut self,
         id: StreamId,
-        request: Option<&Forwarded>,
+        request: Option<&ForwardedRequest>,
         clients: &mut dyn Interest,
     ) {
         let deletion_reply = request.map_or_else(DeletionReply::default, |request| {
-            let message = request.message.get();
+            let message = request.message.as_publication();
             let responder = &mut self.context.responder;
             let subject = responder.without_domain(message.subject.as_bytes());
-            let to = responder.reply_to(&message, request.audited.as_deref());
+            let reply = responder.response_subject(&message, request.audit_client.as_deref());
             DeletionReply {
-                to: to.into(),
-                payload: Catalog::deleted(&call_of(&subject)),
-                is_refusal: false,
+                subject: reply.into(),
+                payload: Catalog::delete_response(&parse_call(&subject)),
+                is_error: false,
             }
         });
         let Some(key) = self.streams.key_of(id) else {
             // An account purge has removed the stream.
-            return self
-                .context
-                .responder
-                .answer(&deletion_reply.to, b"", &deletion_reply.payload);
+            return self.context.responder.respond(
+                &deletion_reply.subject,
+                b"",
+                &deletion_reply.payload,
+            );
         };
-        self.view(key).end_background(true);
-        self.moves.stay(&mut self.streams, &mut self.context, key);
-        self.context.note_deletion(&self.streams[key]);
+        self.view(key).stop_background(true);
+        self.moves.cancel(&mut self.streams, &mut self.context, key);
+        self.context.record_deletion(&self.streams[key]);
         self.view(key)
             .record_deletion(request.and_then(|it| it.actor.as_deref()));
         self.streams.delete(&mut self.context, key, deletion_reply);
-        self.answer_surveys();
+        self.retry_stats_requests();
         let name = &*self.streams[key].name;
         let action = Action::Delete;
         let advisory = Advisory::Stream { name, action };
-        self.context.responder.tell(&advisory, clients);
+        self.context.responder.publish_advisory(&advisory, clients);
     }
 }
 
 impl StreamView<'_> {
     /// Passes a forwarded request to its stream, or rejects it if the stream is not open.
-    pub(super) fn answer_question(
+    pub(super) fn dispatch_forwarded(
         &mut self,
-        question: ForwardReason,
-        request: Forwarded,
+        reason: ForwardReason,
+        request: ForwardedRequest,
         clients: &mut dyn Interest,
     ) {
-        let message = request.message.get();
-        match question {
+        let message = request.message.as_publication();
+        match reason {
             ForwardReason::Request => {
-                let audited = request.audited.as_deref();
-                self.request_by(request.actor.as_deref(), &message, audited, clients);
+                let audit_client = request.audit_client.as_deref();
+                self.handle_request_as(request.actor.as_deref(), &message, audit_client, clients);
             }
             // Outside a cluster, nats-server also sets `did_create` for a stream that already
             // existed.
-            ForwardReason::Show => self.show(&request, true),
+            ForwardReason::Describe => self.respond_with_info(&request, true),
             ForwardReason::Load => {
-                self.announce_open();
+                self.report_open();
                 let id = self.slot.id;
-                self.context.send_to_front(ToFront::Returned(id, request));
+                self.context
+                    .send_to_frontend(ToFrontend::Returned(id, request));
             }
         }
     }
 
-    /// Like [`StreamView::request`], and attributes the resulting history events to `actor`.
-    pub(super) fn request_by(
+    /// Like [`StreamView::handle_request`], and attributes the resulting history events to `actor`.
+    pub(super) fn handle_request_as(
         &mut self,
         actor: Option<&Actor>,
         message: &Publication<'_>,
-        audited: Option<&ClientInfo>,
+        audit_client: Option<&ClientInfo>,
         clients: &mut dyn Interest,
     ) {
         self.set_requester(actor);
-        self.request(message, audited, clients);
+        self.handle_request(message, audit_client, clients);
         self.set_requester(None);
     }
 
     /// Passes a request to its stream.
-    pub(super) fn request(
+    pub(super) fn handle_request(
         &mut self,
         message: &Publication<'_>,
-        audited: Option<&ClientInfo>,
+        audit_client: Option<&ClientInfo>,
         clients: &mut dyn Interest,
     ) {
         let responder = &mut self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
-        let Some(call) = Call::of(&subject) else {
+        let Some(call) = Call::parse(&subject) else {
             return;
         };
         if message.payload.len() > REQUEST_BYTES_MAX {
-            return responder.answer(message.reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
+            return responder.respond(message.reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
         }
         responder
             .meter
             .count(message.payload.len() * price::JSON_BYTE);
         let request = Request {
             call,
-            reply: &responder.reply_to(message, audited),
+            reply: &responder.response_subject(message, audit_client),
             headers: message.headers,
             body: message.payload,
         };
         let slot = &mut *self.slot;
         let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
-            return if call.is_of_asset() {
-                responder.answer_call(Some(&call), request.reply, OFFLINE_STATUS, b"")
+            return if call.is_served_by_asset() {
+                responder.respond_to_call(Some(&call), request.reply, OFFLINE_STATUS, b"")
             } else {
-                responder.refuse(&call, request.reply, error_of(slot))
+                responder.reject(&call, request.reply, unavailable_error(slot))
             };
         };
         let stream = &mut open.stream;
-        stream.allow_memory(self.context.usage.assets.for_stream());
+        stream.set_memory_allowance(self.context.usage.assets.for_stream());
         // Whether the stream or its consumer would have a subscription for this request in
         // nats-server.
         let has_responder = match call.kind {
@@ -288,55 +305,59 @@ impl StreamView<'_> {
             Kind::ConsumerNext => {
                 stream
                     .dispatcher()
-                    .next_messages(&request, responder.time, clients)
+                    .handle_pull_request(&request, responder.time, clients)
             }
             _ => {
-                let before = stream.refusals();
-                stream.request(&request, responder.time, clients);
-                responder.count_refusals(&call, stream.refusals() - before);
+                let rejections_before = stream.rejected_requests();
+                stream.handle_request(&request, responder.time, clients);
+                responder.count_rejections(&call, stream.rejected_requests() - rejections_before);
                 true
             }
         };
         if !has_responder {
-            self.no_responders(message);
+            self.send_no_responders(message);
         }
         self.touch();
     }
 
     /// Responds with the stream's current state. A new stream that is being restored starts waiting
     /// for its backup instead.
-    pub(super) fn show(&mut self, request: &Forwarded, is_change: bool) {
+    pub(super) fn respond_with_info(&mut self, request: &ForwardedRequest, is_change: bool) {
         let slot = &mut *self.slot;
         let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
             let error = if slot.as_open().is_some() {
                 STREAM_NAME_IN_USE
             } else {
-                error_of(slot)
+                unavailable_error(slot)
             };
-            return self.context.refuse_forwarded(request, error);
+            return self.context.reject_forwarded(request, error);
         };
-        let message = request.message.get();
+        let message = request.message.as_publication();
         let responder = &mut self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
-        let to = responder.reply_to(&message, request.audited.as_deref());
-        match call_of(&subject) {
+        let reply = responder.response_subject(&message, request.audit_client.as_deref());
+        match parse_call(&subject) {
             call if call.kind == Kind::Restore => {
-                open.stream.begin_restore(&to, responder.time);
-                self.context.interests.set((self.key, Role::Messages), &[]);
+                open.stream.begin_restore(&reply, responder.time);
+                self.context
+                    .interests
+                    .set((self.key, SubscriptionRole::Messages), &[]);
             }
-            call => open.stream.announce(&call, &to, is_change, responder.time),
+            call => open
+                .stream
+                .respond_to_change(&call, &reply, is_change, responder.time),
         }
         self.touch();
     }
 }
 
 impl HostContext {
-    fn refuse_forwarded(&mut self, request: &Forwarded, error: ApiError) {
-        let message = request.message.get();
+    fn reject_forwarded(&mut self, request: &ForwardedRequest, error: ApiError) {
+        let message = request.message.as_publication();
         let responder = &mut self.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
-        let to = responder.reply_to(&message, request.audited.as_deref());
-        responder.refuse(&call_of(&subject), &to, error);
+        let reply = responder.response_subject(&message, request.audit_client.as_deref());
+        responder.reject(&parse_call(&subject), &reply, error);
     }
 }
 
@@ -354,17 +375,17 @@ impl StreamTable {
         if !context.usage.has_disk_for(config.storage) {
             return Err(INSUFFICIENT_RESOURCES);
         }
-        if is_new && memory_of(&config) as u64 > context.usage.assets.allowance() {
-            context.note_shortage(Shortage::Assets, config.storage, 1);
+        if is_new && estimate_memory(&config) as u64 > context.usage.assets.allowance() {
+            context.record_shortage(Shortage::Assets, config.storage, 1);
             return Err(INSUFFICIENT_RESOURCES);
         }
         let account = &*context.responder.account;
         let seed = context.rng.next_u64();
         let log = match config.storage {
             Storage::Memory => Log::in_memory(config.first_seq, seed),
-            Storage::File if !fits_a_directory(account) => {
-                let why = "error creating store for stream: the name of the account is too long";
-                return Err(STREAM_CREATE.with(why));
+            Storage::File if !fits_directory_name(account) => {
+                let reason = "error creating store for stream: the name of the account is too long";
+                return Err(STREAM_CREATE.with(reason));
             }
             Storage::File => {
                 let directory = StreamDirectory {
@@ -384,18 +405,19 @@ impl StreamTable {
         let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
         stream.set_limits(context.limits, server);
         stream.attach_service(context.services);
-        let mut slot = StreamSlot::new(id, name, State::Open(Box::new(OpenStream::new(stream))));
-        slot.is_announced = true;
+        let mut slot =
+            StreamSlot::new(id, name, SlotState::Open(Box::new(OpenStream::new(stream))));
+        slot.is_reported_open = true;
         Ok(self.insert(context, slot, &subjects))
     }
 }
 
-pub(super) fn call_of(subject: &[u8]) -> Call<'_> {
-    Call::of(subject).expect("the frontend only forwards requests whose subject it has parsed")
+pub(super) fn parse_call(subject: &[u8]) -> Call<'_> {
+    Call::parse(subject).expect("the frontend only forwards requests whose subject it has parsed")
 }
 
 /// The error for a request to a stream that has failed or was deleted.
-fn error_of(slot: &StreamSlot) -> ApiError {
+fn unavailable_error(slot: &StreamSlot) -> ApiError {
     slot.failure()
         .map_or(STREAM_NOT_FOUND, |failure| failure.error())
 }

@@ -2,16 +2,16 @@
 //! advisories. Each account's frontend (which takes API requests) and each of its hosts (which run
 //! streams) has one `Responder`. *Control path.*
 
-use super::audit::{self, Audited, Audits, DIGITS, TICKET};
+use super::audit::{self, AuditedRequest, PendingAudits, TICKET_DIGITS, TICKET_PREFIX};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
-use crate::answers::{Answer, Answers};
-use crate::api::{ApiCounts, Call, Kind, Server, may_enter_history};
+use crate::answers::{Response, ResponseQueue};
+use crate::api::{ApiCounts, Call, Kind, Server, may_add_history};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
 use crate::failures::{self, Failures};
 use crate::history::{Actor, Event};
 use crate::json::Time;
-use crate::stream::{Outlet, Publication, refusal};
+use crate::stream::{Outlet, Publication, error_response};
 use std::borrow::Cow;
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
@@ -29,25 +29,25 @@ pub(super) struct Responder {
     /// The current time, which the owner sets each time it is called.
     pub(super) time: Moment,
     /// Generates names that are visible to clients.
-    names: Secrets,
-    answers: Answers,
-    pub(super) audits: Audits,
+    name_generator: Secrets,
+    responses: ResponseQueue,
+    pub(super) audits: PendingAudits,
     /// This responder's share of the account's request counts.
     pub(super) requests: ApiCounts,
     pub(super) failures: Failures,
     /// History events that do not wait for a stream's log.
     pub(super) events: Vec<Event>,
     /// Alerts for the operator.
-    pub(super) troubles: Vec<String>,
+    pub(super) alerts: Vec<String>,
     /// Meters the work of the responder's owner.
     pub(super) meter: Meter,
 }
 
 /// Specializes the server's settings for one account.
-fn of_account(server: Arc<Server>, account: &str) -> Arc<Server> {
+fn for_account(server: Arc<Server>, account: &str) -> Arc<Server> {
     let mut server = Arc::unwrap_or_clone(server);
     server.owners.account = account.into();
-    server.ack_form = server.ack_form.of_account(&server.domain, account);
+    server.ack_format = server.ack_format.for_account(&server.domain, account);
     Arc::new(server)
 }
 
@@ -55,29 +55,29 @@ impl Responder {
     pub(super) fn new(account: &str, server: Arc<Server>, seed: u64) -> Responder {
         Responder {
             account: account.into(),
-            server: of_account(server, account),
+            server: for_account(server, account),
             time: Moment {
                 now: Now::ZERO,
                 wall: 0,
             },
-            names: Secrets::from_seed(seed),
-            answers: Answers::default(),
-            audits: Audits::default(),
+            name_generator: Secrets::from_seed(seed),
+            responses: ResponseQueue::default(),
+            audits: PendingAudits::default(),
             requests: ApiCounts::default(),
             failures: Failures::default(),
             events: Vec::new(),
-            troubles: Vec::new(),
+            alerts: Vec::new(),
             meter: Meter::default(),
         }
     }
 
     pub(super) fn set_server(&mut self, server: &Arc<Server>) {
-        self.server = of_account(Arc::clone(server), &self.account);
+        self.server = for_account(Arc::clone(server), &self.account);
     }
 
     pub(super) fn shrink(&mut self) {
-        if self.answers.bytes() == 0 {
-            self.answers = Answers::default();
+        if self.responses.queued_bytes() == 0 {
+            self.responses = ResponseQueue::default();
         }
     }
 
@@ -86,79 +86,80 @@ impl Responder {
         let domain = self.server.domain.as_bytes();
         let rest = subject.strip_prefix(b"$JS.").filter(|_| !domain.is_empty());
         match rest.and_then(|rest| rest.strip_prefix(domain)?.strip_prefix(b".API.")) {
-            Some(asked) => [b"$JS.API.", asked].concat().into(),
+            Some(suffix) => [b"$JS.API.", suffix].concat().into(),
             None => subject.into(),
         }
     }
 
     /// Sends a response to a client. Does nothing if the reply subject is empty.
-    pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        self.answer_call(None, to, headers, payload);
+    pub(super) fn respond(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
+        self.respond_to_call(None, reply, headers, payload);
     }
 
-    /// Like `answer`, for a parsed request. If the response is an error, it is counted for the
+    /// Like `respond`, for a parsed request. If the response is an error, it is counted for the
     /// request's stream.
-    pub(super) fn answer_call(
+    pub(super) fn respond_to_call(
         &mut self,
         call: Option<&Call<'_>>,
-        to: &[u8],
+        reply: &[u8],
         headers: &[u8],
         payload: &[u8],
     ) {
-        if let Some(failure) = failures::of_answer(audit::reply_in(to), headers, payload) {
+        if let Some(failure) = failures::from_response(audit::strip_ticket(reply), headers, payload)
+        {
             self.failures.add(match call {
-                Some(call) => failures::of_call(failure, call),
+                Some(call) => failures::attribute_to_call(failure, call),
                 None => failure,
             });
         }
-        self.send(to, headers, payload);
+        self.send(reply, headers, payload);
     }
 
     /// Sends a response whose failure, if any, has already been counted.
-    fn send(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        if to.is_empty() {
+    fn send(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
+        if reply.is_empty() {
             return;
         }
-        if audit::is_ticket(to) {
-            return self.end_audit(to, b"", payload);
+        if audit::is_ticket(reply) {
+            return self.finish_audit(reply, b"", payload);
         }
-        let answer = Answer {
-            to,
+        let response = Response {
+            subject: reply,
             headers,
             payload,
         };
-        self.meter.count(answer.price());
-        self.answers.push(Position::default(), answer);
+        self.meter.count(response.cost());
+        self.responses.push(Position::default(), response);
     }
 
     /// Responds as if the message's subject had no subscriber.
-    pub(super) fn no_responders(&mut self, message: &Publication<'_>) {
+    pub(super) fn send_no_responders(&mut self, message: &Publication<'_>) {
         let headers = no_responders_headers(message.subject.as_bytes());
         let subject = self.without_domain(message.subject.as_bytes());
-        self.answer_call(Call::of(&subject).as_ref(), message.reply, &headers, b"");
+        self.respond_to_call(Call::parse(&subject).as_ref(), message.reply, &headers, b"");
     }
 
     /// Responds to an API request with an error.
-    pub(super) fn refuse(&mut self, call: &Call<'_>, to: &[u8], error: ApiError) {
-        self.count_refusals(call, 1);
-        self.answer_call(Some(call), to, b"", &refusal(call, error));
+    pub(super) fn reject(&mut self, call: &Call<'_>, reply: &[u8], error: ApiError) {
+        self.count_rejections(call, 1);
+        self.respond_to_call(Some(call), reply, b"", &error_response(call, error));
     }
 
-    pub(super) fn count_refusals(&mut self, call: &Call<'_>, count: u64) {
+    pub(super) fn count_rejections(&mut self, call: &Call<'_>, count: u64) {
         self.requests.errors += count;
         // Message gets count as requests only if they are rejected.
         self.requests.total += u64::from(call.kind == Kind::MessageGet && count > 0);
     }
 
     /// Publishes an advisory if it has a subscriber.
-    pub(super) fn tell(&mut self, advisory: &Advisory<'_>, clients: &mut dyn Interest) {
+    pub(super) fn publish_advisory(&mut self, advisory: &Advisory<'_>, clients: &mut dyn Interest) {
         if clients.exists(advisory.subject().as_bytes()) {
             self.send_advisory(advisory);
         }
     }
 
     pub(super) fn send_advisory(&mut self, advisory: &Advisory<'_>) {
-        let id = self.names.name();
+        let id = self.name_generator.next_name();
         let origin = Origin {
             id: &id,
             time: Time::since_epoch(self.time.wall),
@@ -176,7 +177,7 @@ impl Responder {
         is_for_system: bool,
     ) -> Vec<u8> {
         let origin = Origin {
-            id: &self.names.name(),
+            id: &self.name_generator.next_name(),
             time: Time::since_epoch(self.time.wall),
             domain: &self.server.domain,
         };
@@ -184,9 +185,9 @@ impl Responder {
     }
 
     /// Raises an alert about a stream for the operator.
-    pub(super) fn report(&mut self, stream: &str, what: &str) {
-        let text = format!("Stream {stream:?} of account {:?} {what}", self.account);
-        self.troubles.push(text);
+    pub(super) fn raise_alert(&mut self, stream: &str, problem: &str) {
+        let text = format!("Stream {stream:?} of account {:?} {problem}", self.account);
+        self.alerts.push(text);
     }
 
     /// Drains all queued responses into `outlet`.
@@ -194,29 +195,33 @@ impl Responder {
     pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
         if !self.failures.is_empty() {
             let failures = self.failures.take();
-            failures.into_iter().for_each(|one| outlet.count(one));
+            failures
+                .into_iter()
+                .for_each(|failure| outlet.count_failure(failure));
         }
         if !self.events.is_empty() {
             let events = std::mem::take(&mut self.events);
-            events.into_iter().for_each(|event| outlet.record(event));
+            events
+                .into_iter()
+                .for_each(|event| outlet.record_event(event));
         }
-        while let Some(answer) = self.answers.pop(Position::default()) {
-            outlet.send(&answer.into());
+        while let Some(response) = self.responses.pop(Position::default()) {
+            outlet.send(&response.into());
         }
-        self.answers.shrink();
+        self.responses.shrink();
     }
 }
 
 impl Responder {
     /// The requesting client, if the request needs an audit advisory.
-    pub(super) fn audited_client(
+    pub(super) fn audit_client(
         &self,
         call: &Call<'_>,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientInfo>> {
         let is_audited = call.is_counted() && clients.exists(AUDIT_SUBJECT.as_bytes());
-        is_audited.then(|| Box::new(self.client_of(message.headers, clients)))
+        is_audited.then(|| Box::new(self.identify_client(message.headers, clients)))
     }
 
     /// The requesting client, if the request can add an event to the history.
@@ -225,13 +230,13 @@ impl Responder {
         message: &Publication<'_>,
         clients: &dyn Interest,
     ) -> Option<Box<Actor>> {
-        may_enter_history(message.subject.as_bytes())
-            .then(|| Box::new(Actor::from(&self.client_of(message.headers, clients))))
+        may_add_history(message.subject.as_bytes())
+            .then(|| Box::new(Actor::from(&self.identify_client(message.headers, clients))))
     }
 
     /// The destination for a request's response: its reply subject, or, if the request is audited,
     /// a ticket (a pseudo-subject that identifies the request and contains its reply subject).
-    pub(super) fn reply_to<'a>(
+    pub(super) fn response_subject<'a>(
         &mut self,
         message: &Publication<'a>,
         audited: Option<&ClientInfo>,
@@ -239,23 +244,23 @@ impl Responder {
         let Some(client) = audited else {
             return message.reply.into();
         };
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let audited = Audited {
-            subject: text(&self.without_domain(message.subject.as_bytes())),
-            request: text(message.payload),
+        let to_string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let audited = AuditedRequest {
+            subject: to_string(&self.without_domain(message.subject.as_bytes())),
+            request: to_string(message.payload),
             client: client.clone(),
         };
         self.audits.add(audited, message.reply).into()
     }
 
     /// Identifies the requesting client.
-    fn client_of(&self, block: &[u8], clients: &dyn Interest) -> ClientInfo {
-        let imported = || {
-            let mut headers = headers::iter(block);
+    fn identify_client(&self, header_block: &[u8], clients: &dyn Interest) -> ClientInfo {
+        let from_header = || {
+            let mut headers = headers::iter(header_block);
             let (_, info) = headers.find(|(name, _)| *name == REQUEST_INFO.as_bytes())?;
             serde_json::from_slice(info).ok()
         };
-        let mut client = clients.requester().or_else(imported).unwrap_or_default();
+        let mut client = clients.requester().or_else(from_header).unwrap_or_default();
         if client.account.is_empty() {
             // The request comes from a mirror or a source, not from a client.
             client.account = self.account.to_string();
@@ -268,10 +273,10 @@ impl Responder {
     }
 
     /// Sends a response to the requesting client, and publishes its audit advisory.
-    pub(super) fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
-        let (number, reply) = ticket[TICKET.len()..].split_at(DIGITS);
+    pub(super) fn finish_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
+        let (digits, reply) = ticket[TICKET_PREFIX.len()..].split_at(TICKET_DIGITS);
         self.send(reply, headers, payload);
-        let Some(audited) = self.audits.take(number) else {
+        let Some(audited) = self.audits.take(digits) else {
             return;
         };
         let server = self.server.name.clone();

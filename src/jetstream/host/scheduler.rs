@@ -3,7 +3,7 @@
 use super::ready_queue::ReadyQueue;
 use crate::file_work::WalRequest;
 use crate::ids::LogId;
-use crate::unheard::Unheard;
+use crate::interest_waiters::InterestWaiters;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::clock::{Now, WallClock};
 use trunkline_log::FileOp;
@@ -13,19 +13,19 @@ pub(super) struct Scheduler {
     /// Streams with work to do.
     pub(super) busy: ReadyQueue,
     /// The wake-up times of the other streams.
-    wakes: BTreeSet<(Now, u32)>,
+    timers: BTreeSet<(Now, u32)>,
     /// The wall clock with which `timers` was computed. A change shows that the clock was stepped.
     pub(super) clock: Option<WallClock>,
     /// Streams that may have messages to send.
-    pub(super) speaking: ReadyQueue,
+    pub(super) sending: ReadyQueue,
     /// Streams that may have file operations to submit.
-    pub(super) changed: ReadyQueue,
+    pub(super) dirty: ReadyQueue,
     /// File operations that were collected from a stream but not yet returned.
-    pub(super) orders: VecDeque<(LogId, FileOp)>,
+    pub(super) file_ops: VecDeque<(LogId, FileOp)>,
     /// Raft member updates and move notifications for the write-ahead log.
     pub(super) wal_requests: Vec<WalRequest>,
     /// Streams with push consumers that have no subscriber.
-    pub(super) unheard: Unheard,
+    pub(super) awaiting_subscriber: InterestWaiters,
     /// Streams that have done work since their work stats were last collected.
     pub(super) active: ReadyQueue,
     /// The first phase of shutdown has begun: the server is about to stop.
@@ -38,43 +38,43 @@ impl Scheduler {
     /// Moves a stream's timer to `at`. `stored_wake_at` is the timer's current time, as stored in
     /// the stream's slot, and is updated too.
     #[inline]
-    pub(super) fn set_wake(&mut self, key: u32, wake: &mut Now, at: Now) {
-        if *wake < Now::NEVER {
-            self.wakes.remove(&(*wake, key));
+    pub(super) fn set_timer(&mut self, key: u32, stored_wake_at: &mut Now, at: Now) {
+        if *stored_wake_at < Now::NEVER {
+            self.timers.remove(&(*stored_wake_at, key));
         }
-        *wake = at;
+        *stored_wake_at = at;
         if at < Now::NEVER {
-            self.wakes.insert((at, key));
+            self.timers.insert((at, key));
         }
     }
 
     /// Marks the streams whose timers are due as busy.
     pub(super) fn wake_due(&mut self, now: Now) {
-        while let Some((wake, key)) = self.wakes.first().copied()
-            && wake <= now
+        while let Some((wake_at, key)) = self.timers.first().copied()
+            && wake_at <= now
         {
-            self.wakes.pop_first();
-            self.busy.add(key);
+            self.timers.pop_first();
+            self.busy.push(key);
         }
     }
 
     /// The next time at which any stream has work.
-    pub(super) fn next_time(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> Now {
         if self.busy.is_empty() {
-            self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake)
+            self.timers.first().map_or(Now::NEVER, |(wake, _)| *wake)
         } else {
             Now::ZERO
         }
     }
 
     /// Forgets a removed stream, whose key may be reused.
-    pub(super) fn forget(&mut self, key: u32, wake: Now) {
-        self.wakes.remove(&(wake, key));
-        self.unheard.forget(key);
+    pub(super) fn remove(&mut self, key: u32, wake_at: Now) {
+        self.timers.remove(&(wake_at, key));
+        self.awaiting_subscriber.remove(key);
         for queue in [
             &mut self.busy,
-            &mut self.speaking,
-            &mut self.changed,
+            &mut self.sending,
+            &mut self.dirty,
             &mut self.active,
         ] {
             queue.remove(key);

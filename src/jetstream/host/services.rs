@@ -2,7 +2,7 @@
 //! *service* is a state machine that keeps its data in a stream, such as the MQTT session store.
 //! The *founder* creates the streams that the services need. *Control path.*
 
-use super::{FIRST_OF_HOST, JetStreamAccount};
+use super::{FIRST_HOST_INTEREST, JetStreamAccount};
 use crate::consumer::{Interest, Moment};
 use crate::interest::{InterestChange, InterestId};
 use crate::stream::Publication;
@@ -10,11 +10,11 @@ use crate::stream::service::{Founder, FounderEffect, Service, Services};
 use std::any::Any;
 
 /// The subscription for responses to the founder.
-pub(super) const OF_FOUNDER: InterestId = InterestId(FIRST_OF_HOST.0 - 1);
+pub(super) const FOUNDER_INTEREST: InterestId = InterestId(FIRST_HOST_INTEREST.0 - 1);
 
 /// The state of a founder. It only exists on the shard that takes the account's API requests.
 #[derive(Debug)]
-pub(super) struct Founding {
+pub(super) struct FounderState {
     pub(super) founder: Box<dyn Founder>,
     /// The subscription to the founder's inbox, until the shard has been asked to add it.
     pub(super) interest: Option<InterestChange>,
@@ -30,16 +30,16 @@ impl JetStreamAccount {
         );
         self.host.context.services = services;
         let responder = &self.host.context.responder;
-        if self.location.shard == self.location.front
+        if self.location.shard == self.location.frontend
             && let Some(founder) = services.founder(
                 &responder.account,
                 &responder.server,
                 &mut self.host.context.rng,
             )
         {
-            let id = OF_FOUNDER;
+            let id = FOUNDER_INTEREST;
             let pattern = founder.inbox().into();
-            self.founding = Some(Box::new(Founding {
+            self.founding = Some(Box::new(FounderState {
                 founder,
                 interest: Some(InterestChange::Add { id, pattern }),
                 notice: None,
@@ -52,25 +52,25 @@ impl JetStreamAccount {
         if self.host.context.scheduler.is_closing {
             self.founding = None;
         }
-        let due = |it: &&mut Box<Founding>| it.founder.next_time() <= time.now;
-        if let Some(own) = self.founding.as_mut().filter(due) {
-            match (own.founder).run(&self.host.context.responder.server, time.now, clients) {
+        let is_due = |it: &&mut Box<FounderState>| it.founder.next_deadline() <= time.now;
+        if let Some(state) = self.founding.as_mut().filter(is_due) {
+            match (state.founder).run(&self.host.context.responder.server, time.now, clients) {
                 Some(FounderEffect::Send(message)) => self.host.context.outbound.push_back(message),
-                Some(FounderEffect::Notice(line)) => own.notice = Some(line),
+                Some(FounderEffect::Notice(line)) => state.notice = Some(line),
                 None => {}
             }
         }
     }
 
-    pub(super) fn take_for_founder(&mut self, answer: &Publication<'_>, time: Moment) {
-        let line =
-            (self.founding.as_mut()).and_then(|own| own.founder.handle_answer(answer, time.now));
-        self.host.context.refusals.warnings.extend(line);
+    pub(super) fn handle_founder_response(&mut self, response: &Publication<'_>, time: Moment) {
+        let warning = (self.founding.as_mut())
+            .and_then(|state| state.founder.handle_response(response, time.now));
+        self.host.context.rejections.warnings.extend(warning);
     }
 
     /// The service of a stream, if the stream is open here and its service is a `T`.
     pub fn service<T: Service>(&self, stream: &str) -> Option<&T> {
-        let key = self.host.streams.key_named(stream)?;
+        let key = self.host.streams.key_by_name(stream)?;
         let service: &dyn Any = self.host.streams[key].as_open()?.stream.service()?;
         service.downcast_ref()
     }

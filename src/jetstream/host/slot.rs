@@ -12,8 +12,8 @@
 
 use super::backlog::{Backlog, QueuedMessage};
 use super::deletions::Deleting;
-use super::messages::{ForwardReason, Forwarded};
-use super::open_failure::{Failure, Salvage};
+use super::messages::{ForwardReason, ForwardedRequest};
+use super::open_failure::{OpenFailure, Salvage};
 use super::open_stream::OpenStream;
 use super::unloaded::Unloaded;
 use crate::catalog::Entry;
@@ -22,30 +22,30 @@ use crate::ids::StreamId;
 use crate::interest::InterestId;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_log::{Opening, StreamDirectory};
+use trunkline_log::{LogOpener, StreamDirectory};
 
 /// A stream in any state.
 #[derive(Debug)]
 pub(super) struct StreamSlot {
     pub(super) id: StreamId,
     pub(super) name: String,
-    pub(super) state: State,
-    pub(super) backlog: Backlog<Queued>,
+    pub(super) state: SlotState,
+    pub(super) backlog: Backlog<BacklogItem>,
     /// The stream's timer.
-    pub(super) wake: Now,
-    /// Number of file operations in flight for the last [`Opening`] or its [`Salvage`]. No other
+    pub(super) wake_at: Now,
+    /// Number of file operations in flight for the last [`LogOpener`] or its [`Salvage`]. No other
     /// operation starts until they are done.
-    pub(super) opening_orders: usize,
+    pub(super) opening_ops_in_flight: usize,
     /// Number of file operations in flight for the open stream.
-    pub(super) orders_out: usize,
+    pub(super) ops_in_flight: usize,
     /// The stream is about to move to another shard, and starts no file operations.
     pub(super) is_leaving: bool,
     /// The stream's work, in budget steps, since its work stats were last collected.
     pub(super) steps: u64,
     /// The stream is loading because of startup, not because of a client's request.
-    pub(super) is_starting: bool,
+    pub(super) is_loading_for_startup: bool,
     /// Whether the account's frontend, which owns the catalog, knows that the stream is open.
-    pub(super) is_announced: bool,
+    pub(super) is_reported_open: bool,
     /// Whether the stream subscribes to pull requests and acks.
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
@@ -53,24 +53,24 @@ pub(super) struct StreamSlot {
     pub(super) has_sharing_mirror: bool,
     /// Set once the frontend has agreed to the stream's move: the requests that have found no
     /// responder since.
-    pub(super) unanswered: Option<Vec<QueuedMessage>>,
+    pub(super) no_responder_requests: Option<Vec<QueuedMessage>>,
     /// In a cluster: the stream's share of the account's usage.
-    pub(super) counted: CountedUsage,
+    pub(super) counted_usage: CountedUsage,
     /// In a cluster: whether this replica is serving as the leader, and so subscribes to the
     /// stream's subjects.
     pub(super) is_serving: bool,
     /// Whether removing the stream sets its files aside instead of deleting them.
-    pub(super) keeps_files: bool,
+    pub(super) sets_files_aside: bool,
     /// In a cluster: whether this replica may serve direct gets.
     pub(super) serves_reads: bool,
 }
 
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum SlotState {
     /// The files have not been needed since startup.
-    Unloaded(Box<Closed>),
+    Unloaded(Box<ClosedStream>),
     /// The files are being read.
-    Loading(Box<Closed>, Box<Opening>),
+    Loading(Box<ClosedStream>, Box<LogOpener>),
     /// The second phase of loading: the stream reads its message ids, and computes its consumers'
     /// counts.
     Recovering(Box<OpenStream>),
@@ -78,7 +78,7 @@ pub(super) enum State {
     Arriving(Box<StreamConfig>),
     Open(Box<OpenStream>),
     /// The files could not be opened, and opening is retried. Clients see the stream as offline.
-    Failed(Box<Closed>),
+    Failed(Box<ClosedStream>),
     /// The files are being removed.
     Deleting(Box<Deleting>),
     /// Only the backlog is left.
@@ -87,36 +87,36 @@ pub(super) enum State {
 
 /// What is known about a stream whose files are not open.
 #[derive(Debug)]
-pub(super) struct Closed {
+pub(super) struct ClosedStream {
     pub(super) directory: Arc<StreamDirectory>,
     pub(super) entry: Entry,
     /// The bytes that it counts against the storage limits.
     pub(super) bytes: u64,
-    pub(super) cause: Cause,
+    pub(super) reason: ClosedReason,
 }
 
 /// Why a stream's files are not open.
 #[derive(Debug)]
-pub(super) enum Cause {
+pub(super) enum ClosedReason {
     Unloaded(Unloaded),
-    Failed(Failure),
+    Failed(OpenFailure),
     /// The stream was a leader with changes that may never be committed.
     RolledBack,
 }
 
 /// An item in a stream's backlog.
 #[derive(Debug)]
-pub(super) enum Queued {
+pub(super) enum BacklogItem {
     /// A message for one of the stream's subscriptions.
     Message(InterestId, QueuedMessage),
-    Forwarded(ForwardReason, Forwarded),
+    Forwarded(ForwardReason, ForwardedRequest),
 }
 
 /// The values that a stream adds to its host's usage totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Counted {
+pub(super) struct UsageShare {
     pub(super) tier: usize,
-    pub(super) kind: usize,
+    pub(super) storage_index: usize,
     pub(super) bytes: u64,
     pub(super) consumers: usize,
 }
@@ -125,32 +125,32 @@ pub(super) struct Counted {
 #[derive(Debug, Default)]
 pub(super) struct CountedUsage {
     /// `None` unless the stream is serving here.
-    pub(super) part: Option<Counted>,
-    /// Whether `part` has been reported to the coordinator.
-    pub(super) is_told: bool,
+    pub(super) share: Option<UsageShare>,
+    /// Whether `share` has been reported to the coordinator.
+    pub(super) is_reported: bool,
 }
 
 impl StreamSlot {
-    pub(super) fn new(id: StreamId, name: String, state: State) -> StreamSlot {
+    pub(super) fn new(id: StreamId, name: String, state: SlotState) -> StreamSlot {
         StreamSlot {
             id,
             name,
             state,
             backlog: Backlog::default(),
-            wake: Now::NEVER,
-            opening_orders: 0,
-            orders_out: 0,
+            wake_at: Now::NEVER,
+            opening_ops_in_flight: 0,
+            ops_in_flight: 0,
             is_leaving: false,
             steps: 0,
-            is_starting: false,
-            is_announced: false,
+            is_loading_for_startup: false,
+            is_reported_open: false,
             serves_consumers: false,
             serves_direct_gets: false,
             has_sharing_mirror: false,
-            unanswered: None,
-            counted: CountedUsage::default(),
+            no_responder_requests: None,
+            counted_usage: CountedUsage::default(),
             is_serving: false,
-            keeps_files: false,
+            sets_files_aside: false,
             serves_reads: false,
         }
     }
@@ -159,7 +159,7 @@ impl StreamSlot {
     #[inline]
     pub(super) fn as_open(&self) -> Option<&OpenStream> {
         match &self.state {
-            State::Open(open) | State::Recovering(open) => Some(open),
+            SlotState::Open(open) | SlotState::Recovering(open) => Some(open),
             _ => None,
         }
     }
@@ -172,16 +172,16 @@ impl StreamSlot {
     #[inline]
     pub(super) fn name_and_open(&mut self) -> Option<(&String, &mut OpenStream)> {
         match &mut self.state {
-            State::Open(open) | State::Recovering(open) => Some((&self.name, open)),
+            SlotState::Open(open) | SlotState::Recovering(open) => Some((&self.name, open)),
             _ => None,
         }
     }
 
-    pub(super) fn closed(&self) -> Option<&Closed> {
+    pub(super) fn closed(&self) -> Option<&ClosedStream> {
         match &self.state {
-            State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
-                Some(closed)
-            }
+            SlotState::Unloaded(closed)
+            | SlotState::Loading(closed, _)
+            | SlotState::Failed(closed) => Some(closed),
             _ => None,
         }
     }
@@ -189,25 +189,25 @@ impl StreamSlot {
     /// The best known configuration. Returns `None` if the stream was deleted.
     pub(super) fn config(&self) -> Option<&StreamConfig> {
         match &self.state {
-            State::Open(open) | State::Recovering(open) => Some(open.stream.config()),
-            State::Arriving(config) => Some(config),
+            SlotState::Open(open) | SlotState::Recovering(open) => Some(open.stream.config()),
+            SlotState::Arriving(config) => Some(config),
             _ => Some(&self.closed()?.entry.config),
         }
     }
 
     /// The data from the checkpoint, until the files have opened or failed.
     pub(super) fn unloaded(&self) -> Option<&Unloaded> {
-        match &self.closed()?.cause {
-            Cause::Unloaded(unloaded) => Some(unloaded),
-            Cause::Failed(_) | Cause::RolledBack => None,
+        match &self.closed()?.reason {
+            ClosedReason::Unloaded(unloaded) => Some(unloaded),
+            ClosedReason::Failed(_) | ClosedReason::RolledBack => None,
         }
     }
 
     /// Why the stream is offline, if it is.
-    pub(super) fn failure(&self) -> Option<&Failure> {
-        match &self.closed()?.cause {
-            Cause::Unloaded(_) | Cause::RolledBack => None,
-            Cause::Failed(failure) => Some(failure),
+    pub(super) fn failure(&self) -> Option<&OpenFailure> {
+        match &self.closed()?.reason {
+            ClosedReason::Unloaded(_) | ClosedReason::RolledBack => None,
+            ClosedReason::Failed(failure) => Some(failure),
         }
     }
 
@@ -215,9 +215,9 @@ impl StreamSlot {
     /// attempt is in progress.
     pub(super) fn salvage(&mut self) -> Option<&mut Salvage> {
         match &mut self.state {
-            State::Failed(closed) => match &mut closed.cause {
-                Cause::Failed(failure) => Some(&mut failure.salvage),
-                Cause::Unloaded(_) | Cause::RolledBack => None,
+            SlotState::Failed(closed) => match &mut closed.reason {
+                ClosedReason::Failed(failure) => Some(&mut failure.salvage),
+                ClosedReason::Unloaded(_) | ClosedReason::RolledBack => None,
             },
             _ => None,
         }
@@ -226,34 +226,37 @@ impl StreamSlot {
     /// Whether a message goes straight to the stream, rather than to its backlog.
     #[inline]
     pub(super) fn is_open(&self) -> bool {
-        matches!(self.state, State::Open(_)) && self.backlog.is_empty()
+        matches!(self.state, SlotState::Open(_)) && self.backlog.is_empty()
     }
 
     /// Whether a message can be answered now, either by the stream or with an error.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn can_respond(&self) -> bool {
         !matches!(
             self.state,
-            State::Unloaded(_) | State::Loading(..) | State::Recovering(_) | State::Arriving(_)
+            SlotState::Unloaded(_)
+                | SlotState::Loading(..)
+                | SlotState::Recovering(_)
+                | SlotState::Arriving(_)
         )
     }
 
     /// Whether the stream's traffic is switching from one shard to another.
     #[inline]
     pub(super) fn is_switching(&self) -> bool {
-        self.unanswered.is_some() || self.is_arriving()
+        self.no_responder_requests.is_some() || self.is_arriving()
     }
 
     #[inline]
     pub(super) fn is_arriving(&self) -> bool {
-        matches!(self.state, State::Arriving(_))
+        matches!(self.state, SlotState::Arriving(_))
     }
 
     /// Takes the state for a transition, leaving `Deleted` in its place.
-    pub(super) fn take_state(&mut self) -> State {
-        std::mem::replace(&mut self.state, State::Deleted)
+    pub(super) fn take_state(&mut self) -> SlotState {
+        std::mem::replace(&mut self.state, SlotState::Deleted)
     }
 
-    pub(super) fn consumers(&self) -> usize {
+    pub(super) fn consumer_count(&self) -> usize {
         match (self.as_open(), self.unloaded()) {
             (Some(open), _) => open.stream.consumer_count(),
             (None, unloaded) => unloaded.map_or(0, Unloaded::consumers),

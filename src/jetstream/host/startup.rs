@@ -2,15 +2,15 @@
 //! startup.*
 
 use super::context::HostContext;
-use super::open_failure::Failure;
+use super::open_failure::OpenFailure;
 use super::open_stream::OpenStream;
-use super::slot::{Cause, Closed, State, StreamSlot};
+use super::slot::{ClosedReason, ClosedStream, SlotState, StreamSlot};
 use super::table::StreamTable;
 use super::unloaded::Unloaded;
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Placement};
 use crate::ids::StreamId;
-use crate::restored::{Outage, Restored, Unopened};
+use crate::restored::{OfflineStream, Outage, Restored};
 use crate::stream::has_been_in_cluster;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +19,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
-use trunkline_log::{Opened, StreamDirectory};
+use trunkline_log::{OpenedLog, StreamDirectory};
 
 /// One shard's part of a stream found at startup. A stream has two parts: one for its account's
 /// catalog, which the frontend owns, and one for the host that will run it. Both are delivered
 /// before any client is served.
 #[derive(Debug)]
-pub struct Inherited {
+pub struct RecoveredPart {
     pub directory: Arc<StreamDirectory>,
     /// Shared by all streams of the account.
     pub(super) capacity: Arc<AccountCapacity>,
@@ -37,7 +37,7 @@ pub struct Inherited {
 
 #[derive(Debug)]
 pub(super) enum Part {
-    Catalog(Box<Listed>),
+    Catalog(Box<CatalogPart>),
     Host(Restored),
     /// Notifies the frontend that all streams of a formerly [`Restored::Unlisted`] account have
     /// arrived.
@@ -46,17 +46,17 @@ pub(super) enum Part {
 
 /// The catalog's part of a stream.
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct CatalogPart {
     pub(super) entry: Entry,
     pub(super) host: ShardId,
     pub(super) outage: Option<Outage>,
 }
 
-impl Inherited {
+impl RecoveredPart {
     /// The marker for the frontend of an account whose directory was listed after startup. It is
     /// delivered once all shards have registered the streams.
-    pub fn end_of_listing(account: &str) -> Inherited {
-        Inherited {
+    pub fn end_of_listing(account: &str) -> RecoveredPart {
+        RecoveredPart {
             directory: Arc::new(StreamDirectory {
                 account: account.to_owned(),
                 stream: String::new(),
@@ -88,14 +88,14 @@ impl Inherited {
 
     /// Marks the stream as purged, so that the catalog omits it. Returns a replacement part, which
     /// registers the stream as offline. Use it if removing the files fails.
-    pub fn purge(self) -> Inherited {
+    pub fn purge(self) -> RecoveredPart {
         self.is_purged.store(true, Relaxed);
-        let unopened = Unopened {
+        let unopened = OfflineStream {
             entry: None,
             bytes: 0,
             outage: Outage::Unreadable,
         };
-        Inherited {
+        RecoveredPart {
             part: Part::Host(Restored::Offline(Box::new(unopened))),
             ..self
         }
@@ -105,11 +105,11 @@ impl Inherited {
 /// Distributes a store's streams over the shards, and returns the parts for each shard.
 /// `frontend_of` returns the shard of an account's frontend. An account's largest streams each get
 /// their own shard.
-pub fn spread(
+pub fn distribute(
     mut found: Vec<(Arc<StreamDirectory>, Restored)>,
-    shards: usize,
-    front_of: impl Fn(&str) -> ShardId,
-) -> Vec<Vec<Inherited>> {
+    shard_count: usize,
+    frontend_of: impl Fn(&str) -> ShardId,
+) -> Vec<Vec<RecoveredPart>> {
     found.sort_cold_by_key(|(directory, restored)| {
         let bytes = match restored {
             Restored::Read(opened) => opened.log.bytes(),
@@ -118,27 +118,28 @@ pub fn spread(
         };
         (Reverse(bytes), directory.stream.clone())
     });
-    let mut all: Vec<Vec<Inherited>> = (0..shards).map(|_| Vec::new()).collect();
+    let mut parts: Vec<Vec<RecoveredPart>> = (0..shard_count).map(|_| Vec::new()).collect();
     let mut accounts: BTreeMap<String, (Placement, Arc<AccountCapacity>)> = BTreeMap::new();
     for (directory, restored) in found {
-        let front = front_of(&directory.account);
+        let frontend = frontend_of(&directory.account);
         let (placement, capacity) = (accounts.entry(directory.account.clone()))
-            .or_insert_with(|| (Placement::new(front, shards), Arc::default()));
+            .or_insert_with(|| (Placement::new(frontend, shard_count), Arc::default()));
         let (entry, outage) = match &restored {
             Restored::Read(opened) => (Entry::read(&opened.states), None),
-            Restored::Unread(_, resting) => {
-                let config = resting.config.clone();
-                let created = resting.created;
+            Restored::Unread(_, unloaded_stream) => {
+                let config = unloaded_stream.config.clone();
+                let created = unloaded_stream.created;
                 (Some(Entry { config, created }), None)
             }
-            Restored::Offline(unopened) => {
-                (Some(unopened.entry_in(&directory)), Some(unopened.outage))
-            }
+            Restored::Offline(unopened) => (
+                Some(unopened.entry_or_default(&directory)),
+                Some(unopened.outage),
+            ),
             Restored::Unlisted => (None, None),
         };
         let is_purged = Arc::default();
-        let mut give = |shard: ShardId, part| {
-            all[shard.index()].push(Inherited {
+        let mut assign = |shard: ShardId, part| {
+            parts[shard.index()].push(RecoveredPart {
                 directory: Arc::clone(&directory),
                 capacity: Arc::clone(capacity),
                 part,
@@ -146,25 +147,25 @@ pub fn spread(
             });
         };
         let Some(entry) = entry else {
-            give(front, Part::Host(restored));
+            assign(frontend, Part::Host(restored));
             continue;
         };
-        if let Some(first) = placement.get(&entry.config.name) {
+        if let Some(existing) = placement.get(&entry.config.name) {
             // The name is taken. The host of the existing stream skips the duplicate, and logs why.
-            give(first.host, Part::Host(restored));
+            assign(existing.host, Part::Host(restored));
             continue;
         }
         let host = placement.choose();
         placement.insert(&entry.config.name, StreamId(directory.number), host, false);
-        let listed = Listed {
+        let catalog_part = CatalogPart {
             entry,
             host,
             outage,
         };
-        give(front, Part::Catalog(Box::new(listed)));
-        give(host, Part::Host(restored));
+        assign(frontend, Part::Catalog(Box::new(catalog_part)));
+        assign(host, Part::Host(restored));
     }
-    all
+    parts
 }
 
 /// Finds the directories that are superseded by another directory of the same stream, and returns
@@ -178,43 +179,45 @@ pub fn superseded<'a>(
     found: impl Iterator<Item = (&'a StreamDirectory, &'a Restored)>,
 ) -> BTreeSet<usize> {
     let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (place, (directory, restored)) in found.enumerate() {
-        let known = |entry: &Entry| (entry.config.name.clone(), entry.created);
-        let known = match restored {
+    for (index, (directory, restored)) in found.enumerate() {
+        let identity = |entry: &Entry| (entry.config.name.clone(), entry.created);
+        let identity = match restored {
             Restored::Read(opened) => match Entry::read(&opened.states) {
-                Some(entry) => Some(known(&entry)),
+                Some(entry) => Some(identity(&entry)),
                 // Its creation was never completed, so it claims no name.
                 None => continue,
             },
-            Restored::Unread(_, resting) => Some((resting.config.name.clone(), resting.created)),
-            Restored::Offline(unopened) => unopened.entry.as_ref().map(known),
+            Restored::Unread(_, unloaded_stream) => {
+                Some((unloaded_stream.config.name.clone(), unloaded_stream.created))
+            }
+            Restored::Offline(unopened) => unopened.entry.as_ref().map(identity),
             Restored::Unlisted => continue,
         };
-        let (name, created) = known.unzip();
+        let (name, created) = identity.unzip();
         let name = name.unwrap_or_else(|| directory.stream.clone());
         // A copy under a different directory name yields to its original.
         let rank = Reverse((created, name == directory.stream));
         let copies = by_name.entry((&directory.account, name)).or_default();
-        copies.push((restored, rank, directory.number, place));
+        copies.push((restored, rank, directory.number, index));
     }
-    let in_cluster = |restored: &Restored| restored.states().map(|it| has_been_in_cluster(&it));
+    let was_in_cluster = |restored: &Restored| restored.states().map(|it| has_been_in_cluster(&it));
     // Sort the preferred copies first. The first copy to claim a name and a number keeps them.
     let mut ranked = Vec::new();
     for ((account, name), copies) in &by_name {
         let has_replica = copies.len() > 1
-            && (copies.iter()).any(|(restored, ..)| in_cluster(restored) == Some(true));
-        for &(restored, rank, number, place) in copies {
-            let is_left_out = has_replica && in_cluster(restored) == Some(false);
-            ranked.push((is_left_out, rank, account, name, number, place));
+            && (copies.iter()).any(|(restored, ..)| was_in_cluster(restored) == Some(true));
+        for &(restored, rank, number, index) in copies {
+            let is_excluded = has_replica && was_in_cluster(restored) == Some(false);
+            ranked.push((is_excluded, rank, account, name, number, index));
         }
     }
     ranked.sort_cold();
     let mut names = BTreeSet::new();
     let mut numbers = BTreeSet::new();
     let mut superseded = BTreeSet::new();
-    for (_, _, account, name, number, place) in ranked {
+    for (_, _, account, name, number, index) in ranked {
         if !names.insert((account, name)) || !numbers.insert((account, number)) {
-            superseded.insert(place);
+            superseded.insert(index);
         }
     }
     superseded
@@ -232,42 +235,46 @@ impl StreamTable {
         restored: Restored,
     ) -> Result<(), &'static str> {
         let id = StreamId(directory.number);
-        let (entry, bytes, cause) = match restored {
+        let (entry, bytes, reason) = match restored {
             Restored::Read(opened) => return self.restore_read(context, id, *opened),
-            Restored::Unread(checkpoint, resting) => {
-                let (unloaded, entry) = Unloaded::new(checkpoint, *resting);
-                (entry, unloaded.bytes(), Cause::Unloaded(unloaded))
+            Restored::Unread(checkpoint, unloaded_stream) => {
+                let (unloaded, entry) = Unloaded::new(checkpoint, *unloaded_stream);
+                (entry, unloaded.bytes(), ClosedReason::Unloaded(unloaded))
             }
             Restored::Offline(unopened) => {
-                let Unopened { outage, bytes, .. } = *unopened;
-                let failure = Failure::new(outage, 0, bytes, context.responder.time.now);
-                (unopened.entry_in(&directory), bytes, Cause::Failed(failure))
+                let OfflineStream { outage, bytes, .. } = *unopened;
+                let failure = OpenFailure::new(outage, 0, bytes, context.responder.time.now);
+                (
+                    unopened.entry_or_default(&directory),
+                    bytes,
+                    ClosedReason::Failed(failure),
+                )
             }
             Restored::Unlisted => unreachable!("the front takes that"),
         };
         let name = entry.config.name.clone();
         let subjects = entry.config.served_subjects().to_vec();
-        self.check_free(id, &name)?;
-        let closed = Box::new(Closed {
+        self.check_unused(id, &name)?;
+        let closed = Box::new(ClosedStream {
             directory,
             entry,
             bytes,
-            cause,
+            reason,
         });
-        let state = match &closed.cause {
-            Cause::Unloaded(unloaded) => {
-                (context.start.waiting).extend(unloaded.loads_at_once().then_some(id));
-                State::Unloaded(closed)
+        let state = match &closed.reason {
+            ClosedReason::Unloaded(unloaded) => {
+                (context.startup.waiting).extend(unloaded.loads_at_startup().then_some(id));
+                SlotState::Unloaded(closed)
             }
-            Cause::Failed(_) | Cause::RolledBack => State::Failed(closed),
+            ClosedReason::Failed(_) | ClosedReason::RolledBack => SlotState::Failed(closed),
         };
-        context.usage.storage_changes(0, bytes);
+        context.usage.adjust_storage(0, bytes);
         context.usage.settle();
         let key = self.insert(context, StreamSlot::new(id, name, state), &subjects);
         if self[key].failure().is_some() {
-            self.view(key, context).announce_failure(None);
+            self.view(key, context).notify_frontend_of_failure(None);
             self.view(key, context).report_failure();
-            context.scheduler.busy.add(key);
+            context.scheduler.busy.push(key);
         }
         Ok(())
     }
@@ -276,12 +283,12 @@ impl StreamTable {
         &mut self,
         context: &mut HostContext,
         id: StreamId,
-        opened: Opened,
+        opened: OpenedLog,
     ) -> Result<(), &'static str> {
-        let Opened { log, states, .. } = opened;
+        let OpenedLog { log, states, .. } = opened;
         if states.is_empty() && log.state().last == 0 {
             // The server stopped before the stream's creation was durable and acknowledged.
-            self.check_free(id, "")?;
+            self.check_unused(id, "")?;
             self.delete_unfinished(context, id, log);
             return Ok(());
         }
@@ -289,14 +296,14 @@ impl StreamTable {
         let stream = stream.ok_or("its configuration cannot be read")?;
         let name = stream.config().name.clone();
         let subjects = stream.config().served_subjects().to_vec();
-        self.check_free(id, &name)?;
+        self.check_unused(id, &name)?;
         let mut slot = StreamSlot::new(
             id,
             name,
-            State::Recovering(Box::new(OpenStream::new(stream))),
+            SlotState::Recovering(Box::new(OpenStream::new(stream))),
         );
-        slot.is_starting = true;
-        context.start.loading += 1;
+        slot.is_loading_for_startup = true;
+        context.startup.loading_count += 1;
         let key = self.insert(context, slot, &subjects);
         self.view(key, context).touch();
         context.usage.settle();

@@ -8,14 +8,14 @@
 
 use crate::api::{Call, Kind, Server};
 use crate::config::AccountLimits;
-use crate::consumer::{Interest, read_ack};
+use crate::consumer::{Interest, parse_ack};
 use crate::file_work::{WalEvent, WalRequest};
 use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use crate::host::context::HostContext;
-use crate::host::interests::Role;
+use crate::host::interests::SubscriptionRole;
 use crate::host::open_failure::Salvage;
 use crate::host::replica::{ClusterContext, Replicas};
-use crate::host::slot::{Queued, State};
+use crate::host::slot::{BacklogItem, SlotState};
 use crate::host::stream_move::Moves;
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
@@ -39,14 +39,14 @@ pub(super) struct StreamHost {
     /// Total size of all streams' backlogs.
     backlog_bytes: usize,
     /// Bytes of forwarded requests that were received but not yet reported to the frontend.
-    pub(super) taken_bytes: usize,
+    pub(super) received_bytes: usize,
 }
 
 /// Maximum number of streams run in one call, as long as they have little to do.
-const STREAMS_A_SLICE: usize = 4;
+const STREAMS_PER_SLICE: usize = 4;
 
 /// Maximum number of backlog messages handled in one slice.
-const QUEUED_A_SLICE: usize = 64;
+const BACKLOG_ITEMS_PER_SLICE: usize = 64;
 
 /// Limits the total size of a host's backlogs, as a multiple of the limit for one backlog.
 const FULL_BACKLOGS_MAX: usize = 2;
@@ -64,7 +64,7 @@ impl StreamHost {
             moves: Moves::default(),
             replicas: None,
             backlog_bytes: 0,
-            taken_bytes: 0,
+            received_bytes: 0,
         }
     }
 
@@ -86,12 +86,12 @@ impl StreamHost {
         let server = &self.context.responder.server;
         for key in self.streams.keys_by_name() {
             if let Some(open) = self.streams[key].as_open_mut() {
-                let tier = limits.of_replicas(open.stream.config().num_replicas);
+                let tier = limits.for_replicas(open.stream.config().num_replicas);
                 if open
                     .stream
                     .set_limits(tier.unwrap_or(limits), Arc::clone(server))
                 {
-                    self.context.scheduler.busy.add(key);
+                    self.context.scheduler.busy.push(key);
                 }
             }
         }
@@ -99,7 +99,7 @@ impl StreamHost {
 
     /// Handles a message for one of the host's subscriptions.
     #[inline]
-    pub(super) fn take(
+    pub(super) fn handle_message(
         &mut self,
         id: InterestId,
         message: &Publication<'_>,
@@ -108,20 +108,20 @@ impl StreamHost {
         let Some((key, role)) = self.context.interests.get(id) else {
             return self.handle_late_message(id, message);
         };
-        if role.is_of_cluster() && !self.joins_backlog(key, role, message) {
-            return self.handle_of_cluster(key, role, message, clients);
+        if role.is_cluster_only() && !self.must_join_backlog(key, role, message) {
+            return self.handle_cluster_message(key, role, message, clients);
         }
-        if self.streams[key].is_open() || !self.view(key).must_wait() {
-            return self.handle(key, role, message, clients);
+        if self.streams[key].is_open() || !self.view(key).load_or_wait() {
+            return self.dispatch(key, role, message, clients);
         }
         let queued = QueuedMessage::new(message);
         let bytes = queued.size();
-        if self.has_room(key, bytes) {
-            self.enqueue(key, Queued::Message(id, queued), bytes)
+        if self.backlog_has_capacity(key, bytes) {
+            self.enqueue(key, BacklogItem::Message(id, queued), bytes)
         } else {
-            self.refuse_busy(id, message)
+            self.reject_busy(id, message)
         }
-        if self.streams[key].is_settled() {
+        if self.streams[key].can_respond() {
             // Handling two messages for each new one drains the backlog, however fast messages
             // arrive.
             self.run_backlog(key, 2, clients);
@@ -129,10 +129,10 @@ impl StreamHost {
     }
 
     #[inline]
-    fn handle_of_cluster(
+    fn handle_cluster_message(
         &mut self,
         key: u32,
-        role: Role,
+        role: SubscriptionRole,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
@@ -147,7 +147,7 @@ impl StreamHost {
     /// ack gets a no-responders status, because no other subscriber would respond.
     #[cold]
     pub(super) fn handle_late_message(&mut self, id: InterestId, message: &Publication<'_>) {
-        if let Some(retired) = self.context.retired(id) {
+        if let Some(retired) = self.context.retired_interest(id) {
             return self.context.handle_retired_message(retired, message);
         }
         let subject = self
@@ -159,9 +159,9 @@ impl StreamHost {
             // subject has other subscribers. The other replicas do subscribe, but in the same queue
             // group, so they have not received this request.
             let responder = &mut self.context.responder;
-            responder.answer(message.reply, NO_RESPONDERS, b"");
-        } else if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
-            self.context.responder.no_responders(message);
+            responder.respond(message.reply, NO_RESPONDERS, b"");
+        } else if Call::parse(&subject).is_some() || parse_ack(&subject).is_some() {
+            self.context.responder.send_no_responders(message);
         }
     }
 
@@ -169,52 +169,64 @@ impl StreamHost {
     fn is_shared_get(&self, message: &Publication<'_>) -> bool {
         let responder = &self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
-        let kind = Call::of(&subject).map(|call| call.kind);
+        let kind = Call::parse(&subject).map(|call| call.kind);
         self.replicas.is_some() && matches!(kind, Some(Kind::DirectGet | Kind::DirectGetLast))
     }
 
     /// Passes a message to its stream, or rejects it if the stream is not open.
     #[inline]
-    pub(super) fn handle(
+    pub(super) fn dispatch(
         &mut self,
         key: u32,
-        role: Role,
+        role: SubscriptionRole,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
         let mut view = self.streams.view(key, &mut self.context);
         match role {
-            Role::Messages => self.handle_publishes(key, message, &mut std::iter::empty(), clients),
-            Role::Requested(subscription) => {
+            SubscriptionRole::Messages => {
+                self.handle_publishes(key, message, &mut std::iter::empty(), clients)
+            }
+            SubscriptionRole::Requested(subscription) => {
                 view.handle_subscription_message(subscription, message, clients)
             }
-            Role::DirectGets => {
+            SubscriptionRole::DirectGets => {
                 self.handle_direct_gets(key, message, &mut std::iter::empty(), clients)
             }
-            Role::Pulls => {
+            SubscriptionRole::Pulls => {
                 if let Some(replicas) = &mut self.replicas {
-                    replicas[key].note_pull(message, view.context.responder.time.now);
+                    replicas[key].record_pull(message, view.context.responder.time.now);
                 }
-                view.request(message, None, clients);
+                view.handle_request(message, None, clients);
             }
-            Role::GetsOfOrigin => view.request(message, None, clients),
-            Role::Acks | Role::NewerAcks => {
-                view.ack(message, role == Role::NewerAcks, clients);
-                view.note_waiting(message.reply, 1);
+            SubscriptionRole::OriginGets => view.handle_request(message, None, clients),
+            SubscriptionRole::Acks | SubscriptionRole::AcksV2 => {
+                view.handle_ack(message, role == SubscriptionRole::AcksV2, clients);
+                view.record_awaiting_ack(message.reply, 1);
             }
-            Role::FlowControl => view.flow_control_answered(message, false),
-            Role::NewerFlowControl => view.flow_control_answered(message, true),
-            Role::Frames | Role::Requests | Role::Badges | Role::Front | Role::Orphans => {
+            SubscriptionRole::FlowControl => view.handle_flow_control_response(message, false),
+            SubscriptionRole::FlowControlV2 => view.handle_flow_control_response(message, true),
+            SubscriptionRole::Frames
+            | SubscriptionRole::Requests
+            | SubscriptionRole::LeaderMarkers
+            | SubscriptionRole::Frontend
+            | SubscriptionRole::Orphans => {
                 unreachable!("these are for its replica")
             }
         }
     }
 
     /// Whether a stream's backlog can accept `bytes` more.
-    pub(super) fn has_room(&self, key: u32, bytes: usize) -> bool {
+    pub(super) fn backlog_has_capacity(&self, key: u32, bytes: usize) -> bool {
         let backlog = &self.streams[key].backlog;
-        let waiting_max = self.context.responder.server.capacity.disk.waiting_max();
-        let max = usize::try_from(waiting_max).unwrap_or(usize::MAX);
+        let pending_bytes_max = self
+            .context
+            .responder
+            .server
+            .capacity
+            .disk
+            .pending_bytes_max();
+        let max = usize::try_from(pending_bytes_max).unwrap_or(usize::MAX);
         let max = max.min(BACKLOG_BYTES_MAX);
         // An empty backlog accepts a message of any size, unless the host's total is already over
         // its limit.
@@ -223,14 +235,14 @@ impl StreamHost {
                 && self.backlog_bytes + bytes <= max * FULL_BACKLOGS_MAX
     }
 
-    pub(super) fn enqueue(&mut self, key: u32, queued: Queued, bytes: usize) {
+    pub(super) fn enqueue(&mut self, key: u32, queued: BacklogItem, bytes: usize) {
         self.backlog_bytes += bytes;
         self.streams[key].backlog.push(queued, bytes);
     }
 
     /// Handles up to `max` messages from a stream's backlog.
     fn run_backlog(&mut self, key: u32, max: usize, clients: &mut dyn Interest) {
-        let slice = self.context.responder.meter.after(price::SLICE);
+        let slice_end = self.context.responder.meter.limit_after(price::SLICE);
         for _ in 0..max {
             let Some((queued, bytes)) = self.streams[key].backlog.pop() else {
                 break;
@@ -239,231 +251,244 @@ impl StreamHost {
             self.context
                 .responder
                 .meter
-                .count(price::STORED + bytes / price::COPIED);
+                .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
             match queued {
-                Queued::Message(id, message) => match self.context.interests.get(id) {
-                    Some((_, role)) if role.is_of_cluster() => {
-                        self.handle_of_cluster(key, role, &message.get(), clients);
+                BacklogItem::Message(id, message) => match self.context.interests.get(id) {
+                    Some((_, role)) if role.is_cluster_only() => {
+                        self.handle_cluster_message(key, role, &message.as_publication(), clients);
                     }
-                    Some((_, role)) => self.handle(key, role, &message.get(), clients),
-                    None if self.context.retired(id).is_some()
-                        || self.is_shared_get(&message.get()) =>
+                    Some((_, role)) => self.dispatch(key, role, &message.as_publication(), clients),
+                    None if self.context.retired_interest(id).is_some()
+                        || self.is_shared_get(&message.as_publication()) =>
                     {
-                        self.handle_late_message(id, &message.get())
+                        self.handle_late_message(id, &message.as_publication())
                     }
-                    None => self.context.responder.no_responders(&message.get()),
+                    None => self
+                        .context
+                        .responder
+                        .send_no_responders(&message.as_publication()),
                 },
-                Queued::Forwarded(question, request) => {
-                    self.view(key).answer_question(question, request, clients);
+                BacklogItem::Forwarded(reason, request) => {
+                    self.view(key).dispatch_forwarded(reason, request, clients);
                 }
             }
-            if self.context.responder.meter.has_reached(slice) {
+            if self.context.responder.meter.has_reached(slice_end) {
                 break;
             }
         }
-        self.context.scheduler.busy.add(key);
+        self.context.scheduler.busy.push(key);
     }
 
     /// Runs one slice of the pending work.
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
         let now = self.context.responder.time.now;
         self.context.scheduler.wake_due(now);
-        self.context.commit_delay.begin_round(now, |id| {
+        self.context.commit_delay.start_round(now, |id| {
             let key = self.streams.key_of(id)?;
-            self.context.scheduler.busy.add(key);
+            self.context.scheduler.busy.push(key);
             Some(self.streams[key].as_open()?.stream.log().end())
         });
-        self.load_for_start();
+        self.start_next_load();
         self.moves.run(&mut self.streams, &mut self.context, now);
         if let Some(replicas) = &mut self.replicas {
             replicas.run(&mut self.streams, &mut self.context, clients);
         }
-        let slice = self.context.responder.meter.after(price::SLICE);
-        for _ in 0..STREAMS_A_SLICE {
-            let Some(key) = self.context.scheduler.busy.take() else {
+        let slice_end = self.context.responder.meter.limit_after(price::SLICE);
+        for _ in 0..STREAMS_PER_SLICE {
+            let Some(key) = self.context.scheduler.busy.pop() else {
                 break;
             };
             self.run_slot(key, clients);
-            if self.context.responder.meter.has_reached(slice) {
+            if self.context.responder.meter.has_reached(slice_end) {
                 break;
             }
         }
-        self.context.commit_delay.end_round(now, |id, end| {
+        self.context.commit_delay.finish_round(now, |id, end| {
             (self.streams.open_log(id)).is_none_or(|log| log.durable() >= end)
         });
-        self.context.deletions.free_some();
+        self.context.deletions.free_step();
         self.context.usage.settle();
         self.context.usage.cache.run(&mut self.streams, now);
-        if self.next_own_time() <= now {
+        if self.next_host_deadline() <= now {
             self.context.responder.meter.count(price::SLICE);
         }
     }
 
     fn run_slot(&mut self, key: u32, clients: &mut dyn Interest) {
-        let loading = self.context.start.loading;
+        let loading_before = self.context.startup.loading_count;
         if let Some(replicas) = &mut self.replicas {
-            replicas[key].commit_ahead(&mut self.streams.view(key, &mut self.context));
+            replicas[key].apply_commit_early(&mut self.streams.view(key, &mut self.context));
         }
         match self.streams[key].state {
-            State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
-            State::Loading(..) => self.view(key).run_loading(),
-            State::Deleting(_) => self.view(key).run_deleting(),
+            SlotState::Open(_) | SlotState::Recovering(_) => self.view(key).run(clients),
+            SlotState::Loading(..) => self.view(key).run_loading(),
+            SlotState::Deleting(_) => self.view(key).run_deleting(),
             // A failed stream is only retried once the messages in its backlog have been rejected.
-            State::Failed(_) if self.streams[key].backlog.is_empty() => self.view(key).run_failed(),
-            State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
+            SlotState::Failed(_) if self.streams[key].backlog.is_empty() => {
+                self.view(key).run_failed()
+            }
+            SlotState::Failed(_)
+            | SlotState::Unloaded(_)
+            | SlotState::Arriving(_)
+            | SlotState::Deleted => {}
         }
         // Stats queries wait only for the streams that are loading for startup.
-        if self.context.start.loading != loading {
-            self.answer_surveys();
+        if self.context.startup.loading_count != loading_before {
+            self.retry_stats_requests();
         }
         if let Some(replicas) = &mut self.replicas {
             replicas[key].run(&mut self.streams.view(key, &mut self.context), clients);
             if self.streams[key].is_leaving {
-                self.review_move(key);
+                self.advance_move(key);
             }
         }
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
-            if slot.is_settled() {
-                self.run_backlog(key, QUEUED_A_SLICE, clients);
+            if slot.can_respond() {
+                self.run_backlog(key, BACKLOG_ITEMS_PER_SLICE, clients);
             }
-        } else if matches!(slot.state, State::Deleted) {
-            if (self.replicas.as_ref()).is_none_or(|all| !all[key].is_ending()) {
+        } else if matches!(slot.state, SlotState::Deleted) {
+            if (self.replicas.as_ref()).is_none_or(|replicas| !replicas[key].is_being_removed()) {
                 self.remove(key);
             }
-        } else if !slot.is_announced {
-            self.view(key).announce_open();
+        } else if !slot.is_reported_open {
+            self.view(key).report_open();
         }
     }
 
     /// The next time at which [`StreamHost::run`] has work.
-    pub(super) fn next_time(&self) -> Now {
-        match self.context.scheduler.next_time() {
+    pub(super) fn next_deadline(&self) -> Now {
+        match self.context.scheduler.next_deadline() {
             Now::ZERO => Now::ZERO,
-            wake => wake
-                .min(self.next_own_time())
-                .min(self.context.commit_delay.next_time()),
+            wake_at => wake_at
+                .min(self.next_host_deadline())
+                .min(self.context.commit_delay.next_deadline()),
         }
     }
 
-    /// Like `next_time`, but excluding the streams' own work.
-    fn next_own_time(&self) -> Now {
-        if self.context.can_load_for_start() || !self.context.deletions.is_freed() {
+    /// Like `next_deadline`, but excluding the streams' own work.
+    fn next_host_deadline(&self) -> Now {
+        if self.context.can_start_next_load() || !self.context.deletions.is_freed() {
             Now::ZERO
         } else {
-            let of_cluster = self
-                .replicas
-                .as_ref()
-                .map_or(Now::NEVER, |it| it.next_time(self.context.cluster()));
+            let cluster_deadline = self.replicas.as_ref().map_or(Now::NEVER, |replicas| {
+                replicas.next_deadline(self.context.cluster())
+            });
             self.context
                 .usage
                 .cache
-                .next_time()
-                .min(self.moves.next_time())
-                .min(of_cluster)
+                .next_deadline()
+                .min(self.moves.next_deadline())
+                .min(cluster_deadline)
         }
     }
 
     /// Returns the next file operation of any stream. Updates for the WAL of `shard` are queued
     /// separately.
-    pub(super) fn next_order(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
-        let mut orders = Vec::new();
+    pub(super) fn poll_file_op(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
+        let mut ops = Vec::new();
         let now = if self.context.scheduler.is_stopping {
             Now::NEVER
         } else {
             self.context.responder.time.now
         };
-        while self.context.scheduler.orders.is_empty() {
-            let key = self.context.scheduler.changed.take()?;
+        while self.context.scheduler.file_ops.is_empty() {
+            let key = self.context.scheduler.dirty.pop()?;
             let slot = &mut self.streams[key];
             if let Some(replicas) = &mut self.replicas
                 && !(slot.is_leaving && now < Now::NEVER && self.moves.holds_updates(key))
             {
                 let requests = &mut self.context.scheduler.wal_requests;
-                replicas[key].take_updates(shard, |it| requests.push(WalRequest::Update(it)));
+                replicas[key]
+                    .take_updates(shard, |update| requests.push(WalRequest::Update(update)));
             }
             match &mut slot.state {
-                State::Open(open)
+                SlotState::Open(open)
                     if slot.is_leaving
                         && !self.context.scheduler.is_stopping
                         && !open.stream.log().files().has_unsynced_acks() => {}
-                State::Open(open) | State::Recovering(open) => {
-                    let is_delayed = now < Now::NEVER && self.context.commit_delay.holds(slot.id);
-                    let later = open.take_orders(now, is_delayed, &mut orders);
-                    slot.orders_out += orders.len();
+                SlotState::Open(open) | SlotState::Recovering(open) => {
+                    let is_delayed =
+                        now < Now::NEVER && self.context.commit_delay.is_holding(slot.id);
+                    let wake_at = open.take_file_ops(now, is_delayed, &mut ops);
+                    slot.ops_in_flight += ops.len();
                     self.context.usage.cache.update(key, open);
-                    if let Some(later) = later {
-                        let wake = slot.wake.min(later);
-                        self.context.scheduler.set_wake(key, &mut slot.wake, wake);
+                    if let Some(wake_at) = wake_at {
+                        let wake = slot.wake_at.min(wake_at);
+                        self.context
+                            .scheduler
+                            .set_timer(key, &mut slot.wake_at, wake);
                     }
                 }
-                State::Deleting(deleting) if slot.opening_orders == 0 => {
-                    deleting.take_orders(&mut orders);
+                SlotState::Deleting(deleting) if slot.opening_ops_in_flight == 0 => {
+                    deleting.take_file_ops(&mut ops);
                 }
                 _ => {}
             }
-            let orders = orders
-                .drain(..)
-                .map(|order| (LogId::Stream(slot.id), order));
-            self.context.scheduler.orders.extend(orders);
+            let ops = ops.drain(..).map(|op| (LogId::Stream(slot.id), op));
+            self.context.scheduler.file_ops.extend(ops);
         }
-        self.context.scheduler.orders.pop_front()
+        self.context.scheduler.file_ops.pop_front()
     }
 
     /// Whether a log's small commit batches may go through the write-ahead log.
     #[inline]
     pub(super) fn deferral(&self, log: LogId) -> Deferral {
         let open = self.streams.open_log(log.stream());
-        match open.filter(|it| !it.is_replicated()) {
-            Some(log) if log.files().is_batch_early() => Deferral::Written,
+        match open.filter(|log| !log.is_replicated()) {
+            Some(log) if log.files().is_batch_acked_early() => Deferral::Written,
             Some(_) => Deferral::Flushed,
             None => Deferral::None,
         }
     }
 
-    pub(super) fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
+    pub(super) fn handle_wal_event(&mut self, stream: StreamId, event: WalEvent) {
         let Some(key) = self.streams.key_of(stream) else {
             return;
         };
-        match news {
-            WalEvent::Member(news) => {
+        match event {
+            WalEvent::Member(event) => {
                 let replicas = self.replicas.as_mut().expect("the host is in a cluster");
-                replicas[key].hear_wal(&mut self.streams.view(key, &mut self.context), news);
+                replicas[key]
+                    .handle_wal_event(&mut self.streams.view(key, &mut self.context), event);
             }
-            WalEvent::Left => self.moves.ask_front(&self.streams, &mut self.context, key),
+            WalEvent::Left => self
+                .moves
+                .request_approval(&self.streams, &mut self.context, key),
         }
     }
 
     /// Handles the result of a file operation.
-    pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
+    pub(super) fn handle_file_result(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
         // The stream may be gone, because a deleted log does not wait for its reads.
         let Some(key) = self.streams.key_of(log.stream()) else {
             return;
         };
         let slot = &mut self.streams[key];
-        self.context.scheduler.busy.add(key);
-        if slot.opening_orders > 0 {
-            slot.opening_orders -= 1;
-            if let State::Loading(_, opening) = &mut slot.state {
-                opening.completed(ticket, result);
+        self.context.scheduler.busy.push(key);
+        if slot.opening_ops_in_flight > 0 {
+            slot.opening_ops_in_flight -= 1;
+            if let SlotState::Loading(_, opening) = &mut slot.state {
+                opening.handle_completion(ticket, result);
             } else if let Some(Salvage::Messages(log)) = slot.salvage() {
-                log.completed(ticket, result);
+                log.handle_completion(ticket, result);
             }
-            self.context.scheduler.changed.add(key);
+            self.context.scheduler.dirty.push(key);
         } else if let Some(open) = slot.as_open_mut() {
-            open.stream.log_mut().completed(ticket, result);
-            slot.orders_out -= 1;
+            open.stream.log_mut().handle_completion(ticket, result);
+            slot.ops_in_flight -= 1;
             if slot.is_leaving {
-                self.moves.ask_wal(&self.streams, &mut self.context, key);
+                self.moves
+                    .request_wal_release(&self.streams, &mut self.context, key);
             }
             // A stream's usage is normally recounted when it runs, but the streams of an inactive
             // account do not run.
-            self.context.scheduler.changed.add(key);
-            if self.streams[key].orders_out == 0 {
-                self.view(key).count();
+            self.context.scheduler.dirty.push(key);
+            if self.streams[key].ops_in_flight == 0 {
+                self.view(key).account_work();
             }
         } else {
-            self.view(key).removal_done(ticket, result);
+            self.view(key).handle_removal_result(ticket, result);
         }
     }
 
@@ -473,16 +498,16 @@ impl StreamHost {
         self.moves
             .run(&mut self.streams, &mut self.context, Now::NEVER);
         for key in self.streams.keys_by_name() {
-            self.view(key).end_background(false);
+            self.view(key).stop_background(false);
             let open = self.streams[key].as_open_mut();
             if let Some(open) = open.filter(|open| !open.stream.consumers().is_empty()) {
                 open.stream.dispatcher().shut_down();
                 self.view(key).run(clients);
-                self.answer_surveys();
+                self.retry_stats_requests();
             }
         }
         if let Some(replicas) = &mut self.replicas {
-            replicas.hand_over_all(&mut self.streams, &mut self.context, clients);
+            replicas.replicate_consumer_progress(&mut self.streams, &mut self.context, clients);
         }
     }
 
@@ -498,18 +523,18 @@ impl StreamHost {
 
 impl StreamHost {
     /// Starts moving a stream from this shard to another. Returns whether a move is possible.
-    pub(super) fn begin_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
+    pub(super) fn start_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
         let streams = &mut self.streams;
         let context = &mut self.context;
         streams.key_of(id).is_some_and(|key| {
-            (self.replicas.as_ref()).is_none_or(|all| all[key].can_move(context))
-                && self.moves.begin(streams, context, key, shards)
+            (self.replicas.as_ref()).is_none_or(|replicas| replicas[key].can_move(context))
+                && self.moves.start(streams, context, key, shards)
         })
     }
 
     /// Reports each stream that has done work since the last call, with its steps.
-    pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
-        while let Some(key) = self.context.scheduler.active.take() {
+    pub(super) fn drain_work_stats(&mut self, mut report: impl FnMut(StreamId, u64)) {
+        while let Some(key) = self.context.scheduler.active.pop() {
             let slot = &mut self.streams[key];
             report(slot.id, std::mem::take(&mut slot.steps));
         }

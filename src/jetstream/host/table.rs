@@ -51,10 +51,14 @@ impl StreamTable {
         let name = slot.name.clone();
         let key = self.slots.insert(slot);
         self.hashed_ids.insert(id, key);
-        let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
-        assert_eq!(before, (None, None), "two streams have one name or number");
+        let previous = (self.by_name.insert(name, key), self.by_id.insert(id, key));
+        assert_eq!(
+            previous,
+            (None, None),
+            "two streams have one name or number"
+        );
         let mut view = self.view(key, context);
-        view.subscribe_alone(subjects);
+        view.subscribe_standalone(subjects);
         view.sync_subscriptions();
         key
     }
@@ -70,10 +74,13 @@ impl StreamTable {
 
     /// Removes a stream's slot. Its key may then be reused.
     pub(super) fn remove(&mut self, context: &mut HostContext, key: u32) {
-        let slot = self.slots.remove(key).expect("a stream's slot is removed only once");
+        let slot = self
+            .slots
+            .remove(key)
+            .expect("a stream's slot is removed only once");
         self.by_id.remove(&slot.id);
         self.hashed_ids.remove(slot.id);
-        context.scheduler.forget(key, slot.wake);
+        context.scheduler.remove(key, slot.wake_at);
     }
 
     #[inline]
@@ -95,7 +102,7 @@ impl StreamTable {
         Some(self[self.key_of(id)?].as_open()?.stream.log())
     }
 
-    pub(super) fn key_named(&self, name: &str) -> Option<u32> {
+    pub(super) fn key_by_name(&self, name: &str) -> Option<u32> {
         self.by_name.get(name).copied()
     }
 
@@ -113,8 +120,8 @@ impl StreamTable {
     /// The streams in id order, starting after `after`.
     pub(super) fn by_id(&self, after: Option<StreamId>) -> impl Iterator<Item = (StreamId, u32)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let later = self.by_id.range((from, Bound::Unbounded));
-        later.map(|(id, key)| (*id, *key))
+        let entries = self.by_id.range((from, Bound::Unbounded));
+        entries.map(|(id, key)| (*id, *key))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &StreamSlot)> {
@@ -133,7 +140,7 @@ impl StreamTable {
         self.by_name.len()
     }
 
-    pub(super) fn check_free(&self, id: StreamId, name: &str) -> Result<(), &'static str> {
+    pub(super) fn check_unused(&self, id: StreamId, name: &str) -> Result<(), &'static str> {
         match (
             self.by_name.contains_key(name),
             self.by_id.contains_key(&id),
@@ -145,7 +152,7 @@ impl StreamTable {
     }
 
     /// Maps the name in a stream's slot to that stream, replacing any previous owner of the name.
-    pub(super) fn take_name(&mut self, key: u32) {
+    pub(super) fn claim_name(&mut self, key: u32) {
         self.by_name.insert(self.slots[key].name.clone(), key);
     }
 
@@ -156,7 +163,7 @@ impl StreamTable {
 
     /// Releases a stream's name, if that stream still has it. In a cluster, another stream may
     /// already have taken it.
-    pub(super) fn forget_name(&mut self, context: &mut HostContext, key: u32) {
+    pub(super) fn release_name(&mut self, context: &mut HostContext, key: u32) {
         let name = &self.slots[key].name;
         if self.by_name.get(name) == Some(&key) {
             self.by_name.remove(name);
@@ -167,6 +174,6 @@ impl StreamTable {
     pub(super) fn rename(&mut self, key: u32, name: &str) {
         let old = std::mem::replace(&mut self.slots[key].name, name.to_owned());
         self.free_name(&old);
-        self.take_name(key);
+        self.claim_name(key);
     }
 }

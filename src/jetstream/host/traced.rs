@@ -1,7 +1,7 @@
 //! Handles traced messages, for which the stream reports the outcome. *Off the hot path.*
 
 use super::JetStreamAccount;
-use super::interests::Role;
+use super::interests::SubscriptionRole;
 use crate::consumer::{Interest, Moment};
 use crate::interest::InterestId;
 use crate::stream::Publication;
@@ -9,19 +9,19 @@ use trunkline_protocols::events::trace::{DESTINATION, DISABLED, StreamStep};
 use trunkline_protocols::protocol::headers;
 
 impl JetStreamAccount {
-    /// Like [`JetStreamAccount::take`], for a traced message. Returns its stream's trace step, if
-    /// the message is for a stream. A trace-only message changes nothing.
-    pub fn take_traced(
+    /// Like [`JetStreamAccount::handle_message`], for a traced message. Returns its stream's trace
+    /// step, if the message is for a stream. A trace-only message changes nothing.
+    pub fn handle_traced(
         &mut self,
         id: InterestId,
         message: &Publication<'_>,
-        is_only: bool,
+        is_trace_only: bool,
         time: Moment,
         clients: &mut dyn Interest,
     ) -> Option<StreamStep> {
-        let Some((key, Role::Messages)) = self.host.context.interests.get(id) else {
-            if !is_only {
-                self.take(id, message, time, clients);
+        let Some((key, SubscriptionRole::Messages)) = self.host.context.interests.get(id) else {
+            if !is_trace_only {
+                self.handle_message(id, message, time, clients);
             }
             return None;
         };
@@ -37,20 +37,20 @@ impl JetStreamAccount {
         if host.streams[key].is_open()
             && let Some(open) = host.streams[key].as_open_mut()
         {
-            let mut room = host.context.room(open, Some(&message));
-            room.is_paced = clients.is_publisher_paced();
+            let mut quota = host.context.quota(open, Some(&message));
+            quota.is_paced = clients.is_publisher_paced();
 
             let step = open
                 .stream
                 .intake()
-                .publish_traced(&message, is_only, &room, time);
+                .publish_traced(&message, is_trace_only, &quota, time);
             host.view(key).touch();
             return Some(step);
         }
         // The stream is not open. Report the trace step now, without waiting for its files to be
         // read.
-        if !is_only {
-            host.take(id, &message, clients);
+        if !is_trace_only {
+            host.handle_message(id, &message, clients);
         } else if host.streams[key].failure().is_none() {
             host.view(key).load();
         }

@@ -8,37 +8,37 @@ use crate::stream::{Stream, UnloadedStream};
 use std::cell::Cell;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{Archived, Chunk};
-use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};
+use trunkline_log::tap::{Archived, TapChunk};
+use trunkline_log::{Checkpoint, CheckpointMatch, Log, LogOpener, StreamDirectory};
 
 #[derive(Debug)]
 pub(super) struct Unloaded {
     checkpoint: Checkpoint,
-    consumers: usize,
+    consumer_count: usize,
     /// Set if the stream loads at startup, to how well its checkpoint matches its files.
-    loads_at_once: Option<Fit>,
+    loads_at_startup: Option<CheckpointMatch>,
     /// How much of the stream is in the archive, once the archive has reported that.
     pub(super) archived: Cell<Option<Archived>>,
 }
 
 impl Unloaded {
-    pub(super) fn new(checkpoint: Checkpoint, resting: UnloadedStream) -> (Unloaded, Entry) {
+    pub(super) fn new(checkpoint: Checkpoint, summary: UnloadedStream) -> (Unloaded, Entry) {
         let unloaded = Unloaded {
             checkpoint,
-            consumers: resting.consumers,
-            loads_at_once: resting.loads_at_once,
+            consumer_count: summary.consumers,
+            loads_at_startup: summary.loads_at_startup,
             archived: Cell::default(),
         };
         let entry = Entry {
-            config: resting.config,
-            created: resting.created,
+            config: summary.config,
+            created: summary.created,
         };
         (unloaded, entry)
     }
 
     /// Whether the stream loads before any client asks for it. If so, its checkpoint may be stale.
-    pub(super) fn loads_at_once(&self) -> bool {
-        self.loads_at_once.is_some()
+    pub(super) fn loads_at_startup(&self) -> bool {
+        self.loads_at_startup.is_some()
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -46,21 +46,22 @@ impl Unloaded {
     }
 
     pub(super) fn consumers(&self) -> usize {
-        self.consumers
+        self.consumer_count
     }
 
     pub(super) fn state(&self) -> StreamState {
-        StreamState::new(&self.checkpoint.state, self.consumers)
+        StreamState::new(&self.checkpoint.state, self.consumer_count)
     }
 
-    pub(super) fn peek(&self) -> Chunk {
-        Chunk::of_checkpoint(&self.checkpoint)
+    pub(super) fn peek(&self) -> TapChunk {
+        TapChunk::from_checkpoint(&self.checkpoint)
     }
 
     /// Starts reading the stream's files.
-    pub(super) fn opening(&self, directory: Arc<StreamDirectory>, seed: u64) -> Opening {
-        let fit = self.loads_at_once.unwrap_or(Fit::Exact);
-        Opening::new(directory, self.checkpoint.files.clone(), 1, seed).with_fit(fit)
+    pub(super) fn start_opening(&self, directory: Arc<StreamDirectory>, seed: u64) -> LogOpener {
+        let checkpoint_match = self.loads_at_startup.unwrap_or(CheckpointMatch::Exact);
+        LogOpener::new(directory, self.checkpoint.files.clone(), 1, seed)
+            .with_checkpoint_match(checkpoint_match)
     }
 
     /// Up to `max` consumers in name order, starting after `after`.
@@ -77,13 +78,13 @@ impl Unloaded {
         // client-chosen key enters its hash tables.
         let seed = 0;
         let log = Log::in_memory(state.last + 1, seed);
-        let Some(stream) = Stream::restored(Arc::clone(server), log, &states, seed, time) else {
+        let Some(stream) = Stream::restore(Arc::clone(server), log, &states, seed, time) else {
             return Vec::new();
         };
         let names = stream.consumers().names_after(after).take(max);
         let infos = names.filter_map(|name| {
             let mut info = stream.consumer_info_at(name, time)?;
-            info.num_pending = UnloadedStream::left_for(name, state, &states)?;
+            info.num_pending = UnloadedStream::remaining_for(name, state, &states)?;
             // A pull request would have loaded the stream, so no client has pulled since the server
             // started. Shortly after startup, a batch worker may simply not have returned yet.
             let may_be_between_batches = !info.config.is_push()

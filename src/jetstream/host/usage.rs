@@ -2,7 +2,7 @@
 //! their account and the server. *Hot path.*
 
 use super::cache::HostCache;
-use crate::capacity::{AccountCapacity, Allowance, Capacity, FairPool, Holding, Pool, Share};
+use crate::capacity::{AccountCapacity, AccountUsage, Allowance, Capacity, FairPool, Pool, Share};
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::host::open_stream::OpenStream;
 use crate::stream::{BATCHES_BYTES_MAX, Publication, Quota};
@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Usage {
-    memory: Use,
-    storage: Use,
+    memory: StorageUsage,
+    storage: StorageUsage,
     pub(super) cache: HostCache,
-    pub(super) index: SharedUse,
-    pub(super) assets: SharedUse,
+    pub(super) index: SharedUsage,
+    pub(super) assets: SharedUsage,
     /// Shared by all hosts of the account.
     pub(super) account: Arc<AccountCapacity>,
     /// Shared by all accounts.
@@ -23,10 +23,10 @@ pub(super) struct Usage {
 
 /// The usage of one storage type.
 #[derive(Debug, Default)]
-struct Use {
+struct StorageUsage {
     bytes: u64,
-    of_server: Lease,
-    of_account: Lease,
+    server_lease: Lease,
+    account_lease: Lease,
     /// Whether the account has a limit. Without one, no account lease is needed.
     is_limited: bool,
 }
@@ -38,7 +38,7 @@ struct Lease(u64);
 
 /// A host's usage of a memory pool that all accounts share.
 #[derive(Debug)]
-pub(super) struct SharedUse {
+pub(super) struct SharedUsage {
     /// The host's current usage. `settle` reports it to `share`, once per slice of work.
     bytes: u64,
     share: Share,
@@ -49,10 +49,10 @@ pub(super) struct SharedUse {
 
 /// Upper bound on the bytes that a stored message counts for, beyond its subject, headers and
 /// payload.
-const MESSAGE_BYTES: usize = 64;
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
 /// Granularity in which unwritten bytes are reported to the disk space tracker.
-const UNWRITTEN_STEP: u64 = 16 << 10;
+const UNWRITTEN_GRANULARITY_BYTES: u64 = 16 << 10;
 
 impl Lease {
     /// Extends the lease to `needed` bytes beyond `stored`, as far as the pool allows. Returns the
@@ -72,14 +72,14 @@ impl Lease {
     #[inline]
     fn settle(&mut self, pool: &Pool, stored: u64) {
         if self.0 != stored {
-            pool.settle(std::mem::replace(&mut self.0, stored), stored);
+            pool.update_usage(std::mem::replace(&mut self.0, stored), stored);
         }
     }
 }
 
-impl SharedUse {
-    fn new(pool: &Arc<FairPool>, account: &Holding) -> SharedUse {
-        SharedUse {
+impl SharedUsage {
+    fn new(pool: &Arc<FairPool>, account: &AccountUsage) -> SharedUsage {
+        SharedUsage {
             bytes: 0,
             share: Share::new(pool, account),
             allowance: 0,
@@ -93,9 +93,9 @@ impl SharedUse {
     /// The additional bytes that the host may use. Its own usage counts immediately. That of other
     /// hosts dates from the last `settle`, and is only reread when the cached allowance is used up.
     pub(super) fn allowance(&self) -> u64 {
-        let unsettled = self.bytes.saturating_sub(self.share.bytes());
-        match self.allowance.saturating_sub(unsettled) {
-            0 => self.share.allowance().saturating_sub(unsettled),
+        let unreported = self.bytes.saturating_sub(self.share.bytes());
+        match self.allowance.saturating_sub(unreported) {
+            0 => self.share.allowance().saturating_sub(unreported),
             allowance => allowance,
         }
     }
@@ -103,16 +103,16 @@ impl SharedUse {
     #[inline]
     pub(super) fn for_stream(&self) -> Allowance {
         let bytes = self.allowance();
-        let unsettled = self.bytes.saturating_sub(self.share.bytes());
+        let unreported = self.bytes.saturating_sub(self.share.bytes());
         Allowance {
             bytes,
-            is_short: bytes == 0 && self.share.is_short(unsettled),
+            is_low: bytes == 0 && self.share.is_low(unreported),
         }
     }
 
     /// Changes a stream's usage from `accounted` to `new_bytes`.
-    fn recount(&mut self, counted: &mut u64, now: u64) {
-        self.bytes = self.bytes - std::mem::replace(counted, now) + now;
+    fn recount(&mut self, accounted: &mut u64, new_bytes: u64) {
+        self.bytes = self.bytes - std::mem::replace(accounted, new_bytes) + new_bytes;
     }
 
     pub(super) fn settle(&mut self) {
@@ -128,11 +128,11 @@ impl Usage {
         capacity: Arc<Capacity>,
     ) -> Usage {
         let mut usage = Usage {
-            memory: Use::default(),
-            storage: Use::default(),
+            memory: StorageUsage::default(),
+            storage: StorageUsage::default(),
             cache: HostCache::new(Share::new(&capacity.cache, &account.cache)),
-            index: SharedUse::new(&capacity.index, &account.index),
-            assets: SharedUse::new(&capacity.assets, &account.assets),
+            index: SharedUsage::new(&capacity.index, &account.index),
+            assets: SharedUsage::new(&capacity.assets, &account.assets),
             account,
             capacity,
         };
@@ -151,17 +151,17 @@ impl Usage {
 
     /// Changes the limits. The streams keep their data.
     pub(super) fn set_limits(&mut self, limits: &AccountLimits) {
-        for (used, pool, limit) in [
+        for (usage, pool, limit) in [
             (&mut self.memory, &self.account.memory, limits.max_memory),
             (&mut self.storage, &self.account.storage, limits.max_storage),
         ] {
             let max = StreamConfig::limit(limit);
-            used.is_limited = max.is_some();
+            usage.is_limited = max.is_some();
             pool.set_max(max.unwrap_or(u64::MAX));
         }
     }
 
-    fn of(&mut self, storage: Storage) -> &mut Use {
+    fn for_storage_mut(&mut self, storage: Storage) -> &mut StorageUsage {
         match storage {
             Storage::Memory => &mut self.memory,
             Storage::File => &mut self.storage,
@@ -170,15 +170,15 @@ impl Usage {
 
     /// The quota for `message`, or, if `message` is `None`, for messages that the stream generates
     /// itself.
-    pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
+    pub(super) fn quota(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
         let config = open.stream.config();
         let needed = message.map_or(0, |message| {
             let parts = [message.subject.as_bytes(), message.headers, message.payload];
-            (MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
+            (MESSAGE_OVERHEAD_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
         });
         let account = &*self.account;
         let server = &*self.capacity;
-        let (used, account_pool, server_pool) = match config.storage {
+        let (usage, account_pool, server_pool) = match config.storage {
             Storage::Memory => (&mut self.memory, &account.memory, &server.memory),
             Storage::File => (&mut self.storage, &account.storage, &server.storage),
         };
@@ -189,34 +189,38 @@ impl Usage {
             || config.subject_transform.is_some()
             || config.mirror.is_some()
             || !config.sources.is_empty();
-        let left_in = |pool: &Pool, lease: &mut Lease, needed: u64| {
-            let leased = lease.extend(pool, used.bytes, needed);
+        let available_in = |pool: &Pool, lease: &mut Lease, needed: u64| {
+            let leased = lease.extend(pool, usage.bytes, needed);
             if message.is_none() || has_batches || may_grow {
                 leased.saturating_add(pool.free())
             } else {
                 leased
             }
         };
-        let of_server = left_in(server_pool, &mut used.of_server, needed);
-        let of_account = match used.is_limited {
+        let server_quota = available_in(server_pool, &mut usage.server_lease, needed);
+        let account_quota = match usage.is_limited {
             // The message may commit a batch, so lease space for the whole batch before another
             // host can take it.
             true if message.is_some() => {
-                let needed = needed + open.counted.in_batches;
-                left_in(account_pool, &mut used.of_account, needed)
+                let needed = needed + open.accounted.batch_bytes;
+                available_in(account_pool, &mut usage.account_lease, needed)
             }
-            true => left_in(account_pool, &mut used.of_account, 0),
+            true => available_in(account_pool, &mut usage.account_lease, 0),
             false => u64::MAX,
         };
         // Open batches are held in memory, like unwritten messages.
-        let batches_max = server.disk.waiting_max().min(BATCHES_BYTES_MAX as u64);
-        let of_others = account.in_batches.bytes() - open.counted.in_batches;
+        let batches_max = server
+            .disk
+            .pending_bytes_max()
+            .min(BATCHES_BYTES_MAX as u64);
+        let other_batch_bytes = account.open_batch_bytes.bytes() - open.accounted.batch_bytes;
         Quota {
-            account: of_account,
-            server: of_server,
+            account: account_quota,
+            server: server_quota,
             disks: u64::MAX,
             has_index: self.index.allowance() > 0,
-            batches: usize::try_from(batches_max.saturating_sub(of_others)).unwrap_or(usize::MAX),
+            batches: usize::try_from(batches_max.saturating_sub(other_batch_bytes))
+                .unwrap_or(usize::MAX),
             is_paced: false,
         }
     }
@@ -232,88 +236,92 @@ impl Usage {
         self.assets.settle();
         let account = &*self.account;
         let server = &*self.capacity;
-        for (used, account_pool, server_pool) in [
+        for (usage, account_pool, server_pool) in [
             (&mut self.memory, &account.memory, &server.memory),
             (&mut self.storage, &account.storage, &server.storage),
         ] {
-            used.of_server.settle(server_pool, used.bytes);
-            used.of_account.settle(account_pool, used.bytes);
+            usage.server_lease.settle(server_pool, usage.bytes);
+            usage.account_lease.settle(account_pool, usage.bytes);
         }
     }
 
     /// Recounts a stream's usage.
     pub(super) fn update(&mut self, open: &mut OpenStream) {
         let OpenStream {
-            stream, counted, ..
+            stream, accounted, ..
         } = open;
         let bytes = stream.log().bytes();
-        let used = self.of(stream.config().storage);
-        used.bytes = used.bytes - std::mem::replace(&mut counted.bytes, bytes) + bytes;
-        let unwritten = stream.log().waiting_bytes();
-        let unwritten = unwritten - unwritten % UNWRITTEN_STEP;
-        if unwritten != counted.unwritten {
-            let before = std::mem::replace(&mut counted.unwritten, unwritten);
-            self.capacity.disk.recount_waiting(before, unwritten);
+        let usage = self.for_storage_mut(stream.config().storage);
+        usage.bytes = usage.bytes - std::mem::replace(&mut accounted.bytes, bytes) + bytes;
+        let unwritten = stream.log().pending_bytes();
+        let unwritten = unwritten - unwritten % UNWRITTEN_GRANULARITY_BYTES;
+        if unwritten != accounted.unwritten_bytes {
+            let previous = std::mem::replace(&mut accounted.unwritten_bytes, unwritten);
+            self.capacity.disk.update_pending_bytes(previous, unwritten);
         }
-        let in_batches = stream.batches_bytes() as u64;
-        if in_batches != counted.in_batches {
-            let before = std::mem::replace(&mut counted.in_batches, in_batches);
-            self.account.in_batches.recount(before, in_batches);
+        let batch_bytes = stream.batches_bytes() as u64;
+        if batch_bytes != accounted.batch_bytes {
+            let previous = std::mem::replace(&mut accounted.batch_bytes, batch_bytes);
+            self.account.open_batch_bytes.update(previous, batch_bytes);
         }
         self.index
-            .recount(&mut counted.in_index, stream.index_bytes());
+            .recount(&mut accounted.index_bytes, stream.index_bytes());
         self.assets
-            .recount(&mut counted.in_assets, stream.asset_bytes());
+            .recount(&mut accounted.asset_bytes, stream.asset_bytes());
     }
 
     /// Changes the bytes counted for a stream whose files are not open, from `from` to `to`.
-    pub(super) fn storage_changes(&mut self, from: u64, to: u64) {
+    pub(super) fn adjust_storage(&mut self, from: u64, to: u64) {
         self.storage.bytes = self.storage.bytes - from + to;
     }
 
     /// Removes a stream from the accounting.
-    pub(super) fn forget(&mut self, key: u32, open: &OpenStream) {
-        let counted = &open.counted;
-        self.cache.forget(key, open);
-        self.of(open.stream.config().storage).bytes -= counted.bytes;
-        self.capacity.disk.recount_waiting(counted.unwritten, 0);
-        self.account.in_batches.recount(counted.in_batches, 0);
-        self.index.bytes -= counted.in_index;
-        self.assets.bytes -= counted.in_assets;
+    pub(super) fn remove(&mut self, key: u32, open: &OpenStream) {
+        let accounted = &open.accounted;
+        self.cache.remove(key, open);
+        self.for_storage_mut(open.stream.config().storage).bytes -= accounted.bytes;
+        self.capacity
+            .disk
+            .update_pending_bytes(accounted.unwritten_bytes, 0);
+        self.account
+            .open_batch_bytes
+            .update(accounted.batch_bytes, 0);
+        self.index.bytes -= accounted.index_bytes;
+        self.assets.bytes -= accounted.asset_bytes;
     }
 
     /// Accounts for a stream that leaves for another host. It takes its share of the storage leases
     /// with it.
-    pub(super) fn hand_over(&mut self, key: u32, open: &mut OpenStream) {
+    pub(super) fn move_out(&mut self, key: u32, open: &mut OpenStream) {
         self.settle();
-        self.cache.forget(key, open);
-        open.cached = 0;
-        let used = self.of(open.stream.config().storage);
-        let counted = &open.counted;
+        self.cache.remove(key, open);
+        open.cached_bytes = 0;
+        let usage = self.for_storage_mut(open.stream.config().storage);
+        let accounted = &open.accounted;
         for bytes in [
-            &mut used.bytes,
-            &mut used.of_server.0,
-            &mut used.of_account.0,
+            &mut usage.bytes,
+            &mut usage.server_lease.0,
+            &mut usage.account_lease.0,
         ] {
-            *bytes -= counted.bytes;
+            *bytes -= accounted.bytes;
         }
-        self.index.bytes -= counted.in_index;
-        self.assets.bytes -= counted.in_assets;
+        self.index.bytes -= accounted.index_bytes;
+        self.assets.bytes -= accounted.asset_bytes;
     }
 
     /// Accounts for a stream that has arrived from another host.
-    pub(super) fn take_over(&mut self, open: &OpenStream) {
-        let used = self.of(open.stream.config().storage);
-        let counted = &open.counted;
+    pub(super) fn move_in(&mut self, open: &OpenStream) {
+        let usage = self.for_storage_mut(open.stream.config().storage);
+        let accounted = &open.accounted;
         for bytes in [
-            &mut used.bytes,
-            &mut used.of_server.0,
-            &mut used.of_account.0,
+            &mut usage.bytes,
+            &mut usage.server_lease.0,
+            &mut usage.account_lease.0,
         ] {
-            *bytes += counted.bytes;
+            *bytes += accounted.bytes;
         }
-        self.index.bytes += counted.in_index;
-        self.assets.bytes += counted.in_assets;
+        self.index.bytes += accounted.index_bytes;
+        self.assets.bytes += accounted.asset_bytes;
     }
 
     /// The bytes stored in memory streams, and in file streams.

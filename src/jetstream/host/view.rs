@@ -8,7 +8,7 @@
 //! client learns of a change to them.
 
 use super::context::HostContext;
-use super::slot::{State, StreamSlot};
+use super::slot::{SlotState, StreamSlot};
 use crate::consumer::Interest;
 use trunkline_base::budget::price;
 use trunkline_log::Storage;
@@ -25,30 +25,30 @@ impl StreamView<'_> {
     /// it.
     #[inline]
     pub(super) fn touch(&mut self) {
-        self.context.scheduler.busy.add(self.key);
-        self.count();
+        self.context.scheduler.busy.push(self.key);
+        self.account_work();
     }
 
     /// Records that the stream has accepted `count` publishes or acks, for the commit delay. They
     /// only count if `reply` is not empty, which means that their clients are waiting.
     #[inline]
-    pub(super) fn note_waiting(&mut self, reply: &[u8], count: usize) {
+    pub(super) fn record_awaiting_ack(&mut self, reply: &[u8], count: usize) {
         let open = self.slot.as_open().filter(|_| !reply.is_empty());
         if let Some(log) = open.map(|it| it.stream.log())
             && log.storage() == Storage::File
-            && !log.is_early()
+            && !log.allows_early_ack()
         {
             let now = self.context.responder.time.now;
             self.context
                 .commit_delay
-                .note_messages(self.slot.id, count, now);
+                .record_messages(self.slot.id, count, now);
         }
     }
 
     /// Accounts for the work that the stream has done.
-    pub(super) fn count(&mut self) {
-        self.context.scheduler.speaking.add(self.key);
-        self.context.scheduler.changed.add(self.key);
+    pub(super) fn account_work(&mut self) {
+        self.context.scheduler.sending.push(self.key);
+        self.context.scheduler.dirty.push(self.key);
         let slot = &mut *self.slot;
         let serves_consumers = slot.serves_consumers;
         let serves_gets = slot.serves_direct_gets;
@@ -59,21 +59,21 @@ impl StreamView<'_> {
         let stream = &mut open.stream;
         let steps = stream.log().meter.take();
         self.context.responder.meter.count(steps);
-        let is_served = (serves_consumers || stream.consumers().is_empty())
+        let subscriptions_match = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let shortage = stream.shortages().take();
         let storage = stream.config().storage;
-        let refused = stream.intake().take_busy_refusals();
+        let rejected_count = stream.intake().take_busy_rejections();
         let may_have_effects = stream.may_have_effects();
-        slot.steps += (price::STORED + steps) as u64;
-        self.context.scheduler.active.add(self.key);
-        if refused > 0 {
-            self.note_backlog_refusals(refused);
+        slot.steps += (price::STORE_MESSAGE + steps) as u64;
+        self.context.scheduler.active.push(self.key);
+        if rejected_count > 0 {
+            self.record_backlog_rejections(rejected_count);
         }
         if let Some((shortage, count)) = shortage {
-            self.note_shortage(shortage, storage, count);
+            self.record_shortage(shortage, storage, count);
         }
-        if !is_served {
+        if !subscriptions_match {
             self.sync_subscriptions();
         }
         if may_have_effects {
@@ -86,53 +86,53 @@ impl StreamView<'_> {
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
         let time = self.context.responder.time;
         let slot = &mut *self.slot;
-        let is_recovering = matches!(slot.state, State::Recovering(_));
+        let is_recovering = matches!(slot.state, SlotState::Recovering(_));
 
         let open = slot.as_open_mut().expect("only an open stream runs");
         self.context.usage.cache.update(self.key, open);
-        let room = self.context.room(open, None);
+        let quota = self.context.quota(open, None);
         open.stream
-            .allow_memory(self.context.usage.assets.for_stream());
+            .set_memory_allowance(self.context.usage.assets.for_stream());
         if open.stream.may_have_effects() {
-            self.run_background(room, clients);
+            self.run_background(quota, clients);
         }
         let slot = &mut *self.slot;
         let open = slot.as_open_mut().expect("the stream is still open");
         let was_ready = open.stream.is_ready();
-        let has_more = open.run(&room, time, clients);
+        let has_more = open.run(&quota, time, clients);
         // The background work (mirror, sources and service) ran before the stream did, and may have
         // been waiting for the stream to become ready.
-        let frees_background =
+        let unblocks_background =
             !was_ready && open.stream.is_ready() && open.stream.may_have_effects();
-        if has_more || frees_background {
-            self.context.scheduler.busy.add(self.key);
+        if has_more || unblocks_background {
+            self.context.scheduler.busy.push(self.key);
         }
         self.context.usage.cache.update(self.key, open);
-        self.context.responder.troubles.extend(open.next_trouble());
-        while let Some((subject, is_awaited)) = open.stream.dispatcher().next_unheard() {
+        self.context.responder.alerts.extend(open.poll_alert());
+        while let Some((subject, is_awaited)) = open.stream.dispatcher().poll_awaited_subject() {
             self.context
                 .scheduler
-                .unheard
+                .awaiting_subscriber
                 .set(self.key, subject, is_awaited);
         }
-        let wake = open.next_time(time);
+        let wake_at = open.next_deadline(time);
         let is_ready = open.stream.is_ready();
         self.context
             .scheduler
-            .set_wake(self.key, &mut slot.wake, wake);
-        self.count();
-        self.publish_consumer_advisories(clients);
+            .set_timer(self.key, &mut slot.wake_at, wake_at);
+        self.account_work();
+        self.publish_stream_advisories(clients);
         if is_recovering && is_ready {
             self.finish_recovering();
         }
     }
 
     pub(super) fn stop(&mut self) {
-        self.end_background(false);
+        self.stop_background(false);
         if let Some(open) = self.slot.as_open_mut() {
             open.stream.dispatcher().stop();
-            open.stream.log_mut().upkeep().retry_removals();
-            self.context.scheduler.changed.add(self.key);
+            open.stream.log_mut().maintenance().retry_removals();
+            self.context.scheduler.dirty.push(self.key);
         }
     }
 }

@@ -4,11 +4,11 @@
 use super::consumer_api::ConsumerRequests;
 use super::jobs::Job;
 use super::readers::Digest;
-use super::readers::{DirectGet, Get, Show, stream_info};
-use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, direct_request, refusal};
-use super::retention::{Delete, purge_for};
-use super::saved::{Created, config_of, consumers_after, progress, read};
-use super::sourcing::refusal_of_mirror;
+use super::readers::{DirectGet, MessageGet, StreamInfoJob, stream_info};
+use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, error_response, parse_direct_get};
+use super::retention::{DeleteJob, new_purge_job};
+use super::saved::{Created, config_state_name, consumers_after, parse_progress, parse_state};
+use super::sourcing::reject_serving_mirror;
 use super::{Request, Stream};
 use crate::admission::Origin;
 use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
@@ -20,7 +20,12 @@ use crate::json;
 
 impl Stream {
     /// Handles a request. The response may only be ready after further calls to [`Stream::run`].
-    pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
+    pub fn handle_request(
+        &mut self,
+        request: &Request<'_>,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) {
         self.core.time = time;
         let rule = request.call.rule();
         if !rule.admits(Origin::SameAccount, request.reply) {
@@ -30,93 +35,112 @@ impl Stream {
         let is_too_busy = self
             .core
             .is_too_busy_for(self.jobs.len(), request.reply.len() + request.body.len());
-        if !request.call.is_of_asset() {
-            self.core.log.confirm_lead();
+        if !request.call.is_served_by_asset() {
+            self.core.log.confirm_leadership();
         } else if self.core.is_filling {
-            return self.core.inform(request.reply, NO_RESPONDERS, b"");
+            return self
+                .core
+                .respond_informational(request.reply, NO_RESPONDERS, b"");
         }
         if self.core.has_consistent_reads
             && matches!(kind, Kind::ConsumerCreate | Kind::ConsumerReset)
-            && let Some(error) = refusal_of_mirror(request.headers)
+            && let Some(error) = reject_serving_mirror(request.headers)
         {
-            return (self.core).refuse(request.reply, error, |error| refusal(&request.call, error));
+            return (self.core).reject(request.reply, error, |error| {
+                error_response(&request.call, error)
+            });
         }
-        let result =
-            match kind {
-                Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
-                    return self.core.inform(request.reply, TOO_MANY_REQUESTS, b"");
-                }
-                Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
-                Kind::Fill if json::is_empty(request.body) => self.transfers().begin_fill(request),
-                _ if self.core.is_filling && !is_inspection(kind, &self.core.config.name) => {
-                    Err(filling::not_open())
-                }
-                _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
-                _ if saves_state(kind) && self.core.is_disk_behind(false) => {
-                    Err(errors::STREAM_TOO_MANY_REQUESTS)
-                }
-                Kind::StreamInfo => self.begin_info(request),
-                Kind::Fill => Digest::new(request, &self.core.server)
-                    .map(|job| self.begin(Job::Digest(Box::new(job)))),
-                Kind::StreamPurge => purge_for(&mut self.core, request)
-                    .map(|job| self.begin(Job::Purge(Box::new(job)))),
-                Kind::MessageGet => Get::new(request, &self.core.server)
-                    .map(|job| self.begin(Job::Get(Box::new(job)))),
-                Kind::Backup => self.transfers().begin_backup(request),
-                Kind::MessageDelete => Delete::new(&self.core, request)
-                    .map(|job| self.begin(Job::Delete(Box::new(job)))),
-                // Only consumer requests remain, because the catalog handles all other kinds before
-                // they reach the stream.
-                _ => {
-                    let mut requests = ConsumerRequests::new(&mut self.core, &mut self.watch);
-                    requests.handle(request, interest).map(|job| {
-                        if let Some(job) = job {
-                            self.begin(Job::Consumer(job));
-                        }
-                    })
-                }
-            };
+        let result = match kind {
+            Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
+                return self
+                    .core
+                    .respond_informational(request.reply, TOO_MANY_REQUESTS, b"");
+            }
+            Kind::DirectGet | Kind::DirectGetLast => return self.handle_direct_get(request),
+            Kind::Fill if json::is_empty(request.body) => self.transfers().start_fill(request),
+            _ if self.core.is_filling && !is_inspection(kind, &self.core.config.name) => {
+                Err(filling::not_open_error())
+            }
+            _ if is_too_busy && self.may_need_job(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
+            _ if saves_state(kind) && self.core.is_disk_behind(false) => {
+                Err(errors::STREAM_TOO_MANY_REQUESTS)
+            }
+            Kind::StreamInfo => self.start_info(request),
+            Kind::Fill => Digest::new(request, &self.core.server)
+                .map(|job| self.start_job(Job::Digest(Box::new(job)))),
+            Kind::StreamPurge => new_purge_job(&mut self.core, request)
+                .map(|job| self.start_job(Job::Purge(Box::new(job)))),
+            Kind::MessageGet => MessageGet::new(request, &self.core.server)
+                .map(|job| self.start_job(Job::Get(Box::new(job)))),
+            Kind::Backup => self.transfers().start_backup(request),
+            Kind::MessageDelete => DeleteJob::new(&self.core, request)
+                .map(|job| self.start_job(Job::Delete(Box::new(job)))),
+            // Only consumer requests remain, because the catalog handles all other kinds before
+            // they reach the stream.
+            _ => {
+                let mut requests =
+                    ConsumerRequests::new(&mut self.core, &mut self.definition_watch);
+                requests.handle(request, interest).map(|job| {
+                    if let Some(job) = job {
+                        self.start_job(Job::Consumer(job));
+                    }
+                })
+            }
+        };
         if let Err(error) = result {
-            self.core
-                .refuse(request.reply, error, |error| refusal(&request.call, error));
+            self.core.reject(request.reply, error, |error| {
+                error_response(&request.call, error)
+            });
         }
     }
 
     /// Responds to the request that created or updated the stream. `is_change` says whether the
     /// request had an effect.
-    pub fn announce(&mut self, call: &Call<'_>, reply: &[u8], is_change: bool, time: Moment) {
+    pub fn respond_to_change(
+        &mut self,
+        call: &Call<'_>,
+        reply: &[u8],
+        is_change: bool,
+        time: Moment,
+    ) {
         self.core.time = time;
-        let mut show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
-        show.did_create = is_change && call.kind == Kind::StreamCreate;
-        self.begin_info_response(show);
+        let mut job = StreamInfoJob::new(
+            reply,
+            call.kind,
+            call.response_type,
+            &InfoRequest::default(),
+        );
+        job.did_create = is_change && call.kind == Kind::StreamCreate;
+        self.start_info_response(job);
     }
 
-    fn begin_info(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
-        let options: InfoRequest = request.options(&self.core.server)?;
+    fn start_info(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
+        let options: InfoRequest = request.optional_body(&self.core.server)?;
         let call = &request.call;
         let reply = request.reply;
-        let show = Show::new(reply, call.kind, call.answer, &options);
+        let job = StreamInfoJob::new(reply, call.kind, call.response_type, &options);
         // With `durability: written`, this lets a client wait until its messages are fsynced.
-        self.core.log.require_flush();
-        self.begin_info_response(show);
+        self.core.log.require_sync();
+        self.start_info_response(job);
         Ok(())
     }
 
-    fn get_directly(&mut self, request: &Request<'_>) {
-        match direct_request(request) {
-            Ok(wanted) => {
-                let get = DirectGet::new(request.reply, &wanted, &self.core.log);
-                self.begin(Job::DirectGet(Box::new(get)));
+    fn handle_direct_get(&mut self, request: &Request<'_>) {
+        match parse_direct_get(request) {
+            Ok(get_request) => {
+                let get = DirectGet::new(request.reply, &get_request, &self.core.log);
+                self.start_job(Job::DirectGet(Box::new(get)));
             }
             Err(status) => {
                 let headers = format!("NATS/1.0 {status}\r\n\r\n");
-                self.core.inform(request.reply, headers.as_bytes(), b"");
+                self.core
+                    .respond_informational(request.reply, headers.as_bytes(), b"");
             }
         }
     }
 
     /// Whether a request may have to be queued as a job.
-    fn may_wait(&self, request: &Request<'_>) -> bool {
+    fn may_need_job(&self, request: &Request<'_>) -> bool {
         match request.call.kind {
             Kind::StreamInfo => json::has_options(request.body),
             Kind::StreamPurge | Kind::MessageGet | Kind::MessageDelete | Kind::Fill => true,
@@ -170,23 +194,28 @@ impl Stream {
         let parent = self.core.parent();
         let names = self.saved_consumers(after, max);
         let infos = names.into_iter().filter_map(|name| {
-            let own: Created<ConsumerConfig> = read(states.get(&config_of(name)[..])?)?;
+            let created: Created<ConsumerConfig> =
+                parse_state(states.get(&config_state_name(name)[..])?)?;
             let mut consumer = match states.get(name.as_bytes()) {
-                Some(saved) => Consumer::restored(
+                Some(saved) => Consumer::from_saved(
                     name,
-                    own.config,
+                    created.config,
                     &parent,
-                    &progress(saved)?,
+                    &parse_progress(saved)?,
                     &self.core.log,
                     time,
                 ),
-                None => Consumer::new(name, own.config, &parent, &self.core.log, time),
+                None => Consumer::new(name, created.config, &parent, &self.core.log, time),
             };
             // Count the consumer's remaining messages for a single slice (a bounded amount of
             // work), which is enough for most consumers.
             consumer.prepare(&self.core.log);
-            let mut info = consumer.info(own.created, time);
-            info.cluster = self.core.cluster.as_ref().map(|it| it.of_consumer(name));
+            let mut info = consumer.info(created.created, time);
+            info.cluster = self
+                .core
+                .cluster
+                .as_ref()
+                .map(|cluster| cluster.for_consumer(name));
             info.ledger = None;
             Some(info)
         });
@@ -195,11 +224,11 @@ impl Stream {
 }
 
 /// Whether a request only inspects the stream or its consumers, without reading messages.
-fn is_inspection(kind: Kind, stream: &str) -> bool {
+fn is_inspection(kind: Kind, stream_name: &str) -> bool {
     use Kind::{ConsumerInfo, ConsumerList, ConsumerNames, Fill, MessageGet, StreamInfo};
     match kind {
         StreamInfo | ConsumerInfo | ConsumerList | ConsumerNames | Fill => true,
-        MessageGet => stream == filling::RECORD_NAME,
+        MessageGet => stream_name == filling::RECORD_NAME,
         _ => false,
     }
 }

@@ -15,16 +15,16 @@ const COMMIT_BATCH_DUE_BYTES: u64 = 1 << 20;
 
 /// The lower threshold that applies when memory for the unwritten changes of all streams runs
 /// short. It is below the amount at which publishers are paused in that situation.
-const CROWDING_BYTES: u64 = 16 << 10;
+const LOW_MEMORY_DUE_BYTES: u64 = 16 << 10;
 
-const UNWRITTEN: &str =
+const DISK_FULL_TEXT: &str =
     "insufficient resources: the disk is full, and the request may still take effect";
 
 /// Returns the error for a request whose change cannot be written because of `file_error`.
-pub(crate) fn error_of_unwritten(obstacle: FileError) -> ApiError {
-    match obstacle {
+pub(crate) fn write_failure_error(file_error: FileError) -> ApiError {
+    match file_error {
         FileError::Full => ApiError {
-            description: UNWRITTEN.into(),
+            description: DISK_FULL_TEXT.into(),
             ..INSUFFICIENT_RESOURCES
         },
         FileError::Failed | FileError::Closed => STREAM_STORE_FAILED
@@ -41,23 +41,23 @@ impl Stream {
     /// Returns the size of the messages that wait for the disk, either to be written, or because a
     /// read must complete before they can be stored.
     pub fn waiting_bytes(&self) -> u64 {
-        self.core.log.waiting_bytes() + self.admission.backlog.bytes() as u64
+        self.core.log.pending_bytes() + self.admission.backlog.bytes() as u64
     }
 
     /// Whether a commit batch is due, because some output waits for the log to become durable, or
     /// because much data is waiting.
     pub fn awaits_log(&self) -> bool {
         self.core.replies.bytes() > 0
-            || self.core.consumers.await_log(&self.core.log)
+            || self.core.consumers.awaits_log(&self.core.log)
             || self.has_full_commit_batch()
-            || self.core.log.has_awaited_cut()
-            || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
-            || self.service().is_some_and(|own| own.awaits_log())
+            || self.core.log.has_pending_cut()
+            || self.sourcing.as_ref().is_some_and(|part| part.awaits_log())
+            || self.service().is_some_and(|part| part.awaits_log())
     }
 
     /// Returns the disk error that may hold back the waiting replies for a long time, if any.
     #[inline]
-    pub fn obstacle_of_replies(&self) -> Option<FileError> {
+    pub fn reply_blocking_error(&self) -> Option<FileError> {
         if self.core.replies.bytes() == 0 {
             return None;
         }
@@ -66,45 +66,48 @@ impl Stream {
         let is_full = || self.core.log.is_replicated() && self.core.is_disk_full();
         self.core
             .log
-            .fault()
+            .write_error()
             .or_else(|| is_full().then_some(FileError::Full))
     }
 
     /// Fails the requests that have waited too long because of `file_error`. Their changes are
     /// kept, and are written when possible.
     #[cold]
-    pub fn review_replies(&mut self, obstacle: FileError) {
-        let error = error_of_unwritten(obstacle);
-        self.core.replies.review(self.core.log.durable(), &error);
+    pub fn fail_stalled_replies(&mut self, file_error: FileError) {
+        let error = write_failure_error(file_error);
+        self.core
+            .replies
+            .fail_stalled(self.core.log.durable(), &error);
     }
 
     /// Whether so much data is waiting that it should be written even if no client waits for it.
     pub fn has_full_commit_batch(&self) -> bool {
-        self.core.log.waiting_bytes() > COMMIT_BATCH_DUE_BYTES
+        self.core.log.pending_bytes() > COMMIT_BATCH_DUE_BYTES
     }
 
     /// Whether the stream's unwritten changes use memory that other streams need.
     #[inline]
-    pub fn crowds_memory(&self) -> bool {
+    pub fn causes_memory_pressure(&self) -> bool {
         let disk = &self.core.server.capacity.disk;
-        disk.waiting() > disk.waiting_max() / 8 && self.core.log.waiting_bytes() > CROWDING_BYTES
+        disk.pending_bytes() > disk.pending_bytes_max() / 8
+            && self.core.log.pending_bytes() > LOW_MEMORY_DUE_BYTES
     }
 
     /// Tells the log how large it can grow, so that it can size its segments. Also passes on the
     /// free disk space and the compression setting.
-    pub fn fit_segments(&mut self, room: &Quota) {
+    pub fn update_segment_sizing(&mut self, quota: &Quota) {
         if self.core.log.storage() == Storage::Memory {
             return;
         }
         let disk = &self.core.server.capacity.disk;
-        let left = room.account.min(room.server).min(disk.room());
-        let own = StreamConfig::limit(self.core.config.max_bytes).unwrap_or(u64::MAX);
-        let bytes_max = own.min(self.core.log.bytes().saturating_add(left));
-        self.core.log.upkeep().set_disk_room(disk.room());
+        let available = quota.account.min(quota.server).min(disk.available());
+        let stream_max = StreamConfig::limit(self.core.config.max_bytes).unwrap_or(u64::MAX);
+        let max_bytes = stream_max.min(self.core.log.bytes().saturating_add(available));
+        self.core.log.maintenance().set_free_space(disk.available());
         self.core
             .log
-            .upkeep()
-            .set_packing(self.core.config.compression == Compression::S2);
-        self.core.log.fit_segments(bytes_max, disk.is_full());
+            .maintenance()
+            .set_compression(self.core.config.compression == Compression::S2);
+        self.core.log.choose_segment_size(max_bytes, disk.is_full());
     }
 }

@@ -10,9 +10,9 @@ use std::fmt::Debug;
 /// Identifies a subscription that a stream has requested from its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamSubscription {
-    /// A feed's deliveries. `FeedAnswers` receives the responses to its requests.
+    /// A feed's deliveries. `FeedResponses` receives the responses to its requests.
     Feed(FeedId),
-    FeedAnswers(FeedId),
+    FeedResponses(FeedId),
     /// Tells a mirror that serves direct gets when a new origin has consistent reads enabled.
     ConsistentOrigin,
     /// The acks for the backup with this number.
@@ -27,18 +27,18 @@ pub enum StreamSubscription {
 #[derive(Debug)]
 pub enum StreamEffect {
     /// Sets a subscription's single subject, or ends the subscription.
-    Listen(StreamSubscription, Option<String>),
+    Subscribe(StreamSubscription, Option<String>),
     Send(OutboundMessage),
     /// Makes a mirror serve the direct gets for the named stream.
-    AnswerFor(Option<String>),
+    ServeGetsFor(Option<String>),
     /// A warning for the server's log: the rest of a sentence that starts with the stream's name.
     Warn(String),
     /// Like `Warn`, for an informational line.
-    Inform(String),
+    Notice(String),
     /// The stream is restored, and accepts messages.
-    Open,
+    RestoreCompleted,
     /// The stream's restore failed, so it must be deleted.
-    GiveUp,
+    RestoreFailed,
 }
 
 /// A message to send, optionally with a reply subject. Empty parts are omitted.

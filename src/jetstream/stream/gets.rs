@@ -13,8 +13,8 @@
 use super::jobs::Job;
 use super::readers::{DirectGet, Reader};
 use super::request::TOO_MANY_REQUESTS;
-use super::{MessageBatch, Publication, Rest, Stream};
-use crate::api::needs_higher_level;
+use super::{MessageBatch, Publication, SliceStatus, Stream};
+use crate::api::requires_higher_level;
 use crate::consumer::Moment;
 use trunkline_log::Messages;
 
@@ -27,7 +27,7 @@ impl Stream {
     /// Serves `first` and the plain gets that follow it, until the slice (the work budget of this
     /// call) ends. Returns how many it took from `rest`, or `None` if it did not even take `first`.
     #[inline]
-    pub fn get_batch<'m>(
+    pub fn handle_get_batch<'m>(
         &mut self,
         first: &Publication<'m>,
         rest: &mut impl MessageBatch<'m>,
@@ -36,31 +36,33 @@ impl Stream {
         if !self.core.config.allow_direct || self.core.is_restoring || self.core.is_filling {
             return None;
         }
-        let prefix = self.prefix_of(first.subject.as_bytes())?;
-        let mut key = key_of(first, prefix)?;
-        let mut to = first.reply;
+        let prefix = self.key_prefix(first.subject.as_bytes())?;
+        let mut key = plain_get_key(first, prefix)?;
+        let mut reply = first.reply;
         self.core.time = time;
-        let slice = self.core.log.slice();
-        let mut further = 0;
+        let slice_end = self.core.log.slice_end();
+        let mut extra_count = 0;
         loop {
-            if further % Messages::PREFETCH_GROUP == 0 {
-                let later = rest.ahead().map_while(|get| key_of(&get, prefix));
-                (self.core.log).prefetch_lasts(std::iter::once(key).chain(later));
+            if extra_count % Messages::PREFETCH_GROUP == 0 {
+                let upcoming = rest
+                    .peek_ahead()
+                    .map_while(|get| plain_get_key(&get, prefix));
+                (self.core.log).prefetch_last_messages(std::iter::once(key).chain(upcoming));
             }
-            self.get_last(key, to);
-            if self.core.log.meter.has_reached(slice) {
-                return Some(further);
+            self.get_last(key, reply);
+            if self.core.log.meter.has_reached(slice_end) {
+                return Some(extra_count);
             }
             let Some(next) = rest.next() else {
-                return Some(further);
+                return Some(extra_count);
             };
-            let Some(next_key) = key_of(&next, prefix) else {
+            let Some(next_key) = plain_get_key(&next, prefix) else {
                 rest.put_back();
-                return Some(further);
+                return Some(extra_count);
             };
             key = next_key;
-            to = next.reply;
-            further += 1;
+            reply = next.reply;
+            extra_count += 1;
         }
     }
 
@@ -74,31 +76,33 @@ impl Stream {
     /// gets are paused based on this estimate, long before their gets would be rejected. Publishers
     /// are paused for queued writes in the same way.
     #[inline]
-    pub fn awaited_read_bytes(&self) -> u64 {
-        read_bytes_of_gets(self.jobs.len())
+    pub fn queued_read_bytes(&self) -> u64 {
+        weighted_get_bytes(self.jobs.len())
     }
 
     /// Returns the part of a direct get's subject that precedes the key.
     #[inline]
-    fn prefix_of<'m>(&self, subject: &'m [u8]) -> Option<&'m [u8]> {
-        const CALL: &[u8] = b"API.DIRECT.GET.";
+    fn key_prefix<'m>(&self, subject: &'m [u8]) -> Option<&'m [u8]> {
+        const API_PREFIX: &[u8] = b"API.DIRECT.GET.";
         let rest = subject.strip_prefix(b"$JS.")?;
         let in_domain = || {
             let rest = rest.strip_prefix(self.core.server.domain.as_bytes())?;
-            rest.strip_prefix(b".")?.strip_prefix(CALL)
+            rest.strip_prefix(b".")?.strip_prefix(API_PREFIX)
         };
-        let named = rest.strip_prefix(CALL).or_else(in_domain)?;
-        let rest = named.strip_prefix(self.core.config.name.as_bytes())?;
+        let after_api = rest.strip_prefix(API_PREFIX).or_else(in_domain)?;
+        let rest = after_api.strip_prefix(self.core.config.name.as_bytes())?;
         let key = rest.strip_prefix(b".")?;
         Some(&subject[..subject.len() - key.len()])
     }
 
-    fn get_last(&mut self, key: &[u8], to: &[u8]) {
-        if self.core.is_too_busy_for(self.jobs.len(), to.len()) {
-            return self.core.inform(to, TOO_MANY_REQUESTS, b"");
+    fn get_last(&mut self, key: &[u8], reply: &[u8]) {
+        if self.core.is_too_busy_for(self.jobs.len(), reply.len()) {
+            return self
+                .core
+                .respond_informational(reply, TOO_MANY_REQUESTS, b"");
         }
-        if Reader::of(&mut self.core).send_last(to, key) != Rest::Idle {
-            let job = Job::DirectGet(Box::new(DirectGet::of_last(to, key)));
+        if Reader::new(&mut self.core).send_last(reply, key) != SliceStatus::Idle {
+            let job = Job::DirectGet(Box::new(DirectGet::last_for_subject(reply, key)));
             self.jobs.push(&mut self.core, job);
         }
     }
@@ -106,19 +110,19 @@ impl Stream {
 
 /// Returns the bytes that `count` waiting gets are charged for backpressure.
 #[inline]
-pub(crate) fn read_bytes_of_gets(count: usize) -> u64 {
-    const FEW_REQUESTS: usize = 512;
-    count.saturating_sub(FEW_REQUESTS) as u64 * GET_BYTES * GET_WEIGHT
+pub(crate) fn weighted_get_bytes(count: usize) -> u64 {
+    const UNCHARGED_REQUESTS: usize = 512;
+    count.saturating_sub(UNCHARGED_REQUESTS) as u64 * GET_BYTES * GET_WEIGHT
 }
 
 /// Returns the subject that a direct get requests, if the get is plain.
 #[inline]
-fn key_of<'m>(get: &Publication<'m>, prefix: &[u8]) -> Option<&'m [u8]> {
+fn plain_get_key<'m>(get: &Publication<'m>, prefix: &[u8]) -> Option<&'m [u8]> {
     let key = get.subject.as_bytes().strip_prefix(prefix)?;
-    let is_ordinary = |byte: &u8| byte.is_ascii() & (*byte != b'*') & (*byte != b'>');
+    let is_literal_ascii = |byte: &u8| byte.is_ascii() & (*byte != b'*') & (*byte != b'>');
     let is_plain = get.payload.is_empty()
         && !get.reply.is_empty()
-        && key.iter().all(is_ordinary)
-        && (get.headers.is_empty() || !needs_higher_level(get.headers));
+        && key.iter().all(is_literal_ascii)
+        && (get.headers.is_empty() || !requires_higher_level(get.headers));
     is_plain.then_some(key)
 }

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 /// A header that a stream interprets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Name {
+pub(super) enum HeaderName {
     Id,
     ExpectedStream,
     ExpectedLastSequence,
@@ -24,7 +24,7 @@ pub(super) enum Name {
     BatchId,
 }
 
-/// Indexed by [`Name`].
+/// Indexed by [`HeaderName`].
 const NAMES: [&[u8]; 14] = [
     b"Nats-Msg-Id",
     b"Nats-Expected-Stream",
@@ -43,7 +43,7 @@ const NAMES: [&[u8]; 14] = [
 ];
 
 /// The header that the server itself adds to messages that cross a service import.
-const OWN: &[u8] = b"Nats-Request-Info";
+const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
 
 const REQUIRED_LEVEL: &[u8] = b"Nats-Required-Api-Level";
 const VERSION: &[u8] = b"NATS/1.0";
@@ -63,7 +63,7 @@ impl<'a> PublishHeaders<'a> {
         requester: None,
     };
 
-    pub(super) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
+    pub(super) fn parse(block: &'a [u8]) -> PublishHeaders<'a> {
         let mut publish_headers = PublishHeaders::NONE;
         for line in lines(block).skip(1) {
             if !line.starts_with(b"Nats-") {
@@ -73,10 +73,10 @@ impl<'a> PublishHeaders<'a> {
                 continue;
             };
             let name = &line[..colon];
-            let value = without_blanks(&line[colon + 1..]);
-            match NAMES.iter().position(|known| *known == name) {
+            let value = trim_leading_spaces(&line[colon + 1..]);
+            match NAMES.iter().position(|known_name| *known_name == name) {
                 Some(index) => _ = publish_headers.values[index].get_or_insert(value),
-                None if name == OWN => publish_headers.requester = Some(value),
+                None if name == REQUEST_INFO => publish_headers.requester = Some(value),
                 None => {}
             }
         }
@@ -84,30 +84,30 @@ impl<'a> PublishHeaders<'a> {
     }
 
     #[inline]
-    pub(super) fn get(&self, name: Name) -> Option<&'a [u8]> {
+    pub(super) fn get(&self, name: HeaderName) -> Option<&'a [u8]> {
         self.values[name as usize].filter(|value| !value.is_empty())
     }
 
-    pub(super) fn has(&self, name: Name) -> bool {
+    pub(super) fn has(&self, name: HeaderName) -> bool {
         self.get(name).is_some()
     }
 
     /// Returns the subject of the schedule that the message cancels.
     #[inline]
-    pub(super) fn ended_schedule(&self) -> Option<&'a [u8]> {
-        let ends = self.get(Name::ScheduleNext) == Some(b"purge");
-        self.get(Name::Scheduler).filter(|_| ends)
+    pub(super) fn cancelled_schedule(&self) -> Option<&'a [u8]> {
+        let is_cancellation = self.get(HeaderName::ScheduleNext) == Some(b"purge");
+        self.get(HeaderName::Scheduler).filter(|_| is_cancellation)
     }
 
     /// Parses a numeric header. An invalid value becomes `u64::MAX`, which matches no sequence.
-    pub(super) fn number(&self, name: Name) -> Option<u64> {
-        let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
+    pub(super) fn number(&self, name: HeaderName) -> Option<u64> {
+        let parse_number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
         // `parse` accepts a sign, which nats-server does not.
-        let digits = |value: &&[u8]| value.iter().all(u8::is_ascii_digit);
+        let is_all_digits = |value: &&[u8]| value.iter().all(u8::is_ascii_digit);
         self.get(name).map(|value| {
             Some(value)
-                .filter(digits)
-                .and_then(number)
+                .filter(is_all_digits)
+                .and_then(parse_number)
                 .unwrap_or(u64::MAX)
         })
     }
@@ -126,11 +126,11 @@ pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]>
         if !line.starts_with(b"Nats-") {
             continue;
         }
-        if let Some(value) = value_of(line, NAMES[Name::Id as usize]) {
+        if let Some(value) = value_of(line, NAMES[HeaderName::Id as usize]) {
             id.get_or_insert(value);
-        } else if let Some(value) = value_of(line, NAMES[Name::ExpectedStream as usize]) {
+        } else if let Some(value) = value_of(line, NAMES[HeaderName::ExpectedStream as usize]) {
             (value == stream.as_bytes()).then_some(())?;
-        } else if is_named(line, OWN) || NAMES.iter().any(|name| is_named(line, name)) {
+        } else if is_named(line, REQUEST_INFO) || NAMES.iter().any(|name| is_named(line, name)) {
             return None;
         }
     }
@@ -140,24 +140,29 @@ pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]>
 /// Returns the value of a header line, if it has this name.
 #[inline(always)]
 fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    Some(without_blanks(line.strip_prefix(name)?.strip_prefix(b":")?))
+    Some(trim_leading_spaces(
+        line.strip_prefix(name)?.strip_prefix(b":")?,
+    ))
 }
 
 /// Returns the headers as they are stored: without a status, and without `Nats-Request-Info`.
 #[inline]
-pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) -> Cow<'a, [u8]> {
+pub(super) fn for_storage<'a>(
+    block: &'a [u8],
+    publish_headers: &PublishHeaders<'_>,
+) -> Cow<'a, [u8]> {
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
     if has_status || publish_headers.requester.is_some() {
-        Cow::Owned(without(block, OWN))
+        Cow::Owned(without_header(block, REQUEST_INFO))
     } else {
         Cow::Borrowed(block)
     }
 }
 
 /// Returns the headers of a batched message without the required API level.
-pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn without_api_level(block: &[u8]) -> Cow<'_, [u8]> {
     if lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
-        Cow::Owned(without(block, REQUIRED_LEVEL))
+        Cow::Owned(without_header(block, REQUIRED_LEVEL))
     } else {
         Cow::Borrowed(block)
     }
@@ -167,41 +172,41 @@ pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
 /// `Nats-Expected-` and `Nats-Batch-` headers are dropped. `write_source` writes the value of
 /// `Nats-Stream-Source`.
 #[inline]
-pub(super) fn copy_for_origin(
+pub(super) fn copy_from_origin(
     block: &[u8],
-    source: Option<impl FnOnce(&mut Vec<u8>)>,
+    write_source: Option<impl FnOnce(&mut Vec<u8>)>,
     out: &mut Vec<u8>,
 ) {
     out.clear();
-    if block.is_empty() && source.is_none() {
+    if block.is_empty() && write_source.is_none() {
         return;
     }
-    let name = NAMES[Name::Source as usize];
-    let is_left_out = |line: &&[u8]| {
+    let name = NAMES[HeaderName::Source as usize];
+    let is_dropped = |line: &&[u8]| {
         line.starts_with(b"Nats-Expected-")
             || line.starts_with(b"Nats-Batch-")
-            || source.is_some() && is_named(line, name)
+            || write_source.is_some() && is_named(line, name)
     };
-    if source.is_none() && !lines(block).any(|line| is_left_out(&line)) {
+    if write_source.is_none() && !lines(block).any(|line| is_dropped(&line)) {
         return out.extend_from_slice(block);
     }
     out.extend_from_slice(VERSION);
     out.extend_from_slice(b"\r\n");
-    let empty = out.len();
+    let empty_len = out.len();
     for line in lines(block)
         .skip(1)
-        .filter(|line| !line.is_empty() && !is_left_out(line))
+        .filter(|line| !line.is_empty() && !is_dropped(line))
     {
         out.extend_from_slice(line);
         out.extend_from_slice(b"\r\n");
     }
-    if let Some(write) = source {
+    if let Some(write) = write_source {
         out.extend_from_slice(name);
         out.extend_from_slice(b": ");
         write(out);
         out.extend_from_slice(b"\r\n");
     }
-    if out.len() == empty {
+    if out.len() == empty_len {
         out.clear()
     } else {
         out.extend_from_slice(b"\r\n")
@@ -210,18 +215,20 @@ pub(super) fn copy_for_origin(
 
 /// Returns `block` with `headers` appended. Existing headers with the same names are kept.
 pub(super) fn extended(block: &[u8], headers: &[(&str, &[u8])]) -> Vec<u8> {
-    let own = block.strip_suffix(b"\r\n").filter(|own| !own.is_empty());
-    let mut whole = own.unwrap_or(VERSION).to_vec();
-    if !whole.ends_with(b"\n") {
-        whole.extend_from_slice(b"\r\n");
+    let existing = block
+        .strip_suffix(b"\r\n")
+        .filter(|existing| !existing.is_empty());
+    let mut out = existing.unwrap_or(VERSION).to_vec();
+    if !out.ends_with(b"\n") {
+        out.extend_from_slice(b"\r\n");
     }
     for (name, value) in headers {
         for part in [name.as_bytes(), b": ", value, b"\r\n"] {
-            whole.extend_from_slice(part);
+            out.extend_from_slice(part);
         }
     }
-    whole.extend_from_slice(b"\r\n");
-    whole
+    out.extend_from_slice(b"\r\n");
+    out
 }
 
 fn is_named(line: &[u8], name: &[u8]) -> bool {
@@ -231,20 +238,20 @@ fn is_named(line: &[u8], name: &[u8]) -> bool {
 
 /// Returns `block` without its status and without the headers called `name`. The result is empty if
 /// no header remains.
-fn without(block: &[u8], name: &[u8]) -> Vec<u8> {
-    let mut kept = Vec::with_capacity(block.len());
-    kept.extend_from_slice(VERSION);
-    kept.extend_from_slice(b"\r\n");
+fn without_header(block: &[u8], name: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(block.len());
+    out.extend_from_slice(VERSION);
+    out.extend_from_slice(b"\r\n");
     // An empty block is the version line plus the blank line that ends it.
-    let empty = kept.len() + 2;
+    let empty_len = out.len() + 2;
     for line in lines(block).skip(1).filter(|line| !is_named(line, name)) {
-        kept.extend_from_slice(line);
-        kept.extend_from_slice(b"\r\n");
+        out.extend_from_slice(line);
+        out.extend_from_slice(b"\r\n");
     }
-    if kept.len() <= empty {
-        kept.clear();
+    if out.len() <= empty_len {
+        out.clear();
     }
-    kept
+    out
 }
 
 /// Iterates over the lines of a block, without line endings. Bytes after the last line ending are
@@ -261,7 +268,7 @@ fn next_line<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(line.strip_suffix(b"\r").unwrap_or(line))
 }
 
-fn without_blanks(value: &[u8]) -> &[u8] {
+fn trim_leading_spaces(value: &[u8]) -> &[u8] {
     let start = value.iter().position(|byte| *byte != b' ');
     start.map_or(&[], |start| &value[start..])
 }
@@ -275,23 +282,27 @@ mod tests {
         let block = b"NATS/1.0\r\nnats-msg-id: 0\r\nNats-Msg-Id:   a b \r\nNats-Msg-Id: 2\r\n\
             Nats-Rollup:\r\nNats-Rollup: sub\r\nNats-Expected-Last-Sequence: +1\r\n\
             Nats-TTL\r\n\r\n";
-        let publish_headers = PublishHeaders::of(block);
-        assert_eq!(publish_headers.get(Name::Id), Some(&b"a b "[..]));
+        let publish_headers = PublishHeaders::parse(block);
+        assert_eq!(publish_headers.get(HeaderName::Id), Some(&b"a b "[..]));
         assert_eq!(
-            publish_headers.get(Name::Rollup),
+            publish_headers.get(HeaderName::Rollup),
             None,
             "the first one is empty"
         );
-        assert_eq!(publish_headers.get(Name::Ttl), None, "it has no colon");
         assert_eq!(
-            publish_headers.number(Name::ExpectedLastSequence),
+            publish_headers.get(HeaderName::Ttl),
+            None,
+            "it has no colon"
+        );
+        assert_eq!(
+            publish_headers.number(HeaderName::ExpectedLastSequence),
             Some(u64::MAX)
         );
     }
 
     #[test]
     fn what_the_server_has_added_is_not_stored() {
-        for (block, kept) in [
+        for (block, out) in [
             ("", ""),
             ("NATS/1.0\r\n\r\n", "NATS/1.0\r\n\r\n"),
             ("NATS/1.0\r\nA: 1\r\n\r\n", "NATS/1.0\r\nA: 1\r\n\r\n"),
@@ -303,9 +314,9 @@ mod tests {
             ),
             ("NATS/1.0\r\nNats-Request-Info: {}\r\n\r\n", ""),
         ] {
-            let publish_headers = PublishHeaders::of(block.as_bytes());
-            let stored = stored(block.as_bytes(), &publish_headers);
-            assert_eq!(&*stored, kept.as_bytes(), "{block:?}");
+            let publish_headers = PublishHeaders::parse(block.as_bytes());
+            let stored = for_storage(block.as_bytes(), &publish_headers);
+            assert_eq!(&*stored, out.as_bytes(), "{block:?}");
         }
     }
 }

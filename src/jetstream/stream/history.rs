@@ -12,10 +12,10 @@ impl Stream {
     }
 
     /// Records a change that the host has made, as soon as the log has committed it.
-    pub fn record(&mut self, action: Action, time: Moment, complete: impl FnOnce(&mut Event)) {
+    pub fn record(&mut self, action: Action, time: Moment, fill_in: impl FnOnce(&mut Event)) {
         self.core.time = time;
-        let mut event = self.core.event(action);
-        complete(&mut event);
+        let mut event = self.core.new_event(action);
+        fill_in(&mut event);
         self.core.record(event);
     }
 

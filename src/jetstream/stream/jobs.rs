@@ -5,32 +5,32 @@
 use super::consumer_api::ConsumerJob;
 use super::core::{Core, Purge};
 use super::intake::Intake;
-use super::readers::{Digest, DirectGet, Get, Reader, Show};
+use super::readers::{Digest, DirectGet, MessageGet, Reader, StreamInfoJob};
 use super::recovery::Recovery;
 use super::request::NO_RESPONDERS;
-use super::retention::{Delete, TrimSubjects};
-use super::scan::Slice;
-use super::{Rest, Stream};
+use super::retention::{DeleteJob, TrimSubjects};
+use super::scan::LoopBudget;
+use super::{SliceStatus, Stream};
 use crate::api::FILL_RESPONSE_TYPE;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_log::Dropped;
+use trunkline_log::DroppedIndex;
 use trunkline_log::buffers::shrink;
 
 #[derive(Debug)]
 pub(super) enum Job {
     Purge(Box<Purge>),
-    Delete(Box<Delete>),
+    Delete(Box<DeleteJob>),
     /// Removes the oldest messages beyond the limits.
     Trim,
     TrimSubjects(TrimSubjects),
     /// Frees the memory of dropped messages.
-    Free(Box<Dropped>),
-    Get(Box<Get>),
+    Free(Box<DroppedIndex>),
+    Get(Box<MessageGet>),
     DirectGet(Box<DirectGet>),
     Digest(Box<Digest>),
-    Show(Box<Show>),
+    Info(Box<StreamInfoJob>),
     Consumer(ConsumerJob),
     Recover(Recovery),
 }
@@ -40,9 +40,9 @@ pub(super) enum Job {
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
     /// Responses with long lists. Only the first one runs.
-    listings: VecDeque<Show>,
+    listings: VecDeque<StreamInfoJob>,
     /// All other jobs, which run round-robin.
-    others: VecDeque<Job>,
+    round_robin: VecDeque<Job>,
 }
 
 /// Maximum number of long jobs run in one slice. Each takes at most about 100 µs.
@@ -56,44 +56,47 @@ impl Jobs {
     /// Queues a job for later slices.
     pub(super) fn push(&mut self, core: &mut Core, job: Job) {
         self.adopt_dropped(core);
-        self.others.push_back(job);
+        self.round_robin.push_back(job);
     }
 
     /// Queues jobs to free the messages that the core has dropped, ahead of any later job.
     #[inline]
     fn adopt_dropped(&mut self, core: &mut Core) {
         for dropped in core.take_dropped() {
-            self.others.push_back(Job::Free(Box::new(dropped)));
+            self.round_robin.push_back(Job::Free(Box::new(dropped)));
         }
     }
 
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.listings.len() + self.others.len()
+        self.listings.len() + self.round_robin.len()
     }
 
     /// Whether a job may still be enforcing a new configuration. Responses with the stream's info
     /// wait for it.
-    fn has_change(&self, core: &Core) -> bool {
-        let is_change = |job: &Job| matches!(job, Job::Trim | Job::TrimSubjects(_));
-        core.atomic.has_release() || self.others.iter().any(is_change)
+    fn is_applying_config(&self, core: &Core) -> bool {
+        let is_trim = |job: &Job| matches!(job, Job::Trim | Job::TrimSubjects(_));
+        core.atomic.has_release() || self.round_robin.iter().any(is_trim)
     }
 
     /// Aborts all jobs and notifies their clients, because the stream has lost leadership or is
     /// deleted.
-    pub(super) fn give_up(&mut self, core: &mut Core) {
-        let Jobs { listings, others } = std::mem::take(self);
-        listings.iter().for_each(|show| show.give_up(core));
-        for job in &others {
+    pub(super) fn abort_all(&mut self, core: &mut Core) {
+        let Jobs {
+            listings,
+            round_robin,
+        } = std::mem::take(self);
+        listings.iter().for_each(|info_job| info_job.abort(core));
+        for job in &round_robin {
             match job {
-                Job::Purge(job) => job.give_up(core),
-                Job::Delete(job) => job.give_up(core),
+                Job::Purge(job) => job.abort(core),
+                Job::Delete(job) => job.abort(core),
                 // `false`: a read changes nothing, so its client can simply retry.
-                Job::Get(job) => core.give_up(&job.to, job.answer, false),
-                Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
-                Job::Digest(job) => core.give_up(&job.to, FILL_RESPONSE_TYPE, false),
-                Job::Show(job) => job.give_up(core),
-                Job::Consumer(job) => job.give_up(core),
+                Job::Get(job) => core.abort_request(&job.reply, job.response_type, false),
+                Job::DirectGet(job) => core.respond_informational(&job.reply, NO_RESPONDERS, b""),
+                Job::Digest(job) => core.abort_request(&job.reply, FILL_RESPONSE_TYPE, false),
+                Job::Info(job) => job.abort(core),
+                Job::Consumer(job) => job.abort(core),
                 Job::Trim | Job::TrimSubjects(_) | Job::Free(_) | Job::Recover(_) => {}
             }
         }
@@ -101,25 +104,27 @@ impl Jobs {
 
     pub(super) fn shrink(&mut self) {
         shrink(&mut self.listings);
-        shrink(&mut self.others);
+        shrink(&mut self.round_robin);
     }
 }
 
 impl Stream {
     /// Runs the first slice of a job immediately. Most jobs need no more.
-    pub(super) fn begin(&mut self, mut job: Job) {
-        if self.run_job(&mut job) != Rest::Idle {
+    pub(super) fn start_job(&mut self, mut job: Job) {
+        if self.run_job(&mut job) != SliceStatus::Idle {
             self.jobs.push(&mut self.core, job);
         }
     }
 
     /// Starts a response with the stream's info. One that includes a list queues behind earlier
     /// such responses.
-    pub(super) fn begin_info_response(&mut self, mut show: Show) {
-        if !show.has_list() {
-            self.begin(Job::Show(Box::new(show)));
-        } else if !self.jobs.listings.is_empty() || self.show(&mut show) != Rest::Idle {
-            self.jobs.listings.push_back(show);
+    pub(super) fn start_info_response(&mut self, mut info_job: StreamInfoJob) {
+        if !info_job.has_list() {
+            self.start_job(Job::Info(Box::new(info_job)));
+        } else if !self.jobs.listings.is_empty()
+            || self.run_info_job(&mut info_job) != SliceStatus::Idle
+        {
+            self.jobs.listings.push_back(info_job);
         }
     }
 
@@ -139,87 +144,96 @@ impl Stream {
     /// that needs a read, call again when it completes.
     pub fn finish_changes(&mut self) {
         let quota = self.admission.backlog.quota;
-        let bytes = self.core.log.bytes();
+        let bytes_before = self.core.log.bytes();
         loop {
-            let changes = self.core.run_atomic_jobs();
-            let quota = quota.after(bytes, self.core.log.bytes());
-            let backlog = self.intake().publish_backlog(&quota);
-            if changes.or(backlog) != Rest::More && !self.core.can_continue_change() {
+            let changes_status = self.core.run_atomic_jobs();
+            let quota = quota.after_growth(bytes_before, self.core.log.bytes());
+            let backlog_status = self.intake().publish_backlog(&quota);
+            if changes_status.or(backlog_status) != SliceStatus::More
+                && !self.core.can_continue_change()
+            {
                 return;
             }
         }
     }
 
     /// Runs one slice of some of the jobs.
-    pub(super) fn run_jobs(&mut self) -> Rest {
+    pub(super) fn run_jobs(&mut self) -> SliceStatus {
         self.jobs.adopt_dropped(&mut self.core);
-        if let Some(mut show) = self.jobs.listings.pop_front()
-            && self.show(&mut show) != Rest::Idle
+        if let Some(mut info_job) = self.jobs.listings.pop_front()
+            && self.run_info_job(&mut info_job) != SliceStatus::Idle
         {
-            self.jobs.listings.push_front(show);
+            self.jobs.listings.push_front(info_job);
         }
-        let mut rest = if self.jobs.listings.is_empty() {
-            Rest::Idle
+        let mut status = if self.jobs.listings.is_empty() {
+            SliceStatus::Idle
         } else {
-            Rest::More
+            SliceStatus::More
         };
-        let mut unseen = self.jobs.others.len();
-        let mut slice = Slice::new(&self.core.log, unseen.min(SHORT_JOBS_PER_SLICE));
-        let mut long = 0;
-        let mut has_ended = false;
-        while long < JOBS_PER_SLICE && slice.goes_on(&self.core.log) {
-            let mut job = self.jobs.others.pop_front().expect("the budget does not exceed the number of queued jobs");
-            let own = self.run_job(&mut job);
+        let mut unvisited = self.jobs.round_robin.len();
+        let mut budget = LoopBudget::new(&self.core.log, unvisited.min(SHORT_JOBS_PER_SLICE));
+        let mut long_jobs = 0;
+        let mut any_finished = false;
+        while long_jobs < JOBS_PER_SLICE && budget.try_continue(&self.core.log) {
+            let mut job = self
+                .jobs
+                .round_robin
+                .pop_front()
+                .expect("the budget does not exceed the number of queued jobs");
+            let job_status = self.run_job(&mut job);
             self.jobs.adopt_dropped(&mut self.core);
-            self.core.log.meter.count(price::LOOK_UP);
-            if own != Rest::Idle {
-                self.jobs.others.push_back(job);
+            self.core.log.meter.count(price::LOOKUP);
+            if job_status != SliceStatus::Idle {
+                self.jobs.round_robin.push_back(job);
             }
-            unseen -= 1;
-            long += usize::from(own == Rest::More);
-            has_ended |= own == Rest::Idle;
-            rest = rest.or(own);
+            unvisited -= 1;
+            long_jobs += usize::from(job_status == SliceStatus::More);
+            any_finished |= job_status == SliceStatus::Idle;
+            status = status.or(job_status);
         }
         // After a job has finished, ask for another slice if other jobs have not run yet. If all
         // the jobs that ran are waiting for reads, the others run when one of those reads
         // completes.
-        if has_ended && !self.jobs.others.is_empty() && (unseen > 0 || rest == Rest::Idle) {
-            Rest::More
+        if any_finished
+            && !self.jobs.round_robin.is_empty()
+            && (unvisited > 0 || status == SliceStatus::Idle)
+        {
+            SliceStatus::More
         } else {
-            rest
+            status
         }
     }
 
-    fn run_job(&mut self, job: &mut Job) -> Rest {
+    fn run_job(&mut self, job: &mut Job) -> SliceStatus {
         let core = &mut self.core;
-        let rest = match job {
+        let result = match job {
             Job::Purge(job) => job.run(core),
             Job::Delete(job) => job.run(core),
             Job::Trim => Ok(self.trim()),
             Job::TrimSubjects(job) => job.run(core),
             Job::Free(dropped) => Ok(if dropped.free_some() {
-                Rest::Idle
+                SliceStatus::Idle
             } else {
-                Rest::More
+                SliceStatus::More
             }),
-            Job::Get(job) => Ok(job.run(&mut Reader::of(core))),
-            Job::DirectGet(job) => Ok(job.run(&mut Reader::of(core))),
-            Job::Digest(job) => Ok(job.run(&mut Reader::of(core))),
-            Job::Show(job) => Ok(self.show(job)),
-            Job::Consumer(job) => Ok(job.run(core, self.watch.as_deref())),
+            Job::Get(job) => Ok(job.run(&mut Reader::new(core))),
+            Job::DirectGet(job) => Ok(job.run(&mut Reader::new(core))),
+            Job::Digest(job) => Ok(job.run(&mut Reader::new(core))),
+            Job::Info(job) => Ok(self.run_info_job(job)),
+            Job::Consumer(job) => Ok(job.run(core, self.definition_watch.as_deref())),
             Job::Recover(job) => Ok(job.run(core, &mut self.admission)),
         };
-        rest.unwrap_or(Rest::Reading)
+        result.unwrap_or(SliceStatus::Reading)
     }
 
-    fn show(&mut self, show: &mut Show) -> Rest {
-        let has_change = |core: &Core| self.jobs.has_change(core);
-        show.run(&mut self.core, self.sourcing.as_deref(), has_change)
+    fn run_info_job(&mut self, info_job: &mut StreamInfoJob) -> SliceStatus {
+        let is_applying_config = |core: &Core| self.jobs.is_applying_config(core);
+        info_job.run(&mut self.core, self.sourcing.as_deref(), is_applying_config)
     }
 
     /// Does one slice of removing the messages that exceed the count, size or age limits.
-    pub(super) fn trim(&mut self) -> Rest {
+    pub(super) fn trim(&mut self) -> SliceStatus {
         let intake = &mut Intake::new(&mut self.core, &mut self.admission, self.jobs.len());
-        self.ageing.trim(intake)
+        self.age_expiry.trim(intake)
     }
 }

@@ -1,6 +1,6 @@
 //! The incoming and outgoing messages of a stream. *Hot path.*
 
-use crate::answers::Answer;
+use crate::answers::Response;
 use std::fmt::Debug;
 use trunkline_base::subject::Subject;
 
@@ -18,7 +18,7 @@ impl<'a> Publication<'a> {
     /// Returns the message with its subject replaced by `subject`, the result of a subject
     /// transform. If `subject` is `None` or invalid, the message is unchanged.
     #[inline]
-    pub(super) fn stored_as(&self, subject: Option<&'a [u8]>) -> Publication<'a> {
+    pub(super) fn with_subject(&self, subject: Option<&'a [u8]>) -> Publication<'a> {
         Publication {
             subject: subject.and_then(Subject::new).unwrap_or(self.subject),
             ..*self
@@ -31,7 +31,7 @@ impl<'a> Publication<'a> {
 pub trait MessageBatch<'a>: Iterator<Item = Publication<'a>> {
     /// Peeks at some of the upcoming messages, for prefetching, without consuming them.
     #[inline]
-    fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
+    fn peek_ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         std::iter::empty()
     }
 
@@ -53,7 +53,7 @@ pub struct Outgoing<'a> {
     /// The subject by which the message is routed.
     pub to: &'a [u8],
     /// The subject that subscribers see, if it differs from `to`.
-    pub shown: Option<&'a [u8]>,
+    pub display_subject: Option<&'a [u8]>,
     /// Empty if there is no reply subject.
     pub reply: &'a [u8],
     /// Empty if there are no headers.
@@ -61,18 +61,18 @@ pub struct Outgoing<'a> {
     pub payload: &'a [u8],
     /// Whether the message comes from the stream's service (such as the MQTT session store). Such a
     /// message may be sent to the private subjects of services.
-    pub is_of_service: bool,
+    pub is_from_service: bool,
 }
 
-impl<'a> From<Answer<'a>> for Outgoing<'a> {
-    fn from(answer: Answer<'a>) -> Outgoing<'a> {
+impl<'a> From<Response<'a>> for Outgoing<'a> {
+    fn from(response: Response<'a>) -> Outgoing<'a> {
         Outgoing {
-            to: answer.to,
-            shown: None,
+            to: response.subject,
+            display_subject: None,
             reply: b"",
-            headers: answer.headers,
-            payload: answer.payload,
-            is_of_service: false,
+            headers: response.headers,
+            payload: response.payload,
+            is_from_service: false,
         }
     }
 }

@@ -56,6 +56,7 @@ mod messages;
 mod offline;
 mod outgoing;
 mod outlet;
+mod pending_responses;
 mod readers;
 mod recovery;
 mod replica;
@@ -70,27 +71,26 @@ mod sourcing;
 mod tapping;
 mod timers;
 mod transfers;
-mod unanswered;
 mod update;
 
 use self::core::Core;
-use crate::answers::Answers;
+use crate::answers::ResponseQueue;
 use crate::api::{Cluster, Server};
 use crate::capacity::Allowance;
 use crate::capacity::Shortages;
-use crate::config::extensions::OF_STREAMS;
+use crate::config::extensions::STREAM_EXTENSIONS;
 use crate::config::{AccountLimits, PersistMode, StreamConfig};
 use crate::consumer::{Consumer, Moment, Output, ReplySubject};
 use crate::json::Time;
 use admission::Admission;
-use backup::Backups;
-use consumer_api::Watch;
-use dispatcher::LetterInbox;
+use backup::TransferState;
+use consumer_api::DefinitionWatch;
+use dispatcher::DeadLetterInbox;
 use follower::Activity;
 use jobs::Jobs;
-use retention::Ageing;
+use retention::AgeExpiry;
 use service::{Service, ServiceRunner, Services};
-use sourcing::{Notices, Sourcing};
+use sourcing::{NoticeSender, Sourcing};
 use std::fmt::Debug;
 use std::sync::Arc;
 use timers::Schedules;
@@ -107,43 +107,43 @@ pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use backup::Transfers;
 pub use consumer_api::Definitions;
 pub use consumers::Consumers;
-pub(crate) use disk::error_of_unwritten;
+pub(crate) use disk::write_failure_error;
 pub use dispatcher::Dispatcher;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
-pub(crate) use gets::{GET_WEIGHT, read_bytes_of_gets};
+pub(crate) use gets::{GET_WEIGHT, weighted_get_bytes};
 pub use intake::Intake;
 pub use messages::{MessageBatch, Outgoing, Publication};
 pub use offline::{
-    RepairedStates, States, UnloadedStream, is_identity_of, is_readable, make_room, read_portable,
-    rewind_consumers, rewind_sources, save_portable,
+    RepairedStates, States, UnloadedStream, is_identity_of, is_readable, raise_limits,
+    read_portable, rewind_consumers, rewind_sources, save_portable,
 };
 pub use outlet::Outlet;
+pub use pending_responses::{PendingResponses, lost_publish_ack};
 pub use replica::UnloggedState;
-pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};
-pub use request::{NO_RESPONDERS, Request, refusal};
-pub(crate) use saved::save_as_single;
-pub use saved::{has_been_in_cluster, has_open_damage, save_for_adoption};
+pub(crate) use replies::{MAX_STALL_CHECKS, outcome_unknown, replace_with_error};
+pub use request::{NO_RESPONDERS, Request, error_response};
+pub(crate) use saved::save_as_standalone;
+pub use saved::{has_been_in_cluster, has_unresolved_damage, save_for_adoption};
 pub use sourcing::Feeds;
-pub use trunkline_log::Rest;
-pub use unanswered::{Unanswered, answer_to_lost_publish};
+pub use trunkline_log::SliceStatus;
 
 /// One stream. It is run by its host, the part of an account's JetStream on one shard.
 #[derive(Debug)]
 pub struct Stream {
     core: Core,
     admission: Admission,
-    ageing: Ageing,
+    age_expiry: AgeExpiry,
     jobs: Jobs,
     activity: Activity,
     /// `None` unless the stream serves in a cluster.
-    watch: Option<Box<Watch>>,
+    definition_watch: Option<Box<DefinitionWatch>>,
     /// `None` if the stream has never had an origin.
     sourcing: Option<Box<Sourcing>>,
     /// `None` unless the stream notifies its mirrors about consistent reads.
-    notices: Option<Box<Notices>>,
-    backups: Option<Box<Backups>>,
+    mirror_notices: Option<Box<NoticeSender>>,
+    backups: Option<Box<TransferState>>,
     /// `None` until the first dead letter.
-    letter_inbox: Option<Box<LetterInbox>>,
+    dead_letter_inbox: Option<Box<DeadLetterInbox>>,
     /// `None` unless a registered service claims the stream.
     service: Option<Box<dyn Service>>,
 }
@@ -158,12 +158,12 @@ impl Stream {
         seed: u64,
     ) -> Stream {
         let mut stream = Stream::with_log(server, config, created, log, seed);
-        let warning = OF_STREAMS.warning(&stream.core.config.metadata);
+        let warning = STREAM_EXTENSIONS.warning(&stream.core.config.metadata);
         stream.core.warnings.extend(warning);
         stream.core.is_async = stream.core.config.persist_mode == PersistMode::Async;
-        stream.core.review_settings();
+        stream.core.update_settings();
         stream.save(saved::STREAM);
-        stream.feeds().follow_origins();
+        stream.feeds().sync_with_config();
         stream
     }
 
@@ -177,14 +177,14 @@ impl Stream {
         Stream {
             admission: Admission::new(&config, &server, seed),
             core: Core::new(server, config, created, log, seed),
-            ageing: Ageing::default(),
+            age_expiry: AgeExpiry::default(),
             jobs: Jobs::default(),
             activity: Activity::default(),
-            watch: None,
+            definition_watch: None,
             sourcing: None,
-            notices: None,
+            mirror_notices: None,
             backups: None,
-            letter_inbox: None,
+            dead_letter_inbox: None,
             service: None,
         }
     }
@@ -198,13 +198,17 @@ impl Stream {
     /// Returns the interface for running consumers and passing them pull requests and acks.
     #[inline]
     pub fn dispatcher(&mut self) -> Dispatcher<'_> {
-        Dispatcher::new(&mut self.core, &mut self.watch, &mut self.letter_inbox)
+        Dispatcher::new(
+            &mut self.core,
+            &mut self.definition_watch,
+            &mut self.dead_letter_inbox,
+        )
     }
 
     /// Returns the interface for managing consumer definitions.
     #[inline]
     pub fn definitions(&mut self) -> Definitions<'_> {
-        Definitions::new(&mut self.core, &mut self.watch)
+        Definitions::new(&mut self.core, &mut self.definition_watch)
     }
 
     /// Returns the interface for copying messages from the stream's origins.
@@ -232,9 +236,11 @@ impl Stream {
     pub fn attach_service(&mut self, services: Services) {
         assert!(self.service.is_none(), "a stream has one service at most");
         let name = &self.core.config.name;
-        self.service = services.of_stream(name).map(|factory| factory.create(name));
+        self.service = services
+            .for_stream(name)
+            .map(|factory| factory.create(name));
         self.core.has_service = self.service.is_some();
-        self.core.review_settings();
+        self.core.update_settings();
     }
 
     #[inline]
@@ -250,8 +256,8 @@ impl Stream {
         let was_consistent = self.core.has_consistent_reads;
         self.core.account = limits;
         self.core.server = server;
-        self.core.review_settings();
-        self.core.consumers.forget_owner_verdicts()
+        self.core.update_settings();
+        self.core.consumers.invalidate_owner_checks()
             || self.service().is_some()
             || self.core.has_consistent_reads != was_consistent
     }
@@ -263,7 +269,7 @@ impl Stream {
     }
 
     /// Returns a consumer's cluster info, if nats-server would replicate that consumer.
-    pub fn replicas_of_consumer(&self, name: &str) -> Option<Cluster> {
+    pub fn consumer_cluster_info(&self, name: &str) -> Option<Cluster> {
         let info = self.core.consumer_info(name)?;
         let is_replicated = info.config.is_durable() || info.config.num_replicas > 1;
         (info.cluster).filter(|it| is_replicated && !it.replicas.is_empty())
@@ -284,8 +290,8 @@ impl Stream {
     }
 
     /// Returns the number of rejected requests.
-    pub fn refusals(&self) -> u64 {
-        self.core.replies.refusals
+    pub fn rejected_requests(&self) -> u64 {
+        self.core.replies.rejected_requests
     }
 
     pub fn consumers(&self) -> &Consumers {
@@ -299,9 +305,9 @@ impl Stream {
         &mut self,
         name: &str,
         time: Moment,
-        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+        call: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
-        self.core.with_consumer(name, time, tell)
+        self.core.with_consumer(name, time, call)
     }
 
     /// Returns the limits that have caused rejections. The host reports them.
@@ -312,14 +318,14 @@ impl Stream {
 
     /// Dismantles a deleted stream. Returns its log and consumers, its unsent responses, and the
     /// reply subjects of the waiting pull requests.
-    pub fn end(mut self) -> (Log, Consumers, [Answers; 2], Vec<ReplySubject>) {
-        let waiting = self.core.consumers.end();
-        self.core.log.views().close_chosen();
+    pub fn into_parts(mut self) -> (Log, Consumers, [ResponseQueue; 2], Vec<ReplySubject>) {
+        let waiting_pulls = self.core.consumers.end_requests();
+        self.core.log.views().close_selections();
         (
             self.core.log,
             self.core.consumers,
             self.core.replies.into_queues(),
-            waiting,
+            waiting_pulls,
         )
     }
 
@@ -335,11 +341,14 @@ impl Stream {
     /// Returns the approximate memory used for metadata about messages. The stream's limits do not
     /// bound this: it may be many times the messages' size, and IDs outlive their messages.
     pub fn index_bytes(&self) -> u64 {
-        let queued = self.sourcing.as_ref().map_or(0, |own| own.bytes());
-        let of_service = self.service().map_or(0, Service::index_bytes);
-        of_service
+        let sourcing_bytes = self
+            .sourcing
+            .as_ref()
+            .map_or(0, |sourcing| sourcing.bytes());
+        let service_bytes = self.service().map_or(0, Service::index_bytes);
+        service_bytes
             + self.core.log.memory().index
-            + (self.admission.ids_bytes() + self.core.timers.bytes() + queued) as u64
+            + (self.admission.ids_bytes() + self.core.timers.bytes() + sourcing_bytes) as u64
     }
 
     /// Returns the approximate memory used by the stream itself and its consumers. A follower
@@ -347,12 +356,13 @@ impl Stream {
     pub fn asset_bytes(&self) -> u64 {
         /// Maximum number of states that belong to the stream itself. Each consumer has two.
         const OWN_STATES: usize = 6;
-        let followed = if self.core.role == Role::Following && !self.core.has_service {
+        let standby_consumers = if self.core.role == Role::Following && !self.core.has_service {
             self.core.log.states().len().saturating_sub(OWN_STATES) / 2
         } else {
             0
         };
-        let consumers = self.core.consumers.bytes() + followed * crate::consumer::USUAL_BYTES;
+        let consumers =
+            self.core.consumers.bytes() + standby_consumers * crate::consumer::TYPICAL_BYTES;
         (self.core.config_bytes + consumers) as u64
             + self.core.log.memory().removed_states
             + self.core.log.files().states_bytes()
@@ -366,95 +376,100 @@ impl Stream {
     }
 
     /// Sets how much more memory the stream and its consumers may use.
-    pub fn allow_memory(&mut self, allowance: impl Into<Allowance>) {
-        let Allowance { bytes, is_short } = allowance.into();
-        self.core.allowance = bytes;
-        self.core.is_short_of_memory = is_short;
+    pub fn set_memory_allowance(&mut self, allowance: impl Into<Allowance>) {
+        let Allowance { bytes, is_low } = allowance.into();
+        self.core.memory_allowance = bytes;
+        self.core.is_short_of_memory = is_low;
     }
 
     /// Does one slice of the remaining work. `quota` applies to the messages that it stores.
-    pub fn run(&mut self, quota: &Quota, time: Moment) -> Rest {
+    pub fn run(&mut self, quota: &Quota, time: Moment) -> SliceStatus {
         self.core.time = time;
         if self.core.consumers.outputs.has_deliveries() {
             // Deliveries must be sent first, because this work may remove their messages.
-            return Rest::More;
+            return SliceStatus::More;
         }
-        let rest = self.run_slice(quota).or(self.core.count_removals());
-        if rest == Rest::More {
+        let status = self.run_slice(quota).or(self.core.count_removals());
+        if status == SliceStatus::More {
             self.core.log.meter.count(price::SLICE);
-        } else if rest == Rest::Idle {
-            self.core.end_trim();
+        } else if status == SliceStatus::Idle {
+            self.core.finish_trim();
         }
-        rest
+        status
     }
 
     /// Handles a step of the wall clock. The caller must then call [`Stream::run`].
-    pub fn follow_clock(&mut self, time: Moment) {
+    pub fn handle_clock_step(&mut self, time: Moment) {
         self.core.time = time;
-        self.core.consumers.follow_clock(time);
+        self.core.consumers.handle_clock_step(time);
     }
 
-    fn run_slice(&mut self, quota: &Quota) -> Rest {
+    fn run_slice(&mut self, quota: &Quota) -> SliceStatus {
         self.admission.expire_old(&self.core.config, self.core.time);
-        let changes = self.core.run_atomic_jobs();
+        let atomic_status = self.core.run_atomic_jobs();
         if !self.core.is_ready() {
             // Recovery is still running, so it is not yet known which messages never expire, or
             // when the others are due.
-            return changes.or(self.run_jobs());
+            return atomic_status.or(self.run_jobs());
         }
         if !self.core.is_active() {
             // An inactive stream keeps no schedules. It reads them again when it becomes leader.
             self.core.timers.schedules = Schedules::default();
-            return changes.or(self.run_jobs());
+            return atomic_status.or(self.run_jobs());
         }
-        let found = self
+        let scan_status = self
             .core
             .timers
-            .find_unknown(&mut self.core.log, self.core.time.wall);
-        let trimmed = self.trim();
+            .scan_slice(&mut self.core.log, self.core.time.wall);
+        let trim_status = self.trim();
         // Schedules may keep firing indefinitely, and each of their messages may add a job.
-        let mut rest = changes
-            .or(trimmed)
+        let mut status = atomic_status
+            .or(trim_status)
             .or(self.intake().publish_scheduled(quota));
-        rest = rest.or(found).or(self.intake().publish_backlog(quota));
-        if self.core.has_consistent_reads || self.notices.is_some() {
-            rest = rest.or(Notices::run(&mut self.notices, &mut self.core));
+        status = status
+            .or(scan_status)
+            .or(self.intake().publish_backlog(quota));
+        if self.core.has_consistent_reads || self.mirror_notices.is_some() {
+            status = status.or(NoticeSender::run(&mut self.mirror_notices, &mut self.core));
         }
-        if trimmed != Rest::More {
-            rest = rest.or(self.run_jobs());
+        if trim_status != SliceStatus::More {
+            status = status.or(self.run_jobs());
         }
         // The work above may have queued new atomic jobs.
-        if changes == Rest::Idle && !self.core.atomic.is_empty() {
-            Rest::More
+        if atomic_status == SliceStatus::Idle && !self.core.atomic.is_empty() {
+            SliceStatus::More
         } else {
-            rest
+            status
         }
     }
 
     /// Returns the wall-clock time at which a message or an ID next expires, if any does.
-    pub fn next_time(&self) -> Option<u64> {
+    pub fn next_deadline(&self) -> Option<u64> {
         if !self.core.is_ready() {
             return None;
         }
         if !self.core.is_active() {
-            return self.admission.next_time(&self.core.config, self.core.time);
+            return self
+                .admission
+                .next_deadline(&self.core.config, self.core.time);
         }
         let times = [
-            self.ageing.next_end(&self.core),
+            self.age_expiry.next_expiry(&self.core),
             self.core.timers.schedules.next_time(),
-            self.admission.next_time(&self.core.config, self.core.time),
+            self.admission
+                .next_deadline(&self.core.config, self.core.time),
         ];
         times.into_iter().flatten().min()
     }
 
     /// Returns when [`Feeds::run_feeds`] next has work to do, unless an event arrives first.
     #[inline]
-    pub fn feeds_next_time(&self) -> Now {
-        let own = self
+    pub fn feeds_deadline(&self) -> Now {
+        let sourcing = self
             .sourcing
             .as_ref()
             .filter(|_| self.core.role == Role::Leading);
-        own.map_or(Now::NEVER, |own| own.next_time())
+        sourcing.map_or(Now::NEVER, |sourcing| sourcing.next_deadline())
     }
 
     /// Panics if the stream's state is inconsistent. The simulators call this after each step.
@@ -465,15 +480,19 @@ impl Stream {
             sourcing,
             service,
             // No invariants are checked for these.
-            ageing: _,
+            age_expiry: _,
             jobs: _,
             activity: _,
-            watch: _,
-            notices: _,
+            definition_watch: _,
+            mirror_notices: _,
             backups: _,
-            letter_inbox: _,
+            dead_letter_inbox: _,
         } = self;
-        if let Some(count) = core.followed.get().filter(|_| core.role == Role::Following) {
+        if let Some(count) = core
+            .follower_consumer_count
+            .get()
+            .filter(|_| core.role == Role::Following)
+        {
             assert_eq!(*count, saved::listed_consumers(core.log.states()));
         }
         core.log.check_invariants();

@@ -15,31 +15,34 @@ impl Stream {
     #[inline]
     pub fn drain(&mut self, outlet: &mut impl Outlet) -> bool {
         self.core.drain_history(outlet);
-        self.drain_answers(outlet);
+        self.drain_responses(outlet);
         self.drain_consumers(outlet)
     }
 
     #[inline]
-    fn drain_answers(&mut self, outlet: &mut impl Outlet) {
+    fn drain_responses(&mut self, outlet: &mut impl Outlet) {
         let durable = self.core.log.durable();
         let replies = &mut self.core.replies;
         if !replies.failures.is_empty() {
             for failure in replies.failures.take() {
                 if let Some(attempt) = crate::failures::attempt_of(failure.reason) {
-                    self.core.ledger.attempts.fail(attempt, failure.count);
+                    self.core
+                        .ledger
+                        .attempts
+                        .record_failure(attempt, failure.count);
                 }
-                outlet.count(failure);
+                outlet.count_failure(failure);
             }
         }
         // `reply` is the reply subject of the outgoing message. Only messages from a service have
         // one.
-        while let Some((answer, reply, is_of_service)) =
+        while let Some((response, reply, is_from_service)) =
             replies.next_queue(durable).pop_with_reply(durable)
         {
             outlet.send(&Outgoing {
                 reply,
-                is_of_service,
-                ..answer.into()
+                is_from_service,
+                ..response.into()
             });
         }
     }
@@ -52,20 +55,20 @@ impl Stream {
         loop {
             let outputs = &mut self.core.consumers.outputs;
             let log = &mut self.core.log;
-            let Some(missed) = outputs.drain(&self.core.ack_tokens, log, outlet) else {
+            let Some(undelivered) = outputs.drain(&self.core.ack_tokens, log, outlet) else {
                 return must_run;
             };
             let time = self.core.time;
-            must_run |= (self.core).with_consumer(&missed.consumer, time, |consumer, _, _| {
-                consumer.undelivered(&missed.to, missed.sequence, time.now);
+            must_run |= (self.core).with_consumer(&undelivered.consumer, time, |consumer, _, _| {
+                consumer.handle_undelivered(&undelivered.subject, undelivered.sequence, time.now);
             });
         }
     }
 
     /// Does the work that was waiting for deliveries to be sent. Call this after [`Stream::drain`].
     /// Returns whether there was any, in which case the caller must call [`Stream::run`].
-    pub fn catch_up(&mut self) -> bool {
-        let Some((delivered, was_behind)) = self.core.consumers.outputs.catch_up() else {
+    pub fn after_drain(&mut self) -> bool {
+        let Some((delivered, was_behind)) = self.core.consumers.outputs.take_if_drained() else {
             return false;
         };
         for (first, last) in delivered.ranges() {
@@ -86,12 +89,12 @@ impl Stream {
     /// Takes the newly recorded losses.
     #[inline]
     pub fn take_new_losses(&mut self) -> Option<Box<Losses>> {
-        self.core.untold_losses.take()
+        self.core.unreported_losses.take()
     }
 
     /// Takes the next consumer event, with the consumer's name.
-    pub fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
-        self.core.consumers.next_event()
+    pub fn poll_event(&mut self) -> Option<(Arc<str>, Event)> {
+        self.core.consumers.poll_event()
     }
 
     /// Whether the stream may have a [`StreamEffect`].
@@ -100,16 +103,16 @@ impl Stream {
         self.sourcing.is_some()
             || self.backups.is_some()
             || self.service.is_some()
-            || self.letter_inbox.is_some()
+            || self.dead_letter_inbox.is_some()
             || !self.core.warnings.is_empty()
     }
 
     pub fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let of_feeds = self
+        let sourcing_effect = self
             .sourcing
             .as_mut()
-            .and_then(|own| own.poll_effect(&self.core.log));
-        of_feeds
+            .and_then(|sourcing| sourcing.poll_effect(&self.core.log));
+        sourcing_effect
             .or_else(|| self.backups.as_mut()?.effects.pop_front())
             .or_else(|| self.service.as_mut()?.poll_effect())
             .or_else(|| self.dispatcher().poll_effect())
@@ -117,12 +120,12 @@ impl Stream {
     }
 
     /// Whether the stream has subscribed to the acks for dead letters.
-    pub fn has_letter_inbox(&self) -> bool {
-        self.letter_inbox.is_some()
+    pub fn has_dead_letter_inbox(&self) -> bool {
+        self.dead_letter_inbox.is_some()
     }
 
     /// Whether any consumer has a dead letter that awaits its ack.
     pub fn has_dead_letters(&self) -> bool {
-        self.has_letter_inbox() && self.consumers().iter().any(|it| it.has_dead_letters())
+        self.has_dead_letter_inbox() && self.consumers().iter().any(|it| it.has_dead_letters())
     }
 }

@@ -13,10 +13,10 @@ pub trait Outlet {
     fn send(&mut self, message: &Outgoing<'_>) -> bool;
 
     /// Counts work that was rejected, dropped or abandoned.
-    fn count(&mut self, failure: Failure);
+    fn count_failure(&mut self, failure: Failure);
 
     /// Adds an event to the stream's history of changes and removals.
-    fn record(&mut self, event: Event);
+    fn record_event(&mut self, event: Event);
 }
 
 impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
@@ -26,7 +26,7 @@ impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
     }
 
     /// A closure only receives messages, so failures and events are dropped.
-    fn count(&mut self, _failure: Failure) {}
+    fn count_failure(&mut self, _failure: Failure) {}
 
-    fn record(&mut self, _event: Event) {}
+    fn record_event(&mut self, _event: Event) {}
 }

@@ -11,7 +11,7 @@
 //! ```
 
 use super::admission::MessageIds;
-use super::follower::{Activity, Follower, copy_ids};
+use super::follower::{Activity, Follower, write_snapshot_ids};
 use super::jobs::{Job, Jobs};
 use super::recovery::Recovery;
 use super::retention::TrimSubjects;
@@ -20,12 +20,12 @@ use super::sourcing::POSITIONS;
 use super::{Consumers, Role, Stream};
 use crate::api::Cluster;
 use crate::config::StreamConfig;
-use crate::consumer::lost_work_of;
+use crate::consumer::lost_work_state_name;
 use crate::consumer::{Moment, ReplySubject, Status};
-use crate::stream::core::LOST_WORK;
+use crate::stream::core::LOST_WORK_STATE;
 use std::fmt::Debug;
 use trunkline_consensus::replica::StateMachine;
-use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, Sequence};
+use trunkline_log::{Applied, Change, Log, PENDING_LOSS_STATE, RemovalProgress, Sequence};
 
 /// The state that a replica carries over when it is reopened.
 ///
@@ -43,12 +43,12 @@ impl StateMachine for Stream {
     }
 
     #[inline]
-    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+    fn apply(&mut self, change: &Change<'_>) -> RemovalProgress {
         match *change {
             Change::PutState(name, record) | Change::ChangeState(name, record) => {
-                self.activity.note(&self.core, name, record)
+                self.activity.record(&self.core, name, record)
             }
-            Change::RemoveState(name) => self.activity.forget(name),
+            Change::RemoveState(name) => self.activity.remove(name),
             _ => {}
         }
         Follower::new(&mut self.core, &mut self.admission).apply(change)
@@ -60,7 +60,7 @@ impl StateMachine for Stream {
         end: Option<Sequence>,
         out: &mut Vec<u8>,
     ) -> bool {
-        copy_ids(&self.admission.ids, &self.core.log, from, end, out)
+        write_snapshot_ids(&self.admission.ids, &self.core.log, from, end, out)
     }
 }
 
@@ -84,29 +84,29 @@ impl Stream {
     ///
     /// # Errors
     /// The same as [`Stream::update`].
-    pub fn revise(
+    pub fn apply_revision(
         &mut self,
         config: &StreamConfig,
         revision: u64,
     ) -> Result<(), crate::errors::ApiError> {
-        let before = self.core.revision;
-        let is_same = config.eq_with_time_zones(&self.core.config);
-        if is_same && before == 0 {
+        let old_revision = self.core.revision;
+        let is_config_unchanged = config.eq_with_time_zones(&self.core.config);
+        if is_config_unchanged && old_revision == 0 {
             self.core.revision = revision;
             self.save(STREAM);
-        } else if !is_same || self.core.damage.needs_user() {
+        } else if !is_config_unchanged || self.core.damage.needs_operator() {
             self.core.revision = revision;
             self.update(config.clone())
-                .inspect_err(|_| self.core.revision = before)?;
+                .inspect_err(|_| self.core.revision = old_revision)?;
         }
-        self.definitions().fit_replicas_of_consumers();
-        self.core.log.require_flush();
+        self.definitions().adjust_consumer_replicas();
+        self.core.log.require_sync();
         Ok(())
     }
 
     /// Turns a new stream into a follower that waits for its first Raft snapshot.
-    pub fn begin_to_follow(&mut self, group: u64) {
-        self.core.log.replicate(
+    pub fn start_following(&mut self, group: u64) {
+        self.core.log.start_replication(
             Applied {
                 group,
                 ..Applied::default()
@@ -119,7 +119,7 @@ impl Stream {
 
     /// Makes an unreplicated stream the leader of a new Raft group. Returns `false` if that is not
     /// possible right now.
-    pub fn found_group(&mut self, group: u64, time: Moment) -> bool {
+    pub fn start_group(&mut self, group: u64, time: Moment) -> bool {
         if self.core.has_change_in_progress()
             || self.core.log.files().has_batch_in_flight()
             || !self.core.is_ready()
@@ -127,7 +127,7 @@ impl Stream {
         {
             return false;
         }
-        self.core.log.replicate(
+        self.core.log.start_replication(
             Applied {
                 group,
                 index: 1,
@@ -138,10 +138,10 @@ impl Stream {
         // A memory log has stored no states so far, and no log has the states of in-memory
         // consumers.
         self.admission.fast.mark_unsaved();
-        self.save_positions();
+        self.save_pending_state();
         self.save(STREAM);
         self.save(POSITIONS);
-        self.save(LOST_WORK);
+        self.save(LOST_WORK_STATE);
         let names: Vec<String> = self
             .core
             .consumers
@@ -149,8 +149,8 @@ impl Stream {
             .map(str::to_owned)
             .collect();
         for name in &names {
-            self.save(&saved::config_of(name));
-            self.save(&lost_work_of(name));
+            self.save(&saved::config_state_name(name));
+            self.save(&lost_work_state_name(name));
             self.core
                 .with_consumer(name, time, |consumer, log, outputs| {
                     consumer.save_full_state(log, time.now, outputs);
@@ -165,18 +165,19 @@ impl Stream {
         assert_eq!(self.core.role, Role::Following, "it leads once at a time");
         self.core.time = time;
         self.core.role = Role::Leading;
-        self.core.log.replicator().lead();
-        self.admission.copied_ids = None;
+        self.core.log.replicator().become_leader();
+        self.admission.snapshot_ids = None;
         let states = self.core.log.states().clone();
-        self.core.open_ledger(states.get(LOST_WORK), time.wall);
         self.core
-            .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
+            .open_ledger(states.get(LOST_WORK_STATE), time.wall);
+        self.core
+            .update_losses(states.get(PENDING_LOSS_STATE).map(|it| &it.value[..]));
         // Normally there are none: a replica with corrupt states only becomes leader if it is the
         // last one left.
-        let doubts = self.core.log.damage().map(|it| it.doubts.clone());
+        let suspect_states = self.core.log.damage().map(|it| it.suspect_states.clone());
         self.definitions()
-            .restore_consumers(&states, &doubts.unwrap_or_default());
-        self.activity.hand_out(&mut self.core);
+            .restore_consumers(&states, &suspect_states.unwrap_or_default());
+        self.activity.apply_to_consumers(&mut self.core);
         self.feeds().restore_feeds(states.get(POSITIONS));
         self.core.resume_removals();
         (self.admission.fast).restore(&self.core.log, &self.core.server, time.now.nanos());
@@ -186,8 +187,8 @@ impl Stream {
     /// Starts recovering what a follower does not track (schedules and consumer backlogs), and
     /// applies the limits.
     pub(super) fn resume_leading(&mut self) {
-        self.ageing.restart(&mut self.core);
-        let recovery = Recovery::of_takeover(&mut self.core, &mut self.admission);
+        self.age_expiry.restart(&mut self.core);
+        let recovery = Recovery::for_takeover(&mut self.core, &mut self.admission);
         self.jobs.push(&mut self.core, Job::Recover(recovery));
         self.core.is_recovering = true;
         // The previous leader may not have finished enforcing the per-subject limit.
@@ -210,12 +211,13 @@ impl Stream {
             .collect::<Vec<_>>()
         {
             let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.core.config.name);
-            let own = self.core.consumers.get_mut(&name).map(|it| {
-                it.hand_over_due(self.core.config.retention, time.now);
-                it.hand_over_pulls(time.now)
+            let consumer_pulls = self.core.consumers.get_mut(&name).map(|it| {
+                it.record_due_for_next_leader(self.core.config.retention, time.now);
+                it.take_transferable_pulls(time.now)
             });
             pulls.extend(
-                own.into_iter()
+                consumer_pulls
+                    .into_iter()
                     .flatten()
                     .map(|(reply, body)| (subject.clone(), reply, body)),
             );
@@ -224,32 +226,32 @@ impl Stream {
         self.core
             .consumers
             .shut_down(|_| Status::LeadershipChange, &self.core.log);
-        self.core.role = Role::Leaving;
+        self.core.role = Role::SteppingDown;
         pulls
     }
 
     /// Whether the stream has unsent responses or deliveries.
-    pub fn has_answers(&self) -> bool {
+    pub fn has_unsent_responses(&self) -> bool {
         self.core.replies.bytes() > 0 || !self.core.consumers.outputs.is_empty()
     }
 
-    /// Steps down, after [`Stream::take_unanswered`] has collected the responses. Returns the
-    /// consumers, and the reply subjects of the waiting pull requests. If the log has uncommitted
-    /// changes, the stream must be discarded.
+    /// Steps down, after [`Stream::take_pending_responses`] has collected the responses. Returns
+    /// the consumers, and the reply subjects of the waiting pull requests. If the log has
+    /// uncommitted changes, the stream must be discarded.
     pub fn resign(&mut self) -> (Consumers, Vec<ReplySubject>) {
-        self.activity.keep(&self.core);
-        let waiting = self.core.consumers.end();
+        self.activity.capture(&self.core);
+        let waiting_pulls = self.core.consumers.end_requests();
         self.core.role = Role::Following;
         self.core.is_recovering = false;
-        self.core.followed.take();
+        self.core.follower_consumer_count.take();
         self.core.abandon_work();
         self.core.log.detach_tap();
         self.jobs = Jobs::default();
-        self.watch = None;
-        self.core.log.views().close_chosen();
-        self.admission.forget_clients();
+        self.definition_watch = None;
+        self.core.log.views().close_selections();
+        self.admission.clear_client_state();
         self.core.damage.remains.clear();
-        (std::mem::take(&mut self.core.consumers), waiting)
+        (std::mem::take(&mut self.core.consumers), waiting_pulls)
     }
 
     /// Takes the state that is not in the log. The stream must then be discarded.
@@ -266,7 +268,7 @@ impl Stream {
     pub fn restore_unlogged_state(&mut self, unlogged_state: UnloggedState) {
         let UnloggedState { mut ids, activity } = unlogged_state;
         let next = self.core.log.next_sequence();
-        ids.forget_from(next);
+        ids.truncate(next);
         self.admission.ids = ids;
         self.activity = activity;
         if !self.core.log.contains(next.saturating_sub(1)) {

@@ -5,9 +5,9 @@
 //! the disk accepts no writes, an API response is replaced by an error after a few seconds. Acks
 //! are never replaced, because clients treat any response as a confirmation.
 
-use crate::answers::{AckWriter, Answer, Answers, Held, Topic};
+use crate::answers::{AckWriter, HeldResponse, Response, ResponseKind, ResponseQueue};
 use crate::errors::{ApiError, STREAM_GENERAL};
-use crate::failures::{self, API_START, Failures};
+use crate::failures::{self, API_RESPONSE_PREFIX, Failures};
 use crate::json;
 use trunkline_base::failures::Outcome;
 use trunkline_log::{Log, Position, Sequence};
@@ -15,15 +15,15 @@ use trunkline_log::{Log, Position, Sequence};
 /// A stream's unsent replies.
 #[derive(Debug, Default)]
 pub(super) struct Replies {
-    ordered: Answers,
+    ordered: ResponseQueue,
     /// The replies that overtake `ordered`.
-    early: Answers,
+    unordered: ResponseQueue,
     /// The total size of the copies that gets have made of messages that were not durable yet.
     copied_bytes: usize,
     /// The log position that the first of those copies waits for.
     copies_wait_for: Position,
     /// The number of rejected requests.
-    pub(super) refusals: u64,
+    pub(super) rejected_requests: u64,
     pub(super) failures: Failures,
 }
 
@@ -33,12 +33,12 @@ const COPIED_BYTES_MAX: usize = 4 << 20;
 /// Whether a payload is an API response, other than one that returns a message.
 #[inline]
 pub(super) fn confirms_request(payload: &[u8]) -> bool {
-    let kind = payload.strip_prefix(API_START);
-    kind.is_some_and(|kind| !kind.starts_with(b"v1.stream_msg_get_"))
+    let response_type = payload.strip_prefix(API_RESPONSE_PREFIX);
+    response_type.is_some_and(|response_type| !response_type.starts_with(b"v1.stream_msg_get_"))
 }
 
-/// The number of calls to [`Replies::review`] after which an API response times out.
-pub(crate) const REVIEWS_MAX: u8 = 3;
+/// The number of calls to [`Replies::fail_stalled`] after which an API response times out.
+pub(crate) const MAX_STALL_CHECKS: u8 = 3;
 
 /// The error for a change that is not committed, but may still be committed later. Its code is not
 /// 503, because clients automatically retry on that.
@@ -50,9 +50,9 @@ pub(crate) fn outcome_unknown() -> ApiError {
 }
 
 /// Builds an API response with the same type as `payload` that contains only `error`.
-pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
-    let kind = payload.split(|byte| b",}".contains(byte)).next();
-    let mut bytes = kind.unwrap_or_default().to_vec();
+pub(crate) fn replace_with_error(payload: &[u8], error: &ApiError) -> Vec<u8> {
+    let type_field = payload.split(|byte| b",}".contains(byte)).next();
+    let mut bytes = type_field.unwrap_or_default().to_vec();
     bytes.extend_from_slice(br#","error":"#);
     bytes.extend_from_slice(&json::write(error));
     bytes.push(b'}');
@@ -62,11 +62,11 @@ pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
 impl Replies {
     /// Queues a response that depends on all changes so far. This includes a request that changes
     /// nothing because an earlier request made the same change, which may not be durable yet.
-    pub(super) fn answer(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
-        self.hold_back(
+    pub(super) fn respond(&mut self, log: &Log, subject: &[u8], headers: &[u8], payload: &[u8]) {
+        self.queue_ordered(
             log,
-            Answer {
-                to,
+            Response {
+                subject,
                 headers,
                 payload,
             },
@@ -74,61 +74,67 @@ impl Replies {
         );
     }
 
-    fn hold_back(&mut self, log: &Log, answer: Answer<'_>, is_report: bool) {
-        log.meter.count(answer.price());
-        if !answer.to.is_empty() {
-            self.ordered.push(log.end(), answer);
-            if answer.payload.starts_with(API_START) {
-                self.ordered.limit_wait(REVIEWS_MAX, is_report);
+    fn queue_ordered(&mut self, log: &Log, response: Response<'_>, is_report: bool) {
+        log.meter.count(response.cost());
+        if !response.subject.is_empty() {
+            self.ordered.push(log.end(), response);
+            if response.payload.starts_with(API_RESPONSE_PREFIX) {
+                self.ordered.limit_wait(MAX_STALL_CHECKS, is_report);
             }
         }
     }
 
     /// Handles a disk that has accepted no writes for a while. Timed-out API responses that are
     /// merely informational are sent anyway. The others are replaced by `error`.
-    pub(super) fn review(&mut self, durable: Position, error: &ApiError) {
-        let early = &mut self.early;
-        let failed = &mut self.failures;
-        self.ordered.review(durable, |answer, is_report| {
+    pub(super) fn fail_stalled(&mut self, durable: Position, error: &ApiError) {
+        let unordered = &mut self.unordered;
+        let failure_counts = &mut self.failures;
+        self.ordered.expire_waits(durable, |response, is_report| {
             if is_report {
-                return early.push(Position::default(), answer);
+                return unordered.push(Position::default(), response);
             }
-            let failure = failures::of_error(Outcome::RefusedRequest, error);
-            failed.add(failure.of_message(b"", answer.to));
-            early.write(Position::default(), answer.to, b"", |bytes| {
-                bytes.extend_from_slice(&error_in_place_of(answer.payload, error));
+            let failure = failures::from_error(Outcome::RejectedRequest, error);
+            failure_counts.add(failure.with_message(b"", response.subject));
+            unordered.write(Position::default(), response.subject, b"", |bytes| {
+                bytes.extend_from_slice(&replace_with_error(response.payload, error));
             });
         });
     }
 
     /// Like `respond`, for a rejection or a report, which guarantees nothing. It does not wait for
     /// a failed disk, so that clients learn of the error and can still inspect the stream.
-    pub(super) fn inform(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
-        let answer = Answer {
-            to,
+    pub(super) fn respond_informational(
+        &mut self,
+        log: &Log,
+        subject: &[u8],
+        headers: &[u8],
+        payload: &[u8],
+    ) {
+        let response = Response {
+            subject,
             headers,
             payload,
         };
-        if let Some(failure) = failures::of_answer(to, headers, payload) {
+        if let Some(failure) = failures::from_response(subject, headers, payload) {
             self.failures.add(failure);
         }
-        if log.fault().is_none() || to.is_empty() {
-            return self.hold_back(log, answer, true);
+        if log.write_error().is_none() || subject.is_empty() {
+            return self.queue_ordered(log, response, true);
         }
-        log.meter.count(answer.price());
-        self.early.push(Position::default(), answer);
+        log.meter.count(response.cost());
+        self.unordered.push(Position::default(), response);
     }
 
     /// Queues a republished message until all changes so far are durable.
-    pub(super) fn push(&mut self, log: &Log, answer: Answer<'_>) {
-        self.ordered.push(log.end(), answer);
-        self.ordered.mark(Topic::Republished);
+    pub(super) fn push_republished(&mut self, log: &Log, response: Response<'_>) {
+        self.ordered.push(log.end(), response);
+        self.ordered.set_kind(ResponseKind::Republished);
     }
 
     /// Queues a copy of a stored message, whose headers `write` appends. Without `waits_for`, it
     /// overtakes other replies.
     #[inline]
-    pub(super) fn copy(
+    pub(super) fn push_copy(
         &mut self,
         waits_for: Option<Position>,
         to: &[u8],
@@ -137,32 +143,40 @@ impl Replies {
     ) {
         let queue = match waits_for {
             Some(_) => &mut self.ordered,
-            None => &mut self.early,
+            None => &mut self.unordered,
         };
         queue.write_headers(waits_for.unwrap_or_default(), to, write, payload);
         if waits_for.is_some() {
-            queue.mark(Topic::Copy);
+            queue.set_kind(ResponseKind::Copy);
         }
     }
 
-    /// See [`Answers::take_out`].
-    pub(super) fn take_out(&mut self, durable: Position, is_over: impl FnMut(&Held<'_>) -> bool) {
-        self.ordered.take_out(durable, is_over);
+    /// See [`ResponseQueue::remove_pending_if`].
+    pub(super) fn remove_if(
+        &mut self,
+        durable: Position,
+        should_remove: impl FnMut(&HeldResponse<'_>) -> bool,
+    ) {
+        self.ordered.remove_pending_if(durable, should_remove);
     }
 
     /// Queues a message from the stream's service (such as the MQTT session store), optionally with
     /// a reply subject.
-    pub(super) fn publish(&mut self, log: &Log, [to, reply, headers, payload]: [&[u8]; 4]) {
-        self.answer(log, to, headers, payload);
+    pub(super) fn push_service_message(
+        &mut self,
+        log: &Log,
+        [to, reply, headers, payload]: [&[u8]; 4],
+    ) {
+        self.respond(log, to, headers, payload);
         if !to.is_empty() {
-            self.ordered.mark_as_of_service(reply);
+            self.ordered.mark_as_service_message(reply);
         }
     }
 
-    /// See [`Answers::acks`].
+    /// See [`ResponseQueue::acks`].
     #[inline]
-    pub(super) fn acks<'a>(&'a mut self, start: &'a [u8]) -> AckWriter<'a> {
-        self.ordered.acks(start)
+    pub(super) fn acks<'a>(&'a mut self, prefix: &'a [u8]) -> AckWriter<'a> {
+        self.ordered.acks(prefix)
     }
 
     /// Queues a reply whose payload `write` appends. `end` is the end of the log.
@@ -178,17 +192,18 @@ impl Replies {
     }
 
     /// Like [`Replies::write`], for a reply that overtakes the others.
-    pub(super) fn write_early(
+    pub(super) fn write_unordered(
         &mut self,
         to: &[u8],
         headers: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        self.early.write(Position::default(), to, headers, write);
+        self.unordered
+            .write(Position::default(), to, headers, write);
     }
 
     /// Records that a queued reply holds a copy of a message that is not durable yet.
-    pub(super) fn note_copy(&mut self, bytes: usize) {
+    pub(super) fn record_copy(&mut self, bytes: usize) {
         self.copied_bytes += bytes;
     }
 
@@ -206,14 +221,14 @@ impl Replies {
 
     /// Returns the size of the ordered replies.
     pub(super) fn bytes(&self) -> usize {
-        self.ordered.bytes()
+        self.ordered.queued_bytes()
     }
 
     /// Returns the queue to send from next.
     #[inline]
-    pub(super) fn next_queue(&mut self, durable: Position) -> &mut Answers {
-        if self.early.is_ready(durable) {
-            &mut self.early
+    pub(super) fn next_queue(&mut self, durable: Position) -> &mut ResponseQueue {
+        if self.unordered.is_ready(durable) {
+            &mut self.unordered
         } else {
             &mut self.ordered
         }
@@ -221,11 +236,11 @@ impl Replies {
 
     pub(super) fn shrink(&mut self) {
         self.ordered.shrink();
-        self.early.shrink();
+        self.unordered.shrink();
     }
 
     /// Returns both queues, in sending order.
-    pub(super) fn into_queues(self) -> [Answers; 2] {
-        [self.early, self.ordered]
+    pub(super) fn into_queues(self) -> [ResponseQueue; 2] {
+        [self.unordered, self.ordered]
     }
 }

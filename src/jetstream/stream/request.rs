@@ -3,8 +3,8 @@
 
 use crate::api::{
     self, Call, ConsumerRequest, DeletionRequest, InfoRequest, Kind, MessageRequest, NamesRequest,
-    PauseRequest, PurgeRequest, Purged, Server, StatusRequest, Success, UnpinRequest,
-    needs_higher_level,
+    PauseRequest, PurgeRequest, PurgeResponse, Server, StatusRequest, Success, UnpinRequest,
+    requires_higher_level,
 };
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
@@ -27,58 +27,58 @@ impl Request<'_> {
     /// Returns the error for a request to a stream that does not exist. nats-server validates most
     /// requests before it looks up the stream, so a validation error takes precedence. In a
     /// cluster, it does so for fewer kinds of request.
-    pub fn without_stream(&self, server: &Server, is_in_cluster: bool) -> ApiError {
+    pub fn missing_stream_error(&self, server: &Server, is_in_cluster: bool) -> ApiError {
         let checked = match self.call.kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
-                self.new_consumer(server, is_in_cluster).map(drop)
+                self.parse_consumer_request(server, is_in_cluster).map(drop)
             }
             Kind::ConsumerNames | Kind::ConsumerList => {
-                self.options::<NamesRequest>(server).map(drop)
+                self.optional_body::<NamesRequest>(server).map(drop)
             }
             Kind::ConsumerInfo => self.wants_status().map(drop),
-            Kind::ConsumerDelete => self.no_options(),
-            Kind::ConsumerPause => self.options::<PauseRequest>(server).map(drop),
+            Kind::ConsumerDelete => self.check_empty_body(),
+            Kind::ConsumerPause => self.optional_body::<PauseRequest>(server).map(drop),
             Kind::Backup if json::is_empty(self.body) => Err(errors::BAD_REQUEST),
             _ if is_in_cluster => Ok(()),
-            Kind::StreamInfo => self.options::<InfoRequest>(server).map(drop),
-            Kind::StreamPurge => self.purge(server).map(drop),
-            Kind::MessageGet => self.wanted_message(server).map(drop),
-            Kind::MessageDelete => self.needed::<DeletionRequest>(server).map(drop),
-            Kind::ConsumerUnpin => self.unpinning(server).map(drop),
+            Kind::StreamInfo => self.optional_body::<InfoRequest>(server).map(drop),
+            Kind::StreamPurge => self.parse_purge(server).map(drop),
+            Kind::MessageGet => self.parse_message_request(server).map(drop),
+            Kind::MessageDelete => self.required_body::<DeletionRequest>(server).map(drop),
+            Kind::ConsumerUnpin => self.parse_unpin(server).map(drop),
             _ => Ok(()),
         };
         checked.err().unwrap_or(errors::STREAM_NOT_FOUND)
     }
 
-    pub(super) fn new_consumer(
+    pub(super) fn parse_consumer_request(
         &self,
         server: &Server,
         is_in_cluster: bool,
     ) -> Result<ConsumerRequest, ApiError> {
-        let mut wanted: ConsumerRequest = self.read(server)?;
-        check_level(self)?;
-        set_name(self, &mut wanted)?;
-        if wanted.config.num_replicas > 1 && !is_in_cluster {
+        let mut parsed: ConsumerRequest = self.parse_body(server)?;
+        check_api_level(self)?;
+        set_consumer_name(self, &mut parsed)?;
+        if parsed.config.num_replicas > 1 && !is_in_cluster {
             Err(errors::STREAM_REPLICAS_NOT_SUPPORTED)
         } else {
-            Ok(wanted)
+            Ok(parsed)
         }
     }
 
     /// Whether a consumer info request asks for the Trunkline status, which is the only option of
     /// such a request.
     pub(super) fn wants_status(&self) -> Result<bool, ApiError> {
-        let mut wanted = StatusRequest::default();
+        let mut parsed = StatusRequest::default();
         if !json::is_empty(self.body) {
-            let read = json::read(self.body, UnknownFields::Refuse);
-            wanted = read.map_err(|_| errors::NOT_EMPTY_REQUEST)?;
+            let read = json::read(self.body, UnknownFields::Reject);
+            parsed = read.map_err(|_| errors::NOT_EMPTY_REQUEST)?;
         }
-        check_level(self).map(|()| wanted.trunkline)
+        check_api_level(self).map(|()| parsed.trunkline)
     }
 
-    pub(super) fn unpinning(&self, server: &Server) -> Result<UnpinRequest, ApiError> {
-        check_level(self)?;
-        let unpin: UnpinRequest = self.read(server)?;
+    pub(super) fn parse_unpin(&self, server: &Server) -> Result<UnpinRequest, ApiError> {
+        check_api_level(self)?;
+        let unpin: UnpinRequest = self.parse_body(server)?;
         if unpin.group.is_empty() {
             Err(errors::INVALID_JSON.with("consumer group not specified"))
         } else {
@@ -86,8 +86,8 @@ impl Request<'_> {
         }
     }
 
-    pub(super) fn purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
-        let options: PurgeRequest = self.options(server)?;
+    pub(super) fn parse_purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
+        let options: PurgeRequest = self.optional_body(server)?;
         if options.sequence > 0 && options.keep > 0 {
             Err(errors::BAD_REQUEST)
         } else {
@@ -96,20 +96,23 @@ impl Request<'_> {
     }
 
     /// Parses the body of `STREAM.MSG.GET`.
-    pub(super) fn wanted_message(&self, server: &Server) -> Result<MessageRequest, ApiError> {
-        let wanted: MessageRequest = self.needed(server)?;
-        let has_batch = wanted.batch > 0 || wanted.max_bytes > 0;
-        let is_empty = wanted.is_empty() || !wanted.multi_last.is_empty();
-        if has_batch || wanted.is_contradictory() || is_empty {
+    pub(super) fn parse_message_request(
+        &self,
+        server: &Server,
+    ) -> Result<MessageRequest, ApiError> {
+        let parsed: MessageRequest = self.required_body(server)?;
+        let has_batch = parsed.batch > 0 || parsed.max_bytes > 0;
+        let lacks_single_selector = parsed.is_empty() || !parsed.multi_last.is_empty();
+        if has_batch || parsed.is_contradictory() || lacks_single_selector {
             Err(errors::BAD_REQUEST)
         } else {
-            Ok(wanted)
+            Ok(parsed)
         }
     }
 
     /// Checks a request that must have no body.
-    pub(super) fn no_options(&self) -> Result<(), ApiError> {
-        check_level(self)?;
+    pub(super) fn check_empty_body(&self) -> Result<(), ApiError> {
+        check_api_level(self)?;
         if json::is_empty(self.body) {
             Ok(())
         } else {
@@ -118,46 +121,49 @@ impl Request<'_> {
     }
 
     /// Parses an optional request body.
-    pub(super) fn options<T: DeserializeOwned + Default>(
+    pub(super) fn optional_body<T: DeserializeOwned + Default>(
         &self,
         server: &Server,
     ) -> Result<T, ApiError> {
-        check_level(self)?;
+        check_api_level(self)?;
         if json::has_options(self.body) {
-            self.read(server)
+            self.parse_body(server)
         } else {
             Ok(T::default())
         }
     }
 
     /// Parses a required request body.
-    pub(super) fn needed<T: DeserializeOwned>(&self, server: &Server) -> Result<T, ApiError> {
-        check_level(self)?;
+    pub(super) fn required_body<T: DeserializeOwned>(
+        &self,
+        server: &Server,
+    ) -> Result<T, ApiError> {
+        check_api_level(self)?;
         if json::is_empty(self.body) {
             return Err(errors::BAD_REQUEST);
         }
-        self.read(server)
+        self.parse_body(server)
     }
 
-    pub(super) fn read<T: DeserializeOwned>(&self, server: &Server) -> Result<T, ApiError> {
+    pub(super) fn parse_body<T: DeserializeOwned>(&self, server: &Server) -> Result<T, ApiError> {
         json::read(self.body, server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
     }
 }
 
 /// Sets the consumer's name from the request's subject, and checks that subject and body agree.
-fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), ApiError> {
+fn set_consumer_name(request: &Request<'_>, parsed: &mut ConsumerRequest) -> Result<(), ApiError> {
     let call = &request.call;
     let rest = std::str::from_utf8(call.rest).unwrap_or_default();
     // The rest of the subject is `NAME.FILTER`, `NAME` or empty.
     let (name, filter) = rest.split_once('.').unwrap_or((rest, ""));
-    let config = &mut wanted.config;
+    let config = &mut parsed.config;
     let is_durable = call.kind == Kind::DurableCreate;
     let name = match (is_durable, name) {
         (true, _) => call.consumer.to_owned(),
         (false, "") => config.name.clone(),
         (false, name) => name.to_owned(),
     };
-    if call.stream != wanted.stream {
+    if call.stream != parsed.stream {
         return Err(errors::STREAM_MISMATCH);
     }
     if name.contains(['/', '\\']) {
@@ -184,8 +190,8 @@ fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), A
     Ok(())
 }
 
-pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
-    if needs_higher_level(request.headers) {
+pub(super) fn check_api_level(request: &Request<'_>) -> Result<(), ApiError> {
+    if requires_higher_level(request.headers) {
         Err(errors::REQUIRED_API_LEVEL)
     } else {
         Ok(())
@@ -194,31 +200,42 @@ pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
 
 /// Builds the error response for a request that a stream or the catalog (the account's list of
 /// streams) rejects.
-pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
+pub fn error_response(call: &Call<'_>, error: ApiError) -> Vec<u8> {
     match call.kind {
-        Kind::StreamInfo => api::answer(call.answer, Err::<api::Info, _>(error)),
-        Kind::StreamPurge => api::answer(call.answer, Err::<Purged, _>(error)),
-        Kind::StreamNames => api::answer(call.answer, Err::<api::List<String>, _>(error)),
+        Kind::StreamInfo => api::serialize_response(call.response_type, Err::<api::Info, _>(error)),
+        Kind::StreamPurge => {
+            api::serialize_response(call.response_type, Err::<PurgeResponse, _>(error))
+        }
+        Kind::StreamNames => {
+            api::serialize_response(call.response_type, Err::<api::List<String>, _>(error))
+        }
         Kind::StreamList => {
-            let none = api::List::<String> {
+            let empty_list = api::List::<String> {
                 streams: Some(Vec::new()),
                 ..api::List::default()
             };
-            api::write(call.answer, Some(error), none)
+            api::write(call.response_type, Some(error), empty_list)
         }
-        Kind::ConsumerNames | Kind::ConsumerList => {
-            api::answer(call.answer, Err::<api::ConsumerList<String>, _>(error))
+        Kind::ConsumerNames | Kind::ConsumerList => api::serialize_response(
+            call.response_type,
+            Err::<api::ConsumerList<String>, _>(error),
+        ),
+        Kind::Restore => {
+            api::serialize_response(call.response_type, Err::<api::RestoreResponse, _>(error))
         }
-        Kind::Restore => api::answer(call.answer, Err::<api::RestoreResponse, _>(error)),
-        Kind::ConsumerPause => api::answer(call.answer, Err::<api::Paused, _>(error)),
-        Kind::ConsumerReset => api::answer(call.answer, Err::<api::Reset, _>(error)),
-        _ => api::answer(call.answer, Err::<Success, _>(error)),
+        Kind::ConsumerPause => {
+            api::serialize_response(call.response_type, Err::<api::PauseResponse, _>(error))
+        }
+        Kind::ConsumerReset => {
+            api::serialize_response(call.response_type, Err::<api::ResetResponse, _>(error))
+        }
+        _ => api::serialize_response(call.response_type, Err::<Success, _>(error)),
     }
 }
 
 /// Parses a direct get, or returns the status that rejects it.
-pub(super) fn direct_request(request: &Request<'_>) -> Result<MessageRequest, &'static str> {
-    if needs_higher_level(request.headers) {
+pub(super) fn parse_direct_get(request: &Request<'_>) -> Result<MessageRequest, &'static str> {
+    if requires_higher_level(request.headers) {
         return Err("412 Required Api Level");
     }
     let is_last = request.call.kind == Kind::DirectGetLast;
@@ -226,32 +243,32 @@ pub(super) fn direct_request(request: &Request<'_>) -> Result<MessageRequest, &'
         return Err("408 Empty Request");
     }
     let read = json::read(request.body, UnknownFields::Ignore);
-    let mut wanted: MessageRequest = read.map_err(|_| "408 Malformed Request")?;
+    let mut parsed: MessageRequest = read.map_err(|_| "408 Malformed Request")?;
     if is_last {
         // The subject selects the message, so the body may only set `no_headers` and `max_bytes`.
-        let options = MessageRequest {
-            no_headers: wanted.no_headers,
-            max_bytes: wanted.max_bytes,
+        let allowed_options = MessageRequest {
+            no_headers: parsed.no_headers,
+            max_bytes: parsed.max_bytes,
             ..MessageRequest::default()
         };
         let subject = std::str::from_utf8(request.call.rest).map_err(|_| "408 Bad Request")?;
-        if wanted != options {
+        if parsed != allowed_options {
             return Err("408 Bad Request");
         }
-        wanted.last = subject.to_owned();
-        return Ok(wanted);
+        parsed.last = subject.to_owned();
+        return Ok(parsed);
     }
-    if wanted.is_empty() {
+    if parsed.is_empty() {
         return Err("408 Empty Request");
     }
-    let has_last = !wanted.last.is_empty();
-    let has_lasts = !wanted.multi_last.is_empty();
-    let is_bad = wanted.is_contradictory()
-        || (has_last && (wanted.batch > 0 || has_lasts))
-        || (has_lasts && !wanted.next.is_empty())
-        || (wanted.up_to_seq > 0 && wanted.up_to_time.is_some());
+    let has_last = !parsed.last.is_empty();
+    let has_multi_last = !parsed.multi_last.is_empty();
+    let is_bad = parsed.is_contradictory()
+        || (has_last && (parsed.batch > 0 || has_multi_last))
+        || (has_multi_last && !parsed.next.is_empty())
+        || (parsed.up_to_seq > 0 && parsed.up_to_time.is_some());
     if is_bad {
         return Err("408 Bad Request");
     }
-    Ok(wanted)
+    Ok(parsed)
 }

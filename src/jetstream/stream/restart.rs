@@ -2,62 +2,67 @@
 //! that. *Control path.*
 
 use super::jobs::Job;
-use super::recovery::{Recovery, write_memo};
+use super::recovery::{Recovery, write_owner_state};
 use super::retention::TrimSubjects;
-use super::saved::{Created, Damage, STREAM, read, work};
+use super::saved::{Created, Damage, STREAM, parse_state, work};
 use super::sourcing::POSITIONS;
 use super::{Role, Stream};
 use crate::api::Server;
 use crate::config::StreamConfig;
 use crate::consumer::Moment;
-use crate::stream::core::LOST_WORK;
+use crate::stream::core::LOST_WORK_STATE;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_consensus::{Testimony, Witnesses};
 use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{
-    Applied, FileOp, LOSS_STATE, LOSSES_STATE, Log, LossCause, MARK_STATE, SavedState, Sequence,
+    APPLIED_STATE, Applied, FileOp, LOSSES_STATE, Log, LossCause, PENDING_LOSS_STATE, SavedState,
+    Sequence,
 };
 
 impl Stream {
     /// Restores a stream and its consumers from the log. Returns `None` if the log has no readable
     /// configuration. Publishes must wait until [`Stream::is_ready`].
-    pub fn restored(
+    pub fn restore(
         server: Arc<Server>,
         mut log: Log,
         states: &BTreeMap<Box<[u8]>, SavedState>,
         seed: u64,
         time: Moment,
     ) -> Option<Stream> {
-        let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
-        if let Some(mark) = Applied::among(states).filter(|_| !log.is_replicated()) {
-            log.replicate(mark, Some(mark));
+        let definition: Created<StreamConfig> = parse_state(states.get(STREAM)?)?;
+        if let Some(applied) = Applied::from_states(states).filter(|_| !log.is_replicated()) {
+            log.start_replication(applied, Some(applied));
         }
-        let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
+        let mut stream = Stream::with_log(server, definition.config, definition.created, log, seed);
         stream.core.time = time;
-        stream.core.open_ledger(states.get(LOST_WORK), time.wall);
-        stream.core.damage = own.damage;
-        stream.core.revision = own.revision;
-        stream.core.is_async = own.is_async;
-        stream.core.review_settings();
-        if own.is_restoring {
-            stream.transfers().give_up_restore();
+        stream
+            .core
+            .open_ledger(states.get(LOST_WORK_STATE), time.wall);
+        stream.core.damage = definition.damage;
+        stream.core.revision = definition.revision;
+        stream.core.is_async = definition.is_async;
+        stream.core.update_settings();
+        if definition.is_restoring {
+            stream.transfers().abort_interrupted_restore();
             return Some(stream);
         }
         if stream.core.log.is_replicated() {
             stream.core.role = Role::Following;
         }
-        let mut doubts = BTreeMap::new();
+        let mut suspect_states = BTreeMap::new();
         if let Some(report) = stream.core.log.damage() {
             stream.core.damage.add(report, stream.core.config.retention);
-            doubts.clone_from(&report.doubts);
+            suspect_states.clone_from(&report.suspect_states);
         }
         let is_leading = stream.core.role == Role::Leading;
         if is_leading {
             stream
                 .core
-                .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
-            stream.definitions().restore_consumers(states, &doubts);
+                .update_losses(states.get(PENDING_LOSS_STATE).map(|it| &it.value[..]));
+            stream
+                .definitions()
+                .restore_consumers(states, &suspect_states);
             stream.feeds().restore_feeds(states.get(POSITIONS));
             stream.core.resume_removals();
         }
@@ -84,7 +89,7 @@ impl Stream {
 
     /// Describes the damage that keeps the stream unhealthy until a user acts. The text is the rest
     /// of a sentence that starts with the stream's name.
-    pub fn open_damage(&self) -> Option<String> {
+    pub fn unresolved_damage(&self) -> Option<String> {
         if self.core.damage.is_unconfirmed {
             let text = "may have lost a change of its configuration or of its consumers to damage: \
                         check them, and update the stream. Until then its limits are not enforced";
@@ -98,14 +103,14 @@ impl Stream {
 
     /// Records as lost the corrupt messages that no replica can restore. Returns whether the log
     /// changed. Leader only.
-    pub fn list_damage(&mut self) -> bool {
-        self.core.list_damage()
+    pub fn record_damage(&mut self) -> bool {
+        self.core.record_damage()
     }
 
     /// Records the loss from a forked replica, whose last message has the sequence `last` and the
     /// timestamp `time`. Returns whether nothing is left to do. Leader only.
-    pub fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
-        self.core.list_fork(last, time)
+    pub fn record_fork(&mut self, last: Sequence, time: u64) -> bool {
+        self.core.record_fork(last, time)
     }
 
     /// If a possible loss starts at `first`, sets its witnesses: the absent voters whose logs can
@@ -126,7 +131,7 @@ impl Stream {
 
     /// Records `ranges` as lost. These messages were in corrupt entries of the Raft log of the
     /// replica that founds the group.
-    pub fn list_lost_entries(&mut self, ranges: &[(Sequence, Sequence)], time: Moment) {
+    pub fn record_lost_entries(&mut self, ranges: &[(Sequence, Sequence)], time: Moment) {
         self.core.time = time;
         let ranges = ranges.iter().map(|(first, last)| *first..=*last);
         self.core.add_losses(LossCause::Damage, ranges.collect());
@@ -134,43 +139,44 @@ impl Stream {
 
     /// Records the loss of the only replica's files, which may have held any number of messages
     /// beyond `floor`.
-    pub fn list_lost_files(&mut self, floor: Sequence, time: Moment) {
+    pub fn record_lost_files(&mut self, floor: Sequence, time: Moment) {
         self.core.time = time;
-        self.core.skip_lost_end(LossCause::LostMajority, floor);
+        self.core.skip_lost_tail(LossCause::LostMajority, floor);
     }
 
     /// Iterates over the consumers affected by corruption at startup, each with a message for the
     /// operator.
     pub fn damaged_consumers(&self) -> impl Iterator<Item = (&str, &'static str)> {
-        let offline = "is damaged, and offline until it is created again or deleted";
-        let set_back = "may have lost progress to damage, and will redeliver some messages";
+        let offline_text = "is damaged, and offline until it is created again or deleted";
+        let rewound_text = "may have lost progress to damage, and will redeliver some messages";
         let Damage {
             offline_consumers: names,
-            set_back: others,
+            set_back: rewound,
             ..
         } = &self.core.damage;
-        let names = names.iter().map(move |name| (&**name, offline));
-        names.chain(others.iter().map(move |name| (&**name, set_back)))
+        let names = names.iter().map(move |name| (&**name, offline_text));
+        names.chain(rewound.iter().map(move |name| (&**name, rewound_text)))
     }
 
-    /// Continues writing a checkpoint, if one is due. Call this after [`Log::take_orders`].
+    /// Continues writing a checkpoint, if one is due. Call this after [`Log::take_requests`].
     #[inline]
-    pub fn take_checkpoint(&mut self, orders: &mut Vec<FileOp>) {
-        if !self.core.log.wants_checkpoint() {
+    pub fn continue_checkpoint(&mut self, ops: &mut Vec<FileOp>) {
+        if !self.core.log.needs_checkpoint() {
             return;
         }
         // A full disk needs its reserve for the records that free space.
         if self.core.is_ready() && !self.core.is_disk_full() {
             let ids = &self.admission.ids;
-            let timers = (&self.core.timers, self.core.timers.lacks(&self.core.config));
+            let timers = &self.core.timers;
+            let needs_scan = timers.needs_scan(&self.core.config);
             self.core
                 .log
                 .checkpointer()
-                .write(&mut |place, out| write_memo(ids, timers, place, out));
+                .write(&mut |cursor, out| write_owner_state(ids, timers, needs_scan, cursor, out));
         } else {
-            self.core.log.checkpointer().put_off();
+            self.core.log.checkpointer().postpone();
         }
-        self.log_mut().take_orders(orders);
+        self.log_mut().take_requests(ops);
     }
 
     /// Rewrites a state if the log wants to discard its earlier records. A state that no component
@@ -184,23 +190,23 @@ impl Stream {
             }
             return true;
         }
-        let Some(name) = self.core.log.upkeep().outdated_state() else {
+        let Some(name) = self.core.log.maintenance().outdated_state() else {
             return false;
         };
-        let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));
-        let is_of_log = [MARK_STATE, LOSSES_STATE].contains(&&*name)
+        let is_service_state = self.service().is_some_and(|it| it.owns_state(&name));
+        let is_log_state = [APPLIED_STATE, LOSSES_STATE].contains(&&*name)
             || name.starts_with(work::PREFIX)
             || *name == *ERASED_STATE && self.core.server.limits.has_archive;
-        if self.core.role != Role::Leading || is_of_log || is_of_service {
+        if self.core.role != Role::Leading || is_log_state || is_service_state {
             self.core.log.rewrite_state(&name);
             return true;
         }
-        if self.core.damage.needs_user() && *name != *STREAM {
+        if self.core.damage.needs_operator() && *name != *STREAM {
             // Save the damage record with the configuration first, because the corrupt file that
             // reveals the damage may be deleted next.
             self.save(STREAM);
         }
-        if !self.save(&name) && !self.core.save_remains(&name) {
+        if !self.save(&name) && !self.core.save_offline_state(&name) {
             self.core.log.remove_state(&name);
         }
         true
@@ -209,16 +215,16 @@ impl Stream {
     /// Writes the source positions, lost work and work in progress that have changed. Call this
     /// before a commit batch starts or a Raft entry ends.
     #[inline]
-    pub fn save_positions(&mut self) {
+    pub fn save_pending_state(&mut self) {
         self.core.save_lost_work();
         self.core.save_stuck_removals();
         self.admission.fast.save_changes(&mut self.core.log);
         let core = &mut self.core;
         if !core.timers.schedules.is_empty() && core.role != Role::Following && core.is_ready() {
-            core.timers.schedules.save_backlog(&mut core.log);
+            core.timers.schedules.save_fired_position(&mut core.log);
         }
-        if let Some(own) = &mut self.sourcing {
-            own.save_positions(&mut self.core);
+        if let Some(sourcing) = &mut self.sourcing {
+            sourcing.save_positions(&mut self.core);
         }
     }
 
@@ -229,8 +235,10 @@ impl Stream {
             .service()
             .filter(|it| name != STREAM && it.owns_state(name))
         {
-            Some(service) => service.whole_state(name),
-            None if name == POSITIONS => self.sourcing.as_ref().map(|own| own.saved()),
+            Some(service) => service.serialize_state(name),
+            None if name == POSITIONS => {
+                self.sourcing.as_ref().map(|sourcing| sourcing.serialize())
+            }
             None => return self.core.save(name),
         };
         value

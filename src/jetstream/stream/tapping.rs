@@ -5,15 +5,15 @@
 //! progress of all consumers and sources, and no bulk change is half done.
 
 use super::Stream;
-use super::saved::{STREAM, config_of};
-use trunkline_log::tap::{Chunk, TapError, TapRequest, TapState};
+use super::saved::{STREAM, config_state_name};
+use trunkline_log::tap::{TapChunk, TapError, TapRequest, TapState};
 use trunkline_log::{Change, Storage};
 
 impl Stream {
     pub fn tap_state(&self) -> TapState {
         let log = &self.core.log;
         match log.tap().filter(|_| log.storage() == Storage::Memory) {
-            Some(tap) if tap.changed_states.iter().any(|it| is_definition(it)) => {
+            Some(tap) if tap.changed_states.iter().any(|it| is_config_state(it)) => {
                 TapState::Changed(0)
             }
             Some(_) => TapState::Unchanged,
@@ -25,48 +25,52 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if the request cannot be answered now.
-    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapError> {
+    pub fn handle_tap_request(
+        &mut self,
+        request: TapRequest,
+        wall_ns: u64,
+    ) -> Result<TapChunk, TapError> {
         if self.core.log.storage() == Storage::Memory {
-            return self.answer_with_definitions(request, time);
+            return self.handle_memory_tap_request(request, wall_ns);
         }
         let TapRequest::Follow { from, bytes } = request else {
-            return self.core.log.answer_tap(request, time);
+            return self.core.log.handle_tap_request(request, wall_ns);
         };
         if self.has_change_in_progress() {
             let end = self.core.log.next_sequence();
             return if from < end {
                 self.core
                     .log
-                    .answer_tap(TapRequest::Read { from, end, bytes }, time)
+                    .handle_tap_request(TapRequest::Read { from, end, bytes }, wall_ns)
             } else {
                 Err(TapError::Wait)
             };
         }
-        self.save_positions();
+        self.save_pending_state();
         self.dispatcher().save_consumers();
-        self.core.log.answer_tap(request, time)
+        self.core.log.handle_tap_request(request, wall_ns)
     }
 
     /// Handles the request for a memory stream. Its log need not keep any states, so the stream
     /// serializes them itself.
-    fn answer_with_definitions(
+    fn handle_memory_tap_request(
         &mut self,
         request: TapRequest,
-        time: u64,
-    ) -> Result<Chunk, TapError> {
+        wall_ns: u64,
+    ) -> Result<TapChunk, TapError> {
         let core = &mut self.core;
         let changed = match (request, core.log.tap_mut()) {
             (TapRequest::AllStates, Some(tap)) => {
-                let names = core.consumers.names_after("").map(config_of);
+                let names = core.consumers.names_after("").map(config_state_name);
                 tap.changed_states = names.chain([STREAM.to_vec()]).map(Into::into).collect();
-                return Ok(Chunk::default());
+                return Ok(TapChunk::default());
             }
             (TapRequest::Follow { .. }, Some(tap)) => std::mem::take(&mut tap.changed_states),
-            _ => return core.log.answer_tap(request, time),
+            _ => return core.log.handle_tap_request(request, wall_ns),
         };
-        let mut chunk = core.log.answer_tap(request, time)?;
-        for name in changed.iter().filter(|name| is_definition(name)) {
-            match core.saved(name) {
+        let mut chunk = core.log.handle_tap_request(request, wall_ns)?;
+        for name in changed.iter().filter(|name| is_config_state(name)) {
+            match core.serialize_state(name) {
                 Some(value) => Change::PutState(name, &value).write(&mut chunk.states),
                 None => Change::RemoveState(name).write(&mut chunk.states),
             }
@@ -76,6 +80,6 @@ impl Stream {
 }
 
 /// Whether the state with this name holds the configuration of the stream or of a consumer.
-fn is_definition(state: &[u8]) -> bool {
+fn is_config_state(state: &[u8]) -> bool {
     state.ends_with(b".")
 }

@@ -3,7 +3,7 @@
 
 use super::backup::{FillTarget, RestoreProgress};
 use super::follower::Follower;
-use super::{Quota, Rest, Stream};
+use super::{Quota, SliceStatus, Stream};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
 use trunkline_base::clock::Now;
@@ -23,36 +23,36 @@ impl Stream {
         is_serving: bool,
         time: Moment,
         clients: &mut dyn Interest,
-    ) -> Rest {
+    ) -> SliceStatus {
         self.core.time = time;
-        let Some(own) = &mut self.backups else {
-            return Rest::Idle;
+        let Some(transfers) = &mut self.backups else {
+            return SliceStatus::Idle;
         };
-        let rest = own.run_snapshots(&mut self.core, quota, clients);
+        let status = transfers.run_backups(&mut self.core, quota, clients);
         let target = &mut FillTarget {
             follower: Follower::new(&mut self.core, &mut self.admission),
-            watch: &mut self.watch,
+            watch: &mut self.definition_watch,
             sourcing: &mut self.sourcing,
         };
-        let rest = rest.or(own.run_fill(target, quota));
-        match own.run_restore(&mut target.follower, quota, is_serving) {
-            RestoreProgress::Slice(of_restore) => return rest.or(of_restore),
-            RestoreProgress::Whole(positions) => {
-                self.feeds().begin_feeds_at(positions);
+        let status = status.or(transfers.run_fill(target, quota));
+        match transfers.run_restore(&mut target.follower, quota, is_serving) {
+            RestoreProgress::Slice(restore_status) => return status.or(restore_status),
+            RestoreProgress::Complete(positions) => {
+                self.feeds().start_feeds_at(positions);
                 self.core.open_ledger(None, time.wall);
                 self.resume_leading();
             }
-            RestoreProgress::Concluded(show) => self.begin_info_response(*show),
+            RestoreProgress::Serving(info_request) => self.start_info_response(*info_request),
         }
-        rest.or(Rest::More)
+        status.or(SliceStatus::More)
     }
 
     /// Returns when [`Stream::run_transfers`] next has work to do, unless an event arrives first.
     #[inline]
-    pub fn transfers_next_time(&self) -> Now {
+    pub fn transfers_deadline(&self) -> Now {
         self.backups
             .as_ref()
-            .map_or(Now::NEVER, |own| own.next_time())
+            .map_or(Now::NEVER, |transfers| transfers.next_deadline())
     }
 
     /// Whether the stream is being restored, and is still incomplete.
@@ -65,7 +65,7 @@ impl Stream {
     /// chunks.
     pub fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         self.sourcing = None;
-        self.transfers().begin_restore(reply, time);
+        self.transfers().start_restore(reply, time);
     }
 
     /// Returns why the restore failed, if it did.

@@ -4,13 +4,13 @@
 //! the remaining settings.
 
 use super::Stream;
-use super::consumers::Release;
+use super::consumers::ReleaseJob;
 use super::core::AtomicJob;
 use super::jobs::Job;
 use super::retention::TrimSubjects;
 use super::saved::STREAM;
-use crate::config::extensions::OF_STREAMS;
-use crate::config::{StreamConfig, memory_of};
+use crate::config::extensions::STREAM_EXTENSIONS;
+use crate::config::{StreamConfig, estimate_memory};
 use crate::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
 use std::collections::BTreeMap;
 use trunkline_api::ledger::Cause;
@@ -32,16 +32,16 @@ impl Stream {
         let old = &self.core.config.consumer_limits;
         let new = &config.consumer_limits;
         self.core.consumers.check_limits(old, new)?;
-        let config_bytes = memory_of(&config);
+        let config_bytes = estimate_memory(&config);
         self.core
             .check_growth(self.core.config_bytes, config_bytes)?;
         self.core.config_bytes = config_bytes;
         let old = std::mem::replace(&mut self.core.config, config);
-        let warning = OF_STREAMS.new_warning(&old.metadata, &self.core.config.metadata);
+        let warning = STREAM_EXTENSIONS.new_warning(&old.metadata, &self.core.config.metadata);
         self.core.warnings.extend(warning);
         self.confirm_config();
         self.save(STREAM);
-        self.follow_update(&old);
+        self.apply_config_change(&old);
         Ok(())
     }
 
@@ -52,29 +52,37 @@ impl Stream {
             let trim = TrimSubjects::default();
             self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
             self.jobs.push(&mut self.core, Job::Trim);
-            self.core.interest_ended(Filter::all(), Cause::Released);
+            self.core
+                .handle_interest_ended(Filter::all(), Cause::Released);
         }
     }
 
     /// Applies the configuration that has replaced `old`. The response waits for the resulting
     /// jobs.
-    pub(super) fn follow_update(&mut self, old: &StreamConfig) {
-        self.core.review_settings();
+    pub(super) fn apply_config_change(&mut self, old: &StreamConfig) {
+        self.core.update_settings();
         self.core.pin_index();
         if !self.core.keeps_last || self.core.config.max_age != old.max_age {
-            self.ageing.restart(&mut self.core);
+            self.age_expiry.restart(&mut self.core);
         }
-        self.feeds().follow_origins();
-        self.feeds().review_added_sources(old);
+        self.feeds().sync_with_config();
+        self.feeds().search_readded_sources(old);
         let new = &self.core.config;
-        self.core.timers.follow_update(old, new);
+        self.core.timers.handle_config_update(old, new);
         self.admission.update(old, new);
-        let limits = |of: &StreamConfig| (of.max_msgs, of.max_bytes, of.max_age, of.discard);
+        let limits = |config: &StreamConfig| {
+            (
+                config.max_msgs,
+                config.max_bytes,
+                config.max_age,
+                config.discard,
+            )
+        };
         let has_new_limits = limits(new) != limits(old);
         let has_new_retention = new.retention != old.retention;
         let has_new_subject_limit = new.max_msgs_per_subject != old.max_msgs_per_subject;
         if has_new_limits || has_new_retention || has_new_subject_limit {
-            self.core.begin_trim(has_new_retention);
+            self.core.start_trim(has_new_retention);
         }
         if has_new_subject_limit {
             let trim = TrimSubjects::default();
@@ -94,7 +102,7 @@ impl Stream {
                 .map(|filter| (filter.patterns().collect(), filter))
                 .collect();
             for filter in filters.into_values() {
-                let release = Release::new(filter.clone(), state.first, state.last);
+                let release = ReleaseJob::new(filter.clone(), state.first, state.last);
                 self.core.atomic.push(AtomicJob::Release(release));
             }
         }

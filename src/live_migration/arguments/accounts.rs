@@ -14,7 +14,7 @@ use trunkline_api::config::is_asset_name;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Entry {
+struct AccountEntry {
     from: BTreeMap<String, String>,
     to: BTreeMap<String, String>,
     stream: BTreeSet<String>,
@@ -23,48 +23,52 @@ struct Entry {
 
 /// The file's accounts. Rejects duplicate names, which a plain map would silently overwrite.
 #[derive(Default)]
-struct Entries(BTreeMap<String, Entry>);
+struct AccountEntries(BTreeMap<String, AccountEntry>);
 
 /// Reads the accounts, sorted by name. `from` and `to` are the defaults from the command line.
 pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result<Vec<Account>> {
-    let entries: Entries = serde_json::from_str(&read_file(path)?).map_err(|error| {
+    let entries: AccountEntries = serde_json::from_str(&read_file(path)?).map_err(|error| {
         let line = error.line();
         let text = error.to_string();
         // Other data errors of serde may quote a value, so replace them with a general hint.
-        let why = match text.split(" at line ").next().unwrap_or_default() {
-            why if why.starts_with("unknown field") || why.ends_with("comes twice") => why,
-            why if !error.is_data() => why,
+        let reason = match text.split(" at line ").next().unwrap_or_default() {
+            reason if reason.starts_with("unknown field") || reason.ends_with("comes twice") => {
+                reason
+            }
+            reason if !error.is_data() => reason,
             _ => r#"each account must be like "NAME": {"from": {"creds": "FILE"}, "to": {…}}"#,
         };
-        Failure::permanent(format!("{path}:{line}: {why}"))
+        Failure::permanent(format!("{path}:{line}: {reason}"))
     })?;
     if entries.0.is_empty() {
         return Err(Failure::permanent(format!("{path} lists no accounts")));
     }
-    let account = |(name, entry): (String, Entry)| {
-        let at = |failure: Failure| failure.at(format_args!("{path}: {name}"));
+    let to_account = |(name, entry): (String, AccountEntry)| {
+        let with_context = |failure: Failure| failure.context(format_args!("{path}: {name}"));
         if !entry
             .stream
             .iter()
             .chain(&entry.skip)
             .all(|it| is_asset_name(it))
         {
-            return Err(at(Failure::permanent(
+            return Err(with_context(Failure::permanent(
                 "stream and skip must be names of streams",
             )));
         }
-        let side = |common: &Settings, own| Endpoint::new(common.with(own)?);
+        let endpoint =
+            |defaults: &Settings, overrides| Endpoint::new(defaults.with_overrides(overrides)?);
         let to = match (
             to,
             entry.to.contains_key("url") || entry.to.contains_key("context"),
         ) {
             (None, false) => None,
             _ => Some(
-                side(&to.cloned().unwrap_or_default(), &entry.to).map_err(|it| at(it.at("to")))?,
+                endpoint(&to.cloned().unwrap_or_default(), &entry.to)
+                    .map_err(|it| with_context(it.context("to")))?,
             ),
         };
         Ok(Account {
-            from: side(from, &entry.from).map_err(|it| at(it.at("from")))?,
+            from: endpoint(from, &entry.from).map_err(|it| with_context(it.context("from")))?,
             to,
             selection: Selection {
                 streams: entry.stream,
@@ -74,17 +78,19 @@ pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result
             name: Some(name),
         })
     };
-    entries.0.into_iter().map(account).collect()
+    entries.0.into_iter().map(to_account).collect()
 }
 
-impl<'de> Deserialize<'de> for Entries {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> std::result::Result<Entries, D::Error> {
-        from.deserialize_map(Entries::default())
+impl<'de> Deserialize<'de> for AccountEntries {
+    fn deserialize<D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> std::result::Result<AccountEntries, D::Error> {
+        deserializer.deserialize_map(AccountEntries::default())
     }
 }
 
-impl<'de> Visitor<'de> for Entries {
-    type Value = Entries;
+impl<'de> Visitor<'de> for AccountEntries {
+    type Value = AccountEntries;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("accounts")
@@ -93,8 +99,8 @@ impl<'de> Visitor<'de> for Entries {
     fn visit_map<M: MapAccess<'de>>(
         mut self,
         mut map: M,
-    ) -> std::result::Result<Entries, M::Error> {
-        while let Some((name, entry)) = map.next_entry::<String, Entry>()? {
+    ) -> std::result::Result<AccountEntries, M::Error> {
+        while let Some((name, entry)) = map.next_entry::<String, AccountEntry>()? {
             if self.0.insert(name.clone(), entry).is_some() {
                 return Err(M::Error::custom(format!("the account {name} comes twice")));
             }

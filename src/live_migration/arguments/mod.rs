@@ -18,7 +18,7 @@ use trunkline_configuration::config::size::parse_size;
 pub(crate) struct Arguments {
     /// Sorted by name.
     pub(crate) accounts: Vec<Account>,
-    pub(crate) choices: MigrationOptions,
+    pub(crate) options: MigrationOptions,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ const LOGIN_FLAGS: [(&str, &str, &str); 8] = [
 ];
 
 /// Whether the arguments of `migrate` request a live migration rather than an offline conversion.
-pub fn is_live(words: &[String]) -> bool {
+pub fn is_live(args: &[String]) -> bool {
     let flags = [
         "--from",
         "--to",
@@ -91,17 +91,17 @@ pub fn is_live(words: &[String]) -> bool {
         "--accounts",
         "--verify",
     ];
-    let is_own = |word: &String| flags.iter().any(|flag| word.starts_with(flag));
-    words.iter().any(is_own)
+    let is_live_flag = |word: &String| flags.iter().any(|flag| word.starts_with(flag));
+    args.iter().any(is_live_flag)
 }
 
 impl Arguments {
-    pub(crate) fn read(words: &[String]) -> Result<Arguments> {
+    pub(crate) fn parse(args: &[String]) -> Result<Arguments> {
         let command = Command::new("migrate")
             .no_binary_name(true)
             .disable_help_flag(true);
-        let matches = command.args(flags()).try_get_matches_from(words);
-        let matches = matches.map_err(|error| mistake(&error))?;
+        let matches = command.args(flags()).try_get_matches_from(args);
+        let matches = matches.map_err(|error| usage_error(&error))?;
         let modes = [
             ("dry-run", Mode::DryRun),
             ("verify", Mode::Verify),
@@ -110,19 +110,19 @@ impl Arguments {
         ];
         let chosen = modes.iter().find(|(flag, _)| matches.get_flag(flag));
         let mode = chosen.map_or(Mode::Follow, |(_, mode)| *mode);
-        let lacks =
+        let missing_side =
             |side| Failure::permanent(format!("give --{side} URL or --{side}-context NAME"));
         let from = settings(&matches, "from")?;
         let to = settings(&matches, "to")?;
         let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
         let endpoint = |side: &str, settings| {
-            Endpoint::new(settings).map_err(|it| it.at(format_args!("--{side}")))
+            Endpoint::new(settings).map_err(|it| it.context(format_args!("--{side}")))
         };
         let mut accounts = match matches.get_one::<String>("accounts") {
             Some(path) => accounts::read(path, &from.unwrap_or_default(), to.as_ref())?,
             None => vec![Account {
                 name: None,
-                from: endpoint("from", from.ok_or_else(|| lacks("from"))?)?,
+                from: endpoint("from", from.ok_or_else(|| missing_side("from"))?)?,
                 to: to.map(|it| endpoint("to", it)).transpose()?,
                 selection: Selection {
                     streams: names("stream").collect(),
@@ -131,9 +131,11 @@ impl Arguments {
                 },
             }],
         };
-        let with_new_side = accounts.iter().filter(|it| it.to.is_some()).count();
-        if with_new_side < accounts.len() && (mode != Mode::Abort || with_new_side > 0) {
-            return Err(lacks("to"));
+        let accounts_with_target = accounts.iter().filter(|it| it.to.is_some()).count();
+        if accounts_with_target < accounts.len()
+            && (mode != Mode::Abort || accounts_with_target > 0)
+        {
+            return Err(missing_side("to"));
         }
         for account in &mut accounts {
             account.selection.drops_placement = matches.get_flag("no-placement");
@@ -141,7 +143,7 @@ impl Arguments {
         let duration = |flag| *matches.get_one(flag).expect("the flag has a default value");
         let positions = matches.get_many("source-position").into_iter().flatten();
         let renames = matches.get_many("rename-account").into_iter().flatten();
-        let choices = MigrationOptions {
+        let options = MigrationOptions {
             renames: renames.cloned().collect(),
             mode,
             rate: matches.get_one("rate").copied(),
@@ -151,7 +153,7 @@ impl Arguments {
             switch: matches.get_one("switch").cloned(),
             watch: duration("watch"),
         };
-        Ok(Arguments { accounts, choices })
+        Ok(Arguments { accounts, options })
     }
 }
 
@@ -160,38 +162,41 @@ impl Selection {
         (self.streams.is_empty() || self.streams.contains(stream)) && !self.skipped.contains(stream)
     }
 
-    pub(crate) fn has_all(&self) -> bool {
+    pub(crate) fn selects_all(&self) -> bool {
         self.streams.is_empty() && self.skipped.is_empty()
     }
 
     /// Whether any stream could be in both selections.
     pub(crate) fn overlaps(&self, other: &Selection) -> bool {
-        let mut named = self.streams.iter().chain(&other.streams).peekable();
-        named.peek().is_none() || named.any(|it| self.selects(it) && other.selects(it))
+        let mut names = self.streams.iter().chain(&other.streams).peekable();
+        names.peek().is_none() || names.any(|it| self.selects(it) && other.selects(it))
     }
 
     /// Whether this selection is a superset of `other`.
     pub(crate) fn covers(&self, other: &Selection) -> bool {
-        let mut named = other.streams.iter().chain(&self.skipped);
+        let mut names = other.streams.iter().chain(&self.skipped);
         (self.streams.is_empty() || !other.streams.is_empty())
-            && named.all(|it| self.selects(it) || !other.selects(it))
+            && names.all(|it| self.selects(it) || !other.selects(it))
     }
 
     /// Returns the union of the two selections.
-    pub(crate) fn join(&self, other: &Selection) -> Selection {
-        let has = |it: &&String| self.selects(it) || other.selects(it);
-        let named = self.streams.iter().chain(&other.streams);
-        let is_named = !self.streams.is_empty() && !other.streams.is_empty();
-        let skipped = self.skipped.union(&other.skipped).filter(|it| !has(it));
+    pub(crate) fn union(&self, other: &Selection) -> Selection {
+        let is_selected = |it: &&String| self.selects(it) || other.selects(it);
+        let names = self.streams.iter().chain(&other.streams);
+        let both_name_streams = !self.streams.is_empty() && !other.streams.is_empty();
+        let skipped = self
+            .skipped
+            .union(&other.skipped)
+            .filter(|it| !is_selected(it));
         Selection {
-            streams: named.filter(|_| is_named).cloned().collect(),
+            streams: names.filter(|_| both_name_streams).cloned().collect(),
             skipped: skipped.cloned().collect(),
             drops_placement: self.drops_placement || other.drops_placement,
         }
     }
 
     /// Formats the selection as command-line flags.
-    pub(crate) fn flags(&self) -> String {
+    pub(crate) fn to_flags(&self) -> String {
         let flag = |name: &str, all: &BTreeSet<String>| {
             let all: Vec<&str> = all.iter().map(String::as_str).collect();
             (!all.is_empty()).then(|| format!("--{name} {}", all.join(",")))
@@ -208,27 +213,27 @@ impl Selection {
 
 /// Converts a clap error. A stray argument is not echoed, because it may be a key or a URL with a
 /// password.
-fn mistake(error: &clap::Error) -> Failure {
-    let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    let word = word.unwrap_or_default();
+fn usage_error(error: &clap::Error) -> Failure {
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let argument = argument.unwrap_or_default();
     let is_unknown = error.kind() == ErrorKind::UnknownArgument;
     // Three dashes start a PEM block or a credentials file.
-    if is_unknown && word.starts_with("---") {
+    if is_unknown && argument.starts_with("---") {
         return Failure::permanent("expected the name of a file, not its contents");
-    } else if is_unknown && !word.starts_with('-') {
+    } else if is_unknown && !argument.starts_with('-') {
         return Failure::permanent("an argument has no flag before it; see --help");
     }
     let text = error.to_string();
     let sentences = text.split("Usage:").next().unwrap_or_default();
     // Skip clap's "error:" prefix.
-    let words: Vec<_> = sentences.split_whitespace().skip(1).collect();
-    Failure::permanent(words.join(" "))
+    let parts: Vec<_> = sentences.split_whitespace().skip(1).collect();
+    Failure::permanent(parts.join(" "))
 }
 
 fn settings(matches: &ArgMatches, side: &str) -> Result<Option<Settings>> {
     let value = |flag: &str| matches.get_one::<String>(&format!("{side}{flag}"));
     let mut settings = match value("-context") {
-        Some(name) => Settings::of_context(name)?,
+        Some(name) => Settings::from_context(name)?,
         None if value("").is_none() => return Ok(None),
         None => Settings::default(),
     };
@@ -269,8 +274,8 @@ pub fn flags() -> Vec<Arg> {
     let position = |text: &str| {
         let (names, sequence) = text.rsplit_once('=').unwrap_or_default();
         let sequence = sequence.parse::<u64>().ok().filter(|_| names.contains('/'));
-        let found = sequence.map(|it| (names.to_owned(), it));
-        found.ok_or("give STREAM/ORIGIN=SEQUENCE")
+        let parsed = sequence.map(|it| (names.to_owned(), it));
+        parsed.ok_or("give STREAM/ORIGIN=SEQUENCE")
     };
     let rename = |text: &str| match text.split_once('=') {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => {
@@ -353,8 +358,8 @@ pub fn flags() -> Vec<Arg> {
         let login =
             LOGIN_FLAGS.map(|(flag, value, help)| option(&format!("{side}-{flag}"), value, help));
         let tls_first = switch(&format!("{side}-tlsfirst"), "Begin with the TLS handshake");
-        let of_side = login.into_iter().chain([tls_first]);
-        flags.extend(of_side.map(|flag| flag.help_heading(heading)));
+        let side_flags = login.into_iter().chain([tls_first]);
+        flags.extend(side_flags.map(|flag| flag.help_heading(heading)));
     }
     flags
 }

@@ -9,7 +9,7 @@
 use super::endpoint::{Address, Endpoint};
 use super::handshake::{ServerInfo, Socket, log_in};
 use crate::failure::{Failure, Result};
-use crate::tasks::first;
+use crate::tasks::race;
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -27,19 +27,19 @@ pub(crate) struct Connection {
     pub(crate) info: ServerInfo,
     /// The prefix of this connection's reply subjects.
     inbox: String,
-    next_number: Cell<u64>,
+    next_id: Cell<u64>,
     outgoing: RefCell<Vec<u8>>,
-    has_outgoing: Notify,
+    outgoing_notify: Notify,
     handlers: RefCell<BTreeMap<u64, Handler>>,
     /// Pending requests, each with its subject.
     requests: RefCell<BTreeMap<u64, (String, ReplySender)>>,
     pings: RefCell<VecDeque<oneshot::Sender<()>>>,
     /// The text of the last `-ERR`.
-    pub(crate) refusal: RefCell<String>,
-    progress_at: Cell<Instant>,
+    pub(crate) server_error: RefCell<String>,
+    last_progress_at: Cell<Instant>,
     /// Why the connection was closed, once it is.
-    end: RefCell<Option<Failure>>,
-    has_ended: Notify,
+    close_reason: RefCell<Option<Failure>>,
+    closed: Notify,
 }
 
 type ReplySender = oneshot::Sender<Result<Vec<u8>>>;
@@ -64,16 +64,16 @@ pub(crate) struct Subscription {
 /// An in-flight request.
 pub(crate) struct PendingReply {
     connection: Rc<Connection>,
-    number: u64,
+    id: u64,
     receiver: oneshot::Receiver<Result<Vec<u8>>>,
 }
 
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that makes no progress for this long is considered dead.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Response timeout. A nats-server cluster waits up to 4 s to assemble a list.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
-const READ_BYTES: usize = 256 << 10;
+const IO_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of an incoming message. Exceeds the largest `max_pending` used in practice.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The SID of the reply inbox subscription.
@@ -81,54 +81,54 @@ const INBOX_SID: u64 = 0;
 
 impl Connection {
     pub(super) async fn open(endpoint: &Endpoint, address: &Address) -> Result<Rc<Connection>> {
-        let is_late = |_| Failure::transient("the server is not responding");
-        let greeted = timeout(HANDSHAKE_MAX, log_in(endpoint, address)).await;
-        let (socket, info) = greeted.map_err(is_late)??;
+        let timeout_error = |_| Failure::transient("the server is not responding");
+        let handshake = timeout(HANDSHAKE_TIMEOUT, log_in(endpoint, address)).await;
+        let (socket, info) = handshake.map_err(timeout_error)??;
         let inbox = format!("{}.{}", endpoint.inbox_prefix, random_token()?);
-        let own = Rc::new(Connection {
+        let connection = Rc::new(Connection {
             info,
             outgoing: RefCell::new(format!("SUB {inbox}.* {INBOX_SID}\r\n").into_bytes()),
             inbox,
-            next_number: Cell::new(1),
-            has_outgoing: Notify::new(),
+            next_id: Cell::new(1),
+            outgoing_notify: Notify::new(),
             handlers: RefCell::default(),
             requests: RefCell::default(),
             pings: RefCell::default(),
-            refusal: RefCell::default(),
-            progress_at: Cell::new(Instant::now()),
-            end: RefCell::default(),
-            has_ended: Notify::new(),
+            server_error: RefCell::default(),
+            last_progress_at: Cell::new(Instant::now()),
+            close_reason: RefCell::default(),
+            closed: Notify::new(),
         });
-        tokio::task::spawn_local(Rc::clone(&own).serve(socket));
-        own.flush().await?;
-        let refusal = own.refusal.take();
-        if !refusal.is_empty() {
-            own.close(Failure::permanent(&refusal));
+        tokio::task::spawn_local(Rc::clone(&connection).serve(socket));
+        connection.flush().await?;
+        let server_error = connection.server_error.take();
+        if !server_error.is_empty() {
+            connection.close(Failure::permanent(&server_error));
         }
-        own.check().map(|()| own)
+        connection.check_open().map(|()| connection)
     }
 
     /// Returns the close reason as an error if the connection is closed.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.end.borrow().clone().map_or(Ok(()), Err)
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.close_reason.borrow().clone().map_or(Ok(()), Err)
     }
 
-    pub(super) fn close(&self, why: Failure) {
-        self.end.borrow_mut().get_or_insert(why);
+    pub(super) fn close(&self, reason: Failure) {
+        self.close_reason.borrow_mut().get_or_insert(reason);
         self.requests.take();
         self.pings.take();
-        self.has_ended.notify_waiters();
+        self.closed.notify_waiters();
     }
 
     /// Returns a unique subject that the reply inbox subscription does not match.
     pub(crate) fn new_inbox(&self) -> String {
-        format!("{}.own.{}", self.inbox, self.take_number())
+        format!("{}.own.{}", self.inbox, self.take_id())
     }
 
     /// Returns a name that is unique across clients.
     pub(crate) fn new_name(&self) -> String {
         let token = self.inbox.rsplit('.').next().unwrap_or_default();
-        format!("{token}_{}", self.take_number())
+        format!("{token}_{}", self.take_id())
     }
 
     pub(crate) fn publish(&self, subject: &str, reply: &str, headers: &[u8], payload: &[u8]) {
@@ -145,20 +145,15 @@ impl Connection {
         headers: &[u8],
         payload: &[u8],
     ) -> PendingReply {
-        let number = self.take_number();
+        let id = self.take_id();
         let (sender, receiver) = oneshot::channel();
-        if self.check().is_ok() {
-            (self.requests.borrow_mut()).insert(number, (subject.to_owned(), sender));
+        if self.check_open().is_ok() {
+            (self.requests.borrow_mut()).insert(id, (subject.to_owned(), sender));
         }
-        self.publish(
-            subject,
-            &format!("{}.{number}", self.inbox),
-            headers,
-            payload,
-        );
+        self.publish(subject, &format!("{}.{id}", self.inbox), headers, payload);
         PendingReply {
             connection: Rc::clone(self),
-            number,
+            id,
             receiver,
         }
     }
@@ -170,7 +165,7 @@ impl Connection {
         max: Option<u64>,
         handler: impl FnMut(&Connection, &Delivery<'_>) + 'static,
     ) -> Subscription {
-        let sid = self.take_number();
+        let sid = self.take_id();
         self.handlers.borrow_mut().insert(sid, Box::new(handler));
         self.send(|out| {
             let _ = write!(out, "SUB {subject} {sid}\r\n");
@@ -184,78 +179,78 @@ impl Connection {
 
     /// Does a `PING`/`PONG` round trip, after which both ends have processed all earlier traffic.
     pub(crate) async fn flush(&self) -> Result<()> {
-        self.check()?;
+        self.check_open()?;
         let (sender, mut pong) = oneshot::channel();
         self.pings.borrow_mut().push_back(sender);
         self.send(|out| out.extend_from_slice(b"PING\r\n"));
-        let asked_at = Instant::now();
+        let sent_at = Instant::now();
         while timeout(Duration::from_secs(1), &mut pong).await.is_err() {
-            if self.progress_at.get().max(asked_at).elapsed() > SILENCE_MAX {
+            if self.last_progress_at.get().max(sent_at).elapsed() > IDLE_TIMEOUT {
                 self.close(Failure::transient("the server is not responding"));
             }
         }
-        self.check()
+        self.check_open()
     }
 
     /// Awaits `response`, which depends on the server. Times out after `time_limit` plus one `PING`
     /// round trip.
-    pub(crate) async fn expect<T>(
+    pub(crate) async fn await_response<T>(
         &self,
-        within: Duration,
-        owed: impl Future<Output = T>,
+        time_limit: Duration,
+        response: impl Future<Output = T>,
     ) -> Result<T> {
-        let given_up = async {
-            let has_ended = pin!(self.has_ended.notified());
-            self.check()?;
-            let is_late = async {
-                sleep(within / 2).await;
+        let expiry = async {
+            let closed = pin!(self.closed.notified());
+            self.check_open()?;
+            let timer = async {
+                sleep(time_limit / 2).await;
                 let _ = self.flush().await;
-                sleep(within / 2).await;
+                sleep(time_limit / 2).await;
             };
-            first(has_ended, is_late).await;
-            self.check()?;
+            race(closed, timer).await;
+            self.check_open()?;
             Err(Failure::transient("no response was received"))
         };
-        first(async { Ok(owed.await) }, given_up).await
+        race(async { Ok(response.await) }, expiry).await
     }
 
-    fn take_number(&self) -> u64 {
-        self.next_number.replace(self.next_number.get() + 1)
+    fn take_id(&self) -> u64 {
+        self.next_id.replace(self.next_id.get() + 1)
     }
 
     fn send(&self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.end.borrow().is_none() {
+        if self.close_reason.borrow().is_none() {
             write(&mut self.outgoing.borrow_mut());
-            self.has_outgoing.notify_one();
+            self.outgoing_notify.notify_one();
         }
     }
 
     async fn serve(self: Rc<Self>, socket: Box<dyn Socket>) {
         let (reader, writer) = tokio::io::split(socket);
-        let has_ended = async {
-            self.has_ended.notified().await;
+        let closed = async {
+            self.closed.notified().await;
             Ok(())
         };
-        let work = first(self.write_all(writer), self.read_all(reader));
-        if let Err(failure) = first(has_ended, work).await {
-            let refusal = self.refusal.take();
-            self.close(if refusal.is_empty() {
+        let work = race(self.write_all(writer), self.read_all(reader));
+        if let Err(failure) = race(closed, work).await {
+            let server_error = self.server_error.take();
+            self.close(if server_error.is_empty() {
                 failure
             } else {
-                Failure::transient(format!("{failure}, after the error {refusal:?}"))
+                Failure::transient(format!("{failure}, after the error {server_error:?}"))
             });
         }
     }
 
     async fn write_all(&self, mut socket: WriteHalf<Box<dyn Socket>>) -> Result<()> {
         loop {
-            self.has_outgoing.notified().await;
-            for piece in self.outgoing.take().chunks(READ_BYTES) {
-                socket.write_all(piece).await?;
+            self.outgoing_notify.notified().await;
+            for chunk in self.outgoing.take().chunks(IO_CHUNK_BYTES) {
+                socket.write_all(chunk).await?;
                 // The kernel accepts a small write even if the peer is dead, so that is not
                 // progress.
-                if piece.len() == READ_BYTES {
-                    self.progress_at.set(Instant::now());
+                if chunk.len() == IO_CHUNK_BYTES {
+                    self.last_progress_at.set(Instant::now());
                 }
             }
             socket.flush().await?;
@@ -265,16 +260,16 @@ impl Connection {
     async fn read_all(&self, mut socket: ReadHalf<Box<dyn Socket>>) -> Result<()> {
         let mut incoming = Vec::new();
         loop {
-            incoming.reserve(READ_BYTES);
+            incoming.reserve(IO_CHUNK_BYTES);
             if socket.read_buf(&mut incoming).await? == 0 {
                 return Err(Failure::transient("the server closed the connection"));
             }
-            self.progress_at.set(Instant::now());
-            let mut done = 0;
-            while let Some(length) = self.handle(&incoming[done..]) {
-                done += length;
+            self.last_progress_at.set(Instant::now());
+            let mut consumed = 0;
+            while let Some(length) = self.handle_operation(&incoming[consumed..]) {
+                consumed += length;
             }
-            incoming.drain(..done);
+            incoming.drain(..consumed);
             if incoming.len() > MESSAGE_BYTES_MAX {
                 return Err(Failure::permanent(
                     "the server sent a message that is too large",
@@ -285,22 +280,22 @@ impl Connection {
 
     /// Handles the first operation in `bytes` and returns its length, or `None` if it is
     /// incomplete.
-    fn handle(&self, bytes: &[u8]) -> Option<usize> {
+    fn handle_operation(&self, bytes: &[u8]) -> Option<usize> {
         let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes)? + 1);
-        let Some(announced) = read_line(line) else {
+        let Some(header) = read_line(line) else {
             self.handle_control(line.trim_ascii_end());
             return Some(line.len());
         };
         // The 2 is for the CRLF after the payload.
-        let body = &rest.get(..announced.size.checked_add(2)?)?[..announced.size];
-        let (headers, payload) = body.split_at(announced.header_len);
+        let body = &rest.get(..header.size.checked_add(2)?)?[..header.size];
+        let (headers, payload) = body.split_at(header.header_len);
         let delivery = Delivery {
-            subject: announced.subject,
-            reply: announced.reply,
+            subject: header.subject,
+            reply: header.reply,
             headers,
             payload,
         };
-        match number_in(announced.sid) {
+        match parse_u64(header.sid) {
             Some(INBOX_SID) => self.handle_reply(&delivery),
             sid => {
                 let mut handlers = self.handlers.borrow_mut();
@@ -309,13 +304,13 @@ impl Connection {
                 }
             }
         }
-        Some(line.len() + announced.size + 2)
+        Some(line.len() + header.size + 2)
     }
 
     fn handle_reply(&self, reply: &Delivery<'_>) {
-        let number = reply.subject.rsplit(|byte| *byte == b'.').next();
-        let number = number.and_then(number_in).unwrap_or(0);
-        if let Some((subject, sender)) = self.requests.borrow_mut().remove(&number) {
+        let id = reply.subject.rsplit(|byte| *byte == b'.').next();
+        let id = id.and_then(parse_u64).unwrap_or(0);
+        if let Some((subject, sender)) = self.requests.borrow_mut().remove(&id) {
             let _ = sender.send(if reply.headers.starts_with(b"NATS/1.0 503") {
                 Err(Failure::no_responders(&subject))
             } else {
@@ -328,21 +323,21 @@ impl Connection {
         if line == b"PING" {
             self.send(|out| out.extend_from_slice(b"PONG\r\n"));
         } else if line == b"PONG" {
-            let waiting = self.pings.borrow_mut().pop_front();
-            waiting.map(|sender| sender.send(()));
+            let ping = self.pings.borrow_mut().pop_front();
+            ping.map(|sender| sender.send(()));
         } else if let Some(text) = line.strip_prefix(b"-ERR ") {
             let text = String::from_utf8_lossy(text).trim_matches('\'').to_owned();
             // A permission error names its subject. Fail the requests to that subject, and keep the
             // others.
             let mut requests = self.requests.borrow_mut();
-            for (number, (subject, sender)) in std::mem::take(&mut *requests) {
+            for (id, (subject, sender)) in std::mem::take(&mut *requests) {
                 if text.contains(&format!("Publish to {subject:?}")) {
                     drop(sender.send(Err(Failure::permanent(&text))))
                 } else {
-                    drop(requests.insert(number, (subject, sender)))
+                    drop(requests.insert(id, (subject, sender)))
                 }
             }
-            self.refusal.replace(text);
+            self.server_error.replace(text);
         }
     }
 }
@@ -352,16 +347,19 @@ impl PendingReply {
         self.payload_within(RESPONSE_TIMEOUT).await
     }
 
-    pub(crate) async fn payload_within(mut self, within: Duration) -> Result<Vec<u8>> {
-        let reply = self.connection.expect(within, &mut self.receiver).await?;
+    pub(crate) async fn payload_within(mut self, time_limit: Duration) -> Result<Vec<u8>> {
+        let reply = self
+            .connection
+            .await_response(time_limit, &mut self.receiver)
+            .await?;
         // The sender is dropped when the connection closes, so return the close reason.
-        reply.unwrap_or_else(|_| self.connection.check().map(|()| Vec::new()))
+        reply.unwrap_or_else(|_| self.connection.check_open().map(|()| Vec::new()))
     }
 }
 
 impl Drop for PendingReply {
     fn drop(&mut self) {
-        self.connection.requests.borrow_mut().remove(&self.number);
+        self.connection.requests.borrow_mut().remove(&self.id);
     }
 }
 
@@ -372,7 +370,7 @@ impl Drop for Subscription {
     }
 }
 
-fn number_in(digits: &[u8]) -> Option<u64> {
+fn parse_u64(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 

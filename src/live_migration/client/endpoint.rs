@@ -15,10 +15,10 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_base::subject::is_publishable;
-use trunkline_configuration::claims::{seed_in, token_in};
+use trunkline_configuration::claims::{extract_seed, extract_token};
 use trunkline_configuration::model::ResolverTls;
 use trunkline_net::tls_files::ThisMachine;
-use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::acceptor::TlsEnv;
 
 /// The fields of a context file. An empty string means unset.
 #[derive(Clone, Default, Deserialize)]
@@ -58,23 +58,23 @@ pub(super) struct Address {
     pub(super) host: String,
     pub(super) port: u16,
     /// The name that the server's certificate must match.
-    pub(super) name: String,
+    pub(super) tls_name: String,
 }
 
 impl Settings {
     /// Loads a context. `name` is a context name or the path of a context file.
-    pub(crate) fn of_context(name: &str) -> Result<Settings> {
-        check_is_name(name)?;
-        let folder = std::env::var("XDG_CONFIG_HOME").unwrap_or_default();
-        let folder = if folder.is_empty() {
+    pub(crate) fn from_context(name: &str) -> Result<Settings> {
+        reject_secret(name)?;
+        let config_dir = std::env::var("XDG_CONFIG_HOME").unwrap_or_default();
+        let config_dir = if config_dir.is_empty() {
             "~/.config"
         } else {
-            &folder
+            &config_dir
         };
         let path = if name.contains('/') || name.ends_with(".json") {
             name.to_owned()
         } else {
-            format!("{folder}/nats/context/{name}.json")
+            format!("{config_dir}/nats/context/{name}.json")
         };
         let settings: Settings = serde_json::from_str(&read_file(&path)?).map_err(|error| {
             let line = error.line();
@@ -93,25 +93,25 @@ impl Settings {
     }
 
     /// Returns these settings with one account's overrides applied.
-    pub(crate) fn with(&self, fields: &BTreeMap<String, String>) -> Result<Settings> {
-        let mut own = match fields.get("context") {
-            Some(name) => Settings::of_context(name)?,
+    pub(crate) fn with_overrides(&self, fields: &BTreeMap<String, String>) -> Result<Settings> {
+        let mut merged = match fields.get("context") {
+            Some(name) => Settings::from_context(name)?,
             None => self.clone(),
         };
         for (field, value) in fields {
             let setting = match &**field {
                 "context" => continue,
-                "url" => &mut own.url,
-                "user" => &mut own.user,
-                "password" => &mut own.password,
-                "token" => &mut own.token,
-                "creds" => &mut own.creds,
-                "nkey" => &mut own.nkey,
-                "cert" => &mut own.cert,
-                "key" => &mut own.key,
-                "ca" => &mut own.ca,
-                "jetstream_domain" => &mut own.jetstream_domain,
-                "inbox_prefix" => &mut own.inbox_prefix,
+                "url" => &mut merged.url,
+                "user" => &mut merged.user,
+                "password" => &mut merged.password,
+                "token" => &mut merged.token,
+                "creds" => &mut merged.creds,
+                "nkey" => &mut merged.nkey,
+                "cert" => &mut merged.cert,
+                "key" => &mut merged.key,
+                "ca" => &mut merged.ca,
+                "jetstream_domain" => &mut merged.jetstream_domain,
+                "inbox_prefix" => &mut merged.inbox_prefix,
                 _ => {
                     return Err(Failure::permanent(format!(
                         "a login has no field {field:?}"
@@ -123,10 +123,10 @@ impl Settings {
         let has_login = ["user", "token", "creds", "nkey"]
             .iter()
             .any(|it| fields.contains_key(*it));
-        if has_login && own.url.contains('@') {
+        if has_login && merged.url.contains('@') {
             Err(Failure::permanent("the URL also contains credentials"))
         } else {
-            Ok(own)
+            Ok(merged)
         }
     }
 }
@@ -156,23 +156,29 @@ impl Endpoint {
                 ));
             }
             needs_tls |= scheme == "tls";
-            let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
+            let (userinfo, host_port) = rest.rsplit_once('@').unwrap_or(("", rest));
             let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
-            match login.split_once(':') {
+            match userinfo.split_once(':') {
                 Some((user, password)) => {
                     settings.user = decoded(user);
                     settings.password = decoded(password);
                 }
-                None if login.is_empty() => {}
-                None => settings.token = decoded(login),
+                None if userinfo.is_empty() => {}
+                None => settings.token = decoded(userinfo),
             }
-            let address = Address::read(place.trim_end_matches('/'));
+            let address = Address::parse(host_port.trim_end_matches('/'));
             addresses
                 .push(address.ok_or_else(|| Failure::permanent("a URL needs HOST or HOST:PORT"))?);
         }
-        let own = &settings;
-        for name in [&own.creds, &own.nkey, &own.cert, &own.key, &own.ca] {
-            check_is_name(name)?;
+        let resolved = &settings;
+        for name in [
+            &resolved.creds,
+            &resolved.nkey,
+            &resolved.cert,
+            &resolved.key,
+            &resolved.ca,
+        ] {
+            reject_secret(name)?;
         }
         if settings.cert.is_empty() != settings.key.is_empty() {
             return Err(Failure::permanent("give both a certificate and its key"));
@@ -208,7 +214,7 @@ impl Endpoint {
 
     /// Builds the TLS configuration. Rereads the files, because certificates may have been renewed.
     pub(super) fn tls(&self) -> Result<Arc<ClientConfig>> {
-        let file = |path: &str| (!path.is_empty()).then(|| expanded(path));
+        let file = |path: &str| (!path.is_empty()).then(|| expand_home(path));
         let tls = ResolverTls {
             ca_file: file(&self.settings.ca),
             identity: file(&self.settings.cert).zip(file(&self.settings.key)),
@@ -219,45 +225,45 @@ impl Endpoint {
     }
 
     /// Returns the authentication fields of `CONNECT`.
-    pub(super) fn login(&self, nonce: &str) -> Result<Value> {
-        let own = &self.settings;
+    pub(super) fn auth_fields(&self, nonce: &str) -> Result<Value> {
+        let settings = &self.settings;
         let mut fields = json!({});
-        let mut jwt = own.user_jwt.clone();
-        let mut seed = own.user_seed.clone();
-        if !own.creds.is_empty() {
-            let text = read_file(&own.creds)?;
-            jwt = token_in(&text).into();
+        let mut jwt = settings.user_jwt.clone();
+        let mut seed = settings.user_seed.clone();
+        if !settings.creds.is_empty() {
+            let text = read_file(&settings.creds)?;
+            jwt = extract_token(&text).into();
             // "?" is an invalid seed, so a missing seed is reported below.
-            seed = seed_in(&text).unwrap_or("?").into();
-        } else if !own.nkey.is_empty() {
-            let text = read_file(&own.nkey)?;
+            seed = extract_seed(&text).unwrap_or("?").into();
+        } else if !settings.nkey.is_empty() {
+            let text = read_file(&settings.nkey)?;
             let line = text.lines().map(str::trim).find(|it| it.starts_with("SU"));
             seed = line.unwrap_or("?").into();
         }
         if !seed.is_empty() {
-            let file = if own.creds.is_empty() {
-                &own.nkey
+            let file = if settings.creds.is_empty() {
+                &settings.nkey
             } else {
-                &own.creds
+                &settings.creds
             };
-            let is_wrong = |_| Failure::permanent(format!("{file:?} contains no user seed"));
-            let key = KeyPair::from_seed(&seed).map_err(is_wrong)?;
-            let signature = key.sign(nonce.as_bytes()).map_err(is_wrong)?;
+            let invalid_seed = |_| Failure::permanent(format!("{file:?} contains no user seed"));
+            let key = KeyPair::from_seed(&seed).map_err(invalid_seed)?;
+            let signature = key.sign(nonce.as_bytes()).map_err(invalid_seed)?;
             fields["sig"] = BASE64URL_NOPAD.encode(&signature).into();
             if jwt.is_empty() {
                 fields["nkey"] = key.public_key().into();
             }
         }
         // The `nats` CLI treats a user without a password as a token.
-        let (user, token) = if own.password.is_empty() && own.token.is_empty() {
-            ("", &own.user)
+        let (user, token) = if settings.password.is_empty() && settings.token.is_empty() {
+            ("", &settings.user)
         } else {
-            (&*own.user, &own.token)
+            (&*settings.user, &settings.token)
         };
         let texts = [
             ("jwt", &*jwt),
             ("user", user),
-            ("pass", &own.password),
+            ("pass", &settings.password),
             ("auth_token", token),
         ];
         for (field, value) in texts.into_iter().filter(|(_, value)| !value.is_empty()) {
@@ -269,14 +275,18 @@ impl Endpoint {
 
 impl Address {
     /// Parses `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
-    pub(super) fn read(text: &str) -> Option<Address> {
+    pub(super) fn parse(text: &str) -> Option<Address> {
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if !text.ends_with(']') => (host, port.parse().ok()?),
             _ => (text, 4222),
         };
         let host = host.trim_matches(['[', ']']).to_owned();
-        let name = host.clone();
-        (!host.is_empty()).then_some(Address { host, port, name })
+        let tls_name = host.clone();
+        (!host.is_empty()).then_some(Address {
+            host,
+            port,
+            tls_name,
+        })
     }
 }
 
@@ -297,7 +307,7 @@ impl fmt::Debug for Endpoint {
 }
 
 /// Rejects a secret passed in place of a file name, because errors print file names.
-fn check_is_name(text: &str) -> Result<()> {
+fn reject_secret(text: &str) -> Result<()> {
     let is_seed = KeyPair::from_seed(text.trim()).is_ok();
     let is_jwt = text.starts_with("eyJ") && text.split('.').count() == 3;
     if is_seed || is_jwt || ["://", "\n", "-----"].iter().any(|it| text.contains(it)) {
@@ -310,7 +320,7 @@ fn check_is_name(text: &str) -> Result<()> {
 }
 
 /// Expands a leading `~/`, which context files may use.
-fn expanded(path: &str) -> PathBuf {
+fn expand_home(path: &str) -> PathBuf {
     match path.strip_prefix("~/").zip(std::env::var_os("HOME")) {
         Some((rest, home)) => Path::new(&home).join(rest),
         None => path.into(),
@@ -319,7 +329,7 @@ fn expanded(path: &str) -> PathBuf {
 
 pub(crate) fn read_file(path: &str) -> Result<String> {
     let bytes = ThisMachine
-        .read(&expanded(path))
+        .read(&expand_home(path))
         .map_err(Failure::permanent)?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.trim_start_matches('\u{feff}').to_owned())
@@ -343,11 +353,11 @@ mod tests {
         assert_eq!(shown, ["a:1", "[::1]:4222"]);
         assert!(own.needs_tls);
         assert_eq!(
-            own.login("").unwrap(),
+            own.auth_fields("").unwrap(),
             json!({"user": "me", "pass": "p@ss"})
         );
-        let login = endpoint("secret@a").unwrap().login("").unwrap();
-        assert_eq!(login, json!({"auth_token": "secret"}));
+        let auth_fields = endpoint("secret@a").unwrap().auth_fields("").unwrap();
+        assert_eq!(auth_fields, json!({"auth_token": "secret"}));
     }
 
     #[test]

@@ -51,33 +51,33 @@ impl ServerInfo {
 const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Whether `version` is at least `min_version`, given as major and minor number.
-pub(crate) fn is_at_least(version: &str, wanted: [u32; 2]) -> bool {
-    (version.split('.').map(|it| it.parse().unwrap_or(0))).ge(wanted)
+pub(crate) fn is_at_least(version: &str, min_version: [u32; 2]) -> bool {
+    (version.split('.').map(|it| it.parse().unwrap_or(0))).ge(min_version)
 }
 
 pub(super) async fn log_in(
     endpoint: &Endpoint,
     address: &Address,
 ) -> Result<(Box<dyn Socket>, ServerInfo)> {
-    let plain = TcpStream::connect((&*address.host, address.port)).await?;
-    plain.set_nodelay(true)?;
-    let mut socket: Box<dyn Socket> = Box::new(plain);
+    let tcp = TcpStream::connect((&*address.host, address.port)).await?;
+    tcp.set_nodelay(true)?;
+    let mut socket: Box<dyn Socket> = Box::new(tcp);
     if endpoint.is_tls_first() {
-        let secured = secure(socket, endpoint, address).await;
-        socket = secured.map_err(|it| it.at("tlsfirst, which the server must have too"))?;
+        let tls_result = start_tls(socket, endpoint, address).await;
+        socket = tls_result.map_err(|it| it.context("tlsfirst, which the server must have too"))?;
     }
     let line = read_line(&mut socket).await?;
     let info = line.strip_prefix("INFO ").map(serde_json::from_str);
     let info: ServerInfo = (info.and_then(std::result::Result::ok))
         .ok_or_else(|| Failure::permanent("not the client port of a NATS server"))?;
-    let is_secure = endpoint.needs_tls || info.tls_required;
-    if is_secure && !endpoint.is_tls_first() {
+    let uses_tls = endpoint.needs_tls || info.tls_required;
+    if uses_tls && !endpoint.is_tls_first() {
         if !info.tls_required && !info.tls_available {
             return Err(Failure::permanent("the server does not offer TLS"));
         }
-        socket = secure(socket, endpoint, address).await?;
+        socket = start_tls(socket, endpoint, address).await?;
     }
-    let mut connect = endpoint.login(&info.nonce)?;
+    let mut connect = endpoint.auth_fields(&info.nonce)?;
     for flag in ["headers", "no_responders"] {
         connect[flag] = true.into();
     }
@@ -87,15 +87,15 @@ pub(super) async fn log_in(
     connect["name"] = "trunkline migrate".into();
     connect["lang"] = "rust".into();
     connect["protocol"] = 1.into();
-    connect["tls_required"] = is_secure.into();
-    let greeting = format!("CONNECT {connect}\r\nPING\r\n");
-    socket.write_all(greeting.as_bytes()).await?;
+    connect["tls_required"] = uses_tls.into();
+    let connect_command = format!("CONNECT {connect}\r\nPING\r\n");
+    socket.write_all(connect_command.as_bytes()).await?;
     socket.flush().await?;
     loop {
         let line = read_line(&mut socket).await?;
-        if let Some(refusal) = line.strip_prefix("-ERR ") {
-            let mut failure = Failure::permanent(refusal.trim_matches('\''));
-            failure.is_passing = !refusal.contains("Authorization Violation");
+        if let Some(rejection) = line.strip_prefix("-ERR ") {
+            let mut failure = Failure::permanent(rejection.trim_matches('\''));
+            failure.is_transient = !rejection.contains("Authorization Violation");
             return Err(failure);
         } else if line == "PONG" {
             return Ok((socket, info));
@@ -103,12 +103,12 @@ pub(super) async fn log_in(
     }
 }
 
-async fn secure(
+async fn start_tls(
     socket: Box<dyn Socket>,
     endpoint: &Endpoint,
     address: &Address,
 ) -> Result<Box<dyn Socket>> {
-    let name = ServerName::try_from(address.name.clone()).map_err(Failure::permanent)?;
+    let name = ServerName::try_from(address.tls_name.clone()).map_err(Failure::permanent)?;
     let connector = TlsConnector::from(endpoint.tls()?);
     Ok(Box::new(connector.connect(name, socket).await?))
 }

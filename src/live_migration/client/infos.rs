@@ -32,9 +32,9 @@ pub(crate) struct Config<T> {
     /// The JSON as the server sent it. An update on that server must start from this value, so that
     /// it preserves unknown fields.
     pub(crate) raw: Value,
-    pub(crate) known: T,
+    pub(crate) parsed: T,
     /// The strict parse error, if `parsed` does not cover all of `raw`.
-    pub(crate) unknown: Option<String>,
+    pub(crate) strict_error: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -109,20 +109,20 @@ pub(crate) struct StoredMessage {
 }
 
 impl<'de, T: ReadConfig + Default> Deserialize<'de> for Config<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Config<T>, D::Error> {
-        let raw = Value::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Config<T>, D::Error> {
+        let raw = Value::deserialize(deserializer)?;
         let text = raw.to_string();
-        let (known, unknown) = match T::read(text.as_bytes(), UnknownFields::Refuse) {
-            Ok(known) => (known, None),
-            Err(why) => {
-                let known = T::read(text.as_bytes(), UnknownFields::Ignore);
-                (known.unwrap_or_default(), Some(why))
+        let (parsed, strict_error) = match T::read(text.as_bytes(), UnknownFields::Reject) {
+            Ok(parsed) => (parsed, None),
+            Err(error) => {
+                let parsed = T::read(text.as_bytes(), UnknownFields::Ignore);
+                (parsed.unwrap_or_default(), Some(error))
             }
         };
         Ok(Config {
             raw,
-            known,
-            unknown,
+            parsed,
+            strict_error,
         })
     }
 }
@@ -133,9 +133,10 @@ impl StreamInfo {
     /// A standalone nats-server names itself as the leader in `STREAM.INFO`, but not in
     /// `STREAM.LIST`.
     pub(crate) fn leader(&self) -> &str {
-        let is_replicated =
-            |it: &&Cluster| self.config.known.num_replicas > 1 || !it.replicas.is_empty();
-        (self.cluster.as_ref().filter(is_replicated)).map_or("", |it| &it.leader)
+        let is_replicated = |cluster: &&Cluster| {
+            self.config.parsed.num_replicas > 1 || !cluster.replicas.is_empty()
+        };
+        (self.cluster.as_ref().filter(is_replicated)).map_or("", |cluster| &cluster.leader)
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -146,13 +147,13 @@ impl StreamInfo {
 impl ConsumerInfo {
     /// Whether the consumer is migrated. Ordered consumers and watchers are not, because clients
     /// recreate them.
-    pub(crate) fn moves(&self) -> bool {
-        let config = &self.config.known;
+    pub(crate) fn is_migrated(&self) -> bool {
+        let config = &self.config.parsed;
         !config.direct && (config.is_durable() || config.ack_policy != AckPolicy::None)
     }
 }
 
-fn base64<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-    let text = String::deserialize(from)?;
+fn base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    let text = String::deserialize(deserializer)?;
     BASE64.decode(text.as_bytes()).map_err(D::Error::custom)
 }

@@ -20,4 +20,4 @@ pub(crate) use connection::{Connection, Delivery, PendingReply, Subscription};
 pub(crate) use endpoint::{Endpoint, Settings, read_file};
 pub(crate) use handshake::is_at_least;
 pub(crate) use infos::{ConsumerInfo, Sequences, SourceInfo, StoredMessage, StreamInfo};
-pub(crate) use side::{REQUESTS_MAX, Side, read_answer};
+pub(crate) use side::{REQUESTS_MAX, Side, parse_response};

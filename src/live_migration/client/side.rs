@@ -11,8 +11,8 @@ use super::connection::Connection;
 use super::endpoint::{Address, Endpoint};
 use super::handshake::ServerInfo;
 use super::infos::{ConsumerInfo, StoredMessage, StreamInfo};
-use crate::failure::{Failure, Result, unless_absent};
-use crate::tasks::{WIDTH, run_concurrently};
+use crate::failure::{Failure, Result, none_if_not_found};
+use crate::tasks::{DEFAULT_CONCURRENCY, run_concurrently};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -37,10 +37,10 @@ pub(crate) struct Side {
     /// Measured on the first connection.
     pub(crate) round_trip: Duration,
     /// Limits concurrent requests. Shared by all accounts of a run.
-    requests: Rc<Semaphore>,
+    request_permits: Rc<Semaphore>,
     /// Per stream: the ephemeral consumers last seen, which are not migrated, and whether a
     /// consumer list was ever incomplete.
-    passing_consumers: RefCell<BTreeMap<String, (BTreeSet<String>, bool)>>,
+    ephemeral_consumers: RefCell<BTreeMap<String, (BTreeSet<String>, bool)>>,
 }
 
 /// Maximum number of in-flight requests to one side, not counting message gets.
@@ -59,37 +59,40 @@ impl Side {
     pub(crate) async fn connect(
         name: &'static str,
         endpoint: Endpoint,
-        requests: &Rc<Semaphore>,
+        request_permits: &Rc<Semaphore>,
     ) -> Result<Side> {
         let addresses = RefCell::new(endpoint.addresses.clone());
-        let first = dial(&endpoint, &addresses, None).await;
-        let first = first.map_err(|failure| failure.at(name))?;
-        let asked_at = Instant::now();
-        first.flush().await.map_err(|failure| failure.at(name))?;
+        let connection = dial(&endpoint, &addresses, None).await;
+        let connection = connection.map_err(|failure| failure.context(name))?;
+        let sent_at = Instant::now();
+        connection
+            .flush()
+            .await
+            .map_err(|failure| failure.context(name))?;
         Ok(Side {
             name,
-            round_trip: asked_at.elapsed(),
-            requests: Rc::clone(requests),
-            passing_consumers: RefCell::default(),
-            server: first.info.clone(),
+            round_trip: sent_at.elapsed(),
+            request_permits: Rc::clone(request_permits),
+            ephemeral_consumers: RefCell::default(),
+            server: connection.info.clone(),
             endpoint,
             addresses,
-            current: Mutex::new(first),
+            current: Mutex::new(connection),
         })
     }
 
     /// Returns the connection used for requests, reconnecting if necessary.
     pub(crate) async fn connection(&self) -> Result<Rc<Connection>> {
         let mut current = self.current.lock().await;
-        if current.check().is_err() {
-            *current = self.further_connection().await?;
+        if current.check_open().is_err() {
+            *current = self.new_connection().await?;
         }
         Ok(Rc::clone(&current))
     }
 
-    pub(crate) async fn further_connection(&self) -> Result<Rc<Connection>> {
+    pub(crate) async fn new_connection(&self) -> Result<Rc<Connection>> {
         let dialled = dial(&self.endpoint, &self.addresses, Some(&self.server)).await;
-        dialled.map_err(|failure| failure.at(self.name))
+        dialled.map_err(|failure| failure.context(self.name))
     }
 
     /// Returns the cluster name or, for a standalone server, its id, which changes on each restart.
@@ -102,7 +105,10 @@ impl Side {
     /// [`Side::identity`] without waiting for a connection.
     pub(crate) fn identity_if_connected(&self) -> Option<String> {
         let current = self.current.try_lock().ok()?;
-        current.check().is_ok().then(|| current.info.identity())
+        current
+            .check_open()
+            .is_ok()
+            .then(|| current.info.identity())
     }
 
     pub(crate) fn api_subject(&self, request: &str) -> String {
@@ -110,12 +116,20 @@ impl Side {
     }
 
     /// Sends an API request and parses the response. A `null` body is sent as an empty payload.
-    pub(crate) async fn ask<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T> {
-        let _permit = self.requests.acquire().await;
-        self.ask_at_once(request, body).await
+    pub(crate) async fn request<T: DeserializeOwned>(
+        &self,
+        request: &str,
+        body: &Value,
+    ) -> Result<T> {
+        let _permit = self.request_permits.acquire().await;
+        self.request_unthrottled(request, body).await
     }
 
-    async fn ask_at_once<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T> {
+    async fn request_unthrottled<T: DeserializeOwned>(
+        &self,
+        request: &str,
+        body: &Value,
+    ) -> Result<T> {
         let body = if body.is_null() {
             String::new()
         } else {
@@ -123,14 +137,14 @@ impl Side {
         };
         let connection = self.connection().await?;
         let reply = connection.request(&self.api_subject(request), b"", body.as_bytes());
-        let answer = reply.payload().await.and_then(|it| read_answer(&it));
-        answer.map_err(|failure| failure.at(self.name))
+        let response = reply.payload().await.and_then(|it| parse_response(&it));
+        response.map_err(|failure| failure.context(self.name))
     }
 
     /// Sends an API request whose response only indicates success.
-    pub(crate) async fn order(&self, request: &str, body: &Value) -> Result<()> {
-        let answer = self.ask::<serde::de::IgnoredAny>(request, body).await;
-        answer.map(drop)
+    pub(crate) async fn execute(&self, request: &str, body: &Value) -> Result<()> {
+        let response = self.request::<serde::de::IgnoredAny>(request, body).await;
+        response.map(drop)
     }
 
     pub(crate) async fn stream_names(&self) -> Result<BTreeSet<String>> {
@@ -145,62 +159,65 @@ impl Side {
     }
 
     pub(crate) async fn stream(&self, name: &str) -> Result<Option<StreamInfo>> {
-        unless_absent(
+        none_if_not_found(
             self.stream_with(name, &Value::Null).await,
             &STREAM_NOT_FOUND,
         )
     }
 
     pub(crate) async fn stream_with(&self, name: &str, options: &Value) -> Result<StreamInfo> {
-        let info = self.ask(&format!("STREAM.INFO.{name}"), options).await?;
+        let info = self
+            .request(&format!("STREAM.INFO.{name}"), options)
+            .await?;
         if has_leader(&info) {
             Ok(info)
         } else {
-            Err(Failure::transient("the stream has no leader").at(self.name))
+            Err(Failure::transient("the stream has no leader").context(self.name))
         }
     }
 
     /// Lists a stream's consumers, sorted by name. Fails if a consumer does not respond, unless it
     /// is known to be one that is not migrated.
     pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>> {
-        let (all, silent) = self.answering_consumers(stream).await?;
-        let Some(name) = silent.first() else {
+        let (all, unresponsive) = self.responsive_consumers(stream).await?;
+        let Some(name) = unresponsive.first() else {
             return Ok(all);
         };
         let text = format!(
             "the consumer {name:?} is not responding. Start its server, or delete the consumer"
         );
-        Err(Failure::transient(text).at(self.name))
+        Err(Failure::transient(text).context(self.name))
     }
 
     /// Returns the consumers that respond, and the names of unresponsive ones that may need
     /// migrating.
-    pub(crate) async fn answering_consumers(
+    pub(crate) async fn responsive_consumers(
         &self,
         stream: &str,
     ) -> Result<(Vec<ConsumerInfo>, Vec<String>)> {
-        let known = self.passing_consumers.borrow().get(stream).cloned();
-        let (mut transient, has_lacked) = known.unwrap_or_default();
-        let (mut all, mut silent) = if has_lacked {
+        let cached = self.ephemeral_consumers.borrow().get(stream).cloned();
+        let (mut ephemeral, was_incomplete) = cached.unwrap_or_default();
+        let (mut all, mut unresponsive) = if was_incomplete {
             // A consumer's server seems to be down, and a list request would wait for it every
             // time.
-            self.consumers_one_by_one(stream, &transient).await?
+            self.consumers_one_by_one(stream, &ephemeral).await?
         } else {
             self.list(&format!("CONSUMER.LIST.{stream}")).await?
         };
-        let has_lacked = has_lacked || !silent.is_empty();
-        let listed: BTreeSet<&String> = silent.iter().collect();
-        transient.retain(|name| listed.contains(name));
-        silent.retain(|name| !transient.contains(name));
-        transient.extend(
+        let was_incomplete = was_incomplete || !unresponsive.is_empty();
+        let listed: BTreeSet<&String> = unresponsive.iter().collect();
+        ephemeral.retain(|name| listed.contains(name));
+        unresponsive.retain(|name| !ephemeral.contains(name));
+        ephemeral.extend(
             all.iter()
-                .filter(|it| !it.moves())
+                .filter(|it| !it.is_migrated())
                 .map(|it| it.name.clone()),
         );
-        (self.passing_consumers.borrow_mut()).insert(stream.to_owned(), (transient, has_lacked));
-        all.sort_cold_by(|one, other| one.name.cmp(&other.name));
-        all.dedup_by(|one, other| one.name == other.name);
-        Ok((all, silent))
+        (self.ephemeral_consumers.borrow_mut())
+            .insert(stream.to_owned(), (ephemeral, was_incomplete));
+        all.sort_cold_by(|a, other| a.name.cmp(&other.name));
+        all.dedup_by(|a, other| a.name == other.name);
+        Ok((all, unresponsive))
     }
 
     async fn consumers_one_by_one(
@@ -211,23 +228,27 @@ impl Side {
         let (names, _) = self
             .list::<String>(&format!("CONSUMER.NAMES.{stream}"))
             .await?;
-        let (mut silent, asked): (Vec<_>, Vec<_>) =
+        let (mut unresponsive, to_query): (Vec<_>, Vec<_>) =
             names.into_iter().partition(|it| skipped.contains(it));
-        let each = asked.iter().map(async |name| {
+        let futures = to_query.iter().map(async |name| {
             let info = self
-                .ask(&format!("CONSUMER.INFO.{stream}.{name}"), &Value::Null)
+                .request(&format!("CONSUMER.INFO.{stream}.{name}"), &Value::Null)
                 .await;
-            unless_absent(info, &CONSUMER_NOT_FOUND)
+            none_if_not_found(info, &CONSUMER_NOT_FOUND)
         });
         let mut all = Vec::new();
-        for (info, name) in run_concurrently(WIDTH, each).await.into_iter().zip(&asked) {
+        for (info, name) in run_concurrently(DEFAULT_CONCURRENCY, futures)
+            .await
+            .into_iter()
+            .zip(&to_query)
+        {
             match info {
                 Ok(info) => all.extend(info),
-                Err(failure) if failure.is_passing => silent.push(name.clone()),
+                Err(failure) if failure.is_transient => unresponsive.push(name.clone()),
                 Err(failure) => return Err(failure),
             }
         }
-        Ok((all, silent))
+        Ok((all, unresponsive))
     }
 
     /// Gets the message at `sequence` or, with `subject_filter`, the next message that matches that
@@ -236,28 +257,28 @@ impl Side {
         &self,
         stream: &str,
         sequence: u64,
-        next_of: Option<&str>,
+        subject_filter: Option<&str>,
     ) -> Result<Option<StoredMessage>> {
-        let body = match next_of {
+        let body = match subject_filter {
             Some(subject) => json!({ "seq": sequence, "next_by_subj": subject }),
             None => json!({ "seq": sequence }),
         };
-        self.message_by(stream, &body).await
+        self.get_message(stream, &body).await
     }
 
-    pub(crate) async fn message_by(
+    pub(crate) async fn get_message(
         &self,
         stream: &str,
         body: &Value,
     ) -> Result<Option<StoredMessage>> {
         #[derive(Deserialize)]
-        struct Answer {
+        struct GetResponse {
             message: StoredMessage,
         }
-        let answer = self
-            .ask_at_once(&format!("STREAM.MSG.GET.{stream}"), body)
+        let response = self
+            .request_unthrottled(&format!("STREAM.MSG.GET.{stream}"), body)
             .await;
-        Ok(unless_absent(answer, &NO_MESSAGE_FOUND)?.map(|it: Answer| it.message))
+        Ok(none_if_not_found(response, &NO_MESSAGE_FOUND)?.map(|it: GetResponse| it.message))
     }
 
     /// Returns the items of all pages, and the names of the streams or consumers that did not
@@ -268,7 +289,7 @@ impl Side {
         let mut total = None;
         loop {
             let offset = items.len() + missing.len();
-            let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
+            let page: Page<T> = self.request(request, &json!({ "offset": offset })).await?;
             // Removing an item from an earlier page shifts the offsets, which would skip an item.
             // The total has shrunk since the previous page.
             if total.replace(page.total) > Some(page.total) {
@@ -276,11 +297,11 @@ impl Side {
             }
             items.extend(page.items.into_iter().flatten());
             missing.extend(page.missing.into_iter().flatten());
-            let known = items.len() + missing.len();
-            if known >= page.total {
+            let received = items.len() + missing.len();
+            if received >= page.total {
                 return Ok((items, missing));
-            } else if known == offset {
-                return Err(Failure::transient("a list is not complete").at(self.name));
+            } else if received == offset {
+                return Err(Failure::transient("a list is not complete").context(self.name));
             }
         }
     }
@@ -290,47 +311,47 @@ fn has_leader(stream: &StreamInfo) -> bool {
     (stream.cluster.as_ref()).is_none_or(|it| !it.leader.is_empty())
 }
 
-pub(crate) fn read_answer<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
+pub(crate) fn parse_response<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
     #[derive(Deserialize)]
-    struct Refusal {
+    struct ErrorResponse {
         error: Option<ApiError>,
     }
     let unreadable = |error| Failure::permanent(format!("a response cannot be parsed: {error}"));
-    let refusal: Refusal = serde_json::from_slice(payload).map_err(unreadable)?;
-    match refusal.error {
-        Some(error) => Err(Failure::of_api(&error)),
+    let rejection: ErrorResponse = serde_json::from_slice(payload).map_err(unreadable)?;
+    match rejection.error {
+        Some(error) => Err(Failure::from_api(&error)),
         None => serde_json::from_slice(payload).map_err(unreadable),
     }
 }
 
-/// Tries each address once. `first` is the `INFO` of the side's first connection.
+/// Tries each address once. `first_info` is the `INFO` of the side's first connection.
 async fn dial(
     endpoint: &Endpoint,
     addresses: &RefCell<Vec<Address>>,
-    first: Option<&ServerInfo>,
+    first_info: Option<&ServerInfo>,
 ) -> Result<Rc<Connection>> {
     let all = addresses.borrow().clone();
     let mut failures = Vec::new();
     for address in all {
         let failure = match Connection::open(endpoint, &address).await {
-            Ok(own) if first.is_none_or(|it| is_same_side(it, &own.info)) => {
-                learn(&mut addresses.borrow_mut(), &address, &own.info);
-                return Ok(own);
+            Ok(connection) if first_info.is_none_or(|it| is_same_side(it, &connection.info)) => {
+                add_advertised_addresses(&mut addresses.borrow_mut(), &address, &connection.info);
+                return Ok(connection);
             }
-            Ok(other) => {
+            Ok(wrong_connection) => {
                 let failure = Failure::transient("this address now leads to other servers");
-                other.close(failure.clone());
+                wrong_connection.close(failure.clone());
                 failure
             }
             Err(failure) => failure,
         };
-        failures.push(failure.at(&address));
+        failures.push(failure.context(&address));
         addresses.borrow_mut().rotate_left(1);
     }
     // If one server rejects the login, the servers that are down might still accept it.
-    let is_passing = first.is_some() && failures.iter().any(|it| it.is_passing);
+    let is_transient = first_info.is_some() && failures.iter().any(|it| it.is_transient);
     let mut failure = failures.swap_remove(0);
-    failure.is_passing = is_passing;
+    failure.is_transient = is_transient;
     Err(failure)
 }
 
@@ -340,14 +361,14 @@ fn is_same_side(first: &ServerInfo, other: &ServerInfo) -> bool {
 
 /// Adds the addresses that `server` advertises. As in other clients, the certificate of an
 /// advertised IP address must match the name that was dialled.
-fn learn(addresses: &mut Vec<Address>, dialled: &Address, server: &ServerInfo) {
+fn add_advertised_addresses(addresses: &mut Vec<Address>, dialled: &Address, server: &ServerInfo) {
     for mut new in server
         .connect_urls
         .iter()
-        .filter_map(|it| Address::read(it))
+        .filter_map(|it| Address::parse(it))
     {
         if new.host.parse::<std::net::IpAddr>().is_ok() {
-            new.name.clone_from(&dialled.name);
+            new.tls_name.clone_from(&dialled.tls_name);
         }
         if !addresses.contains(&new) {
             addresses.push(new);

@@ -10,17 +10,17 @@ use crate::client::ConsumerInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_configuration::config::duration::parse_duration;
-use trunkline_jetstream::consumer::read_ack;
+use trunkline_jetstream::consumer::parse_ack;
 
 /// The observed acks of all migrated streams.
 #[derive(Debug, Default)]
 pub(crate) struct Acks {
     streams: BTreeMap<String, StreamAcks>,
     /// Number of map entries at the last count, plus those added since.
-    entries: usize,
+    entry_count: usize,
     /// Set once consumers are paused. Retains the acks that must be forwarded verbatim to the new
     /// side.
-    pub(crate) keeps_answers: bool,
+    pub(crate) retains_payloads: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub(super) struct Delay {
 /// Limits the tracked entries to about 40 MiB. Further acks are dropped.
 const ENTRIES_MAX: usize = 1 << 20;
 /// Retained ack payloads, such as a termination reason, are truncated to this length.
-const ANSWER_BYTES_MAX: usize = 512;
+const PAYLOAD_BYTES_MAX: usize = 512;
 
 impl Acks {
     /// Starts recording the acks of `stream`.
@@ -66,63 +66,69 @@ impl Acks {
 
     /// Drops the acks of a stream whose sequences may now refer to different messages.
     pub(crate) fn forget(&mut self, stream: &str) {
-        let before = self
+        let previous = self
             .streams
             .insert(stream.to_owned(), StreamAcks::default());
-        self.entries = (self.entries).saturating_sub(before.map_or(0, |it| it.entries()));
+        self.entry_count = (self.entry_count).saturating_sub(previous.map_or(0, |it| it.entries()));
     }
 
-    pub(crate) fn of(&self, stream: &str) -> Option<&StreamAcks> {
+    pub(crate) fn get(&self, stream: &str) -> Option<&StreamAcks> {
         self.streams.get(stream)
     }
 
     /// Records a message published to `$JS.ACK.>`. `now` returns the wall-clock time. The result
     /// exists only to allow `?`, and has no meaning.
-    pub(crate) fn note(
+    pub(crate) fn record(
         &mut self,
         subject: &[u8],
         payload: &[u8],
         now: impl Fn() -> u64,
     ) -> Option<()> {
-        let (address, numbers) = read_ack(subject).filter(|_| self.entries < ENTRIES_MAX)?;
+        let (address, numbers) = parse_ack(subject).filter(|_| self.entry_count < ENTRIES_MAX)?;
         let stream = self.streams.get_mut(str::from_utf8(address.stream).ok()?)?;
         let name = str::from_utf8(address.consumer).ok()?;
         let sequence = numbers.stream_sequence;
         if !stream.0.contains_key(name) {
-            let own = stream.0.entry(name.to_owned()).or_default();
-            own.since = now();
-            own.seen_at = own.since;
+            let consumer_acks = stream.0.entry(name.to_owned()).or_default();
+            consumer_acks.since = now();
+            consumer_acks.seen_at = consumer_acks.since;
             // A consumer's fixed overhead counts as 8 entries.
-            self.entries += 8;
+            self.entry_count += 8;
         }
-        let own = stream.0.get_mut(name)?;
-        let is_done = |word: &&[u8]| payload.starts_with(word);
-        if self.keeps_answers && !own.is_done(sequence) {
-            if [&b"+TERM"[..], b"-NAK", b"+WPI"].iter().any(is_done) {
-                let answer = payload[..payload.len().min(ANSWER_BYTES_MAX)].to_vec();
-                self.entries += usize::from(own.answers.insert(sequence, answer).is_none());
+        let consumer_acks = stream.0.get_mut(name)?;
+        let starts_with = |word: &&[u8]| payload.starts_with(word);
+        if self.retains_payloads && !consumer_acks.is_done(sequence) {
+            if [&b"+TERM"[..], b"-NAK", b"+WPI"].iter().any(starts_with) {
+                let ack_payload = payload[..payload.len().min(PAYLOAD_BYTES_MAX)].to_vec();
+                self.entry_count += usize::from(
+                    consumer_acks
+                        .answers
+                        .insert(sequence, ack_payload)
+                        .is_none(),
+                );
             } else {
-                own.answers.remove(&sequence);
+                consumer_acks.answers.remove(&sequence);
             }
         }
         if payload.is_empty()
             || [&b"+ACK"[..], b"+OK", b"+NXT", b"+TERM"]
                 .iter()
-                .any(is_done)
+                .any(starts_with)
         {
-            own.finished += u64::from(!own.is_done(sequence));
-            let word = own.done.entry(sequence / 64).or_default();
-            self.entries += usize::from(*word == 0);
+            consumer_acks.finished += u64::from(!consumer_acks.is_done(sequence));
+            let word = consumer_acks.done.entry(sequence / 64).or_default();
+            self.entry_count += usize::from(*word == 0);
             *word |= 1 << (sequence % 64);
-            own.delays.remove(&sequence);
+            consumer_acks.delays.remove(&sequence);
         } else {
             // Any ack after a delayed nak shows that the message was redelivered, so that delay is
             // over.
-            own.delays.remove(&sequence);
-            let until = now().saturating_add(delay_of(payload.strip_prefix(b"-NAK")?)?);
+            consumer_acks.delays.remove(&sequence);
+            let until = now().saturating_add(parse_delay(payload.strip_prefix(b"-NAK")?)?);
             let deliveries = numbers.deliveries;
-            self.entries += usize::from(
-                own.delays
+            self.entry_count += usize::from(
+                consumer_acks
+                    .delays
                     .insert(sequence, Delay { until, deliveries })
                     .is_none(),
             );
@@ -131,13 +137,13 @@ impl Acks {
     }
 
     /// Takes the acks retained for a consumer since the last call.
-    pub(crate) fn take_answers(&mut self, stream: &str, consumer: &str) -> BTreeMap<u64, Vec<u8>> {
-        let own = self.streams.get_mut(stream);
-        let own = own.and_then(|it| it.0.get_mut(consumer));
-        let answers = own.map(|it| std::mem::take(&mut it.answers));
-        let answers = answers.unwrap_or_default();
-        self.entries = self.entries.saturating_sub(answers.len());
-        answers
+    pub(crate) fn take_payloads(&mut self, stream: &str, consumer: &str) -> BTreeMap<u64, Vec<u8>> {
+        let consumer_acks = self.streams.get_mut(stream);
+        let consumer_acks = consumer_acks.and_then(|it| it.0.get_mut(consumer));
+        let payloads = consumer_acks.map(|it| std::mem::take(&mut it.answers));
+        let payloads = payloads.unwrap_or_default();
+        self.entry_count = self.entry_count.saturating_sub(payloads.len());
+        payloads
     }
 
     /// Drops the acks below the ack floors, and those of consumers that were deleted or reset.
@@ -145,48 +151,51 @@ impl Acks {
         let Some(stream) = self.streams.get_mut(stream) else {
             return;
         };
-        self.entries = self.entries.saturating_sub(stream.entries());
-        stream.0.retain(|name, own| {
-            let Ok(place) = consumers.binary_search_by(|it| it.name.cmp(name)) else {
+        self.entry_count = self.entry_count.saturating_sub(stream.entries());
+        stream.0.retain(|name, consumer_acks| {
+            let Ok(index) = consumers.binary_search_by(|it| it.name.cmp(name)) else {
                 return false;
             };
-            let consumer = &consumers[place];
-            let before = own.deliveries;
+            let consumer = &consumers[index];
+            let previous_deliveries = consumer_acks.deliveries;
             let floor = consumer.ack_floor.stream_seq;
-            own.done = own.done.split_off(&(floor / 64));
-            own.delays = own.delays.split_off(&floor);
-            own.deliveries = consumer.delivered.consumer_seq;
+            consumer_acks.done = consumer_acks.done.split_off(&(floor / 64));
+            consumer_acks.delays = consumer_acks.delays.split_off(&floor);
+            consumer_acks.deliveries = consumer.delivered.consumer_seq;
             // Compare ages rather than timestamps, because the two clocks may differ.
             let age = consumer.ts.nanos().saturating_sub(consumer.created.nanos());
-            let age = u64::try_from(age).unwrap_or(0).saturating_add(ANSWER_NANOS);
-            let unobserved = now.saturating_sub(std::mem::replace(&mut own.seen_at, now));
-            let is_same = own.deliveries == before
-                || own.deliveries > before && unobserved <= UNOBSERVED_NANOS_MAX;
-            is_same && now.saturating_sub(own.since) <= age
+            let age = u64::try_from(age)
+                .unwrap_or(0)
+                .saturating_add(RESPONSE_LATENCY_NANOS);
+            let unobserved = now.saturating_sub(std::mem::replace(&mut consumer_acks.seen_at, now));
+            let is_same_consumer = consumer_acks.deliveries == previous_deliveries
+                || consumer_acks.deliveries > previous_deliveries
+                    && unobserved <= UNOBSERVED_NANOS_MAX;
+            is_same_consumer && now.saturating_sub(consumer_acks.since) <= age
         });
-        self.entries += stream.entries();
+        self.entry_count += stream.entries();
     }
 
     /// Merges the acks that another run has seen. If the runs saw different consumers of the same
     /// name, the next [`Acks::prune`] drops the acks of both.
     pub(crate) fn merge(&mut self, stream: &str, other: StreamAcks) {
-        let all = self.streams.entry(stream.to_owned()).or_default();
-        self.entries = self.entries.saturating_sub(all.entries());
+        let stream_acks = self.streams.entry(stream.to_owned()).or_default();
+        self.entry_count = self.entry_count.saturating_sub(stream_acks.entries());
         for (name, mut older) in other.0 {
-            let Some(own) = all.0.get_mut(&name) else {
-                all.0.insert(name, older);
+            let Some(consumer_acks) = stream_acks.0.get_mut(&name) else {
+                stream_acks.0.insert(name, older);
                 continue;
             };
-            for (place, word) in older.done {
-                *own.done.entry(place).or_default() |= word;
+            for (index, word) in older.done {
+                *consumer_acks.done.entry(index).or_default() |= word;
             }
-            older.delays.append(&mut own.delays);
-            own.delays = older.delays;
-            own.since = own.since.min(older.since);
-            own.seen_at = own.seen_at.min(older.seen_at);
-            own.deliveries = own.deliveries.max(older.deliveries);
+            older.delays.append(&mut consumer_acks.delays);
+            consumer_acks.delays = older.delays;
+            consumer_acks.since = consumer_acks.since.min(older.since);
+            consumer_acks.seen_at = consumer_acks.seen_at.min(older.seen_at);
+            consumer_acks.deliveries = consumer_acks.deliveries.max(older.deliveries);
         }
-        self.entries += all.entries();
+        self.entry_count += stream_acks.entries();
     }
 }
 
@@ -194,7 +203,7 @@ impl Acks {
 /// reset is undetectable once the consumer's delivery count has caught up again.
 const UNOBSERVED_NANOS_MAX: u64 = 600 * 1_000_000_000;
 /// Upper bound on the time between a server's response and its use here.
-const ANSWER_NANOS: u64 = 100_000_000;
+const RESPONSE_LATENCY_NANOS: u64 = 100_000_000;
 
 impl StreamAcks {
     pub(crate) fn is_empty(&self) -> bool {
@@ -202,23 +211,23 @@ impl StreamAcks {
     }
 
     /// Number of messages that this run has seen acked or terminated, summed over all consumers.
-    pub(crate) fn finished(&self) -> u64 {
+    pub(crate) fn finished_count(&self) -> u64 {
         self.0.values().map(|it| it.finished).sum()
     }
 
-    pub(crate) fn of(&self, consumer: &str) -> Option<&ConsumerAcks> {
+    pub(crate) fn get(&self, consumer: &str) -> Option<&ConsumerAcks> {
         self.0.get(consumer)
     }
 
     /// Returns a copy whose JSON fits in `bytes_max`, dropping the largest consumers first.
-    pub(crate) fn within(&self, bytes_max: usize) -> StreamAcks {
-        let mut own = self.clone();
-        while serde_json::to_vec(&own).is_ok_and(|json| json.len() > bytes_max)
-            && let Some((name, _)) = own.0.iter().max_by_key(|(_, it)| it.entries())
+    pub(crate) fn truncated_to(&self, bytes_max: usize) -> StreamAcks {
+        let mut trimmed = self.clone();
+        while serde_json::to_vec(&trimmed).is_ok_and(|json| json.len() > bytes_max)
+            && let Some((name, _)) = trimmed.0.iter().max_by_key(|(_, it)| it.entries())
         {
-            own.0.remove(&name.clone());
+            trimmed.0.remove(&name.clone());
         }
-        own
+        trimmed
     }
 
     fn entries(&self) -> usize {
@@ -241,7 +250,7 @@ impl ConsumerAcks {
 }
 
 /// Parses the delay that follows `-NAK`, in nanoseconds.
-fn delay_of(options: &[u8]) -> Option<u64> {
+fn parse_delay(options: &[u8]) -> Option<u64> {
     let text = str::from_utf8(options).ok()?.trim();
     match serde_json::from_str::<serde_json::Value>(text) {
         Ok(options) => options["delay"].as_u64(),
@@ -257,37 +266,37 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     fn seen(acks: &[(u64, &str)]) -> Acks {
-        let mut own = Acks::default();
-        own.track("S");
+        let mut consumer_acks = Acks::default();
+        consumer_acks.track("S");
         for (sequence, payload) in acks {
             let subject = format!("$JS.ACK.S.c.2.{sequence}.1.1.0");
-            own.note(subject.as_bytes(), payload.as_bytes(), || 100 * SECOND);
+            consumer_acks.record(subject.as_bytes(), payload.as_bytes(), || 100 * SECOND);
         }
-        own
+        consumer_acks
     }
 
     fn done(acks: &Acks) -> Vec<u64> {
-        let own = acks.of("S").unwrap().of("c");
+        let consumer_acks = acks.get("S").unwrap().get("c");
         (0..300)
-            .filter(|it| own.is_some_and(|own| own.is_done(*it)))
+            .filter(|it| consumer_acks.is_some_and(|consumer_acks| consumer_acks.is_done(*it)))
             .collect()
     }
 
     fn consumer(age: u64, deliveries: u64, floor: u64) -> [ConsumerInfo; 1] {
-        let mut own = ConsumerInfo {
+        let mut consumer_acks = ConsumerInfo {
             created: Time::since_epoch(0),
             ts: Time::since_epoch(age * SECOND),
             name: "c".to_owned(),
             ..ConsumerInfo::default()
         };
-        own.delivered.consumer_seq = deliveries;
-        own.ack_floor.stream_seq = floor;
-        [own]
+        consumer_acks.delivered.consumer_seq = deliveries;
+        consumer_acks.ack_floor.stream_seq = floor;
+        [consumer_acks]
     }
 
     #[test]
     fn only_acks_and_terminations_finish_a_message() {
-        let all = [
+        let stream_acks = [
             (1, ""),
             (2, "+ACK"),
             (3, "+TERM why"),
@@ -295,10 +304,10 @@ mod tests {
             (5, "-NAK"),
             (6, "-NAK 2s"),
         ];
-        let acks = seen(&[&all[..], &[(7, r#"-NAK {"delay":5}"#)]].concat());
+        let acks = seen(&[&stream_acks[..], &[(7, r#"-NAK {"delay":5}"#)]].concat());
         assert_eq!(done(&acks), [1, 2, 3]);
-        let own = acks.of("S").unwrap().of("c").unwrap();
-        let ends = [5, 6, 7].map(|it| own.delay(it).map(|delay| delay.until));
+        let consumer_acks = acks.get("S").unwrap().get("c").unwrap();
+        let ends = [5, 6, 7].map(|it| consumer_acks.delay(it).map(|delay| delay.until));
         assert_eq!(ends, [None, Some(102 * SECOND), Some(100 * SECOND + 5)]);
     }
 
@@ -308,7 +317,7 @@ mod tests {
         acks.prune("S", &consumer(20, 9, 130), 110 * SECOND);
         assert_eq!(done(&acks), [200]);
         acks.prune("S", &consumer(20, 8, 0), 110 * SECOND);
-        assert_eq!((done(&acks), acks.entries), (vec![], 0), "it was reset");
+        assert_eq!((done(&acks), acks.entry_count), (vec![], 0), "it was reset");
         let mut acks = seen(&[(200, "")]);
         acks.prune("S", &consumer(5, 9, 0), 110 * SECOND);
         assert_eq!(done(&acks), [0; 0], "it is younger than the ack");
@@ -326,10 +335,13 @@ mod tests {
 
     #[test]
     fn the_acks_of_two_runs_add_up() {
-        let earlier = seen(&[(1, ""), (70, "")]).of("S").unwrap().within(1000);
+        let earlier = seen(&[(1, ""), (70, "")])
+            .get("S")
+            .unwrap()
+            .truncated_to(1000);
         let mut acks = seen(&[(2, "")]);
         acks.merge("S", earlier);
         assert_eq!(done(&acks), [1, 2, 70]);
-        assert!(acks.of("S").unwrap().within(10).is_empty());
+        assert!(acks.get("S").unwrap().truncated_to(10).is_empty());
     }
 }

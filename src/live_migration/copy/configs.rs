@@ -36,8 +36,8 @@ pub(crate) struct Fence {
 
 /// The data that a new fence records besides its epoch.
 #[derive(Clone, Copy)]
-pub(crate) enum FenceNote {
-    Turn(usize),
+pub(crate) enum FenceData {
+    UnfenceOrder(usize),
     /// The stream has moved. Contains the last migrated sequence.
     Moved(u64),
 }
@@ -47,14 +47,14 @@ pub(crate) fn fence_subject(stream: &str) -> String {
 }
 
 pub(crate) fn fence_of(original: &StreamInfo) -> Option<Fence> {
-    let config = &original.config.known;
+    let config = &original.config.parsed;
     let is_fenced = config.subjects == [fence_subject(&config.name)];
     serde_json::from_str(config.metadata.get(FENCE_KEY).filter(|_| is_fenced)?).ok()
 }
 
 /// Whether clients can publish to the stream.
-pub(crate) fn takes_publishes(original: &StreamInfo) -> bool {
-    let config = &original.config.known;
+pub(crate) fn accepts_publishes(original: &StreamInfo) -> bool {
+    let config = &original.config.parsed;
     !config.subjects.is_empty() && !config.sealed && fence_of(original).is_none()
 }
 
@@ -64,31 +64,34 @@ pub(crate) fn created(original: &StreamInfo) -> Time {
 }
 
 /// The stream's real subjects, ignoring any fence.
-pub(crate) fn own_subjects(original: &StreamInfo) -> Vec<String> {
-    fence_of(original).map_or_else(|| original.config.known.subjects.clone(), |it| it.subjects)
+pub(crate) fn real_subjects(original: &StreamInfo) -> Vec<String> {
+    fence_of(original).map_or_else(
+        || original.config.parsed.subjects.clone(),
+        |fence| fence.subjects,
+    )
 }
 
 /// The stream's position in the unfencing order. By default, a stream that republishes comes last.
-pub(crate) fn turn_of(original: &StreamInfo) -> usize {
-    match fence_of(original).and_then(|it| it.turn) {
-        Some(turn) => turn,
-        None if original.config.known.republish.is_some() => usize::MAX,
+pub(crate) fn unfence_order(original: &StreamInfo) -> usize {
+    match fence_of(original).and_then(|fence| fence.turn) {
+        Some(order) => order,
+        None if original.config.parsed.republish.is_some() => usize::MAX,
         None => 0,
     }
 }
 
 /// Returns the configuration update that fences a stream.
-pub(crate) fn fenced(original: &StreamInfo, epoch: u64, note: FenceNote) -> Value {
-    let (turn, last_seq) = match note {
-        FenceNote::Turn(turn) => (Some(turn), None),
-        FenceNote::Moved(last) => (fence_of(original).and_then(|it| it.turn), Some(last)),
+pub(crate) fn fenced_config(original: &StreamInfo, epoch: u64, data: FenceData) -> Value {
+    let (order, last_seq) = match data {
+        FenceData::UnfenceOrder(order) => (Some(order), None),
+        FenceData::Moved(last) => (fence_of(original).and_then(|fence| fence.turn), Some(last)),
     };
     let fence = Fence {
-        subjects: own_subjects(original),
+        subjects: real_subjects(original),
         created: created(original),
         last_seq,
         epoch,
-        turn,
+        turn: order,
     };
     let mut config = original.config.raw.clone();
     config["subjects"] = json!([fence_subject(original.name())]);
@@ -97,34 +100,34 @@ pub(crate) fn fenced(original: &StreamInfo, epoch: u64, note: FenceNote) -> Valu
 }
 
 /// Returns the configuration update that restores a stream's subjects.
-pub(crate) fn unfenced(original: &StreamInfo) -> Value {
+pub(crate) fn unfenced_config(original: &StreamInfo) -> Value {
     let mut config = original.config.raw.clone();
-    config["subjects"] = own_subjects(original).into();
+    config["subjects"] = real_subjects(original).into();
     (config["metadata"].as_object_mut()).map(|metadata| metadata.remove(FENCE_KEY));
     config
 }
 
 /// Strips the metadata that servers and the fence have added.
-pub(super) fn as_asked_for(mut config: StreamConfig) -> StreamConfig {
+pub(super) fn strip_server_metadata(mut config: StreamConfig) -> StreamConfig {
     (config.metadata).retain(|key, _| !key.starts_with("_nats.") && key != FENCE_KEY);
     config
 }
 
 /// The configuration of a copy while it is being filled.
-pub(crate) fn of_copy(original: &StreamInfo, sides: &Sides) -> StreamConfig {
-    let mut config = as_asked_for(original.config.known.clone());
-    config.subjects = own_subjects(original);
+pub(crate) fn copy_config(original: &StreamInfo, sides: &Sides) -> StreamConfig {
+    let mut config = strip_server_metadata(original.config.parsed.clone());
+    config.subjects = real_subjects(original);
     (config.metadata).insert(FILLING_KEY.to_owned(), created(original).to_string());
     // A stream cannot be created with these settings.
     config.sealed = false;
     config.mirror_direct &= config.mirror.is_some();
-    let is_single = sides.new.server.cluster.is_empty();
-    if is_single {
+    let is_standalone = sides.new.server.cluster.is_empty();
+    if is_standalone {
         config.num_replicas = 1;
     }
     config
         .placement
-        .take_if(|_| is_single || sides.drops_placement);
+        .take_if(|_| is_standalone || sides.drops_placement);
     config
 }
 
@@ -142,26 +145,29 @@ mod tests {
             json!({"name": "S", "subjects": ["a", "b.>"], "later": 1, "metadata": {"k": "v"}});
         let open = stream(&config, "2026-01-01T00:00:00.5Z");
         let closed = stream(
-            &fenced(&open, 1, FenceNote::Turn(3)),
+            &fenced_config(&open, 1, FenceData::UnfenceOrder(3)),
             "2026-06-06T00:00:00Z",
         );
         let twice = stream(
-            &fenced(&closed, 2, FenceNote::Moved(7)),
+            &fenced_config(&closed, 2, FenceData::Moved(7)),
             "2026-06-06T00:00:00Z",
         );
-        assert!(takes_publishes(&open) && !takes_publishes(&twice));
+        assert!(accepts_publishes(&open) && !accepts_publishes(&twice));
         assert_eq!(fence_of(&twice).unwrap().last_seq, Some(7));
-        assert_eq!((turn_of(&open), turn_of(&twice)), (0, 3));
-        assert_eq!((created(&twice), unfenced(&twice)), (open.created, config));
+        assert_eq!((unfence_order(&open), unfence_order(&twice)), (0, 3));
+        assert_eq!(
+            (created(&twice), unfenced_config(&twice)),
+            (open.created, config)
+        );
     }
 
     #[test]
     fn other_subjects_end_a_fence() {
         let open = stream(&json!({"name": "S", "subjects": ["a"]}), "");
-        let mut edited = fenced(&open, 1, FenceNote::Turn(0));
+        let mut edited = fenced_config(&open, 1, FenceData::UnfenceOrder(0));
         edited["subjects"] = json!(["c"]);
         let edited = stream(&edited, "");
-        assert!(takes_publishes(&edited));
-        assert_eq!(own_subjects(&edited), ["c"]);
+        assert!(accepts_publishes(&edited));
+        assert_eq!(real_subjects(&edited), ["c"]);
     }
 }

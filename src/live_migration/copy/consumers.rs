@@ -42,30 +42,30 @@ pub(crate) struct MovedConsumer {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Differences {
     /// Upper bound on the acked messages that will be redelivered.
-    pub(crate) repeats: u64,
+    pub(crate) redeliveries: u64,
     /// Pending messages that were removed, or that no longer match after a filter update.
     pub(crate) unmatched: u64,
     /// Messages that `last_per_subject` would have skipped.
     pub(crate) superseded: u64,
     /// Messages that the original counts as undelivered, but the copy does not.
-    pub(crate) fewer: u64,
+    pub(crate) missing_pending: u64,
 }
 
 /// The offset of the new side's wall clock, which governs ack deadlines. The local clock may be
 /// wrong.
 #[derive(Clone, Copy, Default)]
-struct NewClock {
+struct ClockOffset {
     nanos_ahead: i64,
 }
 
-const SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// Bounds on the limit for a consumer's migrated pending messages. Within them, the limit is the
 /// original's pending count. Beyond the limit, the consumer is rewound to the first message that
 /// does not fit.
 const PENDING_MAX: std::ops::RangeInclusive<u64> = 10_000..=200_000;
 
 /// Whether the consumer feeds a mirror or a source.
-pub(crate) fn is_feed(config: &ConsumerConfig) -> bool {
+pub(crate) fn feeds_mirror_or_source(config: &ConsumerConfig) -> bool {
     config.sourcing || config.ack_policy == AckPolicy::FlowControl
 }
 
@@ -78,34 +78,35 @@ impl StreamCopy {
         consumers: &[ConsumerInfo],
         acks: &StreamAcks,
     ) -> Result<Vec<MovedConsumer>> {
-        let mut clock = NewClock::default();
+        let mut clock = ClockOffset::default();
         if consumers.iter().any(|it| it.num_ack_pending > 0) {
-            clock = NewClock::of(&sides.new.stream_with(self.name(), &Value::Null).await?);
+            clock =
+                ClockOffset::from_info(&sides.new.stream_with(self.name(), &Value::Null).await?);
         }
         let mut session = self.take_session(sides).await?;
-        let mut all = Vec::new();
+        let mut results = Vec::new();
         let names = consumers.iter().map(|it| it.name.clone()).collect();
-        session.write(&FillRecord::Order(Box::new(FillOrder::KeepConsumers(
+        session.write(&FillRecord::Control(Box::new(FillOrder::KeepConsumers(
             names,
         ))));
         for consumer in consumers {
-            let acks = acks.of(&consumer.name);
+            let acks = acks.get(&consumer.name);
             let start =
                 start::first_sequence(sides, &self.original, &mut session, consumer).await?;
             let (progress, mut differences) =
-                progress_of(&mut session, consumer, start, acks, clock).await?;
+                reconstruct_progress(&mut session, consumer, start, acks, clock).await?;
             differences.superseded = count_superseded(&mut session, consumer).await?;
             let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
-            let mut config = Box::new(consumer.config.known.clone());
+            let mut config = Box::new(consumer.config.parsed.clone());
             config.name.clone_from(&consumer.name);
             // Pausing the original for the migration raised its required API level.
             config.record_required_level();
-            session.write(&FillRecord::Order(Box::new(FillOrder::Consumer {
-                progress: BackupProgress::of_portable(&progress, &config),
+            session.write(&FillRecord::Control(Box::new(FillOrder::Consumer {
+                progress: BackupProgress::from_portable(&progress, &config),
                 config,
                 created: consumer.created,
             })));
-            all.push(MovedConsumer {
+            results.push(MovedConsumer {
                 name: consumer.name.clone(),
                 created: consumer.created,
                 ack_pending: progress.pending.len() as u64,
@@ -113,14 +114,14 @@ impl StreamCopy {
                     .filter(|it| is_unseen(&it.0))
                     .map(|(sequence, it)| (sequence, it.deliveries))
                     .collect(),
-                acks_each_message: consumer.config.known.ack_policy == AckPolicy::Explicit,
+                acks_each_message: consumer.config.parsed.ack_policy == AckPolicy::Explicit,
                 delivered: consumer.delivered.stream_seq,
                 differences,
             });
         }
         self.commit(session).await?;
-        self.check_consumers(sides, consumers, &mut all).await?;
-        Ok(all)
+        self.check_consumers(sides, consumers, &mut results).await?;
+        Ok(results)
     }
 
     /// Reads the copy's consumers back, and compares their remaining messages with the originals'.
@@ -142,21 +143,23 @@ impl StreamCopy {
             return Err(Failure::transient("the copy lacks a consumer"));
         }
         for ((old, new), moved) in consumers.iter().zip(&copies).zip(moved) {
-            let has_begun = old.delivered.consumer_seq > 0;
-            if has_begun && new.delivered.stream_seq > old.delivered.stream_seq
+            let has_started = old.delivered.consumer_seq > 0;
+            if has_started && new.delivered.stream_seq > old.delivered.stream_seq
                 || new.num_ack_pending < moved.ack_pending
             {
                 let text = format!("the copy of the consumer {} would skip messages", old.name);
                 return Err(Failure::transient(text));
             }
-            if !self.original.config.known.has_origins() && !is_feed(&old.config.known) {
+            if !self.original.config.parsed.has_origins()
+                && !feeds_mirror_or_source(&old.config.parsed)
+            {
                 let differences = &mut moved.differences;
-                differences.fewer = old.num_pending.saturating_sub(new.num_pending);
+                differences.missing_pending = old.num_pending.saturating_sub(new.num_pending);
                 // A cluster may report zero for a consumer that is being created or deleted.
-                let policy = old.config.known.deliver_policy;
-                if !has_begun && matches!(policy, DeliverPolicy::Last | DeliverPolicy::New) {
+                let policy = old.config.parsed.deliver_policy;
+                if !has_started && matches!(policy, DeliverPolicy::Last | DeliverPolicy::New) {
                     let expected = old.num_pending + differences.superseded;
-                    differences.repeats += new.num_pending.saturating_sub(expected);
+                    differences.redeliveries += new.num_pending.saturating_sub(expected);
                 }
             }
         }
@@ -173,53 +176,58 @@ impl StreamCopy {
         acks: &StreamAcks,
     ) -> Result<Vec<u64>> {
         let mut session = self.take_session(sides).await?;
-        let mut all = Vec::new();
+        let mut results = Vec::new();
         for consumer in consumers {
             let start =
                 start::first_sequence(sides, &self.original, &mut session, consumer).await?;
             let first = start.max(consumer.ack_floor.stream_seq + 1);
             let search = Search {
                 range: (first, consumer.delivered.stream_seq),
-                filters: consumer.config.known.filters().map(str::to_owned).collect(),
-                max: 0,
+                filters: consumer
+                    .config
+                    .parsed
+                    .filters()
+                    .map(str::to_owned)
+                    .collect(),
+                listed_max: 0,
             };
-            let (_, without_ack) = search.run(&mut session, acks.of(&consumer.name)).await?;
-            all.push(without_ack.saturating_sub(consumer.num_ack_pending));
+            let (_, without_ack) = search.run(&mut session, acks.get(&consumer.name)).await?;
+            results.push(without_ack.saturating_sub(consumer.num_ack_pending));
         }
-        self.commit(session).await.map(|()| all)
+        self.commit(session).await.map(|()| results)
     }
 }
 
 /// Upper bound on the finished messages redelivered to a consumer if no run sees their acks.
 pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInfo) -> u64 {
-    let config = &consumer.config.known;
+    let config = &consumer.config.parsed;
     let pending = consumer.num_ack_pending;
     let delivered = consumer.delivered;
     let floor = consumer.ack_floor;
-    let between = (delivered.stream_seq.saturating_sub(floor.stream_seq))
+    let in_window = (delivered.stream_seq.saturating_sub(floor.stream_seq))
         .min(delivered.consumer_seq.saturating_sub(floor.consumer_seq))
         .min(original.state.messages);
     let is_exact = pending == 0
         || config.ack_policy != AckPolicy::Explicit
         // A message that has exhausted its deliveries stays in a work queue.
-        || original.config.known.retention == Retention::WorkQueue && config.max_deliver <= 0;
+        || original.config.parsed.retention == Retention::WorkQueue && config.max_deliver <= 0;
     if is_exact {
         0
     } else {
-        between.saturating_sub(pending)
+        in_window.saturating_sub(pending)
     }
 }
 
-impl NewClock {
+impl ClockOffset {
     /// `copy` must be a fresh response from the new side.
-    fn of(copy: &StreamInfo) -> NewClock {
-        NewClock {
+    fn from_info(copy: &StreamInfo) -> ClockOffset {
+        ClockOffset {
             nanos_ahead: copy.ts.nanos().saturating_sub_unsigned(wall_nanos()),
         }
     }
 
     /// Converts local wall-clock time to the new side's.
-    fn at(self, nanos: u64) -> u64 {
+    fn to_remote(self, nanos: u64) -> u64 {
         nanos.saturating_add_signed(self.nanos_ahead)
     }
 }
@@ -227,35 +235,35 @@ impl NewClock {
 /// Counts the messages that a `last_per_subject` consumer has yet to skip. The API does not say
 /// which ones they are.
 async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Result<u64> {
-    let config = &consumer.config.known;
+    let config = &consumer.config.parsed;
     if config.deliver_policy != DeliverPolicy::LastPerSubject {
         return Ok(0);
     }
     let search = Search {
         range: (consumer.delivered.stream_seq + 1, session.state.last_seq),
         filters: config.filters().map(str::to_owned).collect(),
-        max: 0,
+        listed_max: 0,
     };
     Ok((search.run(session, None).await?.1).saturating_sub(consumer.num_pending))
 }
 
 /// Reconstructs a consumer's state. `start` is the first sequence that it can have delivered, or 1.
-async fn progress_of(
+async fn reconstruct_progress(
     session: &mut Session,
     consumer: &ConsumerInfo,
     start: u64,
     acks: Option<&ConsumerAcks>,
-    clock: NewClock,
+    clock: ClockOffset,
 ) -> Result<(PortableProgress, Differences)> {
-    let config = &consumer.config.known;
-    let known = consumer.num_ack_pending;
+    let config = &consumer.config.parsed;
+    let ack_pending = consumer.num_ack_pending;
     let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| SequencePair {
         consumer_sequence: it.consumer_seq,
         stream_sequence: it.stream_seq,
     });
-    let at = |both| PortableProgress {
-        delivered: both,
-        floor: both,
+    let progress_at = |position| PortableProgress {
+        delivered: position,
+        floor: position,
         ..PortableProgress::default()
     };
     if delivered == SequencePair::default() {
@@ -263,34 +271,34 @@ async fn progress_of(
             consumer_sequence: 0,
             stream_sequence: start - 1,
         };
-        return Ok((at(before_start), Differences::default()));
-    } else if known == 0 || config.ack_policy == AckPolicy::None {
-        return Ok((at(delivered), Differences::default()));
-    } else if is_feed(config) {
+        return Ok((progress_at(before_start), Differences::default()));
+    } else if ack_pending == 0 || config.ack_policy == AckPolicy::None {
+        return Ok((progress_at(delivered), Differences::default()));
+    } else if feeds_mirror_or_source(config) {
         // A mirror or source skips the messages that it already has.
-        return Ok((at(floor), Differences::default()));
+        return Ok((progress_at(floor), Differences::default()));
     }
     let acks = acks.filter(|_| config.ack_policy == AckPolicy::Explicit);
     let mut search = Search {
         range: (floor.stream_sequence + 1, delivered.stream_sequence),
         filters: config.filters().map(str::to_owned).collect(),
-        max: known.clamp(*PENDING_MAX.start(), *PENDING_MAX.end()),
+        listed_max: ack_pending.clamp(*PENDING_MAX.start(), *PENDING_MAX.end()),
     };
     if start > search.range.0 {
         let from_floor = search.range.0;
         search.range.0 = start;
-        if search.run(session, None).await?.1 < known {
+        if search.run(session, None).await?.1 < ack_pending {
             // The old servers' clocks differ, so the consumer started earlier than estimated.
             search.range.0 = from_floor;
         }
     }
     let (mut pending, mut count) = search.run(session, acks).await?;
-    let mut repeats = count.saturating_sub(known);
-    if count < known && acks.is_some() {
+    let mut redeliveries = count.saturating_sub(ack_pending);
+    if count < ack_pending && acks.is_some() {
         // The original did not accept some of these acks, so none of them is trusted.
-        let trusted = count;
+        let count_with_acks = count;
         (pending, count) = search.run(session, None).await?;
-        repeats = count - trusted;
+        redeliveries = count - count_with_acks;
     }
     let mut progress = PortableProgress {
         delivered,
@@ -301,7 +309,8 @@ async fn progress_of(
     // one.
     if let Some(last) = pending.last().filter(|_| count > pending.len() as u64) {
         progress.delivered.stream_sequence = *last;
-        repeats += (delivered.stream_sequence - last).saturating_sub(count - pending.len() as u64);
+        redeliveries +=
+            (delivered.stream_sequence - last).saturating_sub(count - pending.len() as u64);
     }
     match pending.first() {
         Some(first) => progress.floor.stream_sequence = first - 1,
@@ -313,18 +322,23 @@ async fn progress_of(
         // Once the delay has expired, the message may have been redelivered to a worker.
         let delayed = delay.filter(|it| it.until > wall_nanos());
         // Choose the delivery time so that the ack wait ends when the nak's delay does.
-        let delayed =
-            delayed.map(|it| clock.at(it.until).saturating_sub(ack_wait).div_ceil(SECOND));
-        let own = PortablePending {
+        let delayed = delayed.map(|it| {
+            clock
+                .to_remote(it.until)
+                .saturating_sub(ack_wait)
+                .div_ceil(NANOS_PER_SECOND)
+        });
+        let entry = PortablePending {
             consumer_sequence,
             deliveries: delay.map_or(1, |it| u32::try_from(it.deliveries).unwrap_or(1)),
-            since_seconds: delayed.unwrap_or_else(|| clock.at(wall_nanos()) / SECOND),
+            since_seconds: delayed
+                .unwrap_or_else(|| clock.to_remote(wall_nanos()) / NANOS_PER_SECOND),
         };
-        progress.pending.insert(sequence, own);
+        progress.pending.insert(sequence, entry);
     }
     let differences = Differences {
-        repeats,
-        unmatched: known.saturating_sub(count),
+        redeliveries,
+        unmatched: ack_pending.saturating_sub(count),
         ..Differences::default()
     };
     Ok((progress, differences))
@@ -334,7 +348,7 @@ async fn progress_of(
 struct Search {
     range: (u64, u64),
     filters: Vec<String>,
-    max: u64,
+    listed_max: u64,
 }
 
 impl Search {
@@ -345,18 +359,18 @@ impl Search {
         acks: Option<&ConsumerAcks>,
     ) -> Result<(Vec<u64>, u64)> {
         let (mut next, last) = self.range;
-        let mut open = Vec::new();
+        let mut unacked = Vec::new();
         let mut count = 0;
         while next <= last {
             let found = session.find(next, last, &self.filters).await?;
             for sequence in found.ranges.iter().flat_map(|it| it.0..=it.1) {
                 if !acks.is_some_and(|it| it.is_done(sequence)) {
                     count += 1;
-                    open.extend((count <= self.max).then_some(sequence));
+                    unacked.extend((count <= self.listed_max).then_some(sequence));
                 }
             }
             next = found.next;
         }
-        Ok((open, count))
+        Ok((unacked, count))
     }
 }

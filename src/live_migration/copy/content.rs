@@ -8,8 +8,8 @@
 //! Invariant: up to [`Verified::last`], each message that the leader has served is in the copy with
 //! the same sequence, subject, headers and payload, and with no earlier timestamp.
 
+use super::provenance::Provenance;
 use super::reader::{Batch, Reader};
-use super::sightings::Provenance;
 use super::{Sides, StreamCopy, configs};
 use crate::client::StreamInfo;
 use crate::failure::{Failure, Result};
@@ -32,7 +32,7 @@ pub(crate) struct Verified {
 
 impl Verified {
     /// The initial state, in which nothing is verified.
-    pub(super) fn of(original: &StreamInfo) -> Verified {
+    pub(super) fn new(original: &StreamInfo) -> Verified {
         Verified {
             created: configs::created(original),
             leader: original.leader().to_owned(),
@@ -41,17 +41,17 @@ impl Verified {
     }
 
     /// Whether this progress still applies: the stream has the same incarnation and leader.
-    pub(crate) fn holds_for(&self, original: &StreamInfo) -> bool {
+    pub(crate) fn applies_to(&self, original: &StreamInfo) -> bool {
         self.created == configs::created(original) && self.leader == original.leader()
     }
 
-    pub(crate) fn sightings(&self) -> &Provenance {
+    pub(crate) fn provenance(&self) -> &Provenance {
         &self.sightings
     }
 }
 
 /// The digests of the original's messages from `first` to `last`, as they were read.
-pub(super) struct Range<'a> {
+pub(super) struct DigestRange<'a> {
     pub(super) first: u64,
     pub(super) last: u64,
     pub(super) digests: &'a [MessageDigest],
@@ -69,21 +69,27 @@ impl StreamCopy {
     }
 
     /// Rereads and compares the unverified messages, for at most `time_slice` if it is given.
-    pub(crate) async fn verify(&mut self, sides: &Sides, turn: Option<Duration>) -> Result<()> {
+    pub(crate) async fn verify(
+        &mut self,
+        sides: &Sides,
+        time_slice: Option<Duration>,
+    ) -> Result<()> {
         if self.is_verified() {
             return Ok(());
         }
-        let _permit = sides.load.bulk.acquire().await;
+        let _permit = sides.throttle.bulk.acquire().await;
         let last = self.state.last_seq;
-        let began = Instant::now();
-        while !self.is_verified() && turn.is_none_or(|turn| began.elapsed() < turn) {
+        let started_at = Instant::now();
+        while !self.is_verified()
+            && time_slice.is_none_or(|time_slice| started_at.elapsed() < time_slice)
+        {
             let first = self.verified.last + 1;
             let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
             if self.compare(sides, first, last, &batch).await?.is_some() {
-                return self.differs();
+                return self.handle_mismatch();
             }
             self.verified.last = batch.last.min(last);
-            self.verified.sightings.add(batch.sightings);
+            self.verified.sightings.merge(batch.provenance);
         }
         Ok(())
     }
@@ -101,7 +107,7 @@ impl StreamCopy {
                 return Ok(Some(sequence));
             }
             first = batch.last + 1;
-            self.verified.sightings.add(batch.sightings);
+            self.verified.sightings.merge(batch.provenance);
         }
         Ok(None)
     }
@@ -116,19 +122,19 @@ impl StreamCopy {
         while last >= oldest {
             let start = (last + 1).saturating_sub(count).max(oldest);
             let mut first = start;
-            let mut has_any = false;
+            let mut found_message = false;
             while first <= last {
                 // Read with gets, and without replacing earlier messages.
                 let batch = Reader::default()
                     .read(sides, &self.original, (first, last), false, false)
                     .await?;
                 if self.compare(sides, first, last, &batch).await?.is_some() {
-                    return self.void("the stream has reused sequences");
+                    return self.invalidate("the stream has reused sequences");
                 }
                 first = batch.last + 1;
-                has_any = has_any || batch.messages > 0;
+                found_message = found_message || batch.messages > 0;
             }
-            if has_any {
+            if found_message {
                 break;
             }
             last = start - 1;
@@ -137,15 +143,17 @@ impl StreamCopy {
         Ok(())
     }
 
-    pub(super) fn differs<T>(&mut self) -> Result<T> {
-        let why = "the copy differs from what the old leader serves";
+    pub(super) fn handle_mismatch<T>(&mut self) -> Result<T> {
+        let reason = "the copy differs from what the old leader serves";
         // The copy may have replaced a message that the original has kept, so make the next attempt
         // without replacing messages.
-        self.is_careful |= self.original.config.known.max_msgs_per_subject > 0;
-        if std::mem::replace(&mut self.has_differed, true) {
-            Err(Failure::permanent(format!("{why}, also in a second copy")))
+        self.is_conservative |= self.original.config.parsed.max_msgs_per_subject > 0;
+        if std::mem::replace(&mut self.had_mismatch, true) {
+            Err(Failure::permanent(format!(
+                "{reason}, also in a second copy"
+            )))
         } else {
-            self.void(why)
+            self.invalidate(reason)
         }
     }
 
@@ -156,7 +164,7 @@ impl StreamCopy {
         last: u64,
         batch: &Batch,
     ) -> Result<Option<u64>> {
-        let range = Range {
+        let range = DigestRange {
             first,
             last: batch.last.min(last),
             digests: &batch.digests[..batch.digests.partition_point(|it| it.0 <= last)],
@@ -174,11 +182,13 @@ async fn read(
 ) -> Result<Batch> {
     // A bulk read, in which messages do not replace earlier ones.
     let batch = reader.read(sides, original, range, true, false).await?;
-    sides.pay(0, batch.records.len() as u64).await;
+    sides
+        .record_and_throttle(0, batch.records.len() as u64)
+        .await;
     Ok(batch)
 }
 
-impl Range<'_> {
+impl DigestRange<'_> {
     /// Returns the first sequence that differs. A message that only the copy has does not count,
     /// because the original has since removed it.
     pub(super) async fn first_difference(
@@ -188,45 +198,45 @@ impl Range<'_> {
     ) -> Result<Option<u64>> {
         let mut first = self.first;
         let mut rest = self.digests;
-        let mut details = false;
+        let mut wants_details = false;
         while !rest.is_empty() {
             let request = json!(DigestRequest {
                 first,
                 last: self.last,
-                details
+                details: wants_details
             });
             let stored: DigestShown = sides
                 .new
-                .ask(&format!("STREAM.FILL.{stream}"), &request)
+                .request(&format!("STREAM.FILL.{stream}"), &request)
                 .await?;
             if stored.next <= first {
                 return Err(Failure::permanent(
                     "the new side needs Trunkline 0.6 or later",
                 ));
             }
-            let (own, later) = rest.split_at(rest.partition_point(|it| it.0 < stored.next));
+            let (current, remaining) = rest.split_at(rest.partition_point(|it| it.0 < stored.next));
             let mut expected = DigestShown::default();
-            own.iter().for_each(|it| expected.add(*it));
+            current.iter().for_each(|it| expected.add(*it));
             if (expected.messages, expected.sum) != (stored.messages, stored.sum) {
                 // The sums differ. Repeat the request, now for the digest of each message.
-                if !std::mem::replace(&mut details, true) {
+                if !std::mem::replace(&mut wants_details, true) {
                     continue;
                 }
-                for MessageDigest(sequence, time, hash) in own.iter().copied() {
+                for MessageDigest(sequence, time, hash) in current.iter().copied() {
                     let found = stored.details.binary_search_by_key(&sequence, |it| it.0);
-                    let differs = match found.map(|place| stored.details[place]) {
+                    let is_mismatch = match found.map(|index| stored.details[index]) {
                         // The copy keeps timestamps monotonic, so its timestamp may be later.
                         Ok(copy) => copy.2 != hash || copy.1 < time,
                         Err(_) if self.may_be_replaced => false,
                         Err(_) => sides.old.message(stream, sequence, None).await?.is_some(),
                     };
-                    if differs {
+                    if is_mismatch {
                         return Ok(Some(sequence));
                     }
                 }
             }
             first = stored.next;
-            rest = later;
+            rest = remaining;
         }
         Ok(None)
     }

@@ -17,14 +17,14 @@ pub(crate) mod configs;
 mod consumers;
 mod content;
 mod proof;
+mod provenance;
 mod reader;
 mod session;
-mod sightings;
 mod start;
 
 use crate::client::{Side, StreamInfo};
-use crate::failure::{Failure, Result, unless_absent};
-use content::Range;
+use crate::failure::{Failure, Result, none_if_not_found};
+use content::DigestRange;
 use reader::Reader;
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -40,29 +40,29 @@ use trunkline_api::requests::{FillOrder, FillRecord, FillShown};
 use trunkline_log::Change;
 
 pub(crate) use acks::{Acks, StreamAcks};
-pub(crate) use consumers::{MovedConsumer, is_feed, repeats_without_acks};
+pub(crate) use consumers::{MovedConsumer, feeds_mirror_or_source, repeats_without_acks};
 pub(crate) use content::Verified;
 pub(crate) use proof::Proof;
-pub(crate) use reader::{bytes_a_second, uses_consumer};
-pub(crate) use session::{PROBE_NAME, Session, own_config, probe};
-pub(crate) use sightings::Provenance;
+pub(crate) use provenance::Provenance;
+pub(crate) use reader::{measure_throughput, uses_consumer};
+pub(crate) use session::{PROBE_NAME, Session, internal_config, probe};
 
 /// The two sides of one account.
 pub(crate) struct Sides {
     pub(crate) old: Side,
     pub(crate) new: Side,
     pub(crate) drops_placement: bool,
-    pub(crate) load: Rc<Load>,
+    pub(crate) throttle: Rc<Throttle>,
     /// Messages and bytes that this run has copied.
     pub(crate) copied: Cell<(u64, u64)>,
 }
 
 /// Rate and memory limits shared by the copies of all accounts.
-pub(crate) struct Load {
+pub(crate) struct Throttle {
     /// Bytes per second.
     pub(crate) rate: Cell<Option<u64>>,
     /// The time until which the bytes read so far have used up the rate limit.
-    paid_at: Cell<Instant>,
+    next_read_at: Cell<Instant>,
     /// `bulk` limits the concurrent bulk reads, and `gets` the message gets in flight. Both bound
     /// memory use.
     bulk: Semaphore,
@@ -76,51 +76,51 @@ pub(crate) struct StreamCopy {
     /// The copy's state, as last confirmed by the new side.
     pub(crate) state: FillShown,
     /// The copy's configuration. `None` if it is unknown or the copy does not exist.
-    applied: Option<StreamConfig>,
+    applied_config: Option<StreamConfig>,
     session: Option<Session>,
     reader: Reader,
     pub(crate) verified: Verified,
     /// The consumers are paused, so a leader election no longer restarts verification.
-    pub(crate) is_closing: bool,
+    pub(crate) is_cutting_over: bool,
     /// A proof (a comparison with the original, see `proof`) has failed, so the original is read
     /// only with gets and no removals are inferred.
-    is_careful: bool,
+    is_conservative: bool,
     /// An earlier copy already failed verification against the same leader.
-    has_differed: bool,
+    had_mismatch: bool,
     /// Since when the original's responses have contradicted the copy.
-    doubted_since: Option<Instant>,
+    contradicted_since: Option<Instant>,
     /// If set, the reason why the copy must be deleted and recreated.
-    pub(crate) is_void: Option<&'static str>,
+    pub(crate) invalid_reason: Option<&'static str>,
     /// The copy is invalid because the old side now has a different stream of the same name.
     pub(crate) is_replaced: bool,
-    compared_at: Instant,
+    proved_at: Instant,
 }
 
 /// How long contradictions are tolerated. A newly elected leader may briefly return stale
 /// responses.
-const DOUBT_MAX: Duration = Duration::from_secs(5);
+const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time slice for copying one stream, so that all streams make progress.
-const TURN: Duration = Duration::from_secs(1);
+const TIME_SLICE: Duration = Duration::from_secs(1);
 /// Minimum time slice in round trips, because a time slice spends several of them before it reads
 /// anything.
-const TURN_ROUND_TRIPS: u32 = 50;
+const TIME_SLICE_ROUND_TRIPS: u32 = 50;
 /// Maximum number of message digests awaiting comparison.
-const UNCOMPARED_MAX: usize = 1 << 19;
+const PENDING_DIGESTS_MAX: usize = 1 << 19;
 /// Sequences reserved for messages that the old side generates itself after the cut-over, so that
 /// no sequence is used on both sides.
-const RESERVED: u64 = 100_000;
+const RESERVED_SEQUENCES: u64 = 100_000;
 /// Interval between proofs while a copy has more messages than its original.
-const COMPARE_EVERY: Duration = Duration::from_secs(10);
+const PROOF_INTERVAL: Duration = Duration::from_secs(10);
 /// Bounds on the rate limiter's burst, expressed as time. On a slow link, the upper bound is raised
 /// to a few round trips.
-const CREDIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(100);
+const BURST: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(100);
 
-impl Load {
-    pub(crate) fn new(rate: Option<u64>, round_trip: Duration) -> Load {
+impl Throttle {
+    pub(crate) fn new(rate: Option<u64>, round_trip: Duration) -> Throttle {
         let gets_max = reader::gets_max(round_trip);
-        Load {
+        Throttle {
             rate: Cell::new(rate),
-            paid_at: Cell::new(Instant::now()),
+            next_read_at: Cell::new(Instant::now()),
             bulk: Semaphore::new(3),
             gets: Semaphore::new(gets_max as usize),
             gets_max,
@@ -130,43 +130,45 @@ impl Load {
 
 impl Sides {
     /// Accounts for a read, and sleeps as long as the rate limit requires.
-    async fn pay(&self, messages: u64, bytes: u64) {
-        let load = &self.load;
-        let before = self.copied.get();
-        self.copied.set((before.0 + messages, before.1 + bytes));
-        if let Some(rate) = load.rate.get() {
-            let earliest = Instant::now() - self.credit_max();
-            let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
-            load.paid_at.set(load.paid_at.get().max(earliest) + price);
-            sleep_until(load.paid_at.get()).await;
+    async fn record_and_throttle(&self, messages: u64, bytes: u64) {
+        let throttle = &self.throttle;
+        let previous = self.copied.get();
+        self.copied.set((previous.0 + messages, previous.1 + bytes));
+        if let Some(rate) = throttle.rate.get() {
+            let earliest = Instant::now() - self.max_burst();
+            let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
+            throttle
+                .next_read_at
+                .set(throttle.next_read_at.get().max(earliest) + cost);
+            sleep_until(throttle.next_read_at.get()).await;
         }
     }
 
     /// The number of bytes that the next read may fetch. Small reads disturb the old side's clients
     /// least, and accumulated credit makes reads large enough for a slow link.
     fn allowance(&self) -> u64 {
-        let credit = self.load.paid_at.get().elapsed();
-        let micros = credit.clamp(*CREDIT.start(), self.credit_max()).as_micros();
+        let credit = self.throttle.next_read_at.get().elapsed();
+        let micros = credit.clamp(*BURST.start(), self.max_burst()).as_micros();
         let bytes = |rate: u64| u64::try_from(u128::from(rate) * micros / 1_000_000).ok();
-        self.load.rate.get().and_then(bytes).unwrap_or(u64::MAX)
+        self.throttle.rate.get().and_then(bytes).unwrap_or(u64::MAX)
     }
 
-    fn credit_max(&self) -> Duration {
-        (*CREDIT.end()).max(4 * self.old.round_trip)
+    fn max_burst(&self) -> Duration {
+        (*BURST.end()).max(4 * self.old.round_trip)
     }
 
-    fn turn(&self) -> Duration {
-        TURN.max(TURN_ROUND_TRIPS * self.old.round_trip.max(self.new.round_trip))
+    fn time_slice(&self) -> Duration {
+        TIME_SLICE.max(TIME_SLICE_ROUND_TRIPS * self.old.round_trip.max(self.new.round_trip))
     }
 
     pub(crate) async fn delete_copy(&self, name: &str) -> Result<()> {
         // Another run may have opened the copy.
-        if (self.new.stream(name).await?).is_some_and(|it| it.config.known.is_filling()) {
+        if (self.new.stream(name).await?).is_some_and(|it| it.config.parsed.is_filling()) {
             let deleted = self
                 .new
-                .order(&format!("STREAM.DELETE.{name}"), &Value::Null)
+                .execute(&format!("STREAM.DELETE.{name}"), &Value::Null)
                 .await;
-            unless_absent(deleted, &STREAM_NOT_FOUND)?;
+            none_if_not_found(deleted, &STREAM_NOT_FOUND)?;
         }
         Ok(())
     }
@@ -175,19 +177,19 @@ impl Sides {
 impl StreamCopy {
     pub(crate) fn new(original: StreamInfo) -> StreamCopy {
         StreamCopy {
-            verified: Verified::of(&original),
-            is_closing: false,
-            has_differed: false,
+            verified: Verified::new(&original),
+            is_cutting_over: false,
+            had_mismatch: false,
             original,
             state: FillShown::default(),
-            applied: None,
+            applied_config: None,
             session: None,
             reader: Reader::default(),
-            is_careful: false,
-            doubted_since: None,
-            is_void: None,
+            is_conservative: false,
+            contradicted_since: None,
+            invalid_reason: None,
             is_replaced: false,
-            compared_at: Instant::now(),
+            proved_at: Instant::now(),
         }
     }
 
@@ -206,47 +208,47 @@ impl StreamCopy {
     /// Updates the cached info of the original.
     pub(crate) fn observe(&mut self, original: StreamInfo) {
         if configs::created(&original) != configs::created(&self.original) {
-            self.note_replacement();
+            self.mark_replaced();
         }
-        if !self.verified.holds_for(&original) && !self.is_closing {
-            self.verified = Verified::of(&original);
-            self.has_differed = false;
+        if !self.verified.applies_to(&original) && !self.is_cutting_over {
+            self.verified = Verified::new(&original);
+            self.had_mismatch = false;
         }
         self.original = original;
     }
 
-    pub(crate) fn note_replacement(&mut self) {
-        self.is_void = Some("the stream was recreated");
+    pub(crate) fn mark_replaced(&mut self) {
+        self.invalid_reason = Some("the stream was recreated");
         self.is_replaced = true;
     }
 
     /// Copies for one time slice. Returns whether the copy has caught up with the original as last
     /// seen.
     pub(crate) async fn follow(&mut self, sides: &Sides) -> Result<bool> {
-        if self.is_void.is_some() {
+        if self.invalid_reason.is_some() {
             self.session = None;
-            self.applied = None;
+            self.applied_config = None;
             sides.delete_copy(self.name()).await?;
-            self.is_void = None;
-            self.doubted_since = None;
+            self.invalid_reason = None;
+            self.contradicted_since = None;
             self.is_replaced = false;
-            self.verified = Verified::of(&self.original);
+            self.verified = Verified::new(&self.original);
         }
         let last = self.original.state.last_seq;
-        match self.copy_to(sides, last, Some(sides.turn())).await {
+        match self.copy_to(sides, last, Some(sides.time_slice())).await {
             // The original may have removed the messages that are using up the space.
-            Err(failure) if failure.is_out_of_space() && self.applied.is_some() => {
+            Err(failure) if failure.is_out_of_space() && self.applied_config.is_some() => {
                 self.session = Some(self.take_session(sides).await?);
-                let before = self.state.messages;
+                let previous = self.state.messages;
                 self.prove(sides).await?;
-                return (self.state.messages < before)
+                return (self.state.messages < previous)
                     .then_some(false)
                     .ok_or(failure);
             }
             copied => copied?,
         }
         let has_surplus = self.state.messages > self.original.state.messages;
-        if has_surplus && self.compared_at.elapsed() > COMPARE_EVERY {
+        if has_surplus && self.proved_at.elapsed() > PROOF_INTERVAL {
             self.prove(sides).await?;
         }
         Ok(self.state.last_seq >= last && self.is_verified())
@@ -257,9 +259,10 @@ impl StreamCopy {
         &mut self,
         sides: &Sides,
         last: u64,
-        turn: Option<Duration>,
+        time_slice: Option<Duration>,
     ) -> Result<()> {
-        self.copy(sides, last, turn, !self.is_careful).await
+        self.copy(sides, last, time_slice, !self.is_conservative)
+            .await
     }
 
     pub(crate) async fn copy_exactly_to(&mut self, sides: &Sides, last: u64) -> Result<()> {
@@ -271,19 +274,19 @@ impl StreamCopy {
         &mut self,
         sides: &Sides,
         last: u64,
-        turn: Option<Duration>,
+        time_slice: Option<Duration>,
         allows_bulk: bool,
     ) -> Result<()> {
         self.apply_config(sides).await?;
         if !self.is_verified() {
-            self.verify(sides, turn).await?;
+            self.verify(sides, time_slice).await?;
             if !self.is_verified() {
                 return Ok(());
             }
         }
         let first = self.original.state.first_seq;
-        let has_removed = self.state.messages > 0 && self.state.first_seq < first;
-        if self.state.last_seq >= last && !has_removed {
+        let has_removed_prefix = self.state.messages > 0 && self.state.first_seq < first;
+        if self.state.last_seq >= last && !has_removed_prefix {
             return Ok(());
         }
         // After a failure it is unknown which records arrived, so the session is dropped.
@@ -293,51 +296,56 @@ impl StreamCopy {
             return Err(Failure::transient("another run has written to the copy"));
         }
         let mut position = self.state.last_seq;
-        if has_removed {
+        if has_removed_prefix {
             session.write(&FillRecord::Change(Change::Remove(0, first - 1)));
         }
         if position < last {
             self.check_history(sides).await?;
         }
-        let is_bulk = last.saturating_sub(position.max(first)) > reader::FEW && allows_bulk;
+        let is_bulk =
+            last.saturating_sub(position.max(first)) > reader::GET_RANGE_MAX && allows_bulk;
         let _permit = if is_bulk {
-            sides.load.bulk.acquire().await.ok()
+            sides.throttle.bulk.acquire().await.ok()
         } else {
             None
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         // With a per-subject limit, let each message evict older ones in the copy, as it did in the
         // original.
-        let replaces = self.original.config.known.max_msgs_per_subject > 0 && !self.is_careful;
-        let goes_on =
-            |position: u64| position < last && turn.is_none_or(|turn| began.elapsed() < turn);
+        let replaces =
+            self.original.config.parsed.max_msgs_per_subject > 0 && !self.is_conservative;
+        let should_continue = |position: u64| {
+            position < last && time_slice.is_none_or(|time_slice| started_at.elapsed() < time_slice)
+        };
         loop {
             let first = position + 1;
             let mut digests = Vec::new();
-            let mut sightings = Provenance::default();
-            while goes_on(position) && digests.len() < UNCOMPARED_MAX {
+            let mut provenance = Provenance::default();
+            while should_continue(position) && digests.len() < PENDING_DIGESTS_MAX {
                 let range = (position + 1, last);
                 let batch = (self.reader).read(sides, &self.original, range, is_bulk, replaces);
                 let batch = batch.await?;
                 session.send(&batch.records).await?;
-                sides.pay(batch.messages, batch.records.len() as u64).await;
+                sides
+                    .record_and_throttle(batch.messages, batch.records.len() as u64)
+                    .await;
                 digests.extend(batch.digests);
-                sightings.add(batch.sightings);
+                provenance.merge(batch.provenance);
                 position = batch.last;
             }
             self.commit(session).await?;
-            let range = Range {
+            let range = DigestRange {
                 first,
                 last: position,
                 digests: &digests,
                 may_be_replaced: replaces,
             };
             if range.first_difference(sides, self.name()).await?.is_some() {
-                return self.differs();
+                return self.handle_mismatch();
             }
             self.verified.last = position;
-            self.verified.sightings.add(sightings);
-            if !goes_on(position) {
+            self.verified.sightings.merge(provenance);
+            if !should_continue(position) {
                 return Ok(());
             }
             session = self.take_session(sides).await?;
@@ -354,7 +362,7 @@ impl StreamCopy {
         }
         let mut session = self.take_session(sides).await?;
         for (key, position) in positions {
-            session.write(&FillRecord::Order(Box::new(FillOrder::Source {
+            session.write(&FillRecord::Control(Box::new(FillOrder::Source {
                 key,
                 position,
             })));
@@ -365,12 +373,12 @@ impl StreamCopy {
     /// The number of messages that the original may still generate itself. A watcher that switches
     /// late resumes after the last sequence it received, so the copy must not reuse those
     /// sequences.
-    pub(crate) fn reserve(&self, takes_from_outside: bool) -> u64 {
-        let config = &self.original.config.known;
+    pub(crate) fn reserved_sequences(&self, has_external_origin: bool) -> u64 {
+        let config = &self.original.config.parsed;
         let has_markers = config.subject_delete_marker_ttl.0 > 0;
-        match config.allow_msg_schedules || takes_from_outside {
+        match config.allow_msg_schedules || has_external_origin {
             _ if config.mirror.is_some() || config.sealed => 0,
-            true => RESERVED + self.state.messages,
+            true => RESERVED_SEQUENCES + self.state.messages,
             false if has_markers => self.state.messages,
             false => 0,
         }
@@ -384,19 +392,19 @@ impl StreamCopy {
             None
         };
         if copy.is_some_and(|it| {
-            it.config.known.is_filling() && it.state.last_seq >= self.state.last_seq
+            it.config.parsed.is_filling() && it.state.last_seq >= self.state.last_seq
         }) {
-            let mut session = Session::begin(&sides.new, self.name()).await?;
-            session.write(&FillRecord::Order(Box::new(FillOrder::Reserve { last })));
+            let mut session = Session::start(&sides.new, self.name()).await?;
+            session.write(&FillRecord::Control(Box::new(FillOrder::Reserve { last })));
             session.finish().await?;
         }
-        let mut config = configs::of_copy(&self.original, sides);
+        let mut config = configs::copy_config(&self.original, sides);
         config
             .metadata
             .insert(FILLING_KEY.to_owned(), FILLED.to_owned());
-        config.sealed = self.original.config.known.sealed;
+        config.sealed = self.original.config.parsed.sealed;
         let request = format!("STREAM.UPDATE.{}", self.name());
-        let opened: StreamInfo = sides.new.ask(&request, &json!(config)).await?;
+        let opened: StreamInfo = sides.new.request(&request, &json!(config)).await?;
         if opened.state.last_seq < self.state.last_seq {
             Err(Failure::permanent(
                 "the new side has lost the stream's messages in a restart",
@@ -408,47 +416,49 @@ impl StreamCopy {
 
     /// Creates the copy, or updates it to the original's current configuration.
     async fn apply_config(&mut self, sides: &Sides) -> Result<()> {
-        let wanted = configs::of_copy(&self.original, sides);
+        let desired = configs::copy_config(&self.original, sides);
         let name = self.name().to_owned();
-        if self.applied.as_ref() == Some(&wanted) && self.session.is_some() {
+        if self.applied_config.as_ref() == Some(&desired) && self.session.is_some() {
             return Ok(());
         }
-        if let Some(why) = &self.original.config.unknown {
+        if let Some(reason) = &self.original.config.strict_error {
             return Err(Failure::permanent(format!(
-                "Trunkline lacks a setting: {why}"
+                "Trunkline lacks a setting: {reason}"
             )));
         }
         let verb = match sides.new.stream(&name).await? {
             None => Some("CREATE"),
-            Some(copy) if !copy.config.known.is_filling() => {
+            Some(copy) if !copy.config.parsed.is_filling() => {
                 return Err(Failure::permanent("the stream is open on the new side"));
             }
             Some(copy) => {
-                let limits = [&copy.config.known, &wanted].map(|it| it.max_msgs_per_subject);
-                let has_grown = limits[0] > 0 && !(1..=limits[0]).contains(&limits[1]);
-                if has_grown && !self.is_careful {
-                    return self.void("the stream keeps more messages of a subject now");
+                let limits = [&copy.config.parsed, &desired].map(|it| it.max_msgs_per_subject);
+                let limit_was_raised = limits[0] > 0 && !(1..=limits[0]).contains(&limits[1]);
+                if limit_was_raised && !self.is_conservative {
+                    return self.invalidate("the stream keeps more messages of a subject now");
                 }
-                (configs::as_asked_for(copy.config.known) != wanted).then_some("UPDATE")
+                (configs::strip_server_metadata(copy.config.parsed) != desired).then_some("UPDATE")
             }
         };
         if let Some(verb) = verb {
             match sides
                 .new
-                .order(&format!("STREAM.{verb}.{name}"), &json!(wanted))
+                .execute(&format!("STREAM.{verb}.{name}"), &json!(desired))
                 .await
             {
                 Err(it)
                     if verb == "UPDATE"
-                        && (it.is(&STREAM_INVALID_CONFIG) || it.is(&MIRROR_NOT_UPDATABLE)) =>
+                        && (it.is_api_error(&STREAM_INVALID_CONFIG)
+                            || it.is_api_error(&MIRROR_NOT_UPDATABLE)) =>
                 {
-                    return self
-                        .void("the stream's new configuration cannot be applied to the copy");
+                    return self.invalidate(
+                        "the stream's new configuration cannot be applied to the copy",
+                    );
                 }
                 result => result?,
             }
         }
-        self.applied = Some(wanted);
+        self.applied_config = Some(desired);
         self.session = Some(self.take_session(sides).await?);
         Ok(())
     }
@@ -457,11 +467,11 @@ impl StreamCopy {
         if let Some(session) = self.session.take().filter(Session::is_fresh) {
             return Ok(session);
         }
-        let session = Session::begin(&sides.new, self.name()).await?;
+        let session = Session::start(&sides.new, self.name()).await?;
         self.state = session.state.clone();
         if self.state.last_seq < self.verified.last {
             // The new side has lost messages, for example those of a memory stream.
-            self.verified = Verified::of(&self.original);
+            self.verified = Verified::new(&self.original);
         }
         Ok(session)
     }
@@ -476,26 +486,28 @@ impl StreamCopy {
 
     /// Handles a response of the original that contradicts the copy. Invalidates the copy if that
     /// persists.
-    fn doubt<T>(&mut self, why: &'static str) -> Result<T> {
+    fn handle_contradiction<T>(&mut self, reason: &'static str) -> Result<T> {
         match self
-            .doubted_since
+            .contradicted_since
             .get_or_insert_with(Instant::now)
             .elapsed()
-            < DOUBT_MAX
+            < CONTRADICTION_TIMEOUT
         {
-            true => Err(Failure::transient(why)),
-            false if self.is_careful => {
-                Err(Failure::permanent(format!("{why}, also in a second copy")))
-            }
+            true => Err(Failure::transient(reason)),
+            false if self.is_conservative => Err(Failure::permanent(format!(
+                "{reason}, also in a second copy"
+            ))),
             false => {
-                self.is_careful = true;
-                self.void(why)
+                self.is_conservative = true;
+                self.invalidate(reason)
             }
         }
     }
 
-    fn void<T>(&mut self, why: &'static str) -> Result<T> {
-        self.is_void = Some(why);
-        Err(Failure::transient(format!("{why}, so it is copied again")))
+    fn invalidate<T>(&mut self, reason: &'static str) -> Result<T> {
+        self.invalid_reason = Some(reason);
+        Err(Failure::transient(format!(
+            "{reason}, so it is copied again"
+        )))
     }
 }

@@ -11,7 +11,7 @@
 //! Only a get can establish that no message is left.
 
 use super::Sides;
-use super::sightings::Provenance;
+use super::provenance::Provenance;
 use crate::client::{Connection, Delivery, StoredMessage, StreamInfo, Subscription};
 use crate::failure::{Failure, Result};
 use futures_util::future::join_all;
@@ -25,13 +25,13 @@ use tokio::time::Instant;
 use trunkline_api::config::Retention;
 use trunkline_api::requests::{FillRecord, MessageDigest};
 use trunkline_base::subject::Subject;
-use trunkline_jetstream::consumer::read_ack;
+use trunkline_jetstream::consumer::parse_ack;
 use trunkline_log::{Change, NewMessage};
 
 pub(super) struct Reader {
     consumer: Option<Consumer>,
     /// The old side rejected the consumer, or never placed it on the stream's leader.
-    is_refused: bool,
+    consumer_rejected: bool,
     /// The size of one read. Adapts to the speed of the link.
     batch_bytes: u64,
     /// Average message size in the last read.
@@ -45,7 +45,7 @@ pub(super) struct Batch {
     pub(super) records: Vec<u8>,
     pub(super) messages: u64,
     pub(super) digests: Vec<MessageDigest>,
-    pub(super) sightings: Provenance,
+    pub(super) provenance: Provenance,
     /// The records cover all sequences up to and including this one.
     pub(super) last: u64,
     /// Whether a message evicts the oldest messages of its subject, as it did in the original.
@@ -54,7 +54,7 @@ pub(super) struct Batch {
 
 struct Consumer {
     /// The API subjects for pulling from the consumer and for deleting it.
-    requests: [String; 2],
+    api_subjects: [String; 2],
     inbox: String,
     subscription: Subscription,
     pull: Rc<(RefCell<Pull>, Notify)>,
@@ -67,62 +67,66 @@ struct Consumer {
 #[derive(Default)]
 struct Pull {
     batch: Batch,
-    wanted: u64,
+    requested: u64,
     /// Stream and consumer sequence of the last delivery.
     delivered: (u64, u64),
     /// Set when the pull has ended: `true` if it is intact, `false` if a delivery was lost.
-    end: Option<bool>,
+    is_intact: Option<bool>,
 }
 
 /// Ranges of up to this many messages are read with gets.
-pub(super) const FEW: u64 = 256;
+pub(super) const GET_RANGE_MAX: u64 = 256;
 /// Limit on in-flight gets across all streams, from low-latency to high-latency links. A get counts
 /// once for each [`GET_BYTES`] of its expected size.
-const GETS: RangeInclusive<u32> = 256..=4096;
+const GETS_IN_FLIGHT: RangeInclusive<u32> = 256..=4096;
 const GET_BYTES: u64 = 32 << 10;
 /// Bounds on the window of one read. Only a high-latency link reaches the maximum.
 const BATCH_BYTES: RangeInclusive<u64> = 32 << 10..=16 << 20;
-const NEAR_BATCH_BYTES_MAX: u64 = 4 << 20;
-const NEAR: Duration = Duration::from_millis(5);
+const LOW_LATENCY_BATCH_BYTES_MAX: u64 = 4 << 20;
+const LOW_LATENCY_RTT: Duration = Duration::from_millis(5);
 /// Maximum attempts to get a consumer on the leader. nats-server places a single-replica consumer
 /// on any of its stream's servers.
-const PLACEMENTS_MAX: usize = 24;
+const PLACEMENT_ATTEMPTS_MAX: usize = 24;
 /// The protocol overhead of one message.
 const OVERHEAD_BYTES: u64 = 100;
 /// How long an idle consumer is reused. The old side deletes it after twice this time.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of in-flight gets allowed on a link with this round-trip time.
 pub(super) fn gets_max(round_trip: Duration) -> u32 {
-    let times = u32::try_from(round_trip.as_micros() / NEAR.as_micros()).unwrap_or(u32::MAX);
-    GETS.start()
-        .saturating_mul(times)
-        .clamp(*GETS.start(), *GETS.end())
+    let factor =
+        u32::try_from(round_trip.as_micros() / LOW_LATENCY_RTT.as_micros()).unwrap_or(u32::MAX);
+    GETS_IN_FLIGHT
+        .start()
+        .saturating_mul(factor)
+        .clamp(*GETS_IN_FLIGHT.start(), *GETS_IN_FLIGHT.end())
 }
 
 /// Whether the stream can be read in bulk through a consumer.
 pub(crate) fn uses_consumer(original: &StreamInfo) -> bool {
-    let config = &original.config.known;
+    let config = &original.config.parsed;
     // With a consumer limit, an application may need the last free slot.
     config.retention == Retention::Limits && config.max_consumers <= 0
 }
 
 /// Briefly reads from a stream and returns the throughput, in bytes as the stream accounts them.
-pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Result<u64> {
+pub(crate) async fn measure_throughput(sides: &Sides, original: &StreamInfo) -> Result<u64> {
     let mut reader = Reader::default();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let state = &original.state;
     let mut position = 0;
     let mut messages = 0;
-    while position < state.last_seq && began.elapsed() < sides.turn() {
+    while position < state.last_seq && started_at.elapsed() < sides.time_slice() {
         let range = (position + 1, state.last_seq);
         // A bulk read, in which messages do not replace earlier ones.
         let batch = reader.read(sides, original, range, true, false).await?;
-        sides.pay(batch.messages, batch.records.len() as u64).await;
+        sides
+            .record_and_throttle(batch.messages, batch.records.len() as u64)
+            .await;
         position = batch.last;
         messages += batch.messages;
     }
-    let micros = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+    let micros = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
     Ok(
         (messages * (state.bytes / state.messages.max(1))).saturating_mul(1_000_000)
             / micros.max(1),
@@ -133,10 +137,10 @@ impl Default for Reader {
     fn default() -> Reader {
         Reader {
             consumer: None,
-            is_refused: false,
+            consumer_rejected: false,
             batch_bytes: *BATCH_BYTES.start(),
             message_bytes: 0,
-            gets_max: (*GETS.start()).into(),
+            gets_max: (*GETS_IN_FLIGHT.start()).into(),
         }
     }
 }
@@ -152,35 +156,41 @@ impl Reader {
         is_bulk: bool,
         replaces: bool,
     ) -> Result<Batch> {
-        let usual = original.state.bytes / original.state.messages.max(1);
-        let bytes = usual.max(self.message_bytes) + OVERHEAD_BYTES;
-        let count = (self.batch_bytes.min(sides.allowance()) / bytes).clamp(1, last - first + 1);
+        let average_bytes = original.state.bytes / original.state.messages.max(1);
+        let bytes_per_message = average_bytes.max(self.message_bytes) + OVERHEAD_BYTES;
+        let count = (self.batch_bytes.min(sides.allowance()) / bytes_per_message)
+            .clamp(1, last - first + 1);
         let mut batch = Batch {
             last: first - 1,
             replaces,
             ..Batch::default()
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         self.consumer.take_if(|_| !is_bulk);
-        if is_bulk && last - first >= FEW && uses_consumer(original) && !self.is_refused {
+        if is_bulk
+            && last - first >= GET_RANGE_MAX
+            && uses_consumer(original)
+            && !self.consumer_rejected
+        {
             batch = self.pull(sides, original, batch, count).await?;
         }
         if batch.messages == 0 {
-            let all = sides.load.gets_max;
-            let weight = u32::try_from(bytes.div_ceil(GET_BYTES)).unwrap_or(all);
+            let max_gets = sides.throttle.gets_max;
+            let weight = u32::try_from(bytes_per_message.div_ceil(GET_BYTES)).unwrap_or(max_gets);
             let count = u32::try_from(count.min(self.gets_max))
                 .unwrap_or(u32::MAX)
-                .min(all / weight)
+                .min(max_gets / weight)
                 .max(1);
             let _permits = sides
-                .load
+                .throttle
                 .gets
-                .acquire_many((count * weight).min(all))
+                .acquire_many((count * weight).min(max_gets))
                 .await;
-            let unspelled = get(sides, original, &mut batch, count.into(), last).await?;
+            let non_utf8_sequence =
+                get_messages(sides, original, &mut batch, count.into(), last).await?;
             // The more messages this read found, the more gets the next one may send.
             self.gets_max = 4 + 16 * batch.messages.saturating_sub(1);
-            if let Some(sequence) = unspelled.filter(|_| batch.messages == 0) {
+            if let Some(sequence) = non_utf8_sequence.filter(|_| batch.messages == 0) {
                 batch = self
                     .pull_non_utf8_subject(sides, original, batch, sequence)
                     .await?;
@@ -189,22 +199,24 @@ impl Reader {
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
         // Adapt the window to the time that the read took. nats-server disconnects a client whose
         // pending output it cannot write within 10 s.
-        let took = began.elapsed();
+        let elapsed = started_at.elapsed();
         let round_trip = sides.old.round_trip;
-        let next = match took {
-            _ if took < 2 * round_trip => self.batch_bytes * 4,
-            _ if took < Duration::from_millis(100).max(5 * round_trip) => self.batch_bytes * 2,
-            _ if took < Duration::from_secs(1) + 5 * round_trip => self.batch_bytes,
+        let next_batch_bytes = match elapsed {
+            _ if elapsed < 2 * round_trip => self.batch_bytes * 4,
+            _ if elapsed < Duration::from_millis(100).max(5 * round_trip) => self.batch_bytes * 2,
+            _ if elapsed < Duration::from_secs(1) + 5 * round_trip => self.batch_bytes,
             _ => self.batch_bytes / 4,
         };
-        let most = if round_trip < NEAR {
-            NEAR_BATCH_BYTES_MAX
+        let max_bytes = if round_trip < LOW_LATENCY_RTT {
+            LOW_LATENCY_BATCH_BYTES_MAX
         } else {
             *BATCH_BYTES.end()
         };
         // A window that was not filled says nothing about the link's capacity.
-        let proven = (4 * batch.records.len() as u64).max(self.batch_bytes);
-        self.batch_bytes = next.min(proven).clamp(*BATCH_BYTES.start(), most);
+        let growth_cap = (4 * batch.records.len() as u64).max(self.batch_bytes);
+        self.batch_bytes = next_batch_bytes
+            .min(growth_cap)
+            .clamp(*BATCH_BYTES.start(), max_bytes);
         Ok(batch)
     }
 
@@ -217,11 +229,11 @@ impl Reader {
         mut batch: Batch,
         sequence: u64,
     ) -> Result<Batch> {
-        if uses_consumer(original) && !self.is_refused {
+        if uses_consumer(original) && !self.consumer_rejected {
             batch = self.pull(sides, original, batch, 1).await?;
         }
         match batch.messages {
-            0 => Err(Failure::obstacle(format!(
+            0 => Err(Failure::blocker(format!(
                 "the subject of message {sequence} is not UTF-8, and cannot be read exactly. \
                  Finish or delete that message first"
             ))),
@@ -237,16 +249,16 @@ impl Reader {
         count: u64,
     ) -> Result<Batch> {
         let is_usable = |it: &Consumer| {
-            it.used_at.elapsed() < IDLE_MAX
+            it.used_at.elapsed() < IDLE_TIMEOUT
                 && it.server == original.leader()
                 && it.pull.0.borrow().delivered.0 == batch.last
-                && it.subscription.connection.check().is_ok()
+                && it.subscription.connection.check_open().is_ok()
         };
         let mut consumer = match self.consumer.take().filter(is_usable) {
             Some(consumer) => consumer,
-            None => match Consumer::on_leader(sides, original, batch.last).await {
-                Err(failure) if !failure.is_passing => {
-                    self.is_refused = true;
+            None => match Consumer::create_on_leader(sides, original, batch.last).await {
+                Err(failure) if !failure.is_transient => {
+                    self.consumer_rejected = true;
                     return Ok(batch);
                 }
                 created => created?,
@@ -260,7 +272,7 @@ impl Reader {
 
 /// Gets `count` sequences concurrently. If the last one was removed, also finds the next message
 /// that exists. Stops before a message whose subject was mangled by JSON, and returns its sequence.
-async fn get(
+async fn get_messages(
     sides: &Sides,
     original: &StreamInfo,
     batch: &mut Batch,
@@ -297,7 +309,7 @@ async fn get(
                 0
             };
             FillRecord::Change(Change::SkipTo(last + 1, time)).write(&mut batch.records);
-            batch.sightings.note_gap(last);
+            batch.provenance.record_gap(last);
             batch.last = last;
             Ok(None)
         }
@@ -309,11 +321,11 @@ async fn is_subject_intact(sides: &Sides, stream: &str, message: &StoredMessage)
     if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
         return Ok(true);
     }
-    let same = sides
+    let by_subject = sides
         .old
         .message(stream, message.seq, Some(&message.subject))
         .await?;
-    if same.is_some_and(|it| it.seq == message.seq) {
+    if by_subject.is_some_and(|it| it.seq == message.seq) {
         return Ok(true);
     }
     match sides.old.message(stream, message.seq, None).await? {
@@ -356,22 +368,27 @@ impl Batch {
         }
         .write(&mut self.records);
         let parts = [delivery.subject, delivery.headers, delivery.payload];
-        self.digests.push(MessageDigest::of(sequence, time, parts));
+        self.digests
+            .push(MessageDigest::compute(sequence, time, parts));
         if sequence > self.last + 1 {
-            self.sightings.note_gap(sequence - 1);
+            self.provenance.record_gap(sequence - 1);
         }
-        self.sightings.note(sequence, delivery.headers);
+        self.provenance.record(sequence, delivery.headers);
         (self.last, self.messages) = (sequence, self.messages + 1);
         Some(())
     }
 }
 
 impl Consumer {
-    async fn on_leader(sides: &Sides, original: &StreamInfo, position: u64) -> Result<Consumer> {
-        for _ in 0..PLACEMENTS_MAX {
-            let own = Consumer::create(sides, original, position).await?;
-            if own.server == original.leader() {
-                return Ok(own);
+    async fn create_on_leader(
+        sides: &Sides,
+        original: &StreamInfo,
+        position: u64,
+    ) -> Result<Consumer> {
+        for _ in 0..PLACEMENT_ATTEMPTS_MAX {
+            let consumer = Consumer::create(sides, original, position).await?;
+            if consumer.server == original.leader() {
+                return Ok(consumer);
             }
         }
         Err(Failure::permanent("no consumer runs on the leader"))
@@ -390,27 +407,27 @@ impl Consumer {
             "num_replicas": 1,
             "mem_storage": true,
         });
-        if original.config.known.consumer_limits.inactive_threshold.0 == 0 {
-            config["inactive_threshold"] = (2 * IDLE_MAX.as_secs() * 1_000_000_000).into();
+        if original.config.parsed.consumer_limits.inactive_threshold.0 == 0 {
+            config["inactive_threshold"] = (2 * IDLE_TIMEOUT.as_secs() * 1_000_000_000).into();
         }
         let body = json!({ "stream_name": stream, "config": config });
         let request = format!("CONSUMER.CREATE.{stream}.{name}");
-        let created: Value = sides.old.ask(&request, &body).await?;
+        let created: Value = sides.old.request(&request, &body).await?;
         let pull = Rc::new((RefCell::new(Pull::default()), Notify::new()));
         pull.0.borrow_mut().delivered = (position, 0);
         let inbox = connection.new_inbox();
         let shared = Rc::clone(&pull);
-        let take = move |_: &Connection, delivery: &Delivery<'_>| {
+        let on_delivery = move |_: &Connection, delivery: &Delivery<'_>| {
             let mut pull = shared.0.borrow_mut();
-            if pull.end.is_none() && pull.take(delivery) {
+            if pull.is_intact.is_none() && pull.handle_delivery(delivery) {
                 shared.1.notify_one();
             }
         };
         let requests =
             ["MSG.NEXT", "DELETE"].map(|verb| format!("CONSUMER.{verb}.{stream}.{name}"));
         Ok(Consumer {
-            requests: requests.map(|it| sides.old.api_subject(&it)),
-            subscription: connection.subscribe(&inbox, None, take),
+            api_subjects: requests.map(|it| sides.old.api_subject(&it)),
+            subscription: connection.subscribe(&inbox, None, on_delivery),
             inbox,
             pull,
             batch_max: created["config"]["max_batch"].as_u64().unwrap_or(u64::MAX),
@@ -425,37 +442,37 @@ impl Consumer {
 
     async fn pull(&mut self, batch: Batch, count: u64) -> Result<Batch> {
         let connection = &self.subscription.connection;
-        let (pull, has_ended) = &*self.pull;
-        let wanted = count.min(self.batch_max);
-        pull.replace_with(|before| Pull {
+        let (pull, notify) = &*self.pull;
+        let requested = count.min(self.batch_max);
+        pull.replace_with(|previous| Pull {
             batch,
-            wanted,
-            delivered: before.delivered,
-            end: None,
+            requested,
+            delivered: previous.delivered,
+            is_intact: None,
         });
         let bytes_max =
             BATCH_BYTES.end() + BATCH_BYTES.end() / 2 + connection.info.max_payload as u64;
-        let body = json!({ "batch": wanted, "max_bytes": bytes_max, "no_wait": true });
+        let body = json!({ "batch": requested, "max_bytes": bytes_max, "no_wait": true });
         connection.publish(
-            &self.requests[0],
+            &self.api_subjects[0],
             &self.inbox,
             b"",
             body.to_string().as_bytes(),
         );
         loop {
-            let before = pull.borrow().batch.messages;
+            let previous = pull.borrow().batch.messages;
             let waited = connection
-                .expect(Duration::from_secs(6), has_ended.notified())
+                .await_response(Duration::from_secs(6), notify.notified())
                 .await;
             let mut pull = pull.borrow_mut();
-            match pull.end {
+            match pull.is_intact {
                 Some(true) => {
                     self.used_at = Instant::now();
                     return Ok(std::mem::take(&mut pull.batch));
                 }
                 Some(false) => return Err(Failure::transient("the old side: a delivery was lost")),
-                None if pull.batch.messages > before => {}
-                None => waited.map_err(|failure| failure.at("the old side"))?,
+                None if pull.batch.messages > previous => {}
+                None => waited.map_err(|failure| failure.context("the old side"))?,
             }
         }
     }
@@ -463,26 +480,26 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        (self.subscription.connection).publish(&self.requests[1], &self.inbox, b"", b"");
+        (self.subscription.connection).publish(&self.api_subjects[1], &self.inbox, b"", b"");
     }
 }
 
 impl Pull {
     /// Handles a delivery. Returns whether the pull has ended.
     #[inline]
-    fn take(&mut self, delivery: &Delivery<'_>) -> bool {
+    fn handle_delivery(&mut self, delivery: &Delivery<'_>) -> bool {
         // A status message has no reply subject. Whatever the status, gets can continue from here.
-        self.end = read_ack(delivery.reply).map_or(Some(true), |(_, numbers)| {
+        self.is_intact = parse_ack(delivery.reply).map_or(Some(true), |(_, numbers)| {
             let sequence = numbers.stream_sequence;
-            let own = numbers.consumer_sequence;
-            if own != self.delivered.1 + 1 {
+            let consumer_seq = numbers.consumer_sequence;
+            if consumer_seq != self.delivered.1 + 1 {
                 return Some(false);
             } else if self.batch.add(sequence, numbers.time, delivery).is_none() {
                 return Some(true);
             }
-            self.delivered = (sequence, own);
-            (self.batch.messages == self.wanted).then_some(true)
+            self.delivered = (sequence, consumer_seq);
+            (self.batch.messages == self.requested).then_some(true)
         });
-        self.end.is_some()
+        self.is_intact.is_some()
     }
 }

@@ -23,29 +23,31 @@ pub(super) async fn first_sequence(
     session: &mut Session,
     consumer: &ConsumerInfo,
 ) -> Result<u64> {
-    let config = &consumer.config.known;
-    let is_unread = consumer.delivered == Sequences::default();
+    let config = &consumer.config.parsed;
+    let has_delivered_nothing = consumer.delivered == Sequences::default();
     let lacks_floor = consumer.num_ack_pending > 0 && consumer.ack_floor == Sequences::default();
     let filters: Vec<String> = config.filters().map(str::to_owned).collect();
     let start = match (config.deliver_policy, config.opt_start_time) {
-        _ if !is_unread && !lacks_floor => 1,
-        (DeliverPolicy::New, _) => first_from(sides, original, consumer.created).await?,
+        _ if !has_delivered_nothing && !lacks_floor => 1,
+        (DeliverPolicy::New, _) => first_sequence_since(sides, original, consumer.created).await?,
         (DeliverPolicy::Last, _) => {
-            let end = first_from(sides, original, consumer.created).await?;
-            let earlier = matches(session, 1, end - 1, &filters).await?;
-            earlier.last.unwrap_or(end)
+            let end = first_sequence_since(sides, original, consumer.created).await?;
+            let earlier_matches = count_matches(session, 1, end - 1, &filters).await?;
+            earlier_matches.last.unwrap_or(end)
         }
         // If the consumer has delivered nothing, the new side derives the start for these two
         // policies itself.
-        (DeliverPolicy::ByStartSequence, _) if !is_unread => config.opt_start_seq.max(1),
-        (DeliverPolicy::ByStartTime, Some(time)) if !is_unread => {
-            first_from(sides, original, time.time).await?
+        (DeliverPolicy::ByStartSequence, _) if !has_delivered_nothing => {
+            config.opt_start_seq.max(1)
+        }
+        (DeliverPolicy::ByStartTime, Some(time)) if !has_delivered_nothing => {
+            first_sequence_since(sides, original, time.time).await?
         }
         _ => 1,
     };
-    if is_unread && start > 1 {
+    if has_delivered_nothing && start > 1 {
         let last = session.state.last_seq;
-        if matches(session, start, last, &filters).await?.count < consumer.num_pending {
+        if count_matches(session, start, last, &filters).await?.count < consumer.num_pending {
             return Ok(1);
         }
     }
@@ -53,7 +55,7 @@ pub(super) async fn first_sequence(
 }
 
 /// Binary-searches for the sequence after the old stream's last message that is older than `time`.
-async fn first_from(sides: &Sides, original: &StreamInfo, time: Time) -> Result<u64> {
+async fn first_sequence_since(sides: &Sides, original: &StreamInfo, time: Time) -> Result<u64> {
     let mut range = 1..original.state.last_seq + 1;
     while !range.is_empty() {
         let middle = range.start.midpoint(range.end);
@@ -76,20 +78,20 @@ struct Matches {
 }
 
 /// Counts the new stream's messages from `first` to `last` that match `filters`.
-async fn matches(
+async fn count_matches(
     session: &mut Session,
     mut first: u64,
     last: u64,
     filters: &[String],
 ) -> Result<Matches> {
-    let mut all = Matches::default();
+    let mut result = Matches::default();
     while first <= last {
         let found = session.find(first, last, filters).await?;
         for (from, to) in found.ranges {
-            all.count += to - from + 1;
-            all.last = Some(to);
+            result.count += to - from + 1;
+            result.last = Some(to);
         }
         first = found.next;
     }
-    Ok(all)
+    Ok(result)
 }

@@ -6,7 +6,7 @@
 
 use super::for_accounts;
 use super::migration::Migration;
-use super::old_side::{Original, RollbackSummary, put_back};
+use super::old_side::{Original, RollbackSummary, restore_streams};
 use super::record::{CutOverLock, Phase};
 use super::runs;
 use super::survey::unfinished_copies;
@@ -14,75 +14,91 @@ use crate::arguments::Selection;
 use crate::client::Side;
 use crate::copy::configs;
 use crate::failure::Result;
-use crate::report::{Report, counted};
-use crate::tasks::{WIDTH, all, persist, retry_with_warning, run_concurrently};
+use crate::report::{Report, pluralize};
+use crate::tasks::{DEFAULT_CONCURRENCY, retry, retry_with_warning, run_concurrently, try_all};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What an abort finds in one account.
-struct Found {
+struct AbortTargets {
     /// The selected streams of the old side.
     originals: Vec<String>,
     /// The unfinished copies.
     copies: Vec<String>,
     /// The highest epoch (cut-over attempt number) of any fence. A fence closes an old stream to
     /// publishers.
-    fenced: u64,
+    max_epoch: u64,
 }
 
-const ADVICE: &str = "the old side was not restored. If the new side is unreachable and has not \
+const UNREACHABLE_ADVICE: &str = "the old side was not restored. If the new side is unreachable and has not \
                       opened, leave out --to";
 
 pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
-    let find_all = async || -> Result<Option<Vec<Found>>> {
-        let found = for_accounts(accounts, find).await;
-        Ok(found.map_err(|it| it.at(ADVICE))?.into_iter().collect())
+    let find_all = async || -> Result<Option<Vec<AbortTargets>>> {
+        let targets = for_accounts(accounts, find_targets).await;
+        Ok(targets
+            .map_err(|it| it.context(UNREACHABLE_ADVICE))?
+            .into_iter()
+            .collect())
     };
-    let Some(found) = find_all().await? else {
+    let Some(targets) = find_all().await? else {
         return Ok(false);
     };
-    for_accounts(accounts, async |own| runs::claim(own, &[], &[]).await).await?;
-    let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
+    for_accounts(accounts, async |migration| {
+        runs::claim(migration, &[], &[]).await
+    })
+    .await?;
+    let max_epoch = targets.iter().map(|it| it.max_epoch).max().unwrap_or(0);
     // Do not create a record if there is none, because then no cut-over is in progress.
-    let hold = CutOverLock::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
+    let lock = CutOverLock::acquire(accounts, |_| Vec::new(), max_epoch, Phase::Undoing).await?;
     // A cut-over may have opened the copies before this run acquired the record.
-    let Some(found) = find_all().await? else {
-        hold.end(false).await?;
+    let Some(targets) = find_all().await? else {
+        lock.end(false).await?;
         return Ok(false);
     };
-    let pairs = || accounts.iter().zip(&found);
-    let copies = pairs().flat_map(|(own, it)| it.copies.iter().map(move |name| (own, name)));
-    let each = copies.map(|(own, name)| {
-        retry_with_warning(&own.report, "waiting", async move || {
-            own.sides.delete_copy(name).await
+    let pairs = || accounts.iter().zip(&targets);
+    let deleted =
+        pairs().flat_map(|(migration, it)| it.copies.iter().map(move |name| (migration, name)));
+    let futures = deleted.map(|(migration, name)| {
+        retry_with_warning(&migration.report, "waiting", async move || {
+            migration.sides.delete_copy(name).await
         })
     });
-    let copies = all(each).await.map_err(|it| it.at(ADVICE))?.len();
-    let sides = pairs().map(|(own, it)| (&own.sides.old, it.originals.clone(), &own.report));
-    let put_back = restore_accounts(sides.collect(), hold.epoch).await;
-    if put_back.left == 0 {
-        hold.end(true).await?;
+    let deleted = try_all(futures)
+        .await
+        .map_err(|it| it.context(UNREACHABLE_ADVICE))?
+        .len();
+    let sides = pairs().map(|(migration, it)| {
+        (
+            &migration.sides.old,
+            it.originals.clone(),
+            &migration.report,
+        )
+    });
+    let summary = restore_accounts(sides.collect(), lock.epoch).await;
+    if summary.failed == 0 {
+        lock.end(true).await?;
     }
-    Ok(tell(report, put_back, copies))
+    Ok(report_result(report, summary, deleted))
 }
 
 /// Finds the streams to restore and the copies to delete. Returns `None` if a copy is already open.
-async fn find(own: &Migration) -> Result<Option<Found>> {
-    let originals = chosen(&own.sides.old, &own.selection).await?;
-    let mut fenced = 0;
-    let sides = &own.sides;
+async fn find_targets(migration: &Migration) -> Result<Option<AbortTargets>> {
+    let originals = selected_streams(&migration.sides.old, &migration.selection).await?;
+    let mut max_epoch = 0;
+    let sides = &migration.sides;
     let mut copies = Vec::new();
     let mut is_too_late = false;
-    let mut names: BTreeSet<_> = unfinished_copies(own).await?.into_iter().collect();
-    names.retain(|name| own.selection.selects(name));
+    let mut names: BTreeSet<_> = unfinished_copies(migration).await?.into_iter().collect();
+    names.retain(|name| migration.selection.selects(name));
     names.extend(originals.iter().cloned());
     let pairs = names.iter().map(|name| {
-        retry_with_warning(&own.report, "waiting", async move || {
+        retry_with_warning(&migration.report, "waiting", async move || {
             Ok((sides.old.stream(name).await?, sides.new.stream(name).await?))
         })
     });
-    for (original, copy) in all(pairs).await? {
-        fenced = fenced.max(
+    for (original, copy) in try_all(pairs).await? {
+        max_epoch = max_epoch.max(
             original
                 .as_ref()
                 .and_then(configs::fence_of)
@@ -90,50 +106,50 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
         );
         let Some(copy) = copy else { continue };
         let name = copy.name();
-        let is_filling = copy.config.known.is_filling();
+        let is_filling = copy.config.parsed.is_filling();
         match original {
             None if !is_filling => {}
-            None if own.selection.streams.contains(name) => copies.push(name.to_owned()),
+            None if migration.selection.streams.contains(name) => copies.push(name.to_owned()),
             // The copy may hold the only remaining messages, or come from different servers.
             None => {
                 let text = format!(
                     "its unfinished copy stays, because the old side lacks the stream. Delete it \
                      with --abort --stream {name}"
                 );
-                own.report.emit_for_stream("note", name, text);
+                migration.report.emit_for_stream("note", name, text);
             }
             Some(original) if copy.created != configs::created(&original) => {}
             Some(_) if is_filling => copies.push(name.to_owned()),
             Some(_) => {
                 let text = "is open on the new side, and may have new messages there. Finish with \
                             --cut-over, leave it out with --skip, or delete it there to give those up";
-                own.report.emit_for_stream("blocked", name, text);
+                migration.report.emit_for_stream("blocked", name, text);
                 is_too_late = true;
             }
         }
     }
-    let found = Found {
+    let found = AbortTargets {
         originals,
         copies,
-        fenced,
+        max_epoch,
     };
     Ok((!is_too_late).then_some(found))
 }
 
 /// Aborts without the new side, which is unreachable. Only the user can know that no copy has been
 /// opened there.
-pub(super) async fn without_new_side<'a>(
+pub(super) async fn run_without_new_side<'a>(
     accounts: impl Iterator<Item = (&'a Side, &'a Selection, &'a Report)>,
     report: &Report,
 ) -> Result<bool> {
-    let each = accounts.map(async |(old, selection, report)| {
-        let names = chosen(old, selection)
+    let futures = accounts.map(async |(old, selection, report)| {
+        let names = selected_streams(old, selection)
             .await
-            .map_err(|it| report.placed(it))?;
+            .map_err(|it| report.with_account(it))?;
         Ok((old, names, report))
     });
-    let put_back = restore_accounts(all(each).await?, u64::MAX).await;
-    Ok(tell(report, put_back, 0))
+    let summary = restore_accounts(try_all(futures).await?, u64::MAX).await;
+    Ok(report_result(report, summary, 0))
 }
 
 /// Restores the selected streams. Also reports unselected ones that an unfinished cut-over fenced.
@@ -141,19 +157,21 @@ async fn restore_accounts(
     accounts: Vec<(&Side, Vec<String>, &Report)>,
     epoch: u64,
 ) -> RollbackSummary {
-    let each = accounts.iter().map(async |(old, names, report)| {
+    let futures = accounts.iter().map(async |(old, names, report)| {
         // The rollback continues without the streams that do not respond.
         let listed = old.streams().await.unwrap_or_default();
-        let mut unchosen: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
+        let mut unselected: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
         let originals = names.iter().map(|name| Original {
             old,
             name,
-            turn: unchosen.remove(name.as_str()).map_or(0, configs::turn_of),
+            unfence_order: unselected
+                .remove(name.as_str())
+                .map_or(0, configs::unfence_order),
             may_be_gone: false,
             report,
         });
         let originals: Vec<_> = originals.collect();
-        for (name, stream) in unchosen {
+        for (name, stream) in unselected {
             if configs::fence_of(stream).is_some_and(|it| it.last_seq.is_none()) {
                 report.emit_for_stream(
                     "note",
@@ -164,12 +182,15 @@ async fn restore_accounts(
         }
         originals
     });
-    let originals = run_concurrently(WIDTH, each).await.into_iter().flatten();
-    put_back(originals.collect(), epoch).await
+    let originals = run_concurrently(DEFAULT_CONCURRENCY, futures)
+        .await
+        .into_iter()
+        .flatten();
+    restore_streams(originals.collect(), epoch).await
 }
 
-async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {
-    let names = persist(async || old.stream_names().await).await?;
+async fn selected_streams(old: &Side, selection: &Selection) -> Result<Vec<String>> {
+    let names = retry(async || old.stream_names().await).await?;
     Ok(names
         .into_iter()
         .filter(|name| selection.selects(name))
@@ -177,20 +198,20 @@ async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {
 }
 
 /// Reports the result. Returns whether all streams were restored.
-fn tell(report: &Report, put_back: RollbackSummary, copies: usize) -> bool {
-    let state = match put_back.left {
+fn report_result(report: &Report, summary: RollbackSummary, copies: usize) -> bool {
+    let state = match summary.failed {
         0 => "Aborted. The old side is active".to_owned(),
-        left => format!(
+        remaining => format!(
             "Run --abort again for {} named above. The others are active on the old side",
-            counted(left, "stream")
+            pluralize(remaining, "stream")
         ),
     };
     let text = format!(
         "{state}, with {} restored, and {} deleted on the new side",
-        counted(put_back.streams, "stream"),
-        counted(copies, "unfinished stream"),
+        pluralize(summary.restored, "stream"),
+        pluralize(copies, "unfinished stream"),
     );
-    let fields = json!({ "put_back": put_back.streams, "deleted": copies, "left": put_back.left });
-    report.tell("done", text, fields);
-    put_back.left == 0
+    let fields = json!({ "put_back": summary.restored, "deleted": copies, "left": summary.failed });
+    report.emit("done", text, fields);
+    summary.failed == 0
 }

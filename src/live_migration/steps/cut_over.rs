@@ -8,7 +8,7 @@
 //! - A failure before that point is rolled back, so that the old side serves again. The fence of a
 //!   stream whose copy may be open is never removed.
 
-use super::closing::{Closer, Closing};
+use super::closing::{Closer, ClosingStream};
 use super::flows::Flows;
 use super::follow::Follower;
 use super::late_changes::{LATE_BYTES_MAX, LateChanges};
@@ -16,13 +16,13 @@ use super::migration::{Interruption, Migration};
 use super::old_side::{self, Original};
 use super::record::{CutOverLock, Phase};
 use super::survey::{Movable, Survey, is_gone};
-use super::watch::{self, Watch, Watched};
+use super::watch::{self, Watch, WatchedStream};
 use super::{gate, repeats, runs, switch};
 use crate::client::REQUESTS_MAX;
 use crate::copy::configs;
 use crate::failure::{Failure, Result};
-use crate::report::{Report, count, counted};
-use crate::tasks::{all, first, persist, retry_with_warning, run_concurrently};
+use crate::report::{Report, format_count, pluralize};
+use crate::tasks::{race, retry, retry_with_warning, run_concurrently, try_all};
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -31,32 +31,32 @@ use tokio::time::{Instant, sleep};
 const SHORT_ROUND: Duration = Duration::from_millis(200);
 const ROUNDS_MAX: u32 = 4;
 /// How long a rollback waits for the record when it could also proceed without it.
-const RECORD_WAIT: Duration = Duration::from_secs(5);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(
     accounts: &[Migration],
     report: &Report,
     interruption: &Interruption,
 ) -> Result<bool> {
-    let choices = &accounts[0].choices;
-    choices.switch.as_deref().map(switch::check).transpose()?;
+    let options = &accounts[0].options;
+    options.switch.as_deref().map(switch::check).transpose()?;
     let opening = close_and_open(accounts, report, interruption);
-    let opened = first(opening, runs::keep_saving(accounts)).await;
-    let Ok(Some((hold, watches))) = opened else {
+    let opened = race(opening, runs::save_loop(accounts)).await;
+    let Ok(Some((lock, watches))) = opened else {
         runs::end(accounts).await;
         return opened.map(|_| false);
     };
-    let noted = async {
-        if let Err(failure) = hold.note_open().await {
+    let record_open = async {
+        if let Err(failure) = lock.record_open().await {
             report.warn(failure);
         }
         std::future::pending().await
     };
-    let outcome = first(watch::run(watches, report, interruption), noted).await;
+    let outcome = race(watch::run(watches, report, interruption), record_open).await;
     if !outcome.is_switched {
         runs::end(accounts).await;
-    } else if let Err(failure) = hold.end(true).await {
-        report.warn(failure.at("the migration record was not deleted"));
+    } else if let Err(failure) = lock.end(true).await {
+        report.warn(failure.context("the migration record was not deleted"));
     }
     Ok(outcome.is_switched && outcome.is_complete)
 }
@@ -67,36 +67,45 @@ async fn close_and_open<'a>(
     report: &Report,
     interruption: &Interruption,
 ) -> Result<Option<(CutOverLock<'a>, Vec<Watch<'a>>)>> {
-    let prepared = interruption.unless(prepare(accounts, report)).await;
+    let prepared = interruption
+        .run_until_signal(prepare(accounts, report))
+        .await;
     interruption.check()?;
     let Some((mut followers, surveys)) = prepared.transpose()?.flatten() else {
         return Ok(None);
     };
     // Lift the rate limit for the cut-over. All accounts share the throttle.
-    accounts[0].sides.load.rate.set(None);
+    accounts[0].sides.throttle.rate.set(None);
     let mut streams = Vec::new();
     for follower in &mut followers {
         let copies = std::mem::take(&mut follower.copies).into_values();
-        streams.extend(copies.map(|it| Closing::new(follower.own, it)));
+        streams.extend(copies.map(|it| ClosingStream::new(follower.migration, it)));
     }
     let flows = Flows::find(&mut streams).await;
-    let surveyed = streams.len();
+    let surveyed_count = streams.len();
     let fences = streams
         .iter()
         .filter_map(|it| configs::fence_of(&it.copy.original));
-    let fenced = fences.map(|it| it.epoch).max();
-    let kinds = |own: &Migration| {
-        let place = accounts.iter().position(|it| std::ptr::eq(it, own));
-        surveys[place.expect("the migration is one of `accounts`")].kinds(own)
+    let fence_epoch_max = fences.map(|it| it.epoch).max();
+    let storage_options = |migration: &Migration| {
+        let index = accounts.iter().position(|it| std::ptr::eq(it, migration));
+        surveys[index.expect("the migration is one of `accounts`")].storage_options(migration)
     };
-    let hold = CutOverLock::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
+    let lock = CutOverLock::acquire(
+        accounts,
+        storage_options,
+        fence_epoch_max.unwrap_or(0),
+        Phase::Closing,
+    )
+    .await?;
     // If no other cut-over is under way, it is certain that no copy is open, even without reading
     // the record.
-    let mut is_alone = fenced.is_none() && hold.earlier.is_none_or(|it| it == Phase::Open);
+    let mut is_sole_run =
+        fence_epoch_max.is_none() && lock.previous_phase.is_none_or(|it| it == Phase::Open);
     let decided = async {
         let mut closer = Closer {
             streams: &mut streams,
-            hold: &hold,
+            lock: &lock,
             report,
             interruption,
         };
@@ -104,16 +113,16 @@ async fn close_and_open<'a>(
         let late_changes = LateChanges {
             accounts,
             surveys: &surveys,
-            hold: &hold,
+            lock: &lock,
             report,
             interruption,
         };
-        late_changes.take_in(&mut streams).await?;
-        check_repeats(&streams, accounts[0].choices.max_repeats, report)?;
+        late_changes.apply(&mut streams).await?;
+        check_repeats(&streams, accounts[0].options.max_repeats, report)?;
         interruption.check()?;
-        is_alone = false;
+        is_sole_run = false;
         retry_with_warning(report, "the decision is pending", async || {
-            hold.decide_to_open().await
+            lock.decide_to_open().await
         })
         .await?;
         Ok(fenced_at)
@@ -122,47 +131,61 @@ async fn close_and_open<'a>(
     let fenced_at = match decided {
         Ok(fenced_at) => fenced_at,
         Err(failure) => {
-            streams.iter().for_each(Closing::note_progress);
-            let undone = if followers.iter().all(|it| it.moved.is_empty()) {
+            streams.iter().for_each(ClosingStream::stage_progress);
+            let rollback_message = if followers.iter().all(|it| it.moved.is_empty()) {
                 "the cut-over is undone, and the old side is active again"
             } else {
                 "this run is undone, but the streams that were moved earlier are active on the new \
                      side; run --cut-over again"
             };
-            return Err(undo(&hold, &streams, is_alone, failure, undone, report).await);
+            return Err(roll_back(
+                &lock,
+                &streams,
+                is_sole_run,
+                failure,
+                rollback_message,
+                report,
+            )
+            .await);
         }
     };
     let mut opening = flows.opening;
-    if streams.len() > surveyed || streams.iter().any(|it| it.is_deleted) {
+    if streams.len() > surveyed_count || streams.iter().any(|it| it.is_deleted) {
         streams.retain(|it| !it.is_deleted);
-        streams.sort_by_key(|it| std::ptr::from_ref(it.own));
+        streams.sort_by_key(|it| std::ptr::from_ref(it.migration));
         opening = Flows::find(&mut streams).await.opening;
     }
     for group in &opening {
-        let each = group.iter().map(|place| open(&streams[*place]));
-        let opened: Result<()> = run_concurrently(REQUESTS_MAX, each)
+        let futures = group.iter().map(|index| open(&streams[*index]));
+        let opened: Result<()> = run_concurrently(REQUESTS_MAX, futures)
             .await
             .into_iter()
             .collect();
-        opened.map_err(|it| it.at("the old side stays fenced; run --cut-over again"))?;
+        opened.map_err(|it| it.context("the old side stays fenced; run --cut-over again"))?;
     }
     let seconds = fenced_at.elapsed().as_secs_f64();
     streams.iter().for_each(report_moved_stream);
     let text = format!("The new side is open, {seconds:.3} s after the fence");
-    report.tell("opened", text, json!({ "seconds": seconds }));
+    report.emit("opened", text, json!({ "seconds": seconds }));
     let mut streams = streams.into_iter().peekable();
     let watches = followers.into_iter().map(|follower| {
-        let own = follower.own;
-        let moved = std::iter::from_fn(|| streams.next_if(|it| std::ptr::eq(it.own, own)));
-        let moved = moved.map(Watched::of_moved);
+        let migration = follower.migration;
+        let moved =
+            std::iter::from_fn(|| streams.next_if(|it| std::ptr::eq(it.migration, migration)));
+        let moved = moved.map(WatchedStream::from_moved);
         Watch::new(
-            own,
-            hold.epoch,
-            moved.chain(follower.moved.into_iter().map(Watched::of_earlier_run)),
+            migration,
+            lock.epoch,
+            moved.chain(
+                follower
+                    .moved
+                    .into_iter()
+                    .map(WatchedStream::from_earlier_run),
+            ),
         )
     });
     let watches = watches.collect();
-    Ok(Some((hold, watches)))
+    Ok(Some((lock, watches)))
 }
 
 /// Copies until the lag is small and all copies are verified. Returns `None` if a stream is
@@ -175,24 +198,27 @@ async fn prepare<'a>(
     if !is_clear {
         return Ok(None);
     }
-    let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
-        Follower::begin(own, survey)
-            .await
-            .map_err(|it| own.report.placed(it))
-    });
-    let mut followers = all(each).await?;
-    loop {
-        let each = followers.iter_mut().map(async |it| {
-            get_ready(it)
+    let futures = accounts
+        .iter()
+        .zip(surveys)
+        .map(async |(migration, survey)| {
+            Follower::start(migration, survey)
                 .await
-                .map_err(|failure| it.own.report.placed(failure))
+                .map_err(|it| migration.report.with_account(it))
         });
-        let began = Instant::now();
-        let surveys = all(each).await?;
+    let mut followers = try_all(futures).await?;
+    loop {
+        let futures = followers.iter_mut().map(async |it| {
+            catch_up_and_verify(it)
+                .await
+                .map_err(|failure| it.migration.report.with_account(failure))
+        });
+        let started_at = Instant::now();
+        let surveys = try_all(futures).await?;
         if surveys
             .iter()
             .zip(accounts)
-            .filter(|(it, own)| !it.blocked.is_empty() && !it.tell(own))
+            .filter(|(it, migration)| !it.blocked.is_empty() && !it.report(migration))
             .count()
             > 0
         {
@@ -206,38 +232,40 @@ async fn prepare<'a>(
             survey.movable.iter().all(is_ready)
         };
         if followers.iter().zip(&surveys).all(is_covered) {
-            let each = accounts
+            let futures = accounts
                 .iter()
                 .zip(&surveys)
-                .map(|(own, it)| gate::report_obstacles(own, it));
-            let is_clear = !all(each).await?.contains(&false);
+                .map(|(migration, it)| gate::report_obstacles(migration, it));
+            let is_clear = !try_all(futures).await?.contains(&false);
             return Ok(is_clear.then_some((followers, surveys)));
         }
-        tokio::time::sleep_until(began + Duration::from_millis(500)).await;
+        tokio::time::sleep_until(started_at + Duration::from_millis(500)).await;
     }
 }
 
 /// Catches up and verifies each copy, then returns a fresh survey (the list of the account's
 /// streams, and whether each can move).
-async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
-    let own = follower.own;
+async fn catch_up_and_verify(follower: &mut Follower<'_>) -> Result<Survey> {
+    let migration = follower.migration;
     loop {
         catch_up(follower).await?;
-        let each = follower.copies.iter_mut();
-        let each = each.map(async |(name, copy)| match copy.prove(&own.sides).await {
-            Err(_) if copy.is_replaced || is_gone(own, &copy.original).await => Ok(()),
-            result => result.map(drop).map_err(|it| it.at(name)),
-        });
-        match all(each).await {
-            Err(failure) if failure.is_passing => own.report.warn(failure),
+        let futures = follower.copies.iter_mut();
+        let futures = futures.map(
+            async |(name, copy)| match copy.prove(&migration.sides).await {
+                Err(_) if copy.is_replaced || is_gone(migration, &copy.original).await => Ok(()),
+                result => result.map(drop).map_err(|it| it.context(name)),
+            },
+        );
+        match try_all(futures).await {
+            Err(failure) if failure.is_transient => migration.report.warn(failure),
             Err(failure) => return Err(failure),
             Ok(_) => break,
         }
         sleep(Duration::from_millis(500)).await;
     }
     // Streams and consumers may have been created or deleted during the copy.
-    let survey = Survey::take(own).await?;
-    if own.run.has_successor() {
+    let survey = Survey::collect(migration).await?;
+    if migration.run.has_successor() {
         return Err(Failure::permanent("another run has taken over"));
     }
     Ok(survey)
@@ -246,11 +274,11 @@ async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
 async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
     let mut rounds = 0;
     while rounds < ROUNDS_MAX {
-        let began = Instant::now();
+        let started_at = Instant::now();
         // `true` means that the round has caught up. Stop after one short such round, or after
         // `ROUNDS_MAX` in a row.
         rounds = match follower.round_with_progress().await? {
-            true if began.elapsed() < SHORT_ROUND => ROUNDS_MAX,
+            true if started_at.elapsed() < SHORT_ROUND => ROUNDS_MAX,
             true => rounds + 1,
             false => 0,
         };
@@ -259,70 +287,71 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
 }
 
 /// Reports the acked messages that will be redelivered, and fails if they exceed `limit`.
-fn check_repeats(streams: &[Closing<'_>], limit: Option<u64>, report: &Report) -> Result<()> {
+fn check_repeats(streams: &[ClosingStream<'_>], limit: Option<u64>, report: &Report) -> Result<()> {
     let consumers = || {
-        let kept = streams.iter().filter(|it| !it.is_deleted);
-        kept.flat_map(|stream| stream.moved.iter().map(move |it| (stream, it)))
+        let remaining = streams.iter().filter(|it| !it.is_deleted);
+        remaining.flat_map(|stream| stream.moved_consumers.iter().map(move |it| (stream, it)))
     };
-    let repeats = consumers().map(|it| it.1.differences.repeats).sum();
+    let repeats = consumers().map(|it| it.1.differences.redeliveries).sum();
     let is_allowed = repeats::are_allowed(limit, repeats, report);
-    for (stream, consumer) in consumers().filter(|it| it.1.differences.repeats > 0) {
-        let tell = if is_allowed {
+    for (stream, consumer) in consumers().filter(|it| it.1.differences.redeliveries > 0) {
+        let report_fn = if is_allowed {
             watch::report_repeats
         } else {
             repeats::report_expected_repeats
         };
-        tell(
-            stream.own,
+        report_fn(
+            stream.migration,
             stream.copy.name(),
             &consumer.name,
-            consumer.differences.repeats,
+            consumer.differences.redeliveries,
         );
     }
     is_allowed
         .then_some(())
-        .ok_or_else(|| Failure::obstacle("too many repeats"))
+        .ok_or_else(|| Failure::blocker("too many repeats"))
 }
 
-async fn open(stream: &Closing<'_>) -> Result<()> {
-    let own = stream.own;
+async fn open(stream: &ClosingStream<'_>) -> Result<()> {
+    let migration = stream.migration;
     let copy = &stream.copy;
-    let last = copy.state.last_seq + copy.reserve(stream.takes_from_outside());
-    let open = async || copy.open(&own.sides, last).await;
-    let opened = retry_with_warning(&own.report, "opening the new side is pending", open).await;
-    opened.map_err(|it| stream.placed(it))
+    let last = copy.state.last_seq + copy.reserved_sequences(stream.has_external_origin());
+    let open = async || copy.open(&migration.sides, last).await;
+    let opened =
+        retry_with_warning(&migration.report, "opening the new side is pending", open).await;
+    opened.map_err(|it| stream.with_context(it))
 }
 
 /// Rolls back so that the old side serves again, if the record allows it. With `is_sole_run`,
 /// proceeds even if the new side is unreachable. `rollback_message` is the message for a successful
 /// rollback.
-async fn undo(
-    hold: &CutOverLock<'_>,
-    streams: &[Closing<'_>],
-    is_alone: bool,
+async fn roll_back(
+    lock: &CutOverLock<'_>,
+    streams: &[ClosingStream<'_>],
+    is_sole_run: bool,
     failure: Failure,
-    undone: &str,
+    rollback_message: &str,
     report: &Report,
 ) -> Failure {
     let decide = async {
-        let forbidden = persist(async || hold.decide_to_undo().await).await?;
-        let is_open = async |it: &Closing<'_>| {
-            let copy = persist(async || it.own.sides.new.stream(it.copy.name()).await).await?;
-            Ok(copy.is_some_and(|it| !it.config.known.is_filling()))
+        let blocking_phase = retry(async || lock.decide_to_roll_back().await).await?;
+        let is_open = async |it: &ClosingStream<'_>| {
+            let copy = retry(async || it.migration.sides.new.stream(it.copy.name()).await).await?;
+            Ok(copy.is_some_and(|it| !it.config.parsed.is_filling()))
         };
         let has_open =
-            forbidden.is_none() && all(streams.iter().map(is_open)).await?.contains(&true);
-        Ok((forbidden, has_open))
+            blocking_phase.is_none() && try_all(streams.iter().map(is_open)).await?.contains(&true);
+        Ok((blocking_phase, has_open))
     };
-    let is_late = async {
-        if is_alone {
-            sleep(RECORD_WAIT).await
+    let timer = async {
+        if is_sole_run {
+            sleep(RECORD_TIMEOUT).await
         } else {
             std::future::pending().await
         }
         Err(Failure::transient("the new side is not responding"))
     };
-    let decided: Result<_> = first(decide, is_late).await;
+    let decided: Result<_> = race(decide, timer).await;
     let stop = |text: &str| Failure::permanent(format!("{text}: {failure}"));
     match &decided {
         Ok((Some(Phase::Opening), _)) => {
@@ -331,8 +360,8 @@ async fn undo(
             );
         }
         Ok((Some(Phase::Open), _) | (None, true)) => {
-            if let Err(other) = hold.end(false).await {
-                report.warn(other);
+            if let Err(error) = lock.end(false).await {
+                report.warn(error);
             }
             return stop(
                 "another run has opened the new side, and the old side stays fenced; if any stream is not active there, run --cut-over again",
@@ -341,80 +370,80 @@ async fn undo(
         Ok((Some(_), _)) => {
             return stop("a later run owns the cut-over, and will complete or undo it");
         }
-        Err(other) if !is_alone => {
-            report.warn(other);
+        Err(error) if !is_sole_run => {
+            report.warn(error);
             return stop("the old side may be fenced; run --cut-over again, or --abort");
         }
         Ok((None, false)) | Err(_) => {}
     }
     let originals = streams.iter().map(|it| Original {
-        old: &it.own.sides.old,
+        old: &it.migration.sides.old,
         name: it.copy.name(),
-        turn: it.turn,
+        unfence_order: it.unfence_order,
         may_be_gone: it.is_deleted,
-        report: &it.own.report,
+        report: &it.migration.report,
     });
-    let put_back = old_side::put_back(originals.collect(), hold.epoch).await;
-    let republishes = |it: &Closing<'_>| it.copy.original.config.known.republish.is_some();
-    if hold.is_lost() && put_back.streams > 0 && streams.iter().any(republishes) {
+    let summary = old_side::restore_streams(originals.collect(), lock.epoch).await;
+    let republishes = |it: &ClosingStream<'_>| it.copy.original.config.parsed.republish.is_some();
+    if lock.is_lost() && summary.restored > 0 && streams.iter().any(republishes) {
         // The old side has no compare-and-set update, so a run that stalls just before an update
         // can still apply it after another run's abort.
         let text = "This run's fences or pauses were still in place after the abort. A stream \
                     lacks the messages that were republished into it while it was fenced";
-        report.tell("note", text, json!({}));
+        report.emit("note", text, json!({}));
     }
-    if put_back.left > 0 {
-        let left = counted(put_back.left, "stream");
+    if summary.failed > 0 {
+        let remaining_streams = pluralize(summary.failed, "stream");
         return stop(&format!(
-            "the cut-over is undone except for {left}; run --abort, or --cut-over again"
+            "the cut-over is undone except for {remaining_streams}; run --abort, or --cut-over again"
         ));
     }
-    let void = streams
+    let invalid = streams
         .iter()
-        .filter(|it| it.copy.is_void.is_some() || it.is_deleted);
+        .filter(|it| it.copy.invalid_reason.is_some() || it.is_deleted);
     let cleared = async {
-        all(void.map(|it| it.own.sides.delete_copy(it.copy.name()))).await?;
-        hold.end(false).await
+        try_all(invalid.map(|it| it.migration.sides.delete_copy(it.copy.name()))).await?;
+        lock.end(false).await
     };
     if decided.is_ok()
-        && let Err(other) = cleared.await
+        && let Err(error) = cleared.await
     {
-        report.warn(other);
+        report.warn(error);
     }
-    match put_back.gone {
-        0 => failure.at(undone),
-        gone => stop(&format!(
+    match summary.missing {
+        0 => failure.context(rollback_message),
+        missing => stop(&format!(
             "the cut-over is undone, but the old side lacks {} named above",
-            counted(gone, "stream")
+            pluralize(missing, "stream")
         )),
     }
 }
 
-fn report_moved_stream(stream: &Closing<'_>) {
-    let report = &stream.own.report;
+fn report_moved_stream(stream: &ClosingStream<'_>) {
+    let report = &stream.migration.report;
     let name = stream.copy.name();
     let state = &stream.copy.state;
     let text = format!(
         "{name}: moved with {} up to sequence {}, and {}",
-        counted(state.messages, "message"),
-        count(state.last_seq),
-        counted(stream.moved.len(), "consumer"),
+        pluralize(state.messages, "message"),
+        format_count(state.last_seq),
+        pluralize(stream.moved_consumers.len(), "consumer"),
     );
     let fields = json!({
         "stream": name, "messages": state.messages, "last_seq": state.last_seq,
-        "consumers": stream.moved.len(),
+        "consumers": stream.moved_consumers.len(),
     });
-    report.tell("moved", text, fields);
-    if let reserved @ 1.. = stream.copy.reserve(stream.takes_from_outside()) {
+    report.emit("moved", text, fields);
+    if let reserved @ 1.. = stream.copy.reserved_sequences(stream.has_external_origin()) {
         let text = format!(
             "leaves out the next {}, which the old side may still use",
-            counted(reserved, "sequence")
+            pluralize(reserved, "sequence")
         );
         report.emit_for_stream("note", name, text);
     }
-    for consumer in &stream.moved {
+    for consumer in &stream.moved_consumers {
         let differences = consumer.differences;
-        for (count, what) in [
+        for (count, description) in [
             (
                 differences.unmatched,
                 "had pending, which its stream or its filter no longer has",
@@ -424,17 +453,17 @@ fn report_moved_stream(stream: &Closing<'_>) {
                 "gets too, although their subjects have later ones",
             ),
             (
-                differences.fewer,
+                differences.missing_pending,
                 "counted as undelivered, which its stream does not have",
             ),
         ] {
             if count > 0 {
-                let messages = counted(count, "message");
+                let messages = pluralize(count, "message");
                 let consumer = &consumer.name;
                 report.emit_for_stream(
                     "note",
                     name,
-                    format!("there are {messages} that the consumer {consumer} {what}"),
+                    format!("there are {messages} that the consumer {consumer} {description}"),
                 );
             }
         }

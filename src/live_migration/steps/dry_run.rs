@@ -6,10 +6,10 @@ use super::migration::Migration;
 use super::old_side::can_pause;
 use super::survey::{Movable, Survey};
 use crate::client::{Connection, ConsumerInfo, Delivery};
-use crate::copy::{bytes_a_second, configs, is_feed, uses_consumer};
-use crate::failure::{Result, unless_absent};
-use crate::report::{Report, bytes, counted};
-use crate::tasks::{all, persist};
+use crate::copy::{configs, feeds_mirror_or_source, measure_throughput, uses_consumer};
+use crate::failure::{Result, none_if_not_found};
+use crate::report::{Report, format_bytes, pluralize};
+use crate::tasks::{retry, try_all};
 use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,11 +26,14 @@ const SAMPLE_MAX: u64 = 100;
 
 pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
     let (surveys, is_clear) = gate::check(accounts, report).await?;
-    let each = accounts.iter().zip(&surveys).map(async |(own, survey)| {
-        let described = describe(own, survey).await;
-        described.map_err(|it| own.report.placed(it))
-    });
-    all(each).await?;
+    let futures = accounts
+        .iter()
+        .zip(&surveys)
+        .map(async |(migration, survey)| {
+            let result = describe(migration, survey).await;
+            result.map_err(|it| migration.report.with_account(it))
+        });
+    try_all(futures).await?;
     let seconds = estimate_seconds(accounts, &surveys).await?;
     let streams: usize = surveys.iter().map(|it| it.movable.len()).sum();
     let verdict = if is_clear {
@@ -40,68 +43,74 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     };
     let text = format!(
         "{verdict}. Copying {} takes about {}",
-        counted(streams, "stream"),
+        pluralize(streams, "stream"),
         GoDuration(Duration::from_secs(seconds)),
     );
     let fields = json!({ "streams": streams, "seconds": seconds, "ready": is_clear });
-    report.tell("estimate", text, fields);
+    report.emit("estimate", text, fields);
     Ok(is_clear)
 }
 
 /// Lists an account's streams, with notes on what will differ on the new side.
-async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
-    let unacknowledged = find_core_publishers(own, &survey.movable).await?;
+async fn describe(migration: &Migration, survey: &Survey) -> Result<()> {
+    let core_subjects = find_core_publishers(migration, &survey.movable).await?;
     for stream in &survey.movable {
         let name = stream.original.name();
         let state = &stream.original.state;
-        let consumers = stream.consumers.iter().filter(|it| it.moves()).count();
+        let consumers = stream
+            .consumers
+            .iter()
+            .filter(|it| it.is_migrated())
+            .count();
         let text = format!(
             "{name}: moves with {}, {} and {}",
-            counted(state.messages, "message"),
-            bytes(state.bytes),
-            counted(consumers, "consumer"),
+            pluralize(state.messages, "message"),
+            format_bytes(state.bytes),
+            pluralize(consumers, "consumer"),
         );
         let fields = json!({
             "stream": name, "messages": state.messages, "bytes": state.bytes, "consumers": consumers,
         });
-        own.report.tell("stream", text, fields);
-        for note in differences(own, &survey.movable, stream, unacknowledged.get(name)) {
-            own.report.emit_for_stream("note", name, note);
+        migration.report.emit("stream", text, fields);
+        for caveat in caveats(migration, &survey.movable, stream, core_subjects.get(name)) {
+            migration.report.emit_for_stream("note", name, caveat);
         }
     }
     for original in &survey.moved {
-        own.report
+        migration
+            .report
             .emit_for_stream("note", original.name(), "has moved already");
     }
-    if !can_pause(&own.sides.old)
+    if !can_pause(&migration.sides.old)
         && survey
             .movable
             .iter()
-            .any(|it| it.consumers.iter().any(ConsumerInfo::moves))
+            .any(|it| it.consumers.iter().any(ConsumerInfo::is_migrated))
     {
         let text = "The old side cannot pause consumers. Stop the workers before the cut-over, or \
                     some messages will be processed twice";
-        own.report.tell("note", text, json!({}));
+        migration.report.emit("note", text, json!({}));
     }
-    let payloads = [&own.sides.old, &own.sides.new].map(|it| it.server.max_payload as u64);
+    let payloads =
+        [&migration.sides.old, &migration.sides.new].map(|it| it.server.max_payload as u64);
     if payloads[1] < payloads[0] {
-        let [old, new] = payloads.map(bytes);
+        let [old, new] = payloads.map(format_bytes);
         let text =
             format!("The new side has a max_payload of {new}, and the old side one of {old}");
-        own.report.tell("note", text, json!({}));
+        migration.report.emit("note", text, json!({}));
     }
     Ok(())
 }
 
 /// Returns the caveats that the user should know about a migrated stream.
-fn differences(
-    own: &Migration,
-    all: &[Movable],
+fn caveats(
+    migration: &Migration,
+    movable: &[Movable],
     stream: &Movable,
     core_subject: Option<&String>,
 ) -> Vec<String> {
-    let old = &stream.original.config.known;
-    let new = configs::of_copy(&stream.original, &own.sides);
+    let old = &stream.original.config.parsed;
+    let new = configs::copy_config(&stream.original, &migration.sides);
     let mut notes = Vec::new();
     if let Some(subject) = core_subject {
         notes.push(format!(
@@ -133,7 +142,7 @@ fn differences(
         );
     }
     for origin in old.origins() {
-        if origin.external.is_some() || !own.selection.selects(&origin.name) {
+        if origin.external.is_some() || !migration.selection.selects(&origin.name) {
             let name = &origin.name;
             notes.push(format!(
                 "reads {name}, which this command does not move. The new side must reach it"
@@ -143,13 +152,15 @@ fn differences(
     for feed in stream
         .consumers
         .iter()
-        .filter(|it| it.moves() && is_feed(&it.config.known))
+        .filter(|it| it.is_migrated() && feeds_mirror_or_source(&it.config.parsed))
     {
-        let metadata = &feed.config.known.metadata;
-        let reader = ["_nats.mirror.stream", "_nats.src.stream"]
+        let metadata = &feed.config.parsed.metadata;
+        let reading_stream = ["_nats.mirror.stream", "_nats.src.stream"]
             .iter()
             .find_map(|key| metadata.get(*key));
-        if !reader.is_some_and(|it| all.iter().any(|stream| stream.original.name() == it)) {
+        if !reading_stream
+            .is_some_and(|it| movable.iter().any(|stream| stream.original.name() == it))
+        {
             notes.push(format!(
                 "has the consumer {} of a mirror or a source that does not move. It keeps messages until \
                  that stream reaches the new side, or you delete it there",
@@ -157,9 +168,13 @@ fn differences(
             ));
         }
     }
-    let ephemeral = stream.consumers.iter().filter(|it| !it.moves()).count();
+    let ephemeral = stream
+        .consumers
+        .iter()
+        .filter(|it| !it.is_migrated())
+        .count();
     if ephemeral > 0 {
-        let count = counted(ephemeral, "ephemeral consumer");
+        let count = pluralize(ephemeral, "ephemeral consumer");
         notes.push(format!(
             "leaves {count} without acks behind. Clients create those again"
         ));
@@ -170,63 +185,66 @@ fn differences(
 /// Samples traffic. For each stream that receives a message without a reply subject, returns the
 /// subject of one such message.
 async fn find_core_publishers(
-    own: &Migration,
+    migration: &Migration,
     streams: &[Movable],
 ) -> Result<BTreeMap<String, String>> {
-    let connection = own.sides.old.further_connection().await?;
-    let found = Rc::new(RefCell::new(BTreeMap::new()));
+    let connection = migration.sides.old.new_connection().await?;
+    let subjects_seen = Rc::new(RefCell::new(BTreeMap::new()));
     let mut subscriptions = Vec::new();
     for original in streams.iter().map(|it| &it.original) {
         // Skip subjects that overlap the API. Such a broad subscription would also capture the
         // requests and deliveries of other clients.
         for subject in original
             .config
-            .known
+            .parsed
             .subjects
             .iter()
             .filter(|it| !overlap(it, "$JS.API.>"))
         {
-            let found = Rc::clone(&found);
+            let subjects_seen = Rc::clone(&subjects_seen);
             let name = original.name().to_owned();
-            let note = move |_: &Connection, message: &Delivery<'_>| {
+            let on_message = move |_: &Connection, message: &Delivery<'_>| {
                 if message.reply.is_empty() {
                     let subject = String::from_utf8_lossy(message.subject).into_owned();
-                    found.borrow_mut().insert(name.clone(), subject);
+                    subjects_seen.borrow_mut().insert(name.clone(), subject);
                 }
             };
-            subscriptions.push(connection.subscribe(subject, Some(SAMPLE_MAX), note));
+            subscriptions.push(connection.subscribe(subject, Some(SAMPLE_MAX), on_message));
         }
     }
     if !subscriptions.is_empty() {
         tokio::time::sleep(SAMPLE_TIME).await;
     }
-    let refusal = connection.refusal.take();
-    if !refusal.is_empty() {
-        own.report.warn(format!(
-            "publishers without acknowledgements may not be detected: {refusal}"
+    let server_error = connection.server_error.take();
+    if !server_error.is_empty() {
+        migration.report.warn(format!(
+            "publishers without acknowledgements may not be detected: {server_error}"
         ));
     }
-    Ok(found.take())
+    Ok(subjects_seen.take())
 }
 
 /// Estimates the copying time from a short read of the largest stream. Streams that are read
 /// through a consumer and those that are read with gets are estimated separately.
 async fn estimate_seconds(accounts: &[Migration], surveys: &[Survey]) -> Result<u64> {
     let mut seconds = 0;
-    for way in [false, true] {
-        let all = accounts.iter().zip(surveys);
-        let all = all.flat_map(|(own, it)| it.movable.iter().map(move |it| (own, it)));
-        let alike = all.filter(|it| uses_consumer(&it.1.original) == way);
-        let Some((own, largest)) = alike.clone().max_by_key(|it| it.1.original.state.bytes) else {
+    for via_consumer in [false, true] {
+        let streams = accounts.iter().zip(surveys);
+        let streams =
+            streams.flat_map(|(migration, it)| it.movable.iter().map(move |it| (migration, it)));
+        let group = streams.filter(|it| uses_consumer(&it.1.original) == via_consumer);
+        let Some((migration, largest)) = group.clone().max_by_key(|it| it.1.original.state.bytes)
+        else {
             continue;
         };
-        let rate = persist(async || bytes_a_second(&own.sides, &largest.original).await).await;
-        let Some(rate) = unless_absent(rate, &STREAM_NOT_FOUND)? else {
+        let rate =
+            retry(async || measure_throughput(&migration.sides, &largest.original).await).await;
+        let Some(rate) = none_if_not_found(rate, &STREAM_NOT_FOUND)? else {
             continue;
         };
         let copied = |it: &Movable| it.copy.as_ref().map_or(0, |it| it.state.bytes);
-        let left = alike.map(|(_, it)| it.original.state.bytes.saturating_sub(copied(it)));
-        seconds += left.sum::<u64>().div_ceil(rate.max(1));
+        let remaining = group.map(|(_, it)| it.original.state.bytes.saturating_sub(copied(it)));
+        seconds += remaining.sum::<u64>().div_ceil(rate.max(1));
     }
     Ok(seconds)
 }

@@ -5,10 +5,10 @@
 //! *fenced* (closed to publishers) or not yet open is lost, however. A stream is therefore fenced
 //! after all streams that republish into it, and opened before them.
 
-use super::closing::Closing;
-use super::origins::{id_of, look_up};
+use super::closing::ClosingStream;
+use super::origins::{fetch_origin, origin_id};
 use crate::copy::configs;
-use crate::tasks::{WIDTH, run_concurrently};
+use crate::tasks::{DEFAULT_CONCURRENCY, run_concurrently};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_api::config::{StreamConfig, overlap};
 
@@ -27,80 +27,87 @@ pub(super) struct Flows {
 
 impl Flows {
     /// Computes the order. Also sets each stream's `unfence_order` and `origins`.
-    pub(super) async fn find(streams: &mut [Closing<'_>]) -> Flows {
+    pub(super) async fn find(streams: &mut [ClosingStream<'_>]) -> Flows {
         let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        for (place, it) in streams.iter().enumerate() {
-            by_name.entry(it.copy.name()).or_default().push(place);
+        for (index, it) in streams.iter().enumerate() {
+            by_name.entry(it.copy.name()).or_default().push(index);
         }
         let all = &*streams;
-        let named = |name: &str| by_name.get(name).into_iter().flatten().copied();
-        let is_near = |one: usize, other: usize| std::ptr::eq(all[one].own, all[other].own);
-        let each = all.iter().enumerate().map(async |(place, stream)| {
-            let mut certain = BTreeMap::new();
-            let mut possible = BTreeSet::new();
-            for origin in stream.copy.original.config.known.origins() {
+        let indexes_named = |name: &str| by_name.get(name).into_iter().flatten().copied();
+        let same_account =
+            |a: usize, other: usize| std::ptr::eq(all[a].migration, all[other].migration);
+        let futures = all.iter().enumerate().map(async |(index, stream)| {
+            let mut known_origins = BTreeMap::new();
+            let mut possible_feeders = BTreeSet::new();
+            for origin in stream.copy.original.config.parsed.origins() {
                 // `None` for an origin in the same account. `Some(None)` for an external origin
                 // that cannot be reached, which may be any stream of that name.
                 let created = match origin.external {
                     Some(_) => Some(
-                        look_up(stream.own, origin)
+                        fetch_origin(stream.migration, origin)
                             .await
                             .map(|it| configs::created(&it)),
                     ),
                     None => None,
                 };
-                for other in named(&origin.name).filter(|it| *it != place) {
-                    let is_it = match created {
-                        None => is_near(place, other),
+                for other in indexes_named(&origin.name).filter(|it| *it != index) {
+                    let is_origin = match created {
+                        None => same_account(index, other),
                         Some(created) => {
                             created == Some(configs::created(&all[other].copy.original))
                         }
                     };
-                    certain.extend(is_it.then(|| (id_of(&origin.name, &origin.external), other)));
-                    possible.extend((is_it || created == Some(None)).then_some(other));
+                    known_origins.extend(
+                        is_origin.then(|| (origin_id(&origin.name, &origin.external), other)),
+                    );
+                    possible_feeders.extend((is_origin || created == Some(None)).then_some(other));
                 }
             }
-            (certain, possible)
+            (known_origins, possible_feeders)
         });
         let (origins, mut feeders): (Vec<_>, Vec<BTreeSet<usize>>) =
-            run_concurrently(WIDTH, each).await.into_iter().unzip();
-        let config = |place: usize| &all[place].copy.original.config.known;
+            run_concurrently(DEFAULT_CONCURRENCY, futures)
+                .await
+                .into_iter()
+                .unzip();
+        let config = |index: usize| &all[index].copy.original.config.parsed;
         let republishers: BTreeSet<usize> = (0..all.len())
             .filter(|it| config(*it).republish.is_some())
             .collect();
-        let by_sources = feeders.clone();
-        for (place, own) in feeders.iter_mut().enumerate() {
-            let subjects = configs::own_subjects(&all[place].copy.original);
+        let source_feeders = feeders.clone();
+        for (index, stream_feeders) in feeders.iter_mut().enumerate() {
+            let subjects = configs::real_subjects(&all[index].copy.original);
             // A client cannot see the imports between accounts. A republisher in another account is
             // only revealed by the headers of the messages that it has sent.
-            let seen = &all[place].copy.verified.sightings().republishers;
+            let seen_republishers = &all[index].copy.verified.provenance().republishers;
             let feeds = |other: &usize| {
-                if is_near(place, *other) {
+                if same_account(index, *other) {
                     republishes_into(config(*other), &subjects)
                 } else {
-                    seen.contains(all[*other].copy.name())
+                    seen_republishers.contains(all[*other].copy.name())
                 }
             };
-            own.extend(
+            stream_feeders.extend(
                 republishers
                     .iter()
                     .copied()
-                    .filter(|it| *it != place)
+                    .filter(|it| *it != index)
                     .filter(feeds),
             );
         }
         let mut upstream = BTreeSet::new();
-        let mut unseen = Vec::from_iter(republishers.iter().copied());
-        while let Some(place) = unseen.pop() {
-            unseen.extend(feeders[place].iter().filter(|_| !upstream.contains(&place)));
-            upstream.insert(place);
+        let mut to_visit = Vec::from_iter(republishers.iter().copied());
+        while let Some(index) = to_visit.pop() {
+            to_visit.extend(feeders[index].iter().filter(|_| !upstream.contains(&index)));
+            upstream.insert(index);
         }
-        let others =
-            |taken: &BTreeSet<usize>| (0..all.len()).filter(|it| !taken.contains(it)).collect();
-        let mut opening = in_order(others(&republishers), &by_sources);
+        let all_except = |excluded: &BTreeSet<usize>| {
+            (0..all.len()).filter(|it| !excluded.contains(it)).collect()
+        };
+        let mut opening = topological_groups(all_except(&republishers), &source_feeders);
         let flows = Flows {
-            others: in_order(others(&upstream), &feeders),
-            upstream: in_order(upstream, &feeders),
+            others: topological_groups(all_except(&upstream), &feeders),
+            upstream: topological_groups(upstream, &feeders),
             opening: Vec::new(),
         };
         for group in flows.upstream.iter().rev() {
@@ -115,8 +122,10 @@ impl Flows {
         for (stream, origins) in streams.iter_mut().zip(origins) {
             stream.origins = origins;
         }
-        for (turn, group) in opening.iter().enumerate() {
-            group.iter().for_each(|place| streams[*place].turn = turn);
+        for (order, group) in opening.iter().enumerate() {
+            group
+                .iter()
+                .for_each(|index| streams[*index].unfence_order = order);
         }
         Flows { opening, ..flows }
     }
@@ -149,15 +158,17 @@ pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bo
 }
 
 /// Sorts `remaining` topologically into groups. Streams that form a cycle come last, in one group.
-fn in_order(mut left: BTreeSet<usize>, feeders: &[BTreeSet<usize>]) -> Groups {
+fn topological_groups(mut remaining: BTreeSet<usize>, feeders: &[BTreeSet<usize>]) -> Groups {
     let mut groups = Groups::new();
-    while !left.is_empty() {
-        let ready = left.iter().filter(|it| feeders[**it].is_disjoint(&left));
+    while !remaining.is_empty() {
+        let ready = remaining
+            .iter()
+            .filter(|it| feeders[**it].is_disjoint(&remaining));
         let mut group: Vec<usize> = ready.copied().collect();
         if group.is_empty() {
-            group.extend(&left);
+            group.extend(&remaining);
         }
-        left.retain(|it| group.binary_search(it).is_err());
+        remaining.retain(|it| group.binary_search(it).is_err());
         groups.push(group);
     }
     groups

@@ -13,174 +13,183 @@ use super::{for_accounts, new_side, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::{StreamCopy, configs};
 use crate::failure::{Failure, Result};
-use crate::report::{Report, count, counted};
-use crate::tasks::{WIDTH, persist, run_concurrently};
+use crate::report::{Report, format_count, pluralize};
+use crate::tasks::{DEFAULT_CONCURRENCY, retry, run_concurrently};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Time allowed for a following run to copy a message.
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of streams compared concurrently. Each may hold a whole read in memory.
-const COMPARED_AT_ONCE: usize = 4;
+const COMPARE_CONCURRENCY: usize = 4;
 
 pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bool> {
     let (surveys, mut is_clear) = check(accounts, report).await?;
     let streams = accounts.iter().zip(&surveys);
-    let streams = streams.flat_map(|(own, it)| it.movable.iter().map(move |it| (own, it)));
-    let each = streams.map(async |(own, stream)| {
-        let compared = persist(async || compare(own, &stream.original).await).await;
+    let streams =
+        streams.flat_map(|(migration, it)| it.movable.iter().map(move |it| (migration, it)));
+    let futures = streams.map(async |(migration, stream)| {
+        let result = retry(async || compare(migration, &stream.original).await).await;
         let name = stream.original.name();
-        match compared {
+        match result {
             Ok(None) => Ok(true),
-            _ if is_gone(own, &stream.original).await => {
-                own.report
+            _ if is_gone(migration, &stream.original).await => {
+                migration
+                    .report
                     .emit_for_stream("note", name, "was deleted during the comparison");
                 Ok(true)
             }
             Ok(Some(difference)) => {
-                own.report.emit_for_stream("blocked", name, difference);
+                migration
+                    .report
+                    .emit_for_stream("blocked", name, difference);
                 Ok(false)
             }
-            Err(failure) => Err(own.report.placed(failure.at(name))),
+            Err(failure) => Err(migration.report.with_account(failure.context(name))),
         }
     });
-    let equal: Vec<bool> = run_concurrently(COMPARED_AT_ONCE, each)
+    let are_equal: Vec<bool> = run_concurrently(COMPARE_CONCURRENCY, futures)
         .await
         .into_iter()
         .collect::<Result<_>>()?;
-    is_clear &= !equal.contains(&false);
+    is_clear &= !are_equal.contains(&false);
     let text = if is_clear {
         format!(
             "No blockers found. Copies that have every message of their originals: {}",
-            counted(equal.len(), "stream")
+            pluralize(are_equal.len(), "stream")
         )
     } else {
         "The cut-over cannot begin yet".to_owned()
     };
-    report.tell(
+    report.emit(
         "done",
         text,
-        json!({ "ready": is_clear, "streams": equal.len() }),
+        json!({ "ready": is_clear, "streams": are_equal.len() }),
     );
     Ok(is_clear)
 }
 
 /// Surveys all accounts and reports each obstacle. The flag is `true` if there are none.
 pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Vec<Survey>, bool)> {
-    let results = for_accounts(accounts, async |own| {
-        let mut survey = Survey::take(own).await?;
-        let has_room = new_side::check(own, &mut survey).await?;
+    let results = for_accounts(accounts, async |migration| {
+        let mut survey = Survey::collect(migration).await?;
+        let has_capacity = new_side::check(migration, &mut survey).await?;
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
-        runs::load(own, &names).await?;
+        runs::load(migration, &names).await?;
         // `&` does not short-circuit, so that every obstacle is reported.
-        let is_clear = has_room & report_obstacles(own, &survey).await?;
-        let repeats = repeats::announce(own, &survey.movable).await?;
+        let is_clear = has_capacity & report_obstacles(migration, &survey).await?;
+        let repeats = repeats::report_repeats(migration, &survey.movable).await?;
         Ok((survey, is_clear, repeats))
     });
     let results = results.await?;
     let repeats = results.iter().map(|it| it.2).sum();
-    let is_clear = repeats::are_allowed(accounts[0].choices.max_repeats, repeats, report)
+    let is_clear = repeats::are_allowed(accounts[0].options.max_repeats, repeats, report)
         & results.iter().all(|it| it.1);
     Ok((results.into_iter().map(|it| it.0).collect(), is_clear))
 }
 
 /// Reports the obstacles that can appear at any time, through changes on the old side. Returns
 /// `true` if there are none.
-pub(super) async fn report_obstacles(own: &Migration, survey: &Survey) -> Result<bool> {
-    let answers = survey
+pub(super) async fn report_obstacles(migration: &Migration, survey: &Survey) -> Result<bool> {
+    let info_pairs = survey
         .movable
         .iter()
         .filter_map(|it| Some((it.copy.as_ref()?, &it.original)));
-    let is_clear = survey.tell(own) & report_clock_skew(own, answers);
-    let mut staying = if own.selection.has_all() {
+    let is_clear = survey.report(migration) & report_clock_skew(migration, info_pairs);
+    let mut unselected = if migration.selection.selects_all() {
         Vec::new()
     } else {
-        persist(async || own.sides.old.streams().await).await?
+        retry(async || migration.sides.old.streams().await).await?
     };
-    staying.retain(|it| !own.selection.selects(it.name()));
-    let each = survey.movable.iter().map(async |Movable { original, .. }| {
+    unselected.retain(|it| !migration.selection.selects(it.name()));
+    let futures = survey.movable.iter().map(async |Movable { original, .. }| {
         let name = original.name();
-        let subjects = configs::own_subjects(original);
-        let mut all = Vec::new();
-        if let Some(origin) = drained_origin(own, original).await {
-            all.push(format!(
+        let subjects = configs::real_subjects(original);
+        let mut obstacles = Vec::new();
+        if let Some(origin) = drained_origin(migration, original).await {
+            obstacles.push(format!(
                 "it would keep receiving the messages of {origin} on the old side, and the new \
                  side would never get them. Move the two together, or disconnect {origin} first"
             ));
         }
-        let feeds = |it: &&StreamInfo| configs::fence_of(it).is_none() && republishes_into(&it.config.known, &subjects);
-        if let Some(feeder) = staying.iter().find(feeds).map(StreamInfo::name) {
-            all.push(format!(
+        let feeds = |it: &&StreamInfo| configs::fence_of(it).is_none() && republishes_into(&it.config.parsed, &subjects);
+        if let Some(feeder) = unselected.iter().find(feeds).map(StreamInfo::name) {
+            obstacles.push(format!(
                 "{feeder} republishes into it, and those messages would be lost. Move the two together"
             ));
         }
-        let verified = own.verified.borrow().get(name).cloned();
-        let sightings = verified.as_ref().map(|it| it.sightings());
-        for source in origins::sources_without_position(own, original, sightings) {
-            if origins::look_up(own, source).await.is_none() {
-                let text = origins::unknown_position(own, name, &source.name);
-                if sightings.is_some() {
-all.push(text)
+        let verified = migration.verified.borrow().get(name).cloned();
+        let provenance = verified.as_ref().map(|it| it.provenance());
+        for source in origins::sources_without_position(migration, original, provenance) {
+            if origins::fetch_origin(migration, source).await.is_none() {
+                let text = origins::unknown_position(migration, name, &source.name);
+                if provenance.is_some() {
+obstacles.push(text)
 } else {
-own.report.emit_for_stream("note", name, format!("the cut-over may stop, if {text}"))
+migration.report.emit_for_stream("note", name, format!("the cut-over may stop, if {text}"))
 }
             }
         }
-        for why in &all {
-            own.report.emit_for_stream("blocked", name, format!("cannot be cut over yet: {why}"));
+        for reason in &obstacles {
+            migration.report.emit_for_stream("blocked", name, format!("cannot be cut over yet: {reason}"));
         }
-        all.is_empty()
+        obstacles.is_empty()
     });
-    Ok(is_clear & !run_concurrently(WIDTH, each).await.contains(&false))
+    Ok(is_clear
+        & !run_concurrently(DEFAULT_CONCURRENCY, futures)
+            .await
+            .contains(&false))
 }
 
 /// Describes the difference, or returns `None` if the copy has every message that the original had
 /// at the time of the survey.
-async fn compare(own: &Migration, original: &StreamInfo) -> Result<Option<String>> {
+async fn compare(migration: &Migration, original: &StreamInfo) -> Result<Option<String>> {
     let name = original.name();
     let last = original.state.last_seq;
-    let began = Instant::now();
-    let block = |why: String| Ok(Some(why));
-    let copied = loop {
-        match own
+    let started_at = Instant::now();
+    let difference = |reason: String| Ok(Some(reason));
+    let copied_seq = loop {
+        match migration
             .sides
             .new
             .stream(name)
             .await?
             .map(|it| it.state.last_seq)
         {
-            Some(copied) if copied >= last => break copied,
-            _ if is_gone(own, original).await => return block("is gone".to_owned()),
-            _ if began.elapsed() < FOLLOWED_WITHIN => sleep(Duration::from_millis(100)).await,
-            Some(copied) => break copied,
-            None => return block("has no copy. Let the command follow first".to_owned()),
+            Some(copied_seq) if copied_seq >= last => break copied_seq,
+            _ if is_gone(migration, original).await => return difference("is gone".to_owned()),
+            _ if started_at.elapsed() < CATCH_UP_TIMEOUT => sleep(Duration::from_millis(100)).await,
+            Some(copied_seq) => break copied_seq,
+            None => return difference("has no copy. Let the command follow first".to_owned()),
         }
     };
-    let now = own.sides.old.stream_with(name, &Value::Null).await?;
-    if configs::created(&now) != configs::created(original) {
+    let current = migration.sides.old.stream_with(name, &Value::Null).await?;
+    if configs::created(&current) != configs::created(original) {
         return Err(Failure::permanent("the stream was recreated"));
-    } else if copied > now.state.last_seq {
-        return block("the old side has lost its last messages, which its copy has".to_owned());
+    } else if copied_seq > current.state.last_seq {
+        return difference(
+            "the old side has lost its last messages, which its copy has".to_owned(),
+        );
     }
-    let mut copy = StreamCopy::new(now);
-    if let Some(sequence) = copy.find_difference(&own.sides, copied).await? {
-        return block(format!(
+    let mut copy = StreamCopy::new(current);
+    if let Some(sequence) = copy.find_difference(&migration.sides, copied_seq).await? {
+        return difference(format!(
             "its copy differs from it at sequence {sequence}, and must be recreated"
         ));
-    } else if copied < last {
-        return block(format!(
-            "its copy is equal up to sequence {copied}, and it has reached {last}"
+    } else if copied_seq < last {
+        return difference(format!(
+            "its copy is equal up to sequence {copied_seq}, and it has reached {last}"
         ));
     }
     let text = format!(
         "{name}: its copy has each of its messages up to sequence {}",
-        count(copied)
+        format_count(copied_seq)
     );
-    own.report.tell(
+    migration.report.emit(
         "verified",
         text,
-        json!({ "stream": name, "last_seq": copied }),
+        json!({ "stream": name, "last_seq": copied_seq }),
     );
     Ok(None)
 }

@@ -5,18 +5,18 @@
 use super::migration::Migration;
 use crate::client::Side;
 use crate::failure::{Failure, Result};
-use crate::tasks::persist;
+use crate::tasks::retry;
 use serde_json::{Value, json};
 
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 
 /// Reports any mismatch, and returns whether the account may be migrated.
-pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<bool> {
-    let old = persist(async || account_of(&own.sides.old).await).await?;
-    let new = persist(async || account_of(&own.sides.new).await).await?;
+pub(super) async fn check(migration: &Migration, has_other_accounts: bool) -> Result<bool> {
+    let old = retry(async || account_of(&migration.sides.old).await).await?;
+    let new = retry(async || account_of(&migration.sides.new).await).await?;
     let obstacle = match (&old, &new) {
         (Some(old), Some(new)) => {
-            let mut renames = own.choices.renames.iter();
+            let mut renames = migration.options.renames.iter();
             let expected = renames.find(|it| it.0 == *old).map_or(old, |it| &it.1);
             if expected == new {
                 return Ok(true);
@@ -34,15 +34,15 @@ pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<b
             );
             // With several accounts, proceed only if the name that is known equals the account's
             // name in the accounts file.
-            let known = old.as_ref().or(new.as_ref());
-            if !has_other_accounts || known.map(String::as_str) == own.report.account() {
-                own.report.warn(text);
+            let known_name = old.as_ref().or(new.as_ref());
+            if !has_other_accounts || known_name.map(String::as_str) == migration.report.account() {
+                migration.report.warn(text);
                 return Ok(true);
             }
             text
         }
     };
-    own.report.tell("blocked", obstacle, json!({}));
+    migration.report.emit("blocked", obstacle, json!({}));
     Ok(false)
 }
 
@@ -58,8 +58,8 @@ async fn account_of(side: &Side) -> Result<Option<String>> {
         Err(_) => {
             // Clear the server's error, because a denied request must not be reported as the cause
             // of a later failure.
-            connection.refusal.take();
-            connection.check().map(|()| None)
+            connection.server_error.take();
+            connection.check_open().map(|()| None)
         }
     }
 }

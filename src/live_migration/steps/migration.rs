@@ -1,13 +1,13 @@
 //! Per-account state that all steps share: the two sides (the old and the new servers), the user's
 //! options, and the acks that workers were seen to send.
 
-use super::runs::OwnRun;
+use super::runs::LocalRun;
 use crate::arguments::{MigrationOptions, Selection};
 use crate::client::{Connection, Delivery};
 use crate::copy::{Acks, Sides, Verified};
 use crate::failure::{Failure, Result};
 use crate::report::Report;
-use crate::tasks::{first, wall_nanos};
+use crate::tasks::{race, wall_nanos};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,21 +20,21 @@ use trunkline_api::json::Time;
 
 pub(super) struct Migration {
     pub(super) sides: Sides,
-    pub(super) choices: Rc<MigrationOptions>,
+    pub(super) options: Rc<MigrationOptions>,
     pub(super) selection: Selection,
     pub(super) report: Report,
-    pub(super) moving: Rc<Moving>,
+    pub(super) moving_streams: Rc<MovingStreams>,
     pub(super) acks: Rc<RefCell<Acks>>,
     /// Per stream: how far this run, or an earlier one, has verified the copy.
     pub(super) verified: RefCell<BTreeMap<String, Verified>>,
-    pub(super) run: OwnRun,
+    pub(super) run: LocalRun,
     /// Acks use a dedicated connection, so that a flood of them does not delay copying.
     ack_listener: tokio::sync::Mutex<Option<crate::client::Subscription>>,
     are_acks_denied: Cell<bool>,
 }
 
 /// The streams that this run migrates in any account, identified by name and creation time.
-pub(super) type Moving = RefCell<BTreeSet<(String, Time)>>;
+pub(super) type MovingStreams = RefCell<BTreeSet<(String, Time)>>;
 
 /// Records whether a signal has arrived. The first SIGINT, SIGTERM or SIGHUP stops a step
 /// gracefully. A second SIGINT or SIGTERM kills the process.
@@ -43,19 +43,19 @@ pub(super) struct Interruption(Arc<AtomicBool>);
 impl Migration {
     pub(super) fn new(
         sides: Sides,
-        choices: Rc<MigrationOptions>,
+        options: Rc<MigrationOptions>,
         selection: Selection,
         report: Report,
-        moving: Rc<Moving>,
+        moving_streams: Rc<MovingStreams>,
     ) -> Migration {
         Migration {
             sides,
-            choices,
+            options,
             selection,
             report,
-            moving,
+            moving_streams,
             verified: RefCell::default(),
-            run: OwnRun::default(),
+            run: LocalRun::default(),
             acks: Rc::default(),
             ack_listener: tokio::sync::Mutex::default(),
             are_acks_denied: Cell::new(false),
@@ -65,50 +65,54 @@ impl Migration {
     /// Subscribes to the old side's acks if necessary, and processes those in flight. A failure
     /// loses no message, so it is only a warning. Returns whether acks are being observed.
     pub(super) async fn flush_acks(&self) -> bool {
-        let heard = async {
+        let flushed = async {
             let connection = self.ack_connection().await?;
             connection.flush().await?;
-            match connection.refusal.take() {
-                refusal if refusal.is_empty() => Ok(()),
-                refusal => Err(Failure::permanent(refusal)),
+            match connection.server_error.take() {
+                server_error if server_error.is_empty() => Ok(()),
+                server_error => Err(Failure::permanent(server_error)),
             }
         };
-        let Err(failure) = heard.await else {
+        let Err(failure) = flushed.await else {
             return !self.are_acks_denied.get();
         };
         self.are_acks_denied
-            .set(self.are_acks_denied.get() || !failure.is_passing);
+            .set(self.are_acks_denied.get() || !failure.is_transient);
         let text = "acks cannot be observed, so processed messages may be delivered twice";
-        self.report.warn(failure.at(text));
+        self.report.warn(failure.context(text));
         false
     }
 
     async fn ack_connection(&self) -> Result<Rc<Connection>> {
         let mut listener = self.ack_listener.lock().await;
-        if let Some(own) = listener.as_ref().filter(|it| it.connection.check().is_ok()) {
-            return Ok(Rc::clone(&own.connection));
+        if let Some(subscription) = listener
+            .as_ref()
+            .filter(|it| it.connection.check_open().is_ok())
+        {
+            return Ok(Rc::clone(&subscription.connection));
         }
-        let connection = self.sides.old.further_connection().await?;
+        let connection = self.sides.old.new_connection().await?;
         let acks = Rc::clone(&self.acks);
-        let note = move |_: &Connection, ack: &Delivery<'_>| {
-            acks.borrow_mut().note(ack.subject, ack.payload, wall_nanos);
+        let on_ack = move |_: &Connection, ack: &Delivery<'_>| {
+            acks.borrow_mut()
+                .record(ack.subject, ack.payload, wall_nanos);
         };
-        *listener = Some(connection.subscribe("$JS.ACK.>", None, note));
+        *listener = Some(connection.subscribe("$JS.ACK.>", None, on_ack));
         Ok(connection)
     }
 }
 
 impl Interruption {
     pub(super) fn listen() -> Result<Interruption> {
-        let has_come = Arc::default();
+        let is_signalled = Arc::default();
         for signal in [SIGINT, SIGTERM] {
-            signal_hook::flag::register_conditional_default(signal, Arc::clone(&has_come))?;
-            signal_hook::flag::register(signal, Arc::clone(&has_come))?;
+            signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_signalled))?;
+            signal_hook::flag::register(signal, Arc::clone(&is_signalled))?;
         }
         if !ignores_hangups() {
-            signal_hook::flag::register(SIGHUP, Arc::clone(&has_come))?;
+            signal_hook::flag::register(SIGHUP, Arc::clone(&is_signalled))?;
         }
-        Ok(Interruption(has_come))
+        Ok(Interruption(is_signalled))
     }
 
     pub(super) fn check(&self) -> Result<()> {
@@ -120,14 +124,14 @@ impl Interruption {
     }
 
     /// Runs a cancel-safe step until a signal arrives. Returns `None` if the step was cancelled.
-    pub(super) async fn unless<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn run_until_signal<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         let signal = async {
             while self.check().is_ok() {
                 sleep(Duration::from_millis(50)).await;
             }
             None
         };
-        first(async { Some(step.await) }, signal).await
+        race(async { Some(step.await) }, signal).await
     }
 }
 

@@ -40,10 +40,10 @@ mod watch;
 
 use crate::arguments::{Account, Arguments, Mode, Selection};
 use crate::client::{REQUESTS_MAX, Side};
-use crate::copy::{Load, Sides};
+use crate::copy::{Sides, Throttle};
 use crate::failure::Result;
 use crate::report::Report;
-use crate::tasks::{WIDTH, all, run_concurrently};
+use crate::tasks::{DEFAULT_CONCURRENCY, run_concurrently, try_all};
 use migration::{Interruption, Migration};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -52,73 +52,73 @@ use tokio::sync::Semaphore;
 
 /// Runs the migration, and returns the exit code.
 pub(crate) async fn run(arguments: Arguments, report: Report) -> u8 {
-    match perform(arguments, &report).await {
+    match run_mode(arguments, &report).await {
         Ok(is_complete) => u8::from(!is_complete),
         Err(failure) => report.fail(&failure),
     }
 }
 
 /// Runs the selected mode. Returns `true` if nothing is blocked or left unmigrated.
-async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
-    let choices = Rc::new(arguments.choices);
-    let moving = Rc::default();
-    let requests = [(); 2].map(|()| Rc::new(Semaphore::new(REQUESTS_MAX)));
-    let each = arguments.accounts.into_iter().map(async |account| {
+async fn run_mode(arguments: Arguments, report: &Report) -> Result<bool> {
+    let options = Rc::new(arguments.options);
+    let moving_streams = Rc::default();
+    let request_permits = [(); 2].map(|()| Rc::new(Semaphore::new(REQUESTS_MAX)));
+    let futures = arguments.accounts.into_iter().map(async |account| {
         let Account {
             name,
             from,
             to,
             mut selection,
         } = account;
-        let report = report.of_account(name);
+        let report = report.for_account(name);
         let sides = async {
-            let old = Side::connect("the old side", from, &requests[0]).await?;
+            let old = Side::connect("the old side", from, &request_permits[0]).await?;
             let Some(to) = to else {
                 return Ok((old, None));
             };
-            let new = Side::connect("the new side", to, &requests[1]).await?;
+            let new = Side::connect("the new side", to, &request_permits[1]).await?;
             survey::check_sides(&old, &new).await?;
-            if !matches!(choices.mode, Mode::DryRun | Mode::Follow) {
-                record::recall(&new, &mut selection, &report).await?;
+            if !matches!(options.mode, Mode::DryRun | Mode::Follow) {
+                record::inherit_selection(&new, &mut selection, &report).await?;
             }
             Ok((old, Some(new)))
         };
         let sides: Result<_> = sides.await;
-        let (old, new) = sides.map_err(|it| report.placed(it))?;
+        let (old, new) = sides.map_err(|it| report.with_account(it))?;
         Ok((old, new, selection, report))
     });
-    let accounts = all(each).await?;
+    let accounts = try_all(futures).await?;
     // Only `--abort` can run without a new side.
     if accounts.iter().any(|it| it.1.is_none()) {
         let old_sides = accounts
             .iter()
             .map(|(old, _, selection, report)| (old, selection, report));
-        return abort::without_new_side(old_sides, report).await;
+        return abort::run_without_new_side(old_sides, report).await;
     }
     let round_trip = accounts.iter().map(|it| it.0.round_trip).min();
-    let load = Rc::new(Load::new(choices.rate, round_trip.unwrap_or_default()));
+    let throttle = Rc::new(Throttle::new(options.rate, round_trip.unwrap_or_default()));
     let migration = |(old, new, selection, report): (Side, Option<Side>, Selection, Report)| {
         let sides = Sides {
             old,
             new: new.expect("every account has a new side, as checked above"),
             drops_placement: selection.drops_placement,
-            load: Rc::clone(&load),
+            throttle: Rc::clone(&throttle),
             copied: Cell::default(),
         };
         Migration::new(
             sides,
-            Rc::clone(&choices),
+            Rc::clone(&options),
             selection,
             report,
-            Rc::clone(&moving),
+            Rc::clone(&moving_streams),
         )
     };
     let accounts: Vec<Migration> = accounts.into_iter().map(migration).collect();
-    let check = async |own| identity::check(own, accounts.len() > 1).await;
+    let check = async |migration| identity::check(migration, accounts.len() > 1).await;
     if for_accounts(&accounts, check).await?.contains(&false) {
         return Ok(false);
     }
-    let outcome = match choices.mode {
+    let outcome = match options.mode {
         Mode::DryRun => dry_run::run(&accounts, report).await,
         Mode::Follow => follow::run(&accounts, report, &Interruption::listen()?).await,
         Mode::Verify => gate::verify(&accounts, report).await,
@@ -131,7 +131,11 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         .iter()
         .flat_map(|it| [&it.sides.old, &it.sides.new]);
     let flushed = sides.map(async |side| side.connection().await?.flush().await);
-    let _ = tokio::time::timeout(Duration::from_secs(2), run_concurrently(WIDTH, flushed)).await;
+    let _ = tokio::time::timeout(
+        Duration::from_secs(2),
+        run_concurrently(DEFAULT_CONCURRENCY, flushed),
+    )
+    .await;
     outcome
 }
 
@@ -141,8 +145,10 @@ async fn for_accounts<'a, T>(
     step: impl AsyncFn(&'a Migration) -> Result<T>,
 ) -> Result<Vec<T>> {
     let step = &step;
-    all(accounts
-        .iter()
-        .map(async |own| step(own).await.map_err(|it| own.report.placed(it))))
+    try_all(accounts.iter().map(async |migration| {
+        step(migration)
+            .await
+            .map_err(|it| migration.report.with_account(it))
+    }))
     .await
 }

@@ -3,8 +3,8 @@
 //! more publishes.
 
 use crate::client::{ConsumerInfo, REQUESTS_MAX, Side, StreamInfo, is_at_least};
-use crate::copy::{configs, is_feed};
-use crate::failure::{Failure, Result, unless_absent};
+use crate::copy::{configs, feeds_mirror_or_source};
+use crate::failure::{Failure, Result, none_if_not_found};
 use crate::report::Report;
 use crate::tasks::{retry_for, run_concurrently};
 use serde_json::{Value, json};
@@ -18,14 +18,14 @@ const PAUSED_UNTIL: &str = "2222-02-22T22:22:22Z";
 /// Headers of a barrier publish. No stream has this sequence, so the message is always rejected.
 const BARRIER: &[u8] = b"NATS/1.0\r\nNats-Expected-Last-Sequence: 4611686018427387904\r\n\r\n";
 /// If a stream does not respond to the barrier, the time allowed for earlier messages to be stored.
-const QUIET: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// How long a rollback waits for a stream or consumer. A nats-server election takes up to 10 s.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A run (one invocation of the command) removes a fence only within this time of reading it. Once
 /// a later run has written its epoch (its cut-over's number) to the fence and waited twice this
 /// time, no earlier run can remove it.
-pub(super) fn lease(old: &Side) -> Duration {
+pub(super) fn fence_lease(old: &Side) -> Duration {
     Duration::from_secs(1) + 2 * old.round_trip
 }
 
@@ -34,28 +34,30 @@ pub(super) fn can_pause(old: &Side) -> bool {
 }
 
 fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {
-    (consumer.config.known.pause_until).is_some_and(|it| it.time.to_string() == PAUSED_UNTIL)
+    (consumer.config.parsed.pause_until).is_some_and(|it| it.time.to_string() == PAUSED_UNTIL)
 }
 
 /// Pauses the migrated consumers, unless the user already has. Returns their info from before this
 /// call, with any migration pause stripped.
 pub(super) async fn pause(old: &Side, stream: &str) -> Result<Vec<ConsumerInfo>> {
     let mut consumers = old.consumers(stream).await?;
-    consumers.retain(ConsumerInfo::moves);
-    let runs = |it: &&ConsumerInfo| can_pause(old) && !it.paused && !is_feed(&it.config.known);
-    let until = json!({ "pause_until": PAUSED_UNTIL });
-    for consumer in consumers.iter().filter(runs) {
-        set_pause(old, stream, consumer, &until).await?;
+    consumers.retain(ConsumerInfo::is_migrated);
+    let needs_pause = |it: &&ConsumerInfo| {
+        can_pause(old) && !it.paused && !feeds_mirror_or_source(&it.config.parsed)
+    };
+    let pause_body = json!({ "pause_until": PAUSED_UNTIL });
+    for consumer in consumers.iter().filter(needs_pause) {
+        set_pause(old, stream, consumer, &pause_body).await?;
     }
     for consumer in consumers.iter_mut().filter(|it| is_paused_by_us(it)) {
-        consumer.config.known.pause_until = None;
+        consumer.config.parsed.pause_until = None;
     }
     Ok(consumers)
 }
 
 async fn set_pause(old: &Side, stream: &str, consumer: &ConsumerInfo, body: &Value) -> Result<()> {
     let request = format!("CONSUMER.PAUSE.{stream}.{}", consumer.name);
-    unless_absent(old.order(&request, body).await, &CONSUMER_NOT_FOUND).map(drop)
+    none_if_not_found(old.execute(&request, body).await, &CONSUMER_NOT_FOUND).map(drop)
 }
 
 /// Fences a stream, or records the last migrated sequence in its fence.
@@ -63,10 +65,10 @@ pub(super) async fn fence(
     old: &Side,
     original: &StreamInfo,
     epoch: u64,
-    note: configs::FenceNote,
+    data: configs::FenceData,
 ) -> Result<StreamInfo> {
     let request = format!("STREAM.UPDATE.{}", original.name());
-    old.ask(&request, &configs::fenced(original, epoch, note))
+    old.request(&request, &configs::fenced_config(original, epoch, data))
         .await
 }
 
@@ -78,22 +80,24 @@ pub(super) async fn fence(
 /// even if it is not yet committed.
 pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result<u64> {
     let subject = configs::fence_subject(original.name());
-    if !original.config.known.no_ack {
+    if !original.config.parsed.no_ack {
         let reply = old.connection().await?.request(&subject, BARRIER, b"");
         match reply.payload().await {
-            Ok(refusal) => {
-                let refusal: Value = serde_json::from_slice(&refusal).unwrap_or_default();
-                let text = refusal["error"]["description"].as_str().unwrap_or_default();
+            Ok(rejection) => {
+                let rejection: Value = serde_json::from_slice(&rejection).unwrap_or_default();
+                let text = rejection["error"]["description"]
+                    .as_str()
+                    .unwrap_or_default();
                 if let Some(last) = text.strip_prefix("wrong last sequence: ") {
                     return Ok(last.parse().unwrap_or(0));
                 }
             }
-            Err(failure) if failure.is_passing => return Err(failure.at("the old side")),
+            Err(failure) if failure.is_transient => return Err(failure.context("the old side")),
             // The user lacks permission to publish there.
             Err(_) => {}
         }
     }
-    tokio::time::sleep(QUIET).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     Ok(0)
 }
 
@@ -101,8 +105,8 @@ pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result
 pub(super) struct Original<'a> {
     pub(super) old: &'a Side,
     pub(super) name: &'a str,
-    /// See [`configs::turn_of`].
-    pub(super) turn: usize,
+    /// See [`configs::unfence_order`].
+    pub(super) unfence_order: usize,
     /// A client deleted the stream. A later stream of the same name may still have been fenced.
     pub(super) may_be_gone: bool,
     pub(super) report: &'a Report,
@@ -112,39 +116,46 @@ pub(super) struct Original<'a> {
 #[derive(Default)]
 pub(super) struct RollbackSummary {
     /// Number of streams that had a fence or a pause.
-    pub(super) streams: usize,
+    pub(super) restored: usize,
     /// Number of streams that may still have a fence or a pause.
-    pub(super) left: usize,
+    pub(super) failed: usize,
     /// Number of streams that no longer exist on the old side.
-    pub(super) gone: usize,
+    pub(super) missing: usize,
 }
 
 /// Removes each stream's fence and pauses independently, and reports failures. Skips streams fenced
 /// by a cut-over later than `epoch`.
-pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> RollbackSummary {
-    originals.sort_by_key(|it| it.turn);
+pub(super) async fn restore_streams(
+    mut originals: Vec<Original<'_>>,
+    epoch: u64,
+) -> RollbackSummary {
+    originals.sort_by_key(|it| it.unfence_order);
     let mut total = RollbackSummary::default();
-    for group in originals.chunk_by(|one, next| one.turn == next.turn) {
-        let each = group.iter().map(async |it| {
+    for group in originals.chunk_by(|a, b| a.unfence_order == b.unfence_order) {
+        let futures = group.iter().map(async |it| {
             let mut has_changed = false;
             let step = async || restore_stream(it.old, it.name, epoch, &mut has_changed).await;
             let result = retry_for(ROLLBACK_TIMEOUT, step).await;
-            (it, has_changed, unless_absent(result, &STREAM_NOT_FOUND))
+            (
+                it,
+                has_changed,
+                none_if_not_found(result, &STREAM_NOT_FOUND),
+            )
         });
-        for (it, has_changed, result) in run_concurrently(REQUESTS_MAX, each).await {
-            total.streams += usize::from(has_changed);
+        for (it, has_changed, result) in run_concurrently(REQUESTS_MAX, futures).await {
+            total.restored += usize::from(has_changed);
             match result {
                 Ok(Some(())) => {}
                 Ok(None) if it.may_be_gone => {}
                 Ok(None) => {
                     let text = "the old side no longer has it";
                     it.report.emit_for_stream("not_undone", it.name, text);
-                    total.gone += 1;
+                    total.missing += 1;
                 }
                 Err(failure) => {
                     it.report
                         .emit_for_stream("not_undone", it.name, failure.to_string());
-                    total.left += 1;
+                    total.failed += 1;
                 }
             }
         }
@@ -154,47 +165,51 @@ pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> Ro
 
 async fn restore_stream(old: &Side, name: &str, epoch: u64, has_changed: &mut bool) -> Result<()> {
     let unfenced = async {
-        let asked_at = Instant::now();
+        let read_at = Instant::now();
         let original = old.stream_with(name, &Value::Null).await?;
         match configs::fence_of(&original) {
             None => return Ok(()),
             Some(it) if it.epoch > epoch => {
-                return Err(Failure::obstacle("a later cut-over owns it"));
+                return Err(Failure::blocker("a later cut-over owns it"));
             }
-            Some(_) if asked_at.elapsed() > lease(old) => {
+            Some(_) if read_at.elapsed() > fence_lease(old) => {
                 return Err(Failure::transient("the old side responds too slowly"));
             }
             Some(_) => *has_changed = true,
         }
-        old.order(
+        old.execute(
             &format!("STREAM.UPDATE.{name}"),
-            &configs::unfenced(&original),
+            &configs::unfenced_config(&original),
         )
         .await
     };
-    let mut result = unfenced.await.map_err(|it| it.at("may stay fenced"));
+    let mut result = unfenced.await.map_err(|it| it.context("may stay fenced"));
     if result
         .as_ref()
-        .is_err_and(|it| it.is_obstacle || it.is(&STREAM_NOT_FOUND))
+        .is_err_and(|it| it.is_blocker || it.is_api_error(&STREAM_NOT_FOUND))
     {
         return result;
     }
-    let listed = old.answering_consumers(name).await;
-    let (consumers, silent) = match listed {
-        Ok(both) => both,
+    let listed = old.responsive_consumers(name).await;
+    let (consumers, unresponsive) = match listed {
+        Ok(lists) => lists,
         Err(failure) => {
-            return result.and_then(|()| Err(failure.at("its consumers may stay paused")));
+            return result.and_then(|()| Err(failure.context("its consumers may stay paused")));
         }
     };
-    let stays = |consumer: &str| format!("its consumer {consumer} may stay paused");
+    let still_paused_text = |consumer: &str| format!("its consumer {consumer} may stay paused");
     for consumer in consumers.iter().filter(|it| is_paused_by_us(it)) {
         *has_changed = true;
         let resumed = set_pause(old, name, consumer, &Value::Null).await;
-        result = result.and_then(|()| resumed.map_err(|it| it.at(stays(&consumer.name))));
+        result = result
+            .and_then(|()| resumed.map_err(|it| it.context(still_paused_text(&consumer.name))));
     }
-    if silent.is_empty() {
+    if unresponsive.is_empty() {
         result
     } else {
-        result.and_then(|()| Err(Failure::transient("no answer").at(stays(&silent.join(", ")))))
+        result.and_then(|()| {
+            Err(Failure::transient("no answer")
+                .context(still_paused_text(&unresponsive.join(", "))))
+        })
     }
 }

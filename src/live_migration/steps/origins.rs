@@ -11,7 +11,7 @@
 //! Invariant: positions are never guessed. A source with an unknown position blocks the cut-over.
 
 use super::migration::Migration;
-use crate::client::{SourceInfo, StreamInfo, read_answer};
+use crate::client::{SourceInfo, StreamInfo, parse_response};
 use crate::copy::{Provenance, configs};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,46 +22,52 @@ pub(super) type OriginId = (String, Option<String>);
 
 /// For each origin that takes no more messages: its last sequence (its *end*), and how long that
 /// had been known when the stream's info was requested.
-pub(super) type Ends = BTreeMap<OriginId, (u64, Duration)>;
+pub(super) type OriginEnds = BTreeMap<OriginId, (u64, Duration)>;
 
 /// After this much silence, a source has stored everything that it received.
-const QUIET: Duration = Duration::from_millis(100);
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
-pub(super) fn id_of(name: &str, external: &Option<External>) -> OriginId {
+pub(super) fn origin_id(name: &str, external: &Option<External>) -> OriginId {
     (name.to_owned(), external.as_ref().map(|it| it.api.clone()))
 }
 
 /// Fetches the origin's current info. `None` if it is unreachable, or its account does not export
 /// it.
-pub(super) async fn look_up(own: &Migration, origin: &StreamSource) -> Option<StreamInfo> {
-    let old = &own.sides.old;
+pub(super) async fn fetch_origin(
+    migration: &Migration,
+    origin: &StreamSource,
+) -> Option<StreamInfo> {
+    let old = &migration.sides.old;
     let request = format!("STREAM.INFO.{}", origin.name);
     let subject = match &origin.external {
         Some(_) => origin.api_subject(&request),
         None => old.api_subject(&request),
     };
     let reply = old.connection().await.ok()?.request(&subject, b"", b"");
-    let answer = reply.payload_within(Duration::from_secs(2)).await;
-    answer.and_then(|it| read_answer(&it)).ok()
+    let response = reply.payload_within(Duration::from_secs(2)).await;
+    response.and_then(|it| parse_response(&it)).ok()
 }
 
 /// Whether this run migrates `stream` in any of its accounts.
-pub(super) fn is_moving(own: &Migration, stream: &StreamInfo) -> bool {
+pub(super) fn is_moving(migration: &Migration, stream: &StreamInfo) -> bool {
     let key = (stream.name().to_owned(), configs::created(stream));
-    own.moving.borrow().contains(&key)
+    migration.moving_streams.borrow().contains(&key)
 }
 
 /// Finds a reachable, unmigrated origin of `stream` that removes the messages that `stream`
 /// consumes.
-pub(super) async fn drained_origin<'a>(own: &Migration, stream: &'a StreamInfo) -> Option<&'a str> {
-    let config = &stream.config.known;
+pub(super) async fn drained_origin<'a>(
+    migration: &Migration,
+    stream: &'a StreamInfo,
+) -> Option<&'a str> {
+    let config = &stream.config.parsed;
     for origin in config.origins().filter(|_| !config.sealed) {
         let removes = |it: StreamInfo| {
-            let removes = it.config.known.retention != Retention::Limits;
-            removes && configs::fence_of(&it).is_none() && !is_moving(own, &it)
+            let removes = it.config.parsed.retention != Retention::Limits;
+            removes && configs::fence_of(&it).is_none() && !is_moving(migration, &it)
         };
-        let is_chosen = origin.external.is_none() && own.selection.selects(&origin.name);
-        if !is_chosen && look_up(own, origin).await.is_some_and(removes) {
+        let is_selected = origin.external.is_none() && migration.selection.selects(&origin.name);
+        if !is_selected && fetch_origin(migration, origin).await.is_some_and(removes) {
             return Some(&origin.name);
         }
     }
@@ -69,43 +75,43 @@ pub(super) async fn drained_origin<'a>(own: &Migration, stream: &'a StreamInfo) 
 }
 
 /// Whether a stream has consumed everything from its quiesced origins, to the extent required.
-pub(super) fn has_drained(stream: &StreamInfo, ends: &Ends) -> bool {
-    let mut all = stream.sources.iter().chain(&stream.mirror);
+pub(super) fn has_drained(stream: &StreamInfo, ends: &OriginEnds) -> bool {
+    let mut origins = stream.sources.iter().chain(&stream.mirror);
     // How much evidence is needed depends on the stream: the more its position depends on the
     // source's info, the stricter the check.
-    all.all(|it| match end_of(it, ends) {
+    origins.all(|it| match end_of(it, ends) {
         None => true,
-        Some(_) if stream.config.known.republish.is_some() => is_level(it, ends),
-        Some(_) if stream.mirror.is_some() || !has_removed(stream) => it.lag == 0,
+        Some(_) if stream.config.parsed.republish.is_some() => has_caught_up(it, ends),
+        Some(_) if stream.mirror.is_some() || !has_removed_messages(stream) => it.lag == 0,
         Some(_) if it.seq > 0 => it.lag == 0 && is_quiet(it),
-        Some(_) => is_level(it, ends),
+        Some(_) => has_caught_up(it, ends),
     })
 }
 
 /// The sources whose position is neither given by the user nor evident from the stream's headers or
 /// info. Only their origins can supply it.
 pub(super) fn sources_without_position<'a>(
-    own: &'a Migration,
+    migration: &'a Migration,
     stream: &'a StreamInfo,
-    sightings: Option<&'a Provenance>,
+    provenance: Option<&'a Provenance>,
 ) -> impl Iterator<Item = &'a StreamSource> {
-    let sources = stream.config.known.sources.iter();
+    let sources = stream.config.parsed.sources.iter();
     sources.filter(move |source| {
-        has_removed(stream)
-            && given_position(own, stream, source).is_none()
-            && !sightings.is_some_and(|it| it.show_position(&source.key()))
-            && info_of(stream, source).is_none_or(|it| it.seq == 0)
+        has_removed_messages(stream)
+            && user_position(migration, stream, source).is_none()
+            && !provenance.is_some_and(|it| it.reveals_position(&source.key()))
+            && source_info(stream, source).is_none_or(|it| it.seq == 0)
     })
 }
 
 /// The error text for a source with an unknown position. The caller puts the stream's name in front
 /// of it.
-pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> String {
+pub(super) fn unknown_position(migration: &Migration, stream: &str, origin: &str) -> String {
     format!(
         "it is not known how far it has copied {origin}. Let the old side reach {origin} while \
          that receives no messages, or give the last sequence that it has copied with \
          --source-position {}=SEQUENCE. If {origin} is a work queue, that is 0",
-        position_name(own, stream, origin)
+        position_name(migration, stream, origin)
     )
 }
 
@@ -116,73 +122,73 @@ pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> S
 /// # Errors
 /// The name of an origin whose source position is not known yet.
 pub(super) fn positions<'a>(
-    own: &Migration,
+    reported_seq: &Migration,
     earlier: &StreamInfo,
     later: &'a StreamInfo,
-    sightings: &Provenance,
-    ends: &Ends,
+    provenance: &Provenance,
+    ends: &OriginEnds,
 ) -> Result<Vec<(String, u64)>, &'a str> {
-    let is_still = earlier.state.last_seq == later.state.last_seq;
-    let mut known = Vec::new();
+    let is_unchanged = earlier.state.last_seq == later.state.last_seq;
+    let mut result = Vec::new();
     for source in later
         .config
-        .known
+        .parsed
         .sources
         .iter()
-        .filter(|_| has_removed(later))
+        .filter(|_| has_removed_messages(later))
     {
         let key = source.key();
-        let after = info_of(later, source);
-        let shown = info_of(earlier, source).and_then(|info| {
-            let has_stayed = is_still || after.is_some_and(|it| it.seq == info.seq);
-            let end = end_of(info, ends).filter(|_| is_still && is_level(info, ends));
-            let own = (info.seq > 0 && has_stayed && is_quiet(info)).then_some(info.seq);
-            own.or_else(|| end.map(|it| it.0))
+        let later_info = source_info(later, source);
+        let inferred = source_info(earlier, source).and_then(|info| {
+            let is_same_seq = is_unchanged || later_info.is_some_and(|it| it.seq == info.seq);
+            let end = end_of(info, ends).filter(|_| is_unchanged && has_caught_up(info, ends));
+            let reported_seq = (info.seq > 0 && is_same_seq && is_quiet(info)).then_some(info.seq);
+            reported_seq.or_else(|| end.map(|it| it.0))
         });
-        match given_position(own, later, source).or(shown) {
-            Some(position) => known.push((key, position)),
-            None if !sightings.show_position(&key) => return Err(&source.name),
-            None if sightings.has_seen(&key) => {}
-            None => known.push((key, 0)),
+        match user_position(reported_seq, later, source).or(inferred) {
+            Some(position) => result.push((key, position)),
+            None if !provenance.reveals_position(&key) => return Err(&source.name),
+            None if provenance.has_seen(&key) => {}
+            None => result.push((key, 0)),
         }
     }
-    Ok(known)
+    Ok(result)
 }
 
-fn given_position(own: &Migration, stream: &StreamInfo, source: &StreamSource) -> Option<u64> {
-    let name = position_name(own, stream.name(), &source.name);
-    own.choices.source_positions.get(&name).copied()
+fn user_position(migration: &Migration, stream: &StreamInfo, source: &StreamSource) -> Option<u64> {
+    let name = position_name(migration, stream.name(), &source.name);
+    migration.options.source_positions.get(&name).copied()
 }
 
-fn position_name(own: &Migration, stream: &str, origin: &str) -> String {
-    let account = own.report.account().map(|it| format!("{it}/"));
+fn position_name(migration: &Migration, stream: &str, origin: &str) -> String {
+    let account = migration.report.account().map(|it| format!("{it}/"));
     format!("{}{stream}/{origin}", account.unwrap_or_default())
 }
 
-fn has_removed(stream: &StreamInfo) -> bool {
+fn has_removed_messages(stream: &StreamInfo) -> bool {
     stream.state.messages < stream.state.last_seq
-        || stream.config.known.retention != Retention::Limits
+        || stream.config.parsed.retention != Retention::Limits
 }
 
-fn end_of(info: &SourceInfo, ends: &Ends) -> Option<(u64, Duration)> {
-    ends.get(&id_of(&info.name, &info.external)).copied()
+fn end_of(info: &SourceInfo, ends: &OriginEnds) -> Option<(u64, Duration)> {
+    ends.get(&origin_id(&info.name, &info.external)).copied()
 }
 
 fn is_quiet(info: &SourceInfo) -> bool {
-    !u64::try_from(info.active).is_ok_and(|it| Duration::from_nanos(it) < QUIET)
+    !u64::try_from(info.active).is_ok_and(|it| Duration::from_nanos(it) < QUIET_PERIOD)
 }
 
 /// Whether the source has caught up with its fenced origin: the last contact came after the
 /// origin's end was known, showed no lag, and was followed by silence.
-fn is_level(info: &SourceInfo, ends: &Ends) -> bool {
+fn has_caught_up(info: &SourceInfo, ends: &OriginEnds) -> bool {
     let silence = u64::try_from(info.active).map(Duration::from_nanos);
-    let since = end_of(info, ends).map_or(Duration::ZERO, |it| it.1);
-    info.lag == 0 && silence.is_ok_and(|it| (QUIET..since).contains(&it))
+    let end_known_for = end_of(info, ends).map_or(Duration::ZERO, |it| it.1);
+    info.lag == 0 && silence.is_ok_and(|it| (QUIET_PERIOD..end_known_for).contains(&it))
 }
 
-fn info_of<'a>(stream: &'a StreamInfo, source: &StreamSource) -> Option<&'a SourceInfo> {
+fn source_info<'a>(stream: &'a StreamInfo, source: &StreamSource) -> Option<&'a SourceInfo> {
     stream.sources.iter().find(|it| {
-        id_of(&it.name, &it.external) == id_of(&source.name, &source.external)
+        origin_id(&it.name, &it.external) == origin_id(&source.name, &source.external)
             && it.filter_subject == source.filter_subject
             && it.subject_transforms == source.subject_transforms
     })

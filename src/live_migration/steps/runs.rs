@@ -18,12 +18,12 @@
 //!   copies.
 
 use super::migration::Migration;
-use super::record::{self, Kinds, Record, RecordMessage};
+use super::record::{self, MigrationRecord, RecordMessage, StorageOptions};
 use super::survey::unfinished_copies;
 use crate::arguments::Selection;
 use crate::copy::{StreamAcks, Verified};
 use crate::failure::{Failure, Result};
-use crate::tasks::{all, persist, retry_with_warning, wall_nanos};
+use crate::tasks::{retry, retry_with_warning, try_all, wall_nanos};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
@@ -31,11 +31,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-const SAVE_EVERY: Duration = Duration::from_millis(250);
+const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// A run that has not saved for this long is considered dead or stalled.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const RUN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a run's final save.
-const LAST_SAVE_WITHIN: Duration = Duration::from_secs(3);
+const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a stream's saved acks. Beyond it, the largest consumers are omitted.
 const ACKS_BYTES_MAX: usize = 512 << 10;
 const TAKEN_OVER: &str = "another run has taken over";
@@ -63,25 +63,25 @@ struct Progress {
 
 /// This run's state in one account.
 #[derive(Default)]
-pub(super) struct OwnRun {
+pub(super) struct LocalRun {
     /// `None` until the run has claimed its streams.
     id: Cell<Option<u64>>,
     /// The selections of the later runs, as of the last save.
     successors: RefCell<Vec<Selection>>,
     /// The runs found to be unresponsive, as pairs of id and save count.
-    silent: RefCell<BTreeSet<(u64, u64)>>,
+    unresponsive: RefCell<BTreeSet<(u64, u64)>>,
     /// The serialized progress last written to the record, per stream.
     saved: RefCell<BTreeMap<String, String>>,
-    pub(super) record_turn: tokio::sync::Mutex<()>,
+    pub(super) record_lock: tokio::sync::Mutex<()>,
 }
 
-impl OwnRun {
+impl LocalRun {
     pub(super) fn has_claimed(&self) -> bool {
         self.id.get().is_some()
     }
 
     /// Whether a later run has taken this stream over.
-    pub(super) fn has_lost(&self, stream: &str) -> bool {
+    pub(super) fn is_taken_over(&self, stream: &str) -> bool {
         self.successors.borrow().iter().any(|it| it.selects(stream))
     }
 
@@ -90,146 +90,161 @@ impl OwnRun {
         !self.successors.borrow().is_empty()
     }
 
-    fn index_in(&self, record: &Record) -> Option<usize> {
+    fn index_in(&self, record: &MigrationRecord) -> Option<usize> {
         (record.runs.iter()).position(|it| Some(it.id) == self.id.get())
     }
 
     fn is_active(&self, run: &Run) -> bool {
         Some(run.id) != self.id.get()
             && !run.has_ended
-            && !self.silent.borrow().contains(&(run.id, run.saves))
+            && !self.unresponsive.borrow().contains(&(run.id, run.saves))
     }
 }
 
-fn subject_of(stream: &str) -> String {
+fn progress_subject(stream: &str) -> String {
     format!("progress.{stream}")
 }
 
 /// Loads the progress that other runs have made on `streams`, without taking the streams over.
-pub(super) async fn load(own: &Migration, streams: &[&str]) -> Result<()> {
+pub(super) async fn load(migration: &Migration, streams: &[&str]) -> Result<()> {
     for stream in streams {
-        own.acks.borrow_mut().track(stream);
+        migration.acks.borrow_mut().track(stream);
     }
-    own.flush_acks().await;
-    if !await_saves(own).await? {
+    migration.flush_acks().await;
+    if !await_saves(migration).await? {
         return Ok(());
     }
-    let each = streams.iter().map(async |stream| {
-        let subject = subject_of(stream);
-        let message = persist(async || record::last_message(&own.sides.new, &subject).await);
+    let futures = streams.iter().map(async |stream| {
+        let subject = progress_subject(stream);
+        let message = retry(async || record::last_message(&migration.sides.new, &subject).await);
         let progress = message.await?.map(|it| serde_json::from_slice(&it.data));
         // Without saved progress, the copy is verified again and acked messages may be redelivered.
         if let Some(Ok(Progress { verified, acks })) = progress {
-            own.verified
+            migration
+                .verified
                 .borrow_mut()
                 .insert((*stream).to_owned(), verified);
-            own.acks.borrow_mut().merge(stream, acks);
+            migration.acks.borrow_mut().merge(stream, acks);
         }
         Ok(())
     });
-    all(each).await.map(drop)
+    try_all(futures).await.map(drop)
 }
 
 /// Takes the selected streams over from earlier runs, and loads the saved progress of `streams`.
-pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> Result<()> {
-    let new = &own.sides.new;
-    let overlaps = |it: &&Run| it.selection.overlaps(&own.selection) && own.run.is_active(it);
-    let is_cutting_over = |record: &Record| {
+pub(super) async fn claim(
+    migration: &Migration,
+    storage_options: &StorageOptions,
+    streams: &[&str],
+) -> Result<()> {
+    let new = &migration.sides.new;
+    let overlaps =
+        |it: &&Run| it.selection.overlaps(&migration.selection) && migration.run.is_active(it);
+    let is_cutting_over = |record: &MigrationRecord| {
         record
             .runs
             .iter()
             .filter(overlaps)
             .any(|it| it.is_cutting_over)
     };
-    if is_cutting_over(&persist(async || record::read(new).await).await?) {
-        await_saves(own).await?;
+    if is_cutting_over(&retry(async || record::read(new).await).await?) {
+        await_saves(migration).await?;
     }
     let run = Run {
         id: wall_nanos() / 1000,
-        selection: own.selection.clone(),
-        old_side: persist(async || own.sides.old.identity().await).await?,
+        selection: migration.selection.clone(),
+        old_side: retry(async || migration.sides.old.identity().await).await?,
         ..Run::default()
     };
-    let add = |record: &mut Record| {
+    let add = |record: &mut MigrationRecord| {
         if is_cutting_over(record) {
             return Err(Failure::permanent(
                 "another run is in the middle of its cut-over",
             ));
         }
         // An active run stays in the record until its final save.
-        let is_replaced = |it: &Run| !own.run.is_active(it) && own.selection.covers(&it.selection);
+        let is_replaced =
+            |it: &Run| !migration.run.is_active(it) && migration.selection.covers(&it.selection);
         record.runs.retain(|it| it.id != run.id && !is_replaced(it));
         record.runs.push(run.clone());
         Ok(())
     };
-    retry_with_warning(&own.report, "waiting", async || {
-        record::change(own, kinds, add).await
+    retry_with_warning(&migration.report, "waiting", async || {
+        record::update(migration, storage_options, add).await
     })
     .await?;
-    own.run.id.set(Some(run.id));
-    load(own, streams).await
+    migration.run.id.set(Some(run.id));
+    load(migration, streams).await
 }
 
 /// Waits until each other run with an overlapping selection has saved twice, ended, or timed out.
 /// Returns whether the record lists any run.
-async fn await_saves(own: &Migration) -> Result<bool> {
-    let new = &own.sides.new;
-    let read = async || persist(async || record::read(new).await).await;
+async fn await_saves(migration: &Migration) -> Result<bool> {
+    let new = &migration.sides.new;
+    let read = async || retry(async || record::read(new).await).await;
     let mut runs = read().await?.runs;
-    let has_any = !runs.is_empty();
-    runs.retain(|it| it.selection.overlaps(&own.selection) && own.run.is_active(it));
-    let mut goals: BTreeMap<_, _> = runs.iter().map(|it| (it.id, it.saves + 2)).collect();
-    let mut deadline = Instant::now() + SILENCE_MAX + 16 * new.round_trip;
-    while !goals.is_empty() && Instant::now() < deadline {
-        sleep(SAVE_EVERY / 4).await;
-        let mut now = read().await?.runs;
-        now.retain(|it| !it.has_ended && goals.get(&it.id).is_some_and(|goal| it.saves < *goal));
-        goals.retain(|id, _| now.iter().any(|it| it.id == *id));
-        if now != runs {
-            deadline = Instant::now() + SILENCE_MAX + 16 * new.round_trip;
+    let has_any_run = !runs.is_empty();
+    runs.retain(|it| it.selection.overlaps(&migration.selection) && migration.run.is_active(it));
+    let mut target_save_counts: BTreeMap<_, _> =
+        runs.iter().map(|it| (it.id, it.saves + 2)).collect();
+    let mut deadline = Instant::now() + RUN_TIMEOUT + 16 * new.round_trip;
+    while !target_save_counts.is_empty() && Instant::now() < deadline {
+        sleep(SAVE_INTERVAL / 4).await;
+        let mut current = read().await?.runs;
+        current.retain(|it| {
+            !it.has_ended
+                && target_save_counts
+                    .get(&it.id)
+                    .is_some_and(|goal| it.saves < *goal)
+        });
+        target_save_counts.retain(|id, _| current.iter().any(|it| it.id == *id));
+        if current != runs {
+            deadline = Instant::now() + RUN_TIMEOUT + 16 * new.round_trip;
         }
-        runs = now;
+        runs = current;
     }
     let silent = runs.iter().map(|it| (it.id, it.saves));
-    own.run.silent.borrow_mut().extend(silent);
-    Ok(has_any)
+    migration.run.unresponsive.borrow_mut().extend(silent);
+    Ok(has_any_run)
 }
 
 /// Periodically saves the progress of each account that has claimed its streams. Never returns.
-pub(super) async fn keep_saving<T>(accounts: &[Migration]) -> T {
-    let each = accounts.iter().map(async |own| {
+pub(super) async fn save_loop<T>(accounts: &[Migration]) -> T {
+    let futures = accounts.iter().map(async |migration| {
         loop {
             // Scale the interval, so that other runs get time for their updates on a slow link too.
-            sleep(SAVE_EVERY + 4 * own.sides.new.round_trip).await;
-            if let Err(failure) = save(own, false).await
-                && !failure.is_passing
+            sleep(SAVE_INTERVAL + 4 * migration.sides.new.round_trip).await;
+            if let Err(failure) = save(migration, false).await
+                && !failure.is_transient
             {
-                own.report.warn(failure.at("the progress is not saved"));
+                migration
+                    .report
+                    .warn(failure.context("the progress is not saved"));
             }
         }
     });
-    join_all(each).await;
+    join_all(futures).await;
     unreachable!("a run has an account")
 }
 
 /// Saves for the last time and marks the run as ended, so that later runs need not wait for it.
 pub(super) async fn end(accounts: &[Migration]) {
-    let each = accounts
+    let futures = accounts
         .iter()
-        .map(|own| persist(async || save(own, true).await));
+        .map(|migration| retry(async || save(migration, true).await));
     // If this fails, a later run times out on this one instead.
-    let _ = timeout(LAST_SAVE_WITHIN, join_all(each)).await;
+    let _ = timeout(FINAL_SAVE_TIMEOUT, join_all(futures)).await;
 }
 
-async fn save(own: &Migration, has_ended: bool) -> Result<()> {
-    if !own.run.has_claimed() {
+async fn save(migration: &Migration, has_ended: bool) -> Result<()> {
+    if !migration.run.has_claimed() {
         return Ok(());
     }
-    let changed = changed_progress(own);
-    let old_side = own.sides.old.identity_if_connected();
+    let changed = changed_progress(migration);
+    let old_side = migration.sides.old.identity_if_connected();
     let write = async |changed: &BTreeMap<String, String>| {
-        let step = |record: &mut Record| {
-            let Some(index) = own.run.index_in(record) else {
+        let step = |record: &mut MigrationRecord| {
+            let Some(index) = migration.run.index_in(record) else {
                 // An abort or a cut-over has ended the migration. Report a successor that selects
                 // all streams.
                 return Ok((vec![Selection::default()], Vec::new()));
@@ -245,20 +260,22 @@ async fn save(own: &Migration, has_ended: bool) -> Result<()> {
             let later = record.runs[index + 1..]
                 .iter()
                 .map(|it| it.selection.clone());
-            let later = later.filter(|it| it.overlaps(&own.selection)).collect();
+            let later = later
+                .filter(|it| it.overlaps(&migration.selection))
+                .collect();
             let messages = changed.iter().map(|(stream, payload)| RecordMessage {
-                subject: subject_of(stream),
+                subject: progress_subject(stream),
                 payload: payload.clone(),
             });
             Ok((later, messages.collect()))
         };
-        let successors = record::change_with(own, &[], step).await?;
-        own.run.successors.replace(successors);
+        let successors = record::update_with(migration, &[], step).await?;
+        migration.run.successors.replace(successors);
         Ok(())
     };
     let result: Result<()> = write(&changed).await;
     match &result {
-        Ok(()) => own.run.saved.borrow_mut().extend(changed),
+        Ok(()) => migration.run.saved.borrow_mut().extend(changed),
         // Other runs must still see that this one is active.
         Err(failure) if failure.is_out_of_space() => write(&BTreeMap::new()).await?,
         Err(_) => {}
@@ -267,17 +284,18 @@ async fn save(own: &Migration, has_ended: bool) -> Result<()> {
 }
 
 /// Returns the serialized progress of each stream for which it changed since the last save.
-fn changed_progress(own: &Migration) -> BTreeMap<String, String> {
-    let acks = own.acks.borrow();
-    let saved = own.run.saved.borrow();
+fn changed_progress(migration: &Migration) -> BTreeMap<String, String> {
+    let acks = migration.acks.borrow();
+    let saved = migration.run.saved.borrow();
     let mut changed = BTreeMap::new();
-    for (stream, verified) in &*own.verified.borrow() {
+    for (stream, verified) in &*migration.verified.borrow() {
         let progress = Progress {
             verified: verified.clone(),
-            acks: (acks.of(stream).map(|it| it.within(ACKS_BYTES_MAX))).unwrap_or_default(),
+            acks: (acks.get(stream).map(|it| it.truncated_to(ACKS_BYTES_MAX))).unwrap_or_default(),
         };
-        let payload = serde_json::to_string(&progress).expect("the progress has only maps whose keys JSON can represent");
-        if !own.run.has_lost(stream) && saved.get(stream) != Some(&payload) {
+        let payload = serde_json::to_string(&progress)
+            .expect("the progress has only maps whose keys JSON can represent");
+        if !migration.run.is_taken_over(stream) && saved.get(stream) != Some(&payload) {
             changed.insert(stream.clone(), payload);
         }
     }
@@ -285,10 +303,10 @@ fn changed_progress(own: &Migration) -> BTreeMap<String, String> {
 }
 
 /// Marks this run as cutting over, unless a later one has claimed any of its streams.
-pub(super) fn begin_cut_over(own: &Migration, record: &mut Record) -> Result<()> {
-    let index = own.run.index_in(record);
+pub(super) fn start_cut_over(migration: &Migration, record: &mut MigrationRecord) -> Result<()> {
+    let index = migration.run.index_in(record);
     let index = index.ok_or_else(|| Failure::permanent(TAKEN_OVER))?;
-    if (record.runs[index + 1..].iter()).any(|it| it.selection.overlaps(&own.selection)) {
+    if (record.runs[index + 1..].iter()).any(|it| it.selection.overlaps(&migration.selection)) {
         return Err(Failure::permanent(TAKEN_OVER));
     }
     record.runs[index].is_cutting_over = true;
@@ -296,38 +314,41 @@ pub(super) fn begin_cut_over(own: &Migration, record: &mut Record) -> Result<()>
 }
 
 /// Marks this run as ended, so that no further saves are expected.
-pub(super) fn note_end(own: &Migration, record: &mut Record) {
-    if let Some(index) = own.run.index_in(record) {
+pub(super) fn mark_ended(migration: &Migration, record: &mut MigrationRecord) {
+    if let Some(index) = migration.run.index_in(record) {
         record.runs[index].has_ended = true;
     }
 }
 
 /// Removes the runs that have no work left, after the selected streams were migrated or restored.
-pub(super) async fn finish(own: &Migration) -> Result<()> {
-    let mut left = unfinished_copies(own).await?;
-    left.retain(|it| !own.selection.selects(it));
-    if !left.is_empty()
-        && let Ok(originals) = own.sides.old.stream_names().await
+pub(super) async fn finish(migration: &Migration) -> Result<()> {
+    let mut unfinished = unfinished_copies(migration).await?;
+    unfinished.retain(|it| !migration.selection.selects(it));
+    if !unfinished.is_empty()
+        && let Ok(originals) = migration.sides.old.stream_names().await
     {
-        left.retain(|it| originals.contains(it));
+        unfinished.retain(|it| originals.contains(it));
     }
-    let remove = |record: &mut Record| {
-        let Some(index) = own.run.index_in(record) else {
+    let remove = |record: &mut MigrationRecord| {
+        let Some(index) = migration.run.index_in(record) else {
             return Ok(());
         };
         let later = record.runs.split_off(index + 1);
-        let mut run = record.runs.pop().expect("this run is the last one after the split");
+        let mut run = record
+            .runs
+            .pop()
+            .expect("this run is the last one after the split");
         // A run without an unfinished copy may be about to create its first one.
         let is_needed = |it: &Run| {
-            !it.selection.overlaps(&own.selection) && !it.has_ended
-                || left.iter().any(|name| it.selection.selects(name))
+            !it.selection.overlaps(&migration.selection) && !it.has_ended
+                || unfinished.iter().any(|name| it.selection.selects(name))
         };
         record.runs.retain(is_needed);
         // This entry keeps earlier runs from copying the streams again.
         if record
             .runs
             .iter()
-            .any(|it| it.selection.overlaps(&own.selection))
+            .any(|it| it.selection.overlaps(&migration.selection))
         {
             run.has_ended = true;
             record.runs.push(run);
@@ -335,5 +356,5 @@ pub(super) async fn finish(own: &Migration) -> Result<()> {
         record.runs.extend(later);
         Ok(())
     };
-    persist(async || record::change(own, &[], remove).await).await
+    retry(async || record::update(migration, &[], remove).await).await
 }

@@ -4,14 +4,14 @@ use super::migration::Migration;
 use super::record;
 use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
 use crate::copy::{PROBE_NAME, configs};
-use crate::failure::{Failure, Result, unless_absent};
-use crate::tasks::{all, persist, retry_with_warning};
+use crate::failure::{Failure, Result, none_if_not_found};
+use crate::tasks::{retry, retry_with_warning, try_all};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_api::config::filling::RECORD_NAME;
 use trunkline_api::config::{self, AccountLimits, ServerLimits, Storage};
-use trunkline_api::consumer_config::{self as consumers, Surroundings};
+use trunkline_api::consumer_config::{self as consumers, ConfigContext};
 use trunkline_api::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
 use trunkline_configuration::config::duration::GoDuration;
 
@@ -28,7 +28,7 @@ pub(super) struct Survey {
     /// Streams that a client deleted, and of which the new side still has unfinished copies.
     pub(super) stale: Vec<String>,
     /// MQTT streams, whose data Trunkline stores in a different format.
-    pub(super) of_mqtt: Vec<String>,
+    pub(super) mqtt_streams: Vec<String>,
 }
 
 pub(super) struct Movable {
@@ -51,51 +51,54 @@ pub(super) enum StreamStatus {
 /// How far the new side's clock may be ahead of the old side's.
 const CLOCK_LEAD_MAX: Duration = Duration::from_secs(5);
 
-pub(super) fn is_of_mqtt(stream: &str) -> bool {
+pub(super) fn is_mqtt_stream(stream: &str) -> bool {
     stream.starts_with("$MQTT_")
 }
 
 impl Survey {
-    pub(super) async fn take(own: &Migration) -> Result<Survey> {
+    pub(super) async fn collect(migration: &Migration) -> Result<Survey> {
         let mut names: BTreeSet<String> =
-            persist(async || own.sides.old.stream_names().await).await?;
-        let copies = unfinished_copies(own).await?;
+            retry(async || migration.sides.old.stream_names().await).await?;
+        let copies = unfinished_copies(migration).await?;
         // A cluster that has lost all its data keeps its name, so the identity alone is not enough.
-        let is_intact =
-            own.sides.old.server.cluster.is_empty() || copies.iter().any(|it| names.contains(it));
-        let identity = persist(async || own.sides.old.identity().await).await?;
-        let runs = persist(async || record::read(&own.sides.new).await)
+        let has_kept_its_data = migration.sides.old.server.cluster.is_empty()
+            || copies.iter().any(|it| names.contains(it));
+        let identity = retry(async || migration.sides.old.identity().await).await?;
+        let runs = retry(async || record::read(&migration.sides.new).await)
             .await?
             .runs;
         // A missing stream was deleted, rather than lost, if the old side is still the one that the
         // last run saw.
         let was_deleted = |name: &str| {
             let last = runs.iter().rfind(|it| it.selection.selects(name));
-            is_intact && last.is_some_and(|it| it.old_side == identity)
+            has_kept_its_data && last.is_some_and(|it| it.old_side == identity)
         };
-        names.extend(own.selection.streams.iter().cloned());
+        names.extend(migration.selection.streams.iter().cloned());
         names.extend(copies);
         let mut survey = Survey::default();
-        for name in own.selection.skipped.difference(&names) {
-            own.report.warn(format!(
+        for name in migration.selection.skipped.difference(&names) {
+            migration.report.warn(format!(
                 "--skip names {name}, which the old side does not have"
             ));
         }
-        let chosen = names.into_iter().filter(|name| own.selection.selects(name));
-        let (of_mqtt, names): (Vec<_>, Vec<_>) = chosen.partition(|name| is_of_mqtt(name));
-        survey.of_mqtt = of_mqtt;
-        let each = names.iter().map(|name| {
+        let selected = names
+            .into_iter()
+            .filter(|name| migration.selection.selects(name));
+        let (mqtt_streams, names): (Vec<_>, Vec<_>) =
+            selected.partition(|name| is_mqtt_stream(name));
+        survey.mqtt_streams = mqtt_streams;
+        let futures = names.iter().map(|name| {
             let was_deleted = was_deleted(name);
-            persist(async move || stream_status(own, name, was_deleted).await)
+            retry(async move || stream_status(migration, name, was_deleted).await)
         });
-        for ((standing, is_stale), name) in all(each).await?.into_iter().zip(names) {
+        for ((status, is_stale), name) in try_all(futures).await?.into_iter().zip(names) {
             survey.stale.extend(is_stale.then(|| name.clone()));
-            match standing {
+            match status {
                 StreamStatus::Movable(movable) => survey.movable.push(*movable),
                 StreamStatus::Moved(original) => survey.moved.push(*original),
-                StreamStatus::Blocked(why) => survey.blocked.push((name, why)),
+                StreamStatus::Blocked(reason) => survey.blocked.push((name, reason)),
                 StreamStatus::Orphan => survey.orphans.push(name),
-                StreamStatus::Absent if own.selection.streams.contains(&name) => {
+                StreamStatus::Absent if migration.selection.streams.contains(&name) => {
                     (survey.blocked).push((name, "the old side has no such stream".to_owned()));
                 }
                 StreamStatus::Absent => {}
@@ -103,13 +106,14 @@ impl Survey {
         }
         let originals = survey.movable.iter().map(|it| &it.original);
         let moving = originals.map(|it| (it.name().to_owned(), configs::created(it)));
-        own.moving.borrow_mut().extend(moving);
-        let account = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
+        migration.moving_streams.borrow_mut().extend(moving);
+        let account =
+            retry(async || migration.sides.new.request("INFO", &Value::Null).await).await?;
         for stream in std::mem::take(&mut survey.movable) {
-            match beyond_limits(own, &stream, &account) {
-                Some(why) => survey
+            match check_account_limits(migration, &stream, &account) {
+                Some(reason) => survey
                     .blocked
-                    .push((stream.original.name().to_owned(), why)),
+                    .push((stream.original.name().to_owned(), reason)),
                 None => survey.movable.push(stream),
             }
         }
@@ -118,19 +122,19 @@ impl Survey {
 
     /// The storage types and replica counts that the account likely allows for the stream of the
     /// migration's record, safest first.
-    pub(super) fn kinds(&self, own: &Migration) -> Vec<(Storage, i64)> {
+    pub(super) fn storage_options(&self, migration: &Migration) -> Vec<(Storage, i64)> {
         let originals = self
             .movable
             .iter()
             .map(|it| &it.original)
             .chain(&self.moved);
-        let replicas = originals.map(|it| configs::of_copy(it, &own.sides).num_replicas);
+        let replicas = originals.map(|it| configs::copy_config(it, &migration.sides).num_replicas);
         let replicas = replicas.max().unwrap_or(1).max(1);
         vec![(Storage::File, replicas), (Storage::Memory, replicas)]
     }
 
     /// Reports the streams that will not be migrated. Returns `true` if none blocks the migration.
-    pub(super) fn tell(&self, own: &Migration) -> bool {
+    pub(super) fn report(&self, migration: &Migration) -> bool {
         if self
             .movable
             .iter()
@@ -138,40 +142,40 @@ impl Survey {
         {
             let text =
                 "a cut-over was interrupted, so the old side is fenced until --cut-over or --abort";
-            own.report.warn(text);
+            migration.report.warn(text);
         }
-        for name in &self.of_mqtt {
+        for name in &self.mqtt_streams {
             let text =
                 "is not migrated. MQTT sessions and retained messages can only be migrated offline";
-            own.report.emit_for_stream("note", name, text);
+            migration.report.emit_for_stream("note", name, text);
         }
-        for (name, why) in &self.blocked {
-            let text = if own.selection.streams.is_empty() {
-                format!("cannot move: {why}. Leave it out with --skip {name}")
+        for (name, reason) in &self.blocked {
+            let text = if migration.selection.streams.is_empty() {
+                format!("cannot move: {reason}. Leave it out with --skip {name}")
             } else {
-                format!("cannot move: {why}")
+                format!("cannot move: {reason}")
             };
-            own.report.emit_for_stream("blocked", name, text);
+            migration.report.emit_for_stream("blocked", name, text);
         }
         for name in &self.orphans {
             let text = format!(
                 "the old side has lost or deleted it, and only its unfinished copy is left. Delete \
                  that with --abort --stream {name}, or keep it with --skip {name}"
             );
-            own.report.emit_for_stream("blocked", name, text);
+            migration.report.emit_for_stream("blocked", name, text);
         }
         self.blocked.is_empty() && self.orphans.is_empty()
     }
 }
 
 /// The streams on the new side that any migration is filling.
-pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
-    let mut streams = retry_with_warning(&own.report, "waiting", async || {
-        own.sides.new.streams().await
+pub(super) async fn unfinished_copies(migration: &Migration) -> Result<Vec<String>> {
+    let mut streams = retry_with_warning(&migration.report, "waiting", async || {
+        migration.sides.new.streams().await
     })
     .await?;
     streams.retain(|it| {
-        it.config.known.is_filling() && ![PROBE_NAME, RECORD_NAME].contains(&it.name())
+        it.config.parsed.is_filling() && ![PROBE_NAME, RECORD_NAME].contains(&it.name())
     });
     Ok(streams.iter().map(|it| it.name().to_owned()).collect())
 }
@@ -180,11 +184,11 @@ pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
 /// response from the new side and a later one from the old side, so latency cannot be mistaken for
 /// a fast clock.
 pub(super) fn report_clock_skew<'a>(
-    own: &Migration,
-    answers: impl Iterator<Item = (&'a StreamInfo, &'a StreamInfo)>,
+    migration: &Migration,
+    info_pairs: impl Iterator<Item = (&'a StreamInfo, &'a StreamInfo)>,
 ) -> bool {
-    let answers = answers.filter(|(_, old)| !old.ts.is_zero());
-    let nanos = answers.map(|(new, old)| new.ts.nanos().saturating_sub(old.ts.nanos()));
+    let info_pairs = info_pairs.filter(|(_, old)| !old.ts.is_zero());
+    let nanos = info_pairs.map(|(new, old)| new.ts.nanos().saturating_sub(old.ts.nanos()));
     let lead = Duration::from_nanos(u64::try_from(nanos.max().unwrap_or(0)).unwrap_or(0));
     if lead > CLOCK_LEAD_MAX {
         let text = format!(
@@ -192,7 +196,7 @@ pub(super) fn report_clock_skew<'a>(
              and their ids too. Correct the clock that is wrong",
             GoDuration(Duration::from_secs(lead.as_secs())),
         );
-        own.report.tell("blocked", text, json!({}));
+        migration.report.emit("blocked", text, json!({}));
     }
     lead <= CLOCK_LEAD_MAX
 }
@@ -210,21 +214,25 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
     }
     for side in [old, new] {
         // Without JetStream there are no responders, and retrying would not help.
-        match side.order("INFO", &Value::Null).await {
+        match side.execute("INFO", &Value::Null).await {
             Err(it) if it.has_no_responders() => {
-                return Err(it.at("JetStream is off for this user, or has another domain"));
+                return Err(it.context("JetStream is off for this user, or has another domain"));
             }
-            Err(it) if !it.is_passing => return Err(it),
+            Err(it) if !it.is_transient => return Err(it),
             _ => {}
         }
     }
     // Send a fill request for a stream that does not exist. That detects a missing permission
     // without ending any real fill session.
-    let asked = new
-        .order("STREAM.FILL.TRUNKLINE_MIGRATE_NONE", &Value::Null)
+    let probe_result = new
+        .execute("STREAM.FILL.TRUNKLINE_MIGRATE_NONE", &Value::Null)
         .await;
-    match asked {
-        Err(it) if !it.is_passing && !it.is(&STREAM_NOT_FOUND) && !it.is(&REQUIRED_API_LEVEL) => {
+    match probe_result {
+        Err(it)
+            if !it.is_transient
+                && !it.is_api_error(&STREAM_NOT_FOUND)
+                && !it.is_api_error(&REQUIRED_API_LEVEL) =>
+        {
             Err(it)
         }
         _ => Ok(()),
@@ -235,47 +243,47 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
 /// client deleted. `was_deleted` says whether a missing original counts as deleted rather than
 /// lost. If this run has claimed the stream, the function also deletes a stale copy.
 pub(super) async fn stream_status(
-    own: &Migration,
+    migration: &Migration,
     name: &str,
     was_deleted: bool,
 ) -> Result<(StreamStatus, bool)> {
     let mut is_stale = false;
-    let standing = async {
-        let mut copy = own.sides.new.stream(name).await?;
-        let original = own.sides.old.stream(name).await?;
+    let status = async {
+        let mut copy = migration.sides.new.stream(name).await?;
+        let original = migration.sides.old.stream(name).await?;
         let created = original.as_ref().map(configs::created);
         let lacks_original = |it: &mut StreamInfo| {
-            was_deleted && it.config.known.is_filling() && Some(it.created) != created
+            was_deleted && it.config.parsed.is_filling() && Some(it.created) != created
         };
         is_stale = copy.take_if(lacks_original).is_some();
-        if is_stale && own.run.has_claimed() {
-            own.sides.delete_copy(name).await?;
+        if is_stale && migration.run.has_claimed() {
+            migration.sides.delete_copy(name).await?;
             let text = "the old side has deleted it, so its copy is deleted";
-            own.report.emit_for_stream("note", name, text);
+            migration.report.emit_for_stream("note", name, text);
         }
         let Some(original) = original else {
             return Ok(match copy {
-                Some(copy) if copy.config.known.is_filling() => StreamStatus::Orphan,
+                Some(copy) if copy.config.parsed.is_filling() => StreamStatus::Orphan,
                 _ => StreamStatus::Absent,
             });
         };
         if let Some(copy) = &copy {
-            let is_own = copy.created == configs::created(&original);
-            match copy.config.known.is_filling() {
+            let is_our_copy = copy.created == configs::created(&original);
+            match copy.config.parsed.is_filling() {
                 // A cluster recreates a memory stream, empty, after all its servers have restarted.
-                true if is_own && original.state.last_seq == 0 && copy.state.messages > 0 => {
+                true if is_our_copy && original.state.last_seq == 0 && copy.state.messages > 0 => {
                     return Ok(StreamStatus::Orphan);
                 }
-                true if is_own => {}
+                true if is_our_copy => {}
                 true => {
                     let text = "the new side has an unfinished copy of another stream of this name, \
                                 which you can delete there";
                     return Ok(StreamStatus::Blocked(text.to_owned()));
                 }
-                false if is_own && !configs::takes_publishes(&original) => {
+                false if is_our_copy && !configs::accepts_publishes(&original) => {
                     return Ok(StreamStatus::Moved(Box::new(original)));
                 }
-                false if is_own => {
+                false if is_our_copy => {
                     return Ok(StreamStatus::Blocked(format!(
                         "it was moved earlier, and is accepting publishes on the old side again. \
                          The new side lacks the messages published since; the old stream ends at \
@@ -293,11 +301,11 @@ pub(super) async fn stream_status(
         let consumers = match original.state.consumer_count {
             0 => Vec::new(),
             // The stream may be deleted at any time.
-            _ => unless_absent(own.sides.old.consumers(name).await, &STREAM_NOT_FOUND)?
+            _ => none_if_not_found(migration.sides.old.consumers(name).await, &STREAM_NOT_FOUND)?
                 .unwrap_or_default(),
         };
-        Ok(match obstacle(own, &original, &consumers) {
-            Some(why) => StreamStatus::Blocked(why),
+        Ok(match rejection_reason(migration, &original, &consumers) {
+            Some(reason) => StreamStatus::Blocked(reason),
             None => StreamStatus::Movable(Box::new(Movable {
                 original,
                 consumers,
@@ -305,28 +313,32 @@ pub(super) async fn stream_status(
             })),
         })
     };
-    let standing = standing
+    let status = status
         .await
-        .map_err(|failure: Failure| failure.at(name))?;
-    Ok((standing, is_stale))
+        .map_err(|failure: Failure| failure.context(name))?;
+    Ok((status, is_stale))
 }
 
 /// Whether this incarnation of the stream is gone from the old side. Another may have its name.
-pub(super) async fn is_gone(own: &Migration, original: &StreamInfo) -> bool {
-    let now = own.sides.old.stream(original.name()).await;
-    now.is_ok_and(|it| it.is_none_or(|it| configs::created(&it) != configs::created(original)))
+pub(super) async fn is_gone(migration: &Migration, original: &StreamInfo) -> bool {
+    let current = migration.sides.old.stream(original.name()).await;
+    current.is_ok_and(|it| it.is_none_or(|it| configs::created(&it) != configs::created(original)))
 }
 
 /// Returns why the new side's account limits would reject the stream's consumers, if they would.
-fn beyond_limits(own: &Migration, stream: &Movable, account: &Value) -> Option<String> {
-    let replicas = configs::of_copy(&stream.original, &own.sides)
+fn check_account_limits(
+    migration: &Migration,
+    stream: &Movable,
+    account: &Value,
+) -> Option<String> {
+    let replicas = configs::copy_config(&stream.original, &migration.sides)
         .num_replicas
         .max(1);
     let tier = account["tiers"]
         .get(format!("R{replicas}"))
         .unwrap_or(account);
     let limit = |name: &str| tier["limits"][name].as_i64().filter(|it| *it > 0);
-    let moving = || stream.consumers.iter().filter(|it| it.moves());
+    let moving = || stream.consumers.iter().filter(|it| it.is_migrated());
     if let Some(max) =
         limit("max_consumers").filter(|max| moving().count() as u64 > max.unsigned_abs())
     {
@@ -335,42 +347,49 @@ fn beyond_limits(own: &Migration, stream: &Movable, account: &Value) -> Option<S
         ));
     }
     let max = limit("max_ack_pending")?;
-    let beyond = moving().find(|it| it.config.known.max_ack_pending > max)?;
+    let offender = moving().find(|it| it.config.parsed.max_ack_pending > max)?;
     Some(format!(
         "its consumer {} has a max_ack_pending of {}, and the new side's account allows {max}",
-        beyond.name, beyond.config.known.max_ack_pending
+        offender.name, offender.config.parsed.max_ack_pending
     ))
 }
 
 /// Returns why Trunkline would reject the stream or one of its consumers regardless of limits.
-fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Option<String> {
-    if let Some(why) = &original.config.unknown {
-        return Some(format!("Trunkline lacks one of its settings ({why})"));
+fn rejection_reason(
+    migration: &Migration,
+    original: &StreamInfo,
+    consumer_infos: &[ConsumerInfo],
+) -> Option<String> {
+    if let Some(reason) = &original.config.strict_error {
+        return Some(format!("Trunkline lacks one of its settings ({reason})"));
     }
     let account = AccountLimits::default();
-    let wanted = configs::of_copy(original, &own.sides);
-    let stream = match config::check(wanted, &account, &ServerLimits::default()) {
+    let copy_config = configs::copy_config(original, &migration.sides);
+    let stream = match config::check(copy_config, &account, &ServerLimits::default()) {
         Ok(stream) => stream,
         Err(error) => return Some(format!("Trunkline rejects it ({})", error.description)),
     };
-    let around = Surroundings {
+    let context = ConfigContext {
         stream: &stream,
         account: &account,
         max_ack_pending: 0,
         max_request_batch: 0,
     };
-    all.iter().filter(|it| it.moves()).find_map(|consumer| {
-        let mut config = consumer.config.known.clone();
-        config.num_replicas = 0;
-        let checked = consumers::fill_in(&mut config, &around, false);
-        let refusal = checked
-            .and_then(|()| consumers::check(&config, &around))
-            .err();
-        let why =
-            (consumer.config.unknown.clone()).or_else(|| Some(refusal?.description.into()))?;
-        Some(format!(
-            "Trunkline rejects its consumer {} ({why})",
-            consumer.name
-        ))
-    })
+    consumer_infos
+        .iter()
+        .filter(|it| it.is_migrated())
+        .find_map(|consumer| {
+            let mut config = consumer.config.parsed.clone();
+            config.num_replicas = 0;
+            let checked = consumers::fill_defaults(&mut config, &context, false);
+            let rejection = checked
+                .and_then(|()| consumers::check(&config, &context))
+                .err();
+            let reason = (consumer.config.strict_error.clone())
+                .or_else(|| Some(rejection?.description.into()))?;
+            Some(format!(
+                "Trunkline rejects its consumer {} ({reason})",
+                consumer.name
+            ))
+        })
 }

@@ -10,19 +10,24 @@ use std::process::{Child, Command, Stdio};
 /// anything.
 pub(super) fn check(command: &str) -> Result<()> {
     let program = command.split_whitespace().next().unwrap_or_default();
-    let is_plain = program
+    let is_plain_name = program
         .chars()
         .all(|it| it.is_alphanumeric() || "./_-".contains(it));
     let mut shell = Command::new("sh");
-    let test = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
+    let lookup_script = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
     // Only a plain program name can be checked. For anything else, check just that `sh` exists.
-    shell.args(["-c", test, "sh", if is_plain { program } else { "sh" }]);
+    shell.args([
+        "-c",
+        lookup_script,
+        "sh",
+        if is_plain_name { program } else { "sh" },
+    ]);
     match shell.stdout(Stdio::null()).status() {
         Ok(status) if status.success() => command.split_whitespace().try_for_each(check_script),
         Ok(_) => Err(Failure::permanent(format!(
             "--switch: {program:?} is missing, or not executable"
         ))),
-        Err(error) => Err(Failure::from(error).at("--switch needs sh")),
+        Err(error) => Err(Failure::from(error).context("--switch needs sh")),
     }
 }
 
@@ -30,9 +35,9 @@ pub(super) fn check(command: &str) -> Result<()> {
 fn check_script(word: &str) -> Result<()> {
     let word = word.trim_matches(['"', '\'']);
     let paths = std::env::var_os("PATH").unwrap_or_default();
-    let places = std::iter::once(PathBuf::new()).chain(std::env::split_paths(&paths));
+    let directories = std::iter::once(PathBuf::new()).chain(std::env::split_paths(&paths));
     let mut head = Vec::new();
-    let path = places.map(|it| it.join(word)).find(|it| it.is_file());
+    let path = directories.map(|it| it.join(word)).find(|it| it.is_file());
     if path.is_none_or(|it| {
         File::open(it)
             .and_then(|it| it.take(4096).read_to_end(&mut head))
@@ -46,7 +51,7 @@ fn check_script(word: &str) -> Result<()> {
         .as_ref()
         .and_then(|it| it.split_whitespace().next());
     let is_script = interpreter.is_some() || word.ends_with(".sh");
-    let why = match interpreter {
+    let problem = match interpreter {
         _ if is_script && line.ends_with(b"\r") => {
             "has Windows line endings (CRLF). Save it with LF"
         }
@@ -58,11 +63,11 @@ fn check_script(word: &str) -> Result<()> {
         }
         _ => return Ok(()),
     };
-    Err(Failure::permanent(format!("--switch: {word:?} {why}")))
+    Err(Failure::permanent(format!("--switch: {word:?} {problem}")))
 }
 
 /// Spawns the command. Its output goes to standard error, which scripts do not parse.
-pub(super) fn begin(command: &str) -> Result<Child> {
+pub(super) fn spawn(command: &str) -> Result<Child> {
     let mut shell = Command::new("sh");
     shell
         .args(["-c", command])
@@ -70,12 +75,12 @@ pub(super) fn begin(command: &str) -> Result<Child> {
         .stdout(std::io::stderr());
     shell
         .spawn()
-        .map_err(|error| Failure::from(error).at("The switch could not be started: sh"))
+        .map_err(|error| Failure::from(error).context("The switch could not be started: sh"))
 }
 
 /// Polls the command's exit status, and sets `switch` to `Ok(None)` once it has exited. Returns
 /// `None` while the command is running, or if there is none.
-pub(super) fn result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
+pub(super) fn poll_exit(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
     let status = match switch {
         Ok(child) => child.as_mut()?.try_wait().transpose()?,
         Err(failure) => return Some(Err(failure.clone())),

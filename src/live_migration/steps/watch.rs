@@ -5,16 +5,16 @@
 //! and reports each message that arrived in between. It also forwards the acks, naks and
 //! terminations that workers still send to the old side.
 
-use super::closing::Closing;
+use super::closing::ClosingStream;
 use super::migration::{Interruption, Migration};
 use super::origins::drained_origin;
-use super::survey::is_of_mqtt;
+use super::survey::is_mqtt_stream;
 use super::{old_side, switch};
 use crate::client::{StoredMessage, StreamInfo};
 use crate::copy::{MovedConsumer, StreamAcks, configs};
-use crate::failure::{Result, unless_absent};
-use crate::report::{Report, counted};
-use crate::tasks::{WIDTH, all, first, run_concurrently, wall_nanos};
+use crate::failure::{Result, none_if_not_found};
+use crate::report::{Report, pluralize};
+use crate::tasks::{DEFAULT_CONCURRENCY, race, run_concurrently, try_all, wall_nanos};
 use serde_json::json;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,16 +28,16 @@ use trunkline_protocols::protocol::headers;
 
 /// Monitors one account on the old side.
 pub(super) struct Watch<'a> {
-    own: &'a Migration,
+    migration: &'a Migration,
     epoch: u64,
-    streams: BTreeMap<String, Watched>,
+    streams: BTreeMap<String, WatchedStream>,
     /// When the consumers of all streams were last listed.
     listed_at: Option<Instant>,
     /// Totals for migrated streams that the old side has since deleted.
-    of_removed: LeftBehind,
+    removed_totals: LeftBehind,
 }
 
-pub(super) struct Watched {
+pub(super) struct WatchedStream {
     original: StreamInfo,
     /// The last migrated sequence. `seen_seq` is the last one inspected.
     moved_seq: u64,
@@ -48,7 +48,7 @@ pub(super) struct Watched {
     /// The new side had this stream when the watch started.
     has_moved: bool,
     /// The stream accepts publishes, and the watch has reported why it stays unfenced.
-    is_given_up: bool,
+    stays_unfenced: bool,
     /// `None` unless the stream is a queue in which each finished message has its own ack.
     queue: Option<QueueCounts>,
     /// Messages and changes that reached only the original. Discarded if a client deletes an
@@ -85,31 +85,32 @@ struct LeftBehind {
 type Consumers<'a> = Vec<(&'a Migration, BTreeMap<String, Vec<MovedConsumer>>)>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const CONSUMERS_EVERY: Duration = Duration::from_secs(5);
-const ACKS_EVERY: Duration = Duration::from_millis(50);
+const CONSUMER_LIST_INTERVAL: Duration = Duration::from_secs(5);
+const ACK_FORWARD_INTERVAL: Duration = Duration::from_millis(50);
 /// Headers that mark a server-generated message. The new side generates its own.
 const SERVER_GENERATED_HEADERS: [&str; 3] =
     ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
 
 impl<'a> Watch<'a> {
     pub(super) fn new(
-        own: &'a Migration,
+        migration: &'a Migration,
         epoch: u64,
-        all: impl Iterator<Item = Watched>,
+        all: impl Iterator<Item = WatchedStream>,
     ) -> Watch<'a> {
         let streams = all.map(|it| (it.original.name().to_owned(), it)).collect();
         Watch {
-            own,
+            migration,
             epoch,
             streams,
             listed_at: None,
-            of_removed: LeftBehind::default(),
+            removed_totals: LeftBehind::default(),
         }
     }
 
     /// Returns the number of messages, and of other changes, that reached only the old side.
     fn left_behind(&self) -> (u64, u64) {
-        let all = || (self.streams.values().map(|it| &it.left_behind)).chain([&self.of_removed]);
+        let all =
+            || (self.streams.values().map(|it| &it.left_behind)).chain([&self.removed_totals]);
         let consumers = self
             .streams
             .values()
@@ -120,39 +121,45 @@ impl<'a> Watch<'a> {
 
     /// Stops watching a stream that the old side has deleted, or replaced with one of the same
     /// name.
-    fn remove(&mut self, name: &str) -> Option<Watched> {
+    fn remove(&mut self, name: &str) -> Option<WatchedStream> {
         let stream = self.streams.remove(name)?;
         if stream.has_moved {
-            let sum = &self.of_removed;
-            let own = &stream.left_behind;
-            sum.messages.set(sum.messages.get() + own.messages.get());
-            sum.changes.set(sum.changes.get() + own.changes.get());
+            let totals = &self.removed_totals;
+            let counts = &stream.left_behind;
+            totals
+                .messages
+                .set(totals.messages.get() + counts.messages.get());
+            totals
+                .changes
+                .set(totals.changes.get() + counts.changes.get());
         } else {
             let text = "was deleted on the old side again, so nothing of it is left behind";
-            self.own.report.emit_for_stream("note", name, text);
+            self.migration.report.emit_for_stream("note", name, text);
         }
         Some(stream)
     }
 
-    async fn look(&mut self, is_last: bool) -> Result<()> {
-        let own = self.own;
+    async fn poll(&mut self, is_last_poll: bool) -> Result<()> {
+        let migration = self.migration;
         let epoch = self.epoch;
-        let is_due = is_last || (self.listed_at).is_none_or(|it| it.elapsed() > CONSUMERS_EVERY);
-        let listed = own.sides.old.streams().await?.into_iter();
-        let listed = listed.filter(|it| own.selection.selects(it.name()) && !is_of_mqtt(it.name()));
+        let must_list_consumers =
+            is_last_poll || (self.listed_at).is_none_or(|it| it.elapsed() > CONSUMER_LIST_INTERVAL);
+        let listed = migration.sides.old.streams().await?.into_iter();
+        let listed = listed
+            .filter(|it| migration.selection.selects(it.name()) && !is_mqtt_stream(it.name()));
         let mut listed: BTreeMap<_, _> = listed.map(|it| (it.name().to_owned(), it)).collect();
         for (name, original) in &listed {
-            let known = self
+            let known_created = self
                 .streams
                 .get(name)
                 .map(|it| configs::created(&it.original));
-            if known != Some(configs::created(original)) {
+            if known_created != Some(configs::created(original)) {
                 let text = "was created on the old side after the cut-over, and is fenced now. If \
                             the new side lacks it, run --cut-over again";
                 self.remove(name);
-                let before = original.state.first_seq.saturating_sub(1);
-                let mut stream = Watched::new(original.clone(), before, None);
-                stream.left_behind.note_change(own, name, text);
+                let previous = original.state.first_seq.saturating_sub(1);
+                let mut stream = WatchedStream::new(original.clone(), previous, None);
+                stream.left_behind.record_change(migration, name, text);
                 stream.has_moved = false;
                 self.streams.insert(name.clone(), stream);
             }
@@ -160,40 +167,42 @@ impl<'a> Watch<'a> {
         let unlisted = self.streams.keys().filter(|it| !listed.contains_key(*it));
         for name in unlisted.cloned().collect::<Vec<_>>() {
             // A restart loses memory streams, and the switch may restart the old servers.
-            let is_in_file = self.streams[&name].original.config.known.storage == Storage::File;
-            if own.sides.old.stream(&name).await?.is_none()
+            let is_in_file = self.streams[&name].original.config.parsed.storage == Storage::File;
+            if migration.sides.old.stream(&name).await?.is_none()
                 && self.remove(&name).is_some_and(|it| it.has_moved)
                 && is_in_file
             {
-                own.report.emit_for_stream(
+                migration.report.emit_for_stream(
                     "note",
                     &name,
                     "was deleted on the old side, and stays on the new one",
                 );
             }
         }
-        let each = self.streams.iter_mut().filter_map(|(name, stream)| {
+        let futures = self.streams.iter_mut().filter_map(|(name, stream)| {
             let original = listed.remove(name)?;
             Some(async move {
-                let before = std::mem::replace(&mut stream.original, original);
-                let looked = async {
-                    stream.look(own, epoch).await?;
-                    stream.compare_with(&before, is_due, own).await
+                let previous = std::mem::replace(&mut stream.original, original);
+                let polled = async {
+                    stream.poll(migration, epoch).await?;
+                    stream
+                        .compare_with(&previous, must_list_consumers, migration)
+                        .await
                 };
                 // A stream that was just deleted is handled by the next poll.
-                unless_absent(looked.await, &STREAM_NOT_FOUND)
+                none_if_not_found(polled.await, &STREAM_NOT_FOUND)
             })
         });
-        all(each).await?;
-        self.listed_at = is_due.then(Instant::now).or(self.listed_at);
+        try_all(futures).await?;
+        self.listed_at = must_list_consumers.then(Instant::now).or(self.listed_at);
         Ok(())
     }
 }
 
 impl LeftBehind {
-    fn note_change(&self, own: &Migration, stream: &str, text: &str) {
+    fn record_change(&self, migration: &Migration, stream: &str, text: &str) {
         self.changes.set(self.changes.get() + 1);
-        own.report.emit_for_stream("changed", stream, text);
+        migration.report.emit_for_stream("changed", stream, text);
     }
 }
 
@@ -202,35 +211,36 @@ pub(super) async fn run(
     report: &Report,
     interruption: &Interruption,
 ) -> Outcome {
-    let choices = &watches[0].own.choices;
-    let switch = choices.switch.as_deref().map(switch::begin).transpose();
-    let take =
-        |(name, it): (&String, &mut Watched)| (name.clone(), std::mem::take(&mut it.consumers));
+    let options = &watches[0].migration.options;
+    let switch = options.switch.as_deref().map(switch::spawn).transpose();
+    let take = |(name, it): (&String, &mut WatchedStream)| {
+        (name.clone(), std::mem::take(&mut it.consumers))
+    };
     let consumers = watches
         .iter_mut()
-        .map(|it| (it.own, it.streams.iter_mut().map(take).collect()));
+        .map(|it| (it.migration, it.streams.iter_mut().map(take).collect()));
     let mut consumers: Consumers<'_> = consumers.collect();
-    let text = format!("Watching the old streams for {}", GoDuration(choices.watch));
-    report.tell("watching", text, json!({}));
+    let text = format!("Watching the old streams for {}", GoDuration(options.watch));
+    report.emit("watching", text, json!({}));
     let is_switched = Cell::new(false);
-    let is_seen = Cell::new(true);
+    let is_reachable = Cell::new(true);
     let watch = async {
         let mut switch = switch;
-        let mut until = Instant::now() + choices.watch;
+        let mut deadline = Instant::now() + options.watch;
         loop {
             if !matches!(switch, Ok(None)) {
-                match switch::result(&mut switch) {
-                    Some(Ok(())) => report.tell("switched", "The switch succeeded", json!({})),
+                match switch::poll_exit(&mut switch) {
+                    Some(Ok(())) => report.emit("switched", "The switch succeeded", json!({})),
                     Some(Err(failure)) => return Err(failure),
                     None => {}
                 }
-                until = Instant::now() + choices.watch;
+                deadline = Instant::now() + options.watch;
             }
-            let is_last = matches!(switch, Ok(None)) && Instant::now() >= until;
+            let is_last = matches!(switch, Ok(None)) && Instant::now() >= deadline;
             is_switched.set(matches!(switch, Ok(None)));
-            let looked = all(watches.iter_mut().map(|it| it.look(is_last))).await;
-            is_seen.set(looked.is_ok());
-            if looked.is_err() {
+            let polled = try_all(watches.iter_mut().map(|it| it.poll(is_last))).await;
+            is_reachable.set(polled.is_ok());
+            if polled.is_err() {
                 report.warn(
                     "the old side is not responding, which is expected if the switch stopped it",
                 );
@@ -238,38 +248,48 @@ pub(super) async fn run(
             if is_last {
                 return Ok(());
             }
-            sleep(POLL_INTERVAL.min(until - Instant::now()).max(ACKS_EVERY)).await;
+            sleep(
+                POLL_INTERVAL
+                    .min(deadline - Instant::now())
+                    .max(ACK_FORWARD_INTERVAL),
+            )
+            .await;
         }
     };
     let watched = interruption
-        .unless(first(watch, forward_acks(&mut consumers)))
+        .run_until_signal(race(watch, forward_acks(&mut consumers)))
         .await;
     if let Some(Err(failure)) = &watched {
         let text = format!(
             "{failure}. The new side is open, so switch the clients by hand, and run --cut-over again to watch"
         );
-        report.tell("error", text, json!({}));
+        report.emit("error", text, json!({}));
     }
     let unpaused = consumers
         .iter()
         .filter(|it| !old_side::can_pause(&it.0.sides.old));
-    let unpaused = unpaused.filter(|_| watched.is_some() && is_seen.get());
+    let unpaused = unpaused.filter(|_| watched.is_some() && is_reachable.get());
     run_concurrently(
-        WIDTH,
-        unpaused.map(|(own, streams)| report_late_deliveries(own, streams)),
+        DEFAULT_CONCURRENCY,
+        unpaused.map(|(migration, streams)| report_late_deliveries(migration, streams)),
     )
     .await;
     let messages: u64 = watches.iter().map(|it| it.left_behind().0).sum();
     let changes: u64 = watches.iter().map(|it| it.left_behind().1).sum();
     let text = match (messages, changes) {
         (0, 0) if !is_switched.get() => "The streams have moved, but not the clients".to_owned(),
-        (0, 0) if is_seen.get() => "The move is complete. The old streams stay fenced".to_owned(),
+        (0, 0) if is_reachable.get() => {
+            "The move is complete. The old streams stay fenced".to_owned()
+        }
         (0, 0) => "The move is complete. No message reached the old side while it could be watched"
             .to_owned(),
-        (0, _) => format!("{} reached only the old side", counted(changes, "change")),
-        _ => format!("{} reached only the old side", counted(messages, "message")),
+        (0, _) => format!("{} reached only the old side", pluralize(changes, "change")),
+        _ => format!(
+            "{} reached only the old side",
+            pluralize(messages, "message")
+        ),
     };
-    report.tell(
+    report.emit(
         "done",
         text,
         json!({ "left_behind": messages, "changes": changes }),
@@ -280,59 +300,63 @@ pub(super) async fn run(
     }
 }
 
-impl Watched {
-    pub(super) fn of_moved(stream: Closing<'_>) -> Watched {
+impl WatchedStream {
+    pub(super) fn from_moved(stream: ClosingStream<'_>) -> WatchedStream {
         let state = &stream.copy.original.state;
-        let is_countable = stream.copy.original.config.known.retention != Retention::Limits
-            && stream.moved.iter().all(|it| it.acks_each_message)
-            && state.consumer_count == stream.moved.len();
+        let is_countable = stream.copy.original.config.parsed.retention != Retention::Limits
+            && stream.moved_consumers.iter().all(|it| it.acks_each_message)
+            && state.consumer_count == stream.moved_consumers.len();
         let queue = is_countable.then_some(QueueCounts {
             messages: state.messages,
-            finished: stream.finished,
+            finished: stream.finished_acks,
             consumers: state.consumer_count,
         });
         let last = stream.copy.state.last_seq;
-        Watched {
+        WatchedStream {
             queue,
-            ..Watched::new(stream.copy.original, last, Some(stream.moved))
+            ..WatchedStream::new(stream.copy.original, last, Some(stream.moved_consumers))
         }
     }
 
     /// `consumers` are the consumers that this run migrated.
-    fn new(original: StreamInfo, moved_seq: u64, consumers: Option<Vec<MovedConsumer>>) -> Watched {
+    fn new(
+        original: StreamInfo,
+        moved_seq: u64,
+        consumers: Option<Vec<MovedConsumer>>,
+    ) -> WatchedStream {
         let names =
             |all: &Vec<MovedConsumer>| all.iter().map(|it| (it.name.clone(), it.created)).collect();
-        Watched {
+        WatchedStream {
             original,
             moved_seq,
             seen_seq: moved_seq,
             known_consumers: consumers.as_ref().map(names),
             consumers: consumers.unwrap_or_default(),
             has_moved: true,
-            is_given_up: false,
+            stays_unfenced: false,
             queue: None,
             left_behind: LeftBehind::default(),
             late_consumers: BTreeSet::new(),
         }
     }
 
-    pub(super) fn of_earlier_run(original: StreamInfo) -> Watched {
-        let noted = configs::fence_of(&original).and_then(|it| it.last_seq);
-        let last = noted.unwrap_or(original.state.last_seq);
-        Watched::new(original, last, None)
+    pub(super) fn from_earlier_run(original: StreamInfo) -> WatchedStream {
+        let fence_seq = configs::fence_of(&original).and_then(|it| it.last_seq);
+        let last = fence_seq.unwrap_or(original.state.last_seq);
+        WatchedStream::new(original, last, None)
     }
 
     /// Reports the consumers that clients have created and the messages that they have removed.
     /// Unless `must_list_consumers` is set, lists the consumers only if their count has changed.
     async fn compare_with(
         &mut self,
-        before: &StreamInfo,
-        is_due: bool,
-        own: &Migration,
+        previous: &StreamInfo,
+        must_list_consumers: bool,
+        migration: &Migration,
     ) -> Result<()> {
         let left_behind = &self.left_behind;
         let name = self.original.name();
-        let config = &self.original.config.known;
+        let config = &self.original.config.parsed;
         let state = &self.original.state;
         // The clocks of the old side and of this machine may differ.
         let now = self
@@ -340,20 +364,24 @@ impl Watched {
             .ts
             .nanos()
             .max(wall_nanos().try_into().unwrap_or(i64::MAX));
-        let expiry = before
+        let expiry = previous
             .state
             .first_ts
             .nanos()
             .saturating_add(config.max_age.0);
         let may_expire = config.max_age.0 > 0 && expiry <= now || config.allow_msg_ttl;
-        let mut removed = before.state.messages.saturating_sub(state.messages);
+        let mut removed = previous.state.messages.saturating_sub(state.messages);
         if config.retention != Retention::Limits {
             // An interest stream also drops the messages of a consumer that is deleted.
             self.queue
                 .take_if(|it| may_expire || it.consumers != state.consumer_count);
             removed = match &mut self.queue {
-                Some(queue) if removed > 0 && own.flush_acks().await => {
-                    let finished = own.acks.borrow().of(name).map_or(0, StreamAcks::finished);
+                Some(queue) if removed > 0 && migration.flush_acks().await => {
+                    let finished = migration
+                        .acks
+                        .borrow()
+                        .get(name)
+                        .map_or(0, StreamAcks::finished_count);
                     let finished = finished.saturating_sub(queue.finished);
                     let purged = queue.messages.saturating_sub(state.messages + finished);
                     queue.messages -= purged;
@@ -362,33 +390,34 @@ impl Watched {
                 _ => 0,
             };
         }
-        if removed > 0 && !may_expire && state.last_seq == before.state.last_seq {
+        if removed > 0 && !may_expire && state.last_seq == previous.state.last_seq {
             let text = format!(
                 "a client has removed {} only on the old side",
-                counted(removed, "message")
+                pluralize(removed, "message")
             );
-            left_behind.note_change(own, name, &text);
+            left_behind.record_change(migration, name, &text);
         }
-        let has_changed = state.consumer_count != before.state.consumer_count;
+        let has_changed = state.consumer_count != previous.state.consumer_count;
         let has_any = state.consumer_count > 0 || !self.late_consumers.is_empty();
-        if let Some(known) = &mut self.known_consumers
+        if let Some(known_consumers) = &mut self.known_consumers
             && has_any
-            && (is_due || has_changed)
+            && (must_list_consumers || has_changed)
         {
-            let (all, silent) = own.sides.old.answering_consumers(name).await?;
-            let exists =
-                |name: &String| silent.contains(name) || all.iter().any(|it| it.name == *name);
+            let (consumers, unresponsive) = migration.sides.old.responsive_consumers(name).await?;
+            let exists = |name: &String| {
+                unresponsive.contains(name) || consumers.iter().any(|it| it.name == *name)
+            };
             self.late_consumers.retain(exists);
-            for new in all
+            for new in consumers
                 .iter()
-                .filter(|it| it.moves() && it.config.known.is_durable())
-                .filter(|it| known.insert((it.name.clone(), it.created)))
+                .filter(|it| it.is_migrated() && it.config.parsed.is_durable())
+                .filter(|it| known_consumers.insert((it.name.clone(), it.created)))
             {
                 let text = format!(
                     "a client has created the consumer {} only on the old side",
                     new.name
                 );
-                own.report.emit_for_stream("changed", name, text);
+                migration.report.emit_for_stream("changed", name, text);
                 self.late_consumers.insert(new.name.clone());
             }
         }
@@ -396,19 +425,19 @@ impl Watched {
     }
 
     /// Restores the fence if necessary, and reports the messages that arrived since the last poll.
-    async fn look(&mut self, own: &Migration, epoch: u64) -> Result<()> {
+    async fn poll(&mut self, migration: &Migration, epoch: u64) -> Result<()> {
         let left_behind = &self.left_behind;
-        let old = &own.sides.old;
+        let old = &migration.sides.old;
         let original = &self.original;
         let name = original.name();
-        let config = &original.config.known;
-        let is_open = configs::takes_publishes(original);
-        if self.is_given_up {
+        let config = &original.config.parsed;
+        let is_open = configs::accepts_publishes(original);
+        if self.stays_unfenced {
             return Ok(());
-        } else if is_open && self.has_moved && is_given_up(own, name).await {
-            self.is_given_up = true;
+        } else if is_open && self.has_moved && is_deleted_on_new_side(migration, name).await {
+            self.stays_unfenced = true;
             let text = "is gone from the new side, so it is active on the old side again";
-            left_behind.note_change(own, name, text);
+            left_behind.record_change(migration, name, text);
             return Ok(());
         }
         if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
@@ -416,44 +445,45 @@ impl Watched {
                 old,
                 original,
                 epoch,
-                configs::FenceNote::Moved(self.moved_seq),
+                configs::FenceData::Moved(self.moved_seq),
             )
             .await
             {
-                Err(failure) if is_open && !failure.is_passing => {
-                    self.is_given_up = true;
+                Err(failure) if is_open && !failure.is_transient => {
+                    self.stays_unfenced = true;
                     let text = format!(
                         "accepts publishes on the old side, and cannot be fenced: {failure}"
                     );
-                    left_behind.note_change(own, name, &text);
+                    left_behind.record_change(migration, name, &text);
                     return Ok(());
                 }
                 fenced => drop(fenced?),
             }
         }
         if is_open && self.known_consumers.is_some() {
-            own.report.emit_for_stream(
+            migration.report.emit_for_stream(
                 "note",
                 name,
                 "was declared again on the old side, and is fenced again",
             );
         }
         let last = original.state.last_seq;
-        let is_drained = self.seen_seq < last && drained_origin(own, original).await.is_some();
-        while self.seen_seq < last && (is_drained || !config.subjects.is_empty()) {
+        let drains_origin =
+            self.seen_seq < last && drained_origin(migration, original).await.is_some();
+        while self.seen_seq < last && (drains_origin || !config.subjects.is_empty()) {
             let sequence = self.seen_seq + 1;
             let message = old.message(name, sequence, None).await?;
             self.seen_seq = sequence;
-            let makes_messages = config.has_origins() || config.allow_msg_ttl;
-            if is_drained || message.as_ref().map_or(!makes_messages, is_of_client) {
+            let generates_messages = config.has_origins() || config.allow_msg_ttl;
+            if drains_origin || message.as_ref().map_or(!generates_messages, is_from_client) {
                 left_behind.messages.set(left_behind.messages.get() + 1);
                 let subject = message.map(|it| it.subject);
-                let place = (subject.as_ref())
+                let location = (subject.as_ref())
                     .map_or_else(|| "and is gone".to_owned(), |it| format!("on {it}"));
                 let text =
-                    format!("{name}: message {sequence} has reached only the old side, {place}");
+                    format!("{name}: message {sequence} has reached only the old side, {location}");
                 let fields = json!({ "stream": name, "seq": sequence, "subject": subject });
-                own.report.tell("left_behind", text, fields);
+                migration.report.emit("left_behind", text, fields);
             }
         }
         self.seen_seq = self.seen_seq.max(last);
@@ -463,12 +493,12 @@ impl Watched {
 
 /// Whether the user has deleted the stream on the new side, so that an abort can restore the
 /// original.
-async fn is_given_up(own: &Migration, name: &str) -> bool {
-    let copy = own.sides.new.stream(name).await;
-    copy.is_ok_and(|it| it.is_none_or(|it| it.config.known.is_filling()))
+async fn is_deleted_on_new_side(migration: &Migration, name: &str) -> bool {
+    let copy = migration.sides.new.stream(name).await;
+    copy.is_ok_and(|it| it.is_none_or(|it| it.config.parsed.is_filling()))
 }
 
-fn is_of_client(message: &StoredMessage) -> bool {
+fn is_from_client(message: &StoredMessage) -> bool {
     !SERVER_GENERATED_HEADERS
         .iter()
         .any(|name| headers::has(&message.hdrs, name))
@@ -477,34 +507,37 @@ fn is_of_client(message: &StoredMessage) -> bool {
 /// Periodically forwards acks from the old side to the new side. Never returns.
 async fn forward_acks<T>(accounts: &mut Consumers<'_>) -> T {
     loop {
-        for (own, streams) in &mut *accounts {
-            pass_on(own, streams).await;
+        for (migration, streams) in &mut *accounts {
+            forward_account_acks(migration, streams).await;
         }
-        sleep(ACKS_EVERY).await;
+        sleep(ACK_FORWARD_INTERVAL).await;
     }
 }
 
-async fn pass_on(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsumer>>) {
+async fn forward_account_acks(
+    migration: &Migration,
+    streams: &mut BTreeMap<String, Vec<MovedConsumer>>,
+) {
     let has_pending = |all: &Vec<MovedConsumer>| all.iter().any(|it| !it.pending.is_empty());
     if streams.values().any(has_pending)
-        && let Ok(connection) = own.sides.new.connection().await
+        && let Ok(connection) = migration.sides.new.connection().await
     {
-        let mut acks = own.acks.borrow_mut();
+        let mut acks = migration.acks.borrow_mut();
         for (stream, consumer) in streams
             .iter_mut()
             .flat_map(|(name, all)| all.iter_mut().map(move |it| (name, it)))
         {
             let name = &consumer.name;
-            let answers = acks.take_answers(stream, name);
-            let Some(seen) = acks.of(stream).and_then(|it| it.of(name)) else {
+            let payloads = acks.take_payloads(stream, name);
+            let Some(seen) = acks.get(stream).and_then(|it| it.get(name)) else {
                 continue;
             };
             consumer.pending.retain(|sequence, deliveries| {
                 let is_done = seen.is_done(*sequence);
-                let answer = answers.get(sequence).map(Vec::as_slice);
-                if let Some(answer) = answer.or_else(|| is_done.then_some(b"+ACK")) {
+                let payload = payloads.get(sequence).map(Vec::as_slice);
+                if let Some(payload) = payload.or_else(|| is_done.then_some(b"+ACK")) {
                     let subject = format!("$JS.ACK.{stream}.{name}.{deliveries}.{sequence}.1.0.0");
-                    connection.publish(&subject, "", b"", answer);
+                    connection.publish(&subject, "", b"", payload);
                 }
                 !is_done
             });
@@ -513,30 +546,34 @@ async fn pass_on(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsum
 }
 
 /// Reports deliveries made on the old side after the cut-over, by consumers that cannot be paused.
-async fn report_late_deliveries(own: &Migration, streams: &BTreeMap<String, Vec<MovedConsumer>>) {
-    let each = streams.iter().filter(|(_, moved)| !moved.is_empty());
-    let each = each.map(async |(stream, moved)| {
-        for now in own.sides.old.consumers(stream).await? {
-            let before = moved.iter().find(|it| it.name == now.name);
-            let further = before.map_or(0, |it| {
-                now.delivered.stream_seq.saturating_sub(it.delivered)
+async fn report_late_deliveries(
+    migration: &Migration,
+    streams: &BTreeMap<String, Vec<MovedConsumer>>,
+) {
+    let futures = streams.iter().filter(|(_, moved)| !moved.is_empty());
+    let futures = futures.map(async |(stream, moved)| {
+        for current in migration.sides.old.consumers(stream).await? {
+            let previous = moved.iter().find(|it| it.name == current.name);
+            let extra = previous.map_or(0, |it| {
+                current.delivered.stream_seq.saturating_sub(it.delivered)
             });
-            if further > 0 {
-                report_repeats(own, stream, &now.name, further);
+            if extra > 0 {
+                report_repeats(migration, stream, &current.name, extra);
             }
         }
         Ok(())
     });
-    if let Err(failure) = all(each).await {
-        own.report
-            .warn(failure.at("it is not known how far the old consumers have advanced"));
+    if let Err(failure) = try_all(futures).await {
+        migration
+            .report
+            .warn(failure.context("it is not known how far the old consumers have advanced"));
     }
 }
 
-pub(super) fn report_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
-    let messages = counted(count, "message");
+pub(super) fn report_repeats(migration: &Migration, stream: &str, consumer: &str, count: u64) {
+    let messages = pluralize(count, "message");
     let text =
         format!("{stream}: up to {messages} may be delivered twice to the consumer {consumer}");
     let fields = json!({ "stream": stream, "consumer": consumer, "messages": count });
-    own.report.tell("repeats", text, fields);
+    migration.report.emit("repeats", text, fields);
 }

@@ -20,12 +20,12 @@
 
 use super::Files;
 use super::indexing::Pinned;
-use super::orders::{FileOpQueue, Purpose};
-use super::read_ahead::Replays;
+use super::read_ahead::SequentialReads;
+use super::requests::{FileOpQueue, Purpose};
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
 use crate::messages::Messages;
-use crate::messages::content::{PIECE_BYTES, Shortage};
+use crate::messages::content::{CHUNK_BYTES, EvictionReason};
 use crate::messages::segments::Segments;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -33,16 +33,16 @@ use std::ops::Range;
 
 #[derive(Debug)]
 pub(crate) struct Cache {
-    pieces: VecDeque<(FileNumber, Range<u32>)>,
+    chunks: VecDeque<(FileNumber, Range<u32>)>,
     bytes: u64,
     /// Number of chunks that the current sweep has yet to visit. 0 if no sweep is in progress.
     unvisited: usize,
-    /// Whether the current sweep was started for [`Shortage::None`].
-    is_round: bool,
+    /// Whether the current sweep was started for [`EvictionReason::Periodic`].
+    is_full_sweep: bool,
     /// The read-ahead allowance: bytes that the next reads may use beyond the requested messages.
-    pub(crate) room: usize,
+    pub(crate) read_ahead_budget: usize,
     /// Number of completed reads whose messages have not been looked up again yet.
-    misses: Cell<u64>,
+    pending_misses: Cell<u64>,
     hits: Cell<u64>,
     /// The most recently written chunks, and their total size. Some may already be evicted.
     written: VecDeque<(FileNumber, Range<u32>)>,
@@ -51,15 +51,15 @@ pub(crate) struct Cache {
     unread_bytes: Cell<u64>,
     /// Whether any message was ever looked up.
     was_read: Cell<bool>,
-    pub(super) replays: Option<Box<Replays>>,
+    pub(super) sequential_reads: Option<Box<SequentialReads>>,
 }
 
 /// Recently written bytes that stay cached, with and without active readers.
-const WRITTEN_FOR_READERS: u64 = 32 << 20;
-const WRITTEN_WITHOUT_READERS: u64 = 4 << 20;
+const TAIL_BYTES_WITH_READERS: u64 = 32 << 20;
+const TAIL_BYTES_WITHOUT_READERS: u64 = 4 << 20;
 
 /// Overhead per chunk: its entries in two lists, and the allocator's share.
-const PIECE_EXTRA_BYTES: u64 = 128;
+const CHUNK_OVERHEAD_BYTES: u64 = 128;
 
 /// Maximum numbers of chunks that one slice (a bounded step) of a sweep visits and evicts,
 /// respectively.
@@ -69,74 +69,79 @@ const EVICTIONS_PER_SLICE: usize = 64;
 impl Default for Cache {
     fn default() -> Cache {
         Cache {
-            pieces: VecDeque::new(),
+            chunks: VecDeque::new(),
             bytes: 0,
             unvisited: 0,
-            is_round: false,
-            room: PIECE_BYTES,
-            misses: Cell::new(0),
+            is_full_sweep: false,
+            read_ahead_budget: CHUNK_BYTES,
+            pending_misses: Cell::new(0),
             hits: Cell::new(0),
             written: VecDeque::new(),
             written_bytes: 0,
             unread_bytes: Cell::new(0),
             was_read: Cell::new(false),
-            replays: None,
+            sequential_reads: None,
         }
     }
 }
 
-fn bytes_of(piece: &Range<u32>) -> u64 {
-    u64::from(piece.end - piece.start) + PIECE_EXTRA_BYTES
+fn chunk_cost(chunk: &Range<u32>) -> u64 {
+    u64::from(chunk.end - chunk.start) + CHUNK_OVERHEAD_BYTES
 }
 
 impl Cache {
     /// Registers a chunk that was written.
-    pub(crate) fn add(&mut self, file: FileNumber, range: Range<u32>) {
-        self.written_bytes += bytes_of(&range);
-        *self.unread_bytes.get_mut() += bytes_of(&range);
+    pub(crate) fn add_written(&mut self, file: FileNumber, range: Range<u32>) {
+        self.written_bytes += chunk_cost(&range);
+        *self.unread_bytes.get_mut() += chunk_cost(&range);
         self.written.push_back((file, range.clone()));
         self.add_read(file, range);
     }
 
     /// Registers a chunk that was read.
     pub(super) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
-        self.bytes += bytes_of(&range);
-        self.pieces.push_back((file, range));
+        self.bytes += chunk_cost(&range);
+        self.chunks.push_back((file, range));
     }
 
-    fn remove(&mut self, place: usize) {
-        let (_, range) = self.pieces.remove(place).expect("the position is that of a cached chunk");
-        self.unvisited -= usize::from(place < self.unvisited);
-        self.bytes -= bytes_of(&range);
+    fn remove(&mut self, position: usize) {
+        let (_, range) = self
+            .chunks
+            .remove(position)
+            .expect("the position is that of a cached chunk");
+        self.unvisited -= usize::from(position < self.unvisited);
+        self.bytes -= chunk_cost(&range);
     }
 
     /// Unregisters the chunk that starts at `start`.
-    pub(super) fn forget_piece(&mut self, file: FileNumber, start: u32) {
-        let mut pieces = self.pieces.iter();
-        if let Some(place) = pieces.position(|(own, range)| (*own, range.start) == (file, start)) {
-            self.remove(place);
+    pub(super) fn remove_chunk(&mut self, file: FileNumber, start: u32) {
+        let mut chunks = self.chunks.iter();
+        if let Some(position) =
+            chunks.position(|(number, range)| (*number, range.start) == (file, start))
+        {
+            self.remove(position);
         }
     }
 
-    /// Unregisters all chunks of the files selected by `is_gone`.
-    pub(crate) fn forget(&mut self, is_gone: impl Fn(FileNumber) -> bool) {
-        let mut place = 0;
+    /// Unregisters all chunks of the files selected by `is_removed`.
+    pub(crate) fn remove_files(&mut self, is_removed: impl Fn(FileNumber) -> bool) {
+        let mut position = 0;
         let unvisited = self.unvisited;
-        self.pieces.retain(|(number, range)| {
-            let stays = !is_gone(*number);
-            if !stays {
-                self.bytes -= bytes_of(range);
-                self.unvisited -= usize::from(place < unvisited);
+        self.chunks.retain(|(number, range)| {
+            let keep = !is_removed(*number);
+            if !keep {
+                self.bytes -= chunk_cost(range);
+                self.unvisited -= usize::from(position < unvisited);
             }
-            place += 1;
-            stays
+            position += 1;
+            keep
         });
     }
 
     /// Records a completed read. Its client will look the message up again, which must not count as
     /// a hit.
     pub(super) fn record_miss(&mut self) {
-        *self.misses.get_mut() += 1;
+        *self.pending_misses.get_mut() += 1;
     }
 
     /// Records a lookup that found its message in memory.
@@ -144,69 +149,71 @@ impl Cache {
     pub(crate) fn record_hit(&self) {
         self.unread_bytes.set(0);
         self.was_read.set(true);
-        match self.misses.get() {
+        match self.pending_misses.get() {
             0 => self.hits.set(self.hits.get() + 1),
-            misses => self.misses.set(misses - 1),
+            misses => self.pending_misses.set(misses - 1),
         }
     }
 
     /// Releases the lists' memory if the cache is empty.
     fn shrink(&mut self) {
-        if self.pieces.is_empty() {
-            self.pieces = VecDeque::new();
+        if self.chunks.is_empty() {
+            self.chunks = VecDeque::new();
             self.written = VecDeque::new();
             self.written_bytes = 0;
-            self.replays
-                .take_if(|replays| !replays.has_reads_in_flight());
+            self.sequential_reads
+                .take_if(|sequential_reads| !sequential_reads.has_reads_in_flight());
         }
     }
 
     /// Evicts a durable chunk, if it is cached and was not used since its last visit.
-    pub(super) fn free_if_unused(
+    pub(super) fn evict_if_unused(
         &mut self,
-        piece: &(FileNumber, Range<u32>),
+        chunk: &(FileNumber, Range<u32>),
         segments: &mut Segments,
     ) {
-        let (number, range) = piece;
-        let newest = self.pieces.iter().enumerate().rev();
+        let (number, range) = chunk;
+        let newest = self.chunks.iter().enumerate().rev();
         let found = newest
             .take(VISITS_PER_SLICE)
-            .find(|(_, other)| *other == piece);
-        if let (Some((place, _)), Some(index)) = (found, segments.with_file(*number))
-            && (segments[index].content).free(range.start, Shortage::Bytes(1))
+            .find(|(_, other)| *other == chunk);
+        if let (Some((position, _)), Some(index)) = (found, segments.index_of_file(*number))
+            && (segments[index].content).try_evict(range.start, EvictionReason::NeedBytes(1))
         {
-            self.remove(place);
+            self.remove(position);
         }
     }
 
-    /// Continues the sweep until `wanted` bytes are freed. `free` tries to evict one chunk, and
-    /// returns whether it did. Returns whether the sweep is complete.
-    fn visit(
+    /// Continues the sweep until `bytes_to_free` bytes are freed. `try_evict` tries to evict one
+    /// chunk, and returns whether it did. Returns whether the sweep is complete.
+    fn sweep(
         &mut self,
-        wanted: u64,
-        mut free: impl FnMut(FileNumber, &Range<u32>) -> bool,
+        bytes_to_free: u64,
+        mut try_evict: impl FnMut(FileNumber, &Range<u32>) -> bool,
     ) -> bool {
         // A full sweep visits all chunks, not just those left over from a sweep that stopped early.
-        let is_round = wanted == u64::MAX;
-        if self.unvisited == 0 || is_round && !self.is_round {
-            self.unvisited = self.pieces.len();
-            self.is_round = is_round;
+        let is_full_sweep = bytes_to_free == u64::MAX;
+        if self.unvisited == 0 || is_full_sweep && !self.is_full_sweep {
+            self.unvisited = self.chunks.len();
+            self.is_full_sweep = is_full_sweep;
         }
-        let goal = self.bytes.checked_sub(wanted);
-        let mut freed = 0;
+        let target_bytes = self.bytes.checked_sub(bytes_to_free);
+        let mut evicted_chunks = 0;
         for _ in 0..self.unvisited.min(VISITS_PER_SLICE) {
-            if freed == EVICTIONS_PER_SLICE || goal.is_some_and(|goal| self.bytes <= goal) {
+            if evicted_chunks == EVICTIONS_PER_SLICE
+                || target_bytes.is_some_and(|target_bytes| self.bytes <= target_bytes)
+            {
                 break;
             }
-            let Some((file, range)) = self.pieces.pop_front() else {
+            let Some((file, range)) = self.chunks.pop_front() else {
                 break;
             };
             self.unvisited -= 1;
-            if free(file, &range) {
-                self.bytes -= bytes_of(&range);
-                freed += 1;
+            if try_evict(file, &range) {
+                self.bytes -= chunk_cost(&range);
+                evicted_chunks += 1;
             } else {
-                self.pieces.push_back((file, range));
+                self.chunks.push_back((file, range));
             }
         }
         self.shrink();
@@ -214,48 +221,48 @@ impl Cache {
     }
 
     /// The memory used by cached chunks and in-flight reads.
-    pub(super) fn bytes_with_reads(&self, orders: &FileOpQueue) -> u64 {
-        let reads = orders.purposes().map(|purpose| match purpose {
-            Purpose::Read(_, range) => bytes_of(range),
+    pub(super) fn bytes_with_reads(&self, requests: &FileOpQueue) -> u64 {
+        let reads = requests.purposes().map(|purpose| match purpose {
+            Purpose::Read(_, range) => chunk_cost(range),
             _ => 0,
         });
         self.bytes + reads.sum::<u64>()
     }
 
     /// Evicts the durable written chunks that have fallen behind the end of the log.
-    pub(super) fn free_written(&mut self, segments: &mut Segments) {
-        let kept = if self.unread_bytes.get() > WRITTEN_FOR_READERS {
-            WRITTEN_WITHOUT_READERS
+    pub(super) fn evict_written(&mut self, segments: &mut Segments) {
+        let max_bytes = if self.unread_bytes.get() > TAIL_BYTES_WITH_READERS {
+            TAIL_BYTES_WITHOUT_READERS
         } else {
-            WRITTEN_FOR_READERS
+            TAIL_BYTES_WITH_READERS
         };
-        self.keep_written(kept, segments);
+        self.trim_written(max_bytes, segments);
     }
 
     /// Evicts everything that a follower has written durably, unless it has readers.
-    pub(crate) fn free_unread(&mut self, segments: &mut Segments) {
-        if self.was_read.get() && self.unread_bytes.get() <= WRITTEN_FOR_READERS {
+    pub(crate) fn evict_unread(&mut self, segments: &mut Segments) {
+        if self.was_read.get() && self.unread_bytes.get() <= TAIL_BYTES_WITH_READERS {
             return;
         }
         if let Some(open) = segments.back_mut()
             && let Some(file) = &open.file
             && file.durable == open.content.end()
-            && let Some(closed) = open.content.close()
+            && let Some(closed) = open.content.close_tail()
         {
-            self.add(file.number, closed);
+            self.add_written(file.number, closed);
         }
-        self.keep_written(0, segments);
+        self.trim_written(0, segments);
         self.shrink();
     }
 
-    /// Evicts durable chunks, oldest first, until at most `kept` written bytes remain.
-    fn keep_written(&mut self, kept: u64, segments: &mut Segments) {
-        while self.written_bytes > kept
-            && let Some(piece) = self.written.front().cloned()
+    /// Evicts durable chunks, oldest first, until at most `max_bytes` written bytes remain.
+    fn trim_written(&mut self, max_bytes: u64, segments: &mut Segments) {
+        while self.written_bytes > max_bytes
+            && let Some(chunk) = self.written.front().cloned()
         {
-            let (number, range) = &piece;
-            let place = self.pieces.iter().rposition(|other| *other == piece);
-            if let Some((place, index)) = place.zip(segments.with_file(*number)) {
+            let (number, range) = &chunk;
+            let position = self.chunks.iter().rposition(|other| *other == chunk);
+            if let Some((position, index)) = position.zip(segments.index_of_file(*number)) {
                 let segment = &mut segments[index];
                 if segment
                     .file
@@ -265,12 +272,16 @@ impl Cache {
                     return;
                 }
                 // The first attempt may only clear the reference bit.
-                if (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1))) {
-                    self.remove(place);
+                if (0..2).any(|_| {
+                    segment
+                        .content
+                        .try_evict(range.start, EvictionReason::NeedBytes(1))
+                }) {
+                    self.remove(position);
                 }
             }
             self.written.pop_front();
-            self.written_bytes -= bytes_of(range);
+            self.written_bytes -= chunk_cost(range);
         }
     }
 }
@@ -290,7 +301,7 @@ impl LogCache<'_> {
             && files.index.pinned != pinned
         {
             files.index.pinned = pinned;
-            files.index.review(&mut self.messages.segments);
+            files.index.recheck(&mut self.messages.segments);
         }
     }
 
@@ -305,16 +316,16 @@ impl LogCache<'_> {
 
     /// For tests, after [`Self::evict_eagerly`]: restores the normal rule for which segments become
     /// cold.
-    pub fn keep_few_rows(&mut self) {
+    pub fn reset_cold_policy(&mut self) {
         if let Some(files) = &mut self.files {
             files.index.is_often_cold = false;
         }
     }
 
     /// Sets the free space in the cache, which limits read-ahead.
-    pub fn set_room(&mut self, bytes: u64) {
+    pub fn set_free_space(&mut self, bytes: u64) {
         if let Some(files) = &mut self.files {
-            files.cache.room = usize::try_from(bytes).unwrap_or(usize::MAX);
+            files.cache.read_ahead_budget = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
     }
 
@@ -326,7 +337,7 @@ impl LogCache<'_> {
 
     /// Evicts the chunk of a message that its reader will not read again. This keeps a backup from
     /// growing the cache or displacing what others use.
-    pub fn free_passed(&mut self, sequence: Sequence) {
+    pub fn evict_consumed(&mut self, sequence: Sequence) {
         let (Some(files), Some(index)) =
             (&mut self.files, self.messages.segments.index_of(sequence))
         else {
@@ -335,52 +346,53 @@ impl LogCache<'_> {
         let cache = &mut files.cache;
         let segment = &mut self.messages.segments[index];
         let number = segment.number();
-        let offset = segment.entry(sequence).map(|it| it.offset);
+        let offset = segment.entry(sequence).map(|entry| entry.offset);
         let durable = segment.file.as_ref().map_or(0, |file| file.durable);
         let newest = cache
-            .pieces
+            .chunks
             .iter()
             .enumerate()
             .rev()
             .take(EVICTIONS_PER_SLICE);
-        let mut own = newest.filter(|(_, (file, range))| *file == number && range.end <= durable);
-        let found = own.find(|(_, (_, range))| offset.is_some_and(|at| range.contains(&at)));
-        if let Some((place, range)) = found.map(|(place, (_, range))| (place, range.clone()))
+        let mut candidates =
+            newest.filter(|(_, (file, range))| *file == number && range.end <= durable);
+        let found = candidates.find(|(_, (_, range))| offset.is_some_and(|at| range.contains(&at)));
+        if let Some((position, range)) = found.map(|(position, (_, range))| (position, range.clone()))
             // Try twice, because the first attempt may only clear the reference bit.
-            && (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1)))
+            && (0..2).any(|_| segment.content.try_evict(range.start, EvictionReason::NeedBytes(1)))
         {
-            cache.remove(place);
+            cache.remove(position);
         }
     }
 
     /// Runs one slice of a sweep. Returns whether the sweep is complete.
-    pub fn free(&mut self, shortage: Shortage) -> bool {
+    pub fn evict(&mut self, reason: EvictionReason) -> bool {
         let (Some(files), segments) = (&mut self.files, &mut self.messages.segments) else {
             return true;
         };
-        let wanted = match shortage {
-            Shortage::Bytes(bytes) => bytes,
-            Shortage::None => u64::MAX,
+        let bytes_to_free = match reason {
+            EvictionReason::NeedBytes(bytes) => bytes,
+            EvictionReason::Periodic => u64::MAX,
         };
-        let is_over = files.cache.visit(wanted, |number, range| {
-            let index = segments.with_file(number);
+        let is_sweep_done = files.cache.sweep(bytes_to_free, |number, range| {
+            let index = segments.index_of_file(number);
             let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
                 return true;
             };
             let durable = segment.file.as_ref().map_or(0, |file| file.durable);
-            range.end <= durable && segment.content.free(range.start, shortage)
+            range.end <= durable && segment.content.try_evict(range.start, reason)
         });
-        if let Some(open) = segments.back_mut().filter(|_| is_over)
+        if let Some(open) = segments.back_mut().filter(|_| is_sweep_done)
             && let Some(file) = &open.file
             && file.durable == open.content.end()
             && let Some(closed) = open.content.close_early()
         {
-            files.cache.add(file.number, closed);
+            files.cache.add_written(file.number, closed);
         }
-        if is_over {
-            files.indexer(self.messages).free(shortage);
+        if is_sweep_done {
+            files.indexer(self.messages).sweep(reason);
         }
-        is_over
+        is_sweep_done
     }
 }
 
@@ -388,45 +400,48 @@ impl LogCache<'_> {
 mod tests {
     use super::*;
 
-    const PIECE: u64 = 10 + PIECE_EXTRA_BYTES;
+    const CHUNK: u64 = 10 + CHUNK_OVERHEAD_BYTES;
 
-    fn with_pieces(count: u32) -> Cache {
+    fn with_chunks(count: u32) -> Cache {
         let mut cache = Cache::default();
-        (1..=count).for_each(|file| cache.add(FileNumber(file), 0..10));
+        (1..=count).for_each(|file| cache.add_written(FileNumber(file), 0..10));
         cache
     }
 
     #[test]
     fn the_oldest_unused_pieces_go() {
-        let mut cache = with_pieces(4);
+        let mut cache = with_chunks(4);
         let mut gone = Vec::new();
-        let is_over = cache.visit(PIECE + 1, |file, _| {
+        let is_sweep_done = cache.sweep(CHUNK + 1, |file, _| {
             let goes = file.0 != 1;
             gone.extend(goes.then_some(file.0));
             goes
         });
-        assert_eq!((gone, cache.bytes, is_over), (vec![2, 3], 2 * PIECE, false));
+        assert_eq!(
+            (gone, cache.bytes, is_sweep_done),
+            (vec![2, 3], 2 * CHUNK, false)
+        );
         // The sweep resumes where it stopped, and skips a chunk that is gone.
-        cache.forget(|file| file.0 == 4);
-        assert_eq!((cache.unvisited, cache.bytes), (0, PIECE));
-        assert!(cache.visit(u64::MAX, |_, _| false));
-        assert_eq!(cache.bytes, PIECE);
+        cache.remove_files(|file| file.0 == 4);
+        assert_eq!((cache.unvisited, cache.bytes), (0, CHUNK));
+        assert!(cache.sweep(u64::MAX, |_, _| false));
+        assert_eq!(cache.bytes, CHUNK);
     }
 
     #[test]
     fn a_round_visits_all_pieces() {
-        let mut cache = with_pieces(4);
-        assert!(!cache.visit(PIECE, |file, _| file.0 == 3));
-        assert!(cache.visit(u64::MAX, |_, _| true));
+        let mut cache = with_chunks(4);
+        assert!(!cache.sweep(CHUNK, |file, _| file.0 == 3));
+        assert!(cache.sweep(u64::MAX, |_, _| true));
         assert_eq!(cache.bytes, 0);
     }
 
     #[test]
     fn a_slice_is_limited() {
-        let mut cache = with_pieces(2000);
-        assert!(!cache.visit(u64::MAX, |_, _| false));
+        let mut cache = with_chunks(2000);
+        assert!(!cache.sweep(u64::MAX, |_, _| false));
         assert_eq!(cache.unvisited, 2000 - VISITS_PER_SLICE);
-        assert!(!cache.visit(u64::MAX, |_, _| true));
-        assert_eq!(cache.pieces.len(), 2000 - EVICTIONS_PER_SLICE);
+        assert!(!cache.sweep(u64::MAX, |_, _| true));
+        assert_eq!(cache.chunks.len(), 2000 - EVICTIONS_PER_SLICE);
     }
 }

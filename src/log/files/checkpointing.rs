@@ -16,15 +16,15 @@
 
 use super::Files;
 use super::draft::CheckpointDraft;
-use super::orders::Purpose;
+use super::requests::Purpose;
 use super::views::Views;
 use crate::Sequence;
 use crate::format::checkpoint::{Checkpoint, SavedState};
-use crate::format::file_op::{FileError, FileNumber, Work};
+use crate::format::file_op::{FileError, FileNumber, FileOpKind};
 use crate::format::record::Record;
 use crate::messages::Messages;
 use crate::messages::segment::Segment;
-use crate::report::Report;
+use crate::report::DamageReport;
 use crate::states::{CONFIG_STATE, StateValues};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -33,7 +33,7 @@ use trunkline_base::budget::price;
 /// A log's checkpoint state.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    pub(crate) values: StateValues,
+    pub(crate) state_values: StateValues,
     draft: Option<Box<CheckpointDraft>>,
     /// Whether the draft's file may exist.
     pub(crate) has_draft_file: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Checkpoints {
     /// The size of the last checkpoint, if it has a body.
     pub(crate) last_bytes: u64,
     /// Bytes written to segments since the last checkpoint.
-    pub(crate) written_since: u64,
+    pub(crate) bytes_since_last: u64,
     /// See [`Checkpoint::is_large`].
     pub(crate) is_large: bool,
     /// Whether the last checkpoint has an old configuration, or a body that does not match the
@@ -54,36 +54,36 @@ pub(crate) struct Checkpoints {
     /// Whether the last checkpoint is void: it matches no files, so the next start reads all
     /// segments.
     is_void: bool,
-    out: Option<CheckpointOp>,
+    in_flight: Option<CheckpointOp>,
     /// Number of consecutive failed writes.
     failures: u32,
     /// Whether the open segment is being truncated to its length, during which no batch may start.
-    pub(crate) is_cutting: bool,
+    pub(crate) is_truncating: bool,
     /// For tests: write full checkpoints often.
     is_eager: bool,
     /// The owner's derived state, from the checkpoint that the log was opened from.
-    pub(crate) memo: Option<Memo>,
+    pub(crate) owner_state: Option<OwnerState>,
 }
 
 /// Data that a log's owner has derived from the messages before `next`.
 #[derive(Debug)]
-pub struct Memo {
+pub struct OwnerState {
     pub next: Sequence,
     pub parts: VecDeque<Bytes>,
 }
 
 /// The owner's cursor while it writes its derived state. The log only stores `section` and `from`.
 #[derive(Clone, Copy, Debug)]
-pub struct MemoCursor {
+pub struct OwnerStateCursor {
     /// The state covers the messages before this sequence.
     pub next: Sequence,
     pub section: u8,
     pub from: Sequence,
 }
 
-impl MemoCursor {
-    pub fn before(next: Sequence) -> MemoCursor {
-        MemoCursor {
+impl OwnerStateCursor {
+    pub fn before(next: Sequence) -> OwnerStateCursor {
+        OwnerStateCursor {
             next,
             section: 0,
             from: 0,
@@ -93,14 +93,14 @@ impl MemoCursor {
 
 /// Appends the next part of the owner's derived state, and advances the cursor. If it appends
 /// nothing, the state is complete.
-pub type MemoSource<'a> = dyn FnMut(&mut MemoCursor, &mut Vec<u8>) + 'a;
+pub type OwnerStateSource<'a> = dyn FnMut(&mut OwnerStateCursor, &mut Vec<u8>) + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum CheckpointKind {
     /// Lists no files, and holds only the last known states.
     Void,
-    Head,
-    Whole,
+    HeadOnly,
+    Full,
 }
 
 /// The checkpoint operation in flight.
@@ -115,9 +115,9 @@ enum CheckpointOp {
 pub const SMALL_LOG_BYTES: u64 = 4 << 20;
 
 /// Minimum bytes written to segments between two background checkpoints. The gap is also at least
-/// `BETWEEN_FACTOR` times a checkpoint's size.
-const BETWEEN_BYTES_MIN: u64 = 32 << 20;
-const BETWEEN_FACTOR: u64 = 16;
+/// `INTERVAL_FACTOR` times a checkpoint's size.
+const INTERVAL_BYTES_MIN: u64 = 32 << 20;
+const INTERVAL_FACTOR: u64 = 16;
 
 /// The in-memory index is about this many times the size of a checkpoint.
 const INDEX_FACTOR: u64 = 2;
@@ -126,33 +126,38 @@ const INDEX_FACTOR: u64 = 2;
 const SLICE_BYTES: usize = 128 << 10;
 
 /// Number of consecutive failures after which a checkpoint is no longer retried immediately.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 impl Checkpoints {
     /// Whether the checkpoint on disk forces the next open to read all segments.
     pub(crate) fn is_voided(&self) -> bool {
-        self.is_void && !self.is_outdated && self.draft.is_none() && self.out.is_none()
+        self.is_void && !self.is_outdated && self.draft.is_none() && self.in_flight.is_none()
     }
     /// Tracks a state record (a change to one of the named values in the log).
-    pub(crate) fn note_state(&mut self, record: &Record<'_>) {
+    pub(crate) fn apply_state_record(&mut self, record: &Record<'_>) {
         if let Record::PutState { name, value } = *record
             && self.is_large
             && name == CONFIG_STATE
         {
             let is_same = |state: &SavedState| state.value == value && state.changes.is_empty();
-            self.is_outdated |= !self.values.all().get(name).is_some_and(is_same);
+            self.is_outdated |= !self.state_values.all().get(name).is_some_and(is_same);
         }
-        self.values.note(record);
+        self.state_values.apply(record);
     }
 
     /// Handles a completed file operation. A failed checkpoint costs only time.
-    pub(super) fn note_result(&mut self, purpose: &Purpose, error: Option<FileError>) {
+    pub(super) fn handle_completion(&mut self, purpose: &Purpose, error: Option<FileError>) {
         match (purpose, error) {
-            (Purpose::CommitBatch(batch), None) => self.written_since += batch.bytes(),
-            (Purpose::CommitBatch(_), Some(_)) => self.give_up(),
+            (Purpose::CommitBatch(batch), None) => self.bytes_since_last += batch.bytes(),
+            (Purpose::CommitBatch(_), Some(_)) => self.abandon(),
             (Purpose::Checkpoint, _) => {
-                self.is_cutting = false;
-                match (self.out.take().expect("a checkpoint operation is in flight"), error) {
+                self.is_truncating = false;
+                match (
+                    self.in_flight
+                        .take()
+                        .expect("a checkpoint operation is in flight"),
+                    error,
+                ) {
                     (CheckpointOp::LastSlice, None) => {
                         self.has_draft_file &= !self.is_large;
                         self.failures = 0;
@@ -160,7 +165,7 @@ impl Checkpoints {
                     (CheckpointOp::Slice | CheckpointOp::LastSlice, Some(_)) => {
                         self.draft = None;
                         self.failures += 1;
-                        self.is_outdated |= self.failures < ATTEMPTS;
+                        self.is_outdated |= self.failures < MAX_ATTEMPTS;
                     }
                     (CheckpointOp::Slice, None) | (CheckpointOp::Removal, _) => {}
                 }
@@ -175,7 +180,7 @@ impl Checkpoints {
     }
 
     /// Abandons the draft. Its trigger may still apply, so another one follows.
-    fn give_up(&mut self) {
+    fn abandon(&mut self) {
         self.is_waiting = false;
         if self.draft.take().is_some() {
             self.is_outdated = true;
@@ -197,46 +202,55 @@ impl CheckpointSource<'_> {
     /// Whether a checkpoint is due or unfinished, and none of its operations is in flight.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        let own = &self.files.checkpoints;
-        let has_work = || own.is_pending() || own.has_draft_file || self.due().is_some();
-        own.out.is_none() && !self.files.is_deleted && has_work()
+        let checkpoints = &self.files.checkpoints;
+        let has_work =
+            || checkpoints.is_pending() || checkpoints.has_draft_file || self.due_kind().is_some();
+        checkpoints.in_flight.is_none() && !self.files.is_deleted && has_work()
     }
 
     #[inline]
-    fn due(&self) -> Option<Kind> {
+    fn due_kind(&self) -> Option<CheckpointKind> {
         let files = self.files;
-        let own = &files.checkpoints;
-        if files.report.as_deref().is_some_and(Report::is_lasting) {
-            return (!own.is_void || own.is_outdated).then_some(Kind::Void);
+        let checkpoints = &files.checkpoints;
+        if files
+            .damage_report
+            .as_deref()
+            .is_some_and(DamageReport::is_persistent)
+        {
+            return (!checkpoints.is_void || checkpoints.is_outdated)
+                .then_some(CheckpointKind::Void);
         }
-        if files.end_mark.is_wanted {
+        if files.end_mark.is_stopping {
             let bytes = self.messages.segments.bytes();
-            let is_due = own.is_outdated || own.last != Some((self.changes, bytes));
-            return is_due.then_some(if own.is_eager || bytes > SMALL_LOG_BYTES {
-                Kind::Whole
+            let is_due = checkpoints.is_outdated || checkpoints.last != Some((self.changes, bytes));
+            return is_due.then_some(if checkpoints.is_eager || bytes > SMALL_LOG_BYTES {
+                CheckpointKind::Full
             } else {
-                Kind::Head
+                CheckpointKind::HeadOnly
             });
         }
-        if own.is_eager {
-            let is_due = own.is_outdated || own.written_since > own.last_bytes;
-            return is_due.then_some(Kind::Whole);
+        if checkpoints.is_eager {
+            let is_due =
+                checkpoints.is_outdated || checkpoints.bytes_since_last > checkpoints.last_bytes;
+            return is_due.then_some(CheckpointKind::Full);
         }
-        let has_become_large = !own.is_large && self.messages.bytes() > SMALL_LOG_BYTES;
-        let is_oversized = own.last_bytes > SMALL_LOG_BYTES + self.messages.bytes();
-        let must_replace = own.is_outdated || has_become_large || is_oversized;
-        if !must_replace && own.written_since <= BETWEEN_BYTES_MIN {
+        let has_become_large = !checkpoints.is_large && self.messages.bytes() > SMALL_LOG_BYTES;
+        let is_oversized = checkpoints.last_bytes > SMALL_LOG_BYTES + self.messages.bytes();
+        let must_replace = checkpoints.is_outdated || has_become_large || is_oversized;
+        if !must_replace && checkpoints.bytes_since_last <= INTERVAL_BYTES_MIN {
             return None;
         }
-        let index = self.messages.index_bytes(files.index.in_files) + self.views.bytes();
-        let expected = index / INDEX_FACTOR;
-        let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
+        let index_bytes = self.messages.index_bytes(files.index.totals) + self.views.bytes();
+        let expected_bytes = index_bytes / INDEX_FACTOR;
+        let interval_bytes =
+            INTERVAL_BYTES_MIN.max(INTERVAL_FACTOR * checkpoints.last_bytes.max(expected_bytes));
         // A log no larger than `interval_bytes` needs no body, because startup can simply read all
         // of it.
-        if self.messages.bytes() > between {
-            (must_replace || own.written_since > between).then_some(Kind::Whole)
+        if self.messages.bytes() > interval_bytes {
+            (must_replace || checkpoints.bytes_since_last > interval_bytes)
+                .then_some(CheckpointKind::Full)
         } else {
-            must_replace.then_some(Kind::Head)
+            must_replace.then_some(CheckpointKind::HeadOnly)
         }
     }
 }
@@ -260,111 +274,121 @@ impl Checkpointer<'_> {
     }
 
     /// Takes the owner's derived state from the checkpoint that the log was opened from.
-    pub fn take_memo(&mut self) -> Option<Memo> {
-        self.files.as_mut()?.checkpoints.memo.take()
+    pub fn take_owner_state(&mut self) -> Option<OwnerState> {
+        self.files.as_mut()?.checkpoints.owner_state.take()
     }
 
     /// Postpones the checkpoint, because the owner cannot supply its derived state yet or the disk
     /// is full.
-    pub fn put_off(&mut self) {
+    pub fn postpone(&mut self) {
         if let Some(files) = &mut self.files {
-            files.checkpoints.give_up();
+            files.checkpoints.abandon();
         }
         self.remove_draft_file();
     }
 
     /// Writes one slice of the due checkpoint. The completion of its write triggers the next.
-    pub fn write(&mut self, memo: &mut MemoSource<'_>) {
+    pub fn write(&mut self, owner_state: &mut OwnerStateSource<'_>) {
         if self.files.is_none() || !self.source().has_work() {
             return;
         }
         let Some(files) = &mut self.files else {
             return;
         };
-        let own = &mut files.checkpoints;
-        let is_overtaken = if files.report.as_deref().is_some_and(Report::is_lasting) {
-            !own.is_void
+        let checkpoints = &mut files.checkpoints;
+        let is_superseded = if files
+            .damage_report
+            .as_deref()
+            .is_some_and(DamageReport::is_persistent)
+        {
+            !checkpoints.is_void
         } else {
-            files.end_mark.is_wanted && own.last.is_none()
+            files.end_mark.is_stopping && checkpoints.last.is_none()
         };
-        if is_overtaken {
-            own.give_up();
+        if is_superseded {
+            checkpoints.abandon();
         }
-        let slice_bytes = if own.is_eager { 1 } else { SLICE_BYTES };
-        let Some(mut draft) = own.draft.take().or_else(|| self.begin_draft()) else {
+        let slice_bytes = if checkpoints.is_eager { 1 } else { SLICE_BYTES };
+        let Some(mut draft) = checkpoints.draft.take().or_else(|| self.start_draft()) else {
             return self.remove_draft_file();
         };
-        let mut has_more = draft.add_part(self.source(), memo);
-        while has_more && draft.file.waiting_bytes() < slice_bytes {
-            has_more = draft.add_part(self.source(), memo);
+        let mut has_more = draft.add_part(self.source(), owner_state);
+        while has_more && draft.writer.buffered_bytes() < slice_bytes {
+            has_more = draft.add_part(self.source(), owner_state);
         }
         let is_finished = !has_more && draft.finish(self.source());
         if has_more || is_finished {
             self.messages
                 .meter
-                .count(draft.file.waiting_bytes() / price::COPIED);
+                .count(draft.writer.buffered_bytes() / price::COPIED_BYTES_PER_STEP);
             self.submit_slice(&mut draft, is_finished);
         }
         if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {
             // If more parts remain but no write was submitted, the draft has grown too large.
             files.checkpoints.draft =
-                (!has_more || files.checkpoints.out.is_some()).then_some(draft);
+                (!has_more || files.checkpoints.in_flight.is_some()).then_some(draft);
         }
     }
 
     /// Starts a draft. Returns `None` if no checkpoint is due, or one cannot start yet.
-    fn begin_draft(&mut self) -> Option<Box<CheckpointDraft>> {
+    fn start_draft(&mut self) -> Option<Box<CheckpointDraft>> {
         let open = self.messages.segments.back()?;
         let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
-        let can_write = is_written && self.files.as_ref()?.writer.fault().is_none();
+        let can_write = is_written && self.files.as_ref()?.writer.error().is_none();
         let kind = self
             .source()
-            .due()
-            .filter(|kind| can_write || *kind == Kind::Void);
+            .due_kind()
+            .filter(|kind| can_write || *kind == CheckpointKind::Void);
         let files = self.files.as_mut()?;
-        let has_all = files.writer.has_all(self.changes);
+        let all_batched = files.writer.has_submitted_all(self.changes);
         files.checkpoints.is_waiting = can_write && kind.is_some();
         let kind = kind?;
-        let is_stopping = files.end_mark.is_wanted;
-        let is_copied = |segment: &Segment| files.compactor.has(segment.number());
-        let is_at_rest = || {
-            let mut purposes = files.orders.purposes();
+        let is_stopping = files.end_mark.is_stopping;
+        let is_compacting = |segment: &Segment| files.compactor.is_working_on(segment.number());
+        let is_io_idle = || {
+            let mut purposes = files.requests.purposes();
             purposes.all(|purpose| matches!(purpose, Purpose::MarkEnd | Purpose::Read(..)))
         };
-        let can_begin = || {
-            has_all
-                && !self.messages.segments.iter().any(is_copied)
-                && (!is_stopping || is_at_rest())
+        let can_start = || {
+            all_batched
+                && !self.messages.segments.iter().any(is_compacting)
+                && (!is_stopping || is_io_idle())
         };
-        if kind != Kind::Void && !can_begin() {
+        if kind != CheckpointKind::Void && !can_start() {
             return None;
         }
         let files = self.files.as_ref()?;
         let bytes = self.messages.segments.bytes();
-        let named = self.messages.segments.iter().filter(|_| kind != Kind::Void);
-        let named = named.map(|segment| (segment.number(), segment.content.end().into()));
+        let listed_files = self
+            .messages
+            .segments
+            .iter()
+            .filter(|_| kind != CheckpointKind::Void);
+        let listed_files =
+            listed_files.map(|segment| (segment.number(), segment.content.end().into()));
         let mut head = Checkpoint::new(
-            named.collect(),
+            listed_files.collect(),
             self.messages.state(),
-            files.checkpoints.values.all(),
+            files.checkpoints.state_values.all(),
         );
-        head.is_large = kind == Kind::Whole || bytes.max(self.messages.bytes()) > SMALL_LOG_BYTES;
+        head.is_large =
+            kind == CheckpointKind::Full || bytes.max(self.messages.bytes()) > SMALL_LOG_BYTES;
         let mut draft =
-            CheckpointDraft::of_head(self.changes, &head, files.orders.directory.number);
-        if kind == Kind::Whole {
+            CheckpointDraft::from_head(self.changes, &head, files.requests.directory.number);
+        if kind == CheckpointKind::Full {
             draft = draft.with_body(self.source());
         }
-        let own = &mut self.files.as_mut()?.checkpoints;
+        let checkpoints = &mut self.files.as_mut()?.checkpoints;
         // A background checkpoint leaves the preallocated space in place, so a stop needs another.
-        own.last = is_stopping.then_some((self.changes, bytes));
-        own.last_bytes = 0;
-        own.is_large = head.is_large;
-        own.is_void = kind == Kind::Void;
-        own.is_outdated = false;
-        own.is_waiting = false;
-        own.written_since = match kind {
-            Kind::Whole => 0,
-            Kind::Head | Kind::Void => bytes,
+        checkpoints.last = is_stopping.then_some((self.changes, bytes));
+        checkpoints.last_bytes = 0;
+        checkpoints.is_large = head.is_large;
+        checkpoints.is_void = kind == CheckpointKind::Void;
+        checkpoints.is_outdated = false;
+        checkpoints.is_waiting = false;
+        checkpoints.bytes_since_last = match kind {
+            CheckpointKind::Full => 0,
+            CheckpointKind::HeadOnly | CheckpointKind::Void => bytes,
         };
         Some(Box::new(draft))
     }
@@ -374,17 +398,17 @@ impl Checkpointer<'_> {
         let Some(files) = &mut self.files else {
             return;
         };
-        let own = &mut files.checkpoints;
+        let checkpoints = &mut files.checkpoints;
         if draft.has_body {
-            own.last_bytes = draft.file.bytes();
+            checkpoints.last_bytes = draft.writer.bytes();
         }
-        let Some((offset, bytes)) = draft.file.take() else {
+        let Some((offset, bytes)) = draft.writer.take() else {
             return;
         };
-        let mut works = Vec::new();
+        let mut ops = Vec::new();
         if is_last
-            && files.end_mark.is_wanted
-            && files.orders.batch().is_none()
+            && files.end_mark.is_stopping
+            && files.requests.batch().is_none()
             && !files.writer.has_unsynced()
             && let Some(open) = self.messages.segments.back_mut()
             && let Some(file) = open.file.as_mut()
@@ -395,39 +419,39 @@ impl Checkpointer<'_> {
             // which shows that the checkpoint is stale.
             let bytes = file.durable;
             file.allocated = bytes;
-            works.push((file.number, Work::Truncate { bytes }));
-            own.is_cutting = true;
+            ops.push((file.number, FileOpKind::Truncate { bytes }));
+            checkpoints.is_truncating = true;
         }
         // A large log's checkpoint replaces the previous one atomically and durably.
-        let file = if own.is_large {
+        let file = if checkpoints.is_large {
             FileNumber::CHECKPOINT_DRAFT
         } else {
             FileNumber::CHECKPOINT
         };
-        works.extend((offset == 0).then_some((file, Work::Make)));
-        let pieces = vec![bytes];
-        works.push((file, Work::Write { offset, pieces }));
-        if is_last && own.is_large {
-            works.push((FileNumber::CHECKPOINT, Work::Replace { by: file }));
+        ops.extend((offset == 0).then_some((file, FileOpKind::Create)));
+        let chunks = vec![bytes];
+        ops.push((file, FileOpKind::Write { offset, chunks }));
+        if is_last && checkpoints.is_large {
+            ops.push((FileNumber::CHECKPOINT, FileOpKind::Replace { source: file }));
         }
-        own.has_draft_file |= own.is_large;
-        own.out = Some(if is_last {
+        checkpoints.has_draft_file |= checkpoints.is_large;
+        checkpoints.in_flight = Some(if is_last {
             CheckpointOp::LastSlice
         } else {
             CheckpointOp::Slice
         });
-        files.orders.add(Purpose::Checkpoint, works);
+        files.requests.add(Purpose::Checkpoint, ops);
     }
 
     /// Removes the file of an abandoned draft.
     fn remove_draft_file(&mut self) {
         if let Some(files) = &mut self.files
-            && files.checkpoints.out.is_none()
+            && files.checkpoints.in_flight.is_none()
             && std::mem::take(&mut files.checkpoints.has_draft_file)
         {
-            files.checkpoints.out = Some(CheckpointOp::Removal);
-            let works = vec![(FileNumber::CHECKPOINT_DRAFT, Work::Remove)];
-            files.orders.add(Purpose::Checkpoint, works);
+            files.checkpoints.in_flight = Some(CheckpointOp::Removal);
+            let ops = vec![(FileNumber::CHECKPOINT_DRAFT, FileOpKind::Remove)];
+            files.requests.add(Purpose::Checkpoint, ops);
         }
     }
 

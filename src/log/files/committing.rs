@@ -20,7 +20,7 @@ impl Files {
         &mut self,
         kind: BatchKind,
         messages: &mut Messages,
-        first: Sequence,
+        first_seq: Sequence,
         removed: &[RangeInclusive<Sequence>],
     ) {
         let segments = &mut messages.segments;
@@ -34,7 +34,7 @@ impl Files {
             let mut bytes = Vec::new();
             ranges::write(removed, &mut bytes);
             self.append_record(segments, &Record::Removed(&bytes));
-            segments.note_removed(removed);
+            segments.record_removal_location(removed);
         }
         // A manifest (the list of files that the log needs) allows other files to be removed, so it
         // must be in a synced batch.
@@ -42,52 +42,59 @@ impl Files {
             && let Some(change) =
                 &self
                     .manifests
-                    .take_changed(segments, &self.emptied, &self.states)
+                    .take_changed(segments, &self.empty_files, &self.states)
         {
             let name = manifest::NAME;
             self.append_record(segments, &Record::ChangeState { name, change });
         }
-        self.holes.committed_first = first;
-        self.writer
-            .submit(kind, messages, first, &mut self.cache, &mut self.orders);
+        self.holes.committed_first = first_seq;
+        self.writer.submit(
+            kind,
+            messages,
+            first_seq,
+            &mut self.cache,
+            &mut self.requests,
+        );
     }
 
     /// Appends a record to the open segment.
     fn append_record(&mut self, segments: &mut Segments, record: &Record<'_>) {
-        let segment = segments.back_mut().expect("a log always has an open segment");
-        if let Some(closed) = segment.append_record(record) {
-            self.cache.add(segment.number(), closed);
+        let segment = segments
+            .back_mut()
+            .expect("a log always has an open segment");
+        if let Some(closed_chunk) = segment.append_record(record) {
+            self.cache.add_written(segment.number(), closed_chunk);
         }
     }
 
-    pub(crate) fn batch_is_durable(&mut self, batch: CommitBatch, segments: &mut Segments) {
-        self.eraser.batch_is_durable(batch.file, batch.start);
+    pub(crate) fn handle_batch_durable(&mut self, batch: CommitBatch, segments: &mut Segments) {
+        self.eraser.handle_batch_durable(batch.file, batch.start);
         self.states.mark_durable(batch.changes);
         self.writer.mark_durable(batch, segments);
-        self.cache.free_written(segments);
+        self.cache.evict_written(segments);
     }
 
     /// Handles a failed batch. Its file is not written again, and everything that is not durable
     /// moves to a new file.
-    pub(super) fn batch_has_failed(
+    pub(super) fn handle_batch_failed(
         &mut self,
         batch: CommitBatch,
         error: FileError,
         segments: &mut Segments,
     ) {
-        let index = segments.with_file(batch.file);
+        let index = segments.index_of_file(batch.file);
         let index = index.expect("a segment stays while its batch is in flight");
-        let mut later = segments.split_off(index);
+        let mut affected = segments.split_off(index);
         self.writer.mark_failed(error);
         let (durable_next, _) = self.writer.durable_end();
-        let base = durable_next.max(later[0].base);
-        let mut segment = Segment::new(base, Some(self.names.next_file()));
-        let number = segment.number();
+        let base = durable_next.max(affected[0].base);
+        let mut new_segment = Segment::new(base, Some(self.names.next_file()));
+        let number = new_segment.number();
         let mut removed = Vec::new();
         // At most two segments are affected: the batch's own, from the batch's start, and one that
         // was opened after it.
-        for (old, from) in later.iter().zip([batch.start, HEAD_BYTES]) {
-            let content = old.content.from(from).concat();
+        for (old, from) in affected.iter().zip([batch.start, HEAD_BYTES]) {
+            let content = old.content.bytes_from(from).concat();
             let mut rest = &content[..];
             while let Some(bytes) = record::first(rest) {
                 rest = &rest[bytes.len()..];
@@ -95,7 +102,7 @@ impl Files {
                     Some(Record::Message(message)) => {
                         if let Some(entry) = old.entry(message.sequence) {
                             let message = Some((&message, entry.subject()));
-                            segment.append_copy(bytes, message);
+                            new_segment.append_copy(bytes, message);
                         }
                     }
                     Some(Record::Commit(_)) | None => {}
@@ -105,41 +112,45 @@ impl Files {
                         if let Record::Removed(ranges) = record {
                             removed.extend(ranges::read(ranges));
                         }
-                        self.states.note(&record, number);
-                        segment.append_copy(bytes, None);
+                        self.states.track_record(&record, number);
+                        new_segment.append_copy(bytes, None);
                     }
                 }
             }
         }
         // If the failed file has durable bytes, keep it: its header may be the only record of the
         // next sequence.
-        if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
-            let mut old = later.swap_remove_front(0);
+        if affected[0]
+            .file
+            .as_ref()
+            .is_some_and(|file| file.durable > 0)
+        {
+            let mut old = affected.swap_remove_front(0);
             if let Some(old) = &mut old {
                 old.truncate(batch.start);
                 if let Some(file) = &mut old.file {
                     file.has_leftovers = true;
                 }
                 if old.alive() == 0 {
-                    self.emptied.add(batch.file);
+                    self.empty_files.add(batch.file);
                 }
             }
             segments.extend(old);
             self.leftovers.add_tail(batch.file);
-            self.index.write_later(batch.file);
+            self.index.queue_write(batch.file);
         } else {
             self.leftovers.add_stray(batch.file);
         }
-        segments.push_back(segment);
-        self.cache.forget(|number| number >= batch.file);
-        for segment in segments.range_mut(index..) {
-            if segment.number() == batch.file {
-                segment.content.close_early();
+        segments.push_back(new_segment);
+        self.cache.remove_files(|number| number >= batch.file);
+        for new_segment in segments.range_mut(index..) {
+            if new_segment.number() == batch.file {
+                new_segment.content.close_early();
             }
-            let number = segment.number();
-            let pieces = segment.content.pieces();
-            pieces.for_each(|piece| self.cache.add(number, piece));
+            let number = new_segment.number();
+            let chunks = new_segment.content.chunks();
+            chunks.for_each(|chunk| self.cache.add_written(number, chunk));
         }
-        segments.note_removed(&removed);
+        segments.record_removal_location(&removed);
     }
 }

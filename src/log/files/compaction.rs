@@ -39,18 +39,18 @@
 
 use super::leftovers::Leftovers;
 use super::names::FileNames;
-use super::orders::{FileOpQueue, Purpose};
+use super::requests::{FileOpQueue, Purpose};
 use super::states::StateLocations;
 use super::views::FilesInViews;
 use crate::Sequence;
-use crate::format::file_op::{FileNumber, Work};
-use crate::format::head::{HEAD_BYTES, Head};
+use crate::format::file_op::{FileNumber, FileOpKind};
+use crate::format::head::{HEAD_BYTES, SegmentHeader};
 use crate::format::ranges;
 use crate::format::record::{self, Commit, Record, Salt, length};
 use crate::messages::Messages;
-use crate::messages::segment::{Copied, Segment};
+use crate::messages::index_requests::IndexPart;
+use crate::messages::segment::{OffsetMap, Segment};
 use crate::messages::segments::Segments;
-use crate::messages::wanted::Part;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -60,41 +60,41 @@ use std::ops::RangeInclusive;
 pub(crate) struct Compactor {
     /// Closed segments of which more than half has been removed.
     sparse: BTreeSet<FileNumber>,
-    present: Option<Box<Compaction>>,
+    current: Option<Box<Compaction>>,
     /// The segment being compressed. No compaction runs meanwhile.
-    pub(crate) packed: Option<FileNumber>,
+    pub(crate) compressing: Option<FileNumber>,
     /// Number of consecutive failed compactions.
     failures: u32,
     /// Number of `Log::retry` calls to wait for after a failure.
-    rests: u32,
+    backoff_ticks: u32,
     /// The free disk space, if it is scarce.
-    scarce_room: Option<u64>,
+    scarce_free_bytes: Option<u64>,
     /// The space that new messages must leave free, so that compactions can reclaim more.
-    space_wanted: u64,
+    reserved_bytes: u64,
 }
 
 /// A compaction in progress.
 #[derive(Debug)]
 struct Compaction {
-    old: FileNumber,
-    new: FileNumber,
+    old_file: FileNumber,
+    new_file: FileNumber,
     salt: Salt,
     /// The offset of the next slice in the old file. `end` is where the last slice ends.
-    from: u32,
+    read_offset: u32,
     end: u32,
     /// The length of the new file.
-    to: u32,
-    copied: Copied,
+    write_offset: u32,
+    copied: OffsetMap,
     /// Bytes of state values and state changes copied so far.
     state_bytes: u32,
     /// The fields for the copy's commit records, taken from the records read so far.
     commit: Commit,
     /// The sequence ranges of older segments whose removals are recorded in the old file.
-    older: Vec<RangeInclusive<Sequence>>,
+    older_ranges: Vec<RangeInclusive<Sequence>>,
     /// The open segment when the compaction started. Later removals are recorded there or after it.
-    open: FileNumber,
+    open_file: FileNumber,
     /// The number of changes that must be durable before the new file replaces the old one.
-    due: u64,
+    required_changes: u64,
     slice_bytes: u32,
     stage: Stage,
 }
@@ -111,27 +111,27 @@ enum Stage {
 
 /// The compaction operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Copying {
+pub(crate) enum CompactionOp {
     /// Writes one slice, and reads the next.
     Slice,
     Replace,
-    SyncNames,
+    SyncDirectory,
 }
 
 /// The next step after copying a slice.
 #[derive(Debug)]
 pub(crate) enum AfterSlice {
-    Order(Vec<(FileNumber, Work)>),
+    Submit(Vec<(FileNumber, FileOpKind)>),
     /// The copy is complete.
     Wait,
-    GiveUp,
+    Abort,
 }
 
 /// Divisors of the full segment size. In order, they give the minimum gain of a compaction, the
 /// size of a slice, and the length at which a mostly removed segment is closed early.
-const GAIN_PART: usize = 1024;
-const SLICE_PART: usize = 64;
-const EARLY_PART: usize = 8;
+const MIN_GAIN_DIVISOR: usize = 1024;
+const SLICE_DIVISOR: usize = 64;
+const EARLY_CLOSE_DIVISOR: usize = 8;
 
 /// Factor by which removed bytes must exceed live bytes before the oldest segment is compacted.
 const OLDEST_FACTOR: u64 = 16;
@@ -139,123 +139,131 @@ const OLDEST_FACTOR: u64 = 16;
 /// Disk space is scarce when the free space is below the log's size divided by this. A compaction
 /// is then worthwhile if the bytes freed exceed the bytes written divided by
 /// [`SCARCE_GAIN_DIVISOR`].
-const SCARCE_PART: u64 = 3;
-const SCARCE_GAIN_PART: u64 = 8;
+const SCARCE_DIVISOR: u64 = 3;
+const SCARCE_GAIN_DIVISOR: u64 = 8;
 
 /// The space that is still free on a disk that counts as full.
-const FULL_DISK_ROOM: u64 = 1 << 20;
+const FULL_DISK_FREE_BYTES: u64 = 1 << 20;
 
 /// Maximum number of times that the backoff doubles on consecutive failures.
-const REST_DOUBLINGS_MAX: u32 = 6;
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
 impl Segment {
     /// Whether compaction would free enough. The removed bytes must exceed the live ones by
     /// `factor`.
     fn is_sparse(&self, bytes_max: usize, factor: u64) -> bool {
         let removed = u64::from(self.removed_bytes());
-        let gain_min = (bytes_max / GAIN_PART) as u64;
+        let gain_min = (bytes_max / MIN_GAIN_DIVISOR) as u64;
         removed > gain_min && removed > factor * u64::from(self.alive_bytes())
     }
 
     /// Whether to close the segment early, so that its space is reclaimed sooner.
-    pub(crate) fn is_worn(&self, bytes_max: usize) -> bool {
-        self.content.end() as usize > bytes_max / EARLY_PART && self.is_sparse(bytes_max, 1)
+    pub(crate) fn should_close_early(&self, bytes_max: usize) -> bool {
+        self.content.end() as usize > bytes_max / EARLY_CLOSE_DIVISOR
+            && self.is_sparse(bytes_max, 1)
     }
 }
 
 impl Compactor {
     /// Queues a segment for compaction if it has become sparse.
     #[inline]
-    pub(crate) fn review_segment(&mut self, segment: &Segment, bytes_max: usize) {
+    pub(crate) fn queue_if_sparse(&mut self, segment: &Segment, bytes_max: usize) {
         if segment.is_sparse(bytes_max, 1) {
             self.sparse.insert(segment.number());
         }
     }
 
     /// Whether `file` is being compacted or compressed, or was just replaced.
-    pub(crate) fn has(&self, file: FileNumber) -> bool {
-        self.packed == Some(file)
+    pub(crate) fn is_working_on(&self, file: FileNumber) -> bool {
+        self.compressing == Some(file)
             || self
-                .present
+                .current
                 .as_ref()
-                .is_some_and(|present| present.old == file)
+                .is_some_and(|compaction| compaction.old_file == file)
     }
 
     /// Whether a compressed file of up to `bytes` may be written next to its segment now.
-    pub(super) fn can_pack(&self, bytes: u32) -> bool {
-        let has_room = self.scarce_room.is_none_or(|room| room > u64::from(bytes));
-        self.packed.is_none() && self.present.is_none() && !self.is_resting() && has_room
+    pub(super) fn can_compress(&self, bytes: u32) -> bool {
+        let has_space = self
+            .scarce_free_bytes
+            .is_none_or(|free_bytes| free_bytes > u64::from(bytes));
+        self.compressing.is_none() && self.current.is_none() && !self.is_backing_off() && has_space
     }
 
     /// Whether `file` is being replaced, and so cannot be read right now.
     pub(super) fn is_replacing(&self, file: FileNumber) -> bool {
-        let present = self.present.as_ref().filter(|present| present.old == file);
-        present.is_some_and(|present| present.stage == Stage::Replacing)
+        let compaction = self
+            .current
+            .as_ref()
+            .filter(|compaction| compaction.old_file == file);
+        compaction.is_some_and(|compaction| compaction.stage == Stage::Replacing)
     }
 
     /// The file being compacted.
-    pub(super) fn copied_file(&self) -> Option<FileNumber> {
-        self.present.as_ref().map(|present| present.old)
+    pub(super) fn current_file(&self) -> Option<FileNumber> {
+        self.current.as_ref().map(|compaction| compaction.old_file)
     }
 
     /// Sets the free disk space, for a log that holds `bytes`.
-    pub(super) fn set_disk_room(&mut self, room: u64, bytes: u64) {
-        self.scarce_room = (room < bytes / SCARCE_PART).then_some(room);
+    pub(super) fn set_free_space(&mut self, free_bytes: u64, bytes: u64) {
+        self.scarce_free_bytes = (free_bytes < bytes / SCARCE_DIVISOR).then_some(free_bytes);
     }
 
     /// The disk space that new messages must leave free, so that compactions can reclaim more.
     #[inline]
-    pub(super) fn space_wanted(&self) -> u64 {
-        self.scarce_room.map_or(0, |_| self.space_wanted)
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.scarce_free_bytes.map_or(0, |_| self.reserved_bytes)
     }
 
     /// Advances the current compaction. Returns `true` if there is none, and one may be worth
     /// starting.
     pub(crate) fn advance(
         &mut self,
-        durable: u64,
-        viewed: &FilesInViews,
+        durable_changes: u64,
+        files_in_views: &FilesInViews,
         leftovers: &mut Leftovers,
-        orders: &mut FileOpQueue,
+        requests: &mut FileOpQueue,
     ) -> bool {
-        if self.sparse.is_empty() && self.present.is_none() && self.scarce_room.is_none() {
+        if self.sparse.is_empty() && self.current.is_none() && self.scarce_free_bytes.is_none() {
             return false;
         }
-        let is_working = |purpose: &Purpose| matches!(purpose, Purpose::Copy(_));
-        if orders.purposes().any(is_working) {
+        let is_compaction_op = |purpose: &Purpose| matches!(purpose, Purpose::Compact(_));
+        if requests.purposes().any(is_compaction_op) {
             return false;
         }
-        if let Some(present) = &self.present
-            && present.stage == Stage::Complete
-            && viewed.has(present.old)
+        if let Some(compaction) = &self.current
+            && compaction.stage == Stage::Complete
+            && files_in_views.contains(compaction.old_file)
         {
             // The copy may lack a message that a view (a point-in-time reader) still needs.
-            self.sparse.insert(present.old);
+            self.sparse.insert(compaction.old_file);
             // `false`: this is not a failure, so there is no backoff.
-            self.give_up(false, leftovers);
+            self.abort(false, leftovers);
             return false;
         }
-        let is_resting = self.is_resting();
-        let Some(present) = &mut self.present else {
+        let is_backing_off = self.is_backing_off();
+        let Some(compaction) = &mut self.current else {
             return true;
         };
-        let old = present.old;
-        let new = present.new;
-        match present.stage {
+        let old = compaction.old_file;
+        let new = compaction.new_file;
+        match compaction.stage {
             Stage::Copying => {}
-            Stage::Complete | Stage::Replacing if durable >= present.due => {
-                present.stage = Stage::Replacing;
+            Stage::Complete | Stage::Replacing
+                if durable_changes >= compaction.required_changes =>
+            {
+                compaction.stage = Stage::Replacing;
                 let is_read =
                     |purpose: &Purpose| matches!(purpose, Purpose::Read(file, _) if *file == old);
-                if !orders.purposes().any(is_read) {
-                    let works = vec![(old, Work::Replace { by: new })];
-                    orders.add(Purpose::Copy(Copying::Replace), works);
+                if !requests.purposes().any(is_read) {
+                    let ops = vec![(old, FileOpKind::Replace { source: new })];
+                    requests.add(Purpose::Compact(CompactionOp::Replace), ops);
                 }
             }
             Stage::Complete | Stage::Replacing => {}
-            Stage::Replaced if !is_resting => {
-                let works = vec![(old, Work::SyncDirectory)];
-                orders.add(Purpose::Copy(Copying::SyncNames), works);
+            Stage::Replaced if !is_backing_off => {
+                let ops = vec![(old, FileOpKind::SyncDirectory)];
+                requests.add(Purpose::Compact(CompactionOp::SyncDirectory), ops);
             }
             Stage::Replaced => {}
         }
@@ -271,31 +279,31 @@ impl Compactor {
         is_checkpoint_pending: bool,
         is_settled: impl Fn(&Segment) -> bool,
     ) -> Option<usize> {
-        self.space_wanted = 0;
-        if self.is_resting() || is_checkpoint_pending || self.packed.is_some() {
+        self.reserved_bytes = 0;
+        if self.is_backing_off() || is_checkpoint_pending || self.compressing.is_some() {
             return None;
         }
         // Skip the open segment and the newest closed one.
-        let newest = segments.len().checked_sub(2)?;
-        let is_followed = segments.iter().skip(newest).all(|segment| {
+        let newest_closed = segments.len().checked_sub(2)?;
+        let successors_durable = segments.iter().skip(newest_closed).all(|segment| {
             let file = segment.file.as_ref();
             file.is_some_and(|file| file.durable > HEAD_BYTES)
         });
-        if !is_followed {
+        if !successors_durable {
             return None;
         }
-        let oldest = segments.oldest();
-        let mut are_dense = Vec::new();
-        let mut sparse = self.sparse.range(..segments[newest].number());
+        let oldest = segments.oldest_index();
+        let mut no_longer_sparse = Vec::new();
+        let mut sparse = self.sparse.range(..segments[newest_closed].number());
         let index = sparse.find_map(|number| {
-            let index = segments.with_file(*number);
+            let index = segments.index_of_file(*number);
             let segment = index.map(|index| &segments[index]);
             let Some((index, segment)) = index.zip(segment) else {
-                are_dense.push(*number);
+                no_longer_sparse.push(*number);
                 return None;
             };
             if segment.alive() == 0 || !segment.is_sparse(bytes_max, 1) {
-                are_dense.push(*number);
+                no_longer_sparse.push(*number);
                 return None;
             }
             let factor = if Some(index) == oldest {
@@ -303,13 +311,13 @@ impl Compactor {
             } else {
                 1
             };
-            let can_begin = is_settled(segment) && segment.is_sparse(bytes_max, factor);
-            can_begin.then_some(index)
+            let can_start = is_settled(segment) && segment.is_sparse(bytes_max, factor);
+            can_start.then_some(index)
         });
-        for number in are_dense {
+        for number in no_longer_sparse {
             self.sparse.remove(&number);
         }
-        index.or_else(|| self.sparsest(segments, newest, bytes_max, is_settled))
+        index.or_else(|| self.sparsest(segments, newest_closed, bytes_max, is_settled))
     }
 
     /// While space is scarce, finds the segment before `end` that frees the most per byte written.
@@ -320,69 +328,70 @@ impl Compactor {
         bytes_max: usize,
         is_settled: impl Fn(&Segment) -> bool,
     ) -> Option<usize> {
-        let room = self.scarce_room? + FULL_DISK_ROOM;
+        let free_bytes = self.scarce_free_bytes? + FULL_DISK_FREE_BYTES;
         let gains = segments
             .range(..end)
             .enumerate()
             .filter_map(|(index, segment)| {
                 let removed = u64::from(segment.removed_bytes());
-                let alive = u64::from(segment.alive_bytes());
+                let live_bytes = u64::from(segment.alive_bytes());
                 // Limits and work queues empty the oldest segment anyway.
-                let part = if index == 0 { 1 } else { SCARCE_GAIN_PART };
-                let is_worth = removed > (bytes_max / GAIN_PART) as u64 && removed * part > alive;
-                let can_begin = (1..=room).contains(&alive) && is_settled(segment);
+                let divisor = if index == 0 { 1 } else { SCARCE_GAIN_DIVISOR };
+                let is_worthwhile = removed > (bytes_max / MIN_GAIN_DIVISOR) as u64
+                    && removed * divisor > live_bytes;
+                let can_start = (1..=free_bytes).contains(&live_bytes) && is_settled(segment);
                 // The gain per byte written, as a fixed-point number with 16 fractional bits.
-                (is_worth && can_begin).then(|| ((removed << 16) / alive, index))
+                (is_worthwhile && can_start).then(|| ((removed << 16) / live_bytes, index))
             });
         gains.max().map(|(_, index)| index)
     }
 
     /// Starts compacting the segment at `index`, or requests its index entries first if they are
     /// evicted.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         &mut self,
         messages: &Messages,
         index: usize,
         bytes_max: usize,
         names: &mut FileNames,
-        orders: &mut FileOpQueue,
+        requests: &mut FileOpQueue,
     ) {
         let segments = &messages.segments;
-        self.space_wanted = segments[index].content.end().into();
+        self.reserved_bytes = segments[index].content.end().into();
         let Some(file) = &segments[index].file else {
             return;
         };
-        let old = file.number;
+        let old_file = file.number;
         let salt = file.salt;
         if segments[index].is_evicted() {
-            return messages.wanted.add(old, Part::Whole);
+            return messages.index_requests.add(old_file, IndexPart::Whole);
         }
-        self.sparse.remove(&old);
-        let rests_on_old = |index: &usize| {
+        self.sparse.remove(&old_file);
+        let depends_on_old = |index: &usize| {
             let file = segments[*index].file.as_ref();
-            file.is_some_and(|file| file.removed_in.contains(&old))
+            file.is_some_and(|file| file.removed_in.contains(&old_file))
         };
-        let older = (0..index).filter(rests_on_old);
+        let older = (0..index).filter(depends_on_old);
         let older = older.map(|older| segments[older].base..=segments[older + 1].base - 1);
-        let head = Head {
-            stream: orders.directory.number,
-            number: old,
+        let header = SegmentHeader {
+            stream: requests.directory.number,
+            number: old_file,
             salt,
             base: segments[index].base,
             // The timestamps are in the commit records.
             last_time: 0,
             previous: segments.previous_of(index),
-            is_copy: true,
+            is_compacted: true,
         };
-        let new = names.next_number();
+        let new_file = names.next_number();
         let compaction = Compaction {
-            old,
-            new,
+            old_file,
+            new_file,
             salt,
-            from: HEAD_BYTES,
+            read_offset: HEAD_BYTES,
             end: file.durable,
-            to: HEAD_BYTES,
-            copied: Copied::default(),
+            write_offset: HEAD_BYTES,
+            copied: OffsetMap::default(),
             state_bytes: 0,
             commit: Commit {
                 start: 0,
@@ -390,24 +399,24 @@ impl Compactor {
                 next: segments[index].base,
                 last_time: 0,
             },
-            older: older.collect(),
-            open: segments[segments.len() - 1].number(),
-            due: 0,
-            slice_bytes: length((bytes_max / SLICE_PART).max(1)),
+            older_ranges: older.collect(),
+            open_file: segments[segments.len() - 1].number(),
+            required_changes: 0,
+            slice_bytes: length((bytes_max / SLICE_DIVISOR).max(1)),
             stage: Stage::Copying,
         };
-        let pieces = vec![Bytes::from(head.to_bytes())];
+        let chunks = vec![Bytes::from(header.to_bytes())];
         // Write the header first, since recovery identifies the file by it. The name must be
         // durable before the rename, or a crash could leave neither file.
-        let works = vec![
-            (new, Work::Make),
-            (new, Work::SyncDirectory),
-            (new, Work::Write { offset: 0, pieces }),
-            (new, Work::Sync),
+        let ops = vec![
+            (new_file, FileOpKind::Create),
+            (new_file, FileOpKind::SyncDirectory),
+            (new_file, FileOpKind::Write { offset: 0, chunks }),
+            (new_file, FileOpKind::Sync),
             compaction.read_next(compaction.slice_bytes),
         ];
-        orders.add(Purpose::Copy(Copying::Slice), works);
-        self.present = Some(Box::new(compaction));
+        requests.add(Purpose::Compact(CompactionOp::Slice), ops);
+        self.current = Some(Box::new(compaction));
     }
 
     /// Handles the completion of one slice's write and the next slice's read. `changes` is the
@@ -418,32 +427,32 @@ impl Compactor {
         slice: &[u8],
         states: &StateLocations,
         changes: u64,
-        first: Sequence,
+        first_seq: Sequence,
     ) -> AfterSlice {
-        let present = self.present.as_mut().expect("a compaction is in progress");
+        let compaction = self.current.as_mut().expect("a compaction is in progress");
         // A checkpoint distinguishes a copy from its original by length, so the copy must be
         // shorter.
-        if present.to >= present.end {
-            segment.keep_file();
-            return AfterSlice::GiveUp;
+        if compaction.write_offset >= compaction.end {
+            segment.exclude_from_compaction();
+            return AfterSlice::Abort;
         }
-        if present.from >= present.end {
-            present.stage = Stage::Complete;
+        if compaction.read_offset >= compaction.end {
+            compaction.stage = Stage::Complete;
             return AfterSlice::Wait;
         }
-        if present.from == HEAD_BYTES && segment.has_lost() {
-            segment.keep_file();
-            return AfterSlice::GiveUp;
+        if compaction.read_offset == HEAD_BYTES && segment.has_lost_records() {
+            segment.exclude_from_compaction();
+            return AfterSlice::Abort;
         }
         if segment.alive() == 0 {
-            return AfterSlice::GiveUp;
+            return AfterSlice::Abort;
         }
-        present.due = changes;
-        match present.copy(slice, segment, states, first) {
-            Some(works) => AfterSlice::Order(works),
+        compaction.required_changes = changes;
+        match compaction.copy(slice, segment, states, first_seq) {
+            Some(ops) => AfterSlice::Submit(ops),
             None => {
-                segment.keep_file();
-                AfterSlice::GiveUp
+                segment.exclude_from_compaction();
+                AfterSlice::Abort
             }
         }
     }
@@ -453,56 +462,61 @@ impl Compactor {
         &mut self,
         segment: &mut Segment,
         states: &mut StateLocations,
-    ) -> Copied {
-        let present = self.present.as_mut().expect("a compaction is in progress");
-        present.stage = Stage::Replaced;
-        let copied = std::mem::take(&mut present.copied);
-        states.take_copied(present.old);
-        states.add_copied(present.old, present.state_bytes);
-        segment.replace_file(&copied, present.to);
+    ) -> OffsetMap {
+        let compaction = self.current.as_mut().expect("a compaction is in progress");
+        compaction.stage = Stage::Replaced;
+        let copied = std::mem::take(&mut compaction.copied);
+        states.take_compacted_bytes(compaction.old_file);
+        states.add_compacted_bytes(compaction.old_file, compaction.state_bytes);
+        segment.replace_file(&copied, compaction.write_offset);
         copied
     }
 
     /// Completes the compaction, once no crash can bring the old file back.
     pub(crate) fn finish(&mut self, segment: &mut Segment) {
-        let open = self.present.take().expect("a compaction is in progress").open;
+        let open_file = self
+            .current
+            .take()
+            .expect("a compaction is in progress")
+            .open_file;
         if let Some(file) = &mut segment.file {
-            file.removed_in.retain(|removed_in| *removed_in >= open);
+            file.removed_in
+                .retain(|removed_in| *removed_in >= open_file);
         }
         self.failures = 0;
     }
 
     /// Aborts the compaction and removes the copy. After a failure, it is retried later.
-    pub(super) fn give_up(&mut self, has_failed: bool, leftovers: &mut Leftovers) {
-        let Some(present) = self.present.take() else {
+    pub(super) fn abort(&mut self, has_failed: bool, leftovers: &mut Leftovers) {
+        let Some(compaction) = self.current.take() else {
             return;
         };
         if has_failed {
-            self.sparse.insert(present.old);
-            self.rest();
+            self.sparse.insert(compaction.old_file);
+            self.back_off();
         }
-        leftovers.add_stray(present.new);
+        leftovers.add_stray(compaction.new_file);
     }
 
-    pub(crate) fn rest(&mut self) {
-        self.rests = 1 << self.failures.min(REST_DOUBLINGS_MAX);
+    pub(crate) fn back_off(&mut self) {
+        self.backoff_ticks = 1 << self.failures.min(BACKOFF_DOUBLINGS_MAX);
         self.failures += 1;
     }
 
-    pub(crate) fn is_resting(&self) -> bool {
-        self.rests > 0
+    pub(crate) fn is_backing_off(&self) -> bool {
+        self.backoff_ticks > 0
     }
 
     pub(crate) fn retry(&mut self) {
-        self.rests = self.rests.saturating_sub(1);
+        self.backoff_ticks = self.backoff_ticks.saturating_sub(1);
     }
 }
 
 impl Compaction {
-    fn read_next(&self, bytes: u32) -> (FileNumber, Work) {
-        let offset = self.from;
-        let bytes = bytes.min(self.end - self.from);
-        (self.old, Work::Read { offset, bytes })
+    fn read_next(&self, bytes: u32) -> (FileNumber, FileOpKind) {
+        let offset = self.read_offset;
+        let bytes = bytes.min(self.end - self.read_offset);
+        (self.old_file, FileOpKind::Read { offset, bytes })
     }
 
     /// Copies the records of a slice. Returns the next file operations, or `None` if a record is
@@ -512,28 +526,28 @@ impl Compaction {
         slice: &[u8],
         segment: &Segment,
         states: &StateLocations,
-        first: Sequence,
-    ) -> Option<Vec<(FileNumber, Work)>> {
-        let start = self.to;
+        first_seq: Sequence,
+    ) -> Option<Vec<(FileNumber, FileOpKind)>> {
+        let start = self.write_offset;
         let mut rest = slice;
         let mut out = Vec::new();
         while let Some(bytes) = record::first(rest) {
-            let offset = self.from;
+            let offset = self.read_offset;
             let bytes = record::verified(bytes, self.salt, offset)?;
             let is_kept = match record::parse(bytes)? {
                 Record::Message(message) => {
                     self.commit.next = self.commit.next.max(message.sequence + 1);
                     self.commit.last_time = message.time;
                     let entry = segment.entry(message.sequence);
-                    let is_left = entry.is_some_and(|entry| entry.offset == offset);
-                    if is_left {
-                        let place = start + length(out.len());
-                        self.copied.add(offset, place, length(bytes.len()));
+                    let is_live = entry.is_some_and(|entry| entry.offset == offset);
+                    if is_live {
+                        let new_offset = start + length(out.len());
+                        self.copied.add(offset, new_offset, length(bytes.len()));
                     }
-                    is_left
+                    is_live
                 }
                 Record::Removed(removed) => {
-                    let removed = self.still_needed(removed, first);
+                    let removed = self.still_needed(removed, first_seq);
                     if !removed.is_empty() {
                         let mut content = Vec::new();
                         ranges::write(&removed, &mut content);
@@ -548,11 +562,11 @@ impl Compaction {
                 // which would resurrect the state.
                 Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
                     let latest = states.latest(name).filter(|_| !states.is_removed(name));
-                    let is_in_use = latest.is_some_and(|latest| latest <= self.old);
+                    let is_in_use = latest.is_some_and(|latest| latest <= self.old_file);
                     self.state_bytes += length(bytes.len()) * u32::from(is_in_use);
                     is_in_use
                 }
-                Record::RemoveState { name } => states.needs_removal(name, self.old),
+                Record::RemoveState { name } => states.needs_removal(name, self.old_file),
                 Record::Commit(commit) => {
                     self.commit = commit;
                     false
@@ -563,15 +577,16 @@ impl Compaction {
                 self.append(&mut out, start, |out| out.extend_from_slice(bytes));
             }
             rest = rest.get(bytes.len()..)?;
-            self.from += length(bytes.len());
+            self.read_offset += length(bytes.len());
         }
         if slice.len() == rest.len() {
             // The next record is longer than a slice.
-            let whole = record::u32_at(rest, 0)?;
-            let is_possible = whole > length(slice.len()) && whole <= self.end - self.from;
-            return is_possible.then(|| vec![self.read_next(whole)]);
+            let record_len = record::u32_at(rest, 0)?;
+            let is_plausible =
+                record_len > length(slice.len()) && record_len <= self.end - self.read_offset;
+            return is_plausible.then(|| vec![self.read_next(record_len)]);
         }
-        let is_last = self.from == self.end;
+        let is_last = self.read_offset == self.end;
         if out.is_empty() && !is_last {
             return Some(vec![self.read_next(self.slice_bytes)]);
         }
@@ -582,37 +597,37 @@ impl Compaction {
         self.append(&mut out, start, |out| {
             record::write(out, &Record::Commit(commit));
         });
-        self.to += length(out.len());
+        self.write_offset += length(out.len());
         let offset = start;
-        let pieces = vec![Bytes::from(out)];
-        let mut works = vec![
-            (self.new, Work::Write { offset, pieces }),
-            (self.new, Work::Sync),
+        let chunks = vec![Bytes::from(out)];
+        let mut ops = vec![
+            (self.new_file, FileOpKind::Write { offset, chunks }),
+            (self.new_file, FileOpKind::Sync),
         ];
         if !is_last {
-            works.push(self.read_next(self.slice_bytes));
+            ops.push(self.read_next(self.slice_bytes));
         }
-        Some(works)
+        Some(ops)
     }
 
     /// Appends a record and its checksum. `out` will be written at offset `start` of the new file.
     fn append(&self, out: &mut Vec<u8>, start: u32, write: impl FnOnce(&mut Vec<u8>)) {
-        let place = out.len();
+        let position = out.len();
         write(out);
-        record::seal(&mut out[place..], self.salt, start + length(place));
+        record::seal(&mut out[position..], self.salt, start + length(position));
     }
 
     /// Returns the removed sequences, from `first_seq` on, that lie in older segments.
-    fn still_needed(&self, removed: &[u8], first: Sequence) -> Vec<RangeInclusive<Sequence>> {
+    fn still_needed(&self, removed: &[u8], first_seq: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut needed = Vec::new();
         for removed in ranges::read(removed) {
-            let begin = self
-                .older
+            let start_index = self
+                .older_ranges
                 .partition_point(|older| older.end() < removed.start());
-            let older = self.older[begin..].iter();
+            let older = self.older_ranges[start_index..].iter();
             let older = older.take_while(|older| older.start() <= removed.end());
             needed.extend(older.filter_map(|older| {
-                let start = *removed.start().max(older.start()).max(&first);
+                let start = *removed.start().max(older.start()).max(&first_seq);
                 let end = *removed.end().min(older.end());
                 (start <= end).then_some(start..=end)
             }));

@@ -17,29 +17,29 @@
 //! Invariant: no segment is compacted or becomes cold during a draft. A failed batch aborts the
 //! draft.
 
-use super::checkpointing::{CheckpointSource, MemoCursor, MemoSource};
+use super::checkpointing::{CheckpointSource, OwnerStateCursor, OwnerStateSource};
 use crate::format::body::{BodyWriter, add_field};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::file_op::FileNumber;
-use crate::messages::saving::NamesWritten;
+use crate::messages::saving::NameEncoder;
 use crate::messages::segment::Segment;
 use std::collections::VecDeque;
 use std::ops::Range;
 
 #[derive(Debug)]
 pub(crate) struct CheckpointDraft {
-    pub(crate) file: BodyWriter,
+    pub(crate) writer: BodyWriter,
     pub(super) has_body: bool,
     /// The numbers of the cold subjects that remain to be written. These are the subjects of cold
     /// segments, which keep no per-subject data in memory.
-    cold: Range<u32>,
+    cold_subjects: Range<u32>,
     /// The closed segments that remain to be written, each with its length and encoded field.
-    closed: VecDeque<(FileNumber, u32, Vec<u8>)>,
-    names: NamesWritten,
+    closed_segments: VecDeque<(FileNumber, u32, Vec<u8>)>,
+    names: NameEncoder,
     /// The parts captured at the start, which follow the closed segments.
-    noted: VecDeque<Vec<u8>>,
+    captured_parts: VecDeque<Vec<u8>>,
     /// `None` when the owner's state is complete.
-    memo: Option<MemoCursor>,
+    owner_state: Option<OwnerStateCursor>,
     /// The number of changes that must be durable for the checkpoint to be valid.
     changes: u64,
 }
@@ -47,42 +47,51 @@ pub(crate) struct CheckpointDraft {
 const NAMES_PER_PART: u32 = 4096;
 
 impl CheckpointDraft {
-    pub(super) fn of_head(changes: u64, head: &Checkpoint, stream: u64) -> CheckpointDraft {
+    pub(super) fn from_head(changes: u64, head: &Checkpoint, stream: u64) -> CheckpointDraft {
         CheckpointDraft {
-            file: BodyWriter::after(head.to_bytes(stream)),
+            writer: BodyWriter::from_head(head.to_bytes(stream)),
             has_body: false,
-            cold: 0..0,
-            closed: VecDeque::new(),
-            names: NamesWritten::default(),
-            noted: VecDeque::new(),
-            memo: None,
+            cold_subjects: 0..0,
+            closed_segments: VecDeque::new(),
+            names: NameEncoder::default(),
+            captured_parts: VecDeque::new(),
+            owner_state: None,
             changes,
         }
     }
 
-    pub(super) fn with_body(mut self, log: CheckpointSource<'_>) -> CheckpointDraft {
-        let files = log.files;
-        let note = |segment: &Segment| (segment.number(), segment.content.end(), field_of(segment));
-        self.closed = log.messages.segments.iter().map(note).collect();
-        self.cold = 0..log.messages.cold.bound();
-        let (.., mut open) = self.closed.pop_back().expect("a log has a segment");
+    pub(super) fn with_body(mut self, source: CheckpointSource<'_>) -> CheckpointDraft {
+        let files = source.files;
+        let describe = |segment: &Segment| {
+            (
+                segment.number(),
+                segment.content.end(),
+                encode_segment_field(segment),
+            )
+        };
+        self.closed_segments = source.messages.segments.iter().map(describe).collect();
+        self.cold_subjects = 0..source.messages.cold.number_bound();
+        let (.., mut open_segment_part) = self
+            .closed_segments
+            .pop_back()
+            .expect("a log has a segment");
         // The open segment's subjects may be gone by the time it is written, so it carries its own
         // names.
         save_messages(
-            log,
-            self.closed.len(),
-            &mut NamesWritten::default(),
-            &mut open,
+            source,
+            self.closed_segments.len(),
+            &mut NameEncoder::default(),
+            &mut open_segment_part,
         );
-        let mut places = Vec::new();
+        let mut locations = Vec::new();
         let mut manifest = Vec::new();
-        files.states.save(&mut places);
-        if let Some(written) = &files.manifests.written {
-            manifest.extend(written.file.0.to_le_bytes());
-            manifest.extend(written.to_bytes());
+        files.states.save(&mut locations);
+        if let Some(last_manifest) = &files.manifests.last_written {
+            manifest.extend(last_manifest.file.0.to_le_bytes());
+            manifest.extend(last_manifest.to_bytes());
         }
-        self.noted = [open, places, manifest].into();
-        self.memo = Some(MemoCursor::before(log.messages.next));
+        self.captured_parts = [open_segment_part, locations, manifest].into();
+        self.owner_state = Some(OwnerStateCursor::before(source.messages.next));
         self.has_body = true;
         self
     }
@@ -90,62 +99,69 @@ impl CheckpointDraft {
     /// Adds the next part. Returns `false` if only the final part remains.
     pub(super) fn add_part(
         &mut self,
-        log: CheckpointSource<'_>,
-        memo: &mut MemoSource<'_>,
+        source: CheckpointSource<'_>,
+        owner_state: &mut OwnerStateSource<'_>,
     ) -> bool {
-        if !self.cold.is_empty() {
-            let numbers = self.cold.start..self.cold.end.min(self.cold.start + NAMES_PER_PART);
-            self.cold.start = numbers.end;
-            self.file.add(|out| {
+        if !self.cold_subjects.is_empty() {
+            let numbers = self.cold_subjects.start
+                ..self
+                    .cold_subjects
+                    .end
+                    .min(self.cold_subjects.start + NAMES_PER_PART);
+            self.cold_subjects.start = numbers.end;
+            self.writer.add_part(|out| {
                 add_field(out, |_| {});
-                log.messages.save_cold_names(numbers, out);
+                source.messages.save_cold_names(numbers, out);
             });
-        } else if let Some((number, end, field)) = self.closed.pop_front() {
-            let index = log.messages.segments.with_file(number);
-            let is_same = |index: usize| log.messages.segments[index].content.end() == end;
-            assert!(index.is_none_or(is_same), "a segment changes under a draft");
-            self.file.add(|out| {
+        } else if let Some((number, end, field)) = self.closed_segments.pop_front() {
+            let index = source.messages.segments.index_of_file(number);
+            let is_unchanged = |index: usize| source.messages.segments[index].content.end() == end;
+            assert!(
+                index.is_none_or(is_unchanged),
+                "a segment changes under a draft"
+            );
+            self.writer.add_part(|out| {
                 out.extend(field);
                 if let Some(index) = index {
-                    save_messages(log, index, &mut self.names, out);
+                    save_messages(source, index, &mut self.names, out);
                 }
             });
-        } else if let Some(part) = self.noted.pop_front() {
-            self.file.add(|out| out.extend(part));
-        } else if let Some(place) = &mut self.memo {
-            if self.file.add(|out| memo(place, out)) == 0 {
-                self.memo = None;
+        } else if let Some(part) = self.captured_parts.pop_front() {
+            self.writer.add_part(|out| out.extend(part));
+        } else if let Some(cursor) = &mut self.owner_state {
+            if self.writer.add_part(|out| owner_state(cursor, out)) == 0 {
+                self.owner_state = None;
             }
         } else {
             return false;
         }
-        self.changes = log.changes;
+        self.changes = source.changes;
         true
     }
 
     /// Adds the final part, provided that everything in the checkpoint is durable. Returns whether
     /// it did.
-    pub(crate) fn finish(&mut self, log: CheckpointSource<'_>) -> bool {
+    pub(crate) fn finish(&mut self, source: CheckpointSource<'_>) -> bool {
         // Wait until the changes are durable and their erasures are done. A start from this
         // checkpoint would not know about pending erasures.
-        if log.files.writer.durable() < self.changes
-            || log
+        if source.files.writer.durable() < self.changes
+            || source
                 .files
                 .eraser
-                .has_any_up_to(self.changes, &log.files.orders)
+                .has_any_up_to(self.changes, &source.files.requests)
         {
             return false;
         }
         if self.has_body {
-            let (file, bytes) = log.messages.segments.durable_place();
-            let numbers = [file.0, bytes].into_iter().flat_map(u32::to_le_bytes);
-            self.file.add(|out| out.extend(numbers));
+            let (file, bytes) = source.messages.segments.durable_end();
+            let durable_end = [file.0, bytes].into_iter().flat_map(u32::to_le_bytes);
+            self.writer.add_part(|out| out.extend(durable_end));
         }
         true
     }
 }
 
-fn field_of(segment: &Segment) -> Vec<u8> {
+fn encode_segment_field(segment: &Segment) -> Vec<u8> {
     let file = segment.file.as_ref().expect("the log uses file storage");
     let mut field = Vec::new();
     add_field(&mut field, |out| {
@@ -158,14 +174,16 @@ fn field_of(segment: &Segment) -> Vec<u8> {
 }
 
 fn save_messages(
-    log: CheckpointSource<'_>,
+    source: CheckpointSource<'_>,
     index: usize,
-    names: &mut NamesWritten,
+    names: &mut NameEncoder,
     out: &mut Vec<u8>,
 ) {
-    let segment = &log.messages.segments[index];
+    let segment = &source.messages.segments[index];
     if segment.alive() > 0 {
-        let is_in_files = log.files.index.is_in_files(segment);
-        log.messages.save_messages(index, is_in_files, names, out);
+        let is_evictable = source.files.index.is_evictable(segment);
+        source
+            .messages
+            .save_messages(index, is_evictable, names, out);
     }
 }

@@ -10,10 +10,10 @@
 //! If the end of a log may have been lost, startup writes a mark that lies beyond the surviving
 //! data, so that the lost sequences are not reused.
 
-use super::orders::{FileOpQueue, Purpose};
+use super::requests::{FileOpQueue, Purpose};
 use super::writer::CommitWriter;
-use crate::format::file_op::{FileNumber, Work};
-use crate::format::head::Head;
+use crate::format::file_op::{FileNumber, FileOpKind};
+use crate::format::head::SegmentHeader;
 use crate::format::record::Salt;
 use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
@@ -21,57 +21,57 @@ use crate::messages::segments::Segments;
 #[derive(Debug, Default)]
 pub(crate) struct EndMark {
     /// The mark that is on disk or being written.
-    written: Option<Head>,
+    written: Option<SegmentHeader>,
     /// Whether the server is stopping.
-    pub(crate) is_wanted: bool,
+    pub(crate) is_stopping: bool,
     /// Number of failed writes.
     failures: u32,
 }
 
 /// A special value for a mark's salt field. It means that only unsynced messages may be missing
 /// before the mark, so the gap is not damage.
-pub(crate) const UNFLUSHED_END: Salt = Salt(1);
+pub(crate) const UNSYNCED_END: Salt = Salt(1);
 
 /// Maximum write attempts. The server is about to exit, so they follow each other immediately.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 /// Whether the segments in `files` end exactly at the encoded end mark `mark`, which means that the
 /// log has not been written since a clean stop.
 pub fn ends_at_mark(mark: &[u8], files: &[(FileNumber, u64)]) -> bool {
     let newest = files.iter().filter(|(file, _)| file.is_segment()).max();
-    let marked = Head::from_bytes(mark).and_then(|mark| mark.previous);
-    marked.is_some_and(|it| newest == Some(&(it.number, it.length.into())))
+    let marked_file = SegmentHeader::from_bytes(mark).and_then(|mark| mark.previous);
+    marked_file.is_some_and(|file| newest == Some(&(file.number, file.length.into())))
 }
 
 /// Builds the mark for `segments`, given the next sequence and the last message's time. `None` if
 /// no segment has been written.
-pub(crate) fn mark_of(
+pub(crate) fn build_mark(
     stream: u64,
     segments: &Segments,
     (base, last_time): (u64, u64),
-) -> Option<Head> {
+) -> Option<SegmentHeader> {
     let is_written = |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
     let newest = segments.iter().rposition(is_written)?;
-    Some(Head {
+    Some(SegmentHeader {
         stream,
         number: FileNumber::END_MARK,
         salt: Salt(0),
         base,
         last_time,
         previous: segments.previous_of(newest + 1),
-        is_copy: false,
+        is_compacted: false,
     })
 }
 
 impl EndMark {
-    pub(crate) fn found(written: Option<Head>) -> EndMark {
+    pub(crate) fn from_existing(written: Option<SegmentHeader>) -> EndMark {
         EndMark {
             written,
             ..EndMark::default()
         }
     }
 
-    pub(super) fn note_failure(&mut self) {
+    pub(super) fn record_failure(&mut self) {
         self.written = None;
         self.failures += 1;
     }
@@ -81,13 +81,13 @@ impl EndMark {
         &mut self,
         segments: &Segments,
         writer: &CommitWriter,
-        orders: &mut FileOpQueue,
+        requests: &mut FileOpQueue,
     ) {
-        if !self.is_wanted {
+        if !self.is_stopping {
             return;
         }
-        let is_marking = orders.purposes().any(|it| matches!(it, Purpose::MarkEnd));
-        if is_marking || orders.batch().is_some() || self.failures >= ATTEMPTS {
+        let is_in_flight = requests.purposes().any(|it| matches!(it, Purpose::MarkEnd));
+        if is_in_flight || requests.batch().is_some() || self.failures >= MAX_ATTEMPTS {
             return;
         }
         // Acknowledged messages are not synced yet. The mark would wrongly claim that nothing
@@ -95,24 +95,27 @@ impl EndMark {
         if writer.has_unsynced_acks() {
             return;
         }
-        let Some(mark) = mark_of(orders.directory.number, segments, writer.durable_end()) else {
+        let Some(mark) = build_mark(requests.directory.number, segments, writer.durable_end())
+        else {
             return;
         };
         // Until the log has durably skipped the lost sequences, the old mark is their only record.
         if self
             .written
-            .is_some_and(|it| it.salt == UNFLUSHED_END && it.base > mark.base)
+            .is_some_and(|it| it.salt == UNSYNCED_END && it.base > mark.base)
         {
             return;
         }
-        let before = self.written.replace(mark);
-        if before == Some(mark) {
+        let previous_mark = self.written.replace(mark);
+        if previous_mark == Some(mark) {
             return;
         }
-        let pieces = vec![mark.to_bytes().into()];
-        let make = before.is_none().then_some(Work::Make);
-        let works = make.into_iter().chain([Work::Write { offset: 0, pieces }]);
-        let works = works.map(|work| (FileNumber::END_MARK, work));
-        orders.add(Purpose::MarkEnd, works.collect());
+        let chunks = vec![mark.to_bytes().into()];
+        let create = previous_mark.is_none().then_some(FileOpKind::Create);
+        let ops = create
+            .into_iter()
+            .chain([FileOpKind::Write { offset: 0, chunks }]);
+        let ops = ops.map(|op| (FileNumber::END_MARK, op));
+        requests.add(Purpose::MarkEnd, ops.collect());
     }
 }

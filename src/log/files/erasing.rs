@@ -13,12 +13,12 @@
 //!   erasure is done. The next start thus completes any erasure that a crash interrupted.
 
 use super::holes::{Patch, ShortSegment};
-use super::orders::{FileOpQueue, Purpose};
+use super::requests::{FileOpQueue, Purpose};
 use crate::Sequence;
-use crate::format::file_op::{FileNumber, Work};
+use crate::format::file_op::{FileNumber, FileOpKind};
 use crate::format::ranges::Ranges;
 use crate::format::record;
-use crate::messages::segment::Copied;
+use crate::messages::segment::OffsetMap;
 use crate::messages::segments::Segments;
 use std::ops::{Range, RangeInclusive};
 use trunkline_base::cold::SortCold;
@@ -26,7 +26,7 @@ use trunkline_base::cold::SortCold;
 /// The pending overwrites.
 #[derive(Debug, Default)]
 pub(crate) struct Eraser {
-    waiting: Vec<Erasure>,
+    pending: Vec<Erasure>,
     /// The sequences to erase that no commit batch has recorded yet.
     unrecorded: Ranges,
     /// The file and offset at which the last durable commit batch starts.
@@ -39,77 +39,83 @@ pub(crate) struct Erasure {
     pub(crate) file: FileNumber,
     range: Range<u32>,
     /// The number of changes that must be durable first.
-    due: u64,
+    required_changes: u64,
     /// The bytes to write, for a repair.
     patch: Option<Box<Patch>>,
 }
 
 impl Eraser {
-    /// Schedules a message to be overwritten once `due` changes are durable.
-    pub(crate) fn add(&mut self, sequence: Sequence, place: (FileNumber, Range<u32>), due: u64) {
+    /// Schedules a message to be overwritten once `required_changes` changes are durable.
+    pub(crate) fn add(
+        &mut self,
+        sequence: Sequence,
+        location: (FileNumber, Range<u32>),
+        required_changes: u64,
+    ) {
         self.unrecorded.add(sequence, sequence);
-        self.add_recorded(place, due);
+        self.add_recorded(location, required_changes);
     }
 
     /// Schedules an erasure that is already recorded in the files.
-    pub(crate) fn add_recorded(&mut self, (file, range): (FileNumber, Range<u32>), due: u64) {
-        self.waiting.push(Erasure {
+    pub(crate) fn add_recorded(
+        &mut self,
+        (file, range): (FileNumber, Range<u32>),
+        required_changes: u64,
+    ) {
+        self.pending.push(Erasure {
             file,
             range,
-            due,
+            required_changes,
             patch: None,
         });
     }
 
-    /// Schedules a patch to be written once `due` changes are durable.
-    pub(crate) fn add_patch(&mut self, file: FileNumber, patch: Patch, due: u64) {
-        let range = patch.place();
+    /// Schedules a patch to be written once `required_changes` changes are durable.
+    pub(crate) fn add_patch(&mut self, file: FileNumber, patch: Patch, required_changes: u64) {
+        let range = patch.range();
         let patch = Some(Box::new(patch));
-        self.waiting.push(Erasure {
+        self.pending.push(Erasure {
             file,
             range,
-            due,
+            required_changes,
             patch,
         });
     }
 
     /// Extends each of `segments` to its former length by writing its last byte. This counts as a
     /// patch.
-    pub(crate) fn pad(&self, segments: &[ShortSegment], orders: &mut FileOpQueue) {
+    pub(crate) fn pad_segments(&self, segments: &[ShortSegment], requests: &mut FileOpQueue) {
         for segment in segments {
             let offset = segment.length - 1;
             // Not zero, because opening a log removes a file that holds only zeros.
-            let rest = vec![u8::MAX];
-            let pieces = vec![rest.clone().into()];
-            let make = segment.is_missing.then_some(Work::Make);
+            let padding = vec![u8::MAX];
+            let chunks = vec![padding.clone().into()];
+            let create = segment.is_missing.then_some(FileOpKind::Create);
             let write = [
-                Work::Write { offset, pieces },
-                Work::Sync,
-                Work::SyncDirectory,
+                FileOpKind::Write { offset, chunks },
+                FileOpKind::Sync,
+                FileOpKind::SyncDirectory,
             ];
-            let works = make
-                .into_iter()
-                .chain(write)
-                .map(|work| (segment.file, work));
+            let ops = create.into_iter().chain(write).map(|op| (segment.file, op));
             let patch = Patch {
                 offset,
                 records: Vec::new(),
-                rest,
+                trailer: padding,
             };
             let erasure = Erasure {
                 file: segment.file,
-                range: patch.place(),
-                due: 0,
+                range: patch.range(),
+                required_changes: 0,
                 patch: Some(Box::new(patch)),
             };
-            orders.add(Purpose::Erase(vec![erasure]), works.collect());
+            requests.add(Purpose::Erase(vec![erasure]), ops.collect());
         }
     }
 
     /// Whether any patch is pending or in flight.
-    pub(crate) fn has_patches(&self, orders: &FileOpQueue) -> bool {
-        let mut all = self.waiting.iter().chain(orders.erasures());
-        all.any(|erasure| erasure.patch.is_some())
+    pub(crate) fn has_patches(&self, requests: &FileOpQueue) -> bool {
+        let mut erasures = self.pending.iter().chain(requests.erasures());
+        erasures.any(|erasure| erasure.patch.is_some())
     }
 
     /// Takes the pending erasures that the next batch must record.
@@ -118,76 +124,81 @@ impl Eraser {
     }
 
     /// Whether a message removed by the first `changes` changes still has to be overwritten.
-    pub(super) fn has_any_up_to(&self, changes: u64, orders: &FileOpQueue) -> bool {
-        let mut all = self.waiting.iter().chain(orders.erasures());
-        all.any(|erasure| erasure.due <= changes)
+    pub(super) fn has_any_up_to(&self, changes: u64, requests: &FileOpQueue) -> bool {
+        let mut erasures = self.pending.iter().chain(requests.erasures());
+        erasures.any(|erasure| erasure.required_changes <= changes)
     }
 
     /// Whether an overwrite in `file` is pending or in flight.
-    pub(super) fn has_any_in(&self, file: FileNumber, orders: &FileOpQueue) -> bool {
-        let mut all = self.waiting.iter().chain(orders.erasures());
-        all.any(|erasure| erasure.file == file)
+    pub(super) fn has_any_in(&self, file: FileNumber, requests: &FileOpQueue) -> bool {
+        let mut erasures = self.pending.iter().chain(requests.erasures());
+        erasures.any(|erasure| erasure.file == file)
     }
 
     /// Whether a further batch must be written, because a due erasure lies in the last batch and no
     /// batch is in flight.
     #[inline]
-    pub(crate) fn needs_batch(&self, durable: u64, orders: &FileOpQueue) -> bool {
-        let is_in_last = |erasure: &Erasure| {
-            erasure.due <= durable && (erasure.file, erasure.range.start) >= self.last_batch
+    pub(crate) fn needs_batch(&self, durable_changes: u64, requests: &FileOpQueue) -> bool {
+        let is_in_last_batch = |erasure: &Erasure| {
+            erasure.required_changes <= durable_changes
+                && (erasure.file, erasure.range.start) >= self.last_batch
         };
-        self.waiting.iter().any(is_in_last) && orders.batch().is_none()
+        self.pending.iter().any(is_in_last_batch) && requests.batch().is_none()
     }
 
-    pub(crate) fn batch_is_durable(&mut self, file: FileNumber, start: u32) {
+    pub(crate) fn handle_batch_durable(&mut self, file: FileNumber, start: u32) {
         self.last_batch = (file, start);
     }
 
     pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
         // Keep the order, so that a patch precedes a later erasure of its message.
-        self.waiting.splice(..0, erasures);
+        self.pending.splice(..0, erasures);
     }
 
     /// Updates the offsets after `file` was compacted.
-    pub(super) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
-        self.waiting.retain_mut(|erasure| {
+    pub(super) fn handle_file_replaced(&mut self, file: FileNumber, copied: &OffsetMap) {
+        self.pending.retain_mut(|erasure| {
             if erasure.file != file {
                 return true;
             }
-            let place = copied.place_of(erasure.range.start);
-            if let Some(place) = place {
-                erasure.range = place..place + (erasure.range.end - erasure.range.start);
+            let new_offset = copied.new_offset(erasure.range.start);
+            if let Some(new_offset) = new_offset {
+                erasure.range = new_offset..new_offset + (erasure.range.end - erasure.range.start);
             }
-            place.is_some()
+            new_offset.is_some()
         });
     }
 
     /// Takes the erasures that are due, except those in busy files.
-    fn take_due(&mut self, durable: u64, is_busy: impl Fn(FileNumber) -> bool) -> Vec<Erasure> {
+    fn take_due(
+        &mut self,
+        durable_changes: u64,
+        is_busy: impl Fn(FileNumber) -> bool,
+    ) -> Vec<Erasure> {
         let last_batch = self.last_batch;
         let is_due = |erasure: &mut Erasure| {
-            erasure.due <= durable
+            erasure.required_changes <= durable_changes
                 && (erasure.file, erasure.range.start) < last_batch
                 && !is_busy(erasure.file)
         };
-        self.waiting.extract_if(.., is_due).collect()
+        self.pending.extract_if(.., is_due).collect()
     }
 
     /// Submits the erasures that are due once `durable_changes` changes are durable, except those
     /// in busy files.
-    pub(crate) fn order(
+    pub(crate) fn submit_due(
         &mut self,
         segments: &Segments,
-        durable: u64,
+        durable_changes: u64,
         is_busy: impl Fn(FileNumber) -> bool,
-        orders: &mut FileOpQueue,
+        requests: &mut FileOpQueue,
     ) {
-        if self.waiting.is_empty() || orders.erasures().next().is_some() {
+        if self.pending.is_empty() || requests.erasures().next().is_some() {
             return;
         }
-        let mut due = self.take_due(durable, is_busy);
+        let mut due = self.take_due(durable_changes, is_busy);
         let file_of = |erasure: &Erasure| {
-            let segment = &segments[segments.with_file(erasure.file)?];
+            let segment = &segments[segments.index_of_file(erasure.file)?];
             segment.file.as_ref()
         };
         // The data of a failed batch is already gone.
@@ -195,35 +206,35 @@ impl Eraser {
             file_of(erasure).is_some_and(|file| erasure.range.end <= file.durable)
         });
         due.sort_cold_by_key(|erasure| erasure.file);
-        let mut works = Vec::new();
-        for of_file in due.chunk_by(|one, next| one.file == next.file) {
-            let number = of_file[0].file;
-            let Some(salt) = file_of(&of_file[0]).map(|file| file.salt) else {
+        let mut ops = Vec::new();
+        for file_erasures in due.chunk_by(|left, right| left.file == right.file) {
+            let number = file_erasures[0].file;
+            let Some(salt) = file_of(&file_erasures[0]).map(|file| file.salt) else {
                 continue;
             };
             // Before a patch, a void checkpoint was written, which forces the next start to read
             // all segments. Sync the directory, so that this checkpoint survives any crash that the
             // patch survives.
-            if of_file.iter().any(|erasure| erasure.patch.is_some()) {
-                works.push((number, Work::SyncDirectory));
+            if file_erasures.iter().any(|erasure| erasure.patch.is_some()) {
+                ops.push((number, FileOpKind::SyncDirectory));
             }
-            for Erasure { range, patch, .. } in of_file {
+            for Erasure { range, patch, .. } in file_erasures {
                 let offset = range.start;
                 let bytes = match patch {
                     None => record::erased((range.end - offset) as usize, salt, offset),
                     Some(patch) => {
                         let mut bytes = patch.records.clone();
                         record::seal_all(&mut bytes, salt, offset);
-                        [bytes, patch.rest.clone()].concat()
+                        [bytes, patch.trailer.clone()].concat()
                     }
                 };
-                let pieces = vec![bytes.into()];
-                works.push((number, Work::Write { offset, pieces }));
+                let chunks = vec![bytes.into()];
+                ops.push((number, FileOpKind::Write { offset, chunks }));
             }
-            works.push((number, Work::Sync));
+            ops.push((number, FileOpKind::Sync));
         }
-        if !works.is_empty() {
-            orders.add(Purpose::Erase(due), works);
+        if !ops.is_empty() {
+            requests.add(Purpose::Erase(due), ops);
         }
     }
 }

@@ -18,7 +18,7 @@ use std::ops::Range;
 pub(crate) struct Hole {
     pub(crate) file: FileNumber,
     /// The damaged byte ranges, ascending. Only non-message records lie between them.
-    pub(crate) places: Vec<Range<u32>>,
+    pub(crate) ranges: Vec<Range<u32>>,
     /// A range that includes all messages that were stored there.
     pub(crate) sequences: Range<Sequence>,
     pub(crate) content: HoleContent,
@@ -36,7 +36,7 @@ pub(crate) enum HoleContent {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refill {
+pub(crate) enum Replacement {
     /// A record without its checksum.
     Message(Vec<u8>),
     /// A damaged record that stands for lost messages. Without it, opening the log would mistake
@@ -44,11 +44,11 @@ pub(crate) enum Refill {
     Lost,
 }
 
-impl Refill {
+impl Replacement {
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Refill::Message(record) => record.len(),
-            Refill::Lost => record::HEAD_BYTES,
+            Replacement::Message(record) => record.len(),
+            Replacement::Lost => record::HEAD_BYTES,
         }
     }
 }
@@ -68,11 +68,11 @@ pub(crate) enum Filler {
 #[derive(Debug, Default)]
 pub(crate) struct Holes {
     /// The holes to repair. The first is in progress.
-    pub(crate) open: VecDeque<Hole>,
+    pub(crate) queue: VecDeque<Hole>,
     /// The current hole's sequences below this one have been resolved.
-    pub(crate) next: Sequence,
+    pub(crate) next_unresolved: Sequence,
     /// The replacement records for those sequences, in order.
-    pub(crate) refills: Vec<Refill>,
+    pub(crate) replacements: Vec<Replacement>,
     /// Whether a message was abandoned as lost since the last replacement record.
     pub(crate) follows_loss: bool,
     /// Whether the current hole's patches have been submitted. The hole is dequeued when they are
@@ -81,13 +81,13 @@ pub(crate) struct Holes {
     /// Holes that no replica can fill. They wait until their messages are removed or added to the
     /// stream's list of lost messages.
     pub(crate) parked: Vec<Hole>,
-    pub(crate) short: Vec<ShortSegment>,
+    pub(crate) short_segments: Vec<ShortSegment>,
     /// The first sequence according to the last commit record.
     pub(crate) committed_first: Sequence,
     /// Whether the files and the index disagree about which messages exist.
     pub(crate) needs_reopening: bool,
     /// Whether the log's owner (the stream) has added all lost messages to its list of losses.
-    pub(crate) are_listed: bool,
+    pub(crate) losses_are_listed: bool,
     /// Whether the owner repairs holes, in which case a reader waits for a damaged message.
     pub(crate) has_repairer: bool,
     /// Whether the repair is waiting for an unavailable server.
@@ -109,12 +109,12 @@ pub(crate) struct Patch {
     /// Whole records without their checksums.
     pub(crate) records: Vec<u8>,
     /// Raw bytes that follow the records.
-    pub(crate) rest: Vec<u8>,
+    pub(crate) trailer: Vec<u8>,
 }
 
 impl Hole {
     pub(crate) fn bytes(&self) -> u64 {
-        self.places.iter().map(|place| place.len() as u64).sum()
+        self.ranges.iter().map(|range| range.len() as u64).sum()
     }
 
     pub(crate) fn is_indexed(&self) -> bool {
@@ -122,72 +122,77 @@ impl Hole {
     }
 
     /// Lays out `records` in order across the hole's ranges. `None` if they do not fit.
-    pub(crate) fn patches(&self, records: &[Refill], filler: Filler) -> Option<Vec<Patch>> {
+    pub(crate) fn build_patches(
+        &self,
+        records: &[Replacement],
+        filler: Filler,
+    ) -> Option<Vec<Patch>> {
         let mut records = records.iter().peekable();
         let mut patches = Vec::new();
-        for place in &self.places {
-            let mut patch = Patch::at(place.start);
-            let mut left = place.len();
+        for range in &self.ranges {
+            let mut patch = Patch::empty_at(range.start);
+            let mut remaining = range.len();
             // A record must fill the range exactly or leave space for another record's header. A
             // shorter remainder could never be filled.
-            let fits =
-                |bytes: usize, left: usize| left == bytes || left >= bytes + record::HEAD_BYTES;
-            while let Some(refill) = records.next_if(|it| fits(it.bytes(), left)) {
-                left -= refill.bytes();
-                match refill {
-                    Refill::Message(record) => patch.records.extend_from_slice(record),
-                    Refill::Lost => {
-                        patch.rest = record::damaged_message(record::HEAD_BYTES);
-                        let next = Patch::at(patch.place().end);
+            let fits = |bytes: usize, remaining: usize| {
+                remaining == bytes || remaining >= bytes + record::HEAD_BYTES
+            };
+            while let Some(replacement) = records.next_if(|it| fits(it.bytes(), remaining)) {
+                remaining -= replacement.bytes();
+                match replacement {
+                    Replacement::Message(record) => patch.records.extend_from_slice(record),
+                    Replacement::Lost => {
+                        patch.trailer = record::damaged_message(record::HEAD_BYTES);
+                        let next = Patch::empty_at(patch.range().end);
                         patches.push(std::mem::replace(&mut patch, next));
                     }
                 }
             }
             match filler {
-                _ if left == 0 => {}
-                _ if left < record::HEAD_BYTES => return None,
-                Filler::Empty => patch.records.extend(record::empty(left)),
-                Filler::DamagedMessage => patch.rest = record::damaged_message(left),
-                Filler::Gap => patch.rest = vec![0; record::HEAD_BYTES],
+                _ if remaining == 0 => {}
+                _ if remaining < record::HEAD_BYTES => return None,
+                Filler::Empty => patch.records.extend(record::empty(remaining)),
+                Filler::DamagedMessage => patch.trailer = record::damaged_message(remaining),
+                Filler::Gap => patch.trailer = vec![0; record::HEAD_BYTES],
             }
-            patches.extend(Some(patch).filter(|it| !it.place().is_empty()));
+            patches.extend(Some(patch).filter(|it| !it.range().is_empty()));
         }
         records.peek().is_none().then_some(patches)
     }
 }
 
 impl Patch {
-    fn at(offset: u32) -> Patch {
+    fn empty_at(offset: u32) -> Patch {
         Patch {
             offset,
             records: Vec::new(),
-            rest: Vec::new(),
+            trailer: Vec::new(),
         }
     }
-    pub(crate) fn place(&self) -> Range<u32> {
-        self.offset..self.offset + length(self.records.len() + self.rest.len())
+    pub(crate) fn range(&self) -> Range<u32> {
+        self.offset..self.offset + length(self.records.len() + self.trailer.len())
     }
 }
 
 impl Holes {
-    fn forget_answers(&mut self) {
-        self.next = 0;
-        self.refills = Vec::new();
+    fn reset_progress(&mut self) {
+        self.next_unresolved = 0;
+        self.replacements = Vec::new();
         self.follows_loss = false;
         self.is_being_written = false;
     }
 
     /// Drops all holes, to be found again when the log is reopened.
-    pub(crate) fn forget_all(&mut self) {
-        self.forget_answers();
-        self.open.clear();
+    pub(crate) fn clear(&mut self) {
+        self.reset_progress();
+        self.queue.clear();
         self.parked.clear();
         self.needs_reopening = true;
     }
     /// Dequeues and returns the current hole.
     pub(crate) fn advance(&mut self) -> Hole {
-        self.forget_answers();
-        self.open.pop_front().expect("a hole is being repaired")
+        self.reset_progress();
+        self.queue.pop_front().expect("a hole is being repaired")
     }
 }
 
@@ -195,10 +200,10 @@ impl Holes {
 mod tests {
     use super::*;
 
-    fn hole(places: Vec<Range<u32>>) -> Hole {
+    fn hole(ranges: Vec<Range<u32>>) -> Hole {
         Hole {
             file: FileNumber(1),
-            places,
+            ranges,
             sequences: 1..4,
             content: HoleContent::Messages,
         }
@@ -207,38 +212,38 @@ mod tests {
     #[test]
     fn records_keep_their_order_across_places() {
         let records = [vec![1; 40], vec![2; 50], vec![3; 40]];
-        let refills = records.clone().map(Refill::Message);
-        let patches = hole(vec![100..180, 300..390]).patches(&refills, Filler::Empty);
+        let replacements = records.clone().map(Replacement::Message);
+        let patches = hole(vec![100..180, 300..390]).build_patches(&replacements, Filler::Empty);
         let [first, second] = &patches.unwrap()[..] else {
             panic!("a patch for each place");
         };
-        assert_eq!((first.place(), second.place()), (100..180, 300..390));
+        assert_eq!((first.range(), second.range()), (100..180, 300..390));
         assert_eq!(first.records, [vec![1; 40], record::empty(40)].concat());
         assert_eq!(second.records, records[1..].concat());
     }
 
     #[test]
     fn a_lost_message_stays_damaged_in_its_own_place() {
-        let refills = [Refill::Lost, Refill::Message(vec![2; 40])];
+        let replacements = [Replacement::Lost, Replacement::Message(vec![2; 40])];
         let place = std::iter::once(100..172).collect();
         let [lost, found] = &hole(place)
-            .patches(&refills, Filler::DamagedMessage)
+            .build_patches(&replacements, Filler::DamagedMessage)
             .unwrap()[..]
         else {
             panic!("two patches");
         };
         assert_eq!(
-            (lost.place(), &lost.rest),
+            (lost.range(), &lost.trailer),
             (100..132, &record::damaged_message(32))
         );
-        assert_eq!((found.place(), &found.records), (132..172, &vec![2; 40]));
+        assert_eq!((found.range(), &found.records), (132..172, &vec![2; 40]));
     }
 
     #[test]
     fn a_message_that_is_too_long_is_not_laid_over_other_records() {
         let place = std::iter::once(100..140).collect();
         assert_eq!(
-            hole(place).patches(&[Refill::Message(vec![1; 41])], Filler::Empty),
+            hole(place).build_patches(&[Replacement::Message(vec![1; 41])], Filler::Empty),
             None
         );
     }

@@ -8,8 +8,8 @@
 //! Invariant: the segment that follows a failed batch is kept until that batch's records are
 //! durably gone. Only that segment's header tells recovery that the records are invalid.
 
-use super::orders::{FileOpQueue, Purpose};
-use crate::format::file_op::{FileNumber, Work};
+use super::requests::{FileOpQueue, Purpose};
+use crate::format::file_op::{FileNumber, FileOpKind};
 use crate::messages::segments::Segments;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,7 +21,7 @@ pub(crate) struct Leftovers {
 }
 
 /// Maximum number of strays removed per directory fsync.
-const STRAYS_AT_ONCE: usize = 64;
+const STRAYS_PER_SYNC: usize = 64;
 
 impl Leftovers {
     pub(crate) fn add_tail(&mut self, file: FileNumber) {
@@ -37,61 +37,61 @@ impl Leftovers {
         self.tails.contains(&file)
     }
 
-    pub(super) fn has_stray_among(&self, files: Range<FileNumber>) -> bool {
+    pub(super) fn has_stray_in(&self, files: Range<FileNumber>) -> bool {
         self.strays.range(files).next().is_some()
     }
 
-    pub(super) fn mark_cut(&mut self, number: FileNumber, segments: &mut Segments) {
+    pub(super) fn mark_truncated(&mut self, number: FileNumber, segments: &mut Segments) {
         self.tails.remove(&number);
         if let Some(file) = segments.file_mut(number) {
             (file.has_leftovers, file.allocated) = (false, file.durable);
         }
     }
 
-    pub(super) fn forget_removed(&mut self, strays: &[FileNumber]) {
+    pub(super) fn mark_removed(&mut self, strays: &[FileNumber]) {
         for stray in strays {
             self.strays.remove(stray);
         }
     }
 
     /// Submits the operations that are due.
-    pub(crate) fn clear(&mut self, segments: &Segments, orders: &mut FileOpQueue) {
+    pub(crate) fn submit_cleanup(&mut self, segments: &Segments, requests: &mut FileOpQueue) {
         if !self.tails.is_empty() {
-            self.cut_tail(segments, orders);
+            self.truncate_tail(segments, requests);
         }
         let is_removing = |purpose: &Purpose| matches!(purpose, Purpose::RemoveStrays(_));
-        if let Some(any) = self.strays.first().copied()
-            && !orders.purposes().any(is_removing)
+        if let Some(first) = self.strays.first().copied()
+            && !requests.purposes().any(is_removing)
         {
-            let strays = self.strays.iter().take(STRAYS_AT_ONCE);
+            let strays = self.strays.iter().take(STRAYS_PER_SYNC);
             let strays: Vec<FileNumber> = strays.copied().collect();
-            let works = strays.iter().map(|stray| (*stray, Work::Remove));
-            let works = works.chain([(any, Work::SyncDirectory)]).collect();
-            orders.add(Purpose::RemoveStrays(strays), works);
+            let ops = strays.iter().map(|stray| (*stray, FileOpKind::Remove));
+            let ops = ops.chain([(first, FileOpKind::SyncDirectory)]).collect();
+            requests.add(Purpose::RemoveStrays(strays), ops);
         }
     }
 
-    fn cut_tail(&mut self, segments: &Segments, orders: &mut FileOpQueue) {
-        let is_cutting = |purpose: &Purpose| matches!(purpose, Purpose::CutOff(_));
-        if orders.purposes().any(is_cutting) {
+    fn truncate_tail(&mut self, segments: &Segments, requests: &mut FileOpQueue) {
+        let is_truncating = |purpose: &Purpose| matches!(purpose, Purpose::TruncateTail(_));
+        if requests.purposes().any(is_truncating) {
             return;
         }
         while let Some(number) = self.tails.first().copied() {
-            let segment = segments.with_file(number).map(|index| &segments[index]);
+            let segment = segments.index_of_file(number).map(|index| &segments[index]);
             let Some(file) = segment.and_then(|segment| segment.file.as_ref()) else {
                 // The file's first batch failed, so the file is a stray and needs no truncation.
                 self.tails.remove(&number);
                 continue;
             };
-            if orders.batch().is_some_and(|batch| batch.file == number) {
+            if requests.batch().is_some_and(|batch| batch.file == number) {
                 return;
             }
             let bytes = file.durable;
-            let mut works = vec![(number, Work::Truncate { bytes })];
+            let mut ops = vec![(number, FileOpKind::Truncate { bytes })];
             // No fsync is needed for preallocated space, which is harmless if a crash brings it
             // back.
-            works.extend(file.has_leftovers.then_some((number, Work::Sync)));
-            return orders.add(Purpose::CutOff(number), works);
+            ops.extend(file.has_leftovers.then_some((number, FileOpKind::Sync)));
+            return requests.add(Purpose::TruncateTail(number), ops);
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a file is removed only after a manifest that does not need it is durable.
 
-use super::emptied::Emptied;
+use super::emptied::EmptyFiles;
 use super::states::StateLocations;
 use crate::format::file_op::FileNumber;
 use crate::format::manifest::{Manifest, SegmentStatus};
@@ -14,32 +14,32 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
     /// The last manifest that was added to a batch.
-    pub(crate) written: Option<Manifest>,
+    pub(crate) last_written: Option<Manifest>,
     /// The files that should exist but are missing, each with the next file that exists.
     pub(crate) missing: Vec<(FileNumber, FileNumber)>,
     /// The inputs of the last manifest. The manifest only changes if these do.
-    basis: Option<Basis>,
+    inputs: Option<ManifestInputs>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Basis {
-    open: FileNumber,
-    segments: usize,
-    emptyings: u64,
+struct ManifestInputs {
+    open_file: FileNumber,
+    segment_count: usize,
+    emptied_count: u64,
     /// The oldest file that holds the current value of a state.
     oldest_value: Option<FileNumber>,
 }
 
 impl Manifests {
     /// Whether removing `file` must wait for a new manifest. If so, the next batch includes one.
-    pub(crate) fn must_release(&mut self, file: FileNumber) -> bool {
+    pub(crate) fn requires_new_manifest(&mut self, file: FileNumber) -> bool {
         let status = self
-            .written
+            .last_written
             .as_ref()
             .and_then(|last| last.closed.get(&file));
         let is_needed = status == Some(&SegmentStatus::Needed);
         if is_needed {
-            self.basis = None;
+            self.inputs = None;
         }
         is_needed
     }
@@ -49,44 +49,47 @@ impl Manifests {
     pub(super) fn take_changed(
         &mut self,
         segments: &Segments,
-        emptied: &Emptied,
+        empty_files: &EmptyFiles,
         states: &StateLocations,
     ) -> Option<Vec<u8>> {
-        let file = segments.back()?.number();
-        if segments.len() == 1 && self.written.is_none() {
+        let open_file = segments.back()?.number();
+        if segments.len() == 1 && self.last_written.is_none() {
             return None;
         }
-        let basis = Basis {
-            open: file,
-            segments: segments.len(),
-            emptyings: emptied.count,
+        let inputs = ManifestInputs {
+            open_file,
+            segment_count: segments.len(),
+            emptied_count: empty_files.emptied_count,
             oldest_value: states.oldest_value(),
         };
-        if self.basis.replace(basis) == Some(basis) {
+        if self.inputs.replace(inputs) == Some(inputs) {
             return None;
         }
         let oldest = segments[0].number();
-        self.missing.retain(|(_, before)| *before >= oldest);
+        self.missing.retain(|(_, next_file)| *next_file >= oldest);
         let mut closed = BTreeMap::new();
-        for (number, before) in self.missing.iter().copied() {
-            closed.insert(number, SegmentStatus::Missing { before });
+        for (number, next_file) in self.missing.iter().copied() {
+            closed.insert(number, SegmentStatus::Missing { next_file });
         }
-        for segment in segments.range(..basis.segments - 1) {
+        for segment in segments.range(..inputs.segment_count - 1) {
             let number = segment.number();
-            let has_states = basis.oldest_value.is_some_and(|oldest| oldest <= number);
+            let has_states = inputs.oldest_value.is_some_and(|oldest| oldest <= number);
             let status = if segment.alive() > 0 || has_states {
                 SegmentStatus::Needed
             } else {
-                SegmentStatus::Spare
+                SegmentStatus::Removable
             };
-            if !emptied.unexpected.contains(&number) {
+            if !empty_files.unexpected.contains(&number) {
                 closed.insert(number, status);
             }
         }
-        let manifest = Manifest { file, closed };
-        if self.written.as_ref() == Some(&manifest) {
+        let manifest = Manifest {
+            file: open_file,
+            closed,
+        };
+        if self.last_written.as_ref() == Some(&manifest) {
             return None;
         }
-        Some(self.written.insert(manifest).to_bytes())
+        Some(self.last_written.insert(manifest).to_bytes())
     }
 }

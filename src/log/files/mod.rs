@@ -30,6 +30,7 @@ pub(crate) mod cache;
 pub(crate) mod checkpointing;
 mod committing;
 mod compaction;
+mod compression;
 mod draft;
 mod emptied;
 pub(crate) mod end;
@@ -37,29 +38,29 @@ mod erasing;
 pub(crate) mod holes;
 pub(crate) mod indexing;
 mod leftovers;
+pub(crate) mod maintenance;
 mod manifests;
 mod names;
-mod orders;
-mod packing;
 mod read_ahead;
 pub(crate) mod reading;
+mod requests;
 mod rewriting;
 pub(crate) mod space;
 pub(crate) mod states;
 pub(crate) mod status;
-pub(crate) mod upkeep;
 pub(crate) mod views;
 pub(crate) mod writer;
 
 use crate::format::file_op::{
-    FileNumber, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY, Work,
+    FileNumber, FileOpKind, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY,
 };
 use crate::messages::{Messages, segment};
-use crate::report::Report;
+use crate::report::DamageReport;
 use cache::Cache;
 use checkpointing::Checkpoints;
 use compaction::Compactor;
-use emptied::Emptied;
+use compression::Compressor;
+use emptied::EmptyFiles;
 use end::EndMark;
 use erasing::Eraser;
 use holes::Holes;
@@ -67,9 +68,8 @@ use indexing::IndexFiles;
 use leftovers::Leftovers;
 use manifests::Manifests;
 use names::FileNames;
-use orders::{FileOpQueue, Purpose};
-use packing::Packer;
-use reading::Reads;
+use reading::ReadState;
+use requests::{FileOpQueue, Purpose};
 use states::StateLocations;
 use std::sync::Arc;
 use views::{FilesInViews, Views};
@@ -80,56 +80,56 @@ use writer::CommitWriter;
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) names: FileNames,
-    pub(crate) orders: FileOpQueue,
+    pub(crate) requests: FileOpQueue,
     pub(crate) writer: CommitWriter,
     pub(crate) states: StateLocations,
     pub(crate) cache: Cache,
-    pub(crate) reads: Reads,
+    pub(crate) reads: ReadState,
     pub(crate) index: IndexFiles,
-    pub(crate) emptied: Emptied,
+    pub(crate) empty_files: EmptyFiles,
     pub(crate) compactor: Compactor,
-    packer: Packer,
+    compressor: Compressor,
     pub(crate) leftovers: Leftovers,
     pub(crate) end_mark: EndMark,
     pub(crate) manifests: Manifests,
     pub(crate) checkpoints: Checkpoints,
     /// The damage found when the log was opened, and by later reads.
-    pub(crate) report: Option<Box<Report>>,
+    pub(crate) damage_report: Option<Box<DamageReport>>,
     pub(crate) holes: Holes,
     /// Whether a truncation, removal or overwrite failed. Such work then waits for `Log::retry`.
-    pub(crate) is_resting: bool,
+    pub(crate) is_backing_off: bool,
     pub(crate) eraser: Eraser,
-    pub(crate) viewed: FilesInViews,
+    pub(crate) files_in_views: FilesInViews,
     /// Whether the stream was deleted, and its directory is to be removed.
     pub(crate) is_deleted: bool,
     /// Whether the deletion keeps the files for an operator.
-    pub(crate) is_set_aside: bool,
+    pub(crate) is_quarantined: bool,
 }
 
 impl Files {
     pub(crate) fn new(directory: Arc<StreamDirectory>, seed: u64) -> Files {
         Files {
             names: FileNames::new(seed),
-            orders: FileOpQueue::new(directory),
+            requests: FileOpQueue::new(directory),
             writer: CommitWriter::default(),
             states: StateLocations::default(),
             cache: Cache::default(),
-            reads: Reads::default(),
+            reads: ReadState::default(),
             index: IndexFiles::default(),
-            emptied: Emptied::default(),
+            empty_files: EmptyFiles::default(),
             compactor: Compactor::default(),
-            packer: Packer::default(),
+            compressor: Compressor::default(),
             leftovers: Leftovers::default(),
             end_mark: EndMark::default(),
             manifests: Manifests::default(),
             checkpoints: Checkpoints::default(),
-            report: None,
+            damage_report: None,
             holes: Holes::default(),
-            is_resting: false,
+            is_backing_off: false,
             eraser: Eraser::default(),
-            viewed: FilesInViews::default(),
+            files_in_views: FilesInViews::default(),
             is_deleted: false,
-            is_set_aside: false,
+            is_quarantined: false,
         }
     }
 
@@ -137,23 +137,23 @@ impl Files {
     pub(crate) fn mark_opened(
         &mut self,
         next_ticket: u64,
-        report: &Report,
+        report: &DamageReport,
         messages: &mut Messages,
     ) {
-        self.report = (*report != Report::default()).then(|| Box::new(report.clone()));
-        self.orders.set_next_ticket(next_ticket);
-        self.writer.begin_after(messages.next, messages.last_time);
+        self.damage_report = (*report != DamageReport::default()).then(|| Box::new(report.clone()));
+        self.requests.set_next_ticket(next_ticket);
+        self.writer.start_after(messages.next, messages.last_time);
         self.index.pin_all();
         for segment in messages.segments.iter() {
             if segment.has_tail() {
                 self.leftovers.add_tail(segment.number());
             }
             match segment.alive() {
-                0 => self.emptied.add(segment.number()),
-                _ => self.compactor.review_segment(segment, segment::BYTES_MAX),
+                0 => self.empty_files.add(segment.number()),
+                _ => self.compactor.queue_if_sparse(segment, segment::BYTES_MAX),
             }
         }
-        self.index.review(&mut messages.segments);
+        self.index.recheck(&mut messages.segments);
         if cfg!(debug_assertions) {
             messages.check_invariants();
             self.index.check_invariants(&messages.segments);
@@ -162,7 +162,7 @@ impl Files {
 
     /// Dispatches the result of a file operation to the components concerned. `changes` is the
     /// log's change count. Returns whether a batch became durable.
-    pub(crate) fn completed(
+    pub(crate) fn handle_completion(
         &mut self,
         ticket: Ticket,
         result: FileResult,
@@ -172,28 +172,28 @@ impl Files {
     ) -> bool {
         // The batch is written, but its fsync is still to come.
         if result == Ok(WRITTEN_EARLY)
-            && let Some(batch) = self.orders.batch_with(ticket)
+            && let Some(batch) = self.requests.batch_for_ticket(ticket)
         {
             self.writer.mark_written_early(batch);
         }
-        let Some((purpose, error)) = self.orders.completed(ticket, &result) else {
+        let Some((purpose, error)) = self.requests.handle_completion(ticket, &result) else {
             return false;
         };
         if self.is_deleted && !matches!(purpose, Purpose::RemoveStream) {
             return false;
         }
-        self.checkpoints.note_result(&purpose, error);
+        self.checkpoints.handle_completion(&purpose, error);
         let segments = &mut messages.segments;
         match (purpose, error) {
             (Purpose::CommitBatch(batch), None) => {
-                self.batch_is_durable(batch, segments);
+                self.handle_batch_durable(batch, segments);
                 return true;
             }
             (Purpose::CommitBatch(batch), Some(error)) => {
-                self.batch_has_failed(batch, error, segments)
+                self.handle_batch_failed(batch, error, segments)
             }
             (Purpose::UnsyncedBatch(batch), error) => {
-                self.writer.end_unsynced(&batch, error.is_none());
+                self.writer.finish_unsynced(&batch, error.is_none());
             }
             (Purpose::Read(file, range), _) => {
                 self.reader().finish_read(segments, file, range, result);
@@ -201,39 +201,45 @@ impl Files {
             (Purpose::ReadForView(id, file, range), _) => {
                 views.finish_read(id, file, range, result);
             }
-            (Purpose::Index(file, done), _) => self.indexer(messages).finish(file, done, &result),
+            (Purpose::Index(file, op), _) => {
+                self.indexer(messages).handle_completion(file, op, &result)
+            }
             (Purpose::Remove(removed), None) => {
                 for number in &removed {
-                    self.states.take_copied(*number);
+                    self.states.take_compacted_bytes(*number);
                 }
-                self.cache.forget(|number| removed.contains(&number));
+                self.cache.remove_files(|number| removed.contains(&number));
                 segments.retain(|segment| !removed.contains(&segment.number()));
             }
             (Purpose::Remove(removed), Some(_)) => {
-                self.emptied.removal_has_failed(removed);
-                self.is_resting = true;
+                self.empty_files.record_failed_removal(removed);
+                self.is_backing_off = true;
             }
-            (Purpose::CutOff(number), None) => self.leftovers.mark_cut(number, segments),
-            (Purpose::RemoveStrays(strays), None) => self.leftovers.forget_removed(&strays),
-            (Purpose::CutOff(_) | Purpose::RemoveStrays(_), Some(_)) => self.is_resting = true,
-            (Purpose::Erase(erasures), None) => {
-                erasures.iter().for_each(|it| self.packer.requeue(it.file))
+            (Purpose::TruncateTail(number), None) => {
+                self.leftovers.mark_truncated(number, segments)
             }
-            (Purpose::Pack(number), error) => {
-                self.packer
+            (Purpose::RemoveStrays(strays), None) => self.leftovers.mark_removed(&strays),
+            (Purpose::TruncateTail(_) | Purpose::RemoveStrays(_), Some(_)) => {
+                self.is_backing_off = true
+            }
+            (Purpose::Erase(erasures), None) => erasures
+                .iter()
+                .for_each(|erasure| self.compressor.requeue(erasure.file)),
+            (Purpose::Compress(number), error) => {
+                self.compressor
                     .finish(number, error.is_some(), &mut self.compactor)
             }
             (Purpose::MarkEnd, None) | (Purpose::Checkpoint, _) => {}
-            (Purpose::MarkEnd, Some(_)) => self.end_mark.note_failure(),
-            (Purpose::Copy(part), error) => {
+            (Purpose::MarkEnd, Some(_)) => self.end_mark.record_failure(),
+            (Purpose::Compact(op), error) => {
                 let result = error.map_or(result, Err);
-                self.finish_copying(messages, views, part, result, changes);
+                self.handle_compaction_result(messages, views, op, result, changes);
             }
             (Purpose::Erase(erasures), Some(_)) => {
                 self.eraser.retry_later(erasures);
-                self.is_resting = true;
+                self.is_backing_off = true;
             }
-            (Purpose::RemoveStream, error) => self.writer.stream_is_removed(error, changes),
+            (Purpose::RemoveStream, error) => self.writer.handle_stream_removed(error, changes),
         }
         false
     }
@@ -241,25 +247,25 @@ impl Files {
     /// Submits the removal of the stream's directory once nothing else is in flight, since a late
     /// operation could recreate the directory.
     pub(crate) fn remove_stream(&mut self) {
-        if self.orders.is_idle() && self.writer.fault().is_none() {
-            let first = self.is_set_aside.then_some(Work::SetAside);
-            let works = first.into_iter().chain([Work::RemoveStream]);
-            let works = works.map(|work| (FileNumber(0), work)).collect();
-            self.orders.add(Purpose::RemoveStream, works);
+        if self.requests.is_idle() && self.writer.error().is_none() {
+            let quarantine = self.is_quarantined.then_some(FileOpKind::QuarantineStream);
+            let ops = quarantine.into_iter().chain([FileOpKind::RemoveStream]);
+            let ops = ops.map(|op| (FileNumber(0), op)).collect();
+            self.requests.add(Purpose::RemoveStream, ops);
         }
     }
 
     /// Whether failed work is waiting for [`Files::retry`].
-    pub(crate) fn wants_retry(&self) -> bool {
-        self.writer.fault().is_some()
-            || self.is_resting
-            || self.reads.have_failed()
-            || self.index.wants_retry()
-            || self.compactor.is_resting()
+    pub(crate) fn needs_retry(&self) -> bool {
+        self.writer.error().is_some()
+            || self.is_backing_off
+            || self.reads.has_failures()
+            || self.index.needs_retry()
+            || self.compactor.is_backing_off()
     }
 
     pub(crate) fn retry(&mut self) {
-        self.is_resting = false;
+        self.is_backing_off = false;
         self.writer.retry();
         self.reads.retry();
         self.index.retry();

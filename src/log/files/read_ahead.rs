@@ -18,8 +18,8 @@ use super::Files;
 use crate::format::file_op::FileNumber;
 use crate::messages::Messages;
 use crate::messages::content::ReadOrigin;
+use crate::messages::index_requests::IndexPart;
 use crate::messages::segments::Segments;
-use crate::messages::wanted::Part;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -28,25 +28,25 @@ use std::ops::Range;
 const READ_BYTES: usize = 512 << 10;
 
 /// Read-ahead continues until this many bytes are ready beyond the reader's chunk.
-const AHEAD_BYTES: usize = READ_BYTES / 2 * 3;
+const TARGET_AHEAD_BYTES: usize = READ_BYTES / 2 * 3;
 
 /// Maximum number of chunks and segments examined for one reader.
 const STEPS_MAX: usize = 8;
 
 /// One read-ahead may use at most the cache's free space divided by this.
-const ROOM_PART: usize = 4;
+const FREE_SPACE_DIVISOR: usize = 4;
 
 /// Passed bytes that stay cached for readers close behind.
-const PASSED_BYTES_KEPT: usize = 8 << 20;
+const PASSED_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum number of entered chunks recorded between two calls of [`Files::read_ahead`].
 const ENTERED_MAX: usize = 64;
 
 /// The state of a log's sequential reads. Allocated only once a reader appears to be sequential.
 #[derive(Debug, Default)]
-pub(super) struct Replays {
+pub(super) struct SequentialReads {
     /// The reads in flight, by file and offset.
-    out: Vec<(FileNumber, u32, ReadOrigin)>,
+    in_flight: Vec<(FileNumber, u32, ReadOrigin)>,
     /// The chunks that cursors have entered since the last read-ahead, by file and offset.
     entered: RefCell<Vec<(FileNumber, u32)>>,
     /// The passed chunks, oldest first. Some may already be evicted.
@@ -54,34 +54,36 @@ pub(super) struct Replays {
     passed_bytes: usize,
 }
 
-impl Replays {
+impl SequentialReads {
     pub(super) fn has_reads_in_flight(&self) -> bool {
-        !self.out.is_empty()
+        !self.in_flight.is_empty()
     }
 
-    pub(super) fn note_read(&mut self, file: FileNumber, start: u32, origin: ReadOrigin) {
-        self.out.push((file, start, origin));
+    pub(super) fn record_read(&mut self, file: FileNumber, start: u32, origin: ReadOrigin) {
+        self.in_flight.push((file, start, origin));
     }
 
     /// Records that a reader has caught up with an in-flight read, and is waiting for it.
-    pub(super) fn note_awaited(&mut self, file: FileNumber, start: u32) {
-        if let Some(place) = self.place_of(file, start) {
-            self.out[place].2 = ReadOrigin::Replay;
+    pub(super) fn record_awaited(&mut self, file: FileNumber, start: u32) {
+        if let Some(position) = self.position_of(file, start) {
+            self.in_flight[position].2 = ReadOrigin::Sequential;
         }
     }
 
     /// Records a completed read. Returns `None` if it was not part of a replay.
     pub(super) fn finish_read(&mut self, file: FileNumber, start: u32) -> Option<ReadOrigin> {
-        let place = self.place_of(file, start)?;
-        Some(self.out.swap_remove(place).2)
+        let position = self.position_of(file, start)?;
+        Some(self.in_flight.swap_remove(position).2)
     }
 
-    fn place_of(&self, file: FileNumber, start: u32) -> Option<usize> {
-        self.out.iter().position(|it| (it.0, it.1) == (file, start))
+    fn position_of(&self, file: FileNumber, start: u32) -> Option<usize> {
+        self.in_flight
+            .iter()
+            .position(|read| (read.0, read.1) == (file, start))
     }
 
-    fn take_oldest_passed(&mut self) -> Option<(FileNumber, Range<u32>)> {
-        if self.passed_bytes <= PASSED_BYTES_KEPT {
+    fn take_excess_passed(&mut self) -> Option<(FileNumber, Range<u32>)> {
+        if self.passed_bytes <= PASSED_BYTES_MAX {
             return None;
         }
         let oldest = self.passed.pop_front()?;
@@ -92,9 +94,9 @@ impl Replays {
 
 impl Files {
     /// Records that a cursor has entered the chunk that starts at `start`.
-    pub(crate) fn note_entered(&self, file: FileNumber, start: u32) {
-        if let Some(replays) = &self.cache.replays {
-            let mut entered = replays.entered.borrow_mut();
+    pub(crate) fn record_entered(&self, file: FileNumber, start: u32) {
+        if let Some(sequential_reads) = &self.cache.sequential_reads {
+            let mut entered = sequential_reads.entered.borrow_mut();
             if entered.len() < ENTERED_MAX {
                 entered.push((file, start));
             }
@@ -104,28 +106,30 @@ impl Files {
     /// Submits the reads that cursors will soon need, and evicts the chunks that they have passed.
     #[inline]
     pub(crate) fn read_ahead(&mut self, messages: &mut Messages) {
-        while let Some(replays) = &mut self.cache.replays
-            && let Some((file, start)) = replays.entered.get_mut().pop()
+        while let Some(sequential_reads) = &mut self.cache.sequential_reads
+            && let Some((file, start)) = sequential_reads.entered.get_mut().pop()
         {
-            if let Some(index) = messages.segments.with_file(file) {
-                self.free_behind(&mut messages.segments, index, start);
+            if let Some(index) = messages.segments.index_of_file(file) {
+                self.evict_passed(&mut messages.segments, index, start);
                 self.submit_read_ahead(messages, index, start);
             }
         }
     }
 
-    fn free_behind(&mut self, segments: &mut Segments, index: usize, start: u32) {
+    fn evict_passed(&mut self, segments: &mut Segments, index: usize, start: u32) {
         let segment = &segments[index];
-        if let Some(replays) = &mut self.cache.replays
-            && let Some(passed) = segment.content.pass_before(start)
+        if let Some(sequential_reads) = &mut self.cache.sequential_reads
+            && let Some(passed) = segment.content.mark_previous_passed(start)
         {
-            replays.passed_bytes += passed.len();
-            replays.passed.push_back((segment.number(), passed));
+            sequential_reads.passed_bytes += passed.len();
+            sequential_reads
+                .passed
+                .push_back((segment.number(), passed));
         }
-        while let Some(replays) = &mut self.cache.replays
-            && let Some(piece) = replays.take_oldest_passed()
+        while let Some(sequential_reads) = &mut self.cache.sequential_reads
+            && let Some(chunk) = sequential_reads.take_excess_passed()
         {
-            self.cache.free_if_unused(&piece, segments);
+            self.cache.evict_if_unused(&chunk, segments);
         }
     }
 
@@ -137,33 +141,37 @@ impl Files {
         mut index: usize,
         start: u32,
     ) -> Option<()> {
-        let mut place = messages.segments[index].content.end_of_piece(start)?;
-        let mut ahead = 0;
+        let mut position = messages.segments[index].content.end_of_chunk(start)?;
+        let mut bytes_ahead = 0;
         for _ in 0..STEPS_MAX {
             let segment = messages.segments.get(index)?;
-            let bytes_max = self.cache.room / ROOM_PART;
-            if ahead >= AHEAD_BYTES || bytes_max < READ_BYTES {
+            let bytes_max = self.cache.read_ahead_budget / FREE_SPACE_DIVISOR;
+            if bytes_ahead >= TARGET_AHEAD_BYTES || bytes_max < READ_BYTES {
                 break;
             }
             if segment.is_evicted() {
-                messages.wanted.add(segment.number(), Part::Whole);
+                messages
+                    .index_requests
+                    .add(segment.number(), IndexPart::Whole);
                 break;
             }
-            let Some(offset) = segment.first_record_from(place) else {
+            let Some(offset) = segment.first_record_from(position) else {
                 index += 1;
-                place = 0;
+                position = 0;
                 continue;
             };
-            place = match segment.content.end_of_piece(offset) {
+            position = match segment.content.end_of_chunk(offset) {
                 Some(end) => end,
                 None => {
-                    let range = segment.to_read(offset, READ_BYTES);
+                    let range = segment.read_range(offset, READ_BYTES);
                     // Stop if the read would exceed the budget.
                     (range.len() <= bytes_max).then_some(())?;
-                    self.reader().order(segment, range, ReadOrigin::Ahead)?.end
+                    self.reader()
+                        .submit_read(segment, range, ReadOrigin::ReadAhead)?
+                        .end
                 }
             };
-            ahead += (place - offset) as usize;
+            bytes_ahead += (position - offset) as usize;
         }
         Some(())
     }

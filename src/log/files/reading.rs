@@ -7,15 +7,15 @@ use super::Files;
 use super::cache::Cache;
 use super::compaction::Compactor;
 use super::holes::{Hole, HoleContent, Holes};
-use super::orders::{FileOpQueue, Purpose};
-use crate::format::file_op::{FileNumber, FileResult, Work};
+use super::requests::{FileOpQueue, Purpose};
+use crate::format::file_op::{FileNumber, FileOpKind, FileResult};
 use crate::format::record;
 use crate::messages::Messages;
-use crate::messages::content::{PIECE_BYTES, ReadOrigin, Usage};
+use crate::messages::content::{CHUNK_BYTES, ReadOrigin, Usage};
+use crate::messages::index_requests::IndexPart;
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::segments::Segments;
-use crate::messages::wanted::Part;
-use crate::report::Report;
+use crate::report::DamageReport;
 use crate::{Lookup, Sequence};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,22 +23,22 @@ use std::ops::{Range, RangeInclusive};
 
 /// What is known from earlier reads.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
+pub(crate) struct ReadState {
     /// Where the last read ended.
-    last: Option<(FileNumber, u32)>,
+    last_end: Option<(FileNumber, u32)>,
     /// Number of failed reads per file and offset since the last `Log::retry`.
     failed: BTreeMap<(FileNumber, u32), u32>,
     damaged: BTreeSet<Sequence>,
     /// The range of damaged messages not yet reported to the owner.
-    untold: Option<RangeInclusive<Sequence>>,
+    unreported: Option<RangeInclusive<Sequence>>,
 }
 
 /// Maximum number of attempts to read a message. After that many failures, further reads wait for
 /// `Log::retry`.
 pub(crate) const READ_ATTEMPTS: u32 = 3;
 
-impl Reads {
-    pub(super) fn have_failed(&self) -> bool {
+impl ReadState {
+    pub(super) fn has_failures(&self) -> bool {
         !self.failed.is_empty()
     }
 
@@ -55,12 +55,12 @@ impl Reads {
     }
 
     /// Whether the next read at this offset must wait for `Log::retry`.
-    pub(super) fn has_given_up(&self, file: FileNumber, offset: u32) -> bool {
+    pub(super) fn attempts_exhausted(&self, file: FileNumber, offset: u32) -> bool {
         self.failures(file, offset) >= READ_ATTEMPTS
     }
 
     pub(super) fn take_unreported(&mut self) -> Option<RangeInclusive<Sequence>> {
-        self.untold.take()
+        self.unreported.take()
     }
 }
 
@@ -68,21 +68,21 @@ impl Reads {
 /// verified, and takes up space in the cache.
 const RANDOM_READ_BYTES: usize = 4 << 10;
 
-/// Returns a message, or submits the read that it needs. With `is_counted`, a message found in
+/// Returns a message, or submits the read that it needs. With `count_hit`, a message found in
 /// memory counts as a cache hit.
 #[inline]
-pub(crate) fn look_up<'a>(
+pub(crate) fn lookup<'a>(
     messages: &'a Messages,
     mut files: Option<&mut Files>,
     sequence: Sequence,
-    is_counted: bool,
+    count_hit: bool,
 ) -> Lookup<'a> {
     let Some(segment) = messages
         .segments
         .index_of(sequence)
         .map(|index| &messages.segments[index])
     else {
-        return Lookup::Gone;
+        return Lookup::NotFound;
     };
     let entry = match (segment.entry(sequence), &mut files) {
         (Some(entry), Some(files)) if entry.is_lost() => {
@@ -90,15 +90,17 @@ pub(crate) fn look_up<'a>(
         }
         (Some(entry), _) => entry,
         (None, Some(_)) if segment.contains(sequence) => {
-            let part = segment.block_for(sequence).map_or(Part::Whole, Part::Block);
-            messages.wanted.add(segment.number(), part);
+            let part = segment
+                .block_for(sequence)
+                .map_or(IndexPart::Whole, IndexPart::Block);
+            messages.index_requests.add(segment.number(), part);
             return Lookup::Reading;
         }
-        (None, _) => return Lookup::Gone,
+        (None, _) => return Lookup::NotFound,
     };
-    segment.need.set(Usage::Used);
+    segment.usage.set(Usage::Used);
     match (segment.read(entry), files) {
-        (Some(message), Some(files)) if is_counted => {
+        (Some(message), Some(files)) if count_hit => {
             files.cache.record_hit();
             Lookup::Ready(message)
         }
@@ -110,23 +112,23 @@ pub(crate) fn look_up<'a>(
 
 /// Pads a short read with zeros. A complete read is not converted to a `Vec`, which would copy a
 /// pooled buffer.
-pub(super) fn zero_padded(read: Bytes, wanted: usize) -> Bytes {
-    if read.len() == wanted {
+pub(super) fn zero_padded(read: Bytes, expected_len: usize) -> Bytes {
+    if read.len() == expected_len {
         return read;
     }
     let mut bytes = Vec::from(read);
-    bytes.resize(wanted, 0);
+    bytes.resize(expected_len, 0);
     bytes.into()
 }
 
 /// The components of `Files` that reading a record involves.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
-    reads: &'a mut Reads,
+    reads: &'a mut ReadState,
     cache: &'a mut Cache,
-    orders: &'a mut FileOpQueue,
+    requests: &'a mut FileOpQueue,
     compactor: &'a Compactor,
-    report: &'a mut Option<Box<Report>>,
+    report: &'a mut Option<Box<DamageReport>>,
     holes: &'a mut Holes,
 }
 
@@ -135,21 +137,21 @@ impl Files {
         Reader {
             reads: &mut self.reads,
             cache: &mut self.cache,
-            orders: &mut self.orders,
+            requests: &mut self.requests,
             compactor: &self.compactor,
-            report: &mut self.report,
+            report: &mut self.damage_report,
             holes: &mut self.holes,
         }
     }
 
     /// Clears the damage of a message whose record was repaired.
-    pub(crate) fn forget_damaged(&mut self, hole: &Hole, segments: &mut Segments) {
+    pub(crate) fn clear_damage(&mut self, hole: &Hole, segments: &mut Segments) {
         self.reads.damaged.remove(&hole.sequences.start);
-        let Some(index) = segments.with_file(hole.file) else {
+        let Some(index) = segments.index_of_file(hole.file) else {
             return;
         };
-        if let Some(piece) = segments[index].content.drop_piece(hole.places[0].start) {
-            self.cache.forget_piece(hole.file, piece);
+        if let Some(chunk) = segments[index].content.drop_chunk(hole.ranges[0].start) {
+            self.cache.remove_chunk(hole.file, chunk);
         }
     }
 }
@@ -158,21 +160,23 @@ impl Reader<'_> {
     /// Chooses how much to read from `offset`. A sequential reader gets a whole chunk. A reader
     /// counts as sequential if the preceding chunk is cached, or if little was skipped since the
     /// last read.
-    fn extent(&self, segment: &Segment, offset: u32) -> (usize, ReadOrigin) {
+    fn read_size(&self, segment: &Segment, offset: u32) -> (usize, ReadOrigin) {
         if self.reads.failures(segment.number(), offset) > 0 {
             // A bad block may follow the message, so read only the message.
             return (0, ReadOrigin::Random);
         }
-        let last = self
+        let last_end = self
             .reads
-            .last
+            .last_end
             .filter(|(file, _)| *file == segment.number());
-        let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
-        let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
-        if is_near || segment.content.has_piece_before(offset) {
+        let skipped = last_end.and_then(|(_, end)| offset.checked_sub(end));
+        let is_near = skipped.is_some_and(|bytes| (bytes as usize) < CHUNK_BYTES / 4);
+        if is_near || segment.content.has_chunk_before(offset) {
             (
-                self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
-                ReadOrigin::Replay,
+                self.cache
+                    .read_ahead_budget
+                    .clamp(RANDOM_READ_BYTES, CHUNK_BYTES),
+                ReadOrigin::Sequential,
             )
         } else {
             (RANDOM_READ_BYTES, ReadOrigin::Random)
@@ -186,13 +190,13 @@ impl Reader<'_> {
         sequence: Sequence,
         entry: &Entry,
     ) -> Lookup<'static> {
-        self.note_damage(file, sequence, entry);
-        self.damaged()
+        self.record_damage(file, sequence, entry);
+        self.damaged_lookup()
     }
 
     /// Returns the result for a damaged message. If another replica can repair it, the reader waits
     /// as for a read.
-    fn damaged(&self) -> Lookup<'static> {
+    fn damaged_lookup(&self) -> Lookup<'static> {
         if self.holes.has_repairer {
             Lookup::Reading
         } else {
@@ -208,16 +212,16 @@ impl Reader<'_> {
         offset: u32,
     ) -> Lookup<'static> {
         if self.reads.is_damaged(sequence) {
-            return self.damaged();
+            return self.damaged_lookup();
         }
-        let (bytes_max, origin) = self.extent(segment, offset);
-        self.order(segment, segment.to_read(offset, bytes_max), origin);
+        let (bytes_max, origin) = self.read_size(segment, offset);
+        self.submit_read(segment, segment.read_range(offset, bytes_max), origin);
         Lookup::Reading
     }
 
     /// Submits a read of `range` or a prefix of it, unless an in-flight read covers its first
     /// record. Returns the range of that read, or `None` if no read is possible now.
-    pub(super) fn order(
+    pub(super) fn submit_read(
         &mut self,
         segment: &Segment,
         mut range: Range<u32>,
@@ -226,41 +230,44 @@ impl Reader<'_> {
         let number = segment.number();
         let offset = range.start;
         let has_failed = match origin {
-            ReadOrigin::Ahead => self.reads.failures(number, offset) > 0,
-            ReadOrigin::Random | ReadOrigin::Replay => self.reads.has_given_up(number, offset),
+            ReadOrigin::ReadAhead => self.reads.failures(number, offset) > 0,
+            ReadOrigin::Random | ReadOrigin::Sequential => {
+                self.reads.attempts_exhausted(number, offset)
+            }
         };
         if has_failed || self.compactor.is_replacing(number) {
             return None;
         }
-        for purpose in self.orders.purposes() {
-            if let Purpose::Read(file, out) = purpose
+        for purpose in self.requests.purposes() {
+            if let Purpose::Read(file, in_flight) = purpose
                 && *file == number
             {
-                if out.contains(&offset) {
-                    if let (Some(replays), false) =
-                        (&mut self.cache.replays, origin == ReadOrigin::Ahead)
-                    {
-                        replays.note_awaited(number, out.start);
+                if in_flight.contains(&offset) {
+                    if let (Some(sequential_reads), false) = (
+                        &mut self.cache.sequential_reads,
+                        origin == ReadOrigin::ReadAhead,
+                    ) {
+                        sequential_reads.record_awaited(number, in_flight.start);
                     }
-                    return Some(out.clone());
+                    return Some(in_flight.clone());
                 }
-                if out.start > offset {
-                    range.end = range.end.min(out.start);
+                if in_flight.start > offset {
+                    range.end = range.end.min(in_flight.start);
                 }
             }
         }
-        let work = Work::Read {
+        let op = FileOpKind::Read {
             offset,
             bytes: range.end - offset,
         };
-        self.cache.room = self.cache.room.saturating_sub(range.len());
-        self.reads.last = Some((number, range.end));
+        self.cache.read_ahead_budget = self.cache.read_ahead_budget.saturating_sub(range.len());
+        self.reads.last_end = Some((number, range.end));
         if origin != ReadOrigin::Random {
-            let replays = self.cache.replays.get_or_insert_default();
-            replays.note_read(number, offset, origin);
+            let sequential_reads = self.cache.sequential_reads.get_or_insert_default();
+            sequential_reads.record_read(number, offset, origin);
         }
         let purpose = Purpose::Read(number, range.clone());
-        self.orders.add(purpose, vec![(number, work)]);
+        self.requests.add(purpose, vec![(number, op)]);
         Some(range)
     }
 
@@ -271,69 +278,71 @@ impl Reader<'_> {
         range: Range<u32>,
         result: FileResult,
     ) {
-        let replays = self.cache.replays.as_mut();
-        let origin = replays.and_then(|replays| replays.finish_read(number, range.start));
+        let sequential_reads = self.cache.sequential_reads.as_mut();
+        let origin = sequential_reads
+            .and_then(|sequential_reads| sequential_reads.finish_read(number, range.start));
         let origin = origin.unwrap_or(ReadOrigin::Random);
-        let index = segments.with_file(number);
+        let index = segments.index_of_file(number);
         let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
             return;
         };
-        let wanted = (range.end - range.start) as usize;
-        let messages = segment.messages_in(range.start, wanted);
+        let expected_len = (range.end - range.start) as usize;
+        let messages = segment.messages_in(range.start, expected_len);
         let Ok(bytes) = result else {
             // The caller will retry.
-            if origin != ReadOrigin::Ahead {
+            if origin != ReadOrigin::ReadAhead {
                 *self.reads.failed.entry((number, range.start)).or_default() += 1;
             }
             return;
         };
         self.reads.failed.remove(&(number, range.start));
-        let bytes = zero_padded(bytes, wanted);
-        let mut marked = None;
+        let bytes = zero_padded(bytes, expected_len);
+        let mut patched = None;
         for (sequence, entry) in messages {
             let start = (entry.offset - range.start) as usize;
             if let Some(rest) = bytes.get(start..)
                 && !segment.is_intact(entry, rest)
             {
                 // Zero the header, so that the bytes are never parsed as a record.
-                let marked = marked.get_or_insert_with(|| bytes.to_vec());
-                marked[start..]
+                let patched = patched.get_or_insert_with(|| bytes.to_vec());
+                patched[start..]
                     .iter_mut()
                     .take(record::HEAD_BYTES)
                     .for_each(|byte| *byte = 0);
-                self.note_damage(number, sequence, entry);
+                self.record_damage(number, sequence, entry);
             }
         }
-        let bytes = marked.map_or(bytes, Bytes::from);
+        let bytes = patched.map_or(bytes, Bytes::from);
         segment.content.insert(range.start, bytes, origin);
         self.cache.add_read(number, range);
-        if origin != ReadOrigin::Ahead {
-            segment.need.set(Usage::Awaited);
+        if origin != ReadOrigin::ReadAhead {
+            segment.usage.set(Usage::Awaited);
             self.cache.record_miss();
         }
     }
 
-    fn note_damage(&mut self, file: FileNumber, sequence: Sequence, entry: &Entry) {
+    fn record_damage(&mut self, file: FileNumber, sequence: Sequence, entry: &Entry) {
         if !self.reads.damaged.insert(sequence) {
             return;
         }
         let bytes = entry.record_bytes();
-        self.holes.are_listed = false;
+        self.holes.losses_are_listed = false;
         // Only reopening the log can find where a lost entry's record was.
         // A hole is a damaged byte range that a replica can repair.
         self.holes.needs_reopening |= entry.is_lost();
-        self.holes.open.extend((!entry.is_lost()).then(|| Hole {
+        self.holes.queue.extend((!entry.is_lost()).then(|| Hole {
             file,
-            places: std::iter::once(entry.offset..entry.offset + record::length(bytes)).collect(),
+            ranges: std::iter::once(entry.offset..entry.offset + record::length(bytes)).collect(),
             sequences: sequence..sequence + 1,
             content: HoleContent::Indexed { time: entry.time },
         }));
-        let untold = self.reads.untold.take().unwrap_or(sequence..=sequence);
-        self.reads.untold = Some(sequence.min(*untold.start())..=sequence.max(*untold.end()));
+        let unreported = self.reads.unreported.take().unwrap_or(sequence..=sequence);
+        self.reads.unreported =
+            Some(sequence.min(*unreported.start())..=sequence.max(*unreported.end()));
         let report = self.report.get_or_insert_default();
         report.lost.push(sequence..=sequence);
         match report.damaged.last_mut() {
-            Some((last, sum)) if *last == file => *sum += bytes as u64,
+            Some((last, total)) if *last == file => *total += bytes as u64,
             _ => report.damaged.push((file, bytes as u64)),
         }
     }

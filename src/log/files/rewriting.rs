@@ -5,10 +5,10 @@
 //! change, or that a view (a point-in-time reader) needs.
 
 use super::Files;
-use super::compaction::{AfterSlice, Compactor, Copying};
+use super::compaction::{AfterSlice, CompactionOp, Compactor};
 use super::erasing::Eraser;
 use super::leftovers::Leftovers;
-use super::orders::{FileOpQueue, Purpose};
+use super::requests::{FileOpQueue, Purpose};
 use super::views::{FilesInViews, Views};
 use crate::format::file_op::{FileNumber, FileResult};
 use crate::messages::Messages;
@@ -20,8 +20,8 @@ use crate::messages::segments::Segments;
 struct FileUsers<'a> {
     leftovers: &'a Leftovers,
     eraser: &'a Eraser,
-    viewed: &'a FilesInViews,
-    orders: &'a FileOpQueue,
+    files_in_views: &'a FilesInViews,
+    requests: &'a FileOpQueue,
 }
 
 impl FileUsers<'_> {
@@ -30,8 +30,8 @@ impl FileUsers<'_> {
         segment.file.as_ref().is_some_and(|file| {
             file.durable == segment.content.end()
                 && !self.leftovers.has_tail(file.number)
-                && !self.eraser.has_any_in(file.number, self.orders)
-                && !self.viewed.has(file.number)
+                && !self.eraser.has_any_in(file.number, self.requests)
+                && !self.files_in_views.contains(file.number)
         })
     }
 }
@@ -42,99 +42,110 @@ impl Files {
         let users = FileUsers {
             leftovers: &self.leftovers,
             eraser: &self.eraser,
-            viewed: &self.viewed,
-            orders: &self.orders,
+            files_in_views: &self.files_in_views,
+            requests: &self.requests,
         };
         (&mut self.compactor, users)
     }
 
     /// Submits the erasures that are due.
     pub(crate) fn erase(&mut self, segments: &Segments) {
-        let is_busy = |file: FileNumber| self.compactor.has(file) || self.viewed.has(file);
-        let durable = self.writer.durable();
+        let is_busy = |file: FileNumber| {
+            self.compactor.is_working_on(file) || self.files_in_views.contains(file)
+        };
+        let durable_changes = self.writer.durable();
         self.eraser
-            .order(segments, durable, is_busy, &mut self.orders);
+            .submit_due(segments, durable_changes, is_busy, &mut self.requests);
     }
 
     /// Continues the current compaction, or starts one.
     pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
-        let durable = self.writer.durable();
+        let durable_changes = self.writer.durable();
         let leftovers = &mut self.leftovers;
-        if !self
-            .compactor
-            .advance(durable, &self.viewed, leftovers, &mut self.orders)
-        {
+        if !self.compactor.advance(
+            durable_changes,
+            &self.files_in_views,
+            leftovers,
+            &mut self.requests,
+        ) {
             return;
         }
-        let is_pending = self.checkpoints.is_pending();
+        let is_checkpoint_pending = self.checkpoints.is_pending();
         let (compactor, users) = self.compactor_and_users();
         let is_settled = |segment: &Segment| users.is_settled(segment);
-        if let Some(index) = compactor.choose(&messages.segments, bytes_max, is_pending, is_settled)
-        {
+        if let Some(index) = compactor.choose(
+            &messages.segments,
+            bytes_max,
+            is_checkpoint_pending,
+            is_settled,
+        ) {
             let names = &mut self.names;
-            let orders = &mut self.orders;
+            let requests = &mut self.requests;
             self.compactor
-                .begin(messages, index, bytes_max, names, orders);
+                .start(messages, index, bytes_max, names, requests);
         }
     }
 
     /// Handles a completed compaction operation. `changes` is the log's change count.
-    pub(super) fn finish_copying(
+    pub(super) fn handle_compaction_result(
         &mut self,
         messages: &mut Messages,
         views: &mut Views,
-        part: Copying,
+        op: CompactionOp,
         result: FileResult,
         changes: u64,
     ) {
-        let first = messages.segments.first_from(0).unwrap_or(messages.next);
+        let first_seq = messages.segments.first_from(0).unwrap_or(messages.next);
         let compactor = &mut self.compactor;
-        let file = compactor.copied_file().expect("a compaction is in progress");
-        let Some(index) = messages.segments.with_file(file) else {
+        let file = compactor
+            .current_file()
+            .expect("a compaction is in progress");
+        let Some(index) = messages.segments.index_of_file(file) else {
             // The segment is gone. `false`: this is not a failure, so there is no backoff.
-            return compactor.give_up(false, &mut self.leftovers);
+            return compactor.abort(false, &mut self.leftovers);
         };
         let segment = &mut messages.segments[index];
-        match (part, result) {
-            (Copying::Slice, Ok(slice)) => {
-                match compactor.finish_slice(segment, &slice, &self.states, changes, first) {
-                    AfterSlice::Order(works) => {
-                        self.orders.add(Purpose::Copy(Copying::Slice), works)
-                    }
+        match (op, result) {
+            (CompactionOp::Slice, Ok(slice)) => {
+                match compactor.finish_slice(segment, &slice, &self.states, changes, first_seq) {
+                    AfterSlice::Submit(ops) => self
+                        .requests
+                        .add(Purpose::Compact(CompactionOp::Slice), ops),
                     AfterSlice::Wait => {}
-                    AfterSlice::GiveUp => compactor.give_up(false, &mut self.leftovers),
+                    AfterSlice::Abort => compactor.abort(false, &mut self.leftovers),
                 }
             }
-            (Copying::Slice | Copying::Replace, Err(_)) => {
-                compactor.give_up(true, &mut self.leftovers)
+            (CompactionOp::Slice | CompactionOp::Replace, Err(_)) => {
+                compactor.abort(true, &mut self.leftovers)
             }
-            (Copying::Replace, Ok(_)) => {
+            (CompactionOp::Replace, Ok(_)) => {
                 let copied = compactor.finish_replacing(segment, &mut self.states);
-                self.eraser.file_is_replaced(file, &copied);
-                views.file_is_replaced(file, &copied);
-                self.cache.forget(|number| number == file);
-                self.index.write_later(file);
-                self.packer.requeue(file);
-                self.index.recount(segment);
+                self.eraser.handle_file_replaced(file, &copied);
+                views.handle_file_replaced(file, &copied);
+                self.cache.remove_files(|number| number == file);
+                self.index.queue_write(file);
+                self.compressor.requeue(file);
+                self.index.update_totals(segment);
             }
-            (Copying::SyncNames, Ok(_)) => compactor.finish(segment),
-            (Copying::SyncNames, Err(_)) => compactor.rest(),
+            (CompactionOp::SyncDirectory, Ok(_)) => compactor.finish(segment),
+            (CompactionOp::SyncDirectory, Err(_)) => compactor.back_off(),
         }
     }
 
     /// Starts compressing the next closed segment, if one is due.
     #[inline]
-    pub(crate) fn pack(&mut self, segments: &Segments) {
-        if !self.packer.is_on || self.end_mark.is_wanted || self.checkpoints.is_pending() {
+    pub(crate) fn compress(&mut self, segments: &Segments) {
+        if !self.compressor.is_enabled || self.end_mark.is_stopping || self.checkpoints.is_pending()
+        {
             return;
         }
-        let Some(segment) = self.packer.next_due(segments) else {
+        let Some(segment) = self.compressor.next_due(segments) else {
             return;
         };
         let (compactor, users) = self.compactor_and_users();
-        if users.is_settled(segment) && compactor.can_pack(segment.content.end()) {
-            self.packer
-                .begin(segment.number(), &mut self.compactor, &mut self.orders);
+        if users.is_settled(segment) && compactor.can_compress(segment.content.end()) {
+            self.compressor
+                .start(segment.number(), &mut self.compactor, &mut self.requests);
         }
     }
 }

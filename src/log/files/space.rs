@@ -17,12 +17,12 @@ pub struct DiskSpace {
     /// Bytes of WAL files that will be removed once their entries are in segments.
     wal_surplus: AtomicU64,
     /// Bytes waiting to be written, across all logs.
-    waiting: AtomicU64,
+    pending_bytes: AtomicU64,
     /// The memory limit for `pending_bytes`.
-    waiting_max: AtomicU64,
-    /// Number of batches submitted to the disk. `batches_ended` counts the completed ones.
-    batches_begun: AtomicU64,
-    batches_ended: AtomicU64,
+    pending_bytes_max: AtomicU64,
+    /// Number of batches submitted to the disk. `batches_completed` counts the completed ones.
+    batches_started: AtomicU64,
+    batches_completed: AtomicU64,
 }
 
 impl Default for DiskSpace {
@@ -30,10 +30,10 @@ impl Default for DiskSpace {
         DiskSpace {
             free: AtomicU64::new(u64::MAX),
             wal_surplus: AtomicU64::new(0),
-            waiting: AtomicU64::new(0),
-            waiting_max: AtomicU64::new(u64::MAX),
-            batches_begun: AtomicU64::new(0),
-            batches_ended: AtomicU64::new(0),
+            pending_bytes: AtomicU64::new(0),
+            pending_bytes_max: AtomicU64::new(u64::MAX),
+            batches_started: AtomicU64::new(0),
+            batches_completed: AtomicU64::new(0),
         }
     }
 }
@@ -54,9 +54,9 @@ impl DiskSpace {
 
     /// The space left after all pending bytes are written.
     #[inline]
-    pub fn room(&self) -> u64 {
-        let waiting = self.waiting.load(Relaxed);
-        self.free.load(Relaxed).saturating_sub(waiting)
+    pub fn available(&self) -> u64 {
+        let pending_bytes = self.pending_bytes.load(Relaxed);
+        self.free.load(Relaxed).saturating_sub(pending_bytes)
     }
 
     /// The additional bytes that replicas may have in flight to their segments.
@@ -66,51 +66,51 @@ impl DiskSpace {
     /// space. The segments must also fit into the space that is free before any WAL file is
     /// removed. A quarter of that is kept as a margin, because segments grow in steps.
     #[inline]
-    pub fn room_for_entries(&self) -> u64 {
+    pub fn available_for_entries(&self) -> u64 {
         let free = self.free.load(Relaxed);
-        let shared = free.saturating_add(self.wal_surplus.load(Relaxed));
-        let of_segments = (shared / 5 * 2).min(free - free / 4);
-        of_segments.saturating_sub(self.waiting.load(Relaxed))
+        let total = free.saturating_add(self.wal_surplus.load(Relaxed));
+        let segment_budget = (total / 5 * 2).min(free - free / 4);
+        segment_budget.saturating_sub(self.pending_bytes.load(Relaxed))
     }
 
-    /// Updates one WAL's surplus from `before` to `now` bytes.
-    pub fn recount_wal_surplus(&self, before: u64, now: u64) {
-        if before != now {
-            (self.wal_surplus).fetch_add(now.wrapping_sub(before), Relaxed);
+    /// Updates one WAL's surplus from `old` to `new` bytes.
+    pub fn update_wal_surplus(&self, old: u64, new: u64) {
+        if old != new {
+            (self.wal_surplus).fetch_add(new.wrapping_sub(old), Relaxed);
         }
     }
 
     pub fn begin_commit_batch(&self) {
-        self.batches_begun.fetch_add(1, Relaxed);
+        self.batches_started.fetch_add(1, Relaxed);
     }
 
     pub fn end_commit_batch(&self) {
-        self.batches_ended.fetch_add(1, Relaxed);
+        self.batches_completed.fetch_add(1, Relaxed);
     }
 
     /// A counter that advances with each completed batch, or `None` if no batch is in flight.
     pub fn progress(&self) -> Option<u64> {
-        let ended = self.batches_ended.load(Relaxed);
-        (self.batches_begun.load(Relaxed) > ended).then_some(ended)
+        let completed = self.batches_completed.load(Relaxed);
+        (self.batches_started.load(Relaxed) > completed).then_some(completed)
     }
 
-    pub fn set_waiting_max(&self, bytes: u64) {
-        self.waiting_max.store(bytes, Relaxed);
+    pub fn set_pending_bytes_max(&self, bytes: u64) {
+        self.pending_bytes_max.store(bytes, Relaxed);
     }
 
-    pub fn waiting_max(&self) -> u64 {
-        self.waiting_max.load(Relaxed)
+    pub fn pending_bytes_max(&self) -> u64 {
+        self.pending_bytes_max.load(Relaxed)
     }
 
     /// Bytes waiting to be written, across all logs.
     #[inline]
-    pub fn waiting(&self) -> u64 {
-        self.waiting.load(Relaxed)
+    pub fn pending_bytes(&self) -> u64 {
+        self.pending_bytes.load(Relaxed)
     }
 
-    /// Updates one log's pending bytes from `before` to `now`.
-    pub fn recount_waiting(&self, before: u64, now: u64) {
-        self.waiting.fetch_add(now.wrapping_sub(before), Relaxed);
+    /// Updates one log's pending bytes from `old` to `new`.
+    pub fn update_pending_bytes(&self, old: u64, new: u64) {
+        self.pending_bytes.fetch_add(new.wrapping_sub(old), Relaxed);
     }
 }
 
@@ -124,21 +124,21 @@ mod tests {
     fn entries_leave_space_for_the_wal_and_count_once_in_it() {
         let disk = DiskSpace::default();
         disk.set_free(100 * MB);
-        assert_eq!(disk.room_for_entries(), 40 * MB);
-        disk.recount_waiting(0, 20 * MB);
-        assert_eq!(disk.room_for_entries(), 20 * MB);
+        assert_eq!(disk.available_for_entries(), 40 * MB);
+        disk.update_pending_bytes(0, 20 * MB);
+        assert_eq!(disk.available_for_entries(), 20 * MB);
         disk.set_free(70 * MB);
-        disk.recount_wal_surplus(0, 30 * MB);
-        assert_eq!(disk.room_for_entries(), 20 * MB);
+        disk.update_wal_surplus(0, 30 * MB);
+        assert_eq!(disk.available_for_entries(), 20 * MB);
     }
 
     #[test]
     fn segments_never_count_on_the_space_of_a_wal() {
         let disk = DiskSpace::default();
-        disk.recount_wal_surplus(0, 96 * MB);
+        disk.update_wal_surplus(0, 96 * MB);
         disk.set_free(4 * MB);
-        assert_eq!(disk.room_for_entries(), 3 * MB);
+        assert_eq!(disk.available_for_entries(), 3 * MB);
         disk.set_free(0);
-        assert_eq!(disk.room_for_entries(), 0);
+        assert_eq!(disk.available_for_entries(), 0);
     }
 }

@@ -14,7 +14,7 @@
 //! compacted again.
 
 use super::compaction::Compactor;
-use super::emptied::Emptied;
+use super::emptied::EmptyFiles;
 use crate::format::body::{add_field, next_field};
 use crate::format::file_op::FileNumber;
 use crate::format::record::{Record, u32_at, u64_at};
@@ -22,11 +22,11 @@ use crate::messages::segments::Segments;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 
 #[derive(Debug, Default)]
 pub(crate) struct StateLocations {
-    by_name: HashMap<Box<[u8]>, State, Keyed>,
+    by_name: HashMap<Box<[u8]>, StateLocation, KeyedHasher>,
     /// The live states, ordered by the file with their latest value.
     values: BTreeSet<(FileNumber, Box<[u8]>)>,
     /// The removed states, ordered by the file with their removal record.
@@ -37,10 +37,10 @@ pub(crate) struct StateLocations {
     /// The bytes needed to rewrite all states.
     bytes: u64,
     /// Removals that are not yet durable, each with its change number.
-    fresh_removals: VecDeque<(u64, Box<[u8]>)>,
+    pending_removals: VecDeque<(u64, Box<[u8]>)>,
     /// Bytes of state values and changes in each compacted file, and their total.
-    in_copies: BTreeMap<FileNumber, u32>,
-    in_copies_bytes: u64,
+    compacted_bytes: BTreeMap<FileNumber, u32>,
+    compacted_bytes_total: u64,
 }
 
 /// The memory for a removed state whose name has the maximum length.
@@ -51,10 +51,10 @@ const REMOVALS_MAX: usize = if cfg!(test) { 1 } else { 16 };
 
 /// Maximum overhead of a state beyond its name and value: its record header, and possibly a batch
 /// and file of its own.
-const STATE_EXTRA_BYTES: usize = 160;
+const STATE_OVERHEAD_BYTES: usize = 160;
 
 #[derive(Clone, Copy, Debug)]
-struct State {
+struct StateLocation {
     /// The file with the latest value, or with its removal.
     latest: FileNumber,
     /// No older file has a record of this state.
@@ -67,7 +67,7 @@ struct State {
 
 /// Why a file cannot be removed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Hold {
+pub(crate) enum RemovalBlocker {
     /// A state's latest value is in this file or an earlier one. Its owner must rewrite it.
     Value,
     /// The removal of this state must be rewritten.
@@ -81,7 +81,7 @@ impl StateLocations {
     /// written.
     pub(super) fn save(&self, out: &mut Vec<u8>) {
         add_field(out, |out| {
-            for (file, bytes) in &self.in_copies {
+            for (file, bytes) in &self.compacted_bytes {
                 out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
             }
         });
@@ -108,11 +108,11 @@ impl StateLocations {
         exists: impl Fn(FileNumber) -> bool,
     ) -> Option<StateLocations> {
         let mut states = StateLocations::default();
-        for copy in next_field(&mut rest)?.chunks_exact(8) {
-            let file = FileNumber(u32_at(copy, 0)?);
+        for compacted in next_field(&mut rest)?.chunks_exact(8) {
+            let file = FileNumber(u32_at(compacted, 0)?);
             if exists(file) {
-                states.take_copied(file);
-                states.add_copied(file, u32_at(copy, 4)?);
+                states.take_compacted_bytes(file);
+                states.add_compacted_bytes(file, u32_at(compacted, 4)?);
             }
         }
         while !rest.is_empty() {
@@ -125,19 +125,21 @@ impl StateLocations {
                 continue;
             }
             let (fields, name) = field.split_at_checked(17)?;
-            let state = State {
+            let state = StateLocation {
                 latest: FileNumber(u32_at(fields, 0)?),
                 oldest: FileNumber(u32_at(fields, 4)?),
                 is_removed: fields[16] == 1,
                 removed_by: 0,
                 bytes: u64_at(fields, 8).filter(|bytes| *bytes <= u32::MAX.into())?,
             };
-            states.forget(name);
+            states.untrack(name);
             if !state.is_removed || state.oldest < state.latest {
                 states.bytes += state.bytes;
                 states.by_name.insert(name.into(), state);
-                states.set_for(state).insert((state.latest, name.into()));
-                states.removal_is_durable(name);
+                states
+                    .ordered_set_for(state)
+                    .insert((state.latest, name.into()));
+                states.handle_removal_durable(name);
             }
         }
         Some(states)
@@ -149,7 +151,7 @@ impl StateLocations {
     }
 
     /// Records which file a state record is in.
-    pub(crate) fn note(&mut self, record: &Record<'_>, file: FileNumber) {
+    pub(crate) fn track_record(&mut self, record: &Record<'_>, file: FileNumber) {
         match record {
             Record::PutState { name, value } => self.put(name, value, file),
             Record::RemoveState { name } => self.remove(name, file),
@@ -185,7 +187,7 @@ impl StateLocations {
 
     /// Registers a state whose only record is damaged, and lies in `file`. This keeps the file from
     /// being removed until the log's owner has rewritten or removed the state.
-    pub(crate) fn note_lost(&mut self, name: &[u8], file: FileNumber) {
+    pub(crate) fn track_lost(&mut self, name: &[u8], file: FileNumber) {
         if self.latest(name).is_none() || self.is_removed(name) {
             self.put(name, b"", file);
         }
@@ -195,62 +197,67 @@ impl StateLocations {
         self.removals.len() as u64 * REMOVAL_BYTES
     }
 
-    /// Returns what prevents `file` from being removed. `has_any` checks whether any file in a
-    /// range of numbers exists.
-    pub(crate) fn hold(
+    /// Returns what prevents `file` from being removed. `any_file_exists` checks whether any file
+    /// in a range of numbers exists.
+    pub(crate) fn removal_blocker(
         &mut self,
         file: FileNumber,
-        has_any: impl Fn(Range<FileNumber>) -> bool,
-    ) -> Option<Hold> {
-        if self.value_up_to(file).is_some() {
-            return Some(Hold::Value);
+        any_file_exists: impl Fn(Range<FileNumber>) -> bool,
+    ) -> Option<RemovalBlocker> {
+        if self.oldest_value_up_to(file).is_some() {
+            return Some(RemovalBlocker::Value);
         }
         if let Some(oldest) = self.folded.get(&file)
-            && has_any(*oldest..file)
+            && any_file_exists(*oldest..file)
         {
-            return Some(Hold::Folded);
+            return Some(RemovalBlocker::Folded);
         }
         self.folded
-            .retain(|latest, oldest| has_any(*oldest..*latest));
+            .retain(|latest, oldest| any_file_exists(*oldest..*latest));
         loop {
             let (latest, name) = self
                 .removals
                 .first()
                 .filter(|(latest, _)| *latest <= file)?;
             let name = name.clone();
-            if has_any(self.by_name.get(&name)?.oldest..*latest) {
-                return Some(Hold::Removal(name));
+            if any_file_exists(self.by_name.get(&name)?.oldest..*latest) {
+                return Some(RemovalBlocker::Removal(name));
             }
-            self.forget(&name);
+            self.untrack(&name);
         }
     }
 
     /// The state with the oldest value, if that is in `file` or before it.
-    fn value_up_to(&self, file: FileNumber) -> Option<&[u8]> {
+    fn oldest_value_up_to(&self, file: FileNumber) -> Option<&[u8]> {
         let first = self.values.first().filter(|(latest, _)| *latest <= file);
         first.map(|(_, name)| &**name)
     }
 
     /// Records that the first `changes` changes are durable.
     pub(super) fn mark_durable(&mut self, changes: u64) {
-        while let Some((change, _)) = self.fresh_removals.front()
+        while let Some((change, _)) = self.pending_removals.front()
             && *change <= changes
-            && let Some((change, name)) = self.fresh_removals.pop_front()
+            && let Some((change, name)) = self.pending_removals.pop_front()
         {
             if self
                 .by_name
                 .get(&name)
                 .is_some_and(|state| state.removed_by == change)
             {
-                self.removal_is_durable(&name);
+                self.handle_removal_durable(&name);
             }
         }
     }
 
     /// Handles a removal that has become durable. A state that was created and removed within one
     /// file is forgotten. Any other removal is folded if too many are tracked.
-    pub(crate) fn removal_is_durable(&mut self, name: &[u8]) {
-        let Some(state) = self.by_name.get(name).copied().filter(|it| it.is_removed) else {
+    pub(crate) fn handle_removal_durable(&mut self, name: &[u8]) {
+        let Some(state) = self
+            .by_name
+            .get(name)
+            .copied()
+            .filter(|location| location.is_removed)
+        else {
             return;
         };
         if state.oldest < state.latest {
@@ -260,7 +267,7 @@ impl StateLocations {
             let oldest = self.folded.entry(state.latest).or_insert(state.oldest);
             *oldest = state.oldest.min(*oldest);
         }
-        self.forget(name);
+        self.untrack(name);
     }
 
     /// Whether compacting `file` must keep its removal record for this state.
@@ -276,57 +283,60 @@ impl StateLocations {
         if !self.by_name.contains_key(name) {
             self.set(name, None, file);
         }
-        let state = self.by_name.get_mut(name).expect("the state is tracked at this point");
+        let state = self
+            .by_name
+            .get_mut(name)
+            .expect("the state is tracked at this point");
         state.oldest = state.oldest.min(oldest);
     }
 
     /// Completes the scan of `file`.
-    pub(super) fn end_unfolding(&mut self, file: FileNumber) {
+    pub(super) fn finish_removal_scan(&mut self, file: FileNumber) {
         self.folded.remove(&file);
     }
 
     /// Adds `bytes` of state values and changes to a compacted file's count.
-    pub(crate) fn add_copied(&mut self, file: FileNumber, bytes: u32) {
-        *self.in_copies.entry(file).or_default() += bytes;
-        self.in_copies_bytes += u64::from(bytes);
+    pub(crate) fn add_compacted_bytes(&mut self, file: FileNumber, bytes: u32) {
+        *self.compacted_bytes.entry(file).or_default() += bytes;
+        self.compacted_bytes_total += u64::from(bytes);
     }
 
     /// Clears and returns a compacted file's count.
-    pub(crate) fn take_copied(&mut self, file: FileNumber) -> u32 {
-        let bytes = self.in_copies.remove(&file).unwrap_or(0);
-        self.in_copies_bytes -= u64::from(bytes);
+    pub(crate) fn take_compacted_bytes(&mut self, file: FileNumber) -> u32 {
+        let bytes = self.compacted_bytes.remove(&file).unwrap_or(0);
+        self.compacted_bytes_total -= u64::from(bytes);
         bytes
     }
 
     /// The oldest compacted file with states, if most state bytes in compacted files are obsolete.
-    fn outdated_copy(&self) -> Option<FileNumber> {
-        let oldest = self.in_copies.keys().next().copied();
-        oldest.filter(|_| self.in_copies_bytes > 2 * self.bytes)
+    fn outdated_compacted_file(&self) -> Option<FileNumber> {
+        let oldest = self.compacted_bytes.keys().next().copied();
+        oldest.filter(|_| self.compacted_bytes_total > 2 * self.bytes)
     }
 
     /// Sets a state's location. A `value` of `None` means that it was removed.
     fn set(&mut self, name: &[u8], value: Option<&[u8]>, file: FileNumber) {
-        let state = State {
+        let state = StateLocation {
             latest: file,
-            oldest: self.forget(name).map_or(file, |state| state.oldest),
+            oldest: self.untrack(name).map_or(file, |state| state.oldest),
             is_removed: value.is_none(),
             removed_by: 0,
-            bytes: (STATE_EXTRA_BYTES + name.len() + value.map_or(0, <[u8]>::len)) as u64,
+            bytes: (STATE_OVERHEAD_BYTES + name.len() + value.map_or(0, <[u8]>::len)) as u64,
         };
         self.bytes += state.bytes;
         self.by_name.insert(name.into(), state);
-        self.set_for(state).insert((file, name.into()));
+        self.ordered_set_for(state).insert((file, name.into()));
     }
 
-    fn forget(&mut self, name: &[u8]) -> Option<State> {
+    fn untrack(&mut self, name: &[u8]) -> Option<StateLocation> {
         let (name, state) = self.by_name.remove_entry(name)?;
-        self.set_for(state).remove(&(state.latest, name));
+        self.ordered_set_for(state).remove(&(state.latest, name));
         self.bytes -= state.bytes;
         Some(state)
     }
 
     /// Returns the set that `state` belongs in: `values` or `removals`.
-    fn set_for(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
+    fn ordered_set_for(&mut self, state: StateLocation) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
         if state.is_removed {
             &mut self.removals
         } else {
@@ -335,30 +345,30 @@ impl StateLocations {
     }
 
     /// Records that change number `change` removed a state.
-    pub(crate) fn note_removed_by(&mut self, name: &[u8], change: u64) {
+    pub(crate) fn record_removal_change(&mut self, name: &[u8], change: u64) {
         if let Some(state) = self.by_name.get_mut(name) {
             state.removed_by = change;
-            self.fresh_removals.push_back((change, name.into()));
+            self.pending_removals.push_back((change, name.into()));
         }
     }
 
     /// Returns a state that must be rewritten before an outdated compacted file can drop its
     /// states. Files that no state pins are reconsidered for compaction.
-    pub(super) fn in_outdated_copy(
+    pub(super) fn find_in_outdated_file(
         &mut self,
         segments: &mut Segments,
         compactor: &mut Compactor,
         bytes_max: usize,
     ) -> Option<Box<[u8]>> {
         loop {
-            let copy = self.outdated_copy()?;
-            if let Some(name) = self.value_up_to(copy) {
+            let compacted = self.outdated_compacted_file()?;
+            if let Some(name) = self.oldest_value_up_to(compacted) {
                 return Some(name.into());
             }
-            let bytes = self.take_copied(copy);
-            if let Some(index) = segments.with_file(copy) {
+            let bytes = self.take_compacted_bytes(compacted);
+            if let Some(index) = segments.index_of_file(compacted) {
                 segments[index].discount_other_bytes(bytes);
-                compactor.review_segment(&segments[index], bytes_max);
+                compactor.queue_if_sparse(&segments[index], bytes_max);
             }
         }
     }
@@ -369,23 +379,23 @@ impl StateLocations {
     /// threshold, states that fill a whole file would be rewritten endlessly, since the new file
     /// has no messages either. A follower rewrites a state along with its changes, so
     /// `bytes_with_changes` counts too.
-    pub(super) fn in_empty_file(
+    pub(super) fn find_in_empty_file(
         &self,
         segments: &Segments,
-        emptied: &Emptied,
+        empty_files: &EmptyFiles,
         bytes_with_changes: u64,
     ) -> Option<Box<[u8]>> {
-        let last = segments.back()?.number();
-        let empty = emptied.newest_before(last)?;
-        let name = self.value_up_to(empty)?;
-        let mut held_bytes = 0;
-        for number in emptied.among(self.latest(name)?..last) {
-            if let Some(index) = segments.with_file(number)
+        let open_file = segments.back()?.number();
+        let newest_empty = empty_files.newest_before(open_file)?;
+        let name = self.oldest_value_up_to(newest_empty)?;
+        let mut pinned_bytes = 0;
+        for number in empty_files.files_in(self.latest(name)?..open_file) {
+            if let Some(index) = segments.index_of_file(number)
                 && segments[index].alive() == 0
             {
-                held_bytes += u64::from(segments[index].content.end());
+                pinned_bytes += u64::from(segments[index].content.end());
             }
-            if held_bytes > 2 * self.bytes.max(bytes_with_changes) {
+            if pinned_bytes > 2 * self.bytes.max(bytes_with_changes) {
                 return Some(name.into());
             }
         }
@@ -397,8 +407,8 @@ impl StateLocations {
 mod tests {
     use super::*;
 
-    fn held(states: &mut StateLocations, file: u32, there: &[u32]) -> Option<Hold> {
-        states.hold(FileNumber(file), |range| {
+    fn held(states: &mut StateLocations, file: u32, there: &[u32]) -> Option<RemovalBlocker> {
+        states.removal_blocker(FileNumber(file), |range| {
             there
                 .iter()
                 .any(|number| range.contains(&FileNumber(*number)))
@@ -411,7 +421,7 @@ mod tests {
         states.put(b"a", b"", FileNumber(1));
         assert_eq!(held(&mut states, 0, &[]), None);
         // Any file after the value may hold changes to it.
-        assert_eq!(held(&mut states, 2, &[1, 2]), Some(Hold::Value));
+        assert_eq!(held(&mut states, 2, &[1, 2]), Some(RemovalBlocker::Value));
         states.put(b"a", b"", FileNumber(3));
         assert_eq!(held(&mut states, 2, &[1, 2]), None);
     }
@@ -425,7 +435,7 @@ mod tests {
         states.remove(b"never there", FileNumber(3));
         assert_eq!(
             held(&mut states, 3, &[1, 3]),
-            Some(Hold::Removal((*b"a").into()))
+            Some(RemovalBlocker::Removal((*b"a").into()))
         );
         assert_eq!(held(&mut states, 3, &[3]), None);
         assert!(states.by_name.is_empty() && states.removals.is_empty());

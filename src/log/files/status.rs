@@ -5,7 +5,7 @@ use crate::Sequence;
 use crate::format::file_op::{FileNumber, StreamDirectory};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::segments::Segments;
-use crate::report::Report;
+use crate::report::DamageReport;
 use std::sync::Arc;
 
 /// The status of a log's files. A memory log has nothing to report.
@@ -18,12 +18,13 @@ pub struct FileStatus<'a> {
 impl FileStatus<'_> {
     /// The stream's directory, or `None` for a memory log.
     pub fn directory(self) -> Option<Arc<StreamDirectory>> {
-        Some(Arc::clone(&self.files?.orders.directory))
+        Some(Arc::clone(&self.files?.requests.directory))
     }
 
     /// Whether the last commit batch is acknowledged as soon as it is in the page cache.
-    pub fn is_batch_early(self) -> bool {
-        self.files.is_some_and(|files| files.writer.is_batch_early)
+    pub fn is_batch_acked_early(self) -> bool {
+        self.files
+            .is_some_and(|files| files.writer.is_batch_acked_early)
     }
 
     /// Whether a commit batch was acknowledged but not yet fsynced.
@@ -34,7 +35,7 @@ impl FileStatus<'_> {
 
     pub fn has_batch_in_flight(self) -> bool {
         self.files
-            .is_some_and(|files| files.orders.batch().is_some())
+            .is_some_and(|files| files.requests.batch().is_some())
     }
 
     /// Whether this message cannot be read for now: its reads have failed too often, or it is
@@ -42,7 +43,7 @@ impl FileStatus<'_> {
     pub fn is_unreadable(self, sequence: Sequence) -> bool {
         if self
             .files
-            .is_some_and(|it| it.holes.is_stalled && it.reads.is_damaged(sequence))
+            .is_some_and(|files| files.holes.is_stalled && files.reads.is_damaged(sequence))
         {
             return true;
         }
@@ -52,54 +53,60 @@ impl FileStatus<'_> {
         let segment = self
             .segments
             .index_of(sequence)
-            .map(|at| &self.segments[at]);
+            .map(|index| &self.segments[index]);
         let Some((files, segment)) = self.files.zip(segment) else {
             return false;
         };
-        let has_failed = |entry: &Entry| files.reads.has_given_up(segment.number(), entry.offset);
+        let has_failed = |entry: &Entry| {
+            files
+                .reads
+                .attempts_exhausted(segment.number(), entry.offset)
+        };
         segment.entry(sequence).is_some_and(has_failed)
             || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
     }
 
     /// Whether a read has found this message damaged.
     pub fn is_damaged(self, sequence: Sequence) -> bool {
-        self.files.is_some_and(|it| it.reads.is_damaged(sequence))
+        self.files
+            .is_some_and(|files| files.reads.is_damaged(sequence))
     }
 
     /// Whether any read has failed since the last `Log::retry`.
     pub fn has_failed_reads(self) -> bool {
         self.files
-            .is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
+            .is_some_and(|files| files.reads.has_failures() || files.index.has_failed_reads())
     }
 
     /// Whether any needed index entries are currently unreadable.
-    pub fn index_has_failed(self) -> bool {
-        self.files.is_some_and(|files| files.index.has_failed())
+    pub fn has_unreadable_index(self) -> bool {
+        self.files.is_some_and(|files| files.index.has_unreadable())
     }
 
     /// Whether the next start would find damage again.
-    pub fn has_lasting_damage(self) -> bool {
-        let report = self.files.and_then(|files| files.report.as_deref());
-        report.is_some_and(Report::is_lasting)
+    pub fn has_persistent_damage(self) -> bool {
+        let report = self.files.and_then(|files| files.damage_report.as_deref());
+        report.is_some_and(DamageReport::is_persistent)
     }
 
     /// Whether any removed messages still have to be overwritten.
     pub fn has_erasures(self) -> bool {
         self.files
-            .is_some_and(|files| files.eraser.has_any_up_to(u64::MAX, &files.orders))
+            .is_some_and(|files| files.eraser.has_any_up_to(u64::MAX, &files.requests))
     }
 
     /// Whether any closed file has no messages.
     pub fn has_empty_files(self) -> bool {
         let open = self.segments.back().map_or(FileNumber(0), Segment::number);
         self.files
-            .is_some_and(|files| files.emptied.newest_before(open).is_some())
+            .is_some_and(|files| files.empty_files.newest_before(open).is_some())
     }
 
     /// The disk space that new messages must leave free, so that compaction can reclaim more.
     #[inline]
-    pub fn room_for_copies(self) -> u64 {
-        self.files.map_or(0, |files| files.compactor.space_wanted())
+    pub fn compaction_reserve(self) -> u64 {
+        self.files
+            .map_or(0, |files| files.compactor.reserved_bytes())
     }
 
     /// The memory used by cached records and entries, including in-flight reads.
@@ -108,13 +115,13 @@ impl FileStatus<'_> {
             return 0;
         };
         files.index.cached_bytes
-            + files.cache.bytes_with_reads(&files.orders)
-            + open.content.tail_bytes() as u64
+            + files.cache.bytes_with_reads(&files.requests)
+            + open.content.tail_capacity() as u64
     }
 
     /// The memory used by the state values that the log keeps for checkpoints.
     pub fn states_bytes(self) -> u64 {
         self.files
-            .map_or(0, |files| files.checkpoints.values.bytes())
+            .map_or(0, |files| files.checkpoints.state_values.bytes())
     }
 }

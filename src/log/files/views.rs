@@ -15,12 +15,12 @@
 //!   skips a message. Views of selected messages, of which there may be many, share one such limit.
 
 use super::Files;
-use super::orders::Purpose;
-use super::reading::{look_up, zero_padded};
-use crate::format::file_op::{FileNumber, FileResult, Work};
+use super::reading::{lookup, zero_padded};
+use super::requests::Purpose;
+use crate::format::file_op::{FileNumber, FileOpKind, FileResult};
 use crate::format::record::{self, Record, Salt, length};
 use crate::messages::Messages;
-use crate::messages::segment::{Copied, Segment};
+use crate::messages::segment::{OffsetMap, Segment};
 use crate::{Lookup, Sequence};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub struct ViewId(u64);
 
 /// The next item of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InView {
+pub enum ViewItem {
     Message(Sequence),
     End,
     /// Too many messages were removed before the view reached them.
@@ -43,7 +43,7 @@ pub enum InView {
 pub(crate) struct Views {
     open: BTreeMap<ViewId, View>,
     /// Number of views ever opened.
-    count: u64,
+    opened_count: u64,
 }
 
 #[derive(Debug, Default)]
@@ -52,12 +52,12 @@ struct View {
     next: Sequence,
     last: Sequence,
     /// If set, the view covers only these messages, in ascending order.
-    chosen: Option<Box<[Sequence]>>,
+    selection: Option<Box<[Sequence]>>,
     /// Copies of the records of retained messages.
     copies: BTreeMap<Sequence, Box<[u8]>>,
     /// The runs of retained messages, keyed by file and first sequence.
     runs: BTreeMap<(FileNumber, Sequence), Run>,
-    kept_bytes: usize,
+    retained_bytes: usize,
     window: Window,
 }
 
@@ -75,23 +75,23 @@ struct Window {
     file: FileNumber,
     start: u32,
     bytes: Bytes,
-    is_read_out: bool,
+    is_read_in_flight: bool,
     /// Whether the next read must wait for `Log::retry`.
     has_failed: bool,
 }
 
 /// The result of searching a window for a message's record.
-enum Search {
+enum WindowSearch {
     /// The record is at the run's offset.
     Found,
     /// This many bytes must be read from the run's offset.
-    Unread(u32),
+    NeedsRead(u32),
     Damaged,
 }
 
-const KEPT_BYTES_MAX: usize = 64 << 20;
+const RETAINED_BYTES_MAX: usize = 64 << 20;
 /// Memory overhead per run, and per copied record.
-const KEPT_EXTRA_BYTES: usize = 64;
+const RETAINED_OVERHEAD_BYTES: usize = 64;
 const WINDOW_BYTES: u32 = 64 << 10;
 
 /// A log's views, together with the parts of the log that they read.
@@ -115,19 +115,19 @@ impl<'a> LogViews<'a> {
 
     /// Opens a view of the messages in `selection`. The caller knows their sequences, so it does
     /// not need `Self::next`.
-    pub fn open_for(&mut self, mut chosen: Vec<Sequence>) -> ViewId {
-        assert!(chosen.is_sorted(), "a view goes forward");
-        chosen.retain(|sequence| self.messages.contains(*sequence));
+    pub fn open_selection(&mut self, mut selection: Vec<Sequence>) -> ViewId {
+        assert!(selection.is_sorted(), "a view goes forward");
+        selection.retain(|sequence| self.messages.contains(*sequence));
         self.add(View {
-            last: chosen.last().copied().unwrap_or(0),
-            chosen: Some(chosen.into()),
+            last: selection.last().copied().unwrap_or(0),
+            selection: Some(selection.into()),
             ..View::default()
         })
     }
 
     fn add(&mut self, view: View) -> ViewId {
-        self.views.count += 1;
-        let id = ViewId(self.views.count);
+        self.views.opened_count += 1;
+        let id = ViewId(self.views.opened_count);
         self.views.open.insert(id, view);
         id
     }
@@ -137,8 +137,8 @@ impl<'a> LogViews<'a> {
     }
 
     /// Closes all views of selected messages.
-    pub fn close_chosen(&mut self) {
-        self.views.open.retain(|_, view| view.chosen.is_none());
+    pub fn close_selections(&mut self) {
+        self.views.open.retain(|_, view| view.selection.is_none());
     }
 
     /// Whether the view was dropped because it retained too much.
@@ -154,14 +154,17 @@ impl<'a> LogViews<'a> {
     }
 
     /// The memory that a view retains.
-    pub fn kept_bytes(&self, id: ViewId) -> usize {
-        self.views.open.get(&id).map_or(0, |view| view.kept_bytes)
+    pub fn retained_bytes(&self, id: ViewId) -> usize {
+        self.views
+            .open
+            .get(&id)
+            .map_or(0, |view| view.retained_bytes)
     }
 
     /// The first message that the view has not passed yet.
-    pub fn next(&self, id: ViewId) -> InView {
+    pub fn next(&self, id: ViewId) -> ViewItem {
         let Some(view) = self.views.open.get(&id) else {
-            return InView::Lost;
+            return ViewItem::Lost;
         };
         let candidates = [
             self.messages.first_in(view.next, view.last),
@@ -169,26 +172,26 @@ impl<'a> LogViews<'a> {
             (view.runs.keys().next()).map(|(_, first)| view.next.max(*first)),
         ];
         let next = candidates.into_iter().flatten().min();
-        next.map_or(InView::End, InView::Message)
+        next.map_or(ViewItem::End, ViewItem::Message)
     }
 
     /// Reads the view's next message.
     pub fn get(self, id: ViewId, sequence: Sequence) -> Lookup<'a> {
         if self.messages.contains(sequence) {
             // `true`: count this as a cache hit.
-            return look_up(self.messages, self.files, sequence, true);
+            return lookup(self.messages, self.files, sequence, true);
         }
         let view = self.views.open.get_mut(&id).expect("the view is open");
         if view.copies.contains_key(&sequence) {
-            return message_in(Some(&*view.copies[&sequence]));
+            return parse_message(Some(&*view.copies[&sequence]));
         }
         let oldest = view.runs.iter_mut().next();
         let Some(((number, _), run)) = oldest.filter(|((_, first), _)| *first <= sequence) else {
-            assert!(view.chosen.is_some(), "the message is kept");
-            return Lookup::Gone;
+            assert!(view.selection.is_some(), "the message is kept");
+            return Lookup::NotFound;
         };
         let files = self.files.expect("only files have runs");
-        let index = self.messages.segments.with_file(*number);
+        let index = self.messages.segments.index_of_file(*number);
         let file = index.and_then(|index| self.messages.segments[index].file.as_ref());
         let number = *number;
         let file = file.expect("a file is not removed while a view has a run in it");
@@ -196,40 +199,42 @@ impl<'a> LogViews<'a> {
             return Lookup::Reading;
         }
         match view.window.search(number, file.durable, run, sequence) {
-            Search::Found => view.window.message_at(run.offset, file.salt),
-            Search::Damaged => Lookup::Damaged,
-            Search::Unread(_) if view.window.is_read_out || view.window.has_failed => {
+            WindowSearch::Found => view.window.message_at(run.offset, file.salt),
+            WindowSearch::Damaged => Lookup::Damaged,
+            WindowSearch::NeedsRead(_)
+                if view.window.is_read_in_flight || view.window.has_failed =>
+            {
                 Lookup::Reading
             }
-            Search::Unread(needed) => {
+            WindowSearch::NeedsRead(needed) => {
                 let offset = run.offset;
                 let bytes = needed.max(WINDOW_BYTES).min(file.durable - offset);
-                view.window.is_read_out = true;
+                view.window.is_read_in_flight = true;
                 let purpose = Purpose::ReadForView(id, number, offset..offset + bytes);
-                let works = vec![(number, Work::Read { offset, bytes })];
-                files.orders.add(purpose, works);
+                let ops = vec![(number, FileOpKind::Read { offset, bytes })];
+                files.requests.add(purpose, ops);
                 Lookup::Reading
             }
         }
     }
 
     /// Advances the view past `sequence`.
-    pub fn pass(&mut self, id: ViewId, sequence: Sequence) {
+    pub fn advance_past(&mut self, id: ViewId, sequence: Sequence) {
         let view = self.views.open.get_mut(&id).expect("the view is open");
         assert!(view.next <= sequence, "a view goes forward");
         view.next = sequence + 1;
         if let Some(copy) = view.copies.remove(&sequence) {
-            view.kept_bytes -= KEPT_EXTRA_BYTES + copy.len();
+            view.retained_bytes -= RETAINED_OVERHEAD_BYTES + copy.len();
         } else if let Some(run) = view.runs.first_entry()
             && run.get().last == sequence
         {
             run.remove();
-            view.kept_bytes -= KEPT_EXTRA_BYTES;
+            view.retained_bytes -= RETAINED_OVERHEAD_BYTES;
         }
     }
 }
 
-fn message_in(bytes: Option<&[u8]>) -> Lookup<'_> {
+fn parse_message(bytes: Option<&[u8]>) -> Lookup<'_> {
     match bytes.and_then(record::parse) {
         Some(Record::Message(message)) => Lookup::Ready(message),
         _ => Lookup::Damaged,
@@ -249,22 +254,25 @@ impl Views {
     /// The memory that all views retain.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
-        self.open.values().map(|view| view.kept_bytes as u64).sum()
+        self.open
+            .values()
+            .map(|view| view.retained_bytes as u64)
+            .sum()
     }
 
     /// Lets the views retain a message of `segment` that is about to be removed.
     #[inline(never)]
-    pub(crate) fn keep(&mut self, segment: &Segment, sequence: Sequence) {
-        let mut shared = 0;
+    pub(crate) fn retain_message(&mut self, segment: &Segment, sequence: Sequence) {
+        let mut shared_bytes = 0;
         self.open.retain(|_, view| {
-            if view.awaits(sequence) {
-                view.keep(segment, sequence);
+            if view.will_read(sequence) {
+                view.retain_message(segment, sequence);
             }
-            if view.chosen.is_none() {
-                return view.kept_bytes <= KEPT_BYTES_MAX;
+            if view.selection.is_none() {
+                return view.retained_bytes <= RETAINED_BYTES_MAX;
             }
-            let fits = shared + view.kept_bytes <= KEPT_BYTES_MAX;
-            shared += if fits { view.kept_bytes } else { 0 };
+            let fits = shared_bytes + view.retained_bytes <= RETAINED_BYTES_MAX;
+            shared_bytes += if fits { view.retained_bytes } else { 0 };
             fits
         });
     }
@@ -279,11 +287,11 @@ impl Views {
     }
 
     /// Updates the offsets after `file` was compacted.
-    pub(super) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
+    pub(super) fn handle_file_replaced(&mut self, file: FileNumber, copied: &OffsetMap) {
         for view in self.open.values_mut() {
             for (_, run) in view.runs.range_mut((file, 0)..=(file, Sequence::MAX)) {
-                let place = copied.place_of(run.offset);
-                run.offset = place.expect("the compacted copy was complete before the message was removed, so it has the message");
+                let new_offset = copied.new_offset(run.offset);
+                run.offset = new_offset.expect("the compacted copy was complete before the message was removed, so it has the message");
             }
             if view.window.file == file {
                 view.window.bytes = Bytes::new();
@@ -301,7 +309,7 @@ impl Views {
         let Some(View { window, .. }) = self.open.get_mut(&id) else {
             return;
         };
-        window.is_read_out = false;
+        window.is_read_in_flight = false;
         window.has_failed = result.is_err();
         if let Ok(bytes) = result {
             // Bytes missing from the file count as damaged.
@@ -312,7 +320,7 @@ impl Views {
         }
     }
 
-    pub(crate) fn have_failed_reads(&self) -> bool {
+    pub(crate) fn has_failed_reads(&self) -> bool {
         self.open.values().any(|view| view.window.has_failed)
     }
 
@@ -325,12 +333,13 @@ impl Views {
 
 impl View {
     /// Whether the view includes this message and has not passed it yet.
-    fn awaits(&self, sequence: Sequence) -> bool {
-        let is_chosen = |chosen: &[Sequence]| chosen.binary_search(&sequence).is_ok();
-        (self.next..=self.last).contains(&sequence) && self.chosen.as_deref().is_none_or(is_chosen)
+    fn will_read(&self, sequence: Sequence) -> bool {
+        let is_selected = |selection: &[Sequence]| selection.binary_search(&sequence).is_ok();
+        (self.next..=self.last).contains(&sequence)
+            && self.selection.as_deref().is_none_or(is_selected)
     }
 
-    fn keep(&mut self, segment: &Segment, sequence: Sequence) {
+    fn retain_message(&mut self, segment: &Segment, sequence: Sequence) {
         let Some(entry) = segment.indexed_entry(sequence) else {
             return;
         };
@@ -342,7 +351,7 @@ impl View {
         let Some(file) = file.filter(|file| offset + length(bytes) <= file.durable) else {
             let copy = segment.content.get(offset, bytes);
             let copy = copy.filter(|_| !entry.is_lost()).unwrap_or_default();
-            self.kept_bytes += KEPT_EXTRA_BYTES + copy.len();
+            self.retained_bytes += RETAINED_OVERHEAD_BYTES + copy.len();
             self.copies.insert(sequence, copy.into());
             return;
         };
@@ -352,7 +361,7 @@ impl View {
             _ => {
                 let last = sequence;
                 self.runs.insert(key, Run { last, offset });
-                self.kept_bytes += KEPT_EXTRA_BYTES;
+                self.retained_bytes += RETAINED_OVERHEAD_BYTES;
             }
         }
     }
@@ -360,36 +369,42 @@ impl View {
 
 impl Window {
     /// Advances `run` to the record of message `sequence`. The file's records end at `end`.
-    fn search(&self, file: FileNumber, end: u32, run: &mut Run, sequence: Sequence) -> Search {
+    fn search(
+        &self,
+        file: FileNumber,
+        end: u32,
+        run: &mut Run,
+        sequence: Sequence,
+    ) -> WindowSearch {
         let head_bytes = length(record::HEAD_BYTES);
         loop {
-            let left = end.saturating_sub(run.offset);
-            if left < head_bytes {
-                return Search::Damaged;
+            let remaining = end.saturating_sub(run.offset);
+            if remaining < head_bytes {
+                return WindowSearch::Damaged;
             }
-            let rest = self.rest(run.offset).filter(|_| self.file == file);
-            let Some((bytes, found)) = rest.and_then(record::peek) else {
-                return Search::Unread(head_bytes);
+            let rest = self.bytes_from(run.offset).filter(|_| self.file == file);
+            let Some((record_len, found_sequence)) = rest.and_then(record::peek) else {
+                return WindowSearch::NeedsRead(head_bytes);
             };
-            if !(head_bytes..=left).contains(&bytes) || found > Some(sequence) {
-                return Search::Damaged;
+            if !(head_bytes..=remaining).contains(&record_len) || found_sequence > Some(sequence) {
+                return WindowSearch::Damaged;
             }
-            if found == Some(sequence) {
+            if found_sequence == Some(sequence) {
                 return match rest.and_then(record::first) {
-                    Some(_) => Search::Found,
-                    None => Search::Unread(bytes),
+                    Some(_) => WindowSearch::Found,
+                    None => WindowSearch::NeedsRead(record_len),
                 };
             }
-            run.offset += bytes;
+            run.offset += record_len;
         }
     }
 
     fn message_at(&self, offset: u32, salt: Salt) -> Lookup<'_> {
-        let rest = self.rest(offset).unwrap_or_default();
-        message_in(record::verified(rest, salt, offset))
+        let rest = self.bytes_from(offset).unwrap_or_default();
+        parse_message(record::verified(rest, salt, offset))
     }
 
-    fn rest(&self, offset: u32) -> Option<&[u8]> {
+    fn bytes_from(&self, offset: u32) -> Option<&[u8]> {
         self.bytes.get(offset.checked_sub(self.start)? as usize..)
     }
 }
@@ -405,7 +420,7 @@ impl FilesInViews {
     }
 
     /// Whether a view may have a run in this file.
-    pub(crate) fn has(&self, file: FileNumber) -> bool {
+    pub(crate) fn contains(&self, file: FileNumber) -> bool {
         self.0.iter().any(|files| files.contains(&file))
     }
 }

@@ -28,10 +28,10 @@
 //! - An acknowledged batch stays in memory until it, or its copy, is durable.
 
 use super::cache::Cache;
-use super::orders::{FileOpQueue, Purpose};
+use super::requests::{FileOpQueue, Purpose};
 use crate::Sequence;
-use crate::format::file_op::{FileError, FileNumber, Work};
-use crate::format::head::{HEAD_BYTES, Head};
+use crate::format::file_op::{FileError, FileNumber, FileOpKind};
+use crate::format::head::{HEAD_BYTES, SegmentHeader};
 use crate::format::ranges::Ranges;
 use crate::format::record::{Commit, Record};
 use crate::messages::Messages;
@@ -47,20 +47,21 @@ pub const EARLY_BATCH_SEQUENCES_MAX: u64 = 1 << 15;
 /// Writes a log's changes in commit batches, and tracks how much is written and durable.
 #[derive(Debug, Default)]
 pub(crate) struct CommitWriter {
-    is_flush_wanted: bool,
+    is_flush_requested: bool,
     /// Whether the owner is in the middle of a change that must go into a single batch.
-    is_held_back: bool,
+    is_paused: bool,
     /// Whether batches may be acknowledged once they are in the page cache.
-    pub(crate) is_early: bool,
-    /// Whether the last batch may be acknowledged early. `needs_flush` forbids it for the next one.
-    pub(crate) is_batch_early: bool,
-    needs_flush: bool,
+    pub(crate) allows_early_ack: bool,
+    /// Whether the last batch may be acknowledged early. `requires_sync` forbids it for the next
+    /// one.
+    pub(crate) is_batch_acked_early: bool,
+    requires_sync: bool,
     /// Whether the last write was acknowledged, so that an unsynced batch may follow it.
-    is_write_answered: bool,
+    is_write_acked: bool,
     /// Number of changes in the synced batches submitted so far.
-    submitted: u64,
+    submitted_changes: u64,
     /// Number of changes in the batches of either kind submitted so far.
-    taken: u64,
+    batched_changes: u64,
     /// The end offset of the written unsynced batches that no synced batch covers yet.
     unsynced_end: Option<u32>,
     /// Number of durable changes. The next two fields describe the log after them.
@@ -68,12 +69,12 @@ pub(crate) struct CommitWriter {
     durable_next: Sequence,
     durable_last_time: u64,
     /// The change count and next sequence of a batch that is acknowledged but not durable.
-    answered: Option<(u64, Sequence)>,
+    early_ack: Option<(u64, Sequence)>,
     /// Number of batches since the log was opened.
-    batches: u32,
+    batch_count: u32,
     /// Number of consecutive failed batches.
     failures: u32,
-    fault: Option<FileError>,
+    error: Option<FileError>,
     /// Messages removed since the last batch.
     pub(crate) removed: Ranges,
 }
@@ -100,14 +101,14 @@ pub(crate) struct CommitBatch {
 
 /// The minimum preallocation for a growing file is its length divided by this. The new size is
 /// rounded up to [`PREALLOC_UNIT`]. No limit accounts for that space, so it is kept small.
-const ALLOCATED_PART: u32 = 16;
-const ALLOCATED_UNIT: u32 = 16 << 10;
+const PREALLOC_DIVISOR: u32 = 16;
+const PREALLOC_UNIT: u32 = 16 << 10;
 /// A batch that preallocates is slow: it bypasses the write-ahead log, and waits for the file
 /// system's journal. Once a log has written this many batches, it therefore preallocates enough for
 /// the same number of further batches, within limits. If its batches are acknowledged early, it
 /// doubles the file instead.
-const ALLOCATED_BATCHES: u32 = 32;
-const ALLOCATED_AHEAD_MAX: u32 = 1 << 20;
+const PREALLOC_BATCHES: u32 = 32;
+const PREALLOC_BYTES_MAX: u32 = 1 << 20;
 
 impl CommitBatch {
     pub(crate) fn bytes(&self) -> u64 {
@@ -124,12 +125,12 @@ impl CommitWriter {
     /// The number of changes that may be acknowledged: the durable ones, plus those of an early
     /// batch.
     #[inline]
-    pub(crate) fn answered(&self) -> u64 {
-        self.answered.map_or(self.durable, |(changes, _)| changes)
+    pub(crate) fn acked(&self) -> u64 {
+        self.early_ack.map_or(self.durable, |(changes, _)| changes)
     }
 
     pub(crate) fn has_unsynced_acks(&self) -> bool {
-        self.answered.is_some()
+        self.early_ack.is_some()
     }
 
     /// Whether the open segment's file has batches that no fsync covers.
@@ -137,16 +138,16 @@ impl CommitWriter {
         self.unsynced_end.is_some()
     }
 
-    pub(crate) fn fault(&self) -> Option<FileError> {
-        self.fault
+    pub(crate) fn error(&self) -> Option<FileError> {
+        self.error
     }
 
-    pub(crate) fn forget_fault(&mut self) {
-        self.fault = None;
+    pub(crate) fn clear_error(&mut self) {
+        self.error = None;
     }
 
     pub(crate) fn retry(&mut self) {
-        self.is_flush_wanted |= self.fault.take().is_some();
+        self.is_flush_requested |= self.error.take().is_some();
     }
 
     /// The next sequence and the last message's time, as of the durable changes.
@@ -155,43 +156,43 @@ impl CommitWriter {
     }
 
     /// Starts from files that contain all sequences before `next`.
-    pub(super) fn begin_after(&mut self, next: Sequence, last_time: u64) {
+    pub(super) fn start_after(&mut self, next: Sequence, last_time: u64) {
         self.durable_next = next;
         self.durable_last_time = last_time;
     }
 
     /// Handles the result of removing the stream's directory.
-    pub(super) fn stream_is_removed(&mut self, error: Option<FileError>, changes: u64) {
-        self.fault = error;
+    pub(super) fn handle_stream_removed(&mut self, error: Option<FileError>, changes: u64) {
+        self.error = error;
         if error.is_none() {
             self.durable = changes;
-            self.answered = None;
+            self.early_ack = None;
         }
     }
 
-    pub(crate) fn flush(&mut self) {
-        self.is_flush_wanted = true;
+    pub(crate) fn request_flush(&mut self) {
+        self.is_flush_requested = true;
     }
 
     /// Makes the next batch wait for its fsync. Returns whether a batch is needed even without new
     /// changes.
-    pub(crate) fn require_flush(&mut self, changes: u64) -> bool {
-        self.needs_flush = true;
-        self.is_batch_early && self.taken == changes
+    pub(crate) fn require_sync(&mut self, changes: u64) -> bool {
+        self.requires_sync = true;
+        self.is_batch_acked_early && self.batched_changes == changes
     }
 
-    pub(crate) fn hold_back(&mut self, is_held_back: bool) {
-        self.is_held_back = is_held_back;
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
     }
 
     /// Whether all `changes` so far are durable or in the in-flight batch.
-    pub(crate) fn has_all(&self, changes: u64) -> bool {
-        self.submitted == changes && !self.is_held_back
+    pub(crate) fn has_submitted_all(&self, changes: u64) -> bool {
+        self.submitted_changes == changes && !self.is_paused
     }
 
     /// The change count at which a message is durable. `None` if it is not in any batch yet.
-    pub(crate) fn changes_for(&self, sequence: Sequence, orders: &FileOpQueue) -> Option<u64> {
-        match (self.answered, orders.batch()) {
+    pub(crate) fn changes_for(&self, sequence: Sequence, requests: &FileOpQueue) -> Option<u64> {
+        match (self.early_ack, requests.batch()) {
             _ if sequence < self.durable_next => Some(self.durable),
             (Some((changes, next)), _) if sequence < next => Some(changes),
             (_, Some(batch)) if sequence < batch.next => Some(batch.changes),
@@ -199,47 +200,48 @@ impl CommitWriter {
         }
     }
 
-    /// Returns the kind of batch to start now, if any. `is_cutting` means that a checkpoint is
+    /// Returns the kind of batch to start now, if any. `is_truncating` means that a checkpoint is
     /// truncating the open segment.
     pub(crate) fn next_batch(
         &mut self,
         changes: u64,
-        is_cutting: bool,
+        is_truncating: bool,
         messages: &Messages,
-        orders: &FileOpQueue,
+        requests: &FileOpQueue,
     ) -> Option<BatchKind> {
-        if !self.is_flush_wanted || self.is_held_back || self.fault.is_some() || is_cutting {
+        if !self.is_flush_requested || self.is_paused || self.error.is_some() || is_truncating {
             return None;
         }
-        assert!(self.taken <= changes, "positions ascend");
-        let Some(in_flight) = orders.batch() else {
-            self.is_flush_wanted = false;
-            return (self.submitted < changes).then_some(BatchKind::Synced);
+        assert!(self.batched_changes <= changes, "positions ascend");
+        let Some(in_flight) = requests.batch() else {
+            self.is_flush_requested = false;
+            return (self.submitted_changes < changes).then_some(BatchKind::Synced);
         };
         // Leave the flush requested, so that a synced batch follows as soon as possible.
-        let can_answer = self.is_write_answered
-            && self.is_early
-            && !self.needs_flush
+        let can_ack_early = self.is_write_acked
+            && self.allows_early_ack
+            && !self.requires_sync
             && messages.next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX
             && messages.segments.back().map(Segment::number) == Some(in_flight.file);
-        (can_answer && self.taken < changes).then_some(BatchKind::Unsynced)
+        (can_ack_early && self.batched_changes < changes).then_some(BatchKind::Unsynced)
     }
 
     /// Starts a batch with all changes up to `changes`. Returns the removals, from `first_seq` on,
     /// that it must record.
-    pub(crate) fn begin(
+    pub(crate) fn start_batch(
         &mut self,
         kind: BatchKind,
         changes: u64,
-        first: Sequence,
+        first_seq: Sequence,
     ) -> Vec<RangeInclusive<Sequence>> {
         if kind == BatchKind::Synced {
-            self.submitted = changes;
+            self.submitted_changes = changes;
         }
-        self.taken = changes;
-        self.is_write_answered = false;
-        self.is_batch_early = !std::mem::take(&mut self.needs_flush) && self.is_early;
-        self.removed.take(first)
+        self.batched_changes = changes;
+        self.is_write_acked = false;
+        self.is_batch_acked_early =
+            !std::mem::take(&mut self.requires_sync) && self.allows_early_ack;
+        self.removed.take(first_seq)
     }
 
     /// Appends the batch's commit record, and submits its write. `first_seq` is the log's first
@@ -248,71 +250,85 @@ impl CommitWriter {
         &mut self,
         kind: BatchKind,
         messages: &mut Messages,
-        first: Sequence,
+        first_seq: Sequence,
         cache: &mut Cache,
-        orders: &mut FileOpQueue,
+        requests: &mut FileOpQueue,
     ) {
         let next = messages.next;
         let last_time = messages.last_time;
-        self.is_batch_early &= next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX;
+        self.is_batch_acked_early &= next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX;
         let previous = messages.segments.previous_of(messages.segments.len() - 1);
-        let segment = messages.segments.back_mut().expect("a log always has an open segment");
-        let file = segment.file.as_ref().expect("every segment of a file log has a file");
+        let segment = messages
+            .segments
+            .back_mut()
+            .expect("a log always has an open segment");
+        let file = segment
+            .file
+            .as_ref()
+            .expect("every segment of a file log has a file");
         let start = file.durable.max(HEAD_BYTES);
         assert!(
             kind == BatchKind::Unsynced || start == file.submitted,
             "the synced batch before is durable"
         );
         let mut offset = self.unsynced_end.unwrap_or(file.submitted);
-        let closed = segment.append_record(&Record::Commit(Commit {
+        let closed_chunk = segment.append_record(&Record::Commit(Commit {
             start,
-            first,
+            first: first_seq,
             next,
             last_time,
         }));
         let end = segment.content.end();
         segment.content.seal();
-        let mut pieces = segment.content.from(offset);
+        let mut chunks = segment.content.bytes_from(offset);
         let base = segment.base;
-        let file = segment.file.as_mut().expect("every segment of a file log has a file");
-        let bytes: usize = pieces.iter().map(Bytes::len).sum();
+        let file = segment
+            .file
+            .as_mut()
+            .expect("every segment of a file log has a file");
+        let bytes: usize = chunks.iter().map(Bytes::len).sum();
         assert_eq!(bytes, (end - offset) as usize, "a batch is whole in memory");
         let number = file.number;
-        if let Some(closed) = closed {
-            cache.add(number, closed);
+        if let Some(closed_chunk) = closed_chunk {
+            cache.add_written(number, closed_chunk);
         }
-        let mut works = Vec::with_capacity(2);
+        let mut ops = Vec::with_capacity(2);
         if file.durable == 0 {
-            let head = Head {
-                stream: orders.directory.number,
+            let header = SegmentHeader {
+                stream: requests.directory.number,
                 number,
                 salt: file.salt,
                 base,
                 last_time: self.durable_last_time,
                 previous,
-                is_copy: false,
+                is_compacted: false,
             };
-            pieces.insert(0, Bytes::from(head.to_bytes()));
+            chunks.insert(0, Bytes::from(header.to_bytes()));
             offset = 0;
-            works.extend([(number, Work::Make), (number, Work::SyncDirectory)]);
+            ops.extend([
+                (number, FileOpKind::Create),
+                (number, FileOpKind::SyncDirectory),
+            ]);
         }
         if end > file.allocated {
-            let wanted = match self.is_early {
-                _ if self.batches < ALLOCATED_BATCHES => 0,
+            let target_bytes = match self.allows_early_ack {
+                _ if self.batch_count < PREALLOC_BATCHES => 0,
                 true => end,
-                false => (end / 2).min((end - start).saturating_mul(ALLOCATED_BATCHES)),
+                false => (end / 2).min((end - start).saturating_mul(PREALLOC_BATCHES)),
             };
-            let ahead = wanted.min(ALLOCATED_AHEAD_MAX).max(end / ALLOCATED_PART);
-            file.allocated = (end + ahead).next_multiple_of(ALLOCATED_UNIT);
+            let prealloc_bytes = target_bytes
+                .min(PREALLOC_BYTES_MAX)
+                .max(end / PREALLOC_DIVISOR);
+            file.allocated = (end + prealloc_bytes).next_multiple_of(PREALLOC_UNIT);
             let bytes = file.allocated;
-            works.push((number, Work::Allocate { bytes }));
+            ops.push((number, FileOpKind::Allocate { bytes }));
         }
-        works.push((number, Work::Write { offset, pieces }));
+        ops.push((number, FileOpKind::Write { offset, chunks }));
         let batch = CommitBatch {
             file: number,
             start,
             end,
-            changes: self.taken,
+            changes: self.batched_changes,
             next,
             last_time,
         };
@@ -320,12 +336,12 @@ impl CommitWriter {
             BatchKind::Synced => {
                 file.submitted = end;
                 self.unsynced_end = None;
-                works.push((number, Work::Sync));
+                ops.push((number, FileOpKind::Sync));
                 Purpose::CommitBatch(batch)
             }
             BatchKind::Unsynced => Purpose::UnsyncedBatch(batch),
         };
-        orders.add(purpose, works);
+        requests.add(purpose, ops);
     }
 
     /// Records that a batch is in the page cache, and may be acknowledged before its fsync.
@@ -334,14 +350,17 @@ impl CommitWriter {
         if self.failures > 0 {
             return;
         }
-        assert!(self.is_batch_early, "the batch need not wait for its flush");
-        self.answered = Some((batch.changes, batch.next));
-        self.is_write_answered = true;
+        assert!(
+            self.is_batch_acked_early,
+            "the batch need not wait for its flush"
+        );
+        self.early_ack = Some((batch.changes, batch.next));
+        self.is_write_acked = true;
     }
 
     /// Handles a completed unsynced write. After a failure, the next synced batch writes its data
     /// again.
-    pub(super) fn end_unsynced(&mut self, batch: &CommitBatch, is_written: bool) {
+    pub(super) fn finish_unsynced(&mut self, batch: &CommitBatch, is_written: bool) {
         if is_written && self.failures == 0 {
             self.unsynced_end = Some(batch.end);
         }
@@ -351,15 +370,15 @@ impl CommitWriter {
         assert!(self.durable <= batch.changes, "positions ascend");
         assert!(self.durable_next <= batch.next, "sequences ascend");
         self.durable = batch.changes;
-        let has_later_answers = self.answered() > batch.changes;
+        let has_later_acks = self.acked() > batch.changes;
         assert!(
-            !has_later_answers || self.unsynced_end.is_some(),
+            !has_later_acks || self.unsynced_end.is_some(),
             "only unsynced batches are answered beyond it"
         );
-        self.answered = self.answered.filter(|_| has_later_answers);
+        self.early_ack = self.early_ack.filter(|_| has_later_acks);
         self.durable_next = batch.next;
         self.durable_last_time = batch.last_time;
-        (self.failures, self.batches) = (0, self.batches.saturating_add(1));
+        (self.failures, self.batch_count) = (0, self.batch_count.saturating_add(1));
         let file = segments.file_mut(batch.file);
         let file = file.expect("a segment stays while its batch is in flight");
         assert_eq!(
@@ -374,38 +393,38 @@ impl CommitWriter {
     pub(super) fn mark_failed(&mut self, error: FileError) {
         self.failures += 1;
         // A first failure may be specific to one file, so it is not reported yet.
-        self.fault = (self.failures > 1).then_some(error);
-        self.is_flush_wanted = true;
-        self.needs_flush = true;
-        self.submitted = self.durable;
-        self.taken = self.durable;
-        self.is_write_answered = false;
+        self.error = (self.failures > 1).then_some(error);
+        self.is_flush_requested = true;
+        self.requires_sync = true;
+        self.submitted_changes = self.durable;
+        self.batched_changes = self.durable;
+        self.is_write_acked = false;
         self.unsynced_end = None;
     }
 
     pub(crate) fn check_invariants(&self, changes: u64, next: Sequence) {
         let Self {
-            submitted,
-            taken,
+            submitted_changes,
+            batched_changes: batched,
             durable,
             durable_next,
-            answered,
+            early_ack: acked,
             // No invariants are checked for these.
-            is_flush_wanted: _,
-            is_held_back: _,
-            is_early: _,
-            is_batch_early: _,
-            needs_flush: _,
-            is_write_answered: _,
+            is_flush_requested: _,
+            is_paused: _,
+            allows_early_ack: _,
+            is_batch_acked_early: _,
+            requires_sync: _,
+            is_write_acked: _,
             unsynced_end: _,
             durable_last_time: _,
-            batches: _,
+            batch_count: _,
             failures: _,
-            fault: _,
+            error: _,
             removed: _,
         } = self;
         assert!(
-            submitted <= taken && *durable.max(taken) <= changes,
+            submitted_changes <= batched && *durable.max(batched) <= changes,
             "no later change counts as written"
         );
         assert!(
@@ -413,7 +432,7 @@ impl CommitWriter {
             "no durable sequence is given out again"
         );
         assert!(
-            answered.is_none_or(|it| it.0 <= changes && it.1 <= next),
+            acked.is_none_or(|ack| ack.0 <= changes && ack.1 <= next),
             "no answered change is taken back"
         );
     }

@@ -14,7 +14,7 @@
 //! ignored, and so is the removal of a message that does not exist.
 
 use crate::{MESSAGE_BYTES_MAX, NewMessage, SEQUENCE_MAX, Sequence, Stored};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::subject::Subject;
 
 /// One change to a log.
@@ -41,7 +41,7 @@ const REMOVE_STATE: u8 = 7;
 
 impl<'a> Change<'a> {
     /// Builds the change that appends `stored`. `None` if its subject is invalid.
-    pub(crate) fn of(stored: &Stored<'a>) -> Option<Change<'a>> {
+    pub(crate) fn from_stored(stored: &Stored<'a>) -> Option<Change<'a>> {
         let message = NewMessage {
             subject: Subject::new(stored.subject)?,
             headers: stored.headers(),
@@ -54,7 +54,7 @@ impl<'a> Change<'a> {
     /// An upper bound on the bytes that [`Change::write`] appends.
     #[inline]
     pub(crate) fn bytes_max(&self) -> usize {
-        let strings = match *self {
+        let string_bytes = match *self {
             Change::Append(_, message) => {
                 message.subject.as_bytes().len() + message.headers.len() + message.payload.len()
             }
@@ -65,63 +65,66 @@ impl<'a> Change<'a> {
             Change::SkipTo(..) | Change::Remove(..) | Change::Erase(_) => 0,
         };
         // 32 bytes cover the kind, the numbers and the length prefixes.
-        32 + strings
+        32 + string_bytes
     }
 
     #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
-        let mut with = |kind: u8, numbers: &[u64], strings: &[&[u8]]| {
+        let mut encode = |kind: u8, numbers: &[u64], strings: &[&[u8]]| {
             out.push(kind);
-            out.numbers(numbers);
-            strings.iter().for_each(|string| out.string(string));
+            out.put_varints(numbers);
+            strings.iter().for_each(|string| out.put_string(string));
         };
         match *self {
             Change::Append(sequence, message) => {
                 out.push(APPEND);
-                out.number(sequence);
+                out.put_varint(sequence);
                 out.extend_from_slice(&message.time.to_le_bytes());
-                out.string(message.subject.as_bytes());
-                out.string(message.headers);
-                out.string(message.payload);
+                out.put_string(message.subject.as_bytes());
+                out.put_string(message.headers);
+                out.put_string(message.payload);
             }
-            Change::SkipTo(next, last_time) => with(SKIP_TO, &[next, last_time], &[]),
-            Change::Remove(first, last) => with(REMOVE, &[first, last - first], &[]),
-            Change::Erase(sequence) => with(ERASE, &[sequence], &[]),
-            Change::PutState(name, value) => with(PUT_STATE, &[], &[name, value]),
-            Change::ChangeState(name, change) => with(CHANGE_STATE, &[], &[name, change]),
-            Change::RemoveState(name) => with(REMOVE_STATE, &[], &[name]),
+            Change::SkipTo(next, last_time) => encode(SKIP_TO, &[next, last_time], &[]),
+            Change::Remove(first, last) => encode(REMOVE, &[first, last - first], &[]),
+            Change::Erase(sequence) => encode(ERASE, &[sequence], &[]),
+            Change::PutState(name, value) => encode(PUT_STATE, &[], &[name, value]),
+            Change::ChangeState(name, change) => encode(CHANGE_STATE, &[], &[name, change]),
+            Change::RemoveState(name) => encode(REMOVE_STATE, &[], &[name]),
         }
     }
 
     /// Decodes the first change in `rest`. `None` if it is malformed or out of range.
     #[inline]
     pub fn read(rest: &mut &'a [u8]) -> Option<Change<'a>> {
-        let sequence = |rest: &mut &[u8]| rest.number().filter(|at| *at < SEQUENCE_MAX);
-        let name = |rest: &mut &'a [u8]| {
-            let name = rest.string();
-            name.filter(|name| (1..=usize::from(u16::MAX)).contains(&name.len()))
+        let take_sequence = |rest: &mut &[u8]| {
+            rest.take_varint()
+                .filter(|append_seq| *append_seq < SEQUENCE_MAX)
         };
-        Some(match rest.byte()? {
+        let take_name = |rest: &mut &'a [u8]| {
+            let take_name = rest.take_string();
+            take_name.filter(|take_name| (1..=usize::from(u16::MAX)).contains(&take_name.len()))
+        };
+        Some(match rest.take_byte()? {
             APPEND => {
-                let at = sequence(rest)?;
+                let append_seq = take_sequence(rest)?;
                 let message = NewMessage {
                     time: u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?),
-                    subject: Subject::new(name(rest)?)?,
-                    headers: rest.string()?,
-                    payload: rest.string()?,
+                    subject: Subject::new(take_name(rest)?)?,
+                    headers: rest.take_string()?,
+                    payload: rest.take_string()?,
                 };
                 let bytes = message.headers.len() + message.payload.len();
-                (bytes <= MESSAGE_BYTES_MAX).then_some(Change::Append(at, message))?
+                (bytes <= MESSAGE_BYTES_MAX).then_some(Change::Append(append_seq, message))?
             }
-            SKIP_TO => Change::SkipTo(sequence(rest)?, rest.number()?),
+            SKIP_TO => Change::SkipTo(take_sequence(rest)?, rest.take_varint()?),
             REMOVE => {
-                let first = sequence(rest)?;
-                Change::Remove(first, first.checked_add(rest.number()?)?)
+                let first = take_sequence(rest)?;
+                Change::Remove(first, first.checked_add(rest.take_varint()?)?)
             }
-            ERASE => Change::Erase(sequence(rest)?),
-            PUT_STATE => Change::PutState(name(rest)?, rest.string()?),
-            CHANGE_STATE => Change::ChangeState(name(rest)?, rest.string()?),
-            REMOVE_STATE => Change::RemoveState(name(rest)?),
+            ERASE => Change::Erase(take_sequence(rest)?),
+            PUT_STATE => Change::PutState(take_name(rest)?, rest.take_string()?),
+            CHANGE_STATE => Change::ChangeState(take_name(rest)?, rest.take_string()?),
+            REMOVE_STATE => Change::RemoveState(take_name(rest)?),
             _ => return None,
         })
     }

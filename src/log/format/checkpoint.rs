@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 
 /// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
-const MAGIC_OF_LARGE: [u8; 8] = *b"TRKLCHK\x02";
+const LARGE_MAGIC: [u8; 8] = *b"TRKLCHK\x02";
 
 /// A state (a named value, followed by its deltas) as written by `Log::put_state` and
 /// `Log::change_state`.
@@ -46,17 +46,17 @@ pub struct Checkpoint {
     /// whenever the configuration changes.
     pub is_large: bool,
     /// The states. They are kept encoded, because there can be many and few are needed.
-    states: Box<[u8]>,
+    encoded_states: Box<[u8]>,
 }
 
 /// How a log's segments compare with its checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fit {
+pub enum CheckpointMatch {
     Exact,
     /// The log has advanced, or there is no checkpoint.
     Behind,
     /// The lengths match, but another program modified the segments later.
-    Touched,
+    ModifiedExternally,
 }
 
 impl Checkpoint {
@@ -79,7 +79,7 @@ impl Checkpoint {
             files,
             state,
             is_large: false,
-            states: bytes.into(),
+            encoded_states: bytes.into(),
         }
     }
 
@@ -103,19 +103,19 @@ impl Checkpoint {
             bytes.extend(number.0.to_le_bytes());
             bytes.extend(length.to_le_bytes());
         }
-        bytes.extend_from_slice(&self.states);
+        bytes.extend_from_slice(&self.encoded_states);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         if !self.is_large {
             return bytes;
         }
-        let mut large = MAGIC_OF_LARGE.to_vec();
+        let mut large = LARGE_MAGIC.to_vec();
         add_field(&mut large, |out| out.extend(bytes));
         large
     }
 
     /// Decodes a stream's checkpoint. `None` if it is corrupt or belongs to another stream.
     pub fn from_bytes(bytes: &[u8], stream: u64) -> Option<Checkpoint> {
-        let (bytes, is_large) = match bytes.strip_prefix(&MAGIC_OF_LARGE) {
+        let (bytes, is_large) = match bytes.strip_prefix(&LARGE_MAGIC) {
             Some(mut rest) => (next_field(&mut rest)?, true),
             None => (bytes, false),
         };
@@ -145,31 +145,31 @@ impl Checkpoint {
             files: files.collect::<Option<_>>()?,
             state,
             is_large,
-            states: states.into(),
+            encoded_states: states.into(),
         })
     }
 
     /// Number of leading bytes needed to determine the head's length.
-    pub const START_BYTES: u64 = 12;
+    pub const PREFIX_BYTES: u64 = 12;
 
     /// Returns how many bytes [`Checkpoint::from_bytes`] needs of a file that begins with `prefix`.
     /// `u64::MAX` means the whole file.
-    pub fn head_bytes(start: &[u8]) -> u64 {
-        let head = start.strip_prefix(&MAGIC_OF_LARGE);
+    pub fn head_bytes(prefix: &[u8]) -> u64 {
+        let head = prefix.strip_prefix(&LARGE_MAGIC);
         let head = head.and_then(|rest| u32_at(rest, 0));
-        head.map_or(u64::MAX, |head| Checkpoint::START_BYTES + u64::from(head))
+        head.map_or(u64::MAX, |head| Checkpoint::PREFIX_BYTES + u64::from(head))
     }
 
     /// Whether the checkpoint describes a log with exactly these files.
-    pub fn fits(&self, listed: &[(FileNumber, u64)]) -> bool {
+    pub fn matches_files(&self, listed: &[(FileNumber, u64)]) -> bool {
         let is_segment = |file: &&(FileNumber, u64)| file.0.is_segment();
-        let mut own = self.files.iter().filter(is_segment).peekable();
-        own.peek().is_some() && own.eq(listed.iter().filter(is_segment))
+        let mut segments = self.files.iter().filter(is_segment).peekable();
+        segments.peek().is_some() && segments.eq(listed.iter().filter(is_segment))
     }
 
     /// Decodes the states.
     pub fn states(&self) -> BTreeMap<Box<[u8]>, SavedState> {
-        let mut rest = &self.states[..];
+        let mut rest = &self.encoded_states[..];
         let mut states = BTreeMap::new();
         while let Some((name, state)) = next_state(&mut rest) {
             states.insert(name, state);
@@ -183,13 +183,13 @@ fn next_state(rest: &mut &[u8]) -> Option<(Box<[u8]>, SavedState)> {
     let name = take(rest, 2, usize::from(name_length))?;
     let count = u32_at(rest, 0)?;
     *rest = rest.get(4..)?;
-    let mut value = || {
+    let mut next_value = || {
         let length = u32_at(rest, 0)? as usize;
         take(rest, 4, length).map(<[u8]>::to_vec)
     };
-    let first = value()?;
+    let first = next_value()?;
     // The count is covered by the checksum, so it can be trusted.
-    let changes = (1..count).map(|_| value()).collect::<Option<_>>()?;
+    let changes = (1..count).map(|_| next_value()).collect::<Option<_>>()?;
     let state = SavedState {
         value: first,
         changes,
@@ -197,10 +197,10 @@ fn next_state(rest: &mut &[u8]) -> Option<(Box<[u8]>, SavedState)> {
     Some((name.into(), state))
 }
 
-/// Skips `skipped` bytes, and takes the next `length`.
-fn take<'a>(rest: &mut &'a [u8], skipped: usize, length: usize) -> Option<&'a [u8]> {
-    let (taken, left) = rest.get(skipped..)?.split_at_checked(length)?;
-    *rest = left;
+/// Skips `skip` bytes, and takes the next `length`.
+fn take<'a>(rest: &mut &'a [u8], skip: usize, length: usize) -> Option<&'a [u8]> {
+    let (taken, tail) = rest.get(skip..)?.split_at_checked(length)?;
+    *rest = tail;
     Some(taken)
 }
 

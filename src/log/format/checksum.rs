@@ -10,21 +10,21 @@ use std::sync::OnceLock;
 /// Continues a CRC-32C with further bytes.
 pub type Crc32c = fn(u32, &[u8]) -> u32;
 
-static FOR_SHORT: OnceLock<Crc32c> = OnceLock::new();
+static SHORT_INPUT_CRC: OnceLock<Crc32c> = OnceLock::new();
 
 /// From this length on, the `crc32c` crate is used, because it processes three parts in parallel.
-const LONG_BYTES: usize = 768;
+const LONG_INPUT_BYTES: usize = 768;
 
 /// Installs `function` for the short records of all logs in the process. Only the first call has an
 /// effect.
 pub fn install_crc32c(function: Crc32c) {
-    FOR_SHORT.get_or_init(|| function);
+    SHORT_INPUT_CRC.get_or_init(|| function);
 }
 
 #[inline]
 pub(super) fn append(crc: u32, bytes: &[u8]) -> u32 {
-    match FOR_SHORT.get() {
-        Some(function) if bytes.len() < LONG_BYTES => function(crc, bytes),
+    match SHORT_INPUT_CRC.get() {
+        Some(function) if bytes.len() < LONG_INPUT_BYTES => function(crc, bytes),
         _ => crc32c::crc32c_append(crc, bytes),
     }
 }

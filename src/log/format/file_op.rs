@@ -32,52 +32,53 @@ pub struct FileOp {
     pub ticket: Ticket,
     pub directory: Arc<StreamDirectory>,
     pub file: FileNumber,
-    pub work: Work,
+    pub kind: FileOpKind,
     /// Whether the next operation is linked to this one in a chain, and starts only after this one
     /// succeeds. If this one fails, the next fails too, without being attempted.
     pub is_linked: bool,
     /// Whether other streams' work takes priority.
-    pub can_wait: bool,
+    pub is_low_priority: bool,
     /// Whether the operation is part of a commit batch. Such a batch only appends to a segment,
     /// after the previous commit record.
     pub is_append: bool,
     /// Whether the result is reported immediately, without waiting for the rest of the chain.
-    pub is_early: bool,
+    pub reports_early: bool,
 }
 
-/// The result of a commit batch's [`Work::Write`] when the batch may be acknowledged before its
-/// fsync.
+/// The result of a commit batch's [`FileOpKind::Write`] when the batch may be acknowledged before
+/// its fsync.
 pub const WRITTEN_EARLY: Bytes = Bytes::from_static(b"early");
 
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum FileOpKind {
     /// Create the file, and the stream's directory if necessary. If a crash left the file behind,
     /// truncate it.
-    Make,
+    Create,
     /// Fsync the directory. The file number is ignored.
     SyncDirectory,
     /// Preallocate space up to this length.
     Allocate { bytes: u32 },
-    /// Write `pieces` consecutively.
-    Write { offset: u32, pieces: Vec<Bytes> },
+    /// Write `chunks` consecutively.
+    Write { offset: u32, chunks: Vec<Bytes> },
     /// Make the content and length durable.
     Sync,
     /// Truncate the file to this length.
     Truncate { bytes: u32 },
     /// Read this range. The result is shorter at the end of the file.
     Read { offset: u32, bytes: u32 },
-    /// List the log's files, encoded with [`FileNumber::listing`]. The file number is ignored.
+    /// List the log's files, encoded with [`FileNumber::encode_listing`]. The file number is
+    /// ignored.
     List,
     /// Remove the file if it exists. `Remove`, `Replace` and `Quarantine` remove a segment's index
     /// file first.
     Remove,
-    /// Fsync the file `by`, and rename it over this one.
-    Replace { by: FileNumber },
+    /// Fsync the file `source`, and rename it over this one.
+    Replace { source: FileNumber },
     /// Move the file aside for an operator.
     Quarantine,
     /// Compress a closed segment, unless it is already compressed. Other operations still see the
     /// uncompressed content.
-    Pack,
+    Compress,
     /// Rewrite this segment's index file, without an fsync.
     WriteIndex { bytes: Bytes },
     /// Read a range of the index file. The result is empty if the file does not exist.
@@ -87,7 +88,7 @@ pub enum Work {
     RemoveStream,
     /// Rename the directory, if it exists, so that startup ignores it. It is followed by a linked
     /// [`FileOpKind::RemoveStream`], which makes the rename durable.
-    SetAside,
+    QuarantineStream,
 }
 
 /// The result of an operation. The bytes are empty unless it returns data.
@@ -137,8 +138,8 @@ impl FileNumber {
         FileNumber::parse(&format!("{}.seg", name.strip_suffix(".idx")?))
     }
 
-    /// Encodes files and their lengths as the result of [`Work::List`].
-    pub fn listing(files: &[(FileNumber, u64)]) -> Bytes {
+    /// Encodes files and their lengths as the result of [`FileOpKind::List`].
+    pub fn encode_listing(files: &[(FileNumber, u64)]) -> Bytes {
         let mut bytes = Vec::new();
         for (number, length) in files {
             bytes.extend(number.0.to_le_bytes());
@@ -147,10 +148,15 @@ impl FileNumber {
         bytes.into()
     }
 
-    /// The inverse of [`FileNumber::listing`].
-    pub(crate) fn listed(listing: &[u8]) -> Vec<(FileNumber, u64)> {
-        let file = |file| Some((FileNumber(u32_at(file, 0)?), u64_at(file, 4)?));
-        listing.chunks_exact(12).filter_map(file).collect()
+    /// The inverse of [`FileNumber::encode_listing`].
+    pub(crate) fn decode_listing(listing: &[u8]) -> Vec<(FileNumber, u64)> {
+        let decode_entry = |decode_entry| {
+            Some((
+                FileNumber(u32_at(decode_entry, 0)?),
+                u64_at(decode_entry, 4)?,
+            ))
+        };
+        listing.chunks_exact(12).filter_map(decode_entry).collect()
     }
 
     /// Parses a name produced by [`FileNumber::name`].

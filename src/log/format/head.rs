@@ -15,13 +15,13 @@ use crate::format::file_op::FileNumber;
 use crate::format::record::{Salt, sequence_at, u32_at, u64_at};
 
 pub(crate) const HEAD_BYTES: u32 = 64;
-const BYTES: usize = HEAD_BYTES as usize;
+const HEAD_LEN: usize = HEAD_BYTES as usize;
 
 /// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"TRKLSEG\x01";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct SegmentHeader {
     /// The stream's number, which is never reused.
     pub(crate) stream: u64,
     pub(crate) number: FileNumber,
@@ -30,20 +30,20 @@ pub(crate) struct Head {
     pub(crate) base: Sequence,
     /// The time of the last message before the segment.
     pub(crate) last_time: u64,
-    pub(crate) previous: Option<Previous>,
+    pub(crate) previous: Option<PreviousSegment>,
     /// Whether the file is a compacted copy of the segment.
-    pub(crate) is_copy: bool,
+    pub(crate) is_compacted: bool,
 }
 
 /// The preceding segment, if it existed when this one was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Previous {
+pub(crate) struct PreviousSegment {
     pub(crate) number: FileNumber,
     pub(crate) length: u32,
     pub(crate) salt: Salt,
 }
 
-impl Head {
+impl SegmentHeader {
     pub(crate) fn to_bytes(self) -> Vec<u8> {
         let previous = self.previous.map_or([0; 3], |previous| {
             [previous.number.0, previous.length, previous.salt.0]
@@ -55,32 +55,32 @@ impl Head {
         bytes.extend(self.base.to_le_bytes());
         bytes.extend(self.last_time.to_le_bytes());
         bytes.extend(previous.into_iter().flat_map(u32::to_le_bytes));
-        bytes.push(u8::from(self.is_copy));
-        bytes.resize(BYTES - 4, 0);
+        bytes.push(u8::from(self.is_compacted));
+        bytes.resize(HEAD_LEN - 4, 0);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         bytes
     }
 
     /// Decodes a header. `None` if it is corrupt.
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Head> {
-        let bytes: &[u8; BYTES] = bytes.first_chunk()?;
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<SegmentHeader> {
+        let bytes: &[u8; HEAD_LEN] = bytes.first_chunk()?;
         let is_valid = bytes.starts_with(&MAGIC)
-            && u32_at(bytes, BYTES - 4)? == crc32c::crc32c(&bytes[..BYTES - 4]);
-        let previous = Previous {
+            && u32_at(bytes, HEAD_LEN - 4)? == crc32c::crc32c(&bytes[..HEAD_LEN - 4]);
+        let previous = PreviousSegment {
             number: FileNumber(u32_at(bytes, 40)?),
             length: u32_at(bytes, 44)?,
             salt: Salt(u32_at(bytes, 48)?),
         };
-        let head = Head {
+        let header = SegmentHeader {
             stream: u64_at(bytes, 8)?,
             number: FileNumber(u32_at(bytes, 16)?),
             salt: Salt(u32_at(bytes, 20)?),
             base: sequence_at(bytes, 24)?,
             last_time: u64_at(bytes, 32)?,
             previous: (previous.length > 0).then_some(previous),
-            is_copy: bytes[52] == 1,
+            is_compacted: bytes[52] == 1,
         };
-        is_valid.then_some(head)
+        is_valid.then_some(header)
     }
 }
 
@@ -90,31 +90,34 @@ mod tests {
 
     #[test]
     fn a_head_comes_back_and_each_byte_counts() {
-        let head = Head {
+        let head = SegmentHeader {
             stream: 1 << 40,
             number: FileNumber(7),
             salt: Salt(0x1234_5678),
             base: 1 << 50,
             last_time: 1 << 60,
-            previous: Some(Previous {
+            previous: Some(PreviousSegment {
                 number: FileNumber(6),
                 length: 99,
                 salt: Salt(5),
             }),
-            is_copy: true,
+            is_compacted: true,
         };
         let bytes = head.to_bytes();
-        assert_eq!((bytes.len(), Head::from_bytes(&bytes)), (BYTES, Some(head)));
-        for at in 0..BYTES {
+        assert_eq!(
+            (bytes.len(), SegmentHeader::from_bytes(&bytes)),
+            (HEAD_LEN, Some(head))
+        );
+        for at in 0..HEAD_LEN {
             let mut bytes = bytes.clone();
             bytes[at] ^= 1;
-            assert_eq!(Head::from_bytes(&bytes), None, "{at}");
+            assert_eq!(SegmentHeader::from_bytes(&bytes), None, "{at}");
         }
-        assert_eq!(Head::from_bytes(&bytes[1..]), None);
-        let first = Head {
+        assert_eq!(SegmentHeader::from_bytes(&bytes[1..]), None);
+        let first = SegmentHeader {
             previous: None,
             ..head
         };
-        assert_eq!(Head::from_bytes(&first.to_bytes()), Some(first));
+        assert_eq!(SegmentHeader::from_bytes(&first.to_bytes()), Some(first));
     }
 }

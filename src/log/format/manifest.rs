@@ -31,27 +31,27 @@ pub(crate) enum SegmentStatus {
     /// The segment has messages, or states depend on it.
     Needed,
     /// The segment may be removed at any time.
-    Spare,
+    Removable,
     /// Startup found the segment missing. `next_file` is the file that followed it. The entry is
     /// kept until that file is removed too.
-    Missing { before: FileNumber },
+    Missing { next_file: FileNumber },
 }
 
 impl Manifest {
     pub(crate) fn from_bytes(file: FileNumber, mut bytes: &[u8]) -> Option<Manifest> {
         let mut closed = BTreeMap::new();
         while !bytes.is_empty() {
-            let (status, length) = match bytes.get(4)? {
+            let (status, entry_len) = match bytes.get(4)? {
                 1 => (SegmentStatus::Needed, 5),
-                2 => (SegmentStatus::Spare, 5),
+                2 => (SegmentStatus::Removable, 5),
                 3 => {
-                    let before = FileNumber(u32_at(bytes, 5)?);
-                    (SegmentStatus::Missing { before }, 9)
+                    let next_file = FileNumber(u32_at(bytes, 5)?);
+                    (SegmentStatus::Missing { next_file }, 9)
                 }
                 _ => return None,
             };
             closed.insert(FileNumber(u32_at(bytes, 0)?), status);
-            bytes = bytes.get(length..)?;
+            bytes = bytes.get(entry_len..)?;
         }
         Some(Manifest { file, closed })
     }
@@ -62,10 +62,10 @@ impl Manifest {
             bytes.extend(number.0.to_le_bytes());
             match status {
                 SegmentStatus::Needed => bytes.push(1),
-                SegmentStatus::Spare => bytes.push(2),
-                SegmentStatus::Missing { before } => {
+                SegmentStatus::Removable => bytes.push(2),
+                SegmentStatus::Missing { next_file } => {
                     bytes.push(3);
-                    bytes.extend(before.0.to_le_bytes());
+                    bytes.extend(next_file.0.to_le_bytes());
                 }
             }
         }

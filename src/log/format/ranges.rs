@@ -6,7 +6,7 @@
 
 use crate::Sequence;
 use std::ops::RangeInclusive;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// The sequences removed since the last commit batch, as inclusive (first, last) pairs.
 #[derive(Debug, Default)]
@@ -24,37 +24,37 @@ impl Ranges {
     pub(crate) fn take(&mut self, from: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut ranges = std::mem::take(&mut self.0);
         ranges.sort_unstable();
-        let mut sorted: Vec<RangeInclusive<Sequence>> = Vec::new();
+        let mut merged: Vec<RangeInclusive<Sequence>> = Vec::new();
         for (first, last) in ranges {
-            match sorted.last_mut() {
+            match merged.last_mut() {
                 _ if last < from => {}
                 Some(range) if range.end() + 1 >= first => {
                     *range = *range.start()..=last.max(*range.end());
                 }
-                _ => sorted.push(first.max(from)..=last),
+                _ => merged.push(first.max(from)..=last),
             }
         }
-        sorted
+        merged
     }
 }
 
 /// Writes sorted ranges.
 pub(crate) fn write(ranges: &[RangeInclusive<Sequence>], out: &mut Vec<u8>) {
-    let mut before = 0;
+    let mut previous_end = 0;
     for range in ranges {
-        out.number(range.start() - before);
-        out.number(range.end() - range.start());
-        before = *range.end();
+        out.put_varint(range.start() - previous_end);
+        out.put_varint(range.end() - range.start());
+        previous_end = *range.end();
     }
 }
 
 /// Decodes the output of [`write`], stopping at the first invalid range.
 pub(crate) fn read(mut bytes: &[u8]) -> impl Iterator<Item = RangeInclusive<Sequence>> {
-    let mut before: Sequence = 0;
+    let mut previous_end: Sequence = 0;
     std::iter::from_fn(move || {
-        let first = before.checked_add(bytes.number()?)?;
-        let last = first.checked_add(bytes.number()?)?;
-        before = last;
+        let first = previous_end.checked_add(bytes.take_varint()?)?;
+        let last = first.checked_add(bytes.take_varint()?)?;
+        previous_end = last;
         Some(first..=last)
     })
 }

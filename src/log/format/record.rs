@@ -21,7 +21,7 @@ pub(crate) const HEAD_BYTES: usize = 32;
 const LINE_END: &[u8] = b"\r\n";
 
 /// The overhead of a message record beyond its subject, headers and payload.
-pub(crate) const MESSAGE_EXTRA_BYTES: usize = HEAD_BYTES + LINE_END.len();
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = HEAD_BYTES + LINE_END.len();
 
 /// The length of a commit record.
 pub(crate) const COMMIT_BYTES: usize = HEAD_BYTES + 12;
@@ -97,7 +97,7 @@ pub(crate) struct Salt(pub(crate) u32);
 #[inline]
 pub(crate) fn message_bytes(message: &NewMessage<'_>) -> usize {
     let subject = message.subject.as_bytes().len();
-    MESSAGE_EXTRA_BYTES + subject + message.headers.len() + message.payload.len()
+    MESSAGE_OVERHEAD_BYTES + subject + message.headers.len() + message.payload.len()
 }
 
 /// Appends a message, without its checksum.
@@ -119,7 +119,7 @@ pub(crate) fn write_message(out: &mut Vec<u8>, message: &NewMessage<'_>, sequenc
 
 /// Appends a record other than a message, without its checksum.
 pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
-    let numbers: [u8; 12];
+    let commit_content: [u8; 12];
     let (kind, name, content): (u8, &[u8], &[u8]) = match record {
         Record::Message(_) | Record::Erased => return,
         Record::Removed(ranges) => (REMOVED, b"", ranges),
@@ -129,8 +129,8 @@ pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
         Record::RemoveState { name } => (REMOVE_STATE, name, b""),
         Record::Commit(commit) => {
             let [start, first] = [u64::from(commit.start), commit.first].map(u64::to_le_bytes);
-            numbers = std::array::from_fn(|at| if at < 4 { start[at] } else { first[at - 4] });
-            (COMMIT, b"", &numbers)
+            commit_content = std::array::from_fn(|i| if i < 4 { start[i] } else { first[i - 4] });
+            (COMMIT, b"", &commit_content)
         }
     };
     let mut head = head(kind, name, HEAD_BYTES + name.len() + content.len());
@@ -165,13 +165,13 @@ pub(crate) fn damaged_message(bytes: usize) -> Vec<u8> {
 /// If `bytes` is a single `Erased` record for `offset`, calls `fill` to replace its zero padding,
 /// and updates the checksum. An encrypted store needs this: known bytes encrypted with the
 /// keystream of the erased message would reveal that message.
-pub fn refill_erased(bytes: &mut [u8], offset: u32, fill: impl FnOnce(&mut [u8])) {
-    let is_one = first(bytes).is_some_and(|record| record.len() == bytes.len());
-    if is_one && bytes[8] == ERASED {
-        let before = checksum(bytes, Salt(0), offset);
+pub fn overwrite_erased_padding(bytes: &mut [u8], offset: u32, fill: impl FnOnce(&mut [u8])) {
+    let is_single_record = first(bytes).is_some_and(|record| record.len() == bytes.len());
+    if is_single_record && bytes[8] == ERASED {
+        let old_crc = checksum(bytes, Salt(0), offset);
         fill(&mut bytes[HEAD_BYTES..]);
         // CRC is linear, so the checksum changes by the same bits regardless of the salt.
-        let crc = u32_at(bytes, 4).unwrap_or(0) ^ before ^ checksum(bytes, Salt(0), offset);
+        let crc = u32_at(bytes, 4).unwrap_or(0) ^ old_crc ^ checksum(bytes, Salt(0), offset);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     }
 }
@@ -188,8 +188,8 @@ fn head(kind: u8, name: &[u8], bytes: usize) -> [u8; HEAD_BYTES] {
 /// Sets the checksum of a record located at `offset` in its segment.
 pub(crate) fn seal(record: &mut [u8], salt: Salt, offset: u32) {
     let crc = checksum(record, salt, offset);
-    if let Some(place) = record.get_mut(4..8) {
-        place.copy_from_slice(&crc.to_le_bytes());
+    if let Some(crc_field) = record.get_mut(4..8) {
+        crc_field.copy_from_slice(&crc.to_le_bytes());
     }
 }
 
@@ -197,9 +197,9 @@ pub(crate) fn seal(record: &mut [u8], salt: Salt, offset: u32) {
 pub(crate) fn seal_all(mut records: &mut [u8], salt: Salt, mut offset: u32) {
     while !records.is_empty() {
         let bytes = first(records).expect("records are whole").len();
-        let (record, later) = records.split_at_mut(bytes);
+        let (record, tail) = records.split_at_mut(bytes);
         seal(record, salt, offset);
-        records = later;
+        records = tail;
         offset += length(bytes);
     }
 }
@@ -227,12 +227,12 @@ pub(crate) fn peek(bytes: &[u8]) -> Option<(u32, Option<Sequence>)> {
 }
 
 /// Whether a possibly damaged record has a known kind byte, followed by the reserved zero.
-pub(crate) fn has_kind(record: &[u8]) -> bool {
+pub(crate) fn has_known_kind(record: &[u8]) -> bool {
     matches!(record.get(8..10), Some([MESSAGE..=ERASED, 0]))
 }
 
 /// Whether a possibly damaged record is of a kind that does not concern a state.
-pub(crate) fn is_without_state(record: &[u8]) -> bool {
+pub(crate) fn is_stateless(record: &[u8]) -> bool {
     matches!(record.get(8), Some(&(MESSAGE | REMOVED | COMMIT | ERASED)))
 }
 
@@ -247,11 +247,11 @@ pub(crate) fn is_message_or_erased(record: &[u8]) -> bool {
 }
 
 fn checksum(record: &[u8], salt: Salt, offset: u32) -> u32 {
-    let start = salt.0 ^ place(record, offset);
+    let start = salt.0 ^ position_seed(record, offset);
     super::checksum::append(start, record.get(8..).unwrap_or_default())
 }
 
-fn place(record: &[u8], offset: u32) -> u32 {
+fn position_seed(record: &[u8], offset: u32) -> u32 {
     // An odd multiplier keeps distinct offsets distinct.
     offset.wrapping_mul(0x9e37_79b1) ^ length(record.len()).rotate_left(16)
 }
@@ -264,13 +264,14 @@ const CORRECTED_BYTES_MAX: usize = 64 << 10;
 
 /// Reconstructs the first record in `bytes`, if only its length field or a single bit is wrong. A
 /// wrong length field is only tolerated if the record spans all of `bytes`.
-pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
+pub(crate) fn correct_single_error(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
     let difference = |record: &[u8]| Some(u32_at(record, 4)? ^ checksum(record, salt, offset));
-    let is_possible = |record: &&[u8]| (HEAD_BYTES..=CORRECTED_BYTES_MAX).contains(&record.len());
-    if is_possible(&bytes) && difference(bytes)? == 0 {
+    let is_correctable =
+        |record: &&[u8]| (HEAD_BYTES..=CORRECTED_BYTES_MAX).contains(&record.len());
+    if is_correctable(&bytes) && difference(bytes)? == 0 {
         return Some(bytes.to_vec());
     }
-    let mut record = first(bytes).filter(is_possible)?.to_vec();
+    let mut record = first(bytes).filter(is_correctable)?.to_vec();
     let difference = difference(&record)?;
     // The flipped bit is in the checksum field itself, so the content is intact.
     if difference.is_power_of_two() {
@@ -278,10 +279,10 @@ pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<V
     }
     // A flipped bit's effect on the checksum depends only on its distance from the end. Try each
     // bit, except in the first 8 bytes (length and checksum).
-    let mut effect = 1;
+    let mut crc_effect = 1;
     for bit in (8 * 8..8 * record.len()).rev() {
-        effect = (effect >> 1) ^ (POLYNOMIAL * (effect & 1));
-        if effect == difference {
+        crc_effect = (crc_effect >> 1) ^ (POLYNOMIAL * (crc_effect & 1));
+        if crc_effect == difference {
             record[bit / 8] ^= 1 << (bit % 8);
             return Some(record);
         }
@@ -291,7 +292,7 @@ pub(crate) fn error_corrected(bytes: &[u8], salt: Salt, offset: u32) -> Option<V
 
 /// Computes the salt that makes a short record at `offset` valid. Such a salt exists for any bytes,
 /// so only a second record can confirm it.
-pub(crate) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
+pub(crate) fn recover_salt(record: &[u8], offset: u32) -> Option<Salt> {
     // Run the CRC backwards over the record, from its checksum to the seed.
     let mut register = !u32_at(record, 4)?;
     for byte in record.get(8..)?.iter().rev() {
@@ -301,16 +302,16 @@ pub(crate) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
         }
         register ^= u32::from(*byte);
     }
-    Some(Salt(!register ^ place(record, offset)))
+    Some(Salt(!register ^ position_seed(record, offset)))
 }
 
 /// Decodes a record. `None` if the lengths in its header are inconsistent, or its kind is unknown.
 pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
-    let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;
-    let name_length = u16::from_le_bytes([head[10], head[11]]);
+    let (header, content) = record.split_first_chunk::<HEAD_BYTES>()?;
+    let name_length = u16::from_le_bytes([header[10], header[11]]);
     let (name, content) = content.split_at_checked(usize::from(name_length))?;
-    Some(match head[8] {
-        MESSAGE => Record::Message(message(head, name, content)?),
+    Some(match header[8] {
+        MESSAGE => Record::Message(message(header, name, content)?),
         REMOVED if name == TO_ERASE => Record::ToErase(content),
         REMOVED => Record::Removed(content),
         PUT_STATE => Record::PutState {
@@ -325,8 +326,8 @@ pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
         COMMIT => Record::Commit(Commit {
             start: u32_at(content, 0)?,
             first: sequence_at(content, 4)?,
-            next: sequence_at(head, 16)?,
-            last_time: u64_at(head, 24)?,
+            next: sequence_at(header, 16)?,
+            last_time: u64_at(header, 24)?,
         }),
         ERASED => Record::Erased,
         _ => return None,
@@ -345,7 +346,7 @@ pub(crate) fn parse_message(record: &[u8]) -> Option<Stored<'_>> {
 #[inline]
 fn message<'a>(head: &[u8; HEAD_BYTES], subject: &'a [u8], body: &'a [u8]) -> Option<Stored<'a>> {
     let headers_length = u32_at(head, 12)? as usize;
-    let is_whole = headers_length.checked_add(LINE_END.len())? <= body.len();
+    let is_complete = headers_length.checked_add(LINE_END.len())? <= body.len();
     Some(Stored {
         sequence: sequence_at(head, 16)?,
         time: u64_at(head, 24)?,
@@ -353,22 +354,22 @@ fn message<'a>(head: &[u8; HEAD_BYTES], subject: &'a [u8], body: &'a [u8]) -> Op
         headers_length,
         body,
     })
-    .filter(|_| is_whole)
+    .filter(|_| is_complete)
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    let bytes = bytes.get(at..)?.first_chunk()?;
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    let bytes = bytes.get(offset..)?.first_chunk()?;
     Some(u32::from_le_bytes(*bytes))
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    let bytes = bytes.get(at..)?.first_chunk()?;
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    let bytes = bytes.get(offset..)?.first_chunk()?;
     Some(u64::from_le_bytes(*bytes))
 }
 
 #[inline]
-pub(crate) fn sequence_at(bytes: &[u8], at: usize) -> Option<Sequence> {
-    u64_at(bytes, at).filter(|sequence| *sequence <= SEQUENCE_MAX)
+pub(crate) fn sequence_at(bytes: &[u8], offset: usize) -> Option<Sequence> {
+    u64_at(bytes, offset).filter(|sequence| *sequence <= SEQUENCE_MAX)
 }
 
 /// Narrows a length to its on-disk width. [`crate::MESSAGE_BYTES_MAX`] is far below the limit.
@@ -383,7 +384,7 @@ mod tests {
     #[test]
     fn an_erased_record_stays_good_with_other_content() {
         let mut record = erased(100, Salt(77), 64);
-        refill_erased(&mut record, 64, |content| content.fill(9));
+        overwrite_erased_padding(&mut record, 64, |content| content.fill(9));
         assert!(verified(&record, Salt(77), 64).is_some() && record.ends_with(&[9; 68]));
     }
 
@@ -396,14 +397,14 @@ mod tests {
         let value = &b"a value"[..];
         write(&mut record, &Record::PutState { name, value });
         seal(&mut record, salt, offset);
-        assert_eq!(salt_of(&record, offset), Some(salt));
+        assert_eq!(recover_salt(&record, offset), Some(salt));
         for bit in 0..8 * record.len() {
             let mut damaged = record.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            let error_corrected = error_corrected(&damaged, salt, offset).expect("one bit");
+            let error_corrected = correct_single_error(&damaged, salt, offset).expect("one bit");
             assert_eq!(error_corrected[8..], record[8..], "{bit}");
         }
         record[33] ^= 3;
-        assert_eq!(error_corrected(&record, salt, offset), None);
+        assert_eq!(correct_single_error(&record, salt, offset), None);
     }
 }

@@ -21,85 +21,91 @@ use std::ops::Range;
 const SECTOR_BYTES: usize = 512;
 
 #[derive(Debug)]
-pub(crate) struct Scan {
-    /// The bytes read so far, starting at offset `skipped`.
+pub(crate) struct SegmentScan {
+    /// The bytes read so far, starting at offset `data_start`.
     data: Vec<u8>,
-    skipped: usize,
+    data_start: usize,
     /// The offset at which reading stops.
     limit: usize,
     /// The segment's length, if the next segment records it.
-    length: Option<u32>,
+    known_length: Option<u32>,
     /// The minimum length of the last segment.
-    least: u32,
+    min_length: u32,
     /// The offset named by the last commit record, or 0 for the first batch, which includes the
     /// header.
-    last_batch: usize,
+    last_batch_offset: usize,
     /// The next batch's records are verified up to this offset.
-    checked: usize,
+    verified_up_to: usize,
     salt: Salt,
     /// The segment was durable up to this offset, according to the next segment or the end mark.
-    known: usize,
+    known_durable: usize,
     /// Whether a later segment exists, in which case all batches were durable.
-    is_followed: bool,
+    has_successor: bool,
     /// The offset of the next batch.
-    at: usize,
+    next_batch_offset: usize,
     /// Number of bytes that should be valid records but are not.
-    pub(crate) damaged: usize,
+    pub(crate) damaged_bytes: usize,
     /// Whether the file was truncated.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
 /// Recovers the salt of a segment whose header is lost, if the file ends with the commit record of
 /// a batch other than its first. The header was then durable, so it cannot be a torn write.
 pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
     // A commit record ends with a sequence, whose high bytes are zero like preallocated space.
-    let written = data.iter().rposition(|byte| *byte != 0)? + 1;
-    (written..written + 8).find_map(|end| {
+    let written_end = data.iter().rposition(|byte| *byte != 0)? + 1;
+    (written_end..written_end + 8).find_map(|end| {
         let at = end.checked_sub(COMMIT_BYTES)?;
         let last = record::first(data.get(at..end)?)?;
         let Record::Commit(commit) = record::parse(last)? else {
             return None;
         };
-        let salt = record::salt_of(last, length(at))?;
+        let salt = record::recover_salt(last, length(at))?;
         let start = commit.start as usize;
         let at = start.checked_sub(COMMIT_BYTES).filter(|_| start <= at)?;
-        let before = record::verified(data.get(at..start)?, salt, length(at))?;
-        matches!(record::parse(before)?, Record::Commit(_)).then_some(salt)
+        let previous = record::verified(data.get(at..start)?, salt, length(at))?;
+        matches!(record::parse(previous)?, Record::Commit(_)).then_some(salt)
     })
 }
 
-impl Scan {
+impl SegmentScan {
     /// Creates a scan of a file that is `bytes` long. Reading begins at offset `from`, and the
     /// first record is at `start`. `known_length` is the segment's length, if another file records
     /// it.
-    pub(crate) fn new(from: u32, start: u32, bytes: u32, salt: Salt, known: Option<u32>) -> Scan {
-        Scan {
+    pub(crate) fn new(
+        from: u32,
+        start: u32,
+        bytes: u32,
+        salt: Salt,
+        known_length: Option<u32>,
+    ) -> SegmentScan {
+        SegmentScan {
             data: Vec::new(),
-            skipped: from as usize,
+            data_start: from as usize,
             // Anything beyond the known length was never valid.
-            limit: bytes.min(known.unwrap_or(bytes)) as usize,
-            length: known,
-            least: 0,
-            last_batch: from as usize,
-            checked: 0,
+            limit: bytes.min(known_length.unwrap_or(bytes)) as usize,
+            known_length,
+            min_length: 0,
+            last_batch_offset: from as usize,
+            verified_up_to: 0,
             salt,
-            known: 0,
-            is_followed: known.is_some(),
-            at: start as usize,
-            damaged: 0,
-            is_cut: false,
+            known_durable: 0,
+            has_successor: known_length.is_some(),
+            next_batch_offset: start as usize,
+            damaged_bytes: 0,
+            is_truncated: false,
         }
     }
 
     /// Records that a later segment exists, even if it does not record this one's length.
-    pub(crate) fn followed(mut self, is_followed: bool) -> Scan {
-        self.is_followed |= is_followed;
+    pub(crate) fn with_successor(mut self, has_successor: bool) -> SegmentScan {
+        self.has_successor |= has_successor;
         self
     }
 
     /// Records that the last segment was durable up to `length`. More batches may follow.
-    pub(crate) fn durable_up_to(mut self, length: u32) -> Scan {
-        self.least = if self.is_followed { 0 } else { length };
+    pub(crate) fn durable_up_to(mut self, length: u32) -> SegmentScan {
+        self.min_length = if self.has_successor { 0 } else { length };
         self
     }
 
@@ -111,7 +117,7 @@ impl Scan {
     /// The number of bytes read from a closed segment's file, including preallocated space. 0 for
     /// the last segment.
     pub(crate) fn closed_bytes(&self) -> u32 {
-        if self.is_followed {
+        if self.has_successor {
             length(self.limit)
         } else {
             0
@@ -119,41 +125,46 @@ impl Scan {
     }
 
     fn read_end(&self) -> usize {
-        self.skipped + self.data.len()
+        self.data_start + self.data.len()
     }
 
-    /// Supplies the next bytes of the file. Fewer than `asked` means end of file.
-    pub(crate) fn feed(&mut self, bytes: &[u8], asked: u32) {
-        self.data.drain(..self.last_batch - self.skipped);
-        self.skipped = self.last_batch;
-        let left = self.limit.saturating_sub(self.read_end());
-        self.data.extend_from_slice(&bytes[..bytes.len().min(left)]);
-        if bytes.len() < asked as usize || self.read_end() >= self.limit {
+    /// Supplies the next bytes of the file. Fewer than `requested` means end of file.
+    pub(crate) fn feed(&mut self, bytes: &[u8], requested: u32) {
+        self.data.drain(..self.last_batch_offset - self.data_start);
+        self.data_start = self.last_batch_offset;
+        let remaining = self.limit.saturating_sub(self.read_end());
+        self.data
+            .extend_from_slice(&bytes[..bytes.len().min(remaining)]);
+        if bytes.len() < requested as usize || self.read_end() >= self.limit {
             // Missing bytes count as damaged.
             self.limit = self.read_end();
-            let durable = self.length.unwrap_or(self.least) as usize;
-            self.known = durable.min(self.limit);
-            self.damaged = durable - self.known;
-            self.is_cut = self.damaged > 0;
+            let durable = self.known_length.unwrap_or(self.min_length) as usize;
+            self.known_durable = durable.min(self.limit);
+            self.damaged_bytes = durable - self.known_durable;
+            self.is_truncated = self.damaged_bytes > 0;
         }
     }
 
     /// The commit record that ends where the next batch starts.
     pub(crate) fn commit_before(&self) -> Option<Commit> {
-        match record::parse(self.verified(self.at.checked_sub(COMMIT_BYTES)?, self.at)?)? {
+        match record::parse(self.verified_record(
+            self.next_batch_offset.checked_sub(COMMIT_BYTES)?,
+            self.next_batch_offset,
+        )?)? {
             Record::Commit(commit) => Some(commit),
             _ => None,
         }
     }
 
     fn get(&self, range: Range<usize>) -> Option<&[u8]> {
-        let start = range.start.checked_sub(self.skipped)?;
-        self.data.get(start..range.end.checked_sub(self.skipped)?)
+        let start = range.start.checked_sub(self.data_start)?;
+        self.data
+            .get(start..range.end.checked_sub(self.data_start)?)
     }
 
     /// The end of the valid data scanned so far.
     pub(crate) fn end(&self) -> u32 {
-        length(self.at)
+        length(self.next_batch_offset)
     }
 
     /// Returns raw bytes of the file, which may be damaged.
@@ -166,16 +177,16 @@ impl Scan {
     }
 
     /// The first offset that is still buffered.
-    pub(crate) fn first_held(&self) -> u32 {
-        length(self.skipped)
+    pub(crate) fn buffer_start(&self) -> u32 {
+        length(self.data_start)
     }
 
     /// The valid part from `offset` on.
-    pub(crate) fn from(&self, offset: usize) -> &[u8] {
-        self.get(offset..self.at).unwrap_or_default()
+    pub(crate) fn valid_from(&self, offset: usize) -> &[u8] {
+        self.get(offset..self.next_batch_offset).unwrap_or_default()
     }
 
-    /// The record at `offset`, which must be in a range returned by [`Scan::next_batch`].
+    /// The record at `offset`, which must be in a range returned by [`SegmentScan::next_batch`].
     pub(crate) fn record(&self, offset: usize) -> Option<&[u8]> {
         record::first(self.get(offset..self.read_end())?)
     }
@@ -183,49 +194,50 @@ impl Scan {
     /// Returns the ranges of the next batch's valid records, or `None` at the end of the data read
     /// so far.
     pub(crate) fn next_batch(&mut self) -> Option<Vec<Range<usize>>> {
-        let start = self.at;
-        let mut at = start.max(self.checked);
-        while let Some(record) = self.verified(at, self.read_end()) {
+        let start = self.next_batch_offset;
+        let mut at = start.max(self.verified_up_to);
+        while let Some(record) = self.verified_record(at, self.read_end()) {
             at += record.len();
             if let Some(Record::Commit(commit)) = record::parse(record)
                 && commit.start as usize <= start
             {
-                self.at = at;
+                self.next_batch_offset = at;
                 if commit.start > HEAD_BYTES {
-                    self.last_batch = self.last_batch.max(commit.start as usize);
+                    self.last_batch_offset = self.last_batch_offset.max(commit.start as usize);
                 }
                 return Some(std::iter::once(start..at).collect());
             }
         }
         if !self.unread().is_empty() {
-            self.checked = at;
+            self.verified_up_to = at;
             return None;
         }
-        self.checked = 0;
+        self.verified_up_to = 0;
         // The batch is incomplete.
-        let flipped = self.with_flipped_bit(at);
+        let corrected = self.correct_flipped_bit(at);
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
             from = end;
-            let later = commit.start as usize;
-            if later > start && later < end {
-                return Some(self.salvage(later));
+            let durable_offset = commit.start as usize;
+            if durable_offset > start && durable_offset < end {
+                return Some(self.salvage(durable_offset));
             }
-            let was_durable = self.is_followed || end <= self.known || self.has_batch_from(end);
-            if later <= start && (was_durable || flipped.is_some()) {
+            let was_durable =
+                self.has_successor || end <= self.known_durable || self.is_proven_durable(end);
+            if durable_offset <= start && (was_durable || corrected.is_some()) {
                 return Some(self.salvage(end));
             }
         }
-        if let Some(record) = flipped
-            && matches!(record::parse(&record), Some(Record::Commit(it)) if it.start as usize <= start)
+        if let Some(record) = corrected
+            && matches!(record::parse(&record), Some(Record::Commit(commit_record)) if commit_record.start as usize <= start)
         {
             return Some(self.salvage(at + record.len()));
         }
-        let end = if self.is_followed && self.known == 0 {
+        let end = if self.has_successor && self.known_durable == 0 {
             // Unused preallocated space is zero.
-            self.skipped + self.data.iter().rposition(|byte| *byte != 0)? + 1
+            self.data_start + self.data.iter().rposition(|byte| *byte != 0)? + 1
         } else {
-            self.known
+            self.known_durable
         };
         (start < end).then(|| self.salvage(end))
     }
@@ -233,23 +245,23 @@ impl Scan {
     /// Reconstructs the record at offset `at` if a single bit is flipped. A torn write leaves zeros
     /// up to the end of a sector. So if the wrong byte and the rest of its sector are zero, this is
     /// a torn write rather than a flipped bit.
-    fn with_flipped_bit(&self, at: usize) -> Option<Vec<u8>> {
+    fn correct_flipped_bit(&self, at: usize) -> Option<Vec<u8>> {
         let bytes = self.get(at..self.read_end())?;
-        let written = record::error_corrected(bytes, self.salt, length(at))?;
-        let wrong = written
+        let corrected = record::correct_single_error(bytes, self.salt, length(at))?;
+        let bad_byte = corrected
             .iter()
             .zip(bytes)
-            .position(|(one, other)| one != other);
-        let is_cut = |wrong: usize| {
-            let sector_end = (at + wrong + 1).next_multiple_of(SECTOR_BYTES) - at;
-            let rest = &bytes[wrong..sector_end.min(written.len())];
+            .position(|(left, right)| left != right);
+        let is_torn = |bad_byte: usize| {
+            let sector_end = (at + bad_byte + 1).next_multiple_of(SECTOR_BYTES) - at;
+            let rest = &bytes[bad_byte..sector_end.min(corrected.len())];
             rest.iter().all(|byte| *byte == 0)
         };
-        (!wrong.is_some_and(is_cut)).then_some(written)
+        (!bad_byte.is_some_and(is_torn)).then_some(corrected)
     }
 
     /// Whether a valid commit record shows that the segment was durable up to `start`.
-    fn has_batch_from(&self, start: usize) -> bool {
+    fn is_proven_durable(&self, start: usize) -> bool {
         let mut from = start;
         while let Some((commit, end)) = self.next_commit(from) {
             if commit.start as usize >= start {
@@ -263,9 +275,9 @@ impl Scan {
     /// The next valid commit record at or after `from`, and the offset of its end.
     fn next_commit(&self, from: usize) -> Option<(Commit, usize)> {
         let rest = self.get(from..self.read_end())?;
-        let wanted = length(COMMIT_BYTES).to_le_bytes();
-        memmem::find_iter(rest, &wanted).find_map(|at| {
-            let record = self.verified(from + at, self.read_end())?;
+        let pattern = length(COMMIT_BYTES).to_le_bytes();
+        memmem::find_iter(rest, &pattern).find_map(|at| {
+            let record = self.verified_record(from + at, self.read_end())?;
             match record::parse(record)? {
                 Record::Commit(commit) => Some((commit, from + at + record.len())),
                 _ => None,
@@ -277,46 +289,48 @@ impl Scan {
     /// starts. The last record may extend past `end`, because a repair rewrites messages without
     /// the commit records that were lost between them.
     fn salvage(&mut self, end: usize) -> Vec<Range<usize>> {
-        let mut found: Vec<Range<usize>> = Vec::new();
-        let mut at = self.at;
+        let mut ranges: Vec<Range<usize>> = Vec::new();
+        let mut at = self.next_batch_offset;
         // Any byte may look like the start of a long record, so bound the search.
-        let mut work = 16 * (end - at) + 4096;
+        let mut budget = 16 * (end - at) + 4096;
         while at < end {
-            if let Some(record) = self.verified(at, self.read_end()) {
+            if let Some(record) = self.verified_record(at, self.read_end()) {
                 let next = at + record.len();
-                match found.last_mut() {
+                match ranges.last_mut() {
                     Some(range) if range.end == at => range.end = next,
-                    _ => found.push(at..next),
+                    _ => ranges.push(at..next),
                 }
                 at = next;
                 continue;
             }
-            let next = self.next_record(at, end, &mut work);
-            self.damaged += next - at;
+            let next = self.next_record(at, end, &mut budget);
+            self.damaged_bytes += next - at;
             at = next;
         }
-        self.at = at;
-        found
+        self.next_batch_offset = at;
+        ranges
     }
 
     /// The offset of the first valid record after a damaged one, or `end`.
-    fn next_record(&self, damaged: usize, end: usize, work: &mut usize) -> usize {
+    fn next_record(&self, damaged_offset: usize, end: usize, budget: &mut usize) -> usize {
         // The length field may have survived the damage.
-        let rest = self.get(damaged..end).unwrap_or_default();
+        let rest = self.get(damaged_offset..end).unwrap_or_default();
         if let Some(record) = record::first(rest) {
-            let next = damaged + record.len();
-            if next == end || self.verified(next, self.read_end()).is_some() {
+            let next = damaged_offset + record.len();
+            if next == end || self.verified_record(next, self.read_end()).is_some() {
                 return next;
             }
         }
-        for at in damaged + 1..end {
+        for at in damaged_offset + 1..end {
             let rest = self.get(at..end).unwrap_or_default();
-            if let Some(record) = record::first(rest).filter(|record| record::has_kind(record)) {
-                let Some(left) = work.checked_sub(record.len()) else {
+            if let Some(record) =
+                record::first(rest).filter(|record| record::has_known_kind(record))
+            {
+                let Some(remaining) = budget.checked_sub(record.len()) else {
                     return end;
                 };
-                *work = left;
-                if self.verified(at, end).is_some() {
+                *budget = remaining;
+                if self.verified_record(at, end).is_some() {
                     return at;
                 }
             }
@@ -325,7 +339,7 @@ impl Scan {
     }
 
     /// The record at offset `at`, if it is valid and does not extend past `end`.
-    fn verified(&self, at: usize, end: usize) -> Option<&[u8]> {
+    fn verified_record(&self, at: usize, end: usize) -> Option<&[u8]> {
         let bytes = self.get(at..end)?;
         let record = record::verified(bytes, self.salt, length(at))?;
         record::parse(record).map(|_| record)

@@ -3,15 +3,15 @@
 
 use super::Log;
 use crate::files::checkpointing::CheckpointSource;
-use crate::files::end::{UNFLUSHED_END, mark_of};
+use crate::files::end::{UNSYNCED_END, build_mark};
 use crate::files::space::DiskSpace;
 use crate::files::writer::BatchKind;
 use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::Record;
 use crate::messages::segment::{Segment, SegmentFile};
-use crate::replication::MARK_STATE;
-use crate::report::Report;
+use crate::replication::APPLIED_STATE;
+use crate::report::DamageReport;
 use crate::{Position, Sequence};
 
 /// Durability.
@@ -21,38 +21,41 @@ impl Log {
     pub fn end(&self) -> Position {
         self.replication
             .as_ref()
-            .map_or(Position(self.changes), |own| own.end())
+            .map_or(Position(self.changes), |replication| replication.end())
     }
 
     /// The position after all changes to the files. It differs from `end` only on a replica.
-    pub fn changed(&self) -> Position {
+    pub fn local_end(&self) -> Position {
         Position(self.changes)
     }
 
     /// Sets whether changes count as durable once they are in the page cache (`durability:
     /// written`).
-    pub fn set_early(&mut self, is_early: bool) {
+    pub fn set_early_ack(&mut self, allows_early_ack: bool) {
         if let Some(files) = &mut self.files {
-            files.writer.is_early = is_early;
+            files.writer.allows_early_ack = allows_early_ack;
         }
     }
 
     #[inline]
-    pub fn is_early(&self) -> bool {
-        self.files.as_ref().is_some_and(|it| it.writer.is_early)
+    pub fn allows_early_ack(&self) -> bool {
+        self.files
+            .as_ref()
+            .is_some_and(|files| files.writer.allows_early_ack)
     }
 
     /// Makes [`Log::end`] durable only once all changes so far are fsynced. This may advance `end`.
-    pub fn require_flush(&mut self) {
+    pub fn require_sync(&mut self) {
         match (&mut self.replication, &mut self.files) {
-            (Some(own), Some(files))
-                if files.writer.is_early || !own.is_committed(own.durable()) =>
+            (Some(replication), Some(files))
+                if files.writer.allows_early_ack
+                    || !replication.is_committed(replication.durable()) =>
             {
-                own.require_commit()
+                replication.require_commit()
             }
             (None, Some(files)) => {
                 // If a batch is needed without new changes, count an empty change to force one.
-                self.changes += u64::from(files.writer.require_flush(self.changes))
+                self.changes += u64::from(files.writer.require_sync(self.changes))
             }
             _ => {}
         }
@@ -63,8 +66,8 @@ impl Log {
     #[inline]
     pub fn durable(&self) -> Position {
         match (&self.replication, &self.files) {
-            (Some(own), _) => own.durable(),
-            (None, Some(files)) => Position(files.writer.answered()),
+            (Some(replication), _) => replication.durable(),
+            (None, Some(files)) => Position(files.writer.acked()),
             (None, None) => Position(self.changes),
         }
     }
@@ -72,7 +75,7 @@ impl Log {
     /// The local position (see [`Log::local_end`]) up to which changes are durable in this log's
     /// own files.
     #[inline]
-    pub fn written(&self) -> Position {
+    pub fn local_durable(&self) -> Position {
         let files = self.files.as_ref();
         Position(files.map_or(self.changes, |files| files.writer.durable()))
     }
@@ -80,44 +83,46 @@ impl Log {
     /// The position at which a message is durable. It must not be exposed before then.
     #[inline]
     pub fn position_of(&self, sequence: Sequence) -> Position {
-        if let Some(own) = &self.replication {
-            return own.position_of(sequence);
+        if let Some(replication) = &self.replication {
+            return replication.position_of(sequence);
         }
         let Some(files) = &self.files else {
             return self.durable();
         };
-        let changes = files.writer.changes_for(sequence, &files.orders);
+        let changes = files.writer.changes_for(sequence, &files.requests);
         changes.map_or_else(|| self.end(), Position)
     }
 
     /// The bytes of new messages that the log may accept on `disk`.
     #[inline]
-    pub fn room_on(&self, disk: &DiskSpace) -> u64 {
-        let room = disk.room().saturating_sub(self.files().room_for_copies());
+    pub fn available_space(&self, disk: &DiskSpace) -> u64 {
+        let available = disk
+            .available()
+            .saturating_sub(self.files().compaction_reserve());
         if self.is_replicated() {
-            room.min(disk.room_for_entries())
+            available.min(disk.available_for_entries())
         } else {
-            room
+            available
         }
     }
 
     /// Bytes of changes that are not yet durable. If there are many, the stream applies
     /// backpressure to its publishers.
-    pub fn waiting_bytes(&self) -> u64 {
-        if let (Some(own), None) = (&self.replication, &self.files) {
-            return own.uncommitted_bytes();
+    pub fn pending_bytes(&self) -> u64 {
+        if let (Some(replication), None) = (&self.replication, &self.files) {
+            return replication.uncommitted_bytes();
         }
         let durable = |file: &SegmentFile| file.durable.max(HEAD_BYTES);
-        let waiting = |segment: &Segment| {
+        let pending = |segment: &Segment| {
             let durable = segment.file.as_ref().map(durable)?;
             Some(u64::from(segment.content.end() - durable)).filter(|bytes| *bytes > 0)
         };
-        self.messages.segments.iter().rev().map_while(waiting).sum()
+        self.messages.segments.iter().rev().map_while(pending).sum()
     }
 
     /// Why the log currently cannot write. Messages appended meanwhile wait in memory.
-    pub fn fault(&self) -> Option<FileError> {
-        self.files.as_ref()?.writer.fault()
+    pub fn write_error(&self) -> Option<FileError> {
+        self.files.as_ref()?.writer.error()
     }
 
     /// Requests that all changes so far become durable. The owner calls this at the end of any
@@ -125,15 +130,15 @@ impl Log {
     /// later flush.
     pub fn flush(&mut self) {
         if let Some(files) = &mut self.files {
-            files.writer.flush();
+            files.writer.request_flush();
         }
     }
 
     /// While batches are paused, none starts, so all changes made meanwhile become durable
     /// atomically.
-    pub fn hold_back_commit_batches(&mut self, is_held_back: bool) {
+    pub fn pause_commit_batches(&mut self, is_paused: bool) {
         if let Some(files) = &mut self.files {
-            files.writer.hold_back(is_held_back);
+            files.writer.set_paused(is_paused);
         }
     }
 }
@@ -141,7 +146,7 @@ impl Log {
 /// File operations and their results.
 impl Log {
     /// Appends the file operations that are due to `ops`.
-    pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
+    pub fn take_requests(&mut self, ops: &mut Vec<FileOp>) {
         if self.files.as_ref().is_some_and(|files| files.is_deleted) {
             let is_removed = self.durable() == self.end();
             if let Some(files) = self.files.as_mut().filter(|_| !is_removed) {
@@ -149,23 +154,25 @@ impl Log {
             }
         } else {
             if let Some(files) = &mut self.files {
-                files.viewed.update(&self.views);
+                files.files_in_views.update(&self.views);
                 let durable = files.writer.durable();
-                if files.eraser.needs_batch(durable, &files.orders) {
+                if files.eraser.needs_batch(durable, &files.requests) {
                     // An erasure needs a further batch. If nothing is pending, count an empty
                     // change to force one.
                     self.changes += u64::from(durable == self.changes);
-                    files.writer.flush();
+                    files.writer.request_flush();
                 }
             }
-            self.submit();
-            if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
+            self.submit_batch();
+            if let Some(files) = self.files.as_mut().filter(|files| !files.is_backing_off) {
                 files.erase(&self.messages.segments);
                 // After a failed fsync, the tail that would be truncated may hold the only copy of
                 // acknowledged messages.
                 if !files.writer.has_unsynced_acks() {
                     let segments = &self.messages.segments;
-                    files.leftovers.clear(segments, &mut files.orders);
+                    files
+                        .leftovers
+                        .submit_cleanup(segments, &mut files.requests);
                 }
                 self.remove_empty_files();
             }
@@ -173,43 +180,46 @@ impl Log {
                 let segments = &self.messages.segments;
                 files
                     .end_mark
-                    .write(segments, &files.writer, &mut files.orders);
+                    .write(segments, &files.writer, &mut files.requests);
                 files.compact(&self.messages, self.segment_bytes_max);
-                files.pack(segments);
+                files.compress(segments);
                 files.read_ahead(&mut self.messages);
-                files.indexer(&mut self.messages).order_work();
+                files.indexer(&mut self.messages).submit_due();
             }
         }
-        let before = orders.len();
+        let first_new = ops.len();
         if let Some(files) = &mut self.files {
-            files.orders.take_due(orders);
+            files.requests.take_unsubmitted(ops);
         }
-        if let Some(own) = &mut self.replication {
-            own.hold_uncommitted(orders, before);
+        if let Some(replication) = &mut self.replication {
+            replication.hold_uncommitted(ops, first_new);
         }
     }
 
     /// Reports the result of a file operation. Operations linked to a failed one must also be
     /// reported, as failed.
-    pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
-        let files = self.files.as_mut().expect("only a file log submits file operations");
+    pub fn handle_completion(&mut self, ticket: Ticket, result: FileResult) {
+        let files = self
+            .files
+            .as_mut()
+            .expect("only a file log submits file operations");
         let messages = &mut self.messages;
         let views = &mut self.views;
-        if files.completed(ticket, result, messages, views, self.changes)
-            && let Some(own) = &mut self.replication
+        if files.handle_completion(ticket, result, messages, views, self.changes)
+            && let Some(replication) = &mut self.replication
         {
-            own.batch_is_durable();
-            files.orders.shrink();
-            if own.lead.is_none() {
-                files.cache.free_unread(&mut self.messages.segments);
+            replication.handle_batch_durable();
+            files.requests.shrink();
+            if replication.leader.is_none() {
+                files.cache.evict_unread(&mut self.messages.segments);
             }
         }
     }
 
-    /// Whether the owner must call `Checkpointer::write` or `Checkpointer::put_off`, and then take
-    /// the file operations again. Check this after [`Log::take_orders`].
+    /// Whether the owner must call `Checkpointer::write` or `Checkpointer::postpone`, and then take
+    /// the file operations again. Check this after [`Log::take_requests`].
     #[inline]
-    pub fn wants_checkpoint(&self) -> bool {
+    pub fn needs_checkpoint(&self) -> bool {
         self.files.as_deref().is_some_and(|files| {
             let source = CheckpointSource {
                 files,
@@ -222,11 +232,11 @@ impl Log {
     }
 
     /// Whether the log is waiting for [`Log::retry`].
-    pub fn wants_retry(&self) -> bool {
+    pub fn needs_retry(&self) -> bool {
         self.files.as_ref().is_some_and(|files| {
-            files.wants_retry()
-                || self.views.have_failed_reads()
-                || self.messages.segments.is_spent()
+            files.needs_retry()
+                || self.views.has_failed_reads()
+                || self.messages.segments.is_drained()
         })
     }
 
@@ -236,27 +246,27 @@ impl Log {
         if let Some(files) = &mut self.files {
             files.retry();
             self.views.retry();
-            if !files.is_deleted && files.emptied.stays_spent(&self.messages) {
-                self.begin_segment();
+            if !files.is_deleted && files.empty_files.is_still_drained(&self.messages) {
+                self.roll_segment();
             }
         }
     }
 
     /// The damage that was found when the log was opened or read, if any.
-    pub fn damage(&self) -> Option<&Report> {
-        self.files.as_ref()?.report.as_deref()
+    pub fn damage(&self) -> Option<&DamageReport> {
+        self.files.as_ref()?.damage_report.as_deref()
     }
 
     /// Encodes an end mark (the file that records where the log ended) which claims that the log
     /// had `count` more messages. Unless `is_damage`, the next open reports no damage, and finds
     /// [`crate::PENDING_LOSS_STATE`] instead.
     pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
-        let stream = self.files.as_ref()?.orders.directory.number;
+        let stream = self.files.as_ref()?.requests.directory.number;
         let messages = &self.messages;
         let end = (messages.next + count, messages.last_time);
-        let mut mark = mark_of(stream, &messages.segments, end)?;
+        let mut mark = build_mark(stream, &messages.segments, end)?;
         if !is_damage {
-            mark.salt = UNFLUSHED_END;
+            mark.salt = UNSYNCED_END;
         }
         Some(mark.to_bytes())
     }
@@ -268,54 +278,59 @@ impl Log {
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.is_deleted = true;
-            files.writer.forget_fault();
+            files.writer.clear_error();
         }
     }
 
     /// Makes [`Log::delete`] move the files aside for an operator instead of removing them.
-    pub fn keep_files(&mut self) {
+    pub fn quarantine_on_delete(&mut self) {
         if let Some(files) = &mut self.files {
-            files.is_set_aside = true;
+            files.is_quarantined = true;
         }
     }
 
     /// Starts a batch, if one is requested and can start now.
-    pub(crate) fn submit(&mut self) {
+    pub(crate) fn submit_batch(&mut self) {
         if self
             .replication
             .as_ref()
-            .is_some_and(|own| own.has_open_changes())
+            .is_some_and(|replication| replication.has_open_changes())
         {
             return;
         }
-        let first = self.first_kept();
+        let first = self.first_retained();
         let Some(files) = &mut self.files else {
             return;
         };
-        let is_cutting = files.checkpoints.is_cutting;
+        let is_truncating = files.checkpoints.is_truncating;
         let writer = &mut files.writer;
-        let Some(kind) = writer.next_batch(self.changes, is_cutting, &self.messages, &files.orders)
+        let Some(kind) =
+            writer.next_batch(self.changes, is_truncating, &self.messages, &files.requests)
         else {
             return;
         };
-        if let Some(value) = &self.replication.as_mut().map(|own| own.submit_mark()) {
-            let name = MARK_STATE;
+        if let Some(value) = &self
+            .replication
+            .as_mut()
+            .map(|replication| replication.submit_applied())
+        {
+            let name = APPLIED_STATE;
             self.write_state(&Record::PutState { name, value });
         }
         let files = self.files.as_mut().expect("the log uses file storage");
-        let removed = files.writer.begin(kind, self.changes, first);
+        let removed = files.writer.start_batch(kind, self.changes, first);
         if cfg!(debug_assertions) {
             self.messages.check_invariants();
             files.index.check_invariants(&self.messages.segments);
         }
-        let is_done = |last: &Segment| {
+        let should_close = |last: &Segment| {
             last.content.end() as usize > self.closing_bytes()
-                || last.is_worn(self.segment_bytes_max)
+                || last.should_close_early(self.segment_bytes_max)
         };
-        if kind == BatchKind::Synced && self.messages.segments.back().is_some_and(is_done) {
+        if kind == BatchKind::Synced && self.messages.segments.back().is_some_and(should_close) {
             // Otherwise, batches with only removals and skipped sequences would grow the segment
             // forever.
-            self.open_segment(0);
+            self.segment_for_append(0);
         }
         let files = self.files.as_mut().expect("the log uses file storage");
         files.write_batch(kind, &mut self.messages, first, &removed);

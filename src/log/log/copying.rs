@@ -2,16 +2,16 @@
 //! *Control path.*
 
 use super::Log;
-use super::tapping::write_state;
+use super::tapping::encode_state;
 use crate::format::changes::Change;
-use crate::replication::MARK_STATE;
+use crate::replication::APPLIED_STATE;
 use crate::{Lookup, Sequence};
 use trunkline_base::budget::price;
 
 /// Why [`Log::copy_messages`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Copied {
-    All,
+pub enum CopyStatus {
+    Done,
     More,
     /// The next message is being loaded.
     Reading,
@@ -23,42 +23,42 @@ pub enum Copied {
 const SCANNED_PER_SLICE: usize = 8192;
 
 impl Log {
-    /// Appends the messages in `from..end` to `out`, until it holds `bytes`. Advances `from`.
+    /// Appends the messages in `from..end` to `out`, until it holds `max_bytes`. Advances `from`.
     pub fn copy_messages(
         &mut self,
         from: &mut Sequence,
         end: Sequence,
-        bytes: usize,
+        max_bytes: usize,
         out: &mut Vec<u8>,
-    ) -> Copied {
-        while out.len() < bytes {
+    ) -> CopyStatus {
+        while out.len() < max_bytes {
             let Some(sequence) = self.first_in(*from, end - 1) else {
                 *from = end.max(*from);
-                return Copied::All;
+                return CopyStatus::Done;
             };
             *from = sequence;
             if self.files().is_damaged(sequence) {
-                return Copied::Damaged;
+                return CopyStatus::Damaged;
             }
             match self.get(sequence) {
-                Lookup::Ready(stored) => match Change::of(&stored) {
+                Lookup::Ready(stored) => match Change::from_stored(&stored) {
                     Some(change) => change.write(out),
-                    None => return Copied::Damaged,
+                    None => return CopyStatus::Damaged,
                 },
 
-                Lookup::Reading => return Copied::Reading,
-                Lookup::Damaged => return Copied::Damaged,
-                Lookup::Gone => {}
+                Lookup::Reading => return CopyStatus::Reading,
+                Lookup::Damaged => return CopyStatus::Damaged,
+                Lookup::NotFound => {}
             }
-            self.messages.meter.count(price::LOOK_UP);
+            self.messages.meter.count(price::LOOKUP);
             *from += 1;
         }
-        Copied::More
+        CopyStatus::More
     }
 
     /// Appends a removal for each range of sequences in `from..end` that has no messages. Does a
     /// bounded amount of work and advances `from`, so call it until `from` reaches `end`.
-    pub fn copy_holes(&self, from: &mut Sequence, end: Sequence, out: &mut Vec<u8>) {
+    pub fn copy_gaps(&self, from: &mut Sequence, end: Sequence, out: &mut Vec<u8>) {
         for _ in 0..SCANNED_PER_SLICE {
             if *from >= end {
                 return;
@@ -69,13 +69,13 @@ impl Log {
             }
             *from = match self.messages.segments.index_of(next) {
                 Some(index) if next < end => {
-                    let after = self.messages.segments.get(index + 1);
+                    let next_segment = self.messages.segments.get(index + 1);
                     let segment = &self.messages.segments[index];
-                    let limit = after.map(|next| next.base);
-                    let limit = limit.unwrap_or(self.messages.next);
+                    let segment_end = next_segment.map(|next| next.base);
+                    let segment_end = segment_end.unwrap_or(self.messages.next);
                     // A segment without gaps can be skipped as a whole.
-                    if segment.alive() as u64 == limit - segment.base {
-                        limit
+                    if segment.alive() as u64 == segment_end - segment.base {
+                        segment_end
                     } else {
                         next + 1
                     }
@@ -92,10 +92,12 @@ impl Log {
         for (name, state) in self
             .states()
             .iter()
-            .filter(|(name, _)| &***name != MARK_STATE)
+            .filter(|(name, _)| &***name != APPLIED_STATE)
         {
-            write_state(name, Some(state), out);
+            encode_state(name, Some(state), out);
         }
-        self.messages.meter.count(out.len() / price::COPIED);
+        self.messages
+            .meter
+            .count(out.len() / price::COPIED_BYTES_PER_STEP);
     }
 }

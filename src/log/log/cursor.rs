@@ -8,9 +8,9 @@ use crate::files::Files;
 use crate::format::record;
 use crate::messages::Messages;
 use crate::messages::content::{Usage, Window};
+use crate::messages::matcher::RangeMatcher;
 use crate::messages::segment::{Entry, Segment};
-use crate::messages::sieve::Sieve;
-use crate::{Filter, Found, MatchCache, Sequence, Stored};
+use crate::{Filter, MatchCache, SearchResult, Sequence, Stored};
 
 /// Yields messages in sequence order, skipping removed ones.
 ///
@@ -25,7 +25,7 @@ use crate::{Filter, Found, MatchCache, Sequence, Stored};
 pub struct Cursor<'a> {
     messages: &'a Messages,
     files: Option<&'a Files>,
-    sieve: Option<Sieve<'a>>,
+    matcher: Option<RangeMatcher<'a>>,
     next: Sequence,
     /// The last sequence that may match.
     last: Sequence,
@@ -36,7 +36,7 @@ pub struct Cursor<'a> {
     window: Window<'a>,
     /// Whether the caller has just looked up these messages, so that they must not count as cache
     /// hits again.
-    is_again: bool,
+    is_reread: bool,
 }
 
 impl Log {
@@ -46,22 +46,22 @@ impl Log {
         Cursor {
             messages: &self.messages,
             files: self.files.as_deref(),
-            sieve: None,
+            matcher: None,
             next: sequence,
             last: self.messages.next - 1,
             segment: None,
             entries: &[],
             window: Window::default(),
-            is_again: false,
+            is_reread: false,
         }
     }
 
     /// Like [`Log::read_from`], for messages that were just looked up. They count neither as cache
     /// hits nor as another use of their chunks.
     #[inline]
-    pub fn read_again(&self, sequence: Sequence) -> Cursor<'_> {
+    pub fn reread_from(&self, sequence: Sequence) -> Cursor<'_> {
         Cursor {
-            is_again: true,
+            is_reread: true,
             ..self.read_from(sequence)
         }
     }
@@ -71,8 +71,8 @@ impl Log {
     pub fn read_matching<'a>(&'a self, sequence: Sequence, filter: &'a Filter) -> Cursor<'a> {
         let mut cursor = self.read_from(sequence);
         if !filter.is_all() {
-            let (sieve, span) = Sieve::new(&self.messages, filter);
-            cursor.sieve = Some(sieve);
+            let (matcher, span) = RangeMatcher::new(&self.messages, filter);
+            cursor.matcher = Some(matcher);
             cursor.next = sequence.max(*span.start());
             cursor.last = cursor.last.min(*span.end());
         }
@@ -91,48 +91,52 @@ impl<'a> Cursor<'a> {
     #[inline]
     pub fn seek(&mut self, sequence: Sequence) {
         let step = usize::try_from(sequence.wrapping_sub(self.next)).unwrap_or(usize::MAX);
-        let later = self.entries.get(step..).unwrap_or_default();
-        let first = self.segment.zip(later.first());
-        let is_there = first.is_some_and(|(segment, entry)| segment.sequence_of(entry) == sequence);
+        let remaining = self.entries.get(step..).unwrap_or_default();
+        let first = self.segment.zip(remaining.first());
+        let is_at_target =
+            first.is_some_and(|(segment, entry)| segment.sequence_of(entry) == sequence);
         self.next = sequence;
-        self.entries = if is_there { later } else { &[] };
+        self.entries = if is_at_target { remaining } else { &[] };
     }
 
-    /// Caches match results in `verdicts`, so that each subject is compared only once, even across
-    /// cursors. `verdicts` must belong to the same filter.
+    /// Caches match results in `match_cache`, so that each subject is compared only once, even
+    /// across cursors. `match_cache` must belong to the same filter.
     #[inline]
-    pub fn remember_in(&mut self, verdicts: &'a mut MatchCache) {
-        if let Some(sieve) = &mut self.sieve {
-            sieve.verdicts = Some(verdicts);
+    pub fn set_match_cache(&mut self, match_cache: &'a mut MatchCache) {
+        if let Some(matcher) = &mut self.matcher {
+            matcher.match_cache = Some(match_cache);
         }
     }
 
     /// Sets `entries` to the next entries to visit. Returns `None` if iteration must stop. From a
     /// segment whose index is evicted, it takes one entry at a time: the next index block may not
     /// be loaded, and such entries have no subjects.
-    fn find_entries(&mut self) -> Option<()> {
+    fn load_next_entries(&mut self) -> Option<()> {
         let messages = self.messages;
         let from = self.next;
-        let mut segments = messages.segments.from(from);
+        let mut segments = messages.segments.iter_from(from);
         let mut segment = segments.find(|segment| segment.may_have_from(from))?;
         self.entries = if segment.is_evicted() {
-            let found = (self.sieve.as_ref()).map(|sieve| messages.next(from, sieve.filter));
+            let found = (self.matcher.as_ref()).map(|matcher| messages.next(from, matcher.filter));
             self.next = match found {
                 None => segment.first_from(from)?,
-                Some(Found::Message(sequence)) => sequence,
-                Some(Found::More(next)) => {
+                Some(SearchResult::Message(sequence)) => sequence,
+                Some(SearchResult::More(next)) => {
                     self.next = next;
                     return None;
                 }
-                Some(Found::End) => return None,
+                Some(SearchResult::End) => return None,
             };
             segment = &messages.segments[messages.segments.index_of(self.next)?];
             std::slice::from_ref(segment.entry(self.next)?)
         } else {
             segment.entries_from(from)
         };
-        segment.need.set(Usage::Used);
-        if !self.segment.is_some_and(|own| std::ptr::eq(own, segment)) {
+        segment.usage.set(Usage::Used);
+        if !self
+            .segment
+            .is_some_and(|current| std::ptr::eq(current, segment))
+        {
             self.segment = Some(segment);
             self.window = Window::default();
         }
@@ -140,10 +144,10 @@ impl<'a> Cursor<'a> {
     }
 
     /// Moves the window to the chunk with `entry`'s record, if it is in memory.
-    fn enter(&mut self, segment: &'a Segment, entry: &Entry) -> Option<&'a [u8]> {
-        let (window, is_first) = segment.content.enter(entry.offset, self.is_again)?;
+    fn enter_chunk(&mut self, segment: &'a Segment, entry: &Entry) -> Option<&'a [u8]> {
+        let (window, is_first) = segment.content.enter(entry.offset, self.is_reread)?;
         if let Some(files) = self.files.filter(|_| is_first) {
-            files.note_entered(segment.number(), window.start);
+            files.record_entered(segment.number(), window.start);
         }
         self.window = window;
         window.get(entry.offset, entry.record_bytes())
@@ -151,15 +155,19 @@ impl<'a> Cursor<'a> {
 
     /// Whether the cursor should yield `entry`'s message.
     #[inline]
-    fn wants(&mut self, segment: &'a Segment, entry: &Entry) -> bool {
-        let in_record = || {
+    fn should_yield(&mut self, segment: &'a Segment, entry: &Entry) -> bool {
+        let subject_in_record = || {
             let message = segment.read(entry).filter(|_| !entry.is_lost());
             message.map(|message| message.subject)
         };
         entry.is_alive()
-            && self.sieve.as_mut().is_none_or(|sieve| {
+            && self.matcher.as_mut().is_none_or(|matcher| {
                 segment.is_evicted()
-                    || sieve.includes(segment.sequence_of(entry), entry.subject(), in_record)
+                    || matcher.is_match(
+                        segment.sequence_of(entry),
+                        entry.subject(),
+                        subject_in_record,
+                    )
             })
     }
 }
@@ -170,21 +178,25 @@ impl<'a> Iterator for Cursor<'a> {
     #[inline]
     fn next(&mut self) -> Option<Stored<'a>> {
         while self.next <= self.last {
-            let (Some(segment), [entry, later @ ..]) = (self.segment, self.entries) else {
-                self.find_entries()?;
+            let (Some(segment), [entry, remaining @ ..]) = (self.segment, self.entries) else {
+                self.load_next_entries()?;
                 continue;
             };
-            if !self.wants(segment, entry) {
+            if !self.should_yield(segment, entry) {
                 self.next = segment.sequence_of(entry) + 1;
-                self.entries = later;
-                if self.sieve.as_ref().is_some_and(Sieve::is_over) {
+                self.entries = remaining;
+                if self
+                    .matcher
+                    .as_ref()
+                    .is_some_and(RangeMatcher::is_exhausted)
+                {
                     break;
                 }
                 continue;
             }
             let record = match self.window.get(entry.offset, entry.record_bytes()) {
                 _ if entry.is_lost() => None,
-                None => self.enter(segment, entry),
+                None => self.enter_chunk(segment, entry),
                 record => record,
             };
             let Some(message) = record.and_then(record::parse_message) else {
@@ -192,8 +204,8 @@ impl<'a> Iterator for Cursor<'a> {
                 break;
             };
             self.next = segment.sequence_of(entry) + 1;
-            self.entries = later;
-            if let Some(files) = self.files.filter(|_| !self.is_again) {
+            self.entries = remaining;
+            if let Some(files) = self.files.filter(|_| !self.is_reread) {
                 files.cache.record_hit();
             }
             return Some(message);

@@ -8,29 +8,29 @@
 use super::Log;
 use crate::Sequence;
 use crate::format::changes::Change;
-use crate::messages::removing::Dropped;
+use crate::messages::removing::DroppedIndex;
 use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 use std::ops::RangeInclusive;
 
-/// The progress of [`Log::forget_some`].
+/// The progress of [`Log::unindex_some`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forgotten {
-    All,
+pub enum RemovalProgress {
+    Done,
     /// Call again in a later slice (bounded step) of work.
     More,
     /// Call again when the index has been read.
     Waiting,
 }
 
-/// Number of messages that [`Log::forget_some`] removes individually per slice.
-const FORGOTTEN_PER_SLICE: usize = 512;
+/// Number of messages that [`Log::unindex_some`] removes individually per slice.
+const REMOVALS_PER_SLICE: usize = 512;
 
 impl Log {
     /// Removes the messages of `Messages::leading_segment`, calling `on_subject` with every subject
     /// and its message count. Does nothing and returns `false` if there is no such segment, or if
     /// it has too many subjects.
-    pub fn drop_leading_segment(&mut self, each: impl FnMut(&[u8], u64)) -> bool {
+    pub fn drop_leading_segment(&mut self, on_subject: impl FnMut(&[u8], u64)) -> bool {
         assert!(
             !self.needs_single_removals(),
             "a rollback or a view would lack them"
@@ -39,10 +39,10 @@ impl Log {
             return false;
         };
         let last = self.messages.segments[index + 1].base - 1;
-        let is_dropped = self.messages.clear_segment(index, each);
+        let is_dropped = self.messages.clear_segment(index, on_subject);
         if is_dropped {
-            self.review_segment(index);
-            self.record(&Change::Remove(0, last));
+            self.handle_segment_changed(index);
+            self.record_change(&Change::Remove(0, last));
             self.tap_removal(0, last);
         }
         self.changes += u64::from(is_dropped);
@@ -50,12 +50,12 @@ impl Log {
     }
 
     /// Removes all messages, regardless of the number of subjects. Invalidates all subject ids.
-    pub fn drop_all(&mut self) -> Dropped {
+    pub fn drop_all(&mut self) -> DroppedIndex {
         assert!(
             !self.needs_single_removals(),
             "a rollback or a view would lack them"
         );
-        self.record(&Change::Remove(0, self.messages.next - 1));
+        self.record_change(&Change::Remove(0, self.messages.next - 1));
         self.tap_removal(0, self.messages.next - 1);
         let segments = self.files.is_none().then(|| {
             let empty = Segments::new(Segment::new(self.messages.next, None));
@@ -64,36 +64,39 @@ impl Log {
         for index in 0..self.messages.segments.len() {
             if self.messages.segments[index].alive() > 0 {
                 self.messages.segments[index].clear();
-                self.review_segment(index);
+                self.handle_segment_changed(index);
             }
         }
         self.changes += 1;
-        self.messages.forget_all(segments)
+        self.messages.reset(segments)
     }
 
     /// Removes a bounded number of the messages in `range` from the in-memory index, and advances
     /// its start past them. The removal must already be recorded in the files.
-    pub fn forget_some(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
+    pub fn unindex_some(&mut self, range: &mut RangeInclusive<Sequence>) -> RemovalProgress {
         let end = *range.end();
-        for _ in 0..FORGOTTEN_PER_SLICE {
+        for _ in 0..REMOVALS_PER_SLICE {
             let first = self.messages.segments.first_from(*range.start());
             let Some(sequence) = first.filter(|sequence| *sequence <= end) else {
-                return Forgotten::All;
+                return RemovalProgress::Done;
             };
-            let index = self.messages.segments.nearest(sequence);
+            let index = self.messages.segments.nearest_index(sequence);
             let next = self.messages.segments.get(index + 1);
-            let is_whole = next.is_some_and(|next| next.base - 1 <= end)
+            let covers_segment = next.is_some_and(|next| next.base - 1 <= end)
                 && self.messages.segments[index].first_from(0) == Some(sequence);
-            if is_whole && self.views.is_empty() && self.messages.clear_segment(index, |_, _| {}) {
-                self.review_segment(index);
-                return Forgotten::More;
+            if covers_segment
+                && self.views.is_empty()
+                && self.messages.clear_segment(index, |_, _| {})
+            {
+                self.handle_segment_changed(index);
+                return RemovalProgress::More;
             }
             if !self.is_indexed(sequence) {
-                return Forgotten::Waiting;
+                return RemovalProgress::Waiting;
             }
-            self.forget(sequence);
+            self.unindex(sequence);
             *range = sequence + 1..=end;
         }
-        Forgotten::More
+        RemovalProgress::More
     }
 }

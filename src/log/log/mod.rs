@@ -25,28 +25,28 @@ pub(crate) mod dropping;
 mod removing;
 mod repairing;
 mod replicating;
-pub(crate) mod rest;
 mod retiring;
 pub(crate) mod rollback;
 mod segmenting;
+pub(crate) mod slice_status;
 mod states;
 mod tapping;
 
 use crate::files::Files;
 use crate::files::cache::LogCache;
 use crate::files::checkpointing::Checkpointer;
-use crate::files::reading::look_up;
+use crate::files::maintenance::Maintenance;
+use crate::files::reading::lookup;
 use crate::files::status::FileStatus;
-use crate::files::upkeep::Upkeep;
 use crate::files::views::{LogViews, Views};
 use crate::format::changes::Change;
 use crate::format::file_op::StreamDirectory;
 use crate::format::record;
 use crate::messages::Messages;
-use crate::messages::segment::{self, InFiles, Segment};
+use crate::messages::segment::{self, EvictableTotals, Segment};
 use crate::replication::{Replication, Replicator};
 use crate::tap::Tap;
-use crate::{LogMemory, Lookup, NewMessage, Removal, Removed, Sequence};
+use crate::{LogMemory, Lookup, NewMessage, RemovalMode, Removed, Sequence};
 use std::ops::Deref;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -60,8 +60,8 @@ pub struct Log {
     /// How many of those changes appended a message.
     appended: u64,
     pub(crate) segment_bytes_max: usize,
-    /// The segment size chosen by [`Log::fit_segments`].
-    segment_bytes_fitting: usize,
+    /// The segment size chosen by [`Log::choose_segment_size`].
+    segment_bytes_target: usize,
     /// `None` for a memory log.
     pub(crate) files: Option<Box<Files>>,
     /// `None` unless the log is one of several replicas.
@@ -93,7 +93,7 @@ impl Log {
             changes: 0,
             appended: 0,
             segment_bytes_max: segment::BYTES_MAX,
-            segment_bytes_fitting: segment::BYTES_MAX,
+            segment_bytes_target: segment::BYTES_MAX,
             files,
             replication: None,
             views: Views::default(),
@@ -111,9 +111,9 @@ impl Log {
     #[inline]
     pub fn memory(&self) -> LogMemory {
         let files = self.files.as_ref();
-        let in_files = files.map_or_else(InFiles::default, |files| files.index.in_files);
+        let evictable = files.map_or_else(EvictableTotals::default, |files| files.index.totals);
         LogMemory {
-            index: self.messages.index_bytes(in_files) + self.views.bytes(),
+            index: self.messages.index_bytes(evictable) + self.views.bytes(),
             removed_states: files.map_or(0, |files| files.states.removals_bytes()),
         }
     }
@@ -124,10 +124,14 @@ impl Log {
         if self.is_leading() {
             self.record_message(sequence, message);
         }
-        self.open_segment(record::message_bytes(message));
-        if let Some(closed) = self.messages.push(message) {
-            let open = self.messages.segments.back().expect("a log always has an open segment");
-            self.cache_closed_piece(open.number(), Some(closed));
+        self.segment_for_append(record::message_bytes(message));
+        if let Some(closed_chunk) = self.messages.push(message) {
+            let open = self
+                .messages
+                .segments
+                .back()
+                .expect("a log always has an open segment");
+            self.cache_closed_chunk(open.number(), Some(closed_chunk));
         }
         self.changes += 1;
         self.appended += 1;
@@ -140,14 +144,14 @@ impl Log {
     }
 
     /// Consumes a sequence without storing a message.
-    pub fn skip(&mut self) -> Sequence {
+    pub fn skip_one(&mut self) -> Sequence {
         self.skip_to(self.messages.next + 1);
         self.messages.next - 1
     }
 
     /// Like `skip_one`, but also sets the last message's time to `time`.
     pub fn skip_at(&mut self, time: u64) -> Sequence {
-        self.record(&Change::SkipTo(self.messages.next + 1, time));
+        self.record_change(&Change::SkipTo(self.messages.next + 1, time));
         self.messages.next += 1;
         self.messages.last_time = time;
         self.changes += 1;
@@ -156,31 +160,31 @@ impl Log {
 
     /// Skips sequences so that the next message gets `next`.
     pub fn skip_to(&mut self, next: Sequence) {
-        self.record(&Change::SkipTo(next, self.messages.last_time));
+        self.record_change(&Change::SkipTo(next, self.messages.last_time));
         self.messages.next = self.messages.next.max(next);
         self.changes += 1;
     }
 
     /// Removes a message, whose index entry must be in memory. Returns `None` if there is no such
     /// message.
-    pub fn remove(&mut self, sequence: Sequence, how: Removal) -> Option<Removed> {
+    pub fn remove(&mut self, sequence: Sequence, mode: RemovalMode) -> Option<Removed> {
         if self.is_leading() && self.contains(sequence) {
-            self.record(&match how {
-                Removal::Erase => Change::Erase(sequence),
-                Removal::Plain => Change::Remove(sequence, sequence),
+            self.record_change(&match mode {
+                RemovalMode::Erase => Change::Erase(sequence),
+                RemovalMode::Plain => Change::Remove(sequence, sequence),
             });
         }
-        let place = match how {
-            Removal::Erase => self.messages.segments.place_of(sequence),
-            Removal::Plain => None,
+        let location = match mode {
+            RemovalMode::Erase => self.messages.segments.location_of(sequence),
+            RemovalMode::Plain => None,
         };
-        let removed = self.forget(sequence)?;
+        let removed = self.unindex(sequence)?;
         self.tap_removal(sequence, sequence);
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.writer.removed.add(sequence, sequence);
-            if let Some(place) = place {
-                files.eraser.add(sequence, place, self.changes);
+            if let Some(location) = location {
+                files.eraser.add(sequence, location, self.changes);
             }
         }
         Some(removed)
@@ -188,23 +192,24 @@ impl Log {
 
     pub fn get(&mut self, sequence: Sequence) -> Lookup<'_> {
         // `true`: count a message found in memory as a cache hit.
-        look_up(&self.messages, self.files.as_deref_mut(), sequence, true)
+        lookup(&self.messages, self.files.as_deref_mut(), sequence, true)
     }
 
     /// Like `get`, for a message that was just looked up. It does not count as another cache hit.
-    pub fn get_again(&mut self, sequence: Sequence) -> Lookup<'_> {
-        look_up(&self.messages, self.files.as_deref_mut(), sequence, false)
+    pub fn get_uncounted(&mut self, sequence: Sequence) -> Lookup<'_> {
+        lookup(&self.messages, self.files.as_deref_mut(), sequence, false)
     }
 
     /// Removes a message from the in-memory index.
-    pub(crate) fn forget(&mut self, sequence: Sequence) -> Option<Removed> {
+    pub(crate) fn unindex(&mut self, sequence: Sequence) -> Option<Removed> {
         let index = self.messages.segments.index_of(sequence)?;
         if !self.views.is_empty() {
             self.messages.meter.count(self.views.len() * price::NODE);
-            self.views.keep(&self.messages.segments[index], sequence);
+            self.views
+                .retain_message(&self.messages.segments[index], sequence);
         }
         let removed = self.messages.remove_at(index, sequence)?;
-        self.review_segment(index);
+        self.handle_segment_changed(index);
         Some(removed)
     }
 
@@ -214,21 +219,21 @@ impl Log {
             messages,
             changes,
             appended,
-            files: own_files,
-            replication: own_replication,
+            files: maybe_files,
+            replication: maybe_replication,
             // No invariants are checked for these.
             segment_bytes_max: _,
-            segment_bytes_fitting: _,
+            segment_bytes_target: _,
             views: _,
             tap: _,
         } = self;
         messages.check_invariants();
         assert!(appended <= changes);
-        if let Some(files) = own_files {
+        if let Some(files) = maybe_files {
             files.index.check_invariants(&messages.segments);
             files.writer.check_invariants(*changes, messages.next);
         }
-        if let Some(replication) = own_replication {
+        if let Some(replication) = maybe_replication {
             replication.check_invariants(messages.next);
         }
     }
@@ -245,8 +250,8 @@ impl Log {
     }
 
     #[inline]
-    pub fn upkeep(&mut self) -> Upkeep<'_> {
-        Upkeep {
+    pub fn maintenance(&mut self) -> Maintenance<'_> {
+        Maintenance {
             files: self.files.as_deref_mut(),
             messages: &mut self.messages,
             segment_bytes_max: self.segment_bytes_max,
@@ -288,7 +293,7 @@ impl Log {
     #[inline]
     pub fn replicator(&mut self) -> Replicator<'_> {
         Replicator {
-            own: self.replication.as_mut().expect("the log is replicated"),
+            replication: self.replication.as_mut().expect("the log is replicated"),
             messages: &self.messages,
         }
     }

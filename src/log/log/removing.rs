@@ -7,7 +7,7 @@
 
 use super::Log;
 use crate::format::changes::Change;
-use crate::{Removal, Sequence};
+use crate::{RemovalMode, Sequence};
 
 impl Log {
     /// Removes the message `first`, and possibly further messages up to `last`. `first` must exist,
@@ -17,12 +17,12 @@ impl Log {
         let index = self.messages.segments.index_of(first);
         let index = index.expect("the message `first` exists");
         if first == last || self.needs_single_removals() || !self.can_remove_many(index) {
-            self.remove(first, Removal::Plain);
+            self.remove(first, RemovalMode::Plain);
             return first;
         }
         let end = self.messages.remove_range_at(index, first, last);
-        self.review_segment(index);
-        self.record(&Change::Remove(first, end));
+        self.handle_segment_changed(index);
+        self.record_change(&Change::Remove(first, end));
         self.tap_removal(first, end);
         self.changes += 1;
         if let Some(files) = &mut self.files {

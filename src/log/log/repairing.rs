@@ -22,37 +22,37 @@
 
 use super::Log;
 use crate::files::Files;
-use crate::files::holes::{Filler, Hole, HoleContent, Refill};
+use crate::files::holes::{Filler, Hole, HoleContent, Replacement};
 use crate::format::record;
 use crate::losses::Losses;
-use crate::report::Report;
-use crate::{Copied, NewMessage, Rest, Sequence};
+use crate::report::DamageReport;
+use crate::{CopyStatus, NewMessage, Sequence, SliceStatus};
 use std::ops::RangeInclusive;
 
 /// Bytes of messages that one slice verifies.
-const VERIFIED_AT_ONCE: usize = 256 << 10;
+const VERIFY_BYTES_PER_SLICE: usize = 256 << 10;
 
 impl Log {
     /// Reads one slice (a bounded amount) of the messages from `next` on, to detect damage.
     /// [`SliceStatus::Idle`] means that every message is intact, repaired or known to be
     /// unrecoverable.
-    pub fn verify_messages(&mut self, next: &mut Sequence) -> Rest {
+    pub fn verify_messages(&mut self, next: &mut Sequence) -> SliceStatus {
         if self.files.is_none() {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
         match self.copy_messages(
             next,
             self.next_sequence(),
-            VERIFIED_AT_ONCE,
+            VERIFY_BYTES_PER_SLICE,
             &mut Vec::new(),
         ) {
-            Copied::All if self.is_repairing() => Rest::Reading,
-            Copied::All => Rest::Idle,
-            Copied::More => Rest::More,
-            Copied::Reading => Rest::Reading,
-            Copied::Damaged => {
+            CopyStatus::Done if self.is_repairing() => SliceStatus::Reading,
+            CopyStatus::Done => SliceStatus::Idle,
+            CopyStatus::More => SliceStatus::More,
+            CopyStatus::Reading => SliceStatus::Reading,
+            CopyStatus::Damaged => {
                 *next += 1;
-                Rest::More
+                SliceStatus::More
             }
         }
     }
@@ -60,27 +60,33 @@ impl Log {
     /// Pads truncated or missing segments to their former lengths. The next open finds holes there,
     /// which a repair can fill. Returns whether there were any such segments.
     pub fn pad_short_segments(&mut self) -> bool {
-        let Some(files) = self.files.as_mut().filter(|it| !it.holes.short.is_empty()) else {
+        let Some(files) = self
+            .files
+            .as_mut()
+            .filter(|it| !it.holes.short_segments.is_empty())
+        else {
             return false;
         };
-        let short = std::mem::take(&mut files.holes.short);
-        files.eraser.pad(&short, &mut files.orders);
-        files.holes.forget_all();
+        let short_segments = std::mem::take(&mut files.holes.short_segments);
+        files
+            .eraser
+            .pad_segments(&short_segments, &mut files.requests);
+        files.holes.clear();
         true
     }
     /// The stream's list of losses.
     pub fn losses(&self) -> Losses {
-        Losses::among(self.states())
+        Losses::from_states(self.states())
     }
 
     /// Enables repairs. From now on, a reader waits for a damaged message.
     #[inline]
-    pub fn begin_repairs(&mut self) {
+    pub fn enable_repairs(&mut self) {
         if let Some(files) = self.files.as_mut().filter(|it| !it.holes.has_repairer) {
             files.holes.has_repairer = true;
             // The owner has already skipped the headers of any message that a read found damaged,
             // so the log must be reopened after the repair.
-            files.holes.needs_reopening |= files.holes.open.iter().any(Hole::is_indexed);
+            files.holes.needs_reopening |= files.holes.queue.iter().any(Hole::is_indexed);
         }
     }
 
@@ -95,22 +101,22 @@ impl Log {
     #[inline]
     pub fn is_repairing(&self) -> bool {
         let holes = self.files.as_ref().map(|files| &files.holes);
-        holes.is_some_and(|it| !it.open.is_empty() || it.needs_reopening)
+        holes.is_some_and(|holes| !holes.queue.is_empty() || holes.needs_reopening)
     }
 
     /// Whether the index lacks messages that may be restored. If so, the log must neither lead nor
     /// follow.
     #[inline]
     pub fn awaits_messages(&self) -> bool {
-        let is_missed = |hole: &Hole| !hole.is_indexed() && !hole.sequences.is_empty();
+        let has_missing = |hole: &Hole| !hole.is_indexed() && !hole.sequences.is_empty();
         let holes = self.files.as_ref().map(|files| &files.holes);
-        holes.is_some_and(|it| it.needs_reopening || it.open.iter().any(is_missed))
+        holes.is_some_and(|it| it.needs_reopening || it.queue.iter().any(has_missing))
     }
 
     /// Whether the files have, or may get, messages that the index lacks. If so, no file may be
     /// removed.
     #[inline]
-    pub(super) fn keeps_holes(&self) -> bool {
+    pub(super) fn has_pending_holes(&self) -> bool {
         let is_unlisted = |hole: &Hole| hole.content == HoleContent::Messages;
         let mut parked = self.files.iter().flat_map(|files| &files.holes.parked);
         self.is_replicated() && (self.awaits_messages() || parked.any(is_unlisted))
@@ -118,10 +124,10 @@ impl Log {
 
     /// The first sequence to put in a commit record, which declares all earlier messages removed.
     #[inline]
-    pub(super) fn first_kept(&self) -> Sequence {
+    pub(super) fn first_retained(&self) -> Sequence {
         let first = self.messages.state().first;
         match &self.files {
-            Some(files) if self.keeps_holes() => first.min(files.holes.committed_first),
+            Some(files) if self.has_pending_holes() => first.min(files.holes.committed_first),
             _ => first,
         }
     }
@@ -130,33 +136,37 @@ impl Log {
     pub fn must_be_reopened(&self) -> bool {
         self.files.as_ref().is_some_and(|files| {
             files.holes.needs_reopening
-                && files.holes.open.is_empty()
-                && !files.eraser.has_patches(&files.orders)
-                && (!self.files().has_lasting_damage() || files.checkpoints.is_voided())
+                && files.holes.queue.is_empty()
+                && !files.eraser.has_patches(&files.requests)
+                && (!self.files().has_persistent_damage() || files.checkpoints.is_voided())
         })
     }
 
     /// Whether the log has damage that only a full Raft snapshot can repair.
-    pub fn needs_copy(&self) -> bool {
+    pub fn needs_snapshot(&self) -> bool {
         let Some((files, report)) = self.files.as_ref().zip(self.damage()) else {
             return false;
         };
-        let holes = || files.holes.open.iter().chain(&files.holes.parked);
+        let holes = || files.holes.queue.iter().chain(&files.holes.parked);
         let is_in_hole = |range: &RangeInclusive<Sequence>| {
             holes()
                 .any(|it| it.sequences.start <= *range.start() && *range.end() < it.sequences.end)
         };
         let losses = self.losses();
-        let mut unplaced = report.lost.iter().filter(|range| !is_in_hole(range));
+        let mut outside_holes = report.lost.iter().filter(|range| !is_in_hole(range));
         report.has_lost_structure()
             || holes().any(|hole| hole.content == HoleContent::Unknown)
-            || !files.holes.needs_reopening && unplaced.any(|it| !losses.unlisted(it).is_empty())
+            || !files.holes.needs_reopening
+                && outside_holes.any(|it| !losses.unlisted(it).is_empty())
     }
 
     /// The damaged or missing messages that cannot be repaired and are not yet in the list of
     /// losses.
     pub fn unlisted_losses(&self) -> Vec<RangeInclusive<Sequence>> {
-        let are_listed = self.files.as_ref().is_none_or(|it| it.holes.are_listed);
+        let are_listed = self
+            .files
+            .as_ref()
+            .is_none_or(|files| files.holes.losses_are_listed);
         let Some(report) = self
             .damage()
             .filter(|_| !are_listed && self.are_losses_known())
@@ -177,7 +187,7 @@ impl Log {
         let unlisted = self.unlisted_losses();
         let are_known = self.are_losses_known();
         if let Some(files) = &mut self.files {
-            files.holes.are_listed = are_known;
+            files.holes.losses_are_listed = are_known;
         }
         unlisted
     }
@@ -204,29 +214,29 @@ impl Log {
     }
 
     /// Advances the repair. Returns the sequence of the message that it needs from another replica.
-    pub fn wanted_message(&mut self) -> Option<Sequence> {
+    pub fn poll_missing_message(&mut self) -> Option<Sequence> {
         self.damage()?;
         let losses = self.losses();
-        self.reopen_parked_holes(&losses);
+        self.resume_parked_holes(&losses);
         loop {
             let files = self.files.as_ref()?;
-            let hole = files.holes.open.front()?;
+            let hole = files.holes.queue.front()?;
             if files.holes.is_being_written {
-                if files.eraser.has_patches(&files.orders) {
+                if files.eraser.has_patches(&files.requests) {
                     return None;
                 }
                 self.finish_hole();
                 continue;
             }
-            let wanted = self.first_wanted(hole, files.holes.next, &losses);
-            if wanted.is_some() || !self.schedule_patches(&losses) {
-                return wanted;
+            let missing = self.first_missing(hole, files.holes.next_unresolved, &losses);
+            if missing.is_some() || !self.schedule_patches(&losses) {
+                return missing;
             }
         }
     }
 
     /// The first message of `hole` at or after `from` that is missing and not known to be lost.
-    fn first_wanted(&self, hole: &Hole, from: Sequence, losses: &Losses) -> Option<Sequence> {
+    fn first_missing(&self, hole: &Hole, from: Sequence, losses: &Losses) -> Option<Sequence> {
         let from = from.max(hole.sequences.start);
         if hole.is_indexed() && !self.contains(from) {
             return None;
@@ -240,19 +250,23 @@ impl Log {
     }
 
     /// Resumes the parked holes that no longer lack anything.
-    fn reopen_parked_holes(&mut self, losses: &Losses) {
+    fn resume_parked_holes(&mut self, losses: &Losses) {
         let Some(files) = &mut self.files else {
             return;
         };
         for hole in std::mem::take(&mut files.holes.parked) {
             let is_due = match hole.content {
                 HoleContent::Indexed { .. } => !self.contains(hole.sequences.start),
-                HoleContent::Messages => self.first_wanted(&hole, 0, losses).is_none(),
+                HoleContent::Messages => self.first_missing(&hole, 0, losses).is_none(),
                 HoleContent::Unknown => false,
             };
-            let holes = &mut self.files.as_mut().expect("a log with holes uses file storage").holes;
+            let holes = &mut self
+                .files
+                .as_mut()
+                .expect("a log with holes uses file storage")
+                .holes;
             if is_due {
-                holes.open.push_back(hole)
+                holes.queue.push_back(hole)
             } else {
                 holes.parked.push(hole)
             }
@@ -260,42 +274,53 @@ impl Log {
     }
 
     /// Supplies the missing message from another replica. Returns whether it fits the hole.
-    pub fn put_back(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
+    pub fn restore_message(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
         let holes = &mut self.files.as_mut().expect("a hole is being repaired").holes;
-        let hole = holes.open.front().expect("a missing message was requested for the first hole");
+        let hole = holes
+            .queue
+            .front()
+            .expect("a missing message was requested for the first hole");
         let mut record = Vec::new();
         record::write_message(&mut record, message, sequence);
         let lost_bytes = usize::from(holes.follows_loss) * record::HEAD_BYTES;
-        let used = holes.refills.iter().map(Refill::bytes).sum::<usize>() + lost_bytes;
+        let used_bytes = holes
+            .replacements
+            .iter()
+            .map(Replacement::bytes)
+            .sum::<usize>()
+            + lost_bytes;
         let fits = match hole.content {
             HoleContent::Indexed { time } => {
                 time == message.time && record.len() as u64 == hole.bytes()
             }
-            _ => (used + record.len()) as u64 <= hole.bytes(),
+            _ => (used_bytes + record.len()) as u64 <= hole.bytes(),
         };
         if fits {
             if std::mem::take(&mut holes.follows_loss) {
-                holes.refills.push(Refill::Lost);
+                holes.replacements.push(Replacement::Lost);
             }
-            holes.refills.push(Refill::Message(record));
-            holes.next = sequence + 1;
+            holes.replacements.push(Replacement::Message(record));
+            holes.next_unresolved = sequence + 1;
         }
         fits
     }
 
     /// Reports that another replica has removed the missing message, and its successors before
     /// `end`.
-    pub fn note_removed(&mut self, sequence: Sequence, end: Sequence) {
-        let end = self.pass_wanted(end);
-        let report = self.files.as_mut().and_then(|files| files.report.as_mut());
+    pub fn mark_removed_elsewhere(&mut self, sequence: Sequence, end: Sequence) {
+        let end = self.advance_repair(end);
+        let report = self
+            .files
+            .as_mut()
+            .and_then(|files| files.damage_report.as_mut());
         report
             .expect("a hole is being repaired")
             .remove_lost(&(sequence..=end - 1));
     }
 
     /// Reports that no replica has the missing message, or its successors before `end`.
-    pub fn give_up(&mut self, end: Sequence) {
-        self.pass_wanted(end);
+    pub fn mark_unrecoverable(&mut self, end: Sequence) {
+        self.advance_repair(end);
         self.files
             .as_mut()
             .expect("a hole is being repaired")
@@ -303,48 +328,60 @@ impl Log {
             .follows_loss = true;
     }
 
-    fn pass_wanted(&mut self, end: Sequence) -> Sequence {
+    fn advance_repair(&mut self, end: Sequence) -> Sequence {
         let holes = &mut self.files.as_mut().expect("a hole is being repaired").holes;
-        let hole = holes.open.front().expect("a missing message was requested for the first hole");
-        holes.next = end.min(hole.sequences.end);
-        holes.next
+        let hole = holes
+            .queue
+            .front()
+            .expect("a missing message was requested for the first hole");
+        holes.next_unresolved = end.min(hole.sequences.end);
+        holes.next_unresolved
     }
 
     /// Schedules the patches of the first hole, once all its sequences are resolved. Returns
     /// `false` if it must wait.
     fn schedule_patches(&mut self, losses: &Losses) -> bool {
         let files = self.files.as_ref().expect("a hole is being repaired");
-        let hole = files.holes.open.front().expect("the repair queue is not empty");
-        let records = &files.holes.refills;
-        let messages = records.iter().filter(|it| **it != Refill::Lost).count() as u64;
+        let hole = files
+            .holes
+            .queue
+            .front()
+            .expect("the repair queue is not empty");
+        let replacements = &files.holes.replacements;
+        let restored_count = replacements
+            .iter()
+            .filter(|it| **it != Replacement::Lost)
+            .count() as u64;
         let filler = match hole.content {
             HoleContent::Unknown => Filler::Gap,
-            HoleContent::Indexed { .. } if records.is_empty() => {
+            HoleContent::Indexed { .. } if replacements.is_empty() => {
                 if self.contains(hole.sequences.start) {
                     Filler::DamagedMessage
                 } else {
                     Filler::Empty
                 }
             }
-            _ if self.wanted_count(hole, losses) > messages => Filler::DamagedMessage,
+            _ if self.missing_count(hole, losses) > restored_count => Filler::DamagedMessage,
             _ => Filler::Empty,
         };
-        let is_worth = filler == Filler::Empty || !records.is_empty();
+        let is_useful = filler == Filler::Empty || !replacements.is_empty();
         // Do not restore a message that was removed in the meantime, which could undo an erasure.
         let is_removed = hole.is_indexed() && !self.contains(hole.sequences.start);
-        let records = if is_removed { &[] } else { &records[..] };
-        let patches = hole.patches(records, filler).filter(|_| is_worth);
+        let replacements = if is_removed { &[] } else { &replacements[..] };
+        let patches = hole
+            .build_patches(replacements, filler)
+            .filter(|_| is_useful);
         // Wait until the checkpoint is invalidated. A checkpoint from before the damage expects
         // different messages at these offsets.
         if patches.is_some() && !hole.is_indexed() && !files.checkpoints.is_voided() {
             return false;
         }
         let file = hole.file;
-        let has_new_messages = !hole.is_indexed() && !records.is_empty();
+        let has_new_messages = !hole.is_indexed() && !replacements.is_empty();
         let files = self.files.as_mut().expect("a hole is being repaired");
         let Some(patches) = patches else {
             let mut hole = files.holes.advance();
-            if is_worth {
+            if is_useful {
                 hole.content = HoleContent::Unknown;
             }
             files.holes.parked.push(hole);
@@ -360,14 +397,14 @@ impl Log {
     }
 
     /// The number of a hole's messages that are neither removed nor listed as lost.
-    fn wanted_count(&self, hole: &Hole, losses: &Losses) -> u64 {
+    fn missing_count(&self, hole: &Hole, losses: &Losses) -> u64 {
         let lost = self.damage().into_iter().flat_map(|report| &report.lost);
         let unlisted = lost.flat_map(|range| losses.unlisted(range));
-        let within = unlisted.map(|range| {
+        let overlaps = unlisted.map(|range| {
             let end = hole.sequences.end.min(range.end() + 1);
             end.saturating_sub(hole.sequences.start.max(*range.start()))
         });
-        within.sum()
+        overlaps.sum()
     }
 
     /// Completes the first hole, once its patches are durable.
@@ -375,18 +412,23 @@ impl Log {
         let files: &mut Files = self.files.as_mut().expect("a hole is being repaired");
         let hole = files.holes.advance();
         if hole.is_indexed() {
-            files.forget_damaged(&hole, &mut self.messages.segments);
+            files.clear_damage(&hole, &mut self.messages.segments);
         }
         // The next open reports any remaining damage.
         if files.holes.needs_reopening {
             return;
         }
-        let report = files.report.as_mut().expect("a log with a hole has a damage report");
+        let report = files
+            .damage_report
+            .as_mut()
+            .expect("a log with a hole has a damage report");
         if !hole.sequences.is_empty() {
             report.remove_lost(&(hole.sequences.start..=hole.sequences.end - 1));
         }
         report.remove_damaged(hole.file, hole.bytes());
-        files.report.take_if(|report| **report == Report::default());
+        files
+            .damage_report
+            .take_if(|report| **report == DamageReport::default());
         files.checkpoints.is_outdated = true;
     }
 }

@@ -15,24 +15,24 @@ use trunkline_base::budget::price;
 /// A rollback in progress, which builds a new log from the old one.
 #[derive(Debug)]
 pub struct Rollback {
-    log: Log,
+    new_log: Log,
     committed: Boundary,
-    removed: BTreeMap<Sequence, Vec<u8>>,
+    removed_messages: BTreeMap<Sequence, Vec<u8>>,
     states: BTreeMap<Box<[u8]>, SavedState>,
 }
 
 impl Log {
     /// Returns the data needed to undo `change`. Appends and skips need none, because a rollback
     /// simply stops copying before them.
-    pub(super) fn undo_of(&mut self, change: &Change<'_>) -> Option<Undo> {
+    pub(super) fn build_undo(&mut self, change: &Change<'_>) -> Option<Undo> {
         match *change {
             Change::Append(..) | Change::SkipTo(..) => None,
             Change::Remove(sequence, _) | Change::Erase(sequence) => {
-                let Lookup::Ready(stored) = self.get_again(sequence) else {
+                let Lookup::Ready(stored) = self.get_uncounted(sequence) else {
                     return None;
                 };
                 let mut bytes = Vec::new();
-                Change::of(&stored)?.write(&mut bytes);
+                Change::from_stored(&stored)?.write(&mut bytes);
                 Some(Undo::Message(sequence, bytes))
             }
             Change::PutState(name, _) | Change::RemoveState(name) => {
@@ -53,24 +53,24 @@ impl Rollback {
     /// Starts rolling back a memory log that leads. `old` is unusable for anything else afterwards.
     pub fn new(old: &mut Log, seed: u64) -> Rollback {
         assert!(old.files.is_none(), "files are opened again");
-        let mut own = old.replication.take().expect("the log is replicated");
-        let lead = own.lead.take().expect("the log is the leader");
-        let mut states = own.states.into_all();
-        let mut removed = BTreeMap::new();
-        for (_, undo) in lead.undo.into_iter().rev() {
+        let mut replication = old.replication.take().expect("the log is replicated");
+        let leader = replication.leader.take().expect("the log is the leader");
+        let mut states = replication.states.into_all();
+        let mut removed_messages = BTreeMap::new();
+        for (_, undo) in leader.undo.into_iter().rev() {
             match undo {
-                Undo::Message(sequence, bytes) => drop(removed.insert(sequence, bytes)),
+                Undo::Message(sequence, bytes) => drop(removed_messages.insert(sequence, bytes)),
                 Undo::State(name, Some(state)) => drop(states.insert(name, state)),
                 Undo::State(name, None) => drop(states.remove(&name)),
-                Undo::Change(name) => drop(states.get_mut(&name).map(|it| it.changes.pop())),
+                Undo::Change(name) => drop(states.get_mut(&name).map(|state| state.changes.pop())),
             }
         }
-        let mut log = Log::in_memory(1, seed);
-        log.replicate(lead.committed.applied, None);
+        let mut new_log = Log::in_memory(1, seed);
+        new_log.start_replication(leader.committed.applied, None);
         Rollback {
-            log,
-            committed: lead.committed,
-            removed,
+            new_log,
+            committed: leader.committed,
+            removed_messages,
             states,
         }
     }
@@ -78,27 +78,28 @@ impl Rollback {
     /// Copies one slice (a bounded amount) of the committed messages to the new log. Returns `true`
     /// when done.
     pub fn step(&mut self, old: &mut Log) -> bool {
-        let slice = old.slice();
-        while !old.meter.has_reached(slice) {
-            let kept = old.first_in(self.log.next, Sequence::MAX);
-            let next = kept
+        let slice_end = old.slice_end();
+        while !old.meter.has_reached(slice_end) {
+            let next_live = old.first_in(self.new_log.next, Sequence::MAX);
+            let next = next_live
                 .into_iter()
-                .chain(self.removed.keys().next().copied())
+                .chain(self.removed_messages.keys().next().copied())
                 .min();
             let Some(sequence) = next.filter(|next| *next < self.committed.next) else {
                 return true;
             };
-            let removed = self.removed.remove(&sequence);
-            let change = match (&removed, old.get_again(sequence)) {
+            let removed = self.removed_messages.remove(&sequence);
+            let change = match (&removed, old.get_uncounted(sequence)) {
                 (Some(bytes), _) => Change::read(&mut &bytes[..]),
-                (None, Lookup::Ready(stored)) => Change::of(&stored),
+                (None, Lookup::Ready(stored)) => Change::from_stored(&stored),
                 (None, _) => None,
             };
-            let before = self.log.bytes();
-            self.log
+            let old_bytes = self.new_log.bytes();
+            self.new_log
                 .apply(&change.expect("a log in memory has all its records"));
-            let bytes = usize::try_from(self.log.bytes() - before).unwrap_or(0);
-            old.meter.count(price::STORED + bytes / price::COPIED);
+            let bytes = usize::try_from(self.new_log.bytes() - old_bytes).unwrap_or(0);
+            old.meter
+                .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
         }
         false
     }
@@ -108,13 +109,14 @@ impl Rollback {
         let Boundary {
             next, last_time, ..
         } = self.committed;
-        self.log.apply(&Change::SkipTo(next, last_time));
+        self.new_log.apply(&Change::SkipTo(next, last_time));
         for (name, SavedState { value, changes }) in &self.states {
-            self.log.write_state(&Record::PutState { name, value });
+            self.new_log.write_state(&Record::PutState { name, value });
             for change in changes {
-                self.log.write_state(&Record::ChangeState { name, change });
+                self.new_log
+                    .write_state(&Record::ChangeState { name, change });
             }
         }
-        self.log
+        self.new_log
     }
 }

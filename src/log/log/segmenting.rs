@@ -9,15 +9,15 @@ use crate::messages::segment::{self, Segment};
 use std::ops::Range;
 
 /// Size at which a memory log replaces an open segment that has no messages.
-const EMPTY_BYTES_KEPT: u32 = 4096;
+const EMPTY_SEGMENT_BYTES_MAX: u32 = 4096;
 
 /// Disk space is freed in whole segments, so segments must be small relative to the log. A
 /// segment's size is the smaller of the log's current size divided by `SIZE_DIVISOR`, and its limit
 /// divided by `LIMIT_DIVISOR`. A new file costs several fsyncs, so each of the two has a minimum.
-const HELD_PART: u64 = 8;
-const HELD_SEGMENT_BYTES_MIN: u64 = 8 << 20;
-const LIMIT_PART: u64 = 16;
-const LIMIT_SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const SIZE_DIVISOR: u64 = 8;
+const BY_SIZE_BYTES_MIN: u64 = 8 << 20;
+const LIMIT_DIVISOR: u64 = 16;
+const BY_LIMIT_BYTES_MIN: u64 = 1 << 20;
 
 /// Segment size on a full disk. The records of acks and removals then consume the disk's reserve,
 /// so their space must be freed soon.
@@ -35,14 +35,14 @@ impl Log {
     }
 
     /// Chooses the segment size for a log that can grow to `bytes_max`.
-    pub fn fit_segments(&mut self, bytes_max: u64, is_disk_full: bool) {
-        let by_held = (self.bytes() / HELD_PART).max(HELD_SEGMENT_BYTES_MIN);
+    pub fn choose_segment_size(&mut self, bytes_max: u64, is_disk_full: bool) {
+        let by_size = (self.bytes() / SIZE_DIVISOR).max(BY_SIZE_BYTES_MIN);
         let by_limit = if is_disk_full {
             FULL_DISK_SEGMENT_BYTES
         } else {
-            (bytes_max / LIMIT_PART).max(LIMIT_SEGMENT_BYTES_MIN)
+            (bytes_max / LIMIT_DIVISOR).max(BY_LIMIT_BYTES_MIN)
         };
-        self.segment_bytes_fitting = usize::try_from(by_held.min(by_limit)).unwrap_or(usize::MAX);
+        self.segment_bytes_target = usize::try_from(by_size.min(by_limit)).unwrap_or(usize::MAX);
         if let Some(files) = &mut self.files {
             files.index.is_disk_full = is_disk_full;
         }
@@ -50,7 +50,7 @@ impl Log {
 
     /// The length at which the open segment is closed.
     pub(super) fn closing_bytes(&self) -> usize {
-        self.segment_bytes_max.min(self.segment_bytes_fitting)
+        self.segment_bytes_max.min(self.segment_bytes_target)
     }
 
     /// The closing size during a burst. A new segment's first batch waits until all earlier ones
@@ -58,26 +58,26 @@ impl Log {
     /// batches are acknowledged before their fsync.
     #[cold]
     fn closing_bytes_in_burst(&self) -> usize {
-        let usual = self.closing_bytes();
+        let usual_bytes = self.closing_bytes();
         let files = self.files();
-        if files.is_batch_early() && files.has_batch_in_flight() && !self.is_replicated() {
-            usual + BURST_BYTES.min(2 * usual)
+        if files.is_batch_acked_early() && files.has_batch_in_flight() && !self.is_replicated() {
+            usual_bytes + BURST_BYTES.min(2 * usual_bytes)
         } else {
-            usual
+            usual_bytes
         }
     }
 
     /// Registers a closed chunk with the cache, so that it can be evicted.
     #[inline]
-    pub(super) fn cache_closed_piece(&mut self, number: FileNumber, closed: Option<Range<u32>>) {
+    pub(super) fn cache_closed_chunk(&mut self, number: FileNumber, closed: Option<Range<u32>>) {
         if let (Some(closed), Some(files)) = (closed, &mut self.files) {
-            files.cache.add(number, closed);
+            files.cache.add_written(number, closed);
         }
     }
 
     /// Returns the segment for the next record, first closing the open one if it is full.
     #[inline]
-    pub(super) fn open_segment(&mut self, record_bytes: usize) -> &mut Segment {
+    pub(super) fn segment_for_append(&mut self, record_bytes: usize) -> &mut Segment {
         let segment = &self.messages.segments[self.messages.segments.len() - 1];
         if !segment.must_stay_open() {
             self.close_if_full(record_bytes);
@@ -88,15 +88,15 @@ impl Log {
 
     fn close_if_full(&mut self, record_bytes: usize) {
         let segment = &self.messages.segments[self.messages.segments.len() - 1];
-        let has_room = |bytes_max| segment.has_room(self.messages.next, record_bytes, bytes_max);
-        let is_full = !has_room(self.closing_bytes()) && !has_room(self.closing_bytes_in_burst());
-        if is_full || segment.is_worn(self.segment_bytes_max) {
+        let fits = |bytes_max| segment.has_capacity(self.messages.next, record_bytes, bytes_max);
+        let is_full = !fits(self.closing_bytes()) && !fits(self.closing_bytes_in_burst());
+        if is_full || segment.should_close_early(self.segment_bytes_max) {
             self.close_segment();
         }
     }
 
     /// Starts a new segment. Returns `false` if the open one has not been written yet.
-    pub fn begin_segment(&mut self) -> bool {
+    pub fn roll_segment(&mut self) -> bool {
         let can_close = self
             .messages
             .segments
@@ -113,8 +113,8 @@ impl Log {
     pub(super) fn close_segment(&mut self) {
         let last = self.messages.segments.len() - 1;
         let number = self.messages.segments[last].number();
-        let closed = self.messages.segments[last].content.close();
-        self.cache_closed_piece(number, closed);
+        let closed = self.messages.segments[last].content.close_tail();
+        self.cache_closed_chunk(number, closed);
         if let Some(files) = &mut self.files
             && self.messages.segments[last].has_tail()
         {
@@ -122,38 +122,40 @@ impl Log {
         }
         self.messages.segments[last].close();
         if let Some(files) = &mut self.files {
-            files.index.write_later(number);
+            files.index.queue_write(number);
         }
         let file = self.files.as_mut().map(|files| files.names.next_file());
         self.messages
             .segments
             .push_back(Segment::new(self.messages.next, file));
-        self.review_segment(last);
+        self.handle_segment_changed(last);
     }
 
     /// Schedules the removal or compaction of a segment that has lost a message or was closed, as
     /// appropriate.
-    pub(crate) fn review_segment(&mut self, index: usize) {
+    pub(crate) fn handle_segment_changed(&mut self, index: usize) {
         let segment = &self.messages.segments[index];
         let is_empty = segment.alive() == 0;
         let is_closed = index + 1 < self.messages.segments.len();
         match &mut self.files {
             Some(files) if is_empty => {
-                files.emptied.add(segment.number());
-                files.index.forget(&mut self.messages.segments[index]);
+                files.empty_files.add(segment.number());
+                files.index.remove_index(&mut self.messages.segments[index]);
             }
             Some(files) if is_closed => {
                 files
                     .compactor
-                    .review_segment(segment, self.segment_bytes_max);
-                if segment.in_files.messages > 0 {
-                    files.index.recount(&mut self.messages.segments[index]);
+                    .queue_if_sparse(segment, self.segment_bytes_max);
+                if segment.evictable.messages > 0 {
+                    files
+                        .index
+                        .update_totals(&mut self.messages.segments[index]);
                 }
             }
             None if is_empty && is_closed => {
                 self.messages.segments.remove(index);
             }
-            None if is_empty && segment.content.end() > EMPTY_BYTES_KEPT => {
+            None if is_empty && segment.content.end() > EMPTY_SEGMENT_BYTES_MAX => {
                 self.messages.segments[index] = Segment::new(self.messages.next, None);
             }
             _ => {}

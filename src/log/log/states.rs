@@ -11,46 +11,46 @@ impl Log {
     /// Stores `value` under `name`, such as a consumer's state or the stream's configuration. After
     /// a restart, the log returns it along with its later changes.
     pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
-        self.record(&Change::PutState(name, value));
+        self.record_change(&Change::PutState(name, value));
         self.tap_state_change(name);
         self.write_state(&Record::PutState { name, value });
     }
 
     /// Appends a delta to a state. The log does not interpret it.
     pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
-        self.record(&Change::ChangeState(name, change));
+        self.record_change(&Change::ChangeState(name, change));
         self.tap_state_change(name);
         self.write_state(&Record::ChangeState { name, change });
     }
 
     pub fn remove_state(&mut self, name: &[u8]) {
-        self.record(&Change::RemoveState(name));
+        self.record_change(&Change::RemoveState(name));
         self.tap_state_change(name);
         self.write_state(&Record::RemoveState { name });
         if let Some(files) = &mut self.files {
-            files.states.note_removed_by(name, self.changes);
+            files.states.record_removal_change(name, self.changes);
         }
     }
 
     pub(super) fn write_state(&mut self, record: &Record<'_>) {
         self.changes += 1;
         if self.files.is_none() {
-            if let Some(own) = &mut self.replication {
-                own.states.note(record);
+            if let Some(replication) = &mut self.replication {
+                replication.states.apply(record);
             }
             return;
         }
-        let segment = self.open_segment(0);
+        let segment = self.segment_for_append(0);
         let number = segment.number();
-        let closed = segment.append_record(record);
-        self.cache_closed_piece(number, closed);
+        let closed_chunk = segment.append_record(record);
+        self.cache_closed_chunk(number, closed_chunk);
         if let Some(files) = &mut self.files {
-            files.states.note(record, number);
-            files.checkpoints.note_state(record);
-            if let Some(report) = &mut files.report
+            files.states.track_record(record, number);
+            files.checkpoints.apply_state_record(record);
+            if let Some(report) = &mut files.damage_report
                 && let Record::PutState { name, .. } | Record::RemoveState { name } = record
             {
-                report.doubts.remove(*name);
+                report.suspect_states.remove(*name);
             }
         }
     }
@@ -59,8 +59,8 @@ impl Log {
     pub fn states(&self) -> &BTreeMap<Box<[u8]>, SavedState> {
         static NONE: BTreeMap<Box<[u8]>, SavedState> = BTreeMap::new();
         match (&self.files, &self.replication) {
-            (Some(files), _) => files.checkpoints.values.all(),
-            (None, Some(own)) => own.states.all(),
+            (Some(files), _) => files.checkpoints.state_values.all(),
+            (None, Some(replication)) => replication.states.all(),
             (None, None) => &NONE,
         }
     }
@@ -84,7 +84,7 @@ impl Log {
     /// in memory. Its owner should write a new full value.
     pub fn take_overgrown_state(&mut self) -> Option<Box<[u8]>> {
         match &mut self.files {
-            Some(files) => files.checkpoints.values.take_overgrown(),
+            Some(files) => files.checkpoints.state_values.take_overgrown(),
             None => self.replication.as_mut()?.states.take_overgrown(),
         }
     }

@@ -7,7 +7,7 @@ use super::Log;
 use crate::format::changes::Change;
 use crate::format::checkpoint::{Checkpoint, SavedState};
 use crate::tap::{
-    Chunk, Cut, ERASED_STATE, Tap, TapError, TapRequest, TapState, add_range, is_tapped,
+    Cut, ERASED_STATE, Tap, TapChunk, TapError, TapRequest, TapState, add_range, is_tapped,
 };
 use crate::{Lookup, Sequence};
 use trunkline_base::budget::price;
@@ -29,19 +29,21 @@ impl Log {
         let Some(tap) = &self.tap else {
             return TapState::Detached;
         };
-        let new = self.messages.next - tap.horizon;
-        let count = self.messages.len();
-        if new == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
+        let new_messages = self.messages.next - tap.first_unsent;
+        let message_count = self.messages.len();
+        if new_messages == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
             TapState::Unchanged
         } else {
             // Estimate the new bytes from the average message size.
-            TapState::Changed(new.min(count) * (self.bytes() / count.max(1)))
+            TapState::Changed(
+                new_messages.min(message_count) * (self.bytes() / message_count.max(1)),
+            )
         }
     }
 
     /// Whether the reader is waiting for its cut (a consistent point in the log) to become durable.
     #[inline]
-    pub fn has_awaited_cut(&self) -> bool {
+    pub fn has_pending_cut(&self) -> bool {
         self.tap
             .as_ref()
             .is_some_and(|tap| self.durable() < tap.cut_at)
@@ -60,14 +62,18 @@ impl Log {
     ///
     /// # Errors
     /// Fails if the request cannot be served now. The tap then keeps its recorded changes.
-    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapError> {
+    pub fn handle_tap_request(
+        &mut self,
+        request: TapRequest,
+        time: u64,
+    ) -> Result<TapChunk, TapError> {
         let mut tap = match request {
             TapRequest::Attach => Box::default(),
             _ => self.tap.take().ok_or(TapError::Detached)?,
         };
-        let answer = self.answer_with(&mut tap, request, time);
+        let response = self.serve_tap_request(&mut tap, request, time);
         self.tap = Some(tap);
-        answer
+        response
     }
 
     #[inline]
@@ -75,7 +81,7 @@ impl Log {
         if self
             .tap
             .as_mut()
-            .is_some_and(|tap| !tap.note_removal(first, last))
+            .is_some_and(|tap| !tap.record_removal(first, last))
         {
             self.tap = None;
         }
@@ -84,17 +90,18 @@ impl Log {
     #[inline]
     pub(super) fn tap_state_change(&mut self, name: &[u8]) {
         if self.tap.is_some() {
-            let count = self.states().len();
-            self.tap.take_if(|tap| !tap.note_state(name, count));
+            let state_count = self.states().len();
+            self.tap
+                .take_if(|tap| !tap.record_state_change(name, state_count));
         }
     }
 
-    fn answer_with(
+    fn serve_tap_request(
         &mut self,
         tap: &mut Tap,
         request: TapRequest,
         time: u64,
-    ) -> Result<Chunk, TapError> {
+    ) -> Result<TapChunk, TapError> {
         let next = if self.files.is_some() {
             self.messages.next
         } else {
@@ -102,60 +109,62 @@ impl Log {
         };
         let mut chunk = match request {
             TapRequest::Peek | TapRequest::Attach => {
-                return Ok(Chunk {
+                return Ok(TapChunk {
                     next,
-                    ..Chunk::default()
+                    ..TapChunk::default()
                 });
             }
             TapRequest::AllStates => {
                 let names = self.states().keys().filter(|name| is_tapped(name));
                 tap.changed_states = names.cloned().collect();
-                return Ok(Chunk::default());
+                return Ok(TapChunk::default());
             }
             TapRequest::Confirm => {
                 let is_committed = self
                     .replication()
-                    .is_none_or(|own| own.is_committed(tap.cut_at));
+                    .is_none_or(|replication| replication.is_committed(tap.cut_at));
                 let is_safe = is_committed && self.durable() >= tap.cut_at;
-                return is_safe.then(Chunk::default).ok_or(TapError::Wait);
+                return is_safe.then(TapChunk::default).ok_or(TapError::Wait);
             }
             TapRequest::Stored { archived, erasures } => {
                 tap.archived = archived;
-                self.forget_erasures(erasures);
-                return Ok(Chunk::default());
+                self.trim_erasures(erasures);
+                return Ok(TapChunk::default());
             }
-            TapRequest::Scan { from, end } => self.scan(from, end.min(next)),
-            TapRequest::Read { from, end, bytes } => self.read(tap, from, end.min(next), bytes)?,
+            TapRequest::Scan { from, end } => self.scan_for_tap(from, end.min(next)),
+            TapRequest::Read { from, end, bytes } => {
+                self.read_for_tap(tap, from, end.min(next), bytes)?
+            }
             TapRequest::Follow { from, bytes } => {
-                let mut chunk = self.read(tap, from, next, bytes)?;
+                let mut chunk = self.read_for_tap(tap, from, next, bytes)?;
                 while chunk.next == next && chunk.cut.is_none() && chunk.states.len() < bytes {
                     match tap.changed_states.pop_first() {
                         Some(name) => {
-                            write_state(&name, self.states().get(&name), &mut chunk.states)
+                            encode_state(&name, self.states().get(&name), &mut chunk.states)
                         }
-                        None => chunk.cut = Some(self.cut(tap, next, time)),
+                        None => chunk.cut = Some(self.make_cut(tap, next, time)),
                     }
                 }
                 chunk
             }
         };
-        tap.horizon = tap.horizon.max(chunk.next);
+        tap.first_unsent = tap.first_unsent.max(chunk.next);
         chunk.removed = std::mem::take(&mut tap.removed);
         self.meter
-            .count((chunk.messages.len() + chunk.states.len()) / price::COPIED);
+            .count((chunk.messages.len() + chunk.states.len()) / price::COPIED_BYTES_PER_STEP);
         Ok(chunk)
     }
 
     /// Lists the ranges of existing messages in `from..end`, without reading them.
-    fn scan(&self, mut from: Sequence, end: Sequence) -> Chunk {
-        let mut chunk = Chunk {
+    fn scan_for_tap(&self, mut from: Sequence, end: Sequence) -> TapChunk {
+        let mut chunk = TapChunk {
             next: from,
-            ..Chunk::default()
+            ..TapChunk::default()
         };
-        let mut holes = Vec::new();
-        self.copy_holes(&mut chunk.next, end, &mut holes);
+        let mut gaps = Vec::new();
+        self.copy_gaps(&mut chunk.next, end, &mut gaps);
         chunk.next = chunk.next.min(end);
-        let mut rest = &holes[..];
+        let mut rest = &gaps[..];
         while let Some(Change::Remove(first, last)) = Change::read(&mut rest) {
             chunk
                 .present
@@ -168,47 +177,50 @@ impl Log {
         chunk
     }
 
-    fn read(
+    fn read_for_tap(
         &mut self,
         tap: &mut Tap,
         from: Sequence,
         end: Sequence,
-        bytes: usize,
-    ) -> Result<Chunk, TapError> {
-        let mut chunk = Chunk {
+        max_bytes: usize,
+    ) -> Result<TapChunk, TapError> {
+        let mut chunk = TapChunk {
             next: from,
-            ..Chunk::default()
+            ..TapChunk::default()
         };
         while let Some(sequence) = self.first_in(chunk.next, end - 1) {
-            if chunk.messages.len() >= bytes {
+            if chunk.messages.len() >= max_bytes {
                 return Ok(chunk);
             }
             match self.get(sequence) {
-                Lookup::Ready(stored) => chunk.add(Change::of(&stored), sequence)?,
+                Lookup::Ready(stored) => chunk.add(Change::from_stored(&stored), sequence)?,
                 Lookup::Reading => {
-                    if let Some(passed) = tap.awaited.replace(sequence).filter(|it| *it != sequence)
+                    if let Some(previous) = tap
+                        .last_disk_read
+                        .replace(sequence)
+                        .filter(|it| *it != sequence)
                     {
-                        self.cache().free_passed(passed);
+                        self.cache().evict_consumed(previous);
                     }
                     return Some(chunk)
                         .filter(|it| it.next > from)
                         .ok_or(TapError::Wait);
                 }
-                Lookup::Damaged | Lookup::Gone => return Err(TapError::Damaged(sequence)),
+                Lookup::Damaged | Lookup::NotFound => return Err(TapError::Damaged(sequence)),
             }
-            let likely = usize::try_from(end - sequence)
-                .unwrap_or(bytes)
+            let estimated_bytes = usize::try_from(end - sequence)
+                .unwrap_or(max_bytes)
                 .saturating_mul(chunk.messages.len());
             chunk.messages.reserve(
-                likely
-                    .min(bytes + bytes / 8)
+                estimated_bytes
+                    .min(max_bytes + max_bytes / 8)
                     .saturating_sub(chunk.messages.len()),
             );
             for stored in self.read_from(chunk.next) {
-                if stored.sequence >= end || chunk.messages.len() >= bytes {
+                if stored.sequence >= end || chunk.messages.len() >= max_bytes {
                     break;
                 }
-                chunk.add(Change::of(&stored), stored.sequence)?;
+                chunk.add(Change::from_stored(&stored), stored.sequence)?;
             }
         }
         chunk.next = end;
@@ -216,11 +228,11 @@ impl Log {
     }
 
     /// Describes the log's current state as a cut, and makes sure that this state becomes durable.
-    fn cut(&mut self, tap: &mut Tap, next: Sequence, time: u64) -> Cut {
+    fn make_cut(&mut self, tap: &mut Tap, next: Sequence, time: u64) -> Cut {
         if self.is_replicated() {
-            self.confirm_lead()
+            self.confirm_leadership()
         } else {
-            self.require_flush()
+            self.require_sync()
         }
         tap.cut_at = self.end();
         let (last_time, messages) = match self.files {
@@ -256,26 +268,26 @@ impl Log {
     }
 
     /// Forgets the first `count` erasures, which the archive has applied.
-    fn forget_erasures(&mut self, count: usize) {
+    fn trim_erasures(&mut self, count: usize) {
         match self.erased_state().get(count * size_of::<Sequence>()..) {
             _ if count == 0 => {}
             None | Some([]) => self.remove_state(ERASED_STATE),
-            Some(later) => self.put_state(ERASED_STATE, later),
+            Some(remaining) => self.put_state(ERASED_STATE, remaining),
         }
     }
 }
 
-impl Chunk {
+impl TapChunk {
     /// Builds the response to [`TapRequest::Peek`] from a checkpoint.
-    pub fn of_checkpoint(checkpoint: &Checkpoint) -> Chunk {
-        let mut chunk = Chunk::default();
+    pub fn from_checkpoint(checkpoint: &Checkpoint) -> TapChunk {
+        let mut chunk = TapChunk::default();
         let state = checkpoint.state;
         for (name, saved) in checkpoint
             .states()
             .iter()
             .filter(|(name, _)| is_tapped(name))
         {
-            write_state(name, Some(saved), &mut chunk.states);
+            encode_state(name, Some(saved), &mut chunk.states);
         }
         chunk.cut = Some(Cut {
             next: state.last + 1,
@@ -298,7 +310,7 @@ impl Chunk {
 }
 
 /// Appends the changes that set a state to this value, or remove it.
-pub(super) fn write_state(name: &[u8], state: Option<&SavedState>, out: &mut Vec<u8>) {
+pub(super) fn encode_state(name: &[u8], state: Option<&SavedState>, out: &mut Vec<u8>) {
     let Some(state) = state else {
         return Change::RemoveState(name).write(out);
     };

@@ -23,9 +23,9 @@ pub(crate) struct ColdSubjects {
     slots: Vec<Slot>,
     /// Each subject's number or [`NO_NUMBER`], indexed by [`SubjectId`].
     numbers: Vec<u32>,
-    free: Vec<u32>,
+    free_numbers: Vec<u32>,
     /// Whether damage has hidden the subject of any message.
-    pub(crate) has_guessed: bool,
+    pub(crate) has_unknown_subjects: bool,
 }
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ enum Slot {
     Free,
     /// Reserved for a subject that a checkpoint names, but whose messages have not been loaded yet.
     /// Holds the subject's name.
-    Saved(Box<[u8]>),
+    Reserved(Box<[u8]>),
     Used(ColdSubject),
 }
 
@@ -46,17 +46,17 @@ pub(crate) struct ColdSubject {
     pub(super) count: u64,
     pub(super) last: Sequence,
     /// The progress of the search for the subject's first message in the whole log.
-    pub(super) first: Cell<Search>,
+    pub(super) first: Cell<SearchState>,
     /// The progress of the backward search for the cold message before `last`.
-    pub(super) before_last: Cell<Search>,
+    pub(super) before_last: Cell<SearchState>,
 }
 
 /// A resumable search. It may take several reads, and never needs all of their results in memory at
 /// once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Search {
+pub(super) enum SearchState {
     /// A forward search resumes at this sequence, and a backward search before it.
-    At(Sequence),
+    ResumeAt(Sequence),
     Found(Sequence),
 }
 
@@ -65,7 +65,7 @@ const NO_NUMBER: u32 = u32::MAX;
 impl ColdSubjects {
     #[inline]
     pub(crate) fn get(&self, id: SubjectId) -> Option<&ColdSubject> {
-        self.numbered(*self.numbers.get(id.0 as usize)?)
+        self.by_number(*self.numbers.get(id.0 as usize)?)
     }
 
     pub(super) fn get_mut(&mut self, id: SubjectId) -> Option<&mut ColdSubject> {
@@ -74,49 +74,55 @@ impl ColdSubjects {
             .get_mut(*self.numbers.get(id.0 as usize)? as usize)?
         {
             Slot::Used(subject) => Some(subject),
-            Slot::Free | Slot::Saved(_) => None,
+            Slot::Free | Slot::Reserved(_) => None,
         }
     }
 
     #[inline]
-    pub(crate) fn numbered(&self, number: u32) -> Option<&ColdSubject> {
+    pub(crate) fn by_number(&self, number: u32) -> Option<&ColdSubject> {
         match self.slots.get(number as usize)? {
             Slot::Used(subject) => Some(subject),
-            Slot::Free | Slot::Saved(_) => None,
+            Slot::Free | Slot::Reserved(_) => None,
         }
     }
 
     /// An exclusive upper bound on all numbers.
-    pub(crate) fn bound(&self) -> u32 {
+    pub(crate) fn number_bound(&self) -> u32 {
         length(self.slots.len())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ColdSubject> {
-        (0..self.bound()).filter_map(|number| self.numbered(number))
+        (0..self.number_bound()).filter_map(|number| self.by_number(number))
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.slots.capacity() * size_of::<Slot>()
-            + (self.numbers.capacity() + self.free.capacity()) * size_of::<u32>()
+            + (self.numbers.capacity() + self.free_numbers.capacity()) * size_of::<u32>()
     }
 
     /// Adds the messages `added` to a subject's cold ones. `first` is the subject's first message
     /// in the whole log, and is ignored if the subject already has cold messages.
-    pub(super) fn add(&mut self, id: SubjectId, more: SubjectState, first: Sequence) {
+    pub(super) fn add(&mut self, id: SubjectId, added: SubjectState, first: Sequence) {
         if let Some(subject) = self.get_mut(id) {
-            subject.count += more.count;
+            subject.count += added.count;
             // The subject already has a number.
-            return subject.set_last(subject.last.max(more.last));
+            return subject.set_last(subject.last.max(added.last));
         }
-        let number = self.free.pop().unwrap_or_else(|| {
+        let number = self.free_numbers.pop().unwrap_or_else(|| {
             self.slots.push(Slot::Free);
-            self.bound() - 1
+            self.number_bound() - 1
         });
-        self.begin(number, id, more, first);
+        self.assign_number(number, id, added, first);
     }
 
     /// Assigns an unused number to a subject.
-    pub(super) fn begin(&mut self, number: u32, id: SubjectId, own: SubjectState, first: Sequence) {
+    pub(super) fn assign_number(
+        &mut self,
+        number: u32,
+        id: SubjectId,
+        state: SubjectState,
+        first: Sequence,
+    ) {
         let index = id.0 as usize;
         if index >= self.numbers.len() {
             self.numbers.resize(index + 1, NO_NUMBER);
@@ -125,42 +131,42 @@ impl ColdSubjects {
         self.slots[number as usize] = Slot::Used(ColdSubject {
             id,
             number,
-            count: own.count,
-            last: own.last,
-            first: Cell::new(Search::Found(first)),
-            before_last: Cell::new(Search::At(own.last)),
+            count: state.count,
+            last: state.last,
+            first: Cell::new(SearchState::Found(first)),
+            before_last: Cell::new(SearchState::ResumeAt(state.last)),
         });
     }
 
     /// Frees the number of a subject that has lost its last cold message.
-    pub(super) fn end(&mut self, id: SubjectId) {
+    pub(super) fn release_number(&mut self, id: SubjectId) {
         let number = std::mem::replace(&mut self.numbers[id.0 as usize], NO_NUMBER);
         self.slots[number as usize] = Slot::Free;
-        self.free.push(number);
-        if self.free.len() == self.slots.len() {
-            (self.slots, self.numbers, self.free) = Default::default();
+        self.free_numbers.push(number);
+        if self.free_numbers.len() == self.slots.len() {
+            (self.slots, self.numbers, self.free_numbers) = Default::default();
         }
     }
 
     /// Reserves the next number for a subject from a checkpoint. An empty name leaves it free.
-    pub(super) fn push_saved(&mut self, name: &[u8]) {
-        self.slots.push(Slot::Saved(name.into()));
+    pub(super) fn push_reserved(&mut self, name: &[u8]) {
+        self.slots.push(Slot::Reserved(name.into()));
     }
 
     /// The name for which `number` is reserved.
-    pub(super) fn saved(&self, number: u32) -> Option<&[u8]> {
+    pub(super) fn reserved_name(&self, number: u32) -> Option<&[u8]> {
         match self.slots.get(number as usize)? {
-            Slot::Saved(name) => Some(name),
+            Slot::Reserved(name) => Some(name),
             Slot::Free | Slot::Used(_) => None,
         }
     }
 
     /// Frees the reserved numbers for which no message is left.
-    pub(crate) fn free_saved(&mut self) {
+    pub(crate) fn free_reserved(&mut self) {
         for (number, slot) in (0..).zip(&mut self.slots) {
-            if matches!(slot, Slot::Saved(_)) {
+            if matches!(slot, Slot::Reserved(_)) {
                 *slot = Slot::Free;
-                self.free.push(number);
+                self.free_numbers.push(number);
             }
         }
     }
@@ -169,12 +175,12 @@ impl ColdSubjects {
     pub(super) fn check_invariants(&self, messages: u64) {
         let ColdSubjects {
             numbers,
-            free,
+            free_numbers,
             slots: _,
-            has_guessed: _,
+            has_unknown_subjects: _,
         } = self;
         assert!(self.iter().map(|it| it.count).sum::<u64>() >= messages);
-        assert!(free.iter().all(|it| self.numbered(*it).is_none()));
+        assert!(free_numbers.iter().all(|it| self.by_number(*it).is_none()));
         for subject in self.iter() {
             assert!(subject.count > 0);
             assert_eq!(numbers[subject.id.0 as usize], subject.number);
@@ -185,6 +191,6 @@ impl ColdSubjects {
 impl ColdSubject {
     pub(super) fn set_last(&mut self, last: Sequence) {
         self.last = last;
-        self.before_last.set(Search::At(last));
+        self.before_last.set(SearchState::ResumeAt(last));
     }
 }

@@ -22,10 +22,10 @@
 //! ```
 
 use super::Messages;
-use super::cold::{ColdSubject, Search};
+use super::cold::{ColdSubject, SearchState};
+use super::index_requests::IndexPending;
 use super::segment::{Entry, Segment};
 use super::subjects::{SubjectEnd, SubjectId, SubjectState};
-use super::wanted::Waiting;
 use crate::Sequence;
 use std::ops::Range;
 use trunkline_base::budget::price;
@@ -42,7 +42,7 @@ const DAMAGED_SUBJECT: &[u8] = b"$damaged";
 
 impl Messages {
     /// Whether a closed segment with `rows` subjects should be cold.
-    pub(crate) fn are_too_many_rows(&self, rows: usize) -> bool {
+    pub(crate) fn has_too_many_rows(&self, rows: usize) -> bool {
         rows > ROWS_MAX && self.count >= MESSAGES_PER_SUBJECT * self.subjects.len() as u64
     }
 
@@ -50,9 +50,13 @@ impl Messages {
     pub(crate) fn make_cold(&mut self, index: usize, subjects: &[(SubjectId, SubjectState)]) {
         self.segments[index].make_cold();
         self.subjects.drop_lists(subjects.iter().map(|(id, _)| *id));
-        for &(id, own) in subjects {
-            let first = self.subjects.state(id).expect("the subject has messages").first;
-            self.cold.add(id, own, first);
+        for &(id, state) in subjects {
+            let first = self
+                .subjects
+                .state(id)
+                .expect("the subject has messages")
+                .first;
+            self.cold.add(id, state, first);
         }
         self.meter.count(subjects.len() * price::NODE);
     }
@@ -62,23 +66,30 @@ impl Messages {
     #[inline]
     pub fn first_of(&self, id: SubjectId) -> Option<Sequence> {
         match self.cold.get(id) {
-            None => Some(self.subjects.state(id).expect("the subject has messages").first),
+            None => Some(
+                self.subjects
+                    .state(id)
+                    .expect("the subject has messages")
+                    .first,
+            ),
             Some(subject) => self.search_first(subject).ok(),
         }
     }
 
-    fn search_first(&self, subject: &ColdSubject) -> Result<Sequence, Waiting> {
+    fn search_first(&self, subject: &ColdSubject) -> Result<Sequence, IndexPending> {
         let from = match subject.first.get() {
-            Search::Found(first) => return Ok(first),
-            Search::At(from) => from,
+            SearchState::Found(first) => return Ok(first),
+            SearchState::ResumeAt(from) => from,
         };
-        self.begin_search();
-        for segment in self.segments.from(from).filter(|it| it.alive() > 0) {
-            subject.first.set(Search::At(from.max(segment.base)));
+        self.reset_awaited();
+        for segment in self.segments.iter_from(from).filter(|it| it.alive() > 0) {
+            subject
+                .first
+                .set(SearchState::ResumeAt(from.max(segment.base)));
             if let Some(first) =
-                self.nearest_in(segment, subject, from..self.next, SubjectEnd::First)?
+                self.find_in_segment(segment, subject, from..self.next, SubjectEnd::First)?
             {
-                subject.first.set(Search::Found(first));
+                subject.first.set(SearchState::Found(first));
                 return Ok(first);
             }
         }
@@ -86,127 +97,140 @@ impl Messages {
     }
 
     /// Finds a subject's second-to-last cold message, which is needed to remove the last one.
-    pub(super) fn before_last(&self, subject: &ColdSubject) -> Result<Option<Sequence>, Waiting> {
+    pub(super) fn before_last(
+        &self,
+        subject: &ColdSubject,
+    ) -> Result<Option<Sequence>, IndexPending> {
         let before = match subject.before_last.get() {
-            Search::Found(found) if self.contains(found) => return Ok(Some(found)),
-            Search::Found(before) | Search::At(before) => before,
+            SearchState::Found(found) if self.contains(found) => return Ok(Some(found)),
+            SearchState::Found(before) | SearchState::ResumeAt(before) => before,
         };
-        let (Search::Found(first) | Search::At(first)) = subject.first.get();
+        let (SearchState::Found(first) | SearchState::ResumeAt(first)) = subject.first.get();
         let end = self.segments.partition_point(|it| it.base < before);
         let segments = self
             .segments
-            .range(self.segments.nearest(first).min(end)..end);
+            .range(self.segments.nearest_index(first).min(end)..end);
         for segment in segments.rev().filter(|it| it.is_cold()) {
-            if let Some(found) = self.nearest_in(segment, subject, 0..before, SubjectEnd::Last)? {
-                subject.before_last.set(Search::Found(found));
+            if let Some(found) =
+                self.find_in_segment(segment, subject, 0..before, SubjectEnd::Last)?
+            {
+                subject.before_last.set(SearchState::Found(found));
                 return Ok(Some(found));
             }
-            subject.before_last.set(Search::At(segment.base));
+            subject.before_last.set(SearchState::ResumeAt(segment.base));
         }
         Ok(None)
     }
 
     /// Finds a subject's first or last message within `range` in one segment. Unless the segment is
     /// cold, `range` must include all of the subject's messages there.
-    fn nearest_in(
+    fn find_in_segment(
         &self,
         segment: &Segment,
         subject: &ColdSubject,
         range: Range<Sequence>,
         end: SubjectEnd,
-    ) -> Result<Option<Sequence>, Waiting> {
-        self.meter.count(price::LOOK_UP);
+    ) -> Result<Option<Sequence>, IndexPending> {
+        self.meter.count(price::LOOKUP);
         if let Some(rows) = segment.rows() {
-            return Ok(rows.get(subject.id).map(|own| own.end(end)));
+            return Ok(rows.get(subject.id).map(|state| state.end(end)));
         }
         if segment.is_evicted() {
-            let mut all = segment.postings_of(subject.number, range);
+            let mut postings = segment.postings_of(subject.number, range);
             let found = if end == SubjectEnd::First {
-                all.next()
+                postings.next()
             } else {
-                all.next_back()
+                postings.next_back()
             };
             let found = found
                 .transpose()
-                .map_err(|it| self.await_postings(segment, it))?;
+                .map_err(|it| self.request_postings(segment, it))?;
             segment.mark_used();
             return Ok(found);
         }
 
         let mut visits = 0;
-        let is_its = |(_, entry): &(Sequence, &Entry)| {
+        let is_match = |(_, entry): &(Sequence, &Entry)| {
             visits += 1;
             entry.subject() == subject.id
         };
         let found = match end {
-            SubjectEnd::First => segment.from(range.start).find(is_its),
-            SubjectEnd::Last => segment.before(range.end).find(is_its),
+            SubjectEnd::First => segment.iter_from(range.start).find(is_match),
+            SubjectEnd::Last => segment.iter_before(range.end).find(is_match),
         };
         self.meter.count(visits / super::search::VISITS_PER_STEP);
         segment.mark_used();
         Ok(found.map(|(sequence, _)| sequence))
     }
 
-    /// Updates a subject with cold messages after the segment at `index` lost the messages `gone`.
-    /// The subject has no other messages between them.
-    pub(super) fn remove_of_cold_subject(
+    /// Updates a subject with cold messages after the segment at `index` lost the messages
+    /// `removed`. The subject has no other messages between them.
+    pub(super) fn remove_from_cold_subject(
         &mut self,
         index: usize,
         id: SubjectId,
-        gone: SubjectState,
+        removed: SubjectState,
     ) {
-        let mut state = self.subjects.state(id).expect("the subject had the removed messages");
-        state.count -= gone.count;
+        let mut state = self
+            .subjects
+            .state(id)
+            .expect("the subject had the removed messages");
+        state.count -= removed.count;
         let subject = self.cold.get(id).expect("the subject has cold messages");
         let mut first = match subject.first.get() {
-            Search::Found(first) if first == gone.first => Search::At(gone.last + 1),
+            SearchState::Found(first) if first == removed.first => {
+                SearchState::ResumeAt(removed.last + 1)
+            }
             other => other,
         };
 
         let mut last_cold = Some(subject.last);
         if self.segments[index].is_cold() {
-            let left = subject.count - gone.count;
-            if gone.last == subject.last {
-                let found = (left > 0).then(|| self.before_last(subject));
+            let remaining = subject.count - removed.count;
+            if removed.last == subject.last {
+                let found = (remaining > 0).then(|| self.before_last(subject));
                 last_cold = found.and_then(|it| it.expect("the message was indexed"));
             }
-            let subject = self.cold.get_mut(id).expect("the subject has cold messages");
-            subject.count = left;
+            let subject = self
+                .cold
+                .get_mut(id)
+                .expect("the subject has cold messages");
+            subject.count = remaining;
             match last_cold {
                 Some(last) if last == subject.last => {}
                 Some(last) => subject.set_last(last),
                 // No cold message of the subject was found. Any that it still counts were
                 // attributed to another subject after damage.
                 None => {
-                    state.count -= left;
-                    self.cold.end(id);
+                    state.count -= remaining;
+                    self.cold.release_number(id);
                 }
             }
         }
 
-        if state.count > 0 && gone.last == state.last {
-            state.last = self.last_before(id, gone.first, last_cold);
+        if state.count > 0 && removed.last == state.last {
+            state.last = self.last_before(id, removed.first, last_cold);
         }
         // A per-subject limit will immediately ask for the next first message.
         if state.count > 1
-            && first == Search::At(gone.last + 1)
+            && first == SearchState::ResumeAt(removed.last + 1)
             && !self.segments[index].is_evicted()
         {
             let mut visits = 0;
             let next =
-                self.segments[index].neighbour(id, SubjectEnd::First, gone.last, &mut visits);
-            let later = self.segments.get(index + 1).map_or(self.next, |it| it.base);
-            first = next.map_or(Search::At(later), Search::Found);
+                self.segments[index].neighbour(id, SubjectEnd::First, removed.last, &mut visits);
+            let next_base = self.segments.get(index + 1).map_or(self.next, |it| it.base);
+            first = next.map_or(SearchState::ResumeAt(next_base), SearchState::Found);
             self.meter.count(visits / super::search::VISITS_PER_STEP);
         }
         state.first = match (state.count, first) {
             (0 | 1, _) => state.last,
-            (_, Search::At(from)) if last_cold.is_none() => self.first_from(id, from),
-            (_, Search::At(first) | Search::Found(first)) => first,
+            (_, SearchState::ResumeAt(from)) if last_cold.is_none() => self.first_from(id, from),
+            (_, SearchState::ResumeAt(first) | SearchState::Found(first)) => first,
         };
         if let Some(subject) = self.cold.get(id) {
             subject.first.set(if state.count == 1 {
-                Search::Found(state.last)
+                SearchState::Found(state.last)
             } else {
                 first
             });
@@ -216,26 +240,35 @@ impl Messages {
 
     /// Finds the last message of a subject that has no messages at or after `removed`. `last_cold`
     /// is its last cold message, if any.
-    fn last_before(&mut self, id: SubjectId, gone: Sequence, cold: Option<Sequence>) -> Sequence {
-        let index = self.segments.nearest(gone);
+    fn last_before(
+        &mut self,
+        id: SubjectId,
+        removed: Sequence,
+        last_cold: Option<Sequence>,
+    ) -> Sequence {
+        let index = self.segments.nearest_index(removed);
         let mut visits = 0;
-        let earlier = self.segments.range_mut(..=index).rev();
-        let found = earlier
-            .take_while(|it| cold.is_none_or(|cold| it.base > cold))
-            .filter(|it| !it.is_cold())
-            .find_map(|it| it.neighbour(id, SubjectEnd::Last, gone, &mut visits));
+        let earlier_segments = self.segments.range_mut(..=index).rev();
+        let found = earlier_segments
+            .take_while(|segment| last_cold.is_none_or(|last_cold| segment.base > last_cold))
+            .filter(|segment| !segment.is_cold())
+            .find_map(|segment| segment.neighbour(id, SubjectEnd::Last, removed, &mut visits));
         self.meter.count(visits / super::search::VISITS_PER_STEP);
         found
-            .or(cold)
+            .or(last_cold)
             .expect("a subject has the messages that it counts")
     }
 
     /// Finds the first message of a subject that has no cold messages, and none before `from`.
     fn first_from(&mut self, id: SubjectId, from: Sequence) -> Sequence {
-        let index = self.segments.nearest(from);
+        let index = self.segments.nearest_index(from);
         let mut visits = 0;
-        let mut later = self.segments.range_mut(index..).filter(|it| !it.is_cold());
-        let found = later.find_map(|it| it.neighbour(id, SubjectEnd::First, from - 1, &mut visits));
+        let mut later_segments = self
+            .segments
+            .range_mut(index..)
+            .filter(|segment| !segment.is_cold());
+        let found = later_segments
+            .find_map(|segment| segment.neighbour(id, SubjectEnd::First, from - 1, &mut visits));
         self.meter.count(visits / super::search::VISITS_PER_STEP);
         found.expect("a subject has the messages that it counts")
     }
@@ -244,19 +277,19 @@ impl Messages {
     /// find are kept as damaged. Their subject is known only if they are a subject's known first,
     /// last or second-to-last cold message.
     pub(crate) fn load_collected_cold(&mut self, index: usize, found: Vec<Entry>) {
-        let missing = self.segments[index].missing_among(&found);
+        let missing = self.segments[index].missing_from(&found);
         let mut subjects = vec![None; missing.len()];
         for subject in self.cold.iter().filter(|_| !missing.is_empty()) {
             let searches = [
                 subject.first.get(),
                 subject.before_last.get(),
-                Search::Found(subject.last),
+                SearchState::Found(subject.last),
             ];
             for search in searches {
-                if let Search::Found(sequence) = search
-                    && let Ok(place) = missing.binary_search(&sequence)
+                if let SearchState::Found(sequence) = search
+                    && let Ok(position) = missing.binary_search(&sequence)
                 {
-                    subjects[place] = Some(subject.id);
+                    subjects[position] = Some(subject.id);
                 }
             }
         }
@@ -265,27 +298,30 @@ impl Messages {
         let subjects =
             subjects.map(|(sequence, id)| id.unwrap_or_else(|| self.add_damaged(*sequence)));
         let subjects: Vec<SubjectId> = subjects.collect();
-        self.segments[index].load_completed(&found, subjects);
+        self.segments[index].load_with_placeholders(&found, subjects);
     }
 
     fn add_damaged(&mut self, sequence: Sequence) -> SubjectId {
         let id = self
             .subjects
-            .number(Subject::new(DAMAGED_SUBJECT).expect("the placeholder is a valid subject"));
-        let one = SubjectState::of_one(sequence);
-        let state = self.subjects.state(id).map_or(one, |known| SubjectState {
-            count: known.count + 1,
-            first: known.first.min(sequence),
-            last: known.last.max(sequence),
-        });
+            .intern(Subject::new(DAMAGED_SUBJECT).expect("the placeholder is a valid subject"));
+        let single = SubjectState::single(sequence);
+        let state = self
+            .subjects
+            .state(id)
+            .map_or(single, |existing| SubjectState {
+                count: existing.count + 1,
+                first: existing.first.min(sequence),
+                last: existing.last.max(sequence),
+            });
         self.subjects.set_state(id, state);
-        self.cold.add(id, one, state.first);
-        self.cold.has_guessed = true;
+        self.cold.add(id, single, state.first);
+        self.cold.has_unknown_subjects = true;
         self.cold
             .get(id)
             .expect("the subject was just made cold")
             .first
-            .set(Search::At(state.first));
+            .set(SearchState::ResumeAt(state.first));
         id
     }
 }

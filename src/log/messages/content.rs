@@ -15,24 +15,24 @@ use std::cell::Cell;
 use std::ops::Range;
 
 /// Maximum size of a chunk. A larger record gets a chunk of its own.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Initial capacity of a tail.
 const TAIL_BYTES_MIN: usize = 512;
 
 /// Bytes of removed messages that a tail may hold without being closed early. The amount is bounded
 /// because no memory limit accounts for those bytes.
-const TAIL_REMOVED_KEPT: usize = 32 << 10;
+const TAIL_REMOVED_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug, Default)]
-pub(crate) struct Content {
-    pieces: Vec<Piece>,
+pub(crate) struct SegmentContent {
+    chunks: Vec<Chunk>,
     tail: Vec<u8>,
     /// The offset of the tail.
     tail_start: u32,
-    tail_removed: u32,
+    tail_removed_bytes: u32,
     /// Number of leading bytes of the tail that have their checksums.
-    tail_sealed: u32,
+    tail_sealed_bytes: u32,
     /// The salt for the remaining checksums. `None` in a memory log.
     salt: Option<Salt>,
     /// The index of the chunk last found. Readers stay in one chunk for a long time.
@@ -40,18 +40,18 @@ pub(crate) struct Content {
 }
 
 #[derive(Debug)]
-struct Piece {
+struct Chunk {
     start: u32,
     /// The end offset at the time the chunk was closed. It stays the same if records are compacted
     /// out.
     end: u32,
     bytes: Bytes,
     /// Bytes of removed messages in the chunk.
-    removed: usize,
-    need: Cell<Usage>,
+    removed_bytes: usize,
+    usage: Cell<Usage>,
     /// `None` unless the chunk was read for a sequential reader. Otherwise, whether a cursor has
     /// entered it.
-    is_entered: Cell<Option<bool>>,
+    entered_state: Cell<Option<bool>>,
 }
 
 /// Why a chunk is read.
@@ -60,9 +60,9 @@ pub(crate) enum ReadOrigin {
     /// A reader is waiting for a message at a random position.
     Random,
     /// An apparently sequential reader is waiting.
-    Replay,
+    Sequential,
     /// Read-ahead for a sequential reader.
-    Ahead,
+    ReadAhead,
 }
 
 /// The records of one chunk, or of the tail.
@@ -92,19 +92,19 @@ pub(crate) enum Usage {
 
 /// Why a log's owner evicts from its cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shortage {
+pub enum EvictionReason {
     /// This many bytes are needed now.
-    Bytes(u64),
+    NeedBytes(u64),
     /// A periodic sweep, which evicts all chunks that were unused since the previous one.
-    None,
+    Periodic,
 }
 
-impl Content {
-    /// Creates empty content whose first record will be at offset `place`.
-    pub(crate) fn new(place: u32) -> Content {
-        Content {
-            tail_start: place,
-            ..Content::default()
+impl SegmentContent {
+    /// Creates empty content whose first record will be at offset `start`.
+    pub(crate) fn new(start: u32) -> SegmentContent {
+        SegmentContent {
+            tail_start: start,
+            ..SegmentContent::default()
         }
     }
 
@@ -116,34 +116,34 @@ impl Content {
     /// Returns the buffer for the next record, of `size` bytes. With a salt, the record is
     /// checksummed later. A full tail is closed first, and its range is stored in `closed`.
     #[inline]
-    pub(crate) fn room(
+    pub(crate) fn reserve(
         &mut self,
         size: usize,
         salt: Option<Salt>,
         closed: &mut Option<Range<u32>>,
     ) -> &mut Vec<u8> {
         self.salt = salt;
-        if self.tail.len() + size > self.tail.capacity().min(PIECE_BYTES) {
-            *closed = self.make_room(size);
+        if self.tail.len() + size > self.tail.capacity().min(CHUNK_BYTES) {
+            *closed = self.grow_tail(size);
         }
         &mut self.tail
     }
 
     #[cold]
-    fn make_room(&mut self, size: usize) -> Option<Range<u32>> {
+    fn grow_tail(&mut self, size: usize) -> Option<Range<u32>> {
         let mut closed = None;
-        if self.tail.len() + size > PIECE_BYTES {
-            closed = self.close();
-            if size <= PIECE_BYTES / 4 {
+        if self.tail.len() + size > CHUNK_BYTES {
+            closed = self.close_tail();
+            if size <= CHUNK_BYTES / 4 {
                 // Allocate the full size, since regrowing the tail would copy each record once
                 // more.
-                self.set_tail_capacity(PIECE_BYTES);
+                self.set_tail_capacity(CHUNK_BYTES);
             }
         }
         if self.tail.capacity() - self.tail.len() < size {
             // Double the capacity, up to the size of a chunk.
-            let wanted = (self.tail.capacity() * 2).clamp(TAIL_BYTES_MIN, PIECE_BYTES);
-            self.set_tail_capacity(wanted.max(self.tail.len() + size));
+            let new_capacity = (self.tail.capacity() * 2).clamp(TAIL_BYTES_MIN, CHUNK_BYTES);
+            self.set_tail_capacity(new_capacity.max(self.tail.len() + size));
         }
         closed
     }
@@ -160,7 +160,7 @@ impl Content {
 
     /// Computes all outstanding checksums.
     pub(crate) fn seal(&mut self) {
-        let from = std::mem::replace(&mut self.tail_sealed, length(self.tail.len()));
+        let from = std::mem::replace(&mut self.tail_sealed_bytes, length(self.tail.len()));
         if let Some(salt) = self.salt {
             record::seal_all(
                 &mut self.tail[from as usize..],
@@ -176,9 +176,9 @@ impl Content {
         if offset >= self.tail_start {
             return self.tail().get(offset, size);
         }
-        let piece = &self.pieces[self.piece_at(offset)?];
-        piece.need.set(Usage::Used);
-        piece.window().get(offset, size)
+        let chunk = &self.chunks[self.chunk_at(offset)?];
+        chunk.usage.set(Usage::Used);
+        chunk.window().get(offset, size)
     }
 
     #[inline]
@@ -190,50 +190,50 @@ impl Content {
     }
 
     /// Returns the window around `offset` for a cursor, and whether it is the first cursor to enter
-    /// a sequentially read chunk. With `is_again`, only an awaited chunk is marked as used.
-    pub(crate) fn enter(&self, offset: u32, is_again: bool) -> Option<(Window<'_>, bool)> {
+    /// a sequentially read chunk. With `is_reread`, only an awaited chunk is marked as used.
+    pub(crate) fn enter(&self, offset: u32, is_reread: bool) -> Option<(Window<'_>, bool)> {
         if offset >= self.tail_start {
             return Some((self.tail(), false));
         }
-        let piece = &self.pieces[self.piece_at(offset)?];
-        let was_entered = piece.is_entered.get();
-        piece.is_entered.set(was_entered.map(|_| true));
-        if !is_again || piece.need.get() == Usage::Awaited {
-            piece.need.set(Usage::Used);
+        let chunk = &self.chunks[self.chunk_at(offset)?];
+        let was_entered = chunk.entered_state.get();
+        chunk.entered_state.set(was_entered.map(|_| true));
+        if !is_reread || chunk.usage.get() == Usage::Awaited {
+            chunk.usage.set(Usage::Used);
         }
-        Some((piece.window(), was_entered == Some(false)))
+        Some((chunk.window(), was_entered == Some(false)))
     }
 
     /// Records that a sequential reader has reached the chunk at `start`. If it came from the
     /// preceding chunk, marks that one as unused and returns its range.
-    pub(crate) fn pass_before(&self, start: u32) -> Option<Range<u32>> {
-        let before = &self.pieces[self.piece_at(start)?.checked_sub(1)?];
-        let is_near = ((start - before.end) as usize) < PIECE_BYTES / 4;
-        (is_near && before.is_entered.get() == Some(true)).then(|| {
-            before.need.set(Usage::Unused);
-            before.start..before.end
+    pub(crate) fn mark_previous_passed(&self, start: u32) -> Option<Range<u32>> {
+        let previous = &self.chunks[self.chunk_at(start)?.checked_sub(1)?];
+        let is_near = ((start - previous.end) as usize) < CHUNK_BYTES / 4;
+        (is_near && previous.entered_state.get() == Some(true)).then(|| {
+            previous.usage.set(Usage::Unused);
+            previous.start..previous.end
         })
     }
 
     /// The end of the chunk or tail that contains the record at `offset`.
-    pub(crate) fn end_of_piece(&self, offset: u32) -> Option<u32> {
+    pub(crate) fn end_of_chunk(&self, offset: u32) -> Option<u32> {
         if offset >= self.tail_start {
             Some(self.end())
         } else {
-            Some(self.pieces[self.piece_at(offset)?].end)
+            Some(self.chunks[self.chunk_at(offset)?].end)
         }
     }
 
     /// Returns all records from offset `from` on, which must be a record boundary. They have their
-    /// checksums after [`Content::seal`].
-    pub(crate) fn from(&self, from: u32) -> Vec<Bytes> {
-        let later = self.pieces.iter().filter(|piece| piece.end > from);
-        let cut = |piece: &Piece| {
-            piece
+    /// checksums after [`SegmentContent::seal`].
+    pub(crate) fn bytes_from(&self, from: u32) -> Vec<Bytes> {
+        let chunks = self.chunks.iter().filter(|chunk| chunk.end > from);
+        let trim = |chunk: &Chunk| {
+            chunk
                 .bytes
-                .slice(from.saturating_sub(piece.start) as usize..)
+                .slice(from.saturating_sub(chunk.start) as usize..)
         };
-        let mut bytes: Vec<Bytes> = later.map(cut).collect();
+        let mut bytes: Vec<Bytes> = chunks.map(trim).collect();
         let tail = self
             .tail
             .get(from.saturating_sub(self.tail_start) as usize..);
@@ -243,105 +243,106 @@ impl Content {
 
     /// Discards everything from offset `from` on, which must be a record boundary.
     pub(crate) fn truncate(&mut self, from: u32) {
-        self.pieces.retain(|piece| piece.start < from);
-        if let Some(last) = self.pieces.last_mut().filter(|piece| piece.end > from) {
+        self.chunks.retain(|chunk| chunk.start < from);
+        if let Some(last) = self.chunks.last_mut().filter(|chunk| chunk.end > from) {
             last.bytes.truncate((from - last.start) as usize);
             last.end = from;
         }
         self.tail
             .truncate(from.saturating_sub(self.tail_start) as usize);
         self.tail_start = self.tail_start.min(from);
-        self.tail_sealed = self.tail_sealed.min(length(self.tail.len()));
+        self.tail_sealed_bytes = self.tail_sealed_bytes.min(length(self.tail.len()));
     }
 
     /// Marks a record as no longer needed. Returns its chunk's range if less than half of it is
-    /// still needed, so that [`Content::replace`] can free the rest.
+    /// still needed, so that [`SegmentContent::replace`] can free the rest.
     pub(super) fn release(&mut self, offset: u32, size: usize) -> Option<Range<u32>> {
         if offset >= self.tail_start {
-            self.tail_removed += length(size);
-            let is_sparse = self.tail_removed as usize > TAIL_REMOVED_KEPT.max(self.tail.len() / 2);
-            return is_sparse.then(|| self.close())?;
+            self.tail_removed_bytes += length(size);
+            let is_sparse =
+                self.tail_removed_bytes as usize > TAIL_REMOVED_BYTES_MAX.max(self.tail.len() / 2);
+            return is_sparse.then(|| self.close_tail())?;
         }
-        let index = self.piece_at(offset)?;
-        self.pieces[index].removed += size;
-        self.if_sparse(offset)
+        let index = self.chunk_at(offset)?;
+        self.chunks[index].removed_bytes += size;
+        self.sparse_range(offset)
     }
 
     /// The range of the chunk at `offset`, if less than half of it is needed.
-    pub(super) fn if_sparse(&self, offset: u32) -> Option<Range<u32>> {
-        let piece = &self.pieces[self.piece_at(offset)?];
-        (piece.removed * 2 > piece.bytes.len()).then_some(piece.start..piece.end)
+    pub(super) fn sparse_range(&self, offset: u32) -> Option<Range<u32>> {
+        let chunk = &self.chunks[self.chunk_at(offset)?];
+        (chunk.removed_bytes * 2 > chunk.bytes.len()).then_some(chunk.start..chunk.end)
     }
 
     /// Replaces the records of the chunk that starts at `start`. If `records` is empty, the chunk
     /// is removed.
     pub(crate) fn replace(&mut self, start: u32, records: Vec<u8>) {
-        let Some(index) = self.piece_at(start) else {
+        let Some(index) = self.chunk_at(start) else {
             return;
         };
         if records.is_empty() {
-            self.pieces.remove(index);
+            self.chunks.remove(index);
         } else {
-            let piece = &mut self.pieces[index];
-            piece.bytes = records.into();
-            piece.removed = 0;
+            let chunk = &mut self.chunks[index];
+            chunk.bytes = records.into();
+            chunk.removed_bytes = 0;
         }
         // No memory limit accounts for the tail's capacity, so shrink it unless the preceding chunk
         // is long, which suggests that the tail will fill up too. Shrinking costs a copy, so it
         // must free at least half.
-        let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
-        let enough = 2 * self.tail.len().max(TAIL_BYTES_MIN);
-        if before < PIECE_BYTES / 4 && self.tail.capacity() >= 2 * enough {
-            self.set_tail_capacity(enough);
+        let previous_len = self.chunks.last().map_or(0, |chunk| chunk.bytes.len());
+        let target_capacity = 2 * self.tail.len().max(TAIL_BYTES_MIN);
+        if previous_len < CHUNK_BYTES / 4 && self.tail.capacity() >= 2 * target_capacity {
+            self.set_tail_capacity(target_capacity);
         }
     }
 
     /// Drops the chunk that contains `offset`, and returns its start.
-    pub(crate) fn drop_piece(&mut self, offset: u32) -> Option<u32> {
-        Some(self.pieces.remove(self.piece_at(offset)?).start)
+    pub(crate) fn drop_chunk(&mut self, offset: u32) -> Option<u32> {
+        Some(self.chunks.remove(self.chunk_at(offset)?).start)
     }
 
     /// Adds a chunk that was read. It must not overlap any other.
     pub(crate) fn insert(&mut self, start: u32, bytes: Bytes, origin: ReadOrigin) {
-        let index = self.pieces.partition_point(|piece| piece.start < start);
+        let index = self.chunks.partition_point(|chunk| chunk.start < start);
         let end = start + length(bytes.len());
-        let piece = Piece::new(start..end, bytes, 0);
-        if origin != ReadOrigin::Ahead {
-            piece.need.set(Usage::Awaited);
+        let chunk = Chunk::new(start..end, bytes, 0);
+        if origin != ReadOrigin::ReadAhead {
+            chunk.usage.set(Usage::Awaited);
         }
-        (piece.is_entered).set((origin != ReadOrigin::Random).then_some(false));
-        self.pieces.insert(index, piece);
+        (chunk.entered_state).set((origin != ReadOrigin::Random).then_some(false));
+        self.chunks.insert(index, chunk);
     }
 
     /// The offset of the first in-memory record at or after `offset`.
     pub(super) fn next_in_memory(&self, offset: u32) -> u32 {
-        let index = self.pieces.partition_point(|piece| piece.end <= offset);
-        self.pieces
+        let index = self.chunks.partition_point(|chunk| chunk.end <= offset);
+        self.chunks
             .get(index)
-            .map_or(self.tail_start, |piece| piece.start)
+            .map_or(self.tail_start, |chunk| chunk.start)
     }
 
     /// Whether the byte before `offset` is in a cached chunk.
-    pub(crate) fn has_piece_before(&self, offset: u32) -> bool {
-        self.piece_at(offset.saturating_sub(1)).is_some()
+    pub(crate) fn has_chunk_before(&self, offset: u32) -> bool {
+        self.chunk_at(offset.saturating_sub(1)).is_some()
     }
 
     /// Evicts the chunk that starts at `start`, unless it was used since the last call. Returns
     /// whether it is gone.
-    pub(crate) fn free(&mut self, start: u32, shortage: Shortage) -> bool {
-        let index = self.piece_at(start);
-        let Some(index) = index.filter(|index| self.pieces[*index].start == start) else {
+    pub(crate) fn try_evict(&mut self, start: u32, reason: EvictionReason) -> bool {
+        let index = self.chunk_at(start);
+        let Some(index) = index.filter(|index| self.chunks[*index].start == start) else {
             return true;
         };
-        let need = &self.pieces[index].need;
-        match (need.get(), shortage) {
-            (Usage::Awaited, Shortage::Bytes(_)) => {}
-            (Usage::Awaited, Shortage::None) => need.set(Usage::Used),
-            (Usage::Used, _) => need.set(Usage::Unused),
+        let usage = &self.chunks[index].usage;
+        match (usage.get(), reason) {
+            (Usage::Awaited, EvictionReason::NeedBytes(_)) => {}
+            (Usage::Awaited, EvictionReason::Periodic) => usage.set(Usage::Used),
+            (Usage::Used, _) => usage.set(Usage::Unused),
             (Usage::Unused, _) => {
-                self.pieces.remove(index);
-                if self.pieces.is_empty() {
-                    self.pieces = Vec::new();
+                self.chunks.remove(index);
+                if self.chunks.is_empty() {
+                    self.chunks = Vec::new();
                 }
                 return true;
             }
@@ -350,7 +351,7 @@ impl Content {
     }
 
     /// Closes the tail into a chunk, unless it is empty.
-    pub(crate) fn close(&mut self) -> Option<Range<u32>> {
+    pub(crate) fn close_tail(&mut self) -> Option<Range<u32>> {
         if self.tail.is_empty() {
             return None;
         }
@@ -361,52 +362,56 @@ impl Content {
             self.set_tail_capacity(self.tail.len());
         }
         let bytes = Bytes::from(std::mem::take(&mut self.tail));
-        let removed = std::mem::take(&mut self.tail_removed) as usize;
-        self.pieces.push(Piece::new(range.clone(), bytes, removed));
+        let removed = std::mem::take(&mut self.tail_removed_bytes) as usize;
+        self.chunks.push(Chunk::new(range.clone(), bytes, removed));
         self.tail_start = range.end;
-        self.tail_sealed = 0;
+        self.tail_sealed_bytes = 0;
         Some(range)
     }
 
     /// Like `close_tail`, for a tail that is not full. The chunk has no spare capacity.
     pub(crate) fn close_early(&mut self) -> Option<Range<u32>> {
         self.set_tail_capacity(self.tail.len());
-        let range = self.close()?;
-        self.pieces.last()?.need.set(Usage::Unused);
+        let range = self.close_tail()?;
+        self.chunks.last()?.usage.set(Usage::Unused);
         Some(range)
     }
 
-    pub(crate) fn tail_bytes(&self) -> usize {
+    pub(crate) fn tail_capacity(&self) -> usize {
         self.tail.capacity()
     }
 
-    pub(crate) fn pieces(&self) -> impl Iterator<Item = Range<u32>> {
-        self.pieces.iter().map(|piece| piece.start..piece.end)
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = Range<u32>> {
+        self.chunks.iter().map(|chunk| chunk.start..chunk.end)
     }
 
     #[inline]
-    fn piece_at(&self, offset: u32) -> Option<usize> {
-        let has_it = |piece: &Piece| (piece.start..piece.end).contains(&offset);
-        if !self.pieces.get(self.last_found.get()).is_some_and(has_it) {
-            let after = self.pieces.partition_point(|piece| piece.start <= offset);
+    fn chunk_at(&self, offset: u32) -> Option<usize> {
+        let contains_offset = |chunk: &Chunk| (chunk.start..chunk.end).contains(&offset);
+        if !self
+            .chunks
+            .get(self.last_found.get())
+            .is_some_and(contains_offset)
+        {
+            let after = self.chunks.partition_point(|chunk| chunk.start <= offset);
             let index = after
                 .checked_sub(1)
-                .filter(|at| has_it(&self.pieces[*at]))?;
+                .filter(|i| contains_offset(&self.chunks[*i]))?;
             self.last_found.set(index);
         }
         Some(self.last_found.get())
     }
 }
 
-impl Piece {
-    fn new(range: Range<u32>, bytes: Bytes, removed: usize) -> Piece {
-        Piece {
+impl Chunk {
+    fn new(range: Range<u32>, bytes: Bytes, removed_bytes: usize) -> Chunk {
+        Chunk {
             start: range.start,
             end: range.end,
             bytes,
-            removed,
-            need: Cell::new(Usage::Used),
-            is_entered: Cell::new(None),
+            removed_bytes,
+            usage: Cell::new(Usage::Used),
+            entered_state: Cell::new(None),
         }
     }
 
@@ -425,33 +430,33 @@ mod tests {
 
     #[test]
     fn a_tail_is_closed_when_much_of_it_is_removed() {
-        let mut content = Content::new(0);
-        let size = TAIL_REMOVED_KEPT + 2;
-        content.room(size, None, &mut None).resize(size, 0);
-        assert_eq!(content.release(2, TAIL_REMOVED_KEPT), None);
+        let mut content = SegmentContent::new(0);
+        let size = TAIL_REMOVED_BYTES_MAX + 2;
+        content.reserve(size, None, &mut None).resize(size, 0);
+        assert_eq!(content.release(2, TAIL_REMOVED_BYTES_MAX), None);
         assert_eq!(content.release(1, 1), Some(0..length(size)));
-        assert_eq!(content.tail_bytes(), 0);
+        assert_eq!(content.tail_capacity(), 0);
     }
 
     #[test]
     fn a_tail_has_its_full_size_only_behind_a_long_piece() {
-        let mut content = Content::new(0);
-        for _ in 0..=PIECE_BYTES / 1024 {
-            content.room(1024, None, &mut None).extend([0; 1024]);
+        let mut content = SegmentContent::new(0);
+        for _ in 0..=CHUNK_BYTES / 1024 {
+            content.reserve(1024, None, &mut None).extend([0; 1024]);
         }
-        assert_eq!(content.pieces().count(), 1);
-        assert_eq!(content.tail_bytes(), PIECE_BYTES);
+        assert_eq!(content.chunks().count(), 1);
+        assert_eq!(content.tail_capacity(), CHUNK_BYTES);
         content.replace(0, vec![0; 1024]);
-        assert_eq!(content.tail_bytes(), 2048);
+        assert_eq!(content.tail_capacity(), 2048);
     }
 
     #[test]
     fn a_tail_is_not_copied_to_free_little() {
-        let mut content = Content::new(0);
-        for _ in 0..(PIECE_BYTES + PIECE_BYTES / 3) / 1024 {
-            content.room(1024, None, &mut None).extend([0; 1024]);
+        let mut content = SegmentContent::new(0);
+        for _ in 0..(CHUNK_BYTES + CHUNK_BYTES / 3) / 1024 {
+            content.reserve(1024, None, &mut None).extend([0; 1024]);
         }
         content.replace(0, vec![0; 1024]);
-        assert_eq!(content.tail_bytes(), PIECE_BYTES);
+        assert_eq!(content.tail_capacity(), CHUNK_BYTES);
     }
 }

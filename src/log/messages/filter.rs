@@ -1,7 +1,7 @@
 //! Subject filters for the readers of a log. *Both paths.*
 
 use crate::format::record::length;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::subject::{self, Pattern};
 
 /// Matches either all subjects, or those that match any of a list of patterns.
@@ -12,8 +12,8 @@ pub struct Filter {
     is_literal: bool,
     /// The length of the text before the first wildcard. 0 unless there is exactly one pattern, and
     /// it has a wildcard.
-    prefix: u32,
-    bytes: usize,
+    prefix_len: u32,
+    pattern_bytes: usize,
 }
 
 impl Filter {
@@ -32,24 +32,24 @@ impl Filter {
             // `is_all` holds only before the first pattern is added, so both shortcuts apply only
             // to a single pattern.
             filter.is_literal = filter.is_all() && pattern.is_literal();
-            filter.prefix = if filter.is_all() && !pattern.is_literal() {
-                literal_prefix(pattern)
+            filter.prefix_len = if filter.is_all() && !pattern.is_literal() {
+                literal_prefix_len(pattern)
             } else {
                 0
             };
             filter.patterns.push(pattern.as_bytes().into());
-            filter.bytes += pattern.as_bytes().len();
+            filter.pattern_bytes += pattern.as_bytes().len();
         }
         filter
     }
 
     /// Matches exactly `subject`, in which `*` and `>` are ordinary tokens.
-    pub fn only(subject: &[u8]) -> Filter {
+    pub fn exact(subject: &[u8]) -> Filter {
         Filter {
             patterns: vec![subject.into()],
             is_literal: true,
-            prefix: 0,
-            bytes: subject.len(),
+            prefix_len: 0,
+            pattern_bytes: subject.len(),
         }
     }
 
@@ -59,21 +59,21 @@ impl Filter {
 
     /// The subject, if only one can match.
     pub fn literal(&self) -> Option<&[u8]> {
-        let only = self.patterns.first().filter(|_| self.is_literal);
-        only.map(|subject| &**subject)
+        let first = self.patterns.first().filter(|_| self.is_literal);
+        first.map(|subject| &**subject)
     }
 
     /// The pattern, if there is only one and it has no `>`.
-    pub(crate) fn of_fixed_length(&self) -> Option<&[u8]> {
+    pub(crate) fn fixed_length_pattern(&self) -> Option<&[u8]> {
         match &self.patterns[..] {
-            [only] if !only.ends_with(b">") => Some(&**only),
+            [pattern] if !pattern.ends_with(b">") => Some(&**pattern),
             _ => None,
         }
     }
 
     /// The total length of all patterns.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    pub(crate) fn pattern_bytes(&self) -> usize {
+        self.pattern_bytes
     }
 
     pub fn patterns(&self) -> impl ExactSizeIterator<Item = &[u8]> {
@@ -81,22 +81,22 @@ impl Filter {
     }
 
     pub fn matches(&self, subject: &[u8]) -> bool {
-        let Some((prefix, rest)) = subject.split_at_checked(self.prefix as usize) else {
+        let Some((prefix, rest)) = subject.split_at_checked(self.prefix_len as usize) else {
             return false;
         };
-        let matches = |pattern: &[u8]| {
-            let (wanted, pattern) = pattern.split_at(prefix.len());
-            same(wanted, prefix) && subject::matches(pattern, rest)
+        let matches_pattern = |pattern: &[u8]| {
+            let (pattern_prefix, pattern) = pattern.split_at(prefix.len());
+            bytes_eq(pattern_prefix, prefix) && subject::matches(pattern, rest)
         };
         match self.literal() {
-            Some(only) => only == subject,
-            None => self.is_all() || self.patterns().any(matches),
+            Some(literal) => literal == subject,
+            None => self.is_all() || self.patterns().any(matches_pattern),
         }
     }
 }
 
 /// The length of the tokens before the first wildcard, including their dots.
-fn literal_prefix(pattern: Pattern<'_>) -> u32 {
+fn literal_prefix_len(pattern: Pattern<'_>) -> u32 {
     let tokens = subject::tokens(pattern.as_bytes());
     let literal = tokens.take_while(|token| !matches!(*token, b"*" | b">"));
     literal.map(|token| length(token.len() + 1)).sum()

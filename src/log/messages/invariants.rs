@@ -18,23 +18,34 @@ impl Messages {
             next: _,
             last_time: _,
             storage: _,
-            wanted: _,
+            index_requests: _,
             meter: _,
         } = self;
-        let sum = |of: &dyn Fn(&Segment) -> u64| segments.iter().map(of).sum::<u64>();
-        assert_eq!(sum(&|one| one.alive() as u64), *count);
-        assert_eq!(sum(&|one| one.counted_bytes(self.storage())), *bytes);
-        let oldest = segments.iter().position(|one| one.alive() > 0);
-        assert_eq!(segments.oldest(), oldest);
-        for (one, next) in segments.iter().zip(segments.iter().skip(1)) {
-            assert!(one.base <= next.base, "segments ascend by sequence");
-            assert!(one.file.is_none() || one.number() < next.number());
-            assert_eq!(one.first_from(next.base), None, "segments do not overlap");
+        let sum = |measure: &dyn Fn(&Segment) -> u64| segments.iter().map(measure).sum::<u64>();
+        assert_eq!(sum(&|segment| segment.alive() as u64), *count);
+        assert_eq!(
+            sum(&|segment| segment.counted_bytes(self.storage())),
+            *bytes
+        );
+        let oldest = segments.iter().position(|segment| segment.alive() > 0);
+        assert_eq!(segments.oldest_index(), oldest);
+        for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
+            assert!(segment.base <= next.base, "segments ascend by sequence");
+            assert!(segment.file.is_none() || segment.number() < next.number());
+            assert_eq!(
+                segment.first_from(next.base),
+                None,
+                "segments do not overlap"
+            );
         }
         if *count <= MESSAGES_MAX {
             segments.iter().for_each(Segment::check_invariants);
-            cold.check_invariants(sum(&|one| {
-                if one.is_cold() { one.alive() as u64 } else { 0 }
+            cold.check_invariants(sum(&|segment| {
+                if segment.is_cold() {
+                    segment.alive() as u64
+                } else {
+                    0
+                }
             }));
         }
     }

@@ -8,24 +8,24 @@
 
 use super::Messages;
 use super::filter::Filter;
-use super::search::{self, Matches};
+use super::search::{self, SubjectMatcher};
 use super::subjects::{Bookmark, SubjectId};
 use trunkline_base::budget::price;
 use trunkline_base::subject;
 
 /// Number of trie nodes that one slice visits.
-const SUBJECTS_SLICE: u32 = 4096;
+const NODES_PER_SLICE: u32 = 4096;
 /// The work charged to the meter for each node of a walk that spans several slices.
-const VISIT: usize = price::SLICE / SUBJECTS_SLICE as usize;
+const VISIT_COST: usize = price::SLICE / NODES_PER_SLICE as usize;
 
 /// Number of nodes sampled to estimate the share of matching subjects.
 const SAMPLES: u32 = 128;
 /// A scan is used if at least one in this many subjects matches.
-const SCANNED_PER_MATCH: usize = 8;
+const SCAN_THRESHOLD_RATIO: usize = 8;
 
 /// A cursor for [`Messages::subjects`]. The default value starts at the beginning.
 #[derive(Clone, Debug, Default)]
-pub struct Listing(Progress);
+pub struct ListingCursor(Progress);
 
 #[derive(Clone, Debug, Default)]
 enum Progress {
@@ -39,36 +39,41 @@ enum Progress {
 #[derive(Clone, Debug, Default)]
 struct Walk {
     /// Number of the filter's patterns that are done.
-    passed: usize,
+    patterns_done: usize,
     /// `None` at the start of a pattern.
     bookmark: Option<Bookmark>,
 }
 
 impl Messages {
     /// Appends matching subjects to `found`. Returns `true` when done. Otherwise, call again with
-    /// the same `at`. Subjects added or removed meanwhile may be missed.
-    pub fn subjects(&self, filter: &Filter, at: &mut Listing, found: &mut Vec<SubjectId>) -> bool {
-        match &mut at.0 {
+    /// the same `cursor`. Subjects added or removed meanwhile may be missed.
+    pub fn subjects(
+        &self,
+        filter: &Filter,
+        cursor: &mut ListingCursor,
+        found: &mut Vec<SubjectId>,
+    ) -> bool {
+        match &mut cursor.0 {
             Progress::Scan(from) => self.scan_subjects(filter, from, found),
             Progress::Walk(walk) => self.walk_subjects(filter, walk, found),
             Progress::Start => {
-                let before = found.len();
-                if self.all_subjects(filter, found) {
+                let old_len = found.len();
+                if self.try_list_at_once(filter, found) {
                     return true;
                 }
-                found.truncate(before);
-                at.0 = if filter.is_all() || self.matches_many(filter) {
+                found.truncate(old_len);
+                cursor.0 = if filter.is_all() || self.matches_many(filter) {
                     Progress::Scan(0)
                 } else {
                     Progress::Walk(Box::default())
                 };
-                self.subjects(filter, at, found)
+                self.subjects(filter, cursor, found)
             }
         }
     }
 
     /// Finds all matching subjects at once, if that visits few nodes. Returns whether it succeeded.
-    pub(super) fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
+    pub(super) fn try_list_at_once(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
         if let Some(subject) = filter.literal() {
             self.meter.count(price::NODE + subject.len());
             found.extend(self.subjects.find(subject));
@@ -76,74 +81,77 @@ impl Messages {
         }
         // A pattern without wildcards visits fewer nodes than it has bytes, so this budget suffices
         // for any number of such patterns.
-        let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
-        let mut visits = visits_max;
-        let are_all = search::matching(&self.subjects, filter, &mut visits, found);
-        self.meter.count((visits_max - visits) * price::NODE);
-        are_all
+        let visits_max = NODES_PER_SLICE as usize + filter.pattern_bytes();
+        let mut visits_left = visits_max;
+        let is_complete = search::find_matching(&self.subjects, filter, &mut visits_left, found);
+        self.meter.count((visits_max - visits_left) * price::NODE);
+        is_complete
     }
 
     /// Estimates whether a large share of the subjects matches.
     fn matches_many(&self, filter: &Filter) -> bool {
-        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
+        let mut matcher = SubjectMatcher::new(&self.subjects, filter, &self.meter);
         let mut compared = 0;
         let mut matched = 0;
         for id in self.subjects.sample(SAMPLES) {
-            if matches.is_over() {
+            if matcher.is_exhausted() {
                 break;
             }
             compared += 1;
-            matched += usize::from(matches.includes(id));
+            matched += usize::from(matcher.is_match(id));
         }
-        matched > 0 && matched * SCANNED_PER_MATCH >= compared
+        matched > 0 && matched * SCAN_THRESHOLD_RATIO >= compared
     }
 
     fn scan_subjects(&self, filter: &Filter, from: &mut u32, found: &mut Vec<SubjectId>) -> bool {
-        let (ids, end) = self.subjects.slice(*from, SUBJECTS_SLICE);
-        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
+        let (ids, end) = self.subjects.scan_range(*from, NODES_PER_SLICE);
+        let mut matcher = SubjectMatcher::new(&self.subjects, filter, &self.meter);
         for id in ids {
-            if matches.is_over() {
+            if matcher.is_exhausted() {
                 *from = id.0;
                 return false;
             }
-            found.extend(matches.includes(id).then_some(id));
+            found.extend(matcher.is_match(id).then_some(id));
         }
         *from = end;
-        self.subjects.is_end(end)
+        self.subjects.is_scan_done(end)
     }
 
     fn walk_subjects(&self, filter: &Filter, walk: &mut Walk, found: &mut Vec<SubjectId>) -> bool {
-        let mut visits = SUBJECTS_SLICE as usize;
+        let mut visits_left = NODES_PER_SLICE as usize;
         let mut name = Vec::new();
-        for pattern in filter.patterns().skip(walk.passed) {
-            let passed = walk.passed;
+        for pattern in filter.patterns().skip(walk.patterns_done) {
+            let patterns_done = walk.patterns_done;
             // Patterns may overlap. A subject belongs to the first one that it matches.
-            let add = |id, visits: &mut usize| {
-                if passed > 0 {
+            let add = |id, visits_left: &mut usize| {
+                if patterns_done > 0 {
                     self.subjects.name(id, &mut name);
-                    let each = VISIT + name.len() / price::SUBJECT_BYTES;
+                    let cost_per_pattern = VISIT_COST + name.len() / price::SUBJECT_BYTES;
                     // Charge the comparisons with the earlier patterns, converted from work steps
                     // to node visits.
-                    *visits = visits.saturating_sub(passed * each / VISIT);
+                    *visits_left =
+                        visits_left.saturating_sub(patterns_done * cost_per_pattern / VISIT_COST);
                 }
-                let mut earlier = filter.patterns().take(passed);
-                if !earlier.any(|one| subject::matches(one, &name)) {
+                let mut earlier_patterns = filter.patterns().take(patterns_done);
+                if !earlier_patterns.any(|other| subject::matches(other, &name)) {
                     found.push(id);
                 }
             };
             let from = walk.bookmark.take();
             let from = from.and_then(|bookmark| self.subjects.resume(&bookmark));
-            if let Some(stop) = self.subjects.walk(pattern, from, &mut visits, add) {
+            if let Some(stop) = self.subjects.walk(pattern, from, &mut visits_left, add) {
                 walk.bookmark = Some(self.subjects.bookmark(stop));
                 break;
             }
-            walk.passed += 1;
-            visits = visits.saturating_sub(1 + pattern.len() / price::SUBJECT_BYTES / VISIT);
-            if visits == 0 {
+            walk.patterns_done += 1;
+            visits_left =
+                visits_left.saturating_sub(1 + pattern.len() / price::SUBJECT_BYTES / VISIT_COST);
+            if visits_left == 0 {
                 break;
             }
         }
-        self.meter.count((SUBJECTS_SLICE as usize - visits) * VISIT);
-        walk.passed == filter.patterns().len()
+        self.meter
+            .count((NODES_PER_SLICE as usize - visits_left) * VISIT_COST);
+        walk.patterns_done == filter.patterns().len()
     }
 }

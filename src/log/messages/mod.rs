@@ -27,30 +27,30 @@ mod cold_segments;
 pub(crate) mod content;
 pub(crate) mod filter;
 mod finding;
+pub(crate) mod index_requests;
 mod invariants;
 pub(crate) mod listing;
+pub(crate) mod matcher;
 mod prefetch;
 pub(crate) mod removing;
 pub(crate) mod saving;
 pub(crate) mod search;
 pub(crate) mod segment;
 pub(crate) mod segments;
-pub(crate) mod sieve;
 pub(crate) mod subjects;
 mod tally;
 mod walking;
-pub(crate) mod wanted;
 
 use crate::format::record;
 use crate::{LogState, NewMessage, Sequence, Storage, Stored};
 use cold::ColdSubjects;
-use segment::{Entry, InFiles, Segment};
+use index_requests::IndexRequests;
+use segment::{Entry, EvictableTotals, Segment};
 use segments::Segments;
 use std::ops::Range;
 use subjects::{SubjectId, SubjectState, Subjects};
-use trunkline_base::budget::{Mark, Meter, price};
+use trunkline_base::budget::{Meter, MeterLimit, price};
 use trunkline_base::subject::Subject;
-use wanted::Wanted;
 
 /// The index of one log's messages. It serves all queries that need no record.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub struct Messages {
     count: u64,
     bytes: u64,
     storage: Storage,
-    pub(crate) wanted: Wanted,
+    pub(crate) index_requests: IndexRequests,
     /// Counts the work of searches. The stream adds its own work.
     pub meter: Meter,
 }
@@ -84,7 +84,7 @@ impl Messages {
             last_time: 0,
             count: 0,
             bytes: 0,
-            wanted: Wanted::default(),
+            index_requests: IndexRequests::default(),
             meter: Meter::default(),
         }
     }
@@ -99,8 +99,8 @@ impl Messages {
 
     /// The meter reading at which a slice (a bounded amount of work) that starts now ends. A single
     /// search takes at most one slice, so a loop over searches must stop at this limit.
-    pub fn slice(&self) -> Mark {
-        self.meter.after(price::SLICE)
+    pub fn slice_end(&self) -> MeterLimit {
+        self.meter.limit_after(price::SLICE)
     }
 
     /// The sequence of the next message.
@@ -116,7 +116,7 @@ impl Messages {
     /// The timestamp for a message stored at `now`. Timestamps strictly increase, even within a
     /// batch or when the clock steps back, so that a client can resume after a message by its time.
     #[inline]
-    pub fn time_for(&self, now: u64) -> u64 {
+    pub fn next_timestamp(&self, now: u64) -> u64 {
         now.max(self.last_time.saturating_add(1))
     }
 
@@ -126,10 +126,10 @@ impl Messages {
     }
 
     pub fn state(&self) -> LogState {
-        let oldest = (self.count > 0).then(|| self.segments.oldest());
+        let oldest = (self.count > 0).then(|| self.segments.oldest_index());
         let first = oldest
             .flatten()
-            .and_then(|at| self.segments[at].first_message());
+            .and_then(|index| self.segments[index].first_message());
         LogState {
             first: first.map_or(self.next, |(sequence, _)| sequence),
             first_time: first.map_or(0, |(_, time)| time),
@@ -149,7 +149,9 @@ impl Messages {
 
     /// The first message in a range.
     pub fn first_in(&self, first: Sequence, last: Sequence) -> Option<Sequence> {
-        self.segments.first_from(first).filter(|at| *at <= last)
+        self.segments
+            .first_from(first)
+            .filter(|sequence| *sequence <= last)
     }
 
     /// Looks up a subject that has messages.
@@ -187,10 +189,12 @@ impl Messages {
 
     /// When the first message at or after `from` was stored. Never waits: if its entry is only on
     /// disk, the result may be the time of the segment's last message.
-    pub fn rough_time_from(&self, from: Sequence) -> Option<u64> {
+    pub fn approx_time_from(&self, from: Sequence) -> Option<u64> {
         let sequence = self.segments.first_from(from)?;
         let segment = &self.segments[self.segments.index_of(sequence)?];
-        let first = segment.first_message().filter(|(at, _)| *at == sequence);
+        let first = segment
+            .first_message()
+            .filter(|(first_sequence, _)| *first_sequence == sequence);
         (first.map(|(_, time)| time))
             .or_else(|| segment.entry(sequence).map(|entry| entry.time))
             .or_else(|| segment.newest_time())
@@ -199,43 +203,46 @@ impl Messages {
     /// The approximate memory of the entries and subjects. `evictable` gives the totals for the
     /// entries that are in index files, and need not stay in memory.
     #[inline]
-    pub(crate) fn index_bytes(&self, in_files: InFiles) -> u64 {
-        let each = size_of::<Entry>() + size_of::<Sequence>();
-        (self.count - in_files.messages) * each as u64
-            + in_files.bytes
+    pub(crate) fn index_bytes(&self, evictable: EvictableTotals) -> u64 {
+        let entry_bytes = size_of::<Entry>() + size_of::<Sequence>();
+        (self.count - evictable.messages) * entry_bytes as u64
+            + evictable.bytes
             + (self.subjects.bytes() + self.cold.bytes()) as u64
     }
 
     /// Appends a message to the open segment. Returns the chunk that this closed, if any.
     #[inline]
     pub(crate) fn push(&mut self, message: &NewMessage<'_>) -> Option<Range<u32>> {
-        let segment = self.segments.back_mut().expect("a log always has an open segment");
+        let segment = self
+            .segments
+            .back_mut()
+            .expect("a log always has an open segment");
         let id = match segment.newest_subject() {
-            Some(known) => self.subjects.number_near(known, message.subject),
-            None => self.subjects.number(message.subject),
+            Some(newest) => self.subjects.intern_near(newest, message.subject),
+            None => self.subjects.intern(message.subject),
         };
         self.subjects.add_to(id, self.next);
         self.meter.count(self.subjects.take_steps());
-        let closed = segment.append(message, self.next, id);
+        let closed_chunk = segment.append(message, self.next, id);
         self.next += 1;
         self.last_time = message.time;
         self.count += 1;
         self.bytes += self.storage.message_bytes(message);
-        closed
+        closed_chunk
     }
 
     /// Indexes a message whose record is already in the last segment's file.
-    pub(crate) fn restore(&mut self, message: &Stored<'_>, offset: u32, bytes: usize) {
+    pub(crate) fn restore(&mut self, message: &Stored<'_>, offset: u32, record_bytes: usize) {
         let subject = Subject::new(message.subject).filter(|_| message.sequence >= self.next);
         let (Some(subject), Some(segment)) = (subject, self.segments.back_mut()) else {
             return;
         };
         let id = self.subjects.add(subject, message.sequence);
-        segment.restore(message, id, offset, bytes);
+        segment.restore(message, id, offset, record_bytes);
         self.next = message.sequence + 1;
         self.last_time = message.time;
         self.count += 1;
-        let content = bytes - record::MESSAGE_EXTRA_BYTES;
-        self.bytes += Storage::File.counted_bytes(content, !message.headers().is_empty());
+        let content_bytes = record_bytes - record::MESSAGE_OVERHEAD_BYTES;
+        self.bytes += Storage::File.counted_bytes(content_bytes, !message.headers().is_empty());
     }
 }

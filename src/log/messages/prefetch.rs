@@ -28,8 +28,8 @@ impl Messages {
     pub const PREFETCH_GROUP: usize = 16;
 
     /// Prefetches for reading the last message of each subject.
-    pub fn prefetch_lasts<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
-        let Some(group) = self.group_of(names) else {
+    pub fn prefetch_last_messages<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
+        let Some(group) = self.collect_group(names) else {
             return;
         };
         let states = (self.subjects.prefetch(group)).map(|id| self.subjects.state(id));
@@ -41,13 +41,13 @@ impl Messages {
         for record in records.into_iter().flatten() {
             let lines = record.iter().step_by(CACHE_LINE_BYTES);
             let lines = lines.take(RECORD_LINES_MAX).chain(record.last());
-            black_box(lines.fold(0, |all, byte| all | byte));
+            black_box(lines.fold(0, |acc, byte| acc | byte));
         }
     }
 
     /// Prefetches for appending a message to each subject and removing its first one.
-    pub fn prefetch_firsts<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
-        let Some(group) = self.group_of(names) else {
+    pub fn prefetch_first_messages<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
+        let Some(group) = self.collect_group(names) else {
             return;
         };
         let states = (self.subjects.prefetch(group)).map(|id| self.subjects.state(id));
@@ -58,7 +58,7 @@ impl Messages {
 
     /// Collects up to one group of names, padded with empty names. `None` if a prefetch would gain
     /// nothing.
-    fn group_of<'a>(
+    fn collect_group<'a>(
         &self,
         names: impl Iterator<Item = &'a [u8]>,
     ) -> Option<[&'a [u8]; Messages::PREFETCH_GROUP]> {
@@ -67,8 +67,8 @@ impl Messages {
         }
         let mut group = [&b""[..]; Messages::PREFETCH_GROUP];
         let mut count = 0;
-        for (place, name) in group.iter_mut().zip(names) {
-            *place = name;
+        for (slot, name) in group.iter_mut().zip(names) {
+            *slot = name;
             count += 1;
         }
         self.meter.count(count * price::NODE);

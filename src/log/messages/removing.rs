@@ -12,7 +12,7 @@ use trunkline_base::budget::price;
 
 /// The oldest segment that has messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leading {
+pub struct LeadingSegment {
     pub first: Sequence,
     /// An upper bound on this segment's sequences. All other messages are above it.
     pub last: Sequence,
@@ -25,17 +25,20 @@ pub struct Leading {
 
 /// The index data that `Log::drop_all` took out of a log. Freeing it all at once may be slow.
 #[derive(Debug)]
-pub struct Dropped {
+pub struct DroppedIndex {
     pub messages: u64,
     subjects: Subjects,
     /// The segments of a memory log.
     segments: Option<Segments>,
 }
 
-impl Dropped {
+impl DroppedIndex {
     /// Frees a bounded part of the data. Returns `true` when nothing is left.
     pub fn free_some(&mut self) -> bool {
-        let segment = self.segments.as_mut().and_then(|all| all.pop_front());
+        let segment = self
+            .segments
+            .as_mut()
+            .and_then(|segments| segments.pop_front());
         self.subjects.free_some() && segment.is_none()
     }
 }
@@ -51,13 +54,13 @@ impl Messages {
         let entry = self.segments[index].remove(sequence)?;
         let id = entry.subject();
         let bytes = entry.counted_bytes(self.storage());
-        self.fetch_ahead(index, 1);
+        self.prefetch_next_segment(index, 1);
         self.count -= 1;
         self.bytes -= bytes;
         if self.cold.get(id).is_some() {
-            self.remove_of_cold_subject(index, id, SubjectState::of_one(sequence));
+            self.remove_from_cold_subject(index, id, SubjectState::single(sequence));
         } else if let Some(end) = self.subjects.remove(id, sequence) {
-            self.find_end(id, end, sequence);
+            self.update_subject_end(id, end, sequence);
         }
         self.meter.count(self.subjects.take_steps());
         Some(Removed {
@@ -72,7 +75,7 @@ impl Messages {
     /// for the subject's new last message.
     pub(crate) fn can_remove_many(&self, index: usize) -> bool {
         let segment = &self.segments[index];
-        !segment.is_cold() || !segment.is_evicted() && self.segments.oldest() == Some(index)
+        !segment.is_cold() || !segment.is_evicted() && self.segments.oldest_index() == Some(index)
     }
 
     /// Removes the messages from `first` to `last` in the segment at `index`, which must contain
@@ -85,40 +88,45 @@ impl Messages {
     ) -> Sequence {
         let storage = self.storage();
         let segment = &self.segments[index];
-        let alive = segment.alive();
-        let bytes = segment.counted_bytes(storage);
+        let live_before = segment.alive();
+        let bytes_before = segment.counted_bytes(storage);
         let mut next = first;
-        while let Some((id, gone)) = self.segments[index].remove_same_subject_run(next, last) {
-            let end = match gone.count {
+        while let Some((id, removed_run)) = self.segments[index].remove_same_subject_run(next, last)
+        {
+            let end = match removed_run.count {
                 _ if self.cold.get(id).is_some() => {
-                    self.remove_of_cold_subject(index, id, gone);
+                    self.remove_from_cold_subject(index, id, removed_run);
                     None
                 }
-                1 => self.subjects.remove(id, gone.first),
-                _ => self.subjects.remove_many(id, gone),
+                1 => self.subjects.remove(id, removed_run.first),
+                _ => self.subjects.remove_many(id, removed_run),
             };
             match end {
-                Some(SubjectEnd::First) => self.find_end(id, SubjectEnd::First, gone.last),
-                Some(SubjectEnd::Last) => self.find_end(id, SubjectEnd::Last, gone.first),
+                Some(SubjectEnd::First) => {
+                    self.update_subject_end(id, SubjectEnd::First, removed_run.last)
+                }
+                Some(SubjectEnd::Last) => {
+                    self.update_subject_end(id, SubjectEnd::Last, removed_run.first)
+                }
                 None => {}
             }
-            next = gone.last + 1;
+            next = removed_run.last + 1;
         }
         let segment = &self.segments[index];
-        let removed = alive - segment.alive();
+        let removed = live_before - segment.alive();
         assert!(removed > 0, "the first message is there");
         self.count -= removed as u64;
-        self.bytes -= bytes - segment.counted_bytes(storage);
-        self.fetch_ahead(index, removed);
+        self.bytes -= bytes_before - segment.counted_bytes(storage);
+        self.prefetch_next_segment(index, removed);
         self.meter.count(self.subjects.take_steps());
         next - 1
     }
 
     /// The oldest segment with messages, if it is closed.
-    pub fn leading_segment(&self) -> Option<Leading> {
+    pub fn leading_segment(&self) -> Option<LeadingSegment> {
         let index = self.leading_index()?;
         let segment = &self.segments[index];
-        Some(Leading {
+        Some(LeadingSegment {
             first: segment.first_from(0)?,
             last: self.segments[index + 1].base - 1,
             messages: segment.alive() as u64,
@@ -128,18 +136,22 @@ impl Messages {
     }
 
     pub(crate) fn leading_index(&self) -> Option<usize> {
-        let oldest = self.segments.oldest();
+        let oldest = self.segments.oldest_index();
         oldest.filter(|index| index + 1 < self.segments.len())
     }
 
     /// Removes all messages of a closed segment from the index. Returns `false` if it has too many
     /// subjects, or if a disk read is needed first.
-    pub(crate) fn clear_segment(&mut self, index: usize, mut each: impl FnMut(&[u8], u64)) -> bool {
+    pub(crate) fn clear_segment(
+        &mut self,
+        index: usize,
+        mut on_subject: impl FnMut(&[u8], u64),
+    ) -> bool {
         let storage = self.storage();
-        let end = self.segments[index + 1].base;
+        let segment_end = self.segments[index + 1].base;
         let segment = &self.segments[index];
-        let is_unread = segment.is_cold() && !self.has_entries(segment);
-        if segment.has_many_subjects || is_unread || !self.can_remove_many(index) {
+        let is_unloaded = segment.is_cold() && !self.ensure_entries(segment);
+        if segment.has_many_subjects || is_unloaded || !self.can_remove_many(index) {
             return false;
         }
         let segment = &mut self.segments[index];
@@ -154,17 +166,19 @@ impl Messages {
         self.bytes -= segment.counted_bytes(storage);
         segment.clear();
         let mut name = Vec::new();
-        for (id, gone) in subjects {
+        for (id, removed_run) in subjects {
             self.subjects.name(id, &mut name);
-            each(&name, gone.count);
-            self.meter.count(price::LOOK_UP);
+            on_subject(&name, removed_run.count);
+            self.meter.count(price::LOOKUP);
             if self.cold.get(id).is_some() {
-                self.remove_of_cold_subject(index, id, gone);
+                self.remove_from_cold_subject(index, id, removed_run);
                 continue;
             }
-            match self.subjects.remove_many(id, gone) {
-                Some(SubjectEnd::First) => self.find_end(id, SubjectEnd::First, end - 1),
-                Some(SubjectEnd::Last) => self.find_end(id, SubjectEnd::Last, base),
+            match self.subjects.remove_many(id, removed_run) {
+                Some(SubjectEnd::First) => {
+                    self.update_subject_end(id, SubjectEnd::First, segment_end - 1)
+                }
+                Some(SubjectEnd::Last) => self.update_subject_end(id, SubjectEnd::Last, base),
                 None => {}
             }
         }
@@ -174,10 +188,10 @@ impl Messages {
 
     /// Resets the counts and subjects after all segments were cleared or replaced. `segments` holds
     /// the replaced ones.
-    pub(crate) fn forget_all(&mut self, segments: Option<Segments>) -> Dropped {
-        self.meter.count(self.segments.len() * price::LOOK_UP);
+    pub(crate) fn reset(&mut self, segments: Option<Segments>) -> DroppedIndex {
+        self.meter.count(self.segments.len() * price::LOOKUP);
         (self.bytes, self.cold) = Default::default();
-        Dropped {
+        DroppedIndex {
             messages: std::mem::take(&mut self.count),
             subjects: self.subjects.take(),
             segments,
@@ -186,14 +200,14 @@ impl Messages {
 
     /// Finds and sets a subject's new first message (after `removed`) or its new last message
     /// (before `removed`), depending on `end`. The subject must have no cold messages.
-    fn find_end(&mut self, id: SubjectId, end: SubjectEnd, gone: Sequence) {
+    fn update_subject_end(&mut self, id: SubjectId, end: SubjectEnd, removed: Sequence) {
         let mut visits = 0;
-        let index = self.segments.nearest(gone);
+        let index = self.segments.nearest_index(removed);
         let search = |segment: &mut Segment| {
             if segment.is_cold() {
                 None
             } else {
-                segment.neighbour(id, end, gone, &mut visits)
+                segment.neighbour(id, end, removed, &mut visits)
             }
         };
         let found = match end {
@@ -202,6 +216,6 @@ impl Messages {
         };
         let sequence = found.expect("a subject has the messages that it counts");
         self.meter.count(visits / VISITS_PER_STEP);
-        self.subjects.found(id, end, sequence);
+        self.subjects.set_end(id, end, sequence);
     }
 }

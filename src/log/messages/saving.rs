@@ -24,7 +24,7 @@ use crate::format::record::length;
 use crate::{SEQUENCE_MAX, Storage};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::subject::Subject;
 
 const ENTRIES: u8 = 0;
@@ -38,77 +38,82 @@ const COLD: u8 = 3;
 /// If a subject id is freed and reused in between, the new subject has no messages in those
 /// segments, so the mapping stays valid.
 #[derive(Debug, Default)]
-pub(crate) struct NamesWritten {
+pub(crate) struct NameEncoder {
     /// Maps the log's subject ids to the checkpoint's.
-    numbers: Vec<SubjectId>,
+    ids: Vec<SubjectId>,
     count: u32,
 }
 
-/// The counterpart of `NamesWritten` for reading a checkpoint.
+/// The counterpart of `NameEncoder` for reading a checkpoint.
 #[derive(Debug, Default)]
-pub(crate) struct NamesRead {
+pub(crate) struct NameDecoder {
     /// Maps the checkpoint's subject ids to the log's.
-    numbers: Vec<SubjectId>,
+    ids: Vec<SubjectId>,
     /// Subjects named by segments that no longer exist. They have no id in the log yet.
-    passed: BTreeMap<u32, Box<[u8]>>,
+    skipped: BTreeMap<u32, Box<[u8]>>,
 }
 
-impl NamesWritten {
+impl NameEncoder {
     /// Appends the names that have not been written yet.
-    fn write(&mut self, ids: impl Iterator<Item = SubjectId>, all: &Subjects, out: &mut Vec<u8>) {
+    fn write(
+        &mut self,
+        ids: impl Iterator<Item = SubjectId>,
+        subjects: &Subjects,
+        out: &mut Vec<u8>,
+    ) {
         let mut name = Vec::new();
         for id in ids {
             let index = id.0 as usize;
-            if index >= self.numbers.len() {
-                self.numbers.resize(index + 1, SubjectId::NONE);
+            if index >= self.ids.len() {
+                self.ids.resize(index + 1, SubjectId::NONE);
             }
-            if self.numbers[index] == SubjectId::NONE {
-                self.numbers[index] = SubjectId(self.count);
+            if self.ids[index] == SubjectId::NONE {
+                self.ids[index] = SubjectId(self.count);
                 self.count += 1;
-                all.name(id, &mut name);
-                out.number(name.len() as u64);
+                subjects.name(id, &mut name);
+                out.put_varint(name.len() as u64);
                 out.extend_from_slice(&name);
             }
         }
         out.push(0);
     }
 
-    fn number(&self, id: SubjectId) -> SubjectId {
-        self.numbers[id.0 as usize]
+    fn checkpoint_id(&self, id: SubjectId) -> SubjectId {
+        self.ids[id.0 as usize]
     }
 }
 
-impl NamesRead {
+impl NameDecoder {
     /// Reads only the names from the output of [`Messages::save_messages`], for a segment that no
     /// longer exists.
-    pub(crate) fn pass(&mut self, mut saved: &[u8]) -> Option<()> {
+    pub(crate) fn skip_segment(&mut self, mut saved: &[u8]) -> Option<()> {
         while let name @ [_, ..] = next_name(&mut saved)? {
-            self.passed.insert(length(self.numbers.len()), name.into());
-            self.numbers.push(SubjectId::NONE);
+            self.skipped.insert(length(self.ids.len()), name.into());
+            self.ids.push(SubjectId::NONE);
         }
         Some(())
     }
 
-    fn read(&mut self, rest: &mut &[u8], all: &mut Subjects) -> Option<()> {
+    fn read(&mut self, rest: &mut &[u8], subjects: &mut Subjects) -> Option<()> {
         while let name @ [_, ..] = next_name(rest)? {
-            self.numbers.push(all.number(Subject::new(name)?));
+            self.ids.push(subjects.intern(Subject::new(name)?));
         }
         Some(())
     }
 
     #[inline]
-    fn number(&mut self, saved: SubjectId, all: &mut Subjects) -> Option<SubjectId> {
-        let id = self.numbers.get_mut(saved.0 as usize)?;
+    fn log_id(&mut self, saved: SubjectId, subjects: &mut Subjects) -> Option<SubjectId> {
+        let id = self.ids.get_mut(saved.0 as usize)?;
         if *id == SubjectId::NONE {
-            *id = all.number(Subject::new(&self.passed.remove(&saved.0)?)?);
+            *id = subjects.intern(Subject::new(&self.skipped.remove(&saved.0)?)?);
         }
         Some(*id)
     }
 }
 
 fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let bytes = usize::try_from(rest.number()?).ok()?;
-    rest.split_off(..bytes)
+    let name_len = usize::try_from(rest.take_varint()?).ok()?;
+    rest.split_off(..name_len)
 }
 
 impl Messages {
@@ -116,12 +121,12 @@ impl Messages {
     pub(crate) fn save_messages(
         &self,
         index: usize,
-        is_in_files: bool,
-        names: &mut NamesWritten,
+        has_index_file: bool,
+        names: &mut NameEncoder,
         out: &mut Vec<u8>,
     ) {
         let segment = &self.segments[index];
-        if is_in_files && segment.is_cold() {
+        if has_index_file && segment.is_cold() {
             out.push(0);
             if segment.index_file.is_none() {
                 return out.push(DAMAGED);
@@ -129,34 +134,34 @@ impl Messages {
             out.push(COLD);
             return segment.save_summary(&[], out);
         }
-        if is_in_files {
+        if has_index_file {
             let mut subjects = segment.subjects();
             names.write(subjects.iter().map(|(id, _)| *id), &self.subjects, out);
             for (id, _) in &mut subjects {
-                *id = names.number(*id);
+                *id = names.checkpoint_id(*id);
             }
             subjects.sort_unstable_by_key(|(id, _)| *id);
             out.push(SUMMARY);
             return segment.save_summary(&subjects, out);
         }
-        let ids = segment.from(0).map(|(_, entry)| entry.subject());
+        let ids = segment.iter_from(0).map(|(_, entry)| entry.subject());
         names.write(ids, &self.subjects, out);
-        if segment.has_lost() {
+        if segment.has_lost_records() {
             return out.push(DAMAGED);
         }
         out.push(ENTRIES);
-        let mut before = (segment.base, &Entry::ORIGIN);
-        for (sequence, entry) in segment.from(0) {
-            out.number(sequence - before.0);
-            entry.write(before.1, names.number(entry.subject()), out);
-            before = (sequence, entry);
+        let mut previous = (segment.base, &Entry::BASELINE);
+        for (sequence, entry) in segment.iter_from(0) {
+            out.put_varint(sequence - previous.0);
+            entry.write(previous.1, names.checkpoint_id(entry.subject()), out);
+            previous = (sequence, entry);
         }
     }
 
     /// Restores the output of [`Messages::save_messages`] into the last segment, which must be
     /// empty. Returns `None` if the data is inconsistent, which leaves the log unusable. For a cold
     /// segment, call [`Messages::restore_postings`] next.
-    pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
+    pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NameDecoder) -> Option<()> {
         let mut rest = saved;
         let segment = self.segments.back_mut()?;
         names.read(&mut rest, &mut self.subjects)?;
@@ -166,19 +171,19 @@ impl Messages {
             COLD => segment.restore_summary(rest, true, |_, _| None)?,
             SUMMARY => segment.restore_summary(rest, false, |saved, state| {
                 self.next = self.next.max(state.last + 1);
-                let id = names.number(saved, &mut self.subjects)?;
+                let id = names.log_id(saved, &mut self.subjects)?;
                 self.subjects.add_many(id, state).then_some(id)
             })?,
             ENTRIES => {
                 let mut sequence = segment.base;
-                let mut entry = Entry::ORIGIN;
+                let mut entry = Entry::BASELINE;
                 while !rest.is_empty() {
-                    sequence = sequence.checked_add(rest.number()?)?;
+                    sequence = sequence.checked_add(rest.take_varint()?)?;
                     entry = Entry::read(&mut rest, &entry)?;
                     if !(self.next..=SEQUENCE_MAX).contains(&sequence) {
                         return None;
                     }
-                    let id = names.number(entry.subject(), &mut self.subjects)?;
+                    let id = names.log_id(entry.subject(), &mut self.subjects)?;
                     self.subjects.add_to(id, sequence);
                     segment.push(sequence, id, entry);
                     self.next = sequence + 1;
@@ -195,18 +200,18 @@ impl Messages {
     pub(crate) fn save_cold_names(&self, numbers: Range<u32>, out: &mut Vec<u8>) {
         let mut name = Vec::new();
         for number in numbers {
-            match self.cold.numbered(number) {
+            match self.cold.by_number(number) {
                 Some(subject) => self.subjects.name(subject.id, &mut name),
                 None => name.clear(),
             }
-            out.number(name.len() as u64);
+            out.put_varint(name.len() as u64);
             out.extend_from_slice(&name);
         }
     }
 
     pub(crate) fn restore_cold_names(&mut self, mut saved: &[u8]) -> Option<()> {
         while !saved.is_empty() {
-            self.cold.push_saved(next_name(&mut saved)?);
+            self.cold.push_reserved(next_name(&mut saved)?);
         }
         Some(())
     }
@@ -214,23 +219,23 @@ impl Messages {
     /// Adds the last segment's messages to their subjects' counts, given the bytes of all its
     /// postings (the per-subject message lists in its index file).
     pub(crate) fn restore_postings(&mut self, bytes: &[u8]) -> Option<()> {
-        for (number, own) in self.segments.back()?.tally_postings(bytes)? {
-            let known = self.cold.numbered(number).map(|it| it.id);
-            let id = match known {
+        for (number, state) in self.segments.back()?.tally_postings(bytes)? {
+            let existing = self.cold.by_number(number).map(|subject| subject.id);
+            let id = match existing {
                 Some(id) => id,
                 None => self
                     .subjects
-                    .number(Subject::new(self.cold.saved(number)?)?),
+                    .intern(Subject::new(self.cold.reserved_name(number)?)?),
             };
             // Fail if the messages contradict the subject's state so far.
-            self.subjects.add_many(id, own).then_some(())?;
+            self.subjects.add_many(id, state).then_some(())?;
             let first = self.subjects.state(id)?.first;
-            match (known, self.cold.get(id)) {
-                (Some(_), _) => self.cold.add(id, own, first),
-                (None, None) => self.cold.begin(number, id, own, first),
+            match (existing, self.cold.get(id)) {
+                (Some(_), _) => self.cold.add(id, state, first),
+                (None, None) => self.cold.assign_number(number, id, state, first),
                 (None, Some(_)) => return None,
             }
-            self.next = self.next.max(own.last + 1);
+            self.next = self.next.max(state.last + 1);
         }
         Some(())
     }

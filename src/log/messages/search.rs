@@ -12,13 +12,13 @@ use trunkline_base::budget::{Meter, price};
 /// Messages appended meanwhile are counted too. For messages removed meanwhile, the caller must
 /// call [`CountCursor::record_removal`].
 #[derive(Debug)]
-pub struct Count {
+pub struct CountCursor {
     pub(crate) from: Sequence,
     /// All messages before this sequence have been counted.
     pub(crate) next: Sequence,
-    pub(crate) found: u64,
+    pub(crate) total: u64,
     /// `None` in the first slice, since most counts need only one.
-    pub(super) verdicts: Option<Box<MatchCache>>,
+    pub(super) match_cache: Option<Box<MatchCache>>,
 }
 
 /// A cache of which subjects match the filter of a long count or read, so that each name is
@@ -33,18 +33,18 @@ pub struct MatchCache {
 }
 
 /// Limits the cache to 64 KiB. Subjects with higher ids are compared every time.
-const VERDICTS_MAX: usize = 1 << 18;
+const CACHED_SUBJECTS_MAX: usize = 1 << 18;
 
 impl MatchCache {
     /// Creates an empty cache. `end` is the sequence of the log's next message.
-    pub fn before(end: Sequence) -> Box<MatchCache> {
+    pub fn new(end: Sequence) -> Box<MatchCache> {
         let bits = Vec::new();
         Box::new(MatchCache { end, bits })
     }
 
     /// Whether the cached results are valid for the message `sequence`.
     #[inline]
-    pub fn hold_for(&self, sequence: Sequence) -> bool {
+    pub fn is_valid_for(&self, sequence: Sequence) -> bool {
         sequence < self.end
     }
 
@@ -55,18 +55,18 @@ impl MatchCache {
 
     /// Whether a message's subject matches. Calls `compare` on a cache miss.
     #[inline]
-    pub(super) fn include(
+    pub(super) fn get_or_compare(
         &mut self,
         sequence: Sequence,
         id: SubjectId,
         compare: impl FnOnce() -> bool,
     ) -> bool {
-        let number = id.0 as usize;
-        if !self.hold_for(sequence) || number >= VERDICTS_MAX {
+        let id_index = id.0 as usize;
+        if !self.is_valid_for(sequence) || id_index >= CACHED_SUBJECTS_MAX {
             return compare();
         }
-        let index = number / 4;
-        let shift = number % 4 * 2;
+        let index = id_index / 4;
+        let shift = id_index % 4 * 2;
         if index >= self.bits.len() {
             self.bits.resize((index + 1).next_power_of_two(), 0);
         }
@@ -78,43 +78,43 @@ impl MatchCache {
     }
 }
 
-impl Count {
+impl CountCursor {
     /// Starts counting the messages at or after `from`.
-    pub fn new(from: Sequence) -> Count {
-        Count {
+    pub fn new(from: Sequence) -> CountCursor {
+        CountCursor {
             from,
             next: from,
-            found: 0,
-            verdicts: None,
+            total: 0,
+            match_cache: None,
         }
     }
 
     /// Reports that a matching message was removed.
-    pub fn removed(&mut self, sequence: Sequence) {
+    pub fn record_removal(&mut self, sequence: Sequence) {
         if (self.from..self.next).contains(&sequence) {
-            self.found -= 1;
+            self.total -= 1;
         }
     }
 }
 
 /// Matches subjects against a filter, caching some results. Its work is added to the meter on drop.
-pub(crate) struct Matches<'a> {
+pub(crate) struct SubjectMatcher<'a> {
     subjects: &'a Subjects,
     filter: &'a Filter,
     literal: Option<SubjectId>,
     name: Vec<u8>,
     /// A small cache of subjects and whether they match.
-    known: [(SubjectId, bool); KNOWN],
+    recent: [(SubjectId, bool); RECENT_SLOTS],
     /// Number of names compared.
-    compared: usize,
+    names_compared: usize,
     /// All matching subjects in ascending order, once a long search has found that there are few.
-    few: Option<Vec<SubjectId>>,
+    matching_ids: Option<Vec<SubjectId>>,
     /// The work so far, in message visits.
     work: usize,
     meter: &'a Meter,
 }
 
-const KNOWN: usize = 16;
+const RECENT_SLOTS: usize = 16;
 
 /// After comparing this many names, a search tries to find all matching subjects in the trie,
 /// visiting at most this many nodes.
@@ -122,33 +122,37 @@ const NAMES_BEFORE_TRIE: usize = 256;
 
 /// Maximum number of matching subjects for which postings (the on-disk message lists per subject)
 /// are read instead of all entries.
-const NARROW_MAX: usize = 32;
+const POSTINGS_SUBJECTS_MAX: usize = 32;
 
 /// The cost of looking up a subject in a segment's summary, relative to scanning one of its
 /// per-subject rows.
-const LOOK_UP_WORK: usize = 16;
+const LOOKUP_COST: usize = 16;
 
 /// Number of message visits that count as one step on the meter.
 pub(crate) const VISITS_PER_STEP: usize = 4;
 
 /// The cost of comparing a name with one pattern, on top of the name's length. A cached result
 /// costs 1.
-pub(super) const NAME_WORK: usize = 16;
+pub(super) const NAME_COST: usize = 16;
 
 /// The work of one slice, in message visits.
 pub(super) const SLICE_WORK: usize = price::SLICE * VISITS_PER_STEP;
 
-impl<'a> Matches<'a> {
-    pub(crate) fn new(subjects: &'a Subjects, filter: &'a Filter, meter: &'a Meter) -> Matches<'a> {
+impl<'a> SubjectMatcher<'a> {
+    pub(crate) fn new(
+        subjects: &'a Subjects,
+        filter: &'a Filter,
+        meter: &'a Meter,
+    ) -> SubjectMatcher<'a> {
         let literal = filter.literal();
-        Matches {
+        SubjectMatcher {
             subjects,
             filter,
             literal: literal.map(|name| subjects.find(name).unwrap_or(SubjectId::NONE)),
             name: Vec::new(),
-            known: [(SubjectId::NONE, false); KNOWN],
-            compared: 0,
-            few: None,
+            recent: [(SubjectId::NONE, false); RECENT_SLOTS],
+            names_compared: 0,
+            matching_ids: None,
             work: literal.map_or(0, <[u8]>::len),
             meter,
         }
@@ -159,40 +163,43 @@ impl<'a> Matches<'a> {
     }
 
     /// Whether the slice is used up.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.work > SLICE_WORK
     }
 
-    /// Calls `each` for the matching subjects of a summary. Returns `None` if `each` does, or if
-    /// the slice runs out first.
-    pub(crate) fn among(
+    /// Calls `on_match` for the matching subjects of a summary. Returns `None` if `on_match` does,
+    /// or if the slice runs out first.
+    pub(crate) fn for_each_match(
         &mut self,
         summary: &Summary,
-        mut each: impl FnMut(SubjectState) -> Option<()>,
+        mut on_match: impl FnMut(SubjectState) -> Option<()>,
     ) -> Option<()> {
-        if self.is_over() {
+        if self.is_exhausted() {
             return None;
         }
         let rows = &summary.subjects;
-        self.work += LOOK_UP_WORK;
+        self.work += LOOKUP_COST;
         if let Some(literal) = self.literal {
-            return rows.get(literal).map_or(Some(()), each);
+            return rows.get(literal).map_or(Some(()), on_match);
         }
-        if rows.len() > NAMES_BEFORE_TRIE && self.compared < NAMES_BEFORE_TRIE {
-            self.ask_trie();
+        if rows.len() > NAMES_BEFORE_TRIE && self.names_compared < NAMES_BEFORE_TRIE {
+            self.search_trie();
         }
-        if let Some(few) = &self.few
-            && few.len() * LOOK_UP_WORK < rows.len()
+        if let Some(matching_ids) = &self.matching_ids
+            && matching_ids.len() * LOOKUP_COST < rows.len()
         {
-            self.work += few.len() * LOOK_UP_WORK;
-            return few.iter().filter_map(|id| rows.get(*id)).try_for_each(each);
+            self.work += matching_ids.len() * LOOKUP_COST;
+            return matching_ids
+                .iter()
+                .filter_map(|id| rows.get(*id))
+                .try_for_each(on_match);
         }
         for (id, state) in rows.iter() {
-            if self.is_over() {
+            if self.is_exhausted() {
                 return None;
             }
-            if self.includes(id) {
-                each(state)?;
+            if self.is_match(id) {
+                on_match(state)?;
             }
         }
         Some(())
@@ -200,30 +207,32 @@ impl<'a> Matches<'a> {
 
     /// Returns the matching subjects, if reading postings for each costs less than reading all
     /// entries.
-    pub(super) fn narrow(&mut self) -> Option<&[SubjectId]> {
-        self.work += LOOK_UP_WORK;
+    pub(super) fn few_subjects(&mut self) -> Option<&[SubjectId]> {
+        self.work += LOOKUP_COST;
         if self.literal.is_some() {
             return Some(self.literal.as_slice());
         }
-        if self.compared < NAMES_BEFORE_TRIE {
-            self.ask_trie();
+        if self.names_compared < NAMES_BEFORE_TRIE {
+            self.search_trie();
         }
-        self.few.as_deref().filter(|few| few.len() <= NARROW_MAX)
+        self.matching_ids
+            .as_deref()
+            .filter(|matching_ids| matching_ids.len() <= POSTINGS_SUBJECTS_MAX)
     }
 
-    /// Like [`Matches::includes`], but consults `verdicts` first.
+    /// Like [`SubjectMatcher::is_match`], but consults `match_cache` first.
     #[inline]
-    pub(super) fn includes_by(
+    pub(super) fn is_match_cached(
         &mut self,
-        verdicts: &mut MatchCache,
+        match_cache: &mut MatchCache,
         sequence: Sequence,
         id: SubjectId,
     ) -> bool {
         self.work += 1;
-        verdicts.include(sequence, id, || self.includes(id))
+        match_cache.get_or_compare(sequence, id, || self.is_match(id))
     }
 
-    pub(super) fn includes(&mut self, id: SubjectId) -> bool {
+    pub(super) fn is_match(&mut self, id: SubjectId) -> bool {
         self.work += 1;
         if let Some(literal) = self.literal {
             return literal == id;
@@ -231,59 +240,60 @@ impl<'a> Matches<'a> {
         if self.filter.is_all() {
             return true;
         }
-        if let Some(few) = &self.few {
-            return few.binary_search(&id).is_ok();
+        if let Some(matching_ids) = &self.matching_ids {
+            return matching_ids.binary_search(&id).is_ok();
         }
-        let place = id.0 as usize % KNOWN;
-        if self.known[place].0 != id {
-            self.known[place] = (id, self.compare(id));
-            self.compared += 1;
-            if self.compared == NAMES_BEFORE_TRIE {
-                self.ask_trie();
+        let slot = id.0 as usize % RECENT_SLOTS;
+        if self.recent[slot].0 != id {
+            self.recent[slot] = (id, self.compare(id));
+            self.names_compared += 1;
+            if self.names_compared == NAMES_BEFORE_TRIE {
+                self.search_trie();
             }
         }
-        self.known[place].1
+        self.recent[slot].1
     }
 
     fn compare(&mut self, id: SubjectId) -> bool {
-        if let Some(pattern) = self.filter.of_fixed_length() {
-            self.work += NAME_WORK + pattern.len();
+        if let Some(pattern) = self.filter.fixed_length_pattern() {
+            self.work += NAME_COST + pattern.len();
             return self.subjects.matches_from_end(id, pattern);
         }
         self.subjects.name(id, &mut self.name);
-        self.work += self.filter.patterns().len() * (NAME_WORK + self.name.len());
+        self.work += self.filter.patterns().len() * (NAME_COST + self.name.len());
         self.filter.matches(&self.name)
     }
 
     #[cold]
-    fn ask_trie(&mut self) {
+    fn search_trie(&mut self) {
         let mut visits = NAMES_BEFORE_TRIE;
         let mut found = Vec::new();
-        self.few = matching(self.subjects, self.filter, &mut visits, &mut found).then_some(found);
-        self.compared = NAMES_BEFORE_TRIE;
+        self.matching_ids =
+            find_matching(self.subjects, self.filter, &mut visits, &mut found).then_some(found);
+        self.names_compared = NAMES_BEFORE_TRIE;
         self.work += (NAMES_BEFORE_TRIE - visits) * price::NODE * VISITS_PER_STEP;
     }
 }
 
 /// Appends the matching subjects to `found` in ascending order. Returns `false` if that takes more
 /// than `visits` nodes.
-pub(crate) fn matching(
+pub(crate) fn find_matching(
     subjects: &Subjects,
     filter: &Filter,
     visits: &mut usize,
     found: &mut Vec<SubjectId>,
 ) -> bool {
-    let before = found.len();
-    let everything = filter.is_all().then_some(&b">"[..]);
-    let mut patterns = filter.patterns().chain(everything);
-    let are_all = patterns.all(|pattern| subjects.matching(pattern, visits, found));
+    let old_len = found.len();
+    let wildcard = filter.is_all().then_some(&b">"[..]);
+    let mut patterns = filter.patterns().chain(wildcard);
+    let is_complete = patterns.all(|pattern| subjects.find_matching(pattern, visits, found));
     // Patterns may overlap.
-    found[before..].sort_unstable();
+    found[old_len..].sort_unstable();
     found.dedup();
-    are_all
+    is_complete
 }
 
-impl Drop for Matches<'_> {
+impl Drop for SubjectMatcher<'_> {
     fn drop(&mut self) {
         self.meter.count(self.work / VISITS_PER_STEP);
     }

@@ -4,7 +4,7 @@
 use super::segment::{Segment, SegmentFile};
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
-use crate::format::head::Previous;
+use crate::format::head::PreviousSegment;
 use crate::format::record;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,7 +12,7 @@ use std::ops::{Deref, DerefMut, Range, RangeInclusive};
 
 #[derive(Debug)]
 pub(crate) struct Segments {
-    all: VecDeque<Segment>,
+    deque: VecDeque<Segment>,
     /// No message precedes this sequence. It lets searches skip the many empty segments that await
     /// removal after a purge.
     empty_before: Cell<Sequence>,
@@ -23,7 +23,7 @@ pub(crate) struct Segments {
 impl Segments {
     pub(crate) fn new(open: Segment) -> Segments {
         Segments {
-            all: VecDeque::from([open]),
+            deque: VecDeque::from([open]),
             empty_before: Cell::new(0),
             last_found: Cell::new(0),
         }
@@ -31,11 +31,11 @@ impl Segments {
 
     /// The index of the first segment that has messages.
     #[inline]
-    pub(crate) fn oldest(&self) -> Option<usize> {
+    pub(crate) fn oldest_index(&self) -> Option<usize> {
         if self.front()?.alive() > 0 {
             return Some(0);
         }
-        let start = self.nearest(self.empty_before.get());
+        let start = self.nearest_index(self.empty_before.get());
         let index = (start..self.len()).find(|index| self[*index].alive() > 0)?;
         self.empty_before.set(self[index].base);
         Some(index)
@@ -43,17 +43,18 @@ impl Segments {
 
     /// The segments that may have messages at or after `from`.
     #[inline]
-    pub(crate) fn from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
-        self.range(self.nearest(from.max(self.empty_before.get()))..)
+    pub(crate) fn iter_from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
+        self.range(self.nearest_index(from.max(self.empty_before.get()))..)
     }
 
     /// The first message at or after `from`.
     pub(crate) fn first_from(&self, from: Sequence) -> Option<Sequence> {
-        self.from(from).find_map(|segment| segment.first_from(from))
+        self.iter_from(from)
+            .find_map(|segment| segment.first_from(from))
     }
 
     /// The index of the segment whose range contains `sequence`, or else 0.
-    pub(crate) fn nearest(&self, sequence: Sequence) -> usize {
+    pub(crate) fn nearest_index(&self, sequence: Sequence) -> usize {
         self.index_of(sequence).unwrap_or(0)
     }
 
@@ -75,25 +76,25 @@ impl Segments {
         Some(index)
     }
 
-    pub(crate) fn with_file(&self, number: FileNumber) -> Option<usize> {
+    pub(crate) fn index_of_file(&self, number: FileNumber) -> Option<usize> {
         let index = self.partition_point(|segment| segment.number() < number);
         (self.get(index)?.number() == number).then_some(index)
     }
 
     pub(crate) fn file_mut(&mut self, number: FileNumber) -> Option<&mut SegmentFile> {
-        let index = self.with_file(number)?;
+        let index = self.index_of_file(number)?;
         self[index].file.as_mut()
     }
 
     /// Describes the segment before `index`, in the form in which the header of the segment at
     /// `index` records it.
-    pub(crate) fn previous_of(&self, index: usize) -> Option<Previous> {
-        let own = self.get(index).and_then(|segment| segment.file.as_ref());
-        if let Some(missing) = own.and_then(|file| file.missing_previous) {
+    pub(crate) fn previous_of(&self, index: usize) -> Option<PreviousSegment> {
+        let file_at_index = self.get(index).and_then(|segment| segment.file.as_ref());
+        if let Some(missing) = file_at_index.and_then(|file| file.missing_previous) {
             return Some(missing);
         }
         let file = self.get(index.checked_sub(1)?)?.file.as_ref()?;
-        Some(Previous {
+        Some(PreviousSegment {
             number: file.number,
             length: file.former_length.unwrap_or(file.durable),
             salt: file.salt,
@@ -102,11 +103,11 @@ impl Segments {
 
     /// Marks each earlier segment that overlaps `removed` as having removal records in the last
     /// segment's file.
-    pub(crate) fn note_removed(&mut self, removed: &[RangeInclusive<Sequence>]) {
+    pub(crate) fn record_removal_location(&mut self, removed: &[RangeInclusive<Sequence>]) {
         let last = self.len() - 1;
         let number = self[last].number();
         for range in removed {
-            let first = self.nearest(*range.start());
+            let first = self.nearest_index(*range.start());
             for segment in self.range_mut(first.min(last)..last) {
                 if segment.base > *range.end() {
                     break;
@@ -127,7 +128,7 @@ impl Segments {
     }
 
     /// The newest file with a durable batch, and its durable length.
-    pub(crate) fn durable_place(&self) -> (FileNumber, u32) {
+    pub(crate) fn durable_end(&self) -> (FileNumber, u32) {
         let files = self.iter().rev();
         let mut files = files.filter_map(|segment| segment.file.as_ref());
         let newest = files.find(|file| file.durable > 0);
@@ -135,7 +136,7 @@ impl Segments {
     }
 
     /// The file and byte range of a message's record, in a file log.
-    pub(crate) fn place_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
+    pub(crate) fn location_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
         let segment = &self[self.index_of(sequence)?];
         let entry = segment.entry(sequence).filter(|entry| !entry.is_lost())?;
         let end = entry.offset + record::length(entry.record_bytes());
@@ -148,12 +149,12 @@ impl Deref for Segments {
     type Target = VecDeque<Segment>;
 
     fn deref(&self) -> &VecDeque<Segment> {
-        &self.all
+        &self.deque
     }
 }
 
 impl DerefMut for Segments {
     fn deref_mut(&mut self) -> &mut VecDeque<Segment> {
-        &mut self.all
+        &mut self.deque
     }
 }

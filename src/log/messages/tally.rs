@@ -13,11 +13,11 @@ pub(super) fn tally<'a>(
     messages: impl Iterator<Item = (Sequence, &'a Entry)>,
 ) -> Vec<(SubjectId, SubjectState)> {
     let mut table: Vec<Option<SubjectState>> = Vec::new();
-    let mut others = Vec::new();
+    let mut overflow = Vec::new();
     for (sequence, entry) in messages {
         let id = entry.subject();
         if id.0 >= TABLE_SUBJECTS {
-            others.push((id, sequence));
+            overflow.push((id, sequence));
             continue;
         }
         let index = id.0 as usize;
@@ -26,19 +26,19 @@ pub(super) fn tally<'a>(
         }
         match &mut table[index] {
             Some(state) => (state.count, state.last) = (state.count + 1, sequence),
-            none => *none = Some(SubjectState::of_one(sequence)),
+            slot => *slot = Some(SubjectState::single(sequence)),
         }
     }
     let in_table = (0..).map(SubjectId).zip(table);
-    let mut all: Vec<_> = in_table
+    let mut states: Vec<_> = in_table
         .filter_map(|(id, state)| Some((id, state?)))
         .collect();
-    others.sort_unstable();
-    for (id, sequence) in others {
-        match all.last_mut().filter(|(last, _)| *last == id) {
+    overflow.sort_unstable();
+    for (id, sequence) in overflow {
+        match states.last_mut().filter(|(last, _)| *last == id) {
             Some((_, state)) => (state.count, state.last) = (state.count + 1, sequence),
-            None => all.push((id, SubjectState::of_one(sequence))),
+            None => states.push((id, SubjectState::single(sequence))),
         }
     }
-    all
+    states
 }

@@ -24,19 +24,23 @@ impl Messages {
         file: FileNumber,
         bytes: &'a [u8],
     ) -> impl Iterator<Item = (Sequence, NewMessage<'a>)> {
-        let segment = self.segments.with_file(file).map(|at| &self.segments[at]);
+        let segment = self
+            .segments
+            .index_of_file(file)
+            .map(|index| &self.segments[index]);
         let mut offset = HEAD_BYTES;
         std::iter::from_fn(move || {
             let (segment, salt) = (segment?, segment?.file.as_ref()?.salt);
             loop {
                 let rest = bytes.get(offset as usize..)?;
-                let found = record::has_kind(rest).then(|| record::verified(rest, salt, offset));
-                let found = found.flatten();
+                let record_bytes =
+                    record::has_known_kind(rest).then(|| record::verified(rest, salt, offset));
+                let record_bytes = record_bytes.flatten();
                 // After damage, a record may start at any byte.
-                offset += found.map_or(1, |found| record::length(found.len()));
-                if let Some(Record::Message(stored)) = found.and_then(record::parse)
+                offset += record_bytes.map_or(1, |record_bytes| record::length(record_bytes.len()));
+                if let Some(Record::Message(stored)) = record_bytes.and_then(record::parse)
                     && segment.contains(stored.sequence)
-                    && let Some(Change::Append(sequence, message)) = Change::of(&stored)
+                    && let Some(Change::Append(sequence, message)) = Change::from_stored(&stored)
                 {
                     return Some((sequence, message));
                 }

@@ -31,27 +31,27 @@ const WORK_FACTOR: usize = 16;
 
 impl Salvage {
     /// Scans a file. Files must be added in the order in which they were written.
-    pub fn add(&mut self, file: &Bytes) {
-        let Some(salt) = salt_in(file) else {
+    pub fn add_file(&mut self, file: &Bytes) {
+        let Some(salt) = find_salt(file) else {
             return;
         };
-        let mut at = 0;
-        let mut work = WORK_FACTOR * file.len();
+        let mut offset = 0;
+        let mut budget = WORK_FACTOR * file.len();
         let mut removed = Ranges::default();
-        while at < file.len() && work > 0 {
-            let found = candidate(file, at).and_then(|bytes| {
-                work = work.saturating_sub(bytes.len());
-                record::parse(record::verified(bytes, salt, length(at))?).zip(Some(bytes))
+        while offset < file.len() && budget > 0 {
+            let found = candidate_record(file, offset).and_then(|bytes| {
+                budget = budget.saturating_sub(bytes.len());
+                record::parse(record::verified(bytes, salt, length(offset))?).zip(Some(bytes))
             });
-            at += found.map_or(1, |(_, bytes)| bytes.len());
+            offset += found.map_or(1, |(_, bytes)| bytes.len());
             match found {
                 Some((Record::Message(message), bytes)) => {
                     self.messages
                         .insert(message.sequence, file.slice_ref(bytes));
                     self.last = self.last.max((message.sequence, message.time));
                 }
-                Some((Record::Removed(all), _)) => {
-                    ranges::read(all)
+                Some((Record::Removed(encoded), _)) => {
+                    ranges::read(encoded)
                         .filter(|range| *range.end() < Sequence::MAX)
                         .for_each(|range| removed.add(*range.start(), *range.end()));
                 }
@@ -61,7 +61,7 @@ impl Salvage {
                         .last
                         .max((commit.next.saturating_sub(1), commit.last_time));
                 }
-                Some((state, _)) => self.note(&state),
+                Some((state_record, _)) => self.apply_state_record(&state_record),
                 None => {}
             }
         }
@@ -75,7 +75,7 @@ impl Salvage {
             .collect();
     }
 
-    fn note(&mut self, record: &Record<'_>) {
+    fn apply_state_record(&mut self, record: &Record<'_>) {
         match *record {
             Record::PutState { name, value } => {
                 let value = value.to_vec();
@@ -95,22 +95,22 @@ impl Salvage {
 
     /// Whether the salvaged files record this whole range as removed, wherever its messages are
     /// stored.
-    pub fn are_removed(&self, first: Sequence, last: Sequence) -> bool {
-        let before = self.removed.range(..=first).next_back();
-        before.is_some_and(|(_, end)| last <= *end)
+    pub fn is_range_removed(&self, first: Sequence, last: Sequence) -> bool {
+        let previous = self.removed.range(..=first).next_back();
+        previous.is_some_and(|(_, end)| last <= *end)
     }
 
     /// The messages that are not removed, in order.
     pub fn messages(&self) -> impl Iterator<Item = (Sequence, NewMessage<'_>)> {
-        let left = self
+        let live = self
             .messages
             .iter()
-            .filter(|(sequence, _)| !self.are_removed(**sequence, **sequence));
-        left.filter_map(|(_, bytes)| {
+            .filter(|(sequence, _)| !self.is_range_removed(**sequence, **sequence));
+        live.filter_map(|(_, bytes)| {
             let Record::Message(stored) = record::parse(bytes)? else {
                 return None;
             };
-            match Change::of(&stored)? {
+            match Change::from_stored(&stored)? {
                 Change::Append(sequence, message) => Some((sequence, message)),
                 _ => None,
             }
@@ -118,28 +118,29 @@ impl Salvage {
     }
 }
 
-fn candidate(file: &[u8], at: usize) -> Option<&[u8]> {
-    record::first(&file[at..]).filter(|record| record::has_kind(record))
+fn candidate_record(file: &[u8], offset: usize) -> Option<&[u8]> {
+    record::first(&file[offset..]).filter(|record| record::has_known_kind(record))
 }
 
-fn salt_in(file: &[u8]) -> Option<Salt> {
-    let wanted = length(COMMIT_BYTES).to_le_bytes();
-    let mut work = WORK_FACTOR * file.len();
-    let mut places = memmem::rfind_iter(file, &wanted);
-    places.find_map(|at| {
-        let commit = candidate(file, at)?;
+fn find_salt(file: &[u8]) -> Option<Salt> {
+    let pattern = length(COMMIT_BYTES).to_le_bytes();
+    let mut budget = WORK_FACTOR * file.len();
+    let mut offsets = memmem::rfind_iter(file, &pattern);
+    offsets.find_map(|offset| {
+        let commit = candidate_record(file, offset)?;
         let Record::Commit(_) = record::parse(commit)? else {
             return None;
         };
-        let salt = record::salt_of(commit, length(at))?;
+        let salt = record::recover_salt(commit, length(offset))?;
         // Find the preceding record: one whose length makes it end exactly where the commit record
         // starts.
-        let mut starts = (0..at).rev().take_while(|_| {
-            work = work.saturating_sub(1);
-            work > 0
+        let mut starts = (0..offset).rev().take_while(|_| {
+            budget = budget.saturating_sub(1);
+            budget > 0
         });
-        let start = starts
-            .find(|start| candidate(file, *start).is_some_and(|it| start + it.len() == at))?;
+        let start = starts.find(|start| {
+            candidate_record(file, *start).is_some_and(|bytes| start + bytes.len() == offset)
+        })?;
         record::verified(&file[start..], salt, length(start)).map(|_| salt)
     })
 }

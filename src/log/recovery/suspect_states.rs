@@ -10,7 +10,7 @@
 use crate::format::checkpoint::SavedState;
 use crate::format::file_op::FileNumber;
 use crate::format::record::{self, Record, Salt, length};
-use crate::report::{Doubt, FileOffset};
+use crate::report::{FileOffset, Suspicion};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 
@@ -18,9 +18,9 @@ use trunkline_base::cold::SortCold;
 #[derive(Debug, Default)]
 pub(crate) struct SuspectStates {
     /// The locations of each state's value and changes.
-    places: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
+    locations: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
     /// The states with a damaged record, and that record's file.
-    hit: BTreeMap<Box<[u8]>, FileNumber>,
+    damaged: BTreeMap<Box<[u8]>, FileNumber>,
     /// For each state whose changes were found without a value, the location of its last change.
     orphans: BTreeMap<Box<[u8]>, FileOffset>,
     pub(crate) gaps: Vec<FileOffset>,
@@ -39,102 +39,110 @@ pub(crate) enum DamagedKind {
 
 impl SuspectStates {
     /// Registers an intact record.
-    pub(crate) fn note(&mut self, record: &Record<'_>, place: FileOffset) {
+    pub(crate) fn track_record(&mut self, record: &Record<'_>, location: FileOffset) {
         match *record {
             Record::PutState { name, .. } => {
-                self.forget(name);
-                self.places.insert(name.into(), vec![place]);
+                self.clear(name);
+                self.locations.insert(name.into(), vec![location]);
             }
-            Record::RemoveState { name } => self.forget(name),
-            Record::ChangeState { name, .. } => match self.places.get_mut(name) {
-                Some(places) => places.push(place),
+            Record::RemoveState { name } => self.clear(name),
+            Record::ChangeState { name, .. } => match self.locations.get_mut(name) {
+                Some(locations) => locations.push(location),
                 None => {
-                    self.orphans.insert(name.into(), place);
+                    self.orphans.insert(name.into(), location);
                 }
             },
             _ => {}
         }
     }
 
-    pub(crate) fn forget(&mut self, name: &[u8]) {
-        self.places.remove(name);
-        self.hit.remove(name);
+    pub(crate) fn clear(&mut self, name: &[u8]) {
+        self.locations.remove(name);
+        self.damaged.remove(name);
         self.orphans.remove(name);
     }
 
-    /// Whether a record of this state may have been lost after `place`.
-    pub(super) fn has_loss_after(&self, name: &[u8], place: FileOffset) -> bool {
-        self.hit.contains_key(name) || self.gaps.iter().any(|gap| *gap > place)
+    /// Whether a record of this state may have been lost after `location`.
+    pub(super) fn has_loss_after(&self, name: &[u8], location: FileOffset) -> bool {
+        self.damaged.contains_key(name) || self.gaps.iter().any(|gap| *gap > location)
     }
 
     /// Registers damaged bytes that start at a record boundary.
-    pub(crate) fn note_damage(
+    pub(crate) fn record_damage(
         &mut self,
         mut bytes: &[u8],
         salt: Salt,
-        place: FileOffset,
+        location: FileOffset,
     ) -> DamagedKind {
-        let (file, mut offset) = place;
-        let mut casualty = DamagedKind::Messages;
+        let (file, mut offset) = location;
+        let mut kind = DamagedKind::Messages;
         while !bytes.is_empty() {
-            let error_corrected = record::error_corrected(bytes, salt, offset);
-            let Some(found) = error_corrected.as_deref().or_else(|| record::first(bytes)) else {
-                self.gaps.push(place);
+            let corrected = record::correct_single_error(bytes, salt, offset);
+            let Some(found) = corrected.as_deref().or_else(|| record::first(bytes)) else {
+                self.gaps.push(location);
                 return DamagedKind::Unknown;
             };
-            if !record::is_without_state(found) {
+            if !record::is_stateless(found) {
                 let name = record::parse(found).and_then(|record| record.state_name());
-                let is_sure =
-                    |name: &&[u8]| error_corrected.is_some() || self.places.contains_key(*name);
-                if let Some(name) = name.filter(is_sure) {
-                    self.hit.insert(name.into(), FileNumber(file));
+                let is_trusted =
+                    |name: &&[u8]| corrected.is_some() || self.locations.contains_key(*name);
+                if let Some(name) = name.filter(is_trusted) {
+                    self.damaged.insert(name.into(), FileNumber(file));
                 }
-                if error_corrected.is_none() {
-                    self.gaps.push(place);
+                if corrected.is_none() {
+                    self.gaps.push(location);
                     return DamagedKind::Unknown;
                 }
-                casualty = casualty.max(DamagedKind::State);
+                kind = kind.max(DamagedKind::State);
             } else if record::is_removal(found) {
-                casualty = DamagedKind::Unknown;
+                kind = DamagedKind::Unknown;
             }
             bytes = bytes.get(found.len()..).unwrap_or_default();
             offset += length(found.len());
         }
-        casualty
+        kind
     }
 
     /// The states that have lost a record, each with the file that holds the evidence.
-    pub(crate) fn lost(&self) -> impl Iterator<Item = (&[u8], FileNumber)> {
+    pub(crate) fn lost_states(&self) -> impl Iterator<Item = (&[u8], FileNumber)> {
         // Without a preceding gap, orphaned changes just belong to a removed state.
         let first_gap = self.gaps.iter().min().copied();
         let orphans = self.orphans.iter();
-        let orphans = orphans.filter(move |(_, place)| first_gap.is_some_and(|gap| gap < **place));
+        let orphans =
+            orphans.filter(move |(_, location)| first_gap.is_some_and(|gap| gap < **location));
         let orphans = orphans.map(|(name, (file, _))| (&**name, FileNumber(*file)));
-        orphans.chain(self.hit.iter().map(|(name, file)| (&**name, *file)))
+        orphans.chain(self.damaged.iter().map(|(name, file)| (&**name, *file)))
     }
 
     /// Returns all states that are in doubt. `states` are the states that were found.
-    pub(crate) fn of(
+    pub(crate) fn suspects(
         &mut self,
         states: &BTreeMap<Box<[u8]>, SavedState>,
-    ) -> BTreeMap<Box<[u8]>, Doubt> {
+    ) -> BTreeMap<Box<[u8]>, Suspicion> {
         self.gaps.sort_cold();
         self.gaps.dedup();
-        let mut doubts = BTreeMap::new();
+        let mut suspects = BTreeMap::new();
         for name in states.keys() {
-            let places = self.places.get(name).and_then(|all| all.split_first());
-            let Some((value, changes)) = places else {
+            let locations = self
+                .locations
+                .get(name)
+                .and_then(|locations_of_state| locations_of_state.split_first());
+            let Some((value_location, change_locations)) = locations else {
                 continue;
             };
-            let later = &self.gaps[self.gaps.partition_point(|gap| gap < value)..];
-            if let Some((first, last)) = later.first().zip(later.last()) {
-                let before = |gap: &FileOffset| changes.partition_point(|change| change < gap);
-                let first = before(first);
-                let last = before(last);
-                doubts.insert(name.clone(), Doubt::Gaps { first, last });
+            let later_gaps = &self.gaps[self.gaps.partition_point(|gap| gap < value_location)..];
+            if let Some((first, last)) = later_gaps.first().zip(later_gaps.last()) {
+                let changes_before =
+                    |gap: &FileOffset| change_locations.partition_point(|change| change < gap);
+                let first = changes_before(first);
+                let last = changes_before(last);
+                suspects.insert(name.clone(), Suspicion::Gaps { first, last });
             }
         }
-        doubts.extend(self.lost().map(|(name, _)| (name.into(), Doubt::Lost)));
-        doubts
+        suspects.extend(
+            self.lost_states()
+                .map(|(name, _)| (name.into(), Suspicion::Lost)),
+        );
+        suspects
     }
 }

@@ -10,7 +10,7 @@
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
 use crate::format::record::{self, length};
-use crate::report::{FileOffset, Report};
+use crate::report::{DamageReport, FileOffset};
 use std::ops::{Range, RangeInclusive};
 
 /// The damaged message records found so far while opening the log, in sequence order.
@@ -24,10 +24,10 @@ struct Candidate {
     /// The sequences between those of the surrounding intact records. The end is [`OPEN_END`] until
     /// the next intact record is found.
     sequences: Range<Sequence>,
-    is_ordered: bool,
+    is_erase_requested: bool,
 }
 
-const OPEN: Sequence = Sequence::MAX;
+const OPEN_END: Sequence = Sequence::MAX;
 
 impl Candidate {
     fn overlaps(&self, range: &RangeInclusive<Sequence>) -> bool {
@@ -37,7 +37,12 @@ impl Candidate {
 
 impl TornErasures {
     /// Registers damaged bytes that start at a record boundary. `next` is the log's next sequence.
-    pub(crate) fn note_damage(&mut self, bytes: &[u8], (file, offset): FileOffset, next: Sequence) {
+    pub(crate) fn record_damage(
+        &mut self,
+        bytes: &[u8],
+        (file, offset): FileOffset,
+        next: Sequence,
+    ) {
         let mut rest = bytes;
         while let Some(found) = record::first(rest).filter(|it| record::is_message_or_erased(it)) {
             rest = &rest[found.len()..];
@@ -46,8 +51,8 @@ impl TornErasures {
             self.0.push(Candidate {
                 file: FileNumber(file),
                 bytes: offset..offset + length(bytes.len()),
-                sequences: next..OPEN,
-                is_ordered: false,
+                sequences: next..OPEN_END,
+                is_erase_requested: false,
             });
         }
     }
@@ -55,8 +60,8 @@ impl TornErasures {
     /// Closes the open candidates, given the sequence of the first intact record after the damage.
     pub(crate) fn end_damage(&mut self, next: Sequence) {
         let open = self.0.iter_mut().rev();
-        for one in open.take_while(|it| it.sequences.end == OPEN) {
-            one.sequences.end = next;
+        for candidate in open.take_while(|it| it.sequences.end == OPEN_END) {
+            candidate.sequences.end = next;
         }
     }
 
@@ -65,29 +70,30 @@ impl TornErasures {
         let first = self
             .0
             .partition_point(|it| it.sequences.end <= *range.start());
-        for one in self.0[first..]
+        for candidate in self.0[first..]
             .iter_mut()
             .take_while(|it| it.overlaps(range))
         {
-            one.is_ordered = true;
+            candidate.is_erase_requested = true;
         }
     }
 
     /// Removes the torn erasures from the report, and returns their locations.
-    pub(crate) fn finish(self, report: &mut Report) -> Vec<(FileNumber, Range<u32>)> {
-        let mut places = Vec::new();
-        for one in self.0.into_iter().filter(|it| it.is_ordered) {
-            let damaged = report.damaged.iter().position(|it| it.0 == one.file);
-            if let Some(index) = damaged.filter(|_| !report.lost.iter().any(|it| one.overlaps(it)))
+    pub(crate) fn finish(self, report: &mut DamageReport) -> Vec<(FileNumber, Range<u32>)> {
+        let mut locations = Vec::new();
+        for candidate in self.0.into_iter().filter(|it| it.is_erase_requested) {
+            let damaged_index = report.damaged.iter().position(|it| it.0 == candidate.file);
+            if let Some(index) =
+                damaged_index.filter(|_| !report.lost.iter().any(|it| candidate.overlaps(it)))
             {
-                let count = &mut report.damaged[index].1;
-                *count = count.saturating_sub(one.bytes.len() as u64);
-                if *count == 0 {
+                let damaged_bytes = &mut report.damaged[index].1;
+                *damaged_bytes = damaged_bytes.saturating_sub(candidate.bytes.len() as u64);
+                if *damaged_bytes == 0 {
                     report.damaged.remove(index);
                 }
-                places.push((one.file, one.bytes));
+                locations.push((candidate.file, candidate.bytes));
             }
         }
-        places
+        locations
     }
 }

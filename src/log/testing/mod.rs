@@ -10,4 +10,4 @@ pub(crate) mod operations;
 pub mod run;
 
 pub use disk::Disk;
-pub use run::{Run, directory, seeds};
+pub use run::{Harness, directory, seeds};

@@ -32,20 +32,20 @@ pub fn filter(pattern: &str) -> Filter {
 impl Message {
     /// Generates a message with a payload of `length` bytes. Subjects repeat often.
     pub fn random(rng: &mut Rng, time: u64, length: u32) -> Message {
-        let first = if rng.below(3) == 0 { "b" } else { "a" };
-        let end = if rng.below(4) == 0 { ".x" } else { "" };
+        let first_token = if rng.below(3) == 0 { "b" } else { "a" };
+        let suffix = if rng.below(4) == 0 { ".x" } else { "" };
         let headers: &[u8] = b"NATS/1.0\r\nA: b\r\n\r\n";
         let salt = rng.below(256);
         Message {
             sequence: 0,
             time,
-            subject: format!("{first}.{}{end}", rng.below(5)).into_bytes(),
+            subject: format!("{first_token}.{}{suffix}", rng.below(5)).into_bytes(),
             headers: headers[..if rng.below(2) == 0 { headers.len() } else { 0 }].to_vec(),
-            payload: (0..length).map(|at| (at ^ salt).to_le_bytes()[0]).collect(),
+            payload: (0..length).map(|i| (i ^ salt).to_le_bytes()[0]).collect(),
         }
     }
 
-    pub fn as_new(&self) -> NewMessage<'_> {
+    pub fn as_new_message(&self) -> NewMessage<'_> {
         NewMessage {
             subject: Subject::new(&self.subject).expect("the generated subject is valid"),
             headers: &self.headers,
@@ -54,7 +54,7 @@ impl Message {
         }
     }
 
-    pub fn of(stored: Stored<'_>) -> Message {
+    pub fn from_stored(stored: Stored<'_>) -> Message {
         let body = [stored.headers(), stored.payload(), b"\r\n"].concat();
         assert_eq!(stored.body(), body);
         Message {
@@ -75,7 +75,7 @@ impl Model {
         let sizes = self
             .messages
             .iter()
-            .map(|m| storage.message_bytes(&m.as_new()));
+            .map(|m| storage.message_bytes(&m.as_new_message()));
         LogState {
             first: self.messages.first().map_or(self.last + 1, |m| m.sequence),
             first_time: self.messages.first().map_or(0, |m| m.time),
@@ -107,23 +107,28 @@ impl Model {
     pub fn compare(&self, log: &Log, rng: &mut Rng) {
         assert_eq!(log.state(), self.state(log.storage()));
         // Pick a sequence near a message, because almost all sequences may have been skipped.
-        let place = rng.below(u32::try_from(self.messages.len() + 1).expect("the count fits in a u32"));
-        let near = self.messages.get(place as usize);
-        let near = near.map_or(self.last, |message| message.sequence);
-        let from = (near + 2).saturating_sub(random_up_to(rng, 8));
+        let index =
+            rng.below(u32::try_from(self.messages.len() + 1).expect("the count fits in a u32"));
+        let nearby = self.messages.get(index as usize);
+        let nearby = nearby.map_or(self.last, |message| message.sequence);
+        let from = (nearby + 2).saturating_sub(random_up_to(rng, 8));
         for pattern in PATTERNS {
             let first = self.matching(pattern, from).next().map(|m| m.sequence);
-            let found = first.map_or(Found::End, Found::Message);
+            let found = first.map_or(SearchResult::End, SearchResult::Message);
             assert_eq!(
                 log.next(from, &filter(pattern)),
                 found,
                 "{pattern} from {from}"
             );
-            let count = log.count(&mut Count::new(from), &filter(pattern));
-            let wanted = self.matching(pattern, from).count();
-            assert_eq!(count, Some(wanted as u64), "{pattern} from {from}");
+            let count = log.count(&mut CountCursor::new(from), &filter(pattern));
+            let expected = self.matching(pattern, from).count();
+            assert_eq!(count, Some(expected as u64), "{pattern} from {from}");
             let mut ids = Vec::new();
-            assert!(log.subjects(&filter(pattern), &mut crate::Listing::default(), &mut ids));
+            assert!(log.subjects(
+                &filter(pattern),
+                &mut crate::ListingCursor::default(),
+                &mut ids
+            ));
             let counts = ids.iter().filter_map(|id| log.subject_state(*id));
             let sum: u64 = counts.map(|state| state.count).sum();
             assert_eq!(sum, self.matching(pattern, 0).count() as u64, "{pattern}");
@@ -133,13 +138,15 @@ impl Model {
             let count = 0;
             let first = message.sequence;
             let last = message.sequence;
-            let new = SubjectState { count, first, last };
-            let state = subjects.entry(&message.subject).or_insert(new);
+            let initial = SubjectState { count, first, last };
+            let state = subjects.entry(&message.subject).or_insert(initial);
             state.count += 1;
             state.last = last;
         }
         for (subject, state) in subjects {
-            let (id, found) = log.subject(subject).expect("the log has the model's subject");
+            let (id, found) = log
+                .subject(subject)
+                .expect("the log has the model's subject");
             let first = log.first_of(id).expect("all entries are in memory");
             assert!(found.first <= first);
             assert_eq!(SubjectState { first, ..found }, state);

@@ -1,18 +1,18 @@
 //! Random operations on a log and its model that need no file I/O.
 
 use super::model::{Message, Model};
-use crate::{Log, Removal};
+use crate::{Log, RemovalMode};
 use std::rc::Rc;
 use trunkline_base::rng::Rng;
 
 /// Applies one random operation to both the log and the model. A higher `removal_weight` (up to 11)
 /// makes removals more likely. `bytes` is the largest payload size.
-pub(crate) fn change(
+pub(crate) fn apply_random_change(
     log: &mut Log,
     model: &mut Model,
     rng: &mut Rng,
-    removals: u32,
-    how: Removal,
+    removal_weight: u32,
+    mode: RemovalMode,
     bytes: u32,
 ) {
     match rng.below(12) {
@@ -22,13 +22,13 @@ pub(crate) fn change(
         }
         1 => {
             model.last += 1;
-            assert_eq!(log.skip(), model.last);
+            assert_eq!(log.skip_one(), model.last);
         }
         2 if log.needs_single_removals() => {}
         2 if rng.below(8) == 0
             && log
                 .leading_index()
-                .is_some_and(|it| log.can_remove_many(it)) =>
+                .is_some_and(|index| log.can_remove_many(index)) =>
         {
             drop_leading(log, model);
         }
@@ -37,13 +37,14 @@ pub(crate) fn change(
             assert_eq!(dropped.messages, model.messages.drain(..).count() as u64);
             while !dropped.free_some() {}
         }
-        kind if kind <= removals && removals > 0 && !model.messages.is_empty() => {
-            let oldest = rng.below(2) == 0;
-            let index = rng.below(u32::try_from(model.messages.len()).expect("the count fits in a u32"));
+        roll if roll <= removal_weight && removal_weight > 0 && !model.messages.is_empty() => {
+            let pick_oldest = rng.below(2) == 0;
+            let index =
+                rng.below(u32::try_from(model.messages.len()).expect("the count fits in a u32"));
             let message = model
                 .messages
-                .remove(if oldest { 0 } else { index as usize });
-            let removed = log.remove(message.sequence, how);
+                .remove(if pick_oldest { 0 } else { index as usize });
+            let removed = log.remove(message.sequence, mode);
             let removed = removed.expect("the log has the model's message");
             let mut name = Vec::new();
             log.subject_name(removed.subject, &mut name);
@@ -51,9 +52,9 @@ pub(crate) fn change(
                 (removed.sequence, &name),
                 (message.sequence, &message.subject)
             );
-            let bytes = log.storage().message_bytes(&message.as_new());
+            let bytes = log.storage().message_bytes(&message.as_new_message());
             assert_eq!(removed.bytes, bytes);
-            assert_eq!(log.remove(message.sequence, Removal::Plain), None);
+            assert_eq!(log.remove(message.sequence, RemovalMode::Plain), None);
         }
         _ => {
             let length = match rng.below(50) {
@@ -63,7 +64,7 @@ pub(crate) fn change(
             };
             let time = model.last_time + u64::from(rng.below(3) == 0);
             let mut message = Message::random(rng, time, length);
-            message.sequence = log.append(&message.as_new());
+            message.sequence = log.append(&message.as_new_message());
             model.last += 1;
             assert_eq!(message.sequence, model.last);
             model.last_time = time;
@@ -74,20 +75,25 @@ pub(crate) fn change(
 
 /// Drops the log's oldest segment, and removes its messages from the model.
 pub(crate) fn drop_leading(log: &mut Log, model: &mut Model) {
-    let leading = log.leading_segment().expect("the log has a closed segment with messages");
+    let leading = log
+        .leading_segment()
+        .expect("the log has a closed segment with messages");
     let messages = &mut model.messages;
     let count = messages.partition_point(|message| message.sequence <= leading.last);
-    let gone: Vec<_> = messages.drain(..count).collect();
-    let size = |message: &Rc<Message>| log.storage().message_bytes(&message.as_new());
-    assert_eq!(leading.first, gone[0].sequence);
+    let removed: Vec<_> = messages.drain(..count).collect();
+    let size = |message: &Rc<Message>| log.storage().message_bytes(&message.as_new_message());
+    assert_eq!(leading.first, removed[0].sequence);
     assert_eq!(leading.messages, count as u64);
-    assert_eq!(leading.bytes, gone.iter().map(size).sum::<u64>());
-    let mut named = Vec::new();
+    assert_eq!(leading.bytes, removed.iter().map(size).sum::<u64>());
+    let mut reported = Vec::new();
     assert!(log.drop_leading_segment(|name, count| {
-        named.extend((0..count).map(|_| name.to_vec()));
+        reported.extend((0..count).map(|_| name.to_vec()));
     }));
-    let mut subjects: Vec<_> = gone.iter().map(|one| one.subject.clone()).collect();
-    named.sort();
+    let mut subjects: Vec<_> = removed
+        .iter()
+        .map(|message| message.subject.clone())
+        .collect();
+    reported.sort();
     subjects.sort();
-    assert_eq!(named, subjects);
+    assert_eq!(reported, subjects);
 }

@@ -2,9 +2,9 @@
 
 use super::super::*;
 use crate::testing::model::Message;
-use crate::testing::run::{Run, write_memo};
+use crate::testing::run::{Harness, write_owner_state};
 
-fn store(run: &mut Run, count: u32) {
+fn store(run: &mut Harness, count: u32) {
     for number in 0..count {
         let mut message = Message::random(&mut run.rng, 1, 100);
         message.subject = format!("key.{}", number % 7).into_bytes();
@@ -16,8 +16,8 @@ fn store(run: &mut Run, count: u32) {
 }
 
 /// Creates a log with many segments and no checkpoint.
-fn filled() -> Run {
-    let mut run = Run::new(0);
+fn filled() -> Harness {
+    let mut run = Harness::new(0);
     run.log.set_segment_bytes_max(5_000);
     store(&mut run, 300);
     assert!(run.log.segments.len() > 5);
@@ -25,16 +25,16 @@ fn filled() -> Run {
 }
 
 /// Writes the next slice of a checkpoint. Returns whether there was one.
-fn write_slice(run: &mut Run) -> bool {
+fn write_slice(run: &mut Harness) -> bool {
     run.log.checkpointer().write_eagerly();
-    let is_wanted = run.log.wants_checkpoint();
-    run.log.checkpointer().write(&mut write_memo);
-    run.settle();
+    let is_wanted = run.log.needs_checkpoint();
+    run.log.checkpointer().write(&mut write_owner_state);
+    run.run_until_idle();
     is_wanted
 }
 
 /// Writes the checkpoint that is due.
-pub(super) fn write_whole(run: &mut Run) {
+pub(super) fn write_whole(run: &mut Harness) {
     while write_slice(run) {}
 }
 
@@ -50,7 +50,7 @@ fn segments_that_were_copied_since_do_not_cost_the_checkpoint() {
     assert!(run.log.segments[1].content.end() < before / 2, "no copy");
     run.disk.crash();
     run.recover_and_compare();
-    assert_eq!(run.resumed, 1);
+    assert_eq!(run.checkpoint_restores, 1);
 }
 
 /// A disk that ignores fsyncs may keep the checkpoint, but lose a removal that it reflects.
@@ -58,19 +58,19 @@ fn segments_that_were_copied_since_do_not_cost_the_checkpoint() {
 fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
     for is_cut in [false, true] {
         let mut run = filled();
-        let place = run.log.segments.durable_place();
+        let place = run.log.segments.durable_end();
         let state = run.log.state();
         assert!(write_slice(&mut run));
         run.remove(150);
         run.write_batch(&mut [0; 3]);
-        assert_eq!(run.log.segments.durable_place().0, place.0);
+        assert_eq!(run.log.segments.durable_end().0, place.0);
         write_whole(&mut run);
         run.disk.kill();
         if is_cut {
-            run.disk.cut(place.0, place.1 as usize);
+            run.disk.truncate(place.0, place.1 as usize);
         }
         let mut log = run.open().log;
-        assert_eq!(log.checkpointer().take_memo().is_some(), !is_cut);
+        assert_eq!(log.checkpointer().take_owner_state().is_some(), !is_cut);
         assert_eq!(log.contains(150), is_cut);
         assert_eq!(log.state().messages, state.messages - u64::from(!is_cut));
     }
@@ -79,13 +79,13 @@ fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
 #[test]
 fn a_checkpoint_that_is_given_up_leaves_no_file() {
     let mut run = filled();
-    let has_draft = |run: &Run| {
+    let has_draft = |run: &Harness| {
         let mut files = run.disk.list().into_iter();
         files.any(|(file, _)| file == FileNumber::CHECKPOINT_DRAFT)
     };
     assert!(write_slice(&mut run) && has_draft(&run));
-    run.log.checkpointer().put_off();
-    run.settle();
+    run.log.checkpointer().postpone();
+    run.run_until_idle();
     assert!(!has_draft(&run));
 }
 
@@ -106,7 +106,7 @@ fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
     file.resize(16 << 10, 0);
     run.disk.put(number, Some(file));
     run.recover_and_compare();
-    run.settle();
+    run.run_until_idle();
     let bytes = run.disk.content(number).map(<[u8]>::len);
     assert_eq!(bytes, Some(end as usize));
 }
@@ -114,7 +114,7 @@ fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
 #[test]
 fn a_torn_first_batch_costs_no_later_checkpoint() {
     let mut run = filled();
-    let torn = FileNumber(run.log.segments.durable_place().0.0 + 1);
+    let torn = FileNumber(run.log.segments.durable_end().0.0 + 1);
     run.disk.kill();
     run.disk.put(torn, Some([[0; 512], [7; 512]].concat()));
     run.recover_and_compare();
@@ -122,5 +122,5 @@ fn a_torn_first_batch_costs_no_later_checkpoint() {
     write_whole(&mut run);
     run.disk.kill();
     run.recover_and_compare();
-    assert_eq!(run.resumed, 1);
+    assert_eq!(run.checkpoint_restores, 1);
 }

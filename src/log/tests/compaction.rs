@@ -2,10 +2,10 @@
 //! compaction.
 
 use crate::testing::model::Message;
-use crate::testing::run::{Run, seeds};
+use crate::testing::run::{Harness, seeds};
 
 /// Repeatedly overwrites `keys` subjects, like a KV bucket with history 1.
-fn overwrite(run: &mut Run, keys: u32, times: u32) {
+fn overwrite(run: &mut Harness, keys: u32, times: u32) {
     for _ in 0..times {
         let mut message = Message::random(&mut run.rng, 1, 100);
         message.subject = format!("key.{}", run.rng.below(keys)).into_bytes();
@@ -21,7 +21,7 @@ fn overwrite(run: &mut Run, keys: u32, times: u32) {
 fn expensive_overwritten_messages_give_their_space_back() {
     const SEGMENT: usize = 20_000;
     for seed in seeds(20).chain([164]) {
-        let mut run = Run::new(seed);
+        let mut run = Harness::new(seed);
         run.log.set_segment_bytes_max(SEGMENT);
         // Some subjects are never overwritten, and each segment gets one of them.
         for round in 0..60 {
@@ -51,17 +51,17 @@ fn expensive_overwritten_messages_give_their_space_back() {
 #[test]
 fn expensive_removed_states_give_their_space_back_after_they_were_copied() {
     for is_restarted in [false, true] {
-        let mut run = Run::new(0);
-        let write = |run: &mut Run| {
+        let mut run = Harness::new(0);
+        let write = |run: &mut Harness| {
             run.log.set_segment_bytes_max(20_000);
-            while let Some(name) = run.log.upkeep().outdated_state() {
+            while let Some(name) = run.log.maintenance().outdated_state() {
                 run.put_state(&name, &[0; 500]);
             }
-            run.remember();
+            run.record_history();
             run.log.flush();
-            run.settle();
+            run.run_until_idle();
         };
-        let message = |run: &mut Run| {
+        let message = |run: &mut Harness| {
             let message = Message::random(&mut run.rng, 1, 10);
             run.store(message);
         };
@@ -90,12 +90,12 @@ fn expensive_removed_states_give_their_space_back_after_they_were_copied() {
 
 #[test]
 fn states_that_end_in_their_first_file_are_forgotten() {
-    let mut run = Run::new(0);
+    let mut run = Harness::new(0);
     run.put_state(b"brief", b"value");
     run.remove_state(b"brief");
     assert!(run.log.memory().removed_states > 0, "the write may fail");
     run.log.flush();
-    run.settle();
+    run.run_until_idle();
     assert_eq!(run.log.memory().removed_states, 0);
     assert_eq!(run.open().log.memory().removed_states, 0);
 }
@@ -103,8 +103,8 @@ fn states_that_end_in_their_first_file_are_forgotten() {
 #[test]
 fn removed_states_take_no_memory_while_their_first_file_stays() {
     for seed in seeds(10) {
-        let mut run = Run::new(seed);
-        let fill = |run: &mut Run| {
+        let mut run = Harness::new(seed);
+        let fill = |run: &mut Harness| {
             run.log.set_segment_bytes_max(20_000);
             let messages = (0..300).map(|_| run.store_payload(&[0; 100]));
             let messages: Vec<_> = messages.collect();
@@ -141,12 +141,12 @@ fn removed_states_take_no_memory_while_their_first_file_stays() {
 
 #[test]
 fn states_that_fill_several_files_are_not_written_without_end() {
-    let mut run = Run::new(0);
+    let mut run = Harness::new(0);
     run.log.set_segment_bytes_max(1000);
-    let put = |run: &mut Run, name: &[u8]| {
+    let put = |run: &mut Harness, name: &[u8]| {
         run.log.put_state(name, &[0; 400]);
         run.log.flush();
-        run.settle();
+        run.run_until_idle();
     };
     for name in 0..10 {
         put(&mut run, &[name]);
@@ -154,7 +154,7 @@ fn states_that_fill_several_files_are_not_written_without_end() {
     for _ in 0..100 {
         put(&mut run, &[0]);
         let mut written = 0;
-        while let Some(name) = run.log.upkeep().outdated_state() {
+        while let Some(name) = run.log.maintenance().outdated_state() {
             put(&mut run, &name);
             written += 1;
             assert!(written <= 10, "each state once is enough");
@@ -169,7 +169,7 @@ fn states_that_fill_several_files_are_not_written_without_end() {
 #[test]
 fn a_copy_has_no_value_of_a_removed_state() {
     const VALUE: &[u8] = b"the configuration of a consumer";
-    let mut run = Run::new(0);
+    let mut run = Harness::new(0);
     run.log.set_segment_bytes_max(20_000);
     run.log.put_state(b"gone", VALUE);
     run.log.remove_state(b"gone");
@@ -178,18 +178,18 @@ fn a_copy_has_no_value_of_a_removed_state() {
         run.store(message);
         run.write_batch(&mut [0; 3]);
     }
-    assert!(run.disk.has(VALUE));
+    assert!(run.disk.contains_bytes(VALUE));
     // Each file keeps some messages.
     for sequence in (1..=600).filter(|sequence| sequence % 40 != 1) {
         run.remove(sequence);
         run.write_batch(&mut [0; 3]);
     }
-    assert!(!run.disk.has(VALUE));
+    assert!(!run.disk.contains_bytes(VALUE));
 }
 
 #[test]
 fn a_state_whose_changes_fill_a_file_is_not_written_anew_without_end() {
-    let mut run = Run::new(1);
+    let mut run = Harness::new(1);
     run.log.set_segment_bytes_max(1000);
     run.log.put_state(b"a", b"");
     (0..100).for_each(|_| run.log.change_state(b"a", &[0; 30]));
@@ -198,7 +198,7 @@ fn a_state_whose_changes_fill_a_file_is_not_written_anew_without_end() {
         // This closes the full file.
         run.log.put_state(b"b", b"");
         run.write_batch(&mut [0; 3]);
-        let name = run.log.upkeep().outdated_state()?;
+        let name = run.log.maintenance().outdated_state()?;
         run.log.rewrite_state(&name);
         Some(())
     });

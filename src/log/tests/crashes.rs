@@ -6,7 +6,7 @@ use super::super::*;
 use crate::format::head::HEAD_BYTES;
 use crate::format::record;
 use crate::testing::model::Message;
-use crate::testing::run::{Run, seeds};
+use crate::testing::run::{Harness, seeds};
 use trunkline_base::rng::Rng;
 
 #[test]
@@ -27,25 +27,25 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
     // batch skipped, or changes of a removed state that outlive its other records.
     for seed in seeds(350).chain([1176, 3888, 7173, 22_374, 22_644]) {
         eprintln!("seed {seed}");
-        let mut run = Run::new(seed);
+        let mut run = Harness::new(seed);
         run.takes_checkpoints = takes_checkpoints;
-        run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
+        run.disk.failure_one_in = [0, 0, 30, 200][run.rng.below(4) as usize];
         let removals = 2 + run.rng.below(9);
         for _ in 0..run.rng.below(600) {
             match run.rng.below(30) {
                 0 if seed % 3 == 0 => run.skip_far(),
-                1 if takes_checkpoints && seed % 4 == 1 => run.log.upkeep().mark_end(),
-                0..15 => run.change(removals),
+                1 if takes_checkpoints && seed % 4 == 1 => run.log.maintenance().request_end_mark(),
+                0..15 => run.apply_random_op(removals),
                 15..18 => run.log.flush(),
                 18..22 => run.submit_file_ops(),
                 22..27 => {
-                    run.one_result();
+                    run.complete_one();
                 }
                 27 => run.log.retry(),
                 28 => {
-                    if let Some(name) = run.log.upkeep().outdated_state() {
+                    if let Some(name) = run.log.maintenance().outdated_state() {
                         run.put_state(&name, b"again");
-                        run.remember();
+                        run.record_history();
                     }
                 }
                 _ if run.rng.below(8) == 0 => {
@@ -59,20 +59,20 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
                     let sequence = u64::from(run.rng.below(100)) + run.log.state().first;
                     let wanted = run.model.messages.iter().find(|m| m.sequence == sequence);
                     let wanted = wanted.map(|message| (**message).clone());
-                    assert_eq!(run.message(sequence), wanted);
+                    assert_eq!(run.read_message(sequence), wanted);
                 }
             }
         }
         run.model.compare(&run.log, &mut run.rng);
-        run.settle();
+        run.run_until_idle();
         run.disk.crash();
         run.recover_and_compare();
         // The segments alone must give the same result.
         run.takes_checkpoints = false;
         run.disk.kill();
-        run.disk.cut(FileNumber::CHECKPOINT, 0);
+        run.disk.truncate(FileNumber::CHECKPOINT, 0);
         run.recover_and_compare();
-        resumed += run.resumed;
+        resumed += run.checkpoint_restores;
     }
     resumed
 }
@@ -84,28 +84,28 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
     let mut unsynced_batches = 0;
     for seed in seeds(500) {
         eprintln!("seed {seed}");
-        let mut run = Run::new(seed);
-        run.answers_early = true;
+        let mut run = Harness::new(seed);
+        run.acks_early = true;
         run.takes_checkpoints = seed % 4 >= 2;
         run.configure();
-        run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
+        run.disk.failure_one_in = [0, 0, 30, 200][run.rng.below(4) as usize];
         for _ in 0..600 {
             match run.rng.below(40) {
-                0..10 => run.change(8),
+                0..10 => run.apply_random_op(8),
                 10..22 => {
                     run.log.flush();
                     run.submit_file_ops();
                 }
-                22..37 => drop(run.one_result()),
+                22..37 => drop(run.complete_one()),
                 37 => run.log.retry(),
-                38 if run.rng.below(4) == 0 => run.log.upkeep().mark_end(),
+                38 if run.rng.below(4) == 0 => run.log.maintenance().request_end_mark(),
                 39 if run.rng.below(2) == 0 => {
                     if run.rng.below(2) == 0 {
                         run.disk.crash();
                     } else {
                         // After a failed sync, the marks of the early log report the loss.
-                        if run.disk.failures == 0 {
-                            run.forget_before(run.log.durable());
+                        if run.disk.failure_one_in == 0 {
+                            run.prune_history_before(run.log.durable());
                         }
                         run.disk.kill();
                     }
@@ -115,13 +115,13 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
             }
         }
         // Acknowledged data gets synced without any further request.
-        run.disk.failures = 0;
+        run.disk.failure_one_in = 0;
         run.log.retry();
-        run.settle();
+        run.run_until_idle();
         run.log.retry();
-        run.settle();
-        assert_eq!(run.log.durable(), run.log.written());
-        run.remember();
+        run.run_until_idle();
+        assert_eq!(run.log.durable(), run.log.local_durable());
+        run.record_history();
         run.disk.crash();
         run.recover_and_compare();
         unsynced_batches += run.unsynced_batches;
@@ -133,12 +133,12 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
 fn expensive_damage_is_told_and_costs_what_it_hits() {
     for seed in seeds(300) {
         eprintln!("seed {seed}");
-        let mut run = Run::new(seed);
+        let mut run = Harness::new(seed);
         for _ in 0..5 {
             // The last sequences of the last three batches.
             let mut batches = [0; 3];
             for _ in 0..run.rng.below(100) {
-                run.change(4);
+                run.apply_random_op(4);
                 if run.rng.below(5) == 0 {
                     run.write_batch(&mut batches);
                 }
@@ -147,10 +147,10 @@ fn expensive_damage_is_told_and_costs_what_it_hits() {
             run.disk.kill();
             let flips = run.rng.below(3) as usize;
             for _ in 0..flips {
-                run.disk.flip();
+                run.disk.flip_random_bit();
             }
             run.disk.quarantine.clear();
-            let missing = run.recover_what_is_there();
+            let missing = run.recover_after_damage();
             let report = &run.report;
             assert_eq!(report.quarantined, run.disk.quarantine);
             for sequence in missing {
@@ -167,11 +167,11 @@ fn expensive_damage_is_told_and_costs_what_it_hits() {
 /// Only the newest segment's header records the length of the segment before it.
 #[test]
 fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
-    let mut run = Run::new(1);
+    let mut run = Harness::new(1);
     for (bytes_max, batches) in [(1000, 30), (1 << 20, 3)] {
         run.log.set_segment_bytes_max(bytes_max);
         for _ in 0..batches {
-            run.store_any();
+            run.store_random();
             run.write_batch(&mut [0; 3]);
         }
     }
@@ -179,9 +179,10 @@ fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
     let mut segments = run.log.segments.iter().rev();
     let [newest, older] = [(); 2].map(|()| segments.next().expect("a segment"));
     let files = [older.number(), newest.number()];
-    run.disk.flip_at(files[0], older.content.end() as usize - 1);
-    run.disk.flip_at(files[1], 0);
-    assert_eq!(run.recover_what_is_there(), [0; 0]);
+    run.disk
+        .flip_bit_at(files[0], older.content.end() as usize - 1);
+    run.disk.flip_bit_at(files[1], 0);
+    assert_eq!(run.recover_after_damage(), [0; 0]);
     let damaged: Vec<_> = run.report.damaged.iter().map(|it| it.0).collect();
     assert_eq!(damaged, files);
 }
@@ -191,16 +192,16 @@ fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
 fn no_number_in_a_record_does_harm() {
     for seed in seeds(300) {
         eprintln!("seed {seed}");
-        let mut run = Run::new(seed);
+        let mut run = Harness::new(seed);
         for _ in 0..run.rng.below(20) {
-            run.change(4);
+            run.apply_random_op(4);
         }
-        run.settle();
+        run.run_until_idle();
         run.disk.kill();
         let record = run.rng.below(100);
         let word = run.rng.below(12);
         run.disk
-            .forge(record as usize, 4 * word as usize, &[0xff; 8]);
+            .forge_record(record as usize, 4 * word as usize, &[0xff; 8]);
         let mut log = run.open().log;
         let message = NewMessage {
             subject: Subject::new(b"a").expect("a subject"),
@@ -219,32 +220,32 @@ fn no_number_in_a_record_does_harm() {
 fn expensive_a_lying_disk_causes_no_wrong_message() {
     for seed in seeds(300) {
         eprintln!("seed {seed}");
-        let mut run = Run::new(seed);
-        run.disk.lies = 1 + run.rng.below(10);
+        let mut run = Harness::new(seed);
+        run.disk.fake_sync_one_in = 1 + run.rng.below(10);
         for _ in 0..5 {
             for _ in 0..run.rng.below(100) {
-                run.change(4);
+                run.apply_random_op(4);
                 if run.rng.below(5) == 0 {
                     run.log.flush();
                     run.submit_file_ops();
                 }
-                run.one_result();
+                run.complete_one();
             }
             run.disk.crash();
-            run.recover_what_is_there();
+            run.recover_after_damage();
         }
     }
 }
 
 #[test]
 fn batches_without_messages_let_no_file_grow_for_ever() {
-    let mut run = Run::new(1);
+    let mut run = Harness::new(1);
     run.log.set_segment_bytes_max(1000);
     for _ in 0..200 {
-        run.model.last = run.log.skip();
-        run.remember();
+        run.model.last = run.log.skip_one();
+        run.record_history();
         run.log.flush();
-        run.settle();
+        run.run_until_idle();
         assert!(
             run.log
                 .segments
@@ -258,7 +259,7 @@ fn batches_without_messages_let_no_file_grow_for_ever() {
 
 #[test]
 fn erased_messages_leave_no_bytes() {
-    let mut run = Run::new(1);
+    let mut run = Harness::new(1);
     let secrets = [&b"the first secret"[..], b"the second secret"];
     for secret in secrets {
         let subject = Subject::new(b"a").expect("a subject");
@@ -273,50 +274,51 @@ fn erased_messages_leave_no_bytes() {
         };
         let sequence = run.log.append(&message);
         run.write_batch(&mut [0; 3]);
-        assert!(run.disk.has(secret));
-        run.log.remove(sequence, Removal::Erase);
+        assert!(run.disk.contains_bytes(secret));
+        run.log.remove(sequence, RemovalMode::Erase);
         run.write_batch(&mut [0; 3]);
-        assert!(!run.disk.has(secret));
+        assert!(!run.disk.contains_bytes(secret));
     }
     run.disk.kill();
     let opened = run.open();
-    assert_eq!(opened.report, Report::default());
+    assert_eq!(opened.report, DamageReport::default());
     assert_eq!(opened.log.state(), run.log.state());
 }
 
 #[test]
 fn a_read_that_fails_is_tried_again() {
-    let mut run = Run::new(2);
+    let mut run = Harness::new(2);
     run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
     run.write_batch(&mut [0; 3]);
     run.log = run.open().log;
     for _ in 0..3 {
         assert_eq!(run.log.get(1), Lookup::Reading);
         let mut orders = Vec::new();
-        run.log.take_orders(&mut orders);
+        run.log.take_requests(&mut orders);
         let read = orders.first().expect("a read");
-        run.log.completed(read.ticket, Err(FileError::Failed));
+        run.log
+            .handle_completion(read.ticket, Err(FileError::Failed));
     }
     assert_eq!(run.log.get(1), Lookup::Reading);
-    assert!(run.log.files().is_unreadable(1) && run.log.wants_retry());
+    assert!(run.log.files().is_unreadable(1) && run.log.needs_retry());
     run.submit_file_ops();
     assert!(!run.disk.is_busy(), "the log rests");
     run.log.retry();
-    assert!(run.message(1).is_some() && run.log.damage().is_none());
+    assert!(run.read_message(1).is_some() && run.log.damage().is_none());
 }
 
 /// Otherwise the next file's header would claim to have no predecessor.
 #[test]
 fn a_segment_that_was_never_written_stays_open() {
-    let mut run = Run::new(2);
+    let mut run = Harness::new(2);
     run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
     run.write_batch(&mut [0; 3]);
     run.skip_far();
     run.log.flush();
     run.submit_file_ops();
-    run.disk.failures = 1;
-    while run.one_result() {}
-    run.disk.failures = 0;
+    run.disk.failure_one_in = 1;
+    while run.complete_one() {}
+    run.disk.failure_one_in = 0;
     run.store(Message::random(&mut Rng::from_seed(2), 2, 10));
     run.write_batch(&mut [0; 3]);
     run.disk.crash();
@@ -341,15 +343,15 @@ fn is_erased_at(segment: &[u8], at: usize) -> bool {
 fn no_sequence_is_given_again_after_a_clean_stop() {
     for seed in seeds(200) {
         eprintln!("seed {seed}");
-        let mut run = Run::new(seed);
+        let mut run = Harness::new(seed);
         for _ in 0..=run.rng.below(60) {
-            run.change(3);
+            run.apply_random_op(3);
             if run.rng.below(5) == 0 {
                 run.write_batch(&mut [0; 3]);
             }
         }
-        run.store_any();
-        run.log.upkeep().mark_end();
+        run.store_random();
+        run.log.maintenance().request_end_mark();
         run.write_batch(&mut [0; 3]);
         run.disk.kill();
         // A segment that the last batch started gets its file only with its first record.
@@ -363,12 +365,12 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         let at = run.rng.below(length) as usize;
         let is_harmless = !is_cut && is_erased_at(run.disk.content(file).expect("a file"), at);
         if is_cut {
-            run.disk.cut(file, at)
+            run.disk.truncate(file, at)
         } else {
-            run.disk.flip_at(file, at)
+            run.disk.flip_bit_at(file, at)
         }
         for round in 0..3 {
-            let missing = run.recover_what_is_there();
+            let missing = run.recover_after_damage();
             let report = &run.report;
             assert!(
                 round > 0 || is_harmless || !report.damaged.is_empty(),
@@ -380,10 +382,10 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
             }
             assert!(run.model.last >= last);
             if run.rng.below(2) == 0 {
-                run.store_any();
+                run.store_random();
             }
             if run.rng.below(2) == 0 {
-                run.log.upkeep().mark_end();
+                run.log.maintenance().request_end_mark();
             }
             run.write_batch(&mut [0; 3]);
             run.disk.kill();
@@ -393,18 +395,18 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
 
 #[test]
 fn a_stop_before_the_skip_keeps_the_mark_of_an_unflushed_end() {
-    let mut run = Run::new(1);
-    run.store_any();
+    let mut run = Harness::new(1);
+    run.store_random();
     run.write_batch(&mut [0; 3]);
     run.disk
         .put(FileNumber::END_MARK, run.log.end_mark_beyond(100, false));
     for _ in 0..2 {
         run.disk.kill();
         let opened = run.open();
-        assert!(opened.states.contains_key(LOSS_STATE));
+        assert!(opened.states.contains_key(PENDING_LOSS_STATE));
         run.log = opened.log;
-        run.log.upkeep().mark_end();
-        run.settle();
+        run.log.maintenance().request_end_mark();
+        run.run_until_idle();
     }
 }
 
@@ -412,26 +414,26 @@ fn a_stop_before_the_skip_keeps_the_mark_of_an_unflushed_end() {
 #[test]
 fn a_deleted_stream_is_gone_when_it_says_so() {
     for seed in seeds(100) {
-        let mut run = Run::new(seed);
-        run.disk.failures = [0, 5][run.rng.below(2) as usize];
+        let mut run = Harness::new(seed);
+        run.disk.failure_one_in = [0, 5][run.rng.below(2) as usize];
         for _ in 0..run.rng.below(100) {
-            run.change(4);
+            run.apply_random_op(4);
             if run.rng.below(5) == 0 {
                 run.log.flush();
                 run.submit_file_ops();
             }
             if run.rng.below(3) == 0 {
-                run.one_result();
+                run.complete_one();
             }
         }
         run.log.delete();
         while run.log.durable() < run.log.end() {
             run.submit_file_ops();
-            if !run.one_result() {
+            if !run.complete_one() {
                 run.log.retry();
             }
         }
-        run.settle();
+        run.run_until_idle();
         assert_eq!(run.disk.list(), [], "seed {seed}");
     }
 }

@@ -1,9 +1,9 @@
 //! Tests that an erased message leaves the disk, even if it shares a batch with its removal, or the
 //! server is killed in between.
 
-use super::super::Removal;
+use super::super::RemovalMode;
 use crate::testing::model::Message;
-use crate::testing::run::Run;
+use crate::testing::run::Harness;
 
 const SECRET: &[u8] = b"a secret of some length";
 
@@ -11,8 +11,8 @@ const SECRET: &[u8] = b"a secret of some length";
 fn an_erasure_is_done_whenever_the_server_is_killed() {
     for (is_in_same_batch, takes_checkpoints) in [(true, false), (false, false), (false, true)] {
         for results in 0..30 {
-            let mut run = Run::new(1);
-            run.how = Removal::Erase;
+            let mut run = Harness::new(1);
+            run.removal_mode = RemovalMode::Erase;
             run.takes_checkpoints = takes_checkpoints;
             let mut message = Message::random(&mut run.rng, 1, 0);
             message.payload = SECRET.to_vec();
@@ -24,13 +24,17 @@ fn an_erasure_is_done_whenever_the_server_is_killed() {
             run.log.flush();
             for _ in 0..results {
                 run.submit_file_ops();
-                run.one_result();
+                run.complete_one();
             }
             run.disk.kill();
             run.recover_and_compare();
-            run.settle();
+            run.run_until_idle();
             let is_there = run.log.contains(1);
-            assert_eq!(run.disk.has(SECRET), is_there, "after {results} results");
+            assert_eq!(
+                run.disk.contains_bytes(SECRET),
+                is_there,
+                "after {results} results"
+            );
             assert!(!run.log.files().has_erasures());
         }
     }

@@ -2,21 +2,21 @@
 
 use super::super::*;
 use super::checkpoints::write_whole;
-use super::{change, drop_leading};
+use super::{apply_random_change, drop_leading};
 use crate::testing::model::{Message, filter};
-use crate::testing::run::{Run, seeds};
+use crate::testing::run::{Harness, seeds};
 use trunkline_base::subject::{Subject, matches};
 
 const PATTERNS: &[&str] = &[">", "a.*", "a.1", "*.*.x", "b.4.x", "none"];
 
-impl Run {
-    fn evicting(seed: u64, segment_bytes: usize) -> Run {
-        let mut run = Run::new(seed);
+impl Harness {
+    fn evicting(seed: u64, segment_bytes: usize) -> Harness {
+        let mut run = Harness::new(seed);
         run.log.set_segment_bytes_max(segment_bytes);
         run.log.cache().evict_eagerly();
         run.log.cache().pin_index(Pinned::Nothing);
         run.cache_bytes_max = 0;
-        run.evicts = true;
+        run.evict_on_open = true;
         run
     }
 
@@ -52,22 +52,22 @@ impl Run {
         for _ in 0..count {
             let time = self.model.last_time + u64::from(self.rng.below(2));
             let mut message = Message::random(&mut self.rng, time, length);
-            message.sequence = self.log.append(&message.as_new());
+            message.sequence = self.log.append(&message.as_new_message());
             self.model.last = message.sequence;
             self.model.last_time = time;
             self.model.messages.push(message.into());
         }
-        self.remember();
+        self.record_history();
         self.write_batch(&mut [0; 3]);
     }
 
     fn crash_and_go_on(&mut self) {
         // Opening restarts on every failed operation, and it has many, so disable failures.
-        let failures = std::mem::take(&mut self.disk.failures);
+        let failures = std::mem::take(&mut self.disk.failure_one_in);
         let segment_bytes = self.log.segment_bytes_max;
         self.disk.crash();
         self.recover_and_compare();
-        self.disk.failures = failures;
+        self.disk.failure_one_in = failures;
         self.cache_bytes_max = 0;
         self.log.set_segment_bytes_max(segment_bytes);
         self.log.cache().evict_eagerly();
@@ -94,7 +94,7 @@ impl Run {
         let filter = filter(pattern);
         let mut next = from;
         let found = self.wait(|log| match log.next(next, &filter) {
-            Found::More(more) => {
+            SearchResult::More(more) => {
                 next = more;
                 None
             }
@@ -102,9 +102,11 @@ impl Run {
         });
         assert_eq!(
             found,
-            later.first().map_or(Found::End, |at| Found::Message(*at))
+            later
+                .first()
+                .map_or(SearchResult::End, |at| SearchResult::Message(*at))
         );
-        let mut count = Count::new(from);
+        let mut count = CountCursor::new(from);
         assert_eq!(
             self.wait(|log| log.count(&mut count, &filter)),
             later.len() as u64
@@ -112,7 +114,7 @@ impl Run {
         let back = 1 + self.rng.below(3) as usize * self.rng.below(20) as usize;
         let mut before = from;
         let mut left = back as u64;
-        self.wait(|log| log.go_back(&mut before, &mut left, &filter).then_some(()));
+        self.wait(|log| log.seek_back(&mut before, &mut left, &filter).then_some(()));
         let wanted = earlier.iter().rev().nth(back - 1).copied();
         assert_eq!(before, wanted.unwrap_or_else(|| self.log.state().first));
         let at_time = self.wait(|log| log.find_time(near.time));
@@ -128,7 +130,7 @@ impl Run {
         let first = self.wait(|log| log.first_of(id));
         assert_eq!((state.count, first), (own.len() as u64, own[0]));
         assert_eq!(Some(&state.last), own.last());
-        assert_eq!(self.message(near.sequence), Some(near));
+        assert_eq!(self.read_message(near.sequence), Some(near));
     }
 }
 
@@ -138,8 +140,8 @@ fn expensive_a_log_with_evicted_entries_behaves_like_a_list() {
     let mut resumed = 0;
     for seed in seeds(36) {
         eprintln!("seed {seed}");
-        let mut run = Run::evicting(seed, [1000, 5000, 100_000][(seed % 3) as usize]);
-        run.disk.failures = [0, 0, 40][run.rng.below(3) as usize];
+        let mut run = Harness::evicting(seed, [1000, 5000, 100_000][(seed % 3) as usize]);
+        run.disk.failure_one_in = [0, 0, 40][run.rng.below(3) as usize];
         run.takes_checkpoints = seed % 4 > 0;
         for _ in 0..120 {
             match run.rng.below(12) {
@@ -156,14 +158,21 @@ fn expensive_a_log_with_evicted_entries_behaves_like_a_list() {
                         run.wait(|log| log.sizes(0).next());
                     }
                     drop_leading(&mut run.log, &mut run.model);
-                    run.remember();
+                    run.record_history();
                 }
                 6 => run.remove_first_of_some_subject(),
-                7 => run.disk.spoil_index(),
+                7 => run.disk.corrupt_index(),
                 8 => {
                     // With `removals` set to 0, no change removes a single message.
-                    change(&mut run.log, &mut run.model, &mut run.rng, 0, run.how, 500);
-                    run.remember();
+                    apply_random_change(
+                        &mut run.log,
+                        &mut run.model,
+                        &mut run.rng,
+                        0,
+                        run.removal_mode,
+                        500,
+                    );
+                    run.record_history();
                 }
                 9 if run.rng.below(4) == 0 => run.crash_and_go_on(),
                 _ => run.compare_searches(),
@@ -176,7 +185,7 @@ fn expensive_a_log_with_evicted_entries_behaves_like_a_list() {
                 .count();
         }
         run.crash_and_go_on();
-        resumed += run.resumed;
+        resumed += run.checkpoint_restores;
     }
     assert!(evicted > 0 && resumed > 0);
 }
@@ -184,16 +193,16 @@ fn expensive_a_log_with_evicted_entries_behaves_like_a_list() {
 #[test]
 fn damage_to_a_segment_and_its_index_costs_one_message() {
     for seed in seeds(30) {
-        let mut run = Run::evicting(seed, 5000);
+        let mut run = Harness::evicting(seed, 5000);
         (0..10).for_each(|_| run.fill(20, 20));
         assert!(run.log.segments[0].is_evicted());
         run.disk.indexes.clear();
         let at = 64 + run.rng.below(1000) as usize;
-        run.disk.flip_at(run.log.segments[0].number(), at);
+        run.disk.flip_bit_at(run.log.segments[0].number(), at);
         let mut damaged = Vec::new();
         for sequence in 1..=200 {
             while run.log.get(sequence) == Lookup::Reading {
-                run.settle();
+                run.run_until_idle();
             }
             damaged.extend((run.log.get(sequence) == Lookup::Damaged).then_some(sequence));
         }
@@ -224,18 +233,18 @@ fn damage_to_a_segment_and_its_index_costs_one_message() {
 #[test]
 fn expensive_summaries_come_back_from_a_checkpoint() {
     for seed in seeds(20) {
-        let mut run = Run::evicting(seed, 100_000);
+        let mut run = Harness::evicting(seed, 100_000);
         (0..20).for_each(|_| run.fill(150, 20));
         for _ in 0..run.rng.below(30) {
             let message = run.any_message().expect("a message");
             run.remove_when_indexed(message.sequence);
         }
         run.log.checkpointer().write_eagerly();
-        run.log.upkeep().mark_end();
+        run.log.maintenance().request_end_mark();
         run.write_batch(&mut [0; 3]);
         write_whole(&mut run);
         run.disk.kill();
-        run.disk.spoil_index();
+        run.disk.corrupt_index();
         run.log = run.open().log;
         assert!(run.log.segments[0].is_evicted(), "seed {seed}");
         run.log.cache().evict_eagerly();
@@ -246,16 +255,16 @@ fn expensive_summaries_come_back_from_a_checkpoint() {
 
 #[test]
 fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
-    let mut run = Run::evicting(2, 100_000);
+    let mut run = Harness::evicting(2, 100_000);
     (0..40).for_each(|_| run.fill(150, 20));
     write_whole(&mut run);
     run.remove_when_indexed(7);
     run.write_batch(&mut [0; 3]);
     run.disk.kill();
-    run.evicts = false;
+    run.evict_on_open = false;
     let mut log = run.open().log;
     assert!(
-        log.checkpointer().take_memo().is_some(),
+        log.checkpointer().take_owner_state().is_some(),
         "it is from the checkpoint"
     );
     assert_eq!(log.state(), run.model.state(Storage::File));
@@ -264,7 +273,7 @@ fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
 
 #[test]
 fn index_files_go_with_their_segments() {
-    let mut run = Run::evicting(4, 5000);
+    let mut run = Harness::evicting(4, 5000);
     (0..20).for_each(|_| run.fill(20, 20));
     assert!(run.disk.indexes.len() > 3);
     run.log.drop_all();
@@ -276,7 +285,7 @@ fn index_files_go_with_their_segments() {
 /// Holds even without eager eviction or a full cache.
 #[test]
 fn writing_opening_and_reading_leave_few_entries_in_memory() {
-    let mut run = Run::new(6);
+    let mut run = Harness::new(6);
     run.log.set_segment_bytes_max(10_000);
     run.log.cache().pin_index(Pinned::Nothing);
     run.cache_bytes_max = u64::MAX;
@@ -292,29 +301,29 @@ fn writing_opening_and_reading_leave_few_entries_in_memory() {
     run.log = run.open().log;
     assert!(in_memory(&run.log) <= 8);
     run.log.cache().pin_index(Pinned::Nothing);
-    run.settle();
+    run.run_until_idle();
     for sequence in 1..=run.model.last {
-        assert!(run.message(sequence).is_some());
+        assert!(run.read_message(sequence).is_some());
     }
     assert!(in_memory(&run.log) <= 4);
 }
 
 #[test]
 fn random_reads_load_single_blocks() {
-    let mut run = Run::new(6);
+    let mut run = Harness::new(6);
     run.log.set_segment_bytes_max(1);
     run.log.cache().pin_index(Pinned::Nothing);
     run.cache_bytes_max = u64::MAX;
     (0..2).for_each(|_| run.fill(2000, 1));
     for sequence in [100, 600, 1100, 1600] {
-        assert!(run.message(sequence).is_some());
+        assert!(run.read_message(sequence).is_some());
     }
     assert!(run.log.segments[0].is_evicted());
 }
 
 #[test]
 fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
-    let mut run = Run::evicting(2, 5000);
+    let mut run = Harness::evicting(2, 5000);
     run.log.cache().pin_index(Pinned::Changed);
     (0..4).for_each(|_| run.fill(150, 20));
     run.remove_when_indexed(160);
@@ -325,8 +334,8 @@ fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
     assert!(run.log.memory().index > 149 * 24 + 150 * 32);
 }
 
-fn of_devices(pinned: Pinned) -> Run {
-    let mut run = Run::new(6);
+fn of_devices(pinned: Pinned) -> Harness {
+    let mut run = Harness::new(6);
     run.log.set_segment_bytes_max(1);
     run.log.cache().pin_index(pinned);
     run.cache_bytes_max = 0;
@@ -352,8 +361,10 @@ fn a_subject_is_read_and_trimmed_by_single_blocks() {
         let first = run.wait(|log| log.first_of(id));
         assert_eq!(first, 1500 + 3000 * round);
         run.wait(|log| log.is_indexed(first).then_some(()));
-        run.log.remove(first, Removal::Plain).expect("it is there");
-        let segment = &run.log.segments[run.log.segments.nearest(first)];
+        run.log
+            .remove(first, RemovalMode::Plain)
+            .expect("it is there");
+        let segment = &run.log.segments[run.log.segments.nearest_index(first)];
         assert_eq!(segment.is_evicted(), round > 0, "only the oldest is pinned");
     }
 }
@@ -365,7 +376,7 @@ fn cold_segments_come_back_from_a_checkpoint() {
     write_whole(&mut run);
     run.disk.kill();
     let mut log = run.open().log;
-    assert!(log.checkpointer().take_memo().is_some() && log.segments[5].is_cold());
+    assert!(log.checkpointer().take_owner_state().is_some() && log.segments[5].is_cold());
     let (id, state) = log.subject(b"device.7").expect("it has messages");
     assert_eq!(
         (log.first_of(id), state.count, state.last),

@@ -12,9 +12,9 @@ mod replicas;
 mod views;
 
 use super::*;
-use messages::saving::{NamesRead, NamesWritten};
+use messages::saving::{NameDecoder, NameEncoder};
 use testing::model::{self, Message, Model};
-use testing::operations::{change, drop_leading};
+use testing::operations::{apply_random_change, drop_leading};
 use trunkline_base::rng::Rng;
 
 #[test]
@@ -31,13 +31,13 @@ fn saved_messages_come_back() {
         let mut restored = new();
         let mut model = Model::default();
         for _ in 0..200 {
-            change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 1000);
+            apply_random_change(&mut log, &mut model, &mut rng, 4, RemovalMode::Plain, 1000);
         }
         let mut saved = Vec::new();
-        log.save_messages(0, false, &mut NamesWritten::default(), &mut saved);
+        log.save_messages(0, false, &mut NameEncoder::default(), &mut saved);
         let restore = |log: &mut Log, saved| {
             log.messages
-                .restore_messages(saved, &mut NamesRead::default())
+                .restore_messages(saved, &mut NameDecoder::default())
         };
         assert_eq!(restore(&mut new(), &saved[..saved.len() - 1]), None);
         assert_eq!(restore(&mut restored, &saved), Some(()));
@@ -46,7 +46,7 @@ fn saved_messages_come_back() {
         model.compare(&restored, &mut rng);
         let mut range = 20..=80;
         model.messages.retain(|one| !range.contains(&one.sequence));
-        assert_eq!(restored.forget_some(&mut range), Forgotten::All);
+        assert_eq!(restored.unindex_some(&mut range), RemovalProgress::Done);
         model.compare(&restored, &mut rng);
     }
 }
@@ -67,12 +67,12 @@ fn a_log_in_memory_behaves_like_a_list() {
         // Some runs grow, others stay small.
         let removals = 2 + rng.below(8);
         for step in 0..400 {
-            change(
+            apply_random_change(
                 &mut log,
                 &mut model,
                 &mut rng,
                 removals,
-                Removal::Plain,
+                RemovalMode::Plain,
                 300_000,
             );
             if step % 20 == 0 {
@@ -83,9 +83,12 @@ fn a_log_in_memory_behaves_like_a_list() {
         for sequence in 0..model.last + 2 {
             match log.get(sequence) {
                 Lookup::Ready(stored) => {
-                    assert_eq!(Some(&Message::of(stored)), messages.next().map(|m| &**m));
+                    assert_eq!(
+                        Some(&Message::from_stored(stored)),
+                        messages.next().map(|m| &**m)
+                    );
                 }
-                Lookup::Gone => {}
+                Lookup::NotFound => {}
                 other => panic!("a log in memory reads nothing: {other:?}"),
             }
         }
@@ -103,7 +106,7 @@ fn store_at(log: &mut Log, subject: &str) {
 }
 
 /// Runs a count to completion. Returns the result and the number of slices.
-fn count_to_the_end(log: &Log, count: &mut Count, filter: &Filter) -> (u64, usize) {
+fn count_to_the_end(log: &Log, count: &mut CountCursor, filter: &Filter) -> (u64, usize) {
     let mut slices = (1..).map(|slice| Some((log.count(count, filter)?, slice)));
     slices.find_map(|end| end).expect("it ends")
 }
@@ -117,19 +120,19 @@ fn a_long_count_compares_each_subject_once() {
         store_at(&mut log, &format!("{first}.{}", number % 1000));
     }
     // Comparing names alone would take 100 slices.
-    let (found, slices) = count_to_the_end(&log, &mut Count::new(2), &filter);
+    let (found, slices) = count_to_the_end(&log, &mut CountCursor::new(2), &filter);
     assert!(found == 19_999 && slices <= 6, "{found} in {slices} slices");
 
     // A subject disappears during the count, and a non-matching one reuses its id.
-    let mut count = Count::new(2);
+    let mut count = CountCursor::new(2);
     assert_eq!([(); 2].map(|()| log.count(&mut count, &filter)), [None; 2]);
     let (gone, _) = log.subject(b"a.10").expect("it has messages");
     for sequence in (11..200_000).step_by(1000) {
-        log.remove(sequence, Removal::Plain);
-        count.removed(sequence);
+        log.remove(sequence, RemovalMode::Plain);
+        count.record_removal(sequence);
     }
     // The next removal frees the id.
-    log.remove(2, Removal::Plain);
+    log.remove(2, RemovalMode::Plain);
     store_at(&mut log, "b.new");
     assert_eq!(log.subject(b"b.new").map(|(id, _)| id), Some(gone));
     assert_eq!(count_to_the_end(&log, &mut count, &filter).0, 19_799);
@@ -143,7 +146,7 @@ fn expensive_a_count_of_very_many_subjects_is_exact() {
     for number in 0..270_000 {
         store_at(&mut log, &format!("{}.{number}", ["a", "b"][number % 2]));
     }
-    let (found, _) = count_to_the_end(&log, &mut Count::new(2), &filter);
+    let (found, _) = count_to_the_end(&log, &mut CountCursor::new(2), &filter);
     assert_eq!(found, 134_999);
 }
 
@@ -159,8 +162,8 @@ fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
     let mut next = 0;
     for _ in 0..3 {
         match log.next(next, &filter) {
-            Found::More(more) => next = more,
-            found => return assert_eq!(found, Found::Message(100_000)),
+            SearchResult::More(more) => next = more,
+            found => return assert_eq!(found, SearchResult::Message(100_000)),
         }
     }
     panic!("the search is still at {next}");
@@ -170,7 +173,7 @@ fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
 fn list(log: &Log, patterns: &[&str]) -> (Vec<Vec<u8>>, usize) {
     let pattern = |text| trunkline_base::subject::Pattern::new(str::as_bytes(text));
     let filter = Filter::new(patterns.iter().copied().filter_map(pattern));
-    let mut at = Listing::default();
+    let mut at = ListingCursor::default();
     let mut found = Vec::new();
     let slices = (1..).find(|_| log.subjects(&filter, &mut at, &mut found));
     let mut names = vec![Vec::new(); found.len()];

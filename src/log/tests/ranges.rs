@@ -2,10 +2,10 @@
 
 use super::super::*;
 use crate::testing::model::Message;
-use crate::testing::run::{Run, seeds};
+use crate::testing::run::{Harness, seeds};
 
 /// Stores a few messages with the same subject.
-fn store_alike(run: &mut Run) {
+fn store_alike(run: &mut Harness) {
     let first = Message::random(&mut run.rng, run.model.last_time, 0);
     for _ in 0..=run.rng.below(8) {
         let length = run.rng.below(400);
@@ -15,7 +15,7 @@ fn store_alike(run: &mut Run) {
     }
 }
 
-fn remove_range(run: &mut Run) {
+fn remove_range(run: &mut Harness) {
     let state = run.log.state();
     let skipped = [0, run.rng.below(60)][run.rng.below(2) as usize];
     let mut next = state.first + u64::from(skipped);
@@ -25,7 +25,7 @@ fn remove_range(run: &mut Run) {
         let gone = first..=run.log.remove_range(first, last);
         assert!(!gone.is_empty() && *gone.end() <= last);
         (run.model.messages).retain(|message| !gone.contains(&message.sequence));
-        run.remember();
+        run.record_history();
         next = gone.end() + 1;
     }
 }
@@ -34,8 +34,8 @@ fn remove_range(run: &mut Run) {
 fn a_range_goes_as_its_messages_do() {
     for seed in seeds(40) {
         let storage = [Storage::Memory, Storage::File][(seed % 2) as usize];
-        let mut run = Run::with_storage(storage, seed);
-        run.how = Removal::Plain;
+        let mut run = Harness::with_storage(storage, seed);
+        run.removal_mode = RemovalMode::Plain;
         for step in 0..200 {
             match run.rng.below(12) {
                 0..5 => store_alike(&mut run),

@@ -3,20 +3,20 @@
 use super::super::Lookup;
 use crate::messages::segment::Segment;
 use crate::testing::model::Message;
-use crate::testing::run::Run;
+use crate::testing::run::Harness;
 use bytes::Bytes;
 
 /// Creates a 2 MB log with nothing cached.
-fn on_disk() -> Run {
-    let mut run = Run::new(0);
+fn on_disk() -> Harness {
+    let mut run = Harness::new(0);
     run.log.set_segment_bytes_max(8 << 20);
     run.cache_bytes_max = 0;
     for _ in 0..2000 {
         run.log
-            .append(&Message::random(&mut run.rng, 1, 1000).as_new());
+            .append(&Message::random(&mut run.rng, 1, 1000).as_new_message());
     }
     run.log.flush();
-    run.settle();
+    run.run_until_idle();
     assert_eq!(run.log.files().cache_bytes(), 0);
     run.cache_bytes_max = u64::MAX;
     run
@@ -28,7 +28,7 @@ fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
     let mut reads = 0;
     for sequence in sequences {
         reads += usize::from(matches!(run.log.get(sequence), Lookup::Reading));
-        run.settle();
+        run.run_until_idle();
     }
     (reads, run.log.files().cache_bytes())
 }
@@ -47,9 +47,9 @@ fn a_lent_buffer_is_cached_without_a_copy() {
     let mut run = on_disk();
     assert!(matches!(run.log.get(900), Lookup::Reading));
     run.submit_file_ops();
-    let (ticket, read) = run.disk.work().expect("a read is ordered");
+    let (ticket, read) = run.disk.step().expect("a read is ordered");
     let lent = Bytes::from_owner(read.expect("it succeeds").to_vec());
-    run.log.completed(ticket, Ok(lent.clone()));
+    run.log.handle_completion(ticket, Ok(lent.clone()));
     let Lookup::Ready(stored) = run.log.get(900) else {
         panic!("it was read");
     };
@@ -75,8 +75,8 @@ fn a_reader_that_does_not_come_back_leaves_one_piece() {
             awaited
                 .replace(sequence)
                 .into_iter()
-                .for_each(|it| run.log.cache().free_passed(it));
-            run.settle();
+                .for_each(|it| run.log.cache().evict_consumed(it));
+            run.run_until_idle();
             assert!(matches!(run.log.get(sequence), Lookup::Ready(_)));
         }
     }
@@ -91,20 +91,20 @@ fn a_reader_that_does_not_come_back_leaves_one_piece() {
 #[test]
 fn the_cache_counts_exactly_what_is_in_memory() {
     for seed in 0..40 {
-        let mut run = Run::new(seed);
+        let mut run = Harness::new(seed);
         run.cache_bytes_max = u64::MAX;
-        run.disk.failures = 10;
+        run.disk.failure_one_in = 10;
         for step in 0..300 {
-            run.change(40);
+            run.apply_random_op(40);
             if step % 7 == 0 {
                 run.log.retry();
                 run.log.flush();
-                run.settle();
+                run.run_until_idle();
             }
         }
         let bytes = |segment: &Segment| {
-            let pieces = segment.content.pieces().map(|piece| piece.len() + 128);
-            (pieces.sum::<usize>() + segment.content.tail_bytes()) as u64
+            let chunks = segment.content.chunks().map(|chunk| chunk.len() + 128);
+            (chunks.sum::<usize>() + segment.content.tail_capacity()) as u64
         };
         let in_memory: u64 = run.log.segments.iter().map(bytes).sum();
         assert_eq!(run.log.files().cache_bytes(), in_memory, "seed {seed}");

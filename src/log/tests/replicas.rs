@@ -5,7 +5,7 @@
 
 use super::super::*;
 use crate::testing::model::Model;
-use crate::testing::run::{Run, seeds};
+use crate::testing::run::{Harness, seeds};
 use std::collections::VecDeque;
 
 const FIRST: Applied = Applied {
@@ -22,7 +22,7 @@ struct Entry {
 }
 
 struct Leader {
-    run: Run,
+    run: Harness,
     /// All entries, starting with entry 1, which is the log's content before it became a replica.
     entries: Vec<Entry>,
     committed: usize,
@@ -37,18 +37,18 @@ struct Leader {
 impl Leader {
     /// Creates a log that starts a group after `changes` changes.
     fn new(storage: Storage, seed: u64, changes: u32) -> Leader {
-        let mut run = Run::with_storage(storage, seed);
+        let mut run = Harness::with_storage(storage, seed);
         for _ in 0..changes {
-            run.change(3);
-            run.work();
+            run.apply_random_op(3);
+            run.random_step();
         }
-        run.settle();
-        run.log.replicate(FIRST, None);
+        run.run_until_idle();
+        run.log.start_replication(FIRST, None);
         run.log.lead_new_group();
-        run.settle();
+        run.run_until_idle();
         assert_eq!(run.log.stored(), FIRST);
         run.log.replicator().commit(1, 0);
-        run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
+        run.disk.failure_one_in = [0, 0, 30, 200][run.rng.below(4) as usize];
         let first = Entry {
             changes: Vec::new(),
             applied: FIRST,
@@ -67,21 +67,21 @@ impl Leader {
 
     fn step(&mut self) {
         match self.run.rng.below(40) {
-            0..9 => self.run.change(self.removals),
+            0..9 => self.run.apply_random_op(self.removals),
             9 => {
                 let payload = self.run.rng.next_u64().to_le_bytes();
                 self.unique
                     .push((self.run.store_payload(&payload), payload));
             }
-            10 => self.run.log.confirm_lead(),
+            10 => self.run.log.confirm_leadership(),
             11..16 => self.close(),
             16..19 => self.commit(),
-            _ => self.run.work(),
+            _ => self.run.random_step(),
         }
     }
 
     fn close(&mut self) {
-        let Run { log, model, .. } = &mut self.run;
+        let Harness { log, model, .. } = &mut self.run;
         if log.replication().and_then(|own| own.open_bytes()).is_none() {
             return;
         }
@@ -132,7 +132,7 @@ impl Leader {
     /// Checks that the disk has no uncommitted message, and has every stored one whose removal is
     /// not committed.
     fn check_disk(&self) {
-        let Run { log, disk, .. } = &self.run;
+        let Harness { log, disk, .. } = &self.run;
         if log.storage() == Storage::Memory {
             return;
         }
@@ -140,11 +140,14 @@ impl Leader {
         let stored = entry(&self.entries, log.stored()).model.last;
         for (sequence, payload) in &self.unique {
             if *sequence > committed.last {
-                assert!(!disk.has(payload), "{sequence} is not committed");
+                assert!(!disk.contains_bytes(payload), "{sequence} is not committed");
             }
             let is_kept = committed.messages.iter().any(|it| it.sequence == *sequence);
             if is_kept && *sequence <= stored {
-                assert!(disk.has(payload), "{sequence} is dropped too early");
+                assert!(
+                    disk.contains_bytes(payload),
+                    "{sequence} is dropped too early"
+                );
             }
         }
     }
@@ -160,7 +163,7 @@ impl Leader {
             .replication()
             .is_some_and(|own| own.has_uncommitted())
         {
-            run.log.replicator().follow();
+            run.log.replicator().become_follower();
         } else if run.log.storage() == Storage::File {
             run.reopen();
         } else {
@@ -175,7 +178,7 @@ impl Leader {
         self.entries.truncate(kept);
         follow(run, &self.entries, 0);
         run.model = run.contents();
-        run.log.replicator().lead();
+        run.log.replicator().become_leader();
         self.unique
             .retain(|(sequence, _)| *sequence <= run.model.last);
         self.committed = self.entries.len();
@@ -189,7 +192,7 @@ fn entry(entries: &[Entry], applied: Applied) -> &Entry {
 }
 
 /// Checks that the log matches the leader after the entry that it reports as applied.
-fn check(run: &mut Run, committed: &[Entry]) {
+fn check(run: &mut Harness, committed: &[Entry]) {
     let wanted = &entry(committed, run.log.applied()).model;
     let found = run.contents();
     assert!(
@@ -202,21 +205,21 @@ fn check(run: &mut Run, committed: &[Entry]) {
 
 /// Applies the entries that a log lacks. It crashes up to `crashes` times, possibly in the middle
 /// of an entry.
-fn follow(run: &mut Run, entries: &[Entry], mut crashes: u32) {
+fn follow(run: &mut Harness, entries: &[Entry], mut crashes: u32) {
     'entries: loop {
         let count = usize::try_from(run.log.applied().index).expect("few");
         let Some(next) = entries.get(count) else {
             break;
         };
-        run.log.replicator().set_amid_entry(true);
+        run.log.replicator().set_mid_entry(true);
         let mut rest = &next.changes[..];
         while !rest.is_empty() {
             let mut after = rest;
             let change = Change::read(&mut after).expect("a leader has written it");
-            if run.log.apply(&change) == Forgotten::All {
+            if run.log.apply(&change) == RemovalProgress::Done {
                 rest = after;
             }
-            run.work();
+            run.random_step();
             if crashes > 0 && run.rng.below(30) == 0 {
                 crashes -= 1;
                 run.reopen();
@@ -224,9 +227,9 @@ fn follow(run: &mut Run, entries: &[Entry], mut crashes: u32) {
                 continue 'entries;
             }
         }
-        run.log.replicator().set_amid_entry(false);
+        run.log.replicator().set_mid_entry(false);
         run.log.replicator().set_applied(next.applied);
-        (0..run.rng.below(12)).for_each(|_| run.work());
+        (0..run.rng.below(12)).for_each(|_| run.random_step());
     }
     check(run, entries);
 }
@@ -267,11 +270,11 @@ fn a_follower_equals_its_leader_whenever_it_crashes() {
         (0..800).for_each(|_| leader.step());
         leader.close();
         // The follower's segments end at different points from the leader's.
-        let mut run = Run::with_storage(storage, seed + 1000);
-        run.log.replicate(FIRST, None);
-        run.log.store_applied();
-        run.settle();
-        run.disk.failures = leader.run.disk.failures;
+        let mut run = Harness::with_storage(storage, seed + 1000);
+        run.log.start_replication(FIRST, None);
+        run.log.persist_applied();
+        run.run_until_idle();
+        run.disk.failure_one_in = leader.run.disk.failure_one_in;
         follow(&mut run, &leader.entries, crashes);
         assert!(run.contents() == leader.run.model);
     }
@@ -289,7 +292,7 @@ fn a_change_of_messages_may_be_applied_twice() {
             while let Some(change) = Change::read(&mut rest) {
                 use Change::{Append, Erase, Remove, SkipTo};
                 if matches!(change, Append(..) | SkipTo(..) | Remove(..) | Erase(_)) {
-                    assert_eq!(leader.run.log.apply(&change), Forgotten::All);
+                    assert_eq!(leader.run.log.apply(&change), RemovalProgress::Done);
                 }
             }
         }

@@ -9,7 +9,7 @@
 //! topic. A consumer is then positioned after the last message that its session has finished, and
 //! all earlier messages that the session still needs become pending.
 
-use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord};
+use crate::nats_mqtt::format::{self as theirs, MqttStream, SessionRecord};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_base::budget::Meter;
@@ -33,21 +33,21 @@ const SECOND: u64 = 1_000_000_000;
 /// messages across all consumers of a session.
 const ACK_WAIT: u64 = 30 * SECOND;
 const PENDING_MAX: usize = 1024;
-const PENDING_OF_SESSION_MAX: usize = 0xffff;
+const SESSION_PENDING_MAX: usize = 0xffff;
 
-type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
+type MessageSink<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
 
 /// Builds one of nats-server's five MQTT streams from the logs of the session stores.
 #[derive(Debug)]
 pub(super) struct Export {
-    part: Part,
+    target: MqttStream,
     /// The new stream. Its last sequence and its consumers are known after [`Export::finish`].
     pub(super) stream: PortableStream,
     layout: Layout,
     /// The offset added to the sequences of each log.
     offsets: Vec<Sequence>,
     /// The timestamp of the last message.
-    time: u64,
+    last_time: u64,
     clients: Vec<Client>,
     /// With several logs: the patterns of all readers, mapped to indexes in `readers`.
     patterns: Patterns,
@@ -58,7 +58,7 @@ pub(super) struct Export {
     domain: String,
     now: u64,
     /// Counts of the items that cannot be exported, by description.
-    left: BTreeMap<&'static str, u64>,
+    dropped_counts: BTreeMap<&'static str, u64>,
     /// Lines for the operator.
     pub(super) notes: Vec<String>,
 }
@@ -67,14 +67,14 @@ pub(super) struct Export {
 struct Client {
     hash: String,
     record: SessionRecord,
-    readers: Vec<Reader>,
+    readers: Vec<SubscriptionReader>,
     /// The packet identifiers of the `PUBREL`s that await their `PUBCOMP`.
     releases: Vec<u16>,
 }
 
 /// A subscription's position in the queued messages. It becomes a consumer of `$MQTT_msgs`.
 #[derive(Debug)]
-struct Reader {
+struct SubscriptionReader {
     pattern: Vec<u8>,
     qos: u8,
     config: Value,
@@ -91,85 +91,91 @@ impl Export {
     /// `logs` pairs each store's log with its stream, starting with the first store. `domain` is
     /// nats-server's JetStream domain, or empty. `now` is the wall-clock time in nanoseconds.
     pub(super) fn new(
-        part: Part,
+        target: MqttStream,
         layout: Layout,
         logs: &[(&Log, &PortableStream)],
         domain: &str,
         now: u64,
     ) -> Self {
-        let mut own = Export {
-            part,
-            stream: part.stream(logs[0].1.created),
+        let mut export = Export {
+            target,
+            stream: target.stream(logs[0].1.created),
             layout,
             offsets: Vec::new(),
-            time: 0,
+            last_time: 0,
             clients: Vec::new(),
             patterns: Patterns::default(),
             readers: Vec::new(),
             in_flight: BTreeMap::new(),
             domain: domain.to_owned(),
             now,
-            left: BTreeMap::new(),
+            dropped_counts: BTreeMap::new(),
             notes: Vec::new(),
         };
         let mut last = 0;
         let mut last_time = 0;
         for (_, source) in logs {
-            own.offsets.push(last);
+            export.offsets.push(last);
             last += source.last;
             last_time = last_time.max(source.last_time);
         }
-        if own.needs_messages() {
-            own.stream.last = last;
-            own.stream.last_time = last_time;
+        if export.needs_messages() {
+            export.stream.last = last;
+            export.stream.last_time = last_time;
         }
         let by_id = |log| {
             sessions_of(log)
                 .map(|it| (it.client_id().to_vec(), it))
                 .collect()
         };
-        let further: Vec<BTreeMap<_, _>> = logs[1..].iter().map(|(log, _)| by_id(log)).collect();
+        let other_logs: Vec<BTreeMap<_, _>> = logs[1..].iter().map(|(log, _)| by_id(log)).collect();
         for session in sessions_of(logs[0].0) {
-            let parts = further.iter().map(|all| all.get(session.client_id()));
-            let parts = parts.map(|part| part.filter(|it| it.is_part_of(&session)));
-            own.add_client(
+            let parts = other_logs
+                .iter()
+                .map(|sessions| sessions.get(session.client_id()));
+            let parts = parts.map(|target| target.filter(|it| it.is_part_of(&session)));
+            export.add_client(
                 &session,
                 &Vec::from_iter([Some(&session)].into_iter().chain(parts)),
             );
         }
         // All five exports produce the same notes on sessions, so only one of them reports those.
-        if part != Part::Sessions {
-            own.notes.clear();
+        if target != MqttStream::Sessions {
+            export.notes.clear();
         }
-        own
+        export
     }
 
     /// `parts` holds the session's state in each log.
     fn add_client(&mut self, session: &StoredSession, parts: &[Option<&StoredSession>]) {
-        let any = |has: fn(&StoredSession) -> bool| parts.iter().flatten().any(|it| has(it));
+        let any_log_has =
+            |predicate: fn(&StoredSession) -> bool| parts.iter().flatten().any(|it| predicate(it));
         let id = String::from_utf8_lossy(session.client_id());
-        let mut leave = |what: &str| self.notes.push(format!("LEFT BEHIND: {what} {id:?}"));
+        let mut note_dropped = |description: &str| {
+            self.notes
+                .push(format!("LEFT BEHIND: {description} {id:?}"))
+        };
         if let Some((group, pattern)) = session.as_group() {
             let [group, pattern] = [group, pattern].map(String::from_utf8_lossy);
             return self.notes.push(format!(
                 "LEFT BEHIND: the queue of the shared subscription {group:?} to {pattern:?}"
             ));
-        } else if any(StoredSession::has_will) {
-            leave("the will of");
+        } else if any_log_has(StoredSession::has_will) {
+            note_dropped("the will of");
         }
         if session.has_ended(self.now) {
             return;
         } else if id.contains(|it: char| it.is_whitespace() || ".*>".contains(it)) {
-            return leave("the session with an id that nats-server rejects:");
+            return note_dropped("the session with an id that nats-server rejects:");
         }
         if session.expires() {
-            leave("the expiry of the session");
+            note_dropped("the expiry of the session");
         }
-        if any(StoredSession::has_replaced_queue) {
-            leave("the queued messages of a subscription that now has QoS 0, for");
+        if any_log_has(StoredSession::has_replaced_queue) {
+            note_dropped("the queued messages of a subscription that now has QoS 0, for");
         }
-        if any(StoredSession::has_unreleased_publish) {
-            leave("the QoS 2 deduplication state of the publisher");
+        if any_log_has(StoredSession::has_unreleased_publish) {
+            note_dropped("the QoS 2 deduplication state of the publisher");
         }
         let mut client = Client {
             hash: server_hash(&id),
@@ -177,9 +183,9 @@ impl Export {
             readers: Vec::new(),
             releases: Vec::new(),
         };
-        client.subscribe(session, parts, &mut leave);
-        if any(|part| part.in_flight().any(|it| it.pins_message())) {
-            leave("the redelivery of unacknowledged retained messages to");
+        client.subscribe(session, parts, &mut note_dropped);
+        if any_log_has(|part| part.in_flight().any(|it| it.pins_message())) {
+            note_dropped("the redelivery of unacknowledged retained messages to");
         }
         for (part, offset) in parts.iter().zip(&self.offsets) {
             for sent in part.iter().flat_map(|it| it.in_flight()) {
@@ -192,10 +198,11 @@ impl Export {
             }
         }
         if parts.len() > 1 {
-            for (place, reader) in client.readers.iter_mut().enumerate() {
-                let owner = u32::try_from(self.readers.len()).expect("the number of readers fits in a u32");
+            for (reader_index, reader) in client.readers.iter_mut().enumerate() {
+                let owner =
+                    u32::try_from(self.readers.len()).expect("the number of readers fits in a u32");
                 self.patterns.insert(&reader.pattern, owner);
-                self.readers.push((self.clients.len(), place));
+                self.readers.push((self.clients.len(), reader_index));
                 reader.next = 1;
             }
         }
@@ -203,15 +210,15 @@ impl Export {
         client.record.pubrel = (!client.releases.is_empty()).then(|| {
             let hash = &client.hash;
             let name = format!("$MQTT_PUBREL_{hash}");
-            let to = format!("$MQTT.deliver.pubrel.{hash}");
-            consumer_config(&name, &to, &client.release_subject(), 1)
+            let deliver_subject = format!("$MQTT.deliver.pubrel.{hash}");
+            consumer_config(&name, &deliver_subject, &client.release_subject(), 1)
         });
         self.clients.push(client);
     }
 
     /// Whether this stream contains messages from the logs.
     pub(super) fn needs_messages(&self) -> bool {
-        matches!(self.part, Part::Queued | Part::Retained)
+        matches!(self.target, MqttStream::Queued | MqttStream::Retained)
     }
 
     /// Handles a message of the log at position `log_index`, whose store has the number
@@ -219,45 +226,46 @@ impl Export {
     ///
     /// # Errors
     /// Any error from `emit`.
-    pub(super) fn take<E>(
+    pub(super) fn handle_message<E>(
         &mut self,
-        place: usize,
-        index: u8,
+        log_index: usize,
+        store_index: u8,
         log: &Log,
-        own_sequence: Sequence,
+        log_sequence: Sequence,
         message: &NewMessage<'_>,
-        each: &mut Each<'_, E>,
+        emit: &mut MessageSink<'_, E>,
     ) -> Result<(), E> {
-        let name = message.subject.as_bytes();
-        let is_retained = self.part == Part::Retained;
-        let Some(subject) = name.strip_prefix(if is_retained { RETAINED } else { QUEUED }) else {
+        let log_subject = message.subject.as_bytes();
+        let is_retained = self.target == MqttStream::Retained;
+        let Some(subject) = log_subject.strip_prefix(if is_retained { RETAINED } else { QUEUED })
+        else {
             return Ok(());
         };
         let envelope = Envelope::read(message.headers);
-        let ends_at = |seconds: u32| message.time.saturating_add(u64::from(seconds) * SECOND);
-        let sequence = self.offsets[place] + own_sequence;
-        let is_last = || {
-            self.layout.store_of(subject) == index
+        let expires_at = |seconds: u32| message.time.saturating_add(u64::from(seconds) * SECOND);
+        let sequence = self.offsets[log_index] + log_sequence;
+        let is_current_retained = || {
+            self.layout.store_of(subject) == store_index
                 && log
-                    .subject(name)
-                    .is_some_and(|it| it.1.last == own_sequence)
+                    .subject(log_subject)
+                    .is_some_and(|it| it.1.last == log_sequence)
         };
-        if envelope.expiry.is_some_and(|it| ends_at(it) <= self.now)
-            || is_retained && (message.payload.is_empty() || !is_last())
+        if envelope.expiry.is_some_and(|it| expires_at(it) <= self.now)
+            || is_retained && (message.payload.is_empty() || !is_current_retained())
         {
             return Ok(());
         }
-        let mut count = |what| *self.left.entry(what).or_default() += 1;
-        let mut text = Vec::new();
+        let mut count = |description| *self.dropped_counts.entry(description).or_default() += 1;
+        let mut topic_name = Vec::new();
         let mut headers = Vec::new();
-        if !topic::to_topic(subject, &mut text) || has_escape(subject) {
+        if !topic::to_topic(subject, &mut topic_name) || has_escape(subject) {
             count("messages with a topic that nats-server rejects");
             return Ok(());
         } else if envelope.expiry.is_some() || envelope.properties.is_some() {
             count("the MQTT 5 properties or the expiry of messages");
         }
         if is_retained {
-            headers = theirs::retained_headers(&text, envelope.qos);
+            headers = theirs::retained_headers(&topic_name, envelope.qos);
         } else {
             let plain = Envelope {
                 qos: envelope.qos,
@@ -269,7 +277,7 @@ impl Export {
                 for owner in self.patterns.matching(subject, &Meter::default()) {
                     let (client, reader) = self.readers[owner as usize];
                     let reader = &mut self.clients[client].readers[reader];
-                    if reader.starts[place] <= own_sequence
+                    if reader.starts[log_index] <= log_sequence
                         || in_flight.binary_search(&client).is_ok()
                     {
                         reader.pending.push(sequence)
@@ -292,12 +300,12 @@ impl Export {
             }
         }
         // Timestamps must not decrease within a stream.
-        self.time = self.time.max(message.time);
-        each(
+        self.last_time = self.last_time.max(message.time);
+        emit(
             sequence,
             &NewMessage {
                 headers: &headers,
-                time: self.time,
+                time: self.last_time,
                 ..*message
             },
         )
@@ -306,21 +314,21 @@ impl Export {
     /// Emits the messages that encode session state, and completes the stream.
     ///
     /// # Errors
-    /// Any error from `each`.
-    pub(super) fn finish<E>(&mut self, each: &mut Each<'_, E>) -> Result<(), E> {
+    /// Any error from `emit`.
+    pub(super) fn finish<E>(&mut self, emit: &mut MessageSink<'_, E>) -> Result<(), E> {
         for client in std::mem::take(&mut self.clients) {
-            match self.part {
-                Part::Sessions => {
+            match self.target {
+                MqttStream::Sessions => {
                     let dot = if self.domain.is_empty() { "" } else { "." };
-                    let prefix = self.part.prefix();
+                    let prefix = self.target.prefix();
                     let domain = &self.domain;
                     let subject = format!("{prefix}{domain}{dot}{}", client.hash);
-                    self.add(
+                    self.emit_message(
                         [subject.as_bytes(), b"", &json::write(&client.record)],
-                        each,
+                        emit,
                     )?;
                 }
-                Part::Releases => {
+                MqttStream::Releases => {
                     if let Some(config) = &client.record.pubrel {
                         self.add_consumer(config, self.stream.last + 1, &[]);
                     }
@@ -328,52 +336,66 @@ impl Export {
                         let headers =
                             format!("NATS/1.0\r\n{}:{id}\r\n\r\n", theirs::RELEASE_HEADER);
                         let subject = client.release_subject();
-                        self.add([subject.as_bytes(), headers.as_bytes(), b""], each)?;
+                        self.emit_message([subject.as_bytes(), headers.as_bytes(), b""], emit)?;
                     }
                 }
-                Part::Queued => {
+                MqttStream::Queued => {
                     for reader in &client.readers {
-                        let passed = reader.pending.partition_point(|it| *it < reader.next);
-                        self.add_consumer(&reader.config, reader.next, &reader.pending[..passed]);
+                        let delivered_count =
+                            reader.pending.partition_point(|it| *it < reader.next);
+                        self.add_consumer(
+                            &reader.config,
+                            reader.next,
+                            &reader.pending[..delivered_count],
+                        );
                     }
                 }
-                Part::Retained | Part::Held => {}
+                MqttStream::Retained | MqttStream::Unreleased => {}
             }
         }
-        self.stream.fit_consumers();
-        if self.part == Part::Sessions && self.stream.last > 0 {
+        self.stream.clamp_consumers();
+        if self.target == MqttStream::Sessions && self.stream.last > 0 {
             self.notes.push(match self.domain.as_str() {
                 "" => "these sessions are for a server without a JetStream domain".to_owned(),
                 domain => format!("these sessions are for the JetStream domain {domain:?}"),
             });
         }
-        let left = self.left.iter();
-        (self.notes).extend(left.map(|(what, count)| format!("LEFT BEHIND: {what}: {count}")));
+        let dropped = self.dropped_counts.iter();
+        (self.notes).extend(
+            dropped.map(|(description, count)| format!("LEFT BEHIND: {description}: {count}")),
+        );
         Ok(())
     }
 
-    fn add<E>(&mut self, parts: [&[u8]; 3], each: &mut Each<'_, E>) -> Result<(), E> {
+    fn emit_message<E>(
+        &mut self,
+        parts: [&[u8]; 3],
+        emit: &mut MessageSink<'_, E>,
+    ) -> Result<(), E> {
         let [subject, headers, payload] = parts;
         (self.stream.last, self.stream.last_time) = (self.stream.last + 1, self.now);
         let message = NewMessage {
-            subject: Subject::new(subject).expect("a prefix, a domain and a hash form a valid subject"),
+            subject: Subject::new(subject)
+                .expect("a prefix, a domain and a hash form a valid subject"),
             headers,
             payload,
             time: self.now,
         };
-        each(self.stream.last, &message)
+        emit(self.stream.last, &message)
     }
 
     /// `pending` is in ascending order, and all of its sequences are below `next`.
     fn add_consumer(&mut self, config: &Value, next: Sequence, pending: &[Sequence]) {
-        let name = config["durable_name"].as_str().expect("`consumer_config` sets a durable name");
+        let name = config["durable_name"]
+            .as_str()
+            .expect("`consumer_config` sets a durable name");
         let mut file = config.clone();
         file["Created"] = json!(Time::since_epoch(self.now));
         let consumer = match meta::read_consumer(name, &json::write(&file), &self.stream.config) {
             Ok(consumer) => consumer,
-            Err(why) => {
+            Err(reason) => {
                 let filter = &config["filter_subject"];
-                let note = format!("LEFT BEHIND: the consumer for {filter}: {why}");
+                let note = format!("LEFT BEHIND: the consumer for {filter}: {reason}");
                 return self.notes.push(note);
             }
         };
@@ -382,12 +404,12 @@ impl Export {
         progress.delivered.consumer_sequence = pending.len() as u64;
         progress.floor.stream_sequence = pending.first().unwrap_or(&next).saturating_sub(1);
         for (sequence, consumer_sequence) in pending.iter().zip(1..) {
-            let due = PortablePending {
+            let entry = PortablePending {
                 consumer_sequence,
                 deliveries: 1,
                 since_seconds: self.now.saturating_sub(ACK_WAIT) / SECOND,
             };
-            progress.pending.insert(*sequence, due);
+            progress.pending.insert(*sequence, entry);
         }
         let consumer = PortableConsumer {
             progress: Some(progress),
@@ -398,42 +420,42 @@ impl Export {
 }
 
 impl Client {
-    /// Adds the session's subscriptions. `leave` receives a description of each item that cannot be
-    /// exported, worded to precede the client id.
+    /// Adds the session's subscriptions. `note_dropped` receives a description of each item that
+    /// cannot be exported, worded to precede the client id.
     fn subscribe(
         &mut self,
         session: &StoredSession,
         parts: &[Option<&StoredSession>],
-        leave: &mut dyn FnMut(&str),
+        note_dropped: &mut dyn FnMut(&str),
     ) {
         // Each subscription has at most two consumers, and one more delivers the `PUBREL`s.
-        let consumers = 2 * session.subscriptions().count() + 1;
-        for (own, next) in session.subscriptions() {
-            let pattern = own.pattern;
-            let qos = SubscriptionOptions(own.options).qos();
+        let consumer_count = 2 * session.subscriptions().count() + 1;
+        for (subscription, next) in session.subscriptions() {
+            let pattern = subscription.pattern;
+            let qos = SubscriptionOptions(subscription.options).qos();
             let text = String::from_utf8_lossy(pattern);
-            if !own.group.is_empty() || has_escape(pattern) {
-                leave(&format!("the shared or rejected subscription {text:?} of"));
+            if !subscription.group.is_empty() || has_escape(pattern) {
+                note_dropped(&format!("the shared or rejected subscription {text:?} of"));
                 continue;
-            } else if own.identifier != 0 || own.options != qos {
-                leave(&format!("the options of the subscription {text:?} of"));
+            } else if subscription.identifier != 0 || subscription.options != qos {
+                note_dropped(&format!("the options of the subscription {text:?} of"));
             }
             for part in topic::patterns(pattern).filter(|_| qos > 0) {
                 let name = format!("{}_{}", self.hash, self.readers.len() + 1);
                 let filter = [QUEUED, part].concat();
                 let filter = String::from_utf8_lossy(&filter);
                 let config =
-                    consumer_config(&name, &format!("$MQTT.sub.{name}"), &filter, consumers);
+                    consumer_config(&name, &format!("$MQTT.sub.{name}"), &filter, consumer_count);
                 let key = theirs::consumer_key(&text, part);
                 self.record.cons.insert(key, config.clone());
-                self.readers.push(Reader {
+                self.readers.push(SubscriptionReader {
                     pattern: part.to_vec(),
                     qos,
                     config,
                     starts: parts
                         .iter()
                         .map(|part| {
-                            part.and_then(|it| it.start_of(pattern))
+                            part.and_then(|it| it.queue_start(pattern))
                                 .unwrap_or(Sequence::MAX)
                         })
                         .collect(),
@@ -446,7 +468,7 @@ impl Client {
     }
 
     fn release_subject(&self) -> String {
-        format!("{}pubrel.{}", Part::Releases.prefix(), self.hash)
+        format!("{}pubrel.{}", MqttStream::Releases.prefix(), self.hash)
     }
 }
 
@@ -455,17 +477,23 @@ fn sessions_of(log: &Log) -> impl Iterator<Item = StoredSession> {
     states.filter_map(|(name, saved)| StoredSession::read(name, saved))
 }
 
-/// `among` is the maximum number of consumers of the session, which share its pending limit.
-fn consumer_config(name: &str, to: &str, filter: &str, among: usize) -> Value {
+/// `consumer_count` is the maximum number of consumers of the session, which share its pending
+/// limit.
+fn consumer_config(
+    name: &str,
+    deliver_subject: &str,
+    filter: &str,
+    consumer_count: usize,
+) -> Value {
     json!({
         "durable_name": name,
-        "deliver_subject": to,
+        "deliver_subject": deliver_subject,
         "filter_subject": filter,
         "deliver_policy": "new",
         "ack_policy": "explicit",
         "replay_policy": "instant",
         "ack_wait": ACK_WAIT,
-        "max_ack_pending": (PENDING_OF_SESSION_MAX / among).clamp(1, PENDING_MAX),
+        "max_ack_pending": (SESSION_PENDING_MAX / consumer_count).clamp(1, PENDING_MAX),
     })
 }
 

@@ -25,12 +25,12 @@ pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
 
 /// The MQTT streams of nats-server, in the order in which an import needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum MqttStream {
     Sessions,
     Releases,
     Retained,
     Queued,
-    Held,
+    Unreleased,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -47,43 +47,45 @@ pub struct SessionRecord {
     pub pubrel: Option<Value>,
 }
 
-impl Part {
-    pub const ALL: [Part; 5] = [
-        Part::Sessions,
-        Part::Releases,
-        Part::Retained,
-        Part::Queued,
-        Part::Held,
+impl MqttStream {
+    pub const ALL: [MqttStream; 5] = [
+        MqttStream::Sessions,
+        MqttStream::Releases,
+        MqttStream::Retained,
+        MqttStream::Queued,
+        MqttStream::Unreleased,
     ];
 
-    pub fn named(stream: &str) -> Option<Part> {
-        Part::ALL.into_iter().find(|part| part.name() == stream)
+    pub fn from_name(stream: &str) -> Option<MqttStream> {
+        MqttStream::ALL
+            .into_iter()
+            .find(|part| part.name() == stream)
     }
 
     pub fn name(self) -> &'static str {
         match self {
-            Part::Sessions => "$MQTT_sess",
-            Part::Releases => "$MQTT_out",
-            Part::Retained => "$MQTT_rmsgs",
-            Part::Queued => "$MQTT_msgs",
-            Part::Held => "$MQTT_qos2in",
+            MqttStream::Sessions => "$MQTT_sess",
+            MqttStream::Releases => "$MQTT_out",
+            MqttStream::Retained => "$MQTT_rmsgs",
+            MqttStream::Queued => "$MQTT_msgs",
+            MqttStream::Unreleased => "$MQTT_qos2in",
         }
     }
 
     /// The prefix of the stream's subjects.
     pub fn prefix(self) -> &'static str {
         match self {
-            Part::Sessions => "$MQTT.sess.",
-            Part::Releases => "$MQTT.out.",
-            Part::Retained => "$MQTT.rmsgs.",
-            Part::Queued => "$MQTT.msgs.",
-            Part::Held => "$MQTT.qos2.in.",
+            MqttStream::Sessions => "$MQTT.sess.",
+            MqttStream::Releases => "$MQTT.out.",
+            MqttStream::Retained => "$MQTT.rmsgs.",
+            MqttStream::Queued => "$MQTT.msgs.",
+            MqttStream::Unreleased => "$MQTT.qos2.in.",
         }
     }
 
     /// Returns the metadata of this stream, with no messages or consumers.
     pub fn stream(self, created: Time) -> PortableStream {
-        let has_consumers = matches!(self, Part::Releases | Part::Queued);
+        let has_consumers = matches!(self, MqttStream::Releases | MqttStream::Queued);
         let config = json!({
             "Created": created,
             "name": self.name(),
@@ -91,8 +93,8 @@ impl Part {
             "storage": "file",
             "retention": if has_consumers { "interest" } else { "limits" },
             "max_msgs_per_subject": if has_consumers { -1 } else { 1 },
-            "discard": if self == Part::Held { "new" } else { "old" },
-            "discard_new_per_subject": self == Part::Held,
+            "discard": if self == MqttStream::Unreleased { "new" } else { "old" },
+            "discard_new_per_subject": self == MqttStream::Unreleased,
         });
         let stream = meta::read_stream(self.name(), &json::write(&config), &mut Vec::new());
         stream.expect("the configuration is valid")
@@ -104,14 +106,14 @@ impl Part {
 /// `a`.
 pub fn consumer_key(pattern: &str, part: &[u8]) -> String {
     match pattern.strip_suffix(".>") {
-        Some(above) if above.as_bytes() == part => format!("{above} fwc"),
+        Some(parent) if parent.as_bytes() == part => format!("{parent} fwc"),
         _ => pattern.to_owned(),
     }
 }
 
 pub fn header<'a>(message: &NewMessage<'a>, name: &str) -> Option<&'a [u8]> {
-    let mut all = headers::iter(message.headers);
-    all.find_map(|(own, value)| (own == name.as_bytes()).then_some(value))
+    let mut headers_iter = headers::iter(message.headers);
+    headers_iter.find_map(|(key, value)| (key == name.as_bytes()).then_some(value))
 }
 
 /// Parses the QoS and payload of a retained message. An empty payload marks a deletion.
@@ -119,7 +121,7 @@ pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)
     /// The encoding of early 2.10 versions, which use no headers.
     #[derive(Default, Deserialize)]
     #[serde(default)]
-    struct AsJson {
+    struct LegacyRetained {
         flags: u8,
         msg: String,
     }
@@ -129,8 +131,11 @@ pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)
             (u8::from_str_radix(digits, 16).ok()?, message.payload.into())
         }
         None => {
-            let own: AsJson = serde_json::from_slice(message.payload).ok()?;
-            (own.flags, BASE64.decode(own.msg.as_bytes()).ok()?.into())
+            let legacy: LegacyRetained = serde_json::from_slice(message.payload).ok()?;
+            (
+                legacy.flags,
+                BASE64.decode(legacy.msg.as_bytes()).ok()?.into(),
+            )
         }
     };
     // The flags are those of a `PUBLISH` packet: bit 0 is the retain flag, and bits 1 and 2 are the
@@ -144,7 +149,7 @@ pub fn retained_headers(topic: &[u8], qos: u8) -> Vec<u8> {
 }
 
 /// Returns the subject and the retain flag of an unreleased QoS 2 message.
-pub fn read_held<'a>(message: &NewMessage<'a>) -> Option<(&'a [u8], bool)> {
+pub fn read_unreleased<'a>(message: &NewMessage<'a>) -> Option<(&'a [u8], bool)> {
     // The second character of this header holds the flags, as a hex digit.
     let flags = header(message, "Nmqtt-Pub")?.get(1);
     let flags = flags.and_then(|digit| char::from(*digit).to_digit(16));

@@ -10,7 +10,7 @@
 //! Held messages are therefore published during the import, and their packet identifiers stay in
 //! use.
 
-use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord, header};
+use crate::nats_mqtt::format::{self as theirs, MqttStream, SessionRecord, header};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Meter;
@@ -28,30 +28,30 @@ use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
 use trunkline_protocols::protocol::mqtt::topic;
-use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
+use trunkline_protocols::protocol::mqtt::window::STORED_ID_MAX;
 
 /// Maximum number of in-flight messages imported per session. The session store needs free packet
 /// identifiers too.
-const IN_FLIGHT_MAX: usize = KEPT_ID_MAX as usize / 2;
+const IN_FLIGHT_MAX: usize = STORED_ID_MAX as usize / 2;
 
-/// Imports one account's streams, in the order of [`Part::ALL`]. A missing stream is treated as
-/// empty.
+/// Imports one account's streams, in the order of [`MqttStream::ALL`]. A missing stream is treated
+/// as empty.
 #[derive(Debug, Default)]
 pub(super) struct Import {
     /// The persistent sessions, keyed by the hash of their client id.
     clients: BTreeMap<String, Client>,
-    readers: Vec<Reader>,
+    readers: Vec<SubscriptionReader>,
     /// The subscriptions' patterns, mapped to indexes in `readers`.
     patterns: Patterns,
     /// The sequences in `$MQTT_qos2in` of the held messages that nats-server has already copied to
     /// `$MQTT_msgs`.
     released: BTreeSet<Sequence>,
-    /// Messages for the new log, buffered until [`Import::take`] emits them.
-    made: Vec<NewLogMessage>,
-    last: Sequence,
+    /// Messages for the new log, buffered until [`Import::handle_message`] emits them.
+    output: Vec<NewLogMessage>,
+    last_sequence: Sequence,
     last_time: u64,
     /// The sum of the last sequences of the streams.
-    progress: Sequence,
+    sequence_sum: Sequence,
     counts: Counts,
     /// Report lines: `notes` for changed or unneeded data, and `losses` for data that cannot be
     /// imported.
@@ -73,7 +73,7 @@ struct Client {
 
 /// A QoS 1 or 2 subscription.
 #[derive(Debug)]
-struct Reader {
+struct SubscriptionReader {
     pattern: String,
     qos: u8,
     /// The consumer for each of [`topic::patterns`]. `None` if the store lacks it.
@@ -82,7 +82,7 @@ struct Reader {
     needed: Vec<(Sequence, u8)>,
     bytes: u64,
     /// The sequence from which the subscription receives all messages of the new log.
-    since: Sequence,
+    start_seq: Sequence,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,9 +105,9 @@ struct NewLogMessage {
 struct Counts {
     queued: u64,
     retained: u64,
-    held: u64,
+    unreleased: u64,
     clean: u64,
-    unwanted: u64,
+    unneeded: u64,
     stray_releases: u64,
 }
 
@@ -121,69 +121,70 @@ pub(super) fn new_stream(created: Time) -> PortableStream {
 
 impl Import {
     /// Starts a stream. Must be called before its messages.
-    pub(super) fn begin(&mut self, part: Part, stream: &PortableStream) {
+    pub(super) fn start_stream(&mut self, kind: MqttStream, stream: &PortableStream) {
         let mut consumers = stream.consumers.clone();
-        match part {
-            Part::Queued => self.add_readers(&mut consumers),
-            Part::Releases => consumers.retain(|name, _| !name.starts_with("$MQTT_PUBREL_")),
+        match kind {
+            MqttStream::Queued => self.add_readers(&mut consumers),
+            MqttStream::Releases => consumers.retain(|name, _| !name.starts_with("$MQTT_PUBREL_")),
             // Each nats-server uses such a consumer to follow the retained messages.
-            Part::Retained => consumers.retain(|name, _| !name.starts_with(part.name())),
+            MqttStream::Retained => consumers.retain(|name, _| !name.starts_with(kind.name())),
             _ => {}
         }
         for name in consumers.keys() {
             self.notes.push(format!(
                 "left out: the consumer {name:?} of {}, which no persistent session has",
-                part.name()
+                kind.name()
             ));
         }
     }
 
     /// Ends a stream after its messages. `last` is its last sequence.
-    pub(super) fn end(&mut self, last: Sequence) {
-        self.progress = self.progress.saturating_add(last);
+    pub(super) fn end_stream(&mut self, last: Sequence) {
+        self.sequence_sum = self.sequence_sum.saturating_add(last);
     }
 
-    /// Handles a message of `stream`, and passes the resulting messages of the new log to `each`.
+    /// Handles a message of `stream`, and passes the resulting messages of the new log to `emit`.
     ///
     /// # Errors
-    /// Any error from `each`.
-    pub(super) fn take<E>(
+    /// Any error from `emit`.
+    pub(super) fn handle_message<E>(
         &mut self,
-        part: Part,
+        kind: MqttStream,
         stream: &PortableStream,
         sequence: Sequence,
         message: &NewMessage<'_>,
-        each: &mut dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E>,
+        emit: &mut dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let subject = message.subject.as_bytes();
-        let rest = subject.strip_prefix(part.prefix().as_bytes());
-        let taken = rest.and_then(|rest| match part {
-            Part::Sessions => self.take_session(message),
-            Part::Releases => self.take_release(rest, sequence, message, stream),
-            Part::Retained => self.take_retained(rest, message),
-            Part::Queued => self.take_queued(rest, sequence, message),
-            Part::Held => self.take_held(rest, sequence, message),
+        let rest = subject.strip_prefix(kind.prefix().as_bytes());
+        let handled = rest.and_then(|rest| match kind {
+            MqttStream::Sessions => self.handle_session(message),
+            MqttStream::Releases => self.handle_release(rest, sequence, message, stream),
+            MqttStream::Retained => self.handle_retained(rest, message),
+            MqttStream::Queued => self.handle_queued(rest, sequence, message),
+            MqttStream::Unreleased => self.handle_unreleased(rest, sequence, message),
         });
-        if taken.is_none() {
+        if handled.is_none() {
             self.losses.push(format!(
                 "message {sequence} of {} on {:?} cannot be read",
-                part.name(),
+                kind.name(),
                 String::from_utf8_lossy(subject)
             ));
         }
-        self.made.drain(..).try_for_each(|made| {
+        self.output.drain(..).try_for_each(|buffered| {
             let message = NewMessage {
-                subject: Subject::new(&made.subject).expect("a prefix and a valid subject form a valid subject"),
-                headers: &made.headers,
-                payload: &made.payload,
-                time: made.time,
+                subject: Subject::new(&buffered.subject)
+                    .expect("a prefix and a valid subject form a valid subject"),
+                headers: &buffered.headers,
+                payload: &buffered.payload,
+                time: buffered.time,
             };
-            each(made.sequence, &message)
+            emit(buffered.sequence, &message)
         })
     }
 
     /// Like the other per-stream handlers, returns `None` if the message is malformed.
-    fn take_session(&mut self, message: &NewMessage<'_>) -> Option<()> {
+    fn handle_session(&mut self, message: &NewMessage<'_>) -> Option<()> {
         let mut record: SessionRecord = serde_json::from_slice(message.payload).ok()?;
         if record.id.is_empty() || record.id.contains('\0') {
             return None;
@@ -192,15 +193,15 @@ impl Import {
             return Some(());
         }
         record.subs.retain(|pattern, qos| {
-            let is_good = *qos <= 2 && is_filter(pattern);
-            self.notes.extend((!is_good).then(|| {
+            let is_valid = *qos <= 2 && is_filter(pattern);
+            self.notes.extend((!is_valid).then(|| {
                 format!(
                     "left out: the subscription {pattern:?} of {:?}, which is not a valid filter \
                      here, or would be shared",
                     record.id
                 )
             }));
-            is_good
+            is_valid
         });
         let subject = String::from_utf8_lossy(message.subject.as_bytes()).into_owned();
         let hash = server_hash(&record.id);
@@ -220,7 +221,7 @@ impl Import {
         Some(())
     }
 
-    fn take_release(
+    fn handle_release(
         &mut self,
         rest: &[u8],
         sequence: Sequence,
@@ -231,7 +232,7 @@ impl Import {
         let id = packet_id(header(message, theirs::RELEASE_HEADER)?)?;
         let consumer = stream.consumers.get(&format!("$MQTT_PUBREL_{hash}"));
         match self.clients.get_mut(hash) {
-            _ if fate(consumer, sequence, message) == DeliveryState::Done => {}
+            _ if delivery_state(consumer, sequence, message) == DeliveryState::Done => {}
             Some(client) if client.releases.contains(&id) => {}
             Some(client) if client.releases.len() < IN_FLIGHT_MAX => client.releases.push(id),
             Some(client) => self.losses.push(format!(
@@ -243,42 +244,43 @@ impl Import {
         Some(())
     }
 
-    fn take_retained(&mut self, subject: &[u8], message: &NewMessage<'_>) -> Option<()> {
+    fn handle_retained(&mut self, subject: &[u8], message: &NewMessage<'_>) -> Option<()> {
         let (qos, payload) = theirs::read_retained(message)?;
         if !payload.is_empty() {
             self.counts.retained += 1;
-            self.make([RETAINED, subject], (qos, true), &payload, message.time);
+            self.push_message([RETAINED, subject], (qos, true), &payload, message.time);
         }
         Some(())
     }
 
-    fn take_queued(
+    fn handle_queued(
         &mut self,
         subject: &[u8],
         sequence: Sequence,
         message: &NewMessage<'_>,
     ) -> Option<()> {
-        let held = header(message, "Nats-Msg-Id").and_then(|id| id.strip_prefix(b"q2-"));
-        let held = held.and_then(|it| std::str::from_utf8(it).ok()?.parse::<Sequence>().ok());
-        self.released.extend(held);
+        let held_sequence = header(message, "Nats-Msg-Id").and_then(|id| id.strip_prefix(b"q2-"));
+        let held_sequence =
+            held_sequence.and_then(|it| std::str::from_utf8(it).ok()?.parse::<Sequence>().ok());
+        self.released.extend(held_sequence);
         let qos = Envelope::read(message.headers).qos;
-        let fate_of = |reader: &Reader| {
-            let is_above = reader
+        let state_of = |reader: &SubscriptionReader| {
+            let matches_parent = reader
                 .pattern
                 .as_bytes()
                 .strip_suffix(b".>")
-                .is_some_and(|above| trunkline_base::subject::matches(above, subject));
+                .is_some_and(|parent| trunkline_base::subject::matches(parent, subject));
             // For a pattern `a.>`, the second consumer is the one for the parent subject `a`.
-            let consumer = reader.consumers[usize::from(is_above)].as_ref();
-            fate(consumer, sequence, message)
+            let consumer = reader.consumers[usize::from(matches_parent)].as_ref();
+            delivery_state(consumer, sequence, message)
         };
-        if qos == 0 || !self.queue(subject, (qos, false), message, fate_of) {
-            self.counts.unwanted += 1;
+        if qos == 0 || !self.queue(subject, (qos, false), message, state_of) {
+            self.counts.unneeded += 1;
         }
         Some(())
     }
 
-    fn take_held(
+    fn handle_unreleased(
         &mut self,
         rest: &[u8],
         sequence: Sequence,
@@ -286,7 +288,7 @@ impl Import {
     ) -> Option<()> {
         let (client, id) = std::str::from_utf8(rest).ok()?.rsplit_once('.')?;
         let id = packet_id(id.as_bytes())?;
-        let (subject, is_retained) = theirs::read_held(message)?;
+        let (subject, is_retained) = theirs::read_unreleased(message)?;
         Subject::new(subject).filter(|_| !has_white_space(subject))?;
         let Some(publisher) = self.clients.get_mut(&server_hash(client)) else {
             self.notes.push(format!(
@@ -298,10 +300,10 @@ impl Import {
         };
         publisher.accepted.insert(id);
         if !self.released.contains(&sequence) {
-            self.counts.held += 1;
+            self.counts.unreleased += 1;
             if is_retained {
                 // An empty payload hides the previous retained message.
-                self.make(
+                self.push_message(
                     [RETAINED, subject],
                     (2, true),
                     message.payload,
@@ -320,14 +322,15 @@ impl Import {
         for client in self.clients.values_mut() {
             let record = &client.record;
             for (pattern, qos) in record.subs.iter().filter(|(_, qos)| **qos > 0) {
-                let place = u32::try_from(self.readers.len()).expect("the number of readers fits in a u32");
-                let own = topic::patterns(pattern.as_bytes()).map(|part| {
-                    self.patterns.insert(part, place);
+                let index =
+                    u32::try_from(self.readers.len()).expect("the number of readers fits in a u32");
+                let found = topic::patterns(pattern.as_bytes()).map(|part| {
+                    self.patterns.insert(part, index);
                     let config = record.cons.get(&theirs::consumer_key(pattern, part))?;
                     consumers.remove(config["durable_name"].as_str()?)
                 });
-                let own: Vec<_> = own.collect();
-                if own.iter().any(Option::is_none) {
+                let found: Vec<_> = found.collect();
+                if found.iter().any(Option::is_none) {
                     self.notes.push(format!(
                         "the subscription {pattern:?} of {:?} has no consumer in this store. It \
                          gets all stored messages that match, perhaps again",
@@ -335,13 +338,13 @@ impl Import {
                     ));
                 }
                 client.readers.push(self.readers.len());
-                self.readers.push(Reader {
+                self.readers.push(SubscriptionReader {
                     pattern: pattern.clone(),
                     qos: *qos,
-                    consumers: own,
+                    consumers: found,
                     needed: Vec::new(),
                     bytes: 0,
-                    since: 0,
+                    start_seq: 0,
                 });
             }
         }
@@ -353,35 +356,40 @@ impl Import {
         subject: &[u8],
         flags: (u8, bool),
         message: &NewMessage<'_>,
-        fate_of: impl Fn(&Reader) -> DeliveryState,
+        state_of: impl Fn(&SubscriptionReader) -> DeliveryState,
     ) -> bool {
-        let places = self.patterns.matching(subject, &Meter::default());
-        let fates = places.into_iter().filter_map(|place| {
-            let reader = &self.readers[place as usize];
+        let indexes = self.patterns.matching(subject, &Meter::default());
+        let states = indexes.into_iter().filter_map(|index| {
+            let reader = &self.readers[index as usize];
             let is_match = topic::matches(reader.pattern.as_bytes(), subject);
-            is_match.then(|| (place as usize, fate_of(reader)))
+            is_match.then(|| (index as usize, state_of(reader)))
         });
-        let fates: Vec<_> = fates.collect();
-        if fates.iter().all(|(_, fate)| *fate == DeliveryState::Done) {
+        let states: Vec<_> = states.collect();
+        if states
+            .iter()
+            .all(|(_, state)| *state == DeliveryState::Done)
+        {
             return false;
         }
         self.counts.queued += 1;
-        let bytes = self.make([QUEUED, subject], flags, message.payload, message.time);
-        for (place, fate) in fates {
-            let reader = &mut self.readers[place];
-            if fate != DeliveryState::Done {
-                reader.needed.push((self.last, flags.0.min(reader.qos)));
+        let bytes = self.push_message([QUEUED, subject], flags, message.payload, message.time);
+        for (index, state) in states {
+            let reader = &mut self.readers[index];
+            if state != DeliveryState::Done {
+                reader
+                    .needed
+                    .push((self.last_sequence, flags.0.min(reader.qos)));
                 reader.bytes += bytes;
             }
-            if fate != DeliveryState::Waiting {
-                reader.since = self.last + 1;
+            if state != DeliveryState::Waiting {
+                reader.start_seq = self.last_sequence + 1;
             }
         }
         true
     }
 
     /// Buffers a message for the new log. Returns an upper bound on its size in the log.
-    fn make(
+    fn push_message(
         &mut self,
         subject: [&[u8]; 2],
         (qos, is_retained): (u8, bool),
@@ -397,9 +405,9 @@ impl Import {
         };
         envelope.write(Properties::default(), &mut headers);
         let bytes = 64 + subject.len() + headers.len() + payload.len();
-        (self.last, self.last_time) = (self.last + 1, self.last_time.max(time));
-        self.made.push(NewLogMessage {
-            sequence: self.last,
+        (self.last_sequence, self.last_time) = (self.last_sequence + 1, self.last_time.max(time));
+        self.output.push(NewLogMessage {
+            sequence: self.last_sequence,
             subject,
             headers,
             payload: payload.to_vec(),
@@ -413,12 +421,12 @@ impl Import {
     pub(super) fn finish(&mut self, stream: &mut PortableStream, now: u64) {
         // A cluster adopts the replica with the highest last sequence. The sum lets the new stream
         // reflect how far the original streams had advanced.
-        stream.last = self.last.max(self.progress);
+        stream.last = self.last_sequence.max(self.sequence_sum);
         stream.last_time = self.last_time;
         let clients = std::mem::take(&mut self.clients);
         for (client, number) in clients.values().zip(1..) {
             let (name, state) = session_state(number, &self.session_notes(client, now));
-            stream.sessions.insert(name.into(), state);
+            stream.service_states.insert(name.into(), state);
         }
         let sum = |count: fn(&Client) -> usize| clients.values().map(count).sum::<usize>();
         let counts = &self.counts;
@@ -429,37 +437,41 @@ impl Import {
             sum(|client| client.record.subs.len()),
             counts.queued,
             counts.retained,
-            counts.held,
+            counts.unreleased,
             sum(|client| client.releases.len()),
         );
         self.notes.insert(0, summary);
         let held = "held messages of QoS 2 are published now, so only persistent sessions get them";
         self.notes
-            .extend((counts.held > 0).then(|| held.to_owned()));
-        for (count, what) in [
+            .extend((counts.unreleased > 0).then(|| held.to_owned()));
+        for (count, label) in [
             (counts.clean, "clean sessions"),
-            (counts.unwanted, "messages that no persistent session needs"),
+            (counts.unneeded, "messages that no persistent session needs"),
             (counts.stray_releases, "PUBRELs of no persistent session"),
         ] {
-            (self.notes).extend((count > 0).then(|| format!("left out: {what}: {count}")));
+            (self.notes).extend((count > 0).then(|| format!("left out: {label}: {count}")));
         }
     }
 
     fn session_notes<'a>(&mut self, client: &'a Client, now: u64) -> Vec<Note<'a>> {
-        let readers: Vec<&Reader> = client.readers.iter().map(|at| &self.readers[*at]).collect();
+        let readers: Vec<&SubscriptionReader> = client
+            .readers
+            .iter()
+            .map(|index| &self.readers[*index])
+            .collect();
         let mut in_flight = BTreeMap::<Sequence, u8>::new();
         for reader in &readers {
-            for (sequence, qos) in reader.needed.iter().filter(|it| it.0 < reader.since) {
-                let highest = in_flight.entry(*sequence).or_default();
-                *highest = (*highest).max(*qos);
+            for (sequence, qos) in reader.needed.iter().filter(|it| it.0 < reader.start_seq) {
+                let max_qos = in_flight.entry(*sequence).or_default();
+                *max_qos = (*max_qos).max(*qos);
             }
         }
         // Another subscription may still have the message in its queue.
         in_flight.retain(|sequence, _| !readers.iter().any(|it| it.has_waiting(*sequence)));
         // With too many messages in flight, restart each subscription at the first message that it
         // needs.
-        let is_set_back = in_flight.len() + client.releases.len() > IN_FLIGHT_MAX;
-        if is_set_back {
+        let is_rewound = in_flight.len() + client.releases.len() > IN_FLIGHT_MAX;
+        if is_rewound {
             in_flight.clear();
             let id = &client.record.id;
             let note = format!("the client {id:?} may get some messages again");
@@ -470,7 +482,7 @@ impl Import {
             id: client.record.id.as_bytes(),
             token: 0,
             // The client's next connection applies the configured settings.
-            terms: SessionSettings {
+            settings: SessionSettings {
                 expiry_seconds: NEVER,
                 queue_bytes_max: Mqtt::default().max_session_bytes + backlog,
                 ..SessionSettings::default()
@@ -481,8 +493,8 @@ impl Import {
         for (pattern, qos) in &client.record.subs {
             let reader = readers.iter().find(|reader| reader.pattern == *pattern);
             let since = reader.map_or(0, |reader| match reader.needed.first() {
-                Some((first, _)) if is_set_back => *first,
-                _ => reader.since,
+                Some((first, _)) if is_rewound => *first,
+                _ => reader.start_seq,
             });
             let subscription = Subscription {
                 pattern: pattern.as_bytes(),
@@ -502,14 +514,14 @@ impl Import {
         });
         // nats-server does not persist packet identifiers, and also assigns new ones after a
         // restart.
-        let ids = (1..=KEPT_ID_MAX).filter(|id| !client.releases.contains(id));
-        let others = ids.zip(in_flight).map(|(id, (sequence, qos))| Sent {
+        let ids = (1..=STORED_ID_MAX).filter(|id| !client.releases.contains(id));
+        let in_flight_sent = ids.zip(in_flight).map(|(id, (sequence, qos))| Sent {
             id,
             sequence,
             qos,
             ..Sent::default()
         });
-        for sent in releases.chain(others) {
+        for sent in releases.chain(in_flight_sent) {
             session.push(Note::Sent { sent });
         }
         for &id in &client.accepted {
@@ -519,15 +531,15 @@ impl Import {
     }
 }
 
-impl Reader {
+impl SubscriptionReader {
     fn has_waiting(&self, sequence: Sequence) -> bool {
         let found = self.needed.binary_search_by_key(&sequence, |it| it.0);
-        sequence >= self.since && found.is_ok()
+        sequence >= self.start_seq && found.is_ok()
     }
 }
 
 /// The delivery state of a message that matches the consumer's filter.
-fn fate(
+fn delivery_state(
     consumer: Option<&PortableConsumer>,
     sequence: Sequence,
     message: &NewMessage<'_>,
@@ -537,8 +549,8 @@ fn fate(
     };
     match &consumer.progress {
         None if message.time < consumer.created.nanos().unsigned_abs() => DeliveryState::Done,
-        Some(own) if own.pending.contains_key(&sequence) => DeliveryState::InFlight,
-        Some(own) if sequence <= own.delivered.stream_sequence => DeliveryState::Done,
+        Some(progress) if progress.pending.contains_key(&sequence) => DeliveryState::InFlight,
+        Some(progress) if sequence <= progress.delivered.stream_sequence => DeliveryState::Done,
         _ => DeliveryState::Waiting,
     }
 }

@@ -13,39 +13,39 @@ pub mod format;
 mod import;
 
 use crate::nats_server::reader::NatsReader;
-use crate::own::{OwnReader, OwnStore};
-use crate::{EachMessage, Entry, Failure, Findings, Reader, Transfer};
+use crate::trunkline_store::{TrunklineReader, TrunklineStore};
+use crate::{Conversion, CopyError, Findings, MessageVisitor, Reader, StreamEntry};
 use export::Export;
-use format::Part;
+use format::MqttStream;
 use import::Import;
 use std::collections::BTreeMap;
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_mqtt::STREAM;
-use trunkline_mqtt::layout::{each, index_of, stream_of};
-use trunkline_mqtt::stored::layout_of;
+use trunkline_mqtt::layout::{store_index, store_indexes, stream_name};
+use trunkline_mqtt::stored::read_layout;
 use trunkline_os::clock::unix_seconds;
 
 /// Reads nats-server's MQTT streams as the single stream of a session store.
 #[derive(Debug)]
-pub(crate) struct Joined<'a> {
-    parts: BTreeMap<Part, NatsReader<'a>>,
+pub(crate) struct JoinedReader<'a> {
+    parts: BTreeMap<MqttStream, NatsReader<'a>>,
     stream: PortableStream,
 }
 
 /// Reads the session stores' streams as one of nats-server's MQTT streams.
 #[derive(Debug)]
-pub(crate) struct Split<'a> {
+pub(crate) struct SplitReader<'a> {
     /// Each store with its index, starting with the first store.
-    session_stores: Vec<(u8, OwnReader<'a>)>,
+    session_stores: Vec<(u8, TrunklineReader<'a>)>,
     export: Export,
 }
 
 /// Replaces the entries of each account's MQTT streams with a single entry.
-pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
+pub(crate) fn join_entries(entries: Vec<StreamEntry>) -> Vec<StreamEntry> {
     let mut others = Vec::new();
-    let mut parts = BTreeMap::<String, Vec<Entry>>::new();
+    let mut parts = BTreeMap::<String, Vec<StreamEntry>>::new();
     for entry in entries {
-        if Part::named(&entry.name).is_some() || entry.name == STREAM {
+        if MqttStream::from_name(&entry.name).is_some() || entry.name == STREAM {
             parts.entry(entry.account.clone()).or_default().push(entry)
         } else {
             others.push(entry)
@@ -56,7 +56,7 @@ pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
             others.extend(origins);
             continue;
         }
-        others.push(Entry {
+        others.push(StreamEntry {
             account,
             name: STREAM.to_owned(),
             path: origins[0].path.clone(),
@@ -68,15 +68,15 @@ pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
 
 /// Replaces the entries of the session stores of each account with one entry for each of
 /// nats-server's five MQTT streams.
-pub(crate) fn split(entries: Vec<Entry>) -> Vec<Entry> {
+pub(crate) fn split_entries(entries: Vec<StreamEntry>) -> Vec<StreamEntry> {
     let (session_stores, mut others): (Vec<_>, _) = entries
         .into_iter()
-        .partition(|it| index_of(&it.name).is_some());
+        .partition(|it| store_index(&it.name).is_some());
     for first in session_stores.iter().filter(|it| it.name == STREAM) {
         let origins = session_stores
             .iter()
             .filter(|it| it.account == first.account);
-        others.extend(Part::ALL.map(|part| Entry {
+        others.extend(MqttStream::ALL.map(|part| StreamEntry {
             name: part.name().to_owned(),
             origins: origins.clone().cloned().collect(),
             ..first.clone()
@@ -85,29 +85,32 @@ pub(crate) fn split(entries: Vec<Entry>) -> Vec<Entry> {
     others
 }
 
-impl<'a> Joined<'a> {
+impl<'a> JoinedReader<'a> {
     pub(crate) fn open(
-        transfer: &'a Transfer,
-        entry: &'a Entry,
+        conversion: &'a Conversion,
+        entry: &'a StreamEntry,
         findings: &mut Findings,
-    ) -> Result<Option<Joined<'a>>, Failure> {
+    ) -> Result<Option<JoinedReader<'a>>, CopyError> {
         let mut parts = BTreeMap::new();
         for origin in &entry.origins {
-            let part = Part::named(&origin.name).ok_or_else(|| {
+            let part = MqttStream::from_name(&origin.name).ok_or_else(|| {
                 format!("the store has it beside the MQTT streams of nats-server: --skip {STREAM}")
             })?;
-            let reader = of_part(part, findings, |findings| {
-                NatsReader::open(origin, &transfer.keys, findings)
+            let reader = with_stream_prefix(part, findings, |findings| {
+                NatsReader::open(origin, &conversion.keys, findings)
             });
             parts.extend(reader?.map(|reader| (part, reader)));
         }
-        for part in Part::ALL.iter().filter(|part| !parts.contains_key(part)) {
-            let missing = Entry {
+        for part in MqttStream::ALL
+            .iter()
+            .filter(|part| !parts.contains_key(part))
+        {
+            let missing = StreamEntry {
                 name: part.name().to_owned(),
                 ..entry.clone()
             };
-            if !transfer.is_skipped(&missing) {
-                findings.lose(format_args!(
+            if !conversion.is_skipped(&missing) {
+                findings.record_loss(format_args!(
                     "{} is not in this store. In a cluster, another server may have it",
                     part.name()
                 ))?;
@@ -115,52 +118,58 @@ impl<'a> Joined<'a> {
         }
         let created = parts.values().next().map(|first| first.stream().created);
         let stream = created.map(import::new_stream);
-        Ok(stream.map(|stream| Joined { parts, stream }))
+        Ok(stream.map(|stream| JoinedReader { parts, stream }))
     }
 }
 
-impl Reader for Joined<'_> {
+impl Reader for JoinedReader<'_> {
     fn stream(&self) -> &PortableStream {
         &self.stream
     }
 
-    fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
+    fn read(
+        &mut self,
+        findings: &mut Findings,
+        emit: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError> {
         let mut import = Import::default();
-        for part in Part::ALL {
+        for part in MqttStream::ALL {
             let Some(reader) = self.parts.get_mut(&part) else {
-                import.begin(part, &part.stream(self.stream.created));
+                import.start_stream(part, &part.stream(self.stream.created));
                 continue;
             };
             let stream = reader.stream().clone();
-            import.begin(part, &stream);
-            of_part(part, findings, |findings| {
+            import.start_stream(part, &stream);
+            with_stream_prefix(part, findings, |findings| {
                 reader.read(findings, &mut |sequence, message| {
-                    import.take(part, &stream, sequence, message, each)
+                    import.handle_message(part, &stream, sequence, message, emit)
                 })
             })?;
-            import.end(reader.stream().last);
+            import.end_stream(reader.stream().last);
         }
         import.finish(&mut self.stream, now());
         findings.notes.splice(..0, import.notes);
         let mut losses = import.losses.into_iter();
-        losses.try_for_each(|loss| findings.lose(loss))
+        losses.try_for_each(|loss| findings.record_loss(loss))
     }
 }
 
-impl<'a> Split<'a> {
+impl<'a> SplitReader<'a> {
     pub(crate) fn open(
-        transfer: &Transfer,
-        store: &'a OwnStore,
-        entry: &'a Entry,
+        conversion: &Conversion,
+        store: &'a TrunklineStore,
+        entry: &'a StreamEntry,
         findings: &mut Findings,
-    ) -> Result<Option<Split<'a>>, Failure> {
+    ) -> Result<Option<SplitReader<'a>>, CopyError> {
         let Some(first) = store.open(entry, findings)? else {
             return Ok(None);
         };
-        let layout = layout_of(first.log());
+        let layout = read_layout(first.log());
         let mut session_stores = vec![(0, first)];
         // `all_stores` is a bit set. Clear bit 0, because the first store is already open.
-        for (index, name) in each(layout.all() & !1).map(|index| (index, stream_of(index))) {
+        for (index, name) in
+            store_indexes(layout.all_stores() & !1).map(|index| (index, stream_name(index)))
+        {
             let origin = entry.origins.iter().find(|it| it.name == name);
             match origin
                 .map(|it| store.open(it, findings))
@@ -168,61 +177,66 @@ impl<'a> Split<'a> {
                 .flatten()
             {
                 Some(reader) => session_stores.push((index, reader)),
-                None => findings.lose(format_args!(
+                None => findings.record_loss(format_args!(
                     "{name} has some of the topics, and is left out or not in this store"
                 ))?,
             }
         }
-        let part = Part::named(&entry.name).expect("`split_entries` names each entry after an MQTT stream");
+        let part = MqttStream::from_name(&entry.name)
+            .expect("`split_entries` names each entry after an MQTT stream");
         let logs = session_stores.iter().map(|(_, it)| (it.log(), it.stream()));
         let export = Export::new(
             part,
             layout,
             &logs.collect::<Vec<_>>(),
-            &transfer.domain,
+            &conversion.domain,
             now(),
         );
-        Ok(Some(Split {
+        Ok(Some(SplitReader {
             session_stores,
             export,
         }))
     }
 }
 
-impl Reader for Split<'_> {
+impl Reader for SplitReader<'_> {
     fn stream(&self) -> &PortableStream {
         &self.export.stream
     }
 
-    fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
+    fn read(
+        &mut self,
+        findings: &mut Findings,
+        emit: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError> {
         let export = &mut self.export;
         if export.needs_messages() {
-            for (place, (index, store)) in self.session_stores.iter().enumerate() {
+            for (log_index, (index, store)) in self.session_stores.iter().enumerate() {
                 store.read_all(findings, &mut |sequence, message| {
-                    export.take(place, *index, store.log(), sequence, message, each)
+                    export.handle_message(log_index, *index, store.log(), sequence, message, emit)
                 })?;
             }
         }
-        export.finish(each)?;
+        export.finish(emit)?;
         findings.notes.append(&mut export.notes);
         Ok(())
     }
 }
 
 /// Runs `work`, and prefixes its findings and errors with the stream's name.
-fn of_part<T>(
-    part: Part,
+fn with_stream_prefix<T>(
+    part: MqttStream,
     findings: &mut Findings,
-    work: impl FnOnce(&mut Findings) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let before = findings.notes.len();
+    work: impl FnOnce(&mut Findings) -> Result<T, CopyError>,
+) -> Result<T, CopyError> {
+    let first_new_note = findings.notes.len();
     let name = part.name();
     let result = work(findings);
-    for note in &mut findings.notes[before..] {
+    for note in &mut findings.notes[first_new_note..] {
         *note = format!("{name}: {note}");
     }
     result.map_err(|failure| match failure {
-        Failure::Stream(why) => Failure::Stream(format!("{name}: {why}")),
+        CopyError::Stream(reason) => CopyError::Stream(format!("{name}: {reason}")),
         other => other,
     })
 }

@@ -6,8 +6,8 @@
 
 use crate::nats_server::sealing::{Owner, Seed};
 use crate::nats_server::sources;
-use crate::nats_server::survey::Survey;
-use crate::{EachMessage, Entry, Failure, Findings, Reader, failure};
+use crate::nats_server::survey::LiveScan;
+use crate::{CopyError, Findings, MessageVisitor, Reader, StreamEntry, path_error};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -33,49 +33,49 @@ const STATE_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Debug)]
 pub(crate) struct NatsReader<'a> {
-    files: Files<'a>,
+    files: StreamFiles<'a>,
     seed: Option<Seed>,
     stream: PortableStream,
     /// The sequence of the last message emitted.
-    passed: Sequence,
+    last_emitted: Sequence,
     /// From this sequence on, message headers update the positions of sources.
     sources_from: Sequence,
 }
 
 #[derive(Debug)]
-struct Files<'a> {
-    entry: &'a Entry,
+struct StreamFiles<'a> {
+    entry: &'a StreamEntry,
     keys: &'a StoreKeys,
     /// The directory that holds the blocks.
-    messages: PathBuf,
+    blocks_dir: PathBuf,
     blocks: BTreeSet<u32>,
 }
 
 /// A file's contents, or a description of its damage. Functions nest this in an outer `Result`,
 /// whose error is fatal.
-type Intact<T> = Result<T, String>;
+type Checked<T> = Result<T, String>;
 
 /// Lists the streams of the store in `root`, and the paths that are not streams.
-pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
+pub(crate) fn list(root: &Path) -> Result<(Vec<StreamEntry>, Vec<PathBuf>), String> {
     let mut entries = Vec::new();
-    let mut others = Vec::new();
-    for (account, path) in names_in(root)? {
+    let mut non_streams = Vec::new();
+    for (account, path) in list_dir(root)? {
         if account == "lost+found" {
             continue;
         }
-        let is_account = |name| path.join(name).try_exists().map_err(failure(&path));
+        let has_entry = |name| path.join(name).try_exists().map_err(path_error(&path));
         // `_js_` holds the Raft logs of a cluster.
-        if path.is_file() || !(is_account("streams")? || is_account("_js_")?) {
-            others.push(path);
+        if path.is_file() || !(has_entry("streams")? || has_entry("_js_")?) {
+            non_streams.push(path);
             continue;
         }
-        for (name, path) in names_in(&path.join("streams"))? {
+        for (name, path) in list_dir(&path.join("streams"))? {
             let account = account.clone();
             if path.is_file() {
-                others.push(path);
+                non_streams.push(path);
             } else if !name.starts_with('.') {
                 // A leading dot marks a deleted stream.
-                entries.push(Entry {
+                entries.push(StreamEntry {
                     account,
                     name,
                     path,
@@ -84,17 +84,17 @@ pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
             }
         }
     }
-    Ok((entries, others))
+    Ok((entries, non_streams))
 }
 
 impl<'a> NatsReader<'a> {
     /// Reads the stream's configuration and its consumers. `None` if the directory has no stream.
     pub(crate) fn open(
-        entry: &'a Entry,
+        entry: &'a StreamEntry,
         keys: &'a StoreKeys,
         findings: &mut Findings,
-    ) -> Result<Option<NatsReader<'a>>, Failure> {
-        let files = Files::find(entry, keys)?;
+    ) -> Result<Option<NatsReader<'a>>, CopyError> {
+        let files = StreamFiles::find(entry, keys)?;
         let name = &entry.name;
         if files.blocks.is_empty() && !entry.path.join("meta.inf").exists() {
             findings.notes.push("it has no files".to_owned());
@@ -104,14 +104,14 @@ impl<'a> NatsReader<'a> {
         let mut stream = meta::read_stream(name, &plain, &mut findings.notes)?;
 
         // `obs` has one directory per consumer.
-        for (name, path) in names_in(&entry.path.join("obs"))? {
-            if path.is_file() || names_in(&path)?.is_empty() {
+        for (name, path) in list_dir(&entry.path.join("obs"))? {
+            if path.is_file() || list_dir(&path)?.is_empty() {
                 continue;
             }
             let read = files.read_consumer(&name, &path, &stream);
-            match read.map_err(|why| format!("consumer {name:?}: {why}"))? {
+            match read.map_err(|reason| format!("consumer {name:?}: {reason}"))? {
                 Ok(consumer) => drop(stream.consumers.insert(name, consumer)),
-                Err(why) => findings.lose(format_args!("consumer {name:?}: {why}"))?,
+                Err(reason) => findings.record_loss(format_args!("consumer {name:?}: {reason}"))?,
             }
         }
         let mut sources_from = Sequence::MAX;
@@ -124,14 +124,15 @@ impl<'a> NatsReader<'a> {
             files,
             seed,
             stream,
-            passed: 0,
+            last_emitted: 0,
             sources_from,
         }))
     }
 
     /// Reads `index.db`. Returns `None` if it is missing or unusable.
     fn read_index(&self, findings: &mut Findings) -> Result<Option<Index>, String> {
-        let Some(file) = read_file(&self.files.messages.join("index.db"), STATE_BYTES_MAX)? else {
+        let Some(file) = read_file(&self.files.blocks_dir.join("index.db"), STATE_BYTES_MAX)?
+        else {
             return Ok(None);
         };
         let name = &self.files.entry.name;
@@ -149,48 +150,50 @@ impl<'a> NatsReader<'a> {
     /// Whether `index` matches the last block, which means that nothing was written after the
     /// index.
     fn is_current(&self, index: &Index) -> Result<bool, String> {
-        let Some(highest) = self.files.blocks.last().copied() else {
+        let Some(last_block) = self.files.blocks.last().copied() else {
             return Ok(false);
         };
-        let plain = self.files.read_block(highest)?;
-        Ok(plain.is_ok_and(|plain| index.is_current(highest, &plain)))
+        let block_bytes = self.files.read_block(last_block)?;
+        Ok(block_bytes.is_ok_and(|block_bytes| index.is_current(last_block, &block_bytes)))
     }
 
     fn read_by_index(
         &mut self,
         index: &Index,
         findings: &mut Findings,
-        each: &mut EachMessage<'_>,
-    ) -> Result<(), Failure> {
+        on_message: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError> {
         let max_age = self.stream.config.max_age.duration().as_secs();
         for (number, indexed) in &index.blocks {
-            let ends_at = indexed.last_time / 1_000_000_000 + max_age;
-            let is_expired = max_age > 0 && ends_at < unix_seconds().unsigned_abs();
+            let expires_at = indexed.last_time / 1_000_000_000 + max_age;
+            let is_expired = max_age > 0 && expires_at < unix_seconds().unsigned_abs();
             if is_expired && !self.files.blocks.contains(number) {
                 // Expiry removes a block without any write that would make the index stale.
                 continue;
             }
-            let mut passed = Vec::new();
-            let mut why = "it is damaged".to_owned();
-            let plain = self.files.read_block(*number)?;
-            let plain = plain.map_err(|own| why = own).unwrap_or_default();
-            for record in self.files.records(*number, &plain).intact() {
+            let mut emitted = Vec::new();
+            let mut reason = "it is damaged".to_owned();
+            let block_bytes = self.files.read_block(*number)?;
+            let block_bytes = block_bytes
+                .map_err(|error| reason = error)
+                .unwrap_or_default();
+            for record in self.files.records(*number, &block_bytes).intact() {
                 if let Content::Message(message) = record.content
-                    && indexed.is_alive(record.sequence)
-                    && self.pass_on(record.sequence, &message, each)?
+                    && indexed.is_live(record.sequence)
+                    && self.emit(record.sequence, &message, on_message)?
                 {
-                    passed.push(record.sequence);
+                    emitted.push(record.sequence);
                 }
             }
-            let missing = indexed.messages.saturating_sub(passed.len() as u64);
+            let missing = indexed.messages.saturating_sub(emitted.len() as u64);
             if missing > 0 {
-                let which = lacking(indexed, &passed);
-                findings.lose(format_args!(
-                    "msgs/{number}.blk lacks {missing} of its messages ({which}): {why}"
+                let ranges_text = missing_ranges(indexed, &emitted);
+                findings.record_loss(format_args!(
+                    "msgs/{number}.blk lacks {missing} of its messages ({ranges_text}): {reason}"
                 ))?;
             }
         }
-        self.stream.last = index.last;
+        self.stream.last = index.last_sequence;
         self.stream.last_time = index.last_time;
         Ok(())
     }
@@ -198,33 +201,34 @@ impl<'a> NatsReader<'a> {
     fn read_by_scan(
         &mut self,
         findings: &mut Findings,
-        each: &mut EachMessage<'_>,
-    ) -> Result<(), Failure> {
+        on_message: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError> {
         let blocks = self.files.blocks.clone();
         // Files that this conversion has just written contain only live messages.
-        let mut survey = (!findings.are_files_new).then(|| Survey::new(&self.stream.config));
-        if let Some(survey) = &mut survey {
+        let mut live_scan = (!findings.are_files_new).then(|| LiveScan::new(&self.stream.config));
+        if let Some(live_scan) = &mut live_scan {
             for number in blocks.iter().rev() {
-                let plain = self.files.read_block(*number)?.unwrap_or_default();
-                survey.add_block(self.files.records(*number, &plain).intact());
+                let block_bytes = self.files.read_block(*number)?.unwrap_or_default();
+                live_scan.add_block(self.files.records(*number, &block_bytes).intact());
             }
         }
         for number in &blocks {
-            let plain = match self.files.read_block(*number)? {
-                Ok(plain) => plain,
-                Err(why) => {
-                    findings.lose(format_args!("msgs/{number}.blk cannot be read: {why}"))?;
+            let block_bytes = match self.files.read_block(*number)? {
+                Ok(block_bytes) => block_bytes,
+                Err(reason) => {
+                    findings
+                        .record_loss(format_args!("msgs/{number}.blk cannot be read: {reason}"))?;
                     continue;
                 }
             };
-            let mut records = self.files.records(*number, &plain);
+            let mut records = self.files.records(*number, &block_bytes);
             loop {
                 let Some(record) = records.next() else {
-                    let Some(bad) = records.skip_damage() else {
+                    let Some(damaged_bytes) = records.skip_corruption() else {
                         break;
                     };
-                    findings.lose(format_args!(
-                        "msgs/{number}.blk has {bad} damaged bytes after message {}",
+                    findings.record_loss(format_args!(
+                        "msgs/{number}.blk has {damaged_bytes} damaged bytes after message {}",
                         self.stream.last
                     ))?;
                     continue;
@@ -234,26 +238,30 @@ impl<'a> NatsReader<'a> {
                     self.stream.last_time = record.time;
                 }
                 self.stream.last = self.stream.last.max(sequence);
-                let is_alive = survey.as_ref().is_none_or(|own| own.is_alive(sequence));
+                let is_alive = live_scan
+                    .as_ref()
+                    .is_none_or(|scan| scan.is_alive(sequence));
                 match record.content {
                     Content::Message(message) if is_alive => {
-                        self.pass_on(sequence, &message, each)?;
+                        self.emit(sequence, &message, on_message)?;
                     }
-                    Content::Unusable if is_alive => {
-                        findings.lose(format_args!("message {sequence} has an invalid subject"))?;
+                    Content::InvalidSubject if is_alive => {
+                        findings.record_loss(format_args!(
+                            "message {sequence} has an invalid subject"
+                        ))?;
                     }
                     _ => {}
                 }
             }
-            let bad = records.bytes_left();
+            let damaged_bytes = records.bytes_left();
             let last = self.stream.last;
-            if bad > 0 && blocks.last() == Some(number) && records.is_torn() {
+            if damaged_bytes > 0 && blocks.last() == Some(number) && records.is_torn() {
                 findings.notes.push(format!(
-                    "msgs/{number}.blk ends with {bad} bytes of an incomplete write"
+                    "msgs/{number}.blk ends with {damaged_bytes} bytes of an incomplete write"
                 ));
-            } else if bad > 0 {
-                findings.lose(format_args!(
-                    "msgs/{number}.blk is damaged in its last {bad} bytes, after message {last}"
+            } else if damaged_bytes > 0 {
+                findings.record_loss(format_args!(
+                    "msgs/{number}.blk is damaged in its last {damaged_bytes} bytes, after message {last}"
                 ))?;
             }
         }
@@ -262,23 +270,23 @@ impl<'a> NatsReader<'a> {
 
     /// Emits a message. Returns `false` if its sequence is out of order, which nats-server also
     /// ignores.
-    fn pass_on(
+    fn emit(
         &mut self,
         sequence: Sequence,
         message: &NewMessage<'_>,
-        each: &mut EachMessage<'_>,
-    ) -> Result<bool, Failure> {
-        if sequence <= self.passed {
+        on_message: &mut MessageVisitor<'_>,
+    ) -> Result<bool, CopyError> {
+        if sequence <= self.last_emitted {
             return Ok(false);
         }
         if Storage::File.message_bytes(message) > MESSAGE_BYTES_MAX as u64 {
             return Err(format!("message {sequence} has more than 64 MiB").into());
         }
-        self.passed = sequence;
+        self.last_emitted = sequence;
         if sequence >= self.sources_from {
-            sources::follow(&mut self.stream.sources, message.headers);
+            sources::update_from_headers(&mut self.stream.sources, message.headers);
         }
-        each(sequence, message).map(|()| true)
+        on_message(sequence, message).map(|()| true)
     }
 }
 
@@ -287,46 +295,53 @@ impl Reader for NatsReader<'_> {
         &self.stream
     }
 
-    fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
+    fn read(
+        &mut self,
+        findings: &mut Findings,
+        on_message: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError> {
         match self.read_index(findings)? {
             Some(index) if self.is_current(&index)? => {
-                self.read_by_index(&index, findings, each)?
+                self.read_by_index(&index, findings, on_message)?
             }
             index => {
-                self.read_by_scan(findings, each)?;
-                let found = self.stream.last;
-                if let Some(index) = index.filter(|index| index.last > found) {
-                    self.stream.last = index.last;
+                self.read_by_scan(findings, on_message)?;
+                let scanned_last = self.stream.last;
+                if let Some(index) = index.filter(|index| index.last_sequence > scanned_last) {
+                    self.stream.last = index.last_sequence;
                     self.stream.last_time = index.last_time;
-                    let first = found + 1;
-                    let last = index.last;
-                    if index.blocks.values().any(|block| block.last > found) {
-                        findings.lose(format_args!("messages {first} to {last} are missing"))?;
+                    let first = scanned_last + 1;
+                    let last = index.last_sequence;
+                    if index.blocks.values().any(|block| block.last > scanned_last) {
+                        findings
+                            .record_loss(format_args!("messages {first} to {last} are missing"))?;
                     }
                 }
             }
         }
         let before_first = self.stream.config.first_seq.saturating_sub(1);
         self.stream.last = self.stream.last.max(before_first);
-        self.stream.fit_consumers();
+        self.stream.clamp_consumers();
         Ok(())
     }
 }
 
-impl<'a> Files<'a> {
-    fn find(entry: &'a Entry, keys: &'a StoreKeys) -> Result<Files<'a>, String> {
-        let numbers = |names: &[(String, PathBuf)], end: &str| -> BTreeSet<u32> {
-            let numbers = names.iter().filter_map(|(name, _)| name.strip_suffix(end));
+impl<'a> StreamFiles<'a> {
+    fn find(entry: &'a StreamEntry, keys: &'a StoreKeys) -> Result<StreamFiles<'a>, String> {
+        let numbers = |names: &[(String, PathBuf)], suffix: &str| -> BTreeSet<u32> {
+            let numbers = names
+                .iter()
+                .filter_map(|(name, _)| name.strip_suffix(suffix));
             numbers.filter_map(|number| number.parse().ok()).collect()
         };
         // A purge prepares its new block in `__new_msgs__`. If the purge was interrupted, it still
         // takes effect as long as that block was written.
-        let mut messages = entry.path.join("__new_msgs__");
-        let of_purge = names_in(&messages)?;
-        let mut blocks = numbers(&of_purge, ".blk");
+        let mut blocks_dir = entry.path.join("__new_msgs__");
+        let purge_files = list_dir(&blocks_dir)?;
+        let mut blocks = numbers(&purge_files, ".blk");
         if blocks.is_empty() {
-            messages = entry.path.join("msgs");
-            let names = names_in(&messages)?;
+            blocks_dir = entry.path.join("msgs");
+            let names = list_dir(&blocks_dir)?;
             if !numbers(&names, ".idx").is_empty() {
                 return Err(
                     "its files are those of nats-server 2.9 or older: start a later \
@@ -334,12 +349,12 @@ impl<'a> Files<'a> {
                         .to_owned(),
                 );
             }
-            blocks = &numbers(&names, ".blk") - &numbers(&of_purge, ".key");
+            blocks = &numbers(&names, ".blk") - &numbers(&purge_files, ".key");
         }
-        Ok(Files {
+        Ok(StreamFiles {
             entry,
             keys,
-            messages,
+            blocks_dir,
             blocks,
         })
     }
@@ -351,12 +366,12 @@ impl<'a> Files<'a> {
         directory: &Path,
         owner: Owner<'_>,
         name: &str,
-    ) -> Result<Intact<Meta>, String> {
+    ) -> Result<Checked<Meta>, String> {
         let read = |name| read_file(&directory.join(name), META_BYTES_MAX);
-        let Some((file, sum)) = read("meta.inf")?.zip(read("meta.sum")?) else {
+        let Some((file, checksum)) = read("meta.inf")?.zip(read("meta.sum")?) else {
             return Ok(Err("its meta.inf or meta.sum is missing".to_owned()));
         };
-        if meta::sum(name, &file).as_bytes() != sum {
+        if meta::checksum_hex(name, &file).as_bytes() != checksum {
             return Ok(Err("its meta.inf does not match its meta.sum".to_owned()));
         }
         let Some(key_file) = read("meta.key")? else {
@@ -377,7 +392,7 @@ impl<'a> Files<'a> {
         name: &str,
         directory: &Path,
         stream: &PortableStream,
-    ) -> Result<Intact<PortableConsumer>, String> {
+    ) -> Result<Checked<PortableConsumer>, String> {
         let owner = Owner::Consumer(&self.entry.name, name);
         let meta = self.read_meta(directory, owner, &format!("{}/{name}", self.entry.name))?;
         let file = read_file(&directory.join("o.dat"), STATE_BYTES_MAX)?;
@@ -396,8 +411,8 @@ impl<'a> Files<'a> {
     }
 
     /// Reads, decrypts and decompresses a block.
-    fn read_block(&self, number: u32) -> Result<Intact<Vec<u8>>, String> {
-        let path = self.messages.join(format!("{number}.blk"));
+    fn read_block(&self, number: u32) -> Result<Checked<Vec<u8>>, String> {
+        let path = self.blocks_dir.join(format!("{number}.blk"));
         let Some(mut bytes) = read_file(&path, block::BYTES_MAX)? else {
             return Ok(Err("it is missing".to_owned()));
         };
@@ -409,40 +424,40 @@ impl<'a> Files<'a> {
                 None => return Ok(Err(format!("no key decrypts msgs/{number}.key"))),
             }
         }
-        Ok(block::unpack(bytes).map_err(|why| format!("it cannot be unpacked: {why}")))
+        Ok(block::decompress(bytes).map_err(|reason| format!("it cannot be unpacked: {reason}")))
     }
 
-    fn records<'b>(&self, number: u32, plain: &'b [u8]) -> Records<'b> {
-        Records::new(plain, block::checksum(&self.entry.name, number))
+    fn records<'b>(&self, number: u32, block_bytes: &'b [u8]) -> Records<'b> {
+        Records::new(block_bytes, block::checksum(&self.entry.name, number))
     }
 }
 
 /// Formats the live sequences of `block` that are missing from the sorted list `found`.
-fn lacking(block: &IndexedBlock, found: &[Sequence]) -> String {
+fn missing_ranges(block: &IndexedBlock, found: &[Sequence]) -> String {
     const RANGES_MAX: usize = 20;
-    let starts = std::iter::once(block.first).chain(found.iter().map(|it| it + 1));
+    let starts = std::iter::once(block.first).chain(found.iter().map(|sequence| sequence + 1));
     let ends = found.iter().copied().chain([block.last + 1]);
     let mut ranges = starts.zip(ends).filter_map(|(start, end)| {
-        let mut alive = (start..end).filter(|it| block.is_alive(*it));
+        let mut alive = (start..end).filter(|sequence| block.is_live(*sequence));
         Some(match (alive.next()?, alive.next_back()) {
             (first, Some(last)) => format!("{first} to {last}"),
-            (only, None) => only.to_string(),
+            (single, None) => single.to_string(),
         })
     });
-    let mut shown: Vec<String> = ranges.by_ref().take(RANGES_MAX).collect();
-    shown.extend(ranges.next().map(|_| "and more".to_owned()));
-    shown.join(", ")
+    let mut listed: Vec<String> = ranges.by_ref().take(RANGES_MAX).collect();
+    listed.extend(ranges.next().map(|_| "and more".to_owned()));
+    listed.join(", ")
 }
 
 /// Lists a directory in sorted order. A missing directory is treated as empty.
-pub(crate) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
+pub(crate) fn list_dir(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        listed => listed.map_err(failure(directory))?,
+        listed => listed.map_err(path_error(directory))?,
     };
     let mut names = Vec::new();
     for entry in listed {
-        let entry = entry.map_err(failure(directory))?;
+        let entry = entry.map_err(path_error(directory))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         names.push((name, entry.path()));
     }
@@ -454,7 +469,7 @@ pub(crate) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, Strin
 pub(crate) fn open_file(path: &Path) -> Result<Option<File>, String> {
     match regular_file::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        file => file.map(Some).map_err(failure(path)),
+        file => file.map(Some).map_err(path_error(path)),
     }
 }
 
@@ -463,11 +478,11 @@ fn read_file(path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>, String> {
     let Some(file) = open_file(path)? else {
         return Ok(None);
     };
-    let length = file.metadata().map_err(failure(path))?.len();
-    let fitting = usize::try_from(length).ok().filter(|own| *own <= bytes_max);
-    let fitting = fitting.ok_or_else(|| format!("{} is too long", path.display()))?;
-    let mut bytes = Vec::with_capacity(fitting);
+    let length = file.metadata().map_err(path_error(path))?.len();
+    let size = usize::try_from(length).ok().filter(|len| *len <= bytes_max);
+    let size = size.ok_or_else(|| format!("{} is too long", path.display()))?;
+    let mut bytes = Vec::with_capacity(size);
     let read = file.take(length).read_to_end(&mut bytes);
-    read.map_err(failure(path))?;
+    read.map_err(path_error(path))?;
     Ok(Some(bytes))
 }

@@ -46,12 +46,12 @@ impl Seed {
     pub fn read(file: &[u8], keys: &StoreKeys, account: &str, owner: Owner<'_>) -> Option<Seed> {
         let mut ciphers = [StoreCipher::ChaCha, StoreCipher::Aes].into_iter();
         // The ciphers have different nonce lengths, so the file's length identifies its cipher.
-        let cipher =
-            ciphers.find(|one| file.len() == nonce_bytes(*one) + SEED_BYTES + TAG_BYTES)?;
+        let cipher = ciphers
+            .find(|candidate| file.len() == nonce_bytes(*candidate) + SEED_BYTES + TAG_BYTES)?;
         let nonce = *file.first_chunk()?;
-        let mut configured = keys.key.iter().chain(&keys.previous);
+        let mut configured_keys = keys.key.iter().chain(&keys.previous);
         let key =
-            configured.find_map(|key| Seed::derived(cipher, key, account, owner).open(file))?;
+            configured_keys.find_map(|key| Seed::derive(cipher, key, account, owner).open(file))?;
         let key = key.try_into().ok()?;
         Some(Seed { cipher, key, nonce })
     }
@@ -64,22 +64,22 @@ impl Seed {
         (key, nonce): ([u8; SEED_BYTES], Nonce),
     ) -> Option<(Seed, Vec<u8>)> {
         let cipher = keys.cipher;
-        let file = Seed::derived(cipher, keys.key.as_ref()?, account, owner).seal(&key, &nonce);
+        let file = Seed::derive(cipher, keys.key.as_ref()?, account, owner).seal(&key, &nonce);
         Some((Seed { cipher, key, nonce }, file))
     }
 
     /// Derives the key that seals a key file.
-    fn derived(cipher: StoreCipher, key: &str, account: &str, owner: Owner<'_>) -> Seed {
+    fn derive(cipher: StoreCipher, key: &str, account: &str, owner: Owner<'_>) -> Seed {
         let context = match owner {
             Owner::Stream(stream) => format!("{account}{stream}"),
             Owner::Consumer(stream, consumer) => format!("{account}{stream}.{consumer}"),
             Owner::Block(stream, number) => format!("{account}{stream}:{number}"),
         };
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
-        let tag = hmac::sign(&key, context.as_bytes());
+        let digest = hmac::sign(&key, context.as_bytes());
         Seed {
             cipher,
-            key: tag.as_ref().try_into().expect("SHA-256 has 32 bytes"),
+            key: digest.as_ref().try_into().expect("SHA-256 has 32 bytes"),
             nonce: Nonce::default(),
         }
     }
@@ -105,7 +105,7 @@ impl Seed {
         let sealed = match self.cipher {
             StoreCipher::ChaCha => XChaCha20Poly1305::new(key).encrypt(&(*nonce).into(), plain),
             StoreCipher::Aes => {
-                AesGcm::<Aes256, U16>::new(key).encrypt(&short(nonce).into(), plain)
+                AesGcm::<Aes256, U16>::new(key).encrypt(&aes_nonce(nonce).into(), plain)
             }
         };
         let sealed = sealed.expect("the plaintext is below the cipher's limit of 64 GiB");
@@ -118,7 +118,7 @@ impl Seed {
         match self.cipher {
             StoreCipher::ChaCha => XChaCha20::new(key, &self.nonce.into()).apply_keystream(block),
             StoreCipher::Aes => {
-                let nonce = &short(&self.nonce).into();
+                let nonce = &aes_nonce(&self.nonce).into();
                 ctr::Ctr128BE::<Aes256>::new(key, nonce).apply_keystream(block);
             }
         }
@@ -138,6 +138,6 @@ fn nonce_bytes(cipher: StoreCipher) -> usize {
     }
 }
 
-fn short(nonce: &Nonce) -> [u8; 16] {
-    std::array::from_fn(|at| nonce[at])
+fn aes_nonce(nonce: &Nonce) -> [u8; 16] {
+    std::array::from_fn(|index| nonce[index])
 }

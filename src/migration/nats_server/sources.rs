@@ -23,28 +23,29 @@ pub fn read(mut file: &[u8]) -> Option<(SourcePositions, Sequence)> {
         return None;
     };
     let count = u64::from_le_bytes(take_array(&mut file)?);
-    let next = u64::from_le_bytes(take_array(&mut file)?);
+    let first_uncovered = u64::from_le_bytes(take_array(&mut file)?);
     let mut positions = SourcePositions::default();
-    positions.add_run(file)?;
-    (positions.0.len() as u64 == count).then_some((positions, next))
+    positions.add_encoded(file)?;
+    (positions.0.len() as u64 == count).then_some((positions, first_uncovered))
 }
 
 /// Serializes `sources.db`. `last` is the stream's last sequence.
 pub fn write(positions: &SourcePositions, last: Sequence) -> Vec<u8> {
     let numbers = [positions.0.len() as u64, last + 1].map(u64::to_le_bytes);
-    [&[VERSION], numbers.as_flattened(), &positions.to_run()].concat()
+    [&[VERSION], numbers.as_flattened(), &positions.encode()].concat()
 }
 
 /// Updates `positions` from the next message's `Nats-Stream-Source` header. Returns `None` if that
 /// header is missing or malformed.
-pub fn follow(positions: &mut SourcePositions, block: &[u8]) -> Option<()> {
-    let (_, value) = headers::iter(block).find(|(name, _)| *name == b"Nats-Stream-Source")?;
-    let mut words = value.split(|byte| *byte == b' ');
-    let origin = words.next()?;
-    let position = words.next()?;
-    let key = [origin, words.next()?, words.next()?].join(&b' ');
+pub fn update_from_headers(positions: &mut SourcePositions, header_block: &[u8]) -> Option<()> {
+    let (_, value) =
+        headers::iter(header_block).find(|(name, _)| *name == b"Nats-Stream-Source")?;
+    let mut fields = value.split(|byte| *byte == b' ');
+    let origin = fields.next()?;
+    let position = fields.next()?;
+    let key = [origin, fields.next()?, fields.next()?].join(&b' ');
     let position = std::str::from_utf8(position).ok()?.parse().ok()?;
-    let identity = words.nth(1).unwrap_or_default();
+    let identity = fields.nth(1).unwrap_or_default();
     if positions.0.len() < KEYS_MAX || positions.0.contains_key(&key) {
         positions.0.insert(key, (position, identity.to_vec()));
     }

@@ -14,13 +14,13 @@ use trunkline_log::{NewMessage, Sequence, Storage};
 use trunkline_protocols::protocol::headers;
 
 #[derive(Debug)]
-pub struct Survey {
+pub struct LiveScan {
     /// All messages before this sequence are dead.
     first: Sequence,
     removed: SequenceSet,
-    per_subject: Option<u64>,
+    max_per_subject: Option<u64>,
     /// Messages seen so far per subject, if there is a per-subject limit.
-    subjects: BTreeMap<Box<[u8]>, u64>,
+    subject_counts: BTreeMap<Box<[u8]>, u64>,
     /// The subjects for which a rollup was seen, if the stream allows rollups. Tombstones alone are
     /// not enough, because messages that a limit removed before the rollup have none.
     rolled_up: Option<BTreeSet<Box<[u8]>>>,
@@ -29,21 +29,21 @@ pub struct Survey {
     bytes_left: u64,
 }
 
-impl Survey {
-    pub fn new(config: &StreamConfig) -> Survey {
+impl LiveScan {
+    pub fn new(config: &StreamConfig) -> LiveScan {
         // A stream-wide limit only removes messages under `discard: old`.
-        let total = |limit| {
+        let stream_limit = |limit| {
             let limit = StreamConfig::limit(limit).filter(|_| config.discard == Discard::Old);
             limit.unwrap_or(u64::MAX)
         };
-        Survey {
+        LiveScan {
             first: config.first_seq,
             removed: SequenceSet::default(),
-            per_subject: StreamConfig::limit(config.max_msgs_per_subject),
-            subjects: BTreeMap::new(),
+            max_per_subject: StreamConfig::limit(config.max_msgs_per_subject),
+            subject_counts: BTreeMap::new(),
             rolled_up: config.rollup_is_allowed().then(BTreeSet::new),
-            messages_left: total(config.max_msgs),
-            bytes_left: total(config.max_bytes),
+            messages_left: stream_limit(config.max_msgs),
+            bytes_left: stream_limit(config.max_bytes),
         }
     }
 
@@ -59,18 +59,18 @@ impl Survey {
                 }
                 _ => continue,
             };
-            let is_replaced = self.follow_rollups(record.sequence, &message);
+            let is_replaced = self.track_rollups(record.sequence, &message);
             if !self.is_alive(record.sequence) {
                 continue;
             }
-            if is_replaced || !self.has_room_in(message.subject.as_bytes()) {
+            if is_replaced || !self.try_count_for_subject(message.subject.as_bytes()) {
                 self.removed.insert(record.sequence);
                 continue;
             }
             let bytes = Storage::File.message_bytes(&message);
             let messages_left = self.messages_left.checked_sub(1);
             match messages_left.zip(self.bytes_left.checked_sub(bytes)) {
-                Some(left) => (self.messages_left, self.bytes_left) = left,
+                Some(remaining) => (self.messages_left, self.bytes_left) = remaining,
                 // This message exceeds a limit, so it is dead, and so are all older ones.
                 None => self.first = record.sequence + 1,
             }
@@ -79,7 +79,7 @@ impl Survey {
 
     /// Records a message's rollup header, even if the message is dead. Returns whether a later
     /// rollup of its subject has replaced the message.
-    fn follow_rollups(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
+    fn track_rollups(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
         let Some(rolled_up) = &mut self.rolled_up else {
             return false;
         };
@@ -98,14 +98,14 @@ impl Survey {
     }
 
     /// Counts another message on `subject`. Returns whether it is within the per-subject limit.
-    fn has_room_in(&mut self, subject: &[u8]) -> bool {
-        let Some(max) = self.per_subject else {
+    fn try_count_for_subject(&mut self, subject: &[u8]) -> bool {
+        let Some(max) = self.max_per_subject else {
             return true;
         };
-        match self.subjects.get_mut(subject) {
+        match self.subject_counts.get_mut(subject) {
             Some(count) if *count >= max => return false,
             Some(count) => *count += 1,
-            None => drop(self.subjects.insert(subject.into(), 1)),
+            None => drop(self.subject_counts.insert(subject.into(), 1)),
         }
         true
     }

@@ -3,7 +3,7 @@
 
 use super::sealing::{Owner, Seed};
 use super::sources;
-use super::survey::Survey;
+use super::survey::LiveScan;
 use proptest::prelude::*;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::{StoreCipher, StoreKeys};
@@ -35,7 +35,7 @@ fn a_survey_applies_tombstones_and_limits() {
         content,
     };
     let messages = ["c", "b", "a", "b", "a", "a"].map(|name| Content::Message(message(name)));
-    let mut survey = Survey::new(&config);
+    let mut survey = LiveScan::new(&config);
     survey.add_block([record(4, Content::Tombstone)].into_iter());
     survey.add_block((1..).zip(messages).map(|(at, one)| record(at, one)));
     let alive = (1..=6).filter(|sequence| survey.is_alive(*sequence));
@@ -65,7 +65,7 @@ fn headers_move_the_positions_of_sources() {
     let mut positions = SourcePositions::default();
     for value in ["A 3 > > a.1 id1", "B 9 b.* >", "A 4 > > a.2 id2", "C 1"] {
         let block = format!("NATS/1.0\r\nNats-Stream-Source: {value}\r\n\r\n");
-        sources::follow(&mut positions, block.as_bytes());
+        sources::update_from_headers(&mut positions, block.as_bytes());
     }
     let expected = [("A > >", 4, "id2"), ("B b.* >", 9, "")];
     let expected = expected.map(|(key, at, identity)| (key.into(), (at, identity.into())));

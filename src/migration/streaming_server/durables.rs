@@ -1,8 +1,8 @@
 //! `subs.dat`: the log of one channel's subscriptions. Each member of a queue group has its own
 //! records. Compaction rewrites the current state using the same record types.
 
-use super::records::{Crc, Flaw, Framing, Record, Records};
-use super::slice::Rest;
+use super::records::{Crc, Framing, Record, RecordError, Records};
+use super::slice::UnreadableTail;
 use prost::Message;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::consumer::{PortablePending, PortableProgress, SequencePair};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::portable::PortableConsumer;
-use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
+use trunkline_log::{CLIENT_SEQUENCE_MAX, Sequence};
 use trunkline_stan::mapping::Identity;
 
 /// The record types.
@@ -37,7 +37,7 @@ pub(super) struct Subscription {
     #[prost(string, tag = "3")]
     pub(super) group: String,
     #[prost(int32, tag = "6")]
-    pub(super) window: i32,
+    pub(super) max_in_flight: i32,
     #[prost(int32, tag = "7")]
     pub(super) ack_wait_seconds: i32,
     #[prost(string, tag = "8")]
@@ -63,51 +63,57 @@ impl Durables {
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn read(file: impl Read + Seek, crc: &Crc) -> io::Result<(Durables, Option<Rest>)> {
+    pub fn read(
+        file: impl Read + Seek,
+        crc: &Crc,
+    ) -> io::Result<(Durables, Option<UnreadableTail>)> {
         let mut records = Records::open(file, Framing::WithKinds, crc)?;
-        let mut all = Durables::default();
+        let mut durables = Durables::default();
         loop {
             let offset = records.offset();
             let bytes = records.bytes_left();
             let applied = match records.read_next()? {
-                Ok(Some(record)) => all.apply(record),
-                Ok(None) => return Ok((all, None)),
+                Ok(Some(record)) => durables.apply(record),
+                Ok(None) => return Ok((durables, None)),
                 Err(flaw) => Err(flaw),
             };
             if let Err(flaw) = applied {
-                let rest = Rest {
+                let tail = UnreadableTail {
                     offset,
                     bytes,
                     flaw,
                 };
-                return Ok((all, Some(rest)));
+                return Ok((durables, Some(tail)));
             }
         }
     }
 
-    fn apply(&mut self, record: Record<'_>) -> Result<(), Flaw> {
+    fn apply(&mut self, record: Record<'_>) -> Result<(), RecordError> {
         match record.kind {
             NEW | CHANGED => {
-                let new: Subscription = record.decode()?;
-                let old = self.0.remove(&new.id).filter(|_| record.kind == CHANGED);
-                if !new.identity().durable.is_empty() {
+                let subscription: Subscription = record.decode()?;
+                let old = self
+                    .0
+                    .remove(&subscription.id)
+                    .filter(|_| record.kind == CHANGED);
+                if !subscription.identity().durable.is_empty() {
                     let pending = old.map(|(_, pending)| pending).unwrap_or_default();
-                    self.0.insert(new.id, (new, pending));
+                    self.0.insert(subscription.id, (subscription, pending));
                 }
             }
             DELETED => drop(self.0.remove(&record.decode::<Event>()?.id)),
             ACKNOWLEDGED | SENT => {
                 let Event { id, sequence } = record.decode()?;
                 match self.0.get_mut(&id) {
-                    Some((own, pending)) if record.kind == SENT => {
-                        own.last_sent = own.last_sent.max(sequence);
+                    Some((subscription, pending)) if record.kind == SENT => {
+                        subscription.last_sent = subscription.last_sent.max(sequence);
                         pending.insert(sequence);
                     }
                     Some((_, pending)) => drop(pending.remove(&sequence)),
                     None => {}
                 }
             }
-            _ => return Err(Flaw::Content),
+            _ => return Err(RecordError::Content),
         }
         Ok(())
     }
@@ -125,21 +131,24 @@ impl Durables {
         created: Time,
     ) -> Result<BTreeMap<String, PortableConsumer>, String> {
         let mut consumers = BTreeMap::new();
-        for (own, pending) in self.0.values().rev() {
-            let identity = own.identity();
-            let name = identity.consumer_name().expect("only durable subscriptions are kept");
+        for (subscription, pending) in self.0.values().rev() {
+            let identity = subscription.identity();
+            let name = identity
+                .consumer_name()
+                .expect("only durable subscriptions are kept");
             let consumer = match consumers.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
-                    let window = own.window.max(1).unsigned_abs();
-                    let wait =
-                        Duration::from_secs(own.ack_wait_seconds.max(1).unsigned_abs().into());
-                    let config = identity.consumer_config(entry.key(), window, wait);
+                    let max_in_flight = subscription.max_in_flight.max(1).unsigned_abs();
+                    let ack_wait = Duration::from_secs(
+                        subscription.ack_wait_seconds.max(1).unsigned_abs().into(),
+                    );
+                    let config = identity.consumer_config(entry.key(), max_in_flight, ack_wait);
                     entry.insert(new_consumer(config, created, stream)?)
                 }
             };
             let progress = consumer.progress.get_or_insert_default();
-            add_member(progress, own.last_sent, pending.range(first..));
+            add_member(progress, subscription.last_sent, pending.range(first..));
         }
         Ok(consumers)
     }
@@ -152,22 +161,22 @@ fn add_member<'a>(
     last_sent: Sequence,
     pending: impl Iterator<Item = &'a Sequence>,
 ) {
-    let at = |sequence| SequencePair {
+    let pair = |sequence| SequencePair {
         consumer_sequence: sequence,
         stream_sequence: sequence,
     };
-    let delivered = |sequence| PortablePending {
+    let pending_entry = |sequence| PortablePending {
         consumer_sequence: sequence,
         deliveries: 1,
         since_seconds: 0,
     };
-    (progress.pending).extend(pending.map(|sequence| (*sequence, delivered(*sequence))));
+    (progress.pending).extend(pending.map(|sequence| (*sequence, pending_entry(*sequence))));
     let newest = progress.pending.keys().next_back().copied().unwrap_or(0);
     let last = (progress.delivered.stream_sequence).max(last_sent.max(newest));
-    let last = last.min(CHOSEN_SEQUENCE_MAX);
+    let last = last.min(CLIENT_SEQUENCE_MAX);
     let oldest = progress.pending.keys().next();
-    progress.floor = at(oldest.map_or(last, |it| it.saturating_sub(1).min(last)));
-    progress.delivered = at(last);
+    progress.floor = pair(oldest.map_or(last, |sequence| sequence.saturating_sub(1).min(last)));
+    progress.delivered = pair(last);
 }
 
 impl Subscription {

@@ -2,10 +2,10 @@
 //! slices, each with a data file and an index file. A torn write from a crash only produces a note
 //! in the report. Corruption is an error, unless the operator accepts the loss.
 
-use crate::nats_server::reader::{names_in, open_file};
-use crate::streaming_server::records::{Crc, Flaw};
-use crate::streaming_server::slice::{Item, Rest, Slice};
-use crate::{Failure, Findings, failure};
+use crate::nats_server::reader::{list_dir, open_file};
+use crate::streaming_server::records::{Crc, RecordError};
+use crate::streaming_server::slice::{Item, Slice, UnreadableTail};
+use crate::{CopyError, Findings, path_error};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use trunkline_stan::protocol::Delivery;
 
 /// A callback that receives a message, its size as nats-streaming-server counts it, and its slice
 /// number.
-type EachStored<'a> = dyn FnMut(&mut Findings, Delivery, u64, u64) -> Result<(), Failure> + 'a;
+type StoredMessageFn<'a> =
+    dyn FnMut(&mut Findings, Delivery, u64, u64) -> Result<(), CopyError> + 'a;
 
 /// The slices of one channel.
 #[derive(Debug)]
@@ -26,11 +27,11 @@ pub(crate) struct Slices<'a> {
 
 /// The state of a scan over the slices.
 #[derive(Debug, Default)]
-struct Walk {
+struct ScanState {
     last: Sequence,
     /// The current run of consecutive messages with the same error: the first sequence, the last
     /// sequence and the error.
-    lost: Option<(Sequence, Sequence, Flaw)>,
+    lost_run: Option<(Sequence, Sequence, RecordError)>,
     /// The number of sequences missing from all files, and the first of them.
     gaps: Option<(u64, Sequence)>,
 }
@@ -41,25 +42,27 @@ impl<'a> Slices<'a> {
         directory: &'a Path,
         crc: &'a Crc,
         findings: &mut Findings,
-    ) -> Result<Slices<'a>, Failure> {
+    ) -> Result<Slices<'a>, CopyError> {
         let mut numbers = BTreeSet::new();
-        let mut indexes = BTreeSet::new();
-        for (name, _) in names_in(directory)? {
+        let mut index_numbers = BTreeSet::new();
+        for (name, _) in list_dir(directory)? {
             let parts = name
                 .strip_prefix("msgs.")
-                .and_then(|it| it.rsplit_once('.'));
-            match parts.map(|(number, end)| (number.parse::<u64>(), end)) {
+                .and_then(|stem| stem.rsplit_once('.'));
+            match parts.map(|(number, extension)| (number.parse::<u64>(), extension)) {
                 Some((Ok(number), "dat")) => drop(numbers.insert(number)),
-                Some((Ok(number), "idx")) => drop(indexes.insert(number)),
-                Some((Err(_), "dat")) => findings.lose(format_args!("{name:?} has no number"))?,
+                Some((Ok(number), "idx")) => drop(index_numbers.insert(number)),
+                Some((Err(_), "dat")) => {
+                    findings.record_loss(format_args!("{name:?} has no number"))?
+                }
                 _ => {}
             }
         }
-        for number in indexes.difference(&numbers) {
+        for number in index_numbers.difference(&numbers) {
             // The server deletes the data file of its oldest slice before the index file, so a
             // leftover index before the first slice is not a loss.
             if numbers.first().is_none_or(|first| number > first) {
-                findings.lose(format_args!("msgs.{number}.dat is missing"))?;
+                findings.record_loss(format_args!("msgs.{number}.dat is missing"))?;
             }
         }
         Ok(Slices {
@@ -69,60 +72,65 @@ impl<'a> Slices<'a> {
         })
     }
 
-    /// Passes all messages to `each`. Returns the last sequence used.
+    /// Passes all messages to `on_message`. Returns the last sequence used.
     pub(crate) fn read(
         &self,
         findings: &mut Findings,
-        each: &mut EachStored<'_>,
-    ) -> Result<Sequence, Failure> {
-        let mut walk = Walk::default();
+        on_message: &mut StoredMessageFn<'_>,
+    ) -> Result<Sequence, CopyError> {
+        let mut scan = ScanState::default();
         for number in &self.numbers {
-            self.read_slice(*number, &mut walk, findings, each)?;
+            self.read_slice(*number, &mut scan, findings, on_message)?;
         }
-        findings.notes.extend(walk.gaps.map(|(count, first)| {
+        findings.notes.extend(scan.gaps.map(|(count, first)| {
             format!("sequences missing from all files: {count}. The first one is {first}")
         }));
-        Ok(walk.last)
+        Ok(scan.last)
     }
 
     fn read_slice(
         &self,
         number: u64,
-        walk: &mut Walk,
+        scan: &mut ScanState,
         findings: &mut Findings,
-        each: &mut EachStored<'_>,
-    ) -> Result<(), Failure> {
-        let next = self.first_sequence_after(number)?;
+        on_message: &mut StoredMessageFn<'_>,
+    ) -> Result<(), CopyError> {
+        let next_slice_start = self.first_sequence_after(number)?;
         let name = format!("msgs.{number}.dat");
         let (mut slice, path) = self.open(number)?;
         // After a crash, the server may have reused a sequence for a message in the next slice.
-        let is_reused = |sequence| next.is_some_and(|next| sequence >= next);
-        let rest = loop {
-            match slice.read_next().map_err(failure(&path))? {
-                Item::Message(own, _) if slice.is_past_index() && is_reused(own.sequence) => {}
-                Item::Message(own, bytes) if own.sequence > walk.last => {
-                    walk.report_lost(&name, findings)?;
-                    walk.advance(own.sequence);
-                    each(findings, own, bytes, number)?;
+        let is_reused = |sequence| {
+            next_slice_start.is_some_and(|next_slice_start| sequence >= next_slice_start)
+        };
+        let tail = loop {
+            match slice.read_next().map_err(path_error(&path))? {
+                Item::Message(message, _)
+                    if slice.is_past_index() && is_reused(message.sequence) => {}
+                Item::Message(message, bytes) if message.sequence > scan.last => {
+                    scan.report_lost(&name, findings)?;
+                    scan.advance(message.sequence);
+                    on_message(findings, message, bytes, number)?;
                 }
-                Item::Message(own, _) => walk.lose(own.sequence, Flaw::Order, &name, findings)?,
-                Item::Lost(sequence, flaw) => walk.lose(sequence, flaw, &name, findings)?,
-                Item::End(rest) => break rest,
+                Item::Message(message, _) => {
+                    scan.record_lost(message.sequence, RecordError::Order, &name, findings)?
+                }
+                Item::Lost(sequence, flaw) => scan.record_lost(sequence, flaw, &name, findings)?,
+                Item::End(tail) => break tail,
             }
         };
-        walk.report_lost(&name, findings)?;
-        if !slice.is_index_whole() {
+        scan.report_lost(&name, findings)?;
+        if !slice.is_index_intact() {
             let note = format!("msgs.{number}.idx is missing or damaged, and is not used");
             findings.notes.push(note);
         }
         // No message is missing if the next slice continues without a gap or, for the last slice,
         // if its index is intact.
-        let is_complete = match next {
-            Some(next) => next == walk.last + 1,
-            None => slice.is_index_whole(),
+        let is_complete = match next_slice_start {
+            Some(next_slice_start) => next_slice_start == scan.last + 1,
+            None => slice.is_index_intact(),
         };
-        rest.map_or(Ok(()), |rest| {
-            report_rest(&name, rest, is_complete, findings)
+        tail.map_or(Ok(()), |tail| {
+            report_tail(&name, tail, is_complete, findings)
         })
     }
 
@@ -130,7 +138,7 @@ impl<'a> Slices<'a> {
     fn first_sequence_after(&self, number: u64) -> Result<Option<Sequence>, String> {
         for number in self.numbers.range(number..).skip(1) {
             let (mut slice, path) = self.open(*number)?;
-            match slice.read_next().map_err(failure(&path))? {
+            match slice.read_next().map_err(path_error(&path))? {
                 Item::Message(Delivery { sequence, .. }, _) | Item::Lost(sequence, _) => {
                     return Ok(Some(sequence));
                 }
@@ -144,12 +152,12 @@ impl<'a> Slices<'a> {
         let path = self.directory.join(format!("msgs.{number}.dat"));
         let messages = open_file(&path)?.ok_or_else(|| format!("{} is gone", path.display()))?;
         let index = open_file(&path.with_extension("idx"))?;
-        let slice = Slice::open(messages, index, self.crc).map_err(failure(&path))?;
+        let slice = Slice::open(messages, index, self.crc).map_err(path_error(&path))?;
         Ok((slice, path))
     }
 }
 
-impl Walk {
+impl ScanState {
     fn advance(&mut self, sequence: Sequence) {
         if self.last > 0 && sequence > self.last + 1 {
             self.gaps.get_or_insert((0, self.last + 1)).0 += sequence - self.last - 1;
@@ -157,31 +165,33 @@ impl Walk {
         self.last = self.last.max(sequence);
     }
 
-    fn lose(
+    fn record_lost(
         &mut self,
         sequence: Sequence,
-        flaw: Flaw,
+        flaw: RecordError,
         file: &str,
         findings: &mut Findings,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CopyError> {
         self.advance(sequence);
-        match &mut self.lost {
-            Some((_, last, own)) if (*last + 1, *own) == (sequence, flaw) => *last = sequence,
+        match &mut self.lost_run {
+            Some((_, last, run_flaw)) if (*last + 1, *run_flaw) == (sequence, flaw) => {
+                *last = sequence
+            }
             _ => {
                 self.report_lost(file, findings)?;
-                self.lost = Some((sequence, sequence, flaw));
+                self.lost_run = Some((sequence, sequence, flaw));
             }
         }
         Ok(())
     }
 
-    fn report_lost(&mut self, file: &str, findings: &mut Findings) -> Result<(), Failure> {
-        match self.lost.take() {
+    fn report_lost(&mut self, file: &str, findings: &mut Findings) -> Result<(), CopyError> {
+        match self.lost_run.take() {
             Some((first, last, flaw)) if first == last => {
-                findings.lose(format_args!("{file}, message {first}: {flaw}"))
+                findings.record_loss(format_args!("{file}, message {first}: {flaw}"))
             }
             Some((first, last, flaw)) => {
-                findings.lose(format_args!("{file}, messages {first} to {last}: {flaw}"))
+                findings.record_loss(format_args!("{file}, messages {first} to {last}: {flaw}"))
             }
             None => Ok(()),
         }
@@ -190,17 +200,17 @@ impl Walk {
 
 /// Reports the unreadable tail of a file. `may_be_torn` is set if there is no other sign of damage.
 /// A truncated record then counts as a torn write, not as a loss.
-pub(crate) fn report_rest(
+pub(crate) fn report_tail(
     file: &str,
-    rest: Rest,
+    tail: UnreadableTail,
     may_be_torn: bool,
     findings: &mut Findings,
-) -> Result<(), Failure> {
-    let bytes = rest.bytes;
-    let offset = rest.offset;
-    let flaw = rest.flaw;
-    if flaw != Flaw::Unfinished || !may_be_torn {
-        return findings.lose(format_args!("{file}, from byte {offset} on: {flaw}"));
+) -> Result<(), CopyError> {
+    let bytes = tail.bytes;
+    let offset = tail.offset;
+    let flaw = tail.flaw;
+    if flaw != RecordError::Truncated || !may_be_torn {
+        return findings.record_loss(format_args!("{file}, from byte {offset} on: {flaw}"));
     }
     let note = format!("{file} ends with {bytes} bytes of an incomplete write");
     findings.notes.push(note);

@@ -22,7 +22,7 @@ pub mod slice;
 pub(crate) mod store;
 
 use prost::Message;
-use records::{Crc, Flaw, Framing, Records};
+use records::{Crc, Framing, RecordError, Records};
 use std::io::{self, Read, Seek};
 
 /// The only record in `server.dat`.
@@ -40,11 +40,11 @@ impl ServerInfo {
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn read(file: impl Read + Seek, crc: &Crc) -> io::Result<Result<ServerInfo, Flaw>> {
+    pub fn read(file: impl Read + Seek, crc: &Crc) -> io::Result<Result<ServerInfo, RecordError>> {
         let mut records = Records::open(file, Framing::Plain, crc)?;
         Ok(match records.read_next()? {
             Ok(Some(record)) => record.decode(),
-            Ok(None) => Err(Flaw::Unfinished),
+            Ok(None) => Err(RecordError::Truncated),
             Err(flaw) => Err(flaw),
         })
     }

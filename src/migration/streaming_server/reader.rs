@@ -8,11 +8,13 @@
 
 use crate::nats_server::reader::open_file;
 use crate::streaming_server::durables::Durables;
-use crate::streaming_server::messages::{Slices, report_rest};
+use crate::streaming_server::messages::{Slices, report_tail};
 use crate::streaming_server::old_channels::SUBSCRIPTIONS_FILE;
-use crate::streaming_server::sealing::{ChannelKey, seems_sealed};
+use crate::streaming_server::sealing::{ChannelKey, looks_encrypted};
 use crate::streaming_server::store::StreamingStore;
-use crate::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, failure};
+use crate::{
+    Conversion, CopyError, Findings, MessageTotals, MessageVisitor, Reader, StreamEntry, path_error,
+};
 use std::path::Path;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::ChannelLimits;
@@ -38,88 +40,91 @@ pub(crate) struct ChannelReader<'a> {
 
 /// A message count and byte size, as nats-streaming-server counts them.
 #[derive(Clone, Copy, Debug, Default)]
-struct Amount {
+struct Usage {
     messages: u64,
     bytes: u64,
 }
 
 impl<'a> ChannelReader<'a> {
     pub(crate) fn open(
-        transfer: &Transfer,
+        conversion: &Conversion,
         store: &'a StreamingStore,
-        entry: &'a Entry,
+        entry: &'a StreamEntry,
         findings: &mut Findings,
-    ) -> Result<ChannelReader<'a>, Failure> {
+    ) -> Result<ChannelReader<'a>, CopyError> {
         let channel = entry.path.file_name().and_then(|name| name.to_str());
         let channel = channel.filter(|name| mapping::is_channel(name));
         let channel = channel.ok_or_else(|| "its name is not a valid subject".to_owned())?;
         let config = mapping::channel_config(channel, &store.options);
         let config = config::check(config, &AccountLimits::default(), &ServerLimits::default());
         let config = config.map_err(|error| error.description.into_owned())?;
-        let keys = transfer.keys.key.iter().chain(&transfer.keys.previous);
+        let keys = conversion.keys.key.iter().chain(&conversion.keys.previous);
         let keys = keys.map(|key| ChannelKey::new(key, channel));
-        let now = Time::from_nanos(unix_seconds().saturating_mul(NANOS));
+        let now = Time::from_nanos(unix_seconds().saturating_mul(NANOS_PER_SECOND));
         Ok(ChannelReader {
             store,
             directory: &entry.path,
             slices: Slices::find(&entry.path, &store.crc, findings)?,
             limits: (store.are_limits_known).then(|| store.options.limits_of(channel)),
-            keys: (!transfer.is_plain).then(|| keys.collect()),
+            keys: (!conversion.is_unencrypted).then(|| keys.collect()),
             stream: PortableStream::new(config, now),
         })
     }
 
-    fn read_durables(&self, findings: &mut Findings) -> Result<Durables, Failure> {
+    fn read_durables(&self, findings: &mut Findings) -> Result<Durables, CopyError> {
         let path = self.directory.join(SUBSCRIPTIONS_FILE);
         let Some(file) = open_file(&path)? else {
-            findings.lose(format_args!("{SUBSCRIPTIONS_FILE} is missing"))?;
+            findings.record_loss(format_args!("{SUBSCRIPTIONS_FILE} is missing"))?;
             return Ok(Durables::default());
         };
-        let is_empty = file.metadata().map_err(failure(&path))?.len() == 0;
-        let (durables, rest) = Durables::read(file, &self.store.crc).map_err(failure(&path))?;
-        if let Some(rest) = rest {
-            report_rest(SUBSCRIPTIONS_FILE, rest, !is_empty, findings)?;
+        let is_empty = file.metadata().map_err(path_error(&path))?.len() == 0;
+        let (durables, tail) = Durables::read(file, &self.store.crc).map_err(path_error(&path))?;
+        if let Some(tail) = tail {
+            report_tail(SUBSCRIPTIONS_FILE, tail, !is_empty, findings)?;
         }
         Ok(durables)
     }
 
     /// Counts the messages in the files, if a count or size limit requires it.
-    fn count(&self, findings: &mut Findings) -> Result<Amount, Failure> {
-        let Some(limits) = self.limits.filter(|it| it.max_msgs > 0 || it.max_bytes > 0) else {
-            return Ok(Amount::default());
+    fn count_stored(&self, findings: &mut Findings) -> Result<Usage, CopyError> {
+        let Some(limits) = self
+            .limits
+            .filter(|channel_limits| channel_limits.max_msgs > 0 || channel_limits.max_bytes > 0)
+        else {
+            return Ok(Usage::default());
         };
         // `since_first_slice` covers the last message of the first slice, and all later messages.
-        let mut all = Amount::default();
-        let mut newer = Amount::default();
+        let mut total = Usage::default();
+        let mut since_first_slice = Usage::default();
         let mut first_slice = None;
         // Discard findings here, because the second pass reports the damage.
-        let unheard = &mut Findings::new(true);
-        self.slices.read(unheard, &mut |_, _, bytes, slice| {
+        let discarded = &mut Findings::new(true);
+        self.slices.read(discarded, &mut |_, _, bytes, slice| {
             if *first_slice.get_or_insert(slice) == slice {
-                newer = Amount::default();
+                since_first_slice = Usage::default();
             }
-            all.add(bytes);
-            newer.add(bytes);
+            total.add(bytes);
+            since_first_slice.add(bytes);
             Ok(())
         })?;
-        if newer.exceeds(&limits) {
+        if since_first_slice.exceeds(&limits) {
             // With these limits, the server would have deleted the first slice.
-            findings.lose(format_args!(
+            findings.record_loss(format_args!(
                 "its {} messages of {} bytes show that the old server had higher limits than \
                  max_msgs {} and max_bytes {}, which remove the oldest. Name its limits, as with \
                  -mm and -mb",
-                all.messages, all.bytes, limits.max_msgs, limits.max_bytes
+                total.messages, total.bytes, limits.max_msgs, limits.max_bytes
             ))?;
         }
-        Ok(all)
+        Ok(total)
     }
 
-    /// Whether the limits remove the oldest of the `left` messages, whose timestamp is `time`.
-    fn is_removed(&self, left: Amount, time: u64) -> bool {
+    /// Whether the limits remove the oldest of the `remaining` messages, whose timestamp is `time`.
+    fn is_removed(&self, remaining: Usage, time: u64) -> bool {
         self.limits.is_some_and(|limits| {
             let age = (self.stream.created.nanos().unsigned_abs()).saturating_sub(time);
             let max_age = limits.max_age.as_nanos();
-            left.exceeds(&limits) || max_age > 0 && u128::from(age) >= max_age
+            remaining.exceeds(&limits) || max_age > 0 && u128::from(age) >= max_age
         })
     }
 
@@ -129,7 +134,7 @@ impl<'a> ChannelReader<'a> {
         };
         if let Some(plain) = keys.iter().find_map(|key| key.open(&message.data)) {
             message.data = plain;
-        } else if seems_sealed(&message.data, sequence) {
+        } else if looks_encrypted(&message.data, sequence) {
             let cause = if keys.is_empty() {
                 "name the old server's encryption_key, as a flag or in its file"
             } else {
@@ -145,11 +150,11 @@ impl<'a> ChannelReader<'a> {
 
     /// Raises the limits to fit all imported messages. When the server starts, it keeps a raised
     /// limit, just as it keeps a limit that a user has edited.
-    fn raise_limits(&mut self, moved: Tally, findings: &mut Findings) {
+    fn raise_limits(&mut self, imported: MessageTotals, findings: &mut Findings) {
         let config = &mut self.stream.config;
         for (name, limit, needed) in [
-            ("max_msgs", &mut config.max_msgs, moved.messages),
-            ("max_bytes", &mut config.max_bytes, moved.bytes),
+            ("max_msgs", &mut config.max_msgs, imported.messages),
+            ("max_bytes", &mut config.max_bytes, imported.bytes),
         ] {
             let needed = i64::try_from(needed).unwrap_or(i64::MAX);
             // A limit of 0 or less means unlimited.
@@ -169,62 +174,66 @@ impl Reader for ChannelReader<'_> {
         &self.stream
     }
 
-    fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
+    fn read(
+        &mut self,
+        findings: &mut Findings,
+        on_message: &mut MessageVisitor<'_>,
+    ) -> Result<(), CopyError> {
         let durables = self.read_durables(findings)?;
-        let mut left = self.count(findings)?;
+        let mut remaining = self.count_stored(findings)?;
         let subject = Subject::new(self.stream.config.subjects[0].as_bytes());
         let subject = subject.expect("`open` has validated the stream's subject");
-        let mut moved = Tally::default();
-        let mut removed = 0_u64;
-        let mut times = None;
+        let mut imported = MessageTotals::default();
+        let mut removed_count = 0_u64;
+        let mut time_range = None;
         let last = self
             .slices
-            .read(findings, &mut |findings, mut own, bytes, _| {
-                let sequence = own.sequence;
-                let time = u64::try_from(own.timestamp).unwrap_or(0);
-                times.get_or_insert((time, time)).1 = time;
-                if moved.first.is_none() && self.is_removed(left, time) {
-                    left.remove(bytes);
-                    removed += 1;
+            .read(findings, &mut |findings, mut delivery, bytes, _| {
+                let sequence = delivery.sequence;
+                let time = u64::try_from(delivery.timestamp).unwrap_or(0);
+                time_range.get_or_insert((time, time)).1 = time;
+                if imported.first.is_none() && self.is_removed(remaining, time) {
+                    remaining.remove(bytes);
+                    removed_count += 1;
                     return Ok(());
                 }
-                self.decrypt(&mut own)?;
-                let headers = headers_of(&own, findings)?;
+                self.decrypt(&mut delivery)?;
+                let headers = headers_of(&delivery, findings)?;
                 let message = NewMessage {
                     subject,
                     headers: headers.as_bytes(),
-                    payload: &own.data,
+                    payload: &delivery.data,
                     time,
                 };
                 if Storage::File.message_bytes(&message) > MESSAGE_BYTES_MAX as u64 {
                     return Err(format!("message {sequence} has more than 64 MiB").into());
                 }
-                moved.count(sequence, &message);
-                each(sequence, &message)
+                imported.add_without_digest(sequence, &message);
+                on_message(sequence, &message)
             })?;
 
-        if let Some(limits) = self.limits.filter(|_| removed > 0) {
+        if let Some(limits) = self.limits.filter(|_| removed_count > 0) {
             findings.notes.push(format!(
-                "old messages that its limits remove, and that do not move: {removed} (max_msgs \
+                "old messages that its limits remove, and that do not move: {removed_count} (max_msgs \
                  {}, max_bytes {}, max_age {:?})",
                 limits.max_msgs, limits.max_bytes, limits.max_age
             ));
         }
-        self.raise_limits(moved, findings);
+        self.raise_limits(imported, findings);
         let stream = &mut self.stream;
         stream.last = last;
-        let first = moved.first.unwrap_or(last + 1);
+        let first = imported.first.unwrap_or(last + 1);
         stream.consumers = durables.consumers(&stream.config, first, stream.created)?;
-        if let Some((oldest, newest)) = times {
+        if let Some((oldest, newest)) = time_range {
             stream.created = Time::since_epoch(oldest);
             stream.last_time = newest;
         }
-        stream.fit_consumers();
+        stream.clamp_consumers();
         Ok(())
     }
 }
 
-impl Amount {
+impl Usage {
     fn add(&mut self, bytes: u64) {
         self.messages += 1;
         self.bytes += bytes;
@@ -239,18 +248,19 @@ impl Amount {
     /// Whether this amount exceeds the limits. The last message is kept regardless of its size.
     fn exceeds(self, limits: &ChannelLimits) -> bool {
         // A limit of 0 means unlimited.
-        let is_over = |limit, amount| (1..amount).contains(&limit);
+        let exceeds_limit = |limit, amount| (1..amount).contains(&limit);
         self.messages > 1
-            && (is_over(limits.max_msgs, self.messages) || is_over(limits.max_bytes, self.bytes))
+            && (exceeds_limit(limits.max_msgs, self.messages)
+                || exceeds_limit(limits.max_bytes, self.bytes))
     }
 }
 
 /// Returns a header block with the message's reply subject, or an empty string if it has none.
-fn headers_of(message: &Delivery, findings: &mut Findings) -> Result<String, Failure> {
+fn headers_of(message: &Delivery, findings: &mut Findings) -> Result<String, CopyError> {
     let reply = &message.reply;
     let sequence = message.sequence;
     if reply.contains(['\r', '\n']) {
-        findings.lose(format_args!(
+        findings.record_loss(format_args!(
             "the reply subject of message {sequence} has a line break"
         ))?;
     } else if !reply.is_empty() {
@@ -259,4 +269,4 @@ fn headers_of(message: &Delivery, findings: &mut Findings) -> Result<String, Fai
     Ok(String::new())
 }
 
-const NANOS: i64 = 1_000_000_000;
+const NANOS_PER_SECOND: i64 = 1_000_000_000;

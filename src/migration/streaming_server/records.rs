@@ -14,7 +14,7 @@ use trunkline_log::MESSAGE_BYTES_MAX;
 
 pub use trunkline_disk::streaming_files::VERSION;
 
-pub(super) const HEAD_BYTES: u64 = 8;
+pub(super) const HEADER_BYTES: u64 = 8;
 
 /// The largest payload, plus headroom for the message's other fields.
 const BODY_BYTES_MAX: u64 = MESSAGE_BYTES_MAX as u64 + (64 << 10);
@@ -27,9 +27,9 @@ pub struct Records<'a, R> {
     framing: Framing,
     crc: &'a Crc,
     length: u64,
-    /// The current file offset. `next` is the offset of the next record.
+    /// The current file offset. `next_offset` is the offset of the next record.
     position: u64,
-    next: u64,
+    next_offset: u64,
     body: Vec<u8>,
 }
 
@@ -48,9 +48,9 @@ pub struct Record<'a> {
 
 /// Why a record cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum RecordError {
     /// The file ends inside the record, or has only zeros from here on. A crash can cause either.
-    Unfinished,
+    Truncated,
     Version,
     Size,
     Checksum,
@@ -78,27 +78,27 @@ impl<'a, R: Read + Seek> Records<'a, R> {
             crc,
             length,
             position: 0,
-            next: 0,
+            next_offset: 0,
             body: Vec::new(),
         })
     }
 
     /// The offset of the next record. It does not advance past a record that `read_next` rejects.
     pub fn offset(&self) -> u64 {
-        self.next
+        self.next_offset
     }
 
     pub fn bytes_left(&self) -> u64 {
-        self.length.saturating_sub(self.next)
+        self.length.saturating_sub(self.next_offset)
     }
 
     /// Reads the next record, or `None` at the end of the file.
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn read_next(&mut self) -> io::Result<Result<Option<Record<'_>>, Flaw>> {
-        if let Err(flaw) = self.pass_version()? {
-            return Ok(Err(flaw));
+    pub fn read_next(&mut self) -> io::Result<Result<Option<Record<'_>>, RecordError>> {
+        if let Err(error) = self.check_version()? {
+            return Ok(Err(error));
         }
         if self.bytes_left() == 0 {
             return Ok(Ok(None));
@@ -111,90 +111,96 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         &mut self,
         offset: u64,
         size: u32,
-    ) -> io::Result<Result<Record<'_>, Flaw>> {
-        let end = offset.saturating_add(HEAD_BYTES + u64::from(size));
-        let flaw = match self.pass_version()? {
-            Ok(()) if end > self.length => Some(Flaw::Unfinished),
+    ) -> io::Result<Result<Record<'_>, RecordError>> {
+        let end = offset.saturating_add(HEADER_BYTES + u64::from(size));
+        let error = match self.check_version()? {
+            Ok(()) if end > self.length => Some(RecordError::Truncated),
             Ok(()) => {
-                self.next = offset;
+                self.next_offset = offset;
                 self.read_record(Some(size))?.err()
             }
-            Err(flaw) => Some(flaw),
+            Err(error) => Some(error),
         };
-        self.next = end;
+        self.next_offset = end;
         let body = &self.body;
-        Ok(flaw.map_or(Ok(Record { kind: 0, body }), Err))
+        Ok(error.map_or(Ok(Record { kind: 0, body }), Err))
     }
 
     /// At the start of the file, reads and checks the version. Does nothing anywhere else.
-    fn pass_version(&mut self) -> io::Result<Result<(), Flaw>> {
-        if self.next == 0 {
+    fn check_version(&mut self) -> io::Result<Result<(), RecordError>> {
+        if self.next_offset == 0 {
             if self.length < VERSION.len() as u64 {
-                return Ok(Err(Flaw::Unfinished));
+                return Ok(Err(RecordError::Truncated));
             }
             if self.read_array()? != VERSION {
-                return Ok(Err(Flaw::Version));
+                return Ok(Err(RecordError::Version));
             }
-            self.next = self.position;
+            self.next_offset = self.position;
         }
         Ok(Ok(()))
     }
 
     /// Reads the record at `next_offset`. `indexed_size` is its size according to the index, if
     /// known.
-    fn read_record(&mut self, expected: Option<u32>) -> io::Result<Result<Record<'_>, Flaw>> {
-        let Some(left) = self.bytes_left().checked_sub(HEAD_BYTES) else {
-            return Ok(Err(Flaw::Unfinished));
+    fn read_record(
+        &mut self,
+        indexed_size: Option<u32>,
+    ) -> io::Result<Result<Record<'_>, RecordError>> {
+        let Some(remaining) = self.bytes_left().checked_sub(HEADER_BYTES) else {
+            return Ok(Err(RecordError::Truncated));
         };
-        let [size @ .., top, a, b, c, d]: [u8; 8] = self.read_array()?;
-        let (kind, top) = match self.framing {
-            Framing::Plain => (0, top),
-            Framing::WithKinds => (top, 0),
+        let [size @ .., top_byte, a, b, c, d]: [u8; 8] = self.read_array()?;
+        let (kind, top_byte) = match self.framing {
+            Framing::Plain => (0, top_byte),
+            Framing::WithKinds => (top_byte, 0),
         };
-        let size = u32::from_le_bytes([size[0], size[1], size[2], top]);
-        let sum = u32::from_le_bytes([a, b, c, d]);
-        if expected.is_some_and(|own| own != size) || u64::from(size) > BODY_BYTES_MAX {
-            return Ok(Err(Flaw::Size));
+        let size = u32::from_le_bytes([size[0], size[1], size[2], top_byte]);
+        let checksum = u32::from_le_bytes([a, b, c, d]);
+        if indexed_size.is_some_and(|expected_size| expected_size != size)
+            || u64::from(size) > BODY_BYTES_MAX
+        {
+            return Ok(Err(RecordError::Size));
         }
         if size == 0 {
-            let is_blank = expected.is_none() && (kind, sum) == (0, 0) && self.has_only_zeros()?;
+            let is_blank =
+                indexed_size.is_none() && (kind, checksum) == (0, 0) && self.has_only_zeros()?;
             return Ok(Err(if is_blank {
-                Flaw::Unfinished
+                RecordError::Truncated
             } else {
-                Flaw::Size
+                RecordError::Size
             }));
         }
 
         self.body.clear();
-        let mut body = self.file.by_ref().take(left.min(size.into()));
+        let mut body = self.file.by_ref().take(remaining.min(size.into()));
         let read = body.read_to_end(&mut self.body)? as u64;
         self.position += read;
         if read < size.into() {
             // If a prefix of the body matches the checksum, the record is complete and its size is
             // corrupt.
-            return Ok(Err(if self.crc.fits_a_prefix(&self.body, sum) {
-                Flaw::Size
+            return Ok(Err(if self.crc.matches_any_prefix(&self.body, checksum) {
+                RecordError::Size
             } else {
-                Flaw::Unfinished
+                RecordError::Truncated
             }));
         }
-        if self.crc.of(&self.body) != sum {
-            return Ok(Err(Flaw::Checksum));
+        if self.crc.checksum(&self.body) != checksum {
+            return Ok(Err(RecordError::Checksum));
         }
-        self.next = self.position;
+        self.next_offset = self.position;
         let body = &self.body;
         Ok(Ok(Record { kind, body }))
     }
 
-    /// Reads `BYTES` bytes at `next`. The caller has checked that the file is long enough.
+    /// Reads `BYTES` bytes at `next_offset`. The caller has checked that the file is long enough.
     fn read_array<const BYTES: usize>(&mut self) -> io::Result<[u8; BYTES]> {
-        if self.position != self.next {
-            let distance = self.next.wrapping_sub(self.position).cast_signed();
+        if self.position != self.next_offset {
+            let distance = self.next_offset.wrapping_sub(self.position).cast_signed();
             self.file.seek_relative(distance)?;
         }
         let mut bytes = [0; BYTES];
         self.file.read_exact(&mut bytes)?;
-        self.position = self.next + BYTES as u64;
+        self.position = self.next_offset + BYTES as u64;
         Ok(bytes)
     }
 
@@ -212,20 +218,20 @@ impl<'a, R: Read + Seek> Records<'a, R> {
 }
 
 impl Record<'_> {
-    pub(super) fn decode<T: Message + Default>(self) -> Result<T, Flaw> {
-        T::decode(self.body).map_err(|_| Flaw::Content)
+    pub(super) fn decode<T: Message + Default>(self) -> Result<T, RecordError> {
+        T::decode(self.body).map_err(|_| RecordError::Content)
     }
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for RecordError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Flaw::Unfinished => "the file is truncated",
-            Flaw::Version => "the file does not begin with version 1",
-            Flaw::Size => "the size of a record is wrong",
-            Flaw::Checksum => "the checksum of a record is wrong",
-            Flaw::Content => "the content of a record is not valid",
-            Flaw::Order => "an earlier message has this sequence, or a higher one",
+            RecordError::Truncated => "the file is truncated",
+            RecordError::Version => "the file does not begin with version 1",
+            RecordError::Size => "the size of a record is wrong",
+            RecordError::Checksum => "the checksum of a record is wrong",
+            RecordError::Content => "the content of a record is not valid",
+            RecordError::Order => "an earlier message has this sequence, or a higher one",
         })
     }
 }
@@ -244,20 +250,21 @@ impl Crc {
         Crc { polynomial, table }
     }
 
-    pub fn of(&self, bytes: &[u8]) -> u32 {
+    pub fn checksum(&self, bytes: &[u8]) -> u32 {
         // The IEEE polynomial has a fast implementation.
         if self.polynomial == Crc::KNOWN[0] {
             crc32fast::hash(bytes)
         } else {
-            self.of_prefixes(bytes).last().unwrap_or(0)
+            self.prefix_checksums(bytes).last().unwrap_or(0)
         }
     }
 
-    fn fits_a_prefix(&self, bytes: &[u8], sum: u32) -> bool {
-        self.of_prefixes(bytes).any(|own| own == sum)
+    fn matches_any_prefix(&self, bytes: &[u8], checksum: u32) -> bool {
+        self.prefix_checksums(bytes)
+            .any(|prefix_sum| prefix_sum == checksum)
     }
 
-    fn of_prefixes(&self, bytes: &[u8]) -> impl Iterator<Item = u32> {
+    fn prefix_checksums(&self, bytes: &[u8]) -> impl Iterator<Item = u32> {
         bytes.iter().scan(u32::MAX, |sum, byte| {
             *sum = self.table[usize::from(sum.to_le_bytes()[0] ^ byte)] ^ (*sum >> 8);
             Some(!*sum)

@@ -35,7 +35,7 @@ impl ChannelKey {
 
     /// Decrypts a payload. Returns `None` unless it was encrypted with this key.
     pub fn open(&self, payload: &[u8]) -> Option<Vec<u8>> {
-        let (cipher, nonce, sealed) = parts(payload)?;
+        let (cipher, nonce, sealed) = split_payload(payload)?;
         let nonce = Nonce::assume_unique_for_key(nonce);
         let mut bytes = sealed.to_vec();
         let plain = self.0[cipher].open_in_place(nonce, Aad::empty(), &mut bytes);
@@ -46,16 +46,16 @@ impl ChannelKey {
 }
 
 /// Whether a payload looks encrypted, with a counter that is plausible for its sequence.
-pub fn seems_sealed(payload: &[u8], sequence: Sequence) -> bool {
+pub fn looks_encrypted(payload: &[u8], sequence: Sequence) -> bool {
     // The counter follows the nonce's four random bytes.
-    parts(payload).is_some_and(|(_, [_, _, _, _, counter @ ..], _)| {
+    split_payload(payload).is_some_and(|(_, [_, _, _, _, counter @ ..], _)| {
         (1..=sequence.saturating_add(COUNTER_LEAD_MAX)).contains(&u64::from_be_bytes(counter))
     })
 }
 
 /// Splits a payload into the cipher's index in a [`ChannelKey`], the nonce, and the ciphertext with
 /// its tag.
-fn parts(payload: &[u8]) -> Option<(usize, [u8; NONCE_LEN], &[u8])> {
+fn split_payload(payload: &[u8]) -> Option<(usize, [u8; NONCE_LEN], &[u8])> {
     let (code @ (1 | 2), rest) = payload.split_first()? else {
         return None;
     };

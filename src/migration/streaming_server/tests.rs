@@ -2,7 +2,7 @@
 //! `tests/store/streaming.tar.gz`.
 
 use super::durables::{Durables, Event, Subscription};
-use super::records::{Crc, Flaw, VERSION};
+use super::records::{Crc, RecordError, VERSION};
 use super::slice::{Item, Slice};
 use prost::Message;
 use std::io::Cursor;
@@ -18,7 +18,12 @@ fn crc() -> Crc {
 fn record(kind: u32, body: &impl Message) -> Vec<u8> {
     let body = body.encode_to_vec();
     let size = kind << 24 | u32::try_from(body.len()).unwrap();
-    [&size.to_le_bytes(), &crc().of(&body).to_le_bytes(), &*body].concat()
+    [
+        &size.to_le_bytes(),
+        &crc().checksum(&body).to_le_bytes(),
+        &*body,
+    ]
+    .concat()
 }
 
 /// `msgs.N.dat` and its index.
@@ -41,7 +46,7 @@ impl Files {
             .map(u64::to_le_bytes)
             .concat();
         entry.extend(u32::try_from(message.encoded_len()).unwrap().to_le_bytes());
-        entry.extend(crc().of(&entry).to_le_bytes());
+        entry.extend(crc().checksum(&entry).to_le_bytes());
         self.0.extend(record(0, &message));
         self.1.extend(entry);
     }
@@ -58,7 +63,7 @@ impl Files {
                 Item::Lost(sequence, flaw) => words.push(format!("{sequence}:{flaw:?}")),
                 Item::End(rest) => {
                     words.extend(rest.map(|rest| format!("{:?}", rest.flaw)));
-                    words.extend((!slice.is_index_whole()).then(|| "unindexed".into()));
+                    words.extend((!slice.is_index_intact()).then(|| "unindexed".into()));
                     return words.join(" ");
                 }
             }
@@ -68,7 +73,7 @@ impl Files {
 
 #[test]
 fn the_checksums_are_those_of_go() {
-    let sums = Crc::KNOWN.map(|polynomial| Crc::new(polynomial).of(b"123456789"));
+    let sums = Crc::KNOWN.map(|polynomial| Crc::new(polynomial).checksum(b"123456789"));
     assert_eq!(sums, [0xcbf4_3926, 0xe306_9283, 0x2d3d_d0ae]);
 }
 
@@ -139,7 +144,7 @@ fn the_members_of_a_durable_group_share_a_consumer() {
     file.extend([event(4, 1, 7), event(3, 3, 0), event(6, 1, 1)].concat());
 
     let (durables, rest) = Durables::read(Cursor::new(file), &crc()).unwrap();
-    assert_eq!(rest.map(|rest| rest.flaw), Some(Flaw::Content));
+    assert_eq!(rest.map(|rest| rest.flaw), Some(RecordError::Content));
     let stream = channel_config("a", &Streaming::default());
     let consumers = durables.consumers(&stream, 3, Time::default()).unwrap();
     assert_eq!(consumers.keys().collect::<Vec<_>>(), ["q~d~g:h"]);

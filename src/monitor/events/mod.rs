@@ -43,14 +43,14 @@ use trunkline_protocols::events::server_hash;
 pub const CHANNEL_CAPACITY: usize = 1 << 16;
 /// The channel is read at most this often, so that a stream that keeps discarding messages does
 /// not wake the monitor in every turn.
-const RECEIVE_EVERY: Duration = Duration::from_millis(100);
+const RECEIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay after writing the file is this interval, plus a microsecond per byte. That limits the
 /// write rate to 1 MB/s.
-const SAVE_EVERY: Duration = Duration::from_secs(1);
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a log line about lost work is delayed. By then a burst has been totalled, and the
 /// client behind a request from another server is known.
 const LOG_DELAY: Duration = Duration::from_secs(1);
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const LOST_WORK_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of log lines per account within [`LOST_WORK_LOG_INTERVAL`].
 const LOG_LINES_MAX: usize = 10;
 
@@ -66,17 +66,17 @@ pub struct History {
     /// `None` without JetStream.
     source: RefCell<Option<HistorySource>>,
     table: RefCell<EventTable>,
-    last_number: Cell<u64>,
+    last_event_number: Cell<u64>,
     /// New and extended events for the other servers, by account and id.
     unsent: RefCell<BTreeMap<(String, String), Arc<Event>>>,
-    has_unsent: Notify,
+    unsent_notify: Notify,
     /// The amount of lost work that has not been logged yet, by account and event id.
     unlogged: RefCell<BTreeMap<String, BTreeMap<String, u64>>>,
-    has_unlogged: Notify,
-    is_unsaved: Cell<bool>,
-    has_unsaved: Notify,
+    unlogged_notify: Notify,
+    is_dirty: Cell<bool>,
+    unsaved_notify: Notify,
     /// Held while the file is written. The value says whether the last write failed.
-    writing: Mutex<bool>,
+    write_lock: Mutex<bool>,
 }
 
 /// Loads the stored history, and starts the tasks that maintain it.
@@ -95,17 +95,20 @@ fn load(context: &MonitorContext, file: &HistoryFile) {
         Vec::new()
     });
     let mut table = context.history.table.borrow_mut();
-    let mut damaged = 0;
-    for line in content.split(|it| *it == b'\n').filter(|it| !it.is_empty()) {
+    let mut damaged_lines = 0;
+    for line in content
+        .split(|data| *data == b'\n')
+        .filter(|data| !data.is_empty())
+    {
         match serde_json::from_slice(line) {
             Ok(event) => _ = table.merge(event, context.wall_nanos()),
-            Err(_) => damaged += 1,
+            Err(_) => damaged_lines += 1,
         }
     }
-    if damaged > 0 {
+    if damaged_lines > 0 {
         let text = format!(
             "Skipped {} in the history of streams",
-            text::plural(damaged, "damaged line")
+            text::plural(damaged_lines, "damaged line")
         );
         context.log(Level::Warn, text);
     }
@@ -115,43 +118,47 @@ async fn receive_loop(context: Rc<MonitorContext>) {
     let source = &context.history.source;
     while let Some(event) = poll_fn(|cx| {
         let mut source = source.borrow_mut();
-        source.as_mut().expect("the source is set before this task starts").events.poll_recv(cx)
+        source
+            .as_mut()
+            .expect("the source is set before this task starts")
+            .events
+            .poll_recv(cx)
     })
     .await
     {
         context.add_event(*event);
         context.receive_events();
-        sleep(RECEIVE_EVERY).await;
+        sleep(RECEIVE_INTERVAL).await;
     }
 }
 
 async fn save_loop(context: Rc<MonitorContext>) {
     loop {
-        context.history.has_unsaved.notified().await;
+        context.history.unsaved_notify.notified().await;
         let bytes = context.save_history().await;
-        sleep(SAVE_EVERY + Duration::from_micros(bytes)).await;
+        sleep(MIN_SAVE_INTERVAL + Duration::from_micros(bytes)).await;
     }
 }
 
 async fn log_loop(context: Rc<MonitorContext>) {
     loop {
-        context.history.has_unlogged.notified().await;
+        context.history.unlogged_notify.notified().await;
         sleep(LOG_DELAY).await;
         if context.log_lost_work() {
-            sleep(LOG_EVERY - LOG_DELAY).await;
+            sleep(LOST_WORK_LOG_INTERVAL - LOG_DELAY).await;
         }
     }
 }
 
 impl History {
-    fn mark_unsaved(&self) {
-        self.is_unsaved.set(true);
-        self.has_unsaved.notify_one();
+    fn mark_dirty(&self) {
+        self.is_dirty.set(true);
+        self.unsaved_notify.notify_one();
     }
 
     /// Waits until [`History::take_unsent`] may have events.
     pub async fn wait_for_unsent(&self) {
-        self.has_unsent.notified().await;
+        self.unsent_notify.notified().await;
     }
 
     pub fn take_unsent(&self) -> Vec<Arc<Event>> {
@@ -176,7 +183,7 @@ impl MonitorContext {
                 .borrow_mut()
                 .merge(event, self.wall_nanos())
             {
-                self.history.mark_unsaved();
+                self.history.mark_dirty();
             }
         }
     }
@@ -184,13 +191,17 @@ impl MonitorContext {
     /// Writes the file if it is out of date. Returns the number of bytes written.
     pub async fn save_history(&self) -> u64 {
         let history = &self.history;
-        let mut has_failed = history.writing.lock().await;
+        let mut has_failed = history.write_lock.lock().await;
         let events: Vec<Arc<Event>> = self.events().all().cloned().collect();
-        let file = history.source.borrow().as_ref().map(|it| it.file.clone());
-        let Some(file) = file.filter(|_| history.is_unsaved.take()) else {
+        let file = history
+            .source
+            .borrow()
+            .as_ref()
+            .map(|source| source.file.clone());
+        let Some(file) = file.filter(|_| history.is_dirty.take()) else {
             return 0;
         };
-        let written = spawn_blocking(move || {
+        let write_task = spawn_blocking(move || {
             let mut content = Vec::new();
             for event in events {
                 serde_json::to_writer(&mut content, &*event)?;
@@ -199,7 +210,7 @@ impl MonitorContext {
             let bytes = content.len() as u64;
             file.write(content).map(|()| bytes)
         });
-        match written.await.map_err(std::io::Error::other).flatten() {
+        match write_task.await.map_err(std::io::Error::other).flatten() {
             Ok(bytes) => {
                 *has_failed = false;
                 bytes
@@ -209,7 +220,7 @@ impl MonitorContext {
                     let text = format!("The history of streams cannot be stored: {error}");
                     self.log(Level::Warn, text);
                 }
-                history.mark_unsaved();
+                history.mark_dirty();
                 0
             }
         }
@@ -221,7 +232,7 @@ impl MonitorContext {
         let unlogged = self.history.unlogged.take();
         for (account, counts) in &unlogged {
             let mut events = table
-                .of_account(account)
+                .account_events(account)
                 .filter_map(|event| Some((event, *counts.get(&event.id)?)))
                 .filter(|(event, count)| {
                     if event.intended {
@@ -267,26 +278,26 @@ impl MonitorContext {
         event.server.clone_from(&info.server_name);
         if event.id.is_empty() {
             // The server id is new after each start. The number orders events with equal times.
-            history.last_number.update(|it| it + 1);
-            let run = server_hash(&info.server_id);
-            event.id = format!("{run}-{:010}", history.last_number.get());
+            history.last_event_number.update(|number| number + 1);
+            let run_id = server_hash(&info.server_id);
+            event.id = format!("{run_id}-{:010}", history.last_event_number.get());
         }
 
         let lost_work = event.lost_work();
         let event = history.table.borrow_mut().add(event, self.wall_nanos());
-        history.mark_unsaved();
+        history.mark_dirty();
         if lost_work > 0 {
             let mut unlogged = history.unlogged.borrow_mut();
-            let of_account = unlogged.entry(event.account.clone()).or_default();
-            let count = of_account.entry(event.id.clone()).or_default();
+            let account_counts = unlogged.entry(event.account.clone()).or_default();
+            let count = account_counts.entry(event.id.clone()).or_default();
             *count = count.saturating_add(lost_work);
-            history.has_unlogged.notify_one();
+            history.unlogged_notify.notify_one();
         }
         let options = &self.server_state.options;
         if options.cluster.is_some() && !options.no_system_account {
             let key = (event.account.clone(), event.id.clone());
             history.unsent.borrow_mut().insert(key, event);
-            history.has_unsent.notify_one();
+            history.unsent_notify.notify_one();
         }
     }
 

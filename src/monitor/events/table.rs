@@ -41,7 +41,7 @@ enum Class {
 }
 
 impl Class {
-    fn of(event: &Event) -> Class {
+    fn from_event(event: &Event) -> Class {
         match event.action {
             Action::Discarded => Class::Discard,
             Action::StreamCreated
@@ -57,7 +57,7 @@ impl Class {
 
 /// Whether an event belongs on the console's overview.
 pub fn is_major(event: &Event) -> bool {
-    match Class::of(event) {
+    match Class::from_event(event) {
         Class::Change | Class::Loss => true,
         Class::Discard => !event.intended,
         // Only a single purge is major. An application that deletes objects or keys purges all the
@@ -87,22 +87,31 @@ pub struct EventTable {
 }
 
 /// The approximate size of an event in memory.
-fn size(event: &Event) -> usize {
+fn approximate_size(event: &Event) -> usize {
     let changes = event.changes.iter();
-    let changes = changes.map(|it| 100 + it.field.len() + format!("{}{}", it.old, it.new).len());
+    let changes =
+        changes.map(|entry| 100 + entry.field.len() + format!("{}{}", entry.old, entry.new).len());
     let actor = event.by.iter();
-    let actor = actor.flat_map(|it| [&it.account, &it.user, &it.name, &it.lang, &it.server]);
+    let actor = actor.flat_map(|entry| {
+        [
+            &entry.account,
+            &entry.user,
+            &entry.name,
+            &entry.lang,
+            &entry.server,
+        ]
+    });
     let texts = [&event.account, &event.stream, &event.consumer];
     let texts = texts.into_iter().chain(actor).map(String::len);
     size_of::<Event>() + texts.chain(changes).sum::<usize>()
 }
 
-fn nanos(time: Time) -> u64 {
+fn unix_nanos(time: Time) -> u64 {
     time.nanos().try_into().unwrap_or(0)
 }
 
-fn period(event: &Event) -> u64 {
-    Duration::from_nanos(nanos(event.time)).as_secs() / DIGEST_PERIOD.as_secs()
+fn digest_period(event: &Event) -> u64 {
+    Duration::from_nanos(unix_nanos(event.time)).as_secs() / DIGEST_PERIOD.as_secs()
 }
 
 impl Partition {
@@ -114,7 +123,10 @@ impl Partition {
             self.oldest.remove(&(first.time, stream.to_owned()));
         }
         let removed = edit(&mut events);
-        self.bytes -= removed.iter().map(|it| size(it)).sum::<usize>();
+        self.bytes -= removed
+            .iter()
+            .map(|entry| approximate_size(entry))
+            .sum::<usize>();
         if let Some(first) = events.first() {
             self.oldest.insert((first.time, stream.to_owned()));
             self.streams.insert(stream.to_owned(), events);
@@ -122,11 +134,12 @@ impl Partition {
     }
 
     /// Inserts an event, or replaces the one with its id.
-    fn put(&mut self, event: &Arc<Event>) {
-        self.bytes += size(event);
+    fn insert(&mut self, event: &Arc<Event>) {
+        self.bytes += approximate_size(event);
         self.edit(&event.stream, |events| {
-            let mut removed = Vec::from_iter(events.extract_if(.., |it| it.id == event.id));
-            let index = events.partition_point(|it| (it.time, &it.id) < (event.time, &event.id));
+            let mut removed = Vec::from_iter(events.extract_if(.., |entry| entry.id == event.id));
+            let index =
+                events.partition_point(|entry| (entry.time, &entry.id) < (event.time, &event.id));
             events.insert(index, Arc::clone(event));
             if events.len() > STREAM_EVENTS_MAX {
                 removed.push(events.remove(0));
@@ -139,7 +152,11 @@ impl Partition {
     }
 
     fn remove_oldest(&mut self) {
-        let (_, stream) = self.oldest.first().expect("a partition that exceeds a size limit has events").clone();
+        let (_, stream) = self
+            .oldest
+            .first()
+            .expect("a partition that exceeds a size limit has events")
+            .clone();
         self.edit(&stream, |events| vec![events.remove(0)]);
     }
 
@@ -148,7 +165,9 @@ impl Partition {
         let old = self.oldest.iter().take_while(|(first, _)| *first < time);
         for stream in Vec::from_iter(old.map(|(_, stream)| stream.clone())) {
             self.edit(&stream, |events| {
-                events.extract_if(.., |it| it.end_time() < time).collect()
+                events
+                    .extract_if(.., |entry| entry.end_time() < time)
+                    .collect()
             });
         }
     }
@@ -156,10 +175,10 @@ impl Partition {
 
 impl EventTable {
     /// Adds an event of this server. Returns the stored event, which is an earlier one if the new
-    /// event repeats it. `wall` is the current time in nanoseconds since the Unix epoch.
-    pub fn add(&mut self, event: Event, wall: u64) -> Arc<Event> {
-        let is_series = |earlier: &&Arc<Event>| {
-            let gap = nanos(event.time).saturating_sub(nanos(earlier.end_time()));
+    /// event repeats it. `now_nanos` is the current time in nanoseconds since the Unix epoch.
+    pub fn add(&mut self, event: Event, now_nanos: u64) -> Arc<Event> {
+        let continues_series = |earlier: &&Arc<Event>| {
+            let gap = unix_nanos(event.time).saturating_sub(unix_nanos(earlier.end_time()));
             // Only the server that recorded an event extends it, so copies never diverge.
             earlier.server == event.server
                 && earlier.is_repeated_by(&event)
@@ -169,67 +188,74 @@ impl EventTable {
         let changed_at = self
             .events_of(&event.account, Class::Change, &event.stream)
             .last()
-            .map(|it| it.time);
+            .map(|entry| entry.time);
         let earlier = self
-            .similar(&event)
+            .same_class_events(&event)
             .iter()
-            .rfind(is_series)
-            .filter(|it| Some(it.time) >= changed_at);
+            .rfind(continues_series)
+            .filter(|entry| Some(entry.time) >= changed_at);
         let stored = Arc::new(match earlier {
             Some(earlier) => {
                 let mut series = Event::clone(earlier);
-                series.extend(&event);
+                series.add_repetition(&event);
                 series
             }
-            None => self.merged(event),
+            None => self.merge_with_existing(event),
         });
-        self.put(&stored, wall);
+        self.insert(&stored, now_nanos);
         stored
     }
 
     /// Adds an event from the file or from another server. Returns whether the table has changed.
-    pub fn merge(&mut self, event: Event, wall: u64) -> bool {
-        let event = Arc::new(self.merged(event));
-        if self.similar(&event).contains(&event) {
+    pub fn merge(&mut self, event: Event, now_nanos: u64) -> bool {
+        let event = Arc::new(self.merge_with_existing(event));
+        if self.same_class_events(&event).contains(&event) {
             return false;
         }
-        self.put(&event, wall);
-        self.similar(&event).contains(&event)
+        self.insert(&event, now_nanos);
+        self.same_class_events(&event).contains(&event)
     }
 
-    fn merged(&self, mut event: Event) -> Event {
-        if let Some(known) = self.similar(&event).iter().find(|it| it.id == event.id) {
-            event.merge(known);
+    fn merge_with_existing(&self, mut event: Event) -> Event {
+        if let Some(existing) = self
+            .same_class_events(&event)
+            .iter()
+            .find(|entry| entry.id == event.id)
+        {
+            event.merge(existing);
         }
         event
     }
 
     /// The events with the same stream and class.
-    fn similar(&self, event: &Event) -> &[Arc<Event>] {
-        self.events_of(&event.account, Class::of(event), &event.stream)
+    fn same_class_events(&self, event: &Event) -> &[Arc<Event>] {
+        self.events_of(&event.account, Class::from_event(event), &event.stream)
     }
 
     fn events_of(&self, account: &str, class: Class, stream: &str) -> &[Arc<Event>] {
-        let partition = self.accounts.get(account).and_then(|it| it.get(&class));
-        let events = partition.and_then(|it| it.streams.get(stream));
+        let partition = self
+            .accounts
+            .get(account)
+            .and_then(|entry| entry.get(&class));
+        let events = partition.and_then(|entry| entry.streams.get(stream));
         events.map_or(&[], Vec::as_slice)
     }
 
-    fn put(&mut self, event: &Arc<Event>, wall: u64) {
-        self.expire(wall);
+    fn insert(&mut self, event: &Arc<Event>, now_nanos: u64) {
+        self.expire(now_nanos);
         if Some(event.end_time()) < self.expired_before {
             return;
         }
         let classes = self.accounts.entry(event.account.clone()).or_default();
-        let partition = classes.entry(Class::of(event)).or_default();
+        let partition = classes.entry(Class::from_event(event)).or_default();
         self.bytes -= partition.bytes;
-        partition.put(event);
+        partition.insert(event);
         self.bytes += partition.bytes;
 
         while self.bytes > TOTAL_BYTES_MAX {
             let partitions = self.accounts.values_mut().flat_map(BTreeMap::values_mut);
             let largest = partitions
-                .max_by_key(|it| it.bytes)
+                .max_by_key(|entry| entry.bytes)
                 .expect("a partition that exceeds a size limit has events");
             self.bytes -= largest.bytes;
             largest.remove_oldest();
@@ -239,19 +265,19 @@ impl EventTable {
 
     /// Removes the events that are older than `RETENTION`. The limit advances in whole digest
     /// periods, so that servers agree on it most of the time.
-    pub fn expire(&mut self, wall: u64) {
-        let limit = Duration::from_nanos(wall)
+    pub fn expire(&mut self, now_nanos: u64) {
+        let cutoff = Duration::from_nanos(now_nanos)
             .saturating_sub(RETENTION)
             .as_secs();
-        let limit = limit - limit % DIGEST_PERIOD.as_secs();
-        let limit = Time::since_epoch(limit * 1_000_000_000);
-        if self.expired_before.replace(limit) == Some(limit) {
+        let cutoff = cutoff - cutoff % DIGEST_PERIOD.as_secs();
+        let cutoff = Time::since_epoch(cutoff * 1_000_000_000);
+        if self.expired_before.replace(cutoff) == Some(cutoff) {
             return;
         }
         self.bytes = 0;
         self.accounts.retain(|_, classes| {
             classes.retain(|_, partition| {
-                partition.expire(limit);
+                partition.expire(cutoff);
                 self.bytes += partition.bytes;
                 partition.bytes > 0
             });
@@ -261,19 +287,22 @@ impl EventTable {
 
     /// All events, in no particular order.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Event>> {
-        self.accounts.keys().flat_map(|it| self.of_account(it))
+        self.accounts
+            .keys()
+            .flat_map(|entry| self.account_events(entry))
     }
 
-    pub fn of_account(&self, account: &str) -> impl Iterator<Item = &Arc<Event>> + use<'_> {
+    pub fn account_events(&self, account: &str) -> impl Iterator<Item = &Arc<Event>> + use<'_> {
         let classes = self.accounts.get(account).into_iter();
         let partitions = classes.flat_map(BTreeMap::values);
-        partitions.flat_map(|it| it.streams.values().flatten())
+        partitions.flat_map(|entry| entry.streams.values().flatten())
     }
 
     /// The events of a stream, or of the whole account if `stream` is empty, newest first.
     pub fn newest_first(&self, account: &str, stream: &str) -> Vec<&Arc<Event>> {
-        let events = self.of_account(account);
-        let mut events = Vec::from_iter(events.filter(|it| ["", &it.stream].contains(&stream)));
+        let events = self.account_events(account);
+        let mut events =
+            Vec::from_iter(events.filter(|entry| ["", &entry.stream].contains(&stream)));
         events.sort_cold_by(|a, b| (b.time, &b.id).cmp(&(a.time, &a.id)));
         events
     }
@@ -291,7 +320,7 @@ impl EventTable {
                 event.uncounted,
                 event.by.is_some()
             );
-            let sum = digest.entry(period(event)).or_default();
+            let sum = digest.entry(digest_period(event)).or_default();
             *sum = sum.wrapping_add(crc32c::crc32c(version.as_bytes()));
         }
         digest
@@ -299,8 +328,10 @@ impl EventTable {
 
     /// The events that a server with the digest `other` may lack.
     pub fn missing_from(&self, other: &Digest) -> Vec<Arc<Event>> {
-        let own = self.digest();
-        let differs = |event: &&Arc<Event>| own.get(&period(event)) != other.get(&period(event));
+        let local = self.digest();
+        let differs = |event: &&Arc<Event>| {
+            local.get(&digest_period(event)) != other.get(&digest_period(event))
+        };
         self.all().filter(differs).cloned().collect()
     }
 
@@ -314,16 +345,19 @@ impl EventTable {
         let partitions = accounts.values().flat_map(BTreeMap::values);
         for partition in partitions.clone() {
             let events = partition.streams.values().flatten();
-            assert_eq!(partition.bytes, events.map(|it| size(it)).sum::<usize>());
+            assert_eq!(
+                partition.bytes,
+                events.map(|entry| approximate_size(entry)).sum::<usize>()
+            );
             assert!(partition.bytes <= CLASS_BYTES_MAX);
             assert_eq!(partition.oldest.len(), partition.streams.len());
             for (name, events) in &partition.streams {
                 assert!(events.len() <= STREAM_EVENTS_MAX);
-                assert!(events.is_sorted_by_key(|it| it.time));
+                assert!(events.is_sorted_by_key(|entry| entry.time));
                 assert!(partition.oldest.contains(&(events[0].time, name.clone())));
             }
         }
-        assert_eq!(*bytes, partitions.map(|it| it.bytes).sum::<usize>());
+        assert_eq!(*bytes, partitions.map(|entry| entry.bytes).sum::<usize>());
         assert!(*bytes <= TOTAL_BYTES_MAX);
     }
 }
@@ -368,7 +402,7 @@ mod tests {
         }
         table.check_invariants();
         assert!(table.all().count() < 40_000);
-        assert_eq!(table.of_account("quiet").count(), 1);
+        assert_eq!(table.account_events("quiet").count(), 1);
     }
 
     #[test]
@@ -384,7 +418,10 @@ mod tests {
             table.add(Event { discarded, ..event }, 0);
         }
         let events = table.newest_first("A", "S").into_iter();
-        assert_eq!(Vec::from_iter(events.map(|it| it.discarded)), [5, 0, 5, 15]);
+        assert_eq!(
+            Vec::from_iter(events.map(|entry| entry.discarded)),
+            [5, 0, 5, 15]
+        );
     }
 
     #[test]
@@ -417,8 +454,8 @@ mod tests {
             assert!(!tables[to].merge(Event::clone(&missing[0]), 0));
         }
         assert_eq!(tables[0].digest(), tables[1].digest());
-        let merged = tables[0].newest_first("A", "S")[0];
-        assert!(merged.by.is_some() && merged.messages == 500);
+        let merge_with_existing = tables[0].newest_first("A", "S")[0];
+        assert!(merge_with_existing.by.is_some() && merge_with_existing.messages == 500);
     }
 
     #[test]

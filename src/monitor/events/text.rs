@@ -11,7 +11,7 @@ pub fn summary(event: &Event) -> String {
         1 => String::new(),
         count => format!(" in {count} requests"),
     };
-    let what = match event.action {
+    let description = match event.action {
         Action::StreamCreated => "Stream created".to_owned(),
         Action::StreamRestored => "Restore from a backup started".to_owned(),
         Action::StreamUpdated => "Stream updated".to_owned(),
@@ -32,20 +32,26 @@ pub fn summary(event: &Event) -> String {
         Action::ConsumerExpired => "Consumer expired after its inactive_threshold".to_owned(),
         Action::StepdownRequested => format!("Leader {} asked to step down", event.server),
         Action::LeaderElected => format!("Server {} became the leader", event.server),
-        Action::Discarded => return discard(event),
+        Action::Discarded => return describe_discard(event),
         Action::MessagesLost => "Acknowledged messages were lost, or may have been".to_owned(),
     };
     if event.discarded > 0 {
-        format!("{what}, discarding {}", unfinished(event.discarded))
+        format!(
+            "{description}, discarding {}",
+            unfinished_messages(event.discarded)
+        )
     } else if event.unfinished > 0 {
-        format!("{what}, with {}", unfinished(event.unfinished))
+        format!(
+            "{description}, with {}",
+            unfinished_messages(event.unfinished)
+        )
     } else {
-        what
+        description
     }
 }
 
-fn discard(event: &Event) -> String {
-    let messages = unfinished(event.discarded);
+fn describe_discard(event: &Event) -> String {
+    let messages = unfinished_messages(event.discarded);
     match event.cause {
         Some(Cause::MaxDeliver) => format!("Gave up on {messages} after max_deliver attempts"),
         Some(Cause::Origin) => format!("Skipped up to {messages} that the origin no longer had"),
@@ -60,7 +66,7 @@ fn discard(event: &Event) -> String {
     }
 }
 
-fn unfinished(count: u64) -> String {
+fn unfinished_messages(count: u64) -> String {
     plural(count, "unfinished message")
 }
 
@@ -91,12 +97,12 @@ pub(super) fn log_line(event: &Event, count: u64) -> String {
         line += &format!(" ({count} since the last report)");
     }
     if let Some(actor) = &event.by {
-        line += &format!(", requested by {}", describe(actor));
+        line += &format!(", requested by {}", describe_actor(actor));
     }
     line
 }
 
-fn describe(actor: &Actor) -> String {
+fn describe_actor(actor: &Actor) -> String {
     // There is no connection id if the client is not known to this server.
     if actor.cid == 0 {
         return format!("a remote client of account {:?}", actor.account);

@@ -3,15 +3,15 @@
 
 use super::subsz::SubscriptionDetail;
 use crate::context::MonitorContext;
-use crate::dials::{self, Dialled};
+use crate::dials::{self, DialTarget};
 use crate::go_json::{Time, pretty, rtt, text, uptime};
 use crate::query::{Query, Subscriptions};
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use trunkline_configuration::config::listening_host;
-use trunkline_routing::links::{Family, LinkKind};
+use trunkline_routing::links::{LinkFamily, LinkKind};
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
 
@@ -20,12 +20,12 @@ use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
 const INTEREST_MODE: &str = "Interest-Only";
 const INTEREST_ONLY_THRESHOLD: u32 = 1000;
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let subscriptions = query.subscriptions()?;
     let with_accounts = query.boolean("accs")?;
     let state = &context.server_state;
     let account_name = query.text("acc_name");
-    let account = state.accounts.named(account_name.as_bytes());
+    let account = state.accounts.find_by_name(account_name.as_bytes());
     let account = account.filter(|_| !account_name.is_empty());
     let detail = match subscriptions {
         // Accounts are listed only if `acc_name` names an existing one, or if `accs` asks for all
@@ -34,36 +34,36 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         Subscriptions::None => EdgeDetail::Counted,
         Subscriptions::Subjects | Subscriptions::Detail => EdgeDetail::Listed,
     };
-    let own = state.options.gateway.as_ref();
+    let gateway_options = state.options.gateway.as_ref();
     let mut edges = Vec::new();
-    if own.is_some() {
-        let wanted = EdgeFilter {
+    if gateway_options.is_some() {
+        let filter = EdgeFilter {
             account,
             detail,
-            ..EdgeFilter::all(Family::Gateways)
+            ..EdgeFilter::all(LinkFamily::Gateways)
         };
-        edges = context.surveyor.scan().await?.edges(wanted).await?;
+        edges = context.collector.scan().await?.edges(filter).await?;
     }
     // An empty `gw_name` selects all gateways.
-    let is_wanted = |name: &str| ["", name].contains(&query.text("gw_name"));
+    let is_requested = |name: &str| ["", name].contains(&query.text("gw_name"));
     let mut page = Gatewayz {
         server_id: &state.info.server_id,
         now: Time(context.now()),
-        name: own.map(|own| own.name.as_str()),
-        host: own.map(|own| listening_host(&own.host)),
+        name: gateway_options.map(|gateway_options| gateway_options.name.as_str()),
+        host: gateway_options.map(|gateway_options| listening_host(&gateway_options.host)),
         port: state.mesh.gateway_address.map(|address| address.port()),
-        outbound_gateways: (own.is_none() || is_wanted("")).then(BTreeMap::new),
+        outbound_gateways: (gateway_options.is_none() || is_requested("")).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
         gateways_down: dials::gateways(context),
     };
     page.gateways_down
-        .retain(|one| !one.is_up && is_wanted(one.name));
+        .retain(|gateway| !gateway.is_up && is_requested(gateway.name));
     for edge in edges
         .iter()
-        .filter(|edge| is_wanted(cluster_of(&edge.link)))
+        .filter(|edge| is_requested(remote_cluster(&edge.link)))
     {
         let entry = GatewayEntry::new(context, edge, subscriptions);
-        let name = cluster_of(&edge.link);
+        let name = remote_cluster(&edge.link);
         if is_outbound(&edge.link) {
             page.outbound_gateways
                 .get_or_insert_default()
@@ -76,12 +76,12 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
 }
 
 /// The name of the cluster at the other end.
-pub fn cluster_of(link: &RouteRecord) -> &str {
-    link.facts.edge.as_ref().map_or("", |edge| &edge.cluster)
+pub fn remote_cluster(link: &RouteRecord) -> &str {
+    link.info.edge.as_ref().map_or("", |edge| &edge.cluster)
 }
 
 pub(super) fn is_outbound(link: &RouteRecord) -> bool {
-    link.facts.kind() == LinkKind::GatewayOut
+    link.info.kind() == LinkKind::GatewayOut
 }
 
 #[derive(Debug, Serialize)]
@@ -99,7 +99,7 @@ struct Gatewayz<'a> {
     inbound_gateways: BTreeMap<&'a str, Vec<GatewayEntry<'a>>>,
     /// A Trunkline extension.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    gateways_down: Vec<Dialled<'a>>,
+    gateways_down: Vec<DialTarget<'a>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -154,26 +154,30 @@ impl<'a> GatewayEntry<'a> {
     fn new(
         context: &'a MonitorContext,
         edge: &'a EdgeRecord,
-        shown: Subscriptions,
+        requested: Subscriptions,
     ) -> GatewayEntry<'a> {
-        let facts = &edge.link.facts;
+        let info = &edge.link.info;
         let accounts = edge.accounts.iter().map(|(account, interest)| {
-            let listed = |wanted| interest.listed.iter().filter(move |_| shown == wanted);
-            let detail = |one| SubscriptionDetail::of_gateway(facts.link.number, one);
+            let subscriptions_if =
+                |format| interest.listed.iter().filter(move |_| requested == format);
+            let detail =
+                |subscription| SubscriptionDetail::from_gateway(info.link.number, subscription);
             AccountEntry {
                 name: context.account_name(*account),
                 interest_mode: INTEREST_MODE,
                 interest_only_threshold: INTEREST_ONLY_THRESHOLD,
                 num_subs: Some(interest.count).filter(|count| *count > 0),
                 num_queue_subs: Some(interest.groups).filter(|count| *count > 0),
-                subscriptions_list: listed(Subscriptions::Subjects)
-                    .map(|one| text(&one.pattern))
+                subscriptions_list: subscriptions_if(Subscriptions::Subjects)
+                    .map(|subscription| text(&subscription.pattern))
                     .collect(),
-                subscriptions_list_detail: listed(Subscriptions::Detail).map(detail).collect(),
+                subscriptions_list_detail: subscriptions_if(Subscriptions::Detail)
+                    .map(detail)
+                    .collect(),
             }
         });
         GatewayEntry {
-            configured: facts.is_configured && is_outbound(&edge.link),
+            configured: info.is_configured && is_outbound(&edge.link),
             connection: Connection::new(context, &edge.link),
             accounts: accounts.collect(),
         }
@@ -182,16 +186,16 @@ impl<'a> GatewayEntry<'a> {
 
 impl<'a> Connection<'a> {
     fn new(context: &MonitorContext, link: &'a RouteRecord) -> Connection<'a> {
-        let facts = &link.facts;
+        let info = &link.info;
         let now = context.clock();
         Connection {
-            cid: facts.link.number.0,
+            cid: info.link.number.0,
             kind: "Gateway",
-            ip: facts.address.ip(),
-            port: facts.address.port(),
+            ip: info.address.ip(),
+            port: info.address.port(),
             start: Time(context.time_of_day(link.started_at)),
             last_activity: Time(context.time_of_day(link.active_at)),
-            rtt: rtt(facts.round_trip),
+            rtt: rtt(info.round_trip),
             uptime: uptime(now.since(link.started_at)),
             idle: uptime(now.since(link.active_at)),
             pending_bytes: link.pending,
@@ -200,10 +204,10 @@ impl<'a> Connection<'a> {
             in_bytes: link.received.bytes,
             out_bytes: link.sent.bytes,
             subscriptions: link.subscriptions,
-            name: &facts.server_id,
-            shard: link.facts.link.shard.0,
+            name: &info.server_id,
+            shard: link.info.link.shard.0,
             dropped_msgs: link.dropped,
-            remote_version: facts.program(),
+            remote_version: info.product_version(),
         }
     }
 }

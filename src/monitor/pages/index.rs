@@ -34,7 +34,7 @@ const LINKS: &[(&str, &str)] = &[
     ("Metrics", "/metrics"),
 ];
 
-const LINKS_OF_STREAMING: &[(&str, &str)] = &[
+const STREAMING_LINKS: &[(&str, &str)] = &[
     ("Streaming Server", "/streaming/serverz"),
     ("Streaming Store", "/streaming/storez"),
     ("Streaming Clients", "/streaming/clientsz"),
@@ -45,22 +45,19 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
     let mut links = String::new();
     let streaming = context.server_state.options.streaming.iter();
     // The streaming links are listed only if NATS Streaming is configured.
-    for (title, path) in LINKS
-        .iter()
-        .chain(streaming.flat_map(|_| LINKS_OF_STREAMING))
-    {
-        let link = context.link(path);
+    for (title, path) in LINKS.iter().chain(streaming.flat_map(|_| STREAMING_LINKS)) {
+        let link = context.page_path(path);
         let _ = writeln!(
             links,
             "<li><a href=\"{}\">{title}<code>{path}</code></a></li>",
-            escaped(&link)
+            escape_html(&link)
         );
     }
     let info = &context.server_state.info;
     let page = include_str!("index.html")
-        .replace("{name}", &escaped(&heading(info)))
+        .replace("{name}", &escape_html(&heading(info)))
         .replace("{version}", &info.trunkline)
-        .replace("{base}", &escaped(&context.link("")))
+        .replace("{base}", &escape_html(&context.page_path("")))
         .replace("{icon}", ICON)
         .replace("{links}", &links);
     Reply::page(HTML, page)
@@ -68,25 +65,25 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
 
 /// The server's name. An unnamed server is shown by the start of its 56-character ID.
 pub fn heading(info: &ServerInfo) -> String {
-    match info.server_id.get(..ID_LETTERS) {
-        Some(beginning) if info.server_name == info.server_id => format!("Server {beginning}…"),
+    match info.server_id.get(..ID_PREFIX_LEN) {
+        Some(prefix) if info.server_name == info.server_id => format!("Server {prefix}…"),
         _ => info.server_name.clone(),
     }
 }
 
-const ID_LETTERS: usize = 8;
+const ID_PREFIX_LEN: usize = 8;
 
 /// Escapes text for HTML. The name of a server and the base path may contain any characters.
-pub fn escaped(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
-            '&' => escaped.push_str("&amp;"),
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '"' => escaped.push_str("&quot;"),
-            letter => escaped.push(letter),
+pub fn escape_html(text: &str) -> String {
+    let mut escape_html = String::with_capacity(text.len());
+    for ch in text.chars() {
+        match ch {
+            '&' => escape_html.push_str("&amp;"),
+            '<' => escape_html.push_str("&lt;"),
+            '>' => escape_html.push_str("&gt;"),
+            '"' => escape_html.push_str("&quot;"),
+            ch => escape_html.push(ch),
         }
     }
-    escaped
+    escape_html
 }

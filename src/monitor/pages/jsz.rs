@@ -5,11 +5,11 @@ use super::meta::Meta;
 use crate::context::MonitorContext;
 use crate::go_json::{Time, nanos, pretty};
 use crate::query::{Page, Query};
-use crate::reply::{JSON, Refusal, Reply};
-use crate::surveyor::{Scan, StreamsOfAccount};
+use crate::reply::{JSON, Rejection, Reply};
+use crate::surveyor::{AccountStreams, Scan};
 use crate::troubles::ledger_rules;
-use crate::troubles::rules::Trouble;
-use crate::troubles::stream_rules::{of_consumer, of_stream};
+use crate::troubles::rules::Alert;
+use crate::troubles::stream_rules::{consumer_alert, stream_alerts};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use trunkline_configuration::config::Options;
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_configuration::model::Durability;
 use trunkline_jetstream::api::{
-    ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState, group_of_consumer,
+    ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState, consumer_group_name,
 };
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
 use trunkline_jetstream::host::StreamTotals;
@@ -28,35 +28,35 @@ use trunkline_jetstream::ledger::{ConsumerLedger, StreamLedger};
 use trunkline_log::{Loss, Losses};
 use trunkline_protocols::events::server_hash;
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let page = Jsz::new(context, &Wanted::read(query)?).await?;
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let page = Jsz::new(context, &JszQuery::parse(query)?).await?;
     Ok(Reply::page(JSON, pretty(&page)))
 }
 
 /// The response to `$SYS.REQ.ACCOUNT.*.JSZ`.
-pub(crate) async fn of_account<'a>(
+pub(crate) async fn account_detail<'a>(
     context: &'a MonitorContext,
     name: &str,
     query: &Query,
-) -> Result<AccountDetail<'a>, Refusal> {
-    let wanted = Wanted::read(query)?;
-    let refuse = |text: String| Err(Refusal::Bad(text));
+) -> Result<AccountDetail<'a>, Rejection> {
+    let request = JszQuery::parse(query)?;
+    let reject = |text: String| Err(Rejection::BadRequest(text));
     if context.server_state.options.jetstream.is_none() {
-        return refuse("jetstream not enabled".to_owned());
+        return reject("jetstream not enabled".to_owned());
     }
     let Some((id, _)) = context.account_named(name) else {
-        return refuse(format!("account {name:?} not found"));
+        return reject(format!("account {name:?} not found"));
     };
-    let scan = context.surveyor.scan().await?;
+    let scan = context.collector.scan().await?;
     let Some(streams) = scan.streams().await?.remove(&id) else {
-        return refuse(format!("account {name:?} not jetstream enabled"));
+        return reject(format!("account {name:?} not jetstream enabled"));
     };
-    AccountDetail::new(context, &scan, id, streams, &wanted).await
+    AccountDetail::new(context, &scan, id, streams, &request).await
 }
 
 /// The parsed query parameters of `/jsz`.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct JszQuery {
     account: String,
     accounts: bool,
     streams: bool,
@@ -71,15 +71,15 @@ pub(super) struct Wanted {
     /// Whether to list only the streams that this server leads.
     stream_leader_only: bool,
     /// A Trunkline extension: include the alerts of each stream and its consumers.
-    troubles: bool,
+    alerts: bool,
     /// A Trunkline extension: include the ledgers, which account for the messages of each stream
     /// and consumer.
     ledger: bool,
     page: Option<Page>,
 }
 
-impl Wanted {
-    fn read(query: &Query) -> Result<Wanted, Refusal> {
+impl JszQuery {
+    fn parse(query: &Query) -> Result<JszQuery, Rejection> {
         let account = query.text("acc").to_owned();
         let accounts = query.boolean("accounts")?;
         let streams = query.boolean("streams")?;
@@ -88,7 +88,7 @@ impl Wanted {
         let config = query.boolean("config")?;
         let page = Some(query.page()?);
         let streams = streams || consumers;
-        Ok(Wanted {
+        Ok(JszQuery {
             accounts: accounts || (streams && account.is_empty()),
             account,
             streams,
@@ -98,22 +98,22 @@ impl Wanted {
             leader_only: query.boolean("leader-only")?,
             raft: query.boolean("raft")?,
             stream_leader_only: query.boolean("stream-leader-only")?,
-            troubles: query.boolean("troubles")?,
+            alerts: query.boolean("troubles")?,
             ledger: query.boolean("ledger")?,
             page,
         })
     }
 
     /// Requests the full details of all accounts, streams and consumers.
-    pub(super) fn everything() -> Wanted {
-        Wanted {
+    pub(super) fn all_details() -> JszQuery {
+        JszQuery {
             accounts: true,
             streams: true,
             consumers: true,
             config: true,
             raft: true,
             ledger: true,
-            ..Wanted::default()
+            ..JszQuery::default()
         }
     }
 }
@@ -133,15 +133,15 @@ pub(super) struct Stats {
 impl Stats {
     fn add(&mut self, stream: &StreamInfo) {
         let reserved = u64::try_from(stream.config.max_bytes).unwrap_or(0);
-        let (used, all_reserved) = match stream.config.storage {
+        let (used, total_reserved) = match stream.config.storage {
             Storage::Memory => (&mut self.memory, &mut self.reserved_memory),
             Storage::File => (&mut self.storage, &mut self.reserved_storage),
         };
         *used += stream.state.bytes;
-        *all_reserved = all_reserved.saturating_add(reserved);
+        *total_reserved = total_reserved.saturating_add(reserved);
     }
 
-    fn of<'a>(accounts: impl Iterator<Item = &'a StreamsOfAccount>) -> Stats {
+    fn from_accounts<'a>(accounts: impl Iterator<Item = &'a AccountStreams>) -> Stats {
         let mut stats = Stats::default();
         stats.api.level = API_LEVEL;
         for account in accounts {
@@ -161,13 +161,13 @@ fn ha_assets(totals: &StreamTotals) -> u64 {
 }
 
 /// A stream's cluster info. Without a cluster, this server is reported as the leader.
-fn cluster_of(context: &MonitorContext, stream: &StreamInfo) -> Cluster {
+fn stream_cluster(context: &MonitorContext, stream: &StreamInfo) -> Cluster {
     let state = &context.server_state;
-    let known = stream
+    let cluster_info = stream
         .cluster
         .as_ref()
         .filter(|_| state.options.is_replicated());
-    known.cloned().unwrap_or_else(|| Cluster {
+    cluster_info.cloned().unwrap_or_else(|| Cluster {
         leader: state.info.server_name.clone(),
         ..Cluster::default()
     })
@@ -185,7 +185,7 @@ impl From<StreamTotals> for Stats {
             api: ApiCounts {
                 level: API_LEVEL,
                 total: totals.requests,
-                errors: totals.refused_requests,
+                errors: totals.rejected_requests,
             },
         }
     }
@@ -243,13 +243,13 @@ pub(crate) struct JetstreamVarz {
 }
 
 impl JetstreamVarz {
-    pub(crate) async fn new(context: &MonitorContext) -> Result<JetstreamVarz, Refusal> {
+    pub(crate) async fn new(context: &MonitorContext) -> Result<JetstreamVarz, Rejection> {
         let options = &context.server_state.options;
         if options.jetstream.is_none() {
             return Ok(JetstreamVarz::default());
         }
-        let totals = context.surveyor.scan().await?.stream_totals().await?;
-        let meta = context.catalog().await?.map(Meta::from);
+        let totals = context.collector.scan().await?.stream_totals().await?;
+        let meta = context.meta_report().await?.map(Meta::from);
         let stats = Stats {
             ha_assets: meta.as_ref().map_or(0, |_| ha_assets(&totals)),
             ..Stats::from(totals)
@@ -278,14 +278,14 @@ fn config(options: &Options) -> Option<Config> {
     let (sync_interval, sync_always) = match jetstream.sync_interval {
         // With `sync_always`, nats-server still reports its default interval.
         SyncInterval::Always => (
-            SYNC_INTERVAL,
+            NATS_DEFAULT_SYNC_INTERVAL,
             jetstream.durability != Some(Durability::Written),
         ),
         SyncInterval::Every(interval) => (interval, false),
     };
     Some(Config {
-        max_memory: jetstream.memory_store(),
-        max_storage: jetstream.file_store(),
+        max_memory: jetstream.memory_store_limit(),
+        max_storage: jetstream.file_store_limit(),
         store_dir: jetstream.display_directory(),
         sync_interval: nanos(sync_interval),
         sync_always,
@@ -308,7 +308,7 @@ fn limits(options: &Options) -> Option<Limits> {
     })
 }
 
-const SYNC_INTERVAL: Duration = Duration::from_secs(120);
+const NATS_DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(120);
 
 /// The whole page.
 #[derive(Debug, Serialize)]
@@ -340,17 +340,17 @@ pub(super) struct Jsz<'a> {
 impl<'a> Jsz<'a> {
     pub(super) async fn new(
         context: &'a MonitorContext,
-        wanted: &Wanted,
-    ) -> Result<Jsz<'a>, Refusal> {
+        request: &JszQuery,
+    ) -> Result<Jsz<'a>, Rejection> {
         let options = &context.server_state.options;
         let server = &context.server_state.info.server_name;
-        let meta_cluster = context.catalog().await?.map(Meta::from);
+        let meta_cluster = context.meta_report().await?.map(Meta::from);
         let is_leader = match &meta_cluster {
             Some(meta) => meta.is_led_by(server),
             None => options.jetstream.is_some(),
         };
-        if wanted.leader_only && !is_leader {
-            return Err(Refusal::NotLeader);
+        if request.leader_only && !is_leader {
+            return Err(Rejection::NotLeader);
         }
         let mut page = Jsz {
             stats: Stats::default(),
@@ -372,9 +372,9 @@ impl<'a> Jsz<'a> {
         if page.disabled {
             return Ok(page);
         }
-        let scan = context.surveyor.scan().await?;
+        let scan = context.collector.scan().await?;
         let mut accounts = scan.streams().await?;
-        page.stats = Stats::of(accounts.values());
+        page.stats = Stats::from_accounts(accounts.values());
         if page.meta_cluster.is_some() {
             page.stats.ha_assets = ha_assets(&scan.stream_totals().await?);
         }
@@ -384,14 +384,14 @@ impl<'a> Jsz<'a> {
             page.consumers += stream.state.consumer_count;
             page.messages += stream.state.messages;
             page.bytes += stream.state.bytes;
-            if wanted.raft && cluster_of(context, stream).leader == *server {
+            if request.raft && stream_cluster(context, stream).leader == *server {
                 page.streams_leader += 1;
                 page.consumers_leader += stream.state.consumer_count;
             }
         }
-        for id in selected(context, &accounts, wanted) {
+        for id in selected_accounts(context, &accounts, request) {
             if let Some(streams) = accounts.remove(&id) {
-                let detail = AccountDetail::new(context, &scan, id, streams, wanted).await?;
+                let detail = AccountDetail::new(context, &scan, id, streams, request).await?;
                 page.account_details.push(detail);
             }
         }
@@ -400,35 +400,39 @@ impl<'a> Jsz<'a> {
 
     /// Moves the streams out of the page, each with its account name and its consumers.
     pub(super) fn take_streams(&mut self) -> Vec<(&'a str, StreamDetail, Vec<ConsumerInfo>)> {
-        let mut all = Vec::new();
+        let mut rows = Vec::new();
         for account in std::mem::take(&mut self.account_details) {
             for mut stream in account.stream_detail {
                 (stream.consumer_raft_groups, stream.consumer_ledgers) = Default::default();
                 let consumers = std::mem::take(&mut stream.consumer_detail).into_iter();
-                all.push((account.id, stream, consumers.map(|it| it.info).collect()));
+                rows.push((
+                    account.id,
+                    stream,
+                    consumers.map(|entry| entry.info).collect(),
+                ));
             }
         }
-        all
+        rows
     }
 }
 
 /// The accounts whose details were requested, sorted by name.
-fn selected(
+fn selected_accounts(
     context: &MonitorContext,
-    accounts: &BTreeMap<AccountId, StreamsOfAccount>,
-    wanted: &Wanted,
+    accounts: &BTreeMap<AccountId, AccountStreams>,
+    request: &JszQuery,
 ) -> Vec<AccountId> {
-    let asked_for = context.account_named(&wanted.account).map(|(id, _)| id);
-    if let Some(id) = asked_for.filter(|id| accounts.contains_key(id)) {
+    let requested_id = context.account_named(&request.account).map(|(id, _)| id);
+    if let Some(id) = requested_id.filter(|id| accounts.contains_key(id)) {
         return vec![id];
     }
-    if !wanted.accounts {
+    if !request.accounts {
         return Vec::new();
     }
     let mut ids: Vec<AccountId> = accounts.keys().copied().collect();
     ids.sort_cold_by_key(|id| context.account_name(*id));
-    match wanted.page {
-        Some(page) => page.cut(ids),
+    match request.page {
+        Some(page) => page.slice(ids),
         None => ids,
     }
 }
@@ -448,21 +452,21 @@ impl<'a> AccountDetail<'a> {
         context: &'a MonitorContext,
         scan: &Scan<'_>,
         id: AccountId,
-        of_account: StreamsOfAccount,
-        wanted: &Wanted,
-    ) -> Result<AccountDetail<'a>, Refusal> {
+        account_streams: AccountStreams,
+        request: &JszQuery,
+    ) -> Result<AccountDetail<'a>, Rejection> {
         let limits = context.server_state.accounts.get(id);
         let limits = limits.and_then(|account| account.jetstream);
         // nats-server reports the account's limits in the `reserved_*` fields: the maximum integer
         // if there is no limit, and 0 if the account's limits are tiered.
-        let shown = |limit: Option<i64>| {
-            if limits.is_some_and(|it| it.is_tier) {
+        let reported_limit = |limit: Option<i64>| {
+            if limits.is_some_and(|entry| entry.is_tier) {
                 0
             } else {
                 limit.unwrap_or(-1).cast_unsigned()
             }
         };
-        let mut stats = Stats::of(std::iter::once(&of_account));
+        let mut stats = Stats::from_accounts(std::iter::once(&account_streams));
         let name = context.account_name(id);
         if context.server_state.options.is_replicated()
             && let Some(usage) = scan.usage_in_cluster(name, stats.api).await?
@@ -473,34 +477,35 @@ impl<'a> AccountDetail<'a> {
         }
         stats.accounts = 0;
         stats.api.level = 0;
-        stats.reserved_memory = shown(limits.map(|limits| limits.max_memory));
-        stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
+        stats.reserved_memory = reported_limit(limits.map(|limits| limits.max_memory));
+        stats.reserved_storage = reported_limit(limits.map(|limits| limits.max_storage));
         let mut stream_detail = Vec::new();
-        if wanted.streams {
-            let mut all = if wanted.consumers {
-                scan.all_consumers(id, &of_account).await?
+        if request.streams {
+            let mut consumers_by_stream = if request.consumers {
+                scan.all_consumers(id, &account_streams).await?
             } else {
                 BTreeMap::new()
             };
-            for stream in of_account.streams {
-                let cluster = cluster_of(context, &stream);
-                let is_led = cluster.leader == context.server_state.info.server_name;
-                if wanted.stream_leader_only && !is_led {
+            for stream in account_streams.streams {
+                let cluster = stream_cluster(context, &stream);
+                let is_leader = cluster.leader == context.server_state.info.server_name;
+                if request.stream_leader_only && !is_leader {
                     continue;
                 }
-                let own = &stream.config.name;
-                let consumers = if wanted.consumers && wanted.direct_consumers {
-                    scan.consumers(of_account.shards[own], id, own).await?
+                let stream_name = &stream.config.name;
+                let consumers = if request.consumers && request.direct_consumers {
+                    scan.consumers(account_streams.shards[stream_name], id, stream_name)
+                        .await?
                 } else {
-                    all.remove(own).unwrap_or_default()
+                    consumers_by_stream.remove(stream_name).unwrap_or_default()
                 };
-                let troubles = if wanted.troubles {
-                    most_severe_troubles(context, name, &stream, &consumers)
+                let alerts = if request.alerts {
+                    most_severe_alerts(context, name, &stream, &consumers)
                 } else {
                     BTreeMap::new()
                 };
                 stream_detail.push(StreamDetail::new(
-                    name, stream, cluster, consumers, troubles, wanted,
+                    name, stream, cluster, consumers, alerts, request,
                 ));
             }
         }
@@ -535,7 +540,7 @@ pub(super) struct StreamDetail {
     consumer_raft_groups: Vec<ConsumerGroup>,
     /// Keyed by consumer name. The stream's own alert has an empty key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    troubles: BTreeMap<String, Trouble>,
+    troubles: BTreeMap<String, Alert>,
     #[serde(skip_serializing_if = "Option::is_none")]
     losses: Option<LossesDetail>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -568,7 +573,7 @@ impl LossesDetail {
     fn new(losses: &Losses) -> Option<LossesDetail> {
         let detail = |loss: &Loss| LossDetail {
             cause: loss.cause.name(),
-            possible: loss.cause.is_only_possible(),
+            possible: loss.cause.is_unconfirmed(),
             first_seq: *loss.sequences.start(),
             last_seq: *loss.sequences.end(),
             found_at: json::Time::since_epoch(loss.found_at),
@@ -605,33 +610,35 @@ struct ConsumerGroup {
 
 /// The most severe alert of each consumer, keyed by name, and that of the stream under an empty
 /// key.
-fn most_severe_troubles(
+fn most_severe_alerts(
     context: &MonitorContext,
     account: &str,
     stream: &StreamInfo,
     consumers: &[ConsumerInfo],
-) -> BTreeMap<String, Trouble> {
-    let silences = context.trends.silences.borrow();
-    let gravest = |consumer: &str, mut all: Vec<Trouble>| {
-        all.retain(|one| {
-            let named = one.clone().of(account, &stream.config.name, consumer);
-            !silences.cover(&named, context.unix_seconds())
+) -> BTreeMap<String, Alert> {
+    let silences = context.alert_state.silences.borrow();
+    let most_severe = |consumer: &str, mut all: Vec<Alert>| {
+        all.retain(|entry| {
+            let labeled = entry
+                .clone()
+                .for_stream(account, &stream.config.name, consumer);
+            !silences.is_suppressed(&labeled, context.unix_seconds())
         });
         // The most severe level sorts first.
         Some((
             consumer.to_owned(),
-            all.into_iter().min_by_key(|one| one.level)?,
+            all.into_iter().min_by_key(|entry| entry.level)?,
         ))
     };
-    let mut own = of_stream(stream, None, consumers);
-    own.extend(ledger_rules::of_stream(stream, consumers));
-    let mut troubles = BTreeMap::from_iter(gravest("", own));
-    for consumer in consumers.iter().filter(|one| !one.config.direct) {
-        let mut own = Vec::from_iter(of_consumer(stream, consumer));
-        own.extend(ledger_rules::of_consumer(stream, consumer));
-        troubles.extend(gravest(&consumer.name, own));
+    let mut alerts = stream_alerts(stream, None, consumers);
+    alerts.extend(ledger_rules::stream_alerts(stream, consumers));
+    let mut by_consumer = BTreeMap::from_iter(most_severe("", alerts));
+    for consumer in consumers.iter().filter(|entry| !entry.config.direct) {
+        let mut alerts = Vec::from_iter(consumer_alert(stream, consumer));
+        alerts.extend(ledger_rules::consumer_alerts(stream, consumer));
+        by_consumer.extend(most_severe(&consumer.name, alerts));
     }
-    troubles
+    by_consumer
 }
 
 impl StreamDetail {
@@ -644,43 +651,44 @@ impl StreamDetail {
         stream: StreamInfo,
         cluster: Cluster,
         consumers: Vec<ConsumerInfo>,
-        troubles: BTreeMap<String, Trouble>,
-        wanted: &Wanted,
+        alerts: BTreeMap<String, Alert>,
+        request: &JszQuery,
     ) -> StreamDetail {
-        let group = if wanted.raft {
+        let group = if request.raft {
             group_name(account, &stream.config, &cluster)
         } else {
             String::new()
         };
         let (direct, consumers): (Vec<_>, Vec<_>) =
-            consumers.into_iter().partition(|it| it.config.direct);
-        let grouped = consumers.iter().filter(|_| !group.is_empty());
-        let grouped = grouped.map(|consumer| ConsumerGroup {
+            consumers.into_iter().partition(|entry| entry.config.direct);
+        let raft_groups = consumers.iter().filter(|_| !group.is_empty());
+        let raft_groups = raft_groups.map(|consumer| ConsumerGroup {
             name: consumer.name.clone(),
-            raft_group: group_of_consumer(&group, &consumer.name),
+            raft_group: consumer_group_name(&group, &consumer.name),
         });
-        let consumer_raft_groups = grouped.collect();
+        let consumer_raft_groups = raft_groups.collect();
 
-        let with_ledgers = consumers.iter().filter(|_| wanted.ledger);
-        let ledgers = with_ledgers.filter_map(|it| Some((it.name.clone(), it.ledger.clone()?)));
+        let with_ledgers = consumers.iter().filter(|_| request.ledger);
+        let ledgers =
+            with_ledgers.filter_map(|entry| Some((entry.name.clone(), entry.ledger.clone()?)));
         let consumer_ledgers = ledgers.collect();
 
         let detail = |info| ConsumerDetail {
             info,
-            with_config: wanted.config,
+            with_config: request.config,
         };
-        let direct = direct.into_iter().filter(|_| wanted.direct_consumers);
+        let direct = direct.into_iter().filter(|_| request.direct_consumers);
         StreamDetail {
             name: stream.config.name.clone(),
             created: stream.created,
             stream_raft_group: group,
             consumer_raft_groups,
-            troubles,
+            troubles: alerts,
             losses: LossesDetail::new(&stream.state.losses),
-            ledger: stream.ledger.filter(|_| wanted.ledger),
+            ledger: stream.ledger.filter(|_| request.ledger),
             consumer_ledgers,
             cluster,
-            config: wanted.config.then_some(stream.config),
+            config: request.config.then_some(stream.config),
             state: stream.state,
             consumer_detail: consumers.into_iter().map(detail).collect(),
             direct_consumer_detail: direct.map(detail).collect(),

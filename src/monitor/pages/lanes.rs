@@ -7,31 +7,31 @@
 use crate::context::MonitorContext;
 use crate::go_json::pretty;
 use crate::query::Query;
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let wants_all = query.boolean("all")?;
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let include_idle = query.boolean("all")?;
     let filter = query.text("queues");
     let mut queues: BTreeMap<String, Queue> = BTreeMap::new();
-    for shard in context.surveyor.counts().await? {
+    for shard in context.collector.counts().await? {
         for lane in shard.counts.lanes {
-            let here = shard.shard;
-            let there = lane.peer;
+            let local = shard.shard;
+            let peer = lane.peer;
             queues
-                .entry(format!("lane {there} to {here}"))
+                .entry(format!("lane {peer} to {local}"))
                 .or_default()
                 .pending = lane.arrived;
             queues
-                .entry(format!("lane {here} to {there}"))
+                .entry(format!("lane {local} to {peer}"))
                 .or_default()
                 .in_progress = lane.waiting;
         }
     }
     queues.retain(|name, queue| {
         let is_busy = queue.pending > 0 || queue.in_progress > 0;
-        (wants_all || is_busy) && name.contains(filter)
+        (include_idle || is_busy) && name.contains(filter)
     });
     Ok(Reply::page(JSON, pretty(&queues)))
 }

@@ -1,36 +1,38 @@
 //! `/leafz`: the links of leaf nodes. Names, order and omissions are nats-server's (`monitor.go`).
 
 use crate::context::MonitorContext;
-use crate::dials::{self, Dialled};
+use crate::dials::{self, DialTarget};
 use crate::go_json::{Time, pretty, rtt, text};
 use crate::query::Query;
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use serde::Serialize;
 use std::net::IpAddr;
 use std::ops::Not;
-use trunkline_routing::links::{Family, LinkKind};
+use trunkline_routing::links::{LinkFamily, LinkKind};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, EdgeRecord};
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let detail = if query.boolean("subs")? {
         EdgeDetail::Listed
     } else {
         EdgeDetail::None
     };
-    let name = query.text("acc");
+    let account_name = query.text("acc");
     let state = &context.server_state;
-    let account = state.accounts.named(name.as_bytes());
+    let account = state.accounts.find_by_name(account_name.as_bytes());
     let mut edges = Vec::new();
-    if state.options.leafnodes.is_some() && (name.is_empty() || account.is_some()) {
-        let wanted = EdgeFilter {
-            account: account.filter(|_| !name.is_empty()),
+    if state.options.leafnodes.is_some() && (account_name.is_empty() || account.is_some()) {
+        let filter = EdgeFilter {
+            account: account.filter(|_| !account_name.is_empty()),
             detail,
-            ..EdgeFilter::all(Family::Leafs)
+            ..EdgeFilter::all(LinkFamily::Leafs)
         };
-        edges = context.surveyor.scan().await?.edges(wanted).await?;
+        edges = context.collector.scan().await?.edges(filter).await?;
     }
     let mut remotes_down = dials::remotes(context);
-    remotes_down.retain(|remote| !remote.is_up && (name.is_empty() || remote.account == name));
+    remotes_down.retain(|remote| {
+        !remote.is_up && (account_name.is_empty() || remote.account == account_name)
+    });
     let page = Leafz {
         server_id: &state.info.server_id,
         now: Time(context.now()),
@@ -49,7 +51,7 @@ struct Leafz<'a> {
     leafs: Vec<LeafEntry<'a>>,
     /// A Trunkline extension.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    remotes_down: Vec<Dialled<'a>>,
+    remotes_down: Vec<DialTarget<'a>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -84,18 +86,18 @@ struct LeafEntry<'a> {
 impl<'a> LeafEntry<'a> {
     fn new(record: &'a EdgeRecord) -> LeafEntry<'a> {
         let link = &record.link;
-        let facts = &record.link.facts;
-        let edge = facts.edge.as_deref();
+        let info = &record.link.info;
+        let edge = info.edge.as_deref();
         LeafEntry {
-            id: facts.link.number.0,
-            name: &facts.server_name,
+            id: info.link.number.0,
+            name: &info.server_name,
             // A link's kind names the remote end, so a link to a hub makes this server the spoke.
-            is_spoke: facts.kind() == LinkKind::Hub,
+            is_spoke: info.kind() == LinkKind::Hub,
             is_isolated: edge.is_some_and(|edge| edge.is_isolated),
-            account: facts.share.pinned_account().unwrap_or_default(),
-            ip: facts.address.ip(),
-            port: facts.address.port(),
-            rtt: rtt(facts.round_trip),
+            account: info.share.pinned_account().unwrap_or_default(),
+            ip: info.address.ip(),
+            port: info.address.port(),
+            rtt: rtt(info.round_trip),
             in_msgs: link.received.messages,
             out_msgs: link.sent.messages,
             in_bytes: link.received.bytes,
@@ -103,14 +105,14 @@ impl<'a> LeafEntry<'a> {
             subscriptions: link.subscriptions,
             subscriptions_list: record
                 .subscriptions()
-                .map(|one| text(&one.pattern))
+                .map(|subscription| text(&subscription.pattern))
                 .collect(),
-            compression: facts.compression.name(),
+            compression: info.compression.name(),
             websocket: edge.is_some_and(|edge| edge.is_websocket),
             pending_size: link.pending,
-            shard: link.facts.link.shard.0,
+            shard: link.info.link.shard.0,
             dropped_msgs: link.dropped,
-            remote_version: facts.program(),
+            remote_version: info.product_version(),
         }
     }
 }

@@ -8,7 +8,7 @@ use trunkline_jetstream::cluster::report::{CatalogReport, GroupReport};
 use trunkline_jetstream::json::{Time, is_default};
 
 /// The name of the meta group.
-const GROUP: &str = "_meta_";
+const META_GROUP_NAME: &str = "_meta_";
 
 #[derive(Debug, Serialize)]
 pub(super) struct Meta {
@@ -55,7 +55,7 @@ impl From<CatalogReport> for Meta {
             pending_requests: report.pending_requests,
             pending_infos: 0,
             snapshot: Snapshot {
-                pending_entries: entries(&group),
+                pending_entries: entry_count(&group),
                 pending_size: group.bytes,
                 last_time: Time::default(),
             },
@@ -72,7 +72,7 @@ impl Meta {
     /// the list of servers. In the server statistics, only the leader reports those.
     pub(super) fn shorten_unless_led_by(&mut self, server: &str) {
         if !self.is_led_by(server) {
-            GROUP.clone_into(&mut self.name);
+            META_GROUP_NAME.clone_into(&mut self.name);
             self.replicas.clear();
         }
     }
@@ -84,6 +84,6 @@ pub(super) fn quorum(group: &GroupReport) -> usize {
 }
 
 /// The number of entries in memory.
-pub(super) fn entries(group: &GroupReport) -> u64 {
+pub(super) fn entry_count(group: &GroupReport) -> u64 {
     (group.last_index + 1).saturating_sub(group.first_index.max(1))
 }

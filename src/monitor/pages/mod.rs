@@ -38,28 +38,28 @@ mod varz;
 use super::context::MonitorContext;
 use super::own_fields;
 use super::query::Query;
-use super::reply::{Refusal, Reply};
+use super::reply::{Rejection, Reply};
 use std::future::ready;
 use std::pin::Pin;
 use std::rc::Rc;
 
 pub(super) use connz::subject_filter;
-pub(super) use healthz::at_start as health_at_start;
+pub(super) use healthz::startup_page as health_at_start;
 pub(super) use statistics::statistics;
 
-pub(super) const HEALTH: &str = "/healthz";
+pub(super) const HEALTH_PATH: &str = "/healthz";
 
-pub(crate) type PageFuture<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
+pub(crate) type PageFuture<'a> = Pin<Box<dyn Future<Output = Result<Reply, Rejection>> + 'a>>;
 
 /// A handler that renders a page from a request's query parameters.
-pub(crate) type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> PageFuture<'a>;
+pub(crate) type PageHandler = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> PageFuture<'a>;
 
 /// A path and its handler.
-pub type Route = (&'static str, Page);
+pub type Route = (&'static str, PageHandler);
 
 /// The monitor's own pages. The console adds more at startup.
 pub(super) const PAGES: &[Route] = &[
-    ("/", |context, _| done(Ok(index::page(context)))),
+    ("/", |context, _| ready_page(Ok(index::page(context)))),
     ("/accountz", |context, query| {
         Box::pin(accounts::accountz(context, query))
     }),
@@ -73,7 +73,7 @@ pub(super) const PAGES: &[Route] = &[
     ("/gatewayz", |context, query| {
         Box::pin(gatewayz::page(context, query))
     }),
-    (HEALTH, |context, query| {
+    (HEALTH_PATH, |context, query| {
         Box::pin(healthz::page(context, query))
     }),
     ("/ipqueuesz", |context, query| {
@@ -90,8 +90,10 @@ pub(super) const PAGES: &[Route] = &[
     ("/routez", |context, query| {
         Box::pin(routez::page(context, query))
     }),
-    ("/stacksz", |_, _| done(Ok(process::threads()))),
-    ("/streaming", |context, _| done(streaming::root(context))),
+    ("/stacksz", |_, _| ready_page(Ok(process::threads()))),
+    ("/streaming", |context, _| {
+        ready_page(streaming::root(context))
+    }),
     ("/streaming/channelsz", |context, query| {
         Box::pin(streaming::channelsz(context, query))
     }),
@@ -99,7 +101,7 @@ pub(super) const PAGES: &[Route] = &[
         Box::pin(streaming::clientsz(context, query))
     }),
     ("/streaming/isFTActive", |context, _| {
-        done(streaming::is_ft_active(context))
+        ready_page(streaming::is_ft_active(context))
     }),
     ("/streaming/serverz", |context, _| {
         Box::pin(streaming::serverz(context))
@@ -118,8 +120,8 @@ pub(super) const PAGES: &[Route] = &[
 
 /// Returns `path` as a static string, if it is one of the routes.
 pub(super) fn find(routes: &[Route], path: &str) -> Option<&'static str> {
-    let mut paths = routes.iter().map(|(known, _)| *known);
-    paths.find(|known| *known == path)
+    let mut paths = routes.iter().map(|(route_path, _)| *route_path);
+    paths.find(|route_path| *route_path == path)
 }
 
 /// Renders the page at a path returned by [`find`].
@@ -128,20 +130,20 @@ pub(super) async fn page(
     path: &str,
     context: &Rc<MonitorContext>,
     query: &Query,
-) -> Result<Reply, Refusal> {
-    let found = routes.iter().find(|(known, _)| *known == path);
-    let (_, make) = found.ok_or(Refusal::NotFound("404 page not found\n"))?;
-    let mut reply = make(context, query).await?;
-    reply.body = own_fields::for_client(context, path, query, reply.body)?;
+) -> Result<Reply, Rejection> {
+    let route = routes.iter().find(|(route_path, _)| *route_path == path);
+    let (_, handler) = route.ok_or(Rejection::NotFound("404 page not found\n"))?;
+    let mut reply = handler(context, query).await?;
+    reply.body = own_fields::strip_if_strict(context, path, query, reply.body)?;
     Ok(reply)
 }
 
 /// Wraps a page in a ready future. For pages that are rendered without querying the shards.
-pub fn done<'a>(page: Result<Reply, Refusal>) -> PageFuture<'a> {
+pub fn ready_page<'a>(page: Result<Reply, Rejection>) -> PageFuture<'a> {
     Box::pin(ready(page))
 }
 
 /// The body of `/healthz`, with the HTTP status embedded.
-pub(super) async fn health(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
-    healthz::with_code(context, query).await
+pub(super) async fn health(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Rejection> {
+    healthz::body_with_status(context, query).await
 }

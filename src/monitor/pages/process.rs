@@ -4,17 +4,17 @@
 
 use crate::context::MonitorContext;
 use crate::go_json::pretty;
-use crate::reply::{EXPVAR_JSON, JSON, Refusal, Reply};
+use crate::reply::{EXPVAR_JSON, JSON, Rejection, Reply};
 use serde::Serialize;
 use trunkline_os::machine::usage;
 
 pub(super) fn threads() -> Reply {
     // This is plain text, but nats-server labels it as JSON.
-    Reply::page(JSON, usage::threads())
+    Reply::page(JSON, usage::describe_threads())
 }
 
-pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let shards = context.surveyor.counts().await?;
+pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let shards = context.collector.counts().await?;
     let page = Vars {
         // Show only the program's name. Its arguments may contain passwords.
         cmdline: [usage::program()],
@@ -24,7 +24,7 @@ pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Refusal> {
             mapped: usage::status_bytes("VmSize:"),
             locked: usage::status_bytes("VmLck:"),
         },
-        processor_seconds: usage::processor_time().as_secs_f64(),
+        processor_seconds: usage::cpu_time().as_secs_f64(),
         shards: shards
             .iter()
             .zip(&context.server_state.threads)
@@ -32,16 +32,16 @@ pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Refusal> {
                 shard: shard.shard.0,
                 pinned: thread.is_pinned(),
                 waited_for_core_seconds: thread
-                    .scheduled()
-                    .map(|scheduled| scheduled.waited.as_secs_f64()),
-                turns: shard.pulse.turns,
-                busy_seconds: shard.pulse.turn_times.sum().as_secs_f64(),
-                spins: shard.pulse.spins,
-                spins_paid: shard.pulse.spins_paid,
-                parks: shard.pulse.parks,
-                reads: shard.pulse.reads,
-                sends: shard.pulse.sends,
-                parcels: shard.counts.snapshot.tally.parcels,
+                    .sched_stats()
+                    .map(|sched_stats| sched_stats.wait_time.as_secs_f64()),
+                turns: shard.pump_stats.turns,
+                busy_seconds: shard.pump_stats.turn_times.sum().as_secs_f64(),
+                spins: shard.pump_stats.spins,
+                spins_paid: shard.pump_stats.useful_spins,
+                parks: shard.pump_stats.parks,
+                reads: shard.pump_stats.reads,
+                sends: shard.pump_stats.sends,
+                parcels: shard.counts.snapshot.counters.parcels,
                 patterns: shard.counts.snapshot.patterns,
                 cached_subjects: shard.counts.snapshot.cached_subjects,
             })

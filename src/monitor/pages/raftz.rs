@@ -4,37 +4,40 @@
 //! The meta group belongs to the system account, which is the default for the `acc` parameter.
 //! Consumers are part of their stream's group.
 
-use super::meta::{entries, quorum};
+use super::meta::{entry_count, quorum};
 use crate::context::MonitorContext;
 use crate::go_json::{pretty, rtt};
 use crate::query::Query;
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use trunkline_jetstream::api::{Cluster, StreamState};
 use trunkline_jetstream::cluster::report::{GroupReport, MemberReport};
 use trunkline_jetstream::json::{Time, is_default};
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let Some(catalog) = context.catalog().await? else {
-        return Err(Refusal::NotFound("No Raft nodes registered"));
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let Some(meta) = context.meta_report().await? else {
+        return Err(Rejection::NotFound("No Raft nodes registered"));
     };
     let account = match query.text("acc") {
         "" => context.system_account(),
         name => name,
     };
-    let mut found = Vec::new();
+    let mut reports = Vec::new();
     if account == context.system_account() {
-        found.push((catalog.group, catalog.cluster));
+        reports.push((meta.group, meta.cluster));
     } else if let Some((id, _)) = context.account_named(account) {
-        let replicas = context.surveyor.scan().await?.replicas().await?;
-        let replicas = replicas.into_iter().filter(|(of, _)| *of == id);
-        found.extend(replicas.map(|(_, replica)| (replica.group, replica.cluster)));
+        let replicas = context.collector.scan().await?.replicas().await?;
+        let replicas = replicas
+            .into_iter()
+            .filter(|(account_id, _)| *account_id == id);
+        reports.extend(replicas.map(|(_, replica)| (replica.group, replica.cluster)));
     }
-    let wanted = query.text("group");
+    let group_name = query.text("group");
     let mut page: BTreeMap<&str, BTreeMap<String, Group>> = BTreeMap::new();
-    for (group, cluster) in found {
-        if let Some(group) = group.filter(|group| wanted.is_empty() || group.name == wanted) {
+    for (group, cluster) in reports {
+        if let Some(group) = group.filter(|group| group_name.is_empty() || group.name == group_name)
+        {
             let groups = page.entry(account).or_default();
             groups.insert(group.name.clone(), Group::new(group, cluster));
         }
@@ -97,7 +100,7 @@ impl Group {
             system_account: cluster.system_account,
             traffic_account: cluster.traffic_account,
             wal: StreamState {
-                messages: entries(&report),
+                messages: entry_count(&report),
                 bytes: report.bytes,
                 first_seq: report.first_index,
                 last_seq: report.last_index,

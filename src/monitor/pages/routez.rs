@@ -5,28 +5,29 @@ use super::subsz::SubscriptionDetail;
 use crate::context::MonitorContext;
 use crate::go_json::{Time, pretty, rtt, text, uptime};
 use crate::query::{Query, Subscriptions};
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use serde::Serialize;
 use std::net::IpAddr;
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_shards::session::route::RouteRecord;
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let wanted = query.subscriptions()?;
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let detail_level = query.subscriptions()?;
     let records = context.links().await?;
     let mut routez = Routez::new(context, &records);
-    if !matches!(wanted, Subscriptions::None) {
-        let scan = context.surveyor.scan().await?;
+    if !matches!(detail_level, Subscriptions::None) {
+        let scan = context.collector.scan().await?;
         for (route, record) in routez.routes.iter_mut().zip(&records) {
-            let link = record.facts.link;
-            for one in scan.remote_subscriptions(link).await? {
-                match wanted {
+            let link = record.info.link;
+            for subscription in scan.remote_subscriptions(link).await? {
+                match detail_level {
                     Subscriptions::Detail => {
-                        let detail = SubscriptionDetail::of_link(context, link.number, &one);
+                        let detail =
+                            SubscriptionDetail::from_route(context, link.number, &subscription);
                         route.subscriptions_list_detail.push(detail);
                     }
-                    _ => route.subscriptions_list.push(text(&one.pattern)),
+                    _ => route.subscriptions_list.push(text(&subscription.pattern)),
                 }
             }
         }
@@ -91,13 +92,15 @@ impl<'a> Routez<'a> {
         let state = &context.server_state;
         let cluster = state.options.cluster.as_ref();
         let permissions = cluster.and_then(|cluster| cluster.permissions.as_ref());
-        let entries = records.iter().map(|one| RouteEntry::new(context, one));
+        let entries = records
+            .iter()
+            .map(|record| RouteEntry::new(context, record));
         Routez {
             server_id: &state.info.server_id,
             server_name: &state.info.server_name,
             now: Time(context.now()),
-            import: permissions.and_then(|both| Rules::of(&both.publish)),
-            export: permissions.and_then(|both| Rules::of(&both.subscribe)),
+            import: permissions.and_then(|rules| Rules::from_subject_rules(&rules.publish)),
+            export: permissions.and_then(|rules| Rules::from_subject_rules(&rules.subscribe)),
             num_routes: records.len(),
             routes: entries.collect(),
         }
@@ -106,28 +109,28 @@ impl<'a> Routez<'a> {
 
 impl<'a> RouteEntry<'a> {
     fn new(context: &MonitorContext, record: &'a RouteRecord) -> RouteEntry<'a> {
-        let facts = &record.facts;
+        let info = &record.info;
         let now = context.server_state.clock.now();
-        let ShardId(shard) = facts.link.shard;
+        let ShardId(shard) = info.link.shard;
         // As in nats-server, a configured route counts as solicited even if the other side dialled
         // first.
         let configured = &context.server_state.mesh.configured_ids;
-        let is_configured = facts.is_configured || configured.contains(&facts.server_id);
+        let is_configured = info.is_configured || configured.contains(&info.server_id);
         RouteEntry {
-            rid: facts.link.number.0,
-            remote_id: &facts.server_id,
-            remote_name: &facts.server_name,
-            did_solicit: facts.is_dialled || is_configured,
+            rid: info.link.number.0,
+            remote_id: &info.server_id,
+            remote_name: &info.server_name,
+            did_solicit: info.is_dialled || is_configured,
             is_configured,
-            ip: facts.address.ip(),
-            port: facts.address.port(),
+            ip: info.address.ip(),
+            port: info.address.port(),
             start: Time(context.time_of_day(record.started_at)),
             last_activity: Time(context.time_of_day(record.active_at)),
-            rtt: rtt(facts.round_trip),
+            rtt: rtt(info.round_trip),
             uptime: uptime(now.since(record.started_at)),
             idle: uptime(now.since(record.active_at)),
-            import: facts.import.as_ref(),
-            export: facts.export.as_ref(),
+            import: info.import.as_ref(),
+            export: info.export.as_ref(),
             pending_size: record.pending,
             in_msgs: record.received.messages,
             out_msgs: record.sent.messages,
@@ -136,11 +139,11 @@ impl<'a> RouteEntry<'a> {
             subscriptions: record.subscriptions,
             subscriptions_list: Vec::new(),
             subscriptions_list_detail: Vec::new(),
-            account: facts.share.pinned_account(),
-            compression: facts.compression.name(),
+            account: info.share.pinned_account(),
+            compression: info.compression.name(),
             shard,
             dropped_msgs: record.dropped,
-            remote_version: facts.program(),
+            remote_version: info.product_version(),
         }
     }
 }

@@ -2,11 +2,11 @@
 //! They have no HTTP page. Field names, order and omissions match nats-server's (`events.go`).
 
 use super::accounts::MsgBytes;
-use super::gatewayz::{cluster_of, is_outbound};
+use super::gatewayz::{is_outbound, remote_cluster};
 use super::jsz::JetstreamVarz;
 use crate::context::MonitorContext;
 use crate::go_json::{Float, Time};
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use crate::totals::{ByKind, Totals};
 use serde::Serialize;
 use trunkline_base::clock::Now;
@@ -62,8 +62,8 @@ struct RouteStatistics {
 impl From<RouteRecord> for RouteStatistics {
     fn from(record: RouteRecord) -> RouteStatistics {
         RouteStatistics {
-            rid: record.facts.link.number.0,
-            name: record.facts.server_name,
+            rid: record.info.link.number.0,
+            name: record.info.server_name,
             sent: record.sent.into(),
             received: record.received.into(),
             pending: record.pending,
@@ -82,19 +82,19 @@ struct GatewayStatistics {
 }
 
 impl GatewayStatistics {
-    fn new(outbound: &RouteRecord, all: &[RouteRecord]) -> GatewayStatistics {
-        let name = cluster_of(outbound);
+    fn new(outbound: &RouteRecord, links: &[RouteRecord]) -> GatewayStatistics {
+        let name = remote_cluster(outbound);
         let mut received = Traffic::default();
         let mut inbound_connections = 0;
-        for inbound in all
+        for inbound in links
             .iter()
-            .filter(|one| !is_outbound(one) && cluster_of(one) == name)
+            .filter(|link| !is_outbound(link) && remote_cluster(link) == name)
         {
             received.add(inbound.received);
             inbound_connections += 1;
         }
         GatewayStatistics {
-            gwid: outbound.facts.link.number.0,
+            gwid: outbound.info.link.number.0,
             name: name.to_owned(),
             sent: outbound.sent.into(),
             received: received.into(),
@@ -103,10 +103,10 @@ impl GatewayStatistics {
     }
 }
 
-pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, Refusal> {
-    let counts = context.surveyor.counts().await?;
-    let totals = Totals::of(&counts);
-    let some = |counts: ByKind| (counts.sum() > 0).then_some(counts);
+pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, Rejection> {
+    let counts = context.collector.counts().await?;
+    let totals = Totals::from_shards(&counts);
+    let non_zero = |counts: ByKind| (counts.sum() > 0).then_some(counts);
     let links = context.links().await?;
     let gateways = context.gateways().await?;
     let outbound = gateways.iter().filter(|link| is_outbound(link));
@@ -114,19 +114,19 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
         start: Time(context.time_of_day(Now::ZERO)),
         mem: usage::resident_bytes(),
         cores: std::thread::available_parallelism().map_or(1, usize::from),
-        cpu: Float(context.load_percent()),
+        cpu: Float(context.cpu_percent()),
         connections: totals.connections,
-        total_connections: totals.connected,
+        total_connections: totals.total_connections,
         active_accounts: active_accounts(context, totals.connections),
         subscriptions: totals.subscriptions,
         sent: totals.all_sent.into(),
         sent_to_clients: totals.sent.into(),
         received: totals.all_received.into(),
         received_from_clients: totals.received.into(),
-        slow_consumers: totals.slow.sum(),
-        slow_consumer_stats: some(totals.slow),
+        slow_consumers: totals.slow_consumers.sum(),
+        slow_consumer_stats: non_zero(totals.slow_consumers),
         stale_connections: totals.stale.sum(),
-        stale_connection_stats: some(totals.stale),
+        stale_connection_stats: non_zero(totals.stale),
         stalled_clients: totals.pauses,
         routes: links.into_iter().map(RouteStatistics::from).collect(),
         gateways: outbound
@@ -147,11 +147,14 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
 fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
     let accounts = &context.server_state.accounts;
     let system = context.server_state.options.system_account;
-    let counted = |account: &Account| u64::from(account.connections());
-    let known: u64 = accounts.iter().map(|(_, account)| counted(account)).sum();
+    let client_count = |account: &Account| u64::from(account.connections());
+    let logged_in: u64 = accounts
+        .iter()
+        .map(|(_, account)| client_count(account))
+        .sum();
     let is_active = |(id, account): &(AccountId, &Account)| {
-        let has_others = *id == AccountId::GLOBAL && connections > known;
-        *id == system || has_others || account.is_in_use()
+        let has_pending_logins = *id == AccountId::GLOBAL && connections > logged_in;
+        *id == system || has_pending_logins || account.is_in_use()
     };
     accounts.iter().filter(is_active).count()
 }

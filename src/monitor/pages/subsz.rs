@@ -3,8 +3,8 @@
 
 use crate::context::MonitorContext;
 use crate::go_json::{Time, pretty, text};
-use crate::query::{LIMIT_DEFAULT, Query};
-use crate::reply::{JSON, Refusal, Reply};
+use crate::query::{DEFAULT_LIMIT, Query};
+use crate::reply::{JSON, Rejection, Reply};
 use crate::totals::{SublistStats, Totals};
 use serde::Serialize;
 use std::sync::Arc;
@@ -14,25 +14,27 @@ use trunkline_shards::session::record::SubscriptionRecord;
 use trunkline_shards::session::route::RemoteSubscription;
 use trunkline_shards::shard::survey::SubscriptionFilter;
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let with_list = query.boolean("subs")?;
     let page = query.page()?;
-    let test = query.text("test");
-    if !test.is_empty() && !subject::is_pedantic_publish(test.as_bytes()) {
-        return Err(Refusal::Bad(format!(
-            "invalid test subject, must be valid publish subject: {test}"
+    let test_subject = query.text("test");
+    if !test_subject.is_empty() && !subject::is_pedantic_publish(test_subject.as_bytes()) {
+        return Err(Rejection::BadRequest(format!(
+            "invalid test subject, must be valid publish subject: {test_subject}"
         )));
     }
-    let name = query.text("acc");
-    let account = context.account_named(name).map(|(id, _)| id);
-    let is_known = name.is_empty() || account.is_some();
+    let account_name = query.text("acc");
+    let account = context.account_named(account_name).map(|(id, _)| id);
+    let is_account_valid = account_name.is_empty() || account.is_some();
     let stats = match account {
         // No account was requested, so report on the whole server.
-        None if is_known => Totals::of(&context.surveyor.counts().await?).index.into(),
+        None if is_account_valid => Totals::from_shards(&context.collector.counts().await?)
+            .index
+            .into(),
         None => SublistStats::default(),
         Some(account) => {
-            let figures = context.surveyor.scan().await?.accounts().await?;
-            SublistStats::of_account(figures.of(account).subscriptions)
+            let totals = context.collector.scan().await?.accounts().await?;
+            SublistStats::for_account(totals.get(account).subscriptions)
         }
     };
     let mut subsz = Subsz {
@@ -40,31 +42,31 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         limit: page.limit,
         ..Subsz::new(context, stats)
     };
-    if !with_list || !is_known {
+    if !with_list || !is_account_valid {
         return Ok(Reply::page(JSON, pretty(&subsz)));
     }
-    let wanted = Arc::new(SubscriptionFilter {
+    let filter = Arc::new(SubscriptionFilter {
         slots: None,
         account,
-        subject: (!test.is_empty()).then(|| test.as_bytes().into()),
+        subject: (!test_subject.is_empty()).then(|| test_subject.as_bytes().into()),
         ..SubscriptionFilter::default()
     });
-    let scan = context.surveyor.scan().await?;
+    let scan = context.collector.scan().await?;
     let mut records = Vec::new();
-    for shard in context.surveyor.shards() {
+    for shard in context.collector.shards() {
         let skip = page.offset.saturating_sub(subsz.total);
         let take = page
             .limit
             .min(SUBSCRIPTIONS_MAX)
             .saturating_sub(records.len());
-        let (found, matching) = scan.subscriptions(shard, &wanted, skip, take).await?;
+        let (found, match_count) = scan.subscriptions(shard, &filter, skip, take).await?;
         records.extend(found);
-        subsz.total += matching;
+        subsz.total += match_count;
     }
     drop(scan);
     let details = records
         .iter()
-        .map(|one| SubscriptionDetail::with_account(context, one));
+        .map(|subscription| SubscriptionDetail::with_account(context, subscription));
     subsz.subscriptions_list = details.collect();
     Ok(Reply::page(JSON, pretty(&subsz)))
 }
@@ -95,7 +97,7 @@ impl<'a> Subsz<'a> {
             stats,
             total: 0,
             offset: 0,
-            limit: LIMIT_DEFAULT,
+            limit: DEFAULT_LIMIT,
             subscriptions_list: Vec::new(),
         }
     }
@@ -120,7 +122,7 @@ pub struct SubscriptionDetail<'a> {
 
 impl<'a> SubscriptionDetail<'a> {
     /// An entry without the account, for a connection's list, which already names the account.
-    pub(super) fn bare(record: &SubscriptionRecord) -> SubscriptionDetail<'a> {
+    pub(super) fn without_account(record: &SubscriptionRecord) -> SubscriptionDetail<'a> {
         SubscriptionDetail {
             account: "",
             account_tag: "",
@@ -134,14 +136,14 @@ impl<'a> SubscriptionDetail<'a> {
     }
 
     /// An entry for a subscription of another server. As in nats-server, its `sid` is its key.
-    pub(super) fn of_link(
+    pub(super) fn from_route(
         context: &'a MonitorContext,
         link: ClientNumber,
-        one: &RemoteSubscription,
+        subscription: &RemoteSubscription,
     ) -> SubscriptionDetail<'a> {
-        let account = context.account_name(one.account);
-        let subject = text(&one.pattern);
-        let qgroup = text(&one.queue);
+        let account = context.account_name(subscription.account);
+        let subject = text(&subscription.pattern);
+        let qgroup = text(&subscription.queue);
         SubscriptionDetail {
             account: "",
             account_tag: "",
@@ -157,15 +159,15 @@ impl<'a> SubscriptionDetail<'a> {
     }
 
     /// An entry for a subscription of another cluster, which has no `sid` in nats-server.
-    pub(super) fn of_gateway(
+    pub(super) fn from_gateway(
         link: ClientNumber,
-        one: &RemoteSubscription,
+        subscription: &RemoteSubscription,
     ) -> SubscriptionDetail<'a> {
         SubscriptionDetail {
             account: "",
             account_tag: "",
-            subject: text(&one.pattern),
-            qgroup: text(&one.queue),
+            subject: text(&subscription.pattern),
+            qgroup: text(&subscription.queue),
             sid: String::new(),
             msgs: 0,
             max: None,
@@ -174,7 +176,7 @@ impl<'a> SubscriptionDetail<'a> {
     }
 
     /// An entry for a closed connection. As in nats-server, the subscription's `max` is not kept.
-    pub(super) fn of_closed(
+    pub(super) fn from_closed(
         context: &'a MonitorContext,
         record: &SubscriptionRecord,
     ) -> SubscriptionDetail<'a> {
@@ -196,7 +198,7 @@ impl<'a> SubscriptionDetail<'a> {
             account,
             account_tag: account,
             msgs: record.delivered + record.imported,
-            ..SubscriptionDetail::bare(record)
+            ..SubscriptionDetail::without_account(record)
         }
     }
 }

@@ -1,15 +1,15 @@
 //! Queries for the in-flight messages, clients and dead letters of consumers.
 
 use super::Scan;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::limits::SURVEYED_STREAMS;
+use trunkline_base::limits::MONITOR_STREAMS_PER_TURN;
 use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::report::AccountUsage;
 use trunkline_jetstream::host::{InFlight, StoredSubject};
-use trunkline_shards::shard::survey::{Inboxes, SurveyPage, SurveyQuery};
+use trunkline_shards::shard::survey::{Inboxes, StatsPage, StatsQuery};
 
 impl Scan<'_> {
     /// The in-flight messages of a consumer. Empty if its stream is not loaded.
@@ -19,14 +19,14 @@ impl Scan<'_> {
         account: AccountId,
         stream: &str,
         consumer: &str,
-    ) -> Result<InFlight, Refusal> {
-        let query = SurveyQuery::InFlight {
+    ) -> Result<InFlight, Rejection> {
+        let query = StatsQuery::InFlight {
             account,
             stream: stream.into(),
             consumer: consumer.into(),
         };
-        Ok(match self.surveyor.ask(shard, query).await? {
-            SurveyPage::InFlight(Some(found)) => found,
+        Ok(match self.collector.query(shard, query).await? {
+            StatsPage::InFlight(Some(found)) => found,
             _ => InFlight::default(),
         })
     }
@@ -37,26 +37,26 @@ impl Scan<'_> {
         &self,
         account: AccountId,
         inboxes: Inboxes,
-    ) -> Result<Vec<[String; 2]>, Refusal> {
+    ) -> Result<Vec<[String; 2]>, Rejection> {
         let inboxes = Arc::new(inboxes);
-        let mut all = Vec::new();
-        for shard in self.surveyor.shards() {
-            let mut from = Some(Default::default());
-            while let Some(after) = from.take() {
-                let query = SurveyQuery::ConsumersOfClient {
+        let mut results = Vec::new();
+        for shard in self.collector.shards() {
+            let mut cursor = Some(Default::default());
+            while let Some(after) = cursor.take() {
+                let query = StatsQuery::ConsumersOfClient {
                     account,
                     after,
                     inboxes: Arc::clone(&inboxes),
                 };
-                if let SurveyPage::ConsumersOfClient { found, next } =
-                    self.surveyor.ask(shard, query).await?
+                if let StatsPage::ConsumersOfClient { found, next } =
+                    self.collector.query(shard, query).await?
                 {
-                    all.extend(found);
-                    from = next;
+                    results.extend(found);
+                    cursor = next;
                 }
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// Looks up what a stream on `shard` stores for a subject, for each `[stream, subject]` pair.
@@ -65,17 +65,20 @@ impl Scan<'_> {
         &self,
         shard: ShardId,
         account: AccountId,
-        of: &[[String; 2]],
-    ) -> Result<Vec<Option<StoredSubject>>, Refusal> {
-        let mut all = Vec::new();
-        for piece in of.chunks(SURVEYED_STREAMS) {
-            let of = piece.to_vec();
-            let query = SurveyQuery::StoredSubjects { account, of };
-            if let SurveyPage::StoredSubjects(some) = self.surveyor.ask(shard, query).await? {
-                all.extend(some);
+        pairs: &[[String; 2]],
+    ) -> Result<Vec<Option<StoredSubject>>, Rejection> {
+        let mut results = Vec::new();
+        for chunk in pairs.chunks(MONITOR_STREAMS_PER_TURN) {
+            let pairs = chunk.to_vec();
+            let query = StatsQuery::StoredSubjects {
+                account,
+                keys: pairs,
+            };
+            if let StatsPage::StoredSubjects(page) = self.collector.query(shard, query).await? {
+                results.extend(page);
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// An account's cluster-wide usage, or `None` outside a cluster. `requests` holds this server's
@@ -84,27 +87,31 @@ impl Scan<'_> {
         &self,
         account: &str,
         requests: ApiCounts,
-    ) -> Result<Option<AccountUsage>, Refusal> {
+    ) -> Result<Option<AccountUsage>, Rejection> {
         let account = account.into();
-        let query = SurveyQuery::UsageInCluster { account, requests };
-        Ok(match self.surveyor.ask(ShardId(0), query).await? {
-            SurveyPage::UsageInCluster(usage) => usage,
+        let query = StatsQuery::UsageInCluster { account, requests };
+        Ok(match self.collector.query(ShardId(0), query).await? {
+            StatsPage::UsageInCluster(usage) => usage,
             _ => None,
         })
     }
 
     /// The `(account, subject)` pairs of all dead letter subjects in the cluster, from the meta
     /// group on shard 0.
-    pub(crate) async fn letter_subjects(&self) -> Result<BTreeSet<(String, String)>, Refusal> {
-        let mut all = BTreeSet::new();
+    pub(crate) async fn dead_letter_subjects(
+        &self,
+    ) -> Result<BTreeSet<(String, String)>, Rejection> {
+        let mut results = BTreeSet::new();
         let mut next = Some(Box::default());
-        while let Some(from) = next.take() {
-            let query = SurveyQuery::LetterSubjects { from };
-            if let SurveyPage::LetterSubjects(page) = self.surveyor.ask(ShardId(0), query).await? {
-                all.extend(page.subjects);
+        while let Some(cursor) = next.take() {
+            let query = StatsQuery::DeadLetterSubjects { from: cursor };
+            if let StatsPage::DeadLetterSubjects(page) =
+                self.collector.query(ShardId(0), query).await?
+            {
+                results.extend(page.subjects);
                 next = page.next;
             }
         }
-        Ok(all)
+        Ok(results)
     }
 }

@@ -1,7 +1,7 @@
 //! Queries all shards for the links to other servers.
 
-use super::{Scan, Surveyor};
-use crate::reply::Refusal;
+use super::{Collector, Scan};
+use crate::reply::Rejection;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,101 +10,111 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ClientNumber;
 use trunkline_routing::links::Link;
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
-use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::survey::{
-    EdgeCursor, EdgeFilter, EdgeRecord, SurveyPage, SurveyQuery,
-};
+use trunkline_shards::shard::command::{Command, CommandResponse};
+use trunkline_shards::shard::survey::{EdgeCursor, EdgeFilter, EdgeRecord, StatsPage, StatsQuery};
 
-const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-impl Surveyor {
+impl Collector {
     /// All routes, oldest first.
-    pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
-        let mut all = Vec::new();
-        let mut left = Vec::new();
+    pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Rejection> {
+        let mut records = Vec::new();
+        let mut migrated = Vec::new();
         for shard in self.shards() {
-            if let Outcome::Routes(own, gone) = self.run(shard, Command::Routes).await? {
-                all.extend(own);
-                left.extend(gone);
+            if let CommandResponse::Routes(current, moved) =
+                self.run(shard, Command::Routes).await?
+            {
+                records.extend(current);
+                migrated.extend(moved);
             }
         }
-        all.extend(left);
-        sort_and_dedup_links(&mut all, |record| record);
-        Ok(all)
+        records.extend(migrated);
+        sort_and_dedup_links(&mut records, |record| record);
+        Ok(records)
     }
 
     /// Waits until the other servers have received all of this server's current subscriptions. A
     /// link that closes is not waited for, because its replacement starts by sending all
     /// subscriptions.
-    pub(crate) async fn flush_links(&self) -> Result<(), Refusal> {
-        let mut ends = self.begin_flushes().await?;
-        let is_missed = |one: &RouteRecord| !ends.contains_key(&one.facts.link.number);
+    pub(crate) async fn flush_links(&self) -> Result<(), Rejection> {
+        let mut flush_targets = self.start_flushes().await?;
+        let is_missed = |link: &RouteRecord| !flush_targets.contains_key(&link.info.link.number);
         // Start again if a link was missed because it was migrating between shards.
         if self.links().await?.iter().any(is_missed) {
-            ends = self.begin_flushes().await?;
+            flush_targets = self.start_flushes().await?;
         }
         // A link without a target yields `None`, which is less than any `Some`, so it counts as
         // flushed.
-        let is_behind = |one: &RouteRecord| ends.get(&one.facts.link.number) > Some(&one.flushed);
-        while self.links().await?.iter().any(is_behind) {
-            sleep(FLUSH_CHECKED_EVERY).await;
+        let is_unflushed =
+            |link: &RouteRecord| flush_targets.get(&link.info.link.number) > Some(&link.flushed);
+        while self.links().await?.iter().any(is_unflushed) {
+            sleep(FLUSH_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Starts a flush on every route. Returns the position at which each route's flush is complete.
-    async fn begin_flushes(&self) -> Result<BTreeMap<ClientNumber, u64>, Refusal> {
-        let mut ends = BTreeMap::new();
+    async fn start_flushes(&self) -> Result<BTreeMap<ClientNumber, u64>, Rejection> {
+        let mut flush_targets = BTreeMap::new();
         for shard in self.shards() {
-            if let Outcome::Flushing(some) = self.run(shard, Command::FlushRoutes).await? {
-                ends.extend(some);
+            if let CommandResponse::Flushing(targets) =
+                self.run(shard, Command::FlushRoutes).await?
+            {
+                flush_targets.extend(targets);
             }
         }
-        Ok(ends)
+        Ok(flush_targets)
     }
 }
 
-impl Surveyor {
+impl Collector {
     /// The edges (leaf node or gateway links), oldest first. `check` is called on each record, and
     /// can abort the query.
     pub(crate) async fn edges(
         &self,
-        wanted: EdgeFilter,
-        check: impl Fn(&EdgeRecord) -> Result<(), Refusal>,
-    ) -> Result<Vec<EdgeRecord>, Refusal> {
-        let wanted = Arc::new(wanted);
-        let mut all = Vec::<EdgeRecord>::new();
-        let mut gone = Vec::new();
+        filter: EdgeFilter,
+        check: impl Fn(&EdgeRecord) -> Result<(), Rejection>,
+    ) -> Result<Vec<EdgeRecord>, Rejection> {
+        let filter = Arc::new(filter);
+        let mut records = Vec::<EdgeRecord>::new();
+        let mut all_migrated = Vec::new();
         for shard in self.shards() {
-            let mut from = Some(EdgeCursor::default());
-            while let Some(next) = from.take() {
-                let wanted = Arc::clone(&wanted);
-                let page = self.ask(shard, SurveyQuery::Edges { from: next, wanted });
-                if let SurveyPage::Edges { edges, left, next } = page.await? {
+            let mut cursor = Some(EdgeCursor::default());
+            while let Some(next) = cursor.take() {
+                let filter = Arc::clone(&filter);
+                let page = self.query(shard, StatsQuery::Edges { from: next, filter });
+                if let StatsPage::Edges {
+                    edges,
+                    departed: migrated,
+                    next,
+                } = page.await?
+                {
                     edges.iter().try_for_each(&check)?;
-                    edges.into_iter().for_each(|edge| add(edge, &mut all));
-                    gone.extend(left);
-                    from = next;
+                    edges
+                        .into_iter()
+                        .for_each(|edge| push_or_merge(edge, &mut records));
+                    all_migrated.extend(migrated);
+                    cursor = next;
                 }
             }
         }
-        all.extend(gone.into_iter().map(|link| EdgeRecord {
+        records.extend(all_migrated.into_iter().map(|link| EdgeRecord {
             link,
             accounts: BTreeMap::new(),
         }));
-        sort_and_dedup_links(&mut all, |edge| &edge.link);
-        Ok(all)
+        sort_and_dedup_links(&mut records, |edge| &edge.link);
+        Ok(records)
     }
 }
 
 impl Scan<'_> {
     /// The leaf node or gateway links, oldest first.
-    pub(crate) async fn edges(&self, wanted: EdgeFilter) -> Result<Vec<EdgeRecord>, Refusal> {
+    pub(crate) async fn edges(&self, filter: EdgeFilter) -> Result<Vec<EdgeRecord>, Rejection> {
         let check = |edge: &EdgeRecord| {
             let bytes = edge.subscriptions().map(RemoteSubscription::json_bytes);
-            self.count_listed(bytes.sum(), "retry without subs, or for one account")
+            self.add_listed_bytes(bytes.sum(), "retry without subs, or for one account")
         };
-        self.surveyor.edges(wanted, check).await
+        self.collector.edges(filter, check).await
     }
 
     /// The subscriptions that the other server has sent over a link, in no particular order. Empty
@@ -112,36 +122,36 @@ impl Scan<'_> {
     pub(crate) async fn remote_subscriptions(
         &self,
         link: Link,
-    ) -> Result<Vec<RemoteSubscription>, Refusal> {
-        let mut all = Vec::new();
-        let mut from = Some(0);
-        while let Some(next) = from.take() {
+    ) -> Result<Vec<RemoteSubscription>, Rejection> {
+        let mut records = Vec::new();
+        let mut cursor = Some(0);
+        while let Some(next) = cursor.take() {
             let command = Command::RouteSubscriptions(link.number, next);
-            if let Outcome::RouteSubscriptions(page, next) =
-                self.surveyor.run(link.shard, command).await?
+            if let CommandResponse::RouteSubscriptions(page, next) =
+                self.collector.run(link.shard, command).await?
             {
                 let bytes = page.iter().map(RemoteSubscription::json_bytes).sum();
-                self.count_listed(bytes, "retry without subs")?;
-                all.extend(page);
-                from = next;
+                self.add_listed_bytes(bytes, "retry without subs")?;
+                records.extend(page);
+                cursor = next;
             }
         }
-        Ok(all)
+        Ok(records)
     }
 }
 
 /// Appends a record. If it continues the previous record, because a link spans two pages, the two
 /// are merged.
-fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
-    match all.last_mut() {
-        Some(last) if last.link.facts.link == edge.link.facts.link => last.extend(edge),
-        _ => all.push(edge),
+fn push_or_merge(edge: EdgeRecord, records: &mut Vec<EdgeRecord>) {
+    match records.last_mut() {
+        Some(last) if last.link.info.link == edge.link.info.link => last.merge_page(edge),
+        _ => records.push(edge),
     }
 }
 
 /// Sorts records by link number and removes duplicates. A link that migrated between shards may
 /// occur twice. Its first record is kept.
-fn sort_and_dedup_links<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
-    all.sort_cold_by_key(|one| record(one).facts.link.number);
-    all.dedup_by_key(|one| record(one).facts.link.number);
+fn sort_and_dedup_links<T>(records: &mut Vec<T>, link_of: impl Fn(&T) -> &RouteRecord) {
+    records.sort_cold_by_key(|link| link_of(link).info.link.number);
+    records.dedup_by_key(|link| link_of(link).info.link.number);
 }

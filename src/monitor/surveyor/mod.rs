@@ -13,48 +13,49 @@ mod streaming;
 mod streams;
 mod subjects;
 
-use super::reply::Refusal;
+use super::reply::Rejection;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 pub(super) use streaming::Adapter;
-pub(super) use streams::StreamsOfAccount;
+pub(super) use streams::AccountStreams;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
 use trunkline_base::clock::Now;
-use trunkline_base::failures::{Recent, RowKey};
+use trunkline_base::failures::{RecentFailure, RowKey};
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits::{
-    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_FAILURES, SURVEYED_RECORDS,
+    MONITOR_ACCOUNTS_PER_TURN, MONITOR_CONNECTIONS_PER_TURN, MONITOR_FAILURES_PER_PAGE,
+    MONITOR_RECORDS_PER_TURN,
 };
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 use trunkline_runtime::directive::{
-    CommandRequest, Directive, MoveReply, MoveRequest, SurveyRequest,
+    CommandRequest, Directive, MoveReply, MoveRequest, StatsRequest,
 };
 use trunkline_runtime::doorbell::Doorbells;
 use trunkline_runtime::pulse::PumpStats;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
-use trunkline_shards::session::session_move::{Immovable, Mover};
+use trunkline_shards::session::session_move::{MoveError, MoveTarget};
 use trunkline_shards::session::slow_consumer::SlowConsumer;
-use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::ended::Ended;
+use trunkline_shards::shard::command::{Command, CommandResponse};
+use trunkline_shards::shard::ended::ClosedTraffic;
 use trunkline_shards::shard::survey::{
-    AccountCounts, ConnectionFilter, Counts, Ranked, SubscriptionFilter, Sums, SurveyPage,
-    SurveyQuery,
+    AccountCounts, ConnectionFilter, ConnectionTotals, Counts, RankedConnection, StatsPage,
+    StatsQuery, SubscriptionFilter,
 };
 
 /// How long a shard may take to respond before it is considered stuck.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying a full mailbox.
-const MAILBOX_WAIT: Duration = Duration::from_millis(1);
+const MAILBOX_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Sends queries to the shards.
 #[derive(Debug)]
-pub struct Surveyor {
-    bells: Doorbells,
-    scans: Semaphore,
+pub struct Collector {
+    doorbells: Doorbells,
+    scan_lock: Semaphore,
 }
 
 /// The counters of one shard.
@@ -63,58 +64,62 @@ pub struct ShardCounts {
     pub(super) shard: ShardId,
     pub counts: Counts,
     /// The statistics of the shard's event loop.
-    pub pulse: PumpStats,
+    pub pump_stats: PumpStats,
 }
 
-type Answer = (SurveyPage, PumpStats);
+type ShardResponse = (StatsPage, PumpStats);
 
-impl Surveyor {
-    pub(super) fn new(bells: Doorbells) -> Surveyor {
-        Surveyor {
-            bells,
-            scans: Semaphore::new(1),
+impl Collector {
+    pub(super) fn new(doorbells: Doorbells) -> Collector {
+        Collector {
+            doorbells,
+            scan_lock: Semaphore::new(1),
         }
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        let count = u8::try_from(self.bells.shards()).unwrap_or(u8::MAX);
+        let count = u8::try_from(self.doorbells.shards()).unwrap_or(u8::MAX);
         (0..count).map(ShardId)
     }
 
     /// The counters of all shards, which are queried concurrently.
-    pub async fn counts(&self) -> Result<Vec<ShardCounts>, Refusal> {
-        let mut asked = Vec::new();
+    pub async fn counts(&self) -> Result<Vec<ShardCounts>, Rejection> {
+        let mut pending = Vec::new();
         for shard in self.shards() {
-            asked.push((shard, self.send(shard, SurveyQuery::Counts).await?));
+            pending.push((shard, self.send(shard, StatsQuery::Counts).await?));
         }
-        let mut all = Vec::new();
-        for (shard, answer) in asked {
-            let (piece, pulse) = receive(shard, answer).await?;
-            if let SurveyPage::Counts(counts) = piece {
-                all.push(ShardCounts {
+        let mut results = Vec::new();
+        for (shard, response) in pending {
+            let (page, pump_stats) = receive(shard, response).await?;
+            if let StatsPage::Counts(counts) = page {
+                results.push(ShardCounts {
                     shard,
                     counts: *counts,
-                    pulse,
+                    pump_stats,
                 });
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// Acquires the exclusive permit to run a scan.
-    pub async fn scan(&self) -> Result<Scan<'_>, Refusal> {
-        match self.scans.acquire().await {
+    pub async fn scan(&self) -> Result<Scan<'_>, Rejection> {
+        match self.scan_lock.acquire().await {
             Ok(permit) => Ok(Scan {
-                surveyor: self,
+                collector: self,
                 listed_bytes: Cell::new(0),
                 _permit: permit,
             }),
-            Err(_) => Err(Refusal::Unavailable("the server is stopping".to_owned())),
+            Err(_) => Err(Rejection::Unavailable("the server is stopping".to_owned())),
         }
     }
 
     /// Runs a command on a shard.
-    pub(super) async fn run(&self, shard: ShardId, command: Command) -> Result<Outcome, Refusal> {
+    pub(super) async fn run(
+        &self,
+        shard: ShardId,
+        command: Command,
+    ) -> Result<CommandResponse, Rejection> {
         let (sender, receiver) = oneshot::channel();
         let command_request = CommandRequest {
             command,
@@ -129,17 +134,17 @@ impl Surveyor {
 
     /// Makes `shard` migrate one of its connections to the shard `to`. Returns once the connection
     /// has left.
-    pub(super) async fn relocate(
+    pub(super) async fn move_connection(
         &self,
         shard: ShardId,
-        mover: Mover,
+        target: MoveTarget,
         to: ShardId,
-    ) -> Result<Result<(), Immovable>, Refusal> {
+    ) -> Result<Result<(), MoveError>, Rejection> {
         let (sender, receiver) = oneshot::channel();
         let reply = MoveReply::new(move |outcome| {
             let _ = sender.send(outcome);
         });
-        let request = MoveRequest { mover, to, reply };
+        let request = MoveRequest { target, to, reply };
         self.send_directive(shard, Directive::Move(request)).await?;
         receive(shard, receiver).await
     }
@@ -149,61 +154,61 @@ impl Surveyor {
         &self,
         shard: ShardId,
         directive: Directive,
-    ) -> Result<(), Refusal> {
-        let mut waiting = Some(directive);
-        let offer = async {
-            while let Some(directive) = waiting.take() {
-                waiting = self.bells.tell(shard, directive);
-                if waiting.is_some() {
-                    sleep(MAILBOX_WAIT).await;
+    ) -> Result<(), Rejection> {
+        let mut unsent = Some(directive);
+        let send_loop = async {
+            while let Some(directive) = unsent.take() {
+                unsent = self.doorbells.try_send(shard, directive);
+                if unsent.is_some() {
+                    sleep(MAILBOX_RETRY_DELAY).await;
                 }
             }
         };
-        match timeout(SHARD_TIMEOUT, offer).await {
+        match timeout(SHARD_TIMEOUT, send_loop).await {
             Ok(()) => Ok(()),
-            Err(_) => Err(silent(shard)),
+            Err(_) => Err(timeout_error(shard)),
         }
     }
 
-    async fn ask(&self, shard: ShardId, survey_query: SurveyQuery) -> Result<SurveyPage, Refusal> {
-        let answer = self.send(shard, survey_query).await?;
-        receive(shard, answer).await.map(|(piece, _)| piece)
+    async fn query(&self, shard: ShardId, query: StatsQuery) -> Result<StatsPage, Rejection> {
+        let response = self.send(shard, query).await?;
+        receive(shard, response).await.map(|(page, _)| page)
     }
 
     async fn send(
         &self,
         shard: ShardId,
-        survey_query: SurveyQuery,
-    ) -> Result<oneshot::Receiver<Answer>, Refusal> {
+        query: StatsQuery,
+    ) -> Result<oneshot::Receiver<ShardResponse>, Rejection> {
         let (sender, receiver) = oneshot::channel();
-        let survey_request = SurveyRequest {
-            survey_query,
-            reply: Box::new(move |piece, pulse| {
+        let request = StatsRequest {
+            query,
+            reply: Box::new(move |page, pump_stats| {
                 // The HTTP request may have been cancelled.
-                let _ = sender.send((piece, pulse.clone()));
+                let _ = sender.send((page, pump_stats.clone()));
             }),
         };
-        self.send_directive(shard, Directive::Answer(survey_request))
+        self.send_directive(shard, Directive::Query(request))
             .await?;
         Ok(receiver)
     }
 }
 
-async fn receive<T>(shard: ShardId, answer: oneshot::Receiver<T>) -> Result<T, Refusal> {
-    match timeout(SHARD_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(_)) | Err(_) => Err(silent(shard)),
+async fn receive<T>(shard: ShardId, response: oneshot::Receiver<T>) -> Result<T, Rejection> {
+    match timeout(SHARD_TIMEOUT, response).await {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(_)) | Err(_) => Err(timeout_error(shard)),
     }
 }
 
-fn silent(shard: ShardId) -> Refusal {
-    Refusal::Unavailable(format!("shard {shard} is not responding"))
+fn timeout_error(shard: ShardId) -> Rejection {
+    Rejection::Unavailable(format!("shard {shard} is not responding"))
 }
 
 /// The permit to send many queries. Only one exists at a time.
 #[derive(Debug)]
 pub struct Scan<'a> {
-    surveyor: &'a Surveyor,
+    collector: &'a Collector,
     /// The estimated JSON size of the subscriptions fetched so far.
     listed_bytes: Cell<usize>,
     _permit: SemaphorePermit<'a>,
@@ -215,8 +220,8 @@ const LISTED_BYTES_MAX: usize = 64 << 20;
 /// The matching open connections on all shards, and the account's total number of open connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenConnections {
-    pub(super) ranked: Vec<(ShardId, Ranked)>,
-    pub(super) of_account: usize,
+    pub(super) ranked: Vec<(ShardId, RankedConnection)>,
+    pub(super) account_total: usize,
 }
 
 /// Statistics by account.
@@ -227,29 +232,29 @@ pub struct PerAccount(BTreeMap<AccountId, AccountTotals>);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AccountTotals {
     /// Sums over its open connections.
-    pub sums: Sums,
+    pub open: ConnectionTotals,
     pub subscriptions: usize,
     /// Sums over its closed connections.
-    pub ended: Ended,
+    pub closed: ClosedTraffic,
     /// Traffic to and from other servers, indexed by link `Family`.
     pub(super) routed: [LinkTraffic; 3],
 }
 
 impl PerAccount {
-    pub fn of(&self, account: AccountId) -> AccountTotals {
+    pub fn get(&self, account: AccountId) -> AccountTotals {
         self.0.get(&account).copied().unwrap_or_default()
     }
 
     /// The sums over all accounts.
-    pub fn together(&self) -> AccountTotals {
-        let mut together = AccountTotals::default();
+    pub fn total(&self) -> AccountTotals {
+        let mut total = AccountTotals::default();
         for account in self.0.values() {
-            together.sums.add(&account.sums);
-            together.subscriptions += account.subscriptions;
-            together.ended.add(&account.ended);
-            together.add_routed(&account.routed);
+            total.open.add(&account.open);
+            total.subscriptions += account.subscriptions;
+            total.closed.add(&account.closed);
+            total.add_routed(&account.routed);
         }
-        together
+        total
     }
 
     fn entry(&mut self, account: AccountId) -> &mut AccountTotals {
@@ -260,27 +265,27 @@ impl PerAccount {
 impl AccountTotals {
     fn add(&mut self, counts: &AccountCounts) {
         self.subscriptions += counts.subscriptions;
-        self.ended.add(&counts.ended);
-        self.add_routed(&counts.routed);
+        self.closed.add(&counts.closed_traffic);
+        self.add_routed(&counts.link_traffic);
     }
 
     fn add_routed(&mut self, routed: &[LinkTraffic; 3]) {
-        for (sum, more) in self.routed.iter_mut().zip(routed) {
-            sum.add(more);
+        for (sum, other) in self.routed.iter_mut().zip(routed) {
+            sum.add(other);
         }
     }
 
     /// The total traffic published by the account's clients, open and closed.
     pub fn received(&self) -> Traffic {
-        let mut received = self.sums.received;
-        received.add(self.ended.received);
+        let mut received = self.open.received;
+        received.add(self.closed.received);
         received
     }
 
     /// The total traffic delivered to the account's clients, open and closed.
     pub fn sent(&self) -> Traffic {
-        let mut sent = self.sums.sent;
-        sent.add(self.ended.sent);
+        let mut sent = self.open.sent;
+        sent.add(self.closed.sent);
         sent
     }
 }
@@ -293,28 +298,31 @@ impl AccountTotals {
 struct ClosedDuringScan {
     /// For each page of accounts, the next close sequence number. The page's totals include the
     /// connections with lower numbers.
-    counted: Vec<u64>,
+    account_page_seqs: Vec<u64>,
     /// For each page of slots, the next close sequence number. Connections with lower numbers were
     /// no longer open.
-    scanned: Vec<u64>,
+    slot_page_seqs: Vec<u64>,
 }
 
 impl ClosedDuringScan {
     /// The close sequence number of the first connection that may be missing, if any.
-    fn begin(&self) -> Option<u64> {
-        let begin = *self.counted.first()?;
-        self.scanned
+    fn first_missing(&self) -> Option<u64> {
+        let first = *self.account_page_seqs.first()?;
+        self.slot_page_seqs
             .iter()
-            .any(|gone| *gone > begin)
-            .then_some(begin)
+            .any(|seq| *seq > first)
+            .then_some(first)
     }
 
-    fn is_missing(&self, number: u64, connection: &ConnectionRecord) -> bool {
-        let piece = connection.account.index() / SURVEYED_ACCOUNTS;
-        let is_counted = self.counted.get(piece).is_none_or(|next| number < *next);
-        let piece = connection.id.slot.0 / SURVEYED_CONNECTIONS;
-        let was_gone = self.scanned.get(piece as usize);
-        !is_counted && !connection.is_leaf && was_gone.is_none_or(|next| number < *next)
+    fn is_missing(&self, close_seq: u64, connection: &ConnectionRecord) -> bool {
+        let page_index = connection.account.index() / MONITOR_ACCOUNTS_PER_TURN;
+        let is_counted = self
+            .account_page_seqs
+            .get(page_index)
+            .is_none_or(|next| close_seq < *next);
+        let page_index = connection.id.slot.0 / MONITOR_CONNECTIONS_PER_TURN;
+        let scanned_seq = self.slot_page_seqs.get(page_index as usize);
+        !is_counted && !connection.is_leaf && scanned_seq.is_none_or(|next| close_seq < *next)
     }
 }
 
@@ -322,40 +330,40 @@ impl Scan<'_> {
     /// The statistics of every account that has any. Each connection is counted exactly once, even
     /// if it closes during the scan, so an account's totals never decrease and never exceed the
     /// server's.
-    pub async fn accounts(&self) -> Result<PerAccount, Refusal> {
+    pub async fn accounts(&self) -> Result<PerAccount, Rejection> {
         let mut accounts = PerAccount::default();
-        for shard in self.surveyor.shards() {
-            let mut ended_meanwhile = ClosedDuringScan::default();
-            let mut from = Some(0);
-            while let Some(next) = from.take() {
-                let survey_query = SurveyQuery::Accounts { from: next };
-                if let SurveyPage::Accounts {
+        for shard in self.collector.shards() {
+            let mut closed_during_scan = ClosedDuringScan::default();
+            let mut cursor = Some(0);
+            while let Some(next) = cursor.take() {
+                let query = StatsQuery::Accounts { from: next };
+                if let StatsPage::Accounts {
                     counts,
                     ended,
                     next,
-                } = self.surveyor.ask(shard, survey_query).await?
+                } = self.collector.query(shard, query).await?
                 {
                     for counts in counts {
                         accounts.entry(counts.account).add(&counts);
                     }
-                    ended_meanwhile.counted.push(ended);
-                    from = next;
+                    closed_during_scan.account_page_seqs.push(ended);
+                    cursor = next;
                 }
             }
-            let mut from = Some(0);
-            while let Some(next) = from.take() {
-                let survey_query = SurveyQuery::Sums { from: next };
-                if let SurveyPage::Sums { sums, ended, next } =
-                    self.surveyor.ask(shard, survey_query).await?
+            let mut cursor = Some(0);
+            while let Some(next) = cursor.take() {
+                let query = StatsQuery::ConnectionTotals { from: next };
+                if let StatsPage::ConnectionTotals { sums, ended, next } =
+                    self.collector.query(shard, query).await?
                 {
                     for (account, sums) in sums {
-                        accounts.entry(account).sums.add(&sums);
+                        accounts.entry(account).open.add(&sums);
                     }
-                    ended_meanwhile.scanned.push(ended);
-                    from = next;
+                    closed_during_scan.slot_page_seqs.push(ended);
+                    cursor = next;
                 }
             }
-            self.add_missing(shard, &ended_meanwhile, &mut accounts)
+            self.add_missing(shard, &closed_during_scan, &mut accounts)
                 .await?;
         }
         Ok(accounts)
@@ -365,29 +373,29 @@ impl Scan<'_> {
     async fn add_missing(
         &self,
         shard: ShardId,
-        ended_meanwhile: &ClosedDuringScan,
+        closed_during_scan: &ClosedDuringScan,
         accounts: &mut PerAccount,
-    ) -> Result<(), Refusal> {
-        let mut from = ended_meanwhile.begin();
-        while let Some(next) = from.take() {
-            let survey_query = SurveyQuery::Closed { from: next };
-            if let SurveyPage::Closed {
+    ) -> Result<(), Rejection> {
+        let mut cursor = closed_during_scan.first_missing();
+        while let Some(next) = cursor.take() {
+            let query = StatsQuery::Closed { from: next };
+            if let StatsPage::Closed {
                 connections,
                 first,
                 next,
-            } = self.surveyor.ask(shard, survey_query).await?
+            } = self.collector.query(shard, query).await?
             {
-                for (number, closed) in (first..).zip(connections) {
-                    if ended_meanwhile.is_missing(number, &closed.record) {
-                        let ended = &mut accounts.entry(closed.record.account).ended;
-                        ended.add(&Ended {
+                for (close_seq, closed) in (first..).zip(connections) {
+                    if closed_during_scan.is_missing(close_seq, &closed.record) {
+                        let closed_traffic = &mut accounts.entry(closed.record.account).closed;
+                        closed_traffic.add(&ClosedTraffic {
                             received: closed.record.received,
                             sent: closed.record.sent,
-                            slow_consumers: u64::from(closed.reason.is_slowness()),
+                            slow_consumers: u64::from(closed.reason.is_slow_consumer()),
                         });
                     }
                 }
-                from = next;
+                cursor = next;
             }
         }
         Ok(())
@@ -395,25 +403,25 @@ impl Scan<'_> {
 
     pub(super) async fn connections(
         &self,
-        wanted: ConnectionFilter,
-    ) -> Result<OpenConnections, Refusal> {
-        let wanted = Arc::new(wanted);
+        filter: ConnectionFilter,
+    ) -> Result<OpenConnections, Rejection> {
+        let filter = Arc::new(filter);
         let mut open = OpenConnections::default();
-        for shard in self.surveyor.shards() {
-            let mut from = Some(0);
-            while let Some(next) = from.take() {
-                let wanted = Arc::clone(&wanted);
-                let survey_query = SurveyQuery::Connections { from: next, wanted };
-                if let SurveyPage::Connections {
+        for shard in self.collector.shards() {
+            let mut cursor = Some(0);
+            while let Some(next) = cursor.take() {
+                let filter = Arc::clone(&filter);
+                let query = StatsQuery::Connections { from: next, filter };
+                if let StatsPage::Connections {
                     ranked,
-                    of_account,
+                    account_total,
                     next,
-                } = self.surveyor.ask(shard, survey_query).await?
+                } = self.collector.query(shard, query).await?
                 {
                     open.ranked
-                        .extend(ranked.into_iter().map(|one| (shard, one)));
-                    open.of_account += of_account;
-                    from = next;
+                        .extend(ranked.into_iter().map(|entry| (shard, entry)));
+                    open.account_total += account_total;
+                    cursor = next;
                 }
             }
         }
@@ -425,69 +433,75 @@ impl Scan<'_> {
     pub(super) async fn records(
         &self,
         shard: ShardId,
-        of: &[ConnectionId],
-    ) -> Result<Vec<ConnectionRecord>, Refusal> {
-        let mut all = Vec::with_capacity(of.len());
-        for piece in of.chunks(SURVEYED_RECORDS) {
-            let survey_query = SurveyQuery::Records { of: piece.to_vec() };
-            if let SurveyPage::Records(records) = self.surveyor.ask(shard, survey_query).await? {
-                all.extend(records);
+        ids: &[ConnectionId],
+    ) -> Result<Vec<ConnectionRecord>, Rejection> {
+        let mut results = Vec::with_capacity(ids.len());
+        for chunk in ids.chunks(MONITOR_RECORDS_PER_TURN) {
+            let query = StatsQuery::Records {
+                keys: chunk.to_vec(),
+            };
+            if let StatsPage::Records(records) = self.collector.query(shard, query).await? {
+                results.extend(records);
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// The latest slow consumers of all shards, in any order.
-    pub(super) async fn slow_consumers(&self) -> Result<Vec<SlowConsumer>, Refusal> {
-        let mut all = Vec::new();
-        for shard in self.surveyor.shards() {
-            let survey_query = SurveyQuery::SlowConsumers;
-            if let SurveyPage::SlowConsumers(some) = self.surveyor.ask(shard, survey_query).await? {
-                all.extend(some);
+    pub(super) async fn slow_consumers(&self) -> Result<Vec<SlowConsumer>, Rejection> {
+        let mut results = Vec::new();
+        for shard in self.collector.shards() {
+            let query = StatsQuery::SlowConsumers;
+            if let StatsPage::SlowConsumers(page) = self.collector.query(shard, query).await? {
+                results.extend(page);
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// The recent failures on all shards. The same key may occur once per shard.
-    pub(super) async fn failures(&self, now: Now) -> Result<Vec<(RowKey, Recent)>, Refusal> {
-        let mut all = Vec::new();
-        for shard in self.surveyor.shards() {
+    pub(super) async fn failures(
+        &self,
+        now: Now,
+    ) -> Result<Vec<(RowKey, RecentFailure)>, Rejection> {
+        let mut results = Vec::new();
+        for shard in self.collector.shards() {
             let mut after = None;
-            while let SurveyPage::Failures(rows) = (self.surveyor)
-                .ask(shard, SurveyQuery::Failures { after, now })
+            while let StatsPage::Failures(rows) = (self.collector)
+                .query(shard, StatsQuery::Failures { after, now })
                 .await?
             {
                 // Only a full page can be followed by another.
-                after = (rows.get(SURVEYED_FAILURES - 1)).map(|(key, _)| Box::new(key.clone()));
-                all.extend(rows);
+                after =
+                    (rows.get(MONITOR_FAILURES_PER_PAGE - 1)).map(|(key, _)| Box::new(key.clone()));
+                results.extend(rows);
                 if after.is_none() {
                     break;
                 }
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// The closed connections that the shards retain, in no particular order.
-    pub(super) async fn closed(&self) -> Result<Vec<Arc<ClosedConnection>>, Refusal> {
-        let mut all = Vec::new();
-        for shard in self.surveyor.shards() {
-            let mut from = Some(0);
-            while let Some(next) = from.take() {
-                if let SurveyPage::Closed {
+    pub(super) async fn closed(&self) -> Result<Vec<Arc<ClosedConnection>>, Rejection> {
+        let mut results = Vec::new();
+        for shard in self.collector.shards() {
+            let mut cursor = Some(0);
+            while let Some(next) = cursor.take() {
+                if let StatsPage::Closed {
                     connections, next, ..
                 } = self
-                    .surveyor
-                    .ask(shard, SurveyQuery::Closed { from: next })
+                    .collector
+                    .query(shard, StatsQuery::Closed { from: next })
                     .await?
                 {
-                    all.extend(connections);
-                    from = next;
+                    results.extend(connections);
+                    cursor = next;
                 }
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// Up to `take` matching subscriptions of one shard, after skipping `skip`. Also returns the
@@ -495,43 +509,43 @@ impl Scan<'_> {
     pub(super) async fn subscriptions(
         &self,
         shard: ShardId,
-        wanted: &Arc<SubscriptionFilter>,
+        filter: &Arc<SubscriptionFilter>,
         skip: usize,
         take: usize,
-    ) -> Result<(Vec<SubscriptionRecord>, usize), Refusal> {
-        let mut all = Vec::new();
-        let mut matching = 0_usize;
-        let mut from = Some(0);
-        while let Some(next) = from.take() {
-            let survey_query = SurveyQuery::Subscriptions {
+    ) -> Result<(Vec<SubscriptionRecord>, usize), Rejection> {
+        let mut results = Vec::new();
+        let mut match_count = 0_usize;
+        let mut cursor = Some(0);
+        while let Some(next) = cursor.take() {
+            let query = StatsQuery::Subscriptions {
                 from: next,
-                wanted: Arc::clone(wanted),
-                skip: skip.saturating_sub(matching),
-                take: take - all.len(),
+                filter: Arc::clone(filter),
+                skip: skip.saturating_sub(match_count),
+                take: take - results.len(),
             };
-            if let SurveyPage::Subscriptions {
-                matching: more,
+            if let StatsPage::Subscriptions {
+                matching: page_match_count,
                 records,
                 next,
-            } = self.surveyor.ask(shard, survey_query).await?
+            } = self.collector.query(shard, query).await?
             {
-                matching += more;
+                match_count += page_match_count;
                 let bytes = records.iter().map(SubscriptionRecord::json_bytes).sum();
-                self.count_listed(bytes, "use limit to request fewer")?;
-                all.extend(records);
-                from = next;
+                self.add_listed_bytes(bytes, "use limit to request fewer")?;
+                results.extend(records);
+                cursor = next;
             }
         }
-        Ok((all, matching))
+        Ok((results, match_count))
     }
 
     /// Adds to the size of the fetched subscriptions. Beyond the limit, fails with an error that
     /// includes `advice`.
-    fn count_listed(&self, bytes: usize, advice: &str) -> Result<(), Refusal> {
+    fn add_listed_bytes(&self, bytes: usize, advice: &str) -> Result<(), Rejection> {
         self.listed_bytes.set(self.listed_bytes.get() + bytes);
         if self.listed_bytes.get() > LISTED_BYTES_MAX {
-            let why = format!("the subjects are too long for one page: {advice}");
-            return Err(Refusal::Unavailable(why));
+            let message = format!("the subjects are too long for one page: {advice}");
+            return Err(Rejection::Unavailable(message));
         }
         Ok(())
     }

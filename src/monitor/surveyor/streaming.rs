@@ -1,11 +1,11 @@
 //! Queries for NATS Streaming clients, which are all served by one shard.
 
 use super::Scan;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use std::ops::ControlFlow;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::limits::SURVEYED_RECORDS;
-use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
+use trunkline_base::limits::MONITOR_RECORDS_PER_TURN;
+use trunkline_shards::shard::survey::{StatsPage, StatsQuery};
 use trunkline_stan::report::{ClientReport, Counts};
 
 /// The location and counters of the adapter, which is the part of the server that serves NATS
@@ -19,11 +19,11 @@ pub(crate) struct Adapter {
 
 impl Scan<'_> {
     /// Finds the adapter. Returns `None` if it is not currently running on this server.
-    pub(crate) async fn adapter(&self, account: AccountId) -> Result<Option<Adapter>, Refusal> {
-        for shard in self.surveyor.shards() {
-            let query = SurveyQuery::StreamingCounts { account };
-            if let SurveyPage::StreamingCounts(Some(counts)) =
-                self.surveyor.ask(shard, query).await?
+    pub(crate) async fn adapter(&self, account: AccountId) -> Result<Option<Adapter>, Rejection> {
+        for shard in self.collector.shards() {
+            let query = StatsQuery::StreamingCounts { account };
+            if let StatsPage::StreamingCounts(Some(counts)) =
+                self.collector.query(shard, query).await?
             {
                 return Ok(Some(Adapter {
                     shard,
@@ -42,18 +42,18 @@ impl Scan<'_> {
         adapter: &Adapter,
         after: &str,
         mut visit: impl FnMut(ClientReport) -> ControlFlow<()>,
-    ) -> Result<(), Refusal> {
-        let mut from: Option<Box<str>> = Some(after.into());
-        while let Some(after) = from.take() {
+    ) -> Result<(), Rejection> {
+        let mut cursor: Option<Box<str>> = Some(after.into());
+        while let Some(after) = cursor.take() {
             let account = adapter.account;
-            let query = SurveyQuery::StreamingClients { account, after };
-            let page = self.surveyor.ask(adapter.shard, query).await?;
-            if let SurveyPage::StreamingClients(clients) = page {
+            let query = StatsQuery::StreamingClients { account, after };
+            let page = self.collector.query(adapter.shard, query).await?;
+            if let StatsPage::StreamingClients(clients) = page {
                 // Only a full page can be followed by another.
-                let last = clients.get(SURVEYED_RECORDS - 1);
+                let last = clients.get(MONITOR_RECORDS_PER_TURN - 1);
                 let next = last.map(|last| last.id.as_str().into());
                 let flow = clients.into_iter().try_for_each(&mut visit);
-                from = next.filter(|_| flow.is_continue());
+                cursor = next.filter(|_| flow.is_continue());
             }
         }
         Ok(())

@@ -1,22 +1,22 @@
 //! Queries for the streams and consumers of all accounts.
 
-use super::{Scan, Surveyor, receive};
-use crate::reply::Refusal;
+use super::{Collector, Scan, receive};
+use crate::reply::Rejection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_base::limits::SURVEYED_CONSUMERS;
+use trunkline_base::limits::MONITOR_CONSUMERS_PER_TURN;
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
-use trunkline_jetstream::host::{Purging, StreamTotals, Unhealthy};
+use trunkline_jetstream::host::{PurgeProgress, StreamTotals, Unhealthy};
 use trunkline_runtime::directive::Directive;
-use trunkline_shards::shard::front_shard_of;
-use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery, UnservedStreams};
+use trunkline_shards::shard::frontend_shard;
+use trunkline_shards::shard::survey::{StatsPage, StatsQuery, StreamCursor, UnservedStreams};
 
 /// The streams of one account, sorted by name.
 #[derive(Debug, Default)]
-pub struct StreamsOfAccount {
+pub struct AccountStreams {
     /// The shard of each stream.
     pub shards: BTreeMap<String, ShardId>,
     /// Whether a reload has removed the account or disabled its JetStream.
@@ -30,75 +30,75 @@ pub struct StreamsOfAccount {
     pub streams: Vec<StreamInfo>,
 }
 
-impl Surveyor {
+impl Collector {
     /// Makes the shards perform the next step of deleting all streams of an account.
-    pub(crate) async fn purge_some(&self, account: Arc<str>) -> Result<Purging, Refusal> {
+    pub(crate) async fn purge_step(&self, account: Arc<str>) -> Result<PurgeProgress, Rejection> {
         // Start with the shard of the frontend, which handles the account's API requests. Once it
         // is done, every host (the account's JetStream on one shard) has started its deletions.
-        let front = front_shard_of(&account, self.shards().count());
-        let others = self.shards().filter(|shard| *shard != front);
-        let mut all = Purging::Done;
-        for shard in std::iter::once(front).chain(others) {
+        let frontend = frontend_shard(&account, self.shards().count());
+        let others = self.shards().filter(|shard| *shard != frontend);
+        let mut progress = PurgeProgress::Done;
+        for shard in std::iter::once(frontend).chain(others) {
             let (sender, receiver) = oneshot::channel();
             let directive = Directive::PurgeAccount(Arc::clone(&account), sender);
             self.send_directive(shard, directive).await?;
-            all = all.max(receive(shard, receiver).await?);
+            progress = progress.max(receive(shard, receiver).await?);
         }
-        Ok(all)
+        Ok(progress)
     }
 }
 
 /// Maximum number of attempts at a scan. A scan is retried if streams migrate between shards
 /// meanwhile, because they could be missed or counted twice. The last attempt is used regardless.
-const ATTEMPTS: usize = 8;
+const SCAN_ATTEMPTS_MAX: usize = 8;
 
 impl Scan<'_> {
     /// Totals over all streams. This is cheap, however many streams there are.
-    pub async fn stream_totals(&self) -> Result<StreamTotals, Refusal> {
+    pub async fn stream_totals(&self) -> Result<StreamTotals, Rejection> {
         let shards = self.stream_totals_by_shard().await?;
         Ok(shards.iter().sum())
     }
 
     /// The stream totals of each shard.
-    pub(crate) async fn stream_totals_by_shard(&self) -> Result<Vec<StreamTotals>, Refusal> {
-        for _ in 1..ATTEMPTS {
+    pub(crate) async fn stream_totals_by_shard(&self) -> Result<Vec<StreamTotals>, Rejection> {
+        for _ in 1..SCAN_ATTEMPTS_MAX {
             let shards = self.totals_once().await?;
-            let all: StreamTotals = shards.iter().sum();
+            let sum: StreamTotals = shards.iter().sum();
             // Every stream that left a shard has arrived at another, so the totals are consistent.
-            if all.moved_here == all.moved_away {
+            if sum.moved_in == sum.moved_out {
                 return Ok(shards);
             }
         }
         self.totals_once().await
     }
 
-    async fn totals_once(&self) -> Result<Vec<StreamTotals>, Refusal> {
+    async fn totals_once(&self) -> Result<Vec<StreamTotals>, Rejection> {
         let mut shards = Vec::new();
-        for shard in self.surveyor.shards() {
-            let mut all = StreamTotals::default();
-            let mut from = Some(AccountId::default());
-            while let Some(next) = from.take() {
-                let query = SurveyQuery::StreamTotals { from: next };
-                let page = self.surveyor.ask(shard, query).await?;
-                let SurveyPage::StreamTotals { totals, next } = page else {
+        for shard in self.collector.shards() {
+            let mut sum = StreamTotals::default();
+            let mut cursor = Some(AccountId::default());
+            while let Some(next) = cursor.take() {
+                let query = StatsQuery::StreamTotals { from: next };
+                let page = self.collector.query(shard, query).await?;
+                let StatsPage::StreamTotals { totals, next } = page else {
                     break;
                 };
-                all.add(&totals);
-                from = next;
+                sum.add(&totals);
+                cursor = next;
             }
-            shards.push(all);
+            shards.push(sum);
         }
         Ok(shards)
     }
 
     /// All streams, by account. Accounts with JetStream are included even if they have no streams.
-    pub async fn streams(&self) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
+    pub async fn streams(&self) -> Result<BTreeMap<AccountId, AccountStreams>, Rejection> {
         let mut before = self.stream_totals().await?;
-        for _ in 1..ATTEMPTS {
+        for _ in 1..SCAN_ATTEMPTS_MAX {
             let streams = self.streams_once().await?;
             let after = self.stream_totals().await?;
             // No migration was in progress at any time during the scan.
-            if before.moved_here == after.moved_away {
+            if before.moved_in == after.moved_out {
                 return Ok(streams);
             }
             before = after;
@@ -106,67 +106,65 @@ impl Scan<'_> {
         self.streams_once().await
     }
 
-    async fn streams_once(&self) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
-        let mut all: BTreeMap<AccountId, StreamsOfAccount> = BTreeMap::new();
-        for shard in self.surveyor.shards() {
-            let mut from = Some(StreamCursor::default());
-            let mut counted = None;
-            while let Some(next) = from.take() {
-                let query = SurveyQuery::Streams { from: next };
-                let page = self.surveyor.ask(shard, query).await?;
-                let SurveyPage::Streams { accounts, next } = page else {
+    async fn streams_once(&self) -> Result<BTreeMap<AccountId, AccountStreams>, Rejection> {
+        let mut by_account: BTreeMap<AccountId, AccountStreams> = BTreeMap::new();
+        for shard in self.collector.shards() {
+            let mut cursor = Some(StreamCursor::default());
+            let mut last_account = None;
+            while let Some(next) = cursor.take() {
+                let query = StatsQuery::Streams { from: next };
+                let page = self.collector.query(shard, query).await?;
+                let StatsPage::Streams { accounts, next } = page else {
                     break;
                 };
-                for found in accounts {
-                    let of_account = all.entry(found.account).or_default();
+                for report in accounts {
+                    let merged = by_account.entry(report.account).or_default();
                     // An account may span several pages, so count its totals only once per shard.
-                    if counted.replace(found.account) != Some(found.account) {
-                        of_account.requests.level = found.requests.level;
-                        of_account.requests.total += found.requests.total;
-                        of_account.requests.errors += found.requests.errors;
-                        of_account.is_unserved |= found.is_unserved;
-                        of_account.is_restoring |= found.is_restoring;
-                        of_account.unhealthy.extend(found.unhealthy);
+                    if last_account.replace(report.account) != Some(report.account) {
+                        merged.requests.level = report.requests.level;
+                        merged.requests.total += report.requests.total;
+                        merged.requests.errors += report.requests.errors;
+                        merged.is_unserved |= report.is_unserved;
+                        merged.is_restoring |= report.is_restoring;
+                        merged.unhealthy.extend(report.unhealthy);
                     }
-                    let names = found.streams.iter().map(|info| info.config.name.clone());
-                    of_account.shards.extend(names.map(|name| (name, shard)));
-                    of_account.streams.extend(found.streams);
+                    let names = report.streams.iter().map(|info| info.config.name.clone());
+                    merged.shards.extend(names.map(|name| (name, shard)));
+                    merged.streams.extend(report.streams);
                 }
-                from = next;
+                cursor = next;
             }
         }
-        for StreamsOfAccount { streams, .. } in all.values_mut() {
-            streams.sort_cold_by(|one, other| one.config.name.cmp(&other.config.name));
-            streams.dedup_by(|one, other| one.config.name == other.config.name);
+        for AccountStreams { streams, .. } in by_account.values_mut() {
+            streams.sort_cold_by(|a, b| a.config.name.cmp(&b.config.name));
+            streams.dedup_by(|a, b| a.config.name == b.config.name);
         }
-        Ok(all)
+        Ok(by_account)
     }
 
     /// The streams of accounts that have had no JetStream since startup, by account.
-    pub(crate) async fn unserved_streams(&self) -> Result<Vec<UnservedStreams>, Refusal> {
-        let mut all = Vec::new();
-        for shard in self.surveyor.shards() {
-            let mut from = Some(Box::default());
-            while let Some(after) = from.take() {
-                let query = SurveyQuery::UnservedStreams { after };
-                let page = self.surveyor.ask(shard, query).await?;
-                if let SurveyPage::UnservedStreams { accounts, next } = page {
-                    all.extend(accounts);
-                    from = next;
+    pub(crate) async fn unserved_streams(&self) -> Result<Vec<UnservedStreams>, Rejection> {
+        let mut results = Vec::new();
+        for shard in self.collector.shards() {
+            let mut cursor = Some(Box::default());
+            while let Some(after) = cursor.take() {
+                let query = StatsQuery::UnservedStreams { after };
+                let page = self.collector.query(shard, query).await?;
+                if let StatsPage::UnservedStreams { accounts, next } = page {
+                    results.extend(accounts);
+                    cursor = next;
                 }
             }
         }
 
-        all.sort_cold_by(|one, other| {
-            (&one.account, &one.first).cmp(&(&other.account, &other.first))
-        });
+        results.sort_cold_by(|a, b| (&a.account, &a.first_name).cmp(&(&b.account, &b.first_name)));
         // Merge the shards' entries into one per account, summing their counts.
-        all.dedup_by(|later, kept| {
-            let is_same = later.account == kept.account;
-            kept.count += if is_same { later.count } else { 0 };
+        results.dedup_by(|later, earlier| {
+            let is_same = later.account == earlier.account;
+            earlier.count += if is_same { later.count } else { 0 };
             is_same
         });
-        Ok(all)
+        Ok(results)
     }
 
     /// Finds a stream, and returns it with its shard.
@@ -174,13 +172,13 @@ impl Scan<'_> {
         &self,
         account: AccountId,
         name: &str,
-    ) -> Result<Option<(ShardId, StreamInfo)>, Refusal> {
-        for shard in self.surveyor.shards() {
-            let query = SurveyQuery::Stream {
+    ) -> Result<Option<(ShardId, StreamInfo)>, Rejection> {
+        for shard in self.collector.shards() {
+            let query = StatsQuery::Stream {
                 account,
                 name: name.into(),
             };
-            if let SurveyPage::Stream(Some(info)) = self.surveyor.ask(shard, query).await? {
+            if let StatsPage::Stream(Some(info)) = self.collector.query(shard, query).await? {
                 return Ok(Some((shard, *info)));
             }
         }
@@ -191,44 +189,45 @@ impl Scan<'_> {
     pub(crate) async fn all_consumers(
         &self,
         account: AccountId,
-        of: &StreamsOfAccount,
-    ) -> Result<BTreeMap<String, Vec<ConsumerInfo>>, Refusal> {
-        let consumed = of
+        streams: &AccountStreams,
+    ) -> Result<BTreeMap<String, Vec<ConsumerInfo>>, Rejection> {
+        let with_consumers = streams
             .streams
             .iter()
             .filter(|info| info.state.consumer_count > 0);
-        let consumed = consumed.map(|info| (&info.config.name, of.shards[&info.config.name]));
-        let shards: BTreeSet<ShardId> = consumed.clone().map(|(_, shard)| shard).collect();
-        let mut all: BTreeMap<String, Vec<ConsumerInfo>> = BTreeMap::new();
+        let with_consumers =
+            with_consumers.map(|info| (&info.config.name, streams.shards[&info.config.name]));
+        let shards: BTreeSet<ShardId> = with_consumers.clone().map(|(_, shard)| shard).collect();
+        let mut by_stream: BTreeMap<String, Vec<ConsumerInfo>> = BTreeMap::new();
         for shard in shards {
-            let mut from: Option<[Box<str>; 2]> = Some(Default::default());
-            while let Some([stream, after]) = from.take() {
-                let query = SurveyQuery::AllConsumers {
+            let mut cursor: Option<[Box<str>; 2]> = Some(Default::default());
+            while let Some([stream, after]) = cursor.take() {
+                let query = StatsQuery::AllConsumers {
                     account,
                     stream,
                     after,
                 };
-                if let SurveyPage::AllConsumers { consumers, next } =
-                    self.surveyor.ask(shard, query).await?
+                if let StatsPage::AllConsumers { consumers, next } =
+                    self.collector.query(shard, query).await?
                 {
                     for info in consumers {
-                        let known = all.entry(info.stream.clone()).or_default();
+                        let list = by_stream.entry(info.stream.clone()).or_default();
                         // A migrating stream may be seen twice.
-                        if known.last().is_none_or(|last| last.name < info.name) {
-                            known.push(info);
+                        if list.last().is_none_or(|last| last.name < info.name) {
+                            list.push(info);
                         }
                     }
-                    from = next;
+                    cursor = next;
                 }
             }
         }
         // A stream that has consumers but yielded none may have migrated, so query it separately.
-        for (name, shard) in consumed {
-            if !all.contains_key(name) {
-                all.insert(name.clone(), self.consumers(shard, account, name).await?);
+        for (name, shard) in with_consumers {
+            if !by_stream.contains_key(name) {
+                by_stream.insert(name.clone(), self.consumers(shard, account, name).await?);
             }
         }
-        Ok(all)
+        Ok(by_stream)
     }
 
     /// All consumers of a stream, sorted by name. `shard` is tried first, but the stream may have
@@ -238,8 +237,8 @@ impl Scan<'_> {
         shard: ShardId,
         account: AccountId,
         stream: &str,
-    ) -> Result<Vec<ConsumerInfo>, Refusal> {
-        for shard in std::iter::once(shard).chain(self.surveyor.shards()) {
+    ) -> Result<Vec<ConsumerInfo>, Rejection> {
+        for shard in std::iter::once(shard).chain(self.collector.shards()) {
             let found = self.consumers_on(shard, account, stream).await?;
             if !found.is_empty() {
                 return Ok(found);
@@ -253,23 +252,23 @@ impl Scan<'_> {
         shard: ShardId,
         account: AccountId,
         stream: &str,
-    ) -> Result<Vec<ConsumerInfo>, Refusal> {
-        let mut all: Vec<ConsumerInfo> = Vec::new();
+    ) -> Result<Vec<ConsumerInfo>, Rejection> {
+        let mut results: Vec<ConsumerInfo> = Vec::new();
         loop {
-            let last = all.last().map(|last| last.name.as_str());
-            let query = SurveyQuery::Consumers {
+            let last = results.last().map(|last| last.name.as_str());
+            let query = StatsQuery::Consumers {
                 account,
                 stream: stream.into(),
                 after: last.unwrap_or_default().into(),
             };
-            let page = self.surveyor.ask(shard, query).await?;
-            let SurveyPage::Consumers(mut consumers) = page else {
-                return Ok(all);
+            let page = self.collector.query(shard, query).await?;
+            let StatsPage::Consumers(mut consumers) = page else {
+                return Ok(results);
             };
-            let is_last = consumers.len() < SURVEYED_CONSUMERS;
-            all.append(&mut consumers);
+            let is_last = consumers.len() < MONITOR_CONSUMERS_PER_TURN;
+            results.append(&mut consumers);
             if is_last {
-                return Ok(all);
+                return Ok(results);
             }
         }
     }

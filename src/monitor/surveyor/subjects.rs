@@ -1,13 +1,13 @@
 //! Queries one level of the subject tree, merged across all shards.
 
 use super::Scan;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use std::collections::HashMap;
 use std::sync::Arc;
 use trunkline_base::cold::SortCold;
-use trunkline_base::limits::SURVEYED_SUBSCRIBERS;
+use trunkline_base::limits::MONITOR_SUBSCRIBERS_PER_SUBJECT;
 use trunkline_shards::session::record::SubscriptionRecord;
-use trunkline_shards::shard::survey::{Below, Branch, SurveyPage, SurveyQuery};
+use trunkline_shards::shard::survey::{Branch, StatsPage, StatsQuery, SubjectLevel};
 
 /// Maximum number of tokens listed for one level. A level may have a million, but users look only
 /// at the first ones.
@@ -18,32 +18,32 @@ const TOKENS_MAX: usize = 10_000;
 pub struct Level {
     branches: HashMap<Box<[u8]>, Branch>,
     /// The number of subscriptions whose tokens are not listed.
-    pub left_out: usize,
+    pub omitted: usize,
     /// A sample of the subscriptions to the prefix itself. `exact_match_count` is their total
     /// number.
-    pub here: Vec<SubscriptionRecord>,
-    pub ending_here: usize,
+    pub exact_matches: Vec<SubscriptionRecord>,
+    pub exact_match_count: usize,
 }
 
 impl Level {
     fn add(&mut self, branch: Branch) {
-        if let Some(known) = self.branches.get_mut(&branch.token) {
-            known.ending += branch.ending;
-            known.below += branch.below;
+        if let Some(existing) = self.branches.get_mut(&branch.token) {
+            existing.ending_here += branch.ending_here;
+            existing.below += branch.below;
         } else if self.branches.len() < TOKENS_MAX {
             self.branches.insert(branch.token.clone(), branch);
         } else {
-            self.left_out += branch.ending + branch.below;
+            self.omitted += branch.ending_here + branch.below;
         }
     }
 
     /// Drains the branches, sorted by descending number of subscriptions.
-    pub fn heaviest_first(&mut self) -> Vec<Branch> {
+    pub fn drain_by_count(&mut self) -> Vec<Branch> {
         let mut branches: Vec<Branch> = self.branches.drain().map(|(_, branch)| branch).collect();
-        branches.sort_cold_by(|one, other| {
-            let weight = |branch: &Branch| branch.ending + branch.below;
-            let by_weight = weight(other).cmp(&weight(one));
-            by_weight.then_with(|| one.token.cmp(&other.token))
+        branches.sort_cold_by(|a, b| {
+            let count = |branch: &Branch| branch.ending_here + branch.below;
+            let by_count = count(b).cmp(&count(a));
+            by_count.then_with(|| a.token.cmp(&b.token))
         });
         branches
     }
@@ -51,26 +51,32 @@ impl Level {
 
 impl Scan<'_> {
     /// Collects the tokens that follow `prefix` in the subscriptions of all shards.
-    pub async fn subjects(&self, below: Below) -> Result<Level, Refusal> {
-        let below = Arc::new(below);
+    pub async fn subjects(&self, prefix: SubjectLevel) -> Result<Level, Rejection> {
+        let prefix = Arc::new(prefix);
         let mut level = Level::default();
-        for shard in self.surveyor.shards() {
-            let mut from = Some(0);
-            while let Some(next) = from.take() {
-                let below = Arc::clone(&below);
-                let survey_query = SurveyQuery::Subjects { from: next, below };
-                if let SurveyPage::Subjects {
+        for shard in self.collector.shards() {
+            let mut cursor = Some(0);
+            while let Some(next) = cursor.take() {
+                let prefix = Arc::clone(&prefix);
+                let survey_query = StatsQuery::Subjects {
+                    from: next,
+                    level: prefix,
+                };
+                if let StatsPage::Subjects {
                     branches,
-                    here,
-                    ending_here,
+                    exact: exact_matches,
+                    exact_count: exact_match_count,
                     next,
-                } = self.surveyor.ask(shard, survey_query).await?
+                } = self.collector.query(shard, survey_query).await?
                 {
                     branches.into_iter().for_each(|branch| level.add(branch));
-                    let room = SURVEYED_SUBSCRIBERS.saturating_sub(level.here.len());
-                    level.here.extend(here.into_iter().take(room));
-                    level.ending_here += ending_here;
-                    from = next;
+                    let capacity =
+                        MONITOR_SUBSCRIBERS_PER_SUBJECT.saturating_sub(level.exact_matches.len());
+                    level
+                        .exact_matches
+                        .extend(exact_matches.into_iter().take(capacity));
+                    level.exact_match_count += exact_match_count;
+                    cursor = next;
                 }
             }
         }
@@ -82,22 +88,22 @@ impl Scan<'_> {
 mod tests {
     use super::*;
 
-    fn branch(token: usize, ending: usize, below: usize) -> Branch {
+    fn branch(token: usize, ending_here: usize, prefix: usize) -> Branch {
         let token = token.to_string().into_bytes().into();
         Branch {
             token,
-            ending,
-            below,
+            ending_here,
+            below: prefix,
         }
     }
 
     #[test]
     fn the_same_token_of_several_pieces_is_one_branch() {
         let mut level = Level::default();
-        for one in [branch(1, 1, 0), branch(2, 2, 0), branch(1, 0, 3)] {
-            level.add(one);
+        for a in [branch(1, 1, 0), branch(2, 2, 0), branch(1, 0, 3)] {
+            level.add(a);
         }
-        assert_eq!(level.heaviest_first(), [branch(1, 1, 3), branch(2, 2, 0)]);
+        assert_eq!(level.drain_by_count(), [branch(1, 1, 3), branch(2, 2, 0)]);
     }
 
     #[test]
@@ -106,11 +112,11 @@ mod tests {
         for token in 0..TOKENS_MAX {
             level.add(branch(token, 1, 0));
         }
-        assert_eq!(level.left_out, 0, "the limit itself is allowed");
+        assert_eq!(level.omitted, 0, "the limit itself is allowed");
         level.add(branch(TOKENS_MAX, 2, 3));
         level.add(branch(0, 1, 0));
         assert_eq!(
-            (level.left_out, level.heaviest_first().len()),
+            (level.omitted, level.drain_by_count().len()),
             (5, TOKENS_MAX)
         );
     }

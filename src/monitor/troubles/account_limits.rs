@@ -3,8 +3,8 @@
 //! Connections and leaf nodes are counted across all servers. For streams, a clustered server sees
 //! only those in its own snapshot, so the console sums the usage of all servers.
 
-use super::census::Census;
-use super::rules::{Trouble, near, percent};
+use super::census::Snapshot;
+use super::rules::{Alert, near_limit_alert, percent};
 use crate::context::MonitorContext;
 use std::collections::BTreeMap;
 use trunkline_base::ids::AccountId;
@@ -49,27 +49,27 @@ impl Limit {
     }
 
     /// The value of this limit for `account`, if it is set.
-    pub fn of(self, account: &Account) -> Option<u64> {
-        let own = &account.limits;
+    pub fn value_for(self, account: &Account) -> Option<u64> {
+        let limits = &account.limits;
         let jetstream = account.jetstream.as_ref();
-        let most = match self {
-            Limit::Connections => own.connections_max?.into(),
-            Limit::LeafNodes => own.leafnodes_max?.into(),
-            Limit::Subscriptions => own.subscriptions_max?.into(),
-            Limit::Payload => own.payload_max?.into(),
-            Limit::Streams => Some(jetstream?.max_streams).filter(|most| *most > 0)?,
-            Limit::Consumers => Some(jetstream?.max_consumers).filter(|most| *most > 0)?,
+        let max = match self {
+            Limit::Connections => limits.connections_max?.into(),
+            Limit::LeafNodes => limits.leafnodes_max?.into(),
+            Limit::Subscriptions => limits.subscriptions_max?.into(),
+            Limit::Payload => limits.payload_max?.into(),
+            Limit::Streams => Some(jetstream?.max_streams).filter(|max| *max > 0)?,
+            Limit::Consumers => Some(jetstream?.max_consumers).filter(|max| *max > 0)?,
             Limit::Files => jetstream?.max_storage,
             Limit::Memory => jetstream?.max_memory,
         };
         // A negative value means unlimited.
-        u64::try_from(most).ok()
+        u64::try_from(max).ok()
     }
 }
 
 /// The resources used by an account's streams.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Stored {
+pub struct StreamUsage {
     pub streams: u64,
     /// The highest consumer count of any one stream, because the limit applies per stream.
     pub consumers: u64,
@@ -80,68 +80,82 @@ pub struct Stored {
     pub bytes: u64,
 }
 
-pub fn stored(census: &Census) -> BTreeMap<&str, Stored> {
-    let mut all: BTreeMap<&str, Stored> = BTreeMap::new();
-    for stream in census.streams.iter().map(|row| &row.shown) {
-        let own = all.entry(&stream.account).or_default();
-        own.streams += 1;
-        own.consumers = own.consumers.max(stream.consumers as u64);
-        own.bytes += stream.bytes;
+pub fn stream_usage(snapshot: &Snapshot) -> BTreeMap<&str, StreamUsage> {
+    let mut by_account: BTreeMap<&str, StreamUsage> = BTreeMap::new();
+    for stream in snapshot.streams.iter().map(|row| &row.data) {
+        let usage = by_account.entry(&stream.account).or_default();
+        usage.streams += 1;
+        usage.consumers = usage.consumers.max(stream.consumers as u64);
+        usage.bytes += stream.bytes;
         let bytes = stream.bytes.saturating_mul(stream.replicas.unsigned_abs());
         if stream.is_in_memory() {
-            own.memory_bytes += bytes;
+            usage.memory_bytes += bytes;
         } else {
-            own.file_bytes += bytes;
+            usage.file_bytes += bytes;
         }
     }
-    all
+    by_account
 }
 
 /// The numbers of an account's clients and leaf nodes, across all servers.
-fn peers(context: &MonitorContext, id: AccountId) -> [u64; 2] {
+fn connection_counts(context: &MonitorContext, id: AccountId) -> [u64; 2] {
     let account = context.server_state.accounts.get(id);
-    account.map_or([0; 2], |it| it.cluster_connection_counts().map(u64::from))
+    account.map_or([0; 2], |entry| {
+        entry.cluster_connection_counts().map(u64::from)
+    })
 }
 
 /// The percentage used of each measurable limit of each account.
-pub(crate) fn percents<'a>(
+pub(crate) fn usage_percents<'a>(
     context: &'a MonitorContext,
-    census: &Census,
+    snapshot: &Snapshot,
 ) -> Vec<(&'a Account, Limit, u64)> {
-    let stored = stored(census);
-    let mut all = Vec::new();
+    let usage_by_account = stream_usage(snapshot);
+    let mut rows = Vec::new();
     for (id, account) in context.accounts() {
-        let own = stored.get(&*account.name).copied().unwrap_or_default();
-        let [connections, leaf_nodes] = peers(context, id);
+        let usage = usage_by_account
+            .get(&*account.name)
+            .copied()
+            .unwrap_or_default();
+        let [connections, leaf_nodes] = connection_counts(context, id);
         for (limit, used) in [
             (Limit::Connections, connections),
             (Limit::LeafNodes, leaf_nodes),
-            (Limit::Streams, own.streams),
-            (Limit::Consumers, own.consumers),
-            (Limit::Files, own.file_bytes),
-            (Limit::Memory, own.memory_bytes),
+            (Limit::Streams, usage.streams),
+            (Limit::Consumers, usage.consumers),
+            (Limit::Files, usage.file_bytes),
+            (Limit::Memory, usage.memory_bytes),
         ] {
-            let used = limit.of(account).and_then(|most| percent(used, most));
-            all.extend(used.map(|used| (account, limit, used)));
+            let used = limit.value_for(account).and_then(|max| percent(used, max));
+            rows.extend(used.map(|used| (account, limit, used)));
         }
     }
-    all
+    rows
 }
 
 /// Alerts for connection and storage limits that are nearly reached. It is normal for an account to
 /// use exactly its quota of streams, consumers or leaf nodes, so those limits raise an alert only
 /// when an attempt to exceed them is rejected.
-pub(super) fn troubles(context: &MonitorContext, census: &Census) -> Vec<Trouble> {
-    let troubles = percents(context, census).into_iter();
-    let troubles = troubles.filter_map(|(account, limit, used)| {
-        let (trouble, what) = match limit {
-            Limit::Connections => (near("max_connections", Some(used))?, "max_connections"),
-            Limit::Files => (near("account_full", Some(used))?, "The file storage"),
-            Limit::Memory => (near("account_full", Some(used))?, "The memory storage"),
+pub(super) fn alerts(context: &MonitorContext, snapshot: &Snapshot) -> Vec<Alert> {
+    let alerts = usage_percents(context, snapshot).into_iter();
+    let alerts = alerts.filter_map(|(account, limit, used_percent)| {
+        let (alert, resource) = match limit {
+            Limit::Connections => (
+                near_limit_alert("max_connections", Some(used_percent))?,
+                "max_connections",
+            ),
+            Limit::Files => (
+                near_limit_alert("account_full", Some(used_percent))?,
+                "The file storage",
+            ),
+            Limit::Memory => (
+                near_limit_alert("account_full", Some(used_percent))?,
+                "The memory storage",
+            ),
             _ => return None,
         };
-        let about = format!("{what} of account {}", account.tag());
-        Some(trouble.about(about).of(&account.name, "", ""))
+        let about = format!("{resource} of account {}", account.display_name());
+        Some(alert.about(about).for_stream(&account.name, "", ""))
     });
-    troubles.collect()
+    alerts.collect()
 }

@@ -1,39 +1,39 @@
 //! Alerts for the archive, which is the continuous copy of the streams in a bucket. None of the
 //! alerts fails `/healthz`.
 
-use super::rules::Trouble;
+use super::rules::Alert;
 use crate::context::MonitorContext;
 use std::time::Duration;
 
 /// The archive may lag by this much, plus two upload intervals, before an alert is raised.
 const LAG_MAX: Duration = Duration::from_secs(60);
 
-pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {
+pub(super) fn archive_alerts(context: &MonitorContext) -> Vec<Alert> {
     let state = &context.server_state;
     let options = state
         .options
         .jetstream
         .as_ref()
-        .and_then(|it| it.archive.as_ref());
+        .and_then(|jetstream| jetstream.archive.as_ref());
     let Some((status, options)) = state.archive.as_ref().zip(options) else {
         return Vec::new();
     };
     let status = status.borrow();
-    let mut all = Vec::new();
-    if let Some(why) = &status.unreachable {
-        all.push(Trouble::critical(
+    let mut alerts = Vec::new();
+    if let Some(error) = &status.upload_error {
+        alerts.push(Alert::critical(
             "archive_unreachable",
-            format!("cannot be written: {why}"),
+            format!("cannot be written: {error}"),
         ));
-    } else if let Some(why) = &status.uncollected {
-        all.push(Trouble::warning(
+    } else if let Some(error) = &status.gc_error {
+        alerts.push(Alert::warning(
             "archive_unreachable",
-            format!("keeps its old objects: {why}"),
+            format!("keeps its old objects: {error}"),
         ));
     }
     let lag = status.lag(context.clock());
     if lag > LAG_MAX + 2 * options.interval {
-        let cause = if status.unreachable.is_none() && status.failed_streams.is_empty() {
+        let cause = if status.upload_error.is_none() && status.failed_streams.is_empty() {
             ": the bucket accepts them too slowly, or a first upload is under way"
         } else {
             ""
@@ -42,23 +42,27 @@ pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {
             "is missing the changes of the last {} s{cause}",
             lag.as_secs()
         );
-        all.push(Trouble::warning("archive_behind", text));
+        alerts.push(Alert::warning("archive_behind", text));
     }
-    if let Some(what) = &status.damaged {
-        let text = format!("is incomplete: {what}. Run `trunkline archive verify`");
-        all.push(Trouble::critical("archive_damaged", text));
+    if let Some(corruption) = &status.corruption {
+        let text = format!("is incomplete: {corruption}. Run `trunkline archive verify`");
+        alerts.push(Alert::critical("archive_damaged", text));
     }
     if status.is_forked {
         let text = "has been written by two copies of one store. Run `trunkline archive list`";
-        all.push(Trouble::critical("archive_forked", text));
+        alerts.push(Alert::critical("archive_forked", text));
     }
     let about = format!("The archive of {}", state.info.server_name);
-    let of_streams = status.failed_streams.iter().map(|[account, stream, why]| {
-        Trouble::warning("archive_behind", format!("is not archived: {why}"))
-            .of(account, stream, "")
-    });
-    all.into_iter()
-        .map(|one| one.about(&about))
-        .chain(of_streams)
+    let stream_alerts = status
+        .failed_streams
+        .iter()
+        .map(|[account, stream, error]| {
+            Alert::warning("archive_behind", format!("is not archived: {error}"))
+                .for_stream(account, stream, "")
+        });
+    alerts
+        .into_iter()
+        .map(|alert| alert.about(&about))
+        .chain(stream_alerts)
         .collect()
 }

@@ -1,7 +1,7 @@
 //! Detects a steadily growing consumer backlog, and estimates when it will hit a stream limit.
 //! Performs no I/O.
 
-use super::rules::Trouble;
+use super::rules::Alert;
 use crate::go_json::uptime;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 const RISES_MIN: usize = 3;
 const GROWTH_MIN: u32 = 100;
 /// Bursts are normal, so the backlog must also have been growing for this long, unless it will hit
-/// a size limit within `NEAR`.
-const PATIENCE_SECONDS: u32 = 300;
-const NEAR: Duration = Duration::from_secs(3600);
+/// a size limit within `IMMINENT_WITHIN`.
+const GROWTH_SECONDS_MIN: u32 = 300;
+const IMMINENT_WITHIN: Duration = Duration::from_secs(3600);
 
 /// How much further a consumer's backlog can grow before it hits a stream limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,17 +27,21 @@ pub(super) struct Headroom {
 
 impl Headroom {
     /// Returns `None` for an ephemeral consumer, which may fall behind without harm.
-    pub(super) fn of(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Headroom> {
+    pub(super) fn new(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Headroom> {
         let config = &stream.config;
         let state = &stream.state;
         let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
-        let size = state.bytes.checked_div(state.messages).unwrap_or(0);
-        let fitting = limit(config.max_bytes).and_then(|bytes| bytes.checked_div(size));
-        let limits = [(limit(config.max_msgs), "max_msgs"), (fitting, "max_bytes")];
+        let avg_size = state.bytes.checked_div(state.messages).unwrap_or(0);
+        let max_msgs_by_bytes =
+            limit(config.max_bytes).and_then(|bytes| bytes.checked_div(avg_size));
+        let limits = [
+            (limit(config.max_msgs), "max_msgs"),
+            (max_msgs_by_bytes, "max_bytes"),
+        ];
         let lag = consumer.num_pending + consumer.num_ack_pending as u64;
-        let left = |(most, key): (Option<u64>, _)| Some((most?.saturating_sub(lag), key));
+        let remaining = |(max, key): (Option<u64>, _)| Some((max?.saturating_sub(lag), key));
         consumer.config.is_durable().then(|| Headroom {
-            messages: limits.into_iter().filter_map(left).min(),
+            messages: limits.into_iter().filter_map(remaining).min(),
             time: (consumer.backlog_age).map(|age| config.max_age.duration().saturating_sub(age)),
         })
     }
@@ -45,38 +49,40 @@ impl Headroom {
 
 /// Returns an alert if the backlog is growing steadily. `trend` holds `[Unix seconds, backlog]`
 /// samples.
-pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Headroom) -> Option<Trouble> {
+pub(super) fn growth_alert(trend: &VecDeque<[u32; 2]>, headroom: Headroom) -> Option<Alert> {
     // Going back from the newest sample, count the consecutive steps in which the backlog grew.
     let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
     let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
     let rises = rises.count();
-    let [began, was] = trend.iter().rev().nth(rises)?;
-    let [ended, is] = trend.back()?;
-    let seconds = ended - began;
-    let growth = is - was;
+    let [start_time, start_backlog] = trend.iter().rev().nth(rises)?;
+    let [end_time, backlog] = trend.back()?;
+    let seconds = end_time - start_time;
+    let growth = backlog - start_backlog;
     if rises < RISES_MIN || growth < GROWTH_MIN {
         return None;
     }
-    let by_size = room.messages.map(|(left, key)| {
-        let seconds = left.saturating_mul(seconds.into()) / u64::from(growth);
+    let by_size = headroom.messages.map(|(remaining, key)| {
+        let seconds = remaining.saturating_mul(seconds.into()) / u64::from(growth);
         (Duration::from_secs(seconds), key)
     });
     // This is a lower bound, because any progress by the consumer makes its oldest message newer.
-    let by_age = room.time.map(|left| (left, "max_age"));
-    let end = by_size.into_iter().chain(by_age).min();
-    if seconds < PATIENCE_SECONDS && by_size.is_none_or(|(left, _)| left > NEAR) {
+    let by_age = headroom.time.map(|remaining| (remaining, "max_age"));
+    let nearest_limit = by_size.into_iter().chain(by_age).min();
+    if seconds < GROWTH_SECONDS_MIN
+        && by_size.is_none_or(|(remaining, _)| remaining > IMMINENT_WITHIN)
+    {
         return None;
     }
-    let outlook = match end {
-        Some((left, key)) => format!("may reach the stream's {key} in {}", uptime(left)),
+    let outlook = match nearest_limit {
+        Some((remaining, key)) => format!("may reach the stream's {key} in {}", uptime(remaining)),
         None => "only the account and the store limit it".to_owned(),
     };
     let text = format!(
-        "is falling behind: its backlog of {is} messages has grown by {growth} in {}, and \
+        "is falling behind: its backlog of {backlog} messages has grown by {growth} in {}, and \
          {outlook}",
         uptime(Duration::from_secs(seconds.into()))
     );
-    Some(Trouble::warning("backlog_growing", text))
+    Some(Alert::warning("backlog_growing", text))
 }
 
 #[cfg(test)]
@@ -84,14 +90,14 @@ mod tests {
     use super::*;
 
     /// The alert text for backlog samples taken 30 s apart.
-    fn text(backlogs: impl IntoIterator<Item = u32>, left: Option<u64>) -> Option<String> {
+    fn text(backlogs: impl IntoIterator<Item = u32>, remaining: Option<u64>) -> Option<String> {
         let trend = (0..).zip(backlogs).map(|(step, lag)| [step * 30, lag]);
-        let messages = left.map(|left| (left, "max_msgs"));
-        let room = Headroom {
+        let messages = remaining.map(|remaining| (remaining, "max_msgs"));
+        let headroom = Headroom {
             messages,
             time: None,
         };
-        growing(&trend.collect(), room).map(|trouble| trouble.text)
+        growth_alert(&trend.collect(), headroom).map(|alert| alert.text)
     }
 
     #[test]

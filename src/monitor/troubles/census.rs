@@ -5,15 +5,15 @@
 //! it has none, by the first of its servers that is up.
 
 use super::backlog::{self, Headroom};
+use super::dead_letters::{self, DeadLetters};
 use super::event_rules;
 use super::failures;
 use super::ledger_rules;
-use super::letters::{self, Letters};
-use super::rules::{Trouble, some};
-use super::shares::{ConsumerShares, StreamShares};
-use super::stream_rules::{self, fullness};
+use super::ratios::{ConsumerRatios, StreamRatios};
+use super::rules::{Alert, pluralize};
+use super::stream_rules::{self, percent_full};
 use crate::context::MonitorContext;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
-use trunkline_base::failures::AffectedParty;
+use trunkline_base::failures::FailureScope;
 use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;
@@ -33,35 +33,35 @@ use trunkline_jetstream::ledger::Attempt;
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const CACHE_TTL_PER_ASSET: Duration = Duration::from_millis(4);
 /// The base interval when no console is open, and the snapshot only feeds the trends.
-const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
+const BACKGROUND_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of samples in a trend, and the minimum interval between them.
 const TREND_POINTS: usize = 60;
 const TREND_STEP: Duration = Duration::from_secs(9);
 /// Maximum number of a stream's subjects that a list shows and includes in text searches.
-const SUBJECTS_SHOWN: usize = 8;
+const SUBJECTS_SHOWN_MAX: usize = 8;
 
 /// How stale a snapshot may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     Background,
-    Usual,
+    Normal,
     /// The operator has just changed something.
     Fresh,
 }
 
 #[derive(Debug, Default)]
-pub struct Census {
-    pub at: Option<Now>,
+pub struct Snapshot {
+    pub taken_at: Option<Now>,
     pub streams: Vec<Row<Stream>>,
     pub consumers: Vec<Row<Consumer>>,
-    pub letters: Vec<Letters>,
+    pub dead_letters: Vec<DeadLetters>,
     /// The alerts that are not attached to a row: for offline streams, dead letters and ledgers
     /// (the records of a stream's or consumer's lost work).
-    pub(super) troubles: Vec<Trouble>,
+    pub(super) alerts: Vec<Alert>,
     /// The row keys of the consumers whose ledgers record lost work.
-    losing: BTreeSet<String>,
+    consumers_with_losses: BTreeSet<String>,
     /// When the last sample was added to the trends.
-    trend_at: Option<Now>,
+    trend_sampled_at: Option<Now>,
 }
 
 #[derive(Debug)]
@@ -69,8 +69,8 @@ pub struct Row<T> {
     /// The name of the stream or consumer, followed by the names of its parents. See `row_key`.
     pub key: String,
     /// The lowercase text that searches match against.
-    pub text: String,
-    pub shown: T,
+    pub search_text: String,
+    pub data: T,
 }
 
 #[derive(Debug, Serialize)]
@@ -103,11 +103,11 @@ pub struct Stream {
     leader: String,
     // The stream's recent failure ratios.
     #[serde(skip)]
-    shares: StreamShares,
+    ratios: StreamRatios,
     #[serde(skip)]
     first_unclaimed: Option<u64>,
     /// The stream's own alert, or else the most severe of its consumers'.
-    pub trouble: Option<Trouble>,
+    pub trouble: Option<Alert>,
 }
 
 #[derive(Debug, Serialize)]
@@ -128,8 +128,8 @@ pub struct Consumer {
     room: Option<Headroom>,
     // The consumer's recent failure ratios.
     #[serde(skip)]
-    shares: ConsumerShares,
-    pub trouble: Option<Trouble>,
+    ratios: ConsumerRatios,
+    pub trouble: Option<Alert>,
 }
 
 /// The key of a consumer's row, or of its stream's if `consumer` is empty.
@@ -141,7 +141,7 @@ fn row_key(account: &str, stream: &str, consumer: &str) -> String {
 }
 
 fn by_key<T>(rows: &[Row<T>]) -> HashMap<&str, &T> {
-    rows.iter().map(|row| (&*row.key, &row.shown)).collect()
+    rows.iter().map(|row| (&*row.key, &row.data)).collect()
 }
 
 /// Whether a stream of this name is a key-value bucket or an object store.
@@ -152,7 +152,7 @@ pub fn is_store(stream: &str) -> bool {
 /// The mirror origin or sources of a stream that are in its own account and domain.
 pub fn local_origins(info: &StreamInfo) -> impl Iterator<Item = &SourceInfo> {
     let all = info.mirror.as_deref().into_iter().chain(&info.sources);
-    all.filter(|one| one.external.is_none())
+    all.filter(|source| source.external.is_none())
 }
 
 impl Stream {
@@ -174,13 +174,13 @@ impl Stream {
         let subjects: Vec<String> = config
             .subjects
             .iter()
-            .take(SUBJECTS_SHOWN)
+            .take(SUBJECTS_SHOWN_MAX)
             .cloned()
             .collect();
         Row {
             key: row_key(account, &config.name, ""),
-            text: format!("{} {account} {}", config.name, subjects.join(" ")).to_lowercase(),
-            shown: Stream {
+            search_text: format!("{} {account} {}", config.name, subjects.join(" ")).to_lowercase(),
+            data: Stream {
                 account: account.to_owned(),
                 name: config.name.clone(),
                 created: info.created,
@@ -188,17 +188,19 @@ impl Stream {
                 further_subjects: config
                     .subjects
                     .iter()
-                    .skip(SUBJECTS_SHOWN)
+                    .skip(SUBJECTS_SHOWN_MAX)
                     .cloned()
                     .collect(),
-                origins: local_origins(info).map(|one| one.name.clone()).collect(),
+                origins: local_origins(info)
+                    .map(|source| source.name.clone())
+                    .collect(),
                 storage: config.storage,
                 retention: config.retention,
                 messages: state.messages,
                 bytes: state.bytes,
                 keys: state.num_subjects,
                 last_seq: state.last_seq,
-                full: fullness(info),
+                full: percent_full(info),
                 rate: None,
                 consumers: state.consumer_count,
                 lag: 0,
@@ -208,7 +210,7 @@ impl Stream {
                     .as_ref()
                     .map(|cluster| cluster.leader.clone())
                     .unwrap_or_default(),
-                shares: StreamShares::new(info),
+                ratios: StreamRatios::new(info),
                 first_unclaimed: None,
                 trouble: None,
             },
@@ -223,7 +225,7 @@ impl Consumer {
 
     fn row(account: &str, stream: &StreamInfo, info: &ConsumerInfo) -> Row<Consumer> {
         let key = row_key(account, &info.stream, &info.name);
-        let shown = Consumer {
+        let data = Consumer {
             account: account.to_owned(),
             stream: info.stream.clone(),
             name: info.name.clone(),
@@ -234,49 +236,57 @@ impl Consumer {
             waiting: info.num_waiting as u64,
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
-            room: Headroom::of(stream, info),
-            shares: ConsumerShares::new(stream, info),
-            trouble: stream_rules::of_consumer(stream, info)
-                .map(|found| found.of(account, &info.stream, &info.name)),
+            room: Headroom::new(stream, info),
+            ratios: ConsumerRatios::new(stream, info),
+            trouble: stream_rules::consumer_alert(stream, info)
+                .map(|found| found.for_stream(account, &info.stream, &info.name)),
         };
         Row {
-            text: key.to_lowercase(),
+            search_text: key.to_lowercase(),
             key,
-            shown,
+            data,
         }
     }
 }
 
 /// Returns the cached snapshot, or takes a new one if it is too old for `freshness`.
-pub async fn take(context: &MonitorContext, urgency: Freshness) -> Result<Rc<Census>, Refusal> {
-    let mut last = context.trends.census.lock().await;
+pub async fn get_or_refresh(
+    context: &MonitorContext,
+    freshness: Freshness,
+) -> Result<Rc<Snapshot>, Rejection> {
+    let mut last = context.alert_state.snapshot.lock().await;
     let is_due = last
-        .at
-        .is_none_or(|at| context.clock().since(at) >= last.kept(urgency));
+        .taken_at
+        .is_none_or(|at| context.clock().since(at) >= last.ttl(freshness));
     if is_due && context.server_state.options.jetstream.is_some() {
-        let mut census = count(context).await?;
-        census.follow(&last, context);
-        let failed = failures::recent(context).await?;
+        let mut snapshot = build(context).await?;
+        snapshot.update_trends(&last, context);
+        let recent_failures = failures::recent(context).await?;
         let now = context.clock();
-        census.mark_rejected_pulls(&failures::refused_pulls(&failed, now));
-        let own = &context.server_state.info.server_name;
-        let discards = event_rules::troubles(&context.events(), context.since_epoch());
-        census.troubles.extend(discards);
-        census.attach_losses_to_rows(context);
-        census.add_ratio_troubles();
-        let is_failing = |whom: &AffectedParty, attempt| census.is_failing(whom, attempt);
-        census.attach_failures_to_rows(failures::troubles(&failed, is_failing, own, now));
-        *last = Rc::new(census);
+        snapshot.mark_rejected_pulls(&failures::rejected_pulls(&recent_failures, now));
+        let server_name = &context.server_state.info.server_name;
+        let discard_alerts = event_rules::alerts(&context.events(), context.since_epoch());
+        snapshot.alerts.extend(discard_alerts);
+        snapshot.attach_losses_to_rows(context);
+        snapshot.add_ratio_alerts();
+        let is_failing = |scope: &FailureScope, attempt| snapshot.is_failing(scope, attempt);
+        snapshot.attach_failures_to_rows(failures::alerts(
+            &recent_failures,
+            is_failing,
+            server_name,
+            now,
+        ));
+        *last = Rc::new(snapshot);
     }
     Ok(Rc::clone(&last))
 }
 
-async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
-    let scan = context.surveyor.scan().await?;
-    let mut census = Census::default();
+async fn build(context: &MonitorContext) -> Result<Snapshot, Rejection> {
+    let scan = context.collector.scan().await?;
+    let mut snapshot = Snapshot::default();
     let server = &context.server_state.info.server_name;
-    let of_cluster = if context.server_state.options.is_replicated() {
-        scan.letter_subjects().await?
+    let cluster_subjects = if context.server_state.options.is_replicated() {
+        scan.dead_letter_subjects().await?
     } else {
         BTreeSet::new()
     };
@@ -284,108 +294,134 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         let account = context.account_name(id);
         let mut consumers = scan.all_consumers(id, &found).await?;
         let mut unhealthy: HashMap<_, _> = found.unhealthy.iter().cloned().collect();
-        let counted = found
+        let owned_streams = found
             .streams
             .iter()
             .filter(|info| is_counted_here(context, info));
-        let counted: Vec<&StreamInfo> = counted.collect();
-        let redirect = of_cluster.range((account.to_owned(), String::new())..);
-        let redirect = redirect.map_while(|(own, subject)| (own == account).then_some(&**subject));
-        let here = consumers
+        let owned_streams: Vec<&StreamInfo> = owned_streams.collect();
+        let remote_subjects = cluster_subjects.range((account.to_owned(), String::new())..);
+        let remote_subjects = remote_subjects.map_while(|(stream_consumers, subject)| {
+            (stream_consumers == account).then_some(&**subject)
+        });
+        let local_subjects = consumers
             .values()
             .flatten()
-            .filter_map(|one| dead_letter_subject(&one.config));
-        let subjects = here.chain(redirect).collect();
-        let mut letters =
-            letters::count(&scan, id, account, subjects, &found, &counted, &consumers).await?;
-        let first_rows = (census.streams.len(), census.consumers.len());
-        for info in counted {
+            .filter_map(|item| dead_letter_subject(&item.config));
+        let subjects = local_subjects.chain(remote_subjects).collect();
+        let mut letters = dead_letters::count(
+            &scan,
+            id,
+            account,
+            subjects,
+            &found,
+            &owned_streams,
+            &consumers,
+        )
+        .await?;
+        let account_first_rows = (snapshot.streams.len(), snapshot.consumers.len());
+        for info in owned_streams {
             let name = &info.config.name;
             let mut row = Stream::row(account, info);
-            let own = consumers.remove(name).unwrap_or_default();
-            let why = unhealthy.remove(name);
-            let why = why.map(|why| stream_rules::unhealthy(&why, server, Some(info)));
-            let found = stream_rules::of_stream(info, why, &own);
-            let found = found.into_iter().map(|one| one.of(account, name, ""));
-            let found: Vec<Trouble> = found.filter(|one| !context.is_dismissed(one)).collect();
-            let trouble = found.first().cloned();
-            census.troubles.extend(lost_work(account, info, &own));
-            row.shown.first_unclaimed = stream_rules::first_unclaimed(info, &own);
-            for one in own
-                .iter()
-                .filter(|one| one.ledger.as_ref().is_some_and(|it| !it.lost.is_empty()))
-            {
-                census.losing.insert(row_key(account, name, &one.name));
+            let stream_consumers = consumers.remove(name).unwrap_or_default();
+            let reason = unhealthy.remove(name);
+            let reason = reason.map(|reason| stream_rules::unhealthy(&reason, server, Some(info)));
+            let found = stream_rules::stream_alerts(info, reason, &stream_consumers);
+            let found = found
+                .into_iter()
+                .map(|item| item.for_stream(account, name, ""));
+            let found: Vec<Alert> = found.filter(|item| !context.is_dismissed(item)).collect();
+            let alert = found.first().cloned();
+            snapshot
+                .alerts
+                .extend(lost_work_alerts(account, info, &stream_consumers));
+            row.data.first_unclaimed = stream_rules::first_unclaimed(info, &stream_consumers);
+            for item in stream_consumers.iter().filter(|item| {
+                item.ledger
+                    .as_ref()
+                    .is_some_and(|entry| !entry.lost.is_empty())
+            }) {
+                snapshot
+                    .consumers_with_losses
+                    .insert(row_key(account, name, &item.name));
             }
-            let own = own.iter().filter(|info| !info.config.direct);
-            let mut own: Vec<_> = own.map(|one| Consumer::row(account, info, one)).collect();
-            if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
-                own.iter_mut()
-                    .for_each(|one| one.shown.trouble.clone_from(&trouble));
+            let stream_consumers = stream_consumers.iter().filter(|info| !info.config.direct);
+            let mut stream_consumers: Vec<_> = stream_consumers
+                .map(|item| Consumer::row(account, info, item))
+                .collect();
+            if alert.as_ref().is_some_and(|item| item.kind == "no_leader") {
+                stream_consumers
+                    .iter_mut()
+                    .for_each(|item| item.data.trouble.clone_from(&alert));
             }
             // Also show the stream's alert on the consumer that it names as overtaken.
-            for trouble in &found {
-                for one in own
+            for alert in &found {
+                for item in stream_consumers
                     .iter_mut()
-                    .filter(|one| one.shown.name == trouble.overtaken)
+                    .filter(|item| item.data.name == alert.overtaken)
                 {
-                    one.shown.trouble.get_or_insert_with(|| trouble.clone());
+                    item.data.trouble.get_or_insert_with(|| alert.clone());
                 }
             }
             let letters = letters.remove(name).unwrap_or_default();
-            let of_letters =
-                stream_rules::of_letters(info, &letters).map(|found| found.of(account, name, ""));
-            census.troubles.extend(found.into_iter().skip(1));
-            census.troubles.extend(of_letters);
-            census.letters.extend(letters);
-            row.shown.lag = own.iter().map(|one| one.shown.lag()).max().unwrap_or(0);
-            row.shown.trouble = trouble;
-            census.streams.push(row);
-            census.consumers.extend(own);
+            let dead_letter_alerts = stream_rules::dead_letter_alert(info, &letters)
+                .map(|found| found.for_stream(account, name, ""));
+            snapshot.alerts.extend(found.into_iter().skip(1));
+            snapshot.alerts.extend(dead_letter_alerts);
+            snapshot.dead_letters.extend(letters);
+            row.data.lag = stream_consumers
+                .iter()
+                .map(|item| item.data.lag())
+                .max()
+                .unwrap_or(0);
+            row.data.trouble = alert;
+            snapshot.streams.push(row);
+            snapshot.consumers.extend(stream_consumers);
         }
         // Make the account's rows searchable by its tag too.
         let tag = context.account_tag(id);
         if tag != account {
-            let streams = census.streams[first_rows.0..]
+            let streams = snapshot.streams[account_first_rows.0..]
                 .iter_mut()
-                .map(|row| &mut row.text);
-            let consumers = census.consumers[first_rows.1..]
+                .map(|row| &mut row.search_text);
+            let consumers = snapshot.consumers[account_first_rows.1..]
                 .iter_mut()
-                .map(|row| &mut row.text);
+                .map(|row| &mut row.search_text);
             streams
                 .chain(consumers)
                 .for_each(|text| *text += &format!(" {}", tag.to_lowercase()));
         }
-        let others = unhealthy.iter().map(|(name, why)| {
+        let remaining_alerts = unhealthy.iter().map(|(name, reason)| {
             let info = found.streams.iter().find(|info| info.config.name == *name);
-            stream_rules::unhealthy(why, server, info).of(account, name, "")
+            stream_rules::unhealthy(reason, server, info).for_stream(account, name, "")
         });
-        census.troubles.extend(others);
+        snapshot.alerts.extend(remaining_alerts);
         if let Some(first) = found.streams.first().filter(|_| found.is_unserved) {
-            let trouble = stream_rules::unserved(found.streams.len() as u64, server);
-            census
-                .troubles
-                .push(trouble.of(account, &first.config.name, ""));
+            let alert = stream_rules::unserved_alert(found.streams.len() as u64, server);
+            snapshot
+                .alerts
+                .push(alert.for_stream(account, &first.config.name, ""));
         }
     }
-    for one in scan.unserved_streams().await? {
-        let trouble = stream_rules::unserved(one.count, server);
-        census
-            .troubles
-            .push(trouble.of(&one.account, &one.first, ""));
+    for item in scan.unserved_streams().await? {
+        let alert = stream_rules::unserved_alert(item.count, server);
+        snapshot
+            .alerts
+            .push(alert.for_stream(&item.account, &item.first_name, ""));
     }
-    census.at = Some(context.clock());
-    Ok(census)
+    snapshot.taken_at = Some(context.clock());
+    Ok(snapshot)
 }
 
 /// The alerts for work that a stream and its consumers have lost.
-fn lost_work(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
+fn lost_work_alerts(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Alert> {
     let stream = &info.config.name;
-    let of_stream = ledger_rules::of_stream(info, consumers).into_iter();
-    let mut all: Vec<_> = of_stream.map(|one| one.of(account, stream, "")).collect();
+    let stream_alerts = ledger_rules::stream_alerts(info, consumers).into_iter();
+    let mut all: Vec<_> = stream_alerts
+        .map(|alert| alert.for_stream(account, stream, ""))
+        .collect();
     for consumer in consumers {
-        let own = ledger_rules::of_consumer(info, consumer).into_iter();
-        all.extend(own.map(|one| one.of(account, stream, &consumer.name)));
+        let alerts = ledger_rules::consumer_alerts(info, consumer).into_iter();
+        all.extend(alerts.map(|alert| alert.for_stream(account, stream, &consumer.name)));
     }
     all
 }
@@ -394,7 +430,7 @@ fn lost_work(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Ve
 /// does.
 fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
     let state = &context.server_state;
-    let own = &context.server_state.info.server_name;
+    let server_name = &context.server_state.info.server_name;
     match info
         .cluster
         .as_ref()
@@ -403,38 +439,41 @@ fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
         Some(cluster) if cluster.leader.is_empty() => cluster
             .replicas
             .iter()
-            .all(|peer| peer.offline || peer.name >= *own),
-        Some(cluster) => cluster.leader == *own,
+            .all(|peer| peer.offline || peer.name >= *server_name),
+        Some(cluster) => cluster.leader == *server_name,
         None => true,
     }
 }
 
-impl Census {
-    fn kept(&self, urgency: Freshness) -> Duration {
-        let count = u32::try_from(self.streams.len() + self.consumers.len()).unwrap_or(u32::MAX);
-        let for_all = CACHE_TTL_PER_ASSET.saturating_mul(count);
-        match urgency {
-            Freshness::Background => BACKGROUND_EVERY + 2 * for_all,
-            Freshness::Usual => CACHE_TTL + for_all,
-            Freshness::Fresh => for_all / 64,
+impl Snapshot {
+    fn ttl(&self, freshness: Freshness) -> Duration {
+        let asset_count =
+            u32::try_from(self.streams.len() + self.consumers.len()).unwrap_or(u32::MAX);
+        let extra = CACHE_TTL_PER_ASSET.saturating_mul(asset_count);
+        match freshness {
+            Freshness::Background => BACKGROUND_INTERVAL + 2 * extra,
+            Freshness::Normal => CACHE_TTL + extra,
+            Freshness::Fresh => extra / 64,
         }
     }
 
     /// Replaces a consumer's "no client" alert if it does have clients, but rejects their pulls.
-    fn mark_rejected_pulls(&mut self, refused: &BTreeMap<[&str; 3], &str>) {
-        for one in self.consumers.iter_mut().map(|row| &mut row.shown) {
-            if one
+    fn mark_rejected_pulls(&mut self, rejected: &BTreeMap<[&str; 3], &str>) {
+        for consumer in self.consumers.iter_mut().map(|row| &mut row.data) {
+            if consumer
                 .trouble
                 .as_ref()
-                .is_some_and(|it| it.kind == "no_client")
-                && let Some(why) = refused.get(&[&*one.name, &one.stream, &one.account])
+                .is_some_and(|alert| alert.kind == "no_client")
+                && let Some(reason) =
+                    rejected.get(&[&*consumer.name, &consumer.stream, &consumer.account])
             {
                 let text = format!(
-                    "is rejecting its clients' pull requests, with {} left: {why}",
-                    some(one.lag(), "message")
+                    "is rejecting its clients' pull requests, with {} left: {reason}",
+                    pluralize(consumer.lag(), "message")
                 );
-                let trouble = Trouble::critical("pulls_refused", text);
-                one.trouble = Some(trouble.of(&one.account, &one.stream, &one.name));
+                let alert = Alert::critical("pulls_refused", text);
+                consumer.trouble =
+                    Some(alert.for_stream(&consumer.account, &consumer.stream, &consumer.name));
             }
         }
     }
@@ -442,161 +481,182 @@ impl Census {
     /// Attaches lost-work alerts to their rows, unless a row has an alert that is at least as
     /// severe. A displaced alert stays in the list.
     fn attach_losses_to_rows(&mut self, context: &MonitorContext) {
-        let mut losses: HashMap<String, Trouble> = HashMap::new();
-        let is_shown = |one: &&Trouble| one.lost.is_some() && !context.is_dismissed(one);
+        let mut losses: HashMap<String, Alert> = HashMap::new();
+        let is_shown = |alert: &&Alert| alert.lost.is_some() && !context.is_dismissed(alert);
         let consumers = by_key(&self.consumers);
-        for one in self.troubles.iter().filter(is_shown) {
-            let mut key = row_key(&one.account, &one.stream, &one.consumer);
+        for alert in self.alerts.iter().filter(is_shown) {
+            let mut key = row_key(&alert.account, &alert.stream, &alert.consumer);
             if !consumers.contains_key(&*key) {
                 // The stream's row shows the losses of a consumer that no longer exists.
-                key = row_key(&one.account, &one.stream, "");
+                key = row_key(&alert.account, &alert.stream, "");
             }
-            if losses.get(&key).is_none_or(|other| one.level < other.level) {
-                losses.insert(key, one.clone());
+            if losses
+                .get(&key)
+                .is_none_or(|other| alert.level < other.level)
+            {
+                losses.insert(key, alert.clone());
             }
         }
 
         let streams = self
             .streams
             .iter_mut()
-            .map(|row| (&row.key, &mut row.shown.trouble));
+            .map(|row| (&row.key, &mut row.data.trouble));
         let consumers = self
             .consumers
             .iter_mut()
-            .map(|row| (&row.key, &mut row.shown.trouble));
-        for (key, shown) in streams.chain(consumers) {
+            .map(|row| (&row.key, &mut row.data.trouble));
+        for (key, row_alert) in streams.chain(consumers) {
             if let Some(loss) = losses.remove(key)
-                && shown.as_ref().is_none_or(|own| loss.level < own.level)
+                && row_alert
+                    .as_ref()
+                    .is_none_or(|current| loss.level < current.level)
             {
-                self.troubles.extend(shown.replace(loss));
+                self.alerts.extend(row_alert.replace(loss));
             }
         }
     }
 
     /// Whether an alert derived from failures should be left to the ledger, which knows which
     /// losses were intended, requested, dismissed, or undone by a late ack.
-    pub(super) fn is_judged_by_ledger(&self, of_failures: &Trouble) -> bool {
-        let Trouble {
+    pub(super) fn is_covered_by_ledger(&self, alert: &Alert) -> bool {
+        let Alert {
             account,
             stream,
             consumer,
             failure,
             ..
-        } = of_failures;
+        } = alert;
         failure == "dropped.removed_before_ack"
             || failure == "given_up.max_deliver"
-                && self.losing.contains(&row_key(account, stream, consumer))
+                && self
+                    .consumers_with_losses
+                    .contains(&row_key(account, stream, consumer))
     }
 
     /// Whether nearly all attempts of this kind fail in the stream that `scope` names.
-    pub(super) fn is_failing(&self, whom: &AffectedParty, attempt: Attempt) -> bool {
-        let mut streams = self.streams.iter().map(|row| &row.shown);
-        let stream = streams.find(|one| one.name == whom.stream && one.account == whom.account);
-        stream.is_some_and(|one| one.shares.is_failing(attempt))
+    pub(super) fn is_failing(&self, scope: &FailureScope, attempt: Attempt) -> bool {
+        let mut streams = self.streams.iter().map(|row| &row.data);
+        let stream = streams.find(|row| row.name == scope.stream && row.account == scope.account);
+        stream.is_some_and(|row| row.ratios.is_failing(attempt))
     }
 
     /// Adds the alerts based on failure ratios. A consumer that is stuck or has lost work gets no
     /// additional alert for its redeliveries.
-    fn add_ratio_troubles(&mut self) {
-        for Row { shown, .. } in &mut self.streams {
-            let found = shown.shares.nothing_kept();
-            let found = found.map(|one| one.of(&shown.account, &shown.name, ""));
-            match shown.trouble {
-                Some(_) => self.troubles.extend(found),
-                None => shown.trouble = found,
+    fn add_ratio_alerts(&mut self) {
+        for Row { data, .. } in &mut self.streams {
+            let ratio_alert = data.ratios.nothing_kept_alert();
+            let ratio_alert =
+                ratio_alert.map(|alert| alert.for_stream(&data.account, &data.name, ""));
+            match data.trouble {
+                Some(_) => self.alerts.extend(ratio_alert),
+                None => data.trouble = ratio_alert,
             }
         }
 
-        for Row { shown, .. } in &mut self.consumers {
-            let found = shown.shares.trouble();
-            let found = found.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
-            match shown.trouble {
+        for Row { data, .. } in &mut self.consumers {
+            let ratio_alert = data.ratios.alert();
+            let ratio_alert =
+                ratio_alert.map(|alert| alert.for_stream(&data.account, &data.stream, &data.name));
+            match data.trouble {
                 Some(_) => self
-                    .troubles
-                    .extend(found.filter(|one| one.kind != "redelivering")),
-                None => shown.trouble = found,
+                    .alerts
+                    .extend(ratio_alert.filter(|alert| alert.kind != "redelivering")),
+                None => data.trouble = ratio_alert,
             }
         }
     }
 
     /// Attaches the failure alerts to the rows that have no alert yet. A stream that still has none
     /// gets the most severe alert of its consumers and dead letters.
-    fn attach_failures_to_rows(&mut self, mut failures: Vec<Trouble>) {
-        failures.retain(|one| !self.is_judged_by_ledger(one));
-        failures.sort_cold_by_key(|one| Reverse(one.level));
-        let key = |one: &Trouble| row_key(&one.account, &one.stream, &one.consumer);
-        let mut failures: HashMap<_, _> =
-            failures.into_iter().map(|one| (key(&one), one)).collect();
-        for Row { key, shown, .. } in &mut self.consumers {
-            shown.trouble = shown.trouble.take().or_else(|| failures.remove(key));
+    fn attach_failures_to_rows(&mut self, mut failures: Vec<Alert>) {
+        failures.retain(|alert| !self.is_covered_by_ledger(alert));
+        failures.sort_cold_by_key(|alert| Reverse(alert.level));
+        let key = |alert: &Alert| row_key(&alert.account, &alert.stream, &alert.consumer);
+        let mut failures: HashMap<_, _> = failures
+            .into_iter()
+            .map(|alert| (key(&alert), alert))
+            .collect();
+        for Row { key, data, .. } in &mut self.consumers {
+            data.trouble = data.trouble.take().or_else(|| failures.remove(key));
         }
-        let of_consumers = self
+        let consumer_alerts = self
             .consumers
             .iter()
-            .filter_map(|row| row.shown.trouble.as_ref());
-        let of_letters = self
-            .troubles
+            .filter_map(|row| row.data.trouble.as_ref());
+        let dead_letter_alerts = self
+            .alerts
             .iter()
-            .filter(|one| one.kind == "letters_waiting");
-        let mut others: Vec<&Trouble> = of_consumers.chain(of_letters).collect();
-        others.sort_cold_by_key(|one| one.level);
+            .filter(|alert| alert.kind == "letters_waiting");
+        let mut fallbacks: Vec<&Alert> = consumer_alerts.chain(dead_letter_alerts).collect();
+        fallbacks.sort_cold_by_key(|alert| alert.level);
         // Reverse the order, because the last entry for a key wins.
-        let others = others.into_iter().rev();
-        let others: HashMap<_, _> = others
-            .map(|one| ([&*one.account, &*one.stream], one))
+        let fallbacks = fallbacks.into_iter().rev();
+        let fallbacks: HashMap<_, _> = fallbacks
+            .map(|alert| ([&*alert.account, &*alert.stream], alert))
             .collect();
-        for Row { key, shown, .. } in &mut self.streams {
-            let other = others
-                .get(&[&*shown.account, &*shown.name])
+        for Row { key, data, .. } in &mut self.streams {
+            let fallback = fallbacks
+                .get(&[&*data.account, &*data.name])
                 .copied()
                 .cloned();
-            shown.trouble = shown
+            data.trouble = data
                 .trouble
                 .take()
                 .or_else(|| failures.remove(key))
-                .or(other);
+                .or(fallback);
         }
     }
 
     /// Carries the trends over from the previous snapshot, and computes the rates since then.
-    fn follow(&mut self, before: &Census, context: &MonitorContext) {
+    fn update_trends(&mut self, previous: &Snapshot, context: &MonitorContext) {
         let now = context.clock();
-        let millis = before.at.map_or(0, |at| now.since(at).as_millis());
-        let known = by_key(&before.streams);
-        for Row { key, shown, .. } in &mut self.streams {
-            let last = known.get(&**key);
-            shown.shares.follow(last.map(|it| &it.shares), now);
+        let elapsed_millis = previous.taken_at.map_or(0, |at| now.since(at).as_millis());
+        let previous_rows = by_key(&previous.streams);
+        for Row { key, data, .. } in &mut self.streams {
+            let last = previous_rows.get(&**key);
+            data.ratios.carry_over(last.map(|entry| &entry.ratios), now);
             // A stream and its consumers are not sampled atomically, so require the same result
             // twice in a row.
-            if let Some(sequence) = shown.first_unclaimed
+            if let Some(sequence) = data.first_unclaimed
                 && last.is_some_and(|last| last.first_unclaimed == Some(sequence))
-                && shown.trouble.is_none()
+                && data.trouble.is_none()
             {
-                shown.trouble =
-                    Some(stream_rules::unclaimed(sequence).of(&shown.account, &shown.name, ""));
+                data.trouble = Some(stream_rules::unclaimed_alert(sequence).for_stream(
+                    &data.account,
+                    &data.name,
+                    "",
+                ));
             }
-            let new = last.and_then(|last| shown.last_seq.checked_sub(last.last_seq));
+            let new = last.and_then(|last| data.last_seq.checked_sub(last.last_seq));
             let rate = new
-                .filter(|_| millis > 0)
-                .map(|new| (u128::from(new) * 1000).div_ceil(millis));
-            shown.rate = rate.and_then(|rate| rate.try_into().ok());
+                .filter(|_| elapsed_millis > 0)
+                .map(|new| (u128::from(new) * 1000).div_ceil(elapsed_millis));
+            data.rate = rate.and_then(|rate| rate.try_into().ok());
         }
-        let is_step = before.trend_at.is_none_or(|at| now.since(at) >= TREND_STEP);
-        self.trend_at = if is_step { Some(now) } else { before.trend_at };
-        let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
-        let time = narrow(context.unix_seconds());
-        let known = by_key(&before.consumers);
-        for Row { key, shown, .. } in &mut self.consumers {
-            let last = known.get(&**key);
-            shown.shares.follow(last.map(|it| &it.shares), now);
-            let old = last.into_iter().flat_map(|it| &it.trend).copied();
-            let surplus = (old.clone().count() + usize::from(is_step)).saturating_sub(TREND_POINTS);
-            let new = is_step.then_some([time, narrow(shown.lag())]);
-            shown.trend = old.skip(surplus).chain(new).collect();
-            if let (None, Some(room)) = (&shown.trouble, shown.room) {
-                let growing = backlog::growing(&shown.trend, room);
-                shown.trouble =
-                    growing.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
+        let is_sample_due = previous
+            .trend_sampled_at
+            .is_none_or(|at| now.since(at) >= TREND_STEP);
+        self.trend_sampled_at = if is_sample_due {
+            Some(now)
+        } else {
+            previous.trend_sampled_at
+        };
+        let to_u32 = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
+        let time = to_u32(context.unix_seconds());
+        let previous_rows = by_key(&previous.consumers);
+        for Row { key, data, .. } in &mut self.consumers {
+            let last = previous_rows.get(&**key);
+            data.ratios.carry_over(last.map(|entry| &entry.ratios), now);
+            let old = last.into_iter().flat_map(|entry| &entry.trend).copied();
+            let excess =
+                (old.clone().count() + usize::from(is_sample_due)).saturating_sub(TREND_POINTS);
+            let new = is_sample_due.then_some([time, to_u32(data.lag())]);
+            data.trend = old.skip(excess).chain(new).collect();
+            if let (None, Some(headroom)) = (&data.trouble, data.room) {
+                let growing = backlog::growth_alert(&data.trend, headroom);
+                data.trouble =
+                    growing.map(|alert| alert.for_stream(&data.account, &data.stream, &data.name));
             }
         }
     }

@@ -4,64 +4,68 @@
 //! is reported by `ledger_rules` instead, from the stream's ledger: a record of lost work that is
 //! stored in the same commit batch as the loss.
 
-use super::rules::{Trouble, some};
+use super::rules::{Alert, pluralize};
 use crate::events::EventTable;
 use crate::go_json::{Time, uptime};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use trunkline_jetstream::history::{Action, Event};
-use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
+use trunkline_jetstream::ledger::RECENT_LOSS_WINDOW;
 
 /// `nats stream view` pages through a stream with a durable consumer, and leaves it to expire.
 const PAGER_PREFIX: &str = "stream_pager_";
 
 /// One alert per stream and kind, for the events of the last day. An alert names a consumer if all
 /// of its events are about that consumer.
-pub(super) fn troubles(table: &EventTable, since_epoch: Duration) -> Vec<Trouble> {
+pub(super) fn alerts(table: &EventTable, since_epoch: Duration) -> Vec<Alert> {
     let age = |event: &Event| since_epoch.saturating_sub(duration(event.end_time().nanos()));
     let mut groups: BTreeMap<[&str; 3], Vec<&Event>> = BTreeMap::new();
     for event in table.all() {
-        if let Some(kind) = kind(event).filter(|_| age(event) < LOSS_RECENT_FOR) {
+        if let Some(kind) = alert_kind(event).filter(|_| age(event) < RECENT_LOSS_WINDOW) {
             let key = [kind, &event.account, &event.stream];
             groups.entry(key).or_default().push(event);
         }
     }
 
-    let troubles = groups.values().filter_map(|events| {
-        let last = events.iter().max_by_key(|it| it.end_time())?;
-        let first = events.iter().map(|it| it.time.nanos()).min()?;
+    let alerts = groups.values().filter_map(|events| {
+        let latest = events.iter().max_by_key(|event| event.end_time())?;
+        let first_nanos = events.iter().map(|event| event.time.nanos()).min()?;
         let lost = events
             .iter()
-            .fold(0, |sum, it| it.lost_work().saturating_add(sum));
-        let is_of_one = events.iter().all(|it| it.consumer == last.consumer);
-        let consumer = if is_of_one { &*last.consumer } else { "" };
-        let what = if is_of_one || last.consumer.is_empty() {
-            cause(last.action).to_owned()
+            .fold(0, |sum, event| event.lost_work().saturating_add(sum));
+        let is_single_consumer = events.iter().all(|event| event.consumer == latest.consumer);
+        let consumer = if is_single_consumer {
+            &*latest.consumer
         } else {
-            format!("had a consumer that {}", cause(last.action))
+            ""
+        };
+        let description = if is_single_consumer || latest.consumer.is_empty() {
+            describe_action(latest.action).to_owned()
+        } else {
+            format!("had a consumer that {}", describe_action(latest.action))
         };
         let text = format!(
-            "{what} {} ago, and has {} {} in the last day",
-            uptime(age(last)),
-            if last.discarded > 0 {
+            "{description} {} ago, and has {} {} in the last day",
+            uptime(age(latest)),
+            if latest.discarded > 0 {
                 "discarded"
             } else {
                 "left"
             },
-            some(lost, "unfinished message"),
+            pluralize(lost, "unfinished message"),
         );
-        let trouble = Trouble {
+        let alert = Alert {
             lost: Some(lost),
-            last_loss: format!("{}-{}", last.id, last.count),
-            started_at: Some(Time(SystemTime::UNIX_EPOCH + duration(first))),
-            ..Trouble::warning(kind(last)?, text)
+            last_loss: format!("{}-{}", latest.id, latest.count),
+            started_at: Some(Time(SystemTime::UNIX_EPOCH + duration(first_nanos))),
+            ..Alert::warning(alert_kind(latest)?, text)
         };
-        Some(trouble.of(&last.account, &last.stream, consumer))
+        Some(alert.for_stream(&latest.account, &latest.stream, consumer))
     });
-    troubles.collect()
+    alerts.collect()
 }
 
-fn kind(event: &Event) -> Option<&'static str> {
+fn alert_kind(event: &Event) -> Option<&'static str> {
     match event.action {
         _ if event.intended || event.lost_work() == 0 => None,
         Action::Discarded => None,
@@ -74,7 +78,7 @@ fn kind(event: &Event) -> Option<&'static str> {
     }
 }
 
-fn cause(action: Action) -> &'static str {
+fn describe_action(action: Action) -> &'static str {
     match action {
         Action::Purged => "was purged",
         Action::MessageDeleted => "had a message deleted",

@@ -1,22 +1,22 @@
 //! Tracks the recent latency of store writes, including fsync, and detects a stalling disk.
 
 use super::history::{RECENT_MINUTES, RECENT_SAMPLES};
-use super::rules::Trouble;
+use super::rules::Alert;
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_disk::figures::{FLUSH_STALL, Figures};
+use trunkline_disk::figures::{STALL_THRESHOLD, StoreMetrics};
 
 /// The number of recent samples with a stall that raises an alert. A single stall raises none.
 const STALLS_MIN: usize = 2;
 
 #[derive(Debug, Default)]
-pub struct Flushes {
+pub struct WriteLatency {
     /// Oldest first.
     samples: VecDeque<Sample>,
     /// The cumulative number and duration of writes, as of the last sample.
-    counted: (u64, Duration),
+    last_totals: (u64, Duration),
     /// Since when data has been waiting to be written without any write completing. `None` if no
     /// data is waiting.
     waiting_since: Option<Now>,
@@ -25,61 +25,64 @@ pub struct Flushes {
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     writes: u64,
-    sum: Duration,
+    total_time: Duration,
     /// The longest write, which may be one that is still in progress.
     longest: Duration,
 }
 
 /// Write latencies over the last few minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct FlushTimes {
+pub struct WriteTimes {
     pub mean_seconds: f64,
     pub longest_seconds: f64,
 }
 
-impl Flushes {
+impl WriteLatency {
     /// Records a sample. `longest` is the longest write that has completed since the previous call.
-    pub(super) fn add(&mut self, figures: &Figures, longest: Duration, now: Now) {
-        let times = &figures.commit_batches;
-        let counted = (times.counts().iter().sum::<u64>(), times.sum());
-        let before = std::mem::replace(&mut self.counted, counted);
-        let still_since = self.waiting_since.filter(|_| counted.0 == before.0);
-        self.waiting_since = (figures.waiting_bytes > 0).then(|| still_since.unwrap_or(now));
+    pub(super) fn record(&mut self, stats: &StoreMetrics, longest: Duration, now: Now) {
+        let histogram = &stats.commit_batches;
+        let totals = (histogram.counts().iter().sum::<u64>(), histogram.sum());
+        let previous = std::mem::replace(&mut self.last_totals, totals);
+        let stalled_since = self.waiting_since.filter(|_| totals.0 == previous.0);
+        self.waiting_since = (stats.waiting_bytes > 0).then(|| stalled_since.unwrap_or(now));
         if self.samples.len() == RECENT_SAMPLES {
             self.samples.pop_front();
         }
         self.samples.push_back(Sample {
-            writes: counted.0 - before.0,
-            sum: counted.1.saturating_sub(before.1),
-            longest: longest.max(now.since(still_since.unwrap_or(now))),
+            writes: totals.0 - previous.0,
+            total_time: totals.1.saturating_sub(previous.1),
+            longest: longest.max(now.since(stalled_since.unwrap_or(now))),
         });
     }
 
     fn longest(&self) -> Duration {
-        let all = self.samples.iter().map(|one| one.longest);
-        all.max().unwrap_or_default()
+        let durations = self.samples.iter().map(|sample| sample.longest);
+        durations.max().unwrap_or_default()
     }
 
     /// `None` if nothing was written.
-    pub fn times(&self) -> Option<FlushTimes> {
-        let writes: u64 = self.samples.iter().map(|one| one.writes).sum();
-        let sum: Duration = self.samples.iter().map(|one| one.sum).sum();
-        let mean = sum.checked_div(u32::try_from(writes).unwrap_or(u32::MAX));
-        (!self.longest().is_zero()).then(|| FlushTimes {
+    pub fn times(&self) -> Option<WriteTimes> {
+        let writes: u64 = self.samples.iter().map(|sample| sample.writes).sum();
+        let total_time: Duration = self.samples.iter().map(|sample| sample.total_time).sum();
+        let mean = total_time.checked_div(u32::try_from(writes).unwrap_or(u32::MAX));
+        (!self.longest().is_zero()).then(|| WriteTimes {
             mean_seconds: mean.unwrap_or_else(|| self.longest()).as_secs_f64(),
             longest_seconds: self.longest().as_secs_f64(),
         })
     }
 
-    pub(super) fn trouble(&self) -> Option<Trouble> {
-        let stalls = self.samples.iter().filter(|one| one.longest >= FLUSH_STALL);
+    pub(super) fn alert(&self) -> Option<Alert> {
+        let stalls = self
+            .samples
+            .iter()
+            .filter(|sample| sample.longest >= STALL_THRESHOLD);
         (stalls.count() >= STALLS_MIN).then(|| {
             let text = format!(
                 "has a stalling disk: in the last {RECENT_MINUTES} minutes, several fsyncs took \
                  over a second, and the longest took {:.1} s",
                 self.longest().as_secs_f64()
             );
-            Trouble::warning("slow_disk", text)
+            Alert::warning("slow_disk", text)
         })
     }
 }
@@ -89,35 +92,29 @@ mod tests {
     use super::*;
 
     /// Each sample is the duration of its one write in milliseconds, or 0 while a write is stuck.
-    fn after(samples: &[u64]) -> Flushes {
-        let mut flushes = Flushes::default();
-        let mut figures = Figures::default();
+    fn after(samples: &[u64]) -> WriteLatency {
+        let mut flushes = WriteLatency::default();
+        let mut stats = StoreMetrics::default();
         let mut now = Now::ZERO;
         for millis in samples {
             let took = Duration::from_millis(*millis);
-            figures.waiting_bytes = u64::from(took.is_zero());
+            stats.waiting_bytes = u64::from(took.is_zero());
             if !took.is_zero() {
-                figures.commit_batches.record(now, now.after(took));
+                stats.commit_batches.record(now, now.after(took));
             }
             now = now.after(Duration::from_secs(5));
-            flushes.add(&figures, took, now);
+            flushes.record(&stats, took, now);
         }
         flushes
     }
 
     #[test]
     fn a_disk_is_a_trouble_if_it_stalls_again_or_stands_still() {
-        assert!(after(&[2, 3000, 2, 0, 2]).trouble().is_none());
-        let trouble = after(&[2, 3000, 2, 3100]).trouble().expect("two stalls");
-        assert!(
-            trouble.text.ends_with("the longest took 3.1 s"),
-            "{trouble:?}"
-        );
-        let trouble = after(&[2, 0, 0, 0]).trouble().expect("no write ends");
-        assert!(
-            trouble.text.ends_with("the longest took 10.0 s"),
-            "{trouble:?}"
-        );
+        assert!(after(&[2, 3000, 2, 0, 2]).alert().is_none());
+        let alert = after(&[2, 3000, 2, 3100]).alert().expect("two stalls");
+        assert!(alert.text.ends_with("the longest took 3.1 s"), "{alert:?}");
+        let alert = after(&[2, 0, 0, 0]).alert().expect("no write ends");
+        assert!(alert.text.ends_with("the longest took 10.0 s"), "{alert:?}");
     }
 
     #[test]
@@ -125,6 +122,6 @@ mod tests {
         let flushes = after(&[&[3000, 3000][..], &[250; RECENT_SAMPLES]].concat());
         let times = flushes.times().expect("it has written");
         assert_eq!((times.mean_seconds, times.longest_seconds), (0.25, 0.25));
-        assert!(flushes.trouble().is_none() && after(&[]).times().is_none());
+        assert!(flushes.alert().is_none() && after(&[]).times().is_none());
     }
 }

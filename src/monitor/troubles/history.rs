@@ -1,16 +1,16 @@
 //! The last hour of counter samples, the values derived from their changes, and the servers that
 //! have recently left the cluster.
 
-use super::flushes::Flushes;
+use super::flushes::WriteLatency;
 use crate::context::MonitorContext;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use crate::surveyor::ShardCounts;
 use crate::totals::Totals;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::failures::{Failure, FailureTable, Outcome, Reason, Recent, RowKey};
+use trunkline_base::failures::{Failure, FailureTable, Outcome, Reason, RecentFailure, RowKey};
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
 use trunkline_routing::router::Counters;
@@ -23,24 +23,24 @@ pub(super) const RECENT_MINUTES: usize = 5;
 pub(super) const RECENT_SAMPLES: usize = 60;
 /// How long a departed server is reported as missing. It is limited because a server without
 /// JetStream may have left permanently.
-const MISSED_FOR: Duration = Duration::from_secs(3600);
+const MISSING_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub struct History {
     samples: VecDeque<Sample>,
     /// The cumulative number of connections at each recent sample.
-    connected: VecDeque<(Now, u64)>,
-    pub flushes: Flushes,
+    connection_totals: VecDeque<(Now, u64)>,
+    pub write_latency: WriteLatency,
     /// Dropped messages, taken from the counters of the shards' routers. Their subjects are not
     /// recorded, because these drops happen in the middle of a delivery.
     pub(crate) drops: FailureTable,
     /// The IDs of the other servers. `server_names` holds their names, and `departed` the names of
     /// those that have left.
-    ids: BTreeSet<String>,
-    names: BTreeSet<String>,
+    server_ids: BTreeSet<String>,
+    server_names: BTreeSet<String>,
     departed: VecDeque<(Now, String)>,
     /// The meta group's servers that are down, each with the time at which it was first seen down.
-    down: BTreeMap<String, Now>,
+    down_since: BTreeMap<String, Now>,
 }
 
 /// One sample of the server's counters, which are cumulative since startup.
@@ -51,75 +51,80 @@ pub struct History {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Sample([u64; 8], [u64; 2]);
 
-pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
-    let shards = context.surveyor.counts().await?;
+pub(super) async fn record(context: &MonitorContext) -> Result<(), Rejection> {
+    let shards = context.collector.counts().await?;
     let now = context.clock();
     {
-        let mut history = context.trends.history.borrow_mut();
+        let mut history = context.alert_state.history.borrow_mut();
         history.add(Sample::new(context, &shards));
         history.record_drops(&shards, now);
-        history.record_connected(Totals::of(&shards).connected, now);
+        history.record_connection_total(Totals::from_shards(&shards).total_connections, now);
         if let Some(store) = &context.server_state.store {
             let longest = store.take_longest_commit_batch();
-            history.flushes.add(&store.get(), longest, now);
+            history
+                .write_latency
+                .record(&store.snapshot(), longest, now);
         }
     }
-    if let Some(catalog) = context.catalog().await? {
-        let mut history = context.trends.history.borrow_mut();
-        history.record_down_servers(&catalog, context.clock());
+    if let Some(meta) = context.meta_report().await? {
+        let mut history = context.alert_state.history.borrow_mut();
+        history.record_down_servers(&meta, context.clock());
     }
     record_servers(context).await
 }
 
 /// Records the servers that have joined or left.
-pub async fn record_servers(context: &MonitorContext) -> Result<(), Refusal> {
-    let history = &context.trends.history;
+pub async fn record_servers(context: &MonitorContext) -> Result<(), Rejection> {
+    let history = &context.alert_state.history;
     let ids = &context.server_state.mesh.server_ids;
-    if history.borrow().ids != *ids {
+    if history.borrow().server_ids != *ids {
         let names = context
             .links()
             .await?
             .into_iter()
-            .map(|link| link.facts.server_name.clone());
+            .map(|link| link.info.server_name.clone());
         let mut history = history.borrow_mut();
-        history.meet(names.collect(), context.clock());
-        history.ids.clone_from(ids);
+        history.update_servers(names.collect(), context.clock());
+        history.server_ids.clone_from(ids);
     }
     Ok(())
 }
 
 impl Sample {
     pub fn new(context: &MonitorContext, shards: &[ShardCounts]) -> Sample {
-        let totals = Totals::of(shards);
+        let totals = Totals::from_shards(shards);
         let received = totals.all_received;
         let sent = totals.all_sent;
-        let wide = |value: u128| u64::try_from(value).unwrap_or(u64::MAX);
-        let time = wide(context.since_epoch().as_millis());
-        let processor = wide(usage::processor_time().as_micros());
-        let figures = [
+        let to_u64 = |value: u128| u64::try_from(value).unwrap_or(u64::MAX);
+        let time = to_u64(context.since_epoch().as_millis());
+        let cpu_micros = to_u64(usage::cpu_time().as_micros());
+        let counters = [
             time,
             received.messages,
             sent.messages,
             received.bytes,
             sent.bytes,
-            processor,
+            cpu_micros,
             totals.connections,
             usage::resident_bytes(),
         ];
-        Sample(figures, slow(shards))
+        Sample(counters, slow_counts(shards))
     }
 }
 
 /// The cumulative numbers of slow consumers closed, and of messages dropped for slow consumers.
-fn slow(shards: &[ShardCounts]) -> [u64; 2] {
+fn slow_counts(shards: &[ShardCounts]) -> [u64; 2] {
     let dropped = shards
         .iter()
         .map(|shard| shard.counts.snapshot.routed.dropped_slow);
-    [Totals::of(shards).slow.clients, dropped.sum()]
+    [
+        Totals::from_shards(shards).slow_consumers.clients,
+        dropped.sum(),
+    ]
 }
 
 /// The shard counters that represent failures, each with its reason name and description.
-fn drops_of(
+fn drop_counters(
     counters: &Counters,
     services: ServiceCounters,
 ) -> [(u64, &'static str, &'static str); 6] {
@@ -134,18 +139,18 @@ fn drops_of(
         dropped_no_interest: _,
         dropped_interest_gone: _,
         dropped_group_gone: _,
-        refused_closing: _,
-        refused_by_group: _,
+        rejected_closing: _,
+        rejected_by_group: _,
         // Reported by the `slow_drops` alert.
         dropped_slow: _,
         published: _,
         delivered: _,
-        handed_on: _,
+        rerouted: _,
         from_links: _,
         to_links: _,
     } = *counters;
     let ServiceCounters {
-        requests_refused,
+        requests_rejected,
         responses_congested,
         deliveries_cut_off,
         responses_late,
@@ -163,7 +168,7 @@ fn drops_of(
             "they answered a pull from another account, whose export needs response_type: stream",
         ),
         (
-            requests_refused,
+            requests_rejected,
             "import_limit",
             "too many requests to another account are waiting for responses",
         ),
@@ -186,38 +191,41 @@ fn drops_of(
 }
 
 impl History {
-    fn record_connected(&mut self, count: u64, now: Now) {
-        if self.connected.len() > RECENT_SAMPLES {
-            self.connected.pop_front();
+    fn record_connection_total(&mut self, count: u64, now: Now) {
+        if self.connection_totals.len() > RECENT_SAMPLES {
+            self.connection_totals.pop_front();
         }
-        self.connected.push_back((now, count));
+        self.connection_totals.push_back((now, count));
     }
 
     /// The cumulative number of connections at the last sample before `time`, which must be recent.
-    pub(super) fn connected_at(&self, time: Now) -> u64 {
-        let before = self.connected.iter().rfind(|(at, _)| *at <= time);
+    pub(super) fn connection_total_at(&self, time: Now) -> u64 {
+        let before = self.connection_totals.iter().rfind(|(at, _)| *at <= time);
         before.map_or(0, |(_, count)| *count)
     }
 
     fn record_drops(&mut self, shards: &[ShardCounts], now: Now) {
         let mut sums: BTreeMap<_, u64> = BTreeMap::new();
-        for (count, name, text) in shards
-            .iter()
-            .flat_map(|it| drops_of(&it.counts.snapshot.routed, it.counts.snapshot.services))
-        {
+        for (count, name, text) in shards.iter().flat_map(|shard| {
+            drop_counters(
+                &shard.counts.snapshot.routed,
+                shard.counts.snapshot.services,
+            )
+        }) {
             *sums
                 .entry((Reason::new(Outcome::Dropped, name), text))
                 .or_default() += count;
         }
         for ((reason, text), sum) in sums {
-            let new = sum.saturating_sub(self.drops.totals().get(&reason).copied().unwrap_or(0));
-            if new > 0 {
-                self.drops.add(Failure::new(reason, text).times(new), now);
+            let delta = sum.saturating_sub(self.drops.totals().get(&reason).copied().unwrap_or(0));
+            if delta > 0 {
+                self.drops
+                    .add(Failure::new(reason, text).with_count(delta), now);
             }
         }
     }
 
-    pub(super) fn recent_drops(&self, now: Now) -> impl Iterator<Item = (RowKey, Recent)> {
+    pub(super) fn recent_drops(&self, now: Now) -> impl Iterator<Item = (RowKey, RecentFailure)> {
         self.drops
             .recent(None, now)
             .map(|(key, row)| (key.clone(), row))
@@ -231,7 +239,7 @@ impl History {
     }
 
     /// The samples of the last `seconds` seconds, oldest first.
-    pub fn of_last(&self, seconds: u64) -> impl Iterator<Item = Sample> {
+    pub fn last_seconds(&self, seconds: u64) -> impl Iterator<Item = Sample> {
         let count = usize::try_from(seconds.div_ceil(STEP_SECONDS)).unwrap_or(usize::MAX);
         self.samples
             .iter()
@@ -242,58 +250,62 @@ impl History {
     /// The numbers of slow consumers closed, and of messages dropped for them, in the recent
     /// window.
     pub(super) fn recent_slow_counts(&self, shards: &[ShardCounts]) -> [u64; 2] {
-        let then = self
+        let earlier = self
             .samples
             .len()
             .checked_sub(RECENT_SAMPLES)
             .map_or([0; 2], |at| self.samples[at].1);
-        let now = slow(shards);
+        let now = slow_counts(shards);
         [
-            now[0].saturating_sub(then[0]),
-            now[1].saturating_sub(then[1]),
+            now[0].saturating_sub(earlier[0]),
+            now[1].saturating_sub(earlier[1]),
         ]
     }
 
     /// Updates the set of other servers. A server with a new name is assumed to replace a departed
     /// one, because a server without `server_name` gets a new name on every start.
-    fn meet(&mut self, names: BTreeSet<String>, now: Now) {
-        self.departed.retain(|(at, _)| now.since(*at) < MISSED_FOR);
+    fn update_servers(&mut self, names: BTreeSet<String>, now: Now) {
+        self.departed
+            .retain(|(at, _)| now.since(*at) < MISSING_RETENTION);
         self.departed.extend(
-            self.names
+            self.server_names
                 .difference(&names)
                 .map(|name| (now, name.clone())),
         );
-        for name in names.difference(&self.names) {
-            let place = self.departed.iter().position(|(_, gone)| gone == name);
+        for name in names.difference(&self.server_names) {
+            let index = self
+                .departed
+                .iter()
+                .position(|(_, departed_name)| departed_name == name);
             // A server with an unknown name replaces the one that left first.
-            self.departed.remove(place.unwrap_or(0));
+            self.departed.remove(index.unwrap_or(0));
         }
-        self.names = names;
+        self.server_names = names;
     }
 
     /// Records and returns the servers that are down, each with the time at which it was first seen
     /// down.
     pub(super) fn record_down_servers(
         &mut self,
-        catalog: &CatalogReport,
+        meta: &CatalogReport,
         now: Now,
     ) -> Vec<(String, Now)> {
-        let since = |name: &String| self.down.get(name).copied().unwrap_or(now);
-        let down = catalog.servers.iter().filter(|server| !server.is_up);
+        let since = |name: &String| self.down_since.get(name).copied().unwrap_or(now);
+        let down = meta.servers.iter().filter(|server| !server.is_up);
         let down: Vec<_> = down
-            .map(|one| (one.name.clone(), since(&one.name)))
+            .map(|server| (server.name.clone(), since(&server.name)))
             .collect();
-        self.down = down.iter().cloned().collect();
+        self.down_since = down.iter().cloned().collect();
         down
     }
 
     /// The servers still reported as missing, each with the time at which it left.
     pub(super) fn departed(&self, now: Now) -> Vec<(String, Now)> {
-        let missed = self
+        let missing = self
             .departed
             .iter()
-            .filter(|(at, _)| now.since(*at) < MISSED_FOR);
-        missed.map(|(at, name)| (name.clone(), *at)).collect()
+            .filter(|(at, _)| now.since(*at) < MISSING_RETENTION);
+        missing.map(|(at, name)| (name.clone(), *at)).collect()
     }
 }
 
@@ -304,8 +316,8 @@ mod tests {
     #[test]
     fn a_server_is_missed_until_it_or_another_one_comes() {
         let mut history = History::default();
-        let mut meet = |names: &str| {
-            history.meet(names.chars().map(String::from).collect(), Now::ZERO);
+        let mut update_servers = |names: &str| {
+            history.update_servers(names.chars().map(String::from).collect(), Now::ZERO);
             (
                 String::from_iter(
                     history
@@ -313,11 +325,11 @@ mod tests {
                         .into_iter()
                         .map(|(name, _)| name),
                 ),
-                history.departed(Now::ZERO.after(MISSED_FOR)).len(),
+                history.departed(Now::ZERO.after(MISSING_RETENTION)).len(),
             )
         };
-        for (names, missed) in [("abc", ""), ("a", "bc"), ("ac", "b"), ("acd", "")] {
-            assert_eq!(meet(names), (missed.to_owned(), 0));
+        for (names, missing) in [("abc", ""), ("a", "bc"), ("ac", "b"), ("acd", "")] {
+            assert_eq!(update_servers(names), (missing.to_owned(), 0));
         }
     }
 }

@@ -1,22 +1,25 @@
 //! Alerts for the work that a stream or consumer has lost, according to its ledger (its stored
 //! record of losses). Performs no I/O.
 
-use super::rules::{Trouble, some};
+use super::rules::{Alert, pluralize};
 use crate::go_json::uptime;
 use std::time::Duration;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::Retention;
-use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
-use trunkline_jetstream::ledger::{Cause, LOSS_RECENT_FOR, LostTo, LostWork};
+use trunkline_jetstream::config::extensions::{EXPECTED_LOSSES_KEY, is_enabled};
+use trunkline_jetstream::ledger::{Cause, LostTo, LostWork, RECENT_LOSS_WINDOW};
 
 /// How long lost work is critical. It is then a warning until a day has passed since the last loss.
 const CRITICAL_FOR: Duration = Duration::from_secs(3600);
 
 /// The alerts for a consumer's losses in the last day, one per kind.
-pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Trouble> {
-    let lost = info.ledger.iter().flat_map(|it| recent(stream, &it.lost));
-    let mut troubles = Vec::new();
+pub(crate) fn consumer_alerts(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Alert> {
+    let lost = info
+        .ledger
+        .iter()
+        .flat_map(|ledger| recent(stream, &ledger.lost));
+    let mut alerts = Vec::new();
     let mut dropped = Vec::new();
     for lost in lost.filter(|lost| lost.unfinished() > 0) {
         let lost = &LostTo {
@@ -25,57 +28,64 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Troub
         };
         match lost.cause {
             Cause::MaxDeliver => {
-                let count = some(lost.recent, "message");
+                let count = pluralize(lost.recent, "message");
                 let max = info.config.max_deliver;
                 let text = format!(
                     "has given up on {count}, {}: no ack was received, and its max_deliver is \
                      {max}",
-                    last(stream, lost)
+                    describe_last_loss(stream, lost)
                 );
-                troubles.push(Trouble {
+                alerts.push(Alert {
                     failure: "given_up.max_deliver".to_owned(),
-                    ..trouble("given_up", text, stream, lost)
+                    ..loss_alert("given_up", text, stream, lost)
                 });
             }
-            Cause::MaxAge => troubles.extend(removed("max_age", stream, &[*lost])),
+            Cause::MaxAge => alerts.extend(removal_alert("max_age", stream, &[*lost])),
             _ => dropped.push(*lost),
         }
     }
-    troubles.extend(removed("dropped", stream, &dropped).map(|found| Trouble {
-        failure: "dropped.removed_before_ack".to_owned(),
-        ..found
-    }));
-    troubles
+    alerts.extend(
+        removal_alert("dropped", stream, &dropped).map(|alert| Alert {
+            failure: "dropped.removed_before_ack".to_owned(),
+            ..alert
+        }),
+    );
+    alerts
 }
 
 /// The alerts for messages that a stream has skipped while copying from an origin (the stream that
 /// it mirrors or sources), and for lost messages that none of its consumers has counted.
-pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
-    let lost = stream.ledger.iter().flat_map(|it| recent(stream, &it.lost));
-    let mut troubles = Vec::new();
-    let mut jobs = Vec::new();
+pub(crate) fn stream_alerts(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Alert> {
+    let lost = stream
+        .ledger
+        .iter()
+        .flat_map(|ledger| recent(stream, &ledger.lost));
+    let mut alerts = Vec::new();
+    let mut uncounted = Vec::new();
     for lost in lost {
         if lost.cause == Cause::Origin {
             let text = format!(
                 "has skipped up to {}, {}: its origin had removed them before they were copied, or \
                  was recreated",
-                some(lost.recent, "message"),
-                last(stream, lost)
+                pluralize(lost.recent, "message"),
+                describe_last_loss(stream, lost)
             );
-            troubles.push(trouble("origin_skipped", text, stream, lost));
+            alerts.push(loss_alert("origin_skipped", text, stream, lost));
             continue;
         }
 
-        let ledgers = consumers.iter().filter_map(|one| one.ledger.as_ref());
-        let of_consumers = ledgers.flat_map(|ledger| recent(stream, &ledger.lost));
+        let ledgers = consumers
+            .iter()
+            .filter_map(|consumer| consumer.ledger.as_ref());
+        let consumer_losses = ledgers.flat_map(|ledger| recent(stream, &ledger.lost));
         // Only in a work queue is a lost message counted by both the stream and a consumer.
         let is_queue = stream.config.retention == Retention::WorkQueue;
-        let counted = of_consumers.filter(|other| is_queue && other.cause == lost.cause);
+        let counted = consumer_losses.filter(|other| is_queue && other.cause == lost.cause);
         let recent = (lost.recent).saturating_sub(counted.map(|other| other.recent).sum());
-        jobs.extend((recent > 0).then_some(LostTo { recent, ..*lost }));
+        uncounted.extend((recent > 0).then_some(LostTo { recent, ..*lost }));
     }
-    troubles.extend(removed("dropped", stream, &jobs));
-    troubles
+    alerts.extend(removal_alert("dropped", stream, &uncounted));
+    alerts
 }
 
 /// The losses of the last day, or none if the stream's metadata declares losses as intended.
@@ -83,51 +93,54 @@ fn recent<'a>(
     stream: &StreamInfo,
     lost: &'a LostWork,
 ) -> impl Iterator<Item = &'a LostTo> + use<'a> {
-    let are_meant = is_on(&stream.config.metadata, MEANT_LOSSES_KEY);
-    let wall = wall(stream);
-    let all = lost.all().iter();
-    all.filter(move |lost| !are_meant && lost.age(wall) < LOSS_RECENT_FOR)
+    let losses_intended = is_enabled(&stream.config.metadata, EXPECTED_LOSSES_KEY);
+    let now = now_nanos(stream);
+    let losses = lost.entries().iter();
+    losses.filter(move |lost| !losses_intended && lost.age(now) < RECENT_LOSS_WINDOW)
 }
 
-fn wall(stream: &StreamInfo) -> u64 {
+fn now_nanos(stream: &StreamInfo) -> u64 {
     stream.time.nanos().try_into().unwrap_or(0)
 }
 
-fn last(stream: &StreamInfo, lost: &LostTo) -> String {
-    format!("the last {} ago", uptime(lost.age(wall(stream))))
+fn describe_last_loss(stream: &StreamInfo, lost: &LostTo) -> String {
+    format!("the last {} ago", uptime(lost.age(now_nanos(stream))))
 }
 
-fn trouble(kind: &'static str, text: String, stream: &StreamInfo, lost: &LostTo) -> Trouble {
-    let found = if lost.age(wall(stream)) < CRITICAL_FOR {
-        Trouble::critical(kind, text)
+fn loss_alert(kind: &'static str, text: String, stream: &StreamInfo, lost: &LostTo) -> Alert {
+    let alert = if lost.age(now_nanos(stream)) < CRITICAL_FOR {
+        Alert::critical(kind, text)
     } else {
-        Trouble::warning(kind, text)
+        Alert::warning(kind, text)
     };
-    Trouble {
+    Alert {
         lost: Some(lost.recent),
         last_loss: format!("{}-{}", lost.last_at, lost.recent),
-        ..found
+        ..alert
     }
 }
 
 /// A single alert for the messages that the given stream limits have removed.
-fn removed(kind: &'static str, stream: &StreamInfo, all: &[LostTo]) -> Option<Trouble> {
-    let sum = LostTo {
-        recent: all.iter().map(|lost| lost.recent).sum(),
-        ..*all.iter().max_by_key(|lost| lost.last_at)?
+fn removal_alert(kind: &'static str, stream: &StreamInfo, losses: &[LostTo]) -> Option<Alert> {
+    let total = LostTo {
+        recent: losses.iter().map(|lost| lost.recent).sum(),
+        ..*losses.iter().max_by_key(|lost| lost.last_at)?
     };
-    let limits: Vec<String> = all.iter().map(|lost| limit(stream, lost.cause)).collect();
+    let limits: Vec<String> = losses
+        .iter()
+        .map(|lost| describe_limit(stream, lost.cause))
+        .collect();
     let text = format!(
         "has lost {} to {}, {}",
-        some(sum.recent, "unfinished message"),
+        pluralize(total.recent, "unfinished message"),
         limits.join(" and "),
-        last(stream, &sum)
+        describe_last_loss(stream, &total)
     );
-    Some(trouble(kind, text, stream, &sum))
+    Some(loss_alert(kind, text, stream, &total))
 }
 
 /// Describes a limit, with its current value if it is still set.
-fn limit(stream: &StreamInfo, cause: Cause) -> String {
+fn describe_limit(stream: &StreamInfo, cause: Cause) -> String {
     let config = &stream.config;
     let count = |value: i64| (value > 0).then(|| value.to_string());
     let (name, value) = match cause {

@@ -5,11 +5,11 @@
 
 use super::census::Stream;
 use super::history::record_servers;
-use super::rules::{Trouble, some};
+use super::rules::{Alert, pluralize};
 use crate::context::MonitorContext;
 use crate::dials;
 use crate::go_json::Time;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -19,235 +19,256 @@ use trunkline_routing::links::RouteFailure;
 
 /// How long the alert for another server with this server's name lasts after that server's last
 /// handshake. This exceeds the maximum delay between dials.
-const NAMESAKE_FOR: Duration = Duration::from_secs(40);
+const DUPLICATE_NAME_RETENTION: Duration = Duration::from_secs(40);
 
-pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
+pub(super) async fn link_alerts(context: &MonitorContext) -> Result<Vec<Alert>, Rejection> {
     let mesh = &context.server_state.mesh;
     let now = context.clock();
-    let own = &context.server_state.info.server_name;
+    let server_name = &context.server_state.info.server_name;
     record_servers(context).await?;
-    let mut all = of_names(context);
-    let has_namesake = all.iter().any(|one| one.server == *own);
-    let catalog = context.catalog().await?;
-    let missing = match &catalog {
-        Some(catalog) => context
-            .trends
+    let mut alerts = duplicate_name_alerts(context);
+    let has_duplicate_name = alerts.iter().any(|item| item.server == *server_name);
+    let meta = context.meta_report().await?;
+    let missing = match &meta {
+        Some(meta) => context
+            .alert_state
             .history
             .borrow_mut()
-            .record_down_servers(catalog, now),
-        None => context.trends.history.borrow().departed(now),
+            .record_down_servers(meta, now),
+        None => context.alert_state.history.borrow().departed(now),
     };
-    let stranded = catalog.as_ref().map_or(&[][..], |it| &it.stranded);
-    all.extend(of_missing(context, missing, stranded).await?);
-    if let Some(catalog) = &catalog {
-        all.extend(of_catalog(catalog, own));
+    let stranded = meta
+        .as_ref()
+        .map_or(&[][..], |report| &report.stranded_streams);
+    alerts.extend(missing_server_alerts(context, missing, stranded).await?);
+    if let Some(meta) = &meta {
+        alerts.extend(meta_group_alerts(meta, server_name));
         // A server that is locked out because of its name cannot know whether the others have a
         // leader.
-        all.extend(leaderless(catalog).filter(|_| !has_namesake));
+        alerts.extend(leaderless_alert(meta).filter(|_| !has_duplicate_name));
     }
     let state = &context.server_state;
-    if state.options.jetstream.is_some() && state.capacity.domain.is_that_of_hub.load(Relaxed) {
+    if state.options.jetstream.is_some() && state.capacity.domain.matches_hub.load(Relaxed) {
         let text = "has the JetStream domain of its hub, but streams of its own. Give it another \
                     domain, or move its streams to the hub and turn its JetStream off";
-        all.push(Trouble::critical("shared_domain", text).about(format!("Server {own}")));
+        alerts.push(Alert::critical("shared_domain", text).about(format!("Server {server_name}")));
     }
-    let faults = mesh.route_faults.iter();
-    all.extend(faults.filter(|one| !one.is_namesake).map(of_route));
+    let route_failures = mesh.route_failures.iter();
+    alerts.extend(
+        route_failures
+            .filter(|item| !item.is_duplicate_name)
+            .map(route_alert),
+    );
     if mesh.links_missing > 0 {
         let text = format!(
             "lacks {} to other servers",
-            some(mesh.links_missing as u64, "link")
+            pluralize(mesh.links_missing as u64, "link")
         );
-        all.push(Trouble::warning("route_down", text).about(format!("Server {own}")));
+        alerts.push(Alert::warning("route_down", text).about(format!("Server {server_name}")));
     }
-    for (kind, what, dials) in [
+    for (kind, link_type, dials) in [
         ("leaf_down", "leaf", dials::remotes(context)),
         ("gateway_down", "gateway", dials::gateways(context)),
     ] {
         for dial in dials.iter().filter(|dial| !dial.is_up) {
             let text = ["is down", dial.error].join(": ");
-            let to = if dial.name.is_empty() {
+            let target = if dial.name.is_empty() {
                 &dial.urls.join(", ")
             } else {
                 dial.name
             };
-            all.push(
-                Trouble::critical(kind, text.trim_end_matches(": "))
-                    .about(format!("The {what} link from {own} to {to}")),
+            alerts.push(
+                Alert::critical(kind, text.trim_end_matches(": ")).about(format!(
+                    "The {link_type} link from {server_name} to {target}"
+                )),
             );
         }
     }
-    Ok(all)
+    Ok(alerts)
 }
 
-fn of_route(fault: &RouteFailure) -> Trouble {
-    let what = if fault.is_refused {
+fn route_alert(failure: &RouteFailure) -> Alert {
+    let problem = if failure.is_rejected {
         "is rejected"
     } else {
         "cannot reach any server"
     };
-    let trouble = Trouble {
-        cause: fault.departed.clone().unwrap_or_default(),
-        ..Trouble::warning("route_down", format!("{what}: {}", fault.reason))
+    let alert = Alert {
+        cause: failure.departed.clone().unwrap_or_default(),
+        ..Alert::warning("route_down", format!("{problem}: {}", failure.reason))
     };
-    trouble.about(format!("The route to {}", fault.address))
+    alert.about(format!("The route to {}", failure.address))
 }
 
 /// Alerts for names that are used by more than one server.
-fn of_names(context: &MonitorContext) -> Vec<Trouble> {
+fn duplicate_name_alerts(context: &MonitorContext) -> Vec<Alert> {
     let state = &context.server_state;
     let mut names: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    for one in &state.mesh.duplicate_names {
-        if one
-            .met_at
-            .is_none_or(|at| context.clock().since(at) < NAMESAKE_FOR)
+    for entry in &state.mesh.duplicate_names {
+        if entry
+            .last_seen_at
+            .is_none_or(|at| context.clock().since(at) < DUPLICATE_NAME_RETENTION)
         {
             // `last_seen_at` is set if the duplicate name is this server's own, so list its address
             // too.
-            let own = one.met_at.and(state.route_address);
-            let addresses = names.entry(&one.name).or_default();
-            addresses.extend(one.addresses.iter().cloned());
-            addresses.extend(own.map(|address| address.to_string()));
+            let local_address = entry.last_seen_at.and(state.route_address);
+            let addresses = names.entry(&entry.name).or_default();
+            addresses.extend(entry.addresses.iter().cloned());
+            addresses.extend(local_address.map(|address| address.to_string()));
         }
     }
-    let troubles = names.into_iter().map(|(name, addresses)| {
+    let alerts = names.into_iter().map(|(name, addresses)| {
         let text = format!(
             "is used by the servers at {}. Give each server its own server_name",
             Vec::from_iter(addresses).join(" and ")
         );
-        let trouble = Trouble {
+        let alert = Alert {
             server: name.to_owned(),
-            ..Trouble::critical("duplicate_name", text)
+            ..Alert::critical("duplicate_name", text)
         };
-        trouble.about(format!("The name {name}"))
+        alert.about(format!("The name {name}"))
     });
-    troubles.collect()
+    alerts.collect()
 }
 
 /// Alerts for missing servers. `missing` holds their names, each with the time at which it was
 /// first found missing.
-async fn of_missing(
+async fn missing_server_alerts(
     context: &MonitorContext,
     missing: Vec<(String, Now)>,
     stranded: &[StrandedReport],
-) -> Result<Vec<Trouble>, Refusal> {
+) -> Result<Vec<Alert>, Rejection> {
     if missing.is_empty() {
         return Ok(Vec::new());
     }
     let state = &context.server_state;
     let links = context.links().await?;
-    let troubles = missing.into_iter().map(|(name, noticed_at)| {
-        let departure = state.mesh.departures.iter().find(|one| one.name == name);
+    let alerts = missing.into_iter().map(|(name, noticed_at)| {
+        let departure = state
+            .mesh
+            .departures
+            .iter()
+            .find(|entry| entry.name == name);
         let mut reason = match departure {
-            _ if links.iter().any(|link| link.facts.server_name == name) => {
+            _ if links.iter().any(|link| link.info.server_name == name) => {
                 "its routes are open, but its JetStream is not responding".to_owned()
             }
             Some(departure) => departure.reason.to_owned(),
             None => format!("{} has no route to it", state.info.server_name),
         };
-        let mut faults = state.mesh.route_faults.iter();
-        if let Some(fault) = faults.find(|one| one.departed.as_ref() == Some(&name)) {
+        let mut route_failures = state.mesh.route_failures.iter();
+        if let Some(failure) = route_failures.find(|entry| entry.departed.as_ref() == Some(&name)) {
             reason = format!(
                 "{reason}, and a new route to {} fails: {}",
-                fault.address, fault.reason
+                failure.address, failure.reason
             );
         }
         let offline = match stranded
             .iter()
-            .filter(|one| one.servers.contains(&name))
+            .filter(|entry| entry.servers.contains(&name))
             .count()
         {
             0 => String::new(),
-            count => format!(", with {} offline", some(count as u64, "stream")),
+            count => format!(", with {} offline", pluralize(count as u64, "stream")),
         };
-        let since = departure.map_or(noticed_at, |one| one.at.min(noticed_at));
-        Trouble {
+        let since = departure.map_or(noticed_at, |entry| entry.at.min(noticed_at));
+        Alert {
             about: format!("Server {name}"),
             since: Some(Time(context.time_of_day(since))),
             server: name,
             reason: reason.clone(),
-            ..Trouble::critical("server_missing", format!("is missing{offline}: {reason}"))
+            ..Alert::critical("server_missing", format!("is missing{offline}: {reason}"))
         }
     });
-    Ok(troubles.collect())
+    Ok(alerts.collect())
 }
 
 /// The alert for a stranded stream: one whose servers are all down.
-pub fn of_stranded(stream: &StrandedReport) -> Trouble {
+pub fn stranded_alert(stream: &StrandedReport) -> Alert {
     let text = format!(
         "is offline: its servers are down ({})",
         stream.servers.join(", ")
     );
-    let trouble = Trouble {
+    let alert = Alert {
         cause: stream.servers.first().cloned().unwrap_or_default(),
-        ..Trouble::critical("stream_offline", text)
+        ..Alert::critical("stream_offline", text)
     };
-    trouble.of(&stream.account, &stream.stream, "")
+    alert.for_stream(&stream.account, &stream.stream, "")
 }
 
 /// The alert for a stream whose only replica is on the stalled disk of the server `server_name`.
-pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Trouble> {
+pub fn stalled_disk_alert(
+    stream: &Stream,
+    server_name: &str,
+    stuck_for: Duration,
+) -> Option<Alert> {
     (stream.replicas == 1 && !stream.is_in_memory()).then(|| {
         let text = format!(
-            "cannot store messages: the disk of server {own} has not completed a write for {}s",
+            "cannot store messages: the disk of server {server_name} has not completed a write for {}s",
             stuck_for.as_secs()
         );
-        Trouble::critical("disk", text).of(&stream.account, &stream.name, "")
+        Alert::critical("disk", text).for_stream(&stream.account, &stream.name, "")
     })
 }
 
 /// Alerts derived from the meta group's report. `server_name` is the name of this server.
-pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
-    let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
-    for left in &catalog.left_out {
-        let text = format!("is not loaded on server {own}: {}", left.why);
-        let trouble = if left.is_superseded {
-            Trouble::warning("stream_left_out", text)
+pub fn meta_group_alerts(meta: &CatalogReport, server_name: &str) -> Vec<Alert> {
+    let mut alerts: Vec<Alert> = meta.stranded_streams.iter().map(stranded_alert).collect();
+    for left_out in &meta.excluded_streams {
+        let text = format!("is not loaded on server {server_name}: {}", left_out.reason);
+        let alert = if left_out.is_superseded {
+            Alert::warning("stream_left_out", text)
         } else {
-            Trouble::critical("stream_left_out", text)
+            Alert::critical("stream_left_out", text)
         };
-        all.push(trouble.of(&left.account, &left.stream, ""));
+        alerts.push(alert.for_stream(&left_out.account, &left_out.stream, ""));
     }
-    if catalog.was_rescued {
+    if meta.was_rescued {
         let text = format!(
-            "has continued from the metadata of {own}, without a majority. Streams that were \
+            "has continued from the metadata of {server_name}, without a majority. Streams that were \
              created, changed or deleted while that server was behind may be missing, or as they \
              were before"
         );
-        all.push(Trouble::critical("catalog_rescued", text).about("The cluster"));
+        alerts.push(Alert::critical("catalog_rescued", text).about("The cluster"));
     }
-    for wait in &catalog.waits {
-        all.push(Trouble::critical("stream_waits", &wait.why).of(&wait.account, &wait.stream, ""));
+    for leaderless in &meta.leaderless_streams {
+        alerts.push(
+            Alert::critical("stream_waits", &leaderless.reason).for_stream(
+                &leaderless.account,
+                &leaderless.stream,
+                "",
+            ),
+        );
     }
-    for (account, stream) in &catalog.forked {
+    for (account, stream) in &meta.forked_streams {
         let text = format!(
-            "has lost changes that only its replica on {own} had. That replica is replaced, and \
+            "has lost changes that only its replica on {server_name} had. That replica is replaced, and \
              its files are set aside"
         );
-        all.push(Trouble::critical("replica_forked", text).of(account, stream, ""));
+        alerts.push(Alert::critical("replica_forked", text).for_stream(account, stream, ""));
     }
-    if let Some(time) = catalog.disk_stuck_for {
+    if let Some(stuck_for) = meta.disk_stuck_for {
         let text = format!(
             "cannot store messages: its disk has not completed a write for {}s",
-            time.as_secs()
+            stuck_for.as_secs()
         );
-        all.push(Trouble::critical("disk", text).about(format!("Server {own}")));
+        alerts.push(Alert::critical("disk", text).about(format!("Server {server_name}")));
     }
-    if let Some(skew) = &catalog.clock_skew {
-        all.push(Trouble::warning("clock_skew", skew).about(format!("Server {own}")));
+    if let Some(skew) = &meta.clock_skew {
+        alerts.push(Alert::warning("clock_skew", skew).about(format!("Server {server_name}")));
     }
-    if let Some(why) = &catalog.trouble {
-        let text = format!("has a problem with its JetStream cluster. {why}");
-        all.push(Trouble::critical("catalog", text).about(format!("Server {own}")));
+    if let Some(problem) = &meta.alert {
+        let text = format!("has a problem with its JetStream cluster. {problem}");
+        alerts.push(Alert::critical("catalog", text).about(format!("Server {server_name}")));
     }
-    all
+    alerts
 }
 
-pub fn leaderless(catalog: &CatalogReport) -> Option<Trouble> {
-    let text = match &catalog.awaited {
-        _ if !catalog.cluster.leader.is_empty() => return None,
-        Some(absent) => format!("is not formed yet: it is waiting for {absent}"),
+pub fn leaderless_alert(meta: &CatalogReport) -> Option<Alert> {
+    let text = match &meta.awaited_servers {
+        _ if !meta.cluster.leader.is_empty() => return None,
+        Some(absent_servers) => format!("is not formed yet: it is waiting for {absent_servers}"),
         None => "has no leader: streams and consumers cannot be created or changed".to_owned(),
     };
-    Some(Trouble::critical("no_leader", text).about("The cluster"))
+    Some(Alert::critical("no_leader", text).about("The cluster"))
 }

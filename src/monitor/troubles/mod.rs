@@ -22,16 +22,16 @@ pub mod account_limits;
 mod archive_rules;
 mod backlog;
 pub mod census;
+pub(crate) mod dead_letters;
 mod event_rules;
 pub mod failures;
 pub mod flushes;
 pub mod history;
 pub(crate) mod ledger_rules;
-pub(crate) mod letters;
 pub mod link_rules;
+mod ratios;
 pub mod restarts;
 pub mod rules;
-mod shares;
 pub mod silences;
 pub mod stream_rules;
 
@@ -51,8 +51,8 @@ const STEPS_PER_EVALUATION: u64 = 6;
 
 /// The state that is kept between requests.
 #[derive(Debug, Default)]
-pub struct Trends {
-    census: Mutex<Rc<census::Census>>,
+pub struct AlertState {
+    snapshot: Mutex<Rc<census::Snapshot>>,
     pub history: RefCell<history::History>,
     pub restarts: RefCell<restarts::Restarts>,
     pub silences: RefCell<silences::Silences>,
@@ -68,10 +68,10 @@ pub(super) async fn record(context: Rc<MonitorContext>) {
         // Ignore errors: an unresponsive shard just leaves a gap.
         let context = context.current();
         let _ = history::record(&context).await;
-        if let Ok(census) = census::take(&context, census::Freshness::Background).await
+        if let Ok(snapshot) = census::get_or_refresh(&context, census::Freshness::Background).await
             && round % STEPS_PER_EVALUATION == STEPS_PER_EVALUATION - 1
         {
-            let _ = rules::find(&context, &census).await;
+            let _ = rules::evaluate(&context, &snapshot).await;
         }
         drop(context);
         tokio::time::sleep(step).await;
@@ -79,13 +79,13 @@ pub(super) async fn record(context: Rc<MonitorContext>) {
 }
 
 /// A stream that cannot write or read its files, if there is one, and the reason.
-pub(super) fn disk_fault(context: &MonitorContext) -> Option<(Arc<StreamDirectory>, &'static str)> {
+pub(super) fn disk_error(context: &MonitorContext) -> Option<(Arc<StreamDirectory>, &'static str)> {
     let store = context.server_state.store.as_ref()?;
-    Some(match store.faults.any() {
-        Some(fault) if fault.error == FileError::Full => {
-            (fault.directory, "cannot write: the disk is full")
+    Some(match store.faults.any_failure() {
+        Some(failure) if failure.error == FileError::Full => {
+            (failure.directory, "cannot write: the disk is full")
         }
-        Some(fault) => (fault.directory, "cannot write: the disk has an error"),
+        Some(failure) => (failure.directory, "cannot write: the disk has an error"),
         None => (store.unreadable_stream()?, "cannot read its files"),
     })
 }

@@ -15,7 +15,7 @@
 //! Invariant: suppression always expires on its own, and never covers lost work or another missing
 //! server.
 
-use super::rules::{Level, Trouble, some};
+use super::rules::{Alert, Level, pluralize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -25,22 +25,22 @@ use trunkline_routing::links::Departure;
 pub(super) const RESTART: &str = "restart";
 
 /// A stopped server that stays away for longer than this is reported as missing.
-const BACK_WITHIN: Duration = Duration::from_secs(300);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time after a server's return for its replicas to catch up, and for the last rejection alerts
 /// to clear.
-const SETTLED_WITHIN: Duration = Duration::from_secs(90);
+const SETTLE_TIME: Duration = Duration::from_secs(90);
 /// Maximum time for links and elections to recover after a stop or a start.
-const ELECTED_WITHIN: Duration = Duration::from_secs(10);
+const ELECTION_TIME: Duration = Duration::from_secs(10);
 /// Maximum time for which a restart explains rejected clients. Anything longer is an outage.
-const REFUSING_FOR: Duration = Duration::from_secs(30);
-const REMEMBERED_MAX: usize = 256;
+const REJECTION_TIME_MAX: Duration = Duration::from_secs(30);
+const TRACKED_SERVERS_MAX: usize = 256;
 
 /// The servers that have recently announced a shutdown, by name.
 #[derive(Debug, Default)]
 pub struct Restarts {
     servers: BTreeMap<String, Restart>,
     /// When the first of a series of overlapping restarts began.
-    began_at: Now,
+    series_started_at: Now,
 }
 
 #[derive(Debug)]
@@ -50,49 +50,48 @@ struct Restart {
     stopped_at: Now,
     /// The time of the first stop, if the server stopped again before it had settled.
     first_stopped_at: Now,
-    back_at: Option<Now>,
+    returned_at: Option<Now>,
 }
 
 impl Restart {
     fn changed_at(&self) -> Now {
-        self.back_at.unwrap_or(self.stopped_at)
+        self.returned_at.unwrap_or(self.stopped_at)
     }
 
-    fn is_under_way(&self, now: Now) -> bool {
-        match self.back_at {
-            Some(back_at) => now.since(back_at) < SETTLED_WITHIN,
-            None => now.since(self.first_stopped_at) < BACK_WITHIN,
+    fn is_in_progress(&self, now: Now) -> bool {
+        match self.returned_at {
+            Some(returned_at) => now.since(returned_at) < SETTLE_TIME,
+            None => now.since(self.first_stopped_at) < RETURN_TIMEOUT,
         }
     }
 
     /// Whether this restart explains a client being rejected at `at`.
-    fn explains_refusal(&self, at: Now) -> bool {
+    fn explains_rejection(&self, at: Now) -> bool {
         let is_after_return = self
-            .back_at
-            .is_some_and(|back_at| at.since(back_at) >= ELECTED_WITHIN);
-        at >= self.stopped_at && at.since(self.stopped_at) < REFUSING_FOR && !is_after_return
+            .returned_at
+            .is_some_and(|returned_at| at.since(returned_at) >= ELECTION_TIME);
+        at >= self.stopped_at && at.since(self.stopped_at) < REJECTION_TIME_MAX && !is_after_return
     }
 }
 
 impl Restarts {
     pub fn record_stop(&mut self, name: &str, server_id: &str, now: Now) {
-        self.servers.retain(|_, one| one.is_under_way(now));
+        self.servers.retain(|_, entry| entry.is_in_progress(now));
         if self.servers.is_empty() {
-            self.began_at = now;
+            self.series_started_at = now;
         }
-        if self.servers.len() < REMEMBERED_MAX {
+        if self.servers.len() < TRACKED_SERVERS_MAX {
             // Lame duck mode and the shutdown that follows are announced by the same process. The
             // second announcement restarts `RETURN_TIMEOUT`, unless an earlier process of this
             // server has also stopped during this restart.
-            let earlier = self
-                .servers
-                .get(name)
-                .filter(|one| one.server_id != server_id || one.first_stopped_at < one.stopped_at);
+            let earlier = self.servers.get(name).filter(|entry| {
+                entry.server_id != server_id || entry.first_stopped_at < entry.stopped_at
+            });
             let restart = Restart {
                 server_id: server_id.to_owned(),
                 stopped_at: now,
-                first_stopped_at: earlier.map_or(now, |one| one.first_stopped_at),
-                back_at: None,
+                first_stopped_at: earlier.map_or(now, |entry| entry.first_stopped_at),
+                returned_at: None,
             };
             self.servers.insert(name.to_owned(), restart);
         }
@@ -103,26 +102,30 @@ impl Restarts {
         if let Some(restart) = self.servers.get_mut(name)
             && restart.server_id != server_id
         {
-            restart.back_at.get_or_insert(now);
+            restart.returned_at.get_or_insert(now);
         }
     }
 
     /// Records that, according to another server, this server's previous shutdown was planned.
-    pub fn record_own_return(&mut self, own: &str, now: Now) {
+    pub fn record_own_return(&mut self, server_name: &str, now: Now) {
         self.servers
-            .entry(own.to_owned())
+            .entry(server_name.to_owned())
             .or_insert_with(|| Restart {
                 server_id: String::new(),
                 stopped_at: Now::ZERO,
                 first_stopped_at: Now::ZERO,
-                back_at: Some(now),
+                returned_at: Some(now),
             });
     }
 
     /// The servers that have just come back.
     pub fn returned(&self, now: Now) -> Vec<String> {
-        let is_back = |one: &Restart| one.back_at.is_some_and(|at| now.since(at) < ELECTED_WITHIN);
-        let returned = self.servers.iter().filter(|(_, one)| is_back(one));
+        let is_back = |entry: &Restart| {
+            entry
+                .returned_at
+                .is_some_and(|at| now.since(at) < ELECTION_TIME)
+        };
+        let returned = self.servers.iter().filter(|(_, entry)| is_back(entry));
         returned.map(|(name, _)| name.clone()).collect()
     }
 
@@ -130,7 +133,9 @@ impl Restarts {
     /// crashed.
     pub(super) fn record_departures(&mut self, departures: &[Departure]) {
         self.servers.retain(|name, restart| {
-            let has_crashed = |one: &Departure| one.name == *name && one.id != restart.server_id;
+            let has_crashed = |departure: &Departure| {
+                departure.name == *name && departure.id != restart.server_id
+            };
             !departures.iter().any(has_crashed)
         });
     }
@@ -138,65 +143,82 @@ impl Restarts {
     /// Downgrades the alerts that planned restarts explain, and adds the notice. `joining` is this
     /// server's name if it may still be joining its cluster, which is the case until it sees
     /// another server leave. `snapshot_at` is when the streams were sampled, which precedes `now`.
-    pub(super) fn excuse(
+    pub(super) fn suppress(
         &self,
-        troubles: &mut Vec<Trouble>,
+        alerts: &mut Vec<Alert>,
         joining: Option<&str>,
-        counted_at: Now,
+        snapshot_at: Now,
         now: Now,
     ) {
-        let under_way = self.servers.iter().filter(|(_, one)| one.is_under_way(now));
-        let under_way: BTreeMap<&str, _> = under_way.map(|(name, one)| (&**name, one)).collect();
-        let latest = under_way.iter().max_by_key(|(_, one)| one.changed_at());
-        let joining = joining.filter(|_| now.since(Now::ZERO) < ELECTED_WITHIN);
+        let in_progress = self
+            .servers
+            .iter()
+            .filter(|(_, item)| item.is_in_progress(now));
+        let in_progress: BTreeMap<&str, _> =
+            in_progress.map(|(name, item)| (&**name, item)).collect();
+        let latest = in_progress.iter().max_by_key(|(_, item)| item.changed_at());
+        let joining = joining.filter(|_| now.since(Now::ZERO) < ELECTION_TIME);
         let mut text = match (latest, joining) {
-            (Some((name, Restart { back_at: None, .. })), _) => {
+            (
+                Some((
+                    name,
+                    Restart {
+                        returned_at: None, ..
+                    },
+                )),
+                _,
+            ) => {
                 format!("is waiting for server {name}, which was stopped on purpose")
             }
             (Some((name, _)), _) => {
                 format!("is recovering after a planned restart of server {name}")
             }
-            (None, Some(own)) => format!("is being joined by server {own}, which has just started"),
+            (None, Some(server_name)) => {
+                format!("is being joined by server {server_name}, which has just started")
+            }
             (None, None) => return,
         };
 
-        let changed_at = latest.map_or(Now::ZERO, |(_, one)| one.changed_at());
-        let is_planned = |name: &str| joining.is_some() || under_way.contains_key(name);
-        let follows = |one: &&mut Trouble| {
-            let seen_at = if one.stream.is_empty() {
+        let changed_at = latest.map_or(Now::ZERO, |(_, item)| item.changed_at());
+        let is_planned = |name: &str| joining.is_some() || in_progress.contains_key(name);
+        let is_explained = |item: &&mut Alert| {
+            let seen_at = if item.stream.is_empty() {
                 now
             } else {
-                counted_at
+                snapshot_at
             };
-            let is_electing = seen_at.since(changed_at) < ELECTED_WITHIN;
-            match one.kind {
+            let is_electing = seen_at.since(changed_at) < ELECTION_TIME;
+            match item.kind {
                 "lame_duck" => true,
-                "server_missing" | "replica_behind" => is_planned(&one.server),
+                "server_missing" | "replica_behind" => is_planned(&item.server),
                 "replica_missing" | "stream_offline" => {
-                    !one.cause.is_empty() && is_planned(&one.cause)
+                    !item.cause.is_empty() && is_planned(&item.cause)
                 }
-                "route_down" if !one.cause.is_empty() => is_planned(&one.cause),
+                "route_down" if !item.cause.is_empty() => is_planned(&item.cause),
                 "route_down" | "no_leader" => is_electing,
-                _ => one.unavailable.is_some_and(|[first, last]| {
-                    first >= self.began_at && under_way.values().any(|it| it.explains_refusal(last))
+                _ => item.unavailable.is_some_and(|[first, last]| {
+                    first >= self.series_started_at
+                        && in_progress
+                            .values()
+                            .any(|restart| restart.explains_rejection(last))
                 }),
             }
         };
         // The number of suppressed `stream_offline` alerts, or `None` if no alert at all was
         // suppressed.
-        let mut offline = None;
-        for one in troubles.iter_mut().filter(follows) {
-            one.level = Level::Notice;
-            RESTART.clone_into(&mut one.cause);
-            *offline.get_or_insert(0) += u64::from(one.kind == "stream_offline");
+        let mut offline_streams = None;
+        for item in alerts.iter_mut().filter(is_explained) {
+            item.level = Level::Notice;
+            RESTART.clone_into(&mut item.cause);
+            *offline_streams.get_or_insert(0) += u64::from(item.kind == "stream_offline");
         }
 
-        match offline {
+        match offline_streams {
             None => return,
             Some(0) => {}
-            Some(count) => text += &format!(", with {} offline", some(count, "stream")),
+            Some(count) => text += &format!(", with {} offline", pluralize(count, "stream")),
         }
-        troubles.push(Trouble::notice(RESTART, text).about("The cluster"));
+        alerts.push(Alert::notice(RESTART, text).about("The cluster"));
     }
 }
 
@@ -210,25 +232,25 @@ mod tests {
 
     /// The texts of the alerts above notice level, while servers b and c are missing.
     fn unexcused(restarts: &Restarts, second: u64) -> String {
-        let missing = |name: &str| Trouble {
+        let missing = |name: &str| Alert {
             server: name.to_owned(),
-            ..Trouble::critical("server_missing", name)
+            ..Alert::critical("server_missing", name)
         };
-        let refused = |text, seconds: [u64; 2]| Trouble {
+        let rejected = |text, seconds: [u64; 2]| Alert {
             unavailable: Some(seconds.map(at)),
-            ..Trouble::warning("refused", text)
+            ..Alert::warning("refused", text)
         };
         let mut all = vec![
             missing("b"),
             missing("c"),
-            Trouble::critical("no_leader", "leader"),
-            Trouble::critical("dropped", "loss"),
-            refused("earlier", [99, 101]),
-            refused("later", [101, second]),
+            Alert::critical("no_leader", "leader"),
+            Alert::critical("dropped", "loss"),
+            rejected("earlier", [99, 101]),
+            rejected("later", [101, second]),
         ];
-        restarts.excuse(&mut all, None, at(second), at(second));
-        all.retain(|one| one.level != Level::Notice);
-        Vec::from_iter(all.into_iter().map(|one| one.text)).join(" ")
+        restarts.suppress(&mut all, None, at(second), at(second));
+        all.retain(|entry| entry.level != Level::Notice);
+        Vec::from_iter(all.into_iter().map(|entry| entry.text)).join(" ")
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! The alert type, and the rules for server-level alerts. The console, the `trunkline_trouble`
 //! metric and `trunkline top` all use these rules. docs/reference/troubles.md lists them.
 
-use super::archive_rules::of_archive;
-use super::census::Census;
-use super::disk_fault;
+use super::archive_rules::archive_alerts;
+use super::census::Snapshot;
+use super::disk_error;
 use super::history::RECENT_MINUTES;
-use super::link_rules::of_links;
+use super::link_rules::link_alerts;
 use super::restarts::RESTART;
 use super::{account_limits, failures};
 use crate::context::MonitorContext;
 use crate::go_json::Time;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use crate::slow_consumers::newest_slow_consumers;
 use crate::surveyor::ShardCounts;
 use crate::totals::Totals;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
-use trunkline_base::failures::AffectedParty;
+use trunkline_base::failures::FailureScope;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::capacity::without_reserve;
@@ -42,7 +42,7 @@ pub enum Level {
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub struct Trouble {
+pub struct Alert {
     pub level: Level,
     pub kind: &'static str,
     /// What the alert is about, such as "Server n1", if that is not a stream or consumer.
@@ -53,7 +53,7 @@ pub struct Trouble {
     /// The rest of the sentence that starts with `about`, or with the name of the stream or
     /// consumer.
     pub text: String,
-    /// When the alert became active, as far as this server knows. Only [`find`] sets it.
+    /// When the alert became active, as far as this server knows. Only [`evaluate`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) started_at: Option<Time>,
     /// The name of the missing server that caused this alert, or `restart`.
@@ -99,11 +99,11 @@ pub struct Trouble {
     pub(super) unavailable: Option<[Now; 2]>,
 }
 
-impl Trouble {
-    pub(super) fn warning(kind: &'static str, text: impl Into<String>) -> Trouble {
+impl Alert {
+    pub(super) fn warning(kind: &'static str, text: impl Into<String>) -> Alert {
         let [about, account, stream, consumer] = Default::default();
         let [cause, server, reason, overtaken, failure] = Default::default();
-        Trouble {
+        Alert {
             level: Level::Warning,
             kind,
             about,
@@ -129,23 +129,23 @@ impl Trouble {
         }
     }
 
-    pub(super) fn critical(kind: &'static str, text: impl Into<String>) -> Trouble {
-        Trouble {
+    pub(super) fn critical(kind: &'static str, text: impl Into<String>) -> Alert {
+        Alert {
             level: Level::Critical,
-            ..Trouble::warning(kind, text)
+            ..Alert::warning(kind, text)
         }
     }
 
-    pub(super) fn notice(kind: &'static str, text: impl Into<String>) -> Trouble {
-        Trouble {
+    pub(super) fn notice(kind: &'static str, text: impl Into<String>) -> Alert {
+        Alert {
             level: Level::Notice,
-            ..Trouble::warning(kind, text)
+            ..Alert::warning(kind, text)
         }
     }
 
-    pub(crate) fn of(self, account: &str, stream: &str, consumer: &str) -> Trouble {
+    pub(crate) fn for_stream(self, account: &str, stream: &str, consumer: &str) -> Alert {
         let [account, stream, consumer] = [account, stream, consumer].map(str::to_owned);
-        Trouble {
+        Alert {
             account,
             stream,
             consumer,
@@ -153,8 +153,8 @@ impl Trouble {
         }
     }
 
-    pub(super) fn about(self, about: impl Into<String>) -> Trouble {
-        Trouble {
+    pub(super) fn about(self, about: impl Into<String>) -> Alert {
+        Alert {
             about: about.into(),
             ..self
         }
@@ -162,7 +162,7 @@ impl Trouble {
 
     /// The alert's identity, which is the same whichever server reports it.
     pub fn key(&self) -> String {
-        key_of(
+        make_key(
             &self.account,
             &self.stream,
             &self.consumer,
@@ -183,7 +183,7 @@ impl Trouble {
     }
 }
 
-pub(super) fn key_of(
+pub(super) fn make_key(
     account: &str,
     stream: &str,
     consumer: &str,
@@ -196,7 +196,7 @@ pub(super) fn key_of(
 }
 
 /// Formats a count with its noun, pluralized as needed.
-pub(super) fn some(count: u64, noun: &str) -> String {
+pub(super) fn pluralize(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -206,174 +206,188 @@ pub(super) fn percent(used: u64, limit: impl TryInto<u64>) -> Option<u64> {
 }
 
 /// Evaluates all rules. Returns the alerts without duplicates, most severe first.
-pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Trouble>, Refusal> {
-    let shards = context.surveyor.counts().await?;
-    let mut all = of_server(context, &shards).await?;
-    all.extend(of_links(context).await?);
-    all.extend(expiry_troubles(context));
-    all.extend(of_archive(context));
-    all.extend(account_limits::troubles(context, census));
+pub async fn evaluate(
+    context: &MonitorContext,
+    snapshot: &Snapshot,
+) -> Result<Vec<Alert>, Rejection> {
+    let shards = context.collector.counts().await?;
+    let mut alerts = server_alerts(context, &shards).await?;
+    alerts.extend(link_alerts(context).await?);
+    alerts.extend(expiry_alerts(context));
+    alerts.extend(archive_alerts(context));
+    alerts.extend(account_limits::alerts(context, snapshot));
 
-    let failed = failures::recent(context).await?;
-    let own = &context.server_state.info.server_name;
+    let recent_failures = failures::recent(context).await?;
+    let server_name = &context.server_state.info.server_name;
     let now = context.clock();
-    let is_failing = |whom: &AffectedParty, attempt| census.is_failing(whom, attempt);
-    let mut of_failures = failures::troubles(&failed, is_failing, own, now);
-    let history = &context.trends.history;
-    let attempts = Totals::of(&shards).connected;
-    let attempts_since = |first| attempts.saturating_sub(history.borrow().connected_at(first));
+    let is_failing = |scope: &FailureScope, attempt| snapshot.is_failing(scope, attempt);
+    let mut failure_alerts = failures::alerts(&recent_failures, is_failing, server_name, now);
+    let history = &context.alert_state.history;
+    let attempts = Totals::from_shards(&shards).total_connections;
+    let attempts_since =
+        |first| attempts.saturating_sub(history.borrow().connection_total_at(first));
     // The login alerts cover the rejections of all clients, and so replace the per-client alerts.
-    of_failures.extend(failures::of_logins(&failed, attempts_since, own, now));
-    all.extend(prefer_ledgers(census, of_failures));
-    let of_streams = census
+    failure_alerts.extend(failures::login_alerts(
+        &recent_failures,
+        attempts_since,
+        server_name,
+        now,
+    ));
+    alerts.extend(prefer_ledgers(snapshot, failure_alerts));
+    let stream_alerts = snapshot
         .streams
         .iter()
-        .filter_map(|row| row.shown.trouble.as_ref());
-    let of_consumers = census
+        .filter_map(|row| row.data.trouble.as_ref());
+    let consumer_alerts = snapshot
         .consumers
         .iter()
-        .filter_map(|row| row.shown.trouble.as_ref());
-    all.extend(
-        of_streams
-            .filter(|one| one.consumer.is_empty())
-            .chain(of_consumers)
+        .filter_map(|row| row.data.trouble.as_ref());
+    alerts.extend(
+        stream_alerts
+            .filter(|alert| alert.consumer.is_empty())
+            .chain(consumer_alerts)
             // Skip cached failure alerts, which were just recomputed.
-            .filter(|one| one.failure.is_empty())
+            .filter(|alert| alert.failure.is_empty())
             .cloned(),
     );
-    suppress_restart_troubles(context, census, &mut all);
+    suppress_restart_alerts(context, snapshot, &mut alerts);
     context
-        .trends
+        .alert_state
         .silences
         .borrow()
-        .apply(&mut all, context.unix_seconds());
-    keep_shown_causes(&mut all);
+        .apply(&mut alerts, context.unix_seconds());
+    clear_hidden_causes(&mut alerts);
 
-    all.sort_cold_by_key(|one| (one.level, one.key()));
-    all.dedup_by_key(|one| one.key());
-    set_start_times(context, &mut all);
-    Ok(all)
+    alerts.sort_cold_by_key(|alert| (alert.level, alert.key()));
+    alerts.dedup_by_key(|alert| alert.key());
+    set_start_times(context, &mut alerts);
+    Ok(alerts)
 }
 
 /// Sets `started_at` on every alert. An alert without a start time of its own starts when it is
 /// first seen.
-fn set_start_times(context: &MonitorContext, all: &mut [Trouble]) {
-    let mut first_seen = context.trends.first_seen.borrow_mut();
-    let before = std::mem::take(&mut *first_seen);
-    for trouble in all {
-        let key = trouble.key();
-        let at = before.get(&key).copied().unwrap_or_else(|| context.clock());
+fn set_start_times(context: &MonitorContext, alerts: &mut [Alert]) {
+    let mut first_seen = context.alert_state.first_seen.borrow_mut();
+    let previous = std::mem::take(&mut *first_seen);
+    for alert in alerts {
+        let key = alert.key();
+        let at = previous
+            .get(&key)
+            .copied()
+            .unwrap_or_else(|| context.clock());
         first_seen.insert(key, at);
-        let own = trouble.started_at.or(trouble.since);
-        trouble.started_at = Some(own.unwrap_or_else(|| Time(context.time_of_day(at))));
+        let start = alert.started_at.or(alert.since);
+        alert.started_at = Some(start.unwrap_or_else(|| Time(context.time_of_day(at))));
     }
 }
 
 /// Clears each `cause` that has no visible alert to be grouped under. Critical alerts are not
 /// grouped under a missing server whose alert is silenced.
-fn keep_shown_causes(all: &mut [Trouble]) {
-    let mut is_silenced: BTreeMap<String, bool> = all
+fn clear_hidden_causes(alerts: &mut [Alert]) {
+    let mut is_silenced: BTreeMap<String, bool> = alerts
         .iter()
-        .filter(|one| one.kind == "server_missing" && one.cause.is_empty())
-        .map(|one| (one.server.clone(), one.silenced_until.is_some()))
+        .filter(|alert| alert.kind == "server_missing" && alert.cause.is_empty())
+        .map(|alert| (alert.server.clone(), alert.silenced_until.is_some()))
         .collect();
     is_silenced.insert(RESTART.to_owned(), false);
-    for one in all {
-        let cause = is_silenced.get(&one.cause);
-        if cause.is_none_or(|is_silenced| *is_silenced && one.level == Level::Critical) {
-            one.cause.clear();
+    for alert in alerts {
+        let cause_is_silenced = is_silenced.get(&alert.cause);
+        if cause_is_silenced
+            .is_none_or(|is_silenced| *is_silenced && alert.level == Level::Critical)
+        {
+            alert.cause.clear();
         }
     }
 }
 
-fn suppress_restart_troubles(context: &MonitorContext, census: &Census, all: &mut Vec<Trouble>) {
+fn suppress_restart_alerts(context: &MonitorContext, snapshot: &Snapshot, alerts: &mut Vec<Alert>) {
     let state = &context.server_state;
     let now = context.clock();
-    let mut restarts = context.trends.restarts.borrow_mut();
+    let mut restarts = context.alert_state.restarts.borrow_mut();
     restarts.record_departures(&state.mesh.departures);
     let is_joining = state.options.cluster.is_some() && state.mesh.departures.is_empty();
     let joining = is_joining.then_some(&*state.info.server_name);
-    restarts.excuse(all, joining, census.at.unwrap_or(now), now);
+    restarts.suppress(alerts, joining, snapshot.taken_at.unwrap_or(now), now);
 }
 
 /// Merges the snapshot's alerts with the failure alerts. If both report the same loss, the ledger's
 /// alert is kept for its complete count, and takes the failure's example message.
-fn prefer_ledgers(census: &Census, of_failures: Vec<Trouble>) -> Vec<Trouble> {
-    let mut of_failures: BTreeMap<_, _> = of_failures
+fn prefer_ledgers(snapshot: &Snapshot, failure_alerts: Vec<Alert>) -> Vec<Alert> {
+    let mut failure_alerts: BTreeMap<_, _> = failure_alerts
         .into_iter()
-        .map(|one| (one.failure_key(), one))
+        .map(|alert| (alert.failure_key(), alert))
         .collect();
-    let mut all = census.troubles.clone();
-    for one in all.iter_mut().filter(|one| one.lost.is_some()) {
-        one.sequence = of_failures
-            .remove(&one.failure_key())
-            .and_then(|same| same.sequence);
+    let mut alerts = snapshot.alerts.clone();
+    for alert in alerts.iter_mut().filter(|alert| alert.lost.is_some()) {
+        alert.sequence = failure_alerts
+            .remove(&alert.failure_key())
+            .and_then(|duplicate| duplicate.sequence);
     }
-    all.extend(
-        of_failures
+    alerts.extend(
+        failure_alerts
             .into_values()
-            .filter(|one| !census.is_judged_by_ledger(one)),
+            .filter(|alert| !snapshot.is_covered_by_ledger(alert)),
     );
-    all
+    alerts
 }
 
-async fn of_server(
+async fn server_alerts(
     context: &MonitorContext,
     shards: &[ShardCounts],
-) -> Result<Vec<Trouble>, Refusal> {
+) -> Result<Vec<Alert>, Rejection> {
     let state = &context.server_state;
-    let mut all = Vec::new();
+    let mut alerts = Vec::new();
     let server = format!("Server {}", state.info.server_name);
     if let Some(options) = &state.options.jetstream {
         if options.has_empty_key && options.keys.key.is_none() {
             let text = "has an empty encryption key, so its store is not encrypted";
-            all.push(Trouble::warning("not_encrypted", text).about(&server));
+            alerts.push(Alert::warning("not_encrypted", text).about(&server));
         }
-        let totals = context.surveyor.scan().await?.stream_totals().await?;
+        let totals = context.collector.scan().await?.stream_totals().await?;
         for (kind, used, limit) in [
-            ("file", totals.storage, options.file_store()),
-            ("memory", totals.memory, options.memory_store()),
+            ("file", totals.storage, options.file_store_limit()),
+            ("memory", totals.memory, options.memory_store_limit()),
         ] {
-            all.extend(
-                near("store_full", percent(used, limit)).map(|one| {
-                    one.about(format!("The {kind} store of {}", state.info.server_name))
+            alerts.extend(
+                near_limit_alert("store_full", percent(used, limit)).map(|alert| {
+                    alert.about(format!("The {kind} store of {}", state.info.server_name))
                 }),
             );
         }
         for (key, used, limit) in [
-            ("max_index", totals.index_bytes, options.index()),
+            ("max_index", totals.index_bytes, options.index_limit()),
             (
                 "max_asset_memory",
                 totals.asset_bytes,
-                options.asset_memory(),
+                options.asset_memory_limit(),
             ),
         ] {
-            let trouble = near("budget_full", percent(used, without_reserve(limit)));
-            all.extend(
-                trouble.map(|one| one.about(format!("{key} of {}", state.info.server_name))),
+            let alert = near_limit_alert("budget_full", percent(used, without_reserve(limit)));
+            alerts.extend(
+                alert.map(|alert| alert.about(format!("{key} of {}", state.info.server_name))),
             );
         }
     }
-    if let Some(at) = state.reload_refused_at {
+    if let Some(at) = state.reload_rejected_at {
         let text = "rejected a reload, and is running with its previous configuration: \
                     see its log for the reason";
-        all.push(Trouble {
+        alerts.push(Alert {
             since: Some(Time(context.time_of_day(at))),
-            ..Trouble::warning("reload_refused", text).about(&server)
+            ..Alert::warning("reload_refused", text).about(&server)
         });
     }
-    if let Some((directory, why)) = disk_fault(context) {
-        all.push(
-            Trouble::critical("disk", why)
-                .of(&directory.account, &directory.stream, "")
+    if let Some((directory, reason)) = disk_error(context) {
+        alerts.push(
+            Alert::critical("disk", reason)
+                .for_stream(&directory.account, &directory.stream, "")
                 .about(&server),
         );
     }
-    let stalls = context.trends.history.borrow().flushes.trouble();
-    all.extend(stalls.map(|one| one.about(&server)));
+    let stall_alert = context.alert_state.history.borrow().write_latency.alert();
+    alerts.extend(stall_alert.map(|alert| alert.about(&server)));
     if shards.iter().any(|shard| shard.counts.in_lame_duck) {
-        all.push(
-            Trouble::notice(
+        alerts.push(
+            Alert::notice(
                 "lame_duck",
                 "is in lame duck mode, and is disconnecting its clients",
             )
@@ -385,39 +399,46 @@ async fn of_server(
         .map(|shard| shard.counts.snapshot.connections as u64)
         .sum();
     let used = percent(connections, state.options.max_connections);
-    all.extend(
-        near("max_connections", used)
-            .map(|one| one.about(format!("max_connections of {}", state.info.server_name))),
+    alerts.extend(
+        near_limit_alert("max_connections", used)
+            .map(|alert| alert.about(format!("max_connections of {}", state.info.server_name))),
     );
-    let [closed, dropped] = context.trends.history.borrow().recent_slow_counts(shards);
-    let lately = format!("in the last {RECENT_MINUTES} minutes");
-    let of_clients = |trouble: Trouble| Trouble {
+    let [closed, dropped] = context
+        .alert_state
+        .history
+        .borrow()
+        .recent_slow_counts(shards);
+    let window_text = format!("in the last {RECENT_MINUTES} minutes");
+    let for_server = |alert: Alert| Alert {
         server: state.info.server_name.clone(),
-        ..trouble.about(&server)
+        ..alert.about(&server)
     };
     if closed > 0 {
-        let text = format!("has closed {} {lately}", some(closed, "slow consumer"));
+        let text = format!(
+            "has closed {} {window_text}",
+            pluralize(closed, "slow consumer")
+        );
         let last = newest_slow_consumers(context, 1).await?;
-        all.push(Trouble {
+        alerts.push(Alert {
             cid: last.first().map(|slow| slow.number.0),
-            ..of_clients(Trouble::warning("slow_consumers", text))
+            ..for_server(Alert::warning("slow_consumers", text))
         });
     }
     if dropped > 0 {
         let text = format!(
-            "has dropped {} for slow consumers {lately}",
-            some(dropped, "message")
+            "has dropped {} for slow consumers {window_text}",
+            pluralize(dropped, "message")
         );
-        all.push(of_clients(Trouble::warning("slow_drops", text)));
+        alerts.push(for_server(Alert::warning("slow_drops", text)));
     }
-    Ok(all)
+    Ok(alerts)
 }
 
 /// The alert for a limit that is nearly reached. `used` is a percentage.
-pub(super) fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
+pub(super) fn near_limit_alert(kind: &'static str, used: Option<u64>) -> Option<Alert> {
     Some(match used.filter(|used| *used >= NEAR_PERCENT)? {
-        used @ 99.. => Trouble::critical(kind, format!("is {} % used", used.min(100))),
-        used => Trouble::warning(kind, format!("is {used} % used")),
+        used @ 99.. => Alert::critical(kind, format!("is {} % used", used.min(100))),
+        used => Alert::warning(kind, format!("is {used} % used")),
     })
 }
 
@@ -430,12 +451,20 @@ fn certificate_files(options: &Options, listener: &str) -> String {
         "the console" => options.tls_of(ConnectionType::Console),
         "leaf nodes" => options.tls_of(ConnectionType::Leafnode),
         "MQTT" => options.tls_of(ConnectionType::Mqtt),
-        "routes" => options.cluster.as_ref().and_then(|it| it.tls.as_ref()),
-        "gateways" => options.gateway.as_ref().and_then(|it| it.tls.as_ref()),
+        "routes" => options
+            .cluster
+            .as_ref()
+            .and_then(|config| config.tls.as_ref()),
+        "gateways" => options
+            .gateway
+            .as_ref()
+            .and_then(|config| config.tls.as_ref()),
         _ => None,
     };
     let files = tls.iter().flat_map(|tls| &tls.certificates);
-    let files: Vec<_> = files.map(|it| it.certificate.to_string_lossy()).collect();
+    let files: Vec<_> = files
+        .map(|config| config.certificate.to_string_lossy())
+        .collect();
     match files.len() {
         0 => String::new(),
         1 => format!(": its file is {}", files[0]),
@@ -444,34 +473,34 @@ fn certificate_files(options: &Options, listener: &str) -> String {
 }
 
 /// Expiry alerts for listener certificates, and for the JWTs of operators and loaded accounts.
-fn expiry_troubles(context: &MonitorContext) -> Vec<Trouble> {
+fn expiry_alerts(context: &MonitorContext) -> Vec<Alert> {
     let state = &context.server_state;
     let now = i64::try_from(context.unix_seconds()).unwrap_or(i64::MAX);
-    let ending = |kind, end: i64| {
-        let days = end.saturating_sub(now).div_euclid(DAY_SECONDS);
+    let expiry_alert = |kind, expiry: i64| {
+        let days = expiry.saturating_sub(now).div_euclid(DAY_SECONDS);
         Some(match days {
             // 0 means that it never expires.
-            _ if end == 0 => return None,
-            ..0 => Trouble::critical(kind, "has expired"),
-            0 => Trouble::critical(kind, "expires within a day"),
-            1..EXPIRY_CRITICAL_DAYS => Trouble::critical(kind, format!("expires in {days} days")),
+            _ if expiry == 0 => return None,
+            ..0 => Alert::critical(kind, "has expired"),
+            0 => Alert::critical(kind, "expires within a day"),
+            1..EXPIRY_CRITICAL_DAYS => Alert::critical(kind, format!("expires in {days} days")),
             EXPIRY_CRITICAL_DAYS..EXPIRY_WARNING_DAYS => {
-                Trouble::warning(kind, format!("expires in {days} days"))
+                Alert::warning(kind, format!("expires in {days} days"))
             }
             _ => return None,
         })
     };
-    let mut all = Vec::new();
-    for (listener, end) in &state.certificate_ends {
+    let mut alerts = Vec::new();
+    for (listener, expiry) in &state.certificate_expiries {
         let about = || {
             format!(
                 "The certificate of {} for {listener}",
                 state.info.server_name
             )
         };
-        all.extend(ending("certificate", *end).map(|mut one| {
-            one.text += &certificate_files(&state.options, listener);
-            one.about(about())
+        alerts.extend(expiry_alert("certificate", *expiry).map(|mut alert| {
+            alert.text += &certificate_files(&state.options, listener);
+            alert.about(about())
         }));
     }
     for operator in state
@@ -481,17 +510,19 @@ fn expiry_troubles(context: &MonitorContext) -> Vec<Trouble> {
         .flat_map(|trust| &trust.operators)
     {
         let about = || format!("The token of operator {}", operator.base.name);
-        all.extend(ending("token", operator.base.expires).map(|one| one.about(about())));
+        alerts
+            .extend(expiry_alert("token", operator.base.expires).map(|alert| alert.about(about())));
     }
     for (_, account) in context.accounts() {
-        let end = account
+        let expiry = account
             .token
             .as_ref()
-            .and_then(|token| ending("token", token.claims.base.expires));
-        all.extend(end.map(|one| {
-            one.about(format!("The token of account {}", account.tag()))
-                .of(&account.name, "", "")
+            .and_then(|token| expiry_alert("token", token.claims.base.expires));
+        alerts.extend(expiry.map(|alert| {
+            alert
+                .about(format!("The token of account {}", account.display_name()))
+                .for_stream(&account.name, "", "")
         }));
     }
-    all
+    alerts
 }

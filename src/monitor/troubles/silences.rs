@@ -8,19 +8,19 @@
 //! - A dismissal does not cover further losses, and a silence does not cover a more severe level.
 //! - Losing a silence can only make an alert visible again, never hide one.
 
-use super::rules::{Level, Trouble, key_of};
+use super::rules::{Alert, Level, make_key};
 use crate::go_json::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use trunkline_base::fair_queue::is_within_share;
-use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
+use trunkline_jetstream::ledger::RECENT_LOSS_WINDOW;
 use trunkline_protocols::events::server_hash;
 
-const SECONDS_MAX: u64 = 30 * 86_400;
+const MAX_SILENCE_SECONDS: u64 = 30 * 86_400;
 /// Maximum numbers of silences per account and in total. Each takes about 200 bytes.
-const OF_ACCOUNT_MAX: usize = 5000;
-const ALL_MAX: usize = 55_000;
+const MAX_PER_ACCOUNT: usize = 5000;
+const MAX_TOTAL: usize = 55_000;
 
 /// A user's request to silence or dismiss an alert. The fields other than `seconds` identify the
 /// alert.
@@ -40,9 +40,9 @@ pub struct SilenceRequest {
 }
 
 impl SilenceRequest {
-    /// The [`Trouble::key`] of the targeted alert.
+    /// The [`Alert::key`] of the targeted alert.
     pub fn key(&self) -> String {
-        key_of(
+        make_key(
             &self.account,
             &self.stream,
             &self.consumer,
@@ -88,32 +88,38 @@ impl Silences {
     ///
     /// # Errors
     /// The reason for rejecting the request.
-    pub fn order(&mut self, order: &SilenceRequest, now: u64) -> Result<Silence, &'static str> {
-        let (seconds, covers) = match order.seconds {
-            _ if order.kind.is_empty() => return Err("the alert's kind is missing"),
-            Some(seconds @ ..=SECONDS_MAX) => (
+    pub fn handle_request(
+        &mut self,
+        request: &SilenceRequest,
+        now: u64,
+    ) -> Result<Silence, &'static str> {
+        let (seconds, covers) = match request.seconds {
+            _ if request.kind.is_empty() => return Err("the alert's kind is missing"),
+            Some(seconds @ ..=MAX_SILENCE_SECONDS) => (
                 seconds,
-                Covers::Level(order.level.unwrap_or(Level::Critical)),
+                Covers::Level(request.level.unwrap_or(Level::Critical)),
             ),
             Some(_) => return Err("a silence lasts at most 30 days"),
-            None if order.last_loss.is_empty() => {
+            None if request.last_loss.is_empty() => {
                 return Err("seconds are required, unless the alert has a last_loss to dismiss");
             }
             None => (
-                LOSS_RECENT_FOR.as_secs(),
-                Covers::Loss(server_hash(&order.last_loss)),
+                RECENT_LOSS_WINDOW.as_secs(),
+                Covers::Loss(server_hash(&request.last_loss)),
             ),
         };
 
-        self.forget_old(now);
-        let before = self.find(&order.account, &order.key());
+        self.remove_expired(now);
+        let previous = self.find(&request.account, &request.key());
         let silence = Silence {
-            account: server_hash(&order.account),
-            trouble: server_hash(&order.key()),
-            version: before.map_or(now, |it| now.max(it.version.saturating_add(1))),
+            account: server_hash(&request.account),
+            trouble: server_hash(&request.key()),
+            version: previous.map_or(now, |entry| now.max(entry.version.saturating_add(1))),
             // Use 0, so that an ended silence has expired by every server's clock.
             until: if seconds == 0 { 0 } else { now + seconds },
-            kept_until: before.map_or(0, |it| it.kept_until).max(now + seconds),
+            kept_until: previous
+                .map_or(0, |entry| entry.kept_until)
+                .max(now + seconds),
             covers,
         };
         if self.merge(silence.clone()) {
@@ -126,27 +132,30 @@ impl Silences {
     /// Stores a silence, unless a later one exists or the limit is reached. Returns whether it was
     /// stored.
     pub fn merge(&mut self, silence: Silence) -> bool {
-        let own = self.0.get(&silence.account);
-        let is_taken = match own.and_then(|own| own.get(&silence.trouble)) {
-            Some(known) => *known < silence,
+        let account_silences = self.0.get(&silence.account);
+        let is_accepted = match account_silences
+            .and_then(|account_silences| account_silences.get(&silence.trouble))
+        {
+            Some(existing) => *existing < silence,
             None => {
                 // The counts include the new silence.
-                let own = own.map_or(0, BTreeMap::len) + 1;
+                let account_silences = account_silences.map_or(0, BTreeMap::len) + 1;
                 let total = self.0.values().map(BTreeMap::len).sum::<usize>() + 1;
-                own <= OF_ACCOUNT_MAX && is_within_share(own, total, ALL_MAX)
+                account_silences <= MAX_PER_ACCOUNT
+                    && is_within_share(account_silences, total, MAX_TOTAL)
             }
         };
-        if is_taken {
-            let own = self.0.entry(silence.account.clone()).or_default();
-            own.insert(silence.trouble.clone(), silence);
+        if is_accepted {
+            let account_silences = self.0.entry(silence.account.clone()).or_default();
+            account_silences.insert(silence.trouble.clone(), silence);
         }
-        is_taken
+        is_accepted
     }
 
-    pub fn forget_old(&mut self, now: u64) {
-        self.0.retain(|_, own| {
-            own.retain(|_, silence| silence.kept_until > now);
-            !own.is_empty()
+    pub fn remove_expired(&mut self, now: u64) {
+        self.0.retain(|_, account_silences| {
+            account_silences.retain(|_, silence| silence.kept_until > now);
+            !account_silences.is_empty()
         });
     }
 
@@ -162,37 +171,38 @@ impl Silences {
         self.0.get(&server_hash(account))?.get(&server_hash(key))
     }
 
-    fn in_force(&self, trouble: &Trouble, now: u64) -> Option<&Silence> {
+    fn active_entry(&self, alert: &Alert, now: u64) -> Option<&Silence> {
         if self.0.is_empty() {
             return None;
         }
-        let silence = self.find(&trouble.account, &trouble.key());
-        silence.filter(|it| it.until > now)
+        let silence = self.find(&alert.account, &alert.key());
+        silence.filter(|entry| entry.until > now)
     }
 
-    pub(crate) fn is_dismissed(&self, trouble: &Trouble, now: u64) -> bool {
-        self.in_force(trouble, now)
-            .is_some_and(|it| it.covers == Covers::Loss(server_hash(&trouble.last_loss)))
+    pub(crate) fn is_dismissed(&self, alert: &Alert, now: u64) -> bool {
+        self.active_entry(alert, now)
+            .is_some_and(|entry| entry.covers == Covers::Loss(server_hash(&alert.last_loss)))
     }
 
-    fn silence_of(&self, trouble: &Trouble, now: u64) -> Option<&Silence> {
-        self.in_force(trouble, now)
-            .filter(|it| matches!(it.covers, Covers::Level(gravest) if trouble.level >= gravest))
+    fn active_silence(&self, alert: &Alert, now: u64) -> Option<&Silence> {
+        self.active_entry(alert, now).filter(
+            |entry| matches!(entry.covers, Covers::Level(max_level) if alert.level >= max_level),
+        )
     }
 
     /// Whether an alert is dismissed or silenced.
-    pub(crate) fn cover(&self, trouble: &Trouble, now: u64) -> bool {
-        self.is_dismissed(trouble, now) || self.silence_of(trouble, now).is_some()
+    pub(crate) fn is_suppressed(&self, alert: &Alert, now: u64) -> bool {
+        self.is_dismissed(alert, now) || self.active_silence(alert, now).is_some()
     }
 
     /// Removes dismissed alerts, and downgrades silenced ones to notices.
-    pub(super) fn apply(&self, troubles: &mut Vec<Trouble>, now: u64) {
-        troubles.retain(|one| !self.is_dismissed(one, now));
-        for one in troubles {
-            if let Some(silence) = self.silence_of(one, now) {
-                let until = Duration::from_secs(silence.until.min(now + SECONDS_MAX));
-                one.silenced_until = Some(Time(SystemTime::UNIX_EPOCH + until));
-                one.level = Level::Notice;
+    pub(super) fn apply(&self, alerts: &mut Vec<Alert>, now: u64) {
+        alerts.retain(|alert| !self.is_dismissed(alert, now));
+        for alert in alerts {
+            if let Some(silence) = self.active_silence(alert, now) {
+                let until = Duration::from_secs(silence.until.min(now + MAX_SILENCE_SECONDS));
+                alert.silenced_until = Some(Time(SystemTime::UNIX_EPOCH + until));
+                alert.level = Level::Notice;
             }
         }
     }
@@ -202,65 +212,85 @@ impl Silences {
 mod tests {
     use super::*;
 
-    fn order(trouble: &Trouble, seconds: Option<u64>) -> SilenceRequest {
-        let order = serde_json::from_value(serde_json::json!(trouble)).expect("a trouble is read");
-        SilenceRequest { seconds, ..order }
+    fn order(alert: &Alert, seconds: Option<u64>) -> SilenceRequest {
+        let request = serde_json::from_value(serde_json::json!(alert)).expect("a trouble is read");
+        SilenceRequest { seconds, ..request }
     }
 
-    fn level(silences: &Silences, trouble: &Trouble, now: u64) -> Option<Level> {
-        let mut all = vec![trouble.clone()];
+    fn level(silences: &Silences, alert: &Alert, now: u64) -> Option<Level> {
+        let mut all = vec![alert.clone()];
         silences.apply(&mut all, now);
-        all.pop().map(|one| one.level)
+        all.pop().map(|alert| alert.level)
     }
 
-    fn paused(account: &str, number: usize) -> Trouble {
-        Trouble::warning("paused", "").of(account, "S", &number.to_string())
+    fn paused(account: &str, number: usize) -> Alert {
+        Alert::warning("paused", "").for_stream(account, "S", &number.to_string())
     }
 
     #[test]
     fn a_silence_ends_with_its_time_or_with_a_graver_level() {
         let mut silences = Silences::default();
-        let mut trouble = paused("A", 0);
-        silences.order(&order(&trouble, Some(60)), 100).unwrap();
-        assert_eq!(level(&silences, &trouble, 159), Some(Level::Notice));
-        assert_eq!(level(&silences, &trouble, 160), Some(Level::Warning));
+        let mut alert = paused("A", 0);
+        silences
+            .handle_request(&order(&alert, Some(60)), 100)
+            .unwrap();
+        assert_eq!(level(&silences, &alert, 159), Some(Level::Notice));
+        assert_eq!(level(&silences, &alert, 160), Some(Level::Warning));
         assert_eq!(level(&silences, &paused("B", 0), 159), Some(Level::Warning));
 
-        trouble.level = Level::Critical;
-        assert_eq!(level(&silences, &trouble, 101), Some(Level::Critical));
+        alert.level = Level::Critical;
+        assert_eq!(level(&silences, &alert, 101), Some(Level::Critical));
     }
 
     #[test]
     fn a_server_that_was_away_does_not_bring_an_ended_silence_back() {
         let mut silences = Silences::default();
-        let trouble = paused("A", 0);
-        let first = silences.order(&order(&trouble, Some(600)), 100).unwrap();
+        let alert = paused("A", 0);
+        let first = silences
+            .handle_request(&order(&alert, Some(600)), 100)
+            .unwrap();
         // The clock has been set back.
-        silences.order(&order(&trouble, Some(0)), 90).unwrap();
-        silences.forget_old(699);
+        silences
+            .handle_request(&order(&alert, Some(0)), 90)
+            .unwrap();
+        silences.remove_expired(699);
         assert!(!silences.merge(first));
-        assert_eq!(level(&silences, &trouble, 699), Some(Level::Warning));
+        assert_eq!(level(&silences, &alert, 699), Some(Level::Warning));
 
-        silences.forget_old(700);
+        silences.remove_expired(700);
         assert_eq!(silences.all(), []);
     }
 
     #[test]
     fn an_account_at_its_limit_leaves_room_for_others() {
         let mut silences = Silences::default();
-        let first = silences.order(&order(&paused("A", 0), Some(9)), 0).unwrap();
-        for trouble in (1..OF_ACCOUNT_MAX).map(|number| number.to_string()) {
+        let first = silences
+            .handle_request(&order(&paused("A", 0), Some(9)), 0)
+            .unwrap();
+        for alert in (1..MAX_PER_ACCOUNT).map(|number| number.to_string()) {
             assert!(silences.merge(Silence {
-                trouble,
+                trouble: alert,
                 ..first.clone()
             }));
         }
-        assert!(silences.order(&order(&paused("A", 1), Some(9)), 0).is_err());
-        assert!(silences.order(&order(&paused("B", 1), Some(9)), 0).is_ok());
-        assert!(silences.order(&order(&paused("A", 1), Some(9)), 9).is_ok());
         assert!(
             silences
-                .order(&order(&paused("A", 2), Some(SECONDS_MAX + 1)), 9)
+                .handle_request(&order(&paused("A", 1), Some(9)), 0)
+                .is_err()
+        );
+        assert!(
+            silences
+                .handle_request(&order(&paused("B", 1), Some(9)), 0)
+                .is_ok()
+        );
+        assert!(
+            silences
+                .handle_request(&order(&paused("A", 1), Some(9)), 9)
+                .is_ok()
+        );
+        assert!(
+            silences
+                .handle_request(&order(&paused("A", 2), Some(MAX_SILENCE_SECONDS + 1)), 9)
                 .is_err()
         );
     }

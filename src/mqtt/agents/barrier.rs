@@ -23,21 +23,21 @@ use std::collections::BTreeSet;
 pub(crate) struct Barriers {
     members: BTreeSet<u64>,
     /// The members that have yet to pass the barrier `last_opened`.
-    awaited: BTreeSet<u64>,
-    opened: u64,
-    wanted: u64,
+    pending: BTreeSet<u64>,
+    last_opened: u64,
+    last_requested: u64,
 }
 
 impl Barriers {
     /// Handles [`crate::records::Request::PassBarrier`].
-    pub(crate) fn pass(&mut self, agent: u64) {
+    pub(crate) fn handle_pass(&mut self, agent: u64) {
         self.members.insert(agent);
-        self.awaited.remove(&agent);
+        self.pending.remove(&agent);
     }
 
-    pub(super) fn forget_channel(&mut self, agent: u64) {
+    pub(super) fn remove_agent(&mut self, agent: u64) {
         self.members.remove(&agent);
-        self.awaited.remove(&agent);
+        self.pending.remove(&agent);
     }
 
     /// Requests a barrier for a scan that starts now. Returns `None` if there is only one channel,
@@ -45,21 +45,21 @@ impl Barriers {
     pub(super) fn request(&mut self, agents: &Agents) -> Option<u64> {
         // Return early unless at least two members have connections.
         self.with_connections(agents).nth(1)?;
-        self.wanted = self.opened + 1;
-        Some(self.wanted)
+        self.last_requested = self.last_opened + 1;
+        Some(self.last_requested)
     }
 
     /// Opens the next barrier if one is requested and none is open. Returns the last one that all
     /// have passed.
     pub(super) fn advance(&mut self, agents: &mut Agents) -> u64 {
-        if self.awaited.is_empty() && self.opened < self.wanted {
-            self.opened += 1;
-            self.awaited = self.with_connections(agents).collect();
-            for agent in &self.awaited {
+        if self.pending.is_empty() && self.last_opened < self.last_requested {
+            self.last_opened += 1;
+            self.pending = self.with_connections(agents).collect();
+            for agent in &self.pending {
                 agents.send(*agent, &AgentUpdate::Barrier {});
             }
         }
-        self.opened - u64::from(!self.awaited.is_empty())
+        self.last_opened - u64::from(!self.pending.is_empty())
     }
 
     /// The members that have connections. Any other member may have exited silently.

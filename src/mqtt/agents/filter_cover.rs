@@ -15,7 +15,7 @@ use trunkline_base::subject::tokens;
 /// bytes.
 const EXACT_WEIGHT_MAX: usize = 4096;
 const COARSE_WEIGHT_MAX: usize = 512;
-const BYTES_OF_WEIGHT: usize = 32;
+const BYTES_PER_WEIGHT: usize = 32;
 /// Maximum number of distinct tokens after one coarse prefix. Further tokens become `*`.
 const BRANCHES_MAX: u8 = 8;
 
@@ -27,20 +27,23 @@ pub(super) struct FilterCover {
     /// The coarse patterns. They share one reference count, `coarse_refs`, and are all kept until
     /// it drops to 0.
     coarse: BTreeSet<Text>,
-    coarse_users: u64,
+    coarse_refs: u64,
     /// The prefixes of the coarse patterns, each with the number of distinct tokens that follow it.
     branches: BTreeMap<Text, u8>,
     coarse_weight: usize,
 }
 
 fn weight_of(pattern: &[u8]) -> usize {
-    tokens(pattern).count() + pattern.len() / BYTES_OF_WEIGHT
+    tokens(pattern).count() + pattern.len() / BYTES_PER_WEIGHT
 }
 
 impl FilterCover {
     /// Iterates over the cover. A pattern that is both exact and coarse appears twice.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &[u8]> {
-        self.exact.keys().chain(&self.coarse).map(|it| &**it)
+        self.exact
+            .keys()
+            .chain(&self.coarse)
+            .map(|pattern| &**pattern)
     }
 
     /// Adds a pattern. If the cover grew, returns the pattern that it gained.
@@ -53,7 +56,7 @@ impl FilterCover {
             self.exact.insert(pattern.into(), 1);
             return Some(pattern.into());
         }
-        self.coarse_users += 1;
+        self.coarse_refs += 1;
         let coarse = self.coarsen(pattern);
         self.coarse.insert(coarse.clone()).then_some(coarse)
     }
@@ -69,9 +72,9 @@ impl FilterCover {
             self.exact_weight -= weight_of(pattern);
             return vec![pattern.into()];
         }
-        debug_assert!(self.coarse_users > 0, "the pattern was added");
-        self.coarse_users = self.coarse_users.saturating_sub(1);
-        if self.coarse_users > 0 {
+        debug_assert!(self.coarse_refs > 0, "the pattern was added");
+        self.coarse_refs = self.coarse_refs.saturating_sub(1);
+        if self.coarse_refs > 0 {
             return Vec::new();
         }
         self.branches = BTreeMap::new();
@@ -86,18 +89,18 @@ impl FilterCover {
         for token in tokens(pattern) {
             let parent = Text::from(&coarse[..]);
             let dot: &[u8] = if parent.is_empty() { b"" } else { b"." };
-            let with = |token: &[u8]| [&parent[..], dot, token].concat();
-            coarse = with(token);
-            let is_wide = self.branches.get(&parent) >= Some(&BRANCHES_MAX);
-            if is_wide && token != b">" && !self.branches.contains_key(&coarse[..]) {
-                coarse = with(b"*");
+            let child = |token: &[u8]| [&parent[..], dot, token].concat();
+            coarse = child(token);
+            let is_parent_full = self.branches.get(&parent) >= Some(&BRANCHES_MAX);
+            if is_parent_full && token != b">" && !self.branches.contains_key(&coarse[..]) {
+                coarse = child(b"*");
             }
             if self.branches.contains_key(&coarse[..]) {
                 continue;
             }
-            let weight = self.coarse_weight + 1 + coarse.len() / BYTES_OF_WEIGHT;
+            let weight = self.coarse_weight + 1 + coarse.len() / BYTES_PER_WEIGHT;
             if weight > COARSE_WEIGHT_MAX {
-                return with(b">").into();
+                return child(b">").into();
             }
             self.coarse_weight = weight;
             self.branches.insert(coarse[..].into(), 0);
@@ -113,7 +116,9 @@ mod tests {
     use trunkline_base::subject::matches;
 
     fn covers(cover: &FilterCover, subject: &str) -> bool {
-        cover.patterns().any(|it| matches(it, subject.as_bytes()))
+        cover
+            .patterns()
+            .any(|pattern| matches(pattern, subject.as_bytes()))
     }
 
     #[test]
@@ -140,6 +145,10 @@ mod tests {
         let mut cover = FilterCover::default();
         (0..4096).for_each(|number| drop(cover.add(of(number).as_bytes())));
         assert!(cover.patterns().count() <= EXACT_WEIGHT_MAX / 6 + 2 * COARSE_WEIGHT_MAX + 1);
-        assert!((0..4096).step_by(7).all(|it| covers(&cover, &of(it))));
+        assert!(
+            (0..4096)
+                .step_by(7)
+                .all(|pattern| covers(&cover, &of(pattern)))
+        );
     }
 }

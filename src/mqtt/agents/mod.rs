@@ -10,10 +10,10 @@ mod filter_cover;
 pub(crate) mod leases;
 
 use crate::call_context::Io;
-use crate::sessions::Key;
+use crate::sessions::SessionKey;
 use crate::sessions::table::SessionTable;
-use crate::store_protocol::channel::{Channel, Frame, Kind, agent_subject};
-use crate::store_protocol::lease::CUT_OFF_SILENCE_MIN;
+use crate::store_protocol::channel::{Channel, Frame, FrameKind, agent_subject};
+use crate::store_protocol::lease::PARTITION_TIMEOUT;
 use crate::store_protocol::records::{AgentUpdate, ConnectionEvent, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use trunkline_log::MESSAGE_BYTES_MAX;
 
 /// An agent is considered lost after this much silence. While it has connections, it sends a frame
 /// every second.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An agent with more unread bytes than this is dropped. An agent may exceed its flow-control
 /// credit by only one message.
 const UNREAD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX as u64;
@@ -33,36 +33,36 @@ pub(crate) struct Agents {
     /// The agents with pending output.
     pub(crate) with_output: BTreeSet<u64>,
     /// When to next check for silent agents.
-    pub(crate) review_at: Now,
+    pub(crate) check_at: Now,
 }
 
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) channel: Channel,
-    heard_at: Now,
+    last_seen: Now,
     pub(crate) has_input: bool,
-    owes_frame: bool,
-    is_welcomed: bool,
+    reply_due: bool,
+    welcome_sent: bool,
     /// The last response as handle, reason and count, buffered so that identical ones can be
     /// coalesced.
-    answer: Option<(u64, u8, u32)>,
+    pending_response: Option<(u64, u8, u32)>,
     /// The sessions of this agent's connections.
-    pub(crate) sessions: BTreeSet<Key>,
+    pub(crate) sessions: BTreeSet<SessionKey>,
     /// The sessions that wait for credit on this channel.
-    pub(crate) waiting: BTreeSet<Key>,
+    pub(crate) awaiting_credit: BTreeSet<SessionKey>,
 }
 
 impl Agent {
-    pub(crate) fn may_be_cut_off(&self, now: Now) -> bool {
-        now.since(self.heard_at) >= CUT_OFF_SILENCE_MIN
+    pub(crate) fn may_be_partitioned(&self, now: Now) -> bool {
+        now.since(self.last_seen) >= PARTITION_TIMEOUT
     }
 
-    fn untaken_bytes(&self) -> u64 {
-        self.channel.end() - self.channel.confirmed()
+    fn unconfirmed_bytes(&self) -> u64 {
+        self.channel.end_offset() - self.channel.confirmed()
     }
 
-    fn end_answer(&mut self) {
-        if let Some((handle, reason, count)) = self.answer.take() {
+    fn flush_response(&mut self) {
+        if let Some((handle, reason, count)) = self.pending_response.take() {
             self.channel.push(&ConnectionEvent::Answer {
                 handle,
                 reason,
@@ -77,7 +77,7 @@ impl Agents {
         Agents {
             by_id: BTreeMap::new(),
             with_output: BTreeSet::new(),
-            review_at: Now::NEVER,
+            check_at: Now::NEVER,
         }
     }
 
@@ -89,16 +89,16 @@ impl Agents {
     pub(crate) fn open(&mut self, id: u64, generation: u64, now: Now) {
         let agent = Agent {
             channel: Channel::new(id, generation),
-            heard_at: now,
+            last_seen: now,
             has_input: false,
-            owes_frame: false,
-            is_welcomed: false,
-            answer: None,
+            reply_due: false,
+            welcome_sent: false,
+            pending_response: None,
             sessions: BTreeSet::new(),
-            waiting: BTreeSet::new(),
+            awaiting_credit: BTreeSet::new(),
         };
         self.by_id.insert(id, agent);
-        self.review_at = self.review_at.min(now.after(SILENCE_MAX));
+        self.check_at = self.check_at.min(now.after(IDLE_TIMEOUT));
     }
 
     /// Handles a frame on an open channel. Returns the sessions that have credit again, or `None`
@@ -108,7 +108,7 @@ impl Agents {
         frame: &Frame<'_>,
         welcome: &AgentUpdate<'_>,
         now: Now,
-    ) -> Option<BTreeSet<Key>> {
+    ) -> Option<BTreeSet<SessionKey>> {
         let agent = self
             .by_id
             .get_mut(&frame.agent)
@@ -116,54 +116,54 @@ impl Agents {
         if !agent.channel.receive(frame) || agent.channel.unread_bytes() > UNREAD_BYTES_MAX {
             return None;
         }
-        agent.heard_at = now;
+        agent.last_seen = now;
         agent.has_input = true;
         // Also reply to large data frames. On a slow link, the agent's heartbeats queue up behind
         // the frames of a long record.
-        agent.owes_frame |= frame.kind != Kind::Data || frame.is_large();
+        agent.reply_due |= frame.kind != FrameKind::Data || frame.is_large();
         // The reply to `Open` carries no data, so that losing it costs the agent nothing.
-        if frame.kind != Kind::Open && !std::mem::replace(&mut agent.is_welcomed, true) {
+        if frame.kind != FrameKind::Open && !std::mem::replace(&mut agent.welcome_sent, true) {
             agent.channel.push(welcome);
         }
         self.with_output.insert(frame.agent);
         Some(if agent.channel.is_congested() {
             BTreeSet::new()
         } else {
-            std::mem::take(&mut agent.waiting)
+            std::mem::take(&mut agent.awaiting_credit)
         })
     }
 
     /// Responds to a connection's request. Consecutive identical responses are coalesced into one
     /// record.
     #[inline]
-    pub(crate) fn answer(&mut self, id: u64, handle: u64, reason: u8) {
+    pub(crate) fn respond(&mut self, id: u64, handle: u64, reason: u8) {
         let agent = self
             .by_id
             .get_mut(&id)
             .expect("no session keeps the address of a removed agent");
-        match &mut agent.answer {
+        match &mut agent.pending_response {
             Some(last) if (last.0, last.1) == (handle, reason) => last.2 += 1,
             _ => {
-                agent.end_answer();
-                agent.answer = Some((handle, reason, 1));
+                agent.flush_response();
+                agent.pending_response = Some((handle, reason, 1));
                 self.with_output.insert(id);
             }
         }
     }
 
-    pub(crate) fn silent(&self, now: Now) -> Vec<u64> {
-        let silent = (self.by_id.iter()).filter(|(_, it)| now.since(it.heard_at) >= SILENCE_MAX);
-        silent.map(|(id, _)| *id).collect()
+    pub(crate) fn timed_out(&self, now: Now) -> Vec<u64> {
+        let idle = (self.by_id.iter()).filter(|(_, it)| now.since(it.last_seen) >= IDLE_TIMEOUT);
+        idle.map(|(id, _)| *id).collect()
     }
 
     #[inline]
-    pub(crate) fn send<'a>(&mut self, id: u64, news: &impl Record<'a>) {
+    pub(crate) fn send<'a>(&mut self, id: u64, record: &impl Record<'a>) {
         let agent = self
             .by_id
             .get_mut(&id)
             .expect("no session keeps the address of a removed agent");
-        agent.end_answer();
-        agent.channel.push(news);
+        agent.flush_response();
+        agent.channel.push(record);
         self.with_output.insert(id);
     }
 
@@ -174,11 +174,12 @@ impl Agents {
             let Some(agent) = agents.get_mut(id) else {
                 return false;
             };
-            agent.end_answer();
-            if std::mem::take(&mut agent.owes_frame) || agent.channel.has_news() {
+            agent.flush_response();
+            if std::mem::take(&mut agent.reply_due) || agent.channel.needs_flush() {
                 let subject = agent_subject(*id);
-                let send = |frame: &[u8]| (io.say)(&io.log, [subject.as_bytes(), b"", b"", frame]);
-                agent.channel.flush(Kind::Data, io.payload_max, send);
+                let send =
+                    |frame: &[u8]| (io.publish)(&io.log, [subject.as_bytes(), b"", b"", frame]);
+                agent.channel.flush(FrameKind::Data, io.payload_max, send);
             }
             // Keep an agent listed while it has unprocessed input.
             agent.has_input
@@ -187,19 +188,18 @@ impl Agents {
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
         let Self {
-            by_id: own_by_id,
+            by_id: agents,
             with_output,
             // No invariants to check.
-            review_at: _,
+            check_at: _,
         } = self;
         let addressed = sessions
             .iter()
             .filter_map(|(key, it)| Some((it.address?.0, key)));
-        let listed =
-            (own_by_id.iter()).flat_map(|(id, it)| it.sessions.iter().map(|key| (*id, *key)));
+        let listed = (agents.iter()).flat_map(|(id, it)| it.sessions.iter().map(|key| (*id, *key)));
         assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(addressed));
-        for (id, agent) in own_by_id {
-            let has_work = agent.has_input || agent.answer.is_some();
+        for (id, agent) in agents {
+            let has_work = agent.has_input || agent.pending_response.is_some();
             assert!(
                 !has_work || with_output.contains(id),
                 "an agent with work gets its turn"
@@ -209,6 +209,6 @@ impl Agents {
 }
 
 pub(crate) fn send_reset(agent: u64, generation: u64, io: &mut Io<'_>) {
-    let reset = Channel::new(agent, generation).signal(Kind::Reset);
-    (io.say)(&io.log, [agent_subject(agent).as_bytes(), b"", b"", &reset]);
+    let reset = Channel::new(agent, generation).control_frame(FrameKind::Reset);
+    (io.publish)(&io.log, [agent_subject(agent).as_bytes(), b"", b"", &reset]);
 }

@@ -29,8 +29,8 @@ pub(crate) mod spreading_backlog;
 
 use crate::call_context::Io;
 use crate::core::Core;
-use crate::federation::shared_subscriptions::greet_peers;
-use crate::sessions::Key;
+use crate::federation::shared_subscriptions::announce_first_member;
+use crate::sessions::SessionKey;
 use crate::store_protocol::records::{Added, Claim, ConnectionEvent, Join, Note, Record};
 use crate::subscriptions::Subscriptions;
 use crate::wills::Wills;
@@ -38,7 +38,7 @@ use pending_takeovers::Takeovers;
 use session_epochs::{Stamps, reject_join};
 use spreading_backlog::LaggingSessions;
 use trunkline_base::budget::price;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 #[derive(Debug, Default)]
@@ -65,13 +65,13 @@ pub(crate) enum Arrival {
 impl Connections {
     /// Grants or rejects a claim. If the account has several session stores, the first one decides,
     /// and each other store receives that grant as `join`.
-    pub(crate) fn claim(
+    pub(crate) fn handle_claim(
         &mut self,
         core: &mut Core,
         agent: u64,
         mut claim: Claim<'_>,
         join: Option<&Join<'_>>,
-        how: Arrival,
+        arrival: Arrival,
         io: &mut Io<'_>,
     ) {
         claim
@@ -79,51 +79,54 @@ impl Connections {
             .take_if(|will| !core.partition.owns(will.content.subject));
         io.log.meter.count(price::SESSION);
         let handle = claim.handle;
-        let is_persistent = claim.terms.expiry_seconds > 0;
-        let mut known = core.sessions.with_id(claim.id);
-        let is_same = known.is_some_and(|key| core.sessions[key].token == claim.token);
-        let is_kept = known.is_some_and(|key| core.sessions[key].durable.is_some());
-        let (claimed_at, is_late) = match how {
-            Arrival::Late(since) => (since, true),
+        let is_persistent = claim.settings.expiry_seconds > 0;
+        let mut existing = core.sessions.find_by_id(claim.id);
+        let is_same_connection =
+            existing.is_some_and(|key| core.sessions[key].token == claim.token);
+        let has_durable = existing.is_some_and(|key| core.sessions[key].durable.is_some());
+        let (claimed_at, is_late) = match arrival {
+            Arrival::Late(accepted_at) => (accepted_at, true),
             _ if claim.is_renewal => (0, false),
             _ => (io.time.wall, false),
         };
         // The connection may have been taken over without learning of it, because the dismissal was
         // lost with a channel.
-        let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
-            || is_late && known.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
+        let is_displaced = claim.is_renewal && (existing.is_some() || is_persistent)
+            || is_late
+                && existing.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
             || self.wills.is_settled(claim.token);
         // The connection was presumed lost, and its will was published. The device must reconnect,
         // so that it announces to other clients that it is back.
-        let has_outlived_its_will = is_same
+        let has_outlived_its_will = is_same_connection
             && claim.will.is_some()
-            && known.is_some_and(|key| {
+            && existing.is_some_and(|key| {
                 let session = &core.sessions[key];
-                !session.is_held() && session.will.is_none()
+                !session.is_owned() && session.will.is_none()
             });
-        let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
+        let rejection = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
-        } else if !is_same && is_displaced {
+        } else if !is_same_connection && is_displaced {
             // Without a session, this is not a takeover: the stream may have been deleted.
-            Some(known.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
+            Some(existing.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
         } else if has_outlived_its_will {
             Some(Reason::UNAVAILABLE)
-        } else if is_persistent && !is_kept && !io.may_grow {
+        } else if is_persistent && !has_durable && !io.may_grow {
             core.output
                 .warn("has no space for a new MQTT session".to_owned());
             Some(Reason::QUOTA_EXCEEDED)
         } else {
             None
         };
-        if let Some(Reason(reason)) = refusal {
+        if let Some(Reason(reason)) = rejection {
             return core
                 .agents
                 .send(agent, &ConnectionEvent::Dismissed { handle, reason });
-        } else if let Some(news) = join.and_then(|join| reject_join(core, known, &claim, join)) {
-            return core.agents.send(agent, &news);
+        } else if let Some(event) = join.and_then(|join| reject_join(core, existing, &claim, join))
+        {
+            return core.agents.send(agent, &event);
         }
-        if let Some(key) = known.filter(|_| !is_same) {
-            if how == Arrival::New
+        if let Some(key) = existing.filter(|_| !is_same_connection) {
+            if arrival == Arrival::New
                 && self
                     .takeovers
                     .defer(core, key, agent, &claim, join, io.time.now)
@@ -135,42 +138,44 @@ impl Connections {
             let reason = Reason::TAKEN_OVER.0;
             core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
             let session = &core.sessions[key];
-            let goes_on = is_kept && !claim.is_clean_start && session.terms.expiry_seconds > 0;
-            if !goes_on {
-                self.end(core, key, io);
-                known = None;
+            let resumes =
+                has_durable && !claim.is_clean_start && session.settings.expiry_seconds > 0;
+            if !resumes {
+                self.end_session(core, key, io);
+                existing = None;
             } else if session.will().is_some_and(|will| will.delay_seconds == 0) {
-                self.wills.publish_will_of(core, key, io);
+                self.wills.publish_session_will(core, key, io);
             } else if session.will.is_some() {
                 self.wills.settled.insert(session.token, io.time.wall);
             }
         }
         let stamp = match join {
-            _ if is_same => None,
+            _ if is_same_connection => None,
             Some(join) => Some(join.stamp),
-            None => Some(self.stamps.new_stamp(core, known, claimed_at, io)),
+            None => Some(self.stamps.new_stamp(core, existing, claimed_at, io)),
         };
-        let key = known.unwrap_or_else(|| core.sessions.begin(claim.id, is_persistent, io));
+        let key = existing.unwrap_or_else(|| core.sessions.create(claim.id, is_persistent, io));
         self.detach(core, key);
-        let held = Note::Held {
+        let held_note = Note::Held {
             id: claim.id,
             token: claim.token,
-            terms: claim.terms,
+            settings: claim.settings,
             left_at: 0,
             will: claim.will,
         };
-        let is_unchanged = is_same && core.sessions[key].is_held();
-        match known {
+        let is_unchanged = is_same_connection && core.sessions[key].is_owned();
+        match existing {
             Some(_) if is_unchanged => {}
             Some(_) => {
-                core.sessions.note(key, held);
+                core.sessions.record(key, held_note);
                 stamp
                     .into_iter()
-                    .for_each(|it| core.sessions.note_stamp(key, it));
+                    .for_each(|it| core.sessions.record_stamp(key, it));
             }
             None => {
-                core.sessions[key].stamp = stamp.expect("a new session has a new connection, and so a stamp");
-                core.sessions[key].apply(&held);
+                core.sessions[key].stamp =
+                    stamp.expect("a new session has a new connection, and so a stamp");
+                core.sessions[key].apply(&held_note);
                 core.sessions.save(key, &mut io.log);
             }
         }
@@ -180,16 +185,17 @@ impl Connections {
         }
         // A connection repeats its claim if its channel ended before the response.
         let session = &mut core.sessions[key];
-        session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
+        session.is_new =
+            existing.is_none() || is_same_connection && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
         let has_session = !session.is_new;
-        let scans = session
+        let scan_count = session
             .outgoing
             .as_ref()
             .map_or(0, |outgoing| outgoing.scans.len());
         attach(core, key, (agent, handle));
         for shared in core.sessions.partners(key).collect::<Vec<_>>() {
-            greet_peers(core, shared, io);
+            announce_first_member(core, shared, io);
         }
         let mut subscriptions = Vec::new();
         let mut accepted = Vec::new();
@@ -205,7 +211,7 @@ impl Connections {
             handle,
             store_id: core.partition.id,
             has_session,
-            scans: u32::try_from(scans).expect("the number of scans is limited"),
+            scans: u32::try_from(scan_count).expect("the number of scans is limited"),
             subscriptions: &subscriptions,
             can_queue: Added(true),
             grant,
@@ -220,7 +226,7 @@ impl Connections {
                 .join
                 .as_deref()
                 .and_then(|mut it| Join::read(&mut it));
-            self.claim(
+            self.handle_claim(
                 core,
                 takeover.agent,
                 takeover.claim(),
@@ -232,18 +238,18 @@ impl Connections {
     }
 
     /// Processes one slice of the deferred claims whose deadline has passed.
-    pub(crate) fn finish_late_takeovers(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
-        let slice = io.log.slice();
+    pub(crate) fn expire_takeovers(&mut self, core: &mut Core, io: &mut Io<'_>) -> SliceStatus {
+        let slice_end = io.log.slice_end();
         while let Some((at, id)) = self.takeovers.deadlines.first()
             && *at <= io.time.now
         {
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
-            io.log.meter.count(price::LOOK_UP);
+            io.log.meter.count(price::LOOKUP);
             self.finish_takeover(core, &id.clone(), io);
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     pub(crate) fn check_invariants(&self, core: &Core) {
@@ -267,14 +273,17 @@ impl Connections {
     }
 }
 
-fn attach(core: &mut Core, key: Key, address: (u64, u64)) {
+fn attach(core: &mut Core, key: SessionKey, address: (u64, u64)) {
     core.sessions.connect(key, address);
     let session = &mut core.sessions[key];
     let agent = core.agents.by_id.get_mut(&address.0);
-    agent.expect("the agent that sent the claim has an open channel").sessions.insert(key);
+    agent
+        .expect("the agent that sent the claim has an open channel")
+        .sessions
+        .insert(key);
     if let Some(outgoing) = &mut session.outgoing {
-        outgoing.unsent = outgoing.in_flight.len();
-        outgoing.is_reminding = false;
+        outgoing.resend_count = outgoing.in_flight.len();
+        outgoing.is_timed_resend = false;
     }
     core.sessions.wake_with_groups(key);
 }

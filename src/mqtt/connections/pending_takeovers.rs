@@ -11,8 +11,8 @@
 
 use crate::agents::Agents;
 use crate::core::Core;
-use crate::sessions::Key;
-use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Record, packed};
+use crate::sessions::SessionKey;
+use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Record, to_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -20,7 +20,7 @@ use trunkline_protocols::protocol::mqtt::Reason;
 
 /// How long a claim waits for the old connection, whose server may be gone. After this time, the
 /// old connection's will is published.
-const LEAVE_WAIT: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Takeovers {
@@ -44,7 +44,7 @@ impl Takeover {
 }
 
 impl Takeovers {
-    pub(crate) fn next_time(&self) -> Now {
+    pub(crate) fn next_deadline(&self) -> Now {
         self.deadlines.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 
@@ -65,7 +65,7 @@ impl Takeovers {
     pub(super) fn defer(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         agent: u64,
         claim: &Claim<'_>,
         join: Option<&Join<'_>>,
@@ -73,23 +73,23 @@ impl Takeovers {
     ) -> bool {
         let session = &core.sessions[key];
         let reason = Reason::TAKEN_OVER.0;
-        let deadline = if let Some(earlier) = self.remove(claim.id) {
-            let handle = earlier.claim().handle;
+        let deadline = if let Some(previous) = self.remove(claim.id) {
+            let handle = previous.claim().handle;
             core.agents.send(
-                earlier.agent,
+                previous.agent,
                 &ConnectionEvent::Dismissed { handle, reason },
             );
-            earlier.deadline
+            previous.deadline
         } else if session.address.is_some() && session.will.is_some() {
             core.notify(key, |handle| ConnectionEvent::Dismissed { handle, reason });
-            now.after(LEAVE_WAIT)
+            now.after(LEAVE_TIMEOUT)
         } else {
             return false;
         };
         let takeover = Takeover {
             agent,
-            claim: packed(claim),
-            join: join.map(packed),
+            claim: to_bytes(claim),
+            join: join.map(to_bytes),
             deadline,
         };
         self.by_id.insert(claim.id.into(), takeover);
@@ -99,8 +99,8 @@ impl Takeovers {
 
     /// Drops the deferred claim of a connection that has ended. Returns whether there was one.
     pub(super) fn withdraw_claim(&mut self, id: &[u8], token: u64) -> bool {
-        let waiting = self.by_id.get(id);
-        waiting.is_some_and(|it| it.claim().token == token) && self.remove(id).is_some()
+        let pending = self.by_id.get(id);
+        pending.is_some_and(|it| it.claim().token == token) && self.remove(id).is_some()
     }
 
     pub(super) fn check_invariants(&self, agents: &Agents) {

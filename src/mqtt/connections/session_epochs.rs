@@ -9,62 +9,62 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
-use crate::sessions::{Key, Session};
+use crate::sessions::{Session, SessionKey};
 use crate::store_protocol::records::{Claim, ConnectionEvent, Join, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// Width of the counter in an epoch. The bits above it hold the first store's run number, which
 /// increases each time that the store starts.
-const TURN_BITS: u32 = 40;
+const EPOCH_COUNTER_BITS: u32 = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
     /// The epoch of the last claim that this run stamped, or 0.
-    last_turn: u64,
+    last_epoch: u64,
 }
 
 impl Stamps {
-    /// Creates the stamp for a connection that acquires the session `known`, or a new session.
+    /// Creates the stamp for a connection that acquires the session `existing`, or a new session.
     pub(super) fn new_stamp(
         &mut self,
         core: &mut Core,
-        known: Option<Key>,
+        existing: Option<SessionKey>,
         claimed_at: u64,
         io: &mut Io<'_>,
     ) -> Stamp {
-        let mut turn = 0;
+        let mut epoch = 0;
         if core.partition.index == 0 && core.partition.layout().is_spread() {
-            if self.last_turn == 0 {
+            if self.last_epoch == 0 {
                 core.partition.state.runs += 1;
                 core.partition.save(&mut io.log);
-                self.last_turn = u64::from(core.partition.state.runs) << TURN_BITS;
+                self.last_epoch = u64::from(core.partition.state.runs) << EPOCH_COUNTER_BITS;
             }
-            self.last_turn += 1;
-            turn = self.last_turn;
+            self.last_epoch += 1;
+            epoch = self.last_epoch;
         }
         Stamp {
-            birth: known.map_or(turn, |key| core.sessions[key].stamp.birth),
-            turn,
+            birth_epoch: existing.map_or(epoch, |key| core.sessions[key].stamp.birth_epoch),
+            epoch,
             claimed_at,
         }
     }
 }
 
-/// Returns the rejection for a join that this store cannot grant. `known` is the session with the
-/// claim's client id.
+/// Returns the rejection for a join that this store cannot grant. `existing` is the session with
+/// the claim's client id.
 pub(super) fn reject_join(
     core: &Core,
-    known: Option<Key>,
+    existing: Option<SessionKey>,
     claim: &Claim<'_>,
     join: &Join<'_>,
 ) -> Option<ConnectionEvent<'static>> {
     let handle = claim.handle;
-    let session = known.map(|key| &core.sessions[key]);
+    let session = existing.map(|key| &core.sessions[key]);
     let can_resume = |it: &Session| {
-        let lasts = it.durable.is_some() && it.terms.expiry_seconds > 0;
-        it.stamp.birth == join.stamp.birth && (lasts || it.token == claim.token)
+        let is_persistent = it.durable.is_some() && it.settings.expiry_seconds > 0;
+        it.stamp.birth_epoch == join.stamp.birth_epoch && (is_persistent || it.token == claim.token)
     };
-    if session.is_some_and(|it| it.token != claim.token && it.stamp.turn > join.stamp.turn) {
+    if session.is_some_and(|it| it.token != claim.token && it.stamp.epoch > join.stamp.epoch) {
         let Reason(reason) = Reason::TAKEN_OVER;
         Some(ConnectionEvent::Dismissed { handle, reason })
     } else {

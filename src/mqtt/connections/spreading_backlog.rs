@@ -10,8 +10,8 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
-use crate::sessions::Key;
-use crate::store_protocol::layout::ids_of;
+use crate::sessions::SessionKey;
+use crate::store_protocol::layout::packet_id_range;
 use crate::store_protocol::records::{ConnectionEvent, Grant, Lag, Record};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,15 +24,15 @@ const LAG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(crate) struct LaggingSessions {
-    pub(super) keys: BTreeSet<Key>,
-    pub(crate) review_at: Now,
+    pub(super) keys: BTreeSet<SessionKey>,
+    pub(crate) poll_at: Now,
 }
 
 impl Default for LaggingSessions {
     fn default() -> LaggingSessions {
         LaggingSessions {
             keys: BTreeSet::new(),
-            review_at: Now::NEVER,
+            poll_at: Now::NEVER,
         }
     }
 }
@@ -43,7 +43,7 @@ impl LaggingSessions {
     pub(super) fn pause<'a>(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         accepted: &'a mut Vec<u8>,
         now: Now,
     ) -> Option<Grant<'a>> {
@@ -63,7 +63,7 @@ impl LaggingSessions {
         let lag = lag_of(core, key);
         if lag != Lag::None {
             self.keys.insert(key);
-            self.review_at = self.review_at.min(now.after(LAG_POLL_INTERVAL));
+            self.poll_at = self.poll_at.min(now.after(LAG_POLL_INTERVAL));
         }
         Some(Grant {
             stamp,
@@ -74,11 +74,11 @@ impl LaggingSessions {
 
     /// Notifies the connection once it has received all messages from before the last spreading.
     #[inline]
-    pub(crate) fn review(&mut self, core: &mut Core, key: Key, io: &Io<'_>) {
+    pub(crate) fn check_caught_up(&mut self, core: &mut Core, key: SessionKey, io: &Io<'_>) {
         if !self.keys.contains(&key) {
             return;
         }
-        (io.log.meter).count(price::LOOK_UP + core.sessions[key].in_flight().count());
+        (io.log.meter).count(price::LOOKUP + core.sessions[key].in_flight().count());
         if lag_of(core, key) == Lag::None {
             self.keys.remove(&key);
             core.notify(key, |handle| ConnectionEvent::CaughtUp { handle });
@@ -87,14 +87,14 @@ impl LaggingSessions {
 
     #[inline]
     pub(crate) fn wake_all(&mut self, core: &mut Core, io: &Io<'_>) {
-        if self.review_at > io.time.now {
+        if self.poll_at > io.time.now {
             return;
         }
         io.log.meter.count(self.keys.len() * price::NODE);
         for key in self.keys.iter().copied().collect::<Vec<_>>() {
             core.sessions.wake(key);
         }
-        self.review_at = if self.keys.is_empty() {
+        self.poll_at = if self.keys.is_empty() {
             Now::NEVER
         } else {
             io.time.now.after(LAG_POLL_INTERVAL)
@@ -104,22 +104,22 @@ impl LaggingSessions {
 
 /// What a session still has from before the last spreading: packet identifiers outside this store's
 /// range, or messages.
-fn lag_of(core: &Core, key: Key) -> Lag {
+fn lag_of(core: &Core, key: SessionKey) -> Lag {
     let session = &core.sessions[key];
-    let since = core.partition.state.since;
-    let has_old_queue = |key: Key| {
+    let spread_seq = core.partition.state.since;
+    let has_old_queue = |key: SessionKey| {
         let durable = core.sessions[key].durable.iter();
-        let mut firsts =
+        let mut heads =
             durable.flat_map(|durable| [durable.returned.front(), durable.queue.front()]);
-        firsts.any(|first| first.is_some_and(|it| *it < since))
+        heads.any(|first| first.is_some_and(|it| *it < spread_seq))
     };
-    if since == 0 {
+    if spread_seq == 0 {
         Lag::None
-    } else if (session.in_flight()).any(|it| !ids_of(session.store).contains(&it.id)) {
+    } else if (session.in_flight()).any(|it| !packet_id_range(session.store).contains(&it.id)) {
         Lag::Identifiers
     } else if has_old_queue(key)
         || core.sessions.partners(key).any(has_old_queue)
-        || (session.in_flight()).any(|it| it.sequence < since && !it.is_released)
+        || (session.in_flight()).any(|it| it.sequence < spread_seq && !it.is_released)
     {
         Lag::Messages
     } else {

@@ -16,35 +16,35 @@ mod shared_queue_transfer;
 use crate::call_context::Io;
 use crate::connections::spreading_backlog::LaggingSessions;
 use crate::core::Core;
-use crate::sessions::Key;
-use sends::{Step, send_next, send_queued};
+use crate::sessions::SessionKey;
+use sends::{SendOutcome, send_next, send_queued};
 use shared_queue_transfer::Handovers;
 use trunkline_base::budget::price;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 
 /// Maximum number of messages that a session sends before it yields to the next session.
-const SENT_AT_ONCE: usize = 64;
+const SEND_BATCH_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
     /// The sessions that wait for a disk read.
-    reading: Vec<Key>,
+    reading: Vec<SessionKey>,
     pub(crate) handovers: Handovers,
 }
 
 impl Dispatcher {
     /// Runs one slice (a bounded amount) of deliveries.
-    pub(crate) fn deliver_some(
+    pub(crate) fn deliver_slice(
         &mut self,
         core: &mut Core,
         lag: &mut LaggingSessions,
         io: &mut Io<'_>,
-    ) -> Rest {
+    ) -> SliceStatus {
         std::mem::take(&mut self.reading)
             .into_iter()
             .for_each(|key| core.sessions.wake(key));
-        let slice = io.log.slice();
-        while !io.log.meter.has_reached(slice)
+        let slice_end = io.log.slice_end();
+        while !io.log.meter.has_reached(slice_end)
             && let Some(key) = core.sessions.ready.pop_front()
         {
             let Some(session) = core.sessions.get_mut(key) else {
@@ -52,40 +52,45 @@ impl Dispatcher {
             };
             session.is_ready = false;
             let is_group = session.as_group().is_some();
-            let mut steps = (0..SENT_AT_ONCE).map_while(|_| {
-                io.log.meter.count(price::STORED);
-                let has_time = !io.log.meter.has_reached(slice);
+            let mut outcomes = (0..SEND_BATCH_MAX).map_while(|_| {
+                io.log.meter.count(price::STORE_MESSAGE);
+                let has_time = !io.log.meter.has_reached(slice_end);
                 has_time.then(|| {
                     if is_group {
-                        self.share_next(core, key, io)
+                        self.send_next_shared(core, key, io)
                     } else {
                         send_next(core, key, io)
                     }
                 })
             });
-            match steps.find(|step| *step != Step::Done) {
-                Some(Step::Reading) => self.reading.push(key),
+            match outcomes.find(|outcome| *outcome != SendOutcome::Done) {
+                Some(SendOutcome::Reading) => self.reading.push(key),
                 Some(_) => {
                     core.sessions.park(key);
-                    lag.review(core, key, io);
+                    lag.check_caught_up(core, key, io);
                 }
                 // The batch or the time is used up, so the session goes to the back of the queue.
                 None => core.sessions.wake(key),
             }
         }
         match (core.sessions.ready.is_empty(), self.reading.is_empty()) {
-            (false, _) => Rest::More,
-            (true, false) => Rest::Reading,
-            (true, true) => Rest::Idle,
+            (false, _) => SliceStatus::More,
+            (true, false) => SliceStatus::Reading,
+            (true, true) => SliceStatus::Idle,
         }
     }
 
     /// Sends a shared subscription's next message to the next member that can accept it.
-    fn share_next(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) -> Step {
-        if let Some(step) = self.handovers.hand_over(core, shared, io) {
-            return step;
+    fn send_next_shared(
+        &mut self,
+        core: &mut Core,
+        group_key: SessionKey,
+        io: &mut Io<'_>,
+    ) -> SendOutcome {
+        if let Some(outcome) = self.handovers.step_handover(core, group_key, io) {
+            return outcome;
         }
-        let durable = core.sessions[shared]
+        let durable = core.sessions[group_key]
             .durable
             .as_ref()
             .expect("a shared subscription is persistent");
@@ -95,11 +100,11 @@ impl Dispatcher {
             .or_else(|| durable.queue.front())
             .copied()
         else {
-            return Step::Idle;
+            return SendOutcome::Idle;
         };
         for _ in 0..durable.partners.len() {
             io.log.meter.count(price::NODE);
-            let members = &mut core.sessions[shared]
+            let members = &mut core.sessions[group_key]
                 .durable
                 .as_mut()
                 .expect("a shared subscription is persistent")
@@ -112,9 +117,9 @@ impl Dispatcher {
                 .as_ref()
                 .is_none_or(|outgoing| !outgoing.awaits_drain);
             if session.has_window() && is_drained && core.has_credit(member) {
-                return send_queued(core, shared, member, sequence, io);
+                return send_queued(core, group_key, member, sequence, io);
             }
         }
-        Step::Idle
+        SendOutcome::Idle
     }
 }

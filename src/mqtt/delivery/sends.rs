@@ -8,13 +8,13 @@
 //!   after its release.
 //! - Retained messages follow the messages that were queued before their subscription.
 
-use super::acks::{handle_pubrec, note_done};
+use super::acks::{complete_delivery, handle_pubrec};
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::failures::StoreFailure;
 use crate::messages::Removal;
-use crate::messages::stored_message::Loaded;
-use crate::sessions::{Key, Session, Subscribed};
+use crate::messages::stored_message::LoadedMessage;
+use crate::sessions::{Session, SessionKey, Subscribed};
 use crate::store_protocol::records::{Addition, ConnectionEvent, Delivery, Note, Retain, Sent};
 use crate::store_protocol::stream_schema::RETAINED;
 use crate::subscriptions::scan_lifecycle::end_scan;
@@ -22,7 +22,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::fnv;
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Lookup, Sequence};
 use trunkline_protocols::protocol::mqtt::topic;
 
@@ -32,14 +32,14 @@ const UNMARKED_BYTES_MAX: usize = 512 << 10;
 
 /// The outcome of one attempt to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum SendOutcome {
     Done,
     Reading,
     Idle,
 }
 
 /// The value of `Nmqtt-From` for a client id. Never 0.
-pub fn from_of(id: &[u8]) -> u64 {
+pub fn client_id_hash(id: &[u8]) -> u64 {
     fnv::fnv_1a_64(id).max(1)
 }
 
@@ -47,17 +47,17 @@ impl Session {
     /// The subscriptions that want a message from the queue of `from`, which is this session or a
     /// shared subscription. A clean session gets only the messages that were published at the store
     /// `store_id`, because it receives all others directly from the router.
-    fn subscribed_to(
+    fn matching_subscriptions(
         &self,
         from: &Session,
-        message: &Loaded<'_>,
+        message: &LoadedMessage<'_>,
         store_id: u64,
         sequence: Sequence,
     ) -> Vec<Subscribed> {
         let Some(durable) = &self.durable else {
             return Vec::new();
         };
-        let is_own = message.envelope.from == from_of(&self.id);
+        let is_own_message = message.envelope.publisher_hash == client_id_hash(&self.id);
         match from.as_group() {
             Some((group, pattern)) => durable
                 .find(group, pattern)
@@ -65,28 +65,28 @@ impl Session {
                 .map(|at| durable.subscriptions[*at].2)
                 .collect(),
             None => durable
-                .wanting(message.content.subject, sequence)
-                .filter(|it| !(is_own && it.options.is_no_local()))
-                .filter(|it| !it.options.asks_for_queue() || message.envelope.store_id == store_id)
+                .matching(message.content.subject, sequence)
+                .filter(|it| !(is_own_message && it.options.is_no_local()))
+                .filter(|it| !it.options.requests_queue() || message.envelope.store_id == store_id)
                 .collect(),
         }
     }
 }
 
-pub(super) fn send_next(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
+pub(super) fn send_next(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutcome {
     if !core.has_credit(key) {
-        return Step::Idle;
+        return SendOutcome::Idle;
     }
     let session = &core.sessions[key];
     let outgoing = session.outgoing.as_deref();
-    if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.unsent > 0) {
+    if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.resend_count > 0) {
         if outgoing.awaits_drain {
-            return Step::Idle;
+            return SendOutcome::Idle;
         }
         return resend(
             core,
             key,
-            outgoing.in_flight[outgoing.in_flight.len() - outgoing.unsent],
+            outgoing.in_flight[outgoing.in_flight.len() - outgoing.resend_count],
             io,
         );
     }
@@ -100,7 +100,7 @@ pub(super) fn send_next(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
             send_retained(core, key, io)
         }
         (Some(sequence), _) if session.has_window() => send_queued(core, key, key, sequence, io),
-        _ => Step::Idle,
+        _ => SendOutcome::Idle,
     }
 }
 
@@ -108,28 +108,28 @@ pub(super) fn send_next(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
 /// longer wants it.
 pub(super) fn send_queued(
     core: &mut Core,
-    from: Key,
-    to: Key,
+    from: SessionKey,
+    to: SessionKey,
     sequence: Sequence,
     io: &mut Io<'_>,
-) -> Step {
+) -> SendOutcome {
     let Moment { now, wall } = io.time;
     let message = match io.log.get(sequence) {
-        Lookup::Reading => return Step::Reading,
-        Lookup::Ready(stored) => match Loaded::of(&stored, wall) {
+        Lookup::Reading => return SendOutcome::Reading,
+        Lookup::Ready(stored) => match LoadedMessage::from_stored(&stored, wall) {
             Some(message) if message.has_expired() => {
                 core.output
-                    .count(StoreFailure::Expired, message.content.subject);
+                    .count_failure(StoreFailure::Expired, message.content.subject);
                 None
             }
             message => message,
         },
         // An operator removed the message, or the log reports corruption.
-        Lookup::Gone | Lookup::Damaged => None,
+        Lookup::NotFound | Lookup::Damaged => None,
     };
     // Startup rebuilds the queues from subjects alone, so the addressees are checked here.
     let id = &core.sessions[from].id;
-    let message = message.filter(|it| core.partition.addressees(it.content.headers).include(id));
+    let message = message.filter(|it| core.partition.addressees(it.content.headers).includes(id));
     if core.sessions[from]
         .durable
         .as_ref()
@@ -137,20 +137,20 @@ pub(super) fn send_queued(
     {
         core.messages.dequeue(&mut core.sessions, from);
     } else {
-        core.sessions.note(from, Note::Retaken {})
+        core.sessions.record(from, Note::Retaken {})
     }
-    let origin = &core.sessions[from];
+    let queue_owner = &core.sessions[from];
     let session = &core.sessions[to];
-    let mut ids = Vec::new();
-    let compared = session
+    let mut subscription_ids = Vec::new();
+    let subscription_count = session
         .durable
         .as_ref()
         .map_or(0, |durable| durable.subscriptions.len());
-    let group = origin
+    let group = queue_owner
         .as_group()
         .map(|(name, _)| name.to_vec())
         .unwrap_or_default();
-    let number = origin
+    let group_number = queue_owner
         .durable
         .as_ref()
         .filter(|_| from != to)
@@ -158,9 +158,9 @@ pub(super) fn send_queued(
     let delivery = message.as_ref().and_then(|message| {
         message.delivery(
             session
-                .subscribed_to(origin, message, core.partition.id, sequence)
+                .matching_subscriptions(queue_owner, message, core.partition.id, sequence)
                 .into_iter(),
-            &mut ids,
+            &mut subscription_ids,
         )
     });
     let bytes = match delivery {
@@ -172,7 +172,7 @@ pub(super) fn send_queued(
                 } else {
                     Retain::No
                 },
-                group: number,
+                group: group_number,
                 ..Sent::default()
             };
             let group = &group[..];
@@ -190,12 +190,12 @@ pub(super) fn send_queued(
     };
     io.log
         .meter
-        .count(compared * price::NODE + bytes / price::COPIED);
-    Step::Done
+        .count(subscription_count * price::NODE + bytes / price::COPIED_BYTES_PER_STEP);
+    SendOutcome::Done
 }
 
 /// Sends a message for the first time. Returns its size in bytes.
-fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
+fn send(core: &mut Core, key: SessionKey, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
     let bytes = delivery.content.bytes();
     let qos = delivery.qos;
     let mut id = 0;
@@ -204,7 +204,7 @@ fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now)
         if sent.pins_message() {
             core.messages.pin(sent.sequence);
         }
-        core.sessions.note(
+        core.sessions.record(
             key,
             Note::Sent {
                 sent: Sent { id, qos, ..sent },
@@ -222,112 +222,124 @@ fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now)
     bytes
 }
 
-fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
+fn resend(core: &mut Core, key: SessionKey, sent: Sent, io: &mut Io<'_>) -> SendOutcome {
     let Moment { now, wall } = io.time;
     let id = sent.id;
     let message = if sent.is_released {
         None
     } else {
         match io.log.get(sent.sequence) {
-            Lookup::Reading => return Step::Reading,
-            Lookup::Ready(stored) => Loaded::of(&stored, wall),
-            Lookup::Gone | Lookup::Damaged => None,
+            Lookup::Reading => return SendOutcome::Reading,
+            Lookup::Ready(stored) => LoadedMessage::from_stored(&stored, wall),
+            Lookup::NotFound | Lookup::Damaged => None,
         }
     };
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
-    outgoing.unsent -= 1;
-    let is_reminder = outgoing.is_reminding;
+    outgoing.resend_count -= 1;
+    let is_timed_resend = outgoing.is_timed_resend;
     core.sessions.schedule_resend(key, now);
     let Some(message) = message else {
         // The message is gone, but the client may have received it and be awaiting `PUBREL`.
         match sent.qos {
             2 => handle_pubrec(core, key, id, io),
-            _ => note_done(core, key, id, io),
+            _ => complete_delivery(core, key, id, io),
         }
-        return Step::Done;
+        return SendOutcome::Done;
     };
-    let origin = core
+    let queue_owner = core
         .sessions
         .by_number
         .get(&sent.group)
         .copied()
         .unwrap_or(key);
-    let origin = &core.sessions[origin];
-    let mut ids = Vec::new();
-    let group = origin
+    let queue_owner = &core.sessions[queue_owner];
+    let mut subscription_ids = Vec::new();
+    let group = queue_owner
         .as_group()
         .map(|(name, _)| name.to_vec())
         .unwrap_or_default();
-    let all = core.sessions[key].subscribed_to(origin, &message, core.partition.id, Sequence::MAX);
-    let first = message
-        .delivery(all.into_iter(), &mut ids)
+    let subscriptions = core.sessions[key].matching_subscriptions(
+        queue_owner,
+        &message,
+        core.partition.id,
+        Sequence::MAX,
+    );
+    let template = message
+        .delivery(subscriptions.into_iter(), &mut subscription_ids)
         .unwrap_or_default();
     let delivery = Delivery {
         id,
         qos: sent.qos,
         is_retained: sent.retain != Retain::No,
         is_duplicate: true,
-        is_reminder,
+        is_timed_resend,
         age_seconds: message.age_seconds,
         group: &group,
-        properties: first.properties,
+        properties: template.properties,
         content: message.content,
     };
     core.notify(key, |handle| ConnectionEvent::Deliver { handle, delivery });
     let bytes = message.content.bytes();
-    io.log.meter.count(bytes / price::COPIED);
+    io.log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
     count_unmarked(core, key, bytes);
-    Step::Done
+    SendOutcome::Done
 }
 
 /// Sends the next retained message, or continues the scan.
-fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
+fn send_retained(core: &mut Core, key: SessionKey, io: &mut Io<'_>) -> SendOutcome {
     let has_window = core.sessions[key].has_window();
     let Moment { now, wall } = io.time;
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
-    let scan = outgoing.scans.front_mut().expect("the caller has checked that a scan exists");
-    let Some((listed, subject)) = scan.found.last().copied() else {
+    let scan = outgoing
+        .scans
+        .front_mut()
+        .expect("the caller has checked that a scan exists");
+    let Some((listed_seq, subject)) = scan.found.last().copied() else {
         match scan.search(&io.log) {
-            Rest::More => {}
-            Rest::Reading => return Step::Reading,
-            Rest::Idle => end_scan(core, key),
+            SliceStatus::More => {}
+            SliceStatus::Reading => return SendOutcome::Reading,
+            SliceStatus::Idle => end_scan(core, key),
         }
-        return Step::Done;
+        return SendOutcome::Done;
     };
     if outgoing.awaits_drain || !has_window && scan.subscribed.options.qos() > 0 {
-        return Step::Idle;
+        return SendOutcome::Idle;
     }
     // A newer message that replaced the listed one may have been routed before the subscription
     // existed.
     let state = io.log.subject_state(subject);
-    let sequence = state.map_or(listed, |state| state.last);
+    let sequence = state.map_or(listed_seq, |state| state.last);
     let stored = match io.log.get(sequence) {
-        Lookup::Reading => return Step::Reading,
+        Lookup::Reading => return SendOutcome::Reading,
         // The id of a removed subject may have been reused for another subject.
         Lookup::Ready(stored) => Some(stored).filter(|it| it.subject.starts_with(RETAINED)),
-        Lookup::Gone | Lookup::Damaged => None,
+        Lookup::NotFound | Lookup::Damaged => None,
     };
     scan.found.pop();
-    let message = stored.and_then(|stored| Loaded::of(&stored, wall));
+    let message = stored.and_then(|stored| LoadedMessage::from_stored(&stored, wall));
     let message = message.filter(|it| topic::matches(&scan.pattern, it.content.subject));
     let message = message.filter(|it| core.partition.owns(it.content.subject));
     let subscribed = scan.subscribed;
     if scan.next.is_some() {
-        core.sessions
-            .note_addition(key, &Addition::ScanPassed { next: listed + 1 });
+        core.sessions.record_addition(
+            key,
+            &Addition::ScanPassed {
+                next: listed_seq + 1,
+            },
+        );
     }
     let Some(message) = message else {
-        return Step::Done;
+        return SendOutcome::Done;
     };
     if message.content.payload.is_empty() || message.has_expired() {
         let name = [RETAINED, message.content.subject].concat();
         core.messages
             .removals
             .push_back(Removal::Retained(name, sequence + 1));
-        return Step::Done;
+        return SendOutcome::Done;
     }
-    let mut ids = Vec::new();
-    let delivery = message.delivery(std::iter::once(subscribed), &mut ids);
+    let mut subscription_ids = Vec::new();
+    let delivery = message.delivery(std::iter::once(subscribed), &mut subscription_ids);
     let delivery = Delivery {
         is_retained: true,
         ..delivery.expect("a delivery for one subscription always exists")
@@ -339,20 +351,20 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     };
     let bytes = send(core, key, sent, delivery, now);
     let qos = delivery.qos;
-    io.log.meter.count(bytes / price::COPIED);
+    io.log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
     if qos == 0 {
         count_unmarked(core, key, bytes);
     }
-    Step::Done
+    SendOutcome::Done
 }
 
 /// Accounts for sent bytes that the in-flight window does not limit. Beyond a threshold, sends a
 /// mark and pauses the session until its client has drained them.
-fn count_unmarked(core: &mut Core, key: Key, bytes: usize) {
-    let max = core.sessions[key].bytes_max(UNMARKED_BYTES_MAX);
+fn count_unmarked(core: &mut Core, key: SessionKey, bytes: usize) {
+    let max_bytes = core.sessions[key].bytes_max(UNMARKED_BYTES_MAX);
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
     outgoing.unmarked_bytes += bytes;
-    if outgoing.unmarked_bytes > max {
+    if outgoing.unmarked_bytes > max_bytes {
         outgoing.unmarked_bytes = 0;
         outgoing.awaits_drain = true;
         core.notify(key, |handle| ConnectionEvent::Mark { handle });

@@ -14,16 +14,16 @@
 //!   offer, and tries another session store only if the first stays silent.
 //! - A repeated offer gets the same receipt as the original, and is not stored twice.
 
-use super::sends::Step;
+use super::sends::SendOutcome;
 use crate::call_context::{Io, SECOND};
 use crate::core::Core;
-use crate::federation::shared_subscriptions::{ALL, announce_queue, send_to_peer};
-use crate::messages::stored_message::Loaded;
-use crate::sessions::shared::{OFFERED_MAX, QUESTIONS_MAX};
-use crate::sessions::{Key, group_id};
+use crate::federation::shared_subscriptions::{BROADCAST, announce_queue, send_to_peer};
+use crate::messages::stored_message::LoadedMessage;
+use crate::sessions::shared::{OFFER_MESSAGES_MAX, QUERIES_MAX};
+use crate::sessions::{SessionKey, group_id};
 use crate::store_protocol::peer_fragments::Reassembly;
-use crate::store_protocol::records::{Content, Note, Offer, Part, PeerMessage, Record, packed};
-use crate::store_protocol::share_header::{GROUPS, mark_of};
+use crate::store_protocol::records::{Content, Note, Offer, Part, PeerMessage, Record, to_bytes};
+use crate::store_protocol::share_header::{GROUPS_HEADER, group_hash};
 use crate::store_protocol::stream_schema::QUEUED;
 use crate::subscriptions::Subscriptions;
 use std::collections::VecDeque;
@@ -35,13 +35,13 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 const OFFERED_BYTES_MAX: usize = 256 << 10;
-const RECEIPT_WAIT: u64 = 5 * SECOND;
+const RECEIPT_TIMEOUT: u64 = 5 * SECOND;
 const RECEIPTS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct Handovers {
     /// The number of the last offer that this session store has made.
-    last_offer: u64,
+    last_offer_number: u64,
     receipts: Receipts,
     reassembly: Reassembly,
 }
@@ -55,7 +55,7 @@ struct Receipt {
     /// The remote session store's id, and the hash of the shared subscription's id.
     queue: (u64, u64),
     number: u64,
-    is_taken: bool,
+    is_accepted: bool,
 }
 
 impl Receipts {
@@ -65,7 +65,7 @@ impl Receipts {
             .0
             .iter()
             .find(|it| (it.queue, it.number) == (queue, number));
-        found.map(|it| it.is_taken)
+        found.map(|it| it.is_accepted)
     }
 
     fn add(&mut self, receipt: Receipt) {
@@ -79,15 +79,16 @@ impl Receipts {
 
 impl Handovers {
     /// Handles one fragment of a message from another session store.
-    pub(crate) fn take_part(
+    pub(crate) fn handle_fragment(
         &mut self,
         core: &mut Core,
         subscriptions: &mut Subscriptions,
         mut payload: &[u8],
         io: &mut Io<'_>,
     ) {
-        let own = core.partition.id..core.partition.id + u64::from(core.partition.state.target);
-        let is_peer = |it: &Part<'_>| it.from != ALL && !own.contains(&it.from);
+        let local_ids =
+            core.partition.id..core.partition.id + u64::from(core.partition.state.target);
+        let is_peer = |it: &Part<'_>| it.from != BROADCAST && !local_ids.contains(&it.from);
         let Some(part) = Part::read(&mut payload).filter(is_peer) else {
             return;
         };
@@ -106,34 +107,37 @@ impl Handovers {
     ) {
         io.log
             .meter
-            .count(price::LOOK_UP + message.len() / price::COPIED);
+            .count(price::LOOKUP + message.len() / price::COPIED_BYTES_PER_STEP);
         match PeerMessage::read(&mut message) {
             Some(PeerMessage::UnqueuedMembers { group, pattern }) => {
-                if let Some(shared) = core.sessions.with_members(&group_id(group, pattern)) {
-                    announce_queue(core, from, shared, false, io);
+                if let Some(group_key) = core.sessions.find_with_members(&group_id(group, pattern))
+                {
+                    announce_queue(core, from, group_key, false, io);
                 }
             }
             Some(PeerMessage::Queue {
                 group,
                 pattern,
                 is_served,
-                wants_answer,
+                wants_reply,
             }) => {
                 subscriptions.unqueued.invite_all(core, group, pattern, io);
                 let id = group_id(group, pattern);
-                if let Some(shared) = core.sessions.with_id(&id) {
-                    core.sessions.note_other_queue(shared, from, is_served);
+                if let Some(group_key) = core.sessions.find_by_id(&id) {
+                    core.sessions.record_peer_queue(group_key, from, is_served);
                 }
-                if let Some(shared) = core.sessions.with_members(&id).filter(|_| wants_answer) {
-                    announce_queue(core, from, shared, false, io);
+                if let Some(group_key) =
+                    core.sessions.find_with_members(&id).filter(|_| wants_reply)
+                {
+                    announce_queue(core, from, group_key, false, io);
                 }
             }
             Some(PeerMessage::Offer { offer }) => self.handle_offer(core, from, &offer, io),
             Some(PeerMessage::Receipt {
                 id,
                 number,
-                is_taken,
-            }) => handle_receipt(core, id, number, is_taken, io),
+                is_accepted,
+            }) => handle_receipt(core, id, number, is_accepted, io),
             // An unknown message from a later version.
             None => {}
         }
@@ -141,71 +145,83 @@ impl Handovers {
 
     /// Runs the next step of a handover. Returns `None` if local members may receive the messages.
     #[inline]
-    pub(super) fn hand_over(
+    pub(super) fn step_handover(
         &mut self,
         core: &mut Core,
-        shared: Key,
+        group_key: SessionKey,
         io: &mut Io<'_>,
-    ) -> Option<Step> {
+    ) -> Option<SendOutcome> {
         if !core.partition.has_peers() {
             return None;
-        } else if core.sessions.handover(shared).awaits_receipt {
-            return Some(Step::Idle);
-        } else if core.sessions.is_served(shared) {
+        } else if core.sessions.handover_mut(group_key).awaits_receipt {
+            return Some(SendOutcome::Idle);
+        } else if core.sessions.has_connected_member(group_key) {
             return None;
         }
-        if core.sessions.waiting(shared).next().is_none() {
-            if core.sessions.is_deserted(shared) {
+        if core.sessions.undelivered(group_key).next().is_none() {
+            if core.sessions.is_abandoned(group_key) {
                 core.sessions
-                    .set_due(shared, Some(io.time.now.nanos().max(1)));
+                    .set_timer(group_key, Some(io.time.now.nanos().max(1)));
             }
-        } else if let Some(taker) = core.sessions.handover(shared).taker {
-            return Some(self.offer(core, shared, taker, io));
-        } else if core.sessions[shared].due == 0 {
-            let questions = &mut core.sessions.handover(shared).questions;
-            *questions = QUESTIONS_MAX.min(*questions + 1);
-            let pause = SECOND << *questions;
+        } else if let Some(recipient) = core.sessions.handover_mut(group_key).recipient {
+            return Some(self.send_offer(core, group_key, recipient, io));
+        } else if core.sessions[group_key].timer_at == 0 {
+            let query_count = &mut core.sessions.handover_mut(group_key).query_count;
+            *query_count = QUERIES_MAX.min(*query_count + 1);
+            let backoff = SECOND << *query_count;
             core.sessions
-                .set_due(shared, Some(io.time.now.nanos() + pause));
+                .set_timer(group_key, Some(io.time.now.nanos() + backoff));
             // `true` asks the peers to reply, which reveals a recipient.
-            announce_queue(core, ALL, shared, true, io);
+            announce_queue(core, BROADCAST, group_key, true, io);
         }
-        Some(Step::Idle)
+        Some(SendOutcome::Idle)
     }
 
-    fn offer(&mut self, core: &mut Core, shared: Key, taker: u64, io: &mut Io<'_>) -> Step {
-        let is_same_taker = core.sessions.handover(shared).offered_to == taker;
-        let mut sequences = core.sessions.still_offered(shared);
-        let is_repeat = is_same_taker && !sequences.is_empty();
+    fn send_offer(
+        &mut self,
+        core: &mut Core,
+        group_key: SessionKey,
+        recipient: u64,
+        io: &mut Io<'_>,
+    ) -> SendOutcome {
+        let is_same_recipient = core.sessions.handover_mut(group_key).offered_to == recipient;
+        let mut sequences = core.sessions.still_offered(group_key);
+        let is_repeat = is_same_recipient && !sequences.is_empty();
         if is_repeat {
             io.log.meter.count(sequences.len() * price::NODE);
         } else {
-            sequences = core.sessions.waiting(shared).take(OFFERED_MAX).collect();
+            sequences = core
+                .sessions
+                .undelivered(group_key)
+                .take(OFFER_MESSAGES_MAX)
+                .collect();
             // Based on the clock, so that a restarted session store never reuses a number.
-            self.last_offer = io.time.wall.max(self.last_offer + 1);
+            self.last_offer_number = io.time.wall.max(self.last_offer_number + 1);
         }
         let number = if is_repeat {
-            core.sessions.handover(shared).number
+            core.sessions.handover_mut(group_key).offer_number
         } else {
-            self.last_offer
+            self.last_offer_number
         };
-        let id = &core.sessions[shared].id;
+        let id = &core.sessions[group_key].id;
         let wall = io.time.wall;
         let bytes_max = OFFERED_BYTES_MAX.min(io.payload_max / 2);
         let mut offered = Vec::new();
         let mut messages = Vec::new();
         for sequence in sequences {
-            io.log.meter.count(price::STORED);
+            io.log.meter.count(price::STORE_MESSAGE);
             let message = match io.log.get(sequence) {
                 // A message omitted from a repeated offer would be offered again later, and stored
                 // twice.
-                Lookup::Reading if is_repeat => return Step::Reading,
+                Lookup::Reading if is_repeat => return SendOutcome::Reading,
                 Lookup::Reading => break,
-                Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
-                Lookup::Gone | Lookup::Damaged => None,
+                Lookup::Ready(stored) => {
+                    LoadedMessage::from_stored(&stored, wall).filter(|it| !it.has_expired())
+                }
+                Lookup::NotFound | Lookup::Damaged => None,
             };
             let message =
-                message.filter(|it| core.partition.addressees(it.content.headers).include(id));
+                message.filter(|it| core.partition.addressees(it.content.headers).includes(id));
             if let Some(message) = message {
                 if !messages.is_empty() && messages.len() + message.content.bytes() > bytes_max {
                     break;
@@ -215,55 +231,55 @@ impl Handovers {
             offered.push(sequence);
         }
         if offered.is_empty() {
-            return Step::Reading;
+            return SendOutcome::Reading;
         } else if messages.is_empty() {
-            core.sessions.handover(shared).offered.clear();
-            forget_offered(core, shared, offered);
-            return Step::Done;
+            core.sessions.handover_mut(group_key).offered.clear();
+            remove_offered(core, group_key, offered);
+            return SendOutcome::Done;
         }
         let offer = Offer {
             id,
             number,
-            is_deserted: core.sessions.is_deserted(shared),
+            is_abandoned: core.sessions.is_abandoned(group_key),
             messages: &messages,
         };
-        let message = packed(&PeerMessage::Offer { offer });
-        send_to_peer(core, taker, &message, io);
-        let handover = core.sessions.handover(shared);
+        let message = to_bytes(&PeerMessage::Offer { offer });
+        send_to_peer(core, recipient, &message, io);
+        let handover = core.sessions.handover_mut(group_key);
         handover.offered = offered;
         handover.awaits_receipt = true;
-        handover.offered_to = taker;
-        handover.number = number;
-        handover.silences = 0;
+        handover.offered_to = recipient;
+        handover.offer_number = number;
+        handover.receipt_timeouts = 0;
         core.sessions
-            .set_due(shared, Some(io.time.now.nanos() + RECEIPT_WAIT));
-        Step::Idle
+            .set_timer(group_key, Some(io.time.now.nanos() + RECEIPT_TIMEOUT));
+        SendOutcome::Idle
     }
 
     fn handle_offer(&mut self, core: &mut Core, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
         let queue = (from, fnv_1a_64(offer.id));
         let number = offer.number;
-        let known = self.receipts.find(queue, number);
-        let is_taken = known.unwrap_or_else(|| store_offer(core, offer, io));
+        let previous = self.receipts.find(queue, number);
+        let is_accepted = previous.unwrap_or_else(|| store_offer(core, offer, io));
         self.receipts.add(Receipt {
             queue,
             number,
-            is_taken,
+            is_accepted,
         });
         let receipt = PeerMessage::Receipt {
             id: offer.id,
             number,
-            is_taken,
+            is_accepted,
         };
-        send_to_peer(core, from, &packed(&receipt), io);
+        send_to_peer(core, from, &to_bytes(&receipt), io);
     }
 }
 
 /// Stores the messages of an offer. Returns whether the offer was accepted.
 fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
     let mut rest = offer.messages;
-    let all = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFERED_MAX);
-    let all: Vec<Content<'_>> = all.collect();
+    let contents = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFER_MESSAGES_MAX);
+    let contents: Vec<Content<'_>> = contents.collect();
     let is_valid = |it: &Content<'_>| {
         Subject::new(it.subject).is_some()
             && !has_white_space(it.subject)
@@ -271,64 +287,64 @@ fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
     };
     // A conservative estimate of how much the log grows.
     let growth = 2 * offer.messages.len() as u64;
-    let is_fit = rest.is_empty() && all.iter().all(is_valid) && growth <= io.room;
-    let shared = core.sessions.with_members(offer.id).filter(|key| {
-        is_fit
-            && (core.sessions.is_served(*key)
-                || offer.is_deserted && core.sessions.takes_messages(*key))
+    let is_acceptable = rest.is_empty() && contents.iter().all(is_valid) && growth <= io.free_bytes;
+    let group_key = core.sessions.find_with_members(offer.id).filter(|key| {
+        is_acceptable
+            && (core.sessions.has_connected_member(*key)
+                || offer.is_abandoned && core.sessions.accepts_messages(*key))
     });
-    if let Some(shared) = shared {
-        io.room -= growth;
-        for content in all {
+    if let Some(group_key) = group_key {
+        io.free_bytes -= growth;
+        for content in contents {
             let name = [QUEUED, content.subject].concat();
-            let before = io.log.bytes();
+            let bytes_before = io.log.bytes();
             let expiry = Envelope::read(content.headers).expiry;
             let sequence = core.messages.append(&name, content, expiry, io);
             core.messages.enqueue(
                 &mut core.sessions,
-                &[shared],
+                &[group_key],
                 sequence,
-                io.log.bytes() - before,
+                io.log.bytes() - bytes_before,
             );
         }
-        core.trim(shared);
+        core.trim_queue(group_key);
     }
-    shared.is_some()
+    group_key.is_some()
 }
 
-fn handle_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io<'_>) {
-    let is_shared = |key: &Key| core.sessions[*key].as_group().is_some();
-    let Some(shared) = core.sessions.with_id(id).filter(is_shared) else {
+fn handle_receipt(core: &mut Core, id: &[u8], number: u64, is_accepted: bool, io: &Io<'_>) {
+    let is_shared = |key: &SessionKey| core.sessions[*key].as_group().is_some();
+    let Some(group_key) = core.sessions.find_by_id(id).filter(is_shared) else {
         return;
     };
-    let handover = core.sessions.handover(shared);
-    if handover.offered.is_empty() || handover.number != number {
+    let handover = core.sessions.handover_mut(group_key);
+    if handover.offered.is_empty() || handover.offer_number != number {
         return;
     }
     let offered = std::mem::take(&mut handover.offered);
     handover.awaits_receipt = false;
-    if is_taken {
-        handover.questions = 0;
-        forget_offered(core, shared, offered);
-        core.sessions.set_due(shared, None);
+    if is_accepted {
+        handover.query_count = 0;
+        remove_offered(core, group_key, offered);
+        core.sessions.set_timer(group_key, None);
     } else {
         // Back off, because a full session store would answer the next query and reject again.
-        handover.taker = None;
-        let pause = SECOND << handover.questions;
+        handover.recipient = None;
+        let backoff = SECOND << handover.query_count;
         core.sessions
-            .set_due(shared, Some(io.time.now.nanos() + pause));
+            .set_timer(group_key, Some(io.time.now.nanos() + backoff));
     }
-    core.sessions.wake(shared);
+    core.sessions.wake(group_key);
 }
 
 /// Removes offered messages from the queue. Some may have left it since the offer.
-fn forget_offered(core: &mut Core, shared: Key, offered: Vec<Sequence>) {
+fn remove_offered(core: &mut Core, group_key: SessionKey, offered: Vec<Sequence>) {
     for sequence in offered {
-        let durable = core.sessions.durable_of(shared);
+        let durable = core.sessions.durable_mut(group_key);
         if durable.returned.front() == Some(&sequence) {
-            core.sessions.note(shared, Note::Retaken {});
+            core.sessions.record(group_key, Note::Retaken {});
         } else if durable.queue.front() == Some(&sequence) {
-            core.messages.dequeue(&mut core.sessions, shared);
+            core.messages.dequeue(&mut core.sessions, group_key);
         } else {
             continue;
         }
@@ -338,13 +354,17 @@ fn forget_offered(core: &mut Core, shared: Key, offered: Vec<Sequence>) {
 
 /// Serializes a message as the other session store will store it: addressed only to this shared
 /// subscription, and with its remaining expiry time.
-fn write_offered(message: &Loaded<'_>, id: &[u8], into: &mut Vec<u8>) {
-    let only = format!("+{}", mark_of(id));
-    let block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());
+fn write_offered(message: &LoadedMessage<'_>, id: &[u8], out: &mut Vec<u8>) {
+    let addressee = format!("+{}", group_hash(id));
+    let block = headers::with(
+        message.content.headers,
+        GROUPS_HEADER,
+        addressee.trim_end().as_bytes(),
+    );
     let block = message.with_time_left(block);
     let content = Content {
         headers: &block,
         ..message.content
     };
-    content.write(into);
+    content.write(out);
 }

@@ -6,8 +6,8 @@
 //!
 //! Invariant: a session store sends copies only of its own clients' messages, so copies never loop.
 
-use super::shared_subscriptions::name_groups;
-use crate::call_context::{Io, fits};
+use super::shared_subscriptions::headers_with_groups;
+use crate::call_context::{Io, fits_max_payload};
 use crate::core::Core;
 use crate::store_protocol::records::Content;
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
@@ -30,8 +30,8 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
     } = content;
     let envelope = Envelope::read(content.headers);
     if envelope.qos > 0 {
-        let named = name_groups(core, content.headers, payload, io);
-        let block = named.as_deref().unwrap_or(content.headers);
+        let with_groups = headers_with_groups(core, content.headers, payload, io);
+        let block = with_groups.as_deref().unwrap_or(content.headers);
         core.output
             .publish(&[QUEUED, subject].concat(), block, payload);
     }
@@ -51,7 +51,7 @@ pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) 
             envelope::STORED,
             core.partition.id.to_string().as_bytes(),
         );
-        if fits(&block, payload, io) {
+        if fits_max_payload(&block, payload, io) {
             core.output
                 .publish(&[RETAINED, subject].concat(), &block, payload);
         } else if envelope.qos == 0 {

@@ -12,24 +12,24 @@
 //! that is lost, or that an older session store does not receive, can therefore duplicate a message
 //! but never lose it.
 
-use crate::call_context::{Io, SECOND, fits};
+use crate::call_context::{Io, SECOND, fits_max_payload};
 use crate::core::Core;
-use crate::sessions::Key;
-use crate::store_protocol::records::{PeerMessage, packed};
-use crate::store_protocol::share_header::{GROUPS, mark_of};
+use crate::sessions::SessionKey;
+use crate::store_protocol::records::{PeerMessage, to_bytes};
+use crate::store_protocol::share_header::{GROUPS_HEADER, group_hash};
 use trunkline_protocols::protocol::headers;
 
 /// Every session store subscribes to this subject, and to its own [`peer_subject`].
 pub const PEERS: &str = "$MQTT.TL.peers";
 /// The broadcast address, used in place of a session store id.
-pub(crate) const ALL: u64 = 0;
+pub(crate) const BROADCAST: u64 = 0;
 /// Maximum number of shared subscriptions named in a copy.
-const NAMED_MAX: usize = 256;
+const NAMED_GROUPS_MAX: usize = 256;
 /// Fragment size for peer messages. It is small because the `max_payload` of intermediate servers
 /// is unknown.
 const PART_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a queue is re-announced while copies arrive for it, in case a link was down.
-const REMINDER_PAUSE: u64 = 10 * SECOND;
+const REANNOUNCE_INTERVAL: u64 = 10 * SECOND;
 
 pub fn peer_subject(store_id: u64) -> String {
     format!("{PEERS}.{store_id}")
@@ -37,7 +37,7 @@ pub fn peer_subject(store_id: u64) -> String {
 
 /// Returns the headers for a copy of the last stored message, if they must name shared
 /// subscriptions.
-pub(super) fn name_groups(
+pub(super) fn headers_with_groups(
     core: &Core,
     block: &[u8],
     payload: &[u8],
@@ -48,28 +48,29 @@ pub(super) fn name_groups(
     }
     // The leading minus sign tells the other stores to skip the listed subscriptions.
     let mut value = String::from("-");
-    let named = core.matched_groups.iter().take(NAMED_MAX);
-    value.extend(named.map(|key| mark_of(&core.sessions[*key].id)));
-    let block = headers::with(block, GROUPS, value.trim_end().as_bytes());
-    fits(&block, payload, io).then_some(block)
+    let groups = core.matched_groups.iter().take(NAMED_GROUPS_MAX);
+    value.extend(groups.map(|key| group_hash(&core.sessions[*key].id)));
+    let block = headers::with(block, GROUPS_HEADER, value.trim_end().as_bytes());
+    fits_max_payload(&block, payload, io).then_some(block)
 }
 
 /// Called when a member connects. If it is the only connected member, peers may have messages for
 /// it.
-pub(crate) fn greet_peers(core: &mut Core, shared: Key, io: &Io<'_>) {
-    if core.partition.has_peers() && core.sessions.connected_members(shared).take(2).count() == 1 {
-        core.sessions.handover(shared).questions = 0;
-        announce_queue(core, ALL, shared, true, io);
+pub(crate) fn announce_first_member(core: &mut Core, group_key: SessionKey, io: &Io<'_>) {
+    if core.partition.has_peers() && core.sessions.connected_members(group_key).take(2).count() == 1
+    {
+        core.sessions.handover_mut(group_key).query_count = 0;
+        announce_queue(core, BROADCAST, group_key, true, io);
     }
 }
 
 /// Announces the queues that the last incoming copy matched, unless they were announced recently.
-pub(crate) fn remind_peers(core: &mut Core, io: &Io<'_>) {
-    for shared in std::mem::take(&mut core.matched_groups) {
-        let remind_at = &mut core.sessions.handover(shared).remind_at;
-        if *remind_at <= io.time.now.nanos() {
-            *remind_at = io.time.now.nanos() + REMINDER_PAUSE;
-            announce_queue(core, ALL, shared, false, io);
+pub(crate) fn reannounce_queues(core: &mut Core, io: &Io<'_>) {
+    for group_key in std::mem::take(&mut core.matched_groups) {
+        let reannounce_at = &mut core.sessions.handover_mut(group_key).reannounce_at;
+        if *reannounce_at <= io.time.now.nanos() {
+            *reannounce_at = io.time.now.nanos() + REANNOUNCE_INTERVAL;
+            announce_queue(core, BROADCAST, group_key, false, io);
         }
     }
 }
@@ -77,24 +78,26 @@ pub(crate) fn remind_peers(core: &mut Core, io: &Io<'_>) {
 pub(crate) fn announce_queue(
     core: &mut Core,
     to: u64,
-    shared: Key,
-    wants_answer: bool,
+    group_key: SessionKey,
+    wants_reply: bool,
     io: &Io<'_>,
 ) {
-    let (group, pattern) = core.sessions[shared].as_group().expect("`group_key` is a shared subscription");
-    let message = packed(&PeerMessage::Queue {
+    let (group, pattern) = core.sessions[group_key]
+        .as_group()
+        .expect("`group_key` is a shared subscription");
+    let message = to_bytes(&PeerMessage::Queue {
         group,
         pattern,
         // Offers stay in order only if a single store of the account accepts them all.
-        is_served: core.partition.index == 0 && core.sessions.is_served(shared),
-        wants_answer,
+        is_served: core.partition.index == 0 && core.sessions.has_connected_member(group_key),
+        wants_reply,
     });
     send_to_peer(core, to, &message, io);
 }
 
 pub(crate) fn send_to_peer(core: &mut Core, to: u64, message: &[u8], io: &Io<'_>) {
     let subject = match to {
-        ALL => PEERS.to_owned(),
+        BROADCAST => PEERS.to_owned(),
         _ => peer_subject(to),
     };
     let part_bytes = io.payload_max.min(PART_BYTES_MAX);

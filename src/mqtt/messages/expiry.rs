@@ -16,15 +16,15 @@ use std::ops::Range;
 use trunkline_base::budget::price;
 use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::patterns::Patterns;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_jetstream::stream::service::ServiceLog;
-use trunkline_log::{Found, Log, Lookup, Sequence};
+use trunkline_log::{Log, Lookup, SearchResult, Sequence};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 /// A stream up to this size is scanned right away.
-const SMALL_BYTES: u64 = 64 << 20;
+const EAGER_SCAN_BYTES_MAX: u64 = 64 << 20;
 /// Retry interval for removing an expired retained message that awaits an acknowledgement.
-const RETRY_AFTER: u64 = 10 * SECOND;
+const RETRY_INTERVAL: u64 = 10 * SECOND;
 /// The estimated memory use of one scheduled expiry.
 const ENTRY_BYTES: u64 = 64;
 
@@ -34,7 +34,7 @@ pub(crate) struct Expiries {
     by_time: BTreeSet<(u64, Sequence)>,
     by_sequence: BTreeMap<Sequence, u64>,
     /// The messages that have not been scanned for their expiry yet.
-    unread: Range<Sequence>,
+    unscanned: Range<Sequence>,
     /// The earliest expiry is waiting for a disk read, whose completion runs the session store
     /// again.
     is_reading: bool,
@@ -45,12 +45,12 @@ impl Expiries {
         Expiries {
             by_time: BTreeSet::new(),
             by_sequence: BTreeMap::new(),
-            unread: 1..log.next_sequence(),
+            unscanned: 1..log.next_sequence(),
             is_reading: false,
         }
     }
 
-    pub(crate) fn next(&self) -> Option<u64> {
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
         let first = self.by_time.first().filter(|_| !self.is_reading);
         first.map(|(at, _)| *at)
     }
@@ -63,100 +63,103 @@ impl Expiries {
     #[inline]
     pub(super) fn add(&mut self, sequence: Sequence, time: u64, expiry: Option<u32>) {
         if let Some(seconds) = expiry {
-            self.plan(sequence, time.saturating_add(u64::from(seconds) * SECOND));
+            self.schedule(sequence, time.saturating_add(u64::from(seconds) * SECOND));
         }
     }
 
-    fn plan(&mut self, sequence: Sequence, at: u64) {
-        self.forget(sequence);
+    fn schedule(&mut self, sequence: Sequence, at: u64) {
+        self.cancel(sequence);
         self.by_sequence.insert(sequence, at);
         self.by_time.insert((at, sequence));
     }
 
     #[inline]
-    pub(super) fn forget(&mut self, sequence: Sequence) {
+    pub(super) fn cancel(&mut self, sequence: Sequence) {
         if let Some(at) = self.by_sequence.remove(&sequence) {
             self.by_time.remove(&(at, sequence));
         }
     }
 
     /// Runs one slice of the scan over the existing messages.
-    fn read_some(&mut self, log: &mut ServiceLog<'_>) -> Rest {
-        let slice = log.slice();
-        while !self.unread.is_empty() {
-            if log.meter.has_reached(slice) {
-                return Rest::More;
+    fn scan_slice(&mut self, log: &mut ServiceLog<'_>) -> SliceStatus {
+        let slice_end = log.slice_end();
+        while !self.unscanned.is_empty() {
+            if log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
-            let sequence = match log.next_with_headers(self.unread.start) {
-                Found::Message(sequence) if sequence < self.unread.end => sequence,
-                Found::More(from) => {
-                    self.unread.start = from;
-                    return Rest::of_search(log);
+            let sequence = match log.next_with_headers(self.unscanned.start) {
+                SearchResult::Message(sequence) if sequence < self.unscanned.end => sequence,
+                SearchResult::More(from) => {
+                    self.unscanned.start = from;
+                    return SliceStatus::from_search(log);
                 }
-                Found::Message(_) | Found::End => break,
+                SearchResult::Message(_) | SearchResult::End => break,
             };
             let mut bytes = 0;
             match log.get(sequence) {
-                Lookup::Reading => return Rest::Reading,
+                Lookup::Reading => return SliceStatus::Reading,
                 Lookup::Ready(stored) => {
                     bytes = stored.headers().len() + stored.payload().len();
                     let expiry = Envelope::read(stored.headers()).expiry;
                     self.add(sequence, stored.time, expiry);
                 }
-                Lookup::Gone | Lookup::Damaged => {}
+                Lookup::NotFound | Lookup::Damaged => {}
             }
-            log.meter.count(price::STORED + bytes / price::COPIED);
-            self.unread.start = sequence + 1;
+            log.meter
+                .count(price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+            self.unscanned.start = sequence + 1;
         }
-        self.unread = 0..0;
-        Rest::Idle
+        self.unscanned = 0..0;
+        SliceStatus::Idle
     }
 }
 
 impl Messages {
     /// Processes one slice of the due expiries. The caller must run the resulting removals.
-    pub(crate) fn expire_some(
+    pub(crate) fn expire_slice(
         &mut self,
         patterns: &Patterns,
         sessions: &mut SessionTable,
         failures: &mut Failures,
         io: &mut Io<'_>,
-    ) -> Rest {
-        let rest = if io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {
-            self.expiries.read_some(&mut io.log)
-        } else {
-            Rest::Idle
-        };
+    ) -> SliceStatus {
+        let scan_status =
+            if io.log.bytes() <= EAGER_SCAN_BYTES_MAX || io.free_bytes < io.log.bytes() {
+                self.expiries.scan_slice(&mut io.log)
+            } else {
+                SliceStatus::Idle
+            };
         self.expiries.is_reading = false;
-        let slice = io.log.slice();
+        let slice_end = io.log.slice_end();
         let mut name = Vec::new();
         while let Some(&(at, sequence)) = self.expiries.by_time.first()
             && at <= io.time.wall
         {
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
-            io.log.meter.count(price::STORED);
+            io.log.meter.count(price::STORE_MESSAGE);
             name.clear();
             if io.log.contains(sequence) {
                 let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
                     self.expiries.is_reading = true;
-                    return rest.or(Rest::Reading);
+                    return scan_status.or(SliceStatus::Reading);
                 };
                 io.log.subject_name(subject, &mut name);
             }
-            self.expiries.forget(sequence);
+            self.expiries.cancel(sequence);
             if let Some(subject) = name.strip_prefix(QUEUED) {
                 self.remove_from_queues(patterns, sessions, failures, subject, sequence, io);
             } else if name.starts_with(RETAINED) {
                 // Schedule a retry in case the message cannot be removed yet. Removing it cancels
                 // the retry.
-                self.expiries.plan(sequence, io.time.wall + RETRY_AFTER);
+                self.expiries
+                    .schedule(sequence, io.time.wall + RETRY_INTERVAL);
                 let removal = Removal::Retained(name.clone(), sequence + 1);
                 self.removals.push_back(removal);
             }
         }
-        rest
+        scan_status
     }
 
     fn remove_from_queues(
@@ -172,13 +175,15 @@ impl Messages {
             io.log.meter.count(price::NODE);
             let durable = sessions[key].durable.as_mut();
             let durable = durable.expect("only durable sessions have patterns");
-            if let Ok(place) = durable.queue.binary_search(&sequence) {
-                let moved = place.min(durable.queue.len() - place) * size_of::<Sequence>();
-                io.log.meter.count(moved / price::COPIED);
-                durable.queue.remove(place);
-                durable.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+            if let Ok(index) = durable.queue.binary_search(&sequence) {
+                let moved_bytes = index.min(durable.queue.len() - index) * size_of::<Sequence>();
+                io.log
+                    .meter
+                    .count(moved_bytes / price::COPIED_BYTES_PER_STEP);
+                durable.queue.remove(index);
+                durable.queue_bytes -= u64::from(self.refs[&sequence].bytes);
                 self.queued -= 1;
-                failures.add(StoreFailure::Expired.of(subject));
+                failures.add(StoreFailure::Expired.to_failure(subject));
                 self.release(sequence);
             }
         }

@@ -10,7 +10,7 @@ pub(crate) mod stored_message;
 
 use crate::call_context::Io;
 use crate::owned_topics::Partition;
-use crate::sessions::Key;
+use crate::sessions::SessionKey;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::records::{Content, Note, Sent};
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
@@ -18,14 +18,14 @@ use expiry::Expiries;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::Subject;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Log, NewMessage, Sequence};
 
 #[derive(Debug)]
 pub(crate) struct Messages {
-    pub(crate) needed: HashMap<Sequence, MessageRefs, Keyed>,
+    pub(crate) refs: HashMap<Sequence, MessageRefs, KeyedHasher>,
     /// Retained messages with unacknowledged deliveries, and their counts. They stay even if
     /// replaced.
     pinned: BTreeMap<Sequence, u32>,
@@ -38,7 +38,7 @@ pub(crate) struct Messages {
 /// The reference count and size of a message that is queued or unacknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MessageRefs {
-    users: u32,
+    count: u32,
     bytes: u32,
 }
 
@@ -56,7 +56,7 @@ pub(crate) enum Removal {
 impl Messages {
     pub(crate) fn new(log: &Log, seed: u64) -> Messages {
         Messages {
-            needed: HashMap::with_hasher(Keyed::with_seed(seed)),
+            refs: HashMap::with_hasher(KeyedHasher::with_seed(seed)),
             pinned: BTreeMap::new(),
             removals: VecDeque::new(),
             expiries: Expiries::new(log),
@@ -66,13 +66,13 @@ impl Messages {
 
     /// Estimates the memory used by the queues.
     pub(crate) fn bytes(&self) -> u64 {
-        self.queued * 12 + self.needed.len() as u64 * 32 + self.expiries.bytes()
+        self.queued * 12 + self.refs.len() as u64 * 32 + self.expiries.bytes()
     }
 
     /// Adds a reference to a queued message, for a holder other than a queue.
     pub(crate) fn acquire(&mut self, sequence: Sequence) {
-        let unused = MessageRefs { users: 0, bytes: 0 };
-        self.needed.entry(sequence).or_insert(unused).users += 1;
+        let no_refs = MessageRefs { count: 0, bytes: 0 };
+        self.refs.entry(sequence).or_insert(no_refs).count += 1;
     }
 
     /// Keeps a retained message until [`Messages::release_delivered`].
@@ -88,7 +88,8 @@ impl Messages {
         io: &mut Io<'_>,
     ) -> Sequence {
         let message = NewMessage {
-            subject: Subject::new(name).expect("a prefix followed by a valid subject is a valid subject"),
+            subject: Subject::new(name)
+                .expect("a prefix followed by a valid subject is a valid subject"),
             headers: content.headers,
             payload: content.payload,
             time: io.time.wall.max(io.log.last_time()),
@@ -102,18 +103,19 @@ impl Messages {
     pub(crate) fn enqueue(
         &mut self,
         sessions: &mut SessionTable,
-        takers: &[Key],
+        recipients: &[SessionKey],
         sequence: Sequence,
         bytes: u64,
     ) {
-        let needed = self
-            .needed
+        let refs = self
+            .refs
             .entry(sequence)
-            .or_insert(MessageRefs { users: 0, bytes: 0 });
-        needed.users += u32::try_from(takers.len()).expect("the number of sessions fits in a u32");
-        needed.bytes = u32::try_from(bytes).expect("a message's size fits in a u32");
-        self.queued += takers.len() as u64;
-        for key in takers {
+            .or_insert(MessageRefs { count: 0, bytes: 0 });
+        refs.count +=
+            u32::try_from(recipients.len()).expect("the number of sessions fits in a u32");
+        refs.bytes = u32::try_from(bytes).expect("a message's size fits in a u32");
+        self.queued += recipients.len() as u64;
+        for key in recipients {
             let durable = sessions[*key]
                 .durable
                 .as_mut()
@@ -126,10 +128,14 @@ impl Messages {
     }
 
     /// Pops the first message of a queue. The queue's reference passes to the caller.
-    pub(crate) fn dequeue(&mut self, sessions: &mut SessionTable, key: Key) -> Option<Sequence> {
+    pub(crate) fn dequeue(
+        &mut self,
+        sessions: &mut SessionTable,
+        key: SessionKey,
+    ) -> Option<Sequence> {
         let durable = sessions[key].durable.as_mut()?;
         let sequence = durable.queue.pop_front()?;
-        durable.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+        durable.queue_bytes -= u64::from(self.refs[&sequence].bytes);
         if durable.queue.is_empty() {
             durable.queue = VecDeque::new();
         }
@@ -138,21 +144,21 @@ impl Messages {
             "each entry is counted"
         );
         self.queued -= 1;
-        sessions.note(key, Note::Passed { next: sequence + 1 });
+        sessions.record(key, Note::Passed { next: sequence + 1 });
         Some(sequence)
     }
 
     /// Drops a reference to a queued message. The last one schedules its removal.
     #[inline]
     pub(crate) fn release(&mut self, sequence: Sequence) {
-        let needed = self
-            .needed
+        let refs = self
+            .refs
             .get_mut(&sequence)
             .expect("a referenced message has a reference count");
-        debug_assert!(needed.users > 0, "a message goes with its last user");
-        needed.users -= 1;
-        if needed.users == 0 {
-            self.needed.remove(&sequence);
+        debug_assert!(refs.count > 0, "a message goes with its last user");
+        refs.count -= 1;
+        if refs.count == 0 {
+            self.refs.remove(&sequence);
             self.removals.push_back(Removal::Message(sequence));
         }
     }
@@ -173,26 +179,26 @@ impl Messages {
         }
     }
 
-    pub(crate) fn release_later(&mut self, all: VecDeque<Sequence>) {
+    pub(crate) fn release_later(&mut self, queue: VecDeque<Sequence>) {
         self.removals
-            .extend((!all.is_empty()).then_some(Removal::Queue(all)));
+            .extend((!queue.is_empty()).then_some(Removal::Queue(queue)));
     }
 
     /// Runs one slice of the pending removals.
-    pub(crate) fn remove_some(&mut self, partition: &Partition, io: &mut Io<'_>) -> Rest {
-        let slice = io.log.slice();
+    pub(crate) fn remove_slice(&mut self, partition: &Partition, io: &mut Io<'_>) -> SliceStatus {
+        let slice_end = io.log.slice_end();
         while let Some(removal) = self.removals.front_mut() {
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
-            io.log.meter.count(price::RECORD);
-            let next = match removal {
+            io.log.meter.count(price::TLS_RECORD);
+            let to_remove = match removal {
                 Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
                 Removal::Retained(name, end) => {
                     let first = io.log.subject(name).map(|(id, _)| io.log.first_of(id));
                     // The subject exists, but its first sequence requires a disk read.
                     if first == Some(None) {
-                        return Rest::Reading;
+                        return SliceStatus::Reading;
                     }
                     first
                         .flatten()
@@ -202,7 +208,7 @@ impl Messages {
                     if io.log.contains(*sequence) && !self.pinned.contains_key(sequence) =>
                 {
                     let Some((_, subject, _)) = io.log.sizes(*sequence).next() else {
-                        return Rest::Reading;
+                        return SliceStatus::Reading;
                     };
                     let sequence = *sequence;
                     let mut name = Vec::new();
@@ -222,34 +228,34 @@ impl Messages {
                     None
                 }
             };
-            match next {
-                Some(sequence) if !io.log.is_indexed(sequence) => return Rest::Reading,
+            match to_remove {
+                Some(sequence) if !io.log.is_indexed(sequence) => return SliceStatus::Reading,
                 Some(sequence) => {
                     io.log.remove(sequence, io.time);
-                    self.expiries.forget(sequence);
+                    self.expiries.cancel(sequence);
                 }
                 None => drop(self.removals.pop_front()),
             }
         }
-        if self.needed.capacity() > 1024 + 8 * self.needed.len() {
-            self.needed.shrink_to_fit();
+        if self.refs.capacity() > 1024 + 8 * self.refs.len() {
+            self.refs.shrink_to_fit();
             self.removals = VecDeque::new();
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
         let Self {
-            needed,
+            refs,
             pinned,
             removals,
-            queued: own_queued,
+            queued: queued_total,
             // No invariants to check.
             expiries: _,
         } = self;
-        let mut users = BTreeMap::<Sequence, u32>::new();
+        let mut ref_counts = BTreeMap::<Sequence, u32>::new();
         let mut pins = BTreeMap::new();
-        let mut count = |sequence: &Sequence| *users.entry(*sequence).or_default() += 1;
+        let mut count = |sequence: &Sequence| *ref_counts.entry(*sequence).or_default() += 1;
         for sent in sessions.iter().flat_map(|(_, it)| it.in_flight()) {
             if sent.needs_message() {
                 count(&sent.sequence);
@@ -264,7 +270,7 @@ impl Messages {
                 .iter()
                 .chain(&durable.returned)
                 .for_each(&mut count);
-            let sizes = durable.queue.iter().map(|it| u64::from(needed[it].bytes));
+            let sizes = durable.queue.iter().map(|it| u64::from(refs[it].bytes));
             assert_eq!(durable.queue_bytes, sizes.sum::<u64>());
             queued += durable.queue.len() as u64;
         }
@@ -273,13 +279,13 @@ impl Messages {
                 queue.iter().for_each(&mut count);
             }
         }
-        assert_eq!((*own_queued, pinned), (queued, &pins));
+        assert_eq!((*queued_total, pinned), (queued, &pins));
         // A session that recovery could not read holds an extra reference to all older messages.
         if !sessions.has_unreadable {
-            let counted = needed.iter().map(|(sequence, it)| (*sequence, it.users));
+            let counted = refs.iter().map(|(sequence, it)| (*sequence, it.count));
             assert_eq!(
                 BTreeMap::from_iter(counted),
-                users,
+                ref_counts,
                 "each user of a message is counted"
             );
         }

@@ -10,14 +10,14 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties;
 use trunkline_protocols::protocol::mqtt::properties::Value;
 
-pub(crate) struct Loaded<'a> {
+pub(crate) struct LoadedMessage<'a> {
     pub(crate) content: Content<'a>,
     pub(crate) envelope: Envelope<'a>,
     pub(crate) age_seconds: u32,
 }
 
-impl<'a> Loaded<'a> {
-    pub(crate) fn of(stored: &Stored<'a>, wall: u64) -> Option<Loaded<'a>> {
+impl<'a> LoadedMessage<'a> {
+    pub(crate) fn from_stored(stored: &Stored<'a>, wall: u64) -> Option<LoadedMessage<'a>> {
         let subject = stored.subject;
         let content = Content {
             subject: subject
@@ -28,7 +28,7 @@ impl<'a> Loaded<'a> {
         };
         let age_seconds =
             u32::try_from(wall.saturating_sub(stored.time) / SECOND).unwrap_or(u32::MAX);
-        Some(Loaded {
+        Some(LoadedMessage {
             content,
             envelope: Envelope::read(content.headers),
             age_seconds,
@@ -43,30 +43,30 @@ impl<'a> Loaded<'a> {
 
     /// Updates the expiry in `header_block` to the remaining time, for a store that restarts the
     /// countdown.
-    pub(crate) fn with_time_left(&self, block: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn with_time_left(&self, header_block: Vec<u8>) -> Vec<u8> {
         let Some(seconds) = self.envelope.expiry else {
-            return block;
+            return header_block;
         };
-        let left = seconds.saturating_sub(self.age_seconds).to_string();
-        headers::with(&block, "Nmqtt-Expiry", left.as_bytes())
+        let seconds_left = seconds.saturating_sub(self.age_seconds).to_string();
+        headers::with(&header_block, "Nmqtt-Expiry", seconds_left.as_bytes())
     }
 
     /// Builds one combined delivery for all of `subscriptions`. Returns `None` if there are none.
     /// `ids` is a buffer for their subscription identifiers.
     pub(crate) fn delivery(
         &self,
-        all: impl Iterator<Item = Subscribed>,
+        subscriptions: impl Iterator<Item = Subscribed>,
         ids: &'a mut Vec<u8>,
     ) -> Option<Delivery<'a>> {
         let mut qos = None;
         let mut is_retained = false;
-        for own in all {
-            qos = qos.max(Some(own.options.qos()));
-            is_retained |= own.options.keeps_retain() && self.envelope.is_retained;
-            if own.identifier > 0 {
+        for subscription in subscriptions {
+            qos = qos.max(Some(subscription.options.qos()));
+            is_retained |= subscription.options.keeps_retain() && self.envelope.is_retained;
+            if subscription.identifier > 0 {
                 properties::put(
                     properties::SUBSCRIPTION_ID,
-                    Value::Number(own.identifier),
+                    Value::Number(subscription.identifier),
                     ids,
                 );
             }

@@ -20,10 +20,10 @@ pub(crate) mod table;
 mod window;
 
 use crate::call_context::SECOND;
-use crate::store_protocol::layout::ids_of;
+use crate::store_protocol::layout::packet_id_range;
 use crate::store_protocol::records::{
     ADDITION, Addition, NEVER, Note, Record, Retain, Sent, SessionSettings, Stamp, Subscription,
-    Will, packed,
+    Will, to_bytes,
 };
 use retained_scan::RetainedScan;
 use shared::HandoverState;
@@ -33,7 +33,7 @@ use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
 /// After its channel to the store has ended, or the store has restarted, a connection has this long
 /// to claim its session again. It is then considered lost.
-pub(crate) const RENEWAL_WAIT: u64 = 30 * SECOND;
+pub(crate) const RENEWAL_TIMEOUT: u64 = 30 * SECOND;
 
 impl Sent {
     /// Whether this delivery keeps a retained message in the log.
@@ -48,7 +48,7 @@ impl Sent {
 }
 
 /// A session's index in the in-memory table.
-pub(crate) type Key = u32;
+pub(crate) type SessionKey = u32;
 
 /// A group name or a pattern.
 pub(crate) type Text = Box<[u8]>;
@@ -60,7 +60,7 @@ pub(crate) struct Session {
     pub(crate) token: u64,
     /// The owning connection's agent, and its handle on that agent. `None` while these are unknown.
     pub(crate) address: Option<(u64, u64)>,
-    pub(crate) terms: SessionSettings,
+    pub(crate) settings: SessionSettings,
     pub(crate) will: Option<Box<[u8]>>,
     /// The owning connection's [`crate::records::Claim::outbox_bytes_max`].
     pub(crate) outbox_bytes_max: u32,
@@ -70,7 +70,7 @@ pub(crate) struct Session {
     /// The connection has not yet asked this store for its messages.
     pub(crate) is_paused: bool,
     /// The deadline of the session's timer in the table, or 0.
-    pub(crate) due: u64,
+    pub(crate) timer_at: u64,
     pub(crate) is_ready: bool,
     /// Whether the owning connection's claim created the session.
     pub(crate) is_new: bool,
@@ -80,7 +80,7 @@ pub(crate) struct Session {
     pub(crate) outgoing: Option<Box<Outgoing>>,
     /// Present only if the session is in the log: it is persistent, or is clean but has requested a
     /// queue.
-    pub(crate) durable: Option<Box<Durable>>,
+    pub(crate) durable: Option<Box<DurableState>>,
 }
 
 /// A session's outbound delivery state.
@@ -88,8 +88,8 @@ pub(crate) struct Session {
 pub(crate) struct Outgoing {
     pub(crate) in_flight: VecDeque<Sent>,
     /// Number of messages at the end of `in_flight` that must be resent.
-    pub(crate) unsent: usize,
-    pub(crate) is_reminding: bool,
+    pub(crate) resend_count: usize,
+    pub(crate) is_timed_resend: bool,
     /// The size of each in-flight message that the client has yet to confirm. `bytes` is their sum.
     pub(crate) sizes: BTreeMap<u16, usize>,
     pub(crate) bytes: usize,
@@ -101,7 +101,7 @@ pub(crate) struct Outgoing {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Durable {
+pub(crate) struct DurableState {
     pub(crate) number: u64,
     /// When the connection left, in nanoseconds since the Unix epoch. 0 while one owns the session.
     pub(crate) left_at: u64,
@@ -122,7 +122,7 @@ pub(crate) struct Durable {
     /// queue.
     pub(crate) returned: VecDeque<Sequence>,
     /// A client's shared subscriptions, or a shared subscription's members.
-    pub(crate) partners: VecDeque<Key>,
+    pub(crate) partners: VecDeque<SessionKey>,
     handover: Option<Box<HandoverState>>,
 }
 
@@ -134,7 +134,10 @@ pub(crate) struct Subscribed {
 }
 
 impl Subscribed {
-    pub(crate) fn of(subscription: &Subscription<'_>, since: Sequence) -> Subscribed {
+    pub(crate) fn from_subscription(
+        subscription: &Subscription<'_>,
+        since: Sequence,
+    ) -> Subscribed {
         Subscribed {
             options: SubscriptionOptions(subscription.options),
             identifier: subscription.identifier,
@@ -142,7 +145,11 @@ impl Subscribed {
         }
     }
 
-    pub(crate) fn to<'a>(self, group: &'a [u8], pattern: &'a [u8]) -> Subscription<'a> {
+    pub(crate) fn to_subscription<'a>(
+        self,
+        group: &'a [u8],
+        pattern: &'a [u8],
+    ) -> Subscription<'a> {
         Subscription {
             group,
             pattern,
@@ -153,7 +160,7 @@ impl Subscribed {
 
     /// Whether messages are queued for this subscription, given that its session is in the log.
     pub(crate) fn has_queue(&self, group: &[u8]) -> bool {
-        self.options.qos() > 0 || !group.is_empty() && self.options.asks_for_queue()
+        self.options.qos() > 0 || !group.is_empty() && self.options.requests_queue()
     }
 }
 
@@ -170,16 +177,16 @@ impl Session {
                 session.apply(&Note::read(&mut notes)?);
             }
         }
-        let is_transient = session.terms.expiry_seconds == 0;
+        let is_transient = session.settings.expiry_seconds == 0;
         session.durable.get_or_insert_default().is_transient = is_transient;
         (!session.id.is_empty()).then_some(session)
     }
 
     /// Returns the group name and the pattern, if this is a shared subscription.
     pub(crate) fn as_group(&self) -> Option<(&[u8], &[u8])> {
-        let both = self.id.strip_prefix(b"\0")?;
-        let blank = memchr::memchr(b' ', both)?;
-        Some((&both[..blank], &both[blank + 1..]))
+        let name = self.id.strip_prefix(b"\0")?;
+        let space = memchr::memchr(b' ', name)?;
+        Some((&name[..space], &name[space + 1..]))
     }
 
     pub(crate) fn will(&self) -> Option<Will<'_>> {
@@ -187,16 +194,16 @@ impl Session {
     }
 
     /// Whether a connection owns the session, as far as the session store knows.
-    pub(crate) fn is_held(&self) -> bool {
+    pub(crate) fn is_owned(&self) -> bool {
         self.durable
             .as_ref()
             .is_none_or(|durable| durable.left_at == 0)
     }
 
     /// When an offline session's will is due, and when the session expires.
-    pub(crate) fn ends(&self) -> [Option<u64>; 2] {
+    pub(crate) fn deadlines(&self) -> [Option<u64>; 2] {
         let left_at = self.durable.as_ref().map_or(0, |durable| durable.left_at);
-        let expiry = Some(self.terms.expiry_seconds).filter(|it| *it != NEVER);
+        let expiry = Some(self.settings.expiry_seconds).filter(|it| *it != NEVER);
         let delay = self.will().map(|will| will.delay_seconds);
         [delay, expiry].map(|it| Some(left_at.saturating_add(u64::from(it?) * SECOND)))
     }
@@ -212,14 +219,14 @@ impl Session {
             Note::Held {
                 id,
                 token,
-                terms,
+                settings,
                 left_at,
                 will,
             } => {
                 self.id = id.into();
                 self.token = token;
-                self.terms = terms;
-                self.will = will.as_ref().map(packed);
+                self.settings = settings;
+                self.will = will.as_ref().map(to_bytes);
                 self.durable
                     .iter_mut()
                     .for_each(|durable| durable.left_at = left_at);
@@ -232,16 +239,16 @@ impl Session {
             }
             Note::Released { id } | Note::Done { id } => {
                 let outgoing = self.outgoing.get_or_insert_default();
-                let Some(place) = outgoing.in_flight.iter().position(|sent| sent.id == id) else {
+                let Some(index) = outgoing.in_flight.iter().position(|sent| sent.id == id) else {
                     return;
                 };
                 outgoing.bytes -= outgoing.sizes.insert(id, 0).unwrap_or(0);
-                outgoing.in_flight[place].is_released = true;
+                outgoing.in_flight[index].is_released = true;
                 if matches!(note, Note::Done { .. }) {
                     outgoing.sizes.remove(&id);
-                    outgoing.unsent -=
-                        usize::from(place >= outgoing.in_flight.len() - outgoing.unsent);
-                    outgoing.in_flight.remove(place);
+                    outgoing.resend_count -=
+                        usize::from(index >= outgoing.in_flight.len() - outgoing.resend_count);
+                    outgoing.in_flight.remove(index);
                 }
             }
             // An `Addition` is a newer kind of change, which is stored as an unsubscription that
@@ -262,33 +269,36 @@ impl Session {
     }
 
     /// Serializes the full state of a persistent session as `Note` change records.
-    pub(crate) fn whole(&self) -> Vec<u8> {
+    pub(crate) fn snapshot(&self) -> Vec<u8> {
         let mut state = Vec::new();
         let Some(durable) = &self.durable else {
             return state;
         };
-        let held = Note::Held {
+        let held_note = Note::Held {
             id: &self.id,
             token: self.token,
-            terms: self.terms,
+            settings: self.settings,
             left_at: durable.left_at,
             will: self.will(),
         };
-        let replaced = durable.replaced.iter().flat_map(|(pattern, own, end)| {
-            let subscription = own.to(b"", pattern);
-            let successor = Subscription {
-                options: 0,
-                ..subscription
-            };
-            [(subscription, own.since), (successor, *end)]
-        });
+        let replaced = durable
+            .replaced
+            .iter()
+            .flat_map(|(pattern, subscribed, end)| {
+                let subscription = subscribed.to_subscription(b"", pattern);
+                let successor = Subscription {
+                    options: 0,
+                    ..subscription
+                };
+                [(subscription, subscribed.since), (successor, *end)]
+            });
         let subscribed = replaced
             .chain(durable.subscriptions())
             .map(|(subscription, since)| Note::Subscribed {
                 subscription,
                 since,
             });
-        let notes = [held, Note::Passed { next: durable.next }]
+        let notes = [held_note, Note::Passed { next: durable.next }]
             .into_iter()
             .chain(subscribed);
         let notes = notes
@@ -304,9 +314,9 @@ impl Session {
         let scans = self.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
         let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
         let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
-        for addition in scans.filter_map(RetainedScan::saved).chain(stamped) {
+        for addition in scans.filter_map(RetainedScan::to_addition).chain(stamped) {
             let group = ADDITION;
-            let pattern = &*packed(&addition);
+            let pattern = &*to_bytes(&addition);
             Note::Unsubscribed { group, pattern }.write(&mut state);
         }
         state
@@ -316,11 +326,11 @@ impl Session {
     /// the range.
     pub(crate) fn new_id(&self) -> u16 {
         let mut id = self.last_id;
-        let own = ids_of(self.store);
+        let id_range = packet_id_range(self.store);
         loop {
             id = id.wrapping_add(1);
-            if !own.contains(&id) {
-                id = *own.start();
+            if !id_range.contains(&id) {
+                id = *id_range.start();
             }
             if (self.outgoing.as_ref()).is_none_or(|outgoing| !outgoing.sizes.contains_key(&id)) {
                 return id;
@@ -331,24 +341,24 @@ impl Session {
     fn check_invariants(&self) {
         let Self {
             address,
-            outgoing: own_outgoing,
-            durable: own_durable,
+            outgoing: outgoing_state,
+            durable: durable_state,
             // No invariants to check.
             id: _,
             token: _,
-            terms: _,
+            settings: _,
             will: _,
             outbox_bytes_max: _,
             stamp: _,
             store: _,
             is_paused: _,
-            due: _,
+            timer_at: _,
             is_ready: _,
             is_new: _,
             last_id: _,
         } = self;
-        if let Some(outgoing) = own_outgoing {
-            assert!(outgoing.unsent <= outgoing.in_flight.len());
+        if let Some(outgoing) = outgoing_state {
+            assert!(outgoing.resend_count <= outgoing.in_flight.len());
             assert_eq!(outgoing.bytes, outgoing.sizes.values().sum::<usize>());
             assert_eq!(
                 outgoing.sizes.len(),
@@ -356,7 +366,7 @@ impl Session {
                 "packet identifiers in flight differ"
             );
         }
-        if let Some(durable) = own_durable {
+        if let Some(durable) = durable_state {
             assert!(
                 durable.queue.iter().is_sorted(),
                 "a queue is in the order of the log"
@@ -370,24 +380,26 @@ impl Session {
                 "subscriptions are sorted, and differ"
             );
         }
-        assert!(address.is_none() || self.is_held() && self.as_group().is_none());
+        assert!(address.is_none() || self.is_owned() && self.as_group().is_none());
     }
 }
 
-impl Durable {
+impl DurableState {
     pub(crate) fn find(&self, group: &[u8], pattern: &[u8]) -> Result<usize, usize> {
-        let all = &self.subscriptions;
-        all.binary_search_by(|own| (&*own.0, &*own.1).cmp(&(group, pattern)))
+        let subscriptions = &self.subscriptions;
+        subscriptions.binary_search_by(|entry| (&*entry.0, &*entry.1).cmp(&(group, pattern)))
     }
 
     /// The subscriptions, each with the first sequence that it receives.
     pub(crate) fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
-        let all = self.subscriptions.iter();
-        all.map(|(group, pattern, own)| (own.to(group, pattern), own.since))
+        let entries = self.subscriptions.iter();
+        entries.map(|(group, pattern, subscribed)| {
+            (subscribed.to_subscription(group, pattern), subscribed.since)
+        })
     }
 
     /// The subscriptions on whose behalf this message is in the session's own queue.
-    pub(crate) fn wanting(
+    pub(crate) fn matching(
         &self,
         subject: &[u8],
         sequence: Sequence,
@@ -400,21 +412,25 @@ impl Durable {
             .replaced
             .iter()
             .filter(move |(.., end)| sequence < *end);
-        let all = unshared
-            .map(|(_, pattern, own)| (pattern, own))
-            .chain(replaced.map(|(pattern, own, _)| (pattern, own)));
-        let earlier = all.filter(move |(_, own)| own.since <= sequence && own.options.qos() > 0);
-        earlier.filter_map(|(pattern, own)| topic::matches(pattern, subject).then_some(*own))
+        let candidates = unshared
+            .map(|(_, pattern, subscribed)| (pattern, subscribed))
+            .chain(replaced.map(|(pattern, subscribed, _)| (pattern, subscribed)));
+        let eligible = candidates.filter(move |(_, subscribed)| {
+            subscribed.since <= sequence && subscribed.options.qos() > 0
+        });
+        eligible.filter_map(|(pattern, subscribed)| {
+            topic::matches(pattern, subject).then_some(*subscribed)
+        })
     }
 
     /// Keeps the messages queued before `end` for a subscription that was replaced (MQTT-3.8.4-4).
-    fn keep_replaced(&mut self, pattern: &[u8], own: Subscribed, end: Sequence) {
-        if end <= own.since.max(self.next) {
+    fn keep_replaced(&mut self, pattern: &[u8], subscribed: Subscribed, end: Sequence) {
+        if end <= subscribed.since.max(self.next) {
             return;
         }
         match self.replaced.iter_mut().find(|it| *it.0 == *pattern) {
-            Some(earlier) => earlier.2 = end,
-            None => self.replaced.push((pattern.into(), own, end)),
+            Some(existing) => existing.2 = end,
+            None => self.replaced.push((pattern.into(), subscribed, end)),
         }
     }
 
@@ -425,22 +441,26 @@ impl Durable {
                 since,
             } => {
                 let Subscription { group, pattern, .. } = subscription;
-                let own = Subscribed::of(&subscription, since);
+                let subscribed = Subscribed::from_subscription(&subscription, since);
                 match self.find(group, pattern) {
-                    Ok(place) => {
-                        let before = std::mem::replace(&mut self.subscriptions[place].2, own);
-                        if group.is_empty() && before.has_queue(group) && !own.has_queue(group) {
-                            self.keep_replaced(pattern, before, since);
+                    Ok(index) => {
+                        let previous =
+                            std::mem::replace(&mut self.subscriptions[index].2, subscribed);
+                        if group.is_empty()
+                            && previous.has_queue(group)
+                            && !subscribed.has_queue(group)
+                        {
+                            self.keep_replaced(pattern, previous, since);
                         }
                     }
-                    Err(place) => self
+                    Err(index) => self
                         .subscriptions
-                        .insert(place, (group.into(), pattern.into(), own)),
+                        .insert(index, (group.into(), pattern.into(), subscribed)),
                 }
             }
             Note::Unsubscribed { group, pattern } => {
-                if let Ok(place) = self.find(group, pattern) {
-                    self.subscriptions.remove(place);
+                if let Ok(index) = self.find(group, pattern) {
+                    self.subscriptions.remove(index);
                 }
                 self.replaced
                     .retain(|it| !group.is_empty() || *it.0 != *pattern);

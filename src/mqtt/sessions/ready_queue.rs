@@ -1,25 +1,25 @@
 //! The sessions that may be able to send, and the timer of each session. *Hot path.*
 
 use super::table::SessionTable;
-use super::{Key, Outgoing, Session};
+use super::{Outgoing, Session, SessionKey};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::consumer::Moment;
 
 impl SessionTable {
-    pub(crate) fn next_time(&self) -> Option<Now> {
-        let (at, _) = self.due.first()?;
+    pub(crate) fn next_deadline(&self) -> Option<Now> {
+        let (at, _) = self.timers.first()?;
         Some(Now::from_duration(Duration::from_nanos(*at)))
     }
 
-    pub(crate) fn first_due(&self, now: Now) -> Option<Key> {
-        let (at, key) = self.due.first()?;
+    pub(crate) fn first_due(&self, now: Now) -> Option<SessionKey> {
+        let (at, key) = self.timers.first()?;
         (*at <= now.nanos()).then_some(*key)
     }
 
     /// Adds a session to the ready queue, if it can send.
     #[inline]
-    pub(crate) fn wake(&mut self, key: Key) {
+    pub(crate) fn wake(&mut self, key: SessionKey) {
         // A connected session, or a shared subscription, whose id starts with a null byte.
         let can_send = |it: &&mut Session| it.address.is_some() || it.id.starts_with(b"\0");
         if let Some(session) = self.get_mut(key).filter(can_send)
@@ -29,21 +29,21 @@ impl SessionTable {
         }
     }
 
-    pub(crate) fn wake_with_groups(&mut self, key: Key) {
+    pub(crate) fn wake_with_groups(&mut self, key: SessionKey) {
         self.wake(key);
-        for shared in self.partners(key).collect::<Vec<_>>() {
-            self.wake(shared);
+        for group_key in self.partners(key).collect::<Vec<_>>() {
+            self.wake(group_key);
         }
     }
 
-    pub(crate) fn resume(&mut self, key: Key) {
+    pub(crate) fn resume(&mut self, key: SessionKey) {
         self[key].is_paused = false;
         self.wake_with_groups(key);
     }
 
     /// Parks a session that has nothing more to send for now: frees its buffers, and wakes its
     /// shared subscriptions.
-    pub(crate) fn park(&mut self, key: Key) {
+    pub(crate) fn park(&mut self, key: SessionKey) {
         let session = &mut self[key];
         let is_empty = |outgoing: &mut Box<Outgoing>| {
             outgoing.in_flight.is_empty() && outgoing.scans.is_empty()
@@ -58,47 +58,50 @@ impl SessionTable {
             outgoing.in_flight.shrink_to(4);
         }
         if session.has_window() {
-            for shared in self.partners(key).collect::<Vec<_>>() {
-                self.wake(shared);
+            for group_key in self.partners(key).collect::<Vec<_>>() {
+                self.wake(group_key);
             }
         }
     }
 
-    pub(crate) fn set_due(&mut self, key: Key, at: Option<u64>) {
-        let before = std::mem::replace(&mut self[key].due, at.unwrap_or(0));
-        if before != 0 {
-            self.due.remove(&(before, key));
+    pub(crate) fn set_timer(&mut self, key: SessionKey, at: Option<u64>) {
+        let previous = std::mem::replace(&mut self[key].timer_at, at.unwrap_or(0));
+        if previous != 0 {
+            self.timers.remove(&(previous, key));
         }
-        self.due.extend(at.map(|at| (at, key)));
+        self.timers.extend(at.map(|at| (at, key)));
     }
 
-    pub(crate) fn schedule_expiry(&mut self, key: Key, time: Moment) {
-        let date = self[key].ends().into_iter().flatten().min();
+    pub(crate) fn schedule_expiry(&mut self, key: SessionKey, time: Moment) {
+        let wall_time = self[key].deadlines().into_iter().flatten().min();
         // A deadline is at least 1, because 0 means that there is no timer.
-        self.set_due(key, date.map(|date| time.when(date).nanos().max(1)));
+        self.set_timer(
+            key,
+            wall_time.map(|wall_time| time.to_monotonic(wall_time).nanos().max(1)),
+        );
     }
 
-    pub(crate) fn schedule_resend(&mut self, key: Key, now: Now) {
+    pub(crate) fn schedule_resend(&mut self, key: SessionKey, now: Now) {
         let session = &self[key];
-        let wait = u64::from(session.terms.resend_millis) * 1_000_000;
-        if session.due == 0 && wait > 0 && session.in_flight().next().is_some() {
-            self.set_due(key, Some(now.nanos() + wait));
+        let delay = u64::from(session.settings.resend_millis) * 1_000_000;
+        if session.timer_at == 0 && delay > 0 && session.in_flight().next().is_some() {
+            self.set_timer(key, Some(now.nanos() + delay));
         }
     }
 
-    pub(crate) fn remind(&mut self, key: Key) {
+    pub(crate) fn start_resend(&mut self, key: SessionKey) {
         if let Some(outgoing) = self[key]
             .outgoing
             .as_mut()
-            .filter(|outgoing| outgoing.unsent == 0)
+            .filter(|outgoing| outgoing.resend_count == 0)
         {
-            outgoing.unsent = outgoing.in_flight.len();
-            outgoing.is_reminding = true;
+            outgoing.resend_count = outgoing.in_flight.len();
+            outgoing.is_timed_resend = true;
             self.wake(key);
         }
     }
 
-    pub(crate) fn note_drained(&mut self, key: Key) {
+    pub(crate) fn handle_drained(&mut self, key: SessionKey) {
         self[key]
             .outgoing
             .iter_mut()

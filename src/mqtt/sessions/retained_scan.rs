@@ -9,19 +9,19 @@ use crate::store_protocol::stream_schema::RETAINED;
 use std::cmp::Reverse;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
-use trunkline_jetstream::stream::Rest;
-use trunkline_log::{Filter, Found, Listing, Log, Sequence, SubjectId};
+use trunkline_jetstream::stream::SliceStatus;
+use trunkline_log::{Filter, ListingCursor, Log, SearchResult, Sequence, SubjectId};
 use trunkline_protocols::protocol::mqtt::topic;
 
 /// Approximate limit on the subjects that a persisted scan sorts in memory.
-const SORTED_MAX: usize = 4096;
+const SORTED_SUBJECTS_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct RetainedScan {
     pub(crate) pattern: Box<[u8]>,
     pub(crate) subscribed: Subscribed,
     filter: Filter,
-    search: Search,
+    search: SearchState,
     /// Messages found but not yet sent, in reverse order.
     pub(crate) found: Vec<(Sequence, SubjectId)>,
     /// For a persisted scan: all messages before this sequence have been sent.
@@ -31,10 +31,10 @@ pub(crate) struct RetainedScan {
 }
 
 #[derive(Debug)]
-enum Search {
+enum SearchState {
     /// Lists the matching subjects from this cursor on. A persisted scan collects all of them
     /// first.
-    Subjects(Listing, Vec<SubjectId>),
+    Subjects(ListingCursor, Vec<SubjectId>),
     /// Walks the messages, if there are too many subjects to sort at once. The replacement of a
     /// retained message gets a sequence after the subscription's start. So `end` is only fixed once
     /// the scan reaches that start.
@@ -51,14 +51,14 @@ impl RetainedScan {
         since: Sequence,
         next: Option<Sequence>,
     ) -> RetainedScan {
-        let stored: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
+        let log_patterns: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
             .map(|it| [RETAINED, it].concat())
             .collect();
         RetainedScan {
             pattern: subscription.pattern.into(),
-            subscribed: Subscribed::of(subscription, since),
-            filter: Filter::new(stored.iter().filter_map(|it| Pattern::new(it))),
-            search: Search::Subjects(Listing::default(), Vec::new()),
+            subscribed: Subscribed::from_subscription(subscription, since),
+            filter: Filter::new(log_patterns.iter().filter_map(|it| Pattern::new(it))),
+            search: SearchState::Subjects(ListingCursor::default(), Vec::new()),
             found: Vec::new(),
             next,
             is_inherited: false,
@@ -66,9 +66,9 @@ impl RetainedScan {
     }
 
     /// The change record that represents the scan in the log, if the scan is persisted.
-    pub(crate) fn saved(&self) -> Option<Addition<'_>> {
-        Some(Addition::ScanBegun {
-            subscription: self.subscribed.to(b"", &self.pattern),
+    pub(crate) fn to_addition(&self) -> Option<Addition<'_>> {
+        Some(Addition::ScanStarted {
+            subscription: self.subscribed.to_subscription(b"", &self.pattern),
             since: self.subscribed.since,
             next: self.next?,
         })
@@ -76,66 +76,74 @@ impl RetainedScan {
 
     /// Searches for more messages once all found ones are sent. Returns `Idle` if there are no
     /// more.
-    pub(crate) fn search(&mut self, log: &Log) -> Rest {
+    pub(crate) fn search(&mut self, log: &Log) -> SliceStatus {
         match self.search {
-            Search::Subjects(ref mut at, ref mut subjects) => {
-                let at = std::mem::take(at);
+            SearchState::Subjects(ref mut cursor, ref mut subjects) => {
+                let cursor = std::mem::take(cursor);
                 let subjects = std::mem::take(subjects);
-                self.search_subjects(at, subjects, log);
+                self.search_subjects(cursor, subjects, log);
             }
-            Search::Messages { from, end } => return self.search_messages(from, end, log),
-            Search::Done => return Rest::Idle,
+            SearchState::Messages { from, end } => return self.search_messages(from, end, log),
+            SearchState::Done => return SliceStatus::Idle,
         }
-        Rest::More
+        SliceStatus::More
     }
 
-    fn search_subjects(&mut self, mut at: Listing, mut subjects: Vec<SubjectId>, log: &Log) {
-        let is_all = log.subjects(&self.filter, &mut at, &mut subjects);
+    fn search_subjects(
+        &mut self,
+        mut cursor: ListingCursor,
+        mut subjects: Vec<SubjectId>,
+        log: &Log,
+    ) {
+        let is_complete = log.subjects(&self.filter, &mut cursor, &mut subjects);
         // A scan that is not persisted sends as it finds. A persisted one first collects all
         // subjects, or switches to walking the messages if there are too many.
         self.search = match self.next {
-            _ if is_all => Search::Done,
-            None => Search::Subjects(at, Vec::new()),
-            Some(_) if subjects.len() <= SORTED_MAX => {
-                Search::Subjects(at, std::mem::take(&mut subjects))
+            _ if is_complete => SearchState::Done,
+            None => SearchState::Subjects(cursor, Vec::new()),
+            Some(_) if subjects.len() <= SORTED_SUBJECTS_MAX => {
+                SearchState::Subjects(cursor, std::mem::take(&mut subjects))
             }
             Some(from) => {
                 subjects.clear();
-                Search::Messages { from, end: None }
+                SearchState::Messages { from, end: None }
             }
         };
         log.meter.count(subjects.len() * price::NODE);
         let first = self.next.unwrap_or(0);
-        let lasts = subjects
+        let last_messages = subjects
             .into_iter()
             .filter_map(|id| Some((log.subject_state(id)?.last, id)));
-        self.found.extend(lasts.filter(|(last, _)| *last >= first));
+        self.found
+            .extend(last_messages.filter(|(last, _)| *last >= first));
         self.found.sort_unstable_by_key(|(last, _)| Reverse(*last));
         // A subject id that was reused between two calls may have been found twice.
         self.found.dedup();
     }
 
-    fn search_messages(&mut self, from: Sequence, end: Option<Sequence>, log: &Log) -> Rest {
-        let is_behind = from >= self.subscribed.since;
-        let end = end.or_else(|| is_behind.then(|| log.next_sequence()));
+    fn search_messages(&mut self, from: Sequence, end: Option<Sequence>, log: &Log) -> SliceStatus {
+        let is_past_start = from >= self.subscribed.since;
+        let end = end.or_else(|| is_past_start.then(|| log.next_sequence()));
         let sequence = match log.next(from, &self.filter) {
-            Found::Message(sequence) if end.is_none_or(|end| sequence < end) => sequence,
-            Found::More(from) if end.is_none_or(|end| from < end) => {
-                self.search = Search::Messages { from, end };
-                return Rest::of_search(log);
+            SearchResult::Message(sequence) if end.is_none_or(|end| sequence < end) => sequence,
+            SearchResult::More(from) if end.is_none_or(|end| from < end) => {
+                self.search = SearchState::Messages { from, end };
+                return SliceStatus::from_search(log);
             }
-            Found::Message(_) | Found::More(_) | Found::End => return Rest::Idle,
+            SearchResult::Message(_) | SearchResult::More(_) | SearchResult::End => {
+                return SliceStatus::Idle;
+            }
         };
         let Some((_, subject, _)) = log.sizes(sequence).next() else {
-            return Rest::Reading;
+            return SliceStatus::Reading;
         };
         let state = log.subject_state(subject);
         if state.is_some_and(|state| state.last == sequence) {
             self.found.push((sequence, subject));
         }
         let from = sequence + 1;
-        self.search = Search::Messages { from, end };
-        Rest::More
+        self.search = SearchState::Messages { from, end };
+        SliceStatus::More
     }
 }
 
@@ -143,7 +151,7 @@ impl Outgoing {
     pub(super) fn apply(&mut self, addition: &Addition<'_>) {
         let scans = &mut self.scans;
         match *addition {
-            Addition::ScanBegun {
+            Addition::ScanStarted {
                 subscription,
                 since,
                 next,
@@ -154,9 +162,10 @@ impl Outgoing {
                 }
             }
             Addition::ScanEnded { pattern } => {
-                let is_it = |scan: &RetainedScan| scan.next.is_some() && *scan.pattern == *pattern;
-                if let Some(place) = scans.iter().position(is_it) {
-                    scans.remove(place);
+                let is_match =
+                    |scan: &RetainedScan| scan.next.is_some() && *scan.pattern == *pattern;
+                if let Some(index) = scans.iter().position(is_match) {
+                    scans.remove(index);
                 }
             }
             Addition::Stamped { .. } => {}

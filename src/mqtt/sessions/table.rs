@@ -6,15 +6,15 @@
 //! - A persistent session changes only through [`Note`]s, its change records in the log, both
 //!   during recovery and at run time.
 
-use super::{Durable, Key, Session};
+use super::{DurableState, Session, SessionKey};
 use crate::call_context::Io;
-use crate::store_protocol::records::{ADDITION, Addition, Note, Record, Stamp, packed};
-use crate::store_protocol::stream_schema::{number_in, state_of};
+use crate::store_protocol::records::{ADDITION, Addition, Note, Record, Stamp, to_bytes};
+use crate::store_protocol::stream_schema::{state_name, state_number};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use std::ops::{Index, IndexMut};
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::Sequence;
@@ -22,37 +22,37 @@ use trunkline_protocols::protocol::mqtt::Reason;
 
 #[derive(Debug)]
 pub(crate) struct SessionTable {
-    hasher: Keyed,
+    hasher: KeyedHasher,
     slab: Slab<Session>,
     by_id: KeyTable,
     /// The connected sessions, by connection token.
     by_token: KeyTable,
     /// The sessions that are in the log.
-    pub(crate) by_number: BTreeMap<u64, Key>,
+    pub(crate) by_number: BTreeMap<u64, SessionKey>,
     /// The highest session number that is in use, or that anything still refers to.
     pub(crate) last_number: u64,
     /// Whether recovery found a session that it could not read.
     pub(crate) has_unreadable: bool,
     /// The notes of the current call, by session number.
-    notes: BTreeMap<u64, Vec<u8>>,
+    pending_notes: BTreeMap<u64, Vec<u8>>,
     /// The sessions' timers, in nanoseconds of the monotonic clock.
-    pub(super) due: BTreeSet<(u64, Key)>,
+    pub(super) timers: BTreeSet<(u64, SessionKey)>,
     /// The sessions that may be able to send. Some may have ended.
-    pub(crate) ready: VecDeque<Key>,
+    pub(crate) ready: VecDeque<SessionKey>,
 }
 
 impl SessionTable {
     pub(crate) fn new(seed: u64) -> SessionTable {
         SessionTable {
-            hasher: Keyed::with_seed(seed),
+            hasher: KeyedHasher::with_seed(seed),
             slab: Slab::new(),
             by_id: KeyTable::new(),
             by_token: KeyTable::new(),
             by_number: BTreeMap::new(),
             last_number: 0,
             has_unreadable: false,
-            notes: BTreeMap::new(),
-            due: BTreeSet::new(),
+            pending_notes: BTreeMap::new(),
+            timers: BTreeSet::new(),
             ready: VecDeque::new(),
         }
     }
@@ -61,18 +61,18 @@ impl SessionTable {
         self.slab.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key, &Session)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionKey, &Session)> {
         self.slab.iter()
     }
 
     #[inline]
-    pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut Session> {
+    pub(crate) fn get_mut(&mut self, key: SessionKey) -> Option<&mut Session> {
         self.slab.get_mut(key)
     }
 
     /// Sets a session's address: the agent (a shard's relay to the store) of the connection that
     /// has its token, and the connection's handle on that agent.
-    pub(crate) fn connect(&mut self, key: Key, address: (u64, u64)) {
+    pub(crate) fn connect(&mut self, key: SessionKey, address: (u64, u64)) {
         let session = &mut self.slab[key];
         session.address = Some(address);
         self.by_token
@@ -80,20 +80,23 @@ impl SessionTable {
     }
 
     /// Clears a session's address, and returns the old one.
-    pub(crate) fn disconnect(&mut self, key: Key) -> Option<(u64, u64)> {
+    pub(crate) fn disconnect(&mut self, key: SessionKey) -> Option<(u64, u64)> {
         let session = &mut self.slab[key];
         self.by_token
             .remove(self.hasher.hash_one(session.token), key);
         session.address.take()
     }
 
-    pub(crate) fn remove(&mut self, key: Key, log: &mut ServiceLog<'_>) -> Session {
-        let session = self.slab.remove(key).expect("a session is removed only once");
+    pub(crate) fn remove(&mut self, key: SessionKey, log: &mut ServiceLog<'_>) -> Session {
+        let session = self
+            .slab
+            .remove(key)
+            .expect("a session is removed only once");
         self.by_id.remove(self.hasher.hash_bytes(&session.id), key);
         if let Some(durable) = &session.durable {
             self.by_number.remove(&durable.number);
-            self.notes.remove(&durable.number);
-            log.remove_state(&state_of(durable.number));
+            self.pending_notes.remove(&durable.number);
+            log.remove_state(&state_name(durable.number));
         }
         session
     }
@@ -101,24 +104,24 @@ impl SessionTable {
     /// Writes the notes of the current call to the log.
     #[inline]
     pub(crate) fn write_notes(&mut self, log: &mut ServiceLog<'_>) {
-        for (number, notes) in std::mem::take(&mut self.notes) {
-            log.change_state(&state_of(number), &notes);
+        for (number, notes) in std::mem::take(&mut self.pending_notes) {
+            log.change_state(&state_name(number), &notes);
         }
     }
 
-    pub(crate) fn with_id(&self, id: &[u8]) -> Option<Key> {
+    pub(crate) fn find_by_id(&self, id: &[u8]) -> Option<SessionKey> {
         let hash = self.hasher.hash_bytes(id);
         self.by_id.find(hash, |key| *self[key].id == *id)
     }
 
     /// The session that the connection with this token owns.
     #[inline]
-    pub(crate) fn held_by(&self, token: u64) -> Option<Key> {
+    pub(crate) fn find_by_token(&self, token: u64) -> Option<SessionKey> {
         let hash = self.hasher.hash_one(token);
         self.by_token.find(hash, |key| self[key].token == token)
     }
 
-    pub(crate) fn insert(&mut self, session: Session) -> Key {
+    pub(crate) fn insert(&mut self, session: Session) -> SessionKey {
         let hash = self.hasher.hash_bytes(&session.id);
         let number = session.durable.as_ref().map(|it| it.number);
         let key = self.slab.insert(session);
@@ -128,82 +131,82 @@ impl SessionTable {
     }
 
     /// Creates a session. The caller must save a persistent one.
-    pub(crate) fn begin(&mut self, id: &[u8], is_persistent: bool, io: &Io<'_>) -> Key {
+    pub(crate) fn create(&mut self, id: &[u8], is_persistent: bool, io: &Io<'_>) -> SessionKey {
         let key = self.insert(Session {
             id: id.into(),
             ..Session::default()
         });
         if is_persistent {
             // `false`: the session is not transient, and so outlives its connection.
-            self.keep(key, false, io);
+            self.make_durable(key, false, io);
         }
         key
     }
 
     /// Assigns a session a number in the log. The caller must save it.
-    pub(crate) fn keep(&mut self, key: Key, is_transient: bool, io: &Io<'_>) {
+    pub(crate) fn make_durable(&mut self, key: SessionKey, is_transient: bool, io: &Io<'_>) {
         self.last_number += 1;
-        let durable = Durable {
+        let durable = DurableState {
             number: self.last_number,
             is_transient,
             next: io.log.next_sequence(),
-            ..Durable::default()
+            ..DurableState::default()
         };
-        let before = self[key].durable.replace(Box::new(durable));
-        assert!(before.is_none(), "a session has one state");
+        let previous = self[key].durable.replace(Box::new(durable));
+        assert!(previous.is_none(), "a session has one state");
         self.by_number.insert(self.last_number, key);
     }
 
-    pub(crate) fn keys(&self) -> Vec<Key> {
+    pub(crate) fn keys(&self) -> Vec<SessionKey> {
         self.iter().map(|(key, _)| key).collect()
     }
 
     /// Applies a change to a session and, if the session is in the log, buffers the note for
     /// writing.
-    pub(crate) fn note(&mut self, key: Key, note: Note<'_>) {
+    pub(crate) fn record(&mut self, key: SessionKey, note: Note<'_>) {
         let session = &mut self.slab[key];
         session.apply(&note);
         if let Some(durable) = &session.durable {
-            note.write(self.notes.entry(durable.number).or_default());
+            note.write(self.pending_notes.entry(durable.number).or_default());
         }
     }
 
     /// Records a newer kind of change. It is stored as an unsubscription, which earlier versions
     /// ignore.
-    pub(crate) fn note_addition(&mut self, key: Key, addition: &Addition<'_>) {
+    pub(crate) fn record_addition(&mut self, key: SessionKey, addition: &Addition<'_>) {
         let group = ADDITION;
-        let pattern = &*packed(addition);
-        self.note(key, Note::Unsubscribed { group, pattern });
+        let pattern = &*to_bytes(addition);
+        self.record(key, Note::Unsubscribed { group, pattern });
     }
 
-    pub(crate) fn note_stamp(&mut self, key: Key, stamp: Stamp) {
-        self.note_addition(key, &Addition::Stamped { stamp });
+    pub(crate) fn record_stamp(&mut self, key: SessionKey, stamp: Stamp) {
+        self.record_addition(key, &Addition::Stamped { stamp });
     }
 
     /// Writes a persistent session's full state, which replaces its earlier notes.
-    pub(crate) fn save(&mut self, key: Key, log: &mut ServiceLog<'_>) {
+    pub(crate) fn save(&mut self, key: SessionKey, log: &mut ServiceLog<'_>) {
         let session = &self.slab[key];
         if let Some(durable) = &session.durable {
-            self.notes.remove(&durable.number);
-            log.put_state(&state_of(durable.number), &session.whole());
+            self.pending_notes.remove(&durable.number);
+            log.put_state(&state_name(durable.number), &session.snapshot());
         }
     }
 
     /// Returns the state called `name` as a single snapshot, without deltas.
-    pub(crate) fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
-        let key = self.by_number.get(&number_in(name)?)?;
-        Some(self[*key].whole())
+    pub(crate) fn state_snapshot(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let key = self.by_number.get(&state_number(name)?)?;
+        Some(self[*key].snapshot())
     }
 
     /// Whether a message belongs in a session's queue.
-    pub(crate) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
+    pub(crate) fn wants(&self, key: SessionKey, subject: &[u8], sequence: Sequence) -> bool {
         let durable = self[key].durable.as_ref();
         durable.is_some_and(|durable| {
-            durable.next <= sequence && durable.wanting(subject, sequence).next().is_some()
+            durable.next <= sequence && durable.matching(subject, sequence).next().is_some()
         })
     }
 
-    pub(crate) fn is_lasting(&self, key: Key) -> bool {
+    pub(crate) fn is_persistent(&self, key: SessionKey) -> bool {
         let durable = self[key].durable.as_ref();
         !durable
             .expect("only durable sessions have patterns")
@@ -211,7 +214,7 @@ impl SessionTable {
     }
 
     /// Handles a `PUBREL`, which frees the packet identifier of a QoS 2 publish.
-    pub(crate) fn free_id(&mut self, key: Key, id: u16) -> Reason {
+    pub(crate) fn free_id(&mut self, key: SessionKey, id: u16) -> Reason {
         if !self[key]
             .durable
             .as_ref()
@@ -219,7 +222,7 @@ impl SessionTable {
         {
             return Reason::ID_NOT_FOUND;
         }
-        self.note(key, Note::Freed { id });
+        self.record(key, Note::Freed { id });
         Reason::SUCCESS
     }
 
@@ -229,21 +232,21 @@ impl SessionTable {
             by_token,
             by_number,
             last_number,
-            due,
+            timers,
             ready,
             // No invariants to check.
             hasher: _,
             slab: _,
             has_unreadable: _,
-            notes: _,
+            pending_notes: _,
         } = self;
         let mut connected = 0;
         let mut in_log = 0;
-        let mut timers = 0;
+        let mut timer_count = 0;
         for (key, session) in self.iter() {
             session.check_invariants();
             assert_eq!(
-                self.with_id(&session.id),
+                self.find_by_id(&session.id),
                 Some(key),
                 "a client id has one session"
             );
@@ -253,9 +256,9 @@ impl SessionTable {
                 assert!(durable.number <= *last_number, "no number is used twice");
                 in_log += 1;
             }
-            if session.due != 0 {
-                assert!(due.contains(&(session.due, key)), "a timer is set");
-                timers += 1;
+            if session.timer_at != 0 {
+                assert!(timers.contains(&(session.timer_at, key)), "a timer is set");
+                timer_count += 1;
             }
             assert!(
                 !session.is_ready || ready.contains(&key),
@@ -271,22 +274,22 @@ impl SessionTable {
         assert_eq!(by_id.len(), self.len());
         assert_eq!(by_token.len(), connected);
         assert_eq!(by_number.len(), in_log);
-        assert_eq!(due.len(), timers);
+        assert_eq!(timers.len(), timer_count);
     }
 }
 
-impl Index<Key> for SessionTable {
+impl Index<SessionKey> for SessionTable {
     type Output = Session;
 
     #[inline]
-    fn index(&self, key: Key) -> &Session {
+    fn index(&self, key: SessionKey) -> &Session {
         &self.slab[key]
     }
 }
 
-impl IndexMut<Key> for SessionTable {
+impl IndexMut<SessionKey> for SessionTable {
     #[inline]
-    fn index_mut(&mut self, key: Key) -> &mut Session {
+    fn index_mut(&mut self, key: SessionKey) -> &mut Session {
         &mut self.slab[key]
     }
 }

@@ -33,9 +33,9 @@ mod transfer_sender;
 use crate::call_context::Io;
 use crate::connections::Connections;
 use crate::core::Core;
-use crate::inbound_copies::WaitingCopies;
+use crate::inbound_copies::BufferedCopies;
 use crate::owned_topics::Partition;
-use crate::store_protocol::channel::{Channel, Frame, Kind, agent_subject};
+use crate::store_protocol::channel::{Channel, Frame, FrameKind, agent_subject};
 use crate::store_protocol::peer_fragments::Reassembly;
 use crate::store_protocol::records::{Layout, Part, PartitionState, Plan, Record, Sibling};
 use leader::SpreadLeader;
@@ -47,34 +47,34 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::Sequence;
 
 /// The sender index that means no store is sending.
 const NO_SENDER: u8 = u8::MAX;
 /// Retransmission interval of the stores' messages while an account is being spread.
-const REPEAT_EVERY: Duration = Duration::from_millis(100);
-const ASK_FOR_PLAN_EVERY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const PLAN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// An agent (a shard's relay to the stores) that ignores the layout (the division of topics among
 /// the stores) for this long is assumed to run an earlier release.
-const IGNORED_FOR: Duration = Duration::from_secs(3);
-const WARN_EVERY: Duration = Duration::from_secs(60);
-const UNAWARE_MAX: usize = 1024;
+const LAYOUT_GRACE_PERIOD: Duration = Duration::from_secs(3);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+const STALE_AGENTS_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct Spreading {
     /// The latest plan received, pending until the store runs.
     plan: Option<Plan>,
     /// Whether a message has arrived that the next run must process.
-    has_news: bool,
-    pub(crate) repeat_at: Now,
+    has_input: bool,
+    pub(crate) retry_at: Now,
     reassembly: Reassembly,
     /// The agents that were sent the layout, each with the time of the next warning about it.
-    unaware: BTreeMap<u64, Now>,
+    stale_agents: BTreeMap<u64, Now>,
     /// Used only by the first store.
     pub(crate) leader: SpreadLeader,
     transfer: Option<Transfer>,
-    transfers_begun: u64,
+    transfers_started: u64,
     /// The cursor of the sweep that removes transferred retained messages.
     sweep_from: Option<Sequence>,
 }
@@ -83,52 +83,58 @@ impl Spreading {
     pub(crate) fn new(partition: &Partition) -> Spreading {
         Spreading {
             plan: None,
-            has_news: true,
-            repeat_at: Now::NEVER,
+            has_input: true,
+            retry_at: Now::NEVER,
             reassembly: Reassembly::default(),
-            unaware: BTreeMap::new(),
+            stale_agents: BTreeMap::new(),
             leader: SpreadLeader::default(),
             transfer: None,
-            transfers_begun: 0,
+            transfers_started: 0,
             sweep_from: (partition.state.since > 0).then_some(1),
         }
     }
 
     /// Whether the store must subscribe to messages from the other stores of its account.
     pub(crate) fn has_siblings(&self, partition: &Partition) -> bool {
-        partition.index > 0 || partition.state.target > 1 || self.leader.is_wished()
+        partition.index > 0 || partition.state.target > 1 || self.leader.has_request()
     }
 
     /// Whether an agent may open a channel. If its layout is stale, the first store sends it the
     /// current one.
-    pub(crate) fn admits(&mut self, core: &mut Core, frame: &Frame<'_>, io: &mut Io<'_>) -> bool {
+    pub(crate) fn admits_agent(
+        &mut self,
+        core: &mut Core,
+        frame: &Frame<'_>,
+        io: &mut Io<'_>,
+    ) -> bool {
         let layout = core.partition.layout();
         let now = io.time.now;
-        let known = match frame.kind {
+        let agent_layout = match frame.kind {
             // A plain `Open` frame carries no layout, and so assumes a single store.
-            Kind::Open => Some(Layout::ONE),
+            FrameKind::Open => Some(Layout::ONE),
             _ => frame.record(),
         };
-        if !core.partition.is_serving() || self.leader.holds_agents(now) {
+        if !core.partition.is_serving() || self.leader.blocks_agents(now) {
             return false;
-        } else if known == Some(layout) {
-            self.unaware.remove(&frame.agent);
+        } else if agent_layout == Some(layout) {
+            self.stale_agents.remove(&frame.agent);
             return true;
         } else if core.partition.index > 0 {
             return false;
         }
-        let answer = Channel::new(frame.agent, frame.generation).signal_with(Kind::Layout, &layout);
+        let response = Channel::new(frame.agent, frame.generation)
+            .control_frame_with(FrameKind::Layout, &layout);
         let to = agent_subject(frame.agent);
-        (io.say)(&io.log, [to.as_bytes(), b"", b"", &answer]);
-        let unaware = &mut self.unaware;
-        if unaware.len() >= UNAWARE_MAX {
-            unaware.clear();
+        (io.publish)(&io.log, [to.as_bytes(), b"", b"", &response]);
+        let stale_agents = &mut self.stale_agents;
+        if stale_agents.len() >= STALE_AGENTS_MAX {
+            stale_agents.clear();
         }
-        let warn_at = unaware
+        let warn_at = stale_agents
             .entry(frame.agent)
-            .or_insert_with(|| now.after(IGNORED_FOR));
+            .or_insert_with(|| now.after(LAYOUT_GRACE_PERIOD));
         if *warn_at <= now {
-            *warn_at = now.after(WARN_EVERY);
+            *warn_at = now.after(WARN_INTERVAL);
             core.output.warn(format!(
                 "rejects MQTT clients from a server that runs an earlier release, which cannot use \
                  {} session stores: upgrade that server",
@@ -142,7 +148,7 @@ impl Spreading {
     pub(crate) fn handle_sibling_message(
         &mut self,
         core: &mut Core,
-        copies: &mut WaitingCopies,
+        copies: &mut BufferedCopies,
         mut payload: &[u8],
         io: &mut Io<'_>,
     ) {
@@ -152,16 +158,16 @@ impl Spreading {
         };
         io.log
             .meter
-            .count(price::LOOK_UP + bytes.len() / price::COPIED);
+            .count(price::LOOKUP + bytes.len() / price::COPIED_BYTES_PER_STEP);
         match Sibling::read(&mut &bytes[..]) {
             Some(Sibling::Plan { plan }) if core.partition.index > 0 => {
                 self.plan = Some(plan);
-                self.has_news = true;
+                self.has_input = true;
             }
             Some(Sibling::Report { report }) if core.partition.index == 0 => {
                 self.handle_report(core, report, io);
             }
-            Some(Sibling::Copy { content }) => copies.keep_copy(core, content),
+            Some(Sibling::Copy { content }) => copies.buffer_copy(core, content),
             _ => {}
         }
     }
@@ -173,37 +179,37 @@ impl Spreading {
         core: &mut Core,
         connections: &mut Connections,
         io: &mut Io<'_>,
-    ) -> Rest {
-        let is_repeat = self.repeat_at <= io.time.now;
-        if std::mem::take(&mut self.has_news) || is_repeat {
-            let pause = match core.partition.index {
-                0 => self.lead(core, connections, is_repeat, io),
-                _ => self.follow_lead(core, connections, is_repeat, io),
+    ) -> SliceStatus {
+        let is_retry = self.retry_at <= io.time.now;
+        if std::mem::take(&mut self.has_input) || is_retry {
+            let delay = match core.partition.index {
+                0 => self.step_leader(core, connections, is_retry, io),
+                _ => self.step_follower(core, connections, is_retry, io),
             };
-            let next = pause.map_or(Now::NEVER, |pause| io.time.now.after(pause));
-            self.repeat_at = if is_repeat || pause.is_none() {
+            let next = delay.map_or(Now::NEVER, |delay| io.time.now.after(delay));
+            self.retry_at = if is_retry || delay.is_none() {
                 next
             } else {
-                next.min(self.repeat_at)
+                next.min(self.retry_at)
             };
         }
         if self.transfer.is_some() {
-            self.send_some(core, is_repeat, io)
+            self.send_slice(core, is_retry, io)
         } else {
-            Rest::Idle
+            SliceStatus::Idle
         }
     }
 
     /// Runs the next step of a store other than the first. Returns the delay until it should run
     /// again.
-    fn follow_lead(
+    fn step_follower(
         &mut self,
         core: &mut Core,
         connections: &mut Connections,
-        is_repeat: bool,
+        is_retry: bool,
         io: &mut Io<'_>,
     ) -> Option<Duration> {
-        let is_first_run = self.repeat_at == Now::NEVER;
+        let is_first_run = self.retry_at == Now::NEVER;
         let plan = self.plan.take();
         if let Some(plan) = &plan {
             self.apply_plan(core, connections, plan, io);
@@ -211,14 +217,14 @@ impl Spreading {
         let is_serving = core.partition.is_serving();
         if plan.is_some_and(|it| it.wants_report) {
             send_report(core, false, io);
-        } else if !is_serving && (is_repeat || is_first_run) {
+        } else if !is_serving && (is_retry || is_first_run) {
             // `true` asks the first store for its plan.
             send_report(core, true, io);
         }
         if core.partition.index < core.partition.state.target {
-            (!is_serving).then_some(REPEAT_EVERY)
+            (!is_serving).then_some(RETRY_INTERVAL)
         } else {
-            Some(ASK_FOR_PLAN_EVERY)
+            Some(PLAN_POLL_INTERVAL)
         }
     }
 
@@ -235,21 +241,21 @@ impl Spreading {
         } else if plan.family != core.partition.state.family {
             self.change_family(core, connections, plan.family, io);
         }
-        let before = core.partition.state;
-        if (plan.target, plan.count) > (before.target, before.count) {
-            connections.lose_all_agents(core, io);
+        let previous = core.partition.state;
+        if (plan.target, plan.count) > (previous.target, previous.count) {
+            connections.drop_all_agents(core, io);
             self.transfer = None;
             let state = &mut core.partition.state;
             state.count = plan.count;
             state.target = plan.target;
             state.received = 0;
-            if plan.count > before.count && index < before.count {
+            if plan.count > previous.count && index < previous.count {
                 state.since = io.log.next_sequence();
                 self.sweep_from = Some(1);
             }
             core.partition.save(&mut io.log);
-            if plan.count > before.count && index < plan.count {
-                settle(core, connections, io);
+            if plan.count > previous.count && index < plan.count {
+                finish_spreading(core, connections, io);
             }
         }
         let PartitionState { count, target, .. } = core.partition.state;
@@ -258,7 +264,7 @@ impl Spreading {
         } else if plan.sender != index || index >= count || count == target {
             self.transfer = None;
         } else if self.transfer.is_none() {
-            self.begin_transfer(core, io);
+            self.start_transfer(core, io);
         }
     }
 
@@ -272,14 +278,14 @@ impl Spreading {
         family: u64,
         io: &mut Io<'_>,
     ) {
-        connections.lose_all_agents(core, io);
+        connections.drop_all_agents(core, io);
         let mut keys = core.sessions.keys();
         // End members first, because a shared subscription usually ends with its last member.
         keys.sort_cold_by_key(|key| core.sessions[*key].as_group().is_some());
         for key in keys {
             if let Some(session) = core.sessions.get_mut(key) {
                 session.will = None;
-                connections.end(core, key, io);
+                connections.end_session(core, key, io);
             }
         }
         core.partition.state = PartitionState {
@@ -296,12 +302,12 @@ impl Spreading {
             transfer,
             // No invariants to check.
             plan: _,
-            has_news: _,
-            repeat_at: _,
+            has_input: _,
+            retry_at: _,
             reassembly: _,
-            unaware: _,
+            stale_agents: _,
             leader: _,
-            transfers_begun: _,
+            transfers_started: _,
             sweep_from: _,
         } = self;
         assert!(
@@ -313,14 +319,14 @@ impl Spreading {
 
 /// Resumes serving with a higher count. Drops the wills of moved topics, which their new stores now
 /// have.
-fn settle(core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) {
+fn finish_spreading(core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) {
     for key in core.sessions.keys() {
-        io.log.meter.count(price::LOOK_UP);
+        io.log.meter.count(price::LOOKUP);
         let will = core.sessions[key].will();
         if will.is_some_and(|will| !core.partition.owns(will.content.subject)) {
             core.sessions[key].will = None;
             core.sessions.save(key, &mut io.log);
         }
-        connections.plan_without_connection(core, key, io.time);
+        connections.schedule_detached(core, key, io.time);
     }
 }

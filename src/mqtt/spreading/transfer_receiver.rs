@@ -5,24 +5,24 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
-use crate::sessions::{Key, Session};
-use crate::store_protocol::layout::Stores;
+use crate::sessions::{Session, SessionKey};
+use crate::store_protocol::layout::StoreSet;
 use crate::store_protocol::records::{
-    Addition, Content, Note, Record, Report, Sibling, TransferredSession, packed,
+    Addition, Content, Note, Record, Report, Sibling, TransferredSession, to_bytes,
 };
 use crate::subscriptions::Subscriptions;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
-pub(crate) fn take_session(
+pub(crate) fn receive_session(
     core: &mut Core,
     subscriptions: &mut Subscriptions,
     from: u8,
     transferred: &TransferredSession<'_>,
     io: &mut Io<'_>,
 ) {
-    if !core.partition.takes_transfer_from(from)
+    if !core.partition.accepts_transfer_from(from)
         || transferred.id.is_empty()
         || transferred.id.contains(&0)
     {
@@ -31,30 +31,30 @@ pub(crate) fn take_session(
     io.log.meter.count(price::SESSION);
     // The stamp identifies a session's incarnation. Also match by the connection's token, because a
     // store other than the first has no stamp for a clean session that connected to it directly.
-    let is_it = |own: &Session| {
-        own.stamp.birth == transferred.stamp.birth || own.token == transferred.token
+    let is_same_session = |local: &Session| {
+        local.stamp.birth_epoch == transferred.stamp.birth_epoch || local.token == transferred.token
     };
     // After a crash, a later connection may have been granted by the first store only. That
     // connection never got a `CONNACK`, and the sender has yet to publish the will of the previous
     // connection. If the later session was clean, the first store has no session at all.
     let owes_will = transferred.will.is_some() && transferred.left_at.is_some();
-    let owes_earlier_will = |own: &Session| {
-        owes_will && transferred.token != own.token && transferred.stamp.turn < own.stamp.turn
+    let owes_earlier_will = |local: &Session| {
+        owes_will && transferred.token != local.token && transferred.stamp.epoch < local.stamp.epoch
     };
     // `from` is the sender's index. Sessions come from the first store (0). The other senders add
     // only wills and scans.
-    let key = match core.sessions.with_id(transferred.id) {
+    let key = match core.sessions.find_by_id(transferred.id) {
         Some(key) if from > 0 && owes_earlier_will(&core.sessions[key]) => {
-            set_holder(&mut core.sessions[key], transferred);
+            set_owner(&mut core.sessions[key], transferred);
             key
         }
-        Some(key) if is_it(&core.sessions[key]) => key,
-        None if from == 0 || owes_will => begin_transferred(core, subscriptions, transferred, io),
+        Some(key) if is_same_session(&core.sessions[key]) => key,
+        None if from == 0 || owes_will => create_transferred(core, subscriptions, transferred, io),
         _ => return,
     };
     let session = &mut core.sessions[key];
     if from > 0 && session.token == transferred.token && transferred.will.is_some() {
-        session.will = transferred.will.as_ref().map(packed);
+        session.will = transferred.will.as_ref().map(to_bytes);
         // The store that held the will knows whether the leave request arrived.
         if let (Some(durable), Some(at)) = (&mut session.durable, transferred.left_at) {
             durable.left_at = at;
@@ -62,17 +62,17 @@ pub(crate) fn take_session(
         core.sessions.save(key, &mut io.log);
     }
     let mut scans = transferred.scans;
-    while let Some(Addition::ScanBegun { subscription, .. }) = Addition::read(&mut scans) {
-        let mut begun = core.sessions[key]
+    while let Some(Addition::ScanStarted { subscription, .. }) = Addition::read(&mut scans) {
+        let mut existing_scans = core.sessions[key]
             .outgoing
             .iter()
             .flat_map(|outgoing| &outgoing.scans);
-        if !begun.any(|scan| *scan.pattern == *subscription.pattern) {
+        if !existing_scans.any(|scan| *scan.pattern == *subscription.pattern) {
             let since = io.log.next_sequence();
             let next = 0;
-            core.sessions.note_addition(
+            core.sessions.record_addition(
                 key,
-                &Addition::ScanBegun {
+                &Addition::ScanStarted {
                     subscription,
                     since,
                     next,
@@ -82,27 +82,27 @@ pub(crate) fn take_session(
     }
 }
 
-fn begin_transferred(
+fn create_transferred(
     core: &mut Core,
     subscriptions: &mut Subscriptions,
     transferred: &TransferredSession<'_>,
     io: &mut Io<'_>,
-) -> Key {
+) -> SessionKey {
     let key = core
         .sessions
-        .begin(transferred.id, transferred.left_at.is_some(), io);
-    set_holder(&mut core.sessions[key], transferred);
+        .create(transferred.id, transferred.left_at.is_some(), io);
+    set_owner(&mut core.sessions[key], transferred);
     core.sessions.save(key, &mut io.log);
     subscriptions.set_subscriptions(core, key, transferred.subscriptions, io);
     key
 }
 
 /// Copies the session's current or last owning connection from the sender's state.
-fn set_holder(session: &mut Session, transferred: &TransferredSession<'_>) {
+fn set_owner(session: &mut Session, transferred: &TransferredSession<'_>) {
     session.apply(&Note::Held {
         id: transferred.id,
         token: transferred.token,
-        terms: transferred.terms,
+        settings: transferred.settings,
         left_at: transferred.left_at.unwrap_or(0),
         will: transferred.will,
     });
@@ -111,21 +111,21 @@ fn set_holder(session: &mut Session, transferred: &TransferredSession<'_>) {
 
 /// Stores a transferred retained message regardless of limits: the spreading cannot be cancelled,
 /// and the sender frees the same space.
-pub(crate) fn take_retained(core: &mut Core, from: u8, content: Content<'_>, io: &mut Io<'_>) {
+pub(crate) fn receive_retained(core: &mut Core, from: u8, content: Content<'_>, io: &mut Io<'_>) {
     let is_valid = Subject::new(content.subject).is_some() && !has_white_space(content.subject);
-    if core.partition.takes_transfer_from(from) && is_valid {
+    if core.partition.accepts_transfer_from(from) && is_valid {
         core.retained.retain(
             &mut core.messages,
             content,
             Envelope::read(content.headers).expiry,
             io,
         );
-        core.retained.given_until = io.log.next_sequence();
+        core.retained.transferred_until = io.log.next_sequence();
     }
 }
 
 pub(crate) fn finish_transfer(core: &mut Core, from: u8, io: &mut Io<'_>) {
-    if core.partition.takes_transfer_from(from) {
+    if core.partition.accepts_transfer_from(from) {
         core.partition.state.received |= 1 << from;
         core.partition.save(&mut io.log);
         send_report(core, false, io);
@@ -140,7 +140,7 @@ pub(super) fn send_report(core: &mut Core, wants_plan: bool, io: &Io<'_>) {
         family: state.family,
         target: state.target,
         received: if index < state.count {
-            Stores::MAX
+            StoreSet::MAX
         } else {
             state.received
         },

@@ -13,11 +13,11 @@ use super::Spreading;
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::messages::Removal;
-use crate::messages::stored_message::Loaded;
-use crate::sessions::Key;
+use crate::messages::stored_message::LoadedMessage;
+use crate::sessions::SessionKey;
 use crate::sessions::retained_scan::RetainedScan;
 use crate::store_protocol::channel::{
-    Channel, Frame, Kind, generation_of, store_of_generation, transfer_subject,
+    Channel, Frame, FrameKind, generation_of, store_of_generation, transfer_subject,
 };
 use crate::store_protocol::records::{
     Content, PartitionState, Record, Request, TransferredSession,
@@ -27,55 +27,55 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::Pattern;
-use trunkline_jetstream::stream::Rest;
-use trunkline_log::{Filter, Found, Lookup, Sequence};
+use trunkline_jetstream::stream::SliceStatus;
+use trunkline_log::{Filter, Lookup, SearchResult, Sequence};
 
 /// The sender restarts the transfer if a new store is silent for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(super) struct Transfer {
     /// One per new store, in index order.
     receivers: Vec<Receiver>,
-    sessions: Vec<Key>,
+    sessions: Vec<SessionKey>,
     /// The sequence from which to search for the next retained message. `None` once all are pushed.
-    next: Option<Sequence>,
+    next_retained: Option<Sequence>,
     has_failed: bool,
 }
 
 #[derive(Debug)]
 struct Receiver {
     channel: Channel,
-    is_asked: bool,
+    open_sent: bool,
     is_open: bool,
-    heard_at: Now,
+    last_seen: Now,
 }
 
 impl Transfer {
     fn receiver(&mut self, index: u8) -> Option<&mut Receiver> {
-        let mut all = self.receivers.iter_mut();
-        all.find(|it| store_of_generation(it.channel.generation) == index)
+        let mut receivers = self.receivers.iter_mut();
+        receivers.find(|it| store_of_generation(it.channel.generation) == index)
     }
 }
 
 impl Spreading {
-    pub(super) fn begin_transfer(&mut self, core: &Core, io: &Io<'_>) {
+    pub(super) fn start_transfer(&mut self, core: &Core, io: &Io<'_>) {
         let PartitionState { count, target, .. } = core.partition.state;
-        self.transfers_begun += 1;
+        self.transfers_started += 1;
         let receiver = |index| Receiver {
             channel: Channel::new(
-                core.leases.witness,
-                generation_of(self.transfers_begun, index),
+                core.leases.run_id,
+                generation_of(self.transfers_started, index),
             ),
-            is_asked: false,
+            open_sent: false,
             is_open: false,
-            heard_at: io.time.now,
+            last_seen: io.time.now,
         };
         io.log.meter.count(core.sessions.len());
         self.transfer = Some(Transfer {
             receivers: (count..target).map(receiver).collect(),
             sessions: core.sessions.keys(),
-            next: Some(1),
+            next_retained: Some(1),
             has_failed: false,
         });
     }
@@ -86,86 +86,94 @@ impl Spreading {
             return;
         };
         let receiver = transfer.receiver(store_of_generation(frame.generation));
-        let Some(own) = receiver.filter(|it| it.channel.generation == frame.generation) else {
+        let Some(peer) = receiver.filter(|it| it.channel.generation == frame.generation) else {
             return;
         };
-        if frame.kind != Kind::Data || !own.channel.receive(&frame) {
+        if frame.kind != FrameKind::Data || !peer.channel.receive(&frame) {
             transfer.has_failed = true;
             return;
         }
-        own.is_open = true;
-        own.heard_at = now;
-        let mut input = own.channel.lend_input();
+        peer.is_open = true;
+        peer.last_seen = now;
+        let mut input = peer.channel.take_input();
         // Discard the records. The sender only needs the channel's flow control.
         while input.next_record().is_some() {}
-        own.channel.give_back(input);
+        peer.channel.restore_input(input);
     }
 
     /// Runs one slice (a bounded amount of work) of the transfer. With `is_retry`, sends each new
     /// store a frame even without data.
-    pub(super) fn send_some(&mut self, core: &mut Core, is_repeat: bool, io: &mut Io<'_>) -> Rest {
-        let mut transfer = self.transfer.take().expect("the caller checked that a transfer is in progress");
-        let is_silent = |it: &Receiver| io.time.now.since(it.heard_at) > SILENCE_MAX;
-        if is_repeat && (transfer.has_failed || transfer.receivers.iter().any(is_silent)) {
-            self.begin_transfer(core, io);
-            return Rest::More;
+    pub(super) fn send_slice(
+        &mut self,
+        core: &mut Core,
+        is_retry: bool,
+        io: &mut Io<'_>,
+    ) -> SliceStatus {
+        let mut transfer = self
+            .transfer
+            .take()
+            .expect("the caller checked that a transfer is in progress");
+        let is_silent = |it: &Receiver| io.time.now.since(it.last_seen) > IDLE_TIMEOUT;
+        if is_retry && (transfer.has_failed || transfer.receivers.iter().any(is_silent)) {
+            self.start_transfer(core, io);
+            return SliceStatus::More;
         }
-        let slice = io.log.slice();
-        let filter = all_retained();
-        let mut rest = Rest::Idle;
-        while let Some(from) = transfer.next
-            && rest == Rest::Idle
+        let slice_end = io.log.slice_end();
+        let filter = retained_filter();
+        let mut status = SliceStatus::Idle;
+        while let Some(from) = transfer.next_retained
+            && status == SliceStatus::Idle
             && !transfer
                 .receivers
                 .iter()
                 .any(|it| it.channel.is_congested())
         {
-            io.log.meter.count(price::STORED);
-            if io.log.meter.has_reached(slice) {
-                rest = Rest::More;
+            io.log.meter.count(price::STORE_MESSAGE);
+            if io.log.meter.has_reached(slice_end) {
+                status = SliceStatus::More;
             } else if let Some(key) = transfer.sessions.pop() {
                 transfer_session(core, key, &mut transfer, io);
             } else {
-                rest = transfer_retained(core, from, &filter, &mut transfer, io);
+                status = transfer_retained(core, from, &filter, &mut transfer, io);
             }
         }
         for Receiver {
             channel,
-            is_asked,
+            open_sent,
             is_open,
             ..
         } in &mut transfer.receivers
         {
             let to = transfer_subject(store_of_generation(channel.generation));
-            let mut send = |frame: &[u8]| (io.say)(&io.log, [to.as_bytes(), b"", b"", frame]);
-            if *is_open && (is_repeat || channel.has_news()) {
-                channel.flush(Kind::Beat, io.payload_max, send);
-            } else if !*is_open && (!std::mem::replace(is_asked, true) || is_repeat) {
-                send(&channel.signal(Kind::Open));
+            let mut send = |frame: &[u8]| (io.publish)(&io.log, [to.as_bytes(), b"", b"", frame]);
+            if *is_open && (is_retry || channel.needs_flush()) {
+                channel.flush(FrameKind::Heartbeat, io.payload_max, send);
+            } else if !*is_open && (!std::mem::replace(open_sent, true) || is_retry) {
+                send(&channel.control_frame(FrameKind::Open));
             }
         }
         self.transfer = Some(transfer);
-        rest
+        status
     }
 
     /// Runs one slice of the sweep that removes transferred retained messages.
     #[inline]
-    pub(crate) fn sweep_some(&mut self, core: &mut Core, io: &Io<'_>) -> Rest {
+    pub(crate) fn sweep_slice(&mut self, core: &mut Core, io: &Io<'_>) -> SliceStatus {
         if self.sweep_from.is_none() {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
-        let filter = all_retained();
-        let slice = io.log.slice();
+        let filter = retained_filter();
+        let slice_end = io.log.slice_end();
         let mut name = Vec::new();
         while let Some(from) = self.sweep_from {
-            if io.log.meter.has_reached(slice) {
-                return Rest::More;
+            if io.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
-            io.log.meter.count(price::STORED);
+            io.log.meter.count(price::STORE_MESSAGE);
             self.sweep_from = match io.log.next(from, &filter) {
-                Found::Message(sequence) if sequence < core.partition.state.since => {
+                SearchResult::Message(sequence) if sequence < core.partition.state.since => {
                     let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
-                        return Rest::Reading;
+                        return SliceStatus::Reading;
                     };
                     io.log.subject_name(subject, &mut name);
                     if core.partition.has_transferred(&name) {
@@ -175,52 +183,58 @@ impl Spreading {
                     }
                     Some(sequence + 1)
                 }
-                Found::More(from) if from < core.partition.state.since => {
+                SearchResult::More(from) if from < core.partition.state.since => {
                     self.sweep_from = Some(from);
-                    return Rest::of_search(&io.log);
+                    return SliceStatus::from_search(&io.log);
                 }
-                Found::Message(_) | Found::More(_) | Found::End => None,
+                SearchResult::Message(_) | SearchResult::More(_) | SearchResult::End => None,
             };
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 }
 
-fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>) {
+fn transfer_session(core: &Core, key: SessionKey, transfer: &mut Transfer, io: &Io<'_>) {
     let session = &core.sessions[key];
-    let from = core.partition.index;
+    let sender_index = core.partition.index;
     let mut subscriptions = Vec::new();
     let mut scans = Vec::new();
     // Only the first store sends subscriptions.
-    let durable = session.durable.iter().filter(|_| from == 0);
+    let durable = session.durable.iter().filter(|_| sender_index == 0);
     for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
         subscription.write(&mut subscriptions);
     }
-    let all = session.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
-    all.filter_map(RetainedScan::saved)
+    let active_scans = session.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
+    active_scans
+        .filter_map(RetainedScan::to_addition)
         .for_each(|it| it.write(&mut scans));
     for Receiver { channel, .. } in &mut transfer.receivers {
         let index = store_of_generation(channel.generation);
         let will =
             (session.will()).filter(|it| core.partition.next_owner_of(it.content.subject) == index);
         // Shared subscriptions are not sent, because their first member recreates them.
-        if session.as_group().is_some() || from > 0 && will.is_none() && scans.is_empty() {
+        if session.as_group().is_some() || sender_index > 0 && will.is_none() && scans.is_empty() {
             continue;
         }
         let transferred = TransferredSession {
             id: &session.id,
             token: session.token,
-            terms: session.terms,
+            settings: session.settings,
             left_at: session.durable.as_ref().map(|durable| durable.left_at),
             will,
             stamp: session.stamp,
             subscriptions: &subscriptions,
             scans: &scans,
         };
-        let before = channel.end();
-        channel.push(&Request::GiveSession { from, transferred });
-        let bytes = usize::try_from(channel.end() - before).expect("it is in memory");
-        io.log.meter.count(price::LOOK_UP + bytes / price::COPIED);
+        let start_offset = channel.end_offset();
+        channel.push(&Request::TransferSession {
+            from: sender_index,
+            transferred,
+        });
+        let bytes = usize::try_from(channel.end_offset() - start_offset).expect("it is in memory");
+        io.log
+            .meter
+            .count(price::LOOKUP + bytes / price::COPIED_BYTES_PER_STEP);
     }
 }
 
@@ -231,31 +245,32 @@ fn transfer_retained(
     filter: &Filter,
     transfer: &mut Transfer,
     io: &mut Io<'_>,
-) -> Rest {
-    let from = core.partition.index;
+) -> SliceStatus {
+    let sender_index = core.partition.index;
     let wall = io.time.wall;
     let sequence = match io.log.next(next, filter) {
-        Found::Message(sequence) => sequence,
-        Found::More(next) => {
-            transfer.next = Some(next);
-            return Rest::of_search(&io.log);
+        SearchResult::Message(sequence) => sequence,
+        SearchResult::More(next) => {
+            transfer.next_retained = Some(next);
+            return SliceStatus::from_search(&io.log);
         }
-        Found::End => {
-            transfer.next = None;
+        SearchResult::End => {
+            transfer.next_retained = None;
             let channels = transfer.receivers.iter_mut().map(|it| &mut it.channel);
-            channels.for_each(|it| it.push(&Request::Given { from }));
-            return Rest::Idle;
+            channels.for_each(|it| it.push(&Request::Given { from: sender_index }));
+            return SliceStatus::Idle;
         }
     };
     let message = match io.log.get(sequence) {
-        Lookup::Reading => return Rest::Reading,
-        Lookup::Ready(stored) => Loaded::of(&stored, wall),
-        Lookup::Gone | Lookup::Damaged => None,
+        Lookup::Reading => return SliceStatus::Reading,
+        Lookup::Ready(stored) => LoadedMessage::from_stored(&stored, wall),
+        Lookup::NotFound | Lookup::Damaged => None,
     };
-    transfer.next = Some(sequence + 1);
+    transfer.next_retained = Some(sequence + 1);
     let mut bytes = 0;
     if let Some(message) = message.filter(|it| core.partition.owns(it.content.subject))
-        && let Some(own) = transfer.receiver(core.partition.next_owner_of(message.content.subject))
+        && let Some(receiver) =
+            transfer.receiver(core.partition.next_owner_of(message.content.subject))
     {
         let content = Content {
             subject: message.content.subject,
@@ -266,13 +281,16 @@ fn transfer_retained(
                 message.content.payload
             },
         };
-        own.channel.push(&Request::GiveRetained { from, content });
+        receiver.channel.push(&Request::TransferRetained {
+            from: sender_index,
+            content,
+        });
         bytes = content.bytes();
     }
-    io.log.meter.count(bytes / price::COPIED);
-    Rest::Idle
+    io.log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
+    SliceStatus::Idle
 }
 
-fn all_retained() -> Filter {
+fn retained_filter() -> Filter {
     Filter::new(Pattern::new(&[RETAINED, b">"].concat()))
 }

@@ -14,14 +14,14 @@ use crate::connections::Connections;
 use crate::core::Core;
 use crate::delivery::Dispatcher;
 use crate::federation::shared_subscriptions::PEERS;
-use crate::inbound_copies::WaitingCopies;
+use crate::inbound_copies::BufferedCopies;
 use crate::sessions::Session;
 use crate::spreading::Spreading;
 use crate::store_protocol::records::{Content, PartitionState};
-use crate::store_protocol::stream_schema::{is_state, number_in};
+use crate::store_protocol::stream_schema::{is_state_name, state_number};
 use trunkline_base::clock::Now;
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::SliceStatus;
 use trunkline_log::{Log, SavedState, Sequence};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
@@ -30,16 +30,16 @@ pub struct SessionStore {
     core: Core,
     connections: Connections,
     dispatcher: Dispatcher,
-    copies: WaitingCopies,
+    copies: BufferedCopies,
     spreading: Spreading,
     /// During recovery: the names of the saved states that are still unread, and the sequence of
     /// the next message to scan (0 until all states are read).
-    loading: Option<(Vec<Box<[u8]>>, Sequence)>,
+    recovery: Option<(Vec<Box<[u8]>>, Sequence)>,
 }
 
 /// Whether recovery could parse this saved state.
 pub fn is_readable(saved: &SavedState) -> bool {
-    Session::read(0, saved).is_some() || PartitionState::of_state(saved).is_some()
+    Session::read(0, saved).is_some() || PartitionState::from_saved(saved).is_some()
 }
 
 impl SessionStore {
@@ -50,17 +50,18 @@ impl SessionStore {
 
     /// Creates the account's store with the given index.
     pub fn with_index(index: u8, log: &Log, created: i64, seed: u64) -> SessionStore {
-        let state = PartitionState::of_log(log).map(|_| 0);
+        let partition_state_number = PartitionState::from_log(log).map(|_| 0);
         // Recovery reads only the sessions' states, so the partition's state is left out.
         let states = log.states().keys();
-        let states = states.filter(|name| is_state(name) && number_in(name) != state);
+        let states = states
+            .filter(|name| is_state_name(name) && state_number(name) != partition_state_number);
         let core = Core::new(index, log, created.unsigned_abs(), seed);
         SessionStore {
             connections: Connections::default(),
             dispatcher: Dispatcher::default(),
-            copies: WaitingCopies::default(),
+            copies: BufferedCopies::default(),
             spreading: Spreading::new(&core.partition),
-            loading: Some((states.cloned().collect(), 0)),
+            recovery: Some((states.cloned().collect(), 0)),
             core,
         }
     }
@@ -71,86 +72,87 @@ impl SessionStore {
 
     /// Whether recovery is complete, so that the store accepts frames.
     pub fn is_loaded(&self) -> bool {
-        self.loading.is_none()
+        self.recovery.is_none()
     }
 
     /// Runs one slice (a bounded amount) of the pending work.
-    pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
+    pub fn run(&mut self, io: &mut Io<'_>) -> SliceStatus {
         if !self.is_loaded() {
-            return self.load_some(io);
+            return self.recover_slice(io);
         }
-        let mut rest = self
+        let mut status = self
             .spreading
             .run(&mut self.core, &mut self.connections, io);
-        self.connections.wills.review_overdraft(io);
-        self.connections.review_agents(&mut self.core, io);
-        rest = rest.or(self.process_requests(io));
+        self.connections.wills.reset_overdraft(io);
+        self.connections.expire_agents(&mut self.core, io);
+        status = status.or(self.process_requests(io));
         let is_serving = self.core.partition.is_serving();
         if is_serving {
-            rest = rest
-                .or(self.connections.run_due(&mut self.core, io))
-                .or(self.connections.finish_late_takeovers(&mut self.core, io));
-            rest = rest
-                .or(self
-                    .connections
-                    .wills
-                    .publish_late_wills(&mut self.core, io))
-                .or(self.copies.store_some_copies(&mut self.core, io));
-            self.core.review_leases(io);
+            status = status
+                .or(self.connections.run_timers(&mut self.core, io))
+                .or(self.connections.expire_takeovers(&mut self.core, io));
+            status = status
+                .or(self.connections.wills.publish_timed_out(&mut self.core, io))
+                .or(self.copies.store_buffered(&mut self.core, io));
+            self.core.release_responses(io);
             self.connections.lag.wake_all(&mut self.core, io);
-            rest = rest
+            status = status
                 .or(self
                     .dispatcher
-                    .deliver_some(&mut self.core, &mut self.connections.lag, io))
-                .or(self.core.messages.expire_some(
+                    .deliver_slice(&mut self.core, &mut self.connections.lag, io))
+                .or(self.core.messages.expire_slice(
                     &self.core.patterns,
                     &mut self.core.sessions,
                     &mut self.core.output.failures,
                     io,
                 ));
-            rest = rest.or(self.spreading.sweep_some(&mut self.core, io));
+            status = status.or(self.spreading.sweep_slice(&mut self.core, io));
         }
         // A store that is transferring data to new stores defers removals, because it must keep the
         // empty messages that mark retained messages as deleted.
         if is_serving || self.core.partition.is_receiving() {
-            rest = rest.or(self.core.messages.remove_some(&self.core.partition, io));
+            status = status.or(self.core.messages.remove_slice(&self.core.partition, io));
         }
         self.core.sessions.write_notes(&mut io.log);
         self.core.output.flush(io);
         self.core.agents.flush(io);
         if self.core.sessions.ready.is_empty() || !is_serving {
-            rest
+            status
         } else {
-            Rest::More
+            SliceStatus::More
         }
     }
 
     /// The deadline for the next [`SessionStore::run`], unless an event arrives first.
-    pub fn next_time(&self, time: Moment) -> Now {
-        let always = self.core.agents.review_at.min(self.spreading.repeat_at);
+    pub fn next_deadline(&self, time: Moment) -> Now {
+        let base_deadline = self.core.agents.check_at.min(self.spreading.retry_at);
         if !self.core.partition.is_serving() {
-            return always;
+            return base_deadline;
         }
-        let of_sessions = self.core.sessions.next_time();
-        let of_messages = self
+        let session_deadline = self.core.sessions.next_deadline();
+        let expiry_deadline = self
             .core
             .messages
             .expiries
-            .next()
-            .map(|date| time.when(date));
-        let all = [of_sessions, of_messages];
-        let due = all.into_iter().flatten().min().filter(|_| self.is_loaded());
-        let next = always
-            .min(self.connections.takeovers.next_time())
-            .min(self.connections.lag.review_at);
+            .next_expiry()
+            .map(|wall_time| time.to_monotonic(wall_time));
+        let deadlines = [session_deadline, expiry_deadline];
+        let data_deadline = deadlines
+            .into_iter()
+            .flatten()
+            .min()
+            .filter(|_| self.is_loaded());
+        let next = base_deadline
+            .min(self.connections.takeovers.next_deadline())
+            .min(self.connections.lag.poll_at);
         let next = next
-            .min(self.core.leases.next_time())
-            .min(self.connections.wills.next_time());
-        due.map_or(next, |due| due.max(time.now).min(next))
+            .min(self.core.leases.next_deadline())
+            .min(self.connections.wills.next_deadline());
+        data_deadline.map_or(next, |data_deadline| data_deadline.max(time.now).min(next))
     }
 
     /// Estimates the memory used by the queues, and by the persistent sessions.
-    pub fn bytes(&self) -> (u64, u64) {
+    pub fn memory_bytes(&self) -> (u64, u64) {
         // Estimates 512 bytes per session and 384 per subscription.
         let sessions = self.core.sessions.by_number.len() as u64 * 512
             + self.connections.subscriptions.count * 384;
@@ -162,7 +164,7 @@ impl SessionStore {
 
     /// Enables the exchange of message copies with other JetStreams, on a server with links. `site`
     /// is a non-zero id that distinguishes this server's JetStream from the others.
-    pub fn join(&mut self, site: u32) {
+    pub fn set_site(&mut self, site: u32) {
         self.core.partition.set_site(site);
     }
 
@@ -176,7 +178,7 @@ impl SessionStore {
         } else if self.core.partition.is_serving()
             && Envelope::read(copy.headers).store_id != self.core.partition.id
         {
-            self.dispatcher.handovers.take_part(
+            self.dispatcher.handovers.handle_fragment(
                 &mut self.core,
                 &mut self.connections.subscriptions,
                 copy.payload,
@@ -195,8 +197,8 @@ impl SessionStore {
     }
 
     /// Returns the state called `name` as a single snapshot, without deltas.
-    pub fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
-        self.core.sessions.whole_state(name)
+    pub fn state_snapshot(&self, name: &[u8]) -> Option<Vec<u8>> {
+        self.core.sessions.state_snapshot(name)
     }
 
     /// Panics if the store's components are inconsistent. Visits all sessions and queues.
@@ -208,7 +210,7 @@ impl SessionStore {
             // No invariants to check.
             dispatcher: _,
             copies: _,
-            loading: _,
+            recovery: _,
         } = self;
         core.check_invariants();
         connections.check_invariants(core);

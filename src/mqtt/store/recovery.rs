@@ -6,65 +6,73 @@
 use super::SessionStore;
 use crate::call_context::Io;
 use crate::messages::Removal;
-use crate::sessions::{Key, Session, Text};
-use crate::store_protocol::stream_schema::{QUEUED, number_in};
+use crate::sessions::{Session, SessionKey, Text};
+use crate::store_protocol::stream_schema::{QUEUED, state_number};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
-use trunkline_jetstream::stream::Rest;
-use trunkline_log::{Filter, Found, Sequence};
+use trunkline_jetstream::stream::SliceStatus;
+use trunkline_log::{Filter, SearchResult, Sequence};
 
 impl SessionStore {
     /// Runs one slice (a bounded amount) of recovery.
-    pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
-        let (mut states, mut next) = self.loading.take().expect("recovery is in progress");
-        let slice = io.log.slice();
-        while !io.log.meter.has_reached(slice)
-            && let Some(name) = states.pop()
+    pub(super) fn recover_slice(&mut self, io: &mut Io<'_>) -> SliceStatus {
+        let (mut unread_states, mut next_sequence) =
+            self.recovery.take().expect("recovery is in progress");
+        let slice_end = io.log.slice_end();
+        while !io.log.meter.has_reached(slice_end)
+            && let Some(name) = unread_states.pop()
         {
             self.load_session(&name, io);
         }
         // Sequence 0 means that the scan of the queued messages has not started.
-        if states.is_empty() && next == 0 {
+        if unread_states.is_empty() && next_sequence == 0 {
             self.join_groups(io);
-            next = 1;
+            next_sequence = 1;
         }
-        let rest = if next > 0 {
-            self.load_queues(&mut next, io)
+        let status = if next_sequence > 0 {
+            self.load_queues(&mut next_sequence, io)
         } else {
-            Rest::More
+            SliceStatus::More
         };
-        if rest != Rest::Idle {
-            self.loading = Some((states, next));
-            return rest;
+        if status != SliceStatus::Idle {
+            self.recovery = Some((unread_states, next_sequence));
+            return status;
         }
         self.core.leases.inherit(&self.core.partition, io);
-        let keys: Vec<Key> = self.core.sessions.by_number.values().copied().collect();
+        let keys: Vec<SessionKey> = self.core.sessions.by_number.values().copied().collect();
         for key in keys {
-            for pattern in replaced_in(&self.core.sessions[key]) {
-                self.connections
-                    .subscriptions
-                    .end_queueing(&mut self.core, key, b"", &pattern, io);
+            for pattern in replaced_patterns(&self.core.sessions[key]) {
+                self.connections.subscriptions.stop_queueing(
+                    &mut self.core,
+                    key,
+                    b"",
+                    &pattern,
+                    io,
+                );
             }
             self.connections
-                .plan_without_connection(&mut self.core, key, io.time);
+                .schedule_detached(&mut self.core, key, io.time);
         }
-        Rest::More
+        SliceStatus::More
     }
 
     fn load_session(&mut self, name: &[u8], io: &mut Io<'_>) {
-        let number = number_in(name).unwrap_or(0);
+        let number = state_number(name).unwrap_or(0);
         let saved = io.log.states().get(name);
         let session = saved.and_then(|saved| Session::read(number, saved));
         io.log.meter.count(price::SESSION);
         self.core.sessions.last_number = self.core.sessions.last_number.max(number);
-        let Some(session) = session.filter(|it| self.core.sessions.with_id(&it.id).is_none())
+        let Some(session) = session.filter(|it| self.core.sessions.find_by_id(&it.id).is_none())
         else {
             self.core.sessions.has_unreadable = true;
             let text = "has an MQTT session that cannot be read. It keeps the messages that were \
                         queued until now";
             return self.core.output.warn(text.to_owned());
         };
-        let durable = session.durable.as_ref().expect("a session read from the log is durable");
+        let durable = session
+            .durable
+            .as_ref()
+            .expect("a session read from the log is durable");
         let sent = session
             .in_flight()
             .filter(|it| it.needs_message())
@@ -81,14 +89,14 @@ impl SessionStore {
         }
         self.connections.subscriptions.count += durable.subscriptions.len() as u64;
         // Replaced subscriptions are registered only until the queues are rebuilt.
-        let mut patterns = replaced_in(&session);
-        patterns.extend(queued_in(&session, false).into_iter().map(|it| it.1));
+        let mut patterns = replaced_patterns(&session);
+        patterns.extend(queued_filters(&session, false).into_iter().map(|it| it.1));
         let key = self.core.sessions.insert(session);
         for pattern in patterns {
             io.log.meter.count(price::SUBSCRIPTION);
             self.connections
                 .subscriptions
-                .begin_queueing(&mut self.core, key, b"", &pattern, io);
+                .start_queueing(&mut self.core, key, b"", &pattern, io);
         }
     }
 
@@ -102,8 +110,8 @@ impl SessionStore {
             .copied()
             .collect::<Vec<_>>()
         {
-            for (group, pattern) in queued_in(&self.core.sessions[key], true) {
-                self.connections.subscriptions.begin_queueing(
+            for (group, pattern) in queued_filters(&self.core.sessions[key], true) {
+                self.connections.subscriptions.start_queueing(
                     &mut self.core,
                     key,
                     &group,
@@ -115,65 +123,66 @@ impl SessionStore {
     }
 
     /// Rebuilds the sessions' queues from the log, starting at `next_sequence`.
-    fn load_queues(&mut self, next: &mut Sequence, io: &mut Io<'_>) -> Rest {
-        let all = [QUEUED, b">"].concat();
-        let filter = Filter::new(Pattern::new(&all));
-        let slice = io.log.slice();
+    fn load_queues(&mut self, next_sequence: &mut Sequence, io: &mut Io<'_>) -> SliceStatus {
+        let pattern = [QUEUED, b">"].concat();
+        let filter = Filter::new(Pattern::new(&pattern));
+        let slice_end = io.log.slice_end();
         let mut name = Vec::new();
-        while !io.log.meter.has_reached(slice) {
-            let sequence = match io.log.next(*next, &filter) {
-                Found::Message(sequence) => sequence,
-                Found::More(from) => {
-                    *next = from;
-                    return Rest::of_search(&io.log);
+        while !io.log.meter.has_reached(slice_end) {
+            let sequence = match io.log.next(*next_sequence, &filter) {
+                SearchResult::Message(sequence) => sequence,
+                SearchResult::More(from) => {
+                    *next_sequence = from;
+                    return SliceStatus::from_search(&io.log);
                 }
-                Found::End => return Rest::Idle,
+                SearchResult::End => return SliceStatus::Idle,
             };
             let Some((_, subject, bytes)) = io.log.sizes(sequence).next() else {
-                return Rest::Reading;
+                return SliceStatus::Reading;
             };
-            *next = sequence + 1;
+            *next_sequence = sequence + 1;
             io.log.subject_name(subject, &mut name);
             let subject = &name[QUEUED.len()..];
-            let mut takers = self.core.patterns.matching(subject, &io.log.meter);
+            let mut recipients = self.core.patterns.matching(subject, &io.log.meter);
             io.log
                 .meter
-                .count(price::STORED + takers.len() * price::LOOK_UP);
-            takers.retain(|key| self.core.sessions.wants(*key, subject, sequence));
+                .count(price::STORE_MESSAGE + recipients.len() * price::LOOKUP);
+            recipients.retain(|key| self.core.sessions.wants(*key, subject, sequence));
             // An unreadable session may want any message, so keep them all.
             if self.core.sessions.has_unreadable {
                 self.core.messages.acquire(sequence);
             }
-            if !takers.is_empty() {
+            if !recipients.is_empty() {
                 self.core
                     .messages
-                    .enqueue(&mut self.core.sessions, &takers, sequence, bytes);
-            } else if !self.core.messages.needed.contains_key(&sequence) {
+                    .enqueue(&mut self.core.sessions, &recipients, sequence, bytes);
+            } else if !self.core.messages.refs.contains_key(&sequence) {
                 self.core
                     .messages
                     .removals
                     .push_back(Removal::Message(sequence));
             }
         }
-        Rest::More
+        SliceStatus::More
     }
 }
 
-fn replaced_in(session: &Session) -> Vec<Text> {
-    let all = session.durable.iter().flat_map(|durable| &durable.replaced);
-    all.map(|(pattern, ..)| pattern.clone()).collect()
+fn replaced_patterns(session: &Session) -> Vec<Text> {
+    let replaced = session.durable.iter().flat_map(|durable| &durable.replaced);
+    replaced.map(|(pattern, ..)| pattern.clone()).collect()
 }
 
 /// The group and pattern of each subscription with a queue. `are_shared` selects shared or unshared
 /// ones.
-fn queued_in(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
-    let all = session
+fn queued_filters(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
+    let subscriptions = session
         .durable
         .iter()
         .flat_map(|durable| &durable.subscriptions);
-    let wanted =
-        all.filter(|(group, _, own)| own.has_queue(group) && group.is_empty() != are_shared);
-    wanted
+    let selected = subscriptions.filter(|(group, _, subscribed)| {
+        subscribed.has_queue(group) && group.is_empty() != are_shared
+    });
+    selected
         .map(|(group, pattern, _)| (group.clone(), pattern.clone()))
         .collect()
 }

@@ -5,12 +5,12 @@ use super::{SessionStore, is_readable};
 use crate::call_context::Io;
 use crate::federation::shared_subscriptions::{PEERS, peer_subject};
 use crate::store_protocol::channel::{
-    agent_subject, answers_subject, siblings_subject, subject_of_store, transfer_subject,
-    witness_subject,
+    agent_subject, api_reply_subject, indexed_store_subject, liveness_subject, siblings_subject,
+    transfer_subject,
 };
-use crate::store_protocol::layout::{each, index_of, stream_of};
+use crate::store_protocol::layout::{store_index, store_indexes, stream_name};
 use crate::store_protocol::records::Content;
-use crate::store_protocol::stream_schema::{is_state, stream_config_of};
+use crate::store_protocol::stream_schema::{indexed_stream_config, is_state_name};
 use serde_json::json;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
@@ -23,7 +23,7 @@ use trunkline_jetstream::stream::service::{
     Service, ServiceContext, ServiceFactory, ServiceSubscription, StateFormat, Traffic,
 };
 use trunkline_jetstream::stream::{
-    OutboundMessage, Publication, Rest, StreamEffect, StreamSubscription,
+    OutboundMessage, Publication, SliceStatus, StreamEffect, StreamSubscription,
 };
 
 /// Registers MQTT with JetStream.
@@ -32,22 +32,22 @@ pub struct MqttFactory;
 
 impl ServiceFactory for MqttFactory {
     fn claims(&self, stream: &str) -> bool {
-        index_of(stream).is_some()
+        store_index(stream).is_some()
     }
 
     fn create(&self, stream: &str) -> Box<dyn Service> {
         Box::new(MqttService {
-            index: index_of(stream).expect("it has claimed the stream"),
+            index: store_index(stream).expect("it has claimed the stream"),
             ..MqttService::default()
         })
     }
 
     fn state_format(&self) -> Option<StateFormat> {
         Some(StateFormat {
-            has_name: is_state,
+            owns_name: is_state_name,
             is_readable,
             noun: "MQTT session",
-            if_set_back: "may lack a subscription, or get some messages again",
+            rollback_note: "may lack a subscription, or get some messages again",
         })
     }
 }
@@ -61,19 +61,19 @@ const QUEUED_COPIES: StreamSubscription = subscription(2, Traffic::Copies);
 const RETAINED_COPIES: StreamSubscription = subscription(3, Traffic::Copies);
 /// Messages from the session stores of other JetStreams: broadcasts, and those addressed to this
 /// store.
-const PEERS_TO_ALL: StreamSubscription = subscription(4, Traffic::Copies);
-const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
+const PEER_BROADCAST: StreamSubscription = subscription(4, Traffic::Copies);
+const PEER_DIRECT: StreamSubscription = subscription(5, Traffic::Copies);
 /// Receives no messages. Its existence shows agents that this run of the session store is alive.
-const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
+const LIVENESS: StreamSubscription = subscription(6, Traffic::Frames);
 /// Traffic from the account's other stores: control messages, frames from stores that transfer data
 /// to this one, and frames from stores that receive this one's transfer.
 const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
 const SENDERS: StreamSubscription = subscription(8, Traffic::Siblings);
 const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
 /// JetStream's responses about the account's limits, and to the creation of additional streams.
-const CREATIONS: StreamSubscription = subscription(10, Traffic::Answers);
+const API_RESPONSES: StreamSubscription = subscription(10, Traffic::Responses);
 /// A probe subject that matches any subscription to all copies.
-const SOME_COPY: &[u8] = b"$MQTT.msgs.any";
+const COPY_PROBE: &[u8] = b"$MQTT.msgs.any";
 
 const fn subscription(kind: u8, traffic: Traffic) -> StreamSubscription {
     StreamSubscription::Service(ServiceSubscription {
@@ -90,14 +90,14 @@ struct MqttService {
     store: Option<SessionStore>,
     index: u8,
     is_listening: bool,
-    hears_siblings: bool,
+    listens_to_siblings: bool,
     /// The id under which the store receives from other JetStreams, or 0.
     peer_id: u64,
     effects: VecDeque<StreamEffect>,
 }
 
 impl Service for MqttService {
-    fn run(&mut self, _account: &str, context: ServiceContext<'_>) -> Rest {
+    fn run(&mut self, _account: &str, context: ServiceContext<'_>) -> SliceStatus {
         let server = context.server;
         let config = context.config;
         let index = self.index;
@@ -105,70 +105,78 @@ impl Service for MqttService {
             let created = context.created.nanos();
             let seed = context.random.next_u64();
             let mut store = SessionStore::with_index(index, &context.log, created, seed);
-            server.site.into_iter().for_each(|site| store.join(site));
+            server
+                .site
+                .into_iter()
+                .for_each(|site| store.set_site(site));
             store
         });
         debug_assert!(store.is_loaded() || !self.is_listening);
         if store.is_loaded() && !std::mem::replace(&mut self.is_listening, true) {
             let domain = Some(&*server.domain).filter(|it| !it.is_empty());
             self.effects.extend([
-                StreamEffect::Listen(AGENTS, Some(subject_of_store("", index))),
-                StreamEffect::Listen(
+                StreamEffect::Subscribe(AGENTS, Some(indexed_store_subject("", index))),
+                StreamEffect::Subscribe(
                     AGENTS_OF_DOMAIN,
-                    domain.map(|it| subject_of_store(it, index)),
+                    domain.map(|it| indexed_store_subject(it, index)),
                 ),
-                StreamEffect::Listen(WITNESS, Some(witness_subject(store.core.leases.witness))),
+                StreamEffect::Subscribe(LIVENESS, Some(liveness_subject(store.core.leases.run_id))),
             ]);
             let copies = [QUEUED_COPIES, RETAINED_COPIES]
                 .into_iter()
                 .zip(COPY_PREFIXES)
                 .filter(|_| index == 0);
             let effects =
-                copies.map(|(it, prefix)| StreamEffect::Listen(it, Some(format!("{prefix}>"))));
-            let effects =
-                effects.chain([StreamEffect::Listen(PEERS_TO_ALL, Some(PEERS.to_owned()))]);
+                copies.map(|(it, prefix)| StreamEffect::Subscribe(it, Some(format!("{prefix}>"))));
+            let effects = effects.chain([StreamEffect::Subscribe(
+                PEER_BROADCAST,
+                Some(PEERS.to_owned()),
+            )]);
             self.effects
                 .extend(effects.filter(|_| server.site.is_some()));
         }
         // Whether anyone else subscribes to the copies of messages.
         let has_listeners = index == 0
             && store.core.partition.has_peers()
-            && context.clients.has_further_recipient(SOME_COPY);
-        let io = &mut io_of(context);
+            && context.clients.has_other_recipient(COPY_PROBE);
+        let io = &mut into_io(context);
         store
             .core
             .leases
-            .note_peers(&mut store.core.agents, has_listeners, io);
-        let rest = store.run(io);
+            .update_other_jetstreams(&mut store.core.agents, has_listeners, io);
+        let status = store.run(io);
         if !self.is_listening {
-            return rest;
+            return status;
         }
-        let witness = store.core.leases.witness;
+        let run_id = store.core.leases.run_id;
         // Resubscribe whenever the peer id changes.
         if store.core.partition.has_peers()
             && std::mem::replace(&mut self.peer_id, store.core.partition.peer_id()) != self.peer_id
         {
             let subject = peer_subject(self.peer_id);
             self.effects
-                .push_back(StreamEffect::Listen(PEERS_TO_OWN, Some(subject)));
+                .push_back(StreamEffect::Subscribe(PEER_DIRECT, Some(subject)));
         }
         if store.spreading.has_siblings(&store.core.partition)
-            && !std::mem::replace(&mut self.hears_siblings, true)
+            && !std::mem::replace(&mut self.listens_to_siblings, true)
         {
             self.effects.extend([
-                StreamEffect::Listen(SIBLINGS, Some(siblings_subject(index))),
-                StreamEffect::Listen(SENDERS, (index > 0).then(|| transfer_subject(index))),
-                StreamEffect::Listen(RECEIVERS, Some(agent_subject(witness))),
-                StreamEffect::Listen(CREATIONS, (index == 0).then(|| answers_subject(witness))),
+                StreamEffect::Subscribe(SIBLINGS, Some(siblings_subject(index))),
+                StreamEffect::Subscribe(SENDERS, (index > 0).then(|| transfer_subject(index))),
+                StreamEffect::Subscribe(RECEIVERS, Some(agent_subject(run_id))),
+                StreamEffect::Subscribe(
+                    API_RESPONSES,
+                    (index == 0).then(|| api_reply_subject(run_id)),
+                ),
             ]);
         }
         if std::mem::take(&mut store.spreading.leader.wants_limits) {
-            self.effects.push_back(request_for_limits(witness));
+            self.effects.push_back(limits_request(run_id));
         }
-        let missing = each(store.spreading.take_streams_to_create());
+        let missing = store_indexes(store.spreading.take_streams_to_create());
         self.effects
-            .extend(missing.map(|index| creation_of(index, config, witness)));
-        rest
+            .extend(missing.map(|index| create_request(index, config, run_id)));
+        status
     }
 
     fn handle_message(
@@ -181,17 +189,19 @@ impl Service for MqttService {
             return;
         };
         let replicas = context.config.num_replicas;
-        let io = &mut io_of(context);
+        let io = &mut into_io(context);
         match StreamSubscription::Service(subscription) {
-            _ if subscription.traffic == Traffic::Frames => return store.take(message.payload, io),
+            _ if subscription.traffic == Traffic::Frames => {
+                return store.handle_agent_frame(message.payload, io);
+            }
             SIBLINGS => return store.handle_sibling_message(message.payload, io),
-            SENDERS => return store.take_transfer(message.payload, io),
+            SENDERS => return store.handle_transfer_frame(message.payload, io),
             RECEIVERS => {
                 return store
                     .spreading
                     .handle_receiver_frame(message.payload, io.time.now);
             }
-            CREATIONS => {
+            API_RESPONSES => {
                 return store.spreading.handle_api_response(
                     &mut store.core,
                     message.payload,
@@ -212,23 +222,23 @@ impl Service for MqttService {
     fn stop(&mut self) {
         self.store = None;
         self.is_listening = false;
-        self.hears_siblings = false;
+        self.listens_to_siblings = false;
         self.peer_id = 0;
-        let all = [
+        let subscriptions = [
             AGENTS,
             AGENTS_OF_DOMAIN,
             QUEUED_COPIES,
             RETAINED_COPIES,
-            PEERS_TO_ALL,
-            PEERS_TO_OWN,
-            WITNESS,
+            PEER_BROADCAST,
+            PEER_DIRECT,
+            LIVENESS,
             SIBLINGS,
             SENDERS,
             RECEIVERS,
-            CREATIONS,
+            API_RESPONSES,
         ];
         self.effects
-            .extend(all.map(|it| StreamEffect::Listen(it, None)));
+            .extend(subscriptions.map(|it| StreamEffect::Subscribe(it, None)));
     }
 
     fn poll_effect(&mut self) -> Option<StreamEffect> {
@@ -241,24 +251,28 @@ impl Service for MqttService {
         Some(&mut self.store.as_mut()?.core.output.failures)
     }
 
-    fn next_time(&self, time: Moment) -> Now {
-        (self.store.as_ref()).map_or(Now::NEVER, |store| store.next_time(time))
+    fn next_deadline(&self, time: Moment) -> Now {
+        (self.store.as_ref()).map_or(Now::NEVER, |store| store.next_deadline(time))
     }
 
     fn asset_bytes(&self) -> u64 {
-        self.store.as_ref().map_or(0, |store| store.bytes().1)
+        self.store
+            .as_ref()
+            .map_or(0, |store| store.memory_bytes().1)
     }
 
     fn index_bytes(&self) -> u64 {
-        self.store.as_ref().map_or(0, |store| store.bytes().0)
+        self.store
+            .as_ref()
+            .map_or(0, |store| store.memory_bytes().0)
     }
 
     fn owns_state(&self, name: &[u8]) -> bool {
-        is_state(name)
+        is_state_name(name)
     }
 
-    fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
-        self.store.as_ref()?.whole_state(name)
+    fn serialize_state(&self, name: &[u8]) -> Option<Vec<u8>> {
+        self.store.as_ref()?.state_snapshot(name)
     }
 
     fn check_invariants(&self) {
@@ -267,7 +281,7 @@ impl Service for MqttService {
             // No invariants to check.
             index: _,
             is_listening: _,
-            hears_siblings: _,
+            listens_to_siblings: _,
             peer_id: _,
             effects: _,
         } = self;
@@ -275,10 +289,10 @@ impl Service for MqttService {
     }
 }
 
-fn request_for_limits(witness: u64) -> StreamEffect {
+fn limits_request(run_id: u64) -> StreamEffect {
     StreamEffect::Send(OutboundMessage {
         to: b"$JS.API.INFO".to_vec(),
-        reply: answers_subject(witness),
+        reply: api_reply_subject(run_id),
         headers: String::new(),
         payload: Vec::new(),
         is_for_origin: true,
@@ -287,14 +301,14 @@ fn request_for_limits(witness: u64) -> StreamEffect {
 
 /// Builds the request to create an additional stream, with the replicas and placement of the first
 /// store's stream.
-fn creation_of(index: u8, first: &StreamConfig, witness: u64) -> StreamEffect {
-    let mut config = stream_config_of(index, first.num_replicas.try_into().unwrap_or(1));
+fn create_request(index: u8, first: &StreamConfig, run_id: u64) -> StreamEffect {
+    let mut config = indexed_stream_config(index, first.num_replicas.try_into().unwrap_or(1));
     if let Some(placement) = &first.placement {
         config["placement"] = json!(placement);
     }
     StreamEffect::Send(OutboundMessage {
-        to: format!("$JS.API.STREAM.CREATE.{}", stream_of(index)).into_bytes(),
-        reply: answers_subject(witness),
+        to: format!("$JS.API.STREAM.CREATE.{}", stream_name(index)).into_bytes(),
+        reply: api_reply_subject(run_id),
         headers: format!("NATS/1.0\r\nNats-Required-Api-Level: {SPREAD_SESSIONS_LEVEL}\r\n\r\n"),
         payload: config.to_string().into_bytes(),
         is_for_origin: true,
@@ -302,14 +316,14 @@ fn creation_of(index: u8, first: &StreamConfig, witness: u64) -> StreamEffect {
 }
 
 #[inline]
-fn io_of(context: ServiceContext<'_>) -> Io<'_> {
-    let room = context.room();
+fn into_io(context: ServiceContext<'_>) -> Io<'_> {
+    let free_bytes = context.available_bytes();
     Io {
         log: context.log,
         time: context.time,
-        room,
-        may_grow: *context.allowance > 0 && room > 0,
+        free_bytes,
+        may_grow: *context.memory_allowance > 0 && free_bytes > 0,
         payload_max: context.server.max_payload,
-        say: context.publish,
+        publish: context.publish,
     }
 }

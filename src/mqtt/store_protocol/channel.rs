@@ -12,7 +12,7 @@
 //! Invariant: the confirmed offset never exceeds the bytes sent, whatever a frame claims.
 
 use super::records::Record;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, SESSION_STORES_MAX};
 
 /// The flow-control window. A side starts no new work while the peer has more than this left to
@@ -22,17 +22,17 @@ const CREDIT_BYTES: u64 = 2 << 20;
 /// seconds.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 /// One byte for the kind, and four varints of up to 10 bytes each.
-const HEAD_BYTES_MAX: usize = 41;
+const HEADER_BYTES_MAX: usize = 41;
 /// An empty buffer with more capacity than this is freed.
-const BUFFER_BYTES_KEPT: usize = 64 << 10;
+const IDLE_BUFFER_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameKind {
     /// The agent requests a channel.
     Open,
     Data,
     /// A heartbeat: like `Data`, but the session store must reply with a frame.
-    Beat,
+    Heartbeat,
     /// The session store has no such channel.
     Reset,
     /// Like `Open`, with the layout of an account that is spread over several session stores.
@@ -41,16 +41,16 @@ pub enum Kind {
     /// The first store's reply to an agent that has a different layout.
     Layout,
     /// The number of session stores that the agent's server requests.
-    Wish,
+    SpreadRequest,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'a> {
-    pub kind: Kind,
+    pub kind: FrameKind,
     pub agent: u64,
     pub generation: u64,
     offset: u64,
-    taken: u64,
+    consumed: u64,
     bytes: &'a [u8],
 }
 
@@ -65,14 +65,14 @@ pub struct Channel {
     input: Input,
     received: u64,
     /// The consumed count reported in the last frame sent.
-    told: u64,
+    reported: u64,
 }
 
 /// The receive buffer. It can be lent out while its records are handled.
 #[derive(Debug, Default)]
 pub struct Input {
     bytes: Vec<u8>,
-    read: usize,
+    read_offset: usize,
 }
 
 /// The subject of the session store, within its own JetStream or for a domain.
@@ -84,7 +84,7 @@ pub fn store_subject(domain: &str) -> String {
 }
 
 /// Like `store_subject`, for the store with this index.
-pub fn subject_of_store(domain: &str, index: u8) -> String {
+pub fn indexed_store_subject(domain: &str, index: u8) -> String {
     match index {
         0 => store_subject(domain),
         _ => format!("{}.{index}", store_subject(domain)),
@@ -116,7 +116,7 @@ pub fn agent_subject(agent: u64) -> String {
 }
 
 /// The subject on which an agent or a session store receives JetStream API responses.
-pub fn answers_subject(agent: u64) -> String {
+pub fn api_reply_subject(agent: u64) -> String {
     agent_subject(agent) + ".api"
 }
 
@@ -127,34 +127,34 @@ pub fn notice_subject(store_subject: &str) -> String {
 
 /// The subject to which one run of a session store subscribes, to show that it is alive. Nothing is
 /// sent to it.
-pub fn witness_subject(witness: u64) -> String {
-    format!("{PRIVATE_PREFIX}run.{witness:x}")
+pub fn liveness_subject(run_id: u64) -> String {
+    format!("{PRIVATE_PREFIX}run.{run_id:x}")
 }
 
 impl<'a> Frame<'a> {
     pub fn read(mut bytes: &'a [u8]) -> Option<Frame<'a>> {
         let kinds = [
-            Kind::Open,
-            Kind::Data,
-            Kind::Beat,
-            Kind::Reset,
-            Kind::OpenSpread,
-            Kind::Layout,
-            Kind::Wish,
+            FrameKind::Open,
+            FrameKind::Data,
+            FrameKind::Heartbeat,
+            FrameKind::Reset,
+            FrameKind::OpenSpread,
+            FrameKind::Layout,
+            FrameKind::SpreadRequest,
         ];
-        let kind = *kinds.get(usize::from(bytes.byte()?))?;
-        let [agent, generation, offset, taken] = bytes.numbers()?;
+        let kind = *kinds.get(usize::from(bytes.take_byte()?))?;
+        let [agent, generation, offset, consumed] = bytes.take_varints()?;
         Some(Frame {
             kind,
             agent,
             generation,
             offset,
-            taken,
+            consumed,
             bytes,
         })
     }
 
-    /// Parses the record of a frame built by [`Channel::signal_with`].
+    /// Parses the record of a frame built by [`Channel::control_frame_with`].
     pub fn record<T: Record<'a>>(&self) -> Option<T> {
         T::read(&mut { self.bytes })
     }
@@ -162,7 +162,7 @@ impl<'a> Frame<'a> {
     /// Converts this frame to a plain `Open`.
     pub(crate) fn as_open(&self) -> Frame<'a> {
         Frame {
-            kind: Kind::Open,
+            kind: FrameKind::Open,
             bytes: b"",
             ..*self
         }
@@ -182,10 +182,10 @@ impl Input {
     /// Returns the next complete record.
     #[inline]
     pub fn next_record(&mut self) -> Option<&[u8]> {
-        let mut rest = &self.bytes[self.read..];
+        let mut rest = &self.bytes[self.read_offset..];
         let length = u32::from_le_bytes(*rest.split_off(..4)?.first_chunk()?) as usize;
         let record = rest.get(..length)?;
-        self.read += 4 + length;
+        self.read_offset += 4 + length;
         Some(record)
     }
 }
@@ -204,20 +204,21 @@ impl Channel {
         let start = self.output.len();
         self.output.extend_from_slice(&[0; 4]);
         record.write(&mut self.output);
-        let length = u32::try_from(self.output.len() - start - 4).expect("a record is shorter than 4 GiB");
+        let length =
+            u32::try_from(self.output.len() - start - 4).expect("a record is shorter than 4 GiB");
         self.output[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
     /// Overwrites the record that ends at offset `end`. That record must be unsent, and as long as
     /// `record`.
-    pub fn amend(&mut self, end: u64, record: &[u8]) {
+    pub fn overwrite(&mut self, end: u64, record: &[u8]) {
         let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
         let end: usize = end.expect("the record has not been sent yet");
         self.output[end - record.len()..end].copy_from_slice(record);
     }
 
     /// The offset after the last byte pushed.
-    pub fn end(&self) -> u64 {
+    pub fn end_offset(&self) -> u64 {
         self.sent + self.output.len() as u64
     }
 
@@ -228,29 +229,29 @@ impl Channel {
 
     #[inline]
     pub fn is_congested(&self) -> bool {
-        self.end() - self.confirmed > CREDIT_BYTES
+        self.end_offset() - self.confirmed > CREDIT_BYTES
     }
 
     /// Whether a frame should be sent, because there is output or the peer may be waiting for
     /// credit.
-    pub fn has_news(&self) -> bool {
-        !self.output.is_empty() || self.taken() - self.told > CREDIT_BYTES / 4
+    pub fn needs_flush(&self) -> bool {
+        !self.output.is_empty() || self.consumed() - self.reported > CREDIT_BYTES / 4
     }
 
-    fn taken(&self) -> u64 {
-        self.received - (self.input.bytes.len() - self.input.read) as u64
+    fn consumed(&self) -> u64 {
+        self.received - (self.input.bytes.len() - self.input.read_offset) as u64
     }
 
     /// Receives a frame. Returns `false` if an earlier frame was lost.
     pub fn receive(&mut self, frame: &Frame<'_>) -> bool {
-        let is_next = frame.offset == self.received && frame.taken <= self.sent;
+        let is_next = frame.offset == self.received && frame.consumed <= self.sent;
         if is_next {
             self.input
                 .bytes
-                .drain(..std::mem::take(&mut self.input.read));
+                .drain(..std::mem::take(&mut self.input.read_offset));
             self.input.bytes.extend_from_slice(frame.bytes);
             self.received += frame.bytes.len() as u64;
-            self.confirmed = self.confirmed.max(frame.taken);
+            self.confirmed = self.confirmed.max(frame.consumed);
         }
         debug_assert!(self.confirmed <= self.sent);
         is_next
@@ -258,32 +259,33 @@ impl Channel {
 
     /// Number of bytes received but not yet consumed.
     pub fn unread_bytes(&self) -> u64 {
-        self.received - self.taken()
+        self.received - self.consumed()
     }
 
-    /// Lends out the receive buffer. [`Channel::give_back`] must be called before the next frame is
-    /// sent or received.
-    pub fn lend_input(&mut self) -> Input {
+    /// Lends out the receive buffer. [`Channel::restore_input`] must be called before the next
+    /// frame is sent or received.
+    pub fn take_input(&mut self) -> Input {
         std::mem::take(&mut self.input)
     }
 
     /// Takes the receive buffer back, or frees it if it is large and fully consumed.
-    pub fn give_back(&mut self, input: Input) {
-        if input.read < input.bytes.len() || input.bytes.capacity() <= BUFFER_BYTES_KEPT {
+    pub fn restore_input(&mut self, input: Input) {
+        if input.read_offset < input.bytes.len() || input.bytes.capacity() <= IDLE_BUFFER_BYTES_MAX
+        {
             self.input = input;
         }
     }
 
     /// Builds a frame without data, leaving the channel unchanged.
-    pub fn signal(&self, kind: Kind) -> Vec<u8> {
+    pub fn control_frame(&self, kind: FrameKind) -> Vec<u8> {
         let mut frame = vec![kind as u8];
-        frame.numbers(&[self.agent, self.generation, self.sent, self.told]);
+        frame.put_varints(&[self.agent, self.generation, self.sent, self.reported]);
         frame
     }
 
-    /// Like `signal`, with an out-of-band record.
-    pub fn signal_with<'a>(&self, kind: Kind, record: &impl Record<'a>) -> Vec<u8> {
-        let mut frame = self.signal(kind);
+    /// Like `control_frame`, with an out-of-band record.
+    pub fn control_frame_with<'a>(&self, kind: FrameKind, record: &impl Record<'a>) -> Vec<u8> {
+        let mut frame = self.control_frame(kind);
         record.write(&mut frame);
         frame
     }
@@ -293,27 +295,27 @@ impl Channel {
         assert_eq!(self.sent, 0, "the channel was never open");
         Input {
             bytes: self.output,
-            read: 0,
+            read_offset: 0,
         }
     }
 
     /// Sends everything that was pushed, in at least one frame.
-    pub fn flush(&mut self, kind: Kind, payload_max: usize, mut send: impl FnMut(&[u8])) {
-        let each = payload_max
-            .saturating_sub(HEAD_BYTES_MAX)
+    pub fn flush(&mut self, kind: FrameKind, payload_max: usize, mut send: impl FnMut(&[u8])) {
+        let chunk_bytes = payload_max
+            .saturating_sub(HEADER_BYTES_MAX)
             .clamp(1, FRAME_BYTES_MAX);
-        self.told = self.taken();
+        self.reported = self.consumed();
         let mut output = std::mem::take(&mut self.output);
         for bytes in output
-            .chunks(each)
+            .chunks(chunk_bytes)
             .chain(output.is_empty().then_some(&[][..]))
         {
-            let mut frame = self.signal(kind);
+            let mut frame = self.control_frame(kind);
             frame.extend_from_slice(bytes);
             self.sent += bytes.len() as u64;
             send(&frame);
         }
-        if output.capacity() <= BUFFER_BYTES_KEPT {
+        if output.capacity() <= IDLE_BUFFER_BYTES_MAX {
             output.clear();
             self.output = output;
         }
@@ -327,7 +329,7 @@ mod tests {
 
     fn frames(channel: &mut Channel) -> Vec<Vec<u8>> {
         let mut all = Vec::new();
-        channel.flush(Kind::Data, 50, |frame| all.push(frame.to_vec()));
+        channel.flush(FrameKind::Data, 50, |frame| all.push(frame.to_vec()));
         all
     }
 
@@ -346,7 +348,7 @@ mod tests {
         for frame in frames(&mut near) {
             assert!(frame.len() <= 50 && far.receive(&Frame::read(&frame).unwrap()));
         }
-        let mut input = far.lend_input();
+        let mut input = far.take_input();
         assert_eq!(
             input
                 .next_record()
@@ -354,9 +356,9 @@ mod tests {
             Some(record)
         );
         assert_eq!(input.next_record(), None);
-        far.give_back(input);
+        far.restore_input(input);
         assert!(near.receive(&Frame::read(&frames(&mut far)[0]).unwrap()));
-        assert_eq!(near.confirmed(), near.end());
+        assert_eq!(near.confirmed(), near.end_offset());
 
         near.push(&record);
         frames(&mut near);

@@ -11,13 +11,13 @@ use std::ops::RangeInclusive;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_configuration::config::mqtt::{EXTRA_STREAM_PREFIX, SESSION_STORES_MAX};
 use trunkline_protocols::protocol::mqtt::sparkplug;
-use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
+use trunkline_protocols::protocol::mqtt::window::STORED_ID_MAX;
 
 /// A set of session stores, with one bit per index.
-pub type Stores = u32;
+pub type StoreSet = u32;
 
 /// The distance between the packet identifier ranges of adjacent stores.
-const IDS_APART: u16 = KEPT_ID_MAX / SESSION_STORES_MAX as u16 + 1;
+const ID_STRIDE: u16 = STORED_ID_MAX / SESSION_STORES_MAX as u16 + 1;
 
 impl Layout {
     /// The layout of an account that was never spread over several stores.
@@ -36,15 +36,15 @@ impl Layout {
     }
 
     #[inline]
-    pub fn all(self) -> Stores {
-        before(self.count)
+    pub fn all_stores(self) -> StoreSet {
+        stores_below(self.count)
     }
 
     /// The store that owns a topic.
     #[inline]
     pub fn store_of(self, subject: &[u8]) -> u8 {
         if self.is_spread() {
-            store_among(self.count, subject)
+            jump_hash(self.count, subject)
         } else {
             0
         }
@@ -53,22 +53,22 @@ impl Layout {
     /// The store that sent the message with this packet identifier.
     #[inline]
     pub fn store_of_id(self, id: u16) -> u8 {
-        let index = u8::try_from(id / IDS_APART).ok();
+        let index = u8::try_from(id / ID_STRIDE).ok();
         index.filter(|it| *it < self.count).unwrap_or(0)
     }
 }
 
 /// The set of stores whose indexes are less than `index`.
 #[inline]
-pub fn before(index: u8) -> Stores {
-    Stores::MAX
+pub fn stores_below(index: u8) -> StoreSet {
+    StoreSet::MAX
         .checked_shl(index.into())
-        .map_or(Stores::MAX, |rest| !rest)
+        .map_or(StoreSet::MAX, |rest| !rest)
 }
 
 /// Iterates over the indexes in `stores`, in ascending order.
 #[inline]
-pub fn each(mut stores: Stores) -> impl Iterator<Item = u8> {
+pub fn store_indexes(mut stores: StoreSet) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
         let index = u8::try_from(stores.trailing_zeros()).ok();
         let index = index.filter(|_| stores != 0)?;
@@ -80,7 +80,7 @@ pub fn each(mut stores: Stores) -> impl Iterator<Item = u8> {
 
 /// The jump consistent hash of Lamping and Veach. A Sparkplug certificate maps to the same store as
 /// its birth message.
-pub(crate) fn store_among(count: u8, subject: &[u8]) -> u8 {
+pub(crate) fn jump_hash(count: u8, subject: &[u8]) -> u8 {
     let subject = subject
         .strip_prefix(sparkplug::CERTIFICATES)
         .unwrap_or(subject);
@@ -100,14 +100,14 @@ pub(crate) fn store_among(count: u8, subject: &[u8]) -> u8 {
 
 /// A store's range of packet identifiers. `index` is `None` if it is the only store.
 #[inline]
-pub(crate) fn ids_of(index: Option<u8>) -> RangeInclusive<u16> {
-    match index.map(|index| u16::from(index) * IDS_APART) {
-        Some(start) => start + 1..=start + (IDS_APART - 1),
-        None => 1..=KEPT_ID_MAX,
+pub(crate) fn packet_id_range(index: Option<u8>) -> RangeInclusive<u16> {
+    match index.map(|index| u16::from(index) * ID_STRIDE) {
+        Some(start) => start + 1..=start + (ID_STRIDE - 1),
+        None => 1..=STORED_ID_MAX,
     }
 }
 
-pub fn stream_of(index: u8) -> String {
+pub fn stream_name(index: u8) -> String {
     match index {
         0 => STREAM.to_owned(),
         _ => format!("{EXTRA_STREAM_PREFIX}{index}"),
@@ -115,9 +115,9 @@ pub fn stream_of(index: u8) -> String {
 }
 
 /// The index of the session store that runs on the stream of this name.
-pub fn index_of(stream: &str) -> Option<u8> {
-    let further = trunkline_configuration::config::mqtt::extra_store_index(stream);
-    further.or_else(|| (stream == STREAM).then_some(0))
+pub fn store_index(stream: &str) -> Option<u8> {
+    let extra = trunkline_configuration::config::mqtt::extra_store_index(stream);
+    extra.or_else(|| (stream == STREAM).then_some(0))
 }
 
 #[cfg(test)]
@@ -128,7 +128,7 @@ mod tests {
     fn topics_spread_evenly_and_move_only_to_new_stores() {
         let mut counts = [0; 8];
         for subject in (0..8000).map(|number| format!("dev.{number}")) {
-            let [few, many] = [3, 8].map(|count| store_among(count, subject.as_bytes()));
+            let [few, many] = [3, 8].map(|count| jump_hash(count, subject.as_bytes()));
             assert!(few < 3 && (many == few || many >= 3), "{subject}");
             counts[usize::from(many)] += 1;
         }
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn the_hash_stays_as_it_is() {
-        let stores = ["a", "b", "t.0", "dev.7.cmd"].map(|it| store_among(32, it.as_bytes()));
+        let stores = ["a", "b", "t.0", "dev.7.cmd"].map(|it| jump_hash(32, it.as_bytes()));
         assert_eq!(stores, [19, 13, 19, 2]);
     }
 
@@ -150,9 +150,9 @@ mod tests {
             family: 1,
             count: SESSION_STORES_MAX,
         };
-        for index in each(layout.all()) {
-            let is_own = |id| id <= KEPT_ID_MAX && layout.store_of_id(id) == index;
-            assert!(ids_of(Some(index)).all(is_own));
+        for index in store_indexes(layout.all_stores()) {
+            let is_own = |id| id <= STORED_ID_MAX && layout.store_of_id(id) == index;
+            assert!(packet_id_range(Some(index)).all(is_own));
         }
     }
 }

@@ -8,7 +8,7 @@
 //! Invariant: the agent counts a lease from the moment it requested it, so the lease expires here
 //! before it expires at the session store.
 
-use super::channel::witness_subject;
+use super::channel::liveness_subject;
 use super::records::{AgentUpdate, QueuedFilter, Record, Request};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,15 +17,15 @@ use trunkline_base::clock::Now;
 use trunkline_jetstream::patterns::{Patterns, Search};
 
 /// The duration of a lease. An agent renews it every second.
-pub(crate) const LEASE: Duration = Duration::from_secs(3);
+pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(3);
 /// Minimum silence before an agent is considered partitioned. A healthy agent sends a frame every
 /// second.
-pub const CUT_OFF_SILENCE_MIN: Duration = Duration::from_secs(2);
+pub const PARTITION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The agent shortens its lease by this much, to allow for clock drift.
-const MARGIN: Duration = Duration::from_millis(250);
+const DRIFT_MARGIN: Duration = Duration::from_millis(250);
 
 /// The owner id of persistent sessions' patterns. All other patterns have owner 0.
-const LASTING: u32 = 1;
+const PERSISTENT: u32 = 1;
 
 #[derive(Debug, Default)]
 pub struct Lease {
@@ -35,8 +35,8 @@ pub struct Lease {
     pub meter: Meter,
     /// The subject to which this run of the session store subscribes, to show that it is alive.
     /// Empty unless the store grants leases on the current channel.
-    witness: String,
-    until: Now,
+    liveness_subject: String,
+    expires_at: Now,
     version: u64,
     owes_confirmation: bool,
     /// `None` until the filters have arrived. They outlive the channel.
@@ -47,24 +47,24 @@ pub struct Lease {
 #[derive(Debug, Default)]
 struct Filters {
     patterns: Patterns,
-    /// A second copy of the [`LASTING`] patterns, with reference counts.
-    lasting: BTreeMap<Box<[u8]>, u8>,
+    /// A second copy of the [`PERSISTENT`] patterns, with reference counts.
+    persistent: BTreeMap<Box<[u8]>, u8>,
 }
 
 /// Which sessions may have a queue for a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takers {
+pub enum QueueMatch {
     None,
     /// Clean sessions, or the session stores of other JetStreams.
     Transient,
     /// Persistent sessions. Also returned while the filters are unknown.
-    Lasting,
+    Persistent,
 }
 
 impl Filters {
-    fn read(mut all: &[u8]) -> Filters {
+    fn read(mut encoded: &[u8]) -> Filters {
         let mut filters = Filters::default();
-        while let Some(filter) = QueuedFilter::read(&mut all) {
+        while let Some(filter) = QueuedFilter::read(&mut encoded) {
             filters.add(filter);
         }
         filters
@@ -72,48 +72,55 @@ impl Filters {
 
     fn add(&mut self, filter: QueuedFilter<'_>) {
         self.patterns
-            .insert(filter.pattern, filter.is_lasting.into());
-        if filter.is_lasting {
-            let count = self.lasting.entry(filter.pattern.into()).or_default();
+            .insert(filter.pattern, filter.is_persistent.into());
+        if filter.is_persistent {
+            let count = self.persistent.entry(filter.pattern.into()).or_default();
             *count = count.saturating_add(1);
         }
     }
 
     fn remove(&mut self, filter: QueuedFilter<'_>) {
         self.patterns
-            .remove(filter.pattern, filter.is_lasting.into());
-        if filter.is_lasting
-            && let Some(count) = self.lasting.remove(filter.pattern).filter(|it| *it > 1)
+            .remove(filter.pattern, filter.is_persistent.into());
+        if filter.is_persistent
+            && let Some(count) = self.persistent.remove(filter.pattern).filter(|it| *it > 1)
         {
-            self.lasting.insert(filter.pattern.into(), count - 1);
+            self.persistent.insert(filter.pattern.into(), count - 1);
         }
     }
 }
 
 impl Lease {
-    pub fn handle_briefing(&mut self, briefing: AgentUpdate<'_>) {
-        match briefing {
-            AgentUpdate::Welcome { store_id, witness } => {
+    pub fn handle_update(&mut self, update: AgentUpdate<'_>) {
+        match update {
+            AgentUpdate::Welcome { store_id, run_id } => {
                 self.store_id = store_id;
-                self.witness = witness_subject(witness);
+                self.liveness_subject = liveness_subject(run_id);
                 self.owes_confirmation = true;
             }
-            AgentUpdate::Filters { version, all } => {
-                self.filters = Some(Filters::read(all));
+            AgentUpdate::Filters {
+                version,
+                all: filters,
+            } => {
+                self.filters = Some(Filters::read(filters));
                 self.version = version;
                 self.owes_confirmation = true;
             }
             AgentUpdate::Added { version, filter } => {
-                self.filters.iter_mut().for_each(|all| all.add(filter));
+                self.filters
+                    .iter_mut()
+                    .for_each(|filters| filters.add(filter));
                 self.version = version;
                 self.owes_confirmation = true;
             }
             AgentUpdate::Removed { filter } => {
-                self.filters.iter_mut().for_each(|all| all.remove(filter));
+                self.filters
+                    .iter_mut()
+                    .for_each(|filters| filters.remove(filter));
             }
-            AgentUpdate::Granted { asked_at } => {
-                self.until =
-                    Now::from_duration(Duration::from_nanos(asked_at)).after(LEASE - MARGIN);
+            AgentUpdate::Granted { requested_at } => {
+                self.expires_at = Now::from_duration(Duration::from_nanos(requested_at))
+                    .after(LEASE_DURATION - DRIFT_MARGIN);
             }
             AgentUpdate::Barrier {} => {}
         }
@@ -121,15 +128,15 @@ impl Lease {
 
     /// Ends the lease, because its channel has ended.
     pub fn end(&mut self) {
-        self.until = Now::ZERO;
+        self.expires_at = Now::ZERO;
         self.version = 0;
         self.owes_confirmation = false;
-        self.witness.clear();
+        self.liveness_subject.clear();
     }
 
     /// Whether this channel's session store grants leases. Older versions do not.
     pub fn is_offered(&self) -> bool {
-        !self.witness.is_empty()
+        !self.liveness_subject.is_empty()
     }
 
     /// Whether the session store awaits confirmation that the filters have arrived.
@@ -138,11 +145,11 @@ impl Lease {
     }
 
     /// Builds the request that confirms the filters. With `now`, it also requests a new lease.
-    pub fn renewal(&mut self, now: Option<Now>) -> Request<'static> {
+    pub fn renew_request(&mut self, now: Option<Now>) -> Request<'static> {
         self.owes_confirmation = false;
         Request::Renew {
             version: self.version,
-            asked_at: now.map(Now::nanos),
+            requested_at: now.map(Now::nanos),
         }
     }
 
@@ -150,46 +157,46 @@ impl Lease {
     /// only if that subject also has a subscriber. A stopping session store removes its
     /// subscription, so its successor on the same server need not wait for the lease to expire.
     #[inline]
-    pub fn witness_at(&self, now: Now) -> Option<&[u8]> {
-        (now < self.until).then_some(self.witness.as_bytes())
+    pub fn liveness_subject_at(&self, now: Now) -> Option<&[u8]> {
+        (now < self.expires_at).then_some(self.liveness_subject.as_bytes())
     }
 
     /// Matches a subject against the last known filters.
     #[inline]
-    pub fn takers_of(&mut self, subject: &[u8]) -> Takers {
+    pub fn match_queues(&mut self, subject: &[u8]) -> QueueMatch {
         let Some(Filters { patterns, .. }) = &self.filters else {
-            return Takers::Lasting;
+            return QueueMatch::Persistent;
         };
         match patterns.search(subject, &mut self.search, &self.meter) {
-            [] => Takers::None,
-            [.., LASTING] => Takers::Lasting,
-            _ => Takers::Transient,
+            [] => QueueMatch::None,
+            [.., PERSISTENT] => QueueMatch::Persistent,
+            _ => QueueMatch::Transient,
         }
     }
 
-    pub fn knows_filters(&self) -> bool {
+    pub fn has_filters(&self) -> bool {
         self.filters.is_some()
     }
 
     /// Serializes the filters of persistent sessions, for another agent's [`Lease::adopt`].
-    pub fn lasting_filters(&self) -> Option<Vec<u8>> {
-        let mut all = Vec::new();
-        for pattern in self.filters.as_ref()?.lasting.keys() {
-            let is_lasting = true;
+    pub fn persistent_filters(&self) -> Option<Vec<u8>> {
+        let mut encoded = Vec::new();
+        for pattern in self.filters.as_ref()?.persistent.keys() {
+            let is_persistent = true;
             QueuedFilter {
                 pattern,
-                is_lasting,
+                is_persistent,
             }
-            .write(&mut all);
+            .write(&mut encoded);
         }
-        Some(all)
+        Some(encoded)
     }
 
     /// Adopts another agent's filters if this one has none. This grants no lease.
-    pub fn adopt(&mut self, store_id: u64, all: &[u8]) {
+    pub fn adopt(&mut self, store_id: u64, encoded: &[u8]) {
         if self.filters.is_none() {
             self.store_id = store_id;
-            self.filters = Some(Filters::read(all));
+            self.filters = Some(Filters::read(encoded));
         }
     }
 }

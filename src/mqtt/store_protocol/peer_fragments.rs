@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use trunkline_log::MESSAGE_BYTES_MAX;
 
 /// Maximum number of senders with a partially received message.
-const UNFINISHED_MAX: usize = 64;
+const PARTIAL_MESSAGES_MAX: usize = 64;
 
 /// Partially received messages with their senders' ids, least recently updated first. Their total
 /// size is at most [`MESSAGE_BYTES_MAX`].
@@ -16,20 +16,20 @@ impl Reassembly {
     /// Adds a fragment, and returns the message if it is now complete. If a message is dropped, its
     /// sender retries.
     pub(crate) fn add(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
-        let place = self.0.iter().position(|(from, _)| *from == part.from);
-        let begun = place.and_then(|place| self.0.remove(place));
-        let mut message = match begun {
+        let index = self.0.iter().position(|(from, _)| *from == part.from);
+        let partial = index.and_then(|index| self.0.remove(index));
+        let mut message = match partial {
             _ if part.offset == 0 => Vec::new(),
             Some((_, message)) if message.len() as u64 == part.offset => message,
             _ => return None,
         };
-        let room = MESSAGE_BYTES_MAX.checked_sub(message.len() + part.bytes.len())?;
+        let free_bytes = MESSAGE_BYTES_MAX.checked_sub(message.len() + part.bytes.len())?;
         message.extend_from_slice(part.bytes);
         if part.is_last {
             return Some(message);
         }
         // Evict the least recently updated messages until this one fits.
-        while self.0.len() >= UNFINISHED_MAX || self.bytes() > room {
+        while self.0.len() >= PARTIAL_MESSAGES_MAX || self.bytes() > free_bytes {
             self.0.pop_front();
         }
         self.0.push_back((part.from, message));
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn the_words_of_several_stores_may_be_mixed_up_to_a_limit() {
         let mut reassembly = Reassembly::default();
-        let last = UNFINISHED_MAX as u64;
+        let last = PARTIAL_MESSAGES_MAX as u64;
         for from in 0..=last {
             assert_eq!(reassembly.add(&part(from, 0, false)), None);
         }

@@ -10,13 +10,13 @@
 //! them. Older versions skip a `Request` or `ConnectionEvent` of a new kind, and any [`Added`]
 //! field. They cannot skip a `Note`, so new notes must be an [`Addition`].
 
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 pub trait Record<'a>: Sized {
-    fn write(&self, into: &mut Vec<u8>);
-    /// Parses a value from the front of `from`. Returns `None` if it is truncated, or from a later
+    fn write(&self, out: &mut Vec<u8>);
+    /// Parses a value from the front of `input`. Returns `None` if it is truncated, or from a later
     /// version.
-    fn read(from: &mut &'a [u8]) -> Option<Self>;
+    fn read(input: &mut &'a [u8]) -> Option<Self>;
 }
 
 macro_rules! numbers {
@@ -24,12 +24,12 @@ macro_rules! numbers {
         impl<'a> Record<'a> for $type {
             #[inline]
             fn write(&self, into: &mut Vec<u8>) {
-                into.number((*self).into());
+                into.put_varint((*self).into());
             }
 
             #[inline]
             fn read(from: &mut &'a [u8]) -> Option<Self> {
-                from.number()?.try_into().ok()
+                from.take_varint()?.try_into().ok()
             }
         }
     )*};
@@ -37,36 +37,36 @@ macro_rules! numbers {
 numbers!(u8, u16, u32, u64);
 
 impl<'a> Record<'a> for bool {
-    fn write(&self, into: &mut Vec<u8>) {
-        into.push((*self).into());
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push((*self).into());
     }
 
-    fn read(from: &mut &'a [u8]) -> Option<bool> {
-        Some(from.byte()? != 0)
+    fn read(input: &mut &'a [u8]) -> Option<bool> {
+        Some(input.take_byte()? != 0)
     }
 }
 
 impl<'a> Record<'a> for &'a [u8] {
     #[inline]
-    fn write(&self, into: &mut Vec<u8>) {
-        into.string(self);
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_string(self);
     }
 
     #[inline]
-    fn read(from: &mut &'a [u8]) -> Option<&'a [u8]> {
-        from.string()
+    fn read(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+        input.take_string()
     }
 }
 
 impl<'a, T: Record<'a>> Record<'a> for Option<T> {
-    fn write(&self, into: &mut Vec<u8>) {
-        self.is_some().write(into);
-        self.iter().for_each(|value| value.write(into));
+    fn write(&self, out: &mut Vec<u8>) {
+        self.is_some().write(out);
+        self.iter().for_each(|value| value.write(out));
     }
 
-    fn read(from: &mut &'a [u8]) -> Option<Option<T>> {
-        if bool::read(from)? {
-            T::read(from).map(Some)
+    fn read(input: &mut &'a [u8]) -> Option<Option<T>> {
+        if bool::read(input)? {
+            T::read(input).map(Some)
         } else {
             Some(None)
         }
@@ -80,16 +80,16 @@ pub struct Added<T>(pub T);
 
 impl<'a, T: Record<'a> + Default> Record<'a> for Added<T> {
     #[inline]
-    fn write(&self, into: &mut Vec<u8>) {
-        self.0.write(into);
+    fn write(&self, out: &mut Vec<u8>) {
+        self.0.write(out);
     }
 
     #[inline]
-    fn read(from: &mut &'a [u8]) -> Option<Added<T>> {
-        if from.is_empty() {
+    fn read(input: &mut &'a [u8]) -> Option<Added<T>> {
+        if input.is_empty() {
             Some(Added::default())
         } else {
-            T::read(from).map(Added)
+            T::read(input).map(Added)
         }
     }
 }
@@ -135,7 +135,7 @@ macro_rules! record {
 
             #[inline]
             fn read(from: &mut &'a [u8]) -> Option<Self> {
-                match from.byte()? {
+                match from.take_byte()? {
                     $($kind => Some($name::$variant { $($field: Record::read(from)?),* }),)*
                     _ => None,
                 }
@@ -194,7 +194,7 @@ record! {
         is_clean_start: bool,
         /// The connection already owned the session on an earlier channel.
         is_renewal: bool,
-        terms: SessionSettings,
+        settings: SessionSettings,
         will: Option<Will<'a>>,
         /// The server's `max_pending`, beyond which the connection is a slow consumer.
         outbox_bytes_max: u32,
@@ -209,7 +209,7 @@ record! {
         is_retained: bool,
         is_duplicate: bool,
         /// The message is being resent on the same connection.
-        is_reminder: bool,
+        is_timed_resend: bool,
         age_seconds: u32,
         group: &'a [u8],
         /// The subscription identifiers, encoded as properties.
@@ -237,7 +237,7 @@ record! {
         /// adds no messages.
         number: u64,
         /// The sender has no members left.
-        is_deserted: bool,
+        is_abandoned: bool,
         /// A sequence of [`Content`] records.
         messages: &'a [u8],
     }
@@ -249,9 +249,9 @@ record! {
         /// The sender has members without a queue. A session store that has a queue responds.
         UnqueuedMembers = 1 { group: &'a [u8], pattern: &'a [u8] },
         /// The sender has a queue. `is_served` means that one of the queue's members is connected.
-        Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
+        Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_reply: bool },
         Offer = 3 { offer: Offer<'a> },
-        Receipt = 4 { id: &'a [u8], number: u64, is_taken: bool },
+        Receipt = 4 { id: &'a [u8], number: u64, is_accepted: bool },
     }
 }
 
@@ -267,13 +267,13 @@ pub enum Retain {
 }
 
 impl<'a> Record<'a> for Retain {
-    fn write(&self, into: &mut Vec<u8>) {
-        into.push(*self as u8);
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(*self as u8);
     }
 
-    fn read(from: &mut &'a [u8]) -> Option<Retain> {
-        let all = [Retain::No, Retain::ForSubscription, Retain::AsPublished];
-        all.get(usize::from(from.byte()?)).copied()
+    fn read(input: &mut &'a [u8]) -> Option<Retain> {
+        let variants = [Retain::No, Retain::ForSubscription, Retain::AsPublished];
+        variants.get(usize::from(input.take_byte()?)).copied()
     }
 }
 
@@ -305,10 +305,10 @@ record! {
     /// The first session store's ordering stamp for a connection and its session.
     struct Stamp {
         /// The epoch (`epoch`) of the connection that created the session.
-        birth: u64,
+        birth_epoch: u64,
         /// The connection's epoch, which orders the connections of a spread account. 0 if the
         /// account has one store.
-        turn: u64,
+        epoch: u64,
         /// When the connection claimed the session, in nanoseconds since the Unix epoch. 0 if
         /// unknown.
         claimed_at: u64,
@@ -336,13 +336,13 @@ pub enum Lag {
 }
 
 impl<'a> Record<'a> for Lag {
-    fn write(&self, into: &mut Vec<u8>) {
-        into.push(*self as u8);
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(*self as u8);
     }
 
-    fn read(from: &mut &'a [u8]) -> Option<Lag> {
-        let all = [Lag::None, Lag::Messages, Lag::Identifiers];
-        all.get(usize::from(from.byte()?)).copied()
+    fn read(input: &mut &'a [u8]) -> Option<Lag> {
+        let variants = [Lag::None, Lag::Messages, Lag::Identifiers];
+        variants.get(usize::from(input.take_byte()?)).copied()
     }
 }
 
@@ -362,13 +362,13 @@ record! {
     struct TransferredSession<'a> {
         id: &'a [u8],
         token: u64,
-        terms: SessionSettings,
+        settings: SessionSettings,
         /// As in [`Note::Held`]. `None` for a session that is not in the log.
         left_at: Option<u64>,
         will: Option<Will<'a>>,
         stamp: Stamp,
         subscriptions: &'a [u8],
-        /// A sequence of [`Addition::ScanBegun`] records.
+        /// A sequence of [`Addition::ScanStarted`] records.
         scans: &'a [u8],
     }
 }
@@ -427,19 +427,19 @@ record! {
     ///
     /// `requested_at` is the wall-clock time of a request that had to wait for its channel, or 0.
     enum Request {
-        /// `alone_since` is when a partitioned server accepted the connection, or 0.
-        Claim = 0 { claim: Claim<'a>, alone_since: Added<u64> },
+        /// `partitioned_since` is when a partitioned server accepted the connection, or 0.
+        Claim = 0 { claim: Claim<'a>, partitioned_since: Added<u64> },
         /// The connection has ended. The session store publishes `will`. With `is_published`, a
         /// partitioned server has already done so, and the will is only stored.
         Leave = 1 {
             token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>>,
-            is_published: Added<bool>, made_at: Added<u64>
+            is_published: Added<bool>, requested_at: Added<u64>
         },
         /// `id` is the packet identifier of a persistent session's QoS 2 message, or 0. If it is
         /// set, the session store also publishes the message, exactly once, with the reply subject
         /// `reply`.
         Publish = 2 {
-            token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]>, made_at: Added<u64>
+            token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]>, requested_at: Added<u64>
         },
         Release = 3 { token: u64, id: u16 },
         /// With `wants_retained`, [`ConnectionEvent::Scanned`] follows the retained messages.
@@ -455,22 +455,22 @@ record! {
         /// `has_no_subscribers` means that the message has no subscriber, and that the client wants
         /// "no responders" unless the message is stored.
         Inject = 9 {
-            reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool>, made_at: Added<u64>
+            reply: &'a [u8], content: Content<'a>, has_no_subscribers: Added<bool>, requested_at: Added<u64>
         },
-        /// The agent confirms this version of the filters. With `asked_at`, a time on its own
+        /// The agent confirms this version of the filters. With `requested_at`, a time on its own
         /// clock, it also requests a lease. Valid only after [`AgentUpdate::Welcome`].
-        Renew = 10 { version: u64, asked_at: Option<u64> },
+        Renew = 10 { version: u64, requested_at: Option<u64> },
         /// A claim at an additional store. It has a clean start unless the first store had the
         /// session.
         Join = 11 { claim: Claim<'a>, join: Join<'a> },
         /// Allows one of several stores to start sending messages.
         Resume = 12 { token: u64 },
         /// A retained QoS 0 message that was delayed by a layout change.
-        Retain = 13 { content: Content<'a>, made_at: Added<u64> },
+        Retain = 13 { content: Content<'a>, requested_at: Added<u64> },
         /// `TransferSession`, `TransferRetained` and `Given` transfer data from the store with
         /// index `from` to a new store. `Given` ends the transfer.
-        GiveSession = 14 { from: u8, transferred: TransferredSession<'a> },
-        GiveRetained = 15 { from: u8, content: Content<'a> },
+        TransferSession = 14 { from: u8, transferred: TransferredSession<'a> },
+        TransferRetained = 15 { from: u8, content: Content<'a> },
         Given = 16 { from: u8 },
         /// The response to [`AgentUpdate::Barrier`]. The first one on a channel opts in to
         /// barriers.
@@ -483,7 +483,7 @@ record! {
     /// session that outlives its connection, or to a shared subscription.
     struct QueuedFilter<'a> {
         pattern: &'a [u8],
-        is_lasting: bool,
+        is_persistent: bool,
     }
 }
 
@@ -491,14 +491,14 @@ record! {
     /// A message from the session store to the agent itself. It shares the channel with
     /// [`ConnectionEvent`], so the kinds are disjoint.
     enum AgentUpdate {
-        /// The first record on a channel. `witness` identifies this run of the session store.
-        Welcome = 64 { store_id: u64, witness: u64 },
+        /// The first record on a channel. `run_id` identifies this run of the session store.
+        Welcome = 64 { store_id: u64, run_id: u64 },
         /// `all` is a sequence of [`QueuedFilter`] records, and replaces the previous filters.
         Filters = 65 { version: u64, all: &'a [u8] },
         Added = 66 { version: u64, filter: QueuedFilter<'a> },
         Removed = 67 { filter: QueuedFilter<'a> },
-        /// Grants the lease that was requested at `asked_at`.
-        Granted = 68 { asked_at: u64 },
+        /// Grants the lease that was requested at `requested_at`.
+        Granted = 68 { requested_at: u64 },
         /// A scan for retained messages is waiting for all requests that the agent has made so far.
         Barrier = 69 {},
     }
@@ -553,7 +553,7 @@ record! {
         /// The session's owner, settings and will. `left_at` is when its last connection ended, or
         /// 0 while a connection owns the session. Times are nanoseconds since the Unix epoch.
         Held = 0 {
-            id: &'a [u8], token: u64, terms: SessionSettings, left_at: u64, will: Option<Will<'a>>
+            id: &'a [u8], token: u64, settings: SessionSettings, left_at: u64, will: Option<Will<'a>>
         },
         /// The subscription receives messages from the sequence `since` on.
         Subscribed = 1 { subscription: Subscription<'a>, since: u64 },
@@ -582,7 +582,7 @@ record! {
     enum Addition {
         /// The session is owed the retained messages from `next` on, for a subscription made at the
         /// sequence `since`.
-        ScanBegun = 0 { subscription: Subscription<'a>, since: u64, next: u64 },
+        ScanStarted = 0 { subscription: Subscription<'a>, since: u64, next: u64 },
         /// The session's oldest scan has sent all messages before `next`.
         ScanPassed = 1 { next: u64 },
         /// The oldest scan for this pattern has finished.
@@ -614,7 +614,7 @@ impl ConnectionEvent<'_> {
 }
 
 /// Serializes a record into its own allocation.
-pub fn packed<'a>(record: &impl Record<'a>) -> Box<[u8]> {
+pub fn to_bytes<'a>(record: &impl Record<'a>) -> Box<[u8]> {
     let mut bytes = Vec::new();
     record.write(&mut bytes);
     bytes.into()

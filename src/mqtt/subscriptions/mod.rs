@@ -12,12 +12,12 @@ mod unqueued_members;
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::failures::StoreFailure;
-use crate::federation::shared_subscriptions::greet_peers;
-use crate::sessions::shared::QUESTIONS_MAX;
+use crate::federation::shared_subscriptions::announce_first_member;
+use crate::sessions::shared::QUERIES_MAX;
 use crate::sessions::table::SessionTable;
-use crate::sessions::{Key, Subscribed, group_id};
+use crate::sessions::{SessionKey, Subscribed, group_id};
 use crate::store_protocol::records::{NEVER, Note, Record, Subscription};
-use scan_lifecycle::begin_scan;
+use scan_lifecycle::start_scan;
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
@@ -37,45 +37,48 @@ impl Subscriptions {
     pub(crate) fn subscribe(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         subscription: Subscription<'_>,
         wants_retained: bool,
         io: &mut Io<'_>,
     ) -> Reason {
         let Subscription { group, pattern, .. } = subscription;
-        let wanted = Subscribed::of(&subscription, io.log.next_sequence());
+        let requested = Subscribed::from_subscription(&subscription, io.log.next_sequence());
         io.log.meter.count(price::SUBSCRIPTION + pattern.len());
         let session = &core.sessions[key];
         let durable = session.durable.as_ref();
-        let before = durable
+        let previous = durable
             .and_then(|durable| Some(durable.subscriptions[durable.find(group, pattern).ok()?].2));
-        let is_kept = durable.is_some() || wanted.options.asks_for_queue();
+        let is_durable = durable.is_some() || requested.options.requests_queue();
         if Pattern::new(pattern).is_none() {
-            core.output.count(StoreFailure::InvalidFilter, pattern);
+            core.output
+                .count_failure(StoreFailure::InvalidFilter, pattern);
             return Reason::INVALID_FILTER;
         } else if session
             .outgoing
             .as_ref()
             .is_some_and(|outgoing| outgoing.scans.len() >= SCANS_MAX)
         {
-            core.output.count(StoreFailure::NoRoomForFilter, pattern);
+            core.output
+                .count_failure(StoreFailure::NoCapacityForFilter, pattern);
             return Reason::QUOTA_EXCEEDED;
-        } else if is_kept && before.is_none() && !io.may_grow {
+        } else if is_durable && previous.is_none() && !io.may_grow {
             core.output
                 .warn("has no space for a new subscription of an MQTT session".to_owned());
-            core.output.count(StoreFailure::NoRoomForFilter, pattern);
+            core.output
+                .count_failure(StoreFailure::NoCapacityForFilter, pattern);
             return Reason::QUOTA_EXCEEDED;
         }
-        if is_kept && durable.is_none() {
-            core.sessions.keep(key, true, io);
+        if is_durable && durable.is_none() {
+            core.sessions.make_durable(key, true, io);
             core.sessions.save(key, &mut io.log);
         }
-        let is_queued = is_kept && wanted.has_queue(group);
+        let is_queued = is_durable && requested.has_queue(group);
         if is_queued {
             self.unqueued.remove(key, group, pattern);
         }
-        if is_kept {
-            self.change_subscription(core, key, subscription, before, io);
+        if is_durable {
+            self.change_subscription(core, key, subscription, previous, io);
         }
         if is_queued {
             core.leases.await_agents(key, io);
@@ -84,7 +87,7 @@ impl Subscriptions {
         }
         if wants_retained {
             core.leases.await_barrier(&core.agents, key);
-            begin_scan(core, key, subscription, io);
+            start_scan(core, key, subscription, io);
         }
         Reason::SUCCESS
     }
@@ -93,36 +96,42 @@ impl Subscriptions {
     fn change_subscription(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         subscription: Subscription<'_>,
-        before: Option<Subscribed>,
+        previous: Option<Subscribed>,
         io: &mut Io<'_>,
     ) {
         let Subscription { group, pattern, .. } = subscription;
-        if before.is_some_and(|own| own.to(group, pattern) == subscription) {
+        if previous.is_some_and(|old| old.to_subscription(group, pattern) == subscription) {
             return;
         }
-        let next = io.log.next_sequence();
-        let was_queued = before.is_some_and(|own| own.has_queue(group));
-        let is_queued = Subscribed::of(&subscription, next).has_queue(group);
+        let next_sequence = io.log.next_sequence();
+        let was_queued = previous.is_some_and(|old| old.has_queue(group));
+        let is_queued =
+            Subscribed::from_subscription(&subscription, next_sequence).has_queue(group);
         let durable = core.sessions[key].durable.as_ref();
         if was_queued && !is_queued && durable.is_some_and(|durable| durable.queue.is_empty()) {
             // The replaced subscription has no messages that must be kept.
-            core.sessions.note(key, Note::Passed { next });
+            core.sessions.record(
+                key,
+                Note::Passed {
+                    next: next_sequence,
+                },
+            );
         }
-        let goes_on = before.filter(|_| was_queued && is_queued);
-        let since = goes_on.map_or(next, |own| own.since);
-        core.sessions.note(
+        let continued = previous.filter(|_| was_queued && is_queued);
+        let since = continued.map_or(next_sequence, |old| old.since);
+        core.sessions.record(
             key,
             Note::Subscribed {
                 subscription,
                 since,
             },
         );
-        self.count += u64::from(before.is_none());
+        self.count += u64::from(previous.is_none());
         match (was_queued, is_queued) {
-            (false, true) => self.begin_queueing(core, key, group, pattern, io),
-            (true, false) => self.end_queueing(core, key, group, pattern, io),
+            (false, true) => self.start_queueing(core, key, group, pattern, io),
+            (true, false) => self.stop_queueing(core, key, group, pattern, io),
             _ => {}
         }
     }
@@ -130,7 +139,7 @@ impl Subscriptions {
     pub(crate) fn unsubscribe(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         group: &[u8],
         pattern: &[u8],
         io: &mut Io<'_>,
@@ -138,14 +147,14 @@ impl Subscriptions {
         io.log.meter.count(price::SUBSCRIPTION + pattern.len());
         self.unqueued.remove(key, group, pattern);
         let durable = core.sessions[key].durable.as_ref();
-        let own = durable
+        let existing = durable
             .and_then(|durable| Some(durable.subscriptions[durable.find(group, pattern).ok()?].2));
-        if let Some(own) = own {
+        if let Some(existing) = existing {
             core.sessions
-                .note(key, Note::Unsubscribed { group, pattern });
+                .record(key, Note::Unsubscribed { group, pattern });
             self.count -= 1;
-            if own.has_queue(group) {
-                self.end_queueing(core, key, group, pattern, io);
+            if existing.has_queue(group) {
+                self.stop_queueing(core, key, group, pattern, io);
             }
         }
         Reason::SUCCESS
@@ -157,51 +166,54 @@ impl Subscriptions {
     pub(crate) fn set_subscriptions(
         &mut self,
         core: &mut Core,
-        key: Key,
-        mut all: &[u8],
+        key: SessionKey,
+        mut encoded: &[u8],
         io: &mut Io<'_>,
     ) {
-        let mut wanted = BTreeSet::new();
+        let mut desired = BTreeSet::new();
         while let Some(durable) = &core.sessions[key].durable
-            && let Some(one) = Subscription::read(&mut all)
+            && let Some(subscription) = Subscription::read(&mut encoded)
         {
-            io.log.meter.count(price::SUBSCRIPTION + one.pattern.len());
-            let place = durable.find(one.group, one.pattern).ok();
-            let before = place.map(|at| durable.subscriptions[at].2);
-            if Pattern::new(one.pattern).is_some() {
-                wanted.insert((one.group, one.pattern));
-                self.change_subscription(core, key, one, before, io);
+            io.log
+                .meter
+                .count(price::SUBSCRIPTION + subscription.pattern.len());
+            let index = durable.find(subscription.group, subscription.pattern).ok();
+            let previous = index.map(|at| durable.subscriptions[at].2);
+            if Pattern::new(subscription.pattern).is_some() {
+                desired.insert((subscription.group, subscription.pattern));
+                self.change_subscription(core, key, subscription, previous, io);
             }
         }
-        let own = core.sessions[key]
+        let current = core.sessions[key]
             .durable
             .iter()
             .flat_map(|durable| &durable.subscriptions);
-        let unwanted = own.filter(|(group, pattern, _)| !wanted.contains(&(&**group, &**pattern)));
-        for (group, pattern, _) in unwanted.cloned().collect::<Vec<_>>() {
+        let stale =
+            current.filter(|(group, pattern, _)| !desired.contains(&(&**group, &**pattern)));
+        for (group, pattern, _) in stale.cloned().collect::<Vec<_>>() {
             self.unsubscribe(core, key, &group, &pattern, io);
         }
     }
 
     /// Removes all subscriptions of a session that is ending.
-    pub(crate) fn unsubscribe_all(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
-        let all = core.sessions[key]
+    pub(crate) fn unsubscribe_all(&mut self, core: &mut Core, key: SessionKey, io: &mut Io<'_>) {
+        let subscriptions = core.sessions[key]
             .durable
             .as_mut()
             .map(|durable| std::mem::take(&mut durable.subscriptions));
-        for (group, pattern, own) in all.into_iter().flatten() {
+        for (group, pattern, subscribed) in subscriptions.into_iter().flatten() {
             io.log.meter.count(price::SUBSCRIPTION);
             self.count -= 1;
-            if own.has_queue(&group) {
-                self.end_queueing(core, key, &group, &pattern, io);
+            if subscribed.has_queue(&group) {
+                self.stop_queueing(core, key, &group, &pattern, io);
             }
         }
     }
 
-    pub(crate) fn begin_queueing(
+    pub(crate) fn start_queueing(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         group: &[u8],
         pattern: &[u8],
         io: &mut Io<'_>,
@@ -210,8 +222,8 @@ impl Subscriptions {
             return core.add_patterns(key, pattern, io);
         }
         let id = group_id(group, pattern);
-        let shared = core.sessions.with_id(&id).unwrap_or_else(|| {
-            let shared = core.sessions.begin(&id, true, io);
+        let group_key = core.sessions.find_by_id(&id).unwrap_or_else(|| {
+            let group_key = core.sessions.create(&id, true, io);
             // The shared queue is a session of its own, subscribed with QoS 2 (the low bits of
             // `options`).
             let subscription = Subscription {
@@ -220,35 +232,35 @@ impl Subscriptions {
                 ..Subscription::default()
             };
             let since = io.log.next_sequence();
-            core.sessions[shared].terms = core.sessions[key].terms;
-            core.sessions[shared].terms.expiry_seconds = NEVER;
-            core.sessions[shared].apply(&Note::Subscribed {
+            core.sessions[group_key].settings = core.sessions[key].settings;
+            core.sessions[group_key].settings.expiry_seconds = NEVER;
+            core.sessions[group_key].apply(&Note::Subscribed {
                 subscription,
                 since,
             });
             self.count += 1;
-            core.sessions.save(shared, &mut io.log);
-            self.begin_queueing(core, shared, b"", pattern, io);
+            core.sessions.save(group_key, &mut io.log);
+            self.start_queueing(core, group_key, b"", pattern, io);
             self.unqueued.invite_all(core, group, pattern, io);
-            shared
+            group_key
         });
         // Link the member and the shared subscription to each other.
-        for (own, other) in [(key, shared), (shared, key)] {
-            core.sessions[own]
+        for (session_key, partner) in [(key, group_key), (group_key, key)] {
+            core.sessions[session_key]
                 .durable
                 .iter_mut()
-                .for_each(|durable| durable.partners.push_back(other));
+                .for_each(|durable| durable.partners.push_back(partner));
         }
-        core.sessions.wake(shared);
+        core.sessions.wake(group_key);
         if core.sessions[key].address.is_some() {
-            greet_peers(core, shared, io);
+            announce_first_member(core, group_key, io);
         }
     }
 
-    pub(crate) fn end_queueing(
+    pub(crate) fn stop_queueing(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         group: &[u8],
         pattern: &[u8],
         io: &mut Io<'_>,
@@ -256,61 +268,66 @@ impl Subscriptions {
         if group.is_empty() {
             return core.remove_patterns(key, pattern, io);
         }
-        let Some(shared) = core.sessions.with_id(&group_id(group, pattern)) else {
+        let Some(group_key) = core.sessions.find_by_id(&group_id(group, pattern)) else {
             return;
         };
-        for (own, other) in [(key, shared), (shared, key)] {
-            if let Some(durable) = &mut core.sessions[own].durable {
+        for (session_key, partner) in [(key, group_key), (group_key, key)] {
+            if let Some(durable) = &mut core.sessions[session_key].durable {
                 io.log.meter.count(durable.partners.len() / 8);
-                durable.partners.retain(|it| *it != other);
+                durable.partners.retain(|it| *it != partner);
             }
         }
-        if core.sessions.partners(shared).next().is_none() {
-            self.desert(core, shared, io);
+        if core.sessions.partners(group_key).next().is_none() {
+            self.abandon_group(core, group_key, io);
         }
     }
 
     /// Ends a shared subscription that has lost its last member, either now, or once its messages
     /// are handed over to another session store that has a queue for it.
-    fn desert(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
-        let has_messages =
-            core.sessions.is_deserted(shared) && core.sessions.waiting(shared).next().is_some();
-        let handover = core.sessions.handover(shared);
-        if !has_messages || !handover.is_shared {
-            return self.end_shared(core, shared, io);
+    fn abandon_group(&mut self, core: &mut Core, group_key: SessionKey, io: &mut Io<'_>) {
+        let has_messages = core.sessions.is_abandoned(group_key)
+            && core.sessions.undelivered(group_key).next().is_some();
+        let handover = core.sessions.handover_mut(group_key);
+        if !has_messages || !handover.has_peer_queue {
+            return self.end_group(core, group_key, io);
         }
-        handover.questions = 0;
+        handover.query_count = 0;
         if !handover.awaits_receipt {
-            core.sessions.set_due(shared, None);
+            core.sessions.set_timer(group_key, None);
         }
-        core.sessions.wake(shared);
+        core.sessions.wake(group_key);
     }
 
     /// Handles a timeout during a handover: of the query for another store's queue, or of the
     /// receipt for offered messages.
-    pub(crate) fn review_handover(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
-        let is_empty = core.sessions.waiting(shared).next().is_none();
-        let handover = core.sessions.handover(shared);
+    pub(crate) fn handle_handover_timeout(
+        &mut self,
+        core: &mut Core,
+        group_key: SessionKey,
+        io: &mut Io<'_>,
+    ) {
+        let is_empty = core.sessions.undelivered(group_key).next().is_none();
+        let handover = core.sessions.handover_mut(group_key);
         handover.awaits_receipt = false;
-        handover.taker = None;
-        handover.silences = handover.silences.saturating_add(1);
-        let is_over = is_empty || handover.questions == QUESTIONS_MAX;
-        if !is_over || !core.sessions.is_deserted(shared) {
-            return core.sessions.wake(shared);
+        handover.recipient = None;
+        handover.receipt_timeouts = handover.receipt_timeouts.saturating_add(1);
+        let is_finished = is_empty || handover.query_count == QUERIES_MAX;
+        if !is_finished || !core.sessions.is_abandoned(group_key) {
+            return core.sessions.wake(group_key);
         } else if !is_empty {
-            let id = String::from_utf8_lossy(&core.sessions[shared].id[1..]);
+            let id = String::from_utf8_lossy(&core.sessions[group_key].id[1..]);
             core.output.warn(format!(
                 "is dropping the messages of the shared subscription {id:.200?}: no member is left"
             ));
         }
-        self.end_shared(core, shared, io);
+        self.end_group(core, group_key, io);
     }
 
     /// Ends a shared subscription, which has no connection and no will.
-    fn end_shared(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
-        core.sessions.set_due(shared, None);
-        self.unsubscribe_all(core, shared, io);
-        core.remove_session(shared, io);
+    fn end_group(&mut self, core: &mut Core, group_key: SessionKey, io: &mut Io<'_>) {
+        core.sessions.set_timer(group_key, None);
+        self.unsubscribe_all(core, group_key, io);
+        core.remove_session(group_key, io);
     }
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {

@@ -3,46 +3,56 @@
 use crate::call_context::Io;
 use crate::core::Core;
 use crate::sessions::retained_scan::RetainedScan;
-use crate::sessions::{Key, Subscribed};
+use crate::sessions::{SessionKey, Subscribed};
 use crate::store_protocol::records::{Addition, ConnectionEvent, Subscription};
 
 /// Starts a scan, replacing any scans for the same pattern that an earlier connection left.
-pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {
+pub(super) fn start_scan(
+    core: &mut Core,
+    key: SessionKey,
+    subscription: Subscription<'_>,
+    io: &Io<'_>,
+) {
     let session = &mut core.sessions[key];
     let since = io.log.next_sequence();
-    let is_persistent = session.durable.is_some() && session.terms.expiry_seconds > 0;
+    let is_persistent = session.durable.is_some() && session.settings.expiry_seconds > 0;
     let scans = &mut session.outgoing.get_or_insert_default().scans;
     let inherited = scans.iter().take_while(|scan| scan.is_inherited);
     let inherited = inherited.inspect(|_| io.log.meter.count(1));
     let pattern = subscription.pattern;
-    let replaced = inherited.filter(|scan| *scan.pattern == *pattern).count();
-    if is_persistent && Subscribed::of(&subscription, since).options.qos() > 0 {
-        let begun = Addition::ScanBegun {
+    let replaced_count = inherited.filter(|scan| *scan.pattern == *pattern).count();
+    if is_persistent
+        && Subscribed::from_subscription(&subscription, since)
+            .options
+            .qos()
+            > 0
+    {
+        let record = Addition::ScanStarted {
             subscription,
             since,
             next: 0,
         };
-        core.sessions.note_addition(key, &begun);
+        core.sessions.record_addition(key, &record);
     } else {
         scans.push_back(RetainedScan::new(&subscription, since, None));
     }
-    for _ in 0..replaced {
+    for _ in 0..replaced_count {
         core.sessions
-            .note_addition(key, &Addition::ScanEnded { pattern });
+            .record_addition(key, &Addition::ScanEnded { pattern });
         core.notify(key, |handle| ConnectionEvent::Scanned { handle });
     }
     core.sessions.wake(key);
 }
 
 /// Ends the oldest scan of a session.
-pub(crate) fn end_scan(core: &mut Core, key: Key) {
+pub(crate) fn end_scan(core: &mut Core, key: SessionKey) {
     let scans = &mut core.sessions[key].outgoing.get_or_insert_default().scans;
     // Only a scan that is recorded in the log has a `next`.
     match scans.front().filter(|scan| scan.next.is_some()) {
         Some(scan) => {
             let pattern = scan.pattern.clone();
             core.sessions
-                .note_addition(key, &Addition::ScanEnded { pattern: &pattern });
+                .record_addition(key, &Addition::ScanEnded { pattern: &pattern });
         }
         None => drop(scans.pop_front()),
     }

@@ -10,10 +10,10 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
-use crate::federation::shared_subscriptions::{ALL, send_to_peer};
+use crate::federation::shared_subscriptions::{BROADCAST, send_to_peer};
 use crate::sessions::table::SessionTable;
-use crate::sessions::{Key, Text, group_id};
-use crate::store_protocol::records::{ConnectionEvent, PeerMessage, packed};
+use crate::sessions::{SessionKey, Text, group_id};
+use crate::store_protocol::records::{ConnectionEvent, PeerMessage, to_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 
@@ -23,8 +23,8 @@ const ENTRY_BYTES: u64 = 128;
 #[derive(Debug, Default)]
 pub(crate) struct UnqueuedMembers {
     /// Keyed by the id of the shared subscription.
-    by_group: BTreeMap<Text, BTreeSet<Key>>,
-    by_session: BTreeMap<Key, BTreeSet<Text>>,
+    by_group: BTreeMap<Text, BTreeSet<SessionKey>>,
+    by_session: BTreeMap<SessionKey, BTreeSet<Text>>,
     bytes: u64,
 }
 
@@ -33,14 +33,14 @@ impl UnqueuedMembers {
         self.bytes
     }
 
-    fn insert(&mut self, key: Key, id: Text) {
+    fn insert(&mut self, key: SessionKey, id: Text) {
         if self.by_session.entry(key).or_default().insert(id.clone()) {
-            self.bytes += bytes_of(&id);
+            self.bytes += entry_bytes(&id);
             self.by_group.entry(id).or_default().insert(key);
         }
     }
 
-    pub(super) fn remove(&mut self, key: Key, group: &[u8], pattern: &[u8]) {
+    pub(super) fn remove(&mut self, key: SessionKey, group: &[u8], pattern: &[u8]) {
         if let Some(ids) = self.by_session.get_mut(&key)
             && let Some(id) = ids.take(&group_id(group, pattern)[..])
         {
@@ -48,38 +48,41 @@ impl UnqueuedMembers {
         }
     }
 
-    pub(crate) fn remove_all_of(&mut self, key: Key) {
+    pub(crate) fn remove_session(&mut self, key: SessionKey) {
         for id in self.by_session.remove(&key).into_iter().flatten() {
             self.leave_group(key, &id);
         }
     }
 
-    fn leave_group(&mut self, key: Key, id: &[u8]) {
-        let keys = self.by_group.get_mut(id).expect("an unqueued member is in both maps");
+    fn leave_group(&mut self, key: SessionKey, id: &[u8]) {
+        let keys = self
+            .by_group
+            .get_mut(id)
+            .expect("an unqueued member is in both maps");
         keys.remove(&key);
         if keys.is_empty() {
             self.by_group.remove(id);
         }
-        self.bytes -= bytes_of(id);
+        self.bytes -= entry_bytes(id);
     }
 
     /// Registers an unqueued member, or invites it to join the queue if there already is one.
     pub(super) fn add(
         &mut self,
         core: &mut Core,
-        key: Key,
+        key: SessionKey,
         group: &[u8],
         pattern: &[u8],
         io: &Io<'_>,
     ) {
         let id = group_id(group, pattern);
-        if core.sessions.with_id(&id).is_some() {
+        if core.sessions.find_by_id(&id).is_some() {
             return invite(core, key, group, pattern);
         } else if core.partition.has_peers() && !self.by_group.contains_key(&id[..]) {
             send_to_peer(
                 core,
-                ALL,
-                &packed(&PeerMessage::UnqueuedMembers { group, pattern }),
+                BROADCAST,
+                &to_bytes(&PeerMessage::UnqueuedMembers { group, pattern }),
                 io,
             );
         }
@@ -97,7 +100,7 @@ impl UnqueuedMembers {
     ) {
         let keys = self.by_group.get(&group_id(group, pattern)[..]);
         for key in keys.cloned().unwrap_or_default() {
-            io.log.meter.count(price::LOOK_UP);
+            io.log.meter.count(price::LOOKUP);
             self.remove(key, group, pattern);
             invite(core, key, group, pattern);
         }
@@ -107,7 +110,7 @@ impl UnqueuedMembers {
         let Self {
             by_group,
             by_session,
-            bytes: own_bytes,
+            bytes: total_bytes,
         } = self;
         let mut bytes = 0;
         for (id, members) in by_group {
@@ -117,14 +120,14 @@ impl UnqueuedMembers {
                     "an unqueued member is connected"
                 );
                 assert!(by_session[key].contains(id));
-                bytes += bytes_of(id);
+                bytes += entry_bytes(id);
             }
         }
-        assert_eq!(*own_bytes, bytes);
+        assert_eq!(*total_bytes, bytes);
     }
 }
 
-fn invite(core: &mut Core, key: Key, group: &[u8], pattern: &[u8]) {
+fn invite(core: &mut Core, key: SessionKey, group: &[u8], pattern: &[u8]) {
     core.notify(key, |handle| ConnectionEvent::Join {
         handle,
         group,
@@ -132,6 +135,6 @@ fn invite(core: &mut Core, key: Key, group: &[u8], pattern: &[u8]) {
     });
 }
 
-fn bytes_of(id: &[u8]) -> u64 {
+fn entry_bytes(id: &[u8]) -> u64 {
     ENTRY_BYTES + 2 * id.len() as u64
 }

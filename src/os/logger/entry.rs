@@ -7,7 +7,7 @@ use trunkline_base::log::Record;
 /// A record that is queued for writing.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) when: SystemTime,
+    pub(super) time: SystemTime,
     /// The shard that logged the record, or `None` for other threads.
     pub(super) shard: Option<ShardId>,
     pub(super) record: Record,

@@ -30,8 +30,8 @@ impl fmt::Display for LogStartError {
             LogStartError::Thread(error) => {
                 write!(f, "error starting the log thread: {}", go_error(error))
             }
-            LogStartError::Syslog(why) => {
-                write!(f, "error connecting to syslog: {}", go_quote(why))
+            LogStartError::Syslog(reason) => {
+                write!(f, "error connecting to syslog: {}", go_quote(reason))
             }
         }
     }

@@ -21,7 +21,7 @@ use trunkline_configuration::config::{LogFormat, Options};
 pub(super) struct LineFormatter {
     pub(super) pid: u32,
     /// `None` if lines have no timestamp.
-    pub(super) stamp: Option<Stamp>,
+    pub(super) timestamps: Option<TimestampFormatter>,
     pub(super) coloured: bool,
     /// Whether lines start with a priority prefix for systemd's journal, which strips it.
     pub(super) for_journal: bool,
@@ -33,7 +33,9 @@ impl LineFormatter {
     pub(super) fn new(output: &Output, options: &Options) -> LineFormatter {
         LineFormatter {
             pid: std::process::id(),
-            stamp: options.logtime.then(|| Stamp::new(options.logtime_utc)),
+            timestamps: options
+                .logtime
+                .then(|| TimestampFormatter::new(options.logtime_utc)),
             coloured: matches!(output, Output::Stderr) && std::io::stderr().is_terminal(),
             for_journal: matches!(output, Output::Stderr) && output::stderr_is_journal(),
             format: options.log_format,
@@ -47,24 +49,24 @@ impl LineFormatter {
         }
         match self.format {
             LogFormat::Text => self.push_text(block, entry),
-            LogFormat::Json => block.push_str(&self.object(entry)),
+            LogFormat::Json => block.push_str(&self.json_line(entry)),
         }
         block.push('\n');
     }
 
     /// Formats the message for syslog, which adds the process id, time and level itself.
-    pub(super) fn message<'a>(&self, entry: &'a Entry) -> Cow<'a, str> {
+    pub(super) fn syslog_message<'a>(&self, entry: &'a Entry) -> Cow<'a, str> {
         match self.format {
-            LogFormat::Text => printable(ended(&entry.record.text)),
-            LogFormat::Json => Cow::Owned(self.object(entry)),
+            LogFormat::Text => escape_hidden(trim_newline(&entry.record.text)),
+            LogFormat::Json => Cow::Owned(self.json_line(entry)),
         }
     }
 
     fn push_text(&mut self, block: &mut String, entry: &Entry) {
         let Record { level, text, .. } = &entry.record;
         let _ = write!(block, "[{}] ", self.pid);
-        if let Some(stamp) = &mut self.stamp {
-            stamp.push(block, entry.when);
+        if let Some(timestamps) = &mut self.timestamps {
+            timestamps.push(block, entry.time);
         }
         let label = level.label();
         let _ = if self.coloured {
@@ -72,40 +74,43 @@ impl LineFormatter {
         } else {
             write!(block, "[{label}] ")
         };
-        block.push_str(&printable(ended(text)));
+        block.push_str(&escape_hidden(trim_newline(text)));
     }
 
     /// Formats a JSON line. The keys are documented in docs/reference/endpoints.md, and must not
     /// change.
-    fn object(&self, entry: &Entry) -> String {
+    fn json_line(&self, entry: &Entry) -> String {
         let Entry {
-            when,
+            time,
             shard,
             record,
         } = entry;
-        let about = record.about.as_deref();
-        let party = about.and_then(|about| about.party.as_deref());
-        let object = Object {
-            time: self.stamp.as_ref().map(|stamp| stamp.rfc_3339(*when)),
+        let context = record.connection.as_deref();
+        let client = context.and_then(|context| context.identity.as_deref());
+        let object = JsonLine {
+            time: self
+                .timestamps
+                .as_ref()
+                .map(|timestamps| timestamps.rfc_3339(*time)),
             level: record.level.name(),
             pid: self.pid,
             shard: shard.map(|shard| shard.0),
-            kind: about.map(|_| "client"),
-            cid: about.map(|about| about.number.0),
-            address: about.map(|about| about.origin.to_string()),
-            account: party.and_then(|party| known_text(party.account())),
-            user: party.and_then(|party| known_text(party.user())),
-            program: party.and_then(|party| known_text(party.program())),
-            message: ended(&record.text[about.map_or(0, |about| about.prefix)..]),
+            kind: context.map(|_| "client"),
+            cid: context.map(|context| context.number.0),
+            address: context.map(|context| context.origin.to_string()),
+            account: client.and_then(|client| non_empty(client.account())),
+            user: client.and_then(|client| non_empty(client.user())),
+            program: client.and_then(|client| non_empty(client.program())),
+            message: trim_newline(&record.text[context.map_or(0, |context| context.prefix_len)..]),
         };
         // Serializing strings and numbers cannot fail.
-        in_visible_json(serde_json::to_string(&object).unwrap_or_default())
+        escape_hidden_json(serde_json::to_string(&object).unwrap_or_default())
     }
 }
 
 /// The fields of a line as JSON.
 #[derive(Serialize)]
-struct Object<'a> {
+struct JsonLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     time: Option<String>,
     level: &'a str,
@@ -127,51 +132,51 @@ struct Object<'a> {
     message: &'a str,
 }
 
-fn known_text(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
 /// Escapes line breaks and terminal control characters. Log texts contain names chosen by clients,
 /// other servers and tokens, and none of them must be able to forge a line.
-fn printable(text: &str) -> Cow<'_, str> {
-    let does_something = |one: char| is_hidden(one) && one != '\t';
-    if !text.contains(does_something) {
+fn escape_hidden(text: &str) -> Cow<'_, str> {
+    let needs_escape = |ch: char| is_hidden(ch) && ch != '\t';
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len() + 16);
-    for one in text.chars() {
-        if does_something(one) {
-            let _ = match u32::from(one) {
-                code @ 0..=0xff => write!(shown, "\\x{code:02x}"),
-                code @ 0x100..=0xffff => write!(shown, "\\u{code:04x}"),
-                code => write!(shown, "\\U{code:08x}"),
+    let mut escaped = String::with_capacity(text.len() + 16);
+    for ch in text.chars() {
+        if needs_escape(ch) {
+            let _ = match u32::from(ch) {
+                code @ 0..=0xff => write!(escaped, "\\x{code:02x}"),
+                code @ 0x100..=0xffff => write!(escaped, "\\u{code:04x}"),
+                code => write!(escaped, "\\U{code:08x}"),
             };
         } else {
-            shown.push(one);
+            escaped.push(ch);
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(escaped)
 }
 
-/// Like `printable`, for JSON, in which non-ASCII characters can occur only inside strings.
-fn in_visible_json(json: String) -> String {
+/// Like `escape_hidden`, for JSON, in which non-ASCII characters can occur only inside strings.
+fn escape_hidden_json(json: String) -> String {
     if !json.contains(is_hidden) {
         return json;
     }
-    let mut shown = String::with_capacity(json.len() + 16);
-    for one in json.chars() {
-        if is_hidden(one) {
-            for unit in one.encode_utf16(&mut [0; 2]) {
-                let _ = write!(shown, "\\u{unit:04x}");
+    let mut escaped = String::with_capacity(json.len() + 16);
+    for ch in json.chars() {
+        if is_hidden(ch) {
+            for unit in ch.encode_utf16(&mut [0; 2]) {
+                let _ = write!(escaped, "\\u{unit:04x}");
             }
         } else {
-            shown.push(one);
+            escaped.push(ch);
         }
     }
-    shown
+    escaped
 }
 
-fn ended(text: &str) -> &str {
+fn trim_newline(text: &str) -> &str {
     text.strip_suffix('\n').unwrap_or(text)
 }
 
@@ -200,58 +205,58 @@ fn journal_priority(level: Level) -> u8 {
 /// Formats timestamps. The date is cached for each second, because it costs more than the rest of a
 /// line.
 #[derive(Debug)]
-pub(super) struct Stamp {
+pub(super) struct TimestampFormatter {
     zone: TimeZone,
-    second: Option<i64>,
+    cached_second: Option<i64>,
     /// The cached `YYYY/MM/DD hh:mm:ss.` for `cached_second`.
-    shown: String,
+    cached: String,
 }
 
-impl Stamp {
-    pub(super) fn new(utc: bool) -> Stamp {
+impl TimestampFormatter {
+    pub(super) fn new(utc: bool) -> TimestampFormatter {
         let zone = if utc {
             TimeZone::UTC
         } else {
             TimeZone::system()
         };
-        Stamp::in_zone(zone)
+        TimestampFormatter::in_zone(zone)
     }
 
-    pub(super) fn in_zone(zone: TimeZone) -> Stamp {
-        Stamp {
+    pub(super) fn in_zone(zone: TimeZone) -> TimestampFormatter {
+        TimestampFormatter {
             zone,
-            second: None,
-            shown: String::new(),
+            cached_second: None,
+            cached: String::new(),
         }
     }
 
     /// Formats as `2006-01-02T15:04:05.000000Z`, or with the time zone's offset.
-    pub(super) fn rfc_3339(&self, when: SystemTime) -> String {
-        let when = Timestamp::try_from(when).unwrap_or(Timestamp::UNIX_EPOCH);
-        match self.zone.to_offset(when) {
-            Offset::UTC => format!("{when:.6}"),
-            offset => format!("{:.6}", when.display_with_offset(offset)),
+    pub(super) fn rfc_3339(&self, time: SystemTime) -> String {
+        let time = Timestamp::try_from(time).unwrap_or(Timestamp::UNIX_EPOCH);
+        match self.zone.to_offset(time) {
+            Offset::UTC => format!("{time:.6}"),
+            offset => format!("{:.6}", time.display_with_offset(offset)),
         }
     }
 
-    fn push(&mut self, block: &mut String, when: SystemTime) {
-        let when = Timestamp::try_from(when).unwrap_or(Timestamp::UNIX_EPOCH);
-        if self.second != Some(when.as_second()) {
-            self.second = Some(when.as_second());
-            let day = self.zone.to_datetime(when);
-            self.shown.clear();
+    fn push(&mut self, block: &mut String, time: SystemTime) {
+        let time = Timestamp::try_from(time).unwrap_or(Timestamp::UNIX_EPOCH);
+        if self.cached_second != Some(time.as_second()) {
+            self.cached_second = Some(time.as_second());
+            let datetime = self.zone.to_datetime(time);
+            self.cached.clear();
             let _ = write!(
-                self.shown,
+                self.cached,
                 "{:04}/{:02}/{:02} {:02}:{:02}:{:02}.",
-                day.year(),
-                day.month(),
-                day.day(),
-                day.hour(),
-                day.minute(),
-                day.second()
+                datetime.year(),
+                datetime.month(),
+                datetime.day(),
+                datetime.hour(),
+                datetime.minute(),
+                datetime.second()
             );
         }
-        block.push_str(&self.shown);
-        let _ = write!(block, "{:06} ", when.subsec_microsecond().max(0));
+        block.push_str(&self.cached);
+        let _ = write!(block, "{:06} ", time.subsec_microsecond().max(0));
     }
 }

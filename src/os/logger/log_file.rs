@@ -102,10 +102,10 @@ impl LogFile {
     /// Writes whole lines, and returns the number of bytes written. If the disk fills up, a partial
     /// line is truncated away, so that the next write starts at a line boundary.
     pub(super) fn write(&mut self, lines: &[u8]) -> usize {
-        let mut taken = 0;
+        let mut written = 0;
         self.failure = None;
-        while taken < lines.len() {
-            match self.file.write(&lines[taken..]) {
+        while written < lines.len() {
+            match self.file.write(&lines[written..]) {
                 Ok(0) => {
                     self.failure = Some(io::ErrorKind::StorageFull.into());
                     break;
@@ -113,11 +113,11 @@ impl LogFile {
                 // The file holds only these bytes, so another program truncated it since the
                 // previous write. It would now start in the middle of a line, so undo this write
                 // and resume at the start of that line.
-                Ok(more) if taken > 0 && self.has_only(more) => {
-                    self.shorten(more);
-                    taken = whole_lines(&lines[..taken]);
+                Ok(count) if written > 0 && self.has_size(count) => {
+                    self.truncate_by(count);
+                    written = complete_lines_len(&lines[..written]);
                 }
-                Ok(more) => taken += more,
+                Ok(count) => written += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     self.failure = Some(error);
@@ -125,25 +125,26 @@ impl LogFile {
                 }
             }
         }
-        let whole = if taken == lines.len() {
-            taken
+        let complete_len = if written == lines.len() {
+            written
         } else {
-            whole_lines(&lines[..taken])
+            complete_lines_len(&lines[..written])
         };
-        if whole < taken {
-            self.shorten(taken - whole);
+        if complete_len < written {
+            self.truncate_by(written - complete_len);
         }
-        self.size_bytes += whole as u64;
-        whole
+        self.size_bytes += complete_len as u64;
+        complete_len
     }
 
-    fn has_only(&self, bytes: usize) -> bool {
-        (self.file.metadata()).is_ok_and(|it| it.is_file() && it.len() == bytes as u64)
+    fn has_size(&self, bytes: usize) -> bool {
+        (self.file.metadata())
+            .is_ok_and(|metadata| metadata.is_file() && metadata.len() == bytes as u64)
     }
 
     /// Truncates `bytes` bytes from the end. Queries the file's size, because another program may
     /// have truncated it.
-    fn shorten(&self, bytes: usize) {
+    fn truncate_by(&self, bytes: usize) {
         if let Ok(metadata) = self.file.metadata() {
             // A pipe cannot be truncated, so it keeps the partial line.
             let _ = self
@@ -153,26 +154,26 @@ impl LogFile {
     }
 
     /// Number of bytes left before the file reaches its limit.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn remaining_bytes(&self) -> usize {
         if self.size_limit == 0 {
             return usize::MAX;
         }
-        let room = self.rotate_above.saturating_sub(self.size_bytes);
-        usize::try_from(room).unwrap_or(usize::MAX)
+        let remaining = self.rotate_above.saturating_sub(self.size_bytes);
+        usize::try_from(remaining).unwrap_or(usize::MAX)
     }
 
     /// Whether the file is over its limit.
-    pub(super) fn is_due(&self) -> bool {
+    pub(super) fn is_rotation_due(&self) -> bool {
         self.size_limit > 0 && self.size_bytes > self.rotate_above
     }
 
     /// Rotates the file if it is over its limit.
     pub(super) fn rotate_if_due(&mut self) -> Rotation {
-        if !self.is_due() {
+        if !self.is_rotation_due() {
             return Rotation::NotDue;
         }
         match self.rotate() {
-            Ok(aside) => Rotation::Done(aside),
+            Ok(backup) => Rotation::Done(backup),
             Err(error) => {
                 self.rotate_above = self.rotate_above.saturating_mul(2);
                 Rotation::Failed(error)
@@ -184,9 +185,9 @@ impl LogFile {
     /// name, in quotes.
     fn rotate(&mut self) -> io::Result<String> {
         let now = TimeZone::system().to_datetime(Timestamp::now());
-        let mut aside = self.path.clone().into_os_string();
+        let mut backup = self.path.clone().into_os_string();
         let _ = write!(
-            aside,
+            backup,
             ".{:04}.{:02}.{:02}.{:02}.{:02}.{:02}.{:09}",
             now.year(),
             now.month(),
@@ -196,7 +197,7 @@ impl LogFile {
             now.second(),
             now.subsec_nanosecond()
         );
-        std::fs::rename(&self.path, &aside)?;
+        std::fs::rename(&self.path, &backup)?;
         // The rename has just freed the path, so a symlink there was planted by another program. Do
         // not follow it.
         match LogFile::open_with(
@@ -209,30 +210,30 @@ impl LogFile {
             Err(error) => {
                 // Undo the rename, so that the open file keeps the log's path. If that fails too,
                 // the next rotation tries again.
-                let _ = std::fs::rename(&aside, &self.path);
+                let _ = std::fs::rename(&backup, &self.path);
                 return Err(error);
             }
         }
-        Ok(go_quote(&aside.to_string_lossy()))
+        Ok(go_quote(&backup.to_string_lossy()))
     }
 
     /// Removes the oldest backups in excess of the limit, and returns lines for the log. If a file
     /// cannot be removed, the next rotation retries.
-    pub(super) fn purge(&self) -> Vec<(Level, String)> {
+    pub(super) fn purge_backups(&self) -> Vec<(Level, String)> {
         let Some(backups_max) = self.files_max.checked_sub(1) else {
             return Vec::new();
         };
-        let folder = match self.path.parent() {
-            Some(folder) if !folder.as_os_str().is_empty() => folder,
+        let dir = match self.path.parent() {
+            Some(dir) if !dir.as_os_str().is_empty() => dir,
             _ => Path::new("."),
         };
-        let backups = match self.backups(folder) {
+        let backups = match self.backups(dir) {
             Ok(backups) => backups,
             Err(error) => {
-                let folder = go_quote(&folder.to_string_lossy());
-                let why = go_error(&error);
+                let dir = go_quote(&dir.to_string_lossy());
+                let reason = go_error(&error);
                 let text = format!(
-                    "Unable to read directory {folder} for log purge ({why}), will attempt next rotation"
+                    "Unable to read directory {dir} for log purge ({reason}), will attempt next rotation"
                 );
                 return vec![(Level::Error, text)];
             }
@@ -241,10 +242,10 @@ impl LogFile {
         let mut lines = Vec::new();
         for name in &backups[..surplus] {
             let quoted = go_quote(name);
-            if let Err(error) = std::fs::remove_file(folder.join(name)) {
-                let why = go_error(&error);
+            if let Err(error) = std::fs::remove_file(dir.join(name)) {
+                let reason = go_error(&error);
                 let text = format!(
-                    "Unable to remove backup log file {quoted} ({why}), will attempt next rotation"
+                    "Unable to remove backup log file {quoted} ({reason}), will attempt next rotation"
                 );
                 lines.push((Level::Error, text));
                 break;
@@ -255,16 +256,18 @@ impl LogFile {
     }
 
     /// The names of the backup files, oldest first.
-    fn backups(&self, folder: &Path) -> io::Result<Vec<String>> {
-        let own = self.path.file_name().unwrap_or_default();
-        let own = format!("{}.", own.to_string_lossy());
+    fn backups(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let prefix = self.path.file_name().unwrap_or_default();
+        let prefix = format!("{}.", prefix.to_string_lossy());
         let mut names = Vec::new();
-        for entry in std::fs::read_dir(folder)? {
+        for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };
-            let is_backup = name.strip_prefix(&own).is_some_and(is_rotation_timestamp);
+            let is_backup = name
+                .strip_prefix(&prefix)
+                .is_some_and(is_rotation_timestamp);
             if is_backup && !entry.file_type()?.is_dir() {
                 names.push(name);
             }
@@ -286,11 +289,12 @@ fn is_rotation_timestamp(text: &str) -> bool {
         let part = parts[index];
         (part.len() == digits).then(|| part.parse::<i16>().ok())?
     };
-    let small = |index: usize| number(index, 2).and_then(|value| i8::try_from(value).ok());
-    let (Some(year), Some(month), Some(day)) = (number(0, 4), small(1), small(2)) else {
+    let two_digits = |index: usize| number(index, 2).and_then(|value| i8::try_from(value).ok());
+    let (Some(year), Some(month), Some(day)) = (number(0, 4), two_digits(1), two_digits(2)) else {
         return false;
     };
-    let (Some(hour), Some(minute), Some(second)) = (small(3), small(4), small(5)) else {
+    let (Some(hour), Some(minute), Some(second)) = (two_digits(3), two_digits(4), two_digits(5))
+    else {
         return false;
     };
     DateTime::new(year, month, day, hour, minute, second, 0).is_ok()
@@ -300,7 +304,7 @@ fn is_rotation_timestamp(text: &str) -> bool {
 const LOG_FILE_MODE: u32 = 0o640;
 
 /// The length of `text` up to and including its last newline.
-fn whole_lines(text: &[u8]) -> usize {
+fn complete_lines_len(text: &[u8]) -> usize {
     memchr::memrchr(b'\n', text).map_or(0, |end| end + 1)
 }
 

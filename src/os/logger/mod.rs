@@ -60,7 +60,7 @@ impl Logger {
     }
 
     fn start_on(output: Output, options: &Options) -> Result<Logger, LogStartError> {
-        let (queue, orders) = sync_channel(QUEUE_LINES_MAX);
+        let (queue, commands) = sync_channel(QUEUE_LINES_MAX);
         let shared = Arc::new(Shared::default());
         let logger = Logger {
             queue,
@@ -68,8 +68,8 @@ impl Logger {
             shard: None,
         };
         logger.set_levels(options.debug, options.trace);
-        let form = LineFormatter::new(&output, options);
-        let writer = Writer::new(orders, shared, output, form);
+        let formatter = LineFormatter::new(&output, options);
+        let writer = Writer::new(commands, shared, output, formatter);
         let spawned = thread::Builder::new()
             .name("log".to_owned())
             .spawn(move || writer.run());
@@ -77,7 +77,7 @@ impl Logger {
     }
 
     /// Returns a handle that tags its lines with `shard`.
-    pub fn of_shard(&self, shard: ShardId) -> Logger {
+    pub fn for_shard(&self, shard: ShardId) -> Logger {
         Logger {
             shard: Some(shard),
             ..self.clone()
@@ -113,7 +113,7 @@ impl Logger {
             .fetch_add(length, Ordering::Relaxed);
         let fits = queued.saturating_add(length) <= QUEUE_BYTES_MAX;
         let entry = Entry {
-            when: SystemTime::now(),
+            time: SystemTime::now(),
             shard: self.shard,
             record,
         };
@@ -121,7 +121,7 @@ impl Logger {
             self.shared
                 .queued_bytes
                 .fetch_sub(length, Ordering::Relaxed);
-            self.shared.drop_lines(1);
+            self.shared.count_dropped_lines(1);
             // Wakes the thread, so that it reports the loss even if this was the last line. A full
             // queue needs no wake-up.
             let _ = self.queue.try_send(LogCommand::Wake);
@@ -139,21 +139,23 @@ impl Logger {
     /// As in nats-server, a line reports the reopening, or that there is no log file. On failure,
     /// the old file stays in use and an error is logged, whereas nats-server exits.
     pub fn reopen(&self) {
-        self.shared.reopen.store(true, Ordering::Release);
+        self.shared
+            .is_reopen_requested
+            .store(true, Ordering::Release);
         // A full queue needs no wake-up: the thread checks the flag after the next line.
         let _ = self.queue.try_send(LogCommand::Wake);
     }
 
-    /// Opens the log that new options describe, for a later [`Logger::change`]. Has no effect on
-    /// the current log.
+    /// Opens the log that new options describe, for a later [`Logger::apply_change`]. Has no effect
+    /// on the current log.
     ///
     /// # Errors
     /// If the log file or syslog cannot be opened, worded as in nats-server.
     pub fn prepare(options: &Options) -> Result<LogChange, LogStartError> {
         let output = Output::open(options)?;
-        let form = LineFormatter::new(&output, options);
+        let formatter = LineFormatter::new(&output, options);
         Ok(LogChange {
-            to: Box::new((output, form)),
+            target: Box::new((output, formatter)),
             debug: options.debug,
             trace: options.trace,
         })
@@ -163,43 +165,45 @@ impl Logger {
     /// old one.
     ///
     /// If the queue stays full because the log's reader is stuck, the output is left unchanged.
-    pub fn change(&self, change: LogChange) {
+    pub fn apply_change(&self, change: LogChange) {
         self.set_levels(change.debug, change.trace);
-        let deadline = Instant::now() + CHANGE_WAIT_MAX;
-        let mut order = LogCommand::Change(change.to);
-        while let Err(TrySendError::Full(back)) = self.queue.try_send(order) {
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let mut command = LogCommand::Change(change.target);
+        while let Err(TrySendError::Full(rejected)) = self.queue.try_send(command) {
             if Instant::now() >= deadline {
                 return;
             }
-            order = back;
-            thread::sleep(STOP_RETRY);
+            command = rejected;
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 
     /// Waits until all queued lines are written, and stops the thread. Later lines are lost.
     ///
-    /// Gives up after [`STOP_WAIT_MAX`], because a stuck pipe must not keep the process from
+    /// Gives up after [`STOP_TIMEOUT`], because a stuck pipe must not keep the process from
     /// exiting.
     pub fn flush_and_stop(&self) {
-        let deadline = Instant::now() + STOP_WAIT_MAX;
-        let (written, done) = sync_channel(1);
-        let mut order = LogCommand::Stop(written);
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        let (done_tx, done_rx) = sync_channel(1);
+        let mut command = LogCommand::Stop(done_tx);
         loop {
-            match self.queue.try_send(order) {
+            match self.queue.try_send(command) {
                 Ok(()) => break,
-                Err(TrySendError::Full(back)) if Instant::now() < deadline => order = back,
+                Err(TrySendError::Full(rejected)) if Instant::now() < deadline => {
+                    command = rejected
+                }
                 Err(_) => return,
             }
-            thread::sleep(STOP_RETRY);
+            thread::sleep(RETRY_INTERVAL);
         }
-        let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        let _ = done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     }
 }
 
 /// A log output that is open but not yet in use.
 #[derive(Debug)]
 pub struct LogChange {
-    to: Box<(Output, LineFormatter)>,
+    target: Box<(Output, LineFormatter)>,
     debug: bool,
     trace: bool,
 }
@@ -209,17 +213,17 @@ pub struct LogChange {
 struct Shared {
     debug: AtomicBool,
     trace: AtomicBool,
-    reopen: AtomicBool,
+    is_reopen_requested: AtomicBool,
     queued_bytes: AtomicUsize,
     /// Dropped lines that the log has not reported yet.
-    dropped_lines: AtomicU64,
+    unreported_drops: AtomicU64,
     /// All dropped lines.
     lost_lines: AtomicU64,
 }
 
 impl Shared {
-    fn drop_lines(&self, lines: u64) {
-        self.dropped_lines.fetch_add(lines, Ordering::Relaxed);
+    fn count_dropped_lines(&self, lines: u64) {
+        self.unreported_drops.fetch_add(lines, Ordering::Relaxed);
         self.lost_lines.fetch_add(lines, Ordering::Relaxed);
     }
 }
@@ -242,10 +246,10 @@ const QUEUE_LINES_MAX: usize = 8192;
 /// memory.
 const QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How long process exit waits for the log to drain.
-pub const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reload waits for space in the queue.
-const CHANGE_WAIT_MAX: Duration = Duration::from_secs(2);
-const STOP_RETRY: Duration = Duration::from_millis(1);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests;

@@ -60,7 +60,7 @@ impl Output {
     /// How many bytes to batch into one write. Capped at the space left before the file rotates.
     pub(super) fn block_bytes_max(&self) -> usize {
         match self {
-            Output::File(log) => log.room().min(BLOCK_BYTES_MAX),
+            Output::File(log) => log.remaining_bytes().min(BLOCK_BYTES_MAX),
             Output::Stderr | Output::Syslog(_) => BLOCK_BYTES_MAX,
         }
     }

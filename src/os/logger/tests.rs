@@ -1,12 +1,12 @@
 //! Tests the log's format, its behaviour at its limits, and its files.
 
-use super::line::Stamp;
+use super::line::TimestampFormatter;
 use super::log_file::LogFile;
 use super::*;
 use std::fs;
 use std::path::{Path, PathBuf};
 use trunkline_base::ids::ClientNumber;
-use trunkline_base::log::{About, ClientIdentity, Line};
+use trunkline_base::log::{ClientIdentity, ConnectionInfo, Line};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::LogFormat;
 
@@ -32,7 +32,7 @@ fn info(logger: &Logger, text: &str) {
 fn form(format: LogFormat) -> LineFormatter {
     LineFormatter {
         pid: 42,
-        stamp: Some(Stamp::new(true)),
+        timestamps: Some(TimestampFormatter::new(true)),
         coloured: false,
         for_journal: false,
         format,
@@ -41,9 +41,9 @@ fn form(format: LogFormat) -> LineFormatter {
 
 fn line(form: &mut LineFormatter, shard: Option<ShardId>, record: Record) -> String {
     let mut block = String::new();
-    let when = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 12_345_678);
+    let time = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 12_345_678);
     let entry = Entry {
-        when,
+        time,
         shard,
         record,
     };
@@ -60,7 +60,7 @@ fn lines_look_like_those_of_nats_server() {
         line(&mut form, Level::Info, "Server is ready"),
         "[42] 2001/09/09 01:46:40.012345 [INF] Server is ready\n"
     );
-    form.stamp = None;
+    form.timestamps = None;
     assert_eq!(line(&mut form, Level::Warn, "text\n"), "[42] [WRN] text\n");
     form.coloured = true;
     assert_eq!(
@@ -95,22 +95,22 @@ fn lines_may_be_json() {
         )
     );
     let shown = "\"v1:go:name\" - \"ACME/user:bob\"";
-    let party = ClientIdentity::new(shown, "v1:go:name", "ACME", "bob");
+    let identity = ClientIdentity::new(shown, "v1:go:name", "ACME", "bob");
     let prefix = "127.0.0.1:5 - cid:7 - \"v1:go:name\" - \"ACME/user:bob\" - ";
-    let about = |party| About {
+    let about = |identity| ConnectionInfo {
         number: ClientNumber(7),
         origin: PeerAddress::Network("127.0.0.1:5".parse().unwrap()),
-        party,
-        prefix: prefix.len(),
+        identity,
+        prefix_len: prefix.len(),
     };
-    let said = |party| Line::about(about(party), format!("{prefix}two\nlines"));
+    let said = |identity| Line::for_connection(about(identity), format!("{prefix}two\nlines"));
     let shard = Some(ShardId(1));
-    form.stamp = None;
+    form.timestamps = None;
     assert_eq!(
         line(
             &mut form,
             shard,
-            Record::new(Level::Error, said(Some(Arc::new(party))))
+            Record::new(Level::Error, said(Some(Arc::new(identity))))
         ),
         concat!(
             r#"{"level":"error","pid":42,"shard":1,"kind":"client","cid":7,"address":"127.0.0.1:5","#,
@@ -131,7 +131,7 @@ fn lines_may_be_json() {
 #[test]
 fn json_has_the_offset_of_the_time_zone() {
     let zone = jiff::tz::TimeZone::fixed(jiff::tz::offset(-3));
-    let stamp = Stamp::in_zone(zone);
+    let stamp = TimestampFormatter::in_zone(zone);
     let when = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 0);
     assert_eq!(stamp.rfc_3339(when), "2001-09-08T22:46:40.000000-03:00");
 }
@@ -164,12 +164,12 @@ fn a_file_that_was_moved_is_opened_again_by_its_name() {
     let logger = Logger::start(&options(&path)).unwrap();
     info(&logger, "first");
     while !fs::read_to_string(&path).unwrap().ends_with("first\n") {
-        thread::sleep(STOP_RETRY);
+        thread::sleep(RETRY_INTERVAL);
     }
     fs::rename(&path, &aside).unwrap();
     logger.reopen();
     while !path.exists() {
-        thread::sleep(STOP_RETRY);
+        thread::sleep(RETRY_INTERVAL);
     }
     info(&logger, "second");
     logger.flush_and_stop();
@@ -305,7 +305,7 @@ fn lines_for_a_full_disk_are_dropped_and_counted() {
     }
     // Simulate the disk having space again.
     let change = Logger::prepare(&options(&path)).unwrap();
-    logger.change(change);
+    logger.apply_change(change);
     info(&logger, "kept");
     logger.flush_and_stop();
     let pid = std::process::id();
@@ -337,7 +337,7 @@ fn a_stuck_reader_does_not_delay_other_threads() {
         info(&logger, &format!("{number}"));
     }
     logger.log(Record::new(Level::Info, "x".repeat(QUEUE_BYTES_MAX + 1)));
-    assert_eq!(shared.dropped_lines.load(Ordering::Relaxed), 7);
+    assert_eq!(shared.unreported_drops.load(Ordering::Relaxed), 7);
     assert_eq!(shared.queued_bytes.load(Ordering::Relaxed), 4);
 
     let directory = directory("stuck");
@@ -345,7 +345,7 @@ fn a_stuck_reader_does_not_delay_other_threads() {
     let output = Output::File(LogFile::open(&path, 0, 0).unwrap());
     let form = LineFormatter {
         pid: 1,
-        stamp: None,
+        timestamps: None,
         coloured: false,
         for_journal: false,
         format: LogFormat::Text,

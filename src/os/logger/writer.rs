@@ -27,83 +27,89 @@ use trunkline_base::log::{Level, Record};
 
 /// The state of the thread.
 pub(super) struct Writer {
-    orders: Receiver<LogCommand>,
+    commands: Receiver<LogCommand>,
     shared: Arc<Shared>,
     output: Output,
-    form: LineFormatter,
+    formatter: LineFormatter,
     /// The lines batched for the next write.
     block: String,
     /// Why lines were lost since the last report, if the reason was not a full queue.
-    failure: Option<String>,
+    failure_reason: Option<String>,
     /// Whether the current write failure has been reported on standard error.
-    is_told: bool,
+    is_failure_reported: bool,
 }
 
 impl Writer {
     pub(super) fn new(
-        orders: Receiver<LogCommand>,
+        commands: Receiver<LogCommand>,
         shared: Arc<Shared>,
         output: Output,
-        form: LineFormatter,
+        formatter: LineFormatter,
     ) -> Writer {
         Writer {
-            orders,
+            commands,
             shared,
             output,
-            form,
+            formatter,
             block: String::new(),
-            failure: None,
-            is_told: false,
+            failure_reason: None,
+            is_failure_reported: false,
         }
     }
 
     pub(super) fn run(mut self) {
         self.announce_pending_rotation();
-        while let Ok(order) = self.orders.recv() {
-            let mut next = Ok(order);
+        while let Ok(command) = self.commands.recv() {
+            let mut next = Ok(command);
             let stop = loop {
                 match next {
                     Ok(LogCommand::Line(entry)) => {
                         self.shared
                             .queued_bytes
                             .fetch_sub(entry.record.text.len(), Ordering::Relaxed);
-                        self.take(&entry);
+                        self.handle_entry(&entry);
                     }
                     Ok(LogCommand::Wake) => {}
-                    Ok(LogCommand::Change(to)) => {
+                    Ok(LogCommand::Change(target)) => {
                         self.write_block();
-                        (self.output, self.form) = *to;
+                        (self.output, self.formatter) = *target;
                         self.announce_pending_rotation();
                     }
-                    Ok(LogCommand::Stop(written)) => break Some(written),
+                    Ok(LogCommand::Stop(done_tx)) => break Some(done_tx),
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break None,
                 }
-                let reopen = self.shared.reopen.swap(false, Ordering::Acquire);
-                if reopen || self.block.len() >= self.output.block_bytes_max() {
+                let should_reopen = self
+                    .shared
+                    .is_reopen_requested
+                    .swap(false, Ordering::Acquire);
+                if should_reopen || self.block.len() >= self.output.block_bytes_max() {
                     self.write_block();
                 }
-                if reopen {
+                if should_reopen {
                     self.reopen();
                 }
-                next = self.orders.try_recv();
+                next = self.commands.try_recv();
             };
             self.write_block();
             self.report_dropped();
-            if let Some(written) = stop {
-                let _ = written.try_send(());
+            if let Some(done_tx) = stop {
+                let _ = done_tx.try_send(());
                 return;
             }
         }
     }
 
     /// Adds a line to the block, or sends it to syslog.
-    fn take(&mut self, entry: &Entry) {
+    fn handle_entry(&mut self, entry: &Entry) {
         let Output::Syslog(syslog) = &mut self.output else {
-            self.form.push_line(&mut self.block, entry);
+            self.formatter.push_line(&mut self.block, entry);
             return;
         };
-        if syslog.send(entry, &self.form.message(entry)).is_err() {
-            self.shared.drop_lines(1);
+        if syslog
+            .send(entry, &self.formatter.syslog_message(entry))
+            .is_err()
+        {
+            self.shared.count_dropped_lines(1);
         }
     }
 
@@ -116,11 +122,11 @@ impl Writer {
         let lost = &self.block.as_bytes()[written..];
         if lost.is_empty() {
             self.report_dropped();
-            self.is_told = false;
+            self.is_failure_reported = false;
         } else {
             let lines = memchr::memchr_iter(b'\n', lost).count() as u64;
-            self.shared.drop_lines(lines);
-            self.note_failure();
+            self.shared.count_dropped_lines(lines);
+            self.record_failure();
         }
         self.block.clear();
         if self.block.capacity() > 4 * BLOCK_BYTES_MAX {
@@ -131,98 +137,100 @@ impl Writer {
         };
         match file.rotate_if_due() {
             Rotation::NotDue => {}
-            Rotation::Done(aside) => {
-                let outcome = file.purge();
-                let text = format!("Rotated log, backup saved as {aside}");
-                self.say(Level::Info, text);
-                for (level, text) in outcome {
-                    self.say(level, text);
+            Rotation::Done(backup) => {
+                let purge_lines = file.purge_backups();
+                let text = format!("Rotated log, backup saved as {backup}");
+                self.write_direct(Level::Info, text);
+                for (level, text) in purge_lines {
+                    self.write_direct(level, text);
                 }
             }
             Rotation::Failed(error) => {
-                let why = go_error(&error);
+                let reason = go_error(&error);
                 let text =
-                    format!("Unable to rotate logfile ({why}), will attempt at twice the size");
-                self.say(Level::Error, text);
+                    format!("Unable to rotate logfile ({reason}), will attempt at twice the size");
+                self.write_direct(Level::Error, text);
             }
         }
     }
 
     /// Records why a write to the file failed. Reports it on standard error, once until writing
     /// succeeds again.
-    fn note_failure(&mut self) {
+    fn record_failure(&mut self) {
         let Output::File(file) = &self.output else {
             return;
         };
         let Some(failure) = file.failure() else {
             return;
         };
-        let why = go_error(failure);
-        if !std::mem::replace(&mut self.is_told, true) {
+        let reason = go_error(failure);
+        if !std::mem::replace(&mut self.is_failure_reported, true) {
             let path = file.path().display();
             // Standard error may have no reader.
             let _ = writeln!(
                 io::stderr(),
-                "the log {path} cannot be written, its lines are dropped: {why}"
+                "the log {path} cannot be written, its lines are dropped: {reason}"
             );
         }
-        self.failure = Some(why);
+        self.failure_reason = Some(reason);
     }
 
     fn report_dropped(&mut self) {
-        let dropped = self.shared.dropped_lines.load(Ordering::Relaxed);
+        let dropped = self.shared.unreported_drops.load(Ordering::Relaxed);
         if dropped == 0 {
             return;
         }
-        let text = match &self.failure {
+        let text = match &self.failure_reason {
             None => format!("Log could not keep up: {dropped} lines dropped"),
-            Some(why) => format!("Log could not be written: {dropped} lines dropped ({why})"),
+            Some(reason) => format!("Log could not be written: {dropped} lines dropped ({reason})"),
         };
-        if self.say(Level::Warn, text) {
-            self.failure = None;
+        if self.write_direct(Level::Warn, text) {
+            self.failure_reason = None;
             self.shared
-                .dropped_lines
+                .unreported_drops
                 .fetch_sub(dropped, Ordering::Relaxed);
         }
     }
 
     fn reopen(&mut self) {
         let Output::File(file) = &mut self.output else {
-            self.say(Level::Info, "File log re-open ignored, not a file logger");
+            self.write_direct(Level::Info, "File log re-open ignored, not a file logger");
             return;
         };
         match file.reopened() {
             Ok(opened) => {
                 *file = opened;
                 self.announce_pending_rotation();
-                self.say(Level::Info, "File log re-opened");
+                self.write_direct(Level::Info, "File log re-opened");
             }
             Err(error) => {
-                self.say(Level::Error, format!("File log not re-opened: {error}"));
+                self.write_direct(Level::Error, format!("File log not re-opened: {error}"));
             }
         }
     }
 
     /// If a newly opened file is already over its limit, logs that it is about to be rotated.
     fn announce_pending_rotation(&mut self) {
-        if matches!(&self.output, Output::File(file) if file.is_due()) {
-            self.say(Level::Info, "Rotating logfile...");
+        if matches!(&self.output, Output::File(file) if file.is_rotation_due()) {
+            self.write_direct(Level::Info, "Rotating logfile...");
         }
     }
 
     /// Writes a line from the log thread itself, bypassing the queue. Returns whether it was
     /// written.
-    fn say(&mut self, level: Level, text: impl Into<String>) -> bool {
+    fn write_direct(&mut self, level: Level, text: impl Into<String>) -> bool {
         let entry = Entry {
-            when: SystemTime::now(),
+            time: SystemTime::now(),
             shard: None,
             record: Record::new(level, text.into()),
         };
         if let Output::Syslog(syslog) = &mut self.output {
-            return syslog.send(&entry, &self.form.message(&entry)).is_ok();
+            return syslog
+                .send(&entry, &self.formatter.syslog_message(&entry))
+                .is_ok();
         }
         let mut line = String::new();
-        self.form.push_line(&mut line, &entry);
+        self.formatter.push_line(&mut line, &entry);
         self.output.write(line.as_bytes()) == line.len()
     }
 }

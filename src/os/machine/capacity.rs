@@ -22,13 +22,13 @@ pub fn free_disk_bytes(directory: &Path) -> Option<u64> {
 
 /// The disk space used by the files below `directory`.
 pub fn used_disk_bytes(directory: &Path) -> u64 {
-    let mut left: Vec<PathBuf> = vec![directory.to_owned()];
+    let mut pending: Vec<PathBuf> = vec![directory.to_owned()];
     let mut bytes = 0;
-    while let Some(directory) = left.pop() {
+    while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             match entry.metadata() {
-                Ok(found) if found.is_dir() => left.push(entry.path()),
-                Ok(found) => bytes += found.blocks() * BLOCK_BYTES,
+                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
+                Ok(metadata) => bytes += metadata.blocks() * BLOCK_BYTES,
                 Err(_) => {}
             }
         }

@@ -31,11 +31,11 @@ enum Hierarchy {
 }
 
 impl Cgroups {
-    pub fn of_process() -> Cgroups {
-        Cgroups::below(Path::new("/"))
+    pub fn current() -> Cgroups {
+        Cgroups::with_root(Path::new("/"))
     }
 
-    fn below(root: &Path) -> Cgroups {
+    fn with_root(root: &Path) -> Cgroups {
         Cgroups {
             root: root.to_owned(),
             memberships: read(root, "proc/self/cgroup"),
@@ -46,55 +46,62 @@ impl Cgroups {
     /// The lowest memory limit. Version 1 represents "unlimited" as a number near 2⁶³.
     pub fn memory_bytes(&self) -> Option<u64> {
         let mut limits = Vec::new();
-        for group in self.lineage(Hierarchy::V2) {
-            limits.extend(number(&read(&group, "memory.max")));
+        for group in self.ancestors(Hierarchy::V2) {
+            limits.extend(parse_limit(&read(&group, "memory.max")));
             // Above this, the kernel throttles the process almost to a standstill.
-            limits.extend(number(&read(&group, "memory.high")));
+            limits.extend(parse_limit(&read(&group, "memory.high")));
         }
-        for group in self.lineage(Hierarchy::V1("memory")) {
-            limits.extend(number(&read(&group, "memory.limit_in_bytes")));
+        for group in self.ancestors(Hierarchy::V1("memory")) {
+            limits.extend(parse_limit(&read(&group, "memory.limit_in_bytes")));
             // `hierarchical_memory_limit` covers the ancestors that a container cannot see.
-            let figures = read(&group, "memory.stat");
-            let mut lines = figures.lines();
+            let stats = read(&group, "memory.stat");
+            let mut lines = stats.lines();
             let inherited = lines.find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
-            limits.extend(inherited.and_then(number));
+            limits.extend(inherited.and_then(parse_limit));
         }
         limits.into_iter().min()
     }
 
     /// The lowest CPU quota, rounded down to whole cores but at least one.
-    pub fn cores(&self) -> Option<usize> {
-        let of_v2 = self.lineage(Hierarchy::V2).into_iter().filter_map(|group| {
-            let both = read(&group, "cpu.max");
-            let (quota, period) = both.split_once(' ')?;
-            number(quota)?.checked_div(number(period)?)
+    pub fn cpu_quota_cores(&self) -> Option<usize> {
+        let v2_quotas = self
+            .ancestors(Hierarchy::V2)
+            .into_iter()
+            .filter_map(|group| {
+                let cpu_max = read(&group, "cpu.max");
+                let (quota, period) = cpu_max.split_once(' ')?;
+                parse_limit(quota)?.checked_div(parse_limit(period)?)
+            });
+        let groups = self.ancestors(Hierarchy::V1("cpu"));
+        let v1_quotas = groups.iter().filter_map(|group| {
+            let quota = parse_limit(&read(group, "cpu.cfs_quota_us"))?;
+            quota.checked_div(parse_limit(&read(group, "cpu.cfs_period_us"))?)
         });
-        let groups = self.lineage(Hierarchy::V1("cpu"));
-        let of_v1 = groups.iter().filter_map(|group| {
-            let quota = number(&read(group, "cpu.cfs_quota_us"))?;
-            quota.checked_div(number(&read(group, "cpu.cfs_period_us"))?)
-        });
-        usize::try_from(of_v2.chain(of_v1).min()?.max(1)).ok()
+        usize::try_from(v2_quotas.chain(v1_quotas).min()?.max(1)).ok()
     }
 
     /// Reads a file of the process's own v2 cgroup. Returns an empty string if there is none.
-    pub(super) fn setting(&self, name: &str) -> String {
-        let groups = self.lineage(Hierarchy::V2);
-        let own = groups.first();
-        own.map(|group| read(group, name)).unwrap_or_default()
+    pub(super) fn read_setting(&self, name: &str) -> String {
+        let groups = self.ancestors(Hierarchy::V2);
+        let own_group = groups.first();
+        own_group.map(|group| read(group, name)).unwrap_or_default()
     }
 
     /// The directories of the process's cgroup and of its mounted ancestors, innermost first.
-    fn lineage(&self, hierarchy: Hierarchy) -> Vec<PathBuf> {
+    fn ancestors(&self, hierarchy: Hierarchy) -> Vec<PathBuf> {
         let mut memberships = self.memberships.lines();
-        let Some(own) = memberships.find_map(|line| hierarchy.path_in(line)) else {
+        let Some(own_group) = memberships.find_map(|line| hierarchy.parse_membership(line)) else {
             return Vec::new();
         };
         let mut directories = Vec::new();
-        for (top, mount_point) in self.mounts.lines().filter_map(|line| hierarchy.mount(line)) {
+        for (mount_root, mount_point) in self
+            .mounts
+            .lines()
+            .filter_map(|line| hierarchy.parse_mount(line))
+        {
             // A mount may expose a subtree that does not contain the process.
             let is_inside = |path: &&Path| !path.components().any(|c| c == Component::ParentDir);
-            if let Some(path) = own.strip_prefix(top).ok().filter(is_inside) {
+            if let Some(path) = own_group.strip_prefix(mount_root).ok().filter(is_inside) {
                 let mount_point = self.root.join(mount_point.trim_start_matches('/'));
                 directories.extend(path.ancestors().map(|group| mount_point.join(group)));
             }
@@ -106,30 +113,32 @@ impl Cgroups {
 impl Hierarchy {
     /// Parses the cgroup path from a line of `/proc/self/cgroup`, if the line is for this
     /// hierarchy.
-    fn path_in(self, line: &str) -> Option<&Path> {
+    fn parse_membership(self, line: &str) -> Option<&Path> {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
-        let is_meant = match self {
-            Hierarchy::V1(name) => controllers.split(',').any(|one| one == name),
+        let is_match = match self {
+            Hierarchy::V1(name) => controllers.split(',').any(|controller| controller == name),
             Hierarchy::V2 => controllers.is_empty(),
         };
-        is_meant.then(|| Path::new(path))
+        is_match.then(|| Path::new(path))
     }
 
     /// Parses the root cgroup and the mount point from a line of `mountinfo`, if it mounts this
     /// hierarchy.
-    fn mount(self, line: &str) -> Option<(String, String)> {
-        let (places, file_system) = line.split_once(" - ")?;
+    fn parse_mount(self, line: &str) -> Option<(String, String)> {
+        let (fields, file_system) = line.split_once(" - ")?;
         let mut file_system = file_system.split(' ');
         let kind = file_system.next()?;
         let options = file_system.nth(1)?;
-        let is_meant = match self {
-            Hierarchy::V1(name) => kind == "cgroup" && options.split(',').any(|one| one == name),
+        let is_match = match self {
+            Hierarchy::V1(name) => {
+                kind == "cgroup" && options.split(',').any(|controller| controller == name)
+            }
             Hierarchy::V2 => kind == "cgroup2",
         };
         // The fourth and fifth fields are the root and the mount point.
-        let mut places = places.split(' ').skip(3).map(unescape);
-        places.next().zip(places.next()).filter(|_| is_meant)
+        let mut fields = fields.split(' ').skip(3).map(unescape);
+        fields.next().zip(fields.next()).filter(|_| is_match)
     }
 }
 
@@ -152,7 +161,7 @@ fn read(directory: &Path, name: &str) -> String {
 }
 
 /// Parses a limit. Returns `None` for `max` and -1, which mean unlimited.
-fn number(text: &str) -> Option<u64> {
+fn parse_limit(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
@@ -166,18 +175,25 @@ mod tests {
                       33 24 0:29 / /v1/memory rw - cgroup cgroup rw,memory\n";
 
     /// Writes these files to a scratch directory, and returns the resulting memory and core limits.
-    fn limits(own: &str, mounts: &str, files: &[(&str, &str)]) -> (Option<u64>, Option<usize>) {
+    fn limits(
+        own_group: &str,
+        mounts: &str,
+        files: &[(&str, &str)],
+    ) -> (Option<u64>, Option<usize>) {
         let process = std::process::id();
         let thread = std::thread::current().id();
         let root = std::env::temp_dir().join(format!("trunkline-cgroups-{process}-{thread:?}"));
-        let of_process = [("proc/self/cgroup", own), ("proc/self/mountinfo", mounts)];
-        for (path, text) in files.iter().chain(&of_process) {
+        let current = [
+            ("proc/self/cgroup", own_group),
+            ("proc/self/mountinfo", mounts),
+        ];
+        for (path, text) in files.iter().chain(&current) {
             let path = root.join(path);
             fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
             fs::write(path, format!("{text}\n")).expect("a file");
         }
-        let cgroups = Cgroups::below(&root);
-        let limits = (cgroups.memory_bytes(), cgroups.cores());
+        let cgroups = Cgroups::with_root(&root);
+        let limits = (cgroups.memory_bytes(), cgroups.cpu_quota_cores());
         fs::remove_dir_all(root).expect("the scratch directory is removed");
         limits
     }
@@ -198,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_lowest_ancestor_counts_in_version_1_beside_version_2() {
-        let own = "5:cpuset:/x\n4:memory:/a/b\n3:cpu,cpuacct:/c/d\n0::/a/b";
+        let own_group = "5:cpuset:/x\n4:memory:/a/b\n3:cpu,cpuacct:/c/d\n0::/a/b";
         let files = [
             ("v1/memory/a/memory.limit_in_bytes", "200"),
             ("v1/memory/a/b/memory.limit_in_bytes", "9223372036854771712"),
@@ -208,7 +224,7 @@ mod tests {
             ("v1/cpu,cpuacct/c/d/cpu.cfs_period_us", "100000"),
         ];
         assert_eq!(
-            limits(own, &[V1, V2].concat(), &files),
+            limits(own_group, &[V1, V2].concat(), &files),
             (Some(200), Some(3))
         );
     }
@@ -224,7 +240,8 @@ mod tests {
         let files = [("cg/memory.max", "200"), ("cg/cpu.max", "50000 100000")];
         assert_eq!(limits("0::/", V2, &files), (Some(200), Some(1)));
 
-        let mount = r"33 24 0:29 /pods/a\134x2db /v1/my\040memory ro - cgroup cgroup rw,memory";
+        let parse_mount =
+            r"33 24 0:29 /pods/a\134x2db /v1/my\040memory ro - cgroup cgroup rw,memory";
         let files = [
             ("v1/my memory/memory.limit_in_bytes", "900"),
             (
@@ -233,7 +250,7 @@ mod tests {
             ),
         ];
         assert_eq!(
-            limits(r"4:memory:/pods/a\x2db", mount, &files),
+            limits(r"4:memory:/pods/a\x2db", parse_mount, &files),
             (Some(200), None)
         );
     }

@@ -8,7 +8,7 @@ pub fn crc32c() -> Option<fn(u32, &[u8]) -> u32> {
     #[cfg(target_arch = "x86_64")]
     if std::arch::is_x86_feature_detected!("sse4.2") {
         // SAFETY: the processor has SSE 4.2, and the function needs nothing else.
-        return Some(|crc, bytes| unsafe { with_sse(crc, bytes) });
+        return Some(|crc, bytes| unsafe { crc32c_sse42(crc, bytes) });
     }
     None
 }
@@ -16,27 +16,27 @@ pub fn crc32c() -> Option<fn(u32, &[u8]) -> u32> {
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 #[allow(clippy::cast_possible_truncation, reason = "the upper half is zero")]
-fn with_sse(crc: u32, bytes: &[u8]) -> u32 {
+fn crc32c_sse42(crc: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u16, _mm_crc32_u32, _mm_crc32_u64};
-    let mut wide = u64::from(!crc);
+    let mut crc64 = u64::from(!crc);
     let (blocks, rest) = bytes.as_chunks::<32>();
     for block in blocks {
         for word in block.as_chunks::<8>().0 {
-            wide = _mm_crc32_u64(wide, u64::from_le_bytes(*word));
+            crc64 = _mm_crc32_u64(crc64, u64::from_le_bytes(*word));
         }
     }
     let (words, mut rest) = rest.as_chunks::<8>();
     for word in words {
-        wide = _mm_crc32_u64(wide, u64::from_le_bytes(*word));
+        crc64 = _mm_crc32_u64(crc64, u64::from_le_bytes(*word));
     }
-    let mut crc = wide as u32;
-    if let Some((part, behind)) = rest.split_first_chunk() {
+    let mut crc = crc64 as u32;
+    if let Some((part, tail)) = rest.split_first_chunk() {
         crc = _mm_crc32_u32(crc, u32::from_le_bytes(*part));
-        rest = behind;
+        rest = tail;
     }
-    if let Some((part, behind)) = rest.split_first_chunk() {
+    if let Some((part, tail)) = rest.split_first_chunk() {
         crc = _mm_crc32_u16(crc, u16::from_le_bytes(*part));
-        rest = behind;
+        rest = tail;
     }
     if let Some(byte) = rest.first() {
         crc = _mm_crc32_u8(crc, *byte);

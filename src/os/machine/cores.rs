@@ -19,7 +19,7 @@ use trunkline_configuration::config::Pin;
 
 /// Memory required per shard. A busy shard's buffers take about 4 MiB, which should be a small
 /// fraction of the limit.
-const MIB_FOR_A_SHARD: u64 = 64;
+const MIB_PER_SHARD: u64 = 64;
 
 /// A core, identified by the kernel's CPU number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +31,10 @@ pub struct ThreadId(Pid);
 
 /// A thread's cumulative scheduler statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scheduled {
-    pub ran: Duration,
+pub struct SchedStats {
+    pub run_time: Duration,
     /// Time spent runnable but waiting for a core.
-    pub waited: Duration,
+    pub wait_time: Duration,
     /// Number of time slices that the thread has run.
     pub slices: u64,
 }
@@ -43,25 +43,25 @@ pub struct Scheduled {
 #[derive(Debug)]
 pub struct Unpinned {
     pub level: Level,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The cores that the calling thread may use, in ascending order. Empty if the kernel does not
 /// report them.
 pub fn allowed() -> Vec<Core> {
-    allowed_to(None)
+    affinity_of(None)
 }
 
 /// The cores that the main thread may use. The main thread is never pinned, so these are all cores
 /// of the process.
-pub fn of_process() -> Vec<Core> {
-    allowed_to(Some(getpid()))
+pub fn process_cores() -> Vec<Core> {
+    affinity_of(Some(getpid()))
 }
 
 /// How many cores the process can use concurrently, within its cgroup quota. At least one.
-pub fn usable_at_once() -> usize {
+pub fn usable_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let quota = Cgroups::of_process().cores();
+    let quota = Cgroups::current().cpu_quota_cores();
     quota.map_or(cores, |quota| quota.min(cores))
 }
 
@@ -70,37 +70,40 @@ pub fn usable_at_once() -> usize {
 /// # Errors
 /// Why the shards should not be pinned: the operator disabled it, the kernel forbids it, there are
 /// too few cores, or another container may pin threads to the same cores.
-pub fn for_shards(shards: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
-    let unpinned = |level, why| Err(Unpinned { level, why });
+pub fn for_shards(shard_count: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
+    let unpinned = |level, reason| Err(Unpinned { level, reason });
     if pin == Pin::Never {
         return unpinned(Level::Info, "The pin option is set to never".to_owned());
     }
-    if let Err(refusal) = scheduler::granted().pinning {
-        let why = format!(
+    if let Err(rejection) = scheduler::capabilities().pinning {
+        let reason = format!(
             "Setting thread affinity is not permitted ({})",
-            refusal.text()
+            rejection.text()
         );
-        return unpinned(Level::Warn, why);
+        return unpinned(Level::Warn, reason);
     }
-    let have = allowed().len();
-    let Some(cores) = place(&vec![None; shards.into()]) else {
-        return unpinned(Level::Warn, format!("{shards} shards on {have} cores"));
+    let core_count = allowed().len();
+    let Some(assigned_cores) = assign_cores(&vec![None; shard_count.into()]) else {
+        return unpinned(
+            Level::Warn,
+            format!("{shard_count} shards on {core_count} cores"),
+        );
     };
     // A quota limits CPU time, not the set of cores. Another container with a quota would pick the
     // same cores.
-    let quota = usable_at_once();
-    if quota < have && pin == Pin::Auto {
-        let why = format!("A quota of {quota} of {have} cores");
-        return unpinned(Level::Info, why);
+    let quota = usable_count();
+    if quota < core_count && pin == Pin::Auto {
+        let reason = format!("A quota of {quota} of {core_count} cores");
+        return unpinned(Level::Info, reason);
     }
-    Ok(cores)
+    Ok(assigned_cores)
 }
 
 /// Assigns a core to each running thread, preferring the core that the scheduler has put it on.
 /// Returns `None` if there are too few cores.
 pub fn assign_current_cores(threads: &[ThreadId]) -> Option<Vec<Core>> {
     let current: Vec<_> = threads.iter().map(|thread| thread.last_core()).collect();
-    place(&current)
+    assign_cores(&current)
 }
 
 /// Whether this process's cores are reserved for it, or moving threads would not help. That is so
@@ -112,13 +115,13 @@ pub fn assign_current_cores(threads: &[ThreadId]) -> Option<Vec<Core>> {
 /// - The cores are isolated, so the scheduler moves no threads between them.
 /// - There is only one core.
 pub fn are_reserved() -> bool {
-    let own = allowed();
+    let own_cores = allowed();
     // The first process of a container sees no parent.
-    let of_parent = getppid().map_or_else(Vec::new, |parent| allowed_to(Some(parent)));
+    let parent_cores = getppid().map_or_else(Vec::new, |parent| affinity_of(Some(parent)));
     let isolated = read_list("/sys/devices/system/cpu/isolated");
-    own.len() < 2
-        || of_parent.iter().any(|core| !own.contains(core))
-        || own.iter().any(|core| isolated.contains(core))
+    own_cores.len() < 2
+        || parent_cores.iter().any(|core| !own_cores.contains(core))
+        || own_cores.iter().any(|core| isolated.contains(core))
         || is_partition()
 }
 
@@ -136,7 +139,7 @@ pub fn pin_this_thread(core: Core) -> io::Result<()> {
 }
 
 impl Core {
-    pub fn numbered(number: usize) -> Core {
+    pub fn new(number: usize) -> Core {
         Core(number)
     }
 
@@ -163,9 +166,9 @@ impl ThreadId {
     /// # Errors
     /// If the kernel rejects the call, for example because the core is no longer available.
     pub fn pin(self, core: Core) -> io::Result<()> {
-        let mut only = CpuSet::new();
-        only.set(core.0);
-        Ok(sched_setaffinity(Some(self.0), &only)?)
+        let mut mask = CpuSet::new();
+        mask.set(core.0);
+        Ok(sched_setaffinity(Some(self.0), &mask)?)
     }
 
     /// Lets the thread run on all cores that the calling thread may use.
@@ -178,16 +181,16 @@ impl ThreadId {
 
     /// Whether the thread may run on one core only.
     pub fn is_pinned(self) -> bool {
-        allowed_to(Some(self.0)).len() == 1
+        affinity_of(Some(self.0)).len() == 1
     }
 
     /// Reads the thread's scheduler statistics. Returns `None` without `/proc`.
-    pub fn scheduled(self) -> Option<Scheduled> {
+    pub fn sched_stats(self) -> Option<SchedStats> {
         let text = self.read("schedstat")?;
         let mut numbers = text.split_whitespace().map_while(|word| word.parse().ok());
-        Some(Scheduled {
-            ran: Duration::from_nanos(numbers.next()?),
-            waited: Duration::from_nanos(numbers.next()?),
+        Some(SchedStats {
+            run_time: Duration::from_nanos(numbers.next()?),
+            wait_time: Duration::from_nanos(numbers.next()?),
             slices: numbers.next()?,
         })
     }
@@ -206,59 +209,59 @@ impl ThreadId {
     }
 }
 
-impl Scheduled {
+impl SchedStats {
     /// The difference between these statistics and `earlier`.
     #[must_use]
-    pub fn since(self, before: Scheduled) -> Scheduled {
-        Scheduled {
-            ran: self.ran.saturating_sub(before.ran),
-            waited: self.waited.saturating_sub(before.waited),
-            slices: self.slices.saturating_sub(before.slices),
+    pub fn since(self, earlier: SchedStats) -> SchedStats {
+        SchedStats {
+            run_time: self.run_time.saturating_sub(earlier.run_time),
+            wait_time: self.wait_time.saturating_sub(earlier.wait_time),
+            slices: self.slices.saturating_sub(earlier.slices),
         }
     }
 }
 
 /// The cores that a thread may use. `None` means the calling thread.
-fn allowed_to(thread: Option<Pid>) -> Vec<Core> {
+fn affinity_of(thread: Option<Pid>) -> Vec<Core> {
     let Ok(mask) = sched_getaffinity(thread) else {
         return Vec::new();
     };
-    let all = 0..CpuSet::MAX_CPU;
-    all.filter(|core| mask.is_set(*core)).map(Core).collect()
+    let cpus = 0..CpuSet::MAX_CPU;
+    cpus.filter(|core| mask.is_set(*core)).map(Core).collect()
 }
 
 /// Assigns a core to each thread. `current` holds the core of each thread that already has one.
-fn place(current: &[Option<Core>]) -> Option<Vec<Core>> {
+fn assign_cores(current: &[Option<Core>]) -> Option<Vec<Core>> {
     let siblings = |core: Core| {
         read_list(&format!(
             "/sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list"
         ))
     };
-    place_on(&allowed(), siblings, current)
+    assign_from(&allowed(), siblings, current)
 }
 
-/// Like `place`, using the cores in `allowed`. `siblings` returns the SMT siblings of a core, or
-/// nothing if it has none.
+/// Like `assign_cores`, using the cores in `allowed`. `siblings` returns the SMT siblings of a
+/// core, or nothing if it has none.
 ///
 /// No two threads share a physical core while another is free. Subject to that, a thread keeps its
 /// current core, and the other threads get the remaining cores in order.
-fn place_on(
+fn assign_from(
     allowed: &[Core],
     siblings: impl Fn(Core) -> Vec<Core>,
     current: &[Option<Core>],
 ) -> Option<Vec<Core>> {
-    let mut order: Vec<Core> = Vec::new();
+    let mut candidates: Vec<Core> = Vec::new();
     for core in current.iter().flatten().chain(allowed) {
-        if allowed.contains(core) && !order.contains(core) {
-            order.push(*core);
+        if allowed.contains(core) && !candidates.contains(core) {
+            candidates.push(*core);
         }
     }
     // Rank the first logical CPU of each physical core before all second ones.
     let mut ranked: Vec<(usize, Core)> = Vec::new();
-    for core in order {
+    for core in candidates {
         let siblings = siblings(core);
-        let before = ranked.iter().filter(|(_, other)| siblings.contains(other));
-        ranked.push((before.count(), core));
+        let ranked_siblings = ranked.iter().filter(|(_, other)| siblings.contains(other));
+        ranked.push((ranked_siblings.count(), core));
     }
     ranked.sort_cold_by_key(|(rank, _)| *rank);
     let mut free: Vec<Core> = ranked.into_iter().map(|(_, core)| core).collect();
@@ -266,20 +269,21 @@ fn place_on(
         return None;
     }
     free.truncate(current.len());
-    let mut take = |wanted: Core| {
-        let index = free.iter().position(|core| *core == wanted)?;
+    let mut take = |preferred: Core| {
+        let index = free.iter().position(|core| *core == preferred)?;
         Some(free.remove(index))
     };
-    let kept: Vec<Option<Core>> = current.iter().map(|core| take((*core)?)).collect();
+    let kept_cores: Vec<Option<Core>> = current.iter().map(|core| take((*core)?)).collect();
     let mut rest = free.into_iter();
-    kept.into_iter()
+    kept_cores
+        .into_iter()
         .map(|core| core.or_else(|| rest.next()))
         .collect()
 }
 
 /// Whether this process's cgroup owns its cores exclusively (cgroup v2, `cpuset.cpus.partition`).
 fn is_partition() -> bool {
-    let kind = Cgroups::of_process().setting("cpuset.cpus.partition");
+    let kind = Cgroups::current().read_setting("cpuset.cpus.partition");
     // A partition that is not in effect reads `root invalid`, followed by a reason.
     matches!(kind.trim(), "root" | "isolated")
 }
@@ -298,24 +302,24 @@ fn parse_list(text: &str) -> Vec<Core> {
     ranges.flatten().map(Core).collect()
 }
 
-/// Returns the number of shards to start: `asked` if it is set, and otherwise one per usable core.
-/// If the memory limit reduces that number, also returns a line for the log.
-pub fn shard_count(asked: Option<u8>, memory_limit: Option<u64>) -> (u8, Option<String>) {
-    if let Some(count) = asked {
+/// Returns the number of shards to start: `requested` if it is set, and otherwise one per usable
+/// core. If the memory limit reduces that number, also returns a line for the log.
+pub fn shard_count(requested: Option<u8>, memory_limit: Option<u64>) -> (u8, Option<String>) {
+    if let Some(count) = requested {
         return (count, None);
     }
-    let cores = u8::try_from(usable_at_once().clamp(1, SHARDS_MAX)).unwrap_or(1);
+    let cores = u8::try_from(usable_count().clamp(1, SHARDS_MAX)).unwrap_or(1);
     let budget = memory::budget(memory_limit);
-    let affordable = u8::try_from(budget.bytes / (MIB_FOR_A_SHARD << 20)).unwrap_or(u8::MAX);
+    let affordable = u8::try_from(budget.bytes / (MIB_PER_SHARD << 20)).unwrap_or(u8::MAX);
     let count = affordable.clamp(1, cores);
-    let why_fewer = (count < cores).then(|| {
+    let log_line = (count < cores).then(|| {
         format!(
-            "Using {count} of {cores} cores: one shard for each {MIB_FOR_A_SHARD} MB of the memory \
+            "Using {count} of {cores} cores: one shard for each {MIB_PER_SHARD} MB of the memory \
              limit of {}. Set the shards option to override this",
-            budget.described()
+            budget.describe()
         )
     });
-    (count, why_fewer)
+    (count, log_line)
 }
 
 #[cfg(test)]
@@ -330,33 +334,33 @@ mod tests {
     fn placed(allowed: &[usize], current: &[Option<usize>]) -> Option<Vec<usize>> {
         let siblings = |core: Core| cores(&[core.0 % 4, core.0 % 4 + 4]);
         let current: Vec<_> = current.iter().map(|core| core.map(Core)).collect();
-        let placed = place_on(&cores(allowed), siblings, &current)?;
+        let placed = assign_from(&cores(allowed), siblings, &current)?;
         Some(placed.into_iter().map(|core| core.0).collect())
     }
 
     #[test]
     fn no_two_shards_share_a_physical_core_while_another_is_free() {
-        let all = [0, 1, 2, 3, 4, 5, 6, 7];
-        assert_eq!(placed(&all, &[None; 4]), Some(vec![0, 1, 2, 3]));
-        assert_eq!(placed(&all, &[None; 6]), Some(vec![0, 1, 2, 3, 4, 5]));
+        let cpus = [0, 1, 2, 3, 4, 5, 6, 7];
+        assert_eq!(placed(&cpus, &[None; 4]), Some(vec![0, 1, 2, 3]));
+        assert_eq!(placed(&cpus, &[None; 6]), Some(vec![0, 1, 2, 3, 4, 5]));
         assert_eq!(placed(&[0, 4, 1, 5], &[None; 2]), Some(vec![0, 1]));
         assert_eq!(placed(&[0, 4, 1, 5], &[None; 3]), Some(vec![0, 1, 4]));
         assert_eq!(placed(&[0, 4], &[None; 3]), None);
-        let alone = place_on(&cores(&[3, 5]), |_| Vec::new(), &[None, None]);
+        let alone = assign_from(&cores(&[3, 5]), |_| Vec::new(), &[None, None]);
         assert_eq!(alone, Some(cores(&[3, 5])), "nothing is known of siblings");
     }
 
     #[test]
     fn a_thread_that_runs_keeps_its_core_unless_another_is_there() {
-        let all = [0, 1, 2, 3, 4, 5, 6, 7];
-        assert_eq!(placed(&all, &[Some(6), Some(3)]), Some(vec![6, 3]));
+        let cpus = [0, 1, 2, 3, 4, 5, 6, 7];
+        assert_eq!(placed(&cpus, &[Some(6), Some(3)]), Some(vec![6, 3]));
         assert_eq!(
-            placed(&all, &[Some(5), Some(5), None]),
+            placed(&cpus, &[Some(5), Some(5), None]),
             Some(vec![5, 0, 2]),
             "they were on the same core"
         );
         assert_eq!(
-            placed(&all, &[Some(1), Some(5)]),
+            placed(&cpus, &[Some(1), Some(5)]),
             Some(vec![1, 0]),
             "they were siblings"
         );
@@ -386,8 +390,8 @@ mod tests {
     fn a_thread_is_pinned_and_let_go_from_outside() {
         let (tell, told) = std::sync::mpsc::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
-        let all = allowed();
-        let last = *all.last().unwrap();
+        let cpus = allowed();
+        let last = *cpus.last().unwrap();
         let thread = std::thread::spawn(move || {
             let id = ThreadId::current();
             pin_this_thread(last).unwrap();
@@ -397,11 +401,11 @@ mod tests {
         });
         let id = told.recv().unwrap();
         assert!(id.is_pinned());
-        assert!(id.scheduled().unwrap().slices > 0);
+        assert!(id.sched_stats().unwrap().slices > 0);
         id.unpin().unwrap();
-        assert_eq!(allowed_to(Some(id.0)), all);
+        assert_eq!(affinity_of(Some(id.0)), cpus);
         id.pin(last).unwrap();
-        assert_eq!(allowed_to(Some(id.0)), [last]);
+        assert_eq!(affinity_of(Some(id.0)), [last]);
         drop(end);
         thread.join().unwrap();
     }

@@ -14,15 +14,16 @@ impl IdleTimes {
     /// Reads `/proc/stat`. The result is empty if that is unavailable.
     pub fn read() -> IdleTimes {
         let text = fs::read_to_string("/proc/stat").unwrap_or_default();
-        let ticks = u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(u32::MAX);
-        IdleTimes::parse(&text, ticks, &cores::of_process())
+        let ticks_per_second =
+            u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(u32::MAX);
+        IdleTimes::parse(&text, ticks_per_second, &cores::process_cores())
     }
 
     /// Parses the contents of `/proc/stat`, keeping only the cores in `allowed`.
-    pub fn parse(text: &str, ticks: u32, allowed: &[Core]) -> IdleTimes {
-        let of_line = |line: &str| {
+    pub fn parse(text: &str, ticks_per_second: u32, allowed: &[Core]) -> IdleTimes {
+        let parse_line = |line: &str| {
             let mut words = line.strip_prefix("cpu")?.split(' ');
-            let core = Core::numbered(words.next()?.parse().ok()?);
+            let core = Core::new(words.next()?.parse().ok()?);
             let mut next = || words.next()?.parse::<u64>().ok();
             let _user = next()?;
             let nice = next()?;
@@ -31,17 +32,18 @@ impl IdleTimes {
             let iowait = next()?;
             // The sum is in ticks. The division below turns it into seconds.
             let seconds = Duration::from_secs(nice.saturating_add(idle).saturating_add(iowait));
-            Some((core, seconds.checked_div(ticks)?))
+            Some((core, seconds.checked_div(ticks_per_second)?))
         };
-        let times = text.lines().filter_map(of_line);
+        let times = text.lines().filter_map(parse_line);
         IdleTimes(times.filter(|(core, _)| allowed.contains(core)).collect())
     }
 
     /// The most idle time that any one core has had since `earlier`, or `None` if it is unknown.
     pub fn longest_since(&self, earlier: &IdleTimes) -> Option<Duration> {
         let pairs = self.0.iter().zip(&earlier.0);
-        let same = pairs.filter(|((core, _), (other, _))| core == other);
-        same.map(|((_, now), (_, then))| now.saturating_sub(*then))
+        let matching = pairs.filter(|((core, _), (other, _))| core == other);
+        matching
+            .map(|((_, current), (_, previous))| current.saturating_sub(*previous))
             .max()
     }
 }
@@ -52,7 +54,7 @@ mod tests {
 
     fn times(lines: &str) -> IdleTimes {
         let text = format!("cpu  9 9 9 999999 9 0 0\n{lines}intr 5 0 1 2 3 4\n");
-        IdleTimes::parse(&text, 100, &[Core::numbered(1), Core::numbered(2)])
+        IdleTimes::parse(&text, 100, &[Core::new(1), Core::new(2)])
     }
 
     #[test]
@@ -71,6 +73,6 @@ mod tests {
 
     #[test]
     fn this_kernel_tells() {
-        assert_eq!(IdleTimes::read().0.len(), cores::of_process().len());
+        assert_eq!(IdleTimes::read().0.len(), cores::process_cores().len());
     }
 }

@@ -4,19 +4,19 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The lowest `RLIMIT_MEMLOCK` that glommio accepts, however little is actually locked.
-pub const MIN: u64 = 512 * 1024;
+pub const BASE_BYTES: u64 = 512 * 1024;
 /// The additional locked memory that is sufficient for any one shard. Some shards need less
 /// (docs/internals/server-rules.md).
-const OF_SHARD: u64 = 768 * 1024;
+const BYTES_PER_SHARD: u64 = 768 * 1024;
 
 /// Raises the locked memory limit to the hard limit, and beyond it if the process is privileged.
-pub fn prepare(shards: u8) {
+pub fn prepare(shard_count: u8) {
     let limit = getrlimit(Resource::Memlock);
-    let wanted = MIN + u64::from(shards) * OF_SHARD;
+    let needed = BASE_BYTES + u64::from(shard_count) * BYTES_PER_SHARD;
     // Errors are ignored: the shards and `probe` detect an insufficient limit later.
     let _ = raise_to(limit.maximum);
-    if limit.maximum.is_some_and(|maximum| maximum < wanted) {
-        let _ = raise_to(Some(wanted));
+    if limit.maximum.is_some_and(|maximum| maximum < needed) {
+        let _ = raise_to(Some(needed));
     }
 }
 

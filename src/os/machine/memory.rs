@@ -13,7 +13,7 @@ use trunkline_configuration::config::memory::{MemoryBudget, MemorySource};
 /// An address space limit is divided by this to get the memory limit. The rest is for memory that
 /// is reserved but unused: stacks, allocator arenas, and the spare capacity of buffers that grow by
 /// doubling.
-const ADDRESS_SPACE_PART: u64 = 2;
+const ADDRESS_SPACE_DIVISOR: u64 = 2;
 
 /// The effective limit: the option `memory_limit` if it is set, and otherwise what is
 /// [`available`].
@@ -24,15 +24,17 @@ pub fn budget(memory_limit: Option<u64>) -> MemoryBudget {
 
 /// The lowest of the machine's memory, the cgroup limits, and the address space limit.
 pub fn available() -> MemoryBudget {
-    let of_addresses = address_space_bytes().map(|bytes| bytes / ADDRESS_SPACE_PART);
+    let address_limit = address_space_limit_bytes().map(|bytes| bytes / ADDRESS_SPACE_DIVISOR);
     let limits = [
         (Some(machine_bytes()), MemorySource::Machine),
-        (Cgroups::of_process().memory_bytes(), MemorySource::Cgroup),
-        (of_addresses, MemorySource::AddressSpace),
+        (Cgroups::current().memory_bytes(), MemorySource::Cgroup),
+        (address_limit, MemorySource::AddressSpace),
     ];
-    let known = limits.into_iter();
-    let known = known.filter_map(|(bytes, source)| Some(MemoryBudget::new(bytes?, source)));
-    known.min_by_key(|budget| budget.bytes).unwrap_or_default()
+    let budgets = limits.into_iter();
+    let budgets = budgets.filter_map(|(bytes, source)| Some(MemoryBudget::new(bytes?, source)));
+    budgets
+        .min_by_key(|budget| budget.bytes)
+        .unwrap_or_default()
 }
 
 /// Disables transparent huge pages for the process. With them, touching one byte can commit 2 MiB
@@ -46,23 +48,23 @@ pub fn disable_huge_pages() {
 /// Keeps glibc from reserving a 64 MiB arena per thread when the address space is limited. The
 /// broker has its own allocator, so one arena is enough. Call this before the first thread starts.
 #[allow(unsafe_code, reason = "only the C library has this call")]
-pub fn save_address_space() {
+pub fn limit_malloc_arenas() {
     #[cfg(target_env = "gnu")]
-    if address_space_bytes().is_some() {
+    if address_space_limit_bytes().is_some() {
         // SAFETY: the call takes two integers, and sets a parameter under the allocator's lock.
         unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
     }
 }
 
-fn address_space_bytes() -> Option<u64> {
+fn address_space_limit_bytes() -> Option<u64> {
     getrlimit(Resource::As).current
 }
 
 /// The machine's memory according to `/proc/meminfo`, in which some containers show their own
 /// limit.
 fn machine_bytes() -> u64 {
-    let figures = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let mut lines = figures.lines();
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let mut lines = meminfo.lines();
     let total = lines.find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = total.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     kib.map_or(MACHINE_BYTES_ASSUMED, |kib| kib * 1024)

@@ -23,72 +23,72 @@ const SLICE_NS: u64 = 100_000;
 
 /// The scheduler features that this process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Granted {
+pub(super) struct Capabilities {
     /// The result of trying to pin a thread.
-    pub(super) pinning: Result<(), Refusal>,
+    pub(super) pinning: Result<(), Rejection>,
     pub(super) short_slices: bool,
     pub(super) niceness: bool,
 }
 
 /// Why a scheduler feature is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum Rejection {
     Error(i32),
     /// The call would kill the process.
     Fatal,
 }
 
 /// Returns the available features. Only the first call probes.
-pub(super) fn granted() -> Granted {
-    static GRANTED: OnceLock<Granted> = OnceLock::new();
-    *GRANTED.get_or_init(ask)
+pub(super) fn capabilities() -> Capabilities {
+    static GRANTED: OnceLock<Capabilities> = OnceLock::new();
+    *GRANTED.get_or_init(probe)
 }
 
 /// Requests short time slices for the calling thread. Has no effect before Linux 6.12, or under a
 /// policy other than `SCHED_OTHER`.
-pub fn ask_for_short_slices() {
-    if granted().short_slices {
-        set_slices();
+pub fn request_short_slices() {
+    if capabilities().short_slices {
+        set_short_slices();
     }
 }
 
 /// Lowers the calling thread's priority, if the kernel allows it.
 pub fn lower_priority(niceness: i32) {
-    if granted().niceness {
+    if capabilities().niceness {
         // On Linux, a thread id can be used as a process id here. On failure, the priority stays
         // unchanged.
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), niceness);
     }
 }
 
-impl Refusal {
+impl Rejection {
     /// The reason, for the log.
     pub(super) fn text(self) -> String {
         match self {
-            Refusal::Error(number) => io::Error::from_raw_os_error(number).to_string(),
-            Refusal::Fatal => "a seccomp filter ends processes that ask for it".to_owned(),
+            Rejection::Error(errno) => io::Error::from_raw_os_error(errno).to_string(),
+            Rejection::Fatal => "a seccomp filter ends processes that ask for it".to_owned(),
         }
     }
 }
 
-fn ask() -> Granted {
-    let all = || {
+fn probe() -> Capabilities {
+    let try_all = || {
         try_short_slices();
         try_niceness();
         try_pinning()
     };
-    let pinned = in_child(all);
-    if pinned != Err(Refusal::Fatal) {
-        return Granted {
-            pinning: pinned,
+    let pin_result = run_in_child(try_all);
+    if pin_result != Err(Rejection::Fatal) {
+        return Capabilities {
+            pinning: pin_result,
             short_slices: true,
             niceness: true,
         };
     }
     // The filter killed the child. Probe each call separately, to find out which ones it forbids.
-    let survives = |attempt: fn() -> i32| in_child(attempt) != Err(Refusal::Fatal);
-    Granted {
-        pinning: in_child(try_pinning),
+    let survives = |attempt: fn() -> i32| run_in_child(attempt) != Err(Rejection::Fatal);
+    Capabilities {
+        pinning: run_in_child(try_pinning),
         short_slices: survives(try_short_slices),
         niceness: survives(try_niceness),
     }
@@ -96,16 +96,16 @@ fn ask() -> Granted {
 
 /// Runs `attempt` in a forked child. `attempt` returns an errno, or 0 for success. If the fork
 /// fails, the attempt is assumed to succeed.
-fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
+fn run_in_child(attempt: impl FnOnce() -> i32) -> Result<(), Rejection> {
     // SAFETY: the child only makes system calls and exits. It does not allocate, take a lock or
     // return.
     let child = unsafe { libc::fork() };
     if child == 0 {
         // SAFETY: the arguments are integers. This keeps a killed child from dumping core.
         unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0) };
-        let number = attempt();
+        let errno = attempt();
         // SAFETY: `_exit` ends the child without running any of the parent's exit handlers.
-        unsafe { libc::_exit(number) };
+        unsafe { libc::_exit(errno) };
     }
     if child < 0 {
         return Ok(());
@@ -113,8 +113,8 @@ fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
     let mut status = 0;
     loop {
         // SAFETY: `status` is a valid local, and nothing else waits for this child.
-        let waited = unsafe { libc::waitpid(child, &raw mut status, 0) };
-        if waited == child {
+        let pid = unsafe { libc::waitpid(child, &raw mut status, 0) };
+        if pid == child {
             break;
         }
         if io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
@@ -123,8 +123,8 @@ fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
     }
     match (libc::WIFEXITED(status), libc::WEXITSTATUS(status)) {
         (true, 0) => Ok(()),
-        (true, number) => Err(Refusal::Error(number)),
-        (false, _) => Err(Refusal::Fatal),
+        (true, errno) => Err(Rejection::Error(errno)),
+        (false, _) => Err(Rejection::Fatal),
     }
 }
 
@@ -134,26 +134,26 @@ fn try_pinning() -> i32 {
     let mut cores: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::cpu_set_t>();
     // SAFETY: the kernel writes at most `size` bytes, which is the set's size.
-    let got = unsafe { libc::sched_getaffinity(0, size, &raw mut cores) };
+    let result = unsafe { libc::sched_getaffinity(0, size, &raw mut cores) };
     // SAFETY: the kernel only reads the set.
-    if got != 0 || unsafe { libc::sched_setaffinity(0, size, &raw const cores) } != 0 {
+    if result != 0 || unsafe { libc::sched_setaffinity(0, size, &raw const cores) } != 0 {
         return last_error();
     }
     0
 }
 
 fn try_short_slices() -> i32 {
-    set_slices();
+    set_short_slices();
     0
 }
 
-fn set_slices() {
+fn set_short_slices() {
     let size = size_of::<libc::sched_attr>();
     // SAFETY: the structure consists of integers, for which all zeros are valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes at most `size` bytes, which is the structure's size.
-    let got = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) };
-    if got != 0 || attributes.sched_policy != libc::SCHED_OTHER.cast_unsigned() {
+    let result = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) };
+    if result != 0 || attributes.sched_policy != libc::SCHED_OTHER.cast_unsigned() {
         return;
     }
     attributes.sched_runtime = SLICE_NS;
@@ -180,18 +180,18 @@ mod tests {
 
     #[test]
     fn an_attempt_is_allowed_refused_or_fatal() {
-        assert_eq!(in_child(|| 0), Ok(()));
+        assert_eq!(run_in_child(|| 0), Ok(()));
         assert_eq!(
-            in_child(|| libc::EPERM),
-            Err(Refusal::Error(libc::EPERM)),
+            run_in_child(|| libc::EPERM),
+            Err(Rejection::Error(libc::EPERM)),
             "the number is the child's"
         );
-        let fatal = in_child(|| {
+        let fatal = run_in_child(|| {
             // SAFETY: this only kills the child.
             unsafe { libc::raise(libc::SIGKILL) };
             0
         });
-        assert_eq!(fatal, Err(Refusal::Fatal));
-        assert!(Refusal::Error(libc::EPERM).text().contains("permitted"));
+        assert_eq!(fatal, Err(Rejection::Fatal));
+        assert!(Rejection::Error(libc::EPERM).text().contains("permitted"));
     }
 }

@@ -26,7 +26,7 @@ pub fn status_bytes(field: &str) -> u64 {
 }
 
 /// CPU time used by all threads since the process started.
-pub fn processor_time() -> Duration {
+pub fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     let nanos = u64::try_from(time.tv_nsec).unwrap_or_default();
@@ -35,12 +35,12 @@ pub fn processor_time() -> Duration {
 
 /// Number of open file descriptors, or zero if it is unavailable.
 pub fn open_descriptors() -> usize {
-    const FOLDER: &str = "/proc/self/fd";
+    const FD_DIR: &str = "/proc/self/fd";
     // Since Linux 6.2, the directory's size is the number of descriptors, which avoids listing it.
-    let size = fs::metadata(FOLDER).map_or(0, |folder| folder.len());
+    let size = fs::metadata(FD_DIR).map_or(0, |metadata| metadata.len());
     match usize::try_from(size) {
         Ok(count @ 1..) => count,
-        _ => fs::read_dir(FOLDER).map_or(0, Iterator::count),
+        _ => fs::read_dir(FD_DIR).map_or(0, Iterator::count),
     }
 }
 
@@ -59,7 +59,7 @@ pub fn program() -> String {
 }
 
 /// Describes each thread in a paragraph: its name, state and resource usage.
-pub fn threads() -> String {
+pub fn describe_threads() -> String {
     let mut text = String::new();
     let mut tasks: Vec<_> = fs::read_dir("/proc/self/task")
         .into_iter()
@@ -68,16 +68,17 @@ pub fn threads() -> String {
         .collect();
     tasks.sort_cold_by_key(fs::DirEntry::file_name);
     for task in tasks {
-        let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
-        let number = task.file_name();
+        let read_task_file =
+            |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
+        let tid = task.file_name();
         let _ = writeln!(
             text,
             "thread {} [{}]:",
-            number.to_string_lossy(),
-            read("comm").trim_end()
+            tid.to_string_lossy(),
+            read_task_file("comm").trim_end()
         );
-        for line in read("status").lines() {
-            let is_shown = [
+        for line in read_task_file("status").lines() {
+            let is_selected = [
                 "State:",
                 "Cpus_allowed_list:",
                 "voluntary_ctxt_switches:",
@@ -85,15 +86,15 @@ pub fn threads() -> String {
             ]
             .iter()
             .any(|field| line.starts_with(field));
-            if is_shown {
+            if is_selected {
                 let _ = writeln!(text, "\t{}", line.replace('\t', " "));
             }
         }
-        let times = read("schedstat");
+        let times = read_task_file("schedstat");
         if let [run, waited, _] = times.split_whitespace().collect::<Vec<_>>()[..] {
             let _ = writeln!(text, "\trun_ns: {run}\n\twaited_for_core_ns: {waited}");
         }
-        let _ = writeln!(text, "\twaits_in: {}\n", read("wchan"));
+        let _ = writeln!(text, "\twaits_in: {}\n", read_task_file("wchan"));
     }
     text
 }

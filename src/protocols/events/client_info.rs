@@ -76,7 +76,7 @@ pub struct ClientInfo {
 
 impl ClientInfo {
     /// Finds and parses [`REQUEST_INFO`] in a header block. `None` if the block does not have it.
-    pub fn in_headers(block: &[u8]) -> Option<serde_json::Result<ClientInfo>> {
+    pub fn from_headers(block: &[u8]) -> Option<serde_json::Result<ClientInfo>> {
         let (_, value) = headers::iter(block).find(|(name, _)| *name == REQUEST_INFO.as_bytes())?;
         Some(serde_json::from_slice(value))
     }
@@ -99,7 +99,7 @@ pub enum Detail {
     /// All fields, for a service whose import has `share` set.
     Full,
     /// Only the account and the round-trip time.
-    Little,
+    Minimal,
 }
 
 #[allow(

@@ -79,7 +79,7 @@ impl<'a> EventServer<'a> {
 
 /// The first fields of an event.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Heading<'a> {
+pub struct EventHeader<'a> {
     /// Such as `io.nats.server.advisory.v1.client_connect`.
     #[serde(rename = "type")]
     pub kind: &'static str,
@@ -91,7 +91,7 @@ pub struct Heading<'a> {
 
 /// Prefix of the subject on which a server receives the responder's part of a service latency
 /// measurement from another server. A [`server_hash`] follows it.
-pub const MEASUREMENTS: &str = "$SYS.LATENCY.M2.";
+pub const LATENCY_PREFIX: &str = "$SYS.LATENCY.M2.";
 
 /// Formats a time since the Unix epoch as RFC 3339.
 pub fn rfc3339(since_epoch: Duration) -> String {

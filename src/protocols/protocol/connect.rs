@@ -88,10 +88,10 @@ impl ConnectOptions {
     fn merged(&self, json: &str) -> Result<ConnectOptions, InvalidConnect> {
         let mut merged = self.clone();
         let mut reader = serde_json::Deserializer::from_str(json);
-        let read = Merge(&mut merged)
+        let result = Merge(&mut merged)
             .deserialize(&mut reader)
             .and_then(|()| reader.end());
-        read.map_err(|error| InvalidConnect {
+        result.map_err(|error| InvalidConnect {
             category: error.classify(),
             column: error.column(),
         })?;
@@ -99,7 +99,7 @@ impl ConnectOptions {
     }
 
     /// Fills in credentials from the client's cookies, where `CONNECT` omitted them.
-    pub fn fill_in(&mut self, cookies: &CookieCredentials) {
+    pub fn apply_cookies(&mut self, cookies: &CookieCredentials) {
         if self.jwt.is_empty() {
             self.jwt.clone_from(&cookies.jwt);
         }
@@ -131,13 +131,13 @@ impl ConnectOptions {
 
 /// Replaces each escaped unpaired surrogate with `\ufffd`, because serde_json rejects them.
 fn without_unpaired_surrogates(text: &str) -> String {
-    let mut whole = String::with_capacity(text.len());
+    let mut output = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find('\\') {
-        whole.push_str(&rest[..at]);
-        rest = &rest[at..];
+    while let Some(index) = rest.find('\\') {
+        output.push_str(&rest[..index]);
+        rest = &rest[index..];
         // One `\uXXXX` escape takes 6 bytes. A high surrogate followed by a low one is kept.
-        let (kept, len) = match (escape(rest), rest.get(6..).and_then(escape)) {
+        let (replacement, len) = match (parse_escape(rest), rest.get(6..).and_then(parse_escape)) {
             (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => (&rest[..12], 12),
             (Some(0xd800..=0xdfff), _) => ("\\ufffd", 6),
             // Another escape. Skips the escaped character too, which may be a backslash.
@@ -146,15 +146,15 @@ fn without_unpaired_surrogates(text: &str) -> String {
                 (&rest[..len], len)
             }
         };
-        whole.push_str(kept);
+        output.push_str(replacement);
         rest = &rest[len..];
     }
-    whole.push_str(rest);
-    whole
+    output.push_str(rest);
+    output
 }
 
 /// The UTF-16 code unit of the `\uXXXX` at the start of the text.
-fn escape(text: &str) -> Option<u16> {
+fn parse_escape(text: &str) -> Option<u16> {
     let digits = text.strip_prefix("\\u")?.get(..4)?;
     u16::from_str_radix(digits, 16).ok()
 }
@@ -169,12 +169,12 @@ pub struct InvalidConnect {
 
 impl fmt::Display for InvalidConnect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.category {
+        let description = match self.category {
             Category::Data => "a value of the wrong type",
             Category::Eof => "the JSON ends unexpectedly",
             Category::Syntax | Category::Io => "no JSON",
         };
-        write!(f, "{what}, at byte {}", self.column)
+        write!(f, "{description}, at byte {}", self.column)
     }
 }
 
@@ -290,8 +290,8 @@ mod tests {
             r#"{"name":"\"#,
             r#"{"name":"\u+123"}"#,
         ] {
-            let read = ConnectOptions::default().merge(bad.as_bytes());
-            assert!(read.is_err(), "{bad}");
+            let result = ConnectOptions::default().merge(bad.as_bytes());
+            assert!(result.is_err(), "{bad}");
         }
     }
 

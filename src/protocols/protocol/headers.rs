@@ -10,38 +10,38 @@ const CRLF: &[u8] = b"\r\n";
 /// removed. An empty `block` means that there were no headers.
 pub fn with(block: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
     // The 6 bytes are `: ` and two CRLFs.
-    let mut whole = Vec::with_capacity(block.len() + VERSION.len() + name.len() + value.len() + 6);
-    write_with(block, name, value, &mut whole);
-    whole
+    let mut out = Vec::with_capacity(block.len() + VERSION.len() + name.len() + value.len() + 6);
+    write_with(block, name, value, &mut out);
+    out
 }
 
-/// Like [`with`], but overwrites `whole` with the result.
-pub fn write_with(block: &[u8], name: &str, value: &[u8], whole: &mut Vec<u8>) {
-    let kept = block.strip_suffix(CRLF).filter(|kept| !kept.is_empty());
-    whole.clear();
-    match kept {
-        None => whole.extend_from_slice(VERSION),
-        Some(kept) => {
-            for line in kept.split_inclusive(|byte| *byte == b'\n') {
-                if !is_named(line, name) {
-                    whole.extend_from_slice(line);
+/// Like [`with`], but overwrites `out` with the result.
+pub fn write_with(block: &[u8], name: &str, value: &[u8], out: &mut Vec<u8>) {
+    let lines = block.strip_suffix(CRLF).filter(|lines| !lines.is_empty());
+    out.clear();
+    match lines {
+        None => out.extend_from_slice(VERSION),
+        Some(lines) => {
+            for line in lines.split_inclusive(|byte| *byte == b'\n') {
+                if !is_header_named(line, name) {
+                    out.extend_from_slice(line);
                 }
             }
-            if !whole.ends_with(b"\n") {
+            if !out.ends_with(b"\n") {
                 // Terminate the last line, or the new header would become part of its value.
-                whole.extend_from_slice(CRLF);
+                out.extend_from_slice(CRLF);
             }
         }
     }
     for part in [name.as_bytes(), b": ", value, CRLF, CRLF] {
-        whole.extend_from_slice(part);
+        out.extend_from_slice(part);
     }
 }
 
 /// Whether a block has a header that [`with`] would replace.
 pub fn has(block: &[u8], name: &str) -> bool {
     let mut lines = block.split(|byte| *byte == b'\n');
-    lines.any(|line| is_named(line, name))
+    lines.any(|line| is_header_named(line, name))
 }
 
 /// Iterates over the headers of a block in order, trimming whitespace around the values.
@@ -56,7 +56,7 @@ pub fn iter(block: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 /// Whether `line` is the header `name`, ignoring case and surrounding whitespace. nats-server
 /// removes only the exact spelling, but a more lenient receiver could then mistake a client's
 /// header for the server's.
-fn is_named(line: &[u8], name: &str) -> bool {
+fn is_header_named(line: &[u8], name: &str) -> bool {
     let colon = memchr::memchr(b':', line);
     colon.is_some_and(|colon| {
         line[..colon]

@@ -57,25 +57,25 @@ pub struct Topology {
     /// The `host:port` addresses at which the cluster accepts leaf nodes, this server's first.
     pub leafnode_urls: Vec<String>,
     /// Only set if JetStream is enabled. Not sent to clients.
-    pub routed: Routed,
+    pub routed: RoutedPeers,
 }
 
 /// The servers at the other end of this server's routes. A new JetStream cluster waits for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Routed {
+pub struct RoutedPeers {
     /// The configured routes that have not reached a server, as `host:port`.
-    pub unanswered: Vec<String>,
+    pub unreachable_routes: Vec<String>,
     /// The names of the connected servers that have JetStream, or do not report whether they do.
     pub with_jetstream: Vec<String>,
     /// The number of connected servers without JetStream. The next field counts the configured
     /// routes that lead to them.
-    pub plain_servers: usize,
-    pub plain_routes: usize,
+    pub servers_without_jetstream: usize,
+    pub routes_without_jetstream: usize,
 }
 
 impl Topology {
     /// Whether the two topologies are identical as seen by clients and leaf nodes.
-    pub fn looks_like(&self, other: &Topology) -> bool {
+    pub fn is_same_for_clients(&self, other: &Topology) -> bool {
         let routed = other.routed.clone();
         Topology {
             routed,
@@ -89,12 +89,12 @@ impl Topology {
 pub struct Urls {
     pub all: Vec<String>,
     /// The number of leading entries of `all` that belong to this server.
-    pub own: usize,
+    pub local_count: usize,
 }
 
 /// All fields, in nats-server's order.
 #[derive(Serialize)]
-struct Fields<'a> {
+struct InfoFields<'a> {
     server_id: &'a str,
     server_name: &'a str,
     version: &'a str,
@@ -224,13 +224,13 @@ impl ServerInfo {
     }
 
     /// Appends `INFO {…}\r\n` for one client.
-    pub fn write_line(&self, into: &mut Vec<u8>, to: &InfoRecipient<'_>, occasion: InfoReason) {
+    pub fn write_line(&self, out: &mut Vec<u8>, recipient: &InfoRecipient<'_>, reason: InfoReason) {
         let urls = if self.is_for_websocket {
             &self.topology.websocket_urls
         } else {
             &self.topology.connect_urls
         };
-        let fields = Fields {
+        let fields = InfoFields {
             server_id: &self.server_id,
             server_name: &self.server_name,
             version: &self.version,
@@ -241,30 +241,30 @@ impl ServerInfo {
             port: self.port,
             headers: self.headers,
             auth_required: self.auth_required,
-            tls_required: to.tls_required,
-            tls_verify: to.tls_verify,
-            tls_available: to.tls_available,
-            max_payload: to.payload_max,
+            tls_required: recipient.tls_required,
+            tls_verify: recipient.tls_verify,
+            tls_available: recipient.tls_available,
+            max_payload: recipient.payload_max,
             jetstream: self.jetstream,
             // Omit our own URLs in lame duck mode, so that clients do not reconnect here.
-            connect_urls: &urls.all[urls.own * usize::from(self.ldm)..],
+            connect_urls: &urls.all[urls.local_count * usize::from(self.ldm)..],
             cluster: &self.topology.cluster,
             cluster_dynamic: self.topology.is_dynamic,
             ldm: self.ldm,
-            client_id: to.client_id,
-            client_ip: to.address.map(|ip| ip.to_canonical()),
-            nonce: to.nonce,
+            client_id: recipient.client_id,
+            client_ip: recipient.address.map(|ip| ip.to_canonical()),
+            nonce: recipient.nonce,
             domain: &self.domain,
-            login: (occasion == InfoReason::Connected).then_some(Login {
+            login: (reason == InfoReason::Connected).then_some(Login {
                 connect_info: true,
-                remote_account: to.account,
-                acc_is_sys: to.is_system,
+                remote_account: recipient.account,
+                acc_is_sys: recipient.is_system,
             }),
             api_lvl: JETSTREAM_API_LEVEL,
         };
-        into.extend_from_slice(b"INFO ");
-        serde_json::to_writer(&mut *into, &fields).expect("the fields can be written as JSON");
-        into.extend_from_slice(b" \r\n");
+        out.extend_from_slice(b"INFO ");
+        serde_json::to_writer(&mut *out, &fields).expect("the fields can be written as JSON");
+        out.extend_from_slice(b" \r\n");
     }
 }
 

@@ -41,15 +41,15 @@ pub struct UniformBatch<'a> {
     stride: usize,
 }
 
-/// Maximum number of excess bytes that [`UniformBatch::write_behind`] writes before truncating. A
-/// buffer with this much spare capacity does not reallocate.
+/// Maximum number of excess bytes that [`UniformBatch::write_with_head`] writes before truncating.
+/// A buffer with this much spare capacity does not reallocate.
 pub const COPY_OVERRUN_BYTES_MAX: usize = 64;
 
 const CRLF: &[u8] = b"\r\n";
 
 impl<'a> UniformBatch<'a> {
     #[inline]
-    pub fn of_one(message: Message<'a>) -> UniformBatch<'a> {
+    pub fn single(message: Message<'a>) -> UniformBatch<'a> {
         UniformBatch {
             first: message,
             count: 1,
@@ -82,15 +82,15 @@ impl<'a> UniformBatch<'a> {
     }
 
     /// Appends every message, each prefixed with `head`.
-    pub fn write_behind(&self, head: &[u8], into: &mut Vec<u8>) {
+    pub fn write_with_head(&self, head: &[u8], out: &mut Vec<u8>) {
         match head.len().max(self.first.tail.len()) {
-            ..=32 => self.write_blocks::<32>(head, into),
-            33..=64 => self.write_blocks::<64>(head, into),
+            ..=32 => self.write_blocks::<32>(head, out),
+            33..=64 => self.write_blocks::<64>(head, out),
             _ => {
-                into.reserve(self.count * (head.len() + self.first.tail.len()));
+                out.reserve(self.count * (head.len() + self.first.tail.len()));
                 for tail in self.tails() {
-                    into.extend_from_slice(head);
-                    into.extend_from_slice(tail);
+                    out.extend_from_slice(head);
+                    out.extend_from_slice(tail);
                 }
             }
         }
@@ -100,20 +100,20 @@ impl<'a> UniformBatch<'a> {
     /// instructions, whereas a variable-size copy is a function call that costs more than copying a
     /// small message.
     #[inline(always)]
-    fn write_blocks<const N: usize>(&self, head: &[u8], into: &mut Vec<u8>) {
+    fn write_blocks<const N: usize>(&self, head: &[u8], out: &mut Vec<u8>) {
         let tail_len = self.first.tail.len();
         let mut head_block = [0; N];
         head_block[..head.len()].copy_from_slice(head);
-        into.reserve(self.count * (head.len() + tail_len) + N);
+        out.reserve(self.count * (head.len() + tail_len) + N);
         for tail in self.tails.chunks(self.stride) {
-            into.extend_from_slice(&head_block);
-            into.truncate(into.len() - (N - head.len()));
+            out.extend_from_slice(&head_block);
+            out.truncate(out.len() - (N - head.len()));
             // The block may run into the next message. Those bytes are truncated again.
             if let Some(tail_block) = tail.first_chunk::<N>() {
-                into.extend_from_slice(tail_block);
-                into.truncate(into.len() - (N - tail_len));
+                out.extend_from_slice(tail_block);
+                out.truncate(out.len() - (N - tail_len));
             } else {
-                into.extend_from_slice(&tail[..tail_len]);
+                out.extend_from_slice(&tail[..tail_len]);
             }
         }
     }
@@ -132,26 +132,26 @@ impl<'a> UniformBatch<'a> {
     }
 
     /// Splits this batch into batches of at most `count` messages.
-    pub fn parts(&self, count: usize) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
+    pub fn chunks(&self, count: usize) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
         let UniformBatch { first, stride, .. } = *self;
-        let len = first.tail.len();
+        let tail_len = first.tail.len();
         self.tails.chunks(stride * count).map(move |tails| {
             // Drop the gap after the chunk's last tail.
             let count = tails.len().div_ceil(stride);
-            let tails = &tails[..(count - 1) * stride + len];
-            let tail = &tails[..len];
+            let tails = &tails[..(count - 1) * stride + tail_len];
+            let tail = &tails[..tail_len];
             UniformBatch::new(Message { tail, ..first }, count, tails, stride)
         })
     }
 
     /// Returns the first `count` messages. `count` must be between 1 and the batch size.
-    pub fn beginning(&self, count: usize) -> UniformBatch<'a> {
+    pub fn take(&self, count: usize) -> UniformBatch<'a> {
         let len = (count - 1) * self.stride + self.first.tail.len();
         UniformBatch::new(self.first, count, &self.tails[..len], self.stride)
     }
 
     /// Skips the first `count` messages. At least one must remain.
-    pub fn behind(&self, count: usize) -> UniformBatch<'a> {
+    pub fn skip(&self, count: usize) -> UniformBatch<'a> {
         let tails = &self.tails[count * self.stride..];
         let tail = &tails[..self.first.tail.len()];
         let first = Message { tail, ..self.first };
@@ -159,10 +159,10 @@ impl<'a> UniformBatch<'a> {
     }
 
     /// Iterates over the messages as single-message batches.
-    pub fn singly(&self) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
+    pub fn iter_single(&self) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
         let first = self.first;
         self.tails()
-            .map(move |tail| UniformBatch::of_one(Message { tail, ..first }))
+            .map(move |tail| UniformBatch::single(Message { tail, ..first }))
     }
 }
 
@@ -179,9 +179,9 @@ impl<'a> Message<'a> {
         Message {
             subject,
             tail,
-            line_len: narrow(line.len()),
-            reply_len: narrow(reply.len()),
-            header_len: (!headers.is_empty()).then(|| narrow(headers.len())),
+            line_len: to_u32(line.len()),
+            reply_len: to_u32(reply.len()),
+            header_len: (!headers.is_empty()).then(|| to_u32(headers.len())),
         }
     }
 
@@ -221,11 +221,11 @@ impl<'a> Message<'a> {
     }
 
     /// Writes the tail for a client without header support.
-    pub fn write_tail_without_headers(&self, into: &mut Vec<u8>) {
+    pub fn write_tail_without_headers(&self, out: &mut Vec<u8>) {
         let payload = self.payload();
-        write_line(into, self.reply(), &[payload.len()]);
-        into.extend_from_slice(payload);
-        into.extend_from_slice(CRLF);
+        write_line(out, self.reply(), &[payload.len()]);
+        out.extend_from_slice(payload);
+        out.extend_from_slice(CRLF);
     }
 }
 
@@ -257,56 +257,51 @@ impl<'a> NonCanonicalMessage<'a> {
         }
         scratch.extend_from_slice(self.lengths[1]);
         scratch.extend_from_slice(CRLF);
-        let line_len = narrow(scratch.len());
+        let line_len = to_u32(scratch.len());
         scratch.extend_from_slice(self.body);
         Message {
             subject: self.subject,
             tail: scratch,
             line_len,
-            reply_len: narrow(self.reply.len()),
+            reply_len: to_u32(self.reply.len()),
             header_len: self.header_len,
         }
     }
 }
 
 /// Writes the tail of a message from its parts. Returns the range of the reply subject and lengths.
-pub fn write_tail(
-    into: &mut Vec<u8>,
-    reply: &[u8],
-    headers: &[u8],
-    payload: &[u8],
-) -> Range<usize> {
-    let start = into.len();
+pub fn write_tail(out: &mut Vec<u8>, reply: &[u8], headers: &[u8], payload: &[u8]) -> Range<usize> {
+    let start = out.len();
     let total = headers.len() + payload.len();
     if headers.is_empty() {
-        write_line(into, reply, &[total]);
+        write_line(out, reply, &[total]);
     } else {
-        write_line(into, reply, &[headers.len(), total]);
+        write_line(out, reply, &[headers.len(), total]);
     }
-    let line = start..into.len();
-    into.extend_from_slice(headers);
-    into.extend_from_slice(payload);
-    into.extend_from_slice(CRLF);
+    let line = start..out.len();
+    out.extend_from_slice(headers);
+    out.extend_from_slice(payload);
+    out.extend_from_slice(CRLF);
     line
 }
 
-fn write_line(into: &mut Vec<u8>, reply: &[u8], lengths: &[usize]) {
+fn write_line(out: &mut Vec<u8>, reply: &[u8], lengths: &[usize]) {
     if !reply.is_empty() {
-        into.extend_from_slice(reply);
-        into.push(b' ');
+        out.extend_from_slice(reply);
+        out.push(b' ');
     }
     for (index, length) in lengths.iter().enumerate() {
         if index > 0 {
-            into.push(b' ');
+            out.push(b' ');
         }
-        write_decimal(*length as u64, into);
+        write_decimal(*length as u64, out);
     }
-    into.extend_from_slice(CRLF);
+    out.extend_from_slice(CRLF);
 }
 
 /// A length on the wire has at most nine digits.
 #[inline]
-pub(super) fn narrow(len: usize) -> u32 {
+pub(super) fn to_u32(len: usize) -> u32 {
     u32::try_from(len).expect("wire lengths fit 32 bits")
 }
 
@@ -339,7 +334,7 @@ mod tests {
             let head = vec![b'h'; head_len];
             let expected: Vec<u8> = uniform.tails().flat_map(|tail| [&head, tail].concat()).collect();
             let mut written = b"before".to_vec();
-            uniform.write_behind(&head, &mut written);
+            uniform.write_with_head(&head, &mut written);
             prop_assert_eq!(written, [b"before", &expected[..]].concat());
         }
     }

@@ -9,7 +9,7 @@ pub enum Op<'a> {
     /// verbatim.
     Publish(Message<'a>),
     /// `PUB` or `HPUB` in non-canonical form, for example with tabs or without a carriage return.
-    PublishLoose(NonCanonicalMessage<'a>),
+    PublishNonCanonical(NonCanonicalMessage<'a>),
     /// `SUB <subject> [queue] <sid>`. `queue` is empty for a subscription without a queue group.
     Subscribe {
         subject: &'a [u8],
@@ -39,8 +39,8 @@ impl Op<'_> {
     pub fn verb(&self) -> &'static str {
         match self {
             Op::Publish(message) if message.header_len.is_some() => "HPUB",
-            Op::PublishLoose(loose) if loose.header_len.is_some() => "HPUB",
-            Op::Publish(_) | Op::PublishLoose(_) => "PUB",
+            Op::PublishNonCanonical(loose) if loose.header_len.is_some() => "HPUB",
+            Op::Publish(_) | Op::PublishNonCanonical(_) => "PUB",
             Op::Subscribe { .. } => "SUB",
             Op::Unsubscribe { .. } => "UNSUB",
             Op::Connect(_) => "CONNECT",

@@ -4,9 +4,9 @@
 //! Unlike in a `UniformBatch`, the messages may differ in subject, reply subject, headers and size.
 //! Their bytes are copied as one block, with a [`PackedOffsets`] for each message.
 
-use super::message::{Message, narrow};
+use super::message::{Message, to_u32};
 use super::parser::{Limits, Line};
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
 /// Maximum size of a batch, chosen so that every offset fits in two bytes.
@@ -14,41 +14,55 @@ pub const PUBLISH_BATCH_BYTES_MAX: usize = 32 << 10;
 
 /// A message's six offsets into a batch ([`offsets`]), encoded as bytes so that they can be sent to
 /// another shard.
-pub type Place = [u8; 12];
+pub type PackedOffsets = [u8; 12];
 
 /// Decodes the offsets: subject start, tail start, reply subject end, headers start, payload start
 /// and payload end. A single space separates the subject from the tail.
 #[inline(always)]
-pub fn offsets(place: &Place) -> [u32; 6] {
-    let at = |at: usize| u32::from(u16::from_le_bytes([place[at], place[at + 1]]));
-    [at(0), at(2), at(4), at(6), at(8), at(10)]
+pub fn offsets(packed: &PackedOffsets) -> [u32; 6] {
+    let read_u16 =
+        |read_u16: usize| u32::from(u16::from_le_bytes([packed[read_u16], packed[read_u16 + 1]]));
+    [
+        read_u16(0),
+        read_u16(2),
+        read_u16(4),
+        read_u16(6),
+        read_u16(8),
+        read_u16(10),
+    ]
 }
 
 /// A sequence of messages in a shared buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishBatch<'a> {
     pub bytes: &'a [u8],
-    pub places: &'a [Place],
+    pub offset_table: &'a [PackedOffsets],
 }
 
 impl<'a> PublishBatch<'a> {
     /// The messages after the first `count`.
-    pub fn behind(self, count: usize) -> PublishBatch<'a> {
-        let places = &self.places[count..];
-        PublishBatch { places, ..self }
+    pub fn skip(self, count: usize) -> PublishBatch<'a> {
+        let offset_table = &self.offset_table[count..];
+        PublishBatch {
+            offset_table,
+            ..self
+        }
     }
 
     /// The first `count` messages.
-    pub fn beginning(self, count: usize) -> PublishBatch<'a> {
-        let places = &self.places[..count];
-        PublishBatch { places, ..self }
+    pub fn take(self, count: usize) -> PublishBatch<'a> {
+        let offset_table = &self.offset_table[..count];
+        PublishBatch {
+            offset_table,
+            ..self
+        }
     }
 
     /// The subject and the size of each message.
     #[inline]
     pub fn subjects(self) -> impl Iterator<Item = (&'a [u8], usize)> {
-        self.places.iter().map(move |place| {
-            let [subject, tail, _, headers, _, end] = offsets(place);
+        self.offset_table.iter().map(move |packed| {
+            let [subject, tail, _, headers, _, end] = offsets(packed);
             let subject = &self.bytes[subject as usize..tail as usize - 1];
             (subject, (end - headers) as usize)
         })
@@ -56,8 +70,8 @@ impl<'a> PublishBatch<'a> {
 
     #[inline]
     pub fn messages(self) -> impl Iterator<Item = Message<'a>> {
-        self.places.iter().map(move |place| {
-            let [subject, tail, reply_end, headers, payload, end] = offsets(place);
+        self.offset_table.iter().map(move |packed| {
+            let [subject, tail, reply_end, headers, payload, end] = offsets(packed);
             Message {
                 subject: &self.bytes[subject as usize..tail as usize - 1],
                 tail: &self.bytes[tail as usize..end as usize + 2],
@@ -72,7 +86,7 @@ impl<'a> PublishBatch<'a> {
 /// Recognizes the part of a control line that precedes the subject.
 pub trait Verbs {
     /// Returns the offset of the subject in `bytes`, and whether the message has headers.
-    fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)>;
+    fn subject_offset(&self, bytes: &[u8]) -> Option<(usize, bool)>;
 }
 
 /// `PUB` and `HPUB`.
@@ -81,7 +95,7 @@ pub struct ClientVerbs;
 
 impl Verbs for ClientVerbs {
     #[inline(always)]
-    fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
+    fn subject_offset(&self, bytes: &[u8]) -> Option<(usize, bool)> {
         match bytes.first_chunk::<5>()? {
             [b'P', b'U', b'B', b' ', _] => Some((4, false)),
             b"HPUB " => Some((5, true)),
@@ -96,7 +110,7 @@ pub struct RouteVerbs<'a>(pub &'a [u8]);
 
 impl Verbs for RouteVerbs<'_> {
     #[inline(always)]
-    fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
+    fn subject_offset(&self, bytes: &[u8]) -> Option<(usize, bool)> {
         let (verb, rest) = bytes.split_first_chunk::<5>()?;
         let has_headers = match verb {
             b"RMSG " => false,
@@ -107,7 +121,8 @@ impl Verbs for RouteVerbs<'_> {
             return Some((verb.len(), has_headers));
         }
         let (blank, name) = rest.get(..=self.0.len())?.split_last()?;
-        (*blank == b' ' && same(name, self.0)).then_some((verb.len() + name.len() + 1, has_headers))
+        (*blank == b' ' && bytes_eq(name, self.0))
+            .then_some((verb.len() + name.len() + 1, has_headers))
     }
 }
 
@@ -117,7 +132,7 @@ impl Verbs for RouteVerbs<'_> {
 #[derive(Debug)]
 pub struct PublishBatchReader<'a, V> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
     verbs: V,
     limits: Limits,
 }
@@ -126,67 +141,77 @@ impl<'a, V: Verbs> PublishBatchReader<'a, V> {
     pub fn new(bytes: &'a [u8], verbs: V, limits: Limits) -> PublishBatchReader<'a, V> {
         PublishBatchReader {
             bytes: &bytes[..bytes.len().min(PUBLISH_BATCH_BYTES_MAX)],
-            at: 0,
+            position: 0,
             verbs,
             limits,
         }
     }
 
-    /// Returns the batch for `places`, a prefix of the messages read, with its bytes trimmed to
-    /// match.
-    pub fn batch<'p>(&self, places: &'p [Place]) -> PublishBatch<'p>
+    /// Returns the batch for `offset_table`, a prefix of the messages read, with its bytes trimmed
+    /// to match.
+    pub fn batch<'p>(&self, offset_table: &'p [PackedOffsets]) -> PublishBatch<'p>
     where
         'a: 'p,
     {
         // The end of the last payload, plus its CRLF.
-        let end = places.last().map_or(0, |last| offsets(last)[5] + 2);
+        let end = offset_table.last().map_or(0, |last| offsets(last)[5] + 2);
         let bytes = &self.bytes[..end as usize];
-        PublishBatch { bytes, places }
+        PublishBatch {
+            bytes,
+            offset_table,
+        }
     }
 }
 
 impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
-    type Item = (Message<'a>, Place);
+    type Item = (Message<'a>, PackedOffsets);
 
     #[inline(always)]
-    fn next(&mut self) -> Option<(Message<'a>, Place)> {
+    fn next(&mut self) -> Option<(Message<'a>, PackedOffsets)> {
         let bytes = self.bytes;
         let limits = &self.limits;
-        let (subject, has_headers) = self.verbs.subject_at(&bytes[self.at..])?;
-        let line = Line::find(bytes, self.at + subject, has_headers)?;
+        let (subject_offset, has_headers) = self.verbs.subject_offset(&bytes[self.position..])?;
+        let line = Line::find(bytes, self.position + subject_offset, has_headers)?;
         let tail = line.subject_end + 1;
-        let end = line.body + line.size;
-        let is_usual = line.is_allowed(limits)
+        let end = line.body_offset + line.size;
+        let is_batchable = line.is_allowed(limits)
             && (limits.headers || !has_headers)
             && end + 2 - tail < SHARED_TAIL_BYTES
             && bytes.get(end..end + 2)? == b"\r\n";
-        if !is_usual {
+        if !is_batchable {
             return None;
         }
-        self.at = end + 2;
+        self.position = end + 2;
         let message = Message {
-            subject: &bytes[line.subject..line.subject_end],
+            subject: &bytes[line.subject_offset..line.subject_end],
             tail: &bytes[tail..end + 2],
-            line_len: narrow(line.body - tail),
-            reply_len: narrow(line.reply_len),
-            header_len: has_headers.then_some(narrow(line.header_len)),
+            line_len: to_u32(line.body_offset - tail),
+            reply_len: to_u32(line.reply_len),
+            header_len: has_headers.then_some(to_u32(line.header_len)),
         };
         let reply_end = tail + line.reply_len;
-        let payload = line.body + line.header_len;
-        let all = [line.subject, tail, reply_end, line.body, payload, end];
-        let mut place = Place::default();
-        for (two, offset) in place.as_chunks_mut::<2>().0.iter_mut().zip(all) {
+        let payload = line.body_offset + line.header_len;
+        let values = [
+            line.subject_offset,
+            tail,
+            reply_end,
+            line.body_offset,
+            payload,
+            end,
+        ];
+        let mut packed = PackedOffsets::default();
+        for (pair, offset) in packed.as_chunks_mut::<2>().0.iter_mut().zip(values) {
             let [low, high, ..] = offset.to_le_bytes();
-            *two = [low, high];
+            *pair = [low, high];
         }
-        Some((message, place))
+        Some((message, packed))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::parser::{LineMemo, next_publish};
+    use crate::protocol::parser::{LineCache, next_publish};
     use crate::protocol::route::RouteOp;
     use crate::protocol::route::parser::{RouteLimits, RouteStep, parse};
     use trunkline_base::rng::Rng;
@@ -228,8 +253,8 @@ mod tests {
             let is_damaged = seed % 4 > 0;
             let bytes = wire(&mut Rng::from_seed(seed), words, is_damaged);
             let mut reader = PublishBatchReader::new(&bytes, verbs, LIMITS);
-            let (read, places): (Vec<_>, Vec<_>) = reader.by_ref().unzip();
-            let batch = reader.batch(&places);
+            let (read, offset_table): (Vec<_>, Vec<_>) = reader.by_ref().unzip();
+            let batch = reader.batch(&offset_table);
             let mut at = 0;
             for message in &read {
                 let (expected, len) = parse(&bytes[at..]).expect("it is in the usual form");
@@ -247,7 +272,7 @@ mod tests {
     #[test]
     fn it_reads_what_the_parser_of_clients_reads() {
         compare(ClientVerbs, ["PUB ", "HPUB "], |bytes| {
-            next_publish(bytes, &LIMITS, &mut LineMemo::default())
+            next_publish(bytes, &LIMITS, &mut LineCache::default())
         });
     }
 
@@ -255,9 +280,9 @@ mod tests {
     fn it_reads_what_the_parser_of_routes_reads() {
         for (name, words) in [("", ["RMSG ", "HMSG "]), ("$G", ["RMSG $G ", "HMSG $G "])] {
             let limits = RouteLimits {
-                names_accounts: !name.is_empty(),
-                payload: LIMITS.payload,
-                takes_uniform_batches: false,
+                has_account_field: !name.is_empty(),
+                payload_max: LIMITS.payload,
+                uniform_batches: false,
             };
             compare(RouteVerbs(name.as_bytes()), words, |bytes| {
                 match parse(bytes, &limits) {

@@ -10,11 +10,11 @@ use super::parser::{self, ParseError, Verb};
 use super::reply::quoted;
 
 /// Maximum number of logged bytes of an unknown operation.
-const SNIPPET_BYTES: usize = 32;
+const SNIPPET_BYTES_MAX: usize = 32;
 /// Maximum number of logged bytes of arguments.
-const ARGUMENT_BYTES: usize = 256;
+const ARGUMENT_BYTES_MAX: usize = 256;
 /// How many bytes before the quoted range are searched for the name of a secret.
-const NAMED_WITHIN: usize = 256;
+const SECRET_LOOKBEHIND_BYTES: usize = 256;
 /// The names of secrets, in lower case.
 const SECRETS: [&[u8]; 9] = [
     b"pass", b"token", b"jwt", b"sig", b"nkey", b"seed", b"secret", b"auth", b"mqtt",
@@ -22,22 +22,22 @@ const SECRETS: [&[u8]; 9] = [
 
 /// Describes the error in the operation at the start of `bytes`. `read_offset` is the operation's
 /// offset in the data of the current read.
-pub fn describe(error: ParseError, bytes: &[u8], offset: usize) -> String {
+pub fn describe(error: ParseError, bytes: &[u8], read_offset: usize) -> String {
     match error {
         ParseError::UnknownOperation => {
             let (state, at) = parser::first_mismatch(bytes);
-            no_operation(state, at, bytes, offset)
+            parser_error(state, at, bytes, read_offset)
         }
-        ParseError::MissingLineEnd { at, is_half } => {
-            no_operation(MSG_END_R + u8::from(is_half), at, bytes, offset)
+        ParseError::MissingLineEnd { at, has_cr } => {
+            parser_error(MSG_END_R + u8::from(has_cr), at, bytes, read_offset)
         }
         ParseError::ControlLineTooLong => {
-            let shown = snippet(bytes, 0, SNIPPET_BYTES);
-            format!("maximum control line exceeded: proto='{shown}...'")
+            let excerpt = snippet(bytes, 0, SNIPPET_BYTES_MAX);
+            format!("maximum control line exceeded: proto='{excerpt}...'")
         }
-        ParseError::BadArguments(what) => {
+        ParseError::BadArguments(message) => {
             let (_, args) = parser::control_line(bytes).unwrap_or((Verb::Pub, b""));
-            format!("{what}: {}", arguments(args))
+            format!("{message}: {}", arguments(args))
         }
         ParseError::PayloadTooLarge { size, max } => {
             format!("maximum payload exceeded: {size} vs {max}")
@@ -48,7 +48,7 @@ pub fn describe(error: ParseError, bytes: &[u8], offset: usize) -> String {
 
 /// The control line of a rejected operation, for the trace log. `None` if it has no valid verb, or
 /// is too long.
-pub fn traced(error: ParseError, bytes: &[u8]) -> Option<String> {
+pub fn trace_line(error: ParseError, bytes: &[u8]) -> Option<String> {
     if matches!(
         error,
         ParseError::UnknownOperation | ParseError::ControlLineTooLong
@@ -62,8 +62,8 @@ pub fn traced(error: ParseError, bytes: &[u8]) -> Option<String> {
 
 /// Quotes arguments for the log.
 pub fn arguments(args: &[u8]) -> String {
-    match args.get(..ARGUMENT_BYTES) {
-        Some(cut) if cut.len() < args.len() => quoted(cut) + "...",
+    match args.get(..ARGUMENT_BYTES_MAX) {
+        Some(truncated) if truncated.len() < args.len() => quoted(truncated) + "...",
         _ => quoted(args),
     }
 }
@@ -72,10 +72,10 @@ pub fn arguments(args: &[u8]) -> String {
 /// state expects the line feed.
 const MSG_END_R: u8 = 41;
 
-fn no_operation(state: u8, at: usize, bytes: &[u8], offset: usize) -> String {
-    let shown = snippet(bytes, at, SNIPPET_BYTES);
-    let at = offset + at;
-    format!("Client parser ERROR, state={state}, i={at}: proto='{shown}...'")
+fn parser_error(state: u8, at: usize, bytes: &[u8], read_offset: usize) -> String {
+    let excerpt = snippet(bytes, at, SNIPPET_BYTES_MAX);
+    let at = read_offset + at;
+    format!("Client parser ERROR, state={state}, i={at}: proto='{excerpt}...'")
 }
 
 /// Quotes at most `max` bytes from `start` on. If the input ends earlier, its last byte is omitted,
@@ -86,15 +86,15 @@ pub fn snippet(bytes: &[u8], start: usize, max: usize) -> String {
         end = bytes.len().saturating_sub(1).max(start + 1);
     }
     end = end.min(bytes.len());
-    let from = start.saturating_sub(NAMED_WITHIN).min(end);
-    if let Some(named) = secret_ends(&bytes[from..end]) {
-        end = from + named;
+    let search_start = start.saturating_sub(SECRET_LOOKBEHIND_BYTES).min(end);
+    if let Some(secret_end) = find_secret_end(&bytes[search_start..end]) {
+        end = search_start + secret_end;
     }
     quoted(bytes.get(start..end).unwrap_or_default())
 }
 
 /// The offset at which the first secret's name ends.
-fn secret_ends(bytes: &[u8]) -> Option<usize> {
+fn find_secret_end(bytes: &[u8]) -> Option<usize> {
     let lower = bytes.to_ascii_lowercase();
     let ends = SECRETS.iter().filter_map(|name| {
         let at = lower.windows(name.len()).position(|part| part == *name)?;
@@ -219,7 +219,7 @@ mod tests {
     fn the_refused_line_is_traced() {
         let traced_of = |text: &str| {
             let error = parse(text.as_bytes(), &LIMITS).expect_err("invalid bytes");
-            traced(error, text.as_bytes())
+            trace_line(error, text.as_bytes())
         };
         assert_eq!(traced_of("pub a -1\r\n").as_deref(), Some("PUB a -1"));
         assert_eq!(

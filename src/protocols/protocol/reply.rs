@@ -22,7 +22,7 @@ pub enum ErrorReply<'a> {
     /// three.
     QueueGroupsExceeded,
     /// The client has too many identical subscriptions.
-    TwinsExceeded,
+    DuplicatesExceeded,
     /// The pattern would make subject lookups too slow.
     WildcardsExceeded,
     /// The client's long patterns have too many tokens.
@@ -35,7 +35,7 @@ pub enum ErrorReply<'a> {
     InvalidPublishSubject,
     InvalidSubject,
     SubscriptionTooDeep(&'a [u8]),
-    SubscriptionRefused {
+    SubscriptionRejected {
         subject: &'a [u8],
         queue: &'a [u8],
     },
@@ -45,7 +45,7 @@ pub enum ErrorReply<'a> {
         queue: &'a [u8],
         sid: &'a [u8],
     },
-    PublishRefused(&'a [u8]),
+    PublishRejected(&'a [u8]),
     ReplyReserved(&'a [u8]),
 }
 
@@ -67,7 +67,7 @@ impl ErrorReply<'_> {
             E::AccountConnectionsExceeded => "maximum account active connections exceeded".into(),
             E::SubscriptionsExceeded => "maximum subscriptions exceeded".into(),
             E::QueueGroupsExceeded => "maximum queue groups exceeded".into(),
-            E::TwinsExceeded => "maximum equal subscriptions exceeded".into(),
+            E::DuplicatesExceeded => "maximum equal subscriptions exceeded".into(),
             E::WildcardsExceeded => "maximum overlapping wildcards exceeded".into(),
             E::WildcardTokensExceeded => "maximum wildcard tokens exceeded".into(),
             E::PayloadViolation => "Maximum Payload Violation".into(),
@@ -81,14 +81,14 @@ impl ErrorReply<'_> {
                 "Permissions Violation for Subscription to {}, too many tokens",
                 quoted(subject)
             ),
-            E::SubscriptionRefused {
+            E::SubscriptionRejected {
                 subject,
                 queue: b"",
             } => format!(
                 "Permissions Violation for Subscription to {}",
                 quoted(subject)
             ),
-            E::SubscriptionRefused { subject, queue } => format!(
+            E::SubscriptionRejected { subject, queue } => format!(
                 "Permissions Violation for Subscription to {} using queue {}",
                 quoted(subject),
                 quoted(queue)
@@ -98,10 +98,10 @@ impl ErrorReply<'_> {
                 queue,
                 sid,
             } => {
-                let refused = E::SubscriptionRefused { subject, queue };
-                format!("{} (sid {})", refused.text(), quoted(sid))
+                let rejected = E::SubscriptionRejected { subject, queue };
+                format!("{} (sid {})", rejected.text(), quoted(sid))
             }
-            E::PublishRefused(subject) => {
+            E::PublishRejected(subject) => {
                 format!("Permissions Violation for Publish to {}", quoted(subject))
             }
             E::ReplyReserved(reply) => {
@@ -113,10 +113,10 @@ impl ErrorReply<'_> {
         }
     }
 
-    pub fn write(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(b"-ERR '");
-        into.extend_from_slice(self.text().as_bytes());
-        into.extend_from_slice(b"'\r\n");
+    pub fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"-ERR '");
+        out.extend_from_slice(self.text().as_bytes());
+        out.extend_from_slice(b"'\r\n");
     }
 }
 
@@ -175,7 +175,7 @@ pub fn no_responders_headers(subject: &[u8]) -> Vec<u8> {
 
 /// The subject in [`no_responders_headers`]. `None` for any other headers.
 #[inline]
-pub fn unanswered_subject(headers: &[u8]) -> Option<&[u8]> {
+pub fn no_responders_subject(headers: &[u8]) -> Option<&[u8]> {
     headers
         .strip_prefix(NO_RESPONDERS)?
         .strip_suffix(b"\r\n\r\n")

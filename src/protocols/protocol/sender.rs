@@ -36,57 +36,58 @@ fn has_status(block: &[u8]) -> bool {
 }
 
 /// Maximum number of bytes that [`stamp`] adds to a well-formed message.
-pub fn growth(user: &str) -> usize {
-    let value: usize = user
+pub fn max_growth(user: &str) -> usize {
+    let value_len: usize = user
         .bytes()
         .map(|byte| if is_plain(byte) { 1 } else { 3 })
         .sum();
-    VERSION.len() + NAME.len() + ": ".len() + value + 3 * CRLF.len()
+    VERSION.len() + NAME.len() + ": ".len() + value_len + 3 * CRLF.len()
 }
 
 /// Appends the headers of `block`, minus any sender headers, plus a sender header for `user`. Bytes
 /// of `user` that a header cannot contain are percent-encoded.
-pub fn stamp(block: &[u8], user: &str, into: &mut Vec<u8>) {
+pub fn stamp(block: &[u8], user: &str, out: &mut Vec<u8>) {
     let lines = block.split(|byte| matches!(byte, b'\r' | b'\n'));
     let mut lines = lines.filter(|line| !line.is_empty());
     // Some receivers skip the version by its length, and read the rest of its line as a header. So
     // keep the first line only if it has a status, and only up to any colon.
     let first = lines.next().filter(|line| has_status(line));
-    into.extend_from_slice(first.map_or(VERSION, before_colon));
-    into.extend_from_slice(CRLF);
+    out.extend_from_slice(first.map_or(VERSION, before_colon));
+    out.extend_from_slice(CRLF);
     // The sender header goes last, so that no folded line can continue it. However, it must precede
     // the first line that is not a header, because Python's parser stops there.
-    let mut unwritten = Some(user);
+    let mut pending_user = Some(user);
     for line in lines.filter(|line| !is_sender(before_colon(line))) {
         let name = before_colon(line);
         let is_header = name.len() < line.len() && name.iter().all(u8::is_ascii_graphic);
-        if let Some(user) = unwritten.take_if(|_| !is_header && !matches!(line[0], b' ' | b'\t')) {
-            write_line(user, into);
+        if let Some(user) = pending_user.take_if(|_| !is_header && !matches!(line[0], b' ' | b'\t'))
+        {
+            write_sender_line(user, out);
         }
-        into.extend_from_slice(line);
-        into.extend_from_slice(CRLF);
+        out.extend_from_slice(line);
+        out.extend_from_slice(CRLF);
     }
-    if let Some(user) = unwritten {
-        write_line(user, into);
+    if let Some(user) = pending_user {
+        write_sender_line(user, out);
     }
-    into.extend_from_slice(CRLF);
+    out.extend_from_slice(CRLF);
 }
 
 fn before_colon(line: &[u8]) -> &[u8] {
     memchr::memchr(b':', line).map_or(line, |colon| &line[..colon])
 }
 
-fn write_line(user: &str, into: &mut Vec<u8>) {
-    into.extend_from_slice(NAME.as_bytes());
-    into.extend_from_slice(b": ");
+fn write_sender_line(user: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(NAME.as_bytes());
+    out.extend_from_slice(b": ");
     for byte in user.bytes() {
         if is_plain(byte) {
-            into.push(byte)
+            out.push(byte)
         } else {
-            into.extend_from_slice(format!("%{byte:02X}").as_bytes())
+            out.extend_from_slice(format!("%{byte:02X}").as_bytes())
         }
     }
-    into.extend_from_slice(CRLF);
+    out.extend_from_slice(CRLF);
 }
 
 fn is_plain(byte: u8) -> bool {
@@ -98,9 +99,9 @@ mod tests {
     use super::*;
 
     fn stamped(block: &str, user: &str) -> String {
-        let mut into = Vec::new();
-        stamp(block.as_bytes(), user, &mut into);
-        String::from_utf8(into).expect("a text")
+        let mut out = Vec::new();
+        stamp(block.as_bytes(), user, &mut out);
+        String::from_utf8(out).expect("a text")
     }
 
     #[test]
@@ -133,6 +134,6 @@ mod tests {
         let user = "a b\r\n%é";
         let block = "NATS/1.0\r\nNats-Sender: a%20b%0D%0A%25%C3%A9\r\n\r\n";
         assert_eq!(stamped("", user), block);
-        assert_eq!(growth(user), block.len());
+        assert_eq!(max_growth(user), block.len());
     }
 }

@@ -3,11 +3,11 @@
 //! `Tail` has two implementations. A stream holds a message as unencoded [`TailParts`]. A message
 //! from another shard or server is an already encoded [`Message`].
 
-use super::message::{Message, narrow};
+use super::message::{Message, to_u32};
 use trunkline_base::bytes::write_decimal;
 
 /// Maximum size of a tail, excluding its reply subject, headers and payload.
-pub const FRAME_BYTES_MAX: usize = 32;
+pub const TAIL_OVERHEAD_BYTES_MAX: usize = 32;
 
 /// A reply subject, headers and a payload that can be written as [`Message::tail`].
 pub trait Tail {
@@ -22,32 +22,32 @@ pub trait Tail {
     fn size(&self) -> usize;
 
     /// Appends everything after the reply subject and its trailing space.
-    fn write_after_reply(&self, into: &mut Vec<u8>);
+    fn write_after_reply(&self, out: &mut Vec<u8>);
 
     /// Appends the tail.
     #[inline(always)]
-    fn write_to(&self, into: &mut Vec<u8>) {
+    fn write_to(&self, out: &mut Vec<u8>) {
         if !self.reply().is_empty() {
-            into.extend_from_slice(self.reply());
-            into.push(b' ');
+            out.extend_from_slice(self.reply());
+            out.push(b' ');
         }
-        self.write_after_reply(into);
+        self.write_after_reply(out);
     }
 
     /// An upper bound on the tail's length.
     #[inline(always)]
     fn len_max(&self) -> usize {
-        self.reply().len() + self.size() + FRAME_BYTES_MAX
+        self.reply().len() + self.size() + TAIL_OVERHEAD_BYTES_MAX
     }
 
     /// Builds the message for `tail`, which must be the output of [`Tail::write_to`].
     #[inline(always)]
-    fn written<'m>(&self, subject: &'m [u8], tail: &'m [u8]) -> Message<'m> {
+    fn to_message<'m>(&self, subject: &'m [u8], tail: &'m [u8]) -> Message<'m> {
         Message {
             subject,
             tail,
-            line_len: narrow(tail.len() - self.size() - b"\r\n".len()),
-            reply_len: narrow(self.reply().len()),
+            line_len: to_u32(tail.len() - self.size() - b"\r\n".len()),
+            reply_len: to_u32(self.reply().len()),
             header_len: self.header_len(),
         }
     }
@@ -55,13 +55,13 @@ pub trait Tail {
 
 /// The parts of a tail that is not encoded yet. Empty parts are omitted.
 #[derive(Clone, Copy, Debug)]
-pub struct Parts<'a> {
+pub struct TailParts<'a> {
     pub reply: &'a [u8],
     pub headers: &'a [u8],
     pub payload: &'a [u8],
 }
 
-impl Tail for Parts<'_> {
+impl Tail for TailParts<'_> {
     #[inline(always)]
     fn headers(&self) -> &[u8] {
         self.headers
@@ -74,7 +74,7 @@ impl Tail for Parts<'_> {
 
     #[inline(always)]
     fn header_len(&self) -> Option<u32> {
-        (!self.headers.is_empty()).then(|| narrow(self.headers.len()))
+        (!self.headers.is_empty()).then(|| to_u32(self.headers.len()))
     }
 
     #[inline(always)]
@@ -83,17 +83,17 @@ impl Tail for Parts<'_> {
     }
 
     #[inline(always)]
-    fn write_after_reply(&self, into: &mut Vec<u8>) {
+    fn write_after_reply(&self, out: &mut Vec<u8>) {
         if self.headers.is_empty() {
-            end_line(self.payload.len(), into);
+            end_line(self.payload.len(), out);
         } else {
-            write_decimal(self.headers.len() as u64, into);
-            into.push(b' ');
-            end_line(self.size(), into);
-            into.extend_from_slice(self.headers);
+            write_decimal(self.headers.len() as u64, out);
+            out.push(b' ');
+            end_line(self.size(), out);
+            out.extend_from_slice(self.headers);
         }
-        into.extend_from_slice(self.payload);
-        into.extend_from_slice(b"\r\n");
+        out.extend_from_slice(self.payload);
+        out.extend_from_slice(b"\r\n");
     }
 }
 
@@ -119,14 +119,14 @@ impl Tail for Message<'_> {
     }
 
     #[inline(always)]
-    fn write_after_reply(&self, into: &mut Vec<u8>) {
+    fn write_after_reply(&self, out: &mut Vec<u8>) {
         let start = self.reply_len as usize + usize::from(self.reply_len > 0);
-        into.extend_from_slice(&self.tail[start..]);
+        out.extend_from_slice(&self.tail[start..]);
     }
 
     #[inline(always)]
-    fn write_to(&self, into: &mut Vec<u8>) {
-        into.extend_from_slice(self.tail);
+    fn write_to(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.tail);
     }
 
     #[inline(always)]
@@ -137,14 +137,14 @@ impl Tail for Message<'_> {
 
 /// Appends a length and CRLF. Common lengths use constant-size copies, which need no function call.
 #[inline(always)]
-fn end_line(len: usize, into: &mut Vec<u8>) {
+fn end_line(len: usize, out: &mut Vec<u8>) {
     let digit = |unit: usize| b"0123456789"[len / unit % 10];
     match len {
-        10..100 => into.extend_from_slice(&[digit(10), digit(1), b'\r', b'\n']),
-        100..1000 => into.extend_from_slice(&[digit(100), digit(10), digit(1), b'\r', b'\n']),
+        10..100 => out.extend_from_slice(&[digit(10), digit(1), b'\r', b'\n']),
+        100..1000 => out.extend_from_slice(&[digit(100), digit(10), digit(1), b'\r', b'\n']),
         _ => {
-            write_decimal(len as u64, into);
-            into.extend_from_slice(b"\r\n");
+            write_decimal(len as u64, out);
+            out.extend_from_slice(b"\r\n");
         }
     }
 }
@@ -163,7 +163,7 @@ mod tests {
                 let payload = &bytes[..len];
                 let mut expected = Vec::new();
                 let message = Message::write(b"a", reply, headers, payload, &mut expected);
-                let parts = Parts {
+                let parts = TailParts {
                     reply,
                     headers,
                     payload,
@@ -172,7 +172,7 @@ mod tests {
                 let mut rest = Vec::new();
                 let mut other_rest = Vec::new();
                 parts.write_to(&mut tail);
-                assert_eq!(parts.written(b"a", &tail), message);
+                assert_eq!(parts.to_message(b"a", &tail), message);
                 assert!(tail.len() <= parts.len_max());
                 parts.write_after_reply(&mut rest);
                 message.write_after_reply(&mut other_rest);

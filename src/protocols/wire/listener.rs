@@ -31,7 +31,7 @@ pub struct ListenerPolicy {
     /// Connections start with a WebSocket upgrade request, after TLS.
     pub websocket: Option<Arc<websocket::Policy>>,
     /// Connections carry requests for the HTTP gateway.
-    pub gateway: Option<Arc<HttpGateway>>,
+    pub http_gateway: Option<Arc<HttpGateway>>,
     /// Connections carry requests for console pages as well as WebSocket upgrades.
     pub console: Option<Arc<Console>>,
     /// The listener is for leaf nodes.
@@ -48,7 +48,7 @@ pub struct TlsOffer {
     /// Clients may use TLS.
     pub is_optional: bool,
     /// TLS clients must present a certificate.
-    pub verifies: bool,
+    pub verifies_clients: bool,
 }
 
 impl TlsOffer {
@@ -56,7 +56,7 @@ impl TlsOffer {
     pub const NONE: TlsOffer = TlsOffer {
         is_required: false,
         is_optional: false,
-        verifies: false,
+        verifies_clients: false,
     };
 }
 
@@ -73,9 +73,12 @@ impl ListenerPolicy {
     /// Whether the HTTP thread accepts this listener's connections, instead of shard 0, and relays
     /// their bytes to a shard.
     pub fn is_relayed(&self) -> bool {
-        self.gateway.is_some()
+        self.http_gateway.is_some()
             || self.console.is_some()
-            || self.websocket.as_ref().is_some_and(|own| own.options.http2)
+            || self
+                .websocket
+                .as_ref()
+                .is_some_and(|policy| policy.options.http2)
     }
 
     /// The connection type, checked against each user's allowed connection types.
@@ -83,7 +86,7 @@ impl ListenerPolicy {
         match self.websocket {
             Some(_) if self.console.is_some() => ConnectionType::Console,
             Some(_) => ConnectionType::Websocket,
-            None if self.gateway.is_some() => ConnectionType::Http,
+            None if self.http_gateway.is_some() => ConnectionType::Http,
             None if self.is_for_leafs => ConnectionType::Leafnode,
             None if self.is_for_mqtt => ConnectionType::Mqtt,
             None => ConnectionType::Standard,
@@ -95,21 +98,21 @@ impl ListenerPolicy {
             is_required: !self.allow_non_tls,
             // nats-server advertises both flags to WebSocket clients.
             is_optional: self.allow_non_tls || self.websocket.is_some(),
-            verifies: tls.verifies(),
+            verifies_clients: tls.verifies_clients(),
         })
     }
 
     /// The greeting for a client that is rejected immediately because the server has too many
     /// connections. `None` if no `INFO` can be sent, because another handshake must come first.
-    pub fn refusal_greeting(&self) -> Option<Greeting> {
+    pub fn rejection_greeting(&self) -> Option<Greeting> {
         if self.websocket.is_some() {
             return None;
         }
         let tls_first = self.tls.as_ref().map(|tls| tls.handshake_first());
         matches!(tls_first, None | Some(HandshakeFirst::No)).then_some(Greeting {
             tls: self.tls_offer(),
-            insists_on_tls: false,
-            names_client: !self.proxy_protocol,
+            force_tls_required: false,
+            include_client_ip: !self.proxy_protocol,
             ..Greeting::PLAIN
         })
     }

@@ -10,16 +10,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The longest possible header: version 2 has 16 bits for the length of what follows its first 16
 /// bytes.
-pub const HEADER_BYTES_MAX: usize = V2_FIXED + u16::MAX as usize;
+pub const HEADER_BYTES_MAX: usize = V2_FIXED_LEN + u16::MAX as usize;
 
 const V1_PREFIX: &[u8] = b"PROXY ";
 /// Maximum length of a version 1 line, including its CRLF.
 const V1_LINE_MAX: usize = 107;
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-const V2_SIGNED: usize = V2_SIGNATURE.len();
-const V2_FIXED: usize = 16;
+const V2_SIGNATURE_LEN: usize = V2_SIGNATURE.len();
+const V2_FIXED_LEN: usize = 16;
 /// Number of bytes used to detect the version. The two versions differ from the first byte on.
-const DETECTED_BY: usize = 6;
+const DETECT_LEN: usize = 6;
 
 const V2_LOCAL: u8 = 0;
 const V2_PROXY: u8 = 1;
@@ -56,11 +56,11 @@ pub enum ProxyError {
 impl fmt::Display for ProxyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ProxyError::Invalid(what) => write!(f, "invalid PROXY protocol header: {what}"),
-            ProxyError::Unsupported(what) => {
-                write!(f, "unsupported PROXY protocol feature: {what}")
+            ProxyError::Invalid(message) => write!(f, "invalid PROXY protocol header: {message}"),
+            ProxyError::Unsupported(message) => {
+                write!(f, "unsupported PROXY protocol feature: {message}")
             }
-            ProxyError::Other(what) => f.write_str(what),
+            ProxyError::Other(message) => f.write_str(message),
         }
     }
 }
@@ -70,16 +70,16 @@ impl fmt::Display for ProxyError {
 /// # Errors
 /// If the input starts like a header but is invalid, or is not for TCP.
 pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
-    let begins = |text: &[u8]| {
-        let shown = bytes.len().min(DETECTED_BY);
-        bytes[..shown] == text[..shown]
+    let starts_like = |text: &[u8]| {
+        let len = bytes.len().min(DETECT_LEN);
+        bytes[..len] == text[..len]
     };
-    let is_text = begins(V1_PREFIX);
-    let is_binary = begins(V2_SIGNATURE);
+    let is_text = starts_like(V1_PREFIX);
+    let is_binary = starts_like(V2_SIGNATURE);
     if !is_text && !is_binary {
         return Ok(Header::Absent);
     }
-    if bytes.len() < DETECTED_BY {
+    if bytes.len() < DETECT_LEN {
         return Ok(Header::Partial {
             is_recognized: false,
         });
@@ -93,29 +93,32 @@ pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
 
 /// nats-server's error text for a connection that ended in the middle of a header. `bytes` is the
 /// input so far. `error` is the socket's read error, or `None` if the peer closed it.
-pub fn cut_off(bytes: &[u8], error: Option<&str>) -> String {
-    let is_between_parts = matches!(bytes.len(), 0 | DETECTED_BY | V2_SIGNED | V2_FIXED);
+pub fn truncation_error(bytes: &[u8], error: Option<&str>) -> String {
+    let is_between_parts = matches!(
+        bytes.len(),
+        0 | DETECT_LEN | V2_SIGNATURE_LEN | V2_FIXED_LEN
+    );
     let end = match error {
         // nats-server does not distinguish errors while it detects the version.
-        Some(error) if bytes.len() >= DETECTED_BY => error,
+        Some(error) if bytes.len() >= DETECT_LEN => error,
         _ if is_between_parts || bytes.starts_with(V1_PREFIX) => "EOF",
         _ => "unexpected EOF",
     };
-    format!("{}: {end}", unfinished(bytes))
+    format!("{}: {end}", pending_part(bytes))
 }
 
 /// nats-server's error prefix for the part of the header that is still missing after `bytes`.
-pub fn unfinished(bytes: &[u8]) -> &'static str {
+pub fn pending_part(bytes: &[u8]) -> &'static str {
     match bytes.len() {
-        0..DETECTED_BY => "failed to read protocol version",
+        0..DETECT_LEN => "failed to read protocol version",
         _ if bytes.starts_with(V1_PREFIX) => "failed to read v1 line",
-        DETECTED_BY..V2_SIGNED => "failed to read v2 signature",
-        V2_SIGNED..V2_FIXED => "failed to read v2 header",
+        DETECT_LEN..V2_SIGNATURE_LEN => "failed to read v2 signature",
+        V2_SIGNATURE_LEN..V2_FIXED_LEN => "failed to read v2 header",
         _ => "failed to read v2 address data",
     }
 }
 
-const MORE: Result<Header, ProxyError> = Ok(Header::Partial {
+const INCOMPLETE: Result<Header, ProxyError> = Ok(Header::Partial {
     is_recognized: true,
 });
 
@@ -123,7 +126,7 @@ fn parse_text(bytes: &[u8]) -> Result<Header, ProxyError> {
     let line = &bytes[..bytes.len().min(V1_LINE_MAX)];
     let Some(end) = line.windows(2).position(|pair| pair == b"\r\n") else {
         if bytes.len() < V1_LINE_MAX {
-            return MORE;
+            return INCOMPLETE;
         }
         return invalid("v1 line too long");
     };
@@ -157,37 +160,44 @@ fn parse_fields(line: &[u8]) -> Result<Option<SocketAddr>, ProxyError> {
     }
 }
 
-fn parse_port(text: &str, which: &str) -> Result<u16, ProxyError> {
+fn parse_port(text: &str, label: &str) -> Result<u16, ProxyError> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| is_number).ok_or_else(|| {
-        let why = if is_number {
+        let reason = if is_number {
             "value out of range"
         } else {
             "invalid syntax"
         };
         ProxyError::Other(format!(
-            "invalid {which} port: strconv.ParseUint: parsing {text:?}: {why}"
+            "invalid {label} port: strconv.ParseUint: parsing {text:?}: {reason}"
         ))
     })
 }
 
 fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
-    let signed = bytes.len().min(V2_SIGNATURE.len());
-    if bytes[..signed] != V2_SIGNATURE[..signed] {
+    let signature_len = bytes.len().min(V2_SIGNATURE.len());
+    if bytes[..signature_len] != V2_SIGNATURE[..signature_len] {
         // nats-server reads the whole signature before it compares. The result is the same.
         return invalid("invalid signature");
     }
-    let Some(&[command, kind, high, low]) = bytes
-        .get(V2_SIGNATURE.len()..V2_FIXED)
+    let Some(&[version_and_command, family_and_protocol, high, low]) = bytes
+        .get(V2_SIGNATURE.len()..V2_FIXED_LEN)
         .and_then(|fixed| fixed.first_chunk())
     else {
-        return MORE;
+        return INCOMPLETE;
     };
     let address_bytes = usize::from(u16::from_be_bytes([high, low]));
-    if command & 0xf0 != 0x20 {
-        return invalid(&format!("invalid version 0x{:02x}", command & 0xf0));
+    if version_and_command & 0xf0 != 0x20 {
+        return invalid(&format!(
+            "invalid version 0x{:02x}",
+            version_and_command & 0xf0
+        ));
     }
-    let family = match (command & 0x0f, kind & 0xf0, kind & 0x0f) {
+    let family = match (
+        version_and_command & 0x0f,
+        family_and_protocol & 0xf0,
+        family_and_protocol & 0x0f,
+    ) {
         (V2_LOCAL, ..) => Family::None,
         (V2_PROXY, V2_UNSPECIFIED, V2_STREAM) => Family::None,
         (V2_PROXY, V2_INET, V2_STREAM) => Family::Inet,
@@ -196,9 +206,9 @@ fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
             return unsupported(&format!("unsupported address family 0x{family:02x}"));
         }
         (V2_PROXY, ..) => return unsupported("only STREAM protocol supported"),
-        (command, ..) => {
+        (version_and_command, ..) => {
             return Err(ProxyError::Other(format!(
-                "unknown PROXY protocol command: 0x{command:02x}"
+                "unknown PROXY protocol command: 0x{version_and_command:02x}"
             )));
         }
     };
@@ -207,9 +217,9 @@ fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
             "{family} address data too short: {address_bytes} bytes"
         )));
     }
-    let len = V2_FIXED + address_bytes;
-    let Some(addresses) = bytes.get(V2_FIXED..len) else {
-        return MORE;
+    let len = V2_FIXED_LEN + address_bytes;
+    let Some(addresses) = bytes.get(V2_FIXED_LEN..len) else {
+        return INCOMPLETE;
     };
     // Extensions (TLVs) may follow the addresses. They are ignored.
     Ok(Header::Present {
@@ -264,12 +274,12 @@ impl fmt::Display for Family {
     }
 }
 
-fn invalid<T>(what: &str) -> Result<T, ProxyError> {
-    Err(ProxyError::Invalid(what.to_owned()))
+fn invalid<T>(message: &str) -> Result<T, ProxyError> {
+    Err(ProxyError::Invalid(message.to_owned()))
 }
 
-fn unsupported<T>(what: &str) -> Result<T, ProxyError> {
-    Err(ProxyError::Unsupported(what.to_owned()))
+fn unsupported<T>(message: &str) -> Result<T, ProxyError> {
+    Err(ProxyError::Unsupported(message.to_owned()))
 }
 
 #[cfg(test)]
@@ -290,7 +300,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_refused(bytes: &[u8], text: &str) {
+    fn assert_rejected(bytes: &[u8], text: &str) {
         assert_eq!(parse(bytes).unwrap_err().to_string(), text);
     }
 
@@ -349,7 +359,7 @@ mod tests {
 
     #[test]
     fn errors_of_version_1_have_nats_servers_texts() {
-        let invalid = |what: &str| format!("invalid PROXY protocol header: {what}");
+        let invalid = |message: &str| format!("invalid PROXY protocol header: {message}");
         let at_limit = |extra: usize| {
             [
                 b"PROXY UNKNOWN ".to_vec(),
@@ -365,33 +375,33 @@ mod tests {
                 len: 107
             })
         );
-        assert_refused(&at_limit(1), &invalid("v1 line too long"));
-        assert_refused(
+        assert_rejected(&at_limit(1), &invalid("v1 line too long"));
+        assert_rejected(
             b"PROXY TCP4 1.2.3.4 5.6.7.8 9\r\n",
             &invalid("invalid v1 format"),
         );
-        assert_refused(b"PROXY \r\n", &invalid("invalid v1 format"));
-        assert_refused(
+        assert_rejected(b"PROXY \r\n", &invalid("invalid v1 format"));
+        assert_rejected(
             b"PROXY TCP4 1.2.3 5.6.7.8 9 10\r\n",
             &invalid("invalid address"),
         );
-        assert_refused(
+        assert_rejected(
             b"PROXY TCP4 ::1 ::1 9 10\r\n",
             &invalid("TCP4 with IPv6 address"),
         );
-        assert_refused(
+        assert_rejected(
             b"PROXY TCP6 1.2.3.4 ::1 9 10\r\n",
             &invalid("TCP6 with IPv4 address"),
         );
-        assert_refused(
+        assert_rejected(
             b"PROXY UDP4 1.2.3.4 1.2.3.4 9 10\r\n",
             &invalid("invalid protocol UDP4"),
         );
-        assert_refused(
+        assert_rejected(
             b"PROXY TCP4 1.2.3.4 5.6.7.8 +9 10\r\n",
             "invalid source port: strconv.ParseUint: parsing \"+9\": invalid syntax",
         );
-        assert_refused(
+        assert_rejected(
             b"PROXY TCP4 1.2.3.4 5.6.7.8 9 65536\r\n",
             "invalid dest port: strconv.ParseUint: parsing \"65536\": value out of range",
         );
@@ -399,31 +409,31 @@ mod tests {
 
     #[test]
     fn errors_of_version_2_have_nats_servers_texts() {
-        assert_refused(
+        assert_rejected(
             b"\r\n\r\n\0\r\nQUIX\n",
             "invalid PROXY protocol header: invalid signature",
         );
-        assert_refused(
+        assert_rejected(
             &binary(0x11, 0x11, &[0; 12]),
             "invalid PROXY protocol header: invalid version 0x10",
         );
-        assert_refused(
+        assert_rejected(
             &binary(0x22, 0x11, &[0; 12]),
             "unknown PROXY protocol command: 0x02",
         );
-        assert_refused(
+        assert_rejected(
             &binary(0x21, 0x12, &[0; 12]),
             "unsupported PROXY protocol feature: only STREAM protocol supported",
         );
-        assert_refused(
+        assert_rejected(
             &binary(0x21, 0x31, &[0; 216]),
             "unsupported PROXY protocol feature: unsupported address family 0x30",
         );
-        assert_refused(
+        assert_rejected(
             &binary(0x21, 0x11, &[0; 11]),
             "IPv4 address data too short: 11 bytes",
         );
-        assert_refused(
+        assert_rejected(
             &binary(0x21, 0x21, &[0; 35]),
             "IPv6 address data too short: 35 bytes",
         );
@@ -431,13 +441,13 @@ mod tests {
 
     #[test]
     fn the_text_names_the_unfinished_part() {
-        assert_eq!(unfinished(b"PRO"), "failed to read protocol version");
-        assert_eq!(unfinished(b"PROXY TCP"), "failed to read v1 line");
+        assert_eq!(pending_part(b"PRO"), "failed to read protocol version");
+        assert_eq!(pending_part(b"PROXY TCP"), "failed to read v1 line");
         assert_eq!(
-            unfinished(&V2_SIGNATURE[..8]),
+            pending_part(&V2_SIGNATURE[..8]),
             "failed to read v2 signature"
         );
-        assert_eq!(unfinished(V2_SIGNATURE), "failed to read v2 header");
+        assert_eq!(pending_part(V2_SIGNATURE), "failed to read v2 header");
         let reset = Some("reset");
         for (bytes, error, told) in [
             (&b""[..], reset, "protocol version: EOF"),
@@ -448,7 +458,10 @@ mod tests {
             (&V2_SIGNATURE[..9], None, "v2 signature: unexpected EOF"),
             (V2_SIGNATURE, reset, "v2 header: reset"),
         ] {
-            assert_eq!(cut_off(bytes, error), format!("failed to read {told}"));
+            assert_eq!(
+                truncation_error(bytes, error),
+                format!("failed to read {told}")
+            );
         }
     }
 
@@ -462,7 +475,7 @@ mod tests {
                 _ => binary(0x20, 0x00, &tail),
             };
             for cut in 0..header.len() {
-                let is_recognized = cut >= DETECTED_BY;
+                let is_recognized = cut >= DETECT_LEN;
                 prop_assert_eq!(parse(&header[..cut]), Ok(Header::Partial { is_recognized }));
             }
             let followed = [header.clone(), tail].concat();

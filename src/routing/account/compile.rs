@@ -10,11 +10,11 @@
 use super::error::AccountError;
 use super::export::{ExportId, Exports};
 use super::jetstream_api;
-use super::links::relink;
+use super::links::update_importers;
 use super::service::{ServiceImport, ServiceImports};
 use super::stream::StreamImport;
 use super::system_services::SystemServices;
-use super::{Account, Accounts, Routes};
+use super::{Account, Accounts, ClusterRole};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -30,49 +30,50 @@ impl Accounts {
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
-        Accounts::compile_in(None, Routes::None, false, accounts, system)
+        Accounts::compile_in_cluster(None, ClusterRole::None, false, accounts, system)
     }
 
-    /// Compiles the accounts of a server in `cluster`. `asks_hub` is set on a leaf node that uses
-    /// its hub's JetStream.
+    /// Compiles the accounts of a server in `cluster`. `uses_hub_jetstream` is set on a leaf node
+    /// that uses its hub's JetStream.
     ///
     /// # Errors
     /// If an account is invalid.
-    pub fn compile_in(
+    pub fn compile_in_cluster(
         cluster: Option<&str>,
-        routes: Routes,
-        asks_hub: bool,
+        cluster_role: ClusterRole,
+        uses_hub_jetstream: bool,
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
         let empty = Accounts {
             system,
             cluster: cluster.map(Arc::from),
-            routes,
-            asks_hub,
+            cluster_role,
+            uses_hub_jetstream,
             ..Accounts::default()
         };
-        empty.with(&empty.changes(accounts))
+        empty.with_changes(&empty.find_changes(accounts))
     }
 
     pub(super) fn has_routes(&self) -> bool {
-        self.routes != Routes::None
+        self.cluster_role != ClusterRole::None
     }
 
     /// Returns the entries of `accounts` that are new or changed. An account's index is its
     /// [`AccountId`].
-    pub fn changes<'a>(
+    pub fn find_changes<'a>(
         &self,
         accounts: &'a [model::Account],
     ) -> Vec<(AccountId, &'a model::Account)> {
         let numbered = accounts.iter().enumerate();
         let numbered =
-            numbered.filter_map(|(index, account)| Some((AccountId::at(index)?, account)));
-        let is_same = |id: AccountId, account: &model::Account| {
-            self.get(id).is_some_and(|before| *before.model == *account)
+            numbered.filter_map(|(index, account)| Some((AccountId::from_index(index)?, account)));
+        let is_unchanged = |id: AccountId, account: &model::Account| {
+            self.get(id)
+                .is_some_and(|previous| *previous.model == *account)
         };
         numbered
-            .filter(|(id, account)| !is_same(*id, account))
+            .filter(|(id, account)| !is_unchanged(*id, account))
             .collect()
     }
 
@@ -82,41 +83,44 @@ impl Accounts {
     /// # Errors
     /// If a changed account is invalid, or no longer exports something that another account
     /// imports.
-    pub fn with(&self, changes: &[(AccountId, &model::Account)]) -> Result<Accounts, AccountError> {
+    pub fn with_changes(
+        &self,
+        changes: &[(AccountId, &model::Account)],
+    ) -> Result<Accounts, AccountError> {
         let mut next = self.clone();
         next.version = self.version.wrapping_add(1);
-        next.coming = Arc::default();
+        next.upcoming_names = Arc::default();
         let changed: BTreeSet<AccountId> = changes.iter().map(|(id, _)| *id).collect();
-        let mut to_link = changed.clone();
+        let mut to_recompile_imports = changed.clone();
         for (id, model) in changes {
-            let before = self.get(*id);
-            let account = next.compile_own(*id, model, before)?;
-            let has_other_exports =
-                before.is_some_and(|before| !Arc::ptr_eq(&before.exports, &account.exports));
-            if before.is_none_or(|before| before.name != account.name) {
+            let previous = self.get(*id);
+            let account = next.compile_without_imports(*id, model, previous)?;
+            let exports_changed =
+                previous.is_some_and(|previous| !Arc::ptr_eq(&previous.exports, &account.exports));
+            if previous.is_none_or(|previous| previous.name != account.name) {
                 next.by_name.insert_mut(account.name.as_str().into(), *id);
             }
             next.accounts.set(id.index(), account);
-            if has_other_exports && let Some(importers) = self.importers.get(id.index()) {
-                to_link.extend(importers.accounts());
+            if exports_changed && let Some(importers) = self.importers.get(id.index()) {
+                to_recompile_imports.extend(importers.accounts());
             }
-            if has_other_exports && *id == self.system && self.exports_jetstream() {
+            if exports_changed && *id == self.system && self.exports_jetstream() {
                 // Any account may import the JetStream API from the system account.
-                to_link.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
+                to_recompile_imports.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
             }
         }
-        for id in to_link {
+        for id in to_recompile_imports {
             let Some(account) = next.get(id) else {
                 continue;
             };
             let model = Arc::clone(&account.model);
             let (streams, services) = next.compile_imports(id, &model)?;
             if let Some(account) = next.accounts.get_mut(id.index()) {
-                account.streams = streams;
+                account.stream_imports = streams;
                 account.services = Arc::new(services);
             }
         }
-        relink(
+        update_importers(
             &mut next.importers,
             &self.accounts,
             &next.accounts,
@@ -127,20 +131,20 @@ impl Accounts {
     }
 
     /// Compiles an account without its imports.
-    fn compile_own(
+    fn compile_without_imports(
         &mut self,
         id: AccountId,
         model: &model::Account,
-        before: Option<&Account>,
+        previous: Option<&Account>,
     ) -> Result<Account, AccountError> {
-        let kept = before.filter(|before| before.model.mappings == model.mappings);
-        let mappings = match kept {
-            Some(before) => Arc::clone(&before.mappings),
+        let unchanged = previous.filter(|previous| previous.model.mappings == model.mappings);
+        let mappings = match unchanged {
+            Some(previous) => Arc::clone(&previous.mappings),
             None => Arc::new(mappings(model, self.cluster.as_deref())?),
         };
-        let kept = before.filter(|before| before.model.exports == model.exports);
-        let exports = match kept {
-            Some(before) => Arc::clone(&before.exports),
+        let unchanged = previous.filter(|previous| previous.model.exports == model.exports);
+        let exports = match unchanged {
+            Some(previous) => Arc::clone(&previous.exports),
             None => {
                 let mut exports = Exports::new(model, self.version);
                 if id == self.system && self.system_services.is_some() {
@@ -148,7 +152,7 @@ impl Accounts {
                     self.system_services = Some(Arc::new(services));
                 }
                 if id == self.system && self.exports_jetstream() {
-                    jetstream_api::export(&mut exports);
+                    jetstream_api::add_api_export(&mut exports);
                 }
                 Arc::new(exports)
             }
@@ -156,18 +160,18 @@ impl Accounts {
         Ok(Account {
             name: model.name.clone(),
             limits: model.limits,
-            streams: Vec::new(),
+            stream_imports: Vec::new(),
             services: Arc::default(),
             mappings,
             message_trace: model.message_trace.clone(),
             jetstream: model.jetstream,
             model: Arc::new(model.clone()),
             exports,
-            leafnodes: before
-                .map(|before| Arc::clone(&before.leafnodes))
+            leafnodes: previous
+                .map(|previous| Arc::clone(&previous.leafnodes))
                 .unwrap_or_default(),
-            connections: before
-                .map(|before| Arc::clone(&before.connections))
+            connections: previous
+                .map(|previous| Arc::clone(&previous.connections))
                 .unwrap_or_default(),
         })
     }
@@ -179,33 +183,33 @@ impl Accounts {
     ) -> Result<(Vec<Arc<StreamImport>>, ServiceImports), AccountError> {
         let mut streams = Vec::new();
         let mut services = ServiceImports::default();
-        let mut add = |import: &model::Import| {
-            let refused = |why: &str| AccountError::new(account, import, why);
+        let mut add_import = |import: &model::Import| {
+            let to_error = |reason: &str| AccountError::in_import(account, import, reason);
             let exporter = self.get(import.from);
-            let exporter = exporter.ok_or_else(|| refused("there is no such account"))?;
+            let exporter = exporter.ok_or_else(|| to_error("there is no such account"))?;
             let exports = &exporter.exports;
             match &import.kind {
                 ImportKind::Stream { to } => {
-                    if !exports.stream_is_for(&import.subject, importer, &account.name) {
-                        return Err(refused("the stream is not exported to this account"));
+                    if !exports.allows_stream_import(&import.subject, importer, &account.name) {
+                        return Err(to_error("the stream is not exported to this account"));
                     }
                     let stream = StreamImport::compile(import, to.as_deref());
-                    let stream = stream.map_err(|error| refused(&error.to_string()))?;
+                    let stream = stream.map_err(|error| to_error(&error.to_string()))?;
                     streams.push(Arc::new(stream));
                 }
                 ImportKind::Service { to, share } => {
                     let export = exports.service_for(&import.subject, importer, &account.name);
                     let export = export
-                        .ok_or_else(|| refused("the service is not exported to this account"))?;
+                        .ok_or_else(|| to_error("the service is not exported to this account"))?;
                     let export = ExportId::new(import.from, export, exports);
                     let service = ServiceImport::compile(import, to.as_deref(), *share, export);
-                    services.add(service.map_err(|error| refused(&error.to_string()))?);
+                    services.add(service.map_err(|error| to_error(&error.to_string()))?);
                 }
             }
             Ok(())
         };
         for import in &account.imports {
-            let added = add(import);
+            let added = add_import(import);
             match account.token {
                 // The account comes from a JWT, so the account loader has already validated the
                 // import. A bug in the loader must not break other accounts.
@@ -213,7 +217,7 @@ impl Accounts {
                 None => added?,
             }
         }
-        if let Some(import) = self.import_of_jetstream(importer, account, &services) {
+        if let Some(import) = self.jetstream_import(importer, account, &services) {
             services.add(import);
         }
         Ok((streams, services))

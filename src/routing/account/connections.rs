@@ -6,31 +6,31 @@ use trunkline_base::ids::AccountId;
 
 /// Reports that a client joined or left an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct ConnectionChange {
     pub account: AccountId,
     pub has_joined: bool,
     /// Whether the peer is a leaf node, which does not count as a client.
     pub is_leaf: bool,
     /// Whether anyone subscribes to the events that report the number of clients.
-    pub is_wanted: bool,
+    pub has_subscribers: bool,
 }
 
 /// The connection counts of one account, shared by all versions of the account.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
-    here: AtomicU32,
+    local: AtomicU32,
     /// The count reported by the other servers of the cluster.
     remote: AtomicU32,
 }
 
 impl Connections {
-    pub(super) fn count(&self) -> u32 {
-        self.here.load(Ordering::Relaxed)
+    pub(super) fn local_count(&self) -> u32 {
+        self.local.load(Ordering::Relaxed)
     }
 
     /// The count across all servers.
     pub(super) fn total(&self) -> u32 {
-        self.count()
+        self.local_count()
             .saturating_add(self.remote.load(Ordering::Relaxed))
     }
 
@@ -39,32 +39,32 @@ impl Connections {
     }
 
     /// The part of the limit `max` that remains after subtracting remote connections.
-    pub(super) fn share_of(&self, max: Option<u32>) -> Option<u32> {
+    pub(super) fn local_limit(&self, max: Option<u32>) -> Option<u32> {
         max.map(|max| max.saturating_sub(self.remote.load(Ordering::Relaxed)))
     }
 
     /// Counts a new client. Returns `false` if the count has already reached `max`.
-    pub(super) fn admit(&self, max: Option<u32>) -> bool {
+    pub(super) fn try_admit(&self, max: Option<u32>) -> bool {
         let Some(max) = max else {
-            self.here.fetch_add(1, Ordering::Relaxed);
+            self.local.fetch_add(1, Ordering::Relaxed);
             return true;
         };
-        self.update(|count| (count < max).then_some(count + 1))
+        self.try_update(|count| (count < max).then_some(count + 1))
     }
 
     /// Decrements the count if it exceeds `max`. Returns whether it did.
-    pub(super) fn give_way(&self, max: Option<u32>) -> bool {
-        max.is_some_and(|max| self.update(|count| (count > max).then(|| count - 1)))
+    pub(super) fn shed_excess(&self, max: Option<u32>) -> bool {
+        max.is_some_and(|max| self.try_update(|count| (count > max).then(|| count - 1)))
     }
 
     /// Decrements the count when a client leaves.
-    pub(super) fn dismiss(&self) {
-        let before = self.here.fetch_sub(1, Ordering::Relaxed);
-        debug_assert!(before > 0, "only counted clients leave");
+    pub(super) fn release(&self) {
+        let old_count = self.local.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(old_count > 0, "only counted clients leave");
     }
 
-    fn update(&self, next: impl FnMut(u32) -> Option<u32>) -> bool {
-        let order = Ordering::Relaxed;
-        self.here.fetch_update(order, order, next).is_ok()
+    fn try_update(&self, next: impl FnMut(u32) -> Option<u32>) -> bool {
+        let ordering = Ordering::Relaxed;
+        self.local.fetch_update(ordering, ordering, next).is_ok()
     }
 }

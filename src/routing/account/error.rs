@@ -9,15 +9,21 @@ use trunkline_configuration::model::Import;
 pub struct AccountError(String);
 
 impl AccountError {
-    pub(super) fn new(account: &model::Account, import: &Import, why: &str) -> AccountError {
+    pub(super) fn in_import(
+        account: &model::Account,
+        import: &Import,
+        reason: &str,
+    ) -> AccountError {
         let name = &account.name;
         let subject = &import.subject;
-        AccountError(format!("account {name:?} cannot import {subject:?}: {why}"))
+        AccountError(format!(
+            "account {name:?} cannot import {subject:?}: {reason}"
+        ))
     }
 
-    pub(super) fn in_mapping(account: &model::Account, source: &str, why: &str) -> AccountError {
+    pub(super) fn in_mapping(account: &model::Account, source: &str, reason: &str) -> AccountError {
         let name = &account.name;
-        AccountError(format!("account {name:?} cannot map {source:?}: {why}"))
+        AccountError(format!("account {name:?} cannot map {source:?}: {reason}"))
     }
 }
 

@@ -8,10 +8,10 @@ use trunkline_configuration::model::{self, Export, ExportKind, ResponseKind, Ser
 /// The exports of one account.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Exports {
-    streams: Vec<Offer>,
-    services: Vec<(Offer, ServiceExport)>,
+    streams: Vec<ExportRule>,
+    services: Vec<(ExportRule, ServiceExport)>,
     /// Index of the first service added by the server. Earlier ones are configured by the operator.
-    added_from: usize,
+    first_builtin: usize,
     /// The version of [`Accounts`](super::Accounts) in which these exports were compiled.
     version: u32,
 }
@@ -36,7 +36,7 @@ pub struct ServiceExport {
 
 /// A pattern, and the accounts that may import it.
 #[derive(Clone, Debug)]
-struct Offer {
+struct ExportRule {
     subject: String,
     /// `None` means all accounts.
     accounts: Option<Vec<AccountId>>,
@@ -52,9 +52,9 @@ impl Exports {
             ..Exports::default()
         };
         for export in &account.exports {
-            let offer = Offer::new(export);
+            let rule = ExportRule::new(export);
             match &export.kind {
-                ExportKind::Stream => exports.streams.push(offer),
+                ExportKind::Stream => exports.streams.push(rule),
                 ExportKind::Service {
                     responses,
                     response_threshold,
@@ -66,18 +66,23 @@ impl Exports {
                         latency: latency.clone(),
                         allow_trace: export.allow_trace,
                     };
-                    exports.services.push((offer, service));
+                    exports.services.push((rule, service));
                 }
             }
         }
-        exports.added_from = exports.services.len();
+        exports.first_builtin = exports.services.len();
         exports
     }
 
     /// Whether an account may import this subject as a stream.
-    pub(super) fn stream_is_for(&self, subject: &str, importer: AccountId, name: &str) -> bool {
-        let offer = nearest(self.streams.iter(), subject);
-        offer.is_some_and(|(_, offer)| offer.is_for(subject, importer, name))
+    pub(super) fn allows_stream_import(
+        &self,
+        subject: &str,
+        importer: AccountId,
+        importer_name: &str,
+    ) -> bool {
+        let rule = find_rule(self.streams.iter(), subject);
+        rule.is_some_and(|(_, rule)| rule.allows(subject, importer, importer_name))
     }
 
     /// Finds the export that allows `importer` to import this service. Considers only exports
@@ -86,10 +91,10 @@ impl Exports {
         &self,
         subject: &str,
         importer: AccountId,
-        name: &str,
+        importer_name: &str,
     ) -> Option<usize> {
-        let configured = &self.services[..self.added_from];
-        offered(configured, subject, importer, name)
+        let configured = &self.services[..self.first_builtin];
+        find_allowed_service(configured, subject, importer, importer_name)
     }
 
     /// Like [`Exports::service_for`], but also considers exports added by the server.
@@ -97,9 +102,9 @@ impl Exports {
         &self,
         subject: &str,
         importer: AccountId,
-        name: &str,
+        importer_name: &str,
     ) -> Option<usize> {
-        offered(&self.services, subject, importer, name)
+        find_allowed_service(&self.services, subject, importer, importer_name)
     }
 
     /// Exports a service to all accounts, unless an export covers it already. Returns the index of
@@ -110,22 +115,22 @@ impl Exports {
         account_token_position: usize,
         service: ServiceExport,
     ) -> usize {
-        if let Some((index, _)) = nearest(self.services.iter().map(|(offer, _)| offer), subject) {
+        if let Some((index, _)) = find_rule(self.services.iter().map(|(rule, _)| rule), subject) {
             return index;
         }
-        let offer = Offer {
+        let rule = ExportRule {
             subject: subject.to_owned(),
             accounts: None,
             account_token_position,
         };
-        self.services.push((offer, service));
+        self.services.push((rule, service));
         self.services.len() - 1
     }
 
     /// Whether the server has added a service with exactly this subject.
-    pub(super) fn has_added(&self, subject: &str) -> bool {
-        let mut added = self.services[self.added_from..].iter();
-        added.any(|(offer, _)| offer.subject == subject)
+    pub(super) fn has_builtin(&self, subject: &str) -> bool {
+        let mut added = self.services[self.first_builtin..].iter();
+        added.any(|(rule, _)| rule.subject == subject)
     }
 
     /// Looks up a service export. Returns `None` if the exports have changed since `id` was
@@ -140,7 +145,7 @@ impl Exports {
 
 impl ExportId {
     /// A pseudo export for an account's JetStream, which a leaf node can use without a real export.
-    pub fn of_jetstream(account: AccountId) -> ExportId {
+    pub fn for_jetstream(account: AccountId) -> ExportId {
         ExportId {
             account,
             index: usize::MAX,
@@ -162,48 +167,49 @@ impl ExportId {
     }
 }
 
-impl Offer {
-    fn new(export: &Export) -> Offer {
-        Offer {
+impl ExportRule {
+    fn new(export: &Export) -> ExportRule {
+        ExportRule {
             subject: export.subject.clone(),
             accounts: export.accounts.clone().filter(|list| !list.is_empty()),
             account_token_position: export.account_token_position,
         }
     }
 
-    fn is_for(&self, subject: &str, importer: AccountId, name: &str) -> bool {
-        if let Some(before) = self.account_token_position.checked_sub(1) {
+    fn allows(&self, subject: &str, importer: AccountId, importer_name: &str) -> bool {
+        if let Some(token_index) = self.account_token_position.checked_sub(1) {
             // Reject an import that just repeats the export's subject, because it has a wildcard in
             // place of the account name.
-            let token = tokens(subject.as_bytes()).nth(before);
-            return subject != self.subject && token == Some(name.as_bytes());
+            let token = tokens(subject.as_bytes()).nth(token_index);
+            return subject != self.subject && token == Some(importer_name.as_bytes());
         }
         let accounts = self.accounts.as_ref();
         accounts.is_none_or(|accounts| accounts.contains(&importer))
     }
 }
 
-fn offered(
-    services: &[(Offer, ServiceExport)],
+fn find_allowed_service(
+    services: &[(ExportRule, ServiceExport)],
     subject: &str,
     importer: AccountId,
-    name: &str,
+    importer_name: &str,
 ) -> Option<usize> {
-    let (index, offer) = nearest(services.iter().map(|(offer, _)| offer), subject)?;
-    offer.is_for(subject, importer, name).then_some(index)
+    let (index, rule) = find_rule(services.iter().map(|(rule, _)| rule), subject)?;
+    rule.allows(subject, importer, importer_name)
+        .then_some(index)
 }
 
 /// Finds the rule with exactly this subject, or else the first rule that covers it.
-fn nearest<'a>(
-    offers: impl Iterator<Item = &'a Offer> + Clone,
+fn find_rule<'a>(
+    rules: impl Iterator<Item = &'a ExportRule> + Clone,
     subject: &str,
-) -> Option<(usize, &'a Offer)> {
-    let exact = offers
+) -> Option<(usize, &'a ExportRule)> {
+    let exact = rules
         .clone()
         .enumerate()
-        .find(|(_, offer)| offer.subject == subject);
+        .find(|(_, rule)| rule.subject == subject);
     exact.or_else(|| {
-        let covers = |offer: &Offer| covers(offer.subject.as_bytes(), subject.as_bytes());
-        offers.enumerate().find(|(_, offer)| covers(offer))
+        let covers = |rule: &ExportRule| covers(rule.subject.as_bytes(), subject.as_bytes());
+        rules.enumerate().find(|(_, rule)| covers(rule))
     })
 }

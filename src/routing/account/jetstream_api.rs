@@ -8,60 +8,63 @@
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::{ServiceImport, ServiceImports};
-use super::{Account, Accounts, Routes};
+use super::{Account, Accounts, ClusterRole};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::matches;
 use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
 
-const API: &str = "$JS.API.>";
+const API_SUBJECT: &str = "$JS.API.>";
 const ACCOUNT_INFO: &[u8] = b"$JS.API.INFO";
 
 /// Adds the API to the exports of the system account.
-pub(super) fn export(exports: &mut Exports) {
+pub(super) fn add_api_export(exports: &mut Exports) {
     let service = ServiceExport {
         responses: ResponseKind::Singleton,
         response_threshold: RESPONSE_THRESHOLD,
         latency: None,
         allow_trace: false,
     };
-    exports.add_service(API, 0, service);
+    exports.add_service(API_SUBJECT, 0, service);
 }
 
 impl Account {
     /// Whether this account uses another account's JetStream. As in nats-server, that is the case
-    /// if it imports `$JS.API_SUBJECT.INFO`. API requests that the account does not import then
+    /// if it imports `$JS.API.INFO`. API requests that the account does not import then
     /// have no responder.
     pub fn imports_jetstream(&self) -> bool {
         let mut imports = self.services.iter();
-        imports.any(|import| matches(import.here(), ACCOUNT_INFO))
+        imports.any(|import| matches(import.local_pattern(), ACCOUNT_INFO))
     }
 }
 
 impl Accounts {
     /// Whether the system account exports the API.
     pub(super) fn exports_jetstream(&self) -> bool {
-        self.has_routes() || self.asks_hub
+        self.has_routes() || self.uses_hub_jetstream
     }
 
     /// The import that forwards an account's JetStream requests to other servers, if it needs one
     /// in addition to its `explicit` imports.
-    pub(super) fn import_of_jetstream(
+    pub(super) fn jetstream_import(
         &self,
         id: AccountId,
         account: &model::Account,
-        own: &ServiceImports,
+        explicit: &ServiceImports,
     ) -> Option<ServiceImport> {
-        let is_it =
-            |import: &ServiceImport| import.from == self.system && import.here() == API.as_bytes();
-        let asks_others = self.routes == Routes::Plain || self.asks_hub;
-        let is_needed = asks_others && id != self.system && self.has_jetstream(id, account);
-        if !is_needed || own.iter().any(is_it) {
+        let is_api_import = |import: &ServiceImport| {
+            import.from == self.system && import.local_pattern() == API_SUBJECT.as_bytes()
+        };
+        let uses_remote_jetstream =
+            self.cluster_role == ClusterRole::Plain || self.uses_hub_jetstream;
+        let is_needed =
+            uses_remote_jetstream && id != self.system && self.has_jetstream(id, account);
+        if !is_needed || explicit.iter().any(is_api_import) {
             return None;
         }
         let exports = &self.get(self.system)?.exports;
-        let export = exports.any_service_for(API, id, &account.name)?;
-        let export = ExportId::new(self.system, export, exports);
-        Some(ServiceImport::of_pattern(API, export))
+        let add_api_export = exports.any_service_for(API_SUBJECT, id, &account.name)?;
+        let add_api_export = ExportId::new(self.system, add_api_export, exports);
+        Some(ServiceImport::from_pattern(API_SUBJECT, add_api_export))
     }
 
     /// Whether an account has JetStream on the servers that store streams.
@@ -71,9 +74,9 @@ impl Accounts {
             return token.claims.claims.limits.has_jetstream();
         }
         let is_configured = |(other, account): (AccountId, &Account)| {
-            other > AccountId::SYSTEM && other != self.system && !account.model.is_former
+            other > AccountId::SYSTEM && other != self.system && !account.model.is_removed
         };
-        let is_only_one = || !self.iter_from(AccountId::GLOBAL).any(is_configured);
-        account.jetstream.is_some() || id == AccountId::GLOBAL && is_only_one()
+        let is_only_account = || !self.iter_from(AccountId::GLOBAL).any(is_configured);
+        account.jetstream.is_some() || id == AccountId::GLOBAL && is_only_account()
     }
 }

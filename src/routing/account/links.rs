@@ -27,26 +27,30 @@ impl Importers {
 
 /// Updates `importers` for the `changed` accounts. `old_accounts` and `new_accounts` contain all
 /// accounts.
-pub(super) fn relink(
+pub(super) fn update_importers(
     importers: &mut Pages<Importers>,
-    before: &Pages<Account>,
-    now: &Pages<Account>,
+    old_accounts: &Pages<Account>,
+    new_accounts: &Pages<Account>,
     changed: &BTreeSet<AccountId>,
 ) {
     // The changed accounts' current imports, grouped by exporter so that each list changes only
     // once.
-    let mut links: BTreeMap<AccountId, Importers> = BTreeMap::new();
+    let mut additions: BTreeMap<AccountId, Importers> = BTreeMap::new();
     for importer in changed {
         // Include the former exporters, so that stale entries are removed from their lists.
-        for exporter in before.get(importer.index()).into_iter().flat_map(exporters) {
-            links.entry(exporter).or_default();
+        for exporter in old_accounts
+            .get(importer.index())
+            .into_iter()
+            .flat_map(exporters)
+        {
+            additions.entry(exporter).or_default();
         }
-        let Some(account) = now.get(importer.index()) else {
+        let Some(account) = new_accounts.get(importer.index()) else {
             continue;
         };
-        for (place, stream) in account.streams.iter().enumerate() {
-            let of_exporter = links.entry(stream.from).or_default();
-            of_exporter.streams.push((*importer, place));
+        for (index, stream) in account.stream_imports.iter().enumerate() {
+            let exporter_additions = additions.entry(stream.from).or_default();
+            exporter_additions.streams.push((*importer, index));
         }
         let services: BTreeSet<AccountId> = account
             .services
@@ -54,28 +58,35 @@ pub(super) fn relink(
             .map(|service| service.from)
             .collect();
         for exporter in services {
-            links.entry(exporter).or_default().services.push(*importer);
+            additions
+                .entry(exporter)
+                .or_default()
+                .services
+                .push(*importer);
         }
     }
-    for (exporter, new) in links {
+    for (exporter, added) in additions {
         let old = importers.get(exporter.index());
-        let mut all = old.cloned().unwrap_or_default();
-        all.streams
+        let mut merged = old.cloned().unwrap_or_default();
+        merged
+            .streams
             .retain(|(importer, _)| !changed.contains(importer));
-        all.services.retain(|importer| !changed.contains(importer));
-        all.streams.extend(new.streams);
-        all.services.extend(new.services);
-        all.streams.sort_cold();
-        all.services.sort_cold();
-        if old != Some(&all) {
-            importers.set(exporter.index(), all);
+        merged
+            .services
+            .retain(|importer| !changed.contains(importer));
+        merged.streams.extend(added.streams);
+        merged.services.extend(added.services);
+        merged.streams.sort_cold();
+        merged.services.sort_cold();
+        if old != Some(&merged) {
+            importers.set(exporter.index(), merged);
         }
     }
 }
 
 /// The accounts that an account imports from.
 fn exporters(account: &Account) -> BTreeSet<AccountId> {
-    let streams = account.streams.iter().map(|stream| stream.from);
+    let streams = account.stream_imports.iter().map(|stream| stream.from);
     let services = account.services.iter().map(|service| service.from);
     streams.chain(services).collect()
 }

@@ -1,7 +1,7 @@
 //! The server's accounts, compiled for fast lookups: exports, imports, mappings and limits.
 //!
-//! *Read-only*, and shared by all shards. [`Accounts::with`] builds the next version: it compiles
-//! the changed accounts, and shares all others with the previous version.
+//! *Read-only*, and shared by all shards. [`Accounts::with_changes`] builds the next version: it
+//! compiles the changed accounts, and shares all others with the previous version.
 //!
 //! Messages cross from one account to another through imports:
 //!
@@ -55,7 +55,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Mappings;
 use trunkline_configuration::model::{self, AccountLimits, JetstreamLimits, MessageTrace};
 
-pub use connections::Change;
+pub use connections::ConnectionChange;
 pub use error::AccountError;
 pub use export::{ExportId, ServiceExport};
 pub use service::{ServiceImport, ServiceImports};
@@ -73,9 +73,9 @@ pub struct Accounts {
     by_name: RedBlackTreeMapSync<Arc<str>, AccountId>,
     /// The configured name of the server's cluster, if it is in one.
     cluster: Option<Arc<str>>,
-    routes: Routes,
+    cluster_role: ClusterRole,
     /// Whether the server has no JetStream of its own and uses a hub's, through the system account.
-    asks_hub: bool,
+    uses_hub_jetstream: bool,
     system: AccountId,
     /// `None` for a server without a system account of its own.
     system_services: Option<Arc<SystemServices>>,
@@ -84,12 +84,12 @@ pub struct Accounts {
     /// The accounts that differ from the previous version.
     changed: Arc<BTreeSet<AccountId>>,
     /// The names of the accounts that the next version adds ([`Accounts::prepare_successor`]).
-    coming: Arc<OnceLock<BTreeMap<AccountId, String>>>,
+    upcoming_names: Arc<OnceLock<BTreeMap<AccountId, String>>>,
 }
 
 /// The server's role in a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Routes {
+pub enum ClusterRole {
     /// The server has no route port.
     #[default]
     None,
@@ -106,7 +106,7 @@ pub struct Account {
     pub limits: AccountLimits,
     /// Subscriptions hold references to these imports. After a reload, an import lives until the
     /// shard has moved its subscriptions to the new version.
-    pub streams: Vec<Arc<StreamImport>>,
+    pub stream_imports: Vec<Arc<StreamImport>>,
     pub services: Arc<ServiceImports>,
     pub mappings: Arc<Mappings>,
     /// The destination for traces of messages that carry a sampled trace context.
@@ -129,29 +129,29 @@ impl Accounts {
     pub fn name(&self, account: AccountId) -> &str {
         match self.get(account) {
             Some(account) => &account.name,
-            None => self.coming_name(account).unwrap_or("$G"),
+            None => self.upcoming_name(account).unwrap_or("$G"),
         }
     }
 
     #[cold]
-    fn coming_name(&self, account: AccountId) -> Option<&str> {
-        self.coming.get()?.get(&account).map(String::as_str)
+    fn upcoming_name(&self, account: AccountId) -> Option<&str> {
+        self.upcoming_names.get()?.get(&account).map(String::as_str)
     }
 
     /// Called when a shard switches to the `next` version. Shards that are still on this version
     /// may receive subscriptions for the new accounts, and need their names to propagate them to
     /// other servers.
     pub fn prepare_successor(&self, next: &Accounts) {
-        if next.succeeds(self) {
-            self.coming.get_or_init(|| {
-                let new = next.changed.iter().filter(|id| self.get(**id).is_none());
-                new.map(|id| (*id, next.name(*id).to_owned())).collect()
+        if next.is_successor_of(self) {
+            self.upcoming_names.get_or_init(|| {
+                let added = next.changed.iter().filter(|id| self.get(**id).is_none());
+                added.map(|id| (*id, next.name(*id).to_owned())).collect()
             });
         }
     }
 
     /// Looks up an account by name. A removed account keeps its name.
-    pub fn named(&self, name: &[u8]) -> Option<AccountId> {
+    pub fn find_by_name(&self, name: &[u8]) -> Option<AccountId> {
         self.by_name.get(std::str::from_utf8(name).ok()?).copied()
     }
 
@@ -168,8 +168,8 @@ impl Accounts {
         let streams = importers
             .into_iter()
             .flat_map(|importers| &importers.streams);
-        streams.filter_map(|(importer, place)| {
-            let stream = self.get(*importer)?.streams.get(*place)?;
+        streams.filter_map(|(importer, index)| {
+            let stream = self.get(*importer)?.stream_imports.get(*index)?;
             Some((*importer, &**stream))
         })
     }
@@ -180,15 +180,15 @@ impl Accounts {
         self.get(id.account)?.exports.service(id)
     }
 
-    /// Whether `before` is the previous version.
-    pub fn succeeds(&self, before: &Accounts) -> bool {
-        self.version == before.version.wrapping_add(1)
+    /// Whether `previous` is the previous version.
+    pub fn is_successor_of(&self, previous: &Accounts) -> bool {
+        self.version == previous.version.wrapping_add(1)
     }
 
-    /// The accounts that changed since `before`, or all accounts if `before` is not the previous
-    /// version.
-    pub fn changed_since(&self, before: &Accounts) -> Arc<BTreeSet<AccountId>> {
-        if self.succeeds(before) {
+    /// The accounts that changed since `previous`, or all accounts if `previous` is not the
+    /// previous version.
+    pub fn changed_since(&self, previous: &Accounts) -> Arc<BTreeSet<AccountId>> {
+        if self.is_successor_of(previous) {
             Arc::clone(&self.changed)
         } else {
             Arc::new(self.iter().map(|(id, _)| id).collect())
@@ -196,12 +196,12 @@ impl Accounts {
     }
 
     /// Whether an account has the same stream imports in both versions.
-    pub fn has_same_stream_imports(&self, other: &Accounts, account: AccountId) -> bool {
-        let [one, other] = [self, other].map(|accounts| {
+    pub fn has_same_stream_imports(&self, other_version: &Accounts, account: AccountId) -> bool {
+        let [ours, other_version] = [self, other_version].map(|accounts| {
             let account = accounts.get(account).into_iter();
-            account.flat_map(|account| account.model.streams())
+            account.flat_map(|account| account.model.stream_imports())
         });
-        one.eq(other)
+        ours.eq(other_version)
     }
 
     /// Iterates over all accounts and their IDs.
@@ -212,7 +212,7 @@ impl Accounts {
     /// Iterates over the accounts with an ID of `first` or higher.
     pub fn iter_from(&self, first: AccountId) -> impl Iterator<Item = (AccountId, &Account)> {
         let accounts = self.accounts.iter_from(first.index());
-        accounts.filter_map(|(index, account)| Some((AccountId::at(index)?, account)))
+        accounts.filter_map(|(index, account)| Some((AccountId::from_index(index)?, account)))
     }
 }
 
@@ -222,13 +222,13 @@ impl Account {
         &self.model
     }
 
-    /// The human-readable name ([`model::Account::tag`]).
-    pub fn tag(&self) -> &str {
-        self.model.tag()
+    /// The human-readable name ([`model::Account::display_name`]).
+    pub fn display_name(&self) -> &str {
+        self.model.display_name()
     }
 
     /// The account's name as it appears in log lines.
-    pub fn label(&self) -> String {
+    pub fn log_name(&self) -> String {
         match self.model.name_tag.as_str() {
             "" => self.name.clone(),
             tag => format!("{}/{tag}", self.name),
@@ -237,7 +237,7 @@ impl Account {
 
     /// The number of clients on all shards.
     pub fn connections(&self) -> u32 {
-        self.connections.count()
+        self.connections.local_count()
     }
 
     /// The numbers of clients and leaf nodes across all servers, as counted against the limits.
@@ -247,39 +247,39 @@ impl Account {
 
     /// Counts a new client. Returns `false` if the account is at its limit.
     pub fn admit(&self) -> bool {
-        self.connections.admit(self.connections_max())
+        self.connections.try_admit(self.connections_max())
     }
 
     /// Decrements the client count if it exceeds the limit, which a reload may have lowered.
     /// Returns whether it did.
-    pub fn give_way(&self) -> bool {
-        self.connections.give_way(self.connections_max())
+    pub fn shed_excess(&self) -> bool {
+        self.connections.shed_excess(self.connections_max())
     }
 
     /// Decrements the client count when a client leaves.
-    pub fn dismiss(&self) {
-        self.connections.dismiss();
+    pub fn release(&self) {
+        self.connections.release();
     }
 
     /// The number of leaf node connections, inbound and outbound.
     pub fn leafnodes(&self) -> u32 {
-        self.leafnodes.count()
+        self.leafnodes.local_count()
     }
 
     /// Counts a new leaf node. Returns `false` if the account is at its limit.
     pub fn admit_leaf(&self) -> bool {
         self.leafnodes
-            .admit(self.leafnodes.share_of(self.limits.leafnodes_max))
+            .try_admit(self.leafnodes.local_limit(self.limits.leafnodes_max))
     }
 
-    /// Like [`Account::give_way`], for leaf nodes.
+    /// Like [`Account::shed_excess`], for leaf nodes.
     pub fn shed_excess_leaf(&self) -> bool {
         self.leafnodes
-            .give_way(self.leafnodes.share_of(self.limits.leafnodes_max))
+            .shed_excess(self.leafnodes.local_limit(self.limits.leafnodes_max))
     }
 
-    pub fn dismiss_leaf(&self) {
-        self.leafnodes.dismiss();
+    pub fn release_leaf(&self) {
+        self.leafnodes.release();
     }
 
     /// Sets the number of leaf nodes on other servers, which count against the limit.
@@ -293,14 +293,14 @@ impl Account {
     }
 
     /// The number of local clients in excess of the limit.
-    pub fn surplus(&self) -> u32 {
+    pub fn excess_clients(&self) -> u32 {
         let max = self.connections_max();
         max.map_or(0, |max| self.connections().saturating_sub(max))
     }
 
     /// The number of local leaf nodes in excess of the limit.
-    pub fn leaf_surplus(&self) -> u32 {
-        let max = self.leafnodes.share_of(self.limits.leafnodes_max);
+    pub fn excess_leafnodes(&self) -> u32 {
+        let max = self.leafnodes.local_limit(self.limits.leafnodes_max);
         max.map_or(0, |max| self.leafnodes().saturating_sub(max))
     }
 
@@ -310,6 +310,6 @@ impl Account {
     }
 
     fn connections_max(&self) -> Option<u32> {
-        self.connections.share_of(self.limits.connections_max)
+        self.connections.local_limit(self.limits.connections_max)
     }
 }

@@ -9,25 +9,25 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct Pages<T>(Vec<Arc<Page<T>>>);
 
-type Page<T> = [Option<Arc<T>>; PAGE];
+type Page<T> = [Option<Arc<T>>; PAGE_LEN];
 
 /// Elements per page. With 2^20 accounts, a change copies 4,096 page pointers and 256 elements.
-const PAGE: usize = 256;
+const PAGE_LEN: usize = 256;
 
 impl<T> Pages<T> {
     #[inline]
     pub(super) fn get(&self, index: usize) -> Option<&T> {
         #[cfg(test)]
         tests::count_visit();
-        self.0.get(index / PAGE)?[index % PAGE].as_deref()
+        self.0.get(index / PAGE_LEN)?[index % PAGE_LEN].as_deref()
     }
 
     pub(super) fn set(&mut self, index: usize, element: T) {
-        while self.0.len() <= index / PAGE {
-            self.0.push(Arc::new([const { None }; PAGE]));
+        while self.0.len() <= index / PAGE_LEN {
+            self.0.push(Arc::new([const { None }; PAGE_LEN]));
         }
-        let page = Arc::make_mut(&mut self.0[index / PAGE]);
-        page[index % PAGE] = Some(Arc::new(element));
+        let page = Arc::make_mut(&mut self.0[index / PAGE_LEN]);
+        page[index % PAGE_LEN] = Some(Arc::new(element));
     }
 
     /// Returns an element for mutation, cloning it first if another version shares it.
@@ -37,14 +37,14 @@ impl<T> Pages<T> {
     {
         // Return early for a missing element, so that its page is not copied.
         self.get(index)?;
-        let page = Arc::make_mut(self.0.get_mut(index / PAGE)?);
-        page[index % PAGE].as_mut().map(Arc::make_mut)
+        let page = Arc::make_mut(self.0.get_mut(index / PAGE_LEN)?);
+        page[index % PAGE_LEN].as_mut().map(Arc::make_mut)
     }
 
     /// The elements from the index `first` on, with their indices.
     pub(super) fn iter_from(&self, first: usize) -> impl Iterator<Item = (usize, &T)> {
-        let pages = self.0.iter().skip(first / PAGE);
-        let elements = pages.flat_map(|page| page.iter()).skip(first % PAGE);
+        let pages = self.0.iter().skip(first / PAGE_LEN);
+        let elements = pages.flat_map(|page| page.iter()).skip(first % PAGE_LEN);
         let numbered = (first..).zip(elements);
         numbered.filter_map(|(index, element)| Some((index, element.as_deref()?)))
     }
@@ -85,7 +85,7 @@ pub(super) mod tests {
     proptest! {
         #[test]
         fn a_change_leaves_earlier_versions_alone(
-            changes in prop::collection::vec((0..3 * PAGE, any::<u8>()), 0..40)
+            changes in prop::collection::vec((0..3 * PAGE_LEN, any::<u8>()), 0..40)
         ) {
             let mut versions = vec![(Pages::default(), BTreeMap::new())];
             for (index, value) in changes {
@@ -100,9 +100,9 @@ pub(super) mod tests {
             for (pages, expected) in versions {
                 let found = pages.iter_from(0).map(|(index, value)| (index, *value));
                 prop_assert!(found.eq(expected.clone()));
-                let found = pages.iter_from(PAGE + 1).map(|(index, _)| index);
-                prop_assert!(found.eq(expected.range(PAGE + 1..).map(|(index, _)| *index)));
-                prop_assert!((0..3 * PAGE).all(|index| pages.get(index) == expected.get(&index)));
+                let found = pages.iter_from(PAGE_LEN + 1).map(|(index, _)| index);
+                prop_assert!(found.eq(expected.range(PAGE_LEN + 1..).map(|(index, _)| *index)));
+                prop_assert!((0..3 * PAGE_LEN).all(|index| pages.get(index) == expected.get(&index)));
             }
         }
     }

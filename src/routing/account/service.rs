@@ -7,18 +7,18 @@ use hashbrown::HashMap;
 use std::borrow::Cow;
 use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::{
-    Pattern, Transform, TransformError, matches, numbered, tokens, unnumbered,
+    Pattern, Transform, TransformError, matches, number_wildcards, tokens, unnumber_wildcards,
 };
 use trunkline_configuration::model::Import;
 
 /// The service imports of one account.
 #[derive(Debug, Default)]
 pub struct ServiceImports {
-    all: Vec<ServiceImport>,
+    imports: Vec<ServiceImport>,
     /// Imports without wildcards, by subject.
-    literals: HashMap<Box<[u8]>, Vec<usize>, Keyed>,
+    literals: HashMap<Box<[u8]>, Vec<usize>, KeyedHasher>,
     wildcards: Vec<usize>,
 }
 
@@ -31,69 +31,72 @@ pub struct ServiceImport {
     /// Whether the requesting client's identity is shared with the exporting account.
     pub share: bool,
     pub allow_trace: bool,
-    here: Box<[u8]>,
-    there: Box<[u8]>,
-    names: Names,
+    local_pattern: Box<[u8]>,
+    exporter_pattern: Box<[u8]>,
+    mapping: SubjectMapping,
 }
 
 /// How a subject in the importing account maps to one in the exporting account.
 #[derive(Debug)]
-enum Names {
-    Same,
+enum SubjectMapping {
+    Identity,
     /// Every match maps to the exporting account's one literal subject.
     Literal,
-    Changed(Transform),
+    Transformed(Transform),
 }
 
 impl ServiceImports {
     pub(super) fn add(&mut self, import: ServiceImport) {
-        let index = self.all.len();
-        if Pattern::new(&import.here).is_some_and(Pattern::is_literal) {
-            let here = import.here.clone();
-            self.literals.entry(here).or_default().push(index);
+        let index = self.imports.len();
+        if Pattern::new(&import.local_pattern).is_some_and(Pattern::is_literal) {
+            let local_pattern = import.local_pattern.clone();
+            self.literals.entry(local_pattern).or_default().push(index);
         } else {
             self.wildcards.push(index);
         }
-        self.all.push(import);
+        self.imports.push(import);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.imports.is_empty()
     }
 
     /// Whether there is an import with exactly this subject.
-    pub(super) fn has_literal(&self, here: &[u8]) -> bool {
-        self.literals.contains_key(here)
+    pub(super) fn has_literal(&self, subject: &[u8]) -> bool {
+        self.literals.contains_key(subject)
     }
 
     pub fn get(&self, index: usize) -> Option<&ServiceImport> {
-        self.all.get(index)
+        self.imports.get(index)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &ServiceImport> {
-        self.all.iter()
+        self.imports.iter()
     }
 
-    /// The cost of [`ServiceImports::matching`], in budget steps.
-    pub fn price(&self) -> usize {
+    /// The cost of [`ServiceImports::for_each_match`], in budget steps.
+    pub fn cost(&self) -> usize {
         self.wildcards.len() * price::NODE
     }
 
-    /// Calls `found` for each import that matches `subject`, with the index of the import and the
-    /// subject in the exporting account.
-    pub fn matching(&self, subject: &[u8], found: &mut impl FnMut(usize, &[u8])) {
+    /// Calls `on_match` for each import that matches `subject`, with the index of the import and
+    /// the subject in the exporting account.
+    pub fn for_each_match(&self, subject: &[u8], on_match: &mut impl FnMut(usize, &[u8])) {
         let literals = self.literals.get(subject).into_iter().flatten();
-        let takes = |index: &&usize| matches(&self.all[**index].here, subject);
-        for index in literals.chain(self.wildcards.iter().filter(takes)) {
-            found(*index, &self.all[*index].subject_there(subject));
+        let is_match = |index: &&usize| matches(&self.imports[**index].local_pattern, subject);
+        for index in literals.chain(self.wildcards.iter().filter(is_match)) {
+            on_match(*index, &self.imports[*index].exporter_subject(subject));
         }
     }
 }
 
 impl ServiceImport {
     /// Whether the import targets the exporting account's JetStream API, with or without a domain.
-    pub fn is_of_jetstream_api(&self) -> bool {
-        let rest = self.there.strip_prefix(b"$JS.").unwrap_or_default();
+    pub fn is_jetstream_api(&self) -> bool {
+        let rest = self
+            .exporter_pattern
+            .strip_prefix(b"$JS.")
+            .unwrap_or_default();
         tokens(rest).take(2).any(|token| token == b"API")
     }
 
@@ -103,69 +106,77 @@ impl ServiceImport {
         share: bool,
         export: ExportId,
     ) -> Result<ServiceImport, TransformError> {
-        let here = to.unwrap_or(&import.subject);
-        let there = unnumbered(&import.subject);
-        let is_literal = Pattern::new(there.as_bytes()).is_some_and(Pattern::is_literal);
-        let names = if is_literal {
-            Names::Literal
-        } else if here == import.subject {
-            Names::Same
+        let local_pattern = to.unwrap_or(&import.subject);
+        let exporter_pattern = unnumber_wildcards(&import.subject);
+        let is_literal = Pattern::new(exporter_pattern.as_bytes()).is_some_and(Pattern::is_literal);
+        let mapping = if is_literal {
+            SubjectMapping::Literal
+        } else if local_pattern == import.subject {
+            SubjectMapping::Identity
         } else {
             // As in nats-server, compile a strict transform from the exporter's subject to the
             // importer's, and reverse it. Only the importer's subject may therefore reorder the
             // wildcards.
-            let to_here = Transform::compile_strict(&there, &numbered(here))?;
-            Names::Changed(reversed(&to_here, here)?)
+            let to_local =
+                Transform::compile_strict(&exporter_pattern, &number_wildcards(local_pattern))?;
+            SubjectMapping::Transformed(reversed(&to_local, local_pattern)?)
         };
         Ok(ServiceImport {
             from: import.from,
             export,
             share,
             allow_trace: import.allow_trace,
-            here: unnumbered(here).into_bytes().into(),
-            there: there.into_bytes().into(),
-            names,
+            local_pattern: unnumber_wildcards(local_pattern).into_bytes().into(),
+            exporter_pattern: exporter_pattern.into_bytes().into(),
+            mapping,
         })
     }
 
     /// Creates an import shared by all accounts. `exporter_pattern` has a wildcard for the
     /// importing account's name.
-    pub(super) fn of_all(here: &str, there: &str, share: bool, export: ExportId) -> ServiceImport {
+    pub(super) fn shared(
+        local_pattern: &str,
+        exporter_pattern: &str,
+        share: bool,
+        export: ExportId,
+    ) -> ServiceImport {
         ServiceImport {
             from: export.account,
             export,
             share,
             allow_trace: false,
-            here: here.as_bytes().into(),
-            there: there.as_bytes().into(),
-            names: Names::Literal,
+            local_pattern: local_pattern.as_bytes().into(),
+            exporter_pattern: exporter_pattern.as_bytes().into(),
+            mapping: SubjectMapping::Literal,
         }
     }
 
     /// Creates a server-defined import with the same pattern in both accounts. It shares the
     /// requesting client's identity with the exporter.
-    pub(super) fn of_pattern(pattern: &str, export: ExportId) -> ServiceImport {
+    pub(super) fn from_pattern(pattern: &str, export: ExportId) -> ServiceImport {
         ServiceImport {
-            names: Names::Same,
-            ..ServiceImport::of_all(pattern, pattern, true, export)
+            mapping: SubjectMapping::Identity,
+            ..ServiceImport::shared(pattern, pattern, true, export)
         }
     }
 
     /// The pattern in the importing account.
-    pub fn here(&self) -> &[u8] {
-        &self.here
+    pub fn local_pattern(&self) -> &[u8] {
+        &self.local_pattern
     }
 
     /// The pattern in the exporting account.
-    pub fn there(&self) -> &[u8] {
-        &self.there
+    pub fn exporter_pattern(&self) -> &[u8] {
+        &self.exporter_pattern
     }
 
-    fn subject_there<'s>(&'s self, subject: &'s [u8]) -> Cow<'s, [u8]> {
-        match &self.names {
-            Names::Same => subject.into(),
-            Names::Literal => (&*self.there).into(),
-            Names::Changed(transform) => transform.rewrite(subject, &mut no_random).into(),
+    fn exporter_subject<'s>(&'s self, subject: &'s [u8]) -> Cow<'s, [u8]> {
+        match &self.mapping {
+            SubjectMapping::Identity => subject.into(),
+            SubjectMapping::Literal => (&*self.exporter_pattern).into(),
+            SubjectMapping::Transformed(transform) => {
+                transform.rewrite(subject, &mut no_random).into()
+            }
         }
     }
 }

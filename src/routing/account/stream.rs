@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{
-    Pattern, Reason, Transform, TransformError, intersection, matches, numbered, unnumbered,
+    Pattern, Reason, Transform, TransformError, intersection, matches, number_wildcards,
+    unnumber_wildcards,
 };
 use trunkline_configuration::model::Import;
 
@@ -14,21 +15,21 @@ pub struct StreamImport {
     pub from: AccountId,
     pub allow_trace: bool,
     /// The pattern in the exporting account.
-    there: Box<[u8]>,
+    exporter_pattern: Box<[u8]>,
     /// The pattern in the importing account.
-    here: Box<[u8]>,
-    names: Names,
+    local_pattern: Box<[u8]>,
+    mapping: SubjectMapping,
 }
 
 /// How subjects map between the two accounts.
 #[derive(Debug)]
-enum Names {
+enum SubjectMapping {
     Same,
     /// Each account has a single subject.
     Literal,
     Changed {
-        to_here: Transform,
-        to_there: Transform,
+        to_local: Transform,
+        to_exporter: Transform,
     },
 }
 
@@ -37,73 +38,83 @@ impl StreamImport {
         import: &Import,
         to: Option<&str>,
     ) -> Result<StreamImport, TransformError> {
-        let there = import.subject.as_str();
-        let to = to.unwrap_or(there);
-        let is_literal = Pattern::new(there.as_bytes()).is_some_and(Pattern::is_literal);
-        let names = if to == there {
-            Names::Same
+        let exporter_pattern = import.subject.as_str();
+        let to = to.unwrap_or(exporter_pattern);
+        let is_literal = Pattern::new(exporter_pattern.as_bytes()).is_some_and(Pattern::is_literal);
+        let mapping = if to == exporter_pattern {
+            SubjectMapping::Same
         } else if is_literal {
-            Names::Literal
+            SubjectMapping::Literal
         } else {
-            let to_here = Transform::compile_strict(there, &numbered(to))?;
-            let to_there = reversed(&to_here, to)?;
-            Names::Changed { to_here, to_there }
+            let to_local = Transform::compile_strict(exporter_pattern, &number_wildcards(to))?;
+            let to_exporter = reversed(&to_local, to)?;
+            SubjectMapping::Changed {
+                to_local,
+                to_exporter,
+            }
         };
         Ok(StreamImport {
             from: import.from,
             allow_trace: import.allow_trace,
-            there: there.as_bytes().into(),
-            here: unnumbered(to).into_bytes().into(),
-            names,
+            exporter_pattern: exporter_pattern.as_bytes().into(),
+            local_pattern: unnumber_wildcards(to).into_bytes().into(),
+            mapping,
         })
     }
 
     /// The pattern in the importing account.
-    pub fn here(&self) -> &[u8] {
-        &self.here
+    pub fn local_pattern(&self) -> &[u8] {
+        &self.local_pattern
     }
 
     /// The pattern in the exporting account.
-    pub fn there(&self) -> &[u8] {
-        &self.there
+    pub fn exporter_pattern(&self) -> &[u8] {
+        &self.exporter_pattern
     }
 
-    /// Translates a subscription to `wanted` into a pattern in the exporting account. Returns
+    /// Translates a subscription to `pattern` into a pattern in the exporting account. Returns
     /// `None` if the subscription does not overlap the import.
-    pub fn pattern_there(&self, wanted: Pattern<'_>) -> Option<Vec<u8>> {
-        let common = intersection(wanted.as_bytes(), &self.here)?;
-        Some(match &self.names {
-            Names::Same => common,
-            Names::Literal => self.there.to_vec(),
-            Names::Changed { to_there, .. } => to_there.rewrite(&common, &mut no_random),
+    pub fn translate_pattern(&self, pattern: Pattern<'_>) -> Option<Vec<u8>> {
+        let overlap = intersection(pattern.as_bytes(), &self.local_pattern)?;
+        Some(match &self.mapping {
+            SubjectMapping::Same => overlap,
+            SubjectMapping::Literal => self.exporter_pattern.to_vec(),
+            SubjectMapping::Changed { to_exporter, .. } => {
+                to_exporter.rewrite(&overlap, &mut no_random)
+            }
         })
     }
 
     /// Whether the import matches a subject of the exporting account.
-    pub fn takes(&self, subject: &[u8]) -> bool {
-        matches(&self.there, subject)
+    pub fn matches(&self, subject: &[u8]) -> bool {
+        matches(&self.exporter_pattern, subject)
     }
 
     /// Translates a subject from the exporting account to the importing account.
-    pub fn subject_here<'s>(&'s self, subject: &'s [u8]) -> Cow<'s, [u8]> {
-        match &self.names {
-            Names::Same => subject.into(),
-            Names::Literal => (&*self.here).into(),
-            Names::Changed { to_here, .. } => to_here.rewrite(subject, &mut no_random).into(),
+    pub fn local_subject<'s>(&'s self, subject: &'s [u8]) -> Cow<'s, [u8]> {
+        match &self.mapping {
+            SubjectMapping::Same => subject.into(),
+            SubjectMapping::Literal => (&*self.local_pattern).into(),
+            SubjectMapping::Changed { to_local, .. } => {
+                to_local.rewrite(subject, &mut no_random).into()
+            }
         }
     }
 
     /// Whether messages keep their subject when they cross into the importing account.
     pub fn keeps_subjects(&self) -> bool {
-        matches!(self.names, Names::Same)
+        matches!(self.mapping, SubjectMapping::Same)
     }
 }
 
 /// Reverses a transform. Fails if the transform uses a wildcard twice.
-pub(super) fn reversed(transform: &Transform, text: &str) -> Result<Transform, TransformError> {
+pub(super) fn reversed(
+    transform: &Transform,
+    destination: &str,
+) -> Result<Transform, TransformError> {
     transform.reverse().ok_or_else(|| TransformError {
         reason: Reason::UnusedWildcards,
-        place: text.to_owned(),
+        token: destination.to_owned(),
     })
 }
 

@@ -17,8 +17,8 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
 
-/// The imports shared by all accounts. They are numbered from [`FIRST`], above any of an account's
-/// own imports.
+/// The imports shared by all accounts. They are numbered from [`FIRST_IMPORT_NUMBER`], above any of
+/// an account's own imports.
 #[derive(Debug)]
 pub(super) struct SystemServices(Vec<(&'static Service, ServiceImport)>);
 
@@ -26,67 +26,67 @@ pub(super) struct SystemServices(Vec<(&'static Service, ServiceImport)>);
 #[derive(Debug)]
 pub(super) struct Service {
     /// The subject in the system account, with a wildcard for the requesting account's name.
-    exported: &'static str,
+    export_subject: &'static str,
     responses: ResponseKind,
     /// The 1-based token position of the wildcard. 0 if the export does not check the name.
     account_token_position: usize,
     /// The subjects in the importing accounts. Empty if the operator must configure the import.
-    local: &'static [&'static str],
+    local_subjects: &'static [&'static str],
     /// Whether the requesting client's identity is shared with the service.
     share: bool,
 }
 
 static SERVICES: [Service; 7] = [
     Service {
-        exported: "$SYS.REQ.ACCOUNT.*.CONNZ",
+        export_subject: "$SYS.REQ.ACCOUNT.*.CONNZ",
         responses: ResponseKind::Stream,
         account_token_position: 4,
-        local: &["$SYS.REQ.ACCOUNT.PING.CONNZ", "$SYS.REQ.SERVER.PING.CONNZ"],
+        local_subjects: &["$SYS.REQ.ACCOUNT.PING.CONNZ", "$SYS.REQ.SERVER.PING.CONNZ"],
         share: false,
     },
     Service {
-        exported: "$SYS.REQ.ACCOUNT.*.STATZ",
+        export_subject: "$SYS.REQ.ACCOUNT.*.STATZ",
         responses: ResponseKind::Stream,
         account_token_position: 4,
-        local: &["$SYS.REQ.ACCOUNT.PING.STATZ"],
+        local_subjects: &["$SYS.REQ.ACCOUNT.PING.STATZ"],
         share: false,
     },
     Service {
-        exported: "$SYS.DEBUG.SUBSCRIBERS",
+        export_subject: "$SYS.DEBUG.SUBSCRIBERS",
         responses: ResponseKind::Singleton,
         account_token_position: 0,
-        local: &[],
+        local_subjects: &[],
         share: false,
     },
     Service {
-        exported: "$SYS.REQ.USER.*.INFO",
+        export_subject: "$SYS.REQ.USER.*.INFO",
         responses: ResponseKind::Singleton,
         account_token_position: 0,
-        local: &[USER_INFO],
+        local_subjects: &[USER_INFO],
         share: true,
     },
     // A Trunkline extension, only available in a cluster.
     Service {
-        exported: "$SYS.REQ.FLUSH.*",
+        export_subject: "$SYS.REQ.FLUSH.*",
         responses: ResponseKind::Singleton,
         account_token_position: 0,
-        local: &[FLUSH],
+        local_subjects: &[FLUSH],
         share: true,
     },
     // A Trunkline extension. `/accountz` omits it, to match nats-server's output.
     Service {
-        exported: "$SYS.REQ.SILENCE.*",
+        export_subject: "$SYS.REQ.SILENCE.*",
         responses: ResponseKind::Singleton,
         account_token_position: 4,
-        local: &[SILENCE],
+        local_subjects: &[SILENCE],
         share: true,
     },
     // Also an extension that `/accountz` omits.
     Service {
-        exported: "$SYS.REQ.HISTORY.*",
+        export_subject: "$SYS.REQ.HISTORY.*",
         responses: ResponseKind::Singleton,
         account_token_position: 4,
-        local: &[HISTORY],
+        local_subjects: &[HISTORY],
         share: true,
     },
 ];
@@ -96,9 +96,9 @@ pub const SILENCE: &str = "$TRUNKLINE.SILENCE";
 pub const HISTORY: &str = "$TRUNKLINE.HISTORY";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 /// The common prefix of all subjects in the importing accounts.
-const PREFIX: &[u8] = b"$";
+const LOCAL_SUBJECT_PREFIX: &[u8] = b"$";
 /// The number of the first import.
-const FIRST: usize = 1 << 32;
+const FIRST_IMPORT_NUMBER: usize = 1 << 32;
 
 impl SystemServices {
     /// Adds the services to the exports of the system account.
@@ -110,10 +110,10 @@ impl SystemServices {
         let mut imports = Vec::new();
         for service in SERVICES
             .iter()
-            .filter(|one| is_clustered || one.local != [FLUSH])
+            .filter(|entry| is_clustered || entry.local_subjects != [FLUSH])
         {
             let export = exports.add_service(
-                service.exported,
+                service.export_subject,
                 service.account_token_position,
                 ServiceExport {
                     responses: service.responses,
@@ -123,8 +123,9 @@ impl SystemServices {
                 },
             );
             let export = ExportId::new(system, export, exports);
-            imports.extend(service.local.iter().map(|local| {
-                let import = ServiceImport::of_all(local, service.exported, service.share, export);
+            imports.extend(service.local_subjects.iter().map(|local| {
+                let import =
+                    ServiceImport::shared(local, service.export_subject, service.share, export);
                 (service, import)
             }));
         }
@@ -144,7 +145,7 @@ impl Accounts {
             self.system_services = Some(Arc::new(SystemServices::new(
                 system,
                 exports,
-                self.routes != super::Routes::None,
+                self.cluster_role != super::ClusterRole::None,
             )));
         }
         self
@@ -156,33 +157,33 @@ impl Accounts {
         services.map_or(&[], |services| &services.0)
     }
 
-    /// Calls `found` for each service import of `account` that matches `subject`, with the number
-    /// of the import and the subject in the exporting account.
+    /// Calls `on_match` for each service import of `account` that matches `subject`, with the
+    /// number of the import and the subject in the exporting account.
     pub fn services_for(
         &self,
         account: AccountId,
         subject: &[u8],
-        found: &mut impl FnMut(usize, &[u8]),
+        on_match: &mut impl FnMut(usize, &[u8]),
     ) {
-        let Some(asking) = self.get(account) else {
+        let Some(requester) = self.get(account) else {
             return;
         };
-        asking.services.matching(subject, found);
-        if !subject.starts_with(PREFIX) {
+        requester.services.for_each_match(subject, on_match);
+        if !subject.starts_with(LOCAL_SUBJECT_PREFIX) {
             return;
         }
         for (index, (_, import)) in self.system_imports().iter().enumerate() {
-            if import.here() == subject
-                && let Some(there) = self.system_subject(account, asking, import)
+            if import.local_pattern() == subject
+                && let Some(target) = self.system_subject(account, requester, import)
             {
-                found(FIRST + index, &there);
+                on_match(FIRST_IMPORT_NUMBER + index, &target);
             }
         }
     }
 
     /// The service import of an account with this number.
     pub fn service(&self, account: AccountId, number: usize) -> Option<&ServiceImport> {
-        match number.checked_sub(FIRST) {
+        match number.checked_sub(FIRST_IMPORT_NUMBER) {
             None => self.get(account)?.services.get(number),
             Some(index) => self.system_imports().get(index).map(|(_, import)| import),
         }
@@ -192,23 +193,23 @@ impl Accounts {
     /// entry has the subject in the system account, the subject in the account, and whether the
     /// client's identity is shared.
     pub fn system_services_of(&self, account: AccountId) -> Vec<(String, &'static str, bool)> {
-        let Some(asking) = self.get(account) else {
+        let Some(requester) = self.get(account) else {
             return Vec::new();
         };
-        let all = self
+        let imports = self
             .system_imports()
             .iter()
-            .filter(|(service, _)| !matches!(service.local, [SILENCE | HISTORY]));
-        let asked = all.filter_map(|(service, import)| {
+            .filter(|(service, _)| !matches!(service.local_subjects, [SILENCE | HISTORY]));
+        let entries = imports.filter_map(|(service, import)| {
             let local = service
-                .local
+                .local_subjects
                 .iter()
-                .find(|local| local.as_bytes() == import.here())?;
-            let there = self.system_subject(account, asking, import)?;
-            let there = String::from_utf8(there).ok()?;
-            Some((there, *local, service.share))
+                .find(|local| local.as_bytes() == import.local_pattern())?;
+            let target = self.system_subject(account, requester, import)?;
+            let target = String::from_utf8(target).ok()?;
+            Some((target, *local, service.share))
         });
-        asked.collect()
+        entries.collect()
     }
 
     /// Lists the services that the server added to the system account's exports, with their
@@ -216,36 +217,40 @@ impl Accounts {
     pub fn system_exports(&self) -> impl Iterator<Item = (&'static str, ResponseKind)> {
         let system = self.get(self.system);
         SERVICES.iter().filter_map(move |service| {
-            let has = system?.exports.has_added(service.exported)
-                && !matches!(service.local, [SILENCE | HISTORY]);
-            has.then_some((service.exported, service.responses))
+            let is_exported = system?.exports.has_builtin(service.export_subject)
+                && !matches!(service.local_subjects, [SILENCE | HISTORY]);
+            is_exported.then_some((service.export_subject, service.responses))
         })
     }
 
-    /// The subject in the system account for a request from `asking`. Returns `None` if the account
-    /// may not use the service, has its own import with that subject, or has a name that is not a
-    /// valid token.
+    /// The subject in the system account for a request from `requester`. Returns `None` if the
+    /// account may not use the service, has its own import with that subject, or has a name that is
+    /// not a valid token.
     fn system_subject(
         &self,
         account: AccountId,
-        asking: &Account,
+        requester: &Account,
         import: &ServiceImport,
     ) -> Option<Vec<u8>> {
-        let here = import.here();
-        let is_asked = account != self.system
+        let local_subject = import.local_pattern();
+        let is_imported = account != self.system
             || [USER_INFO, FLUSH, SILENCE, HISTORY]
                 .map(str::as_bytes)
-                .contains(&here);
-        if !is_asked || asking.services.has_literal(here) || !is_token(&asking.name) {
+                .contains(&local_subject);
+        if !is_imported
+            || requester.services.has_literal(local_subject)
+            || !is_literal_token(&requester.name)
+        {
             return None;
         }
-        let there = std::str::from_utf8(import.there()).ok()?;
-        let there = there.replacen('*', &asking.name, 1);
+        let exporter_subject = std::str::from_utf8(import.exporter_pattern()).ok()?;
+        let exporter_subject = exporter_subject.replacen('*', &requester.name, 1);
         let exports = &self.get(self.system)?.exports;
-        let export = exports.any_service_for(&there, account, &asking.name)?;
+        let export = exports.any_service_for(&exporter_subject, account, &requester.name)?;
         // An export configured by the operator may cover the subject and restrict it to certain
         // accounts.
-        (ExportId::new(self.system, export, exports) == import.export).then(|| there.into_bytes())
+        (ExportId::new(self.system, export, exports) == import.export)
+            .then(|| exporter_subject.into_bytes())
     }
 }
 
@@ -253,9 +258,9 @@ impl Accounts {
 pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
     let importable = SERVICES
         .iter()
-        .filter(|service| !matches!(service.local, [FLUSH | SILENCE | HISTORY]));
+        .filter(|service| !matches!(service.local_subjects, [FLUSH | SILENCE | HISTORY]));
     importable.map(|service| model::Export {
-        subject: service.exported.to_owned(),
+        subject: service.export_subject.to_owned(),
         accounts: None,
         account_token_position: service.account_token_position,
         kind: model::ExportKind::Service {
@@ -267,7 +272,7 @@ pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
     })
 }
 
-fn is_token(name: &str) -> bool {
+fn is_literal_token(name: &str) -> bool {
     let is_plain = !name.contains(|c: char| c == '.' || c.is_whitespace());
     is_plain && Pattern::new(name.as_bytes()).is_some_and(Pattern::is_literal)
 }
@@ -278,7 +283,7 @@ mod tests {
     use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind};
 
     fn compiled(names: &[&str], change: impl FnOnce(&mut Vec<model::Account>)) -> Accounts {
-        let mut list = model::predefined();
+        let mut list = model::builtin_accounts();
         list.extend(names.iter().map(|name| model::Account {
             name: (*name).to_owned(),
             ..model::Account::default()
@@ -288,18 +293,18 @@ mod tests {
         accounts.with_system_services()
     }
 
-    fn there(accounts: &Accounts, account: u32, subject: &str) -> Vec<String> {
-        let mut all = Vec::new();
+    fn target(accounts: &Accounts, account: u32, subject: &str) -> Vec<String> {
+        let mut imports = Vec::new();
         accounts.services_for(
             AccountId(account),
             subject.as_bytes(),
-            &mut |number, there| {
+            &mut |number, target| {
                 let import = accounts.service(AccountId(account), number);
                 assert_eq!(import.expect("the import exists").from, AccountId::SYSTEM);
-                all.push(String::from_utf8_lossy(there).into_owned());
+                imports.push(String::from_utf8_lossy(target).into_owned());
             },
         );
-        all
+        imports
     }
 
     fn export(subject: &str, accounts: Option<Vec<AccountId>>) -> Export {
@@ -327,7 +332,7 @@ mod tests {
             (0, "$SYS.REQ.USER.INFO", "$SYS.REQ.USER.$G.INFO"),
             (1, "$SYS.REQ.USER.INFO", "$SYS.REQ.USER.$SYS.INFO"),
         ] {
-            assert_eq!(there(&accounts, account, subject), [expected], "{subject}");
+            assert_eq!(target(&accounts, account, subject), [expected], "{subject}");
         }
         for (account, subject) in [
             (1, "$SYS.REQ.ACCOUNT.PING.CONNZ"),
@@ -337,7 +342,7 @@ mod tests {
             (2, "$SYS.DEBUG.SUBSCRIBERS"),
             (9, "$SYS.REQ.USER.INFO"),
         ] {
-            assert_eq!(there(&accounts, account, subject), [""; 0], "{subject}");
+            assert_eq!(target(&accounts, account, subject), [""; 0], "{subject}");
         }
         assert_eq!(accounts.system_services_of(AccountId(2)).len(), 4);
         assert_eq!(accounts.system_exports().count(), 4);
@@ -358,24 +363,24 @@ mod tests {
                 allow_trace: false,
             });
         });
-        assert_eq!(there(&accounts, 2, USER_INFO), ["mine"]);
+        assert_eq!(target(&accounts, 2, USER_INFO), ["mine"]);
         assert_eq!(
-            there(&accounts, 2, "$SYS.REQ.ACCOUNT.PING.STATZ"),
+            target(&accounts, 2, "$SYS.REQ.ACCOUNT.PING.STATZ"),
             ["$SYS.REQ.ACCOUNT.A.STATZ"]
         );
-        assert_eq!(there(&accounts, 3, "$SYS.REQ.ACCOUNT.PING.STATZ"), [""; 0]);
-        assert_eq!(there(&accounts, 3, USER_INFO), ["$SYS.REQ.USER.B.INFO"]);
+        assert_eq!(target(&accounts, 3, "$SYS.REQ.ACCOUNT.PING.STATZ"), [""; 0]);
+        assert_eq!(target(&accounts, 3, USER_INFO), ["$SYS.REQ.USER.B.INFO"]);
     }
 
     #[test]
     fn accounts_need_a_name_that_is_a_token_and_a_server_with_the_services() {
         let accounts = compiled(&["a.b", "a b", "*", ">"], |_| {});
         for account in 2..6 {
-            assert_eq!(there(&accounts, account, USER_INFO), [""; 0]);
+            assert_eq!(target(&accounts, account, USER_INFO), [""; 0]);
         }
-        let list = model::predefined();
+        let list = model::builtin_accounts();
         let accounts = Accounts::compile(&list, AccountId::SYSTEM).expect("valid");
-        assert_eq!(there(&accounts, 0, USER_INFO), [""; 0]);
+        assert_eq!(target(&accounts, 0, USER_INFO), [""; 0]);
         assert_eq!(accounts.system_exports().count(), 0);
     }
 }

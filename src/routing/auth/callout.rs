@@ -4,7 +4,7 @@
 //! Invariant: only the server can publish a callout request. Clients in the service's account
 //! cannot.
 
-use super::directory::{Claim, Refusal};
+use super::directory::{LoginAttempt, Rejection};
 use super::identity::{Identity, PermissionSource, TokenUser};
 use super::login_failure::LoginFailure;
 use super::permissions::Permissions;
@@ -18,8 +18,8 @@ use trunkline_configuration::claims::authorization::{Grant, SUBJECT};
 use trunkline_configuration::model::{self, Callout, Credentials, Secret};
 use trunkline_protocols::protocol::connect::ConnectOptions;
 
-pub(super) const CALLOUT_CHANGED: Refusal =
-    Refusal::Credentials("The auth callout changed during the login");
+pub(super) const CALLOUT_CHANGED: Rejection =
+    Rejection::Credentials("The auth callout changed during the login");
 
 /// Identifies the callout service that authenticates a client.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub struct Delegation {
     /// The public xkey of the service, if requests are encrypted.
     pub xkey: Option<String>,
     /// In operator mode, the user whose token the client presented.
-    pub shown: Option<Arc<TokenUser>>,
+    pub presented_user: Option<Arc<TokenUser>>,
     /// The configured user that is assumed for a client without credentials.
     pub default_user: Option<Credentials>,
     /// In operator mode, the JWT of the `default_sentinel` user, if the client presented no JWT.
@@ -40,40 +40,52 @@ pub struct Delegation {
 }
 
 impl Delegation {
-    /// Checks that a response obtained for the delegation `asked` is still valid. `self` is the
+    /// Checks that a response obtained for the delegation `original` is still valid. `self` is the
     /// delegation that the same client would get at `now`.
-    pub(super) fn confirm(&self, asked: &Delegation, now: Duration) -> Result<(), Refusal> {
-        let [user, asked_user] = [self, asked].map(|one| one.shown.as_ref().map(|user| &user.key));
-        if (self.account, &self.issuer, &self.xkey, user)
-            != (asked.account, &asked.issuer, &asked.xkey, asked_user)
+    pub(super) fn revalidate(&self, original: &Delegation, now: Duration) -> Result<(), Rejection> {
+        let [user_key, original_user_key] = [self, original].map(|delegation| {
+            delegation
+                .presented_user
+                .as_ref()
+                .map(|user_key| &user_key.key)
+        });
+        if (self.account, &self.issuer, &self.xkey, user_key)
+            != (
+                original.account,
+                &original.issuer,
+                &original.xkey,
+                original_user_key,
+            )
         {
             return Err(CALLOUT_CHANGED);
         }
-        match &self.shown {
-            Some(user) if user.ends_at.min(user.account_ends_at) <= now => Err(Refusal::Token(
-                LoginFailure::ExpiredToken,
-                "User authentication expired".to_owned(),
-            )),
+        match &self.presented_user {
+            Some(user_key) if user_key.expires_at.min(user_key.account_expires_at) <= now => {
+                Err(Rejection::Token(
+                    LoginFailure::ExpiredToken,
+                    "User authentication expired".to_owned(),
+                ))
+            }
             _ => Ok(()),
         }
     }
 
     /// The nkey or user name supplied by the client, or else the default user's. Not a secret.
-    pub fn named_user<'a>(&'a self, connect: &'a ConnectOptions) -> Option<&'a str> {
-        let of_default = self.default_user.as_ref().map_or("", Credentials::name);
-        [&*connect.nkey, &*connect.user, of_default]
+    pub fn user_name<'a>(&'a self, connect: &'a ConnectOptions) -> Option<&'a str> {
+        let default_name = self.default_user.as_ref().map_or("", Credentials::name);
+        [&*connect.nkey, &*connect.user, default_name]
             .into_iter()
             .find(|name| !name.is_empty())
     }
 
     /// The name to display in monitoring and logs if the service returns a user without a name.
-    pub fn shown_user<'a>(&'a self, connect: &'a ConnectOptions) -> &'a str {
-        let otherwise = if connect.token.is_empty() {
+    pub fn display_name<'a>(&'a self, connect: &'a ConnectOptions) -> &'a str {
+        let fallback = if connect.token.is_empty() {
             ""
         } else {
             "[REDACTED]"
         };
-        self.named_user(connect).unwrap_or(otherwise)
+        self.user_name(connect).unwrap_or(fallback)
     }
 }
 
@@ -94,13 +106,13 @@ impl CalloutRules {
         let accounts = (0..)
             .map(AccountId)
             .zip(accounts)
-            .filter(|(_, account)| !account.is_former);
+            .filter(|(_, account)| !account.is_removed);
         let compile = |(id, account): (AccountId, &model::Account)| {
             let old = old.and_then(|old| old.accounts.get(&account.name));
             // As in nats-server, default permissions in the configuration apply only to configured
             // users.
-            let known = KnownAccount::new(id, None, id == callout.account, old);
-            (account.name.clone(), known)
+            let known_account = KnownAccount::new(id, None, id == callout.account, old);
+            (account.name.clone(), known_account)
         };
         CalloutRules {
             callout: callout.clone(),
@@ -123,7 +135,7 @@ impl CalloutRules {
             account: self.callout.account,
             issuer: self.callout.issuer.clone(),
             xkey: self.callout.xkey.clone(),
-            shown: None,
+            presented_user: None,
             default_user: None,
             sentinel: None,
             is_proxied,
@@ -132,10 +144,14 @@ impl CalloutRules {
 
     /// If `identity` is in the service's account, adds a permission rule that stops it from
     /// publishing callout requests.
-    pub(super) fn guard(&self, mut identity: Identity) -> Identity {
+    pub(super) fn deny_callout_requests(&self, mut identity: Identity) -> Identity {
         if identity.account == self.callout.account {
-            let written = identity.permissions.map(|own| own.written().clone());
-            identity.permissions = Some(Arc::new(Permissions::new(&without_requests(written))));
+            let definition = identity
+                .permissions
+                .map(|permissions| permissions.definition().clone());
+            identity.permissions = Some(Arc::new(Permissions::new(&with_requests_denied(
+                definition,
+            ))));
         }
         identity
     }
@@ -146,49 +162,51 @@ impl CalloutRules {
         &self,
         grant: &Grant,
         delegation: &Delegation,
-        claim: &Claim<'_>,
-    ) -> Result<Identity, Refusal> {
+        attempt: &LoginAttempt<'_>,
+    ) -> Result<Identity, Rejection> {
         let user = &grant.user;
         let expected = &self.callout.issuer;
-        let got = &user.base.issuer;
+        let actual = &user.base.issuer;
         let name = &user.base.audience;
-        let why = if !grant.is_encrypted && grant.signer != *expected {
-            let got = &grant.signer;
-            format!("Wrong issuer for auth callout response, expected {expected:?} got {got:?}")
+        let reason = if !grant.is_encrypted && grant.signer != *expected {
+            let actual = &grant.signer;
+            format!("Wrong issuer for auth callout response, expected {expected:?} got {actual:?}")
         } else if !user.claims.issuer_account.is_empty() {
             "Error non operator mode account: attempted to use issuer_account".to_owned()
-        } else if got != expected {
-            format!("Wrong issuer for auth callout response, expected {expected:?} got {got:?}")
+        } else if actual != expected {
+            format!("Wrong issuer for auth callout response, expected {expected:?} got {actual:?}")
         } else if let Some(account) = self.accounts.get(name) {
-            let (mut shown, own) = admit(
+            let (mut token_user, permissions) = admit(
                 user,
                 &user.claims.rights,
                 PermissionSource::Token,
-                claim,
+                attempt,
                 delegation.is_proxied,
             )?;
-            shown.account = name.as_str().into();
-            shown.signer = Some(got.as_str().into());
-            let shown = shown.delegated(delegation.shown_user(claim.connect));
-            return Ok(account.identity(shown, own));
+            token_user.account = name.as_str().into();
+            token_user.signer = Some(actual.as_str().into());
+            let token_user = token_user.into_delegated(delegation.display_name(attempt.connect));
+            return Ok(account.identity(token_user, permissions));
         } else {
             format!("No valid account {name:?} for auth callout response")
         };
-        Err(Refusal::Token(LoginFailure::CalloutInvalid, why))
+        Err(Rejection::Token(LoginFailure::CalloutInvalid, reason))
     }
 
     /// A reload does not query the service again. The user remains valid as long as its account
     /// exists.
-    pub(super) fn verdict(&self, identity: &Identity, user: &TokenUser) -> ReloadVerdict {
+    pub(super) fn reload_verdict(&self, identity: &Identity, user: &TokenUser) -> ReloadVerdict {
         match self.accounts.get(&*user.account) {
-            Some(account) => ReloadVerdict::Changed(account.renewed(identity, user.clone())),
-            None => ReloadVerdict::Gone,
+            Some(account) => {
+                ReloadVerdict::Changed(account.refresh_identity(identity, user.clone()))
+            }
+            None => ReloadVerdict::UserRemoved,
         }
     }
 }
 
 /// Adds a rule that denies publishing callout requests. `None` stands for unrestricted permissions.
-pub(super) fn without_requests(permissions: Option<model::Permissions>) -> model::Permissions {
+pub(super) fn with_requests_denied(permissions: Option<model::Permissions>) -> model::Permissions {
     let mut permissions = permissions.unwrap_or_default();
     if !permissions
         .publish

@@ -33,11 +33,11 @@ const SERIAL_NUMBER: &str = "2.5.4.5";
 
 /// The attributes of a subject as OID and short name, in the reverse of the order in which Go
 /// formats them.
-type Order = [(&'static str, &'static str); 9];
+type AttributeOrder = [(&'static str, &'static str); 9];
 
 /// The order used by older Go releases, and thus by nats-server before 2.15. Configuration files
 /// from that time rely on it.
-const OLDER_ORDER: Order = [
+const LEGACY_ORDER: AttributeOrder = [
     ("2.5.4.6", "C"),
     ("2.5.4.10", "O"),
     ("2.5.4.11", "OU"),
@@ -50,20 +50,20 @@ const OLDER_ORDER: Order = [
 ];
 
 impl From<&PeerCertificate> for CertificateNames {
-    fn from(own: &PeerCertificate) -> CertificateNames {
+    fn from(certificate: &PeerCertificate) -> CertificateNames {
         let attribute = |part: &peer::Attribute| Attribute {
             oid: part.oid.clone(),
             value: part.value.clone(),
         };
         CertificateNames {
-            emails: own.emails.clone(),
-            dns_names: own.dns_names.clone(),
-            uris: own
+            emails: certificate.emails.clone(),
+            dns_names: certificate.dns_names.clone(),
+            uris: certificate
                 .uris
                 .iter()
                 .map(|uri| with_lower_case_scheme(uri))
                 .collect(),
-            subject: own
+            subject: certificate
                 .subject
                 .iter()
                 .map(|set| set.iter().map(attribute).collect())
@@ -76,15 +76,15 @@ impl CertificateNames {
     /// Finds the user that the certificate identifies.
     ///
     /// `by_text` looks up a user by name. `by_subject` looks one up by distinguished name, and also
-    /// returns the user's name. `tell` receives the lines that nats-server logs during this search.
-    pub(super) fn find<'d, U>(
+    /// returns the user's name. `log` receives the lines that nats-server logs during this search.
+    pub(super) fn find_user<'d, U>(
         &self,
         by_text: impl Fn(&str) -> Option<&'d U>,
         by_subject: impl Fn(&DistinguishedName) -> Option<(&'d str, &'d U)>,
-        tell: &mut dyn FnMut(String),
+        log: &mut dyn FnMut(String),
     ) -> Option<&'d U> {
         if *self == CertificateNames::default() {
-            tell("User required in cert, none found".to_owned());
+            log("User required in cert, none found".to_owned());
             return None;
         }
         for (kind, names) in [
@@ -92,9 +92,9 @@ impl CertificateNames {
             ("SAN", &self.dns_names),
             ("URI", &self.uris),
         ] {
-            let named = names.iter().find_map(|name| Some((name, by_text(name)?)));
-            if let Some((name, user)) = named {
-                tell(format!(
+            let found = names.iter().find_map(|name| Some((name, by_text(name)?)));
+            if let Some((name, user)) = found {
+                log(format!(
                     "Using {kind} found in cert for auth [{}]",
                     go_quote(name)
                 ));
@@ -102,47 +102,48 @@ impl CertificateNames {
             }
         }
         let text = self.subject_text(&KNOWN_ATTRIBUTES);
-        if let Some(subject) = DistinguishedName::of_subject(&self.subject) {
+        if let Some(subject) = DistinguishedName::from_subject(&self.subject) {
             if let Some((name, user)) = by_subject(&subject) {
-                tell(format!(
+                log(format!(
                     "Using DistinguishedNameMatch for auth [{}]",
                     go_quote(name)
                 ));
                 return Some(user);
             }
-            tell(format!(
+            log(format!(
                 "DistinguishedNameMatch could not be used for auth [{}]",
                 go_quote(&text)
             ));
         }
-        let user = self.find_printed(&text, &by_text, tell);
+        let user = self.find_by_subject_text(&text, &by_text, log);
         if user.is_some() {
             return user;
         }
-        let older = self.subject_text(&OLDER_ORDER);
+        let legacy_text = self.subject_text(&LEGACY_ORDER);
         // For the legacy order, log only the line that reports a match.
-        let mut told = Vec::new();
-        let user = self.find_printed(&older, &by_text, &mut |line| told.push(line));
-        match (user, told.pop()) {
-            (Some(_), Some(line)) => tell(line),
-            _ => tell(format!("User in cert [{}], not found", go_quote(&text))),
+        let mut log_lines = Vec::new();
+        let user =
+            self.find_by_subject_text(&legacy_text, &by_text, &mut |line| log_lines.push(line));
+        match (user, log_lines.pop()) {
+            (Some(_), Some(line)) => log(line),
+            _ => log(format!("User in cert [{}], not found", go_quote(&text))),
         }
         user
     }
 
     /// Finds the user whose name is the formatted subject, with or without its domain components.
-    fn find_printed<'d, U>(
+    fn find_by_subject_text<'d, U>(
         &self,
         subject: &str,
         by_text: impl Fn(&str) -> Option<&'d U>,
-        tell: &mut dyn FnMut(String),
+        log: &mut dyn FnMut(String),
     ) -> Option<&'d U> {
-        let domain = self.domain();
+        let domain = self.domain_components_text();
         if !domain.is_empty() {
             let text = format!("{subject},{domain}");
             let user = by_text(&text);
             let text = go_quote(&text);
-            tell(match user {
+            log(match user {
                 Some(_) => format!("Using RDNSequence for auth [{text}]"),
                 None => format!("RDNSequence could not be used for auth [{text}]"),
             });
@@ -153,14 +154,14 @@ impl CertificateNames {
         let user = by_text(subject);
         if user.is_some() {
             let text = go_quote(subject);
-            tell(format!("Using certificate subject for auth [{text}]"));
+            log(format!("Using certificate subject for auth [{text}]"));
         }
         user
     }
 
     /// The subject as Go prints a parsed `pkix.Name`: known attributes only, and all attributes of
     /// one type together.
-    pub(super) fn subject_text(&self, order: &Order) -> String {
+    pub(super) fn subject_text(&self, order: &AttributeOrder) -> String {
         let mut text = String::new();
         for (oid, kind) in order.iter().rev() {
             let mut values = self.values(oid);
@@ -181,7 +182,7 @@ impl CertificateNames {
         text
     }
 
-    fn domain(&self) -> String {
+    fn domain_components_text(&self) -> String {
         let values = self.values(DOMAIN_COMPONENT);
         let parts: Vec<String> = values.iter().map(|value| format!("DC={value}")).collect();
         parts.join(",")
@@ -189,8 +190,8 @@ impl CertificateNames {
 
     fn values(&self, oid: &str) -> Vec<&str> {
         let attributes = self.subject.iter().flatten();
-        let wanted = attributes.filter(|attribute| attribute.oid == oid);
-        wanted.map(|attribute| &*attribute.value).collect()
+        let matching = attributes.filter(|attribute| attribute.oid == oid);
+        matching.map(|attribute| &*attribute.value).collect()
     }
 }
 
@@ -214,58 +215,58 @@ mod tests {
     }
 
     /// The first text, or subject, that is among `users`.
-    fn found(facts: &CertificateNames, users: &'static [&'static str]) -> Option<&'static str> {
+    fn found(info: &CertificateNames, users: &'static [&'static str]) -> Option<&'static str> {
         let by_text = |text: &str| users.iter().find(|user| **user == text);
         let by_subject = |subject: &DistinguishedName| {
             let is_it = |user: &&&str| DistinguishedName::parse(user).as_ref() == Some(subject);
             let user = users.iter().find(is_it);
             user.map(|user| (*user, user))
         };
-        facts.find(by_text, by_subject, &mut |_| {}).copied()
+        info.find_user(by_text, by_subject, &mut |_| {}).copied()
     }
 
-    fn told(facts: &CertificateNames, users: &'static [&'static str]) -> Vec<String> {
-        let mut told = Vec::new();
+    fn log_lines(info: &CertificateNames, users: &'static [&'static str]) -> Vec<String> {
+        let mut log_lines = Vec::new();
         let by_text = |text: &str| users.iter().find(|user| **user == text);
-        let user = facts.find(by_text, |_| None, &mut |line| told.push(line));
+        let user = info.find_user(by_text, |_| None, &mut |line| log_lines.push(line));
         assert_eq!(
             user.is_some(),
-            told.iter().any(|line| line.starts_with("Using "))
+            log_lines.iter().any(|line| line.starts_with("Using "))
         );
-        told
+        log_lines
     }
 
     #[test]
     fn how_a_user_is_found_is_told_in_the_words_of_nats_server() {
-        let facts = CertificateNames {
+        let info = CertificateNames {
             emails: vec!["a@x".to_owned()],
             dns_names: vec!["x.org".to_owned()],
             uris: vec!["spiffe://x".to_owned()],
             subject: subject(&[&[(DOMAIN_COMPONENT, "org")], &[(COMMON_NAME, "bob")]]),
         };
         assert_eq!(
-            told(&facts, &["a@x"]),
+            log_lines(&info, &["a@x"]),
             [r#"Using email found in cert for auth ["a@x"]"#]
         );
         assert_eq!(
-            told(&facts, &["x.org"]),
+            log_lines(&info, &["x.org"]),
             [r#"Using SAN found in cert for auth ["x.org"]"#]
         );
         assert_eq!(
-            told(&facts, &["spiffe://x"]),
+            log_lines(&info, &["spiffe://x"]),
             [r#"Using URI found in cert for auth ["spiffe://x"]"#]
         );
         let no_subject = r#"DistinguishedNameMatch could not be used for auth ["CN=bob"]"#;
         let no_sequence = r#"RDNSequence could not be used for auth ["CN=bob,DC=org"]"#;
         assert_eq!(
-            told(&facts, &["CN=bob,DC=org"]),
+            log_lines(&info, &["CN=bob,DC=org"]),
             [
                 no_subject,
                 r#"Using RDNSequence for auth ["CN=bob,DC=org"]"#
             ]
         );
         assert_eq!(
-            told(&facts, &["CN=bob"]),
+            log_lines(&info, &["CN=bob"]),
             [
                 no_subject,
                 no_sequence,
@@ -273,7 +274,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            told(&facts, &["bob"]),
+            log_lines(&info, &["bob"]),
             [
                 no_subject,
                 no_sequence,
@@ -281,34 +282,37 @@ mod tests {
             ]
         );
         let nothing = CertificateNames::default();
-        assert_eq!(told(&nothing, &[""]), ["User required in cert, none found"]);
+        assert_eq!(
+            log_lines(&nothing, &[""]),
+            ["User required in cert, none found"]
+        );
     }
 
     #[test]
     fn alternative_names_come_first_and_in_order() {
-        let facts = CertificateNames {
+        let info = CertificateNames {
             emails: vec!["a@x".to_owned()],
             dns_names: vec!["x.org".to_owned(), "y.org".to_owned()],
             uris: vec!["spiffe://x".to_owned()],
             subject: subject(&[&[(COMMON_NAME, "bob")]]),
         };
         assert_eq!(
-            found(&facts, &["spiffe://x", "y.org", "x.org", "a@x"]),
+            found(&info, &["spiffe://x", "y.org", "x.org", "a@x"]),
             Some("a@x")
         );
         assert_eq!(
-            found(&facts, &["spiffe://x", "y.org", "CN=bob"]),
+            found(&info, &["spiffe://x", "y.org", "CN=bob"]),
             Some("y.org")
         );
-        assert_eq!(found(&facts, &["CN=bob", "spiffe://x"]), Some("spiffe://x"));
-        assert_eq!(found(&facts, &["CN=bob"]), Some("CN=bob"));
-        assert_eq!(found(&facts, &["bob", ""]), None);
+        assert_eq!(found(&info, &["CN=bob", "spiffe://x"]), Some("spiffe://x"));
+        assert_eq!(found(&info, &["CN=bob"]), Some("CN=bob"));
+        assert_eq!(found(&info, &["bob", ""]), None);
         assert_eq!(found(&CertificateNames::default(), &["x"]), None);
     }
 
     #[test]
     fn a_subject_is_written_as_go_writes_it() {
-        let facts = CertificateNames {
+        let info = CertificateNames {
             subject: subject(&[
                 &[("2.5.4.6", "NL")],
                 &[(COMMON_NAME, " a,b#")],
@@ -320,20 +324,20 @@ mod tests {
             ..CertificateNames::default()
         };
         let text = r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL";
-        assert_eq!(facts.subject_text(&KNOWN_ATTRIBUTES), text);
+        assert_eq!(info.subject_text(&KNOWN_ATTRIBUTES), text);
         assert_eq!(
-            found(&facts, &[r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL"]),
+            found(&info, &[r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL"]),
             Some(text)
         );
         assert_eq!(
-            found(&facts, &[r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL,DC=org"]),
+            found(&info, &[r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL,DC=org"]),
             Some(r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL,DC=org")
         );
     }
 
     #[test]
     fn a_subject_is_found_in_the_order_of_today_and_in_the_older_one() {
-        let facts = CertificateNames {
+        let info = CertificateNames {
             subject: subject(&[
                 &[(DOMAIN_COMPONENT, "org")],
                 &[("2.5.4.6", "US")],
@@ -356,25 +360,28 @@ mod tests {
         // Match by text only, as for a name that differs from the subject in more than order.
         let by_text = |users: &'static [&'static str]| {
             let by_text = |text: &str| users.iter().find(|user| **user == text);
-            let mut told = Vec::new();
-            let user = facts.find(by_text, |_| None, &mut |line| told.push(line));
-            (user.copied(), told.pop().unwrap_or_default())
+            let mut log_lines = Vec::new();
+            let user = info.find_user(by_text, |_| None, &mut |line| log_lines.push(line));
+            (user.copied(), log_lines.pop().unwrap_or_default())
         };
         for text in [NOW, OLDER] {
-            let (user, told) = by_text(if text == NOW { &[NOW] } else { &[OLDER] });
+            let (user, log_lines) = by_text(if text == NOW { &[NOW] } else { &[OLDER] });
             assert_eq!(user, Some(text));
             assert_eq!(
-                told,
+                log_lines,
                 format!("Using certificate subject for auth [\"{text}\"]")
             );
         }
         assert_eq!(by_text(&[OLDER, NOW]).0, Some(NOW));
         assert_eq!(by_text(&[OLDER_WITH_DOMAIN, NOW]).0, Some(NOW));
-        let (user, told) = by_text(&[OLDER_WITH_DOMAIN]);
+        let (user, log_lines) = by_text(&[OLDER_WITH_DOMAIN]);
         assert_eq!(user, Some(OLDER_WITH_DOMAIN));
-        assert!(told.starts_with("Using RDNSequence for auth"), "{told}");
-        let (user, told) = by_text(&["CN=bob"]);
+        assert!(
+            log_lines.starts_with("Using RDNSequence for auth"),
+            "{log_lines}"
+        );
+        let (user, log_lines) = by_text(&["CN=bob"]);
         assert_eq!(user, None);
-        assert_eq!(told, format!("User in cert [\"{NOW}\"], not found"));
+        assert_eq!(log_lines, format!("User in cert [\"{NOW}\"], not found"));
     }
 }

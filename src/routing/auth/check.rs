@@ -2,11 +2,11 @@
 //! no input while one is pending.
 
 use super::callout::Delegation;
-use super::directory::Refusal;
-use super::inquiry::{Finding, Inquiry};
+use super::directory::Rejection;
+use super::grant_lookup::{GrantLookup, GrantLookupResult};
 use super::login_failure::LoginFailure;
 use super::oidc::TokenCheck;
-use super::password::{Claimant, PasswordCheck};
+use super::password::{CheckWaiter, PasswordCheck};
 use std::fmt;
 use std::sync::Weak;
 use std::time::Duration;
@@ -20,14 +20,14 @@ pub enum Check {
     Account(String),
     Callout(Box<CalloutRequest>),
     Token(Box<TokenCheck>),
-    Inquiry(Box<Inquiry>),
+    GrantLookup(Box<GrantLookup>),
 }
 
 impl Check {
     /// The failure reason to report if the login times out during this check.
-    pub fn fault_if_late(&self) -> LoginFailure {
+    pub fn timeout_failure(&self) -> LoginFailure {
         match self {
-            Check::Password(_) | Check::Inquiry(_) => LoginFailure::Overloaded,
+            Check::Password(_) | Check::GrantLookup(_) => LoginFailure::Overloaded,
             Check::Account(_) => LoginFailure::ResolverUnavailable,
             Check::Callout(_) => LoginFailure::CalloutUnavailable,
             Check::Token(_) => LoginFailure::ProviderUnavailable,
@@ -41,21 +41,21 @@ pub enum CheckResult {
     /// Whether the password is correct.
     Password(bool),
     Account(Result<(), String>),
-    Callout(Result<Box<Grant>, Refusal>),
+    Callout(Result<Box<Grant>, Rejection>),
     /// Whether an OpenID Connect token is valid.
-    Token(Result<(), Refusal>),
-    Inquiry(Box<(Inquiry, Finding)>),
+    Token(Result<(), Rejection>),
+    GrantLookup(Box<(GrantLookup, GrantLookupResult)>),
 }
 
 /// A request to an auth callout service.
 pub struct CalloutRequest {
     pub delegation: Delegation,
     /// The request's description of the server and the client. Contains the client's secrets.
-    pub about: serde_json::Value,
+    pub client_info: serde_json::Value,
     pub timeout: Duration,
     /// A handle to the waiting client. The `Weak` can no longer be upgraded once the client has
     /// disconnected.
-    pub claimant: Weak<Claimant>,
+    pub waiter: Weak<CheckWaiter>,
 }
 
 impl fmt::Debug for CalloutRequest {

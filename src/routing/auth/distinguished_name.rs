@@ -17,12 +17,12 @@ pub(super) const DOMAIN_COMPONENT: &str = "0.9.2342.19200300.100.1.25";
 
 impl Attribute {
     /// The attribute type as written in user names, such as `CN`.
-    fn kind_in_users(&self) -> Option<&'static str> {
+    fn short_name(&self) -> Option<&'static str> {
         if self.oid == DOMAIN_COMPONENT {
             return Some("DC");
         }
-        let known = KNOWN_ATTRIBUTES.iter().find(|(oid, _)| *oid == self.oid);
-        known.map(|(_, kind)| *kind)
+        let entry = KNOWN_ATTRIBUTES.iter().find(|(oid, _)| *oid == self.oid);
+        entry.map(|(_, kind)| *kind)
     }
 }
 
@@ -37,15 +37,15 @@ struct RelativeName(Vec<(String, String)>);
 /// Two relative names are equal if they have the same attributes, in any order.
 impl PartialEq for RelativeName {
     fn eq(&self, other: &RelativeName) -> bool {
-        let has = |name: &RelativeName, wanted: &(String, String)| {
-            let is_it = |(kind, value): &(String, String)| {
-                kind.eq_ignore_ascii_case(&wanted.0) && *value == wanted.1
+        let contains = |name: &RelativeName, attribute: &(String, String)| {
+            let is_equal = |(kind, value): &(String, String)| {
+                kind.eq_ignore_ascii_case(&attribute.0) && *value == attribute.1
             };
-            name.0.iter().any(is_it)
+            name.0.iter().any(is_equal)
         };
         self.0.len() == other.0.len()
-            && self.0.iter().all(|attribute| has(other, attribute))
-            && other.0.iter().all(|attribute| has(self, attribute))
+            && self.0.iter().all(|attribute| contains(other, attribute))
+            && other.0.iter().all(|attribute| contains(self, attribute))
     }
 }
 
@@ -56,8 +56,8 @@ impl DistinguishedName {
     pub(super) fn parse(text: &str) -> Option<DistinguishedName> {
         let mut names = Vec::new();
         let mut name = RelativeName::default();
-        let mut part = Part::default();
-        let mut kind = String::new();
+        let mut part = TextBuilder::default();
+        let mut attribute_type = String::new();
         let mut bytes = text.bytes();
         while let Some(byte) = bytes.next() {
             match byte {
@@ -66,14 +66,14 @@ impl DistinguishedName {
                     part.push_escaped(escaped);
                 }
                 b'=' => {
-                    kind = part.take()?;
+                    attribute_type = part.take()?;
                     // A value that starts with `#` is hex-encoded BER, which is not supported.
                     if bytes.clone().next() == Some(b'#') {
                         return None;
                     }
                 }
                 b',' | b'+' => {
-                    name.push(&mut kind, &mut part)?;
+                    name.push(&mut attribute_type, &mut part)?;
                     if byte == b',' {
                         names.push(std::mem::take(&mut name));
                     }
@@ -82,7 +82,7 @@ impl DistinguishedName {
             }
         }
         if !part.bytes.is_empty() {
-            name.push(&mut kind, &mut part)?;
+            name.push(&mut attribute_type, &mut part)?;
             names.push(name);
         }
         (!names.is_empty()).then_some(DistinguishedName(names))
@@ -90,9 +90,9 @@ impl DistinguishedName {
 
     /// Converts a certificate's subject. Returns `None` if it has an attribute that nats-server
     /// does not support in user names.
-    pub(super) fn of_subject(subject: &[Vec<Attribute>]) -> Option<DistinguishedName> {
+    pub(super) fn from_subject(subject: &[Vec<Attribute>]) -> Option<DistinguishedName> {
         let attribute = |attribute: &Attribute| {
-            let kind = attribute.kind_in_users()?;
+            let kind = attribute.short_name()?;
             Some((kind.to_owned(), attribute.value.clone()))
         };
         let name = |attributes: &Vec<Attribute>| {
@@ -100,60 +100,60 @@ impl DistinguishedName {
             attributes.map(RelativeName)
         };
         // A certificate lists the most general name first, so reverse the order.
-        let filled = subject.iter().filter(|attributes| !attributes.is_empty());
-        let names: Option<Vec<_>> = filled.rev().map(name).collect();
+        let non_empty = subject.iter().filter(|attributes| !attributes.is_empty());
+        let names: Option<Vec<_>> = non_empty.rev().map(name).collect();
         names.map(DistinguishedName)
     }
 
     /// Whether both have the same relative names, in any order.
-    pub(super) fn has_same_names(&self, other: &DistinguishedName) -> bool {
-        let mut left: Vec<&RelativeName> = other.0.iter().collect();
-        self.0.len() == left.len()
+    pub(super) fn eq_ignoring_order(&self, other: &DistinguishedName) -> bool {
+        let mut unmatched: Vec<&RelativeName> = other.0.iter().collect();
+        self.0.len() == unmatched.len()
             && self.0.iter().all(|name| {
-                let found = left.iter().position(|candidate| *candidate == name);
-                found.map(|index| left.swap_remove(index)).is_some()
+                let found = unmatched.iter().position(|candidate| *candidate == name);
+                found.map(|index| unmatched.swap_remove(index)).is_some()
             })
     }
 }
 
 impl RelativeName {
-    fn push(&mut self, kind: &mut String, part: &mut Part) -> Option<()> {
-        if kind.is_empty() {
+    fn push(&mut self, attribute_type: &mut String, part: &mut TextBuilder) -> Option<()> {
+        if attribute_type.is_empty() {
             return None;
         }
-        self.0.push((std::mem::take(kind), part.take()?));
+        self.0.push((std::mem::take(attribute_type), part.take()?));
         Some(())
     }
 }
 
 /// An attribute type or value being parsed. Surrounding spaces are trimmed.
 #[derive(Default)]
-struct Part {
+struct TextBuilder {
     bytes: Vec<u8>,
-    blanks_at_end: usize,
+    trailing_spaces: usize,
 }
 
-impl Part {
+impl TextBuilder {
     fn push(&mut self, byte: u8) {
         if byte == b' ' {
             if self.bytes.is_empty() {
                 return;
             }
-            self.blanks_at_end += 1;
+            self.trailing_spaces += 1;
         } else {
-            self.blanks_at_end = 0;
+            self.trailing_spaces = 0;
         }
         self.bytes.push(byte);
     }
 
     fn push_escaped(&mut self, byte: u8) {
-        self.blanks_at_end = 0;
+        self.trailing_spaces = 0;
         self.bytes.push(byte);
     }
 
     fn take(&mut self) -> Option<String> {
         let mut bytes = std::mem::take(&mut self.bytes);
-        bytes.truncate(bytes.len() - std::mem::take(&mut self.blanks_at_end));
+        bytes.truncate(bytes.len() - std::mem::take(&mut self.trailing_spaces));
         String::from_utf8(bytes).ok()
     }
 }
@@ -185,9 +185,9 @@ mod tests {
         assert_ne!(name("CN=bob"), name("CN=Bob"));
         assert_ne!(name("CN=bob,OU=CTO"), name("OU=CTO,CN=bob"));
         assert_ne!(name("CN=bob+OU=CTO"), name("CN=bob,OU=CTO"));
-        assert!(name("CN=bob,OU=CTO").has_same_names(&name("OU=CTO,CN=bob")));
-        assert!(!name("CN=bob,CN=bob").has_same_names(&name("CN=bob,OU=CTO")));
-        assert!(!name("CN=bob,CN=bob").has_same_names(&name("CN=bob")));
+        assert!(name("CN=bob,OU=CTO").eq_ignoring_order(&name("OU=CTO,CN=bob")));
+        assert!(!name("CN=bob,CN=bob").eq_ignoring_order(&name("CN=bob,OU=CTO")));
+        assert!(!name("CN=bob,CN=bob").eq_ignoring_order(&name("CN=bob")));
     }
 
     #[test]

@@ -3,9 +3,9 @@
 //!
 //! The verdict comes from the same code that sessions use. This module only finds the rule.
 
-use super::identity::{Identity, Name, PermissionSource};
-use super::permissions::implied_read;
-use super::permissions::{Permissions, set};
+use super::identity::{Identity, PermissionSource, UserName};
+use super::permissions::implied_get_subject;
+use super::permissions::{Permissions, compile_set};
 use serde::Serialize;
 use std::fmt;
 use trunkline_base::subject::{Pattern, PatternSet, intersection};
@@ -39,13 +39,13 @@ pub struct Explanation {
 
 impl Operation {
     /// The subject, if it is a publish.
-    pub fn published(&self) -> Option<&str> {
+    pub fn publish_subject(&self) -> Option<&str> {
         self.queue.is_none().then_some(&self.subject)
     }
 
     /// A copy of this operation, with another subject.
     #[must_use]
-    pub fn on(&self, subject: &[u8]) -> Operation {
+    pub fn with_subject(&self, subject: &[u8]) -> Operation {
         Operation {
             subject: String::from_utf8_lossy(subject).into_owned(),
             queue: self.queue.clone(),
@@ -89,13 +89,15 @@ pub fn explain(
 ) -> Explanation {
     let mut explanation = Explanation {
         allowed: true,
-        account: account.tag().to_owned(),
+        account: account.display_name().to_owned(),
         reason: "no rule restricts it".to_owned(),
         ..Explanation::default()
     };
     let permissions = identity.permissions.as_deref();
-    if let Some(rule) = permissions.and_then(|own| explanation.decide(own, operation)) {
-        explanation.locate(&rule, identity, account, auth);
+    if let Some(rule) =
+        permissions.and_then(|permissions| explanation.evaluate(permissions, operation))
+    {
+        explanation.locate_rule(&rule, identity, account, auth);
     }
     explanation
 }
@@ -103,32 +105,33 @@ pub fn explain(
 impl Explanation {
     /// Sets the verdict, reason and notes. Returns the key under which the configuration records
     /// the deciding rule's location, or `None` if no listed rule decides.
-    fn decide(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
+    fn evaluate(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
         let subject = operation.subject.as_bytes();
-        let written = permissions.written();
+        let definition = permissions.definition();
         let queue = operation.queue.as_deref().unwrap_or_default().as_bytes();
         let (verb, rules, allowed) = match operation.queue {
             None => (
                 "publish",
-                &written.publish,
+                &definition.publish,
                 permissions.may_publish(subject),
             ),
             Some(_) => (
                 "subscribe",
-                &written.subscribe,
+                &definition.subscribe,
                 permissions.may_subscribe(subject, queue),
             ),
         };
         self.allowed = allowed;
-        if !allowed && operation.queue.is_none() && written.responses.is_some() {
+        if !allowed && operation.queue.is_none() && definition.responses.is_some() {
             self.notes.push(
                 "allow_responses lets the user answer requests that it has received".to_owned(),
             );
         }
         if allowed {
-            self.note_hidden(&rules.deny, subject, queue);
+            self.add_withheld_notes(&rules.deny, subject, queue);
         }
-        let denied = first(&rules.deny, |set| set.matches(subject, queue)).filter(|_| !allowed);
+        let denied =
+            first_match(&rules.deny, |set| set.matches(subject, queue)).filter(|_| !allowed);
         if let Some(entry) = denied {
             self.reason = format!("{verb}.deny has {entry:?}");
             if entry == authorization::SUBJECT {
@@ -137,24 +140,26 @@ impl Explanation {
             }
             return Some(format!("{verb}.deny {entry}"));
         }
-        if let Some(get) = implied_read(subject).filter(|_| operation.queue.is_none())
+        if let Some(get_subject) =
+            implied_get_subject(subject).filter(|_| operation.queue.is_none())
             && permissions.grants().is_none()
-            && !permissions.may_publish(&get)
+            && !permissions.may_publish(&get_subject)
         {
-            let get = String::from_utf8_lossy(&get);
-            self.reason = format!("it also needs permission to publish to {get:?}");
+            let get_subject = String::from_utf8_lossy(&get_subject);
+            self.reason = format!("it also needs permission to publish to {get_subject:?}");
             return None;
         }
-        let by_grants = operation
+        let grant_verdict = operation
             .queue
             .as_ref()
             .and_then(|_| permissions.check_grants(subject));
-        if let Some((_, reason)) = by_grants {
+        if let Some((_, reason)) = grant_verdict {
             reason.clone_into(&mut self.reason);
             return None;
         }
         let allow = rules.allow.as_ref()?;
-        let Some(entry) = first(allow, |set| set.covers(subject, queue)).filter(|_| allowed) else {
+        let Some(entry) = first_match(allow, |set| set.covers(subject, queue)).filter(|_| allowed)
+        else {
             self.reason = format!("no entry of {verb}.allow permits it: {allow:?}");
             return Some(format!("{verb}.allow"));
         };
@@ -164,10 +169,10 @@ impl Explanation {
 
     /// Adds a note for each denied subject that the subscription overlaps. The subscription is
     /// allowed, but does not receive those messages.
-    fn note_hidden(&mut self, deny: &[String], pattern: &[u8], queue: &[u8]) {
+    fn add_withheld_notes(&mut self, deny: &[String], pattern: &[u8], queue: &[u8]) {
         for entry in deny {
             let denied = entry.split(' ').next().unwrap_or_default().as_bytes();
-            let applies = set(std::slice::from_ref(entry)).covers(denied, queue);
+            let applies = compile_set(std::slice::from_ref(entry)).covers(denied, queue);
             if applies && intersection(denied, pattern).is_some() {
                 self.notes.push(format!(
                     "subscribe.deny withholds the messages to {entry:?}"
@@ -178,25 +183,25 @@ impl Explanation {
 
     /// Sets where `rule` is defined. `rule` is a key as returned by `evaluate`, such as
     /// `publish.allow foo`.
-    pub fn locate(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
+    pub fn locate_rule(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
         let configured = match (&identity.name, auth) {
-            (Some(Name::Token(user)), _)
+            (Some(UserName::Token(user)), _)
                 if user.permission_source == PermissionSource::OidcRule =>
             {
-                identity.permissions.as_deref().map(Permissions::written)
+                identity.permissions.as_deref().map(Permissions::definition)
             }
-            (Some(Name::Token(user)), _) => {
+            (Some(UserName::Token(user)), _) => {
                 let operator = account
                     .token
                     .as_ref()
                     .map(|token| token.claims.base.issuer.clone());
-                let own = || Some(user.issuer().to_owned());
-                let (place, issuer) = match &user.permission_source {
+                let user_issuer = || Some(user.issuer().to_owned());
+                let (location, issuer) = match &user.permission_source {
                     PermissionSource::Token if user.is_delegated => {
-                        ("the token from the auth callout".to_owned(), own())
+                        ("the token from the auth callout".to_owned(), user_issuer())
                     }
                     PermissionSource::Token | PermissionSource::OidcRule => {
-                        ("the user's token".to_owned(), own())
+                        ("the user's token".to_owned(), user_issuer())
                     }
                     PermissionSource::Role(role) => {
                         let key = user.issuer();
@@ -211,7 +216,7 @@ impl Explanation {
                     ),
                 };
                 if issuer.is_some() {
-                    self.place = Some(place);
+                    self.place = Some(location);
                     self.issuer = issuer;
                     return;
                 }
@@ -219,23 +224,24 @@ impl Explanation {
             }
             // Use the current configuration: the session's permissions may come from an older
             // version of the file, with other line numbers.
-            (Some(Name::User(name) | Name::Nkey(name)), Auth::Users(users)) => users
+            (Some(UserName::User(name) | UserName::Nkey(name)), Auth::Users(users)) => users
                 .iter()
-                .find(|user| user.is_called(name))
+                .find(|user| user.has_name(name))
                 .and_then(|user| user.permissions.as_ref()),
             _ => None,
         };
         // The permissions come from the configuration file, which recorded the location of each
         // rule.
-        self.place = configured.and_then(|own| own.places.0.as_ref()?.get(rule).cloned());
+        self.place =
+            configured.and_then(|user_issuer| user_issuer.locations.0.as_ref()?.get(rule).cloned());
     }
 }
 
 /// The first entry that satisfies `predicate` when compiled into a pattern set of its own.
-fn first(entries: &[String], fits: impl Fn(&PatternSet) -> bool) -> Option<&String> {
+fn first_match(entries: &[String], predicate: impl Fn(&PatternSet) -> bool) -> Option<&String> {
     entries
         .iter()
-        .find(|entry| fits(&set(std::slice::from_ref(entry))))
+        .find(|entry| predicate(&compile_set(std::slice::from_ref(entry))))
 }
 
 impl fmt::Display for Explanation {

@@ -5,38 +5,39 @@
 //! Invariant: for a user with grants, no `publish` or `subscribe` entry gives access to a JetStream
 //! subject or to all inboxes.
 
-use trunkline_base::bytes::{behind, count_dots};
+use trunkline_base::bytes::{count_dots, strip_stem};
 use trunkline_base::subject::user_inbox::UserInbox;
 use trunkline_base::subject::{covers, tokens};
-use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, as_token};
+use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, escape_token};
 
 /// The first tokens of the subjects through which stored messages pass.
-const OF_JETSTREAM: [&[u8]; 8] = [
+const JETSTREAM_ROOTS: [&[u8]; 8] = [
     b"$JS", b"$KV", b"$O", b"$OBJ", b"$JSC", b"$NRG", b"$MQTT", b"_STAN",
 ];
 /// The first tokens of reply subjects in transit between accounts or clusters.
-const OF_REPLIES: [&[u8]; 4] = [b"_R_", b"_GR_", b"$GR", b"$GNR"];
+const REPLY_ROOTS: [&[u8]; 4] = [b"_R_", b"_GR_", b"$GR", b"$GNR"];
 /// The prefix of every inbox's first token.
-pub const INBOX: &[u8] = b"_INBOX";
+pub const INBOX_TOKEN: &[u8] = b"_INBOX";
 /// Tools send this request before any other.
 pub const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
 
 /// The subset of a stream's messages to which a right applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
-    pub is_whole: bool,
-    /// The covered subjects, unless `is_whole` is set.
+    pub is_unrestricted: bool,
+    /// The covered subjects, unless `is_unrestricted` is set.
     pub patterns: Vec<String>,
 }
 
 impl Scope {
     /// The union of the scopes that `grants` give for any of `rights` on `stream`.
-    pub fn of(grants: &Grants, stream: &str, rights: &[Right]) -> Scope {
+    pub fn for_stream(grants: &Grants, stream: &str, rights: &[Right]) -> Scope {
         let mut scope = Scope::default();
-        let applies = |it: &&AssetGrant| rights.contains(&it.right) && it.is_for(stream);
+        let applies =
+            |entry: &&AssetGrant| rights.contains(&entry.right) && entry.applies_to(stream);
         for grant in grants.entries.iter().filter(applies) {
-            scope.is_whole |= is_whole(grant);
-            let subject = |pattern: &String| match AssetKind::of(stream) {
+            scope.is_unrestricted |= is_unrestricted(grant);
+            let subject = |pattern: &String| match AssetKind::from_stream_name(stream) {
                 // A bucket that mirrors another stores its keys under the other bucket's name, so
                 // match any name.
                 (AssetKind::Bucket, _) if matches!(grant.right, Right::Read | Right::Consume) => {
@@ -45,38 +46,38 @@ impl Scope {
                 (AssetKind::Bucket, bucket) => format!("$KV.{bucket}.{pattern}"),
                 _ => pattern.clone(),
             };
-            scope.patterns.extend(grant.only.iter().map(subject));
+            scope.patterns.extend(grant.patterns.iter().map(subject));
         }
         scope.patterns.dedup();
         scope
     }
 
     pub fn is_empty(&self) -> bool {
-        !self.is_whole && self.patterns.is_empty()
+        !self.is_unrestricted && self.patterns.is_empty()
     }
 
     /// Whether the scope includes every message that matches `filter`.
     #[inline]
     pub fn covers(&self, filter: &[u8]) -> bool {
-        self.is_whole
+        self.is_unrestricted
             || self
                 .patterns
                 .iter()
-                .any(|own| covers(own.as_bytes(), filter))
+                .any(|pattern| covers(pattern.as_bytes(), filter))
     }
 
     /// Whether the scope covers all filters of a consumer or source. No filter, or an empty one,
     /// means all messages.
     pub fn covers_all<'f>(&self, filters: impl IntoIterator<Item = &'f str>) -> bool {
         let mut filters = filters.into_iter().peekable();
-        let is_within = |it: &str| !it.is_empty() && self.covers(it.as_bytes());
-        self.is_whole || filters.peek().is_some() && filters.all(is_within)
+        let is_covered = |filter: &str| !filter.is_empty() && self.covers(filter.as_bytes());
+        self.is_unrestricted || filters.peek().is_some() && filters.all(is_covered)
     }
 }
 
 /// Whether a grant applies to all subjects of its stream or bucket.
-pub fn is_whole(grant: &AssetGrant) -> bool {
-    grant.only.is_empty() || grant.only.iter().any(|pattern| pattern == ">")
+pub fn is_unrestricted(grant: &AssetGrant) -> bool {
+    grant.patterns.is_empty() || grant.patterns.iter().any(|pattern| pattern == ">")
 }
 
 fn first_token(subject: &[u8]) -> &[u8] {
@@ -89,55 +90,56 @@ fn is_wildcard(token: &[u8]) -> bool {
 
 /// Whether a subject belongs to JetStream, so that only a grant can allow it.
 #[inline]
-pub fn is_of_jetstream(subject: &[u8]) -> bool {
-    matches!(subject.first(), Some(b'$' | b'_')) && OF_JETSTREAM.contains(&first_token(subject))
+pub fn is_jetstream_subject(subject: &[u8]) -> bool {
+    matches!(subject.first(), Some(b'$' | b'_')) && JETSTREAM_ROOTS.contains(&first_token(subject))
 }
 
 /// Whether a pattern matches only application subjects: no inboxes, and no subjects reserved by the
 /// server.
-pub fn is_ordinary(pattern: &[u8]) -> bool {
+pub fn is_application_pattern(pattern: &[u8]) -> bool {
     let first = first_token(pattern);
-    let is_special = is_of_jetstream(first) || OF_REPLIES.contains(&first) || first == b"$SYS";
-    !is_special && !is_wildcard(first) && !first.starts_with(INBOX)
+    let is_special =
+        is_jetstream_subject(first) || REPLY_ROOTS.contains(&first) || first == b"$SYS";
+    !is_special && !is_wildcard(first) && !first.starts_with(INBOX_TOKEN)
 }
 
 /// The prefix of the user's private inboxes, to which no other user with grants can subscribe.
 pub fn private_inbox(grants: &Grants) -> String {
-    format!("_INBOX_{}.", as_token(&grants.user))
+    format!("_INBOX_{}.", escape_token(&grants.user))
 }
 
 /// The server-side mapping for the inboxes that the user's clients call `_INBOX.…`.
 pub fn user_inbox(grants: &Grants) -> UserInbox {
-    UserInbox::new(&as_token(&grants.user))
+    UserInbox::new(&escape_token(&grants.user))
 }
 
 /// Whether the user may subscribe, and why. Returns `None` if `subscribe.allow` decides.
-pub(super) fn judge_subscription(
+pub(super) fn authorize_subscription(
     grants: &Grants,
-    allowed: &[String],
+    subscribe_allow: &[String],
     pattern: &[u8],
 ) -> Option<(bool, &'static str)> {
-    let words: Vec<&[u8]> = tokens(pattern).take(6).collect();
+    let parts: Vec<&[u8]> = tokens(pattern).take(6).collect();
     let is_literal = |token: &[u8]| !is_wildcard(token);
-    Some(match words[..] {
+    Some(match parts[..] {
         [first, ..] if is_wildcard(first) => (
             false,
             "with grants, a subscription cannot begin with a wildcard: it would get the replies \
              to others",
         ),
-        [INBOX, name, ..] if is_literal(name) => (
+        [INBOX_TOKEN, name, ..] if is_literal(name) => (
             true,
             "grants include inboxes, which get only the replies to this user",
         ),
         _ if pattern.starts_with(private_inbox(grants).as_bytes()) => {
             (true, "grants include the inboxes with the user's name")
         }
-        [first, ..] if first.starts_with(INBOX) => {
-            let names_it = |entry: &String| {
+        [first, ..] if first.starts_with(INBOX_TOKEN) => {
+            let lists_inbox = |entry: &String| {
                 let entry = entry.as_bytes();
-                first != INBOX && first_token(entry) == first && covers(entry, pattern)
+                first != INBOX_TOKEN && first_token(entry) == first && covers(entry, pattern)
             };
-            if allowed.iter().any(names_it) {
+            if subscribe_allow.iter().any(lists_inbox) {
                 return None;
             } else {
                 (false, "with grants, the inboxes of others are closed")
@@ -145,13 +147,13 @@ pub(super) fn judge_subscription(
         }
         [b"$JS", b"EVENT", _, b"STREAM" | b"CONSUMER", _, stream] if is_literal(stream) => {
             let stream = String::from_utf8_lossy(stream);
-            let manages = Scope::of(grants, &stream, &[Right::Manage]).is_whole;
+            let can_manage = Scope::for_stream(grants, &stream, &[Right::Manage]).is_unrestricted;
             (
-                manages,
+                can_manage,
                 "the advisories of a stream need a grant to manage it",
             )
         }
-        [first, ..] if is_of_jetstream(first) || OF_REPLIES.contains(&first) => (
+        [first, ..] if is_jetstream_subject(first) || REPLY_ROOTS.contains(&first) => (
             false,
             "with grants, no subscription gets the subjects of JetStream or the replies to others",
         ),
@@ -160,36 +162,40 @@ pub(super) fn judge_subscription(
 }
 
 /// The stream that a key-value or object store put subject writes to.
-pub fn stream_of_put(subject: &[u8]) -> Option<String> {
-    let mut words = tokens(subject);
-    let prefix = match words.next()? {
+pub fn put_target_stream(subject: &[u8]) -> Option<String> {
+    let mut parts = tokens(subject);
+    let prefix = match parts.next()? {
         b"$KV" => "KV_",
         b"$O" => "OBJ_",
         _ => return None,
     };
-    let name = std::str::from_utf8(words.next()?).ok()?;
-    words.next().map(|_| format!("{prefix}{name}"))
+    let name = std::str::from_utf8(parts.next()?).ok()?;
+    parts.next().map(|_| format!("{prefix}{name}"))
 }
 
 /// Finds a pattern in a write grant that matches `subject`. For a plain stream, a match is not
 /// sufficient to allow the publish, because only JetStream knows which stream captures the subject.
-pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
-    let has_it = |pattern: &String| covers(pattern.as_bytes(), subject);
-    if let Some(stream) = stream_of_put(subject) {
-        let mut scope = Scope::of(grants, &stream, &[Right::Write]);
-        if scope.is_whole {
+pub fn find_write_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
+    let matches_subject = |pattern: &String| covers(pattern.as_bytes(), subject);
+    if let Some(stream) = put_target_stream(subject) {
+        let mut scope = Scope::for_stream(grants, &stream, &[Right::Write]);
+        if scope.is_unrestricted {
             let [kind, name] = [0, 1].map(|at| tokens(subject).nth(at).unwrap_or_default());
-            let all = [kind, name, b">"].join(&b'.');
-            scope.patterns = vec![String::from_utf8_lossy(&all).into_owned()];
+            let full_pattern = [kind, name, b">"].join(&b'.');
+            scope.patterns = vec![String::from_utf8_lossy(&full_pattern).into_owned()];
         }
-        return scope.patterns.into_iter().find(has_it);
+        return scope.patterns.into_iter().find(matches_subject);
     }
-    let names_subjects = |it: &&AssetGrant| {
-        it.kind == AssetKind::Stream && it.right == Right::Write && !is_whole(it)
+    let is_narrowed_write = |candidate: &&AssetGrant| {
+        candidate.kind == AssetKind::Stream
+            && candidate.right == Right::Write
+            && !is_unrestricted(candidate)
     };
-    let narrowed = grants.entries.iter().filter(names_subjects);
-    let found = narrowed.flat_map(|grant| &grant.only).find(|it| has_it(it));
-    found.filter(|_| is_ordinary(subject)).cloned()
+    let narrowed = grants.entries.iter().filter(is_narrowed_write);
+    let found = narrowed
+        .flat_map(|grant| &grant.patterns)
+        .find(|candidate| matches_subject(candidate));
+    found.filter(|_| is_application_pattern(subject)).cloned()
 }
 
 /// The common prefix of a consumer's ack subjects, through the dot after its name.
@@ -198,37 +204,39 @@ pub struct AckPrefix {
     text: Box<[u8]>,
     /// The number of dots after the prefix. The two ack subject formats differ only in token count,
     /// so it must match.
-    dots_behind: usize,
+    suffix_dots: usize,
 }
 
 impl AckPrefix {
     /// Parses an ack subject into its prefix, stream name and consumer name.
-    pub fn of(subject: &[u8]) -> Option<(AckPrefix, &str, &str)> {
+    pub fn parse(subject: &[u8]) -> Option<(AckPrefix, &str, &str)> {
         let rest = subject.strip_prefix(b"$JS.ACK.")?;
         let dots = count_dots(rest);
         // The old format has 7 tokens after `$JS.ACK.`. The new one has at least 9, of which the
         // first two are the domain and the account hash.
-        let skipped = match dots {
+        let prefix_tokens = match dots {
             6 => 0,
             8.. => 2,
             _ => return None,
         };
-        let mut parts = rest.splitn(skipped + 3, |byte| *byte == b'.').skip(skipped);
+        let mut parts = rest
+            .splitn(prefix_tokens + 3, |byte| *byte == b'.')
+            .skip(prefix_tokens);
         let mut name = || std::str::from_utf8(parts.next()?).ok();
         let stream = name()?;
         let consumer = name()?;
-        let behind = parts.next()?.len();
-        let stem = AckPrefix {
-            text: subject[..subject.len() - behind].into(),
-            dots_behind: dots - skipped - 2,
+        let suffix_len = parts.next()?.len();
+        let prefix = AckPrefix {
+            text: subject[..subject.len() - suffix_len].into(),
+            suffix_dots: dots - prefix_tokens - 2,
         };
-        Some((stem, stream, consumer))
+        Some((prefix, stream, consumer))
     }
 
     /// Whether a subject is an ack for the same consumer. *Hot path.*
     #[inline(always)]
-    pub fn begins(&self, subject: &[u8]) -> bool {
-        matches!(behind(&self.text, subject), Some(rest) if count_dots(rest) == self.dots_behind)
+    pub fn matches(&self, subject: &[u8]) -> bool {
+        matches!(strip_stem(&self.text, subject), Some(rest) if count_dots(rest) == self.suffix_dots)
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -245,7 +253,7 @@ mod tests {
             .iter()
             .map(|it| format!("trunkline.grant:{it}"))
             .collect();
-        let grants = Grants::of_tags(&tags).expect("valid").expect("grants");
+        let grants = Grants::from_tags(&tags).expect("valid").expect("grants");
         let user = "ann".to_owned();
         Grants { user, ..grants }
     }
@@ -271,7 +279,7 @@ mod tests {
             ("$JS.EVENT.*.CONSUMER.*.T.>", Some(false)),
             ("$JS.EVENT.*.CONSUMER.*.*", Some(false)),
         ] {
-            let found = judge_subscription(&grants, &allowed, pattern.as_bytes());
+            let found = authorize_subscription(&grants, &allowed, pattern.as_bytes());
             assert_eq!(
                 found.map(|(is_allowed, _)| is_allowed),
                 verdict,
@@ -282,14 +290,17 @@ mod tests {
 
     #[test]
     fn a_stem_takes_no_ack_that_names_another_consumer() {
-        let (stem, stream, consumer) = AckPrefix::of(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack");
+        let (prefix, stream, consumer) =
+            AckPrefix::parse(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack");
         assert_eq!((stream, consumer), ("S", "c"));
-        assert!(stem.begins(b"$JS.ACK.S.c.9.9.9.9.9"));
+        assert!(prefix.matches(b"$JS.ACK.S.c.9.9.9.9.9"));
         assert!(
-            !stem.begins(b"$JS.ACK.S.c.T.d.1.2.3.4.5") && !stem.begins(b"$JS.ACK.S.cc.1.2.3.4.5")
+            !prefix.matches(b"$JS.ACK.S.c.T.d.1.2.3.4.5")
+                && !prefix.matches(b"$JS.ACK.S.cc.1.2.3.4.5")
         );
-        let (stem, stream, consumer) = AckPrefix::of(b"$JS.ACK.T.d.S.7.1.2.3.4.5").expect("an ack");
+        let (prefix, stream, consumer) =
+            AckPrefix::parse(b"$JS.ACK.T.d.S.7.1.2.3.4.5").expect("an ack");
         assert_eq!((stream, consumer), ("S", "7"));
-        assert!(!stem.begins(b"$JS.ACK.T.d.S.7.1.2.3"));
+        assert!(!prefix.matches(b"$JS.ACK.T.d.S.7.1.2.3"));
     }
 }

@@ -12,12 +12,12 @@ pub struct Identity {
     /// `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
     /// `None` if the configuration has no list of users.
-    pub name: Option<Name>,
+    pub name: Option<UserName>,
 }
 
 /// The name of a user in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Name {
+pub enum UserName {
     User(Arc<str>),
     /// A public user nkey.
     Nkey(Arc<str>),
@@ -32,7 +32,7 @@ pub struct TokenUser {
     pub key: Box<str>,
     pub name: Box<str>,
     /// For a user from an auth callout, the name that the client supplied.
-    pub given_name: Box<str>,
+    pub client_name: Box<str>,
     pub tags: Vec<String>,
     /// The name of the account. In operator mode, that is its public nkey.
     pub account: Box<str>,
@@ -51,9 +51,9 @@ pub struct TokenUser {
     pub subscriptions_max: Option<usize>,
     pub payload_max: Option<usize>,
     /// When the user's login expires, as time since the Unix epoch.
-    pub ends_at: Duration,
+    pub expires_at: Duration,
     /// When the account expires, which disconnects all its users.
-    pub account_ends_at: Duration,
+    pub account_expires_at: Duration,
 }
 
 /// Where a token user's permissions are defined.
@@ -72,20 +72,22 @@ impl Identity {
     /// The name vouched for by the configuration or the token's signer. Empty if there is none.
     pub fn verified_name(&self) -> &str {
         match &self.name {
-            Some(Name::User(name) | Name::Nkey(name)) => name,
-            Some(Name::Token(user)) => user.verified_name(),
+            Some(UserName::User(name) | UserName::Nkey(name)) => name,
+            Some(UserName::Token(user)) => user.verified_name(),
             None => "",
         }
     }
 
     pub fn has_grants(&self) -> bool {
-        (self.permissions.as_ref()).is_some_and(|it| it.grants().is_some())
+        (self.permissions.as_ref()).is_some_and(|permissions| permissions.grants().is_some())
     }
 
     /// When the user's token expires, as time since the Unix epoch.
-    pub fn ends_at(&self) -> Option<Duration> {
+    pub fn expires_at(&self) -> Option<Duration> {
         match &self.name {
-            Some(Name::Token(user)) if user.ends_at != Duration::MAX => Some(user.ends_at),
+            Some(UserName::Token(user)) if user.expires_at != Duration::MAX => {
+                Some(user.expires_at)
+            }
             _ => None,
         }
     }
@@ -103,19 +105,19 @@ impl TokenUser {
 
     /// The name to display in logs and monitoring. A delegated user's key is random, so it is not
     /// used.
-    pub fn label(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         match (self.is_delegated, &*self.name) {
             (false, _) => &self.key,
-            (true, "") => &self.given_name,
+            (true, "") => &self.client_name,
             (true, name) => name,
         }
     }
 
     /// Marks the user as issued by a callout service. As in nats-server, the token's limits are
     /// ignored: many services omit them, which would allow nothing.
-    pub(super) fn delegated(self, given_name: &str) -> TokenUser {
+    pub(super) fn into_delegated(self, client_name: &str) -> TokenUser {
         TokenUser {
-            given_name: given_name.into(),
+            client_name: client_name.into(),
             is_delegated: true,
             is_bearer: false,
             subscriptions_max: None,
@@ -130,7 +132,7 @@ impl TokenUser {
     }
 
     /// Memory usage in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let tags: usize = self
             .tags
             .iter()
@@ -140,7 +142,7 @@ impl TokenUser {
         size_of::<TokenUser>()
             + self.key.len()
             + self.name.len()
-            + self.given_name.len()
+            + self.client_name.len()
             + self.account.len()
             + signer
             + tags

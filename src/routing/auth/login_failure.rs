@@ -79,7 +79,7 @@ impl LoginFailure {
     }
 
     /// Classifies an account lookup error.
-    pub(super) fn of_account(error: &str) -> LoginFailure {
+    pub(super) fn from_account_error(error: &str) -> LoginFailure {
         match error {
             account_errors::EXPIRED => Self::ExpiredAccount,
             account_errors::TIMED_OUT => Self::ResolverUnavailable,

@@ -23,7 +23,7 @@
 //! |---|---|
 //! | `permissions` | a user's compiled permissions |
 //! | `grants` | what stream and bucket grants cover, and which subjects they block |
-//! | `inquiry` | the JetStream lookups that grants require |
+//! | `grant_lookup` | the JetStream lookups that grants require |
 //! | `explanation` | why a user may or may not publish or subscribe |
 //!
 //! Invariants
@@ -41,9 +41,9 @@ mod check;
 mod directory;
 mod distinguished_name;
 mod explanation;
+mod grant_lookup;
 pub mod grants;
 mod identity;
-mod inquiry;
 mod login_failure;
 mod nonce;
 mod oidc;
@@ -60,16 +60,18 @@ mod tests;
 pub use callout::Delegation;
 pub use certificate::CertificateNames;
 pub use check::{CalloutRequest, Check, CheckResult};
-pub use directory::{Claim, Directory, Refusal, Verdict};
+pub use directory::{Directory, LoginAttempt, Rejection, Verdict};
 pub use distinguished_name::Attribute;
 pub use explanation::{Explanation, Operation, explain};
+pub use grant_lookup::{
+    GrantLookup, GrantLookupResult, InspectedConsumer, InspectedStream, LookupPurpose, LookupTarget,
+};
 pub use grants::{AckPrefix, Scope};
-pub use identity::{Identity, Name, PermissionSource, TokenUser};
-pub use inquiry::{Finding, Inquiry, InspectedConsumer, InspectedStream, Purpose, Topic};
+pub use identity::{Identity, PermissionSource, TokenUser, UserName};
 pub use login_failure::{LoginFailure, account_errors};
 pub use nonce::{Nonce, NonceKey};
 pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
-pub use password::{Claimant, PasswordCheck};
+pub use password::{CheckWaiter, PasswordCheck};
 pub use permissions::Permissions;
 pub use reload_verdict::{Eviction, ReloadVerdict};
 pub use servers::{ServerCredentials, admits_server, has_same_route_auth};

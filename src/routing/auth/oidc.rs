@@ -4,8 +4,8 @@
 //! Invariant: an identity from this module is valid only after that check has passed for the
 //! provider that the identity was built for.
 
-use super::directory::{Claim, Refusal};
-use super::identity::{Identity, Name, PermissionSource, TokenUser};
+use super::directory::{LoginAttempt, Rejection};
+use super::identity::{Identity, PermissionSource, TokenUser, UserName};
 use super::login_failure::LoginFailure;
 use super::permissions::Permissions;
 use data_encoding::BASE64URL_NOPAD;
@@ -38,7 +38,7 @@ pub(super) struct OidcRules {
 }
 
 /// A token that names a configured issuer.
-pub(super) struct Presented<'a> {
+pub(super) struct PresentedToken<'a> {
     issuer: &'a OidcIssuer,
     token: &'a [u8],
     claims: Value,
@@ -48,23 +48,30 @@ impl OidcRules {
     /// Returns `None` if no issuers are configured, or if certificates identify clients.
     pub(super) fn new(access: &Access<'_>) -> Option<OidcRules> {
         let rules = access.oidc.iter().flat_map(|issuer| &issuer.rules);
-        let named = |rule: &OidcRule| {
+        let account_name = |rule: &OidcRule| {
             let account = access.accounts.get(rule.account.index());
-            (rule.account, account.map_or("$G", |it| &it.name).into())
+            (
+                rule.account,
+                account.map_or("$G", |known| &known.name).into(),
+            )
         };
         (!access.oidc.is_empty() && !access.maps_certificates).then(|| OidcRules {
             issuers: access.oidc.to_vec(),
-            account_names: rules.map(named).collect(),
+            account_names: rules.map(account_name).collect(),
         })
     }
 
     /// Finds the client's token. Returns `None` if it has none from a configured issuer.
-    pub(super) fn find<'a>(&'a self, connect: &'a ConnectOptions) -> Option<Presented<'a>> {
-        tokens_in(connect).find_map(|token| {
+    pub(super) fn find_token<'a>(
+        &'a self,
+        connect: &'a ConnectOptions,
+    ) -> Option<PresentedToken<'a>> {
+        candidate_tokens(connect).find_map(|token| {
             let claims = read_claims(token)?;
             let mut issuers = self.issuers.iter();
-            let issuer = issuers.find(|it| claims["iss"] == it.provider.issuer.as_str())?;
-            Some(Presented {
+            let issuer =
+                issuers.find(|candidate| claims["iss"] == candidate.provider.issuer.as_str())?;
+            Some(PresentedToken {
                 issuer,
                 token,
                 claims,
@@ -75,81 +82,86 @@ impl OidcRules {
     /// The identity that the client gets if its token turns out to be valid.
     pub(super) fn identity(
         &self,
-        presented: &Presented<'_>,
-        claim: &Claim<'_>,
-    ) -> Result<Identity, Refusal> {
-        let Presented { issuer, claims, .. } = presented;
-        let refused = |why: &str| Refusal::of_oidc(LoginFailure::InvalidToken, why);
-        let ends_at = claims["exp"].as_f64().map(Duration::try_from_secs_f64);
-        let Some(Ok(ends_at)) = ends_at else {
-            return Err(refused("it has no valid claim \"exp\""));
+        presented: &PresentedToken<'_>,
+        attempt: &LoginAttempt<'_>,
+    ) -> Result<Identity, Rejection> {
+        let PresentedToken { issuer, claims, .. } = presented;
+        let reject = |reason: &str| Rejection::oidc(LoginFailure::InvalidToken, reason);
+        let expires_at = claims["exp"].as_f64().map(Duration::try_from_secs_f64);
+        let Some(Ok(expires_at)) = expires_at else {
+            return Err(reject("it has no valid claim \"exp\""));
         };
-        if ends_at <= claim.now {
-            return Err(Refusal::of_oidc(
+        if expires_at <= attempt.now {
+            return Err(Rejection::oidc(
                 LoginFailure::ExpiredToken,
                 "it has expired",
             ));
         }
         if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
-            return Err(refused("its claim \"nbf\" is not a number"));
+            return Err(reject("its claim \"nbf\" is not a number"));
         }
         // Reject logout tokens, which have the same issuer and audience as a login token (RFC 8725
         // §3.12).
         if claims["events"].is_object() {
-            return Err(refused("it is an event token, such as a logout token"));
+            return Err(reject("it is an event token, such as a logout token"));
         }
-        let rule = issuer.rules.iter().find(|rule| fits(rule, claims));
-        let rule = rule.ok_or_else(|| refused("no rule matches its claims"))?;
-        let ways = rule.connection_types.as_ref();
-        if ways.is_some_and(|ways| !ways.contains(&claim.connection_type)) {
-            return Err(refused("its rule does not allow this connection type"));
+        let rule = issuer.rules.iter().find(|rule| rule_matches(rule, claims));
+        let rule = rule.ok_or_else(|| reject("no rule matches its claims"))?;
+        let allowed_types = rule.connection_types.as_ref();
+        if allowed_types
+            .is_some_and(|allowed_types| !allowed_types.contains(&attempt.connection_type))
+        {
+            return Err(reject("its rule does not allow this connection type"));
         }
-        let value = |path: &str| {
-            let text = at(claims, path).and_then(text_of);
+        let claim_text = |path: &str| {
+            let text = find_claim(claims, path).and_then(scalar_text);
             text.filter(|text| (1..=VALUE_BYTES_MAX).contains(&text.len()))
                 .ok_or_else(|| format!("its claim {path:?} is missing, too long, or not a string"))
         };
-        let name = value(&issuer.name_claim).map_err(|why| refused(&why))?;
+        let name = claim_text(&issuer.name_claim).map_err(|reason| reject(&reason))?;
         let name = format!("{}{name}", issuer.name_prefix);
-        let permissions = rule.permissions.clone().map(|it| it.filled(&name, &value));
-        let permissions = permissions.transpose().map_err(|why| refused(&why))?;
+        let permissions = rule
+            .permissions
+            .clone()
+            .map(|granted| granted.expand_placeholders(&name, &claim_text));
+        let permissions = permissions.transpose().map_err(|reason| reject(&reason))?;
         let user = TokenUser {
             key: name.as_str().into(),
             name: name.into(),
-            given_name: Box::default(),
+            client_name: Box::default(),
             tags: Vec::new(),
             account: self.account_names[&rule.account].clone(),
             signer: Some(issuer.provider.issuer.as_str().into()),
             issued_at: claims["iat"].as_i64().unwrap_or_default(),
             is_bearer: true,
-            has_connection_types: ways.is_some(),
+            has_connection_types: allowed_types.is_some(),
             is_delegated: true,
             permission_source: PermissionSource::OidcRule,
             subscriptions_max: None,
             payload_max: None,
-            ends_at,
-            account_ends_at: Duration::MAX,
+            expires_at,
+            account_expires_at: Duration::MAX,
         };
         Ok(Identity {
             account: rule.account,
-            permissions: permissions.map(|it| Arc::new(Permissions::of(it))),
-            name: Some(Name::Token(Arc::new(user))),
+            permissions: permissions.map(|granted| Arc::new(Permissions::from_model(granted))),
+            name: Some(UserName::Token(Arc::new(user))),
         })
     }
 }
 
-impl Presented<'_> {
-    pub(super) fn check(&self) -> TokenCheck {
+impl PresentedToken<'_> {
+    pub(super) fn to_check(&self) -> TokenCheck {
         TokenCheck {
             provider: Arc::clone(&self.issuer.provider),
-            token: Secret::of_bytes(self.token.to_vec()),
+            token: Secret::from_bytes(self.token.to_vec()),
         }
     }
 }
 
 /// The `CONNECT` fields that may hold a token. Strips the trailing newline of a token read from a
 /// file, and the `Bearer` scheme of a token copied from an HTTP header.
-fn tokens_in(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
+fn candidate_tokens(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
     let fields = [&connect.token, &connect.password, &connect.jwt].into_iter();
     fields.map(|field| {
         let text = field.expose_bytes().trim_ascii();
@@ -158,8 +170,8 @@ fn tokens_in(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Explains why the client's token matches no configured issuer. Returns `None` if it has no token.
-pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
-    let why = match tokens_in(connect).find(|it| looks_like_jwt(it)) {
+pub(super) fn unmatched_token_error(connect: &ConnectOptions) -> Option<Rejection> {
+    let reason = match candidate_tokens(connect).find(|field| looks_like_jwt(field)) {
         Some(token) => match read_claims(token) {
             Some(claims) => {
                 let issuer = claims["iss"].to_string();
@@ -172,7 +184,7 @@ pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
         }
         None => return None,
     };
-    Some(Refusal::of_oidc(LoginFailure::InvalidToken, &why))
+    Some(Rejection::oidc(LoginFailure::InvalidToken, &reason))
 }
 
 /// Decodes the claims of a JSON Web Token without verifying it.
@@ -186,14 +198,14 @@ fn read_claims(token: &[u8]) -> Option<Value> {
 }
 
 /// Looks up a claim by name, or else by a `/`-separated path.
-fn at<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
+fn find_claim<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
     claims.get(path).or_else(|| {
-        let mut cuts = path.match_indices('/');
-        cuts.find_map(|(cut, _)| at(claims.get(&path[..cut])?, &path[cut + 1..]))
+        let mut slashes = path.match_indices('/');
+        slashes.find_map(|(slash, _)| find_claim(claims.get(&path[..slash])?, &path[slash + 1..]))
     })
 }
 
-fn text_of(value: &Value) -> Option<String> {
+fn scalar_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
@@ -203,9 +215,9 @@ fn text_of(value: &Value) -> Option<String> {
 
 /// Whether `claims` match `rule`. A list matches if any element does. OAuth scopes are a single
 /// space-separated string.
-fn fits(rule: &OidcRule, claims: &Value) -> bool {
-    rule.claims.iter().all(|(path, wanted)| {
-        let values: &[Value] = match at(claims, path) {
+fn rule_matches(rule: &OidcRule, claims: &Value) -> bool {
+    rule.claims.iter().all(|(path, expected)| {
+        let values: &[Value] = match find_claim(claims, path) {
             Some(Value::Array(values)) => values,
             Some(value) => std::slice::from_ref(value),
             None => &[],
@@ -213,9 +225,9 @@ fn fits(rule: &OidcRule, claims: &Value) -> bool {
         let is_scope = matches!(&**path, "scope" | "scp");
         let has_word = |text: &str| {
             text.split(' ')
-                .any(|word| wanted.iter().any(|it| it == word))
+                .any(|word| expected.iter().any(|accepted| accepted == word))
         };
-        let mut texts = values.iter().filter_map(text_of);
-        texts.any(|text| wanted.contains(&text) || is_scope && has_word(&text))
+        let mut texts = values.iter().filter_map(scalar_text);
+        texts.any(|text| expected.contains(&text) || is_scope && has_word(&text))
     })
 }

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::sync::{Arc, Weak};
 use subtle::ConstantTimeEq;
-use trunkline_base::peer_address::Source;
+use trunkline_base::peer_address::OriginKey;
 use trunkline_configuration::model::Secret;
 
 /// A configured password or token.
@@ -15,11 +15,11 @@ pub(super) enum Password {
 
 /// The result of a comparison.
 #[derive(Debug)]
-pub(super) enum Compared {
-    Same,
-    Different,
+pub(super) enum Comparison {
+    Match,
+    Mismatch,
     /// The comparison is slow, and must run on a worker thread.
-    Later(PasswordCheck),
+    Deferred(PasswordCheck),
 }
 
 /// A comparison of a password with a bcrypt hash. It takes about 60 ms, which is too long for a
@@ -32,18 +32,18 @@ pub struct PasswordCheck {
     /// `None` if there is no such user, or if a plain password was wrong. Such a check always
     /// fails.
     hash: Option<Secret>,
-    given: Secret,
+    candidate: Secret,
     /// The highest cost of the configured hashes. A failing check takes as long as a hash of this
     /// cost.
     cost_max: u32,
-    source: Option<Source>,
-    claimant: Weak<Claimant>,
+    origin: Option<OriginKey>,
+    waiter: Weak<CheckWaiter>,
 }
 
 /// Held by the session that waits for a [`PasswordCheck`]. Once it is dropped, the check can be
 /// skipped.
 #[derive(Debug)]
-pub struct Claimant;
+pub struct CheckWaiter;
 
 impl Password {
     pub(super) fn new(configured: &Secret) -> Password {
@@ -54,18 +54,20 @@ impl Password {
         }
     }
 
-    pub(super) fn compare(&self, given: &Secret) -> Compared {
+    pub(super) fn compare(&self, candidate: &Secret) -> Comparison {
         match self {
             Password::Plain(secret) => {
                 let secret = secret.expose_bytes();
-                let given = given.expose_bytes();
-                if secret.ct_eq(given).into() {
-                    Compared::Same
+                let candidate = candidate.expose_bytes();
+                if secret.ct_eq(candidate).into() {
+                    Comparison::Match
                 } else {
-                    Compared::Different
+                    Comparison::Mismatch
                 }
             }
-            Password::Bcrypt(hash) => Compared::Later(PasswordCheck::new(Some(hash), given)),
+            Password::Bcrypt(hash) => {
+                Comparison::Deferred(PasswordCheck::new(Some(hash), candidate))
+            }
         }
     }
 
@@ -90,60 +92,62 @@ const COST_MIN: u32 = 4;
 const COST_MAX: u32 = 31;
 
 impl PasswordCheck {
-    fn new(hash: Option<&Secret>, given: &Secret) -> PasswordCheck {
+    fn new(hash: Option<&Secret>, candidate: &Secret) -> PasswordCheck {
         PasswordCheck {
             hash: hash.cloned(),
-            given: given.clone(),
+            candidate: candidate.clone(),
             cost_max: 0,
-            source: None,
-            claimant: Weak::new(),
+            origin: None,
+            waiter: Weak::new(),
         }
     }
 
     /// A check that always fails, and takes as long as any failing check.
-    pub(super) fn futile(given: &Secret) -> PasswordCheck {
-        PasswordCheck::new(None, given)
+    pub(super) fn dummy(candidate: &Secret) -> PasswordCheck {
+        PasswordCheck::new(None, candidate)
     }
 
     /// Sets the highest cost of the configured hashes.
-    pub(super) fn beside(mut self, cost_max: u32) -> PasswordCheck {
+    pub(super) fn with_cost_max(mut self, cost_max: u32) -> PasswordCheck {
         self.cost_max = cost_max;
         self
     }
 
     /// Sets the origin of the login (its address or local user), to which the check is charged.
-    pub fn set_login_source(&mut self, source: Source) {
-        self.source = Some(source);
+    pub fn set_origin(&mut self, source: OriginKey) {
+        self.origin = Some(source);
     }
 
-    pub fn source(&self) -> Option<Source> {
-        self.source
+    pub fn origin(&self) -> Option<OriginKey> {
+        self.origin
     }
 
     /// Whether both checks are bound to have the same result.
     pub fn is_same_as(&self, other: &PasswordCheck) -> bool {
-        let same = |one: &Secret, other: &Secret| -> bool {
-            one.expose_bytes().ct_eq(other.expose_bytes()).into()
+        let is_same_secret = |left: &Secret, other: &Secret| -> bool {
+            left.expose_bytes().ct_eq(other.expose_bytes()).into()
         };
         let is_same_hash = match (&self.hash, &other.hash) {
             (None, None) => true,
-            (Some(one), Some(other)) => same(one, other),
+            (Some(left), Some(other)) => is_same_secret(left, other),
             _ => false,
         };
-        is_same_hash && self.cost_max == other.cost_max && same(&self.given, &other.given)
+        is_same_hash
+            && self.cost_max == other.cost_max
+            && is_same_secret(&self.candidate, &other.candidate)
     }
 
     /// Runs the comparison. A malformed hash matches no password.
     pub fn run(&self) -> bool {
         if let Some(hash) = &self.hash
-            && bcrypt::verify(self.given.expose_bytes(), hash.expose()).unwrap_or(false)
+            && bcrypt::verify(self.candidate.expose_bytes(), hash.expose()).unwrap_or(false)
         {
             return true;
         }
-        for cost in self.wasted() {
+        for cost in self.padding_costs() {
             // The result is discarded. Only the time that the hash takes matters.
             let _ = black_box(bcrypt::hash_with_salt(
-                self.given.expose_bytes(),
+                self.candidate.expose_bytes(),
                 cost,
                 [0; 16],
             ));
@@ -154,7 +158,7 @@ impl PasswordCheck {
     /// The costs of the padding hashes for a failing check. Together with the real hash of cost
     /// `c`, they add up to the work of one hash of the highest cost, because each padding hash
     /// doubles the work done so far.
-    fn wasted(&self) -> Vec<u32> {
+    fn padding_costs(&self) -> Vec<u32> {
         match self.hash.as_ref().and_then(cost) {
             Some(cost) => (cost..self.cost_max).collect(),
             None if self.cost_max == 0 => Vec::new(),
@@ -165,30 +169,30 @@ impl PasswordCheck {
     /// The work of a failing check, in rounds of bcrypt.
     #[cfg(test)]
     pub(super) fn work(&self) -> u64 {
-        let own = self.hash.as_ref().and_then(cost);
-        let all = own.into_iter().chain(self.wasted());
-        all.map(|cost| 1 << cost).sum()
+        let real_cost = self.hash.as_ref().and_then(cost);
+        let costs = real_cost.into_iter().chain(self.padding_costs());
+        costs.map(|cost| 1 << cost).sum()
     }
 
     /// Ties the check to a waiter. Once the returned handle is dropped, the check can be skipped.
-    pub fn claim(&mut self) -> Arc<Claimant> {
-        let claimant = Arc::new(Claimant);
-        self.claimant = Arc::downgrade(&claimant);
-        claimant
+    pub fn attach_waiter(&mut self) -> Arc<CheckWaiter> {
+        let waiter = Arc::new(CheckWaiter);
+        self.waiter = Arc::downgrade(&waiter);
+        waiter
     }
 
     /// Whether a session still waits for the result.
-    pub fn is_wanted(&self) -> bool {
-        self.claimant.strong_count() > 0
+    pub fn has_waiter(&self) -> bool {
+        self.waiter.strong_count() > 0
     }
 }
 
 /// Clears the unused bits of the salt, whose 22 characters encode 16 bytes plus four spare bits.
 /// Some programs set these bits. Go ignores them, but the `bcrypt` crate rejects such a hash.
 fn with_canonical_salt(hash: &Secret) -> Secret {
-    const LAST_OF_SALT: usize = "$2a$10$".len() + 21;
+    const SALT_LAST_INDEX: usize = "$2a$10$".len() + 21;
     let mut bytes = hash.expose().as_bytes().to_vec();
-    if let Some(last) = bytes.get_mut(LAST_OF_SALT) {
+    if let Some(last) = bytes.get_mut(SALT_LAST_INDEX) {
         // Keep the top two of the character's six bits, in bcrypt's base64 alphabet.
         *last = match *last {
             b'.' | b'/' | b'A'..=b'N' => b'.',

@@ -1,6 +1,6 @@
 //! A user's compiled permissions.
 
-use super::grants::{USER_INFO, is_of_jetstream, judge_subscription, written_pattern};
+use super::grants::{USER_INFO, authorize_subscription, find_write_pattern, is_jetstream_subject};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{INBOX_PREFIX, Pattern, PatternSet, intersection};
@@ -13,7 +13,7 @@ pub struct Permissions {
     publish: Rules,
     subscribe: Rules,
     responses: Option<AllowResponses>,
-    written: model::Permissions,
+    definition: model::Permissions,
 }
 
 #[derive(Debug)]
@@ -28,7 +28,7 @@ struct Rules {
 /// permissions written for nats-server do not anticipate it. Only the suffix is matched, because
 /// with domains and imports the API can have any prefix.
 #[inline]
-pub(super) fn implied_read(subject: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn implied_get_subject(subject: &[u8]) -> Option<Vec<u8>> {
     let (request, stream) = subject.split_at(memchr::memrchr(b'.', subject)?);
     let prefix = request.strip_suffix(b".STREAM.FILL")?;
     Some([prefix, b".STREAM.MSG.GET", stream].concat())
@@ -38,30 +38,31 @@ impl Permissions {
     /// # Panics
     /// If a subject is invalid. The configuration loader has already validated them.
     pub fn new(permissions: &model::Permissions) -> Permissions {
-        Permissions::of(permissions.clone())
+        Permissions::from_model(permissions.clone())
     }
 
     /// Compiles permissions, taking ownership of the model to avoid copying thousands of subjects.
-    pub(super) fn of(permissions: model::Permissions) -> Permissions {
+    pub(super) fn from_model(permissions: model::Permissions) -> Permissions {
         Permissions {
             publish: Rules::new(&permissions.publish),
             subscribe: Rules::new(&permissions.subscribe),
             responses: permissions.responses,
-            written: permissions,
+            definition: permissions,
         }
     }
 
     /// Whether the user may publish to `subject`. Does not consider `allow_responses`, which is
     /// checked separately.
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        let is_listed = || (self.publish.allow.as_ref()).is_none_or(|it| it.matches(subject, b""));
+        let is_listed =
+            || (self.publish.allow.as_ref()).is_none_or(|allowed| allowed.matches(subject, b""));
         let is_allowed = match self.grants() {
-            Some(_) => subject == USER_INFO || !is_of_jetstream(subject) && is_listed(),
+            Some(_) => subject == USER_INFO || !is_jetstream_subject(subject) && is_listed(),
             None => is_listed(),
         };
         is_allowed
             && !self.denies_publish(subject)
-            && implied_read(subject).is_none_or(|get| self.may_publish(&get))
+            && implied_get_subject(subject).is_none_or(|get| self.may_publish(&get))
     }
 
     /// Whether `publish.deny` matches the subject. No grant overrides that.
@@ -72,66 +73,76 @@ impl Permissions {
     /// Whether the user may publish to `subject`, or has a write grant (a right on a stream or
     /// bucket) that matches it.
     pub fn may_write(&self, subject: &[u8]) -> bool {
-        let is_granted = |grants| written_pattern(grants, subject).is_some();
+        let is_granted = |grants| find_write_pattern(grants, subject).is_some();
         self.may_publish(subject)
             || self.grants().is_some_and(is_granted) && !self.denies_publish(subject)
     }
 
     #[inline]
     pub fn grants(&self) -> Option<&Grants> {
-        self.written.grants.as_ref()
+        self.definition.grants.as_ref()
     }
 
     /// Whether grants allow a subscription, and why. Returns `None` if `subscribe.allow` decides.
     pub(super) fn check_grants(&self, pattern: &[u8]) -> Option<(bool, &'static str)> {
-        let allowed = self.written.subscribe.allow.as_deref().unwrap_or_default();
-        judge_subscription(self.grants()?, allowed, pattern)
+        let allowed = self
+            .definition
+            .subscribe
+            .allow
+            .as_deref()
+            .unwrap_or_default();
+        authorize_subscription(self.grants()?, allowed, pattern)
     }
 
     /// Whether the user may subscribe to `pattern`, in the queue group `queue` unless that is
     /// empty.
     ///
     /// A pattern must not be wider than an allowed one. It may be wider than a denied one, in which
-    /// case messages with denied subjects are filtered out ([`Permissions::hidden`]).
+    /// case messages with denied subjects are filtered out ([`Permissions::denied_subjects`]).
     ///
     /// nats-server treats a subscription's `>` as an ordinary token, so it lets a client that is
     /// allowed `foo.*` subscribe to `foo.>`. Trunkline does not.
     pub fn may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let Rules { allow, deny } = &self.subscribe;
-        let is_listed = || allow.as_ref().is_none_or(|it| it.covers(pattern, queue));
-        let by_grants = self.check_grants(pattern);
-        by_grants.map_or_else(is_listed, |(is_allowed, _)| is_allowed)
+        let is_listed = || {
+            allow
+                .as_ref()
+                .is_none_or(|allowed| allowed.covers(pattern, queue))
+        };
+        let grant_verdict = self.check_grants(pattern);
+        grant_verdict.map_or_else(is_listed, |(is_allowed, _)| is_allowed)
             && !deny.matches(pattern, queue)
     }
 
     /// Whether an MQTT device may subscribe. Its filters outlive the connection, and are not
     /// rewritten with the user's name. A device with grants can therefore only use inboxes that
     /// already contain the user's name.
-    pub fn device_may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
+    pub fn mqtt_may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         self.may_subscribe(pattern, queue)
             && !(self.grants().is_some() && pattern.starts_with(INBOX_PREFIX))
     }
 
     /// Denied subjects. No subscription gets their messages.
-    pub fn hidden(&self) -> Option<&Arc<PatternSet>> {
+    pub fn denied_subjects(&self) -> Option<&Arc<PatternSet>> {
         Some(&self.subscribe.deny).filter(|deny| !deny.is_empty())
     }
 
     /// Whether a wildcard or queue subscription overlaps a denied subject. As in nats-server, only
     /// a client that has made such a subscription is also denied stored messages with those
     /// subjects. Other clients can read such messages through their inboxes.
-    pub fn overlaps_hidden(&self, pattern: &[u8], queue: &[u8]) -> bool {
-        let is_narrow = queue.is_empty() && Pattern::new(pattern).is_some_and(Pattern::is_literal);
+    pub fn overlaps_denied(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let is_plain_literal =
+            queue.is_empty() && Pattern::new(pattern).is_some_and(Pattern::is_literal);
         let overlaps = |entry: &String| {
             let denied = entry.split_whitespace().next().unwrap_or_default();
             intersection(denied.as_bytes(), pattern).is_some()
         };
-        !is_narrow && self.written.subscribe.deny.iter().any(overlaps)
+        !is_plain_literal && self.definition.subscribe.deny.iter().any(overlaps)
     }
 
-    /// The maximum cost of [`Permissions::overlaps_hidden`], in budget steps.
+    /// The maximum cost of [`Permissions::overlaps_denied`], in budget steps.
     pub fn overlap_check_cost(&self) -> usize {
-        self.written.subscribe.deny.len() * price::NODE
+        self.definition.subscribe.deny.len() * price::NODE
     }
 
     /// The total size of the compiled pattern sets.
@@ -142,17 +153,17 @@ impl Permissions {
 
     /// The maximum cost of [`Permissions::may_publish`], in budget steps.
     pub fn publish_check_cost(&self) -> usize {
-        self.publish.sets().map(PatternSet::price).sum()
+        self.publish.sets().map(PatternSet::cost).sum()
     }
 
     /// The maximum cost of [`Permissions::may_subscribe`], in budget steps.
     pub fn subscribe_check_cost(&self) -> usize {
-        self.subscribe.sets().map(PatternSet::price).sum()
+        self.subscribe.sets().map(PatternSet::cost).sum()
     }
 
     /// The definition from which these permissions were compiled.
-    pub fn written(&self) -> &model::Permissions {
-        &self.written
+    pub fn definition(&self) -> &model::Permissions {
+        &self.definition
     }
 
     /// The rule for responses to subjects that the user may not publish to otherwise.
@@ -168,14 +179,14 @@ impl Rules {
 
     fn new(rules: &SubjectRules) -> Rules {
         Rules {
-            allow: rules.allow.as_deref().map(set),
-            deny: Arc::new(set(&rules.deny)),
+            allow: rules.allow.as_deref().map(compile_set),
+            deny: Arc::new(compile_set(&rules.deny)),
         }
     }
 }
 
 /// Compiles permission entries. Each is a pattern, optionally followed by a queue group.
-pub(super) fn set(entries: &[String]) -> PatternSet {
+pub(super) fn compile_set(entries: &[String]) -> PatternSet {
     let mut set = PatternSet::with_capacity(entries.len());
     for entry in entries {
         let mut words = entry.split_ascii_whitespace().map(str::as_bytes);
@@ -216,8 +227,8 @@ mod tests {
     fn what_is_denied_wins() {
         let some = publishing(Some(&["foo.>", "bar"]), &["foo.*.secret", "bar"]);
         assert!(some.may_publish(b"foo.a") && some.may_publish(b"foo.a.b"));
-        for refused in ["foo.a.secret", "bar", "baz", "foo", "foo..a", ""] {
-            assert!(!some.may_publish(refused.as_bytes()), "{refused}");
+        for rejected in ["foo.a.secret", "bar", "baz", "foo", "foo..a", ""] {
+            assert!(!some.may_publish(rejected.as_bytes()), "{rejected}");
         }
         let all_but = publishing(None, &["foo.>"]);
         assert!(all_but.may_publish(b"bar") && !all_but.may_publish(b"foo.a"));
@@ -225,7 +236,7 @@ mod tests {
         assert!(all_but.may_publish(b"foo..a"));
         let nothing = publishing(Some(&[]), &[]);
         assert!(!nothing.may_publish(b"foo"));
-        assert!(nothing.may_subscribe(b">", b"q") && nothing.hidden().is_none());
+        assert!(nothing.may_subscribe(b">", b"q") && nothing.denied_subjects().is_none());
     }
 
     #[test]
@@ -247,9 +258,11 @@ mod tests {
             let found = some.may_subscribe(pattern.as_bytes(), queue.as_bytes());
             assert_eq!(found, may, "{pattern} {queue}");
         }
-        let hidden = some.hidden().expect("something is denied");
-        assert!(hidden.matches(b"foo.secret", b"") && hidden.matches(b"foo.a", b"v2"));
-        assert!(!hidden.matches(b"foo.a", b""));
+        let denied_subjects = some.denied_subjects().expect("something is denied");
+        assert!(
+            denied_subjects.matches(b"foo.secret", b"") && denied_subjects.matches(b"foo.a", b"v2")
+        );
+        assert!(!denied_subjects.matches(b"foo.a", b""));
         let all_but = subscribing(None, &["foo.*"]);
         for (pattern, may) in [(">", true), ("*", true), ("foo.>", false), ("*.a", true)] {
             assert_eq!(

@@ -11,8 +11,8 @@
 //! closes clients without credentials as well as clients that sent a name when no user list is
 //! configured. Trunkline leaves a client alone if its user has not changed.
 
-use super::directory::{Claim, Directory, LoginRules, User};
-use super::identity::{Identity, Name, PermissionSource};
+use super::directory::{Directory, LoginAttempt, LoginRules, User};
+use super::identity::{Identity, PermissionSource, UserName};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -21,13 +21,13 @@ use trunkline_base::ids::AccountId;
 #[derive(Debug)]
 pub enum ReloadVerdict {
     /// The client is unaffected.
-    Same,
+    Unchanged,
     /// The client continues with this identity.
     Changed(Identity),
     /// The client's user no longer exists, or has become a different user.
-    Gone,
+    UserRemoved,
     /// The client's `CONNECT` must be authenticated again.
-    Unproven,
+    Reauthenticate,
     /// The client's account no longer accepts its token.
     Evicted(Eviction),
 }
@@ -39,23 +39,24 @@ pub enum Eviction {
     /// The account requires its users to sign a nonce.
     BearerForbidden,
     /// The account has removed or changed the signing key of the token.
-    SignerGone,
+    SignerRemoved,
     /// The server no longer knows the account.
-    AccountGone,
+    AccountRemoved,
 }
 
 impl Directory {
-    /// The accounts with users that were removed or changed since `before`. Clients of other
-    /// accounts would get [`ReloadVerdict::Same`]. Returns `None` if the authentication mode
+    /// The accounts with users that were removed or changed since `previous`. Clients of other
+    /// accounts would get [`ReloadVerdict::Unchanged`]. Returns `None` if the authentication mode
     /// changed, which affects all clients.
-    pub fn accounts_changed_since(&self, before: &Directory) -> Option<BTreeSet<AccountId>> {
-        if let (LoginRules::Tokens(now), LoginRules::Tokens(before)) = (&self.rules, &before.rules)
+    pub fn accounts_changed_since(&self, previous: &Directory) -> Option<BTreeSet<AccountId>> {
+        if let (LoginRules::Operator(current), LoginRules::Operator(previous)) =
+            (&self.rules, &previous.rules)
         {
-            return now.accounts_changed_since(before);
+            return current.accounts_changed_since(previous);
         }
         // A new configured user may have the same name as an OIDC user in any account, so all
         // clients must be checked.
-        if before.oidc.is_some() {
+        if previous.oidc.is_some() {
             return None;
         }
         let (
@@ -63,77 +64,78 @@ impl Directory {
             LoginRules::Users {
                 by_name, by_key, ..
             },
-        ) = (&self.rules, &before.rules)
+        ) = (&self.rules, &previous.rules)
         else {
-            let is_same = self.rules.admits_same_clients(&before.rules);
+            let is_same = self.rules.admits_same_clients(&previous.rules);
             return is_same.then(BTreeSet::new);
         };
         let has_changed = |user: &&Arc<User>| {
             let name = user.identity.name.as_ref();
-            let now = name.and_then(|name| self.rules.user(name));
-            now.is_none_or(|now| !Arc::ptr_eq(now, user))
+            let current = name.and_then(|name| self.rules.user(name));
+            current.is_none_or(|current| !Arc::ptr_eq(current, user))
         };
         let users = by_name.values().chain(by_key.values());
         let changed = users.filter(has_changed);
         Some(changed.map(|user| user.identity.account).collect())
     }
 
-    /// Re-evaluates a client that logged in as `identity` under the directory `before`.
+    /// Re-evaluates a client that logged in as `identity` under the directory `previous`.
     pub fn reload_verdict(
         &self,
-        before: &Directory,
+        previous: &Directory,
         identity: &Identity,
-        claim: &Claim<'_>,
+        attempt: &LoginAttempt<'_>,
     ) -> ReloadVerdict {
-        let used_proxy = !claim.connect.proxy_signature.is_empty() && before.has_proxies();
-        if used_proxy && self.has_lost_a_proxy_of(before) {
-            return ReloadVerdict::Unproven;
+        let used_proxy = !attempt.connect.proxy_signature.is_empty() && previous.has_proxies();
+        if used_proxy && self.dropped_any_proxy(previous) {
+            return ReloadVerdict::Reauthenticate;
         }
-        if let Some(Name::Token(user)) = &identity.name
+        if let Some(UserName::Token(user)) = &identity.name
             && user.permission_source == PermissionSource::OidcRule
         {
-            return self.oidc_verdict(before, identity, claim);
+            return self.oidc_verdict(previous, identity, attempt);
         }
-        if let LoginRules::Tokens(now) = &self.rules
-            && let LoginRules::Tokens(before) = &before.rules
-            && let Some(Name::Token(user)) = &identity.name
+        if let LoginRules::Operator(current) = &self.rules
+            && let LoginRules::Operator(previous) = &previous.rules
+            && let Some(UserName::Token(user)) = &identity.name
         {
-            return now.verdict(before, identity, user);
+            return current.reload_verdict(previous, identity, user);
         }
-        if let (Some(callout), Some(Name::Token(user))) = (&self.callout, &identity.name) {
-            return callout.verdict(identity, user);
+        if let (Some(callout), Some(UserName::Token(user))) = (&self.callout, &identity.name) {
+            return callout.reload_verdict(identity, user);
         }
-        if self.rules.admits_same_clients(&before.rules) && self.has_same_proxy_requirement(before)
+        if self.rules.admits_same_clients(&previous.rules)
+            && self.has_same_proxy_requirement(previous)
         {
-            return ReloadVerdict::Same;
+            return ReloadVerdict::Unchanged;
         }
-        let claimed = claimed(identity, claim);
+        let claimed = claimed_name(identity, attempt);
         if !matches!(self.rules, LoginRules::Users { .. }) {
             return match claimed {
-                Some(_) => ReloadVerdict::Gone,
-                None => ReloadVerdict::Unproven,
+                Some(_) => ReloadVerdict::UserRemoved,
+                None => ReloadVerdict::Reauthenticate,
             };
         }
         let Some(claimed) = claimed else {
-            return ReloadVerdict::Unproven;
+            return ReloadVerdict::Reauthenticate;
         };
         let Some(user) = self.rules.user(&claimed) else {
-            return ReloadVerdict::Gone;
+            return ReloadVerdict::UserRemoved;
         };
         if user.identity.account != identity.account {
-            return ReloadVerdict::Gone;
+            return ReloadVerdict::UserRemoved;
         }
-        match before.rules.user(&claimed) {
-            Some(was) if Arc::ptr_eq(was, user) => ReloadVerdict::Same,
-            Some(was)
-                if was.written.credentials == user.written.credentials
-                    && user.may_come_by(claim.connection_type)
+        match previous.rules.user(&claimed) {
+            Some(old_user) if Arc::ptr_eq(old_user, user) => ReloadVerdict::Unchanged,
+            Some(old_user)
+                if old_user.config.credentials == user.config.credentials
+                    && user.allows_connection_type(attempt.connection_type)
                     && !self.lacks_certificate_for(user)
                     && (!user.proxy_required || used_proxy) =>
             {
-                ReloadVerdict::Changed(self.guard(user.identity.clone()))
+                ReloadVerdict::Changed(self.deny_callout_requests(user.identity.clone()))
             }
-            _ => ReloadVerdict::Unproven,
+            _ => ReloadVerdict::Reauthenticate,
         }
     }
 
@@ -141,37 +143,38 @@ impl Directory {
     /// again.
     fn oidc_verdict(
         &self,
-        before: &Directory,
+        previous: &Directory,
         identity: &Identity,
-        claim: &Claim<'_>,
+        attempt: &LoginAttempt<'_>,
     ) -> ReloadVerdict {
-        let [now, was] = [self, before].map(|it| it.oidc.as_ref()?.find(claim.connect));
-        let Some(now) = now else {
-            return ReloadVerdict::Gone;
+        let [current_token, old_token] =
+            [self, previous].map(|it| it.oidc.as_ref()?.find_token(attempt.connect));
+        let Some(current_token) = current_token else {
+            return ReloadVerdict::UserRemoved;
         };
-        if was.is_none_or(|was| was.check() != now.check()) {
-            return ReloadVerdict::Unproven;
+        if old_token.is_none_or(|old_token| old_token.to_check() != current_token.to_check()) {
+            return ReloadVerdict::Reauthenticate;
         }
-        let Ok(mut renewed) = self.identity_by(&now, claim) else {
-            return ReloadVerdict::Gone;
+        let Ok(mut updated) = self.oidc_identity(&current_token, attempt) else {
+            return ReloadVerdict::UserRemoved;
         };
         let [new, old] =
-            [&renewed, identity].map(|it| it.permissions.as_ref().map(|it| it.written()));
+            [&updated, identity].map(|it| it.permissions.as_ref().map(|it| it.definition()));
         // Keep the existing `Arc` if the permissions are unchanged.
         if new == old {
-            renewed.permissions.clone_from(&identity.permissions);
+            updated.permissions.clone_from(&identity.permissions);
         }
-        ReloadVerdict::Changed(renewed)
+        ReloadVerdict::Changed(updated)
     }
 }
 
 /// Returns the client's user name or, if it has none, the name or nkey in its `CONNECT`.
-fn claimed(identity: &Identity, claim: &Claim<'_>) -> Option<Name> {
-    let connect = claim.connect;
-    let said = || match (&*connect.nkey, &*connect.user) {
+fn claimed_name(identity: &Identity, attempt: &LoginAttempt<'_>) -> Option<UserName> {
+    let connect = attempt.connect;
+    let from_connect = || match (&*connect.nkey, &*connect.user) {
         ("", "") => None,
-        ("", user) => Some(Name::User(user.into())),
-        (nkey, _) => Some(Name::Nkey(nkey.into())),
+        ("", user) => Some(UserName::User(user.into())),
+        (nkey, _) => Some(UserName::Nkey(nkey.into())),
     };
-    identity.name.clone().or_else(said)
+    identity.name.clone().or_else(from_connect)
 }

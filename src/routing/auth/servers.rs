@@ -5,7 +5,7 @@
 
 use super::CertificateNames;
 use super::distinguished_name::DistinguishedName;
-use super::password::{Compared, Password};
+use super::password::{Comparison, Password};
 use trunkline_configuration::config::Cluster;
 use trunkline_configuration::config::cluster::Login;
 use trunkline_configuration::model::Secret;
@@ -26,7 +26,7 @@ impl ServerCredentials {
             .tls
             .as_ref()
             .and_then(|tls| tls.pinned_certs.as_ref());
-        let key = self.certificate.as_ref().map(|own| &own.key_sha256);
+        let key = self.certificate.as_ref().map(|cert| &cert.key_sha256);
         pinned.is_none_or(|pinned| key.is_some_and(|key| pinned.contains(key)))
     }
 
@@ -40,9 +40,9 @@ impl ServerCredentials {
 }
 
 /// Whether all credentials get the same verdict under both configurations.
-pub fn has_same_route_auth(one: &Cluster, other: &Cluster) -> bool {
-    let checks_urls = one.tls.as_ref().is_some_and(|tls| tls.checks_known_urls);
-    one.login == other.login && one.tls == other.tls && (!checks_urls || one.routes == other.routes)
+pub fn has_same_route_auth(old: &Cluster, new: &Cluster) -> bool {
+    let checks_urls = old.tls.as_ref().is_some_and(|tls| tls.checks_known_urls);
+    old.login == new.login && old.tls == new.tls && (!checks_urls || old.routes == new.routes)
 }
 
 /// Whether a server with this login and leaf certificate may join. Blocks for a full comparison if
@@ -55,36 +55,44 @@ pub fn admits_server(
 ) -> bool {
     let tls = cluster.tls.as_ref();
     if tls.is_some_and(|tls| tls.checks_known_urls) {
-        let mut names = certificate.into_iter().flat_map(|own| &own.dns_names);
-        return names.any(|name| cluster.routes.iter().any(|url| is_for(name, &url.host)));
+        let mut dns_names = certificate.into_iter().flat_map(|cert| &cert.dns_names);
+        return dns_names.any(|name| {
+            cluster
+                .routes
+                .iter()
+                .any(|url| matches_host(name, &url.host))
+        });
     }
     if tls.is_some_and(|tls| tls.map) {
-        let both = certificate.zip(cluster.login.as_ref());
-        return both.is_some_and(|(certificate, login)| names(certificate, &login.user));
+        let cert_and_login = certificate.zip(cluster.login.as_ref());
+        return cert_and_login
+            .is_some_and(|(certificate, login)| identifies_user(certificate, &login.user));
     }
     cluster.login.as_ref().is_none_or(|login| {
-        let is_same = match Password::new(&login.password).compare(password) {
-            Compared::Same => true,
-            Compared::Different => false,
-            Compared::Later(check) => check.run(),
+        let is_match = match Password::new(&login.password).compare(password) {
+            Comparison::Match => true,
+            Comparison::Mismatch => false,
+            Comparison::Deferred(check) => check.run(),
         };
-        is_same && login.user == user
+        is_match && login.user == user
     })
 }
 
 /// Whether a certificate belongs to this user.
-fn names(certificate: &CertificateNames, user: &str) -> bool {
-    let as_subject = DistinguishedName::parse(user);
+fn identifies_user(certificate: &CertificateNames, user: &str) -> bool {
+    let user_as_subject = DistinguishedName::parse(user);
     let by_text = |text: &str| (text == user).then_some(&());
     let by_subject = |subject: &DistinguishedName| {
-        let is_same = as_subject.as_ref()?.has_same_names(subject);
-        is_same.then_some((user, &()))
+        let is_match = user_as_subject.as_ref()?.eq_ignoring_order(subject);
+        is_match.then_some((user, &()))
     };
-    certificate.find(by_text, by_subject, &mut drop).is_some()
+    certificate
+        .find_user(by_text, by_subject, &mut drop)
+        .is_some()
 }
 
 /// Whether a name in a certificate matches `host`. The name's first label may be `*` (RFC 6125).
-fn is_for(name: &str, host: &str) -> bool {
+fn matches_host(name: &str, host: &str) -> bool {
     match name.strip_prefix("*.") {
         Some(domain) => {
             let rest = host.split_once('.').map(|(_, rest)| rest);

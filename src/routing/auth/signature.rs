@@ -38,10 +38,10 @@ pub(super) fn verify_proxy(
     let signature = BASE64URL_NOPAD
         .decode(signature.expose().as_bytes())
         .map_err(|_| "Proxy signature not valid base64")?;
-    let is_by_one = keys
+    let is_verified = keys
         .iter()
         .any(|key| verify(key, nonce, &signature).is_ok());
-    is_by_one.then_some(()).ok_or("Signature not verified")
+    is_verified.then_some(()).ok_or("Signature not verified")
 }
 
 fn verify(key: &KeyPair, nonce: Option<&Nonce>, signature: &[u8]) -> Result<(), &'static str> {

@@ -5,7 +5,7 @@ use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, ClientNumber};
-use trunkline_base::peer_address::Peer;
+use trunkline_base::peer_address::PeerCredentials;
 use trunkline_configuration::config::tls::{HandshakeFirst, TlsVersion};
 use trunkline_configuration::config::{Options, Tls};
 use trunkline_configuration::model::{Auth, ConnectionType, Credentials, PeerRule, Secret, User};
@@ -43,7 +43,7 @@ fn ask(directory: &Directory, json: &str) -> Verdict {
     let mut connect = ConnectOptions::default();
     connect.merge(json.as_bytes()).expect("json");
     let nonce = directory.nonce(CLIENT);
-    directory.examine(&Claim {
+    directory.authenticate(&LoginAttempt {
         connect: &connect,
         nonce: nonce.as_ref(),
         connection_type: ConnectionType::Standard,
@@ -57,25 +57,25 @@ fn ask(directory: &Directory, json: &str) -> Verdict {
 fn granted(directory: &Directory, json: &str) -> Option<Identity> {
     match ask(directory, json) {
         Verdict::Delegated(_) => panic!("there is no callout"),
-        Verdict::Unverified(..) => panic!("there is no issuer"),
+        Verdict::CheckToken(..) => panic!("there is no issuer"),
         Verdict::Granted(identity) => Some(identity),
-        Verdict::Refused(_) => None,
-        Verdict::Check(check, identity) => check.run().then_some(identity),
+        Verdict::Rejected(_) => None,
+        Verdict::CheckPassword(check, identity) => check.run().then_some(identity),
     }
 }
 
 fn name_of(directory: &Directory, json: &str) -> Option<String> {
     match granted(directory, json)?.name? {
-        Name::User(name) => Some(name.to_string()),
-        Name::Nkey(key) => Some(key.to_string()),
-        Name::Token(user) => Some(user.key.to_string()),
+        UserName::User(name) => Some(name.to_string()),
+        UserName::Nkey(key) => Some(key.to_string()),
+        UserName::Token(user) => Some(user.key.to_string()),
     }
 }
 
 #[test]
 fn without_users_everybody_gets_in() {
     let open = directory(|_| {});
-    assert!(!open.wants_credentials() && open.nonce(CLIENT).is_none());
+    assert!(!open.requires_credentials() && open.nonce(CLIENT).is_none());
     for json in ["{}", r#"{"user":"x","pass":"y"}"#] {
         let identity = granted(&open, json).expect("everybody");
         assert_eq!(identity.account, AccountId::GLOBAL);
@@ -91,7 +91,7 @@ fn one_user_or_one_token() {
             password: Secret::new("secret"),
         };
     });
-    assert!(single.wants_credentials() && single.announces_credentials());
+    assert!(single.requires_credentials() && single.announces_credentials());
     assert!(granted(&single, r#"{"user":"bob","pass":"secret"}"#).is_some());
     for wrong in [
         "{}",
@@ -138,7 +138,7 @@ fn bcrypt_is_left_to_whoever_has_the_time() {
     let hash = bcrypt::hash("secret", 4).expect("a hash");
     let users = directory(|options| options.auth = Auth::Users(vec![user("ann", &hash)]));
     let right = r#"{"user":"ann","pass":"secret"}"#;
-    assert!(matches!(ask(&users, right), Verdict::Check(..)));
+    assert!(matches!(ask(&users, right), Verdict::CheckPassword(..)));
     assert_eq!(name_of(&users, right).as_deref(), Some("ann"));
     let hash_itself = format!(r#"{{"user":"ann","pass":"{hash}"}}"#);
     assert_eq!(name_of(&users, &hash_itself), None);
@@ -195,7 +195,7 @@ fn a_user_for_those_who_say_nothing() {
         options.auth = Auth::Users(vec![user("ann", "a"), user("guest", &hash)]);
         options.no_auth_user = Some("guest".to_owned());
     });
-    assert!(users.wants_credentials() && !users.announces_credentials());
+    assert!(users.requires_credentials() && !users.announces_credentials());
     assert_eq!(name_of(&users, "{}").as_deref(), Some("guest"));
     assert_eq!(
         name_of(&users, r#"{"user":"ann","pass":"a"}"#).as_deref(),
@@ -271,22 +271,22 @@ fn a_proxy_vouches_for_some_users() {
     let say = |name: &str, password: &str, sig: &str| {
         let json = format!(r#"{{"user":"{name}","pass":"{password}","proxy_sig":"{sig}"}}"#);
         match ask(&users, &json) {
-            Verdict::Refused(why) => Some(why),
+            Verdict::Rejected(why) => Some(why),
             _ => None,
         }
     };
     assert_eq!(say("ann", "a", &sign(&proxy)), None);
     assert_eq!(say("bob", "b", &sign(&proxy)), None);
     assert_eq!(say("bob", "b", ""), None);
-    assert_eq!(say("ann", "a", ""), Some(Refusal::ProxyRequired));
+    assert_eq!(say("ann", "a", ""), Some(Rejection::ProxyRequired));
     assert_eq!(
         say("bob", "b", &sign(&stranger)),
-        Some(Refusal::ProxyNotTrusted)
+        Some(Rejection::ProxyNotTrusted)
     );
-    assert_eq!(say("bob", "b", "%"), Some(Refusal::ProxyNotTrusted));
+    assert_eq!(say("bob", "b", "%"), Some(Rejection::ProxyNotTrusted));
     assert_eq!(
         say("ann", "x", &sign(&proxy)),
-        Some(Refusal::Credentials(""))
+        Some(Rejection::Credentials(""))
     );
 }
 
@@ -326,7 +326,7 @@ fn who_has_not_come_as_is_wanted_now_is_asked_again() {
         let mut connect = ConnectOptions::default();
         let json = format!(r#"{{"user":"bob","pass":"b","proxy_sig":"{signature}"}}"#);
         connect.merge(json.as_bytes()).expect("json");
-        let claim = Claim {
+        let claim = LoginAttempt {
             connect: &connect,
             nonce: Some(&nonce),
             connection_type: ConnectionType::Standard,
@@ -335,15 +335,15 @@ fn who_has_not_come_as_is_wanted_now_is_asked_again() {
             address: None,
             now: Duration::ZERO,
         };
-        let Verdict::Granted(identity) = before.examine(&claim) else {
+        let Verdict::Granted(identity) = before.authenticate(&claim) else {
             panic!("he gets in");
         };
-        let after = before.renewed(&after.access(), NonceKey::new([3; 32]));
+        let after = before.reloaded(&after.access(), NonceKey::new([3; 32]));
         match after.reload_verdict(&before, &identity, &claim) {
-            ReloadVerdict::Same => "same",
+            ReloadVerdict::Unchanged => "same",
             ReloadVerdict::Changed(_) => "changed",
-            ReloadVerdict::Gone => "gone",
-            ReloadVerdict::Unproven => "unproven",
+            ReloadVerdict::UserRemoved => "gone",
+            ReloadVerdict::Reauthenticate => "unproven",
             ReloadVerdict::Evicted(_) => "evicted",
         }
     };
@@ -437,7 +437,7 @@ fn a_certificate_takes_the_place_of_a_name() {
     let say = |json: &str, certificate: Option<&CertificateNames>| {
         let mut connect = ConnectOptions::default();
         connect.merge(json.as_bytes()).expect("json");
-        let verdict = users.examine(&Claim {
+        let verdict = users.authenticate(&LoginAttempt {
             connect: &connect,
             nonce: None,
             connection_type: ConnectionType::Standard,
@@ -448,17 +448,17 @@ fn a_certificate_takes_the_place_of_a_name() {
         });
         match verdict {
             Verdict::Delegated(_) => panic!("there is no callout"),
-            Verdict::Unverified(..) => panic!("there is no issuer"),
+            Verdict::CheckToken(..) => panic!("there is no issuer"),
             Verdict::Granted(identity) => identity.name,
-            Verdict::Refused(_) | Verdict::Check(..) => None,
+            Verdict::Rejected(_) | Verdict::CheckPassword(..) => None,
         }
     };
-    let ann = Some(Name::User("CN=ann, O=X".into()));
+    let ann = Some(UserName::User("CN=ann, O=X".into()));
     assert_eq!(say("{}", Some(&by_subject)), ann);
     assert_eq!(say(r#"{"user":"bob@x"}"#, Some(&by_subject)), ann);
     // A configured password is still needed.
     assert_eq!(say("{}", Some(&by_email)), None);
-    let bob = Some(Name::User("bob@x".into()));
+    let bob = Some(UserName::User("bob@x".into()));
     assert_eq!(say(r#"{"pass":"b"}"#, Some(&by_email)), bob);
     // Without a certificate, every client is rejected.
     assert_eq!(say(r#"{"user":"ann","pass":"a"}"#, None), None);
@@ -468,22 +468,25 @@ fn a_certificate_takes_the_place_of_a_name() {
 #[test]
 fn a_check_is_wanted_while_its_claimant_lives() {
     let token = directory(|options| options.auth = Auth::Token(Secret::new("$2a$04$x")));
-    let Verdict::Check(mut check, _) = ask(&token, "{}") else {
+    let Verdict::CheckPassword(mut check, _) = ask(&token, "{}") else {
         panic!("a hash is compared later");
     };
-    assert!(!check.is_wanted());
-    let claimant = check.claim();
-    assert!(check.is_wanted() && check.clone().is_wanted());
+    assert!(!check.has_waiter());
+    let claimant = check.attach_waiter();
+    assert!(check.has_waiter() && check.clone().has_waiter());
     drop(claimant);
-    assert!(!check.is_wanted());
+    assert!(!check.has_waiter());
 }
 
 #[test]
 fn processes_are_users_by_the_kernels_word() {
-    let process = |name: &str, of: Option<u32>, group: Option<u32>| User {
+    let process = |name: &str, of: Option<u32>, gid: Option<u32>| User {
         credentials: Credentials::Process {
             name: name.to_owned(),
-            rule: PeerRule { user: of, group },
+            rule: PeerRule {
+                user: of,
+                group: gid,
+            },
         },
         ..user("", "")
     };
@@ -503,20 +506,20 @@ fn processes_are_users_by_the_kernels_word() {
             ..Tls::default()
         });
     });
-    let peer = |user, group, groups: &[u32]| Peer {
+    let peer = |uid, gid, groups: &[u32]| PeerCredentials {
         pid: 1,
-        user,
-        group,
+        uid,
+        gid,
         groups: groups.to_vec(),
     };
     let certificate = CertificateNames {
         emails: vec!["admin".to_owned()],
         ..CertificateNames::default()
     };
-    let who = |directory: &Directory, json: &str, peer: Option<&Peer>| {
+    let who = |directory: &Directory, json: &str, peer: Option<&PeerCredentials>| {
         let mut connect = ConnectOptions::default();
         connect.merge(json.as_bytes()).expect("json");
-        let verdict = directory.examine(&Claim {
+        let verdict = directory.authenticate(&LoginAttempt {
             connect: &connect,
             nonce: None,
             connection_type: ConnectionType::Standard,
@@ -528,7 +531,7 @@ fn processes_are_users_by_the_kernels_word() {
         });
         match verdict {
             Verdict::Granted(identity) => match identity.name {
-                Some(Name::User(name)) => name.to_string(),
+                Some(UserName::User(name)) => name.to_string(),
                 other => panic!("{other:?} is no user"),
             },
             _ => "-".to_owned(),
@@ -581,7 +584,7 @@ fn a_refusal_takes_as_long_whoever_is_named() {
             &directory,
             &format!("{{\"user\":\"{user}\",\"pass\":\"guess\"}}"),
         ) {
-            Verdict::Check(check, _) => Some(check.work()),
+            Verdict::CheckPassword(check, _) => Some(check.work()),
             _ => None,
         }
     };

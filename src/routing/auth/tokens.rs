@@ -3,9 +3,9 @@
 //! The order of the checks and their texts follow nats-server
 //! (`processClientOrLeafAuthentication`). None of the texts is sent to the client.
 
-use super::callout::{Delegation, without_requests};
-use super::directory::{Claim, DELEGATED, Refusal, Verdict};
-use super::identity::{Identity, Name, PermissionSource, TokenUser};
+use super::callout::{Delegation, with_requests_denied};
+use super::directory::{DELEGATED, LoginAttempt, Rejection, Verdict};
+use super::identity::{Identity, PermissionSource, TokenUser, UserName};
 use super::login_failure::{LoginFailure, account_errors};
 use super::permissions::Permissions;
 use super::reload_verdict::{Eviction, ReloadVerdict};
@@ -18,7 +18,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::covers;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::claims::{
-    AccountNames, Rights, Signed, Token, User, expand, is_from, time_left,
+    AccountNames, Rights, Signed, Token, User, expand, is_allowed_source, time_left,
 };
 use trunkline_configuration::model::{
     self, ConnectionType, Grants, Resolver, Trust, TrustedAccount,
@@ -50,56 +50,64 @@ impl KnownAccount {
         has_callout: bool,
         old: Option<&KnownAccount>,
     ) -> KnownAccount {
-        let mut known = KnownAccount {
+        let mut known_account = KnownAccount {
             id,
             defaults: None,
             has_callout,
         };
         let old = old.and_then(|old| old.defaults.as_ref());
-        known.defaults = known.compile(defaults.cloned(), old);
-        known
+        known_account.defaults = known_account.compile(defaults.cloned(), old);
+        known_account
     }
 
     /// Builds the identity of a new user. `user_permissions` overrides the account's defaults.
-    pub(super) fn identity(&self, user: TokenUser, own: Option<model::Permissions>) -> Identity {
-        self.identity_like(user, own, None)
+    pub(super) fn identity(
+        &self,
+        user: TokenUser,
+        user_permissions: Option<model::Permissions>,
+    ) -> Identity {
+        self.build_identity(user, user_permissions, None)
     }
 
     /// Rebuilds the identity of a connected user after the account has changed.
-    pub(super) fn renewed(&self, before: &Identity, user: TokenUser) -> Identity {
-        let old = before.permissions.as_ref();
-        let own = old.filter(|_| user.permission_source != PermissionSource::Account);
-        self.identity_like(user, own.map(|own| own.written().clone()), old)
+    pub(super) fn refresh_identity(&self, previous: &Identity, user: TokenUser) -> Identity {
+        let old = previous.permissions.as_ref();
+        let user_permissions = old.filter(|_| user.permission_source != PermissionSource::Account);
+        self.build_identity(
+            user,
+            user_permissions.map(|user_permissions| user_permissions.definition().clone()),
+            old,
+        )
     }
 
-    fn identity_like(
+    fn build_identity(
         &self,
         user: TokenUser,
-        own: Option<model::Permissions>,
+        user_permissions: Option<model::Permissions>,
         old: Option<&Arc<Permissions>>,
     ) -> Identity {
         Identity {
             account: self.id,
-            permissions: match own {
-                Some(_) => self.compile(own, old),
+            permissions: match user_permissions {
+                Some(_) => self.compile(user_permissions, old),
                 None => self.defaults.clone(),
             },
-            name: Some(Name::Token(Arc::new(user))),
+            name: Some(UserName::Token(Arc::new(user))),
         }
     }
 
     fn compile(
         &self,
-        written: Option<model::Permissions>,
+        definition: Option<model::Permissions>,
         old: Option<&Arc<Permissions>>,
     ) -> Option<Arc<Permissions>> {
-        let written = if self.has_callout {
-            without_requests(written)
+        let definition = if self.has_callout {
+            with_requests_denied(definition)
         } else {
-            written?
+            definition?
         };
-        let same = old.filter(|old| *old.written() == written);
-        Some(same.map_or_else(|| Arc::new(Permissions::of(written)), Arc::clone))
+        let unchanged = old.filter(|old| *old.definition() == definition);
+        Some(unchanged.map_or_else(|| Arc::new(Permissions::from_model(definition)), Arc::clone))
     }
 }
 
@@ -113,69 +121,83 @@ impl TokenRules {
     }
 
     /// Adds, replaces or removes an account.
-    pub(super) fn set(&mut self, id: AccountId, account: &model::Account) {
+    pub(super) fn set_account(&mut self, id: AccountId, account: &model::Account) {
         let Some(token) = &account.token else {
             self.accounts.remove_mut(&account.name);
             return;
         };
         let has_callout = !token.claims.claims.authorization.auth_users.is_empty();
         let old = self.accounts.get(&account.name).map(|(old, _)| old);
-        let known = KnownAccount::new(id, account.default_permissions.as_ref(), has_callout, old);
+        let known_account =
+            KnownAccount::new(id, account.default_permissions.as_ref(), has_callout, old);
         self.accounts
-            .insert_mut(account.name.clone(), (known, Arc::clone(token)));
+            .insert_mut(account.name.clone(), (known_account, Arc::clone(token)));
     }
 
     /// Authenticates the client's token.
     ///
     /// # Errors
     /// If the login is rejected.
-    pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Verdict, Refusal> {
-        let refused = |why: String| Err(Refusal::Token(LoginFailure::InvalidToken, why));
-        let sent = Token::user(claim.connect.jwt.expose()).ok();
+    pub(super) fn authenticate(
+        &self,
+        attempt: &LoginAttempt<'_>,
+        is_proxied: bool,
+    ) -> Result<Verdict, Rejection> {
+        let reject = |reason: String| Err(Rejection::Token(LoginFailure::InvalidToken, reason));
+        let presented = Token::user(attempt.connect.jwt.expose()).ok();
         let sentinel = self
             .trust
             .default_sentinel
             .as_deref()
-            .filter(|_| sent.is_none());
-        let Some(user) = sent.as_ref().or_else(|| sentinel.map(|one| &one.user)) else {
-            return Err(Refusal::Credentials("Authentication requires a user JWT"));
+            .filter(|_| presented.is_none());
+        let Some(user) = presented
+            .as_ref()
+            .or_else(|| sentinel.map(|default| &default.user))
+        else {
+            return Err(Rejection::Credentials("Authentication requires a user JWT"));
         };
         if user.claims.rights.proxy_required && !is_proxied {
-            return Err(Refusal::ProxyRequired);
+            return Err(Rejection::ProxyRequired);
         }
-        let issues = user.issues(seconds(claim.now));
-        if issues.are_blocking() {
-            let fault = if user.base.has_expired(seconds(claim.now)) {
+        let issues = user.issues(to_unix_secs(attempt.now));
+        if issues.has_blocking() {
+            let failure = if user.base.has_expired(to_unix_secs(attempt.now)) {
                 LoginFailure::ExpiredToken
             } else {
                 LoginFailure::InvalidToken
             };
-            let why = format!("User JWT no longer valid: {issues}");
-            return Err(Refusal::Token(fault, why));
+            let reason = format!("User JWT no longer valid: {issues}");
+            return Err(Rejection::Token(failure, reason));
         }
-        let (known, account) = self.account(user.account(), claim.now)?;
+        let (known_account, account) = self.account(user.account(), attempt.now)?;
         let (rights, source) = rights(user, account)?;
         if rights.bearer_token && account.claims.claims.limits.disallow_bearer {
-            return refused("Account does not allow bearer tokens".to_owned());
+            return reject("Account does not allow bearer tokens".to_owned());
         }
         if !rights.bearer_token {
-            verify_user(&user.base.subject, claim.nonce, &claim.connect.signature)
-                .map_err(Refusal::Credentials)?;
+            verify_user(
+                &user.base.subject,
+                attempt.nonce,
+                &attempt.connect.signature,
+            )
+            .map_err(Rejection::Credentials)?;
         }
         check_revocation(user, account)?;
-        let (mut shown, own) = admit(user, &rights, source, claim, is_proxied)?;
-        shown.account_ends_at = end_of(account);
+        let (mut token_user, user_permissions) = admit(user, &rights, source, attempt, is_proxied)?;
+        token_user.account_expires_at = account_expiry(account);
         let authorization = &account.claims.claims.authorization;
-        if !known.has_callout || authorization.auth_users.contains(&user.base.subject) {
-            return Ok(Verdict::Granted(known.identity(shown, own)));
+        if !known_account.has_callout || authorization.auth_users.contains(&user.base.subject) {
+            return Ok(Verdict::Granted(
+                known_account.identity(token_user, user_permissions),
+            ));
         }
         Ok(Verdict::Delegated(Box::new(Delegation {
-            account: known.id,
+            account: known_account.id,
             issuer: account.key().to_owned(),
             xkey: Some(authorization.xkey.clone()).filter(|xkey| !xkey.is_empty()),
-            shown: Some(Arc::new(shown)),
+            presented_user: Some(Arc::new(token_user)),
             default_user: None,
-            sentinel: sentinel.map(|one| one.token.clone()),
+            sentinel: sentinel.map(|default| default.token.clone()),
             is_proxied,
         })))
     }
@@ -183,36 +205,44 @@ impl TokenRules {
     /// Validates the user that a callout service returned for a client. The user's own account must
     /// have signed the user's token, so a service cannot place clients in accounts whose keys it
     /// does not hold.
-    pub(super) fn accept(
+    pub(super) fn accept_callout(
         &self,
         grant: &Grant,
         delegation: &Delegation,
-        claim: &Claim<'_>,
-    ) -> Result<Identity, Refusal> {
-        let (_, service) = self.account(&delegation.issuer, claim.now)?;
-        let is_known = (grant.signer == service.key() || service.knows(&grant.signer))
-            && (grant.signer_account.is_empty() || grant.signer_account == service.key());
-        if !is_known && !grant.is_encrypted {
-            return Err(Refusal::Token(
+        attempt: &LoginAttempt<'_>,
+    ) -> Result<Identity, Rejection> {
+        let (_, service_account) = self.account(&delegation.issuer, attempt.now)?;
+        let is_known_signer = (grant.signer == service_account.key()
+            || service_account.is_signer(&grant.signer))
+            && (grant.signer_account.is_empty() || grant.signer_account == service_account.key());
+        if !is_known_signer && !grant.is_encrypted {
+            return Err(Rejection::Token(
                 LoginFailure::CalloutInvalid,
                 "Auth callout signing key is unknown".to_owned(),
             ));
         }
         let user = &grant.user;
         let key = grant.user.account();
-        let mut allowed = service.claims.claims.authorization.allowed_accounts.iter();
-        if key != service.key() && !allowed.any(|allowed| allowed == key || allowed == "*") {
-            let why =
+        let mut allowed = service_account
+            .claims
+            .claims
+            .authorization
+            .allowed_accounts
+            .iter();
+        if key != service_account.key() && !allowed.any(|allowed| allowed == key || allowed == "*")
+        {
+            let reason =
                 format!("Account {key:?} not permitted as valid account option for auth callout");
-            return Err(Refusal::Token(LoginFailure::CalloutInvalid, why));
+            return Err(Rejection::Token(LoginFailure::CalloutInvalid, reason));
         }
-        let (known, account) = self.account(key, claim.now)?;
+        let (known_account, account) = self.account(key, attempt.now)?;
         let (rights, source) = rights(user, account)?;
         check_revocation(user, account)?;
-        let (mut shown, own) = admit(user, &rights, source, claim, delegation.is_proxied)?;
-        shown.account_ends_at = end_of(account);
-        let shown = shown.delegated(delegation.shown_user(claim.connect));
-        Ok(known.identity(shown, own))
+        let (mut token_user, user_permissions) =
+            admit(user, &rights, source, attempt, delegation.is_proxied)?;
+        token_user.account_expires_at = account_expiry(account);
+        let token_user = token_user.into_delegated(delegation.display_name(attempt.connect));
+        Ok(known_account.identity(token_user, user_permissions))
     }
 
     /// The identity that a user would get, assuming a valid signature and an allowed time and
@@ -221,11 +251,11 @@ impl TokenRules {
         &self,
         user: &Signed<User>,
         now: Duration,
-    ) -> Result<Identity, Refusal> {
-        let (known, account) = self.account(user.account(), now)?;
+    ) -> Result<Identity, Rejection> {
+        let (known_account, account) = self.account(user.account(), now)?;
         let (rights, source) = rights(user, account)?;
         check_revocation(user, account)?;
-        if known.has_callout
+        if known_account.has_callout
             && !account
                 .claims
                 .claims
@@ -235,8 +265,8 @@ impl TokenRules {
         {
             return Err(DELEGATED);
         }
-        let (shown, own) = describe(user, &rights, source, Duration::MAX)?;
-        Ok(known.identity(shown, own))
+        let (token_user, user_permissions) = build_user(user, &rights, source, Duration::MAX)?;
+        Ok(known_account.identity(token_user, user_permissions))
     }
 
     /// Looks up an account whose token is valid at `now`.
@@ -244,33 +274,33 @@ impl TokenRules {
         &self,
         key: &str,
         now: Duration,
-    ) -> Result<&(KnownAccount, Arc<TrustedAccount>), Refusal> {
-        if !self.allows(key) {
-            return Err(Refusal::Token(
+    ) -> Result<&(KnownAccount, Arc<TrustedAccount>), Rejection> {
+        if !self.passes_pinning(key) {
+            return Err(Rejection::Token(
                 LoginFailure::Restricted,
                 format!("Account {key} not listed as operator pinned account"),
             ));
         }
-        let why = match self.accounts.get(key) {
+        let reason = match self.accounts.get(key) {
             None if self.trust.preloads.contains_key(key) => "account validation failed",
             None => "account missing",
-            Some((_, account)) if account.claims.base.has_expired(seconds(now)) => {
+            Some((_, account)) if account.claims.base.has_expired(to_unix_secs(now)) => {
                 account_errors::EXPIRED
             }
-            Some((_, account)) if account.claims.base.not_before > seconds(now) => {
+            Some((_, account)) if account.claims.base.not_before > to_unix_secs(now) => {
                 "account validation failed"
             }
             Some(account) => return Ok(account),
         };
         // Only an external resolver can fetch a valid token for the account.
         let key = (self.trust.resolver != Resolver::Memory).then(|| key.to_owned());
-        Err(Refusal::NoAccount {
+        Err(Rejection::NoAccount {
             key,
-            why: why.to_owned(),
+            reason: reason.to_owned(),
         })
     }
 
-    fn allows(&self, key: &str) -> bool {
+    fn passes_pinning(&self, key: &str) -> bool {
         self.trust
             .pinned_accounts
             .as_ref()
@@ -281,26 +311,31 @@ impl TokenRules {
     /// (`None`).
     pub(super) fn accounts_changed_since(
         &self,
-        before: &TokenRules,
+        previous: &TokenRules,
     ) -> Option<BTreeSet<AccountId>> {
-        (before.trust.pinned_accounts == self.trust.pinned_accounts).then(BTreeSet::new)
+        (previous.trust.pinned_accounts == self.trust.pinned_accounts).then(BTreeSet::new)
     }
 
     /// Re-evaluates a connected client's token, in the order of nats-server's
     /// `updateAccountClaimsWithRefresh`.
-    pub(super) fn verdict(
+    pub(super) fn reload_verdict(
         &self,
-        before: &TokenRules,
+        previous: &TokenRules,
         identity: &Identity,
         user: &TokenUser,
     ) -> ReloadVerdict {
         let key: &str = &user.account;
-        let Some((known, account)) = self.accounts.get(key).filter(|_| self.allows(key)) else {
-            return ReloadVerdict::Evicted(Eviction::AccountGone);
+        let Some((known_account, account)) =
+            self.accounts.get(key).filter(|_| self.passes_pinning(key))
+        else {
+            return ReloadVerdict::Evicted(Eviction::AccountRemoved);
         };
-        let was = before.accounts.get(key).map(|(_, was)| was);
-        if was.is_some_and(|was| Arc::ptr_eq(was, account)) {
-            return ReloadVerdict::Same;
+        let old_account = previous
+            .accounts
+            .get(key)
+            .map(|(_, old_account)| old_account);
+        if old_account.is_some_and(|old_account| Arc::ptr_eq(old_account, account)) {
+            return ReloadVerdict::Unchanged;
         }
         if user.is_bearer && account.claims.claims.limits.disallow_bearer {
             return ReloadVerdict::Evicted(Eviction::BearerForbidden);
@@ -310,15 +345,16 @@ impl TokenRules {
         }
         let signer = user.signer.as_deref().unwrap_or(key);
         let scope = signing_keys(account).get(signer);
-        let has_same_scope = was.is_none_or(|was| signing_keys(was).get(signer) == scope);
-        if !account.knows(signer) || !has_same_scope {
-            return ReloadVerdict::Evicted(Eviction::SignerGone);
+        let has_same_scope =
+            old_account.is_none_or(|old_account| signing_keys(old_account).get(signer) == scope);
+        if !account.is_signer(signer) || !has_same_scope {
+            return ReloadVerdict::Evicted(Eviction::SignerRemoved);
         }
         let user = TokenUser {
-            account_ends_at: end_of(account),
+            account_expires_at: account_expiry(account),
             ..user.clone()
         };
-        ReloadVerdict::Changed(known.renewed(identity, user))
+        ReloadVerdict::Changed(known_account.refresh_identity(identity, user))
     }
 }
 
@@ -328,53 +364,54 @@ pub(super) fn admit(
     user: &Signed<User>,
     rights: &Rights,
     source: PermissionSource,
-    claim: &Claim<'_>,
+    attempt: &LoginAttempt<'_>,
     is_proxied: bool,
-) -> Result<(TokenUser, Option<model::Permissions>), Refusal> {
+) -> Result<(TokenUser, Option<model::Permissions>), Rejection> {
     if rights.proxy_required && !is_proxied {
-        return Err(Refusal::ProxyRequired);
+        return Err(Rejection::ProxyRequired);
     }
-    check_connection_type(&rights.allowed_connection_types, claim.connection_type)?;
-    if !is_from(&rights.sources, claim.address) {
-        let address = claim
+    check_connection_type(&rights.allowed_connection_types, attempt.connection_type)?;
+    if !is_allowed_source(&rights.sources, attempt.address) {
+        let address = attempt
             .address
             .map(|address| address.to_canonical().to_string());
-        return Err(Refusal::Forbidden(
+        return Err(Rejection::Forbidden(
             LoginFailure::Restricted,
             format!("Bad src Ip {}", address.unwrap_or_default()),
         ));
     }
-    let Some(left) = time_left(&rights.times, &rights.times_location, claim.now) else {
-        return Err(Refusal::Forbidden(
+    let Some(remaining) = time_left(&rights.times, &rights.times_location, attempt.now) else {
+        return Err(Rejection::Forbidden(
             LoginFailure::Restricted,
             "Outside connect times".to_owned(),
         ));
     };
-    describe(user, rights, source, claim.now.saturating_add(left))
+    build_user(user, rights, source, attempt.now.saturating_add(remaining))
 }
 
 /// Adds the grants in the user's tags, if any, to its permissions.
 fn with_grants(
-    own: Option<model::Permissions>,
+    user_permissions: Option<model::Permissions>,
     user: &Signed<User>,
     source: &PermissionSource,
-) -> Result<Option<model::Permissions>, Refusal> {
-    let refused = |why: String| {
-        Refusal::Forbidden(
+) -> Result<Option<model::Permissions>, Rejection> {
+    let reject = |reason: String| {
+        Rejection::Forbidden(
             LoginFailure::InvalidToken,
-            format!("User JWT has invalid grants: {why}"),
+            format!("User JWT has invalid grants: {reason}"),
         )
     };
-    let Some(grants) = Grants::of_tags(&user.claims.tags).map_err(refused)? else {
-        return Ok(own);
+    let Some(grants) = Grants::from_tags(&user.claims.tags).map_err(reject)? else {
+        return Ok(user_permissions);
     };
-    let own = own.unwrap_or_default();
+    let user_permissions = user_permissions.unwrap_or_default();
     // The holder of a scoped signing key chooses the user's tags. The grants in those tags must not
     // give more than the key's role allows.
     let has_api = |entry: &String| covers(entry.as_bytes(), b"$JS.API.>");
-    let allows_api = (own.publish.allow.as_ref()).is_none_or(|all| all.iter().any(has_api));
+    let allows_api =
+        (user_permissions.publish.allow.as_ref()).is_none_or(|entries| entries.iter().any(has_api));
     if matches!(source, PermissionSource::Role(_)) && !allows_api {
-        return Err(refused(
+        return Err(reject(
             "the role of its signing key must allow $JS.API.>".to_owned(),
         ));
     }
@@ -382,24 +419,25 @@ fn with_grants(
         "" => &user.base.subject,
         name => name,
     };
-    own.with_grants(grants)
-        .of_user(name)
+    user_permissions
+        .with_grants(grants)
+        .for_user(name)
         .map(Some)
-        .map_err(refused)
+        .map_err(reject)
 }
 
-fn describe(
+fn build_user(
     user: &Signed<User>,
     rights: &Rights,
     source: PermissionSource,
-    ends_at: Duration,
-) -> Result<(TokenUser, Option<model::Permissions>), Refusal> {
-    let own = with_grants(model::Permissions::of_rights(rights), user, &source)?;
+    expires_at: Duration,
+) -> Result<(TokenUser, Option<model::Permissions>), Rejection> {
+    let user_permissions = with_grants(model::Permissions::from_rights(rights), user, &source)?;
     let signer = &user.base.issuer;
     let user = TokenUser {
         key: user.base.subject.as_str().into(),
         name: user.base.name.as_str().into(),
-        given_name: Box::default(),
+        client_name: Box::default(),
         tags: user.claims.tags.clone(),
         account: user.account().into(),
         signer: (signer != user.account()).then(|| signer.as_str().into()),
@@ -407,27 +445,27 @@ fn describe(
         is_bearer: rights.bearer_token,
         has_connection_types: !rights.allowed_connection_types.is_empty(),
         is_delegated: false,
-        permission_source: match own {
+        permission_source: match user_permissions {
             Some(_) => source,
             None => PermissionSource::Account,
         },
-        subscriptions_max: limit(rights.subs),
-        payload_max: limit(rights.payload),
-        ends_at: match user.base.expires {
-            0 => ends_at,
-            expires => ends_at.min(time_of(expires)),
+        subscriptions_max: parse_limit(rights.subs),
+        payload_max: parse_limit(rights.payload),
+        expires_at: match user.base.expires {
+            0 => expires_at,
+            expires => expires_at.min(from_unix_secs(expires)),
         },
-        account_ends_at: Duration::MAX,
+        account_expires_at: Duration::MAX,
     };
-    Ok((user, own))
+    Ok((user, user_permissions))
 }
 
-fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(), Refusal> {
+fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(), Rejection> {
     if account
         .claims
         .has_revoked(&user.base.subject, user.base.issued_at)
     {
-        Err(Refusal::Token(
+        Err(Rejection::Token(
             LoginFailure::RevokedToken,
             "User authentication revoked".to_owned(),
         ))
@@ -446,20 +484,25 @@ fn signing_keys(
 fn rights(
     user: &Signed<User>,
     account: &TrustedAccount,
-) -> Result<(Rights, PermissionSource), Refusal> {
+) -> Result<(Rights, PermissionSource), Rejection> {
     let issuer = &user.base.issuer;
-    if !account.knows(issuer) {
-        let why = "User JWT issuer is not known".to_owned();
-        return Err(Refusal::Token(LoginFailure::InvalidToken, why));
+    if !account.is_signer(issuer) {
+        let reason = "User JWT issuer is not known".to_owned();
+        return Err(Rejection::Token(LoginFailure::InvalidToken, reason));
     }
-    let is_own = *issuer == account.claims.base.subject;
-    let scope = signing_keys(account).get(issuer).filter(|_| !is_own);
+    let is_account_key = *issuer == account.claims.base.subject;
+    let scope = signing_keys(account)
+        .get(issuer)
+        .filter(|_| !is_account_key);
     let Some(Some(scope)) = scope else {
         return Ok((user.claims.rights.clone(), PermissionSource::Token));
     };
     if user.claims.rights != Rights::default() {
-        let why = "User JWT is not valid: scoped users require no permissions or limits set";
-        return Err(Refusal::Token(LoginFailure::InvalidToken, why.to_owned()));
+        let reason = "User JWT is not valid: scoped users require no permissions or limits set";
+        return Err(Rejection::Token(
+            LoginFailure::InvalidToken,
+            reason.to_owned(),
+        ));
     }
     let names = AccountNames {
         name: &account.claims.base.name,
@@ -467,31 +510,31 @@ fn rights(
     };
     expand(&scope.template, user, names)
         .map(|rights| (rights, PermissionSource::Role(scope.role.as_str().into())))
-        .map_err(|why| {
-            Refusal::Token(
+        .map_err(|reason| {
+            Rejection::Token(
                 LoginFailure::InvalidToken,
-                format!("User JWT generated invalid permissions: {why}"),
+                format!("User JWT generated invalid permissions: {reason}"),
             )
         })
 }
 
 /// Checks `allowed_connection_types`. Unknown types are ignored, but a user with only unknown types
 /// is rejected.
-fn check_connection_type(allowed: &[String], used: ConnectionType) -> Result<(), Refusal> {
+fn check_connection_type(allowed: &[String], actual: ConnectionType) -> Result<(), Rejection> {
     if allowed.is_empty() {
         return Ok(());
     }
-    let known = allowed
+    let known_types = allowed
         .iter()
-        .filter_map(|name| ConnectionType::named(name));
-    let known: Vec<ConnectionType> = known.collect();
-    match known.contains(&used) {
+        .filter_map(|name| ConnectionType::from_name(name));
+    let known_types: Vec<ConnectionType> = known_types.collect();
+    match known_types.contains(&actual) {
         true => Ok(()),
-        false if known.is_empty() => {
-            let why = format!("invalid connection types {allowed:?}");
-            Err(Refusal::Token(LoginFailure::InvalidToken, why))
+        false if known_types.is_empty() => {
+            let reason = format!("invalid connection types {allowed:?}");
+            Err(Rejection::Token(LoginFailure::InvalidToken, reason))
         }
-        false => Err(Refusal::Token(
+        false => Err(Rejection::Token(
             LoginFailure::Restricted,
             "Connection type not allowed".to_owned(),
         )),
@@ -499,22 +542,22 @@ fn check_connection_type(allowed: &[String], used: ConnectionType) -> Result<(),
 }
 
 /// When the account's token expires, as time since the Unix epoch.
-fn end_of(account: &TrustedAccount) -> Duration {
+fn account_expiry(account: &TrustedAccount) -> Duration {
     match account.claims.base.expires {
         0 => Duration::MAX,
-        expires => time_of(expires),
+        expires => from_unix_secs(expires),
     }
 }
 
-fn time_of(seconds: i64) -> Duration {
-    Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
+fn from_unix_secs(to_unix_secs: i64) -> Duration {
+    Duration::from_secs(u64::try_from(to_unix_secs).unwrap_or(0))
 }
 
-fn seconds(since_epoch: Duration) -> i64 {
+fn to_unix_secs(since_epoch: Duration) -> i64 {
     i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
 }
 
 /// Converts a limit from a token's claims. -1 means unlimited, and yields `None`.
-fn limit(claimed: i64) -> Option<usize> {
+fn parse_limit(claimed: i64) -> Option<usize> {
     (claimed != -1).then(|| usize::try_from(claimed).unwrap_or(0))
 }

@@ -10,43 +10,43 @@ use super::cache::Tag;
 use trunkline_base::limits::CACHED_SUBJECTS_MAX;
 
 /// The number of slots, equal to the cache's maximum number of entries.
-const MARKS: usize = CACHED_SUBJECTS_MAX;
+const SLOT_COUNT: usize = CACHED_SUBJECTS_MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct AdmissionFilter {
     /// Allocated on first use.
-    marks: Box<[u16]>,
-    coin: u64,
+    fingerprints: Box<[u16]>,
+    rng_state: u64,
 }
 
 impl AdmissionFilter {
     /// Records a lookup. Returns whether the subject was also looked up recently.
     pub(super) fn record_lookup(&mut self, tag: Tag) -> bool {
-        if self.marks.is_empty() {
-            self.marks = vec![0; MARKS].into();
+        if self.fingerprints.is_empty() {
+            self.fingerprints = vec![0; SLOT_COUNT].into();
         }
         // 0 marks an empty slot.
-        let mark = ((tag.0 >> 16) as u16).max(1);
-        let place = &mut self.marks[tag.0 as usize % MARKS];
-        if *place == mark {
-            *place = 0;
+        let fingerprint = ((tag.0 >> 16) as u16).max(1);
+        let slot = &mut self.fingerprints[tag.0 as usize % SLOT_COUNT];
+        if *slot == fingerprint {
+            *slot = 0;
             return true;
         }
         // Two subjects that share a slot may alternate, and would then always overwrite each other.
         // Replacing the fingerprint only half of the time, at random, ensures that each eventually
         // finds its own fingerprint there.
-        self.coin = self
-            .coin
+        self.rng_state = self
+            .rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        if *place == 0 || self.coin >> 63 == 0 {
-            *place = mark;
+        if *slot == 0 || self.rng_state >> 63 == 0 {
+            *slot = fingerprint;
         }
         false
     }
 
     /// Frees the filter's memory.
-    pub(super) fn forget(&mut self) {
-        self.marks = Box::default();
+    pub(super) fn clear(&mut self) {
+        self.fingerprints = Box::default();
     }
 }

@@ -11,17 +11,17 @@
 //! the subscriptions change, so it is never kept beyond one router call.
 
 use super::Interest;
-use super::patterns::{Key, Text};
-use super::prefixed::Prefixed;
+use super::patterns::{Key, PatternText};
+use super::prefixed::PrefixPattern;
 use super::space::{Layer, Scope};
 use trunkline_base::budget::price;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::AccountId;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::{Subject, tokens};
 
-const ACK: &[u8] = b"$JS.ACK.";
-const CELLS: usize = 1 << 10;
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+const CELL_COUNT: usize = 1 << 10;
 /// Maximum number of service imports to compare. An account with more has no branches.
 const IMPORTS_MAX: usize = 256;
 
@@ -39,9 +39,9 @@ pub struct Branch<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Depth {
     /// No pattern has a literal token after this many tokens.
-    pub(super) named: usize,
+    pub(super) literal_tokens: usize,
     /// Once a subject has this many tokens, further tokens do not affect matching.
-    pub(super) open_from: usize,
+    pub(super) ignored_from: usize,
 }
 
 /// The greatest [`Depth`] of any hashed pattern so far, indexed by the hash of its account and
@@ -53,11 +53,13 @@ pub(super) struct HashedDepths(Box<[[u16; 2]]>);
 /// start with `$` or `_` get special treatment from the server, so they are excluded, except for
 /// acks and key-value or object store subjects. No branch mixes batchable and excluded subjects.
 #[inline]
-pub fn is_for_publish_batch(subject: &[u8]) -> bool {
+pub fn is_batchable(subject: &[u8]) -> bool {
     match subject.first() {
         None | Some(b'_') => false,
         Some(b'$') => {
-            subject.starts_with(ACK) || subject.starts_with(b"$KV.") || subject.starts_with(b"$O.")
+            subject.starts_with(ACK_PREFIX)
+                || subject.starts_with(b"$KV.")
+                || subject.starts_with(b"$O.")
         }
         Some(_) => true,
     }
@@ -70,69 +72,70 @@ impl Branch<'_> {
             return false;
         };
         let dots = || rest.iter().filter(|byte| **byte == b'.').count();
-        let is_open = self.dots_min == 0 && self.dots_max == usize::MAX;
-        same(start, self.prefix)
+        let allows_any_depth = self.dots_min == 0 && self.dots_max == usize::MAX;
+        bytes_eq(start, self.prefix)
             && Subject::new(subject).is_some()
-            && (is_open || (self.dots_min..=self.dots_max).contains(&dots()))
+            && (allows_any_depth || (self.dots_min..=self.dots_max).contains(&dots()))
     }
 }
 
 impl Depth {
-    fn with(self, other: Depth) -> Depth {
+    fn merge(self, other: Depth) -> Depth {
         Depth {
-            named: self.named.max(other.named),
-            open_from: self.open_from.max(other.open_from),
+            literal_tokens: self.literal_tokens.max(other.literal_tokens),
+            ignored_from: self.ignored_from.max(other.ignored_from),
         }
     }
 }
 
 impl HashedDepths {
     pub(super) fn new() -> HashedDepths {
-        HashedDepths(vec![[0; 2]; CELLS].into())
+        HashedDepths(vec![[0; 2]; CELL_COUNT].into())
     }
 
     /// Records the depth of a new pattern, wherever the pattern is stored.
     #[inline]
-    pub(super) fn note(&mut self, key: Key<'_>, hasher: &Keyed) {
+    pub(super) fn record(&mut self, key: Key<'_>, hasher: &KeyedHasher) {
         let text = key.bytes();
-        if !is_for_publish_batch(text) {
+        if !is_batchable(text) {
             return;
         }
-        let count = text.iter().filter(|byte| **byte == b'.').count() + 1;
+        let token_count = text.iter().filter(|byte| **byte == b'.').count() + 1;
         // The pair is `[literal_tokens, ignored_from]`. Patterns that can only be in the trie are
         // skipped.
         let depths = match key.text {
-            Text::Literal { .. } => [count, 0],
-            Text::Wildcard(_) if !key.layer.is_links() => return,
-            Text::Wildcard(pattern) if Prefixed::new(pattern).is_none() => return,
-            Text::Wildcard(pattern) if pattern.is_open_ended() => [count - 1, 0],
-            Text::Wildcard(_) => [count - 1, count + 1],
+            PatternText::Literal { .. } => [token_count, 0],
+            PatternText::Wildcard(_) if !key.layer.is_links() => return,
+            PatternText::Wildcard(pattern) if PrefixPattern::new(pattern).is_none() => return,
+            PatternText::Wildcard(pattern) if pattern.is_open_ended() => [token_count - 1, 0],
+            PatternText::Wildcard(_) => [token_count - 1, token_count + 1],
         };
-        let cell = &mut self.0[cell_of(key.layer.account(), text, hasher)];
-        for (known, depth) in cell.iter_mut().zip(depths) {
-            *known = u16::try_from(depth).unwrap_or(u16::MAX).max(*known);
+        let cell = &mut self.0[cell_index(key.layer.account(), text, hasher)];
+        for (stored, depth) in cell.iter_mut().zip(depths) {
+            *stored = u16::try_from(depth).unwrap_or(u16::MAX).max(*stored);
         }
     }
 
-    fn of(&self, account: AccountId, subject: &[u8], hasher: &Keyed) -> Depth {
-        let [named, open_from] = self.0[cell_of(account, subject, hasher)].map(usize::from);
+    fn depth_for(&self, account: AccountId, subject: &[u8], hasher: &KeyedHasher) -> Depth {
+        let [literal_tokens, ignored_from] =
+            self.0[cell_index(account, subject, hasher)].map(usize::from);
         Depth {
-            named: named.max(1 + usize::from(subject.starts_with(ACK))),
-            open_from,
+            literal_tokens: literal_tokens.max(1 + usize::from(subject.starts_with(ACK_PREFIX))),
+            ignored_from,
         }
     }
 }
 
 /// Returns the index into `HashedDepths` for a subject or pattern. Acks get their own cell, because
 /// the JetStream API's patterns also start with `$JS`.
-fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
-    let first = if text.starts_with(ACK) {
-        ACK
+fn cell_index(account: AccountId, text: &[u8], hasher: &KeyedHasher) -> usize {
+    let first = if text.starts_with(ACK_PREFIX) {
+        ACK_PREFIX
     } else {
         tokens(text).next().unwrap_or(text)
     };
     let hash = hasher.hash_bytes(first) ^ Scope::published(account).salt();
-    usize::from((hash >> 48) as u16) % CELLS
+    usize::from((hash >> 48) as u16) % CELL_COUNT
 }
 
 impl Interest {
@@ -141,29 +144,29 @@ impl Interest {
     /// result that filters recipients by permissions.
     pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
         let account = scope.account();
-        let checked = Subject::new(subject)?;
-        let mut depth = self.hashed_depths.of(account, subject, &self.hasher);
+        let valid_subject = Subject::new(subject)?;
+        let mut depth = self.hashed_depths.depth_for(account, subject, &self.hasher);
         let walk = &mut self.scratch.walk;
-        let before = walk.visited;
-        let of_clients = [Layer::own(account), Layer::importers(account)];
-        let of_links = self.remote.layers().map(|layer| layer.of(account));
-        for layer in of_clients.into_iter().chain(of_links) {
-            depth = depth.with(self.patterns.depth(layer, checked, walk));
+        let visited_before = walk.visited;
+        let client_layers = [Layer::clients(account), Layer::importers(account)];
+        let link_layers = self.remote.layers().map(|layer| layer.layer(account));
+        for layer in client_layers.into_iter().chain(link_layers) {
+            depth = depth.merge(self.patterns.depth(layer, valid_subject, walk));
         }
-        let visited = usize::try_from(walk.visited - before).unwrap_or(usize::MAX);
+        let visited = usize::try_from(walk.visited - visited_before).unwrap_or(usize::MAX);
         self.budget
-            .charge(price::LOOK_UP + price::LOOK_UP_EACH * visited);
+            .charge(price::LOOKUP + price::LOOKUP_PER_MATCH * visited);
         let mut dots = memchr::memchr_iter(b'.', subject);
-        let prefix = &subject[..=dots.nth(depth.named - 1)?];
+        let prefix = &subject[..=dots.nth(depth.literal_tokens - 1)?];
         if self.routed_replies.has_any(account) || self.may_import(account, prefix) {
             return None;
         }
-        let own = dots.count();
-        let open_from = depth.open_from.saturating_sub(depth.named + 1);
-        let (dots_min, dots_max) = if own >= open_from {
-            (open_from, usize::MAX)
+        let suffix_dots = dots.count();
+        let ignored_from_dots = depth.ignored_from.saturating_sub(depth.literal_tokens + 1);
+        let (dots_min, dots_max) = if suffix_dots >= ignored_from_dots {
+            (ignored_from_dots, usize::MAX)
         } else {
-            (own, own)
+            (suffix_dots, suffix_dots)
         };
         Some(Branch {
             prefix,
@@ -174,14 +177,17 @@ impl Interest {
 
     /// Whether a service import may match a subject that begins with `prefix`.
     fn may_import(&mut self, account: AccountId, prefix: &[u8]) -> bool {
-        let Some(account) = self.own.accounts.get(account) else {
+        let Some(account) = self.local.accounts.get(account) else {
             return false;
         };
-        let start = &prefix[..prefix.len() - 1];
+        let prefix_tokens = &prefix[..prefix.len() - 1];
         account.services.iter().zip(0..).any(|(import, index)| {
             self.budget.charge(price::DELIVERY);
-            let mut pairs = tokens(import.here()).zip(tokens(start));
-            index >= IMPORTS_MAX || pairs.all(|(its, own)| its == own || matches!(its, b"*" | b">"))
+            let mut pairs = tokens(import.local_pattern()).zip(tokens(prefix_tokens));
+            index >= IMPORTS_MAX
+                || pairs.all(|(import_token, token)| {
+                    import_token == token || matches!(import_token, b"*" | b">")
+                })
         })
     }
 }

@@ -25,17 +25,17 @@ use super::epochs::{Epochs, Stamp};
 use super::fanout::Answer;
 use super::space::{Audience, Scope};
 use hashbrown::HashTable;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::AccountId;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::{
-    CACHED_AT_ONCE, CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX,
+    CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX, EAGER_CACHE_THRESHOLD,
 };
 
 /// A hint: the cache index at which the previous answer was found. A stale hint costs one
 /// comparison. Each session keeps one, and so does each lane (a queue from another shard).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Memo(u32);
+pub struct CacheHint(u32);
 
 #[derive(Debug)]
 pub(super) struct Cache {
@@ -44,18 +44,18 @@ pub(super) struct Cache {
     /// The CLOCK hand: the index at which the next eviction scan resumes.
     hand: usize,
     /// The number of entries that the hand still has to visit, times `CALLS_PER_SWEEP`.
-    due: usize,
+    sweep_credit: usize,
     /// Total memory of all entries, including their heap allocations.
     bytes: usize,
     pub(super) bytes_max: usize,
     admission_filter: AdmissionFilter,
     /// The total number of subscriptions and groups in the cached answers. `max_recipients` is the
     /// most that any one answer has had.
-    named: usize,
-    widest: usize,
+    recipient_count: usize,
+    max_recipients: usize,
     /// Every audience that has had a cached answer. [`Audience::ALL`] comes first.
     audiences: Vec<Audience>,
-    hasher: Keyed,
+    hasher: KeyedHasher,
 }
 
 /// The index of a subject's entry. The tag, taken from the subject's hash, lets lookups skip other
@@ -63,7 +63,7 @@ pub(super) struct Cache {
 #[derive(Clone, Copy, Debug)]
 struct Location {
     tag: Tag,
-    key: u32,
+    index: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,76 +87,76 @@ const EVICTION_SCAN_MAX: usize = 64;
 const EVICTIONS_PER_INSERT_MAX: usize = 256;
 
 /// The number of [`Cache::age`] calls in which the hand visits all entries.
-const ROUND_STEPS: usize = 32;
+const CALLS_PER_SWEEP: usize = 32;
 
-/// The result of [`Cache::look_up`].
+/// The result of [`Cache::lookup`].
 pub(super) enum CacheLookup {
-    Current(Memo),
+    Current(CacheHint),
     /// The answer is stale and must be recomputed.
-    Outdated(Memo),
+    Stale(CacheHint),
     Absent,
 }
 
 impl Cache {
     /// `hasher` must be the one that produces the hashes passed to the other methods.
-    pub(super) fn new(hasher: Keyed) -> Cache {
+    pub(super) fn new(hasher: KeyedHasher) -> Cache {
         Cache {
             table: HashTable::new(),
             entries: Vec::new(),
             hand: 0,
-            due: 0,
+            sweep_credit: 0,
             bytes: 0,
             bytes_max: CACHED_BYTES_MAX,
             admission_filter: AdmissionFilter::default(),
-            named: 0,
-            widest: 0,
+            recipient_count: 0,
+            max_recipients: 0,
             audiences: vec![Audience::ALL],
             hasher,
         }
     }
 
     #[inline(always)]
-    pub(super) fn look_up(
+    pub(super) fn lookup(
         &mut self,
         scope: Scope,
         subject: &[u8],
-        memo: Memo,
+        hint: CacheHint,
         epochs: &Epochs,
     ) -> CacheLookup {
-        let key = match self.entries.get(memo.0 as usize) {
-            Some(entry) if same(entry.answer.subject(), subject) => memo.0,
+        let index = match self.entries.get(hint.0 as usize) {
+            Some(entry) if bytes_eq(entry.answer.subject(), subject) => hint.0,
             _ => match self.find(scope, subject, self.hasher.hash_bytes(subject)) {
-                Some(key) => key,
+                Some(index) => index,
                 None => return CacheLookup::Absent,
             },
         };
-        let entry = &mut self.entries[key as usize];
+        let entry = &mut self.entries[index as usize];
         // Write only if the flag changes.
         if !entry.answer.used {
             entry.answer.used = true;
         }
-        if entry.stamp == epochs.stamp(scope, entry.answer.area) {
-            CacheLookup::Current(Memo(key))
+        if entry.stamp == epochs.stamp(scope, entry.answer.epoch_indices) {
+            CacheLookup::Current(CacheHint(index))
         } else if entry.stamp.scope() == scope {
-            CacheLookup::Outdated(Memo(key))
+            CacheLookup::Stale(CacheHint(index))
         } else {
-            self.look_up_elsewhere(scope, subject, epochs)
+            self.lookup_other_scope(scope, subject, epochs)
         }
     }
 
     /// The slow path for a hint that points to the same subject in another scope.
     #[cold]
     #[inline(never)]
-    fn look_up_elsewhere(&mut self, scope: Scope, subject: &[u8], epochs: &Epochs) -> CacheLookup {
-        let Some(key) = self.find(scope, subject, self.hasher.hash_bytes(subject)) else {
+    fn lookup_other_scope(&mut self, scope: Scope, subject: &[u8], epochs: &Epochs) -> CacheLookup {
+        let Some(index) = self.find(scope, subject, self.hasher.hash_bytes(subject)) else {
             return CacheLookup::Absent;
         };
-        let entry = &mut self.entries[key as usize];
+        let entry = &mut self.entries[index as usize];
         entry.answer.used = true;
-        if entry.stamp == epochs.stamp(scope, entry.answer.area) {
-            CacheLookup::Current(Memo(key))
+        if entry.stamp == epochs.stamp(scope, entry.answer.epoch_indices) {
+            CacheLookup::Current(CacheHint(index))
         } else {
-            CacheLookup::Outdated(Memo(key))
+            CacheLookup::Stale(CacheHint(index))
         }
     }
 
@@ -167,30 +167,38 @@ impl Cache {
 
     /// The likely position of the answer for a subject with this tag.
     #[inline]
-    pub(super) fn place(&self, tag: Tag) -> Option<Memo> {
-        let found = self.table.find(tag.hash(), |at| at.tag == tag)?;
-        Some(Memo(found.key))
+    pub(super) fn hint_for(&self, tag: Tag) -> Option<CacheHint> {
+        let found = self
+            .table
+            .find(tag.hash(), |location| location.tag == tag)?;
+        Some(CacheHint(found.index))
     }
 
     #[inline]
     fn find(&self, scope: Scope, subject: &[u8], hash: u64) -> Option<u32> {
         let tag = Tag::new(scope, hash);
         // A subject has a different tag in each scope, so the scope need not be compared.
-        let is_it = |at: &Location| {
-            at.tag == tag && same(self.entries[at.key as usize].answer.subject(), subject)
+        let is_match = |location: &Location| {
+            location.tag == tag
+                && bytes_eq(
+                    self.entries[location.index as usize].answer.subject(),
+                    subject,
+                )
         };
-        self.table.find(tag.hash(), is_it).map(|found| found.key)
+        self.table
+            .find(tag.hash(), is_match)
+            .map(|found| found.index)
     }
 
     #[inline]
-    pub(super) fn answer(&self, memo: Memo) -> &Answer {
-        &self.entries[memo.0 as usize].answer
+    pub(super) fn answer(&self, hint: CacheHint) -> &Answer {
+        &self.entries[hint.0 as usize].answer
     }
 
     /// The answer at a possibly stale hint. Returns `None` if there is no longer an entry at that
     /// index.
-    pub(super) fn get(&self, memo: Memo) -> Option<&Answer> {
-        Some(&self.entries.get(memo.0 as usize)?.answer)
+    pub(super) fn get(&self, hint: CacheHint) -> Option<&Answer> {
+        Some(&self.entries.get(hint.0 as usize)?.answer)
     }
 
     /// Whether to cache the answer for a subject that has no entry. `hash` is the subject's hash.
@@ -201,63 +209,63 @@ impl Cache {
 
     /// Whether the cache admits only subjects that are looked up repeatedly.
     pub(super) fn is_selective(&self) -> bool {
-        self.entries.len() >= CACHED_AT_ONCE
+        self.entries.len() >= EAGER_CACHE_THRESHOLD
     }
 
     /// Replaces a stale answer. Returns the new answer as the error if it does not fit.
     pub(super) fn refresh(
         &mut self,
-        memo: Memo,
+        hint: CacheHint,
         mut answer: Answer,
         hash: u64,
         epochs: &Epochs,
-    ) -> Result<Memo, Answer> {
-        let entry = &mut self.entries[memo.0 as usize];
+    ) -> Result<CacheHint, Answer> {
+        let entry = &mut self.entries[hint.0 as usize];
         debug_assert_eq!(entry.answer.subject(), answer.subject());
         let bytes = self.bytes - entry.bytes() + ENTRY_BYTES + answer.heap_bytes();
         let scope = entry.stamp.scope();
         if bytes > self.bytes_max {
-            self.drop_entry(memo.0 as usize);
-            return self.remember(scope, answer, hash, epochs);
+            self.remove_entry(hint.0 as usize);
+            return self.insert(scope, answer, hash, epochs);
         }
         self.bytes = bytes;
-        self.named = self.named - entry.answer.width() + answer.width();
-        self.widest = self.widest.max(answer.width());
-        answer.area = entry.answer.area;
-        entry.stamp = epochs.stamp(scope, answer.area);
+        self.recipient_count = self.recipient_count - entry.answer.width() + answer.width();
+        self.max_recipients = self.max_recipients.max(answer.width());
+        answer.epoch_indices = entry.answer.epoch_indices;
+        entry.stamp = epochs.stamp(scope, answer.epoch_indices);
         entry.answer = answer;
-        Ok(memo)
+        Ok(hint)
     }
 
     /// Caches the answer for a subject that has no entry. Returns the answer as the error if it
     /// does not fit.
-    pub(super) fn remember(
+    pub(super) fn insert(
         &mut self,
         scope: Scope,
         mut answer: Answer,
         hash: u64,
         epochs: &Epochs,
-    ) -> Result<Memo, Answer> {
+    ) -> Result<CacheHint, Answer> {
         let bytes = ENTRY_BYTES + answer.heap_bytes();
-        if !self.make_room(bytes) {
+        if !self.evict_for(bytes) {
             return Err(answer);
         }
-        answer.area = epochs.area_of(scope.account(), answer.subject());
-        let stamp = epochs.stamp(scope, answer.area);
+        answer.epoch_indices = epochs.indices_for(scope.account(), answer.subject());
+        let stamp = epochs.stamp(scope, answer.epoch_indices);
         let audience = scope.audience();
         if !self.audiences.contains(&audience) {
             self.audiences.push(audience);
         }
         self.bytes += bytes;
-        self.named += answer.width();
-        self.widest = self.widest.max(answer.width());
-        let memo = Memo(u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
+        self.recipient_count += answer.width();
+        self.max_recipients = self.max_recipients.max(answer.width());
+        let hint = CacheHint(u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
         self.entries.push(Entry { answer, stamp });
         let tag = Tag::new(scope, hash);
-        let location = Location { tag, key: memo.0 };
+        let location = Location { tag, index: hint.0 };
         self.table
-            .insert_unique(tag.hash(), location, |at| at.tag.hash());
-        Ok(memo)
+            .insert_unique(tag.hash(), location, |slot| slot.tag.hash());
+        Ok(hint)
     }
 
     /// Invalidates the answers for one subject of an account, after its literal pattern was added,
@@ -265,8 +273,8 @@ impl Cache {
     pub(super) fn invalidate(&mut self, account: AccountId, subject: &[u8], hash: u64) {
         for index in 0..self.audiences.len() {
             let scope = Scope::new(account, self.audiences[index]);
-            if let Some(key) = self.find(scope, subject, hash) {
-                self.entries[key as usize].stamp = Stamp::outdated(scope);
+            if let Some(entry_index) = self.find(scope, subject, hash) {
+                self.entries[entry_index as usize].stamp = Stamp::stale(scope);
             }
         }
     }
@@ -275,12 +283,12 @@ impl Cache {
         self.table.len()
     }
 
-    pub(super) fn named(&self) -> usize {
-        self.named
+    pub(super) fn recipient_count(&self) -> usize {
+        self.recipient_count
     }
 
-    pub(super) fn widest(&self) -> usize {
-        self.widest
+    pub(super) fn max_width(&self) -> usize {
+        self.max_recipients
     }
 
     /// Total memory of all entries, excluding spare capacity.
@@ -299,9 +307,9 @@ impl Cache {
     /// intervals. The hand visits all entries in `CALLS_PER_SWEEP` calls, or fewer if most of the
     /// capacity is unused.
     pub(super) fn age(&mut self) {
-        self.due += self.entries.capacity();
-        let count = self.due / ROUND_STEPS;
-        self.due %= ROUND_STEPS;
+        self.sweep_credit += self.entries.capacity();
+        let count = self.sweep_credit / CALLS_PER_SWEEP;
+        self.sweep_credit %= CALLS_PER_SWEEP;
         for _ in 0..count {
             if self.entries.is_empty() {
                 break;
@@ -313,46 +321,47 @@ impl Cache {
                 self.hand += 1;
             } else {
                 // The last entry moves into this index, so the hand stays.
-                self.drop_entry(self.hand);
+                self.remove_entry(self.hand);
             }
         }
         let len = self.entries.len();
         if self.entries.capacity() > 64 && len < self.entries.capacity() / 4 {
             self.entries.shrink_to(len * 2);
-            self.table.shrink_to(len * 2, |at| at.tag.hash());
+            self.table
+                .shrink_to(len * 2, |location| location.tag.hash());
         }
         if len == 0 {
             self.entries = Vec::new();
             self.table = HashTable::new();
         }
-        if len < CACHED_AT_ONCE / 2 {
-            self.admission_filter.forget();
+        if len < EAGER_CACHE_THRESHOLD / 2 {
+            self.admission_filter.clear();
         }
     }
 
     /// Evicts answers until `bytes` more fit. Returns `false` if that is impossible or would take
     /// too long.
-    fn make_room(&mut self, bytes: usize) -> bool {
+    fn evict_for(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes_max {
             return false;
         }
         for _ in 0..EVICTIONS_PER_INSERT_MAX {
-            let has_room = self.bytes + bytes <= self.bytes_max;
-            if has_room && self.entries.len() < CACHED_SUBJECTS_MAX {
+            let fits = self.bytes + bytes <= self.bytes_max;
+            if fits && self.entries.len() < CACHED_SUBJECTS_MAX {
                 return true;
             }
             if self.entries.is_empty() {
                 return false;
             }
-            let key = self.least_used();
-            self.drop_entry(key);
+            let index = self.pick_victim();
+            self.remove_entry(index);
         }
         false
     }
 
     /// Picks an eviction victim with CLOCK: an entry that was used since the hand last passed it
     /// gets a second chance.
-    fn least_used(&mut self) -> usize {
+    fn pick_victim(&mut self) -> usize {
         for _ in 0..EVICTION_SCAN_MAX {
             self.hand = (self.hand + 1) % self.entries.len();
             if !std::mem::take(&mut self.entries[self.hand].answer.used) {
@@ -363,28 +372,28 @@ impl Cache {
     }
 
     /// Removes an entry, and moves the last entry into its index.
-    fn drop_entry(&mut self, key: usize) {
-        let tag = self.tag_of(key);
-        let narrow = |key: usize| u32::try_from(key).unwrap_or(u32::MAX);
-        let entry = self.entries.swap_remove(key);
+    fn remove_entry(&mut self, index: usize) {
+        let tag = self.tag_of(index);
+        let to_u32 = |index: usize| u32::try_from(index).unwrap_or(u32::MAX);
+        let entry = self.entries.swap_remove(index);
         self.bytes -= entry.bytes();
-        self.named -= entry.answer.width();
-        let is_it = |at: &Location| at.key == narrow(key);
-        if let Ok(found) = self.table.find_entry(tag.hash(), is_it) {
+        self.recipient_count -= entry.answer.width();
+        let is_match = |location: &Location| location.index == to_u32(index);
+        if let Ok(found) = self.table.find_entry(tag.hash(), is_match) {
             found.remove();
         }
         let last = self.entries.len();
-        if key < last {
-            let tag = self.tag_of(key);
-            let is_it = |at: &Location| at.key == narrow(last);
-            if let Some(moved) = self.table.find_mut(tag.hash(), is_it) {
-                moved.key = narrow(key);
+        if index < last {
+            let tag = self.tag_of(index);
+            let is_match = |location: &Location| location.index == to_u32(last);
+            if let Some(moved) = self.table.find_mut(tag.hash(), is_match) {
+                moved.index = to_u32(index);
             }
         }
     }
 
-    fn tag_of(&self, key: usize) -> Tag {
-        let entry = &self.entries[key];
+    fn tag_of(&self, index: usize) -> Tag {
+        let entry = &self.entries[index];
         self.tag(entry.stamp.scope(), entry.answer.subject())
     }
 }

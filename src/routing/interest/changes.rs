@@ -12,11 +12,11 @@
 
 use super::cache::Cache;
 use super::epochs::Epochs;
-use super::patterns::{Key, Text};
-use super::prefixed::Prefixed;
+use super::patterns::{Key, PatternText};
+use super::prefixed::PrefixPattern;
 use super::space::Layer;
 use super::subscribers::{ListPosition, Subscription};
-use super::subscription_counts::announced;
+use super::subscription_counts::announced_weight;
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;
@@ -78,7 +78,7 @@ pub enum LimitExceeded {
     Groups,
     /// The connection already has [`IDENTICAL_SUBSCRIPTIONS_MAX`] subscriptions that duplicate the
     /// pattern of another of its subscriptions.
-    Twins,
+    Duplicates,
     /// Lookups would have to visit more than [`WALK_NODES_MAX`] trie nodes.
     Wildcards,
 }
@@ -87,36 +87,40 @@ impl Interest {
     /// Adds a local subscription, and calls `announce` with the updates for other shards.
     pub fn subscribe(
         &mut self,
-        wish: &NewSubscription<'_>,
+        request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Result<SubscriptionId, LimitExceeded> {
-        let key = self.patterns.key(Layer::own(wish.account), wish.pattern);
-        self.check(wish, key)?;
-        Ok(self.subscribe_checked(key, wish, announce))
+        let key = self
+            .patterns
+            .key(Layer::clients(request.account), request.pattern);
+        self.check_limits(request, key)?;
+        Ok(self.subscribe_within_limits(key, request, announce))
     }
 
     /// Adds a subscription whose connection migrated from another shard. Limits are not checked:
     /// that shard already checked them, and still announces the same pattern.
     pub fn subscribe_moved(
         &mut self,
-        wish: &NewSubscription<'_>,
+        request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
-        let key = self.patterns.key(Layer::own(wish.account), wish.pattern);
-        self.subscribe_checked(key, wish, announce)
+        let key = self
+            .patterns
+            .key(Layer::clients(request.account), request.pattern);
+        self.subscribe_within_limits(key, request, announce)
     }
 
-    fn subscribe_checked(
+    fn subscribe_within_limits(
         &mut self,
         key: Key<'_>,
-        wish: &NewSubscription<'_>,
+        request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
-        let id = self.add(key, wish, announce);
-        if self.imports_streams(wish.account) || self.delivery_counts.is_user_inbox(id) {
-            self.add_imported(id, wish, announce);
+        let id = self.add(key, request, announce);
+        if self.imports_streams(request.account) || self.delivery_counts.is_user_inbox(id) {
+            self.add_imported(id, request, announce);
         }
-        self.count_subscribed(wish.account);
+        self.count_subscribed(request.account);
         id
     }
 
@@ -126,7 +130,7 @@ impl Interest {
         id: SubscriptionId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        for import_subscription in self.own.imported.take_of(id) {
+        for import_subscription in self.local.imported.take_children(id) {
             self.remove(import_subscription, announce);
         }
         self.count_unsubscribed(id);
@@ -134,28 +138,32 @@ impl Interest {
     }
 
     /// Applies an interest update from another shard.
-    pub fn apply_peer_update(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
-        let layer = wants.layer;
-        let queue = wants.queue;
-        let weight = wants.weight;
+    pub fn apply_peer_update(&mut self, peer: ShardId, update: &InterestUpdate<'_>) {
+        let layer = update.layer;
+        let queue = update.queue;
+        let weight = update.weight;
         if layer.is_links() && !queue.is_empty() {
-            return self.apply_peer_link_update(peer, wants);
+            return self.apply_peer_link_update(peer, update);
         }
-        let pattern = Pattern::new(wants.pattern).expect("other shards announce only valid patterns");
+        let pattern =
+            Pattern::new(update.pattern).expect("other shards announce only valid patterns");
         let key = self.patterns.key(layer, pattern);
         if layer.is_links()
-            && let Some(prefixed) = Prefixed::new(pattern)
+            && let Some(prefixed) = PrefixPattern::new(pattern)
         {
             // Ignore an update in which a removal and an addition were coalesced, because they
             // cancel out.
-            if wants.is_first == (weight > 0) {
-                self.digest(peer, key, prefixed, weight > 0);
+            if update.is_first == (weight > 0) {
+                self.update_digest(peer, key, prefixed, weight > 0);
             }
             return;
         }
         let found = self.patterns.find(key);
-        let is_named = |id: PatternId| self.patterns[id].shards.contains(peer);
-        if queue.is_empty() && !found.is_some_and(is_named) && self.keeps_hashed(peer, key, wants) {
+        let has_peer = |id: PatternId| self.patterns[id].shards.contains(peer);
+        if queue.is_empty()
+            && !found.is_some_and(has_peer)
+            && self.try_store_hashed(peer, key, update)
+        {
             return;
         }
         let id = match found {
@@ -170,34 +178,45 @@ impl Interest {
             } else {
                 shards.remove(peer);
             }
-            self.subscription_counts.set_elsewhere(id, peer, weight);
+            self.subscription_counts.set_peer_count(id, peer, weight);
         } else {
-            self.own.groups.set_elsewhere(id, queue, peer, weight);
+            self.local.groups.set_peer_weight(id, queue, peer, weight);
         }
-        self.changed(id, b"", None, &mut |_| {});
+        self.handle_pattern_change(id, b"", None, &mut |_| {});
     }
 
     /// Records that another shard's links gained or lost interest in a pattern.
     #[inline(never)]
-    fn digest(&mut self, peer: ShardId, key: Key<'_>, pattern: Prefixed<'_>, is_wanted: bool) {
-        if is_wanted {
+    fn update_digest(
+        &mut self,
+        peer: ShardId,
+        key: Key<'_>,
+        pattern: PrefixPattern<'_>,
+        has_interest: bool,
+    ) {
+        if has_interest {
             self.remote.digest.add(key.layer, pattern, peer);
             self.remote.count_added(key.layer);
         } else if self.remote.digest.remove(key.layer, pattern, peer) {
             self.remote.count_removed(key.layer);
         }
-        self.hashes_changed(key);
+        self.handle_hashed_change(key);
     }
 
     /// Tries to record another shard's plain subscriptions by hash alone, if `patterns` has no
     /// entry for that shard. Returns `true` if no entry is needed.
-    fn keeps_hashed(&mut self, peer: ShardId, key: Key<'_>, wants: &InterestUpdate<'_>) -> bool {
+    fn try_store_hashed(
+        &mut self,
+        peer: ShardId,
+        key: Key<'_>,
+        update: &InterestUpdate<'_>,
+    ) -> bool {
         let Some(hashed) = &mut self.hashed else {
             return false;
         };
-        let is_kept = match (wants.is_first, wants.weight) {
-            (true, _) if hashed.is_ending => false,
-            (false, weight) if hashed.is_ending => {
+        let is_stored = match (update.is_first, update.weight) {
+            (true, _) if hashed.is_draining => false,
+            (false, weight) if hashed.is_draining => {
                 hashed.remove(key, peer);
                 weight == 0
             }
@@ -209,17 +228,17 @@ impl Interest {
                 weight == 0
             }
         };
-        if is_kept {
-            self.hashes_changed(key);
+        if is_stored {
+            self.handle_hashed_change(key);
         }
-        is_kept
+        is_stored
     }
 
-    fn hashes_changed(&mut self, key: Key<'_>) {
-        self.hashed_depths.note(key, &self.hasher);
+    fn handle_hashed_change(&mut self, key: Key<'_>) {
+        self.hashed_depths.record(key, &self.hasher);
         self.budget
-            .charge(price::LOOK_UP + key.bytes().len() / price::SUBJECT_BYTES);
-        self.watches.note(key.layer.account(), key.bytes());
+            .charge(price::LOOKUP + key.bytes().len() / price::SUBJECT_BYTES);
+        self.watches.record_change(key.layer.account(), key.bytes());
         invalidate(&mut self.cache, &mut self.epochs, key);
     }
 
@@ -227,7 +246,7 @@ impl Interest {
     pub(super) fn add(
         &mut self,
         key: Key<'_>,
-        wish: &NewSubscription<'_>,
+        request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
         self.budget.charge(change_cost(key));
@@ -235,46 +254,46 @@ impl Interest {
             Some(id) => id,
             None => self.add_pattern(key),
         };
-        let subscriptions = &mut self.own.subscriptions;
+        let subscriptions = &mut self.local.subscriptions;
         let id = subscriptions.next_key();
-        let is_first = self.patterns[pattern].plain == NONE;
-        let (position, weight) = if wish.queue.is_empty() {
-            let next = std::mem::replace(&mut self.patterns[pattern].plain, id);
-            let mut before = 0;
+        let is_first = self.patterns[pattern].first_plain == NONE;
+        let (position, weight) = if request.queue.is_empty() {
+            let next = std::mem::replace(&mut self.patterns[pattern].first_plain, id);
+            let mut count_before = 0;
             if next != NONE {
                 subscriptions[next].position.set_previous(id);
-                let others = slots(subscriptions, next);
-                before = self.subscription_counts.join(pattern, wish.slot, others) - 1;
+                let others = plain_slots(subscriptions, next);
+                count_before = self.subscription_counts.join(pattern, request.slot, others) - 1;
             }
             let previous = NONE;
             let position = ListPosition::Plain { next, previous };
-            (position, change_of(before, before + 1))
+            (position, weight_change(count_before, count_before + 1))
         } else {
-            let (group, index) = self.own.groups.join(pattern, wish.queue, id);
-            let weight = self.own.groups.get(group).weight();
-            if matches!(key.text, Text::Wildcard(_)) {
-                self.subscription_counts.join_group(pattern, wish.slot);
+            let (group, index) = self.local.groups.join(pattern, request.queue, id);
+            let weight = self.local.groups.get(group).weight();
+            if matches!(key.text, PatternText::Wildcard(_)) {
+                self.subscription_counts.join_group(pattern, request.slot);
             }
             (ListPosition::Member { group, index }, Some(weight))
         };
-        let given = subscriptions.insert(Subscription {
-            slot: wish.slot,
-            sid: SmallBytes::new(wish.sid),
+        let inserted_id = subscriptions.insert(Subscription {
+            slot: request.slot,
+            sid: SmallBytes::new(request.sid),
             pattern,
             position: position.pack(),
         });
-        debug_assert_eq!(given, id, "the slab has foretold it");
-        self.delivery_counts.begin(id);
-        if user_inbox::is_qualified(wish.pattern.as_bytes()) {
+        debug_assert_eq!(inserted_id, id, "the slab has foretold it");
+        self.delivery_counts.reset(id);
+        if user_inbox::is_qualified(request.pattern.as_bytes()) {
             self.delivery_counts.mark_user_inbox(id);
         }
-        self.watches.note(key.layer.account(), key.bytes());
+        self.watches.record_change(key.layer.account(), key.bytes());
         invalidate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {
                 layer: key.layer,
                 pattern: key.bytes(),
-                queue: wish.queue,
+                queue: request.queue,
                 weight,
                 is_first,
             });
@@ -288,26 +307,26 @@ impl Interest {
         id: SubscriptionId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let Some(gone) = self.own.subscriptions.remove(id) else {
+        let Some(removed) = self.local.subscriptions.remove(id) else {
             return;
         };
-        self.delivery_counts.end(id);
-        let subscriptions = &mut self.own.subscriptions;
-        match gone.position.unpack() {
+        self.delivery_counts.clear_limit(id);
+        let subscriptions = &mut self.local.subscriptions;
+        match removed.position.unpack() {
             ListPosition::Member { group, index } => {
-                let groups = &mut self.own.groups;
+                let groups = &mut self.local.groups;
                 if let Some(moved) = groups.leave(group, index) {
-                    subscriptions[moved].position = gone.position;
+                    subscriptions[moved].position = removed.position;
                 }
                 let queue = groups.get(group).name.clone();
                 let weight = groups.get(group).weight();
-                groups.drop_if_empty(group);
+                groups.remove_if_empty(group);
                 self.subscription_counts
-                    .leave_group(gone.pattern, gone.slot);
-                self.changed(gone.pattern, &queue, Some(weight), announce);
+                    .leave_group(removed.pattern, removed.slot);
+                self.handle_pattern_change(removed.pattern, &queue, Some(weight), announce);
             }
             ListPosition::Plain { next, previous } => {
-                let first = &mut self.patterns[gone.pattern].plain;
+                let first = &mut self.patterns[removed.pattern].first_plain;
                 match previous {
                     NONE => *first = next,
                     previous => subscriptions[previous].position.set_next(next),
@@ -315,14 +334,19 @@ impl Interest {
                 if next != NONE {
                     subscriptions[next].position.set_previous(previous);
                 }
-                let mut left = 0;
+                let mut remaining = 0;
                 if *first != NONE {
-                    let others = slots(subscriptions, *first);
-                    left = self
-                        .subscription_counts
-                        .leave(gone.pattern, gone.slot, others);
+                    let others = plain_slots(subscriptions, *first);
+                    remaining =
+                        self.subscription_counts
+                            .leave(removed.pattern, removed.slot, others);
                 }
-                self.changed(gone.pattern, b"", change_of(left + 1, left), announce);
+                self.handle_pattern_change(
+                    removed.pattern,
+                    b"",
+                    weight_change(remaining + 1, remaining),
+                    announce,
+                );
             }
         }
     }
@@ -332,34 +356,41 @@ impl Interest {
     pub(super) fn add_imported(
         &mut self,
         id: SubscriptionId,
-        wish: &NewSubscription<'_>,
+        request: &NewSubscription<'_>,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let accounts = Arc::clone(&self.own.accounts);
-        for (import, layer, theirs) in imported_of(&accounts, wish, &mut self.budget) {
-            let pattern = Pattern::new(&theirs).expect("`overlapping_imports` yields only valid patterns");
-            let import_subscription = self.add(self.patterns.key(layer, pattern), wish, announce);
+        let accounts = Arc::clone(&self.local.accounts);
+        for (import, layer, exporter_pattern) in
+            overlapping_imports(&accounts, request, &mut self.budget)
+        {
+            let pattern = Pattern::new(&exporter_pattern)
+                .expect("`overlapping_imports` yields only valid patterns");
+            let import_subscription =
+                self.add(self.patterns.key(layer, pattern), request, announce);
             let import = Arc::clone(import);
-            self.own
+            self.local
                 .imported
-                .add(id, import_subscription, Some((wish.account, import)));
+                .add(id, import_subscription, Some((request.account, import)));
         }
-        if let Some(alias) = user_inbox::unqualified(wish.pattern.as_bytes())
-            && let Some(pattern) = Pattern::new(&alias).filter(|it| it.is_literal())
-            && self.own.delivery_permissions.may_share_consumers(wish.slot)
+        if let Some(alias) = user_inbox::unqualified(request.pattern.as_bytes())
+            && let Some(pattern) = Pattern::new(&alias).filter(|candidate| candidate.is_literal())
+            && self
+                .local
+                .delivery_permissions
+                .may_share_consumers(request.slot)
         {
             let import_subscription = self.add(
-                self.patterns.key(Layer::own(wish.account), pattern),
-                wish,
+                self.patterns.key(Layer::clients(request.account), pattern),
+                request,
                 announce,
             );
-            self.own.imported.add(id, import_subscription, None);
+            self.local.imported.add(id, import_subscription, None);
         }
     }
 
     fn imports_streams(&self, account: AccountId) -> bool {
-        let account = self.own.accounts.get(account);
-        account.is_some_and(|account| !account.streams.is_empty())
+        let account = self.local.accounts.get(account);
+        account.is_some_and(|account| !account.stream_imports.is_empty())
     }
 
     /// Checks the limits for a subscription and its import subscriptions. `key` is its own pattern.
@@ -367,42 +398,54 @@ impl Interest {
     /// Patterns announced by other shards or added by a reload are never rejected. Several shards
     /// may accept patterns concurrently without knowing of each other's, so the limits can briefly
     /// be exceeded by a factor of the number of shards.
-    fn check(&mut self, wish: &NewSubscription<'_>, key: Key<'_>) -> Result<(), LimitExceeded> {
-        if self.subscription_counts.twins_of(wish.slot) >= IDENTICAL_SUBSCRIPTIONS_MAX
-            && self.has_twin(wish, key)
+    fn check_limits(
+        &mut self,
+        request: &NewSubscription<'_>,
+        key: Key<'_>,
+    ) -> Result<(), LimitExceeded> {
+        if self.subscription_counts.duplicate_count(request.slot) >= IDENTICAL_SUBSCRIPTIONS_MAX
+            && self.has_duplicate(request, key)
         {
-            return Err(LimitExceeded::Twins);
+            return Err(LimitExceeded::Duplicates);
         }
-        self.check_one(key, wish.queue)?;
-        if !self.imports_streams(wish.account) {
+        self.check_pattern_limits(key, request.queue)?;
+        if !self.imports_streams(request.account) {
             return Ok(());
         }
-        let accounts = Arc::clone(&self.own.accounts);
-        for (_, layer, theirs) in imported_of(&accounts, wish, &mut self.budget) {
-            let pattern = Pattern::new(&theirs).expect("`overlapping_imports` yields only valid patterns");
-            self.check_one(self.patterns.key(layer, pattern), wish.queue)?;
+        let accounts = Arc::clone(&self.local.accounts);
+        for (_, layer, exporter_pattern) in
+            overlapping_imports(&accounts, request, &mut self.budget)
+        {
+            let pattern = Pattern::new(&exporter_pattern)
+                .expect("`overlapping_imports` yields only valid patterns");
+            self.check_pattern_limits(self.patterns.key(layer, pattern), request.queue)?;
         }
         Ok(())
     }
 
     /// Whether the connection has another subscription with the same pattern.
-    fn has_twin(&self, wish: &NewSubscription<'_>, key: Key<'_>) -> bool {
+    fn has_duplicate(&self, request: &NewSubscription<'_>, key: Key<'_>) -> bool {
         let Some(id) = self.patterns.find(key) else {
             return false;
         };
-        if wish.queue.is_empty() {
-            let all = slots(&self.own.subscriptions, self.patterns[id].plain);
-            self.subscription_counts.has(id, wish.slot, all)
+        if request.queue.is_empty() {
+            let connections = plain_slots(&self.local.subscriptions, self.patterns[id].first_plain);
+            self.subscription_counts
+                .has_plain(id, request.slot, connections)
         } else {
-            self.subscription_counts.is_in_group(id, wish.slot)
+            self.subscription_counts.is_in_group(id, request.slot)
         }
     }
 
-    pub(super) fn check_one(&mut self, key: Key<'_>, queue: &[u8]) -> Result<(), LimitExceeded> {
+    pub(super) fn check_pattern_limits(
+        &mut self,
+        key: Key<'_>,
+        queue: &[u8],
+    ) -> Result<(), LimitExceeded> {
         if !queue.is_empty() {
             self.check_groups(key, queue)?;
         }
-        let Text::Wildcard(pattern) = key.text else {
+        let PatternText::Wildcard(pattern) = key.text else {
             return Ok(());
         };
         if self.patterns.visits_max(key.layer) + pattern.token_count() <= WALK_NODES_MAX
@@ -412,7 +455,7 @@ impl Interest {
         }
         // The exact number of visits is only known after adding the pattern.
         self.budget.charge(2 * change_cost(key));
-        let (before, after) = self.patterns.visits_with(key.layer, pattern);
+        let (before, after) = self.patterns.visits_before_after(key.layer, pattern);
         if after > WALK_NODES_MAX && after > before {
             return Err(LimitExceeded::Wildcards);
         }
@@ -420,7 +463,7 @@ impl Interest {
     }
 
     fn check_groups(&self, key: Key<'_>, queue: &[u8]) -> Result<(), LimitExceeded> {
-        let groups = &self.own.groups;
+        let groups = &self.local.groups;
         match self.patterns.find(key) {
             Some(id) if groups.count(id) < QUEUE_GROUPS_MAX => Ok(()),
             Some(id) if groups.find(id, queue).is_none() => Err(LimitExceeded::Groups),
@@ -430,16 +473,16 @@ impl Interest {
 
     pub(super) fn add_pattern(&mut self, key: Key<'_>) -> PatternId {
         if key.layer.is_importers() {
-            self.own.imported.pattern_added(key.layer.account());
+            self.local.imported.pattern_added(key.layer.account());
         }
         self.remote.count_added(key.layer);
-        self.hashed_depths.note(key, &self.hasher);
+        self.hashed_depths.record(key, &self.hasher);
         self.patterns.add(key)
     }
 
     /// Handles a change to a pattern's subscriptions. Announces the new `weight`, if given, and
     /// removes the pattern if no subscription is left.
-    pub(super) fn changed(
+    pub(super) fn handle_pattern_change(
         &mut self,
         id: PatternId,
         queue: &[u8],
@@ -448,7 +491,7 @@ impl Interest {
     ) {
         let key = self.patterns.key_of(id);
         self.budget.charge(change_cost(key));
-        self.watches.note(key.layer.account(), key.bytes());
+        self.watches.record_change(key.layer.account(), key.bytes());
         invalidate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {
@@ -461,12 +504,13 @@ impl Interest {
                 is_first: key.layer.is_links() && weight > 0,
             });
         }
-        let wanted = &self.patterns[id];
-        if wanted.plain != NONE || !wanted.shards.is_empty() || self.own.groups.count(id) > 0 {
+        let entry = &self.patterns[id];
+        if entry.first_plain != NONE || !entry.shards.is_empty() || self.local.groups.count(id) > 0
+        {
             return;
         }
         if key.layer.is_importers() {
-            self.own.imported.pattern_removed(key.layer.account());
+            self.local.imported.pattern_removed(key.layer.account());
         }
         self.remote.count_removed(key.layer);
         let hash = key.hash();
@@ -478,8 +522,8 @@ impl Interest {
 fn invalidate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
     let account = key.layer.account();
     match key.text {
-        Text::Literal { bytes, hash } => cache.invalidate(account, bytes, hash),
-        Text::Wildcard(pattern) => epochs.advance(account, pattern),
+        PatternText::Literal { bytes, hash } => cache.invalidate(account, bytes, hash),
+        PatternText::Wildcard(pattern) => epochs.advance(account, pattern),
     }
 }
 
@@ -487,47 +531,50 @@ fn invalidate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
 /// wildcard patterns token by token.
 fn change_cost(key: Key<'_>) -> usize {
     match key.text {
-        Text::Literal { .. } => price::SUBSCRIPTION,
-        Text::Wildcard(pattern) => {
+        PatternText::Literal { .. } => price::SUBSCRIPTION,
+        PatternText::Wildcard(pattern) => {
             price::SUBSCRIPTION + price::WILDCARD_TOKEN * pattern.token_count()
         }
     }
 }
 
-/// Iterates over the connections of a pattern's plain subscriptions, starting at subscription `at`.
-fn slots(
+/// Iterates over the connections of a pattern's plain subscriptions, starting at subscription
+/// `cursor`.
+fn plain_slots(
     subscriptions: &Slab<Subscription>,
-    mut at: SubscriptionId,
+    mut cursor: SubscriptionId,
 ) -> impl Iterator<Item = Slot> + Clone {
     std::iter::from_fn(move || {
-        let subscription = subscriptions.get(at)?;
-        at = subscription.position.next();
+        let subscription = subscriptions.get(cursor)?;
+        cursor = subscription.position.next();
         Some(subscription.slot)
     })
 }
 
 /// The weight to announce, if any, when a pattern's plain subscription count changes from `before`
-/// to `now`.
-fn change_of(before: u32, now: u32) -> Option<u32> {
-    let told = announced(now);
-    (told != announced(before)).then_some(told)
+/// to `after`.
+fn weight_change(before: u32, after: u32) -> Option<u32> {
+    let weight = announced_weight(after);
+    (weight != announced_weight(before)).then_some(weight)
 }
 
 /// Yields a subscription's import subscriptions: for each overlapping stream import, the layer and
 /// the pattern in the exporting account. Charges the search to `budget`.
-fn imported_of<'a, 'w>(
+fn overlapping_imports<'a, 'w>(
     accounts: &'a Accounts,
-    wish: &NewSubscription<'w>,
+    request: &NewSubscription<'w>,
     budget: &mut Budget,
 ) -> impl Iterator<Item = (&'a Arc<StreamImport>, Layer, Vec<u8>)> + use<'a, 'w> {
-    let streams = accounts.get(wish.account).map(|account| &account.streams);
-    let pattern = wish.pattern;
-    let each = price::NODE + pattern.as_bytes().len() / price::COPIED;
-    budget.charge(streams.map_or(0, Vec::len) * each);
+    let streams = accounts
+        .get(request.account)
+        .map(|account| &account.stream_imports);
+    let pattern = request.pattern;
+    let cost_per_import = price::NODE + pattern.as_bytes().len() / price::COPIED_BYTES_PER_STEP;
+    budget.charge(streams.map_or(0, Vec::len) * cost_per_import);
     let imports = streams.into_iter().flatten();
     imports.filter_map(move |import| {
-        let theirs = import.pattern_there(pattern)?;
-        Pattern::new(&theirs)?;
-        Some((import, Layer::importers(import.from), theirs))
+        let exporter_pattern = import.translate_pattern(pattern)?;
+        Pattern::new(&exporter_pattern)?;
+        Some((import, Layer::importers(import.from), exporter_pattern))
     })
 }

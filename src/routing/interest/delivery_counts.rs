@@ -22,7 +22,7 @@ const USER_INBOX: u64 = 1 << 62;
 
 impl DeliveryCounts {
     /// Resets the counter for a new subscription.
-    pub(super) fn begin(&mut self, id: SubscriptionId) {
+    pub(super) fn reset(&mut self, id: SubscriptionId) {
         let index = id as usize;
         if self.counts.len() <= index {
             self.counts.resize(index + 1, 0);
@@ -31,14 +31,14 @@ impl DeliveryCounts {
     }
 
     /// Removes a subscription's limit, if it has one.
-    pub(super) fn end(&mut self, id: SubscriptionId) {
+    pub(super) fn clear_limit(&mut self, id: SubscriptionId) {
         if self.counts[id as usize] & LIMITED != 0 {
             self.limits.remove(id);
         }
     }
 
     /// Frees unused memory. All subscription IDs are below `bound`.
-    pub(super) fn give_back(&mut self, bound: SubscriptionId) {
+    pub(super) fn shrink(&mut self, bound: SubscriptionId) {
         self.counts.truncate(bound as usize);
         if self.counts.capacity() / 4 > self.counts.len() {
             self.counts.shrink_to(self.counts.len() * 2);
@@ -69,13 +69,13 @@ impl DeliveryCounts {
 
     /// Whether a subscription can receive a batch without per-message checks.
     #[inline]
-    pub fn takes_uniform_batches(&self, id: SubscriptionId) -> bool {
+    pub fn accepts_uniform_batches(&self, id: SubscriptionId) -> bool {
         self.counts[id as usize] & (LIMITED | USER_INBOX) == 0
     }
 
     /// Makes a subscription end after `max` deliveries (`UNSUB <sid> <max>`). It must have had
     /// fewer so far.
-    pub(super) fn limit(&mut self, id: SubscriptionId, max: u64) {
+    pub(super) fn set_limit(&mut self, id: SubscriptionId, max: u64) {
         self.counts[id as usize] |= LIMITED;
         self.limits.insert(id, max);
     }
@@ -87,21 +87,21 @@ impl DeliveryCounts {
 
     /// Whether a subscription has reached its delivery limit.
     #[inline]
-    pub fn is_spent(&self, id: SubscriptionId) -> bool {
+    pub fn is_exhausted(&self, id: SubscriptionId) -> bool {
         let count = self.counts.get(id as usize).copied().unwrap_or_default();
         count & LIMITED != 0 && self.is_at_limit(id)
     }
 
     /// Counts a delivery, and returns whether the subscription has now reached its limit.
     #[inline]
-    pub fn count(&mut self, id: SubscriptionId) -> bool {
+    pub fn count_delivery(&mut self, id: SubscriptionId) -> bool {
         let count = &mut self.counts[id as usize];
         *count += 1;
         *count & LIMITED != 0 && self.is_at_limit(id)
     }
 
     /// Adds deliveries that were made on another shard.
-    pub(super) fn count_earlier(&mut self, id: SubscriptionId, deliveries: u64) {
+    pub(super) fn add_migrated(&mut self, id: SubscriptionId, deliveries: u64) {
         self.counts[id as usize] += deliveries;
     }
 
@@ -133,17 +133,23 @@ mod tests {
     #[test]
     fn a_limited_subscription_is_spent_with_its_last_delivery_and_not_before() {
         let mut delivery_counts = DeliveryCounts::default();
-        delivery_counts.begin(3);
-        assert!(!delivery_counts.count(3));
-        delivery_counts.limit(3, 3);
+        delivery_counts.reset(3);
+        assert!(!delivery_counts.count_delivery(3));
+        delivery_counts.set_limit(3, 3);
         assert_eq!(
-            (delivery_counts.delivered(3), delivery_counts.is_spent(3)),
+            (
+                delivery_counts.delivered(3),
+                delivery_counts.is_exhausted(3)
+            ),
             (1, false)
         );
-        assert!(!delivery_counts.count(3));
-        assert!(delivery_counts.count(3));
+        assert!(!delivery_counts.count_delivery(3));
+        assert!(delivery_counts.count_delivery(3));
         assert_eq!(
-            (delivery_counts.delivered(3), delivery_counts.is_spent(3)),
+            (
+                delivery_counts.delivered(3),
+                delivery_counts.is_exhausted(3)
+            ),
             (3, true)
         );
     }
@@ -151,13 +157,13 @@ mod tests {
     #[test]
     fn the_next_subscription_of_that_name_begins_without_count_and_limit() {
         let mut delivery_counts = DeliveryCounts::default();
-        delivery_counts.begin(0);
-        delivery_counts.limit(0, 1);
-        assert!(delivery_counts.count(0));
-        delivery_counts.end(0);
-        delivery_counts.begin(0);
-        assert!(!delivery_counts.is_spent(0));
-        assert!(!delivery_counts.count(0));
+        delivery_counts.reset(0);
+        delivery_counts.set_limit(0, 1);
+        assert!(delivery_counts.count_delivery(0));
+        delivery_counts.clear_limit(0);
+        delivery_counts.reset(0);
+        assert!(!delivery_counts.is_exhausted(0));
+        assert!(!delivery_counts.count_delivery(0));
         assert_eq!(delivery_counts.delivered(0), 1);
     }
 }

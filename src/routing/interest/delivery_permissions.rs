@@ -13,7 +13,7 @@ use trunkline_configuration::model::Right;
 
 /// Maximum number of consumers whose scope (the subjects that the client may read) is cached per
 /// connection.
-const REMEMBERED_MAX: usize = 8;
+const CACHED_SCOPES_MAX: usize = 8;
 
 /// Indexed by connection slot. Empty on a shard without clients that have grants.
 #[derive(Debug, Default)]
@@ -22,15 +22,20 @@ pub(super) struct DeliveryPermissions(Vec<Option<Box<GrantedStreams>>>);
 #[derive(Debug)]
 struct GrantedStreams {
     permissions: Arc<Permissions>,
-    remembered: RefCell<Vec<(AckPrefix, Scope)>>,
+    cached_scopes: RefCell<Vec<(AckPrefix, Scope)>>,
 }
 
 impl DeliveryPermissions {
     /// Whether a client may use any consumer that another user created.
     pub(super) fn may_share_consumers(&self, slot: Slot) -> bool {
         let granted = self.0.get(slot.index()).and_then(Option::as_deref);
-        let grants = granted.and_then(|it| it.permissions.grants());
-        grants.is_none_or(|all| all.entries.iter().any(|it| it.right == Right::Consume))
+        let grants = granted.and_then(|entry| entry.permissions.grants());
+        grants.is_none_or(|user_grants| {
+            user_grants
+                .entries
+                .iter()
+                .any(|entry| entry.right == Right::Consume)
+        })
     }
 
     #[inline]
@@ -43,11 +48,11 @@ impl DeliveryPermissions {
         if self.0.len() <= slot.index() && permissions.is_some() {
             self.0.resize_with(slot.index() + 1, || None);
         }
-        if let Some(place) = self.0.get_mut(slot.index()) {
-            *place = permissions.map(|permissions| {
+        if let Some(entry) = self.0.get_mut(slot.index()) {
+            *entry = permissions.map(|permissions| {
                 Box::new(GrantedStreams {
                     permissions,
-                    remembered: RefCell::default(),
+                    cached_scopes: RefCell::default(),
                 })
             });
         }
@@ -56,14 +61,14 @@ impl DeliveryPermissions {
 
     /// Whether a delivery with this subject and reply subject must be withheld from the connection.
     #[inline]
-    pub(super) fn withholds(&self, slot: Slot, shown: &[u8], reply: &[u8]) -> bool {
+    pub(super) fn withholds(&self, slot: Slot, subject: &[u8], reply: &[u8]) -> bool {
         let Some(Some(granted)) = self.0.get(slot.index()) else {
             return false;
         };
-        let verdict = (granted.remembered.borrow().iter())
-            .find(|(stem, _)| stem.begins(reply))
-            .map(|(_, scope)| scope.covers(shown));
-        !verdict.unwrap_or_else(|| granted.learn(shown, reply))
+        let is_covered = (granted.cached_scopes.borrow().iter())
+            .find(|(prefix, _)| prefix.matches(reply))
+            .map(|(_, scope)| scope.covers(subject));
+        !is_covered.unwrap_or_else(|| granted.check_and_cache(subject, reply))
     }
 }
 
@@ -71,17 +76,17 @@ impl GrantedStreams {
     /// Returns whether the grants cover the delivery, and caches the consumer's scope. A message
     /// whose reply subject is not an ack subject is always allowed.
     #[cold]
-    fn learn(&self, shown: &[u8], reply: &[u8]) -> bool {
-        let (Some(grants), Some((stem, stream, _))) =
-            (self.permissions.grants(), AckPrefix::of(reply))
+    fn check_and_cache(&self, subject: &[u8], reply: &[u8]) -> bool {
+        let (Some(grants), Some((prefix, stream, _))) =
+            (self.permissions.grants(), AckPrefix::parse(reply))
         else {
             return !reply.starts_with(b"$JS.ACK.");
         };
-        let scope = Scope::of(grants, stream, &[Right::Read, Right::Consume]);
-        let is_covered = scope.covers(shown);
-        let mut remembered = self.remembered.borrow_mut();
-        remembered.truncate(REMEMBERED_MAX - 1);
-        remembered.insert(0, (stem, scope));
+        let scope = Scope::for_stream(grants, stream, &[Right::Read, Right::Consume]);
+        let is_covered = scope.covers(subject);
+        let mut cached_scopes = self.cached_scopes.borrow_mut();
+        cached_scopes.truncate(CACHED_SCOPES_MAX - 1);
+        cached_scopes.insert(0, (prefix, scope));
         is_covered
     }
 }

@@ -16,11 +16,11 @@
 //! - A false positive sends a message to a shard that drops and counts it. With a million entries,
 //!   that happens once in 10^11 lookups. The hash is keyed, so a peer cannot provoke more.
 
-use super::prefixed::{Depths, Prefixed};
+use super::prefixed::{Depths, PrefixPattern};
 use super::space::Layer;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::SHARDS_MAX;
 
 /// The number of low bits in an entry's key that hold its shard. The remaining bits extend the
@@ -76,11 +76,11 @@ fn key_of(hash: u64) -> u32 {
 pub(super) struct Digest {
     entries: Hashes,
     depths: Depths,
-    hasher: Keyed,
+    hasher: KeyedHasher,
 }
 
 impl Digest {
-    pub(super) fn new(hasher: Keyed) -> Digest {
+    pub(super) fn new(hasher: KeyedHasher) -> Digest {
         Digest {
             entries: Hashes::default(),
             depths: Depths::default(),
@@ -93,20 +93,25 @@ impl Digest {
     }
 
     /// Records a shard's interest in a pattern.
-    pub(super) fn add(&mut self, layer: Layer, pattern: Prefixed<'_>, shard: ShardId) {
+    pub(super) fn add(&mut self, layer: Layer, pattern: PrefixPattern<'_>, shard: ShardId) {
         self.entries.add(pattern.hash(layer, &self.hasher), shard);
         self.depths.add(pattern);
     }
 
     /// Removes a shard's interest in a pattern. Returns whether it was recorded.
-    pub(super) fn remove(&mut self, layer: Layer, pattern: Prefixed<'_>, shard: ShardId) -> bool {
-        let was_there = self
+    pub(super) fn remove(
+        &mut self,
+        layer: Layer,
+        pattern: PrefixPattern<'_>,
+        shard: ShardId,
+    ) -> bool {
+        let was_present = self
             .entries
             .remove(pattern.hash(layer, &self.hasher), shard);
-        if was_there {
+        if was_present {
             self.depths.remove(pattern);
         }
-        was_there
+        was_present
     }
 
     /// The shards with interest in a subject.
@@ -114,21 +119,21 @@ impl Digest {
         if self.entries.is_empty() {
             return ShardSet::EMPTY;
         }
-        let tries = self.depths.wildcards_for(subject);
-        let found = tries.map(|pattern| self.find(layer, pattern));
+        let candidates = self.depths.wildcards_for(subject);
+        let found = candidates.map(|pattern| self.find(layer, pattern));
         found.fold(
-            self.find(layer, Prefixed::literal(subject)),
+            self.find(layer, PrefixPattern::literal(subject)),
             ShardSet::union,
         )
     }
 
     /// Whether a literal pattern is equal to a subject.
     pub(super) fn has_literal(&self, layer: Layer, subject: &[u8]) -> bool {
-        !self.entries.is_empty() && !self.find(layer, Prefixed::literal(subject)).is_empty()
+        !self.entries.is_empty() && !self.find(layer, PrefixPattern::literal(subject)).is_empty()
     }
 
     /// The shards with interest in exactly this pattern.
-    pub(super) fn find(&self, layer: Layer, pattern: Prefixed<'_>) -> ShardSet {
+    pub(super) fn find(&self, layer: Layer, pattern: PrefixPattern<'_>) -> ShardSet {
         self.entries.find(pattern.hash(layer, &self.hasher))
     }
 }
@@ -140,8 +145,8 @@ mod tests {
     use trunkline_base::rng::Rng;
     use trunkline_base::subject::{Pattern, matches};
 
-    fn prefixed(text: &str) -> Option<Prefixed<'_>> {
-        Prefixed::new(Pattern::new(text.as_bytes()).unwrap())
+    fn prefixed(text: &str) -> Option<PrefixPattern<'_>> {
+        PrefixPattern::new(Pattern::new(text.as_bytes()).unwrap())
     }
 
     #[test]
@@ -152,7 +157,7 @@ mod tests {
             words.collect::<Vec<_>>().join(".")
         };
         let layer = |rng: &mut Rng| Layer::links(AccountId(rng.below(2)));
-        let mut digest = Digest::new(Keyed::with_seed(1));
+        let mut digest = Digest::new(KeyedHasher::with_seed(1));
         let mut list = Vec::new();
         for _ in 0..5000 {
             if rng.below(40) as usize >= list.len() {

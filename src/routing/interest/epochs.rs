@@ -21,12 +21,12 @@
 
 use super::space::{SCOPE_BITS, Scope};
 use trunkline_base::ids::AccountId;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::{self, Pattern};
 
-const ACCOUNTS: usize = 1 << 10;
-const FIRST: usize = 1 << 10;
-const SECOND: usize = 1 << 12;
+const ACCOUNT_COUNTERS: usize = 1 << 10;
+const FIRST_TOKEN_COUNTERS: usize = 1 << 10;
+const TOKEN_PAIR_COUNTERS: usize = 1 << 12;
 /// The increment of a counter, which leaves 42 bits for counting. A stale answer would appear
 /// current after exactly 2^42 changes: a million changes per second for 50 days.
 const STEP: u64 = 1 << SCOPE_BITS;
@@ -34,10 +34,10 @@ const STEP: u64 = 1 << SCOPE_BITS;
 /// The epoch counters of accounts, first tokens, and pairs of first tokens.
 #[derive(Debug)]
 pub(super) struct Epochs {
-    accounts: Counters<ACCOUNTS>,
-    first: Counters<FIRST>,
-    second: Counters<SECOND>,
-    hasher: Keyed,
+    accounts: Counters<ACCOUNT_COUNTERS>,
+    first_tokens: Counters<FIRST_TOKEN_COUNTERS>,
+    token_pairs: Counters<TOKEN_PAIR_COUNTERS>,
+    hasher: KeyedHasher,
 }
 
 /// `N` counters, where `N` is a power of two. Indices are masked, which is cheaper than a bounds
@@ -48,11 +48,15 @@ struct Counters<const N: usize>(Box<[u64; N]>);
 impl<const N: usize> Counters<N> {
     fn new(start: u64) -> Counters<N> {
         let counters: Box<[u64]> = vec![start; N].into();
-        Counters(counters.try_into().expect("the vector has exactly N elements"))
+        Counters(
+            counters
+                .try_into()
+                .expect("the vector has exactly N elements"),
+        )
     }
 
     #[inline]
-    fn at(&self, index: usize) -> u64 {
+    fn get(&self, index: usize) -> u64 {
         self.0[index % N]
     }
 
@@ -65,8 +69,8 @@ impl<const N: usize> Counters<N> {
 /// The indices of the counters for a subject's first tokens.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct EpochIndices {
-    first: u16,
-    second: u16,
+    first_token: u16,
+    token_pair: u16,
 }
 
 /// The sum of an answer's counters, plus its scope. Counters only grow, so an equal sum means that
@@ -76,7 +80,7 @@ pub(super) struct Stamp(u64);
 
 impl Stamp {
     /// A stamp that is older than that of any answer in `scope`.
-    pub(super) fn outdated(scope: Scope) -> Stamp {
+    pub(super) fn stale(scope: Scope) -> Stamp {
         Stamp(scope.bits())
     }
 
@@ -90,10 +94,10 @@ impl Epochs {
         Epochs {
             // Zeroed pages take no memory until they are written.
             accounts: Counters::new(0),
-            second: Counters::new(0),
-            // Start above zero, so that no answer's stamp equals `Stamp::outdated`.
-            first: Counters::new(STEP),
-            hasher: Keyed::with_seed(seed),
+            token_pairs: Counters::new(0),
+            // Start above zero, so that no answer's stamp equals `Stamp::stale`.
+            first_tokens: Counters::new(STEP),
+            hasher: KeyedHasher::with_seed(seed),
         }
     }
 
@@ -103,13 +107,13 @@ impl Epochs {
         match subject::tokens(prefix).take(2).count() {
             _ if prefix.is_empty() => self.accounts.advance(account.index()),
             1 => {
-                let counter = self.counter_of(account, prefix);
-                self.first.advance(usize::from(counter));
+                let counter = self.counter_index(account, prefix);
+                self.first_tokens.advance(usize::from(counter));
             }
             _ => {
-                let [_, both] = first_tokens(prefix);
-                let counter = self.counter_of(account, both);
-                self.second.advance(usize::from(counter));
+                let [_, token_pair] = first_tokens(prefix);
+                let counter = self.counter_index(account, token_pair);
+                self.token_pairs.advance(usize::from(counter));
             }
         }
     }
@@ -121,29 +125,29 @@ impl Epochs {
 
     /// Invalidates all answers. Each depends on one of the `first_tokens` counters.
     pub(super) fn invalidate_all(&mut self) {
-        for counter in self.first.0.iter_mut() {
+        for counter in self.first_tokens.0.iter_mut() {
             *counter = counter.wrapping_add(STEP);
         }
     }
 
-    pub(super) fn area_of(&self, account: AccountId, subject: &[u8]) -> EpochIndices {
-        let [first, both] = first_tokens(subject);
+    pub(super) fn indices_for(&self, account: AccountId, subject: &[u8]) -> EpochIndices {
+        let [first, token_pair] = first_tokens(subject);
         EpochIndices {
-            first: self.counter_of(account, first),
-            second: self.counter_of(account, both),
+            first_token: self.counter_index(account, first),
+            token_pair: self.counter_index(account, token_pair),
         }
     }
 
     #[inline]
-    pub(super) fn stamp(&self, scope: Scope, area: EpochIndices) -> Stamp {
-        let account = self.accounts.at(scope.account().index());
-        let first = self.first.at(usize::from(area.first));
-        let second = self.second.at(usize::from(area.second));
+    pub(super) fn stamp(&self, scope: Scope, indices: EpochIndices) -> Stamp {
+        let account = self.accounts.get(scope.account().index());
+        let first = self.first_tokens.get(usize::from(indices.first_token));
+        let second = self.token_pairs.get(usize::from(indices.token_pair));
         let sum = account.wrapping_add(first).wrapping_add(second);
         Stamp(sum + scope.bits())
     }
 
-    fn counter_of(&self, account: AccountId, prefix: &[u8]) -> u16 {
+    fn counter_index(&self, account: AccountId, prefix: &[u8]) -> u16 {
         let hash = self.hasher.hash_bytes(prefix) ^ Scope::published(account).salt();
         // Use the high bits, because the cache's table uses the low bits of the same hash.
         (hash >> 48) as u16
@@ -182,17 +186,17 @@ mod tests {
     fn touches_from(account: AccountId, pattern: &str, subject: &str) -> bool {
         let mut epochs = Epochs::new(1);
         let scopes = [Scope::published(HERE), Scope::served(HERE)];
-        let area = epochs.area_of(HERE, subject.as_bytes());
-        let before = scopes.map(|scope| epochs.stamp(scope, area));
+        let indices = epochs.indices_for(HERE, subject.as_bytes());
+        let before = scopes.map(|scope| epochs.stamp(scope, indices));
         assert_ne!(before[0], before[1]);
         assert_eq!(before.map(Stamp::scope), scopes);
         epochs.advance(account, Pattern::new(pattern.as_bytes()).expect("valid"));
-        let after = scopes.map(|scope| epochs.stamp(scope, area));
+        let after = scopes.map(|scope| epochs.stamp(scope, indices));
         assert_eq!(after[0] == before[0], after[1] == before[1]);
         assert!(
             scopes
                 .iter()
-                .all(|scope| !after.contains(&Stamp::outdated(*scope)))
+                .all(|scope| !after.contains(&Stamp::stale(*scope)))
         );
         after[0] != before[0]
     }

@@ -17,7 +17,7 @@
 use super::epochs::EpochIndices;
 use super::groups::GroupId;
 use super::stream_leaders::RemoteStream;
-use super::subscription_counts::FEW;
+use super::subscription_counts::SCAN_THRESHOLD;
 use super::{LinkLocation, SubscriptionId};
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub struct Answer {
     subject_len: u16,
     /// Cache bookkeeping. It is stored here because it fits in the padding, and a cache entry must
     /// not exceed one cache line.
-    pub(super) area: EpochIndices,
+    pub(super) epoch_indices: EpochIndices,
     pub(super) used: bool,
     pub(super) kind: AnswerKind,
 }
@@ -53,7 +53,7 @@ pub(super) enum AnswerKind {
     /// for subjects with further tokens.
     OpenEnded,
     /// Any other set of patterns.
-    Particular,
+    Specific,
     /// Permissions also applied: some plain subscriptions are omitted, because the subject is
     /// denied to them.
     Filtered,
@@ -77,7 +77,7 @@ pub enum Recipients {
 #[derive(Debug, Default)]
 pub struct Fanout {
     /// The number of local members in queue groups that are too large to list.
-    pub unlisted: u32,
+    pub unlisted_members: u32,
     /// Plain subscriptions of this shard. Each gets a copy.
     pub targets: Vec<Target>,
     /// Queue groups. One member of each gets a copy.
@@ -91,21 +91,21 @@ pub struct Fanout {
     /// The remote stream, behind a link on this shard, that responds to requests.
     pub remote_stream: RemoteStream,
     /// Whether the subject may be denied to a local queue group member.
-    pub hides_from_members: bool,
+    pub may_deny_members: bool,
     /// Hops into other accounts. Few subjects have any.
     pub hops: Option<Arc<[Hop]>>,
     pub(super) heads: Vec<u8>,
     /// Whether some targets have no head in `heads` ([`Fanout::head`]).
     pub(super) lacks_heads: bool,
     /// An index of `groups` by name, used when there are many.
-    pub(super) names: KeyTable,
+    pub(super) group_index: KeyTable,
     /// The cost of the local deliveries, excluding the message's tail ([`Fanout::local_cost`]).
-    pub(super) price_of_heads: usize,
+    pub(super) heads_cost: usize,
     /// The number of plain subscriptions on the busiest other shard, or 0 if it is small.
     /// `other_shards_cost` is the cost of their heads, plus that of choosing queue members on other
     /// shards.
-    pub(super) load: usize,
-    pub(super) price_of_load: usize,
+    pub(super) busiest_shard_subscriptions: usize,
+    pub(super) other_shards_cost: usize,
 }
 
 /// A hop into another account.
@@ -130,21 +130,21 @@ pub struct GroupFanout {
     /// Locates unlisted members: the underlying groups, each with the index of its first member.
     pub(super) parts: Vec<(GroupId, u32)>,
     /// The number of members on this shard.
-    pub here: u32,
+    pub local_count: u32,
     /// Whether the local members are listed, and each belongs to a different connection.
-    pub has_one_for_each_connection: bool,
+    pub has_distinct_connections: bool,
     /// The member count of each other shard, including members behind its links.
-    pub elsewhere: Vec<(ShardId, u32)>,
-    /// The member count behind each link on this shard. `linked` is their sum.
+    pub peer_weights: Vec<(ShardId, u32)>,
+    /// The member count behind each link on this shard. `link_weight` is their sum.
     pub links: Vec<(Slot, u32)>,
-    pub linked: u32,
+    pub link_weight: u32,
     /// Per link, the members that are [far](super::FAR): on leaf nodes or in other clusters. No
     /// other count here includes them.
-    pub far: Vec<(Slot, u32)>,
-    /// The links of other shards whose members are counted in `elsewhere`. `far_elsewhere` lists
-    /// those with far members.
-    pub links_elsewhere: Vec<(LinkLocation, u32)>,
-    pub far_elsewhere: Vec<(LinkLocation, u32)>,
+    pub far_links: Vec<(Slot, u32)>,
+    /// The links of other shards whose members are counted in `peer_weights`. `peer_far_links`
+    /// lists those with far members.
+    pub peer_links: Vec<(LinkLocation, u32)>,
+    pub peer_far_links: Vec<(LinkLocation, u32)>,
     /// The total member count, from which a random pick is drawn.
     pub weight: u32,
 }
@@ -177,14 +177,14 @@ impl Answer {
             head: Head::new(scratch),
             recipients,
             subject_len,
-            area: EpochIndices::default(),
+            epoch_indices: EpochIndices::default(),
             used: true,
-            kind: AnswerKind::Particular,
+            kind: AnswerKind::Specific,
         }
     }
 
     /// Reuses this answer, and its head's allocation, for another subject.
-    pub(super) fn replace(&mut self, subject: &[u8], sid: &[u8], recipients: Recipients) {
+    pub(super) fn reuse_for(&mut self, subject: &[u8], sid: &[u8], recipients: Recipients) {
         let mut head = match &mut self.head {
             Head::Heap(bytes) => std::mem::take(bytes).into_vec(),
             Head::Inline { .. } => Vec::new(),
@@ -195,7 +195,7 @@ impl Answer {
         self.head = Head::Heap(head.into_boxed_slice());
         self.subject_len = u16::try_from(subject.len()).expect("a subject's length fits in a u16");
         self.recipients = recipients;
-        self.kind = AnswerKind::Particular;
+        self.kind = AnswerKind::Specific;
     }
 
     /// A placeholder without a subject or recipients.
@@ -252,14 +252,14 @@ impl Answer {
 
     /// The head of a delivery to [`Recipients::One`].
     #[inline]
-    pub fn head_of_one(&self) -> &[u8] {
+    pub fn single_head(&self) -> &[u8] {
         self.head.as_slice()
     }
 
     /// The cost of a delivery to [`Recipients::One`]. The head may be much longer than the message.
     #[inline]
     pub fn single_delivery_cost(&self) -> usize {
-        price::DELIVERY + self.head_of_one().len() / price::COPIED
+        price::DELIVERY + self.single_head().len() / price::COPIED_BYTES_PER_STEP
     }
 
     /// The number of local plain subscriptions, queue groups and links in the answer.
@@ -292,7 +292,7 @@ impl Fanout {
     }
 
     /// The queue group, if it is the only recipient and no local link is involved.
-    pub fn only_group(&self) -> Option<&GroupFanout> {
+    pub fn sole_group(&self) -> Option<&GroupFanout> {
         match &*self.groups {
             [group] if self.targets.is_empty() && self.shards.is_empty() && !self.has_links => {
                 Some(group).filter(|group| group.weight > 0)
@@ -302,7 +302,7 @@ impl Fanout {
     }
 
     /// The link, if it is the only recipient.
-    pub fn only_link(&self) -> Option<Slot> {
+    pub fn sole_link(&self) -> Option<Slot> {
         let is_alone = self.width() == 1 && self.shards.is_empty() && self.hops.is_none();
         self.links.first().copied().filter(|_| is_alone)
     }
@@ -310,38 +310,39 @@ impl Fanout {
     /// The cost charged to a message's publisher: the local deliveries, plus the work on the
     /// busiest other shard if that is significant.
     #[inline]
-    pub fn price(&self, tail_len: usize) -> usize {
+    pub fn cost(&self, tail_len: usize) -> usize {
         self.local_cost(tail_len) + self.remote_shard_cost(tail_len)
     }
 
     /// The cost of all local deliveries.
     #[inline]
     pub fn local_cost(&self, tail_len: usize) -> usize {
-        self.price_of_heads + self.width() * tail_cost(tail_len)
+        self.heads_cost + self.width() * tail_cost(tail_len)
     }
 
     /// The cost of a message on the busiest other shard, or 0 if it is insignificant.
     #[inline]
     pub fn remote_shard_cost(&self, tail_len: usize) -> usize {
-        self.price_of_load + self.load * tail_cost(tail_len)
+        self.other_shards_cost + self.busiest_shard_subscriptions * tail_cost(tail_len)
     }
 
     /// Whether a message causes significant work on another shard.
     #[inline]
-    pub fn is_expensive_elsewhere(&self) -> bool {
-        self.load > 0
+    pub fn is_costly_for_peers(&self) -> bool {
+        self.busiest_shard_subscriptions > 0
     }
 
     /// Records the number of plain subscriptions on the busiest other shard, and the cost of the
     /// queue groups that have members on other shards.
-    pub(super) fn set_load_elsewhere(&mut self, load: usize, subject: &[u8]) {
-        self.load = load;
-        self.price_of_load = load * (price::DELIVERY + subject.len() / price::COPIED);
-        let is_elsewhere = |group: &&GroupFanout| !group.elsewhere.is_empty();
-        let picks = self.groups.iter().filter(is_elsewhere).count();
+    pub(super) fn set_peer_load(&mut self, peer_load: usize, subject: &[u8]) {
+        self.busiest_shard_subscriptions = peer_load;
+        self.other_shards_cost =
+            peer_load * (price::DELIVERY + subject.len() / price::COPIED_BYTES_PER_STEP);
+        let has_peer_members = |group: &&GroupFanout| !group.peer_weights.is_empty();
+        let picks = self.groups.iter().filter(has_peer_members).count();
         // With few such groups, the work is already bounded by the size of the messages.
-        if picks > FEW as usize {
-            self.price_of_load += picks * price::PICK;
+        if picks > SCAN_THRESHOLD as usize {
+            self.other_shards_cost += picks * price::QUEUE_PICK;
         }
     }
 
@@ -360,22 +361,22 @@ impl Fanout {
 
     /// Copies the recipients for use with another subject, if they are only other servers and
     /// shards.
-    pub(super) fn without_heads(&self) -> Option<Fanout> {
+    pub(super) fn clone_if_headless(&self) -> Option<Fanout> {
         let has_heads = !self.targets.is_empty() || !self.groups.is_empty() || self.hops.is_some();
         (self.has_links && !has_heads).then(|| Fanout {
             shards: self.shards,
             links: self.links.clone(),
             has_links: true,
             remote_stream: self.remote_stream,
-            price_of_heads: self.price_of_heads,
-            load: self.load,
-            price_of_load: self.price_of_load,
+            heads_cost: self.heads_cost,
+            busiest_shard_subscriptions: self.busiest_shard_subscriptions,
+            other_shards_cost: self.other_shards_cost,
             ..Fanout::default()
         })
     }
 
     fn heap_bytes(&self) -> usize {
-        let bytes_of = |hop: &Hop| match hop {
+        let hop_bytes = |hop: &Hop| match hop {
             Hop::Request { subject, .. } => size_of::<Hop>() + subject.len(),
             Hop::Response => size_of::<Hop>(),
         };
@@ -386,8 +387,8 @@ impl Fanout {
             + self.links.capacity() * size_of::<Slot>()
             + self.groups.capacity() * size_of::<GroupFanout>()
             + groups.sum::<usize>()
-            + self.names.capacity() * 10
-            + hops.map(bytes_of).sum::<usize>()
+            + self.group_index.capacity() * 10
+            + hops.map(hop_bytes).sum::<usize>()
     }
 }
 
@@ -395,29 +396,29 @@ impl GroupFanout {
     /// The number of members on this shard and behind its links. In the range `0..weight` from
     /// which a member is drawn, these members come first.
     #[inline]
-    pub fn served_here(&self) -> u32 {
-        self.here.saturating_add(self.linked)
+    pub fn local_weight(&self) -> u32 {
+        self.local_count.saturating_add(self.link_weight)
     }
 
     fn heap_bytes(&self) -> usize {
         self.name.len()
             + self.members.capacity() * size_of::<Target>()
             + self.parts.capacity() * size_of::<(GroupId, u32)>()
-            + (self.links.capacity() + self.far.capacity()) * size_of::<(Slot, u32)>()
-            + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
-            + (self.links_elsewhere.capacity() + self.far_elsewhere.capacity())
+            + (self.links.capacity() + self.far_links.capacity()) * size_of::<(Slot, u32)>()
+            + self.peer_weights.capacity() * size_of::<(ShardId, u32)>()
+            + (self.peer_links.capacity() + self.peer_far_links.capacity())
                 * size_of::<(LinkLocation, u32)>()
     }
 }
 
 impl Target {
     pub(super) fn new(slot: Slot, subscription: SubscriptionId, head: Range<usize>) -> Target {
-        let narrow = |len: usize| u32::try_from(len).expect("heads of one answer are bounded");
+        let to_u32 = |len: usize| u32::try_from(len).expect("heads of one answer are bounded");
         Target {
             slot,
             subscription,
-            head_start: narrow(head.start),
-            head_len: narrow(head.len()),
+            head_start: to_u32(head.start),
+            head_len: to_u32(head.len()),
         }
     }
 
@@ -440,7 +441,7 @@ impl Target {
 /// The cost of copying a tail once, on top of the cost of the delivery.
 #[inline]
 fn tail_cost(len: usize) -> usize {
-    len.min(SHARED_TAIL_BYTES) / price::COPIED
+    len.min(SHARED_TAIL_BYTES) / price::COPIED_BYTES_PER_STEP
 }
 
 /// A delivery head, usually small enough to be stored inline in a cache entry.

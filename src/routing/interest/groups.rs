@@ -10,7 +10,7 @@ use std::hash::BuildHasher;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 
 /// Identifies one pattern's queue group. Valid while the group has members.
@@ -19,11 +19,11 @@ pub(super) type GroupId = u32;
 /// Queue groups by pattern.
 #[derive(Debug)]
 pub(super) struct Groups {
-    all: Slab<Group>,
-    of: KeyMap<PatternId, Vec<GroupId>>,
+    groups: Slab<Group>,
+    by_pattern: KeyMap<PatternId, Vec<GroupId>>,
     /// An index by pattern and group name.
-    named: KeyTable,
-    hasher: Keyed,
+    by_name: KeyTable,
+    hasher: KeyedHasher,
 }
 
 /// The members of a queue group that subscribe to the same pattern.
@@ -32,11 +32,11 @@ pub(super) struct Group {
     pub(super) name: Box<[u8]>,
     pub(super) members: Vec<SubscriptionId>,
     /// The member count of each other shard.
-    pub(super) elsewhere: Vec<(ShardId, u32)>,
+    pub(super) peer_weights: Vec<(ShardId, u32)>,
     /// The member count behind each link on this shard.
     pub(super) links: Vec<(Slot, u32)>,
     /// The member count behind each link on other shards.
-    pub(super) links_elsewhere: Vec<(LinkLocation, u32)>,
+    pub(super) peer_links: Vec<(LinkLocation, u32)>,
     pub(super) pattern: PatternId,
     /// The group's index in its pattern's list of groups.
     index: usize,
@@ -45,41 +45,49 @@ pub(super) struct Group {
 impl Groups {
     pub(super) fn new(seed: u64) -> Groups {
         Groups {
-            all: Slab::new(),
-            of: KeyMap::new(),
-            named: KeyTable::new(),
-            hasher: Keyed::with_seed(seed),
+            groups: Slab::new(),
+            by_pattern: KeyMap::new(),
+            by_name: KeyTable::new(),
+            hasher: KeyedHasher::with_seed(seed),
         }
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.of.is_empty() && self.named.is_empty()
+        self.groups.is_empty() && self.by_pattern.is_empty() && self.by_name.is_empty()
     }
 
     /// The groups of a pattern.
-    pub(super) fn of(&self, pattern: PatternId) -> impl Iterator<Item = (GroupId, &Group)> {
-        self.ids_of(pattern).iter().map(|id| (*id, &self.all[*id]))
+    pub(super) fn for_pattern(
+        &self,
+        pattern: PatternId,
+    ) -> impl Iterator<Item = (GroupId, &Group)> {
+        self.ids_of(pattern)
+            .iter()
+            .map(|id| (*id, &self.groups[*id]))
     }
 
     pub(super) fn ids_of(&self, pattern: PatternId) -> &[GroupId] {
-        self.of.get(pattern).map(Vec::as_slice).unwrap_or_default()
+        self.by_pattern
+            .get(pattern)
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     pub(super) fn count(&self, pattern: PatternId) -> usize {
-        self.of.get(pattern).map_or(0, Vec::len)
+        self.by_pattern.get(pattern).map_or(0, Vec::len)
     }
 
     pub(super) fn get(&self, id: GroupId) -> &Group {
-        &self.all[id]
+        &self.groups[id]
     }
 
     pub(super) fn find(&self, pattern: PatternId, name: &[u8]) -> Option<GroupId> {
-        let is_it = |id: u32| {
-            let group = &self.all[id];
+        let is_match = |id: u32| {
+            let group = &self.groups[id];
             group.pattern == pattern && *group.name == *name
         };
-        self.named.find(self.hash(pattern, name), is_it)
+        self.by_name.find(self.hash(pattern, name), is_match)
     }
 
     /// Adds a member, creating the group if needed. Returns the group and the member's index in it.
@@ -89,22 +97,22 @@ impl Groups {
         name: &[u8],
         member: SubscriptionId,
     ) -> (GroupId, u32) {
-        let id = self.made(pattern, name);
-        let members = &mut self.all[id].members;
+        let id = self.get_or_create(pattern, name);
+        let members = &mut self.groups[id].members;
         members.push(member);
-        (id, narrow(members.len() - 1))
+        (id, to_u32(members.len() - 1))
     }
 
     /// Removes a member. Returns the member that was moved into its index, if any.
     pub(super) fn leave(&mut self, id: GroupId, index: u32) -> Option<SubscriptionId> {
-        let members = &mut self.all[id].members;
+        let members = &mut self.groups[id].members;
         members.swap_remove(index as usize);
-        give_back(members);
+        shrink(members);
         members.get(index as usize).copied()
     }
 
     /// Sets the member count of another shard.
-    pub(super) fn set_elsewhere(
+    pub(super) fn set_peer_weight(
         &mut self,
         pattern: PatternId,
         name: &[u8],
@@ -114,63 +122,63 @@ impl Groups {
         let id = match self.find(pattern, name) {
             Some(id) => id,
             None if weight == 0 => return,
-            None => self.made(pattern, name),
+            None => self.get_or_create(pattern, name),
         };
-        set_weight(&mut self.all[id].elsewhere, peer, weight);
-        self.drop_if_empty(id);
+        set_weight(&mut self.groups[id].peer_weights, peer, weight);
+        self.remove_if_empty(id);
     }
 
     /// Sets the member count behind a link on this shard.
-    pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) {
-        set_weight(&mut self.all[id].links, link, weight);
+    pub(super) fn set_link_weight(&mut self, id: GroupId, link: Slot, weight: u32) {
+        set_weight(&mut self.groups[id].links, link, weight);
     }
 
     /// Sets the member count behind a link on another shard.
-    pub(super) fn set_linked_elsewhere(&mut self, id: GroupId, link: LinkLocation, weight: u32) {
-        set_weight(&mut self.all[id].links_elsewhere, link, weight);
+    pub(super) fn set_peer_link_weight(&mut self, id: GroupId, link: LinkLocation, weight: u32) {
+        set_weight(&mut self.groups[id].peer_links, link, weight);
     }
 
     /// Removes a group if it has no members on any shard or link.
-    pub(super) fn drop_if_empty(&mut self, id: GroupId) {
-        let group = &self.all[id];
-        let is_linked = !group.links.is_empty() || !group.links_elsewhere.is_empty();
-        if !group.members.is_empty() || !group.elsewhere.is_empty() || is_linked {
+    pub(super) fn remove_if_empty(&mut self, id: GroupId) {
+        let group = &self.groups[id];
+        let has_links = !group.links.is_empty() || !group.peer_links.is_empty();
+        if !group.members.is_empty() || !group.peer_weights.is_empty() || has_links {
             return;
         }
         let pattern = group.pattern;
         let index = group.index;
-        self.named.remove(self.hash(pattern, &group.name), id);
-        self.all.remove(id);
-        let Some(ids) = self.of.get_mut(pattern) else {
+        self.by_name.remove(self.hash(pattern, &group.name), id);
+        self.groups.remove(id);
+        let Some(ids) = self.by_pattern.get_mut(pattern) else {
             unreachable!("the groups of a pattern are listed");
         };
         ids.swap_remove(index);
-        give_back(ids);
+        shrink(ids);
         if let Some(moved) = ids.get(index) {
-            self.all[*moved].index = index;
+            self.groups[*moved].index = index;
         }
         if ids.is_empty() {
-            self.of.remove(pattern);
+            self.by_pattern.remove(pattern);
         }
     }
 
     /// Returns the group with this name, creating it if needed.
-    pub(super) fn made(&mut self, pattern: PatternId, name: &[u8]) -> GroupId {
+    pub(super) fn get_or_create(&mut self, pattern: PatternId, name: &[u8]) -> GroupId {
         if let Some(id) = self.find(pattern, name) {
             return id;
         }
-        let ids = self.of.get_or_default(pattern);
-        let id = self.all.insert(Group {
+        let ids = self.by_pattern.get_or_default(pattern);
+        let id = self.groups.insert(Group {
             name: name.into(),
             members: Vec::new(),
-            elsewhere: Vec::new(),
+            peer_weights: Vec::new(),
             links: Vec::new(),
-            links_elsewhere: Vec::new(),
+            peer_links: Vec::new(),
             pattern,
             index: ids.len(),
         });
         ids.push(id);
-        self.named.insert(self.hash(pattern, name), id);
+        self.by_name.insert(self.hash(pattern, name), id);
         id
     }
 
@@ -187,55 +195,55 @@ impl Groups {
 impl Group {
     /// The number of members on this shard.
     pub(super) fn weight(&self) -> u32 {
-        narrow(self.members.len())
+        to_u32(self.members.len())
     }
 }
 
 /// Sets the weight of a shard or link. A weight of 0 removes its entry.
-fn set_weight<K: Copy + Eq>(weights: &mut Vec<(K, u32)>, of: K, weight: u32) {
-    weights.retain(|(other, _)| *other != of);
+fn set_weight<K: Copy + Eq>(weights: &mut Vec<(K, u32)>, key: K, weight: u32) {
+    weights.retain(|(other, _)| *other != key);
     if weight > 0 {
-        weights.push((of, weight));
+        weights.push((key, weight));
     }
 }
 
 /// The total member count of these shards or links.
-pub(crate) fn sum<K>(weights: &[(K, u32)]) -> u32 {
+pub(crate) fn total_weight<K>(weights: &[(K, u32)]) -> u32 {
     let weights = weights.iter().map(|(_, weight)| *weight);
     weights.fold(0, u32::saturating_add)
 }
 
 /// Adds `weights` to `into`, keeping one entry per shard or link.
-pub(super) fn merge<K: Copy + Ord>(
+pub(super) fn merge_weights<K: Copy + Ord>(
     into: &mut Vec<(K, u32)>,
     weights: impl Iterator<Item = (K, u32)>,
 ) {
     let was_empty = into.is_empty();
     into.extend(weights);
     if !was_empty {
-        add_up(into);
+        coalesce_weights(into);
     }
 }
 
 /// Combines entries for the same shard or link by summing their weights.
-pub(super) fn add_up<K: Copy + Ord>(weights: &mut Vec<(K, u32)>) {
+pub(super) fn coalesce_weights<K: Copy + Ord>(weights: &mut Vec<(K, u32)>) {
     weights.sort_unstable_by_key(|(key, _)| *key);
     // `dedup_by` passes the later entry first. Add its weight to the earlier entry before it is
     // dropped.
-    weights.dedup_by(|(key, weight), (first, sum)| {
-        *sum = sum.saturating_add(if key == first { *weight } else { 0 });
+    weights.dedup_by(|(key, weight), (first, total_weight)| {
+        *total_weight = total_weight.saturating_add(if key == first { *weight } else { 0 });
         key == first
     });
 }
 
 /// Shrinks a list that uses little of its capacity.
-fn give_back(list: &mut Vec<u32>) {
+fn shrink(list: &mut Vec<u32>) {
     if list.capacity() > 64 && list.len() < list.capacity() / 8 {
         list.shrink_to(list.len() * 2);
     }
 }
 
 /// Member counts fit in 32 bits, because subscription IDs do.
-fn narrow(count: usize) -> u32 {
+fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -21,13 +21,13 @@
 //!   They only cause false positives, as in `digest`.
 
 use super::digest::Hashes;
-use super::patterns::{Key, Text};
+use super::patterns::{Key, PatternText};
 use super::space::Layer;
-use super::subscription_counts::FEW;
+use super::subscription_counts::SCAN_THRESHOLD;
 use super::{Interest, InterestUpdate, NONE, PatternId};
 use trunkline_base::budget::price;
 use trunkline_base::ids::{ShardId, ShardSet};
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::INBOX_PREFIX;
 
 #[derive(Debug)]
@@ -35,56 +35,58 @@ pub(super) struct HashedPatterns {
     literals: Hashes,
     /// Hashed by the tokens before the `*`.
     inboxes: Hashes,
-    hasher: Keyed,
+    hasher: KeyedHasher,
     /// Whether the shard is switching from hashes to full pattern texts.
-    pub(super) is_ending: bool,
+    pub(super) is_draining: bool,
 }
 
 impl Interest {
     /// Starts storing the full text of the patterns that other shards announce.
-    pub fn begin_naming(&mut self) {
+    pub fn start_full_patterns(&mut self) {
         if let Some(hashed) = &mut self.hashed {
-            hashed.is_ending = true;
+            hashed.is_draining = true;
         }
     }
 
     /// Called once all other shards have announced their patterns again after
-    /// [`Interest::begin_naming`].
-    pub fn end_naming(&mut self) {
-        let left = self.hashed.take().map_or(0, |hashed| hashed.len());
-        debug_assert_eq!(left, 0, "each hash has got its name, or has ended");
+    /// [`Interest::start_full_patterns`].
+    pub fn finish_full_patterns(&mut self) {
+        let remaining = self.hashed.take().map_or(0, |hashed| hashed.len());
+        debug_assert_eq!(remaining, 0, "each hash has got its name, or has ended");
     }
 
     /// Announces pattern `id` again, if other shards may know it only by its hash. Returns the next
     /// pattern ID to pass, or `None` after the last.
-    pub fn announce_again(
+    pub fn reannounce(
         &mut self,
         id: PatternId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Option<PatternId> {
         self.budget.charge(price::NODE);
-        let own = self.patterns.get(id).filter(|wanted| {
-            let layer = wanted.layer();
-            layer == Layer::own(layer.account()) && wanted.plain != NONE
+        let local_entry = self.patterns.get(id).filter(|entry| {
+            let layer = entry.layer();
+            layer == Layer::clients(layer.account()) && entry.first_plain != NONE
         });
-        if let Some(wanted) = own.filter(|_| self.subscription_counts.count_here(id) <= FEW) {
+        if let Some(entry) =
+            local_entry.filter(|_| self.subscription_counts.local_count(id) <= SCAN_THRESHOLD)
+        {
             self.budget.charge(price::SUBSCRIPTION);
             announce(&InterestUpdate {
                 is_first: false,
-                ..InterestUpdate::new(wanted.layer(), wanted.text(), b"", 1)
+                ..InterestUpdate::new(entry.layer(), entry.text(), b"", 1)
             });
         }
-        Some(id + 1).filter(|next| *next < self.patterns.bound())
+        Some(id + 1).filter(|next| *next < self.patterns.id_bound())
     }
 }
 
 impl HashedPatterns {
-    pub(super) fn new(hasher: Keyed) -> HashedPatterns {
+    pub(super) fn new(hasher: KeyedHasher) -> HashedPatterns {
         HashedPatterns {
             literals: Hashes::default(),
             inboxes: Hashes::default(),
             hasher,
-            is_ending: false,
+            is_draining: false,
         }
     }
 
@@ -95,7 +97,7 @@ impl HashedPatterns {
     /// Records a shard's first plain subscription to a pattern. Returns `false` if it cannot be
     /// stored as a hash.
     pub(super) fn add(&mut self, key: Key<'_>, shard: ShardId) -> bool {
-        match self.place_of(key) {
+        match self.table_for(key) {
             Some((table, hash)) if table.find(hash).is_empty() => {
                 table.add(hash, shard);
                 true
@@ -106,7 +108,7 @@ impl HashedPatterns {
 
     /// Removes a shard's interest in a pattern, which the caller did not find in `patterns`.
     pub(super) fn remove(&mut self, key: Key<'_>, shard: ShardId) {
-        if let Some((table, hash)) = self.place_of(key) {
+        if let Some((table, hash)) = self.table_for(key) {
             table.remove(hash, shard);
         }
     }
@@ -114,20 +116,20 @@ impl HashedPatterns {
     /// The shards with interest in a subject. `hash` is the subject's hash.
     #[inline]
     pub(super) fn shards_for(&self, layer: Layer, subject: &[u8], hash: u64) -> ShardSet {
-        let shards = self.of_literal(layer, hash);
+        let shards = self.shards_for_literal(layer, hash);
         if self.inboxes.is_empty() || !subject.starts_with(INBOX_PREFIX) {
             return shards;
         }
-        let stem = &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)];
+        let prefix = &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)];
         shards.union(
             self.inboxes
-                .find(self.hasher.hash_bytes(stem) ^ layer.salt()),
+                .find(self.hasher.hash_bytes(prefix) ^ layer.salt()),
         )
     }
 
     /// The shards with interest in the literal pattern that has this hash.
     #[inline]
-    pub(super) fn of_literal(&self, layer: Layer, hash: u64) -> ShardSet {
+    pub(super) fn shards_for_literal(&self, layer: Layer, hash: u64) -> ShardSet {
         if self.literals.is_empty() {
             ShardSet::EMPTY
         } else {
@@ -136,18 +138,18 @@ impl HashedPatterns {
     }
 
     /// The table that would hold a pattern, and its hash in that table.
-    fn place_of(&mut self, key: Key<'_>) -> Option<(&mut Hashes, u64)> {
-        if key.layer != Layer::own(key.layer.account()) {
+    fn table_for(&mut self, key: Key<'_>) -> Option<(&mut Hashes, u64)> {
+        if key.layer != Layer::clients(key.layer.account()) {
             return None;
         }
         let (table, hash) = match key.text {
-            Text::Literal { hash, .. } => (&mut self.literals, hash),
-            Text::Wildcard(pattern) => {
-                let stem = pattern.as_bytes().strip_suffix(b".*")?;
-                if !stem.starts_with(INBOX_PREFIX) || stem.contains(&b'*') {
+            PatternText::Literal { hash, .. } => (&mut self.literals, hash),
+            PatternText::Wildcard(pattern) => {
+                let prefix = pattern.as_bytes().strip_suffix(b".*")?;
+                if !prefix.starts_with(INBOX_PREFIX) || prefix.contains(&b'*') {
                     return None;
                 }
-                (&mut self.inboxes, self.hasher.hash_bytes(stem))
+                (&mut self.inboxes, self.hasher.hash_bytes(prefix))
             }
         };
         Some((table, hash ^ key.layer.salt()))

@@ -20,35 +20,35 @@ use hashbrown::HashMap;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_base::key_map::KeyMap;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 
 /// The import subscriptions of one shard.
 #[derive(Debug)]
 pub(super) struct ImportSubscriptions {
     /// The importing account, and the import. `None` for an alias.
-    made_by: KeyMap<SubscriptionId, Option<(AccountId, Arc<StreamImport>)>>,
+    imports: KeyMap<SubscriptionId, Option<(AccountId, Arc<StreamImport>)>>,
     /// Import subscriptions by parent.
     children: KeyMap<SubscriptionId, Vec<SubscriptionId>>,
     /// Per exporting account, the number of patterns with import subscriptions on any shard.
-    patterns: HashMap<AccountId, usize, Keyed>,
+    pattern_counts: HashMap<AccountId, usize, KeyedHasher>,
 }
 
 impl ImportSubscriptions {
     pub(super) fn new(seed: u64) -> ImportSubscriptions {
         ImportSubscriptions {
-            made_by: KeyMap::new(),
+            imports: KeyMap::new(),
             children: KeyMap::new(),
-            patterns: HashMap::with_hasher(Keyed::with_seed(seed)),
+            pattern_counts: HashMap::with_hasher(KeyedHasher::with_seed(seed)),
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.made_by.len()
+        self.imports.len()
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.made_by.is_empty() && self.children.is_empty() && self.patterns.is_empty()
+        self.imports.is_empty() && self.children.is_empty() && self.pattern_counts.is_empty()
     }
 
     pub(super) fn add(
@@ -57,61 +57,61 @@ impl ImportSubscriptions {
         import_subscription: SubscriptionId,
         import: Option<(AccountId, Arc<StreamImport>)>,
     ) {
-        self.made_by.insert(import_subscription, import);
+        self.imports.insert(import_subscription, import);
         self.children
             .get_or_default(parent)
             .push(import_subscription);
     }
 
     /// The import subscriptions of a subscription.
-    pub(super) fn of(&self, parent: SubscriptionId) -> &[SubscriptionId] {
+    pub(super) fn children_of(&self, parent: SubscriptionId) -> &[SubscriptionId] {
         self.children.get(parent).map_or(&[], Vec::as_slice)
     }
 
     /// Detaches and returns the import subscriptions of a subscription that is being removed. The
     /// caller removes them.
-    pub(super) fn take_of(&mut self, parent: SubscriptionId) -> Vec<SubscriptionId> {
+    pub(super) fn take_children(&mut self, parent: SubscriptionId) -> Vec<SubscriptionId> {
         if self.children.is_empty() {
             return Vec::new();
         }
         let children = self.children.remove(parent).unwrap_or_default();
         for import_subscription in &children {
-            self.made_by.remove(*import_subscription);
+            self.imports.remove(*import_subscription);
         }
         children
     }
 
     pub(super) fn contains(&self, id: SubscriptionId) -> bool {
-        self.made_by.contains(id)
+        self.imports.contains(id)
     }
 
     /// The importing account and the import that created an import subscription. `None` for other
     /// subscriptions.
     pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
-        let (importer, import) = self.made_by.get(id)?.as_ref()?;
+        let (importer, import) = self.imports.get(id)?.as_ref()?;
         Some((*importer, import))
     }
 
     pub(super) fn is_alias(&self, id: SubscriptionId) -> bool {
-        matches!(self.made_by.get(id), Some(None))
+        matches!(self.imports.get(id), Some(None))
     }
 
     /// Records that a pattern got its first import subscription.
     pub(super) fn pattern_added(&mut self, exporter: AccountId) {
-        *self.patterns.entry(exporter).or_default() += 1;
+        *self.pattern_counts.entry(exporter).or_default() += 1;
     }
 
     /// Records that a pattern lost its last import subscription.
     pub(super) fn pattern_removed(&mut self, exporter: AccountId) {
-        if let Some(count) = self.patterns.get_mut(&exporter) {
+        if let Some(count) = self.pattern_counts.get_mut(&exporter) {
             *count -= 1;
             if *count == 0 {
-                self.patterns.remove(&exporter);
+                self.pattern_counts.remove(&exporter);
             }
         }
     }
 
     pub(super) fn has_importers(&self, exporter: AccountId) -> bool {
-        self.patterns.contains_key(&exporter)
+        self.pattern_counts.contains_key(&exporter)
     }
 }

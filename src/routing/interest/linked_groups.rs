@@ -19,37 +19,37 @@ pub struct LinkLocation {
 
 /// The queue group name used in a link's announcement. Appending the slot keeps the announcements
 /// of two links from being coalesced.
-pub(super) fn group_of_link(queue: &[u8], link: Slot) -> Vec<u8> {
+pub(super) fn link_group_name(queue: &[u8], link: Slot) -> Vec<u8> {
     [queue, &link.0.to_le_bytes()].concat()
 }
 
 impl Interest {
-    /// Applies an announcement whose group name is a [`group_of_link`].
+    /// Applies an announcement whose group name is a [`link_group_name`].
     #[inline(never)]
-    pub(super) fn apply_peer_link_update(&mut self, shard: ShardId, wants: &InterestUpdate<'_>) {
-        let parts = wants.queue.split_last_chunk();
+    pub(super) fn apply_peer_link_update(&mut self, shard: ShardId, update: &InterestUpdate<'_>) {
+        let parts = update.queue.split_last_chunk();
         let (queue, slot) = parts.expect("a link's group name ends in the link's slot");
         let slot = Slot(u32::from_le_bytes(*slot));
-        let group = (wants.layer, wants.pattern, queue);
-        self.set_linked_elsewhere(group, LinkLocation { shard, slot }, wants.weight);
+        let group = (update.layer, update.pattern, queue);
+        self.set_peer_link_weight(group, LinkLocation { shard, slot }, update.weight);
     }
 
     /// Tells a migrated link's new shard that this group is no longer behind the old `link`. That
     /// is needed because the link may reach its new shard before the old shard's last announcements
     /// about the link do.
     pub fn announce_moved_group(
-        wish: &OwnedSubscription,
+        subscription: &OwnedSubscription,
         link: Slot,
-        to: ShardId,
+        new_shard: ShardId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let layer = Layer::moved_groups(wish.layer.account());
-        let group = group_of_link(&wish.queue, link);
+        let layer = Layer::moved_groups(subscription.layer.account());
+        let group = link_group_name(&subscription.queue, link);
         announce(&InterestUpdate::new(
             layer,
-            &wish.pattern,
+            &subscription.pattern,
             &group,
-            to.0.into(),
+            new_shard.0.into(),
         ));
     }
 
@@ -59,23 +59,23 @@ impl Interest {
         &mut self,
         peer: ShardId,
         this_shard: ShardId,
-        wants: &InterestUpdate<'_>,
+        update: &InterestUpdate<'_>,
     ) {
         // In this kind of update, `weight` holds the number of the link's new shard.
-        if wants.weight != u32::from(this_shard.0) {
+        if update.weight != u32::from(this_shard.0) {
             return;
         }
-        for layer in LinkLayer::ALL.map(|layer| layer.of(wants.layer.account())) {
+        for layer in LinkLayer::ALL.map(|layer| layer.layer(update.layer.account())) {
             self.apply_peer_link_update(
                 peer,
-                &InterestUpdate::new(layer, wants.pattern, wants.queue, 0),
+                &InterestUpdate::new(layer, update.pattern, update.queue, 0),
             );
         }
     }
 
     /// Sets the member count behind another shard's link, for the group with this layer, pattern
     /// and name.
-    pub fn set_linked_elsewhere(
+    pub fn set_peer_link_weight(
         &mut self,
         (layer, pattern, queue): (Layer, &[u8], &[u8]),
         link: LinkLocation,
@@ -88,10 +88,10 @@ impl Interest {
             None if weight == 0 => return,
             None => self.add_pattern(key),
         };
-        let groups = &mut self.own.groups;
-        let group = groups.made(pattern, queue);
-        groups.set_linked_elsewhere(group, link, weight);
-        groups.drop_if_empty(group);
-        self.changed(pattern, b"", None, &mut |_| {});
+        let groups = &mut self.local.groups;
+        let group = groups.get_or_create(pattern, queue);
+        groups.set_peer_link_weight(group, link, weight);
+        groups.remove_if_empty(group);
+        self.handle_pattern_change(pattern, b"", None, &mut |_| {});
     }
 }

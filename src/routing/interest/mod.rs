@@ -76,32 +76,32 @@ use epochs::Epochs;
 use hashed_patterns::HashedPatterns;
 use matching::Scratch;
 use patterns::Patterns;
-use remote::Remote;
-use reply_routes::RoutedReplies;
+use remote::RemoteInterest;
+use reply_routes::ReplyRoutes;
 use std::sync::Arc;
 use subscription_counts::SubscriptionCounts;
 use trunkline_base::budget::Budget;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_map::KeyMap;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::PatternSet;
 
-pub use branches::{Branch, is_for_publish_batch};
-pub use cache::Memo;
+pub use branches::{Branch, is_batchable};
+pub use cache::CacheHint;
 pub use changes::{InterestUpdate, LimitExceeded, NewSubscription};
 pub use delivery_counts::DeliveryCounts;
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
-pub(crate) use groups::sum as sum_of_weights;
+pub(crate) use groups::total_weight as sum_of_weights;
 pub use linked_groups::LinkLocation;
-pub use listing::{Listed, Usage};
+pub use listing::{InterestStats, SubscriptionView};
 pub use lookahead::Lookahead;
-pub use matching::Known;
+pub use matching::Resolved;
 pub use remote::{FAR, LinkInterest, OwnedSubscription, RemoteSubscription};
 pub use reply_routes::ReplyRoute;
-pub use server_interest::{Cursor, Entry};
+pub use server_interest::{LedgerCursor, LedgerEntry};
 pub use space::{Audience, Layer, LinkLayer, Scope};
-pub(crate) use stream_leaders::is_for_replicas;
-pub use stream_leaders::{RemoteStream, led_subject};
+pub(crate) use stream_leaders::is_direct_get;
+pub use stream_leaders::{RemoteStream, marker_subject};
 pub use subscribers::{Subscribers, Subscription};
 pub use watches::Watches;
 
@@ -121,63 +121,63 @@ pub struct Interest {
     /// `Some` until the shard prepares for its first link.
     hashed: Option<HashedPatterns>,
     hashed_depths: HashedDepths,
-    own: Subscribers,
-    remote: Remote,
-    routed_replies: RoutedReplies,
+    local: Subscribers,
+    remote: RemoteInterest,
+    routed_replies: ReplyRoutes,
     subscription_counts: SubscriptionCounts,
     delivery_counts: DeliveryCounts,
     epochs: Epochs,
     cache: Cache,
     /// The most recent uncached answer.
-    once: Answer,
-    usage: Usage,
+    uncached: Answer,
+    stats: InterestStats,
     /// The budget to which lookups are charged. It lives here so that a cache hit need not touch
     /// it.
     pub budget: Budget,
     /// The number of client subscriptions in each account.
-    by_account: KeyMap<AccountId, usize>,
+    subscriptions_by_account: KeyMap<AccountId, usize>,
     /// The subject prefix of responses for this shard. Empty until one is expected.
-    responses: Box<[u8]>,
+    response_prefix: Box<[u8]>,
     /// The accounts in which `response_prefix` has been announced to other shards.
-    responding: Vec<AccountId>,
+    response_accounts: Vec<AccountId>,
     scratch: Scratch,
-    hasher: Keyed,
+    hasher: KeyedHasher,
     pub watches: Watches,
     /// Whether the shard is on standby, and so lacks patterns of other shards (`router::standby`).
-    pub(crate) is_incomplete: bool,
+    pub(crate) is_on_standby: bool,
 }
 
 impl Interest {
     /// `seed` must be secret, so that clients cannot choose subjects that collide in hash tables.
     pub fn new(accounts: Arc<Accounts>, seed: u64) -> Interest {
-        let hasher = Keyed::with_seed(seed);
+        let hasher = KeyedHasher::with_seed(seed);
         Interest {
             patterns: Patterns::new(hasher.clone(), seed),
             hashed: None,
             hashed_depths: HashedDepths::new(),
-            own: Subscribers::new(accounts, seed),
-            remote: Remote::new(hasher.clone()),
-            routed_replies: RoutedReplies::default(),
+            local: Subscribers::new(accounts, seed),
+            remote: RemoteInterest::new(hasher.clone()),
+            routed_replies: ReplyRoutes::default(),
             subscription_counts: SubscriptionCounts::default(),
             delivery_counts: DeliveryCounts::default(),
             epochs: Epochs::new(seed),
             cache: Cache::new(hasher.clone()),
-            once: Answer::empty(),
-            usage: Usage::default(),
+            uncached: Answer::empty(),
+            stats: InterestStats::default(),
             budget: Budget::default(),
-            by_account: KeyMap::new(),
-            responses: Box::default(),
-            responding: Vec::new(),
+            subscriptions_by_account: KeyMap::new(),
+            response_prefix: Box::default(),
+            response_accounts: Vec::new(),
             scratch: Scratch::default(),
             hasher,
             watches: Watches::default(),
-            is_incomplete: false,
+            is_on_standby: false,
         }
     }
 
     /// Makes a new shard store most patterns of other shards only as hashes. It then cannot list
     /// the server's interest (`server_interest`), and must not get a link before
-    /// [`Interest::end_naming`].
+    /// [`Interest::finish_full_patterns`].
     pub fn use_hashed_patterns(&mut self) {
         self.hashed = Some(HashedPatterns::new(self.hasher.clone()));
     }
@@ -186,12 +186,16 @@ impl Interest {
     /// hash.
     #[inline]
     fn has_hashed(&self, account: AccountId, hash: u64) -> bool {
-        let has_it = |all: &HashedPatterns| !all.of_literal(Layer::own(account), hash).is_empty();
-        self.hashed.as_ref().is_some_and(has_it)
+        let has_pattern = |hashed: &HashedPatterns| {
+            !hashed
+                .shards_for_literal(Layer::clients(account), hash)
+                .is_empty()
+        };
+        self.hashed.as_ref().is_some_and(has_pattern)
     }
 
     /// Sets the memory limit of the answer cache.
-    pub fn limit_cache(&mut self, bytes: usize) {
+    pub fn set_cache_limit(&mut self, bytes: usize) {
         self.cache.bytes_max = bytes;
     }
 
@@ -199,54 +203,55 @@ impl Interest {
     /// [`Interest::has_reclaimable_memory`] is true.
     ///
     /// [`RECLAIM_INTERVAL`]: trunkline_base::limits::RECLAIM_INTERVAL
-    pub fn give_back(&mut self) {
+    pub fn reclaim_memory(&mut self) {
         self.cache.age();
-        self.once = Answer::empty();
-        self.scratch.give_back();
+        self.uncached = Answer::empty();
+        self.scratch.shrink();
         self.delivery_counts
-            .give_back(self.own.subscriptions.bound());
-        self.own.give_back();
+            .shrink(self.local.subscriptions.key_bound());
+        self.local.shrink();
     }
 
     /// Whether there are cached answers or buffers that may later be freed.
     pub fn has_reclaimable_memory(&self) -> bool {
-        let has_old_tallies = self.own.subscriptions.is_empty() && self.delivery_counts.len() > 0;
-        let has_answers = self.cache.len() > 0 || self.once.heap_bytes() > 0;
-        has_answers || self.scratch.is_large() || has_old_tallies
+        let has_stale_counts =
+            self.local.subscriptions.is_empty() && self.delivery_counts.len() > 0;
+        let has_answers = self.cache.len() > 0 || self.uncached.heap_bytes() > 0;
+        has_answers || self.scratch.is_large() || has_stale_counts
     }
 
     pub fn accounts(&self) -> &Arc<Accounts> {
-        &self.own.accounts
+        &self.local.accounts
     }
 
     /// Treats subjects that start with `prefix` as responses for this shard ([`Hop::Response`]).
     /// The prefix applies in every account, but is announced only in `account`. `services` maps
     /// each response to its request.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
-        self.responding.push(account);
-        self.responses = prefix.into();
+        self.response_accounts.push(account);
+        self.response_prefix = prefix.into();
     }
 
     /// Omits a connection from new answers for these subjects. If the connection has subscriptions,
     /// the caller must also call [`Interest::invalidate_all_answers`].
-    pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
-        match hidden {
-            Some(subjects) => self.own.hidden.insert(
+    pub fn set_denied_subjects(&mut self, slot: Slot, denied: Option<Arc<PatternSet>>) {
+        match denied {
+            Some(subjects) => self.local.denied.insert(
                 slot,
-                subscribers::Hidden {
+                subscribers::DeniedSubjects {
                     subjects,
                     applies_to_shown: false,
                 },
             ),
-            None => self.own.hidden.remove(&slot),
+            None => self.local.denied.remove(&slot),
         };
     }
 
     /// Also applies a connection's denied subjects to the subjects shown in JetStream deliveries,
-    /// until the next [`Interest::hide`].
-    pub fn hide_shown(&mut self, slot: Slot) {
-        if let Some(hidden) = self.own.hidden.get_mut(&slot) {
-            hidden.applies_to_shown = true;
+    /// until the next [`Interest::set_denied_subjects`].
+    pub fn deny_shown_subjects(&mut self, slot: Slot) {
+        if let Some(denied) = self.local.denied.get_mut(&slot) {
+            denied.applies_to_shown = true;
         }
     }
 
@@ -257,19 +262,19 @@ impl Interest {
         slot: Slot,
         permissions: Option<Arc<crate::auth::Permissions>>,
     ) {
-        self.own.delivery_permissions.set(slot, permissions);
+        self.local.delivery_permissions.set(slot, permissions);
     }
 
     /// Whether the literal inboxes of a client with grants get aliases (extra subscriptions under
     /// the subject that the client wrote).
-    pub fn gives_aliases(&self, slot: Slot) -> bool {
-        self.own.delivery_permissions.may_share_consumers(slot)
+    pub fn has_inbox_aliases(&self, slot: Slot) -> bool {
+        self.local.delivery_permissions.may_share_consumers(slot)
     }
 
-    /// Charges the work of [`Subscribers::is_shown_hidden`].
+    /// Charges the work of [`Subscribers::is_shown_denied`].
     #[inline]
     pub fn charge_deny_checks(&mut self) {
-        self.budget.charge(self.own.meter.take());
+        self.budget.charge(self.local.meter.take());
     }
 
     /// The shard's keyed hash, for session tables with client-chosen keys.
@@ -280,13 +285,13 @@ impl Interest {
 
     #[inline]
     pub fn subscription(&self, id: SubscriptionId) -> &Subscription {
-        &self.own.subscriptions[id]
+        &self.local.subscriptions[id]
     }
 
     /// The account and the pattern of a subscription.
     pub fn pattern_of_subscription(&self, id: SubscriptionId) -> (AccountId, &[u8]) {
-        let wanted = &self.patterns[self.own.subscriptions[id].pattern];
-        (wanted.layer().account(), wanted.text())
+        let record = &self.patterns[self.local.subscriptions[id].pattern];
+        (record.layer().account(), record.text())
     }
 
     /// Whether any other server has announced interest.
@@ -296,24 +301,24 @@ impl Interest {
 
     /// Whether a client of another account subscribes to this account's streams.
     pub fn has_importers(&self, exporter: AccountId) -> bool {
-        self.own.imported.has_importers(exporter)
+        self.local.imported.has_importers(exporter)
     }
 
     /// The importing account and the import that created an import subscription. `None` for other
     /// subscriptions.
     pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
-        self.own.import_of(id)
+        self.local.import_of(id)
     }
 
     /// Whether a delivery that shows this subject must be withheld from a subscription. Charges the
     /// search to the budget.
     #[inline]
-    pub fn withholds(&mut self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
-        self.own.is_outside_grants(id, shown, reply)
-            || self.own.has_denied_subjects() && {
-                let is_hidden = self.own.is_shown_hidden(id, shown);
+    pub fn withholds(&mut self, id: SubscriptionId, shown_subject: &[u8], reply: &[u8]) -> bool {
+        self.local.is_outside_grants(id, shown_subject, reply)
+            || self.local.has_denied_subjects() && {
+                let is_denied = self.local.is_shown_denied(id, shown_subject);
                 self.charge_deny_checks();
-                is_hidden
+                is_denied
             }
     }
 
@@ -331,16 +336,16 @@ impl Interest {
 
     /// Adds deliveries that a connection's subscription received on another shard. Does nothing if
     /// the subscription was removed.
-    pub fn count_earlier(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
-        let subscription = self.own.subscriptions.get(id);
+    pub fn add_migrated_deliveries(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
+        let subscription = self.local.subscriptions.get(id);
         if subscription.is_some_and(|subscription| subscription.slot == slot) {
-            self.delivery_counts.count_earlier(id, deliveries);
+            self.delivery_counts.add_migrated(id, deliveries);
         }
     }
 
     /// Whether a subscription has reached its delivery limit. `false` if it was removed.
-    pub fn is_spent(&self, id: SubscriptionId) -> bool {
-        self.delivery_counts.is_spent(id)
+    pub fn is_exhausted(&self, id: SubscriptionId) -> bool {
+        self.delivery_counts.is_exhausted(id)
     }
 
     /// Whether a subscription is to the inbox of a user with grants.
@@ -364,7 +369,7 @@ impl Interest {
 
     /// Makes a subscription end after `max` deliveries. It must have had fewer so far.
     pub fn limit_deliveries(&mut self, id: SubscriptionId, max: u64) {
-        self.delivery_counts.limit(id, max);
+        self.delivery_counts.set_limit(id, max);
     }
 
     /// Returns the lookup work since the last call: nodes visited plus recipients found. One unit
@@ -375,7 +380,7 @@ impl Interest {
 
     /// The number of subscriptions on this shard, excluding import subscriptions.
     pub fn subscription_count(&self) -> usize {
-        self.own.subscriptions.len() - self.own.imported.len()
+        self.local.subscriptions.len() - self.local.imported.len()
     }
 
     /// The number of patterns with subscriptions on any shard.

@@ -12,7 +12,7 @@
 //! - No wildcard pattern has a literal token in that position ([`AnswerKind::General`]).
 //!
 //! The subjects of a stream's acks differ in many tokens. The answer for
-//! `$JS.ACK_PREFIX.<stream>.*` serves them all, unless a wildcard pattern examines these tokens
+//! `$JS.ACK.<stream>.*` serves them all, unless a wildcard pattern examines these tokens
 //! ([`AnswerKind::OpenEnded`]).
 //!
 //! The keys of a large bucket are served in that way too, for puts and for direct gets. Keys do
@@ -26,13 +26,13 @@ use super::cache::CacheLookup;
 use super::fanout::{AnswerKind, Recipients};
 use super::matching::hops;
 use super::space::{Layer, Scope};
-use super::{Interest, Memo};
+use super::{CacheHint, Interest};
 use trunkline_base::budget::price;
 use trunkline_base::subject::{INBOX_PREFIX, Subject};
 
-const ACK: &[u8] = b"$JS.ACK.";
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 /// Subject prefixes that are followed by the name of a bucket or of its stream, and then by a key.
-const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
+const KEY_SUBJECT_PREFIXES: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
 
 /// Only one in this many replies is offered to the cache. A busy inbox is still cached soon.
 const REPLY_SAMPLE_INTERVAL: u8 = 31;
@@ -41,54 +41,55 @@ impl Interest {
     /// Whether an uncached subject is so unlikely to recur that it is not offered to the cache. The
     /// admission filter would cost each such subject a CPU cache miss.
     #[inline]
-    pub(super) fn is_used_once(&mut self, subject: &[u8]) -> bool {
+    pub(super) fn is_one_off(&mut self, subject: &[u8]) -> bool {
         if subject.starts_with(INBOX_PREFIX) && self.cache.is_selective() {
-            self.scratch.replies = (self.scratch.replies + 1) % REPLY_SAMPLE_INTERVAL;
-            return self.scratch.replies != 0;
+            self.scratch.reply_misses = (self.scratch.reply_misses + 1) % REPLY_SAMPLE_INTERVAL;
+            return self.scratch.reply_misses != 0;
         }
-        subject.starts_with(ACK)
+        subject.starts_with(ACK_PREFIX)
     }
 
-    /// Tries to derive [`Interest::once`] for a subject from a shared answer. Returns whether it
-    /// succeeded. `hash` is the subject's hash.
-    pub(super) fn answer_once(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> bool {
+    /// Tries to derive [`Interest::uncached`] for a subject from a shared answer. Returns whether
+    /// it succeeded. `hash` is the subject's hash.
+    pub(super) fn try_shared_answer(
+        &mut self,
+        scope: Scope,
+        subject: Subject<'_>,
+        hash: u64,
+    ) -> bool {
         let bytes = subject.as_bytes();
         let Some(recipients) = self.general_recipients(scope, bytes, hash) else {
             return false;
         };
-        self.set_once(bytes, recipients);
+        self.set_uncached(bytes, recipients);
         true
     }
 
-    /// Like [`Interest::answer_once`], for a put or get of a key. Applies only if the cache is
-    /// large and the bucket's shared answer is as cheap to use as an entry.
+    /// Like [`Interest::try_shared_answer`], for a put or get of a key. Applies only if the cache
+    /// is large and the bucket's shared answer is as cheap to use as an entry.
     #[inline]
-    pub(super) fn answer_for_key(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+    pub(super) fn try_bucket_answer(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         // Some patterns of other servers are not in the trie, so the walk cannot tell how deep they
         // reach.
         if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.has_patterns() {
             return false;
         }
-        let Some(recipients) = self.recipients_of_bucket(scope, subject, hash) else {
+        let Some(recipients) = self.bucket_recipients(scope, subject, hash) else {
             return false;
         };
-        self.set_once(subject, recipients);
+        self.set_uncached(subject, recipients);
         true
     }
 
-    fn recipients_of_bucket(
-        &mut self,
-        scope: Scope,
-        subject: &[u8],
-        hash: u64,
-    ) -> Option<Recipients> {
-        let named = (BEFORE_KEYS.iter()).find_map(|start| subject.strip_prefix(*start))?;
-        let dot = subject.len() - named.len() + named.iter().position(|byte| *byte == b'.')?;
-        if self.may_be_named(scope, subject, hash) {
+    fn bucket_recipients(&mut self, scope: Scope, subject: &[u8], hash: u64) -> Option<Recipients> {
+        let suffix =
+            (KEY_SUBJECT_PREFIXES.iter()).find_map(|start| subject.strip_prefix(*start))?;
+        let dot = subject.len() - suffix.len() + suffix.iter().position(|byte| *byte == b'.')?;
+        if self.has_specific_rule(scope, subject, hash) {
             return None;
         }
-        let memo = self.general_answer(scope, &subject[..=dot], true)?;
-        let general = self.cache.answer(memo);
+        let hint = self.general_answer(scope, &subject[..=dot], true)?;
+        let general = self.cache.answer(hint);
         match (general.kind, general.recipients()) {
             (AnswerKind::OpenEnded, &Recipients::Shards(shards)) => {
                 Some(Recipients::Shards(shards))
@@ -103,22 +104,22 @@ impl Interest {
     /// Whether a literal pattern, a permission or a service import may apply to this subject in
     /// particular.
     #[inline]
-    fn may_be_named(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
-        !self.own.hidden.is_empty()
+    fn has_specific_rule(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+        !self.local.denied.is_empty()
             || self.has_literal(scope, subject, hash)
-            || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
+            || hops(&self.local.accounts, &self.response_prefix, scope, subject).is_some()
     }
 
     #[inline]
-    fn set_once(&mut self, subject: &[u8], recipients: Recipients) {
+    fn set_uncached(&mut self, subject: &[u8], recipients: Recipients) {
         let sid = match &recipients {
             Recipients::One { subscription, .. } => {
-                self.own.subscriptions[*subscription].sid.as_slice()
+                self.local.subscriptions[*subscription].sid.as_slice()
             }
             _ => b"",
         };
-        self.budget.charge(price::LOOK_UP / 4);
-        self.once.replace(subject, sid, recipients);
+        self.budget.charge(price::LOOKUP / 4);
+        self.uncached.reuse_for(subject, sid, recipients);
     }
 
     #[inline]
@@ -128,19 +129,22 @@ impl Interest {
         subject: &[u8],
         hash: u64,
     ) -> Option<Recipients> {
-        if self.may_be_named(scope, subject, hash) {
+        if self.has_specific_rule(scope, subject, hash) {
             return None;
         }
         // Some patterns of other servers are not in the trie, so the walk cannot tell how deep they
         // reach.
-        let is_ack = subject.starts_with(ACK) && !self.remote.has_patterns();
+        let is_ack = subject.starts_with(ACK_PREFIX) && !self.remote.has_patterns();
         let dot = if is_ack {
-            ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?
+            ACK_PREFIX.len()
+                + subject[ACK_PREFIX.len()..]
+                    .iter()
+                    .position(|byte| *byte == b'.')?
         } else {
             memchr::memrchr(b'.', subject)?
         };
-        let memo = self.general_answer(scope, &subject[..=dot], true)?;
-        let general = self.cache.answer(memo);
+        let hint = self.general_answer(scope, &subject[..=dot], true)?;
+        let general = self.cache.answer(hint);
         match general.kind {
             AnswerKind::OpenEnded => {}
             AnswerKind::General if !is_ack => {}
@@ -150,21 +154,22 @@ impl Interest {
             Recipients::None => Recipients::None,
             Recipients::Shards(shards) => Recipients::Shards(*shards),
             &Recipients::One { slot, subscription } => Recipients::One { slot, subscription },
-            Recipients::Many(fanout) => Recipients::Many(Box::new(fanout.without_heads()?)),
+            Recipients::Many(fanout) => Recipients::Many(Box::new(fanout.clone_if_headless()?)),
         })
     }
 
     /// Whether a literal pattern or a reply route names a subject.
     pub(super) fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         let account = scope.account();
-        let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
-        is_in(Layer::own(account))
+        let is_in_layer = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
+        is_in_layer(Layer::clients(account))
             || self.has_hashed(account, hash)
-            || self.own.imported.has_importers(account) && is_in(Layer::importers(account))
+            || self.local.imported.has_importers(account) && is_in_layer(Layer::importers(account))
             || self.remote.has_patterns()
-                && (self.remote.layers().map(|layer| layer.of(account)))
-                    .any(|layer| is_in(layer) || self.remote.digest.has_literal(layer, subject))
-            || self.routed_replies.of(scope, subject).is_some()
+                && (self.remote.layers().map(|layer| layer.layer(account))).any(|layer| {
+                    is_in_layer(layer) || self.remote.digest.has_literal(layer, subject)
+                })
+            || self.routed_replies.get(scope, subject).is_some()
     }
 
     /// The cache position of the answer for `stem` followed by `*`, or `None` if it is not cached.
@@ -174,33 +179,33 @@ impl Interest {
         &mut self,
         scope: Scope,
         stem: &[u8],
-        may_be_new: bool,
-    ) -> Option<Memo> {
-        let mut general = std::mem::take(&mut self.scratch.general);
+        may_insert: bool,
+    ) -> Option<CacheHint> {
+        let mut general = std::mem::take(&mut self.scratch.wildcard_subject);
         general.clear();
         general.extend_from_slice(stem);
         general.push(b'*');
-        let last = self.scratch.general_memo;
-        let memo = match self.cache.look_up(scope, &general, last, &self.epochs) {
-            CacheLookup::Current(memo) => Some(memo),
-            CacheLookup::Absent if !may_be_new => None,
-            missed => self.remember_general(scope, &general, missed),
+        let last_hint = self.scratch.wildcard_hint;
+        let hint = match self.cache.lookup(scope, &general, last_hint, &self.epochs) {
+            CacheLookup::Current(hint) => Some(hint),
+            CacheLookup::Absent if !may_insert => None,
+            miss => self.cache_general(scope, &general, miss),
         };
-        self.scratch.general = general;
-        self.scratch.general_memo = memo.unwrap_or(last);
-        memo
+        self.scratch.wildcard_subject = general;
+        self.scratch.wildcard_hint = hint.unwrap_or(last_hint);
+        hint
     }
 
     #[inline(never)]
-    fn remember_general(
+    fn cache_general(
         &mut self,
         scope: Scope,
         general: &[u8],
-        missed: CacheLookup,
-    ) -> Option<Memo> {
+        miss: CacheLookup,
+    ) -> Option<CacheHint> {
         self.budget.charge(general.len() / price::SUBJECT_BYTES);
         let hash = self.hasher.hash_bytes(general);
-        self.resolve_and_cache(scope, Subject::new(general)?, hash, missed)?
+        self.resolve_and_cache(scope, Subject::new(general)?, hash, miss)?
             .ok()
     }
 }

@@ -5,15 +5,15 @@
 //! Invariant: a pattern is stored exactly as long as it has a subscription.
 
 use super::branches::Depth;
-use super::prefixed::{Depths, Prefixed};
+use super::prefixed::{Depths, PrefixPattern};
 use super::space::Layer;
 use super::trie::{Trie, Walk};
 use super::{NONE, PatternId, SubscriptionId};
 use std::ops::{Index, IndexMut};
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::ShardSet;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
 use trunkline_base::subject::{Pattern, Subject};
@@ -21,13 +21,13 @@ use trunkline_base::subject::{Pattern, Subject};
 /// The patterns of all accounts.
 #[derive(Debug)]
 pub(super) struct Patterns {
-    all: Slab<PatternEntry>,
+    entries: Slab<PatternEntry>,
     literals: KeyTable,
     wildcards: Trie,
     /// Wildcard patterns of links that can be found by hash, at a third of the trie's memory.
     prefixed: KeyTable,
     depths: Depths,
-    hasher: Keyed,
+    hasher: KeyedHasher,
 }
 
 /// A pattern with its plain subscriptions. Its queue groups are in [`super::groups`].
@@ -38,9 +38,9 @@ pub(super) struct PatternEntry {
     pub(super) shards: ShardSet,
     /// The head of the list of local plain subscriptions, linked through `ListPosition`. In a link
     /// layer, the head of a list in `remote`.
-    pub(super) plain: SubscriptionId,
+    pub(super) first_plain: SubscriptionId,
     /// The layer number, combined with the [`WILDCARD`] flag.
-    layer: u32,
+    layer_and_flag: u32,
 }
 
 // There may be millions of entries on every shard.
@@ -53,11 +53,11 @@ const WILDCARD: u32 = 1 << 31;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Key<'a> {
     pub(super) layer: Layer,
-    pub(super) text: Text<'a>,
+    pub(super) text: PatternText<'a>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Text<'a> {
+pub(super) enum PatternText<'a> {
     Literal { bytes: &'a [u8], hash: u64 },
     Wildcard(Pattern<'a>),
 }
@@ -68,11 +68,11 @@ impl PatternEntry {
     }
 
     pub(super) fn layer(&self) -> Layer {
-        Layer::from_number(self.layer & !WILDCARD)
+        Layer::from_number(self.layer_and_flag & !WILDCARD)
     }
 
     pub(super) fn is_wildcard(&self) -> bool {
-        self.layer & WILDCARD != 0
+        self.layer_and_flag & WILDCARD != 0
     }
 
     fn as_pattern(&self) -> Pattern<'_> {
@@ -83,24 +83,24 @@ impl PatternEntry {
 impl<'a> Key<'a> {
     pub(super) fn bytes(self) -> &'a [u8] {
         match self.text {
-            Text::Literal { bytes, .. } => bytes,
-            Text::Wildcard(pattern) => pattern.as_bytes(),
+            PatternText::Literal { bytes, .. } => bytes,
+            PatternText::Wildcard(pattern) => pattern.as_bytes(),
         }
     }
 
     /// The hash of a literal pattern. 0 for others.
     pub(super) fn hash(self) -> u64 {
         match self.text {
-            Text::Literal { hash, .. } => hash,
-            Text::Wildcard(_) => 0,
+            PatternText::Literal { hash, .. } => hash,
+            PatternText::Wildcard(_) => 0,
         }
     }
 }
 
 impl Patterns {
-    pub(super) fn new(hasher: Keyed, seed: u64) -> Patterns {
+    pub(super) fn new(hasher: KeyedHasher, seed: u64) -> Patterns {
         Patterns {
-            all: Slab::new(),
+            entries: Slab::new(),
             literals: KeyTable::new(),
             wildcards: Trie::new(seed),
             prefixed: KeyTable::new(),
@@ -110,16 +110,16 @@ impl Patterns {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.all.len()
+        self.entries.len()
     }
 
     /// An exclusive upper bound on pattern IDs.
-    pub(super) fn bound(&self) -> PatternId {
-        self.all.bound()
+    pub(super) fn id_bound(&self) -> PatternId {
+        self.entries.key_bound()
     }
 
     pub(super) fn get(&self, id: PatternId) -> Option<&PatternEntry> {
-        self.all.get(id)
+        self.entries.get(id)
     }
 
     pub(super) fn key<'a>(&self, layer: Layer, pattern: Pattern<'a>) -> Key<'a> {
@@ -127,66 +127,68 @@ impl Patterns {
         let text = if pattern.is_literal() {
             self.literal(bytes)
         } else {
-            Text::Wildcard(pattern)
+            PatternText::Wildcard(pattern)
         };
         Key { layer, text }
     }
 
     pub(super) fn key_of(&self, id: PatternId) -> Key<'_> {
-        let wanted = &self.all[id];
-        let text = if wanted.is_wildcard() {
-            Text::Wildcard(wanted.as_pattern())
+        let entry = &self.entries[id];
+        let text = if entry.is_wildcard() {
+            PatternText::Wildcard(entry.as_pattern())
         } else {
-            self.literal(wanted.text())
+            self.literal(entry.text())
         };
-        let layer = wanted.layer();
+        let layer = entry.layer();
         Key { layer, text }
     }
 
-    fn literal<'a>(&self, bytes: &'a [u8]) -> Text<'a> {
+    fn literal<'a>(&self, bytes: &'a [u8]) -> PatternText<'a> {
         let hash = self.hasher.hash_bytes(bytes);
-        Text::Literal { bytes, hash }
+        PatternText::Literal { bytes, hash }
     }
 
     pub(super) fn find(&self, key: Key<'_>) -> Option<PatternId> {
         match key.text {
-            Text::Literal { bytes, hash } => self.find_literal(key.layer, bytes, hash),
-            Text::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
+            PatternText::Literal { bytes, hash } => self.find_literal(key.layer, bytes, hash),
+            PatternText::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
                 Some(prefixed) => self.find_prefixed(key.layer, prefixed),
                 None => self.wildcards.find(key.layer, pattern),
             },
         }
     }
 
-    fn find_prefixed(&self, layer: Layer, pattern: Prefixed<'_>) -> Option<PatternId> {
-        let is_it = |id: u32| self.all[id].layer() == layer && pattern.is(self.all[id].text());
-        self.prefixed.find(pattern.hash(layer, &self.hasher), is_it)
+    fn find_prefixed(&self, layer: Layer, pattern: PrefixPattern<'_>) -> Option<PatternId> {
+        let is_match =
+            |id: u32| self.entries[id].layer() == layer && pattern.equals(self.entries[id].text());
+        self.prefixed
+            .find(pattern.hash(layer, &self.hasher), is_match)
     }
 
     /// Finds the literal pattern that equals a subject. `hash` is the subject's hash.
     pub(super) fn find_literal(&self, layer: Layer, bytes: &[u8], hash: u64) -> Option<PatternId> {
-        let is_it = |id: u32| {
-            let wanted = &self.all[id];
-            wanted.layer == layer.number() && same(wanted.text(), bytes)
+        let is_match = |id: u32| {
+            let entry = &self.entries[id];
+            entry.layer_and_flag == layer.number() && bytes_eq(entry.text(), bytes)
         };
-        self.literals.find(hash ^ layer.salt(), is_it)
+        self.literals.find(hash ^ layer.salt(), is_match)
     }
 
     /// Adds a pattern, which must not exist yet.
     pub(super) fn add(&mut self, key: Key<'_>) -> PatternId {
-        let mark = match key.text {
-            Text::Literal { .. } => 0,
-            Text::Wildcard(_) => WILDCARD,
+        let flag = match key.text {
+            PatternText::Literal { .. } => 0,
+            PatternText::Wildcard(_) => WILDCARD,
         };
-        let id = self.all.insert(PatternEntry {
+        let id = self.entries.insert(PatternEntry {
             text: SmallBytes::new(key.bytes()),
             shards: ShardSet::EMPTY,
-            plain: NONE,
-            layer: key.layer.number() | mark,
+            first_plain: NONE,
+            layer_and_flag: key.layer.number() | flag,
         });
         match key.text {
-            Text::Literal { hash, .. } => self.literals.insert(hash ^ key.layer.salt(), id),
-            Text::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
+            PatternText::Literal { hash, .. } => self.literals.insert(hash ^ key.layer.salt(), id),
+            PatternText::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
                 Some(prefixed) => {
                     self.prefixed
                         .insert(prefixed.hash(key.layer, &self.hasher), id);
@@ -200,15 +202,15 @@ impl Patterns {
 
     /// Removes a pattern. `hash` is [`Key::hash`].
     pub(super) fn remove(&mut self, id: PatternId, hash: u64) {
-        let Some(gone) = self.all.remove(id) else {
+        let Some(removed) = self.entries.remove(id) else {
             return;
         };
-        let layer = gone.layer();
-        if !gone.is_wildcard() {
+        let layer = removed.layer();
+        if !removed.is_wildcard() {
             self.literals.remove(hash ^ layer.salt(), id);
             return;
         }
-        let pattern = gone.as_pattern();
+        let pattern = removed.as_pattern();
         if let Some(prefixed) = as_prefixed(layer, pattern) {
             self.prefixed.remove(prefixed.hash(layer, &self.hasher), id);
             self.depths.remove(prefixed);
@@ -237,13 +239,17 @@ impl Patterns {
     /// Finds the wildcard patterns of links that a subject matches, and that are not in the trie.
     pub(super) fn match_prefixed(&self, layer: Layer, subject: &[u8], found: &mut Vec<PatternId>) {
         if !self.prefixed.is_empty() {
-            let tries = self.depths.wildcards_for(subject);
-            found.extend(tries.filter_map(|pattern| self.find_prefixed(layer, pattern)));
+            let candidates = self.depths.wildcards_for(subject);
+            found.extend(candidates.filter_map(|pattern| self.find_prefixed(layer, pattern)));
         }
     }
 
     /// The worst-case number of trie nodes that a lookup visits, before and after adding `pattern`.
-    pub(super) fn visits_with(&mut self, layer: Layer, pattern: Pattern<'_>) -> (usize, usize) {
+    pub(super) fn visits_before_after(
+        &mut self,
+        layer: Layer,
+        pattern: Pattern<'_>,
+    ) -> (usize, usize) {
         let before = self.wildcards.visits_max(layer);
         if as_prefixed(layer, pattern).is_some() {
             return (before, before);
@@ -263,15 +269,17 @@ impl Patterns {
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         let tables = [&self.literals, &self.prefixed];
-        self.all.is_empty() && tables.iter().all(|one| one.is_empty()) && self.wildcards.is_empty()
+        self.entries.is_empty()
+            && tables.iter().all(|table| table.is_empty())
+            && self.wildcards.is_empty()
     }
 }
 
 /// Returns the pattern if it is stored by hash. Client patterns never are: they are looked up
 /// often, and one trie walk is cheaper than several hashes.
 #[inline]
-fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<Prefixed<'_>> {
-    layer.is_links().then(|| Prefixed::new(pattern))?
+fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<PrefixPattern<'_>> {
+    layer.is_links().then(|| PrefixPattern::new(pattern))?
 }
 
 impl Index<PatternId> for Patterns {
@@ -279,13 +287,13 @@ impl Index<PatternId> for Patterns {
 
     #[inline]
     fn index(&self, id: PatternId) -> &PatternEntry {
-        &self.all[id]
+        &self.entries[id]
     }
 }
 
 impl IndexMut<PatternId> for Patterns {
     #[inline]
     fn index_mut(&mut self, id: PatternId) -> &mut PatternEntry {
-        &mut self.all[id]
+        &mut self.entries[id]
     }
 }

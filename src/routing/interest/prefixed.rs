@@ -5,7 +5,7 @@
 
 use super::space::Layer;
 use std::hash::BuildHasher;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::Pattern;
 
 /// Maximum number of literal tokens before a `>`. A lookup tries every prefix length that is in
@@ -19,84 +19,87 @@ pub(super) struct Depths([usize; DEPTH_MAX]);
 
 /// A literal pattern, or literal tokens before one final wildcard.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Prefixed<'a> {
+pub(super) struct PrefixPattern<'a> {
     /// The literal tokens, without the last dot.
     prefix: &'a [u8],
-    end: End,
+    suffix: Suffix,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum End {
-    Nothing,
+enum Suffix {
+    Literal,
     Star,
-    Rest,
+    FullWildcard,
 }
 
-impl<'a> Prefixed<'a> {
-    pub(super) fn new(pattern: Pattern<'a>) -> Option<Prefixed<'a>> {
-        let (prefix, end) = match pattern.as_bytes() {
-            whole if pattern.is_literal() => (whole, End::Nothing),
-            [prefix @ .., b'.', b'*'] => (prefix, End::Star),
-            [prefix @ .., b'.', b'>'] => (prefix, End::Rest),
+impl<'a> PrefixPattern<'a> {
+    pub(super) fn new(pattern: Pattern<'a>) -> Option<PrefixPattern<'a>> {
+        let (prefix, suffix) = match pattern.as_bytes() {
+            literal if pattern.is_literal() => (literal, Suffix::Literal),
+            [prefix @ .., b'.', b'*'] => (prefix, Suffix::Star),
+            [prefix @ .., b'.', b'>'] => (prefix, Suffix::FullWildcard),
             _ => return None,
         };
-        let prefixed = Prefixed { prefix, end };
-        let is_literal = end == End::Nothing || Pattern::new(prefix)?.is_literal();
-        (is_literal && prefixed.dots() < DEPTH_MAX).then_some(prefixed)
+        let prefixed = PrefixPattern { prefix, suffix };
+        let has_literal_prefix = suffix == Suffix::Literal || Pattern::new(prefix)?.is_literal();
+        (has_literal_prefix && prefixed.depth_index() < DEPTH_MAX).then_some(prefixed)
     }
 
     /// The pattern that is equal to a subject.
-    pub(super) fn literal(subject: &'a [u8]) -> Prefixed<'a> {
+    pub(super) fn literal(subject: &'a [u8]) -> PrefixPattern<'a> {
         let prefix = subject;
-        let end = End::Nothing;
-        Prefixed { prefix, end }
+        let suffix = Suffix::Literal;
+        PrefixPattern { prefix, suffix }
     }
 
-    pub(super) fn hash(self, layer: Layer, hasher: &Keyed) -> u64 {
-        hasher.hash_one((hasher.hash_bytes(self.prefix), layer.number(), self.end))
+    pub(super) fn hash(self, layer: Layer, hasher: &KeyedHasher) -> u64 {
+        hasher.hash_one((hasher.hash_bytes(self.prefix), layer.number(), self.suffix))
     }
 
     /// Whether `text` is this pattern.
-    pub(super) fn is(self, text: &[u8]) -> bool {
-        let end: &[u8] = match self.end {
-            End::Nothing => b"",
-            End::Star => b".*",
-            End::Rest => b".>",
+    pub(super) fn equals(self, text: &[u8]) -> bool {
+        let end: &[u8] = match self.suffix {
+            Suffix::Literal => b"",
+            Suffix::Star => b".*",
+            Suffix::FullWildcard => b".>",
         };
         text.strip_prefix(self.prefix) == Some(end)
     }
 
     /// The pattern's index in `Depths`: the number of dots in the prefix of a `>` pattern. 0 for
     /// other patterns.
-    fn dots(self) -> usize {
-        match self.end {
-            End::Rest => memchr::memchr_iter(b'.', self.prefix).count(),
-            End::Nothing | End::Star => 0,
+    fn depth_index(self) -> usize {
+        match self.suffix {
+            Suffix::FullWildcard => memchr::memchr_iter(b'.', self.prefix).count(),
+            Suffix::Literal | Suffix::Star => 0,
         }
     }
 }
 
 impl Depths {
-    pub(super) fn add(&mut self, pattern: Prefixed<'_>) {
-        self.0[pattern.dots()] += usize::from(pattern.end == End::Rest);
+    pub(super) fn add(&mut self, pattern: PrefixPattern<'_>) {
+        self.0[pattern.depth_index()] += usize::from(pattern.suffix == Suffix::FullWildcard);
     }
 
-    pub(super) fn remove(&mut self, pattern: Prefixed<'_>) {
-        self.0[pattern.dots()] -= usize::from(pattern.end == End::Rest);
+    pub(super) fn remove(&mut self, pattern: PrefixPattern<'_>) {
+        self.0[pattern.depth_index()] -= usize::from(pattern.suffix == Suffix::FullWildcard);
     }
 
     /// The candidate wildcard patterns that match a subject and may be in the table.
     pub(super) fn wildcards_for<'s>(
         &self,
         subject: &'s [u8],
-    ) -> impl Iterator<Item = Prefixed<'s>> {
+    ) -> impl Iterator<Item = PrefixPattern<'s>> {
         let depths = memchr::memchr_iter(b'.', subject).zip(&self.0);
-        let rests = depths.filter_map(|(dot, count)| (*count > 0).then_some((dot, End::Rest)));
-        let star = memchr::memrchr(b'.', subject).map(|dot| (dot, End::Star));
-        rests.chain(star).map(|(len, end)| Prefixed {
-            prefix: &subject[..len],
-            end,
-        })
+        let full_wildcards =
+            depths.filter_map(|(dot, count)| (*count > 0).then_some((dot, Suffix::FullWildcard)));
+        let star = memchr::memrchr(b'.', subject).map(|dot| (dot, Suffix::Star));
+        full_wildcards
+            .chain(star)
+            .map(|(len, suffix)| PrefixPattern {
+                prefix: &subject[..len],
+                suffix,
+            })
     }
 }
 
@@ -104,8 +107,8 @@ impl Depths {
 mod tests {
     use super::*;
 
-    fn prefixed(text: &str) -> Option<Prefixed<'_>> {
-        Prefixed::new(Pattern::new(text.as_bytes()).unwrap())
+    fn prefixed(text: &str) -> Option<PrefixPattern<'_>> {
+        PrefixPattern::new(Pattern::new(text.as_bytes()).unwrap())
     }
 
     #[test]
@@ -119,7 +122,7 @@ mod tests {
             &deep(DEPTH_MAX, ">"),
             &deep(50, "*"),
         ] {
-            let is_it = |found: Prefixed<'_>| found.is(text.as_bytes());
+            let is_it = |found: PrefixPattern<'_>| found.equals(text.as_bytes());
             assert!(prefixed(text).is_some_and(is_it), "{text}");
         }
         for text in [

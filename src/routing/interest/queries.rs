@@ -1,21 +1,21 @@
 //! Queries about a subject's recipients. None of them delivers a message.
 
-use super::{Hop, Interest, Memo, Recipients, Scope, SubscriptionId};
+use super::{CacheHint, Hop, Interest, Recipients, Scope, SubscriptionId};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 impl Interest {
     /// Whether a subject has any recipient.
-    pub fn is_heard(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> bool {
-        let answer = self.answer(scope, subject, memo);
-        answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
+    pub fn has_recipients(&mut self, scope: Scope, subject: &[u8], hint: &mut CacheHint) -> bool {
+        let resolved = self.answer(scope, subject, hint);
+        resolved.is_some_and(|resolved| !matches!(resolved.answer.recipients(), Recipients::None))
     }
 
     /// Whether a subject may have several recipients, or one on another shard.
     pub fn has_wide_interest(&mut self, scope: Scope, subject: &[u8]) -> bool {
-        let known = self.answer(scope, subject, &mut Memo::default());
-        known.is_some_and(|known| {
+        let resolved = self.answer(scope, subject, &mut CacheHint::default());
+        resolved.is_some_and(|resolved| {
             !matches!(
-                known.answer.recipients(),
+                resolved.answer.recipients(),
                 Recipients::None | Recipients::One { .. }
             )
         })
@@ -23,34 +23,39 @@ impl Interest {
 
     /// Whether the queue group `name` has a member that matches the subject.
     pub fn has_group_interest(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
-        let known = self.answer(scope, subject, &mut Memo::default());
-        known.is_some_and(|known| match known.answer.recipients() {
-            Recipients::Many(fanout) => known.subscribers.group_named(fanout, name).is_some(),
+        let resolved = self.answer(scope, subject, &mut CacheHint::default());
+        resolved.is_some_and(|resolved| match resolved.answer.recipients() {
+            Recipients::Many(fanout) => resolved.subscribers.find_group(fanout, name).is_some(),
             Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => false,
         })
     }
 
     /// The hops into other accounts (through service imports) for a subject. Returns `None` if the
     /// subject is invalid.
-    pub fn hops(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Vec<Hop>> {
-        let known = self.answer(scope, subject, memo)?;
-        Some(known.answer.hops().map_or_else(Vec::new, <[Hop]>::to_vec))
+    pub fn hops(&mut self, scope: Scope, subject: &[u8], hint: &mut CacheHint) -> Option<Vec<Hop>> {
+        let resolved = self.answer(scope, subject, hint)?;
+        Some(
+            resolved
+                .answer
+                .hops()
+                .map_or_else(Vec::new, <[Hop]>::to_vec),
+        )
     }
 
     /// The other shards that get a subject's messages for their plain subscriptions.
-    pub fn peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
-        let known = self.answer(scope, subject, &mut Memo::default());
-        known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
+    pub fn peer_shards_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
+        let resolved = self.answer(scope, subject, &mut CacheHint::default());
+        resolved.map_or(ShardSet::EMPTY, |resolved| resolved.answer.shards())
     }
 
     /// Like `peer_shards_for`, but including the shards that only have members of queue groups.
-    pub fn possible_peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
-        let Some(known) = self.answer(scope, subject, &mut Memo::default()) else {
+    pub fn possible_peer_shards_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
+        let Some(resolved) = self.answer(scope, subject, &mut CacheHint::default()) else {
             return ShardSet::EMPTY;
         };
-        let mut shards = known.answer.shards();
-        if let Recipients::Many(fanout) = known.answer.recipients() {
-            for (shard, _) in fanout.groups.iter().flat_map(|group| &group.elsewhere) {
+        let mut shards = resolved.answer.shards();
+        if let Recipients::Many(fanout) = resolved.answer.recipients() {
+            for (shard, _) in fanout.groups.iter().flat_map(|group| &group.peer_weights) {
                 shards.insert(*shard);
             }
         }
@@ -65,16 +70,16 @@ impl Interest {
         subject: &[u8],
     ) -> Option<SubscriptionId> {
         let scope = Scope::published(account);
-        let known = self.answer(scope, subject, &mut Memo::default())?;
-        match known.answer.recipients() {
+        let resolved = self.answer(scope, subject, &mut CacheHint::default())?;
+        match resolved.answer.recipients() {
             Recipients::One {
                 slot: owner,
                 subscription,
             } if *owner == slot => Some(*subscription),
             Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
             Recipients::Many(fanout) => {
-                let mine = fanout.targets.iter().find(|target| target.slot == slot);
-                mine.map(|target| target.subscription)
+                let own_target = fanout.targets.iter().find(|target| target.slot == slot);
+                own_target.map(|target| target.subscription)
             }
         }
     }

@@ -20,8 +20,8 @@ impl Interest {
     /// Switches to new accounts. Returns the accounts whose stream imports changed. The caller must
     /// call [`Interest::refresh_imports`] for their subscriptions.
     pub fn reload(&mut self, accounts: &Arc<Accounts>) -> BTreeSet<AccountId> {
-        let before = std::mem::replace(&mut self.own.accounts, Arc::clone(accounts));
-        let changed = accounts.changed_since(&before);
+        let previous = std::mem::replace(&mut self.local.accounts, Arc::clone(accounts));
+        let changed = accounts.changed_since(&previous);
         // All accounts import services from the system account.
         if changed.contains(&accounts.system()) {
             self.invalidate_all_answers();
@@ -31,16 +31,20 @@ impl Interest {
         }
         let changed = changed.iter().copied();
         changed
-            .filter(|id| !accounts.has_same_stream_imports(&before, *id))
+            .filter(|id| !accounts.has_same_stream_imports(&previous, *id))
             .collect()
     }
 
     /// Rebuilds a subscription's import subscriptions for the new accounts. Does nothing if the
     /// subscription was removed.
-    pub fn renew(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&InterestUpdate<'_>)) {
+    pub fn refresh_imports(
+        &mut self,
+        id: SubscriptionId,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
+    ) {
         self.budget.charge(price::SUBSCRIPTION);
-        if self.own.subscriptions.get(id).is_some() && !self.own.imported.contains(id) {
-            self.remake_imported(id, announce);
+        if self.local.subscriptions.get(id).is_some() && !self.local.imported.contains(id) {
+            self.rebuild_imported(id, announce);
         }
     }
 
@@ -51,10 +55,10 @@ impl Interest {
 
     /// The queue group of a subscription. Empty for a plain one.
     pub fn queue_of(&self, id: SubscriptionId) -> &[u8] {
-        self.own.queue_of(id)
+        self.local.queue_of(id)
     }
 
-    fn remake_imported(
+    fn rebuild_imported(
         &mut self,
         id: SubscriptionId,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
@@ -65,16 +69,16 @@ impl Interest {
         let subscription = self.subscription(id);
         let slot = subscription.slot;
         let sid = subscription.sid.clone();
-        let wish = NewSubscription {
+        let request = NewSubscription {
             account,
             slot,
             pattern: Pattern::new(&pattern).expect("patterns are validated before they are stored"),
             queue: &queue,
             sid: sid.as_slice(),
         };
-        let old = self.own.imported.take_of(id);
-        self.add_imported(id, &wish, announce);
-        for import_subscription in old {
+        let old_import_subscriptions = self.local.imported.take_children(id);
+        self.add_imported(id, &request, announce);
+        for import_subscription in old_import_subscriptions {
             self.remove(import_subscription, announce);
         }
     }

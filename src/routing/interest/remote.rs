@@ -13,7 +13,7 @@
 
 use super::digest::Digest;
 use super::groups::{Group, GroupId};
-use super::linked_groups::group_of_link;
+use super::linked_groups::link_group_name;
 use super::patterns::Key;
 use super::stream_leaders::Leaders;
 use super::{Interest, InterestUpdate, Layer, LimitExceeded, LinkLayer, NONE, PatternId};
@@ -22,7 +22,7 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::Pattern;
 
@@ -32,7 +32,7 @@ pub const FAR: u32 = 1 << 31;
 
 /// The links with plain interest in each pattern.
 #[derive(Debug)]
-pub(super) struct Remote {
+pub(super) struct RemoteInterest {
     /// The nodes of linked lists, each a link and the index of the next node. There is one list per
     /// pattern. A list has at most one node per link on this shard.
     entries: Slab<(Slot, u32)>,
@@ -40,15 +40,15 @@ pub(super) struct Remote {
     pub(super) digest: Digest,
     pub(super) leaders: Leaders,
     /// The pattern count of each link layer, including the digest. `pattern_count` is the total.
-    of_layers: [usize; LinkLayer::ALL.len()],
-    patterns: usize,
+    layer_counts: [usize; LinkLayer::ALL.len()],
+    pattern_count: usize,
     /// Per layer, the shards whose last link of that layer has closed. They withdraw their patterns
     /// incrementally, and those patterns are ignored in the meantime.
-    deserted: [ShardSet; LinkLayer::ALL.len()],
+    linkless_shards: [ShardSet; LinkLayer::ALL.len()],
     /// The number of patterns and queue groups announced by this shard's links, per account.
-    /// `announced` is the total.
+    /// `announced_count` is the total.
     pub(super) by_account: KeyMap<AccountId, usize>,
-    pub(super) announced: usize,
+    pub(super) announced_count: usize,
 }
 
 /// The patterns and queue groups that one link has announced.
@@ -67,12 +67,12 @@ pub struct LinkInterest {
 #[derive(Debug, Default)]
 struct Sweep {
     next: PatternId,
-    left: usize,
+    remaining: usize,
 }
 
 /// A sweep visits all patterns, so it is used only for a link that has at least `1 / SWEEP_DIVISOR`
 /// of them.
-const SWEPT_PART: usize = 8;
+const SWEEP_DIVISOR: usize = 8;
 
 /// A pattern, with an optional queue group, to which another server subscribes.
 #[derive(Clone, Copy, Debug)]
@@ -92,63 +92,65 @@ pub struct OwnedSubscription {
     pub weight: u32,
 }
 
-impl Remote {
-    pub(super) fn new(hasher: Keyed) -> Remote {
-        Remote {
+impl RemoteInterest {
+    pub(super) fn new(hasher: KeyedHasher) -> RemoteInterest {
+        RemoteInterest {
             entries: Slab::new(),
             digest: Digest::new(hasher),
             leaders: Leaders::new(),
-            of_layers: Default::default(),
-            patterns: 0,
-            deserted: Default::default(),
+            layer_counts: Default::default(),
+            pattern_count: 0,
+            linkless_shards: Default::default(),
             by_account: KeyMap::new(),
-            announced: 0,
+            announced_count: 0,
         }
     }
 
     #[inline]
     pub(super) fn has_patterns(&self) -> bool {
-        self.patterns > 0
+        self.pattern_count > 0
     }
 
     /// The layers of links that have patterns, in any account.
     #[inline]
     pub(super) fn layers(&self) -> impl Iterator<Item = LinkLayer> + use<> {
-        let all = LinkLayer::ALL.into_iter().zip(self.of_layers);
-        all.filter_map(|(layer, count)| (count > 0).then_some(layer))
+        let counts = LinkLayer::ALL.into_iter().zip(self.layer_counts);
+        counts.filter_map(|(layer, count)| (count > 0).then_some(layer))
     }
 
     /// Filters out of `shards` those that no longer have links in `layer`.
     #[inline]
-    pub(super) fn counting(&self, layer: Layer, shards: ShardSet) -> ShardSet {
-        let deserted = layer.link_layer_index().map(|place| self.deserted[place]);
-        shards.without(deserted.unwrap_or(ShardSet::EMPTY))
+    pub(super) fn retain_linked(&self, layer: Layer, shards: ShardSet) -> ShardSet {
+        let linkless_shards = layer
+            .link_layer_index()
+            .map(|index| self.linkless_shards[index]);
+        shards.without(linkless_shards.unwrap_or(ShardSet::EMPTY))
     }
 
     /// Counts a new pattern, if it is in a layer of links.
     #[inline]
     pub(super) fn count_added(&mut self, layer: Layer) {
-        if let Some(place) = layer.link_layer_index() {
-            self.of_layers[place] += 1;
-            self.patterns += 1;
+        if let Some(index) = layer.link_layer_index() {
+            self.layer_counts[index] += 1;
+            self.pattern_count += 1;
         }
     }
 
     #[inline]
     pub(super) fn count_removed(&mut self, layer: Layer) {
-        if let Some(place) = layer.link_layer_index() {
-            self.of_layers[place] -= 1;
-            self.patterns -= 1;
+        if let Some(index) = layer.link_layer_index() {
+            self.layer_counts[index] -= 1;
+            self.pattern_count -= 1;
         }
     }
 
-    fn count_begun(&mut self, account: AccountId) {
-        self.announced += 1;
+    fn count_announced(&mut self, account: AccountId) {
+        self.announced_count += 1;
         *self.by_account.get_or_default(account) += 1;
     }
 
-    fn count_ended(&mut self, account: AccountId) {
-        self.announced -= 1;
+    fn count_withdrawn(&mut self, account: AccountId) {
+        self.announced_count -= 1;
         let count = self.by_account.get_or_default(account);
         *count -= 1;
         if *count == 0 {
@@ -156,32 +158,33 @@ impl Remote {
         }
     }
 
-    /// Appends the links of the list that starts at `at`.
-    pub(super) fn add_links(&self, at: u32, links: &mut Vec<Slot>) {
-        links.extend(self.links(at));
+    /// Appends the links of the list that starts at `cursor`.
+    pub(super) fn add_links(&self, cursor: u32, links: &mut Vec<Slot>) {
+        links.extend(self.links(cursor));
     }
 
-    fn links(&self, at: u32) -> impl Iterator<Item = Slot> {
-        let listed =
-            std::iter::successors(self.entries.get(at), |(_, next)| self.entries.get(*next));
-        listed.map(|(link, _)| *link)
+    fn links(&self, cursor: u32) -> impl Iterator<Item = Slot> {
+        let nodes = std::iter::successors(self.entries.get(cursor), |(_, next)| {
+            self.entries.get(*next)
+        });
+        nodes.map(|(link, _)| *link)
     }
 
     /// Removes a link from the list that starts at `first`. Returns the new head.
-    fn unlist(&mut self, first: u32, link: Slot) -> u32 {
-        let mut before = NONE;
-        let mut at = first;
-        while let Some(&(listed, next)) = self.entries.get(at) {
-            if listed == link {
-                self.entries.remove(at);
-                match self.entries.get_mut(before) {
-                    Some((_, after)) => *after = next,
+    fn unlink(&mut self, first: u32, link: Slot) -> u32 {
+        let mut previous = NONE;
+        let mut cursor = first;
+        while let Some(&(node_link, next)) = self.entries.get(cursor) {
+            if node_link == link {
+                self.entries.remove(cursor);
+                match self.entries.get_mut(previous) {
+                    Some((_, previous_next)) => *previous_next = next,
                     None => return next,
                 }
                 break;
             }
-            before = at;
-            at = next;
+            previous = cursor;
+            cursor = next;
         }
         first
     }
@@ -190,9 +193,9 @@ impl Remote {
 impl Interest {
     /// Records whether another shard has any links of a layer.
     pub fn set_has_links(&mut self, shard: ShardId, layer: LinkLayer, has_links: bool) {
-        let deserted = &mut self.remote.deserted[layer as usize];
-        if deserted.contains(shard) == has_links {
-            deserted.set(shard, !has_links);
+        let linkless_shards = &mut self.remote.linkless_shards[layer as usize];
+        if linkless_shards.contains(shard) == has_links {
+            linkless_shards.set(shard, !has_links);
             self.invalidate_all_answers();
         }
     }
@@ -211,7 +214,7 @@ impl LinkInterest {
 
     /// The number of patterns and queue groups.
     pub fn len(&self) -> usize {
-        self.plain.len() + self.groups.len() + self.sweep.left
+        self.plain.len() + self.groups.len() + self.sweep.remaining
     }
 
     pub fn is_empty(&self) -> bool {
@@ -219,14 +222,14 @@ impl LinkInterest {
     }
 
     /// The weight that the link last announced, or 0 if none.
-    pub fn weight(&self, interest: &Interest, wish: &RemoteSubscription<'_>) -> u32 {
-        let Some(pattern) = interest.patterns.find(self.key_of(interest, wish)) else {
+    pub fn weight(&self, interest: &Interest, subscription: &RemoteSubscription<'_>) -> u32 {
+        let Some(pattern) = interest.patterns.find(self.key_of(interest, subscription)) else {
             return 0;
         };
-        if wish.queue.is_empty() {
-            return u32::from(has(&self.plain, interest, pattern));
+        if subscription.queue.is_empty() {
+            return u32::from(contains_id(&self.plain, interest, pattern));
         }
-        let group = interest.own.groups.find(pattern, wish.queue);
+        let group = interest.local.groups.find(pattern, subscription.queue);
         group.map_or(0, |group| self.weight_in(interest, group) & !FAR)
     }
 
@@ -235,32 +238,32 @@ impl LinkInterest {
     ///
     /// # Errors
     /// If the pattern or group would exceed a limit. Nothing is changed in that case.
-    pub fn set(
+    pub fn set_weight(
         &mut self,
         interest: &mut Interest,
-        wish: &RemoteSubscription<'_>,
+        subscription: &RemoteSubscription<'_>,
         weight: u32,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Result<bool, LimitExceeded> {
-        let key = self.key_of(interest, wish);
+        let key = self.key_of(interest, subscription);
         if weight > 0 {
-            interest.check_one(key, wish.queue)?;
+            interest.check_pattern_limits(key, subscription.queue)?;
         }
-        Ok(self.set_checked(interest, key, wish.queue, weight, announce))
+        Ok(self.set_within_limits(interest, key, subscription.queue, weight, announce))
     }
 
     /// Exports all of the link's interest, for [`LinkInterest::adopt`] on another shard.
-    pub fn wishes(&self, interest: &Interest) -> Vec<OwnedSubscription> {
-        let wish = |pattern: PatternId, queue: &[u8], weight| OwnedSubscription {
+    pub fn export(&self, interest: &Interest) -> Vec<OwnedSubscription> {
+        let to_owned = |pattern: PatternId, queue: &[u8], weight| OwnedSubscription {
             layer: interest.patterns[pattern].layer(),
             pattern: interest.patterns[pattern].text().into(),
             queue: queue.into(),
             weight,
         };
-        let plain = self.plain.keys().map(|pattern| wish(pattern, b"", 1));
+        let plain = self.plain.keys().map(|pattern| to_owned(pattern, b"", 1));
         let groups = self.groups.keys().map(|id| {
-            let group = interest.own.groups.get(id);
-            wish(group.pattern, &group.name, self.weight_in(interest, id))
+            let group = interest.local.groups.get(id);
+            to_owned(group.pattern, &group.name, self.weight_in(interest, id))
         });
         plain.chain(groups).collect()
     }
@@ -270,24 +273,31 @@ impl LinkInterest {
     pub fn adopt(
         &mut self,
         interest: &mut Interest,
-        wish: &OwnedSubscription,
+        subscription: &OwnedSubscription,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let pattern = Pattern::new(&wish.pattern).expect("the link's previous shard validated the pattern");
-        let key = interest.patterns.key(wish.layer, pattern);
-        self.set_checked(interest, key, &wish.queue, wish.weight, announce);
+        let pattern = Pattern::new(&subscription.pattern)
+            .expect("the link's previous shard validated the pattern");
+        let key = interest.patterns.key(subscription.layer, pattern);
+        self.set_within_limits(
+            interest,
+            key,
+            &subscription.queue,
+            subscription.weight,
+            announce,
+        );
     }
 
     pub fn layer(&self) -> LinkLayer {
         self.layer
     }
 
-    fn key_of<'w>(&self, interest: &Interest, wish: &RemoteSubscription<'w>) -> Key<'w> {
-        let layer = self.layer.of(wish.account);
-        interest.patterns.key(layer, wish.pattern)
+    fn key_of<'w>(&self, interest: &Interest, subscription: &RemoteSubscription<'w>) -> Key<'w> {
+        let layer = self.layer.layer(subscription.account);
+        interest.patterns.key(layer, subscription.pattern)
     }
 
-    fn set_checked(
+    fn set_within_limits(
         &mut self,
         interest: &mut Interest,
         key: Key<'_>,
@@ -302,67 +312,70 @@ impl LinkInterest {
         };
         let (table, id) = match queue {
             b"" => (&mut self.plain, pattern),
-            queue => (&mut self.groups, interest.own.groups.made(pattern, queue)),
+            queue => (
+                &mut self.groups,
+                interest.local.groups.get_or_create(pattern, queue),
+            ),
         };
-        let was_listed = has(table, interest, id);
+        let was_listed = contains_id(table, interest, id);
         match (was_listed, weight > 0) {
             (false, true) => {
                 table.insert(hash(interest, id), id);
-                interest.remote.count_begun(key.layer.account());
+                interest.remote.count_announced(key.layer.account());
             }
             (true, false) => {
                 table.remove(hash(interest, id), id);
-                interest.remote.count_ended(key.layer.account());
+                interest.remote.count_withdrawn(key.layer.account());
             }
             (false, false) | (true, true) => {}
         }
         if !queue.is_empty() {
             self.set_group_weight(interest, id, weight, announce);
         } else if was_listed != (weight > 0) {
-            self.list(interest, id, weight > 0, announce);
+            self.set_listed(interest, id, weight > 0, announce);
         }
         was_listed
     }
 
     /// Performs one step of removing all of the link's interest. Returns `false` if nothing was
     /// left. The link must not announce anything after the first call.
-    pub fn end_one(
+    pub fn remove_next(
         &mut self,
         interest: &mut Interest,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> bool {
-        let count = |interest: &mut Interest, pattern: PatternId| {
+        let count_removal = |interest: &mut Interest, pattern: PatternId| {
             let account = interest.patterns[pattern].layer().account();
-            interest.remote.count_ended(account);
+            interest.remote.count_withdrawn(account);
         };
-        let all = (interest.remote.announced).max(interest.patterns.bound() as usize);
-        if !self.plain.is_empty() && self.plain.len() * SWEPT_PART >= all {
-            self.sweep.left = std::mem::take(&mut self.plain).len();
+        let total = (interest.remote.announced_count).max(interest.patterns.id_bound() as usize);
+        if !self.plain.is_empty() && self.plain.len() * SWEEP_DIVISOR >= total {
+            self.sweep.remaining = std::mem::take(&mut self.plain).len();
         }
-        if self.sweep.left > 0 {
+        if self.sweep.remaining > 0 {
             let pattern = self.sweep.next;
             assert!(
-                pattern < interest.patterns.bound(),
+                pattern < interest.patterns.id_bound(),
                 "what is left is still to come"
             );
             self.sweep.next += 1;
-            let wanted = interest
+            let record = interest
                 .patterns
                 .get(pattern)
-                .filter(|it| it.layer().is_links());
-            let first = wanted.map_or(NONE, |it| it.plain);
+                .filter(|entry| entry.layer().is_links());
+            let first = record.map_or(NONE, |entry| entry.first_plain);
             interest.budget.charge(price::NODE);
             if interest.remote.links(first).any(|link| link == self.link) {
-                self.sweep.left -= 1;
-                count(interest, pattern);
-                self.list(interest, pattern, false, announce);
+                self.sweep.remaining -= 1;
+                count_removal(interest, pattern);
+                self.set_listed(interest, pattern, false, announce);
             }
         } else if let Some(pattern) = self.plain.pop() {
-            count(interest, pattern);
-            self.list(interest, pattern, false, announce);
+            count_removal(interest, pattern);
+            self.set_listed(interest, pattern, false, announce);
         } else if let Some(group) = self.groups.pop() {
-            let pattern = interest.own.groups.get(group).pattern;
-            count(interest, pattern);
+            let pattern = interest.local.groups.get(group).pattern;
+            count_removal(interest, pattern);
             self.set_group_weight(interest, group, 0, announce);
         } else {
             return false;
@@ -370,35 +383,35 @@ impl LinkInterest {
         true
     }
 
-    /// Calls `found` with the account, pattern and queue group of the link's interest, scanning
+    /// Calls `on_entry` with the account, pattern and queue group of the link's interest, scanning
     /// pattern IDs from `from`. Scans `count` patterns, or stops early after that many groups.
     /// Returns the ID to resume from.
-    pub fn describe(
+    pub fn scan(
         &self,
         interest: &Interest,
         from: u32,
         count: u32,
-        mut found: impl FnMut(AccountId, &[u8], &[u8]),
+        mut on_entry: impl FnMut(AccountId, &[u8], &[u8]),
     ) -> Option<u32> {
-        let bound = interest.patterns.bound();
+        let bound = interest.patterns.id_bound();
         let end = from.saturating_add(count);
         let mut groups = 0;
         for id in from..end.min(bound) {
             if groups >= count as usize {
                 return Some(id);
             }
-            groups += interest.own.groups.count(id);
-            let wanted = interest.patterns.get(id);
-            let Some(wanted) = wanted.filter(|wanted| wanted.layer().is_links()) else {
+            groups += interest.local.groups.count(id);
+            let entry = interest.patterns.get(id);
+            let Some(entry) = entry.filter(|entry| entry.layer().is_links()) else {
                 continue;
             };
-            let account = wanted.layer().account();
-            if has(&self.plain, interest, id) {
-                found(account, wanted.text(), b"");
+            let account = entry.layer().account();
+            if contains_id(&self.plain, interest, id) {
+                on_entry(account, entry.text(), b"");
             }
-            for (group, Group { name, .. }) in interest.own.groups.of(id) {
+            for (group, Group { name, .. }) in interest.local.groups.for_pattern(id) {
                 if self.weight_in(interest, group) > 0 {
-                    found(account, wanted.text(), name);
+                    on_entry(account, entry.text(), name);
                 }
             }
         }
@@ -407,29 +420,29 @@ impl LinkInterest {
 
     /// The link's weight in a group, including the [`FAR`] flag.
     fn weight_in(&self, interest: &Interest, group: GroupId) -> u32 {
-        let mut links = interest.own.groups.get(group).links.iter();
-        let own = links.find(|(link, _)| *link == self.link);
-        own.map_or(0, |(_, weight)| *weight)
+        let mut links = interest.local.groups.get(group).links.iter();
+        let entry = links.find(|(link, _)| *link == self.link);
+        entry.map_or(0, |(_, weight)| *weight)
     }
 
     /// Adds the link to a pattern's list, or removes it.
-    fn list(
+    fn set_listed(
         &self,
         interest: &mut Interest,
         pattern: PatternId,
-        is_wanted: bool,
+        has_interest: bool,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let before = interest.patterns[pattern].plain;
-        let after = if is_wanted {
-            interest.remote.entries.insert((self.link, before))
+        let old_head = interest.patterns[pattern].first_plain;
+        let new_head = if has_interest {
+            interest.remote.entries.insert((self.link, old_head))
         } else {
-            interest.remote.unlist(before, self.link)
+            interest.remote.unlink(old_head, self.link)
         };
-        interest.patterns[pattern].plain = after;
-        let is_news = before == NONE || after == NONE;
-        let weight = is_news.then_some(u32::from(is_wanted));
-        interest.changed(pattern, b"", weight, announce);
+        interest.patterns[pattern].first_plain = new_head;
+        let should_announce = old_head == NONE || new_head == NONE;
+        let weight = should_announce.then_some(u32::from(has_interest));
+        interest.handle_pattern_change(pattern, b"", weight, announce);
     }
 
     fn set_group_weight(
@@ -439,12 +452,12 @@ impl LinkInterest {
         weight: u32,
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
-        let groups = &mut interest.own.groups;
-        groups.set_linked(group, self.link, weight);
+        let groups = &mut interest.local.groups;
+        groups.set_link_weight(group, self.link, weight);
         let pattern = groups.get(group).pattern;
-        let name = group_of_link(&groups.get(group).name, self.link);
-        groups.drop_if_empty(group);
-        interest.changed(pattern, &name, Some(weight), announce);
+        let name = link_group_name(&groups.get(group).name, self.link);
+        groups.remove_if_empty(group);
+        interest.handle_pattern_change(pattern, &name, Some(weight), announce);
     }
 }
 
@@ -452,7 +465,7 @@ fn hash(interest: &Interest, id: u32) -> u64 {
     interest.hasher.hash_one(id)
 }
 
-fn has(table: &KeyTable, interest: &Interest, id: u32) -> bool {
-    let found = table.find(hash(interest, id), |other| other == id);
-    found.is_some()
+fn contains_id(table: &KeyTable, interest: &Interest, id: u32) -> bool {
+    let entry = table.find(hash(interest, id), |other| other == id);
+    entry.is_some()
 }

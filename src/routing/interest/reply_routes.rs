@@ -26,19 +26,20 @@ pub struct ReplyRoute {
 
 /// Reply routes by account and subject. The router limits their number.
 #[derive(Debug, Default)]
-pub(super) struct RoutedReplies(BTreeMap<AccountId, BTreeMap<Box<[u8]>, ReplyRoute>>);
+pub(super) struct ReplyRoutes(BTreeMap<AccountId, BTreeMap<Box<[u8]>, ReplyRoute>>);
 
-impl RoutedReplies {
+impl ReplyRoutes {
     pub(super) fn has_any(&self, account: AccountId) -> bool {
         self.0.contains_key(&account)
     }
 
     #[inline]
-    pub(super) fn of(&self, scope: Scope, subject: &[u8]) -> Option<&ReplyRoute> {
+    pub(super) fn get(&self, scope: Scope, subject: &[u8]) -> Option<&ReplyRoute> {
         let route = self.0.get(&scope.account())?.get(subject)?;
         let audience = scope.audience();
-        let is_left_out = audience == Audience::CLIENTS || route.is_detour && audience.is_of_peer();
-        (!is_left_out).then_some(route)
+        let is_excluded =
+            audience == Audience::CLIENTS || route.is_detour && audience.is_from_peer();
+        (!is_excluded).then_some(route)
     }
 }
 
@@ -51,15 +52,15 @@ impl Interest {
         route: Option<ReplyRoute>,
     ) {
         self.budget.charge(price::SUBSCRIPTION);
-        let own = self.routed_replies.0.entry(account).or_default();
+        let routes = self.routed_replies.0.entry(account).or_default();
         match route {
-            Some(route) => own.insert(subject.into(), route),
-            None => own.remove(subject),
+            Some(route) => routes.insert(subject.into(), route),
+            None => routes.remove(subject),
         };
-        if own.is_empty() {
+        if routes.is_empty() {
             self.routed_replies.0.remove(&account);
         }
-        self.watches.note(account, subject);
+        self.watches.record_change(account, subject);
         let hash = self.hasher.hash_bytes(subject);
         self.cache.invalidate(account, subject, hash);
     }

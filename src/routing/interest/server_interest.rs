@@ -5,14 +5,14 @@
 //! A shard with links to other servers already knows the interest of all shards, so the ledger is
 //! only a view and takes no memory.
 
-use super::groups::sum;
+use super::groups::total_weight;
 use super::{Interest, Layer, NONE, PatternId};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
 /// A pattern, with an optional queue group, in an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
+pub struct LedgerEntry<'a> {
     pub account: AccountId,
     pub pattern: &'a [u8],
     /// Empty for plain subscriptions.
@@ -21,8 +21,8 @@ pub struct Entry<'a> {
 
 /// The position of a walk over the ledger. An entry added during the walk may be missed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Cursor {
-    responding: usize,
+pub struct LedgerCursor {
+    response_index: usize,
     pattern: PatternId,
     /// The queue groups of `pattern` below this index are still to be visited. The walk goes
     /// backwards, because removing a group moves the last one into its index.
@@ -37,19 +37,26 @@ const ENTRY_BYTES: usize = 256;
 impl Interest {
     /// For a queue group, its member count. For plain subscriptions, the number of shards and
     /// layers that have any.
-    pub fn ledger_weight(&self, entry: Entry<'_>) -> u32 {
-        let Interest { patterns, own, .. } = self;
+    pub fn ledger_weight(&self, entry: LedgerEntry<'_>) -> u32 {
+        let Interest {
+            patterns, local, ..
+        } = self;
         let Some(pattern) = Pattern::new(entry.pattern) else {
             return 0;
         };
-        let layers = [Layer::own(entry.account), Layer::importers(entry.account)];
+        let layers = [
+            Layer::clients(entry.account),
+            Layer::importers(entry.account),
+        ];
         let keys = layers.map(|layer| patterns.key(layer, pattern));
         let found = keys.into_iter().filter_map(|key| patterns.find(key));
         let weights = found.map(|id| match entry.queue {
-            b"" => u32::from(patterns[id].plain != NONE) + patterns[id].shards.len(),
-            queue => own.groups.find(id, queue).map_or(0, |group| {
-                let group = own.groups.get(group);
-                group.weight().saturating_add(sum(&group.elsewhere))
+            b"" => u32::from(patterns[id].first_plain != NONE) + patterns[id].shards.len(),
+            queue => local.groups.find(id, queue).map_or(0, |group| {
+                let group = local.groups.get(group);
+                group
+                    .weight()
+                    .saturating_add(total_weight(&group.peer_weights))
             }),
         });
         weights.fold(0, u32::saturating_add)
@@ -59,55 +66,63 @@ impl Interest {
     /// [`ledger_weight`].
     ///
     /// [`ledger_weight`]: Interest::ledger_weight
-    pub fn is_for_responses(&self, entry: Entry<'_>) -> bool {
-        entry.pattern.strip_suffix(b">") == Some(&*self.responses)
+    pub fn is_response_pattern(&self, entry: LedgerEntry<'_>) -> bool {
+        entry.pattern.strip_suffix(b">") == Some(&*self.response_prefix)
             && entry.queue.is_empty()
-            && self.responding.contains(&entry.account)
+            && self.response_accounts.contains(&entry.account)
     }
 
-    /// Calls `found` with the next entries, all of one pattern, and their weights. Returns `false`
-    /// at the end.
-    pub fn walk_ledger(&self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
+    /// Calls `on_entry` with the next entries, all of one pattern, and their weights. Returns
+    /// `false` at the end.
+    pub fn walk_ledger(
+        &self,
+        cursor: &mut LedgerCursor,
+        mut on_entry: impl FnMut(LedgerEntry<'_>, u32),
+    ) -> bool {
         debug_assert!(self.hashed.is_none(), "a shard with links keeps all names");
-        if let Some(account) = self.responding.get(cursor.responding) {
-            cursor.responding += 1;
-            let entry = Entry {
+        if let Some(account) = self.response_accounts.get(cursor.response_index) {
+            cursor.response_index += 1;
+            let entry = LedgerEntry {
                 account: *account,
-                pattern: &[&self.responses, &b">"[..]].concat(),
+                pattern: &[&self.response_prefix, &b">"[..]].concat(),
                 queue: b"",
             };
-            found(entry, 1);
+            on_entry(entry, 1);
             return true;
         }
         let id = cursor.pattern;
-        if id >= self.patterns.bound() {
+        if id >= self.patterns.id_bound() {
             return false;
         }
         cursor.pattern += 1;
         let groups_left = cursor.groups_left.take();
-        let wanted = self.patterns.get(id);
-        if let Some(wanted) = wanted.filter(|wanted| !wanted.layer().is_links()) {
-            let plain = Entry {
-                account: wanted.layer().account(),
-                pattern: wanted.text(),
+        let pattern_entry = self.patterns.get(id);
+        if let Some(pattern_entry) =
+            pattern_entry.filter(|pattern_entry| !pattern_entry.layer().is_links())
+        {
+            let plain = LedgerEntry {
+                account: pattern_entry.layer().account(),
+                pattern: pattern_entry.text(),
                 queue: b"",
             };
-            if groups_left.is_none() && (wanted.plain != NONE || !wanted.shards.is_empty()) {
-                found(plain, 1);
+            if groups_left.is_none()
+                && (pattern_entry.first_plain != NONE || !pattern_entry.shards.is_empty())
+            {
+                on_entry(plain, 1);
             }
-            let groups = self.own.groups.ids_of(id);
+            let groups = self.local.groups.ids_of(id);
             let mut bytes = 0;
-            let left = groups_left.unwrap_or(usize::MAX).min(groups.len());
-            for (place, group) in groups[..left].iter().enumerate().rev() {
+            let remaining = groups_left.unwrap_or(usize::MAX).min(groups.len());
+            for (index, group) in groups[..remaining].iter().enumerate().rev() {
                 if bytes >= STEP_BYTES {
                     cursor.pattern = id;
-                    cursor.groups_left = Some(place + 1);
+                    cursor.groups_left = Some(index + 1);
                     break;
                 }
-                let queue = &*self.own.groups.get(*group).name;
+                let queue = &*self.local.groups.get(*group).name;
                 bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
-                let entry = Entry { queue, ..plain };
-                found(entry, self.ledger_weight(entry));
+                let entry = LedgerEntry { queue, ..plain };
+                on_entry(entry, self.ledger_weight(entry));
             }
         }
         true

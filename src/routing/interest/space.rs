@@ -51,7 +51,7 @@ const ACCOUNT_BITS: u32 = AccountId::BITS;
 pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
 
 /// The number of layer kinds.
-pub(super) const LAYERS: usize = 5;
+pub(super) const LAYER_KINDS: usize = 5;
 /// The kind of the importers' layer. In an `Audience`, the same value is the bit that excludes
 /// importers.
 const IMPORTERS: u8 = 1;
@@ -76,13 +76,13 @@ impl LinkLayer {
     ];
 
     #[inline]
-    pub const fn of(self, account: AccountId) -> Layer {
+    pub const fn layer(self, account: AccountId) -> Layer {
         Layer(account.0 | (LINKS as u32 + self as u32) << ACCOUNT_BITS)
     }
 }
 
 impl Layer {
-    pub const fn own(account: AccountId) -> Layer {
+    pub const fn clients(account: AccountId) -> Layer {
         Layer(account.0)
     }
 
@@ -91,7 +91,7 @@ impl Layer {
     }
 
     pub const fn links(account: AccountId) -> Layer {
-        LinkLayer::RoutesAndHubs.of(account)
+        LinkLayer::RoutesAndHubs.layer(account)
     }
 
     /// Tags announcements of the pull requests that an account sent through service imports. The
@@ -118,7 +118,7 @@ impl Layer {
     /// Whether this is a real layer with patterns, rather than a tag for announcements.
     #[inline]
     pub fn has_patterns(self) -> bool {
-        self.kind() < LAYERS
+        self.kind() < LAYER_KINDS
     }
 
     #[inline]
@@ -126,7 +126,7 @@ impl Layer {
         account_of(self.0)
     }
 
-    /// Less than [`LAYERS`] for a layer with patterns.
+    /// Less than [`LAYER_KINDS`] for a layer with patterns.
     #[inline]
     pub(super) fn kind(self) -> usize {
         (self.0 >> ACCOUNT_BITS) as usize
@@ -139,7 +139,7 @@ impl Layer {
 
     #[inline]
     pub fn is_links(self) -> bool {
-        (usize::from(LINKS)..LAYERS).contains(&self.kind())
+        (usize::from(LINKS)..LAYER_KINDS).contains(&self.kind())
     }
 
     /// The index of a link layer in [`LinkLayer::ALL`].
@@ -182,13 +182,13 @@ impl Audience {
     const BITS: u32 = 3;
 
     /// Whether the message came from another server of this system, which has the same accounts.
-    pub fn is_of_peer(self) -> bool {
+    pub fn is_from_peer(self) -> bool {
         self == Audience::ROUTED || self == Audience::RELAYED
     }
 
     /// Whether some links of a layer may get the message.
     #[inline]
-    pub(super) fn has(self, layer: LinkLayer) -> bool {
+    pub(super) fn includes(self, layer: LinkLayer) -> bool {
         match layer {
             LinkLayer::RoutesAndHubs => self.0 & LINKS == 0,
             LinkLayer::Gateways => self.0 & (LINKS | NO_IMPORTS) == 0,
@@ -288,15 +288,15 @@ mod tests {
                 assert_eq!(Scope::from_bits(scope.bits() | 5 << SCOPE_BITS), scope);
                 scopes.push(scope.bits());
             }
-            for layer in [Layer::own(account), Layer::importers(account)] {
+            for layer in [Layer::clients(account), Layer::importers(account)] {
                 assert_eq!(layer.account(), account);
                 assert_eq!(Layer::from_number(layer.number()), layer);
-                assert!(layer.kind() < LAYERS);
+                assert!(layer.kind() < LAYER_KINDS);
             }
             assert!(Scope::published(account).audience().has_importers());
             assert!(!Scope::served(account).audience().has_importers());
             assert!(
-                Layer::importers(account).is_importers() && !Layer::own(account).is_importers()
+                Layer::importers(account).is_importers() && !Layer::clients(account).is_importers()
             );
         }
         let count = scopes.len();
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn messages_of_peers_look_into_the_layers_of_the_links_that_may_get_them() {
-        let layers = |audience: Audience| LinkLayer::ALL.map(|layer| audience.has(layer));
+        let layers = |audience: Audience| LinkLayer::ALL.map(|layer| audience.includes(layer));
         assert_eq!(layers(Audience::ALL), [true; 3]);
         assert_eq!(layers(Audience::SERVED), [true; 3]);
         assert_eq!(layers(Audience::ROUTED), [false, false, true]);

@@ -15,31 +15,31 @@ use trunkline_base::budget::price;
 impl Interest {
     /// Whether any connection has denied subjects. If so, a stem cannot stand in for its subjects.
     #[inline]
-    pub fn hides_subjects(&self) -> bool {
-        self.own.has_denied_subjects()
+    pub fn has_denied_subjects(&self) -> bool {
+        self.local.has_denied_subjects()
     }
 
     /// Whether a subject's recipients may differ from those of its stem.
     #[inline]
-    pub fn names(&mut self, scope: Scope, subject: &[u8]) -> bool {
+    pub fn has_specific_recipients(&mut self, scope: Scope, subject: &[u8]) -> bool {
         self.budget.charge(price::NODE);
         self.has_literal(scope, subject, self.hasher.hash_bytes(subject))
-            || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
+            || hops(&self.local.accounts, &self.response_prefix, scope, subject).is_some()
     }
 
     /// The recipients of all subjects with this stem, except subjects for which
     /// [`Interest::has_specific_recipients`] is true. Returns `None` if the recipients vary or are
     /// not cached. Once the cache is large enough to be selective, a missing answer is offered to
     /// it only if `is_repeated` is set.
-    pub fn recipients_below(
+    pub fn stem_recipients(
         &mut self,
         scope: Scope,
         stem: &[u8],
         is_repeated: bool,
     ) -> Option<&Recipients> {
         self.budget.charge(price::NODE);
-        let memo = self.general_answer(scope, stem, is_repeated || !self.cache.is_selective())?;
-        let answer = self.cache.answer(memo);
+        let hint = self.general_answer(scope, stem, is_repeated || !self.cache.is_selective())?;
+        let answer = self.cache.answer(hint);
         matches!(answer.kind, AnswerKind::General | AnswerKind::OpenEnded)
             .then(|| answer.recipients())
     }

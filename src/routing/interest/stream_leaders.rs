@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_map::KeyMap;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::{Pattern, leaders};
 
 /// The stream on another server that responds to requests on a subject.
@@ -18,21 +18,21 @@ pub enum RemoteStream {
     #[default]
     None,
     /// The stream stores the messages, and its leader is behind this link.
-    Stores(Slot),
+    Ingest(Slot),
     /// The messages are acks, and the stream's leader is behind this link.
-    TakesAcks(Slot),
+    Acks(Slot),
     /// The messages are direct gets, and the stream's replicas are in [`SYSTEM_QUEUE`].
-    Reads,
+    DirectGet,
     /// Several servers claim to lead the stream, and any of them may respond.
     Disputed,
 }
 
 /// The links with a leader marker for each pattern.
-type Badges = HashMap<Box<[u8]>, Vec<Slot>, Keyed>;
+type LeaderMarkers = HashMap<Box<[u8]>, Vec<Slot>, KeyedHasher>;
 
 /// The leader markers that the links of this shard have announced.
 #[derive(Debug)]
-pub(super) struct Leaders(KeyMap<AccountId, Badges>);
+pub(super) struct Leaders(KeyMap<AccountId, LeaderMarkers>);
 
 impl Leaders {
     pub(super) fn new() -> Leaders {
@@ -41,28 +41,30 @@ impl Leaders {
 
     /// Finds a stream among the plain subscriptions that `links` have to `pattern`, and merges it
     /// into `found`.
-    pub(super) fn find(
+    pub(super) fn merge_stream(
         &self,
         account: AccountId,
         pattern: &[u8],
         links: &[Slot],
         mut found: RemoteStream,
     ) -> RemoteStream {
-        let mut add = |one: RemoteStream| {
-            let is_alone = found == RemoteStream::None || found == one;
-            found = if is_alone {
-                one
+        let mut add = |stream: RemoteStream| {
+            let is_unique = found == RemoteStream::None || found == stream;
+            found = if is_unique {
+                stream
             } else {
                 RemoteStream::Disputed
             };
         };
-        if is_for_acks(pattern) {
+        if is_ack_pattern(pattern) {
             for link in links {
-                add(RemoteStream::TakesAcks(*link));
+                add(RemoteStream::Acks(*link));
             }
-        } else if let Some(leading) = self.0.get(account).and_then(|all| all.get(pattern)) {
-            for link in leading.iter().filter(|link| links.contains(link)) {
-                add(RemoteStream::Stores(*link));
+        } else if let Some(leader_links) =
+            self.0.get(account).and_then(|markers| markers.get(pattern))
+        {
+            for link in leader_links.iter().filter(|link| links.contains(link)) {
+                add(RemoteStream::Ingest(*link));
             }
         }
         found
@@ -71,36 +73,37 @@ impl Leaders {
 
 impl Interest {
     /// Records whether the server behind `link` leads a stream with this subject.
-    pub fn set_leader(&mut self, account: AccountId, pattern: &[u8], link: Slot, leads: bool) {
+    pub fn set_leader(&mut self, account: AccountId, pattern: &[u8], link: Slot, is_leader: bool) {
         self.budget.charge(price::SUBSCRIPTION);
-        let all = &mut self.remote.leaders.0;
-        if !all.contains(account) {
-            all.insert(account, Badges::with_hasher(self.hasher.clone()));
+        let by_account = &mut self.remote.leaders.0;
+        if !by_account.contains(account) {
+            by_account.insert(account, LeaderMarkers::with_hasher(self.hasher.clone()));
         }
-        let badges = all.get_or_default(account);
-        let mut links = badges.remove(pattern).unwrap_or_default();
+        let markers = by_account.get_or_default(account);
+        let mut links = markers.remove(pattern).unwrap_or_default();
         links.retain(|other| *other != link);
-        links.extend(leads.then_some(link));
+        links.extend(is_leader.then_some(link));
         if !links.is_empty() {
-            badges.insert(pattern.into(), links);
-        } else if badges.is_empty() {
-            all.remove(account);
+            markers.insert(pattern.into(), links);
+        } else if markers.is_empty() {
+            by_account.remove(account);
         }
         // Invalidate the cached lookup results that include this pattern.
-        let key = Pattern::new(pattern).map(|it| self.patterns.key(Layer::links(account), it));
+        let key =
+            Pattern::new(pattern).map(|parsed| self.patterns.key(Layer::links(account), parsed));
         if let Some(id) = key.and_then(|key| self.patterns.find(key)) {
-            self.changed(id, b"", None, &mut |_| ());
+            self.handle_pattern_change(id, b"", None, &mut |_| ());
         }
     }
 }
 
 /// The stream subject that a subscription advertises, if it is a leader marker.
-pub fn led_subject<'a>(pattern: &'a [u8], queue: &[u8]) -> Option<&'a [u8]> {
-    leaders::led_by(pattern).filter(|_| queue == SYSTEM_QUEUE)
+pub fn marker_subject<'a>(pattern: &'a [u8], queue: &[u8]) -> Option<&'a [u8]> {
+    leaders::marked_subject(pattern).filter(|_| queue == SYSTEM_QUEUE)
 }
 
 /// Whether a message for a queue group is a direct get for the replicas of a stream.
-pub(crate) fn is_for_replicas(subject: &[u8], queue: &[u8]) -> bool {
+pub(crate) fn is_direct_get(subject: &[u8], queue: &[u8]) -> bool {
     const DIRECT_GET: &[u8] = b".API.DIRECT.GET.";
     queue == SYSTEM_QUEUE
         && subject.starts_with(b"$JS.")
@@ -109,7 +112,7 @@ pub(crate) fn is_for_replicas(subject: &[u8], queue: &[u8]) -> bool {
 
 /// Whether a pattern is for the acks of a single stream. A client that monitors acks subscribes to
 /// those of all streams.
-fn is_for_acks(pattern: &[u8]) -> bool {
+fn is_ack_pattern(pattern: &[u8]) -> bool {
     let rest = pattern.strip_prefix(b"$JS.ACK.");
     rest.is_some_and(|rest| !rest.starts_with(b"*") && rest.ends_with(b".>"))
 }
@@ -121,21 +124,21 @@ mod tests {
     #[test]
     fn only_a_link_with_a_badge_and_the_subscription_leads() {
         let account = AccountId::GLOBAL;
-        let one = Slot(1);
+        let stream = Slot(1);
         let other = Slot(2);
-        let mut all = Leaders::new();
-        let badges = all.0.get_or_default(account);
-        badges.insert(b"a.>"[..].into(), vec![one]);
-        badges.insert(b"b"[..].into(), vec![one, other]);
+        let mut by_account = Leaders::new();
+        let markers = by_account.0.get_or_default(account);
+        markers.insert(b"a.>"[..].into(), vec![stream]);
+        markers.insert(b"b"[..].into(), vec![stream, other]);
         let find = |pattern: &str, links: &[Slot]| {
-            all.find(account, pattern.as_bytes(), links, RemoteStream::None)
+            by_account.merge_stream(account, pattern.as_bytes(), links, RemoteStream::None)
         };
-        assert_eq!(find("a.>", &[one, other]), RemoteStream::Stores(one));
+        assert_eq!(find("a.>", &[stream, other]), RemoteStream::Ingest(stream));
         assert_eq!(find("a.>", &[other]), RemoteStream::None);
-        assert_eq!(find("a.*", &[one]), RemoteStream::None);
-        assert_eq!(find("b", &[one, other]), RemoteStream::Disputed);
-        assert_eq!(find("$JS.ACK.S.>", &[one]), RemoteStream::TakesAcks(one));
-        assert_eq!(find("$JS.ACK.>", &[one]), RemoteStream::None);
-        assert_eq!(find("$JS.ACK.*.>", &[one]), RemoteStream::None);
+        assert_eq!(find("a.*", &[stream]), RemoteStream::None);
+        assert_eq!(find("b", &[stream, other]), RemoteStream::Disputed);
+        assert_eq!(find("$JS.ACK.S.>", &[stream]), RemoteStream::Acks(stream));
+        assert_eq!(find("$JS.ACK.>", &[stream]), RemoteStream::None);
+        assert_eq!(find("$JS.ACK.*.>", &[stream]), RemoteStream::None);
     }
 }

@@ -5,7 +5,7 @@
 
 use super::delivery_permissions::DeliveryPermissions;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
-use super::groups::{GroupId, Groups, add_up, merge, sum};
+use super::groups::{GroupId, Groups, coalesce_weights, merge_weights, total_weight};
 use super::import_subscriptions::ImportSubscriptions;
 use super::{FAR, NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::{GROUP_MEMBERS_LISTED, RENDERED_HEADS_BYTES_MAX};
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
@@ -30,7 +30,7 @@ pub struct Subscribers {
     pub(super) imported: ImportSubscriptions,
     pub(super) accounts: Arc<Accounts>,
     /// The denied subjects of each connection. Few connections have any.
-    pub(super) hidden: HashMap<Slot, Hidden, Keyed>,
+    pub(super) denied: HashMap<Slot, DeniedSubjects, KeyedHasher>,
     pub(super) delivery_permissions: DeliveryPermissions,
     /// Counts the steps (units of the shard's work budget) spent on building answers, beyond the
     /// per-recipient cost.
@@ -39,7 +39,7 @@ pub struct Subscribers {
 
 /// The subjects that a connection must not receive.
 #[derive(Debug)]
-pub(super) struct Hidden {
+pub(super) struct DeniedSubjects {
     pub(super) subjects: Arc<PatternSet>,
     /// Whether they also apply to the subject shown in a JetStream delivery.
     pub(super) applies_to_shown: bool,
@@ -90,9 +90,9 @@ impl PackedListPosition {
             PackedListPosition(next, previous @ (..MEMBER | NONE)) => {
                 ListPosition::Plain { next, previous }
             }
-            PackedListPosition(group, marked) => ListPosition::Member {
+            PackedListPosition(group, flagged) => ListPosition::Member {
                 group,
-                index: marked & !MEMBER,
+                index: flagged & !MEMBER,
             },
         }
     }
@@ -120,7 +120,7 @@ impl Subscribers {
             groups: Groups::new(seed),
             imported: ImportSubscriptions::new(seed),
             accounts,
-            hidden: HashMap::with_hasher(Keyed::with_seed(seed)),
+            denied: HashMap::with_hasher(KeyedHasher::with_seed(seed)),
             delivery_permissions: DeliveryPermissions::default(),
             meter: Meter::default(),
         }
@@ -132,20 +132,20 @@ impl Subscribers {
 
     /// Encodes the head of a delivery of `subject`, for a target whose head is not stored in the
     /// answer.
-    pub fn write_head(&self, id: SubscriptionId, subject: &[u8], into: &mut Vec<u8>) {
-        into.clear();
+    pub fn write_head(&self, id: SubscriptionId, subject: &[u8], out: &mut Vec<u8>) {
+        out.clear();
         let sid = self.subscriptions[id].sid.as_slice();
-        client::write_head(&self.name_for(id, subject), sid, into);
+        client::write_head(&self.client_subject(id, subject), sid, out);
     }
 
     /// Encodes the head of a delivery that shows a subject other than the one it was routed by.
-    pub fn write_shown_head(&self, id: SubscriptionId, shown: &[u8], into: &mut Vec<u8>) {
-        into.clear();
-        client::write_head(shown, self.subscriptions[id].sid.as_slice(), into);
+    pub fn write_shown_head(&self, id: SubscriptionId, shown_subject: &[u8], out: &mut Vec<u8>) {
+        out.clear();
+        client::write_head(shown_subject, self.subscriptions[id].sid.as_slice(), out);
     }
 
     /// Looks up a member of a group that is too large for the answer to list. `number` is below
-    /// [`GroupFanout::here`]. Returns `None` if the subject is denied to that member.
+    /// [`GroupFanout::local_count`]. Returns `None` if the subject is denied to that member.
     ///
     /// The answer must be current, so that the numbers still refer to the same members.
     pub fn member(
@@ -154,21 +154,21 @@ impl Subscribers {
         number: u32,
         subject: &[u8],
     ) -> Option<(Slot, SubscriptionId)> {
-        let after = group.parts.partition_point(|(_, first)| *first <= number);
-        let (part, first) = group.parts.get(after.checked_sub(1)?)?;
-        let members = &self.groups.get(*part).members;
+        let parts_up_to = group.parts.partition_point(|(_, first)| *first <= number);
+        let (group_id, first) = group.parts.get(parts_up_to.checked_sub(1)?)?;
+        let members = &self.groups.get(*group_id).members;
         let id = *members.get((number - first) as usize)?;
-        let is_shown = self.hidden.is_empty() || !self.is_hidden(id, subject, &group.name);
-        is_shown.then(|| (self.subscriptions[id].slot, id))
+        let is_allowed = self.denied.is_empty() || !self.is_denied(id, subject, &group.name);
+        is_allowed.then(|| (self.subscriptions[id].slot, id))
     }
 
     /// Whether any connection has denied subjects.
     pub fn has_denied_subjects(&self) -> bool {
-        !self.hidden.is_empty()
+        !self.denied.is_empty()
     }
 
     /// Finds a queue group in an answer by name.
-    pub fn group_named<'f>(&self, fanout: &'f Fanout, name: &[u8]) -> Option<&'f GroupFanout> {
+    pub fn find_group<'f>(&self, fanout: &'f Fanout, name: &[u8]) -> Option<&'f GroupFanout> {
         let index = self.index_of_group(fanout, name)?;
         fanout.groups.get(index)
     }
@@ -182,9 +182,9 @@ impl Subscribers {
     }
 
     /// Frees unused memory.
-    pub(super) fn give_back(&mut self) {
-        if self.hidden.capacity() / 8 > self.hidden.len() {
-            self.hidden.shrink_to(self.hidden.len() * 2);
+    pub(super) fn shrink(&mut self) {
+        if self.denied.capacity() / 8 > self.denied.len() {
+            self.denied.shrink_to(self.denied.len() * 2);
         }
     }
 
@@ -204,32 +204,39 @@ impl Subscribers {
 
     /// Whether a subject is denied to a subscription. Permissions apply to the subject as the
     /// client sees it.
-    pub(super) fn is_hidden(&self, id: SubscriptionId, subject: &[u8], queue: &[u8]) -> bool {
-        let Some(hidden) = self.hidden.get(&self.subscriptions[id].slot) else {
+    pub(super) fn is_denied(&self, id: SubscriptionId, subject: &[u8], queue: &[u8]) -> bool {
+        let Some(denied) = self.denied.get(&self.subscriptions[id].slot) else {
             return false;
         };
-        self.meter.count(hidden.subjects.price());
-        hidden.subjects.matches(&self.name_for(id, subject), queue)
+        self.meter.count(denied.subjects.cost());
+        denied
+            .subjects
+            .matches(&self.client_subject(id, subject), queue)
     }
 
     /// Whether a subscription must not get a delivery that shows this subject.
-    pub fn is_shown_hidden(&self, id: SubscriptionId, shown: &[u8]) -> bool {
-        let hidden = self.hidden.get(&self.subscriptions[id].slot);
-        hidden.is_some_and(|hidden| {
-            hidden.applies_to_shown && {
-                self.meter.count(hidden.subjects.price());
-                hidden.subjects.matches(shown, self.queue_of(id))
+    pub fn is_shown_denied(&self, id: SubscriptionId, shown_subject: &[u8]) -> bool {
+        let denied = self.denied.get(&self.subscriptions[id].slot);
+        denied.is_some_and(|denied| {
+            denied.applies_to_shown && {
+                self.meter.count(denied.subjects.cost());
+                denied.subjects.matches(shown_subject, self.queue_of(id))
             }
         })
     }
 
     /// Whether a delivery falls outside the grants of the subscription's user.
     #[inline]
-    pub fn is_outside_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
+    pub fn is_outside_grants(
+        &self,
+        id: SubscriptionId,
+        shown_subject: &[u8],
+        reply: &[u8],
+    ) -> bool {
         !self.delivery_permissions.is_empty()
             && (self
                 .delivery_permissions
-                .withholds(self.slot_of(id), shown, reply)
+                .withholds(self.slot_of(id), shown_subject, reply)
                 // An alias receives only the deliveries of consumers.
                 || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id))
     }
@@ -248,35 +255,40 @@ impl Subscribers {
     pub(super) fn retain_permitted(
         &self,
         plain: &mut Vec<SubscriptionId>,
-        left_out: &mut Vec<SubscriptionId>,
+        denied_ids: &mut Vec<SubscriptionId>,
         subject: &[u8],
     ) {
-        left_out.clear();
-        let mut verdicts: HashMap<Slot, bool, Keyed> = HashMap::default();
+        denied_ids.clear();
+        let mut verdicts: HashMap<Slot, bool, KeyedHasher> = HashMap::default();
         plain.retain(|id| {
             let slot = self.subscriptions[*id].slot;
-            let is_shown = || !self.is_hidden(*id, subject, b"");
-            let stays = if self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
-                *verdicts.entry(slot).or_insert_with(is_shown)
+            let is_allowed = || !self.is_denied(*id, subject, b"");
+            let keep = if self.denied.contains_key(&slot) && self.import_of(*id).is_none() {
+                *verdicts.entry(slot).or_insert_with(is_allowed)
             } else {
-                is_shown()
+                is_allowed()
             };
-            left_out.extend((!stays).then_some(*id));
-            stays
+            denied_ids.extend((!keep).then_some(*id));
+            keep
         });
     }
 
     /// A subject as the client of a subscription sees it.
-    fn name_for<'s>(&'s self, id: SubscriptionId, subject: &'s [u8]) -> Cow<'s, [u8]> {
+    fn client_subject<'s>(&'s self, id: SubscriptionId, subject: &'s [u8]) -> Cow<'s, [u8]> {
         match self.import_of(id) {
             None => subject.into(),
-            Some((_, import)) => import.subject_here(subject),
+            Some((_, import)) => import.local_subject(subject),
         }
     }
 
     /// Builds the fanout for a subject from `shards` and from the plain subscriptions, links and
     /// patterns in `scratch`.
-    pub(super) fn fan_out(&self, subject: &[u8], scratch: &Scratch, shards: ShardSet) -> Fanout {
+    pub(super) fn build_fanout(
+        &self,
+        subject: &[u8],
+        scratch: &Scratch,
+        shards: ShardSet,
+    ) -> Fanout {
         let mut fanout = Fanout {
             shards,
             links: scratch.links.clone(),
@@ -286,12 +298,15 @@ impl Subscribers {
         fanout.targets.reserve_exact(scratch.plain.len());
         let mut head_bytes = subject.len() * fanout.links.len();
         for id in &scratch.plain {
-            let before = fanout.targets.last().copied();
-            let target = self.target(&mut fanout, before, *id, subject);
+            let previous = fanout.targets.last().copied();
+            let target = self.build_target(&mut fanout, previous, *id, subject);
             fanout.targets.push(target);
             head_bytes += subject.len() + self.subscriptions[*id].sid.as_slice().len();
         }
-        let groups = scratch.patterns.iter().map(|id| self.groups.of(*id));
+        let groups = scratch
+            .patterns
+            .iter()
+            .map(|id| self.groups.for_pattern(*id));
         for (id, group) in groups.flatten() {
             // Groups with the same name are one group, whatever patterns their members have
             // (nats-server, `sublist.go`).
@@ -300,46 +315,46 @@ impl Subscribers {
             let merged = &mut fanout.groups[index];
             self.meter
                 .count(price::NODE + group.name.len() / price::SUBJECT_BYTES);
-            merged.parts.push((id, merged.here));
-            merged.here = merged.here.saturating_add(group.weight());
-            merge(&mut merged.elsewhere, group.elsewhere.iter().copied());
-            merge(&mut merged.links, near(&group.links));
-            merge(&mut merged.far, far(&group.links));
-            merge(&mut merged.links_elsewhere, near(&group.links_elsewhere));
-            merge(&mut merged.far_elsewhere, far(&group.links_elsewhere));
+            merged.parts.push((id, merged.local_count));
+            merged.local_count = merged.local_count.saturating_add(group.weight());
+            merge_weights(&mut merged.peer_weights, group.peer_weights.iter().copied());
+            merge_weights(&mut merged.links, near_links(&group.links));
+            merge_weights(&mut merged.far_links, far_links(&group.links));
+            merge_weights(&mut merged.peer_links, near_links(&group.peer_links));
+            merge_weights(&mut merged.peer_far_links, far_links(&group.peer_links));
         }
         let mut groups = std::mem::take(&mut fanout.groups);
         for group in &mut groups {
-            if group.here as usize <= GROUP_MEMBERS_LISTED {
-                let all = group.here;
+            if group.local_count as usize <= GROUP_MEMBERS_LISTED {
+                let count_before_denials = group.local_count;
                 self.list_members(&mut fanout, group, subject);
-                fanout.hides_from_members |= group.here < all;
+                fanout.may_deny_members |= group.local_count < count_before_denials;
             } else {
-                fanout.hides_from_members |= self.has_denied_subjects();
-                fanout.unlisted = fanout.unlisted.saturating_add(group.here);
+                fanout.may_deny_members |= self.has_denied_subjects();
+                fanout.unlisted_members = fanout.unlisted_members.saturating_add(group.local_count);
             }
-            if !group.links_elsewhere.is_empty() {
-                let links = group.links_elsewhere.iter();
-                (group.elsewhere).extend(links.map(|(link, weight)| (link.shard, *weight)));
-                add_up(&mut group.elsewhere);
+            if !group.peer_links.is_empty() {
+                let links = group.peer_links.iter();
+                (group.peer_weights).extend(links.map(|(link, weight)| (link.shard, *weight)));
+                coalesce_weights(&mut group.peer_weights);
             }
-            group.linked = sum(&group.links);
-            let others = sum(&group.elsewhere).saturating_add(group.linked);
-            group.weight = others.saturating_add(group.here);
-            fanout.has_links |= group.linked > 0 || !group.far.is_empty();
+            group.link_weight = total_weight(&group.links);
+            let remote_weight = total_weight(&group.peer_weights).saturating_add(group.link_weight);
+            group.weight = remote_weight.saturating_add(group.local_count);
+            fanout.has_links |= group.link_weight > 0 || !group.far_links.is_empty();
         }
         let has_members = |group: &GroupFanout| {
-            group.weight > 0 || !group.far.is_empty() || !group.far_elsewhere.is_empty()
+            group.weight > 0 || !group.far_links.is_empty() || !group.peer_far_links.is_empty()
         };
         if !groups.iter().all(has_members) {
             // The subject is denied to all members of some groups.
             groups.retain(has_members);
-            fanout.names = self.names_of(&groups);
+            fanout.group_index = self.build_group_index(&groups);
         }
         fanout.groups = groups;
-        fanout.price_of_heads = (fanout.targets.len() + fanout.links.len()) * price::DELIVERY
-            + fanout.groups.len() * price::PICK
-            + head_bytes / price::COPIED;
+        fanout.heads_cost = (fanout.targets.len() + fanout.links.len()) * price::DELIVERY
+            + fanout.groups.len() * price::QUEUE_PICK
+            + head_bytes / price::COPIED_BYTES_PER_STEP;
         fanout.heads.shrink_to_fit();
         fanout
     }
@@ -347,46 +362,46 @@ impl Subscribers {
     /// Lists a group's local members in the answer.
     fn list_members(&self, fanout: &mut Fanout, group: &mut GroupFanout, subject: &[u8]) {
         let parts = std::mem::take(&mut group.parts);
-        group.members.reserve_exact(group.here as usize);
+        group.members.reserve_exact(group.local_count as usize);
         let members = parts
             .iter()
             .flat_map(|(part, _)| &self.groups.get(*part).members);
         for id in members {
-            if self.hidden.is_empty() || !self.is_hidden(*id, subject, &group.name) {
-                let before = group.members.last().copied();
+            if self.denied.is_empty() || !self.is_denied(*id, subject, &group.name) {
+                let previous = group.members.last().copied();
                 group
                     .members
-                    .push(self.target(fanout, before, *id, subject));
+                    .push(self.build_target(fanout, previous, *id, subject));
             }
         }
-        group.here = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
+        group.local_count = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
         let mut slots: Vec<Slot> = group.members.iter().map(|member| member.slot).collect();
         slots.sort_unstable();
-        group.has_one_for_each_connection = slots.windows(2).all(|pair| pair[0] != pair[1]);
+        group.has_distinct_connections = slots.windows(2).all(|pair| pair[0] != pair[1]);
     }
 
     /// Builds the target for a subscription. Its head is stored if the size limit allows, and is
-    /// shared with the target `before` if they are equal.
-    fn target(
+    /// shared with the target `previous` if they are equal.
+    fn build_target(
         &self,
         fanout: &mut Fanout,
-        before: Option<Target>,
+        previous: Option<Target>,
         id: SubscriptionId,
         subject: &[u8],
     ) -> Target {
         let subscription = &self.subscriptions[id];
-        let has_room = fanout.heads.len() < RENDERED_HEADS_BYTES_MAX;
-        fanout.lacks_heads |= !has_room;
+        let has_capacity = fanout.heads.len() < RENDERED_HEADS_BYTES_MAX;
+        fanout.lacks_heads |= !has_capacity;
         let start = fanout.heads.len();
-        if has_room {
+        if has_capacity {
             let sid = subscription.sid.as_slice();
-            client::write_head(&self.name_for(id, subject), sid, &mut fanout.heads);
+            client::write_head(&self.client_subject(id, subject), sid, &mut fanout.heads);
         }
         let head = start..fanout.heads.len();
-        match before {
-            Some(before) if fanout.heads[head.clone()] == *fanout.head(&before) => {
+        match previous {
+            Some(previous) if fanout.heads[head.clone()] == *fanout.head(&previous) => {
                 fanout.heads.truncate(start);
-                before.with_same_head(subscription.slot, id)
+                previous.with_same_head(subscription.slot, id)
             }
             _ => Target::new(subscription.slot, id, head),
         }
@@ -398,40 +413,44 @@ impl Subscribers {
             name: name.into(),
             ..GroupFanout::default()
         });
-        if fanout.names.is_empty() {
-            fanout.names = self.names_of(&fanout.groups);
+        if fanout.group_index.is_empty() {
+            fanout.group_index = self.build_group_index(&fanout.groups);
         } else {
             let index = u32::try_from(index).expect("groups have numbers of 32 bits");
-            fanout.names.insert(self.groups.name_hash(name), index);
+            fanout
+                .group_index
+                .insert(self.groups.name_hash(name), index);
         }
         index
     }
 
     /// Indexes groups by name. Returns an empty table for a few groups, which are searched
     /// linearly.
-    fn names_of(&self, groups: &[GroupFanout]) -> KeyTable {
-        let mut names = KeyTable::new();
+    fn build_group_index(&self, groups: &[GroupFanout]) -> KeyTable {
+        let mut index_by_name = KeyTable::new();
         if groups.len() > LINEAR_SEARCH_GROUPS_MAX {
             for (index, group) in (0..).zip(groups) {
-                names.insert(self.groups.name_hash(&group.name), index);
+                index_by_name.insert(self.groups.name_hash(&group.name), index);
             }
         }
-        names
+        index_by_name
     }
 
     fn index_of_group(&self, fanout: &Fanout, name: &[u8]) -> Option<usize> {
         let groups = &fanout.groups;
-        if fanout.names.is_empty() {
+        if fanout.group_index.is_empty() {
             return groups.iter().position(|group| *group.name == *name);
         }
-        let is_it = |index: u32| *groups[index as usize].name == *name;
-        let found = fanout.names.find(self.groups.name_hash(name), is_it);
+        let is_match = |index: u32| *groups[index as usize].name == *name;
+        let found = fanout
+            .group_index
+            .find(self.groups.name_hash(name), is_match);
         found.map(|index| index as usize)
     }
 }
 
 /// The links whose members are in this cluster.
-fn near<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
+fn near_links<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
     links
         .iter()
         .copied()
@@ -439,9 +458,9 @@ fn near<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
 }
 
 /// The links whose members are outside this cluster, with their member counts.
-fn far<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
-    let far = links.iter().filter(|(_, weight)| weight & FAR != 0);
-    far.map(|(link, weight)| (*link, weight & !FAR))
+fn far_links<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
+    let far_links = links.iter().filter(|(_, weight)| weight & FAR != 0);
+    far_links.map(|(link, weight)| (*link, weight & !FAR))
 }
 
 /// Maximum number of groups in an answer that are searched linearly.

@@ -23,27 +23,27 @@ use trunkline_base::key_map::KeyMap;
 
 /// Up to this many plain subscriptions to a pattern are scanned linearly, and are announced to
 /// other shards as one.
-pub(super) const FEW: u32 = 16;
+pub(super) const SCAN_THRESHOLD: u32 = 16;
 
 /// Subscription counts by pattern.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionCounts {
     /// Plain subscriptions on this shard.
-    here: KeyMap<PatternId, u32>,
-    /// The counts in `here`, broken down by connection.
-    of_connections: KeyMap<(PatternId, Slot), u32>,
+    local: KeyMap<PatternId, u32>,
+    /// The counts in `local`, broken down by connection.
+    by_connection: KeyMap<(PatternId, Slot), u32>,
     /// Each connection's queue subscriptions to a wildcard pattern.
-    queued: KeyMap<(PatternId, Slot), u32>,
+    queue_counts: KeyMap<(PatternId, Slot), u32>,
     /// Approximate counts of plain subscriptions on other shards.
-    elsewhere: KeyMap<PatternId, Vec<(ShardId, u32)>>,
+    peer_counts: KeyMap<PatternId, Vec<(ShardId, u32)>>,
     /// Duplicate counts, indexed by slot.
-    twins: Vec<u32>,
+    duplicates: Vec<u32>,
 }
 
 impl SubscriptionCounts {
     /// The number of local plain subscriptions to a pattern. May be 0 if there are only a few.
-    pub(super) fn count_here(&self, pattern: PatternId) -> u32 {
-        self.here.get(pattern).copied().unwrap_or(0)
+    pub(super) fn local_count(&self, pattern: PatternId) -> u32 {
+        self.local.get(pattern).copied().unwrap_or(0)
     }
 
     /// Counts a new plain subscription. `others` yields the connections of the pattern's other
@@ -54,25 +54,25 @@ impl SubscriptionCounts {
         slot: Slot,
         others: impl Iterator<Item = Slot> + Clone,
     ) -> u32 {
-        let (count, is_twin) = match self.here.get_mut(pattern) {
+        let (count, is_duplicate) = match self.local.get_mut(pattern) {
             Some(count) => {
                 *count += 1;
                 let count = *count;
-                (count, self.count_up(pattern, slot) > 1)
+                (count, self.increment_for_connection(pattern, slot) > 1)
             }
             None => {
-                let is_twin = others.clone().any(|other| other == slot);
-                (narrow(others.clone().count()) + 1, is_twin)
+                let is_duplicate = others.clone().any(|other| other == slot);
+                (to_u32(others.clone().count()) + 1, is_duplicate)
             }
         };
-        if count > FEW && !self.here.contains(pattern) {
-            self.here.insert(pattern, count);
+        if count > SCAN_THRESHOLD && !self.local.contains(pattern) {
+            self.local.insert(pattern, count);
             for member in others.chain([slot]) {
-                self.count_up(pattern, member);
+                self.increment_for_connection(pattern, member);
             }
         }
-        if is_twin {
-            self.count_twin(slot);
+        if is_duplicate {
+            self.add_duplicate(slot);
         }
         count
     }
@@ -85,28 +85,28 @@ impl SubscriptionCounts {
         slot: Slot,
         others: impl Iterator<Item = Slot> + Clone,
     ) -> u32 {
-        let Some(count) = self.here.get_mut(pattern) else {
-            let was_twin = others.clone().any(|other| other == slot);
-            self.forget_twin(slot, was_twin);
-            return narrow(others.count());
+        let Some(count) = self.local.get_mut(pattern) else {
+            let was_duplicate = others.clone().any(|other| other == slot);
+            self.remove_duplicate(slot, was_duplicate);
+            return to_u32(others.count());
         };
         *count -= 1;
         let count = *count;
-        let share = self.of_connections.get_mut((pattern, slot));
-        let left = share.map_or(0, |share| {
-            *share -= 1;
-            *share
+        let connection_count = self.by_connection.get_mut((pattern, slot));
+        let remaining = connection_count.map_or(0, |connection_count| {
+            *connection_count -= 1;
+            *connection_count
         });
-        if left == 0 {
-            self.of_connections.remove((pattern, slot));
+        if remaining == 0 {
+            self.by_connection.remove((pattern, slot));
         }
-        self.forget_twin(slot, left > 0);
+        self.remove_duplicate(slot, remaining > 0);
         // Stop counting only at half the threshold, so that a count near the threshold does not
         // switch back and forth.
-        if count <= FEW / 2 {
-            self.here.remove(pattern);
+        if count <= SCAN_THRESHOLD / 2 {
+            self.local.remove(pattern);
             for other in others {
-                self.of_connections.remove((pattern, other));
+                self.by_connection.remove((pattern, other));
             }
         }
         count
@@ -114,116 +114,116 @@ impl SubscriptionCounts {
 
     /// Counts a new queue subscription to a wildcard pattern.
     pub(super) fn join_group(&mut self, pattern: PatternId, slot: Slot) {
-        let count = self.queued.get_or_default((pattern, slot));
+        let count = self.queue_counts.get_or_default((pattern, slot));
         *count += 1;
         if *count > 1 {
-            self.count_twin(slot);
+            self.add_duplicate(slot);
         }
     }
 
     /// Counts the removal of a queue subscription. The pattern may be literal.
     pub(super) fn leave_group(&mut self, pattern: PatternId, slot: Slot) {
-        let Some(count) = self.queued.get_mut((pattern, slot)) else {
+        let Some(count) = self.queue_counts.get_mut((pattern, slot)) else {
             return;
         };
         *count -= 1;
         let is_last = *count == 0;
         if is_last {
-            self.queued.remove((pattern, slot));
+            self.queue_counts.remove((pattern, slot));
         }
-        self.forget_twin(slot, !is_last);
+        self.remove_duplicate(slot, !is_last);
     }
 
     /// Whether a connection has a queue subscription to a wildcard pattern.
     pub(super) fn is_in_group(&self, pattern: PatternId, slot: Slot) -> bool {
-        self.queued.contains((pattern, slot))
+        self.queue_counts.contains((pattern, slot))
     }
 
     /// Whether a connection has a plain subscription to the pattern. `connections` are the
     /// connections of the pattern's plain subscriptions.
-    pub(super) fn has(
+    pub(super) fn has_plain(
         &self,
         pattern: PatternId,
         slot: Slot,
-        mut all: impl Iterator<Item = Slot>,
+        mut connections: impl Iterator<Item = Slot>,
     ) -> bool {
-        if self.here.contains(pattern) {
-            return self.of_connections.contains((pattern, slot));
+        if self.local.contains(pattern) {
+            return self.by_connection.contains((pattern, slot));
         }
-        all.any(|other| other == slot)
+        connections.any(|other| other == slot)
     }
 
     /// The number of a connection's duplicate subscriptions.
-    pub(super) fn twins_of(&self, slot: Slot) -> usize {
-        let twins = self.twins.get(slot.index());
-        twins.map_or(0, |twins| *twins as usize)
+    pub(super) fn duplicate_count(&self, slot: Slot) -> usize {
+        let duplicates = self.duplicates.get(slot.index());
+        duplicates.map_or(0, |duplicates| *duplicates as usize)
     }
 
     /// Records another shard's approximate count of plain subscriptions.
-    pub(super) fn set_elsewhere(&mut self, pattern: PatternId, peer: ShardId, count: u32) {
-        if count <= 1 && !self.elsewhere.contains(pattern) {
+    pub(super) fn set_peer_count(&mut self, pattern: PatternId, peer: ShardId, count: u32) {
+        if count <= 1 && !self.peer_counts.contains(pattern) {
             return;
         }
-        let counts = self.elsewhere.get_or_default(pattern);
+        let counts = self.peer_counts.get_or_default(pattern);
         counts.retain(|(shard, _)| *shard != peer);
         if count > 1 {
             counts.push((peer, count));
         } else if counts.is_empty() {
-            self.elsewhere.remove(pattern);
+            self.peer_counts.remove(pattern);
         }
     }
 
     /// Whether no other shard has more than a few subscriptions to any pattern.
-    pub(super) fn is_here_only(&self) -> bool {
-        self.elsewhere.is_empty()
+    pub(super) fn has_no_peer_counts(&self) -> bool {
+        self.peer_counts.is_empty()
     }
 
     /// The other shards with more than a few subscriptions to `pattern`, and their approximate
     /// counts.
-    pub(super) fn elsewhere(&self, pattern: PatternId) -> &[(ShardId, u32)] {
-        self.elsewhere.get(pattern).map_or(&[], Vec::as_slice)
+    pub(super) fn peer_counts(&self, pattern: PatternId) -> &[(ShardId, u32)] {
+        self.peer_counts.get(pattern).map_or(&[], Vec::as_slice)
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.here.is_empty()
-            && self.of_connections.is_empty()
-            && self.queued.is_empty()
-            && self.elsewhere.is_empty()
-            && self.twins.iter().all(|twins| *twins == 0)
+        self.local.is_empty()
+            && self.by_connection.is_empty()
+            && self.queue_counts.is_empty()
+            && self.peer_counts.is_empty()
+            && self.duplicates.iter().all(|duplicates| *duplicates == 0)
     }
 
-    fn count_up(&mut self, pattern: PatternId, slot: Slot) -> u32 {
-        let share = self.of_connections.get_or_default((pattern, slot));
-        *share += 1;
-        *share
+    fn increment_for_connection(&mut self, pattern: PatternId, slot: Slot) -> u32 {
+        let connection_count = self.by_connection.get_or_default((pattern, slot));
+        *connection_count += 1;
+        *connection_count
     }
 
-    fn count_twin(&mut self, slot: Slot) {
+    fn add_duplicate(&mut self, slot: Slot) {
         let index = slot.index();
-        if self.twins.len() <= index {
-            self.twins.resize(index + 1, 0);
+        if self.duplicates.len() <= index {
+            self.duplicates.resize(index + 1, 0);
         }
-        self.twins[index] += 1;
+        self.duplicates[index] += 1;
     }
 
-    fn forget_twin(&mut self, slot: Slot, was_twin: bool) {
-        if was_twin {
-            self.twins[slot.index()] -= 1;
+    fn remove_duplicate(&mut self, slot: Slot, was_duplicate: bool) {
+        if was_duplicate {
+            self.duplicates[slot.index()] -= 1;
         }
     }
 }
 
 /// The weight to announce for `count` plain subscriptions. It is 1 for a few, and then changes only
 /// when the count doubles, so most subscriptions need no announcement.
-pub(super) fn announced(count: u32) -> u32 {
-    if count > FEW {
+pub(super) fn announced_weight(count: u32) -> u32 {
+    if count > SCAN_THRESHOLD {
         count.next_power_of_two()
     } else {
         count.min(1)
     }
 }
 
-fn narrow(count: usize) -> u32 {
+fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

@@ -1,7 +1,7 @@
 //! Change notifications for accounts in which a server component watches subscriptions, on any
 //! shard or on another server. *Off the hot path.*
 
-use super::prefixed::Prefixed;
+use super::prefixed::PrefixPattern;
 use super::{Interest, Layer, NONE};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::fnv::fnv_1a_64;
@@ -18,7 +18,7 @@ pub struct Watches {
 
 impl Watches {
     /// Sets whether [`Watches::next_changed`] reports an account.
-    pub fn set(&mut self, account: AccountId, is_watched: bool) {
+    pub fn set_watched(&mut self, account: AccountId, is_watched: bool) {
         if is_watched {
             self.watched.insert(account);
         } else {
@@ -28,7 +28,7 @@ impl Watches {
     }
 
     #[inline]
-    pub(super) fn note(&mut self, account: AccountId, pattern: &[u8]) {
+    pub(super) fn record_change(&mut self, account: AccountId, pattern: &[u8]) {
         if self.watched.contains(&account) {
             self.changed
                 .entry(account)
@@ -53,32 +53,32 @@ impl Interest {
     /// Whether exactly this subject has a subscription in an account, on any shard or server.
     /// Subscriptions of accounts that import the subject count too. With `plain_only`, queue
     /// subscriptions do not count.
-    pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
+    pub fn has_subscription(&self, account: AccountId, subject: &[u8], plain_only: bool) -> bool {
         let hash = self.hash(subject);
-        let of_links = || self.remote.layers().map(|layer| layer.of(account));
-        let is_digested = |layer| self.remote.digest.has_literal(layer, subject);
-        if of_links().any(is_digested) || self.has_hashed(account, hash) {
+        let link_layers = || self.remote.layers().map(|layer| layer.layer(account));
+        let in_digest = |layer| self.remote.digest.has_literal(layer, subject);
+        if link_layers().any(in_digest) || self.has_hashed(account, hash) {
             return true;
         }
-        let of_clients = [Layer::own(account), Layer::importers(account)];
-        let layers = of_clients.into_iter().chain(of_links());
+        let client_layers = [Layer::clients(account), Layer::importers(account)];
+        let layers = client_layers.into_iter().chain(link_layers());
         let mut found = layers.filter_map(|layer| self.patterns.find_literal(layer, subject, hash));
         found.any(|id| {
-            let wanted = &self.patterns[id];
-            !is_plain || wanted.plain != NONE || !wanted.shards.is_empty()
+            let entry = &self.patterns[id];
+            !plain_only || entry.first_plain != NONE || !entry.shards.is_empty()
         })
     }
 
     /// Whether another server has announced exactly this pattern, to any shard.
-    pub fn is_linked(&self, account: AccountId, pattern: &[u8]) -> bool {
+    pub fn has_remote_pattern(&self, account: AccountId, pattern: &[u8]) -> bool {
         let Some(pattern) = Pattern::new(pattern) else {
             return false;
         };
         self.remote.layers().any(|layer| {
-            let layer = layer.of(account);
-            let is_digested = |pattern| !self.remote.digest.find(layer, pattern).is_empty();
+            let layer = layer.layer(account);
+            let in_digest = |pattern| !self.remote.digest.find(layer, pattern).is_empty();
             let key = self.patterns.key(layer, pattern);
-            self.patterns.find(key).is_some() || Prefixed::new(pattern).is_some_and(is_digested)
+            self.patterns.find(key).is_some() || PrefixPattern::new(pattern).is_some_and(in_digest)
         })
     }
 }

@@ -12,28 +12,28 @@ use hashbrown::HashTable;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 
 /// After a push, the index is freed if its capacity exceeds twice this many entries.
-const KEPT: usize = 4096;
+const RETAINED_CAPACITY: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     parcel: Parcel,
     /// For each pattern and group, the offset of its announcement in the parcel. The hash is keyed,
     /// because clients choose the patterns.
-    places: HashTable<usize>,
-    secret: Keyed,
+    offsets: HashTable<usize>,
+    hasher: KeyedHasher,
 }
 
 /// The announcements of one push, shared by all lanes.
 #[derive(Debug)]
-pub(super) struct Announced {
+pub(super) struct SharedAnnouncements {
     packed: Vec<u8>,
     stamp: Now,
 }
 
-impl Announced {
+impl SharedAnnouncements {
     pub(super) fn len(&self) -> usize {
         self.packed.len()
     }
@@ -41,52 +41,53 @@ impl Announced {
     /// Converts to a parcel for one reader. The last reader avoids the copy.
     pub(super) fn into_parcel(self: Arc<Self>) -> Parcel {
         let stamp = self.stamp;
-        let packed = Arc::try_unwrap(self).map_or_else(|it| it.packed.clone(), |it| it.packed);
+        let packed = Arc::try_unwrap(self)
+            .map_or_else(|shared| shared.packed.clone(), |shared| shared.packed);
         Parcel::sealed(packed, stamp)
     }
 }
 
 impl Announcements {
-    pub(super) fn put(&mut self, wants: &InterestUpdate<'_>) {
+    pub(super) fn put(&mut self, update: &InterestUpdate<'_>) {
         let Announcements {
             parcel,
-            places,
-            secret,
+            offsets,
+            hasher,
         } = self;
-        let key = (wants.layer.number(), wants.pattern, wants.queue);
-        let hash = secret.hash_one(key);
-        if let Some(place) = places.find(hash, |place| parcel.interest_key_at(*place) == key) {
-            return parcel.replace_weight(*place, wants.weight);
+        let key = (update.layer.number(), update.pattern, update.queue);
+        let hash = hasher.hash_one(key);
+        if let Some(offset) = offsets.find(hash, |offset| parcel.interest_key_at(*offset) == key) {
+            return parcel.replace_weight(*offset, update.weight);
         }
-        let place = parcel.put_interest_update(wants);
-        places.insert_unique(hash, place, |place| {
-            secret.hash_one(parcel.interest_key_at(*place))
+        let offset = parcel.put_interest_update(update);
+        offsets.insert_unique(hash, offset, |offset| {
+            hasher.hash_one(parcel.interest_key_at(*offset))
         });
     }
 
     /// Appends an announcement that is never coalesced with another.
-    pub(super) fn append(&mut self, wants: &InterestUpdate<'_>) {
-        self.parcel.put_interest_update(wants);
+    pub(super) fn append(&mut self, update: &InterestUpdate<'_>) {
+        self.parcel.put_interest_update(update);
     }
 
     /// Takes the announcements for the next push. `None` if there are none.
-    pub(super) fn take(&mut self, stamp: Now) -> Option<Arc<Announced>> {
+    pub(super) fn take(&mut self, stamp: Now) -> Option<Arc<SharedAnnouncements>> {
         if self.is_empty() {
             return None;
         }
-        self.places.clear();
-        if self.places.capacity() > 2 * KEPT {
-            self.places = HashTable::new();
+        self.offsets.clear();
+        if self.offsets.capacity() > 2 * RETAINED_CAPACITY {
+            self.offsets = HashTable::new();
         }
         let packed = std::mem::take(&mut self.parcel).into_buffer();
-        Some(Arc::new(Announced { packed, stamp }))
+        Some(Arc::new(SharedAnnouncements { packed, stamp }))
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.parcel.is_empty()
     }
 
-    pub(super) fn weight(&self) -> usize {
-        self.parcel.weight()
+    pub(super) fn size_bytes(&self) -> usize {
+        self.parcel.size_bytes()
     }
 }

@@ -35,7 +35,7 @@ impl Board {
 
     /// Moves the posted senders to `watched`. Only the reader calls this.
     #[inline]
-    pub(super) fn take(&self, watched: &mut ShardSet) {
+    pub(super) fn move_posted_to(&self, watched: &mut ShardSet) {
         if !self.posted().is_empty() {
             let posted = ShardSet::from_bits(self.0.swap(0, Ordering::Acquire));
             *watched = watched.union(posted);

@@ -36,7 +36,7 @@ impl Debt {
 
     /// Records that no parcel is owed.
     #[inline]
-    pub(super) fn pay(&self) {
+    pub(super) fn clear(&self) {
         // Usually nothing was owed, and a needless store would steal the cache line from the
         // receiver.
         if self.0.load(Ordering::Relaxed) != Now::NEVER.nanos() {

@@ -20,7 +20,7 @@ use trunkline_base::ids::{ShardId, ShardSet};
 /// A snapshot of the parcels that the current drain has yet to consume.
 #[derive(Debug)]
 pub(super) struct Drain {
-    began: Now,
+    started_at: Now,
     /// The peers whose lanes may be non-empty, in addition to those on the board.
     watched: ShardSet,
     /// With exactly two shards, there is no board, and this set holds the only peer. Otherwise it
@@ -29,17 +29,17 @@ pub(super) struct Drain {
     /// The number of announcement parcels from each shard.
     announcements: Vec<(ShardId, usize)>,
     /// Lanes with messages that may be taken.
-    due: Vec<Due>,
+    ready_lanes: Vec<ReadyLane>,
     /// Only parcels that were stamped before this time are taken.
-    limit: Now,
+    stamp_limit: Now,
     /// The shard with the oldest debt, and the stamp of that debt. Parcels that are on other lanes
     /// may have to wait for it.
-    held_by: Option<(ShardId, Now)>,
+    blocked_by: Option<(ShardId, Now)>,
     /// Per shard, the number of parcels on the lane that a debt holds back.
-    left: Vec<usize>,
+    held_back: Vec<usize>,
     /// The shard that most recently sent messages to this one.
-    feeder: Option<ShardId>,
-    fed: InflowStats,
+    last_sender: Option<ShardId>,
+    inflow: InflowStats,
 }
 
 /// Cumulative statistics on the messages received from other shards.
@@ -48,12 +48,12 @@ pub struct InflowStats {
     pub parcels: u64,
     /// How often the sending shard differed from the previous one. While this stays constant, at
     /// most one shard feeds this one.
-    pub changes: u64,
+    pub sender_changes: u64,
 }
 
 /// A lane with messages that may be taken.
 #[derive(Debug)]
-struct Due {
+struct ReadyLane {
     from: ShardId,
     parcels: usize,
     /// The stamp of the first parcel.
@@ -61,31 +61,31 @@ struct Due {
 }
 
 impl Drain {
-    pub(super) fn new(own: ShardId, shards: u8) -> Drain {
+    pub(super) fn new(local_shard: ShardId, shards: u8) -> Drain {
         let mut always_watched = ShardSet::EMPTY;
         if !Board::is_needed(shards.into()) {
-            always_watched.insert(ShardId(1 - own.0));
+            always_watched.insert(ShardId(1 - local_shard.0));
         }
         Drain {
-            began: Now::ZERO,
+            started_at: Now::ZERO,
             watched: always_watched,
             always_watched,
             announcements: Vec::new(),
-            due: Vec::new(),
-            limit: Now::ZERO,
-            held_by: None,
-            left: vec![0; usize::from(shards)],
-            feeder: None,
-            fed: InflowStats::default(),
+            ready_lanes: Vec::new(),
+            stamp_limit: Now::ZERO,
+            blocked_by: None,
+            held_back: vec![0; usize::from(shards)],
+            last_sender: None,
+            inflow: InflowStats::default(),
         }
     }
 
     fn clear(&mut self) {
         self.announcements.clear();
-        self.due.clear();
+        self.ready_lanes.clear();
         // Only a debt leaves parcels behind.
-        if self.held_by.take().is_some() {
-            self.left.fill(0);
+        if self.blocked_by.take().is_some() {
+            self.held_back.fill(0);
         }
     }
 }
@@ -93,7 +93,7 @@ impl Drain {
 impl Incoming {
     /// Reads the debt first, because it is cleared only after its parcel is on the lane.
     #[inline]
-    fn is_quiet(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.debt.oldest() == Now::NEVER
             && self.messages.is_empty()
             && self.announcements.is_empty()
@@ -105,23 +105,23 @@ impl Lanes {
     /// drain. Otherwise a busy peer could keep this shard from ever sending.
     ///
     /// `clock` must be the same clock that the other shards pass to [`Lanes::push`].
-    pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
-        if self.is_quiet() {
+    pub fn start_drain(&mut self, clock: impl FnOnce() -> Now) {
+        if self.update_watched_is_idle() {
             self.drain.clear();
             return;
         }
-        self.note_messages(clock);
-        self.note_announcements();
+        self.snapshot_messages(clock);
+        self.snapshot_announcements();
     }
 
     /// Whether no parcel is queued for or owed to this shard. Stops watching idle lanes.
     #[inline]
-    fn is_quiet(&mut self) -> bool {
+    fn update_watched_is_idle(&mut self) -> bool {
         let Lanes { peers, drain, .. } = self;
-        self.board.take(&mut drain.watched);
+        self.board.move_posted_to(&mut drain.watched);
         let mut busy = ShardSet::EMPTY;
         for shard in drain.watched.iter() {
-            if !peers[shard].incoming.is_quiet() {
+            if !peers[shard].incoming.is_idle() {
                 busy.insert(shard);
             }
         }
@@ -129,42 +129,42 @@ impl Lanes {
         busy.is_empty()
     }
 
-    /// The first step of [`Lanes::begin_drain`].
-    pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
+    /// The first step of [`Lanes::start_drain`].
+    pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> Now) {
         let Lanes { peers, drain, .. } = self;
-        if drain.held_by.is_none() {
-            drain.began = clock();
+        if drain.blocked_by.is_none() {
+            drain.started_at = clock();
         }
         drain.clear();
-        drain.limit = drain.began;
-        self.board.take(&mut drain.watched);
+        drain.stamp_limit = drain.started_at;
+        self.board.move_posted_to(&mut drain.watched);
         let watched = drain.watched;
         let peers = || watched.iter().map(|shard| (shard, &peers[shard].incoming));
         for (shard, incoming) in peers() {
-            let owed = incoming.debt.oldest();
-            if owed < drain.limit {
-                drain.limit = owed;
-                drain.held_by = Some((shard, owed));
+            let owed_stamp = incoming.debt.oldest();
+            if owed_stamp < drain.stamp_limit {
+                drain.stamp_limit = owed_stamp;
+                drain.blocked_by = Some((shard, owed_stamp));
             }
         }
         for (from, incoming) in peers() {
-            let parcels = incoming.messages.slots();
-            if parcels == 0 {
+            let parcel_count = incoming.messages.slots();
+            if parcel_count == 0 {
                 // `peek` might see a parcel that came after the count.
                 continue;
             }
             match incoming.messages.peek().map(Parcel::sealed_at) {
-                Ok(stamp) if stamp < drain.limit => {
-                    drain.fed.parcels += parcels as u64;
-                    drain.fed.changes += u64::from(drain.feeder != Some(from));
-                    drain.feeder = Some(from);
-                    drain.due.push(Due {
+                Ok(stamp) if stamp < drain.stamp_limit => {
+                    drain.inflow.parcels += parcel_count as u64;
+                    drain.inflow.sender_changes += u64::from(drain.last_sender != Some(from));
+                    drain.last_sender = Some(from);
+                    drain.ready_lanes.push(ReadyLane {
                         from,
-                        parcels,
+                        parcels: parcel_count,
                         stamp,
                     });
                 }
-                Ok(_) if drain.held_by.is_some() => drain.left[from.index()] = parcels,
+                Ok(_) if drain.blocked_by.is_some() => drain.held_back[from.index()] = parcel_count,
                 Ok(_) | Err(_) => {}
             }
         }
@@ -172,9 +172,9 @@ impl Lanes {
 
     /// The second step of [`Lanes::start_drain`]. It must come second. If an announcement preceded
     /// a message in the snapshot, then that announcement is on its lane by now.
-    pub fn note_announcements(&mut self) {
+    pub fn snapshot_announcements(&mut self) {
         let Lanes { peers, drain, .. } = self;
-        self.board.take(&mut drain.watched);
+        self.board.move_posted_to(&mut drain.watched);
         for shard in drain.watched.iter() {
             let parcels = peers[shard].incoming.announcements.slots();
             if parcels > 0 {
@@ -184,19 +184,19 @@ impl Lanes {
     }
 
     /// Statistics on the messages that drains have found.
-    pub fn fed(&self) -> InflowStats {
-        self.drain.fed
+    pub fn inflow(&self) -> InflowStats {
+        self.drain.inflow
     }
 
     /// When the drain began.
-    pub fn drain_began(&self) -> Now {
-        self.drain.began
+    pub fn drain_started_at(&self) -> Now {
+        self.drain.started_at
     }
 
     /// Whether [`Lanes::next_arrival`] has another parcel.
     #[inline]
     pub fn has_snapshot_parcels(&self) -> bool {
-        !self.drain.due.is_empty() || !self.drain.announcements.is_empty()
+        !self.drain.ready_lanes.is_empty() || !self.drain.announcements.is_empty()
     }
 
     /// Takes the next parcel of the snapshot, with its sender.
@@ -213,28 +213,28 @@ impl Lanes {
             self.drain.announcements.pop();
         }
         let announced = self.peers[from].incoming.announcements.pop();
-        Some((from, announced.expect(STAYS).into_parcel()))
+        Some((from, announced.expect(STILL_QUEUED).into_parcel()))
     }
 
     /// Takes the parcel with the earliest stamp. It is the first on one of the lanes.
     #[inline]
     fn next_message(&mut self) -> Option<(ShardId, Parcel)> {
         let drain = &mut self.drain;
-        let firsts = drain.due.iter().enumerate();
-        let (place, _) = firsts.min_by_key(|(_, due)| due.stamp)?;
-        let due = &mut drain.due[place];
-        let from = due.from;
+        let lanes = drain.ready_lanes.iter().enumerate();
+        let (index, _) = lanes.min_by_key(|(_, lane)| lane.stamp)?;
+        let lane = &mut drain.ready_lanes[index];
+        let from = lane.from;
         let messages = &mut self.peers[from].incoming.messages;
-        let parcel = messages.pop().expect(STAYS);
-        due.parcels -= 1;
-        if due.parcels > 0 {
-            due.stamp = messages.peek().expect(STAYS).sealed_at();
+        let parcel = messages.pop().expect(STILL_QUEUED);
+        lane.parcels -= 1;
+        if lane.parcels > 0 {
+            lane.stamp = messages.peek().expect(STILL_QUEUED).sealed_at();
         }
-        if due.parcels == 0 || due.stamp >= drain.limit {
-            if drain.held_by.is_some() {
-                drain.left[from.index()] = due.parcels;
+        if lane.parcels == 0 || lane.stamp >= drain.stamp_limit {
+            if drain.blocked_by.is_some() {
+                drain.held_back[from.index()] = lane.parcels;
             }
-            drain.due.swap_remove(place);
+            drain.ready_lanes.swap_remove(index);
         }
         Some((from, parcel))
     }
@@ -243,8 +243,8 @@ impl Lanes {
     /// may already have seen an effect of the owed parcel, such as a `PONG`, and its input may be a
     /// reaction to that.
     #[inline]
-    pub fn is_held(&self) -> bool {
-        self.drain.held_by.is_some()
+    pub fn is_blocked_by_debt(&self) -> bool {
+        self.drain.blocked_by.is_some()
     }
 
     /// Whether a new drain would find something that the last one did not.
@@ -252,18 +252,19 @@ impl Lanes {
     pub fn has_arrivals(&self) -> bool {
         let has_more = |shard: ShardId| {
             let incoming = &self.peers[shard].incoming;
-            incoming.messages.slots() > self.drain.left[shard.index()]
+            incoming.messages.slots() > self.drain.held_back[shard.index()]
                 || !incoming.announcements.is_empty()
         };
         let mut peers = self.drain.watched.union(self.board.posted()).iter();
-        peers.any(has_more) || self.is_debt_paid()
+        peers.any(has_more) || self.has_debt_changed()
     }
 
     /// Whether the debt that limited the last drain has changed.
-    fn is_debt_paid(&self) -> bool {
-        let is_paid = |(shard, owed)| self.peers[shard].incoming.debt.oldest() != owed;
-        self.drain.held_by.is_some_and(is_paid)
+    fn has_debt_changed(&self) -> bool {
+        let has_changed =
+            |(shard, owed_stamp)| self.peers[shard].incoming.debt.oldest() != owed_stamp;
+        self.drain.blocked_by.is_some_and(has_changed)
     }
 }
 
-const STAYS: &str = "a noted parcel stays on its lane until this shard takes it";
+const STILL_QUEUED: &str = "a noted parcel stays on its lane until this shard takes it";

@@ -81,7 +81,7 @@ mod push;
 mod sender;
 
 use crate::interest::InterestUpdate;
-use announcements::{Announced, Announcements};
+use announcements::{Announcements, SharedAnnouncements};
 use board::Board;
 use bytes::Bytes;
 use drain::Drain;
@@ -97,13 +97,14 @@ use trunkline_protocols::protocol::tail::Tail;
 
 pub use drain::InflowStats;
 pub use parcel::{
-    Carried, ForwardedPublishBatch, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket,
+    ForwardedMessages, ForwardedPublishBatch, Item, Items, Migration, Parcel, Pause, Remainder,
+    Routing, TraceReport, TraceTicket,
 };
 pub use sender::{Origin, Sender};
 
 /// Capacity of a server's announcement lane, in pushes, as long as they are small. A shard without
 /// sessions may sleep through half of them.
-const SMALL_ANNOUNCEMENTS: usize = 128;
+const ANNOUNCEMENT_LANE_CAPACITY: usize = 128;
 
 /// One shard's lane ends. The `ShardSet` fields keep the cost of a turn independent of the number
 /// of shards.
@@ -112,60 +113,61 @@ pub struct Lanes {
     shard: ShardId,
     peers: Peers,
     /// The peers with an open parcel: one that has items and has not been pushed yet.
-    open: ShardSet,
+    with_open_parcel: ShardSet,
     /// The peers with a backlog of messages, because their lane is full.
-    behind: ShardSet,
-    /// The peers whose lane has had no free slot for `unannounced` yet. Later announcements stay in
-    /// the open parcel until `unannounced` is on every lane.
-    uninformed: ShardSet,
-    unannounced: Option<Arc<Announced>>,
+    backlogged: ShardSet,
+    /// The peers whose lane has had no free slot for `pending_announcements` yet. Later
+    /// announcements stay in the open parcel until `pending_announcements` is on every lane.
+    announce_blocked: ShardSet,
+    pending_announcements: Option<Arc<SharedAnnouncements>>,
     /// The peers that [`Lanes::is_overloading_peer`] must check.
-    burdened: ShardSet,
-    /// The peers that were sent messages since the last [`Lanes::give_back`].
-    stocked: ShardSet,
+    heavily_loaded: ShardSet,
+    /// The peers that were sent messages since the last [`Lanes::reclaim_memory`].
+    with_buffers: ShardSet,
     /// See `Lanes::lazy_wake_shards`.
-    unhurried: ShardSet,
+    lazy_wake: ShardSet,
     board: Arc<Board>,
     /// Pending announcements, which are the same for all peers.
     announcements: Announcements,
-    /// See [`Lanes::set_passing`].
-    passing: Vec<u8>,
-    /// The peers that may not have the current value of `passing`.
-    to_tell_passing: ShardSet,
+    /// See [`Lanes::set_context`].
+    context: Vec<u8>,
+    /// The peers that may not have the current value of `context`.
+    context_stale: ShardSet,
     last_stamp: Now,
     drain: Drain,
 }
 
 /// Creates the lanes of a server. Returns each shard's ends.
 pub fn build_for_server(shards: u8) -> Vec<Lanes> {
-    build_with(shards, LANE_PARCELS, SMALL_ANNOUNCEMENTS)
+    build_with(shards, LANE_PARCELS, ANNOUNCEMENT_LANE_CAPACITY)
 }
 
-/// Creates the lanes between `shards` shards. Each holds `parcels` parcels, whatever their size.
+/// Creates the lanes between `shard_count` shards. Each holds `parcels` parcels, whatever their
+/// size.
 pub fn build(shards: u8, parcels: usize) -> Vec<Lanes> {
     build_with(shards, parcels, parcels)
 }
 
 fn build_with(shards: u8, parcels: usize, announcements: usize) -> Vec<Lanes> {
     let mesh = Arc::new(Mesh::new(shards, parcels, announcements));
-    let empty = |shard| Lanes {
+    let new_lanes = |shard| Lanes {
         shard: ShardId(shard),
         peers: Peers::new(ShardId(shard), Arc::clone(&mesh)),
-        open: ShardSet::EMPTY,
-        behind: ShardSet::EMPTY,
-        uninformed: ShardSet::EMPTY,
-        unannounced: None,
-        burdened: ShardSet::EMPTY,
-        stocked: ShardSet::EMPTY,
-        unhurried: ShardSet::EMPTY,
+        with_open_parcel: ShardSet::EMPTY,
+        backlogged: ShardSet::EMPTY,
+        announce_blocked: ShardSet::EMPTY,
+        pending_announcements: None,
+        heavily_loaded: ShardSet::EMPTY,
+        with_buffers: ShardSet::EMPTY,
+        lazy_wake: ShardSet::EMPTY,
         board: mesh.board_of(ShardId(shard)),
         announcements: Announcements::default(),
-        passing: Vec::new(),
-        to_tell_passing: ShardSet::EMPTY,
+        context: Vec::new(),
+        context_stale: ShardSet::EMPTY,
         last_stamp: Now::ZERO,
         drain: Drain::new(ShardId(shard), shards),
     };
-    (0..shards).map(empty).collect()
+    (0..shards).map(new_lanes).collect()
 }
 
 impl Lanes {
@@ -175,33 +177,35 @@ impl Lanes {
 
     /// The other shards.
     pub fn peers(&self) -> impl Iterator<Item = ShardId> + use<> {
-        let own = self.shard;
-        let count = u8::try_from(self.peers.shards()).unwrap_or(u8::MAX);
-        (0..count).map(ShardId).filter(move |shard| *shard != own)
+        let local_shard = self.shard;
+        let count = u8::try_from(self.peers.shard_count()).unwrap_or(u8::MAX);
+        (0..count)
+            .map(ShardId)
+            .filter(move |shard| *shard != local_shard)
     }
 
     /// Announces this shard's interest to all other shards. Only the last state of a pattern and
     /// group before a push is sent.
-    pub fn announce(&mut self, wants: &InterestUpdate<'_>) {
-        if self.peers.shards() > 1 {
-            self.announcements.put(wants);
+    pub fn announce(&mut self, update: &InterestUpdate<'_>) {
+        if self.peers.shard_count() > 1 {
+            self.announcements.put(update);
         }
     }
 
     /// Announces a delta. It is never coalesced, and keeps its order relative to other
     /// announcements.
-    pub fn announce_change(&mut self, wants: &InterestUpdate<'_>) {
-        if self.peers.shards() > 1 {
-            self.announcements.append(wants);
+    pub fn announce_change(&mut self, update: &InterestUpdate<'_>) {
+        if self.peers.shard_count() > 1 {
+            self.announcements.append(update);
         }
     }
 
     /// Sets context that applies to all items packed from now on. A shard is sent the context along
     /// with its next item, and only if it has changed.
-    pub fn set_passing(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        self.passing.clear();
-        write(&mut self.passing);
-        self.to_tell_passing = ShardSet::from_bits(u64::MAX);
+    pub fn set_context(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        self.context.clear();
+        write(&mut self.context);
+        self.context_stale = ShardSet::from_bits(u64::MAX);
     }
 
     /// Packs a message for one other shard. `shared` is the message's tail, if it is large enough
@@ -211,25 +215,26 @@ impl Lanes {
     pub fn send<'p>(
         &mut self,
         to: ShardId,
-        uniform: &UniformBatch<'_>,
+        batch: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        self.open(to).put_messages(uniform, shared, routing, picks);
+        self.open_parcel(to)
+            .put_messages(batch, shared, routing, picks);
     }
 
     /// Packs a publish batch for the plain subscriptions of one other shard.
     pub fn send_publish_batch(&mut self, to: ShardId, batch: PublishBatch<'_>, routing: Routing) {
-        self.open(to).put_publish_batch(batch, routing);
+        self.open_parcel(to).put_publish_batch(batch, routing);
     }
 
     /// Records the work that a message causes on another shard, for messages that are expensive for
     /// their size.
     #[cold]
-    pub fn burden(&mut self, shard: ShardId, steps: usize) {
-        if shard != self.shard && shard.index() < self.peers.shards() {
-            self.peers[shard].steps += steps;
+    pub fn add_load(&mut self, shard: ShardId, steps: usize) {
+        if shard != self.shard && shard.index() < self.peers.shard_count() {
+            self.peers[shard].open_parcel_steps += steps;
         }
     }
 
@@ -237,28 +242,28 @@ impl Lanes {
     pub fn send_traced<'p>(
         &mut self,
         to: ShardId,
-        ticket: Ticket,
-        uniform: &UniformBatch<'_>,
+        ticket: TraceTicket,
+        batch: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        self.open(to)
-            .put_traced(ticket, uniform, shared, routing, picks);
+        self.open_parcel(to)
+            .put_traced(ticket, batch, shared, routing, picks);
     }
 
-    /// Packs a message that subscribers receive with the subject `shown`.
+    /// Packs a message that subscribers receive with the subject `shown_subject`.
     pub fn send_shown<'p>(
         &mut self,
         to: ShardId,
-        shown: &[u8],
-        uniform: &UniformBatch<'_>,
+        shown_subject: &[u8],
+        batch: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        self.open(to)
-            .put_shown(shown, uniform, shared, routing, picks);
+        self.open_parcel(to)
+            .put_shown(shown_subject, batch, shared, routing, picks);
     }
 
     /// Packs a message of a delivery batch, with its routing subject and the subject that
@@ -271,22 +276,30 @@ impl Lanes {
         tail: &impl Tail,
         routing: Routing,
     ) {
-        self.open(to).put_in_delivery_batch(subjects, tail, routing);
+        self.open_parcel(to)
+            .put_in_delivery_batch(subjects, tail, routing);
     }
 
     /// Reports a traced message's local outcome to the publisher's shard.
-    pub fn report(&mut self, to: ShardId, report: Report<'_>) {
-        self.open(to).put_report(report);
+    pub fn send_report(&mut self, to: ShardId, report: TraceReport<'_>) {
+        self.open_parcel(to).put_report(report);
     }
 
     /// Sends another shard the identity of the responder whose response follows.
-    pub fn introduce(&mut self, shard: ShardId, account: AccountId, subject: &[u8], info: &[u8]) {
-        self.open(shard).put_responder(account, subject, info);
+    pub fn send_responder(
+        &mut self,
+        shard: ShardId,
+        account: AccountId,
+        subject: &[u8],
+        info: &[u8],
+    ) {
+        self.open_parcel(shard)
+            .put_responder(account, subject, info);
     }
 
     /// Asks another shard to pause one of its publishers.
     pub fn pause(&mut self, shard: ShardId, publisher: ConnectionId, pause: Pause) {
-        self.open(shard).put_pause(publisher, pause);
+        self.open_parcel(shard).put_pause(publisher, pause);
     }
 
     /// Sends a value to the streams of an account on another shard, in order with messages.
@@ -296,31 +309,32 @@ impl Lanes {
         account: AccountId,
         value: Box<dyn Any + Send>,
     ) {
-        self.open(to).put_host_message(account, value);
+        self.open_parcel(to).put_host_message(account, value);
     }
 
     /// Asks another shard to resume one of its publishers.
     pub fn resume(&mut self, shard: ShardId, publisher: ConnectionId) {
-        self.open(shard).put_resume(publisher);
+        self.open_parcel(shard).put_resume(publisher);
     }
 
     /// Marks the point in the lane to `shard` at which a connection migrated.
-    pub fn send_move(&mut self, shard: ShardId, moved: Move) {
-        self.open(shard).put_move(moved);
+    pub fn send_migration(&mut self, shard: ShardId, moved: Migration) {
+        self.open_parcel(shard).put_migration(moved);
     }
 
     /// Whether an open parcel is large enough to be pushed before the turn ends.
     #[inline]
-    pub fn is_heavy(&self) -> bool {
-        let is_heavy = |shard| self.peers[shard].messages.weight() >= PARCEL_BYTES;
-        self.open.iter().any(is_heavy) || self.announcements.weight() >= PARCEL_BYTES
+    pub fn should_push_early(&self) -> bool {
+        let is_large = |shard| self.peers[shard].open_parcel.size_bytes() >= PARCEL_BYTES;
+        self.with_open_parcel.iter().any(is_large)
+            || self.announcements.size_bytes() >= PARCEL_BYTES
     }
 
     /// Whether a parcel is blocked on a full lane. The shard should then stop reading from
     /// publishers.
     #[inline]
     pub fn is_congested(&self) -> bool {
-        !self.behind.union(self.uninformed).is_empty()
+        !self.backlogged.union(self.announce_blocked).is_empty()
     }
 
     /// Whether the parcels on some lane add up to heavy work for their reader ([`PARCEL_STEPS`]).
@@ -331,101 +345,101 @@ impl Lanes {
     /// [`PARCEL_STEPS`]: trunkline_base::limits::PARCEL_STEPS
     #[inline]
     pub fn is_overloading_peer(&self) -> bool {
-        self.burdened
+        self.heavily_loaded
             .iter()
             .any(|shard| self.peers[shard].is_busy())
     }
 
     /// The number of parcels that are blocked on full lanes.
-    pub fn waiting(&self) -> usize {
-        let peers = self.behind.union(self.uninformed).iter();
-        peers.map(|shard| self.waiting_for(shard)).sum()
+    pub fn backlog_len(&self) -> usize {
+        let peers = self.backlogged.union(self.announce_blocked).iter();
+        peers.map(|shard| self.backlog_len_for(shard)).sum()
     }
 
     /// Whether an announcement is blocked on a full lane. The shard must not send to any client
     /// until it is pushed.
     #[inline]
     pub fn announcements_blocked(&self) -> bool {
-        !self.uninformed.is_empty()
+        !self.announce_blocked.is_empty()
     }
 
     /// Whether there are packed items that [`Lanes::push`] has not taken yet.
     #[inline]
     pub fn has_open_parcels(&self) -> bool {
-        !self.open.is_empty() || !self.announcements.is_empty()
+        !self.with_open_parcel.is_empty() || !self.announcements.is_empty()
     }
 
     /// The number of unconsumed parcels on the lanes from `shard`.
     #[inline]
-    pub fn arrived(&self, shard: ShardId) -> usize {
+    pub fn queued_from(&self, shard: ShardId) -> usize {
         self.peers.get(shard).map_or(0, |peer| {
             peer.incoming.messages.slots() + peer.incoming.announcements.slots()
         })
     }
 
     /// The number of parcels for `shard` that are blocked on a full lane.
-    pub fn waiting_for(&self, shard: ShardId) -> usize {
-        let messages = self.peers.get(shard).map_or(0, |peer| peer.waiting.len());
-        messages + usize::from(self.uninformed.contains(shard))
+    pub fn backlog_len_for(&self, shard: ShardId) -> usize {
+        let messages = self.peers.get(shard).map_or(0, |peer| peer.backlog.len());
+        messages + usize::from(self.announce_blocked.contains(shard))
     }
 
     /// Returns the buffer of an unpacked parcel to the shard that it came from.
     pub fn recycle(&mut self, from: ShardId, parcel: Parcel) {
-        let is_lent = !parcel.announces();
+        let is_recyclable = !parcel.is_announcement();
         let buffer = parcel.into_buffer();
         // A buffer that has grown far beyond the usual size is not kept.
-        if is_lent && buffer.capacity() <= PARCEL_BYTES * 2 {
-            _ = self.peers[from].incoming.emptied.push(buffer);
+        if is_recyclable && buffer.capacity() <= PARCEL_BYTES * 2 {
+            _ = self.peers[from].incoming.recycled.push(buffer);
         }
     }
 
-    /// Whether [`Lanes::give_back`] may find buffers to free.
+    /// Whether [`Lanes::reclaim_memory`] may find buffers to free.
     #[inline]
     pub fn has_reclaimable_memory(&self) -> bool {
-        !self.stocked.is_empty()
+        !self.with_buffers.is_empty()
     }
 
     /// Frees the recycled buffers. Otherwise each pair of shards would keep megabytes of them after
     /// a burst.
-    pub fn give_back(&mut self) {
-        for shard in std::mem::take(&mut self.stocked).iter() {
+    pub fn reclaim_memory(&mut self) {
+        for shard in std::mem::take(&mut self.with_buffers).iter() {
             let peer = &mut self.peers[shard];
-            while peer.outgoing.emptied.pop().is_ok() {}
-            peer.waiting.shrink_to_fit();
+            while peer.outgoing.recycled.pop().is_ok() {}
+            peer.backlog.shrink_to_fit();
         }
     }
 
     /// Returns the open parcel for a shard. The caller must pack something into it.
     #[inline]
-    fn open(&mut self, shard: ShardId) -> &mut Parcel {
-        if self.to_tell_passing.contains(shard) {
-            self.send_passing(shard);
+    fn open_parcel(&mut self, shard: ShardId) -> &mut Parcel {
+        if self.context_stale.contains(shard) {
+            self.send_context(shard);
         }
         self.parcel_for(shard)
     }
 
     #[cold]
     #[inline(never)]
-    fn send_passing(&mut self, shard: ShardId) {
-        self.to_tell_passing.remove(shard);
-        if self.peers[shard].passing != self.passing {
+    fn send_context(&mut self, shard: ShardId) {
+        self.context_stale.remove(shard);
+        if self.peers[shard].context != self.context {
             self.parcel_for(shard);
             let peer = &mut self.peers[shard];
-            peer.passing.clone_from(&self.passing);
-            peer.messages.put_passing(&self.passing);
+            peer.context.clone_from(&self.context);
+            peer.open_parcel.put_context(&self.context);
         }
     }
 
     #[inline]
     fn parcel_for(&mut self, shard: ShardId) -> &mut Parcel {
         let peer = &mut self.peers[shard];
-        if peer.messages.has_no_buffer() {
-            self.open.insert(shard);
-            if let Ok(buffer) = peer.outgoing.emptied.pop() {
-                peer.messages = Parcel::reusing(buffer);
+        if peer.open_parcel.has_no_buffer() {
+            self.with_open_parcel.insert(shard);
+            if let Ok(buffer) = peer.outgoing.recycled.pop() {
+                peer.open_parcel = Parcel::with_buffer(buffer);
             }
         }
-        &mut peer.messages
+        &mut peer.open_parcel
     }
 }
 

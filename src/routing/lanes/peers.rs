@@ -12,7 +12,7 @@
 )]
 
 use super::Parcel;
-use super::announcements::Announced;
+use super::announcements::SharedAnnouncements;
 use super::board::Board;
 use super::debt::Debt;
 use std::cell::OnceCell;
@@ -24,7 +24,7 @@ use trunkline_base::ids::ShardId;
 /// The other shards, indexed by ID.
 #[derive(Debug)]
 pub(super) struct Peers {
-    own: ShardId,
+    local: ShardId,
     connected: Box<[OnceCell<Box<Peer>>]>,
     mesh: Arc<Mesh>,
 }
@@ -33,8 +33,8 @@ pub(super) struct Peers {
 #[derive(Debug)]
 pub(super) struct Mesh {
     /// The capacity of a message lane. `announcement_capacity` is that of an announcement lane.
-    parcels: usize,
-    announcements: usize,
+    parcel_capacity: usize,
+    announcement_capacity: usize,
     boards: Vec<Arc<Board>>,
     /// Lane ends that their owner has not claimed yet, keyed by owner and peer.
     unclaimed: Mutex<BTreeMap<(ShardId, ShardId), Box<Peer>>>,
@@ -46,26 +46,26 @@ pub(super) struct Peer {
     pub(super) outgoing: Outgoing,
     pub(super) incoming: Incoming,
     /// The parcel that is being filled for the next push.
-    pub(super) messages: Parcel,
+    pub(super) open_parcel: Parcel,
     /// The work that the open parcel causes on the peer, counting only expensive messages.
-    pub(super) steps: usize,
+    pub(super) open_parcel_steps: usize,
     /// The same work, summed over all parcels since the lane was last seen empty.
-    pub(super) steps_before: usize,
+    pub(super) queued_steps: usize,
     /// Parcels of messages that found the lane full, oldest first.
-    pub(super) waiting: VecDeque<Parcel>,
-    /// The content of the last [`super::Item::Passing`] sent to the peer.
-    pub(super) passing: Vec<u8>,
+    pub(super) backlog: VecDeque<Parcel>,
+    /// The content of the last [`super::Item::Context`] sent to the peer.
+    pub(super) context: Vec<u8>,
 }
 
 /// The writing ends of the lanes to a peer.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     pub(super) messages: rtrb::Producer<Parcel>,
-    pub(super) announcements: rtrb::Producer<Arc<Announced>>,
+    pub(super) announcements: rtrb::Producer<Arc<SharedAnnouncements>>,
     /// Bytes of announcements since their lane was last seen empty.
     pub(super) announced_bytes: usize,
     /// Buffers returned by the peer, so that this shard keeps reusing the same few.
-    pub(super) emptied: rtrb::Consumer<Vec<u8>>,
+    pub(super) recycled: rtrb::Consumer<Vec<u8>>,
     pub(super) debt: Arc<Debt>,
     /// The peer's board (the bitmap in which senders mark the lanes that they have used), and this
     /// shard's ID. `None` if the peer always polls these lanes.
@@ -76,17 +76,17 @@ pub(super) struct Outgoing {
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub(super) messages: rtrb::Consumer<Parcel>,
-    pub(super) announcements: rtrb::Consumer<Arc<Announced>>,
-    pub(super) emptied: rtrb::Producer<Vec<u8>>,
+    pub(super) announcements: rtrb::Consumer<Arc<SharedAnnouncements>>,
+    pub(super) recycled: rtrb::Producer<Vec<u8>>,
     /// The stamp of the oldest parcel that the peer has yet to put on the lane.
     pub(super) debt: Arc<Debt>,
 }
 
 impl Mesh {
-    pub(super) fn new(shards: u8, parcels: usize, announcements: usize) -> Mesh {
+    pub(super) fn new(shards: u8, parcel_capacity: usize, announcement_capacity: usize) -> Mesh {
         Mesh {
-            parcels,
-            announcements,
+            parcel_capacity,
+            announcement_capacity,
             boards: (0..shards).map(|_| Arc::default()).collect(),
             unclaimed: Mutex::default(),
         }
@@ -96,41 +96,41 @@ impl Mesh {
         Arc::clone(&self.boards[shard.index()])
     }
 
-    /// Returns `own`'s ends of the lanes to `peer`. Each shard calls this once per peer.
+    /// Returns `local`'s ends of the lanes to `peer`. Each shard calls this once per peer.
     #[cold]
-    fn connect(&self, own: ShardId, peer: ShardId) -> Box<Peer> {
-        assert_ne!(own, peer, "lanes lead to other shards only");
+    fn connect(&self, local: ShardId, peer: ShardId) -> Box<Peer> {
+        assert_ne!(local, peer, "lanes lead to other shards only");
         let mut unclaimed = self
             .unclaimed
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        unclaimed.remove(&(own, peer)).unwrap_or_else(|| {
-            let (there, from_own) = self.direction(own, peer);
-            let (back, from_peer) = self.direction(peer, own);
-            unclaimed.insert((peer, own), Box::new(Peer::new(back, from_own)));
-            Box::new(Peer::new(there, from_peer))
+        unclaimed.remove(&(local, peer)).unwrap_or_else(|| {
+            let (to_peer, from_local) = self.create_lanes(local, peer);
+            let (to_local, from_peer) = self.create_lanes(peer, local);
+            unclaimed.insert((peer, local), Box::new(Peer::new(to_local, from_local)));
+            Box::new(Peer::new(to_peer, from_peer))
         })
     }
 
     /// The lanes from one shard to another.
-    fn direction(&self, sender: ShardId, reader: ShardId) -> (Outgoing, Incoming) {
-        let (to, from) = rtrb::RingBuffer::new(self.parcels);
-        let (announce_to, announced_from) = rtrb::RingBuffer::new(self.announcements);
-        let (emptied_to, emptied_from) = rtrb::RingBuffer::new(self.parcels);
+    fn create_lanes(&self, sender: ShardId, reader: ShardId) -> (Outgoing, Incoming) {
+        let (message_tx, message_rx) = rtrb::RingBuffer::new(self.parcel_capacity);
+        let (announce_tx, announce_rx) = rtrb::RingBuffer::new(self.announcement_capacity);
+        let (recycle_tx, recycle_rx) = rtrb::RingBuffer::new(self.parcel_capacity);
         let debt = Arc::<Debt>::default();
-        let has_to_post = Board::is_needed(self.boards.len());
+        let uses_board = Board::is_needed(self.boards.len());
         let outgoing = Outgoing {
-            messages: to,
-            announcements: announce_to,
+            messages: message_tx,
+            announcements: announce_tx,
             announced_bytes: 0,
-            emptied: emptied_from,
+            recycled: recycle_rx,
             debt: Arc::clone(&debt),
-            board: has_to_post.then(|| (self.board_of(reader), sender)),
+            board: uses_board.then(|| (self.board_of(reader), sender)),
         };
         let incoming = Incoming {
-            messages: from,
-            announcements: announced_from,
-            emptied: emptied_to,
+            messages: message_rx,
+            announcements: announce_rx,
+            recycled: recycle_tx,
             debt,
         };
         (outgoing, incoming)
@@ -138,10 +138,10 @@ impl Mesh {
 }
 
 impl Peers {
-    pub(super) fn new(own: ShardId, mesh: Arc<Mesh>) -> Peers {
+    pub(super) fn new(local: ShardId, mesh: Arc<Mesh>) -> Peers {
         let connected = mesh.boards.iter().map(|_| OnceCell::new()).collect();
         Peers {
-            own,
+            local,
             connected,
             mesh,
         }
@@ -149,7 +149,7 @@ impl Peers {
 
     /// The total number of shards, including this one.
     #[inline]
-    pub(super) fn shards(&self) -> usize {
+    pub(super) fn shard_count(&self) -> usize {
         self.connected.len()
     }
 
@@ -161,7 +161,7 @@ impl Peers {
     #[cold]
     #[inline(never)]
     fn connect(&self, shard: ShardId) -> &Peer {
-        self.connected[shard.index()].get_or_init(|| self.mesh.connect(self.own, shard))
+        self.connected[shard.index()].get_or_init(|| self.mesh.connect(self.local, shard))
     }
 }
 

@@ -5,7 +5,7 @@
 //! invariant (see the `lanes` module): first the backlog, then announcements to all shards, then
 //! messages.
 
-use super::{Announced, Incoming, Lanes, Outgoing, Parcel, Peer};
+use super::{Incoming, Lanes, Outgoing, Parcel, Peer, SharedAnnouncements};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ impl Lanes {
     /// same clock.
     pub fn push(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
         let mut pushed = if self.is_congested() {
-            self.push_waiting()
+            self.push_backlog()
         } else {
             ShardSet::EMPTY
         };
@@ -34,16 +34,16 @@ impl Lanes {
         // lane are older than the lane's debt.
         let stamp = clock().max(self.last_stamp.after(Duration::from_nanos(1)));
         self.last_stamp = stamp;
-        self.unhurried = ShardSet::EMPTY;
+        self.lazy_wake = ShardSet::EMPTY;
         if !self.announcements_blocked() && !self.announcements.is_empty() {
             pushed = self.announce_to_all(stamp, pushed);
         }
         if self.announcements_blocked() {
             return pushed;
         }
-        self.owe_messages(stamp);
-        self.stocked = self.stocked.union(self.open);
-        for shard in self.open.iter() {
+        self.record_debts(stamp);
+        self.with_buffers = self.with_buffers.union(self.with_open_parcel);
+        for shard in self.with_open_parcel.iter() {
             if self.push_messages(shard, stamp) {
                 pushed.insert(shard);
             }
@@ -55,22 +55,22 @@ impl Lanes {
     /// have capacity for many more. Such a shard need not be woken if it has no sessions, because
     /// it drains before it does anything else.
     #[inline]
-    pub fn unhurried(&self) -> ShardSet {
-        self.unhurried
+    pub fn lazy_wake_shards(&self) -> ShardSet {
+        self.lazy_wake
     }
 
     /// Pushes the backlog. Its messages may be pushed even while an announcement is blocked,
     /// because they are older than the announcement.
     #[inline(never)]
-    fn push_waiting(&mut self) -> ShardSet {
-        self.unhurried = ShardSet::EMPTY;
+    fn push_backlog(&mut self) -> ShardSet {
+        self.lazy_wake = ShardSet::EMPTY;
         let mut pushed = self.push_announcements();
-        for shard in self.behind.iter() {
+        for shard in self.backlogged.iter() {
             let peer = &mut self.peers[shard];
             if peer.push_backlog_messages() {
                 pushed.insert(shard);
             }
-            self.behind.set(shard, !peer.waiting.is_empty());
+            self.backlogged.set(shard, !peer.backlog.is_empty());
         }
         pushed
     }
@@ -79,30 +79,32 @@ impl Lanes {
     /// them.
     #[inline(never)]
     fn announce_to_all(&mut self, stamp: Now, pushed: ShardSet) -> ShardSet {
-        self.unannounced = self.announcements.take(stamp);
-        self.peers().for_each(|shard| self.uninformed.insert(shard));
-        let informed = self.push_announcements();
-        let has_messages = pushed.union(self.open);
-        for shard in informed.iter() {
-            let can_wait = !has_messages.contains(shard) && self.peers[shard].outgoing.can_wait();
-            self.unhurried.set(shard, can_wait);
+        self.pending_announcements = self.announcements.take(stamp);
+        self.peers()
+            .for_each(|shard| self.announce_blocked.insert(shard));
+        let notified = self.push_announcements();
+        let has_messages = pushed.union(self.with_open_parcel);
+        for shard in notified.iter() {
+            let is_lazy =
+                !has_messages.contains(shard) && self.peers[shard].outgoing.can_wake_lazily();
+            self.lazy_wake.set(shard, is_lazy);
         }
-        pushed.union(informed)
+        pushed.union(notified)
     }
 
     fn push_announcements(&mut self) -> ShardSet {
         let mut pushed = ShardSet::EMPTY;
-        let Some(announced) = &self.unannounced else {
+        let Some(announcements) = &self.pending_announcements else {
             return pushed;
         };
-        for shard in self.uninformed.iter() {
-            if self.peers[shard].outgoing.push_announced(announced) {
-                self.uninformed.remove(shard);
+        for shard in self.announce_blocked.iter() {
+            if self.peers[shard].outgoing.push_announcements(announcements) {
+                self.announce_blocked.remove(shard);
                 pushed.insert(shard);
             }
         }
-        if self.uninformed.is_empty() {
-            self.unannounced = None;
+        if self.announce_blocked.is_empty() {
+            self.pending_announcements = None;
         }
         pushed
     }
@@ -110,10 +112,10 @@ impl Lanes {
     /// Records the debts of this push before its first parcel is visible. A single parcel needs no
     /// debt, because the receiver sees the parcel itself.
     #[inline]
-    pub(super) fn owe_messages(&mut self, stamp: Now) {
-        if self.open.iter().nth(1).is_some() {
-            for shard in self.open.iter() {
-                self.peers[shard].owe(stamp);
+    pub(super) fn record_debts(&mut self, stamp: Now) {
+        if self.with_open_parcel.iter().nth(1).is_some() {
+            for shard in self.with_open_parcel.iter() {
+                self.peers[shard].record_debt(stamp);
             }
         }
     }
@@ -121,15 +123,16 @@ impl Lanes {
     /// Pushes the open parcel for a shard. Returns `false` if it went to the backlog.
     #[inline]
     pub(super) fn push_messages(&mut self, shard: ShardId, stamp: Now) -> bool {
-        self.open.remove(shard);
+        self.with_open_parcel.remove(shard);
         let peer = &mut self.peers[shard];
-        if peer.steps_before > 0 || peer.steps > 0 {
+        if peer.queued_steps > 0 || peer.open_parcel_steps > 0 {
             peer.count_steps();
-            self.burdened.set(shard, peer.steps_before >= PARCEL_STEPS);
+            self.heavily_loaded
+                .set(shard, peer.queued_steps >= PARCEL_STEPS);
         }
         let is_pushed = peer.push_messages(stamp);
         if !is_pushed {
-            self.behind.insert(shard);
+            self.backlogged.insert(shard);
         }
         is_pushed
     }
@@ -141,29 +144,29 @@ impl Outgoing {
     fn push_messages(&mut self, parcel: Parcel) -> Result<(), Parcel> {
         let pushed = self.messages.push(parcel);
         pushed.map_err(|rtrb::PushError::Full(parcel)| parcel)?;
-        self.post();
+        self.post_to_board();
         Ok(())
     }
 
     /// Pushes announcements. Returns `false` if the lane is full. The lane holds as many parcels as
     /// the message lane, or more while their total size is below that of one full parcel.
-    fn push_announced(&mut self, announced: &Arc<Announced>) -> bool {
-        let unread = self.unread_announcements();
-        if unread == 0 {
+    fn push_announcements(&mut self, announcements: &Arc<SharedAnnouncements>) -> bool {
+        let unread_count = self.unread_announcements();
+        if unread_count == 0 {
             self.announced_bytes = 0;
         }
-        let has_room =
-            unread < self.messages.buffer().capacity() || self.announced_bytes < PARCEL_BYTES;
-        if !has_room || self.announcements.push(Arc::clone(announced)).is_err() {
+        let has_capacity =
+            unread_count < self.messages.buffer().capacity() || self.announced_bytes < PARCEL_BYTES;
+        if !has_capacity || self.announcements.push(Arc::clone(announcements)).is_err() {
             return false;
         }
-        self.announced_bytes += announced.len();
-        self.post();
+        self.announced_bytes += announcements.len();
+        self.post_to_board();
         true
     }
 
     /// Whether the lane of announcements is far from full.
-    fn can_wait(&self) -> bool {
+    fn can_wake_lazily(&self) -> bool {
         self.announced_bytes < LAZY_WAKE_BYTES_MAX
             && self.unread_announcements() < self.announcements.buffer().capacity() / 2
     }
@@ -174,14 +177,14 @@ impl Outgoing {
 
     /// Marks these lanes on the peer's board, so that the peer polls them.
     #[inline]
-    fn post(&self) {
+    fn post_to_board(&self) {
         if let Some((board, sender)) = &self.board {
             board.post(*sender);
         }
     }
 
     /// Whether the peer has taken all messages.
-    fn is_empty(&self) -> bool {
+    fn is_drained(&self) -> bool {
         self.messages.slots() == self.messages.buffer().capacity()
     }
 }
@@ -191,38 +194,38 @@ impl Peer {
         Peer {
             outgoing,
             incoming,
-            messages: Parcel::default(),
-            steps: 0,
-            steps_before: 0,
-            waiting: VecDeque::new(),
-            passing: Vec::new(),
+            open_parcel: Parcel::default(),
+            open_parcel_steps: 0,
+            queued_steps: 0,
+            backlog: VecDeque::new(),
+            context: Vec::new(),
         }
     }
 
     /// Whether the peer has unconsumed messages, on the lane or in the backlog.
     pub(super) fn is_busy(&self) -> bool {
-        !self.waiting.is_empty() || !self.outgoing.is_empty()
+        !self.backlog.is_empty() || !self.outgoing.is_drained()
     }
 
     /// Adds the work of the open parcel to that of the parcels before it.
     fn count_steps(&mut self) {
         if !self.is_busy() {
-            self.steps_before = 0;
+            self.queued_steps = 0;
         }
-        self.steps_before += std::mem::take(&mut self.steps);
+        self.queued_steps += std::mem::take(&mut self.open_parcel_steps);
     }
 
     fn push_backlog_messages(&mut self) -> bool {
         let mut pushed = false;
-        while let Some(parcel) = self.waiting.pop_front() {
+        while let Some(parcel) = self.backlog.pop_front() {
             if let Err(parcel) = self.outgoing.push_messages(parcel) {
-                self.waiting.push_front(parcel);
+                self.backlog.push_front(parcel);
                 break;
             }
             pushed = true;
         }
         if pushed {
-            let oldest = self.waiting.front();
+            let oldest = self.backlog.front();
             let oldest = oldest.map(Parcel::sealed_at);
             self.outgoing.debt.set(oldest.unwrap_or(Now::NEVER));
         }
@@ -230,28 +233,28 @@ impl Peer {
     }
 
     /// Records a debt for a newly stamped parcel, unless an older parcel is already owed.
-    fn owe(&mut self, stamp: Now) {
-        if self.waiting.is_empty() {
+    fn record_debt(&mut self, stamp: Now) {
+        if self.backlog.is_empty() {
             self.outgoing.debt.set(stamp);
-            self.outgoing.post();
+            self.outgoing.post_to_board();
         }
     }
 
     /// Pushes the open parcel. Returns `false` if it went to the backlog.
     #[inline]
     fn push_messages(&mut self, stamp: Now) -> bool {
-        let mut parcel = std::mem::take(&mut self.messages);
+        let mut parcel = std::mem::take(&mut self.open_parcel);
         parcel.seal(stamp);
-        if !self.waiting.is_empty() {
-            self.waiting.push_back(parcel);
+        if !self.backlog.is_empty() {
+            self.backlog.push_back(parcel);
             return false;
         }
         if let Err(parcel) = self.outgoing.push_messages(parcel) {
-            self.owe(stamp);
-            self.waiting.push_back(parcel);
+            self.record_debt(stamp);
+            self.backlog.push_back(parcel);
             return false;
         }
-        self.outgoing.debt.pay();
+        self.outgoing.debt.clear();
         true
     }
 }

@@ -42,24 +42,24 @@ impl Sender {
     /// Another server, identified by the link on which the message arrived.
     #[inline]
     pub const fn link(shard: ShardId, connection: ConnectionId) -> Sender {
-        Sender::of(Origin::Link, shard, connection)
+        Sender::with_origin(Origin::Link, shard, connection)
     }
 
     /// A session that publishes on behalf of streams.
     #[inline]
     pub const fn stream(shard: ShardId, connection: ConnectionId) -> Sender {
-        Sender::of(Origin::Stream, shard, connection)
+        Sender::with_origin(Origin::Stream, shard, connection)
     }
 
     /// The server itself, on one of its shards. It has no subscriptions, and cannot be paused.
     pub const fn server(shard: ShardId) -> Sender {
         let slot = Slot(SLOT_MAX);
-        let reuse = u32::MAX;
-        Sender::of(Origin::Server, shard, ConnectionId { slot, reuse })
+        let generation = u32::MAX;
+        Sender::with_origin(Origin::Server, shard, ConnectionId { slot, generation })
     }
 
     #[inline]
-    const fn of(origin: Origin, shard: ShardId, mut connection: ConnectionId) -> Sender {
+    const fn with_origin(origin: Origin, shard: ShardId, mut connection: ConnectionId) -> Sender {
         connection.slot.0 |= (origin as u32) << SLOT_BITS;
         Sender { shard, connection }
     }
@@ -76,10 +76,10 @@ impl Sender {
     }
 
     /// The sender to use when this sender's response enters the requester's account.
-    pub fn responding(self) -> Sender {
+    pub fn for_response(self) -> Sender {
         match self.connection() {
             Some(link) if self.origin() == Origin::Link => {
-                Sender::of(Origin::Response, self.shard, link)
+                Sender::with_origin(Origin::Response, self.shard, link)
             }
             _ => self,
         }
@@ -88,8 +88,8 @@ impl Sender {
     /// The publisher's connection, without the origin bits. `None` for the server.
     pub fn connection(self) -> Option<ConnectionId> {
         let slot = self.slot();
-        let reuse = self.connection.reuse;
-        (self.origin() != Origin::Server).then_some(ConnectionId { slot, reuse })
+        let generation = self.connection.generation;
+        (self.origin() != Origin::Server).then_some(ConnectionId { slot, generation })
     }
 
     /// The connection's slot. The server's slot never belongs to a connection.
@@ -101,7 +101,13 @@ impl Sender {
 
 impl Ord for Sender {
     fn cmp(&self, other: &Sender) -> Ordering {
-        let key = |one: &Sender| (one.shard, one.connection.slot, one.connection.reuse);
+        let key = |sender: &Sender| {
+            (
+                sender.shard,
+                sender.connection.slot,
+                sender.connection.generation,
+            )
+        };
         key(self).cmp(&key(other))
     }
 }
@@ -120,13 +126,16 @@ mod tests {
     fn a_sender_keeps_its_origin_and_its_connection() {
         let shard = ShardId(2);
         let slot = Slot(3);
-        let id = ConnectionId { slot, reuse: 1 };
+        let id = ConnectionId {
+            slot,
+            generation: 1,
+        };
         for (sender, origin) in [
             (Sender::new(shard, id), Origin::Client),
             (Sender::link(shard, id), Origin::Link),
             (Sender::stream(shard, id), Origin::Stream),
-            (Sender::new(shard, id).responding(), Origin::Client),
-            (Sender::link(shard, id).responding(), Origin::Response),
+            (Sender::new(shard, id).for_response(), Origin::Client),
+            (Sender::link(shard, id).for_response(), Origin::Response),
         ] {
             let parts = (sender.origin(), sender.connection(), sender.slot());
             assert_eq!(parts, (origin, Some(id), slot));

@@ -14,7 +14,7 @@ fn at(nanos: u64) -> Now {
 }
 
 fn wants_of(pattern: &u8, weight: u32) -> InterestUpdate<'_> {
-    let layer = Layer::own(AccountId::GLOBAL);
+    let layer = Layer::clients(AccountId::GLOBAL);
     InterestUpdate::new(layer, std::slice::from_ref(pattern), b"q", weight)
 }
 
@@ -28,7 +28,7 @@ fn send(lanes: &mut Lanes, to: ShardId, text: &[u8]) {
     };
     let connection = ConnectionId {
         slot: Slot(0),
-        reuse: 0,
+        generation: 0,
     };
     let routing = Routing {
         scope: Scope::published(AccountId::GLOBAL),
@@ -39,7 +39,7 @@ fn send(lanes: &mut Lanes, to: ShardId, text: &[u8]) {
     };
     lanes.send(
         to,
-        &UniformBatch::of_one(message),
+        &UniformBatch::single(message),
         None,
         routing,
         std::iter::empty(),
@@ -49,7 +49,7 @@ fn send(lanes: &mut Lanes, to: ShardId, text: &[u8]) {
 /// Drains once, and returns the payloads of the messages.
 fn drain(lanes: &mut Lanes, now: u64) -> Vec<Vec<u8>> {
     let mut texts = Vec::new();
-    lanes.begin_drain(|| at(now));
+    lanes.start_drain(|| at(now));
     while let Some((from, parcel)) = lanes.next_arrival() {
         for item in parcel.items() {
             if let Item::Messages(carried) = item {
@@ -117,7 +117,7 @@ proptest! {
                 }
                 Operation::Drain => {
                     ends.iter_mut().for_each(|third| _ = drain(third, now));
-                    right.begin_drain(|| at(now));
+                    right.start_drain(|| at(now));
                     while let Some((from, parcel)) = right.next_arrival() {
                         for item in parcel.items() {
                             match item {
@@ -152,7 +152,7 @@ fn a_push_has_only_the_latest_announcement_for_a_pattern() {
     let mut left = ends.pop().expect("two");
     let mut told = |left: &mut Lanes, now: u64| {
         left.push(|| at(now));
-        right.begin_drain(|| at(now + 1));
+        right.start_drain(|| at(now + 1));
         let mut told = Vec::new();
         while let Some((_, parcel)) = right.next_arrival() {
             told.extend(parcel.items().map(|item| match item {
@@ -173,8 +173,8 @@ fn a_push_has_only_the_latest_announcement_for_a_pattern() {
     for round in 0..1_000 {
         left.announce(&wants_of(&b'b', round));
         left.push(|| at(4));
-        assert_eq!(left.waiting(), 1);
-        assert!(left.announcements.weight() < 100);
+        assert_eq!(left.backlog_len(), 1);
+        assert!(left.announcements.size_bytes() < 100);
     }
     assert_eq!(told(&mut left, 5), [(b'a', 1)]);
     assert_eq!(told(&mut left, 7), [(b'b', 0)]);
@@ -219,7 +219,7 @@ fn announcements_overtake_messages_that_wait() {
     left.announce(&wants_of(&b'a', 1));
     left.push(|| at(4));
     assert!(left.is_congested() && !left.announcements_blocked());
-    right.begin_drain(|| at(5));
+    right.start_drain(|| at(5));
     let (_, first) = right.next_arrival().expect("there are two");
     assert!(matches!(
         first.items().next(),
@@ -239,7 +239,7 @@ fn parcels_of_several_shards_are_taken_in_the_order_of_their_pushes() {
     // Parcels that are stamped when the drain begins, or later, wait for the next drain.
     let expected = |range: std::ops::Range<u64>| range.map(|now| now.to_le_bytes().to_vec());
     assert_eq!(drain(last, 6), expected(1..6).collect::<Vec<_>>());
-    assert!(last.has_arrivals() && !last.is_held());
+    assert!(last.has_arrivals() && !last.is_blocked_by_debt());
     assert_eq!(drain(last, 100), expected(6..9).collect::<Vec<_>>());
     assert!(!last.has_arrivals());
 }
@@ -254,14 +254,14 @@ fn a_parcel_that_waits_for_room_holds_back_its_effects() {
     left.push(|| at(1));
     send(left, right.shard(), b"cause");
     left.push(|| at(2));
-    assert_eq!(left.waiting_for(right.shard()), 1);
+    assert_eq!(left.backlog_len_for(right.shard()), 1);
     // The publisher of the cause has its PONG now, and a client of another shard acts on that.
     send(middle, right.shard(), b"effect");
     middle.push(|| at(3));
     assert_eq!(drain(right, 4), [b"fills the lane"]);
-    assert!(right.is_held() && !right.has_arrivals());
+    assert!(right.is_blocked_by_debt() && !right.has_arrivals());
     // A client of the receiving shard may act on it too. Its bytes wait while the drain is held.
-    assert!(drain(right, 5).is_empty() && right.is_held());
+    assert!(drain(right, 5).is_empty() && right.is_blocked_by_debt());
     assert_eq!(
         left.push(|| at(6)).iter().collect::<Vec<_>>(),
         [right.shard()],
@@ -269,7 +269,7 @@ fn a_parcel_that_waits_for_room_holds_back_its_effects() {
     );
     assert!(right.has_arrivals());
     assert_eq!(drain(right, 7), [&b"cause"[..], b"effect"]);
-    assert!(!right.is_held() && !right.has_arrivals());
+    assert!(!right.is_blocked_by_debt() && !right.has_arrivals());
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn each_of_several_waiting_parcels_holds_back_its_effects() {
     assert_eq!(drain(right, 5), [b"first"]);
     left.push(|| at(6));
     assert_eq!(drain(right, 7), [b"second"], "there is room for one only");
-    assert!(right.is_held());
+    assert!(right.is_blocked_by_debt());
     left.push(|| at(8));
     assert_eq!(drain(right, 9), [&b"cause"[..], b"effect"]);
 }
@@ -304,14 +304,14 @@ fn a_lane_that_stays_full_does_not_hold_a_drain_for_ever() {
         left.push(|| at(now));
     }
     assert_eq!(drain(right, 3), [b"first"]);
-    assert!(right.is_held());
+    assert!(right.is_blocked_by_debt());
     // The sender clears its debt, and incurs a new one before the reader polls again.
     send(left, right.shard(), b"later");
     left.push(|| at(4));
-    assert_eq!(left.waiting_for(right.shard()), 1);
+    assert_eq!(left.backlog_len_for(right.shard()), 1);
     assert_eq!(drain(right, 5), [b"owed."]);
     assert!(
-        !right.is_held(),
+        !right.is_blocked_by_debt(),
         "bytes from before the first drain may go in"
     );
 }
@@ -325,7 +325,7 @@ fn an_unfinished_push_to_several_shards_holds_back_its_effects() {
     send(left, middle.shard(), b"request");
     send(left, right.shard(), b"request");
     // The thread is preempted between two lanes.
-    left.owe_messages(at(1));
+    left.record_debts(at(1));
     let push = |lanes: &mut Lanes, to: &Lanes| {
         assert!(lanes.push_messages(to.shard(), at(1)));
     };
@@ -333,7 +333,7 @@ fn an_unfinished_push_to_several_shards_holds_back_its_effects() {
     assert_eq!(drain(middle, 2), [b"request"]);
     send(middle, right.shard(), b"reply");
     middle.push(|| at(3));
-    assert!(drain(right, 4).is_empty() && right.is_held());
+    assert!(drain(right, 4).is_empty() && right.is_blocked_by_debt());
     assert!(!right.has_arrivals(), "it may sleep until it is woken");
     push(left, right);
     assert!(right.has_arrivals());
@@ -346,21 +346,24 @@ fn a_reader_may_sleep_through_announcements_until_their_lane_is_half_full() {
     let [left, middle, right] = &mut ends[..] else {
         panic!("three")
     };
-    for pushes in 1..=SMALL_ANNOUNCEMENTS {
+    for pushes in 1..=ANNOUNCEMENT_LANE_CAPACITY {
         left.announce(&wants_of(&b'a', 1));
         assert_eq!(left.push(|| at(1)).len(), 2);
-        let can_wait = pushes < SMALL_ANNOUNCEMENTS / 2;
-        assert_eq!(left.unhurried().contains(right.shard()), can_wait);
+        let can_wait = pushes < ANNOUNCEMENT_LANE_CAPACITY / 2;
+        assert_eq!(left.lazy_wake_shards().contains(right.shard()), can_wait);
         drain(middle, 1000);
     }
     drain(right, 1000);
     left.announce(&wants_of(&b'a', 1));
     send(left, middle.shard(), b"cannot wait");
     left.push(|| at(2));
-    assert_eq!(left.unhurried().iter().collect::<Vec<_>>(), [right.shard()]);
+    assert_eq!(
+        left.lazy_wake_shards().iter().collect::<Vec<_>>(),
+        [right.shard()]
+    );
     send(left, right.shard(), b"nor this one");
     left.push(|| at(3));
-    assert!(left.unhurried().is_empty());
+    assert!(left.lazy_wake_shards().is_empty());
 }
 
 #[test]
@@ -373,7 +376,7 @@ fn large_announcements_wake_their_reader_and_fill_their_lane_as_messages_do() {
             ..wants_of(&b'a', 1)
         });
         left.push(|| at(1));
-        assert!(left.unhurried().is_empty());
+        assert!(left.lazy_wake_shards().is_empty());
         assert_eq!(left.announcements_blocked(), pushes > LANE_PARCELS);
     }
 }
@@ -392,9 +395,9 @@ fn only_buffers_of_messages_come_back_and_they_are_freed_later() {
         left.push(|| at(now));
     }
     drain(right, 5);
-    let kept = |left: &Lanes| left.peers[right.shard()].outgoing.emptied.slots();
+    let kept = |left: &Lanes| left.peers[right.shard()].outgoing.recycled.slots();
     assert_eq!((kept(left), left.has_reclaimable_memory()), (2, true));
-    left.give_back();
+    left.reclaim_memory();
     assert_eq!((kept(left), left.has_reclaimable_memory()), (0, false));
 }
 
@@ -441,7 +444,7 @@ fn expensive_drains_and_pushes_may_interleave_anywhere() {
         let mut causes = 0;
         let mut effects = 0;
         while effects < ROUNDS {
-            reader.begin_drain(now);
+            reader.start_drain(now);
             while let Some((from, parcel)) = reader.next_arrival() {
                 for item in parcel.items() {
                     let Item::Messages(carried) = item else {

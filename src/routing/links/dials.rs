@@ -24,19 +24,19 @@ use trunkline_protocols::protocol::route::greeting::GossipMode;
 pub(super) const LEARNT_MAX: usize = 1024;
 /// Maximum number of dials in flight.
 const DIALS_MAX: usize = 16;
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff for a configured target, as in nats-server.
-const PAUSE_CONFIGURED: Duration = Duration::from_secs(1);
+const CONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum backoff for learnt targets during their first minute of failures. It is also the minimum
 /// delay for any target after a rejection.
-const PAUSE_EARLY: Duration = Duration::from_secs(5);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const EARLY_BACKOFF_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
 /// How long a failing learnt target is retried, unless `connect_retries` sets a count.
-pub(super) const LEARNT_FOR: Duration = Duration::from_secs(600);
+pub(super) const LEARNT_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a server that has never responded may be unreachable before that is logged as an error.
 /// The servers of a cluster do not start at the same moment.
-pub(super) const START_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// How long to wait for a server that dialled in to open its remaining links, before dialling them
 /// from here.
 pub(super) const INBOUND_LINKS_GRACE: Duration = Duration::from_secs(2);
@@ -58,47 +58,47 @@ pub struct Dial {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DialFailure {
     /// The address is this server's own.
-    Itself,
+    SelfConnect,
     /// A different server now has the address.
-    Stranger,
+    WrongServer,
     /// The server already has all its links, or has itself opened the link for this slot.
     NotNeeded,
     /// One of the two servers rejected the other.
-    Refused(String),
-    Broken(String),
+    Rejected(String),
+    Failed(String),
 }
 
 /// How this server has learnt of a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum TargetOrigin {
     Configured,
     Gossip(GossipMode),
     /// The other server has dialled this server.
-    Accepted,
+    Inbound,
 }
 
 /// Whether a server has none, some or all of its links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Presence {
+pub(super) enum Connectivity {
     None,
-    Some,
-    All,
+    Partial,
+    Full,
 }
 
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) id: DialId,
     pub(super) url: RouteUrl,
-    pub(super) origin: Origin,
+    pub(super) origin: TargetOrigin,
     /// The ID of the expected server, or of the one that last responded.
-    pub(super) server: Option<String>,
+    pub(super) server_id: Option<String>,
     pub(super) address: Option<SocketAddr>,
     pub(super) state: State,
     failures: Option<Failures>,
     /// The most recent failure.
     pub(super) last_failure: Option<DialFailure>,
     /// Whether the last dial reached this server itself.
-    pub(super) leads_here: bool,
+    pub(super) is_self: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ struct Failures {
     count: u32,
     since: Now,
     logged_at: Option<Now>,
-    pause: Duration,
+    delay: Duration,
 }
 
 #[derive(Debug)]
@@ -136,26 +136,28 @@ impl Dials {
 
     /// Adds a configured target unless it exists. A target that is backing off is dialled at once.
     pub(super) fn configure(&mut self, url: &RouteUrl, now: Now) {
-        let is_it = |one: &&mut Target| one.origin == Origin::Configured && one.url == *url;
-        match self.targets.iter_mut().find(is_it) {
+        let is_match = |candidate: &&mut Target| {
+            candidate.origin == TargetOrigin::Configured && candidate.url == *url
+        };
+        match self.targets.iter_mut().find(is_match) {
             Some(target) if matches!(target.state, State::Due(_)) => target.state = State::Due(now),
             Some(_) => {}
-            None => self.add(url.clone(), Origin::Configured, None, State::Due(now)),
+            None => self.add(url.clone(), TargetOrigin::Configured, None, State::Due(now)),
         }
     }
 
     /// Records a server's address. Gossip implies that the server is alive, so it is dialled at
     /// once.
-    pub(super) fn learn(&mut self, server: &str, url: RouteUrl, origin: Origin, now: Now) {
+    pub(super) fn learn(&mut self, server: &str, url: RouteUrl, origin: TargetOrigin, now: Now) {
         let state = match origin {
-            Origin::Accepted => State::Idle,
-            Origin::Configured | Origin::Gossip(_) => State::Due(now),
+            TargetOrigin::Inbound => State::Idle,
+            TargetOrigin::Configured | TargetOrigin::Gossip(_) => State::Due(now),
         };
-        let is_it = |one: &&mut Target| {
-            let has_address = (&one.url.host, one.url.port) == (&url.host, url.port);
-            one.is_for(server) || one.origin == Origin::Configured && has_address
+        let is_match = |candidate: &&mut Target| {
+            let has_address = (&candidate.url.host, candidate.url.port) == (&url.host, url.port);
+            candidate.is_for(server) || candidate.origin == TargetOrigin::Configured && has_address
         };
-        if let Some(target) = self.targets.iter_mut().find(is_it) {
+        if let Some(target) = self.targets.iter_mut().find(is_match) {
             if matches!((&target.state, &state), (State::Due(_), State::Due(_))) {
                 target.state = state;
             }
@@ -165,9 +167,9 @@ impl Dials {
     }
 
     /// Replaces the login of the learnt targets. Those that are backing off are dialled at once.
-    pub(super) fn log_in_with(&mut self, login: Option<&Login>, now: Now) {
-        let all = self.targets.iter_mut();
-        for target in all.filter(|target| target.origin != Origin::Configured) {
+    pub(super) fn set_login(&mut self, login: Option<&Login>, now: Now) {
+        let targets = self.targets.iter_mut();
+        for target in targets.filter(|target| target.origin != TargetOrigin::Configured) {
             target.url.login = login.cloned();
             if target.failures.is_some() && matches!(target.state, State::Due(_)) {
                 target.state = State::Due(now);
@@ -175,95 +177,114 @@ impl Dials {
         }
     }
 
-    fn add(&mut self, url: RouteUrl, origin: Origin, server: Option<String>, state: State) {
+    fn add(
+        &mut self,
+        url: RouteUrl,
+        origin: TargetOrigin,
+        server_id: Option<String>,
+        state: State,
+    ) {
         self.next_id += 1;
         self.targets.push(Target {
             id: DialId(self.next_id),
             url,
             origin,
-            server,
+            server_id,
             address: None,
             state,
             failures: None,
             last_failure: None,
-            leads_here: false,
+            is_self: false,
         });
     }
 
     fn learnt(&self) -> impl Iterator<Item = &Target> {
-        let all = self.targets.iter();
-        all.filter(|target| target.origin != Origin::Configured)
+        let targets = self.targets.iter();
+        targets.filter(|target| target.origin != TargetOrigin::Configured)
     }
 
-    pub(super) fn get(&mut self, id: DialId) -> Option<&mut Target> {
+    pub(super) fn get_mut(&mut self, id: DialId) -> Option<&mut Target> {
         self.targets.iter_mut().find(|target| target.id == id)
     }
 
     pub(super) fn is_configured(&self, server: &str) -> bool {
-        let mut all = self.targets.iter();
-        all.any(|target| target.origin == Origin::Configured && target.is_for(server))
+        let mut targets = self.targets.iter();
+        targets.any(|target| target.origin == TargetOrigin::Configured && target.is_for(server))
     }
 
-    /// The dial in flight that has requested `slot` from `server`.
-    pub(super) fn asking_for(&mut self, server: &str, slot: &RouteSlot) -> Option<&mut Target> {
-        let asks = |one: &Target| matches!(&one.state, State::Dialling(Some(own)) if own == slot);
-        let mut all = self.targets.iter_mut();
-        all.find(|target| target.is_for(server) && asks(target))
+    /// The dial in flight that has requested `slot` from `server_id`.
+    pub(super) fn find_requesting(
+        &mut self,
+        server: &str,
+        slot: &RouteSlot,
+    ) -> Option<&mut Target> {
+        let requests_slot = |candidate: &Target| matches!(&candidate.state, State::Dialling(Some(requested)) if requested == slot);
+        let mut targets = self.targets.iter_mut();
+        targets.find(|target| target.is_for(server) && requests_slot(target))
     }
 
-    /// Removes a server's learnt targets whose origin satisfies `is_over`.
-    pub(super) fn forget(&mut self, server: &str, is_over: impl Fn(Origin) -> bool) {
+    /// Removes a server's learnt targets whose origin satisfies `should_remove`.
+    pub(super) fn remove_learnt(
+        &mut self,
+        server: &str,
+        should_remove: impl Fn(TargetOrigin) -> bool,
+    ) {
         self.targets.retain(|target| {
-            target.origin == Origin::Configured || !target.is_for(server) || !is_over(target.origin)
+            target.origin == TargetOrigin::Configured
+                || !target.is_for(server)
+                || !should_remove(target.origin)
         });
     }
 
     /// Schedules a dial for each target whose server is missing a link, and cancels the others.
-    pub(super) fn plan(&mut self, presence_of: impl Fn(&str) -> Presence, now: Now) {
+    pub(super) fn schedule(&mut self, connectivity_of: impl Fn(&str) -> Connectivity, now: Now) {
         for target in &mut self.targets {
-            let presence = target.server.as_deref().map(&presence_of);
-            match (&target.state, presence) {
-                (State::Due(_), Some(Presence::All)) => {
+            let connectivity = target.server_id.as_deref().map(&connectivity_of);
+            match (&target.state, connectivity) {
+                (State::Due(_), Some(Connectivity::Full)) => {
                     target.state = State::Idle;
                     target.failures = None;
                 }
-                (State::Idle, Some(Presence::Some)) if target.origin == Origin::Accepted => {
+                (State::Idle, Some(Connectivity::Partial))
+                    if target.origin == TargetOrigin::Inbound =>
+                {
                     target.state = State::Due(now.after(INBOUND_LINKS_GRACE));
                 }
-                (State::Idle, Some(Presence::Some | Presence::None)) => {
-                    let pause = between(&mut self.rng, Duration::ZERO, PAUSE_MIN);
-                    target.state = State::Due(now.after(pause));
+                (State::Idle, Some(Connectivity::Partial | Connectivity::None)) => {
+                    let delay = random_between(&mut self.rng, Duration::ZERO, BACKOFF_MIN);
+                    target.state = State::Due(now.after(delay));
                 }
                 _ => {}
             }
-            if presence == Some(Presence::None) {
+            if connectivity == Some(Connectivity::None) {
                 target.address = None;
             }
         }
     }
 
     /// The targets that are eligible to be dialled, with their due times.
-    fn waiting(&self) -> impl Iterator<Item = (Now, usize)> {
+    fn eligible(&self) -> impl Iterator<Item = (Now, usize)> {
         let is_dialling = |target: &&Target| matches!(target.state, State::Dialling(_));
         let dialling: Vec<&Target> = self.targets.iter().filter(is_dialling).collect();
-        let all = self.targets.iter().enumerate();
-        all.filter_map(move |(index, target)| {
+        let targets = self.targets.iter().enumerate();
+        targets.filter_map(move |(index, target)| {
             let State::Due(at) = target.state else {
                 return None;
             };
             let is_busy = |server| dialling.iter().any(|other| other.is_for(server));
-            let may = dialling.len() < DIALS_MAX && !target.server.as_deref().is_some_and(is_busy);
-            may.then_some((at, index))
+            let is_eligible =
+                dialling.len() < DIALS_MAX && !target.server_id.as_deref().is_some_and(is_busy);
+            is_eligible.then_some((at, index))
         })
     }
 
-    pub(super) fn next_at(&self) -> Option<Now> {
-        self.waiting().min().map(|(at, _)| at)
+    pub(super) fn next_deadline(&self) -> Option<Now> {
+        self.eligible().min().map(|(at, _)| at)
     }
 
     /// Starts the most overdue dial.
-    pub(super) fn begin_next(&mut self, now: Now) -> Option<Dial> {
-        let (_, index) = self.waiting().min().filter(|(at, _)| *at <= now)?;
+    pub(super) fn start_next(&mut self, now: Now) -> Option<Dial> {
+        let (_, index) = self.eligible().min().filter(|(at, _)| *at <= now)?;
         let target = &mut self.targets[index];
         target.state = State::Dialling(None);
         Some(Dial {
@@ -274,8 +295,8 @@ impl Dials {
     }
 
     /// Records a successful dial. The dial for the server's next link is due at once.
-    pub(super) fn succeeded(&mut self, id: DialId, address: SocketAddr, now: Now) {
-        if let Some(target) = self.get(id) {
+    pub(super) fn record_success(&mut self, id: DialId, address: SocketAddr, now: Now) {
+        if let Some(target) = self.get_mut(id) {
             target.address = Some(address);
             target.failures = None;
             target.state = State::Due(now);
@@ -283,7 +304,7 @@ impl Dials {
     }
 
     /// Records a failed dial and schedules the retry. Returns a log record.
-    pub(super) fn failed(
+    pub(super) fn record_failure(
         &mut self,
         id: DialId,
         failure: &DialFailure,
@@ -292,24 +313,24 @@ impl Dials {
     ) -> Option<Record> {
         let index = self.targets.iter().position(|target| target.id == id)?;
         let target = &mut self.targets[index];
-        let is_configured = target.origin == Origin::Configured;
-        target.leads_here = *failure == DialFailure::Itself;
-        let why = match failure {
-            DialFailure::Refused(why) | DialFailure::Broken(why) => why,
-            DialFailure::Itself | DialFailure::Stranger if !is_configured => {
+        let is_configured = target.origin == TargetOrigin::Configured;
+        target.is_self = *failure == DialFailure::SelfConnect;
+        let reason = match failure {
+            DialFailure::Rejected(reason) | DialFailure::Failed(reason) => reason,
+            DialFailure::SelfConnect | DialFailure::WrongServer if !is_configured => {
                 self.targets.remove(index);
                 return None;
             }
-            DialFailure::Itself => {
+            DialFailure::SelfConnect => {
                 // A host name may resolve to further addresses later.
-                let is_name = target.url.host.parse::<IpAddr>().is_err();
-                let again = is_name.then(|| State::Due(now.after(PAUSE_MAX)));
-                target.server = None;
+                let is_hostname = target.url.host.parse::<IpAddr>().is_err();
+                let retry_state = is_hostname.then(|| State::Due(now.after(BACKOFF_MAX)));
+                target.server_id = None;
                 target.failures = None;
-                target.state = again.unwrap_or(State::Idle);
+                target.state = retry_state.unwrap_or(State::Idle);
                 return None;
             }
-            DialFailure::NotNeeded | DialFailure::Stranger => {
+            DialFailure::NotNeeded | DialFailure::WrongServer => {
                 target.state = State::Idle;
                 return None;
             }
@@ -319,23 +340,26 @@ impl Dials {
             count: 0,
             since: now,
             logged_at: None,
-            pause: PAUSE_MIN,
+            delay: BACKOFF_MIN,
         });
         failures.count = failures.count.saturating_add(1);
         let failing_for = now.since(failures.since);
-        let pause_max = match is_configured {
-            true if !options.connect_backoff => PAUSE_CONFIGURED,
-            false if failing_for < MINUTE => PAUSE_EARLY,
-            _ => PAUSE_MAX,
+        let backoff_max = match is_configured {
+            true if !options.connect_backoff => CONFIGURED_BACKOFF_MAX,
+            false if failing_for < MINUTE => EARLY_BACKOFF_MAX,
+            _ => BACKOFF_MAX,
         };
         // Decorrelated jitter, so that servers that failed together do not retry together.
-        failures.pause = between(&mut self.rng, PAUSE_MIN, failures.pause * 3).min(pause_max);
-        let is_refused = matches!(failure, DialFailure::Refused(_));
-        let pause = failures.pause.max(PAUSE_EARLY * u32::from(is_refused));
-        target.state = State::Due(now.after(pause));
-        let is_news = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
-        let may_be_starting = target.server.is_none() && failing_for < START_WITHIN;
-        let level = if is_news && (is_refused || is_configured && !may_be_starting) {
+        failures.delay =
+            random_between(&mut self.rng, BACKOFF_MIN, failures.delay * 3).min(backoff_max);
+        let is_rejected = matches!(failure, DialFailure::Rejected(_));
+        let delay = failures
+            .delay
+            .max(EARLY_BACKOFF_MAX * u32::from(is_rejected));
+        target.state = State::Due(now.after(delay));
+        let should_log = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
+        let may_be_starting = target.server_id.is_none() && failing_for < STARTUP_GRACE;
+        let level = if should_log && (is_rejected || is_configured && !may_be_starting) {
             Level::Error
         } else {
             Level::Debug
@@ -345,12 +369,12 @@ impl Dials {
         }
         let count = failures.count;
         let url = &target.url;
-        let text = format!("Error trying to connect to route {url} (attempt {count}): {why}");
-        let is_over = match options.connect_retries {
-            0 => failing_for >= LEARNT_FOR,
+        let text = format!("Error trying to connect to route {url} (attempt {count}): {reason}");
+        let gives_up = match options.connect_retries {
+            0 => failing_for >= LEARNT_RETRY_TIMEOUT,
             retries => count > retries,
         };
-        if is_over && !is_configured {
+        if gives_up && !is_configured {
             self.targets.remove(index);
         }
         Some(Record::new(level, text))
@@ -359,12 +383,12 @@ impl Dials {
 
 impl Target {
     pub(super) fn is_for(&self, server: &str) -> bool {
-        self.server.as_deref() == Some(server)
+        self.server_id.as_deref() == Some(server)
     }
 
     /// Whether the target has yet to lead to a fully linked server.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.state != State::Idle && !self.leads_here
+    pub(super) fn is_pending(&self) -> bool {
+        self.state != State::Idle && !self.is_self
     }
 
     /// Whether the last dial failed.
@@ -374,13 +398,13 @@ impl Target {
 }
 
 /// A random duration between `min` and `max`, in whole milliseconds.
-pub(super) fn between(rng: &mut Rng, min: Duration, max: Duration) -> Duration {
+pub(super) fn random_between(rng: &mut Rng, min: Duration, max: Duration) -> Duration {
     let span = u32::try_from(max.saturating_sub(min).as_millis()).unwrap_or(u32::MAX);
     min + Duration::from_millis(u64::from(rng.below(span.max(1))))
 }
 
 pub(super) fn shuffle<T>(items: &mut [T], rng: &mut Rng) {
-    for (place, count) in (0..items.len()).zip(1..) {
-        items.swap(place, rng.below(count) as usize);
+    for (index, count) in (0..items.len()).zip(1..) {
+        items.swap(index, rng.below(count) as usize);
     }
 }

@@ -10,10 +10,10 @@
 //!   URLs. While no server is reachable, the backoff shrinks, because such dials cost no hub any
 //!   work.
 
-use super::dials::between;
+use super::dials::random_between;
+use super::link::{AccountShare, LinkCommand, LinkEvent, SizeLimit};
 use super::link::{EdgeInfo, FIRST_HUB_NUMBER, Link, LinkCloseReason, LinkInfo};
-use super::link::{LinkCommand, LinkEvent, Share, SizeLimit};
-use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
+use super::membership::{Effect, Handshake, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
 use super::{LinkKind, shuffle};
 use crate::auth::ServerCredentials;
@@ -27,18 +27,18 @@ use trunkline_base::rng::Rng;
 use trunkline_configuration::config::leafnodes::{LeafRemote, LeafUrl, Leafnodes};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The maximum backoff as a multiple of the minimum, capped at [`PAUSE_MAX`].
-const GROWTH_MAX: u32 = 30;
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The maximum backoff as a multiple of the minimum, capped at [`BACKOFF_MAX`].
+const BACKOFF_FACTOR_MAX: u32 = 30;
 /// A dial that fails this quickly without connecting is taken to mean that no server is listening.
-const REFUSED_WITHIN: Duration = Duration::from_millis(500);
+const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 /// Maximum number of URLs that one dial tries.
 const CANDIDATES_MAX: usize = 16;
 /// Rejections that a hub will repeat until an operator intervenes, each with the time to wait
 /// before retrying.
 const PERSISTENT_REJECTIONS: [(&str, Duration); 3] = [
-    ("Loop detected", PAUSE_MAX),
-    ("same cluster name", PAUSE_MAX),
+    ("Loop detected", BACKOFF_MAX),
+    ("same cluster name", BACKOFF_MAX),
     ("minimum version", Duration::from_secs(5)),
 ];
 
@@ -54,10 +54,10 @@ pub struct HubDial {
     /// The chosen candidate, initially the first.
     pub url: LeafUrl,
     /// The number of candidates before the chosen one.
-    passed: usize,
+    skipped_candidates: usize,
     /// Whether the chosen candidate accepted the connection.
     pub has_connected: bool,
-    began: Now,
+    started_at: Now,
     /// The name of this server's cluster.
     pub cluster: String,
 }
@@ -66,7 +66,7 @@ impl HubDial {
     /// Continues the dial with the candidate at `index`.
     pub fn choose(&mut self, index: usize) {
         self.url = self.candidates[index].clone();
-        self.passed = index;
+        self.skipped_candidates = index;
     }
 }
 
@@ -75,10 +75,10 @@ impl HubDial {
 pub struct Hubs {
     /// In the order of the options.
     remotes: Vec<Remote>,
-    pause_min: Duration,
+    backoff_min: Duration,
     cluster: String,
     is_lame_duck: bool,
-    dials_begun: u64,
+    dials_started: u64,
     rng: Rng,
     effects: Vec<Effect>,
 }
@@ -89,11 +89,11 @@ struct Remote {
     /// The configured and discovered URLs. The first is dialled next.
     urls: Vec<LeafUrl>,
     /// The number of URLs tried in this round.
-    tried: usize,
+    tried_in_round: usize,
     /// The hosts and ports that accepted a connection but gave no link. They are skipped until the
     /// others have been tried, because a dial uses the first candidate that accepts a connection,
     /// and a nearby failing host would always be first.
-    useless: Vec<(String, u16)>,
+    failed_hosts: Vec<(String, u16)>,
     retries: Retries,
     /// The credentials that the hub presented for the last link.
     credentials: ServerCredentials,
@@ -104,10 +104,10 @@ impl Hubs {
     pub fn new(cluster: String, seed: u64) -> Hubs {
         Hubs {
             remotes: Vec::new(),
-            pause_min: Duration::ZERO,
+            backoff_min: Duration::ZERO,
             cluster,
             is_lame_duck: false,
-            dials_begun: 0,
+            dials_started: 0,
             rng: Rng::from_seed(seed),
             effects: Vec::new(),
         }
@@ -116,39 +116,41 @@ impl Hubs {
     /// Applies the options, at startup and after a reload. A link stays open if its settings are
     /// unchanged.
     pub fn configure(&mut self, options: &Leafnodes, now: Now) {
-        self.pause_min = options.reconnect;
-        let mut before = std::mem::take(&mut self.remotes);
-        for written in &options.remotes {
+        self.backoff_min = options.reconnect;
+        let mut previous = std::mem::take(&mut self.remotes);
+        for configured in &options.remotes {
             let new = Arc::new(LeafRemote {
-                isolates: written.isolates || options.isolates,
-                ..written.clone()
+                isolates_interest: configured.isolates_interest || options.isolates_interest,
+                ..configured.clone()
             });
-            let kept = before.iter().position(|old| is_alike(&old.options, &new));
-            let mut remote = match kept {
-                Some(place) => before.swap_remove(place),
+            let existing = previous
+                .iter()
+                .position(|old| is_compatible(&old.options, &new));
+            let mut remote = match existing {
+                Some(index) => previous.swap_remove(index),
                 None => Remote::new(Arc::clone(&new), &mut self.rng, now),
             };
             remote.options = new;
-            remote.retries.hasten(now);
+            remote.retries.retry_now(now);
             self.remotes.push(remote);
         }
-        for link in before.iter().filter_map(|old| old.retries.link()) {
-            let order = LinkCommand::Close(LinkCloseReason::Removed);
-            self.effects.push(Effect::Order(link, order));
+        for link in previous.iter().filter_map(|old| old.retries.link()) {
+            let command = LinkCommand::Close(LinkCloseReason::Removed);
+            self.effects.push(Effect::Command(link, command));
         }
     }
 
     /// Updates the cluster name. Hubs identify this server by it, so a change closes and redials
     /// all links.
-    pub fn follow_cluster(&mut self, name: &str, now: Now) {
+    pub fn set_cluster_name(&mut self, name: &str, now: Now) {
         if self.cluster == name {
             return;
         }
         name.clone_into(&mut self.cluster);
         for remote in &mut self.remotes {
             if let Some(link) = remote.retries.link() {
-                let order = LinkCommand::Close(LinkCloseReason::Renamed);
-                self.effects.push(Effect::Order(link, order));
+                let command = LinkCommand::Close(LinkCloseReason::Renamed);
+                self.effects.push(Effect::Command(link, command));
             }
             if !remote.options.is_disabled {
                 remote.retries = Retries::new(Phase::Due(now));
@@ -163,8 +165,8 @@ impl Hubs {
             if let Some(link) = remote.retries.link()
                 && is_revoked(index, &remote.credentials)
             {
-                let order = LinkCommand::Close(LinkCloseReason::Revoked);
-                self.effects.push(Effect::Order(link, order));
+                let command = LinkCommand::Close(LinkCloseReason::Revoked);
+                self.effects.push(Effect::Command(link, command));
             }
         }
     }
@@ -180,61 +182,66 @@ impl Hubs {
 
     /// When the next dial is due ([`Hubs::next_dial`]).
     pub fn deadline(&self) -> Option<Now> {
-        let all = self.remotes.iter().filter(|_| !self.is_lame_duck);
-        all.filter_map(|remote| remote.retries.due_at()).min()
+        let remotes = self.remotes.iter().filter(|_| !self.is_lame_duck);
+        remotes.filter_map(|remote| remote.retries.due_at()).min()
     }
 
-    /// Takes a dial that is due. The caller must follow up with [`Hubs::dialled`],
-    /// [`Hubs::dial_failed`] or [`Hubs::dial_unanswered`].
+    /// Takes a dial that is due. The caller must follow up with [`Hubs::handle_dialled`],
+    /// [`Hubs::handle_dial_failure`] or [`Hubs::handle_dial_unreachable`].
     pub fn next_dial(&mut self, now: Now) -> Option<HubDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
-        let mut all = self.remotes.iter_mut().enumerate();
-        let (index, remote) = all.find(|(_, one)| one.retries.due_at() == Some(at))?;
-        self.dials_begun += 1;
-        remote.retries.phase = Phase::Dialling(self.dials_begun);
+        let mut remotes = self.remotes.iter_mut().enumerate();
+        let (index, remote) = remotes.find(|(_, entry)| entry.retries.due_at() == Some(at))?;
+        self.dials_started += 1;
+        remote.retries.phase = Phase::Dialling(self.dials_started);
         let candidates = remote.candidates();
-        remote.pass(1);
+        remote.rotate_urls(1);
         Some(HubDial {
-            id: self.dials_begun,
+            id: self.dials_started,
             index,
             remote: Arc::clone(&remote.options),
             url: candidates[0].clone(),
             candidates,
-            passed: 0,
+            skipped_candidates: 0,
             has_connected: false,
-            began: now,
+            started_at: now,
             cluster: self.cluster.clone(),
         })
     }
 
-    /// Handles a successful handshake, in which the hub sent the `INFO` in `met`. Returns `None` if
-    /// the dial is stale.
-    pub fn dialled(&mut self, dial: &HubDial, met: Introduction, now: Now) -> Option<LinkInfo> {
-        let remote = dialling(&mut self.remotes, dial)?;
-        let link = Link::numbered(FIRST_HUB_NUMBER + dial.id);
+    /// Handles a successful handshake, in which the hub sent the `INFO` in `handshake`. Returns
+    /// `None` if the dial is stale.
+    pub fn handle_dialled(
+        &mut self,
+        dial: &HubDial,
+        handshake: Handshake,
+        now: Now,
+    ) -> Option<LinkInfo> {
+        let remote = find_dialling(&mut self.remotes, dial)?;
+        let link = Link::with_number(FIRST_HUB_NUMBER + dial.id);
         remote.retries.mark_up(link, now);
-        remote.credentials = met.credentials.clone();
-        remote.pass(dial.passed);
-        remote.tried = 0;
-        remote.useless.clear();
-        remote.discover(&met.info, &mut self.rng);
+        remote.credentials = handshake.credentials.clone();
+        remote.rotate_urls(dial.skipped_candidates);
+        remote.tried_in_round = 0;
+        remote.failed_hosts.clear();
+        remote.discover(&handshake.info, &mut self.rng);
         let options = &remote.options;
-        let info = &met.info;
+        let info = &handshake.info;
         let kind = if options.is_hub {
             LinkKind::Spoke
         } else {
             LinkKind::Hub
         };
-        let of_server = usize::try_from(info.max_payload)
+        let server_limit = usize::try_from(info.max_payload)
             .ok()
             .filter(|max| *max > 0);
-        let of_server = of_server.map(SizeLimit::strict);
+        let server_limit = server_limit.map(SizeLimit::strict);
         let edge = EdgeInfo {
             remote_account: info.remote_account.clone(),
             domain: info.domain.clone(),
             has_jetstream: info.jetstream,
-            size_limit: SizeLimit::of_trunkline(info.trunkline_max_payload).or(of_server),
-            is_isolated: options.isolates,
+            size_limit: SizeLimit::from_trunkline(info.trunkline_max_payload).or(server_limit),
+            is_isolated: options.isolates_interest,
             is_websocket: dial.url.is_websocket,
             deny_imports: options.deny_imports.clone(),
             deny_exports: options.deny_exports.clone(),
@@ -243,74 +250,83 @@ impl Hubs {
         let import = info.import.clone();
         let export = info.export.clone();
         Some(LinkInfo {
-            share: Share::only(options.account.clone()),
+            share: AccountShare::single_account(options.account.clone()),
             is_dialled: true,
             is_configured: true,
             import,
             export,
-            ..met.into_edge(link, edge)
+            ..handshake.into_edge(link, edge)
         })
     }
 
     /// Handles a failed dial that may have cost a server some work.
-    pub fn dial_failed(&mut self, dial: &HubDial, why: &str, now: Now) {
-        let Some(remote) = dialling(&mut self.remotes, dial) else {
+    pub fn handle_dial_failure(&mut self, dial: &HubDial, reason: &str, now: Now) {
+        let Some(remote) = find_dialling(&mut self.remotes, dial) else {
             return;
         };
-        let lasting = PERSISTENT_REJECTIONS
+        let persistent = PERSISTENT_REJECTIONS
             .iter()
-            .find(|(text, _)| why.contains(text));
-        let wait = lasting.map_or(Duration::ZERO, |(_, wait)| *wait);
-        let (level, why) = remote.retries.mark_failed(why, wait, now);
-        remote.note_failure(dial);
-        remote.pass(dial.passed);
-        remote.tried += dial.passed + 1;
-        if remote.tried >= remote.urls.len() {
-            remote.tried = 0;
+            .find(|(text, _)| reason.contains(text));
+        let wait = persistent.map_or(Duration::ZERO, |(_, wait)| *wait);
+        let (level, reason) = remote.retries.mark_failed(reason, wait, now);
+        remote.record_failure(dial);
+        remote.rotate_urls(dial.skipped_candidates);
+        remote.tried_in_round += dial.skipped_candidates + 1;
+        if remote.tried_in_round >= remote.urls.len() {
+            remote.tried_in_round = 0;
         }
-        remote.plan(self.pause_min, &mut self.rng, now);
-        self.effects.push(remote.report(dial, level, &why, now));
+        remote.schedule_dial(self.backoff_min, &mut self.rng, now);
+        self.effects
+            .push(remote.failure_log(dial, level, &reason, now));
     }
 
     /// Handles a dial that reached no server.
-    pub fn dial_unanswered(&mut self, dial: &HubDial, why: &str, now: Now) {
-        let Some(remote) = dialling(&mut self.remotes, dial) else {
+    pub fn handle_dial_unreachable(&mut self, dial: &HubDial, reason: &str, now: Now) {
+        let Some(remote) = find_dialling(&mut self.remotes, dial) else {
             return;
         };
-        let (level, why) = remote.retries.mark_failed(why, Duration::ZERO, now);
-        let has_left_out = !remote.useless.is_empty();
-        remote.note_failure(dial);
+        let (level, reason) = remote.retries.mark_failed(reason, Duration::ZERO, now);
+        let has_failed_hosts = !remote.failed_hosts.is_empty();
+        remote.record_failure(dial);
         if dial.candidates.len() < remote.urls.len() {
-            remote.pass(dial.candidates.len() - 1);
+            remote.rotate_urls(dial.candidates.len() - 1);
         }
         // An overloaded hub drops or stalls connections rather than refusing them at once, so in
         // that case a long backoff only shrinks gradually.
-        let is_absent = !dial.has_connected && now.since(dial.began) < REFUSED_WITHIN;
-        remote.retries.pause = match is_absent {
-            _ if has_left_out => remote.retries.pause,
+        let is_not_listening =
+            !dial.has_connected && now.since(dial.started_at) < FAST_FAILURE_THRESHOLD;
+        remote.retries.backoff = match is_not_listening {
+            _ if has_failed_hosts => remote.retries.backoff,
             true => Duration::ZERO,
-            false => remote.retries.pause / 2,
+            false => remote.retries.backoff / 2,
         };
-        let most = remote.retries.pause.max(self.pause_min.saturating_mul(2));
-        let pause = between(&mut self.rng, self.pause_min, most);
+        let upper_bound = remote
+            .retries
+            .backoff
+            .max(self.backoff_min.saturating_mul(2));
+        let delay = random_between(&mut self.rng, self.backoff_min, upper_bound);
         // The time already spent waiting for a response counts towards the backoff.
-        (remote.retries).plan(pause.saturating_sub(now.since(dial.began)), now);
-        self.effects.push(remote.report(dial, level, &why, now));
+        (remote.retries).schedule(delay.saturating_sub(now.since(dial.started_at)), now);
+        self.effects
+            .push(remote.failure_log(dial, level, &reason, now));
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn hear(&mut self, number: ClientNumber, news: &LinkEvent, now: Now) {
-        let mut all = self.remotes.iter_mut();
-        let Some(remote) = all.find(|one| one.retries.has_link(number)) else {
+    pub fn handle_link_event(&mut self, number: ClientNumber, event: &LinkEvent, now: Now) {
+        let mut remotes = self.remotes.iter_mut();
+        let Some(remote) = remotes.find(|entry| entry.retries.has_link(number)) else {
             return;
         };
-        match news {
+        match event {
             LinkEvent::Info(info) => remote.discover(info, &mut self.rng),
-            LinkEvent::Synced | LinkEvent::ReplicaLinkWanted(..) => {}
-            LinkEvent::Refused { why, wait } => remote.retries.mark_rejected(why, *wait, now),
+            LinkEvent::Synced | LinkEvent::ReplicaLinkRequested(..) => {}
+            LinkEvent::Rejected {
+                reason,
+                retry_after,
+            } => remote.retries.mark_rejected(reason, *retry_after, now),
             LinkEvent::Ended { was_silent } => {
                 remote.retries.mark_ended(*was_silent, now);
-                remote.plan(self.pause_min, &mut self.rng, now);
+                remote.schedule_dial(self.backoff_min, &mut self.rng, now);
             }
         }
     }
@@ -319,13 +335,13 @@ impl Hubs {
     pub fn status(&self) -> Vec<DialStatus> {
         let status = |remote: &Remote| {
             let configured = &remote.options.urls;
-            let others = remote.urls.iter().filter(|url| !configured.contains(url));
-            let mut others: Vec<String> = others.map(LeafUrl::to_string).collect();
-            others.sort_cold();
+            let discovered = remote.urls.iter().filter(|url| !configured.contains(url));
+            let mut discovered: Vec<String> = discovered.map(LeafUrl::to_string).collect();
+            discovered.sort_cold();
             let urls = configured.iter().map(LeafUrl::to_string);
             DialStatus {
                 name: remote.options.account.clone(),
-                urls: urls.chain(others).collect(),
+                urls: urls.chain(discovered).collect(),
                 is_configured: true,
                 is_disabled: remote.options.is_disabled,
                 ..remote.retries.status()
@@ -349,8 +365,8 @@ impl Remote {
         Remote {
             options,
             urls,
-            tried: 0,
-            useless: Vec::new(),
+            tried_in_round: 0,
+            failed_hosts: Vec::new(),
             retries: Retries::new(phase),
             credentials: ServerCredentials::default(),
         }
@@ -358,27 +374,29 @@ impl Remote {
 
     /// Replaces the discovered URLs with those in an `INFO`, if it has any.
     fn discover(&mut self, info: &RouteInfo, rng: &mut Rng) {
-        let (scheme, told) = if self.options.urls[0].is_websocket {
+        let (scheme, advertised) = if self.options.urls[0].is_websocket {
             ("ws", &info.ws_connect_urls)
         } else {
             ("nats-leaf", &info.leafnode_urls)
         };
-        if told.is_empty() || self.options.ignores_discovered {
+        if advertised.is_empty() || self.options.ignores_discovered {
             return;
         }
-        let told = told.iter().filter(|url| url.len() <= URL_BYTES_MAX);
-        let told = told.filter_map(|url| LeafUrl::parse(&format!("{scheme}://{url}")).ok());
-        let mut told: Vec<LeafUrl> = told.take(URLS_MAX).collect();
-        shuffle(&mut told, rng);
+        let advertised = advertised.iter().filter(|url| url.len() <= URL_BYTES_MAX);
+        let advertised =
+            advertised.filter_map(|url| LeafUrl::parse(&format!("{scheme}://{url}")).ok());
+        let mut advertised: Vec<LeafUrl> = advertised.take(URLS_MAX).collect();
+        shuffle(&mut advertised, rng);
         let configured = &self.options.urls;
         self.urls
-            .retain(|url| configured.contains(url) || told.contains(url));
+            .retain(|url| configured.contains(url) || advertised.contains(url));
         // The last URL is the current link's. Keep it last, so that its server is tried last when
         // the link ends.
         let current = self.urls.pop();
-        for url in told {
-            let is_it = |known: &LeafUrl| (&known.host, known.port) == (&url.host, url.port);
-            if !self.urls.iter().chain(&current).any(is_it) {
+        for url in advertised {
+            let is_same =
+                |existing: &LeafUrl| (&existing.host, existing.port) == (&url.host, url.port);
+            if !self.urls.iter().chain(&current).any(is_same) {
                 self.urls.push(url);
             }
         }
@@ -396,77 +414,81 @@ impl Remote {
         let configured = &self.options.urls;
         let is_secure = configured.iter().any(|url| url.is_secure);
         let login = configured.iter().find_map(|url| url.login.as_ref());
-        let complete = |url: &LeafUrl| LeafUrl {
+        let with_defaults = |url: &LeafUrl| LeafUrl {
             is_secure: url.is_secure || is_secure,
             login: url.login.as_ref().or(login).cloned(),
             ..url.clone()
         };
-        let has_hope = self.urls.iter().any(|url| !self.is_useless(url));
+        let has_untried = self.urls.iter().any(|url| !self.has_failed(url));
         let urls = self.urls.iter();
-        let hopeful = urls.filter(|url| !has_hope || !self.is_useless(url));
-        hopeful.take(count).map(complete).collect()
+        let eligible = urls.filter(|url| !has_untried || !self.has_failed(url));
+        eligible.take(count).map(with_defaults).collect()
     }
 
-    fn is_useless(&self, url: &LeafUrl) -> bool {
-        let is_it = |(host, port): &(String, u16)| *host == url.host && *port == url.port;
-        self.useless.iter().any(is_it)
+    fn has_failed(&self, url: &LeafUrl) -> bool {
+        let is_same = |(host, port): &(String, u16)| *host == url.host && *port == url.port;
+        self.failed_hosts.iter().any(is_same)
     }
 
-    fn note_failure(&mut self, dial: &HubDial) {
-        self.useless.push((dial.url.host.clone(), dial.url.port));
-        if !dial.has_connected || self.urls.iter().all(|url| self.is_useless(url)) {
-            self.useless.clear();
+    fn record_failure(&mut self, dial: &HubDial) {
+        self.failed_hosts
+            .push((dial.url.host.clone(), dial.url.port));
+        if !dial.has_connected || self.urls.iter().all(|url| self.has_failed(url)) {
+            self.failed_hosts.clear();
         }
     }
 
     /// Moves the next `count` URLs to the end of the list.
-    fn pass(&mut self, count: usize) {
+    fn rotate_urls(&mut self, count: usize) {
         self.urls.rotate_left(count);
     }
 
     /// Builds the log record for a failed dial.
-    fn report(&self, dial: &HubDial, level: Level, why: &str, now: Now) -> Effect {
+    fn failure_log(&self, dial: &HubDial, level: Level, reason: &str, now: Now) -> Effect {
         let url = &dial.url;
         let attempts = self.retries.attempts;
-        let pause = self.retries.due_at().unwrap_or(now).since(now);
+        let delay = self.retries.due_at().unwrap_or(now).since(now);
         let text = format!(
             "Error trying to connect as leafnode to remote server \"{url}\" (attempt {attempts}): \
-             {why}; next attempt in {:.1}s",
-            pause.as_secs_f64()
+             {reason}; next attempt in {:.1}s",
+            delay.as_secs_f64()
         );
         Effect::Log(Record::new(level, text))
     }
 
     /// Schedules the next dial after a server responded. The backoff grows at the start of each
     /// round.
-    fn plan(&mut self, min: Duration, rng: &mut Rng, now: Now) {
+    fn schedule_dial(&mut self, min: Duration, rng: &mut Rng, now: Now) {
         let retries = &mut self.retries;
-        let max = min.saturating_mul(GROWTH_MAX).min(PAUSE_MAX).max(min);
-        let pause = if self.tried == 0 {
-            let most = retries.pause.saturating_mul(3).max(min.saturating_mul(2));
-            retries.pause = between(rng, min, most.min(max));
-            retries.pause
+        let max = min
+            .saturating_mul(BACKOFF_FACTOR_MAX)
+            .min(BACKOFF_MAX)
+            .max(min);
+        let delay = if self.tried_in_round == 0 {
+            let upper_bound = retries.backoff.saturating_mul(3).max(min.saturating_mul(2));
+            retries.backoff = random_between(rng, min, upper_bound.min(max));
+            retries.backoff
         } else {
-            between(rng, min, min.saturating_mul(2))
+            random_between(rng, min, min.saturating_mul(2))
         };
-        retries.plan(pause, now);
+        retries.schedule(delay, now);
     }
 }
 
 /// Whether a link established with `old` remains valid under `new`. Timeouts and TLS settings other
 /// than the pinned certificates may differ.
-fn is_alike(old: &LeafRemote, new: &LeafRemote) -> bool {
-    let pinned = |one: &LeafRemote| one.tls.as_ref().map(|tls| tls.pinned_certs.clone());
-    let with_old_dials = LeafRemote {
+fn is_compatible(old: &LeafRemote, new: &LeafRemote) -> bool {
+    let pinned = |entry: &LeafRemote| entry.tls.as_ref().map(|tls| tls.pinned_certs.clone());
+    let normalized = LeafRemote {
         tls: old.tls.clone(),
         dial_timeout: old.dial_timeout,
         first_info_timeout: old.first_info_timeout,
         ..new.clone()
     };
-    with_old_dials == *old && pinned(old) == pinned(new)
+    normalized == *old && pinned(old) == pinned(new)
 }
 
-fn dialling<'a>(remotes: &'a mut [Remote], dial: &HubDial) -> Option<&'a mut Remote> {
+fn find_dialling<'a>(remotes: &'a mut [Remote], dial: &HubDial) -> Option<&'a mut Remote> {
     let mut all = remotes.iter_mut();
     all.find(|remote| remote.retries.phase == Phase::Dialling(dial.id))
 }
@@ -506,7 +528,7 @@ mod tests {
 
     fn link(hubs: &mut Hubs, info: RouteInfo) -> (ClientNumber, Now) {
         let (dial, at) = next(hubs);
-        let facts = hubs.dialled(&dial, met(info), at).expect("a link");
+        let facts = hubs.handle_dialled(&dial, met(info), at).expect("a link");
         (facts.link.number, at)
     }
 
@@ -516,11 +538,15 @@ mod tests {
         let mut pauses = Vec::new();
         for _ in 0..200 {
             let (dial, at) = next(&mut hubs);
-            hubs.dial_failed(&dial, "Authorization Violation", at);
+            hubs.handle_dial_failure(&dial, "Authorization Violation", at);
             pauses.push(hubs.deadline().unwrap().since(at));
         }
-        assert!(pauses[0] <= 2 * SECOND && pauses.iter().any(|pause| *pause > 20 * SECOND));
-        assert!(pauses.iter().all(|one| (SECOND..=PAUSE_MAX).contains(one)));
+        assert!(pauses[0] <= 2 * SECOND && pauses.iter().any(|delay| *delay > 20 * SECOND));
+        assert!(
+            pauses
+                .iter()
+                .all(|entry| (SECOND..=BACKOFF_MAX).contains(entry))
+        );
         let status = &hubs.status()[0];
         assert_eq!((status.attempts, status.link), (200, None));
         assert_eq!(
@@ -533,7 +559,7 @@ mod tests {
     fn outage(hubs: &mut Hubs, waited: Duration) -> Vec<Duration> {
         let gap = |_| {
             let (dial, at) = next(hubs);
-            hubs.dial_unanswered(&dial, "i/o timeout", at.after(waited));
+            hubs.handle_dial_unreachable(&dial, "i/o timeout", at.after(waited));
             hubs.deadline().unwrap().since(at)
         };
         (0..100).map(gap).collect()
@@ -562,23 +588,23 @@ mod tests {
     fn a_refusing_server_beside_an_absent_one_gets_long_pauses_until_it_is_gone() {
         let mut hubs = hubs(&["nats://absent", "nats://refusing"]);
         outage(&mut hubs, Duration::ZERO);
-        let mut pause = Duration::ZERO;
+        let mut delay = Duration::ZERO;
         for _ in 0..200 {
             let (mut dial, at) = next(&mut hubs);
-            let place = dial
+            let index = dial
                 .candidates
                 .iter()
                 .position(|url| url.host == "refusing");
-            if let Some(place) = place {
-                dial.choose(place);
+            if let Some(index) = index {
+                dial.choose(index);
                 dial.has_connected = true;
-                hubs.dial_failed(&dial, "maximum connections exceeded", at);
+                hubs.handle_dial_failure(&dial, "maximum connections exceeded", at);
             } else {
-                hubs.dial_unanswered(&dial, "i/o timeout", at);
+                hubs.handle_dial_unreachable(&dial, "i/o timeout", at);
             }
-            pause += hubs.deadline().unwrap().since(at) / 200;
+            delay += hubs.deadline().unwrap().since(at) / 200;
         }
-        assert!(pause > 5 * SECOND, "{pause:?} on average");
+        assert!(delay > 5 * SECOND, "{delay:?} on average");
         let gaps = outage(&mut hubs, Duration::ZERO);
         assert!(gaps[1..].iter().all(|gap| *gap < 2 * SECOND));
     }
@@ -591,7 +617,7 @@ mod tests {
         let near = dial.candidates.iter().position(|url| url.host == "near");
         dial.choose(near.expect("the dial tries both"));
         dial.has_connected = true;
-        hubs.dial_failed(&dial, "Authorization Violation", at);
+        hubs.handle_dial_failure(&dial, "Authorization Violation", at);
         let candidates = next(&mut hubs).0.candidates;
         let hosts: Vec<_> = candidates.iter().map(|url| &url.host).collect();
         assert_eq!(hosts, ["far"]);
@@ -603,7 +629,7 @@ mod tests {
         let mut hubs = hubs(&urls.iter().map(String::as_str).collect::<Vec<_>>());
         let tried = [(); 3].map(|()| {
             let (dial, at) = next(&mut hubs);
-            hubs.dial_unanswered(&dial, "no such host", at);
+            hubs.handle_dial_unreachable(&dial, "no such host", at);
             format!("{} from {}", dial.candidates.len(), dial.url.host)
         });
         assert_eq!(tried, ["1 from h0", "16 from h1", "16 from h17"]);
@@ -619,10 +645,10 @@ mod tests {
         let (number, at) = link(&mut hubs, info);
         assert_eq!(hubs.status()[0].urls, ["a:7422", "b:1"]);
         assert_eq!(hubs.deadline(), None);
-        hubs.hear(number, &ENDED, at);
+        hubs.handle_link_event(number, &ENDED, at);
         let (dial, at) = next(&mut hubs);
         assert!(dial.url.host == "b" && dial.url.is_secure && dial.url.login.is_some());
-        hubs.dial_failed(&dial, "i/o timeout", at);
+        hubs.handle_dial_failure(&dial, "i/o timeout", at);
         assert_eq!(next(&mut hubs).0.url.host, "a");
     }
 
@@ -630,14 +656,21 @@ mod tests {
     fn a_lasting_refusal_delays_the_next_dial() {
         let mut hubs = hubs(&["nats://a"]);
         let (dial, at) = next(&mut hubs);
-        hubs.dial_failed(&dial, "remote leafnode has same cluster name", at);
+        hubs.handle_dial_failure(&dial, "remote leafnode has same cluster name", at);
         assert_eq!(hubs.deadline(), Some(at.after(30 * SECOND)));
         let (number, at) = link(&mut hubs, RouteInfo::default());
-        let why = "a loop".to_owned();
-        let wait = 40 * SECOND;
-        hubs.hear(number, &LinkEvent::Refused { why, wait }, at);
-        hubs.hear(number, &ENDED, at);
-        assert_eq!(hubs.deadline(), Some(at.after(wait)));
+        let reason = "a loop".to_owned();
+        let retry_after = 40 * SECOND;
+        hubs.handle_link_event(
+            number,
+            &LinkEvent::Rejected {
+                reason,
+                retry_after,
+            },
+            at,
+        );
+        hubs.handle_link_event(number, &ENDED, at);
+        assert_eq!(hubs.deadline(), Some(at.after(retry_after)));
         assert_eq!(hubs.status()[0].last_error.as_deref(), Some("a loop"));
     }
 
@@ -645,22 +678,25 @@ mod tests {
     fn a_reload_closes_a_link_only_for_other_terms() {
         let mut hubs = hubs(&["nats://a"]);
         let (_, at) = link(&mut hubs, RouteInfo::default());
-        hubs.configure(&block(&["nats://a"], |one| one.dial_timeout *= 2), at);
+        hubs.configure(&block(&["nats://a"], |entry| entry.dial_timeout *= 2), at);
         assert!(hubs.take_effects().is_empty() && hubs.deadline().is_none());
-        hubs.configure(&block(&["nats://a"], |one| one.is_hub = true), at);
+        hubs.configure(&block(&["nats://a"], |entry| entry.is_hub = true), at);
         assert_eq!(hubs.take_effects().len(), 1);
         let (dial, at) = next(&mut hubs);
-        hubs.configure(&block(&["nats://a"], |one| one.is_disabled = true), at);
-        assert!(hubs.dialled(&dial, met(RouteInfo::default()), at).is_none());
+        hubs.configure(&block(&["nats://a"], |entry| entry.is_disabled = true), at);
+        assert!(
+            hubs.handle_dialled(&dial, met(RouteInfo::default()), at)
+                .is_none()
+        );
         assert_eq!(hubs.deadline(), None);
     }
 
     #[test]
     fn each_new_reason_for_a_failure_is_logged() {
         let mut hubs = hubs(&["nats://a"]);
-        let logged = ["timeout", "timeout", "untrusted", "timeout"].map(|why| {
+        let logged = ["timeout", "timeout", "untrusted", "timeout"].map(|reason| {
             let (dial, _) = next(&mut hubs);
-            hubs.dial_failed(&dial, why, Now::ZERO);
+            hubs.handle_dial_failure(&dial, reason, Now::ZERO);
             matches!(&hubs.take_effects()[..], [Effect::Log(it)] if it.level == Level::Error)
         });
         assert_eq!(logged, [true, false, true, false]);

@@ -23,7 +23,7 @@ pub enum LinkKind {
 
 /// The kinds of links, as grouped in monitoring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
+pub enum LinkFamily {
     Routes,
     Leafs,
     Gateways,
@@ -31,7 +31,7 @@ pub enum Family {
 
 /// The origin of subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum InterestSource {
     Clients,
     /// An account's service imports and mappings, and its loop detection subject.
     Account,
@@ -45,8 +45,8 @@ pub enum Source {
 
 impl LinkKind {
     /// Whether subscriptions from `source` are announced on a link of this kind.
-    pub fn receives_interest_from(self, source: Source) -> bool {
-        use Source::{Account, Clients, Route, RoutedSpoke, Spoke};
+    pub fn receives_interest_from(self, source: InterestSource) -> bool {
+        use InterestSource::{Account, Clients, Route, RoutedSpoke, Spoke};
         match self {
             LinkKind::Route => matches!(source, Clients | Spoke),
             LinkKind::Spoke => true,
@@ -58,7 +58,7 @@ impl LinkKind {
 
     /// Whether a link of this kind receives messages from `sender`. `None` stands for a client.
     #[inline]
-    pub fn gets_from(self, sender: Option<LinkKind>) -> bool {
+    pub fn receives_messages_from(self, sender: Option<LinkKind>) -> bool {
         use LinkKind::{GatewayIn, GatewayOut, Hub, Route, Spoke};
         match self {
             Route => matches!(sender, None | Some(Spoke | GatewayIn)),
@@ -70,32 +70,35 @@ impl LinkKind {
     }
 
     #[inline]
-    pub fn family(self) -> Family {
+    pub fn family(self) -> LinkFamily {
         match self {
-            LinkKind::Route => Family::Routes,
-            LinkKind::Spoke | LinkKind::Hub => Family::Leafs,
-            LinkKind::GatewayIn | LinkKind::GatewayOut => Family::Gateways,
+            LinkKind::Route => LinkFamily::Routes,
+            LinkKind::Spoke | LinkKind::Hub => LinkFamily::Leafs,
+            LinkKind::GatewayIn | LinkKind::GatewayOut => LinkFamily::Gateways,
         }
     }
 
     #[inline]
     pub fn is_leaf(self) -> bool {
-        self.family() == Family::Leafs
+        self.family() == LinkFamily::Leafs
     }
 }
 
-impl Source {
+impl InterestSource {
     /// Whether the subscriptions are those of leaf nodes, which are tagged with the cluster that
     /// they originate from.
     pub fn is_leaf(self) -> bool {
-        matches!(self, Source::RoutedSpoke | Source::Spoke | Source::Hub)
+        matches!(
+            self,
+            InterestSource::RoutedSpoke | InterestSource::Spoke | InterestSource::Hub
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::LinkKind::{GatewayIn, GatewayOut, Hub, Route, Spoke};
-    use super::{LinkKind, Source};
+    use super::{InterestSource, LinkKind};
 
     const KINDS: [LinkKind; 5] = [Route, Spoke, Hub, GatewayIn, GatewayOut];
 
@@ -107,13 +110,13 @@ mod tests {
     #[test]
     fn each_kind_hears_of_these_subscriptions() {
         for (source, told) in [
-            (Source::Clients, "xxxx."),
-            (Source::Account, ".xx.."),
-            (Source::Route, ".x.x."),
-            (Source::RoutedSpoke, ".x.x."),
-            (Source::Spoke, "xxxx."),
-            (Source::Hub, ".x..."),
-            (Source::Gateway, ".x..."),
+            (InterestSource::Clients, "xxxx."),
+            (InterestSource::Account, ".xx.."),
+            (InterestSource::Route, ".x.x."),
+            (InterestSource::RoutedSpoke, ".x.x."),
+            (InterestSource::Spoke, "xxxx."),
+            (InterestSource::Hub, ".x..."),
+            (InterestSource::Gateway, ".x..."),
         ] {
             assert_eq!(
                 row(|kind| kind.receives_interest_from(source)),
@@ -132,7 +135,11 @@ mod tests {
             (Some(Hub), ".xx.x"),
             (Some(GatewayIn), "xxx.."),
         ] {
-            assert_eq!(row(|kind| kind.gets_from(sender)), gets, "{sender:?}");
+            assert_eq!(
+                row(|kind| kind.receives_messages_from(sender)),
+                gets,
+                "{sender:?}"
+            );
         }
     }
 }

@@ -10,7 +10,7 @@ use trunkline_base::fnv::fnv_1a_32;
 use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::route::greeting::{GROWTH_BYTES, RouteInfo, Rules};
+use trunkline_protocols::protocol::route::greeting::{HEADER_GROWTH_BYTES, RouteInfo, Rules};
 
 /// The shard that is prepared for links from the start (docs/decisions/0026).
 pub const FIRST_LINK_SHARD: ShardId = ShardId(0);
@@ -33,7 +33,7 @@ pub struct Link {
 
 impl Link {
     /// A link that has not been assigned to a shard yet.
-    pub(super) fn numbered(number: u64) -> Link {
+    pub(super) fn with_number(number: u64) -> Link {
         Link {
             number: ClientNumber(number),
             shard: FIRST_LINK_SHARD,
@@ -43,7 +43,7 @@ impl Link {
 
 /// Identifies a link on all shards, and across migrations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LinkName {
+pub struct LinkKey {
     pub number: ClientNumber,
     /// Disambiguates `number`: an inbound leaf node has a client number, which may equal a route's.
     pub is_accepted_leaf: bool,
@@ -59,7 +59,7 @@ pub enum RouteSlot {
 
 /// The accounts whose interest this server announces on a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Share {
+pub struct AccountShare {
     pub slot: RouteSlot,
     /// The number of pooled links among which the accounts are divided. At least 1.
     pub pool_size: u16,
@@ -78,7 +78,7 @@ pub struct LinkInfo {
     pub is_trunkline: bool,
     /// The remote's Trunkline or nats-server version.
     pub version: String,
-    pub share: Share,
+    pub share: AccountShare,
     /// Whether both servers support headers.
     pub has_headers: bool,
     /// Whether the remote supports message tracing.
@@ -97,8 +97,8 @@ pub struct LinkInfo {
 }
 
 /// The properties of a leaf node or gateway link, in addition to [`LinkInfo`]. Such a link is an
-/// **edge** of the cluster. A leaf node's [`Share`] is its local account, and a gateway's is all
-/// accounts.
+/// **edge** of the cluster. A leaf node's [`AccountShare`] is its local account, and a gateway's is
+/// all accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeInfo {
     pub kind: LinkKind,
@@ -127,17 +127,17 @@ pub struct EdgeInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeLimit {
     pub payload_max: usize,
-    /// Whether headers may exceed `payload_max` by [`GROWTH_BYTES`]. Requires that both ends
+    /// Whether headers may exceed `payload_max` by [`HEADER_GROWTH_BYTES`]. Requires that both ends
     /// advertised it.
-    pub has_room_to_grow: bool,
+    pub allows_header_growth: bool,
 }
 
 impl SizeLimit {
     /// The limit given by `trunkline_max_payload`. `None` if the other server did not send it.
-    pub fn of_trunkline(payload_max: usize) -> Option<SizeLimit> {
+    pub fn from_trunkline(payload_max: usize) -> Option<SizeLimit> {
         (payload_max > 0).then_some(SizeLimit {
             payload_max,
-            has_room_to_grow: true,
+            allows_header_growth: true,
         })
     }
 
@@ -145,7 +145,7 @@ impl SizeLimit {
     pub fn strict(payload_max: usize) -> SizeLimit {
         SizeLimit {
             payload_max,
-            has_room_to_grow: false,
+            allows_header_growth: false,
         }
     }
 
@@ -153,11 +153,11 @@ impl SizeLimit {
     #[inline]
     pub fn size_max(self) -> usize {
         self.payload_max
-            .saturating_add(GROWTH_BYTES * usize::from(self.has_room_to_grow))
+            .saturating_add(HEADER_GROWTH_BYTES * usize::from(self.allows_header_growth))
     }
 
     #[inline]
-    pub fn admits(self, message: &Message<'_>) -> bool {
+    pub fn allows(self, message: &Message<'_>) -> bool {
         let size = message.size();
         size <= self.payload_max
             || size <= self.size_max() && message.payload().len() <= self.payload_max
@@ -171,15 +171,18 @@ pub enum LinkEvent {
     Info(Box<RouteInfo>),
     /// The remote answered the first ping, so its list of subscriptions has been received.
     Synced,
-    /// The link is about to close for this reason, and must not be redialled within `wait`.
-    Refused { why: String, wait: Duration },
+    /// The link is about to close for this reason, and must not be redialled within `retry_after`.
+    Rejected {
+        reason: String,
+        retry_after: Duration,
+    },
     /// The link is closed. `was_silent` means that the remote stopped responding or reading, so it
     /// may not know yet.
     Ended { was_silent: bool },
     /// A shard requests a replica link (a shard-to-shard connection for stream replication) to the
     /// server whose name has this hash. The array holds the local and the remote shard. This event
     /// is not about an existing link.
-    ReplicaLinkWanted(u64, [ShardId; 2]),
+    ReplicaLinkRequested(u64, [ShardId; 2]),
 }
 
 /// A command to the shard that owns a link.
@@ -230,15 +233,15 @@ impl LinkInfo {
         self.edge.as_ref().map_or(LinkKind::Route, |edge| edge.kind)
     }
 
-    pub fn name(&self) -> LinkName {
-        LinkName {
+    pub fn key(&self) -> LinkKey {
+        LinkKey {
             number: self.link.number,
             is_accepted_leaf: self.kind().is_leaf() && !self.is_dialled,
         }
     }
 
     /// The remote's product name and version, for display.
-    pub fn program(&self) -> String {
+    pub fn product_version(&self) -> String {
         let name = if self.is_trunkline {
             "Trunkline"
         } else {
@@ -248,10 +251,10 @@ impl LinkInfo {
     }
 }
 
-impl Share {
+impl AccountShare {
     /// One link for all accounts.
-    pub fn everything() -> Share {
-        Share {
+    pub fn all_accounts() -> AccountShare {
+        AccountShare {
             slot: RouteSlot::Pooled(0),
             pool_size: 1,
             pinned: Arc::default(),
@@ -259,15 +262,15 @@ impl Share {
     }
 
     /// One link for the account with this name.
-    pub fn only(account: String) -> Share {
-        Share {
+    pub fn single_account(account: String) -> AccountShare {
+        AccountShare {
             slot: RouteSlot::Pinned(account),
-            ..Share::everything()
+            ..AccountShare::all_accounts()
         }
     }
 
     /// Whether the account with this name belongs to the link.
-    pub fn has(&self, account: &str) -> bool {
+    pub fn contains(&self, account: &str) -> bool {
         match &self.slot {
             RouteSlot::Pinned(name) => name == account,
             RouteSlot::Pooled(index) => {

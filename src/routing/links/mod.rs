@@ -36,13 +36,13 @@ use dials::shuffle;
 pub use dials::{Dial, DialFailure, DialId};
 pub use gateways::{DUPLICATE_NAME, GatewayDial, GatewaySetup, Gateways, Neighbours};
 pub use hubs::{HubDial, Hubs};
-pub use kind::{Family, LinkKind, Source};
+pub use kind::{InterestSource, LinkFamily, LinkKind};
 pub use link::{
-    EdgeInfo, FIRST_LINK_SHARD, Link, LinkCloseReason, LinkCommand, LinkEvent, LinkInfo, LinkName,
-    RouteSlot, Share, SizeLimit,
+    AccountShare, EdgeInfo, FIRST_LINK_SHARD, Link, LinkCloseReason, LinkCommand, LinkEvent,
+    LinkInfo, LinkKey, RouteSlot, SizeLimit,
 };
 pub use membership::replicas::{ReplicaDial, ReplicaLinkInfo};
+pub use membership::{ClusterSetup, Effect, Handshake, Membership, MeshStatus, Rejection};
 pub use membership::{Departure, DuplicateName, RouteFailure};
-pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};
 pub use placement::Placement;
 pub use retries::DialStatus;

@@ -13,7 +13,7 @@ use trunkline_base::ids::{ClientNumber, ShardId};
 #[derive(Debug)]
 pub struct Placement {
     shards: u8,
-    placed: BTreeMap<ClientNumber, (ShardId, LinkKind, RouteSlot)>,
+    assignments: BTreeMap<ClientNumber, (ShardId, LinkKind, RouteSlot)>,
 }
 
 impl Placement {
@@ -21,41 +21,41 @@ impl Placement {
     pub fn new(shards: u8) -> Placement {
         Placement {
             shards,
-            placed: BTreeMap::new(),
+            assignments: BTreeMap::new(),
         }
     }
 
     /// Chooses the shard of a new link.
-    pub fn place(&mut self, facts: &LinkInfo) -> ShardId {
-        self.place_as(facts.link.number, facts.kind(), &facts.share.slot)
+    pub fn assign(&mut self, info: &LinkInfo) -> ShardId {
+        self.assign_by_key(info.link.number, info.kind(), &info.share.slot)
     }
 
-    fn place_as(&mut self, number: ClientNumber, kind: LinkKind, slot: &RouteSlot) -> ShardId {
+    fn assign_by_key(&mut self, number: ClientNumber, kind: LinkKind, slot: &RouteSlot) -> ShardId {
         // Per shard: the number of links with this kind and slot, and the total number of links as
         // a tie-breaker.
         let mut counts = vec![(0, 0); usize::from(self.shards)];
-        for (shard, its_kind, its_slot) in self.placed.values() {
-            let (alike, all) = &mut counts[shard.index()];
-            *alike += usize::from(*its_kind == kind && its_slot == slot);
-            *all += 1;
+        for (shard, link_kind, link_slot) in self.assignments.values() {
+            let (same_kind_and_slot, total) = &mut counts[shard.index()];
+            *same_kind_and_slot += usize::from(*link_kind == kind && link_slot == slot);
+            *total += 1;
         }
         // The first shard also accepts clients and coordinates streams, so iterate in reverse to
         // make it lose ties.
         let shards = (0..self.shards).rev().map(ShardId);
         let shard = shards.min_by_key(|shard| counts[shard.index()]);
         let shard = shard.unwrap_or(FIRST_LINK_SHARD);
-        self.placed.insert(number, (shard, kind, slot.clone()));
+        self.assignments.insert(number, (shard, kind, slot.clone()));
         shard
     }
 
     /// The shard on which a link started. That shard forwards commands if the link has migrated.
     pub fn first_shard_of(&self, number: ClientNumber) -> Option<ShardId> {
-        Some(self.placed.get(&number)?.0)
+        Some(self.assignments.get(&number)?.0)
     }
 
     /// Removes a closed link.
-    pub fn forget(&mut self, number: ClientNumber) {
-        self.placed.remove(&number);
+    pub fn remove(&mut self, number: ClientNumber) {
+        self.assignments.remove(&number);
     }
 }
 
@@ -70,7 +70,8 @@ mod tests {
         let mut shards = BTreeSet::new();
         for number in 0..32_u16 {
             let slot = RouteSlot::Pooled(number % 4);
-            let shard = placement.place_as(ClientNumber(number.into()), LinkKind::Route, &slot);
+            let shard =
+                placement.assign_by_key(ClientNumber(number.into()), LinkKind::Route, &slot);
             assert!(shards.insert((slot, shard)), "link {number}");
         }
     }
@@ -80,10 +81,10 @@ mod tests {
         let mut placement = Placement::new(3);
         let slot = RouteSlot::Pooled(0);
         let place = |placement: &mut Placement, number| {
-            placement.place_as(ClientNumber(number), LinkKind::GatewayOut, &slot)
+            placement.assign_by_key(ClientNumber(number), LinkKind::GatewayOut, &slot)
         };
         let shards = [1, 2, 3].map(|number| place(&mut placement, number));
-        placement.forget(ClientNumber(2));
+        placement.remove(ClientNumber(2));
         assert_eq!(placement.first_shard_of(ClientNumber(2)), None);
         assert_eq!(place(&mut placement, 4), shards[1]);
     }

@@ -7,7 +7,7 @@ use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::Level;
 
 /// Minimum interval between log lines that repeat the same failure.
-const LOGGED_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of distinct reasons logged per interval.
 const LOGGED_REASONS_MAX: usize = 4;
 /// A link that closes sooner than this counts as a failed dial.
@@ -35,7 +35,7 @@ pub struct DialStatus {
     pub last_error: Option<String>,
     /// When the next dial is due. `None` while the link is up, during a dial, and if no dial is
     /// planned.
-    pub next_try: Option<Now>,
+    pub next_dial_at: Option<Now>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,12 +55,12 @@ pub(super) struct Retries {
     pub(super) phase: Phase,
     pub(super) attempts: u32,
     /// The last backoff between two dials. Zero after a stable link.
-    pub(super) pause: Duration,
-    not_before: Now,
+    pub(super) backoff: Duration,
+    dial_not_before: Now,
     last_error: Option<String>,
     logged_at: Option<Now>,
     /// The reasons logged since `logged_at`.
-    logged: Vec<String>,
+    logged_reasons: Vec<String>,
 }
 
 impl Retries {
@@ -68,11 +68,11 @@ impl Retries {
         Retries {
             phase,
             attempts: 0,
-            pause: Duration::ZERO,
-            not_before: Now::ZERO,
+            backoff: Duration::ZERO,
+            dial_not_before: Now::ZERO,
             last_error: None,
             logged_at: None,
-            logged: Vec::new(),
+            logged_reasons: Vec::new(),
         }
     }
 
@@ -102,53 +102,59 @@ impl Retries {
     }
 
     /// Records why there is no link, and prevents dialling for `wait`.
-    pub(super) fn mark_rejected(&mut self, why: &str, wait: Duration, now: Now) {
-        let visible = why.chars().filter(|letter| !letter.is_control());
-        self.last_error = Some(visible.take(ERROR_CHARS_MAX).collect());
-        self.not_before = now.after(wait);
+    pub(super) fn mark_rejected(&mut self, reason: &str, wait: Duration, now: Now) {
+        let printable = reason.chars().filter(|ch| !ch.is_control());
+        self.last_error = Some(printable.take(ERROR_CHARS_MAX).collect());
+        self.dial_not_before = now.after(wait);
     }
 
     /// Counts a failed dial. Returns the level and the reason for the log. A repeated reason is
     /// logged at debug level, unless the other server imposed a `wait`.
-    pub(super) fn mark_failed(&mut self, why: &str, wait: Duration, now: Now) -> (Level, String) {
-        self.mark_rejected(why, wait, now);
+    pub(super) fn mark_failed(
+        &mut self,
+        reason: &str,
+        wait: Duration,
+        now: Now,
+    ) -> (Level, String) {
+        self.mark_rejected(reason, wait, now);
         self.attempts = self.attempts.saturating_add(1);
-        let why = self.last_error.clone().unwrap_or_default();
+        let reason = self.last_error.clone().unwrap_or_default();
         if self
             .logged_at
-            .is_none_or(|at| now.since(at) >= LOGGED_EVERY)
+            .is_none_or(|at| now.since(at) >= LOG_INTERVAL)
         {
             self.logged_at = Some(now);
-            self.logged.clear();
+            self.logged_reasons.clear();
         }
-        let is_news = self.logged.len() < LOGGED_REASONS_MAX && !self.logged.contains(&why);
-        if is_news {
-            self.logged.push(why.clone());
+        let is_new_reason = self.logged_reasons.len() < LOGGED_REASONS_MAX
+            && !self.logged_reasons.contains(&reason);
+        if is_new_reason {
+            self.logged_reasons.push(reason.clone());
         } else if wait.is_zero() {
-            return (Level::Debug, why);
+            return (Level::Debug, reason);
         }
-        (Level::Error, why)
+        (Level::Error, reason)
     }
 
-    /// Records that the link closed. The caller must follow up with [`Retries::plan`].
+    /// Records that the link closed. The caller must follow up with [`Retries::schedule`].
     pub(super) fn mark_ended(&mut self, was_silent: bool, now: Now) {
         if matches!(self.phase, Phase::Up { since, .. } if now.since(since) >= STABLE_AFTER) {
-            self.pause = Duration::ZERO;
+            self.backoff = Duration::ZERO;
         }
-        let why = if was_silent {
+        let reason = if was_silent {
             "the other server has stopped responding"
         } else {
             "the connection was closed"
         };
-        self.last_error.get_or_insert_with(|| why.to_owned());
+        self.last_error.get_or_insert_with(|| reason.to_owned());
     }
 
-    pub(super) fn plan(&mut self, pause: Duration, now: Now) {
-        self.phase = Phase::Due(now.after(pause).max(self.not_before));
+    pub(super) fn schedule(&mut self, delay: Duration, now: Now) {
+        self.phase = Phase::Due(now.after(delay).max(self.dial_not_before));
     }
 
     /// Makes a scheduled dial due now, after a change that may let it succeed.
-    pub(super) fn hasten(&mut self, now: Now) {
+    pub(super) fn retry_now(&mut self, now: Now) {
         if self.due_at().is_some() {
             self.phase = Phase::Due(now);
             self.logged_at = None;
@@ -160,7 +166,7 @@ impl Retries {
             link: self.link().map(|link| link.number),
             attempts: self.attempts,
             last_error: self.last_error.clone(),
-            next_try: self.due_at(),
+            next_dial_at: self.due_at(),
             ..DialStatus::default()
         }
     }

@@ -1,8 +1,8 @@
 //! Tests of membership rules that real processes would hit only by chance, or too slowly.
 
-use super::dials::{INBOUND_LINKS_GRACE, LEARNT_FOR, LEARNT_MAX, START_WITHIN};
+use super::dials::{INBOUND_LINKS_GRACE, LEARNT_MAX, LEARNT_RETRY_TIMEOUT, STARTUP_GRACE};
 use super::membership::slots::ADOPTED_MAX;
-use super::membership::{REMOTES_MAX, REPLACEABLE_AFTER};
+use super::membership::{REMOTES_MAX, REPLACE_MIN_AGE};
 use super::*;
 use crate::auth::ServerCredentials;
 use std::time::Duration;
@@ -32,16 +32,16 @@ fn server(id: &str, routes: &[&str]) -> Membership {
         pool_size: 1,
         ..Cluster::default()
     };
-    let setup = Setup {
-        own: info(id),
+    let setup = ClusterSetup {
+        local_info: info(id),
         options,
         pinned: [].into(),
     };
     Membership::new(setup, 7, Now::ZERO)
 }
 
-pub(super) fn met(info: RouteInfo) -> Introduction {
-    Introduction {
+pub(super) fn met(info: RouteInfo) -> Handshake {
+    Handshake {
         info,
         address: ([10, 0, 0, 1], 6222).into(),
         compression: Compression::Off,
@@ -53,8 +53,8 @@ pub(super) fn met(info: RouteInfo) -> Introduction {
 /// Takes the next dial as far as its request for a slot.
 fn ask(server: &mut Membership, other: &RouteInfo) -> DialId {
     let dial = server.next_dial(Now::ZERO).unwrap().id;
-    server.greeted(dial, other, Now::ZERO).unwrap();
-    server.ask_for_slot(dial, other).unwrap();
+    server.handle_first_info(dial, other, Now::ZERO).unwrap();
+    server.request_slot(dial, other).unwrap();
     dial
 }
 
@@ -63,14 +63,14 @@ fn fail_until(server: &mut Membership, end: Duration) -> Vec<Duration> {
     let mut times = Vec::new();
     while let Some(now) = server.deadline().filter(|at| at.since(Now::ZERO) < end) {
         let dial = server.next_dial(now).unwrap();
-        server.dial_failed(dial.id, &DialFailure::Broken("refused".to_owned()), now);
+        server.handle_dial_failure(dial.id, &DialFailure::Failed("refused".to_owned()), now);
         times.push(now.since(Now::ZERO));
     }
     times
 }
 
 fn gossip(server: &mut Membership, link: Link, id: &str) {
-    server.hear(link.number, LinkEvent::Info(Box::new(info(id))), Now::ZERO);
+    server.handle_link_event(link.number, LinkEvent::Info(Box::new(info(id))), Now::ZERO);
 }
 
 /// The number of errors that have been logged since the last call.
@@ -82,11 +82,11 @@ fn errors(server: &mut Membership) -> usize {
 #[test]
 fn a_route_is_an_error_only_when_its_server_stays_away() {
     let mut ours = server("a", &["b"]);
-    assert!(fail_until(&mut ours, START_WITHIN).len() > 1);
+    assert!(fail_until(&mut ours, STARTUP_GRACE).len() > 1);
     assert_eq!(errors(&mut ours), 0, "it may still be starting");
-    fail_until(&mut ours, START_WITHIN + Duration::from_secs(2));
+    fail_until(&mut ours, STARTUP_GRACE + Duration::from_secs(2));
     assert_eq!(errors(&mut ours), 1);
-    fail_until(&mut ours, START_WITHIN + Duration::from_secs(59));
+    fail_until(&mut ours, STARTUP_GRACE + Duration::from_secs(59));
     assert_eq!(errors(&mut ours), 0, "one line a minute");
 }
 
@@ -94,13 +94,16 @@ fn a_route_is_an_error_only_when_its_server_stays_away() {
 fn a_refusal_and_a_lost_server_are_errors_at_once() {
     let mut ours = server("a", &["b"]);
     let dial = ours.next_dial(Now::ZERO).unwrap().id;
-    ours.dial_failed(dial, &DialFailure::Refused("no".to_owned()), Now::ZERO);
+    ours.handle_dial_failure(dial, &DialFailure::Rejected("no".to_owned()), Now::ZERO);
     assert_eq!(errors(&mut ours), 1);
 
     let mut ours = server("a", &["b"]);
     let dial = ask(&mut ours, &info("b"));
-    let link = ours.dialled(dial, met(info("b")), Now::ZERO).unwrap().link;
-    ours.hear(
+    let link = ours
+        .handle_dialled(dial, met(info("b")), Now::ZERO)
+        .unwrap()
+        .link;
+    ours.handle_link_event(
         link.number,
         LinkEvent::Ended { was_silent: false },
         Now::ZERO,
@@ -116,16 +119,19 @@ fn of_two_crossing_dials_that_of_the_lower_id_wins() {
     let of_low = ask(&mut low, &info("b"));
     let of_high = ask(&mut high, &info("a"));
     assert_eq!(
-        low.accepted(met(info("b")), Now::ZERO),
-        Err(Refusal::Duplicate)
+        low.handle_inbound(met(info("b")), Now::ZERO),
+        Err(Rejection::Duplicate)
     );
-    assert!(high.accepted(met(info("a")), Now::ZERO).is_ok());
-    assert!(low.dialled(of_low, met(info("b")), Now::ZERO).is_ok());
+    assert!(high.handle_inbound(met(info("a")), Now::ZERO).is_ok());
+    assert!(
+        low.handle_dialled(of_low, met(info("b")), Now::ZERO)
+            .is_ok()
+    );
     assert_eq!(
-        high.dialled(of_high, met(info("a")), Now::ZERO),
+        high.handle_dialled(of_high, met(info("a")), Now::ZERO),
         Err(DialFailure::NotNeeded)
     );
-    high.dial_failed(of_high, &DialFailure::NotNeeded, Now::ZERO);
+    high.handle_dial_failure(of_high, &DialFailure::NotNeeded, Now::ZERO);
     assert_eq!([low.deadline(), high.deadline()], [None, None]);
 }
 
@@ -137,9 +143,9 @@ fn a_crossing_dial_of_nats_server_always_wins() {
     };
     let mut ours = server("a", &["z"]);
     let dial = ask(&mut ours, &nats);
-    assert!(ours.accepted(met(nats.clone()), Now::ZERO).is_ok());
+    assert!(ours.handle_inbound(met(nats.clone()), Now::ZERO).is_ok());
     assert_eq!(
-        ours.dialled(dial, met(nats), Now::ZERO),
+        ours.handle_dialled(dial, met(nats), Now::ZERO),
         Err(DialFailure::NotNeeded)
     );
 }
@@ -147,19 +153,22 @@ fn a_crossing_dial_of_nats_server_always_wins() {
 #[test]
 fn a_request_for_the_slot_of_an_old_link_replaces_it() {
     let mut server = server("a", &[]);
-    let old = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
-    let early = Now::ZERO.after(REPLACEABLE_AFTER - Duration::from_nanos(1));
+    let old = server
+        .handle_inbound(met(info("b")), Now::ZERO)
+        .unwrap()
+        .link;
+    let early = Now::ZERO.after(REPLACE_MIN_AGE - Duration::from_nanos(1));
     assert_eq!(
-        server.accepted(met(info("b")), early),
-        Err(Refusal::Duplicate)
+        server.handle_inbound(met(info("b")), early),
+        Err(Rejection::Duplicate)
     );
-    let late = Now::ZERO.after(REPLACEABLE_AFTER);
-    server.accepted(met(info("b")), late).unwrap();
+    let late = Now::ZERO.after(REPLACE_MIN_AGE);
+    server.handle_inbound(met(info("b")), late).unwrap();
     let effects = server.take_effects();
     assert!(
-        matches!(effects[..], [Effect::Order(link, LinkCommand::Close(LinkCloseReason::Replaced))] if link == old)
+        matches!(effects[..], [Effect::Command(link, LinkCommand::Close(LinkCloseReason::Replaced))] if link == old)
     );
-    server.hear(old.number, LinkEvent::Ended { was_silent: false }, late);
+    server.handle_link_event(old.number, LinkEvent::Ended { was_silent: false }, late);
     assert_eq!(server.status().links, 1);
 }
 
@@ -170,7 +179,7 @@ fn a_server_that_does_not_complete_its_pool_is_dialled() {
         route_pool_size: 2,
         ..info("b")
     };
-    server.accepted(met(other), Now::ZERO).unwrap();
+    server.handle_inbound(met(other), Now::ZERO).unwrap();
     assert_eq!(server.status().links_missing, 1);
     assert_eq!(
         server.deadline(),
@@ -181,7 +190,7 @@ fn a_server_that_does_not_complete_its_pool_is_dialled() {
 #[test]
 fn a_configured_route_is_dialled_for_ever_and_at_least_each_second() {
     let mut server = server("a", &["b"]);
-    let times = fail_until(&mut server, 2 * LEARNT_FOR);
+    let times = fail_until(&mut server, 2 * LEARNT_RETRY_TIMEOUT);
     let pauses = Duration::from_millis(100)..=Duration::from_secs(1);
     assert!(
         times
@@ -195,8 +204,11 @@ fn a_configured_route_is_dialled_for_ever_and_at_least_each_second() {
 #[test]
 fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
     let mut server = server("a", &["b"]);
-    let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
-    server.hear(
+    let link = server
+        .handle_inbound(met(info("b")), Now::ZERO)
+        .unwrap()
+        .link;
+    server.handle_link_event(
         link.number,
         LinkEvent::Ended { was_silent: true },
         Now::ZERO,
@@ -204,12 +216,12 @@ fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
     fail_until(&mut server, Duration::from_secs(1));
     let status = server.status();
     assert_eq!(status.departures[0].reason, "it has stopped responding");
-    let fault = &status.route_faults[0];
+    let fault = &status.route_failures[0];
     assert_eq!(
         (&*fault.reason, fault.departed.as_deref()),
         ("refused", Some("b"))
     );
-    server.accepted(met(info("b")), Now::ZERO).unwrap();
+    server.handle_inbound(met(info("b")), Now::ZERO).unwrap();
     assert_eq!(server.status().departures, []);
 }
 
@@ -222,11 +234,13 @@ fn servers_with_one_name_are_reported_with_their_addresses() {
     };
     let dial = server.next_dial(Now::ZERO).unwrap().id;
     let failure = server
-        .greeted(dial, &named("x", "a"), Now::ZERO)
+        .handle_first_info(dial, &named("x", "a"), Now::ZERO)
         .unwrap_err();
-    server.dial_failed(dial, &failure, Now::ZERO);
+    server.handle_dial_failure(dial, &failure, Now::ZERO);
     for id in ["b", "c"] {
-        server.accepted(met(named(id, "b")), Now::ZERO).unwrap();
+        server
+            .handle_inbound(met(named(id, "b")), Now::ZERO)
+            .unwrap();
     }
     let status = server.status();
     let names = status.duplicate_names.iter();
@@ -234,16 +248,19 @@ fn servers_with_one_name_are_reported_with_their_addresses() {
         .map(|one| format!("{} {}", one.name, one.addresses.join(" ")))
         .collect();
     assert_eq!(names, ["b b:6222 c:6222", "a x:6222"]);
-    assert!(status.route_faults[0].is_namesake);
+    assert!(status.route_failures[0].is_duplicate_name);
 }
 
 #[test]
 fn a_learnt_server_is_given_up() {
     let mut server = server("a", &[]);
-    let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
+    let link = server
+        .handle_inbound(met(info("b")), Now::ZERO)
+        .unwrap()
+        .link;
     gossip(&mut server, link, "c");
-    let times = fail_until(&mut server, 2 * LEARNT_FOR);
-    assert!(times.last() >= Some(&LEARNT_FOR) && times.len() < 200);
+    let times = fail_until(&mut server, 2 * LEARNT_RETRY_TIMEOUT);
+    assert!(times.last() >= Some(&LEARNT_RETRY_TIMEOUT) && times.len() < 200);
     assert_eq!(server.deadline(), None);
 }
 
@@ -251,8 +268,11 @@ fn a_learnt_server_is_given_up() {
 fn a_server_that_has_dialled_is_dialled_back_only_after_silence() {
     for was_silent in [false, true] {
         let mut server = server("a", &[]);
-        let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
-        server.hear(link.number, LinkEvent::Ended { was_silent }, Now::ZERO);
+        let link = server
+            .handle_inbound(met(info("b")), Now::ZERO)
+            .unwrap()
+            .link;
+        server.handle_link_event(link.number, LinkEvent::Ended { was_silent }, Now::ZERO);
         assert_eq!(server.deadline().is_some(), was_silent);
     }
 }
@@ -260,7 +280,10 @@ fn a_server_that_has_dialled_is_dialled_back_only_after_silence() {
 #[test]
 fn gossip_causes_a_limited_number_of_dials() {
     let mut server = server("a", &[]);
-    let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
+    let link = server
+        .handle_inbound(met(info("b")), Now::ZERO)
+        .unwrap()
+        .link;
     for number in 0..LEARNT_MAX + 10 {
         gossip(&mut server, link, &format!("n{number}"));
     }
@@ -271,7 +294,7 @@ fn gossip_causes_a_limited_number_of_dials() {
             break;
         }
         for dial in &dials {
-            server.dial_failed(dial.id, &DialFailure::Stranger, Now::ZERO);
+            server.handle_dial_failure(dial.id, &DialFailure::WrongServer, Now::ZERO);
         }
         counts.push(dials.len());
     }
@@ -290,7 +313,7 @@ fn the_number_of_remotes_is_limited() {
             ..info(&format!("n{number}"))
         };
         assert_eq!(
-            server.accepted(met(other), Now::ZERO).is_ok(),
+            server.handle_inbound(met(other), Now::ZERO).is_ok(),
             number < REMOTES_MAX
         );
     }
@@ -302,7 +325,7 @@ fn clients_get_a_limited_list_of_addresses_with_the_own_ones_first() {
     let mut connect_urls = vec!["x".repeat(260), "y".repeat(261), "z:4222".to_owned()];
     connect_urls.extend((0..100).map(|port| format!("b:{port}")));
     server
-        .accepted(
+        .handle_inbound(
             met(RouteInfo {
                 connect_urls,
                 ..info("b")
@@ -312,7 +335,7 @@ fn clients_get_a_limited_list_of_addresses_with_the_own_ones_first() {
         .unwrap();
     let urls = server.topology().connect_urls;
     assert_eq!(
-        (urls.own, &*urls.all[0], urls.all[1].len()),
+        (urls.local_count, &*urls.all[0], urls.all[1].len()),
         (1, "z:4222", 260)
     );
     assert_eq!(urls.all.last().unwrap(), "b:60");
@@ -324,19 +347,19 @@ fn a_server_is_synced_when_its_routes_have_answered_or_lead_to_itself() {
     let mut server = server("a", &["b", "a"]);
     let dial = ask(&mut server, &info("b"));
     let link = server
-        .dialled(dial, met(info("b")), Now::ZERO)
+        .handle_dialled(dial, met(info("b")), Now::ZERO)
         .unwrap()
         .link;
     let own = server.next_dial(Now::ZERO).unwrap().id;
     assert_eq!(
-        server.greeted(own, &info("a"), Now::ZERO),
-        Err(DialFailure::Itself)
+        server.handle_first_info(own, &info("a"), Now::ZERO),
+        Err(DialFailure::SelfConnect)
     );
-    server.dial_failed(own, &DialFailure::Itself, Now::ZERO);
+    server.handle_dial_failure(own, &DialFailure::SelfConnect, Now::ZERO);
     assert!(!server.status().is_synced);
-    server.hear(link.number, LinkEvent::Synced, Now::ZERO);
+    server.handle_link_event(link.number, LinkEvent::Synced, Now::ZERO);
     assert!(server.status().is_synced);
-    server.hear(
+    server.handle_link_event(
         link.number,
         LinkEvent::Ended { was_silent: false },
         Now::ZERO,
@@ -351,7 +374,7 @@ fn ask_to_pin(server: &mut Membership, link: Link, account: &str) -> Vec<Effect>
         ..RouteInfo::default()
     };
     server.take_effects();
-    server.hear(link.number, LinkEvent::Info(Box::new(request)), Now::ZERO);
+    server.handle_link_event(link.number, LinkEvent::Info(Box::new(request)), Now::ZERO);
     server.take_effects()
 }
 
@@ -360,12 +383,15 @@ fn other_servers_pin_a_limited_number_of_accounts() {
     let mut server = server("a", &[]);
     for number in 0..=ADOPTED_MAX {
         // Each new pin closes the only pooled link.
-        let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
+        let link = server
+            .handle_inbound(met(info("b")), Now::ZERO)
+            .unwrap()
+            .link;
         let effects = ask_to_pin(&mut server, link, &format!("A{number}"));
         match effects[..] {
             [
-                Effect::Order(_, LinkCommand::Send(_)),
-                Effect::Order(_, LinkCommand::Close(_)),
+                Effect::Command(_, LinkCommand::Send(_)),
+                Effect::Command(_, LinkCommand::Close(_)),
             ] => {
                 assert!(number < ADOPTED_MAX);
             }
@@ -381,21 +407,21 @@ fn with_replicas(shards: [u8; 2]) -> [(Membership, Link); 2] {
     let [(mut a, of_a), (mut b, of_b)] = [("a", 0), ("b", 1)].map(|(id, place)| {
         let mut server = server(id, &["b"][..1 - place]);
         let mut setup = server.setup().clone();
-        setup.own.trunkline_shards = shards[place];
+        setup.local_info.trunkline_shards = shards[place];
         server.reload(setup, Now::ZERO);
-        let own = server.own_info();
+        let own = server.local_info();
         (server, own)
     });
     let dial = ask(&mut a, &of_b);
-    let at_a = a.dialled(dial, met(of_b), Now::ZERO).unwrap().link;
-    let at_b = b.accepted(met(of_a), Now::ZERO).unwrap().link;
+    let at_a = a.handle_dialled(dial, met(of_b), Now::ZERO).unwrap().link;
+    let at_b = b.handle_inbound(met(of_a), Now::ZERO).unwrap().link;
     [(a, at_a), (b, at_b)]
 }
 
 fn want(server: &mut Membership, other: &str, shards: [u8; 2]) {
     let name = trunkline_base::fnv::fnv_1a_64(other.as_bytes());
-    let news = LinkEvent::ReplicaLinkWanted(name, shards.map(trunkline_base::ids::ShardId));
-    server.hear(trunkline_base::ids::ClientNumber(0), news, Now::ZERO);
+    let news = LinkEvent::ReplicaLinkRequested(name, shards.map(trunkline_base::ids::ShardId));
+    server.handle_link_event(trunkline_base::ids::ClientNumber(0), news, Now::ZERO);
 }
 
 #[test]
@@ -403,28 +429,28 @@ fn the_dialler_of_the_route_dials_a_replica_link_which_ends_with_the_route() {
     let [(mut a, route), (mut b, _)] = with_replicas([2, 4]);
     want(&mut b, "a", [3, 3]);
     assert_eq!(b.next_replica_dial(), None);
-    let [Effect::Order(_, LinkCommand::Send(line))] = &b.take_effects()[..] else {
+    let [Effect::Command(_, LinkCommand::Send(line))] = &b.take_effects()[..] else {
         panic!("it asks the other server");
     };
     let request: Box<RouteInfo> = serde_json::from_slice(&line[5..]).unwrap();
-    a.hear(route.number, LinkEvent::Info(request), Now::ZERO);
+    a.handle_link_event(route.number, LinkEvent::Info(request), Now::ZERO);
     want(&mut a, "b", [1, 3]);
     let dial = a.next_replica_dial().unwrap();
     assert_eq!((dial.shards, a.next_replica_dial()), ([1, 3], None));
-    let mut make = |shards| a.replica_link_made(met(b.own_info()), shards, Now::ZERO);
+    let mut make = |shards| a.register_replica_link(met(b.local_info()), shards, Now::ZERO);
     assert!(make([2, 0]).is_err() && make([0, 4]).is_err());
     let made = make(dial.shards).unwrap().link;
-    a.replica_dial_ended(&dial, None);
+    a.handle_replica_dial_end(&dial, None);
     want(&mut a, "b", [1, 3]);
     assert!(a.next_replica_dial().is_none() && a.take_effects().is_empty());
     assert_eq!(a.status().links, 1);
-    a.hear(
+    a.handle_link_event(
         route.number,
         LinkEvent::Ended { was_silent: false },
         Now::ZERO,
     );
     assert!(
-        matches!(a.take_effects()[..], [Effect::Order(it, LinkCommand::Close(_))] if it == made)
+        matches!(a.take_effects()[..], [Effect::Command(it, LinkCommand::Close(_))] if it == made)
     );
 }
 

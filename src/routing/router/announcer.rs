@@ -12,7 +12,7 @@
 
 use super::links::Links;
 use super::{LinkPolicy, Router};
-use crate::interest::{Cursor, Entry, InterestUpdate};
+use crate::interest::{InterestUpdate, LedgerCursor, LedgerEntry};
 use crate::router::relay::interest_updates;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
@@ -23,21 +23,21 @@ use trunkline_base::ids::{AccountId, Slot};
 const DEFERRED_WITHDRAWALS_MAX: usize = 4096;
 /// A placeholder for the weight (subscription count) last sent to the links, when that is unknown.
 /// It differs from every real weight, so the next one is always sent.
-const UNKNOWN: u32 = u32::MAX;
+const UNKNOWN_WEIGHT: u32 = u32::MAX;
 
 /// Interest changes that have not been sent to the links yet.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
     /// Pending changes to local subscriptions, each with whether no such subscription remains.
-    noted: Vec<(Change, bool)>,
+    pending: Vec<(Change, bool)>,
     /// Deferred withdrawals of interest removed on another shard, with the weight last sent to the
     /// links.
-    fading: BTreeMap<Change, u32>,
+    deferred_withdrawals: BTreeMap<Change, u32>,
     /// The links that have received only part of the subscription list.
-    listing: BTreeSet<Slot>,
+    syncing_links: BTreeSet<Slot>,
     /// Whether the initial subscription list may have given some link a weight that differs from
     /// the one recorded in `deferred_withdrawals`.
-    has_listed: bool,
+    has_sent_list: bool,
 }
 
 /// The account, pattern and queue group whose subscriptions changed on one shard.
@@ -49,16 +49,16 @@ struct Change {
 }
 
 impl Change {
-    fn of(wants: &InterestUpdate<'_>) -> Change {
+    fn from_update(update: &InterestUpdate<'_>) -> Change {
         Change {
-            account: wants.layer.account(),
-            pattern: wants.pattern.into(),
-            queue: wants.queue.into(),
+            account: update.layer.account(),
+            pattern: update.pattern.into(),
+            queue: update.queue.into(),
         }
     }
 
-    fn entry(&self) -> Entry<'_> {
-        Entry {
+    fn entry(&self) -> LedgerEntry<'_> {
+        LedgerEntry {
             account: self.account,
             pattern: &self.pattern,
             queue: &self.queue,
@@ -68,36 +68,37 @@ impl Change {
 
 impl Announcer {
     pub(super) fn end_list(&mut self, slot: Slot) {
-        self.listing.remove(&slot);
+        self.syncing_links.remove(&slot);
     }
 
     pub(super) fn check_invariants(&self, links: &Links) {
         let Self {
-            noted,
-            fading,
-            listing,
+            pending,
+            deferred_withdrawals,
+            syncing_links,
             // No invariant applies to this field.
-            has_listed: _,
+            has_sent_list: _,
         } = self;
-        assert!(noted.is_empty(), "own changes are told at once");
-        assert!(fading.len() <= DEFERRED_WITHDRAWALS_MAX);
-        assert!(listing.iter().all(|slot| links.get(*slot).is_some()));
+        assert!(pending.is_empty(), "own changes are told at once");
+        assert!(deferred_withdrawals.len() <= DEFERRED_WITHDRAWALS_MAX);
+        assert!(syncing_links.iter().all(|slot| links.get(*slot).is_some()));
     }
 }
 
 impl Links {
     /// Whether `send_deferred_withdrawal` has something to do.
     pub fn has_deferred_withdrawals(&self) -> bool {
-        !self.announcer.fading.is_empty()
+        !self.announcer.deferred_withdrawals.is_empty()
     }
 
-    /// Records that one link was sent a weight separately, so its state may differ from `fading`.
-    pub(super) fn note_listed(&mut self) {
-        self.announcer.has_listed = true;
+    /// Records that one link was sent a weight separately, so its state may differ from
+    /// `deferred_withdrawals`.
+    pub(super) fn mark_list_sent(&mut self) {
+        self.announcer.has_sent_list = true;
     }
 
-    pub(super) fn is_fading(&self, entry: Entry<'_>) -> bool {
-        self.announcer.fading.contains_key(&Change {
+    pub(super) fn is_withdrawal_deferred(&self, entry: LedgerEntry<'_>) -> bool {
+        self.announcer.deferred_withdrawals.contains_key(&Change {
             account: entry.account,
             pattern: entry.pattern.into(),
             queue: entry.queue.into(),
@@ -105,38 +106,41 @@ impl Links {
     }
 
     /// The interest whose withdrawal has not been sent to the links yet.
-    pub(super) fn fading(&self) -> impl Iterator<Item = Entry<'_>> {
-        self.announcer.fading.keys().map(Change::entry)
+    pub(super) fn deferred_withdrawals(&self) -> impl Iterator<Item = LedgerEntry<'_>> {
+        self.announcer
+            .deferred_withdrawals
+            .keys()
+            .map(Change::entry)
     }
 
     /// Queues an update that this shard announces to other shards, for sending to the links too.
     #[inline]
-    pub(super) fn note(&mut self, wants: &InterestUpdate<'_>) {
+    pub(super) fn queue_update(&mut self, update: &InterestUpdate<'_>) {
         // Links need to know only whether a pattern has plain subscriptions. Counts above 1 matter
         // only to other shards.
-        if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
+        if self.are_affected_by(update) && (update.weight <= 1 || !update.queue.is_empty()) {
             self.announcer
-                .noted
-                .push((Change::of(wants), wants.weight == 0));
+                .pending
+                .push((Change::from_update(update), update.weight == 0));
         }
     }
 
     /// Cancels a deferred withdrawal, and returns the weight that was last sent to the links.
     fn take_deferred_withdrawal(&mut self, change: &Change) -> Option<u32> {
-        if self.announcer.fading.is_empty() {
-            self.announcer.has_listed = !self.announcer.listing.is_empty();
+        if self.announcer.deferred_withdrawals.is_empty() {
+            self.announcer.has_sent_list = !self.announcer.syncing_links.is_empty();
         }
-        let told = self.announcer.fading.remove(change)?;
-        Some(if self.announcer.has_listed {
-            UNKNOWN
+        let sent_weight = self.announcer.deferred_withdrawals.remove(change)?;
+        Some(if self.announcer.has_sent_list {
+            UNKNOWN_WEIGHT
         } else {
-            told
+            sent_weight
         })
     }
 
     #[inline]
-    fn are_concerned_by(&self, wants: &InterestUpdate<'_>) -> bool {
-        (!self.all.is_empty() || self.has_interest_tables()) && !wants.layer.is_links()
+    fn are_affected_by(&self, update: &InterestUpdate<'_>) -> bool {
+        (!self.routes.is_empty() || self.has_interest_tables()) && !update.layer.is_links()
     }
 }
 
@@ -146,9 +150,9 @@ impl Links {
 pub fn send_next_interest(
     router: &mut Router,
     slot: Slot,
-    cursor: &mut Cursor,
-    before: Option<&LinkPolicy>,
-    mut is_skipped: impl FnMut(Entry<'_>) -> bool,
+    cursor: &mut LedgerCursor,
+    old_policy: Option<&LinkPolicy>,
+    mut is_skipped: impl FnMut(LedgerEntry<'_>) -> bool,
 ) -> bool {
     let Router {
         interest,
@@ -161,38 +165,40 @@ pub fn send_next_interest(
     };
     let mut steps = price::OPERATION;
     let has_more = interest.walk_ledger(cursor, |entry, weight| {
-        steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
-        if link.terms.imports(entry.account, entry.pattern) {
+        steps += price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+        if link.policy.imports(entry.account, entry.pattern) {
             if !is_skipped(entry) {
-                link.tell(entry, b"", weight, interest.accounts(), outboxes);
+                link.send_interest(entry, b"", weight, interest.accounts(), outboxes);
             }
-        } else if before.is_some_and(|before| before.imports(entry.account, entry.pattern)) {
-            link.tell(entry, b"", 0, interest.accounts(), outboxes);
+        } else if old_policy
+            .is_some_and(|old_policy| old_policy.imports(entry.account, entry.pattern))
+        {
+            link.send_interest(entry, b"", 0, interest.accounts(), outboxes);
         }
     });
     interest.budget.charge(steps);
-    links.announcer.has_listed = true;
+    links.announcer.has_sent_list = true;
     if has_more {
-        links.announcer.listing.insert(slot)
+        links.announcer.syncing_links.insert(slot)
     } else {
-        links.announcer.listing.remove(&slot)
+        links.announcer.syncing_links.remove(&slot)
     };
     has_more
 }
 
 /// Sends one deferred withdrawal of interest that was removed on another shard.
 pub fn send_deferred_withdrawal(router: &mut Router) {
-    if let Some((change, _)) = router.links.announcer.fading.pop_first() {
-        router.links.moving.note_of_clients(change.entry());
+    if let Some((change, _)) = router.links.announcer.deferred_withdrawals.pop_first() {
+        router.links.moving.record_client_change(change.entry());
         let weight = weight_on_links(router, change.entry());
         send_interest_to_links(router, change.entry(), weight);
     }
 }
 
-/// Sends the links the changes queued by [`Links::note`].
+/// Sends the links the changes queued by [`Links::queue_update`].
 #[inline]
 pub(super) fn flush_interest_to_links(router: &mut Router) {
-    while let Some((change, has_ended)) = router.links.announcer.noted.pop() {
+    while let Some((change, has_ended)) = router.links.announcer.pending.pop() {
         propagate_local_change(router, &change, has_ended);
     }
 }
@@ -200,17 +206,17 @@ pub(super) fn flush_interest_to_links(router: &mut Router) {
 #[inline(never)]
 fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool) {
     let entry = change.entry();
-    router.links.moving.note_of_clients(entry);
-    let holders = router.interest.ledger_weight(entry);
+    router.links.moving.record_client_change(entry);
+    let total_weight = router.interest.ledger_weight(entry);
     router.interest.budget.charge(price::SUBSCRIPTION);
-    let weight = on_link(entry, holders);
-    let is_news = match router.links.take_deferred_withdrawal(change) {
-        Some(told) => told != weight,
+    let weight = to_link_weight(entry, total_weight);
+    let should_send = match router.links.take_deferred_withdrawal(change) {
+        Some(sent_weight) => sent_weight != weight,
         // For plain subscriptions, only adding the server's first one or removing its last one
         // changes the links' state.
-        None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
+        None => !entry.queue.is_empty() || total_weight == u32::from(!has_ended),
     };
-    if is_news {
+    if should_send {
         send_interest_to_links(router, entry, weight);
     }
 }
@@ -218,46 +224,54 @@ fn propagate_local_change(router: &mut Router, change: &Change, has_ended: bool)
 /// The server's weight before another shard's announcement is applied. `None` if no link is
 /// affected.
 #[inline]
-pub(super) fn weight_before(router: &mut Router, wants: &InterestUpdate<'_>) -> Option<u32> {
-    let entry = Entry {
-        account: wants.layer.account(),
-        pattern: wants.pattern,
-        queue: wants.queue,
+pub(super) fn weight_before(router: &mut Router, update: &InterestUpdate<'_>) -> Option<u32> {
+    let entry = LedgerEntry {
+        account: update.layer.account(),
+        pattern: update.pattern,
+        queue: update.queue,
     };
-    let is_concerned = router.links.are_concerned_by(wants);
-    is_concerned.then(|| weight_on_links(router, entry))
+    let affects_links = router.links.are_affected_by(update);
+    affects_links.then(|| weight_on_links(router, entry))
 }
 
-/// Propagates another shard's announcement to the links. `before` is from [`weight_before`].
+/// Propagates another shard's announcement to the links. `old_weight` is from [`weight_before`].
 #[inline(never)]
-pub(super) fn propagate_peer_change(router: &mut Router, wants: &InterestUpdate<'_>, before: u32) {
-    let change = Change::of(wants);
-    router.links.moving.note_of_clients(change.entry());
+pub(super) fn propagate_peer_change(
+    router: &mut Router,
+    update: &InterestUpdate<'_>,
+    old_weight: u32,
+) {
+    let change = Change::from_update(update);
+    router.links.moving.record_client_change(change.entry());
     let weight = weight_on_links(router, change.entry());
-    let told = router
+    let sent_weight = router
         .links
         .take_deferred_withdrawal(&change)
-        .unwrap_or(before);
-    if told == weight {
+        .unwrap_or(old_weight);
+    if sent_weight == weight {
         return;
     }
-    if wants.weight > 0 {
+    if update.weight > 0 {
         return send_interest_to_links(router, change.entry(), weight);
     }
-    if router.links.announcer.fading.len() >= DEFERRED_WITHDRAWALS_MAX {
+    if router.links.announcer.deferred_withdrawals.len() >= DEFERRED_WITHDRAWALS_MAX {
         send_deferred_withdrawal(router);
     }
-    router.links.announcer.fading.insert(change, told);
+    router
+        .links
+        .announcer
+        .deferred_withdrawals
+        .insert(change, sent_weight);
 }
 
 #[inline(never)]
-pub(super) fn weight_on_links(router: &mut Router, entry: Entry<'_>) -> u32 {
+pub(super) fn weight_on_links(router: &mut Router, entry: LedgerEntry<'_>) -> u32 {
     router.interest.budget.charge(price::SUBSCRIPTION / 2);
-    on_link(entry, router.interest.ledger_weight(entry))
+    to_link_weight(entry, router.interest.ledger_weight(entry))
 }
 
 /// Writes one interest line to each link that carries the account.
-pub(super) fn send_interest_to_links(router: &mut Router, entry: Entry<'_>, weight: u32) {
+pub(super) fn send_interest_to_links(router: &mut Router, entry: LedgerEntry<'_>, weight: u32) {
     let Router {
         interest,
         links,
@@ -265,15 +279,15 @@ pub(super) fn send_interest_to_links(router: &mut Router, entry: Entry<'_>, weig
         ..
     } = router;
     for link in links
-        .iter()
-        .filter(|link| link.terms.imports(entry.account, entry.pattern))
+        .routes()
+        .filter(|link| link.policy.imports(entry.account, entry.pattern))
     {
-        link.tell(entry, b"", weight, interest.accounts(), outboxes);
+        link.send_interest(entry, b"", weight, interest.accounts(), outboxes);
     }
-    let each = price::OPERATION + entry.pattern.len() / price::COPIED;
-    interest.budget.charge(each * links.all.len());
+    let cost_per_link = price::OPERATION + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+    interest.budget.charge(cost_per_link * links.routes.len());
     if router.links.has_interest_tables() {
-        interest_updates::relay_of_clients(router, entry, weight);
+        interest_updates::relay_client_entry(router, entry, weight);
     }
 }
 
@@ -281,7 +295,7 @@ pub(super) fn send_interest_to_links(router: &mut Router, entry: Entry<'_>, weig
 /// subscriptions is 1.
 ///
 /// [`Interest::ledger_weight`]: crate::interest::Interest::ledger_weight
-fn on_link(entry: Entry<'_>, weight: u32) -> u32 {
+fn to_link_weight(entry: LedgerEntry<'_>, weight: u32) -> u32 {
     match entry.queue {
         b"" => weight.min(1),
         _ => weight,

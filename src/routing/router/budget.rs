@@ -5,14 +5,14 @@
 //! is a run of messages that differ only in their payloads.
 
 use super::Router;
-use super::delivery::{Copy, Delivering};
+use super::delivery::{Delivering, Envelope};
 use super::delivery_hooks::Watch;
 use crate::interest::{Answer, Fanout, Recipients};
 use trunkline_base::budget::{Budget, price};
 use trunkline_protocols::protocol::message::UniformBatch;
 
 impl Router {
-    pub fn grant(&mut self, budget: Budget) {
+    pub fn set_budget(&mut self, budget: Budget) {
         self.interest.budget = budget;
     }
 
@@ -33,18 +33,18 @@ impl Router {
 
     /// Returns whether the rest of a uniform batch must be deferred, after `published` of its
     /// messages were published. If so, records the number deferred.
-    pub fn holds_back(&mut self, uniform: &UniformBatch<'_>, done: usize) -> bool {
-        let holds = done < uniform.count && self.is_spent();
-        if holds {
-            self.held_back = uniform.count - done;
+    pub fn defer_rest(&mut self, batch: &UniformBatch<'_>, published: usize) -> bool {
+        let must_defer = published < batch.count && self.is_spent();
+        if must_defer {
+            self.deferred_count = batch.count - published;
         }
-        holds
+        must_defer
     }
 
     /// Takes the number of deferred messages at the end of the last uniform batch. 0 unless the
     /// budget is exhausted.
-    pub fn take_held_back(&mut self) -> usize {
-        std::mem::take(&mut self.held_back)
+    pub fn take_deferred(&mut self) -> usize {
+        std::mem::take(&mut self.deferred_count)
     }
 }
 
@@ -54,30 +54,31 @@ impl<W: Watch> Delivering<'_, W> {
     #[inline(never)]
     pub(super) fn route(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         answer: &Answer,
         budget: &mut Budget,
     ) -> (usize, usize) {
         if let Recipients::Many(fanout) = answer.recipients()
-            && let Some(group) = fanout.only_group()
-            && !copy.may_be_refused(group)
+            && let Some(group) = fanout.sole_group()
+            && !envelope.may_be_rejected(group)
         {
-            let each = fanout.price(copy.uniform.first.tail.len()) + self.member_retry_cost(fanout);
-            if copy.uniform.count == 1 {
-                budget.charge(each);
-                let reached = self.deliver_drawn(copy, fanout, group, group.weight);
+            let cost_per_message =
+                fanout.cost(envelope.uniform.first.tail.len()) + self.member_retry_cost(fanout);
+            if envelope.uniform.count == 1 {
+                budget.charge(cost_per_message);
+                let reached = self.deliver_to_random_member(envelope, fanout, group, group.weight);
                 return (usize::from(reached), 1);
             }
-            let part = &paid_part(copy.uniform, each, budget);
-            let copy = Copy {
-                uniform: part,
-                ..*copy
+            let affordable = &affordable_prefix(envelope.uniform, cost_per_message, budget);
+            let envelope = Envelope {
+                uniform: affordable,
+                ..*envelope
             };
-            let reached = self.distribute_to_members(&copy, fanout, group, group.weight);
-            return (reached, part.count);
+            let reached = self.distribute_to_members(&envelope, fanout, group, group.weight);
+            return (reached, affordable.count);
         }
-        let deliver = Delivering::deliver_everywhere;
-        self.route_by(copy, answer, budget, Fanout::price, deliver)
+        let deliver = Delivering::deliver_to_all;
+        self.route_by(envelope, answer, budget, Fanout::cost, deliver)
     }
 
     /// The worst-case cost of finding a queue member that accepts a message. Any member may decline
@@ -85,9 +86,9 @@ impl<W: Watch> Delivering<'_, W> {
     /// it is denied the subject.
     #[inline]
     pub(super) fn member_retry_cost(&self, fanout: &Fanout) -> usize {
-        let may_refuse = || self.no_echo.is_some() || self.subscribers.has_denied_subjects();
-        if fanout.unlisted > 0 && may_refuse() {
-            fanout.unlisted as usize * price::DELIVERY
+        let may_reject = || self.no_echo.is_some() || self.subscribers.has_denied_subjects();
+        if fanout.unlisted_members > 0 && may_reject() {
+            fanout.unlisted_members as usize * price::DELIVERY
         } else {
             0
         }
@@ -95,48 +96,48 @@ impl<W: Watch> Delivering<'_, W> {
 
     /// Like [`Delivering::route`], for the recipients of this shard.
     #[inline]
-    pub(super) fn route_here(
+    pub(super) fn route_local(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         answer: &Answer,
         budget: &mut Budget,
     ) -> (usize, usize) {
-        let deliver = Delivering::deliver_here;
-        self.route_by(copy, answer, budget, Fanout::local_cost, deliver)
+        let deliver = Delivering::deliver_local;
+        self.route_by(envelope, answer, budget, Fanout::local_cost, deliver)
     }
 
     #[inline(always)]
     pub(super) fn route_by(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         answer: &Answer,
         budget: &mut Budget,
-        price_of_many: impl Fn(&Fanout, usize) -> usize,
-        deliver: impl Fn(&mut Self, &Copy<'_>, &Answer) -> bool,
+        fanout_cost: impl Fn(&Fanout, usize) -> usize,
+        deliver: impl Fn(&mut Self, &Envelope<'_>, &Answer) -> bool,
     ) -> (usize, usize) {
-        let uniform = copy.uniform;
-        let tail_len = uniform.first.tail.len();
-        if uniform.count == 1 {
+        let batch = envelope.uniform;
+        let tail_len = batch.first.tail.len();
+        if batch.count == 1 {
             if let Recipients::Many(fanout) = answer.recipients() {
-                budget.charge(price_of_many(fanout, tail_len) + self.member_retry_cost(fanout));
+                budget.charge(fanout_cost(fanout, tail_len) + self.member_retry_cost(fanout));
             }
-            return (usize::from(deliver(self, copy, answer)), 1);
+            return (usize::from(deliver(self, envelope, answer)), 1);
         }
-        let each = match answer.recipients() {
+        let cost_per_message = match answer.recipients() {
             Recipients::Many(fanout) => {
-                price_of_many(fanout, tail_len) + self.member_retry_cost(fanout)
+                fanout_cost(fanout, tail_len) + self.member_retry_cost(fanout)
             }
             Recipients::One { .. } => answer.single_delivery_cost(),
             Recipients::None | Recipients::Shards(_) => 0,
         };
-        let count = budget.affords(uniform.count, each);
-        if self.takes_whole(&uniform.beginning(count), answer) {
-            let part = &paid_part(uniform, each, budget);
+        let count = budget.affordable_count(batch.count, cost_per_message);
+        if self.accepts_whole_batch(&batch.take(count), answer) {
+            let affordable = &affordable_prefix(batch, cost_per_message, budget);
             let reached = deliver(
                 self,
-                &Copy {
-                    uniform: part,
-                    ..*copy
+                &Envelope {
+                    uniform: affordable,
+                    ..*envelope
                 },
                 answer,
             );
@@ -144,15 +145,15 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let mut reached = 0;
         let mut done = 0;
-        for one in uniform.singly() {
+        for single in batch.iter_single() {
             if let Recipients::Many(fanout) = answer.recipients() {
-                budget.charge(price_of_many(fanout, tail_len) + self.member_retry_cost(fanout));
+                budget.charge(fanout_cost(fanout, tail_len) + self.member_retry_cost(fanout));
             }
-            let copy = Copy {
-                uniform: &one,
-                ..*copy
+            let envelope = Envelope {
+                uniform: &single,
+                ..*envelope
             };
-            reached += usize::from(deliver(self, &copy, answer));
+            reached += usize::from(deliver(self, &envelope, answer));
             done += 1;
             budget.charge(price::OPERATION);
             if budget.is_spent() {
@@ -163,19 +164,19 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The prefix of a uniform batch that the budget allows at `each` steps per message. Charges for
-/// it.
+/// The prefix of a uniform batch that the budget allows at `cost_per_message` steps per message.
+/// Charges for it.
 #[inline]
-pub(super) fn paid_part<'r>(
-    uniform: &UniformBatch<'r>,
-    each: usize,
+pub(super) fn affordable_prefix<'r>(
+    batch: &UniformBatch<'r>,
+    cost_per_message: usize,
     budget: &mut Budget,
 ) -> UniformBatch<'r> {
-    let count = budget.affords(uniform.count, each);
-    budget.charge(each * count);
-    if count == uniform.count {
-        return *uniform;
+    let count = budget.affordable_count(batch.count, cost_per_message);
+    budget.charge(cost_per_message * count);
+    if count == batch.count {
+        return *batch;
     }
     budget.exhaust();
-    uniform.beginning(count)
+    batch.take(count)
 }

@@ -3,7 +3,7 @@
 //!
 //! The hooks let all messages share the code of [`super::delivery::Delivering`].
 
-use super::{Copy, OpenLink, StreamTicket};
+use super::{Envelope, OpenLink, StreamTicket};
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::Lanes;
 use trunkline_base::ids::{ShardId, Slot};
@@ -17,15 +17,15 @@ pub trait Watch {
     fn enter_group(&mut self, name: &[u8]);
 
     /// Called for each matching subscription. `miss` is `None` if it got the message.
-    fn saw(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<Miss>);
+    fn on_delivery(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<MissReason>);
 
     /// Sends a copy to another shard. `picks` names the queue groups for which that shard chooses a
     /// member.
-    fn send<'p>(
+    fn send_to_shard<'p>(
         &mut self,
         lanes: &mut Lanes,
         to: ShardId,
-        copy: Copy<'_>,
+        envelope: Envelope<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     );
 
@@ -38,7 +38,7 @@ pub trait Watch {
     /// Called when a traced message matches streams. The implementation calls `deliver` with the
     /// ticket that the streams need for their report. `deliver` returns whether the streams' queue
     /// accepted the message. Streams that may not be shown in the trace do not report.
-    fn reach_streams(
+    fn on_stream_match(
         &mut self,
         _subscription: SubscriptionId,
         _may_be_shown: bool,
@@ -50,34 +50,34 @@ pub trait Watch {
     /// Called when a message with these headers matches a link to another server. Decides what is
     /// sent on that link.
     #[inline(always)]
-    fn reach_link(&mut self, _link: &OpenLink, _headers: &[u8]) -> Onward {
-        Onward::Unchanged
+    fn on_link_match(&mut self, _link: &OpenLink, _headers: &[u8]) -> ForwardAction {
+        ForwardAction::Unchanged
     }
 
     /// Called after all deliveries. Looks up the details that the trace reports about them.
-    fn conclude(&mut self, interest: &Interest, subject: &[u8]);
+    fn finish(&mut self, interest: &Interest, subject: &[u8]);
 
     /// The subject that subscribers see. `None` if it is the one by which the message is routed.
     #[inline(always)]
-    fn shown(&self) -> Option<&[u8]> {
+    fn shown_subject(&self) -> Option<&[u8]> {
         None
     }
 }
 
 /// What is forwarded to a link.
 #[derive(Debug)]
-pub enum Onward {
+pub enum ForwardAction {
     Unchanged,
     /// The message with these headers instead of its own.
-    With(Vec<u8>),
-    Nothing,
+    WithHeaders(Vec<u8>),
+    Skip,
 }
 
 /// Why a matching subscription did not get a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Miss {
+pub enum MissReason {
     NoEcho,
-    Spent,
+    Exhausted,
     Closed,
 }
 
@@ -95,50 +95,63 @@ impl Watch for Unwatched {
     fn enter_group(&mut self, _: &[u8]) {}
 
     #[inline(always)]
-    fn saw(&mut self, _: Slot, _: SubscriptionId, _: Option<Miss>) {}
+    fn on_delivery(&mut self, _: Slot, _: SubscriptionId, _: Option<MissReason>) {}
 
     #[inline(always)]
-    fn send<'p>(
+    fn send_to_shard<'p>(
         &mut self,
         lanes: &mut Lanes,
         to: ShardId,
-        copy: Copy<'_>,
+        envelope: Envelope<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        lanes.send(to, copy.uniform, copy.shared, copy.routing, picks);
+        lanes.send(
+            to,
+            envelope.uniform,
+            envelope.shared,
+            envelope.routing,
+            picks,
+        );
     }
 
     #[inline(always)]
-    fn conclude(&mut self, _: &Interest, _: &[u8]) {}
+    fn finish(&mut self, _: &Interest, _: &[u8]) {}
 }
 
 /// For a message that is delivered with this subject. A stream routes a stored message to a
 /// client's inbox, but the client sees the subject to which it was originally published.
 #[derive(Clone, Copy, Debug)]
-pub struct Shown<'a>(pub &'a [u8]);
+pub struct ShownSubject<'a>(pub &'a [u8]);
 
-impl Watch for Shown<'_> {
+impl Watch for ShownSubject<'_> {
     fn delivers(&self) -> bool {
         true
     }
 
     fn enter_group(&mut self, _: &[u8]) {}
 
-    fn saw(&mut self, _: Slot, _: SubscriptionId, _: Option<Miss>) {}
+    fn on_delivery(&mut self, _: Slot, _: SubscriptionId, _: Option<MissReason>) {}
 
-    fn send<'p>(
+    fn send_to_shard<'p>(
         &mut self,
         lanes: &mut Lanes,
         to: ShardId,
-        copy: Copy<'_>,
+        envelope: Envelope<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        lanes.send_shown(to, self.0, copy.uniform, copy.shared, copy.routing, picks);
+        lanes.send_shown(
+            to,
+            self.0,
+            envelope.uniform,
+            envelope.shared,
+            envelope.routing,
+            picks,
+        );
     }
 
-    fn conclude(&mut self, _: &Interest, _: &[u8]) {}
+    fn finish(&mut self, _: &Interest, _: &[u8]) {}
 
-    fn shown(&self) -> Option<&[u8]> {
+    fn shown_subject(&self) -> Option<&[u8]> {
         Some(self.0)
     }
 }

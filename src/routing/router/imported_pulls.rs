@@ -9,7 +9,7 @@
 //! Invariant: the announcement is queued for every other shard before the pull request is.
 
 use super::Router;
-use crate::interest::{Hop, InterestUpdate, Layer, Memo, Recipients, Scope};
+use crate::interest::{CacheHint, Hop, InterestUpdate, Layer, Recipients, Scope};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -17,10 +17,10 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, has_white_space, tokens};
 
 /// The suffix of the third token in reply subjects that are announced.
-pub const PULL_MARK: u8 = b'_';
+pub const PULL_SUFFIX: u8 = b'_';
 
 /// The account and original reply subject of each imported pull on any shard, keyed by
-/// [`name_of_pull`].
+/// [`pull_name`].
 #[derive(Debug, Default)]
 pub(super) struct ImportedPulls(BTreeMap<Box<[u8]>, Requester>);
 
@@ -37,19 +37,22 @@ pub enum OtherResponders {
 
 impl Router {
     /// Whether a message would have a recipient. `false` if `subject` is invalid.
-    pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        if name_of_pull(subject).is_some() {
-            return is_pull_wanted(self, account, subject);
+    pub fn has_interest(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        if pull_name(subject).is_some() {
+            return pull_has_interest(self, account, subject);
         }
         if has_white_space(subject) {
             return false;
         }
         let scope = Scope::published(account);
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        let resolved = self
+            .interest
+            .answer(scope, subject, &mut CacheHint::default());
         // A subscription that is denied this subject can still receive deliveries that show it a
         // different subject, so a filtered answer counts as interest.
-        known.is_some_and(|known| {
-            known.answer.is_filtered() || !matches!(known.answer.recipients(), Recipients::None)
+        resolved.is_some_and(|resolved| {
+            resolved.answer.is_filtered()
+                || !matches!(resolved.answer.recipients(), Recipients::None)
         })
     }
 
@@ -61,10 +64,15 @@ impl Router {
         subject: &[u8],
     ) -> OtherResponders {
         let scope = Scope::published(account);
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
-        let fanout = match known.map(|known| known.answer.recipients()) {
+        let resolved = self
+            .interest
+            .answer(scope, subject, &mut CacheHint::default());
+        let fanout = match resolved.map(|resolved| resolved.answer.recipients()) {
             None | Some(Recipients::None) => return OtherResponders::None,
-            Some(Recipients::One { slot: only, .. }) if *only == slot => {
+            Some(Recipients::One {
+                slot: recipient_slot,
+                ..
+            }) if *recipient_slot == slot => {
                 return OtherResponders::None;
             }
             Some(Recipients::One { .. } | Recipients::Shards(_)) => {
@@ -86,46 +94,46 @@ impl Router {
     /// The number of `hops` that are service imports with a recipient.
     pub fn count_imports_with_interest(&mut self, account: AccountId, hops: &[Hop]) -> usize {
         let accounts = Arc::clone(self.interest.accounts());
-        let is_heard = |hop: &&Hop| match hop {
+        let has_recipient = |hop: &&Hop| match hop {
             Hop::Request { import, subject } => {
                 accounts.service(account, *import).is_some_and(|import| {
-                    self.interest.is_heard(
+                    self.interest.has_recipients(
                         Scope::served(import.from),
                         subject,
-                        &mut Memo::default(),
+                        &mut CacheHint::default(),
                     )
                 })
             }
             Hop::Response => false,
         };
-        hops.iter().filter(is_heard).count()
+        hops.iter().filter(has_recipient).count()
     }
 }
 
 #[cold]
-fn is_pull_wanted(router: &mut Router, exporter: AccountId, subject: &[u8]) -> bool {
-    let pull = name_of_pull(subject).and_then(|name| router.pulls.0.get(name));
+fn pull_has_interest(router: &mut Router, exporter: AccountId, subject: &[u8]) -> bool {
+    let pull = pull_name(subject).and_then(|name| router.pulls.0.get(name));
     let Some((importer, reply)) = pull.cloned() else {
-        return is_awaited_behind_link(router, exporter, subject);
+        return has_remote_requester(router, exporter, subject);
     };
     let account = router.interest.accounts().get(importer);
     // A mapping may choose a different subject for each message, so assume that a mapped reply
     // subject has a recipient.
     let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
     // In a chain of imports, `reply` belongs to an earlier pull, so the recursion terminates.
-    is_mapped || router.is_wanted(importer, &reply)
+    is_mapped || router.has_interest(importer, &reply)
 }
 
 /// Whether a shard of another server expects the responses to a reply subject. Only that server
 /// knows whether the requester is still connected.
-fn is_awaited_behind_link(router: &Router, exporter: AccountId, subject: &[u8]) -> bool {
-    let prefix = memchr::memchr_iter(b'.', subject).nth(1);
-    let pattern = prefix.map(|dot| [&subject[..=dot], b">"].concat());
-    pattern.is_some_and(|pattern| router.interest.is_linked(exporter, &pattern))
+fn has_remote_requester(router: &Router, exporter: AccountId, subject: &[u8]) -> bool {
+    let second_dot = memchr::memchr_iter(b'.', subject).nth(1);
+    let pattern = second_dot.map(|dot| [&subject[..=dot], b">"].concat());
+    pattern.is_some_and(|pattern| router.interest.has_remote_pattern(exporter, &pattern))
 }
 
 /// Announces to all shards that responses to `subject` go to `reply` in the account `importer`.
-pub(crate) fn begin_pull(router: &mut Router, subject: &[u8], importer: AccountId, reply: &[u8]) {
+pub(crate) fn start_pull(router: &mut Router, subject: &[u8], importer: AccountId, reply: &[u8]) {
     announce_pull(
         router,
         &InterestUpdate::new(Layer::pulls(importer), subject, reply, 1),
@@ -140,17 +148,18 @@ pub(crate) fn end_pull(router: &mut Router, subject: &[u8], importer: AccountId)
     );
 }
 
-fn announce_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
-    router.lanes.announce(wants);
-    note_pull(router, wants);
+fn announce_pull(router: &mut Router, update: &InterestUpdate<'_>) {
+    router.lanes.announce(update);
+    apply_pull_update(router, update);
 }
 
 #[inline(never)]
-pub(super) fn note_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
+pub(super) fn apply_pull_update(router: &mut Router, update: &InterestUpdate<'_>) {
     router.interest.budget.charge(price::SUBSCRIPTION);
-    let name = name_of_pull(wants.pattern).expect("an announced pull's reply subject has the pull suffix");
-    if wants.weight > 0 {
-        let requester = (wants.layer.account(), wants.queue.into());
+    let name =
+        pull_name(update.pattern).expect("an announced pull's reply subject has the pull suffix");
+    if update.weight > 0 {
+        let requester = (update.layer.account(), update.queue.into());
         router.pulls.0.insert(name.into(), requester);
     } else {
         router.pulls.0.remove(name);
@@ -158,7 +167,7 @@ pub(super) fn note_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
 }
 
 /// The token that identifies a pull in its reply subject. `None` for any other subject.
-fn name_of_pull(subject: &[u8]) -> Option<&[u8]> {
+fn pull_name(subject: &[u8]) -> Option<&[u8]> {
     let name = tokens(subject.strip_prefix(IMPORTED_REPLY_PREFIX)?).nth(1)?;
-    name.ends_with(&[PULL_MARK]).then_some(name)
+    name.ends_with(&[PULL_SUFFIX]).then_some(name)
 }

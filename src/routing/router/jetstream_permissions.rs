@@ -10,7 +10,7 @@
 //! [`Subscribers::is_shown_denied`]: crate::interest::Subscribers::is_shown_denied
 
 use super::Router;
-use super::delivery::{Copy, delivering};
+use super::delivery::{Envelope, delivering};
 use super::delivery_hooks::Watch;
 use trunkline_base::ids::Slot;
 
@@ -20,26 +20,27 @@ impl Router {
     /// the omitted subscriptions accepted the message, or if the message was withheld from any
     /// recipient.
     #[inline(always)]
-    pub(super) fn finish_shown(
+    pub(super) fn finish_shown_delivery(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         is_filtered: bool,
         no_echo: Option<Slot>,
         watch: &mut impl Watch,
     ) -> bool {
-        if watch.shown().is_none() {
+        if watch.shown_subject().is_none() {
             return false;
         }
         let mut reached = false;
         if is_filtered {
-            let scope = copy.routing.scope;
-            let subject = copy.uniform.first.subject;
-            let (left_out, delivery_counts, subscribers) = self.interest.left_out(scope, subject);
+            let scope = envelope.routing.scope;
+            let subject = envelope.uniform.first.subject;
+            let (denied, delivery_counts, subscribers) =
+                self.interest.denied_subscriptions(scope, subject);
             let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, watch);
             let mut head = Vec::new();
-            for id in left_out {
+            for id in denied {
                 subscribers.write_head(id, subject, &mut head);
-                reached |= delivering.deliver_one(copy, subscribers.slot_of(id), id, &head);
+                reached |= delivering.deliver_one(envelope, subscribers.slot_of(id), id, &head);
             }
         }
         self.interest.charge_deny_checks();

@@ -2,13 +2,13 @@
 //! queue groups for which this shard must choose a member. If that fails, the message is
 //! *redirected* to another shard or server.
 
-use super::budget::paid_part;
-use super::client_move::is_for_moving;
-use super::delivery::{Copy, Delivering, delivering};
+use super::budget::affordable_prefix;
+use super::client_move::has_migrating_recipient;
+use super::delivery::{Delivering, Envelope, delivering};
 use super::delivery_hooks::{Unwatched, Watch};
 use super::{Origin, Router};
-use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
-use crate::lanes::{Carried, Routing};
+use crate::interest::{Answer, CacheHint, Fanout, GroupFanout, Hop, Recipients, Resolved};
+use crate::lanes::{ForwardedMessages, Routing};
 use trunkline_base::budget::price;
 
 /// The outcome of delivering messages from another shard.
@@ -24,151 +24,169 @@ impl Router {
     /// one. Returns `None`, without delivering anything, if the messages may continue into another
     /// account. The caller must then pass them to `services`.
     #[inline]
-    pub fn receive(&mut self, carried: &Carried<'_>, memo: &mut Memo) -> Option<usize> {
-        let received = self.receive_in::<true, _>(carried, memo, Unwatched);
+    pub fn receive(
+        &mut self,
+        forwarded: &ForwardedMessages<'_>,
+        hint: &mut CacheHint,
+    ) -> Option<usize> {
+        let received = self.receive_inner::<true, _>(forwarded, hint, Unwatched);
         received.map(|received| received.count)
     }
 
     /// Delivers one message from another shard within its account, even if it may also continue
     /// into others. Returns whether it is a response to a request from another account.
     #[inline(never)]
-    pub fn receive_here(
+    pub fn receive_in_account(
         &mut self,
-        carried: &Carried<'_>,
-        memo: &mut Memo,
+        forwarded: &ForwardedMessages<'_>,
+        hint: &mut CacheHint,
         watch: impl Watch,
     ) -> bool {
-        let received = self.receive_in::<false, _>(carried, memo, watch);
+        let received = self.receive_inner::<false, _>(forwarded, hint, watch);
         received.is_some_and(|received| received.is_response)
     }
 
     #[inline(always)]
-    fn receive_in<const IS_FIRST: bool, W: Watch>(
+    fn receive_inner<const IS_FIRST: bool, W: Watch>(
         &mut self,
-        carried: &Carried<'_>,
-        memo: &mut Memo,
+        forwarded: &ForwardedMessages<'_>,
+        hint: &mut CacheHint,
         mut watch: W,
     ) -> Option<Received> {
-        let subject = carried.uniform.first.subject;
-        let Some(known) = self.interest.answer(carried.scope, subject, memo) else {
+        let subject = forwarded.uniform.first.subject;
+        let Some(resolved) = self.interest.answer(forwarded.scope, subject, hint) else {
             unreachable!("shards send no message whose subject has an empty token");
         };
-        let Known {
+        let Resolved {
             answer,
             delivery_counts,
             subscribers,
             budget,
-        } = known;
+        } = resolved;
         if IS_FIRST && answer.hops().is_some() {
             return None;
         }
-        let copy = Copy {
-            uniform: &carried.uniform,
-            shared: carried.shared,
+        let envelope = Envelope {
+            uniform: &forwarded.uniform,
+            shared: forwarded.shared,
             // The routing for the next shard, in case the message is redirected.
             routing: Routing {
-                scope: carried.scope,
-                publisher: carried.publisher,
+                scope: forwarded.scope,
+                publisher: forwarded.publisher,
                 plain: false,
-                echo: carried.echo,
-                hops: carried.hops + 1,
+                echo: forwarded.echo,
+                hops: forwarded.hops + 1,
             },
         };
         // A redirected message may return to its publisher's shard.
-        let is_own = carried.publisher.shard == self.lanes.shard();
-        let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
+        let is_local_publisher = forwarded.publisher.shard == self.lanes.shard();
+        let no_echo = (!forwarded.echo && is_local_publisher).then_some(forwarded.publisher.slot());
         let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, &mut watch);
-        let mut count = carried.uniform.count;
+        let mut count = forwarded.uniform.count;
         let mut is_response = false;
         let is_filtered =
-            delivering.watch.shown().is_some() && carried.plain && answer.is_filtered();
-        let responds = |hops: &[Hop]| hops.contains(&Hop::Response);
+            delivering.watch.shown_subject().is_some() && forwarded.plain && answer.is_filtered();
+        let has_response_hop = |hops: &[Hop]| hops.contains(&Hop::Response);
         if answer.has_links() {
             let reached;
-            (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
-            is_response = carried.plain && answer.hops().is_some_and(responds);
+            (reached, count) = delivering.receive_for_links(&envelope, forwarded, answer, budget);
+            is_response = forwarded.plain && answer.hops().is_some_and(has_response_hop);
             // A link may have to reject a message that arrived on another link. The sending shard
             // cannot know that, so it is not counted as lost interest.
-            let is_refused = carried.publisher.origin() == Origin::Link && answer.has_plain_links();
-            let is_missed = carried.plain
+            let is_rejected_by_link =
+                forwarded.publisher.origin() == Origin::Link && answer.has_plain_links();
+            let is_missed = forwarded.plain
                 && !is_response
                 && reached < count
-                && !is_refused
+                && !is_rejected_by_link
                 && !delivering.has_link_left(answer);
             if is_missed && !is_filtered {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
-            let gone = if copy.is_routed() {
-                delivering.unserved_picks(carried, answer)
+            let unserved = if envelope.is_routed() {
+                delivering.unserved_picks(forwarded, answer)
             } else {
                 Vec::new()
             };
-            self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
+            self.finish_shown_delivery(&envelope, is_filtered, no_echo, &mut watch);
             if reached == 0 && is_missed {
-                self.report_orphans(&copy, count, &watch);
+                self.report_orphans(&envelope, count, &watch);
             }
-            if !gone.is_empty() {
-                self.redirect_to_other_servers(copy, &gone, &watch);
+            if !unserved.is_empty() {
+                self.redirect_to_other_servers(envelope, &unserved, &watch);
             }
-            watch.conclude(&self.interest, subject);
+            watch.finish(&self.interest, subject);
             return Some(Received { count, is_response });
         }
-        let mut are_orphans = false;
-        if carried.plain {
+        let mut has_no_recipient = false;
+        if forwarded.plain {
             let reached;
-            (reached, count) = delivering.route_here(&copy, answer, budget);
-            is_response = !IS_FIRST && answer.hops().is_some_and(responds);
+            (reached, count) = delivering.route_local(&envelope, answer, budget);
+            is_response = !IS_FIRST && answer.hops().is_some_and(has_response_hop);
             let is_dropped = reached < count && !is_response && !is_filtered;
             if is_dropped
-                && !is_for_moving(answer, delivering.outboxes)
+                && !has_migrating_recipient(answer, delivering.outboxes)
                 && !delivering.has_link_left(answer)
             {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
-                are_orphans = reached == 0;
+                has_no_recipient = reached == 0;
             }
         }
-        let mut gone = Vec::new();
-        for name in carried.picks() {
-            let mut part = carried.uniform;
-            if !carried.plain {
-                let refusals = match answer.recipients() {
+        let mut unserved = Vec::new();
+        for name in forwarded.picks() {
+            let mut affordable = forwarded.uniform;
+            if !forwarded.plain {
+                let retry_cost = match answer.recipients() {
                     Recipients::Many(fanout) => delivering.member_retry_cost(fanout),
                     _ => 0,
                 };
-                part = paid_part(&carried.uniform, price::PICK + refusals, budget);
+                affordable =
+                    affordable_prefix(&forwarded.uniform, price::QUEUE_PICK + retry_cost, budget);
                 // Only a single message has several picks, so the count is the same for all.
-                count = part.count;
+                count = affordable.count;
             }
             if !delivering.deliver_pick(
-                &Copy {
-                    uniform: &part,
-                    ..copy
+                &Envelope {
+                    uniform: &affordable,
+                    ..envelope
                 },
                 answer,
                 name,
             ) {
-                gone.push(name);
+                unserved.push(name);
             }
         }
-        self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
-        if are_orphans {
-            self.report_orphans(&copy, count, &watch);
+        self.finish_shown_delivery(&envelope, is_filtered, no_echo, &mut watch);
+        if has_no_recipient {
+            self.report_orphans(&envelope, count, &watch);
         }
-        if !gone.is_empty() {
-            let uniform = &carried.uniform.beginning(count);
-            self.miss_groups(Copy { uniform, ..copy }, &gone, &watch);
+        if !unserved.is_empty() {
+            let uniform = &forwarded.uniform.take(count);
+            self.handle_unserved_groups(
+                Envelope {
+                    uniform,
+                    ..envelope
+                },
+                &unserved,
+                &watch,
+            );
         }
-        watch.conclude(&self.interest, subject);
+        watch.finish(&self.interest, subject);
         Some(Received { count, is_response })
     }
 
     /// Handles messages for groups in which no shard has a member that accepts them.
     #[cold]
-    fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
-        if copy.is_routed() {
-            self.redirect_to_other_servers(copy, names, watch);
+    fn handle_unserved_groups(
+        &mut self,
+        envelope: Envelope<'_>,
+        names: &[&[u8]],
+        watch: &impl Watch,
+    ) {
+        if envelope.is_routed() {
+            self.redirect_to_other_servers(envelope, names, watch);
         } else {
-            self.drop_for_groups(&copy, names, watch);
+            self.drop_for_groups(&envelope, names, watch);
         }
     }
 }
@@ -178,34 +196,34 @@ impl<W: Watch> Delivering<'_, W> {
     /// responsible for delivering this message to the member, but has no members of the group left.
     /// Delivering here is therefore equivalent to redirecting the message there and back.
     #[cold]
-    pub(super) fn deliver_to_moved(
+    pub(super) fn deliver_to_migrated_member(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        number: u32,
+        member_index: u32,
     ) -> bool {
         let source = self.outboxes.set_source(self.lanes.shard());
-        let is_taken = self.deliver_to_member(copy, fanout, group, number);
+        let accepted = self.deliver_to_member(envelope, fanout, group, member_index);
         self.outboxes.set_source(source);
-        self.counters.handed_on += u64::from(is_taken);
-        is_taken
+        self.counters.rerouted += u64::from(accepted);
+        accepted
     }
 
     /// Delivers to a queue group for which another shard picked this shard. If the group has no
     /// local member left, redirects the messages. Returns `false` if there is no such group, or if
     /// the message must go to other servers.
-    fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
+    fn deliver_pick(&mut self, envelope: &Envelope<'_>, answer: &Answer, name: &[u8]) -> bool {
         let Recipients::Many(fanout) = answer.recipients() else {
             return false;
         };
-        let Some(group) = self.subscribers.group_named(fanout, name) else {
+        let Some(group) = self.subscribers.find_group(fanout, name) else {
             return false;
         };
-        let is_served = match group.here {
-            0 => self.redirect_to_shard(copy, fanout, group, 0),
-            here => self.distribute_to_members(copy, fanout, group, here) > 0,
+        let is_served = match group.local_count {
+            0 => self.redirect_to_shard(envelope, fanout, group, 0),
+            local_count => self.distribute_to_members(envelope, fanout, group, local_count) > 0,
         };
-        is_served || !copy.is_routed()
+        is_served || !envelope.is_routed()
     }
 }

@@ -10,7 +10,7 @@
 
 use super::{LinkControl, Links, OpenLink, Router, link_mail, relay};
 use crate::interest::{LinkLayer, LinkLocation};
-use crate::links::{LinkKind, LinkName};
+use crate::links::{LinkKey, LinkKind};
 use crate::router::relay::reply_routes;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,21 +21,21 @@ use trunkline_base::key_map::KeyMap;
 use trunkline_base::slab::Slab;
 
 #[derive(Debug, Default)]
-pub(super) struct Directory {
-    all: Slab<(LinkLocation, Arc<OpenLink>)>,
-    by_place: KeyMap<LinkLocation, u32>,
+pub(super) struct LinkDirectory {
+    entries: Slab<(LinkLocation, Arc<OpenLink>)>,
+    by_location: KeyMap<LinkLocation, u32>,
     /// The most recently found entry. A message's sender is looked up once per recipient link.
-    last: Cell<u32>,
-    named: BTreeMap<LinkName, LinkLocation>,
+    last_found: Cell<u32>,
+    by_key: BTreeMap<LinkKey, LinkLocation>,
     /// Routes and gateways.
-    peers: BTreeSet<LinkLocation>,
+    routes_and_gateways: BTreeSet<LinkLocation>,
     /// Leaf nodes, by account and origin.
     leafs: BTreeSet<(AccountId, Arc<[u8]>, LinkLocation)>,
     /// The number of links per shard and pattern layer.
     counts: KeyMap<(ShardId, LinkLayer), usize>,
 }
 
-const FIRST_PLACE: LinkLocation = LinkLocation {
+const FIRST_LOCATION: LinkLocation = LinkLocation {
     shard: ShardId(0),
     slot: Slot(0),
 };
@@ -50,9 +50,9 @@ pub fn layer_of(kind: LinkKind) -> LinkLayer {
 }
 
 impl OpenLink {
-    pub fn name(&self) -> LinkName {
+    pub fn key(&self) -> LinkKey {
         let is_accepted = self.edge.as_ref().is_some_and(|edge| !edge.is_dialled);
-        LinkName {
+        LinkKey {
             number: self.number,
             is_accepted_leaf: is_accepted && self.kind.is_leaf(),
         }
@@ -64,82 +64,84 @@ impl OpenLink {
     }
 
     /// The account and the origin of a leaf node.
-    pub fn leaf_of(&self) -> Option<(AccountId, &Arc<[u8]>)> {
+    pub fn leaf_identity(&self) -> Option<(AccountId, &Arc<[u8]>)> {
         let edge = self.edge.as_ref()?;
         Some((edge.account?, &edge.origin))
     }
 }
 
-impl Directory {
+impl LinkDirectory {
     #[inline]
-    pub(super) fn get(&self, place: LinkLocation) -> Option<&OpenLink> {
-        match self.all.get(self.last.get()) {
-            Some((last, link)) if *last == place => Some(link),
+    pub(super) fn get(&self, location: LinkLocation) -> Option<&OpenLink> {
+        match self.entries.get(self.last_found.get()) {
+            Some((last, link)) if *last == location => Some(link),
             _ => {
-                let key = *self.by_place.get(place)?;
-                self.last.set(key);
-                Some(&self.all[key].1)
+                let key = *self.by_location.get(location)?;
+                self.last_found.set(key);
+                Some(&self.entries[key].1)
             }
         }
     }
 
-    pub(super) fn place_of(&self, name: LinkName) -> Option<LinkLocation> {
-        self.named.get(&name).copied()
+    pub(super) fn location_of(&self, key: LinkKey) -> Option<LinkLocation> {
+        self.by_key.get(&key).copied()
     }
 
     /// Adds a link, or replaces its entry.
     pub(super) fn set(&mut self, shard: ShardId, link: Arc<OpenLink>) {
         let slot = link.id.slot;
-        let place = LinkLocation { shard, slot };
-        self.remove(place);
-        self.named.insert(link.name(), place);
-        match link.leaf_of() {
-            Some((account, origin)) => self.leafs.insert((account, Arc::clone(origin), place)),
-            None => self.peers.insert(place),
+        let location = LinkLocation { shard, slot };
+        self.remove(location);
+        self.by_key.insert(link.key(), location);
+        match link.leaf_identity() {
+            Some((account, origin)) => self.leafs.insert((account, Arc::clone(origin), location)),
+            None => self.routes_and_gateways.insert(location),
         };
         if let Some(layer) = link.layer() {
             *self.counts.get_or_default((shard, layer)) += 1;
         }
-        let key = self.all.insert((place, link));
-        self.by_place.insert(place, key);
+        let key = self.entries.insert((location, link));
+        self.by_location.insert(location, key);
     }
 
     /// Removes and returns a link.
-    pub(super) fn remove(&mut self, place: LinkLocation) -> Option<Arc<OpenLink>> {
-        let (_, link) = self.all.remove(self.by_place.remove(place)?)?;
-        if self.place_of(link.name()) == Some(place) {
-            self.named.remove(&link.name());
+    pub(super) fn remove(&mut self, location: LinkLocation) -> Option<Arc<OpenLink>> {
+        let (_, link) = self.entries.remove(self.by_location.remove(location)?)?;
+        if self.location_of(link.key()) == Some(location) {
+            self.by_key.remove(&link.key());
         }
-        match link.leaf_of() {
-            Some((account, origin)) => self.leafs.remove(&(account, Arc::clone(origin), place)),
-            None => self.peers.remove(&place),
+        match link.leaf_identity() {
+            Some((account, origin)) => self.leafs.remove(&(account, Arc::clone(origin), location)),
+            None => self.routes_and_gateways.remove(&location),
         };
         if let Some(layer) = link.layer() {
-            *self.counts.get_or_default((place.shard, layer)) -= 1;
+            *self.counts.get_or_default((location.shard, layer)) -= 1;
         }
         Some(link)
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
-            all,
-            named,
-            peers,
+            entries,
+            by_key: by_name,
+            routes_and_gateways,
             leafs,
             // No invariant applies to these fields.
-            by_place: _,
-            last: _,
+            by_location: _,
+            last_found: _,
             counts: _,
         } = self;
-        assert_eq!(peers.len() + leafs.len(), all.len());
-        for (name, place) in named {
-            assert_eq!(self.get(*place).map(OpenLink::name), Some(*name));
+        assert_eq!(routes_and_gateways.len() + leafs.len(), entries.len());
+        for (name, location) in by_name {
+            assert_eq!(self.get(*location).map(OpenLink::key), Some(*name));
         }
     }
 
     /// The routes and gateways.
     pub(super) fn peers(&self) -> impl Iterator<Item = &OpenLink> {
-        self.peers.iter().filter_map(|place| self.get(*place))
+        self.routes_and_gateways
+            .iter()
+            .filter_map(|location| self.get(*location))
     }
 
     /// An account's leaf nodes, sorted by origin, starting at `first`.
@@ -148,64 +150,70 @@ impl Directory {
         account: AccountId,
         first: Arc<[u8]>,
     ) -> impl Iterator<Item = &OpenLink> {
-        let later = self.leafs.range((account, first, FIRST_PLACE)..);
-        let own = later.take_while(move |(other, ..)| *other == account);
-        own.filter_map(|(.., place)| self.get(*place))
+        let range = self.leafs.range((account, first, FIRST_LOCATION)..);
+        let in_account = range.take_while(move |(other, ..)| *other == account);
+        in_account.filter_map(|(.., location)| self.get(*location))
     }
 }
 
 impl Links {
     /// Looks up a link on this shard by its key.
-    pub fn named(&self, name: LinkName) -> Option<&OpenLink> {
-        self.get(*self.named.get(&name)?)
+    pub fn find_by_key(&self, key: LinkKey) -> Option<&OpenLink> {
+        self.get(*self.by_key.get(&key)?)
     }
 
     /// The other shard that owns a link.
-    pub fn shard_of(&self, name: LinkName) -> Option<ShardId> {
-        Some(self.directory.place_of(name)?.shard)
+    pub fn shard_of(&self, key: LinkKey) -> Option<ShardId> {
+        Some(self.directory.location_of(key)?.shard)
     }
 
     /// The other shards that have a route or a gateway of this kind.
     pub fn other_shards_with(&self, kind: LinkKind) -> ShardSet {
-        let has_kind =
-            |at: &&LinkLocation| self.directory.get(**at).is_some_and(|it| it.kind == kind);
-        let places = self.directory.peers.iter().filter(has_kind);
-        places.fold(ShardSet::EMPTY, |all, at| {
-            all.union(ShardSet::only(at.shard))
+        let has_kind = |location: &&LinkLocation| {
+            self.directory
+                .get(**location)
+                .is_some_and(|link| link.kind == kind)
+        };
+        let locations = self.directory.routes_and_gateways.iter().filter(has_kind);
+        locations.fold(ShardSet::EMPTY, |shards, location| {
+            shards.union(ShardSet::single(location.shard))
         })
     }
 
     /// The routes and gateways of all shards. A migrating link may appear twice.
     pub fn peers(&self) -> impl Iterator<Item = &OpenLink> {
-        let own = self.iter().chain(self.gateways());
-        own.chain(self.directory.peers())
+        let local = self.routes().chain(self.gateways());
+        local.chain(self.directory.peers())
     }
 }
 
 /// Adds a link to this shard, and to the directories of the others.
 pub fn open_link(router: &mut Router, link: OpenLink) {
     debug_assert!(
-        router.links.takes_links(),
+        router.links.accepts_links(),
         "a link waits until its shard is"
     );
     let slot = link.id.slot;
     router.links.add(link);
-    share_link(router, slot);
+    publish_link(router, slot);
 }
 
 /// Sends a link's current policy and round-trip time to the other shards.
-pub fn share_link(router: &mut Router, slot: Slot) {
+pub fn publish_link(router: &mut Router, slot: Slot) {
     if let Some(link) = router.links.get(slot).map(OpenLink::for_directory) {
-        link_mail::mail_all(router, || LinkControl::Open(Arc::clone(&link)));
+        link_mail::broadcast_control(router, || LinkControl::Open(Arc::clone(&link)));
     }
 }
 
 /// Stops delivering to a link. The interest that it announced must still be removed separately.
 pub fn close_link(router: &mut Router, slot: Slot) {
-    router.links.awaited.end_link(slot, router.now);
+    router
+        .links
+        .open_requests
+        .handle_link_closed(slot, router.now);
     if let Some(name) = relay::remove_link(router, slot) {
-        link_mail::mail_all(router, || LinkControl::Closed(slot));
-        reply_routes::renew_reply_routes_on(router, name);
+        link_mail::broadcast_control(router, || LinkControl::Closed(slot));
+        reply_routes::refresh_link_reply_routes(router, name);
     }
 }
 
@@ -213,20 +221,20 @@ pub fn close_link(router: &mut Router, slot: Slot) {
 pub fn handle_link_opened(router: &mut Router, shard: ShardId, link: Arc<OpenLink>) {
     router.interest.budget.charge(price::SUBSCRIPTION);
     router.links.directory.set(shard, Arc::clone(&link));
-    follow_directory(router, shard, &link);
+    handle_directory_change(router, shard, &link);
 }
 
 /// Handles [`LinkControl::Closed`].
-pub fn handle_link_closed(router: &mut Router, place: LinkLocation) {
+pub fn handle_link_closed(router: &mut Router, location: LinkLocation) {
     router.interest.budget.charge(price::SUBSCRIPTION);
-    if let Some(link) = router.links.directory.remove(place) {
-        follow_directory(router, place.shard, &link);
+    if let Some(link) = router.links.directory.remove(location) {
+        handle_directory_change(router, location.shard, &link);
     }
 }
 
 /// Updates dependent state after a link was added to or removed from another shard.
-fn follow_directory(router: &mut Router, shard: ShardId, link: &OpenLink) {
-    reply_routes::renew_reply_routes_on(router, link.name());
+fn handle_directory_change(router: &mut Router, shard: ShardId, link: &OpenLink) {
+    reply_routes::refresh_link_reply_routes(router, link.key());
     if let Some(layer) = link.layer() {
         let count = router.links.directory.counts.get((shard, layer));
         let has_links = count.is_some_and(|count| *count > 0);
@@ -238,7 +246,7 @@ impl OpenLink {
     pub(super) fn for_directory(&self) -> Arc<OpenLink> {
         let mut copy = self.clone();
         if let Some(edge) = &mut copy.edge {
-            edge.begun.clear();
+            edge.announced_accounts.clear();
         }
         Arc::new(copy)
     }

@@ -22,26 +22,27 @@ pub enum LinkControl {
     /// full patterns of all subscriptions.
     Prepare,
     /// The sender is preparing for links, and requests all subscriptions with their full patterns.
-    Introduce,
-    /// The sender has announced everything that it had when it received [`LinkControl::Introduce`].
-    Introduced,
+    RequestPatterns,
+    /// The sender has announced everything that it had when it received
+    /// [`LinkControl::RequestPatterns`].
+    PatternsSent,
     /// The sender now accepts links.
     Prepared,
     /// A command for a link that has migrated away from the sender.
-    Order(ClientNumber, LinkCommand),
+    Command(ClientNumber, LinkCommand),
     /// A reply from another cluster, for one of the receiver's routes.
     Reply(MarkedReply),
 }
 
-pub fn mail(router: &mut Router, to: ShardId, mail: LinkControl) {
+pub fn send_control(router: &mut Router, to: ShardId, control: LinkControl) {
     router.interest.budget.charge(price::OPERATION);
     router
         .lanes
-        .send_host_message(to, AccountId::GLOBAL, Box::new(mail));
+        .send_host_message(to, AccountId::GLOBAL, Box::new(control));
 }
 
-pub(super) fn mail_all(router: &mut Router, make: impl Fn() -> LinkControl) {
+pub(super) fn broadcast_control(router: &mut Router, build: impl Fn() -> LinkControl) {
     for peer in router.lanes.peers() {
-        mail(router, peer, make());
+        send_control(router, peer, build());
     }
 }

@@ -19,14 +19,14 @@
 use super::delivery::Delivering;
 use super::lost_requests::LinkRequests;
 use super::outbox::GateVerdict;
-use super::relay::{Name, name_of};
+use super::relay::{InterestName, interest_name};
 use super::{LinkControl, Links, OpenLink, Router, Watch, link_directory, link_mail, relay};
 use crate::interest::{
-    Answer, Entry, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkLocation,
+    Answer, Interest, InterestUpdate, LedgerEntry, LinkInterest, LinkLayer, LinkLocation,
     OwnedSubscription,
 };
-use crate::lanes::Move;
-use crate::links::{LinkKind, Source};
+use crate::lanes::Migration;
+use crate::links::{InterestSource, LinkKind};
 use crate::router::relay::{interest_updates, reply_routes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,62 +38,62 @@ use trunkline_base::ids::{AccountId, ShardSet, Slot};
 /// as well as to its new one.
 const MOVE_OVERLAP: Duration = Duration::from_secs(1);
 /// A link does not migrate while its pending bytes exceed its `max_pending` divided by this.
-const PENDING_PART: usize = 4;
+const PENDING_DIVISOR: usize = 4;
 
 /// The links that are migrating to or from this shard.
 #[derive(Debug, Default)]
 pub(super) struct MovingLinks {
-    all: Vec<Moving>,
+    entries: Vec<MovingLink>,
     /// The new shards of links that left recently, and when that information expires.
-    left_for: (ShardSet, Now),
+    recent_destinations: (ShardSet, Now),
 }
 
 #[derive(Debug)]
-struct Moving {
+struct MovingLink {
     slot: Slot,
     kind: LinkKind,
     /// Set for a leaf node.
     account: Option<AccountId>,
     has_left: bool,
-    touched: Touched,
+    dirty: DirtyInterest,
 }
 
 /// The names for which a link may have a wrong weight, each with whether it may need to be
 /// withdrawn.
 #[derive(Debug, Default)]
-pub struct Touched(BTreeMap<ChangedInterestKey, bool>);
+pub struct DirtyInterest(BTreeMap<ChangedInterestKey, bool>);
 
 /// An account and a name. On a route, leaf node subscriptions also have an origin.
-type ChangedInterestKey = (AccountId, Name, Option<Arc<[u8]>>);
+type ChangedInterestKey = (AccountId, InterestName, Option<Arc<[u8]>>);
 
 /// The router's state for a link, in transit to another shard.
 #[derive(Debug)]
 pub struct MovedLink {
     link: OpenLink,
     layer: LinkLayer,
-    wishes: Vec<OwnedSubscription>,
-    awaited: Option<LinkRequests>,
+    subscriptions: Vec<OwnedSubscription>,
+    open_requests: Option<LinkRequests>,
     /// The leaf node's implicit interest: patterns that its account accepts from it without a
     /// subscription.
-    implicit: BTreeSet<Name>,
+    implicit: BTreeSet<InterestName>,
 }
 
 /// The old shard's final state for a link, sent once all other shards have processed the migration.
 #[derive(Debug, Default)]
 pub struct LinkMoveRemainder {
-    touched: Touched,
+    dirty: DirtyInterest,
     dropped: u64,
 }
 
 /// Notifies the other shards of a link's migration.
 #[derive(Debug)]
 pub struct LinkMove {
-    pub moved: Move,
+    pub moved: Migration,
     pub link: Arc<OpenLink>,
     groups: Vec<OwnedSubscription>,
 }
 
-impl Touched {
+impl DirtyInterest {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -103,113 +103,123 @@ impl Touched {
     }
 }
 
-impl Moving {
+impl MovingLink {
     fn receives_client_interest(&self, account: AccountId) -> bool {
-        self.kind.receives_interest_from(Source::Clients)
-            && self.account.is_none_or(|own| own == account)
+        self.kind.receives_interest_from(InterestSource::Clients)
+            && self
+                .account
+                .is_none_or(|leaf_account| leaf_account == account)
     }
 }
 
 impl MovingLinks {
     #[inline]
-    pub(super) fn has(&self, slot: Slot) -> bool {
-        self.all.iter().any(|one| one.slot == slot)
+    pub(super) fn contains(&self, slot: Slot) -> bool {
+        self.entries.iter().any(|entry| entry.slot == slot)
     }
 
     /// Whether a link's session is on its new shard, or in transit to it.
     #[inline]
     pub(super) fn has_left(&self, slot: Slot) -> bool {
-        self.all.iter().any(|one| one.slot == slot && one.has_left)
+        self.entries
+            .iter()
+            .any(|entry| entry.slot == slot && entry.has_left)
     }
 
     /// Records a change in this server's client subscriptions for `entry`.
     #[inline]
-    pub(super) fn note_of_clients(&mut self, entry: Entry<'_>) {
-        for one in &mut self.all {
-            if one.receives_client_interest(entry.account) {
-                one.touched.add(of_clients(entry), !one.has_left);
+    pub(super) fn record_client_change(&mut self, entry: LedgerEntry<'_>) {
+        for moving in &mut self.entries {
+            if moving.receives_client_interest(entry.account) {
+                moving.dirty.add(client_key(entry), !moving.has_left);
             }
         }
     }
 
-    /// The slots of all migrating links, for [`MovingLinks::note`].
+    /// The slots of all migrating links, for [`MovingLinks::record_change`].
     pub(super) fn slots(&self) -> Vec<Slot> {
-        self.all.iter().map(|one| one.slot).collect()
+        self.entries.iter().map(|entry| entry.slot).collect()
     }
 
-    /// Records that the interest tables changed the weight of `name` for a link.
-    pub(super) fn note(&mut self, slot: Slot, name: ChangedInterestKey) {
-        if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
-            one.touched.add(name, !one.has_left);
+    /// Records that the interest tables changed the weight of `key` for a link.
+    pub(super) fn record_change(&mut self, slot: Slot, name: ChangedInterestKey) {
+        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.slot == slot) {
+            entry.dirty.add(name, !entry.has_left);
         }
     }
 
-    pub(super) fn end(&mut self, slot: Slot) -> Touched {
-        self.take(slot).map(|one| one.touched).unwrap_or_default()
+    pub(super) fn take_dirty(&mut self, slot: Slot) -> DirtyInterest {
+        self.take(slot).map(|entry| entry.dirty).unwrap_or_default()
     }
 
     pub(super) fn check_invariants(&self, links: &Links) {
         let Self {
-            all,
+            entries,
             // No invariant applies to this field.
-            left_for: _,
+            recent_destinations: _,
         } = self;
-        for one in all {
+        for entry in entries {
             assert!(
-                links.get(one.slot).is_some(),
+                links.get(entry.slot).is_some(),
                 "a link stays until its move is over"
             );
         }
     }
 
-    fn take(&mut self, slot: Slot) -> Option<Moving> {
-        self.all.extract_if(.., |one| one.slot == slot).next()
+    fn take(&mut self, slot: Slot) -> Option<MovingLink> {
+        self.entries
+            .extract_if(.., |entry| entry.slot == slot)
+            .next()
     }
 }
 
 impl Links {
     /// Starts recording changed names for a link.
-    fn begin_move(&mut self, link: &OpenLink, has_left: bool) {
-        let mut own = Moving {
+    fn start_move(&mut self, link: &OpenLink, has_left: bool) {
+        let mut moving = MovingLink {
             slot: link.id.slot,
             kind: link.kind,
-            account: link.leaf_of().map(|(account, _)| account),
+            account: link.leaf_identity().map(|(account, _)| account),
             has_left,
-            touched: Touched::default(),
+            dirty: DirtyInterest::default(),
         };
         if !has_left {
-            self.touch_fading(&mut own);
+            self.mark_deferred_withdrawals(&mut moving);
         }
-        if let Some(account) = own.account.filter(|_| link.kind == LinkKind::Spoke) {
+        if let Some(account) = moving.account.filter(|_| link.kind == LinkKind::Spoke) {
             for reply in self.reply_routes_in(account) {
-                own.touched.add((account, reply, None), true);
+                moving.dirty.add((account, reply, None), true);
             }
         }
-        self.moving.all.push(own);
+        self.moving.entries.push(moving);
     }
 
     /// Marks this shard's deferred withdrawals as dirty for the link, because the other shard may
     /// already have sent them.
-    fn touch_fading(&self, link: &mut Moving) {
-        for entry in self.fading() {
+    fn mark_deferred_withdrawals(&self, link: &mut MovingLink) {
+        for entry in self.deferred_withdrawals() {
             if link.receives_client_interest(entry.account) {
-                link.touched.add(of_clients(entry), true);
+                link.dirty.add(client_key(entry), true);
             }
         }
     }
 }
 
-fn of_clients(entry: Entry<'_>) -> ChangedInterestKey {
-    (entry.account, name_of(entry.pattern, entry.queue), None)
+fn client_key(entry: LedgerEntry<'_>) -> ChangedInterestKey {
+    (
+        entry.account,
+        interest_name(entry.pattern, entry.queue),
+        None,
+    )
 }
 
 impl<W: Watch> Delivering<'_, W> {
     /// Whether a link is migrating, and receives this message from the other shard.
     #[inline]
-    pub(super) fn is_served_elsewhere(&self, slot: Slot) -> bool {
-        self.links.moving.has(slot)
+    pub(super) fn is_served_by_peer(&self, slot: Slot) -> bool {
+        self.links.moving.contains(slot)
             && matches!(
-                self.outboxes.passage(slot),
+                self.outboxes.gate_verdict(slot),
                 GateVerdict::OldShard | GateVerdict::NewShard(_)
             )
     }
@@ -218,7 +228,7 @@ impl<W: Watch> Delivering<'_, W> {
     /// also sent to its new shard.
     #[cold]
     pub(super) fn has_link_left(&self, answer: &Answer) -> bool {
-        let (shards, until) = self.links.moving.left_for;
+        let (shards, until) = self.links.moving.recent_destinations;
         self.outboxes.now() < until && answer.shards().without(shards) != answer.shards()
     }
 }
@@ -226,25 +236,26 @@ impl<W: Watch> Delivering<'_, W> {
 impl Router {
     /// Whether the router allows a link to migrate now.
     pub fn is_link_movable(&self, slot: Slot) -> bool {
-        let has_room =
-            |link: &OpenLink| self.outboxes.pending(slot) <= link.terms.pending_max / PENDING_PART;
-        self.links.get(slot).is_some_and(has_room) && !self.links.awaited.is_down(slot)
+        let has_capacity = |link: &OpenLink| {
+            self.outboxes.pending(slot) <= link.policy.pending_max / PENDING_DIVISOR
+        };
+        self.links.get(slot).is_some_and(has_capacity) && !self.links.open_requests.is_down(slot)
     }
 }
 
 /// Starts a migration on the old shard, as the link's session leaves. The link itself stays until
 /// `finish_link_move`.
-pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> MovedLink {
+pub fn detach_link(router: &mut Router, slot: Slot, link_interest: &LinkInterest) -> MovedLink {
     let link = router
         .links
         .get(slot)
         .expect("the caller has checked that the link exists and is movable")
         .clone();
-    router.links.begin_move(&link, true);
+    router.links.start_move(&link, true);
     MovedLink {
-        layer: wanted.layer(),
-        wishes: wanted.wishes(&router.interest),
-        awaited: router.links.awaited.take_link(slot),
+        layer: link_interest.layer(),
+        subscriptions: link_interest.export(&router.interest),
+        open_requests: router.links.open_requests.take_link(slot),
         implicit: router.links.implicit_interest_of(&link),
         link,
     }
@@ -254,124 +265,149 @@ pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> Mo
 /// arrived.
 pub fn finish_link_move(
     router: &mut Router,
-    moved: Move,
-    mut wanted: LinkInterest,
+    moved: Migration,
+    mut link_interest: LinkInterest,
 ) -> LinkMoveRemainder {
     let slot = moved.old_id.slot;
     let links = &mut router.links;
-    let mut own = links.moving.take(slot).expect("`detach_link` has registered the migration");
-    links.touch_fading(&mut own);
-    let touched = own.touched;
-    let (shards, until) = &mut links.moving.left_for;
-    let lately = if router.now < *until {
+    let mut moving = links
+        .moving
+        .take(slot)
+        .expect("`detach_link` has registered the migration");
+    links.mark_deferred_withdrawals(&mut moving);
+    let dirty = moving.dirty;
+    let (shards, until) = &mut links.moving.recent_destinations;
+    let recent = if router.now < *until {
         *shards
     } else {
         ShardSet::EMPTY
     };
-    *shards = lately.union(ShardSet::only(moved.to));
+    *shards = recent.union(ShardSet::single(moved.to));
     *until = router.now.after(MOVE_OVERLAP);
     let dropped = links.get(slot).map_or(0, |link| link.dropped);
     if let Some(name) = relay::remove_link(router, slot) {
-        reply_routes::renew_reply_routes_on(router, name);
+        reply_routes::refresh_link_reply_routes(router, name);
     }
     let interest = &mut router.interest;
     let lanes = &mut router.lanes;
-    while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
-    LinkMoveRemainder { touched, dropped }
+    while link_interest.remove_next(interest, &mut plain_only(|update| lanes.announce(update))) {}
+    LinkMoveRemainder { dirty, dropped }
 }
 
 /// Handles [`LinkControl::Moved`].
-pub fn note_link_move(router: &mut Router, news: &LinkMove) {
-    let (old, new) = places_of(news.moved);
+pub fn handle_link_moved(router: &mut Router, link_move: &LinkMove) {
+    let (old, new) = locations_of(link_move.moved);
     let is_old_shard = old.shard == router.lanes.shard();
-    for wish in &news.groups {
-        let group = (wish.layer, &*wish.pattern, &*wish.queue);
+    for subscription in &link_move.groups {
+        let group = (
+            subscription.layer,
+            &*subscription.pattern,
+            &*subscription.queue,
+        );
         router
             .interest
-            .set_linked_elsewhere(group, new, wish.weight);
+            .set_peer_link_weight(group, new, subscription.weight);
         if is_old_shard {
-            let announce = &mut |wants: &InterestUpdate<'_>| router.lanes.announce_change(wants);
-            Interest::announce_moved_group(wish, old.slot, new.shard, announce);
+            let announce = &mut |update: &InterestUpdate<'_>| router.lanes.announce_change(update);
+            Interest::announce_moved_group(subscription, old.slot, new.shard, announce);
         } else {
-            router.interest.set_linked_elsewhere(group, old, 0);
+            router.interest.set_peer_link_weight(group, old, 0);
         }
     }
     if is_old_shard {
-        link_mail::mail(router, new.shard, LinkControl::Closed(old.slot));
+        link_mail::send_control(router, new.shard, LinkControl::Closed(old.slot));
     }
     router.links.directory.remove(old);
-    link_directory::handle_link_opened(router, new.shard, Arc::clone(&news.link));
+    link_directory::handle_link_opened(router, new.shard, Arc::clone(&link_move.link));
 }
 
 /// The new shard's side of a migration.
 impl Router {
-    /// Adopts a migrated link, and notifies all other shards. `renew` refreshes the implicit
+    /// Adopts a migrated link, and notifies all other shards. `refresh` refreshes the implicit
     /// interest of a leaf node's account. Returns the link's interest.
-    pub fn arrive_link(
+    pub fn adopt_link(
         &mut self,
-        (moved, arrival): (Move, MovedLink),
-        renew: impl FnOnce(&mut Router),
+        (moved, arrival): (Migration, MovedLink),
+        refresh: impl FnOnce(&mut Router),
     ) -> LinkInterest {
         let MovedLink {
             mut link,
             layer,
-            mut wishes,
-            awaited,
+            mut subscriptions,
+            open_requests,
             implicit,
         } = arrival;
-        let (old, LinkLocation { slot, .. }) = places_of(moved);
+        let (old, LinkLocation { slot, .. }) = locations_of(moved);
         link.id = moved.new_id;
         link.dropped = 0;
-        let shared = link.for_directory();
-        self.add_listed_link(link, renew);
-        self.links.begin_move(&shared, false);
-        if let Some((account, _)) = shared.leaf_of() {
-            let own = self.links.implicit_interest_of(&shared);
-            for name in own.symmetric_difference(&implicit) {
-                self.links.moving.note(slot, (account, name.clone(), None));
+        let directory_entry = link.for_directory();
+        self.add_synced_link(link, refresh);
+        self.links.start_move(&directory_entry, false);
+        if let Some((account, _)) = directory_entry.leaf_identity() {
+            let current = self.links.implicit_interest_of(&directory_entry);
+            for name in current.symmetric_difference(&implicit) {
+                self.links
+                    .moving
+                    .record_change(slot, (account, name.clone(), None));
             }
         }
-        if let Some(awaited) = awaited {
-            self.links.awaited.put_link(slot, awaited);
+        if let Some(open_requests) = open_requests {
+            self.links.open_requests.put_link(slot, open_requests);
         }
-        let mut wanted = LinkInterest::new(slot, layer);
+        let mut link_interest = LinkInterest::new(slot, layer);
         let interest = &mut self.interest;
         let lanes = &mut self.lanes;
-        for wish in &wishes {
-            wanted.adopt(interest, wish, &mut plain_only(|it| lanes.announce(it)));
+        for subscription in &subscriptions {
+            link_interest.adopt(
+                interest,
+                subscription,
+                &mut plain_only(|update| lanes.announce(update)),
+            );
         }
-        wishes.retain(|wish| !wish.queue.is_empty());
-        for wish in &wishes {
-            interest.set_linked_elsewhere((wish.layer, &wish.pattern, &wish.queue), old, 0);
+        subscriptions.retain(|subscription| !subscription.queue.is_empty());
+        for subscription in &subscriptions {
+            interest.set_peer_link_weight(
+                (
+                    subscription.layer,
+                    &subscription.pattern,
+                    &subscription.queue,
+                ),
+                old,
+                0,
+            );
         }
-        reply_routes::renew_reply_routes_on(self, shared.name());
-        let news = Arc::new(LinkMove {
+        reply_routes::refresh_link_reply_routes(self, directory_entry.key());
+        let link_move = Arc::new(LinkMove {
             moved,
-            link: shared,
-            groups: wishes,
+            link: directory_entry,
+            groups: subscriptions,
         });
-        link_mail::mail_all(self, || LinkControl::Moved(Arc::clone(&news)));
-        wanted
+        link_mail::broadcast_control(self, || LinkControl::Moved(Arc::clone(&link_move)));
+        link_interest
     }
 }
 
 impl Links {
     /// Completes a migration on the new shard. Returns the names to pass to
     /// `resend_changed_interest`.
-    pub fn settle_link(&mut self, slot: Slot, mut rest: LinkMoveRemainder) -> Touched {
+    pub fn complete_link_move(
+        &mut self,
+        slot: Slot,
+        mut remainder: LinkMoveRemainder,
+    ) -> DirtyInterest {
         if let Some(link) = self.get_mut(slot) {
-            link.dropped += rest.dropped;
+            link.dropped += remainder.dropped;
         }
-        for (name, may_be_stale) in self.moving.end(slot).0 {
-            rest.touched.add(name, may_be_stale);
+        for (name, may_be_stale) in self.moving.take_dirty(slot).0 {
+            remainder.dirty.add(name, may_be_stale);
         }
-        rest.touched
+        remainder.dirty
     }
 }
 
-/// Sends a link the current weight of the next name in `touched`.
-pub fn resend_changed_interest(router: &mut Router, slot: Slot, touched: &mut Touched) {
-    if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
+/// Sends a link the current weight of the next name in `dirty`.
+pub fn resend_changed_interest(router: &mut Router, slot: Slot, dirty: &mut DirtyInterest) {
+    if let Some(((account, name, origin), may_be_stale)) = dirty.0.pop_first() {
         interest_updates::send_weight(
             router,
             slot,
@@ -384,19 +420,19 @@ pub fn resend_changed_interest(router: &mut Router, slot: Slot, touched: &mut To
 }
 
 /// A link's old and new location.
-fn places_of(moved: Move) -> (LinkLocation, LinkLocation) {
-    let place = |shard, slot| LinkLocation { shard, slot };
+fn locations_of(moved: Migration) -> (LinkLocation, LinkLocation) {
+    let location = |shard, slot| LinkLocation { shard, slot };
     (
-        place(moved.from, moved.old_id.slot),
-        place(moved.to, moved.new_id.slot),
+        location(moved.from, moved.old_id.slot),
+        location(moved.to, moved.new_id.slot),
     )
 }
 
 /// Filters out queue group announcements, because groups migrate with the [`LinkMove`].
 fn plain_only(mut announce: impl FnMut(&InterestUpdate<'_>)) -> impl FnMut(&InterestUpdate<'_>) {
-    move |wants| {
-        if wants.queue.is_empty() {
-            announce(wants);
+    move |update| {
+        if update.queue.is_empty() {
+            announce(update);
         }
     }
 }

@@ -13,14 +13,14 @@ use trunkline_configuration::model::SubjectRules;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
 /// The prefix of JetStream requests without a domain.
-const API: &[u8] = b"$JS.API.";
+const API_PREFIX: &[u8] = b"$JS.API.";
 /// Prefixes that do not cross a leaf node link. Each side has its own JetStream, and reaches the
 /// other only by its domain.
-const OF_JETSTREAM: [&[u8]; 4] = [API, b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
-const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
+const JETSTREAM_PREFIXES: [&[u8]; 4] = [API_PREFIX, b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
+const JETSTREAM_CLUSTER_PREFIXES: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
 /// The prefix on which mirrors and sources receive responses from the streams that they copy, in
 /// both Trunkline and nats-server.
-const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";
+const MIRROR_REPLY_PREFIX: &[u8] = b"$JSC.R.";
 
 /// A link's configured policy.
 #[derive(Clone, Debug)]
@@ -28,11 +28,11 @@ pub struct LinkPolicy {
     /// Publish permissions govern imports, and subscribe permissions govern exports.
     pub permissions: Option<Arc<Permissions>>,
     /// The system account, if the server replicates streams.
-    pub replicates_in: Option<AccountId>,
+    pub replication_account: Option<AccountId>,
     /// Maximum pending bytes of messages. Other protocol lines may use as much again.
     pub pending_max: usize,
     /// Set for a leaf node.
-    pub border: Option<LeafPolicy>,
+    pub leaf: Option<LeafPolicy>,
 }
 
 /// The rules for a leaf node link, in addition to its permissions.
@@ -42,11 +42,11 @@ pub struct LeafPolicy {
     /// enables this.
     pub shares_jetstream: bool,
     pub system_api: SystemApi,
-    /// With [`SystemApi::Asks`], the accounts that have a remote. The hub may know them by other
+    /// With [`SystemApi::Sends`], the accounts that have a remote. The hub may know them by other
     /// names.
     pub bound_accounts: Box<[String]>,
     /// `$JS.<domain>.API.`, if this server serves a domain. Otherwise empty.
-    pub own_api: Box<[u8]>,
+    pub local_api_prefix: Box<[u8]>,
     /// Whether this server dialled the link, in which case the permissions are those that the other
     /// server granted it.
     pub is_dialled: bool,
@@ -61,9 +61,9 @@ pub enum SystemApi {
     /// Requests do not cross, or the link belongs to another account.
     Closed,
     /// This server has no JetStream, and sends requests to its hub.
-    Asks,
+    Sends,
     /// This server is the hub, and serves the requests.
-    Answers,
+    Serves,
 }
 
 /// Whether a subject is a server-generated reply subject, which permissions cannot name in advance.
@@ -84,30 +84,32 @@ fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
 
 impl LeafPolicy {
     /// Whether `subject` is a JetStream request that crosses this system account link in the
-    /// direction `way`.
+    /// direction `direction`.
     #[inline]
-    pub fn carries(&self, way: SystemApi, subject: &[u8]) -> bool {
-        self.system_api == way && subject.starts_with(API)
+    pub fn carries(&self, direction: SystemApi, subject: &[u8]) -> bool {
+        self.system_api == direction && subject.starts_with(API_PREFIX)
     }
 
     /// Whether a subject, or all that a pattern matches, must stay on the other side.
     #[inline]
-    pub fn withholds(&self, subject: &[u8]) -> bool {
-        self.separates(subject) && !self.carries(SystemApi::Answers, subject)
+    pub fn blocks_import(&self, subject: &[u8]) -> bool {
+        self.is_local_jetstream_subject(subject) && !self.carries(SystemApi::Serves, subject)
     }
 
     #[inline]
-    fn separates(&self, subject: &[u8]) -> bool {
-        let is_among = |all: &[&[u8]]| all.iter().any(|prefix| subject.starts_with(prefix));
+    fn is_local_jetstream_subject(&self, subject: &[u8]) -> bool {
+        let has_prefix =
+            |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| subject.starts_with(prefix));
         subject.starts_with(b"$")
-            && (!self.shares_jetstream && is_among(&OF_JETSTREAM)
-                || is_among(&OF_JETSTREAM_SERVERS) && !subject.starts_with(REPLIES_FOR_MIRRORS))
+            && (!self.shares_jetstream && has_prefix(&JETSTREAM_PREFIXES)
+                || has_prefix(&JETSTREAM_CLUSTER_PREFIXES)
+                    && !subject.starts_with(MIRROR_REPLY_PREFIX))
     }
 
     #[inline]
-    fn keeps(&self, subject: &[u8]) -> bool {
-        self.separates(subject) && !self.carries(SystemApi::Asks, subject)
-            || !self.own_api.is_empty() && subject.starts_with(&self.own_api)
+    fn blocks_export(&self, subject: &[u8]) -> bool {
+        self.is_local_jetstream_subject(subject) && !self.carries(SystemApi::Sends, subject)
+            || !self.local_api_prefix.is_empty() && subject.starts_with(&self.local_api_prefix)
     }
 }
 
@@ -116,63 +118,74 @@ impl LinkPolicy {
     #[inline]
     pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {
         let permissions = self.permissions.as_ref();
-        let border = self.border.as_ref();
-        !border.is_some_and(|border| border.withholds(pattern))
+        let leaf = self.leaf.as_ref();
+        !leaf.is_some_and(|leaf| leaf.blocks_import(pattern))
             && (permissions.is_none_or(|permissions| permissions.may_publish(pattern))
-                || border.is_some() && is_response(pattern)
+                || leaf.is_some() && is_response(pattern)
                 || self.is_replication(account, pattern))
     }
 
     /// Whether a pattern is announced to a leaf node or gateway. It is if the other server may send
     /// any subject that the pattern matches.
-    pub(super) fn asks_for(&self, account: AccountId, pattern: &[u8]) -> bool {
-        let may_respond = |own: &Permissions| own.responses().is_some();
-        let is_withheld = self.border.as_ref().is_some_and(|it| it.withholds(pattern));
-        let permissions = self.permissions.as_deref().filter(|_| !is_withheld);
+    pub(super) fn should_announce(&self, account: AccountId, pattern: &[u8]) -> bool {
+        let may_respond = |granted: &Permissions| granted.responses().is_some();
+        let is_blocked = self
+            .leaf
+            .as_ref()
+            .is_some_and(|policy| policy.blocks_import(pattern));
+        let permissions = self.permissions.as_deref().filter(|_| !is_blocked);
         // A nats-server hub closes the link on a literal subject that it has not allowed, even a
         // reply subject.
-        let is_refused = self.border.as_ref().is_some_and(|it| it.is_dialled)
+        let would_hub_reject = self.leaf.as_ref().is_some_and(|policy| policy.is_dialled)
             && is_response(pattern)
             && Pattern::new(pattern).is_some_and(Pattern::is_literal)
-            && permissions.is_some_and(|own| !own.may_publish(pattern));
-        self.imports(account, pattern) && !is_refused
+            && permissions.is_some_and(|granted| !granted.may_publish(pattern));
+        self.imports(account, pattern) && !would_hub_reject
             || pattern.starts_with(LOOP_PREFIX)
-            || permissions.is_some_and(|own| allows_part(&own.written().publish, pattern))
+            || permissions
+                .is_some_and(|granted| allows_part(&granted.definition().publish, pattern))
             || permissions.is_some_and(may_respond) && pattern.starts_with(INBOX_PREFIX)
     }
 
     /// The subjects that other servers may get. `None` for all.
-    pub fn export(&self) -> Option<&SubjectRules> {
-        Some(&self.permissions.as_ref()?.written().subscribe)
+    pub fn export_rules(&self) -> Option<&SubjectRules> {
+        Some(&self.permissions.as_ref()?.definition().subscribe)
     }
 
     /// Whether the other server may get the messages of a pattern or a subject.
     #[inline]
     pub fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8]) -> bool {
         let permissions = self.permissions.as_ref();
-        let border = self.border.as_ref();
-        !border.is_some_and(|border| border.keeps(pattern))
+        let leaf = self.leaf.as_ref();
+        !leaf.is_some_and(|leaf| leaf.blocks_export(pattern))
             && (permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
-                || border.is_some_and(|border| border.is_dialled) && is_response(pattern)
+                || leaf.is_some_and(|leaf| leaf.is_dialled) && is_response(pattern)
                 || self.is_replication(account, pattern))
     }
 
     /// Whether a leaf node's subscription is accepted. Each message is checked again.
-    pub fn admits(&self, account: AccountId, pattern: Pattern<'_>, queue: &[u8]) -> bool {
+    pub fn admits_subscription(
+        &self,
+        account: AccountId,
+        pattern: Pattern<'_>,
+        queue: &[u8],
+    ) -> bool {
         let text = pattern.as_bytes();
-        let is_kept = self
-            .border
+        let is_blocked = self
+            .leaf
             .as_ref()
-            .is_some_and(|border| border.keeps(text));
+            .is_some_and(|leaf| leaf.blocks_export(text));
         self.exports(account, text, queue)
             || text.starts_with(LOOP_PREFIX)
             || !pattern.is_literal()
-                && !is_kept
-                && self.export().is_none_or(|rules| allows_part(rules, text))
+                && !is_blocked
+                && self
+                    .export_rules()
+                    .is_none_or(|rules| allows_part(rules, text))
     }
 
     /// Whether a pattern is for replication, which route permissions do not restrict.
     fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
-        self.replicates_in == Some(account) && is_for_replication(pattern)
+        self.replication_account == Some(account) && is_for_replication(pattern)
     }
 }

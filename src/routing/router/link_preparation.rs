@@ -19,7 +19,7 @@
 //! Invariant: a prepared shard stays prepared.
 
 use super::{LinkControl, Links, Router, link_mail, relay, standby};
-use crate::interest::Cursor;
+use crate::interest::LedgerCursor;
 use crate::links::FIRST_LINK_SHARD;
 use trunkline_base::ids::{ShardId, ShardSet};
 
@@ -27,49 +27,49 @@ use trunkline_base::ids::{ShardId, ShardSet};
 pub(super) struct Preparation {
     stage: Stage,
     /// The shards that are known to store full patterns and interest tables. May include this one.
-    readers: ShardSet,
-    /// The subset of `readers` that accepts links.
+    full_pattern_shards: ShardSet,
+    /// The subset of `full_pattern_shards` that accepts links.
     prepared: ShardSet,
     /// The shards that this one has asked to prepare.
-    asked: ShardSet,
+    requested: ShardSet,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Unprepared,
     /// Waiting for these shards to resend their patterns.
-    Asking(ShardSet),
+    Collecting(ShardSet),
     /// Adding the client subscriptions to the interest tables.
-    Filling(Cursor),
+    Filling(LedgerCursor),
     Prepared,
 }
 
 impl Preparation {
-    pub(super) fn readers(&self) -> ShardSet {
-        self.readers
+    pub(super) fn full_pattern_shards(&self) -> ShardSet {
+        self.full_pattern_shards
     }
 
     pub(super) fn check_invariants(&self, links: &Links) {
         let Self {
-            readers,
+            full_pattern_shards,
             prepared,
             // No invariant applies to these fields.
             stage: _,
-            asked: _,
+            requested: _,
         } = self;
         assert!(
-            prepared.without(*readers).is_empty(),
+            prepared.without(*full_pattern_shards).is_empty(),
             "a shard has the names before it takes links"
         );
-        assert!(links.takes_links() || links.named.is_empty());
+        assert!(links.accepts_links() || links.by_key.is_empty());
     }
     pub(super) fn new(shard: ShardId) -> Preparation {
-        let prepared = ShardSet::only(FIRST_LINK_SHARD).union(ShardSet::only(shard));
+        let prepared = ShardSet::single(FIRST_LINK_SHARD).union(ShardSet::single(shard));
         Preparation {
             stage: Stage::Prepared,
-            readers: prepared,
+            full_pattern_shards: prepared,
             prepared,
-            asked: ShardSet::EMPTY,
+            requested: ShardSet::EMPTY,
         }
     }
 }
@@ -83,7 +83,7 @@ impl Links {
 
     /// The other shards that may have links.
     pub fn other_link_shards(&self) -> ShardSet {
-        (self.preparation.readers).without(ShardSet::only(self.shard))
+        (self.preparation.full_pattern_shards).without(ShardSet::single(self.shard))
     }
 
     /// Whether another shard accepts links.
@@ -92,23 +92,23 @@ impl Links {
     }
 
     /// Whether another shard was asked to prepare, and does not accept links yet.
-    pub fn awaits(&self, shard: ShardId) -> bool {
-        self.preparation.asked.contains(shard) && !self.is_prepared(shard)
+    pub fn is_preparing(&self, shard: ShardId) -> bool {
+        self.preparation.requested.contains(shard) && !self.is_prepared(shard)
     }
 
     /// Whether `continue_preparing` has something to do.
-    pub fn has_to_prepare(&self) -> bool {
+    pub fn has_preparation_work(&self) -> bool {
         matches!(self.preparation.stage, Stage::Filling(_))
     }
 
     /// Whether this shard accepts links.
-    pub fn takes_links(&self) -> bool {
+    pub fn accepts_links(&self) -> bool {
         matches!(self.preparation.stage, Stage::Prepared)
     }
 
-    /// Handles [`LinkControl::Introduce`]. The caller then resends this shard's patterns.
-    pub fn handle_introduce(&mut self, shard: ShardId) {
-        self.preparation.readers.insert(shard);
+    /// Handles [`LinkControl::RequestPatterns`]. The caller then resends this shard's patterns.
+    pub fn handle_pattern_request(&mut self, shard: ShardId) {
+        self.preparation.full_pattern_shards.insert(shard);
     }
 
     /// Handles [`LinkControl::Prepared`].
@@ -120,55 +120,55 @@ impl Links {
 /// Makes a new shard store most subscriptions only as hashes, until it prepares for a link.
 pub fn use_hashed_patterns(router: &mut Router) {
     router.interest.use_hashed_patterns();
-    let own = router.links.shard;
+    let local = router.links.shard;
     let preparation = &mut router.links.preparation;
     preparation.stage = Stage::Unprepared;
-    preparation.readers.remove(own);
-    preparation.prepared.remove(own);
+    preparation.full_pattern_shards.remove(local);
+    preparation.prepared.remove(local);
 }
 
 /// Starts preparing this shard, unless it has already started.
 pub fn prepare(router: &mut Router) {
     standby::leave(router);
-    let own = router.links.shard;
+    let local = router.links.shard;
     let preparation = &mut router.links.preparation;
     if !matches!(preparation.stage, Stage::Unprepared) {
         return;
     }
-    let peers = router.lanes.peers().map(ShardSet::only);
-    preparation.stage = Stage::Asking(peers.fold(ShardSet::EMPTY, ShardSet::union));
-    preparation.readers.insert(own);
-    router.interest.begin_naming();
-    link_mail::mail_all(router, || LinkControl::Introduce);
+    let peers = router.lanes.peers().map(ShardSet::single);
+    preparation.stage = Stage::Collecting(peers.fold(ShardSet::EMPTY, ShardSet::union));
+    preparation.full_pattern_shards.insert(local);
+    router.interest.start_full_patterns();
+    link_mail::broadcast_control(router, || LinkControl::RequestPatterns);
 }
 
 /// Asks another shard to prepare.
-pub fn ask_to_prepare(router: &mut Router, shard: ShardId) {
-    router.links.preparation.asked.insert(shard);
-    link_mail::mail(router, shard, LinkControl::Prepare);
+pub fn request_prepare(router: &mut Router, shard: ShardId) {
+    router.links.preparation.requested.insert(shard);
+    link_mail::send_control(router, shard, LinkControl::Prepare);
 }
 
 /// Resends one of this shard's patterns, and returns the next pattern ID, if any. See
 /// [`Interest::reannounce`].
 ///
 /// [`Interest::reannounce`]: crate::interest::Interest::reannounce
-pub fn announce_again(router: &mut Router, pattern: u32) -> Option<u32> {
+pub fn reannounce(router: &mut Router, pattern_id: u32) -> Option<u32> {
     let lanes = &mut router.lanes;
     router
         .interest
-        .announce_again(pattern, &mut |wants| lanes.announce(wants))
+        .reannounce(pattern_id, &mut |update| lanes.announce(update))
 }
 
-/// Handles [`LinkControl::Introduced`].
-pub fn handle_introduced(router: &mut Router, shard: ShardId) {
+/// Handles [`LinkControl::PatternsSent`].
+pub fn handle_patterns_sent(router: &mut Router, shard: ShardId) {
     let stage = &mut router.links.preparation.stage;
-    let Stage::Asking(awaited) = stage else {
+    let Stage::Collecting(pending) = stage else {
         unreachable!("each shard introduces itself once, when it is asked");
     };
-    awaited.remove(shard);
-    if awaited.is_empty() {
-        *stage = Stage::Filling(Cursor::default());
-        router.interest.end_naming();
+    pending.remove(shard);
+    if pending.is_empty() {
+        *stage = Stage::Filling(LedgerCursor::default());
+        router.interest.finish_full_patterns();
     }
 }
 
@@ -178,12 +178,12 @@ pub fn continue_preparing(router: &mut Router) {
     let Stage::Filling(mut cursor) = router.links.preparation.stage else {
         return;
     };
-    while router.links.relays() && relay::index_next_clients(router, &mut cursor) {
+    while router.links.relays() && relay::index_next_pattern(router, &mut cursor) {
         if router.interest.budget.is_spent() {
             router.links.preparation.stage = Stage::Filling(cursor);
             return;
         }
     }
     router.links.preparation.stage = Stage::Prepared;
-    link_mail::mail_all(router, || LinkControl::Prepared);
+    link_mail::broadcast_control(router, || LinkControl::Prepared);
 }

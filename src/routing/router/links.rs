@@ -2,16 +2,16 @@
 //! handles their messages.
 
 use super::announcer::Announcer;
-use super::link_directory::Directory;
+use super::link_directory::LinkDirectory;
 use super::link_move::MovingLinks;
 use super::link_preparation::Preparation;
 use super::lost_requests::OpenRequests;
 use super::relay::{Edge, Relay};
-use super::remote_backpressure::RemoteHolds;
+use super::remote_backpressure::RemoteThrottles;
 use super::{LinkPolicy, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::interest::{Entry, led_subject};
-use crate::links::{Family, LinkKind, LinkName, Share};
+use crate::interest::{LedgerEntry, marker_subject};
+use crate::links::{AccountShare, LinkFamily, LinkKey, LinkKind};
 use std::collections::BTreeMap;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
@@ -29,26 +29,26 @@ const LOCAL_ONLY: [&[u8]; 4] = [
 ];
 
 /// The subject to which every nats-server with JetStream subscribes, for electing its meta leader.
-pub const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
+pub const NATS_META_VOTE_SUBJECT: &[u8] = b"$NRG.V._meta_";
 
 /// The links of a shard.
 #[derive(Debug)]
 pub struct Links {
     pub(super) shard: ShardId,
     /// The routes, sorted by slot.
-    pub(super) all: Vec<OpenLink>,
+    pub(super) routes: Vec<OpenLink>,
     /// Leaf nodes and gateways (the *edges* of the cluster), indexed by slot. There may be very
     /// many.
     edges: Vec<Option<Box<OpenLink>>>,
-    /// The slots of all links in `all` and `edges`.
-    pub(super) named: BTreeMap<LinkName, Slot>,
+    /// The slots of all links in `routes` and `edges`.
+    pub(super) by_key: BTreeMap<LinkKey, Slot>,
     /// The links of the other shards.
-    pub(super) directory: Directory,
+    pub(super) directory: LinkDirectory,
     pub(super) preparation: Preparation,
     pub(super) moving: MovingLinks,
     pub(super) relay: Option<Box<Relay>>,
-    pub(super) holds: RemoteHolds,
-    pub(super) awaited: OpenRequests,
+    pub(super) throttles: RemoteThrottles,
+    pub(super) open_requests: OpenRequests,
     pub(super) announcer: Announcer,
     /// Cumulative traffic per account and link family. Accounts without traffic have no entry.
     traffic: KeyMap<AccountId, [LinkTraffic; 3]>,
@@ -90,12 +90,12 @@ pub struct OpenLink {
     pub edge: Option<Edge>,
     /// The hash of a route's server ID, or of a gateway's name.
     pub hash: NameHash,
-    pub share: Share,
+    pub share: AccountShare,
     pub has_headers: bool,
     /// Whether the remote understands Trunkline's protocol extensions.
     pub is_trunkline: bool,
     pub has_traces: bool,
-    pub terms: LinkPolicy,
+    pub policy: LinkPolicy,
     /// Messages dropped because the link was full.
     pub dropped: u64,
 }
@@ -104,15 +104,15 @@ impl Links {
     pub(super) fn new(shard: ShardId) -> Links {
         Links {
             shard,
-            all: Vec::new(),
+            routes: Vec::new(),
             edges: Vec::new(),
-            named: BTreeMap::new(),
-            directory: Directory::default(),
+            by_key: BTreeMap::new(),
+            directory: LinkDirectory::default(),
             preparation: Preparation::new(shard),
             moving: MovingLinks::default(),
             relay: None,
-            holds: RemoteHolds::default(),
-            awaited: OpenRequests::default(),
+            throttles: RemoteThrottles::default(),
+            open_requests: OpenRequests::default(),
             announcer: Announcer::default(),
             traffic: KeyMap::default(),
             oversized: None,
@@ -122,13 +122,13 @@ impl Links {
     pub fn get(&self, slot: Slot) -> Option<&OpenLink> {
         match self.edges.get(slot.index()) {
             Some(Some(edge)) => Some(edge),
-            _ => self.all.get(self.place_of(slot).ok()?),
+            _ => self.routes.get(self.route_index(slot).ok()?),
         }
     }
 
     pub fn get_mut(&mut self, slot: Slot) -> Option<&mut OpenLink> {
-        match self.place_of(slot) {
-            Ok(place) => self.all.get_mut(place),
+        match self.route_index(slot) {
+            Ok(index) => self.routes.get_mut(index),
             Err(_) => self.edges.get_mut(slot.index())?.as_deref_mut(),
         }
     }
@@ -142,50 +142,50 @@ impl Links {
     }
 
     /// The routes.
-    pub fn iter(&self) -> impl Iterator<Item = &OpenLink> {
-        self.all.iter()
+    pub fn routes(&self) -> impl Iterator<Item = &OpenLink> {
+        self.routes.iter()
     }
 
     pub(super) fn add(&mut self, link: OpenLink) {
         let index = link.id.slot.index();
-        self.named.insert(link.name(), link.id.slot);
+        self.by_key.insert(link.key(), link.id.slot);
         if let Some(edge) = &link.edge {
             let relay = self.relay.as_mut().expect("a server with edges relays");
             relay.add(&link, edge);
             self.edges
                 .resize_with(self.edges.len().max(index + 1), || None);
             self.edges[index] = Some(Box::new(link));
-        } else if let Err(place) = self.place_of(link.id.slot) {
-            self.all.insert(place, link);
+        } else if let Err(index) = self.route_index(link.id.slot) {
+            self.routes.insert(index, link);
         }
     }
 
     pub(super) fn remove(&mut self, slot: Slot) -> Option<OpenLink> {
         self.announcer.end_list(slot);
-        let link = match self.place_of(slot) {
-            Ok(place) => self.all.remove(place),
+        let link = match self.route_index(slot) {
+            Ok(index) => self.routes.remove(index),
             Err(_) => *self.edges.get_mut(slot.index())?.take()?,
         };
-        self.named.remove(&link.name());
+        self.by_key.remove(&link.key());
         Some(link)
     }
 
-    pub fn traffic_by(&self, account: AccountId, family: Family) -> LinkTraffic {
+    pub fn traffic_for(&self, account: AccountId, family: LinkFamily) -> LinkTraffic {
         self.traffic
             .get(account)
-            .map_or_else(LinkTraffic::default, |all| all[family as usize])
+            .map_or_else(LinkTraffic::default, |by_family| by_family[family as usize])
     }
 
     #[inline]
-    pub fn traffic_mut(&mut self, account: AccountId, family: Family) -> &mut LinkTraffic {
+    pub fn traffic_mut(&mut self, account: AccountId, family: LinkFamily) -> &mut LinkTraffic {
         &mut self.traffic.get_or_default(account)[family as usize]
     }
 
     /// Panics if the state is inconsistent. The simulators call this after each turn.
     pub fn check_invariants(&self) {
         let Self {
-            all,
-            named,
+            routes,
+            by_key: by_name,
             directory,
             preparation,
             moving,
@@ -194,42 +194,43 @@ impl Links {
             // No invariant applies to these fields.
             shard: _,
             edges: _,
-            holds: _,
-            awaited: _,
+            throttles: _,
+            open_requests: _,
             traffic: _,
             oversized: _,
         } = self;
-        assert!(all.is_sorted_by_key(|link| link.id.slot));
-        for (name, slot) in named {
-            assert_eq!(self.get(*slot).map(OpenLink::name), Some(*name));
+        assert!(routes.is_sorted_by_key(|link| link.id.slot));
+        for (name, slot) in by_name {
+            assert_eq!(self.get(*slot).map(OpenLink::key), Some(*name));
         }
         announcer.check_invariants(self);
         directory.check_invariants();
         moving.check_invariants(self);
         preparation.check_invariants(self);
-        relay.iter().for_each(|it| it.check_invariants());
+        relay.iter().for_each(|state| state.check_invariants());
     }
 
     pub(super) fn has_routes(&self) -> bool {
-        !self.all.is_empty()
+        !self.routes.is_empty()
     }
 
-    fn place_of(&self, slot: Slot) -> Result<usize, usize> {
-        self.all.binary_search_by_key(&slot, |link| link.id.slot)
+    fn route_index(&self, slot: Slot) -> Result<usize, usize> {
+        self.routes.binary_search_by_key(&slot, |link| link.id.slot)
     }
 }
 
 impl Router {
     /// Whether a link of any shard leads to a nats-server with JetStream.
-    pub fn foreign_jetstream(&self) -> bool {
+    pub fn has_foreign_jetstream(&self) -> bool {
         let system = self.interest.accounts().system();
-        self.interest.is_linked(system, FOREIGN_VOTES)
+        self.interest
+            .has_remote_pattern(system, NATS_META_VOTE_SUBJECT)
     }
 
     /// Appends a protocol line that is not a message to a link's outbox.
     pub fn write_to_link(&mut self, slot: Slot, line: &[u8]) {
         if let Some(link) = self.links.get(slot) {
-            link.write(&mut self.outboxes, |into| into.extend_from_slice(line));
+            link.write(&mut self.outboxes, |out| out.extend_from_slice(line));
         }
     }
 }
@@ -237,7 +238,7 @@ impl Router {
 impl OpenLink {
     /// The account name as written in this link's protocol lines. Empty on a dedicated link.
     #[inline]
-    pub(super) fn name_of<'a>(&self, account: AccountId, accounts: &'a Accounts) -> &'a [u8] {
+    pub(super) fn account_name<'a>(&self, account: AccountId, accounts: &'a Accounts) -> &'a [u8] {
         match self.share.pinned_account() {
             Some(_) => b"",
             None => accounts.name(account).as_bytes(),
@@ -247,62 +248,65 @@ impl OpenLink {
     /// Runs `action` on the outboxes with this link's size limit in effect. That is twice
     /// `pending_max`, because protocol lines may use as much again as messages.
     #[inline]
-    pub(super) fn fill<T>(
+    pub(super) fn with_limit<T>(
         &self,
         outboxes: &mut Outboxes,
-        act: impl FnOnce(&mut Outboxes) -> T,
+        action: impl FnOnce(&mut Outboxes) -> T,
     ) -> T {
-        outboxes.with_limit(self.terms.pending_max * 2, act)
+        outboxes.with_limit(self.policy.pending_max * 2, action)
     }
 
-    /// Like `fill`, but for messages, which the link may receive while it migrates.
+    /// Like `with_limit`, but for messages, which the link may receive while it migrates.
     #[inline]
     pub(super) fn deliver<T>(
         &self,
         outboxes: &mut Outboxes,
-        act: impl FnOnce(&mut Outboxes) -> T,
+        action: impl FnOnce(&mut Outboxes) -> T,
     ) -> T {
-        self.fill(outboxes, |outboxes| outboxes.past_gate(self.id.slot, act))
+        self.with_limit(outboxes, |outboxes| {
+            outboxes.with_gate_open(self.id.slot, action)
+        })
     }
 
-    pub(super) fn write(&self, outboxes: &mut Outboxes, say: impl FnOnce(&mut Vec<u8>)) {
-        self.fill(outboxes, |outboxes| outboxes.write(self.id.slot, say));
+    pub(super) fn write(&self, outboxes: &mut Outboxes, encode: impl FnOnce(&mut Vec<u8>)) {
+        self.with_limit(outboxes, |outboxes| outboxes.write(self.id.slot, encode));
     }
 
     /// Writes an interest line, if it belongs on this link. On a route, `origin` names the cluster
     /// of the leaf node that subscribed, and is otherwise empty.
-    pub(super) fn tell(
+    pub(super) fn send_interest(
         &self,
-        entry: Entry<'_>,
+        entry: LedgerEntry<'_>,
         origin: &[u8],
         weight: u32,
         accounts: &Accounts,
         outboxes: &mut Outboxes,
     ) {
-        let Entry {
+        let LedgerEntry {
             account,
             pattern,
             queue,
         } = entry;
-        let name = self.name_of(account, accounts);
+        let account_name = self.account_name(account, accounts);
         // The other server would close the link for a longer line.
-        let fits = origin.len() + name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES
-            <= LINE_BYTES_MAX;
-        let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
+        let fits =
+            origin.len() + account_name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES
+                <= LINE_BYTES_MAX;
+        let is_local_only = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
         // Leader markers, the subscriptions that advertise a stream's leader, go only to Trunkline
         // routes.
-        let takes_badges = self.kind == LinkKind::Route && self.is_trunkline;
+        let accepts_markers = self.kind == LinkKind::Route && self.is_trunkline;
         if fits
-            && writer::are_words([name, pattern, queue])
-            && !is_local
-            && (takes_badges || led_subject(pattern, queue).is_none())
-            && self.share.has(accounts.name(account))
+            && writer::are_valid_args([account_name, pattern, queue])
+            && !is_local_only
+            && (accepts_markers || marker_subject(pattern, queue).is_none())
+            && self.share.contains(accounts.name(account))
         {
-            self.write(outboxes, |into| {
+            self.write(outboxes, |out| {
                 if self.kind.is_leaf() || !origin.is_empty() {
-                    writer::write_leaf_interest([origin, name], pattern, queue, weight, into)
+                    writer::write_leaf_interest([origin, account_name], pattern, queue, weight, out)
                 } else {
-                    writer::write_interest(name, pattern, queue, weight, into)
+                    writer::write_interest(account_name, pattern, queue, weight, out)
                 }
             });
         }

@@ -82,13 +82,13 @@ mod tests;
 
 use crate::account::Accounts;
 use crate::interest::{
-    Entry, Interest, InterestUpdate, Layer, LimitExceeded, NewSubscription, SubscriptionId,
+    Interest, InterestUpdate, Layer, LedgerEntry, LimitExceeded, NewSubscription, SubscriptionId,
 };
 use crate::lanes::Lanes;
 use crate::router::relay::{remote_subscriptions, reply_routes};
 use delivery::Scratch;
 use imported_pulls::ImportedPulls;
-use observed_deliveries::Observed;
+use observed_deliveries::DeliveryObserver;
 use orphaned_requests::WaitingOrphans;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -98,30 +98,32 @@ use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::RECLAIM_INTERVAL;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
-use trunkline_protocols::protocol::publish_batch::Place;
+use trunkline_protocols::protocol::publish_batch::PackedOffsets;
 
 pub use crate::lanes::{Origin, Sender};
-pub use crate::links::LinkName;
-pub use delivery::{Copy, SINK_SEES_SHOWN};
+pub use crate::links::LinkKey;
+pub use delivery::{Envelope, SINK_SEES_SHOWN};
 pub use delivery_batch::DeliveryBatch;
-pub use delivery_hooks::{Miss, Onward, Shown, Unwatched, Watch};
-pub use imported_pulls::{OtherResponders, PULL_MARK};
-pub use link_delivery::Routed;
+pub use delivery_hooks::{ForwardAction, MissReason, ShownSubject, Unwatched, Watch};
+pub use imported_pulls::{OtherResponders, PULL_SUFFIX};
+pub use link_delivery::RouteOutcome;
 pub use link_directory::layer_of;
 pub use link_mail::LinkControl;
-pub use link_move::{LinkMove, LinkMoveRemainder, MovedLink, Touched};
+pub use link_move::{DirtyInterest, LinkMove, LinkMoveRemainder, MovedLink};
 pub use link_permissions::{LeafPolicy, LinkPolicy, SystemApi};
-pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
+pub use links::{LinkTraffic, Links, NATS_META_VOTE_SUBJECT, OpenLink, Oversized};
 pub use lost_requests::{LostRequest, RequestKind};
-pub use observed_deliveries::{Asked, Delivery};
+pub use observed_deliveries::{DeliveredRequest, Delivery};
 pub use outbox::{
-    BacklogEntry, BacklogLimits, BacklogSource, Feeders, MovedOutbox, OutboxLimits, Outboxes,
+    BacklogLimits, BacklogProgress, BacklogSource, Feeders, MovedOutbox, OutboxLimits, Outboxes,
     SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
 };
 pub use publish::{Published, Publisher};
-pub use publish_batch::{PublishBatchBackoff, PublishBatchTaken};
-pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, MarkedReply, RelayCursor, Relayed};
-pub use remote_backpressure::HoldNotice;
+pub use publish_batch::{ConsumedBatch, PublishBatchBackoff};
+pub use relay::{
+    API_GROUP_PREFIX, ApiRole, Edge, LOOP_PREFIX, MarkedReply, RelayCursor, RelayedInterest,
+};
+pub use remote_backpressure::ThrottleNotice;
 pub use send_batch::SendBatch;
 
 /// Routing for one shard.
@@ -134,21 +136,21 @@ pub struct Router {
     pub counters: Counters,
     rng: Rng,
     /// Subscriptions that have reached their delivery limit. Their sessions remove them.
-    spent: Vec<SubscriptionId>,
+    exhausted: Vec<SubscriptionId>,
     /// `None` unless deliveries are logged, or a client may respond to the messages it receives.
-    observed: Option<Observed>,
+    observer: Option<DeliveryObserver>,
     scratch: Scratch,
     /// A reusable buffer for the offsets of the publish batch being read.
-    places: Vec<Place>,
+    offsets: Vec<PackedOffsets>,
     pulls: ImportedPulls,
     orphans: WaitingOrphans,
     standby: standby::Standby,
     /// The number of messages at the end of the last uniform batch (a run of messages that differ
     /// only in their payloads) that were deferred because the budget ran out.
-    held_back: usize,
+    deferred_count: usize,
     now: Now,
     /// When unused memory was last freed.
-    given_back: Now,
+    reclaimed_at: Now,
 }
 
 /// Counters of this shard's routed and dropped messages.
@@ -167,13 +169,13 @@ pub struct Counters {
     pub dropped_group_gone: u64,
     /// Deliveries to connections that are about to be closed. Other recipients may have got the
     /// message.
-    pub refused_closing: u64,
+    pub rejected_closing: u64,
     /// Messages that no queue group member accepted, because each member was closing, was at its
     /// delivery limit, or belonged to a publisher with echo off. Other recipients may have received
     /// the message.
-    pub refused_by_group: u64,
+    pub rejected_by_group: u64,
     /// Messages redirected to another shard because the picked group had no local member left.
-    pub handed_on: u64,
+    pub rerouted: u64,
     /// Messages received from other servers on this shard. `to_links` counts those written to its
     /// links.
     pub from_links: Traffic,
@@ -207,21 +209,22 @@ impl Router {
             lanes,
             counters: Counters::default(),
             now: Now::ZERO,
-            given_back: Now::ZERO,
+            reclaimed_at: Now::ZERO,
             rng: Rng::from_seed(secrets.next_u64()),
-            spent: Vec::new(),
-            observed: Observed::traces(trace),
+            exhausted: Vec::new(),
+            observer: DeliveryObserver::if_logging(trace),
             scratch: Scratch::default(),
-            places: Vec::new(),
+            offsets: Vec::new(),
             pulls: ImportedPulls::default(),
             orphans: WaitingOrphans::default(),
             standby: standby::Standby::default(),
-            held_back: 0,
+            deferred_count: 0,
         }
     }
 
     /// Applies new accounts and options, from the next message on. Returns the accounts whose
-    /// stream imports changed. The caller must call [`Router::renew`] for their subscriptions.
+    /// stream imports changed. The caller must call [`Router::refresh_imports`] for their
+    /// subscriptions.
     pub fn reload(
         &mut self,
         accounts: &Arc<Accounts>,
@@ -229,27 +232,27 @@ impl Router {
         trace: bool,
     ) -> BTreeSet<AccountId> {
         self.outboxes.set_limits(limits);
-        Observed::watch_all(&mut self.observed, trace);
+        DeliveryObserver::set_logging(&mut self.observer, trace);
         self.interest.reload(accounts)
     }
 
     /// Applies the account's new stream imports to a subscription.
-    pub fn renew(&mut self, id: SubscriptionId) {
-        self.change(|interest, mut announce| interest.renew(id, &mut announce));
+    pub fn refresh_imports(&mut self, id: SubscriptionId) {
+        self.update_interest(|interest, mut announce| interest.refresh_imports(id, &mut announce));
     }
 
-    /// Runs `act` on this shard's interest, and announces the resulting updates to other shards and
-    /// servers.
+    /// Runs `action` on this shard's interest, and announces the resulting updates to other shards
+    /// and servers.
     #[inline(always)]
-    fn change<T>(
+    fn update_interest<T>(
         &mut self,
-        act: impl FnOnce(&mut Interest, &mut dyn FnMut(&InterestUpdate<'_>)) -> T,
+        action: impl FnOnce(&mut Interest, &mut dyn FnMut(&InterestUpdate<'_>)) -> T,
     ) -> T {
         let lanes = &mut self.lanes;
         let links = &mut self.links;
-        let result = act(&mut self.interest, &mut |wants| {
-            lanes.announce(wants);
-            links.note(wants);
+        let result = action(&mut self.interest, &mut |update| {
+            lanes.announce(update);
+            links.queue_update(update);
         });
         announcer::flush_interest_to_links(self);
         result
@@ -264,33 +267,33 @@ impl Router {
         self.now
     }
 
-    /// When [`Router::give_back`] has something to do.
+    /// When [`Router::reclaim_memory`] has something to do.
     pub fn reclaim_due_at(&self) -> Option<Now> {
-        let next = self.given_back.after(RECLAIM_INTERVAL);
+        let next = self.reclaimed_at.after(RECLAIM_INTERVAL);
         (self.lanes.has_reclaimable_memory() || self.interest.has_reclaimable_memory())
             .then_some(next)
     }
 
     /// Frees unused memory, if that is due.
-    pub fn give_back(&mut self) {
+    pub fn reclaim_memory(&mut self) {
         if self.reclaim_due_at().is_some_and(|at| at <= self.now) {
-            self.interest.give_back();
-            self.lanes.give_back();
-            self.given_back = self.now;
+            self.interest.reclaim_memory();
+            self.lanes.reclaim_memory();
+            self.reclaimed_at = self.now;
         }
     }
 
-    /// A random number below `below`.
-    pub fn draw(&mut self, below: u32) -> u32 {
-        self.rng.below(below)
+    /// A random number below `bound`.
+    pub fn random_below(&mut self, bound: u32) -> u32 {
+        self.rng.below(bound)
     }
 
     /// Adds a subscription, and announces it to the other shards.
     pub fn subscribe(
         &mut self,
-        wish: &NewSubscription<'_>,
+        request: &NewSubscription<'_>,
     ) -> Result<SubscriptionId, LimitExceeded> {
-        self.change(|interest, mut announce| interest.subscribe(wish, &mut announce))
+        self.update_interest(|interest, mut announce| interest.subscribe(request, &mut announce))
     }
 
     /// Removes a subscription, and announces that to the other shards. Sessions unsubscribe through
@@ -298,65 +301,69 @@ impl Router {
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
         let lanes = &mut self.lanes;
         let links = &mut self.links;
-        self.interest.unsubscribe(id, &mut |wants| {
-            lanes.announce(wants);
+        self.interest.unsubscribe(id, &mut |update| {
+            lanes.announce(update);
             // Links need to know only when the last plain subscription ends. A lower count matters
             // only to other shards.
-            if wants.weight == 0 || !wants.queue.is_empty() {
-                links.note(wants);
+            if update.weight == 0 || !update.queue.is_empty() {
+                links.queue_update(update);
             }
         });
         announcer::flush_interest_to_links(self);
     }
 
     /// Takes a subscription that has reached its delivery limit. Its session must remove it.
-    pub fn next_spent(&mut self) -> Option<SubscriptionId> {
+    pub fn next_exhausted(&mut self) -> Option<SubscriptionId> {
         // The subscription may have been removed in the meantime, and its ID reused.
-        let is_spent = |id: &SubscriptionId| self.interest.is_spent(*id);
-        std::iter::from_fn(|| self.spent.pop()).find(is_spent)
+        let is_exhausted = |id: &SubscriptionId| self.interest.is_exhausted(*id);
+        std::iter::from_fn(|| self.exhausted.pop()).find(is_exhausted)
     }
 
-    /// A connection's subscriptions that [`Router::next_spent`] has yet to return. May contain
+    /// A connection's subscriptions that [`Router::next_exhausted`] has yet to return. May contain
     /// duplicates.
-    pub fn spent_of(&mut self, slot: Slot) -> Vec<SubscriptionId> {
-        self.charge(price::LOOK_UP_EACH * self.spent.len());
+    pub fn exhausted_for(&mut self, slot: Slot) -> Vec<SubscriptionId> {
+        self.charge(price::LOOKUP_PER_MATCH * self.exhausted.len());
         let interest = &self.interest;
-        let is_own =
-            |id: &SubscriptionId| interest.is_spent(*id) && interest.subscription(*id).slot == slot;
-        self.spent.iter().copied().filter(is_own).collect()
+        let is_match = |id: &SubscriptionId| {
+            interest.is_exhausted(*id) && interest.subscription(*id).slot == slot
+        };
+        self.exhausted.iter().copied().filter(is_match).collect()
     }
 
-    /// Whether [`Router::next_spent`] may return a subscription.
-    pub fn has_spent(&self) -> bool {
-        !self.spent.is_empty()
+    /// Whether [`Router::next_exhausted`] may return a subscription.
+    pub fn has_exhausted(&self) -> bool {
+        !self.exhausted.is_empty()
     }
 
     /// The deliveries since the last call, if deliveries are logged.
-    pub fn take_traced(&mut self) -> Vec<Delivery> {
-        let observed = self.observed.as_mut();
-        observed.map(Observed::take_traced).unwrap_or_default()
+    pub fn take_logged_deliveries(&mut self) -> Vec<Delivery> {
+        let observed = self.observer.as_mut();
+        observed
+            .map(DeliveryObserver::take_logged)
+            .unwrap_or_default()
     }
 
     /// Sets whether [`Router::take_reply_subjects`] reports the reply subjects of a connection's
     /// deliveries.
-    pub fn watch_replies(&mut self, slot: Slot, watch: bool) {
-        Observed::watch_replies(&mut self.observed, slot, watch);
+    pub fn watch_replies(&mut self, slot: Slot, enabled: bool) {
+        DeliveryObserver::watch_replies(&mut self.observer, slot, enabled);
     }
 
     /// Takes the deliveries since the last call to which clients may respond.
-    pub fn take_reply_subjects(&mut self) -> Vec<Asked> {
-        let observed = self.observed.as_mut();
-        let mut asked = observed
-            .map(Observed::take_reply_subjects)
+    pub fn take_reply_subjects(&mut self) -> Vec<DeliveredRequest> {
+        let observed = self.observer.as_mut();
+        let mut replies = observed
+            .map(DeliveryObserver::take_reply_subjects)
             .unwrap_or_default();
-        asked.append(&mut self.scratch.tracked);
-        asked
+        replies.append(&mut self.scratch.tracked);
+        replies
     }
 
-    /// Whether there is something for [`Router::take_traced`] or [`Router::take_reply_subjects`].
+    /// Whether there is something for [`Router::take_logged_deliveries`] or
+    /// [`Router::take_reply_subjects`].
     #[inline]
     pub fn has_observed(&self) -> bool {
-        self.observed
+        self.observer
             .as_ref()
             .is_some_and(|observed| !observed.is_empty())
             || !self.scratch.tracked.is_empty()
@@ -368,9 +375,13 @@ impl Router {
         self.interest.expect_responses(account, prefix);
         let pattern = &[prefix, b">"].concat();
         let queue = b"";
-        self.lanes
-            .announce(&InterestUpdate::new(Layer::own(account), pattern, queue, 1));
-        let entry = Entry {
+        self.lanes.announce(&InterestUpdate::new(
+            Layer::clients(account),
+            pattern,
+            queue,
+            1,
+        ));
+        let entry = LedgerEntry {
             account,
             pattern,
             queue,
@@ -379,34 +390,34 @@ impl Router {
     }
 
     /// Applies an announcement from another shard.
-    pub fn apply_peer_update(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
-        if !wants.layer.has_patterns() {
-            return self.apply_special_update(peer, wants);
-        } else if standby::defers(self, peer, wants) {
+    pub fn apply_peer_update(&mut self, peer: ShardId, update: &InterestUpdate<'_>) {
+        if !update.layer.has_patterns() {
+            return self.apply_special_update(peer, update);
+        } else if standby::try_defer(self, peer, update) {
             return;
         }
-        let before = announcer::weight_before(self, wants);
-        self.interest.apply_peer_update(peer, wants);
-        if let Some(before) = before {
-            announcer::propagate_peer_change(self, wants, before);
+        let old_weight = announcer::weight_before(self, update);
+        self.interest.apply_peer_update(peer, update);
+        if let Some(old_weight) = old_weight {
+            announcer::propagate_peer_change(self, update, old_weight);
         }
     }
 
     /// Applies an announcement that is not about a subscription.
     #[inline(never)]
-    fn apply_special_update(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
-        let layer = wants.layer;
-        let account = wants.layer.account();
+    fn apply_special_update(&mut self, peer: ShardId, update: &InterestUpdate<'_>) {
+        let layer = update.layer;
+        let account = update.layer.account();
         if layer == Layer::pulls(account) {
-            imported_pulls::note_pull(self, wants);
+            imported_pulls::apply_pull_update(self, update);
         } else if layer == Layer::interest_table(account) {
-            remote_subscriptions::apply_weight_change(self, wants);
+            remote_subscriptions::apply_weight_change(self, update);
         } else if layer == Layer::reply_routes(account) {
-            reply_routes::apply_reply_route(self, wants);
+            reply_routes::apply_reply_route(self, update);
         } else {
             debug_assert_eq!(layer, Layer::moved_groups(account));
             let this_shard = self.lanes.shard();
-            self.interest.apply_moved_group(peer, this_shard, wants);
+            self.interest.apply_moved_group(peer, this_shard, update);
         }
     }
 }

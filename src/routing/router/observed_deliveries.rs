@@ -7,12 +7,12 @@ use trunkline_protocols::protocol::message::Message;
 
 /// The deliveries since they were last reported.
 #[derive(Debug, Default)]
-pub(super) struct Observed {
-    traces: bool,
-    traced: Vec<Delivery>,
+pub(super) struct DeliveryObserver {
+    logs_all: bool,
+    logged: Vec<Delivery>,
     /// Per slot, whether the session needs the reply subjects of its client's deliveries.
-    answerers: Vec<bool>,
-    asked: Vec<Asked>,
+    watches_replies: Vec<bool>,
+    replies: Vec<DeliveredRequest>,
 }
 
 /// A message that was put into an outbox, for the log.
@@ -28,7 +28,7 @@ pub struct Delivery {
 
 /// A message with a reply subject that was delivered to a client that may respond.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct DeliveredRequest {
     /// The client's connection.
     pub slot: Slot,
     pub reply: Box<[u8]>,
@@ -37,59 +37,65 @@ pub struct Asked {
     pub is_tracked: bool,
 }
 
-impl Observed {
-    /// Returns an observer that logs every delivery if `traces` is set, and `None` otherwise.
-    pub(super) fn traces(traces: bool) -> Option<Observed> {
-        traces.then(|| Observed {
-            traces,
-            ..Observed::default()
+impl DeliveryObserver {
+    /// Returns an observer that logs every delivery if `logs_all` is set, and `None` otherwise.
+    pub(super) fn if_logging(logs_all: bool) -> Option<DeliveryObserver> {
+        logs_all.then(|| DeliveryObserver {
+            logs_all,
+            ..DeliveryObserver::default()
         })
     }
 
     /// Sets whether every delivery is logged.
-    pub(super) fn watch_all(observed: &mut Option<Observed>, traces: bool) {
+    pub(super) fn set_logging(observed: &mut Option<DeliveryObserver>, logs_all: bool) {
         match observed {
-            Some(all) => {
-                all.traces = traces;
-                all.traced.clear();
-                Observed::drop_if_idle(observed);
+            Some(observer) => {
+                observer.logs_all = logs_all;
+                observer.logged.clear();
+                DeliveryObserver::drop_if_idle(observed);
             }
-            None => *observed = Observed::traces(traces),
+            None => *observed = DeliveryObserver::if_logging(logs_all),
         }
     }
 
     /// Sets whether a session is given the reply subjects of its deliveries.
-    pub(super) fn watch_replies(observed: &mut Option<Observed>, slot: Slot, watch: bool) {
-        if !watch && observed.is_none() {
+    pub(super) fn watch_replies(
+        observed: &mut Option<DeliveryObserver>,
+        slot: Slot,
+        enabled: bool,
+    ) {
+        if !enabled && observed.is_none() {
             return;
         }
-        let all = observed.get_or_insert_default();
+        let observer = observed.get_or_insert_default();
         let index = slot.index();
-        if all.answerers.len() <= index {
-            all.answerers.resize(index + 1, false);
+        if observer.watches_replies.len() <= index {
+            observer.watches_replies.resize(index + 1, false);
         }
-        all.answerers[index] = watch;
-        Observed::drop_if_idle(observed);
+        observer.watches_replies[index] = enabled;
+        DeliveryObserver::drop_if_idle(observed);
     }
 
-    fn drop_if_idle(observed: &mut Option<Observed>) {
-        let is_idle = |all: &mut Observed| {
-            !all.traces && all.asked.is_empty() && !all.answerers.contains(&true)
+    fn drop_if_idle(observed: &mut Option<DeliveryObserver>) {
+        let is_idle = |observer: &mut DeliveryObserver| {
+            !observer.logs_all
+                && observer.replies.is_empty()
+                && !observer.watches_replies.contains(&true)
         };
         observed.take_if(is_idle);
     }
 
     /// Whether deliveries to a connection are recorded.
     pub(super) fn observes(&self, slot: Slot) -> bool {
-        self.traces || self.answerers.get(slot.index()) == Some(&true)
+        self.logs_all || self.watches_replies.get(slot.index()) == Some(&true)
     }
 
     /// Records the reply subject of one message, or of a run of messages that share it.
     #[cold]
-    pub(super) fn note_reply(&mut self, slot: Slot, reply: &[u8]) {
-        let is_answerer = self.answerers.get(slot.index()) == Some(&true);
-        if is_answerer && !reply.is_empty() {
-            self.asked.push(Asked {
+    pub(super) fn record_reply(&mut self, slot: Slot, reply: &[u8]) {
+        let is_responder = self.watches_replies.get(slot.index()) == Some(&true);
+        if is_responder && !reply.is_empty() {
+            self.replies.push(DeliveredRequest {
                 slot,
                 reply: reply.into(),
                 is_tracked: false,
@@ -105,22 +111,22 @@ impl Observed {
         head: &[u8],
         message: &Message<'_>,
     ) {
-        if self.traces {
-            self.traced
+        if self.logs_all {
+            self.logged
                 .push(Delivery::new(slot, dialect, head, message));
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.traced.is_empty() && self.asked.is_empty()
+        self.logged.is_empty() && self.replies.is_empty()
     }
 
-    pub(super) fn take_traced(&mut self) -> Vec<Delivery> {
-        std::mem::take(&mut self.traced)
+    pub(super) fn take_logged(&mut self) -> Vec<Delivery> {
+        std::mem::take(&mut self.logged)
     }
 
-    pub(super) fn take_reply_subjects(&mut self) -> Vec<Asked> {
-        std::mem::take(&mut self.asked)
+    pub(super) fn take_reply_subjects(&mut self) -> Vec<DeliveredRequest> {
+        std::mem::take(&mut self.replies)
     }
 }
 
@@ -128,7 +134,7 @@ impl Delivery {
     fn new(slot: Slot, dialect: Dialect, head: &[u8], message: &Message<'_>) -> Delivery {
         let mut line = Vec::new();
         dialect.write(head, message, &mut line);
-        let line_len = memchr::memchr(b'\n', &line).map_or(line.len(), |feed| feed + 1);
+        let line_len = memchr::memchr(b'\n', &line).map_or(line.len(), |newline| newline + 1);
         let mut body = line.split_off(line_len);
         body.truncate(body.len().saturating_sub(b"\r\n".len()));
         Delivery { slot, line, body }
@@ -141,11 +147,11 @@ mod tests {
 
     #[test]
     fn replies_are_noted_for_clients_that_may_answer() {
-        let mut observed = Observed::traces(false);
-        Observed::watch_replies(&mut observed, Slot(3), false);
+        let mut observed = DeliveryObserver::if_logging(false);
+        DeliveryObserver::watch_replies(&mut observed, Slot(3), false);
         assert!(observed.is_none());
-        Observed::watch_replies(&mut observed, Slot(3), true);
-        let all = observed.as_mut().expect("a connection is observed");
+        DeliveryObserver::watch_replies(&mut observed, Slot(3), true);
+        let observer = observed.as_mut().expect("a connection is observed");
         let message = Message {
             subject: b"a",
             tail: b"r 0\r\n\r\n",
@@ -153,19 +159,19 @@ mod tests {
             reply_len: 1,
             header_len: None,
         };
-        all.record_delivery(Slot(3), Dialect::Msg, b"HMSG a 1 ", &message);
+        observer.record_delivery(Slot(3), Dialect::Msg, b"HMSG a 1 ", &message);
         for (slot, reply) in [(3, "r"), (3, ""), (2, "r"), (100, "r")] {
-            all.note_reply(Slot(slot), reply.as_bytes());
+            observer.record_reply(Slot(slot), reply.as_bytes());
         }
-        let asked = Asked {
+        let replies = DeliveredRequest {
             is_tracked: false,
             slot: Slot(3),
             reply: b"r"[..].into(),
         };
-        assert!(!all.is_empty());
-        assert_eq!(all.take_reply_subjects(), [asked]);
-        assert!(all.is_empty() && all.take_traced().is_empty());
-        Observed::watch_replies(&mut observed, Slot(3), false);
+        assert!(!observer.is_empty());
+        assert_eq!(observer.take_reply_subjects(), [replies]);
+        assert!(observer.is_empty() && observer.take_logged().is_empty());
+        DeliveryObserver::watch_replies(&mut observed, Slot(3), false);
         assert!(observed.is_none());
     }
 }

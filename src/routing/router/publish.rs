@@ -1,9 +1,9 @@
 //! Routes messages that are published on this shard. *Hot path.*
 
-use super::delivery::{Copy, delivering};
-use super::delivery_hooks::{Shown, Unwatched, Watch};
+use super::delivery::{Envelope, delivering};
+use super::delivery_hooks::{ShownSubject, Unwatched, Watch};
 use super::{Router, Sender};
-use crate::interest::{Known, Memo, Recipients, Scope};
+use crate::interest::{CacheHint, Recipients, Resolved, Scope};
 use crate::lanes::Routing;
 use bytes::Bytes;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
@@ -17,7 +17,7 @@ pub struct Publisher<'a> {
     /// Whether the publisher's own subscriptions get its messages.
     pub echo: bool,
     /// The position in the routing cache of the lookup result for the publisher's last subject.
-    pub memo: &'a mut Memo,
+    pub hint: &'a mut CacheHint,
 }
 
 /// The outcome of a publish.
@@ -45,51 +45,56 @@ impl Router {
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
     ) -> Published {
-        self.publish_in::<true, _>(publisher, uniform, shared, Unwatched)
+        self.publish_inner::<true, _>(publisher, uniform, shared, Unwatched)
     }
 
     /// Routes one message within its account, even if it may also continue into others. Returns
     /// whether any recipient received it.
     #[inline(never)]
-    pub fn publish_here(
+    pub fn publish_in_account(
         &mut self,
         publisher: Publisher<'_>,
         message: Message<'_>,
         shared: Option<&Bytes>,
         watch: impl Watch,
     ) -> bool {
-        let uniform = UniformBatch::of_one(message);
+        let uniform = UniformBatch::single(message);
         // This publish may have been triggered by a message from another shard.
-        let source = self.outboxes.set_source(self.lanes.shard());
-        let published = self.publish_in::<false, _>(publisher, &uniform, shared, watch);
-        self.outboxes.set_source(source);
-        published == Published::Delivered
+        let previous_source = self.outboxes.set_source(self.lanes.shard());
+        let outcome = self.publish_inner::<false, _>(publisher, &uniform, shared, watch);
+        self.outboxes.set_source(previous_source);
+        outcome == Published::Delivered
     }
 
-    /// Routes one message that the server sends on behalf of a stream. With `shown`, subscribers
-    /// see that subject instead. No client published the message, so it is not counted as dropped
-    /// if it has no recipient.
+    /// Routes one message that the server sends on behalf of a stream. With `shown_subject`,
+    /// subscribers see that subject instead. No client published the message, so it is not counted
+    /// as dropped if it has no recipient.
     #[inline(never)]
     pub fn publish_for_stream(
         &mut self,
         publisher: Publisher<'_>,
         message: Message<'_>,
-        shown: Option<&[u8]>,
+        shown_subject: Option<&[u8]>,
     ) -> Published {
-        let uniform = UniformBatch::of_one(message);
-        let dropped = self.counters.dropped_no_interest;
-        let published = match shown {
-            None => self.publish_in::<true, _>(publisher, &uniform, None, Unwatched),
-            Some(shown) => self.publish_in::<true, _>(publisher, &uniform, None, Shown(shown)),
+        let uniform = UniformBatch::single(message);
+        let dropped_before = self.counters.dropped_no_interest;
+        let outcome = match shown_subject {
+            None => self.publish_inner::<true, _>(publisher, &uniform, None, Unwatched),
+            Some(shown_subject) => self.publish_inner::<true, _>(
+                publisher,
+                &uniform,
+                None,
+                ShownSubject(shown_subject),
+            ),
         };
-        self.counters.dropped_no_interest = dropped;
-        published
+        self.counters.dropped_no_interest = dropped_before;
+        outcome
     }
 
     /// `IS_FIRST` is set for a message's first routing pass. Only that pass detects service
     /// imports, counts drops and records deferred messages.
     #[inline(always)]
-    fn publish_in<const IS_FIRST: bool, W: Watch>(
+    fn publish_inner<const IS_FIRST: bool, W: Watch>(
         &mut self,
         publisher: Publisher<'_>,
         uniform: &UniformBatch<'_>,
@@ -100,19 +105,19 @@ impl Router {
             sender,
             scope,
             echo,
-            memo,
+            hint,
         } = publisher;
         let subject = uniform.first.subject;
-        let mut reached = 0;
-        let mut done = uniform.count;
-        if let Some(known) = self.interest.answer(scope, subject, memo) {
-            let Known {
+        let mut delivered_count = 0;
+        let mut processed_count = uniform.count;
+        if let Some(resolved) = self.interest.answer(scope, subject, hint) {
+            let Resolved {
                 answer,
                 delivery_counts,
                 subscribers,
                 budget,
-            } = known;
-            let copy = Copy {
+            } = resolved;
+            let envelope = Envelope {
                 uniform,
                 shared,
                 routing: Routing {
@@ -130,24 +135,26 @@ impl Router {
                 Recipients::None => {}
                 // The usual case, and so the only one that is inlined.
                 Recipients::One { slot, subscription } if uniform.count == 1 => {
-                    let head = answer.head_of_one();
-                    reached =
-                        usize::from(delivering.deliver_one(&copy, *slot, *subscription, head));
+                    let head = answer.single_head();
+                    delivered_count =
+                        usize::from(delivering.deliver_one(&envelope, *slot, *subscription, head));
                 }
                 _ if IS_FIRST && answer.hops().is_some() => return Published::Imported,
-                _ => (reached, done) = delivering.route(&copy, answer, budget),
+                _ => {
+                    (delivered_count, processed_count) = delivering.route(&envelope, answer, budget)
+                }
             }
             let is_filtered = answer.is_filtered();
-            if self.finish_shown(&copy, is_filtered, no_echo, &mut watch) {
-                reached = done;
+            if self.finish_shown_delivery(&envelope, is_filtered, no_echo, &mut watch) {
+                delivered_count = processed_count;
             }
         }
-        watch.conclude(&self.interest, subject);
+        watch.finish(&self.interest, subject);
         if IS_FIRST {
-            self.counters.dropped_no_interest += (done - reached) as u64;
-            self.held_back = uniform.count - done;
+            self.counters.dropped_no_interest += (processed_count - delivered_count) as u64;
+            self.deferred_count = uniform.count - processed_count;
         }
-        match reached {
+        match delivered_count {
             0 => Published::Undelivered,
             _ => Published::Delivered,
         }

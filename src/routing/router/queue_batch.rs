@@ -10,7 +10,7 @@
 //! Invariant: a connection receives messages in order. A batch is therefore not divided if a
 //! connection may have several members.
 
-use super::delivery::{Copy, Delivering};
+use super::delivery::{Delivering, Envelope};
 use super::delivery_hooks::Watch;
 use super::link_delivery::HOPS_PER_SERVER;
 use super::remote_queue_choice::{LinkScope, RemoteMember};
@@ -33,173 +33,188 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    fn draw(&mut self, uniform: &UniformBatch<'_>, group: &GroupFanout, among: u32, rng: &mut Rng) {
+    fn draw(
+        &mut self,
+        uniform: &UniformBatch<'_>,
+        group: &GroupFanout,
+        member_count: u32,
+        rng: &mut Rng,
+    ) {
         self.drawn.clear();
         self.ends.clear();
         self.ends
-            .resize(group.here as usize + group.elsewhere.len(), 0);
+            .resize(group.local_count as usize + group.peer_weights.len(), 0);
         let counts = &mut self.ends[..];
         self.drawn.extend((0..uniform.count).map(|_| {
-            let share = share_of(rng.below(among), group);
+            let share = share_of(rng.below(member_count), group);
             counts[share] += 1;
             share
         }));
         // Turn the counts into start positions (an exclusive prefix sum).
-        let mut before = 0;
+        let mut offset = 0;
         for end in &mut self.ends {
-            before += std::mem::replace(end, before);
+            offset += std::mem::replace(end, offset);
         }
         // Counting sort: until all messages are placed, `ends` holds each share's next write
         // position.
-        let len = uniform.first.tail.len();
-        self.tails.resize(uniform.count * len, 0);
+        let tail_len = uniform.first.tail.len();
+        self.tails.resize(uniform.count * tail_len, 0);
         let ends = &mut self.ends[..];
         let tails = &mut self.tails[..];
         for (tail, share) in uniform.tails().zip(&self.drawn) {
             let end = &mut ends[*share];
-            tails[*end * len..][..len].copy_from_slice(tail);
+            tails[*end * tail_len..][..tail_len].copy_from_slice(tail);
             *end += 1;
         }
     }
 
     /// A share as a uniform batch. `None` if it is empty.
     fn get<'s>(&'s self, share: usize, uniform: &UniformBatch<'s>) -> Option<UniformBatch<'s>> {
-        let start = share.checked_sub(1).map_or(0, |before| self.ends[before]);
+        let start = share
+            .checked_sub(1)
+            .map_or(0, |previous| self.ends[previous]);
         let count = self.ends[share] - start;
-        let len = uniform.first.tail.len();
-        let tails = &self.tails[start * len..][..count * len];
-        let tail = tails.get(..len)?;
+        let tail_len = uniform.first.tail.len();
+        let tails = &self.tails[start * tail_len..][..count * tail_len];
+        let tail = tails.get(..tail_len)?;
         let first = Message {
             tail,
             ..uniform.first
         };
-        Some(UniformBatch::new(first, count, tails, len))
+        Some(UniformBatch::new(first, count, tails, tail_len))
     }
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers each message to a random member among the group's first `among`. Local members come
-    /// first. Returns the number of messages that have a recipient.
+    /// Delivers each message to a random member among the group's first `member_count`. Local
+    /// members come first. Returns the number of messages that have a recipient.
     pub(super) fn distribute_to_members(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        among: u32,
+        member_count: u32,
     ) -> usize {
-        let uniform = copy.uniform;
+        let uniform = envelope.uniform;
         if uniform.count == 1 {
-            return usize::from(self.deliver_drawn(copy, fanout, group, among));
+            return usize::from(self.deliver_to_random_member(
+                envelope,
+                fanout,
+                group,
+                member_count,
+            ));
         }
         // Sorting pays off only where members get several messages.
-        if uniform.count < among as usize || !group.has_one_for_each_connection {
-            return self.deliver_singly(copy, fanout, group, among);
+        if uniform.count < member_count as usize || !group.has_distinct_connections {
+            return self.deliver_individually(envelope, fanout, group, member_count);
         }
         let mut shares = std::mem::take(&mut self.scratch.shares);
-        shares.draw(uniform, group, among, self.rng);
-        let reached = if self.takes_shares(&shares, uniform, fanout, group) {
-            self.deliver_shares(copy, &shares, fanout, group)
+        shares.draw(uniform, group, member_count, self.rng);
+        let delivered_count = if self.accepts_shares(&shares, uniform, fanout, group) {
+            self.deliver_shares(envelope, &shares, fanout, group)
         } else {
-            self.deliver_singly(copy, fanout, group, among)
+            self.deliver_individually(envelope, fanout, group, member_count)
         };
         self.scratch.shares = shares;
-        reached
+        delivered_count
     }
 
     /// Whether every local member accepts its whole share. If a member rejected messages, they
     /// would be redirected, and reach another member out of order.
-    fn takes_shares(
+    fn accepts_shares(
         &self,
         shares: &Shares,
         uniform: &UniformBatch<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
     ) -> bool {
-        group.members.iter().enumerate().all(|(place, member)| {
+        group.members.iter().enumerate().all(|(index, member)| {
             let head = fanout.head(member);
             let slot = member.slot;
             let id = member.subscription;
-            shares
-                .get(place, uniform)
-                .is_none_or(|share| !head.is_empty() && self.takes_all(&share, slot, id, head))
+            shares.get(index, uniform).is_none_or(|share| {
+                !head.is_empty() && self.subscription_accepts_batch(&share, slot, id, head)
+            })
         })
     }
 
     fn deliver_shares(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         shares: &Shares,
         fanout: &Fanout,
         group: &GroupFanout,
     ) -> usize {
-        for (place, member) in group.members.iter().enumerate() {
-            if let Some(share) = shares.get(place, copy.uniform) {
-                let copy = Copy {
+        for (index, member) in group.members.iter().enumerate() {
+            if let Some(share) = shares.get(index, envelope.uniform) {
+                let envelope = Envelope {
                     uniform: &share,
-                    ..*copy
+                    ..*envelope
                 };
                 let head = fanout.head(member);
-                self.deliver(&copy, member.slot, member.subscription, head);
+                self.deliver(&envelope, member.slot, member.subscription, head);
             }
         }
-        for ((shard, _), place) in group.elsewhere.iter().zip(group.members.len()..) {
-            if let Some(share) = shares.get(place, copy.uniform) {
-                self.send_pick(copy, &share, group, *shard);
+        for ((shard, _), index) in group.peer_weights.iter().zip(group.members.len()..) {
+            if let Some(share) = shares.get(index, envelope.uniform) {
+                self.send_to_shard_members(envelope, &share, group, *shard);
             }
         }
-        copy.uniform.count
+        envelope.uniform.count
     }
 
-    fn deliver_singly(
+    fn deliver_individually(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        among: u32,
+        member_count: u32,
     ) -> usize {
-        let mut reached = 0;
-        for one in copy.uniform.singly() {
-            let copy = Copy {
-                uniform: &one,
-                ..*copy
+        let mut delivered_count = 0;
+        for single in envelope.uniform.iter_single() {
+            let envelope = Envelope {
+                uniform: &single,
+                ..*envelope
             };
-            reached += usize::from(self.deliver_drawn(&copy, fanout, group, among));
+            delivered_count +=
+                usize::from(self.deliver_to_random_member(&envelope, fanout, group, member_count));
         }
-        reached
+        delivered_count
     }
 
     /// Draws a member for a single message. Returns whether the message has a recipient.
     #[inline]
-    pub(super) fn deliver_drawn(
+    pub(super) fn deliver_to_random_member(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        among: u32,
+        member_count: u32,
     ) -> bool {
-        let number = self.rng.below(among);
-        number < group.here && self.deliver_to_member(copy, fanout, group, number)
-            || self.redirect_to_shard(copy, fanout, group, number)
+        let member_index = self.rng.below(member_count);
+        member_index < group.local_count
+            && self.deliver_to_member(envelope, fanout, group, member_index)
+            || self.redirect_to_shard(envelope, fanout, group, member_index)
     }
 
-    fn send_pick(
+    fn send_to_shard_members(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         uniform: &UniformBatch<'_>,
         group: &GroupFanout,
         shard: ShardId,
     ) {
         let routing = Routing {
             plain: false,
-            ..copy.routing
+            ..envelope.routing
         };
-        let copy = Copy {
+        let envelope = Envelope {
             uniform,
             routing,
-            ..*copy
+            ..*envelope
         };
         let name = std::iter::once(&*group.name);
-        self.watch.send(self.lanes, shard, copy, name);
+        self.watch.send_to_shard(self.lanes, shard, envelope, name);
     }
 
     /// Redirects messages that no local member accepts to another shard with members. Returns
@@ -209,37 +224,39 @@ impl<W: Watch> Delivering<'_, W> {
     /// it to [`Router::redirect_to_other_servers`](super::Router::redirect_to_other_servers).
     pub(super) fn redirect_to_shard(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        number: u32,
+        member_index: u32,
     ) -> bool {
-        let count = copy.uniform.count as u64;
-        let next = self.pick_shard(copy, group);
-        let next = next.or_else(|| self.pick_far_shard(copy, fanout, group));
-        if copy.routing.hops == 0 {
-            match next {
-                Some(shard) => self.send_pick(copy, copy.uniform, group, shard),
-                None => self.counters.refused_by_group += count,
+        let count = envelope.uniform.count as u64;
+        let next_shard = self.pick_shard(envelope, group);
+        let next_shard = next_shard.or_else(|| self.pick_far_shard(envelope, fanout, group));
+        if envelope.routing.hops == 0 {
+            match next_shard {
+                Some(shard) => self.send_to_shard_members(envelope, envelope.uniform, group, shard),
+                None => self.counters.rejected_by_group += count,
             }
-            return next.is_some();
+            return next_shard.is_some();
         }
-        if next.is_none() && self.deliver_to_moved(copy, fanout, group, number) {
+        if next_shard.is_none()
+            && self.deliver_to_migrated_member(envelope, fanout, group, member_index)
+        {
             return true;
         }
         // This shard knows all members that were in the group before the message was published.
-        let hops = copy.routing.hops;
-        let has_tried_enough = copy.is_routed() && is_last_hop_here(hops);
-        let next = next.filter(|_| hops <= QUEUE_HOPS_MAX && !has_tried_enough);
-        match next {
+        let hops = envelope.routing.hops;
+        let is_out_of_hops = envelope.is_routed() && is_last_local_hop(hops);
+        let next_shard = next_shard.filter(|_| hops <= QUEUE_HOPS_MAX && !is_out_of_hops);
+        match next_shard {
             Some(shard) => {
-                self.counters.handed_on += count;
-                self.send_pick(copy, copy.uniform, group, shard);
+                self.counters.rerouted += count;
+                self.send_to_shard_members(envelope, envelope.uniform, group, shard);
             }
-            None if copy.is_routed() => {}
-            None => self.drop_for_group(copy, &group.name),
+            None if envelope.is_routed() => {}
+            None => self.drop_for_group(envelope, &group.name),
         }
-        next.is_some()
+        next_shard.is_some()
     }
 
     /// Picks another shard with a far member, that is, one behind a leaf node or gateway. A shard
@@ -247,14 +264,14 @@ impl<W: Watch> Delivering<'_, W> {
     #[cold]
     fn pick_far_shard(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
     ) -> Option<ShardId> {
-        if is_last_hop_here(copy.routing.hops) {
+        if is_last_local_hop(envelope.routing.hops) {
             return None;
         }
-        match self.pick_far(copy, fanout, group, LinkScope::Others)? {
+        match self.pick_far(envelope, fanout, group, LinkScope::OtherShards)? {
             RemoteMember::Shard(shard) => Some(shard),
             RemoteMember::Link(_) => None,
         }
@@ -262,19 +279,19 @@ impl<W: Watch> Delivering<'_, W> {
 }
 
 /// Whether a message has used up the hops allotted to one server.
-fn is_last_hop_here(hops: u8) -> bool {
+fn is_last_local_hop(hops: u8) -> bool {
     hops % HOPS_PER_SERVER == HOPS_PER_SERVER - 1
 }
 
-/// The share for the member with index `number`, counted across all shards.
-fn share_of(number: u32, group: &GroupFanout) -> usize {
-    let Some(mut left) = number.checked_sub(group.here) else {
-        return number as usize;
+/// The share for the member with index `member_index`, counted across all shards.
+fn share_of(member_index: u32, group: &GroupFanout) -> usize {
+    let Some(mut remaining) = member_index.checked_sub(group.local_count) else {
+        return member_index as usize;
     };
-    let is_passed = |(_, weight): &&(ShardId, u32)| {
-        let is_passed = left >= *weight;
-        left = left.saturating_sub(*weight);
-        is_passed
+    let is_skipped = |(_, weight): &&(ShardId, u32)| {
+        let is_skipped = remaining >= *weight;
+        remaining = remaining.saturating_sub(*weight);
+        is_skipped
     };
-    group.here as usize + group.elsewhere.iter().take_while(is_passed).count()
+    group.local_count as usize + group.peer_weights.iter().take_while(is_skipped).count()
 }

@@ -7,8 +7,8 @@
 //! message on that link. Otherwise the message would be redirected, and could be written to one
 //! link twice, in separate protocol lines.
 
-use super::delivery::{Copy, Delivering};
-use super::link_delivery::{FOR_TRUNKLINES_ONLY, from_number};
+use super::delivery::{Delivering, Envelope};
+use super::link_delivery::{TRUNKLINE_ONLY_HOPS, links_from_member};
 use super::{OpenLink, Origin, Watch};
 use crate::interest::{Fanout, GroupFanout, LinkLocation, sum_of_weights};
 use crate::links::LinkKind;
@@ -27,41 +27,52 @@ pub(super) enum RemoteMember {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkScope {
     All,
-    Own,
-    Others,
+    Local,
+    OtherShards,
 }
 
-impl Copy<'_> {
+impl Envelope<'_> {
     /// Whether some routes on other shards may have to reject this message.
     #[inline]
-    pub(super) fn may_be_refused(&self, group: &GroupFanout) -> bool {
-        !group.links_elsewhere.is_empty() && self.routing.publisher.origin() == Origin::Link
+    pub(super) fn may_be_rejected(&self, group: &GroupFanout) -> bool {
+        !group.peer_links.is_empty() && self.routing.publisher.origin() == Origin::Link
     }
 }
 
 impl<W: Watch> Delivering<'_, W> {
     /// Picks another shard with members in this cluster, weighted by member count.
     #[inline]
-    pub(super) fn pick_shard(&mut self, copy: &Copy<'_>, group: &GroupFanout) -> Option<ShardId> {
-        if copy.may_be_refused(group) {
-            self.pick_taking_shard(copy, group)
+    pub(super) fn pick_shard(
+        &mut self,
+        envelope: &Envelope<'_>,
+        group: &GroupFanout,
+    ) -> Option<ShardId> {
+        if envelope.may_be_rejected(group) {
+            self.pick_accepting_shard(envelope, group)
         } else {
-            draw(&group.elsewhere, self.rng)
+            pick_weighted(&group.peer_weights, self.rng)
         }
     }
 
     #[inline(never)]
-    fn pick_taking_shard(&mut self, copy: &Copy<'_>, group: &GroupFanout) -> Option<ShardId> {
+    fn pick_accepting_shard(
+        &mut self,
+        envelope: &Envelope<'_>,
+        group: &GroupFanout,
+    ) -> Option<ShardId> {
         let mut weights = std::mem::take(&mut self.scratch.weights);
-        weights.clone_from(&group.elsewhere);
-        for (place, refusing) in &group.links_elsewhere {
-            if self.taking_link_elsewhere(copy, group, *place).is_none()
-                && let Some((_, weight)) = weights.iter_mut().find(|it| it.0 == place.shard)
+        weights.clone_from(&group.peer_weights);
+        for (location, link_weight) in &group.peer_links {
+            if self
+                .accepting_peer_link(envelope, group, *location)
+                .is_none()
+                && let Some((_, weight)) =
+                    weights.iter_mut().find(|entry| entry.0 == location.shard)
             {
-                *weight = weight.saturating_sub(*refusing);
+                *weight = weight.saturating_sub(*link_weight);
             }
         }
-        let shard = draw(&weights, self.rng);
+        let shard = pick_weighted(&weights, self.rng);
         self.scratch.weights = weights;
         shard
     }
@@ -69,49 +80,50 @@ impl<W: Watch> Delivering<'_, W> {
     /// Picks a leaf node with members of a group, or else the nearest gateway.
     pub(super) fn pick_far(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        among: LinkScope,
+        scope: LinkScope,
     ) -> Option<RemoteMember> {
-        let (own, others) = match among {
-            LinkScope::All => (&group.far[..], &group.far_elsewhere[..]),
-            LinkScope::Own => (&group.far[..], &[][..]),
-            LinkScope::Others => (&[][..], &group.far_elsewhere[..]),
+        let (local, peers) = match scope {
+            LinkScope::All => (&group.far_links[..], &group.peer_far_links[..]),
+            LinkScope::Local => (&group.far_links[..], &[][..]),
+            LinkScope::OtherShards => (&[][..], &group.peer_far_links[..]),
         };
-        if own.is_empty() && others.is_empty() {
+        if local.is_empty() && peers.is_empty() {
             return None;
         }
-        let of_own = sum_of_weights(own);
-        let number = (self.rng).below(of_own.saturating_add(sum_of_weights(others)));
-        let own = from_number(own, number).map(|slot| {
+        let local_weight = sum_of_weights(local);
+        let member_index = (self.rng).below(local_weight.saturating_add(sum_of_weights(peers)));
+        let local = links_from_member(local, member_index).map(|slot| {
             (
                 RemoteMember::Link(slot),
-                self.taking_link(copy, fanout, group, slot),
+                self.accepting_link(envelope, fanout, group, slot),
             )
         });
-        let others = from_number(others, number.saturating_sub(of_own)).map(|place| {
-            let link = self.taking_link_elsewhere(copy, group, place);
-            (RemoteMember::Shard(place.shard), link)
-        });
-        if number < of_own {
-            first_or_nearest(own.chain(others))
+        let peers =
+            links_from_member(peers, member_index.saturating_sub(local_weight)).map(|location| {
+                let link = self.accepting_peer_link(envelope, group, location);
+                (RemoteMember::Shard(location.shard), link)
+            });
+        if member_index < local_weight {
+            first_or_nearest(local.chain(peers))
         } else {
-            first_or_nearest(others.chain(own))
+            first_or_nearest(peers.chain(local))
         }
     }
 
     /// Another shard's link, if it accepts a queue group message as far as this shard can tell.
-    fn taking_link_elsewhere(
+    fn accepting_peer_link(
         &self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         group: &GroupFanout,
-        place: LinkLocation,
+        location: LinkLocation,
     ) -> Option<&OpenLink> {
-        self.links.directory.get(place).filter(|link| {
-            (link.is_trunkline || copy.routing.hops < FOR_TRUNKLINES_ONLY)
-                && self.links.may_pass(link, &copy.routing)
-                && link.exports_to_group(copy, &group.name, self.subscribers.accounts())
+        self.links.directory.get(location).filter(|link| {
+            (link.is_trunkline || envelope.routing.hops < TRUNKLINE_ONLY_HOPS)
+                && self.links.may_forward(link, &envelope.routing)
+                && link.exports_to_group(envelope, &group.name, self.subscribers.accounts())
         })
     }
 }
@@ -122,29 +134,29 @@ fn first_or_nearest<'l>(
     links: impl Iterator<Item = (RemoteMember, Option<&'l OpenLink>)>,
 ) -> Option<RemoteMember> {
     let mut nearest: Option<(Duration, RemoteMember)> = None;
-    for (far, link) in links.filter_map(|(far, link)| Some((far, link?))) {
+    for (member, link) in links.filter_map(|(member, link)| Some((member, link?))) {
         let gateway = link.edge.as_ref();
         let Some(gateway) = gateway.filter(|_| link.kind == LinkKind::GatewayOut) else {
-            return Some(far);
+            return Some(member);
         };
-        let own = (gateway.round_trip, far);
-        nearest = Some(nearest.map_or(own, |other| other.min(own)));
+        let candidate = (gateway.round_trip, member);
+        nearest = Some(nearest.map_or(candidate, |other| other.min(candidate)));
     }
     Some(nearest?.1)
 }
 
 /// Picks a shard at random, in proportion to `weights`.
-pub(super) fn draw(weights: &[(ShardId, u32)], rng: &mut Rng) -> Option<ShardId> {
+pub(super) fn pick_weighted(weights: &[(ShardId, u32)], rng: &mut Rng) -> Option<ShardId> {
     let sum = sum_of_weights(weights);
     if sum == 0 {
         return None;
     }
-    let mut left = rng.below(sum);
+    let mut remaining = rng.below(sum);
     for (shard, weight) in weights {
-        if left < *weight {
+        if remaining < *weight {
             return Some(*shard);
         }
-        left -= weight;
+        remaining -= weight;
     }
     None
 }

@@ -18,7 +18,7 @@ pub struct SendBatch {
 #[derive(Debug)]
 struct Splice {
     /// The offset in `copied` at which the tail is inserted.
-    at: usize,
+    offset: usize,
     tail: Bytes,
     /// Whether the tail points into a receive buffer.
     is_borrowed: bool,
@@ -26,7 +26,7 @@ struct Splice {
 
 impl SendBatch {
     /// Sets the buffer of a new batch.
-    pub(super) fn begin_with(&mut self, buffer: Vec<u8>) {
+    pub(super) fn set_buffer(&mut self, buffer: Vec<u8>) {
         debug_assert!(self.is_empty() && buffer.is_empty());
         self.copied = buffer;
     }
@@ -62,7 +62,7 @@ impl SendBatch {
     }
 
     /// The number of items of `bytes` each that will fill the batch. It must not be full yet.
-    pub(super) fn room_for(&self, bytes: usize) -> usize {
+    pub(super) fn items_to_fill(&self, bytes: usize) -> usize {
         (BATCH_BYTES - self.len()).div_ceil(bytes)
     }
 
@@ -72,7 +72,7 @@ impl SendBatch {
 
     /// The buffer for copied bytes.
     #[inline]
-    pub(super) fn copied(&mut self) -> &mut Vec<u8> {
+    pub(super) fn buffer_mut(&mut self) -> &mut Vec<u8> {
         &mut self.copied
     }
 
@@ -99,14 +99,14 @@ impl SendBatch {
     fn insert(&mut self, tail: Bytes, is_borrowed: bool) {
         self.spliced_bytes += tail.len();
         self.splices.push(Splice {
-            at: self.copied.len(),
+            offset: self.copied.len(),
             tail,
             is_borrowed,
         });
     }
 
     /// Copies borrowed tails, which releases their receive buffers.
-    pub fn keep(&mut self) {
+    pub fn copy_borrowed(&mut self) {
         for splice in &mut self.splices {
             if std::mem::take(&mut splice.is_borrowed) {
                 splice.tail = Bytes::copy_from_slice(&splice.tail);
@@ -115,17 +115,17 @@ impl SendBatch {
     }
 
     /// Releases shared tails and receive buffers, once only the batch's length is still needed.
-    pub fn forget_tails(&mut self) {
+    pub fn release_tails(&mut self) {
         self.splices.clear();
     }
 
     /// The bytes in order, without the first `skip`. No slice is empty.
     pub fn slices(&self, skip: usize) -> impl Iterator<Item = &[u8]> {
-        let starts = std::iter::once(0).chain(self.splices.iter().map(|splice| splice.at));
+        let starts = std::iter::once(0).chain(self.splices.iter().map(|splice| splice.offset));
         let ends = self
             .splices
             .iter()
-            .map(|splice| splice.at)
+            .map(|splice| splice.offset)
             .chain([self.copied.len()]);
         let copied = starts
             .zip(ends)
@@ -140,32 +140,32 @@ impl SendBatch {
             .zip(tails)
             .flat_map(|(copied, tail)| [copied, tail])
             .filter_map(move |slice| {
-                let left = slice.get(skip..);
+                let remaining = slice.get(skip..);
                 skip = skip.saturating_sub(slice.len());
-                left.filter(|left| !left.is_empty())
+                remaining.filter(|remaining| !remaining.is_empty())
             })
     }
 
     /// A copy of the bytes, in batches of [`BATCH_BYTES`].
-    pub(super) fn pieces(&self) -> Vec<SendBatch> {
-        let mut pieces = Vec::new();
-        let mut piece = SendBatch::default();
+    pub(super) fn chunks(&self) -> Vec<SendBatch> {
+        let mut chunks = Vec::new();
+        let mut chunk = SendBatch::default();
         for mut slice in self.slices(0) {
             while !slice.is_empty() {
-                if piece.is_full() {
-                    pieces.push(std::mem::take(&mut piece));
+                if chunk.is_full() {
+                    chunks.push(std::mem::take(&mut chunk));
                 }
-                let (first, rest) = slice.split_at(slice.len().min(piece.room_for(1)));
-                piece.copied.extend_from_slice(first);
+                let (first, rest) = slice.split_at(slice.len().min(chunk.items_to_fill(1)));
+                chunk.copied.extend_from_slice(first);
                 slice = rest;
             }
         }
-        pieces.push(piece);
-        pieces
+        chunks.push(chunk);
+        chunks
     }
 
     /// The whole batch as one slice, if it has no shared tail.
-    pub fn as_one_slice(&self) -> Option<&[u8]> {
+    pub fn as_contiguous(&self) -> Option<&[u8]> {
         self.splices.is_empty().then_some(self.copied.as_slice())
     }
 }
@@ -186,7 +186,7 @@ mod tests {
                 if share {
                     batch.splice(Bytes::from(part.into_bytes()));
                 } else {
-                    batch.copied().extend_from_slice(part.as_bytes());
+                    batch.buffer_mut().extend_from_slice(part.as_bytes());
                 }
             }
             prop_assert_eq!(batch.len(), flat.len());

@@ -2,11 +2,11 @@
 //! outboxes.
 
 use super::link_directory;
-use super::remote_queue_choice::draw;
+use super::remote_queue_choice::pick_weighted;
 use super::*;
-use crate::interest::{Memo, Scope};
+use crate::interest::{CacheHint, Scope};
 use crate::lanes;
-use crate::links::{LinkKind, RouteSlot, Share};
+use crate::links::{AccountShare, LinkKind, RouteSlot};
 use crate::router::relay::remote_subscriptions::set_link_interest;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
@@ -21,12 +21,15 @@ const SELF: Slot = Slot(0);
 /// A route to another Trunkline server.
 pub(super) fn route(slot: Slot, pending_max: usize) -> OpenLink {
     OpenLink {
-        id: ConnectionId { slot, reuse: 0 },
+        id: ConnectionId {
+            slot,
+            generation: 0,
+        },
         number: ClientNumber(1),
         kind: LinkKind::Route,
         edge: None,
         hash: Default::default(),
-        share: Share {
+        share: AccountShare {
             slot: RouteSlot::Pooled(0),
             pool_size: 1,
             pinned: Arc::default(),
@@ -34,11 +37,11 @@ pub(super) fn route(slot: Slot, pending_max: usize) -> OpenLink {
         has_headers: true,
         is_trunkline: true,
         has_traces: false,
-        terms: LinkPolicy {
+        policy: LinkPolicy {
             permissions: None,
-            replicates_in: None,
+            replication_account: None,
             pending_max,
-            border: None,
+            leaf: None,
         },
         dropped: 0,
     }
@@ -49,7 +52,7 @@ const OTHER: Slot = Slot(1);
 pub(super) fn routers(shards: u8, pending: usize) -> Vec<Router> {
     let limits = OutboxLimits {
         pending,
-        stall: false,
+        may_stall_publishers: false,
     };
     let router = |lanes| {
         let mut router = Router::new(lanes, Arc::default(), limits, false, Secrets::from_seed(7));
@@ -76,16 +79,16 @@ fn join_as(slot: Slot, router: &mut Router, subject: &str, queue: &str) -> Subsc
     subscribed.expect("not too much")
 }
 
-fn publish(router: &mut Router, uniform: &UniformBatch<'_>, memo: &mut Memo) -> Published {
+fn publish(router: &mut Router, uniform: &UniformBatch<'_>, hint: &mut CacheHint) -> Published {
     let connection = ConnectionId {
         slot: SELF,
-        reuse: 0,
+        generation: 0,
     };
     let publisher = Publisher {
         sender: Sender::new(ShardId(0), connection),
         scope: Scope::published(AccountId::GLOBAL),
         echo: true,
-        memo,
+        hint,
     };
     router.publish(publisher, uniform, None)
 }
@@ -95,13 +98,13 @@ fn message<'a>(subject: &'a str, tail: &'a mut Vec<u8>) -> Message<'a> {
 }
 
 /// Publishes `count` times. Returns how many messages this shard delivered itself.
-fn share_of(router: &mut Router, count: u64, memo: &mut Memo) -> u64 {
+fn share_of(router: &mut Router, count: u64, memo: &mut CacheHint) -> u64 {
     let before = router.counters.delivered.messages;
     let mut tail = Vec::new();
     let message = message("a", &mut tail);
     for _ in 0..count {
         assert_eq!(
-            publish(router, &UniformBatch::of_one(message), memo),
+            publish(router, &UniformBatch::single(message), memo),
             Published::Delivered
         );
     }
@@ -131,11 +134,11 @@ fn what_is_refused_beside_a_delivery_is_counted() {
         router.subscribe(&wish(queue)).expect("not too much");
     }
     router.outboxes.seal(CLOSING);
-    let mut memo = Memo::default();
+    let mut memo = CacheHint::default();
     assert_eq!(share_of(&mut router, 3, &mut memo), 3);
     let counters = router.counters;
     assert_eq!(
-        (counters.refused_closing, counters.refused_by_group),
+        (counters.rejected_closing, counters.rejected_by_group),
         (3, 3)
     );
     // With another member, no message is lost.
@@ -143,7 +146,7 @@ fn what_is_refused_beside_a_delivery_is_counted() {
     assert_eq!(share_of(&mut router, 3, &mut memo), 6);
     let counters = router.counters;
     assert_eq!(
-        (counters.refused_closing, counters.refused_by_group),
+        (counters.rejected_closing, counters.rejected_by_group),
         (6, 3)
     );
 }
@@ -159,8 +162,8 @@ fn headers_that_a_client_does_not_get_are_not_counted_for_it() {
         router.outboxes.set_dialect(OTHER, dialect);
         publish(
             &mut router,
-            &UniformBatch::of_one(message),
-            &mut Memo::default(),
+            &UniformBatch::single(message),
+            &mut CacheHint::default(),
         );
         assert_eq!(router.outboxes.traffic(OTHER).bytes, expected as u64);
     }
@@ -174,8 +177,8 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
         for _ in 0..here {
             join(&mut router, "a", "q");
         }
-        let layer = Layer::own(AccountId::GLOBAL);
-        let mut memo = Memo::default();
+        let layer = Layer::clients(AccountId::GLOBAL);
+        let mut memo = CacheHint::default();
         router.apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", there));
         let share = share_of(&mut router, count, &mut memo);
         assert!(
@@ -213,7 +216,7 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
 fn other_shards_are_picked_as_often_as_they_have_members() {
     let weights = [(ShardId(1), 1), (ShardId(2), 3)];
     let mut rng = Rng::from_seed(3);
-    let picks = (0..8000).map(|_| draw(&weights, &mut rng));
+    let picks = (0..8000).map(|_| pick_weighted(&weights, &mut rng));
     let of_first = picks.filter(|pick| *pick == Some(ShardId(1))).count();
     assert!(about(8000, 1, 4).contains(&(of_first as u64)), "{of_first}");
 }
@@ -224,7 +227,10 @@ fn members_of_a_group_too_large_to_be_listed_all_get_their_share() {
     let members = GROUP_MEMBERS_LISTED * 2;
     let ids: Vec<SubscriptionId> = (0..members).map(|_| join(&mut router, "a", "q")).collect();
     let count = 64 * members as u64;
-    assert_eq!(share_of(&mut router, count, &mut Memo::default()), count);
+    assert_eq!(
+        share_of(&mut router, count, &mut CacheHint::default()),
+        count
+    );
     for id in ids {
         let delivered = router.interest.delivered(id);
         assert!((16..160).contains(&delivered), "{delivered}");
@@ -237,7 +243,7 @@ fn members_of_a_group_too_large_to_be_listed_all_get_their_share() {
 fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
     let mut all = routers(3, 1 << 30);
     let router = &mut all[0];
-    let layer = Layer::own(AccountId::GLOBAL);
+    let layer = Layer::clients(AccountId::GLOBAL);
     for number in 0..100 {
         let name = format!("q{number}").into_bytes();
         router.apply_peer_update(
@@ -246,9 +252,9 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
         );
     }
     let mut tail = Vec::new();
-    let uniform = UniformBatch::of_one(message("a", &mut tail));
+    let uniform = UniformBatch::single(message("a", &mut tail));
     assert_eq!(
-        publish(router, &uniform, &mut Memo::default()),
+        publish(router, &uniform, &mut CacheHint::default()),
         Published::Delivered
     );
     router.lanes.push(|| Now::ZERO);
@@ -257,13 +263,13 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
         for number in (0..100u8).filter(|number| 1 + number % 2 == shard) {
             join(router, "a", &format!("q{number}"));
         }
-        router.lanes.begin_drain(|| Now::NEVER);
+        router.lanes.start_drain(|| Now::NEVER);
         let (_, parcel) = router.lanes.next_arrival().expect("one copy");
         for item in parcel.items() {
             let lanes::Item::Messages(carried) = item else {
                 panic!("only messages were sent");
             };
-            router.receive(&carried, &mut Memo::default());
+            router.receive(&carried, &mut CacheHint::default());
         }
         assert_eq!(router.counters.delivered.messages, 50);
         assert_eq!(router.counters.dropped_group_gone, 0);
@@ -274,22 +280,22 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
 #[test]
 fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     let mut all = routers(2, 1 << 30);
-    let layer = Layer::own(AccountId::GLOBAL);
+    let layer = Layer::clients(AccountId::GLOBAL);
     all[0].apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", 1));
     all[1].apply_peer_update(ShardId(0), &InterestUpdate::new(layer, b"a", b"q", 1));
     let mut tail = Vec::new();
-    let uniform = UniformBatch::of_one(message("a", &mut tail));
-    publish(&mut all[0], &uniform, &mut Memo::default());
+    let uniform = UniformBatch::single(message("a", &mut tail));
+    publish(&mut all[0], &uniform, &mut CacheHint::default());
     for _ in 0..=QUEUE_HOPS_MAX {
         for router in &mut all {
             router.lanes.push(|| Now::ZERO);
         }
         for router in &mut all {
-            router.lanes.begin_drain(|| Now::NEVER);
+            router.lanes.start_drain(|| Now::NEVER);
             while let Some((_, parcel)) = router.lanes.next_arrival() {
                 for item in parcel.items() {
                     if let lanes::Item::Messages(carried) = item {
-                        router.receive(&carried, &mut Memo::default());
+                        router.receive(&carried, &mut CacheHint::default());
                     }
                 }
             }
@@ -298,7 +304,7 @@ fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     let sum = |count: fn(&Counters) -> u64| -> u64 {
         all.iter().map(|router| count(&router.counters)).sum()
     };
-    let handed_on = sum(|counters| counters.handed_on);
+    let handed_on = sum(|counters| counters.rerouted);
     assert_eq!(handed_on, u64::from(QUEUE_HOPS_MAX));
     assert_eq!(sum(|counters| counters.dropped_group_gone), 1);
 }
@@ -339,18 +345,18 @@ fn check_uniform_for_group(limit: Option<u64>) {
     }
     all[0].apply_peer_update(
         ShardId(1),
-        &InterestUpdate::new(Layer::own(AccountId::GLOBAL), b"a", b"q", 2),
+        &InterestUpdate::new(Layer::clients(AccountId::GLOBAL), b"a", b"q", 2),
     );
-    let published = publish(&mut all[0], &uniform, &mut Memo::default());
+    let published = publish(&mut all[0], &uniform, &mut CacheHint::default());
     assert_eq!(published, Published::Delivered);
     let delivered = all[0].interest.delivered(limited);
     assert_eq!(delivered, limit.unwrap_or(delivered));
     all[0].lanes.push(|| Now::ZERO);
-    all[1].lanes.begin_drain(|| Now::NEVER);
+    all[1].lanes.start_drain(|| Now::NEVER);
     while let Some((_, parcel)) = all[1].lanes.next_arrival() {
         for item in parcel.items() {
             if let lanes::Item::Messages(carried) = item {
-                all[1].receive(&carried, &mut Memo::default());
+                all[1].receive(&carried, &mut CacheHint::default());
             }
         }
     }
@@ -359,7 +365,7 @@ fn check_uniform_for_group(limit: Option<u64>) {
         let shares = router.counters.delivered.messages;
         assert!((400..600).contains(&shares), "{shares}");
         for slot in [SELF, OTHER] {
-            let batch = router.outboxes.take(slot).expect("its share");
+            let batch = router.outboxes.take_batch(slot).expect("its share");
             let text = batch.slices(0).collect::<Vec<_>>().concat();
             let text = String::from_utf8(text).expect("text");
             let payloads: Vec<&str> = text.lines().skip(1).step_by(2).collect();
@@ -392,7 +398,7 @@ fn a_run_stops_where_an_outbox_is_full() {
     let pending = 50 * (stride + b"MSG a 1 ".len());
     let mut router = routers(1, pending).swap_remove(0);
     join(&mut router, "a", "");
-    publish(&mut router, &uniform, &mut Memo::default());
+    publish(&mut router, &uniform, &mut CacheHint::default());
     // The outbox takes one message above its limit, and then no more.
     assert_eq!(router.outboxes.pending(OTHER), pending / 50 * 51);
     assert_eq!(router.counters.delivered.messages, 51);
@@ -407,14 +413,14 @@ fn spent_subscriptions_are_told_once_and_only_while_they_live() {
     for id in &ids {
         router.interest.limit_deliveries(*id, 1);
     }
-    share_of(&mut router, 1, &mut Memo::default());
+    share_of(&mut router, 1, &mut CacheHint::default());
     for id in ids.iter().step_by(2) {
         router.unsubscribe(*id);
     }
     // The new subscription reuses the ID of an exhausted one.
     let fresh = join(&mut router, "b", "");
     let mut spent = Vec::new();
-    while let Some(id) = router.next_spent() {
+    while let Some(id) = router.next_exhausted() {
         router.unsubscribe(id);
         spent.push(id);
     }
@@ -424,7 +430,7 @@ fn spent_subscriptions_are_told_once_and_only_while_they_live() {
         ids.iter().copied().skip(1).step_by(2).collect::<Vec<_>>()
     );
     assert_eq!(router.interest.subscription_count(), 1);
-    assert!(!router.interest.is_spent(fresh));
+    assert!(!router.interest.is_exhausted(fresh));
 }
 
 #[test]
@@ -435,14 +441,14 @@ fn a_message_can_show_another_subject() {
     let message = Message::write(b"inbox.1", b"$JS.ACK.1", b"", b"hi", &mut tail);
     let connection = ConnectionId {
         slot: SELF,
-        reuse: 0,
+        generation: 0,
     };
     let publish = |router: &mut Router, shown| {
         let publisher = Publisher {
             sender: Sender::new(ShardId(0), connection),
             scope: Scope::published(AccountId::GLOBAL),
             echo: true,
-            memo: &mut Memo::default(),
+            hint: &mut CacheHint::default(),
         };
         router.publish_for_stream(publisher, message, shown)
     };
@@ -453,7 +459,7 @@ fn a_message_can_show_another_subject() {
     for shown in [shown, None] {
         assert_eq!(publish(&mut router, shown), Published::Delivered);
     }
-    let batch = router.outboxes.take(OTHER).expect("two messages");
+    let batch = router.outboxes.take_batch(OTHER).expect("two messages");
     let text = "MSG orders.new 1 $JS.ACK.1 2\r\nhi\r\nMSG inbox.1 1 $JS.ACK.1 2\r\nhi\r\n";
     assert_eq!(
         batch.slices(0).collect::<Vec<_>>().concat(),
@@ -475,7 +481,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
             ("$NRG.V._meta_", ""),
         ] {
             all.iter_mut()
-                .for_each(|router| router.interest.watches.set(account, true));
+                .for_each(|router| router.interest.watches.set_watched(account, true));
             let text = pattern.as_bytes();
             let queue = queue.as_bytes();
             let pattern = Pattern::new(text).expect("valid");
@@ -505,12 +511,12 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 router
                     .interest
                     .has_group_interest(Scope::published(account), b"b", b"q"),
-                router.is_wanted(account, b"_R_.there.pull_"),
-                router.foreign_jetstream(),
+                router.has_interest(account, b"_R_.there.pull_"),
+                router.has_foreign_jetstream(),
             ];
             assert_eq!(found, [weight > 0; 5]);
             assert!(!router.interest.has_subscription(account, b"b", true));
-            assert!(!router.is_wanted(account, b"_R_.here.pull_"));
+            assert!(!router.has_interest(account, b"_R_.here.pull_"));
         }
     }
 }
@@ -527,7 +533,7 @@ fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
         router.apply_peer_update(shard, &wants);
     }
     let wanted =
-        |router: &mut Router| ["a", "x.b"].map(|it| router.is_wanted(account, it.as_bytes()));
+        |router: &mut Router| ["a", "x.b"].map(|it| router.has_interest(account, it.as_bytes()));
     for _ in 0..2 {
         link_directory::handle_link_opened(&mut router, shard, Arc::new(route(slot, 1)));
         assert_eq!(wanted(&mut router), [true; 2]);
@@ -541,10 +547,10 @@ fn a_direct_get_without_a_replica_is_lost_at_once() {
     let mut router = routers(1, 1 << 20).remove(0);
     for (subject, lost) in [("$JS.API.DIRECT.GET.S", 1), ("$JS.API.INFO", 0)] {
         let mut tail = Vec::new();
-        let mut memo = Memo::default();
+        let mut memo = CacheHint::default();
         let message = Message::write(subject.as_bytes(), b"inbox", b"", b"", &mut tail);
-        let copy = Copy {
-            uniform: &UniformBatch::of_one(message),
+        let copy = Envelope {
+            uniform: &UniformBatch::single(message),
             shared: None,
             routing: lanes::Routing {
                 scope: Scope::published(AccountId::GLOBAL),
@@ -557,7 +563,7 @@ fn a_direct_get_without_a_replica_is_lost_at_once() {
         assert!(
             !router
                 .interest
-                .is_heard(copy.routing.scope, subject.as_bytes(), &mut memo)
+                .has_recipients(copy.routing.scope, subject.as_bytes(), &mut memo)
         );
         router.redirect_to_other_servers(copy, &[crate::interest::SYSTEM_QUEUE], &Unwatched);
         assert_eq!(router.take_lost_requests().len(), lost);

@@ -12,23 +12,26 @@ use trunkline_base::clock::Now;
 /// request rate would evict every subject before its response arrives.
 const CAPACITY: usize = 1024;
 /// A full set is cleared once its oldest entry reaches this age.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const RETENTION: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiredReplies {
     subjects: BTreeSet<Vec<u8>>,
-    oldest: Option<Now>,
+    first_inserted_at: Option<Now>,
 }
 
 impl ExpiredReplies {
     pub(super) fn insert(&mut self, subject: Vec<u8>, now: Now) {
         if self.subjects.len() == CAPACITY {
-            if self.oldest.is_some_and(|at| now.since(at) < KEPT_FOR) {
+            if self
+                .first_inserted_at
+                .is_some_and(|at| now.since(at) < RETENTION)
+            {
                 return;
             }
             *self = ExpiredReplies::default();
         }
-        self.oldest.get_or_insert(now);
+        self.first_inserted_at.get_or_insert(now);
         self.subjects.insert(subject);
     }
 

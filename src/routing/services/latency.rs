@@ -19,12 +19,12 @@ use trunkline_protocols::protocol::headers;
 
 /// A request that is being measured.
 #[derive(Debug)]
-pub(super) struct Measured {
+pub(super) struct Measurement {
     /// The subject for the measurement, in the exporting account.
     pub(super) subject: String,
     requestor: ClientInfo,
     headers: Headers,
-    started: Now,
+    started_at: Now,
     /// The responder, if it is not a client of this shard. Another shard sends the responder's
     /// identity before the response. Another server may send it before or after the response.
     pub(super) responder: Option<Responder>,
@@ -34,7 +34,7 @@ pub(super) struct Measured {
 #[derive(Debug)]
 pub(super) enum Outcome {
     /// Includes the time at which the response arrived.
-    Answered(Box<Responder>, Now),
+    Responded(Box<Responder>, Now),
     Failed(Failure),
 }
 
@@ -76,37 +76,43 @@ struct Metric<'a> {
 const KIND: &str = "io.nats.server.metric.v1.service_latency";
 
 /// Starts a measurement if the request is sampled.
-pub(super) fn begin(
+pub(super) fn start(
     export: &ServiceExport,
     (describe, share): (Describe<'_>, bool),
     block: &[u8],
     rng: &mut Rng,
     now: Now,
-) -> Option<Measured> {
+) -> Option<Measurement> {
     let latency = export.latency.as_ref()?;
-    let headers = sampled(latency, block, rng)?;
-    let detail = if share { Detail::Full } else { Detail::Little };
-    Some(Measured {
+    let headers = sample(latency, block, rng)?;
+    let detail = if share { Detail::Full } else { Detail::Minimal };
+    Some(Measurement {
         subject: latency.subject.clone(),
         requestor: describe(detail),
         headers,
-        started: now,
+        started_at: now,
         responder: None,
     })
 }
 
-impl Measured {
+impl Measurement {
     /// Approximate memory usage.
-    pub(super) fn bytes(&self) -> usize {
-        let texts = serde_json::to_vec(&(&self.subject, &self.requestor, &self.headers));
-        let values: usize = self.headers.values().map(|values| 2 + values.len()).sum();
-        size_of::<Measured>() + values * size_of::<String>() + texts.map_or(0, |texts| texts.len())
+    pub(super) fn memory_bytes(&self) -> usize {
+        let json = serde_json::to_vec(&(&self.subject, &self.requestor, &self.headers));
+        let string_count: usize = self
+            .headers
+            .values()
+            .map(|string_count| 2 + string_count.len())
+            .sum();
+        size_of::<Measurement>()
+            + string_count * size_of::<String>()
+            + json.map_or(0, |json| json.len())
     }
 
     /// Encodes the measurement as JSON.
     pub(super) fn metric(&self, id: &str, outcome: &Outcome, now: Now, wall: WallClock) -> Vec<u8> {
-        let way = self.requestor.round_trip_nanos;
-        let start = wall.at(self.started) - Duration::from_nanos(way);
+        let requester_rtt = self.requestor.round_trip_nanos;
+        let start = wall.at(self.started_at) - Duration::from_nanos(requester_rtt);
         let (status, description) = outcome.status();
         let mut metric = Metric {
             kind: KIND,
@@ -122,14 +128,14 @@ impl Measured {
             system: 0,
             total: 0,
         };
-        if let Outcome::Answered(answered, at) = outcome {
-            let responder = &answered.responder;
-            let took = nanos(at.since(self.started));
-            let inside = took.saturating_sub(responder.round_trip_nanos);
+        if let Outcome::Responded(response, at) = outcome {
+            let responder = &response.responder;
+            let elapsed = nanos(at.since(self.started_at));
+            let server_side = elapsed.saturating_sub(responder.round_trip_nanos);
             metric.responder = Some(responder);
-            metric.service = answered.service.unwrap_or(inside);
-            metric.system = inside.saturating_sub(metric.service);
-            metric.total = took + way;
+            metric.service = response.service.unwrap_or(server_side);
+            metric.system = server_side.saturating_sub(metric.service);
+            metric.total = elapsed + requester_rtt;
         }
         serde_json::to_vec(&metric).expect("plain data turns into JSON")
     }
@@ -138,7 +144,7 @@ impl Measured {
 impl Outcome {
     fn status(&self) -> (u16, &'static str) {
         match self {
-            Outcome::Answered(..) => (200, ""),
+            Outcome::Responded(..) => (200, ""),
             Outcome::Failed(Failure::BadRequest) => (400, "Bad Request"),
             Outcome::Failed(Failure::InterestLost) => (408, "Request Timeout"),
             Outcome::Failed(Failure::Unavailable) => (503, "Service Unavailable"),
@@ -149,7 +155,7 @@ impl Outcome {
 
 /// Decides whether to sample a request. Returns the headers to include in its measurement, or
 /// `None` if it is not sampled.
-fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Headers> {
+fn sample(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Headers> {
     // Match nats-server, which draws from 0 to 99 and compares with "less or equal".
     if let Sampling::Percent(percent) = latency.sampling
         && (percent >= 100 || rng.below(100) <= u32::from(percent))
@@ -159,21 +165,22 @@ fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Head
     if block.len() > TRACE_HEADERS_BYTES_MAX {
         return None;
     }
-    let mut all = Headers::new();
+    let mut all_headers = Headers::new();
     for (name, value) in headers::iter(block) {
         let value = String::from_utf8_lossy(value).into_owned();
-        all.entry(canonical(name)).or_default().push(value);
+        all_headers.entry(canonical(name)).or_default().push(value);
     }
-    traced(&all)
+    trace_headers(&all_headers)
 }
 
 /// The headers of a trace context, if it requests sampling. Each tracing system has its own
 /// headers.
-fn traced(all: &Headers) -> Option<Headers> {
-    let first = |name: &str| all.get(name).and_then(|values| values.first());
-    let only = |wanted: &dyn Fn(&str) -> bool| {
-        let kept = all.iter().filter(|(name, _)| wanted(name));
-        kept.map(|(name, values)| (name.clone(), values.clone()))
+fn trace_headers(all_headers: &Headers) -> Option<Headers> {
+    let first = |name: &str| all_headers.get(name).and_then(|values| values.first());
+    let select = |predicate: &dyn Fn(&str) -> bool| {
+        let selected = all_headers.iter().filter(|(name, _)| predicate(name));
+        selected
+            .map(|(name, values)| (name.clone(), values.clone()))
             .collect()
     };
     if let Some(id) = first("Uber-Trace-Id") {
@@ -182,9 +189,10 @@ fn traced(all: &Headers) -> Option<Headers> {
             return None;
         };
         let is_short = (1..=2).contains(&flags.len());
-        let is_on = is_short && u8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
-        return is_on
-            .then(|| only(&|name| name == "Uber-Trace-Id" || name.starts_with("Uberctx-")));
+        let is_sampled =
+            is_short && u8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
+        return is_sampled
+            .then(|| select(&|name| name == "Uber-Trace-Id" || name.starts_with("Uberctx-")));
     }
     let b3 = [
         "X-B3-Sampled",
@@ -194,8 +202,10 @@ fn traced(all: &Headers) -> Option<Headers> {
     ];
     match first("X-B3-Sampled").map(String::as_str) {
         Some("0") => return None,
-        Some("1") => return Some(only(&|name| b3.contains(&name))),
-        _ if all.contains_key("X-B3-Traceid") => return Some(only(&|name| b3.contains(&name))),
+        Some("1") => return Some(select(&|name| b3.contains(&name))),
+        _ if all_headers.contains_key("X-B3-Traceid") => {
+            return Some(select(&|name| b3.contains(&name)));
+        }
         _ => {}
     }
     if let Some(id) = first("B3") {
@@ -203,29 +213,30 @@ fn traced(all: &Headers) -> Option<Headers> {
         // The `B3` header is `trace-span-sampled-parent`, or only the sampling flag. `0` denies
         // sampling.
         let is_denied = matches!(parts[..], [_, _, "0", ..] | ["0"]);
-        return (!is_denied).then(|| only(&|name| name == "B3"));
+        return (!is_denied).then(|| select(&|name| name == "B3"));
     }
     let parts: Vec<&str> = first("Traceparent")?.split('-').collect();
     let [_, _, _, flags] = parts[..] else {
         return None;
     };
-    let is_on = flags.len() == 2 && i8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
-    is_on.then(|| only(&|name| name == "Traceparent" || name == "Tracestate"))
+    let is_sampled =
+        flags.len() == 2 && i8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
+    is_sampled.then(|| select(&|name| name == "Traceparent" || name == "Tracestate"))
 }
 
 /// Canonicalizes a header name as Go does, with each word capitalized.
 fn canonical(name: &[u8]) -> String {
-    let mut begins = true;
+    let mut at_word_start = true;
     let name = String::from_utf8_lossy(name);
-    let spelled = name.chars().map(|character| {
-        let upper = std::mem::replace(&mut begins, character == '-');
+    let canonical_chars = name.chars().map(|character| {
+        let upper = std::mem::replace(&mut at_word_start, character == '-');
         if upper {
             character.to_ascii_uppercase()
         } else {
             character.to_ascii_lowercase()
         }
     });
-    spelled.collect()
+    canonical_chars.collect()
 }
 
 pub(super) fn nanos(span: Duration) -> u64 {
@@ -242,13 +253,13 @@ mod tests {
             subject: "m".to_owned(),
         };
         let block = format!("NATS/1.0\r\n{block}\r\n\r\n");
-        let kept = sampled(&latency, block.as_bytes(), &mut Rng::from_seed(1))?;
-        Some(kept.into_keys().collect())
+        let selected = sample(&latency, block.as_bytes(), &mut Rng::from_seed(1))?;
+        Some(selected.into_keys().collect())
     }
 
     #[test]
     fn a_trace_context_decides_when_headers_do() {
-        for (block, kept) in [
+        for (block, selected) in [
             ("", None),
             ("X: 1", None),
             (
@@ -277,8 +288,8 @@ mod tests {
             ("traceparent: 00-a-b-00", None),
             ("traceparent: 00-a-b", None),
         ] {
-            let kept = kept.map(|names| names.into_iter().map(str::to_owned).collect());
-            assert_eq!(headers_kept(block), kept, "{block}");
+            let selected = selected.map(|names| names.into_iter().map(str::to_owned).collect());
+            assert_eq!(headers_kept(block), selected, "{block}");
         }
     }
 
@@ -291,7 +302,7 @@ mod tests {
                 subject: "m".to_owned(),
             };
             (0..10_000)
-                .filter(|_| sampled(&latency, b"", &mut rng).is_some())
+                .filter(|_| sample(&latency, b"", &mut rng).is_some())
                 .count()
         };
         assert_eq!(count(100), 10_000);

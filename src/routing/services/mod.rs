@@ -57,17 +57,19 @@ mod server_quota;
 #[cfg(test)]
 mod tests;
 
-use crate::interest::{Audience, Hop, Memo, Scope, SubscriptionId};
-use crate::lanes::Carried;
-use crate::router::{Publisher, Router, Sender, Shown, Unwatched, Watch as _, imported_pulls};
+use crate::interest::{Audience, CacheHint, Hop, Scope, SubscriptionId};
+use crate::lanes::ForwardedMessages;
+use crate::router::{
+    Publisher, Router, Sender, ShownSubject, Unwatched, Watch as _, imported_pulls,
+};
 use crate::tracing::{Journal, TraceEvent};
 use bytes::Bytes;
 use hashbrown::HashSet;
 use import_path::ImportPath;
-use latency::{Failure, Measured, Outcome};
+use latency::{Failure, Measurement, Outcome};
 pub use named_accounts::NamedAccount;
 use recent::Recent;
-use refusals::Refusals;
+use refusals::Rejections;
 use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{PendingResponse, Replies};
@@ -79,7 +81,7 @@ use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::ids::AccountId;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
@@ -95,20 +97,20 @@ pub struct Services {
     replies: Replies,
     /// The reply subject of the last pull request that ended early, because its export allows only
     /// one response.
-    cut_pull: Vec<u8>,
-    refusals: Recent<Refusals>,
+    truncated_pull: Vec<u8>,
+    rejections: Recent<Rejections>,
     /// The clients whose JetStream requests may be reported.
     requesters: Recent<ClientInfo>,
     remote: RemoteLatency,
     server_quota: ServerQuota,
     /// The accounts in which this shard has announced its response subjects.
-    announced: HashSet<AccountId, Keyed>,
+    announced: HashSet<AccountId, KeyedHasher>,
     /// The clock for timestamps in measurements.
     wall: WallClock,
     rng: Rng,
     /// The recursion depth of [`Services::route_across_accounts`]. `crossings_steps` is the cost of
     /// the current message's crossings so far.
-    nested: usize,
+    depth: usize,
     crossings_steps: usize,
 }
 
@@ -117,7 +119,7 @@ pub struct Services {
 pub struct ServiceCounters {
     /// Rejected requests: too many responses were pending, the account exceeded its quota for the
     /// server's services, or one message caused too many requests.
-    pub requests_refused: u64,
+    pub requests_rejected: u64,
     /// Responses dropped because too much was blocked on full lanes.
     pub responses_congested: u64,
     /// Deliveries for a pull that were dropped because its export allows only one response.
@@ -131,15 +133,15 @@ impl Services {
         Services {
             counters: ServiceCounters::default(),
             replies: Replies::new(secrets.child()),
-            cut_pull: Vec::new(),
-            refusals: Recent::new(),
+            truncated_pull: Vec::new(),
+            rejections: Recent::new(),
             requesters: Recent::new(),
             remote: RemoteLatency::new(),
             server_quota: ServerQuota::new(),
-            announced: HashSet::with_hasher(Keyed::with_seed(secrets.next_u64())),
+            announced: HashSet::with_hasher(KeyedHasher::with_seed(secrets.next_u64())),
             wall: WallClock::default(),
             rng: Rng::from_seed(secrets.next_u64()),
-            nested: 0,
+            depth: 0,
             crossings_steps: 0,
         }
     }
@@ -168,14 +170,14 @@ impl Services {
             ..
         } = publisher;
         let mut reached_any = false;
-        for (one, done) in uniform.singly().zip(1..) {
-            router.charge(price::LOOK_UP);
+        for (single, processed) in uniform.iter_single().zip(1..) {
+            router.charge(price::LOOKUP);
             let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
             let reached =
-                self.route_across_accounts(router, scope, &one.first, shared, &mut import_path);
+                self.route_across_accounts(router, scope, &single.first, shared, &mut import_path);
             router.counters.dropped_no_interest += u64::from(!reached);
             reached_any |= reached;
-            if router.holds_back(uniform, done) {
+            if router.defer_rest(uniform, processed) {
                 break;
             }
         }
@@ -193,18 +195,18 @@ impl Services {
         shared: Option<&Bytes>,
         describe: Describe<'_>,
     ) {
-        router.charge(price::LOOK_UP);
+        router.charge(price::LOOKUP);
         let scope = publisher.scope;
         let mut import_path =
             ImportPath::new(scope.account(), publisher.sender, publisher.echo, describe);
-        import_path.is_answer = message.reply().is_empty();
+        import_path.is_response = message.reply().is_empty();
         let reached = self.route_across_accounts(router, scope, message, shared, &mut import_path);
         router.counters.dropped_no_interest += u64::from(!reached);
     }
 
     /// Publishes a stream's message for which [`Router::publish_for_stream`] returned
-    /// [`Published::Imported`]. Subscribers see the subject `shown`. Returns whether any received
-    /// it.
+    /// [`Published::Imported`]. Subscribers see the subject `shown_subject`. Returns whether any
+    /// received it.
     ///
     /// [`Published::Imported`]: crate::router::Published::Imported
     #[cold]
@@ -214,13 +216,13 @@ impl Services {
         account: AccountId,
         sender: Sender,
         message: &Message<'_>,
-        shown: Option<&[u8]>,
+        shown_subject: Option<&[u8]>,
     ) -> bool {
         router.charge(price::IMPORT);
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
-        import_path.shown = shown;
-        import_path.is_answer = true;
+        import_path.shown_subject = shown_subject;
+        import_path.is_response = true;
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, message, None, &mut import_path)
     }
@@ -233,15 +235,15 @@ impl Services {
         router: &mut Router,
         (account, sender, is_reached): (AccountId, Sender, bool),
         message: &Message<'_>,
-        shown: Option<&[u8]>,
+        shown_subject: Option<&[u8]>,
         describe: Describe<'_>,
         journal: Option<&mut Journal>,
     ) {
-        router.charge(price::LOOK_UP);
+        router.charge(price::LOOKUP);
         let scope = Scope::published(account);
         let mut import_path = ImportPath::new(account, sender, true, describe);
-        import_path.delivered = Some(is_reached);
-        import_path.shown = shown;
+        import_path.reached_in_first_account = Some(is_reached);
+        import_path.shown_subject = shown_subject;
         import_path.journal = journal;
         self.route_across_accounts(router, scope, message, None, &mut import_path);
     }
@@ -293,26 +295,31 @@ impl Services {
     pub fn receive(
         &mut self,
         router: &mut Router,
-        carried: &Carried<'_>,
-        memo: &mut Memo,
+        forwarded: &ForwardedMessages<'_>,
+        hint: &mut CacheHint,
     ) -> usize {
-        if carried.uniform.count == 1 {
-            self.receive_one(router, carried, memo);
+        if forwarded.uniform.count == 1 {
+            self.receive_one(router, forwarded, hint);
             return 1;
         }
-        for (one, done) in carried.singly().zip(1..) {
-            self.receive_one(router, &one, memo);
+        for (single, processed) in forwarded.iter_single().zip(1..) {
+            self.receive_one(router, &single, hint);
             router.charge(price::OPERATION);
             if router.is_spent() {
-                return done;
+                return processed;
             }
         }
-        carried.uniform.count
+        forwarded.uniform.count
     }
 
-    fn receive_one(&mut self, router: &mut Router, carried: &Carried<'_>, memo: &mut Memo) {
-        if router.receive_here(carried, memo, Unwatched) {
-            self.respond_from_lane(router, carried, None, None);
+    fn receive_one(
+        &mut self,
+        router: &mut Router,
+        forwarded: &ForwardedMessages<'_>,
+        hint: &mut CacheHint,
+    ) {
+        if router.receive_in_account(forwarded, hint, Unwatched) {
+            self.respond_from_lane(router, forwarded, None, None);
         }
     }
 
@@ -320,25 +327,25 @@ impl Services {
     pub fn receive_traced(
         &mut self,
         router: &mut Router,
-        carried: &Carried<'_>,
+        forwarded: &ForwardedMessages<'_>,
         journal: &mut Journal,
     ) {
-        let mut memo = Memo::default();
-        if router.receive_here(carried, &mut memo, &mut *journal) {
-            self.respond_from_lane(router, carried, None, Some(journal));
+        let mut hint = CacheHint::default();
+        if router.receive_in_account(forwarded, &mut hint, &mut *journal) {
+            self.respond_from_lane(router, forwarded, None, Some(journal));
         }
     }
 
-    /// Delivers a message from another shard with the displayed subject `shown`.
+    /// Delivers a message from another shard with the displayed subject `shown_subject`.
     pub fn receive_shown(
         &mut self,
         router: &mut Router,
-        shown: &[u8],
-        carried: &Carried<'_>,
-        memo: &mut Memo,
+        shown_subject: &[u8],
+        forwarded: &ForwardedMessages<'_>,
+        hint: &mut CacheHint,
     ) {
-        if router.receive_here(carried, memo, Shown(shown)) {
-            self.respond_from_lane(router, carried, Some(shown), None);
+        if router.receive_in_account(forwarded, hint, ShownSubject(shown_subject)) {
+            self.respond_from_lane(router, forwarded, Some(shown_subject), None);
         }
     }
 
@@ -351,13 +358,13 @@ impl Services {
             body,
         } = event;
         router.charge(body.len());
-        let before = router.budget();
-        self.say(router, *account, destination, headers, body);
-        router.charge(router.budget().used_since(before) * (price::EVENT_FACTOR - 1));
+        let budget_before = router.budget();
+        self.publish_server_message(router, *account, destination, headers, body);
+        router.charge(router.budget().used_since(budget_before) * (price::EVENT_FACTOR - 1));
     }
 
     /// Publishes a reply or an event of the server itself.
-    pub fn say(
+    pub fn publish_server_message(
         &mut self,
         router: &mut Router,
         account: AccountId,
@@ -368,7 +375,7 @@ impl Services {
         let mut tail = Vec::with_capacity(headers.len() + payload.len() + 16);
         let message = Message::write(subject, b"", headers, payload, &mut tail);
         let describe = |_| ClientInfo::default();
-        let mut import_path = ImportPath::of_server(account, router.lanes.shard(), &describe);
+        let mut import_path = ImportPath::from_server(account, router.lanes.shard(), &describe);
         let scope = Scope::published(account);
         self.route_across_accounts(router, scope, &message, None, &mut import_path);
     }
@@ -380,10 +387,10 @@ impl Services {
 
     /// Removes a subscription, and cancels the pending responses that only it would have received.
     pub fn unsubscribe(&mut self, router: &mut Router, id: SubscriptionId) {
-        let awaited = self.awaited_by(router, id);
+        let pending = self.pending_keys_for(router, id);
         router.unsubscribe(id);
-        for key in awaited {
-            self.forget_if_unwanted(router, key);
+        for key in pending {
+            self.cancel_if_no_interest(router, key);
         }
         self.end_pulls(router);
     }
@@ -391,10 +398,10 @@ impl Services {
     /// Expires timed-out pending responses, as far as the budget allows.
     pub fn expire(&mut self, router: &mut Router) {
         while !router.is_spent()
-            && let Some(awaited) = self.replies.expired(router.now())
+            && let Some(pending) = self.replies.pop_expired(router.now())
         {
-            router.charge(price::LOOK_UP);
-            self.report_failure(router, &awaited, Failure::Timeout);
+            router.charge(price::LOOKUP);
+            self.report_failure(router, &pending, Failure::Timeout);
             self.end_pulls(router);
         }
     }
@@ -413,7 +420,7 @@ impl Services {
     }
 
     /// The number of pending responses on this shard.
-    pub fn responses_awaited(&self) -> usize {
+    pub fn pending_response_count(&self) -> usize {
         self.replies.len()
     }
 
@@ -427,29 +434,29 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
-        if import_path.is_answer && is_server_request(message.subject) {
+        if import_path.is_response && is_server_request(message.subject) {
             return false;
         }
-        if self.nested == 0 {
+        if self.depth == 0 {
             self.crossings_steps = 0;
         }
-        self.nested += 1;
+        self.depth += 1;
         let reached = self.deliver_and_cross(router, scope, message, shared, import_path);
-        self.nested -= 1;
+        self.depth -= 1;
         self.end_pulls(router);
         reached
     }
 
     /// Charges for routing a message into another account. Returns `false` if a limit is reached.
     fn charge_crossing(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
-        if self.nested > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
-            self.counters.requests_refused += 1;
+        if self.depth > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
+            self.counters.requests_rejected += 1;
             return false;
         }
         let steps = price::IMPORT
             + message.subject.len() / price::SUBJECT_BYTES
             + message.headers().len() / price::HEADER_BYTES
-            + message.tail.len() / price::COPIED;
+            + message.tail.len() / price::COPIED_BYTES_PER_STEP;
         self.crossings_steps += steps;
         router.charge(steps);
         true
@@ -464,8 +471,8 @@ impl Services {
         import_path: &mut ImportPath<'_>,
     ) -> bool {
         let account = scope.account();
-        let mut memo = Memo::default();
-        let Some(hops) = router.interest.hops(scope, message.subject, &mut memo) else {
+        let mut hint = CacheHint::default();
+        let Some(hops) = router.interest.hops(scope, message.subject, &mut hint) else {
             return false;
         };
         let publisher = Publisher {
@@ -474,21 +481,25 @@ impl Services {
             // The publisher has no subscriptions in another account. And if it is on another shard,
             // its slot may belong to a different connection here.
             echo: import_path.echo || scope.audience() == Audience::SERVED,
-            memo: &mut memo,
+            hint: &mut hint,
         };
-        let delivered = import_path.delivered.take();
-        let mut reached = match (&mut import_path.journal, import_path.shown) {
+        let delivered = import_path.reached_in_first_account.take();
+        let mut reached = match (&mut import_path.journal, import_path.shown_subject) {
             _ if delivered.is_some() => delivered == Some(true),
-            (Some(journal), _) => router.publish_here(publisher, *message, shared, &mut **journal),
-            (None, Some(shown)) => router.publish_here(publisher, *message, shared, Shown(shown)),
-            (None, None) => router.publish_here(publisher, *message, shared, Unwatched),
+            (Some(journal), _) => {
+                router.publish_in_account(publisher, *message, shared, &mut **journal)
+            }
+            (None, Some(shown_subject)) => {
+                router.publish_in_account(publisher, *message, shared, ShownSubject(shown_subject))
+            }
+            (None, None) => router.publish_in_account(publisher, *message, shared, Unwatched),
         };
-        let imports = match hops.len() {
+        let import_count = match hops.len() {
             // No need to check: if the only import has no subscriber, no response stays pending.
             ..=1 => 1,
             _ => router.count_imports_with_interest(account, &hops),
         };
-        let responders = usize::from(reached) + imports;
+        let responders = usize::from(reached) + import_count;
         for hop in &hops {
             import_path.responders = responders;
             if !self.charge_crossing(router, message) {
@@ -499,7 +510,7 @@ impl Services {
                     self.request(router, account, *import, subject, message, import_path)
                 }
                 Hop::Response => {
-                    self.take_response(router, account, message, shared, import_path);
+                    self.handle_response(router, account, message, shared, import_path);
                     // As in nats-server, a response counts as delivered even if no request awaits
                     // it.
                     true
@@ -507,7 +518,7 @@ impl Services {
             };
         }
         if scope.audience() == Audience::SERVED {
-            self.feed_streams(router, account, message, shared, import_path);
+            self.deliver_to_importers(router, account, message, shared, import_path);
         }
         reached
     }
@@ -517,7 +528,7 @@ impl Services {
     ///
     /// No subscriber there can respond to a request. So these deliveries do not count as reaching a
     /// recipient, and a queue group there gets its own copy.
-    fn feed_streams(
+    fn deliver_to_importers(
         &mut self,
         router: &mut Router,
         exporter: AccountId,
@@ -530,46 +541,46 @@ impl Services {
         }
         let accounts = Arc::clone(router.interest.accounts());
         for (importer, import) in accounts.streams_from(exporter) {
-            router.charge(price::LOOK_UP);
-            if import_path.has_been_in(importer) || !import.takes(message.subject) {
+            router.charge(price::LOOKUP);
+            if import_path.has_visited(importer) || !import.matches(message.subject) {
                 continue;
             }
-            let subject = import.subject_here(message.subject);
+            let subject = import.local_subject(message.subject);
             // Other servers get the message in the exporting account, and deliver it to their own
             // importers.
             let scope = Scope::new(importer, Audience::CLIENTS);
-            let mut memo = Memo::default();
-            if !router.interest.is_heard(scope, &subject, &mut memo) {
+            let mut hint = CacheHint::default();
+            if !router.interest.has_recipients(scope, &subject, &mut hint) {
                 continue;
             }
             let publisher = Publisher {
                 sender: import_path.sender,
                 scope,
                 echo: true,
-                memo: &mut memo,
+                hint: &mut hint,
             };
             let message = Message {
                 subject: &subject,
                 ..*message
             };
             if let Some(journal) = &mut import_path.journal {
-                journal.cross_stream(importer, &subject);
+                journal.record_stream_import(importer, &subject);
             }
             match &mut import_path.journal {
                 Some(journal) if import.allow_trace => {
-                    router.publish_here(publisher, message, shared, &mut **journal);
+                    router.publish_in_account(publisher, message, shared, &mut **journal);
                 }
                 // The message is trace-only, and the import does not allow tracing.
                 Some(journal) if !journal.delivers() => {}
                 _ => {
-                    router.publish_here(publisher, message, shared, Unwatched);
+                    router.publish_in_account(publisher, message, shared, Unwatched);
                 }
             }
         }
     }
 
     /// Applies the account's subject mappings. Returns `None` if they drop the message.
-    fn mapped<'s>(
+    fn apply_mappings<'s>(
         &mut self,
         router: &mut Router,
         account: AccountId,
@@ -577,39 +588,43 @@ impl Services {
     ) -> Option<Cow<'s, [u8]>> {
         let accounts = Arc::clone(router.interest.accounts());
         let mappings = accounts.get(account).map(|account| &account.mappings);
-        let steps = mappings.map_or(0, |mappings| mappings.price(subject));
+        let steps = mappings.map_or(0, |mappings| mappings.cost(subject));
         self.crossings_steps += steps;
         router.charge(steps);
         let mapping = mappings.and_then(|mappings| mappings.find(subject));
         let subject = match mapping {
             None => Cow::Borrowed(subject),
-            Some(mapping) => match mapping.map(subject, &mut |below| self.rng.below(below)) {
+            Some(mapping) => match mapping.map(subject, &mut |bound| self.rng.below(bound)) {
                 Mapped::To(mapped) => Cow::Owned(mapped),
-                Mapped::Nowhere => return None,
+                Mapped::Dropped => return None,
             },
         };
         subject::is_short_enough(&subject).then_some(subject)
     }
 
     /// The pending responses whose reply subject matches a subscription.
-    fn awaited_by(&self, router: &Router, id: SubscriptionId) -> Vec<u32> {
+    fn pending_keys_for(&self, router: &Router, id: SubscriptionId) -> Vec<u32> {
         if self.replies.len() == 0 {
             return Vec::new();
         }
         let (account, pattern) = router.interest.pattern_of_subscription(id);
-        Pattern::new(pattern).map_or_else(Vec::new, |pattern| self.replies.of(account, pattern))
+        Pattern::new(pattern).map_or_else(Vec::new, |pattern| {
+            self.replies.find_matching(account, pattern)
+        })
     }
 
     /// Cancels a pending response if no subscription would receive it.
-    fn forget_if_unwanted(&mut self, router: &mut Router, key: u32) {
+    fn cancel_if_no_interest(&mut self, router: &mut Router, key: u32) {
         let Some((importer, reply)) = self.replies.get(key).map(PendingResponse::requester) else {
             return;
         };
         let scope = Scope::published(importer);
-        if !router.interest.is_heard(scope, reply, &mut Memo::default())
-            && let Some(awaited) = self.replies.remove(key)
+        if !router
+            .interest
+            .has_recipients(scope, reply, &mut CacheHint::default())
+            && let Some(pending) = self.replies.remove(key)
         {
-            self.report_failure(router, &awaited, Failure::InterestLost);
+            self.report_failure(router, &pending, Failure::InterestLost);
         }
     }
 
@@ -618,24 +633,24 @@ impl Services {
         &mut self,
         router: &mut Router,
         exporter: AccountId,
-        measured: &Measured,
+        measurement: &Measurement,
         outcome: &Outcome,
     ) {
         let id = self.event_id();
-        let json = measured.metric(&id, outcome, router.now(), self.wall);
-        self.say(router, exporter, measured.subject.as_bytes(), b"", &json);
+        let json = measurement.metric(&id, outcome, router.now(), self.wall);
+        self.publish_server_message(router, exporter, measurement.subject.as_bytes(), b"", &json);
     }
 
     /// Publishes why a response will not arrive, if its request is measured.
-    fn report_failure(&mut self, router: &mut Router, awaited: &PendingResponse, failure: Failure) {
-        if let Some(measured) = &awaited.measured {
+    fn report_failure(&mut self, router: &mut Router, pending: &PendingResponse, failure: Failure) {
+        if let Some(measurement) = &pending.measurement {
             let outcome = Outcome::Failed(failure);
-            self.report(router, awaited.exporter, measured, &outcome);
+            self.report(router, pending.exporter, measurement, &outcome);
         }
     }
 }
 
 /// Narrows a message length, whose limit fits in 32 bits.
-fn narrow(len: usize) -> u32 {
+fn to_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

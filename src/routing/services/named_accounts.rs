@@ -9,7 +9,7 @@ use super::Services;
 use super::import_path::ImportPath;
 use super::replies::PendingResponse;
 use crate::account::ExportId;
-use crate::interest::{Memo, Scope};
+use crate::interest::{CacheHint, Scope};
 use crate::router::{Publisher, Router, Sender, Unwatched};
 use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
@@ -25,23 +25,23 @@ pub enum NamedAccount {
     /// The last account that the request passed through.
     Name(String),
     /// The header cannot be parsed, or may have been written by a client.
-    Unclear,
+    Untrusted,
 }
 
 impl NamedAccount {
     /// Parses a header block. A server appends its header to whatever the client sent, and may have
     /// split the client's lines differently than this parser does. So the header is trusted only if
     /// its name occurs exactly once.
-    pub fn of(block: &[u8]) -> NamedAccount {
+    pub fn from_headers(block: &[u8]) -> NamedAccount {
         let name = REQUEST_INFO.as_bytes();
         match memchr::memmem::find_iter(block, name).count() {
             0 => return NamedAccount::None,
             1 => {}
-            _ => return NamedAccount::Unclear,
+            _ => return NamedAccount::Untrusted,
         }
-        match ClientInfo::in_headers(block) {
+        match ClientInfo::from_headers(block) {
             Some(Ok(mut client)) => NamedAccount::Name(std::mem::take(client.last_account())),
-            Some(Err(_)) | None => NamedAccount::Unclear,
+            Some(Err(_)) | None => NamedAccount::Untrusted,
         }
     }
 }
@@ -51,29 +51,29 @@ impl Services {
     /// pending response. The request passes through none of that account's imports, because the
     /// leaf node has already applied them. Returns whether it was delivered.
     #[cold]
-    pub fn request_in_named(
+    pub fn request_in_account(
         &mut self,
         router: &mut Router,
         account: AccountId,
         sender: Sender,
         message: &Message<'_>,
     ) -> bool {
-        router.charge(price::IMPORT + message.tail.len() / price::COPIED);
+        router.charge(price::IMPORT + message.tail.len() / price::COPIED_BYTES_PER_STEP);
         let system = router.interest.accounts().system();
         let mut reply = Vec::new();
         if !message.reply().is_empty() {
-            let awaited = PendingResponse {
+            let pending = PendingResponse {
                 exporter: account,
                 importer: system,
                 reply: message.reply().into(),
-                export: ExportId::of_jetstream(account),
+                export: ExportId::for_jetstream(account),
                 kind: ResponseKind::Singleton,
                 threshold: RESPONSE_THRESHOLD,
-                measured: None,
+                measurement: None,
                 is_pull: false,
-                asked: None,
+                origin: None,
             };
-            let Ok(key) = self.wait_for(router, awaited) else {
+            let Ok(key) = self.register_pending(router, pending) else {
                 return false;
             };
             reply = self.replies.subject(key);
@@ -82,17 +82,18 @@ impl Services {
         let mut import_path = ImportPath::new(system, sender, true, &describe);
         // `false`: the message is not traced in the other account.
         let crossing = import_path.cross(account, message.subject, Some(message.subject), false);
-        let changed = crossing.headers(message.headers(), None);
-        let block = changed.as_deref().unwrap_or_else(|| message.headers());
+        let rewritten = crossing.headers(message.headers(), None);
+        let block = rewritten.as_deref().unwrap_or_else(|| message.headers());
         let mut tail = Vec::new();
-        let moved = Message::write(message.subject, &reply, block, message.payload(), &mut tail);
+        let forwarded =
+            Message::write(message.subject, &reply, block, message.payload(), &mut tail);
         let publisher = Publisher {
             sender,
             scope: Scope::served(account),
             echo: true,
-            memo: &mut Memo::default(),
+            hint: &mut CacheHint::default(),
         };
-        let is_reached = router.publish_here(publisher, moved, None, Unwatched);
+        let is_reached = router.publish_in_account(publisher, forwarded, None, Unwatched);
         if !is_reached {
             self.replies.take(account, &reply);
         }

@@ -15,11 +15,11 @@ use crate::services::is_for_jetstream;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::reply::{no_responders_headers, unanswered_subject};
+use trunkline_protocols::protocol::reply::{no_responders_headers, no_responders_subject};
 
 /// A JetStream request, as it was made in the importing account.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct RequestOrigin {
     pub(super) subject: Box<[u8]>,
     /// The number of the import that it passed through.
     pub(super) import: usize,
@@ -29,9 +29,9 @@ pub(super) struct Asked {
 
 /// The rejections of one request.
 #[derive(Debug, Default)]
-pub(super) struct Refusals {
+pub(super) struct Rejections {
     /// The imports through which rejections came. `None` stands for the account's own JetStream.
-    from: Vec<Option<usize>>,
+    imports: Vec<Option<usize>>,
     /// [`RequestOrigin::responders`], once a rejection has come through an import. This is the
     /// number of rejections to wait for.
     responders: Option<usize>,
@@ -42,69 +42,76 @@ impl Services {
     /// if the response rejects a request that other recipients also received. The caller must then
     /// not publish the response.
     #[inline]
-    pub fn intercepts_refusal(
+    pub fn intercepts_rejection(
         &mut self,
         router: &mut Router,
         (account, slot): (AccountId, Slot),
         reply: &[u8],
         headers: &[u8],
     ) -> bool {
-        let Some(subject) = unanswered_subject(headers).filter(|one| is_for_jetstream(one)) else {
+        let Some(subject) =
+            no_responders_subject(headers).filter(|candidate| is_for_jetstream(candidate))
+        else {
             return false;
         };
-        router.charge(price::LOOK_UP);
+        router.charge(price::LOOKUP);
         let others = router.other_responders(account, slot, subject);
         if others == OtherResponders::Imports {
             for peer in router
                 .interest
-                .peers_for(Scope::published(account), reply)
+                .peer_shards_for(Scope::published(account), reply)
                 .iter()
             {
-                router.lanes.introduce(peer, account, reply, headers);
+                router.lanes.send_responder(peer, account, reply, headers);
             }
-            self.count_own_refusal(router, account, reply, subject);
+            self.count_local_rejection(router, account, reply, subject);
         }
         others != OtherResponders::None
     }
 
     /// Counts a rejection by the JetStream of the requester's own account.
-    pub(super) fn count_own_refusal(
+    pub(super) fn count_local_rejection(
         &mut self,
         router: &mut Router,
         account: AccountId,
         reply: &[u8],
         subject: &[u8],
     ) {
-        self.count_refusal(router, (account, reply), subject, None);
+        self.count_rejection(router, (account, reply), subject, None);
     }
 
     /// Counts a rejection, which came through an import if `via_import` is set. Sends the 503 once
     /// every recipient has rejected the request.
-    pub(super) fn count_refusal(
+    pub(super) fn count_rejection(
         &mut self,
         router: &mut Router,
         (account, reply): (AccountId, &[u8]),
         subject: &[u8],
-        through: Option<&Asked>,
+        via_import: Option<&RequestOrigin>,
     ) {
         router.charge(price::IMPORT);
-        let request = [reply, b" ", subject].concat();
-        let mut refusals = self.refusals.take(account, &request).unwrap_or_default();
-        let from = through.map(|asked| asked.import);
-        if !refusals.from.contains(&from) {
-            refusals.from.push(from);
+        let request_key = [reply, b" ", subject].concat();
+        let mut rejections = self
+            .rejections
+            .take(account, &request_key)
+            .unwrap_or_default();
+        let from = via_import.map(|origin| origin.import);
+        if !rejections.imports.contains(&from) {
+            rejections.imports.push(from);
         }
-        refusals.responders = through
-            .map(|asked| asked.responders)
-            .or(refusals.responders);
-        if refusals
+        rejections.responders = via_import
+            .map(|origin| origin.responders)
+            .or(rejections.responders);
+        if rejections
             .responders
-            .is_none_or(|all| refusals.from.len() < all)
+            .is_none_or(|total| rejections.imports.len() < total)
         {
-            let bytes = size_of_val(&*refusals.from);
-            return self.refusals.insert(account, &request, refusals, bytes);
+            let bytes = size_of_val(&*rejections.imports);
+            return self
+                .rejections
+                .insert(account, &request_key, rejections, bytes);
         }
-        if let Some(reply) = self.mapped(router, account, reply) {
+        if let Some(reply) = self.apply_mappings(router, account, reply) {
             let headers = no_responders_headers(subject);
             let mut tail = Vec::new();
             let message = Message::write(&reply, b"", &headers, b"", &mut tail);

@@ -11,7 +11,7 @@
 //! shard publishes the measurement once it has both. The subjects and JSON are nats-server's
 //! (`remoteLatency`).
 
-use super::latency::{Measured, Outcome, nanos};
+use super::latency::{Measurement, Outcome, nanos};
 use super::recent::Recent;
 use super::{Services, is_measured};
 use crate::interest::Scope;
@@ -22,7 +22,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::ClientInfo;
-use trunkline_protocols::events::{MEASUREMENTS, rfc3339, server_hash};
+use trunkline_protocols::events::{LATENCY_PREFIX, rfc3339, server_hash};
 
 /// Maximum length of a tracked reply subject. Both Trunkline's and nats-server's are under 50
 /// bytes.
@@ -39,7 +39,7 @@ pub(super) struct RemoteLatency {
     arrivals: Recent<Now>,
     /// This shard's requests whose response arrived before the other half, with the response's
     /// arrival time.
-    answered: Recent<(Box<Measured>, Now)>,
+    responded: Recent<(Box<Measurement>, Now)>,
 }
 
 /// The identity of a responder, as sent between shards.
@@ -52,7 +52,7 @@ pub(super) struct Responder {
 
 /// The half of a measurement that the responder's server sends.
 #[derive(Serialize, Deserialize)]
-struct Half<M> {
+struct RemoteHalf<M> {
     account: String,
     req_id: String,
     m2: M,
@@ -61,7 +61,7 @@ struct Half<M> {
 /// The `m2` of a `RemoteHalf` that this server sends, as the responder's server. Times are in
 /// nanoseconds.
 #[derive(Serialize)]
-struct OwnHalf {
+struct LocalHalf {
     status: u16,
     responder: ClientInfo,
     start: String,
@@ -74,26 +74,26 @@ impl RemoteLatency {
         RemoteLatency {
             subject: Box::default(),
             arrivals: Recent::new(),
-            answered: Recent::new(),
+            responded: Recent::new(),
         }
     }
 
     /// Whether other servers send their halves.
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         !self.subject.is_empty()
     }
 
     /// Holds a request whose response has arrived, until the other server's half arrives.
-    pub(super) fn keep(
+    pub(super) fn await_remote_half(
         &mut self,
         account: AccountId,
         subject: &[u8],
-        measured: Box<Measured>,
+        measurement: Box<Measurement>,
         now: Now,
     ) {
-        let bytes = measured.bytes();
-        self.answered
-            .insert(account, subject, (measured, now), bytes);
+        let bytes = measurement.memory_bytes();
+        self.responded
+            .insert(account, subject, (measurement, now), bytes);
     }
 }
 
@@ -101,21 +101,24 @@ impl Services {
     /// Enables remote latency tracking, for a clustered server that has a system account.
     pub fn join_cluster(&mut self, server_name: &str) {
         let hash = server_hash(server_name);
-        self.remote.subject = format!("{MEASUREMENTS}{hash}").into_bytes().into();
-        self.replies.name_server(&hash);
+        self.remote.subject = format!("{LATENCY_PREFIX}{hash}").into_bytes().into();
+        self.replies.set_server_hash(&hash);
     }
 
     /// Whether a message of the system account is for [`Services::handle_remote_half`].
     #[inline]
-    pub fn is_half(&self, subject: &[u8]) -> bool {
+    pub fn is_remote_half(&self, subject: &[u8]) -> bool {
         *self.remote.subject == *subject
     }
 
     /// Records the arrival time of a request that another server measures.
     #[cold]
-    pub fn note_arrival(&mut self, router: &mut Router, account: AccountId, reply: &[u8]) {
-        router.charge(price::LOOK_UP);
-        if self.remote.is_on() && reply.len() <= REPLY_BYTES_MAX && hash_in(reply).is_some() {
+    pub fn record_arrival(&mut self, router: &mut Router, account: AccountId, reply: &[u8]) {
+        router.charge(price::LOOKUP);
+        if self.remote.is_enabled()
+            && reply.len() <= REPLY_BYTES_MAX
+            && server_hash_in(reply).is_some()
+        {
             self.remote.arrivals.insert(account, reply, router.now(), 0);
         }
     }
@@ -130,10 +133,13 @@ impl Services {
             b""
         };
         router.charge(price::IMPORT + json.len());
-        let Ok(half) = serde_json::from_slice::<Half<Responder>>(json) else {
+        let Ok(half) = serde_json::from_slice::<RemoteHalf<Responder>>(json) else {
             return;
         };
-        let account = router.interest.accounts().named(half.account.as_bytes());
+        let account = router
+            .interest
+            .accounts()
+            .find_by_name(half.account.as_bytes());
         let subject = half.req_id.as_bytes();
         let is_valid = subject.len() <= REPLY_BYTES_MAX && is_measured(subject);
         if let Some(account) = account.filter(|_| is_valid && half.m2.service.is_some()) {
@@ -153,20 +159,20 @@ impl Services {
     ) {
         let mut peers = router
             .interest
-            .peers_for(Scope::published(account), subject);
+            .peer_shards_for(Scope::published(account), subject);
         // Without a service time, the responder is a client of this server.
         if responder.service.is_none() {
             peers = peers.union(router.links.other_shards_with(LinkKind::GatewayIn));
         }
         for peer in peers.iter() {
             let info = serde_json::to_vec(&responder).expect("plain data turns into JSON");
-            router.lanes.introduce(peer, account, subject, &info);
+            router.lanes.send_responder(peer, account, subject, &info);
         }
-        self.take_responder(router, account, subject, responder);
+        self.attach_responder(router, account, subject, responder);
     }
 
     /// Attaches a responder to the request that this shard made, or received on a link.
-    pub(super) fn take_responder(
+    pub(super) fn attach_responder(
         &mut self,
         router: &mut Router,
         account: AccountId,
@@ -174,17 +180,17 @@ impl Services {
         responder: Responder,
     ) {
         if let Some(key) = self.replies.find(account, subject) {
-            let awaited = self.replies.get_mut(key);
-            if let Some(measured) = awaited.and_then(|awaited| awaited.measured.as_mut()) {
-                measured.responder = Some(responder);
+            let pending = self.replies.get_mut(key);
+            if let Some(measurement) = pending.and_then(|pending| pending.measurement.as_mut()) {
+                measurement.responder = Some(responder);
             }
         } else if responder.service.is_some() {
-            if let Some((measured, at)) = self.remote.answered.take(account, subject) {
-                let outcome = Outcome::Answered(Box::new(responder), at);
-                self.report(router, account, &measured, &outcome);
+            if let Some((measurement, at)) = self.remote.responded.take(account, subject) {
+                let outcome = Outcome::Responded(Box::new(responder), at);
+                self.report(router, account, &measurement, &outcome);
             }
-        } else if let Some(arrived) = self.remote.arrivals.take(account, subject) {
-            self.send_half(router, account, subject, responder.responder, arrived);
+        } else if let Some(arrived_at) = self.remote.arrivals.take(account, subject) {
+            self.send_half(router, account, subject, responder.responder, arrived_at);
         }
     }
 
@@ -194,34 +200,34 @@ impl Services {
         account: AccountId,
         subject: &[u8],
         responder: ClientInfo,
-        arrived: Now,
+        arrived_at: Now,
     ) {
         let accounts = router.interest.accounts();
-        let total = nanos(router.now().since(arrived));
-        let half = Half {
+        let total = nanos(router.now().since(arrived_at));
+        let half = RemoteHalf {
             account: accounts.name(account).to_owned(),
             req_id: String::from_utf8_lossy(subject).into_owned(),
-            m2: OwnHalf {
+            m2: LocalHalf {
                 status: 200,
-                start: rfc3339(self.wall.at(arrived)),
+                start: rfc3339(self.wall.at(arrived_at)),
                 service: total.saturating_sub(responder.round_trip_nanos),
                 total,
                 responder,
             },
         };
         let json = serde_json::to_vec(&half).expect("plain data turns into JSON");
-        let to = [
-            MEASUREMENTS.as_bytes(),
-            hash_in(subject).unwrap_or_default(),
+        let destination = [
+            LATENCY_PREFIX.as_bytes(),
+            server_hash_in(subject).unwrap_or_default(),
         ]
         .concat();
         let system = accounts.system();
-        self.say(router, system, &to, b"", &json);
+        self.publish_server_message(router, system, &destination, b"", &json);
     }
 }
 
 /// The token in a measured reply subject that identifies the requester's server.
-fn hash_in(reply: &[u8]) -> Option<&[u8]> {
+fn server_hash_in(reply: &[u8]) -> Option<&[u8]> {
     let hash = reply.rsplit(|byte| *byte == b'.').nth(1)?;
     (!hash.is_empty() && hash.iter().all(u8::is_ascii_alphanumeric)).then_some(hash)
 }

@@ -20,23 +20,23 @@ pub struct Requester {
 
 impl Services {
     /// Sends the requester's details to the shards that will receive a request to `subject`.
-    pub fn introduce_requester(
+    pub fn broadcast_requester(
         &mut self,
         router: &mut Router,
         account: AccountId,
         subject: &[u8],
         requester: Requester,
     ) {
-        let steps = price::LOOK_UP + bytes_of(&requester.info) / price::HEADER_BYTES;
+        let steps = price::LOOKUP + info_bytes(&requester.info) / price::HEADER_BYTES;
         // In a cluster, the API subscribes as a queue group, so notify every shard that might be
         // picked.
         for peer in router
             .interest
-            .possible_peers_for(Scope::published(account), subject)
+            .possible_peer_shards_for(Scope::published(account), subject)
             .iter()
         {
             router.charge(steps);
-            router.lanes.burden(peer, steps);
+            router.lanes.add_load(peer, steps);
             let value = Box::new(requester.clone());
             router.lanes.send_host_message(peer, account, value);
         }
@@ -46,29 +46,28 @@ impl Services {
 
     /// Stores the details of a requester on any shard.
     pub fn record_requester(&mut self, account: AccountId, requester: Requester) {
-        let name = name_of(requester.sender);
-        let bytes = bytes_of(&requester.info);
-        self.requesters
-            .insert(account, &name, requester.info, bytes);
+        let key = sender_key(requester.sender);
+        let bytes = info_bytes(&requester.info);
+        self.requesters.insert(account, &key, requester.info, bytes);
     }
 
     /// A publisher's stored details. They are evicted after thousands of later requesters.
     pub fn requester(&self, account: AccountId, sender: Sender) -> Option<&ClientInfo> {
-        self.requesters.get(account, &name_of(sender))
+        self.requesters.get(account, &sender_key(sender))
     }
 }
 
-fn name_of(sender: Sender) -> Vec<u8> {
-    let mut name = vec![sender.shard.0];
+fn sender_key(sender: Sender) -> Vec<u8> {
+    let mut key = vec![sender.shard.0];
     if let Some(connection) = sender.connection() {
-        name.extend(connection.slot.0.to_le_bytes());
-        name.extend(connection.reuse.to_le_bytes());
+        key.extend(connection.slot.0.to_le_bytes());
+        key.extend(connection.generation.to_le_bytes());
     }
-    name
+    key
 }
 
 /// Approximate memory usage, including the strings that the client chooses.
-fn bytes_of(info: &ClientInfo) -> usize {
+fn info_bytes(info: &ClientInfo) -> usize {
     let texts = [&info.user, &info.name, &info.lang, &info.version, &info.jwt];
     let texts = texts.into_iter().chain(&info.tags);
     size_of::<ClientInfo>() + texts.map(String::len).sum::<usize>()

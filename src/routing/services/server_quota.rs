@@ -11,77 +11,78 @@
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{
-    SYSTEM_REQUEST_BYTES, SYSTEM_REQUESTS_BYTES_MAX, SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX,
+    ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX, SYSTEM_REQUEST_BYTES, SYSTEM_REQUESTS_BYTES_MAX,
 };
 
 /// The remaining quotas of one shard's clients.
 #[derive(Debug)]
 pub(super) struct ServerQuota {
     /// Indexed by account, up to the highest one that has made a request.
-    of_accounts: Vec<Allowance>,
-    of_all: Allowance,
+    by_account: Vec<TokenBucket>,
+    global: TokenBucket,
 }
 
 /// A token bucket of bytes, which refills completely in one second.
 #[derive(Clone, Copy, Debug)]
-struct Allowance {
-    left: u64,
-    at: Now,
+struct TokenBucket {
+    tokens: u64,
+    refilled_at: Now,
 }
 
 impl ServerQuota {
     pub(super) fn new() -> ServerQuota {
         ServerQuota {
-            of_accounts: Vec::new(),
-            of_all: Allowance::full(SYSTEM_REQUESTS_BYTES_MAX),
+            by_account: Vec::new(),
+            global: TokenBucket::full(SYSTEM_REQUESTS_BYTES_MAX),
         }
     }
 
     /// Whether an account may make a request of `bytes` now. Deducts the bytes if so.
     pub(super) fn admit_request(&mut self, account: AccountId, bytes: usize, now: Now) -> bool {
         let index = account.index();
-        if self.of_accounts.len() <= index {
-            let full = Allowance::full(SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX);
-            self.of_accounts.resize(index + 1, full);
+        if self.by_account.len() <= index {
+            let full = TokenBucket::full(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX);
+            self.by_account.resize(index + 1, full);
         }
-        let of_account = &mut self.of_accounts[index];
-        of_account.refill(SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX, now);
-        self.of_all.refill(SYSTEM_REQUESTS_BYTES_MAX, now);
+        let account_bucket = &mut self.by_account[index];
+        account_bucket.refill(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX, now);
+        self.global.refill(SYSTEM_REQUESTS_BYTES_MAX, now);
         // A request larger than the whole quota is allowed when the bucket is full.
-        let bytes = (bytes as u64 + SYSTEM_REQUEST_BYTES).min(SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX);
-        if of_account.left < bytes || self.of_all.left < bytes {
+        let bytes = (bytes as u64 + SYSTEM_REQUEST_BYTES).min(ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX);
+        if account_bucket.tokens < bytes || self.global.tokens < bytes {
             return false;
         }
-        of_account.left -= bytes;
-        self.of_all.left -= bytes;
+        account_bucket.tokens -= bytes;
+        self.global.tokens -= bytes;
         true
     }
 
     /// Deducts more bytes for the request that was just admitted, saturating at zero.
-    pub(super) fn take_more(&mut self, account: AccountId, bytes: usize) {
-        let of_account = self.of_accounts.get_mut(account.index());
-        for allowance in of_account.into_iter().chain([&mut self.of_all]) {
-            allowance.left = allowance.left.saturating_sub(bytes as u64);
+    pub(super) fn deduct_extra(&mut self, account: AccountId, bytes: usize) {
+        let account_bucket = self.by_account.get_mut(account.index());
+        for bucket in account_bucket.into_iter().chain([&mut self.global]) {
+            bucket.tokens = bucket.tokens.saturating_sub(bytes as u64);
         }
     }
 }
 
-impl Allowance {
-    fn full(bytes_max: u64) -> Allowance {
-        Allowance {
-            left: bytes_max,
-            at: Now::ZERO,
+impl TokenBucket {
+    fn full(bytes_max: u64) -> TokenBucket {
+        TokenBucket {
+            tokens: bytes_max,
+            refilled_at: Now::ZERO,
         }
     }
 
     /// `bytes_max` is both the bucket's capacity and its refill rate per second.
     fn refill(&mut self, bytes_max: u64, now: Now) {
-        let micros = u64::try_from(now.since(self.at).as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(now.since(self.refilled_at).as_micros()).unwrap_or(u64::MAX);
         let earned = bytes_max.saturating_mul(micros) / 1_000_000;
-        // If less than one byte was earned, keep `at` so that the elapsed time accumulates.
+        // If less than one byte was earned, keep `refilled_at` so that the elapsed time
+        // accumulates.
         if earned > 0 {
-            self.left = self.left.saturating_add(earned).min(bytes_max);
-            self.at = now;
+            self.tokens = self.tokens.saturating_add(earned).min(bytes_max);
+            self.refilled_at = now;
         }
     }
 }
@@ -105,7 +106,7 @@ mod tests {
     fn an_account_has_a_burst_and_a_rate() {
         let mut requests = ServerQuota::new();
         let start = Now::ZERO.after(Duration::from_secs(5));
-        let most = SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX / SYSTEM_REQUEST_BYTES;
+        let most = ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX / SYSTEM_REQUEST_BYTES;
         assert_eq!(allowed(&mut requests, A, 0, start), most);
         assert_eq!(allowed(&mut requests, A, 0, start), 0);
         let later = start.after(Duration::from_millis(250));
@@ -118,7 +119,7 @@ mod tests {
     fn what_is_added_to_a_request_counts_too() {
         let mut requests = ServerQuota::new();
         assert!(requests.admit_request(A, 0, Now::ZERO));
-        requests.take_more(A, 2 << 20);
+        requests.deduct_extra(A, 2 << 20);
         assert_eq!(allowed(&mut requests, A, 0, Now::ZERO), 0);
         assert!(requests.admit_request(B, 0, Now::ZERO));
     }
@@ -129,12 +130,12 @@ mod tests {
         let now = Now::ZERO;
         allowed(&mut requests, A, 4_000, now);
         assert!(requests.admit_request(B, 4_000, now));
-        let most = SYSTEM_REQUESTS_BYTES_MAX / SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX;
+        let most = SYSTEM_REQUESTS_BYTES_MAX / ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX;
         let mut asked = 0;
         for account in 2..200 {
             asked += allowed(&mut requests, AccountId(account), 0, now);
         }
-        let each = SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX / SYSTEM_REQUEST_BYTES;
+        let each = ACCOUNT_SYSTEM_REQUESTS_BYTES_MAX / SYSTEM_REQUEST_BYTES;
         assert!(asked <= most * each, "all together are bounded");
     }
 

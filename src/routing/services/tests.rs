@@ -7,9 +7,7 @@ use crate::lanes::{self, Item, Lanes, Sender};
 use crate::router::{OutboxLimits, Published};
 use std::time::Duration;
 use trunkline_base::ids::{ConnectionId, ShardId, Slot};
-use trunkline_base::limits::{
-    IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX,
-};
+use trunkline_base::limits::{ACCOUNT_RESPONSES_BYTES_MAX, IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX};
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::model;
 use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind, ResponseKind};
@@ -29,7 +27,7 @@ fn chain_with(length: usize, responses: ResponseKind) -> Arc<Accounts> {
 }
 
 fn chain_of(length: usize, responses: ResponseKind) -> Vec<model::Account> {
-    let mut list = model::predefined();
+    let mut list = model::builtin_accounts();
     list.truncate(1);
     for index in 1..=length {
         list.push(model::Account {
@@ -75,7 +73,7 @@ struct Shard {
 fn shard(lanes: Lanes, accounts: &Arc<Accounts>) -> Shard {
     let limits = OutboxLimits {
         pending: 1 << 20,
-        stall: false,
+        may_stall_publishers: false,
     };
     let mut router = Router::new(
         lanes,
@@ -111,25 +109,25 @@ fn subscribe(shard: &mut Shard, slot: Slot, account: AccountId, pattern: &str) -
 fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) -> bool {
     let mut tail = Vec::new();
     let message = Message::write(subject.as_bytes(), reply.as_bytes(), b"", b"hi", &mut tail);
-    let uniform = UniformBatch::of_one(message);
+    let uniform = UniformBatch::single(message);
     let connection = ConnectionId {
         slot: REQUESTER,
-        reuse: 0,
+        generation: 0,
     };
-    let publisher = |memo| Publisher {
+    let publisher = |hint| Publisher {
         sender: Sender::new(ShardId(0), connection),
         scope: Scope::published(account),
         echo: true,
-        memo,
+        hint,
     };
     let describe = |_| ClientInfo::default();
     let Shard { router, services } = shard;
-    match router.publish(publisher(&mut Memo::default()), &uniform, None) {
+    match router.publish(publisher(&mut CacheHint::default()), &uniform, None) {
         Published::Undelivered => false,
         Published::Delivered => true,
         Published::Imported => {
-            let mut memo = Memo::default();
-            services.publish(router, publisher(&mut memo), &uniform, None, &describe)
+            let mut hint = CacheHint::default();
+            services.publish(router, publisher(&mut hint), &uniform, None, &describe)
         }
     }
 }
@@ -137,9 +135,9 @@ fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) ->
 /// The reply subject of the last message sent to a connection.
 fn reply_of(shard: &mut Shard, slot: Slot) -> String {
     let outboxes = &mut shard.router.outboxes;
-    let batch = outboxes.take(slot).expect("something was sent");
+    let batch = outboxes.take_batch(slot).expect("something was sent");
     let bytes: Vec<u8> = batch.slices(0).flatten().copied().collect();
-    outboxes.finished(slot, batch);
+    outboxes.finish_batch(slot, batch);
     let text = String::from_utf8(bytes).expect("text");
     let mut words = text.split(' ');
     words
@@ -165,13 +163,13 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
         );
         // No response stays pending if none can arrive.
         assert_eq!(
-            shard.services.responses_awaited(),
+            shard.services.pending_response_count(),
             if arrives { length } else { 0 }
         );
         if arrives {
             let reply = reply_of(&mut shard, RESPONDER);
             assert!(publish(&mut shard, account_id(length), &reply, ""));
-            assert_eq!(shard.services.responses_awaited(), 0);
+            assert_eq!(shard.services.pending_response_count(), 0);
             assert_eq!(shard.router.counters.delivered.messages, 2);
         }
     }
@@ -180,8 +178,8 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
 #[test]
 fn one_message_crosses_only_so_often() {
     let most = CROSSINGS_STEPS_MAX / price::IMPORT;
-    for (services, refused) in [(most, 0), (most + 1, 1)] {
-        let mut list = model::predefined();
+    for (services, rejected) in [(most, 0), (most + 1, 1)] {
+        let mut list = model::builtin_accounts();
         let model = chain_of(1, ResponseKind::Singleton);
         list.truncate(1);
         for index in 1..=services {
@@ -201,7 +199,7 @@ fn one_message_crosses_only_so_often() {
         // The count restarts with each message.
         for round in 1..=2 {
             publish(&mut shard, AccountId::GLOBAL, "a", "");
-            assert_eq!(shard.services.counters.requests_refused, round * refused);
+            assert_eq!(shard.services.counters.requests_rejected, round * rejected);
         }
     }
 }
@@ -219,7 +217,7 @@ fn expensive_measurements_count_among_the_bytes_of_awaited_responses() {
     let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
     let mut shard = shard(lanes::build(1, 1).remove(0), &accounts);
     subscribe(&mut shard, RESPONDER, account_id(1), "a");
-    let most = RESPONSES_OF_ACCOUNT_BYTES_MAX / BYTES;
+    let most = ACCOUNT_RESPONSES_BYTES_MAX / BYTES;
     let is_taken = |_: &usize| publish(&mut shard, AccountId::GLOBAL, "a", "r");
     let taken = (0..2 * most).take_while(is_taken).count();
     assert!((most * 9 / 10..=most).contains(&taken), "{taken}");
@@ -234,22 +232,22 @@ fn what_is_waited_for_ends_with_the_requesters_interest_or_with_its_time() {
     let other = subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in.1");
     shard.services.unsubscribe(&mut shard.router, inbox);
     assert_eq!(
-        shard.services.responses_awaited(),
+        shard.services.pending_response_count(),
         1,
         "another one wants it"
     );
     shard.services.unsubscribe(&mut shard.router, other);
-    assert_eq!(shard.services.responses_awaited(), 0);
+    assert_eq!(shard.services.pending_response_count(), 0);
     assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in.1"));
     let deadline = Now::ZERO.after(Duration::from_secs(60));
     assert_eq!(shard.services.deadline(), Some(deadline));
     shard.services.expire(&mut shard.router);
-    assert_eq!(shard.services.responses_awaited(), 1);
+    assert_eq!(shard.services.pending_response_count(), 1);
     shard.router.set_now(deadline);
     shard.services.expire(&mut shard.router);
     assert_eq!(
         (
-            shard.services.responses_awaited(),
+            shard.services.pending_response_count(),
             shard.services.deadline()
         ),
         (0, None)
@@ -285,7 +283,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
         let mut shard = shard(ends.pop().expect("two"), &chain(1));
         subscribe(&mut shard, RESPONDER, account_id(1), "a");
         // Only the other shard has interest in the requester's reply subject.
-        let layer = Layer::own(AccountId::GLOBAL);
+        let layer = Layer::clients(AccountId::GLOBAL);
         shard
             .router
             .apply_peer_update(there.shard(), &InterestUpdate::new(layer, b"in", b"", 1));
@@ -299,7 +297,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
             assert!(publish(&mut shard, AccountId::GLOBAL, "fill", ""));
             shard.router.lanes.push(|| Now::ZERO);
         }
-        assert_eq!(shard.router.lanes.waiting(), waiting);
+        assert_eq!(shard.router.lanes.backlog_len(), waiting);
         publish(&mut shard, account_id(1), &reply, "");
         assert_eq!(
             shard.services.counters.responses_congested,
@@ -308,7 +306,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
         assert_eq!(shard.router.counters.dropped_interest_gone, 0);
         let mut passed_on = 0;
         for _ in 0..=waiting + 1 {
-            there.begin_drain(|| Now::NEVER);
+            there.start_drain(|| Now::NEVER);
             while let Some((_, parcel)) = there.next_arrival() {
                 passed_on += parcel.items().filter(is_response).count();
             }

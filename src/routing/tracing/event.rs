@@ -106,11 +106,11 @@ struct Request<'a> {
 
 impl TraceStep<'_> {
     /// Appends the step to a comma-separated list.
-    pub(super) fn write(&self, into: &mut Vec<u8>) {
-        if !into.is_empty() {
-            into.push(b',');
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        if !out.is_empty() {
+            out.push(b',');
         }
-        serde_json::to_writer(into, self).expect("plain data turns into JSON");
+        serde_json::to_writer(out, self).expect("plain data turns into JSON");
     }
 }
 

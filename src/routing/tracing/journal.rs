@@ -11,12 +11,12 @@
 
 use super::StreamStep;
 use super::event::{ConnectionKind, TraceStep};
-use super::request::{hop_behind, with_hop};
+use super::request::{next_hop_name, with_hop};
 use crate::account::Accounts;
 use crate::interest::{Interest, SubscriptionId};
-use crate::lanes::{Lanes, Report, Ticket};
-use crate::links::{Family, LinkKind};
-use crate::router::{Copy, Miss, Onward, OpenLink, StreamTicket, Watch};
+use crate::lanes::{Lanes, TraceReport, TraceTicket};
+use crate::links::{LinkFamily, LinkKind};
+use crate::router::{Envelope, ForwardAction, MissReason, OpenLink, StreamTicket, Watch};
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::TRACE_PART_BYTES_MAX;
@@ -27,18 +27,18 @@ use trunkline_protocols::events::rfc3339;
 pub struct Journal {
     /// The publisher's shard.
     origin: ShardId,
-    ticket: Ticket,
+    ticket: TraceTicket,
     /// The time of all steps, since the Unix epoch.
-    at: Duration,
+    timestamp: Duration,
     /// The queue group of the next deliveries.
     group: Vec<u8>,
     /// Deliveries whose subscriptions have not been resolved yet.
     deliveries: Vec<Delivery>,
-    entries: Vec<Entry>,
+    entries: Vec<JournalEntry>,
     /// The bytes remaining for `deliveries`.
-    room_for_deliveries: usize,
+    delivery_bytes_left: usize,
     /// The bytes remaining for `entries`.
-    room: usize,
+    entry_bytes_left: usize,
     /// The number of steps that did not fit.
     omitted: usize,
     /// The number of other servers that received the message and will report on it.
@@ -47,11 +47,11 @@ pub struct Journal {
 
 /// A journal's steps, rendered for a report.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct RenderedSteps {
     /// The steps as comma-separated JSON.
     steps: Vec<u8>,
     /// The number of steps in `steps`.
-    told: usize,
+    step_count: usize,
     omitted: usize,
 }
 
@@ -61,15 +61,15 @@ pub struct Connection {
     pub number: u64,
     pub name: String,
     /// Set for a link, in which case `name` is the other server's.
-    pub link: Option<Family>,
+    pub link: Option<LinkFamily>,
 }
 
 impl Connection {
     pub(super) fn kind(&self) -> ConnectionKind {
         match self.link {
-            Some(Family::Routes) => ConnectionKind::Route,
-            Some(Family::Gateways) => ConnectionKind::Gateway,
-            Some(Family::Leafs) => ConnectionKind::Leaf,
+            Some(LinkFamily::Routes) => ConnectionKind::Route,
+            Some(LinkFamily::Gateways) => ConnectionKind::Gateway,
+            Some(LinkFamily::Leafs) => ConnectionKind::Leaf,
             None => ConnectionKind::Client,
         }
     }
@@ -81,11 +81,11 @@ struct Delivery {
     slot: Option<Slot>,
     subscription: SubscriptionId,
     group: Vec<u8>,
-    miss: Option<Miss>,
+    miss: Option<MissReason>,
 }
 
 #[derive(Debug)]
-enum Entry {
+enum JournalEntry {
     Mapping {
         to: String,
     },
@@ -103,7 +103,7 @@ enum Entry {
         account: AccountId,
         pattern: String,
         queue: String,
-        miss: Option<Miss>,
+        miss: Option<MissReason>,
     },
     Stream(Box<StreamStep>),
     Link {
@@ -116,7 +116,7 @@ enum Entry {
 
 impl Watch for &mut Journal {
     fn delivers(&self) -> bool {
-        !self.ticket.only
+        !self.ticket.trace_only
     }
 
     fn enter_group(&mut self, name: &[u8]) {
@@ -124,24 +124,37 @@ impl Watch for &mut Journal {
         self.group.extend_from_slice(name);
     }
 
-    fn saw(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<Miss>) {
+    fn on_delivery(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<MissReason>) {
         self.record_delivery(Some(slot), subscription, miss);
     }
 
-    fn send<'p>(
+    fn send_to_shard<'p>(
         &mut self,
         lanes: &mut Lanes,
         to: ShardId,
-        copy: Copy<'_>,
+        envelope: Envelope<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        match self.share() {
+        match self.split_weight() {
             Some(ticket) => {
-                lanes.send_traced(to, ticket, copy.uniform, copy.shared, copy.routing, picks);
+                lanes.send_traced(
+                    to,
+                    ticket,
+                    envelope.uniform,
+                    envelope.shared,
+                    envelope.routing,
+                    picks,
+                );
             }
             // No weight is left. The copy is delivered, but its steps are not reported.
             None if self.delivers() => {
-                lanes.send(to, copy.uniform, copy.shared, copy.routing, picks);
+                lanes.send(
+                    to,
+                    envelope.uniform,
+                    envelope.shared,
+                    envelope.routing,
+                    picks,
+                );
             }
             None => {}
         }
@@ -151,16 +164,16 @@ impl Watch for &mut Journal {
         true
     }
 
-    fn reach_streams(
+    fn on_stream_match(
         &mut self,
         subscription: SubscriptionId,
-        may_be_shown: bool,
+        allows_trace: bool,
         deliver: &mut dyn FnMut(Option<StreamTicket>) -> bool,
     ) {
-        let share = may_be_shown.then(|| self.share()).flatten();
+        let share = allows_trace.then(|| self.split_weight()).flatten();
         // A trace-only message is sent to streams only to get their report.
         if share.is_some() || self.delivers() {
-            let ticket = share.unwrap_or(Ticket {
+            let ticket = share.unwrap_or(TraceTicket {
                 weight: 0,
                 ..self.ticket
             });
@@ -174,48 +187,49 @@ impl Watch for &mut Journal {
         self.record_delivery(None, subscription, None);
     }
 
-    fn reach_link(&mut self, link: &OpenLink, headers: &[u8]) -> Onward {
-        let can_follow = link.has_traces && link.has_headers;
-        let hop = hop_behind(headers, link.number.0, link.kind == LinkKind::Spoke);
-        let headers = can_follow.then(|| with_hop(headers, &hop)).flatten();
+    fn on_link_match(&mut self, link: &OpenLink, headers: &[u8]) -> ForwardAction {
+        let supports_tracing = link.has_traces && link.has_headers;
+        let hop = next_hop_name(headers, link.number.0, link.kind == LinkKind::Spoke);
+        let headers = supports_tracing.then(|| with_hop(headers, &hop)).flatten();
         let slot = link.id.slot;
         let hop = headers.is_some().then_some(hop);
         self.hops += u32::from(hop.is_some());
-        if self.take_room(STEP_BYTES + hop.as_ref().map_or(0, String::len)) {
-            self.entries.push(Entry::Link { slot, hop });
+        if self.reserve(STEP_BYTES + hop.as_ref().map_or(0, String::len)) {
+            self.entries.push(JournalEntry::Link { slot, hop });
         }
         match headers {
-            Some(headers) => Onward::With(headers),
-            None if self.delivers() => Onward::Unchanged,
+            Some(headers) => ForwardAction::WithHeaders(headers),
+            None if self.delivers() => ForwardAction::Unchanged,
             // The other server would not trace it, and so would deliver the trace-only message.
-            None => Onward::Nothing,
+            None => ForwardAction::Skip,
         }
     }
 
-    fn conclude(&mut self, interest: &Interest, subject: &[u8]) {
-        self.room_for_deliveries = TRACE_PART_BYTES_MAX;
-        for seen in std::mem::take(&mut self.deliveries) {
-            let (mut account, pattern) = interest.pattern_of_subscription(seen.subscription);
-            let mut is_shown = true;
-            if let Some((importer, import)) = interest.import_of(seen.subscription) {
+    fn finish(&mut self, interest: &Interest, subject: &[u8]) {
+        self.delivery_bytes_left = TRACE_PART_BYTES_MAX;
+        for delivery in std::mem::take(&mut self.deliveries) {
+            let (mut account, pattern) = interest.pattern_of_subscription(delivery.subscription);
+            let mut is_visible = true;
+            if let Some((importer, import)) = interest.import_of(delivery.subscription) {
                 account = importer;
-                is_shown = import.allow_trace;
-                let to = import.subject_here(subject);
-                if self.take_room(STEP_BYTES + to.len()) {
-                    let to = text(&to);
-                    self.entries.push(Entry::StreamExport { account, to });
+                is_visible = import.allow_trace;
+                let to = import.local_subject(subject);
+                if self.reserve(STEP_BYTES + to.len()) {
+                    let to = lossy_string(&to);
+                    self.entries
+                        .push(JournalEntry::StreamExport { account, to });
                 }
             }
-            if let Some(slot) = seen.slot
-                && is_shown
-                && self.take_room(STEP_BYTES + pattern.len() + seen.group.len())
+            if let Some(slot) = delivery.slot
+                && is_visible
+                && self.reserve(STEP_BYTES + pattern.len() + delivery.group.len())
             {
-                self.entries.push(Entry::Egress {
+                self.entries.push(JournalEntry::Egress {
                     slot,
                     account,
-                    pattern: text(pattern),
-                    queue: text(&seen.group),
-                    miss: seen.miss,
+                    pattern: lossy_string(pattern),
+                    queue: lossy_string(&delivery.group),
+                    miss: delivery.miss,
                 });
             }
         }
@@ -223,16 +237,16 @@ impl Watch for &mut Journal {
 }
 
 impl Journal {
-    pub(super) fn new(origin: ShardId, ticket: Ticket, at: Duration) -> Journal {
+    pub(super) fn new(origin: ShardId, ticket: TraceTicket, timestamp: Duration) -> Journal {
         Journal {
             origin,
             ticket,
-            at,
+            timestamp,
             group: Vec::new(),
             deliveries: Vec::new(),
             entries: Vec::new(),
-            room_for_deliveries: TRACE_PART_BYTES_MAX,
-            room: TRACE_PART_BYTES_MAX,
+            delivery_bytes_left: TRACE_PART_BYTES_MAX,
+            entry_bytes_left: TRACE_PART_BYTES_MAX,
             omitted: 0,
             hops: 0,
         }
@@ -242,16 +256,16 @@ impl Journal {
         &mut self,
         slot: Option<Slot>,
         subscription: SubscriptionId,
-        miss: Option<Miss>,
+        miss: Option<MissReason>,
     ) {
-        let left = self
-            .room_for_deliveries
+        let remaining = self
+            .delivery_bytes_left
             .checked_sub(STEP_BYTES + self.group.len());
-        let Some(left) = left else {
+        let Some(remaining) = remaining else {
             self.omitted += 1;
             return;
         };
-        self.room_for_deliveries = left;
+        self.delivery_bytes_left = remaining;
         self.deliveries.push(Delivery {
             slot,
             subscription,
@@ -261,15 +275,15 @@ impl Journal {
     }
 
     /// Reserves `bytes` for a step. If it does not fit, counts it as omitted and returns `false`.
-    fn take_room(&mut self, bytes: usize) -> bool {
-        let left = self.room.checked_sub(bytes);
-        self.omitted += usize::from(left.is_none());
-        self.room = left.unwrap_or(self.room);
-        left.is_some()
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let remaining = self.entry_bytes_left.checked_sub(bytes);
+        self.omitted += usize::from(remaining.is_none());
+        self.entry_bytes_left = remaining.unwrap_or(self.entry_bytes_left);
+        remaining.is_some()
     }
 
     /// The number of recorded steps.
-    pub(super) fn steps(&self) -> usize {
+    pub(super) fn step_count(&self) -> usize {
         self.entries.len()
     }
 
@@ -284,104 +298,107 @@ impl Journal {
     }
 
     /// Builds the report for the publisher's shard.
-    pub(super) fn report<'w>(&self, written: &'w Written) -> Report<'w> {
-        let narrow = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        Report {
+    pub(super) fn report<'w>(&self, rendered: &'w RenderedSteps) -> TraceReport<'w> {
+        let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        TraceReport {
             number: self.ticket.number,
             weight: self.ticket.weight,
-            steps: &written.steps,
-            told: narrow(written.told),
-            omitted: narrow(written.omitted),
+            steps: &rendered.steps,
+            step_count: to_u32(rendered.step_count),
+            omitted: to_u32(rendered.omitted),
             hops: self.hops,
         }
     }
 
     /// Records that a mapping changed the message's subject.
-    pub(super) fn map(&mut self, subject: &[u8]) {
-        if self.take_room(STEP_BYTES + subject.len()) {
-            self.entries.push(Entry::Mapping { to: text(subject) });
+    pub(super) fn record_mapping(&mut self, subject: &[u8]) {
+        if self.reserve(STEP_BYTES + subject.len()) {
+            self.entries.push(JournalEntry::Mapping {
+                to: lossy_string(subject),
+            });
         }
     }
 
     /// Records that a request or response crosses into another account.
-    pub fn cross_service(&mut self, account: AccountId, from: &[u8], to: &[u8]) {
-        if self.take_room(STEP_BYTES + from.len() + to.len()) {
-            self.entries.push(Entry::ServiceImport {
+    pub fn record_service_import(&mut self, account: AccountId, from: &[u8], to: &[u8]) {
+        if self.reserve(STEP_BYTES + from.len() + to.len()) {
+            self.entries.push(JournalEntry::ServiceImport {
                 account,
-                from: text(from),
-                to: text(to),
+                from: lossy_string(from),
+                to: lossy_string(to),
             });
         }
     }
 
     /// Records that a stream import of `account` matches the message, giving it the subject `to`.
-    pub fn cross_stream(&mut self, account: AccountId, to: &[u8]) {
-        let to = text(to);
-        self.entries.push(Entry::StreamExport { account, to });
+    pub fn record_stream_import(&mut self, account: AccountId, to: &[u8]) {
+        let to = lossy_string(to);
+        self.entries
+            .push(JournalEntry::StreamExport { account, to });
     }
 
     /// Records what a stream did with the message.
-    pub(super) fn reach_stream(&mut self, step: StreamStep) {
-        if self.take_room(STEP_BYTES + step.stream.len() + step.subject.len() + step.error.len()) {
-            self.entries.push(Entry::Stream(Box::new(step)));
+    pub(super) fn record_stream_step(&mut self, step: StreamStep) {
+        if self.reserve(STEP_BYTES + step.stream.len() + step.subject.len() + step.error.len()) {
+            self.entries.push(JournalEntry::Stream(Box::new(step)));
         }
     }
 
     /// Splits off a share of the weight for a copy of the message. Returns `None` if too little is
     /// left.
-    pub(super) fn share(&mut self) -> Option<Ticket> {
+    pub(super) fn split_weight(&mut self) -> Option<TraceTicket> {
         let weight = match self.ticket.weight {
-            ..=LEAST => return None,
-            weight => (weight / SHARES).max(LEAST),
+            ..=MIN_WEIGHT => return None,
+            weight => (weight / SHARE_DIVISOR).max(MIN_WEIGHT),
         };
         self.ticket.weight -= weight;
-        Some(Ticket {
+        Some(TraceTicket {
             weight,
             ..self.ticket
         })
     }
 
     /// Renders the entries as JSON. `describe_connection` describes the connection in a slot.
-    pub(super) fn write(
+    pub(super) fn render(
         &self,
         accounts: &Accounts,
-        connection: &dyn Fn(Slot) -> Connection,
-    ) -> Written {
-        let ts = &*rfc3339(self.at);
+        describe_connection: &dyn Fn(Slot) -> Connection,
+    ) -> RenderedSteps {
+        let ts = &*rfc3339(self.timestamp);
         let mut steps = Vec::new();
-        let mut told = 0;
+        let mut step_count = 0;
         for entry in &self.entries {
-            let before = steps.len();
-            self.write_entry(entry, ts, accounts, connection, &mut steps);
+            let len_before = steps.len();
+            self.write_entry(entry, ts, accounts, describe_connection, &mut steps);
             // Check the size again, because connection names and JSON escapes add to it.
             if steps.len() > TRACE_PART_BYTES_MAX {
-                steps.truncate(before);
+                steps.truncate(len_before);
                 break;
             }
-            told += 1;
+            step_count += 1;
         }
-        Written {
+        RenderedSteps {
             steps,
-            told,
-            omitted: self.omitted + self.entries.len() - told,
+            step_count,
+            omitted: self.omitted + self.entries.len() - step_count,
         }
     }
 
     fn write_entry(
         &self,
-        entry: &Entry,
+        entry: &JournalEntry,
         ts: &str,
         accounts: &Accounts,
-        connection: &dyn Fn(Slot) -> Connection,
+        describe_connection: &dyn Fn(Slot) -> Connection,
         steps: &mut Vec<u8>,
     ) {
         match entry {
-            Entry::Mapping { to } => TraceStep::Mapping { ts, to }.write(steps),
-            Entry::StreamExport { account, to } => {
+            JournalEntry::Mapping { to } => TraceStep::Mapping { ts, to }.write(steps),
+            JournalEntry::StreamExport { account, to } => {
                 let account = accounts.name(*account);
                 TraceStep::StreamExport { ts, account, to }.write(steps);
             }
-            Entry::ServiceImport { account, from, to } => {
+            JournalEntry::ServiceImport { account, from, to } => {
                 let account = accounts.name(*account);
                 let step = TraceStep::ServiceImport {
                     ts,
@@ -391,33 +408,33 @@ impl Journal {
                 };
                 step.write(steps);
             }
-            Entry::Egress {
+            JournalEntry::Egress {
                 slot,
                 account,
                 pattern,
                 queue,
                 miss,
             } => {
-                let is_elsewhere = *account != self.ticket.account;
-                let Connection { number, name, .. } = connection(*slot);
+                let is_other_account = *account != self.ticket.account;
+                let Connection { number, name, .. } = describe_connection(*slot);
                 let step = TraceStep::Egress {
                     ts,
                     kind: ConnectionKind::Client,
                     cid: number,
                     name: &name,
                     hop: "",
-                    account: if is_elsewhere {
+                    account: if is_other_account {
                         accounts.name(*account)
                     } else {
                         ""
                     },
                     pattern,
                     queue,
-                    error: miss.map_or("", reason),
+                    error: miss.map_or("", miss_text),
                 };
                 step.write(steps);
             }
-            Entry::Stream(step) => {
+            JournalEntry::Stream(step) => {
                 let step = TraceStep::Stream {
                     ts,
                     stream: &step.stream,
@@ -427,8 +444,8 @@ impl Journal {
                 };
                 step.write(steps);
             }
-            Entry::Link { slot, hop } => {
-                self.write_link(&connection(*slot), hop.as_deref(), ts, steps);
+            JournalEntry::Link { slot, hop } => {
+                self.write_link(&describe_connection(*slot), hop.as_deref(), ts, steps);
             }
         }
     }
@@ -436,8 +453,8 @@ impl Journal {
     fn write_link(&self, link: &Connection, hop: Option<&str>, ts: &str, steps: &mut Vec<u8>) {
         let error = match hop {
             Some(_) => "",
-            None if self.ticket.only => NOT_SENT,
-            None => NOT_FOLLOWED,
+            None if self.ticket.trace_only => NOT_SENT,
+            None => NOT_TRACED,
         };
         let step = TraceStep::Egress {
             ts,
@@ -454,20 +471,20 @@ impl Journal {
     }
 }
 
-fn reason(miss: Miss) -> &'static str {
+fn miss_text(miss: MissReason) -> &'static str {
     match miss {
-        Miss::NoEcho => "Not delivered because of no echo",
-        Miss::Spent => "Not delivered because auto-unsubscribe exceeded",
-        Miss::Closed => "Not delivered because client is closed",
+        MissReason::NoEcho => "Not delivered because of no echo",
+        MissReason::Exhausted => "Not delivered because auto-unsubscribe exceeded",
+        MissReason::Closed => "Not delivered because client is closed",
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
-const NOT_FOLLOWED: &str = "Message delivered but remote does not support message tracing so no \
+const NOT_TRACED: &str = "Message delivered but remote does not support message tracing so no \
                             trace event generated from there";
 
 /// The size of a step's JSON, excluding its strings.
@@ -475,7 +492,7 @@ const STEP_BYTES: usize = 96;
 
 /// The initial weight of a message. Each copy takes 1/64 of the remainder, which leaves enough for
 /// all shards, including those that redirect the message.
-pub(super) const WHOLE: u32 = 1 << 31;
-const SHARES: u32 = 64;
+pub(super) const FULL_WEIGHT: u32 = 1 << 31;
+const SHARE_DIVISOR: u32 = 64;
 /// The minimum weight, which cannot be split for a copy.
-pub(super) const LEAST: u32 = 1;
+pub(super) const MIN_WEIGHT: u32 = 1;

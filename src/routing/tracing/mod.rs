@@ -41,7 +41,7 @@ pub mod request;
 mod tests;
 
 use crate::account::Accounts;
-use crate::lanes::{Report, Ticket};
+use crate::lanes::{TraceReport, TraceTicket};
 use crate::router::Router;
 pub use crate::router::StreamTicket;
 use event::TraceStep;
@@ -64,7 +64,7 @@ use trunkline_protocols::protocol::info::ServerInfo;
 
 /// A message to be traced, and its publisher.
 #[derive(Debug)]
-pub struct Traced {
+pub struct TracedMessage {
     pub account: AccountId,
     /// The subject of the event, in that account.
     pub destination: Vec<u8>,
@@ -73,7 +73,7 @@ pub struct Traced {
     /// Bytes of headers and payload.
     pub size: usize,
     /// Whether the message is only traced, and not delivered.
-    pub only: bool,
+    pub trace_only: bool,
     pub connection: Connection,
     pub subject: String,
 }
@@ -84,25 +84,25 @@ pub struct Traces {
     shard: ShardId,
     wall: WallClock,
     /// Incomplete traces of messages that were published on this shard.
-    waiting: Slab<Trace>,
+    pending: Slab<Trace>,
     /// Memory used by `pending`.
-    bytes: usize,
+    pending_bytes: usize,
     /// The journal of the message that is being published.
-    journal: Option<Journal>,
+    current_journal: Option<Journal>,
     /// The journals of this turn (one pass of the shard's event loop) that have not been rendered
     /// yet.
-    journals: Vec<Journal>,
+    unrendered_journals: Vec<Journal>,
     /// The server-wide event sequence, shared by all threads.
-    events: Sequence,
+    event_sequence: Sequence,
     /// The number of incomplete events, caused by too many traces or too many steps.
-    cut_short: u64,
+    incomplete_count: u64,
 }
 
 /// A trace that waits for reports.
 #[derive(Debug)]
 struct Trace {
-    traced: Traced,
-    began: Duration,
+    traced: TracedMessage,
+    started_at: Duration,
     error: String,
     /// The steps reported so far, as JSON.
     steps: Vec<u8>,
@@ -111,7 +111,7 @@ struct Trace {
     /// The number of other servers that received the message and will report on it.
     hops: u32,
     /// The weight of the copies that have not been reported yet.
-    weight: u32,
+    outstanding_weight: u32,
 }
 
 /// A trace event, ready to publish.
@@ -128,12 +128,12 @@ impl Traces {
         Traces {
             shard,
             wall: WallClock::default(),
-            waiting: Slab::new(),
-            bytes: 0,
-            journal: None,
-            journals: Vec::new(),
-            events: Sequence::default(),
-            cut_short: 0,
+            pending: Slab::new(),
+            pending_bytes: 0,
+            current_journal: None,
+            unrendered_journals: Vec::new(),
+            event_sequence: Sequence::default(),
+            incomplete_count: 0,
         }
     }
 
@@ -142,47 +142,48 @@ impl Traces {
     }
 
     /// Sets the event sequence that is shared with other threads.
-    pub fn number_events(&mut self, events: Sequence) {
-        self.events = events;
+    pub fn set_event_sequence(&mut self, events: Sequence) {
+        self.event_sequence = events;
     }
 
     /// Starts tracing the next published message. Must be followed by [`Traces::end`].
-    pub fn begin(&mut self, traced: Traced, now: Now) {
-        let bytes = self.bytes + traced.bytes();
-        let has_room = self.waiting.len() < TRACES_WAITING_MAX && bytes <= TRACES_WAITING_BYTES_MAX;
-        self.bytes = bytes;
-        self.cut_short += u64::from(!has_room);
-        let weight = if has_room {
-            journal::WHOLE
+    pub fn start(&mut self, traced: TracedMessage, now: Now) {
+        let bytes = self.pending_bytes + traced.bytes();
+        let has_capacity =
+            self.pending.len() < TRACES_WAITING_MAX && bytes <= TRACES_WAITING_BYTES_MAX;
+        self.pending_bytes = bytes;
+        self.incomplete_count += u64::from(!has_capacity);
+        let outstanding_weight = if has_capacity {
+            journal::FULL_WEIGHT
         } else {
-            journal::LEAST
+            journal::MIN_WEIGHT
         };
         let account = traced.account;
-        let only = traced.only;
-        let began = self.wall.at(now);
-        let number = self.waiting.insert(Trace {
+        let trace_only = traced.trace_only;
+        let started_at = self.wall.at(now);
+        let number = self.pending.insert(Trace {
             traced,
-            began,
+            started_at,
             error: String::new(),
             steps: Vec::new(),
             omitted: 0,
             hops: 0,
-            weight,
+            outstanding_weight,
         });
-        let ticket = Ticket {
+        let ticket = TraceTicket {
             number,
-            weight,
+            weight: outstanding_weight,
             account,
-            only,
+            trace_only,
         };
-        self.journal = Some(Journal::new(self.shard, ticket, began));
+        self.current_journal = Some(Journal::new(self.shard, ticket, started_at));
     }
 
     /// Records why the message being traced was rejected. Does nothing if no message is being
     /// traced.
     pub fn record_rejection(&mut self, error: &str) {
-        if let Some(journal) = &self.journal
-            && let Some(trace) = self.waiting.get_mut(journal.number())
+        if let Some(journal) = &self.current_journal
+            && let Some(trace) = self.pending.get_mut(journal.number())
         {
             error.clone_into(&mut trace.error);
         }
@@ -191,33 +192,33 @@ impl Traces {
     /// Records the mapped subject of the message being traced. Does nothing if no message is being
     /// traced.
     pub fn record_mapping(&mut self, subject: &[u8]) {
-        if let Some(journal) = &mut self.journal {
-            journal.map(subject);
+        if let Some(journal) = &mut self.current_journal {
+            journal.record_mapping(subject);
         }
     }
 
     /// The journal of the message that is being traced.
     pub fn journal(&mut self) -> Option<&mut Journal> {
-        self.journal.as_mut()
+        self.current_journal.as_mut()
     }
 
     /// Ends the trace of a message on this shard. Charges the steps to the router's budget.
     pub fn end(&mut self, router: &mut Router) {
-        if let Some(journal) = self.journal.take() {
-            self.keep(journal, router);
+        if let Some(journal) = self.current_journal.take() {
+            self.queue_journal(journal, router);
         }
     }
 
     /// Creates a journal for a message from the shard `origin`. Must be followed by
-    /// [`Traces::keep`].
-    pub fn journal_for(&self, origin: ShardId, ticket: Ticket, now: Now) -> Journal {
+    /// [`Traces::queue_journal`].
+    pub fn journal_for(&self, origin: ShardId, ticket: TraceTicket, now: Now) -> Journal {
         Journal::new(origin, ticket, self.wall.at(now))
     }
 
     /// Queues a journal for rendering. Charges its steps to the router's budget.
-    pub fn keep(&mut self, journal: Journal, router: &mut Router) {
-        router.charge(price::TRACE + price::TRACE_STEP * journal.steps());
-        self.journals.push(journal);
+    pub fn queue_journal(&mut self, journal: Journal, router: &mut Router) {
+        router.charge(price::TRACE + price::TRACE_STEP * journal.step_count());
+        self.unrendered_journals.push(journal);
     }
 
     /// Reports what an account's streams did with a traced message. `step` is `None` if no stream
@@ -231,31 +232,31 @@ impl Traces {
         if ticket.weight > 0 {
             let mut journal = self.journal_for(origin, ticket, router.now());
             if let Some(step) = step {
-                journal.reach_stream(step);
+                journal.record_stream_step(step);
             }
-            self.keep(journal, router);
+            self.queue_journal(journal, router);
         }
     }
 
     /// The number of traces waiting for reports.
-    pub fn waiting(&self) -> usize {
-        self.waiting.len()
+    pub fn pending_count(&self) -> usize {
+        self.pending.len()
     }
 
     /// The number of traced messages whose event was incomplete.
-    pub fn cut_short(&self) -> u64 {
-        self.cut_short
+    pub fn incomplete_count(&self) -> u64 {
+        self.incomplete_count
     }
 
     /// Whether [`Traces::take_journals`] has something.
     #[inline]
     pub fn has_journals(&self) -> bool {
-        !self.journals.is_empty()
+        !self.unrendered_journals.is_empty()
     }
 
     /// Takes this turn's journals, for [`Traces::render_journal`].
     pub fn take_journals(&mut self) -> Vec<Journal> {
-        std::mem::take(&mut self.journals)
+        std::mem::take(&mut self.unrendered_journals)
     }
 
     /// Renders a journal, and reports its steps to the publisher's shard. Returns the event if this
@@ -269,44 +270,45 @@ impl Traces {
         server: &ServerInfo,
         connection: &dyn Fn(Slot) -> Connection,
     ) -> Option<TraceEvent> {
-        let written = journal.write(router.interest.accounts(), connection);
-        let report = journal.report(&written);
+        let rendered = journal.render(router.interest.accounts(), connection);
+        let report = journal.report(&rendered);
         if journal.origin() == self.shard {
-            return self.hear(report, router, server);
+            return self.handle_report(report, router, server);
         }
-        router.lanes.report(journal.origin(), report);
+        router.lanes.send_report(journal.origin(), report);
         None
     }
 
     /// Adds the steps that a shard reported. Returns the event if the trace is now complete.
     #[cold]
-    pub fn hear(
+    pub fn handle_report(
         &mut self,
-        report: Report<'_>,
+        report: TraceReport<'_>,
         router: &Router,
         server: &ServerInfo,
     ) -> Option<TraceEvent> {
-        let Some(trace) = self.waiting.get_mut(report.number) else {
+        let Some(trace) = self.pending.get_mut(report.number) else {
             unreachable!("a trace waits until its whole weight has come back");
         };
-        trace.weight -= report.weight;
-        let is_whole = trace.weight == 0;
+        trace.outstanding_weight -= report.weight;
+        let is_complete = trace.outstanding_weight == 0;
         // The last report is exempt from the limit, because the trace is removed immediately
         // afterwards.
-        let may_wait = is_whole || self.bytes + report.steps.len() <= TRACES_WAITING_BYTES_MAX;
-        self.bytes += trace.hear(&report, may_wait);
-        if !is_whole {
+        let fits =
+            is_complete || self.pending_bytes + report.steps.len() <= TRACES_WAITING_BYTES_MAX;
+        self.pending_bytes += trace.add_report(&report, fits);
+        if !is_complete {
             return None;
         }
-        let trace = self.waiting.remove(report.number)?;
-        self.bytes -= trace.traced.bytes() + trace.steps.len();
-        self.cut_short += u64::from(trace.omitted > 0);
+        let trace = self.pending.remove(report.number)?;
+        self.pending_bytes -= trace.traced.bytes() + trace.steps.len();
+        self.incomplete_count += u64::from(trace.omitted > 0);
         Some(self.event(trace, router, server))
     }
 
     fn event(&self, trace: Trace, router: &Router, server: &ServerInfo) -> TraceEvent {
         let time = rfc3339(self.wall.at(router.now()));
-        let server = EventServer::new(server, self.events.next_number(), &time);
+        let server = EventServer::new(server, self.event_sequence.next_number(), &time);
         let steps = trace.all_steps(router.interest.accounts());
         let Trace {
             traced,
@@ -317,9 +319,9 @@ impl Traces {
         let mut body = event::render(&server, &traced.headers, traced.size, &steps, hops, omitted);
         let mut headers = Vec::new();
         if let Some(encoding) = traced.encoding {
-            let used;
-            (body, used) = encoding.apply(body, TRACE_COMPRESSED_BYTES_MAX);
-            headers = headers::with(b"", CONTENT_ENCODING, used.name().as_bytes());
+            let used_encoding;
+            (body, used_encoding) = encoding.apply(body, TRACE_COMPRESSED_BYTES_MAX);
+            headers = headers::with(b"", CONTENT_ENCODING, used_encoding.name().as_bytes());
         }
         TraceEvent {
             account: traced.account,
@@ -330,7 +332,7 @@ impl Traces {
     }
 }
 
-impl Traced {
+impl TracedMessage {
     /// The memory that a trace of this message uses.
     fn bytes(&self) -> usize {
         let text = |text: &String| size_of::<String>() + text.len();
@@ -344,31 +346,31 @@ impl Traced {
 
 impl Trace {
     /// Adds a report's steps if they fit. Returns the bytes added.
-    fn hear(&mut self, report: &Report<'_>, may_grow: bool) -> usize {
-        let before = self.steps.len();
+    fn add_report(&mut self, report: &TraceReport<'_>, may_grow: bool) -> usize {
+        let len_before = self.steps.len();
         self.hops += report.hops;
         self.omitted += report.omitted as usize;
-        if !may_grow || before + report.steps.len() > TRACE_BYTES_MAX {
-            self.omitted += report.told as usize;
+        if !may_grow || len_before + report.steps.len() > TRACE_BYTES_MAX {
+            self.omitted += report.step_count as usize;
             return 0;
         }
         if !self.steps.is_empty() && !report.steps.is_empty() {
             self.steps.push(b',');
         }
         self.steps.extend_from_slice(report.steps);
-        self.steps.len() - before
+        self.steps.len() - len_before
     }
 
     fn all_steps(&self, accounts: &Accounts) -> Vec<u8> {
         let mut steps = Vec::with_capacity(self.steps.len() + 256);
-        let Traced {
+        let TracedMessage {
             account,
             connection,
             subject,
             ..
         } = &self.traced;
         let ingress = TraceStep::Ingress {
-            ts: &rfc3339(self.began),
+            ts: &rfc3339(self.started_at),
             kind: connection.kind(),
             cid: connection.number,
             name: &connection.name,

@@ -30,11 +30,11 @@ pub struct TraceRequest {
     pub headers: BTreeMap<String, Vec<String>>,
 }
 
-const ONLY: &str = "Nats-Trace-Only";
+const TRACE_ONLY: &str = "Nats-Trace-Only";
 const HOP: &str = "Nats-Trace-Hop";
 const HOP_BYTES_MAX: usize = 128;
 const ORIGIN_ACCOUNT: &str = "Nats-Trace-Origin-Account";
-const CONTEXT: &[u8] = b"traceparent";
+const TRACEPARENT: &[u8] = b"traceparent";
 const FIRST_LINE: &[u8] = b"NATS/1.0\r\n";
 
 impl TraceRequest {
@@ -42,10 +42,10 @@ impl TraceRequest {
     /// false negatives. `account_wants_context` says whether the account wants events for trace
     /// contexts.
     #[inline]
-    pub fn may_be_in(block: &[u8], has_context: bool) -> bool {
+    pub fn may_be_in(block: &[u8], account_wants_context: bool) -> bool {
         static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DESTINATION));
         block.len() > FIRST_LINE.len() + DESTINATION.len() && FINDER.find(block).is_some()
-            || has_context && may_have_context(block)
+            || account_wants_context && may_have_context(block)
     }
 
     /// Parses the headers. Returns `None` if they do not request a trace. Ignores everything after
@@ -53,11 +53,11 @@ impl TraceRequest {
     pub fn read(block: &[u8]) -> Option<TraceRequest> {
         let block = &block[..block.len().min(TRACE_HEADERS_BYTES_MAX)];
         let mut destination = None;
-        let mut has_context = false;
+        let mut has_sampled_context = false;
         let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (name, value) in entries(block.strip_prefix(FIRST_LINE)?) {
-            if name.eq_ignore_ascii_case(CONTEXT) {
-                has_context |= is_sampled(value);
+            if name.eq_ignore_ascii_case(TRACEPARENT) {
+                has_sampled_context |= is_sampled(value);
             } else if name == DESTINATION.as_bytes() && destination.is_none() {
                 if value == DISABLED.as_bytes() {
                     return None;
@@ -67,30 +67,30 @@ impl TraceRequest {
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             headers.entry(text(name)).or_default().push(text(value));
         }
-        (destination.is_some() || has_context).then_some(TraceRequest {
+        (destination.is_some() || has_sampled_context).then_some(TraceRequest {
             destination,
             headers,
         })
     }
 
     /// Whether the message is trace-only. A trace context alone cannot request that.
-    pub fn is_only(&self) -> bool {
-        let asked = self.first(ONLY).map(str::to_ascii_lowercase);
-        self.destination.is_some() && matches!(asked.as_deref(), Some("1" | "true" | "on"))
+    pub fn is_trace_only(&self) -> bool {
+        let value = self.first_value(TRACE_ONLY).map(str::to_ascii_lowercase);
+        self.destination.is_some() && matches!(value.as_deref(), Some("1" | "true" | "on"))
     }
 
     /// The value of `Nats-Trace-Origin-Account`, a header used by early versions of nats-server.
     /// The caller does not trace a message that has it.
     pub fn origin_account(&self) -> Option<&str> {
-        self.first(ORIGIN_ACCOUNT)
+        self.first_value(ORIGIN_ACCOUNT)
     }
 
     /// How the event is compressed; `None` if it is not.
     pub fn encoding(&self) -> Option<Encoding> {
-        self.first(ACCEPT_ENCODING).map(Encoding::accepted)
+        self.first_value(ACCEPT_ENCODING).map(Encoding::negotiate)
     }
 
-    fn first(&self, name: &str) -> Option<&str> {
+    fn first_value(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.first().map(String::as_str)
     }
 }
@@ -107,18 +107,18 @@ pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
 /// Builds a hop name that is unique within its trace: the previous hop's name, a dot, and the
 /// link's number. An inbound leaf node may have the same number as a route, so its number gets a
 /// leading zero.
-pub(super) fn hop_behind(block: &[u8], number: u64, is_accepted_leaf: bool) -> String {
-    let mut all = entries(block.strip_prefix(FIRST_LINE).unwrap_or_default());
-    let before = all
+pub(super) fn next_hop_name(block: &[u8], number: u64, is_accepted_leaf: bool) -> String {
+    let mut headers = entries(block.strip_prefix(FIRST_LINE).unwrap_or_default());
+    let previous_hop = headers
         .find(|(name, _)| *name == HOP.as_bytes())
         .map(|(_, value)| value);
     let is_hop =
         |it: &&[u8]| it.len() <= HOP_BYTES_MAX && it.iter().all(|it| b".0123456789".contains(it));
-    let before = before
+    let previous_hop = previous_hop
         .filter(is_hop)
         .map(|it| format!("{}.", String::from_utf8_lossy(it)));
     let zero = if is_accepted_leaf { "0" } else { "" };
-    format!("{}{zero}{number}", before.unwrap_or_default())
+    format!("{}{zero}{number}", previous_hop.unwrap_or_default())
 }
 
 /// The headers to send to the server behind the link `hop`. Returns `None` if they would not
@@ -138,8 +138,8 @@ pub(super) fn with_hop(block: &[u8], hop: &str) -> Option<Vec<u8>> {
 fn may_have_context(block: &[u8]) -> bool {
     let mut lines = block.split(|byte| *byte == b'\n');
     lines.any(|line| {
-        let name = line.get(..CONTEXT.len());
-        name.is_some_and(|name| name.eq_ignore_ascii_case(CONTEXT))
+        let name = line.get(..TRACEPARENT.len());
+        name.is_some_and(|name| name.eq_ignore_ascii_case(TRACEPARENT))
     })
 }
 
@@ -149,13 +149,13 @@ fn entries(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let next = move || {
         let colon = memchr::memchr(b':', rest)?;
         let name = &rest[..colon];
-        let behind = &rest[colon + 1..];
-        let start = behind.iter().position(|byte| !is_blank(*byte))?;
-        let behind = &behind[start..];
-        let len = memchr::memmem::find(behind, b"\r\n")?;
-        rest = &behind[len + 2..];
-        let end = behind[..len].iter().rposition(|byte| !is_blank(*byte));
-        Some((name, &behind[..end.map_or(0, |last| last + 1)]))
+        let after_colon = &rest[colon + 1..];
+        let start = after_colon.iter().position(|byte| !is_blank(*byte))?;
+        let after_colon = &after_colon[start..];
+        let len = memchr::memmem::find(after_colon, b"\r\n")?;
+        rest = &after_colon[len + 2..];
+        let end = after_colon[..len].iter().rposition(|byte| !is_blank(*byte));
+        Some((name, &after_colon[..end.map_or(0, |last| last + 1)]))
     };
     std::iter::from_fn(next).filter(|(name, value)| !name.is_empty() && !value.is_empty())
 }
@@ -196,21 +196,21 @@ mod tests {
 
     #[test]
     fn a_destination_asks_and_a_sampled_context_does() {
-        let asked = |headers: &str| read(headers).map(|request| request.destination);
+        let value = |headers: &str| read(headers).map(|request| request.destination);
         let to = |subject: &str| Some(Some(subject.as_bytes().to_vec()));
-        assert_eq!(asked("A: 1"), None);
-        assert_eq!(asked("Nats-Trace-Dest:  there \t"), to("there"));
+        assert_eq!(value("A: 1"), None);
+        assert_eq!(value("Nats-Trace-Dest:  there \t"), to("there"));
         assert_eq!(
-            asked("A:1\nNats-Trace-Dest: first\nNats-Trace-Dest: second"),
+            value("A:1\nNats-Trace-Dest: first\nNats-Trace-Dest: second"),
             to("first")
         );
-        assert_eq!(asked("nats-trace-dest: there"), None);
-        assert_eq!(asked("Nats-Trace-Dest:"), None);
+        assert_eq!(value("nats-trace-dest: there"), None);
+        assert_eq!(value("Nats-Trace-Dest:"), None);
         assert_eq!(
-            asked("Nats-Trace-Dest: trace disabled\ntraceparent: 0-0-0-01"),
+            value("Nats-Trace-Dest: trace disabled\ntraceparent: 0-0-0-01"),
             None
         );
-        assert_eq!(asked("no header\nNats-Trace-Dest: there"), None);
+        assert_eq!(value("no header\nNats-Trace-Dest: there"), None);
         for (context, sampled) in [
             ("00-a-b-01", true),
             ("00-a-b-7f", true),
@@ -221,11 +221,11 @@ mod tests {
             ("00-a-01", false),
         ] {
             for name in ["traceparent", "TraceParent"] {
-                let found = asked(&format!("{name}: {context}"));
+                let found = value(&format!("{name}: {context}"));
                 assert_eq!(found, sampled.then_some(None), "{context}");
             }
         }
-        let both = asked("traceparent: 00-a-b-01\nNats-Trace-Dest: there");
+        let both = value("traceparent: 00-a-b-01\nNats-Trace-Dest: there");
         assert_eq!(both, to("there"));
     }
 
@@ -262,26 +262,26 @@ mod tests {
 
     #[test]
     fn what_else_is_asked_counts_in_its_exact_spelling() {
-        let is_only = |line: &str| {
+        let is_trace_only = |line: &str| {
             let request = read(&format!("Nats-Trace-Dest: t\n{line}"));
-            request.expect("asked").is_only()
+            request.expect("asked").is_trace_only()
         };
         for line in [
             "Nats-Trace-Only: 1",
             "Nats-Trace-Only: True",
             "Nats-Trace-Only: ON",
         ] {
-            assert!(is_only(line), "{line}");
+            assert!(is_trace_only(line), "{line}");
         }
         for line in [
             "Nats-Trace-Only: 0",
             "Nats-Trace-Only: yes",
             "nats-trace-only: 1",
         ] {
-            assert!(!is_only(line), "{line}");
+            assert!(!is_trace_only(line), "{line}");
         }
         let context = read("traceparent: 0-0-0-01\nNats-Trace-Only: 1").expect("asked");
-        assert!(!context.is_only());
+        assert!(!context.is_trace_only());
         let encoding = |value: &str| {
             let request = read(&format!("Nats-Trace-Dest: t\nAccept-Encoding: {value}"));
             request.expect("asked").encoding()

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{Memo, NewSubscription, Scope, SubscriptionId};
+use crate::interest::{CacheHint, NewSubscription, Scope, SubscriptionId};
 use crate::lanes::{self, Item, Lanes, Parcel, Sender};
 use crate::router::{OutboxLimits, Publisher, Unwatched};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use trunkline_base::limits::{QUEUE_HOPS_MAX, TRACE_PART_BYTES_MAX};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::config::Options;
-use trunkline_configuration::model::predefined;
+use trunkline_configuration::model::builtin_accounts;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
 
@@ -40,11 +40,11 @@ struct Routers {
 
 impl Routers {
     fn new(shards: u8) -> Routers {
-        let accounts = Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid");
+        let accounts = Accounts::compile(&builtin_accounts(), AccountId::SYSTEM).expect("valid");
         let accounts = Arc::new(accounts);
         let limits = OutboxLimits {
             pending: 1 << 30,
-            stall: false,
+            may_stall_publishers: false,
         };
         let part = |lanes: Lanes| {
             let traces = Traces::new(lanes.shard());
@@ -94,19 +94,19 @@ impl Routers {
     }
 
     /// Publishes on shard 0. Returns whether the message reached a subscription.
-    fn publish(&mut self, subject: &str, only: bool) -> bool {
+    fn publish(&mut self, subject: &str, trace_only: bool) -> bool {
         let Part { router, traces } = &mut self.all[0];
-        let traced = Traced {
+        let traced = TracedMessage {
             account: AccountId::GLOBAL,
             destination: b"trace".to_vec(),
             encoding: None,
             headers: self.headers.clone(),
             size: 2,
-            only,
+            trace_only,
             connection: Connection::default(),
             subject: subject.to_owned(),
         };
-        traces.begin(traced, Now::ZERO);
+        traces.start(traced, Now::ZERO);
         let mut tail = Vec::new();
         let message = Message::write(subject.as_bytes(), b"", b"", b"hi", &mut tail);
         let publisher = Publisher {
@@ -114,15 +114,15 @@ impl Routers {
                 ShardId(0),
                 ConnectionId {
                     slot: SELF,
-                    reuse: 0,
+                    generation: 0,
                 },
             ),
             scope: Scope::published(AccountId::GLOBAL),
             echo: true,
-            memo: &mut Memo::default(),
+            hint: &mut CacheHint::default(),
         };
         let journal = traces.journal().expect("a trace has begun");
-        let reached = router.publish_here(publisher, message, None, journal);
+        let reached = router.publish_in_account(publisher, message, None, journal);
         traces.end(router);
         self.render_journal(0);
         reached
@@ -147,7 +147,7 @@ impl Routers {
 
     /// Processes everything that has arrived on a shard's lanes.
     fn receive(&mut self, shard: usize) {
-        self.all[shard].router.lanes.begin_drain(|| Now::NEVER);
+        self.all[shard].router.lanes.start_drain(|| Now::NEVER);
         while let Some((peer, parcel)) = self.all[shard].router.lanes.next_arrival() {
             self.unpack(shard, peer, &parcel);
         }
@@ -161,14 +161,14 @@ impl Routers {
                 Item::Traced(ticket, carried) => {
                     let origin = carried.publisher.shard;
                     let mut journal = traces.journal_for(origin, ticket, Now::ZERO);
-                    router.receive_here(&carried, &mut Memo::default(), &mut journal);
-                    traces.keep(journal, router);
+                    router.receive_in_account(&carried, &mut CacheHint::default(), &mut journal);
+                    traces.queue_journal(journal, router);
                 }
                 Item::Messages(carried) => {
-                    router.receive(&carried, &mut Memo::default());
+                    router.receive(&carried, &mut CacheHint::default());
                 }
-                Item::Report(report) => {
-                    let event = traces.hear(report, router, &self.info);
+                Item::TraceReport(report) => {
+                    let event = traces.handle_report(report, router, &self.info);
                     event.into_iter().for_each(|event| say(router, &event));
                 }
                 Item::InterestUpdate(wants) => router.apply_peer_update(peer, &wants),
@@ -176,10 +176,10 @@ impl Routers {
                 | Item::HostMessage(..)
                 | Item::Pause(..)
                 | Item::Resume(_)
-                | Item::Move(_)
+                | Item::Migration(_)
                 | Item::PublishBatch(_)
                 | Item::Shown(..)
-                | Item::Passing(_)
+                | Item::Context(_)
                 | Item::InDeliveryBatch(..) => {}
             }
         }
@@ -199,11 +199,11 @@ impl Routers {
     fn got(&mut self, shard: usize, slot: Slot) -> String {
         let outboxes = &mut self.all[shard].router.outboxes;
         let mut text = String::new();
-        while let Some(batch) = outboxes.take(slot) {
+        while let Some(batch) = outboxes.take_batch(slot) {
             let bytes: Vec<u8> = batch.slices(0).flatten().copied().collect();
             text += std::str::from_utf8(&bytes).expect("text");
-            outboxes.sent(slot, bytes.len());
-            outboxes.finished(slot, batch);
+            outboxes.record_sent(slot, bytes.len());
+            outboxes.finish_batch(slot, batch);
         }
         text
     }
@@ -238,9 +238,9 @@ fn say(router: &mut Router, event: &TraceEvent) {
         sender: Sender::server(router.lanes.shard()),
         scope: Scope::published(event.account),
         echo: true,
-        memo: &mut Memo::default(),
+        hint: &mut CacheHint::default(),
     };
-    router.publish_here(publisher, message, None, Unwatched);
+    router.publish_in_account(publisher, message, None, Unwatched);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn the_event_waits_for_every_shard() {
     for shard in 0..3 {
         assert_eq!(routers.got(shard, OTHER), "MSG a 1 2\r\nhi\r\n");
     }
-    assert!(routers.all[0].traces.waiting.is_empty());
+    assert!(routers.all[0].traces.pending.is_empty());
 }
 
 #[test]
@@ -293,11 +293,11 @@ fn a_message_that_is_handed_on_is_traced_there() {
         routers.all[1].router.unsubscribe(leaving);
         routers.subscribe(2, OTHER, "a", "group");
         routers.settle();
-        assert_eq!(routers.all[1].router.counters.handed_on, 1);
+        assert_eq!(routers.all[1].router.counters.rerouted, 1);
         assert_eq!(routers.events(), [[21]]);
         let got = routers.got(2, OTHER);
         assert_eq!(got, if only { "" } else { "MSG a 1 2\r\nhi\r\n" });
-        assert!(routers.all[0].traces.waiting.is_empty());
+        assert!(routers.all[0].traces.pending.is_empty());
     }
 }
 
@@ -328,11 +328,11 @@ fn at_the_limit_traces_are_cut_short() {
     for _ in 0..TRACES_WAITING_MAX {
         routers.publish("a", false);
     }
-    assert_eq!(routers.all[0].traces.cut_short(), 0);
+    assert_eq!(routers.all[0].traces.incomplete_count(), 0);
     assert!(routers.events().is_empty());
     routers.publish("a", false);
     assert!(routers.publish("a", true));
-    assert_eq!(routers.all[0].traces.cut_short(), 2);
+    assert_eq!(routers.all[0].traces.incomplete_count(), 2);
     assert_eq!(routers.events(), [[1], [1]]);
     routers.settle();
     let events = routers.events();
@@ -347,7 +347,7 @@ fn at_the_limit_traces_are_cut_short() {
         );
     }
     routers.publish("a", false);
-    assert_eq!(routers.all[0].traces.cut_short(), 2);
+    assert_eq!(routers.all[0].traces.incomplete_count(), 2);
 }
 
 /// Clients with long names, and with very many subscriptions.
@@ -372,9 +372,9 @@ fn an_event_has_a_limit_and_says_how_much_is_not_in_it() {
             }
             routers.subscribe(shard, OTHER, "a", "");
         }
-        routers.all[0].router.grant(Budget::of(STEPS));
+        routers.all[0].router.set_budget(Budget::with_steps(STEPS));
         assert!(routers.publish("a", true));
-        let used = routers.all[0].router.budget().used_of(STEPS);
+        let used = routers.all[0].router.budget().used_out_of(STEPS);
         assert!(used > 100_000, "its publisher pays: {used}");
         routers.settle();
         let text = routers.got(0, SELF);
@@ -387,7 +387,7 @@ fn an_event_has_a_limit_and_says_how_much_is_not_in_it() {
         let all = CROWD * usize::from(shards);
         assert_eq!(told as u64 + omitted, all as u64);
         assert!(told >= TRACE_PART_BYTES_MAX / (name_bytes + 120), "{told}");
-        assert_eq!(routers.all[0].traces.cut_short(), 1);
+        assert_eq!(routers.all[0].traces.incomplete_count(), 1);
     }
 }
 
@@ -401,49 +401,51 @@ fn expensive_traces_that_wait_have_a_limit_in_bytes() {
     for _ in 0..room {
         routers.publish("a", false);
     }
-    assert_eq!(routers.all[0].traces.cut_short(), 0);
+    assert_eq!(routers.all[0].traces.incomplete_count(), 0);
     for _ in 0..10 {
         routers.publish("a", false);
-        assert!(routers.all[0].traces.bytes <= TRACES_WAITING_BYTES_MAX);
+        assert!(routers.all[0].traces.pending_bytes <= TRACES_WAITING_BYTES_MAX);
     }
-    assert!(routers.all[0].traces.cut_short() >= 9);
+    assert!(routers.all[0].traces.incomplete_count() >= 9);
     routers.settle();
     assert_eq!(routers.events().len(), room + 10);
-    assert_eq!(routers.all[0].traces.bytes, 0);
+    assert_eq!(routers.all[0].traces.pending_bytes, 0);
 }
 
 /// However often shares are split, they add up, and the splitting terminates.
 #[test]
 fn shares_add_up() {
-    let ticket = Ticket {
+    let ticket = TraceTicket {
         number: 1,
-        weight: journal::WHOLE,
+        weight: journal::FULL_WEIGHT,
         account: AccountId::GLOBAL,
-        only: false,
+        trace_only: false,
     };
     let mut journal = Journal::new(ShardId(0), ticket, Duration::ZERO);
     let mut sum = 0u64;
     for _ in 0..63 {
-        let share = journal.share().expect("there is enough for 63 shards");
+        let share = journal
+            .split_weight()
+            .expect("there is enough for 63 shards");
         assert!(share.weight >= 1 << 20, "and for those who hand it on");
         sum += u64::from(share.weight);
     }
     assert_eq!(
-        sum + u64::from(journal.report(&journal::Written::default()).weight),
-        u64::from(journal::WHOLE)
+        sum + u64::from(journal.report(&journal::RenderedSteps::default()).weight),
+        u64::from(journal::FULL_WEIGHT)
     );
-    let poor = Ticket {
+    let poor = TraceTicket {
         weight: 3,
         ..ticket
     };
     let mut journal = Journal::new(ShardId(0), poor, Duration::ZERO);
-    let shares: Vec<u32> = std::iter::from_fn(|| journal.share())
+    let shares: Vec<u32> = std::iter::from_fn(|| journal.split_weight())
         .map(|share| share.weight)
         .collect();
     assert_eq!(shares, [1, 1]);
     assert_eq!(
-        journal.report(&journal::Written::default()).weight,
-        journal::LEAST
+        journal.report(&journal::RenderedSteps::default()).weight,
+        journal::MIN_WEIGHT
     );
 }
 

@@ -17,16 +17,16 @@ use trunkline_base::ids::ShardId;
 
 /// How long a published load is valid. A shard that has published nothing for longer is asleep, and
 /// its load reads as 0.
-pub(super) const FRESH: Duration = Duration::from_millis(100);
+pub(super) const LOAD_TTL: Duration = Duration::from_millis(100);
 /// How long a published stream load is valid.
-pub(super) const STREAMS_FRESH: Duration = Duration::from_millis(300);
+pub(super) const STREAM_LOAD_TTL: Duration = Duration::from_millis(300);
 
 /// The loads of all shards. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Loads {
-    pub(super) shards: Board,
+    pub(super) shards: LoadTable,
     /// The load caused by each shard's streams.
-    pub(super) streams: Board,
+    pub(super) streams: LoadTable,
     /// The numbers of cores and shards, if there are fewer cores than shards.
     core_share: Option<(u32, u32)>,
 }
@@ -36,8 +36,8 @@ impl Loads {
     pub fn new(shards: u8, cores: usize) -> Loads {
         let cores = u8::try_from(cores).ok().filter(|cores| *cores < shards);
         Loads {
-            shards: Board::new(shards, FRESH),
-            streams: Board::new(shards, STREAMS_FRESH),
+            shards: LoadTable::new(shards, LOAD_TTL),
+            streams: LoadTable::new(shards, STREAM_LOAD_TTL),
             core_share: cores.map(|cores| (cores.max(1).into(), shards.into())),
         }
     }
@@ -49,7 +49,7 @@ impl Loads {
 
     /// Converts `now` to the load clock, which the load tables and all windows use.
     #[inline]
-    pub(super) fn time(&self, now: Now) -> Now {
+    pub(super) fn load_time(&self, now: Now) -> Now {
         match self.core_share {
             None => now,
             Some((cores, shards)) => Now::from_duration(now.since(Now::ZERO) * cores / shards),
@@ -59,72 +59,73 @@ impl Loads {
 
 /// One load value per shard.
 #[derive(Clone, Debug)]
-pub(super) struct Board {
+pub(super) struct LoadTable {
     entries: Arc<[Entry]>,
     /// How long a measured value is valid.
-    fresh: Duration,
+    ttl: Duration,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
     /// Only the shard itself writes it.
-    measured: Expiring,
+    measured: ExpiringLoad,
     /// Increased by the shards that migrate work to this one.
-    expected: Expiring,
+    expected: ExpiringLoad,
 }
 
-impl Board {
-    fn new(shards: u8, fresh: Duration) -> Board {
+impl LoadTable {
+    fn new(shards: u8, ttl: Duration) -> LoadTable {
         let entries = (0..shards).map(|_| Entry::default()).collect();
-        Board { entries, fresh }
+        LoadTable { entries, ttl }
     }
 
-    pub(super) fn write(&self, shard: ShardId, figure: u64, now: Now) {
+    pub(super) fn write(&self, shard: ShardId, load: u64, now: Now) {
         let measured = &self.entries[shard.index()].measured;
-        measured.set(figure, now.after(self.fresh));
+        measured.set(load, now.after(self.ttl));
     }
 
     /// Adds load that is migrating to a shard. It expires after `delay`, when that shard's own
     /// measurement includes it.
-    pub(super) fn expect(&self, shard: ShardId, figure: u64, now: Now, delay: Duration) {
+    pub(super) fn add_expected(&self, shard: ShardId, load: u64, now: Now, delay: Duration) {
         let expected = &self.entries[shard.index()].expected;
-        expected.add(figure, now, now.after(delay));
+        expected.add(load, now, now.after(delay));
     }
 
     /// The values of all shards, in order of ID.
     pub(super) fn read(&self, now: Now) -> impl Iterator<Item = (ShardId, u64)> + Clone {
-        let figure = move |entry: &Entry| entry.measured.at(now) + entry.expected.at(now);
+        let load = move |entry: &Entry| entry.measured.get(now) + entry.expected.get(now);
         let shards = (0..=u8::MAX).map(ShardId);
-        shards.zip(self.entries.iter().map(figure))
+        shards.zip(self.entries.iter().map(load))
     }
 }
 
 /// A load in the low 16 bits, and its expiry time in milliseconds in the bits above. After that
 /// time, the load reads as 0.
 #[derive(Debug, Default)]
-struct Expiring(AtomicU64);
+struct ExpiringLoad(AtomicU64);
 
-impl Expiring {
-    fn set(&self, figure: u64, until: Now) {
-        self.0.store(pack(figure, millis(until)), Ordering::Relaxed);
+impl ExpiringLoad {
+    fn set(&self, load: u64, expires_at: Now) {
+        self.0
+            .store(pack(load, millis(expires_at)), Ordering::Relaxed);
     }
 
-    fn add(&self, figure: u64, now: Now, until: Now) {
-        let sum = |word: u64| {
-            let until = millis(until).max(word >> 16);
-            Some(pack(unpack(word, now) + figure, until))
+    fn add(&self, load: u64, now: Now, expires_at: Now) {
+        let add_load = |word: u64| {
+            let expires_at = millis(expires_at).max(word >> 16);
+            Some(pack(unpack(word, now) + load, expires_at))
         };
         // `add_load` never returns `None`.
-        let _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum);
+        let _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_load);
     }
 
-    fn at(&self, now: Now) -> u64 {
+    fn get(&self, now: Now) -> u64 {
         unpack(self.0.load(Ordering::Relaxed), now)
     }
 }
 
-fn pack(figure: u64, until_ms: u64) -> u64 {
-    until_ms << 16 | figure.min(0xffff)
+fn pack(load: u64, expires_at_ms: u64) -> u64 {
+    expires_at_ms << 16 | load.min(0xffff)
 }
 
 fn unpack(word: u64, now: Now) -> u64 {
@@ -139,7 +140,7 @@ fn millis(time: Now) -> u64 {
     time.nanos() / 1_000_000
 }
 
-/// The load of a shard that is busy for `work` out of `window`.
-pub(super) fn load_of(work: Duration, window: Duration) -> u64 {
-    u64::try_from(1000 * work.as_micros() / window.as_micros()).unwrap_or(u64::MAX)
+/// The load of a shard that is busy for `busy_time` out of `window`.
+pub(super) fn load_from_busy_time(busy_time: Duration, window: Duration) -> u64 {
+    u64::try_from(1000 * busy_time.as_micros() / window.as_micros()).unwrap_or(u64::MAX)
 }

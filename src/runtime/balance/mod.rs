@@ -38,11 +38,11 @@ mod traffic;
 pub use loads::Loads;
 pub(super) use newcomers::ConnectionPlacer;
 
-use loads::load_of;
-use plan::Plan;
+use loads::load_from_busy_time;
+use plan::MovePlan;
 use spare_core::SpareCore;
 use std::time::Duration;
-use streams::StreamBalance;
+use streams::StreamBalancer;
 use traffic::Traffic;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ConnectionId, ShardId};
@@ -54,7 +54,7 @@ use trunkline_shards::shard::Shard;
 const WINDOW: Duration = Duration::from_millis(20);
 /// How long a shard makes no decision after connections have moved, so that it first measures its
 /// new load.
-const SETTLING: Duration = Duration::from_millis(50);
+const SETTLE_TIME: Duration = Duration::from_millis(50);
 /// The number of consecutive windows in which a shard must be full, and another less busy, before
 /// it sheds connections.
 const FULL_WINDOWS: u32 = 2;
@@ -63,19 +63,19 @@ const FULL_WINDOWS: u32 = 2;
 const SATURATED_WINDOWS: u32 = 15;
 /// The number of consecutive windows in which another shard must be able to absorb all of this
 /// one's load before they merge.
-const EASY_WINDOWS: u32 = 50;
+const MERGE_WINDOWS: u32 = 50;
 /// The load at which a shard is full. Loads are in thousandths of the time that a shard is busy.
-const FULL: u64 = 600;
+const FULL_LOAD: u64 = 600;
 /// Load limit of a shard whose clients mostly use its own streams. Moving a client away saves only
 /// its socket work, and each request then crosses between shards twice and wakes another core
 /// twice.
-const FULL_WITH_STREAMS: u64 = 900;
+const FULL_LOAD_WITH_STREAMS: u64 = 900;
 /// The load at which a shard cannot keep up.
-const SATURATED: u64 = 970;
+const SATURATED_LOAD: u64 = 970;
 /// Two shards merge if their combined load is below this.
-const EASY: u64 = 400;
+const MERGE_LOAD: u64 = 400;
 /// Minimum load that a move must take off the busier shard.
-const GAIN_MIN: u64 = 100;
+const MIN_GAIN: u64 = 100;
 
 /// The queries that a balancing decision makes about its shard's connections.
 pub(super) trait Connections {
@@ -115,49 +115,49 @@ impl Connections for Shard {
 /// One shard's load measurements and balancing state. All times are on the load clock, which runs
 /// slower if shards share cores (see `loads`).
 #[derive(Debug)]
-pub(super) struct Balance {
+pub(super) struct Balancer {
     shard: ShardId,
     loads: Loads,
     /// When the current window began.
-    began: Now,
+    window_start: Now,
     /// Idle time in the current window.
     idle: Duration,
     /// When the shard became idle, if it is.
     idle_since: Option<Now>,
     /// Reads this thread's CPU time.
-    processor_time: fn() -> Duration,
+    cpu_time: fn() -> Duration,
     /// If shards share cores, the thread's CPU time at the start of the window.
-    used: Duration,
-    decides_from: Now,
+    cpu_at_window_start: Duration,
+    next_decision_at: Now,
     /// Consecutive windows in which the shard was full and another was less busy.
-    full: u32,
+    full_windows: u32,
     /// Consecutive windows in which the shard could not keep up.
-    saturated: u32,
+    saturated_windows: u32,
     spare_core: SpareCore,
     /// Consecutive windows in which another shard could have absorbed all its load.
-    easy: u32,
+    mergeable_windows: u32,
     traffic: Traffic,
     /// The counts when the current window began.
     counts: MessageCounts,
-    pub(super) streams: StreamBalance,
+    pub(super) streams: StreamBalancer,
 }
 
-impl Balance {
-    pub(super) fn new(shard: ShardId, loads: Loads) -> Balance {
-        Balance {
-            streams: StreamBalance::new(shard, loads.clone()),
+impl Balancer {
+    pub(super) fn new(shard: ShardId, loads: Loads) -> Balancer {
+        Balancer {
+            streams: StreamBalancer::new(shard, loads.clone()),
             shard,
             loads,
-            began: Now::ZERO,
+            window_start: Now::ZERO,
             idle: Duration::ZERO,
             idle_since: None,
-            processor_time: clock::processor_time,
-            used: Duration::ZERO,
-            decides_from: Now::ZERO,
-            full: 0,
-            saturated: 0,
+            cpu_time: clock::thread_cpu_time,
+            cpu_at_window_start: Duration::ZERO,
+            next_decision_at: Now::ZERO,
+            full_windows: 0,
+            saturated_windows: 0,
             spare_core: SpareCore::new(IdleTimes::read),
-            easy: 0,
+            mergeable_windows: 0,
             traffic: Traffic::default(),
             counts: MessageCounts::default(),
         }
@@ -165,53 +165,56 @@ impl Balance {
 
     /// Records bytes received on a connection.
     #[inline]
-    pub(super) fn heard(&mut self, id: ConnectionId, bytes: usize) {
+    pub(super) fn record_received(&mut self, id: ConnectionId, bytes: usize) {
         self.traffic.add_received(id, bytes);
     }
 
     /// Records bytes sent on a connection.
     #[inline]
-    pub(super) fn sends(&mut self, id: ConnectionId, bytes: usize) {
+    pub(super) fn record_sent(&mut self, id: ConnectionId, bytes: usize) {
         self.traffic.add_sent(id, bytes);
     }
 
     /// Records that the shard has become idle.
     #[inline]
     pub(super) fn record_idle(&mut self, now: Now) {
-        self.idle_since = Some(self.loads.time(now));
+        self.idle_since = Some(self.loads.load_time(now));
     }
 
     /// Counts a wait for another thread in the middle of a turn as idle time.
     #[inline]
     pub(super) fn record_wait(&mut self, from: Now, until: Now) {
-        self.idle += self.loads.time(until).since(self.loads.time(from));
+        self.idle += self
+            .loads
+            .load_time(until)
+            .since(self.loads.load_time(from));
     }
 
     /// Postpones decisions after connections have arrived.
     pub(super) fn postpone_decisions(&mut self, now: Now) {
-        self.decides_from = self.loads.time(now).after(SETTLING);
+        self.next_decision_at = self.loads.load_time(now).after(SETTLE_TIME);
     }
 
     /// Called at the start of a turn. Returns the connections that should move now, with their
     /// targets.
     #[inline]
-    pub(super) fn turn_begins(
+    pub(super) fn start_turn(
         &mut self,
         now: Now,
         connections: &impl Connections,
     ) -> Vec<(ConnectionId, ShardId)> {
-        let now = self.loads.time(now);
+        let now = self.loads.load_time(now);
         if let Some(since) = self.idle_since.take() {
             self.idle += now.since(since);
         }
-        if now.since(self.began) < WINDOW {
+        if now.since(self.window_start) < WINDOW {
             return Vec::new();
         }
-        self.window_ends(now, connections)
+        self.end_window(now, connections)
     }
 
     #[cold]
-    fn window_ends(
+    fn end_window(
         &mut self,
         now: Now,
         connections: &impl Connections,
@@ -219,10 +222,12 @@ impl Balance {
         let load = self.measure(now);
         let mut moves = Vec::new();
         if let Some(plan) = self.decide(load, now, connections) {
-            for (to, given) in plan.given() {
-                self.loads.shards.expect(to, given, now, SETTLING);
+            for (to, assigned_load) in plan.assigned_loads() {
+                self.loads
+                    .shards
+                    .add_expected(to, assigned_load, now, SETTLE_TIME);
             }
-            self.decides_from = now.after(SETTLING);
+            self.next_decision_at = now.after(SETTLE_TIME);
             moves = plan.moves;
             self.traffic.add_recipients(&mut moves, connections);
         }
@@ -232,74 +237,89 @@ impl Balance {
 
     /// Publishes and returns the load of the window that ends.
     fn measure(&mut self, now: Now) -> u64 {
-        let window = now.since(std::mem::replace(&mut self.began, now));
-        let mut work = window.saturating_sub(std::mem::take(&mut self.idle));
+        let window = now.since(std::mem::replace(&mut self.window_start, now));
+        let mut busy_time = window.saturating_sub(std::mem::take(&mut self.idle));
         if self.loads.are_cores_shared() {
             // Use CPU time, because the time between idle periods would include waiting for other
             // shards' threads.
-            let used = (self.processor_time)();
-            work = used.saturating_sub(std::mem::replace(&mut self.used, used));
+            let cpu_now = (self.cpu_time)();
+            busy_time =
+                cpu_now.saturating_sub(std::mem::replace(&mut self.cpu_at_window_start, cpu_now));
         }
-        self.streams.add_work(work, now);
-        let load = load_of(work, window);
+        self.streams.add_work(busy_time, now);
+        let load = load_from_busy_time(busy_time, window);
         self.loads.shards.write(self.shard, load, now);
         load
     }
 
     /// Returns the load at which the shard counts as full in the window that is ending, and starts
     /// the counts of the next window.
-    fn full_load(&mut self, counts: MessageCounts) -> u64 {
-        let before = std::mem::replace(&mut self.counts, counts);
-        let published = counts.published.saturating_sub(before.published);
-        let for_streams = counts.received_by_streams - before.received_by_streams;
+    fn take_full_threshold(&mut self, counts: MessageCounts) -> u64 {
+        let previous = std::mem::replace(&mut self.counts, counts);
+        let published = counts.published.saturating_sub(previous.published);
+        let stream_messages = counts.received_by_streams - previous.received_by_streams;
         // More than half as many messages reach this shard's streams as its clients publish.
-        if 2 * for_streams > published {
-            FULL_WITH_STREAMS
+        if 2 * stream_messages > published {
+            FULL_LOAD_WITH_STREAMS
         } else {
-            FULL
+            FULL_LOAD
         }
     }
 
-    fn decide(&mut self, load: u64, now: Now, connections: &impl Connections) -> Option<Plan> {
+    fn decide(&mut self, load: u64, now: Now, connections: &impl Connections) -> Option<MovePlan> {
         let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
-        let full = self.full_load(connections.message_counts());
-        let is_full = load >= full && loads.iter().any(|(_, there)| there + GAIN_MIN < load);
-        let count = |windows: u32, holds| if holds { windows.saturating_add(1) } else { 0 };
-        self.full = count(self.full, is_full);
-        self.saturated = count(self.saturated, load >= SATURATED);
-        if now < self.decides_from {
+        let full_load = self.take_full_threshold(connections.message_counts());
+        let is_full = load >= full_load
+            && loads
+                .iter()
+                .any(|(_, other_load)| other_load + MIN_GAIN < load);
+        let streak = |windows: u32, condition| {
+            if condition {
+                windows.saturating_add(1)
+            } else {
+                0
+            }
+        };
+        self.full_windows = streak(self.full_windows, is_full);
+        self.saturated_windows = streak(self.saturated_windows, load >= SATURATED_LOAD);
+        if now < self.next_decision_at {
             return None;
         }
-        let successor = successor(self.shard, &loads);
-        self.easy = count(self.easy, successor.is_some());
-        if let Some(to) = successor.filter(|_| self.easy >= EASY_WINDOWS) {
-            let plan = Plan::merge(to, self.traffic.divide(load, connections), connections);
+        let merge_to = merge_target(self.shard, &loads);
+        self.mergeable_windows = streak(self.mergeable_windows, merge_to.is_some());
+        if let Some(to) = merge_to.filter(|_| self.mergeable_windows >= MERGE_WINDOWS) {
+            let plan = MovePlan::merge(to, self.traffic.split_load(load, connections), connections);
             // Publish the reduced load now, so that later shards can use the capacity at once.
-            let given: u64 = plan.given().map(|(_, given)| given).sum();
-            (self.loads.shards).write(self.shard, load.saturating_sub(given), now);
+            let assigned_load: u64 = plan
+                .assigned_loads()
+                .map(|(_, assigned_load)| assigned_load)
+                .sum();
+            (self.loads.shards).write(self.shard, load.saturating_sub(assigned_load), now);
             return (!plan.moves.is_empty()).then_some(plan);
         }
         if !is_full || !self.traffic.is_divisible() {
             return None;
         }
-        let has_core = self.loads.are_cores_shared() || self.spare_core.is_there(now);
-        if !has_core || self.full < FULL_WINDOWS {
-            if self.saturated < SATURATED_WINDOWS {
+        let has_spare_core = self.loads.are_cores_shared() || self.spare_core.is_available(now);
+        if !has_spare_core || self.full_windows < FULL_WINDOWS {
+            if self.saturated_windows < SATURATED_WINDOWS {
                 return None;
             }
             // Without a spare core, separating subscribers from their publisher does not pay off.
-            self.traffic.forget_sends();
+            self.traffic.clear_sends();
         }
-        let parts = self.traffic.divide(load, connections);
-        Some(Plan::relief(self.shard, &loads, parts, connections))
+        let shares = self.traffic.split_load(load, connections);
+        Some(MovePlan::shed_load(self.shard, &loads, shares, connections))
     }
 }
 
 /// The first earlier shard that can easily absorb this one's load.
-fn successor(shard: ShardId, loads: &[(ShardId, u64)]) -> Option<ShardId> {
-    let (_, here) = loads[shard.index()];
+fn merge_target(shard: ShardId, loads: &[(ShardId, u64)]) -> Option<ShardId> {
+    let (_, own_load) = loads[shard.index()];
     let earlier = &loads[..shard.index()];
-    let (to, _) = earlier.iter().find(|(_, load)| load + here < EASY)?;
+    let (to, _) = earlier
+        .iter()
+        .find(|(_, load)| load + own_load < MERGE_LOAD)?;
     Some(*to)
 }

@@ -9,37 +9,40 @@ use trunkline_base::clock::Now;
 use trunkline_os::machine::idle_times::IdleTimes;
 
 /// Minimum sampling interval: six ticks of the kernel's idle time counters.
-const WATCHED: Duration = Duration::from_millis(60);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(60);
 /// Maximum sampling interval. An older sample says little about the present.
-const WATCHED_MAX: Duration = Duration::from_millis(250);
+const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct SpareCore {
-    read: fn() -> IdleTimes,
-    last: Option<(Now, IdleTimes)>,
+    read_idle_times: fn() -> IdleTimes,
+    last_sample: Option<(Now, IdleTimes)>,
 }
 
 impl SpareCore {
-    pub(super) fn new(read: fn() -> IdleTimes) -> SpareCore {
-        SpareCore { read, last: None }
+    pub(super) fn new(read_idle_times: fn() -> IdleTimes) -> SpareCore {
+        SpareCore {
+            read_idle_times,
+            last_sample: None,
+        }
     }
 
     /// Whether some core was idle for at least half of the time since the previous sample, or the
     /// kernel reports no idle times. Returns `false` if the previous sample is missing, too recent
     /// or too old to compare with.
-    pub(super) fn is_there(&mut self, now: Now) -> bool {
-        if (self.last.as_ref()).is_some_and(|(at, _)| now.since(*at) < WATCHED) {
+    pub(super) fn is_available(&mut self, now: Now) -> bool {
+        if (self.last_sample.as_ref()).is_some_and(|(at, _)| now.since(*at) < MIN_SAMPLE_INTERVAL) {
             return false;
         }
-        let times = (self.read)();
-        let is_there = match &self.last {
+        let times = (self.read_idle_times)();
+        let is_available = match &self.last_sample {
             _ if times == IdleTimes::default() => return true,
-            Some((at, earlier)) if now.since(*at) <= WATCHED_MAX => times
-                .longest_since(earlier)
+            Some((at, previous)) if now.since(*at) <= MAX_SAMPLE_INTERVAL => times
+                .longest_since(previous)
                 .is_none_or(|idle| 2 * idle >= now.since(*at)),
             _ => false,
         };
-        self.last = Some((now, times));
-        is_there
+        self.last_sample = Some((now, times));
+        is_available
     }
 }

@@ -10,8 +10,8 @@
 //! A stream's work is counted in steps (the unit of a shard's work budget), and is only compared
 //! with that of other streams.
 
-use super::loads::{STREAMS_FRESH, load_of};
-use super::{FULL, GAIN_MIN, Loads, successor};
+use super::loads::{STREAM_LOAD_TTL, load_from_busy_time};
+use super::{FULL_LOAD, Loads, MIN_GAIN, merge_target};
 use std::cmp::Reverse;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -21,60 +21,60 @@ use trunkline_base::ids::ShardId;
 /// The length of a measurement window for streams.
 const WINDOW: Duration = Duration::from_millis(100);
 /// The time that it takes for a stream to move and for its new shard to measure it.
-const MEASURED_AFTER: Duration = Duration::from_millis(200);
+const MEASUREMENT_DELAY: Duration = Duration::from_millis(200);
 /// The load, in thousandths of the time, at which a shard looks for another to take some of its
 /// streams.
-const BUSY: u64 = 500;
+const BUSY_LOAD: u64 = 500;
 /// The number of consecutive busy windows after which a shard sheds streams.
 const BUSY_WINDOWS: u32 = 2;
 /// How long another shard must be able to absorb all of this one's load before they merge.
-const EASY_TIME: Duration = Duration::from_secs(1);
+const MERGE_DELAY: Duration = Duration::from_secs(1);
 /// Minimum number of windows with stream work before a merge. They need not be consecutive.
 const ACTIVE_WINDOWS: u32 = 10;
 /// A move must take at least `1 / MIN_GAIN_DIVISOR` of the stream work off the busier shard.
-const GAIN_PART: u64 = 5;
+const MIN_GAIN_DIVISOR: u64 = 5;
 /// Maximum number of streams that a shard moves at once.
-const MOVES_MAX: usize = 16;
+const MAX_MOVES: usize = 16;
 
 /// One shard's measurements for deciding which streams to move. All times are on the load clock.
 #[derive(Debug)]
-pub(crate) struct StreamBalance {
+pub(crate) struct StreamBalancer {
     shard: ShardId,
     loads: Loads,
-    /// The start of the current window. `worked` is the busy time since then.
-    began: Now,
-    worked: Duration,
+    /// The start of the current window. `busy_time` is the busy time since then.
+    window_start: Now,
+    busy_time: Duration,
     is_due: bool,
     /// Consecutive windows in which the shard was busy.
-    busy: u32,
+    busy_windows: u32,
     /// How long another shard has been able to absorb all of this one's load. A sleep counts as at
-    /// most [`STREAMS_FRESH`].
-    easy: Duration,
+    /// most [`STREAM_LOAD_TTL`].
+    mergeable_time: Duration,
     /// Windows with stream work since the shard was last busy for [`BUSY_WINDOWS`].
-    active: u32,
+    active_windows: u32,
 }
 
-impl StreamBalance {
-    pub(super) fn new(shard: ShardId, loads: Loads) -> StreamBalance {
-        StreamBalance {
+impl StreamBalancer {
+    pub(super) fn new(shard: ShardId, loads: Loads) -> StreamBalancer {
+        StreamBalancer {
             shard,
             loads,
-            began: Now::ZERO,
-            worked: Duration::ZERO,
+            window_start: Now::ZERO,
+            busy_time: Duration::ZERO,
             is_due: false,
-            busy: 0,
-            easy: Duration::ZERO,
-            active: 0,
+            busy_windows: 0,
+            mergeable_time: Duration::ZERO,
+            active_windows: 0,
         }
     }
 
     /// Adds the shard's busy time since the last call.
     pub(super) fn add_work(&mut self, time: Duration, now: Now) {
-        self.worked += time;
-        self.is_due = now.since(self.began) >= WINDOW;
+        self.busy_time += time;
+        self.is_due = now.since(self.window_start) >= WINDOW;
     }
 
-    /// Whether [`StreamBalance::decide`] should be called.
+    /// Whether [`StreamBalancer::decide`] should be called.
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
         self.is_due
@@ -83,65 +83,76 @@ impl StreamBalance {
     /// Ends a window. `streams` lists the active streams with their steps. Returns those that
     /// should move now, with their targets.
     pub(crate) fn decide<S>(&mut self, now: Now, mut streams: Vec<(S, u64)>) -> Vec<(S, ShardId)> {
-        let now = self.loads.time(now);
-        let window = now.since(self.began);
-        let micros = u64::try_from(window.as_micros()).unwrap_or(u64::MAX);
-        let load = load_of(std::mem::take(&mut self.worked), window);
-        self.began = now;
+        let now = self.loads.load_time(now);
+        let window = now.since(self.window_start);
+        let window_micros = u64::try_from(window.as_micros()).unwrap_or(u64::MAX);
+        let load = load_from_busy_time(std::mem::take(&mut self.busy_time), window);
+        self.window_start = now;
         self.is_due = false;
         let steps: u64 = streams.iter().map(|(_, steps)| steps).sum();
         // In steps per 100 µs, so that a fully used core has about 15,000.
         self.loads
             .streams
-            .write(self.shard, steps * 100 / micros, now);
+            .write(self.shard, steps * 100 / window_micros, now);
 
         let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
-        let successor = successor(self.shard, &loads);
-        self.busy = if load < BUSY { 0 } else { self.busy + 1 };
-        self.easy = successor.map_or(Duration::ZERO, |_| self.easy + window.min(STREAMS_FRESH));
-        self.active = if self.busy < BUSY_WINDOWS {
-            self.active.saturating_add(u32::from(steps > 0))
+        let merge_to = merge_target(self.shard, &loads);
+        self.busy_windows = if load < BUSY_LOAD {
+            0
+        } else {
+            self.busy_windows + 1
+        };
+        self.mergeable_time = merge_to.map_or(Duration::ZERO, |_| {
+            self.mergeable_time + window.min(STREAM_LOAD_TTL)
+        });
+        self.active_windows = if self.busy_windows < BUSY_WINDOWS {
+            self.active_windows.saturating_add(u32::from(steps > 0))
         } else {
             0
         };
-        let is_light = self.easy >= EASY_TIME && self.active >= ACTIVE_WINDOWS;
+        let should_merge =
+            self.mergeable_time >= MERGE_DELAY && self.active_windows >= ACTIVE_WINDOWS;
         streams.sort_cold_by_key(|(_, steps)| Reverse(*steps));
-        if let Some(to) = successor.filter(|_| is_light) {
+        if let Some(to) = merge_to.filter(|_| should_merge) {
             if !streams.is_empty() {
-                self.loads.shards.expect(to, load, now, WINDOW);
+                self.loads.shards.add_expected(to, load, now, WINDOW);
             }
-            let moved = streams.into_iter().take(MOVES_MAX);
+            let moved = streams.into_iter().take(MAX_MOVES);
             return moved.map(|(stream, _)| (stream, to)).collect();
         }
-        if self.busy < BUSY_WINDOWS {
+        if self.busy_windows < BUSY_WINDOWS {
             return Vec::new();
         }
         let rates = self.loads.streams.read(now).zip(loads);
         // Skip shards that are both full and clearly busier than this one.
-        let others = rates.filter(|(_, (shard, there))| {
-            *shard != self.shard && *there <= load.max(FULL) + GAIN_MIN
+        let others = rates.filter(|(_, (shard, other_work))| {
+            *shard != self.shard && *other_work <= load.max(FULL_LOAD) + MIN_GAIN
         });
-        let emptiest = others.min_by_key(|((_, rate), (_, load))| (*rate, *load));
-        let Some(((to, rate), _)) = emptiest else {
+        let least_loaded = others.min_by_key(|((_, rate), (_, load))| (*rate, *load));
+        let Some(((to, rate), _)) = least_loaded else {
             return Vec::new();
         };
-        let mut here = steps;
-        let mut there = rate * micros / 100;
+        let mut own_steps = steps;
+        let mut other_work = rate * window_micros / 100;
         let mut moves = Vec::new();
-        for (stream, part) in streams {
-            if moves.len() < MOVES_MAX && there + part + steps / GAIN_PART <= here {
+        for (stream, stream_steps) in streams {
+            if moves.len() < MAX_MOVES
+                && other_work + stream_steps + steps / MIN_GAIN_DIVISOR <= own_steps
+            {
                 moves.push((stream, to));
-                here -= part;
-                there += part;
+                own_steps -= stream_steps;
+                other_work += stream_steps;
             }
         }
         if !moves.is_empty() {
             // Restart the count, because the next window still includes some of these streams'
             // work.
-            self.busy = 0;
-            let rate = (steps - here) * 100 / micros;
-            self.loads.streams.expect(to, rate, now, MEASURED_AFTER);
+            self.busy_windows = 0;
+            let rate = (steps - own_steps) * 100 / window_micros;
+            self.loads
+                .streams
+                .add_expected(to, rate, now, MEASUREMENT_DELAY);
         }
         moves
     }
@@ -156,13 +167,13 @@ mod tests {
     fn run(shards: u8, streams: &[(u8, u64)]) -> (Vec<u64>, usize) {
         let loads = Loads::new(shards, shards.into());
         let mut balances: Vec<_> = (0..shards)
-            .map(|shard| StreamBalance::new(ShardId(shard), loads.clone()))
+            .map(|shard| StreamBalancer::new(ShardId(shard), loads.clone()))
             .collect();
         let mut streams = streams.to_vec();
         let mut moved = 0;
         let load_of = |streams: &[(u8, u64)], shard: u8| -> u64 {
-            let here = streams.iter().filter(|(place, _)| *place == shard);
-            here.map(|(_, load)| load).sum::<u64>().min(1000)
+            let own_steps = streams.iter().filter(|(place, _)| *place == shard);
+            own_steps.map(|(_, load)| load).sum::<u64>().min(1000)
         };
         for window in 1..=100 {
             let now = Now::ZERO.after(WINDOW * window);
@@ -174,8 +185,8 @@ mod tests {
             }
             for (shard, balance) in (0..).zip(&mut balances) {
                 balance.add_work(WINDOW.mul_f64(load_of(&before, shard) as f64 / 1000.0), now);
-                let here = before.iter().enumerate().filter(|(_, one)| one.0 == shard);
-                let work = here.map(|(index, (_, load))| (index, load * 10_000));
+                let own_steps = before.iter().enumerate().filter(|(_, one)| one.0 == shard);
+                let work = own_steps.map(|(index, (_, load))| (index, load * 10_000));
                 for (index, to) in balance.decide(now, work.collect()) {
                     streams[index].0 = to.0;
                     moved += 1;
@@ -195,7 +206,7 @@ mod tests {
     #[test]
     fn a_stream_that_seldom_works_moves_between_the_bursts_of_the_first_shard() {
         let loads = Loads::new(2, 2);
-        let mut balance = StreamBalance::new(ShardId(1), loads.clone());
+        let mut balance = StreamBalancer::new(ShardId(1), loads.clone());
         let moves_in = |window: &u32| {
             let now = Now::ZERO.after(WINDOW * *window);
             let load = if window % 20 == 1 { 900 } else { 50 };

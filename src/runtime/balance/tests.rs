@@ -17,13 +17,13 @@ thread_local! {
 
 fn idle_times() -> IdleTimes {
     let text = format!("cpu1 0 0 0 {} 0", IDLE_TICKS.get());
-    IdleTimes::parse(&text, 100, &[Core::numbered(1)])
+    IdleTimes::parse(&text, 100, &[Core::new(1)])
 }
 
 fn id(slot: usize) -> ConnectionId {
     ConnectionId {
         slot: Slot(u32::try_from(slot).unwrap()),
-        reuse: 0,
+        generation: 0,
     }
 }
 
@@ -119,10 +119,10 @@ impl Model {
     /// Runs [`WINDOWS`] windows, and returns each shard's final load.
     fn run(&mut self) -> Vec<u64> {
         let loads = Loads::new(self.shards, self.cores.into());
-        let balance = |shard| Balance {
+        let balance = |shard| Balancer {
             spare_core: SpareCore::new(idle_times),
-            processor_time: || USED.get(),
-            ..Balance::new(ShardId(shard), loads.clone())
+            cpu_time: || USED.get(),
+            ..Balancer::new(ShardId(shard), loads.clone())
         };
         let mut balances: Vec<_> = (0..self.shards).map(balance).collect();
         let length = WINDOW * u32::from(self.shards / self.cores);
@@ -135,18 +135,18 @@ impl Model {
                 let bytes = usize::try_from(client.load).unwrap() * WEIGHT_BYTES / 1000;
                 let balance = &mut balances[usize::from(client.shard)];
                 if client.only_receives {
-                    balance.sends(id(slot), bytes)
+                    balance.record_sent(id(slot), bytes)
                 } else {
-                    balance.heard(id(slot), bytes)
+                    balance.record_received(id(slot), bytes)
                 }
             }
             let mut moves = Vec::new();
             let end = Now::ZERO.after(length * window);
             for (balance, load) in balances.iter_mut().zip(self.loads()) {
                 let work = length * u32::try_from(load).unwrap() / 1000;
-                USED.set(balance.used + work);
+                USED.set(balance.cpu_at_window_start + work);
                 balance.record_idle(Now::ZERO.after(length * (window - 1) + work));
-                moves.extend(balance.turn_begins(end, self));
+                moves.extend(balance.start_turn(end, self));
             }
             for (id, to) in moves {
                 let client = &mut self.clients[id.slot.index()];
@@ -173,7 +173,10 @@ impl Model {
     fn assert_settles(&mut self, load_max: u64) {
         let loads = self.run();
         assert!(loads.iter().all(|load| *load <= load_max), "{loads:?}");
-        assert!(self.moved_last < WINDOWS - 2 * EASY_WINDOWS, "they move on");
+        assert!(
+            self.moved_last < WINDOWS - 2 * MERGE_WINDOWS,
+            "they move on"
+        );
     }
 }
 
@@ -223,7 +226,7 @@ fn a_load_takes_only_the_shards_that_it_needs() {
 fn busy_pairs_reach_all_shards_and_stay_together() {
     for (shards, subscriber_load) in [(8, 20), (16, 40)] {
         let mut model = Model::new(shards, pairs(subscriber_load));
-        model.assert_settles(FULL - 1);
+        model.assert_settles(FULL_LOAD - 1);
         let mut pairs = model.clients.chunks(2);
         assert!(pairs.all(|pair| pair[0].shard == pair[1].shard));
     }
@@ -236,7 +239,7 @@ fn shards_that_share_cores_are_full_at_their_share() {
         others: 1000,
         ..Model::new(8, clients)
     };
-    on_two_cores(pairs(5)).assert_settles(FULL / 4);
+    on_two_cores(pairs(5)).assert_settles(FULL_LOAD / 4);
     let light = on_two_cores(vec![publisher(10); 10]).run();
     assert_eq!(light[0], 100);
 }
@@ -249,7 +252,7 @@ fn many_light_connections_spread() {
     };
     let mut model = Model::new(8, vec![light; 10_000]);
     model.period = 5;
-    model.assert_settles(FULL);
+    model.assert_settles(FULL_LOAD);
     assert!(model.moves <= 12_000, "{}", model.moves);
 }
 
@@ -257,7 +260,7 @@ fn many_light_connections_spread() {
 fn the_subscribers_of_one_publisher_spread_only_to_free_cores() {
     let mut clients = vec![subscriber(20); 100];
     clients.push(publisher(50));
-    Model::new(4, clients.clone()).assert_settles(FULL + GAIN_MIN);
+    Model::new(4, clients.clone()).assert_settles(FULL_LOAD + MIN_GAIN);
     let mut crowded = Model::new(4, clients);
     crowded.others = 700;
     assert_eq!(crowded.run(), [1000, 0, 0, 0]);
@@ -318,26 +321,26 @@ fn a_subscriber_follows_its_publishers_if_all_of_them_move() {
 #[test]
 fn a_shard_with_little_work_has_a_successor() {
     let loads = |first, second| [(ShardId(0), first), (ShardId(1), second)];
-    assert_eq!(successor(ShardId(1), &loads(200, 199)), Some(ShardId(0)));
-    assert_eq!(successor(ShardId(1), &loads(200, 200)), None);
-    assert_eq!(successor(ShardId(0), &loads(10, 10)), None);
+    assert_eq!(merge_target(ShardId(1), &loads(200, 199)), Some(ShardId(0)));
+    assert_eq!(merge_target(ShardId(1), &loads(200, 200)), None);
+    assert_eq!(merge_target(ShardId(0), &loads(10, 10)), None);
 }
 
 #[test]
 fn only_lasting_calm_brings_connections_together() {
     let model = Model::new(2, vec![Client::default()]);
-    let mut balance = Balance::new(ShardId(1), Loads::new(2, 2));
+    let mut balance = Balancer::new(ShardId(1), Loads::new(2, 2));
     let mut moves = |window: u32, load: u32| {
-        balance.heard(id(0), 1);
+        balance.record_received(id(0), 1);
         balance.record_idle(Now::ZERO.after(WINDOW * (window - 1) + WINDOW * load / 1000));
-        balance.turn_begins(Now::ZERO.after(WINDOW * window), &model)
+        balance.start_turn(Now::ZERO.after(WINDOW * window), &model)
     };
-    for window in 1..EASY_WINDOWS {
+    for window in 1..MERGE_WINDOWS {
         assert_eq!(moves(window, 100), []);
     }
-    assert_eq!(moves(EASY_WINDOWS, 500), []);
-    for window in 1..EASY_WINDOWS {
-        assert_eq!(moves(EASY_WINDOWS + window, 100), []);
+    assert_eq!(moves(MERGE_WINDOWS, 500), []);
+    for window in 1..MERGE_WINDOWS {
+        assert_eq!(moves(MERGE_WINDOWS + window, 100), []);
     }
-    assert_eq!(moves(2 * EASY_WINDOWS, 100), [(id(0), ShardId(0))]);
+    assert_eq!(moves(2 * MERGE_WINDOWS, 100), [(id(0), ShardId(0))]);
 }

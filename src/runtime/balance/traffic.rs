@@ -13,7 +13,7 @@ use trunkline_base::ids::{ConnectionId, ShardId};
 /// The number of bytes that cost about as much as a system call.
 pub(super) const WEIGHT_BYTES: usize = 2048;
 /// The number of busiest connections from which a shard chooses those to move.
-const CANDIDATES_MAX: usize = 256;
+const MAX_CANDIDATES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
@@ -51,11 +51,11 @@ impl Traffic {
     /// Whether there is more to split than a single connection, or a single publisher with its
     /// subscriber.
     pub(super) fn is_divisible(&self) -> bool {
-        self.active.len() > 2 || self.senders().count() == 2
+        self.active.len() > 2 || self.publishers().count() == 2
     }
 
     /// Discards the send weights, so that a connection that only receives messages has no weight.
-    pub(super) fn forget_sends(&mut self) {
+    pub(super) fn clear_sends(&mut self) {
         for id in &self.active {
             self.by_slot[id.slot.index()].sent = 0;
         }
@@ -65,7 +65,7 @@ impl Traffic {
     /// thousandths, and the parts are in millionths. A publisher's only recipient counts as part of
     /// that publisher, unless the recipient has published too. This modifies the weights, so the
     /// window must be over.
-    pub(super) fn divide(
+    pub(super) fn split_load(
         &mut self,
         load: u64,
         connections: &impl Connections,
@@ -73,12 +73,12 @@ impl Traffic {
         for id in &self.active {
             if self.by_slot[id.slot.index()].received > 0
                 && let Some(recipient) = connections.recipient_of(*id)
-                && let Some(theirs) = self.by_slot.get_mut(recipient.slot.index())
-                && theirs.received == 0
+                && let Some(recipient_weights) = self.by_slot.get_mut(recipient.slot.index())
+                && recipient_weights.received == 0
             {
-                let sent = std::mem::take(&mut theirs.sent);
-                let own = &mut self.by_slot[id.slot.index()];
-                own.sent = own.sent.saturating_add(sent);
+                let sent = std::mem::take(&mut recipient_weights.sent);
+                let publisher_weights = &mut self.by_slot[id.slot.index()];
+                publisher_weights.sent = publisher_weights.sent.saturating_add(sent);
             }
         }
         let weigh = |id: &ConnectionId| {
@@ -86,17 +86,17 @@ impl Traffic {
             let weight = u64::from(received) + u64::from(sent);
             (weight > 0).then_some((*id, weight))
         };
-        let mut parts: Vec<_> = self.active.iter().filter_map(weigh).collect();
-        let total: u64 = parts.iter().map(|(_, weight)| weight).sum();
-        if parts.len() > CANDIDATES_MAX {
-            parts.select_nth_unstable_by_key(CANDIDATES_MAX, |(_, weight)| Reverse(*weight));
-            parts.truncate(CANDIDATES_MAX);
+        let mut shares: Vec<_> = self.active.iter().filter_map(weigh).collect();
+        let total: u64 = shares.iter().map(|(_, weight)| weight).sum();
+        if shares.len() > MAX_CANDIDATES {
+            shares.select_nth_unstable_by_key(MAX_CANDIDATES, |(_, weight)| Reverse(*weight));
+            shares.truncate(MAX_CANDIDATES);
         }
-        parts.sort_cold_by_key(|(_, weight)| Reverse(*weight));
-        for (_, weight) in &mut parts {
+        shares.sort_cold_by_key(|(_, weight)| Reverse(*weight));
+        for (_, weight) in &mut shares {
             *weight = weight.saturating_mul(1000 * load) / total;
         }
-        parts
+        shares
     }
 
     /// Adds to `moves` the recipients of the moving connections, unless they also communicate with
@@ -108,28 +108,28 @@ impl Traffic {
         connections: &impl Connections,
     ) {
         let moving: BTreeSet<_> = moves.iter().map(|(id, _)| id.slot).collect();
-        let mut following = BTreeMap::new();
+        let mut followers = BTreeMap::new();
         for (id, to) in &*moves {
             if let Some(recipient) = connections.recipient_of(*id)
                 && !moving.contains(&recipient.slot)
             {
-                following.entry(recipient.slot).or_insert((recipient, *to));
+                followers.entry(recipient.slot).or_insert((recipient, *to));
             }
         }
-        if following.is_empty() {
+        if followers.is_empty() {
             return;
         }
-        for id in self.senders().filter(|id| !moving.contains(&id.slot)) {
-            following.remove(&id.slot);
+        for id in self.publishers().filter(|id| !moving.contains(&id.slot)) {
+            followers.remove(&id.slot);
             if let Some(recipient) = connections.recipient_of(id) {
-                following.remove(&recipient.slot);
+                followers.remove(&recipient.slot);
             }
         }
-        moves.extend(following.into_values());
+        moves.extend(followers.into_values());
     }
 
     /// The connections from which bytes were received.
-    fn senders(&self) -> impl Iterator<Item = ConnectionId> {
+    fn publishers(&self) -> impl Iterator<Item = ConnectionId> {
         let active = self.active.iter().copied();
         active.filter(|id| self.by_slot[id.slot.index()].received > 0)
     }

@@ -28,13 +28,13 @@ use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
 /// The number of buffers per shard. Must be a power of two. Together they should fit into the L2
 /// cache, because they are used in rotation.
-pub(crate) const BUFFERS: u16 = 32;
+pub(crate) const BUFFER_COUNT: u16 = 32;
 /// The size of a buffer, and so the most that one receive returns.
 pub(crate) const BUFFER_BYTES: u32 = 64 * 1024;
 
 /// The largest page size on supported machines: aarch64 kernels may use 64 KiB.
-const PAGE: usize = 64 * 1024;
-const GROUP: u16 = 0;
+const PAGE_BYTES: usize = 64 * 1024;
+const BUFFER_GROUP_ID: u16 = 0;
 
 /// The buffers of one shard.
 #[derive(Debug)]
@@ -44,28 +44,28 @@ pub(crate) struct Buffers {
     tail: u16,
     /// With epoll, the stack of free buffers. The top one is the most likely to be in the CPU
     /// cache.
-    unregistered: Option<Vec<u16>>,
+    free_stack: Option<Vec<u16>>,
     /// Whether a receive has referenced the buffers. Received bytes may then be shared, and outlive
     /// this value.
-    is_named: bool,
+    is_referenced: bool,
     /// Indexed by buffer ID. Holds the `Bytes` from `share` for as long as the buffer's
     /// [`ReceiveBuffer`] exists.
-    shared: [Option<Bytes>; BUFFERS as usize],
-    free: FreedBuffers,
+    shared: [Option<Bytes>; BUFFER_COUNT as usize],
+    freed: FreedBuffers,
 }
 
 /// A bitmap of shared buffers that have become free. It is atomic because the last owner may be on
 /// another shard, if a connection migrated with its outbox.
 type FreedBuffers = Arc<AtomicU32>;
 
-const _: () = assert!(BUFFERS as u32 <= u32::BITS);
+const _: () = assert!(BUFFER_COUNT as u32 <= u32::BITS);
 
 /// The received bytes of a buffer, in shared ownership.
 struct SharedBuffer {
     id: u16,
     start: NonNull<u8>,
     len: usize,
-    free: FreedBuffers,
+    freed: FreedBuffers,
 }
 
 // SAFETY: the bytes do not change while this value exists, and the memory is never freed.
@@ -81,7 +81,7 @@ impl AsRef<[u8]> for SharedBuffer {
 
 impl Drop for SharedBuffer {
     fn drop(&mut self) {
-        self.free.fetch_or(1 << self.id, Ordering::Release);
+        self.freed.fetch_or(1 << self.id, Ordering::Release);
     }
 }
 
@@ -108,8 +108,8 @@ impl Buffers {
     /// Returns the buffer group ID for a receive, and marks the buffers as referenced.
     #[inline]
     pub(crate) fn group(&mut self) -> u16 {
-        self.is_named = true;
-        GROUP
+        self.is_referenced = true;
+        BUFFER_GROUP_ID
     }
 
     /// Allocates the buffers and registers them with `uring`.
@@ -123,30 +123,33 @@ impl Buffers {
         // SAFETY: the descriptor ring is page-aligned, zeroed, has `BUFFER_COUNT` entries, and
         // outlives the registration (see the invariants).
         unsafe {
-            uring
-                .submitter()
-                .register_buf_ring_with_flags(address, BUFFERS, GROUP, 0)?
+            uring.submitter().register_buf_ring_with_flags(
+                address,
+                BUFFER_COUNT,
+                BUFFER_GROUP_ID,
+                0,
+            )?
         };
-        for id in 0..BUFFERS {
-            buffers.offer(id);
+        for id in 0..BUFFER_COUNT {
+            buffers.recycle(id);
         }
         Ok(buffers)
     }
 
     /// Allocates buffers for use with [`Buffers::fill`].
     pub(super) fn unregistered() -> Buffers {
-        Buffers::new(Some((0..BUFFERS).collect()))
+        Buffers::new(Some((0..BUFFER_COUNT).collect()))
     }
 
-    fn new(unregistered: Option<Vec<u16>>) -> Buffers {
+    fn new(free_stack: Option<Vec<u16>>) -> Buffers {
         Buffers {
             descriptors: allocate(descriptors_layout()).cast(),
             memory: allocate(memory_layout()),
             tail: 0,
-            unregistered,
-            is_named: false,
-            shared: [const { None }; BUFFERS as usize],
-            free: FreedBuffers::default(),
+            free_stack,
+            is_referenced: false,
+            shared: [const { None }; BUFFER_COUNT as usize],
+            freed: FreedBuffers::default(),
         }
     }
 
@@ -158,23 +161,23 @@ impl Buffers {
         &mut self,
         receive: impl FnOnce(&mut [u8]) -> Result<usize, Errno>,
     ) -> Result<Option<ReceiveBuffer>, Errno> {
-        let free = self.unregistered.as_mut().and_then(Vec::pop);
+        let free = self.free_stack.as_mut().and_then(Vec::pop);
         let id = free.ok_or(Errno::NOBUFS)?;
-        self.is_named = true;
-        let mut whole = self.lend(id, BUFFER_BYTES as usize);
-        match receive(self.bytes_mut(&mut whole)) {
-            Ok(len @ 1..) => Ok(Some(self.lend(id, len))),
-            nothing => {
-                self.offer(id);
-                nothing.map(|_| None)
+        self.is_referenced = true;
+        let mut full_buffer = self.claim(id, BUFFER_BYTES as usize);
+        match receive(self.bytes_mut(&mut full_buffer)) {
+            Ok(len @ 1..) => Ok(Some(self.claim(id, len))),
+            result => {
+                self.recycle(id);
+                result.map(|_| None)
             }
         }
     }
 
     /// Takes ownership of the buffer that a completion refers to.
-    pub(crate) fn lend(&self, id: u16, len: usize) -> ReceiveBuffer {
+    pub(crate) fn claim(&self, id: u16, len: usize) -> ReceiveBuffer {
         assert!(
-            id < BUFFERS && len <= BUFFER_BYTES as usize,
+            id < BUFFER_COUNT && len <= BUFFER_BYTES as usize,
             "the kernel names one of its buffers"
         );
         ReceiveBuffer { id, start: 0, len }
@@ -182,77 +185,77 @@ impl Buffers {
 
     /// The received bytes.
     #[inline]
-    pub(crate) fn bytes(&self, lent: &ReceiveBuffer) -> &[u8] {
-        // SAFETY: `lent` is inside the allocation (`lend` and `skip` check it). The kernel has
-        // written it, and does not touch it before `give_back`, which consumes `lent`.
+    pub(crate) fn bytes(&self, buffer: &ReceiveBuffer) -> &[u8] {
+        // SAFETY: `buffer` is inside the allocation (`claim` and `skip` check it). The kernel has
+        // written it, and does not touch it before `release`, which consumes `buffer`.
         unsafe {
             let start = self
                 .memory
                 .as_ptr()
-                .add(usize::from(lent.id) * BUFFER_BYTES as usize + lent.start);
-            std::slice::from_raw_parts(start, lent.len)
+                .add(usize::from(buffer.id) * BUFFER_BYTES as usize + buffer.start);
+            std::slice::from_raw_parts(start, buffer.len)
         }
     }
 
     /// The received bytes, for decryption in place.
     #[inline]
-    pub(crate) fn bytes_mut(&mut self, lent: &mut ReceiveBuffer) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self, buffer: &mut ReceiveBuffer) -> &mut [u8] {
         assert!(
-            self.shared[usize::from(lent.id)].is_none(),
+            self.shared[usize::from(buffer.id)].is_none(),
             "shared bytes do not change"
         );
-        // SAFETY: as in `bytes`. There is no other reference, because `self` and `lent` are both
+        // SAFETY: as in `bytes`. There is no other reference, because `self` and `buffer` are both
         // borrowed mutably.
         unsafe {
             let start = self
                 .memory
                 .as_ptr()
-                .add(usize::from(lent.id) * BUFFER_BYTES as usize + lent.start);
-            std::slice::from_raw_parts_mut(start, lent.len)
+                .add(usize::from(buffer.id) * BUFFER_BYTES as usize + buffer.start);
+            std::slice::from_raw_parts_mut(start, buffer.len)
         }
     }
 
     /// The received bytes in shared ownership.
-    pub(crate) fn share(&mut self, lent: &ReceiveBuffer) -> Bytes {
-        let ReceiveBuffer { id, .. } = *lent;
+    pub(crate) fn share(&mut self, buffer: &ReceiveBuffer) -> Bytes {
+        let ReceiveBuffer { id, .. } = *buffer;
         if let Some(shared) = &self.shared[usize::from(id)] {
             return shared.clone();
         }
-        let bytes = self.bytes(lent);
+        let bytes = self.bytes(buffer);
         let shared = Bytes::from_owner(SharedBuffer {
             id,
             start: NonNull::from(bytes).cast(),
             len: bytes.len(),
-            free: Arc::clone(&self.free),
+            freed: Arc::clone(&self.freed),
         });
         self.shared[usize::from(id)] = Some(shared.clone());
         shared
     }
 
     /// Releases a buffer. If its bytes are shared, it is reused only after the last owner is gone.
-    pub(crate) fn give_back(&mut self, lent: ReceiveBuffer) {
-        if self.shared[usize::from(lent.id)].take().is_none() {
-            self.offer(lent.id);
+    pub(crate) fn release(&mut self, buffer: ReceiveBuffer) {
+        if self.shared[usize::from(buffer.id)].take().is_none() {
+            self.recycle(buffer.id);
         }
     }
 
     /// Returns to the pool the shared buffers whose last owner is gone.
     #[inline]
     pub(crate) fn reclaim_shared(&mut self) {
-        if self.free.load(Ordering::Relaxed) == 0 {
+        if self.freed.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let free = self.free.swap(0, Ordering::Acquire);
-        for id in (0..BUFFERS).filter(|id| free & 1 << id != 0) {
-            self.offer(id);
+        let free = self.freed.swap(0, Ordering::Acquire);
+        for id in (0..BUFFER_COUNT).filter(|id| free & 1 << id != 0) {
+            self.recycle(id);
         }
     }
 
-    fn offer(&mut self, id: u16) {
-        if let Some(free) = &mut self.unregistered {
+    fn recycle(&mut self, id: u16) {
+        if let Some(free) = &mut self.free_stack {
             return free.push(id);
         }
-        let index = usize::from(self.tail & (BUFFERS - 1));
+        let index = usize::from(self.tail & (BUFFER_COUNT - 1));
         // SAFETY: `index` is within the descriptor ring. The kernel reads an entry only once the
         // tail has passed it, which happens with the release store below. The tail is the `resv`
         // field of the first entry.
@@ -276,7 +279,7 @@ impl Buffers {
     /// Whether the memory may be freed. The kernel only accesses the buffers and descriptors for a
     /// receive.
     fn may_be_freed(&self) -> bool {
-        !self.is_named
+        !self.is_referenced
     }
 }
 
@@ -294,15 +297,16 @@ impl Drop for Buffers {
 }
 
 fn descriptors_layout() -> Layout {
-    pages(usize::from(BUFFERS) * size_of::<BufRingEntry>())
+    page_aligned_layout(usize::from(BUFFER_COUNT) * size_of::<BufRingEntry>())
 }
 
 fn memory_layout() -> Layout {
-    pages(usize::from(BUFFERS) * BUFFER_BYTES as usize)
+    page_aligned_layout(usize::from(BUFFER_COUNT) * BUFFER_BYTES as usize)
 }
 
-fn pages(size: usize) -> Layout {
-    Layout::from_size_align(size, PAGE).expect("the constant size and alignment form a valid layout")
+fn page_aligned_layout(size: usize) -> Layout {
+    Layout::from_size_align(size, PAGE_BYTES)
+        .expect("the constant size and alignment form a valid layout")
 }
 
 fn allocate(layout: Layout) -> NonNull<u8> {
@@ -320,21 +324,21 @@ mod tests {
         let uring = IoUring::new(8).expect("a ring");
         let mut buffers = Buffers::register(&uring).expect("the kernel takes them");
         let offered = buffers.tail;
-        let mut lent = buffers.lend(3, 100);
-        let first = buffers.share(&lent);
-        assert!(lent.skip(60));
-        let second = buffers.share(&lent);
+        let mut buffer = buffers.claim(3, 100);
+        let first = buffers.share(&buffer);
+        assert!(buffer.skip(60));
+        let second = buffers.share(&buffer);
         assert_eq!((first.len(), second.as_ptr()), (100, first.as_ptr()));
         drop(first);
-        buffers.give_back(lent);
+        buffers.release(buffer);
         buffers.reclaim_shared();
         assert_eq!(buffers.tail, offered, "one owner is left");
         drop(second);
         buffers.reclaim_shared();
         buffers.reclaim_shared();
         assert_eq!(buffers.tail, offered + 1);
-        let lent = buffers.lend(3, 100);
-        buffers.give_back(lent);
+        let buffer = buffers.claim(3, 100);
+        buffers.release(buffer);
         assert_eq!(buffers.tail, offered + 2, "without sharing, at once");
     }
 

@@ -29,66 +29,66 @@ use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
 /// Maximum number of events per `epoll_wait`.
-const FOUND_MAX: usize = 1024;
+const MAX_EVENTS: usize = 1024;
 /// Maximum number of connections accepted per listener and turn.
-const ACCEPTED_MAX: usize = 128;
+const MAX_ACCEPTS_PER_TURN: usize = 128;
 /// Maximum number of buffers that one connection fills per turn. With more, the data would be
 /// evicted from the CPU cache before it is read.
 const BUFFERS_PER_TURN: usize = 4;
 /// `epoll_wait` counts in milliseconds. Shorter waits go through `ppoll`.
-const WAIT_MIN: Duration = Duration::from_millis(1);
+const MIN_EPOLL_TIMEOUT: Duration = Duration::from_millis(1);
 /// Maximum timeout, chosen so that any kernel supports it.
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// An event's user data is either a connection's slot, or has the `DOORBELL_TOKEN` or
 /// `LISTENER_BIT` bit set.
-const BELL: u64 = 1 << 63;
-const LISTENER: u64 = 1 << 62;
+const DOORBELL_TOKEN: u64 = 1 << 63;
+const LISTENER_BIT: u64 = 1 << 62;
 
-const RECEIVING: EventFlags = EventFlags::IN
+const RECEIVE_FLAGS: EventFlags = EventFlags::IN
     .union(EventFlags::PRI)
     .union(EventFlags::RDHUP)
     .union(EventFlags::ET);
 const FAILED: EventFlags = EventFlags::HUP.union(EventFlags::ERR);
 /// After these events, a short read does not prove that the socket is drained. The end of the
 /// stream, an error, or bytes after urgent data may remain.
-const UNUSUAL: EventFlags = FAILED.union(EventFlags::RDHUP).union(EventFlags::PRI);
+const EXCEPTIONAL: EventFlags = FAILED.union(EventFlags::RDHUP).union(EventFlags::PRI);
 
 /// A shard's epoll instance, and the readiness that it has reported.
 pub(super) struct Epoll {
     epoll: OwnedFd,
-    found: Vec<epoll::Event>,
+    epoll_events: Vec<epoll::Event>,
     /// Whether epoll has been polled since the last turn.
-    has_looked: bool,
+    has_polled: bool,
     /// Indexed by slot.
-    connections: Vec<Option<Watched>>,
+    connections: Vec<Option<Registration>>,
     /// The readable connections with a receive armed, in round-robin order.
     ready: VecDeque<ConnectionId>,
     /// The listeners with an accept armed.
-    listeners: Vec<Listening>,
+    listeners: Vec<ListenerState>,
     /// Events for the next turn.
-    done: Vec<Event>,
+    completed: Vec<Event>,
     /// A deferred error, which the next turn returns.
     failure: Option<Errno>,
 }
 
 /// A connection that epoll watches.
 #[derive(Debug)]
-struct Watched {
+struct Registration {
     id: ConnectionId,
     socket: RawFd,
     is_receiving: bool,
     /// If set, the receive ends after one read of at most this many bytes.
-    once_bytes_max: Option<u16>,
+    oneshot_limit: Option<u16>,
     is_readable: bool,
-    is_unusual: bool,
+    is_exceptional: bool,
     /// Whether the connection is in [`Epoll::ready`].
     is_queued: bool,
-    wants_room: bool,
+    wants_writable: bool,
 }
 
 #[derive(Debug)]
-struct Listening {
+struct ListenerState {
     id: ListenerId,
     socket: RawFd,
     is_ready: bool,
@@ -98,12 +98,12 @@ impl Epoll {
     pub(super) fn new() -> io::Result<Epoll> {
         Ok(Epoll {
             epoll: epoll::create(CreateFlags::CLOEXEC)?,
-            found: Vec::with_capacity(FOUND_MAX),
-            has_looked: false,
+            epoll_events: Vec::with_capacity(MAX_EVENTS),
+            has_polled: false,
             connections: Vec::new(),
             ready: VecDeque::new(),
             listeners: Vec::new(),
-            done: Vec::new(),
+            completed: Vec::new(),
             failure: None,
         })
     }
@@ -112,19 +112,19 @@ impl Epoll {
     #[inline]
     pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty()
-            || !self.done.is_empty()
+            || !self.completed.is_empty()
             || self.failure.is_some()
             || self.listeners.iter().any(|listener| listener.is_ready)
     }
 
     /// Polls for readiness without blocking.
-    pub(super) fn look(&mut self) {
+    pub(super) fn poll_now(&mut self) {
         self.wait(Some(&Timespec::default()));
     }
 
-    pub(super) fn sleep(&mut self, at_most: Option<Duration>) -> io::Result<()> {
-        let timeout = at_most.map(timespec);
-        if at_most.is_none_or(|time| time >= WAIT_MIN) {
+    pub(super) fn sleep(&mut self, max_wait: Option<Duration>) -> io::Result<()> {
+        let timeout = max_wait.map(timespec);
+        if max_wait.is_none_or(|time| time >= MIN_EPOLL_TIMEOUT) {
             self.wait(timeout.as_ref());
             return Ok(());
         }
@@ -148,10 +148,10 @@ impl Epoll {
         buffers: &mut Buffers,
         events: &mut Vec<Event>,
     ) -> io::Result<()> {
-        if !self.has_looked {
-            self.look();
+        if !self.has_polled {
+            self.poll_now();
         }
-        self.has_looked = false;
+        self.has_polled = false;
         if let Some(failure) = self.failure.take() {
             return Err(failure.into());
         }
@@ -160,8 +160,8 @@ impl Epoll {
                 self.accept_some(index);
             }
         }
-        events.append(&mut self.done);
-        for _ in 0..self.ready.len().min(FOUND_MAX) {
+        events.append(&mut self.completed);
+        for _ in 0..self.ready.len().min(MAX_EVENTS) {
             let id = self.ready.pop_front();
             let Some(watched) = id.and_then(|id| watched(&mut self.connections, id)) else {
                 continue;
@@ -173,36 +173,41 @@ impl Epoll {
         Ok(())
     }
 
-    pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
+    pub(super) fn watch_doorbell(&mut self, doorbell: BorrowedFd<'_>) {
         let flags = EventFlags::IN | EventFlags::ET;
-        if let Err(error) = epoll::add(&self.epoll, bell, EventData::new_u64(BELL), flags) {
+        if let Err(error) = epoll::add(
+            &self.epoll,
+            doorbell,
+            EventData::new_u64(DOORBELL_TOKEN),
+            flags,
+        ) {
             self.failure = Some(error);
         }
     }
 
     pub(super) fn accept(&mut self, socket: BorrowedFd<'_>, id: ListenerId) {
-        self.listeners.push(Listening {
+        self.listeners.push(ListenerState {
             id,
             socket: socket.as_raw_fd(),
             is_ready: false,
         });
-        let data = EventData::new_u64(LISTENER | u64::from(id.0));
+        let data = EventData::new_u64(LISTENER_BIT | u64::from(id.0));
         if let Err(error) = epoll::add(&self.epoll, socket, data, EventFlags::IN) {
             self.end_accept(id, error);
         }
     }
 
     /// Ends the accept of a listener, if it has one, and reports why.
-    pub(super) fn end_accept(&mut self, id: ListenerId, why: Errno) {
-        let Some(index) = self.listeners.iter().position(|one| one.id == id) else {
+    pub(super) fn end_accept(&mut self, id: ListenerId, errno: Errno) {
+        let Some(index) = self.listeners.iter().position(|entry| entry.id == id) else {
             return;
         };
         let socket = self.listeners.swap_remove(index).socket;
         // This fails only for a listener that could not be added.
         let _ = epoll::delete(&self.epoll, borrowed(&socket));
-        self.done.push(Event::Accepted {
+        self.completed.push(Event::Accepted {
             listener: id,
-            result: Err(why),
+            result: Err(errno),
             is_last: true,
         });
     }
@@ -211,33 +216,35 @@ impl Epoll {
         &mut self,
         socket: BorrowedFd<'_>,
         id: ConnectionId,
-        once_bytes_max: Option<u16>,
+        oneshot_limit: Option<u16>,
     ) {
-        self.watch(socket, id);
+        self.register(socket, id);
         if let Some(watched) = watched(&mut self.connections, id) {
             watched.is_receiving = true;
-            watched.once_bytes_max = once_bytes_max;
+            watched.oneshot_limit = oneshot_limit;
             watched.queue_if_ready(&mut self.ready);
         }
     }
 
     pub(super) fn cancel_receive(&mut self, id: ConnectionId) {
-        if let Some(watched) = watched(&mut self.connections, id).filter(|one| one.is_receiving) {
-            self.done.push(watched.end_receive(Some(Errno::CANCELED)));
+        if let Some(watched) = watched(&mut self.connections, id).filter(|entry| entry.is_receiving)
+        {
+            self.completed
+                .push(watched.end_receive(Some(Errno::CANCELED)));
         }
     }
 
     pub(super) fn watch_writable(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
-        self.watch(socket, id);
+        self.register(socket, id);
         if let Some(watched) = watched(&mut self.connections, id) {
-            watched.set_write_interest(true, &self.epoll, &mut self.done);
+            watched.set_write_interest(true, &self.epoll, &mut self.completed);
         }
     }
 
     /// Deregisters a socket that is about to be closed or to leave the shard.
     pub(super) fn release(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
-        let place = self.connections.get_mut(id.slot.index());
-        if let Some(watched) = place.and_then(Option::take) {
+        let entry = self.connections.get_mut(id.slot.index());
+        if let Some(watched) = entry.and_then(Option::take) {
             assert_eq!(watched.id, id, "a slot has one socket at a time");
             // This fails only for a socket that is not registered.
             let _ = epoll::delete(&self.epoll, socket);
@@ -246,7 +253,7 @@ impl Epoll {
 
     /// Registers a socket with epoll, unless it already is. If that fails, the connection is
     /// reported as broken.
-    fn watch(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
+    fn register(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         let slot = id.slot.index();
         if self.connections.len() <= slot {
             self.connections.resize_with(slot + 1, || None);
@@ -254,56 +261,56 @@ impl Epoll {
         if let Some(watched) = &self.connections[slot] {
             return assert_eq!(watched.id, id, "a slot has one socket at a time");
         }
-        if let Err(error) = epoll::add(&self.epoll, socket, data_of(id), RECEIVING) {
+        if let Err(error) = epoll::add(&self.epoll, socket, event_data(id), RECEIVE_FLAGS) {
             let error = Some(error);
-            return self.done.push(Event::ReceiveEnded { id, error });
+            return self.completed.push(Event::ReceiveEnded { id, error });
         }
-        self.connections[slot] = Some(Watched {
+        self.connections[slot] = Some(Registration {
             id,
             socket: socket.as_raw_fd(),
             is_receiving: false,
-            once_bytes_max: None,
+            oneshot_limit: None,
             is_readable: false,
-            is_unusual: false,
+            is_exceptional: false,
             is_queued: false,
-            wants_room: false,
+            wants_writable: false,
         });
     }
 
     /// Waits for ready descriptors, and records their readiness.
     fn wait(&mut self, timeout: Option<&Timespec>) {
-        let mut found = std::mem::take(&mut self.found);
-        match epoll::wait(&self.epoll, spare_capacity(&mut found), timeout) {
+        let mut epoll_events = std::mem::take(&mut self.epoll_events);
+        match epoll::wait(&self.epoll, spare_capacity(&mut epoll_events), timeout) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => self.failure = Some(error),
         }
-        for epoll::Event { flags, data } in found.drain(..) {
-            self.note(data.u64(), flags);
+        for epoll::Event { flags, data } in epoll_events.drain(..) {
+            self.record_readiness(data.u64(), flags);
         }
-        self.found = found;
-        self.has_looked = true;
+        self.epoll_events = epoll_events;
+        self.has_polled = true;
     }
 
-    fn note(&mut self, data: u64, flags: EventFlags) {
-        if data == BELL {
-            return self.done.push(Event::Rung { is_last: false });
+    fn record_readiness(&mut self, data: u64, flags: EventFlags) {
+        if data == DOORBELL_TOKEN {
+            return self.completed.push(Event::Doorbell { is_last: false });
         }
-        if data & LISTENER != 0 {
+        if data & LISTENER_BIT != 0 {
             for listener in &mut self.listeners {
-                listener.is_ready |= LISTENER | u64::from(listener.id.0) == data;
+                listener.is_ready |= LISTENER_BIT | u64::from(listener.id.0) == data;
             }
             return;
         }
-        let place = usize::try_from(data).ok();
-        let Some(watched) = place.and_then(|slot| self.connections.get_mut(slot)?.as_mut()) else {
+        let entry = usize::try_from(data).ok();
+        let Some(watched) = entry.and_then(|slot| self.connections.get_mut(slot)?.as_mut()) else {
             unreachable!("epoll reports the sockets that it watches");
         };
-        watched.is_unusual |= flags.intersects(UNUSUAL);
-        watched.is_readable |= flags.intersects(UNUSUAL | EventFlags::IN);
+        watched.is_exceptional |= flags.intersects(EXCEPTIONAL);
+        watched.is_readable |= flags.intersects(EXCEPTIONAL | EventFlags::IN);
         watched.queue_if_ready(&mut self.ready);
-        if watched.wants_room && flags.intersects(FAILED | EventFlags::OUT) {
-            self.done.push(Event::Writable { id: watched.id });
-            watched.set_write_interest(false, &self.epoll, &mut self.done);
+        if watched.wants_writable && flags.intersects(FAILED | EventFlags::OUT) {
+            self.completed.push(Event::Writable { id: watched.id });
+            watched.set_write_interest(false, &self.epoll, &mut self.completed);
         }
     }
 
@@ -311,11 +318,11 @@ impl Epoll {
     /// it again.
     fn accept_some(&mut self, index: usize) {
         self.listeners[index].is_ready = false;
-        let Listening { id, socket, .. } = self.listeners[index];
-        for _ in 0..ACCEPTED_MAX {
+        let ListenerState { id, socket, .. } = self.listeners[index];
+        for _ in 0..MAX_ACCEPTS_PER_TURN {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             match accept_with(borrowed(&socket), flags) {
-                Ok(accepted) => self.done.push(Event::Accepted {
+                Ok(accepted) => self.completed.push(Event::Accepted {
                     listener: id,
                     result: Ok(accepted),
                     is_last: false,
@@ -327,7 +334,7 @@ impl Epoll {
     }
 }
 
-impl Watched {
+impl Registration {
     fn is_ready(&self) -> bool {
         self.is_receiving && self.is_readable
     }
@@ -344,16 +351,18 @@ impl Watched {
                 return;
             }
             let socket = borrowed(&self.socket);
-            let wanted = self.once_bytes_max.map_or(BUFFER_BYTES, u32::from) as usize;
-            let into =
-                |buffer: &mut [u8]| Ok(recv(socket, &mut buffer[..wanted], RecvFlags::DONTWAIT)?.0);
-            match buffers.fill(into) {
+            let read_len = self.oneshot_limit.map_or(BUFFER_BYTES, u32::from) as usize;
+            let read_into = |buffer: &mut [u8]| {
+                Ok(recv(socket, &mut buffer[..read_len], RecvFlags::DONTWAIT)?.0)
+            };
+            match buffers.fill(read_into) {
                 Ok(Some(bytes)) => {
                     // A short read means that the socket is drained, except after an `EXCEPTIONAL`
                     // event.
-                    self.is_readable = buffers.bytes(&bytes).len() == wanted || self.is_unusual;
+                    self.is_readable =
+                        buffers.bytes(&bytes).len() == read_len || self.is_exceptional;
                     let id = self.id;
-                    let is_last = self.once_bytes_max.is_some();
+                    let is_last = self.oneshot_limit.is_some();
                     self.is_receiving = !is_last;
                     events.push(Event::Received { id, bytes, is_last });
                 }
@@ -373,23 +382,32 @@ impl Watched {
     /// Enables or disables `EPOLLOUT`. It is only enabled while needed, because a Unix socket would
     /// report every read by its peer. The modification makes epoll recheck the socket, so a socket
     /// that is already writable is reported too.
-    fn set_write_interest(&mut self, is_wanted: bool, epoll: &OwnedFd, done: &mut Vec<Event>) {
-        self.wants_room = is_wanted;
-        let mut flags = RECEIVING;
-        flags.set(EventFlags::OUT, is_wanted);
-        if let Err(error) = epoll::modify(epoll, borrowed(&self.socket), data_of(self.id), flags) {
-            done.push(self.end_receive(Some(error)));
+    fn set_write_interest(
+        &mut self,
+        is_enabled: bool,
+        epoll: &OwnedFd,
+        completed: &mut Vec<Event>,
+    ) {
+        self.wants_writable = is_enabled;
+        let mut flags = RECEIVE_FLAGS;
+        flags.set(EventFlags::OUT, is_enabled);
+        if let Err(error) = epoll::modify(epoll, borrowed(&self.socket), event_data(self.id), flags)
+        {
+            completed.push(self.end_receive(Some(error)));
         }
     }
 }
 
 /// Looks up a connection. Returns `None` if it is gone.
-fn watched(connections: &mut [Option<Watched>], id: ConnectionId) -> Option<&mut Watched> {
-    let watched = connections.get_mut(id.slot.index())?.as_mut()?;
-    (watched.id == id).then_some(watched)
+fn watched(
+    connections: &mut [Option<Registration>],
+    id: ConnectionId,
+) -> Option<&mut Registration> {
+    let registration = connections.get_mut(id.slot.index())?.as_mut()?;
+    (registration.id == id).then_some(registration)
 }
 
-fn data_of(id: ConnectionId) -> EventData {
+fn event_data(id: ConnectionId) -> EventData {
     EventData::new_u64(u64::from(id.slot.0))
 }
 
@@ -399,7 +417,7 @@ fn borrowed(socket: &RawFd) -> BorrowedFd<'_> {
 }
 
 fn timespec(time: Duration) -> Timespec {
-    Timespec::try_from(time.min(WAIT_MAX)).expect("`MAX_TIMEOUT` fits in a timespec")
+    Timespec::try_from(time.min(MAX_TIMEOUT)).expect("`MAX_TIMEOUT` fits in a timespec")
 }
 
 impl std::fmt::Debug for Epoll {

@@ -38,14 +38,14 @@ pub(crate) enum Event {
     },
     /// Another thread signalled the shard's doorbell (its wakeup eventfd). With `is_last`, its poll
     /// must be rearmed.
-    Rung {
+    Doorbell {
         is_last: bool,
     },
 }
 
 impl Event {
     /// Whether the event carries input from a peer.
-    pub(crate) fn is_of_peer(&mut self) -> bool {
+    pub(crate) fn is_peer_input(&mut self) -> bool {
         matches!(self, Event::Received { .. } | Event::ReceiveEnded { .. })
     }
 }

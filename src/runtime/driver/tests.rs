@@ -1,17 +1,17 @@
 //! Tests that both drivers report the same events for the same sockets.
 
-use super::buffers::{BUFFER_BYTES, BUFFERS};
+use super::buffers::{BUFFER_BYTES, BUFFER_COUNT};
 use super::*;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, send, socketpair};
 use trunkline_base::ids::Slot;
 
 const ID: ConnectionId = ConnectionId {
     slot: Slot(3),
-    reuse: 1,
+    generation: 1,
 };
 
 fn drivers() -> [Driver; 2] {
-    [Driver::on_io_uring(), Driver::on_epoll()].map(|driver| driver.expect("a driver"))
+    [Driver::with_io_uring(), Driver::with_epoll()].map(|driver| driver.expect("a driver"))
 }
 
 fn pair() -> (OwnedFd, OwnedFd) {
@@ -98,7 +98,7 @@ fn a_receive_without_a_buffer_ends_and_loses_nothing() {
         let (near, far) = pair();
         driver.receive(near.as_fd(), ID);
         let mut held = Vec::new();
-        for _ in 0..BUFFERS {
+        for _ in 0..BUFFER_COUNT {
             write(&far, b"x");
             held.extend(events_within(&mut driver, 5000));
         }
@@ -106,7 +106,7 @@ fn a_receive_without_a_buffer_ends_and_loses_nothing() {
         assert_eq!(receive_to_end(&mut driver).2, Some(Errno::NOBUFS));
         for event in held {
             match event {
-                Event::Received { bytes, .. } => driver.give_back(bytes),
+                Event::Received { bytes, .. } => driver.release_buffer(bytes),
                 other => panic!("unexpected {other:?}"),
             }
         }

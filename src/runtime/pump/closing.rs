@@ -5,14 +5,14 @@
 //! refers to it.
 
 use super::shard_io::{ShardIo, socket_of};
-use crate::socket::{CLOSING_STALL_MAX, CloseDeadline};
+use crate::socket::{CLOSE_STALL_TIMEOUT, CloseDeadline};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
 /// Maximum number of closing connections checked per turn.
-const CLOSING_MAX: usize = 256;
+const MAX_CHECKED_PER_TURN: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Closing {
@@ -30,47 +30,47 @@ impl Closing {
 
     /// How long a sleeping shard may wait before it checks the closing connections again. `None` if
     /// there are none.
-    pub(super) fn wait(&self) -> Option<Duration> {
+    pub(super) fn poll_interval(&self) -> Option<Duration> {
         // With no closing connection, there is nothing to poll.
         self.connections.front()?;
         // Each turn checks only some. Wake often enough to check all within a tenth of their
         // timeout.
-        let turns = u32::try_from(self.connections.len() / CLOSING_MAX + 1);
-        Some(CLOSING_STALL_MAX / 10 / turns.unwrap_or(u32::MAX))
+        let turns = u32::try_from(self.connections.len() / MAX_CHECKED_PER_TURN + 1);
+        Some(CLOSE_STALL_TIMEOUT / 10 / turns.unwrap_or(u32::MAX))
     }
 }
 
 impl ShardIo {
     /// Starts closing a connection whose session has ended. Its pending output is still sent, until
     /// a deadline.
-    pub(super) fn begin_close(&mut self, id: ConnectionId, reason: CloseReason) {
+    pub(super) fn start_close(&mut self, id: ConnectionId, reason: CloseReason) {
         if let Some(socket) = self.sockets.get(id) {
             if let Some(stages) = &mut socket.transport.stages {
-                stages.part(reason.websocket_status(), &reason.to_string());
+                stages.set_close_reason(reason.websocket_status(), &reason.to_string());
             }
             // Reset a link that is silent, replaced or ended by `-ERR`. Otherwise the kernel would
             // keep sending its old messages, and nats-server might read them after newer ones from
             // the next link.
-            let is_given_up = matches!(
+            let is_replaced_or_failed = matches!(
                 reason,
                 CloseReason::DuplicateRoute | CloseReason::ParseError
             );
             let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
-            if socket.transport.is_link && (is_given_up || reason.is_silence()) {
+            if socket.transport.is_link && (is_replaced_or_failed || reason.is_unresponsive()) {
                 socket.transport.reset_on_close();
                 // Expire the deadline now, or a socket with a full send buffer would stay open
                 // while the rest of the outbox waits to be sent.
                 if socket
                     .in_flight
                     .as_ref()
-                    .is_some_and(|load| !load.in_kernel)
+                    .is_some_and(|send| !send.in_kernel)
                 {
-                    deadline.end_at(self.now);
+                    deadline.expire_at(self.now);
                 }
             }
             socket.closing = Some(Box::new(deadline));
             self.closing.connections.push_back(id);
-            self.forget_waiting(id);
+            self.discard_input(id);
         }
     }
 
@@ -78,7 +78,7 @@ impl ShardIo {
     pub(super) fn drain(&mut self, id: ConnectionId) {
         let socket = self.sockets.get(id);
         if let Some(deadline) = socket.and_then(|socket| socket.closing.as_mut()) {
-            deadline.drain(self.now);
+            deadline.start_draining(self.now);
             // Reading from this client may have been paused.
             self.resume_reading(id);
         }
@@ -88,27 +88,28 @@ impl ShardIo {
     /// passed.
     pub(super) fn close_sockets(&mut self) {
         self.closing.has_closed_some = false;
-        for _ in 0..self.closing.connections.len().min(CLOSING_MAX) {
+        for _ in 0..self.closing.connections.len().min(MAX_CHECKED_PER_TURN) {
             let Some(id) = self.closing.connections.pop_front() else {
                 break;
             };
             let pending = self.shard.pending(id);
             // Part of the connection's output may still be on another shard.
             let is_arriving = self.socket(id).is_arriving && !self.is_stopping;
-            let owes = is_arriving || pending > 0 || self.has_unsent_close_frames(id);
+            let has_output = is_arriving || pending > 0 || self.flush_close_frames(id);
             let socket = socket_of(&mut self.sockets, id);
             let is_draining = !self.is_stopping && socket.is_draining(self.now);
             // A stopping server does not wait for slow connections, even if they make progress.
             // Reporting `usize::MAX` hides any progress from the deadline.
-            let owed = if self.is_stopping {
+            let pending_bytes = if self.is_stopping {
                 usize::MAX
             } else {
                 pending
             };
             let deadline = socket.closing.as_mut();
-            let is_late = deadline.is_some_and(|deadline| deadline.check_expired(self.now, owed));
-            let in_kernel = socket.in_flight.as_ref().is_some_and(|load| load.in_kernel);
-            if (owes || is_draining) && !is_late && !socket.transport.is_broken {
+            let is_expired =
+                deadline.is_some_and(|deadline| deadline.check_expired(self.now, pending_bytes));
+            let in_kernel = socket.in_flight.as_ref().is_some_and(|send| send.in_kernel);
+            if (has_output || is_draining) && !is_expired && !socket.transport.is_broken {
                 self.closing.connections.push_back(id);
             } else if in_kernel {
                 // The kernel is still reading the buffer of a send. Shutting down the socket makes
@@ -125,7 +126,7 @@ impl ShardIo {
         if let Some(transport) = self.sockets.remove(id) {
             transport.shut_down();
             if transport.is_counted {
-                self.bells.count_departure(self.id());
+                self.doorbells.count_departure(self.id());
             }
             self.driver.close(transport.into_descriptor(), id);
         }
@@ -136,23 +137,23 @@ impl ShardIo {
     /// Has the stages (such as TLS and WebSocket) send their closing frames, now that the session
     /// has nothing left to send. Returns `true` if any of those frames are still unsent.
     #[inline]
-    fn has_unsent_close_frames(&mut self, id: ConnectionId) -> bool {
+    fn flush_close_frames(&mut self, id: ConnectionId) -> bool {
         let socket = socket_of(&mut self.sockets, id);
-        socket.transport.stages.is_some() && self.say_goodbye(id)
+        socket.transport.stages.is_some() && self.send_close_frames(id)
     }
 
-    fn say_goodbye(&mut self, id: ConnectionId) -> bool {
+    fn send_close_frames(&mut self, id: ConnectionId) -> bool {
         let socket = socket_of(&mut self.sockets, id);
         if socket.transport.is_broken {
             return false;
         }
         if let Some(stages) = &mut socket.transport.stages {
-            stages.say_goodbye();
+            stages.queue_close();
         }
-        if socket.in_flight.is_none() && socket.stages_owe_bytes() {
+        if socket.in_flight.is_none() && socket.has_staged_output() {
             self.send_staged(id, false);
         }
         let socket = self.socket(id);
-        socket.stages_owe_bytes() || socket.in_flight.is_some()
+        socket.has_staged_output() || socket.in_flight.is_some()
     }
 }

@@ -14,7 +14,7 @@ use trunkline_base::limits::BUDGET_UNLIMITED;
 use trunkline_shards::shard::Shard;
 
 /// Maximum number of directives handled per turn.
-const DIRECTIVES_MAX: usize = 16;
+const MAX_DIRECTIVES_PER_TURN: usize = 16;
 
 /// A shard's incoming directives, and the reports that it owes for them.
 #[derive(Debug)]
@@ -23,11 +23,11 @@ pub(super) struct Mailbox {
     /// Whether the mailbox may hold unhandled directives.
     has_more: bool,
     /// The number of reloads not yet reported as done.
-    reloads_owed: u32,
+    unreported_reloads: u32,
     /// Whether the supervisor is still waiting for [`Report::StoppedAccepting`].
-    owes_closed_doors: bool,
+    owes_stopped_accepting: bool,
     /// Dropping this signals to the supervisor that [`Directive::StopStreams`] is done.
-    stopping_streams: Option<Sender<Infallible>>,
+    stop_streams_done: Option<Sender<Infallible>>,
 }
 
 impl Mailbox {
@@ -35,9 +35,9 @@ impl Mailbox {
         Mailbox {
             directives,
             has_more: false,
-            reloads_owed: 0,
-            owes_closed_doors: false,
-            stopping_streams: None,
+            unreported_reloads: 0,
+            owes_stopped_accepting: false,
+            stop_streams_done: None,
         }
     }
 
@@ -50,17 +50,17 @@ impl Pump {
     /// Handles pending directives. Returns whether there were any.
     pub(super) fn handle_directives(&mut self) -> bool {
         let id = self.io.id();
-        if !self.mailbox.has_more && !self.io.bells.has_mail(id) {
+        if !self.mailbox.has_more && !self.io.doorbells.has_mail(id) {
             return false;
         }
-        self.io.bells.clear_mail(id);
+        self.io.doorbells.clear_mail(id);
         self.mailbox.has_more = true;
-        for _ in 0..DIRECTIVES_MAX {
+        for _ in 0..MAX_DIRECTIVES_PER_TURN {
             let Some(directive) = self.mailbox.directives.take() else {
                 self.mailbox.has_more = false;
                 break;
             };
-            self.follow(directive);
+            self.handle_directive(directive);
             if self.io.shard.budget().is_spent() {
                 break;
             }
@@ -68,29 +68,30 @@ impl Pump {
         true
     }
 
-    fn follow(&mut self, directive: Directive) {
+    fn handle_directive(&mut self, directive: Directive) {
         if directive.has_socket() {
-            self.change_to_ring();
+            self.switch_to_ring();
         }
         let shard = &mut self.io.shard;
         match directive {
-            Directive::Adopt(arrival) => self.newcomers.push_back(arrival),
-            Directive::Place(accepted) => {
+            Directive::Adopt(connection) => self.new_connections.push_back(connection),
+            Directive::Assign(accepted) => {
                 if let Some(acceptor) = &mut self.acceptor {
                     let policy = self.io.handshakes.policy(accepted.listener);
                     let has_tls = policy.tls.is_some() && accepted.relayed.is_none();
-                    let arrival = acceptor.take(accepted, has_tls, self.io.now, &mut self.io.log);
-                    self.newcomers.extend(arrival);
+                    let connection =
+                        acceptor.adopt(accepted, has_tls, self.io.now, &mut self.io.log);
+                    self.new_connections.extend(connection);
                     if let Some(failure) = acceptor.take_failure() {
-                        shard.count_failure_of_server(failure);
+                        shard.count_server_failure(failure);
                     }
                 }
             }
-            Directive::Checked(id, result) => shard.checked(id, result),
-            Directive::Unchecked(id) => shard.unchecked(id),
-            Directive::Stored(done) => self.take_stored(done),
+            Directive::CheckDone(id, result) => shard.handle_check_result(id, result),
+            Directive::CheckDropped(id) => shard.handle_check_dropped(id),
+            Directive::StoreDone(done) => self.handle_store_done(done),
             Directive::Reload(reload) => self.reload(*reload),
-            Directive::KeepAtMost(most) => shard.keep_at_most(most),
+            Directive::LimitClients(max_clients) => shard.limit_clients(max_clients),
             Directive::Accept => {
                 if let Some(acceptor) = &mut self.acceptor {
                     acceptor.arm(&mut self.io.driver);
@@ -99,35 +100,37 @@ impl Pump {
             Directive::StopAccepting => {
                 if let Some(acceptor) = &mut self.acceptor {
                     acceptor.stop(&mut self.io.driver);
-                    self.mailbox.owes_closed_doors = true;
+                    self.mailbox.owes_stopped_accepting = true;
                 }
             }
-            Directive::Host(socket, account) => uncounted::host(&mut self.io, socket, account),
-            Directive::Link(link) => uncounted::link(&mut self.io, *link, Shard::adopt_link),
-            Directive::ReplicaLink(link) => {
-                uncounted::link(&mut self.io, *link, Shard::adopt_replica_link)
+            Directive::AdoptInternal(socket, account) => {
+                uncounted::adopt_internal(&mut self.io, socket, account)
             }
-            Directive::Order(number, order) => shard.follow_link_order(number, &order),
-            Directive::Run(request) => (request.reply)(shard.run(&request.command)),
-            Directive::Move(request) => self.moving.begin(&mut self.io, request),
-            Directive::TakeOver(connection) => self.moving.take_over(&mut self.io, *connection),
-            Directive::Complete(rest) => shard.complete_move(rest),
-            Directive::Answer(request) => {
-                (request.reply)(shard.answer(&request.survey_query), &self.io.pulse);
+            Directive::Link(link) => uncounted::adopt_link(&mut self.io, *link, Shard::adopt_link),
+            Directive::ReplicaLink(link) => {
+                uncounted::adopt_link(&mut self.io, *link, Shard::adopt_replica_link)
+            }
+            Directive::LinkCommand(number, command) => shard.handle_link_command(number, &command),
+            Directive::Run(request) => (request.reply)(shard.run_command(&request.command)),
+            Directive::Move(request) => self.migrations.start(&mut self.io, request),
+            Directive::AdoptMoved(connection) => self.migrations.adopt(&mut self.io, *connection),
+            Directive::CompleteMove(remainder) => shard.complete_move(remainder),
+            Directive::Query(request) => {
+                (request.reply)(shard.query_stats(&request.query), &self.io.stats);
                 // Exhaust the budget: a page is a whole turn's work, and the next one may already
                 // be requested.
-                shard.grant(0);
+                shard.set_budget(0);
             }
             Directive::Call(call) => (call.0)(shard),
-            Directive::SignOfLife => self.report(Report::Alive),
+            Directive::Ping => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
             Directive::PurgeAccount(account, reply) => {
                 // The requester may have stopped waiting.
                 let _ = reply.send(shard.purge_some_streams(&account));
             }
             Directive::Inherit(streams, _taken) => {
-                for inherited in streams {
-                    shard.inherit_or_warn(inherited);
+                for recovered in streams {
+                    shard.inherit_or_warn(recovered);
                 }
             }
             Directive::HandOver(sender) => {
@@ -138,7 +141,7 @@ impl Pump {
             }
             Directive::StopStreams(sender) => {
                 shard.shut_down_streams();
-                self.mailbox.stopping_streams = Some(sender);
+                self.mailbox.stop_streams_done = Some(sender);
             }
             Directive::ShutDown => {
                 self.io.is_stopping = true;
@@ -146,7 +149,7 @@ impl Pump {
                 // closed. That takes three drains of the incoming lanes: one to finish an
                 // interrupted drain, one for the parcels that it was still waiting for, and one for
                 // later arrivals.
-                shard.grant(BUDGET_UNLIMITED);
+                shard.set_budget(BUDGET_UNLIMITED);
                 for _ in 0..3 {
                     self.io.drain_lanes();
                 }
@@ -158,41 +161,41 @@ impl Pump {
     fn reload(&mut self, reload: Reload) {
         self.io.handshakes.set_policies(reload.listener_policies);
         self.io.shard.reload(Arc::clone(&reload.settings));
-        self.moving.take_over_early(&mut self.io);
-        self.mailbox.reloads_owed += 1;
+        self.migrations.adopt_early(&mut self.io);
+        self.mailbox.unreported_reloads += 1;
         if let Some(acceptor) = &mut self.acceptor {
-            let own = acceptor.limit_connections(reload.connections_max, &mut self.io.log);
-            if let Some(most) = own {
-                self.io.shard.keep_at_most(most);
+            let local_max = acceptor.limit_connections(reload.connections_max, &mut self.io.log);
+            if let Some(max_clients) = local_max {
+                self.io.shard.limit_clients(max_clients);
             }
         }
     }
 
-    pub(super) fn report(&self, what: fn(ShardId) -> Report) {
-        self.reports.send(what(self.io.id()));
+    pub(super) fn report(&self, make_report: fn(ShardId) -> Report) {
+        self.reports.send(make_report(self.io.id()));
     }
 
     /// Sends the reports for directives that have just completed.
-    pub(super) fn send_owed_reports(&mut self) {
+    pub(super) fn send_pending_reports(&mut self) {
         // A reload is done once all resulting subscription announcements have been pushed to the
         // other shards.
         let shard = &self.io.shard;
         let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
-        if self.mailbox.stopping_streams.is_some()
+        if self.mailbox.stop_streams_done.is_some()
             && !shard.has_open_parcels()
             && !shard.has_moving_streams()
         {
-            self.mailbox.stopping_streams = None;
+            self.mailbox.stop_streams_done = None;
         }
-        if self.mailbox.reloads_owed > 0 && shard.may_send() && !is_waiting() {
-            for _ in 0..std::mem::take(&mut self.mailbox.reloads_owed) {
+        if self.mailbox.unreported_reloads > 0 && shard.may_send() && !is_waiting() {
+            for _ in 0..std::mem::take(&mut self.mailbox.unreported_reloads) {
                 self.report(Report::Reloaded);
             }
         }
         // The listeners are closed once the kernel has reported the last accepted connection.
         let acceptor = self.acceptor.as_ref();
-        if self.mailbox.owes_closed_doors && acceptor.is_some_and(Acceptor::has_stopped) {
-            self.mailbox.owes_closed_doors = false;
+        if self.mailbox.owes_stopped_accepting && acceptor.is_some_and(Acceptor::has_stopped) {
+            self.mailbox.owes_stopped_accepting = false;
             self.report(Report::StoppedAccepting);
         }
     }

@@ -9,7 +9,7 @@
 //! later data.
 
 use super::shard_io::ShardIo;
-use crate::inbox::{Kept, Part, Received, SocketEnd};
+use crate::inbox::{InputPart, OwnedBytes, Received, SocketEnd};
 use crate::socket::Socket;
 use rustix::io::Errno;
 use std::cmp::Reverse;
@@ -20,16 +20,16 @@ use trunkline_base::clock::Now;
 use trunkline_base::go_text::go_error;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::log::{Level, Record};
-use trunkline_protocols::wire::handshake::{Established, Refusal, Step};
+use trunkline_protocols::wire::handshake::{Established, Rejection, Step};
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_shards::session::close::CloseReason;
 
 /// The time that one turn spends on handshakes. A step that has started is finished.
-const SLICE: Duration = Duration::from_micros(250);
+const TIME_SLICE: Duration = Duration::from_micros(250);
 /// A handshake with more pending bytes than this runs immediately, so that they do not pile up.
-const WAITING_BYTES_MAX: usize = 256 * 1024;
+const MAX_PENDING_BYTES: usize = 256 * 1024;
 /// The interval at which the number of throttled handshakes is logged.
-const REFUSED_EVERY: Duration = Duration::from_secs(1);
+const THROTTLE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One shard's handshake scheduler. The handshakes' state is in their connections' stages (the
 /// layers between socket and session, such as TLS).
@@ -42,7 +42,7 @@ pub(super) struct Handshakes {
     /// The handshakes' timers, as deadline, slot and generation. Entries may be stale.
     deadlines: BinaryHeap<Reverse<(Now, Slot, u32)>>,
     /// When to log the number of throttled handshakes.
-    tell_refused_at: Option<Now>,
+    log_throttled_at: Option<Now>,
 }
 
 impl Handshakes {
@@ -51,7 +51,7 @@ impl Handshakes {
             policies,
             ready: VecDeque::new(),
             deadlines: BinaryHeap::new(),
-            tell_refused_at: None,
+            log_throttled_at: None,
         }
     }
 
@@ -75,8 +75,8 @@ impl Handshakes {
         let Some(handshake) = socket.handshake() else {
             return false;
         };
-        handshake.receive(bytes);
-        let is_full = handshake.waiting_bytes() > WAITING_BYTES_MAX;
+        handshake.handle_input(bytes);
+        let is_full = handshake.buffered_bytes() > MAX_PENDING_BYTES;
         self.queue(socket);
         is_full
     }
@@ -84,7 +84,7 @@ impl Handshakes {
     /// The earliest timer.
     pub(super) fn deadline(&self) -> Option<Now> {
         let handshake = self.deadlines.peek().map(|Reverse((at, ..))| *at);
-        [handshake, self.tell_refused_at]
+        [handshake, self.log_throttled_at]
             .into_iter()
             .flatten()
             .min()
@@ -107,20 +107,20 @@ impl ShardIo {
         self.queue_due_handshakes();
         if self
             .handshakes
-            .tell_refused_at
+            .log_throttled_at
             .is_some_and(|at| at <= self.now)
         {
             self.log_throttled();
         }
-        let began = self.clock.now();
+        let started_at = self.clock.now();
         // The last bytes of a handshake may carry messages, which must wait while the queues to
         // other shards are full.
         while !self.shard.is_congested() {
             let Some(id) = self.handshakes.ready.pop_front() else {
                 return false;
             };
-            self.advance(id);
-            if self.clock.now().since(began) >= SLICE {
+            self.advance_handshake(id);
+            if self.clock.now().since(started_at) >= TIME_SLICE {
                 return !self.handshakes.ready.is_empty();
             }
         }
@@ -128,12 +128,13 @@ impl ShardIo {
     }
 
     fn queue_due_handshakes(&mut self) {
-        while let Some(Reverse((at, slot, reuse))) = self.handshakes.deadlines.peek().copied() {
+        while let Some(Reverse((at, slot, generation))) = self.handshakes.deadlines.peek().copied()
+        {
             if at > self.now {
                 return;
             }
             self.handshakes.deadlines.pop();
-            let socket = self.sockets.get(ConnectionId { slot, reuse });
+            let socket = self.sockets.get(ConnectionId { slot, generation });
             if let Some(socket) = socket
                 && socket.handshake().is_some()
             {
@@ -143,17 +144,17 @@ impl ShardIo {
     }
 
     /// Advances a handshake as far as possible.
-    pub(super) fn advance(&mut self, id: ConnectionId) {
+    pub(super) fn advance_handshake(&mut self, id: ConnectionId) {
         while let Some(step) = self.next_step(id) {
             match step {
-                Step::Greet(how) => self.shard.greet(id, how),
-                Step::Source(address) => self.shard.relocate(id, address),
-                Step::TlsBegins => {
+                Step::SendInfo(greeting) => self.shard.greet(id, greeting),
+                Step::SetPeerAddress(address) => self.shard.set_proxied_address(id, address),
+                Step::TlsStarted => {
                     let text = "Starting TLS client connection handshake";
-                    self.shard.note(id, Level::Debug, text);
+                    self.shard.log(id, Level::Debug, text);
                 }
                 Step::Open(established) => return self.open_session(id, established),
-                Step::Refuse(refusal) => return self.refuse(id, refusal),
+                Step::Reject(rejection) => return self.reject_handshake(id, rejection),
             }
         }
     }
@@ -163,11 +164,11 @@ impl ShardIo {
         let socket = self.sockets.get(id)?;
         socket.is_handshake_queued = false;
         let stages = socket.stages()?;
-        let deadline_before = stages.handshake()?.deadline();
+        let old_deadline = stages.handshake()?.deadline();
         let step = stages.advance(self.now);
         let deadline = stages.handshake()?.deadline();
-        if deadline != deadline_before {
-            let due = Reverse((deadline, id.slot, id.reuse));
+        if deadline != old_deadline {
+            let due = Reverse((deadline, id.slot, id.generation));
             self.handshakes.deadlines.push(due);
         }
         if stages.has_pending_output() {
@@ -181,31 +182,31 @@ impl ShardIo {
         let Some(mut stages) = self.socket(id).transport.stages.take() else {
             return;
         };
-        let (facts, rest) = stages.establish(established);
-        if let Some(how) = greeting {
-            self.shard.greet(id, how);
+        let (info, rest) = stages.establish(established);
+        if let Some(initial_greeting) = greeting {
+            self.shard.greet(id, initial_greeting);
         }
-        self.shard.open(id, facts);
+        self.shard.open(id, info);
         let has_rest = !rest.is_empty();
-        let rest = Kept::new(rest);
+        let rest = OwnedBytes::new(rest);
         // Bytes that followed the handshake must still pass through any remaining stages.
         let part = if stages.is_empty() {
-            Part::Opened(rest)
+            InputPart::Decoded(rest)
         } else {
             self.socket(id).transport.stages = Some(stages);
             self.stages_to_send.push(id);
-            Part::Received(Received::Copied(rest))
+            InputPart::Received(Received::Copied(rest))
         };
         if has_rest {
-            self.read_next(id, part);
+            self.queue_first(id, part);
         }
     }
 
     /// Ends a handshake whose peer has disconnected.
-    pub(super) fn cut_off(&mut self, id: ConnectionId, end: SocketEnd) {
+    pub(super) fn abort_handshake(&mut self, id: ConnectionId, end: SocketEnd) {
         if self.socket(id).is_handshake_queued {
             // The pending bytes may still complete the handshake.
-            self.advance(id);
+            self.advance_handshake(id);
         }
         if self.socket(id).handshake().is_none() {
             return;
@@ -215,27 +216,29 @@ impl ShardIo {
             SocketEnd::Broken(error) => Some(self.read_error(id, error)),
         };
         let handshake = self.socket(id).handshake();
-        if let Some(refusal) = handshake.and_then(|one| one.cut_off(error.as_deref())) {
-            self.refuse(id, refusal);
+        if let Some(rejection) =
+            handshake.and_then(|handshake| handshake.handle_disconnect(error.as_deref()))
+        {
+            self.reject_handshake(id, rejection);
         }
     }
 
     /// Formats a socket read error as Go does.
     fn read_error(&mut self, id: ConnectionId, error: Errno) -> String {
-        let ends = self.socket(id).local_address().zip(
+        let addresses = self.socket(id).local_address().zip(
             self.shard
                 .endpoint(id)
                 .map(|endpoint| endpoint.address().address()),
         );
-        let ends = ends.map(|(own, peer)| format!(" {own}->{peer}"));
-        let why = go_error(&error.into());
-        format!("read tcp{}: read: {why}", ends.unwrap_or_default())
+        let addresses = addresses.map(|(local, peer)| format!(" {local}->{peer}"));
+        let reason = go_error(&error.into());
+        format!("read tcp{}: read: {reason}", addresses.unwrap_or_default())
     }
 
-    fn refuse(&mut self, id: ConnectionId, refusal: Refusal) {
-        let cause = refusal.failure();
-        let reason = match refusal {
-            Refusal::Upgrade(text) => {
+    fn reject_handshake(&mut self, id: ConnectionId, rejection: Rejection) {
+        let cause = rejection.failure();
+        let reason = match rejection {
+            Rejection::Upgrade(text) => {
                 if let Some(address) = self
                     .shard
                     .endpoint(id)
@@ -246,7 +249,7 @@ impl ShardIo {
                 }
                 CloseReason::ProtocolViolation
             }
-            Refusal::ProxyHeader(text) => {
+            Rejection::ProxyHeader(text) => {
                 if let Some(address) = self
                     .shard
                     .endpoint(id)
@@ -258,18 +261,18 @@ impl ShardIo {
                 }
                 CloseReason::ProtocolViolation
             }
-            Refusal::Throttled => {
-                let at = self.now.after(REFUSED_EVERY);
-                self.handshakes.tell_refused_at.get_or_insert(at);
+            Rejection::Throttled => {
+                let at = self.now.after(THROTTLE_LOG_INTERVAL);
+                self.handshakes.log_throttled_at.get_or_insert(at);
                 CloseReason::ConnectionThrottled
             }
-            Refusal::TlsTimeout => {
-                self.shard.note(id, Level::Debug, "TLS handshake timeout");
+            Rejection::TlsTimeout => {
+                self.shard.log(id, Level::Debug, "TLS handshake timeout");
                 CloseReason::TlsHandshakeFailure
             }
-            Refusal::Tls(failure) => {
-                if let Some(note) = &failure.note {
-                    self.shard.note(id, Level::Debug, note);
+            Rejection::Tls(failure) => {
+                if let Some(debug_line) = &failure.debug_line {
+                    self.shard.log(id, Level::Debug, debug_line);
                 }
                 let level = if failure.is_probe {
                     Level::Debug
@@ -277,22 +280,22 @@ impl ShardIo {
                     Level::Error
                 };
                 let text = format!("TLS handshake error: {}", failure.text);
-                self.shard.note(id, level, &text);
+                self.shard.log(id, level, &text);
                 CloseReason::TlsHandshakeFailure
             }
         };
-        self.shard.refuse(id, reason, cause);
+        self.shard.reject(id, reason, cause);
     }
 
     fn log_throttled(&mut self) {
-        self.handshakes.tell_refused_at = None;
+        self.handshakes.log_throttled_at = None;
         let policies = self.handshakes.policies.iter();
-        let refused: u64 = policies
+        let rejected: u64 = policies
             .filter_map(|policy| policy.tls.as_ref())
-            .map(|tls| tls.take_refused())
+            .map(|tls| tls.take_rejected_count())
             .sum();
-        if refused > 0 {
-            let text = format!("Rejected {refused} connections due to TLS rate limiting");
+        if rejected > 0 {
+            let text = format!("Rejected {rejected} connections due to TLS rate limiting");
             self.log.push(Record::new(Level::Warn, text));
         }
     }

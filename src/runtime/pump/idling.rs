@@ -16,36 +16,37 @@ use trunkline_os::clock;
 
 /// More bytes than this between two idle periods indicate bulk traffic rather than
 /// request-response.
-const STREAM_BYTES: usize = 4 * 1024;
+const BULK_BYTES: usize = 4 * 1024;
 /// During bulk traffic, a shard may linger after a turn with at most this many messages.
-const SMALL_TURN: u64 = 256;
+const SMALL_TURN_MESSAGES: u64 = 256;
 /// The polling interval of a shard that is blocked on a full lane (a queue to another shard).
-const CONGESTION_POLL: Duration = Duration::from_micros(100);
+const CONGESTION_POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// How often an idle server's first shard checks for a step in the system clock.
-const CLOCK_POLL: Duration = Duration::from_secs(10);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Pump {
     /// Spins, lingers or sleeps after a turn that handled `messages` messages, if appropriate.
     pub(super) fn idle_after(&mut self, has_more: bool, messages: u64) -> io::Result<()> {
         // With so few messages, the overhead of a turn costs more than the messages do. Lingering
         // may then pay off even if more work is ready.
-        let is_small = (1..=SMALL_TURN).contains(&messages) && self.io.inbox.is_empty();
-        if has_more && !is_small {
+        let is_small_turn =
+            (1..=SMALL_TURN_MESSAGES).contains(&messages) && self.io.inbox.is_empty();
+        if has_more && !is_small_turn {
             return Ok(());
         }
         let now = self.io.clock.now();
-        if let Some(balance) = &mut self.io.balance {
+        if let Some(balance) = &mut self.io.balancer {
             balance.record_idle(now);
         }
-        if let Some(at_most) = self.linger_time() {
-            self.io.pulse.record_idle(now);
-            self.io.pulse.lingers += 1;
-            return self.io.driver.linger(LINGER_ARRIVALS, at_most);
+        if let Some(max_wait) = self.linger_time() {
+            self.io.stats.record_idle(now);
+            self.io.stats.lingers += 1;
+            return self.io.driver.linger(LINGER_ARRIVALS, max_wait);
         }
         if has_more {
             return Ok(());
         }
-        self.io.pulse.record_idle(now);
+        self.io.stats.record_idle(now);
         if self.spin() { Ok(()) } else { self.sleep() }
     }
 
@@ -53,9 +54,9 @@ impl Pump {
     fn linger_time(&mut self) -> Option<Duration> {
         let activity = &mut self.io.activity;
         activity.messages = self.io.shard.messages();
-        activity.fed = self.io.shard.fed();
+        activity.inflow = self.io.shard.inflow_stats();
         self.idle
-            .linger(self.io.now, *activity, clock::processor_time)
+            .linger(self.io.now, *activity, clock::thread_cpu_time)
     }
 
     /// Busy-polls briefly before sleeping. Returns whether work arrived.
@@ -64,17 +65,17 @@ impl Pump {
     /// takes CPU time from the client. Spinning is for single messages whose response a client is
     /// waiting for.
     fn spin(&mut self) -> bool {
-        let is_stream = std::mem::take(&mut self.io.moved) > STREAM_BYTES;
-        if is_stream || !self.io.driver.can_poll() {
+        let is_bulk = std::mem::take(&mut self.io.bytes_since_idle) > BULK_BYTES;
+        if is_bulk || !self.io.driver.can_poll() {
             return false;
         }
-        let spun = self.idle.spin(self.io.clock, || {
-            self.io.driver.look();
+        let spin_result = self.idle.spin(self.io.clock, || {
+            self.io.driver.poll_now();
             self.io.has_arrivals()
         });
-        self.io.pulse.spins += u64::from(spun.is_some());
-        self.io.pulse.spins_paid += u64::from(spun == Some(true));
-        spun == Some(true)
+        self.io.stats.spins += u64::from(spin_result.is_some());
+        self.io.stats.useful_spins += u64::from(spin_result == Some(true));
+        spin_result == Some(true)
     }
 
     /// Sleeps until there is something to do.
@@ -88,19 +89,19 @@ impl Pump {
             trim();
             slept_at = self.io.clock.now();
         }
-        self.io.pulse.parks += 1;
+        self.io.stats.parks += 1;
         self.io
-            .bells
+            .doorbells
             .prepare_to_sleep(id, self.io.shard.is_unused());
         if !self.io.has_arrivals() {
-            let at_most = self.wake_at().map(|at| at.since(slept_at));
-            let at_most = at_most.into_iter().chain(self.trimming.sleep_max()).min();
-            self.io.driver.sleep(at_most)?;
+            let max_wait = self.wake_at().map(|at| at.since(slept_at));
+            let max_wait = max_wait.into_iter().chain(self.trimming.max_sleep()).min();
+            self.io.driver.sleep(max_wait)?;
         }
-        self.io.bells.wake_up(id);
+        self.io.doorbells.wake_up(id);
         let asleep = self.io.clock.now().since(slept_at);
-        self.idle.slept(asleep);
-        self.trimming.has_slept(asleep);
+        self.idle.record_sleep(asleep);
+        self.trimming.record_sleep(asleep);
         Ok(())
     }
 
@@ -110,15 +111,15 @@ impl Pump {
         let after = |wait| io.clock.now().after(wait);
         // Poll, because nothing wakes this shard when a lane has free space again. It may have
         // drained since the turn found it full.
-        let wants_room = io.shard.is_congested() || io.wants_room();
+        let needs_lane_space = io.shard.is_congested() || io.needs_lane_space();
         [
             io.shard.deadline(),
             io.handshakes.deadline(),
-            io.closing.wait().map(after),
-            self.moving.deadline(),
+            io.closing.poll_interval().map(after),
+            self.migrations.deadline(),
             self.growth.deadline(),
-            wants_room.then(|| after(CONGESTION_POLL)),
-            (io.id() == ShardId(0)).then(|| io.now.after(CLOCK_POLL)),
+            needs_lane_space.then(|| after(CONGESTION_POLL_INTERVAL)),
+            (io.id() == ShardId(0)).then(|| io.now.after(CLOCK_POLL_INTERVAL)),
             self.acceptor.as_ref().and_then(Acceptor::retry_at),
         ]
         .into_iter()
@@ -137,6 +138,6 @@ impl ShardIo {
     /// Whether any input has arrived for the next turn.
     #[inline]
     fn has_arrivals(&mut self) -> bool {
-        self.driver.has_work() || self.shard.has_arrivals() || self.bells.has_mail(self.id())
+        self.driver.has_work() || self.shard.has_arrivals() || self.doorbells.has_mail(self.id())
     }
 }

@@ -39,18 +39,18 @@ mod uncounted;
 
 use super::acceptor::Acceptor;
 use super::account_changes::AccountChanges;
-use super::directive::{Arrival, Directive, LookupJob, Report, Reports, WaitingLogin};
+use super::directive::{Directive, LookupJob, NewConnection, Report, Reports, WaitingLogin};
 use super::doorbell::Directives;
 use super::driver::{Driver, Event};
 use super::driver_choice::DriverChoice;
 use super::environment::Environment;
-use super::idle::Idle;
+use super::idle::IdleState;
 use super::password_worker::PasswordWorkers;
-use super::trimming::{Growth, Trimming, trim};
+use super::trimming::{GrowthTracker, TrimSchedule, trim};
 use directives::Mailbox;
 use rustix::io::Errno;
 use shard_io::ShardIo;
-use socket_move::Moving;
+use socket_move::Migrations;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -59,18 +59,18 @@ use storing::Store;
 use tokio::sync::mpsc::UnboundedSender;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
-use trunkline_base::limits::{CHORE_STEPS, DRAIN_STEPS};
+use trunkline_base::limits::{DRAIN_STEPS, JOB_STEPS};
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::Io;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::listener::ListenerId;
-use trunkline_routing::auth::{Check, CheckResult, Finding};
+use trunkline_routing::auth::{Check, CheckResult, GrantLookupResult};
 use trunkline_routing::links::LinkEvent;
 use trunkline_shards::shard::{Effect, Shard};
 
 /// Maximum number of accepted connections started per turn.
-const NEWCOMERS_MAX: usize = 32;
+const MAX_NEW_CONNECTIONS_PER_TURN: usize = 32;
 /// Minimum interval between warnings that the kernel has no memory for I/O.
 const SUBMIT_REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -85,25 +85,25 @@ pub(super) struct Pump {
     /// Only on shard 0.
     acceptor: Option<Acceptor>,
     /// Connections that have been accepted but not started.
-    newcomers: VecDeque<Arrival>,
+    new_connections: VecDeque<NewConnection>,
     mailbox: Mailbox,
     reports: Reports,
     logger: Logger,
     passwords: PasswordWorkers,
     lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
-    link_news: UnboundedSender<(ClientNumber, LinkEvent)>,
+    link_events: UnboundedSender<(ClientNumber, LinkEvent)>,
     store: Option<Store>,
     account_changes: AccountChanges,
     history: tokio::sync::mpsc::Sender<Box<trunkline_jetstream::history::Event>>,
-    moving: Moving,
-    idle: Idle,
-    trimming: Trimming,
-    growth: Growth,
+    migrations: Migrations,
+    idle: IdleState,
+    trimming: TrimSchedule,
+    growth: GrowthTracker,
     /// Builds the io_uring of a shard that is on standby (has never had a session). `None` once
     /// that has been tried, or if it is not needed.
     ring_source: Option<DriverChoice>,
     /// When the kernel's lack of memory for I/O was last logged.
-    refusal_told_at: Option<Now>,
+    rejection_logged_at: Option<Now>,
 }
 
 impl Pump {
@@ -117,13 +117,13 @@ impl Pump {
         environment: Environment,
     ) -> Box<Pump> {
         let Environment {
-            bells,
+            doorbells,
             driver_choice,
             reports,
             logger,
             passwords,
             lookup_jobs,
-            link_news,
+            link_events,
             store,
             clock,
             idle_policy,
@@ -134,26 +134,26 @@ impl Pump {
         } = environment;
         let has_ring = driver.ring().is_some();
         Box::new(Pump {
-            logger: logger.of_shard(shard.id()),
+            logger: logger.for_shard(shard.id()),
             store: store.map(|workers| Store::new(workers, shard.id())),
-            io: ShardIo::new(shard, driver, bells, clock, listener_policies, loads),
+            io: ShardIo::new(shard, driver, doorbells, clock, listener_policies, loads),
             events: Vec::new(),
             effects: Vec::new(),
             acceptor,
-            newcomers: VecDeque::new(),
+            new_connections: VecDeque::new(),
             mailbox: Mailbox::new(directives),
             reports,
             passwords,
             lookup_jobs,
-            link_news,
+            link_events,
             account_changes,
             history,
-            moving: Moving::default(),
-            idle: Idle::new(idle_policy),
-            trimming: Trimming::default(),
-            growth: Growth::default(),
+            migrations: Migrations::default(),
+            idle: IdleState::new(idle_policy),
+            trimming: TrimSchedule::default(),
+            growth: GrowthTracker::default(),
             ring_source: Some(driver_choice).filter(|it| it.chosen() == Io::IoUring && !has_ring),
-            refusal_told_at: None,
+            rejection_logged_at: None,
         })
     }
 
@@ -165,25 +165,25 @@ impl Pump {
         self.io.arm_doorbell();
         // Let streams announce their subjects before any shard has a client.
         self.turn()?;
-        while (self.io.shard.has_chores() || !self.io.shard.may_send()) && !self.io.is_stopping {
+        while (self.io.shard.has_jobs() || !self.io.shard.may_send()) && !self.io.is_stopping {
             self.turn()?;
         }
         let thread = ThreadId::current();
         self.reports.send(Report::Ready(self.io.id(), thread));
         loop {
             if self.ring_source.is_some() && !self.io.shard.is_unused() {
-                self.change_to_ring();
+                self.switch_to_ring();
             }
             let messages_before = self.io.shard.messages();
             let has_more = self.turn()?;
             // Check before idling, because nothing would wake the shard after its last turn.
-            if self.is_over() {
+            if self.is_finished() {
                 break;
             }
             let messages = self.io.shard.messages() - messages_before;
             if self
                 .trimming
-                .turn_ends(self.io.now, || self.io.shard.is_over_budget())
+                .end_turn(self.io.now, || self.io.shard.is_over_budget())
             {
                 trim();
             }
@@ -195,19 +195,19 @@ impl Pump {
 
     /// Switches a shard that was on standby from epoll to io_uring. Must be called before it has a
     /// socket.
-    fn change_to_ring(&mut self) {
+    fn switch_to_ring(&mut self) {
         let source = self.ring_source.take();
-        if let Some(ring) = source.and_then(|it| it.later_ring(self.io.id())) {
+        if let Some(ring_driver) = source.and_then(|it| it.build_deferred_ring(self.io.id())) {
             assert!(self.io.sockets.are_all_closed(), "epoll has a socket");
-            self.io.driver = ring;
+            self.io.driver = ring_driver;
             self.io.arm_doorbell();
         }
     }
 
-    fn is_over(&self) -> bool {
-        let has_left = self.newcomers.is_empty() && self.io.sockets.are_all_closed();
+    fn is_finished(&self) -> bool {
+        let are_all_closed = self.new_connections.is_empty() && self.io.sockets.are_all_closed();
         // Streams may still have messages that wait for the disk.
-        self.io.is_stopping && has_left && !self.io.shard.has_file_io_in_flight()
+        self.io.is_stopping && are_all_closed && !self.io.shard.has_file_io_in_flight()
     }
 
     /// Runs one turn. Returns whether another should follow immediately.
@@ -215,34 +215,34 @@ impl Pump {
     /// The order is reap before drain, drain before ingest, and parcels before sends.
     /// docs/internals/architecture.md explains why.
     fn turn(&mut self) -> io::Result<bool> {
-        self.io.begin_turn();
-        let began = self.io.now;
+        self.io.start_turn();
+        let started_at = self.io.now;
         self.rebalance();
 
         // Reap: collect the kernel's completions. Received bytes are only queued.
-        let mut has_heard = self.reap()?;
+        let mut has_input = self.reap()?;
 
         // Drain: process what the other shards have pushed.
-        self.io.shard.grant(DRAIN_STEPS);
+        self.io.shard.set_budget(DRAIN_STEPS);
         self.io.drain_lanes();
 
         // Ingest: pass received bytes to their sessions.
-        self.io.shard.grant(CHORE_STEPS);
-        let mut busy = self.handle_directives();
-        busy |= self.start_accepted_connections();
-        has_heard |= self.io.ingest();
+        self.io.shard.set_budget(JOB_STEPS);
+        let mut has_worked = self.handle_directives();
+        has_worked |= self.start_accepted_connections();
+        has_input |= self.io.ingest();
 
         // Timers, then background jobs, then handshakes, which cost the most.
-        self.io.shard.grant(CHORE_STEPS);
+        self.io.shard.set_budget(JOB_STEPS);
         self.io.run_timers();
-        busy |= self.io.run_handshakes();
+        has_worked |= self.io.run_handshakes();
         self.retry_accept();
 
         // Flush: start the WAL write, push parcels, then send.
         if let Some(write) = self.io.shard.take_wal_write() {
-            self.begin_write(write);
+            self.start_write(write);
         }
-        if self.moving.has_leaving() {
+        if self.migrations.has_leaving() {
             self.hand_over_leaving();
         }
         let lingers = self.idle.lingers();
@@ -251,7 +251,8 @@ impl Pump {
         if self.io.shard.has_output() {
             self.io.flush(lingers);
         }
-        self.moving.send_mail(&self.io.bells, self.io.is_stopping);
+        self.migrations
+            .send_queued(&self.io.doorbells, self.io.is_stopping);
         self.io.shard.end_borrowing();
 
         // Leave the sockets ready for the next turn.
@@ -259,23 +260,24 @@ impl Pump {
         self.io.close_sockets();
 
         self.write_log();
-        self.send_owed_reports();
-        let has_more = busy || self.has_more_work() || has_heard && self.io.has_pending_input();
-        self.io.pulse.turn_ends(began, has_heard || has_more);
+        self.send_pending_reports();
+        let has_more =
+            has_worked || self.has_more_work() || has_input && self.io.has_pending_input();
+        self.io.stats.end_turn(started_at, has_input || has_more);
         Ok(has_more)
     }
 
     /// Migrates connections and streams away if this shard is overloaded or nearly idle.
     fn rebalance(&mut self) {
-        if let Some(balance) = &mut self.io.balance {
-            let moves = balance.turn_begins(self.io.now, &self.io.shard);
+        if let Some(balance) = &mut self.io.balancer {
+            let moves = balance.start_turn(self.io.now, &self.io.shard);
             if balance.streams.is_due() {
                 let work = self.io.shard.take_stream_work();
                 for (stream, to) in balance.streams.decide(self.io.now, work) {
                     self.io.shard.move_stream(stream, to);
                 }
             }
-            self.moving.relieve(&mut self.io, moves);
+            self.migrations.start_rebalance(&mut self.io, moves);
         }
     }
 
@@ -283,53 +285,61 @@ impl Pump {
     fn reap(&mut self) -> io::Result<bool> {
         let mut events = std::mem::take(&mut self.events);
         self.io.driver.reap(&mut events)?;
-        if self.io.driver.refusal().is_some() {
+        if self.io.driver.submit_rejection().is_some() {
             self.log_submit_rejection();
         }
-        let busy = !events.is_empty() || self.io.shard.has_arrivals();
+        let has_input = !events.is_empty() || self.io.shard.has_arrivals();
         self.io.defer_late_events(&mut events);
         for event in events.drain(..) {
             match event {
-                Event::Received { id, bytes, is_last } => self.io.received(id, bytes, is_last),
-                Event::ReceiveEnded { id, error } => self.io.received_nothing(id, error),
-                Event::Sent { id, result } => self.io.sent(id, result),
+                Event::Received { id, bytes, is_last } => {
+                    self.io.handle_received(id, bytes, is_last)
+                }
+                Event::ReceiveEnded { id, error } => self.io.handle_empty_receive(id, error),
+                Event::Sent { id, result } => self.io.handle_sent(id, result),
                 Event::Writable { id } => self.io.send_rest(id),
                 Event::Written { result } => self.handle_ring_write(result),
-                Event::Rung { is_last: true } => self.io.arm_doorbell(),
-                Event::Rung { is_last: false } => {}
+                Event::Doorbell { is_last: true } => self.io.arm_doorbell(),
+                Event::Doorbell { is_last: false } => {}
                 Event::Accepted {
                     listener,
                     result,
                     is_last,
-                } => self.accepted(listener, result, is_last),
+                } => self.handle_accept(listener, result, is_last),
             }
         }
         self.events = events;
-        Ok(busy)
+        Ok(has_input)
     }
 
-    fn accepted(&mut self, listener: ListenerId, result: Result<OwnedFd, Errno>, is_last: bool) {
+    fn handle_accept(
+        &mut self,
+        listener: ListenerId,
+        result: Result<OwnedFd, Errno>,
+        is_last: bool,
+    ) {
         let Some(acceptor) = &mut self.acceptor else {
             return;
         };
         let has_tls = self.io.handshakes.policy(listener).tls.is_some();
-        let arrival = acceptor.accepted(listener, result, has_tls, self.io.now, &mut self.io.log);
+        let connection =
+            acceptor.handle_accept(listener, result, has_tls, self.io.now, &mut self.io.log);
         if let Some(failure) = acceptor.take_failure() {
-            self.io.shard.count_failure_of_server(failure);
+            self.io.shard.count_server_failure(failure);
         }
         if is_last {
-            acceptor.ended(listener, &mut self.io.driver);
+            acceptor.handle_accept_ended(listener, &mut self.io.driver);
         }
-        self.newcomers.extend(arrival);
+        self.new_connections.extend(connection);
     }
 
     /// Starts a bounded number of accepted connections. Returns whether there were any.
     fn start_accepted_connections(&mut self) -> bool {
-        let some = self.newcomers.len().min(NEWCOMERS_MAX);
-        for arrival in self.newcomers.drain(..some) {
-            self.io.adopt(arrival);
+        let count = self.new_connections.len().min(MAX_NEW_CONNECTIONS_PER_TURN);
+        for connection in self.new_connections.drain(..count) {
+            self.io.adopt(connection);
         }
-        some > 0
+        count > 0
     }
 
     /// Hands over migrating connections, after pushing parcels and before sends.
@@ -337,7 +347,7 @@ impl Pump {
     fn hand_over_leaving(&mut self) {
         self.io.push_parcels();
         if self.io.shard.may_send() {
-            self.moving.hand_over(&mut self.io);
+            self.migrations.hand_over(&mut self.io);
         }
     }
 
@@ -366,64 +376,74 @@ impl Pump {
 
     fn perform(&mut self, effect: Effect) {
         match effect {
-            Effect::Close(id, reason) => self.io.begin_close(id, reason),
+            Effect::Close(id, reason) => self.io.start_close(id, reason),
             Effect::Drain(id) => self.io.drain(id),
             Effect::PauseReading(id) => self.io.pause_reading(id),
             Effect::ResumeReading(id) => self.io.resume_reading(id),
-            Effect::Check(id, check) => self.begin_check(id, check),
+            Effect::Check(id, check) => self.start_check(id, check),
             // Connections that have not started yet are clients too. The shard reports again once
             // it has closed them.
-            Effect::Deserted if !self.newcomers.is_empty() => {}
-            Effect::Deserted => self.report(Report::Deserted),
-            Effect::Arrived(id) => socket_move::arrived(&mut self.io, id),
-            Effect::SendRest(to, rest) => {
-                self.moving.post(&self.io, to, Directive::Complete(rest));
+            Effect::LameDuckDone if !self.new_connections.is_empty() => {}
+            Effect::LameDuckDone => self.report(Report::LameDuckDone),
+            Effect::Arrived(id) => socket_move::handle_arrived(&mut self.io, id),
+            Effect::SendRemainder(to, remainder) => {
+                self.migrations
+                    .post(&self.io, to, Directive::CompleteMove(remainder));
             }
-            Effect::AccountChanged(change) => self.account_changes.note(change),
+            Effect::AccountChanged(change) => self.account_changes.record(change),
             // A shard never blocks on the monitoring thread, so the event is dropped if the channel
             // is full.
             Effect::History(event) => _ = self.history.try_send(event),
-            Effect::AccountWanted(key) => self.reports.send(Report::AccountOfStream(key)),
+            Effect::LoadAccount(key) => self.reports.send(Report::LoadAccountForStream(key)),
             // Ignore errors: the receiving thread is gone when the server stops.
-            Effect::Link(number, news) => drop(self.link_news.send((number, news))),
-            Effect::Frame(id, is_on) => uncounted::frame(&mut self.io, id, is_on),
-            Effect::Linked(id) => uncounted::relink(&mut self.io, id),
+            Effect::Link(number, event) => drop(self.link_events.send((number, event))),
+            Effect::StartFraming(id, is_on) => uncounted::start_framing(&mut self.io, id, is_on),
+            Effect::Linked(id) => uncounted::convert_to_link(&mut self.io, id),
             Effect::MeasureSendQueue(id) => self.io.measure_send_queue(id),
             Effect::Compress(id, is_on) => {
-                let stages = self.io.sockets.get(id).map(|one| &mut one.transport.stages);
+                let stages = self
+                    .io
+                    .sockets
+                    .get(id)
+                    .map(|socket| &mut socket.transport.stages);
                 if let Some(s2) = stages.and_then(|stages| stages.as_mut()?.s2()) {
                     s2.set_compression(is_on);
                 }
             }
-            Effect::File(work) => self.begin_file_work(work),
-            Effect::WalWrite(write) => self.begin_write(write),
-            Effect::WalChore(id, chore) => self.begin_chore(id, chore),
+            Effect::File(work) => self.start_file_work(work),
+            Effect::WalWrite(write) => self.start_write(write),
+            Effect::WalJob(id, job) => self.start_wal_job(id, job),
         }
     }
 
     /// Submits a check to the thread that handles its kind.
-    fn begin_check(&mut self, connection: ConnectionId, check: Check) {
+    fn start_check(&mut self, connection: ConnectionId, check: Check) {
         let shard = self.io.id();
         let login = WaitingLogin { shard, connection };
-        let has_room = match check {
+        let is_queued = match check {
             Check::Password(check) => self.passwords.submit(shard, connection, check),
             Check::Callout(_) | Check::Token(_) => {
                 self.lookup_jobs.try_send((login, check)).is_ok()
             }
-            Check::Inquiry(_) => {
+            Check::GrantLookup(_) => {
                 // If the queue is full, the client gets an error for its message, but stays
                 // connected.
-                let refused = self.lookup_jobs.try_send((login, check)).err();
-                if let Some((_, Check::Inquiry(inquiry))) = refused.map(|it| it.into_inner()) {
-                    let result = CheckResult::Inquiry(Box::new((*inquiry, Finding::Unknown)));
-                    self.io.shard.checked(connection, result);
+                let rejected = self.lookup_jobs.try_send((login, check)).err();
+                if let Some((_, Check::GrantLookup(inquiry))) = rejected.map(|it| it.into_inner()) {
+                    let result = CheckResult::GrantLookup(Box::new((
+                        *inquiry,
+                        GrantLookupResult::NoResponse,
+                    )));
+                    self.io.shard.handle_check_result(connection, result);
                 }
                 true
             }
-            Check::Account(key) => return self.reports.send(Report::AccountWanted(login, key)),
+            Check::Account(key) => {
+                return self.reports.send(Report::LoadAccountForLogin(login, key));
+            }
         };
-        if !has_room {
-            self.io.shard.unchecked(connection);
+        if !is_queued {
+            self.io.shard.handle_check_dropped(connection);
         }
     }
 
@@ -431,8 +451,8 @@ impl Pump {
     fn has_more_work(&mut self) -> bool {
         self.io.driver.has_queued()
             || self.mailbox.has_more()
-            || !self.newcomers.is_empty()
-            || self.moving.has_more()
+            || !self.new_connections.is_empty()
+            || self.migrations.has_unsent()
             || self.io.has_more_work()
     }
 
@@ -451,13 +471,14 @@ impl Pump {
     #[cold]
     fn log_submit_rejection(&mut self) {
         let now = self.io.now;
-        let is_news = |at: Now| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL;
-        if let Some(why) = self.io.driver.refusal()
-            && self.refusal_told_at.is_none_or(is_news)
+        let is_due = |at: Now| now.since(at) >= SUBMIT_REJECTION_LOG_INTERVAL;
+        if let Some(error) = self.io.driver.submit_rejection()
+            && self.rejection_logged_at.is_none_or(is_due)
         {
-            self.refusal_told_at = Some(now);
-            let why = io::Error::from(why);
-            let text = format!("The kernel is temporarily out of memory for I/O, retrying: {why}");
+            self.rejection_logged_at = Some(now);
+            let error = io::Error::from(error);
+            let text =
+                format!("The kernel is temporarily out of memory for I/O, retrying: {error}");
             self.io.log.push(Record::new(Level::Warn, text));
         }
     }
@@ -466,7 +487,7 @@ impl Pump {
 impl Drop for Pump {
     fn drop(&mut self) {
         for socket in self.io.sockets.drain() {
-            if let Some(in_flight) = socket.in_flight.filter(|load| load.in_kernel) {
+            if let Some(in_flight) = socket.in_flight.filter(|send| send.in_kernel) {
                 // Leak the buffer, because the kernel may read it until the process exits.
                 std::mem::forget(in_flight.load);
             }

@@ -11,8 +11,8 @@
 
 use super::shard_io::{ShardIo, socket_of};
 use crate::driver::Driver;
-use crate::driver::buffers::{BUFFERS, ReceiveBuffer};
-use crate::inbox::{Kept, Part, Received, SocketEnd};
+use crate::driver::buffers::{BUFFER_COUNT, ReceiveBuffer};
+use crate::inbox::{InputPart, OwnedBytes, Received, SocketEnd};
 use crate::socket::Socket;
 use rustix::io::Errno;
 use trunkline_base::failures::{Failure, Outcome, Reason};
@@ -21,7 +21,7 @@ use trunkline_base::limits::{
     INGEST_STEPS, LONG_TIME_SLICE_STEPS, SHARED_TAIL_BYTES, TIME_SLICE_STEPS,
 };
 use trunkline_base::log::Level;
-use trunkline_protocols::wire::stages::{Intake, Reader, StreamEnd};
+use trunkline_protocols::wire::stages::{DecodeResult, Reader, StreamEnd};
 use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::endpoint::Endpoint;
 use trunkline_shards::shard::Shard;
@@ -29,9 +29,9 @@ use trunkline_shards::shard::Shard;
 /// The number of receive buffers to keep free for the kernel at the start of a turn.
 const FREE_BUFFERS: usize = 8;
 /// Maximum total bytes that a shard copies out of receive buffers to free them.
-const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_COPIED_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of connections searched for buffers to free.
-const SEARCHED_MAX: usize = 128;
+const MAX_SEARCHED_CONNECTIONS: usize = 128;
 /// The read size for clients while streams are pausing publishers. A paused client holds on to
 /// everything read from it, and there may be thousands of them.
 const SHORT_READ_BYTES: u16 = 16 * 1024;
@@ -39,37 +39,42 @@ const SHORT_READ_BYTES: u16 = 16 * 1024;
 impl ShardIo {
     /// Queues bytes that the kernel received. They are processed after the lanes are drained.
     #[inline]
-    pub(super) fn received(&mut self, id: ConnectionId, bytes: ReceiveBuffer, is_last: bool) {
+    pub(super) fn handle_received(
+        &mut self,
+        id: ConnectionId,
+        bytes: ReceiveBuffer,
+        is_last: bool,
+    ) {
         let len = self.driver.bytes(&bytes).len();
-        self.activity.heard(id, len);
-        if let Some(balance) = &mut self.balance {
-            balance.heard(id, len);
+        self.activity.record_received(id, len);
+        if let Some(balance) = &mut self.balancer {
+            balance.record_received(id, len);
         }
         let Some(socket) = self.sockets.get(id) else {
-            return self.driver.give_back(bytes);
+            return self.driver.release_buffer(bytes);
         };
-        socket.received_in_turn = self.pulse.turns;
-        self.activity.talks += u64::from(std::mem::take(&mut socket.was_sent_to));
+        socket.received_in_turn = self.stats.turns;
+        self.activity.exchanges += u64::from(std::mem::take(&mut socket.was_sent_to));
         if socket.has_reader() {
-            self.pulse.reads += 1;
-            self.moved += len;
-            let part = Part::Received(Received::ReceiveBuffer(bytes));
-            self.inbox.add(id, &mut socket.waiting, part);
+            self.stats.reads += 1;
+            self.bytes_since_idle += len;
+            let part = InputPart::Received(Received::ReceiveBuffer(bytes));
+            self.inbox.add(id, &mut socket.input, part);
         } else {
-            self.driver.give_back(bytes);
+            self.driver.release_buffer(bytes);
         }
         if is_last {
-            self.receive_ended(id, false);
+            self.handle_receive_ended(id, false);
         }
     }
 
     /// Handles a receive that ended without bytes.
-    pub(super) fn received_nothing(&mut self, id: ConnectionId, error: Option<Errno>) {
+    pub(super) fn handle_empty_receive(&mut self, id: ConnectionId, error: Option<Errno>) {
         match error {
-            None => self.socket_ended(id, SocketEnd::Closed),
-            Some(Errno::NOBUFS) => self.receive_ended(id, true),
-            Some(Errno::CANCELED) => self.receive_ended(id, false),
-            Some(error) => self.socket_ended(id, SocketEnd::Broken(error)),
+            None => self.handle_socket_ended(id, SocketEnd::Closed),
+            Some(Errno::NOBUFS) => self.handle_receive_ended(id, true),
+            Some(Errno::CANCELED) => self.handle_receive_ended(id, false),
+            Some(error) => self.handle_socket_ended(id, SocketEnd::Broken(error)),
         }
     }
 
@@ -81,29 +86,34 @@ impl ShardIo {
             // Skip `start_turn`, so that no connection loses a share that it is owed.
             return false;
         }
-        let mut busy = false;
-        let mut used = 0;
-        self.inbox.begin_turn();
-        while used < u64::from(INGEST_STEPS) && !self.shard.is_congested() {
+        let mut has_input = false;
+        let mut steps_used = 0;
+        self.inbox.start_turn();
+        while steps_used < u64::from(INGEST_STEPS) && !self.shard.is_congested() {
             let Some(id) = self.inbox.next() else {
                 break;
             };
-            busy = true;
-            if self.inbox.defers_login(id, || is_known(&self.shard, id)) {
+            has_input = true;
+            if self
+                .inbox
+                .defer_login(id, || is_authenticated(&self.shard, id))
+            {
                 continue;
             }
-            self.shard.grant(TIME_SLICE_STEPS);
+            self.shard.set_budget(TIME_SLICE_STEPS);
             self.ingest_from(id);
-            let share = self.shard.budget().used_of(TIME_SLICE_STEPS);
-            if share >= u64::from(LONG_TIME_SLICE_STEPS) {
+            let share_steps = self.shard.budget().used_out_of(TIME_SLICE_STEPS);
+            if share_steps >= u64::from(LONG_TIME_SLICE_STEPS) {
                 self.inbox.record_long_share();
             }
-            used += share;
+            steps_used += share_steps;
         }
-        if self.inbox.lent() > usize::from(BUFFERS) - FREE_BUFFERS && !self.shard.is_congested() {
+        if self.inbox.buffer_count() > usize::from(BUFFER_COUNT) - FREE_BUFFERS
+            && !self.shard.is_congested()
+        {
             self.free_buffers();
         }
-        busy
+        has_input
     }
 
     /// Passes a connection's pending input to its session, until its share is used up.
@@ -112,37 +122,42 @@ impl ShardIo {
             let Some(socket) = self.sockets.get(id) else {
                 return;
             };
-            let Some(part) = socket.waiting.next(&mut self.inbox) else {
+            let Some(part) = socket.input.next(&mut self.inbox) else {
                 break;
             };
             let has_stages = socket.transport.stages.is_some();
             match part {
-                Part::Received(received) if has_stages => self.read_staged(id, received),
-                Part::Received(Received::ReceiveBuffer(mut lent)) => {
-                    let may_be_large = self.driver.bytes(&lent).len() >= SHARED_TAIL_BYTES;
+                InputPart::Received(received) if has_stages => self.read_staged(id, received),
+                InputPart::Received(Received::ReceiveBuffer(mut received_buffer)) => {
+                    let may_be_large =
+                        self.driver.bytes(&received_buffer).len() >= SHARED_TAIL_BYTES;
                     if may_be_large {
-                        let buffer = self.driver.share(&lent);
+                        let buffer = self.driver.share(&received_buffer);
                         self.shard.set_receive_buffer(Some(buffer));
                     }
-                    let taken = self.shard.receive(id, self.driver.bytes(&lent));
+                    let consumed = self.shard.receive(id, self.driver.bytes(&received_buffer));
                     if may_be_large {
                         self.shard.set_receive_buffer(None);
                     }
-                    if lent.skip(taken) {
-                        self.put_back(id, Part::Received(Received::ReceiveBuffer(lent)));
+                    if received_buffer.skip(consumed) {
+                        self.put_back(
+                            id,
+                            InputPart::Received(Received::ReceiveBuffer(received_buffer)),
+                        );
                     } else {
-                        self.driver.give_back(lent);
+                        self.driver.release_buffer(received_buffer);
                     }
                 }
-                Part::Received(Received::Copied(mut kept)) | Part::Opened(mut kept) => {
-                    let taken = self.shard.receive(id, kept.rest());
-                    if kept.skip(taken) {
-                        self.put_back(id, Part::Opened(kept));
+                InputPart::Received(Received::Copied(mut owned))
+                | InputPart::Decoded(mut owned) => {
+                    let consumed = self.shard.receive(id, owned.rest());
+                    if owned.skip(consumed) {
+                        self.put_back(id, InputPart::Decoded(owned));
                     }
                 }
-                Part::Decrypted(kept) => self.read_decrypted(id, kept),
-                Part::SocketEnded(end) => self.end_input(id, end),
-                Part::StreamEnded(reason) => self.shard.hang_up(id, reason),
+                InputPart::Decrypted(owned) => self.read_decrypted(id, owned),
+                InputPart::SocketEnded(end) => self.end_input(id, end),
+                InputPart::StreamEnded(reason) => self.shard.hang_up(id, reason),
             }
             self.flush_heavy();
             if self.shard.budget().is_spent() || self.shard.is_congested() {
@@ -151,11 +166,12 @@ impl ShardIo {
         }
         let socket = socket_of(&mut self.sockets, id);
         // Rearm the receive if all input is consumed. Otherwise stop receiving until it is.
-        if !self.inbox.heard(id, &mut socket.waiting) {
+        if !self.inbox.finish_share(id, &mut socket.input) {
             if !socket.is_receiving {
-                self.receive_again(id);
+                self.schedule_receive(id);
             }
-        } else if socket.is_receiving && !std::mem::replace(&mut socket.is_cancelled, true) {
+        } else if socket.is_receiving && !std::mem::replace(&mut socket.is_receive_cancelled, true)
+        {
             self.driver.cancel_receive(id);
         }
     }
@@ -163,100 +179,108 @@ impl ShardIo {
     /// Passes received bytes through their connection's stages (codecs such as TLS and WebSocket).
     fn read_staged(&mut self, id: ConnectionId, mut received: Received) {
         let bytes = match &mut received {
-            Received::ReceiveBuffer(lent) => self.driver.bytes_mut(lent),
-            Received::Copied(kept) => kept.rest_mut(),
+            Received::ReceiveBuffer(buffer) => self.driver.bytes_mut(buffer),
+            Received::Copied(owned) => owned.rest_mut(),
         };
         let socket = socket_of(&mut self.sockets, id);
         if socket.handshake().is_some() {
             if self.handshakes.receive(socket, bytes) {
-                self.advance(id);
+                self.advance_handshake(id);
             }
-            return give_back(received, &mut self.driver);
+            return release_buffer(received, &mut self.driver);
         }
         let Some(stages) = socket.stages() else {
-            return give_back(received, &mut self.driver);
+            return release_buffer(received, &mut self.driver);
         };
-        let mut session = Session {
+        let mut session = SessionReader {
             shard: &mut self.shard,
             id,
         };
-        let intake = stages.open(bytes, &mut self.codec, &mut session);
+        let decode_result = stages.open(bytes, &mut self.codec, &mut session);
         if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
-        if received.skip(intake.taken) {
-            self.put_back(id, Part::Received(received));
+        if received.skip(decode_result.consumed) {
+            self.put_back(id, InputPart::Received(received));
         } else {
-            give_back(received, &mut self.driver);
+            release_buffer(received, &mut self.driver);
         }
-        self.keep_order(id, intake);
+        self.requeue_output(id, decode_result);
     }
 
     /// Passes decrypted bytes through their connection's remaining stages.
-    fn read_decrypted(&mut self, id: ConnectionId, mut kept: Kept) {
+    fn read_decrypted(&mut self, id: ConnectionId, mut owned: OwnedBytes) {
         let socket = socket_of(&mut self.sockets, id);
         let Some(stages) = socket.stages() else {
             return;
         };
-        let mut session = Session {
+        let mut session = SessionReader {
             shard: &mut self.shard,
             id,
         };
-        let intake = stages.open_decrypted(kept.rest_mut(), &mut self.codec, &mut session);
+        let decode_result = stages.open_decrypted(owned.rest_mut(), &mut self.codec, &mut session);
         if stages.has_pending_output() {
             self.stages_to_send.push(id);
         }
-        if kept.skip(intake.taken) {
-            self.put_back(id, Part::Decrypted(kept));
+        if owned.skip(decode_result.consumed) {
+            self.put_back(id, InputPart::Decrypted(owned));
         }
-        self.keep_order(id, intake);
+        self.requeue_output(id, decode_result);
     }
 
     /// Requeues the stages' unconsumed output ahead of all other input, followed by the end of the
     /// stream if it was reached.
-    fn keep_order(&mut self, id: ConnectionId, intake: Intake) {
-        let end = intake.end.map(|end| reason_of(end, id, &mut self.shard));
-        if intake.unread.is_empty() && intake.decrypted.is_empty() {
+    fn requeue_output(&mut self, id: ConnectionId, decode_result: DecodeResult) {
+        let end = decode_result
+            .end
+            .map(|end| close_reason_for(end, id, &mut self.shard));
+        if decode_result.unread.is_empty() && decode_result.decrypted.is_empty() {
             if let Some(reason) = end {
                 self.shard.hang_up(id, reason);
             }
             return;
         }
         if let Some(reason) = end {
-            self.read_next(id, Part::StreamEnded(reason));
+            self.queue_first(id, InputPart::StreamEnded(reason));
         }
-        if !intake.decrypted.is_empty() {
-            self.read_next(id, Part::Decrypted(Kept::new(intake.decrypted)));
+        if !decode_result.decrypted.is_empty() {
+            self.queue_first(
+                id,
+                InputPart::Decrypted(OwnedBytes::new(decode_result.decrypted)),
+            );
         }
-        if !intake.unread.is_empty() {
-            self.read_next(id, Part::Opened(Kept::new(intake.unread)));
+        if !decode_result.unread.is_empty() {
+            self.queue_first(
+                id,
+                InputPart::Decoded(OwnedBytes::new(decode_result.unread)),
+            );
         }
     }
 
     /// Queues a part ahead of all other pending input, and schedules the connection.
-    pub(super) fn read_next(&mut self, id: ConnectionId, part: Part) {
+    pub(super) fn queue_first(&mut self, id: ConnectionId, part: InputPart) {
         let socket = self.sockets.get(id).filter(|socket| socket.has_reader());
         if let Some(socket) = socket {
-            socket.waiting.put_back(part, &mut self.inbox);
-            self.inbox.list(id, &mut socket.waiting);
+            socket.input.push_front(part, &mut self.inbox);
+            self.inbox.schedule(id, &mut socket.input);
         }
     }
 
     /// Requeues the rest of a part.
-    fn put_back(&mut self, id: ConnectionId, part: Part) {
+    fn put_back(&mut self, id: ConnectionId, part: InputPart) {
         let socket = socket_of(&mut self.sockets, id);
-        socket.waiting.put_back(part, &mut self.inbox);
+        socket.input.push_front(part, &mut self.inbox);
     }
 
     /// Handles the end of a socket, once the session has read everything before it.
     fn end_input(&mut self, id: ConnectionId, end: SocketEnd) {
         if self.socket(id).transport.stages.is_some() {
-            self.cut_off(id, end);
+            self.abort_handshake(id, end);
             let socket = socket_of(&mut self.sockets, id);
-            if !socket.waiting.is_empty() {
+            if !socket.input.is_empty() {
                 // The handshake completed after all, and left bytes for the session.
-                let end = Part::SocketEnded(end);
-                return socket.waiting.put_last(end, &mut self.inbox);
+                let end = InputPart::SocketEnded(end);
+                return socket.input.push_back(end, &mut self.inbox);
             }
         }
         self.socket(id).end(end);
@@ -267,35 +291,41 @@ impl ShardIo {
     /// kernel.
     #[cold]
     fn free_buffers(&mut self) {
-        let listed: Vec<ConnectionId> = self.inbox.last_first().take(SEARCHED_MAX).collect();
-        for id in listed {
-            while self.inbox.lent() > usize::from(BUFFERS) - FREE_BUFFERS
-                && self.inbox.kept_bytes() < KEPT_BYTES_MAX
+        let scheduled: Vec<ConnectionId> = self
+            .inbox
+            .iter_rev()
+            .take(MAX_SEARCHED_CONNECTIONS)
+            .collect();
+        for id in scheduled {
+            while self.inbox.buffer_count() > usize::from(BUFFER_COUNT) - FREE_BUFFERS
+                && self.inbox.owned_bytes() < MAX_COPIED_BYTES
             {
-                let waiting = self.sockets.get(id).map(|socket| &mut socket.waiting);
-                let Some(waiting) = waiting else { break };
-                let Some((index, lent)) = waiting.take_last_lent(&mut self.inbox) else {
+                let input = self.sockets.get(id).map(|socket| &mut socket.input);
+                let Some(input) = input else { break };
+                let Some((index, buffer)) = input.take_last_buffer(&mut self.inbox) else {
                     break;
                 };
-                let bytes = self.driver.bytes(&lent).to_vec();
-                waiting.put_copied(index, bytes, &mut self.inbox);
-                self.driver.give_back(lent);
+                let bytes = self.driver.bytes(&buffer).to_vec();
+                input.insert_copied(index, bytes, &mut self.inbox);
+                self.driver.release_buffer(buffer);
             }
         }
     }
 
     /// Discards the pending input of an ended session, and releases its buffers.
-    pub(super) fn forget_waiting(&mut self, id: ConnectionId) {
+    pub(super) fn discard_input(&mut self, id: ConnectionId) {
         while let Some(socket) = self.sockets.get(id)
-            && let Some(part) = socket.waiting.next(&mut self.inbox)
+            && let Some(part) = socket.input.next(&mut self.inbox)
         {
             match part {
-                Part::Received(Received::ReceiveBuffer(lent)) => self.driver.give_back(lent),
-                Part::SocketEnded(end) => socket.end(end),
-                Part::Received(Received::Copied(_))
-                | Part::Opened(_)
-                | Part::Decrypted(_)
-                | Part::StreamEnded(_) => {}
+                InputPart::Received(Received::ReceiveBuffer(buffer)) => {
+                    self.driver.release_buffer(buffer)
+                }
+                InputPart::SocketEnded(end) => socket.end(end),
+                InputPart::Received(Received::Copied(_))
+                | InputPart::Decoded(_)
+                | InputPart::Decrypted(_)
+                | InputPart::StreamEnded(_) => {}
             }
         }
     }
@@ -311,7 +341,7 @@ impl ShardIo {
     pub(super) fn stop_receiving(&mut self, id: ConnectionId) {
         if let Some(socket) = self.sockets.get(id)
             && socket.is_receiving
-            && !std::mem::replace(&mut socket.is_cancelled, true)
+            && !std::mem::replace(&mut socket.is_receive_cancelled, true)
         {
             self.driver.cancel_receive(id);
         }
@@ -320,35 +350,37 @@ impl ShardIo {
     pub(super) fn resume_reading(&mut self, id: ConnectionId) {
         if let Some(socket) = self.sockets.get(id) {
             socket.wants_bytes = true;
-            self.receive_again(id);
+            self.schedule_receive(id);
         }
     }
 
     /// Arms as many receives as there are free buffers. Any more would fail.
     pub(super) fn rearm_receives(&mut self) {
         self.driver.reclaim_shared();
-        if !self.late.is_empty() {
+        if !self.deferred_events.is_empty() {
             // Deferred events hold buffers too, so the free count would be wrong.
             return;
         }
-        let free = usize::from(BUFFERS) - self.inbox.lent();
+        let free = usize::from(BUFFER_COUNT) - self.inbox.buffer_count();
         let sockets = &mut self.sockets;
         let driver = &mut self.driver;
         let now = self.now;
-        self.unarmed.arm(free, |id| {
-            let needs_it = |socket: &&mut Socket| {
-                let has_been_read = socket.waiting.is_empty();
-                let is_read = socket.has_reader() || socket.is_draining(now);
+        self.rearm_queue.arm_up_to(free, |id| {
+            let needs_receive = |socket: &&mut Socket| {
+                let is_drained = socket.input.is_empty();
+                let has_reader = socket.has_reader() || socket.is_draining(now);
                 let is_moving = socket.is_leaving || socket.is_arriving;
                 let wants_bytes = socket.wants_bytes && !is_moving;
-                is_read && has_been_read && wants_bytes && !socket.is_receiving
+                has_reader && is_drained && wants_bytes && !socket.is_receiving
             };
-            let Some(socket) = sockets.get(id).filter(needs_it) else {
+            let Some(socket) = sockets.get(id).filter(needs_receive) else {
                 return false;
             };
             socket.is_receiving = true;
-            socket.is_cancelled = false;
-            if self.shard.is_crowded() && self.shard.endpoint(id).is_some_and(Endpoint::is_client) {
+            socket.is_receive_cancelled = false;
+            if self.shard.is_replication_under_pressure()
+                && self.shard.endpoint(id).is_some_and(Endpoint::is_client)
+            {
                 driver.receive_once(socket.descriptor(), id, SHORT_READ_BYTES)
             } else {
                 driver.receive(socket.descriptor(), id)
@@ -359,31 +391,33 @@ impl ShardIo {
 
     /// Handles a receive that is no longer armed. `had_no_buffer` means that bytes arrived but no
     /// buffer was free.
-    fn receive_ended(&mut self, id: ConnectionId, found_none: bool) {
-        let turn = self.pulse.turns;
+    fn handle_receive_ended(&mut self, id: ConnectionId, had_no_buffer: bool) {
+        let turn = self.stats.turns;
         let Some(socket) = self.sockets.get(id) else {
             return;
         };
         socket.is_receiving = false;
-        if found_none && socket.waiting.is_empty() && socket.received_in_turn != turn {
-            self.unarmed.add_starved(id);
+        if had_no_buffer && socket.input.is_empty() && socket.received_in_turn != turn {
+            self.rearm_queue.add_starved(id);
         } else {
-            self.receive_again(id);
+            self.schedule_receive(id);
         }
     }
 
     /// Schedules a receive to be rearmed, unless the connection still has pending input.
-    pub(super) fn receive_again(&mut self, id: ConnectionId) {
-        let turn = self.pulse.turns;
+    pub(super) fn schedule_receive(&mut self, id: ConnectionId) {
+        let turn = self.stats.turns;
         match self.sockets.get(id) {
-            Some(socket) if !socket.waiting.is_empty() => {}
-            Some(socket) => self.unarmed.add_served(id, socket.received_in_turn == turn),
+            Some(socket) if !socket.input.is_empty() => {}
+            Some(socket) => self
+                .rearm_queue
+                .add_served(id, socket.received_in_turn == turn),
             None => {}
         }
     }
 
     /// Queues the end of a socket, which the session sees after all bytes received so far.
-    fn socket_ended(&mut self, id: ConnectionId, end: SocketEnd) {
+    fn handle_socket_ended(&mut self, id: ConnectionId, end: SocketEnd) {
         let Some(socket) = self.sockets.get(id) else {
             return;
         };
@@ -391,31 +425,31 @@ impl ShardIo {
             socket.end(end);
             return;
         }
-        let end = Part::SocketEnded(end);
-        self.inbox.add(id, &mut socket.waiting, end);
+        let end = InputPart::SocketEnded(end);
+        self.inbox.add(id, &mut socket.input, end);
     }
 }
 
 /// Returns the receive buffer to the kernel, if the bytes are still in one.
-fn give_back(received: Received, driver: &mut Driver) {
-    if let Received::ReceiveBuffer(lent) = received {
-        driver.give_back(lent);
+fn release_buffer(received: Received, driver: &mut Driver) {
+    if let Received::ReceiveBuffer(buffer) = received {
+        driver.release_buffer(buffer);
     }
 }
 
 /// Whether a connection's peer has authenticated.
-fn is_known(shard: &Shard, id: ConnectionId) -> bool {
-    shard.endpoint(id).is_some_and(Endpoint::is_known)
+fn is_authenticated(shard: &Shard, id: ConnectionId) -> bool {
+    shard.endpoint(id).is_some_and(Endpoint::is_admitted)
 }
 
 /// The close reason for a connection whose decoded stream has ended. Logs any error.
-fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason {
+fn close_reason_for(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason {
     let (level, text) = match end {
         StreamEnd::Closed => return CloseReason::ClientClosed,
         StreamEnd::Tls(text) => (Level::Debug, format!("TLS error: {text}")),
         StreamEnd::Malformed(text) => (Level::Error, format!("read error: {text}")),
     };
-    shard.note(id, level, &text);
+    shard.log(id, level, &text);
     // Some TLS libraries send an alert on a normal close, so a TLS error (logged at debug level)
     // counts as expected.
     let reason = Reason::new(Outcome::Disconnected, "invalid_frame");
@@ -428,24 +462,24 @@ fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason
 }
 
 /// Adapts a session to receive the output of its connection's stages.
-struct Session<'a> {
+struct SessionReader<'a> {
     shard: &'a mut Shard,
     id: ConnectionId,
 }
 
-impl Reader for Session<'_> {
+impl Reader for SessionReader<'_> {
     #[inline]
     fn read(&mut self, bytes: &mut [u8]) -> usize {
         self.shard.receive(self.id, bytes)
     }
 
     #[inline]
-    fn pay(&mut self, steps: usize) -> bool {
+    fn charge(&mut self, steps: usize) -> bool {
         self.shard.charge(steps);
         !self.shard.budget().is_spent()
     }
 
-    fn is_known(&self) -> bool {
-        is_known(self.shard, self.id)
+    fn is_authenticated(&self) -> bool {
+        is_authenticated(self.shard, self.id)
     }
 }

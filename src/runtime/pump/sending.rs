@@ -23,14 +23,14 @@ use trunkline_shards::session::close::CloseReason;
 
 /// Maximum size of a load that is sent through the ring, where one system call covers all loads of
 /// a turn. A larger load is sent immediately, while it is still in the CPU cache.
-const RING_SEND_MAX: usize = 8 * 1024;
+const MAX_RING_SEND_BYTES: usize = 8 * 1024;
 /// If a turn has at most this many loads, even the small ones bypass the ring. Otherwise their
 /// completions would cost the shard another turn before it sleeps.
-const FEW_LOADS: usize = 4;
-/// Maximum number of buffers for staged loads that a shard keeps for reuse. `SPARE_BYTES_MAX`
+const MAX_DIRECT_SENDS: usize = 4;
+/// Maximum number of buffers for staged loads that a shard keeps for reuse. `MAX_SPARE_BYTES`
 /// limits the size of each.
-const SPARE: usize = 16;
-const SPARE_BYTES_MAX: usize = 256 * 1024;
+const MAX_SPARE_BUFFERS: usize = 16;
+const MAX_SPARE_BYTES: usize = 256 * 1024;
 
 /// The state for staged loads that persists between turns.
 #[derive(Debug, Default)]
@@ -63,8 +63,8 @@ impl ShardIo {
     #[inline]
     pub(super) fn push_parcels(&mut self) {
         let clock = self.clock;
-        let woken = self.shard.push_parcels(|| clock.now());
-        self.bells.wake(woken, self.shard.unhurried());
+        let to_wake = self.shard.push_parcels(|| clock.now());
+        self.doorbells.wake(to_wake, self.shard.lazy_wake_shards());
     }
 
     /// Pushes all parcels, then sends the outboxes. If the shard `lingers` after this turn, it
@@ -74,8 +74,8 @@ impl ShardIo {
         if !self.shard.may_send() {
             return;
         }
-        let loads = self.shard.dirty_count() + self.stages_to_send.len();
-        let may_defer = lingers || loads > FEW_LOADS;
+        let load_count = self.shard.dirty_count() + self.stages_to_send.len();
+        let may_defer = lingers || load_count > MAX_DIRECT_SENDS;
         while let Some(id) = self.shard.next_dirty() {
             self.send(id, may_defer);
         }
@@ -92,13 +92,13 @@ impl ShardIo {
         if socket.transport.stages.is_some() {
             return self.send_staged(id, may_defer);
         }
-        if self.shard.holds_back(id) {
+        if self.shard.must_defer_send(id) {
             return;
         }
         let Some(batch) = self.shard.take_batch(id) else {
             return;
         };
-        self.moved += batch.len();
+        self.bytes_since_idle += batch.len();
         self.send_load(id, Load::Plain(batch), may_defer);
     }
 
@@ -114,15 +114,15 @@ impl ShardIo {
         let Some(stages) = &mut socket.transport.stages else {
             return;
         };
-        let batch = if self.shard.holds_back(id) {
+        let batch = if self.shard.must_defer_send(id) {
             None
-        } else if socket.deflated_in_turn == self.pulse.turns && !self.codec.may_deflate() {
+        } else if socket.deflated_in_turn == self.stats.turns && !self.codec.may_deflate() {
             self.staging.next_turn.push(id);
             None
         } else {
             if stages.would_deflate(&self.codec) {
-                socket.deflated_in_turn = self.pulse.turns;
-                self.shard.cut_next_batch(id);
+                socket.deflated_in_turn = self.stats.turns;
+                self.shard.split_next_batch(id);
             }
             self.shard.take_batch(id)
         };
@@ -133,10 +133,12 @@ impl ShardIo {
             }
             return;
         };
-        self.moved += batch.len();
+        self.bytes_since_idle += batch.len();
         let mut bytes = self.staging.spare.pop().unwrap_or_default();
         // A small batch is copied instead, so that it is one slice and can go through the ring.
-        if batch.len() > RING_SEND_MAX && stages.write_head(batch.len(), &self.codec, &mut bytes) {
+        if batch.len() > MAX_RING_SEND_BYTES
+            && stages.write_head(batch.len(), &self.codec, &mut bytes)
+        {
             return self.send_load(id, Load::Framed { head: bytes, batch }, may_defer);
         }
         if stages
@@ -145,15 +147,15 @@ impl ShardIo {
         {
             self.shard.batch_finished(id, batch);
             self.shard
-                .note(id, Level::Error, "TLS keys have reached their usage limit");
+                .log(id, Level::Error, "TLS keys have reached their usage limit");
             return self.shard.hang_up(id, CloseReason::WriteError);
         }
-        batch.forget_tails();
+        batch.release_tails();
         let batch = Some(batch);
         let load = Load::Staged { bytes, batch };
         if load.len() == 0 {
             // The stream has ended, so nothing more that the session writes can be sent.
-            return self.finished(id, load);
+            return self.finish_send(id, load);
         }
         self.send_load(id, load, may_defer);
     }
@@ -162,9 +164,9 @@ impl ShardIo {
     /// otherwise.
     #[inline]
     fn send_load(&mut self, id: ConnectionId, load: Load, may_defer: bool) {
-        self.pulse.sends += 1;
-        if let Some(balance) = &mut self.balance {
-            balance.sends(id, load.len());
+        self.stats.sends += 1;
+        if let Some(balance) = &mut self.balancer {
+            balance.record_sent(id, load.len());
         }
         let socket = socket_of(&mut self.sockets, id);
         assert!(
@@ -172,10 +174,10 @@ impl ShardIo {
             "at most one load of a connection is in flight"
         );
         socket.was_sent_to = true;
-        let deferred = load
+        let ring_bytes = load
             .as_one_slice()
-            .filter(|bytes| may_defer && bytes.len() <= RING_SEND_MAX);
-        match deferred.zip(self.driver.ring()) {
+            .filter(|bytes| may_defer && bytes.len() <= MAX_RING_SEND_BYTES);
+        match ring_bytes.zip(self.driver.ring()) {
             Some((bytes, ring)) => {
                 // SAFETY: `in_flight` owns the load until the send has completed, and the load's
                 // heap memory stays where it is when the load moves.
@@ -192,20 +194,20 @@ impl ShardIo {
     }
 
     /// Sends as much as the socket accepts now, and waits for writability to send the rest.
-    fn send_now(&mut self, id: ConnectionId, mut load: Load, skip: usize) {
+    fn send_now(&mut self, id: ConnectionId, mut load: Load, offset: usize) {
         let socket = socket_of(&mut self.sockets, id);
-        let Ok(sent) = socket.send_now(&load, skip) else {
-            return self.send_failed(id, load);
+        let Ok(sent) = socket.send_now(&load, offset) else {
+            return self.handle_send_failure(id, load);
         };
-        let progress = load.progress(skip, sent);
+        let progress = load.progress(offset, sent);
         if sent > 0 {
-            self.shard.batch_progressed(id, progress.of_batch);
+            self.shard.batch_progressed(id, progress.batch_bytes);
         }
         let Some(sent) = progress.rest_from else {
-            return self.finished(id, load);
+            return self.finish_send(id, load);
         };
         if let Load::Plain(batch) | Load::Framed { batch, .. } = &mut load {
-            batch.keep();
+            batch.copy_borrowed();
         }
         socket.in_flight = Some(InFlight {
             load,
@@ -236,59 +238,64 @@ impl ShardIo {
     /// Reports the state of the kernel's send queue to a link.
     pub(super) fn measure_send_queue(&mut self, id: ConnectionId) {
         let socket = self.sockets.get(id);
-        if let Some(queue) = socket.and_then(|socket| send_queue::of(socket.descriptor())) {
-            self.shard.note_send_queue(id, queue);
+        if let Some(queue) = socket.and_then(|socket| send_queue::query(socket.descriptor())) {
+            self.shard.handle_send_queue(id, queue);
         }
     }
 
     /// Handles the completion of a send through the ring.
-    pub(super) fn sent(&mut self, id: ConnectionId, result: Result<usize, Errno>) {
+    pub(super) fn handle_sent(&mut self, id: ConnectionId, result: Result<usize, Errno>) {
         let Some(InFlight { load, sent, .. }) = self.socket(id).in_flight.take() else {
             unreachable!("a load is in flight until its send has completed");
         };
         match result {
-            Ok(taken) => {
-                let progress = load.progress(sent, taken);
-                self.shard.batch_progressed(id, progress.of_batch);
+            Ok(accepted) => {
+                let progress = load.progress(sent, accepted);
+                self.shard.batch_progressed(id, progress.batch_bytes);
                 match progress.rest_from {
-                    None => self.finished(id, load),
+                    None => self.finish_send(id, load),
                     Some(sent) => self.send_now(id, load, sent),
                 }
             }
             Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => self.send_now(id, load, sent),
-            Err(_) => self.send_failed(id, load),
+            Err(_) => self.handle_send_failure(id, load),
         }
     }
 
     /// Releases a load that has been sent or abandoned.
     #[inline]
-    fn finished(&mut self, id: ConnectionId, load: Load) {
+    fn finish_send(&mut self, id: ConnectionId, load: Load) {
         match load {
             Load::Plain(batch) => self.shard.batch_finished(id, batch),
-            Load::Framed { head, batch } => self.finished_staged(id, head, Some(batch)),
-            Load::Staged { bytes, batch } => self.finished_staged(id, bytes, batch),
+            Load::Framed { head, batch } => self.finish_staged_send(id, head, Some(batch)),
+            Load::Staged { bytes, batch } => self.finish_staged_send(id, bytes, batch),
         }
     }
 
-    fn finished_staged(&mut self, id: ConnectionId, mut bytes: Vec<u8>, batch: Option<SendBatch>) {
+    fn finish_staged_send(
+        &mut self,
+        id: ConnectionId,
+        mut bytes: Vec<u8>,
+        batch: Option<SendBatch>,
+    ) {
         if let Some(batch) = batch {
             self.shard.batch_finished(id, batch);
         }
-        if self.staging.spare.len() < SPARE && bytes.capacity() <= SPARE_BYTES_MAX {
+        if self.staging.spare.len() < MAX_SPARE_BUFFERS && bytes.capacity() <= MAX_SPARE_BYTES {
             bytes.clear();
             self.staging.spare.push(bytes);
         }
         if let Some(socket) = self.sockets.get(id)
-            && (socket.wants_send || socket.stages_owe_bytes())
+            && (socket.wants_send || socket.has_staged_output())
         {
             self.stages_to_send.push(id);
         }
     }
 
     #[cold]
-    fn send_failed(&mut self, id: ConnectionId, load: Load) {
+    fn handle_send_failure(&mut self, id: ConnectionId, load: Load) {
         self.socket(id).transport.is_broken = true;
-        self.finished(id, load);
+        self.finish_send(id, load);
         if self.shard.is_rate_limited(id) {
             // Bytes that have already arrived can still be read. The session ends after them.
             return self.socket(id).transport.shut_down();

@@ -6,11 +6,11 @@
 use super::closing::Closing;
 use super::handshakes::Handshakes;
 use super::sending::Staging;
-use super::unarmed::Unarmed;
-use crate::balance::{Balance, Loads};
-use crate::directive::{Accepted, Arrival};
+use super::unarmed::RearmQueue;
+use crate::balance::{Balancer, Loads};
+use crate::directive::{Accepted, NewConnection};
 use crate::doorbell::Doorbells;
-use crate::driver::buffers::BUFFERS;
+use crate::driver::buffers::BUFFER_COUNT;
 use crate::driver::{Driver, Event};
 use crate::idle::Activity;
 use crate::inbox::Inbox;
@@ -19,10 +19,10 @@ use crate::socket::{Socket, Sockets, Transport};
 use std::sync::Arc;
 use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::ids::{ConnectionId, ShardId};
-use trunkline_base::limits::{CHORE_STEPS, SEND_BYTES, SEND_BYTES_BEHIND};
+use trunkline_base::limits::{JOB_STEPS, SEND_BYTES, SEND_BYTES_BACKLOGGED};
 use trunkline_base::log::{Level, Record};
 use trunkline_os::clock::Clock;
-use trunkline_protocols::wire::handshake::{Greeting, Relayed};
+use trunkline_protocols::wire::handshake::{Greeting, RelayedHandshake};
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_protocols::wire::websocket::codec::Codec;
@@ -33,17 +33,17 @@ use trunkline_shards::shard::Shard;
 pub(super) struct ShardIo {
     pub(super) shard: Shard,
     pub(super) driver: Driver,
-    pub(super) bells: Doorbells,
+    pub(super) doorbells: Doorbells,
     pub(super) clock: Clock,
     /// The time of this turn.
     pub(super) now: Now,
     pub(super) sockets: Sockets,
     /// The connections whose received bytes are waiting for their sessions.
     pub(super) inbox: Inbox,
-    pub(super) unarmed: Unarmed,
+    pub(super) rearm_queue: RearmQueue,
     /// Input from peers that was reaped after the current drain (a pass over the queues from other
     /// shards) began. It is handled after the drain.
-    pub(super) late: Vec<Event>,
+    pub(super) deferred_events: Vec<Event>,
     pub(super) handshakes: Handshakes,
     /// Connections whose stages (codecs such as TLS) have bytes of their own to send, or whose
     /// batch was delayed.
@@ -52,12 +52,12 @@ pub(super) struct ShardIo {
     /// Shared by all WebSocket connections.
     pub(super) codec: Codec,
     pub(super) closing: Closing,
-    pub(super) pulse: PumpStats,
+    pub(super) stats: PumpStats,
     pub(super) activity: Activity,
     /// Set with `placement: pack`.
-    pub(super) balance: Option<Balance>,
+    pub(super) balancer: Option<Balancer>,
     /// Bytes received and sent since the shard was last idle.
-    pub(super) moved: usize,
+    pub(super) bytes_since_idle: usize,
     pub(super) log: Vec<Record>,
     pub(super) is_stopping: bool,
 }
@@ -66,7 +66,7 @@ impl ShardIo {
     pub(super) fn new(
         shard: Shard,
         driver: Driver,
-        bells: Doorbells,
+        doorbells: Doorbells,
         clock: Clock,
         listener_policies: ListenerPolicies,
         loads: Option<Loads>,
@@ -75,22 +75,22 @@ impl ShardIo {
         ShardIo {
             shard,
             driver,
-            bells,
+            doorbells,
             clock,
             now: Now::ZERO,
             sockets: Sockets::default(),
             inbox: Inbox::default(),
-            unarmed: Unarmed::default(),
-            late: Vec::new(),
+            rearm_queue: RearmQueue::default(),
+            deferred_events: Vec::new(),
             handshakes: Handshakes::new(listener_policies),
             stages_to_send: Vec::new(),
             staging: Staging::default(),
             codec: Codec::default(),
             closing: Closing::default(),
-            pulse: PumpStats::default(),
+            stats: PumpStats::default(),
             activity: Activity::default(),
-            balance: loads.map(|loads| Balance::new(id, loads)),
-            moved: 0,
+            balancer: loads.map(|loads| Balancer::new(id, loads)),
+            bytes_since_idle: 0,
             log: Vec::new(),
             is_stopping: false,
         }
@@ -101,24 +101,25 @@ impl ShardIo {
         self.shard.id()
     }
 
-    pub(super) fn begin_turn(&mut self) {
+    pub(super) fn start_turn(&mut self) {
         self.now = self.clock.now();
-        self.pulse.turn_begins(self.now);
+        self.stats.start_turn(self.now);
         self.shard.set_now(self.now);
-        self.shard.grant(CHORE_STEPS);
+        self.shard.set_budget(JOB_STEPS);
         let send_bytes = if self.shard.is_behind_with_sends() {
-            SEND_BYTES_BEHIND
+            SEND_BYTES_BACKLOGGED
         } else {
             SEND_BYTES
         };
-        self.shard.grant_sends(send_bytes);
-        self.codec.begin_turn();
+        self.shard.set_send_budget(send_bytes);
+        self.codec.start_turn();
         self.stages_to_send.append(&mut self.staging.next_turn);
     }
 
     /// Registers the shard's doorbell with the driver.
     pub(super) fn arm_doorbell(&mut self) {
-        self.driver.listen(self.bells.eventfd(self.id()));
+        self.driver
+            .watch_doorbell(self.doorbells.eventfd(self.id()));
     }
 
     /// Processes what the other shards have pushed so far. If the budget runs out, the next turn
@@ -127,14 +128,14 @@ impl ShardIo {
         // Read the clock instead of using the turn's time: whatever caused the reaped bytes must be
         // drained before them, and may have been pushed after the turn began.
         let clock = self.clock;
-        self.shard.begin_drain(|| clock.now());
+        self.shard.start_drain(|| clock.now());
         // The shard's time must be no earlier than its input. Otherwise, a process that was
         // suspended after the turn began would use a stale time, and could serve requests that
         // arrived during the suspension under an expired lease.
         self.now = clock.now();
         self.shard.set_now(self.now);
-        if let Some(wall) = clock.stepped(self.shard.wall_clock(), self.now) {
-            self.follow_clock(wall);
+        if let Some(wall) = clock.detect_step(self.shard.wall_clock(), self.now) {
+            self.handle_clock_step(wall);
         }
         while self.shard.drain_next() {
             self.flush_heavy();
@@ -144,18 +145,18 @@ impl ShardIo {
     /// Handles a step of the system clock. Each shard detects it independently, and the first shard
     /// logs it.
     #[cold]
-    fn follow_clock(&mut self, wall: WallClock) {
-        let before = self.shard.wall_clock();
+    fn handle_clock_step(&mut self, wall: WallClock) {
+        let old_wall = self.shard.wall_clock();
         self.shard.set_wall_clock(wall);
-        self.bells.wake_all();
-        let seconds = wall.distance(before).as_secs_f64();
+        self.doorbells.wake_all();
+        let seconds = wall.distance(old_wall).as_secs_f64();
         if self.id() == ShardId(0) && seconds >= 1.0 {
-            let way = if wall > before {
+            let direction = if wall > old_wall {
                 "forwards"
             } else {
                 "backwards"
             };
-            let text = format!("The system clock has stepped {way} by {seconds:.0}s");
+            let text = format!("The system clock has stepped {direction} by {seconds:.0}s");
             self.log.push(Record::new(Level::Warn, text));
         }
     }
@@ -164,11 +165,12 @@ impl ShardIo {
     /// messages that the drain has yet to deliver.
     pub(super) fn defer_late_events(&mut self, events: &mut Vec<Event>) {
         if self.shard.defers_input() {
-            self.late.extend(events.extract_if(.., Event::is_of_peer));
-        } else if !self.late.is_empty() {
+            self.deferred_events
+                .extend(events.extract_if(.., Event::is_peer_input));
+        } else if !self.deferred_events.is_empty() {
             // Handle the deferred events first, then the new ones.
-            self.late.append(events);
-            std::mem::swap(events, &mut self.late);
+            self.deferred_events.append(events);
+            std::mem::swap(events, &mut self.deferred_events);
         }
     }
 
@@ -177,13 +179,13 @@ impl ShardIo {
         let deadline = self.shard.deadline();
         if deadline.is_some_and(|deadline| deadline <= self.now) {
             self.shard.run_timers();
-            self.shard.run_chores();
+            self.shard.run_jobs();
         }
     }
 
     /// Whether the next turn has work that it can start immediately.
     pub(super) fn has_more_work(&self) -> bool {
-        let can_go_on = self.wants_room() && !self.shard.is_congested();
+        let can_continue = self.needs_lane_space() && !self.shard.is_congested();
         // A connection that closed after the last flush may have resumed a paused publisher, and so
         // produced new output.
         let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
@@ -191,27 +193,28 @@ impl ShardIo {
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
         // While the drain is waiting for another shard's messages, deferred events are not work
         // yet. That shard rings the doorbell when it pushes them.
-        let has_late = !self.late.is_empty() && !self.shard.defers_input();
-        let is_draining = self.shard.is_draining() || has_late;
+        let has_deferred = !self.deferred_events.is_empty() && !self.shard.defers_input();
+        let is_draining = self.shard.is_draining() || has_deferred;
         // Receives that this turn left unarmed cannot wake the shard, so another turn must arm
         // them.
-        let has_buffers = self.late.is_empty() && self.inbox.lent() < usize::from(BUFFERS);
-        let can_rearm = !self.unarmed.is_empty() && has_buffers;
-        can_go_on || has_output || is_draining || can_rearm || self.closing.has_more()
+        let has_buffers = self.deferred_events.is_empty()
+            && self.inbox.buffer_count() < usize::from(BUFFER_COUNT);
+        let can_rearm = !self.rearm_queue.is_empty() && has_buffers;
+        can_continue || has_output || is_draining || can_rearm || self.closing.has_more()
     }
 
     /// Whether there is work that needs free space on the lanes.
-    pub(super) fn wants_room(&self) -> bool {
-        !self.inbox.is_empty() || self.shard.has_chores()
+    pub(super) fn needs_lane_space(&self) -> bool {
+        !self.inbox.is_empty() || self.shard.has_jobs()
     }
 
     /// Starts an accepted connection.
-    pub(super) fn adopt(&mut self, arrival: Arrival) {
+    pub(super) fn adopt(&mut self, connection: NewConnection) {
         if self.is_stopping {
-            self.bells.count_departure(self.id());
+            self.doorbells.count_departure(self.id());
             return;
         }
-        let Arrival {
+        let NewConnection {
             accepted:
                 Accepted {
                     socket,
@@ -220,43 +223,42 @@ impl ShardIo {
                     relayed,
                 },
             number,
-            is_welcome,
-        } = arrival;
+            is_within_limit,
+        } = connection;
         let policy = self.handshakes.policy(listener);
         let has_stages = policy.has_stages() && relayed.is_none();
         let kind = policy.connection_type();
         // A plain client's session starts at once. Any other is only admitted, and opened after its
         // handshake.
-        let id = match (is_welcome, has_stages || relayed.is_some()) {
+        let id = match (is_within_limit, has_stages || relayed.is_some()) {
             (true, false) => self.shard.connect(number, origin),
             (true, true) => self.shard.admit(number, origin, kind),
             (false, _) => {
-                let greeting = policy.refusal_greeting();
+                let greeting = policy.rejection_greeting();
                 self.shard.reject_over_limit(number, origin, kind, greeting)
             }
         };
         let mut transport = Transport::new(socket);
-        if let Some(Relayed { facts, framing }) = relayed.filter(|_| is_welcome).map(|one| *one) {
+        if let Some(RelayedHandshake { info, framing }) =
+            relayed.filter(|_| is_within_limit).map(|boxed| *boxed)
+        {
             transport.stages = framing.map(|framing| Box::new(Stages::relayed(framing)));
             self.shard.greet(
                 id,
                 Greeting {
                     tls: policy.tls_offer(),
-                    is_leaf: facts.introduction.as_ref().is_some_and(|it| it.is_leaf),
-                    is_mqtt: facts.introduction.as_ref().is_some_and(|it| it.is_mqtt),
-                    keeps_frames: facts
-                        .introduction
-                        .as_ref()
-                        .is_some_and(|it| it.keeps_frames),
+                    is_leaf: info.websocket.as_ref().is_some_and(|it| it.is_leaf),
+                    is_mqtt: info.websocket.as_ref().is_some_and(|it| it.is_mqtt),
+                    disable_s2: info.websocket.as_ref().is_some_and(|it| it.disable_s2),
                     ..Greeting::PLAIN
                 },
             );
-            self.shard.open(id, facts);
-        } else if is_welcome && has_stages {
+            self.shard.open(id, info);
+        } else if is_within_limit && has_stages {
             transport.stages = Some(Box::new(Stages::new(Arc::clone(policy))));
         }
         let socket = self.sockets.insert(id, transport);
-        if is_welcome {
+        if is_within_limit {
             socket.is_receiving = true;
             self.driver.receive(socket.descriptor(), id);
             if has_stages {

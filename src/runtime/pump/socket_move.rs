@@ -8,28 +8,28 @@
 use super::shard_io::ShardIo;
 use crate::directive::{Directive, MoveReply, MoveRequest};
 use crate::doorbell::Doorbells;
-use crate::inbox::Waiting;
+use crate::inbox::InputQueue;
 use crate::socket::Transport;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
-use trunkline_shards::session::session_move::Immovable;
+use trunkline_shards::session::session_move::MoveError;
 use trunkline_shards::shard::connection_move::MovedSession;
 
 /// A migration is abandoned if the connection stays busy for this long. Its client is stalled in
 /// the meantime.
-const WAIT_MAX: Duration = Duration::from_millis(250);
+const MOVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The same limit for a migration that only balances load.
-const RELIEF_WAIT_MAX: Duration = Duration::from_millis(5);
+const REBALANCE_MOVE_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The connections migrating to or from this shard.
 #[derive(Debug, Default)]
-pub(super) struct Moving {
-    leaving: Vec<Leaving>,
+pub(super) struct Migrations {
+    leaving: Vec<PendingMove>,
     /// Arrived connections that wait until this shard has their sessions' newer settings.
-    early: Vec<MovedConnection>,
+    awaiting_settings: Vec<MovedConnection>,
     /// Directives (messages to other shards' threads) whose target shard's mailbox was full, oldest
     /// first.
     unsent: VecDeque<(ShardId, Directive)>,
@@ -37,11 +37,11 @@ pub(super) struct Moving {
 
 /// A connection that leaves as soon as it can.
 #[derive(Debug)]
-struct Leaving {
+struct PendingMove {
     id: ConnectionId,
     to: ShardId,
     /// When the migration is abandoned.
-    until: Now,
+    abandon_at: Now,
     reply: MoveReply,
 }
 
@@ -50,68 +50,72 @@ struct Leaving {
 pub struct MovedConnection {
     session: Box<MovedSession>,
     transport: Transport,
-    unread: Waiting,
+    unread: InputQueue,
 }
 
-impl Moving {
-    /// Whether [`Moving::hand_over`] has something to do.
+impl Migrations {
+    /// Whether [`Migrations::hand_over`] has something to do.
     #[inline]
     pub(super) fn has_leaving(&self) -> bool {
         !self.leaving.is_empty()
     }
 
     /// Whether there are unsent directives for the next turn to retry.
-    pub(super) fn has_more(&self) -> bool {
+    pub(super) fn has_unsent(&self) -> bool {
         !self.unsent.is_empty()
     }
 
     /// The earliest time at which a pending migration is abandoned.
     pub(super) fn deadline(&self) -> Option<Now> {
-        self.leaving.iter().map(|leaving| leaving.until).min()
+        self.leaving.iter().map(|leaving| leaving.abandon_at).min()
     }
 
     /// Starts migrating a connection to another shard.
-    pub(super) fn begin(&mut self, io: &mut ShardIo, request: MoveRequest) {
-        let MoveRequest { mover, to, reply } = request;
-        match io.shard.find_movable(mover, to) {
-            Ok(id) => self.begin_with(io, id, to, WAIT_MAX, reply),
-            Err(why) => reply.say(Err(why)),
+    pub(super) fn start(&mut self, io: &mut ShardIo, request: MoveRequest) {
+        let MoveRequest { target, to, reply } = request;
+        match io.shard.find_movable(target, to) {
+            Ok(id) => self.start_move(io, id, to, MOVE_TIMEOUT, reply),
+            Err(error) => reply.send(Err(error)),
         }
     }
 
     /// Migrates connections to balance load. Skips any that cannot move now, or that would make the
     /// turn too long.
-    pub(super) fn relieve(&mut self, io: &mut ShardIo, moves: Vec<(ConnectionId, ShardId)>) {
-        let mut left = MOVED_SUBSCRIPTIONS_MAX;
+    pub(super) fn start_rebalance(
+        &mut self,
+        io: &mut ShardIo,
+        moves: Vec<(ConnectionId, ShardId)>,
+    ) {
+        let mut budget = MOVED_SUBSCRIPTIONS_MAX;
         for (id, to) in moves {
-            if let Ok(weight) = io.shard.move_cost(id, to)
-                && weight <= left
+            if let Ok(cost) = io.shard.move_cost(id, to)
+                && cost <= budget
             {
-                left -= weight;
-                self.begin_with(io, id, to, RELIEF_WAIT_MAX, MoveReply::new(|_| {}));
+                budget -= cost;
+                self.start_move(io, id, to, REBALANCE_MOVE_TIMEOUT, MoveReply::new(|_| {}));
             }
         }
     }
 
-    fn begin_with(
+    fn start_move(
         &mut self,
         io: &mut ShardIo,
         id: ConnectionId,
         to: ShardId,
-        wait: Duration,
+        timeout: Duration,
         reply: MoveReply,
     ) {
         match io.sockets.get(id) {
-            Some(socket) if socket.is_leaving => return reply.say(Err(Immovable::Busy)),
+            Some(socket) if socket.is_leaving => return reply.send(Err(MoveError::Busy)),
             Some(socket) => socket.is_leaving = true,
-            None => return reply.say(Err(Immovable::NoSuchClient)),
+            None => return reply.send(Err(MoveError::NoSuchClient)),
         }
         io.stop_receiving(id);
-        let until = io.now.after(wait);
-        self.leaving.push(Leaving {
+        let deadline_at = io.now.after(timeout);
+        self.leaving.push(PendingMove {
             id,
             to,
-            until,
+            abandon_at: deadline_at,
             reply,
         });
     }
@@ -121,19 +125,24 @@ impl Moving {
     #[cold]
     pub(super) fn hand_over(&mut self, io: &mut ShardIo) {
         for leaving in std::mem::take(&mut self.leaving) {
-            let Leaving { id, to, until, .. } = leaving;
+            let PendingMove {
+                id,
+                to,
+                abandon_at: deadline_at,
+                ..
+            } = leaving;
             match depart(io, id, to) {
                 Ok(connection) => {
-                    self.post(io, to, Directive::TakeOver(Box::new(connection)));
-                    leaving.reply.say(Ok(()));
+                    self.post(io, to, Directive::AdoptMoved(Box::new(connection)));
+                    leaving.reply.send(Ok(()));
                 }
-                Err(Immovable::Busy) if io.now < until => self.leaving.push(leaving),
-                Err(why) => {
+                Err(MoveError::Busy) if io.now < deadline_at => self.leaving.push(leaving),
+                Err(error) => {
                     if let Some(socket) = io.sockets.get(id) {
                         socket.is_leaving = false;
-                        io.receive_again(id);
+                        io.schedule_receive(id);
                     }
-                    leaving.reply.say(Err(why));
+                    leaving.reply.send(Err(error));
                 }
             }
         }
@@ -142,14 +151,14 @@ impl Moving {
     /// Sends a directive to another shard, after any earlier unsent ones.
     pub(super) fn post(&mut self, io: &ShardIo, to: ShardId, directive: Directive) {
         self.unsent.push_back((to, directive));
-        self.send_mail(&io.bells, io.is_stopping);
+        self.send_queued(&io.doorbells, io.is_stopping);
     }
 
     /// Sends the queued directives until a mailbox is full. If this shard is stopping, so are the
     /// others, and undeliverable directives are dropped.
-    pub(super) fn send_mail(&mut self, bells: &Doorbells, is_stopping: bool) {
+    pub(super) fn send_queued(&mut self, doorbells: &Doorbells, is_stopping: bool) {
         while let Some((to, directive)) = self.unsent.pop_front() {
-            if let Some(directive) = bells.tell(to, directive)
+            if let Some(directive) = doorbells.try_send(to, directive)
                 && !is_stopping
             {
                 self.unsent.push_front((to, directive));
@@ -159,10 +168,10 @@ impl Moving {
     }
 
     /// Adopts a connection from another shard.
-    pub(super) fn take_over(&mut self, io: &mut ShardIo, connection: MovedConnection) {
+    pub(super) fn adopt(&mut self, io: &mut ShardIo, connection: MovedConnection) {
         if io.is_stopping {
             if connection.transport.is_counted {
-                io.bells.count_departure(io.id());
+                io.doorbells.count_departure(io.id());
             }
             return;
         }
@@ -175,16 +184,16 @@ impl Moving {
             Ok(id) => {
                 let socket = io.sockets.insert(id, transport);
                 socket.is_arriving = true;
-                unread.enter(&mut io.inbox);
-                socket.waiting = unread;
-                if let Some(balance) = &mut io.balance {
+                unread.attach(&mut io.inbox);
+                socket.input = unread;
+                if let Some(balance) = &mut io.balancer {
                     balance.postpone_decisions(io.now);
                 }
-                if socket.stages_owe_bytes() {
+                if socket.has_staged_output() {
                     io.stages_to_send.push(id);
                 }
             }
-            Err(session) => self.early.push(MovedConnection {
+            Err(session) => self.awaiting_settings.push(MovedConnection {
                 session,
                 transport,
                 unread,
@@ -193,35 +202,35 @@ impl Moving {
     }
 
     /// Retries the connections that had newer settings than this shard.
-    pub(super) fn take_over_early(&mut self, io: &mut ShardIo) {
-        for connection in std::mem::take(&mut self.early) {
-            self.take_over(io, connection);
+    pub(super) fn adopt_early(&mut self, io: &mut ShardIo) {
+        for connection in std::mem::take(&mut self.awaiting_settings) {
+            self.adopt(io, connection);
         }
     }
 }
 
 /// Detaches a connection from this shard.
-fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnection, Immovable> {
-    let socket = io.sockets.get(id).ok_or(Immovable::NoSuchClient)?;
+fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnection, MoveError> {
+    let socket = io.sockets.get(id).ok_or(MoveError::NoSuchClient)?;
     if socket.closing.is_some() {
-        return Err(Immovable::NoSuchClient);
+        return Err(MoveError::NoSuchClient);
     }
     if socket.is_receiving || socket.in_flight.is_some() {
-        return Err(Immovable::Busy);
+        return Err(MoveError::Busy);
     }
     let session = io.shard.depart(id, to)?;
-    let mut unread = std::mem::take(&mut socket.waiting);
+    let mut unread = std::mem::take(&mut socket.input);
     // Copy the unread bytes, because receive buffers stay on this shard.
-    while let Some((index, lent)) = unread.take_last_lent(&mut io.inbox) {
-        let bytes = io.driver.bytes(&lent).to_vec();
-        unread.put_copied(index, bytes, &mut io.inbox);
-        io.driver.give_back(lent);
+    while let Some((index, buffer)) = unread.take_last_buffer(&mut io.inbox) {
+        let bytes = io.driver.bytes(&buffer).to_vec();
+        unread.insert_copied(index, bytes, &mut io.inbox);
+        io.driver.release_buffer(buffer);
     }
-    unread.leave(&mut io.inbox);
+    unread.detach(&mut io.inbox);
     io.driver.release(socket.descriptor(), id);
-    let transport = io.sockets.remove(id).ok_or(Immovable::NoSuchClient)?;
+    let transport = io.sockets.remove(id).ok_or(MoveError::NoSuchClient)?;
     if transport.is_counted {
-        io.bells.count_move(io.shard.id(), to);
+        io.doorbells.count_move(io.shard.id(), to);
     }
     Ok(MovedConnection {
         session,
@@ -231,13 +240,13 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
 }
 
 /// Resumes reading once all of a migrated connection's state has arrived.
-pub(super) fn arrived(io: &mut ShardIo, id: ConnectionId) {
+pub(super) fn handle_arrived(io: &mut ShardIo, id: ConnectionId) {
     if let Some(socket) = io.sockets.get(id) {
         socket.is_arriving = false;
-        if socket.waiting.is_empty() {
-            io.receive_again(id);
+        if socket.input.is_empty() {
+            io.schedule_receive(id);
         } else {
-            io.inbox.list(id, &mut socket.waiting);
+            io.inbox.schedule(id, &mut socket.input);
         }
     }
 }

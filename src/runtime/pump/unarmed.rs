@@ -9,23 +9,23 @@ use trunkline_base::ids::ConnectionId;
 /// buffer go first. Each of them then waits for at most one flooding connection, however many are
 /// flooding.
 #[derive(Debug, Default)]
-pub(super) struct Unarmed {
+pub(super) struct RearmQueue {
     /// Connections that have bytes but found no buffer.
     starved: VecDeque<ConnectionId>,
     /// Connections that received something when they were last armed.
     served: VecDeque<ConnectionId>,
     /// Connections that received something in this turn. They are not rearmed until the next.
-    served_now: Vec<ConnectionId>,
+    served_this_turn: Vec<ConnectionId>,
 }
 
-impl Unarmed {
+impl RearmQueue {
     pub(super) fn add_starved(&mut self, id: ConnectionId) {
         self.starved.push_back(id);
     }
 
     pub(super) fn add_served(&mut self, id: ConnectionId, in_this_turn: bool) {
         if in_this_turn {
-            self.served_now.push(id);
+            self.served_this_turn.push(id);
         } else {
             self.served.push_back(id);
         }
@@ -33,19 +33,19 @@ impl Unarmed {
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.starved.is_empty() && self.served.is_empty() && self.served_now.is_empty()
+        self.starved.is_empty() && self.served.is_empty() && self.served_this_turn.is_empty()
     }
 
-    /// Arms up to `free` receives, one per free buffer. `arm` returns whether the connection needed
-    /// one.
-    pub(super) fn arm(&mut self, free: usize, mut arm: impl FnMut(ConnectionId) -> bool) {
+    /// Arms up to `free` receives, one per free buffer. `arm_up_to` returns whether the connection
+    /// needed one.
+    pub(super) fn arm_up_to(&mut self, free: usize, mut arm: impl FnMut(ConnectionId) -> bool) {
         let mut free = free;
         while free > 0
             && let Some(id) = self.starved.pop_front().or_else(|| self.served.pop_front())
         {
             free -= usize::from(arm(id));
         }
-        self.served.extend(self.served_now.drain(..));
+        self.served.extend(self.served_this_turn.drain(..));
     }
 }
 
@@ -56,12 +56,15 @@ mod tests {
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);
-        ConnectionId { slot, reuse: 0 }
+        ConnectionId {
+            slot,
+            generation: 0,
+        }
     }
 
-    fn armed(unarmed: &mut Unarmed, free: usize) -> Vec<u32> {
+    fn armed(unarmed: &mut RearmQueue, free: usize) -> Vec<u32> {
         let mut armed = Vec::new();
-        unarmed.arm(free, |id| {
+        unarmed.arm_up_to(free, |id| {
             // A connection that is gone, or is armed already, takes no buffer.
             let is_there = id.slot.0 % 10 != 3;
             armed.extend(is_there.then_some(id.slot.0));
@@ -72,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_receive_is_armed_for_each_free_buffer_only() {
-        let mut unarmed = Unarmed::default();
+        let mut unarmed = RearmQueue::default();
         unarmed.add_served(id(5000), true);
         for slot in 0..1000 {
             unarmed.add_starved(id(slot));
@@ -95,7 +98,7 @@ mod tests {
     #[test]
     fn two_floods_cannot_keep_a_quiet_connection_from_a_buffer() {
         let quiet = 0;
-        let mut unarmed = Unarmed::default();
+        let mut unarmed = RearmQueue::default();
         // Two floods: each time the first to be armed takes all buffers, and the others find none.
         unarmed.add_served(id(1), true);
         unarmed.add_starved(id(2));

@@ -12,66 +12,66 @@ use trunkline_archive::format::keys::random;
 use trunkline_archive::{Error, Host, StreamListing};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_disk::archive_files::{CLAIM, DELETED, read_line, write_line};
+use trunkline_disk::archive_files::{CLAIM_FILE, DELETED_LIST_FILE, read_line, write_line};
 use trunkline_disk::offline::staging::STORE;
 use trunkline_jetstream::ids::StreamId;
-use trunkline_log::tap::{Chunk, TapError, TapRequest, TappedStream};
+use trunkline_log::tap::{TapChunk, TapError, TapRequest, TappedStream};
 use trunkline_os::clock::Clock;
 use trunkline_runtime::directive::{Directive, ShardCall};
 use trunkline_runtime::doorbell::Doorbells;
 use trunkline_shards::shard::{Shard, TapCursor};
 
-const PAUSE: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 #[derive(Clone)]
 pub(super) struct ShardHost {
-    bells: Doorbells,
+    doorbells: Doorbells,
     clock: Clock,
-    store: PathBuf,
+    store_dir: PathBuf,
     pub(super) is_in_cluster: bool,
     /// Each stream's shard and account in the last listing, by stream number.
-    places: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
+    locations: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
     /// The streams that have since been found on another shard.
     moved: RefCell<BTreeMap<u64, ShardId>>,
     /// The revision of the meta group in the last snapshot, or `None` if streams were still
     /// awaiting adoption.
-    pub(super) known_catalog: Option<u64>,
+    pub(super) known_revision: Option<u64>,
 }
 
 impl ShardHost {
     pub(super) fn new(
-        bells: Doorbells,
+        doorbells: Doorbells,
         clock: Clock,
         store_dir: &Path,
         is_in_cluster: bool,
     ) -> ShardHost {
         ShardHost {
-            bells,
+            doorbells,
             clock,
-            store: store_dir.join(STORE),
+            store_dir: store_dir.join(STORE),
             is_in_cluster,
-            places: Arc::default(),
+            locations: Arc::default(),
             moved: RefCell::default(),
-            known_catalog: None,
+            known_revision: None,
         }
     }
 
-    pub(super) fn cluster(&self) -> Option<u64> {
+    pub(super) fn cluster_number(&self) -> Option<u64> {
         self.call(ShardId(0), |shard| shard.coordinator()?.cluster_number())?
     }
 
-    pub(super) fn census(&mut self) -> StreamListing {
-        let time = self.time_of_day();
-        let known = self.known_catalog;
+    pub(super) fn list_snapshot(&mut self) -> StreamListing {
+        let time = self.wall_clock();
+        let known_revision = self.known_revision;
         let streams = self.list();
         let catalog = self.call(ShardId(0), move |shard| {
-            shard.coordinator()?.catalog_for_archive(known)
+            shard.coordinator()?.catalog_for_archive(known_revision)
         });
         let catalog = catalog.flatten();
-        if let Some(new) = &catalog {
+        if let Some(new_catalog) = &catalog {
             // A stream has no creation time while it is awaiting adoption.
-            let is_settled = new.streams.iter().all(|it| it.created > 0);
-            self.known_catalog = is_settled.then_some(new.revision);
+            let is_settled = new_catalog.streams.iter().all(|it| it.created > 0);
+            self.known_revision = is_settled.then_some(new_catalog.revision);
         }
         StreamListing {
             time,
@@ -81,51 +81,55 @@ impl ShardHost {
     }
 
     fn list(&mut self) -> Vec<TappedStream> {
-        let mut all = Vec::new();
-        let mut places = BTreeMap::new();
+        let mut streams = Vec::new();
+        let mut locations = BTreeMap::new();
         for shard in self.shards() {
             let mut from = TapCursor::default();
             while let Some(Some(page)) = self.call(shard, move |shard| shard.list_for_archive(from))
             {
-                places.extend(
+                locations.extend(
                     page.streams
                         .iter()
                         .map(|it| (it.number, (shard, page.account))),
                 );
-                all.extend(page.streams);
+                streams.extend(page.streams);
                 from = page.next;
             }
         }
-        self.places = Arc::new(places);
+        self.locations = Arc::new(locations);
         // Also ask the coordinator, because all servers of a deleted stream may be down.
         let deleted = self.call(ShardId(0), |shard| {
             // `true` selects the deleted streams.
             shard.coordinator()?.stream_numbers(true)
         });
-        all.extend(
+        streams.extend(
             deleted
                 .flatten()
                 .into_iter()
                 .flatten()
                 .map(|it| TappedStream::deleted(it, Vec::new())),
         );
-        all
+        streams
     }
 
     /// Loads the saved deletions. Errors are ignored: they only leave deleted streams in the
     /// archive.
     pub(super) fn saved_deletions(&self) -> Deletions {
-        let text = read_line(&self.store, DELETED).ok().flatten();
+        let text = read_line(&self.store_dir, DELETED_LIST_FILE).ok().flatten();
         text.and_then(|it| serde_json::from_str(&it).ok())
             .unwrap_or_default()
     }
 
     pub(super) fn save_deletions(&self, deletions: &Deletions) -> io::Result<()> {
-        write_line(&self.store, DELETED, &serde_json::to_string(deletions)?)
+        write_line(
+            &self.store_dir,
+            DELETED_LIST_FILE,
+            &serde_json::to_string(deletions)?,
+        )
     }
 
     fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..=u8::MAX).take(self.bells.shards()).map(ShardId)
+        (0..=u8::MAX).take(self.doorbells.shards()).map(ShardId)
     }
 
     /// Runs `function` on a shard. Returns `None` if the shard has stopped. There is no timeout,
@@ -136,50 +140,58 @@ impl ShardHost {
         shard: ShardId,
         function: impl FnOnce(&mut Shard) -> T + Send + 'static,
     ) -> Option<T> {
-        let (sender, answer) = mpsc::sync_channel(1);
+        let (sender, response) = mpsc::sync_channel(1);
         let call = ShardCall(Box::new(move |shard| drop(sender.send(function(shard)))));
-        self.bells.send_blocking(shard, Directive::Call(call));
-        answer.recv().ok()
+        self.doorbells.send_blocking(shard, Directive::Call(call));
+        response.recv().ok()
     }
 
     fn file_error(&self, error: &io::Error) -> Error {
         Error::Unavailable(format!(
             "{} cannot be used: {error}",
-            self.store.join(CLAIM).display()
+            self.store_dir.join(CLAIM_FILE).display()
         ))
     }
 }
 
 impl Host for ShardHost {
-    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError> {
-        let (listed, account) = *self.places.get(&stream).ok_or(TapError::Elsewhere)?;
-        let first = self.moved.borrow().get(&stream).copied().unwrap_or(listed);
-        for shard in std::iter::once(first).chain(self.shards().filter(|it| *it != first)) {
+    fn request_tap(&self, stream: u64, request: TapRequest) -> Result<TapChunk, TapError> {
+        let (listed_shard, account) =
+            *self.locations.get(&stream).ok_or(TapError::NotServedHere)?;
+        let first_shard = self
+            .moved
+            .borrow()
+            .get(&stream)
+            .copied()
+            .unwrap_or(listed_shard);
+        for shard in
+            std::iter::once(first_shard).chain(self.shards().filter(|it| *it != first_shard))
+        {
             match self.call(shard, move |shard| {
-                shard.answer_tap(account, StreamId(stream), request)
+                shard.handle_tap_request(account, StreamId(stream), request)
             }) {
-                None | Some(Err(TapError::Elsewhere)) => {}
-                Some(answer) => {
+                None | Some(Err(TapError::NotServedHere)) => {}
+                Some(response) => {
                     self.moved
                         .borrow_mut()
-                        .extend((shard != first).then_some((stream, shard)));
-                    return answer;
+                        .extend((shard != first_shard).then_some((stream, shard)));
+                    return response;
                 }
             }
         }
-        Err(TapError::Elsewhere)
+        Err(TapError::NotServedHere)
     }
 
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
-    fn pause(&self) {
-        std::thread::sleep(PAUSE);
+    fn sleep_before_retry(&self) {
+        std::thread::sleep(POLL_INTERVAL);
     }
 
     fn now(&self) -> Now {
         self.clock.now()
     }
 
-    fn time_of_day(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0)
     }
 
@@ -188,11 +200,11 @@ impl Host for ShardHost {
     }
 
     fn saved_claim(&self) -> Result<Option<String>, Error> {
-        read_line(&self.store, CLAIM).map_err(|error| self.file_error(&error))
+        read_line(&self.store_dir, CLAIM_FILE).map_err(|error| self.file_error(&error))
     }
 
     fn save_claim(&self, claim: &str) -> Result<(), Error> {
-        write_line(&self.store, CLAIM, claim).map_err(|error| self.file_error(&error))
+        write_line(&self.store_dir, CLAIM_FILE, claim).map_err(|error| self.file_error(&error))
     }
 
     fn all_streams(&self) -> Option<Vec<u64>> {
@@ -202,7 +214,7 @@ impl Host for ShardHost {
                 shard.coordinator()?.stream_numbers(false)
             })?
         } else {
-            Some(self.places.keys().copied().collect())
+            Some(self.locations.keys().copied().collect())
         }
     }
 }

@@ -23,7 +23,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 use tokio::sync::watch;
-use trunkline_archive::archiver::{Archiver, Job, Setup};
+use trunkline_archive::archiver::{Archiver, ArchiverConfig, Job};
 use trunkline_archive::{Host, Settings};
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::Options;
@@ -35,15 +35,15 @@ use trunkline_os::machine::scheduler;
 use trunkline_runtime::doorbell::Doorbells;
 
 /// In-flight objects may use at most `memory_limit` divided by this.
-const MEMORY_SHARE: u64 = 16;
+const MEMORY_DIVISOR: u64 = 16;
 /// How long shutdown waits for the last changes to reach the bucket.
-const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(3);
+const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between status updates for the monitor while jobs keep finishing.
-const STATUS_EVERY: Duration = Duration::from_millis(200);
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 /// Niceness of job threads. A job yields to a shard on its core, but still gets a quarter of a busy
 /// core.
 const NICENESS: i32 = 5;
-const FAILED_STREAMS_SHOWN: usize = 100;
+const MAX_FAILED_STREAMS: usize = 100;
 
 /// The archive of a running server.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ struct Driver {
 ///
 /// # Errors
 /// If the configuration is unusable.
-pub fn bucket_of(options: &Options) -> Result<Option<S3Bucket>, String> {
+pub fn open_bucket(options: &Options) -> Result<Option<S3Bucket>, String> {
     let Some((archive, keys)) = options
         .jetstream
         .as_ref()
@@ -90,7 +90,7 @@ impl RunningArchive {
     pub(crate) fn start(
         bucket: S3Bucket,
         options: &Options,
-        bells: Doorbells,
+        doorbells: Doorbells,
         clock: Clock,
         logger: &Logger,
     ) -> Result<RunningArchive, String> {
@@ -103,27 +103,32 @@ impl RunningArchive {
             .clone()
             .expect("the bucket was opened from these options");
         let driver = Driver {
-            settings: Settings::within(
-                options.memory.bytes / MEMORY_SHARE,
+            settings: Settings::for_memory(
+                options.memory.bytes / MEMORY_DIVISOR,
                 archive.interval,
                 archive.history,
             ),
             options: archive,
             status: bucket.status.clone(),
             bucket: Arc::new(bucket),
-            host: ShardHost::new(bells, clock, jetstream.directory(), options.is_replicated()),
+            host: ShardHost::new(
+                doorbells,
+                clock,
+                jetstream.directory(),
+                options.is_replicated(),
+            ),
             events: mpsc::channel(),
             logger: logger.clone(),
         };
-        let own = RunningArchive {
+        let running = RunningArchive {
             events: driver.events.0.clone(),
             status: driver.status.subscribe(),
         };
-        let started = thread::Builder::new()
+        let spawned = thread::Builder::new()
             .name("archive".to_owned())
             .spawn(|| driver.run());
-        started
-            .map(|_| own)
+        spawned
+            .map(|_| running)
             .map_err(|error| format!("Could not start a thread: {error}"))
     }
 
@@ -131,14 +136,14 @@ impl RunningArchive {
     pub(crate) fn stop(self) -> bool {
         let (sender, outcome) = mpsc::channel();
         self.events.send(Event::Stop(sender)).is_ok()
-            && outcome.recv_timeout(LAST_UPLOAD_WAIT) == Ok(true)
+            && outcome.recv_timeout(FINAL_UPLOAD_TIMEOUT) == Ok(true)
     }
 }
 
 impl Driver {
     fn run(mut self) {
         loop {
-            let cluster = self.host.cluster();
+            let cluster = self.host.cluster_number();
             // A clustered server cannot archive until it knows its cluster's number.
             let stop = if cluster.is_none() && self.host.is_in_cluster {
                 match self.events.1.recv_timeout(Duration::from_secs(1)) {
@@ -160,63 +165,67 @@ impl Driver {
     /// whether all changes are in the bucket. Returns `None` if the server has joined another
     /// cluster.
     fn serve(&mut self, cluster: Option<u64>) -> Option<(Sender<bool>, bool)> {
-        let mut archiver = Archiver::new(Setup {
+        let mut archiver = Archiver::new(ArchiverConfig {
             bucket: Arc::clone(&self.bucket) as _,
             key: self.options.key.as_ref().map(|it| it.expose().to_owned()),
             cluster,
             writer: self.host.random(),
             settings: self.settings,
         });
-        self.host.known_catalog = None;
+        self.host.known_revision = None;
         let mut deletions = self.host.saved_deletions();
         archiver.restore_deletions(&deletions, self.host.now());
         let mut list_at = Now::ZERO;
         let mut status_at = Now::ZERO;
         let mut stop = None;
-        let mut has_last_list = false;
-        let mut is_outdated = false;
+        let mut has_final_list = false;
+        let mut has_cluster_changed = false;
         loop {
             let now = self.host.now();
-            let takes_last_list =
-                stop.is_some() && !has_last_list && !archiver.has_jobs_in_flight();
-            if list_at <= now || takes_last_list {
-                is_outdated =
-                    stop.is_none() && self.host.cluster().is_some_and(|it| Some(it) != cluster);
-                archiver.follow_list(self.host.census(), now);
-                if takes_last_list {
+            let is_final_list = stop.is_some() && !has_final_list && !archiver.has_jobs_in_flight();
+            if list_at <= now || is_final_list {
+                has_cluster_changed = stop.is_none()
+                    && self
+                        .host
+                        .cluster_number()
+                        .is_some_and(|it| Some(it) != cluster);
+                archiver.start_round(self.host.list_snapshot(), now);
+                if is_final_list {
                     archiver.request_checkpoint();
                 }
                 status_at = now;
                 list_at = now.after(self.settings.interval);
-                has_last_list = has_last_list || takes_last_list;
-            } else if archiver.wants_list() {
-                archiver.close_round(self.host.census());
+                has_final_list = has_final_list || is_final_list;
+            } else if archiver.needs_list() {
+                archiver.finish_round(self.host.list_snapshot());
             }
-            while !is_outdated && let Some(job) = archiver.take_job(now) {
+            while !has_cluster_changed && let Some(job) = archiver.take_job(now) {
                 self.spawn(job);
             }
             archiver
-                .records
+                .log_records
                 .drain(..)
                 .for_each(|record| self.logger.log(record));
             if status_at <= now || !archiver.has_jobs_in_flight() {
-                let pending = archiver.deletions();
-                if pending != deletions && self.host.save_deletions(&pending).is_ok() {
-                    deletions = pending;
+                let current_deletions = archiver.deletions();
+                if current_deletions != deletions
+                    && self.host.save_deletions(&current_deletions).is_ok()
+                {
+                    deletions = current_deletions;
                 }
-                self.publish(&archiver, now);
-                status_at = now.after(STATUS_EVERY);
+                self.publish_status(&archiver, now);
+                status_at = now.after(STATUS_INTERVAL);
             }
-            if (is_outdated || has_last_list) && !archiver.has_jobs_in_flight() {
+            if (has_cluster_changed || has_final_list) && !archiver.has_jobs_in_flight() {
                 return stop.map(|sender| (sender, archiver.behind_since().is_none()));
             }
             if stop.is_some() && !archiver.has_jobs_in_flight() {
                 continue;
             }
-            let wake = Some(archiver.retry_at())
+            let wake_at = Some(archiver.retry_at())
                 .filter(|at| *at > now)
                 .map_or(list_at, |at| at.min(list_at));
-            match self.events.1.recv_timeout(wake.since(self.host.now())) {
+            match self.events.1.recv_timeout(wake_at.since(self.host.now())) {
                 Ok(Event::Done(job)) => archiver.finish(*job, self.host.now()),
                 Ok(Event::Stop(sender)) => (stop, list_at) = (Some(sender), Now::ZERO),
                 Err(_) => {}
@@ -229,7 +238,7 @@ impl Driver {
         let events = self.events.0.clone();
         // Send the job only after spawning, so that it is not lost if the spawn fails.
         let (sender, jobs) = mpsc::channel::<Job>();
-        let started = thread::Builder::new()
+        let spawned = thread::Builder::new()
             .name("archive-io".to_owned())
             .spawn(move || {
                 scheduler::lower_priority(NICENESS);
@@ -238,8 +247,10 @@ impl Driver {
                     drop(events.send(Event::Done(Box::new(job))));
                 }
             });
-        match started {
-            Ok(_) => sender.send(job).expect("the spawned thread holds the receiver"),
+        match spawned {
+            Ok(_) => sender
+                .send(job)
+                .expect("the spawned thread holds the receiver"),
             Err(error) => {
                 job.fail(format!("no thread could be started: {error}"));
                 drop(self.events.0.send(Event::Done(Box::new(job))));
@@ -247,21 +258,17 @@ impl Driver {
         }
     }
 
-    fn publish(&self, archiver: &Archiver, now: Now) {
+    fn publish_status(&self, archiver: &Archiver, now: Now) {
         self.status.send_modify(|status| {
-            status.behind_since = archiver.behind_since();
+            status.lagging_since = archiver.behind_since();
             status.failed_streams = archiver
                 .failed_streams(now)
-                .take(FAILED_STREAMS_SHOWN)
+                .take(MAX_FAILED_STREAMS)
                 .collect();
-            status
-                .unreachable
-                .clone_from(&archiver.troubles.unreachable);
-            status
-                .uncollected
-                .clone_from(&archiver.troubles.uncollected);
-            status.damaged.clone_from(&archiver.troubles.damaged);
-            status.is_forked = archiver.troubles.is_forked;
+            status.upload_error.clone_from(&archiver.alerts.unreachable);
+            status.gc_error.clone_from(&archiver.alerts.gc_error);
+            status.corruption.clone_from(&archiver.alerts.damaged);
+            status.is_forked = archiver.alerts.is_forked;
         });
     }
 }

@@ -12,11 +12,11 @@ pub(super) struct Page {
     /// The child elements, in order. A list is needed because `Version` and `DeleteMarker` elements
     /// can be interleaved.
     #[serde(rename = "$value", default)]
-    pub(super) lines: Vec<Line>,
+    pub(super) lines: Vec<Element>,
 }
 
 #[derive(Deserialize)]
-pub(super) enum Line {
+pub(super) enum Element {
     IsTruncated(bool),
     NextContinuationToken(String),
     NextKeyMarker(String),
@@ -59,34 +59,34 @@ pub(super) struct ErrorResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ErrorClass {
     /// Transient: a retry may succeed.
-    Passing,
+    Transient,
     Missing,
     /// Permanent. It may concern one object or the whole bucket.
-    Lasting,
+    Permanent,
 }
 
 impl Page {
-    pub(super) fn read(body: &[u8]) -> Option<Page> {
+    pub(super) fn parse(body: &[u8]) -> Option<Page> {
         let page: Page = quick_xml::de::from_str(&String::from_utf8_lossy(body)).ok()?;
-        let says_end = |it: &Line| matches!(it, Line::IsTruncated(_));
+        let is_truncation_flag = |it: &Element| matches!(it, Element::IsTruncated(_));
         // Every real listing has `IsTruncated`. Without it, this is some other XML document.
-        page.lines.iter().any(says_end).then_some(page)
+        page.lines.iter().any(is_truncation_flag).then_some(page)
     }
 
     pub(super) fn is_truncated(&self) -> bool {
         let mut lines = self.lines.iter();
-        lines.any(|it| matches!(it, Line::IsTruncated(true)))
+        lines.any(|it| matches!(it, Element::IsTruncated(true)))
     }
 
     /// The query parameters that request the next page.
-    pub(super) fn markers(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let all = self.lines.iter().filter_map(|it| match it {
-            Line::NextContinuationToken(text) => Some(("continuation-token", &**text)),
-            Line::NextKeyMarker(text) => Some(("key-marker", &**text)),
-            Line::NextVersionIdMarker(text) => Some(("version-id-marker", &**text)),
+    pub(super) fn next_page_params(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let markers = self.lines.iter().filter_map(|it| match it {
+            Element::NextContinuationToken(text) => Some(("continuation-token", &**text)),
+            Element::NextKeyMarker(text) => Some(("key-marker", &**text)),
+            Element::NextVersionIdMarker(text) => Some(("version-id-marker", &**text)),
             _ => None,
         });
-        all.filter(|it| !it.1.is_empty())
+        markers.filter(|it| !it.1.is_empty())
     }
 }
 
@@ -101,10 +101,10 @@ impl Object {
 }
 
 impl ErrorResponse {
-    pub(super) fn read(status: u16, body: &[u8]) -> ErrorResponse {
-        let own: ErrorResponse =
+    pub(super) fn parse(status: u16, body: &[u8]) -> ErrorResponse {
+        let parsed: ErrorResponse =
             quick_xml::de::from_str(&String::from_utf8_lossy(body)).unwrap_or_default();
-        let code = own.code.chars();
+        let code = parsed.code.chars();
         let code = code.filter(|it| it.is_ascii_alphanumeric() || *it == '.');
         ErrorResponse {
             status,
@@ -117,16 +117,16 @@ impl ErrorResponse {
         matches!(self.status, 405 | 501)
     }
 
-    pub(super) fn meaning(&self) -> ErrorClass {
+    pub(super) fn class(&self) -> ErrorClass {
         match (self.status, &*self.code) {
             (_, "NoSuchKey" | "NoSuchVersion") => ErrorClass::Missing,
             (_, "RequestTimeout" | "IncompleteBody" | "BadDigest" | "OperationAborted")
             | (_, "ExpiredToken" | "TokenRefreshRequired")
-            | (_, "KMS.ThrottlingException" | "ThrottlingException") => ErrorClass::Passing,
-            (501 | 505 | 507, _) => ErrorClass::Lasting,
+            | (_, "KMS.ThrottlingException" | "ThrottlingException") => ErrorClass::Transient,
+            (501 | 505 | 507, _) => ErrorClass::Permanent,
             // Proxies have their own codes, such as 520 and 524.
-            (408 | 429 | 500..=599, _) => ErrorClass::Passing,
-            _ => ErrorClass::Lasting,
+            (408 | 429 | 500..=599, _) => ErrorClass::Transient,
+            _ => ErrorClass::Permanent,
         }
     }
 

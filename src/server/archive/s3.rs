@@ -2,8 +2,8 @@
 //!
 //! Invariant: every request is confined to the configured prefix.
 
-use super::responses::{ErrorClass, ErrorResponse, Line, Object, Page};
-use super::signing::{SILENCE_MAX, Signing, agent_for};
+use super::responses::{Element, ErrorClass, ErrorResponse, Object, Page};
+use super::signing::{STALL_TIMEOUT, Signing, agent_for};
 use data_encoding::BASE64;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::io::Read;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::watch;
-use trunkline_archive::{Bucket, Error, Listed, content_md5};
+use trunkline_archive::{Bucket, Error, ListedObject, content_md5};
 use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::archive::{Addressing, Archive};
 use trunkline_monitor::archive_status::ArchiveStatus;
@@ -20,14 +20,14 @@ use ureq::Agent;
 use ureq::http::Request;
 
 /// Size limits for objects and for all other responses. Both are far above any legitimate size.
-const OBJECT_BYTES_MAX: u64 = 2 << 30;
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
-const SOCKET_BYTES: usize = 6 << 20;
-const BYTES_A_SECOND_MIN: u64 = 16 << 10;
-const LATE_AFTER: Duration = Duration::from_secs(10);
-const FIRST_RETRY_AFTER: Duration = Duration::from_millis(100);
+const MAX_OBJECT_BYTES: u64 = 2 << 30;
+const MAX_RESPONSE_BYTES: u64 = 16 << 20;
+const SOCKET_BUFFER_BYTES: usize = 6 << 20;
+const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
+const SLOW_ATTEMPT: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum and maximum number of objects requested per page of a listing.
-const PAGE: (usize, usize) = (16, 1000);
+const PAGE_SIZE_RANGE: (usize, usize) = (16, 1000);
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -35,7 +35,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Minimum number of GET attempts before an object is considered unreadable.
-const OBJECT_ATTEMPTS_MIN: u32 = 6;
+const MIN_GET_ATTEMPTS: u32 = 6;
 
 #[derive(Debug)]
 pub struct S3Bucket {
@@ -48,13 +48,13 @@ pub struct S3Bucket {
     encryption: Vec<(&'static str, String)>,
     /// Number of attempts for a request that fails with no response or with a transient error.
     pub attempts: u32,
-    pub view: View,
+    pub view: VersionView,
     pub(super) status: watch::Sender<ArchiveStatus>,
 }
 
 /// Selects which version of each object to read from a versioned bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum View {
+pub enum VersionView {
     Current,
     /// The oldest version, even if a delete marker hides it. The archive never reuses a name for
     /// different content.
@@ -74,8 +74,8 @@ pub enum Versioning {
 
 /// One request. `target` is an object name with an optional query, or the query of a listing.
 #[derive(Clone, Default)]
-struct Call<'a> {
-    kind: &'static str,
+struct S3Request<'a> {
+    method: &'static str,
     target: &'a str,
     body: &'a [u8],
     range: Option<Range<usize>>,
@@ -84,8 +84,8 @@ struct Call<'a> {
 /// Why a request's last attempt failed.
 enum Failure {
     /// No response was received, for the given reason.
-    Silent(String),
-    Refused(ErrorResponse),
+    NoResponse(String),
+    Rejected(ErrorResponse),
 }
 
 impl S3Bucket {
@@ -94,7 +94,7 @@ impl S3Bucket {
     /// # Errors
     /// If the CA certificates cannot be read.
     pub fn new(options: &Archive) -> Result<S3Bucket, String> {
-        let url = url_of(options);
+        let url = bucket_url(options);
         let encryption = [
             (
                 "x-amz-server-side-encryption",
@@ -108,7 +108,7 @@ impl S3Bucket {
         let encryption = encryption.into_iter();
         Ok(S3Bucket {
             agent: agent_for(&url, options.ca_file.clone())
-                .map_err(|why| format!("The archive cannot use TLS: {why}"))?,
+                .map_err(|reason| format!("The archive cannot use TLS: {reason}"))?,
             signing: Signing::new(options),
             url,
             prefix: options.prefix.clone(),
@@ -116,7 +116,7 @@ impl S3Bucket {
                 .filter_map(|it| Some((it.0, it.1.clone()?)))
                 .collect(),
             attempts: 3,
-            view: View::Current,
+            view: VersionView::Current,
             status: watch::Sender::default(),
         })
     }
@@ -127,30 +127,32 @@ impl S3Bucket {
     /// If the bucket is throttled or unreachable, which says nothing about its versions.
     pub fn versioning(&self) -> Result<Versioning, Error> {
         let query = format!("prefix={}&versions=&max-keys=1", escaped(&self.prefix));
-        let call = Call {
-            kind: "LIST",
+        let call = S3Request {
+            method: "LIST",
             target: &query,
-            ..Call::default()
+            ..S3Request::default()
         };
         match self.try_with_retries(&call, self.attempts) {
-            Err(Failure::Refused(it)) if it.is_unsupported() => return Ok(Versioning::Off),
-            Err(Failure::Refused(it)) if it.meaning() != ErrorClass::Passing => {
+            Err(Failure::Rejected(it)) if it.is_unsupported() => return Ok(Versioning::Off),
+            Err(Failure::Rejected(it)) if it.class() != ErrorClass::Transient => {
                 return Ok(Versioning::Denied);
             }
             Err(failure) => return Err(self.error(&call, failure)),
-            Ok((_, answer)) if Page::read(&answer).is_none() => return Ok(Versioning::Off),
+            Ok((_, response_body)) if Page::parse(&response_body).is_none() => {
+                return Ok(Versioning::Off);
+            }
             Ok(_) => {}
         }
         // Objects from before versioning was enabled have no version id, so keep listing until a
         // page shows one.
         let mut versioning = Versioning::Off;
-        self.pages("", "versions=&max-keys=1000", |page, _| {
+        self.for_each_page("", "versions=&max-keys=1000", |page, _| {
             for line in &page.lines {
                 match line {
-                    Line::Version(it) if ["", "null"].contains(&&*it.version_id) => {}
-                    Line::Version(_) | Line::DeleteMarker(_) => versioning = Versioning::On,
+                    Element::Version(it) if ["", "null"].contains(&&*it.version_id) => {}
+                    Element::Version(_) | Element::DeleteMarker(_) => versioning = Versioning::On,
                     // The service has ignored the parameter, and lists plain objects.
-                    Line::Contents(_) => return false,
+                    Element::Contents(_) => return false,
                     _ => {}
                 }
             }
@@ -159,67 +161,74 @@ impl S3Bucket {
         Ok(versioning)
     }
 
-    fn request(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Error> {
+    fn request(&self, call: &S3Request<'_>) -> Result<(u16, Vec<u8>), Error> {
         self.try_with_retries(call, self.attempts)
             .map_err(|failure| self.error(call, failure))
     }
 
-    fn error(&self, call: &Call<'_>, failure: Failure) -> Error {
+    fn error(&self, call: &S3Request<'_>, failure: Failure) -> Error {
         Error::Unavailable(match failure {
-            Failure::Silent(why) => why,
-            Failure::Refused(refusal) => {
+            Failure::NoResponse(reason) => reason,
+            Failure::Rejected(rejection) => {
                 format!(
                     "{} responded to a {} with {}",
                     self.url,
-                    call.kind,
-                    refusal.text()
+                    call.method,
+                    rejection.text()
                 )
             }
         })
     }
 
     #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
-    fn try_with_retries(&self, call: &Call<'_>, attempts: u32) -> Result<(u16, Vec<u8>), Failure> {
+    fn try_with_retries(
+        &self,
+        call: &S3Request<'_>,
+        attempts: u32,
+    ) -> Result<(u16, Vec<u8>), Failure> {
         let mut attempt = 1;
         loop {
             let clock = Clock::start();
             let failure = match self.try_once(call) {
-                Err(Failure::Refused(it)) if it.meaning() != ErrorClass::Passing => {
-                    return Err(Failure::Refused(it));
+                Err(Failure::Rejected(it)) if it.class() != ErrorClass::Transient => {
+                    return Err(Failure::Rejected(it));
                 }
                 Err(failure) => failure,
                 success => return success,
             };
             // A timeout takes as long as several attempts, so it counts as several.
-            let is_late = Duration::from_nanos(clock.now().nanos()) >= LATE_AFTER;
-            attempt += if is_late { 3 } else { 1 };
+            let is_slow = Duration::from_nanos(clock.now().nanos()) >= SLOW_ATTEMPT;
+            attempt += if is_slow { 3 } else { 1 };
             if attempt > attempts {
                 return Err(failure);
             }
-            std::thread::sleep(FIRST_RETRY_AFTER * (1 << (attempt - 2)));
+            std::thread::sleep(INITIAL_BACKOFF * (1 << (attempt - 2)));
         }
     }
 
-    fn try_once(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Failure> {
-        let request = self.signed(call).map_err(Failure::Silent)?;
-        let kind = call.kind;
+    fn try_once(&self, call: &S3Request<'_>) -> Result<(u16, Vec<u8>), Failure> {
+        let request = self.signed_request(call).map_err(Failure::NoResponse)?;
+        let kind = call.method;
         let clock = Clock::start();
         let result = self.send(kind, request, call.body);
-        let (status, bytes) = result.as_ref().map_or((0, 0), |(status, answer)| {
-            (*status, call.body.len() + answer.len())
+        let (status, bytes) = result.as_ref().map_or((0, 0), |(status, response_body)| {
+            (*status, call.body.len() + response_body.len())
         });
-        self.status.send_modify(|all| {
-            let sums = all.requests.entry((kind, status)).or_default();
-            sums.count += 1;
-            sums.bytes += bytes as u64;
-            sums.time += Duration::from_nanos(clock.now().nanos());
+        self.status.send_modify(|archive_status| {
+            let stats = archive_status.requests.entry((kind, status)).or_default();
+            stats.count += 1;
+            stats.bytes += bytes as u64;
+            stats.time += Duration::from_nanos(clock.now().nanos());
         });
         match result {
-            Ok((200..300, answer)) => Ok((status, answer)),
+            Ok((200..300, response_body)) => Ok((status, response_body)),
             // The range starts past the end of the object.
             Ok((416, _)) => Ok((206, Vec::new())),
-            Ok((_, answer)) => Err(Failure::Refused(ErrorResponse::read(status, &answer))),
-            Err(error) => Err(Failure::Silent(format!(
+            Ok((_, response_body)) => Err(Failure::Rejected(ErrorResponse::parse(
+                status,
+                &response_body,
+            ))),
+            Err(error) => Err(Failure::NoResponse(format!(
                 "{} did not respond to a {kind}: {error}",
                 self.url
             ))),
@@ -230,53 +239,53 @@ impl S3Bucket {
     /// listing.
     fn fetch(&self, name: &str, range: Option<Range<usize>>) -> Result<(u16, Vec<u8>), Error> {
         let target = match self.view {
-            View::Current => name.to_owned(),
+            VersionView::Current => name.to_owned(),
             // Names are relative to the listed prefix, so the object itself has the empty name.
             _ => match self.versions(name, 1)?.remove("") {
                 Some(it) => format!("{name}?versionId={}", escaped(&it.version_id)),
                 None => return Err(Error::Missing(name.to_owned())),
             },
         };
-        let call = Call {
-            kind: "GET",
+        let call = S3Request {
+            method: "GET",
             target: &target,
             range,
-            ..Call::default()
+            ..S3Request::default()
         };
-        let failure = match self.try_with_retries(&call, self.attempts.max(OBJECT_ATTEMPTS_MIN)) {
-            Err(Failure::Refused(it)) if it.meaning() == ErrorClass::Missing => {
+        let failure = match self.try_with_retries(&call, self.attempts.max(MIN_GET_ATTEMPTS)) {
+            Err(Failure::Rejected(it)) if it.class() == ErrorClass::Missing => {
                 return Err(Error::Missing(name.to_owned()));
             }
             Err(failure) => failure,
-            Ok(answer) => return Ok(answer),
+            Ok(response_body) => return Ok(response_body),
         };
         if self
-            .pages(name, "list-type=2&max-keys=1", |_, _| false)
+            .for_each_page(name, "list-type=2&max-keys=1", |_, _| false)
             .is_err()
         {
             return Err(self.error(&call, failure));
         }
         // Retry once, because the bucket may have recovered just before the listing.
         self.try_once(&call).map_err(|failure| {
-            let why = match failure {
-                Failure::Silent(why) => why,
-                Failure::Refused(refusal) => {
-                    format!("the bucket responded with {}", refusal.text())
+            let reason = match failure {
+                Failure::NoResponse(reason) => reason,
+                Failure::Rejected(rejection) => {
+                    format!("the bucket responded with {}", rejection.text())
                 }
             };
-            Error::Refused(name.to_owned(), why)
+            Error::Rejected(name.to_owned(), reason)
         })
     }
 
-    fn signed(&self, call: &Call<'_>) -> Result<Request<()>, String> {
-        let Call { kind, target, .. } = *call;
-        let mut request = match kind {
+    fn signed_request(&self, call: &S3Request<'_>) -> Result<Request<()>, String> {
+        let S3Request { method, target, .. } = *call;
+        let mut request = match method {
             "LIST" => Request::get(format!("{}/?{target}", self.url)),
             _ => Request::builder()
-                .method(kind)
+                .method(method)
                 .uri(format!("{}/{}{target}", self.url, self.prefix)),
         };
-        if kind == "PUT" {
+        if method == "PUT" {
             // The signature covers this digest, so signing the payload too would add nothing.
             request = request.header("content-md5", BASE64.encode(&content_md5(call.body)));
             for (name, value) in &self.encryption {
@@ -306,17 +315,17 @@ impl S3Bucket {
             "PUT" => {
                 // The socket buffer absorbs megabytes at once, and a slow link appears stalled
                 // while they drain. Extend the timeout by the time that this may take.
-                let silence = Some(
-                    SILENCE_MAX
+                let stall_timeout = Some(
+                    STALL_TIMEOUT
                         + Duration::from_secs(
-                            body.len().min(SOCKET_BYTES) as u64 / BYTES_A_SECOND_MIN,
+                            body.len().min(SOCKET_BUFFER_BYTES) as u64 / MIN_BYTES_PER_SECOND,
                         ),
                 );
                 let request = self.agent.configure_request(request.map(|()| body));
                 self.agent.run(
                     request
-                        .timeout_per_read(silence)
-                        .timeout_per_write(silence)
+                        .timeout_per_read(stall_timeout)
+                        .timeout_per_write(stall_timeout)
                         .build(),
                 )?
             }
@@ -324,51 +333,56 @@ impl S3Bucket {
         };
         let status = response.status().as_u16();
         let body = response.body_mut();
-        let expected = body.content_length().unwrap_or(0).min(2 * ANSWER_BYTES_MAX);
-        let mut answer = Vec::with_capacity(usize::try_from(expected).unwrap_or(0));
+        let expected = body
+            .content_length()
+            .unwrap_or(0)
+            .min(2 * MAX_RESPONSE_BYTES);
+        let mut response_body = Vec::with_capacity(usize::try_from(expected).unwrap_or(0));
         let limit = if matches!((kind, status), ("GET", 200 | 206)) {
-            OBJECT_BYTES_MAX
+            MAX_OBJECT_BYTES
         } else {
-            ANSWER_BYTES_MAX
+            MAX_RESPONSE_BYTES
         };
         body.with_config()
             .limit(limit)
             .reader()
-            .read_to_end(&mut answer)?;
-        Ok((status, answer))
+            .read_to_end(&mut response_body)?;
+        Ok((status, response_body))
     }
 
     /// Calls `on_page` with each page of a listing and its prefix, until it returns `false`.
-    fn pages(
+    fn for_each_page(
         &self,
         folder: &str,
         options: &str,
-        mut take: impl FnMut(&Page, &str) -> bool,
+        mut on_page: impl FnMut(&Page, &str) -> bool,
     ) -> Result<(), Error> {
         let prefix = format!("{}{folder}", self.prefix);
-        let first = format!("prefix={}&{options}", escaped(&prefix));
-        let mut query = first.clone();
-        let no_list = || {
+        let first_query = format!("prefix={}&{options}", escaped(&prefix));
+        let mut query = first_query.clone();
+        let invalid_listing = || {
             Error::Unavailable(format!(
                 "{} returned a response that is not an S3 listing",
                 self.url
             ))
         };
         loop {
-            let (_, answer) = self.request(&Call {
-                kind: "LIST",
+            let (_, response_body) = self.request(&S3Request {
+                method: "LIST",
                 target: &query,
-                ..Call::default()
+                ..S3Request::default()
             })?;
-            let page = Page::read(&answer).ok_or_else(no_list)?;
-            if !take(&page, &prefix) || !page.is_truncated() {
+            let page = Page::parse(&response_body).ok_or_else(invalid_listing)?;
+            if !on_page(&page, &prefix) || !page.is_truncated() {
                 return Ok(());
             }
-            let next = page.markers().fold(first.clone(), |query, (name, value)| {
-                format!("{query}&{name}={}", escaped(value))
-            });
-            if next == query || next == first {
-                return Err(no_list());
+            let next = page
+                .next_page_params()
+                .fold(first_query.clone(), |query, (name, value)| {
+                    format!("{query}&{name}={}", escaped(value))
+                });
+            if next == query || next == first_query {
+                return Err(invalid_listing());
             }
             query = next;
         }
@@ -376,59 +390,66 @@ impl S3Bucket {
 
     /// Lists the versions that the view selects, for at least `min_count` objects, keyed by their
     /// names after `folder`.
-    fn versions(&self, folder: &str, enough: usize) -> Result<BTreeMap<String, Object>, Error> {
+    fn versions(&self, folder: &str, min_count: usize) -> Result<BTreeMap<String, Object>, Error> {
         // The selected version of each name, and whether it is a delete marker. The versions of a
         // key are listed consecutively, newest first.
-        let mut all: BTreeMap<String, (Object, bool)> = BTreeMap::new();
-        let options = format!("versions=&max-keys={}", enough.clamp(PAGE.0, PAGE.1));
-        let mut unfinished = None;
-        self.pages(folder, &options, |page, prefix| {
+        let mut versions: BTreeMap<String, (Object, bool)> = BTreeMap::new();
+        let options = format!(
+            "versions=&max-keys={}",
+            min_count.clamp(PAGE_SIZE_RANGE.0, PAGE_SIZE_RANGE.1)
+        );
+        let mut unfinished_name = None;
+        self.for_each_page(folder, &options, |page, prefix| {
             for line in &page.lines {
                 let (object, is_marker) = match line {
-                    Line::Version(object) => (object, false),
-                    Line::DeleteMarker(object) => (object, true),
+                    Element::Version(object) => (object, false),
+                    Element::DeleteMarker(object) => (object, true),
                     _ => continue,
                 };
                 let Some(name) = object.key.strip_prefix(prefix) else {
                     continue;
                 };
-                let known = all.get(name).map(|it| it.0.modified());
+                let selected_time = versions.get(name).map(|it| it.0.modified());
                 let time = object.modified();
                 let is_newest = object.is_latest;
-                let is_shown = match self.view {
-                    View::Current => is_newest,
-                    View::Undeleted => !is_marker && known.is_none_or(|it| time <= it),
-                    View::At(at) => time <= at && known.is_none_or(|it| time > it || is_newest),
+                let is_selected = match self.view {
+                    VersionView::Current => is_newest,
+                    VersionView::Undeleted => {
+                        !is_marker && selected_time.is_none_or(|it| time <= it)
+                    }
+                    VersionView::At(at) => {
+                        time <= at && selected_time.is_none_or(|it| time > it || is_newest)
+                    }
                 };
-                if is_shown {
-                    all.insert(name.to_owned(), (object.clone(), is_marker));
+                if is_selected {
+                    versions.insert(name.to_owned(), (object.clone(), is_marker));
                 }
             }
             // The next page may have more versions of this page's last key.
             let last = page
-                .markers()
+                .next_page_params()
                 .find(|it| it.0 == "key-marker" && page.is_truncated());
-            unfinished = last
+            unfinished_name = last
                 .and_then(|it| it.1.strip_prefix(prefix))
                 .map(str::to_owned);
             // Count the names that are neither deleted (`it.1.1` marks a delete marker) nor
             // unfinished.
-            let mut shown = all
+            let mut visible = versions
                 .iter()
-                .filter(|it| !it.1.1 && Some(it.0) != unfinished.as_ref());
-            enough == usize::MAX || shown.nth(enough - 1).is_none()
+                .filter(|it| !it.1.1 && Some(it.0) != unfinished_name.as_ref());
+            min_count == usize::MAX || visible.nth(min_count - 1).is_none()
         })?;
-        let shown = all
+        let visible = versions
             .into_iter()
-            .filter(|it| !it.1.1 && Some(&it.0) != unfinished.as_ref());
-        Ok(shown.map(|(name, (object, _))| (name, object)).collect())
+            .filter(|it| !it.1.1 && Some(&it.0) != unfinished_name.as_ref());
+        Ok(visible.map(|(name, (object, _))| (name, object)).collect())
     }
 }
 
 impl Bucket for S3Bucket {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
-        let call = Call {
-            kind: "PUT",
+        let call = S3Request {
+            method: "PUT",
             target: name,
             body: bytes,
             range: None,
@@ -444,59 +465,64 @@ impl Bucket for S3Bucket {
         Ok(match self.fetch(name, Some(range.clone()))? {
             (206, part) => part,
             // A store may ignore the range.
-            (_, all) => all[range.start.min(all.len())..range.end.min(all.len())].to_vec(),
+            (_, object) => {
+                object[range.start.min(object.len())..range.end.min(object.len())].to_vec()
+            }
         })
     }
 
-    fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error> {
-        let listed = |name: &str, object: &Object| Listed {
+    fn list(&self, folder: &str, min_count: usize) -> Result<Vec<ListedObject>, Error> {
+        let listed = |name: &str, object: &Object| ListedObject {
             name: name.to_owned(),
             modified: object.modified(),
         };
-        if self.view != View::Current {
-            let all = self.versions(folder, enough)?;
-            return Ok(all.iter().map(|(name, it)| listed(name, it)).collect());
+        if self.view != VersionView::Current {
+            let objects = self.versions(folder, min_count)?;
+            return Ok(objects.iter().map(|(name, it)| listed(name, it)).collect());
         }
-        let mut all: Vec<Listed> = Vec::new();
-        let options = format!("list-type=2&max-keys={}", enough.clamp(PAGE.0, PAGE.1));
-        self.pages(folder, &options, |page, prefix| {
-            all.extend(page.lines.iter().filter_map(|it| match it {
-                Line::Contents(it) => Some(listed(it.key.strip_prefix(prefix)?, it)),
+        let mut objects: Vec<ListedObject> = Vec::new();
+        let options = format!(
+            "list-type=2&max-keys={}",
+            min_count.clamp(PAGE_SIZE_RANGE.0, PAGE_SIZE_RANGE.1)
+        );
+        self.for_each_page(folder, &options, |page, prefix| {
+            objects.extend(page.lines.iter().filter_map(|it| match it {
+                Element::Contents(it) => Some(listed(it.key.strip_prefix(prefix)?, it)),
                 _ => None,
             }));
             // Some stores do not list in name order, in which case all pages are needed.
-            all.len() < enough || !all.is_sorted_by_key(|it| &it.name)
+            objects.len() < min_count || !objects.is_sorted_by_key(|it| &it.name)
         })?;
-        Ok(all)
+        Ok(objects)
     }
 
     fn folders(&self, folder: &str) -> Result<Vec<String>, Error> {
         let options = match self.view {
-            View::Current => "list-type=2&delimiter=%2F",
-            View::Undeleted | View::At(_) => "versions=&delimiter=%2F",
+            VersionView::Current => "list-type=2&delimiter=%2F",
+            VersionView::Undeleted | VersionView::At(_) => "versions=&delimiter=%2F",
         };
-        let mut all = Vec::new();
-        self.pages(folder, options, |page, prefix| {
+        let mut folders = Vec::new();
+        self.for_each_page(folder, options, |page, prefix| {
             let names = page.lines.iter().filter_map(|it| match it {
-                Line::CommonPrefixes(it) => it.prefix.strip_prefix(prefix),
+                Element::CommonPrefixes(it) => it.prefix.strip_prefix(prefix),
                 _ => None,
             });
-            all.extend(names.map(|it| it.trim_end_matches('/').to_owned()));
+            folders.extend(names.map(|it| it.trim_end_matches('/').to_owned()));
             true
         })?;
-        all.sort_cold();
-        all.dedup();
-        Ok(all)
+        folders.sort_cold();
+        folders.dedup();
+        Ok(folders)
     }
 
     fn delete(&self, name: &str) -> Result<(), Error> {
-        let call = Call {
-            kind: "DELETE",
+        let call = S3Request {
+            method: "DELETE",
             target: name,
-            ..Call::default()
+            ..S3Request::default()
         };
         match self.try_with_retries(&call, self.attempts) {
-            Err(Failure::Refused(it)) if it.meaning() == ErrorClass::Missing => Ok(()),
+            Err(Failure::Rejected(it)) if it.class() == ErrorClass::Missing => Ok(()),
             result => result
                 .map(drop)
                 .map_err(|failure| self.error(&call, failure)),
@@ -508,16 +534,16 @@ fn escaped(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-fn url_of(options: &Archive) -> String {
+fn bucket_url(options: &Archive) -> String {
     let Archive { bucket, region, .. } = options;
-    let domain = if region.starts_with("cn-") { ".cn" } else { "" };
-    let amazon = format!("https://s3.{region}.amazonaws.com{domain}");
+    let domain_suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+    let amazon = format!("https://s3.{region}.amazonaws.com{domain_suffix}");
     // Amazon's wildcard certificate does not cover a bucket name with a dot.
-    let is_usual = options.endpoint.is_none() && !bucket.contains('.');
+    let is_virtual_default = options.endpoint.is_none() && !bucket.contains('.');
     let endpoint = options.endpoint.as_ref().unwrap_or(&amazon);
     if options
         .addressing
-        .map_or(is_usual, |it| it == Addressing::Virtual)
+        .map_or(is_virtual_default, |it| it == Addressing::Virtual)
     {
         endpoint.replacen("://", &format!("://{bucket}."), 1)
     } else {
@@ -532,7 +558,7 @@ mod tests {
     #[test]
     fn the_url_follows_the_region_and_the_name() {
         let url = |bucket: &str, region: &str| {
-            url_of(&Archive {
+            bucket_url(&Archive {
                 bucket: bucket.into(),
                 region: region.into(),
                 ..Archive::default()
@@ -552,6 +578,6 @@ mod tests {
             addressing: Some(Addressing::Virtual),
             ..Archive::default()
         };
-        assert_eq!(url_of(&other), "https://b.store.example:9000");
+        assert_eq!(bucket_url(&other), "https://b.store.example:9000");
     }
 }

@@ -18,16 +18,16 @@ use trunkline_configuration::config::archive::{Archive, CredentialSource};
 use trunkline_configuration::model::ResolverTls;
 use trunkline_net::https;
 use trunkline_net::tls_files::ThisMachine;
-use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::acceptor::TlsEnv;
 use ureq::Agent;
 use ureq::http::request::Parts;
 use ureq::http::{Request, Response};
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Inactivity timeout. A request may take long on a slow link, but must not stall for longer than
 /// this.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
-const CONNECTIONS_KEPT: usize = 16;
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_IDLE_CONNECTIONS: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Signing {
@@ -38,19 +38,19 @@ pub(super) struct Signing {
 
 /// Supplies `reqsign` with HTTP, file access and hashes.
 #[derive(Clone, Copy, Debug)]
-struct ThisProcess;
+struct SigningEnv;
 
 impl Signing {
     pub(super) fn new(options: &Archive) -> Signing {
         let context = Context::new()
             .with_env(OsEnv)
-            .with_file_read(ThisProcess)
-            .with_http_send(ThisProcess)
-            .with_crypto(ThisProcess);
-        let of_s3 = RequestSigner::new("s3", &options.region);
+            .with_file_read(SigningEnv)
+            .with_http_send(SigningEnv)
+            .with_crypto(SigningEnv);
+        let s3_signer = RequestSigner::new("s3", &options.region);
         let (signer, advice) = match options.credentials {
             CredentialSource::Environment => (
-                Signer::new(context, EnvCredentialProvider::new(), of_s3),
+                Signer::new(context, EnvCredentialProvider::new(), s3_signer),
                 "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
             ),
             CredentialSource::WebIdentity => {
@@ -58,16 +58,16 @@ impl Signing {
                     .with_region(options.region.clone())
                     .with_regional_sts_endpoint();
                 (
-                    Signer::new(context, provider, of_s3),
+                    Signer::new(context, provider, s3_signer),
                     "check AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE",
                 )
             }
             CredentialSource::Container => (
-                Signer::new(context, ECSCredentialProvider::new(), of_s3),
+                Signer::new(context, ECSCredentialProvider::new(), s3_signer),
                 "check AWS_CONTAINER_CREDENTIALS_FULL_URI or AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
             ),
             CredentialSource::Instance => (
-                Signer::new(context, IMDSv2CredentialProvider::new(), of_s3),
+                Signer::new(context, IMDSv2CredentialProvider::new(), s3_signer),
                 "check the role of the instance, and the hop limit of its metadata service",
             ),
         };
@@ -88,12 +88,12 @@ impl Signing {
 /// Builds an HTTP client for the host of `url`. It follows no redirects, and uses no proxy.
 pub(super) fn agent_for(url: &str, ca_file: Option<PathBuf>) -> Result<Agent, String> {
     let config = Agent::config_builder()
-        .timeout_resolve(Some(CONNECT_WITHIN))
-        .timeout_connect(Some(CONNECT_WITHIN))
-        .timeout_per_read(Some(SILENCE_MAX))
-        .timeout_per_write(Some(SILENCE_MAX))
-        .max_idle_connections(CONNECTIONS_KEPT)
-        .max_idle_connections_per_host(CONNECTIONS_KEPT)
+        .timeout_resolve(Some(CONNECT_TIMEOUT))
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_per_read(Some(STALL_TIMEOUT))
+        .timeout_per_write(Some(STALL_TIMEOUT))
+        .max_idle_connections(MAX_IDLE_CONNECTIONS)
+        .max_idle_connections_per_host(MAX_IDLE_CONNECTIONS)
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(None)
@@ -112,30 +112,30 @@ pub(super) fn agent_for(url: &str, ca_file: Option<PathBuf>) -> Result<Agent, St
     }
 }
 
-impl HttpSend for ThisProcess {
+impl HttpSend for SigningEnv {
     async fn http_send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Error> {
-        let failed = |error: ureq::Error| Error::unexpected(error.to_string());
+        let to_error = |error: ureq::Error| Error::unexpected(error.to_string());
         let agent = agent_for(&request.uri().to_string(), None).map_err(Error::unexpected)?;
         let response = if request.method() == "GET" {
             agent.run(request.map(|_| ()))
         } else {
             agent.run(request.map(|body| body.to_vec()))
         };
-        let (head, mut body) = response.map_err(failed)?.into_parts();
+        let (head, mut body) = response.map_err(to_error)?.into_parts();
         Ok(Response::from_parts(
             head,
-            body.read_to_vec().map_err(failed)?.into(),
+            body.read_to_vec().map_err(to_error)?.into(),
         ))
     }
 }
 
-impl FileRead for ThisProcess {
+impl FileRead for SigningEnv {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
         std::fs::read(path).map_err(Error::from)
     }
 }
 
-impl CryptoProvider for ThisProcess {
+impl CryptoProvider for SigningEnv {
     fn sha256(&self, input: &[u8]) -> Result<[u8; 32], Error> {
         Ok(digest::digest(&digest::SHA256, input)
             .as_ref()

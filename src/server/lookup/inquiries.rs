@@ -7,108 +7,120 @@
 use super::Lookup;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use trunkline_routing::auth::{Finding, Inquiry, Purpose, Topic};
-use trunkline_shards::grants::{Listing, finding_in, first_stream_in};
+use trunkline_routing::auth::{GrantLookup, GrantLookupResult, LookupPurpose, LookupTarget};
+use trunkline_shards::grants::{Listing, parse_first_stream, parse_lookup_result};
 
 /// Maximum number of concurrent inquiries.
-pub(super) const INQUIRIES_MAX: usize = 512;
+pub(super) const MAX_CONCURRENT_LOOKUPS: usize = 512;
 /// The timeout of each attempt. Their sum is below the clients' default timeout.
-const ATTEMPTS: [Duration; 4] = [
+const ATTEMPT_TIMEOUTS: [Duration; 4] = [
     Duration::from_millis(250),
     Duration::from_millis(500),
     Duration::from_secs(1),
     Duration::from_secs(2),
 ];
 /// Overall timeout of an inquiry, including its wait for a permit and all pages of a list.
-const INQUIRY_TIME_MAX: Duration = Duration::from_secs(10);
-/// Overall timeout of an inquiry with [`Purpose::Publish`], which keeps retrying until then. It is
-/// long enough to ride out an election, or a stalled link or server.
-const PUBLISH_TIME_MAX: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Overall timeout of an inquiry with [`LookupPurpose::Publish`], which keeps retrying until then.
+/// It is long enough to ride out an election, or a stalled link or server.
+const PUBLISH_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Appears in the responses of a JetStream that currently has no leader.
-const UNAVAILABLE: &[u8] = b"\"err_code\":10008";
+const UNAVAILABLE_ERROR_CODE: &[u8] = b"\"err_code\":10008";
 
 impl Lookup {
-    pub(super) async fn inquire(&self, inquiry: &Inquiry) -> Finding {
-        let time_max = match inquiry.purpose {
-            Purpose::Publish => PUBLISH_TIME_MAX,
-            Purpose::Renewal | Purpose::Request => INQUIRY_TIME_MAX,
+    pub(super) async fn run_inquiry(&self, inquiry: &GrantLookup) -> GrantLookupResult {
+        let time_limit = match inquiry.purpose {
+            LookupPurpose::Publish => PUBLISH_LOOKUP_TIMEOUT,
+            LookupPurpose::Refresh | LookupPurpose::Request => LOOKUP_TIMEOUT,
         };
-        let found = timeout(time_max, async {
-            let _turn = self.inquiries.acquire().await;
+        let result = timeout(time_limit, async {
+            let _turn = self.jetstream_permits.acquire().await;
             self.find(inquiry).await
         });
-        let (Ok(finding) | Err(finding)) = found.await.unwrap_or(Err(Finding::Unknown));
+        let (Ok(finding) | Err(finding)) =
+            result.await.unwrap_or(Err(GrantLookupResult::NoResponse));
         finding
     }
 
     /// Performs the requests of an inquiry. `Err` is a finding too: it only ends the work early.
-    async fn find(&self, inquiry: &Inquiry) -> Result<Finding, Finding> {
-        let grants = inquiry.permissions.grants().ok_or(Finding::Unknown)?;
-        let request = match &inquiry.topic {
-            Topic::Stream(stream) => format!("STREAM.INFO.{stream}"),
-            Topic::Consumer(stream, name) => format!("CONSUMER.INFO.{stream}.{name}"),
-            Topic::StreamOf(subject) => {
+    async fn find(&self, inquiry: &GrantLookup) -> Result<GrantLookupResult, GrantLookupResult> {
+        let grants = inquiry
+            .permissions
+            .grants()
+            .ok_or(GrantLookupResult::NoResponse)?;
+        let request = match &inquiry.target {
+            LookupTarget::Stream(stream) => format!("STREAM.INFO.{stream}"),
+            LookupTarget::Consumer(stream, name) => format!("CONSUMER.INFO.{stream}.{name}"),
+            LookupTarget::StreamForSubject(subject) => {
                 let body = serde_json::json!({"subject": subject}).to_string();
                 let names = self
-                    .ask_jetstream(inquiry, "STREAM.NAMES", body.as_bytes())
+                    .request_jetstream(inquiry, "STREAM.NAMES", body.as_bytes())
                     .await?;
-                format!("STREAM.INFO.{}", first_stream_in(&names)?)
+                format!("STREAM.INFO.{}", parse_first_stream(&names)?)
             }
-            Topic::List(subject, body) => {
+            LookupTarget::List(subject, body) => {
                 let mut listing = Listing::new(subject, body, grants)?;
                 while let Some((request, body)) = listing.poll_request() {
-                    listing.handle_answer(&self.ask_jetstream(inquiry, &request, &body).await?)?;
+                    listing.handle_response(
+                        &self.request_jetstream(inquiry, &request, &body).await?,
+                    )?;
                 }
                 return Ok(listing.finish());
             }
         };
-        let answer = self.ask_jetstream(inquiry, &request, b"").await?;
-        Ok(finding_in(&inquiry.topic, &answer))
+        let response = self.request_jetstream(inquiry, &request, b"").await?;
+        Ok(parse_lookup_result(&inquiry.target, &response))
     }
 
     /// Sends a request with retries, and returns the first response to any attempt.
-    async fn ask_jetstream(
+    async fn request_jetstream(
         &self,
-        inquiry: &Inquiry,
+        inquiry: &GrantLookup,
         request: &str,
         body: &[u8],
-    ) -> Result<Vec<u8>, Finding> {
-        let subject = format!("{}{request}", inquiry.api);
-        let begin = || {
-            self.inquirers
-                .begin(inquiry.account, 1)
-                .map_err(|_| Finding::Unknown)
+    ) -> Result<Vec<u8>, GrantLookupResult> {
+        let subject = format!("{}{request}", inquiry.api_prefix);
+        let open_request = || {
+            self.jetstream_requesters
+                .start(inquiry.account, 1)
+                .map_err(|_| GrantLookupResult::NoResponse)
         };
-        let mut open = begin()?;
-        let last = ATTEMPTS
+        let mut pending = open_request()?;
+        let repeated_timeout = ATTEMPT_TIMEOUTS
             .last()
-            .filter(|_| inquiry.purpose == Purpose::Publish);
+            .filter(|_| inquiry.purpose == LookupPurpose::Publish);
         // A lookup for a publish repeats the last timeout until its overall time limit.
-        let waits = ATTEMPTS.iter().chain(last.into_iter().cycle());
+        let waits = ATTEMPT_TIMEOUTS
+            .iter()
+            .chain(repeated_timeout.into_iter().cycle());
         for (attempt, &wait) in waits.enumerate() {
-            let sent = open.send(&subject, Vec::new(), body.to_vec()).await;
-            let answer = match sent {
-                Ok(()) => timeout(wait, open.response()).await,
-                Err(lost) => Ok(Err(lost)),
+            let sent = pending.send(&subject, Vec::new(), body.to_vec()).await;
+            let response = match sent {
+                Ok(()) => timeout(wait, pending.response()).await,
+                Err(error) => Ok(Err(error)),
             };
-            match answer {
+            match response {
                 // "No responders" even after the regular attempts: no JetStream is reachable, so
                 // the published message would not find a stream either.
-                Ok(Ok(answer)) if answer.is_empty() && attempt >= ATTEMPTS.len() => break,
-                Ok(Ok(answer)) if answer.is_empty() || is_unavailable(&answer) => sleep(wait).await,
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(_)) if attempt >= ATTEMPTS.len() => {
-                    sleep(wait).await;
-                    open = begin()?;
+                Ok(Ok(response)) if response.is_empty() && attempt >= ATTEMPT_TIMEOUTS.len() => {
+                    break;
                 }
-                Ok(Err(_)) => open = begin()?,
+                Ok(Ok(response)) if response.is_empty() || is_unavailable(&response) => {
+                    sleep(wait).await
+                }
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(_)) if attempt >= ATTEMPT_TIMEOUTS.len() => {
+                    sleep(wait).await;
+                    pending = open_request()?;
+                }
+                Ok(Err(_)) => pending = open_request()?,
                 Err(_) => {}
             }
         }
-        Err(Finding::Unknown)
+        Err(GrantLookupResult::NoResponse)
     }
 }
 
-fn is_unavailable(answer: &[u8]) -> bool {
-    memchr::memmem::find(&answer[..answer.len().min(256)], UNAVAILABLE).is_some()
+fn is_unavailable(response: &[u8]) -> bool {
+    memchr::memmem::find(&response[..response.len().min(256)], UNAVAILABLE_ERROR_CODE).is_some()
 }

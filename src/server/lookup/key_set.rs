@@ -12,7 +12,7 @@ use std::cell::Cell;
 use trunkline_configuration::model::{OidcProvider, WebKey, WebKeys};
 
 /// Maximum number of keys tried for a token without a key id.
-const TRIED_MAX: usize = 64;
+const MAX_KEYS_TRIED: usize = 64;
 /// Allowed clock skew of an issuer.
 const LEEWAY_SECONDS: u64 = 60;
 
@@ -26,11 +26,11 @@ pub struct KeySet {
 
 #[derive(Debug)]
 struct Key {
-    written: WebKey,
+    jwk: WebKey,
     /// The algorithm of the first token that this key has verified. From then on, the key accepts
     /// no other algorithm.
     algorithm: Cell<Option<Algorithm>>,
-    public: DecodingKey,
+    decoding_key: DecodingKey,
 }
 
 /// A token's header. Unlike the library's type, it also parses unknown algorithms.
@@ -45,17 +45,17 @@ struct Header {
 
 impl Header {
     /// Returns why this header disqualifies its token for a login, even with a valid signature.
-    fn fault(&self) -> Option<String> {
+    fn problem(&self) -> Option<String> {
         // Each of these changes the meaning of the token (RFC 7515 §4.1.11, RFC 8725 §3.3, §3.6).
         let is_nested = self
             .others
             .get("cty")
             .and_then(Value::as_str)
             .is_some_and(|it| it.eq_ignore_ascii_case("jwt"));
-        let mut unknown = ["crit", "b64", "zip", "enc"]
+        let mut unsupported = ["crit", "b64", "zip", "enc"]
             .into_iter()
             .chain(is_nested.then_some("cty"));
-        if let Some(name) = unknown.find(|it| self.others.contains_key(*it)) {
+        if let Some(name) = unsupported.find(|it| self.others.contains_key(*it)) {
             return Some(format!("its header has {name:?}, which is not supported"));
         }
         // Other kinds of tokens have a type of their own (RFC 8725 §3.11).
@@ -74,7 +74,7 @@ impl Header {
 
 /// Why a token is not valid.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Invalid {
+pub enum InvalidToken {
     /// No known key has signed the token. A refreshed key set may verify it.
     UnknownKey,
     Other(String),
@@ -85,26 +85,26 @@ impl KeySet {
     ///
     /// # Errors
     /// If the input is not a key set. An empty set is valid: its issuer has withdrawn all keys.
-    pub fn read(bytes: &[u8], provider: &OidcProvider) -> Result<KeySet, String> {
-        let all = WebKeys::read(bytes, &provider.algorithms)?;
-        let count = all.usable.len();
-        let warning = all.fault().or_else(|| {
-            (count > TRIED_MAX).then(|| {
+    pub fn parse(bytes: &[u8], provider: &OidcProvider) -> Result<KeySet, String> {
+        let parsed = WebKeys::read(bytes, &provider.algorithms)?;
+        let count = parsed.usable.len();
+        let warning = parsed.unusable_reason().or_else(|| {
+            (count > MAX_KEYS_TRIED).then(|| {
                 format!(
-                    "has {count} keys, and a token without a kid is tried with only {TRIED_MAX}"
+                    "has {count} keys, and a token without a kid is tried with only {MAX_KEYS_TRIED}"
                 )
             })
         });
-        let compile = |written: WebKey| {
-            let key = serde_json::from_value(written.public.clone()).ok()?;
-            let public = DecodingKey::from_jwk(&key).ok()?;
+        let compile = |jwk: WebKey| {
+            let key = serde_json::from_value(jwk.jwk.clone()).ok()?;
+            let decoding_key = DecodingKey::from_jwk(&key).ok()?;
             Some(Key {
-                written,
+                jwk,
                 algorithm: Cell::default(),
-                public,
+                decoding_key,
             })
         };
-        let keys = all.usable.into_iter().filter_map(compile).collect();
+        let keys = parsed.usable.into_iter().filter_map(compile).collect();
         Ok(KeySet { keys, warning })
     }
 
@@ -112,38 +112,39 @@ impl KeySet {
     ///
     /// # Errors
     /// Why the token is invalid.
-    pub fn verify(&self, provider: &OidcProvider, token: &[u8]) -> Result<(), Invalid> {
+    pub fn verify(&self, provider: &OidcProvider, token: &[u8]) -> Result<(), InvalidToken> {
         let header = token.split(|byte| *byte == b'.').next().unwrap_or_default();
         let header = BASE64URL_NOPAD.decode(header).unwrap_or_default();
         let header = serde_json::from_slice::<Header>(&header);
-        let header = header.map_err(|_| Invalid::Other("its header is not valid".to_owned()))?;
-        if let Some(why) = header.fault() {
-            return Err(Invalid::Other(why));
+        let header =
+            header.map_err(|_| InvalidToken::Other("its header is not valid".to_owned()))?;
+        if let Some(reason) = header.problem() {
+            return Err(InvalidToken::Other(reason));
         }
         let allowed = provider.algorithms.iter().find(|it| **it == header.alg);
         let Some(algorithm) = allowed.and_then(|it| it.parse::<Algorithm>().ok()) else {
             let name = format!("{:.32}", header.alg);
-            let why = format!("it is signed with {name:?}, which is not in algorithms");
-            return Err(Invalid::Other(why));
+            let reason = format!("it is signed with {name:?}, which is not in algorithms");
+            return Err(InvalidToken::Other(reason));
         };
-        let mut rules = Validation::new(algorithm);
-        rules.set_issuer(&[&provider.issuer]);
-        rules.set_audience(&provider.audiences);
-        rules.set_required_spec_claims(&["iss", "aud", "exp"]);
-        rules.validate_nbf = true;
-        rules.leeway = LEEWAY_SECONDS;
-        let may_fit = |key: &&Key| {
-            let WebKey { id, algorithms, .. } = &key.written;
+        let mut validation = Validation::new(algorithm);
+        validation.set_issuer(&[&provider.issuer]);
+        validation.set_audience(&provider.audiences);
+        validation.set_required_spec_claims(&["iss", "aud", "exp"]);
+        validation.validate_nbf = true;
+        validation.leeway = LEEWAY_SECONDS;
+        let is_candidate = |key: &&Key| {
+            let WebKey { id, algorithms, .. } = &key.jwk;
             algorithms.contains(&header.alg.as_str())
-                && key.algorithm.get().is_none_or(|only| only == algorithm)
+                && key.algorithm.get().is_none_or(|pinned| pinned == algorithm)
                 && (header.kid.is_none() || id.is_none() || *id == header.kid)
         };
-        for key in self.keys.iter().filter(may_fit).take(TRIED_MAX) {
-            let Err(error) = decode::<IgnoredAny>(token, &key.public, &rules) else {
+        for key in self.keys.iter().filter(is_candidate).take(MAX_KEYS_TRIED) {
+            let Err(error) = decode::<IgnoredAny>(token, &key.decoding_key, &validation) else {
                 key.algorithm.set(Some(algorithm));
                 return Ok(());
             };
-            let why = match error.kind() {
+            let reason = match error.kind() {
                 ErrorKind::InvalidSignature => continue,
                 ErrorKind::InvalidAudience => "it is for another audience".to_owned(),
                 ErrorKind::ImmatureSignature => "it is not valid yet".to_owned(),
@@ -151,8 +152,8 @@ impl KeySet {
                 ErrorKind::MissingRequiredClaim(name) => format!("it has no claim {name:?}"),
                 _ => "it is malformed".to_owned(),
             };
-            return Err(Invalid::Other(why));
+            return Err(InvalidToken::Other(reason));
         }
-        Err(Invalid::UnknownKey)
+        Err(InvalidToken::UnknownKey)
     }
 }

@@ -46,7 +46,7 @@ use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::{
-    CalloutRequest, Check, CheckResult, LoginFailure, Refusal, account_errors,
+    CalloutRequest, Check, CheckResult, LoginFailure, Rejection, account_errors,
 };
 use trunkline_runtime::directive::{Directive, LookupJob};
 use trunkline_runtime::doorbell::Doorbells;
@@ -55,7 +55,7 @@ use trunkline_shards::account_loader::Fetch;
 pub use resolver::TokenSource;
 
 /// Capacity of the thread's queue of pending checks.
-pub const JOBS_QUEUED_MAX: usize = 16_384;
+pub const MAX_QUEUED_JOBS: usize = 16_384;
 
 /// The parts of the server that the thread uses.
 #[derive(Debug)]
@@ -77,12 +77,12 @@ pub struct Lookups(UnboundedSender<LookupCommand>);
 #[derive(Debug)]
 enum LookupCommand {
     Fetch(Arc<TokenSource>, Fetch),
-    Trust(Vec<Arc<OidcProvider>>),
+    SetIssuers(Vec<Arc<OidcProvider>>),
 }
 
 /// The result of a fetch.
 #[derive(Debug)]
-pub struct Fetched {
+pub struct FetchResult {
     pub fetch: Fetch,
     pub result: Result<Arc<TrustedAccount>, String>,
     /// The token came from a service or another server, and is not in the directory yet.
@@ -96,38 +96,42 @@ impl Lookups {
     /// If the thread cannot be spawned.
     pub fn start(
         dependencies: Dependencies,
-        done: impl Fn(Fetched) + Clone + Send + 'static,
+        on_fetched: impl Fn(FetchResult) + Clone + Send + 'static,
     ) -> io::Result<Lookups> {
-        let (sender, mut orders) = unbounded_channel();
+        let (sender, mut commands) = unbounded_channel();
         let Dependencies {
-            bells,
+            bells: doorbells,
             keys,
-            secrets: [secrets, of_inquiries],
+            secrets: [secrets, jetstream_secrets],
             logger,
             lookup_jobs,
             system_account,
         } = dependencies;
         tasks::spawn_thread("lookup", async move || {
             let lookup = Rc::new(Lookup {
-                requesters: Requesters::new(bells.clone(), "$SYS._INBOX", secrets),
+                requesters: Requesters::new(doorbells.clone(), "$SYS._INBOX", secrets),
                 // The permissions of leaf nodes usually let replies under `_INBOX` pass.
-                inquirers: Requesters::new(bells.clone(), "_INBOX", of_inquiries),
-                bells,
+                jetstream_requesters: Requesters::new(
+                    doorbells.clone(),
+                    "_INBOX",
+                    jetstream_secrets,
+                ),
+                doorbells,
                 keys,
                 providers: Providers::new(logger),
-                questions: Semaphore::new(peers::QUESTIONS_MAX),
-                inquiries: Semaphore::new(inquiries::INQUIRIES_MAX),
+                peer_permits: Semaphore::new(peers::MAX_PEER_REQUESTS),
+                jetstream_permits: Semaphore::new(inquiries::MAX_CONCURRENT_LOOKUPS),
                 system_account,
             });
             spawn_local(Rc::clone(&lookup).serve(lookup_jobs));
-            while let Some(order) = orders.recv().await {
+            while let Some(command) = commands.recv().await {
                 let lookup = Rc::clone(&lookup);
-                let done = done.clone();
-                match order {
+                let on_fetched = on_fetched.clone();
+                match command {
                     LookupCommand::Fetch(source, fetch) => {
-                        spawn_local(async move { done(lookup.fetch(source, fetch).await) });
+                        spawn_local(async move { on_fetched(lookup.fetch(source, fetch).await) });
                     }
-                    LookupCommand::Trust(providers) => lookup.providers.set(&providers),
+                    LookupCommand::SetIssuers(providers) => lookup.providers.set(&providers),
                 }
             }
         })?;
@@ -141,23 +145,23 @@ impl Lookups {
     }
 
     /// Sets the issuers whose keys are kept cached.
-    pub fn trust(&self, issuers: &[OidcIssuer]) {
+    pub fn set_issuers(&self, issuers: &[OidcIssuer]) {
         let providers = issuers.iter().map(|issuer| Arc::clone(&issuer.provider));
-        let _ = self.0.send(LookupCommand::Trust(providers.collect()));
+        let _ = self.0.send(LookupCommand::SetIssuers(providers.collect()));
     }
 }
 
 /// State shared by the thread's tasks.
 struct Lookup {
-    bells: Doorbells,
+    doorbells: Doorbells,
     keys: ServerKeys,
     requesters: Requesters,
-    inquirers: Requesters,
+    jetstream_requesters: Requesters,
     providers: Providers,
     /// Limits concurrent requests to JetStream.
-    inquiries: Semaphore,
+    jetstream_permits: Semaphore,
     /// Limits concurrent requests to other servers.
-    questions: Semaphore,
+    peer_permits: Semaphore,
     system_account: AccountId,
 }
 
@@ -166,8 +170,8 @@ impl Lookup {
         while let Some((login, check)) = jobs.recv().await {
             let lookup = Rc::clone(&self);
             spawn_local(async move {
-                let directive = Directive::Checked(login.connection, lookup.check(check).await);
-                lookup.bells.send_async(login.shard, directive).await;
+                let directive = Directive::CheckDone(login.connection, lookup.check(check).await);
+                lookup.doorbells.send_async(login.shard, directive).await;
             });
         }
     }
@@ -175,39 +179,39 @@ impl Lookup {
     async fn check(&self, check: Check) -> CheckResult {
         match check {
             Check::Callout(request) => {
-                let late = |_| {
-                    Err(unanswered(
+                let timed_out = |_| {
+                    Err(callout_unavailable(
                         "Authorization callout response not received in time",
                     ))
                 };
-                let result = timeout(request.timeout, self.call_out(request)).await;
-                CheckResult::Callout(result.unwrap_or_else(late))
+                let result = timeout(request.timeout, self.run_callout(request)).await;
+                CheckResult::Callout(result.unwrap_or_else(timed_out))
             }
             Check::Token(token) => CheckResult::Token(self.providers.verify(&token).await),
-            Check::Inquiry(inquiry) => {
-                let finding = self.inquire(&inquiry).await;
-                CheckResult::Inquiry(Box::new((*inquiry, finding)))
+            Check::GrantLookup(inquiry) => {
+                let finding = self.run_inquiry(&inquiry).await;
+                CheckResult::GrantLookup(Box::new((*inquiry, finding)))
             }
             Check::Password(_) | Check::Account(_) => unreachable!("other threads do these"),
         }
     }
 
-    async fn call_out(&self, request: Box<CalloutRequest>) -> Result<Box<Grant>, Refusal> {
+    async fn run_callout(&self, request: Box<CalloutRequest>) -> Result<Box<Grant>, Rejection> {
         let CalloutRequest {
             delegation,
-            about,
+            client_info,
             timeout,
-            claimant,
+            waiter,
         } = *request;
         let mut request = self
             .requesters
-            .begin(delegation.account, 1)
-            .map_err(unanswered)?;
+            .start(delegation.account, 1)
+            .map_err(callout_unavailable)?;
         request.take_turn().await;
-        if claimant.strong_count() == 0 {
-            return Err(unanswered("The client has disconnected"));
+        if waiter.strong_count() == 0 {
+            return Err(callout_unavailable("The client has disconnected"));
         }
-        let invalid = |why| Refusal::Token(LoginFailure::CalloutInvalid, why);
+        let invalid = |reason| Rejection::Token(LoginFailure::CalloutInvalid, reason);
         let service = delegation
             .xkey
             .as_deref()
@@ -215,16 +219,16 @@ impl Lookup {
             .transpose();
         let exchange = Exchange {
             server: &self.keys,
-            service: service
+            service_key: service
                 .map_err(|error| invalid(format!("Invalid xkey of the callout: {error}")))?,
-            user: KeyPair::new_user().public_key(),
+            user_nkey: KeyPair::new_user().public_key(),
         };
         let now = unix_seconds();
-        let valid = (now, now.saturating_add_unsigned(timeout.as_secs() + 1));
+        let validity = (now, now.saturating_add_unsigned(timeout.as_secs() + 1));
         let body = exchange
-            .request(&delegation.issuer, about, valid)
+            .build_request(&delegation.issuer, client_info, validity)
             .map_err(invalid)?;
-        let headers = match exchange.service {
+        let headers = match exchange.service_key {
             Some(_) => headers::with(
                 b"",
                 XKEY_HEADER,
@@ -235,52 +239,59 @@ impl Lookup {
         request
             .send(SUBJECT, headers, body)
             .await
-            .map_err(unanswered)?;
-        let response = request.response().await.map_err(unanswered)?;
-        match exchange.grant(&response, unix_seconds()) {
+            .map_err(callout_unavailable)?;
+        let response = request.response().await.map_err(callout_unavailable)?;
+        match exchange.parse_response(&response, unix_seconds()) {
             Ok(grant) => Ok(Box::new(grant)),
-            Err(why) if response.is_empty() || why.starts_with(DENIED) => {
-                Err(Refusal::Token(LoginFailure::CalloutDenied, why))
+            Err(reason) if response.is_empty() || reason.starts_with(DENIED) => {
+                Err(Rejection::Token(LoginFailure::CalloutDenied, reason))
             }
-            Err(why) => Err(invalid(why)),
+            Err(reason) => Err(invalid(reason)),
         }
     }
 
-    async fn fetch(&self, source: Arc<TokenSource>, fetch: Fetch) -> Fetched {
+    async fn fetch(&self, source: Arc<TokenSource>, fetch: Fetch) -> FetchResult {
         let reader = Arc::clone(&source);
         let key = fetch.key.clone();
         let result = spawn_blocking(move || reader.read(&key)).await;
         let result = result.unwrap_or_else(|error| Err(error.to_string()));
-        let holds = result
+        let is_valid = result
             .as_ref()
             .is_ok_and(|token| !token.claims.base.has_expired(unix_seconds()));
         let is_absent = result
             .as_ref()
-            .is_err_and(|why| why == token_files::NOT_FOUND);
-        let asked = match source.trust.resolver {
+            .is_err_and(|reason| reason == token_files::NOT_FOUND);
+        let remote_result = match source.trust.resolver {
             Resolver::Cache {
-                timeout: within, ..
-            } if !holds => timeout(within, self.ask_services(&source, &fetch.key)).await,
+                timeout: time_limit,
+                ..
+            } if !is_valid => {
+                timeout(time_limit, self.fetch_from_services(&source, &fetch.key)).await
+            }
             Resolver::Full { .. } if is_absent => {
-                timeout(Resolver::TIMEOUT, self.ask_peers(&source, &fetch.key)).await
+                timeout(
+                    Resolver::DEFAULT_TIMEOUT,
+                    self.fetch_from_peers(&source, &fetch.key),
+                )
+                .await
             }
             _ => {
-                return Fetched {
+                return FetchResult {
                     fetch,
                     result,
                     is_new: false,
                 };
             }
         };
-        Fetched {
+        FetchResult {
             fetch,
-            result: asked.unwrap_or_else(|_| Err(account_errors::TIMED_OUT.to_owned())),
+            result: remote_result.unwrap_or_else(|_| Err(account_errors::TIMED_OUT.to_owned())),
             is_new: true,
         }
     }
 
     /// Returns the first token that a service in the system account responds with.
-    async fn ask_services(
+    async fn fetch_from_services(
         &self,
         source: &TokenSource,
         key: &str,
@@ -298,14 +309,16 @@ impl Lookup {
 
     /// Requests a token in the system account. A service that does not have it sends an empty
     /// response.
-    async fn request_token(&self, key: &str, responses: usize) -> Result<Request, String> {
-        let request = self.requesters.begin(self.system_account, responses)?;
+    async fn request_token(&self, key: &str, expected_responses: usize) -> Result<Request, String> {
+        let request = self
+            .requesters
+            .start(self.system_account, expected_responses)?;
         let subject = format!("$SYS.REQ.ACCOUNT.{key}.CLAIMS.LOOKUP");
         request.send(&subject, Vec::new(), Vec::new()).await?;
         Ok(request)
     }
 }
 
-fn unanswered(why: impl Into<String>) -> Refusal {
-    Refusal::Token(LoginFailure::CalloutUnavailable, why.into())
+fn callout_unavailable(reason: impl Into<String>) -> Rejection {
+    Rejection::Token(LoginFailure::CalloutUnavailable, reason.into())
 }

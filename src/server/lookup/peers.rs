@@ -15,28 +15,28 @@ use tokio::sync::oneshot;
 use trunkline_base::ids::ShardId;
 use trunkline_configuration::model::TrustedAccount;
 use trunkline_runtime::directive::{CommandRequest, Directive};
-use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::command::{Command, CommandResponse};
 
 /// Maximum number of concurrent requests to peers.
-pub(super) const QUESTIONS_MAX: usize = 64;
+pub(super) const MAX_PEER_REQUESTS: usize = 64;
 
 impl Lookup {
     /// Returns the first valid token that another server has. Servers without a full resolver do
     /// not respond, so the caller must apply a timeout.
-    pub(super) async fn ask_peers(
+    pub(super) async fn fetch_from_peers(
         &self,
         source: &TokenSource,
         key: &str,
     ) -> Result<Arc<TrustedAccount>, String> {
-        let _turn = self.questions.acquire().await;
+        let _turn = self.peer_permits.acquire().await;
         let mut result = Err(NOT_FOUND.to_owned());
-        let peers = self.count_peers().await;
-        if peers == 0 {
+        let peer_count = self.count_peers().await;
+        if peer_count == 0 {
             return result;
         }
         // Expect one more response than there are peers, because this server responds too.
-        let mut request = self.request_token(key, peers + 1).await?;
-        for _ in 0..=peers {
+        let mut request = self.request_token(key, peer_count + 1).await?;
+        for _ in 0..=peer_count {
             let response = request.response().await?;
             if !response.is_empty() {
                 result = source
@@ -52,19 +52,26 @@ impl Lookup {
 
     /// The number of servers to which this one has a link.
     async fn count_peers(&self) -> usize {
-        let mut ids = BTreeSet::new();
-        for shard in (0..=u8::MAX).take(self.bells.shards()).map(ShardId) {
+        let mut server_ids = BTreeSet::new();
+        for shard in (0..=u8::MAX).take(self.doorbells.shards()).map(ShardId) {
             let (sender, outcome) = oneshot::channel();
             let request = CommandRequest {
                 command: Command::Routes,
                 // Ignore a send error: the caller may have timed out.
                 reply: Box::new(move |outcome| drop(sender.send(outcome))),
             };
-            self.bells.send_async(shard, Directive::Run(request)).await;
-            if let Ok(Outcome::Routes(own, left)) = outcome.await {
-                ids.extend(own.into_iter().chain(left).map(|link| link.facts.server_id));
+            self.doorbells
+                .send_async(shard, Directive::Run(request))
+                .await;
+            if let Ok(CommandResponse::Routes(current, departed)) = outcome.await {
+                server_ids.extend(
+                    current
+                        .into_iter()
+                        .chain(departed)
+                        .map(|link| link.info.server_id),
+                );
             }
         }
-        ids.len()
+        server_ids.len()
     }
 }

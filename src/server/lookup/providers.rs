@@ -7,7 +7,7 @@
 //! - A fetch that hangs while reading a file counts as failed. Its task starts no other fetch until
 //!   the hanging one ends.
 
-use super::key_set::{Invalid, KeySet};
+use super::key_set::{InvalidToken, KeySet};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,43 +21,43 @@ use trunkline_configuration::model::{OidcKeys, OidcProvider, ResolverTls, is_saf
 use trunkline_net::https;
 use trunkline_net::tls_files::ThisMachine;
 use trunkline_os::logger::Logger;
-use trunkline_protocols::wire::tls::acceptor::World;
-use trunkline_routing::auth::{LoginFailure, Refusal, TokenCheck};
+use trunkline_protocols::wire::tls::acceptor::TlsEnv;
+use trunkline_routing::auth::{LoginFailure, Rejection, TokenCheck};
 use ureq::Agent;
 
 /// Refresh interval. It bounds how long a withdrawn key is still accepted, as long as the issuer
 /// responds.
-const FETCH_EVERY: Duration = Duration::from_secs(300);
-const RETRY_AFTER: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Minimum interval between two fetches, however many tokens name unknown keys.
-const PAUSE: Duration = Duration::from_secs(5);
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
-const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
 const NOT_FETCHED: &str = "the keys cannot be fetched";
 
 /// The configured issuers.
 pub(super) struct Providers {
     logger: Logger,
-    all: RefCell<BTreeMap<Arc<OidcProvider>, Watched>>,
+    issuers: RefCell<BTreeMap<Arc<OidcProvider>, IssuerTask>>,
 }
 
-struct Watched {
-    state: watch::Receiver<State>,
-    wanted: Rc<Notify>,
+struct IssuerTask {
+    state: watch::Receiver<KeyState>,
+    fetch_requested: Rc<Notify>,
     /// Signalled on a reload, to cut the cooldown short.
     reloaded: Rc<Notify>,
     task: JoinHandle<()>,
 }
 
 #[derive(Clone, Default)]
-struct State {
+struct KeyState {
     keys: Rc<KeySet>,
     /// Why the last fetch failed, or what is wrong with the keys that it returned.
-    fault: Option<String>,
-    is_pausing: bool,
+    problem: Option<String>,
+    is_cooling_down: bool,
 }
 
-impl Drop for Watched {
+impl Drop for IssuerTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -67,159 +67,164 @@ impl Providers {
     pub(super) fn new(logger: Logger) -> Providers {
         Providers {
             logger,
-            all: RefCell::default(),
+            issuers: RefCell::default(),
         }
     }
 
     /// Replaces the set of issuers. The keys of new ones are fetched eagerly.
     pub(super) fn set(&self, providers: &[Arc<OidcProvider>]) {
         for provider in providers {
-            self.watch(provider);
+            self.ensure_task(provider);
         }
-        let mut all = self.all.borrow_mut();
-        all.retain(|known, _| providers.contains(known));
-        for watched in all.values() {
-            watched.reloaded.notify_waiters();
-            watched.wanted.notify_one();
+        let mut issuers = self.issuers.borrow_mut();
+        issuers.retain(|existing, _| providers.contains(existing));
+        for issuer_task in issuers.values() {
+            issuer_task.reloaded.notify_waiters();
+            issuer_task.fetch_requested.notify_one();
         }
     }
 
-    fn watch(&self, provider: &Arc<OidcProvider>) -> (watch::Receiver<State>, Rc<Notify>) {
-        let mut all = self.all.borrow_mut();
+    fn ensure_task(&self, provider: &Arc<OidcProvider>) -> (watch::Receiver<KeyState>, Rc<Notify>) {
+        let mut issuers = self.issuers.borrow_mut();
         // Keep the known keys, so that a reload that changes an issuer's settings does not depend
         // on a fetch.
-        let earlier = all
+        let previous = issuers
             .iter()
-            .find(|(known, _)| known.issuer == provider.issuer);
-        let known = State {
-            keys: earlier
+            .find(|(existing, _)| existing.issuer == provider.issuer);
+        let existing = KeyState {
+            keys: previous
                 .map(|(_, it)| Rc::clone(&it.state.borrow().keys))
                 .unwrap_or_default(),
-            ..State::default()
+            ..KeyState::default()
         };
-        let watched = all.entry(Arc::clone(provider)).or_insert_with(|| {
-            let (sender, state) = watch::channel(known);
-            let wanted = Rc::new(Notify::new());
+        let issuer_task = issuers.entry(Arc::clone(provider)).or_insert_with(|| {
+            let (sender, state) = watch::channel(existing);
+            let fetch_requested = Rc::new(Notify::new());
             let reloaded = Rc::new(Notify::new());
-            let fetching = keep_fetching(
+            let fetching = fetch_loop(
                 Arc::clone(provider),
                 sender,
-                [&wanted, &reloaded].map(Rc::clone),
+                [&fetch_requested, &reloaded].map(Rc::clone),
                 self.logger.clone(),
             );
-            Watched {
+            IssuerTask {
                 state,
-                wanted,
+                fetch_requested,
                 reloaded,
                 task: spawn_local(fetching),
             }
         });
-        (watched.state.clone(), Rc::clone(&watched.wanted))
+        (
+            issuer_task.state.clone(),
+            Rc::clone(&issuer_task.fetch_requested),
+        )
     }
 
     /// Verifies a token, refreshing the issuer's keys first if its key is unknown.
     ///
     /// # Errors
     /// Why the token is invalid, for the log.
-    pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), Refusal> {
-        let (mut state, wanted) = self.watch(&check.provider);
-        let verify = |state: &State| {
+    pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), Rejection> {
+        let (mut state, fetch_requested) = self.ensure_task(&check.provider);
+        let verify = |state: &KeyState| {
             state
                 .keys
                 .verify(&check.provider, check.token.expose_bytes())
         };
-        let mut known = state.borrow_and_update().clone();
-        let mut verdict = verify(&known);
-        if verdict == Err(Invalid::UnknownKey) {
-            wanted.notify_one();
+        let mut current = state.borrow_and_update().clone();
+        let mut verdict = verify(&current);
+        if verdict == Err(InvalidToken::UnknownKey) {
+            fetch_requested.notify_one();
             // During the cooldown, the client is rejected immediately. Its next attempt finds the
             // new keys.
-            if !known.is_pausing && state.changed().await.is_ok() {
-                known = state.borrow_and_update().clone();
-                verdict = verify(&known);
+            if !current.is_cooling_down && state.changed().await.is_ok() {
+                current = state.borrow_and_update().clone();
+                verdict = verify(&current);
             }
         }
-        let refused = |why: &str| Refusal::of_oidc(LoginFailure::InvalidToken, why);
-        verdict.map_err(|invalid| match (invalid, known.fault) {
-            (Invalid::Other(why), _) => refused(&why),
-            (Invalid::UnknownKey, None) => refused("it is not signed by any of its issuer's keys"),
-            (Invalid::UnknownKey, Some(fault)) => {
-                let why = format!("its key is unknown, and {fault}");
-                if fault.starts_with(NOT_FETCHED) {
-                    Refusal::of_oidc(LoginFailure::ProviderUnavailable, &why)
+        let rejected = |reason: &str| Rejection::oidc(LoginFailure::InvalidToken, reason);
+        verdict.map_err(|invalid| match (invalid, current.problem) {
+            (InvalidToken::Other(reason), _) => rejected(&reason),
+            (InvalidToken::UnknownKey, None) => {
+                rejected("it is not signed by any of its issuer's keys")
+            }
+            (InvalidToken::UnknownKey, Some(problem)) => {
+                let reason = format!("its key is unknown, and {problem}");
+                if problem.starts_with(NOT_FETCHED) {
+                    Rejection::oidc(LoginFailure::ProviderUnavailable, &reason)
                 } else {
-                    refused(&why)
+                    rejected(&reason)
                 }
             }
         })
     }
 }
 
-async fn keep_fetching(
+async fn fetch_loop(
     provider: Arc<OidcProvider>,
-    state: watch::Sender<State>,
-    [wanted, reloaded]: [Rc<Notify>; 2],
+    state: watch::Sender<KeyState>,
+    [fetch_requested, reloaded]: [Rc<Notify>; 2],
     logger: Logger,
 ) {
     // Discovery takes two requests, and each may read files first.
-    let limit = match provider.keys {
-        OidcKeys::File(_) => REQUEST_TIME_MAX,
-        OidcKeys::Url(_) | OidcKeys::Discovered => 3 * REQUEST_TIME_MAX,
+    let time_limit = match provider.keys {
+        OidcKeys::File(_) => REQUEST_TIMEOUT,
+        OidcKeys::Url(_) | OidcKeys::Discovered => 3 * REQUEST_TIMEOUT,
     };
     let mut unfinished = None;
     loop {
-        let own = Arc::clone(&provider);
-        let start = || spawn_blocking(move || fetch(&own));
+        let task_provider = Arc::clone(&provider);
+        let start = || spawn_blocking(move || fetch(&task_provider));
         let mut fetching = unfinished.take().unwrap_or_else(start);
-        let fetched = match timeout(limit, &mut fetching).await {
-            Ok(ended) => ended.unwrap_or_else(|error| Err(error.to_string())),
+        let fetched = match timeout(time_limit, &mut fetching).await {
+            Ok(joined) => joined.unwrap_or_else(|error| Err(error.to_string())),
             Err(_) => {
                 unfinished = Some(fetching);
-                Err(stalled(&provider))
+                Err(stall_reason(&provider))
             }
         };
         // Consume any pending fetch request, because this fetch has satisfied it.
-        let _ = timeout(Duration::ZERO, wanted.notified()).await;
+        let _ = timeout(Duration::ZERO, fetch_requested.notified()).await;
         let wait = if fetched.is_ok() {
-            FETCH_EVERY
+            REFRESH_INTERVAL
         } else {
-            RETRY_AFTER
+            RETRY_DELAY
         };
         state.send_modify(|state| {
-            let before = state.fault.take();
+            let old_problem = state.problem.take();
             match fetched {
                 Ok(keys) => {
-                    state.fault = keys.warning.as_ref().map(|it| format!("the key set {it}"));
+                    state.problem = keys.warning.as_ref().map(|it| format!("the key set {it}"));
                     state.keys = Rc::new(keys);
                 }
-                Err(why) => state.fault = Some(format!("{NOT_FETCHED}: {why}")),
+                Err(reason) => state.problem = Some(format!("{NOT_FETCHED}: {reason}")),
             }
-            if state.fault != before {
-                let (level, what) = match &state.fault {
-                    Some(fault) => (Level::Warn, &**fault),
+            if state.problem != old_problem {
+                let (level, status) = match &state.problem {
+                    Some(problem) => (Level::Warn, &**problem),
                     None => (Level::Info, "the keys are fetched again"),
                 };
                 logger.log(Record::new(
                     level,
-                    format!("OIDC issuer {:?}: {what}", provider.issuer),
+                    format!("OIDC issuer {:?}: {status}", provider.issuer),
                 ));
             }
-            state.is_pausing = true;
+            state.is_cooling_down = true;
         });
-        let _ = timeout(PAUSE, reloaded.notified()).await;
+        let _ = timeout(MIN_FETCH_INTERVAL, reloaded.notified()).await;
         // Return `false` so that watchers are not notified. Logins wait for a change only while a
         // fetch is due, and would mistake this for its result.
         state.send_if_modified(|state| {
-            state.is_pausing = false;
+            state.is_cooling_down = false;
             false
         });
-        let _ = timeout(wait, wanted.notified()).await;
+        let _ = timeout(wait, fetch_requested.notified()).await;
     }
 }
 
 /// Explains why a fetch has not finished. HTTP requests have their own timeout, so it must be a
 /// file read.
-fn stalled(provider: &OidcProvider) -> String {
+fn stall_reason(provider: &OidcProvider) -> String {
     let files = match &provider.keys {
         OidcKeys::File(path) => vec![path],
         _ => provider
@@ -244,14 +249,14 @@ fn fetch(provider: &OidcProvider) -> Result<KeySet, String> {
     let url = match &provider.keys {
         OidcKeys::File(path) => {
             let keys = ThisMachine.read(path).and_then(|bytes| {
-                KeySet::read(&bytes, provider).map_err(|why| format!("it {why}"))
+                KeySet::parse(&bytes, provider).map_err(|reason| format!("it {reason}"))
             });
-            return keys.map_err(|why| format!("{}: {why}", path.display()));
+            return keys.map_err(|reason| format!("{}: {reason}", path.display()));
         }
         OidcKeys::Url(url) => url.clone(),
         OidcKeys::Discovered => discover(provider)?,
     };
-    KeySet::read(&get(provider, &url)?, provider).map_err(|why| format!("{url:?} {why}"))
+    KeySet::parse(&get(provider, &url)?, provider).map_err(|reason| format!("{url:?} {reason}"))
 }
 
 /// Discovers the URL of the issuer's keys.
@@ -262,10 +267,11 @@ fn discover(provider: &OidcProvider) -> Result<String, String> {
         issuer.trim_end_matches('/')
     );
     let document = serde_json::from_slice::<serde_json::Value>(&get(provider, &url)?);
-    let document = document.map_err(|why| format!("{url:?} did not return JSON: {why}"))?;
+    let document = document.map_err(|reason| format!("{url:?} did not return JSON: {reason}"))?;
     // The keys may only come over plain HTTP if the issuer itself uses it.
-    let is_safe = |keys: &&str| {
-        is_safe_for_keys(keys) && (keys.starts_with("https:") || issuer.starts_with("http:"))
+    let is_safe = |keys_url: &&str| {
+        is_safe_for_keys(keys_url)
+            && (keys_url.starts_with("https:") || issuer.starts_with("http:"))
     };
     if document["issuer"] != issuer.as_str() {
         return Err(format!(
@@ -273,8 +279,9 @@ fn discover(provider: &OidcProvider) -> Result<String, String> {
             document["issuer"].to_string()
         ));
     }
-    let keys = document["jwks_uri"].as_str().filter(is_safe);
-    keys.map(str::to_owned)
+    let keys_url = document["jwks_uri"].as_str().filter(is_safe);
+    keys_url
+        .map(str::to_owned)
         .ok_or_else(|| format!("{url:?} has no jwks_uri with https://"))
 }
 
@@ -282,7 +289,7 @@ fn discover(provider: &OidcProvider) -> Result<String, String> {
 /// them.
 fn get(provider: &OidcProvider, url: &str) -> Result<Vec<u8>, String> {
     let config = Agent::config_builder()
-        .timeout_global(Some(REQUEST_TIME_MAX))
+        .timeout_global(Some(REQUEST_TIMEOUT))
         .max_redirects(0)
         .http_status_as_error(false)
         .proxy(None)
@@ -303,11 +310,11 @@ fn get(provider: &OidcProvider, url: &str) -> Result<Vec<u8>, String> {
             .to_owned();
         request = request.header("Authorization", format!("Bearer {token}"));
     }
-    let failed = |why: &dyn std::fmt::Display| format!("{url:?}: {why}");
-    let mut response = request.call().map_err(|error| failed(&error))?;
+    let to_error = |reason: &dyn std::fmt::Display| format!("{url:?}: {reason}");
+    let mut response = request.call().map_err(|error| to_error(&error))?;
     if response.status() != 200 {
-        return Err(failed(&response.status()));
+        return Err(to_error(&response.status()));
     }
-    let body = response.body_mut().with_config().limit(DOCUMENT_BYTES_MAX);
-    body.read_to_vec().map_err(|error| failed(&error))
+    let body = response.body_mut().with_config().limit(MAX_DOCUMENT_BYTES);
+    body.read_to_vec().map_err(|error| to_error(&error))
 }

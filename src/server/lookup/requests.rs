@@ -23,15 +23,15 @@ use trunkline_runtime::doorbell::Doorbells;
 
 /// Maximum number of pending requests per account. Each takes about as much memory as the `CONNECT`
 /// of the client that it is for.
-const WAITING_MAX: usize = 4096;
+const MAX_PENDING: usize = 4096;
 /// Capacity of an account's queue of requests that are ready to be written.
-const UNWRITTEN_MAX: usize = 16;
-const IDLE_MAX: Duration = Duration::from_secs(2);
-const LOST: &str = "The server has no connection for its request";
+const WRITE_QUEUE_CAPACITY: usize = 16;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECTION_LOST: &str = "The server has no connection for its request";
 
 /// The connections of all accounts.
 pub(super) struct Requesters {
-    bells: Doorbells,
+    doorbells: Doorbells,
     /// The prefix of all reply subjects.
     prefix: &'static str,
     secrets: RefCell<Secrets>,
@@ -44,8 +44,8 @@ struct Requester {
     inbox: String,
     outgoing: mpsc::Sender<Outgoing>,
     /// The pending requests, by reply subject.
-    waiting: RefCell<BTreeMap<String, mpsc::Sender<Vec<u8>>>>,
-    turn: Semaphore,
+    pending: RefCell<BTreeMap<String, mpsc::Sender<Vec<u8>>>>,
+    turn_permit: Semaphore,
 }
 
 struct Outgoing {
@@ -63,9 +63,9 @@ pub(super) struct Request {
 }
 
 impl Requesters {
-    pub(super) fn new(bells: Doorbells, prefix: &'static str, secrets: Secrets) -> Requesters {
+    pub(super) fn new(doorbells: Doorbells, prefix: &'static str, secrets: Secrets) -> Requesters {
         Requesters {
-            bells,
+            doorbells,
             prefix,
             secrets: RefCell::new(secrets),
             by_account: RefCell::default(),
@@ -76,18 +76,22 @@ impl Requesters {
     ///
     /// # Errors
     /// If the account has too many pending requests.
-    pub(super) fn begin(&self, account: AccountId, room: usize) -> Result<Request, String> {
-        let known = self.by_account.borrow().get(&account).cloned();
-        let known = known.filter(|known| !known.outgoing.is_closed());
-        let requester = known.unwrap_or_else(|| self.connect(account));
-        if requester.waiting.borrow().len() >= WAITING_MAX {
+    pub(super) fn start(&self, account: AccountId, capacity: usize) -> Result<Request, String> {
+        let existing = self.by_account.borrow().get(&account).cloned();
+        let existing = existing.filter(|existing| !existing.outgoing.is_closed());
+        let requester = existing.unwrap_or_else(|| self.connect(account));
+        if requester.pending.borrow().len() >= MAX_PENDING {
             return Err(format!(
-                "{WAITING_MAX} server requests are already waiting for this service"
+                "{MAX_PENDING} server requests are already waiting for this service"
             ));
         }
-        let reply = format!("{}.{}", requester.inbox, self.secrets.borrow_mut().name());
-        let (sender, responses) = mpsc::channel(room);
-        requester.waiting.borrow_mut().insert(reply.clone(), sender);
+        let reply = format!(
+            "{}.{}",
+            requester.inbox,
+            self.secrets.borrow_mut().next_name()
+        );
+        let (sender, responses) = mpsc::channel(capacity);
+        requester.pending.borrow_mut().insert(reply.clone(), sender);
         Ok(Request {
             requester,
             reply,
@@ -96,23 +100,23 @@ impl Requesters {
     }
 
     fn connect(&self, account: AccountId) -> Rc<Requester> {
-        let (outgoing, to_write) = mpsc::channel(UNWRITTEN_MAX);
+        let (outgoing, to_write) = mpsc::channel(WRITE_QUEUE_CAPACITY);
         let requester = Rc::new(Requester {
-            inbox: format!("{}.{}", self.prefix, self.secrets.borrow_mut().name()),
+            inbox: format!("{}.{}", self.prefix, self.secrets.borrow_mut().next_name()),
             outgoing,
-            waiting: RefCell::default(),
-            turn: Semaphore::new(1),
+            pending: RefCell::default(),
+            turn_permit: Semaphore::new(1),
         });
         self.by_account
             .borrow_mut()
             .insert(account, Rc::clone(&requester));
-        let served = Rc::clone(&requester);
-        let bells = self.bells.clone();
+        let task_requester = Rc::clone(&requester);
+        let doorbells = self.doorbells.clone();
         spawn_local(async move {
             // Errors are ignored: the pending requests report the loss, and the next request
             // reconnects.
-            let _ = served.serve(&bells, account, to_write).await;
-            served.waiting.borrow_mut().clear();
+            let _ = task_requester.serve(&doorbells, account, to_write).await;
+            task_requester.pending.borrow_mut().clear();
         });
         requester
     }
@@ -121,7 +125,7 @@ impl Requesters {
 impl Requester {
     async fn serve(
         &self,
-        bells: &Doorbells,
+        doorbells: &Doorbells,
         account: AccountId,
         mut to_write: mpsc::Receiver<Outgoing>,
     ) -> io::Result<()> {
@@ -129,21 +133,24 @@ impl Requester {
             Write(Option<Outgoing>),
             ClientEvent(io::Result<ClientEvent>),
         }
-        let mut conversation = LocalClient::internal(bells, account).await?;
-        conversation
-            .subscribe(&[format!("{}.*", self.inbox)])
-            .await?;
+        let mut client = LocalClient::internal(doorbells, account).await?;
+        client.subscribe(&[format!("{}.*", self.inbox)]).await?;
         loop {
             let write = async { Event::Write(to_write.recv().await) };
-            let heard = async { Event::ClientEvent(conversation.hear().await) };
-            match timeout(IDLE_MAX, or(write, heard)).await {
-                Ok(Event::Write(Some(one))) => {
-                    conversation.queue_request(&one.subject, &one.reply, &one.headers, &one.body);
-                    conversation.flush().await?;
+            let event = async { Event::ClientEvent(client.next_event().await) };
+            match timeout(IDLE_TIMEOUT, or(write, event)).await {
+                Ok(Event::Write(Some(outgoing))) => {
+                    client.queue_request(
+                        &outgoing.subject,
+                        &outgoing.reply,
+                        &outgoing.headers,
+                        &outgoing.body,
+                    );
+                    client.flush().await?;
                 }
-                Ok(Event::ClientEvent(heard)) => {
-                    if let ClientEvent::Message(message) = heard?
-                        && let Some(request) = self.waiting.borrow().get(&message.subject)
+                Ok(Event::ClientEvent(event)) => {
+                    if let ClientEvent::Message(message) = event?
+                        && let Some(request) = self.pending.borrow().get(&message.subject)
                     {
                         // A response is dropped if the request's buffer is full.
                         let _ = request.try_send(message.body);
@@ -151,7 +158,7 @@ impl Requester {
                     yield_now().await;
                 }
                 // Stay connected while requests are pending, even if the connection is idle.
-                Err(_) if !self.waiting.borrow().is_empty() => {}
+                Err(_) if !self.pending.borrow().is_empty() => {}
                 Ok(Event::Write(None)) | Err(_) => return Ok(()),
             }
         }
@@ -162,7 +169,7 @@ impl Request {
     /// Waits for the account's earlier requests, and then yields, so that other accounts get to
     /// run. Call this before CPU-heavy work, so that accounts share the thread fairly.
     pub(super) async fn take_turn(&self) {
-        let _turn = self.requester.turn.acquire().await;
+        let _turn = self.requester.turn_permit.acquire().await;
         yield_now().await;
     }
 
@@ -184,18 +191,18 @@ impl Request {
             .outgoing
             .send(outgoing)
             .await
-            .map_err(|_| LOST)
+            .map_err(|_| CONNECTION_LOST)
     }
 
     /// The body of the next response.
     pub(super) async fn response(&mut self) -> Result<Vec<u8>, &'static str> {
-        self.responses.recv().await.ok_or(LOST)
+        self.responses.recv().await.ok_or(CONNECTION_LOST)
     }
 }
 
 impl Drop for Request {
     fn drop(&mut self) {
-        self.requester.waiting.borrow_mut().remove(&self.reply);
+        self.requester.pending.borrow_mut().remove(&self.reply);
     }
 }
 
@@ -207,12 +214,12 @@ mod tests {
     fn each_account_has_a_limit_of_its_own() {
         let tasks = tokio::task::LocalSet::new();
         let _entered = tasks.enter();
-        let (bells, _mailboxes) = Doorbells::new(1).expect("descriptors");
-        let requesters = Requesters::new(bells, "_INBOX", Secrets::from_seed(1));
-        let begin = |account| requesters.begin(AccountId(account), 1);
-        let mut waiting: Vec<Request> = (0..WAITING_MAX).map(|_| begin(2).expect("room")).collect();
-        assert!(begin(2).is_err() && begin(3).is_ok());
-        waiting.pop();
-        assert!(begin(2).is_ok());
+        let (doorbells, _mailboxes) = Doorbells::new(1).expect("descriptors");
+        let requesters = Requesters::new(doorbells, "_INBOX", Secrets::from_seed(1));
+        let start = |account| requesters.start(AccountId(account), 1);
+        let mut pending: Vec<Request> = (0..MAX_PENDING).map(|_| start(2).expect("room")).collect();
+        assert!(start(2).is_err() && start(3).is_ok());
+        pending.pop();
+        assert!(start(2).is_ok());
     }
 }

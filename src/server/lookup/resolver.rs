@@ -2,26 +2,26 @@
 
 use crate::lookup::token_files;
 use std::sync::Arc;
-use trunkline_configuration::claims::{TOKEN_BYTES_MAX, token_in};
+use trunkline_configuration::claims::{TOKEN_BYTES_MAX, extract_token};
 use trunkline_configuration::model::{Resolver, Trust, TrustedAccount};
 use trunkline_net::https;
 use trunkline_net::tls_files::ThisMachine;
-use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::acceptor::TlsEnv;
 use trunkline_routing::auth::account_errors::NOT_FETCHED;
 use ureq::Agent;
 
 /// Splits a URL into the URL without credentials, and the credentials as an `Authorization` header
 /// value.
-fn split_login(url: &str) -> (String, Option<String>) {
+fn split_credentials(url: &str) -> (String, Option<String>) {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let Some((login, _)) = authority.rsplit_once('@') else {
         return (url.to_owned(), None);
     };
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
-    let pair: Vec<u8> =
+    let user_and_password: Vec<u8> =
         percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect();
-    let header = format!("Basic {}", data_encoding::BASE64.encode(&pair));
+    let header = format!("Basic {}", data_encoding::BASE64.encode(&user_and_password));
     (
         format!("{scheme}://{}", &rest[login.len() + 1..]),
         Some(header),
@@ -41,7 +41,7 @@ impl TokenSource {
     /// If a file of `resolver_tls` cannot be used.
     pub fn new(trust: &Arc<Trust>) -> Result<TokenSource, String> {
         let config = Agent::config_builder()
-            .timeout_global(Some(Resolver::TIMEOUT))
+            .timeout_global(Some(Resolver::DEFAULT_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
@@ -49,7 +49,7 @@ impl TokenSource {
         let agent = match &trust.resolver {
             Resolver::Url { base, tls } if base.to_ascii_lowercase().starts_with("https:") => {
                 https::agent(config, tls, |path| ThisMachine.read(path))
-                    .map_err(|why| format!("resolver_tls: {why}"))?
+                    .map_err(|reason| format!("resolver_tls: {reason}"))?
             }
             _ => config.new_agent(),
         };
@@ -65,7 +65,7 @@ impl TokenSource {
     /// Why it does not respond.
     pub fn probe(&self) -> Result<(), String> {
         match &self.trust.resolver {
-            Resolver::Url { base, .. } => self.get(base).map(drop),
+            Resolver::Url { base, .. } => self.get_body(base).map(drop),
             _ => Ok(()),
         }
     }
@@ -82,25 +82,26 @@ impl TokenSource {
                 .get(key)
                 .ok_or("account missing")?
                 .clone(),
-            Resolver::Url { base, .. } => self.get(&format!("{base}{key}"))?,
+            Resolver::Url { base, .. } => self.get_body(&format!("{base}{key}"))?,
             Resolver::Full { directory, .. } => token_files::read(directory, key)?,
             Resolver::Cache { directory, ttl, .. } => {
                 token_files::read_cached(directory, key, *ttl)?
             }
         };
-        self.trust.verify(key, token_in(&text))
+        self.trust.verify(key, extract_token(&text))
     }
 
     /// Whether the resolver definitely has no token for an account. An unreadable or invalid token
     /// does not count as absent.
-    pub fn lacks(&self, key: &str) -> bool {
+    pub fn is_missing(&self, key: &str) -> bool {
         let is_absent = match &self.trust.resolver {
             Resolver::Memory => true,
             Resolver::Url { base, .. } => self
-                .call(&format!("{base}{key}"))
+                .send_get(&format!("{base}{key}"))
                 .is_ok_and(|response| response.status() == 404),
             Resolver::Full { directory, .. } | Resolver::Cache { directory, .. } => {
-                token_files::read(directory, key).is_err_and(|why| why == token_files::NOT_FOUND)
+                token_files::read(directory, key)
+                    .is_err_and(|reason| reason == token_files::NOT_FOUND)
             }
         };
         is_absent && !self.trust.preloads.contains_key(key)
@@ -133,7 +134,7 @@ impl TokenSource {
     /// Whether a new token must be stored even though its account is not loaded. A cache stores it
     /// only if it already has a file for the account, since otherwise the old token would apply at
     /// the next login.
-    pub fn keeps(&self, key: &str) -> bool {
+    pub fn stores_unloaded(&self, key: &str) -> bool {
         match &self.trust.resolver {
             Resolver::Memory | Resolver::Url { .. } => false,
             Resolver::Full { .. } => true,
@@ -147,7 +148,7 @@ impl TokenSource {
     /// If the directory is full, or cannot be written.
     pub fn store(&self, account: &TrustedAccount) -> Result<(), String> {
         if let Resolver::Cache { directory, .. } = &self.trust.resolver {
-            token_files::make_room(directory, account.key())?;
+            token_files::evict_for(directory, account.key())?;
         }
         let directory = self.trust.resolver.directory();
         directory.map_or(Ok(()), |directory| {
@@ -155,26 +156,27 @@ impl TokenSource {
         })
     }
 
-    fn call(&self, url: &str) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
-        let (url, login) = split_login(url);
+    fn send_get(&self, url: &str) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
+        let (url, authorization) = split_credentials(url);
         let request = self.agent.get(url);
-        match login {
-            Some(login) => request.header("Authorization", login).call(),
+        match authorization {
+            Some(authorization) => request.header("Authorization", authorization).call(),
             None => request.call(),
         }
     }
 
-    fn get(&self, url: &str) -> Result<String, String> {
-        let (shown, _) = split_login(url);
-        let failed = |why: &dyn std::fmt::Display| format!("{NOT_FETCHED} <{shown:?}>: {why}");
-        let mut response = self.call(url).map_err(|error| failed(&error))?;
+    fn get_body(&self, url: &str) -> Result<String, String> {
+        let (display_url, _) = split_credentials(url);
+        let to_error =
+            |reason: &dyn std::fmt::Display| format!("{NOT_FETCHED} <{display_url:?}>: {reason}");
+        let mut response = self.send_get(url).map_err(|error| to_error(&error))?;
         if response.status() != 200 {
-            return Err(failed(&response.status()));
+            return Err(to_error(&response.status()));
         }
         let body = response
             .body_mut()
             .with_config()
             .limit(TOKEN_BYTES_MAX as u64 + 1);
-        body.read_to_string().map_err(|error| failed(&error))
+        body.read_to_string().map_err(|error| to_error(&error))
     }
 }

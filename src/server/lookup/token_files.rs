@@ -23,7 +23,7 @@ use trunkline_configuration::claims::{TOKEN_BYTES_MAX, is_public_key};
 use trunkline_configuration::model::{Deletion, TokenDirectory};
 use trunkline_os::{ownership, regular_file};
 
-const ENDING: &str = ".jwt";
+const EXTENSION: &str = ".jwt";
 /// The error for an account without a file.
 pub const NOT_FOUND: &str = "account jwt not found";
 
@@ -39,7 +39,7 @@ pub fn list(directory: &TokenDirectory) -> Result<Vec<String>, String> {
     };
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut keys: Vec<String> = names
-        .filter_map(|name| Some(name.strip_suffix(ENDING)?.to_owned()))
+        .filter_map(|name| Some(name.strip_suffix(EXTENSION)?.to_owned()))
         .filter(|key| is_public_key(key, &KeyPairType::Account))
         .collect();
     keys.sort_cold();
@@ -51,13 +51,13 @@ pub fn list(directory: &TokenDirectory) -> Result<Vec<String>, String> {
 /// # Errors
 /// If there is no regular file that contains text.
 pub fn read(directory: &TokenDirectory, key: &str) -> Result<String, String> {
-    let failed = |error: io::Error| match error.kind() {
+    let to_error = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => NOT_FOUND.to_owned(),
         _ => go_error(&error),
     };
-    let file = regular_file::open(&path(directory, key)?).map_err(failed)?;
+    let file = regular_file::open(&path(directory, key)?).map_err(to_error)?;
     // Read one byte beyond the limit, so that an oversized token is detected.
-    io::read_to_string(file.take(TOKEN_BYTES_MAX as u64 + 1)).map_err(failed)
+    io::read_to_string(file.take(TOKEN_BYTES_MAX as u64 + 1)).map_err(to_error)
 }
 
 /// Like `read`, for a cache. The file's modification time records its last use.
@@ -65,7 +65,7 @@ pub fn read(directory: &TokenDirectory, key: &str) -> Result<String, String> {
 /// # Errors
 /// As for `read`, and also if the last use was more than `ttl` ago, unless `ttl` is zero.
 pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Result<String, String> {
-    let age = used_at(directory, key).and_then(|at| at.elapsed().ok());
+    let age = last_used_at(directory, key).and_then(|at| at.elapsed().ok());
     if !ttl.is_zero() && age > Some(ttl) {
         return Err(NOT_FOUND.to_owned());
     }
@@ -79,20 +79,20 @@ pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Resu
 ///
 /// # Errors
 /// If the directory cannot be changed.
-pub fn make_room(directory: &TokenDirectory, key: &str) -> Result<(), String> {
+pub fn evict_for(directory: &TokenDirectory, key: &str) -> Result<(), String> {
     let mut others = list(directory)?;
     others.retain(|other| other != key);
-    let surplus = (others.len() + 1).saturating_sub(directory.files_max);
-    if surplus > 0 {
-        others.sort_cold_by_key(|other| used_at(directory, other));
+    let excess = (others.len() + 1).saturating_sub(directory.files_max);
+    if excess > 0 {
+        others.sort_cold_by_key(|other| last_used_at(directory, other));
     }
     others
         .iter()
-        .take(surplus)
+        .take(excess)
         .try_for_each(|other| remove(directory, other))
 }
 
-fn used_at(directory: &TokenDirectory, key: &str) -> Option<SystemTime> {
+fn last_used_at(directory: &TokenDirectory, key: &str) -> Option<SystemTime> {
     fs::metadata(path(directory, key).ok()?)
         .ok()?
         .modified()
@@ -113,30 +113,30 @@ pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), St
     }
     let write = || -> io::Result<()> {
         fs::create_dir_all(&directory.path)?;
-        let (new, mut file) = create_beside(&path)?;
+        let (temp_path, mut file) = create_temp_file(&path)?;
         let written = file
             .write_all(token.as_bytes())
             .and_then(|()| file.sync_all());
-        if let Err(error) = written.and_then(|()| fs::rename(&new, &path)) {
+        if let Err(error) = written.and_then(|()| fs::rename(&temp_path, &path)) {
             // Ignore a failure of the cleanup, and report the original error.
-            let _ = fs::remove_file(&new);
+            let _ = fs::remove_file(&temp_path);
             return Err(error);
         }
-        sync(directory)
+        sync_directory(directory)
     };
     write().map_err(|error| go_error(&error) + &ownership::advice(&directory.path, &error))
 }
 
 /// Creates a temporary file next to `path`. The name is random, because servers in containers may
 /// have the same process id.
-fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
+fn create_temp_file(path: &Path) -> io::Result<(PathBuf, File)> {
     let number = RandomState::new().hash_one(SystemTime::now());
-    let new = path.with_extension(format!("{number:016x}.new"));
-    let file = File::create_new(&new)?;
-    Ok((new, file))
+    let temp_path = path.with_extension(format!("{number:016x}.new"));
+    let file = File::create_new(&temp_path)?;
+    Ok((temp_path, file))
 }
 
-fn sync(directory: &TokenDirectory) -> io::Result<()> {
+fn sync_directory(directory: &TokenDirectory) -> io::Result<()> {
     File::open(&directory.path)?.sync_all()
 }
 
@@ -149,10 +149,10 @@ pub fn remove(directory: &TokenDirectory, key: &str) -> Result<(), String> {
     let path = path(directory, key)?;
     let removed = match directory.deletion {
         None => return Err("store is not set up to for delete".to_owned()),
-        Some(Deletion::Renames) => fs::rename(&path, path.with_extension("jwt.deleted")),
-        Some(Deletion::Removes) => fs::remove_file(&path),
+        Some(Deletion::Rename) => fs::rename(&path, path.with_extension("jwt.deleted")),
+        Some(Deletion::Remove) => fs::remove_file(&path),
     };
-    match removed.and_then(|()| sync(directory)) {
+    match removed.and_then(|()| sync_directory(directory)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(go_error(&error)),
         _ => Ok(()),
     }
@@ -160,7 +160,7 @@ pub fn remove(directory: &TokenDirectory, key: &str) -> Result<(), String> {
 
 fn path(directory: &TokenDirectory, key: &str) -> Result<PathBuf, String> {
     if is_public_key(key, &KeyPairType::Account) {
-        Ok(directory.path.join(format!("{key}{ENDING}")))
+        Ok(directory.path.join(format!("{key}{EXTENSION}")))
     } else {
         Err(NOT_FOUND.to_owned())
     }

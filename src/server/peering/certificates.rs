@@ -15,9 +15,9 @@ pub struct Certificates {
     pub(super) routes: Option<TlsEndpoints>,
     pub(super) gateways: Option<TlsEndpoints>,
     /// Connectors for the configured remote gateways, by cluster name.
-    pub(super) of_clusters: BTreeMap<String, Arc<Connector>>,
+    pub(super) by_cluster: BTreeMap<String, Arc<Connector>>,
     /// In the order of the leaf node remotes.
-    pub(super) of_remotes: Vec<RemoteConnectors>,
+    pub(super) remotes: Vec<RemoteConnectors>,
 }
 
 /// One `tls` block, for both accepting and dialling.
@@ -36,17 +36,19 @@ pub(super) struct RemoteConnectors {
 impl Certificates {
     /// The acceptors of the route and gateway ports, if they use TLS.
     pub fn acceptors(&self) -> impl Iterator<Item = (&'static str, &Acceptor)> {
-        let both = [("routes", &self.routes), ("gateways", &self.gateways)];
-        both.into_iter()
-            .filter_map(|(name, ends)| Some((name, &*ends.as_ref()?.acceptor)))
+        let ports = [("routes", &self.routes), ("gateways", &self.gateways)];
+        ports
+            .into_iter()
+            .filter_map(|(name, endpoints)| Some((name, &*endpoints.as_ref()?.acceptor)))
     }
 
     /// Whether a link may be subject to a `crl_file`.
     pub(super) fn has_revocations(&self) -> bool {
         let ports = self.routes.iter().chain(&self.gateways);
-        let hubs = self.of_remotes.iter().filter_map(|one| one.hub.as_ref());
-        let all = ports.map(|both| &both.connector).chain(hubs);
-        all.chain(self.of_clusters.values())
+        let hubs = self.remotes.iter().filter_map(|remote| remote.hub.as_ref());
+        let connectors = ports.map(|endpoints| &endpoints.connector).chain(hubs);
+        connectors
+            .chain(self.by_cluster.values())
             .any(|connector| connector.revocations.is_some())
     }
 
@@ -54,93 +56,102 @@ impl Certificates {
     ///
     /// # Errors
     /// The first error, with the name of its file or option.
-    pub fn read(
+    pub fn load(
         &mut self,
         options: &Options,
-        is_due: &dyn Fn(&Tls) -> bool,
+        should_load: &dyn Fn(&Tls) -> bool,
         warn: &dyn Fn(String),
     ) -> Result<(), String> {
         if let Some(cluster) = &options.cluster
-            && let Some(tls) = due(cluster.tls.as_ref(), is_due)
+            && let Some(tls) = block_if_selected(cluster.tls.as_ref(), should_load)
         {
-            self.routes = Some(both_ends(tls, &cluster.routes, warn)?);
+            self.routes = Some(load_endpoints(tls, &cluster.routes, warn)?);
         }
         if let Some(gateway) = &options.gateway {
-            self.read_gateways(gateway, is_due, warn)?;
+            self.load_gateways(gateway, should_load, warn)?;
         }
         if let Some(leafnodes) = &options.leafnodes {
-            self.read_remotes(leafnodes, is_due, warn)?;
+            self.load_remotes(leafnodes, should_load, warn)?;
         }
         Ok(())
     }
 
     /// Takes over the blocks that are loaded in `reloaded`, leaving the others unchanged. Both
     /// values must come from the same `Options`, because remotes are matched by position.
-    pub fn renew(&mut self, renewed: Certificates) {
-        self.routes = renewed.routes.or_else(|| self.routes.take());
-        self.gateways = renewed.gateways.or_else(|| self.gateways.take());
-        self.of_clusters.extend(renewed.of_clusters);
-        for (own, new) in self.of_remotes.iter_mut().zip(renewed.of_remotes) {
-            own.hub = new.hub.or_else(|| own.hub.take());
-            own.proxy = new.proxy.or_else(|| own.proxy.take());
+    pub fn merge(&mut self, reloaded: Certificates) {
+        self.routes = reloaded.routes.or_else(|| self.routes.take());
+        self.gateways = reloaded.gateways.or_else(|| self.gateways.take());
+        self.by_cluster.extend(reloaded.by_cluster);
+        for (current, new) in self.remotes.iter_mut().zip(reloaded.remotes) {
+            current.hub = new.hub.or_else(|| current.hub.take());
+            current.proxy = new.proxy.or_else(|| current.proxy.take());
         }
     }
 
-    fn read_gateways(
+    fn load_gateways(
         &mut self,
         gateway: &Gateway,
-        is_due: &dyn Fn(&Tls) -> bool,
+        should_load: &dyn Fn(&Tls) -> bool,
         warn: &dyn Fn(String),
     ) -> Result<(), String> {
-        let usual = gateway.tls.as_ref();
-        if let Some(tls) = due(usual, is_due) {
-            self.gateways = Some(both_ends(tls, &[], warn)?);
+        let default_tls = gateway.tls.as_ref();
+        if let Some(tls) = block_if_selected(default_tls, should_load) {
+            self.gateways = Some(load_endpoints(tls, &[], warn)?);
         }
-        let pinned = usual.and_then(|it| it.pinned_certs.as_ref());
+        let pinned = default_tls.and_then(|it| it.pinned_certs.as_ref());
         for remote in &gateway.gateways {
-            if let Some(mut tls) = due(remote.tls.as_ref().or(usual), is_due).cloned() {
+            if let Some(mut tls) =
+                block_if_selected(remote.tls.as_ref().or(default_tls), should_load).cloned()
+            {
                 tls.pinned_certs = tls.pinned_certs.or_else(|| pinned.cloned());
-                let own = connector(&tls, hosts(&remote.urls))?;
+                let remote_connector = connector(&tls, hosts(&remote.urls))?;
                 if remote.tls.is_some() {
-                    own.list_warnings.iter().cloned().for_each(warn);
+                    remote_connector.crl_warnings.iter().cloned().for_each(warn);
                 }
-                self.of_clusters.insert(remote.name.clone(), own);
+                self.by_cluster
+                    .insert(remote.name.clone(), remote_connector);
             }
         }
         Ok(())
     }
 
-    fn read_remotes(
+    fn load_remotes(
         &mut self,
         leafnodes: &Leafnodes,
-        is_due: &dyn Fn(&Tls) -> bool,
+        should_load: &dyn Fn(&Tls) -> bool,
         warn: &dyn Fn(String),
     ) -> Result<(), String> {
         let count = leafnodes.remotes.len();
-        self.of_remotes
-            .resize_with(count, RemoteConnectors::default);
-        for (remote, own) in leafnodes.remotes.iter().zip(&mut self.of_remotes) {
-            if let Some(tls) = due(remote.tls.as_ref(), is_due) {
+        self.remotes.resize_with(count, RemoteConnectors::default);
+        for (remote, connectors) in leafnodes.remotes.iter().zip(&mut self.remotes) {
+            if let Some(tls) = block_if_selected(remote.tls.as_ref(), should_load) {
                 let hub = connector(tls, remote.urls.iter().map(|url| url.host.as_str()))?;
-                hub.list_warnings.iter().cloned().for_each(warn);
-                own.hub = Some(hub);
+                hub.crl_warnings.iter().cloned().for_each(warn);
+                connectors.hub = Some(hub);
             }
-            let of_proxy = remote.proxy.as_ref().and_then(|proxy| proxy.tls.as_ref());
-            if let Some(tls) = due(of_proxy, is_due) {
+            let proxy_tls = remote.proxy.as_ref().and_then(|proxy| proxy.tls.as_ref());
+            if let Some(tls) = block_if_selected(proxy_tls, should_load) {
                 let proxy = connector(tls, std::iter::empty())?;
-                proxy.list_warnings.iter().cloned().for_each(warn);
-                own.proxy = Some(proxy);
+                proxy.crl_warnings.iter().cloned().for_each(warn);
+                connectors.proxy = Some(proxy);
             }
         }
         Ok(())
     }
 }
 
-fn due<'a>(tls: Option<&'a Tls>, is_due: &dyn Fn(&Tls) -> bool) -> Option<&'a Tls> {
-    tls.filter(|&tls| is_due(tls))
+fn block_if_selected<'a>(
+    tls: Option<&'a Tls>,
+    should_load: &dyn Fn(&Tls) -> bool,
+) -> Option<&'a Tls> {
+    tls.filter(|&tls| should_load(tls))
 }
 
-fn both_ends(tls: &Tls, urls: &[RouteUrl], warn: &dyn Fn(String)) -> Result<TlsEndpoints, String> {
+fn load_endpoints(
+    tls: &Tls,
+    urls: &[RouteUrl],
+    warn: &dyn Fn(String),
+) -> Result<TlsEndpoints, String> {
     let (acceptor, warnings) = tls_files::load(tls)?;
     warnings.into_iter().for_each(warn);
     Ok(TlsEndpoints {

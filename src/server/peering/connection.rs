@@ -14,7 +14,7 @@ use trunkline_protocols::protocol::route::RouteOp;
 use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::wire::s2::S2;
-use trunkline_protocols::wire::stages::{Intake, Reader, Stages, StreamEnd};
+use trunkline_protocols::wire::stages::{DecodeResult, Reader, Stages, StreamEnd};
 use trunkline_protocols::wire::tls::handshake::{Progress, TlsHandshake};
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_protocols::wire::tls::{Acceptor, Connector, Failure, TlsInfo};
@@ -26,43 +26,45 @@ use trunkline_runtime::directive::NewLink;
 
 const READ_BYTES: usize = 4096;
 /// Limit on buffered decoded bytes: the largest S2 block, plus the lines before it.
-const OPENED_BYTES_MAX: usize = 5 << 20;
+const MAX_DECODED_BYTES: usize = 5 << 20;
 /// Parser limits that reject any message before the handshake is complete.
 const LIMITS: RouteLimits = RouteLimits {
-    names_accounts: true,
-    payload: 0,
-    takes_uniform_batches: false,
+    has_account_field: true,
+    payload_max: 0,
+    uniform_batches: false,
 };
 
 /// Why a handshake ended without a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Broken {
+pub(super) enum HandshakeError {
     Closed,
     /// No server was reached, so the attempt put no load on any.
     Unreachable(String),
     /// The peer sent `-ERR` with this text.
-    Refused(String),
+    RejectedByPeer(String),
     /// The peer sent an unexpected operation.
     Unexpected,
     /// This server rejects the link, for the given reason.
-    Unwanted(String),
+    RejectedLocally(String),
     Failed(String),
 }
 
-impl Broken {
+impl HandshakeError {
     /// Whether this is a normal way for a port probe, a restart or a reload to end an accepted
     /// connection.
     pub(super) fn is_expected(&self) -> bool {
         match self {
-            Broken::Closed | Broken::Unreachable(_) | Broken::Unexpected => true,
-            Broken::Refused(_) | Broken::Unwanted(_) => false,
-            Broken::Failed(why) => !why.starts_with("TLS"),
+            HandshakeError::Closed
+            | HandshakeError::Unreachable(_)
+            | HandshakeError::Unexpected => true,
+            HandshakeError::RejectedByPeer(_) | HandshakeError::RejectedLocally(_) => false,
+            HandshakeError::Failed(reason) => !reason.starts_with("TLS"),
         }
     }
 }
 
 /// The result of a TLS handshake: the peer's certificate, if any.
-type Shown = Result<Option<PeerCertificate>, Broken>;
+type TlsResult = Result<Option<PeerCertificate>, HandshakeError>;
 
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -70,14 +72,14 @@ pub(super) struct Connection {
     pub(super) address: SocketAddr,
     stages: Stages,
     codec: Codec,
-    opened: Opened,
+    decoded: DecodedBytes,
 }
 
 /// Decoded bytes that have passed through the stages, but have not been parsed yet.
 #[derive(Debug, Default)]
-struct Opened(Vec<u8>);
+struct DecodedBytes(Vec<u8>);
 
-impl Reader for Opened {
+impl Reader for DecodedBytes {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
         self.0.extend_from_slice(bytes);
         bytes.len()
@@ -85,11 +87,11 @@ impl Reader for Opened {
 
     /// There is no work budget here. Returns `false`, which stops decoding, once too much is
     /// buffered.
-    fn pay(&mut self, _steps: usize) -> bool {
-        self.0.len() <= OPENED_BYTES_MAX
+    fn charge(&mut self, _steps: usize) -> bool {
+        self.0.len() <= MAX_DECODED_BYTES
     }
 
-    fn is_known(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         false
     }
 }
@@ -103,15 +105,19 @@ impl Connection {
             address: SocketAddr::new(address.ip().to_canonical(), address.port()),
             stages: Stages::default(),
             codec: Codec::default(),
-            opened: Opened::default(),
+            decoded: DecodedBytes::default(),
         }
     }
 
     /// Performs the server side of a TLS handshake, and returns the peer's certificate. `link_kind`
     /// is for error messages.
-    pub(super) async fn accept_tls(&mut self, acceptor: &Arc<Acceptor>, what: &str) -> Shown {
+    pub(super) async fn accept_tls(
+        &mut self,
+        acceptor: &Arc<Acceptor>,
+        link_kind: &str,
+    ) -> TlsResult {
         let handshake = TlsHandshake::new(acceptor);
-        self.secure_within(acceptor.timeout(), handshake, Vec::new(), what)
+        self.tls_handshake_with_timeout(acceptor.timeout(), handshake, Vec::new(), link_kind)
             .await
     }
 
@@ -120,38 +126,42 @@ impl Connection {
         &mut self,
         connector: &Arc<Connector>,
         host: &str,
-        what: &str,
-    ) -> Shown {
+        link_kind: &str,
+    ) -> TlsResult {
         // Plaintext from before the handshake must not be mistaken for decrypted data.
-        if !self.opened.0.is_empty() {
-            return Err(Broken::Unexpected);
+        if !self.decoded.0.is_empty() {
+            return Err(HandshakeError::Unexpected);
         }
         let mut outgoing = Vec::new();
         let handshake = TlsHandshake::dial(connector, host, &mut outgoing);
-        self.secure_within(connector.timeout, handshake, outgoing, what)
+        self.tls_handshake_with_timeout(connector.timeout, handshake, outgoing, link_kind)
             .await
     }
 
-    async fn secure_within(
+    async fn tls_handshake_with_timeout(
         &mut self,
-        within: Duration,
+        time_limit: Duration,
         handshake: Result<TlsHandshake, Failure>,
         outgoing: Vec<u8>,
-        what: &str,
-    ) -> Shown {
-        let handshake = handshake.map_err(|failure| Broken::Failed(failure.text))?;
-        let secured = timeout(within, self.secure(handshake, outgoing, what)).await;
-        let late = |_| Broken::Failed(format!("TLS {what} handshake timeout"));
-        Ok(secured.map_err(late)??.peer.into_iter().next())
+        link_kind: &str,
+    ) -> TlsResult {
+        let handshake = handshake.map_err(|failure| HandshakeError::Failed(failure.text))?;
+        let tls_info = timeout(
+            time_limit,
+            self.tls_handshake(handshake, outgoing, link_kind),
+        )
+        .await;
+        let timed_out = |_| HandshakeError::Failed(format!("TLS {link_kind} handshake timeout"));
+        Ok(tls_info.map_err(timed_out)??.peer.into_iter().next())
     }
 
     /// Drives a TLS handshake to completion. `outgoing` may hold its first message.
-    async fn secure(
+    async fn tls_handshake(
         &mut self,
         mut handshake: TlsHandshake,
         mut outgoing: Vec<u8>,
-        what: &str,
-    ) -> Result<TlsInfo, Broken> {
+        link_kind: &str,
+    ) -> Result<TlsInfo, HandshakeError> {
         let mut incoming = Vec::new();
         let finished = loop {
             match handshake.advance(&mut incoming, &mut outgoing) {
@@ -165,71 +175,74 @@ impl Connection {
             incoming.extend(self.read().await?);
         };
         let sent = self.socket.write_all(&outgoing).await;
-        let failed = |text| Broken::Failed(format!("TLS {what} handshake error: {text}"));
-        let (stream, secured) = finished.map_err(|failure| failed(failure.text))?;
+        let to_error =
+            |text| HandshakeError::Failed(format!("TLS {link_kind} handshake error: {text}"));
+        let (stream, tls_info) = finished.map_err(|failure| to_error(failure.text))?;
         sent?;
         self.stages = Stages::encrypted(stream);
-        self.open(&mut incoming, Stages::open)?;
-        Ok(secured)
+        self.decode(&mut incoming, Stages::open)?;
+        Ok(tls_info)
     }
 
     /// Enables S2 framing in both directions, including for bytes that are already buffered.
-    pub(super) fn compress(&mut self, s2: S2) -> Result<(), Broken> {
-        self.stages.compress(s2);
-        let mut framed = std::mem::take(&mut self.opened.0);
-        self.open(&mut framed, Stages::open_decrypted)
+    pub(super) fn enable_compression(&mut self, s2: S2) -> Result<(), HandshakeError> {
+        self.stages.enable_s2(s2);
+        let mut framed = std::mem::take(&mut self.decoded.0);
+        self.decode(&mut framed, Stages::open_decrypted)
     }
 
     /// Enables WebSocket framing in both directions, including for bytes that are already buffered.
-    pub(super) fn frame(&mut self, framing: Framing) -> Result<(), Broken> {
-        self.stages.frame(framing);
-        let mut framed = std::mem::take(&mut self.opened.0);
-        self.open(&mut framed, Stages::open_decrypted)
+    pub(super) fn enable_websocket(&mut self, framing: Framing) -> Result<(), HandshakeError> {
+        self.stages.enable_framing(framing);
+        let mut framed = std::mem::take(&mut self.decoded.0);
+        self.decode(&mut framed, Stages::open_decrypted)
     }
 
     /// Waits for the head of an HTTP response.
-    pub(super) async fn expect_head(&mut self) -> Result<Vec<u8>, Broken> {
+    pub(super) async fn expect_http_head(&mut self) -> Result<Vec<u8>, HandshakeError> {
         loop {
-            match head_len(&self.opened.0) {
-                Some(len) => return Ok(self.opened.0.drain(..len).collect()),
-                None if self.opened.0.len() > REQUEST_BYTES_MAX => return Err(Broken::Unexpected),
+            match head_len(&self.decoded.0) {
+                Some(len) => return Ok(self.decoded.0.drain(..len).collect()),
+                None if self.decoded.0.len() > REQUEST_BYTES_MAX => {
+                    return Err(HandshakeError::Unexpected);
+                }
                 None => self.receive().await?,
             }
         }
     }
 
-    pub(super) async fn send(&mut self, line: &[u8]) -> Result<(), Broken> {
+    pub(super) async fn send(&mut self, line: &[u8]) -> Result<(), HandshakeError> {
         let slices = std::iter::once(line);
         let mut sealed = Vec::new();
-        let done = self
+        let result = self
             .stages
             .seal(slices, line.len(), &mut self.codec, &mut sealed);
-        done.map_err(|_| Broken::Closed)?;
+        result.map_err(|_| HandshakeError::Closed)?;
         Ok(self.socket.write_all(&sealed).await?)
     }
 
     /// Sends `-ERR` with the reason, and shuts the connection down.
-    pub(super) async fn refuse(&mut self, why: &str) {
-        let why = why.replace(['\r', '\n'], " ");
+    pub(super) async fn reject(&mut self, reason: &str) {
+        let reason = reason.replace(['\r', '\n'], " ");
         // The peer may already be gone.
-        let _ = self.send(format!("-ERR '{why}'\r\n").as_bytes()).await;
+        let _ = self.send(format!("-ERR '{reason}'\r\n").as_bytes()).await;
         let _ = self.socket.shutdown().await;
     }
 
     /// Waits for `CONNECT`, which must be the first operation.
-    pub(super) async fn expect_connect(&mut self) -> Result<RouteConnect, Broken> {
+    pub(super) async fn expect_connect(&mut self) -> Result<RouteConnect, HandshakeError> {
         let (connect, len) = self
             .peek(|op| match op {
                 RouteOp::Connect(json) => serde_json::from_slice(json).ok(),
                 _ => None,
             })
             .await?;
-        self.opened.0.drain(..len);
-        connect.ok_or(Broken::Unexpected)
+        self.decoded.0.drain(..len);
+        connect.ok_or(HandshakeError::Unexpected)
     }
 
     /// Waits for `INFO`, responding to pings in the meantime.
-    pub(super) async fn expect_info(&mut self) -> Result<RouteInfo, Broken> {
+    pub(super) async fn expect_info(&mut self) -> Result<RouteInfo, HandshakeError> {
         loop {
             // `Ok` is a reply to send before reading on. `Err` ends the wait, with the `INFO` if
             // there is a valid one.
@@ -239,27 +252,27 @@ impl Connection {
                 RouteOp::Pong | RouteOp::Ignored => Ok(&b""[..]),
                 _ => Err(None),
             };
-            let (answer_or_info, len) = self.peek(read).await?;
-            self.opened.0.drain(..len);
-            match answer_or_info {
-                Ok(answer) => self.send(answer).await?,
-                Err(info) => return info.map(|info| *info).ok_or(Broken::Unexpected),
+            let (reply_or_info, len) = self.peek(read).await?;
+            self.decoded.0.drain(..len);
+            match reply_or_info {
+                Ok(response) => self.send(response).await?,
+                Err(info) => return info.map(|info| *info).ok_or(HandshakeError::Unexpected),
             }
         }
     }
 
     /// Waits until the peer sends anything other than an error. The bytes stay buffered for the
     /// shard.
-    pub(super) async fn expect_no_error(&mut self) -> Result<(), Broken> {
-        while self.opened.0.is_empty() {
+    pub(super) async fn expect_no_error(&mut self) -> Result<(), HandshakeError> {
+        while self.decoded.0.is_empty() {
             self.receive().await?;
         }
         self.check_peer_error().await
     }
 
     /// Fails if the next buffered operation is an error.
-    pub(super) async fn check_peer_error(&mut self) -> Result<(), Broken> {
-        if self.opened.0.starts_with(b"-") {
+    pub(super) async fn check_peer_error(&mut self) -> Result<(), HandshakeError> {
+        if self.decoded.0.starts_with(b"-") {
             self.peek(|_| ()).await?;
         }
         Ok(())
@@ -271,111 +284,118 @@ impl Connection {
     }
 
     /// Converts the connection into a link that can be handed to a shard.
-    pub(super) fn into_link<Facts>(self, facts: Facts) -> io::Result<NewLink<Facts>> {
+    pub(super) fn into_link<Info>(self, info: Info) -> io::Result<NewLink<Info>> {
         let socket = self.socket.into_std()?;
         // Use blocking mode, like the sockets that the ring accepts.
         socket.set_nonblocking(false)?;
         Ok(NewLink {
             socket: socket.into(),
             stages: (!self.stages.is_empty()).then(|| Box::new(self.stages)),
-            opened: self.opened.0,
-            facts,
+            decoded: self.decoded.0,
+            info,
         })
     }
 
     /// Parses the next operation without consuming it. Also returns its length.
-    async fn peek<T>(&mut self, read: impl Fn(RouteOp<'_>) -> T) -> Result<(T, usize), Broken> {
+    async fn peek<T>(
+        &mut self,
+        read: impl Fn(RouteOp<'_>) -> T,
+    ) -> Result<(T, usize), HandshakeError> {
         loop {
-            match parser::parse(&self.opened.0, &LIMITS) {
+            match parser::parse(&self.decoded.0, &LIMITS) {
                 Ok(RouteStep::Op(RouteOp::Err(text), _)) => {
                     let text = String::from_utf8_lossy(text);
-                    return Err(Broken::Refused(text.trim_matches('\'').to_owned()));
+                    return Err(HandshakeError::RejectedByPeer(
+                        text.trim_matches('\'').to_owned(),
+                    ));
                 }
                 Ok(RouteStep::Op(op, len)) => return Ok((read(op), len)),
-                Ok(RouteStep::More(_)) => self.receive().await?,
-                Err(_) => return Err(Broken::Unexpected),
+                Ok(RouteStep::Incomplete(_)) => self.receive().await?,
+                Err(_) => return Err(HandshakeError::Unexpected),
             }
         }
     }
 
-    async fn receive(&mut self) -> Result<(), Broken> {
+    async fn receive(&mut self) -> Result<(), HandshakeError> {
         let mut bytes = self.read().await?;
-        self.open(&mut bytes, Stages::open)
+        self.decode(&mut bytes, Stages::open)
     }
 
-    async fn read(&mut self) -> Result<Vec<u8>, Broken> {
+    async fn read(&mut self) -> Result<Vec<u8>, HandshakeError> {
         let mut bytes = Vec::with_capacity(READ_BYTES);
         match self.socket.read_buf(&mut bytes).await? {
-            0 => Err(Broken::Closed),
+            0 => Err(HandshakeError::Closed),
             _ => Ok(bytes),
         }
     }
 
-    fn open(
+    fn decode(
         &mut self,
         bytes: &mut [u8],
-        through: fn(&mut Stages, &mut [u8], &mut Codec, &mut Opened) -> Intake,
-    ) -> Result<(), Broken> {
-        let intake = through(&mut self.stages, bytes, &mut self.codec, &mut self.opened);
-        match intake.end {
+        decode_fn: fn(&mut Stages, &mut [u8], &mut Codec, &mut DecodedBytes) -> DecodeResult,
+    ) -> Result<(), HandshakeError> {
+        let decode_result = decode_fn(&mut self.stages, bytes, &mut self.codec, &mut self.decoded);
+        match decode_result.end {
             // The buffer may still hold an error that the peer sent before closing.
-            Some(StreamEnd::Closed) if !self.opened.0.is_empty() => Ok(()),
-            Some(StreamEnd::Closed) => Err(Broken::Closed),
-            Some(StreamEnd::Tls(text) | StreamEnd::Malformed(text)) => Err(Broken::Failed(text)),
-            None if self.opened.0.len() > OPENED_BYTES_MAX => Err(Broken::Unexpected),
+            Some(StreamEnd::Closed) if !self.decoded.0.is_empty() => Ok(()),
+            Some(StreamEnd::Closed) => Err(HandshakeError::Closed),
+            Some(StreamEnd::Tls(text) | StreamEnd::Malformed(text)) => {
+                Err(HandshakeError::Failed(text))
+            }
+            None if self.decoded.0.len() > MAX_DECODED_BYTES => Err(HandshakeError::Unexpected),
             None => Ok(()),
         }
     }
 }
 
-impl Broken {
-    pub(super) fn late() -> Broken {
-        Broken::Failed("i/o timeout".to_owned())
+impl HandshakeError {
+    pub(super) fn timed_out() -> HandshakeError {
+        HandshakeError::Failed("i/o timeout".to_owned())
     }
 
     /// Classifies an unexpected HTTP response. Statuses 502 to 504 mean that a proxy or load
     /// balancer cannot reach any server.
-    pub(super) fn of_response(head: &[u8], why: String) -> Broken {
+    pub(super) fn from_response(head: &[u8], reason: String) -> HandshakeError {
         match head.split(|byte| *byte == b' ').nth(1) {
-            Some([b'5', b'0', b'2'..=b'4', ..]) => Broken::Unreachable(why),
-            _ => Broken::Failed(why),
+            Some([b'5', b'0', b'2'..=b'4', ..]) => HandshakeError::Unreachable(reason),
+            _ => HandshakeError::Failed(reason),
         }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {
-        matches!(self, Broken::Unreachable(_))
+        matches!(self, HandshakeError::Unreachable(_))
     }
 
     /// The error for a port that sends nothing. Unless this server has already started TLS, the
     /// port may be waiting for it. The message then suggests `setting`, the option that makes this
     /// server start with TLS.
-    pub(super) fn silent(has_begun: bool, setting: &str) -> Broken {
-        if has_begun {
-            Broken::late()
+    pub(super) fn no_greeting(has_started_tls: bool, setting: &str) -> HandshakeError {
+        if has_started_tls {
+            HandshakeError::timed_out()
         } else {
-            Broken::Failed(format!("i/o timeout; the port may need `{setting}`"))
+            HandshakeError::Failed(format!("i/o timeout; the port may need `{setting}`"))
         }
     }
 }
 
-impl From<io::Error> for Broken {
-    fn from(error: io::Error) -> Broken {
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> HandshakeError {
         match error.kind() {
-            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Broken::Closed,
-            _ => Broken::Failed(go_error(&error)),
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => HandshakeError::Closed,
+            _ => HandshakeError::Failed(go_error(&error)),
         }
     }
 }
 
-impl std::fmt::Display for Broken {
+impl std::fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Broken::Closed => "the other server closed the connection",
-            Broken::Unexpected => "Unknown Protocol Operation",
-            Broken::Refused(text)
-            | Broken::Unwanted(text)
-            | Broken::Failed(text)
-            | Broken::Unreachable(text) => text,
+            HandshakeError::Closed => "the other server closed the connection",
+            HandshakeError::Unexpected => "Unknown Protocol Operation",
+            HandshakeError::RejectedByPeer(text)
+            | HandshakeError::RejectedLocally(text)
+            | HandshakeError::Failed(text)
+            | HandshakeError::Unreachable(text) => text,
         })
     }
 }

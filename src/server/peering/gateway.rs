@@ -8,8 +8,8 @@
 //!   other clusters, RS+ … ───────►
 //! ```
 
-use super::connection::{Broken, Connection};
-use super::handshakes::{CONNECT_WITHIN, HANDSHAKE_WITHIN, NOT_AUTHORIZED};
+use super::connection::{Connection, HandshakeError};
+use super::handshakes::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, NOT_AUTHORIZED};
 use super::{Shared, attempts};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,79 +22,84 @@ use trunkline_configuration::config::cluster::{Compression, Login, RouteUrl};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Introduction, LinkInfo};
+use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Handshake, LinkInfo};
 
-const WHAT: &str = "gateway";
+const LINK_KIND: &str = "gateway";
 /// Maximum number of URLs that are dialled concurrently.
-const CANDIDATES_MAX: usize = 16;
+const MAX_CONCURRENT_DIALS: usize = 16;
 
 /// Runs the handshake for an inbound connection from another cluster.
 pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
-    match welcome(&shared, &mut connection).await {
-        Ok(facts) => shared.hand_over(connection, facts),
-        Err(Broken::Closed) => {
+    match handshake_inbound(&shared, &mut connection).await {
+        Ok(info) => shared.hand_over(connection, info),
+        Err(HandshakeError::Closed) => {
             let text = format!("{address} - Gateway connection closed before it was needed");
             shared.log(Level::Debug, text);
         }
-        Err(broken) => {
-            shared.note_refusal(
-                "Gateway",
-                address,
-                &broken.to_string(),
-                broken.is_expected(),
-            );
-            if matches!(broken, Broken::Unwanted(_) | Broken::Unexpected) {
+        Err(error) => {
+            shared.report_rejection("Gateway", address, &error.to_string(), error.is_expected());
+            if matches!(
+                error,
+                HandshakeError::RejectedLocally(_) | HandshakeError::Unexpected
+            ) {
                 // Best effort: a peer that does not read never gets the error.
-                let _ = timeout(CONNECT_WITHIN, connection.refuse(&broken.to_string())).await;
+                let _ = timeout(CONNECT_TIMEOUT, connection.reject(&error.to_string())).await;
             }
         }
     }
 }
 
-async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkInfo, Broken> {
-    let rules_number = shared.rules_number.get();
-    let rules = shared.gateways().borrow().options().admission();
+async fn handshake_inbound(
+    shared: &Shared,
+    connection: &mut Connection,
+) -> Result<LinkInfo, HandshakeError> {
+    let rules_version = shared.rules_version.get();
+    let rules = shared.gateways().borrow().options().to_cluster_auth();
     let tls = shared.tls.borrow().gateways.clone();
     let certificate = match tls {
-        Some(tls) => connection.accept_tls(&tls.acceptor, WHAT).await?,
+        Some(tls) => connection.accept_tls(&tls.acceptor, LINK_KIND).await?,
         None => None,
     };
-    let greeting = shared.gateways().borrow().own_info();
-    let began = shared.clock.now();
+    let greeting = shared.gateways().borrow().local_info();
+    let started_at = shared.clock.now();
     let login = async {
         connection.send(&greeting.line()).await?;
         connection.expect_connect().await
     };
-    let late = |_| Broken::Unwanted("Authentication Timeout".to_owned());
-    let connect = timeout(rules.auth_timeout(), login).await.map_err(late)??;
-    let round_trip = shared.clock.now().since(began);
+    let timed_out = |_| HandshakeError::RejectedLocally("Authentication Timeout".to_owned());
+    let connect = timeout(rules.auth_timeout(), login)
+        .await
+        .map_err(timed_out)??;
+    let round_trip = shared.clock.now().since(started_at);
     if connect.gateway.is_empty() {
         let text = "attempted to connect to gateway port";
-        return Err(Broken::Unwanted(text.to_owned()));
+        return Err(HandshakeError::RejectedLocally(text.to_owned()));
     }
     let login = Some(Login {
         user: connect.user,
         password: Secret::new(connect.pass),
     });
     let credentials = ServerCredentials { login, certificate };
-    let rest = async {
-        if shared.admits(credentials.clone(), rules).await {
+    let authenticate = async {
+        if shared.authenticate(credentials.clone(), rules).await {
             connection.expect_info().await
         } else {
-            Err(Broken::Unwanted(NOT_AUTHORIZED.to_owned()))
+            Err(HandshakeError::RejectedLocally(NOT_AUTHORIZED.to_owned()))
         }
     };
-    let info = timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)??;
+    let info = timeout(HANDSHAKE_TIMEOUT, authenticate)
+        .await
+        .map_err(timed_out)??;
     if info.gateway != connect.gateway {
-        return Err(Broken::Unexpected);
+        return Err(HandshakeError::Unexpected);
     }
-    shared.check_rules(rules_number)?;
-    let met = introduction(&greeting, info, connection, round_trip, credentials);
+    shared.check_rules_version(rules_version)?;
+    let peer = completed_handshake(&greeting, info, connection, round_trip, credentials);
     let mut gateways = shared.gateways().borrow_mut();
-    let facts = gateways.accepted(met, shared.clock.now());
-    facts.map_err(Broken::Unwanted)
+    let info = gateways.handle_inbound(peer, shared.clock.now());
+    info.map_err(HandshakeError::RejectedLocally)
 }
 
 /// Establishes the outbound link to another cluster.
@@ -102,110 +107,119 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
     // The error to report. One from a server that was reached takes precedence over one from a
     // server that is down.
     let mut failure = String::new();
-    let mut has_answer = false;
-    let mut left: Vec<&RouteUrl> = dial.urls.iter().collect();
-    while !left.is_empty() {
-        let count = left.len().min(CANDIDATES_MAX);
-        let each = left[..count].iter().map(|url| {
+    let mut has_reached_server = false;
+    let mut remaining: Vec<&RouteUrl> = dial.urls.iter().collect();
+    while !remaining.is_empty() {
+        let count = remaining.len().min(MAX_CONCURRENT_DIALS);
+        let connects = remaining[..count].iter().map(|url| {
             let text = format!("Connecting to gateway {:?} at {url}", dial.name);
             shared.log(Level::Debug, text);
-            shared.connect(&url.host, url.port, CONNECT_WITHIN)
+            shared.connect(&url.host, url.port, CONNECT_TIMEOUT)
         });
-        let (index, connected) = attempts::first_of(each).await;
-        let url = left[index];
-        let is_answer = connected.is_ok();
+        let (index, connected) = attempts::race(connects).await;
+        let url = remaining[index];
+        let is_connected = connected.is_ok();
         // After a connect, only the winner is used up. Otherwise all URLs of this round have
         // failed.
-        left.drain(if is_answer {
+        remaining.drain(if is_connected {
             index..index + 1
         } else {
             0..count
         });
-        let joined = match connected {
-            Ok(connected) => join(&shared, &dial, url, connected).await,
-            Err(broken) => Err(broken),
+        let result = match connected {
+            Ok(connected) => handshake_outbound(&shared, &dial, url, connected).await,
+            Err(error) => Err(error),
         };
         // Log this now, because another URL may succeed, or fail for a different reason.
-        if let Err(Broken::Unwanted(why) | Broken::Refused(why)) = &joined
-            && why.starts_with(DUPLICATE_NAME)
+        if let Err(HandshakeError::RejectedLocally(reason) | HandshakeError::RejectedByPeer(reason)) =
+            &result
+            && reason.starts_with(DUPLICATE_NAME)
         {
-            shared.log_rate_limited(format!("{url} - Gateway {:?}: {why:.320}", dial.name));
+            shared.log_rate_limited(format!("{url} - Gateway {:?}: {reason:.320}", dial.name));
         }
-        match joined {
+        match result {
             Ok(()) => return,
-            Err(_) if has_answer && !is_answer => {}
-            Err(broken) => (failure, has_answer) = (format!("{url}: {broken}"), is_answer),
+            Err(_) if has_reached_server && !is_connected => {}
+            Err(error) => (failure, has_reached_server) = (format!("{url}: {error}"), is_connected),
         }
     }
     let now = shared.clock.now();
-    (shared.gateways().borrow_mut()).dial_failed(&dial, &failure, now);
+    (shared.gateways().borrow_mut()).handle_dial_failure(&dial, &failure, now);
     shared.settle();
 }
 
-async fn join(
+async fn handshake_outbound(
     shared: &Shared,
     dial: &GatewayDial,
     url: &RouteUrl,
     (mut connection, round_trip): (Connection, Duration),
-) -> Result<(), Broken> {
-    let rules_number = shared.rules_number.get();
+) -> Result<(), HandshakeError> {
+    let rules_version = shared.rules_version.get();
     let connector = {
         let tls = shared.tls.borrow();
-        let usual = tls.gateways.as_ref().map(|both| &both.connector);
-        tls.of_clusters.get(&dial.name).or(usual).map(Arc::clone)
+        let default_connector = tls.gateways.as_ref().map(|endpoints| &endpoints.connector);
+        tls.by_cluster
+            .get(&dial.name)
+            .or(default_connector)
+            .map(Arc::clone)
     };
     let certificate = match &connector {
-        Some(connector) => connection.dial_tls(connector, &url.host, WHAT).await?,
+        Some(connector) => connection.dial_tls(connector, &url.host, LINK_KIND).await?,
         None => None,
     };
-    let own = shared.gateways().borrow().own_info();
-    let greetings = async {
+    let local_info = shared.gateways().borrow().local_info();
+    let exchange = async {
         let info = connection.expect_info().await?;
-        let verdict = shared.gateways().borrow().greeted(dial, &info);
-        if let Err(why) = verdict {
-            connection.refuse(&why).await;
-            return Err(Broken::Unwanted(why));
+        let verdict = shared.gateways().borrow().handle_first_info(dial, &info);
+        if let Err(reason) = verdict {
+            connection.reject(&reason).await;
+            return Err(HandshakeError::RejectedLocally(reason));
         }
         let login = url.login.clone().unwrap_or_default();
         let connect = RouteConnect {
             user: login.user,
             pass: login.password.expose().to_owned(),
             tls_required: connector.is_some(),
-            headers: own.headers,
-            name: own.server_id.clone(),
-            gateway: own.gateway.clone(),
+            headers: local_info.headers,
+            name: local_info.server_id.clone(),
+            gateway: local_info.gateway.clone(),
             ..RouteConnect::default()
         };
-        let lines = [connect.line(), own.line()].concat();
+        let lines = [connect.line(), local_info.line()].concat();
         connection.send(&lines).await?;
         connection.expect_no_error().await?;
         Ok(info)
     };
-    let late = |_| Broken::silent(connector.is_some(), "tls");
-    let info = timeout(HANDSHAKE_WITHIN, greetings).await.map_err(late)??;
-    shared.check_rules(rules_number)?;
+    let timed_out = |_| HandshakeError::no_greeting(connector.is_some(), "tls");
+    let info = timeout(HANDSHAKE_TIMEOUT, exchange)
+        .await
+        .map_err(timed_out)??;
+    shared.check_rules_version(rules_version)?;
     let credentials = ServerCredentials {
         login: None,
         certificate,
     };
-    let met = introduction(&own, info, &connection, round_trip, credentials);
+    let peer = completed_handshake(&local_info, info, &connection, round_trip, credentials);
     let now = shared.clock.now();
-    let facts = shared.gateways().borrow_mut().dialled(dial, met, now);
-    if let Some(facts) = facts {
-        shared.hand_over(connection, facts);
+    let info = shared
+        .gateways()
+        .borrow_mut()
+        .handle_dialled(dial, peer, now);
+    if let Some(info) = info {
+        shared.hand_over(connection, info);
     }
     Ok(())
 }
 
-fn introduction(
-    own: &RouteInfo,
+fn completed_handshake(
+    local_info: &RouteInfo,
     mut info: RouteInfo,
     connection: &Connection,
     round_trip: Duration,
     credentials: ServerCredentials,
-) -> Introduction {
-    info.headers &= own.headers;
-    Introduction {
+) -> Handshake {
+    info.headers &= local_info.headers;
+    Handshake {
         info,
         address: connection.address,
         compression: Compression::Off,

@@ -11,7 +11,7 @@
 //!   RS+ …, PONG ═════════════════►
 //! ```
 
-use super::connection::{Broken, Connection};
+use super::connection::{Connection, HandshakeError};
 use super::{Shared, replica_link};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -26,141 +26,165 @@ use trunkline_protocols::protocol::route::greeting::{PortKind, RouteConnect, Rou
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::{Dial, DialFailure, Introduction, LinkInfo, Refusal};
+use trunkline_routing::links::{Dial, DialFailure, Handshake, LinkInfo, Rejection};
 
 /// Timeout for connecting to one address.
-pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the rest of the handshake: after TLS on an outbound connection, and after `CONNECT`
 /// on an inbound one.
-pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const NOT_AUTHORIZED: &str = "Authorization Violation";
 
 /// The kind of link that an accepted connection becomes.
 enum AcceptedLink {
     Route(Box<LinkInfo>),
-    Replicas(Box<replica_link::Agreed>),
+    Replicas(Box<replica_link::ReplicaHandshake>),
 }
 
 /// Why an accepted connection did not become a link.
-enum Failure {
-    Broken(Broken),
+enum AcceptError {
+    Handshake(HandshakeError),
     /// An error whose text is sent to the peer.
-    Told(String),
-    Refused(Refusal),
+    Reported(String),
+    Refused(Rejection),
 }
 
 /// Runs the handshake for an inbound connection.
 pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
-    let welcomed = welcome(&shared, &mut connection).await;
-    let is_expected = matches!(&welcomed, Err(Failure::Broken(broken)) if broken.is_expected());
-    let (text, is_told) = match welcomed {
-        Ok(AcceptedLink::Route(facts)) => return shared.hand_over(connection, *facts),
+    let result = handshake_inbound(&shared, &mut connection).await;
+    let is_expected = matches!(&result, Err(AcceptError::Handshake(error)) if error.is_expected());
+    let (text, sends_error) = match result {
+        Ok(AcceptedLink::Route(info)) => return shared.hand_over(connection, *info),
         Ok(AcceptedLink::Replicas(agreed)) => {
-            if let Err(broken) = replica_link::hand_over(&shared, connection, *agreed) {
+            if let Err(error) = replica_link::hand_over(&shared, connection, *agreed) {
                 shared.log(
                     Level::Debug,
-                    format!("{address} - Replica link rejected: {broken}"),
+                    format!("{address} - Replica link rejected: {error}"),
                 );
                 // A replica link races with the route to its server, and is dialled again if it
                 // loses, so this rejection counts as expected.
-                shared.count_refusal(address, &broken.to_string(), true);
+                shared.count_rejection(address, &error.to_string(), true);
             }
             return;
         }
-        Err(Failure::Broken(Broken::Closed) | Failure::Refused(Refusal::Duplicate)) => {
+        Err(
+            AcceptError::Handshake(HandshakeError::Closed)
+            | AcceptError::Refused(Rejection::Duplicate),
+        ) => {
             let text = format!("{address} - Router connection closed before it was needed");
             return shared.log(Level::Debug, text);
         }
-        Err(Failure::Broken(broken)) => (broken.to_string(), broken == Broken::Unexpected),
-        Err(Failure::Refused(refusal)) => (refusal.to_string(), true),
-        Err(Failure::Told(text)) => (text, true),
+        Err(AcceptError::Handshake(error)) => {
+            (error.to_string(), error == HandshakeError::Unexpected)
+        }
+        Err(AcceptError::Refused(rejection)) => (rejection.to_string(), true),
+        Err(AcceptError::Reported(text)) => (text, true),
     };
-    shared.note_refusal("Route", address, &text, is_expected);
-    if is_told {
+    shared.report_rejection("Route", address, &text, is_expected);
+    if sends_error {
         // Best effort: a peer that does not read never gets the error.
-        let _ = timeout(CONNECT_WITHIN, connection.refuse(&text)).await;
+        let _ = timeout(CONNECT_TIMEOUT, connection.reject(&text)).await;
     }
 }
 
-async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<AcceptedLink, Failure> {
-    let rules_number = shared.rules_number.get();
-    let certificate = secure(shared, connection, None).await?;
-    let within = shared.membership().borrow().setup().options.auth_timeout();
-    let late = |_| Failure::Told("Authentication Timeout".to_owned());
-    let login = timeout(within, read_login(shared, connection)).await;
-    let (connect, round_trip) = login.map_err(late)??;
-    let login = Some(Login {
+async fn handshake_inbound(
+    shared: &Shared,
+    connection: &mut Connection,
+) -> Result<AcceptedLink, AcceptError> {
+    let rules_version = shared.rules_version.get();
+    let certificate = tls_handshake(shared, connection, None).await?;
+    let auth_timeout = shared.membership().borrow().setup().options.auth_timeout();
+    let timed_out = |_| AcceptError::Reported("Authentication Timeout".to_owned());
+    let connect_op = timeout(auth_timeout, read_login(shared, connection)).await;
+    let (connect, round_trip) = connect_op.map_err(timed_out)??;
+    let connect_op = Some(Login {
         user: connect.user.clone(),
         password: Secret::new(&connect.pass),
     });
-    let credentials = ServerCredentials { login, certificate };
-    let rest = async {
+    let credentials = ServerCredentials {
+        login: connect_op,
+        certificate,
+    };
+    let negotiate = async {
         check_login(shared, &connect, credentials.clone()).await?;
         let name = &connect.cluster;
         let is_dynamic = connect.cluster_dynamic;
-        shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
+        shared.update_membership(|membership, now| {
+            membership.reconcile_cluster_name(name, is_dynamic, now)
+        })?;
         let mut info = connection.expect_info().await?;
         let from = connection.address;
-        shared.change(|membership, now| membership.introduced(&info, from, now))?;
-        if let Some(asked) = info.trunkline_replica_link {
-            let met = Introduction {
+        shared.update_membership(|membership, now| {
+            membership.handle_inbound_info(&info, from, now)
+        })?;
+        if let Some(requested_shards) = info.trunkline_replica_link {
+            let peer = Handshake {
                 info,
                 address: connection.address,
                 compression: Compression::Off,
                 round_trip,
                 credentials,
             };
-            let agreed = replica_link::welcome(shared, connection, met, asked, rules_number);
+            let agreed = replica_link::handshake_inbound(
+                shared,
+                connection,
+                peer,
+                requested_shards,
+                rules_version,
+            );
             return Ok(AcceptedLink::Replicas(Box::new(agreed.await?)));
         }
         let compression = agreed_compression(shared, &info, round_trip)?;
-        if let Some(s2) = stage_for(compression) {
-            connection.compress(s2)?;
+        if let Some(s2) = s2_stage(compression) {
+            connection.enable_compression(s2)?;
             connection
-                .send(&own_info(shared, compression).line())
+                .send(&local_info_with_compression(shared, compression).line())
                 .await?;
             info = connection.expect_info().await?;
         }
-        let met = Introduction {
+        let peer = Handshake {
             info,
             address: connection.address,
             compression,
             round_trip,
             credentials,
         };
-        shared.check_rules(rules_number)?;
-        let facts = shared.change(|membership, now| membership.accepted(met, now))?;
-        Ok(AcceptedLink::Route(Box::new(facts)))
+        shared.check_rules_version(rules_version)?;
+        let info =
+            shared.update_membership(|membership, now| membership.handle_inbound(peer, now))?;
+        Ok(AcceptedLink::Route(Box::new(info)))
     };
-    timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
+    timeout(HANDSHAKE_TIMEOUT, negotiate)
+        .await
+        .map_err(timed_out)?
 }
 
 /// Sends `INFO` and waits for `CONNECT`. Also returns the round-trip time.
 async fn read_login(
     shared: &Shared,
     connection: &mut Connection,
-) -> Result<(RouteConnect, Duration), Failure> {
-    let greeting = shared.membership().borrow().own_info();
-    let began = shared.clock.now();
+) -> Result<(RouteConnect, Duration), AcceptError> {
+    let greeting = shared.membership().borrow().local_info();
+    let started_at = shared.clock.now();
     connection.send(&greeting.line()).await?;
     let connect = match connection.expect_connect().await {
-        Err(Broken::Unexpected) if greeting.auth_required => {
-            return Err(Failure::Told(NOT_AUTHORIZED.to_owned()));
+        Err(HandshakeError::Unexpected) if greeting.auth_required => {
+            return Err(AcceptError::Reported(NOT_AUTHORIZED.to_owned()));
         }
         other => other?,
     };
-    Ok((connect, shared.clock.now().since(began)))
+    Ok((connect, shared.clock.now().since(started_at)))
 }
 
 async fn check_login(
     shared: &Shared,
     connect: &RouteConnect,
     credentials: ServerCredentials,
-) -> Result<(), Failure> {
+) -> Result<(), AcceptError> {
     let options = shared.membership().borrow().setup().options.clone();
-    let text = if !shared.admits(credentials, options).await {
+    let text = if !shared.authenticate(credentials, options).await {
         NOT_AUTHORIZED
     } else if !connect.lang.is_empty() {
         "attempted to connect to route port"
@@ -169,7 +193,7 @@ async fn check_login(
     } else {
         return Ok(());
     };
-    Err(Failure::Told(text.to_owned()))
+    Err(AcceptError::Reported(text.to_owned()))
 }
 
 /// Establishes one outbound link to the server at the dial's address.
@@ -178,23 +202,25 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
         Level::Debug,
         format!("Trying to connect to route on {}", dial.url),
     );
-    let mut failure = DialFailure::Broken(format!("lookup {}: no such host", dial.url.host));
-    let addresses = addresses(&shared, &dial).await.unwrap_or_else(|why| {
-        failure = DialFailure::Broken(why);
+    let mut failure = DialFailure::Failed(format!("lookup {}: no such host", dial.url.host));
+    let addresses = addresses(&shared, &dial).await.unwrap_or_else(|reason| {
+        failure = DialFailure::Failed(reason);
         Vec::new()
     });
     for address in addresses {
         failure = match dial_address(&shared, &dial, address).await {
-            Ok((connection, facts)) => return shared.hand_over(connection, facts),
+            Ok((connection, info)) => return shared.hand_over(connection, info),
             Err(failure) => failure,
         };
         // A name may resolve to all servers of the cluster, so try its other addresses unless a
         // server rejected the dial.
-        if matches!(failure, DialFailure::Refused(_)) {
+        if matches!(failure, DialFailure::Rejected(_)) {
             break;
         }
     }
-    shared.change(|membership, now| membership.dial_failed(dial.id, &failure, now));
+    shared.update_membership(|membership, now| {
+        membership.handle_dial_failure(dial.id, &failure, now)
+    });
 }
 
 /// The addresses to try. A host name is resolved again for each dial.
@@ -204,7 +230,7 @@ async fn addresses(shared: &Shared, dial: &Dial) -> Result<Vec<SocketAddr>, Stri
     }
     let host = &dial.url.host;
     let port = dial.url.port;
-    shared.names.resolve(host, port, shared.clock).await
+    shared.resolver.resolve(host, port, shared.clock).await
 }
 
 async fn dial_address(
@@ -212,59 +238,66 @@ async fn dial_address(
     dial: &Dial,
     address: SocketAddr,
 ) -> Result<(Connection, LinkInfo), DialFailure> {
-    let late = |_| Broken::late();
-    let (mut connection, round_trip) = shared.connect_to(address, CONNECT_WITHIN).await?;
-    let rules_number = shared.rules_number.get();
-    let certificate = secure(shared, &mut connection, Some(&dial.url.host)).await?;
-    let joined = join(shared, dial, &mut connection, round_trip, certificate);
-    let met = timeout(HANDSHAKE_WITHIN, joined).await.map_err(late)??;
-    shared.check_rules(rules_number)?;
-    let facts = shared.change(|membership, now| membership.dialled(dial.id, met, now))?;
-    Ok((connection, facts))
+    let timed_out = |_| HandshakeError::timed_out();
+    let (mut connection, round_trip) = shared.connect_to(address, CONNECT_TIMEOUT).await?;
+    let rules_version = shared.rules_version.get();
+    let certificate = tls_handshake(shared, &mut connection, Some(&dial.url.host)).await?;
+    let handshake = handshake_outbound(shared, dial, &mut connection, round_trip, certificate);
+    let peer = timeout(HANDSHAKE_TIMEOUT, handshake)
+        .await
+        .map_err(timed_out)??;
+    shared.check_rules_version(rules_version)?;
+    let info = shared
+        .update_membership(|membership, now| membership.handle_dialled(dial.id, peer, now))?;
+    Ok((connection, info))
 }
 
-async fn join(
+async fn handshake_outbound(
     shared: &Shared,
     dial: &Dial,
     connection: &mut Connection,
     round_trip: Duration,
     certificate: Option<PeerCertificate>,
-) -> Result<Introduction, DialFailure> {
+) -> Result<Handshake, DialFailure> {
     let info = connection.expect_info().await?;
     // Never send the route's password to another kind of port.
     let port = info.port_kind();
     if port != PortKind::Route {
-        return Err(DialFailure::Refused(format!(
+        return Err(DialFailure::Rejected(format!(
             "this is not a route port, but {port}"
         )));
     }
-    let greeted = shared.change(|membership, now| membership.greeted(dial.id, &info, now));
-    if matches!(greeted, Err(DialFailure::Refused(_))) {
+    let verdict = shared
+        .update_membership(|membership, now| membership.handle_first_info(dial.id, &info, now));
+    if matches!(verdict, Err(DialFailure::Rejected(_))) {
         // The dial has failed, regardless of the peer's response.
         let _ = timeout(
-            CONNECT_WITHIN,
+            CONNECT_TIMEOUT,
             reveal_name_conflict(shared, dial, &info, connection),
         )
         .await;
     }
-    greeted?;
+    verdict?;
     let compression = agreed_compression(shared, &info, round_trip)?;
-    let own = own_info(shared, compression);
-    connection.send(&login(&own, &dial.url).line()).await?;
-    if let Some(s2) = stage_for(compression) {
-        connection.send(&own.line()).await?;
+    let local_info = local_info_with_compression(shared, compression);
+    connection
+        .send(&connect_op(&local_info, &dial.url).line())
+        .await?;
+    if let Some(s2) = s2_stage(compression) {
+        connection.send(&local_info.line()).await?;
         // A server that rejects the login sends its error uncompressed.
         connection.expect_no_error().await?;
-        connection.compress(s2)?;
+        connection.enable_compression(s2)?;
         connection.expect_info().await?;
     }
-    let mut request = shared.change(|membership, _| membership.ask_for_slot(dial.id, &info))?;
-    request.compression = own.compression;
+    let mut request =
+        shared.update_membership(|membership, _| membership.request_slot(dial.id, &info))?;
+    request.compression = local_info.compression;
     connection
         .send(&[&request.line(), reply::PING].concat())
         .await?;
     connection.expect_no_error().await?;
-    Ok(Introduction {
+    Ok(Handshake {
         info,
         address: connection.address,
         compression,
@@ -281,31 +314,31 @@ async fn join(
 async fn reveal_name_conflict(
     shared: &Shared,
     dial: &Dial,
-    theirs: &RouteInfo,
+    remote: &RouteInfo,
     connection: &mut Connection,
-) -> Result<(), Broken> {
-    let own = shared.membership().borrow().own_info();
-    let mut lines = login(&own, &dial.url).line();
-    if theirs.server_name == own.server_name {
-        lines.extend_from_slice(&own.line());
-    } else if theirs.cluster == own.cluster || theirs.cluster_dynamic {
+) -> Result<(), HandshakeError> {
+    let local_info = shared.membership().borrow().local_info();
+    let mut lines = connect_op(&local_info, &dial.url).line();
+    if remote.server_name == local_info.server_name {
+        lines.extend_from_slice(&local_info.line());
+    } else if remote.cluster == local_info.cluster || remote.cluster_dynamic {
         return Ok(());
     }
     connection.send(&lines).await?;
     connection.expect_no_error().await
 }
 
-pub(super) fn login(own: &RouteInfo, url: &RouteUrl) -> RouteConnect {
-    let login = url.login.clone().unwrap_or_default();
+pub(super) fn connect_op(local_info: &RouteInfo, url: &RouteUrl) -> RouteConnect {
+    let connect_op = url.login.clone().unwrap_or_default();
     RouteConnect {
         echo: true,
-        user: login.user,
-        pass: login.password.expose().to_owned(),
-        tls_required: own.tls_required,
-        headers: own.headers,
-        name: own.server_id.clone(),
-        cluster: own.cluster.clone(),
-        cluster_dynamic: own.cluster_dynamic,
+        user: connect_op.user,
+        pass: connect_op.password.expose().to_owned(),
+        tls_required: local_info.tls_required,
+        headers: local_info.headers,
+        name: local_info.server_id.clone(),
+        cluster: local_info.cluster.clone(),
+        cluster_dynamic: local_info.cluster_dynamic,
         lnoc: true,
         ..RouteConnect::default()
     }
@@ -313,15 +346,15 @@ pub(super) fn login(own: &RouteInfo, url: &RouteUrl) -> RouteConnect {
 
 /// Performs the TLS handshake if the cluster uses TLS: as the client if `dialled_host` is given,
 /// and otherwise as the server. Returns the peer's certificate.
-pub(super) async fn secure(
+pub(super) async fn tls_handshake(
     shared: &Shared,
     connection: &mut Connection,
-    dialled: Option<&str>,
-) -> Result<Option<PeerCertificate>, Broken> {
+    dialled_host: Option<&str>,
+) -> Result<Option<PeerCertificate>, HandshakeError> {
     let Some(tls) = shared.tls.borrow().routes.clone() else {
         return Ok(None);
     };
-    match dialled {
+    match dialled_host {
         Some(host) => connection.dial_tls(&tls.connector, host, "route").await,
         None => connection.accept_tls(&tls.acceptor, "route").await,
     }
@@ -331,44 +364,44 @@ fn agreed_compression(
     shared: &Shared,
     info: &RouteInfo,
     round_trip: Duration,
-) -> Result<Compression, Refusal> {
-    let unknown = || Refusal::Violation("unsupported route compression mode".to_owned());
-    let theirs = Compression::named(&info.compression).ok_or_else(unknown)?;
-    let own = shared.membership().borrow().setup().options.compression;
-    Ok(own.agreed(theirs, round_trip))
+) -> Result<Compression, Rejection> {
+    let unknown = || Rejection::Violation("unsupported route compression mode".to_owned());
+    let remote = Compression::from_name(&info.compression).ok_or_else(unknown)?;
+    let configured = shared.membership().borrow().setup().options.compression;
+    Ok(configured.negotiate(remote, round_trip))
 }
 
-pub(super) fn stage_for(compression: Compression) -> Option<S2> {
+pub(super) fn s2_stage(compression: Compression) -> Option<S2> {
     (compression != Compression::Off).then(|| S2::new(compression != Compression::Uncompressed))
 }
 
 /// This server's `INFO` once the compression is agreed. If `s2_auto` is configured, it is announced
 /// instead of the level that it chose.
-fn own_info(shared: &Shared, agreed: Compression) -> RouteInfo {
-    let mut info = shared.membership().borrow().own_info();
+fn local_info_with_compression(shared: &Shared, agreed: Compression) -> RouteInfo {
+    let mut info = shared.membership().borrow().local_info();
     if agreed == Compression::Off || info.compression != Compression::AUTO.name() {
         agreed.name().clone_into(&mut info.compression);
     }
     info
 }
 
-impl From<Broken> for Failure {
-    fn from(broken: Broken) -> Failure {
-        Failure::Broken(broken)
+impl From<HandshakeError> for AcceptError {
+    fn from(error: HandshakeError) -> AcceptError {
+        AcceptError::Handshake(error)
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Failure {
-        Failure::Refused(refusal)
+impl From<Rejection> for AcceptError {
+    fn from(rejection: Rejection) -> AcceptError {
+        AcceptError::Refused(rejection)
     }
 }
 
-impl From<Broken> for DialFailure {
-    fn from(broken: Broken) -> DialFailure {
-        match broken {
-            Broken::Refused(text) => DialFailure::Refused(text),
-            other => DialFailure::Broken(other.to_string()),
+impl From<HandshakeError> for DialFailure {
+    fn from(error: HandshakeError) -> DialFailure {
+        match error {
+            HandshakeError::RejectedByPeer(text) => DialFailure::Rejected(text),
+            other => DialFailure::Failed(other.to_string()),
         }
     }
 }

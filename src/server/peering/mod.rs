@@ -31,17 +31,17 @@ mod admission;
 mod attempts;
 mod certificates;
 mod connection;
+mod dns;
 mod gateway;
 mod handshakes;
 mod leaf;
-mod names;
 mod replica_link;
 mod revocation;
 mod tunnel;
 
-use connection::{Broken, Connection};
+use connection::{Connection, HandshakeError};
+use dns::DnsResolver;
 use futures_lite::future::or;
-use names::Names;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
@@ -78,21 +78,21 @@ use trunkline_runtime::doorbell::Doorbells;
 pub use certificates::Certificates;
 
 /// Maximum number of inbound handshakes in progress per port.
-const HANDSHAKES_MAX: usize = 256;
+const MAX_HANDSHAKES: usize = 256;
 /// Retry delay after a full mailbox or an accept error.
-const RETRY_AFTER: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Cluster changes within this interval are coalesced into one `INFO` for clients.
-const CHANGES_EVERY: Duration = Duration::from_millis(50);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(50);
 /// Rate limit for errors from unauthenticated servers. One per interval is logged as an error, and
 /// the rest at debug level.
-const STRANGERS_LOGGED_EVERY: Duration = Duration::from_millis(100);
+const UNAUTHENTICATED_LOG_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The thread's configuration. A reload can neither add nor remove `cluster` or `gateway`.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// This server's `INFO` fields that are common to all kinds of link.
-    pub own: RouteInfo,
-    pub cluster: Option<links::Setup>,
+    pub local_info: RouteInfo,
+    pub cluster: Option<links::ClusterSetup>,
     pub gateway: Option<GatewaySetup>,
     pub leafnodes: Leafnodes,
     /// The topology reported to the shards when there is no `cluster`.
@@ -107,24 +107,24 @@ pub struct Setup {
 pub struct Dependencies {
     pub route_socket: Option<OwnedFd>,
     pub gateway_socket: Option<OwnedFd>,
-    pub bells: Doorbells,
+    pub shard_doorbells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
     /// Link events from the shards. The channel is unbounded, because each link limits how many
     /// events it sends.
-    pub news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
+    pub link_events: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     pub secrets: Secrets,
 }
 
 /// A snapshot of the other servers, for clients and for the monitor.
-pub type Survey = (Topology, MeshStatus);
+pub type ClusterSnapshot = (Topology, MeshStatus);
 
 /// The supervisor's handle to the peering thread, which exits when this is dropped.
 #[derive(Debug)]
-pub struct Peering(UnboundedSender<Order>);
+pub struct Peering(UnboundedSender<PeeringCommand>);
 
 #[derive(Debug)]
-enum Order {
+enum PeeringCommand {
     Reload(Box<Setup>),
     Certificates(Box<Certificates>),
     LameDuck,
@@ -138,39 +138,39 @@ impl Peering {
     pub fn start(
         setup: Setup,
         dependencies: Dependencies,
-        changed: impl Fn(Survey) + Send + 'static,
+        on_change: impl Fn(ClusterSnapshot) + Send + 'static,
     ) -> io::Result<Peering> {
-        let (sender, orders) = unbounded_channel();
+        let (sender, commands) = unbounded_channel();
         tasks::spawn_thread("peering", async move || {
             let Dependencies {
                 route_socket,
                 gateway_socket,
-                bells,
+                shard_doorbells: doorbells,
                 clock,
                 logger,
-                news,
+                link_events: events,
                 secrets,
             } = dependencies;
-            let (mail, directives) = unbounded_channel();
+            let (directive_tx, directives) = unbounded_channel();
             let shared = Rc::new(Shared::new(
                 setup,
-                mail,
-                bells.clone(),
+                directive_tx,
+                doorbells.clone(),
                 secrets,
                 clock,
                 logger,
             ));
-            spawn_local(deliver(directives, bells));
-            spawn_local(Rc::clone(&shared).receive_link_events(news));
+            spawn_local(deliver_directives(directives, doorbells));
+            spawn_local(Rc::clone(&shared).receive_link_events(events));
             spawn_local(Rc::clone(&shared).dial_when_due());
-            spawn_local(Rc::clone(&shared).report_changes(changed));
+            spawn_local(Rc::clone(&shared).report_changes(on_change));
             let routes = route_socket.map(|socket| {
                 spawn_local(Rc::clone(&shared).accept(socket, "Route", handshakes::accept))
             });
             let gateways = gateway_socket.map(|socket| {
                 spawn_local(Rc::clone(&shared).accept(socket, "Gateway", gateway::accept))
             });
-            shared.follow(orders, [routes, gateways]).await;
+            shared.run_commands(commands, [routes, gateways]).await;
         })?;
         Ok(Peering(sender))
     }
@@ -178,16 +178,16 @@ impl Peering {
     /// Applies a new configuration, which the shards already have.
     pub fn reload(&self, setup: Setup) {
         // Sending cannot fail, because the thread lives as long as `self`.
-        let _ = self.0.send(Order::Reload(Box::new(setup)));
+        let _ = self.0.send(PeeringCommand::Reload(Box::new(setup)));
     }
 
     /// Installs new certificates, when only their files have changed.
     pub fn renew_certificates(&self, tls: Certificates) {
-        let _ = self.0.send(Order::Certificates(Box::new(tls)));
+        let _ = self.0.send(PeeringCommand::Certificates(Box::new(tls)));
     }
 
     pub fn enter_lame_duck(&self) {
-        let _ = self.0.send(Order::LameDuck);
+        let _ = self.0.send(PeeringCommand::LameDuck);
     }
 }
 
@@ -199,22 +199,22 @@ struct Shared {
     gateways: Option<RefCell<Gateways>>,
     hubs: RefCell<Hubs>,
     placement: RefCell<Placement>,
-    own: RefCell<RouteInfo>,
+    local_info: RefCell<RouteInfo>,
     /// The topology to report when there is no `membership` to provide one.
     topology: RefCell<Topology>,
     tls: RefCell<Certificates>,
-    mail: UnboundedSender<(ShardId, Directive)>,
-    bells: Doorbells,
-    names: Names,
+    directive_tx: UnboundedSender<(ShardId, Directive)>,
+    doorbells: Doorbells,
+    resolver: DnsResolver,
     /// Wakes the dialling task (index 0) and the reporting task (index 1).
     has_changed: [Notify; 2],
     /// Allows one password check at a time, so that guessing can occupy at most one core.
-    passwords: Arc<Semaphore>,
+    password_permit: Arc<Semaphore>,
     /// Incremented on each change to the admission rules.
-    rules_number: Cell<u64>,
+    rules_version: Cell<u64>,
     /// Incremented on each such change that requires all logins to be rechecked.
-    judgement_number: Cell<u64>,
-    stranger_logged_at: Cell<Option<Now>>,
+    recheck_version: Cell<u64>,
+    unauthenticated_logged_at: Cell<Option<Now>>,
     secrets: RefCell<Secrets>,
     clock: Clock,
     logger: Logger,
@@ -223,16 +223,20 @@ struct Shared {
 impl Shared {
     fn new(
         setup: Setup,
-        mail: UnboundedSender<(ShardId, Directive)>,
-        bells: Doorbells,
+        directive_tx: UnboundedSender<(ShardId, Directive)>,
+        doorbells: Doorbells,
         mut secrets: Secrets,
         clock: Clock,
         logger: Logger,
     ) -> Shared {
         let now = clock.now();
         let mut seed = || secrets.next_u64();
-        let membership = setup.cluster.map(|own| Membership::new(own, seed(), now));
-        let gateways = setup.gateway.map(|own| Gateways::new(own, seed(), now));
+        let membership = setup
+            .cluster
+            .map(|config| Membership::new(config, seed(), now));
+        let gateways = setup
+            .gateway
+            .map(|config| Gateways::new(config, seed(), now));
         let mut hubs = Hubs::new(setup.topology.cluster.clone(), seed());
         hubs.configure(&setup.leafnodes, now);
         Shared {
@@ -240,17 +244,17 @@ impl Shared {
             gateways: gateways.map(RefCell::new),
             hubs: RefCell::new(hubs),
             placement: RefCell::new(Placement::new(setup.shards)),
-            own: RefCell::new(setup.own),
+            local_info: RefCell::new(setup.local_info),
             topology: RefCell::new(setup.topology),
             tls: RefCell::new(setup.tls),
-            mail,
-            bells,
-            names: Names::default(),
+            directive_tx,
+            doorbells,
+            resolver: DnsResolver::default(),
             has_changed: [Notify::new(), Notify::new()],
-            passwords: Arc::new(Semaphore::new(1)),
-            rules_number: Cell::new(0),
-            judgement_number: Cell::new(0),
-            stranger_logged_at: Cell::new(None),
+            password_permit: Arc::new(Semaphore::new(1)),
+            rules_version: Cell::new(0),
+            recheck_version: Cell::new(0),
+            unauthenticated_logged_at: Cell::new(None),
             secrets: RefCell::new(secrets),
             clock,
             logger,
@@ -270,8 +274,8 @@ impl Shared {
     }
 
     /// Applies `f` to the membership, and executes the resulting effects.
-    fn change<T>(&self, act: impl FnOnce(&mut Membership, Now) -> T) -> T {
-        let result = act(&mut self.membership().borrow_mut(), self.clock.now());
+    fn update_membership<T>(&self, f: impl FnOnce(&mut Membership, Now) -> T) -> T {
+        let result = f(&mut self.membership().borrow_mut(), self.clock.now());
         self.settle();
         result
     }
@@ -283,7 +287,7 @@ impl Shared {
         let gossip = gateways.as_mut().map(|gateways| gateways.take_gossip());
         let mut effects = Vec::new();
         if let Some(mut membership) = self.membership.as_ref().map(RefCell::borrow_mut) {
-            hubs.follow_cluster(&membership.setup().own.cluster, self.clock.now());
+            hubs.set_cluster_name(&membership.setup().local_info.cluster, self.clock.now());
             if let Some(gateways) = &mut gateways {
                 gateways.update_neighbours(membership.neighbours());
                 membership.send_to_remotes(&gossip.unwrap_or_default());
@@ -291,14 +295,14 @@ impl Shared {
             effects = membership.take_effects();
         }
         effects.extend(hubs.take_effects());
-        effects.extend(gateways.iter_mut().flat_map(|all| all.take_effects()));
+        effects.extend(gateways.iter_mut().flat_map(|state| state.take_effects()));
         for effect in effects {
             match effect {
                 Effect::Log(record) => self.logger.log(record),
-                Effect::Order(link, order) => {
-                    let placed = self.placement.borrow().first_shard_of(link.number);
-                    let shard = placed.unwrap_or(link.shard);
-                    self.post(shard, Directive::Order(link.number, order));
+                Effect::Command(link, command) => {
+                    let placed_shard = self.placement.borrow().first_shard_of(link.number);
+                    let shard = placed_shard.unwrap_or(link.shard);
+                    self.post(shard, Directive::LinkCommand(link.number, command));
                 }
             }
         }
@@ -307,24 +311,25 @@ impl Shared {
 
     fn post(&self, shard: ShardId, directive: Directive) {
         // Sending cannot fail, because the delivery task lives as long as the thread.
-        let _ = self.mail.send((shard, directive));
+        let _ = self.directive_tx.send((shard, directive));
     }
 
     /// Hands a link to its shard. A server that is new to the cluster is also sent the gateway
     /// gossip.
-    fn hand_over(&self, connection: Connection, facts: LinkInfo) {
+    fn hand_over(&self, connection: Connection, info: LinkInfo) {
         let link = Link {
-            shard: self.placement.borrow_mut().place(&facts),
-            ..facts.link
+            shard: self.placement.borrow_mut().assign(&info),
+            ..info.link
         };
-        let is_first = facts.kind() == LinkKind::Route && facts.share.slot == RouteSlot::Pooled(0);
-        let Ok(new) = connection.into_link(facts) else {
-            return self.hear(link.number, LinkEvent::Ended { was_silent: false });
+        let is_first_route =
+            info.kind() == LinkKind::Route && info.share.slot == RouteSlot::Pooled(0);
+        let Ok(new_link) = connection.into_link(info) else {
+            return self.handle_link_event(link.number, LinkEvent::Ended { was_silent: false });
         };
-        self.post(link.shard, Directive::Link(Box::new(new)));
-        if let Some(gateways) = self.gateways.as_ref().filter(|_| is_first) {
-            let order = LinkCommand::Send(gateways.borrow().gossip_for_newcomer());
-            self.post(link.shard, Directive::Order(link.number, order));
+        self.post(link.shard, Directive::Link(Box::new(new_link)));
+        if let Some(gateways) = self.gateways.as_ref().filter(|_| is_first_route) {
+            let command = LinkCommand::Send(gateways.borrow().gossip_for_new_server());
+            self.post(link.shard, Directive::LinkCommand(link.number, command));
         }
         self.settle();
     }
@@ -334,88 +339,98 @@ impl Shared {
         &self,
         host: &str,
         port: u16,
-        within: Duration,
-    ) -> Result<(Connection, Duration), Broken> {
-        let addresses = self.names.resolve(host, port, self.clock).await;
-        let addresses = addresses.map_err(Broken::Unreachable)?;
+        time_limit: Duration,
+    ) -> Result<(Connection, Duration), HandshakeError> {
+        let addresses = self.resolver.resolve(host, port, self.clock).await;
+        let addresses = addresses.map_err(HandshakeError::Unreachable)?;
         if addresses.is_empty() {
-            return Err(Broken::Unreachable(format!("lookup {host}: no such host")));
+            return Err(HandshakeError::Unreachable(format!(
+                "lookup {host}: no such host"
+            )));
         }
-        let each = addresses.iter().map(|one| self.connect_to(*one, within));
-        let (_, connected) = attempts::first_of(each).await;
-        connected.map_err(|broken| Broken::Unreachable(broken.to_string()))
+        let connects = addresses
+            .iter()
+            .map(|address| self.connect_to(*address, time_limit));
+        let (_, connected) = attempts::race(connects).await;
+        connected.map_err(|error| HandshakeError::Unreachable(error.to_string()))
     }
 
     async fn connect_to(
         &self,
         address: SocketAddr,
-        within: Duration,
-    ) -> Result<(Connection, Duration), Broken> {
+        time_limit: Duration,
+    ) -> Result<(Connection, Duration), HandshakeError> {
         let attempt = || async move {
-            let began = self.clock.now();
+            let started_at = self.clock.now();
             let socket = TcpStream::connect(address).await?;
-            let round_trip = self.clock.now().since(began);
+            let round_trip = self.clock.now().since(started_at);
             Ok((Connection::new(socket, address), round_trip))
         };
-        let connected = timeout(within, attempts::renewing(attempt)).await;
-        connected.map_err(|_| Broken::late())?
+        let connected = timeout(time_limit, attempts::with_fresh_attempts(attempt)).await;
+        connected.map_err(|_| HandshakeError::timed_out())?
     }
 
     /// Logs, with rate limiting, an error that any host on the network can cause.
     fn log_rate_limited(&self, text: String) {
         let now = self.clock.now();
-        let last = self.stranger_logged_at.get();
-        let is_due = last.is_none_or(|at| now.since(at) >= STRANGERS_LOGGED_EVERY);
+        let last = self.unauthenticated_logged_at.get();
+        let is_due = last.is_none_or(|at| now.since(at) >= UNAUTHENTICATED_LOG_INTERVAL);
         if is_due {
-            self.stranger_logged_at.set(Some(now));
+            self.unauthenticated_logged_at.set(Some(now));
         }
         let level = if is_due { Level::Error } else { Level::Debug };
         self.log(level, text);
     }
 
     /// Logs and counts a rejected connection. `link_kind` names the kind of link.
-    fn note_refusal(&self, what: &str, address: SocketAddr, why: &str, is_expected: bool) {
-        self.log_rate_limited(format!("{address} - {what} refused: {why}"));
-        self.count_refusal(address, why, is_expected);
+    fn report_rejection(
+        &self,
+        link_kind: &str,
+        address: SocketAddr,
+        detail: &str,
+        is_expected: bool,
+    ) {
+        self.log_rate_limited(format!("{address} - {link_kind} refused: {detail}"));
+        self.count_rejection(address, detail, is_expected);
     }
 
-    fn count_refusal(&self, address: SocketAddr, why: &str, is_expected: bool) {
-        let (name, text) = match why {
+    fn count_rejection(&self, address: SocketAddr, detail: &str, is_expected: bool) {
+        let (name, text) = match detail {
             handshakes::NOT_AUTHORIZED => (
                 "link_authentication",
                 "the credentials of a route or gateway are wrong",
             ),
             _ => ("link_handshake", "a route or gateway handshake failed"),
         };
-        let reason = Reason::new(Outcome::RefusedConnection, name).expected_if(is_expected);
-        let mut failure = Failure::new(reason, text).with_detail(why);
-        failure.whom.client = address.ip().to_string();
-        self.bells.count_failure(failure);
+        let reason = Reason::new(Outcome::RejectedConnection, name).expected_if(is_expected);
+        let mut failure = Failure::new(reason, text).with_detail(detail);
+        failure.scope.client = address.ip().to_string();
+        self.doorbells.count_failure(failure);
     }
 
     fn log(&self, level: Level, text: String) {
         self.logger.log(Record::new(level, text));
     }
 
-    async fn follow(
+    async fn run_commands(
         self: Rc<Self>,
-        mut orders: UnboundedReceiver<Order>,
-        accepting: [Option<JoinHandle<()>>; 2],
+        mut commands: UnboundedReceiver<PeeringCommand>,
+        accept_tasks: [Option<JoinHandle<()>>; 2],
     ) {
-        while let Some(order) = orders.recv().await {
-            match order {
-                Order::Reload(setup) => {
-                    let before = self.rules();
+        while let Some(command) = commands.recv().await {
+            match command {
+                PeeringCommand::Reload(setup) => {
+                    let old_rules = self.rules();
                     self.reload(*setup);
-                    self.recheck_links_if_changed(&before);
+                    self.recheck_links_if_changed(&old_rules);
                     self.close_revoked_links();
                 }
-                Order::Certificates(tls) => {
+                PeeringCommand::Certificates(tls) => {
                     self.tls.replace(*tls);
                     self.close_revoked_links();
                 }
-                Order::LameDuck => {
-                    accepting.iter().flatten().for_each(JoinHandle::abort);
+                PeeringCommand::LameDuck => {
+                    accept_tasks.iter().flatten().for_each(JoinHandle::abort);
                     self.enter_lame_duck();
                 }
             }
@@ -426,7 +441,7 @@ impl Shared {
     fn reload(&self, setup: Setup) {
         let now = self.clock.now();
         self.tls.replace(setup.tls);
-        self.own.replace(setup.own);
+        self.local_info.replace(setup.local_info);
         self.topology.replace(setup.topology);
         self.hubs.borrow_mut().configure(&setup.leafnodes, now);
         if let Some(cluster) = setup.cluster {
@@ -449,32 +464,36 @@ impl Shared {
 
     async fn receive_link_events(
         self: Rc<Self>,
-        mut news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
+        mut events: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     ) {
-        while let Some((number, news)) = news.recv().await {
-            self.hear(number, news);
+        while let Some((number, events)) = events.recv().await {
+            self.handle_link_event(number, events);
         }
     }
 
     /// Passes a link event to all state machines. Each recognizes its own links by number.
-    fn hear(&self, number: ClientNumber, news: LinkEvent) {
+    fn handle_link_event(&self, number: ClientNumber, event: LinkEvent) {
         let now = self.clock.now();
-        if matches!(news, LinkEvent::Ended { .. }) {
-            self.placement.borrow_mut().forget(number);
+        if matches!(event, LinkEvent::Ended { .. }) {
+            self.placement.borrow_mut().remove(number);
         }
-        self.hubs.borrow_mut().hear(number, &news, now);
+        self.hubs
+            .borrow_mut()
+            .handle_link_event(number, &event, now);
         if let Some(mut gateways) = self.gateways.as_ref().map(RefCell::borrow_mut) {
             let mut membership = self.membership.iter();
-            let is_route = membership.any(|all| all.borrow().has_link(number));
-            match &news {
+            let is_route = membership.any(|state| state.borrow().has_link(number));
+            match &event {
                 LinkEvent::Info(info) if is_route && info.gateway_cmd == GATEWAY_GOSSIP => {
                     gateways.learn(info, now);
                 }
-                news => gateways.hear(number, news, now),
+                event => gateways.handle_link_event(number, event, now),
             }
         }
         if let Some(membership) = &self.membership {
-            membership.borrow_mut().hear(number, news, now);
+            membership
+                .borrow_mut()
+                .handle_link_event(number, event, now);
         }
         self.settle();
     }
@@ -482,17 +501,17 @@ impl Shared {
     async fn dial_when_due(self: Rc<Self>) {
         loop {
             let now = self.clock.now();
-            let deadline = self.begin_dials(now);
-            let changed = self.has_changed[0].notified();
+            let deadline = self.start_dials(now);
+            let notified = self.has_changed[0].notified();
             match deadline {
-                Some(at) => or(changed, sleep(at.since(now))).await,
-                None => changed.await,
+                Some(at) => or(notified, sleep(at.since(now))).await,
+                None => notified.await,
             }
         }
     }
 
     /// Starts the dials that are due, and returns the deadline of the next one.
-    fn begin_dials(self: &Rc<Self>, now: Now) -> Option<Now> {
+    fn start_dials(self: &Rc<Self>, now: Now) -> Option<Now> {
         let mut hubs = self.hubs.borrow_mut();
         while let Some(dial) = hubs.next_dial(now) {
             spawn_local(leaf::dial(Rc::clone(self), dial));
@@ -516,19 +535,19 @@ impl Shared {
         deadlines.into_iter().flatten().min()
     }
 
-    async fn report_changes(self: Rc<Self>, changed: impl Fn(Survey)) {
+    async fn report_changes(self: Rc<Self>, on_change: impl Fn(ClusterSnapshot)) {
         let mut last = None;
         loop {
-            let survey = self.survey();
-            if last.as_ref() != Some(&survey) {
-                changed(last.insert(survey).clone());
-                sleep(CHANGES_EVERY).await;
+            let snapshot = self.snapshot();
+            if last.as_ref() != Some(&snapshot) {
+                on_change(last.insert(snapshot).clone());
+                sleep(COALESCE_INTERVAL).await;
             }
             self.has_changed[1].notified().await;
         }
     }
 
-    fn survey(&self) -> Survey {
+    fn snapshot(&self) -> ClusterSnapshot {
         let (topology, mut status) = match self.membership.as_ref().map(RefCell::borrow) {
             Some(membership) => (membership.topology(), membership.status()),
             None => (self.topology.borrow().clone(), MeshStatus::default()),
@@ -545,13 +564,16 @@ impl Shared {
     async fn accept<F: Future<Output = ()> + 'static>(
         self: Rc<Self>,
         socket: OwnedFd,
-        what: &str,
-        greet: fn(Rc<Shared>, TcpStream, SocketAddr) -> F,
+        link_kind: &str,
+        handshake_fn: fn(Rc<Shared>, TcpStream, SocketAddr) -> F,
     ) {
         let listener = match TcpListener::from_std(socket.into()) {
             Ok(listener) => listener,
             Err(error) => {
-                return self.log(Level::Error, format!("{what}s are not accepted: {error}"));
+                return self.log(
+                    Level::Error,
+                    format!("{link_kind}s are not accepted: {error}"),
+                );
             }
         };
         let mut handshakes: VecDeque<JoinHandle<()>> = VecDeque::new();
@@ -559,30 +581,33 @@ impl Shared {
             let (socket, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    self.log_rate_limited(format!("Temporary {what} Accept Error ({error})"));
-                    sleep(RETRY_AFTER).await;
+                    self.log_rate_limited(format!("Temporary {link_kind} Accept Error ({error})"));
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
             handshakes.retain(|handshake| !handshake.is_finished());
-            if handshakes.len() >= HANDSHAKES_MAX {
+            if handshakes.len() >= MAX_HANDSHAKES {
                 handshakes.pop_front().iter().for_each(JoinHandle::abort);
-                let reason = Reason::new(Outcome::RefusedConnection, "link_handshakes");
+                let reason = Reason::new(Outcome::RejectedConnection, "link_handshakes");
                 let text = "too many handshakes of routes or gateways are under way";
-                self.bells.count_failure(Failure::new(reason, text));
+                self.doorbells.count_failure(Failure::new(reason, text));
             }
-            handshakes.push_back(spawn_local(greet(Rc::clone(&self), socket, address)));
+            handshakes.push_back(spawn_local(handshake_fn(Rc::clone(&self), socket, address)));
         }
     }
 }
 
 /// Delivers directives to their shards in order, retrying while a mailbox is full.
-async fn deliver(mut directives: UnboundedReceiver<(ShardId, Directive)>, bells: Doorbells) {
+async fn deliver_directives(
+    mut directives: UnboundedReceiver<(ShardId, Directive)>,
+    doorbells: Doorbells,
+) {
     while let Some((shard, directive)) = directives.recv().await {
-        let mut waiting = bells.tell(shard, directive);
-        while let Some(directive) = waiting {
-            sleep(RETRY_AFTER).await;
-            waiting = bells.tell(shard, directive);
+        let mut unsent = doorbells.try_send(shard, directive);
+        while let Some(directive) = unsent {
+            sleep(RETRY_DELAY).await;
+            unsent = doorbells.try_send(shard, directive);
         }
     }
 }

@@ -11,81 +11,90 @@
 //! ```
 
 use super::Shared;
-use super::connection::{Broken, Connection};
-use super::handshakes::{CONNECT_WITHIN, HANDSHAKE_WITHIN, login, secure, stage_for};
+use super::connection::{Connection, HandshakeError};
+use super::handshakes::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, connect_op, s2_stage, tls_handshake};
 use std::rc::Rc;
 use tokio::time::timeout;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::route::greeting::{PortKind, RouteInfo};
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::links::{Introduction, LinkEvent, Refusal, ReplicaDial};
+use trunkline_routing::links::{Handshake, LinkEvent, Rejection, ReplicaDial};
 use trunkline_runtime::directive::Directive;
 
 /// The result of a completed handshake, ready to be handed to its shard.
-pub(super) struct Agreed {
-    met: Introduction,
+pub(super) struct ReplicaHandshake {
+    peer: Handshake,
     /// The local shard and the remote shard.
     shards: [u8; 2],
-    rules_number: u64,
+    rules_version: u64,
 }
 
 /// Responds to an authenticated server that has requested a link between `requested_shards`.
-pub(super) async fn welcome(
+pub(super) async fn handshake_inbound(
     shared: &Shared,
     connection: &mut Connection,
-    mut met: Introduction,
-    asked: [u8; 2],
-    rules_number: u64,
-) -> Result<Agreed, Broken> {
-    met.compression = Compression::named(&met.info.compression).ok_or(Broken::Unexpected)?;
-    let own = shared.membership().borrow().own_info();
-    connection.send(&own.line()).await?;
-    if let Some(s2) = stage_for(met.compression) {
-        connection.compress(s2)?;
+    mut peer: Handshake,
+    requested_shards: [u8; 2],
+    rules_version: u64,
+) -> Result<ReplicaHandshake, HandshakeError> {
+    peer.compression =
+        Compression::from_name(&peer.info.compression).ok_or(HandshakeError::Unexpected)?;
+    let local_info = shared.membership().borrow().local_info();
+    connection.send(&local_info.line()).await?;
+    if let Some(s2) = s2_stage(peer.compression) {
+        connection.enable_compression(s2)?;
     }
-    Ok(Agreed {
-        met,
+    Ok(ReplicaHandshake {
+        peer,
         // The dialling server lists its own shard first, so swap them.
-        shards: [asked[1], asked[0]],
-        rules_number,
+        shards: [requested_shards[1], requested_shards[0]],
+        rules_version,
     })
 }
 
 /// Establishes one outbound replica link.
 pub(super) async fn dial(shared: Rc<Shared>, dial: ReplicaDial) {
-    let joined = join(&shared, &dial).await;
-    let made = joined.and_then(|(connection, agreed)| hand_over(&shared, connection, agreed));
-    let failure = made.err().map(|broken| broken.to_string());
-    shared.change(|membership, _| membership.replica_dial_ended(&dial, failure.as_deref()));
+    let connected = handshake_outbound(&shared, &dial).await;
+    let result =
+        connected.and_then(|(connection, handshake)| hand_over(&shared, connection, handshake));
+    let failure = result.err().map(|error| error.to_string());
+    shared.update_membership(|membership, _| {
+        membership.handle_replica_dial_end(&dial, failure.as_deref())
+    });
 }
 
-async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed), Broken> {
-    let (mut connection, _) = shared.connect_to(dial.address, CONNECT_WITHIN).await?;
-    let rules_number = shared.rules_number.get();
-    let certificate = secure(shared, &mut connection, Some(&dial.url.host)).await?;
-    let greetings = async {
+async fn handshake_outbound(
+    shared: &Shared,
+    dial: &ReplicaDial,
+) -> Result<(Connection, ReplicaHandshake), HandshakeError> {
+    let (mut connection, _) = shared.connect_to(dial.address, CONNECT_TIMEOUT).await?;
+    let rules_version = shared.rules_version.get();
+    let certificate = tls_handshake(shared, &mut connection, Some(&dial.url.host)).await?;
+    let exchange = async {
         let info = connection.expect_info().await?;
         // Never send the route's password to a different server.
         if info.port_kind() != PortKind::Route || info.server_id != dial.server_id {
-            return Err(Broken::Failed("a different server responded".to_owned()));
+            return Err(HandshakeError::Failed(
+                "a different server responded".to_owned(),
+            ));
         }
         let request = RouteInfo {
             trunkline_replica_link: Some(dial.shards),
             compression: dial.compression.name().to_owned(),
-            ..shared.membership().borrow().own_info()
+            ..shared.membership().borrow().local_info()
         };
-        let lines = [login(&request, &dial.url).line(), request.line()].concat();
-        let began = shared.clock.now();
+        let lines = [connect_op(&request, &dial.url).line(), request.line()].concat();
+        let started_at = shared.clock.now();
         connection.send(&lines).await?;
         connection.expect_info().await?;
-        Ok((info, shared.clock.now().since(began)))
+        Ok((info, shared.clock.now().since(started_at)))
     };
-    let greeted = timeout(HANDSHAKE_WITHIN, greetings).await;
-    let (info, round_trip) = greeted.map_err(|_| Broken::late())??;
-    if let Some(s2) = stage_for(dial.compression) {
-        connection.compress(s2)?;
+    let exchanged = timeout(HANDSHAKE_TIMEOUT, exchange).await;
+    let (info, round_trip) = exchanged.map_err(|_| HandshakeError::timed_out())??;
+    if let Some(s2) = s2_stage(dial.compression) {
+        connection.enable_compression(s2)?;
     }
-    let met = Introduction {
+    let peer = Handshake {
         info,
         address: connection.address,
         compression: dial.compression,
@@ -95,12 +104,12 @@ async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed
             certificate,
         },
     };
-    let agreed = Agreed {
-        met,
+    let handshake = ReplicaHandshake {
+        peer,
         shards: dial.shards,
-        rules_number,
+        rules_version,
     };
-    Ok((connection, agreed))
+    Ok((connection, handshake))
 }
 
 /// Registers a link and hands it to its shard without yielding in between, so that no command about
@@ -108,19 +117,20 @@ async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed
 pub(super) fn hand_over(
     shared: &Shared,
     connection: Connection,
-    agreed: Agreed,
-) -> Result<(), Broken> {
-    shared.check_rules(agreed.rules_number)?;
-    let Agreed { met, shards, .. } = agreed;
-    let made = shared.change(|membership, now| membership.replica_link_made(met, shards, now));
-    let facts = made.map_err(|refusal| match refusal {
-        Refusal::Duplicate => Broken::Closed,
-        other => Broken::Unwanted(other.to_string()),
+    handshake: ReplicaHandshake,
+) -> Result<(), HandshakeError> {
+    shared.check_rules_version(handshake.rules_version)?;
+    let ReplicaHandshake { peer, shards, .. } = handshake;
+    let result = shared
+        .update_membership(|membership, now| membership.register_replica_link(peer, shards, now));
+    let info = result.map_err(|rejection| match rejection {
+        Rejection::Duplicate => HandshakeError::Closed,
+        other => HandshakeError::RejectedLocally(other.to_string()),
     })?;
-    let link = facts.link;
-    match connection.into_link(facts) {
-        Ok(new) => shared.post(link.shard, Directive::ReplicaLink(Box::new(new))),
-        Err(_) => shared.hear(link.number, LinkEvent::Ended { was_silent: false }),
+    let link = info.link;
+    match connection.into_link(info) {
+        Ok(new_link) => shared.post(link.shard, Directive::ReplicaLink(Box::new(new_link))),
+        Err(_) => shared.handle_link_event(link.number, LinkEvent::Ended { was_silent: false }),
     }
     Ok(())
 }

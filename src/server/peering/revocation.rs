@@ -18,21 +18,25 @@ impl Shared {
             return;
         }
         // Invalidate the handshakes in progress, which use the old lists.
-        self.rules_number.set(self.rules_number.get() + 1);
+        self.rules_version.set(self.rules_version.get() + 1);
         if let Some(membership) = &self.membership {
-            let connector = tls.routes.as_ref().map(|both| &both.connector);
+            let connector = tls.routes.as_ref().map(|endpoints| &endpoints.connector);
             let mut membership = membership.borrow_mut();
-            let mut all = membership.credentials();
-            all.retain(|shown| is_revoked(connector, shown));
-            for shown in all {
-                membership.lock_out(&shown, LinkCloseReason::Revoked, self.clock.now());
+            let mut revoked = membership.distinct_credentials();
+            revoked.retain(|credentials| is_revoked(connector, credentials));
+            for credentials in revoked {
+                membership.close_with_credentials(
+                    &credentials,
+                    LinkCloseReason::Revoked,
+                    self.clock.now(),
+                );
             }
         }
         if let Some(gateways) = &self.gateways {
-            let usual = tls.gateways.as_ref().map(|both| &both.connector);
-            gateways.borrow_mut().close_revoked(|dialled, shown| {
-                let own = dialled.and_then(|name| tls.of_clusters.get(name));
-                is_revoked(own.or(usual), shown)
+            let default_connector = tls.gateways.as_ref().map(|endpoints| &endpoints.connector);
+            gateways.borrow_mut().close_revoked(|dialled, credentials| {
+                let cluster_connector = dialled.and_then(|name| tls.by_cluster.get(name));
+                is_revoked(cluster_connector.or(default_connector), credentials)
             });
         }
         self.close_revoked_hubs();
@@ -41,15 +45,18 @@ impl Shared {
     /// Checks the links to leaf node remotes. [`Shared::settle`] must be called afterwards.
     pub(super) fn close_revoked_hubs(&self) {
         let tls = self.tls.borrow();
-        self.hubs.borrow_mut().close_revoked(|index, shown| {
-            let connector = tls.of_remotes.get(index).and_then(|one| one.hub.as_ref());
-            is_revoked(connector, shown)
+        self.hubs.borrow_mut().close_revoked(|index, credentials| {
+            let connector = tls
+                .remotes
+                .get(index)
+                .and_then(|remote| remote.hub.as_ref());
+            is_revoked(connector, credentials)
         });
     }
 }
 
-fn is_revoked(connector: Option<&Arc<Connector>>, shown: &ServerCredentials) -> bool {
+fn is_revoked(connector: Option<&Arc<Connector>>, credentials: &ServerCredentials) -> bool {
     let revocations = connector.and_then(|connector| connector.revocations.as_ref());
-    let both = revocations.zip(shown.certificate.as_ref());
-    both.is_some_and(|(revocations, own)| revocations.revokes(own))
+    let pair = revocations.zip(credentials.certificate.as_ref());
+    pair.is_some_and(|(revocations, certificate)| revocations.is_revoked(certificate))
 }

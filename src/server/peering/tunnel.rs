@@ -5,7 +5,7 @@
 //! socket pair.
 
 use super::Shared;
-use super::connection::{Broken, Connection};
+use super::connection::{Connection, HandshakeError};
 use futures_lite::future::or;
 use rustls::pki_types::ServerName;
 use std::os::fd::OwnedFd;
@@ -27,55 +27,62 @@ pub(super) async fn open(
     tls: Option<Arc<Connector>>,
     url: &LeafUrl,
     dial_timeout: Duration,
-) -> Result<(Connection, Duration), Broken> {
-    let within = proxy.timeout.unwrap_or(dial_timeout);
-    let connected = shared.connect(&proxy.host, proxy.port, within).await;
-    let failed = |why| Broken::Unreachable(format!("failed to connect to proxy: {why}"));
-    let (mut connection, _) = connected.map_err(failed)?;
+) -> Result<(Connection, Duration), HandshakeError> {
+    let time_limit = proxy.timeout.unwrap_or(dial_timeout);
+    let connected = shared.connect(&proxy.host, proxy.port, time_limit).await;
+    let to_error =
+        |reason| HandshakeError::Unreachable(format!("failed to connect to proxy: {reason}"));
+    let (mut connection, _) = connected.map_err(to_error)?;
     if let Some(connector) = tls {
-        let secured = timeout(
+        let tls = timeout(
             connector.timeout,
-            relay(connection, &connector, &proxy.host),
+            relay_tls(connection, &connector, &proxy.host),
         )
         .await;
-        let secured = secured.unwrap_or_else(|_| Err(Broken::late()));
-        let failed = |why| Broken::Failed(format!("proxy TLS handshake failed: {why}"));
-        connection = secured.map_err(failed)?;
+        let tls = tls.unwrap_or_else(|_| Err(HandshakeError::timed_out()));
+        let to_error =
+            |reason| HandshakeError::Failed(format!("proxy TLS handshake failed: {reason}"));
+        connection = tls.map_err(to_error)?;
     }
     let request = tunnel_request(url, proxy.login.as_ref());
-    let began = shared.clock.now();
+    let started_at = shared.clock.now();
     let exchange = async {
         connection.send(request.as_bytes()).await?;
-        connection.expect_head().await
+        connection.expect_http_head().await
     };
-    let response = timeout(within, exchange).await;
+    let response = timeout(time_limit, exchange).await;
     // A proxy stays silent while the hub's host is not responding, so a timeout counts as
     // unreachable.
-    let response = response.unwrap_or_else(|_| Err(Broken::late()));
-    let failed = |why| Broken::Unreachable(format!("failed to read proxy response: {why}"));
-    let response = response.map_err(failed)?;
-    check_tunnel(&response).map_err(|why| Broken::of_response(&response, why))?;
-    Ok((connection, shared.clock.now().since(began)))
+    let response = response.unwrap_or_else(|_| Err(HandshakeError::timed_out()));
+    let to_error =
+        |reason| HandshakeError::Unreachable(format!("failed to read proxy response: {reason}"));
+    let response = response.map_err(to_error)?;
+    check_tunnel(&response).map_err(|reason| HandshakeError::from_response(&response, reason))?;
+    Ok((connection, shared.clock.now().since(started_at)))
 }
 
 /// Performs the TLS handshake with the proxy. Returns a connection that carries the decrypted
 /// bytes.
-async fn relay(outer: Connection, connector: &Connector, host: &str) -> Result<Connection, Broken> {
+async fn relay_tls(
+    proxy_connection: Connection,
+    connector: &Connector,
+    host: &str,
+) -> Result<Connection, HandshakeError> {
     let name = ServerName::try_from(host.to_owned());
-    let name = name.map_err(|error| Broken::Failed(error.to_string()))?;
-    let address = outer.address;
+    let name = name.map_err(|error| HandshakeError::Failed(error.to_string()))?;
+    let address = proxy_connection.address;
     let client = Arc::clone(&connector.config);
-    let secured = TlsConnector::from(client).connect(name, outer.into_socket());
-    let (mut from_proxy, mut to_proxy) = split(secured.await?);
-    let (mut ours, theirs) = UnixStream::pair()?;
+    let tls = TlsConnector::from(client).connect(name, proxy_connection.into_socket());
+    let (mut from_proxy, mut to_proxy) = split(tls.await?);
+    let (mut relay_end, link_end) = UnixStream::pair()?;
     spawn_local(async move {
-        let (mut from_link, mut to_link) = ours.split();
-        let inwards = copy(&mut from_proxy, &mut to_link);
-        let outwards = copy(&mut from_link, &mut to_proxy);
+        let (mut from_link, mut to_link) = relay_end.split();
+        let inbound = copy(&mut from_proxy, &mut to_link);
+        let outbound = copy(&mut from_link, &mut to_proxy);
         // Ignore the result: the link detects the closed socket, and logs it.
-        let _ = or(inwards, outwards).await;
+        let _ = or(inbound, outbound).await;
     });
     // A connection only reads and writes, so a Unix socket can stand in for a TCP socket.
-    let socket = TcpStream::from_std(OwnedFd::from(theirs.into_std()?).into())?;
+    let socket = TcpStream::from_std(OwnedFd::from(link_end.into_std()?).into())?;
     Ok(Connection::new(socket, address))
 }

@@ -12,8 +12,8 @@
 
 use super::Broker;
 use crate::lookup::token_files;
-use crate::lookup::{Fetched, TokenSource};
-use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
+use crate::lookup::{FetchResult, TokenSource};
+use crate::system::{ClaimsChange, ClaimsRequest, ClaimsResponse, ReloadReply};
 use nkeys::KeyPairType;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use trunkline_os::logger::Logger;
 use trunkline_os::progress;
 use trunkline_routing::auth::CheckResult;
 use trunkline_runtime::directive::{Directive, WaitingLogin};
-use trunkline_shards::account_loader::{AccountLoader, Outcome, check_mappings};
+use trunkline_shards::account_loader::{AccountLoader, LoadResult, check_mappings};
 use trunkline_shards::session::settings::Settings;
 
 /// The account loader with its resolver.
@@ -46,19 +46,19 @@ pub(super) struct OperatorMode {
 }
 
 /// For this long after a deletion, an account's token is accepted only from the operator.
-const DELETION_SECONDS: i64 = 60;
+const DELETION_GRACE_SECONDS: i64 = 60;
 
 /// Work that resumes once account changes are in effect on all shards.
 #[derive(Debug)]
 pub(super) enum Waiter {
     Login(WaitingLogin),
-    Request(Sender<ClaimsAnswer>, ClaimsAnswer),
+    Request(Sender<ClaimsResponse>, ClaimsResponse),
     Reload(Vec<ReloadReply>),
 }
 
 /// Where a new token comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
+enum TokenOrigin {
     /// From an operator, who can correct it.
     Push,
     /// From another server, on which it is already in effect. Its revocations must apply here too,
@@ -85,8 +85,8 @@ impl Broker<'_> {
         let Some(changes) = changes else {
             return;
         };
-        if changes.are_none() {
-            return self.release(changes.waiters);
+        if changes.is_empty() {
+            return self.release_waiters(changes.waiters);
         }
         match settings.with_accounts(&changes.accounts, &changes.logins) {
             Ok(next) => self.distribute_settings(next, changes.waiters),
@@ -96,16 +96,16 @@ impl Broker<'_> {
     }
 
     /// Resumes the waiters whose changes are in effect on all shards.
-    pub(super) fn release(&mut self, waiters: Vec<(Waiter, Outcome)>) {
+    pub(super) fn release_waiters(&mut self, waiters: Vec<(Waiter, LoadResult)>) {
         for (waiter, outcome) in waiters {
             match waiter {
                 Waiter::Login(WaitingLogin { shard, connection }) => {
-                    let directive = Directive::Checked(connection, CheckResult::Account(outcome));
-                    self.bells.send_blocking(shard, directive);
+                    let directive = Directive::CheckDone(connection, CheckResult::Account(outcome));
+                    self.doorbells.send_blocking(shard, directive);
                 }
                 // The request may have timed out.
-                Waiter::Request(reply, answer) => drop(reply.send(answer)),
-                Waiter::Reload(askers) => self.end_reload(askers),
+                Waiter::Request(reply, response) => drop(reply.send(response)),
+                Waiter::Reload(requesters) => self.finish_reload(requesters),
             }
         }
     }
@@ -114,10 +114,10 @@ impl Broker<'_> {
     pub(super) fn accounts_due_in(&self) -> Option<Duration> {
         let at = self.operator_mode.as_ref()?.loader.deadline()?;
         // Cap the wait, because the wall clock may be stepped in the meantime.
-        let left = at.saturating_sub(unix_seconds()).clamp(0, 60);
+        let seconds_left = at.saturating_sub(unix_seconds()).clamp(0, 60);
         self.reloading
             .is_none()
-            .then_some(Duration::from_secs(left.unsigned_abs()))
+            .then_some(Duration::from_secs(seconds_left.unsigned_abs()))
     }
 }
 
@@ -132,13 +132,13 @@ pub fn load_now<W>(
 ) -> Result<(), String> {
     let mut fetches = loader.take_fetches();
     while let Some(fetch) = fetches.pop() {
-        loader.fetched(&fetch, source.read(&fetch.key));
+        loader.handle_fetch_result(&fetch, source.read(&fetch.key));
         progress::advance();
         fetches.append(&mut loader.take_fetches());
     }
     loop {
         let changes = loader.take_changes(&settings.options);
-        if changes.are_none() {
+        if changes.is_empty() {
             return Ok(());
         }
         let next = settings.with_accounts(&changes.accounts, &changes.logins);
@@ -154,7 +154,7 @@ impl OperatorMode {
     /// If the resolver cannot be used.
     pub(super) fn start<'a>(
         settings: &mut Settings,
-        with_streams: impl Iterator<Item = &'a str>,
+        accounts_with_streams: impl Iterator<Item = &'a str>,
         logger: &Logger,
     ) -> Result<Option<OperatorMode>, String> {
         let Some(trust) = settings.options.trust() else {
@@ -174,7 +174,7 @@ impl OperatorMode {
             .name(settings.accounts.system())
             .to_owned();
         mode.loader().load(&system, None);
-        for key in with_streams {
+        for key in accounts_with_streams {
             if settings.options.is_replicated() {
                 mode.loader.require(key)
             } else {
@@ -194,11 +194,11 @@ impl OperatorMode {
     /// in to push one. An unreadable token does not allow that, because that token may have revoked
     /// those users.
     fn bootstrap(&mut self, system: &str) {
-        if self.source.lacks(system) {
+        if self.source.is_missing(system) {
             self.loader().use_placeholder_for(system);
             self.log(Level::Warn, "Using bootstrapping system account".to_owned());
-        } else if let Err(why) = self.source.read(system) {
-            let text = format!("The system account [{system}] cannot be used: {why:.1000}");
+        } else if let Err(reason) = self.source.read(system) {
+            let text = format!("The system account [{system}] cannot be used: {reason:.1000}");
             self.log(Level::Error, text);
         }
     }
@@ -224,7 +224,7 @@ impl OperatorMode {
                 }
             }
         }
-        self.loader.renew_all();
+        self.loader.rebuild_all();
     }
 
     /// Returns the account loader, with its clock updated.
@@ -233,63 +233,65 @@ impl OperatorMode {
         &mut self.loader
     }
 
-    fn is_just_deleted(&self, key: &str) -> bool {
+    fn is_recently_deleted(&self, key: &str) -> bool {
         let at = self.deleted_at.get(key);
-        at.is_some_and(|at| unix_seconds() - at < DELETION_SECONDS)
+        at.is_some_and(|at| unix_seconds() - at < DELETION_GRACE_SECONDS)
     }
 
-    pub(super) fn fetched(
+    pub(super) fn handle_fetched(
         &mut self,
-        Fetched {
+        FetchResult {
             fetch,
             result,
             is_new,
-        }: Fetched,
+        }: FetchResult,
     ) {
         let now = unix_seconds();
-        let result = if is_new && self.is_just_deleted(&fetch.key) {
+        let result = if is_new && self.is_recently_deleted(&fetch.key) {
             Err("account missing".to_owned())
         } else {
             result
         };
         match &result {
-            Ok(token) if is_new && self.loader.awaits(&fetch) => {
-                if let Err(why) = self.source.store(token) {
-                    self.log_unstored(&fetch.key, &why);
+            Ok(token) if is_new && self.loader.is_pending(&fetch) => {
+                if let Err(reason) = self.source.store(token) {
+                    self.log_store_error(&fetch.key, &reason);
                 }
             }
             Err(_) if self.loader.has_placeholder(&fetch.key) => {}
             // Log at most once per second.
-            Err(why) if std::mem::replace(&mut self.warned_at, now) != now => {
+            Err(reason) if std::mem::replace(&mut self.warned_at, now) != now => {
                 self.log(
                     Level::Warn,
-                    format!("Account [{}] fetch failed: {why:.1000}", fetch.key),
+                    format!("Account [{}] fetch failed: {reason:.1000}", fetch.key),
                 );
             }
             _ => {}
         }
-        self.loader().fetched(&fetch, result);
+        self.loader().handle_fetch_result(&fetch, result);
     }
 
     /// Handles a `$SYS` request to update, merge or delete account tokens.
-    pub(super) fn change(
+    pub(super) fn handle_claims_request(
         &mut self,
         ClaimsRequest { change, reply }: ClaimsRequest,
         options: &Options,
     ) {
-        let answer = match change {
-            ClaimsChange::Update { account, token } => self.update(account, &token, Origin::Push),
+        let response = match change {
+            ClaimsChange::Update { account, token } => {
+                self.update(account, &token, TokenOrigin::Push)
+            }
             ClaimsChange::Merge { account, token } => self.merge(account, &token),
             ClaimsChange::Delete { token } => self.delete(options, &token),
         };
-        let level = match answer.error {
+        let level = match response.error {
             Some(_) => Level::Error,
             None => Level::Debug,
         };
-        self.log(level, answer.line());
-        let key = answer.account.clone();
-        let is_loading = answer.error.is_none() && self.loader.is_in_use(&key);
-        let waiter = Waiter::Request(reply, answer);
+        self.log(level, response.log_line());
+        let key = response.account.clone();
+        let is_loading = response.error.is_none() && self.loader.is_in_use(&key);
+        let waiter = Waiter::Request(reply, response);
         if is_loading {
             self.loader.load(&key, Some(waiter))
         } else {
@@ -303,24 +305,24 @@ impl OperatorMode {
         for key in source.trust.preloads.keys() {
             match source.preload(key) {
                 Ok(Some(token)) => {
-                    if let Err(why) = source.store(&token) {
-                        self.log_unstored(key, &why);
+                    if let Err(reason) = source.store(&token) {
+                        self.log_store_error(key, &reason);
                     }
                     self.loader().update(token);
                 }
                 Ok(None) => {}
-                Err(why) => self.log(
+                Err(reason) => self.log(
                     Level::Warn,
-                    format!("Account [{key}] has validation issues: {why}"),
+                    format!("Account [{key}] has validation issues: {reason}"),
                 ),
             }
         }
     }
 
-    fn log_unstored(&self, key: &str, why: &str) {
+    fn log_store_error(&self, key: &str, reason: &str) {
         self.log(
             Level::Error,
-            format!("The token of account {key} is not stored: {why}"),
+            format!("The token of account {key} is not stored: {reason}"),
         );
     }
 
@@ -334,15 +336,20 @@ impl OperatorMode {
         }
     }
 
-    fn update(&mut self, named: Option<String>, token: &[u8], origin: Origin) -> ClaimsAnswer {
+    fn update(
+        &mut self,
+        requested_account: Option<String>,
+        token: &[u8],
+        origin: TokenOrigin,
+    ) -> ClaimsResponse {
         let source = Arc::clone(&self.source);
         let directory = source.trust.resolver.directory();
-        let answer = |account: &str, message: &str, error: Option<String>| ClaimsAnswer {
+        let response = |account: &str, message: &str, error: Option<String>| ClaimsResponse {
             account: account.to_owned(),
             message: message.to_owned(),
             error,
         };
-        let (failed, invalid, skipped, done) = match source.trust.resolver {
+        let (failed_text, invalid_text, skipped_text, done_text) = match source.trust.resolver {
             Resolver::Cache { .. } => (
                 "jwt update cache resulted in error",
                 "jwt update cache validation failed",
@@ -356,66 +363,83 @@ impl OperatorMode {
                 "jwt updated",
             ),
         };
-        let unknown = named
+        let account_label = requested_account
             .as_deref()
             .filter(|_| directory.is_none())
             .unwrap_or("n/a")
             .to_owned();
         if token.is_empty() && directory.is_none() {
-            let why = "request body is empty".to_owned();
-            return answer(&unknown, "jwt update error", Some(why));
+            let reason = "request body is empty".to_owned();
+            return response(&account_label, "jwt update error", Some(reason));
         }
         let text = String::from_utf8_lossy(token);
         let claims = match Token::account(&text) {
             Ok(claims) => claims,
-            Err(error) => return answer(&unknown, failed, Some(error.to_string())),
+            Err(error) => return response(&account_label, failed_text, Some(error.to_string())),
         };
         let key = claims.base.subject.clone();
-        if named.as_ref().is_some_and(|named| *named != key) {
-            let why = "subject does not match jwt content".to_owned();
-            return answer(&named.unwrap_or_default(), failed, Some(why));
+        if requested_account
+            .as_ref()
+            .is_some_and(|requested_account| *requested_account != key)
+        {
+            let reason = "subject does not match jwt content".to_owned();
+            return response(
+                &requested_account.unwrap_or_default(),
+                failed_text,
+                Some(reason),
+            );
         }
         let issues = claims.issues(0);
         if issues.has_errors() {
             return match directory {
                 Some(_) => {
-                    let why = format!("validation errors: [{issues}]");
-                    answer(&key, invalid, Some(why))
+                    let reason = format!("validation errors: [{issues}]");
+                    response(&key, invalid_text, Some(reason))
                 }
-                None => answer(&key, failed, Some("account validation failed".to_owned())),
+                None => response(
+                    &key,
+                    failed_text,
+                    Some("account validation failed".to_owned()),
+                ),
             };
         }
-        if origin == Origin::Push
-            && let Err(why) = check_mappings(&claims.claims)
+        if origin == TokenOrigin::Push
+            && let Err(reason) = check_mappings(&claims.claims)
         {
-            let message = directory.map_or(failed, |_| invalid);
-            return answer(&key, message, Some(why));
+            let message = directory.map_or(failed_text, |_| invalid_text);
+            return response(&key, message, Some(reason));
         }
         let is_in_use = self.loader.is_in_use(&key);
-        if !is_in_use && !source.keeps(&key) {
-            return answer(&key, skipped, None);
+        if !is_in_use && !source.stores_unloaded(&key) {
+            return response(&key, skipped_text, None);
         }
         let Ok(token) = source.trust.verify(&key, &text) else {
-            return answer(&key, failed, Some("account validation failed".to_owned()));
+            return response(
+                &key,
+                failed_text,
+                Some("account validation failed".to_owned()),
+            );
         };
-        if let Err(why) = source.store(&token) {
-            return answer(&key, failed, Some(why));
+        if let Err(reason) = source.store(&token) {
+            return response(&key, failed_text, Some(reason));
         }
         self.deleted_at.remove(&key);
         if is_in_use {
             self.loader().update(token)
         } else {
-            self.loader.forget_miss(&key)
+            self.loader.clear_miss(&key)
         }
-        answer(&key, done, None)
+        response(&key, done_text, None)
     }
 
-    fn merge(&mut self, account: String, token: &str) -> ClaimsAnswer {
+    fn merge(&mut self, account: String, token: &str) -> ClaimsResponse {
         match self.source.trust.verify(&account, token) {
-            Ok(verified) if self.source.is_newer(&verified) && !self.is_just_deleted(&account) => {
-                self.update(Some(account), token.as_bytes(), Origin::Server)
+            Ok(verified)
+                if self.source.is_newer(&verified) && !self.is_recently_deleted(&account) =>
+            {
+                self.update(Some(account), token.as_bytes(), TokenOrigin::Server)
             }
-            verified => ClaimsAnswer {
+            verified => ClaimsResponse {
                 message: "jwt of another server skipped".to_owned(),
                 error: verified.err(),
                 account,
@@ -423,7 +447,7 @@ impl OperatorMode {
         }
     }
 
-    fn delete(&mut self, options: &Options, token: &[u8]) -> ClaimsAnswer {
+    fn delete(&mut self, options: &Options, token: &[u8]) -> ClaimsResponse {
         let token = Token::decode(&String::from_utf8_lossy(token));
         let subject = token
             .as_ref()
@@ -434,11 +458,11 @@ impl OperatorMode {
             .and_then(|token| accounts_to_delete(options, &token));
         let accounts = match deleted {
             Ok(accounts) => accounts,
-            Err(why) => {
-                return ClaimsAnswer {
+            Err(reason) => {
+                return ClaimsResponse {
                     message: format!("delete accounts request by {subject} failed"),
-                    error: Some(why),
-                    ..ClaimsAnswer::default()
+                    error: Some(reason),
+                    ..ClaimsResponse::default()
                 };
             }
         };
@@ -446,7 +470,8 @@ impl OperatorMode {
         let mut count = 0;
         let mut failures = Vec::new();
         let now = unix_seconds();
-        self.deleted_at.retain(|_, at| now - *at < DELETION_SECONDS);
+        self.deleted_at
+            .retain(|_, at| now - *at < DELETION_GRACE_SECONDS);
         for account in accounts {
             let removed = directory.map(|directory| token_files::remove(directory, &account));
             match removed.unwrap_or(Ok(())) {
@@ -455,18 +480,18 @@ impl OperatorMode {
                     self.deleted_at.insert(account, now);
                     count += 1;
                 }
-                Err(why) => failures.push(why),
+                Err(reason) => failures.push(reason),
             }
         }
         match failures.len() {
-            0 => ClaimsAnswer {
+            0 => ClaimsResponse {
                 message: format!("deleted {count} accounts"),
-                ..ClaimsAnswer::default()
+                ..ClaimsResponse::default()
             },
-            failed => ClaimsAnswer {
+            failed => ClaimsResponse {
                 message: format!("deleted {count} accounts, failed for {failed}"),
                 error: Some(failures.join("\n")),
-                ..ClaimsAnswer::default()
+                ..ClaimsResponse::default()
             },
         }
     }
@@ -474,20 +499,20 @@ impl OperatorMode {
 
 /// Validates an operator's deletion token, and returns the accounts that it lists.
 fn accounts_to_delete(options: &Options, token: &Token) -> Result<Vec<String>, String> {
-    let refused = |why: &str| Err(why.to_owned());
+    let rejected = |reason: &str| Err(reason.to_owned());
     let trust = options.trust().ok_or("not trusted")?;
     let may_delete = trust
         .resolver
         .directory()
-        .is_some_and(|one| one.deletion.is_some());
+        .is_some_and(|config| config.deletion.is_some());
     if !may_delete {
-        return refused("delete must be enabled in server config");
+        return rejected("delete must be enabled in server config");
     }
     if token.base.subject != token.base.issuer {
-        return refused("not self signed");
+        return rejected("not self signed");
     }
-    if trust.signer(&token.base.issuer).is_none() {
-        return refused("not trusted");
+    if trust.signer_strictness(&token.base.issuer).is_none() {
+        return rejected("not trusted");
     }
     let listed = match &token.body {
         Body::Other(fields) => fields
@@ -501,13 +526,13 @@ fn accounts_to_delete(options: &Options, token: &Token) -> Result<Vec<String>, S
     for account in listed.ok_or("malformed request")? {
         match account.as_str() {
             Some(key) if !is_public_key(key, &KeyPairType::Account) => {
-                return refused("malformed request");
+                return rejected("malformed request");
             }
             Some(key) if key == system => {
-                return refused("not allowed to delete system account");
+                return rejected("not allowed to delete system account");
             }
             Some(key) => accounts.push(key.to_owned()),
-            None => return refused("malformed request"),
+            None => return rejected("malformed request"),
         }
     }
     Ok(accounts)

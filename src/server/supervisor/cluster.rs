@@ -5,9 +5,9 @@
 //! A new topology is distributed like a reload, so the shards and the monitor have a single source
 //! for `INFO`. Changes that arrive in the meantime are deferred, and the latest wins.
 
-use super::introductions::{self, Ports};
+use super::peer_info::{self, Ports};
 use super::{Broker, Message, process};
-use crate::peering::{self, Certificates, Peering, Survey};
+use crate::peering::{self, Certificates, ClusterSnapshot, Peering};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
@@ -17,12 +17,12 @@ use trunkline_base::go_text::go_error;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::{Options, host_port, listening_host};
-use trunkline_protocols::protocol::info::{Routed, Topology};
+use trunkline_protocols::protocol::info::{RoutedPeers, Topology};
 use trunkline_routing::links::{LinkEvent, MeshStatus};
 use trunkline_runtime::listener;
 
 /// Maximum time that clients wait with `accept_clients_after: synced`.
-const SYNC_WITHIN: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open ports for routes and gateways.
 #[derive(Debug)]
@@ -40,15 +40,15 @@ pub(super) struct Peers {
     /// `None` until the configuration requires a link.
     pub(super) peering: Option<Peering>,
     /// Resources held for the peering thread until it starts.
-    unused: Option<Unused>,
+    unstarted_resources: Option<PeeringResources>,
     /// A topology that has not been distributed to the shards yet.
     next_topology: Option<Topology>,
 }
 
 #[derive(Debug)]
-struct Unused {
+struct PeeringResources {
     sockets: ServerPorts,
-    news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
+    link_events: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     sender: Sender<Message>,
 }
 
@@ -58,17 +58,17 @@ impl ServerPorts {
     /// # Errors
     /// A message for the log, worded as in nats-server.
     pub(super) fn open(options: &Options) -> Result<ServerPorts, String> {
-        let open = |what: &str, host: &str, port: u16| {
+        let open = |kind: &str, host: &str, port: u16| {
             listener::open(host, port).map_err(|error| {
-                let wanted = host_port(host, port);
-                let why = go_error(&error);
-                format!("Error listening on {what} port: {port} - listen tcp {wanted}: bind: {why}")
+                let bind_address = host_port(host, port);
+                let reason = go_error(&error);
+                format!("Error listening on {kind} port: {port} - listen tcp {bind_address}: bind: {reason}")
             })
         };
         let cluster = options.cluster.as_ref();
         let gateway = options.gateway.as_ref();
-        let routes = cluster.map(|own| open("router", &own.host, own.port));
-        let gateways = gateway.map(|own| open("gateway", &own.host, own.port));
+        let routes = cluster.map(|config| open("router", &config.host, config.port));
+        let gateways = gateway.map(|config| open("gateway", &config.host, config.port));
         Ok(ServerPorts {
             routes: routes.transpose()?,
             gateways: gateways.transpose()?,
@@ -89,16 +89,16 @@ impl Peers {
         ports: Ports,
         tls: Certificates,
         sockets: ServerPorts,
-        news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
+        link_events: UnboundedReceiver<(ClientNumber, LinkEvent)>,
         sender: Sender<Message>,
     ) -> Peers {
         Peers {
             ports,
             tls,
             peering: None,
-            unused: Some(Unused {
+            unstarted_resources: Some(PeeringResources {
                 sockets,
-                news,
+                link_events,
                 sender,
             }),
             next_topology: None,
@@ -116,7 +116,7 @@ impl Peers {
 }
 
 /// The initial topology that clients see, before any other server is known.
-pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topology, String> {
+pub(super) fn initial_topology(options: &Options, ports: &Ports) -> Result<Topology, String> {
     // `None` means that a cluster name must be generated. A standalone server has an empty name.
     let name = match &options.cluster {
         Some(cluster) => cluster.name.clone(),
@@ -125,13 +125,13 @@ pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topolog
     let cluster = options.cluster.iter().filter(|_| options.has_replicas());
     let routes = cluster.flat_map(|cluster| &cluster.routes);
     Ok(Topology {
-        routed: Routed {
-            unanswered: routes.map(ToString::to_string).collect(),
-            ..Routed::default()
+        routed: RoutedPeers {
+            unreachable_routes: routes.map(ToString::to_string).collect(),
+            ..RoutedPeers::default()
         },
         is_dynamic: name.is_none(),
-        cluster: name.unwrap_or(process::secrets()?.name()),
-        leafnode_urls: introductions::leaf_urls(options, ports),
+        cluster: name.unwrap_or(process::secrets()?.next_name()),
+        leafnode_urls: peer_info::leaf_urls(options, ports),
         ..Topology::default()
     })
 }
@@ -140,9 +140,9 @@ impl Broker<'_> {
     /// Starts establishing links. Returns once clients may be accepted.
     pub(super) fn join_cluster(&mut self) -> Result<(), String> {
         self.announce_ports();
-        self.follow_peers()?;
+        self.update_peering()?;
         let cluster = self.running.settings.options.cluster.as_ref();
-        if cluster.is_some_and(|own| own.awaits_sync) && !self.await_sync() {
+        if cluster.is_some_and(|config| config.awaits_sync) && !self.await_sync() {
             let text = "Accepting clients before all routes have sent their subscriptions";
             self.log(Level::Warn, text);
         }
@@ -152,11 +152,11 @@ impl Broker<'_> {
     fn announce_ports(&self) {
         let settings = &self.running.settings;
         let ports = &self.peers.ports;
-        let shown = |host, address: SocketAddr| host_port(listening_host(host), address.port());
+        let display = |host, address: SocketAddr| host_port(listening_host(host), address.port());
         if let Some((gateway, address)) = settings.options.gateway.as_ref().zip(ports.gateways) {
             self.info(format!("Gateway name is {}", gateway.name));
-            let shown = shown(&gateway.host, address);
-            self.info(format!("Listening for gateways connections on {shown}"));
+            let display = display(&gateway.host, address);
+            self.info(format!("Listening for gateways connections on {display}"));
         }
         if let Some((cluster, address)) = settings.options.cluster.as_ref().zip(ports.routes) {
             let topology = &settings.info.topology;
@@ -165,8 +165,8 @@ impl Broker<'_> {
                 let text = "Cluster name was dynamically generated, consider setting one";
                 self.log(Level::Warn, text);
             }
-            let shown = shown(&cluster.host, address);
-            self.info(format!("Listening for route connections on {shown}"));
+            let display = display(&cluster.host, address);
+            self.info(format!("Listening for route connections on {display}"));
         }
     }
 
@@ -176,7 +176,7 @@ impl Broker<'_> {
     ///
     /// # Errors
     /// If the thread cannot be spawned.
-    pub(super) fn follow_peers(&mut self) -> Result<(), String> {
+    pub(super) fn update_peering(&mut self) -> Result<(), String> {
         let settings = &self.running.settings;
         let peers = &mut self.peers;
         if !settings.options.has_peers() {
@@ -189,25 +189,25 @@ impl Broker<'_> {
             }
         }
         let tls = peers.tls.clone();
-        let setup = introductions::setup(settings, &peers.ports, self.bells.shards(), tls);
+        let setup = peer_info::peering_setup(settings, &peers.ports, self.doorbells.shards(), tls);
         if let Some(peering) = &peers.peering {
             peering.reload(setup);
-        } else if let Some(unused) = peers.unused.take() {
+        } else if let Some(pending) = peers.unstarted_resources.take() {
             let dependencies = peering::Dependencies {
-                route_socket: unused.sockets.routes.map(|(socket, _)| socket),
-                gateway_socket: unused.sockets.gateways.map(|(socket, _)| socket),
-                bells: self.bells.clone(),
+                route_socket: pending.sockets.routes.map(|(socket, _)| socket),
+                gateway_socket: pending.sockets.gateways.map(|(socket, _)| socket),
+                shard_doorbells: self.doorbells.clone(),
                 clock: self.clock,
                 logger: self.logger.clone(),
-                news: unused.news,
+                link_events: pending.link_events,
                 secrets: process::secrets()?,
             };
             // The send fails once the server is stopping, which is harmless.
-            let changed =
-                move |survey| drop(unused.sender.send(Message::Cluster(Box::new(survey))));
-            let peering = Peering::start(setup, dependencies, changed);
+            let on_change =
+                move |snapshot| drop(pending.sender.send(Message::Cluster(Box::new(snapshot))));
+            let peering = Peering::start(setup, dependencies, on_change);
             let peering = peering.map_err(|error| format!("Could not start a thread: {error}"))?;
-            if self.lame_duck.has_begun() {
+            if self.lame_duck.has_started() {
                 peering.enter_lame_duck();
             }
             peers.peering = Some(peering);
@@ -218,10 +218,10 @@ impl Broker<'_> {
     /// Waits until the cluster is synced or the wait times out, and returns whether it is synced.
     /// All messages received are kept for later.
     fn await_sync(&mut self) -> bool {
-        let end = self.clock.now().after(SYNC_WITHIN);
-        while let Ok(message) = self.messages.recv_timeout(end.since(self.clock.now())) {
-            let is_synced = matches!(&message, Message::Cluster(survey) if survey.1.is_synced);
-            self.kept.push_back(message);
+        let deadline = self.clock.now().after(SYNC_TIMEOUT);
+        while let Ok(message) = self.messages.recv_timeout(deadline.since(self.clock.now())) {
+            let is_synced = matches!(&message, Message::Cluster(snapshot) if snapshot.1.is_synced);
+            self.deferred.push_back(message);
             if is_synced {
                 return true;
             }
@@ -230,7 +230,7 @@ impl Broker<'_> {
     }
 
     /// Handles a change in the set of other servers.
-    pub(super) fn handle_cluster_change(&mut self, (topology, status): Survey) {
+    pub(super) fn handle_cluster_change(&mut self, (topology, status): ClusterSnapshot) {
         if let Some(monitor) = &self.monitor {
             monitor.update_mesh_status(self.peers.with_addresses(status));
         }
@@ -239,8 +239,8 @@ impl Broker<'_> {
 
     /// Distributes a new topology to the shards, unless other settings are being distributed.
     pub(super) fn advance_topology(&mut self) {
-        let is_free = self.reloading.is_none();
-        let next = self.peers.next_topology.take_if(|_| is_free);
+        let is_idle = self.reloading.is_none();
+        let next = self.peers.next_topology.take_if(|_| is_idle);
         let settings = &self.running.settings;
         let Some(topology) = next.filter(|next| *next != *settings.info.topology) else {
             return;

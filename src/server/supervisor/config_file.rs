@@ -6,23 +6,24 @@
 use std::io::{Error, Read};
 use std::path::Path;
 use trunkline_base::go_text::go_error;
-use trunkline_configuration::config::language::{ConfigError, FILES_BYTES_MAX, Surroundings};
+use trunkline_configuration::config::language::{ConfigEnv, ConfigError, FILES_BYTES_MAX};
 use trunkline_os::regular_file;
 
 /// The process's own files and environment.
 #[derive(Debug)]
-pub struct ProcessSurroundings;
+pub struct ProcessConfigEnv;
 
-impl Surroundings for ProcessSurroundings {
+impl ConfigEnv for ProcessConfigEnv {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
-        let failed = |what: &str, error: &Error| format!("{what} {path}: {}", go_error(error));
-        let file = regular_file::open(Path::new(path)).map_err(|error| failed("open", &error))?;
+        let to_error =
+            |operation: &str, error: &Error| format!("{operation} {path}: {}", go_error(error));
+        let file = regular_file::open(Path::new(path)).map_err(|error| to_error("open", &error))?;
         let mut bytes = Vec::new();
         // Read one byte beyond the limit, so that an oversized file is detected.
-        let most = FILES_BYTES_MAX as u64 + 1;
-        file.take(most)
+        let max_bytes = FILES_BYTES_MAX as u64 + 1;
+        file.take(max_bytes)
             .read_to_end(&mut bytes)
-            .map_err(|error| failed("read", &error))?;
+            .map_err(|error| to_error("read", &error))?;
         Ok(bytes)
     }
 
@@ -43,13 +44,13 @@ impl Surroundings for ProcessSurroundings {
 }
 
 /// Formats a file's errors, one after the other on separate lines.
-pub fn lines(faults: &[ConfigError]) -> String {
-    let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-    faults.join("\n")
+pub fn format_lines(errors: &[ConfigError]) -> String {
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    errors.join("\n")
 }
 
 /// Formats a file's errors as a single line, for the log.
-pub fn one_line(faults: &[ConfigError]) -> String {
-    let faults: Vec<String> = faults.iter().map(ConfigError::headline).collect();
-    faults.join("; ")
+pub fn format_one_line(errors: &[ConfigError]) -> String {
+    let errors: Vec<String> = errors.iter().map(ConfigError::headline).collect();
+    errors.join("; ")
 }

@@ -16,9 +16,9 @@ use trunkline_configuration::config::{Options, Tls};
 pub(super) struct WatchedBlock {
     pub(super) tls: Tls,
     /// The files' stamps when they were last read, successfully or not.
-    read: Stamps,
+    loaded: Stamps,
     /// The files' stamps at the last poll.
-    seen: Stamps,
+    polled: Stamps,
 }
 
 /// One stamp per file of a block, or `None` if the file is missing.
@@ -27,8 +27,8 @@ type Stamps = Vec<Option<Stamp>>;
 /// Identifies a version of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
-    inode: (u64, u64),
-    bytes: u64,
+    device_and_inode: (u64, u64),
+    size: u64,
     /// The ctime, in seconds and nanoseconds. Unlike the mtime, it also changes with the
     /// permissions, and no program can set it back.
     changed_at: (i64, i64),
@@ -39,67 +39,67 @@ impl WatchedBlock {
     ///
     /// Call this before reading the files, so that no change is missed in between.
     pub(super) fn all(options: &Options) -> Vec<WatchedBlock> {
-        let mut all: Vec<WatchedBlock> = Vec::new();
-        for tls in blocks_of(options) {
-            if tls.watches_files && all.iter().all(|known| known.tls != *tls) {
-                let seen = stamps(tls);
-                all.push(WatchedBlock {
+        let mut blocks: Vec<WatchedBlock> = Vec::new();
+        for tls in tls_blocks(options) {
+            if tls.watches_files && blocks.iter().all(|block| block.tls != *tls) {
+                let polled = stamps(tls);
+                blocks.push(WatchedBlock {
                     tls: tls.clone(),
-                    read: seen.clone(),
-                    seen,
+                    loaded: polled.clone(),
+                    polled,
                 });
             }
         }
-        all
+        blocks
     }
 
     /// Polls the files. Returns whether they have changed, and have been stable since the last
     /// poll.
-    pub(super) fn look(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.seen, stamps(&self.tls));
-        let is_due = self.seen == before && self.seen != self.read;
+    pub(super) fn poll(&mut self) -> bool {
+        let previous = std::mem::replace(&mut self.polled, stamps(&self.tls));
+        let is_due = self.polled == previous && self.polled != self.loaded;
         if is_due {
-            self.read = before;
+            self.loaded = previous;
         }
         is_due
     }
 
     /// Whether the files have changed since the last poll. If so, a later poll reports them.
     pub(super) fn has_changed_again(&self) -> bool {
-        stamps(&self.tls) != self.seen
+        stamps(&self.tls) != self.polled
     }
 }
 
 fn stamps(tls: &Tls) -> Stamps {
-    let all = tls.files().map(|path| {
-        let about = metadata(path).ok()?;
+    let file_stamps = tls.files().map(|path| {
+        let meta = metadata(path).ok()?;
         Some(Stamp {
-            inode: (about.dev(), about.ino()),
-            bytes: about.size(),
-            changed_at: (about.ctime(), about.ctime_nsec()),
+            device_and_inode: (meta.dev(), meta.ino()),
+            size: meta.size(),
+            changed_at: (meta.ctime(), meta.ctime_nsec()),
         })
     });
-    all.collect()
+    file_stamps.collect()
 }
 
 /// All `tls` blocks of listeners and links.
-fn blocks_of(options: &Options) -> Vec<&Tls> {
-    let mut all = vec![&options.tls];
-    all.extend(options.websocket.iter().map(|own| &own.tls));
-    all.extend(options.http_gateway.iter().map(|own| &own.tls));
-    all.extend(options.console.iter().map(|own| &own.tls));
-    all.extend(options.mqtt.iter().map(|own| &own.tls));
-    all.extend(options.cluster.iter().map(|own| &own.tls));
+fn tls_blocks(options: &Options) -> Vec<&Tls> {
+    let mut blocks = vec![&options.tls];
+    blocks.extend(options.websocket.iter().map(|config| &config.tls));
+    blocks.extend(options.http_gateway.iter().map(|config| &config.tls));
+    blocks.extend(options.console.iter().map(|config| &config.tls));
+    blocks.extend(options.mqtt.iter().map(|config| &config.tls));
+    blocks.extend(options.cluster.iter().map(|config| &config.tls));
     if let Some(gateway) = &options.gateway {
-        all.push(&gateway.tls);
-        all.extend(gateway.gateways.iter().map(|remote| &remote.tls));
+        blocks.push(&gateway.tls);
+        blocks.extend(gateway.gateways.iter().map(|remote| &remote.tls));
     }
     if let Some(leafnodes) = &options.leafnodes {
-        all.push(&leafnodes.tls);
+        blocks.push(&leafnodes.tls);
         for remote in &leafnodes.remotes {
-            all.push(&remote.tls);
-            all.extend(remote.proxy.iter().map(|proxy| &proxy.tls));
+            blocks.push(&remote.tls);
+            blocks.extend(remote.proxy.iter().map(|proxy| &proxy.tls));
         }
     }
-    all.into_iter().flatten().collect()
+    blocks.into_iter().flatten().collect()
 }

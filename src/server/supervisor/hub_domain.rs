@@ -13,17 +13,17 @@ use trunkline_base::log::Level;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a cluster member waits for the meta group's state, which lists the other members'
 /// streams. That state never arrives if those members have disabled their JetStream.
-const CATALOG_WAIT: Duration = Duration::from_secs(10);
+const META_WAIT: Duration = Duration::from_secs(10);
 
 impl Broker<'_> {
     /// The time until the next check, or `None` if the server can no longer switch to its hub's
     /// JetStream.
     pub(super) fn hub_domain_due_in(&self) -> Option<Duration> {
         let settings = &self.running.settings;
-        let is_open = !self.running.request.as_ref()?.uses_jetstream_of_hub
+        let may_defer = !self.running.request.as_ref()?.uses_hub_jetstream
             && settings.options.may_join_domain()
             && !settings.capacity.domain.has_streams.load(Relaxed);
-        is_open.then_some(POLL_INTERVAL)
+        may_defer.then_some(POLL_INTERVAL)
     }
 
     /// Switches to the hub's JetStream, once it is clear that this server shares the hub's domain
@@ -31,16 +31,17 @@ impl Broker<'_> {
     pub(super) fn advance_hub_domain(&mut self) {
         let settings = &self.running.settings;
         let now = self.clock.now();
-        let facts = &settings.capacity.domain;
-        if self.hub_domain_due_in().is_none() || !facts.is_that_of_hub.load(Relaxed) {
+        let domain = &settings.capacity.domain;
+        if self.hub_domain_due_in().is_none() || !domain.matches_hub.load(Relaxed) {
             return;
         }
-        let waited = now.since(*self.has_hub_domain_since.get_or_insert(now));
-        let is_known = !settings.options.is_replicated() || facts.knows_catalog.load(Relaxed);
+        let waited = now.since(*self.hub_domain_since.get_or_insert(now));
+        let knows_streams =
+            !settings.options.is_replicated() || domain.knows_meta_state.load(Relaxed);
         if let Some(request) = &mut self.running.request
-            && (is_known || waited >= CATALOG_WAIT)
+            && (knows_streams || waited >= META_WAIT)
         {
-            request.uses_jetstream_of_hub = true;
+            request.uses_hub_jetstream = true;
             let text = "This server has no streams, so it turns its JetStream off, and its clients \
                         use that of the hub. Set `enabled: false` in its jetstream block";
             self.log(Level::Warn, text);

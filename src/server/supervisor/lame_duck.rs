@@ -10,48 +10,48 @@
 use trunkline_base::ids::{ShardId, ShardSet};
 
 #[derive(Debug, Default)]
-pub(super) enum LameDuck {
+pub(super) enum LameDuckState {
     #[default]
     Serving,
     /// Shard 0 is closing the listening sockets.
-    ClosingDoors,
+    ClosingListeners,
     /// The shards are disconnecting their clients. Those in `drained` have none left.
-    Leaving { deserted: ShardSet },
+    Draining { drained: ShardSet },
 }
 
-impl LameDuck {
-    pub(super) fn has_begun(&self) -> bool {
-        !matches!(self, LameDuck::Serving)
+impl LameDuckState {
+    pub(super) fn has_started(&self) -> bool {
+        !matches!(self, LameDuckState::Serving)
     }
 
     /// Records that shard 0 was told to stop accepting connections.
-    pub(super) fn begin(&mut self) {
-        *self = LameDuck::ClosingDoors;
+    pub(super) fn start(&mut self) {
+        *self = LameDuckState::ClosingListeners;
     }
 
     /// Records that shard 0 has handed out its last connection. Returns whether the shards must
     /// enter lame duck mode now.
-    pub(super) fn doors_closed(&mut self) -> bool {
-        let is_next = matches!(self, LameDuck::ClosingDoors);
-        if is_next {
-            let deserted = ShardSet::EMPTY;
-            *self = LameDuck::Leaving { deserted };
+    pub(super) fn listeners_closed(&mut self) -> bool {
+        let was_closing = matches!(self, LameDuckState::ClosingListeners);
+        if was_closing {
+            let drained = ShardSet::EMPTY;
+            *self = LameDuckState::Draining { drained };
         }
-        is_next
+        was_closing
     }
 
     /// Records that a shard has no clients, which it may report repeatedly. Returns whether all
     /// `shards` are now drained.
-    pub(super) fn deserted(
+    pub(super) fn record_drained(
         &mut self,
         shard: ShardId,
         mut shards: impl Iterator<Item = ShardId>,
     ) -> bool {
-        let LameDuck::Leaving { deserted } = self else {
+        let LameDuckState::Draining { drained } = self else {
             return false;
         };
-        deserted.insert(shard);
-        shards.all(|shard| deserted.contains(shard))
+        drained.insert(shard);
+        shards.all(|shard| drained.contains(shard))
     }
 }
 
@@ -62,16 +62,16 @@ mod tests {
     #[test]
     fn shards_enter_lame_duck_mode_once_and_after_the_last_accept() {
         let shards = || [ShardId(0), ShardId(1)].into_iter();
-        let mut duck = LameDuck::default();
-        assert!(!duck.has_begun() && !duck.doors_closed());
-        duck.begin();
-        assert!(duck.has_begun());
-        assert!(!duck.deserted(ShardId(1), shards()));
-        assert!(duck.doors_closed());
-        assert!(!duck.doors_closed());
+        let mut duck = LameDuckState::default();
+        assert!(!duck.has_started() && !duck.listeners_closed());
+        duck.start();
+        assert!(duck.has_started());
+        assert!(!duck.record_drained(ShardId(1), shards()));
+        assert!(duck.listeners_closed());
+        assert!(!duck.listeners_closed());
         // Shard 1 may have adopted a client since its first report.
-        assert!(!duck.deserted(ShardId(0), shards()));
-        assert!(!duck.deserted(ShardId(0), shards()));
-        assert!(duck.deserted(ShardId(1), shards()));
+        assert!(!duck.record_drained(ShardId(0), shards()));
+        assert!(!duck.record_drained(ShardId(0), shards()));
+        assert!(duck.record_drained(ShardId(1), shards()));
     }
 }

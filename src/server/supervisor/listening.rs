@@ -4,9 +4,9 @@
 //! file, the acceptor, reloads and lame duck mode all iterate over that list.
 
 use super::file_watch::WatchedBlock;
-use super::introductions::Ports;
+use super::peer_info::Ports;
 use super::process_files::{PortsList, urls};
-use super::signals::Start;
+use super::signals::Startup;
 use crate::peering::Certificates;
 use std::fmt;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ use trunkline_shards::session::settings::ListenerRevocations;
 /// The names of the lists in the ports file.
 const CLIENTS: &str = "nats";
 const WEBSOCKET: &str = "websocket";
-const GATEWAY: &str = "http_gateway";
+const HTTP_GATEWAY: &str = "http_gateway";
 const CONSOLE: &str = "console";
 const LEAFS: &str = "leafnodes";
 const MQTT: &str = "mqtt";
@@ -41,7 +41,7 @@ pub(super) struct TlsBlocks {
     /// For the client port and the monitoring port.
     pub(super) clients: Option<Arc<Acceptor>>,
     websocket: Option<Arc<Acceptor>>,
-    gateway: Option<Arc<Acceptor>>,
+    http_gateway: Option<Arc<Acceptor>>,
     console: Option<Arc<Acceptor>>,
     leafs: Option<Arc<Acceptor>>,
     mqtt: Option<Arc<Acceptor>>,
@@ -55,86 +55,88 @@ impl TlsBlocks {
     /// # Errors
     /// The first error, with the name of its file or option.
     pub(super) fn load(options: &Options, warn: impl Fn(String)) -> Result<TlsBlocks, String> {
-        let mut all = TlsBlocks {
+        let mut blocks = TlsBlocks {
             watched: WatchedBlock::all(options),
             ..TlsBlocks::default()
         };
-        all.read(options, &|_: &Tls| true, &warn)?;
-        Ok(all)
+        blocks.load_selected(options, &|_: &Tls| true, &warn)?;
+        Ok(blocks)
     }
 
     /// Loads the files of the blocks for which `should_load` holds, leaving the others unchanged.
     ///
     /// # Errors
     /// The first error, with the name of its file or option.
-    pub(super) fn read(
+    pub(super) fn load_selected(
         &mut self,
         options: &Options,
-        is_due: &dyn Fn(&Tls) -> bool,
+        should_load: &dyn Fn(&Tls) -> bool,
         warn: &dyn Fn(String),
     ) -> Result<(), String> {
-        self.peers.read(options, is_due, warn)?;
-        for (kind, own) in [
+        self.peers.load(options, should_load, warn)?;
+        for (kind, slot) in [
             (ConnectionType::Leafnode, &mut self.leafs),
             (ConnectionType::Mqtt, &mut self.mqtt),
             (ConnectionType::Standard, &mut self.clients),
             (ConnectionType::Websocket, &mut self.websocket),
-            (ConnectionType::Http, &mut self.gateway),
+            (ConnectionType::Http, &mut self.http_gateway),
             (ConnectionType::Console, &mut self.console),
         ] {
-            if let Some(tls) = options.tls_of(kind).filter(|&tls| is_due(tls)) {
+            if let Some(tls) = options.tls_of(kind).filter(|&tls| should_load(tls)) {
                 let (acceptor, warnings) = tls_files::load(tls)?;
                 warnings.into_iter().for_each(warn);
-                *own = Some(acceptor);
+                *slot = Some(acceptor);
             }
         }
         Ok(())
     }
 
     /// Takes over the blocks that are loaded in `reloaded`, leaving the others unchanged.
-    pub(super) fn renew(&mut self, renewed: TlsBlocks) {
-        self.peers.renew(renewed.peers);
-        for (own, new) in [
-            (&mut self.leafs, renewed.leafs),
-            (&mut self.mqtt, renewed.mqtt),
-            (&mut self.clients, renewed.clients),
-            (&mut self.websocket, renewed.websocket),
-            (&mut self.gateway, renewed.gateway),
-            (&mut self.console, renewed.console),
+    pub(super) fn merge(&mut self, reloaded: TlsBlocks) {
+        self.peers.merge(reloaded.peers);
+        for (slot, new) in [
+            (&mut self.leafs, reloaded.leafs),
+            (&mut self.mqtt, reloaded.mqtt),
+            (&mut self.clients, reloaded.clients),
+            (&mut self.websocket, reloaded.websocket),
+            (&mut self.http_gateway, reloaded.http_gateway),
+            (&mut self.console, reloaded.console),
         ] {
-            *own = new.or_else(|| own.take());
+            *slot = new.or_else(|| slot.take());
         }
     }
 
     /// The revocation lists against which the shards check their clients.
     pub(super) fn revocations(&self) -> ListenerRevocations {
-        let all = [
+        let blocks = [
             (ConnectionType::Leafnode, &self.leafs),
             (ConnectionType::Mqtt, &self.mqtt),
             (ConnectionType::Standard, &self.clients),
             (ConnectionType::Websocket, &self.websocket),
-            (ConnectionType::Http, &self.gateway),
+            (ConnectionType::Http, &self.http_gateway),
             (ConnectionType::Console, &self.console),
         ];
-        all.into_iter()
+        blocks
+            .into_iter()
             .filter_map(|(kind, tls)| Some((kind, Arc::clone(tls.as_ref()?.revocations()?))))
             .collect()
     }
 
-    pub(super) fn ends(&self) -> CertificateExpiries {
-        let own = [
+    pub(super) fn expiries(&self) -> CertificateExpiries {
+        let listeners = [
             ("clients", &self.clients),
             ("WebSocket", &self.websocket),
-            ("the HTTP gateway", &self.gateway),
+            ("the HTTP gateway", &self.http_gateway),
             ("the console", &self.console),
             ("leaf nodes", &self.leafs),
             ("MQTT", &self.mqtt),
         ];
-        let own = own
+        let listeners = listeners
             .into_iter()
             .filter_map(|(name, tls)| Some((name, tls.as_deref()?)));
-        let all = own.chain(self.peers.acceptors());
-        all.filter_map(|(name, tls)| Some((name, tls.not_after()?)))
+        let blocks = listeners.chain(self.peers.acceptors());
+        blocks
+            .filter_map(|(name, tls)| Some((name, tls.not_after()?)))
             .collect()
     }
 }
@@ -148,7 +150,7 @@ struct Listener<'a> {
     /// The start of the log line that announces the listener. The address follows it.
     announcement: String,
     /// The listener's list in the ports file, and the scheme of its URLs there.
-    ports: (&'static str, &'static str),
+    ports_entry: (&'static str, &'static str),
 }
 
 enum ListenerAddress<'a> {
@@ -173,7 +175,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ..ListenerPolicy::default()
         },
         announcement: "Listening for client connections on ".to_owned(),
-        ports: (
+        ports_entry: (
             CLIENTS,
             if options.requires_tls() {
                 "tls"
@@ -190,7 +192,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
         }),
         policy: ListenerPolicy::default(),
         announcement: "Listening for client connections on ".to_owned(),
-        ports: ("unix", "unix"),
+        ports_entry: ("unix", "unix"),
     });
     let websocket = options.websocket.as_ref().map(|websocket| Listener {
         address: ListenerAddress::Port {
@@ -202,8 +204,8 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             websocket: Some(Arc::new(websocket::Policy {
                 options: websocket.clone(),
                 payload_max: options.max_payload as usize,
-                takes_leafs: options.leaf_port().is_some(),
-                takes_mqtt: options.mqtt.is_some(),
+                accepts_leafs: options.leaf_port().is_some(),
+                accepts_mqtt: options.mqtt.is_some(),
             })),
             ..ListenerPolicy::default()
         },
@@ -211,7 +213,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             "Listening for websocket clients on {}://",
             websocket.scheme()
         ),
-        ports: (WEBSOCKET, websocket.scheme()),
+        ports_entry: (WEBSOCKET, websocket.scheme()),
     });
     let gateway = options.http_gateway.as_ref().map(|gateway| {
         let scheme = if gateway.tls.is_some() {
@@ -225,12 +227,12 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
                 port: gateway.port,
             },
             policy: ListenerPolicy {
-                tls: tls.gateway.clone(),
-                gateway: Some(Arc::new(gateway.clone())),
+                tls: tls.http_gateway.clone(),
+                http_gateway: Some(Arc::new(gateway.clone())),
                 ..ListenerPolicy::default()
             },
             announcement: format!("Listening for HTTP clients on {scheme}://"),
-            ports: (GATEWAY, scheme),
+            ports_entry: (HTTP_GATEWAY, scheme),
         }
     });
     let console = options.console.as_ref().map(|console| Listener {
@@ -246,14 +248,14 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
                     ..Websocket::default()
                 },
                 payload_max: options.max_payload as usize,
-                takes_leafs: false,
-                takes_mqtt: false,
+                accepts_leafs: false,
+                accepts_mqtt: false,
             })),
             console: Some(Arc::new(console.clone())),
             ..ListenerPolicy::default()
         },
         announcement: format!("The console is at {}://", console.scheme()),
-        ports: (CONSOLE, console.scheme()),
+        ports_entry: (CONSOLE, console.scheme()),
     });
     let leafs = options.leaf_port().map(|leaf| Listener {
         address: ListenerAddress::Port {
@@ -266,7 +268,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ..ListenerPolicy::default()
         },
         announcement: "Listening for leafnode connections on ".to_owned(),
-        ports: (LEAFS, scheme_of(leaf.tls.as_ref())),
+        ports_entry: (LEAFS, scheme_of(leaf.tls.as_ref())),
     });
     let mqtt = options.mqtt.as_ref().map(|mqtt| {
         let scheme = mqtt.tls.as_ref().map_or("mqtt", |_| "tls");
@@ -281,7 +283,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
                 ..ListenerPolicy::default()
             },
             announcement: format!("Listening for MQTT clients on {scheme}://"),
-            ports: (MQTT, scheme),
+            ports_entry: (MQTT, scheme),
         }
     });
     port.into_iter()
@@ -307,17 +309,17 @@ pub(super) fn policies(options: &Options, tls: &TlsBlocks) -> ListenerPolicies {
 }
 
 /// Removes from `listening` the sockets on which the HTTP thread accepts instead of shard 0.
-pub(super) fn take_relayed(
-    all: &mut ListeningSockets,
+pub(super) fn take_http_sockets(
+    listening: &mut ListeningSockets,
     policies: &ListenerPolicies,
 ) -> Vec<(ListenerId, OwnedFd)> {
-    let numbered = (0..)
+    let indexed = (0..)
         .map(ListenerId)
-        .zip(&mut all.sockets)
+        .zip(&mut listening.sockets)
         .zip(policies.iter());
-    let relayed = numbered.filter(|(_, policy)| policy.is_relayed());
+    let relayed = indexed.filter(|(_, policy)| policy.is_relayed());
     relayed
-        .filter_map(|((id, one), _)| Some((id, one.socket.take()?)))
+        .filter_map(|((id, listener_socket), _)| Some((id, listener_socket.socket.take()?)))
         .collect()
 }
 
@@ -330,7 +332,7 @@ struct OpenListener {
     /// The name of the listener's list in the ports file.
     name: &'static str,
     /// The address as the log shows it.
-    shown: String,
+    display_address: String,
     /// `None` for a Unix socket.
     address: Option<SocketAddr>,
     /// The file of a Unix socket, until it is removed.
@@ -344,31 +346,31 @@ impl OpenListeners {
     /// A message for the log, worded as in nats-server.
     pub(super) fn open(
         options: &Options,
-        start: &Start,
+        start: &Startup,
     ) -> Result<(ListeningSockets, OpenListeners), String> {
         let mut sockets = Vec::new();
         let mut opened = Vec::new();
         for listener in listeners(options, &TlsBlocks::default()) {
-            let name = listener.ports.0;
-            let (mut socket, one) = match listener.address {
+            let name = listener.ports_entry.0;
+            let (mut socket, open_listener) = match listener.address {
                 ListenerAddress::Port { host, port } => open_port(name, host, port)?,
                 ListenerAddress::UnixSocket(address) => open_unix_socket(name, address, start)?,
             };
-            socket.callers = match &listener.policy.websocket {
+            socket.role = match &listener.policy.websocket {
                 _ if listener.policy.is_for_leafs => ListenerRole::Leafs,
-                _ if listener.policy.is_for_mqtt => ListenerRole::Devices,
-                Some(websocket) if websocket.takes_leafs => ListenerRole::Both,
+                _ if listener.policy.is_for_mqtt => ListenerRole::Mqtt,
+                Some(websocket) if websocket.accepts_leafs => ListenerRole::ClientsAndLeafs,
                 _ => ListenerRole::Clients,
             };
             sockets.push(socket);
-            opened.push(one);
+            opened.push(open_listener);
         }
         let cluster = options.cluster.as_ref();
         let listening_sockets = ListeningSockets {
             // Assume at least two peers: a seed server lists no routes, and one name may resolve to
             // all servers.
             peers: cluster.map_or(0, |it| it.routes.len().max(2) as u64),
-            routes_a_peer: cluster.map_or(0, |it| {
+            routes_per_peer: cluster.map_or(0, |it| {
                 // The pool, one route per pinned account, and one for the system account.
                 u64::from(it.pool_size) + it.accounts.len() as u64 + 1
             }),
@@ -402,7 +404,7 @@ impl OpenListeners {
     pub(super) fn console_url(&self, options: &Options) -> Option<String> {
         let opened = self.0.iter().find(|opened| opened.name == CONSOLE)?;
         let scheme = options.console.as_ref()?.scheme();
-        Some(format!("{scheme}://{}", opened.shown))
+        Some(format!("{scheme}://{}", opened.display_address))
     }
 
     fn address_of(&self, name: &str) -> Option<SocketAddr> {
@@ -412,13 +414,15 @@ impl OpenListeners {
 
     /// The log lines that announce the listeners.
     pub(super) fn announcements(&self, options: &Options) -> Vec<String> {
-        self.described(options)
-            .map(|(listener, opened)| format!("{}{}", listener.announcement, opened.shown))
+        self.with_config(options)
+            .map(|(listener, opened)| {
+                format!("{}{}", listener.announcement, opened.display_address)
+            })
             .collect()
     }
 
     /// Pairs each open listener with its configuration.
-    fn described<'a>(
+    fn with_config<'a>(
         &'a self,
         options: &'a Options,
     ) -> impl Iterator<Item = (Listener<'a>, &'a OpenListener)> {
@@ -436,17 +440,35 @@ impl OpenListeners {
     ) -> Vec<PortsList> {
         let monitoring = monitor.map(urls).unwrap_or_default();
         let mut lists = vec![(CLIENTS, Vec::new()), ("monitoring", monitoring)];
-        let scheme = scheme_of(options.cluster.as_ref().and_then(|own| own.tls.as_ref()));
-        lists.extend(ports.routes.map(|at| ("cluster", urls((scheme, at)))));
-        let scheme = scheme_of(options.gateway.as_ref().and_then(|own| own.tls.as_ref()));
-        lists.extend(ports.gateways.map(|at| ("gateway", urls((scheme, at)))));
-        for (listener, opened) in self.described(options) {
-            let (name, scheme) = listener.ports;
+        let scheme = scheme_of(
+            options
+                .cluster
+                .as_ref()
+                .and_then(|config| config.tls.as_ref()),
+        );
+        lists.extend(
+            ports
+                .routes
+                .map(|address| ("cluster", urls((scheme, address)))),
+        );
+        let scheme = scheme_of(
+            options
+                .gateway
+                .as_ref()
+                .and_then(|config| config.tls.as_ref()),
+        );
+        lists.extend(
+            ports
+                .gateways
+                .map(|address| ("gateway", urls((scheme, address)))),
+        );
+        for (listener, opened) in self.with_config(options) {
+            let (name, scheme) = listener.ports_entry;
             let urls = match opened.address {
                 Some(address) => urls((scheme, address)),
-                None => vec![opened.shown.clone()],
+                None => vec![opened.display_address.clone()],
             };
-            match lists.iter_mut().find(|(known, _)| *known == name) {
+            match lists.iter_mut().find(|(list_name, _)| *list_name == name) {
                 Some((_, list)) => list.extend(urls),
                 None => lists.push((name, urls)),
             }
@@ -466,27 +488,27 @@ fn open_port(
     port: u16,
 ) -> Result<(ListeningSocket, OpenListener), String> {
     let (socket, address) = listener::open(host, port).map_err(|error| {
-        let wanted = host_port(host, port);
-        let why = match go_error(&error) {
+        let bind_address = host_port(host, port);
+        let reason = match go_error(&error) {
             lookup if lookup.starts_with("lookup ") => format!("listen tcp: {lookup}"),
-            why => format!("listen tcp {wanted}: bind: {why}"),
+            reason => format!("listen tcp {bind_address}: bind: {reason}"),
         };
         match name {
-            WEBSOCKET => format!("Unable to listen for websocket connections: {why}"),
-            CONSOLE => format!("Unable to listen for the console: {why}"),
-            MQTT => format!("Unable to listen for MQTT connections: {why}"),
-            LEAFS => format!("Error listening on leafnode port: {port} - {why}"),
-            _ => format!("Error listening on port: {wanted}, {why:?}"),
+            WEBSOCKET => format!("Unable to listen for websocket connections: {reason}"),
+            CONSOLE => format!("Unable to listen for the console: {reason}"),
+            MQTT => format!("Unable to listen for MQTT connections: {reason}"),
+            LEAFS => format!("Error listening on leafnode port: {port} - {reason}"),
+            _ => format!("Error listening on port: {bind_address}, {reason:?}"),
         }
     })?;
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::Port,
-        callers: ListenerRole::Clients,
+        role: ListenerRole::Clients,
     };
     let opened = OpenListener {
         name,
-        shown: host_port(listening_host(host), address.port()),
+        display_address: host_port(listening_host(host), address.port()),
         address: Some(address),
         file: None,
     };
@@ -496,22 +518,22 @@ fn open_port(
 fn open_unix_socket(
     name: &'static str,
     address: UnixAddress<'_>,
-    start: &Start,
+    start: &Startup,
 ) -> Result<(ListeningSocket, OpenListener), String> {
     let opened = start.open_socket(|| unix_listener::open(address));
     let (socket, file) = opened.map_err(|error| {
         let path = address.path.display();
-        let why = format!("listen unix {path}: bind: {}", go_error(&error));
-        format!("Error listening on Unix socket: {path}, {why:?}")
+        let reason = format!("listen unix {path}: bind: {}", go_error(&error));
+        format!("Error listening on Unix socket: {path}, {reason:?}")
     })?;
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::UnixSocket,
-        callers: ListenerRole::Clients,
+        role: ListenerRole::Clients,
     };
     let opened = OpenListener {
         name,
-        shown: ShownSocket(address.path).to_string(),
+        display_address: DisplaySocket(address.path).to_string(),
         address: None,
         file: Some(file),
     };
@@ -519,9 +541,9 @@ fn open_unix_socket(
 }
 
 /// Formats a Unix socket for the log, `INFO` and the ports file.
-pub(super) struct ShownSocket<'a>(pub(super) &'a Path);
+pub(super) struct DisplaySocket<'a>(pub(super) &'a Path);
 
-impl fmt::Display for ShownSocket<'_> {
+impl fmt::Display for DisplaySocket<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "unix:{}", self.0.display())
     }

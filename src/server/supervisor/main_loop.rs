@@ -1,9 +1,9 @@
 //! Handles the signals and reports that reach the main thread while the broker runs.
 
 use super::accounts::Waiter;
-use super::pinning::Move;
+use super::pinning::PinChange;
 use super::{Broker, ENTERING_LAME_DUCK, Message, pinning};
-use crate::system::Departure;
+use crate::system::StopKind;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use std::sync::mpsc::{RecvError, RecvTimeoutError};
 use trunkline_base::log::Level;
@@ -18,12 +18,15 @@ impl Broker<'_> {
             self.advance_accounts();
             self.advance_topology();
             self.advance_hub_domain();
-            if let Some(kept) = self.kept.pop_front() {
-                return Ok(kept);
+            if let Some(deferred) = self.deferred.pop_front() {
+                return Ok(deferred);
             }
-            let cores_in = self.pinning.as_ref().map(|one| one.wait(self.clock.now()));
+            let pinning_wait = self
+                .pinning
+                .as_ref()
+                .map(|pinning| pinning.time_until_check(self.clock.now()));
             let waits = [
-                cores_in,
+                pinning_wait,
                 self.accounts_due_in(),
                 self.certificates_due_in(),
                 self.hub_domain_due_in(),
@@ -31,7 +34,7 @@ impl Broker<'_> {
             let Some(wait) = waits.into_iter().flatten().min() else {
                 return self.messages.recv();
             };
-            if cores_in.is_some_and(|wait| wait.is_zero()) {
+            if pinning_wait.is_some_and(|wait| wait.is_zero()) {
                 self.check_cores();
                 continue;
             }
@@ -46,36 +49,36 @@ impl Broker<'_> {
     /// Unpins the shards while other programs use their cores, and pins them again afterwards.
     fn check_cores(&mut self) {
         let now = self.clock.now();
-        let Some(moved) = self.pinning.as_mut().and_then(|pinning| pinning.look(now)) else {
+        let Some(change) = self.pinning.as_mut().and_then(|pinning| pinning.check(now)) else {
             return;
         };
-        let (text, unpinned) = match moved {
-            Move::Unpin => (
-                format!("{}: the scheduler may move them", pinning::CROWDED),
-                Some(pinning::CROWDED.to_owned()),
+        let (text, unpinned_reason) = match change {
+            PinChange::Unpin => (
+                format!("{}: the scheduler may move them", pinning::CROWDED_REASON),
+                Some(pinning::CROWDED_REASON.to_owned()),
             ),
-            Move::Pin => ("The shards are pinned to cores again".to_owned(), None),
+            PinChange::Pin => ("The shards are pinned to cores again".to_owned(), None),
         };
         self.log(Level::Debug, text);
         if let Some(monitor) = &self.monitor {
-            monitor.set_unpinned_reason(unpinned);
+            monitor.set_unpinned_reason(unpinned_reason);
         }
     }
 
     /// Handles messages until the broker must exit. Returns the exit code.
-    pub(super) fn watch(mut self) -> u8 {
-        let mut is_hasty = false;
-        let code = loop {
+    pub(super) fn run_main_loop(mut self) -> u8 {
+        let mut is_interrupted = false;
+        let exit_code = loop {
             match self.next_message() {
                 Ok(Message::Signal(signal)) => {
                     self.info(format!("Trapped {:?} signal", signal_text(signal)));
                     match signal {
                         SIGINT => {
-                            is_hasty = true;
+                            is_interrupted = true;
                             break 0;
                         }
                         // As in nats-server, SIGTERM does not cut lame duck mode short.
-                        SIGTERM if self.lame_duck.has_begun() => {}
+                        SIGTERM if self.lame_duck.has_started() => {}
                         SIGTERM => break 0,
                         SIGUSR1 => self.logger.reopen(),
                         SIGUSR2 => self.enter_lame_duck(),
@@ -83,48 +86,48 @@ impl Broker<'_> {
                         other => unreachable!("signal {other} is not forwarded"),
                     }
                 }
-                Ok(Message::ReloadAsked(reply)) => self.reload(Some(reply)),
-                Ok(Message::ClaimsAsked(request)) => {
+                Ok(Message::ReloadRequested(reply)) => self.reload(Some(reply)),
+                Ok(Message::ClaimsRequested(request)) => {
                     if let Some(mode) = &mut self.operator_mode {
-                        mode.change(request, &self.running.settings.options);
+                        mode.handle_claims_request(request, &self.running.settings.options);
                     }
                 }
                 Ok(Message::Fetched(fetched)) => {
                     if let Some(mode) = &mut self.operator_mode {
-                        mode.fetched(fetched);
+                        mode.handle_fetched(fetched);
                     }
                 }
-                Ok(Message::Report(Report::AccountWanted(login, key))) => {
+                Ok(Message::Report(Report::LoadAccountForLogin(login, key))) => {
                     if let Some(mode) = &mut self.operator_mode {
-                        mode.loader().want(&key, Waiter::Login(login));
+                        mode.loader().request_load(&key, Waiter::Login(login));
                     }
                 }
-                Ok(Message::Report(Report::AccountOfStream(key))) => {
+                Ok(Message::Report(Report::LoadAccountForStream(key))) => {
                     if let Some(mode) = &mut self.operator_mode {
                         mode.loader().require(&key);
                     }
                 }
-                Ok(Message::Cluster(survey)) => self.handle_cluster_change(*survey),
-                Ok(Message::Tick) => self.ping_shards(),
+                Ok(Message::Cluster(snapshot)) => self.handle_cluster_change(*snapshot),
+                Ok(Message::WatchdogTick) => self.ping_shards(),
                 Ok(Message::Report(Report::Alive(shard))) => {
-                    if self.watchdog.heard(shard) {
+                    if self.watchdog.record_response(shard) {
                         self.service_manager.send_keep_alive();
                     }
                 }
                 Ok(Message::Report(Report::Reloaded(shard))) => self.handle_shard_reloaded(shard),
                 Ok(Message::Report(Report::StoppedAccepting(_))) => {
-                    if self.lame_duck.doors_closed() {
+                    if self.lame_duck.listeners_closed() {
                         self.send_to_all(|| Directive::LameDuck);
                     }
                 }
-                Ok(Message::Report(Report::Deserted(shard))) => {
+                Ok(Message::Report(Report::LameDuckDone(shard))) => {
                     let shards = self.shards();
-                    if self.lame_duck.deserted(shard, shards) {
+                    if self.lame_duck.record_drained(shard, shards) {
                         break 0;
                     }
                 }
-                Ok(Message::Report(Report::Failed(shard, why))) => {
-                    self.log(Level::Fatal, format!("Shard {shard} has failed: {why}"));
+                Ok(Message::Report(Report::Failed(shard, reason))) => {
+                    self.log(Level::Fatal, format!("Shard {shard} has failed: {reason}"));
                     break 1;
                 }
                 // Neither is expected here: all shards were ready before this loop, and they stop
@@ -134,17 +137,17 @@ impl Broker<'_> {
             }
         };
         // Hand over the streams' leadership first, except after a failure or SIGINT.
-        self.stop(code == 0 && !is_hasty);
-        code
+        self.stop(exit_code == 0 && !is_interrupted);
+        exit_code
     }
 
     fn enter_lame_duck(&mut self) {
-        if self.lame_duck.has_begun() {
+        if self.lame_duck.has_started() {
             return;
         }
-        self.lame_duck.begin();
+        self.lame_duck.start();
         self.info(ENTERING_LAME_DUCK);
-        self.announce_departure(Departure::LameDuck);
+        self.announce_departure(StopKind::LameDuck);
         if let Some(peering) = &self.peers.peering {
             peering.enter_lame_duck();
         }
@@ -156,9 +159,10 @@ impl Broker<'_> {
     }
 
     fn ping_shards(&mut self) {
-        if self.watchdog.may_ask() {
-            self.shards().for_each(|shard| self.watchdog.asked(shard));
-            self.send_to_all(|| Directive::SignOfLife);
+        if self.watchdog.may_ping() {
+            self.shards()
+                .for_each(|shard| self.watchdog.record_ping(shard));
+            self.send_to_all(|| Directive::Ping);
         }
     }
 }

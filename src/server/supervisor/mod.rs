@@ -39,10 +39,10 @@ mod cluster;
 pub mod config_file;
 mod file_watch;
 mod hub_domain;
-mod introductions;
 mod lame_duck;
 pub mod listening;
 mod main_loop;
+mod peer_info;
 mod pinning;
 pub mod process;
 pub mod process_files;
@@ -61,12 +61,12 @@ mod watchdog;
 mod watchers;
 
 use crate::archive::{self, RunningArchive};
-use crate::lookup::{Fetched, Lookups, TokenSource};
-use crate::peering::Survey;
-use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
+use crate::lookup::{FetchResult, Lookups, TokenSource};
+use crate::peering::ClusterSnapshot;
+use crate::system::{self, ClaimsRequest, ReloadReply, StopKind};
 use accounts::OperatorMode;
 use cluster::Peers;
-use lame_duck::LameDuck;
+use lame_duck::LameDuckState;
 use listening::{OpenListeners, TlsBlocks};
 use pinning::Pinning;
 use process_files::PortsFile;
@@ -110,9 +110,9 @@ pub fn run(
     inbox.log_to(&logger);
     process::abort_on_panic();
     let code = match Broker::start(options, request, identity, &logger, inbox) {
-        Ok(broker) => broker.watch(),
-        Err(why) => {
-            logger.log(Record::new(Level::Fatal, why));
+        Ok(broker) => broker.run_main_loop(),
+        Err(reason) => {
+            logger.log(Record::new(Level::Fatal, reason));
             1
         }
     };
@@ -128,8 +128,8 @@ pub fn check(options: &Options) -> Result<(), String> {
     // nats-server also reads certificates when it checks a file.
     TlsBlocks::load(options, |_| {})?;
     monitor::Port::check(options)?;
-    archive::bucket_of(options)?;
-    store_limits::find(&mut options.clone())?;
+    archive::open_bucket(options)?;
+    store_limits::detect_limits(&mut options.clone())?;
     options.trust().map(TokenSource::new).transpose()?;
     let compiled = Accounts::compile(&options.accounts, options.system_account);
     compiled.map(|_| ()).map_err(|error| error.to_string())
@@ -138,11 +138,11 @@ pub fn check(options: &Options) -> Result<(), String> {
 /// A running broker.
 struct Broker<'a> {
     logger: &'a Logger,
-    bells: Doorbells,
-    shards: Vec<JoinHandle<()>>,
+    doorbells: Doorbells,
+    shard_threads: Vec<JoinHandle<()>>,
     messages: Receiver<Message>,
     /// Messages that arrived during startup. They are handled before any later ones.
-    kept: VecDeque<Message>,
+    deferred: VecDeque<Message>,
     running: Running,
     reloading: Option<Reloading>,
     operator_mode: Option<OperatorMode>,
@@ -166,9 +166,9 @@ struct Broker<'a> {
     clock: Clock,
     /// `None` if the shards are not pinned, or must stay on their cores.
     pinning: Option<Pinning>,
-    lame_duck: LameDuck,
+    lame_duck: LameDuckState,
     /// When this server first found that it shares its hub's JetStream domain.
-    has_hub_domain_since: Option<Now>,
+    hub_domain_since: Option<Now>,
 }
 
 /// Messages to the main thread.
@@ -177,21 +177,21 @@ enum Message {
     Signal(i32),
     Report(Report),
     /// A client of the system account requests a reload.
-    ReloadAsked(ReloadReply),
+    ReloadRequested(ReloadReply),
     /// A client of the system account changes an account's token.
-    ClaimsAsked(ClaimsRequest),
-    Fetched(Fetched),
+    ClaimsRequested(ClaimsRequest),
+    Fetched(FetchResult),
     /// Servers have joined or left the cluster.
-    Cluster(Box<Survey>),
+    Cluster(Box<ClusterSnapshot>),
     /// The watchdog's timer: time to request a liveness report from every shard.
-    Tick,
+    WatchdogTick,
 }
 
 impl Broker<'_> {
     /// Publishes an event about the impending shutdown in the system account.
-    fn announce_departure(&self, departure: Departure) {
+    fn announce_departure(&self, kind: StopKind) {
         if let Some(services) = &self.services {
-            services.announce(departure);
+            services.announce(kind);
         }
     }
 
@@ -200,18 +200,18 @@ impl Broker<'_> {
     }
 
     fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        let count = u8::try_from(self.bells.shards()).unwrap_or(u8::MAX);
+        let count = u8::try_from(self.doorbells.shards()).unwrap_or(u8::MAX);
         (0..count).map(ShardId)
     }
 
     fn send(&self, shards: impl Iterator<Item = ShardId>, directive: impl Fn() -> Directive) {
         for shard in shards {
-            let mut waiting = Some(directive());
+            let mut unsent = Some(directive());
             // Retry while the shard drains its full mailbox. A dead shard never drains it, so stop
             // retrying then: the process is about to exit.
-            while let Some(directive) = waiting.take() {
-                waiting = self.bells.tell(shard, directive);
-                if self.shards[shard.index()].is_finished() {
+            while let Some(directive) = unsent.take() {
+                unsent = self.doorbells.try_send(shard, directive);
+                if self.shard_threads[shard.index()].is_finished() {
                     break;
                 }
                 std::thread::yield_now();

@@ -18,34 +18,35 @@
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_os::machine::cores::{self, Scheduled, ThreadId};
+use trunkline_os::machine::cores::{self, SchedStats, ThreadId};
 use trunkline_os::machine::usage;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What `/varz` reports while the shards are not pinned.
-pub(super) const CROWDED: &str = "Other processes are competing with the shards for their cores";
+pub(super) const CROWDED_REASON: &str =
+    "Other processes are competing with the shards for their cores";
 
 /// Pins and unpins the shards' threads.
 #[derive(Debug)]
 pub(super) struct Pinning {
     shards: Vec<ThreadId>,
     policy: Policy,
-    seen: Option<Seen>,
-    look_at: Now,
+    sample: Option<CpuSample>,
+    check_at: Now,
 }
 
 /// A sample of the cumulative CPU time of the process and its shards.
 #[derive(Clone, Debug)]
-struct Seen {
+struct CpuSample {
     at: Now,
     process: Duration,
-    shards: Vec<Scheduled>,
+    shards: Vec<SchedStats>,
 }
 
 /// A change to the affinity of the shards' threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Move {
+pub(super) enum PinChange {
     /// The scheduler may run the shards on any core.
     Unpin,
     /// Each shard runs on one core only.
@@ -58,38 +59,40 @@ impl Pinning {
         Pinning {
             shards,
             policy: Policy::default(),
-            seen: None,
-            look_at: now,
+            sample: None,
+            check_at: now,
         }
     }
 
     /// The time until the next check.
-    pub(super) fn wait(&self, now: Now) -> Duration {
-        self.look_at.since(now)
+    pub(super) fn time_until_check(&self, now: Now) -> Duration {
+        self.check_at.since(now)
     }
 
     /// Measures how long the shards have waited since the last check, and pins or unpins them as
     /// needed.
-    pub(super) fn look(&mut self, now: Now) -> Option<Move> {
-        self.look_at = now.after(POLL_INTERVAL);
-        let shards = self.shards.iter().map(|shard| shard.scheduled());
-        let seen = Seen {
+    pub(super) fn check(&mut self, now: Now) -> Option<PinChange> {
+        self.check_at = now.after(POLL_INTERVAL);
+        let shards = self.shards.iter().map(|shard| shard.sched_stats());
+        let sample = CpuSample {
             at: now,
-            process: usage::processor_time(),
+            process: usage::cpu_time(),
             shards: shards.collect::<Option<_>>()?,
         };
-        let before = self.seen.replace(seen.clone())?;
+        let previous = self.sample.replace(sample.clone())?;
         let is_pinned = self.policy.is_pinned();
-        let order = self.policy.update(now, seen.crowding(&before, is_pinned))?;
-        match order {
-            Move::Unpin => self.shards.iter().for_each(|shard| {
+        let change = self
+            .policy
+            .update(now, sample.crowding(&previous, is_pinned))?;
+        match change {
+            PinChange::Unpin => self.shards.iter().for_each(|shard| {
                 // This fails only if the thread has exited, in which case the process exits too.
                 let _ = shard.unpin();
             }),
-            Move::Pin => {
+            PinChange::Pin => {
                 let Some(cores) = cores::assign_current_cores(&self.shards) else {
                     // The process now has fewer cores than at startup.
-                    self.policy.postpone(now);
+                    self.policy.restart_calm_period(now);
                     return None;
                 };
                 for (shard, core) in self.shards.iter().zip(cores) {
@@ -98,39 +101,45 @@ impl Pinning {
                 }
             }
         }
-        Some(order)
+        Some(change)
     }
 }
 
-impl Seen {
+impl CpuSample {
     /// The fraction of its busy time that a shard spent waiting for other programs, from 0 to 1.
     /// Returns the maximum over all shards.
-    fn crowding(&self, before: &Seen, is_pinned: bool) -> f64 {
-        let span = self.at.since(before.at);
-        let process = self.process.saturating_sub(before.process);
-        let shards = self.shards.iter().zip(&before.shards);
-        let lately: Vec<Scheduled> = shards.map(|(now, then)| now.since(*then)).collect();
-        let ran: Duration = lately.iter().map(|shard| shard.ran).sum();
-        let shares = lately.iter().map(|shard| {
+    fn crowding(&self, previous: &CpuSample, is_pinned: bool) -> f64 {
+        let elapsed = self.at.since(previous.at);
+        let process = self.process.saturating_sub(previous.process);
+        let shards = self.shards.iter().zip(&previous.shards);
+        let deltas: Vec<SchedStats> = shards.map(|(now, earlier)| now.since(*earlier)).collect();
+        let all_shards_run_time: Duration = deltas.iter().map(|shard| shard.run_time).sum();
+        let shares = deltas.iter().map(|shard| {
             // Discount the time that this process's own threads may have used on the shard's core.
             // Other shards count among those threads only while unpinned, since pinned shards never
             // share a core.
-            let others = if is_pinned { ran } else { shard.ran };
-            let own = process.saturating_sub(others);
+            let shard_time = if is_pinned {
+                all_shards_run_time
+            } else {
+                shard.run_time
+            };
+            let other_threads_time = process.saturating_sub(shard_time);
             let slices = u32::try_from(shard.slices).unwrap_or(u32::MAX);
-            let waited = shard.waited.saturating_sub(own + slices * WAKING_TAKES);
-            let wanted = (waited + shard.ran).max(span / QUIET);
-            waited.div_duration_f64(wanted)
+            let waited = shard
+                .wait_time
+                .saturating_sub(other_threads_time + slices * WAKEUP_LATENCY);
+            let runnable = (waited + shard.run_time).max(elapsed / MIN_BUSY_DIVISOR);
+            waited.div_duration_f64(runnable)
         });
         shares.fold(0.0, f64::max)
     }
 }
 
 /// The latency of a wake-up, even on an idle machine.
-const WAKING_TAKES: Duration = Duration::from_micros(20);
-/// A shard counts as busy for at least 1/`QUIET` of the time, because even an idle shard
+const WAKEUP_LATENCY: Duration = Duration::from_micros(20);
+/// A shard counts as busy for at least 1/`MIN_BUSY_DIVISOR` of the time, because even an idle shard
 /// occasionally waits for other programs.
-const QUIET: u32 = 50;
+const MIN_BUSY_DIVISOR: u32 = 50;
 
 /// The pinning policy: unpin as soon as other programs interfere, and pin again after a calm
 /// period. That period doubles if the interference returns soon. On a machine that other programs
@@ -139,7 +148,7 @@ const QUIET: u32 = 50;
 struct Policy {
     state: State,
     /// The calm period required before the shards are pinned again.
-    calm_for: Duration,
+    calm_period: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -162,8 +171,8 @@ impl Default for State {
 /// Hysteresis thresholds: crowding starts at the high value, and ends below the low one.
 const CROWDING_HIGH: f64 = 0.2;
 const CROWDING_LOW: f64 = 0.1;
-const CALM_FOR_MIN: Duration = Duration::from_secs(30);
-const CALM_FOR_MAX: Duration = Duration::from_secs(3600);
+const MIN_CALM_PERIOD: Duration = Duration::from_secs(30);
+const MAX_CALM_PERIOD: Duration = Duration::from_secs(3600);
 
 impl Policy {
     fn is_pinned(&self) -> bool {
@@ -171,31 +180,31 @@ impl Policy {
     }
 
     /// Records a new measurement, and returns the change that it calls for.
-    fn update(&mut self, now: Now, crowding: f64) -> Option<Move> {
+    fn update(&mut self, now: Now, crowding: f64) -> Option<PinChange> {
         match self.state {
             State::Pinned { since } if crowding >= CROWDING_HIGH => {
-                self.calm_for = if now.since(since) < self.calm_for {
-                    (self.calm_for * 2).min(CALM_FOR_MAX)
+                self.calm_period = if now.since(since) < self.calm_period {
+                    (self.calm_period * 2).min(MAX_CALM_PERIOD)
                 } else {
-                    CALM_FOR_MIN
+                    MIN_CALM_PERIOD
                 };
                 self.state = State::Unpinned { crowded_at: now };
-                Some(Move::Unpin)
+                Some(PinChange::Unpin)
             }
             State::Unpinned { .. } if crowding >= CROWDING_LOW => {
-                self.postpone(now);
+                self.restart_calm_period(now);
                 None
             }
-            State::Unpinned { crowded_at } if now.since(crowded_at) >= self.calm_for => {
+            State::Unpinned { crowded_at } if now.since(crowded_at) >= self.calm_period => {
                 self.state = State::Pinned { since: now };
-                Some(Move::Pin)
+                Some(PinChange::Pin)
             }
             State::Pinned { .. } | State::Unpinned { .. } => None,
         }
     }
 
     /// Restarts the calm period.
-    fn postpone(&mut self, now: Now) {
+    fn restart_calm_period(&mut self, now: Now) {
         self.state = State::Unpinned { crowded_at: now };
     }
 }
@@ -209,23 +218,27 @@ mod tests {
     /// process's other threads.
     fn crowding(is_pinned: bool, shards: [(u64, u64, u64); 2], helpers: u64) -> f64 {
         let second = Duration::from_secs(1);
-        let before = Seen {
+        let previous = CpuSample {
             at: Now::ZERO.after(second),
             process: Duration::from_secs(9),
-            shards: vec![Scheduled::default(); 2],
+            shards: vec![SchedStats::default(); 2],
         };
-        let ran = shards.iter().map(|(ran, _, _)| ran).sum::<u64>() + helpers;
-        let shards = shards.map(|(ran, waited, slices)| Scheduled {
-            ran: Duration::from_millis(ran),
-            waited: Duration::from_millis(waited),
+        let all_shards_run_time = shards
+            .iter()
+            .map(|(all_shards_run_time, _, _)| all_shards_run_time)
+            .sum::<u64>()
+            + helpers;
+        let shards = shards.map(|(all_shards_run_time, waited, slices)| SchedStats {
+            run_time: Duration::from_millis(all_shards_run_time),
+            wait_time: Duration::from_millis(waited),
             slices,
         });
-        let seen = Seen {
-            at: before.at.after(second),
-            process: before.process + Duration::from_millis(ran),
+        let sample = CpuSample {
+            at: previous.at.after(second),
+            process: previous.process + Duration::from_millis(all_shards_run_time),
             shards: shards.to_vec(),
         };
-        seen.crowding(&before, is_pinned)
+        sample.crowding(&previous, is_pinned)
     }
 
     #[test]
@@ -262,7 +275,7 @@ mod tests {
 
     /// Simulates `seconds` seconds and returns the changes. Other programs are busy when
     /// `is_crowded` says so, and disturb only pinned shards.
-    fn moves(seconds: u64, is_crowded: impl Fn(u64) -> bool) -> Vec<(u64, Move)> {
+    fn moves(seconds: u64, is_crowded: impl Fn(u64) -> bool) -> Vec<(u64, PinChange)> {
         let mut policy = Policy::default();
         let mut moves = Vec::new();
         for second in 0..seconds {
@@ -278,17 +291,17 @@ mod tests {
     fn shards_are_pinned_again_after_a_calm_time() {
         assert_eq!(moves(10_000, |_| false), []);
         let once = moves(10_000, |second| second == 100);
-        assert_eq!(once, [(100, Move::Unpin), (130, Move::Pin)]);
+        assert_eq!(once, [(100, PinChange::Unpin), (130, PinChange::Pin)]);
         let seldom = moves(10_000, |second| second % 5_000 == 100);
         assert_eq!(seldom.len(), 4);
-        assert_eq!(seldom[3], (5_130, Move::Pin), "it counts anew");
+        assert_eq!(seldom[3], (5_130, PinChange::Pin), "it counts anew");
     }
 
     #[test]
     fn beside_busy_programs_shards_are_rarely_pinned() {
         let day = 24 * 3600;
         let moves = moves(day, |_| true);
-        let pins = moves.iter().filter(|(_, what)| *what == Move::Pin);
+        let pins = moves.iter().filter(|(_, what)| *what == PinChange::Pin);
         // 30, 60, 120 seconds and so on, then once an hour.
         let pins: Vec<u64> = pins.map(|(second, _)| *second).collect();
         assert_eq!(pins[..3], [30, 91, 212]);
@@ -299,13 +312,13 @@ mod tests {
     fn shards_stay_unpinned_while_they_wait() {
         let mut policy = Policy::default();
         let at = |second| Now::ZERO.after(Duration::from_secs(second));
-        assert_eq!(policy.update(at(0), CROWDING_HIGH), Some(Move::Unpin));
+        assert_eq!(policy.update(at(0), CROWDING_HIGH), Some(PinChange::Unpin));
         for second in 1..1_000 {
             assert_eq!(policy.update(at(second), CROWDING_LOW), None);
         }
-        policy.postpone(at(1_010));
+        policy.restart_calm_period(at(1_010));
         assert_eq!(policy.update(at(1_039), 0.0), None);
-        assert_eq!(policy.update(at(1_040), 0.0), Some(Move::Pin));
+        assert_eq!(policy.update(at(1_040), 0.0), Some(PinChange::Pin));
         let nearly = CROWDING_HIGH - 0.01;
         assert_eq!(policy.update(at(1_041), nearly), None, "hysteresis");
     }

@@ -11,7 +11,7 @@ use trunkline_routing::auth::NonceKey;
 
 /// Initial size of the descriptor table, which is the default of `max_connections`. It takes half a
 /// MiB of kernel memory.
-const DESCRIPTORS: RawFd = 1 << 16;
+const INITIAL_DESCRIPTOR_TABLE_SIZE: RawFd = 1 << 16;
 
 /// Raises the open file limit to the hard limit, because every connection needs a descriptor. Go
 /// programs do the same at startup.
@@ -31,7 +31,9 @@ pub(super) fn raise_descriptor_limit(logger: &Logger) {
 /// stalls the accepting shard for 10 to 30 ms each time.
 pub(super) fn enlarge_descriptor_table() {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let count = RawFd::try_from(limit).map_or(DESCRIPTORS, |limit| limit.min(DESCRIPTORS));
+    let count = RawFd::try_from(limit).map_or(INITIAL_DESCRIPTOR_TABLE_SIZE, |limit| {
+        limit.min(INITIAL_DESCRIPTOR_TABLE_SIZE)
+    });
     // Opening the highest descriptor grows the table, which keeps its size once the descriptor is
     // closed. If this fails, the table grows on demand.
     drop(fcntl_dupfd_cloexec(std::io::stderr(), count - 1));
@@ -40,9 +42,9 @@ pub(super) fn enlarge_descriptor_table() {
 /// Makes any panic abort the process, in debug builds too (promise 8 of
 /// docs/internals/architecture.md).
 pub(super) fn abort_on_panic() {
-    let default = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        default(info);
+        default_hook(info);
         std::process::abort();
     }));
 }

@@ -27,7 +27,7 @@ use trunkline_os::ownership;
 /// `Could not write pidfile: …`. nats-server logs this as fatal and exits with 1.
 pub fn write_pid_file(path: &Path) -> Result<(), ProcessFileError> {
     let pid = std::process::id().to_string();
-    write_whole(path, pid.as_bytes(), PID_FILE_MODE)
+    write_atomically(path, pid.as_bytes(), PID_FILE_MODE)
         .map_err(|error| ProcessFileError::new("Could not write pidfile: open", path, &error))
 }
 
@@ -53,12 +53,12 @@ impl PortsFile {
         let path = directory.join(name);
         let written = serde_json::to_vec(&Ports(lists))
             .map_err(io::Error::from)
-            .and_then(|json| write_whole(&path, &json, PORTS_FILE_MODE));
+            .and_then(|json| write_atomically(&path, &json, PORTS_FILE_MODE));
         match written {
             Ok(()) => Ok(PortsFile { path }),
             Err(error) => {
-                let what = format!("Error writing ports file ({}): open", path.display());
-                Err(ProcessFileError::new(&what, &path, &error))
+                let prefix = format!("Error writing ports file ({}): open", path.display());
+                Err(ProcessFileError::new(&prefix, &path, &error))
             }
         }
     }
@@ -69,11 +69,11 @@ impl PortsFile {
     /// `Error cleaning up ports file …`, for the log.
     pub fn remove(self) -> Result<(), ProcessFileError> {
         fs::remove_file(&self.path).map_err(|error| {
-            let what = format!(
+            let prefix = format!(
                 "Error cleaning up ports file {}: remove",
                 self.path.display()
             );
-            ProcessFileError::new(&what, &self.path, &error)
+            ProcessFileError::new(&prefix, &self.path, &error)
         })
     }
 }
@@ -94,13 +94,13 @@ pub fn interface_addresses() -> Vec<IpAddr> {
 pub struct ProcessFileError(String);
 
 impl ProcessFileError {
-    fn new(what: &str, path: &Path, error: &io::Error) -> ProcessFileError {
+    fn new(prefix: &str, path: &Path, error: &io::Error) -> ProcessFileError {
         // Both files are created under a temporary name, so their directory's permissions are what
         // matters.
         let advice = ownership::advice(path.parent().unwrap_or(path), error);
         let path = path.display();
         let error = go_error(error);
-        ProcessFileError(format!("{what} {path}: {error}{advice}"))
+        ProcessFileError(format!("{prefix} {path}: {error}{advice}"))
     }
 }
 
@@ -148,16 +148,16 @@ pub(super) fn addresses(listening: SocketAddr) -> impl Iterator<Item = SocketAdd
 ///
 /// In a world-writable directory such as `/tmp`, a planted symlink could point to any file of this
 /// process's user. A symlink is therefore followed only if that user or root owns it.
-fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let replaceable = match fs::symlink_metadata(path) {
-        Ok(metadata) if metadata.is_symlink() && !is_ours(&metadata) => {
+fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let is_replaceable = match fs::symlink_metadata(path) {
+        Ok(metadata) if metadata.is_symlink() && !is_owned_by_us_or_root(&metadata) => {
             return Err(io::Error::from_raw_os_error(libc::ELOOP));
         }
         Ok(metadata) => metadata.is_file(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => true,
         Err(error) => return Err(error),
     };
-    if !replaceable {
+    if !is_replaceable {
         let mut file = OpenOptions::new()
             .write(true)
             .truncate(true)
@@ -180,7 +180,7 @@ fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// Whether the file belongs to this process's user or to root.
-fn is_ours(metadata: &fs::Metadata) -> bool {
+fn is_owned_by_us_or_root(metadata: &fs::Metadata) -> bool {
     [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())
 }
 
@@ -264,10 +264,10 @@ mod tests {
         std::os::unix::fs::symlink(&victim, &link).unwrap();
         let is_root = rustix::process::geteuid().is_root();
         if is_root && std::os::unix::fs::lchown(&link, Some(65_533), None).is_ok() {
-            let refused = write_pid_file(&link).unwrap_err().to_string();
+            let rejected = write_pid_file(&link).unwrap_err().to_string();
             assert!(
-                refused.contains("too many levels of symbolic links"),
-                "{refused}"
+                rejected.contains("too many levels of symbolic links"),
+                "{rejected}"
             );
             assert_eq!(fs::read_to_string(&victim).unwrap(), "precious");
         }

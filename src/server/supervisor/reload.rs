@@ -14,7 +14,7 @@
 //! - If the kernel chose the port, a reload keeps it.
 
 use super::accounts::Waiter;
-use super::config_file::{self, ProcessSurroundings};
+use super::config_file::{self, ProcessConfigEnv};
 use super::listening::{self, TlsBlocks};
 use super::process_files::{self, PortsFile};
 use super::start::server_info;
@@ -35,7 +35,7 @@ use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_routing::auth::NonceKey;
 use trunkline_runtime::directive::{Directive, Reload};
-use trunkline_shards::account_loader::Outcome;
+use trunkline_shards::account_loader::LoadResult;
 use trunkline_shards::session::settings::Settings;
 
 /// The server's current configuration, and where it came from.
@@ -44,21 +44,21 @@ pub(super) struct Running {
     /// `None` if the server runs without a configuration file.
     pub(super) request: Option<FileRequest>,
     pub(super) identity: Identity,
-    pub(super) address: Option<SocketAddr>,
+    pub(super) client_address: Option<SocketAddr>,
     /// The scheme and the address of the monitoring port.
-    pub(super) monitored: Option<(&'static str, SocketAddr)>,
+    pub(super) monitor_address: Option<(&'static str, SocketAddr)>,
     /// The key for nonces. It is fixed for the life of the process.
-    pub(super) key: NonceKey,
+    pub(super) nonce_key: NonceKey,
     /// The JetStream options at startup. A reload can turn JetStream off and on, but cannot open
     /// another store.
     pub(super) store: Option<Jetstream>,
     pub(super) settings: Arc<Settings>,
     pub(super) listener_policies: ListenerPolicies,
     /// The certificates of the monitoring port.
-    pub(super) tls: Option<Arc<Acceptor>>,
-    pub(super) certificate_ends: CertificateExpiries,
+    pub(super) monitor_tls: Option<Arc<Acceptor>>,
+    pub(super) certificate_expiries: CertificateExpiries,
     /// All loaded `tls` blocks, kept so that one block can be renewed on its own.
-    pub(super) blocks: TlsBlocks,
+    pub(super) tls_blocks: TlsBlocks,
     pub(super) watchers: Watchers,
 }
 
@@ -67,51 +67,51 @@ pub(super) struct Running {
 pub(super) struct Reloading {
     reload: Reload,
     /// The number of shards that have not finished.
-    waiting: usize,
+    pending_shards: usize,
     /// Another reload was requested in the meantime.
-    again: bool,
+    is_requested_again: bool,
     /// Requests that await the outcome of this reload. `next_requesters` await the next one.
-    askers: Vec<ReloadReply>,
-    askers_of_next: Vec<ReloadReply>,
+    requesters: Vec<ReloadReply>,
+    next_requesters: Vec<ReloadReply>,
     /// Set if only account tokens or the topology changed. Holds the work that waits for the
     /// change.
-    waiters: Option<Vec<(Waiter, Outcome)>>,
+    waiters: Option<Vec<(Waiter, LoadResult)>>,
 }
 
 /// A configuration that is ready to take effect.
-struct Prepared {
+struct PreparedReload {
     reload: Reload,
     tls: TlsBlocks,
     log: Option<LogChange>,
     resolver: Option<TokenSource>,
     /// The changes, as lines for the log.
-    lines: Vec<String>,
+    change_lines: Vec<String>,
     warnings: Vec<String>,
 }
 
 impl Broker<'_> {
     /// Rereads the configuration file, and applies the changes.
-    pub(super) fn reload(&mut self, asker: Option<ReloadReply>) {
-        self.reload_for(asker.into_iter().collect());
+    pub(super) fn reload(&mut self, requester: Option<ReloadReply>) {
+        self.reload_for(requester.into_iter().collect());
     }
 
     /// Like `reload`, for several requests that await the outcome.
-    fn reload_for(&mut self, askers: Vec<ReloadReply>) {
+    fn reload_for(&mut self, requesters: Vec<ReloadReply>) {
         if let Some(reloading) = &mut self.reloading {
-            reloading.again = true;
-            reloading.askers_of_next.extend(askers);
+            reloading.is_requested_again = true;
+            reloading.next_requesters.extend(requesters);
             return;
         }
         self.service_manager.reloading();
-        match self.prepare() {
-            Ok(prepared) => self.take_over(prepared, askers),
-            Err(why) => {
-                let text = format!("Failed to reload server configuration: {why}");
+        match self.prepare_reload() {
+            Ok(prepared) => self.apply_reload(prepared, requesters),
+            Err(reason) => {
+                let text = format!("Failed to reload server configuration: {reason}");
                 self.log(Level::Error, text);
                 // `true` means that the reload was rejected.
                 self.monitor.iter().for_each(|it| it.record_reload(true));
-                self.service_manager.reload_refused();
-                answer(askers, &Err(why));
+                self.service_manager.reload_rejected();
+                respond(requesters, &Err(reason));
             }
         }
     }
@@ -121,8 +121,8 @@ impl Broker<'_> {
         let Some(reloading) = &mut self.reloading else {
             return;
         };
-        reloading.waiting -= 1;
-        if reloading.waiting > 0 {
+        reloading.pending_shards -= 1;
+        if reloading.pending_shards > 0 {
             if shard == ShardId(0) {
                 let reload = reloading.reload.clone();
                 let others = self.shards().skip(1);
@@ -130,9 +130,9 @@ impl Broker<'_> {
             }
             return;
         }
-        let is_asked_again = reloading.again;
-        let askers = std::mem::take(&mut reloading.askers);
-        let askers_of_next = std::mem::take(&mut reloading.askers_of_next);
+        let is_requested_again = reloading.is_requested_again;
+        let requesters = std::mem::take(&mut reloading.requesters);
+        let next_requesters = std::mem::take(&mut reloading.next_requesters);
         let waiters = reloading.waiters.take();
         self.reloading = None;
         if let Some(waiters) = waiters {
@@ -140,38 +140,38 @@ impl Broker<'_> {
                 let settings = &self.running.settings;
                 monitor.update_accounts(Arc::clone(&settings.accounts), settings.info.clone());
             }
-            self.release(waiters);
+            self.release_waiters(waiters);
         } else {
-            self.tell_monitor();
-            if let Err(why) = self.follow_peers() {
-                self.log(Level::Error, why);
+            self.update_monitor();
+            if let Err(reason) = self.update_peering() {
+                self.log(Level::Error, reason);
             }
             match &mut self.operator_mode {
                 // The reload completes only once the new configuration's accounts are applied too.
-                Some(mode) => mode.loader().after_changes(Waiter::Reload(askers)),
-                None => self.end_reload(askers),
+                Some(mode) => mode.loader().after_changes(Waiter::Reload(requesters)),
+                None => self.finish_reload(requesters),
             }
             self.advance_accounts();
         }
-        if is_asked_again {
-            self.reload_for(askers_of_next);
+        if is_requested_again {
+            self.reload_for(next_requesters);
         }
     }
 
     /// Completes a reload, once the configuration is in effect on all shards.
-    pub(super) fn end_reload(&mut self, askers: Vec<ReloadReply>) {
+    pub(super) fn finish_reload(&mut self, requesters: Vec<ReloadReply>) {
         let file = self.running.settings.options.config_file.as_ref();
         let digest = file.map(|file| format!("({})", file.digest));
         let digest = digest.unwrap_or_default();
         self.info(format!("Reloaded server configuration {digest}"));
         // `false` means that the reload was not rejected.
         self.monitor.iter().for_each(|it| it.record_reload(false));
-        answer(askers, &Ok(()));
+        respond(requesters, &Ok(()));
         self.service_manager.ready();
     }
 
     /// Passes the new configuration to the monitor, once it is in effect on all shards.
-    pub(super) fn tell_monitor(&self) {
+    pub(super) fn update_monitor(&self) {
         let Some(monitor) = &self.monitor else {
             return;
         };
@@ -180,23 +180,23 @@ impl Broker<'_> {
         let info = settings.info.clone();
         let accounts = Arc::clone(&settings.accounts);
         let tls = (
-            self.running.tls.clone(),
-            self.running.certificate_ends.clone(),
+            self.running.monitor_tls.clone(),
+            self.running.certificate_expiries.clone(),
         );
-        if let Err(why) = monitor.reload(options, info, accounts, tls) {
+        if let Err(reason) = monitor.reload(options, info, accounts, tls) {
             self.log(
                 Level::Error,
-                format!("Monitoring keeps its certificate: {why}"),
+                format!("Monitoring keeps its certificate: {reason}"),
             );
         }
     }
 
     /// Performs all fallible steps of a reload, without changing anything.
-    fn prepare(&self) -> Result<Prepared, String> {
+    fn prepare_reload(&self) -> Result<PreparedReload, String> {
         let Running {
             request,
-            address,
-            key,
+            client_address,
+            nonce_key,
             store,
             settings,
             ..
@@ -204,22 +204,22 @@ impl Broker<'_> {
         let old = &settings.options;
         let no_file = "can only reload config when a file is provided using -c or --config";
         let request = request.as_ref().ok_or(no_file)?;
-        let configured = request.reconfigure(&ProcessSurroundings, &old.accounts);
-        let configured = configured.map_err(|faults| config_file::one_line(&faults))?;
+        let configured = request.reconfigure(&ProcessConfigEnv, &old.accounts);
+        let configured = configured.map_err(|errors| config_file::format_one_line(&errors))?;
         let mut options = configured.options;
         if options.port == 0 {
             options.port = old.port;
         }
-        store_limits::keep(&mut options, old, store.as_ref())?;
+        store_limits::carry_over(&mut options, old, store.as_ref())?;
         options.carry_over_leafnodes(old);
-        let lines = changes(old, &options)?;
-        let mut info = server_info(&options, &settings.info.server_id, *address);
+        let change_lines = changes(old, &options)?;
+        let mut info = server_info(&options, &settings.info.server_id, *client_address);
         info.websocket.clone_from(&settings.info.websocket);
         info.mqtt_port = settings.info.mqtt_port;
         info.topology = Arc::clone(&settings.info.topology);
-        let settings = settings.renewed(&options, info, *key);
+        let settings = settings.reloaded(&options, info, *nonce_key);
         let settings = settings.map_err(|error| error.to_string())?;
-        let log = if logs_alike(old, &options) {
+        let log = if has_same_logging(old, &options) {
             None
         } else {
             Some(Logger::prepare(&options).map_err(|error| error.to_string())?)
@@ -231,32 +231,36 @@ impl Broker<'_> {
             connections_max: options.max_connections,
         };
         let warnings = configured.warnings.iter().map(ConfigError::headline);
-        let of_memory = options.memory_warning();
-        let of_memory = of_memory.filter(|_| options.jetstream != old.jetstream);
+        let memory_warning = options.memory_warning();
+        let memory_warning = memory_warning.filter(|_| options.jetstream != old.jetstream);
         // Notes about the file are repeated on each reload. Other warnings appear only when they
         // are new.
-        let known = old.warnings();
+        let old_warnings = old.warnings();
         let file = options.config_file.as_ref();
         let is_note = |text: &String| file.is_some_and(|it| it.notes.contains(text));
-        let of_options = options.warnings().into_iter();
-        let of_options = of_options.filter(|text| is_note(text) || !known.contains(text));
-        Ok(Prepared {
+        let option_warnings = options.warnings().into_iter();
+        let option_warnings =
+            option_warnings.filter(|text| is_note(text) || !old_warnings.contains(text));
+        Ok(PreparedReload {
             resolver: options.trust().map(TokenSource::new).transpose()?,
             reload,
             tls,
             log,
-            lines,
-            warnings: warnings.chain(of_options).chain(of_memory).collect(),
+            change_lines,
+            warnings: warnings
+                .chain(option_warnings)
+                .chain(memory_warning)
+                .collect(),
         })
     }
 
-    fn take_over(&mut self, prepared: Prepared, askers: Vec<ReloadReply>) {
-        let Prepared {
+    fn apply_reload(&mut self, prepared: PreparedReload, requesters: Vec<ReloadReply>) {
+        let PreparedReload {
             resolver,
             reload,
             tls,
             log,
-            lines,
+            change_lines,
             warnings,
         } = prepared;
         for warning in warnings {
@@ -265,10 +269,10 @@ impl Broker<'_> {
         let settings = Arc::clone(&reload.settings);
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
-        self.running.certificate_ends = tls.ends();
-        self.running.blocks = tls.clone();
+        self.running.certificate_expiries = tls.expiries();
+        self.running.tls_blocks = tls.clone();
         self.running.watchers = Watchers::new(&tls.watched);
-        self.running.tls = tls.clients;
+        self.running.monitor_tls = tls.clients;
         self.peers.tls = tls.peers;
         if let Some(http) = &self.http {
             http.reload(reload.listener_policies.clone());
@@ -276,22 +280,26 @@ impl Broker<'_> {
         if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
             mode.reload(resolver);
         }
-        if let Err(why) = self.update_lookups() {
-            self.log(Level::Error, why);
+        if let Err(reason) = self.update_lookups() {
+            self.log(Level::Error, reason);
         }
-        self.move_files(&old.options);
-        for line in lines {
+        self.rewrite_process_files(&old.options);
+        for line in change_lines {
             self.info(line);
         }
         if let Some(change) = log {
-            self.logger.change(change);
+            self.logger.apply_change(change);
         }
-        self.distribute(reload, askers, None);
+        self.distribute(reload, requesters, None);
     }
 
     /// Distributes settings that differ only in accounts, topology or certificates, without
     /// rereading the configuration file.
-    pub(super) fn distribute_settings(&mut self, next: Settings, waiters: Vec<(Waiter, Outcome)>) {
+    pub(super) fn distribute_settings(
+        &mut self,
+        next: Settings,
+        waiters: Vec<(Waiter, LoadResult)>,
+    ) {
         self.running.settings = Arc::new(next);
         let reload = Reload {
             settings: Arc::clone(&self.running.settings),
@@ -305,15 +313,15 @@ impl Broker<'_> {
     fn distribute(
         &mut self,
         reload: Reload,
-        askers: Vec<ReloadReply>,
-        waiters: Option<Vec<(Waiter, Outcome)>>,
+        requesters: Vec<ReloadReply>,
+        waiters: Option<Vec<(Waiter, LoadResult)>>,
     ) {
         self.reloading = Some(Reloading {
             reload: reload.clone(),
-            waiting: self.shards.len(),
-            again: false,
-            askers,
-            askers_of_next: Vec::new(),
+            pending_shards: self.shard_threads.len(),
+            is_requested_again: false,
+            requesters,
+            next_requesters: Vec::new(),
             waiters,
         });
         let first = std::iter::once(ShardId(0));
@@ -322,7 +330,7 @@ impl Broker<'_> {
 
     /// Writes the pid file and the ports file to their new paths. The old pid file stays, as in
     /// nats-server.
-    fn move_files(&mut self, old: &Options) {
+    fn rewrite_process_files(&mut self, old: &Options) {
         let options = &self.running.settings.options;
         if let Some(path) = options
             .pid_file
@@ -332,8 +340,8 @@ impl Broker<'_> {
         {
             // Use nats-server's prefix, followed by Go's wording of the error.
             let text = error.to_string();
-            let why = text.strip_prefix("Could not write pidfile: ");
-            let text = format!("Failed to write pidfile: {}", why.unwrap_or(&text));
+            let reason = text.strip_prefix("Could not write pidfile: ");
+            let text = format!("Failed to write pidfile: {}", reason.unwrap_or(&text));
             self.log(Level::Error, text);
         }
         if options.ports_file_dir == old.ports_file_dir {
@@ -351,34 +359,34 @@ impl Broker<'_> {
     pub(super) fn write_ports_file(&mut self) {
         let Running {
             identity,
-            monitored,
+            monitor_address,
             settings,
             ..
         } = &self.running;
         let options = &settings.options;
-        let Some(folder) = &options.ports_file_dir else {
+        let Some(directory) = &options.ports_file_dir else {
             return;
         };
         let lists = self
             .listeners
-            .ports_lists(options, *monitored, &self.peers.ports);
-        match PortsFile::write(folder, identity, &lists) {
+            .ports_lists(options, *monitor_address, &self.peers.ports);
+        match PortsFile::write(directory, identity, &lists) {
             Ok(file) => self.ports_file = Some(file),
             Err(error) => self.log(Level::Error, error.to_string()),
         }
     }
 }
 
-fn answer(askers: Vec<ReloadReply>, outcome: &Result<(), String>) {
-    for asker in askers {
+fn respond(requesters: Vec<ReloadReply>, outcome: &Result<(), String>) {
+    for requester in requesters {
         // The request may have timed out.
-        let _ = asker.send(outcome.clone());
+        let _ = requester.send(outcome.clone());
     }
 }
 
 /// Whether both sets of options have the same logging configuration.
-fn logs_alike(old: &Options, new: &Options) -> bool {
-    let of = |options: &Options| {
+fn has_same_logging(old: &Options, new: &Options) -> bool {
+    let log_settings = |options: &Options| {
         (
             (options.log_file.clone(), options.log_format),
             (options.syslog, options.remote_syslog.clone()),
@@ -386,5 +394,5 @@ fn logs_alike(old: &Options, new: &Options) -> bool {
             (options.debug, options.trace),
         )
     };
-    of(old) == of(new)
+    log_settings(old) == log_settings(new)
 }

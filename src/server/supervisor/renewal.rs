@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::log::Level;
 
-const OLD_ONES_STAY: &str = "the old ones stay in use";
+const KEEPING_OLD_FILES: &str = "the old ones stay in use";
 
 impl Broker<'_> {
     /// The time until [`Broker::advance_certificates`] is next due.
@@ -34,7 +34,7 @@ impl Broker<'_> {
         let mut lines = Vec::new();
         let mut is_renewed = false;
         // Deduplicate log lines, because several blocks may name the same files.
-        let mut say = |level: Level, text: String| {
+        let mut add_line = |level: Level, text: String| {
             let line = (level, text);
             if !lines.contains(&line) {
                 lines.push(line);
@@ -42,33 +42,35 @@ impl Broker<'_> {
         };
         for (files, event) in running.watchers.run_round(now, &running.settings.options) {
             match event {
-                FileEvent::Read(reading) => {
-                    for text in reading.warnings {
-                        say(Level::Warn, text);
+                FileEvent::Read(read_result) => {
+                    for text in read_result.warnings {
+                        add_line(Level::Warn, text);
                     }
-                    match reading.outcome {
+                    match read_result.outcome {
                         Ok(renewed) => {
                             is_renewed = true;
-                            running.blocks.renew(*renewed);
-                            say(Level::Info, format!("Reloaded certificate files: {files}"));
+                            running.tls_blocks.merge(*renewed);
+                            add_line(Level::Info, format!("Reloaded certificate files: {files}"));
                         }
-                        Err(why) => say(
+                        Err(reason) => add_line(
                             Level::Error,
-                            format!("Failed to reload certificate files, {OLD_ONES_STAY}: {why}"),
+                            format!(
+                                "Failed to reload certificate files, {KEEPING_OLD_FILES}: {reason}"
+                            ),
                         ),
                     }
                 }
-                FileEvent::Stalled => say(
+                FileEvent::Stalled => add_line(
                     Level::Warn,
-                    format!("Reading certificate files timed out, {OLD_ONES_STAY}: {files}"),
+                    format!("Reading certificate files timed out, {KEEPING_OLD_FILES}: {files}"),
                 ),
-                FileEvent::Recovered => say(
+                FileEvent::Recovered => add_line(
                     Level::Info,
                     format!("Certificate files are readable again: {files}"),
                 ),
-                FileEvent::NoThread(why) => say(
+                FileEvent::NoThread(reason) => add_line(
                     Level::Error,
-                    format!("Could not start a thread to watch {files}: {why}"),
+                    format!("Could not start a thread to watch {files}: {reason}"),
                 ),
             }
         }
@@ -82,11 +84,11 @@ impl Broker<'_> {
 
     /// Distributes the certificates to all threads that perform handshakes.
     fn distribute_certificates(&mut self) {
-        let blocks = self.running.blocks.clone();
+        let blocks = self.running.tls_blocks.clone();
         let settings = Arc::clone(&self.running.settings);
         self.running.listener_policies = listening::policies(&settings.options, &blocks);
-        self.running.certificate_ends = blocks.ends();
-        self.running.tls.clone_from(&blocks.clients);
+        self.running.certificate_expiries = blocks.expiries();
+        self.running.monitor_tls.clone_from(&blocks.clients);
         self.peers.tls = blocks.peers.clone();
         if let Some(http) = &self.http {
             http.reload(self.running.listener_policies.clone());
@@ -94,11 +96,11 @@ impl Broker<'_> {
         if let Some(peering) = &self.peers.peering {
             peering.renew_certificates(blocks.peers.clone());
         }
-        self.tell_monitor();
+        self.update_monitor();
         // With no account changes, this makes a copy of the settings that affects no session.
         match settings.with_accounts(&[], &[]) {
-            Ok(same) => {
-                let next = same.with_revocations(blocks.revocations());
+            Ok(unchanged) => {
+                let next = unchanged.with_revocations(blocks.revocations());
                 self.distribute_settings(next, Vec::new());
             }
             Err(error) => self.log(Level::Error, error.to_string()),

@@ -21,13 +21,13 @@ const LAME_DUCK_GRACE: Duration = Duration::from_secs(30);
 
 /// How long startup or shutdown may go without progress. This is systemd's default timeout for a
 /// whole start.
-const STALL_MAX: Duration = Duration::from_secs(90);
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How often progress is reported.
-const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Send timeout, in case the service manager does not read.
-const SEND_WAIT_MAX: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends reports to the service manager, if there is one.
 #[derive(Debug)]
@@ -44,8 +44,8 @@ impl<'a> ServiceManager<'a> {
     pub(super) fn watchdog_interval() -> Option<Duration> {
         socket_name()?;
         // Half the timeout, as systemd's manual recommends.
-        let half = sd_notify::watchdog_enabled()? / 2;
-        (!half.is_zero()).then_some(half)
+        let half_timeout = sd_notify::watchdog_enabled()? / 2;
+        (!half_timeout.is_zero()).then_some(half_timeout)
     }
 
     /// Starts a thread that requests a timeout extension whenever there was [`progress`]. It runs
@@ -58,7 +58,9 @@ impl<'a> ServiceManager<'a> {
             return Ok(None);
         }
         let watchdog = Self::watchdog_interval();
-        let every = watchdog.map_or(PROGRESS_EVERY, |every| every.min(PROGRESS_EVERY));
+        let interval = watchdog.map_or(PROGRESS_INTERVAL, |interval| {
+            interval.min(PROGRESS_INTERVAL)
+        });
         let mut observer = progress::Observer::from_now();
         let report = move || {
             // Errors are ignored here. They are logged once, by the report that ends startup or
@@ -70,11 +72,11 @@ impl<'a> ServiceManager<'a> {
                 if watchdog.is_some() {
                     let _ = send(&[NotifyState::Watchdog]);
                 }
-                let _ = send(&[NotifyState::Custom(&extension(STALL_MAX))]);
+                let _ = send(&[NotifyState::Custom(&extend_timeout(STALL_TIMEOUT))]);
             }
             true
         };
-        Ticker::start(every, report).map(Some)
+        Ticker::start(interval, report).map(Some)
     }
 
     pub(super) fn ready(&self) {
@@ -90,7 +92,7 @@ impl<'a> ServiceManager<'a> {
     }
 
     /// Reports that a reload was rejected, and that the old configuration stays in effect.
-    pub(super) fn reload_refused(&self) {
+    pub(super) fn reload_rejected(&self) {
         let status = "Running; the last reload was rejected, see the log";
         self.report(&[NotifyState::Ready, NotifyState::Status(status)]);
     }
@@ -104,7 +106,7 @@ impl<'a> ServiceManager<'a> {
         self.report(&[
             NotifyState::Stopping,
             NotifyState::Status("Lame duck mode: disconnecting clients"),
-            NotifyState::Custom(&extension(duration.saturating_add(LAME_DUCK_GRACE))),
+            NotifyState::Custom(&extend_timeout(duration.saturating_add(LAME_DUCK_GRACE))),
         ]);
     }
 
@@ -112,7 +114,7 @@ impl<'a> ServiceManager<'a> {
         self.report(&[
             NotifyState::Stopping,
             NotifyState::Status("Stopping"),
-            NotifyState::Custom(&extension(STALL_MAX)),
+            NotifyState::Custom(&extend_timeout(STALL_TIMEOUT)),
         ]);
     }
 
@@ -126,7 +128,7 @@ impl<'a> ServiceManager<'a> {
 
 /// Formats a request to extend the timeout until `time` from now. The `sd_notify` crate's own
 /// variant is limited to about an hour.
-fn extension(time: Duration) -> String {
+fn extend_timeout(time: Duration) -> String {
     let microseconds = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     format!("EXTEND_TIMEOUT_USEC={microseconds}")
 }
@@ -147,7 +149,7 @@ fn send(states: &[NotifyState<'_>]) -> io::Result<()> {
     };
     let text: String = states.iter().map(|state| format!("{state}\n")).collect();
     let socket = UnixDatagram::unbound()?;
-    socket.set_write_timeout(Some(SEND_WAIT_MAX))?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
     loop {
         match socket.send_to_addr(text.as_bytes(), &address) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

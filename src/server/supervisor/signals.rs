@@ -30,7 +30,7 @@ use trunkline_runtime::unix_listener::SocketFile;
 /// Signals that the main thread handles.
 const HANDLED_SIGNALS: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];
 /// Signals that terminate a process by default, but that Go's runtime ignores.
-const HARMLESS: [i32; 7] = [
+const IGNORED_SIGNALS: [i32; 7] = [
     SIGALRM,
     SIGIO,
     SIGPROF,
@@ -45,21 +45,21 @@ const HARMLESS: [i32; 7] = [
 pub struct Inbox {
     pub(super) messages: Receiver<Message>,
     pub(super) sender: Sender<Message>,
-    pub(super) start: Arc<Start>,
+    pub(super) startup: Arc<Startup>,
 }
 
 /// The state of startup, shared with the signal thread.
 #[derive(Debug, Default)]
-pub(super) struct Start(Mutex<StartState>);
+pub(super) struct Startup(Mutex<StartupState>);
 
 #[derive(Debug, Default)]
-struct StartState {
+struct StartupState {
     logger: Option<Logger>,
     /// USR2 arrived before there was a logger, and is handled once there is one.
     wants_lame_duck: bool,
     /// Socket files to remove on an early exit.
-    files: Vec<Weak<SocketFile>>,
-    is_over: bool,
+    socket_files: Vec<Weak<SocketFile>>,
+    is_finished: bool,
 }
 
 impl Inbox {
@@ -76,12 +76,15 @@ impl Inbox {
             }
         }
         let (sender, messages) = channel();
-        let start = Arc::new(Start::default());
+        let startup = Arc::new(Startup::default());
         let real_time = libc::SIGRTMIN()..=libc::SIGRTMAX();
-        let caught = HANDLED_SIGNALS.into_iter().chain(HARMLESS).chain(real_time);
+        let caught = HANDLED_SIGNALS
+            .into_iter()
+            .chain(IGNORED_SIGNALS)
+            .chain(real_time);
         let mut signals = with_signals_blocked(|| Signals::new(caught))?;
-        let to = sender.clone();
-        let at = Arc::clone(&start);
+        let thread_sender = sender.clone();
+        let thread_startup = Arc::clone(&startup);
         std::thread::Builder::new()
             .name("signals".to_owned())
             .spawn(move || {
@@ -89,8 +92,8 @@ impl Inbox {
                     if !HANDLED_SIGNALS.contains(&signal) {
                         continue;
                     }
-                    at.lock().end_early(signal);
-                    if to.send(Message::Signal(signal)).is_err() {
+                    thread_startup.lock().exit_if_starting(signal);
+                    if thread_sender.send(Message::Signal(signal)).is_err() {
                         break;
                     }
                 }
@@ -98,16 +101,16 @@ impl Inbox {
         Ok(Inbox {
             messages,
             sender,
-            start,
+            startup,
         })
     }
 
     /// Gives the signal thread a logger.
     pub(super) fn log_to(&self, logger: &Logger) {
-        let mut start = self.start.lock();
-        start.logger = Some(logger.clone());
-        if start.wants_lame_duck {
-            start.end_early(SIGUSR2);
+        let mut state = self.startup.lock();
+        state.logger = Some(logger.clone());
+        if state.wants_lame_duck {
+            state.exit_if_starting(SIGUSR2);
         }
     }
 }
@@ -115,14 +118,14 @@ impl Inbox {
 /// Runs `register` with all signals blocked. signal-hook installs its handler shortly before it
 /// registers the action, so a signal that arrived in between would be lost.
 fn with_signals_blocked(register: impl FnOnce() -> io::Result<Signals>) -> io::Result<Signals> {
-    let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let old_mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let signals = register();
-    before.thread_set_mask()?;
+    old_mask.thread_set_mask()?;
     signals
 }
 
-impl Start {
-    fn lock(&self) -> MutexGuard<'_, StartState> {
+impl Startup {
+    fn lock(&self) -> MutexGuard<'_, StartupState> {
         // Poisoning can be ignored, because a panic aborts the process.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -136,28 +139,28 @@ impl Start {
         let mut state = self.lock();
         let (socket, file) = open()?;
         let file = Arc::new(file);
-        state.files.push(Arc::downgrade(&file));
+        state.socket_files.push(Arc::downgrade(&file));
         Ok((socket, file))
     }
 
     /// Ends startup. From now on, all signals go to the main thread, which shuts down gracefully.
     pub(super) fn finish(&self) {
-        self.lock().is_over = true;
+        self.lock().is_finished = true;
     }
 }
 
-impl StartState {
+impl StartupState {
     /// Exits the process if the signal requests it and startup has not finished. This includes
     /// USR2, because lame duck mode has no clients to wait for yet.
-    fn end_early(&mut self, signal: i32) {
-        if self.is_over || !matches!(signal, SIGINT | SIGTERM | SIGUSR2) {
+    fn exit_if_starting(&mut self, signal: i32) {
+        if self.is_finished || !matches!(signal, SIGINT | SIGTERM | SIGUSR2) {
             return;
         }
         if signal == SIGUSR2 && self.logger.is_none() {
             self.wants_lame_duck = true;
             return;
         }
-        for file in self.files.iter().filter_map(Weak::upgrade) {
+        for file in self.socket_files.iter().filter_map(Weak::upgrade) {
             file.remove();
         }
         if let Some(logger) = &self.logger {

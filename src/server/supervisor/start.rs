@@ -2,9 +2,9 @@
 
 use super::accounts::OperatorMode;
 use super::cluster::{Peers, ServerPorts};
-use super::introductions::Ports;
-use super::lame_duck::LameDuck;
-use super::listening::{OpenListeners, ShownSocket, TlsBlocks};
+use super::lame_duck::LameDuckState;
+use super::listening::{DisplaySocket, OpenListeners, TlsBlocks};
+use super::peer_info::Ports;
 use super::pinning::Pinning;
 use super::reload::Running;
 use super::service_manager::ServiceManager;
@@ -67,10 +67,11 @@ impl<'a> Broker<'a> {
             .server_name
             .clone()
             .unwrap_or_else(|| server_id.clone());
-        let (shard_count, why_fewer) = cores::shard_count(options.shards, options.memory_limit);
-        announce(logger, identity, &server_id, &server_name, shard_count);
-        if let Some(why) = why_fewer {
-            logger.log(Record::new(Level::Info, why));
+        let (shard_count, shortfall_reason) =
+            cores::shard_count(options.shards, options.memory_limit);
+        log_banner(logger, identity, &server_id, &server_name, shard_count);
+        if let Some(reason) = shortfall_reason {
+            logger.log(Record::new(Level::Info, reason));
         }
         if let Some(file) = &options.config_file {
             let text = format!("Using configuration file: {} ({})", file.path, file.digest);
@@ -78,7 +79,7 @@ impl<'a> Broker<'a> {
         }
         if let Auth::Operators(trust) = &options.auth {
             let operators = trust.operators.iter();
-            let lines = operators.flat_map(|operator| operator.announcement());
+            let lines = operators.flat_map(|operator| operator.startup_lines());
             for line in std::iter::once("Trusted Operators".to_owned()).chain(lines) {
                 logger.log(Record::new(Level::Info, line));
             }
@@ -90,74 +91,80 @@ impl<'a> Broker<'a> {
         let driver_choice = DriverChoice::new(options.io, shard_count, logger)?;
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
-        let bucket = archive::bucket_of(options)?;
+        let bucket = archive::open_bucket(options)?;
         process::raise_descriptor_limit(logger);
         process::enlarge_descriptor_table();
-        let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
+        let (monitor, monitor_address) =
+            open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
         let server_ports = ServerPorts::open(options)?;
-        let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.start)?;
+        let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.startup)?;
         // Write the pid file after opening the ports, so that a second server with this
         // configuration fails before it overwrites the file. Write it before opening the store, so
         // that tools can signal a server that is still starting.
         if let Some(path) = &options.pid_file {
             process_files::write_pid_file(path).map_err(|error| error.to_string())?;
         }
-        let address = listeners.client_address();
-        let mut info = server_info(options, &server_id, address);
+        let client_address = listeners.client_address();
+        let mut info = server_info(options, &server_id, client_address);
         info.websocket = options.websocket.as_ref().and_then(|websocket| {
-            let address = listeners.websocket_address()?;
-            Some((listening_host(&websocket.host).to_owned(), address.port()))
+            let client_address = listeners.websocket_address()?;
+            Some((
+                listening_host(&websocket.host).to_owned(),
+                client_address.port(),
+            ))
         });
         info.mqtt_port = listeners.mqtt_port();
         let ports = Ports {
-            clients: address,
+            clients: client_address,
             websocket: listeners.websocket_address(),
             routes: server_ports.route_address(),
             gateways: server_ports.gateway_address(),
             leafs: listeners.leaf_address(),
         };
-        info.topology = Arc::new(cluster::first_topology(options, &ports)?);
-        let key = process::nonce_key()?;
+        info.topology = Arc::new(cluster::initial_topology(options, &ports)?);
+        let nonce_key = process::nonce_key()?;
         // Record the port that the kernel chose, for a reload to compare against.
         let mut resolved = Options {
-            port: address.map_or(options.port, |address| address.port()),
+            port: client_address.map_or(options.port, |client_address| client_address.port()),
             ..options.clone()
         };
-        store_limits::warning(options).into_iter().for_each(warn);
-        store_limits::find(&mut resolved)?;
+        store_limits::store_dir_warning(options)
+            .into_iter()
+            .for_each(warn);
+        store_limits::detect_limits(&mut resolved)?;
         let jetstream = resolved.jetstream.iter();
-        for line in jetstream.flat_map(Jetstream::announcement) {
+        for line in jetstream.flat_map(Jetstream::startup_lines) {
             logger.log(Record::new(Level::Info, line));
         }
         let mut settings =
-            Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
+            Settings::new(&resolved, info, nonce_key).map_err(|error| error.to_string())?;
         tuning::apply(&settings.capacity);
         let store = OpenStore::open(&resolved, logger)?;
         if store.iter().flat_map(OpenStore::accounts).next().is_some() {
-            settings.capacity.domain.note_stream();
+            settings.capacity.domain.record_stream();
         }
-        let with_streams = store.iter().flat_map(OpenStore::accounts);
-        let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;
+        let stream_accounts = store.iter().flat_map(OpenStore::accounts);
+        let operator_mode = OperatorMode::start(&mut settings, stream_accounts, logger)?;
         let settings = Arc::new(settings.with_revocations(tls.revocations()));
         let clock = Clock::start();
         let Inbox {
             messages,
             sender,
-            start,
+            startup,
         } = inbox;
         let listener_policies = listening::policies(options, &tls);
-        let relayed = listening::take_relayed(&mut listening_sockets, &listener_policies);
+        let relayed = listening::take_http_sockets(&mut listening_sockets, &listener_policies);
         let Spawned {
-            bells,
+            doorbells,
             account_changes,
             history,
-            shards,
+            shards: shard_threads,
             ticker,
             lookup_jobs,
-            link_news,
+            link_events,
             events,
             store,
-            unpinned,
+            unpinned_reason,
         } = threads::spawn(
             &settings,
             store,
@@ -170,22 +177,22 @@ impl<'a> Broker<'a> {
         )?;
         let mut broker = Broker {
             logger,
-            bells,
-            shards,
+            doorbells,
+            shard_threads,
             messages,
-            kept: VecDeque::new(),
+            deferred: VecDeque::new(),
             running: Running {
                 request: request.cloned(),
                 identity: identity.clone(),
-                address,
-                monitored,
-                key,
+                client_address,
+                monitor_address,
+                nonce_key,
                 store: resolved.jetstream,
                 settings,
                 listener_policies,
-                tls: tls.clients.clone(),
-                certificate_ends: tls.ends(),
-                blocks: tls.clone(),
+                monitor_tls: tls.clients.clone(),
+                certificate_expiries: tls.expiries(),
+                tls_blocks: tls.clone(),
                 watchers: Watchers::new(&tls.watched),
             },
             reloading: None,
@@ -194,7 +201,7 @@ impl<'a> Broker<'a> {
             unstarted_lookups: None,
             http: None,
             archive: None,
-            peers: Peers::new(ports, tls.peers, server_ports, link_news, sender.clone()),
+            peers: Peers::new(ports, tls.peers, server_ports, link_events, sender.clone()),
             ports_file: None,
             monitor: None,
             services: None,
@@ -203,13 +210,13 @@ impl<'a> Broker<'a> {
             watchdog: Watchdog::new(ticker),
             clock,
             pinning: None,
-            lame_duck: LameDuck::default(),
-            has_hub_domain_since: None,
+            lame_duck: LameDuckState::default(),
+            hub_domain_since: None,
         };
-        broker.plan_lookups(keys, lookup_jobs, sender.clone())?;
+        broker.prepare_lookups(keys, lookup_jobs, sender.clone())?;
         let threads = broker.wait_until_ready()?;
-        start.finish();
-        if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
+        startup.finish();
+        if unpinned_reason.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
             broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
         }
         for line in broker.listeners.announcements(options) {
@@ -221,9 +228,9 @@ impl<'a> Broker<'a> {
                 .info("Monitoring is off: `-m 8222` turns it on, and `--console 8280` the console");
         }
         let resolved = &broker.running.settings.options;
-        let bells = broker.bells.clone();
+        let doorbells = broker.doorbells.clone();
         broker.archive = bucket
-            .map(|bucket| RunningArchive::start(bucket, resolved, bells, clock, logger))
+            .map(|bucket| RunningArchive::start(bucket, resolved, doorbells, clock, logger))
             .transpose()?;
         let server_state = monitor::ServerState {
             archive: broker.archive.as_ref().map(|it| it.status.clone()),
@@ -232,17 +239,17 @@ impl<'a> Broker<'a> {
             accounts: Arc::clone(&broker.running.settings.accounts),
             threads,
             io: driver_choice.chosen(),
-            unpinned,
+            unpinned_reason,
             configured_at: clock.now(),
-            reload_refused_at: None,
-            accounts_at: clock.now(),
-            bells: broker.bells.clone(),
+            reload_rejected_at: None,
+            accounts_updated_at: clock.now(),
+            doorbells: broker.doorbells.clone(),
             clock,
             logger: logger.clone(),
             store,
             capacity: Arc::clone(&broker.running.settings.capacity),
             tls: tls.clients.clone(),
-            certificate_ends: broker.running.certificate_ends.clone(),
+            certificate_expiries: broker.running.certificate_expiries.clone(),
             console_url: broker.listeners.console_url(options),
             route_address: ports.routes,
             mesh: broker.peers.with_addresses(MeshStatus::default()),
@@ -266,14 +273,14 @@ impl<'a> Broker<'a> {
     }
 
     /// Prepares the lookup thread, which serves resolvers, callouts, OpenID Connect and grants.
-    fn plan_lookups(
+    fn prepare_lookups(
         &mut self,
         keys: ServerKeys,
         lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
         sender: Sender<Message>,
     ) -> Result<(), String> {
         let dependencies = lookup::Dependencies {
-            bells: self.bells.clone(),
+            bells: self.doorbells.clone(),
             keys,
             secrets: [process::secrets()?, process::secrets()?],
             logger: self.logger.clone(),
@@ -298,7 +305,7 @@ impl<'a> Broker<'a> {
                 Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
         }
         if let Some(lookups) = &self.lookups {
-            lookups.trust(&options.oidc);
+            lookups.set_issuers(&options.oidc);
         }
         Ok(())
     }
@@ -306,14 +313,14 @@ impl<'a> Broker<'a> {
     /// Starts the HTTP thread, if it has any listener.
     fn start_http(
         &mut self,
-        sockets: Vec<(ListenerId, OwnedFd)>,
+        http_sockets: Vec<(ListenerId, OwnedFd)>,
         console_pages: Option<monitor::RelayedPages>,
     ) -> Result<(), String> {
-        if sockets.is_empty() {
+        if http_sockets.is_empty() {
             return Ok(());
         }
         let dependencies = http::Dependencies {
-            bells: self.bells.clone(),
+            doorbells: self.doorbells.clone(),
             clock: self.clock,
             logger: self.logger.clone(),
             secrets: process::secrets()?.into(),
@@ -321,7 +328,7 @@ impl<'a> Broker<'a> {
             console_pages,
         };
         let http = HttpServer::start(
-            sockets,
+            http_sockets,
             self.running.listener_policies.clone(),
             dependencies,
         );
@@ -345,16 +352,16 @@ impl<'a> Broker<'a> {
         let claims_sender = sender.clone();
         let services = settings.system.map(|_| {
             system::services(system::Dependencies {
-                bells: self.bells.clone(),
+                doorbells: self.doorbells.clone(),
                 events,
                 secrets,
                 account_changes,
-                reload: system::AskReload(Box::new(move |reply| {
+                reload: system::ReloadSender(Box::new(move |reply| {
                     // The send fails once the server is stopping, which is harmless.
-                    let _ = sender.send(Message::ReloadAsked(reply));
+                    let _ = sender.send(Message::ReloadRequested(reply));
                 })),
-                claims: system::AskClaims(Box::new(move |request| {
-                    let _ = claims_sender.send(Message::ClaimsAsked(request));
+                claims: system::ClaimsSender(Box::new(move |request| {
+                    let _ = claims_sender.send(Message::ClaimsRequested(request));
                 })),
             })
         });
@@ -403,31 +410,31 @@ impl<'a> Broker<'a> {
     /// Waits until every shard is ready. Returns the shards' threads.
     fn wait_until_ready(&mut self) -> Result<Vec<ThreadId>, String> {
         let mut ready = Vec::new();
-        while ready.len() < self.shards.len() {
+        while ready.len() < self.shard_threads.len() {
             match self.messages.recv() {
                 Ok(Message::Report(Report::Ready(shard, thread))) => ready.push((shard, thread)),
-                Ok(Message::Report(Report::Failed(shard, why))) => {
-                    return Err(format!("Shard {shard} {why}"));
+                Ok(Message::Report(Report::Failed(shard, reason))) => {
+                    return Err(format!("Shard {shard} {reason}"));
                 }
                 // Signals and clients may arrive during startup. `run_main_loop` handles these
                 // messages later.
                 Ok(
                     early @ (Message::Signal(_)
-                    | Message::ReloadAsked(_)
-                    | Message::ClaimsAsked(_)
+                    | Message::ReloadRequested(_)
+                    | Message::ClaimsRequested(_)
                     | Message::Fetched(_)
                     | Message::Cluster(_)
-                    | Message::Tick
+                    | Message::WatchdogTick
                     | Message::Report(
                         Report::Alive(_)
                         | Report::Reloaded(_)
                         | Report::StoppedAccepting(_)
-                        | Report::Deserted(_)
-                        | Report::AccountWanted(..)
-                        | Report::AccountOfStream(_)
+                        | Report::LameDuckDone(_)
+                        | Report::LoadAccountForLogin(..)
+                        | Report::LoadAccountForStream(_)
                         | Report::Stopped(_),
                     )),
-                ) => self.kept.push_back(early),
+                ) => self.deferred.push_back(early),
                 Err(_) => return Err("All shards have exited".to_owned()),
             }
         }
@@ -436,11 +443,17 @@ impl<'a> Broker<'a> {
     }
 }
 
-fn announce(logger: &Logger, identity: &Identity, server_id: &str, server_name: &str, shards: u8) {
-    let own = env!("CARGO_PKG_VERSION");
+fn log_banner(
+    logger: &Logger,
+    identity: &Identity,
+    server_id: &str,
+    server_name: &str,
+    shards: u8,
+) {
+    let version = env!("CARGO_PKG_VERSION");
     let lines = [
         format!("Starting {}", identity.program),
-        format!("  Version:  trunkline {own}, for clients nats-server {NATS_SERVER_VERSION}"),
+        format!("  Version:  trunkline {version}, for clients nats-server {NATS_SERVER_VERSION}"),
         format!("  Name:     {server_name}"),
         format!("  ID:       {server_id}"),
         format!("  Shards:   {shards}"),
@@ -464,8 +477,8 @@ fn open_monitor(
     };
     let scheme = port.scheme();
     let address = port.address;
-    let shown = host_port(options.monitor_host(), address.port());
-    let text = format!("Starting {scheme} monitor on {shown}");
+    let display_address = host_port(options.monitor_host(), address.port());
+    let text = format!("Starting {scheme} monitor on {display_address}");
     logger.log(Record::new(Level::Info, text));
     let monitor = monitor::start(Some(port), options, console::routes(), logger)?;
     Ok(Some((monitor, (scheme, address))))
@@ -477,13 +490,15 @@ pub(super) fn server_info(
     address: Option<SocketAddr>,
 ) -> ServerInfo {
     let advertised = options.client_advertise.as_ref();
-    let own = || match &options.unix_socket {
-        Some(path) if address.is_none() => ShownSocket(path).to_string(),
+    let local_host = || match &options.unix_socket {
+        Some(path) if address.is_none() => DisplaySocket(path).to_string(),
         _ => listening_host(&options.host).to_owned(),
     };
-    let host = advertised.map_or_else(own, |at| at.host.clone());
+    let host = advertised.map_or_else(local_host, |advertised_address| {
+        advertised_address.host.clone()
+    });
     let port = advertised
-        .and_then(|at| at.port)
+        .and_then(|advertised_address| advertised_address.port)
         .or_else(|| address.map(|address| address.port()))
         .unwrap_or_default();
     ServerInfo {

@@ -5,7 +5,7 @@
 use super::service_manager::ServiceManager;
 use super::watchdog::Watchdog;
 use super::{Broker, Message};
-use crate::system::Departure;
+use crate::system::StopKind;
 use signal_hook::consts::SIGINT;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -14,23 +14,23 @@ use trunkline_os::progress;
 use trunkline_runtime::directive::{Directive, Report};
 
 /// How long the shards may take to close their connections.
-const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the streams may take to respond to their pending requests, before connections are
 /// closed.
-const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
+const STREAMS_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long stream leaders may take to hand over. The shards are polled every
 /// `HANDOVER_POLL_INTERVAL`.
-const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long the final sync may go without progress. It is polled every `SYNC_POLL_INTERVAL`.
-const SYNC_STALL_MAX: Duration = Duration::from_secs(30);
+const SYNC_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Broker<'_> {
-    pub(super) fn stop(mut self, hands_over: bool) {
+    pub(super) fn stop(mut self, hands_over_leadership: bool) {
         self.info("Initiating Shutdown...");
         // Disable the watchdog: from here on, only the timeouts below apply.
         self.watchdog = Watchdog::default();
@@ -44,14 +44,14 @@ impl Broker<'_> {
                 "The archive lacks the last changes until their streams run again",
             );
         }
-        if hands_over {
+        if hands_over_leadership {
             if self.running.settings.options.cluster.is_some() {
-                self.announce_departure(Departure::Planned);
+                self.announce_departure(StopKind::Planned);
             }
             self.hand_over_streams();
         }
         self.stop_streams();
-        self.announce_departure(Departure::Shutdown);
+        self.announce_departure(StopKind::Shutdown);
         self.services = None;
         self.monitor = None;
         self.peers.peering = None;
@@ -61,7 +61,7 @@ impl Broker<'_> {
         self.send_to_all(|| Directive::ShutDown);
         if !self.wait_for_shards() {
             self.log(Level::Warn, "Not all connections could be closed in time");
-        } else if !self.wait_for_last_sync() {
+        } else if !self.wait_for_final_sync() {
             let text = "Not all files of streams are synced: a power failure may lose their data";
             self.log(Level::Warn, text);
         }
@@ -80,15 +80,15 @@ impl Broker<'_> {
         if self.running.store.is_none() || self.running.settings.options.cluster.is_none() {
             return;
         }
-        let began = self.clock.now();
-        while self.clock.now().since(began) < HANDOVER_WAIT_MAX {
-            let (sender, reports) = std::sync::mpsc::channel();
+        let started_at = self.clock.now();
+        while self.clock.now().since(started_at) < HANDOVER_TIMEOUT {
+            let (sender, unfinished_rx) = std::sync::mpsc::channel();
             self.send_to_all(|| Directive::HandOver(sender.clone()));
             drop(sender);
-            let left = HANDOVER_WAIT_MAX.saturating_sub(self.clock.now().since(began));
+            let remaining = HANDOVER_TIMEOUT.saturating_sub(self.clock.now().since(started_at));
             // A shard sends only while its handover is unfinished, so an error means that all are
             // done, or that the time is up.
-            if reports.recv_timeout(left).is_err() {
+            if unfinished_rx.recv_timeout(remaining).is_err() {
                 return;
             }
             std::thread::sleep(HANDOVER_POLL_INTERVAL);
@@ -98,21 +98,21 @@ impl Broker<'_> {
     /// Lets the streams respond to their pending pull requests. Returns once the responses are on
     /// their way to the clients' shards, which can then close the clients.
     fn stop_streams(&self) {
-        let (sender, reports) = std::sync::mpsc::channel();
+        let (sender, done_rx) = std::sync::mpsc::channel();
         self.send_to_all(|| Directive::StopStreams(sender.clone()));
         drop(sender);
         // Each shard drops its sender when done. A hung shard must not keep the server from
         // stopping.
-        let _ = reports.recv_timeout(STREAMS_WAIT_MAX);
+        let _ = done_rx.recv_timeout(STREAMS_STOP_TIMEOUT);
     }
 
     /// Returns whether all shards have stopped in time.
     fn wait_for_shards(&self) -> bool {
-        let mut running = self.shards.len();
-        let began = self.clock.now();
+        let mut running = self.shard_threads.len();
+        let started_at = self.clock.now();
         while running > 0 {
-            let left = STOP_WAIT_MAX.saturating_sub(self.clock.now().since(began));
-            match self.messages.recv_timeout(left) {
+            let remaining = STOP_TIMEOUT.saturating_sub(self.clock.now().since(started_at));
+            match self.messages.recv_timeout(remaining) {
                 Ok(Message::Report(Report::Stopped(_) | Report::Failed(..))) => running -= 1,
                 // Ignore other messages while stopping. A client that requested a reload finds out
                 // when its request is dropped.
@@ -125,20 +125,20 @@ impl Broker<'_> {
 
     /// Waits for the shards' threads, the last of which exits only once all written segments are
     /// synced. Gives up on SIGINT, or if progress stalls. Returns whether the sync completed.
-    fn wait_for_last_sync(&self) -> bool {
+    fn wait_for_final_sync(&self) -> bool {
         if self.running.store.is_none() {
             return true;
         }
         let mut observer = progress::Observer::from_now();
-        let mut moved_at = self.clock.now();
-        while !self.shards.iter().all(JoinHandle::is_finished) {
+        let mut progress_at = self.clock.now();
+        while !self.shard_threads.iter().all(JoinHandle::is_finished) {
             if let Ok(Message::Signal(SIGINT)) = self.messages.recv_timeout(SYNC_POLL_INTERVAL) {
                 return false;
             }
             let now = self.clock.now();
             if observer.take_progress() {
-                moved_at = now;
-            } else if now.since(moved_at) > SYNC_STALL_MAX {
+                progress_at = now;
+            } else if now.since(progress_at) > SYNC_STALL_TIMEOUT {
                 return false;
             }
         }

@@ -4,8 +4,8 @@
 use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
 use super::{Message, process, wals};
-use crate::lookup::JOBS_QUEUED_MAX;
-use crate::supervisor::unlisted::list_later;
+use crate::lookup::MAX_QUEUED_JOBS;
+use crate::supervisor::unlisted::spawn_retry_thread;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
@@ -41,25 +41,25 @@ use trunkline_runtime::idle::IdlePolicy;
 use trunkline_runtime::password_worker::PasswordWorkers;
 use trunkline_runtime::thread;
 use trunkline_shards::session::settings::Settings;
-use trunkline_shards::shard::{Shard, place};
+use trunkline_shards::shard::{Shard, distribute_streams};
 use trunkline_wal::Replay;
 
 /// The running shards, and the channels to and from them.
 pub(super) struct Spawned {
-    pub(super) bells: Doorbells,
+    pub(super) doorbells: Doorbells,
     pub(super) account_changes: AccountChanges,
     /// The stream events for the monitor's history. Present only with JetStream.
     pub(super) history: Option<HistorySource>,
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
     pub(super) lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
-    pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkEvent)>,
+    pub(super) link_events: UnboundedReceiver<(ClientNumber, LinkEvent)>,
     /// The sequence counter for the events of all shards.
     pub(super) events: Sequence,
     /// Present only with JetStream.
     pub(super) store: Option<Arc<StoreStats>>,
     /// Why the shards are not pinned to cores; `None` if they are.
-    pub(super) unpinned: Option<String>,
+    pub(super) unpinned_reason: Option<String>,
 }
 
 /// Starts all threads.
@@ -81,62 +81,66 @@ pub(super) fn spawn(
     for record in super::store_limits::memory_records(options) {
         logger.log(record);
     }
-    let count = driver_choice.shards();
-    let failed = |what: &str| {
-        let what = what.to_owned();
-        move |error: std::io::Error| format!("{what}: {error}")
+    let shard_count = driver_choice.shards();
+    let with_context = |context: &str| {
+        let context = context.to_owned();
+        move |error: std::io::Error| format!("{context}: {error}")
     };
-    let (bells, mailboxes) =
-        Doorbells::new(count).map_err(failed("Could not create the shards' eventfds"))?;
-    let ticker = tick(sender.clone()).map_err(failed("Could not start a thread"))?;
-    let reporting = sender.clone();
+    let (doorbells, mailboxes) = Doorbells::new(shard_count)
+        .map_err(with_context("Could not create the shards' eventfds"))?;
+    let ticker =
+        start_watchdog_ticker(sender.clone()).map_err(with_context("Could not start a thread"))?;
+    let report_sender = sender.clone();
     let reports = Reports::new(move |report| {
         // The send fails once the process is about to exit, which is harmless.
-        let _ = reporting.send(Message::Report(report));
+        let _ = report_sender.send(Message::Report(report));
     });
     // Do this before the shards are pinned, because a new thread inherits its creator's CPU
     // affinity.
-    let usable_cores = cores::usable_at_once();
-    let workers = usable_cores / 2;
-    let passwords =
-        PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
+    let usable_cores = cores::usable_count();
+    let password_worker_count = usable_cores / 2;
+    let passwords = PasswordWorkers::start(password_worker_count, &doorbells)
+        .map_err(with_context("Could not start a thread"))?;
     let memory = settings.options.memory.bytes;
-    let of_shards =
-        |it: &OpenStore| wals::of_shards(count, memory, &it.directory, &it.options, &it.replay);
+    let wal_settings = |it: &OpenStore| {
+        wals::settings_for_shards(shard_count, memory, &it.directory, &it.options, &it.replay)
+    };
     let mut wals = store
         .as_ref()
-        .map(of_shards)
+        .map(wal_settings)
         .transpose()?
         .into_iter()
         .flatten();
-    let (to_history, from_shards) = tokio::sync::mpsc::channel(events::CHANNEL_CAPACITY);
+    let (history_tx, history_rx) = tokio::sync::mpsc::channel(events::CHANNEL_CAPACITY);
     let history = store.as_ref().map(|store| HistorySource {
-        events: from_shards,
+        events: history_rx,
         file: store.directory.history_file(),
     });
-    let (store, found) = store
-        .map(|store| store.start(&bells, settings, logger))
+    let (store, recovered) = store
+        .map(|store| store.start(&doorbells, settings, logger))
         .transpose()?
         .unzip();
-    let (streams, replay) = found.unwrap_or_default();
-    let streams = streams.into_iter().map(|one| (one.directory, one.restored));
+    let (streams, replay) = recovered.unwrap_or_default();
+    let streams = streams
+        .into_iter()
+        .map(|stream| (stream.directory, stream.restored));
     // In a cluster, the meta group decides which of the streams run.
     let (mut for_coordinator, streams) = if options.is_replicated() {
         (Some((streams.collect(), replay)), Vec::new())
     } else {
         (None, streams.collect())
     };
-    let mut streams = place(streams, usize::from(count));
-    let (to_look_up, lookup_jobs) = tokio::sync::mpsc::channel(JOBS_QUEUED_MAX);
-    let (to_membership, link_news) = unbounded_channel();
-    let figures = store.as_ref().map(StoreWorkers::figures).cloned();
+    let mut streams = distribute_streams(streams, usize::from(shard_count));
+    let (lookup_tx, lookup_jobs) = tokio::sync::mpsc::channel(MAX_QUEUED_JOBS);
+    let (link_events_tx, link_events) = unbounded_channel();
+    let store_stats = store.as_ref().map(StoreWorkers::stats).cloned();
     let account_changes = AccountChanges::default();
     let environment = Environment {
-        bells: bells.clone(),
+        doorbells: doorbells.clone(),
         driver_choice,
         passwords,
-        lookup_jobs: to_look_up,
-        link_news: to_membership,
+        lookup_jobs: lookup_tx,
+        link_events: link_events_tx,
         store,
         reports,
         logger: logger.clone(),
@@ -146,23 +150,24 @@ pub(super) fn spawn(
             linger: Duration::from_micros(u64::from(options.linger_us)),
         },
         account_changes: account_changes.clone(),
-        history: to_history,
+        history: history_tx,
         listener_policies,
-        loads: (options.placement == Placement::Pack).then(|| Loads::new(count, usable_cores)),
+        loads: (options.placement == Placement::Pack)
+            .then(|| Loads::new(shard_count, usable_cores)),
     };
-    let (cores, unpinned) = match cores::for_shards(count, options.pin) {
+    let (cores, unpinned_reason) = match cores::for_shards(shard_count, options.pin) {
         Ok(cores) => (cores, None),
-        Err(Unpinned { level, why }) => {
-            let text = format!("{why}: the shards are not pinned");
+        Err(Unpinned { level, reason }) => {
+            let text = format!("{reason}: the shards are not pinned");
             logger.log(Record::new(level, text));
-            (Vec::new(), Some(why))
+            (Vec::new(), Some(reason))
         }
     };
     let events = Sequence::default();
     let shared_interest = SharedInterest::new(FIRST_STANDBY_SHARD);
     let mut listening_sockets = Some(listening_sockets);
     let mut shards = Vec::new();
-    for (index, (lanes, mailbox)) in lanes::build_for_server(count)
+    for (index, (lanes, mailbox)) in lanes::build_for_server(shard_count)
         .into_iter()
         .zip(mailboxes)
         .enumerate()
@@ -172,22 +177,22 @@ pub(super) fn spawn(
         let id = lanes.shard();
         let events = events.clone();
         let streams = std::mem::take(&mut streams[index]);
-        let found = for_coordinator.take();
+        let recovered = for_coordinator.take();
         let wal = wals.next();
         let shared_interest = shared_interest.clone();
-        let begin = move || {
-            let mut shard = Shard::new(settings, lanes, secrets).standing_by(shared_interest);
+        let build_shard = move || {
+            let mut shard = Shard::new(settings, lanes, secrets).in_standby(shared_interest);
             shard.set_wall_clock(clock.wall());
             shard.set_now(clock.now());
-            shard.number_events(events);
-            if let Some((settings, inheritance)) = wal {
-                shard.open_wal(settings, inheritance);
+            shard.set_event_sequence(events);
+            if let Some((settings, recovered_state)) = wal {
+                shard.open_wal(settings, recovered_state);
             }
-            if let Some((found, replay)) = found {
-                shard.coordinate(found, replay);
+            if let Some((recovered, replay)) = recovered {
+                shard.start_coordinator(recovered, replay);
             }
-            for inherited in streams {
-                shard.inherit_or_warn(inherited);
+            for part in streams {
+                shard.inherit_or_warn(part);
                 progress::advance();
             }
             shard
@@ -195,7 +200,7 @@ pub(super) fn spawn(
         let core = cores.get(index).copied();
         let spawned = thread::spawn(
             id,
-            Box::new(begin),
+            Box::new(build_shard),
             core,
             mailbox,
             listening_sockets.take(),
@@ -206,16 +211,16 @@ pub(super) fn spawn(
             .push(spawned.map_err(|error| format!("Could not start a shard: {error}; {advice}"))?);
     }
     Ok(Spawned {
-        bells,
+        doorbells,
         account_changes,
         history,
         shards,
         ticker,
         lookup_jobs,
-        link_news,
+        link_events,
         events,
-        store: figures,
-        unpinned,
+        store: store_stats,
+        unpinned_reason,
     })
 }
 
@@ -230,7 +235,7 @@ pub(super) struct OpenStore {
 impl OpenStore {
     /// Opens and recovers the store. Returns `None` without JetStream.
     pub(super) fn open(options: &Options, logger: &Logger) -> Result<Option<OpenStore>, String> {
-        let member = options
+        let cluster_member_name = options
             .server_name
             .as_deref()
             .filter(|_| options.is_replicated());
@@ -238,7 +243,8 @@ impl OpenStore {
         let Some(options) = options.jetstream.clone() else {
             return Ok(None);
         };
-        let directory = StoreDirectory::open_for(options.directory(), member, &options.keys)?;
+        let directory =
+            StoreDirectory::open_for(options.directory(), cluster_member_name, &options.keys)?;
         let (streams, replay) = recover(&directory, process::secrets()?.next_u64(), logger)?;
         Ok(Some(OpenStore {
             directory,
@@ -251,25 +257,27 @@ impl OpenStore {
     /// The account of each stream, excluding the server's internal streams.
     pub(super) fn accounts(&self) -> impl Iterator<Item = &str> {
         let directories = self.streams.iter().map(|stream| &*stream.directory);
-        let of_streams = directories.filter(|one| !self.directory.is_internal(one));
-        of_streams.map(|one| one.account.as_str())
+        let user_streams = directories.filter(|stream| !self.directory.is_internal(stream));
+        user_streams.map(|stream| stream.account.as_str())
     }
 
     fn start(
         self,
-        bells: &Doorbells,
+        doorbells: &Doorbells,
         settings: &Settings,
         logger: &Logger,
     ) -> Result<(StoreWorkers, (Vec<Recovered>, Replay)), String> {
         let directory = Arc::new(self.directory);
         let streams = self.streams.iter();
-        let unlisted = streams.filter(|one| matches!(one.restored, Restored::Unlisted));
-        let unlisted = unlisted.map(|one| one.directory.account.clone()).collect();
+        let unlisted = streams.filter(|stream| matches!(stream.restored, Restored::Unlisted));
+        let unlisted = unlisted
+            .map(|stream| stream.directory.account.clone())
+            .collect();
         let seed = process::secrets()?.next_u64();
-        list_later(unlisted, &directory, seed, bells, logger)
+        spawn_retry_thread(unlisted, &directory, seed, doorbells, logger)
             .map_err(|error| format!("Could not start a thread: {error}"))?;
-        let bells = bells.clone();
-        let done = move |shard, done| bells.send_blocking(shard, Directive::Stored(done));
+        let doorbells = doorbells.clone();
+        let done = move |shard, done| doorbells.send_blocking(shard, Directive::StoreDone(done));
         let workers = StoreWorkers::start(
             &directory,
             self.options.sync_interval,
@@ -282,8 +290,10 @@ impl OpenStore {
     }
 }
 
-fn tick(to: Sender<Message>) -> std::io::Result<Option<Ticker>> {
+fn start_watchdog_ticker(sender: Sender<Message>) -> std::io::Result<Option<Ticker>> {
     let interval = ServiceManager::watchdog_interval();
-    let ring = move || to.send(Message::Tick).is_ok();
-    interval.map(|every| Ticker::start(every, ring)).transpose()
+    let send_tick = move || sender.send(Message::WatchdogTick).is_ok();
+    interval
+        .map(|period| Ticker::start(period, send_tick))
+        .transpose()
 }

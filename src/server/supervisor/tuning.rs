@@ -5,11 +5,11 @@
 use trunkline_jetstream::capacity::{Capacity, Tuning};
 
 /// The environment variable that sets the size at which segments are closed.
-const VARIABLE: &str = "TRUNKLINE_TEST_SEGMENT_BYTES";
+const SEGMENT_BYTES_VARIABLE: &str = "TRUNKLINE_TEST_SEGMENT_BYTES";
 
 pub(super) fn apply(capacity: &Capacity) {
     if cfg!(debug_assertions)
-        && let Ok(text) = std::env::var(VARIABLE)
+        && let Ok(text) = std::env::var(SEGMENT_BYTES_VARIABLE)
         && let Ok(segment_bytes_max) = text.parse()
     {
         capacity.tuning.get_or_init(|| Tuning {

@@ -17,7 +17,7 @@ use trunkline_base::ids::{ShardId, ShardSet};
 /// Tracks the shards that were pinged and have not responded yet.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
-    silent: ShardSet,
+    awaiting: ShardSet,
     /// Triggers the pings. `None` if the service manager has no watchdog for the broker.
     _ticker: Option<Ticker>,
 }
@@ -25,27 +25,27 @@ pub(super) struct Watchdog {
 impl Watchdog {
     pub(super) fn new(ticker: Option<Ticker>) -> Watchdog {
         Watchdog {
-            silent: ShardSet::default(),
+            awaiting: ShardSet::default(),
             _ticker: ticker,
         }
     }
 
     /// Whether all shards have responded to the last ping.
-    pub(super) fn may_ask(&self) -> bool {
-        self.silent.is_empty()
+    pub(super) fn may_ping(&self) -> bool {
+        self.awaiting.is_empty()
     }
 
-    pub(super) fn asked(&mut self, shard: ShardId) {
-        self.silent.insert(shard);
+    pub(super) fn record_ping(&mut self, shard: ShardId) {
+        self.awaiting.insert(shard);
     }
 
     /// Records a shard's response. Returns whether it was the last one outstanding.
-    pub(super) fn heard(&mut self, shard: ShardId) -> bool {
-        if !self.silent.contains(shard) {
+    pub(super) fn record_response(&mut self, shard: ShardId) -> bool {
+        if !self.awaiting.contains(shard) {
             return false;
         }
-        self.silent.remove(shard);
-        self.silent.is_empty()
+        self.awaiting.remove(shard);
+        self.awaiting.is_empty()
     }
 }
 
@@ -53,14 +53,14 @@ impl Watchdog {
 /// messages. No call happens after the ticker is dropped.
 #[derive(Debug)]
 pub(super) struct Ticker {
-    end: Sender<()>,
+    stop_tx: Sender<()>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Drop for Ticker {
     fn drop(&mut self) {
         // Both fail only if the thread has already exited.
-        let _ = self.end.send(());
+        let _ = self.stop_tx.send(());
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
@@ -70,13 +70,13 @@ impl Ticker {
     /// # Errors
     /// If the thread cannot be spawned.
     pub(super) fn start(
-        every: Duration,
-        mut ring: impl FnMut() -> bool + Send + 'static,
+        interval: Duration,
+        mut callback: impl FnMut() -> bool + Send + 'static,
     ) -> io::Result<Ticker> {
-        let (end, ended) = channel();
+        let (stop_tx, stop_rx) = channel();
         let tick = move || {
-            while ended.recv_timeout(every) == Err(RecvTimeoutError::Timeout) {
-                if !ring() {
+            while stop_rx.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                if !callback() {
                     break;
                 }
             }
@@ -85,7 +85,7 @@ impl Ticker {
             .name("watchdog".to_owned())
             .spawn(tick)?;
         Ok(Ticker {
-            end,
+            stop_tx,
             thread: Some(thread),
         })
     }
@@ -99,15 +99,18 @@ mod tests {
     fn all_shards_must_answer() {
         let mut watchdog = Watchdog::default();
         for _ in 0..3 {
-            assert!(watchdog.may_ask());
+            assert!(watchdog.may_ping());
             for shard in 0..3 {
-                watchdog.asked(ShardId(shard));
+                watchdog.record_ping(ShardId(shard));
             }
-            assert!(!watchdog.heard(ShardId(2)));
-            assert!(!watchdog.heard(ShardId(2)), "one shard answers for itself");
-            assert!(!watchdog.heard(ShardId(0)));
-            assert!(!watchdog.may_ask());
-            assert!(watchdog.heard(ShardId(1)));
+            assert!(!watchdog.record_response(ShardId(2)));
+            assert!(
+                !watchdog.record_response(ShardId(2)),
+                "one shard answers for itself"
+            );
+            assert!(!watchdog.record_response(ShardId(0)));
+            assert!(!watchdog.may_ping());
+            assert!(watchdog.record_response(ShardId(1)));
         }
     }
 
@@ -115,22 +118,22 @@ mod tests {
     fn a_hanging_shard_is_missed() {
         let mut watchdog = Watchdog::default();
         for shard in 0..4 {
-            watchdog.asked(ShardId(shard));
+            watchdog.record_ping(ShardId(shard));
         }
         for _ in 0..100 {
             for shard in [0, 1, 3] {
-                assert!(!watchdog.heard(ShardId(shard)));
+                assert!(!watchdog.record_response(ShardId(shard)));
             }
-            assert!(!watchdog.may_ask());
+            assert!(!watchdog.may_ping());
         }
         // The shard was merely slow.
-        assert!(watchdog.heard(ShardId(2)));
+        assert!(watchdog.record_response(ShardId(2)));
     }
 
     #[test]
     fn an_unexpected_answer_is_ignored() {
         let mut watchdog = Watchdog::default();
-        assert!(!watchdog.heard(ShardId(0)));
+        assert!(!watchdog.record_response(ShardId(0)));
     }
 
     #[test]

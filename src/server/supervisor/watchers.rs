@@ -20,13 +20,13 @@ use trunkline_configuration::config::{Options, Tls};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many rounds without a response, the files are reported as stalled.
-const SILENT_ROUNDS_MAX: u32 = 5;
+const MAX_SILENT_ROUNDS: u32 = 5;
 
 /// All watchers. Dropping them ends their threads, once any blocked file access returns.
 #[derive(Debug)]
 pub(super) struct Watchers {
-    all: Vec<Watcher>,
-    next_round: Now,
+    watchers: Vec<Watcher>,
+    next_round_at: Now,
 }
 
 #[derive(Debug)]
@@ -40,14 +40,14 @@ struct Watcher {
 
 #[derive(Debug)]
 struct WatcherThread {
-    looks: Sender<()>,
+    poll_tx: Sender<()>,
     /// One response per poll: `None` if there is nothing new.
-    answers: Receiver<Option<Reading>>,
+    results: Receiver<Option<ReadResult>>,
 }
 
 /// The outcome of reading the changed files of a block.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct ReadResult {
     /// The loaded blocks, of which only the watched one is set, or why it could not be loaded.
     pub(super) outcome: Result<Box<TlsBlocks>, String>,
     pub(super) warnings: Vec<String>,
@@ -55,7 +55,7 @@ pub(super) struct Reading {
 
 /// An event of a watched `tls` block: its files were read, have stalled, or have recovered.
 pub(super) enum FileEvent {
-    Read(Reading),
+    Read(ReadResult),
     Stalled,
     Recovered,
     NoThread(io::Error),
@@ -63,20 +63,20 @@ pub(super) enum FileEvent {
 
 impl Watchers {
     pub(super) fn new(blocks: &[WatchedBlock]) -> Watchers {
-        let all = blocks.iter().map(|block| Watcher {
+        let watchers = blocks.iter().map(|block| Watcher {
             block: block.clone(),
             thread: None,
             silent_rounds: 0,
         });
         Watchers {
-            all: all.collect(),
-            next_round: Now::default(),
+            watchers: watchers.collect(),
+            next_round_at: Now::default(),
         }
     }
 
     /// When [`Watchers::run_round`] is next due.
     pub(super) fn deadline(&self) -> Option<Now> {
-        (!self.all.is_empty()).then_some(self.next_round)
+        (!self.watchers.is_empty()).then_some(self.next_round_at)
     }
 
     /// Collects the responses that have arrived, and requests the next polls. Each event is paired
@@ -86,9 +86,9 @@ impl Watchers {
         now: Now,
         options: &Arc<Options>,
     ) -> Vec<(String, FileEvent)> {
-        self.next_round = now.after(POLL_INTERVAL);
+        self.next_round_at = now.after(POLL_INTERVAL);
         let mut events = Vec::new();
-        for watcher in &mut self.all {
+        for watcher in &mut self.watchers {
             for event in watcher.run_round(options) {
                 let files = watcher.block.tls.files();
                 let files: Vec<_> = files.map(|path| path.display().to_string()).collect();
@@ -115,16 +115,16 @@ impl Watcher {
             }
             return events;
         };
-        if let Ok(answer) = thread.answers.try_recv() {
-            if std::mem::take(&mut self.silent_rounds) >= SILENT_ROUNDS_MAX {
+        if let Ok(result) = thread.results.try_recv() {
+            if std::mem::take(&mut self.silent_rounds) >= MAX_SILENT_ROUNDS {
                 events.push(FileEvent::Recovered);
             }
-            events.extend(answer.map(FileEvent::Read));
+            events.extend(result.map(FileEvent::Read));
             // Sending cannot fail, because the thread runs as long as this sender exists.
-            let _ = thread.looks.send(());
+            let _ = thread.poll_tx.send(());
         } else {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
-            if self.silent_rounds == SILENT_ROUNDS_MAX {
+            if self.silent_rounds == MAX_SILENT_ROUNDS {
                 events.push(FileEvent::Stalled);
             }
         }
@@ -135,29 +135,31 @@ impl Watcher {
 impl WatcherThread {
     /// Spawns the thread, which does its first poll immediately.
     fn start(mut block: WatchedBlock, options: Arc<Options>) -> io::Result<WatcherThread> {
-        let (looks, asked) = channel();
-        let (answer, answers) = channel();
+        let (poll_tx, poll_rx) = channel();
+        let (result_tx, results) = channel();
         let builder = std::thread::Builder::new().name("tls-files".to_owned());
         builder.spawn(move || {
-            while answer.send(read_changed(&mut block, &options)).is_ok() && asked.recv().is_ok() {}
+            while result_tx.send(read_changed(&mut block, &options)).is_ok()
+                && poll_rx.recv().is_ok()
+            {}
         })?;
-        Ok(WatcherThread { looks, answers })
+        Ok(WatcherThread { poll_tx, results })
     }
 }
 
 /// Reads a block's files if they have changed. Returns `None` if they have not, or if they changed
 /// again during the read, which may have mixed old and new files.
-fn read_changed(block: &mut WatchedBlock, options: &Options) -> Option<Reading> {
-    if !block.look() {
+fn read_changed(block: &mut WatchedBlock, options: &Options) -> Option<ReadResult> {
+    if !block.poll() {
         return None;
     }
-    let mut renewed = Box::<TlsBlocks>::default();
+    let mut reloaded = Box::<TlsBlocks>::default();
     let warnings = RefCell::new(Vec::new());
-    let is_due = |tls: &Tls| *tls == block.tls;
+    let should_load = |tls: &Tls| *tls == block.tls;
     let warn = |text: String| warnings.borrow_mut().push(text);
-    let outcome = renewed.read(options, &is_due, &warn);
-    (!block.has_changed_again()).then(|| Reading {
-        outcome: outcome.map(|()| renewed),
+    let outcome = reloaded.load_selected(options, &should_load, &warn);
+    (!block.has_changed_again()).then(|| ReadResult {
+        outcome: outcome.map(|()| reloaded),
         warnings: warnings.into_inner(),
     })
 }

@@ -4,29 +4,29 @@
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-const FIRST: Duration = Duration::from_millis(250);
-const LAST: Duration = Duration::from_secs(10);
+const INITIAL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// A scheduled publication is postponed until this long after the previous one, or until the
 /// current interval has passed if that is shorter.
-const APART_MIN: Duration = Duration::from_secs(1);
+const MIN_SPACING: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Cadence {
+pub(super) struct StatsSchedule {
     interval: Duration,
     next_at: Now,
     published_at: Option<Now>,
 }
 
-impl Cadence {
-    pub(super) fn starting(now: Now) -> Cadence {
-        Cadence {
-            interval: FIRST,
-            next_at: now.after(FIRST),
+impl StatsSchedule {
+    pub(super) fn new(now: Now) -> StatsSchedule {
+        StatsSchedule {
+            interval: INITIAL_INTERVAL,
+            next_at: now.after(INITIAL_INTERVAL),
             published_at: None,
         }
     }
 
-    /// When to call [`Cadence::take_due`] again.
+    /// When to call [`StatsSchedule::take_due`] again.
     pub(super) fn next_at(&self) -> Now {
         self.next_at
     }
@@ -36,13 +36,13 @@ impl Cadence {
         if now < self.next_at {
             return false;
         }
-        self.interval = (self.interval * 2).min(LAST);
+        self.interval = (self.interval * 2).min(MAX_INTERVAL);
         self.next_at = now.after(self.interval);
-        let apart = self.interval.min(APART_MIN);
+        let spacing = self.interval.min(MIN_SPACING);
         if let Some(published_at) = self.published_at
-            && now.since(published_at) < apart
+            && now.since(published_at) < spacing
         {
-            self.next_at = published_at.after(apart);
+            self.next_at = published_at.after(spacing);
             return false;
         }
         self.published_at = Some(now);
@@ -50,7 +50,7 @@ impl Cadence {
     }
 
     /// Records a publication that a request triggered.
-    pub(super) fn published(&mut self, now: Now) {
+    pub(super) fn record_published(&mut self, now: Now) {
         self.published_at = Some(now);
     }
 }
@@ -61,27 +61,27 @@ mod tests {
 
     #[test]
     fn the_interval_grows_to_ten_seconds() {
-        let mut cadence = Cadence::starting(Now::ZERO);
-        let mut published = Vec::new();
-        while published.len() < 8 {
+        let mut cadence = StatsSchedule::new(Now::ZERO);
+        let mut record_published = Vec::new();
+        while record_published.len() < 8 {
             let now = cadence.next_at();
             if cadence.take_due(now) {
-                published.push(now.since(Now::ZERO).as_millis());
+                record_published.push(now.since(Now::ZERO).as_millis());
             }
         }
         // These times match nats-server's.
         assert_eq!(
-            published,
+            record_published,
             [250, 1_250, 3_250, 7_250, 15_250, 25_250, 35_250, 45_250]
         );
     }
 
     #[test]
     fn a_requested_publication_replaces_the_next() {
-        let mut cadence = Cadence::starting(Now::ZERO);
+        let mut cadence = StatsSchedule::new(Now::ZERO);
         let at = |ms| Now::ZERO.after(Duration::from_millis(ms));
         assert!(!cadence.take_due(at(249)));
-        cadence.published(at(200));
+        cadence.record_published(at(200));
         assert!(!cadence.take_due(at(250)), "too close");
         assert_eq!(cadence.next_at(), at(700));
         assert!(cadence.take_due(at(1_200)));

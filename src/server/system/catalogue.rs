@@ -3,13 +3,13 @@
 //! The names are nats-server's (`events.go`). A request to any other subject gets "no responders".
 
 use super::claims::TokenService;
-use super::cluster::{COUNTS_INBOX, INBOX};
-use super::options::{Field, Form, OptionType};
+use super::cluster::{COUNTS_INBOX, SERVER_INBOX};
+use super::options::{Field, OptionType, RequestSchema};
 use super::purge;
 use trunkline_console as console;
 use trunkline_jetstream::admission::Request;
 use trunkline_monitor::Page;
-use trunkline_protocols::events::{MEASUREMENTS, server_hash};
+use trunkline_protocols::events::{LATENCY_PREFIX, server_hash};
 
 /// A service of the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,12 +23,12 @@ pub(super) enum Service {
     Profile,
     Reload,
     Kick,
-    Warn,
+    LameDuck,
     /// Moves a client to another shard. Trunkline only.
     Move,
     /// Explains why a client may or may not publish or subscribe. Trunkline only.
     Explain,
-    OfAccount(OfAccount),
+    Account(AccountService),
     /// The statistics of all accounts.
     AllAccounts,
     /// The number of an account's subscriptions to a subject (`NSUBS`).
@@ -55,28 +55,30 @@ pub(super) enum Service {
 impl Service {
     /// The kind of request that a message to `subject` is, for deciding who may send it, or `None`
     /// if the message is not a request.
-    pub(super) fn row(self, subject: &str) -> Option<Request> {
-        use TokenService::{Delete, List, Lookup, Pack, Update, UpdateOf};
+    pub(super) fn admission_request(self, subject: &str) -> Option<Request> {
+        use TokenService::{Delete, List, Lookup, Pack, Update, UpdateAccount};
         Some(match self {
             Service::Statistics => Request::ServerStatistics,
             Service::Id | Service::Page(_) | Service::Profile => Request::ServerReport,
             Service::Console => Request::Console,
             Service::Reload => Request::Reload,
-            Service::Kick | Service::Warn | Service::Move => Request::ClientCommand,
+            Service::Kick | Service::LameDuck | Service::Move => Request::ClientCommand,
             Service::Explain => Request::Explain,
-            Service::OfAccount(OfAccount::Page(Page::Connz) | OfAccount::Statistics) => {
+            Service::Account(AccountService::Page(Page::Connz) | AccountService::Statistics) => {
                 Request::OwnAccountReport
             }
-            Service::OfAccount(_) | Service::AllAccounts => Request::AccountReport,
+            Service::Account(_) | Service::AllAccounts => Request::AccountReport,
             Service::SubscriptionCount | Service::Subscribers => Request::CountSubscribers,
             Service::UserInfo => Request::UserInfo,
             Service::Flush => Request::Flush,
             Service::Silence => Request::Silence,
             Service::History => Request::History,
-            Service::NoJetstream if purge::account_in(subject).is_some() => Request::PurgeAccount,
+            Service::NoJetstream if purge::account_from_subject(subject).is_some() => {
+                Request::PurgeAccount
+            }
             // This only reports that the system account has no streams.
             Service::NoJetstream => Request::ServerReport,
-            Service::Tokens(Update | UpdateOf | Delete) => Request::ChangeClaims,
+            Service::Tokens(Update | UpdateAccount | Delete) => Request::ChangeClaims,
             Service::Tokens(List | Lookup | Pack) => Request::ReadClaims,
             Service::Peer(_) | Service::OfferedToken => return None,
         })
@@ -90,7 +92,7 @@ pub(super) enum PeerEvent {
     Update,
     /// The server is about to stop.
     Departure,
-    TroubleNotes,
+    AlertNotes,
     SubscriptionCount,
     /// The server's part of a service latency measurement. The subscription only registers
     /// interest: the link that receives such a message passes it to `services`.
@@ -99,7 +101,7 @@ pub(super) enum PeerEvent {
 
 /// A service that concerns the account named in the subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OfAccount {
+pub(super) enum AccountService {
     /// A monitoring page, with the account as its argument.
     Page(Page),
     Jetstream,
@@ -109,46 +111,53 @@ pub(super) enum OfAccount {
 }
 
 /// All services with their subjects, in subscription order.
-pub(super) fn all(server_id: &str, with_api: bool) -> Vec<(String, Service)> {
-    let mut all = vec![("$SYS.REQ.SERVER.PING".to_owned(), Service::Statistics)];
-    for (name, service) in OF_SERVER {
+pub(super) fn all(server_id: &str, with_jetstream_api: bool) -> Vec<(String, Service)> {
+    let mut services = vec![("$SYS.REQ.SERVER.PING".to_owned(), Service::Statistics)];
+    for (name, service) in SERVER_SERVICES {
         for target in [server_id, "PING"] {
-            all.push((format!("$SYS.REQ.SERVER.{target}.{name}"), *service));
+            services.push((format!("$SYS.REQ.SERVER.{target}.{name}"), *service));
         }
     }
     for (name, service) in COMMANDS {
-        all.push((format!("$SYS.REQ.SERVER.{server_id}.{name}"), *service));
+        services.push((format!("$SYS.REQ.SERVER.{server_id}.{name}"), *service));
     }
-    for (name, service) in OF_ACCOUNT {
+    for (name, service) in ACCOUNT_SERVICES {
         let subject = format!("$SYS.REQ.ACCOUNT.*.{name}");
-        all.push((subject, Service::OfAccount(*service)));
+        services.push((subject, Service::Account(*service)));
     }
-    let others = OTHERS.iter();
-    all.extend(others.map(|(subject, service)| ((*subject).to_owned(), *service)));
-    if with_api {
-        all.push(("$JS.API.>".to_owned(), Service::NoJetstream));
+    let others = OTHER_SERVICES.iter();
+    services.extend(others.map(|(subject, service)| ((*subject).to_owned(), *service)));
+    if with_jetstream_api {
+        services.push(("$JS.API.>".to_owned(), Service::NoJetstream));
     }
-    all
+    services
 }
 
 /// The subscriptions through which the server with this id and name receives events from other
 /// servers.
-pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, Service)> {
+pub(super) fn cluster_subscriptions(
+    id: &str,
+    name: &str,
+) -> impl Iterator<Item = (String, Service)> {
     let hash = server_hash(name);
-    let all = [
+    let events = [
         ("$SYS.SERVER.*.STATSZ".to_owned(), PeerEvent::Update),
         ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), PeerEvent::Update),
         (format!("{COUNTS_INBOX}{id}"), PeerEvent::Update),
         ("$SYS.SERVER.*.SHUTDOWN".to_owned(), PeerEvent::Departure),
         ("$SYS.SERVER.*.LAMEDUCK".to_owned(), PeerEvent::Departure),
-        (format!("{INBOX}{hash}.*"), PeerEvent::SubscriptionCount),
-        (format!("{MEASUREMENTS}{hash}"), PeerEvent::Measurement),
+        (
+            format!("{SERVER_INBOX}{hash}.*"),
+            PeerEvent::SubscriptionCount,
+        ),
+        (format!("{LATENCY_PREFIX}{hash}"), PeerEvent::Measurement),
         (
             super::trouble_notes::SUBJECT.to_owned(),
-            PeerEvent::TroubleNotes,
+            PeerEvent::AlertNotes,
         ),
     ];
-    all.into_iter()
+    events
+        .into_iter()
         .map(|(subject, event)| (subject, Service::Peer(event)))
 }
 
@@ -160,7 +169,7 @@ pub(super) fn is_peer_event(subject: &str) -> bool {
         || subject == super::trouble_notes::SUBJECT
 }
 
-const OF_SERVER: &[(&str, Service)] = &[
+const SERVER_SERVICES: &[(&str, Service)] = &[
     ("IDZ", Service::Id),
     ("STATSZ", Service::Statistics),
     ("VARZ", Service::Page(Page::Varz)),
@@ -182,22 +191,22 @@ const OF_SERVER: &[(&str, Service)] = &[
 const COMMANDS: &[(&str, Service)] = &[
     ("RELOAD", Service::Reload),
     ("KICK", Service::Kick),
-    ("LDM", Service::Warn),
+    ("LDM", Service::LameDuck),
     ("MOVE", Service::Move),
     ("EXPLAIN", Service::Explain),
 ];
 
-const OF_ACCOUNT: &[(&str, OfAccount)] = &[
-    ("SUBSZ", OfAccount::Page(Page::Subsz)),
-    ("CONNZ", OfAccount::Page(Page::Connz)),
-    ("LEAFZ", OfAccount::Page(Page::Leafz)),
-    ("JSZ", OfAccount::Jetstream),
-    ("INFO", OfAccount::Info),
-    ("STATZ", OfAccount::Statistics),
-    ("CONNS", OfAccount::Connections),
+const ACCOUNT_SERVICES: &[(&str, AccountService)] = &[
+    ("SUBSZ", AccountService::Page(Page::Subsz)),
+    ("CONNZ", AccountService::Page(Page::Connz)),
+    ("LEAFZ", AccountService::Page(Page::Leafz)),
+    ("JSZ", AccountService::Jetstream),
+    ("INFO", AccountService::Info),
+    ("STATZ", AccountService::Statistics),
+    ("CONNS", AccountService::Connections),
 ];
 
-const OTHERS: &[(&str, Service)] = &[
+const OTHER_SERVICES: &[(&str, Service)] = &[
     ("$SYS.REQ.ACCOUNT.PING.STATZ", Service::AllAccounts),
     ("$SYS.REQ.ACCOUNT.NSUBS", Service::SubscriptionCount),
     ("$SYS.DEBUG.SUBSCRIBERS", Service::Subscribers),
@@ -208,65 +217,65 @@ const OTHERS: &[(&str, Service)] = &[
 ];
 
 /// The options of a request for a monitoring page.
-pub(super) fn form(page: Page) -> Form {
+pub(super) fn page_schema(page: Page) -> RequestSchema {
     match page {
-        Page::Accountz => with(
+        Page::Accountz => schema(
             "AccountzEventOptions",
             &[("account", OptionType::Text, "acc")],
         ),
-        Page::Connz => with("ConnzEventOptions", CONNECTIONS),
-        Page::Expvarz => with("ExpvarzEventOptions", &[]),
-        Page::Gatewayz => with("GatewayzEventOptions", GATEWAYS),
-        Page::Healthz => with("HealthzEventOptions", HEALTH),
-        Page::Ipqueuesz => with(
+        Page::Connz => schema("ConnzEventOptions", CONNECTIONS),
+        Page::Expvarz => schema("ExpvarzEventOptions", &[]),
+        Page::Gatewayz => schema("GatewayzEventOptions", GATEWAYS),
+        Page::Healthz => schema("HealthzEventOptions", HEALTH),
+        Page::Ipqueuesz => schema(
             "IpqueueszEventOptions",
             &[
-                ("all", OptionType::Switch, "all"),
+                ("all", OptionType::Bool, "all"),
                 ("filter", OptionType::Text, "queues"),
             ],
         ),
-        Page::Jsz => with("JszEventOptions", JETSTREAM),
-        Page::Leafz => with(
+        Page::Jsz => schema("JszEventOptions", JETSTREAM),
+        Page::Leafz => schema(
             "LeafzEventOptions",
             &[
-                ("subscriptions", OptionType::Switch, "subs"),
+                ("subscriptions", OptionType::Bool, "subs"),
                 ("account", OptionType::Text, "acc"),
             ],
         ),
-        Page::Raftz => with(
+        Page::Raftz => schema(
             "RaftzEventOptions",
             &[
                 ("account", OptionType::Text, "acc"),
                 ("group", OptionType::Text, "group"),
             ],
         ),
-        Page::Routez => with("RoutezEventOptions", SUBSCRIPTIONS),
-        Page::Subsz => with("SubszEventOptions", INDEX),
-        Page::Varz => with("VarzEventOptions", &[]),
+        Page::Routez => schema("RoutezEventOptions", SUBSCRIPTIONS),
+        Page::Subsz => schema("SubszEventOptions", SUBSZ_FIELDS),
+        Page::Varz => schema("VarzEventOptions", &[]),
     }
 }
 
-const fn with(name: &'static str, fields: &'static [Field]) -> Form {
-    Form { name, fields }
+const fn schema(name: &'static str, fields: &'static [Field]) -> RequestSchema {
+    RequestSchema { name, fields }
 }
 
-pub(super) const STATISTICS: Form = with("StatszEventOptions", &[]);
-pub(super) const PROFILE: Form = with(
+pub(super) const STATISTICS: RequestSchema = schema("StatszEventOptions", &[]);
+pub(super) const PROFILE: RequestSchema = schema(
     "ProfilezEventOptions",
     &[
         ("name", OptionType::Text, "name"),
         ("debug", OptionType::Integer, "debug"),
-        ("duration", OptionType::Span, "duration"),
+        ("duration", OptionType::Duration, "duration"),
     ],
 );
-pub(super) const CONSOLE: Form = with(
+pub(super) const CONSOLE: RequestSchema = schema(
     "ConsoleOptions",
     &[
         ("asker", OptionType::Text, "asker"),
         ("query", OptionType::Text, "query"),
     ],
 );
-pub(super) const MOVE: Form = with(
+pub(super) const MOVE: RequestSchema = schema(
     "MoveClientReq",
     &[
         ("cid", OptionType::Unsigned, "cid"),
@@ -274,7 +283,7 @@ pub(super) const MOVE: Form = with(
         ("shard", OptionType::Unsigned, "shard"),
     ],
 );
-pub(super) const EXPLAIN: Form = with(
+pub(super) const EXPLAIN: RequestSchema = schema(
     "ExplainClientReq",
     &[
         ("cid", OptionType::Unsigned, "cid"),
@@ -283,13 +292,13 @@ pub(super) const EXPLAIN: Form = with(
         ("queue", OptionType::Text, "queue"),
     ],
 );
-pub(super) const FILTER_ONLY: Form = with("EventFilterOptions", &[]);
-pub(super) const ACCOUNT_INFO: Form = with("AccInfoEventOptions", &[]);
-pub(super) const ACCOUNT_STATISTICS: Form = with(
+pub(super) const FILTER_ONLY: RequestSchema = schema("EventFilterOptions", &[]);
+pub(super) const ACCOUNT_INFO: RequestSchema = schema("AccInfoEventOptions", &[]);
+pub(super) const ACCOUNT_STATISTICS: RequestSchema = schema(
     "AccountStatzEventOptions",
     &[
-        ("accounts", OptionType::Texts, "acc"),
-        ("include_unused", OptionType::Switch, "unused"),
+        ("accounts", OptionType::TextList, "acc"),
+        ("include_unused", OptionType::Bool, "unused"),
     ],
 );
 
@@ -305,7 +314,7 @@ const SUBSCRIPTIONS: &[Field] = &[
 
 const CONNECTIONS: &[Field] = &[
     ("sort", OptionType::Sort, "sort"),
-    ("auth", OptionType::Switch, "auth"),
+    ("auth", OptionType::Bool, "auth"),
     ("subscriptions", OptionType::Subscriptions("true"), "subs"),
     (
         "subscriptions_detail",
@@ -324,7 +333,7 @@ const CONNECTIONS: &[Field] = &[
 
 const GATEWAYS: &[Field] = &[
     ("name", OptionType::Text, "gw_name"),
-    ("accounts", OptionType::Switch, "accs"),
+    ("accounts", OptionType::Bool, "accs"),
     ("account_name", OptionType::Text, "acc_name"),
     ("subscriptions", OptionType::Subscriptions("true"), "subs"),
     (
@@ -335,40 +344,36 @@ const GATEWAYS: &[Field] = &[
 ];
 
 const HEALTH: &[Field] = &[
-    ("js-enabled", OptionType::Switch, "js-enabled"),
-    ("js-enabled-only", OptionType::Switch, "js-enabled-only"),
-    ("js-server-only", OptionType::Switch, "js-server-only"),
-    ("js-meta-only", OptionType::Switch, "js-meta-only"),
+    ("js-enabled", OptionType::Bool, "js-enabled"),
+    ("js-enabled-only", OptionType::Bool, "js-enabled-only"),
+    ("js-server-only", OptionType::Bool, "js-server-only"),
+    ("js-meta-only", OptionType::Bool, "js-meta-only"),
     ("account", OptionType::Text, "account"),
     ("stream", OptionType::Text, "stream"),
     ("consumer", OptionType::Text, "consumer"),
-    ("details", OptionType::Switch, "details"),
+    ("details", OptionType::Bool, "details"),
 ];
 
-const INDEX: &[Field] = &[
+const SUBSZ_FIELDS: &[Field] = &[
     ("offset", OptionType::Integer, "offset"),
     ("limit", OptionType::Integer, "limit"),
-    ("subscriptions", OptionType::Switch, "subs"),
+    ("subscriptions", OptionType::Bool, "subs"),
     ("account", OptionType::Text, "acc"),
     ("test", OptionType::Text, "test"),
 ];
 
 const JETSTREAM: &[Field] = &[
     ("account", OptionType::Text, "acc"),
-    ("accounts", OptionType::Switch, "accounts"),
-    ("streams", OptionType::Switch, "streams"),
-    ("consumer", OptionType::Switch, "consumers"),
-    ("direct_consumer", OptionType::Switch, "direct-consumers"),
-    ("config", OptionType::Switch, "config"),
-    ("leader_only", OptionType::Switch, "leader-only"),
+    ("accounts", OptionType::Bool, "accounts"),
+    ("streams", OptionType::Bool, "streams"),
+    ("consumer", OptionType::Bool, "consumers"),
+    ("direct_consumer", OptionType::Bool, "direct-consumers"),
+    ("config", OptionType::Bool, "config"),
+    ("leader_only", OptionType::Bool, "leader-only"),
     ("offset", OptionType::Integer, "offset"),
     ("limit", OptionType::Integer, "limit"),
-    ("raft", OptionType::Switch, "raft"),
-    (
-        "stream_leader_only",
-        OptionType::Switch,
-        "stream-leader-only",
-    ),
+    ("raft", OptionType::Bool, "raft"),
+    ("stream_leader_only", OptionType::Bool, "stream-leader-only"),
 ];
 
 #[cfg(test)]

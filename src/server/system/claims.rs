@@ -3,8 +3,8 @@
 //! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike in
 //! nats-server, a token is stored only if a trusted operator has signed it.
 
-use super::cluster::CLOSED_AT_ONCE;
-use super::envelope::{SystemRejection, json, object};
+use super::cluster::CLOSE_BATCH_SIZE;
+use super::envelope::{SystemRejection, json, json_object};
 use super::handler::{Publication, RequestHandler};
 use crate::lookup::token_files;
 use serde::Serialize;
@@ -21,7 +21,7 @@ pub(super) enum TokenService {
     /// Replaces the token of an account.
     Update,
     /// Like `Update`, with the account named in the subject.
-    UpdateOf,
+    UpdateAccount,
     Delete,
     /// The public nkeys of all accounts.
     List,
@@ -33,18 +33,21 @@ pub(super) enum TokenService {
 
 pub(super) const PACK: &str = "$SYS.REQ.CLAIMS.PACK";
 
-/// The services of every resolver. `OF_DIRECTORY` and `OF_FULL` add those of directory resolvers
-/// and of full resolvers.
-const OF_ALL: &[(&str, TokenService)] = &[
-    ("$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
-    ("$SYS.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
+/// The services of every resolver. `DIRECTORY_SERVICES` and `FULL_RESOLVER_SERVICES` add those of
+/// directory resolvers and of full resolvers.
+const COMMON_SERVICES: &[(&str, TokenService)] = &[
+    (
+        "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE",
+        TokenService::UpdateAccount,
+    ),
+    ("$SYS.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateAccount),
 ];
-const OF_DIRECTORY: &[(&str, TokenService)] = &[
+const DIRECTORY_SERVICES: &[(&str, TokenService)] = &[
     ("$SYS.REQ.CLAIMS.UPDATE", TokenService::Update),
     ("$SYS.REQ.CLAIMS.DELETE", TokenService::Delete),
     ("$SYS.REQ.CLAIMS.LIST", TokenService::List),
 ];
-const OF_FULL: &[(&str, TokenService)] = &[
+const FULL_RESOLVER_SERVICES: &[(&str, TokenService)] = &[
     (PACK, TokenService::Pack),
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP", TokenService::Lookup),
 ];
@@ -53,9 +56,9 @@ const OF_FULL: &[(&str, TokenService)] = &[
 pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static str, TokenService)> {
     let lists: &[&[_]] = match auth {
         Auth::Operators(trust) => match trust.resolver {
-            Resolver::Memory | Resolver::Url { .. } => &[OF_ALL],
-            Resolver::Cache { .. } => &[OF_ALL, OF_DIRECTORY],
-            Resolver::Full { .. } => &[OF_ALL, OF_DIRECTORY, OF_FULL],
+            Resolver::Memory | Resolver::Url { .. } => &[COMMON_SERVICES],
+            Resolver::Cache { .. } => &[COMMON_SERVICES, DIRECTORY_SERVICES],
+            Resolver::Full { .. } => &[COMMON_SERVICES, DIRECTORY_SERVICES, FULL_RESOLVER_SERVICES],
         },
         _ => &[],
     };
@@ -66,7 +69,7 @@ pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static s
 #[derive(Debug)]
 pub struct ClaimsRequest {
     pub change: ClaimsChange,
-    pub reply: oneshot::Sender<ClaimsAnswer>,
+    pub reply: oneshot::Sender<ClaimsResponse>,
 }
 
 #[derive(Debug)]
@@ -84,7 +87,7 @@ pub enum ClaimsChange {
 
 /// The result of a `ClaimsRequest`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClaimsAnswer {
+pub struct ClaimsResponse {
     /// Empty if the response is not about a single account.
     pub account: String,
     pub message: String,
@@ -93,9 +96,9 @@ pub struct ClaimsAnswer {
 }
 
 /// Hands a request to the supervisor.
-pub struct AskClaims(pub Box<dyn Fn(ClaimsRequest) + Send>);
+pub struct ClaimsSender(pub Box<dyn Fn(ClaimsRequest) + Send>);
 
-impl Deref for AskClaims {
+impl Deref for ClaimsSender {
     type Target = dyn Fn(ClaimsRequest) + Send;
 
     fn deref(&self) -> &Self::Target {
@@ -103,15 +106,15 @@ impl Deref for AskClaims {
     }
 }
 
-impl fmt::Debug for AskClaims {
+impl fmt::Debug for ClaimsSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AskClaims")
     }
 }
 
-impl ClaimsAnswer {
+impl ClaimsResponse {
     /// Formats the result for the log.
-    pub fn line(&self) -> String {
+    pub fn log_line(&self) -> String {
         let parts = [
             Some(&self.message),
             Some(&self.account),
@@ -122,16 +125,16 @@ impl ClaimsAnswer {
     }
 
     /// The name and value of the response's `data` or `error` field.
-    fn field(&self) -> (&'static str, Vec<u8>) {
+    fn response_field(&self) -> (&'static str, Vec<u8>) {
         #[derive(Serialize)]
-        struct Done<'a> {
+        struct SuccessBody<'a> {
             #[serde(skip_serializing_if = "str::is_empty")]
             account: &'a str,
             code: u16,
             message: &'a str,
         }
         #[derive(Serialize)]
-        struct Refused<'a> {
+        struct ErrorBody<'a> {
             #[serde(skip_serializing_if = "str::is_empty")]
             account: &'a str,
             code: u16,
@@ -142,7 +145,7 @@ impl ClaimsAnswer {
         match &self.error {
             None => (
                 "data",
-                json(&Done {
+                json(&SuccessBody {
                     account,
                     code: 200,
                     message,
@@ -150,7 +153,7 @@ impl ClaimsAnswer {
             ),
             Some(error) => (
                 "error",
-                json(&Refused {
+                json(&ErrorBody {
                     account,
                     code: 500,
                     description: &format!("{message} - {error}"),
@@ -161,30 +164,31 @@ impl ClaimsAnswer {
 }
 
 /// Responds to a request to a token service. Returns `None` if the server stops in the meantime.
-pub(super) async fn answer(
+pub(super) async fn respond(
     handler: &RequestHandler,
     service: TokenService,
     message: &ReceivedMessage,
 ) -> Option<Publication> {
-    let account = || account_in(&message.subject).map(str::to_owned);
+    let account = || account_from_subject(&message.subject).map(str::to_owned);
     let body = match service {
         TokenService::List => {
-            let keys = in_directory(handler, token_files::list).await?;
-            let server = handler.envelope.server(&handler.context);
-            object(&[("data", json(&keys)), ("server", server)])
+            let keys = read_directory(handler, token_files::list).await?;
+            let server = handler.envelope.server_json(&handler.context);
+            json_object(&[("data", json(&keys)), ("server", server)])
         }
         TokenService::Lookup => {
             let key = account()?;
             let read =
                 move |directory: &_| Ok(token_files::read(directory, &key).unwrap_or_default());
-            in_directory(handler, read).await?.into_bytes()
+            read_directory(handler, read).await?.into_bytes()
         }
         TokenService::Pack => {
             let hash = message.body.clone();
-            let before = in_directory(handler, move |directory| pack(directory, &hash)).await?;
+            let token_messages =
+                read_directory(handler, move |directory| pack(directory, &hash)).await?;
             // An empty message terminates the response.
             return Some(Publication {
-                before,
+                preceding_bodies: token_messages,
                 ..Publication::plain(&message.reply, Vec::new())
             });
         }
@@ -196,7 +200,7 @@ pub(super) async fn answer(
             };
             change_claims(handler, change).await?
         }
-        TokenService::UpdateOf => {
+        TokenService::UpdateAccount => {
             let change = ClaimsChange::Update {
                 account: account(),
                 token: message.body.clone(),
@@ -212,41 +216,44 @@ pub(super) async fn answer(
 }
 
 /// Asks the supervisor to change accounts. Completes once the change is in effect on all shards.
-pub(super) async fn ask_supervisor(
+pub(super) async fn request_change(
     handler: &RequestHandler,
     change: ClaimsChange,
-) -> Option<ClaimsAnswer> {
-    let (reply, answer) = oneshot::channel();
+) -> Option<ClaimsResponse> {
+    let (reply, receiver) = oneshot::channel();
     (handler.claims)(ClaimsRequest { change, reply });
-    answer.await.ok()
+    receiver.await.ok()
 }
 
 /// Applies a client's change, and returns the body of the response.
 async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option<Vec<u8>> {
-    let answer = ask_supervisor(handler, change).await?;
-    if answer.error.is_some() {
+    let response = request_change(handler, change).await?;
+    if response.error.is_some() {
         handler
             .envelope
-            .count_refusal(SystemRejection::AccountUpdate, &answer.line());
+            .count_rejection(SystemRejection::AccountUpdate, &response.log_line());
     }
     // Enforce a lowered connection limit before responding. If very many clients must be closed,
     // only the first batch is closed now.
     let context = handler.context.current();
-    if let Some((account, _)) = context.account_named(&answer.account) {
-        handler.or_log(context.close_surplus(account, CLOSED_AT_ONCE).await);
+    if let Some((account, _)) = context.account_named(&response.account) {
+        handler.ok_or_log(context.close_surplus(account, CLOSE_BATCH_SIZE).await);
     }
-    let server = handler.envelope.server(&handler.context);
-    Some(object(&[("server", server), answer.field()]))
+    let server = handler.envelope.server_json(&handler.context);
+    Some(json_object(&[
+        ("server", server),
+        response.response_field(),
+    ]))
 }
 
 /// Runs `read` on the resolver's directory, on a blocking thread. Errors are logged.
-pub(super) async fn in_directory<T: Send + 'static>(
+pub(super) async fn read_directory<T: Send + 'static>(
     handler: &RequestHandler,
     read: impl FnOnce(&TokenDirectory) -> Result<T, String> + Send + 'static,
 ) -> Option<T> {
     let trust = handler.context.server_state().options.trust()?;
     let directory = trust.resolver.directory()?.clone();
-    handler.or_log(
+    handler.ok_or_log(
         tokio::task::spawn_blocking(move || read(&directory))
             .await
             .ok()?,
@@ -255,8 +262,8 @@ pub(super) async fn in_directory<T: Send + 'static>(
 
 /// Builds one message per account, or none if the requester's hash shows that it has the same
 /// tokens.
-fn pack(directory: &TokenDirectory, their_hash: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-    if their_hash == hash_of(directory)? {
+fn pack(directory: &TokenDirectory, requester_hash: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    if requester_hash == directory_hash(directory)? {
         return Ok(Vec::new());
     }
     let messages = tokens(directory)?.map(|(key, token)| format!("{key}|{token}").into_bytes());
@@ -264,11 +271,11 @@ fn pack(directory: &TokenDirectory, their_hash: &[u8]) -> Result<Vec<Vec<u8>>, S
 }
 
 /// An order-independent hash of all tokens in a directory.
-pub(super) fn hash_of(directory: &TokenDirectory) -> Result<[u8; 32], String> {
+pub(super) fn directory_hash(directory: &TokenDirectory) -> Result<[u8; 32], String> {
     let mut hash = [0; 32];
     for (_, token) in tokens(directory)? {
         let pairs = hash.iter_mut().zip(Sha256::digest(&token));
-        pairs.for_each(|(all, one)| *all ^= one);
+        pairs.for_each(|(hash_byte, token_byte)| *hash_byte ^= token_byte);
     }
     Ok(hash)
 }
@@ -284,7 +291,7 @@ fn tokens(directory: &TokenDirectory) -> Result<impl Iterator<Item = (String, St
 
 /// The account in `$SYS.REQ.ACCOUNT.<account>.CLAIMS.…`, or in the older
 /// `$SYS.ACCOUNT.<account>.…`.
-fn account_in(subject: &str) -> Option<&str> {
-    let after = subject.split_once("ACCOUNT.")?.1;
-    after.split('.').next()
+fn account_from_subject(subject: &str) -> Option<&str> {
+    let rest = subject.split_once("ACCOUNT.")?.1;
+    rest.split('.').next()
 }

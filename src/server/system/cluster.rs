@@ -6,7 +6,7 @@
 
 use super::catalogue::PeerEvent;
 use super::envelope::{EnvelopeWriter, json};
-use super::handler::{Publication, RequestHandler, SubscriberQuery, account_in};
+use super::handler::{Publication, RequestHandler, SubscriberQuery, account_from_subject};
 use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
 use super::{UNAVAILABLE, publish, trouble_notes};
@@ -23,36 +23,36 @@ use trunkline_routing::account::{Account, Accounts};
 
 /// Minimum interval between two greetings. A greeting republishes this server's statistics and
 /// client counts for a newly seen server.
-const GREETINGS_APART: Duration = Duration::from_millis(250);
-const SWEEPS_APART: Duration = Duration::from_secs(30);
+const MIN_GREETING_INTERVAL: Duration = Duration::from_millis(250);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of clients closed before other events are handled.
-pub(super) const CLOSED_AT_ONCE: u32 = 256;
+pub(super) const CLOSE_BATCH_SIZE: u32 = 256;
 /// Prefix of the subject on which a server receives client counts. The server's id follows.
 pub(super) const COUNTS_INBOX: &str = "$SYS._INBOX_.";
 /// Prefix of a server's other reply subjects. The hash of its name follows.
-pub(super) const INBOX: &str = "$SYS._INBOX.";
+pub(super) const SERVER_INBOX: &str = "$SYS._INBOX.";
 
 /// The state of the other servers, and the pending work that their messages have caused.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     peers: Peers,
-    sums: Sums,
-    has_newcomer: bool,
-    greets_from: Now,
-    sweeps_at: Now,
+    subscriber_sums: Sums,
+    has_new_peer: bool,
+    next_greeting_at: Now,
+    next_sweep_at: Now,
     /// Accounts whose client count must be sent to the other servers.
-    to_tell: BTreeSet<AccountId>,
+    counts_to_send: BTreeSet<AccountId>,
     /// Accounts whose client count must be requested from the other servers.
-    to_ask: BTreeSet<AccountId>,
+    counts_to_request: BTreeSet<AccountId>,
     /// Accounts with more clients or leaf nodes than their limits allow.
-    crowded: BTreeSet<AccountId>,
+    over_limit: BTreeSet<AccountId>,
 }
 
 /// The events that must now be sent to the other servers.
 #[derive(Debug)]
 pub(super) struct DueEvents {
     /// A new server has appeared, and needs this server's statistics.
-    pub(super) has_newcomer: bool,
+    pub(super) has_new_peer: bool,
     pub(super) accounts: Vec<AccountId>,
 }
 
@@ -77,24 +77,29 @@ struct Identity {
 
 impl Cluster {
     /// Handles a message from another server. Invalid messages are ignored.
-    pub(super) fn hear(
+    pub(super) fn handle_peer_event(
         &mut self,
         event: PeerEvent,
         message: &ReceivedMessage,
         context: &Rc<MonitorContext>,
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) {
-        let token = |place| message.subject.split('.').nth(place).unwrap_or_default();
+        let subject_token = |index| message.subject.split('.').nth(index).unwrap_or_default();
         match event {
             PeerEvent::Update => self.handle_update(&message.body, context),
             // In `$SYS.SERVER.<id>.SHUTDOWN`, token 2 is the server's id.
-            PeerEvent::Departure => self.peers.depart(token(2)),
+            PeerEvent::Departure => self.peers.handle_shutdown(subject_token(2)),
             PeerEvent::SubscriptionCount => {
                 let count = String::from_utf8_lossy(&message.body).parse().unwrap_or(0);
-                let number = token(3).parse().unwrap_or(0);
-                publish(self.sums.add(number, count).map(answer_of), conversation);
+                let request_id = subject_token(3).parse().unwrap_or(0);
+                publish(
+                    self.subscriber_sums
+                        .add(request_id, count)
+                        .map(sum_response),
+                    client,
+                );
             }
-            PeerEvent::TroubleNotes => trouble_notes::hear(&message.body, context, conversation),
+            PeerEvent::AlertNotes => trouble_notes::handle_notes(&message.body, context, client),
             PeerEvent::Measurement => {}
         }
         self.apply_counts(context);
@@ -103,36 +108,37 @@ impl Cluster {
     /// Intercepts another server's request for an account's client count, and returns whether the
     /// message was one. The regular client count event serves as the response, because a separate
     /// response could arrive after a newer event.
-    pub(super) fn takes_request(
+    pub(super) fn intercept_count_request(
         &mut self,
         message: &ReceivedMessage,
         context: &MonitorContext,
     ) -> bool {
         let state = context.server_state();
-        let is_taken = state.options.has_peers() && message.reply.starts_with(COUNTS_INBOX);
-        let name = account_in(&message.subject).filter(|_| is_taken);
-        let account = name.and_then(|name| state.accounts.named(name.as_bytes()));
-        self.to_tell.extend(account);
-        is_taken
+        let is_intercepted = state.options.has_peers() && message.reply.starts_with(COUNTS_INBOX);
+        let name = account_from_subject(&message.subject).filter(|_| is_intercepted);
+        let account = name.and_then(|name| state.accounts.find_by_name(name.as_bytes()));
+        self.counts_to_send.extend(account);
+        is_intercepted
     }
 
     /// Handles a new server state, which may have different links or accounts.
-    pub(super) fn refresh(&mut self, before: &MonitorContext, context: &MonitorContext) {
-        let old = &before.server_state().accounts;
+    pub(super) fn refresh(&mut self, previous: &MonitorContext, context: &MonitorContext) {
+        let old = &previous.server_state().accounts;
         let state = context.server_state();
         if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
-            self.find_crowded(old, &state.accounts);
+            self.find_over_limit(old, &state.accounts);
         }
         if !state.options.has_peers() {
             return;
         }
-        self.peers.link(&state.mesh.server_ids, context.clock());
+        self.peers
+            .set_linked(&state.mesh.server_ids, context.clock());
         if !std::sync::Arc::ptr_eq(old, &state.accounts) {
             for account in state.accounts.changed_since(old).iter().copied() {
                 let name = state.accounts.name(account);
-                if old.named(name.as_bytes()) != Some(account) {
+                if old.find_by_name(name.as_bytes()) != Some(account) {
                     self.peers.forget_account(account);
-                    self.to_ask.insert(account);
+                    self.counts_to_request.insert(account);
                 }
             }
         }
@@ -140,121 +146,127 @@ impl Cluster {
     }
 
     /// Records the accounts whose new tokens allow fewer clients than they have.
-    fn find_crowded(&mut self, old: &Accounts, accounts: &Accounts) {
-        let is_crowded = |id: &AccountId| accounts.get(*id).is_some_and(is_over_limit);
-        if accounts.succeeds(old) {
+    fn find_over_limit(&mut self, old: &Accounts, accounts: &Accounts) {
+        let exceeds_limit = |id: &AccountId| accounts.get(*id).is_some_and(is_over_limit);
+        if accounts.is_successor_of(old) {
             let changed = accounts.changed_since(old);
-            self.crowded
-                .extend(changed.iter().copied().filter(is_crowded));
+            self.over_limit
+                .extend(changed.iter().copied().filter(exceeds_limit));
         } else {
-            self.crowded
-                .extend(accounts.iter().map(|(id, _)| id).filter(is_crowded));
+            self.over_limit
+                .extend(accounts.iter().map(|(id, _)| id).filter(exceeds_limit));
         }
     }
 
     /// Does the part of a response that involves other servers: broadcasts the silencing of an
     /// alert, or requests their share of a subscriber count. Returns the response if it can be
     /// published now.
-    pub(super) fn complete(
+    pub(super) fn finish_response(
         &mut self,
-        mut answer: Publication,
+        mut response: Publication,
         context: &MonitorContext,
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) -> Option<Publication> {
-        if let Some(notes) = answer.for_peers.take() {
-            notes.send(context, conversation);
+        if let Some(notes) = response.for_peers.take() {
+            notes.send(context, client);
         }
         let Some(SubscriberQuery {
             account,
             count,
             body,
-        }) = answer.query.take()
+        }) = response.subscriber_query.take()
         else {
-            return Some(answer);
+            return Some(response);
         };
-        let servers = self.peers.servers_in(account);
+        let servers = self.peers.server_count_in(account);
         if servers == 0 {
-            return Some(answer);
+            return Some(response);
         }
         match self
-            .sums
-            .begin(&answer.subject, count, servers, context.clock())
+            .subscriber_sums
+            .start_sum(&response.subject, count, servers, context.clock())
         {
-            Some(number) => {
+            Some(request_id) => {
                 let hash = trunkline_protocols::events::server_hash(
                     &context.server_state().info.server_name,
                 );
-                let reply = format!("{INBOX}{hash}.{number}");
-                conversation.queue_request("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &body);
+                let reply = format!("{SERVER_INBOX}{hash}.{request_id}");
+                client.queue_request("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &body);
             }
-            None => conversation.queue_publish(&answer.subject, UNAVAILABLE, b""),
+            None => client.queue_publish(&response.subject, UNAVAILABLE, b""),
         }
         None
     }
 
-    /// When [`Cluster::work`] is next due.
-    pub(super) fn next_at(&self) -> Now {
-        let lists = [&self.to_tell, &self.to_ask, &self.crowded];
+    /// When [`Cluster::run_due_work`] is next due.
+    pub(super) fn next_deadline(&self) -> Now {
+        let lists = [
+            &self.counts_to_send,
+            &self.counts_to_request,
+            &self.over_limit,
+        ];
         if lists.iter().any(|list| !list.is_empty()) {
             return Now::ZERO;
         }
-        let greets_at = self.has_newcomer.then_some(self.greets_from);
-        self.sums.next_at().min(greets_at.unwrap_or(Now::NEVER))
+        let greeting_at = self.has_new_peer.then_some(self.next_greeting_at);
+        self.subscriber_sums
+            .next_deadline()
+            .min(greeting_at.unwrap_or(Now::NEVER))
     }
 
     /// Does the work that is due, and returns the events that the caller must publish.
-    pub(super) async fn work(
+    pub(super) async fn run_due_work(
         &mut self,
         handler: &RequestHandler,
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) -> DueEvents {
         let context = &*handler.context;
         let now = context.clock();
         let state = context.server_state();
-        while let Some(sum) = self.sums.expired(now) {
-            publish(Some(answer_of(sum)), conversation);
+        while let Some(sum) = self.subscriber_sums.pop_expired(now) {
+            publish(Some(sum_response(sum)), client);
         }
         // No separate timer is needed: this function runs whenever the statistics are published, at
         // least every ten seconds.
-        if now >= self.sweeps_at {
-            self.sweeps_at = now.after(SWEEPS_APART);
+        if now >= self.next_sweep_at {
+            self.next_sweep_at = now.after(SWEEP_INTERVAL);
             self.peers.sweep(now);
             self.apply_counts(context);
         }
-        let greets = self.has_newcomer && now >= self.greets_from;
-        if greets {
-            self.has_newcomer = false;
-            self.greets_from = now.after(GREETINGS_APART);
+        let greeting_due = self.has_new_peer && now >= self.next_greeting_at;
+        if greeting_due {
+            self.has_new_peer = false;
+            self.next_greeting_at = now.after(MIN_GREETING_INTERVAL);
             for (id, account) in state.accounts.iter() {
-                self.to_tell.insert(id);
+                self.counts_to_send.insert(id);
                 if state.options.gateway.is_some() && account.leafnodes() > 0 {
-                    announce_leafs(&account.name, handler, conversation);
+                    announce_leafs(&account.name, handler, client);
                 }
                 let limits = &account.limits;
                 if limits.connections_max.is_some() || limits.leafnodes_max.is_some() {
-                    self.to_ask.insert(id);
+                    self.counts_to_request.insert(id);
                 }
             }
         }
-        for account in std::mem::take(&mut self.to_ask) {
-            ask_for_counts(state.accounts.name(account), context, conversation);
+        for account in std::mem::take(&mut self.counts_to_request) {
+            request_counts(state.accounts.name(account), context, client);
         }
-        if let Some(account) = self.crowded.pop_first() {
-            let closed = context.close_surplus(account, CLOSED_AT_ONCE).await;
+        if let Some(account) = self.over_limit.pop_first() {
+            let closed = context.close_surplus(account, CLOSE_BATCH_SIZE).await;
             // Check again: there may be more, or a client may have moved to another shard in the
             // meantime.
-            if handler.or_log(closed).is_some_and(|closed| closed > 0) {
-                self.crowded.insert(account);
+            if handler.ok_or_log(closed).is_some_and(|closed| closed > 0) {
+                self.over_limit.insert(account);
             }
         }
         let has_clients = |id: &AccountId| {
             let account = state.accounts.get(*id).filter(|_| *id != AccountId::GLOBAL);
             account.is_some_and(Account::is_in_use)
         };
-        let to_tell = std::mem::take(&mut self.to_tell).into_iter();
+        let counts_to_send = std::mem::take(&mut self.counts_to_send).into_iter();
         DueEvents {
-            has_newcomer: greets,
-            accounts: to_tell.filter(has_clients).collect(),
+            has_new_peer: greeting_due,
+            accounts: counts_to_send.filter(has_clients).collect(),
         }
     }
 
@@ -266,29 +278,29 @@ impl Cluster {
         };
         let Identity { id, name } = &update.server;
         context
-            .trends
+            .alert_state
             .restarts
             .borrow_mut()
             .record_running(name, id, context.clock());
-        self.has_newcomer |= self.peers.hear(id, context.clock());
-        if let Some(account) = state.accounts.named(update.acc.as_bytes()) {
+        self.has_new_peer |= self.peers.record_event(id, context.clock());
+        if let Some(account) = state.accounts.find_by_name(update.acc.as_bytes()) {
             let counts = Counts {
                 clients: update.conns,
                 leafs: update.leafnodes,
             };
-            self.peers.count(&update.server.id, account, counts);
+            self.peers.record_counts(&update.server.id, account, counts);
         }
     }
 
     /// Updates each account's count of clients and leaf nodes on other servers.
     fn apply_counts(&mut self, context: &MonitorContext) {
-        context.set_distant_servers(self.peers.distant_count());
+        context.set_indirect_servers(self.peers.indirect_count());
         for (id, counts) in self.peers.take_changed() {
             if let Some(account) = context.server_state().accounts.get(id) {
                 account.set_remote_connections(counts.clients);
                 account.set_remote_leafnodes(counts.leafs);
                 if is_over_limit(account) {
-                    self.crowded.insert(id);
+                    self.over_limit.insert(id);
                 }
             }
         }
@@ -296,32 +308,32 @@ impl Cluster {
 }
 
 fn is_over_limit(account: &Account) -> bool {
-    account.surplus() > 0 || account.leaf_surplus() > 0
+    account.excess_clients() > 0 || account.excess_leafnodes() > 0
 }
 
 /// Whether an account name can be used in a subject, which cannot contain white space.
-fn fits_subject(account: &str) -> bool {
+fn is_valid_in_subject(account: &str) -> bool {
     !account.is_empty() && !account.contains(char::is_whitespace)
 }
 
 /// Repeats the leaf node connect event, for a server that has missed it.
-fn announce_leafs(account: &str, handler: &RequestHandler, conversation: &mut LocalClient) {
-    if fits_subject(account) {
-        let time = EnvelopeWriter::time(&handler.context);
-        let server = handler.envelope.stamp(&handler.context, &time);
+fn announce_leafs(account: &str, handler: &RequestHandler, client: &mut LocalClient) {
+    if is_valid_in_subject(account) {
+        let time = EnvelopeWriter::timestamp(&handler.context);
+        let server = handler.envelope.server_info(&handler.context, &time);
         let event = json(&LeafConnected { server, account });
-        conversation.queue_publish(&LeafConnected::subject(account), b"", &event);
+        client.queue_publish(&LeafConnected::subject(account), b"", &event);
     }
 }
 
-fn ask_for_counts(account: &str, context: &MonitorContext, conversation: &mut LocalClient) {
-    if fits_subject(account) {
+fn request_counts(account: &str, context: &MonitorContext, client: &mut LocalClient) {
+    if is_valid_in_subject(account) {
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
         let reply = format!("{COUNTS_INBOX}{}", context.server_state().info.server_id);
-        conversation.queue_request(&subject, &reply, b"", b"");
+        client.queue_request(&subject, &reply, b"", b"");
     }
 }
 
-fn answer_of(sum: Sum) -> Publication {
+fn sum_response(sum: Sum) -> Publication {
     Publication::plain(&sum.reply, json(&sum.count))
 }

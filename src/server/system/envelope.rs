@@ -15,8 +15,8 @@ use trunkline_runtime::doorbell::Doorbells;
 #[derive(Debug)]
 pub(super) struct EnvelopeWriter {
     sequence: Sequence,
-    names: RefCell<Secrets>,
-    bells: Doorbells,
+    id_generator: RefCell<Secrets>,
+    doorbells: Doorbells,
 }
 
 /// The content of an envelope.
@@ -45,34 +45,42 @@ pub(super) enum SystemRejection {
 }
 
 #[derive(Serialize)]
-struct Fault<'a> {
+struct ErrorBody<'a> {
     code: u16,
     #[serde(skip_serializing_if = "str::is_empty")]
     description: &'a str,
 }
 
 impl EnvelopeWriter {
-    pub(super) fn new(sequence: Sequence, names: Secrets, bells: Doorbells) -> EnvelopeWriter {
+    pub(super) fn new(
+        sequence: Sequence,
+        id_generator: Secrets,
+        doorbells: Doorbells,
+    ) -> EnvelopeWriter {
         EnvelopeWriter {
             sequence,
-            names: RefCell::new(names),
-            bells,
+            id_generator: RefCell::new(id_generator),
+            doorbells,
         }
     }
 
     /// Generates an id for an event.
-    pub(super) fn event_name(&self) -> String {
-        self.names.borrow_mut().name()
+    pub(super) fn next_event_id(&self) -> String {
+        self.id_generator.borrow_mut().next_name()
     }
 
     /// The current time in the format of events.
-    pub(super) fn time(context: &MonitorContext) -> String {
+    pub(super) fn timestamp(context: &MonitorContext) -> String {
         let since_epoch = context.now().duration_since(SystemTime::UNIX_EPOCH);
         rfc3339(since_epoch.unwrap_or_default())
     }
 
     /// Describes the server for an event at `time`. Each call takes the next event sequence number.
-    pub(super) fn stamp<'a>(&self, context: &'a MonitorContext, time: &'a str) -> EventServer<'a> {
+    pub(super) fn server_info<'a>(
+        &self,
+        context: &'a MonitorContext,
+        time: &'a str,
+    ) -> EventServer<'a> {
         EventServer::new(
             &context.server_state().info,
             self.sequence.next_number(),
@@ -81,13 +89,13 @@ impl EnvelopeWriter {
     }
 
     /// The state of the server as JSON.
-    pub(super) fn server(&self, context: &MonitorContext) -> Vec<u8> {
-        json(&self.stamp(context, &EnvelopeWriter::time(context)))
+    pub(super) fn server_json(&self, context: &MonitorContext) -> Vec<u8> {
+        json(&self.server_info(context, &EnvelopeWriter::timestamp(context)))
     }
 
     /// Counts a request that was rejected with the error `detail`.
-    pub(super) fn count_refusal(&self, refusal: SystemRejection, detail: &str) {
-        let (name, text) = match refusal {
+    pub(super) fn count_rejection(&self, rejection: SystemRejection, detail: &str) {
+        let (name, text) = match rejection {
             SystemRejection::Failed => ("system_failed", "a command to $SYS failed"),
             SystemRejection::NoData => ("system_no_data", "a request to $SYS found nothing"),
             SystemRejection::BadRequest => ("system_bad_request", "a request to $SYS is not valid"),
@@ -98,49 +106,49 @@ impl EnvelopeWriter {
             ),
         };
         // `NoData` is expected, because tools ask all servers for something that only some have.
-        let is_expected = refusal == SystemRejection::NoData;
-        let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
-        self.bells
+        let is_expected = rejection == SystemRejection::NoData;
+        let reason = Reason::new(Outcome::RejectedRequest, name).expected_if(is_expected);
+        self.doorbells
             .count_failure(Failure::new(reason, text).with_detail(detail));
     }
 
     /// Builds a complete response. An error is also counted as a failure.
-    pub(super) fn answer(&self, context: &MonitorContext, content: &Content) -> Vec<u8> {
-        let mut fields = vec![("server", self.server(context))];
-        let fault = |refusal, code, description| {
-            self.count_refusal(refusal, description);
-            json(&Fault { code, description })
+    pub(super) fn build_response(&self, context: &MonitorContext, content: &Content) -> Vec<u8> {
+        let mut fields = vec![("server", self.server_json(context))];
+        let error_json = |rejection, code, description| {
+            self.count_rejection(rejection, description);
+            json(&ErrorBody { code, description })
         };
         match content {
             Content::Data(data) => fields.push(("data", data.clone())),
             Content::Done => {}
             Content::Failed(text) => {
-                fields.push(("error", fault(SystemRejection::Failed, 500, text)))
+                fields.push(("error", error_json(SystemRejection::Failed, 500, text)))
             }
             Content::NoData(text) => {
                 fields.push(("data", b"null".to_vec()));
-                fields.push(("error", fault(SystemRejection::NoData, 500, text)));
+                fields.push(("error", error_json(SystemRejection::NoData, 500, text)));
             }
             Content::BadRequest(text) => {
-                fields.push(("error", fault(SystemRejection::BadRequest, 400, text)))
+                fields.push(("error", error_json(SystemRejection::BadRequest, 400, text)))
             }
         }
-        object(&fields)
+        json_object(&fields)
     }
 }
 
 /// Builds a JSON object from values that are already serialized.
-pub(super) fn object(fields: &[(&str, Vec<u8>)]) -> Vec<u8> {
-    let mut whole = vec![b'{'];
+pub(super) fn json_object(fields: &[(&str, Vec<u8>)]) -> Vec<u8> {
+    let mut out = vec![b'{'];
     for (index, (name, value)) in fields.iter().enumerate() {
         if index > 0 {
-            whole.push(b',');
+            out.push(b',');
         }
-        whole.extend_from_slice(format!("\"{name}\":").as_bytes());
-        whole.extend_from_slice(value);
+        out.extend_from_slice(format!("\"{name}\":").as_bytes());
+        out.extend_from_slice(value);
     }
-    whole.push(b'}');
-    whole
+    out.push(b'}');
+    out
 }
 
 /// Serializes plain data as JSON.

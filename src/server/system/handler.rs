@@ -2,14 +2,14 @@
 //!
 //! The responses' contents, and which requests get none, match nats-server (`events.go`).
 
-use super::catalogue::{self, OfAccount, Service};
-use super::claims::{self, AskClaims};
-use super::envelope::{Content, EnvelopeWriter, SystemRejection, json, object};
-use super::options::{Form, OptionType, Options};
-use super::reload::AskReload;
+use super::catalogue::{self, AccountService, Service};
+use super::claims::{self, ClaimsSender};
+use super::envelope::{Content, EnvelopeWriter, SystemRejection, json, json_object};
+use super::options::{OptionType, Options, RequestSchema};
+use super::reload::ReloadSender;
 use super::token_sync::TOKENS_INBOX;
-use super::trouble_notes::TroubleNotes;
-use super::user::{UserInfo, nanos_left};
+use super::trouble_notes::AlertNotes;
+use super::user::{UserInfo, nanos_until};
 use data_encoding::BASE64;
 use serde::Serialize;
 use std::rc::Rc;
@@ -22,15 +22,15 @@ use trunkline_base::subject::Pattern;
 use trunkline_console as console;
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::NOT_ENABLED_FOR_ACCOUNT;
-use trunkline_jetstream::stream::refusal;
-use trunkline_monitor::{AccountStat, MonitorContext, Page, text_of};
+use trunkline_jetstream::stream::error_response;
+use trunkline_monitor::{AccountStat, MonitorContext, Page, error_text};
 use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::events::client_info::ClientInfo;
-use trunkline_protocols::events::{EventServer, Heading};
+use trunkline_protocols::events::{EventHeader, EventServer};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::Operation;
-use trunkline_shards::session::session_move::Mover;
-use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::session::session_move::MoveTarget;
+use trunkline_shards::shard::command::{Command, CommandResponse};
 use trunkline_shards::shard::survey::SubscriptionFilter;
 
 /// Handles requests to the system services.
@@ -39,8 +39,8 @@ pub(super) struct RequestHandler {
     pub(super) context: Rc<MonitorContext>,
     pub(super) envelope: Rc<EnvelopeWriter>,
     services: Rc<[Service]>,
-    reload: Rc<AskReload>,
-    pub(super) claims: Rc<AskClaims>,
+    reload: Rc<ReloadSender>,
+    pub(super) claims: Rc<ClaimsSender>,
 }
 
 /// A message to be published.
@@ -50,13 +50,13 @@ pub(super) struct Publication {
     /// Empty if there is no reply subject.
     pub(super) reply: String,
     /// Bodies of messages without headers to publish before this one.
-    pub(super) before: Vec<Vec<u8>>,
+    pub(super) preceding_bodies: Vec<Vec<u8>>,
     pub(super) headers: Vec<u8>,
     pub(super) body: Vec<u8>,
     /// Set for a subscriber count, to which other servers may add their own.
-    pub(super) query: Option<SubscriberQuery>,
+    pub(super) subscriber_query: Option<SubscriberQuery>,
     /// Alert state to broadcast to the other servers along with this response.
-    pub(super) for_peers: Option<TroubleNotes>,
+    pub(super) for_peers: Option<AlertNotes>,
 }
 
 /// A count of an account's subscribers on this server.
@@ -69,11 +69,11 @@ pub(super) struct SubscriberQuery {
 }
 
 /// The result of parsing a request's body.
-enum Reading {
+enum ParsedRequest {
     /// The request is for another server.
-    Elsewhere,
-    Wrong(String),
-    Meant(Options),
+    ForOtherServer,
+    Invalid(String),
+    Valid(Options),
 }
 
 const ACCOUNT_CONNECTIONS: &str = "io.nats.server.advisory.v1.account_connections";
@@ -82,7 +82,7 @@ const ACCOUNT_CONNECTIONS: &str = "io.nats.server.advisory.v1.account_connection
 #[derive(Serialize)]
 struct AccountConnections<'a> {
     #[serde(flatten)]
-    heading: Heading<'a>,
+    heading: EventHeader<'a>,
     server: EventServer<'a>,
     #[serde(flatten)]
     stat: &'a AccountStat<'a>,
@@ -93,10 +93,10 @@ impl Publication {
         Publication {
             subject: subject.to_owned(),
             reply: String::new(),
-            before: Vec::new(),
+            preceding_bodies: Vec::new(),
             headers: Vec::new(),
             body,
-            query: None,
+            subscriber_query: None,
             for_peers: None,
         }
     }
@@ -106,8 +106,8 @@ impl RequestHandler {
     pub(super) fn new(
         context: Rc<MonitorContext>,
         envelope: EnvelopeWriter,
-        reload: AskReload,
-        claims: AskClaims,
+        reload: ReloadSender,
+        claims: ClaimsSender,
     ) -> RequestHandler {
         let all = services(&context);
         RequestHandler {
@@ -120,7 +120,7 @@ impl RequestHandler {
     }
 
     /// Returns a copy of this handler with another context.
-    pub(super) fn with(&self, context: Rc<MonitorContext>) -> RequestHandler {
+    pub(super) fn with_context(&self, context: Rc<MonitorContext>) -> RequestHandler {
         RequestHandler {
             context,
             ..self.clone()
@@ -129,14 +129,14 @@ impl RequestHandler {
 
     /// Adds the services for other servers if a reload has introduced the first leaf node remote.
     /// Returns the subjects of the added services.
-    pub(super) fn add_services(&mut self, before: &MonitorContext) -> Vec<String> {
-        let may_link = |context: &MonitorContext| context.server_state().options.has_peers();
-        if may_link(before) || !may_link(&self.context) {
+    pub(super) fn add_services(&mut self, previous: &MonitorContext) -> Vec<String> {
+        let has_peers = |context: &MonitorContext| context.server_state().options.has_peers();
+        if has_peers(previous) || !has_peers(&self.context) {
             return Vec::new();
         }
         let (subjects, services): (Vec<_>, Vec<_>) = services(&self.context).into_iter().unzip();
-        let known = std::mem::replace(&mut self.services, services.into()).len();
-        subjects.into_iter().skip(known).collect()
+        let old_len = std::mem::replace(&mut self.services, services.into()).len();
+        subjects.into_iter().skip(old_len).collect()
     }
 
     /// The subjects to subscribe to.
@@ -151,7 +151,7 @@ impl RequestHandler {
     }
 
     /// Handles a request to `service`, and returns the response if there is one.
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         &self,
         service: Service,
         message: &ReceivedMessage,
@@ -159,71 +159,75 @@ impl RequestHandler {
         let body = match service {
             Service::Id => self.id(),
             Service::Statistics => return self.statistics(&message.reply, &message.body).await,
-            Service::OfAccount(OfAccount::Connections) => self.connections(message).await?,
+            Service::Account(AccountService::Connections) => self.connections(message).await?,
             Service::SubscriptionCount => self.subscription_count(&message.body).await?,
             Service::Subscribers => return self.subscribers(message).await,
             Service::UserInfo => self
                 .envelope
-                .answer(&self.context, &self.user_info(message).await),
+                .build_response(&self.context, &self.user_info(message).await),
             Service::NoJetstream => {
-                if let Some(account) = super::purge::account_in(&message.subject) {
-                    let body = super::purge::answer(self, account).await;
+                if let Some(account) = super::purge::account_from_subject(&message.subject) {
+                    let body = super::purge::respond(self, account).await;
                     return Some(Publication::plain(&message.reply, body));
                 }
-                let mut call = Call::of(message.subject.as_bytes())?;
+                let mut call = Call::parse(message.subject.as_bytes())?;
                 if call.kind != Kind::AccountInfo {
-                    call.answer = "io.nats.jetstream.api.v1.system_response";
+                    call.response_type = "io.nats.jetstream.api.v1.system_response";
                 }
-                refusal(&call, NOT_ENABLED_FOR_ACCOUNT)
+                error_response(&call, NOT_ENABLED_FOR_ACCOUNT)
             }
-            Service::Silence => return Some(super::silences::answer(self, message).await),
-            Service::History => return Some(super::history::answer(self, message).await),
-            Service::Tokens(service) => return claims::answer(self, service, message).await,
-            _ => return self.answer_in_envelope(service, message).await,
+            Service::Silence => return Some(super::silences::respond(self, message).await),
+            Service::History => return Some(super::history::respond(self, message).await),
+            Service::Tokens(service) => return claims::respond(self, service, message).await,
+            _ => return self.respond_in_envelope(service, message).await,
         };
         Some(Publication::plain(&message.reply, body))
     }
 
-    async fn answer_in_envelope(
+    async fn respond_in_envelope(
         &self,
         service: Service,
         message: &ReceivedMessage,
     ) -> Option<Publication> {
-        if matches!(service, Service::Kick | Service::Warn)
-            && let Err(why) = client_in(&message.body)
+        if matches!(service, Service::Kick | Service::LameDuck)
+            && let Err(error) = parse_client_id(&message.body)
         {
-            self.reject_silently(&format!("Error unmarshalling kick client request: {why}"));
+            self.reject_silently(&format!("Error unmarshalling kick client request: {error}"));
             return None;
         }
-        let content = match self.read(&form_of(service), &message.body) {
-            Reading::Elsewhere => return None,
-            Reading::Wrong(text) => Content::BadRequest(text),
-            Reading::Meant(options) => self.content(service, message, options).await?,
+        let content = match self.parse_request(&request_schema(service), &message.body) {
+            ParsedRequest::ForOtherServer => return None,
+            ParsedRequest::Invalid(text) => Content::BadRequest(text),
+            ParsedRequest::Valid(options) => self.content(service, message, options).await?,
         };
-        let is_plain = matches!(content, Content::Data(_) | Content::Done);
+        let is_success = matches!(content, Content::Data(_) | Content::Done);
         // Use the current context, because a reload may have changed the server's description.
-        let body = self.envelope.answer(&self.context.current(), &content);
-        let encoding = is_plain.then(|| accepted(&message.headers)).flatten();
+        let body = self
+            .envelope
+            .build_response(&self.context.current(), &content);
+        let encoding = is_success
+            .then(|| accepted_encoding(&message.headers))
+            .flatten();
         let Some(encoding) = encoding else {
             return Some(Publication::plain(&message.reply, body));
         };
-        let (body, used) = encoding.apply(body, usize::MAX);
+        let (body, applied_encoding) = encoding.apply(body, usize::MAX);
         Some(Publication {
-            headers: headers::with(b"", CONTENT_ENCODING, used.name().as_bytes()),
+            headers: headers::with(b"", CONTENT_ENCODING, applied_encoding.name().as_bytes()),
             ..Publication::plain(&message.reply, body)
         })
     }
 
-    fn read(&self, form: &Form, body: &[u8]) -> Reading {
+    fn parse_request(&self, schema: &RequestSchema, body: &[u8]) -> ParsedRequest {
         let info = &self.context.server_state().info;
-        match form.read(body) {
-            Err(text) => Reading::Wrong(text),
+        match schema.parse(body) {
+            Err(text) => ParsedRequest::Invalid(text),
             Ok(options) => {
                 let filter = &options.filter;
-                if filter.includes(info) {
-                    Reading::Meant(options)
+                if filter.matches(info) {
+                    ParsedRequest::Valid(options)
                 } else {
-                    Reading::Elsewhere
+                    ParsedRequest::ForOtherServer
                 }
             }
         }
@@ -238,46 +242,48 @@ impl RequestHandler {
     ) -> Option<Content> {
         Some(match service {
             Service::Page(page) => self.page(page, &options).await?,
-            Service::Console => match console::part(&self.context, &options.arguments).await {
-                Ok(data) => Content::Data(data?),
-                Err(refusal) => Content::NoData(text_of(refusal)),
-            },
+            Service::Console => {
+                match console::handle_peer_request(&self.context, &options.arguments).await {
+                    Ok(data) => Content::Data(data?),
+                    Err(rejection) => Content::NoData(error_text(rejection)),
+                }
+            }
             Service::Profile => profile(options.text("name")),
             Service::Reload => self.reload().await,
             Service::Kick => self.kick(&message.body).await,
-            Service::Warn => self.warn(&message.body).await,
+            Service::LameDuck => self.send_lame_duck(&message.body).await,
             Service::Explain => self.explain(&options).await,
             Service::Move => self.move_connection(&options).await,
             Service::AllAccounts => return self.account_statistics(&options, None).await,
-            Service::OfAccount(what) => {
-                let account = account_in(&message.subject)?;
-                match what {
-                    OfAccount::Page(page) => {
-                        let about = vec![account.to_owned()];
-                        options.arguments.insert("acc", about);
+            Service::Account(account_service) => {
+                let account = account_from_subject(&message.subject)?;
+                match account_service {
+                    AccountService::Page(page) => {
+                        let account_argument = vec![account.to_owned()];
+                        options.arguments.insert("acc", account_argument);
                         if page == Page::Subsz {
                             options.arguments.insert("subs", vec!["true".to_owned()]);
                         }
                         self.page(page, &options).await?
                     }
-                    OfAccount::Jetstream => {
+                    AccountService::Jetstream => {
                         let arguments = &options.arguments;
-                        match self.context.streams_of(account, arguments).await {
+                        match self.context.account_streams(account, arguments).await {
                             Ok(data) => Content::Data(data),
                             Err(text) => Content::NoData(text),
                         }
                     }
-                    OfAccount::Info => match self.context.account_details(account).await {
+                    AccountService::Info => match self.context.account_details(account).await {
                         Ok(data) => Content::Data(data),
                         Err(text) => Content::NoData(text),
                     },
                     // This subject also matches the service for all accounts, which responds
                     // instead.
-                    OfAccount::Statistics if account == "PING" => return None,
-                    OfAccount::Statistics => {
+                    AccountService::Statistics if account == "PING" => return None,
+                    AccountService::Statistics => {
                         return self.account_statistics(&options, Some(account)).await;
                     }
-                    OfAccount::Connections => return None,
+                    AccountService::Connections => return None,
                 }
             }
             Service::Id
@@ -296,15 +302,19 @@ impl RequestHandler {
     }
 
     async fn page(&self, page: Page, options: &Options) -> Option<Content> {
-        match self.context.answer_for(page, &options.arguments).await {
+        match self.context.render_page(page, &options.arguments).await {
             Ok(data) => data.map(Content::Data),
             Err(text) => Some(Content::NoData(text)),
         }
     }
 
-    async fn account_statistics(&self, options: &Options, of: Option<&str>) -> Option<Content> {
-        let listed = options.arguments.get("acc").cloned().unwrap_or_default();
-        let names = of.map_or(listed, |name| vec![name.to_owned()]);
+    async fn account_statistics(
+        &self,
+        options: &Options,
+        account: Option<&str>,
+    ) -> Option<Content> {
+        let requested_names = options.arguments.get("acc").cloned().unwrap_or_default();
+        let names = account.map_or(requested_names, |name| vec![name.to_owned()]);
         let with_unused = !options.text("unused").is_empty();
         match self.context.account_statistics(&names, with_unused).await {
             Ok(page) => page.map(Content::Data),
@@ -329,15 +339,15 @@ impl RequestHandler {
 
     /// Builds the server's statistics, to be published on `subject`.
     pub(super) async fn statistics(&self, subject: &str, body: &[u8]) -> Option<Publication> {
-        let body = match self.read(&catalogue::STATISTICS, body) {
-            Reading::Elsewhere => return None,
-            Reading::Wrong(text) => self
+        let body = match self.parse_request(&catalogue::STATISTICS, body) {
+            ParsedRequest::ForOtherServer => return None,
+            ParsedRequest::Invalid(text) => self
                 .envelope
-                .answer(&self.context, &Content::BadRequest(text)),
-            Reading::Meant(_) => {
-                let statistics = self.or_log(self.context.statistics().await)?;
-                let server = self.envelope.server(&self.context);
-                object(&[("server", server), ("statsz", statistics)])
+                .build_response(&self.context, &Content::BadRequest(text)),
+            ParsedRequest::Valid(_) => {
+                let statistics = self.ok_or_log(self.context.statistics().await)?;
+                let server = self.envelope.server_json(&self.context);
+                json_object(&[("server", server), ("statsz", statistics)])
             }
         };
         Some(Publication::plain(subject, body))
@@ -354,9 +364,9 @@ impl RequestHandler {
     }
 
     async fn kick(&self, body: &[u8]) -> Content {
-        let client = client_in(body).unwrap_or(NO_CLIENT);
-        match self.context.run_for(client, Command::Kick).await {
-            Ok(Outcome::NoSuchClient) => {
+        let client = parse_client_id(body).unwrap_or(NO_CLIENT);
+        match self.context.run_for_client(client, Command::Kick).await {
+            Ok(CommandResponse::NoSuchClient) => {
                 Content::Failed("no such client or leafnode id".to_owned())
             }
             Ok(_) => Content::Done,
@@ -364,11 +374,11 @@ impl RequestHandler {
         }
     }
 
-    async fn warn(&self, body: &[u8]) -> Content {
-        let client = client_in(body).unwrap_or(NO_CLIENT);
-        match self.context.run_for(client, Command::Warn).await {
-            Ok(Outcome::NoSuchClient) => Content::Failed("no such client id".to_owned()),
-            Ok(Outcome::NotReady) => Content::Failed(
+    async fn send_lame_duck(&self, body: &[u8]) -> Content {
+        let client = parse_client_id(body).unwrap_or(NO_CLIENT);
+        match self.context.run_for_client(client, Command::LameDuck).await {
+            Ok(CommandResponse::NoSuchClient) => Content::Failed("no such client id".to_owned()),
+            Ok(CommandResponse::NotReady) => Content::Failed(
                 "client does not support Lame Duck Mode or is not ready to receive the notification"
                     .to_owned(),
             ),
@@ -379,17 +389,17 @@ impl RequestHandler {
 
     async fn move_connection(&self, options: &Options) -> Content {
         let number = |name| options.text(name).parse::<u64>();
-        let mover = match (number("cid"), number("rid")) {
-            (Ok(cid), _) => Some(Mover::Connection(ClientNumber(cid))),
-            (Err(_), rid) => rid.ok().map(|rid| Mover::Route(ClientNumber(rid))),
+        let target = match (number("cid"), number("rid")) {
+            (Ok(cid), _) => Some(MoveTarget::Connection(ClientNumber(cid))),
+            (Err(_), rid) => rid.ok().map(|rid| MoveTarget::Route(ClientNumber(rid))),
         };
-        let (Some(mover), Ok(shard)) = (mover, number("shard")) else {
+        let (Some(target), Ok(shard)) = (target, number("shard")) else {
             let key = if number("rid").is_ok() { "rid" } else { "cid" };
             return Content::BadRequest(format!("{key} and shard are required"));
         };
         // Map an out-of-range number to a shard that does not exist.
         let shard = ShardId(u8::try_from(shard).unwrap_or(u8::MAX));
-        match self.context.move_connection(mover, shard).await {
+        match self.context.move_connection(target, shard).await {
             Ok(()) => Content::Done,
             Err(text) => Content::Failed(text),
         }
@@ -397,16 +407,16 @@ impl RequestHandler {
 
     /// Builds the event with an account's client count, if it has any clients.
     async fn connections(&self, message: &ReceivedMessage) -> Option<Vec<u8>> {
-        const REQUEST: Form = Form {
+        const REQUEST: RequestSchema = RequestSchema {
             name: "accNumConnsReq",
             fields: &[("acc", OptionType::Text, "acc")],
         };
-        let name = account_in(&message.subject)?;
-        let options = match REQUEST.read(&message.body) {
+        let name = account_from_subject(&message.subject)?;
+        let options = match REQUEST.parse(&message.body) {
             Ok(options) => options,
-            Err(why) => {
+            Err(error) => {
                 self.reject_silently(&format!(
-                    "Error unmarshalling account connections request message: {why}"
+                    "Error unmarshalling account connections request message: {error}"
                 ));
                 return None;
             }
@@ -416,27 +426,27 @@ impl RequestHandler {
             return None;
         }
         let account = self.account_named(name)?;
-        let figures = self.or_log(self.context.figures_of(&[account]).await)?;
-        let (_, stat) = figures.first()?;
+        let stats = self.ok_or_log(self.context.account_stats(&[account]).await)?;
+        let (_, stat) = stats.first()?;
         (stat.connections() > 0).then(|| self.account_event(stat))
     }
 
     /// Builds the event that reports an account's client count.
     pub(super) fn account_event(&self, stat: &AccountStat<'_>) -> Vec<u8> {
-        let time = EnvelopeWriter::time(&self.context);
+        let time = EnvelopeWriter::timestamp(&self.context);
         json(&AccountConnections {
-            heading: Heading {
+            heading: EventHeader {
                 kind: ACCOUNT_CONNECTIONS,
-                id: &self.envelope.event_name(),
+                id: &self.envelope.next_event_id(),
                 timestamp: &time,
             },
-            server: self.envelope.stamp(&self.context, &time),
+            server: self.envelope.server_info(&self.context, &time),
             stat,
         })
     }
 
     async fn subscription_count(&self, body: &[u8]) -> Option<Vec<u8>> {
-        const REQUEST: Form = Form {
+        const REQUEST: RequestSchema = RequestSchema {
             name: "accNumSubsReq",
             fields: &[
                 ("acc", OptionType::Text, "acc"),
@@ -448,19 +458,19 @@ impl RequestHandler {
             self.reject_silently("request requires a body");
             return None;
         }
-        let options = REQUEST.read(body);
+        let options = REQUEST.parse(body);
         let queue = |options: &Options| BASE64.decode(options.text("queue").as_bytes());
         let (options, queue) = match options.map(|options| (queue(&options), options)) {
             Ok((Ok(queue), options)) => (options, queue),
-            Ok((Err(why), _)) => {
+            Ok((Err(error), _)) => {
                 self.reject_silently(&format!(
-                    "Error unmarshalling account nsubs request message: {why}"
+                    "Error unmarshalling account nsubs request message: {error}"
                 ));
                 return None;
             }
-            Err(why) => {
+            Err(error) => {
                 self.reject_silently(&format!(
-                    "Error unmarshalling account nsubs request message: {why}"
+                    "Error unmarshalling account nsubs request message: {error}"
                 ));
                 return None;
             }
@@ -472,7 +482,9 @@ impl RequestHandler {
             return None;
         }
         let queue = Some(queue).filter(|queue| !queue.is_empty());
-        let count = self.count(account, options.text("subject"), queue).await?;
+        let count = self
+            .count_subscriptions(account, options.text("subject"), queue)
+            .await?;
         Some(count.to_string().into_bytes())
     }
 
@@ -498,15 +510,15 @@ impl RequestHandler {
                 .iter()
                 .map(|queue| ("queue", json(&BASE64.encode(queue)))),
         );
-        let body = object(&fields);
+        let body = json_object(&fields);
         let count = match queue {
             // No queue group has an empty name, but nats-server searches for one anyway, and so
             // counts 0.
             Some(queue) if queue.is_empty() => 0,
-            queue => self.count(account, subject, queue).await? as u64,
+            queue => self.count_subscriptions(account, subject, queue).await? as u64,
         };
         Some(Publication {
-            query: Some(SubscriberQuery {
+            subscriber_query: Some(SubscriberQuery {
                 account,
                 count,
                 body,
@@ -517,7 +529,7 @@ impl RequestHandler {
 
     /// Counts an account's subscriptions that match `subject`. If `subject` has wildcards, counts
     /// the subscriptions whose subjects it covers instead.
-    async fn count(
+    async fn count_subscriptions(
         &self,
         account: AccountId,
         subject: &str,
@@ -530,26 +542,26 @@ impl RequestHandler {
         } else {
             (None, Some(subject))
         };
-        let wanted = SubscriptionFilter {
+        let filter = SubscriptionFilter {
             account: Some(account),
             subject: literal,
-            within: pattern,
+            subset_of: pattern,
             queue: queue.map(Into::into),
             ..SubscriptionFilter::default()
         };
-        self.or_log(self.context.subscribers(wanted).await)
+        self.ok_or_log(self.context.count_subscriptions(filter).await)
     }
 
     async fn explain(&self, options: &Options) -> Content {
         let text = |name| options.text(name);
         let operation = match Operation::new(text("publish"), text("subscribe"), text("queue")) {
             Ok(operation) => operation,
-            Err(why) => return Content::BadRequest(why),
+            Err(error) => return Content::BadRequest(error),
         };
         let client = ClientNumber(text("cid").parse().unwrap_or_default());
         let command = |client| Command::Explain(client, operation.clone());
-        match self.context.run_for(client, command).await {
-            Ok(Outcome::Explained(explanation)) => Content::Data(json(&explanation)),
+        match self.context.run_for_client(client, command).await {
+            Ok(CommandResponse::Explained(explanation)) => Content::Data(json(&explanation)),
             Ok(_) => Content::Failed("no such client id".to_owned()),
             Err(text) => Content::Failed(text),
         }
@@ -557,9 +569,10 @@ impl RequestHandler {
 
     /// Whether the requester is a client of another server. That server responds to requests about
     /// its own clients, but a subscription to `$SYS.>` draws the request here too.
-    pub(super) fn is_from_elsewhere(&self, message: &ReceivedMessage) -> bool {
+    pub(super) fn is_remote_requester(&self, message: &ReceivedMessage) -> bool {
         let this_server = &self.context.server_state().info.server_name;
-        requester(&message.headers).is_ok_and(|one| one.id != 0 && one.server != *this_server)
+        requester(&message.headers)
+            .is_ok_and(|client| client.id != 0 && client.server != *this_server)
     }
 
     async fn user_info(&self, message: &ReceivedMessage) -> Content {
@@ -567,27 +580,30 @@ impl RequestHandler {
             return Content::BadRequest(String::new());
         };
         let permissions = match requester.id {
-            0 => Ok(Outcome::NoSuchClient),
+            0 => Ok(CommandResponse::NoSuchClient),
             id => {
                 self.context
-                    .run_for(ClientNumber(id), Command::Permissions)
+                    .run_for_client(ClientNumber(id), Command::Permissions)
                     .await
             }
         };
-        let (permissions, until) = match permissions {
-            Ok(Outcome::Permissions { allowed, until }) => (allowed, until),
+        let (permissions, expires_at) = match permissions {
+            Ok(CommandResponse::Permissions {
+                allowed,
+                expires_at,
+            }) => (allowed, expires_at),
             Ok(_) => (None, None),
             Err(text) => return Content::Failed(text),
         };
         let account = self.context.account_named(&requester.account);
-        let account_name = account.map_or("", |(_, account)| account.tag());
+        let account_name = account.map_or("", |(_, account)| account.display_name());
         Content::Data(json(&UserInfo {
             user: &requester.user,
             account: &requester.account,
             account_name,
             user_name: &requester.name_tag,
             permissions: permissions.map(Into::into),
-            expires: until.and_then(|until| nanos_left(until, self.context.now())),
+            expires: expires_at.and_then(|expires_at| nanos_until(expires_at, self.context.now())),
         }))
     }
 
@@ -596,14 +612,14 @@ impl RequestHandler {
     }
 
     /// Returns the result, or logs the error.
-    pub(super) fn or_log<T>(&self, outcome: Result<T, String>) -> Option<T> {
-        outcome.map_err(|why| self.log_error(&why)).ok()
+    pub(super) fn ok_or_log<T>(&self, outcome: Result<T, String>) -> Option<T> {
+        outcome.map_err(|error| self.log_error(&error)).ok()
     }
 
     /// Logs and counts an invalid request without responding, as nats-server does.
     fn reject_silently(&self, text: &str) {
         self.envelope
-            .count_refusal(SystemRejection::BadRequest, text);
+            .count_rejection(SystemRejection::BadRequest, text);
         self.log_error(text);
     }
 
@@ -616,10 +632,11 @@ impl RequestHandler {
 fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     let state = context.server_state();
     // In a cluster, the coordinator answers the system account's JetStream requests.
-    let is_alone = state.options.jetstream.is_some() && !state.options.is_replicated();
-    let mut all = catalogue::all(&state.info.server_id, is_alone);
-    let of_tokens = claims::services(&state.options.auth);
-    all.extend(of_tokens.map(|(subject, service)| {
+    let has_standalone_jetstream =
+        state.options.jetstream.is_some() && !state.options.is_replicated();
+    let mut all = catalogue::all(&state.info.server_id, has_standalone_jetstream);
+    let token_services = claims::services(&state.options.auth);
+    all.extend(token_services.map(|(subject, service)| {
         let service = Service::Tokens(*service);
         ((*subject).to_owned(), service)
     }));
@@ -627,7 +644,10 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     // node remote.
     if state.options.has_peers() {
         let info = &state.info;
-        all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
+        all.extend(catalogue::cluster_subscriptions(
+            &info.server_id,
+            &info.server_name,
+        ));
         all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));
         if state.options.trust().is_some() {
             all.push((
@@ -640,18 +660,20 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
 }
 
 /// The options that a request to `service` accepts.
-fn form_of(service: Service) -> Form {
+fn request_schema(service: Service) -> RequestSchema {
     match service {
-        Service::Page(page) | Service::OfAccount(OfAccount::Page(page)) => catalogue::form(page),
+        Service::Page(page) | Service::Account(AccountService::Page(page)) => {
+            catalogue::page_schema(page)
+        }
         Service::Console => catalogue::CONSOLE,
         Service::Profile => catalogue::PROFILE,
         Service::Explain => catalogue::EXPLAIN,
         Service::Move => catalogue::MOVE,
-        Service::AllAccounts | Service::OfAccount(OfAccount::Statistics) => {
+        Service::AllAccounts | Service::Account(AccountService::Statistics) => {
             catalogue::ACCOUNT_STATISTICS
         }
-        Service::OfAccount(OfAccount::Info) => catalogue::ACCOUNT_INFO,
-        Service::OfAccount(OfAccount::Jetstream) => catalogue::form(Page::Jsz),
+        Service::Account(AccountService::Info) => catalogue::ACCOUNT_INFO,
+        Service::Account(AccountService::Jetstream) => catalogue::page_schema(Page::Jsz),
         _ => catalogue::FILTER_ONLY,
     }
 }
@@ -674,7 +696,7 @@ fn profile(name: &str) -> Content {
 }
 
 /// Extracts the account from `$SYS.REQ.ACCOUNT.<account>.<service>`.
-pub(super) fn account_in(subject: &str) -> Option<&str> {
+pub(super) fn account_from_subject(subject: &str) -> Option<&str> {
     let tokens: Vec<&str> = subject.split('.').collect();
     match tokens[..] {
         [_, _, _, account, _] => Some(account),
@@ -683,8 +705,8 @@ pub(super) fn account_in(subject: &str) -> Option<&str> {
 }
 
 /// Parses the client id from a request's body.
-fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
-    const REQUEST: Form = Form {
+fn parse_client_id(body: &[u8]) -> Result<ClientNumber, String> {
+    const REQUEST: RequestSchema = RequestSchema {
         name: "KickClientReq",
         fields: &[("cid", OptionType::Unsigned, "cid")],
     };
@@ -692,7 +714,7 @@ fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
         // Produce the parse error for an empty body.
         return json_errors::parse(body).map(|_| NO_CLIENT);
     }
-    let options = REQUEST.read(body)?;
+    let options = REQUEST.parse(body)?;
     Ok(options.text("cid").parse().map_or(NO_CLIENT, ClientNumber))
 }
 
@@ -701,21 +723,21 @@ fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
 ///
 /// # Errors
 /// If the request has headers, but no valid `Nats-Request-Info`.
-pub(super) fn requester(block: &[u8]) -> Result<ClientInfo, ()> {
-    if block.is_empty() {
+pub(super) fn requester(header_block: &[u8]) -> Result<ClientInfo, ()> {
+    if header_block.is_empty() {
         return Ok(ClientInfo::default());
     }
-    let found = headers::iter(block).find(|(name, _)| *name == REQUEST_INFO);
+    let found = headers::iter(header_block).find(|(name, _)| *name == REQUEST_INFO);
     let (_, value) = found.ok_or(())?;
     serde_json::from_slice(value).map_err(|_| ())
 }
 
 /// The encoding that the requester accepts, if it names one.
-fn accepted(block: &[u8]) -> Option<Encoding> {
+fn accepted_encoding(header_block: &[u8]) -> Option<Encoding> {
     let name = ACCEPT_ENCODING.as_bytes();
-    let (_, value) = headers::iter(block).find(|(known, _)| *known == name)?;
+    let (_, value) = headers::iter(header_block).find(|(header, _)| *header == name)?;
     let value = String::from_utf8_lossy(value);
-    (!value.is_empty()).then(|| Encoding::accepted(&value))
+    (!value.is_empty()).then(|| Encoding::negotiate(&value))
 }
 
 /// No client has this number.
@@ -741,11 +763,11 @@ mod tests {
 
     #[test]
     fn a_body_names_a_client_by_number() {
-        assert_eq!(client_in(br#"{"cid":5}"#), Ok(ClientNumber(5)));
-        assert_eq!(client_in(b"{}"), Ok(NO_CLIENT));
-        let text = client_in(b"").expect_err("nothing");
+        assert_eq!(parse_client_id(br#"{"cid":5}"#), Ok(ClientNumber(5)));
+        assert_eq!(parse_client_id(b"{}"), Ok(NO_CLIENT));
+        let text = parse_client_id(b"").expect_err("nothing");
         assert_eq!(text, "unexpected end of JSON input");
-        assert!(client_in(br#"{"cid":"5"}"#).is_err());
+        assert!(parse_client_id(br#"{"cid":"5"}"#).is_err());
     }
 
     #[test]
@@ -758,8 +780,15 @@ mod tests {
             ("deflate", Some(Encoding::Identity)),
             ("", None),
         ] {
-            assert_eq!(accepted(block(value).as_bytes()), encoding, "{value}");
+            assert_eq!(
+                accepted_encoding(block(value).as_bytes()),
+                encoding,
+                "{value}"
+            );
         }
-        assert_eq!(accepted(b"NATS/1.0\r\naccept-encoding: gzip\r\n\r\n"), None);
+        assert_eq!(
+            accepted_encoding(b"NATS/1.0\r\naccept-encoding: gzip\r\n\r\n"),
+            None
+        );
     }
 }

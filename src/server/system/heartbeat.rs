@@ -13,48 +13,53 @@ pub(super) struct Heartbeat {
     /// When each account's last event was published. An account without an entry counts as
     /// published at `default_published_at`.
     published_at: BTreeMap<AccountId, Now>,
-    all_published_at: Now,
+    default_published_at: Now,
 }
 
 impl Heartbeat {
-    pub(super) fn starting(now: Now) -> Heartbeat {
+    pub(super) fn new(now: Now) -> Heartbeat {
         Heartbeat {
             published_at: BTreeMap::new(),
-            all_published_at: now,
+            default_published_at: now,
         }
     }
 
-    /// When to call [`Heartbeat::due`] again.
-    pub(super) fn next_at(&self) -> Now {
-        let own = self.published_at.values().min().copied();
-        let earliest = own.map_or(self.all_published_at, |own| own.min(self.all_published_at));
+    /// When to call [`Heartbeat::take_due`] again.
+    pub(super) fn next_deadline(&self) -> Now {
+        let oldest = self.published_at.values().min().copied();
+        let earliest = oldest.map_or(self.default_published_at, |oldest| {
+            oldest.min(self.default_published_at)
+        });
         earliest.after(INTERVAL)
     }
 
     /// Records that the events of `accounts` were published at `now`.
-    pub(super) fn published(&mut self, now: Now, accounts: &[AccountId]) {
+    pub(super) fn record_published(&mut self, now: Now, accounts: &[AccountId]) {
         for account in accounts {
             self.published_at.insert(*account, now);
         }
     }
 
     /// Returns those of the accounts `in_use` whose events are due. `$G` has no such events.
-    pub(super) fn due(&mut self, now: Now, in_use: Vec<AccountId>) -> Vec<AccountId> {
-        let is_over = |published_at: Now| now.since(published_at) >= INTERVAL;
-        let all_published_at = self.all_published_at;
-        if is_over(all_published_at) {
-            self.all_published_at = now;
+    pub(super) fn take_due(&mut self, now: Now, in_use: Vec<AccountId>) -> Vec<AccountId> {
+        let has_elapsed = |published_at: Now| now.since(published_at) >= INTERVAL;
+        let all_published_at = self.default_published_at;
+        if has_elapsed(all_published_at) {
+            self.default_published_at = now;
         }
-        let own_times = &self.published_at;
+        let account_times = &self.published_at;
         let is_due = |account: &AccountId| {
-            let published_at = own_times.get(account).copied().unwrap_or(all_published_at);
-            *account != AccountId::GLOBAL && is_over(published_at)
+            let published_at = account_times
+                .get(account)
+                .copied()
+                .unwrap_or(all_published_at);
+            *account != AccountId::GLOBAL && has_elapsed(published_at)
         };
         let due: Vec<AccountId> = in_use.into_iter().filter(is_due).collect();
         // Drop the due entries: accounts without clients are forgotten, and the caller is about to
         // publish the others.
         self.published_at
-            .retain(|_, published_at| !is_over(*published_at));
+            .retain(|_, published_at| !has_elapsed(*published_at));
         due
     }
 }
@@ -72,18 +77,21 @@ mod tests {
 
     #[test]
     fn accounts_with_clients_are_published_again() {
-        let mut heartbeat = Heartbeat::starting(at(0));
-        assert_eq!(heartbeat.next_at(), at(30));
-        heartbeat.published(at(10), &[A]);
-        assert_eq!(heartbeat.due(at(29), vec![A, B]), []);
+        let mut heartbeat = Heartbeat::new(at(0));
+        assert_eq!(heartbeat.next_deadline(), at(30));
+        heartbeat.record_published(at(10), &[A]);
+        assert_eq!(heartbeat.take_due(at(29), vec![A, B]), []);
         // B has had no event yet, and A's is not due.
-        assert_eq!(heartbeat.due(at(30), vec![AccountId::GLOBAL, A, B]), [B]);
-        heartbeat.published(at(30), &[B]);
-        assert_eq!(heartbeat.next_at(), at(40));
-        assert_eq!(heartbeat.due(at(40), vec![A, B]), [A]);
-        heartbeat.published(at(40), &[A]);
-        assert_eq!(heartbeat.due(at(60), vec![A]), []);
-        assert_eq!(heartbeat.due(at(70), vec![]), []);
-        assert_eq!(heartbeat.next_at(), at(90));
+        assert_eq!(
+            heartbeat.take_due(at(30), vec![AccountId::GLOBAL, A, B]),
+            [B]
+        );
+        heartbeat.record_published(at(30), &[B]);
+        assert_eq!(heartbeat.next_deadline(), at(40));
+        assert_eq!(heartbeat.take_due(at(40), vec![A, B]), [A]);
+        heartbeat.record_published(at(40), &[A]);
+        assert_eq!(heartbeat.take_due(at(60), vec![A]), []);
+        assert_eq!(heartbeat.take_due(at(70), vec![]), []);
+        assert_eq!(heartbeat.next_deadline(), at(90));
     }
 }

@@ -7,7 +7,7 @@
 
 use super::envelope::Content;
 use super::handler::{Publication, RequestHandler, requester};
-use super::trouble_notes::TroubleNotes;
+use super::trouble_notes::AlertNotes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use trunkline_monitor::MonitorContext;
 use trunkline_monitor::events::public_json;
 use trunkline_net::conversation::{LocalClient, ReceivedMessage};
 use trunkline_routing::auth::Operation;
-use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::command::{Command, CommandResponse};
 
-pub(super) const DIGEST_EVERY: Duration = Duration::from_secs(60);
+pub(super) const DIGEST_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum size of the events in one message, unless `max_payload` is lower.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// Space for the fields around the events.
@@ -37,13 +37,16 @@ struct Request {
 }
 
 /// Responds to `$TRUNKLINE.HISTORY`.
-pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
+pub(super) async fn respond(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
     let context = &handler.context;
     let content = match page(context, message).await {
         Ok(page) => Content::Data(page.to_string().into_bytes()),
-        Err(why) => Content::BadRequest(why),
+        Err(error) => Content::BadRequest(error),
     };
-    Publication::plain(&message.reply, handler.envelope.answer(context, &content))
+    Publication::plain(
+        &message.reply,
+        handler.envelope.build_response(context, &content),
+    )
 }
 
 async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Value, String> {
@@ -65,12 +68,12 @@ async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Val
         check_permission(context, account, message, &request).await?;
     }
 
-    let table = context.events();
-    let events = table.newest_first(&request.account, &request.stream);
-    let mut free = payload_max(context);
+    let history = context.events();
+    let events = history.newest_first(&request.account, &request.stream);
+    let mut remaining_bytes = event_bytes_max(context);
     let rows = events.iter().skip(request.offset).map_while(|event| {
-        let row = fitted(public_json(event, true), payload_max(context));
-        free = free.checked_sub(row.to_string().len() + 1)?;
+        let row = truncate_to_fit(public_json(event, true), event_bytes_max(context));
+        remaining_bytes = remaining_bytes.checked_sub(row.to_string().len() + 1)?;
         Some(row)
     });
     let rows: Vec<Value> = rows.collect();
@@ -102,8 +105,11 @@ async fn check_permission(
     };
     let operation = Operation::new(&subject, "", "")?;
     let explain = |client| Command::Explain(client, operation.clone());
-    match context.run_for(ClientNumber(requester.id), explain).await? {
-        Outcome::Explained(explanation) if explanation.allowed => Ok(()),
+    match context
+        .run_for_client(ClientNumber(requester.id), explain)
+        .await?
+    {
+        CommandResponse::Explained(explanation) if explanation.allowed => Ok(()),
         _ => Err(format!(
             "reading this history needs the permission for {subject}"
         )),
@@ -111,7 +117,7 @@ async fn check_permission(
 }
 
 /// The space for events in one message.
-fn payload_max(context: &MonitorContext) -> usize {
+fn event_bytes_max(context: &MonitorContext) -> usize {
     let max_payload = context.server_state().options.max_payload;
     let max_payload = usize::try_from(max_payload).unwrap_or(usize::MAX);
     max_payload
@@ -120,7 +126,7 @@ fn payload_max(context: &MonitorContext) -> usize {
 }
 
 /// Empties an event's list of `changes` if the event would otherwise exceed `bytes_max`.
-fn fitted(mut event: Value, bytes_max: usize) -> Value {
+fn truncate_to_fit(mut event: Value, bytes_max: usize) -> Value {
     if event.to_string().len() >= bytes_max {
         event["changes"] = json!([]);
     }
@@ -128,19 +134,19 @@ fn fitted(mut event: Value, bytes_max: usize) -> Value {
 }
 
 /// Broadcasts events to the other servers of the cluster.
-pub(super) fn send(
+pub(super) fn broadcast_events(
     events: &[Arc<Event>],
     context: &MonitorContext,
-    conversation: &mut LocalClient,
+    client: &mut LocalClient,
 ) {
-    let bytes_max = payload_max(context);
+    let bytes_max = event_bytes_max(context);
     let mut batch = Vec::new();
     let mut batch_bytes = 0;
     for event in events {
-        let event = fitted(json!(**event), bytes_max);
+        let event = truncate_to_fit(json!(**event), bytes_max);
         let bytes = event.to_string().len() + 1;
         if batch_bytes + bytes > bytes_max && !batch.is_empty() {
-            TroubleNotes::of_events(std::mem::take(&mut batch)).send(context, conversation);
+            AlertNotes::from_events(std::mem::take(&mut batch)).send(context, client);
             batch_bytes = 0;
         }
         if bytes <= bytes_max {
@@ -149,14 +155,14 @@ pub(super) fn send(
         }
     }
     if !batch.is_empty() {
-        TroubleNotes::of_events(batch).send(context, conversation);
+        AlertNotes::from_events(batch).send(context, client);
     }
 }
 
 /// Asks the other servers for the events that this one lacks.
-pub(super) fn send_digest(context: &MonitorContext, conversation: &mut LocalClient) {
+pub(super) fn send_digest(context: &MonitorContext, client: &mut LocalClient) {
     let digest = context.events().digest();
-    if json!(digest).to_string().len() <= payload_max(context) {
-        TroubleNotes::of_digest(digest).send(context, conversation);
+    if json!(digest).to_string().len() <= event_bytes_max(context) {
+        AlertNotes::from_digest(digest).send(context, client);
     }
 }

@@ -44,23 +44,24 @@ mod options;
 mod peers;
 mod purge;
 mod reload;
+mod request_queues;
 mod silences;
 mod storage;
 mod sums;
 mod token_sync;
 mod trouble_notes;
 mod user;
-mod waiting;
 
-use cadence::Cadence;
-use catalogue::{OfAccount, Service};
-pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
+use cadence::StatsSchedule;
+use catalogue::{AccountService, Service};
+pub use claims::{ClaimsChange, ClaimsRequest, ClaimsResponse, ClaimsSender};
 use cluster::Cluster;
 use envelope::EnvelopeWriter;
 use futures_lite::future::{or, yield_now};
 use handler::{Publication, RequestHandler};
 use heartbeat::Heartbeat;
-pub use reload::{AskReload, ReloadReply};
+pub use reload::{ReloadReply, ReloadSender};
+use request_queues::{Request, RequestQueues};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
@@ -77,49 +78,48 @@ use trunkline_base::sequence::Sequence;
 use trunkline_jetstream::admission::{self, Origin, Queue};
 use trunkline_monitor::{AccountStat, CompanionTask, MonitorContext};
 use trunkline_net::conversation::{ClientEvent, LocalClient, ReceivedMessage};
-use trunkline_runtime::account_changes::{AccountChanges, Counted};
+use trunkline_runtime::account_changes::{AccountChanges, ClientCount};
 use trunkline_runtime::doorbell::Doorbells;
-use waiting::{Request, RequestQueues};
 
 /// How long the supervisor waits for the services to start. Generous, because the machine may be
 /// busy and their thread has a low priority.
-const START_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the supervisor waits for an event to be sent.
-const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for the history file to be saved.
-const HISTORY_SAVED_WITHIN: Duration = Duration::from_millis(500);
+const HISTORY_SAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a flush waits for the other servers to confirm that they have this server's
 /// subscriptions.
-const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before reconnecting.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of response bytes that the shard has not read yet. Above it, no further responses
 /// are built.
-const UNWRITTEN_MAX: usize = 8 << 20;
+const MAX_UNWRITTEN_BYTES: usize = 8 << 20;
 /// The same limit for rejections. Above it, rejections are dropped, so that responses do not queue
 /// up behind them.
-const UNWRITTEN_REFUSALS_MAX: usize = 256 << 10;
+const MAX_UNWRITTEN_REJECTION_BYTES: usize = 256 << 10;
 /// Number of events handled before yielding to the monitor's pages. During a flood of requests, the
 /// next event is always ready.
-const EVENTS_AT_ONCE: u32 = 32;
+const EVENTS_PER_YIELD: u32 = 32;
 /// Interval at which rejected requests are logged.
-const REFUSALS_LOGGED_EVERY: Duration = Duration::from_secs(10);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The headers of a rejection.
 const UNAVAILABLE: &[u8] = b"NATS/1.0 503\r\n\r\n";
 /// Number of accounts whose events are built in one batch.
-const ACCOUNTS_AT_ONCE: usize = 256;
+const ACCOUNT_BATCH_SIZE: usize = 256;
 
 /// The parts of the server that the services use.
 #[derive(Debug)]
 pub struct Dependencies {
-    pub bells: Doorbells,
+    pub doorbells: Doorbells,
     /// The sequence counter for events.
     pub events: Sequence,
     /// Generates the ids of events.
     pub secrets: Secrets,
     pub account_changes: AccountChanges,
-    pub reload: AskReload,
-    pub claims: AskClaims,
+    pub reload: ReloadSender,
+    pub claims: ClaimsSender,
 }
 
 /// The supervisor's handle to the services.
@@ -131,7 +131,7 @@ pub struct SystemServices {
 
 /// The ways in which the server stops, which determine its last events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Departure {
+pub enum StopKind {
     LameDuck,
     /// A deliberate stop has started. Only the servers of the cluster are notified.
     Planned,
@@ -140,7 +140,7 @@ pub enum Departure {
 
 #[derive(Debug)]
 struct Announcement {
-    departure: Departure,
+    stop_kind: StopKind,
     done: SyncSender<()>,
 }
 
@@ -148,7 +148,7 @@ struct Announcement {
 pub fn services(dependencies: Dependencies) -> (SystemServices, CompanionTask) {
     let (announcements, receiver) = mpsc::unbounded_channel();
     let (started, ready) = sync_channel(1);
-    let companion: CompanionTask = Box::new(move |context| {
+    let task: CompanionTask = Box::new(move |context| {
         let system_service = SystemService::new(context, dependencies);
         Box::pin(system_service.run(receiver, started))
     });
@@ -157,22 +157,22 @@ pub fn services(dependencies: Dependencies) -> (SystemServices, CompanionTask) {
             announcements,
             ready,
         },
-        companion,
+        task,
     )
 }
 
 impl SystemServices {
     /// Waits until the services are ready. Returns `false` on a timeout.
     pub fn wait_until_ready(&self) -> bool {
-        self.ready.recv_timeout(START_WITHIN).is_ok()
+        self.ready.recv_timeout(START_TIMEOUT).is_ok()
     }
 
     /// Publishes an event about the impending stop. Returns once it is published and flushed.
-    pub fn announce(&self, departure: Departure) {
-        let (done, told) = sync_channel(1);
-        let announcement = Announcement { departure, done };
+    pub fn announce(&self, stop_kind: StopKind) {
+        let (done, done_rx) = sync_channel(1);
+        let announcement = Announcement { stop_kind, done };
         if self.announcements.send(announcement).is_ok() {
-            let _ = told.recv_timeout(ANNOUNCE_WITHIN);
+            let _ = done_rx.recv_timeout(ANNOUNCE_TIMEOUT);
         }
     }
 }
@@ -181,25 +181,25 @@ impl SystemServices {
 #[derive(Debug)]
 struct SystemService {
     handler: Rc<RequestHandler>,
-    bells: Doorbells,
+    doorbells: Doorbells,
     account_changes: AccountChanges,
-    cadence: Cadence,
+    stats_schedule: StatsSchedule,
     heartbeat: Heartbeat,
     cluster: Cluster,
     token_sync: TokenSync,
-    waiting: RequestQueues,
+    request_queues: RequestQueues,
     /// Requests that wait for the next flush.
-    flushes: RequestQueues,
+    flush_requests: RequestQueues,
     /// Whether a response is being built, indexed by `RequesterClass`.
     is_busy: [bool; 4],
-    answers: mpsc::UnboundedReceiver<Answer>,
-    answered: mpsc::UnboundedSender<Answer>,
+    responses_rx: mpsc::UnboundedReceiver<FinishedResponse>,
+    responses_tx: mpsc::UnboundedSender<FinishedResponse>,
     /// How many more events take priority over pending account changes. Once it is 0, account
     /// changes come first.
     events_before_changes: u32,
     next_digest_at: Now,
-    refusals: u64,
-    refusals_logged_at: Now,
+    rejections: u64,
+    rejections_logged_at: Now,
 }
 
 /// The classes of requesters: `Operator` is the system account, and `Account` is any other. The
@@ -216,19 +216,19 @@ enum RequesterClass {
 }
 
 /// A finished response, and the class of its requester.
-type Answer = (RequesterClass, Option<Publication>);
+type FinishedResponse = (RequesterClass, Option<Publication>);
 
 enum Event {
-    Departing(Option<Announcement>),
+    Stopping(Option<Announcement>),
     /// A periodic event is due.
-    Due,
+    PeriodicDue,
     AccountsChanged,
     /// The history has new events for the other servers.
     HistoryChanged,
     /// The server has a new state.
-    Outdated,
+    StateChanged,
     DiskFull(Publication),
-    Answered(Answer),
+    ResponseReady(FinishedResponse),
     Received(io::Result<ClientEvent>),
 }
 
@@ -236,34 +236,34 @@ impl SystemService {
     fn new(context: Rc<MonitorContext>, dependencies: Dependencies) -> SystemService {
         let now = context.clock();
         silences::load(&context);
-        let (answered, answers) = mpsc::unbounded_channel();
+        let (responses_tx, responses_rx) = mpsc::unbounded_channel();
         let handler = RequestHandler::new(
             context,
             EnvelopeWriter::new(
                 dependencies.events,
                 dependencies.secrets,
-                dependencies.bells.clone(),
+                dependencies.doorbells.clone(),
             ),
             dependencies.reload,
             dependencies.claims,
         );
         SystemService {
             handler: Rc::new(handler),
-            bells: dependencies.bells,
+            doorbells: dependencies.doorbells,
             account_changes: dependencies.account_changes,
-            cadence: Cadence::starting(now),
-            heartbeat: Heartbeat::starting(now),
+            stats_schedule: StatsSchedule::new(now),
+            heartbeat: Heartbeat::new(now),
             cluster: Cluster::default(),
             token_sync: TokenSync::default(),
-            waiting: RequestQueues::default(),
-            flushes: RequestQueues::default(),
+            request_queues: RequestQueues::default(),
+            flush_requests: RequestQueues::default(),
             is_busy: [false; 4],
-            answers,
-            answered,
+            responses_rx,
+            responses_tx,
             events_before_changes: 0,
-            next_digest_at: now.after(history::DIGEST_EVERY),
-            refusals: 0,
-            refusals_logged_at: Now::ZERO,
+            next_digest_at: now.after(history::DIGEST_INTERVAL),
+            rejections: 0,
+            rejections_logged_at: Now::ZERO,
         }
     }
 
@@ -279,7 +279,7 @@ impl SystemService {
                 Err(error) => {
                     // During shutdown, the shard may close the connection just before the services
                     // are dropped.
-                    sleep(RETRY_AFTER).await;
+                    sleep(RECONNECT_DELAY).await;
                     if announcements.is_closed() {
                         return;
                     }
@@ -300,45 +300,46 @@ impl SystemService {
         announcements: &mut mpsc::UnboundedReceiver<Announcement>,
         started: &SyncSender<()>,
     ) -> io::Result<()> {
-        let mut conversation = self.connect().await?;
+        let mut client = self.connect().await?;
         // The supervisor waits for this only at startup.
         let _ = started.try_send(());
-        let mut events = 0_u32;
+        let mut event_count = 0_u32;
         loop {
-            let event = self.next_event(announcements, &mut conversation).await;
+            let event = self.next_event(announcements, &mut client).await;
             // Do not adopt a new state while an operator's request is in progress. The response to
             // a reload request must precede the events that the reload causes.
             if !self.is_busy[RequesterClass::Operator as usize] {
-                self.refresh(&mut conversation).await?;
+                self.refresh(&mut client).await?;
             }
             match event {
-                Event::Departing(None) => return Ok(()),
-                Event::Departing(Some(announcement)) => {
-                    self.announce(announcement, &mut conversation).await?
+                Event::Stopping(None) => return Ok(()),
+                Event::Stopping(Some(announcement)) => {
+                    self.announce(announcement, &mut client).await?
                 }
-                Event::Due => self.publish_due_events(&mut conversation).await?,
+                Event::PeriodicDue => self.publish_due_events(&mut client).await?,
                 Event::AccountsChanged => {
                     // In a cluster, every login causes an event. A login storm must not starve the
                     // requests.
                     let options = &self.handler.context.server_state().options;
                     if options.has_peers() {
-                        self.events_before_changes = EVENTS_AT_ONCE;
+                        self.events_before_changes = EVENTS_PER_YIELD;
                     }
                     let changes = self.account_changes.take();
-                    self.publish_changes(&changes, &mut conversation).await?;
+                    self.publish_changes(&changes, &mut client).await?;
                 }
-                Event::HistoryChanged => self.send_history(&mut conversation),
-                Event::DiskFull(advisory) => publish(Some(advisory), &mut conversation),
-                Event::Answered((asker, publication)) => {
-                    self.is_busy[asker as usize] = false;
+                Event::HistoryChanged => self.send_history(&mut client),
+                Event::DiskFull(advisory) => publish(Some(advisory), &mut client),
+                Event::ResponseReady((class, publication)) => {
+                    self.is_busy[class as usize] = false;
                     let context = &self.handler.context;
-                    let complete = |own| self.cluster.complete(own, context, &mut conversation);
-                    publish(publication.and_then(complete), &mut conversation);
+                    let complete =
+                        |response| self.cluster.finish_response(response, context, &mut client);
+                    publish(publication.and_then(complete), &mut client);
                 }
                 Event::Received(Ok(ClientEvent::Message(message))) => {
-                    self.admit(message, &mut conversation)
+                    self.admit(message, &mut client)
                 }
-                Event::Outdated
+                Event::StateChanged
                 | Event::Received(Ok(
                     ClientEvent::Pong | ClientEvent::Written | ClientEvent::Info(_),
                 )) => {}
@@ -348,12 +349,12 @@ impl SystemService {
                 Event::Received(Err(error)) => return Err(error),
             }
             if !self.is_busy[RequesterClass::Operator as usize] {
-                self.refresh(&mut conversation).await?;
+                self.refresh(&mut client).await?;
             }
             self.sync_tokens();
-            self.start_responses(&conversation);
-            events = events.wrapping_add(1);
-            if events.is_multiple_of(EVENTS_AT_ONCE) {
+            self.start_responses(&client);
+            event_count = event_count.wrapping_add(1);
+            if event_count.is_multiple_of(EVENTS_PER_YIELD) {
                 yield_now().await;
             }
         }
@@ -362,104 +363,109 @@ impl SystemService {
     async fn next_event(
         &mut self,
         announcements: &mut mpsc::UnboundedReceiver<Announcement>,
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) -> Event {
-        let due_in = self.due_in();
-        let changes_wait = self.events_before_changes > 0;
+        let time_until_due = self.time_until_due();
+        let defer_changes = self.events_before_changes > 0;
         self.events_before_changes = self.events_before_changes.saturating_sub(1);
-        let departing = async { Event::Departing(announcements.recv().await) };
+        let stopping = async { Event::Stopping(announcements.recv().await) };
         let due = async {
-            sleep(due_in).await;
-            Event::Due
+            sleep(time_until_due).await;
+            Event::PeriodicDue
         };
         let changed = async {
             self.account_changes.wait().await;
             Event::AccountsChanged
         };
-        let answered = async {
-            match self.answers.recv().await {
-                Some(answer) => Event::Answered(answer),
+        let response_ready = async {
+            match self.responses_rx.recv().await {
+                Some(response) => Event::ResponseReady(response),
                 // Unreachable, because `self` holds a sender.
                 None => std::future::pending().await,
             }
         };
-        let outdated = async {
+        let state_changed = async {
             let context = &self.handler.context;
             let options = &context.server_state().options;
             // Only links and tokens require a prompt reaction to a new state.
-            let is_followed = options.has_peers() || options.trust().is_some();
-            if self.is_busy[RequesterClass::Operator as usize] || !is_followed {
+            let watch_state = options.has_peers() || options.trust().is_some();
+            if self.is_busy[RequesterClass::Operator as usize] || !watch_state {
                 std::future::pending::<()>().await;
             }
-            context.outdated().await;
-            Event::Outdated
+            context.wait_for_change().await;
+            Event::StateChanged
         };
-        let heard = async { Event::Received(conversation.hear().await) };
-        let full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
-        let recorded = async {
+        let received = async { Event::Received(client.next_event().await) };
+        let disk_full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
+        let history_changed = async {
             self.handler.context.history.wait_for_unsent().await;
             Event::HistoryChanged
         };
-        let urgent = or(or(departing, due), or(outdated, or(full, recorded)));
-        let usual = or(answered, heard);
-        if changes_wait {
-            or(urgent, or(usual, changed)).await
+        let urgent = or(
+            or(stopping, due),
+            or(state_changed, or(disk_full, history_changed)),
+        );
+        let normal = or(response_ready, received);
+        if defer_changes {
+            or(urgent, or(normal, changed)).await
         } else {
-            or(urgent, or(changed, usual)).await
+            or(urgent, or(changed, normal)).await
         }
     }
 
-    fn send_history(&self, conversation: &mut LocalClient) {
+    fn send_history(&self, client: &mut LocalClient) {
         let context = &self.handler.context;
         let events = context.history.take_unsent();
         // If the connection is backed up, skip the broadcast. The next exchange of digests delivers
         // the events.
-        if conversation.unwritten() < UNWRITTEN_MAX {
-            history::send(&events, context, conversation);
+        if client.unwritten_len() < MAX_UNWRITTEN_BYTES {
+            history::broadcast_events(&events, context, client);
         }
     }
 
     /// Adopts the server's latest state. If its labels have changed, publishes the statistics,
     /// which contain them.
-    async fn refresh(&mut self, conversation: &mut LocalClient) -> io::Result<()> {
-        let newest = self.handler.context.current();
-        if Rc::ptr_eq(&newest, &self.handler.context) {
+    async fn refresh(&mut self, client: &mut LocalClient) -> io::Result<()> {
+        let latest_context = self.handler.context.current();
+        if Rc::ptr_eq(&latest_context, &self.handler.context) {
             return Ok(());
         }
-        let mut with_newest = self.handler.with(newest);
-        let added = with_newest.add_services(&self.handler.context);
-        let before = std::mem::replace(&mut self.handler, Rc::new(with_newest));
-        if !added.is_empty() {
-            conversation.subscribe(&added).await?;
-            self.token_sync.ask_soon();
+        let mut new_handler = self.handler.with_context(latest_context);
+        let new_subjects = new_handler.add_services(&self.handler.context);
+        let old_handler = std::mem::replace(&mut self.handler, Rc::new(new_handler));
+        if !new_subjects.is_empty() {
+            client.subscribe(&new_subjects).await?;
+            self.token_sync.request_soon();
         }
-        self.cluster.refresh(&before.context, &self.handler.context);
-        if before.context.server_state().info.labels
+        self.cluster
+            .refresh(&old_handler.context, &self.handler.context);
+        if old_handler.context.server_state().info.labels
             == self.handler.context.server_state().info.labels
         {
             return Ok(());
         }
-        self.cadence.published(self.handler.context.clock());
-        self.publish_statistics(conversation).await
+        self.stats_schedule
+            .record_published(self.handler.context.clock());
+        self.publish_statistics(client).await
     }
 
     /// Connects to shard 0 and subscribes to all services.
     async fn connect(&mut self) -> io::Result<LocalClient> {
         let account = self.handler.context.server_state().options.system_account;
-        let mut conversation = LocalClient::internal(&self.bells, account).await?;
-        conversation.subscribe(&self.handler.subjects()).await?;
-        self.wait_for_pong(&mut conversation).await?;
-        Ok(conversation)
+        let mut client = LocalClient::internal(&self.doorbells, account).await?;
+        client.subscribe(&self.handler.subjects()).await?;
+        self.wait_for_pong(&mut client).await?;
+        Ok(client)
     }
 
     /// Waits until the shard has handled everything sent so far. Requests that arrive in the
     /// meantime are queued.
-    async fn wait_for_pong(&mut self, conversation: &mut LocalClient) -> io::Result<()> {
-        conversation.ping().await?;
+    async fn wait_for_pong(&mut self, client: &mut LocalClient) -> io::Result<()> {
+        client.ping().await?;
         loop {
-            match conversation.hear().await? {
+            match client.next_event().await? {
                 ClientEvent::Pong => return Ok(()),
-                ClientEvent::Message(message) => self.admit(message, conversation),
+                ClientEvent::Message(message) => self.admit(message, client),
                 ClientEvent::Written | ClientEvent::Info(_) => {}
                 ClientEvent::Error(text) => return Err(io::Error::other(text)),
             }
@@ -467,17 +473,22 @@ impl SystemService {
     }
 
     /// Queues a request, or rejects it.
-    fn admit(&mut self, message: ReceivedMessage, conversation: &mut LocalClient) {
+    fn admit(&mut self, message: ReceivedMessage, client: &mut LocalClient) {
         let Some(service) = self.handler.service(&message) else {
             return;
         };
         let context = Rc::clone(&self.handler.context);
         if let Service::Peer(event) = service {
-            return self.cluster.hear(event, &message, &context, conversation);
+            return self
+                .cluster
+                .handle_peer_event(event, &message, &context, client);
         }
-        let Some(rule) = service.row(&message.subject).map(admission::Request::rule) else {
+        let Some(rule) = service
+            .admission_request(&message.subject)
+            .map(admission::Request::rule)
+        else {
             debug_assert_eq!(service, Service::OfferedToken);
-            return self.token_sync.offer(&message.body);
+            return self.token_sync.handle_offer(&message.body);
         };
         if catalogue::is_peer_event(&message.reply) {
             return;
@@ -486,59 +497,59 @@ impl SystemService {
             service,
             Service::UserInfo | Service::Flush | Service::Silence | Service::History
         );
-        if is_about_client && self.handler.is_from_elsewhere(&message) {
+        if is_about_client && self.handler.is_remote_requester(&message) {
             return;
         }
-        let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
+        let is_count_request = service == Service::Account(AccountService::Connections);
         let origin = Origin::in_system_account(&message.headers, context.system_account(), false);
-        if is_for_counts && self.cluster.takes_request(&message, &context)
+        if is_count_request && self.cluster.intercept_count_request(&message, &context)
             || !rule.admits(origin, message.reply.as_bytes())
         {
             return;
         }
         let queues = if rule.queue == Queue::Flushes {
-            &mut self.flushes
+            &mut self.flush_requests
         } else {
-            &mut self.waiting
+            &mut self.request_queues
         };
         if let Err((_, message)) = queues.add((service, message), context.system_account()) {
             self.handler
                 .envelope
-                .count_refusal(envelope::SystemRejection::Busy, "");
-            self.refusals += 1;
+                .count_rejection(envelope::SystemRejection::Busy, "");
+            self.rejections += 1;
             self.log_rejections();
-            if conversation.unwritten() < UNWRITTEN_REFUSALS_MAX && !message.reply.is_empty() {
-                conversation.queue_publish(&message.reply, UNAVAILABLE, b"");
+            if client.unwritten_len() < MAX_UNWRITTEN_REJECTION_BYTES && !message.reply.is_empty() {
+                client.queue_publish(&message.reply, UNAVAILABLE, b"");
             }
         }
     }
 
     fn log_rejections(&mut self) {
         let now = self.handler.context.clock();
-        if self.refusals_logged_at > Now::ZERO
-            && now.since(self.refusals_logged_at) < REFUSALS_LOGGED_EVERY
+        if self.rejections_logged_at > Now::ZERO
+            && now.since(self.rejections_logged_at) < REJECTION_LOG_INTERVAL
         {
             return;
         }
-        self.refusals_logged_at = now;
-        let count = std::mem::take(&mut self.refusals);
+        self.rejections_logged_at = now;
+        let count = std::mem::take(&mut self.rejections);
         let text = format!("{count} requests rejected: too many are waiting for a response");
         self.handler.log_error(&text);
     }
 
     /// Starts building the next responses, unless too many earlier ones are still unread by the
     /// shard.
-    fn start_responses(&mut self, conversation: &LocalClient) {
-        if conversation.unwritten() >= UNWRITTEN_MAX {
+    fn start_responses(&mut self, client: &LocalClient) {
+        if client.unwritten_len() >= MAX_UNWRITTEN_BYTES {
             return;
         }
         if !self.is_busy[RequesterClass::Operator as usize]
-            && let Some(request) = self.waiting.next_of_operators()
+            && let Some(request) = self.request_queues.pop_operator()
         {
             self.start_response(RequesterClass::Operator, request);
         }
         if !self.is_busy[RequesterClass::Account as usize]
-            && let Some(request) = self.waiting.next_of_accounts()
+            && let Some(request) = self.request_queues.pop_account()
         {
             self.start_response(RequesterClass::Account, request);
         }
@@ -553,10 +564,10 @@ impl SystemService {
         if !*is_busy && let Some(step) = self.token_sync.next_step(&self.handler) {
             *is_busy = true;
             let handler = Rc::clone(&self.handler);
-            let answered = self.answered.clone();
+            let responses_tx = self.responses_tx.clone();
             // The send fails if the services have stopped, which is harmless.
             spawn_local(async move {
-                answered.send((RequesterClass::TokenSync, step.run(&handler).await))
+                responses_tx.send((RequesterClass::TokenSync, step.run(&handler).await))
             });
         }
     }
@@ -564,9 +575,9 @@ impl SystemService {
     /// Spawns a task that flushes the links on behalf of all pending flush requests.
     fn flush(&mut self) {
         let next = || {
-            self.flushes
-                .next_of_operators()
-                .or_else(|| self.flushes.next_of_accounts())
+            self.flush_requests
+                .pop_operator()
+                .or_else(|| self.flush_requests.pop_account())
         };
         let requests: Vec<Request> = std::iter::from_fn(next).collect();
         if requests.is_empty() {
@@ -574,90 +585,97 @@ impl SystemService {
         }
         self.is_busy[RequesterClass::Flush as usize] = true;
         let context = Rc::clone(&self.handler.context);
-        let answered = self.answered.clone();
+        let responses_tx = self.responses_tx.clone();
         spawn_local(async move {
-            let is_flushed = timeout(FLUSH_WITHIN, context.flush_links()).await == Ok(Ok(()));
+            let is_flushed = timeout(FLUSH_TIMEOUT, context.flush_links()).await == Ok(Ok(()));
             for (_, message) in requests {
-                let mut answer = Publication::plain(&message.reply, Vec::new());
+                let mut response = Publication::plain(&message.reply, Vec::new());
                 if !is_flushed {
-                    answer.headers = UNAVAILABLE.to_vec();
+                    response.headers = UNAVAILABLE.to_vec();
                 }
                 // The send fails if the services have stopped, which is harmless.
-                let _ = answered.send((RequesterClass::Flush, Some(answer)));
+                let _ = responses_tx.send((RequesterClass::Flush, Some(response)));
             }
         });
     }
 
     /// Spawns a task that builds a response.
-    fn start_response(&mut self, asker: RequesterClass, (service, message): Request) {
-        self.is_busy[asker as usize] = true;
+    fn start_response(&mut self, class: RequesterClass, (service, message): Request) {
+        self.is_busy[class as usize] = true;
         // A statistics request without a reply subject makes the server publish its statistics to
         // all subscribers.
-        let is_for_all = service == Service::Statistics && message.reply.is_empty();
-        let to_all = is_for_all.then(|| self.statistics_subject());
-        if to_all.is_some() {
-            self.cadence.published(self.handler.context.clock());
+        let is_broadcast = service == Service::Statistics && message.reply.is_empty();
+        let broadcast_subject = is_broadcast.then(|| self.statistics_subject());
+        if broadcast_subject.is_some() {
+            self.stats_schedule
+                .record_published(self.handler.context.clock());
         }
         let handler = Rc::clone(&self.handler);
-        let answered = self.answered.clone();
+        let responses_tx = self.responses_tx.clone();
         spawn_local(async move {
-            let publication = match to_all {
+            let publication = match broadcast_subject {
                 Some(subject) => handler.statistics(&subject, &message.body).await,
-                None => handler.answer(service, &message).await,
+                None => handler.respond(service, &message).await,
             };
             // A command without a reply subject is executed, but gets no response.
-            let publication = publication.filter(|answer| !answer.subject.is_empty());
+            let publication = publication.filter(|response| !response.subject.is_empty());
             // The send fails if the services have stopped, which is harmless.
-            let _ = answered.send((asker, publication));
+            let _ = responses_tx.send((class, publication));
         });
     }
 
     async fn announce(
         &mut self,
         announcement: Announcement,
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) -> io::Result<()> {
         // A shutdown is not necessarily planned: it also follows a fatal error.
-        if announcement.departure != Departure::Shutdown {
-            trouble_notes::announce_planned_stop(&self.handler.context, conversation);
+        if announcement.stop_kind != StopKind::Shutdown {
+            trouble_notes::announce_planned_stop(&self.handler.context, client);
         }
         let context = Rc::clone(&self.handler.context);
         context.log_lost_work();
-        self.send_history(conversation);
-        let saving = spawn_local(async move { context.save_history().await });
-        let event = match announcement.departure {
-            Departure::LameDuck => Some("LAMEDUCK"),
-            Departure::Planned => None,
-            Departure::Shutdown => Some("SHUTDOWN"),
+        self.send_history(client);
+        let save_task = spawn_local(async move { context.save_history().await });
+        let event = match announcement.stop_kind {
+            StopKind::LameDuck => Some("LAMEDUCK"),
+            StopKind::Planned => None,
+            StopKind::Shutdown => Some("SHUTDOWN"),
         };
         if let Some(subject) = event.map(|name| self.server_subject(name)) {
-            let server = self.handler.envelope.server(&self.handler.context);
-            conversation.publish(&subject, b"", &server).await?;
+            let server = self.handler.envelope.server_json(&self.handler.context);
+            client.publish(&subject, b"", &server).await?;
         }
-        self.wait_for_pong(conversation).await?;
+        self.wait_for_pong(client).await?;
         // Use a timeout, because the disk may be the reason for the stop.
-        let _ = timeout(HISTORY_SAVED_WITHIN, saving).await;
+        let _ = timeout(HISTORY_SAVE_TIMEOUT, save_task).await;
         let _ = announcement.done.send(());
         Ok(())
     }
 
-    fn due_in(&self) -> Duration {
+    fn time_until_due(&self) -> Duration {
         let now = self.handler.context.clock();
-        let next_at = self.cadence.next_at().min(self.heartbeat.next_at());
-        let syncs_at = if self.is_busy[RequesterClass::TokenSync as usize] {
+        let deadline = self
+            .stats_schedule
+            .next_at()
+            .min(self.heartbeat.next_deadline());
+        let next_sync_at = if self.is_busy[RequesterClass::TokenSync as usize] {
             Now::NEVER
         } else {
-            self.token_sync.next_at()
+            self.token_sync.next_deadline()
         };
-        next_at.min(self.cluster.next_at()).min(syncs_at).since(now)
+        deadline
+            .min(self.cluster.next_deadline())
+            .min(next_sync_at)
+            .since(now)
     }
 
-    async fn publish_due_events(&mut self, conversation: &mut LocalClient) -> io::Result<()> {
+    async fn publish_due_events(&mut self, client: &mut LocalClient) -> io::Result<()> {
         let now = self.handler.context.clock();
-        let due = self.cluster.work(&self.handler, conversation).await;
-        if due.has_newcomer {
-            trouble_notes::greet(&self.handler.context, conversation);
-            self.token_sync.ask_soon();
+        let due = self.cluster.run_due_work(&self.handler, client).await;
+        if due.has_new_peer {
+            trouble_notes::send_initial_state(&self.handler.context, client);
+            self.token_sync.request_soon();
         }
         // No separate timer is needed: this function runs for the statistics at least every ten
         // seconds.
@@ -670,39 +688,43 @@ impl SystemService {
                 .cluster
                 .is_some()
         {
-            self.next_digest_at = now.after(history::DIGEST_EVERY);
-            history::send_digest(&self.handler.context, conversation);
+            self.next_digest_at = now.after(history::DIGEST_INTERVAL);
+            history::send_digest(&self.handler.context, client);
         }
-        if self.cadence.take_due(now) || due.has_newcomer {
-            self.publish_statistics(conversation).await?;
+        if self.stats_schedule.take_due(now) || due.has_new_peer {
+            self.publish_statistics(client).await?;
         }
-        for accounts in due.accounts.chunks(ACCOUNTS_AT_ONCE) {
-            self.publish_accounts(accounts, conversation).await?;
+        for accounts in due.accounts.chunks(ACCOUNT_BATCH_SIZE) {
+            self.publish_accounts(accounts, client).await?;
         }
-        if now < self.heartbeat.next_at() {
+        if now < self.heartbeat.next_deadline() {
             return Ok(());
         }
         let accounts = self.handler.context.server_state().accounts.iter();
         let in_use = accounts.filter(|(_, account)| account.is_in_use());
         let in_use: Vec<AccountId> = in_use.map(|(id, _)| id).collect();
-        for accounts in self.heartbeat.due(now, in_use).chunks(ACCOUNTS_AT_ONCE) {
-            self.publish_accounts(accounts, conversation).await?;
+        for accounts in self
+            .heartbeat
+            .take_due(now, in_use)
+            .chunks(ACCOUNT_BATCH_SIZE)
+        {
+            self.publish_accounts(accounts, client).await?;
         }
         Ok(())
     }
 
     /// Publishes the server's statistics, if they have subscribers.
-    async fn publish_statistics(&self, conversation: &mut LocalClient) -> io::Result<()> {
+    async fn publish_statistics(&self, client: &mut LocalClient) -> io::Result<()> {
         let subject = self.statistics_subject();
-        let wanted = self
+        let subscribed = self
             .handler
             .context
-            .wanted(vec![subject.as_bytes().into()])
+            .has_subscribers(vec![subject.as_bytes().into()])
             .await;
-        if self.handler.or_log(wanted) != Some(vec![true]) {
+        if self.handler.ok_or_log(subscribed) != Some(vec![true]) {
             return Ok(());
         }
-        publish(self.handler.statistics(&subject, b"").await, conversation);
+        publish(self.handler.statistics(&subject, b"").await, client);
         Ok(())
     }
 
@@ -710,11 +732,11 @@ impl SystemService {
     async fn publish_accounts(
         &mut self,
         accounts: &[AccountId],
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) -> io::Result<()> {
         let context = Rc::clone(&self.handler.context);
-        for (account, stat) in self.wanted_stats(&context, accounts).await {
-            self.publish_account(account, &stat, conversation).await?;
+        for (account, stat) in self.subscribed_stats(&context, accounts).await {
+            self.publish_account(account, &stat, client).await?;
         }
         Ok(())
     }
@@ -723,63 +745,67 @@ impl SystemService {
     /// statistics are current.
     async fn publish_changes(
         &mut self,
-        changes: &[Counted],
-        conversation: &mut LocalClient,
+        changes: &[ClientCount],
+        client: &mut LocalClient,
     ) -> io::Result<()> {
-        let accounts: BTreeSet<AccountId> = changes.iter().map(|one| one.account).collect();
+        let accounts: BTreeSet<AccountId> = changes.iter().map(|change| change.account).collect();
         let accounts: Vec<AccountId> = accounts.into_iter().collect();
         let context = Rc::clone(&self.handler.context);
-        let mut stats = self.wanted_stats(&context, &accounts).await;
-        for Counted { account, clients } in changes {
+        let mut stats = self.subscribed_stats(&context, &accounts).await;
+        for ClientCount { account, clients } in changes {
             if let Some(stat) = stats.get_mut(account) {
-                stat.count(u64::from(*clients));
-                self.publish_account(*account, stat, conversation).await?;
+                stat.set_connections(u64::from(*clients));
+                self.publish_account(*account, stat, client).await?;
             }
         }
         Ok(())
     }
 
     /// Returns the statistics of those `accounts` whose events have subscribers.
-    async fn wanted_stats<'s>(
+    async fn subscribed_stats<'s>(
         &mut self,
         context: &'s MonitorContext,
         accounts: &[AccountId],
     ) -> BTreeMap<AccountId, AccountStat<'s>> {
-        self.heartbeat.published(context.clock(), accounts);
+        self.heartbeat.record_published(context.clock(), accounts);
         let subjects = accounts
             .iter()
-            .flat_map(|account| self.subjects_of(*account));
+            .flat_map(|account| self.account_subjects(*account));
         let subjects = subjects
             .map(|subject| subject.into_bytes().into())
             .collect();
-        let wanted = self.handler.or_log(context.wanted(subjects).await);
-        let wanted = wanted.unwrap_or_default();
-        let pairs = accounts.iter().zip(wanted.chunks(2));
-        let wanted = pairs.filter(|(_, wanted)| wanted.contains(&true));
-        let wanted: Vec<AccountId> = wanted.map(|(account, _)| *account).collect();
-        if wanted.is_empty() {
+        let subscribed = self
+            .handler
+            .ok_or_log(context.has_subscribers(subjects).await);
+        let subscribed = subscribed.unwrap_or_default();
+        let pairs = accounts.iter().zip(subscribed.chunks(2));
+        let subscribed = pairs.filter(|(_, subscribed)| subscribed.contains(&true));
+        let subscribed: Vec<AccountId> = subscribed.map(|(account, _)| *account).collect();
+        if subscribed.is_empty() {
             return BTreeMap::new();
         }
-        let figures = self.handler.or_log(context.figures_of(&wanted).await);
-        figures.into_iter().flatten().collect()
+        let stats = self
+            .handler
+            .ok_or_log(context.account_stats(&subscribed).await);
+        stats.into_iter().flatten().collect()
     }
 
     async fn publish_account(
         &self,
         account: AccountId,
         stat: &AccountStat<'_>,
-        conversation: &mut LocalClient,
+        client: &mut LocalClient,
     ) -> io::Result<()> {
         let event = self.handler.account_event(stat);
-        for subject in self.subjects_of(account) {
-            conversation.publish(&subject, b"", &event).await?;
+        for subject in self.account_subjects(account) {
+            client.publish(&subject, b"", &event).await?;
         }
         Ok(())
     }
 
     /// The two subjects of an account's client count events: nats-server's older form, and its
     /// current one.
-    fn subjects_of(&self, account: AccountId) -> [String; 2] {
+    fn account_subjects(&self, account: AccountId) -> [String; 2] {
         let server_state = self.handler.context.server_state();
         let name = server_state.accounts.name(account);
         [
@@ -798,19 +824,19 @@ impl SystemService {
     }
 }
 
-fn publish(publication: Option<Publication>, conversation: &mut LocalClient) {
+fn publish(publication: Option<Publication>, client: &mut LocalClient) {
     if let Some(Publication {
         subject,
         reply,
-        before,
+        preceding_bodies,
         headers,
         body,
         ..
     }) = publication
     {
-        for body in before {
-            conversation.queue_publish(&subject, b"", &body);
+        for body in preceding_bodies {
+            client.queue_publish(&subject, b"", &body);
         }
-        conversation.queue_request(&subject, &reply, &headers, &body);
+        client.queue_request(&subject, &reply, &headers, &body);
     }
 }

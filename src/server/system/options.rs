@@ -5,13 +5,13 @@
 
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
-use trunkline_base::go_json::{Written, fold};
+use trunkline_base::go_json::{OrderedJson, fold};
 use trunkline_base::json_errors;
 use trunkline_protocols::protocol::info::ServerInfo;
 
 /// The schema of one kind of request: its options, in addition to those of [`Filter`].
 #[derive(Debug)]
-pub(super) struct Form {
+pub(super) struct RequestSchema {
     /// The name of nats-server's struct, for error messages.
     pub(super) name: &'static str,
     pub(super) fields: &'static [Field],
@@ -25,7 +25,7 @@ pub(super) enum OptionType {
     Text,
     /// A sort order. It is a string, but nats-server's error messages give it its own type name.
     Sort,
-    Switch,
+    Bool,
     /// A boolean that sets the argument `subs` to this value.
     Subscriptions(&'static str),
     Integer,
@@ -33,8 +33,8 @@ pub(super) enum OptionType {
     /// A number that selects open, closed or all connections.
     State,
     /// A duration in nanoseconds.
-    Span,
-    Texts,
+    Duration,
+    TextList,
 }
 
 /// Selects the servers that a request addresses. Other servers do not respond.
@@ -56,32 +56,32 @@ pub(super) struct Options {
     pub(super) arguments: BTreeMap<&'static str, Vec<String>>,
 }
 
-const FILTER: &[Field] = &[
+const FILTER_FIELDS: &[Field] = &[
     ("server_name", OptionType::Text, ""),
     ("cluster", OptionType::Text, ""),
     ("host", OptionType::Text, ""),
-    ("exact_match", OptionType::Switch, ""),
-    ("tags", OptionType::Texts, ""),
+    ("exact_match", OptionType::Bool, ""),
+    ("tags", OptionType::TextList, ""),
     ("domain", OptionType::Text, ""),
 ];
 
 /// The option that asks a server with `strict_compatibility` to include the fields that nats-server
 /// lacks.
-const OWN: &[Field] = &[("trunkline", OptionType::Switch, "trunkline")];
+const TRUNKLINE_FIELDS: &[Field] = &[("trunkline", OptionType::Bool, "trunkline")];
 
-impl Form {
+impl RequestSchema {
     /// Parses a body. An empty body has no options.
     ///
     /// # Errors
     /// The error, worded as in Go.
-    pub(super) fn read(&self, body: &[u8]) -> Result<Options, String> {
+    pub(super) fn parse(&self, body: &[u8]) -> Result<Options, String> {
         let mut options = Options::default();
         if body.is_empty() {
             return Ok(options);
         }
         let fields = match json_errors::parse_as(body)? {
-            Written::Object(fields) => fields,
-            Written::Scalar(Value::Null) => return Ok(options),
+            OrderedJson::Object(fields) => fields,
+            OrderedJson::Scalar(Value::Null) => return Ok(options),
             other => {
                 let kind = go_kind(&other.into());
                 let name = self.name;
@@ -90,12 +90,12 @@ impl Form {
                 ));
             }
         };
-        let object = self.known(fields)?;
-        options.filter = Filter::of(&object);
-        for (name, kind, argument) in self.fields.iter().chain(OWN) {
+        let object = self.extract_known(fields)?;
+        options.filter = Filter::from_object(&object);
+        for (name, kind, argument) in self.fields.iter().chain(TRUNKLINE_FIELDS) {
             let values = object
                 .get(*name)
-                .map_or_else(Vec::new, |value| kind.values(value));
+                .map_or_else(Vec::new, |value| kind.to_argument_values(value));
             if !values.is_empty() {
                 options.arguments.insert(argument, values);
             }
@@ -106,27 +106,34 @@ impl Form {
     /// Extracts the known options from `fields`, keyed by their canonical names. As in Go, the last
     /// of duplicate keys wins, and `null` affects only lists. A value of the wrong type is
     /// rejected.
-    fn known(&self, fields: Vec<(String, Written)>) -> Result<Map<String, Value>, String> {
-        let form = self.name;
+    fn extract_known(
+        &self,
+        fields: Vec<(String, OrderedJson)>,
+    ) -> Result<Map<String, Value>, String> {
+        let struct_name = self.name;
         let mut object = Map::new();
-        for (key, written) in fields {
+        for (key, raw_value) in fields {
             let key = fold(&key);
-            let mut known = self.fields.iter().chain(FILTER).chain(OWN);
-            let Some((name, kind, _)) = known.find(|(name, ..)| *name == key) else {
+            let mut schema_fields = self
+                .fields
+                .iter()
+                .chain(FILTER_FIELDS)
+                .chain(TRUNKLINE_FIELDS);
+            let Some((name, kind, _)) = schema_fields.find(|(name, ..)| *name == key) else {
                 continue;
             };
-            let value = Value::from(written);
+            let value = Value::from(raw_value);
             kind.check(&value).map_err(|(found, kind)| {
-                format!("json: cannot unmarshal {found} into Go struct field {form}.{name} of type {kind}")
+                format!("json: cannot unmarshal {found} into Go struct field {struct_name}.{name} of type {kind}")
             })?;
             for (index, element) in value.as_array().into_iter().flatten().enumerate() {
                 OptionType::Text.check(element).map_err(|(found, kind)| {
                     format!(
-                        "json: cannot unmarshal {found} into {form}.{name}.{index} of type {kind}"
+                        "json: cannot unmarshal {found} into {struct_name}.{name}.{index} of type {kind}"
                     )
                 })?;
             }
-            if !value.is_null() || *kind == OptionType::Texts {
+            if !value.is_null() || *kind == OptionType::TextList {
                 object.insert(key, value);
             }
         }
@@ -140,31 +147,31 @@ impl OptionType {
     /// # Errors
     /// Go's names for the actual and the expected type.
     fn check(self, value: &Value) -> Result<(), (String, &'static str)> {
-        let (fits, expected) = match self {
+        let (type_matches, expected) = match self {
             OptionType::Text => (value.is_string(), "string"),
             OptionType::Sort => (value.is_string(), "server.SortOpt"),
-            OptionType::Switch | OptionType::Subscriptions(_) => (value.is_boolean(), "bool"),
-            OptionType::Texts => (value.is_array(), "[]string"),
+            OptionType::Bool | OptionType::Subscriptions(_) => (value.is_boolean(), "bool"),
+            OptionType::TextList => (value.is_array(), "[]string"),
             OptionType::Integer => (value.is_i64(), "int"),
             OptionType::State => (value.is_i64(), "server.ConnState"),
-            OptionType::Span => (value.is_i64(), "time.Duration"),
+            OptionType::Duration => (value.is_i64(), "time.Duration"),
             OptionType::Unsigned => (value.is_u64(), "uint64"),
         };
         let wants_number = matches!(
             self,
-            OptionType::Integer | OptionType::State | OptionType::Span | OptionType::Unsigned
+            OptionType::Integer | OptionType::State | OptionType::Duration | OptionType::Unsigned
         );
         match value {
-            _ if fits || value.is_null() => Ok(()),
+            _ if type_matches || value.is_null() => Ok(()),
             Value::Number(number) if wants_number => Err((format!("number {number}"), expected)),
             other => Err((go_kind(other).to_owned(), expected)),
         }
     }
 
     /// Converts a value to page arguments. Empty and false values produce none.
-    fn values(self, value: &Value) -> Vec<String> {
-        let one = match (self, value) {
-            (OptionType::Texts, Value::Array(texts)) => {
+    fn to_argument_values(self, value: &Value) -> Vec<String> {
+        let argument_value = match (self, value) {
+            (OptionType::TextList, Value::Array(texts)) => {
                 let texts = texts.iter().filter_map(Value::as_str);
                 return texts.map(str::to_owned).collect();
             }
@@ -179,7 +186,7 @@ impl OptionType {
             (_, Value::String(text)) if !text.is_empty() => text.clone(),
             _ => return Vec::new(),
         };
-        vec![one]
+        vec![argument_value]
     }
 }
 
@@ -196,7 +203,7 @@ fn go_kind(value: &Value) -> &'static str {
 }
 
 impl Filter {
-    fn of(object: &Map<String, Value>) -> Filter {
+    fn from_object(object: &Map<String, Value>) -> Filter {
         let text = |name: &str| {
             let text = object.get(name).and_then(Value::as_str);
             text.unwrap_or_default().to_owned()
@@ -206,23 +213,23 @@ impl Filter {
             cluster: text("cluster"),
             host: text("host"),
             domain: text("domain"),
-            tags: object
-                .get("tags")
-                .map_or_else(Vec::new, |tags| OptionType::Texts.values(tags)),
+            tags: object.get("tags").map_or_else(Vec::new, |tags| {
+                OptionType::TextList.to_argument_values(tags)
+            }),
             is_exact: object.get("exact_match") == Some(&Value::Bool(true)),
         }
     }
 
     /// Whether the filter matches the server with this `INFO`.
-    pub(super) fn includes(&self, info: &ServerInfo) -> bool {
-        let is_meant = |filter: &str, value: &str| match (filter, self.is_exact) {
+    pub(super) fn matches(&self, info: &ServerInfo) -> bool {
+        let field_matches = |filter: &str, value: &str| match (filter, self.is_exact) {
             ("", _) => true,
             (filter, true) => filter == value,
             (filter, false) => value.contains(filter),
         };
-        is_meant(&self.name, &info.server_name)
-            && is_meant(&self.host, &info.host)
-            && is_meant(&self.cluster, &info.topology.cluster)
+        field_matches(&self.name, &info.server_name)
+            && field_matches(&self.host, &info.host)
+            && field_matches(&self.cluster, &info.topology.cluster)
             && (self.domain.is_empty() || self.domain == info.domain)
             && self.tags.iter().all(|tag| info.labels.has_tag(tag))
     }
@@ -243,16 +250,16 @@ mod tests {
     use super::*;
     use trunkline_configuration::config;
 
-    const FORM: Form = Form {
+    const FORM: RequestSchema = RequestSchema {
         name: "ConnzEventOptions",
         fields: &[
             ("sort", OptionType::Sort, "sort"),
-            ("auth", OptionType::Switch, "auth"),
+            ("auth", OptionType::Bool, "auth"),
             ("subscriptions", OptionType::Subscriptions("true"), "subs"),
             ("limit", OptionType::Integer, "limit"),
             ("cid", OptionType::Unsigned, "cid"),
             ("state", OptionType::State, "state"),
-            ("accounts", OptionType::Texts, "acc"),
+            ("accounts", OptionType::TextList, "acc"),
         ],
     };
 
@@ -260,7 +267,7 @@ mod tests {
     fn values_become_arguments() {
         let body = br#"{"sort":"cid","AUTH":true,"subscriptions":true,"limit":-5,"cid":7,"state":1,
             "accounts":["a","b"],"unknown":{}}"#;
-        let options = FORM.read(body).expect("right");
+        let options = FORM.parse(body).expect("right");
         for (name, value) in [
             ("sort", "cid"),
             ("auth", "true"),
@@ -280,7 +287,7 @@ mod tests {
             "{}",
             r#"{"sort":null,"auth":false,"accounts":[],"sort":""}"#,
         ] {
-            let options = FORM.read(nothing.as_bytes()).expect("right");
+            let options = FORM.parse(nothing.as_bytes()).expect("right");
             assert!(options.arguments.is_empty(), "{nothing}");
         }
     }
@@ -326,14 +333,14 @@ mod tests {
                 format!("string {field}auth of type bool"),
             ),
         ] {
-            let found = FORM.read(body.as_bytes()).expect_err("wrong");
+            let found = FORM.parse(body.as_bytes()).expect_err("wrong");
             assert_eq!(found, format!("json: cannot unmarshal {text}"), "{body}");
         }
         for body in [
             r#"{"limit":99999999999999999999}"#,
             r#"{"limit":"y","auth":"x"}"#,
         ] {
-            assert!(FORM.read(body.as_bytes()).is_err(), "{body}");
+            assert!(FORM.parse(body.as_bytes()).is_err(), "{body}");
         }
     }
 
@@ -351,7 +358,7 @@ mod tests {
         options.labels.add_tag("az:1");
         options.labels.add_tag("ssd");
         let info = ServerInfo::new(&options, "N");
-        for (body, is_meant) in [
+        for (body, field_matches) in [
             ("{}", true),
             (r#"{"server_name":"sr"}"#, true),
             (r#"{"server_name":"sr","exact_match":true}"#, false),
@@ -369,9 +376,9 @@ mod tests {
             (r#"{"tags":["ssd","az:2"]}"#, false),
             (r#"{"tags":["ss"]}"#, false),
         ] {
-            let options = FORM.read(body.as_bytes()).expect("right");
-            let includes = options.filter.includes(&info);
-            assert_eq!(includes, is_meant, "{body}");
+            let options = FORM.parse(body.as_bytes()).expect("right");
+            let matches = options.filter.matches(&info);
+            assert_eq!(matches, field_matches, "{body}");
         }
     }
 }

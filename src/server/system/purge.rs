@@ -10,50 +10,52 @@ use tokio::time::{sleep, timeout};
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::api;
 use trunkline_jetstream::errors::{ApiError, STREAM_DELETE, STREAM_GENERAL};
-use trunkline_jetstream::host::Purging;
+use trunkline_jetstream::host::PurgeProgress;
 use trunkline_jetstream::json::is_default;
 
-const ANSWER: &str = "io.nats.jetstream.api.v1.account_purge_response";
+const RESPONSE_TYPE: &str = "io.nats.jetstream.api.v1.account_purge_response";
 
 /// How long to wait before the next step while file deletions are in progress.
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The time limit of a purge. It needs one, because other requests of the system account wait
 /// behind it.
-const PURGE_WITHIN: Duration = Duration::from_secs(60);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default, Serialize)]
-struct Purged {
+struct PurgeResponse {
     #[serde(skip_serializing_if = "is_default")]
     initiated: bool,
 }
 
 /// Extracts the account from the subject of a purge request.
-pub(super) fn account_in(subject: &str) -> Option<&str> {
+pub(super) fn account_from_subject(subject: &str) -> Option<&str> {
     let account = subject.strip_prefix("$JS.API.ACCOUNT.PURGE.")?;
     (!account.contains('.')).then_some(account)
 }
 
-pub(super) async fn answer(handler: &RequestHandler, account: &str) -> Vec<u8> {
+pub(super) async fn respond(handler: &RequestHandler, account: &str) -> Vec<u8> {
     let server_state = handler.context.server_state();
     let text = format!("Purge request for account {account:?}");
     server_state.logger.log(Record::new(Level::Info, text));
-    let late = |_| Err(STREAM_DELETE.with("not all streams are deleted yet: ask again"));
-    let purged = timeout(PURGE_WITHIN, purge(handler, account)).await;
-    api::answer(ANSWER, purged.unwrap_or_else(late))
+    let timeout_error = |_| Err(STREAM_DELETE.with("not all streams are deleted yet: ask again"));
+    let result = timeout(PURGE_TIMEOUT, purge(handler, account)).await;
+    api::serialize_response(RESPONSE_TYPE, result.unwrap_or_else(timeout_error))
 }
 
-async fn purge(handler: &RequestHandler, account: &str) -> Result<Purged, ApiError> {
+async fn purge(handler: &RequestHandler, account: &str) -> Result<PurgeResponse, ApiError> {
     if account.contains(['/', '\\']) {
         return Err(STREAM_GENERAL.with("account name can not contain path separators"));
     }
     let account: Arc<str> = account.into();
     loop {
-        let purging = handler.context.purge_some(Arc::clone(&account)).await;
-        match purging.map_err(|why| STREAM_GENERAL.with(why))? {
-            Purging::Done => return Ok(Purged { initiated: true }),
-            Purging::More => {}
-            Purging::Waiting => sleep(PAUSE).await,
-            Purging::Failed => return Err(STREAM_DELETE.with("some files could not be removed")),
+        let progress = handler.context.purge_step(Arc::clone(&account)).await;
+        match progress.map_err(|error| STREAM_GENERAL.with(error))? {
+            PurgeProgress::Done => return Ok(PurgeResponse { initiated: true }),
+            PurgeProgress::More => {}
+            PurgeProgress::Waiting => sleep(POLL_INTERVAL).await,
+            PurgeProgress::Failed => {
+                return Err(STREAM_DELETE.with("some files could not be removed"));
+            }
         }
     }
 }

@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 pub type ReloadReply = oneshot::Sender<Result<(), String>>;
 
 /// A callback that starts a reload.
-pub struct AskReload(pub Box<dyn Fn(ReloadReply) + Send>);
+pub struct ReloadSender(pub Box<dyn Fn(ReloadReply) + Send>);
 
-impl Deref for AskReload {
+impl Deref for ReloadSender {
     type Target = dyn Fn(ReloadReply) + Send;
 
     fn deref(&self) -> &Self::Target {
@@ -18,7 +18,7 @@ impl Deref for AskReload {
     }
 }
 
-impl fmt::Debug for AskReload {
+impl fmt::Debug for ReloadSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("AskReload")
     }

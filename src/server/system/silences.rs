@@ -2,7 +2,7 @@
 
 use super::envelope::Content;
 use super::handler::{Publication, RequestHandler, requester};
-use super::trouble_notes::TroubleNotes;
+use super::trouble_notes::AlertNotes;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,33 +17,36 @@ use trunkline_monitor::troubles::silences::{Silence, SilenceRequest};
 use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::auth::Operation;
-use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::command::{Command, CommandResponse};
 
 /// How long a response waits for the file to be saved. The alert being silenced may be about that
 /// very disk.
-const SAVED_WITHIN: Duration = Duration::from_secs(1);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// At most one write of the file runs at a time (`WRITE_LOCK`), and at most one more waits
 /// (`WAIT_SLOT`).
-static WRITING: Mutex<()> = Mutex::const_new(());
-static WAITING: Semaphore = Semaphore::const_new(1);
+static WRITE_LOCK: Mutex<()> = Mutex::const_new(());
+static WAIT_SLOT: Semaphore = Semaphore::const_new(1);
 
-pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
+pub(super) async fn respond(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
     let context = &handler.context;
     let (content, for_peers) = match apply_silence(context, message).await {
         Ok(silence) => {
-            let saving = spawn_local(save(Rc::clone(context)));
-            let is_stored = matches!(timeout(SAVED_WITHIN, saving).await, Ok(Ok(true)));
+            let save_task = spawn_local(save(Rc::clone(context)));
+            let is_stored = matches!(timeout(SAVE_TIMEOUT, save_task).await, Ok(Ok(true)));
             (
                 Content::Data(format!(r#"{{"stored":{is_stored}}}"#).into_bytes()),
-                Some(TroubleNotes::of_silences(vec![silence])),
+                Some(AlertNotes::from_silences(vec![silence])),
             )
         }
-        Err(why) => (Content::BadRequest(why), None),
+        Err(error) => (Content::BadRequest(error), None),
     };
     Publication {
         for_peers,
-        ..Publication::plain(&message.reply, handler.envelope.answer(context, &content))
+        ..Publication::plain(
+            &message.reply,
+            handler.envelope.build_response(context, &content),
+        )
     }
 }
 
@@ -51,24 +54,24 @@ async fn apply_silence(
     context: &MonitorContext,
     message: &ReceivedMessage,
 ) -> Result<Silence, String> {
-    let order: SilenceRequest =
+    let request: SilenceRequest =
         serde_json::from_slice(&message.body).map_err(|error| format!("invalid JSON: {error}"))?;
     let requester = requester(&message.headers).map_err(|()| "the requester is unknown")?;
     // The server has put the requester's account into the subject, as its last token.
     let account = message.subject.rsplit('.').next().unwrap_or_default();
     if account != context.system_account() && context.server_state().info.auth_required {
-        check_may_silence(context, account, &requester, &order).await?;
+        check_may_silence(context, account, &requester, &request).await?;
     }
 
     let silence = context
-        .trends
+        .alert_state
         .silences
         .borrow_mut()
-        .order(&order, context.unix_seconds())?;
+        .handle_request(&request, context.unix_seconds())?;
     let text = format!(
         "Connection {} of account {account:?} changed the silence of the alert {:?}",
         requester.id,
-        trunkline_base::failures::kept(order.key()),
+        trunkline_base::failures::truncate_text(request.key()),
     );
     context
         .server_state()
@@ -84,44 +87,48 @@ async fn check_may_silence(
     context: &MonitorContext,
     account: &str,
     requester: &ClientInfo,
-    order: &SilenceRequest,
+    request: &SilenceRequest,
 ) -> Result<(), String> {
     // The permissions of a user who came through an import apply to a different account.
-    if order.account != account || requester.account != account || order.stream.is_empty() {
+    if request.account != account || requester.account != account || request.stream.is_empty() {
         return Err("only a user of the system account may silence this alert".to_owned());
     }
 
-    let operation = Operation::new(&format!("$JS.API.STREAM.DELETE.{}", order.stream), "", "")?;
+    let operation = Operation::new(&format!("$JS.API.STREAM.DELETE.{}", request.stream), "", "")?;
     let explain = |client| Command::Explain(client, operation.clone());
-    match context.run_for(ClientNumber(requester.id), explain).await? {
-        Outcome::Explained(explanation) if explanation.allowed => Ok(()),
+    match context
+        .run_for_client(ClientNumber(requester.id), explain)
+        .await?
+    {
+        CommandResponse::Explained(explanation) if explanation.allowed => Ok(()),
         _ => Err("only a user who may delete the stream may silence its alerts".to_owned()),
     }
 }
 
 /// The store's directory, or `None` without JetStream.
-fn store_of(context: &MonitorContext) -> Option<PathBuf> {
+fn store_dir(context: &MonitorContext) -> Option<PathBuf> {
     let options = context.server_state().options.jetstream.as_ref()?;
-    Some(options.store())
+    Some(options.store_root())
 }
 
 /// Loads the silences at startup.
 pub(super) fn load(context: &MonitorContext) {
-    let Some(line) = store_of(context).and_then(|it| silences_file::read(&it).transpose()) else {
+    let Some(line) = store_dir(context).and_then(|dir| silences_file::read(&dir).transpose())
+    else {
         return;
     };
     match line.and_then(|line| Ok(serde_json::from_str::<Vec<Silence>>(&line)?)) {
-        Ok(all) => _ = merge(context, all),
+        Ok(entries) => _ = merge(context, entries),
         Err(error) => warn(context, "cannot be read, so they are shown again", &error),
     }
 }
 
-/// Merges in `all`. Returns whether any of the silences was new.
-pub(super) fn merge(context: &MonitorContext, all: Vec<Silence>) -> bool {
-    let mut silences = context.trends.silences.borrow_mut();
-    silences.forget_old(context.unix_seconds());
+/// Merges in `entries`. Returns whether any of the silences was new.
+pub(super) fn merge(context: &MonitorContext, entries: Vec<Silence>) -> bool {
+    let mut silences = context.alert_state.silences.borrow_mut();
+    silences.remove_expired(context.unix_seconds());
     let mut has_changed = false;
-    for silence in all {
+    for silence in entries {
         has_changed |= silences.merge(silence);
     }
     has_changed
@@ -129,27 +136,28 @@ pub(super) fn merge(context: &MonitorContext, all: Vec<Silence>) -> bool {
 
 /// Writes the silences on a blocking thread. Returns whether they are known to be stored.
 pub(super) async fn save(context: Rc<MonitorContext>) -> bool {
-    let (Some(store), Ok(waiting)) = (store_of(&context), WAITING.try_acquire()) else {
+    let (Some(store_directory), Ok(wait_permit)) = (store_dir(&context), WAIT_SLOT.try_acquire())
+    else {
         return false;
     };
-    let _writing = WRITING.lock().await;
-    drop(waiting);
+    let _writing = WRITE_LOCK.lock().await;
+    drop(wait_permit);
 
-    let all = context.trends.silences.borrow().all();
-    let write = move || silences_file::write(&store, &serde_json::to_string(&all)?);
-    let written = spawn_blocking(write).await;
-    if let Ok(Err(error)) = &written {
+    let entries = context.alert_state.silences.borrow().all();
+    let write = move || silences_file::write(&store_directory, &serde_json::to_string(&entries)?);
+    let result = spawn_blocking(write).await;
+    if let Ok(Err(error)) = &result {
         warn(
             &context,
             "cannot be stored, so a restart may show them again",
             error,
         );
     }
-    matches!(written, Ok(Ok(())))
+    matches!(result, Ok(Ok(())))
 }
 
-fn warn(context: &MonitorContext, what: &str, error: &std::io::Error) {
-    let text = format!("The silenced alerts {what}: {error}");
+fn warn(context: &MonitorContext, problem: &str, error: &std::io::Error) {
+    let text = format!("The silenced alerts {problem}: {error}");
     context
         .server_state()
         .logger

@@ -3,14 +3,14 @@
 use super::envelope::{EnvelopeWriter, json};
 use super::handler::{Publication, RequestHandler};
 use serde::Serialize;
-use trunkline_protocols::events::Heading;
+use trunkline_protocols::events::EventHeader;
 
 const SUBJECT: &str = "$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE";
 
 #[derive(Serialize)]
 struct OutOfStorage<'a> {
     #[serde(flatten)]
-    heading: Heading<'a>,
+    heading: EventHeader<'a>,
     server: &'a str,
     server_id: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -26,12 +26,12 @@ pub(super) async fn advisory(handler: &RequestHandler) -> Publication {
     let Some(store) = &state.store else {
         return std::future::pending().await;
     };
-    let directory = store.faults.full_disk().await;
+    let directory = store.faults.wait_for_full_disk().await;
     let advisory = OutOfStorage {
-        heading: Heading {
+        heading: EventHeader {
             kind: "io.nats.jetstream.advisory.v1.server_out_of_space",
-            id: &handler.envelope.event_name(),
-            timestamp: &EnvelopeWriter::time(&handler.context),
+            id: &handler.envelope.next_event_id(),
+            timestamp: &EnvelopeWriter::timestamp(&handler.context),
         },
         server: &state.info.server_name,
         server_id: &state.info.server_id,

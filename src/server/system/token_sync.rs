@@ -9,7 +9,7 @@
 //! - A token is stored only if a trusted operator has signed it, and if it is newer.
 //! - The pending tokens are bounded in bytes. Any excess is offered again in the next round.
 
-use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
+use super::claims::{ClaimsChange, PACK, directory_hash, read_directory, request_change};
 use super::handler::{Publication, RequestHandler};
 use crate::lookup::token_files;
 use nkeys::KeyPairType;
@@ -23,11 +23,11 @@ use trunkline_configuration::model::{Resolver, TokenDirectory};
 pub(super) const TOKENS_INBOX: &str = "$SYS._INBOX_TOKENS.";
 const OFFERED_BYTES_MAX: usize = 32 << 20;
 /// The memory accounted per pending token, in addition to its text.
-const OFFER_BYTES: usize = 128;
+const OFFER_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct TokenSync {
-    asks_at: Now,
+    next_request_at: Now,
     /// The tokens that other servers have offered, as pairs of account and token. It is a set,
     /// because most servers offer the same ones.
     offered: BTreeSet<(String, String)>,
@@ -37,28 +37,28 @@ pub(super) struct TokenSync {
 /// A step of the synchronization. Each reads the directory.
 #[derive(Debug)]
 pub(super) enum Step {
-    Ask,
+    RequestTokens,
     Merge(BTreeSet<(String, String)>),
 }
 
 impl TokenSync {
     /// When [`TokenSync::next_step`] will next return a step.
-    pub(super) fn next_at(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> Now {
         if self.offered.is_empty() {
-            self.asks_at
+            self.next_request_at
         } else {
             Now::ZERO
         }
     }
 
     /// Schedules an immediate exchange, because a new server may have newer tokens.
-    pub(super) fn ask_soon(&mut self) {
-        self.asks_at = Now::ZERO;
+    pub(super) fn request_soon(&mut self) {
+        self.next_request_at = Now::ZERO;
     }
 
     /// Handles one message of a response. Invalid messages are ignored.
-    pub(super) fn offer(&mut self, body: &[u8]) {
-        let bytes = self.offered_bytes + body.len() + OFFER_BYTES;
+    pub(super) fn handle_offer(&mut self, body: &[u8]) {
+        let bytes = self.offered_bytes + body.len() + OFFER_OVERHEAD_BYTES;
         let parts = str::from_utf8(body)
             .ok()
             .and_then(|text| text.split_once('|'));
@@ -74,21 +74,21 @@ impl TokenSync {
     pub(super) fn next_step(&mut self, handler: &RequestHandler) -> Option<Step> {
         let now = handler.context.clock();
         let options = &handler.context.server_state().options;
-        if now < self.next_at() {
+        if now < self.next_deadline() {
             return None;
         }
         let offered = std::mem::take(&mut self.offered);
         self.offered_bytes = 0;
         let trust = options.trust().filter(|_| options.has_peers());
         let Some(Resolver::Full { interval, .. }) = trust.map(|trust| &trust.resolver) else {
-            self.asks_at = Now::NEVER;
+            self.next_request_at = Now::NEVER;
             return None;
         };
         if !offered.is_empty() {
             return Some(Step::Merge(offered));
         }
-        self.asks_at = now.after(*interval);
-        Some(Step::Ask)
+        self.next_request_at = now.after(*interval);
+        Some(Step::RequestTokens)
     }
 }
 
@@ -96,7 +96,7 @@ impl Step {
     /// Runs the step. Returns the request to publish to the other servers, if any.
     pub(super) async fn run(self, handler: &RequestHandler) -> Option<Publication> {
         let Step::Merge(mut offered) = self else {
-            let hash = in_directory(handler, hash_of).await?;
+            let hash = read_directory(handler, directory_hash).await?;
             let id = &handler.context.server_state().info.server_id;
             return Some(Publication {
                 reply: format!("{TOKENS_INBOX}{id}"),
@@ -104,12 +104,12 @@ impl Step {
             });
         };
         // Skip unchanged tokens, so that the supervisor need not check their signatures.
-        let differing = move |directory: &TokenDirectory| {
+        let retain_changed = move |directory: &TokenDirectory| {
             offered.retain(|(key, token)| token_files::read(directory, key).as_ref() != Ok(token));
             Ok(offered)
         };
-        for (account, token) in in_directory(handler, differing).await? {
-            ask_supervisor(handler, ClaimsChange::Merge { account, token }).await?;
+        for (account, token) in read_directory(handler, retain_changed).await? {
+            request_change(handler, ClaimsChange::Merge { account, token }).await?;
         }
         None
     }
@@ -124,12 +124,12 @@ mod tests {
         let mut sync = TokenSync::default();
         let key = nkeys::KeyPair::new_account().public_key();
         for wrong in ["", "token", "../a|token", &key] {
-            sync.offer(wrong.as_bytes());
+            sync.handle_offer(wrong.as_bytes());
         }
         assert!(sync.offered.is_empty());
-        let length = OFFERED_BYTES_MAX / 4 - OFFER_BYTES - key.len() - 1;
+        let length = OFFERED_BYTES_MAX / 4 - OFFER_OVERHEAD_BYTES - key.len() - 1;
         for letter in ["a", "a", "b", "c", "d", "e"] {
-            sync.offer(format!("{key}|{}", letter.repeat(length)).as_bytes());
+            sync.handle_offer(format!("{key}|{}", letter.repeat(length)).as_bytes());
         }
         assert_eq!(
             (sync.offered.len(), sync.offered_bytes),

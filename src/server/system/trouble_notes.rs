@@ -14,11 +14,11 @@ use trunkline_net::conversation::LocalClient;
 pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";
 
 /// Number of silences per message. That many take under 4 KiB, which fits a small `max_payload`.
-const SILENCES_AT_ONCE: usize = 24;
+const SILENCES_PER_MESSAGE: usize = 24;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct TroubleNotes {
+pub(super) struct AlertNotes {
     /// The sender's cluster. Needed because gateways and leaf nodes carry the system account to
     /// other clusters.
     cluster: String,
@@ -36,94 +36,98 @@ pub(super) struct TroubleNotes {
     digest: Option<Digest>,
 }
 
-impl TroubleNotes {
-    pub(super) fn of_silences(silences: Vec<Silence>) -> TroubleNotes {
-        TroubleNotes {
+impl AlertNotes {
+    pub(super) fn from_silences(silences: Vec<Silence>) -> AlertNotes {
+        AlertNotes {
             silences,
-            ..TroubleNotes::default()
+            ..AlertNotes::default()
         }
     }
 
-    pub(super) fn of_events(events: Vec<Value>) -> TroubleNotes {
-        TroubleNotes {
+    pub(super) fn from_events(events: Vec<Value>) -> AlertNotes {
+        AlertNotes {
             events,
-            ..TroubleNotes::default()
+            ..AlertNotes::default()
         }
     }
 
-    pub(super) fn of_digest(digest: Digest) -> TroubleNotes {
-        TroubleNotes {
+    pub(super) fn from_digest(digest: Digest) -> AlertNotes {
+        AlertNotes {
             digest: Some(digest),
-            ..TroubleNotes::default()
+            ..AlertNotes::default()
         }
     }
 
-    pub(super) fn send(mut self, context: &MonitorContext, conversation: &mut LocalClient) {
+    pub(super) fn send(mut self, context: &MonitorContext, client: &mut LocalClient) {
         let state = context.server_state();
         if state.options.cluster.is_some() {
             self.cluster.clone_from(&state.info.topology.cluster);
-            conversation.queue_publish(SUBJECT, b"", &json(&self));
+            client.queue_publish(SUBJECT, b"", &json(&self));
         }
     }
 }
 
 /// Announces that this server is starting a planned stop.
-pub(super) fn announce_planned_stop(context: &MonitorContext, conversation: &mut LocalClient) {
+pub(super) fn announce_planned_stop(context: &MonitorContext, client: &mut LocalClient) {
     let state = context.server_state();
     if state.options.cluster.is_none() {
         return;
     }
     let info = &state.info;
-    let mut restarts = context.trends.restarts.borrow_mut();
+    let mut restarts = context.alert_state.restarts.borrow_mut();
     restarts.record_stop(&info.server_name, &info.server_id, context.clock());
-    let notes = TroubleNotes {
+    let notes = AlertNotes {
         stopping: Some([info.server_name.clone(), info.server_id.clone()]),
-        ..TroubleNotes::default()
+        ..AlertNotes::default()
     };
-    notes.send(context, conversation);
+    notes.send(context, client);
 }
 
 /// Sends a newly joined server the state that it has missed.
-pub(super) fn greet(context: &MonitorContext, conversation: &mut LocalClient) {
-    history::send_digest(context, conversation);
-    let returned = context.trends.restarts.borrow().returned(context.clock());
+pub(super) fn send_initial_state(context: &MonitorContext, client: &mut LocalClient) {
+    history::send_digest(context, client);
+    let returned = context
+        .alert_state
+        .restarts
+        .borrow()
+        .returned(context.clock());
     if !returned.is_empty() {
-        let notes = TroubleNotes {
+        let notes = AlertNotes {
             returned,
-            ..TroubleNotes::default()
+            ..AlertNotes::default()
         };
-        notes.send(context, conversation);
+        notes.send(context, client);
     }
-    for some in context
-        .trends
+    for batch in context
+        .alert_state
         .silences
         .borrow()
         .all()
-        .chunks(SILENCES_AT_ONCE)
+        .chunks(SILENCES_PER_MESSAGE)
     {
-        TroubleNotes::of_silences(some.to_vec()).send(context, conversation);
+        AlertNotes::from_silences(batch.to_vec()).send(context, client);
     }
 }
 
 /// Handles the notes of another server. Invalid messages are ignored.
-pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut LocalClient) {
+pub(super) fn handle_notes(body: &[u8], context: &Rc<MonitorContext>, client: &mut LocalClient) {
     let info = &context.server_state().info;
-    let notes = serde_json::from_slice::<TroubleNotes>(body).ok();
-    let Some(notes) = notes.filter(|it| it.cluster == info.topology.cluster) else {
+    let notes = serde_json::from_slice::<AlertNotes>(body).ok();
+    let Some(notes) = notes.filter(|received| received.cluster == info.topology.cluster) else {
         return;
     };
 
     let events = notes.events.into_iter();
-    context.merge_events(events.filter_map(|it| serde_json::from_value(it).ok()));
+    context.merge_events(events.filter_map(|received| serde_json::from_value(received).ok()));
     // While the connection is backed up, skip the response. The sender's next digest will get one.
     if let Some(digest) = &notes.digest
-        && conversation.unwritten() < super::UNWRITTEN_MAX
+        && client.unwritten_len() < super::MAX_UNWRITTEN_BYTES
     {
         let missing = context.events().missing_from(digest);
-        history::send(&missing, context, conversation);
+        history::broadcast_events(&missing, context, client);
     }
 
-    let mut restarts = context.trends.restarts.borrow_mut();
+    let mut restarts = context.alert_state.restarts.borrow_mut();
     if let Some([name, id]) = &notes.stopping {
         restarts.record_stop(name, id, context.clock());
     }

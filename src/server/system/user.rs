@@ -13,23 +13,23 @@ pub(super) struct UserInfo<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) user_name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) permissions: Option<Allowed>,
+    pub(super) permissions: Option<PermissionsJson>,
     /// Nanoseconds until the user's token expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expires: Option<i64>,
 }
 
-/// The time from `now` to the Unix time `until`, in nanoseconds and truncated to whole seconds.
-/// `None` if that is zero.
-pub(super) fn nanos_left(until: Duration, now: SystemTime) -> Option<i64> {
-    let left = until.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default());
-    let nanos = Duration::from_secs(left.as_secs()).as_nanos();
+/// The time from `now` to the Unix time `expires_at`, in nanoseconds and truncated to whole
+/// seconds. `None` if that is zero.
+pub(super) fn nanos_until(expires_at: Duration, now: SystemTime) -> Option<i64> {
+    let remaining = expires_at.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let nanos = Duration::from_secs(remaining.as_secs()).as_nanos();
     (nanos > 0).then(|| i64::try_from(nanos).unwrap_or(i64::MAX))
 }
 
 /// Permissions in nats-server's format.
 #[derive(Debug, Serialize)]
-pub(super) struct Allowed {
+pub(super) struct PermissionsJson {
     publish: Subjects,
     subscribe: Subjects,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,15 +51,15 @@ struct Responses {
     ttl: i64,
 }
 
-impl From<Permissions> for Allowed {
-    fn from(permissions: Permissions) -> Allowed {
+impl From<Permissions> for PermissionsJson {
+    fn from(permissions: Permissions) -> PermissionsJson {
         let responses = permissions.responses.map(|limits| Responses {
             max: limits.max.map_or(-1, i64::from),
             ttl: limits.expires.map_or(-1, |expires| {
                 i64::try_from(expires.as_nanos()).unwrap_or(i64::MAX)
             }),
         });
-        Allowed {
+        PermissionsJson {
             publish: permissions.publish.into(),
             subscribe: permissions.subscribe.into(),
             responses,

@@ -9,9 +9,11 @@ use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{self, Mappings};
 use trunkline_configuration::claims::{self, Activation, Kind, ResponseType, Signed, Token};
-use trunkline_configuration::config::crossings::{ExportIndex, Imports, Resolved, Wanted};
+use trunkline_configuration::config::crossings::{
+    ExportIndex, ImportRequest, Imports, ResolvedImport,
+};
 use trunkline_configuration::config::jetstream::map_default_domain;
-use trunkline_configuration::config::{Jetstream, Options, shown, subjects};
+use trunkline_configuration::config::{Jetstream, Options, quote_value, subjects};
 use trunkline_configuration::model::{
     Account, AccountLimits, Destination, Export, ExportKind, ImportKind, JetstreamLimits, Mapping,
     MessageTrace, Permissions, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency,
@@ -26,8 +28,8 @@ pub(super) struct AccountBuilder<'a> {
     /// All accounts by ID, and their IDs by public nkey.
     pub(super) accounts: &'a mut [Account],
     pub(super) ids: &'a HashMap<String, AccountId>,
-    pub(super) crossings: &'a mut ExportIndex,
-    pub(super) promised: &'a mut super::promised::ReservedStorage,
+    pub(super) export_index: &'a mut ExportIndex,
+    pub(super) reserved: &'a mut super::reserved_storage::ReservedStorage,
     /// In seconds since the Unix epoch.
     pub(super) now: i64,
 }
@@ -37,9 +39,9 @@ const RETRY_SECONDS: i64 = 30;
 
 impl AccountBuilder<'_> {
     /// Builds the account with its exports, but without imports.
-    pub(super) fn without_imports(&mut self, options: &Options) {
-        let had = self.account().jetstream;
-        self.accounts[self.id.index()] = self.own();
+    pub(super) fn build_without_imports(&mut self, options: &Options) {
+        let old_limits = self.account().jetstream;
+        self.accounts[self.id.index()] = self.base_account();
         if self.id == options.system_account && self.account().jetstream.take().is_some() {
             self.omit(
                 "JetStream",
@@ -48,26 +50,29 @@ impl AccountBuilder<'_> {
         }
         // A single server's streams have one replica, so the `R1` tier applies. In a cluster,
         // streams are spread over the servers, so this server's capacity is not the limit.
-        let server = options
+        let server_capacity = options
             .jetstream
             .as_ref()
             .filter(|_| !options.is_replicated());
         if !options.is_replicated() {
             let limits = &mut self.account().jetstream;
-            *limits = limits.map(|limits| limits.of_replicas(1).unwrap_or(limits));
+            *limits = limits.map(|limits| limits.for_replicas(1).unwrap_or(limits));
         }
-        let wanted = self.account().jetstream;
-        if let Err(why) = self.promised.change(had, wanted, server) {
-            self.account().jetstream = had;
-            self.omit("JetStream limits", &why);
+        let requested_limits = self.account().jetstream;
+        if let Err(reason) = self
+            .reserved
+            .update(old_limits, requested_limits, server_capacity)
+        {
+            self.account().jetstream = old_limits;
+            self.omit("JetStream limits", &reason);
         }
         self.add_mappings();
         if self.account().jetstream.is_some() {
-            let of_domain = options
+            let domain_mappings = options
                 .jetstream
                 .iter()
                 .flat_map(Jetstream::domain_mappings);
-            self.account().mappings.extend(of_domain);
+            self.account().mappings.extend(domain_mappings);
         } else if let Some(jetstream) = &options.jetstream
             && self.id == options.system_account
         {
@@ -76,7 +81,7 @@ impl AccountBuilder<'_> {
         let joined = options.joined_domain.as_ref();
         let joined = joined.filter(|_| self.id != options.system_account);
         map_default_domain(self.account(), &options.default_js_domains, joined);
-        self.crossings.reset_effort();
+        self.export_index.reset_budget();
         self.add_exports();
         if self.id == options.system_account && !options.no_system_account {
             self.add_system_exports();
@@ -85,22 +90,22 @@ impl AccountBuilder<'_> {
 
     /// Adds the imports. Returns the next time at which they may resolve differently.
     pub(super) fn add_imports(&mut self, imports: &mut Imports, options: &Options) -> Option<i64> {
-        self.crossings.reset_effort();
+        self.export_index.reset_budget();
         let mut resolved = Vec::new();
-        let mut refused = Vec::new();
-        let mut times = Vec::new();
+        let mut rejected = Vec::new();
+        let mut retry_times = Vec::new();
         for import in &self.token.claims.claims.imports {
-            match self.import(import, &mut times) {
-                Ok(one) => resolved.push((import, one)),
-                Err(why) => refused.push((import, why)),
+            match self.resolve_import(import, &mut retry_times) {
+                Ok(entry) => resolved.push((import, entry)),
+                Err(reason) => rejected.push((import, reason)),
             }
         }
-        refused.extend(imports.replace(self.accounts, self.id, resolved));
-        for (import, why) in refused {
+        rejected.extend(imports.replace(self.accounts, self.id, resolved));
+        for (import, reason) in rejected {
             let kind = import.kind.map(|kind| kind.to_string()).unwrap_or_default();
-            let subject = shown(&import.subject);
+            let subject = quote_value(&import.subject);
             let from = &import.account;
-            self.omit(&format!("{kind} import {subject} from [{from}]"), &why);
+            self.omit(&format!("{kind} import {subject} from [{from}]"), &reason);
         }
         let account = self.account();
         if let Some(jetstream) = options
@@ -110,7 +115,10 @@ impl AccountBuilder<'_> {
         {
             jetstream.map_domain_for_imports(account);
         }
-        times.into_iter().filter(|time| *time > self.now).min()
+        retry_times
+            .into_iter()
+            .filter(|time| *time > self.now)
+            .min()
     }
 
     fn account(&mut self) -> &mut Account {
@@ -118,16 +126,16 @@ impl AccountBuilder<'_> {
     }
 
     /// Records that an invalid `part` of the account is ignored, for the log.
-    fn omit(&mut self, what: &str, why: &str) {
+    fn omit(&mut self, part: &str, reason: &str) {
         let line = format!(
-            "Error adding {what} to account [{:.200}]: {why}",
+            "Error adding {part} to account [{:.200}]: {reason}",
             self.token.label()
         );
-        self.account().omissions.push(line);
+        self.account().ignored_settings.push(line);
     }
 
     /// The account without mappings, exports and imports.
-    fn own(&self) -> Account {
+    fn base_account(&self) -> Account {
         let Signed { base, claims } = &self.token.claims;
         let limits = &claims.limits;
         let defaults = &claims.default_permissions;
@@ -145,7 +153,7 @@ impl AccountBuilder<'_> {
             },
             jetstream: jetstream(limits),
             token: Some(Arc::clone(self.token)),
-            default_permissions: Permissions::claimed(
+            default_permissions: Permissions::from_claims(
                 &defaults.publish,
                 &defaults.subscribe,
                 defaults.responses,
@@ -167,7 +175,10 @@ impl AccountBuilder<'_> {
         for mapping in mappings(&self.token.claims.claims) {
             match check_mapping(&mapping) {
                 Ok(()) => self.account().mappings.push(mapping),
-                Err(why) => self.omit(&format!("subject mapping {}", shown(&mapping.source)), &why),
+                Err(reason) => self.omit(
+                    &format!("subject mapping {}", quote_value(&mapping.source)),
+                    &reason,
+                ),
             }
         }
     }
@@ -187,12 +198,12 @@ impl AccountBuilder<'_> {
                 allow_trace: claimed.allow_trace,
             };
             let added = if subjects::is_pattern(&claimed.subject) {
-                self.crossings.add_export(self.accounts, self.id, export)
+                self.export_index.add_export(self.accounts, self.id, export)
             } else {
-                Err(format!("invalid subject {}", shown(&claimed.subject)))
+                Err(format!("invalid subject {}", quote_value(&claimed.subject)))
             };
-            if let Err(why) = added {
-                self.omit("export", &why);
+            if let Err(reason) = added {
+                self.omit("export", &reason);
             }
         }
     }
@@ -205,7 +216,7 @@ impl AccountBuilder<'_> {
             share: false,
         };
         for export in importable_system_services() {
-            let wanted = Wanted {
+            let request = ImportRequest {
                 importer: self.id,
                 exporter: self.id,
                 subject: &export.subject,
@@ -213,43 +224,43 @@ impl AccountBuilder<'_> {
                 kind: &kind,
                 allow_trace: false,
             };
-            if self.crossings.deciding(&wanted) == Ok(None)
-                && let Err(why) = self.crossings.add_export(self.accounts, self.id, export)
+            if self.export_index.find_export(&request) == Ok(None)
+                && let Err(reason) = self.export_index.add_export(self.accounts, self.id, export)
             {
-                self.omit("export", &why);
+                self.omit("export", &reason);
             }
         }
     }
 
-    /// Resolves an import. Adds the times at which the result may change to `times`.
-    fn import(
+    /// Resolves an import. Adds the times at which the result may change to `retry_times`.
+    fn resolve_import(
         &mut self,
         import: &claims::Import,
-        times: &mut Vec<i64>,
-    ) -> Result<Resolved, String> {
+        retry_times: &mut Vec<i64>,
+    ) -> Result<ResolvedImport, String> {
         let from = self.ids.get(&import.account);
         let found = from.and_then(|id| Some((*id, self.accounts[id.index()].token.clone()?)));
         let Some((from, exporter)) = found else {
-            times.push(self.now.saturating_add(RETRY_SECONDS));
+            retry_times.push(self.now.saturating_add(RETRY_SECONDS));
             return Err("the account is not known".to_owned());
         };
         let text = |text: &String| (!text.is_empty()).then(|| text.clone());
-        let local = text(&import.local_subject);
+        let local_subject = text(&import.local_subject);
         let (kind, prefix) = match import.kind {
             Some(Kind::Stream) => {
-                let prefix = text(&import.to).filter(|_| local.is_none());
-                (ImportKind::Stream { to: local }, prefix)
+                let prefix = text(&import.to).filter(|_| local_subject.is_none());
+                (ImportKind::Stream { to: local_subject }, prefix)
             }
             Some(Kind::Service) => {
                 let kind = ImportKind::Service {
-                    to: local.or_else(|| Some(import.subject.clone())),
+                    to: local_subject.or_else(|| Some(import.subject.clone())),
                     share: import.share,
                 };
                 (kind, None)
             }
             None => return Err("it is neither a stream nor a service".to_owned()),
         };
-        let wanted = Wanted {
+        let request = ImportRequest {
             importer: self.id,
             exporter: from,
             subject: import.exported_subject(),
@@ -257,17 +268,17 @@ impl AccountBuilder<'_> {
             kind: &kind,
             allow_trace: import.allow_trace,
         };
-        if let Some(place) = self.crossings.deciding(&wanted)? {
-            let export = &self.accounts[from.index()].exports[place];
+        if let Some(index) = self.export_index.find_export(&request)? {
+            let export = &self.accounts[from.index()].exports[index];
             let exports = &exporter.claims.claims.exports;
             let mut claimed = exports
                 .iter()
-                .filter(|one| one.kind == import.kind && needs_token(one));
+                .filter(|entry| entry.kind == import.kind && needs_token(entry));
             if let Some(claimed) = claimed.find(|claimed| claimed.subject == export.subject) {
-                self.check_activation(import, &exporter, claimed, times)?;
+                self.check_activation(import, &exporter, claimed, retry_times)?;
             }
         }
-        self.crossings.resolve(self.accounts, &wanted)
+        self.export_index.resolve(self.accounts, &request)
     }
 
     /// Checks the activation token that the exporter issued to the importer. The validation of the
@@ -277,20 +288,20 @@ impl AccountBuilder<'_> {
         import: &claims::Import,
         exporter: &TrustedAccount,
         export: &claims::Export,
-        times: &mut Vec<i64>,
+        retry_times: &mut Vec<i64>,
     ) -> Result<(), String> {
         if import.token.is_empty() {
             return Err("it needs an activation token".to_owned());
         }
         let token = Token::activation(&import.token).map_err(|error| error.to_string())?;
-        let is_known = token.exporter() == exporter.claims.base.subject
-            && (token.claims.issuer_account.is_empty() || exporter.knows(&token.base.issuer));
-        if !is_known {
+        let is_signed = token.exporter() == exporter.claims.base.subject
+            && (token.claims.issuer_account.is_empty() || exporter.is_signer(&token.base.issuer));
+        if !is_signed {
             return Err("the exporting account has not signed the activation token".to_owned());
         }
-        times.extend([token.base.not_before, token.base.expires.saturating_add(1)]);
+        retry_times.extend([token.base.not_before, token.base.expires.saturating_add(1)]);
         let issues = token.issues(self.now);
-        if issues.are_blocking() {
+        if issues.has_blocking() {
             return Err(format!("activation token: {issues}"));
         }
         if is_revoked(export, &token) {
@@ -319,7 +330,7 @@ fn export_kind(export: &claims::Export) -> Option<ExportKind> {
     let threshold = u64::try_from(export.response_threshold).unwrap_or(0);
     let latency = export.service_latency.as_ref();
     Some(ExportKind::Service {
-        responses: match export.responses()? {
+        responses: match export.parsed_response_type()? {
             ResponseType::Singleton => ResponseKind::Singleton,
             ResponseType::Stream => ResponseKind::Stream,
             ResponseType::Chunked => ResponseKind::Chunked,
@@ -352,24 +363,24 @@ fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
         return None;
     }
     if limits.tiered_limits.is_empty() {
-        return Some(plain_limits(&limits.jetstream));
+        return Some(untiered_limits(&limits.jetstream));
     }
     JetstreamLimits::tiered(|replicas| {
         let tier = limits.tiered_limits.get(&format!("R{replicas}"));
-        tier.map(plain_limits)
+        tier.map(untiered_limits)
     })
 }
 
-fn plain_limits(limits: &claims::JetstreamLimits) -> JetstreamLimits {
-    let unless_zero = |limit: i64| if limit > 0 { limit } else { -1 };
+fn untiered_limits(limits: &claims::JetstreamLimits) -> JetstreamLimits {
+    let or_unlimited = |limit: i64| if limit > 0 { limit } else { -1 };
     JetstreamLimits {
         max_memory: limits.mem_storage,
         max_storage: limits.disk_storage,
         max_streams: limits.streams,
         max_consumers: limits.consumer,
-        max_ack_pending: unless_zero(limits.max_ack_pending),
-        memory_max_stream_bytes: unless_zero(limits.mem_max_stream_bytes),
-        storage_max_stream_bytes: unless_zero(limits.disk_max_stream_bytes),
+        max_ack_pending: or_unlimited(limits.max_ack_pending),
+        memory_max_stream_bytes: or_unlimited(limits.mem_max_stream_bytes),
+        storage_max_stream_bytes: or_unlimited(limits.disk_max_stream_bytes),
         max_bytes_required: limits.max_bytes_required,
         ..JetstreamLimits::default()
     }
@@ -377,10 +388,10 @@ fn plain_limits(limits: &claims::JetstreamLimits) -> JetstreamLimits {
 
 fn mappings(account: &claims::Account) -> impl Iterator<Item = Mapping> {
     account.mappings.iter().map(|(source, destinations)| {
-        let destinations = destinations.iter().map(|to| Destination {
-            subject: to.subject.clone(),
-            weight: to.weight(),
-            cluster: (!to.cluster.is_empty()).then(|| to.cluster.clone()),
+        let destinations = destinations.iter().map(|destination| Destination {
+            subject: destination.subject.clone(),
+            weight: destination.weight(),
+            cluster: (!destination.cluster.is_empty()).then(|| destination.cluster.clone()),
         });
         Mapping {
             source: source.clone(),
@@ -395,17 +406,21 @@ fn mappings(account: &claims::Account) -> impl Iterator<Item = Mapping> {
 /// The first mapping that would be omitted, with the reason.
 pub fn check_mappings(account: &claims::Account) -> Result<(), String> {
     mappings(account).try_for_each(|mapping| {
-        check_mapping(&mapping).map_err(|why| format!("mapping {}: {why}", shown(&mapping.source)))
+        check_mapping(&mapping)
+            .map_err(|reason| format!("mapping {}: {reason}", quote_value(&mapping.source)))
     })
 }
 
 /// Validates a mapping. The same check runs again when the account's mappings are compiled.
 fn check_mapping(mapping: &Mapping) -> Result<(), String> {
-    let destinations = mapping.destinations.iter().map(|to| subject::Destination {
-        subject: &to.subject,
-        weight: to.weight,
-        cluster: to.cluster.as_deref(),
-    });
+    let destinations = mapping
+        .destinations
+        .iter()
+        .map(|destination| subject::Destination {
+            subject: &destination.subject,
+            weight: destination.weight,
+            cluster: destination.cluster.as_deref(),
+        });
     let destinations: Vec<_> = destinations.collect();
     let added = Mappings::default().add(&mapping.source, &destinations, None);
     added.map_err(|error| error.to_string())

@@ -4,7 +4,7 @@
 //! signing keys changed.
 
 use super::account::AccountBuilder;
-use super::promised::ReservedStorage;
+use super::reserved_storage::ReservedStorage;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -13,35 +13,35 @@ use trunkline_configuration::config::crossings::{ExportIndex, Imports};
 use trunkline_configuration::model::{Account, TrustedAccount};
 
 #[derive(Debug)]
-pub(super) struct Loaded {
+pub(super) struct LoadedAccounts {
     /// Indexed by account ID, which is stable for the lifetime of the process.
     accounts: Vec<Account>,
     ids: HashMap<String, AccountId>,
     /// The importers of each account, by the exporter's key. The exporter need not be loaded.
     importers: HashMap<String, BTreeSet<AccountId>>,
-    crossings: ExportIndex,
+    export_index: ExportIndex,
     imports: Imports,
-    promised: ReservedStorage,
+    reserved: ReservedStorage,
     /// Accounts to rebuild, each with the version that the shards currently have.
     outdated: BTreeMap<AccountId, Account>,
     /// The times at which imports may resolve differently, indexed by time and by account.
     timers: BTreeSet<(i64, AccountId)>,
-    timer_of: BTreeMap<AccountId, i64>,
+    timer_by_account: BTreeMap<AccountId, i64>,
 }
 
-impl Loaded {
-    pub(super) fn new(options: &Options) -> Loaded {
+impl LoadedAccounts {
+    pub(super) fn new(options: &Options) -> LoadedAccounts {
         let names = options.accounts.iter().map(|account| account.name.clone());
-        Loaded {
+        LoadedAccounts {
             accounts: options.accounts.clone(),
             ids: names.zip((0..).map(AccountId)).collect(),
             importers: HashMap::new(),
-            crossings: ExportIndex::new(!options.no_system_account),
+            export_index: ExportIndex::new(!options.no_system_account),
             imports: Imports::default(),
-            promised: ReservedStorage::default(),
+            reserved: ReservedStorage::default(),
             outdated: BTreeMap::new(),
             timers: BTreeSet::new(),
-            timer_of: BTreeMap::new(),
+            timer_by_account: BTreeMap::new(),
         }
     }
 
@@ -62,24 +62,24 @@ impl Loaded {
     }
 
     /// Sets an account's JWT, or removes the account. Returns `false` if account IDs are exhausted.
-    pub(super) fn set(&mut self, key: &str, token: Option<Arc<TrustedAccount>>) -> bool {
-        let before = self.token(key).cloned();
-        if before == token {
+    pub(super) fn set_token(&mut self, key: &str, token: Option<Arc<TrustedAccount>>) -> bool {
+        let previous = self.token(key).cloned();
+        if previous == token {
             return true;
         }
-        let Some(id) = self.number(key) else {
+        let Some(id) = self.id_for(key) else {
             return false;
         };
-        self.outdate(id);
+        self.mark_outdated(id);
         // Rebuild the importers only if the part that they depend on has changed.
-        if before.as_deref().map(offers) != token.as_deref().map(offers) {
+        if previous.as_deref().map(exported_surface) != token.as_deref().map(exported_surface) {
             for importer in self.importers.get(key).cloned().unwrap_or_default() {
-                self.outdate(importer);
+                self.mark_outdated(importer);
             }
         }
-        for exporter in before.iter().flat_map(|before| before.exporters()) {
+        for exporter in previous.iter().flat_map(|previous| previous.exporters()) {
             let importers = self.importers.get_mut(exporter);
-            if importers.is_some_and(|all| all.remove(&id) && all.is_empty()) {
+            if importers.is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
                 self.importers.remove(exporter);
             }
         }
@@ -94,9 +94,9 @@ impl Loaded {
     }
 
     /// Marks an account to be rebuilt from its current JWT.
-    pub(super) fn renew(&mut self, key: &str) {
+    pub(super) fn mark_for_rebuild(&mut self, key: &str) {
         if let Some(id) = self.ids.get(key) {
-            self.outdate(*id);
+            self.mark_outdated(*id);
         }
     }
 
@@ -105,14 +105,14 @@ impl Loaded {
     }
 
     /// The accounts whose imports are due to be resolved again.
-    pub(super) fn due(&self, now: i64) -> Vec<String> {
+    pub(super) fn due_keys(&self, now: i64) -> Vec<String> {
         let due = self.timers.range(..=(now, AccountId::MAX));
         due.map(|(_, id)| self.accounts[id.index()].name.clone())
             .collect()
     }
 
     /// Rebuilds the outdated accounts. Returns the old and new versions of those that changed.
-    pub(super) fn make(
+    pub(super) fn rebuild(
         &mut self,
         options: &Options,
         now: i64,
@@ -120,14 +120,17 @@ impl Loaded {
         let outdated = std::mem::take(&mut self.outdated);
         // Add all exports before any import, so that the order of the accounts does not matter.
         for id in outdated.keys().copied() {
-            self.forget(id);
+            self.clear_account(id);
             let account = &mut self.accounts[id.index()];
             match account.token.clone() {
-                Some(token) => self.maker(id, &token, now).0.without_imports(options),
+                Some(token) => self
+                    .builder(id, &token, now)
+                    .0
+                    .build_without_imports(options),
                 None => {
                     // Releasing storage cannot fail.
-                    let _ = self.promised.change(account.jetstream, None, None);
-                    *account = former(&account.name);
+                    let _ = self.reserved.update(account.jetstream, None, None);
+                    *account = removed_account(&account.name);
                 }
             }
         }
@@ -135,76 +138,76 @@ impl Loaded {
             let Some(token) = self.accounts[id.index()].token.clone() else {
                 continue;
             };
-            let (mut maker, imports) = self.maker(id, &token, now);
-            if let Some(at) = maker.add_imports(imports, options) {
+            let (mut builder, imports) = self.builder(id, &token, now);
+            if let Some(at) = builder.add_imports(imports, options) {
                 self.timers.insert((at, id));
-                self.timer_of.insert(id, at);
+                self.timer_by_account.insert(id, at);
             }
         }
         let changed = outdated
             .into_iter()
-            .filter(|(id, was)| self.accounts[id.index()] != *was);
+            .filter(|(id, previous)| self.accounts[id.index()] != *previous);
         changed
-            .map(|(id, was)| (id, was, self.accounts[id.index()].clone()))
+            .map(|(id, previous)| (id, previous, self.accounts[id.index()].clone()))
             .collect()
     }
 
-    fn maker<'a>(
+    fn builder<'a>(
         &'a mut self,
         id: AccountId,
         token: &'a Arc<TrustedAccount>,
         now: i64,
     ) -> (AccountBuilder<'a>, &'a mut Imports) {
-        let maker = AccountBuilder {
+        let builder = AccountBuilder {
             id,
             token,
             accounts: &mut self.accounts,
             ids: &self.ids,
-            crossings: &mut self.crossings,
-            promised: &mut self.promised,
+            export_index: &mut self.export_index,
+            reserved: &mut self.reserved,
             now,
         };
-        (maker, &mut self.imports)
+        (builder, &mut self.imports)
     }
 
     /// Forgets the exports, the imports and the timer of an account.
-    fn forget(&mut self, id: AccountId) {
-        self.crossings.forget(id);
+    fn clear_account(&mut self, id: AccountId) {
+        self.export_index.remove_account(id);
         self.imports
             .replace::<()>(&mut self.accounts, id, Vec::new());
-        if let Some(at) = self.timer_of.remove(&id) {
+        if let Some(at) = self.timer_by_account.remove(&id) {
             self.timers.remove(&(at, id));
         }
     }
 
-    fn outdate(&mut self, id: AccountId) {
+    fn mark_outdated(&mut self, id: AccountId) {
         self.outdated
             .entry(id)
             .or_insert_with(|| self.accounts[id.index()].clone());
     }
 
-    fn number(&mut self, key: &str) -> Option<AccountId> {
+    fn id_for(&mut self, key: &str) -> Option<AccountId> {
         if let Some(id) = self.ids.get(key) {
             return Some(*id);
         }
-        let id = AccountId::at(self.accounts.len())?;
+        let id = AccountId::from_index(self.accounts.len())?;
         self.ids.insert(key.to_owned(), id);
-        self.accounts.push(former(key));
+        self.accounts.push(removed_account(key));
         Some(id)
     }
 }
 
 /// The part of a JWT that affects other accounts' imports.
-fn offers(token: &TrustedAccount) -> impl PartialEq {
+fn exported_surface(token: &TrustedAccount) -> impl PartialEq {
     let claims = &token.claims.claims;
     (&claims.exports, &claims.signing_keys, token.is_strict)
 }
 
 /// A placeholder that keeps the ID of an account that is removed or not built yet.
-fn former(key: &str) -> Account {
+fn removed_account(key: &str) -> Account {
     Account {
         name: key.to_owned(),
-        is_former: true,
+        is_removed: true,
         ..Account::default()
     }
 }

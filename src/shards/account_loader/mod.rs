@@ -23,7 +23,7 @@
 
 mod account;
 mod loaded;
-mod promised;
+mod reserved_storage;
 
 #[cfg(test)]
 #[allow(dead_code, reason = "other tests use the rest")]
@@ -33,7 +33,7 @@ mod minted;
 mod tests;
 
 pub use account::check_mappings;
-use loaded::Loaded;
+use loaded::LoadedAccounts;
 use nkeys::KeyPairType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,37 +54,37 @@ const REQUIRED_RETRY_SECONDS: i64 = 5;
 /// Loads and tracks all accounts. `W` identifies a login or request that waits for one.
 #[derive(Debug)]
 pub struct AccountLoader<W> {
-    loaded: Loaded,
+    loaded: LoadedAccounts,
     /// Loads in progress, keyed by the requested account.
     loads: BTreeMap<String, Load<W>>,
     waiter_count: usize,
     /// Fetches in flight, by account key. Each has a ticket (a number that identifies the fetch),
     /// and the keys of the loads that wait for it.
     fetching: BTreeMap<String, (u64, Vec<String>)>,
-    fetches: Vec<Fetch>,
-    tickets: u64,
+    queued_fetches: Vec<Fetch>,
+    last_ticket: u64,
     /// Fetched JWTs whose loads still wait for other JWTs.
-    arrived: BTreeMap<String, Arc<TrustedAccount>>,
+    fetched_tokens: BTreeMap<String, Arc<TrustedAccount>>,
     /// A negative cache for the current second: accounts that were not found, with the reason.
     misses: BTreeMap<String, String>,
     now: i64,
     /// The account that has a placeholder JWT, and when to query the resolver again.
-    stand_in: Option<(String, i64)>,
+    placeholder: Option<(String, i64)>,
     /// Accounts from [`AccountLoader::require`] that may still be missing, and when to retry them.
     required: BTreeSet<String>,
-    required_at: Option<i64>,
+    required_retry_at: Option<i64>,
     /// Waiters to release with the next changes.
-    ready: Vec<(W, Outcome)>,
+    ready: Vec<(W, LoadResult)>,
     /// Changes that are deferred until all shards have the new accounts from the previous changes.
-    held_back: Changes<W>,
+    deferred: Changes<W>,
     /// Each account's omissions (invalid parts of its JWT that are ignored) that have not been
     /// logged yet.
-    unreported: BTreeMap<String, Vec<String>>,
+    unreported_omissions: BTreeMap<String, Vec<String>>,
     log: Vec<Record>,
 }
 
 /// Whether an account was loaded, or why not.
-pub type Outcome = Result<(), String>;
+pub type LoadResult = Result<(), String>;
 
 /// A request to fetch an account's JWT.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,35 +102,35 @@ pub struct Changes<W> {
     /// The accounts whose login rules have changed.
     pub logins: Vec<AccountId>,
     /// Waiters to resume once all shards have applied these changes.
-    pub waiters: Vec<(W, Outcome)>,
+    pub waiters: Vec<(W, LoadResult)>,
 }
 
 /// The load of an account, together with the accounts that it imports from.
 #[derive(Debug)]
 struct Load<W> {
     keys: BTreeSet<String>,
-    fetches: usize,
+    outstanding_fetches: usize,
     waiters: Vec<W>,
 }
 
 impl<W> AccountLoader<W> {
     pub fn new(options: &Options) -> AccountLoader<W> {
         AccountLoader {
-            loaded: Loaded::new(options),
+            loaded: LoadedAccounts::new(options),
             loads: BTreeMap::new(),
             waiter_count: 0,
             fetching: BTreeMap::new(),
-            fetches: Vec::new(),
-            tickets: 0,
-            arrived: BTreeMap::new(),
+            queued_fetches: Vec::new(),
+            last_ticket: 0,
+            fetched_tokens: BTreeMap::new(),
             misses: BTreeMap::new(),
             now: 0,
-            stand_in: None,
+            placeholder: None,
             required: BTreeSet::new(),
-            required_at: None,
+            required_retry_at: None,
             ready: Vec::new(),
-            held_back: Changes::default(),
-            unreported: BTreeMap::new(),
+            deferred: Changes::default(),
+            unreported_omissions: BTreeMap::new(),
             log: Vec::new(),
         }
     }
@@ -144,20 +144,23 @@ impl<W> AccountLoader<W> {
 
     /// When [`AccountLoader::take_changes`] next has timer-driven work.
     pub fn deadline(&self) -> Option<i64> {
-        let asks_at = self.stand_in.as_ref().map(|(_, at)| *at);
-        let times = [self.loaded.deadline(), asks_at, self.required_at];
+        let retry_at = self.placeholder.as_ref().map(|(_, at)| *at);
+        let times = [self.loaded.deadline(), retry_at, self.required_retry_at];
         times.into_iter().flatten().min()
     }
 
     /// Gives the system account a placeholder JWT. The resolver is queried for the real one every
     /// second.
     pub fn use_placeholder_for(&mut self, key: &str) {
-        self.loaded.set(key, Some(TrustedAccount::stand_in(key)));
-        self.stand_in = Some((key.to_owned(), self.now.saturating_add(1)));
+        self.loaded
+            .set_token(key, Some(TrustedAccount::placeholder(key)));
+        self.placeholder = Some((key.to_owned(), self.now.saturating_add(1)));
     }
 
     pub fn has_placeholder(&self, key: &str) -> bool {
-        self.loaded.token(key).is_some_and(|one| one.is_stand_in())
+        self.loaded
+            .token(key)
+            .is_some_and(|token| token.is_placeholder())
     }
 
     /// The public nkeys of the accounts in memory.
@@ -174,10 +177,10 @@ impl<W> AccountLoader<W> {
     }
 
     /// Loads an account for a client, or fails the waiter if the limits are reached.
-    pub fn want(&mut self, key: &str, waiter: W) {
+    pub fn request_load(&mut self, key: &str, waiter: W) {
         if self.loads.len() >= LOADS_MAX || self.waiter_count >= WAITERS_MAX {
-            let why = account_errors::TOO_MANY.to_owned();
-            return self.ready.push((waiter, Err(why)));
+            let reason = account_errors::TOO_MANY.to_owned();
+            return self.ready.push((waiter, Err(reason)));
         }
         self.load(key, Some(waiter));
     }
@@ -189,7 +192,7 @@ impl<W> AccountLoader<W> {
         if is_missing && is_public_key(key, &KeyPairType::Account) {
             self.required.insert(key.to_owned());
             let at = self.now.saturating_add(REQUIRED_RETRY_SECONDS);
-            self.required_at.get_or_insert(at);
+            self.required_retry_at.get_or_insert(at);
             self.load(key, None);
         }
     }
@@ -199,13 +202,13 @@ impl<W> AccountLoader<W> {
         let is_new = !self.loads.contains_key(key);
         let load = self.loads.entry(key.to_owned()).or_insert_with(|| Load {
             keys: BTreeSet::new(),
-            fetches: 0,
+            outstanding_fetches: 0,
             waiters: Vec::new(),
         });
         self.waiter_count += usize::from(waiter.is_some());
         load.waiters.extend(waiter);
         if is_new {
-            self.explore(key, vec![key.to_owned()]);
+            self.extend_load(key, vec![key.to_owned()]);
         }
     }
 
@@ -220,80 +223,88 @@ impl<W> AccountLoader<W> {
         let key = token.key().to_owned();
         let exporters = exporters(&token);
         if self.loaded.token(&key).is_some() {
-            self.loaded.set(&key, Some(Arc::clone(&token)));
+            self.loaded.set_token(&key, Some(Arc::clone(&token)));
         }
-        self.arrive(&key, Ok(token));
+        self.record_result(&key, Ok(token));
         self.load(&key, None);
-        self.explore(&key, exporters);
+        self.extend_load(&key, exporters);
     }
 
     /// Clears the negative cache entry of an unused account for which the resolver now has a JWT.
-    pub fn forget_miss(&mut self, key: &str) {
+    pub fn clear_miss(&mut self, key: &str) {
         self.misses.remove(key);
     }
 
     pub fn remove(&mut self, key: &str) {
-        self.loaded.set(key, None);
+        self.loaded.set_token(key, None);
         self.required.remove(key);
-        self.arrive(key, Err("account missing".to_owned()));
+        self.record_result(key, Err("account missing".to_owned()));
     }
 
     /// Rebuilds all accounts, because the options have changed.
-    pub fn renew_all(&mut self) {
+    pub fn rebuild_all(&mut self) {
         for key in self.loaded.keys() {
-            self.loaded.renew(&key);
+            self.loaded.mark_for_rebuild(&key);
         }
     }
 
     pub fn take_fetches(&mut self) -> Vec<Fetch> {
-        std::mem::take(&mut self.fetches)
+        std::mem::take(&mut self.queued_fetches)
     }
 
     /// Whether the result of a fetch is still wanted.
-    pub fn awaits(&self, fetch: &Fetch) -> bool {
+    pub fn is_pending(&self, fetch: &Fetch) -> bool {
         self.fetching
             .get(&fetch.key)
             .is_some_and(|(ticket, _)| *ticket == fetch.ticket)
     }
 
     /// Handles the result of a fetch. The JWT must belong to the requested account.
-    pub fn fetched(&mut self, fetch: &Fetch, result: Result<Arc<TrustedAccount>, String>) {
-        if self.awaits(fetch) {
-            self.arrive(&fetch.key, result);
+    pub fn handle_fetch_result(
+        &mut self,
+        fetch: &Fetch,
+        result: Result<Arc<TrustedAccount>, String>,
+    ) {
+        if self.is_pending(fetch) {
+            self.record_result(&fetch.key, result);
         }
     }
 
     /// Returns the next changes. All shards must have applied the previous ones.
     pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
         self.replace_placeholder();
-        if self.required_at.take_if(|at| *at <= self.now).is_some() {
+        if self
+            .required_retry_at
+            .take_if(|at| *at <= self.now)
+            .is_some()
+        {
             for key in std::mem::take(&mut self.required) {
                 self.require(&key);
             }
         }
-        for key in self.loaded.due(self.now) {
-            self.loaded.renew(&key);
+        for key in self.loaded.due_keys(self.now) {
+            self.loaded.mark_for_rebuild(&key);
             self.load(&key, None);
         }
-        let mut changes = std::mem::take(&mut self.held_back);
-        for (id, before, account) in self.loaded.make(options, self.now) {
-            if account.omissions != before.omissions {
-                self.unreported
-                    .insert(account.name.clone(), account.omissions.clone());
+        let mut changes = std::mem::take(&mut self.deferred);
+        for (id, previous, account) in self.loaded.rebuild(options, self.now) {
+            if account.ignored_settings != previous.ignored_settings {
+                self.unreported_omissions
+                    .insert(account.name.clone(), account.ignored_settings.clone());
             }
             // Clients may log in to a new account only after all shards have it, so defer its login
             // rules.
-            match before.token {
+            match previous.token {
                 Some(_) => changes.logins.push(id),
-                None => self.held_back.logins.push(id),
+                None => self.deferred.logins.push(id),
             }
             changes.accounts.push((id, account));
         }
         self.report_omissions();
-        if self.held_back.logins.is_empty() {
+        if self.deferred.logins.is_empty() {
             changes.waiters.append(&mut self.ready)
         } else {
-            self.held_back.waiters.append(&mut self.ready)
+            self.deferred.waiters.append(&mut self.ready)
         }
         changes
     }
@@ -305,7 +316,7 @@ impl<W> AccountLoader<W> {
     /// Logs the omissions of accounts. This is deferred while an account's exporters are being
     /// fetched, because its imports are only missing until then.
     fn report_omissions(&mut self) {
-        self.unreported.retain(|key, lines| {
+        self.unreported_omissions.retain(|key, lines| {
             let is_loading = self.loads.contains_key(key);
             if !is_loading {
                 self.log
@@ -316,96 +327,100 @@ impl<W> AccountLoader<W> {
     }
 
     fn replace_placeholder(&mut self) {
-        let Some((key, mut asks_at)) = self.stand_in.take() else {
+        let Some((key, mut retry_at)) = self.placeholder.take() else {
             return;
         };
         if !self.has_placeholder(&key) {
             let text = "System account fetched and updated".to_owned();
             return self.log.push(Record::new(Level::Info, text));
         }
-        if asks_at <= self.now {
-            asks_at = self.now.saturating_add(1);
+        if retry_at <= self.now {
+            retry_at = self.now.saturating_add(1);
             self.load(&key, None);
         }
-        self.stand_in = Some((key, asks_at));
+        self.placeholder = Some((key, retry_at));
     }
 
     /// Records the result for an account, and advances the loads that wait for it.
-    fn arrive(&mut self, key: &str, result: Result<Arc<TrustedAccount>, String>) {
-        let next = result.as_deref().map(exporters).unwrap_or_default();
+    fn record_result(&mut self, key: &str, result: Result<Arc<TrustedAccount>, String>) {
+        let exporter_keys = result.as_deref().map(exporters).unwrap_or_default();
         self.misses.remove(key);
-        self.arrived.remove(key);
+        self.fetched_tokens.remove(key);
         let miss = match result {
             Ok(token) => {
                 let has_expired = token.claims.base.has_expired(self.now);
-                self.arrived.insert(key.to_owned(), token);
+                self.fetched_tokens.insert(key.to_owned(), token);
                 has_expired.then(|| account_errors::EXPIRED.to_owned())
             }
-            Err(why) => Some(why),
+            Err(reason) => Some(reason),
         };
-        self.misses.extend(miss.map(|why| (key.to_owned(), why)));
+        self.misses
+            .extend(miss.map(|reason| (key.to_owned(), reason)));
         let (_, waiting) = self.fetching.remove(key).unwrap_or_default();
-        for wanted in waiting {
-            if let Some(load) = self.loads.get_mut(&wanted) {
-                load.fetches -= 1;
+        for root_key in waiting {
+            if let Some(load) = self.loads.get_mut(&root_key) {
+                load.outstanding_fetches -= 1;
             }
-            self.explore(&wanted, next.clone());
+            self.extend_load(&root_key, exporter_keys.clone());
         }
     }
 
-    /// Adds accounts to the load of `wanted`, and finishes the load if no fetch is outstanding.
-    fn explore(&mut self, wanted: &str, mut keys: Vec<String>) {
-        let Some(mut load) = self.loads.remove(wanted) else {
+    /// Adds accounts to the load of `root_key`, and finishes the load if no fetch is outstanding.
+    fn extend_load(&mut self, root_key: &str, mut keys: Vec<String>) {
+        let Some(mut load) = self.loads.remove(root_key) else {
             return;
         };
         while let Some(key) = keys.pop() {
             if !is_public_key(&key, &KeyPairType::Account) || !load.keys.insert(key.clone()) {
                 continue;
             }
-            match (self.arrived.get(&key), self.loaded.token(&key)) {
+            match (self.fetched_tokens.get(&key), self.loaded.token(&key)) {
                 (Some(token), _) => keys.extend(exporters(token)),
                 // An exporter that is already in memory needs no fetch.
-                (None, Some(_)) if key != wanted => {}
+                (None, Some(_)) if key != root_key => {}
                 (None, Some(token))
-                    if !token.claims.base.has_expired(self.now) && !token.is_stand_in() =>
+                    if !token.claims.base.has_expired(self.now) && !token.is_placeholder() =>
                 {
                     keys.extend(exporters(token))
                 }
-                _ if self.misses.get(&key).is_some_and(|why| !is_failure(why)) => {}
+                _ if self
+                    .misses
+                    .get(&key)
+                    .is_some_and(|reason| !is_resolver_failure(reason)) => {}
                 _ => {
-                    load.fetches += 1;
-                    self.fetch(key, wanted);
+                    load.outstanding_fetches += 1;
+                    self.fetch(key, root_key);
                 }
             }
         }
-        if load.fetches == 0 {
-            return self.finish(wanted, load);
+        if load.outstanding_fetches == 0 {
+            return self.finish_load(root_key, load);
         }
-        self.loads.insert(wanted.to_owned(), load);
+        self.loads.insert(root_key.to_owned(), load);
     }
 
-    fn fetch(&mut self, key: String, wanted: &str) {
+    fn fetch(&mut self, key: String, root_key: &str) {
         let (_, waiting) = self.fetching.entry(key.clone()).or_insert_with(|| {
-            self.tickets += 1;
-            self.fetches.push(Fetch {
+            self.last_ticket += 1;
+            self.queued_fetches.push(Fetch {
                 key,
-                ticket: self.tickets,
+                ticket: self.last_ticket,
             });
-            (self.tickets, Vec::new())
+            (self.last_ticket, Vec::new())
         });
-        waiting.push(wanted.to_owned());
+        waiting.push(root_key.to_owned());
     }
 
-    fn finish(&mut self, wanted: &str, load: Load<W>) {
+    fn finish_load(&mut self, root_key: &str, load: Load<W>) {
         for key in load.keys {
-            if let Some(token) = self.arrived.remove(&key)
-                && !self.loaded.set(&key, Some(token))
+            if let Some(token) = self.fetched_tokens.remove(&key)
+                && !self.loaded.set_token(&key, Some(token))
             {
                 self.misses
                     .insert(key, "there are too many accounts".to_owned());
             }
         }
-        let outcome = self.misses.get(wanted).cloned().map_or(Ok(()), Err);
+        let outcome = self.misses.get(root_key).cloned().map_or(Ok(()), Err);
         self.waiter_count -= load.waiters.len();
         self.ready.extend(
             load.waiters
@@ -416,8 +431,8 @@ impl<W> AccountLoader<W> {
 }
 
 /// Whether a URL resolver failed, as opposed to reporting that the account does not exist.
-fn is_failure(why: &str) -> bool {
-    why.starts_with(account_errors::NOT_FETCHED) && !why.ends_with("404 Not Found")
+fn is_resolver_failure(reason: &str) -> bool {
+    reason.starts_with(account_errors::NOT_FETCHED) && !reason.ends_with("404 Not Found")
 }
 
 fn exporters(token: &TrustedAccount) -> Vec<String> {
@@ -426,7 +441,7 @@ fn exporters(token: &TrustedAccount) -> Vec<String> {
 
 impl<W> Changes<W> {
     /// Whether the shards have nothing to do.
-    pub fn are_none(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.accounts.is_empty() && self.logins.is_empty()
     }
 }

@@ -78,7 +78,7 @@ impl World {
         if self.loader.is_in_use(&key) {
             self.loader.update(token)
         } else {
-            self.loader.forget_miss(&key)
+            self.loader.clear_miss(&key)
         }
     }
 
@@ -99,17 +99,17 @@ impl World {
         if let Some(place) = place.checked_rem(self.under_way.len()) {
             let (fetch, found) = self.under_way.remove(place);
             self.loader
-                .fetched(&fetch, found.ok_or_else(|| "not found".to_owned()));
+                .handle_fetch_result(&fetch, found.ok_or_else(|| "not found".to_owned()));
         }
     }
 
     /// Runs until idle. Returns the waiters that were resumed.
-    fn settle(&mut self) -> Vec<(usize, Outcome)> {
+    fn settle(&mut self) -> Vec<(usize, LoadResult)> {
         let mut waiters = Vec::new();
         loop {
             let mut changes = self.step();
             waiters.append(&mut changes.waiters);
-            if changes.are_none() && self.under_way.is_empty() {
+            if changes.is_empty() && self.under_way.is_empty() {
                 return waiters;
             }
             self.end_fetch(0);
@@ -121,7 +121,7 @@ impl World {
         let accounts = self.settings.accounts.iter();
         accounts
             .map(|(_, account)| account.model())
-            .find(|account| account.name == key && !account.is_former)
+            .find(|account| account.name == key && !account.is_removed)
     }
 
     fn lets_in(&self, number: usize) -> bool {
@@ -145,9 +145,9 @@ fn clients_get_in_when_all_shards_have_the_account_and_its_exporters() {
     for (number, from) in [(0, 1), (1, 2), (2, 0), (3, 0)] {
         world.push(number, claims(number, true, &[from]));
     }
-    world.loader.want(&key(0), 0);
+    world.loader.request_load(&key(0), 0);
     for _ in 0..3 {
-        assert!(world.step().are_none());
+        assert!(world.step().is_empty());
         world.end_fetch(0);
     }
     let first = world.step();
@@ -192,7 +192,9 @@ fn the_import_that_closes_a_cycle_is_left_out() {
         world.settle();
     }
     let accounts = (0..3).filter_map(|number| world.account(number));
-    let omissions: Vec<&String> = accounts.flat_map(|account| &account.omissions).collect();
+    let omissions: Vec<&String> = accounts
+        .flat_map(|account| &account.ignored_settings)
+        .collect();
     assert!(
         matches!(omissions[..], [one] if one.ends_with("import forms a cycle")),
         "{omissions:?}"
@@ -225,7 +227,7 @@ fn a_missing_exporter_is_fetched_again_later() {
     world.loader.load(&key(0), None);
     world.settle();
     world.stored.append(&mut hidden);
-    world.loader.want(&key(1), 1);
+    world.loader.request_load(&key(1), 1);
     assert_eq!(
         world.settle(),
         [(1, Err("not found".to_owned()))],
@@ -246,11 +248,11 @@ fn a_missing_exporter_is_fetched_again_later() {
 fn a_resolver_that_has_failed_is_asked_again_at_once() {
     for (status, fetches) in [("503 Service Unavailable", 1), ("404 Not Found", 0)] {
         let mut world = World::new();
-        world.loader.want(&key(0), 0);
+        world.loader.request_load(&key(0), 0);
         let fetch = world.loader.take_fetches().remove(0);
         let why = format!("{} <url>: {status}", account_errors::NOT_FETCHED);
-        world.loader.fetched(&fetch, Err(why));
-        world.loader.want(&key(0), 1);
+        world.loader.handle_fetch_result(&fetch, Err(why));
+        world.loader.request_load(&key(0), 1);
         assert_eq!(world.loader.take_fetches().len(), fetches, "{status}");
     }
 }
@@ -260,7 +262,7 @@ fn expensive_logins_beyond_the_limits_are_refused_at_once() {
     let keys: Vec<String> = (0..=LOADS_MAX).map(key).collect();
     for (accounts, limit) in [(1, WAITERS_MAX), (keys.len(), LOADS_MAX)] {
         let mut world = World::new();
-        (0..=limit).for_each(|number| world.loader.want(&keys[number % accounts], number));
+        (0..=limit).for_each(|number| world.loader.request_load(&keys[number % accounts], number));
         assert!(matches!(world.step().waiters[..], [(last, Err(_))] if last == limit));
     }
 }
@@ -290,14 +292,14 @@ proptest! {
                 }
                 3 => {
                     waiting += 1;
-                    world.loader.want(&key(number), number);
+                    world.loader.request_load(&key(number), number);
                 }
                 4 | 5 => world.end_fetch(number),
                 _ => waiting -= world.step().waiters.len(),
             }
         }
         prop_assert_eq!(world.settle().len(), waiting);
-        prop_assert!(world.loader.loads.is_empty() && world.loader.arrived.is_empty());
+        prop_assert!(world.loader.loads.is_empty() && world.loader.fetched_tokens.is_empty());
         for number in 0..ACCOUNTS {
             prop_assert_eq!(world.lets_in(number), world.account(number).is_some());
             let Some(account) = world.account(number) else { continue };

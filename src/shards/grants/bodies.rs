@@ -4,7 +4,7 @@
 //! nats-server folds the case of field names by Unicode rules and merges repeated fields, so bodies
 //! with non-ASCII or repeated field names are rejected.
 
-use super::{Judged, Stop};
+use super::{AuthResult, NotAllowed};
 use serde::de::{
     Deserialize, DeserializeOwned, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
@@ -14,19 +14,20 @@ use std::fmt;
 use trunkline_jetstream::errors::INVALID_JSON;
 use trunkline_jetstream::json::{self, UnknownFields};
 
-pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Judged<T> {
-    let invalid = |why: String| Stop::Refuse(INVALID_JSON.with(why));
+pub(super) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> AuthResult<T> {
+    let invalid = |reason: String| NotAllowed::Reject(INVALID_JSON.with(reason));
     let request = json::read(body, UnknownFields::Ignore).map_err(invalid)?;
     if !body.trim_ascii().is_empty() {
-        serde_json::from_slice::<Unambiguous>(body).map_err(|why| invalid(why.to_string()))?;
+        serde_json::from_slice::<Unambiguous>(body)
+            .map_err(|reason| invalid(reason.to_string()))?;
     }
     Ok(request)
 }
 
 /// Parses an optional request body.
-pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
+pub(super) fn parse_optional_body<T: DeserializeOwned + Default>(body: &[u8]) -> AuthResult<T> {
     if json::has_options(body) {
-        read(body)
+        parse_body(body)
     } else {
         Ok(T::default())
     }
@@ -35,7 +36,7 @@ pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
 /// Replaces one field in a body that `parse_body` has accepted.
 pub(super) fn with_field(body: &[u8], name: &str, value: Value) -> Vec<u8> {
     let mut fields: Map<String, Value> = serde_json::from_slice(body).unwrap_or_default();
-    fields.retain(|own, _| !own.eq_ignore_ascii_case(name));
+    fields.retain(|key, _| !key.eq_ignore_ascii_case(name));
     fields.insert(name.to_owned(), value);
     json::write(&fields)
 }
@@ -44,24 +45,24 @@ pub(super) fn with_field(body: &[u8], name: &str, value: Value) -> Vec<u8> {
 struct Unambiguous;
 
 impl<'de> Deserialize<'de> for Unambiguous {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Unambiguous, D::Error> {
-        from.deserialize_any(Unambiguous)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Unambiguous, D::Error> {
+        deserializer.deserialize_any(Unambiguous)
     }
 }
 
 impl<'de> Visitor<'de> for Unambiguous {
     type Value = Unambiguous;
 
-    fn expecting(&self, into: &mut fmt::Formatter<'_>) -> fmt::Result {
-        into.write_str("JSON")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("JSON")
     }
 
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<Unambiguous, M::Error> {
         let mut names = BTreeSet::new();
         while let Some(name) = map.next_key::<String>()? {
             if !name.is_ascii() || !names.insert(name.to_ascii_lowercase()) {
-                let why = format_args!("the field {name:.64} is repeated, or is not ASCII");
-                return Err(Error::custom(why));
+                let reason = format_args!("the field {name:.64} is repeated, or is not ASCII");
+                return Err(Error::custom(reason));
             }
             // Metadata keys are arbitrary user text, and authorization does not read them.
             if name.eq_ignore_ascii_case("metadata") {
@@ -121,7 +122,7 @@ mod tests {
             (r#"{"ſources":[{"name":"a"}]}"#, false),
         ] {
             assert_eq!(
-                read::<StreamConfig>(body.as_bytes()).is_ok(),
+                parse_body::<StreamConfig>(body.as_bytes()).is_ok(),
                 is_read,
                 "{body}"
             );

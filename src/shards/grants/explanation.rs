@@ -5,14 +5,14 @@
 
 use super::imports::mapped_subjects;
 use super::requests::rights_for;
-use super::{Attempt, Judge, Stop, without_domain};
+use super::{Authorizer, NotAllowed, PublishAttempt, without_domain};
 use trunkline_base::subject::covers;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{AssetGrant, AssetKind, Right};
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_routing::account::{Account, Accounts};
-use trunkline_routing::auth::grants::{is_whole, stream_of_put};
-use trunkline_routing::auth::{self, AckPrefix, Explanation, Identity, Operation, Topic};
+use trunkline_routing::auth::grants::{is_unrestricted, put_target_stream};
+use trunkline_routing::auth::{self, AckPrefix, Explanation, Identity, LookupTarget, Operation};
 
 /// Explains an operation of a user in `account`, whether or not the user has grants. Permissions
 /// apply to the subject after the account's mappings.
@@ -23,22 +23,23 @@ pub fn explain(
     options: &Options,
     operation: &Operation,
 ) -> Explanation {
-    let of =
+    let explain_one =
         |operation: &Operation| explain_mapped(identity, account, accounts, options, operation);
-    let subject = operation.published().unwrap_or_default().as_bytes();
+    let subject = operation.publish_subject().unwrap_or_default().as_bytes();
     let mapped = mapped_subjects(account, subject)
         .into_iter()
         .map(|subject| {
-            let mut one = of(&operation.on(&subject));
+            let mut explanation = explain_one(&operation.with_subject(&subject));
             let subject = String::from_utf8_lossy(&subject);
-            one.notes
+            explanation
+                .notes
                 .push(format!("a mapping changes the subject to {subject:?}"));
-            one
+            explanation
         });
     // `false` sorts first, so a denial of any mapped subject wins.
     mapped
         .min_by_key(|it| it.allowed)
-        .unwrap_or_else(|| of(operation))
+        .unwrap_or_else(|| explain_one(operation))
 }
 
 fn explain_mapped(
@@ -51,62 +52,70 @@ fn explain_mapped(
     let users = &options.auth;
     let mut explanation = auth::explain(identity, account.model(), users, operation);
     let permissions = identity.permissions.as_deref();
-    let (Some(permissions), Some(subject)) = (permissions, operation.published()) else {
+    let (Some(permissions), Some(subject)) = (permissions, operation.publish_subject()) else {
         return explanation;
     };
-    let sent = subject.as_bytes();
-    let judge = Judge::new(permissions, account, accounts, options);
-    let Some(judge) = judge.filter(|_| !permissions.denies_publish(sent)) else {
+    let sent_subject = subject.as_bytes();
+    let authorizer = Authorizer::new(permissions, account, accounts, options);
+    let Some(authorizer) = authorizer.filter(|_| !permissions.denies_publish(sent_subject)) else {
         return explanation;
     };
-    let plain = without_domain(sent, account);
-    let subject = plain.as_deref().unwrap_or(sent);
+    let subject_without_domain = without_domain(sent_subject, account);
+    let subject = subject_without_domain.as_deref().unwrap_or(sent_subject);
     if permissions.denies_publish(subject) {
-        return auth::explain(identity, account.model(), users, &operation.on(subject));
+        return auth::explain(
+            identity,
+            account.model(),
+            users,
+            &operation.with_subject(subject),
+        );
     }
-    let call = Call::of(subject);
+    let call = Call::parse(subject);
     let verdict = match call.filter(|call| depends_on_body(call.kind)) {
         Some(call) => {
             let rights = rights_for(&call);
-            let has_one = !judge.scope(call.stream, rights).is_empty();
-            judge
-                .plain_subject(sent)
-                .and_then(|_| judge.require(has_one, rights, call.stream))
+            let has_right = !authorizer.scope(call.stream, rights).is_empty();
+            authorizer
+                .normalize_subject(sent_subject)
+                .and_then(|_| authorizer.require(has_right, rights, call.stream))
         }
-        None => judge
-            .judge(Attempt {
-                subject: sent,
-                ..Attempt::default()
+        None => authorizer
+            .authorize(PublishAttempt {
+                subject: sent_subject,
+                ..PublishAttempt::default()
             })
             .map(drop),
     };
-    let grant = grant_for(&judge, subject, call.as_ref());
+    let grant = grant_for(&authorizer, subject, call.as_ref());
     // `place` is the location in the configuration of the rule that decided.
-    let is_listed = explanation.allowed && explanation.place.is_some();
+    let is_allowed_by_publish_rule = explanation.allowed && explanation.place.is_some();
     match &verdict {
-        Ok(()) if is_listed => return explanation,
-        Err(Stop::Refuse(error)) => {
+        Ok(()) if is_allowed_by_publish_rule => return explanation,
+        Err(NotAllowed::Reject(error)) => {
             let reason = error
                 .description
                 .trim_start_matches("permissions violation: ");
             explanation.allowed = false;
             explanation.reason = reason.to_owned();
         }
-        Ok(()) | Err(Stop::Ask(_)) => {
+        Ok(()) | Err(NotAllowed::NeedsLookup(_)) => {
             explanation.allowed = true;
             explanation.reason = match grant {
                 Some(grant) => format!("{} grants {}", grant.rule, grant.right.name()),
                 None if explanation.reason.starts_with("publish.allow has") => explanation.reason,
                 None => "every user with grants may ask this".to_owned(),
             };
-            let only = grant.filter(|it| !is_whole(it)).map(|it| &it.only);
-            (explanation.notes).extend(only.map(|only| format!("the grant is only for {only:?}")));
-            (explanation.notes).extend(condition(&verdict, call.as_ref()).map(str::to_owned));
+            let subjects = grant
+                .filter(|it| !is_unrestricted(it))
+                .map(|it| &it.patterns);
+            (explanation.notes)
+                .extend(subjects.map(|subjects| format!("the grant is only for {subjects:?}")));
+            (explanation.notes).extend(condition_note(&verdict, call.as_ref()).map(str::to_owned));
         }
     }
     explanation.place = None;
     if let Some(grant) = grant {
-        explanation.locate(&grant.rule, identity, account.model(), users);
+        explanation.locate_rule(&grant.rule, identity, account.model(), users);
     }
     explanation
 }
@@ -129,43 +138,52 @@ fn depends_on_body(kind: Kind) -> bool {
 
 /// The first grant that applies to a subject.
 fn grant_for<'a>(
-    judge: &Judge<'a>,
+    authorizer: &Authorizer<'a>,
     subject: &[u8],
     call: Option<&Call<'_>>,
 ) -> Option<&'a AssetGrant> {
-    let entries = || judge.grants.entries.iter();
-    let on = |stream: &str, rights: &[Right]| {
-        let with = |right: &Right| entries().find(|it| it.right == *right && it.is_for(stream));
-        rights.iter().find_map(with)
+    let entries = || authorizer.grants.entries.iter();
+    let find_grant = |stream: &str, rights: &[Right]| {
+        let find_by_right =
+            |right: &Right| entries().find(|it| it.right == *right && it.applies_to(stream));
+        rights.iter().find_map(find_by_right)
     };
     if let Some(call) = call {
-        return on(call.stream, rights_for(call));
-    } else if let Some((_, stream, _)) = AckPrefix::of(subject) {
-        return on(stream, &[Right::Consume, Right::Read]);
-    } else if let Some(stream) = stream_of_put(subject) {
-        return on(&stream, &[Right::Write]);
+        return find_grant(call.stream, rights_for(call));
+    } else if let Some((_, stream, _)) = AckPrefix::parse(subject) {
+        return find_grant(stream, &[Right::Consume, Right::Read]);
+    } else if let Some(stream) = put_target_stream(subject) {
+        return find_grant(&stream, &[Right::Write]);
     }
-    let writes = || entries().filter(|it| it.kind == AssetKind::Stream && it.right == Right::Write);
-    let names_it = writes().find(|it| it.only.iter().any(|it| covers(it.as_bytes(), subject)));
-    let is_other = judge.permissions.may_publish(subject) || subject.starts_with(b"$JS.");
-    names_it
-        .or_else(|| writes().find(|it| is_whole(it)))
-        .filter(|_| !is_other)
+    let write_grants =
+        || entries().filter(|it| it.kind == AssetKind::Stream && it.right == Right::Write);
+    let explicit_grant =
+        write_grants().find(|it| it.patterns.iter().any(|it| covers(it.as_bytes(), subject)));
+    let needs_no_grant =
+        authorizer.permissions.may_publish(subject) || subject.starts_with(b"$JS.");
+    explicit_grant
+        .or_else(|| write_grants().find(|it| is_unrestricted(it)))
+        .filter(|_| !needs_no_grant)
 }
 
-fn condition(verdict: &Result<(), Stop>, call: Option<&Call<'_>>) -> Option<&'static str> {
+fn condition_note(
+    verdict: &Result<(), NotAllowed>,
+    call: Option<&Call<'_>>,
+) -> Option<&'static str> {
     match verdict {
-        Err(Stop::Ask(Topic::StreamOf(_))) => {
+        Err(NotAllowed::NeedsLookup(LookupTarget::StreamForSubject(_))) => {
             Some("this applies if a stream that the user may write to has this subject")
         }
-        Err(Stop::Ask(Topic::Stream(_))) => {
+        Err(NotAllowed::NeedsLookup(LookupTarget::Stream(_))) => {
             Some("this applies if the stream has no other subjects")
         }
-        Err(Stop::Ask(Topic::Consumer(..))) => Some(
+        Err(NotAllowed::NeedsLookup(LookupTarget::Consumer(..))) => Some(
             "this applies if the grant covers the consumer's filters, and no other user owns \
                   it",
         ),
-        Err(Stop::Ask(Topic::List(..))) => Some("the list has only what the user may use"),
+        Err(NotAllowed::NeedsLookup(LookupTarget::List(..))) => {
+            Some("the list has only what the user may use")
+        }
         _ => (call.filter(|call| depends_on_body(call.kind)))
             .map(|_| "the body of the request is checked too, and a rejection gives the reason"),
     }

@@ -4,65 +4,71 @@
 //! Invariant: if there are too many imports to follow, the subject is assumed to lead to another
 //! account's JetStream.
 
-use super::Judge;
+use super::Authorizer;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{Mapped, Pattern, intersection};
 use trunkline_routing::account::{Account, ServiceImport};
-use trunkline_routing::auth::grants::{is_of_jetstream, is_ordinary};
+use trunkline_routing::auth::grants::{is_application_pattern, is_jetstream_subject};
 
 /// Maximum number of imports that are followed for one subject or pattern.
-const CROSSINGS_MAX: usize = 256;
+const MAX_HOPS: usize = 256;
 
 /// An exporting account, and the subject or pattern that a message has there.
-type Crossing = (AccountId, Box<[u8]>);
+type ImportHop = (AccountId, Box<[u8]>);
 
-impl Judge<'_> {
+impl Authorizer<'_> {
     pub(super) fn is_imported_jetstream(&self, subject: &[u8]) -> bool {
         // An account without JetStream may import one as its own, under the same subjects.
-        let is_own = is_of_jetstream(subject) && self.may_import_jetstream();
-        let is_closed = |there: &[u8]| is_of_jetstream(there) && !(is_own && there == subject);
-        self.reaches(subject, crossings_of_subject, is_closed)
+        let is_own = is_jetstream_subject(subject) && self.may_import_jetstream();
+        let is_forbidden = |remote_subject: &[u8]| {
+            is_jetstream_subject(remote_subject) && !(is_own && remote_subject == subject)
+        };
+        self.reaches(subject, hops_for_subject, is_forbidden)
     }
 
     /// Whether an import routes some JetStream subject to a JetStream other than the account's own.
     pub(super) fn imports_jetstream(&self) -> bool {
-        let takes_some =
-            |it: &&ServiceImport| is_of_jetstream(it.here()) || matches!(it.here()[0], b'*' | b'>');
-        let mut imports = self.account.services.iter().filter(takes_some);
-        imports.any(|it| it.here() != it.there() || !self.may_import_jetstream())
+        let may_match_jetstream = |it: &&ServiceImport| {
+            is_jetstream_subject(it.local_pattern()) || matches!(it.local_pattern()[0], b'*' | b'>')
+        };
+        let mut imports = self.account.services.iter().filter(may_match_jetstream);
+        imports
+            .any(|it| it.local_pattern() != it.exporter_pattern() || !self.may_import_jetstream())
     }
 
     /// Whether some subject of a pattern may lead to the JetStream of another account.
     pub(super) fn may_be_imported(&self, pattern: &[u8]) -> bool {
-        self.reaches(pattern, crossings_of_pattern, |there| !is_ordinary(there))
+        self.reaches(pattern, hops_for_pattern, |remote_subject| {
+            !is_application_pattern(remote_subject)
+        })
     }
 
     /// Follows the imports from the user's account, visiting each hop once. Returns whether it
-    /// reaches a subject for which `is_closed` holds.
+    /// reaches a subject for which `is_forbidden` holds.
     fn reaches(
         &self,
         start: &[u8],
-        crossings_of: fn(&Account, &[u8]) -> Vec<Crossing>,
-        is_closed: impl Fn(&[u8]) -> bool,
+        hops_for: fn(&Account, &[u8]) -> Vec<ImportHop>,
+        is_forbidden: impl Fn(&[u8]) -> bool,
     ) -> bool {
-        let mut all = crossings_of(self.account, start);
-        let mut followed = 0;
-        while let Some((exporter, there)) = all.get(followed) {
-            if is_closed(there) || all.len() > CROSSINGS_MAX {
+        let mut hops = hops_for(self.account, start);
+        let mut cursor = 0;
+        while let Some((exporter, remote_subject)) = hops.get(cursor) {
+            if is_forbidden(remote_subject) || hops.len() > MAX_HOPS {
                 return true;
             }
-            let mut further = Vec::new();
+            let mut next_hops = Vec::new();
             if let Some(account) = self.accounts.get(*exporter) {
-                further = crossings_of(account, there);
-                further.extend(
-                    mapped_subjects(account, there)
+                next_hops = hops_for(account, remote_subject);
+                next_hops.extend(
+                    mapped_subjects(account, remote_subject)
                         .into_iter()
                         .map(|it| (*exporter, it)),
                 );
             }
-            further.retain(|crossing| !all.contains(crossing));
-            all.append(&mut further);
-            followed += 1;
+            next_hops.retain(|hop| !hops.contains(hop));
+            hops.append(&mut next_hops);
+            cursor += 1;
         }
         false
     }
@@ -71,11 +77,12 @@ impl Judge<'_> {
 /// Every subject or pattern that an account's mappings can produce from `subject`.
 pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]>> {
     if Pattern::new(subject).is_some_and(|it| !it.is_literal()) {
-        let all = account.model().mappings.iter();
-        let overlapping = all.filter(|it| intersection(it.source.as_bytes(), subject).is_some());
+        let candidates = account.model().mappings.iter();
+        let overlapping =
+            candidates.filter(|it| intersection(it.source.as_bytes(), subject).is_some());
         let destinations = overlapping.flat_map(|it| &it.destinations);
         return destinations
-            .map(|it| pattern_of(&it.subject).into_bytes().into())
+            .map(|it| destination_pattern(&it.subject).into_bytes().into())
             .collect();
     }
     let Some(mapping) = account.mappings.find(subject) else {
@@ -83,17 +90,17 @@ pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]
     };
     // Weights are in percent, so 100 draws reach every destination of a weighted mapping.
     let draws = 0..if mapping.is_random() { 100 } else { 1 };
-    let mapped = |draw| match mapping.map(subject, &mut |below| draw % below.max(1)) {
+    let mapped = |draw| match mapping.map(subject, &mut |bound| draw % bound.max(1)) {
         Mapped::To(subject) => Some(subject.into()),
-        Mapped::Nowhere => None,
+        Mapped::Dropped => None,
     };
-    let mut all: Vec<_> = draws.filter_map(mapped).collect();
-    all.dedup();
-    all
+    let mut candidates: Vec<_> = draws.filter_map(mapped).collect();
+    candidates.dedup();
+    candidates
 }
 
 /// A pattern that covers every subject that a transform's destination can produce.
-pub(super) fn pattern_of(destination: &str) -> String {
+pub(super) fn destination_pattern(destination: &str) -> String {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     let is_fixed = |token: &&str| {
         !token.contains('{')
@@ -107,21 +114,26 @@ pub(super) fn pattern_of(destination: &str) -> String {
     tokens.join(".")
 }
 
-fn crossings_of_subject(account: &Account, subject: &[u8]) -> Vec<Crossing> {
-    let mut all = Vec::new();
-    account.services.matching(subject, &mut |index, there| {
-        let import = account.services.get(index).expect("a matched import exists");
-        all.push((import.from, there.into()));
-    });
-    all
+fn hops_for_subject(account: &Account, subject: &[u8]) -> Vec<ImportHop> {
+    let mut hops = Vec::new();
+    account
+        .services
+        .for_each_match(subject, &mut |index, remote_subject| {
+            let import = account
+                .services
+                .get(index)
+                .expect("a matched import exists");
+            hops.push((import.from, remote_subject.into()));
+        });
+    hops
 }
 
 /// The imports that `pattern` overlaps. Each hop has its import's whole pattern, which may be
 /// broader than what `pattern` leads to.
-fn crossings_of_pattern(account: &Account, pattern: &[u8]) -> Vec<Crossing> {
+fn hops_for_pattern(account: &Account, pattern: &[u8]) -> Vec<ImportHop> {
     let imports = account.services.iter();
     imports
-        .filter(|import| intersection(import.here(), pattern).is_some())
-        .map(|import| (import.from, import.there().into()))
+        .filter(|import| intersection(import.local_pattern(), pattern).is_some())
+        .map(|import| (import.from, import.exporter_pattern().into()))
         .collect()
 }

@@ -25,11 +25,11 @@
 //! - Cached metadata never causes a rejection, and never lets a message change anything but a
 //!   consumer's progress. Both require metadata fetched for that message.
 
+mod asset_info;
 mod bodies;
 mod consumers;
 mod domains;
 mod explanation;
-mod facts;
 mod imports;
 mod listing;
 mod outlets;
@@ -53,22 +53,22 @@ use trunkline_configuration::model::{AssetKind, Grants, Right};
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE, NOT_GRANTED};
 use trunkline_routing::account::{Account, Accounts, HISTORY, SILENCE};
-use trunkline_routing::auth::grants::is_of_jetstream;
-use trunkline_routing::auth::{Finding, Permissions, Scope, Topic};
+use trunkline_routing::auth::grants::is_jetstream_subject;
+use trunkline_routing::auth::{GrantLookupResult, LookupTarget, Permissions, Scope};
 
-pub use domains::{AckRoute, api_of, without_domain};
+pub use asset_info::{AssetInfoCache, parse_first_stream, parse_lookup_result};
+pub use domains::{AckRoute, api_prefix, without_domain};
 pub use explanation::explain;
-pub use facts::{AssetInfoCache, finding_in, first_stream_in};
 pub use listing::Listing;
-pub use outlets::Outlet;
+pub use outlets::DestinationKind;
 pub use owners::ConfiguredOwners;
-pub use passes::{Pass, Passes};
+pub use passes::{Pass, PassCache};
 pub use publishes::is_plain_envelope;
-pub use refusals::Refusal;
+pub use refusals::Rejection;
 
 /// A client's message, with its subject after the account's mappings.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Attempt<'a> {
+pub struct PublishAttempt<'a> {
     pub subject: &'a [u8],
     pub reply: &'a [u8],
     pub headers: &'a [u8],
@@ -83,27 +83,27 @@ pub enum GrantDecision {
     /// Forward the message, and cache a pass: an entry that lets further messages with matching
     /// subjects skip this check. The decision depends on the metadata of the lookup target, if
     /// there is one.
-    Pass(Pass, Option<Topic>),
+    RouteAndCache(Pass, Option<LookupTarget>),
     /// Forward the message with this body.
     Rewrite(Vec<u8>),
     /// Do not forward the message, and send this response.
-    Answer(Vec<u8>),
+    Respond(Vec<u8>),
 }
 
 /// Why a message is not forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum NotAllowed {
     /// The decision needs a lookup in JetStream first.
-    Ask(Topic),
-    Refuse(ApiError),
+    NeedsLookup(LookupTarget),
+    Reject(ApiError),
 }
 
-type Judged<T = GrantDecision> = Result<T, Stop>;
+type AuthResult<T = GrantDecision> = Result<T, NotAllowed>;
 
 /// Authorizes the messages of one user with grants, using what is known about its account's
 /// streams.
 #[derive(Clone, Copy, Debug)]
-pub struct Judge<'a> {
+pub struct Authorizer<'a> {
     pub permissions: &'a Permissions,
     pub grants: &'a Grants,
     pub account: &'a Account,
@@ -111,29 +111,29 @@ pub struct Judge<'a> {
     pub accounts: &'a Accounts,
     pub options: &'a Options,
     /// The user is in the configuration, so a stream's server can look up its grants.
-    pub is_configured: bool,
+    pub is_configured_user: bool,
     /// The results of the JetStream lookups made for this message.
-    pub asked: &'a [(Topic, Finding)],
-    pub recent: Option<(&'a AssetInfoCache, AccountId, Now)>,
+    pub lookups: &'a [(LookupTarget, GrantLookupResult)],
+    pub cache: Option<(&'a AssetInfoCache, AccountId, Now)>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> Authorizer<'a> {
     /// Creates an authorizer with no stream metadata. Returns `None` for a user without grants.
     pub fn new(
         permissions: &'a Permissions,
         account: &'a Account,
         accounts: &'a Accounts,
         options: &'a Options,
-    ) -> Option<Judge<'a>> {
-        Some(Judge {
+    ) -> Option<Authorizer<'a>> {
+        Some(Authorizer {
             permissions,
             grants: permissions.grants()?,
             account,
             accounts,
             options,
-            is_configured: true,
-            asked: &[],
-            recent: None,
+            is_configured_user: true,
+            lookups: &[],
+            cache: None,
         })
     }
 
@@ -141,130 +141,139 @@ impl<'a> Judge<'a> {
     ///
     /// # Errors
     /// If the message is rejected, or must wait for a lookup.
-    pub fn judge(&self, attempt: Attempt<'_>) -> Judged {
-        let up_to_date = Judge {
-            recent: None,
+    pub fn authorize(&self, attempt: PublishAttempt<'_>) -> AuthResult {
+        let uncached = Authorizer {
+            cache: None,
             ..*self
         };
         match self.decide(attempt) {
             // The cached metadata may be stale, so decide again without it.
-            Err(Stop::Refuse(_)) if self.recent.is_some() => up_to_date.decide(attempt),
-            decided => decided,
+            Err(NotAllowed::Reject(_)) if self.cache.is_some() => uncached.decide(attempt),
+            result => result,
         }
     }
 
-    fn decide(&self, attempt: Attempt<'_>) -> Judged {
-        let subject = &*self.plain_subject(attempt.subject)?;
+    fn decide(&self, attempt: PublishAttempt<'_>) -> AuthResult {
+        let subject = &*self.normalize_subject(attempt.subject)?;
         if !attempt.reply.is_empty() && !attempt.reply.starts_with(INBOX_PREFIX) {
-            self.check_outlet(Outlet::Reply, "the reply subject", attempt.reply)?;
+            self.check_destination(DestinationKind::Reply, "the reply subject", attempt.reply)?;
             // A pull request gets deliveries, and so does an ack with `+NXT`.
             if subject.starts_with(b"$JS.") {
                 self.check_deliveries_to(attempt.reply)?;
             }
         }
-        let ruling = match Call::of(subject) {
-            Some(call) => self.request(&call, subject, attempt.body)?,
-            None if subject.starts_with(b"$JS.") => self.response(subject)?,
-            None if subject == SILENCE.as_bytes() => self.silence(subject, attempt.body)?,
-            None if subject == HISTORY.as_bytes() => self.history(subject, attempt.body)?,
+        let decision = match Call::parse(subject) {
+            Some(call) => self.authorize_request(&call, subject, attempt.body)?,
+            None if subject.starts_with(b"$JS.") => self.authorize_response(subject)?,
+            None if subject == SILENCE.as_bytes() => {
+                self.authorize_silence(subject, attempt.body)?
+            }
+            None if subject == HISTORY.as_bytes() => {
+                self.authorize_history(subject, attempt.body)?
+            }
             None => {
                 self.check_headers(subject, attempt.headers)?;
-                self.publish(subject)?
+                self.authorize_publish(subject)?
             }
         };
-        let denied = &self.permissions.written().publish.deny;
+        let denied = &self.permissions.definition().publish.deny;
         // A wildcard pass could then admit subjects that need their own check, so cache only this
         // exact subject.
         let may_reach_more = || {
             subject != attempt.subject
                 || !denied.is_empty() && self.equivalent_subject(subject).is_some()
-                || is_of_jetstream(subject) && self.imports_jetstream()
+                || is_jetstream_subject(subject) && self.imports_jetstream()
         };
-        Ok(match ruling {
-            GrantDecision::Pass(pass, topic) if may_reach_more() || pass.overlaps_any(denied) => {
-                GrantDecision::Pass(Pass::Exactly(attempt.subject.into()), topic)
+        Ok(match decision {
+            GrantDecision::RouteAndCache(pass, lookup_target)
+                if may_reach_more() || pass.overlaps_any(denied) =>
+            {
+                GrantDecision::RouteAndCache(Pass::Literal(attempt.subject.into()), lookup_target)
             }
-            ruling => ruling,
+            decision => decision,
         })
     }
 
     /// Strips the default domain from `subject`. Rejects it if `publish.deny` matches any
     /// equivalent form, or if it leads to another account's JetStream.
-    fn plain_subject<'s>(&self, subject: &'s [u8]) -> Judged<Cow<'s, [u8]>> {
-        let plain =
+    fn normalize_subject<'s>(&self, subject: &'s [u8]) -> AuthResult<Cow<'s, [u8]>> {
+        let subject_without_domain =
             without_domain(subject, self.account).map_or(Cow::Borrowed(subject), Cow::Owned);
         let is_denied = |it: &[u8]| self.permissions.denies_publish(it);
-        if is_denied(&plain)
+        if is_denied(&subject_without_domain)
             || self
-                .equivalent_subject(&plain)
+                .equivalent_subject(&subject_without_domain)
                 .is_some_and(|it| is_denied(&it))
         {
-            return Err(refuse("publish.deny has this subject"));
+            return Err(reject("publish.deny has this subject"));
         }
         // With local JetStream, an ack is rewritten to carry its own account's hash, so it cannot
         // leave the account.
-        let stays = domains::address_in(subject).is_some() && self.has_local_jetstream();
-        if !stays && self.is_imported_jetstream(subject) {
-            Err(refuse(
+        let stays_in_account =
+            domains::parse_consumer_address(subject).is_some() && self.has_local_jetstream();
+        if !stays_in_account && self.is_imported_jetstream(subject) {
+            Err(reject(
                 "the subject leads to the JetStream of another account",
             ))
         } else {
-            Ok(plain)
+            Ok(subject_without_domain)
         }
     }
 
     fn scope(&self, stream: &str, rights: &[Right]) -> Scope {
-        Scope::of(self.grants, stream, rights)
+        Scope::for_stream(self.grants, stream, rights)
     }
 
     /// Returns the lookup result for `lookup_target`, or requests the lookup. `None` if the stream
     /// or consumer does not exist.
-    fn ask(&self, topic: Topic) -> Judged<Option<&'a Finding>> {
-        let asked = self.asked.iter().find(|(own, _)| *own == topic);
-        match asked.map(|(_, finding)| finding) {
-            None => Err(Stop::Ask(topic)),
-            Some(Finding::Unknown) => Err(Stop::Refuse(CLUSTER_NOT_AVAILABLE)),
-            Some(failed) if facts::is_absent(failed) => Ok(None),
-            Some(Finding::Failed(code, err_code, text)) => Err(Stop::Refuse(ApiError {
-                code: *code,
-                err_code: *err_code,
-                description: text.clone().into(),
-            })),
-            Some(finding) => Ok(Some(finding)),
+    fn lookup(&self, lookup_target: LookupTarget) -> AuthResult<Option<&'a GrantLookupResult>> {
+        let entry = self.lookups.iter().find(|(key, _)| *key == lookup_target);
+        match entry.map(|(_, lookup_result)| lookup_result) {
+            None => Err(NotAllowed::NeedsLookup(lookup_target)),
+            Some(GrantLookupResult::NoResponse) => Err(NotAllowed::Reject(CLUSTER_NOT_AVAILABLE)),
+            Some(failure) if asset_info::is_absent(failure) => Ok(None),
+            Some(GrantLookupResult::Failed(code, err_code, text)) => {
+                Err(NotAllowed::Reject(ApiError {
+                    code: *code,
+                    err_code: *err_code,
+                    description: text.clone().into(),
+                }))
+            }
+            Some(lookup_result) => Ok(Some(lookup_result)),
         }
     }
 
     /// The rejection for a user that has none of these rights, or not for everything that the
     /// request covers.
-    fn lacks(&self, rights: &[Right], stream: &str) -> Stop {
-        let (kind, name) = AssetKind::of(stream);
+    fn missing_grant(&self, rights: &[Right], stream: &str) -> NotAllowed {
+        let (kind, name) = AssetKind::from_stream_name(stream);
         let verbs: Vec<&str> = rights.iter().map(|right| right.name()).collect();
         let user = &self.grants.user;
         let verbs = verbs.join(" or ");
         let noun = kind.noun();
         match &self.scope(stream, rights).patterns[..] {
-            [] => refuse(format_args!(
+            [] => reject(format_args!(
                 "user {user:?} has no grant to {verbs} the {noun} {name:?}"
             )),
-            only => refuse(format_args!(
-                "user {user:?} may {verbs} only {only:?} of the {noun} {name:?}"
+            patterns => reject(format_args!(
+                "user {user:?} may {verbs} only {patterns:?} of the {noun} {name:?}"
             )),
         }
     }
 
-    fn require(&self, is_granted: bool, rights: &[Right], stream: &str) -> Judged<()> {
+    fn require(&self, is_granted: bool, rights: &[Right], stream: &str) -> AuthResult<()> {
         if is_granted {
             Ok(())
         } else {
-            Err(self.lacks(rights, stream))
+            Err(self.missing_grant(rights, stream))
         }
     }
 }
 
-fn refuse(reason: impl Display) -> Stop {
-    Stop::Refuse(refusal_for(reason))
+fn reject(reason: impl Display) -> NotAllowed {
+    NotAllowed::Reject(rejection_for(reason))
 }
 
-fn refusal_for(reason: impl Display) -> ApiError {
+fn rejection_for(reason: impl Display) -> ApiError {
     NOT_GRANTED.with(format_args!("{:.600}", reason.to_string()))
 }

@@ -1,7 +1,7 @@
 //! The single check for every subject that a user chooses, and that another party then sends to
 //! with its own rights. *Control path.*
 //!
-//! | message | source of the subject | [`Outlet`] |
+//! | message | source of the subject | [`DestinationKind`] |
 //! |---|---|---|
 //! | a JetStream or service response | the reply subject, or MQTT's response topic | `Reply` |
 //! | a trace event | `Nats-Trace-Dest` | `Reply` |
@@ -13,12 +13,12 @@
 //! An MQTT device's will is authorized as a publish by that device.
 
 use super::imports::mapped_subjects;
-use super::{Judge, Judged, Stop, refuse};
+use super::{AuthResult, Authorizer, NotAllowed, reject};
 use trunkline_base::subject::{covers, intersection};
-use trunkline_routing::auth::grants::{INBOX, is_ordinary};
+use trunkline_routing::auth::grants::{INBOX_TOKEN, is_application_pattern};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outlet {
+pub enum DestinationKind {
     /// One of the user's inboxes, or a subject in `publish.allow`.
     Reply,
     /// A subject that a stream may store: one in `publish.allow`, or covered by a write grant.
@@ -27,19 +27,24 @@ pub enum Outlet {
     Pattern,
 }
 
-impl Judge<'_> {
-    /// Checks that the user may direct messages to `subject`. `what` names the setting or header
+impl Authorizer<'_> {
+    /// Checks that the user may direct messages to `subject`. `setting` names the setting or header
     /// that contains it.
     ///
     /// # Errors
     /// If the user may not send to the subject, or to one that a mapping produces from it.
-    pub fn check_outlet(&self, outlet: Outlet, what: &str, subject: &[u8]) -> Judged<()> {
+    pub fn check_destination(
+        &self,
+        kind: DestinationKind,
+        setting: &str,
+        subject: &[u8],
+    ) -> AuthResult<()> {
         let mapped = mapped_subjects(self.account, subject);
-        for one in std::iter::once(subject).chain(mapped.iter().map(|it| &**it)) {
-            if !self.is_open(outlet, one)? {
-                return Err(refuse(format_args!(
-                    "{what} leads to {:?}, where user {:?} may not publish",
-                    String::from_utf8_lossy(one),
+        for destination in std::iter::once(subject).chain(mapped.iter().map(|it| &**it)) {
+            if !self.may_send_to(kind, destination)? {
+                return Err(reject(format_args!(
+                    "{setting} leads to {:?}, where user {:?} may not publish",
+                    String::from_utf8_lossy(destination),
                     self.grants.user
                 )));
             }
@@ -47,32 +52,32 @@ impl Judge<'_> {
         Ok(())
     }
 
-    fn is_open(&self, outlet: Outlet, subject: &[u8]) -> Judged<bool> {
+    fn may_send_to(&self, kind: DestinationKind, subject: &[u8]) -> AuthResult<bool> {
         let permissions = self.permissions;
-        match outlet {
-            Outlet::Pattern => return Ok(self.may_publish_all(subject)),
-            Outlet::Reply
-                if subject.starts_with(INBOX) && permissions.may_subscribe(subject, b"") =>
+        match kind {
+            DestinationKind::Pattern => return Ok(self.may_publish_all(subject)),
+            DestinationKind::Reply
+                if subject.starts_with(INBOX_TOKEN) && permissions.may_subscribe(subject, b"") =>
             {
                 return Ok(true);
             }
-            Outlet::Reply if !permissions.may_publish(subject) => return Ok(false),
-            Outlet::Reply | Outlet::Stored => {}
+            DestinationKind::Reply if !permissions.may_publish(subject) => return Ok(false),
+            DestinationKind::Reply | DestinationKind::Stored => {}
         }
         match self
-            .plain_subject(subject)
-            .and_then(|plain| self.publish(&plain))
+            .normalize_subject(subject)
+            .and_then(|normalized| self.authorize_publish(&normalized))
         {
-            Err(Stop::Refuse(error)) if error.code == 403 => Ok(false),
-            judged => judged.map(|_| true),
+            Err(NotAllowed::Reject(error)) if error.code == 403 => Ok(false),
+            result => result.map(|_| true),
         }
     }
 
     /// Whether `publish` allows every subject of a pattern.
     pub(super) fn may_publish_all(&self, pattern: &[u8]) -> bool {
-        let rules = &self.permissions.written().publish;
+        let rules = &self.permissions.definition().publish;
         let overlaps = |entry: &String| intersection(entry.as_bytes(), pattern).is_some();
-        is_ordinary(pattern)
+        is_application_pattern(pattern)
             && rules
                 .allow
                 .iter()

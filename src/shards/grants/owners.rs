@@ -1,7 +1,7 @@
 //! Reauthorizes a consumer on its stream's server, against its owner's current grants. *Control
 //! path.*
 
-use super::{Judge, Stop, refusal_for};
+use super::{Authorizer, NotAllowed, rejection_for};
 use std::sync::Arc;
 use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_configuration::config::Options;
@@ -29,49 +29,56 @@ impl Owners for ConfiguredOwners {
         consumer: &ConsumerConfig,
     ) -> Result<(), ApiError> {
         // The client's own server checks each delivery to an inbox.
-        let is_for_inbox = !consumer.is_push()
+        let is_pull_or_inbox = !consumer.is_push()
             || consumer
                 .deliver_subject
                 .as_bytes()
                 .starts_with(INBOX_PREFIX);
-        if is_for_inbox && raw_dead_letter_subject(&consumer.metadata).is_none() {
+        if is_pull_or_inbox && raw_dead_letter_subject(&consumer.metadata).is_none() {
             return Ok(());
         }
-        let known = self.directory.configured(user).and_then(|(_, identity)| {
-            let own = self.accounts.get(identity.account)?;
-            Some((own, identity.permissions.as_deref()?)).filter(|_| own.name == account)
-        });
-        let Some((account, permissions)) = known else {
+        let owner = self
+            .directory
+            .configured_user(user)
+            .and_then(|(_, identity)| {
+                let owner_account = self.accounts.get(identity.account)?;
+                Some((owner_account, identity.permissions.as_deref()?))
+                    .filter(|_| owner_account.name == account)
+            });
+        let Some((account, permissions)) = owner else {
             return Ok(());
         };
-        let name = &stream.name;
+        let stream_name = &stream.name;
         // The owner no longer has grants, so its plain publish permissions decide.
-        let Some(judge) = Judge::new(permissions, account, &self.accounts, &self.options) else {
-            let request = format!("$JS.API.CONSUMER.CREATE.{name}.{}", consumer.name);
+        let Some(authorizer) = Authorizer::new(permissions, account, &self.accounts, &self.options)
+        else {
+            let request = format!("$JS.API.CONSUMER.CREATE.{stream_name}.{}", consumer.name);
             return if permissions.may_publish(request.as_bytes()) {
                 Ok(())
             } else {
-                Err(refusal_for(format_args!(
+                Err(rejection_for(format_args!(
                     "user {user:?} has no grants any more"
                 )))
             };
         };
-        let needs = |right| {
-            let has_it = judge.scope(name, &[right]).covers_all(consumer.filters());
-            judge.require(has_it, &[right], name)
+        let require = |right| {
+            let is_granted = authorizer
+                .scope(stream_name, &[right])
+                .covers_all(consumer.filters());
+            authorizer.require(is_granted, &[right], stream_name)
         };
-        let judged = match (consumer.is_worker(), stream.retention) {
-            (true, Retention::WorkQueue) => (needs(Manage).or_else(|_| needs(Consume)))
-                .and_then(|()| judge.check_outlets(name, consumer)),
-            (true, _) => judge.check_outlets(name, consumer),
-            (false, Retention::WorkQueue) => needs(Read).and_then(|()| needs(Consume)),
-            (false, _) => needs(Read),
+        let result = match (consumer.serves_clients(), stream.retention) {
+            (true, Retention::WorkQueue) => (require(Manage).or_else(|_| require(Consume)))
+                .and_then(|()| authorizer.check_destinations(stream_name, consumer)),
+            (true, _) => authorizer.check_destinations(stream_name, consumer),
+            (false, Retention::WorkQueue) => require(Read).and_then(|()| require(Consume)),
+            (false, _) => require(Read),
         };
-        match judged {
-            Err(Stop::Refuse(error)) => Err(error),
+        match result {
+            Err(NotAllowed::Reject(error)) => Err(error),
             // A check that needs a lookup passes, because that metadata was checked when the
             // consumer was created.
-            Ok(()) | Err(Stop::Ask(_)) => Ok(()),
+            Ok(()) | Err(NotAllowed::NeedsLookup(_)) => Ok(()),
         }
     }
 }

@@ -6,85 +6,85 @@
 //! cached metadata about streams and consumers.
 
 use std::time::Duration;
-use trunkline_base::bytes::{behind, count_dots, same};
+use trunkline_base::bytes::{bytes_eq, count_dots, strip_stem};
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_routing::auth::AckPrefix;
 
-const PASSES_MAX: usize = 8;
-const VALID_FOR: Duration = Duration::from_secs(1);
+const MAX_PASSES: usize = 8;
+const PASS_TTL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pass {
-    Exactly(Box<[u8]>),
+    Literal(Box<[u8]>),
     /// The subjects with this prefix, which ends in a dot.
-    Below(Box<[u8]>),
+    Prefix(Box<[u8]>),
     /// The subjects with this prefix and exactly one more token.
-    JustBelow(Box<[u8]>),
-    Matching(Box<[u8]>),
+    PrefixAndToken(Box<[u8]>),
+    Pattern(Box<[u8]>),
     Acks(AckPrefix),
 }
 
 #[derive(Debug, Default)]
-pub struct Passes {
+pub struct PassCache {
     /// Newest first.
-    all: Vec<Pass>,
+    entries: Vec<Pass>,
     /// When the oldest pass was issued.
-    since: Option<Now>,
+    oldest_issued_at: Option<Now>,
 }
 
 impl Pass {
-    pub(super) fn of_pattern(pattern: &[u8]) -> Pass {
-        let is_literal = |stem: &[u8]| Pattern::new(stem).is_some_and(Pattern::is_literal);
+    pub(super) fn from_pattern(pattern: &[u8]) -> Pass {
+        let is_literal = |prefix: &[u8]| Pattern::new(prefix).is_some_and(Pattern::is_literal);
         match pattern {
-            [stem @ .., b'.', b'>'] if is_literal(stem) => {
-                Pass::Below(pattern[..=stem.len()].into())
+            [prefix @ .., b'.', b'>'] if is_literal(prefix) => {
+                Pass::Prefix(pattern[..=prefix.len()].into())
             }
-            [stem @ .., b'.', b'*'] if is_literal(stem) => {
-                Pass::JustBelow(pattern[..=stem.len()].into())
+            [prefix @ .., b'.', b'*'] if is_literal(prefix) => {
+                Pass::PrefixAndToken(pattern[..=prefix.len()].into())
             }
-            _ if is_literal(pattern) => Pass::Exactly(pattern.into()),
-            _ => Pass::Matching(pattern.into()),
+            _ if is_literal(pattern) => Pass::Literal(pattern.into()),
+            _ => Pass::Pattern(pattern.into()),
         }
     }
 
     #[inline(always)]
-    fn admits(&self, subject: &[u8]) -> bool {
+    fn allows(&self, subject: &[u8]) -> bool {
         match self {
-            Pass::Exactly(own) => same(own, subject),
-            Pass::Below(stem) => behind(stem, subject).is_some(),
-            Pass::JustBelow(stem) => {
-                matches!(behind(stem, subject), Some(rest) if rest != b">" && count_dots(rest) == 0)
+            Pass::Literal(literal) => bytes_eq(literal, subject),
+            Pass::Prefix(prefix) => strip_stem(prefix, subject).is_some(),
+            Pass::PrefixAndToken(prefix) => {
+                matches!(strip_stem(prefix, subject), Some(rest) if rest != b">" && count_dots(rest) == 0)
             }
-            Pass::Matching(pattern) => covers(pattern, subject),
-            Pass::Acks(stem) => stem.begins(subject),
+            Pass::Pattern(pattern) => covers(pattern, subject),
+            Pass::Acks(prefix) => prefix.matches(subject),
         }
     }
 
     /// Whether the pass may admit a subject that matches `patterns`, apart from the exact subject
     /// for which the pass was issued.
     pub(super) fn overlaps_any(&self, patterns: &[String]) -> bool {
-        let own = || match self {
-            Pass::Exactly(_) => None,
-            Pass::Below(stem) => Some([stem, &b">"[..]].concat()),
-            Pass::JustBelow(stem) => Some([stem, &b"*"[..]].concat()),
-            Pass::Matching(pattern) => Some(pattern.to_vec()),
-            Pass::Acks(stem) => Some([stem.as_bytes(), b">"].concat()),
+        let pass_pattern = || match self {
+            Pass::Literal(_) => None,
+            Pass::Prefix(prefix) => Some([prefix, &b">"[..]].concat()),
+            Pass::PrefixAndToken(prefix) => Some([prefix, &b"*"[..]].concat()),
+            Pass::Pattern(pattern) => Some(pattern.to_vec()),
+            Pass::Acks(prefix) => Some([prefix.as_bytes(), b">"].concat()),
         };
-        let overlaps = |own: Vec<u8>| {
+        let overlaps = |pass_pattern: Vec<u8>| {
             patterns
                 .iter()
-                .any(|it| intersection(it.as_bytes(), &own).is_some())
+                .any(|it| intersection(it.as_bytes(), &pass_pattern).is_some())
         };
-        !patterns.is_empty() && own().is_some_and(overlaps)
+        !patterns.is_empty() && pass_pattern().is_some_and(overlaps)
     }
 }
 
-impl Passes {
+impl PassCache {
     #[inline(always)]
-    pub fn admit(&self, subject: &[u8]) -> bool {
-        for pass in &self.all {
-            if pass.admits(subject) {
+    pub fn allows(&self, subject: &[u8]) -> bool {
+        for pass in &self.entries {
+            if pass.allows(subject) {
                 return true;
             }
         }
@@ -92,10 +92,10 @@ impl Passes {
     }
 
     pub fn add(&mut self, pass: Pass, now: Now) {
-        self.since.get_or_insert(now);
-        if !self.all.contains(&pass) {
-            self.all.truncate(PASSES_MAX - 1);
-            self.all.insert(0, pass);
+        self.oldest_issued_at.get_or_insert(now);
+        if !self.entries.contains(&pass) {
+            self.entries.truncate(MAX_PASSES - 1);
+            self.entries.insert(0, pass);
         }
     }
 
@@ -103,10 +103,10 @@ impl Passes {
     #[inline]
     pub fn expire(&mut self, now: Now) {
         if self
-            .since
-            .is_some_and(|since| now.since(since) >= VALID_FOR)
+            .oldest_issued_at
+            .is_some_and(|since| now.since(since) >= PASS_TTL)
         {
-            *self = Passes::default();
+            *self = PassCache::default();
         }
     }
 }
@@ -124,7 +124,7 @@ mod tests {
         ) {
             let pattern = pattern.as_bytes();
             let subject = subject.as_bytes();
-            prop_assert_eq!(Pass::of_pattern(pattern).admits(subject), covers(pattern, subject));
+            prop_assert_eq!(Pass::from_pattern(pattern).allows(subject), covers(pattern, subject));
         }
     }
 }

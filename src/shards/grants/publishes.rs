@@ -1,18 +1,19 @@
 //! Authorizes publishes by users with grants: their subjects, and the headers that a stream acts
 //! on. *Control path*, except for [`is_plain_envelope`].
 
-use super::{GrantDecision, Judge, Judged, Outlet, Pass, refuse};
+use super::{AuthResult, Authorizer, DestinationKind, GrantDecision, Pass, reject};
 use trunkline_base::subject::{INBOX_PREFIX, Pattern, covers, intersection, is_publishable};
 use trunkline_configuration::model::{AssetKind, Right};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::grants::{
-    USER_INFO, is_of_jetstream, is_ordinary, is_whole, stream_of_put, written_pattern,
+    USER_INFO, find_write_pattern, is_application_pattern, is_jetstream_subject, is_unrestricted,
+    put_target_stream,
 };
-use trunkline_routing::auth::{Finding, InspectedStream, Topic};
+use trunkline_routing::auth::{GrantLookupResult, InspectedStream, LookupTarget};
 
 /// Maximum number of `publish.allow` entries that are searched for a pattern to cache as a pass (an
 /// entry that lets later publishes skip this check).
-const ENTRIES_SEARCHED: usize = 64;
+const MAX_ENTRIES_SEARCHED: usize = 64;
 
 /// Whether the reply subject and headers are harmless with any subject, and so need no check.
 /// `private_inbox` is the user's inbox prefix.
@@ -25,56 +26,59 @@ pub fn is_plain_envelope(reply: &[u8], headers: &[u8], private_inbox: &[u8]) -> 
 /// Whether the headers instruct a stream to change other messages (rollups and schedules).
 #[inline(never)]
 fn has_rollup_or_schedule(headers: &[u8]) -> bool {
-    memchr::memchr_iter(b'\n', headers).any(|feed| {
-        let name = headers[feed + 1..]
+    memchr::memchr_iter(b'\n', headers).any(|newline| {
+        let name = headers[newline + 1..]
             .strip_prefix(b"Nats-")
             .unwrap_or_default();
         name.starts_with(b"Rollup") || name.starts_with(b"Schedule")
     })
 }
 
-impl Judge<'_> {
+impl Authorizer<'_> {
     /// Authorizes a message that is not a JetStream request.
-    pub(super) fn publish(&self, subject: &[u8]) -> Judged {
-        let pass = |pattern: &str, topic| {
+    pub(super) fn authorize_publish(&self, subject: &[u8]) -> AuthResult {
+        let pass = |pattern: &str, lookup_target| {
             let pattern = pattern.as_bytes();
-            let is_safe =
-                is_of_jetstream(pattern) || is_ordinary(pattern) && !self.may_be_imported(pattern);
-            let pass = if is_safe {
-                Pass::of_pattern(pattern)
+            let may_cache_pattern = is_jetstream_subject(pattern)
+                || is_application_pattern(pattern) && !self.may_be_imported(pattern);
+            let pass = if may_cache_pattern {
+                Pass::from_pattern(pattern)
             } else {
-                Pass::Exactly(subject.into())
+                Pass::Literal(subject.into())
             };
-            Ok(GrantDecision::Pass(pass, topic))
+            Ok(GrantDecision::RouteAndCache(pass, lookup_target))
         };
         if subject.starts_with(b"_STAN.") {
-            return Err(refuse("NATS Streaming is closed to users with grants"));
+            return Err(reject("NATS Streaming is closed to users with grants"));
         }
-        if self.shows_inboxes(subject) {
-            return Err(refuse(
+        if self.is_forbidden_sys_request(subject) {
+            return Err(reject(
                 "with grants, a request to $SYS needs an entry of publish.allow that begins with $SYS",
             ));
         }
         if self.permissions.may_publish(subject) {
-            let entries = self.permissions.written().publish.allow.iter().flatten();
-            let has_it = |entry: &&String| {
-                is_ordinary(entry.as_bytes()) && covers(entry.as_bytes(), subject)
+            let entries = self.permissions.definition().publish.allow.iter().flatten();
+            let covers_subject = |entry: &&String| {
+                is_application_pattern(entry.as_bytes()) && covers(entry.as_bytes(), subject)
             };
-            return match entries.take(ENTRIES_SEARCHED).find(has_it) {
+            return match entries.take(MAX_ENTRIES_SEARCHED).find(covers_subject) {
                 Some(entry) => pass(entry, None),
-                None => Ok(GrantDecision::Pass(Pass::Exactly(subject.into()), None)),
+                None => Ok(GrantDecision::RouteAndCache(
+                    Pass::Literal(subject.into()),
+                    None,
+                )),
             };
         }
-        if let Some(stream) = stream_of_put(subject) {
-            let pattern = written_pattern(self.grants, subject);
+        if let Some(stream) = put_target_stream(subject) {
+            let pattern = find_write_pattern(self.grants, subject);
             return pass(
-                &pattern.ok_or_else(|| self.lacks(&[Right::Write], &stream))?,
+                &pattern.ok_or_else(|| self.missing_grant(&[Right::Write], &stream))?,
                 None,
             );
         }
-        match self.stream_with(subject)? {
-            Some((stream, pattern)) => pass(&pattern, Some(Topic::Stream(stream))),
-            None => Err(refuse(format_args!(
+        match self.find_writable_stream(subject)? {
+            Some((stream, pattern)) => pass(&pattern, Some(LookupTarget::Stream(stream))),
+            None => Err(reject(format_args!(
                 "user {:?} may not publish to {:?}: no grant to write and no entry of \
                  publish.allow has it",
                 self.grants.user,
@@ -85,22 +89,23 @@ impl Judge<'_> {
 
     /// Whether this is a `$SYS` request that no explicit `$SYS` entry allows. Connection lists
     /// reveal inboxes, so a bare wildcard does not grant access to `$SYS`.
-    fn shows_inboxes(&self, subject: &[u8]) -> bool {
-        let names_it =
+    fn is_forbidden_sys_request(&self, subject: &[u8]) -> bool {
+        let is_explicit_match =
             |entry: &String| entry.starts_with("$SYS.") && covers(entry.as_bytes(), subject);
-        let mut entries = self.permissions.written().publish.allow.iter().flatten();
-        subject.starts_with(b"$SYS.") && subject != USER_INFO && !entries.any(names_it)
+        let mut entries = self.permissions.definition().publish.allow.iter().flatten();
+        subject.starts_with(b"$SYS.") && subject != USER_INFO && !entries.any(is_explicit_match)
     }
 
     /// Returns the stream that stores `subject` if the user may write it there, and a pattern of
     /// such subjects.
-    fn stream_with(&self, subject: &[u8]) -> Judged<Option<(String, String)>> {
-        let mut all = self.grants.entries.iter();
-        let has_any = all
-            .any(|it| it.kind == AssetKind::Stream && it.right == Right::Write && is_whole(it))
-            || written_pattern(self.grants, subject).is_some();
-        let is_possible = has_any && is_ordinary(subject) && is_publishable(subject);
-        let (true, Ok(text)) = (is_possible, std::str::from_utf8(subject)) else {
+    fn find_writable_stream(&self, subject: &[u8]) -> AuthResult<Option<(String, String)>> {
+        let mut entries = self.grants.entries.iter();
+        let has_write_grant = entries.any(|it| {
+            it.kind == AssetKind::Stream && it.right == Right::Write && is_unrestricted(it)
+        }) || find_write_pattern(self.grants, subject).is_some();
+        let may_be_writable =
+            has_write_grant && is_application_pattern(subject) && is_publishable(subject);
+        let (true, Ok(text)) = (may_be_writable, std::str::from_utf8(subject)) else {
             return Ok(None);
         };
         let pattern_in = |stream: &InspectedStream| {
@@ -109,7 +114,7 @@ impl Judge<'_> {
                 .iter()
                 .find(|it| covers(it.as_bytes(), subject))?;
             let scope = self.scope(&stream.name, &[Right::Write]);
-            let granted = if scope.is_whole {
+            let granted = if scope.is_unrestricted {
                 ">"
             } else {
                 scope
@@ -117,49 +122,51 @@ impl Judge<'_> {
                     .iter()
                     .find(|it| covers(it.as_bytes(), subject))?
             };
-            let both = intersection(pattern.as_bytes(), granted.as_bytes())?;
-            Some((stream.name.clone(), String::from_utf8(both).ok()?))
+            let common = intersection(pattern.as_bytes(), granted.as_bytes())?;
+            Some((stream.name.clone(), String::from_utf8(common).ok()?))
         };
-        let recent = (self.recent)
-            .and_then(|(all, account, now)| all.streams(account, now).find_map(pattern_in));
-        if recent.is_some() {
-            return Ok(recent);
+        let cached = (self.cache)
+            .and_then(|(entries, account, now)| entries.streams(account, now).find_map(pattern_in));
+        if cached.is_some() {
+            return Ok(cached);
         }
-        Ok(match self.ask(Topic::StreamOf(text.to_owned()))? {
-            Some(Finding::Stream(stream)) => pattern_in(stream),
-            _ => None,
-        })
+        Ok(
+            match self.lookup(LookupTarget::StreamForSubject(text.to_owned()))? {
+                Some(GrantLookupResult::Stream(stream)) => pattern_in(stream),
+                _ => None,
+            },
+        )
     }
 
     /// Whether the user may roll up `subject`. A rollup removes the messages of all subjects that
     /// its wildcards match.
     fn may_roll_up(&self, subject: &[u8]) -> bool {
-        let denied = &self.permissions.written().publish.deny;
+        let denied = &self.permissions.definition().publish.deny;
         let is_denied = |entry: &String| intersection(entry.as_bytes(), subject).is_some();
         Pattern::new(subject).is_none_or(Pattern::is_literal)
-            || written_pattern(self.grants, subject).is_some() && !denied.iter().any(is_denied)
+            || find_write_pattern(self.grants, subject).is_some() && !denied.iter().any(is_denied)
     }
 
     /// Checks the headers whose effect extends beyond their message's subject.
-    pub(super) fn check_headers(&self, subject: &[u8], block: &[u8]) -> Judged<()> {
+    pub(super) fn check_headers(&self, subject: &[u8], block: &[u8]) -> AuthResult<()> {
         for (name, value) in headers::iter(block).filter(|(_, value)| !value.is_empty()) {
             let text = || String::from_utf8_lossy(name);
             match name {
                 b"Nats-Rollup" | b"Nats-Schedule-Rollup" if !value.eq_ignore_ascii_case(b"sub") => {
-                    return Err(refuse(
+                    return Err(reject(
                         "with grants, a rollup can replace its own subject only",
                     ));
                 }
                 b"Nats-Rollup" if !self.may_roll_up(subject) => {
-                    return Err(refuse(
+                    return Err(reject(
                         "with grants, a rollup with wildcards needs one grant for all that they match",
                     ));
                 }
                 b"Nats-Schedule-Source" => {
-                    return Err(refuse("with grants, a schedule cannot have a source"));
+                    return Err(reject("with grants, a schedule cannot have a source"));
                 }
                 b"Nats-Schedule-Target" | b"Nats-Scheduler" => {
-                    self.check_outlet(Outlet::Stored, &text(), value)?
+                    self.check_destination(DestinationKind::Stored, &text(), value)?
                 }
                 _ => {}
             }

@@ -5,11 +5,11 @@ use serde_json::json;
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::ApiError;
 use trunkline_jetstream::json;
-use trunkline_jetstream::stream::{NO_RESPONDERS, refusal};
+use trunkline_jetstream::stream::{NO_RESPONDERS, error_response};
 use trunkline_routing::account::Account;
 
 #[derive(Debug, Default)]
-pub struct Refusal {
+pub struct Rejection {
     pub headers: Vec<u8>,
     pub body: Vec<u8>,
     /// Whether to also send an `-ERR`, because the response cannot carry the reason, or the client
@@ -17,43 +17,44 @@ pub struct Refusal {
     pub needs_error_line: bool,
 }
 
-impl Refusal {
-    pub fn new(subject: &[u8], account: &Account, error: ApiError) -> Refusal {
-        let plain = without_domain(subject, account);
-        let subject = plain.as_deref().unwrap_or(subject);
+impl Rejection {
+    pub fn new(subject: &[u8], account: &Account, error: ApiError) -> Rejection {
+        let subject_without_domain = without_domain(subject, account);
+        let subject = subject_without_domain.as_deref().unwrap_or(subject);
         let code = error.code;
         let is_forbidden = error.code == 403;
         let text = error
             .description
             .replace(|it: char| !it.is_ascii() || it.is_control(), "?");
-        let mut answer = Refusal::default();
-        match Call::of(subject) {
+        let mut response = Rejection::default();
+        match Call::parse(subject) {
             // Client libraries end a pull for this status only, and not all of them show its text.
             Some(call) if call.kind == Kind::ConsumerNext && is_forbidden => {
-                answer.headers = format!("NATS/1.0 400 Bad Request - {text}\r\n\r\n").into_bytes();
-                answer.needs_error_line = true;
+                response.headers =
+                    format!("NATS/1.0 400 Bad Request - {text}\r\n\r\n").into_bytes();
+                response.needs_error_line = true;
             }
-            Some(call) if call.is_of_asset() && is_forbidden => {
-                answer.headers = format!("NATS/1.0 403 {text}\r\n\r\n").into_bytes();
+            Some(call) if call.is_served_by_asset() && is_forbidden => {
+                response.headers = format!("NATS/1.0 403 {text}\r\n\r\n").into_bytes();
             }
-            Some(call) if call.is_of_asset() => answer.headers = NO_RESPONDERS.to_vec(),
-            Some(call) => answer.body = refusal(&call, error),
+            Some(call) if call.is_served_by_asset() => response.headers = NO_RESPONDERS.to_vec(),
+            Some(call) => response.body = error_response(&call, error),
             // Clients treat any other response to an ack as confirmation of the ack.
             None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
-                answer.headers = NO_RESPONDERS.to_vec();
-                answer.needs_error_line = is_forbidden;
+                response.headers = NO_RESPONDERS.to_vec();
+                response.needs_error_line = is_forbidden;
             }
             None => {
                 let lines =
                     format!("Nats-Service-Error: {text}\r\nNats-Service-Error-Code: {code}");
-                answer.headers = format!("NATS/1.0\r\n{lines}\r\n\r\n").into_bytes();
+                response.headers = format!("NATS/1.0\r\n{lines}\r\n\r\n").into_bytes();
                 // The HTTP gateway recognizes a stream's rejection by its `{"error":` prefix. So
                 // write that field first, and splice the other fields in before the closing brace.
                 let error = json::write(&json!({"error": error}));
-                answer.body = [&error[..error.len() - 1], br#","stream":"","seq":0}"#].concat();
-                answer.needs_error_line = is_forbidden;
+                response.body = [&error[..error.len() - 1], br#","stream":"","seq":0}"#].concat();
+                response.needs_error_line = is_forbidden;
             }
         }
-        answer
+        response
     }
 }

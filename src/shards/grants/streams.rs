@@ -1,9 +1,9 @@
 //! Authorizes requests about a stream and its messages. *Control path.* A *narrowed* grant covers
 //! only some subjects of its stream. An *origin* is a stream that a mirror or source copies from.
 
-use super::bodies::{options, read, with_field};
-use super::imports::pattern_of;
-use super::{GrantDecision, Judge, Judged, Outlet, Pass, Stop, refuse};
+use super::bodies::{parse_body, parse_optional_body, with_field};
+use super::imports::destination_pattern;
+use super::{AuthResult, Authorizer, DestinationKind, GrantDecision, NotAllowed, Pass, reject};
 use serde::Deserialize;
 use serde_json::json;
 use trunkline_base::subject::{Pattern, covers, intersection};
@@ -15,28 +15,28 @@ use trunkline_jetstream::api::{
 use trunkline_jetstream::config::{StreamConfig, StreamSource, is_asset_name};
 use trunkline_jetstream::errors::BAD_REQUEST;
 use trunkline_jetstream::owners::OWNER_KEY;
-use trunkline_routing::auth::grants::{is_ordinary, user_inbox};
-use trunkline_routing::auth::{Finding, InspectedStream, Scope, Topic};
+use trunkline_routing::auth::grants::{is_application_pattern, user_inbox};
+use trunkline_routing::auth::{GrantLookupResult, InspectedStream, LookupTarget, Scope};
 
-impl<'a> Judge<'a> {
-    fn stream(&self, name: &str) -> Judged<Option<&'a InspectedStream>> {
+impl<'a> Authorizer<'a> {
+    fn stream(&self, name: &str) -> AuthResult<Option<&'a InspectedStream>> {
         if !is_asset_name(name) {
-            return Err(Stop::Refuse(BAD_REQUEST));
+            return Err(NotAllowed::Reject(BAD_REQUEST));
         }
-        Ok(match self.ask(Topic::Stream(name.to_owned()))? {
-            Some(Finding::Stream(facts)) => Some(facts),
+        Ok(match self.lookup(LookupTarget::Stream(name.to_owned()))? {
+            Some(GrantLookupResult::Stream(info)) => Some(info),
             _ => None,
         })
     }
 
-    pub(super) fn is_work_queue(&self, stream: &str) -> Judged<bool> {
+    pub(super) fn is_work_queue(&self, stream: &str) -> AuthResult<bool> {
         Ok(self.stream(stream)?.is_some_and(|it| it.is_work_queue))
     }
 
     /// Authorizes a stream info request. Subject names count as data, since they are a bucket's
     /// keys.
-    pub(super) fn show_stream(&self, stream: &str, body: &[u8]) -> Judged {
-        let filter = options::<InfoRequest>(body)?.subjects_filter;
+    pub(super) fn authorize_stream_info(&self, stream: &str, body: &[u8]) -> AuthResult {
+        let filter = parse_optional_body::<InfoRequest>(body)?.subjects_filter;
         let rights = [Read, Consume, Manage];
         let may_see = filter.is_empty() || self.scope(stream, &rights).covers(filter.as_bytes());
         self.require(may_see, &rights, stream)
@@ -44,16 +44,16 @@ impl<'a> Judge<'a> {
     }
 
     /// The subjects that get requests may read. A writer of objects may read their metadata.
-    fn readable(&self, stream: &str) -> Scope {
-        self.with_objects(stream, Read, &["M"])
+    fn readable_scope(&self, stream: &str) -> Scope {
+        self.scope_with_objects(stream, Read, &["M"])
     }
 
     /// The scope of a right. In an object store, a writer also has the right on these `parts` of
     /// the subject space: `M` for metadata and `C` for chunks.
-    fn with_objects(&self, stream: &str, right: Right, parts: &[&str]) -> Scope {
+    fn scope_with_objects(&self, stream: &str, right: Right, parts: &[&str]) -> Scope {
         let mut scope = self.scope(stream, &[right]);
-        if let (AssetKind::ObjectStore, name) = AssetKind::of(stream)
-            && self.scope(stream, &[Write]).is_whole
+        if let (AssetKind::ObjectStore, name) = AssetKind::from_stream_name(stream)
+            && self.scope(stream, &[Write]).is_unrestricted
         {
             let patterns = parts.iter().map(|part| format!("$O.{name}.{part}.>"));
             scope.patterns.extend(patterns);
@@ -61,48 +61,52 @@ impl<'a> Judge<'a> {
         scope
     }
 
-    pub(super) fn get_last(&self, call: &Call<'_>, subject: &[u8]) -> Judged {
-        let scope = self.readable(call.stream);
-        let head = &subject[..subject.len() - call.rest.len()];
+    pub(super) fn authorize_get_last(&self, call: &Call<'_>, subject: &[u8]) -> AuthResult {
+        let scope = self.readable_scope(call.stream);
+        let subject_prefix = &subject[..subject.len() - call.rest.len()];
         let mut patterns = scope.patterns.iter().map(String::as_bytes);
-        let pattern = if scope.is_whole {
+        let pattern = if scope.is_unrestricted {
             Some(&b">"[..])
         } else {
             patterns.find(|pattern| covers(pattern, call.rest))
         };
-        let pattern = pattern.ok_or_else(|| self.lacks(&[Read], call.stream))?;
-        Ok(GrantDecision::Pass(
-            Pass::of_pattern(&[head, pattern].concat()),
+        let pattern = pattern.ok_or_else(|| self.missing_grant(&[Read], call.stream))?;
+        Ok(GrantDecision::RouteAndCache(
+            Pass::from_pattern(&[subject_prefix, pattern].concat()),
             None,
         ))
     }
 
     /// Authorizes a get. With a narrowed grant, the request must set exactly one of the fields that
     /// select subjects, and that field must be one that no server ignores.
-    pub(super) fn get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
-        let scope = self.readable(call.stream);
-        if scope.is_whole {
-            return Ok(GrantDecision::Pass(Pass::Exactly(subject.into()), None));
+    pub(super) fn authorize_get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> AuthResult {
+        let scope = self.readable_scope(call.stream);
+        if scope.is_unrestricted {
+            return Ok(GrantDecision::RouteAndCache(
+                Pass::Literal(subject.into()),
+                None,
+            ));
         }
-        let wanted: MessageRequest = read(body)?;
-        let is_within = match (&*wanted.last, &*wanted.next, &wanted.multi_last[..]) {
+        let request: MessageRequest = parse_body(body)?;
+        let is_covered = match (&*request.last, &*request.next, &request.multi_last[..]) {
             (last, "", []) => {
-                wanted.sequence == 0 && wanted.start_time.is_none() && scope.covers_all([last])
+                request.sequence == 0 && request.start_time.is_none() && scope.covers_all([last])
             }
             ("", next, []) => scope.covers_all([next]),
-            ("", "", all) => {
-                call.kind == Kind::DirectGet && scope.covers_all(all.iter().map(String::as_str))
+            ("", "", subjects) => {
+                call.kind == Kind::DirectGet
+                    && scope.covers_all(subjects.iter().map(String::as_str))
             }
             _ => false,
         };
-        self.require(is_within, &[Read], call.stream)
+        self.require(is_covered, &[Read], call.stream)
             .map(|()| GrantDecision::Route)
     }
 
-    pub(super) fn purge(&self, stream: &str, body: &[u8]) -> Judged {
-        let filter = options::<PurgeRequest>(body)?.filter;
+    pub(super) fn authorize_purge(&self, stream: &str, body: &[u8]) -> AuthResult {
+        let filter = parse_optional_body::<PurgeRequest>(body)?.filter;
         if !self
-            .with_objects(stream, Manage, &["C", "M"])
+            .scope_with_objects(stream, Manage, &["C", "M"])
             .covers_all([&*filter])
         {
             self.check_manages_all(stream)?;
@@ -113,32 +117,32 @@ impl<'a> Judge<'a> {
     /// Checks that the user manages the whole stream. A narrowed grant suffices if the stream has
     /// no subjects outside of it, and if any mirror, source or transform was added by this user as
     /// the stream's owner.
-    pub(super) fn check_manages_all(&self, stream: &str) -> Judged<()> {
+    pub(super) fn check_manages_all(&self, stream: &str) -> AuthResult<()> {
         let scope = self.scope(stream, &[Manage]);
-        let is_within = |it: &InspectedStream| {
-            let has_own = scope.covers_all(it.subjects.iter().map(String::as_str));
-            let is_owner = it.owner.as_ref() == Some(&self.grants.user);
-            if it.has_other_subjects {
-                is_owner && (has_own || it.subjects.is_empty())
+        let is_covered = |info: &InspectedStream| {
+            let covers_subjects = scope.covers_all(info.subjects.iter().map(String::as_str));
+            let is_owner = info.owner.as_ref() == Some(&self.grants.user);
+            if info.has_other_subjects {
+                is_owner && (covers_subjects || info.subjects.is_empty())
             } else {
-                has_own
+                covers_subjects
             }
         };
-        let manages =
-            scope.is_whole || !scope.is_empty() && self.stream(stream)?.is_none_or(is_within);
-        self.require(manages, &[Manage], stream)
+        let can_manage = scope.is_unrestricted
+            || !scope.is_empty() && self.stream(stream)?.is_none_or(is_covered);
+        self.require(can_manage, &[Manage], stream)
     }
 
     /// To silence a stream's alerts, a user must manage all of that stream. A deleted stream may
     /// have had any subjects, so a narrowed grant does not cover it.
-    pub(super) fn silence(&self, subject: &[u8], body: &[u8]) -> Judged {
-        self.publish(subject)?;
-        let AboutStream { stream } = options(body)?;
+    pub(super) fn authorize_silence(&self, subject: &[u8], body: &[u8]) -> AuthResult {
+        self.authorize_publish(subject)?;
+        let StreamSelector { stream } = parse_optional_body(body)?;
         // The service itself rejects a request without a stream.
         if !stream.is_empty() {
             self.check_manages_all(&stream)?;
             let is_known =
-                self.scope(&stream, &[Manage]).is_whole || self.stream(&stream)?.is_some();
+                self.scope(&stream, &[Manage]).is_unrestricted || self.stream(&stream)?.is_some();
             self.require(is_known, &[Manage], &stream)?;
         }
         Ok(GrantDecision::Route)
@@ -146,28 +150,36 @@ impl<'a> Judge<'a> {
 
     /// A stream's history names all its subjects and consumers, so a narrowed grant does not cover
     /// it. No grant covers the history of the whole account.
-    pub(super) fn history(&self, subject: &[u8], body: &[u8]) -> Judged {
-        self.publish(subject)?;
-        let AboutStream { stream } = options(body)?;
+    pub(super) fn authorize_history(&self, subject: &[u8], body: &[u8]) -> AuthResult {
+        self.authorize_publish(subject)?;
+        let StreamSelector { stream } = parse_optional_body(body)?;
         if stream.is_empty() {
-            return Err(super::refuse("a user with grants must name a stream"));
+            return Err(super::reject("a user with grants must name a stream"));
         }
-        let is_covered = self.scope(&stream, &[Read, Manage]).is_whole;
+        let is_covered = self.scope(&stream, &[Read, Manage]).is_unrestricted;
         self.require(is_covered, &[Read, Manage], &stream)?;
         Ok(GrantDecision::Route)
     }
 
-    pub(super) fn check_snapshot(&self, stream: &str) -> Judged<()> {
+    pub(super) fn check_backup(&self, stream: &str) -> AuthResult<()> {
         [Manage, Read].into_iter().try_for_each(|right| {
-            self.require(self.scope(stream, &[right]).is_whole, &[right], stream)
+            self.require(
+                self.scope(stream, &[right]).is_unrestricted,
+                &[right],
+                stream,
+            )
         })
     }
 
-    pub(super) fn snapshot(&self, stream: &str, body: &[u8]) -> Judged {
-        self.check_snapshot(stream)?;
-        let to = read::<BackupRequest>(body)?.deliver_subject;
-        self.check_outlet(Outlet::Reply, "deliver_subject", to.as_bytes())?;
-        let inbox = user_inbox(self.grants).qualified(to.as_bytes());
+    pub(super) fn authorize_backup(&self, stream: &str, body: &[u8]) -> AuthResult {
+        self.check_backup(stream)?;
+        let deliver_subject = parse_body::<BackupRequest>(body)?.deliver_subject;
+        self.check_destination(
+            DestinationKind::Reply,
+            "deliver_subject",
+            deliver_subject.as_bytes(),
+        )?;
+        let inbox = user_inbox(self.grants).qualified(deliver_subject.as_bytes());
         Ok(inbox.map_or(GrantDecision::Route, |inbox| {
             GrantDecision::Rewrite(with_field(
                 body,
@@ -179,20 +191,25 @@ impl<'a> Judge<'a> {
 
     /// Authorizes a stream create or update. The configuration must not give access to data that
     /// the user cannot reach.
-    pub(super) fn define_stream(&self, stream: &str, body: &[u8]) -> Judged {
-        let mut config: StreamConfig = read(body)?;
+    pub(super) fn authorize_stream_config(&self, stream: &str, body: &[u8]) -> AuthResult {
+        let mut config: StreamConfig = parse_body(body)?;
         self.check_manages_all(stream)?;
         let has_origin = config.mirror.is_some() || !config.sources.is_empty();
-        let by_default = (config.subjects.is_empty() && !has_origin).then_some(stream);
-        for subject in config.subjects.iter().map(String::as_str).chain(by_default) {
-            self.check_listening(stream, subject)?;
+        let default_subject = (config.subjects.is_empty() && !has_origin).then_some(stream);
+        for subject in config
+            .subjects
+            .iter()
+            .map(String::as_str)
+            .chain(default_subject)
+        {
+            self.check_stream_subject(stream, subject)?;
         }
         // Deliveries carry the transformed subject, so check that too.
-        let of_origins = config.origins().flat_map(|it| &it.subject_transforms);
-        for transform in of_origins.chain(&config.subject_transform) {
-            let all = pattern_of(&transform.destination);
+        let origin_transforms = config.origins().flat_map(|it| &it.subject_transforms);
+        for transform in origin_transforms.chain(&config.subject_transform) {
+            let pattern = destination_pattern(&transform.destination);
             if !transform.destination.is_empty() && transform.destination != transform.source {
-                self.check_listening(stream, &all)?;
+                self.check_stream_subject(stream, &pattern)?;
             }
         }
         for source in &config.sources {
@@ -201,26 +218,27 @@ impl<'a> Judge<'a> {
         if let Some(mirror) = &config.mirror {
             self.check_origin(mirror)?;
             // A mirror answers direct gets for its origin, including those of other users.
-            let manages = self.scope(&mirror.name, &[Manage]).is_whole;
-            self.require(manages, &[Manage], &mirror.name)?;
+            let can_manage = self.scope(&mirror.name, &[Manage]).is_unrestricted;
+            self.require(can_manage, &[Manage], &mirror.name)?;
         }
         if let Some(republish) = config.republish.filter(|it| !it.destination.is_empty()) {
-            self.require(self.scope(stream, &[Read]).is_whole, &[Read], stream)?;
-            let all = pattern_of(&republish.destination);
-            self.check_outlet(Outlet::Pattern, "republish", all.as_bytes())?;
+            self.require(self.scope(stream, &[Read]).is_unrestricted, &[Read], stream)?;
+            let pattern = destination_pattern(&republish.destination);
+            self.check_destination(DestinationKind::Pattern, "republish", pattern.as_bytes())?;
         }
         // Unless the user manages its origin, a source lasts only as long as the user's grant.
-        let manages = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_whole;
+        let can_manage = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_unrestricted;
         // A narrowed grant only covers a stream with other subjects if its user is the owner, so
         // such a user must not be able to choose the owner.
         let has_other_subjects = has_origin || config.subject_transform.is_some();
-        let is_narrowed = !self.scope(stream, &[Manage]).is_whole;
-        let needs_owner = !config.sources.iter().all(manages) || has_other_subjects && is_narrowed;
+        let has_narrowed_grant = !self.scope(stream, &[Manage]).is_unrestricted;
+        let needs_owner =
+            !config.sources.iter().all(can_manage) || has_other_subjects && has_narrowed_grant;
         if needs_owner && self.has_local_jetstream() {
             config
                 .metadata
                 .insert(OWNER_KEY.to_owned(), self.grants.user.clone());
-        } else if !is_narrowed || config.metadata.remove(OWNER_KEY).is_none() {
+        } else if !has_narrowed_grant || config.metadata.remove(OWNER_KEY).is_none() {
             return Ok(GrantDecision::Route);
         }
         Ok(GrantDecision::Rewrite(with_field(
@@ -232,10 +250,10 @@ impl<'a> Judge<'a> {
 
     /// Checks a stream's subject as if it were a subscription, since the stream receives the same
     /// messages.
-    fn check_listening(&self, stream: &str, subject: &str) -> Judged<()> {
+    fn check_stream_subject(&self, stream: &str, subject: &str) -> AuthResult<()> {
         let bytes = subject.as_bytes();
-        let is_own = match AssetKind::of(stream) {
-            (AssetKind::Stream, _) => is_ordinary(bytes),
+        let in_namespace = match AssetKind::from_stream_name(stream) {
+            (AssetKind::Stream, _) => is_application_pattern(bytes),
             (AssetKind::Bucket, name) => subject.starts_with(&format!("$KV.{name}.")),
             (AssetKind::ObjectStore, name) => subject.starts_with(&format!("$O.{name}.")),
         };
@@ -243,16 +261,16 @@ impl<'a> Judge<'a> {
             let denied = entry.split(' ').next().unwrap_or_default();
             Pattern::new(bytes).is_some() && intersection(denied.as_bytes(), bytes).is_some()
         };
-        if !is_own
+        if !in_namespace
             || self
                 .permissions
-                .written()
+                .definition()
                 .subscribe
                 .deny
                 .iter()
                 .any(is_denied)
         {
-            return Err(refuse(format_args!(
+            return Err(reject(format_args!(
                 "a stream of this user cannot have the subject {subject:?}"
             )));
         }
@@ -263,16 +281,17 @@ impl<'a> Judge<'a> {
         )
     }
 
-    fn check_origin(&self, origin: &StreamSource) -> Judged<()> {
+    fn check_origin(&self, origin: &StreamSource) -> AuthResult<()> {
         let name = &origin.name;
         if origin.external.is_some() || origin.consumer.is_some() {
-            return Err(refuse(format_args!(
+            return Err(reject(format_args!(
                 "with grants, the origin {name:?} can have neither external nor consumer"
             )));
         }
-        let own = Some(&*origin.filter_subject).filter(|it| !it.is_empty());
+        let filter = Some(&*origin.filter_subject).filter(|it| !it.is_empty());
         let filters = || {
-            own.into_iter()
+            filter
+                .into_iter()
                 .chain(origin.subject_transforms.iter().map(|it| &*it.source))
         };
         self.require(
@@ -282,9 +301,9 @@ impl<'a> Judge<'a> {
         )?;
         // Copying a message removes it from a work queue. An origin that is created later may be a
         // work queue, and then makes this check itself, but only if its server knows the user.
-        let is_checked_later = self.is_configured
+        let is_checked_later = self.is_configured_user
             && self.has_local_jetstream()
-            && !self.scope(name, &[Manage]).is_whole;
+            && !self.scope(name, &[Manage]).is_unrestricted;
         let may_copy = self.scope(name, &[Consume]).covers_all(filters())
             || self
                 .stream(name)?
@@ -296,6 +315,6 @@ impl<'a> Judge<'a> {
 /// The part of a request to `$TRUNKLINE` that decides which grant it needs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct AboutStream {
+struct StreamSelector {
     stream: String,
 }

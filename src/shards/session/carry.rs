@@ -13,15 +13,15 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_protocols::protocol::parser;
 
 /// Maximum capacity that is reserved up front. Beyond it, the buffer grows as data arrives.
-const CARRY_RESERVE_BYTES_MAX: usize = 256 * 1024;
+const MAX_RESERVE_BYTES: usize = 256 * 1024;
 /// Maximum capacity that an empty buffer retains.
-const CARRY_KEPT: usize = 4096;
+const MAX_IDLE_CAPACITY: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Carry {
     bytes: Vec<u8>,
     /// The length of the partial operation, as far as it is known.
-    wanted: usize,
+    needed_len: usize,
 }
 
 /// A session whose peer sends operations of the client protocol.
@@ -33,16 +33,16 @@ pub(super) trait Ingest {
 
     /// Handles the complete operations at the start of `bytes`, and returns the number of bytes
     /// consumed. `shared` is `bytes` as a shared buffer, if there is one.
-    fn handle_all(
+    fn handle_operations(
         &mut self,
         bytes: &[u8],
-        whole: Option<&Bytes>,
+        shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason>;
 
     /// Buffers bytes that arrive while the session is not open.
     fn buffer_while_paused(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Handled {
-        self.carry().keep_all(bytes);
+        self.carry().buffer_all(bytes);
         Ok(())
     }
 }
@@ -67,23 +67,23 @@ pub(super) fn ingest(
         session.buffer_while_paused(bytes, context)?;
         return Ok(len);
     }
-    let before = len - bytes.len();
-    Ok(before + handle_and_keep(session, bytes, context)?)
+    let already_consumed = len - bytes.len();
+    Ok(already_consumed + handle_and_buffer(session, bytes, context)?)
 }
 
 /// Handles the input buffered during a pause. Returns whether the budget sufficed for all of it.
-pub(super) fn ingest_kept(
+pub(super) fn ingest_buffered(
     session: &mut impl Ingest,
     context: &mut Context<'_>,
 ) -> Result<bool, CloseReason> {
     let Carry { mut bytes, .. } = std::mem::take(session.carry());
-    let taken = handle_and_keep(session, &bytes, context)?;
-    let is_all = taken == bytes.len();
-    if !is_all {
-        bytes.drain(..taken);
+    let consumed = handle_and_buffer(session, &bytes, context)?;
+    let is_drained = consumed == bytes.len();
+    if !is_drained {
+        bytes.drain(..consumed);
         session.carry().bytes = bytes;
     }
-    Ok(is_all)
+    Ok(is_drained)
 }
 
 /// Appends the bytes that belong to the partial operation, and handles it if it is now complete.
@@ -93,46 +93,46 @@ fn complete_carried<'b>(
     bytes: &'b [u8],
     context: &mut Context<'_>,
 ) -> Result<&'b [u8], CloseReason> {
-    let (rest, is_whole) = session.carry().add(bytes);
-    if !is_whole {
+    let (rest, may_be_complete) = session.carry().append_partial(bytes);
+    if !may_be_complete {
         return Ok(rest);
     }
     let Carry { bytes: carried, .. } = std::mem::take(session.carry());
     if carried.len() >= SHARED_TAIL_BYTES {
         // The operation already has its own buffer, which subscribers can share.
         let carried = Bytes::from(carried);
-        let taken = session.handle_all(&carried, Some(&carried), context)?;
-        keep(session, &carried[taken..]);
+        let consumed = session.handle_operations(&carried, Some(&carried), context)?;
+        buffer_partial(session, &carried[consumed..]);
     } else {
-        let taken = session.handle_all(&carried, None, context)?;
+        let consumed = session.handle_operations(&carried, None, context)?;
         let is_open = session.is_open();
-        session.carry().take_back(carried, taken, is_open);
+        session.carry().restore(carried, consumed, is_open);
     }
     Ok(rest)
 }
 
 /// Handles the complete operations in `bytes`, and buffers the rest. Returns the number of bytes
 /// consumed, which is all of them unless the budget is exhausted.
-fn handle_and_keep(
+fn handle_and_buffer(
     session: &mut impl Ingest,
     bytes: &[u8],
     context: &mut Context<'_>,
 ) -> Result<usize, CloseReason> {
-    let taken = session.handle_all(bytes, None, context)?;
-    if taken == bytes.len() {
-        session.carry().give_back();
-        return Ok(taken);
+    let consumed = session.handle_operations(bytes, None, context)?;
+    if consumed == bytes.len() {
+        session.carry().shrink_if_empty();
+        return Ok(consumed);
     }
-    if taken > 0 && context.router.is_spent() && session.is_open() {
-        return Ok(taken);
+    if consumed > 0 && context.router.is_spent() && session.is_open() {
+        return Ok(consumed);
     }
-    keep(session, &bytes[taken..]);
+    buffer_partial(session, &bytes[consumed..]);
     Ok(bytes.len())
 }
 
-fn keep(session: &mut impl Ingest, rest: &[u8]) {
+fn buffer_partial(session: &mut impl Ingest, rest: &[u8]) {
     let is_open = session.is_open();
-    session.carry().keep(rest, is_open);
+    session.carry().buffer_partial(rest, is_open);
 }
 
 impl Carry {
@@ -151,15 +151,15 @@ impl Carry {
 
     /// Records that the next operation is incomplete, and is worth reparsing once it has this many
     /// bytes.
-    pub(super) fn want(&mut self, bytes: usize) {
-        self.wanted = bytes;
+    pub(super) fn set_needed_len(&mut self, bytes: usize) {
+        self.needed_len = bytes;
     }
 
     /// Buffers bytes that arrive while the session is not open.
-    pub(super) fn keep_all(&mut self, bytes: &[u8]) {
+    pub(super) fn buffer_all(&mut self, bytes: &[u8]) {
         // Thousands of publishers may be throttled at once, and growing by doubling would waste a
         // third of the memory.
-        if self.bytes.len() < CARRY_RESERVE_BYTES_MAX && bytes.len() > CARRY_KEPT {
+        if self.bytes.len() < MAX_RESERVE_BYTES && bytes.len() > MAX_IDLE_CAPACITY {
             self.bytes.reserve_exact(bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
@@ -167,44 +167,44 @@ impl Carry {
 
     /// Appends the bytes that belong to the partial operation. Returns the rest, and whether the
     /// operation may now be complete.
-    fn add<'b>(&mut self, bytes: &'b [u8]) -> (&'b [u8], bool) {
-        let missing = self.wanted.saturating_sub(self.bytes.len());
+    fn append_partial<'b>(&mut self, bytes: &'b [u8]) -> (&'b [u8], bool) {
+        let missing = self.needed_len.saturating_sub(self.bytes.len());
         // If the operation's length is not known yet, take bytes up to the next line feed.
-        let take = if missing > 1 {
+        let len = if missing > 1 {
             missing.min(bytes.len())
         } else {
-            memchr::memchr(b'\n', bytes).map_or(bytes.len(), |feed| feed + 1)
+            memchr::memchr(b'\n', bytes).map_or(bytes.len(), |newline| newline + 1)
         };
-        if self.bytes.capacity() < self.wanted && self.wanted <= CARRY_RESERVE_BYTES_MAX {
-            self.bytes.reserve_exact(self.wanted - self.bytes.len());
+        if self.bytes.capacity() < self.needed_len && self.needed_len <= MAX_RESERVE_BYTES {
+            self.bytes.reserve_exact(self.needed_len - self.bytes.len());
         }
-        self.bytes.extend_from_slice(&bytes[..take]);
+        self.bytes.extend_from_slice(&bytes[..len]);
         // One byte before the end, the parser can already detect a missing CR after the payload.
-        let is_whole = self.bytes.len() + 1 >= self.wanted;
-        (&bytes[take..], is_whole)
+        let may_be_complete = self.bytes.len() + 1 >= self.needed_len;
+        (&bytes[len..], may_be_complete)
     }
 
     /// Buffers a partial operation, or all of `rest` if the session is not open.
-    fn keep(&mut self, rest: &[u8], is_open: bool) {
+    fn buffer_partial(&mut self, rest: &[u8], is_open: bool) {
         if rest.is_empty() {
             return;
         }
         // The parser requests more than one byte only if it has the whole control line.
-        let has_line = self.wanted > rest.len() + 1;
+        let has_line = self.needed_len > rest.len() + 1;
         let rest = if is_open && !has_line {
-            parser::essential(rest)
+            parser::must_buffer(rest)
         } else {
             rest
         };
-        if self.wanted <= CARRY_RESERVE_BYTES_MAX {
-            self.bytes.reserve_exact(self.wanted.max(rest.len()));
+        if self.needed_len <= MAX_RESERVE_BYTES {
+            self.bytes.reserve_exact(self.needed_len.max(rest.len()));
         }
         self.bytes.extend_from_slice(rest);
     }
 
     /// Frees the buffer if it is empty.
     #[inline]
-    fn give_back(&mut self) {
+    fn shrink_if_empty(&mut self) {
         if self.bytes.is_empty() && self.bytes.capacity() > 0 {
             self.bytes = Vec::new();
         }
@@ -213,14 +213,14 @@ impl Carry {
     /// Puts `carried` back as the buffer after `consumed` of its bytes were handled. Keeps any
     /// unhandled rest, or else a small allocation for reuse.
     #[inline(always)]
-    fn take_back(&mut self, carried: Vec<u8>, taken: usize, is_open: bool) {
-        if taken < carried.len() {
+    fn restore(&mut self, carried: Vec<u8>, consumed: usize, is_open: bool) {
+        if consumed < carried.len() {
             self.bytes = carried;
-            self.bytes.drain(..taken);
+            self.bytes.drain(..consumed);
             if is_open {
-                self.bytes.truncate(parser::essential(&self.bytes).len());
+                self.bytes.truncate(parser::must_buffer(&self.bytes).len());
             }
-        } else if carried.capacity() <= CARRY_KEPT {
+        } else if carried.capacity() <= MAX_IDLE_CAPACITY {
             self.bytes = carried;
             self.bytes.clear();
         }

@@ -4,7 +4,7 @@
 
 use serde::Serialize;
 use trunkline_protocols::events::client_info::ClientInfo;
-use trunkline_protocols::events::{EventServer, Heading};
+use trunkline_protocols::events::{EventHeader, EventServer};
 
 pub(super) const CONNECT: &str = "io.nats.server.advisory.v1.client_connect";
 pub(super) const DISCONNECT: &str = "io.nats.server.advisory.v1.client_disconnect";
@@ -13,7 +13,7 @@ pub(super) const DISCONNECT: &str = "io.nats.server.advisory.v1.client_disconnec
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct ClientEvent<'a> {
     #[serde(flatten)]
-    pub heading: Heading<'a>,
+    pub heading: EventHeader<'a>,
     pub server: EventServer<'a>,
     pub client: &'a ClientInfo,
     /// `None` in a connect event.
@@ -25,9 +25,9 @@ pub(super) struct ClientEvent<'a> {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct DisconnectDetails<'a> {
     /// Traffic from the client.
-    pub sent: Amount,
+    pub sent: TrafficStats,
     /// Traffic to the client.
-    pub received: Amount,
+    pub received: TrafficStats,
     pub reason: &'a str,
     /// For a client that was closed because it was too slow.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,7 +55,7 @@ pub struct SlowConsumer {
 
 /// Messages, and the bytes of their headers and payloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Amount {
+pub(super) struct TrafficStats {
     #[serde(rename = "msgs")]
     pub messages: u64,
     pub bytes: u64,
@@ -82,7 +82,7 @@ mod tests {
             ..ClientInfo::default()
         };
         let mut event = ClientEvent {
-            heading: Heading {
+            heading: EventHeader {
                 kind: CONNECT,
                 id: "i",
                 timestamp: "t",
@@ -114,11 +114,11 @@ mod tests {
             format!(r#"{{{heading},"server":{server},"client":{client}}}"#)
         );
         event.details = Some(DisconnectDetails {
-            sent: Amount {
+            sent: TrafficStats {
                 messages: 1,
                 bytes: 2,
             },
-            received: Amount::default(),
+            received: TrafficStats::default(),
             reason: "Client Closed",
             slow_consumer: None,
         });
@@ -137,8 +137,8 @@ mod tests {
         };
         let text = |slow: &SlowConsumer| {
             let details = DisconnectDetails {
-                sent: Amount::default(),
-                received: Amount::default(),
+                sent: TrafficStats::default(),
+                received: TrafficStats::default(),
                 reason: "r",
                 slow_consumer: Some(slow),
             };

@@ -44,7 +44,7 @@ pub enum CloseReason {
     CredentialsRevoked,
     /// The account no longer has the key that signed the user JWT. nats-server sends the client no
     /// error.
-    SignerGone,
+    SigningKeyRemoved,
     /// Another link to the same server has taken this link's place in the pool.
     DuplicateRoute,
     /// A reload has removed the route.
@@ -94,7 +94,7 @@ impl CloseReason {
             CloseReason::CredentialsRevoked => Some(ErrorReply::UserRevoked),
             CloseReason::ClientClosed
             | CloseReason::Reconfigured
-            | CloseReason::SignerGone
+            | CloseReason::SigningKeyRemoved
             | CloseReason::SlowConsumerPendingBytes
             | CloseReason::SlowConsumerWriteDeadline
             | CloseReason::WriteError
@@ -118,7 +118,7 @@ impl CloseReason {
     }
 
     /// Whether the client did not keep up.
-    pub fn is_slowness(self) -> bool {
+    pub fn is_slow_consumer(self) -> bool {
         matches!(
             self,
             CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
@@ -126,8 +126,8 @@ impl CloseReason {
     }
 
     /// Whether the other end has stopped responding or reading.
-    pub fn is_silence(self) -> bool {
-        self == CloseReason::StaleConnection || self.is_slowness()
+    pub fn is_unresponsive(self) -> bool {
+        self == CloseReason::StaleConnection || self.is_slow_consumer()
     }
 
     /// Whether the rest of the outbox can no longer be sent. A client that has only half-closed the
@@ -162,7 +162,7 @@ impl CloseReason {
             | CloseReason::UserExpired
             | CloseReason::AccountExpired
             | CloseReason::CredentialsRevoked
-            | CloseReason::SignerGone => 1008,
+            | CloseReason::SigningKeyRemoved => 1008,
             CloseReason::TlsHandshakeFailure => 1015,
             CloseReason::ParseError
             | CloseReason::ProtocolViolation
@@ -196,7 +196,7 @@ impl fmt::Display for CloseReason {
         f.write_str(match self {
             CloseReason::ClientClosed | CloseReason::Reconfigured => "Client Closed",
             CloseReason::AuthenticationTimeout => "Authentication Timeout",
-            CloseReason::AuthenticationFailure(_) | CloseReason::SignerGone => {
+            CloseReason::AuthenticationFailure(_) | CloseReason::SigningKeyRemoved => {
                 "Authentication Failure"
             }
             CloseReason::UserExpired | CloseReason::AccountExpired => "Authentication Expired",

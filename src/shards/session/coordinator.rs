@@ -7,10 +7,10 @@
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
-use super::jetstream::{NOWHERE, NUMBER, moment};
-use super::placement::front_shard_of;
-use super::port::{Arrival, HOLDS, Port, Receiver, handle_hold_notice};
-use super::role::{Context, Ending, FileDone, Handled, Role, WalRequest};
+use super::jetstream::{INTERNAL_CLIENT_NUMBER, UNSPECIFIED_ADDRESS, moment};
+use super::placement::frontend_shard;
+use super::port::{Arrival, Port, Receiver, THROTTLE_NOTICES, handle_throttle_notice};
+use super::role::{CloseInfo, Context, FileCompletion, Handled, Role, WalRequest};
 use super::settings::Settings;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -37,17 +37,17 @@ pub struct ClusterCoordinator {
     port: Port,
     intake: Intake,
     /// The deadline that was reported to the shard.
-    wakes_at: Now,
+    wake_at: Now,
 }
 
 impl Receiver for Coordinator {
-    fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
-        let is_traced_only = arrival.trace.is_some_and(|ticket| ticket.is_only());
-        if arrival.id == HOLDS {
-            if arrival.sender.origin() == Origin::Link && !is_traced_only {
-                handle_hold_notice(arrival.message.payload, context);
+    fn handle_message(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
+        let is_trace_only = arrival.trace.is_some_and(|ticket| ticket.is_trace_only());
+        if arrival.id == THROTTLE_NOTICES {
+            if arrival.sender.origin() == Origin::Link && !is_trace_only {
+                handle_throttle_notice(arrival.message.payload, context);
             }
-        } else if !arrival.is_refused && !is_traced_only {
+        } else if !arrival.is_rejected && !is_trace_only {
             let is_from_client = arrival.sender.origin() == Origin::Client;
             self.handle_message(
                 arrival.id,
@@ -70,13 +70,13 @@ impl Receiver for Coordinator {
 }
 
 /// The coordinator's view of the shard.
-struct Surroundings<'a, 'b> {
+struct ShardNetwork<'a, 'b> {
     system: AccountId,
     context: &'a mut Context<'b>,
 }
 
-impl Network for Surroundings<'_, '_> {
-    fn has_receiver(&mut self, subject: &str) -> bool {
+impl Network for ShardNetwork<'_, '_> {
+    fn has_subscriber(&mut self, subject: &str) -> bool {
         self.context
             .router
             .interest
@@ -85,9 +85,9 @@ impl Network for Surroundings<'_, '_> {
 
     fn account(&mut self, name: &str) -> Option<AccountId> {
         let accounts = &self.context.settings.accounts;
-        let id = accounts.named(name.as_bytes());
+        let id = accounts.find_by_name(name.as_bytes());
         // Request the account even if it is already loaded, so that it stays loaded.
-        self.context.requests.wanted_accounts.push(name.to_owned());
+        self.context.requests.accounts_to_load.push(name.to_owned());
         id.filter(|id| {
             accounts
                 .get(*id)
@@ -96,13 +96,13 @@ impl Network for Surroundings<'_, '_> {
     }
 
     fn has_foreign_jetstream(&mut self) -> bool {
-        self.context.router.foreign_jetstream()
+        self.context.router.has_foreign_jetstream()
     }
 
     fn has_gateway(&mut self, cluster: &str) -> bool {
-        let all = self.context.router.links.peers();
-        let dialled = all.filter(|link| link.kind == LinkKind::GatewayOut);
-        let mut edges = dialled.filter_map(|link| link.edge.as_ref());
+        let links = self.context.router.links.peers();
+        let outbound = links.filter(|link| link.kind == LinkKind::GatewayOut);
+        let mut edges = outbound.filter_map(|link| link.edge.as_ref());
         edges.any(|edge| *edge.origin == *cluster.as_bytes())
     }
 }
@@ -119,56 +119,61 @@ impl ClusterCoordinator {
         let mut intake = Intake::default();
         intake.fall_behind();
         let mut port = Port::open(id, account, context);
-        port.subscribe_to_hold_notices(context);
+        port.subscribe_to_throttle_notices(context);
         ClusterCoordinator {
-            endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
+            endpoint: Endpoint::new(
+                id,
+                INTERNAL_CLIENT_NUMBER,
+                PeerAddress::Network(UNSPECIFIED_ADDRESS),
+                context.now,
+            ),
             account,
             coordinator,
             port,
             intake,
-            wakes_at: Now::NEVER,
+            wake_at: Now::NEVER,
         }
     }
 
-    pub(crate) fn get(&self) -> &Coordinator {
+    pub(crate) fn coordinator(&self) -> &Coordinator {
         &self.coordinator
     }
 
     /// Returns the coordinator for modification, and schedules it to run.
-    pub(crate) fn get_mut(&mut self) -> &mut Coordinator {
+    pub(crate) fn coordinator_mut(&mut self) -> &mut Coordinator {
         self.intake.fall_behind();
         &mut self.coordinator
     }
 
-    fn work(&mut self, context: &mut Context<'_>) {
+    fn run(&mut self, context: &mut Context<'_>) {
         // A reload has disabled JetStream. Suspending ends the subscriptions and heartbeats, so
         // other servers consider this one down.
         if context.settings.options.jetstream.is_none() {
-            return self.port.rest(context);
+            return self.port.suspend(context);
         }
-        self.port.go_on(context);
+        self.port.resume(context);
         let mut has_more = self.port.read(&mut self.coordinator, context);
         context.router.charge(price::STREAM_REQUEST);
         let time = moment(context);
         self.coordinator.run(
             time,
-            &mut Surroundings {
+            &mut ShardNetwork {
                 system: self.account,
                 context,
             },
         );
-        self.carry_out(context);
-        self.wakes_at = self.coordinator.poll_timeout();
-        has_more |= self.wakes_at <= context.now;
+        self.process_outputs(context);
+        self.wake_at = self.coordinator.poll_timeout();
+        has_more |= self.wake_at <= context.now;
         if has_more {
-            self.wakes_at = Now::NEVER;
+            self.wake_at = Now::NEVER;
             self.intake.fall_behind();
         }
         context.requests.changed.push(self.endpoint.id);
     }
 
-    fn carry_out(&mut self, context: &mut Context<'_>) {
-        let shards = context.router.lanes.peers().count() + 1;
+    fn process_outputs(&mut self, context: &mut Context<'_>) {
+        let shard_count = context.router.lanes.peers().count() + 1;
         while let Some(output) = self.coordinator.poll_output() {
             match output {
                 Output::Log(Level::Debug, text) => context.log.debug(|| text),
@@ -177,7 +182,7 @@ impl ClusterCoordinator {
                 Output::Interest(change) => self.port.change_interest(&change, context),
                 Output::Command((account, shard), command) => {
                     let shard = shard.unwrap_or_else(|| {
-                        front_shard_of(context.settings.accounts.name(account), shards)
+                        frontend_shard(context.settings.accounts.name(account), shard_count)
                     });
                     context.router.charge(price::OPERATION);
                     context.send_host_message(shard, account, Box::new(HostMessage::from(command)));
@@ -185,10 +190,10 @@ impl ClusterCoordinator {
                 Output::Publish(subject, payload) => {
                     self.port.publish_in_system(&subject, &payload, context)
                 }
-                Output::File(log, order) => {
+                Output::File(log, op) => {
                     let request = WalRequest::File {
                         log,
-                        order,
+                        op,
                         deferral: Deferral::None,
                     };
                     context.requests.wal.push((self.endpoint.id, request));
@@ -220,45 +225,45 @@ impl Role for ClusterCoordinator {
         Ok(bytes.len())
     }
 
-    fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
+    fn handle_sink_ready(&mut self, context: &mut Context<'_>) -> Handled {
         self.port.read(&mut self.coordinator, context);
         self.intake.fall_behind();
         Ok(())
     }
 
-    fn follow_clock(&mut self, _context: &Context<'_>) {
+    fn handle_clock_step(&mut self, _context: &Context<'_>) {
         self.intake.fall_behind();
     }
 
-    fn clients_changed(&mut self, _patterns: &[u64]) {
-        self.get_mut().handle_interest_change();
+    fn handle_interest_change(&mut self, _patterns: &[u64]) {
+        self.coordinator_mut().handle_interest_change();
     }
 
     fn stop(&mut self, context: &mut Context<'_>) {
         self.coordinator.stop();
-        self.carry_out(context);
+        self.process_outputs(context);
     }
 
-    fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
-        self.get_mut()
+    fn handle_file_done(&mut self, done: FileCompletion, _context: &mut Context<'_>) -> Handled {
+        self.coordinator_mut()
             .handle_file_result(done.log, done.ticket, done.result);
         Ok(())
     }
 
-    fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
-        if let WalEvent::Member(news) = news {
-            self.get_mut().handle_member_event(stream, news);
+    fn handle_wal_event(&mut self, stream: StreamId, event: WalEvent) {
+        if let WalEvent::Member(event) = event {
+            self.coordinator_mut().handle_member_event(stream, event);
         }
     }
 
     fn deadline(&self) -> Now {
-        self.wakes_at
+        self.wake_at
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        self.wakes_at = Now::NEVER;
+        self.wake_at = Now::NEVER;
         if self.intake.is_open() {
-            self.work(context);
+            self.run(context);
         }
         Ok(())
     }
@@ -273,7 +278,7 @@ impl Role for ClusterCoordinator {
 
     fn resume(&mut self, context: &mut Context<'_>) -> Handled {
         if self.intake.resume() {
-            self.work(context);
+            self.run(context);
         }
         Ok(())
     }
@@ -286,7 +291,7 @@ impl Role for ClusterCoordinator {
         self.port.subscription_ids()
     }
 
-    fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, _ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         self.end_subscriptions(context)
     }
 

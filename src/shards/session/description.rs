@@ -12,13 +12,13 @@ use trunkline_base::log::Line;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model;
 use trunkline_routing::auth::Identity;
-use trunkline_routing::interest::Memo;
+use trunkline_routing::interest::CacheHint;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::router::{Outboxes, Traffic};
 
 /// A view that borrows a client's state, and computes each value on demand.
 #[derive(Clone, Copy, Debug)]
-pub struct Description<'a> {
+pub struct ClientView<'a> {
     pub(super) user: &'a ConnectedUser,
     pub(super) intake: &'a Intake,
     /// When the client last published, subscribed, or sent `CONNECT`.
@@ -27,10 +27,10 @@ pub struct Description<'a> {
     pub(super) link: Option<&'a Route>,
 }
 
-impl<'a> Description<'a> {
+impl<'a> ClientView<'a> {
     /// The cached routing result for the subject of the client's last message.
-    pub fn memo(self) -> Memo {
-        self.user.member.memo
+    pub fn match_cache(self) -> CacheHint {
+        self.user.member.match_cache
     }
 
     pub fn id(self) -> ConnectionId {
@@ -103,13 +103,13 @@ impl<'a> Description<'a> {
     }
 
     /// How often the client was paused because a receiver of its messages was slow.
-    pub fn pauses(self) -> u64 {
-        self.intake.pauses()
+    pub fn pause_count(self) -> u64 {
+        self.intake.pause_count()
     }
 
     pub fn subscription_count(self) -> usize {
-        let own = self.user.member.subscriptions.len();
-        self.link.map_or(own, Route::subscription_count)
+        let client_count = self.user.member.subscriptions.len();
+        self.link.map_or(client_count, Route::subscription_count)
     }
 
     /// The client's subscriptions, in arbitrary order.
@@ -120,7 +120,7 @@ impl<'a> Description<'a> {
     /// The configured permissions. `None` allows everything.
     pub fn permissions(self) -> Option<&'a model::Permissions> {
         let granted = self.user.granted.as_deref()?;
-        Some(granted.permissions().written())
+        Some(granted.permissions().definition())
     }
 
     pub fn identity(self) -> &'a Identity {
@@ -128,12 +128,12 @@ impl<'a> Description<'a> {
     }
 
     /// A log line about this client.
-    pub fn line(self, text: &str) -> Line {
-        self.user.endpoint.line(text)
+    pub fn log_line(self, text: &str) -> Line {
+        self.user.endpoint.log_line(text)
     }
 
     /// A snapshot of the client and its outbox.
-    pub fn record(self, outboxes: &Outboxes) -> ConnectionRecord {
+    pub fn snapshot(self, outboxes: &Outboxes) -> ConnectionRecord {
         let slot = self.user.endpoint.id.slot;
         ConnectionRecord {
             id: self.id(),
@@ -148,7 +148,7 @@ impl<'a> Description<'a> {
                 .user
                 .profile
                 .token_user()
-                .map(|user| (Arc::clone(user), self.user.profile.shown_token().into())),
+                .map(|user| (Arc::clone(user), self.user.profile.displayable_jwt().into())),
             name: self.name().into(),
             language: self.language().into(),
             version: self.version().into(),
@@ -158,10 +158,10 @@ impl<'a> Description<'a> {
             pending_bytes: outboxes.pending(slot),
             received: self.received(),
             sent: outboxes.traffic(slot),
-            stalls: self.pauses(),
+            stalls: self.pause_count(),
             dropped: outboxes.dropped(slot),
             subscriptions: self.subscription_count(),
-            secured: self.user.profile.secured().cloned().map(Box::new),
+            tls: self.user.profile.tls().cloned().map(Box::new),
         }
     }
 }

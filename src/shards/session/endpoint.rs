@@ -10,12 +10,12 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_base::log::{About, ClientIdentity, Level, Line};
+use trunkline_base::log::{ClientIdentity, ConnectionInfo, Level, Line};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::reply::ErrorReply;
-use trunkline_protocols::wire::websocket::upgrade::Introduction;
-use trunkline_routing::links::Family;
+use trunkline_protocols::wire::websocket::upgrade::UpgradeInfo;
+use trunkline_routing::links::LinkFamily;
 
 #[derive(Debug)]
 pub struct Endpoint {
@@ -24,14 +24,14 @@ pub struct Endpoint {
     pub(super) address: PeerAddress,
     pub(super) kind: ConnectionType,
     /// Set if the peer is another server.
-    pub(super) link: Option<Family>,
+    pub(super) link: Option<LinkFamily>,
     /// Information from the peer's WebSocket upgrade request.
-    pub(super) introduction: Option<Box<Introduction>>,
+    pub(super) upgrade_request: Option<Box<UpgradeInfo>>,
     pub(super) started_at: Now,
     /// The round-trip time, or zero if unknown.
     pub(super) round_trip: Duration,
     /// The peer's name in log lines, once it has been admitted.
-    pub(super) party: Option<Arc<ClientIdentity>>,
+    pub(super) identity: Option<Arc<ClientIdentity>>,
 }
 
 impl Endpoint {
@@ -47,10 +47,10 @@ impl Endpoint {
             address,
             kind: ConnectionType::Standard,
             link: None,
-            introduction: None,
+            upgrade_request: None,
             started_at,
             round_trip: Duration::ZERO,
-            party: None,
+            identity: None,
         }
     }
 
@@ -65,7 +65,7 @@ impl Endpoint {
     }
 
     /// nats-server's name for this kind of peer.
-    pub(super) fn role(&self) -> &'static str {
+    pub(super) fn peer_kind_name(&self) -> &'static str {
         if self.kind.is_leaf() {
             "Leafnode"
         } else {
@@ -74,8 +74,8 @@ impl Endpoint {
     }
 
     /// Whether the peer has been admitted.
-    pub fn is_known(&self) -> bool {
-        self.party.is_some() || self.link.is_some()
+    pub fn is_admitted(&self) -> bool {
+        self.identity.is_some() || self.link.is_some()
     }
 
     /// Whether the peer is a client rather than another server.
@@ -88,23 +88,25 @@ impl Endpoint {
     }
 
     /// Sets the peer's real address, as reported by a proxy.
-    pub fn relocate(&mut self, address: SocketAddr) {
+    pub fn set_proxied_address(&mut self, address: SocketAddr) {
         self.address = PeerAddress::Network(address);
     }
 
     /// A log line about this connection: `ip:port - cid:7 - "v1.0:go:name" - "$G/user:bob" - text`.
-    pub fn line(&self, text: &str) -> Line {
+    pub fn log_line(&self, text: &str) -> Line {
         let Endpoint {
             number, address, ..
         } = self;
         let mut line = String::new();
-        let introduction = self.introduction.as_ref();
-        if let Some(behind) = introduction.and_then(|introduction| introduction.forwarded_for) {
-            let _ = write!(line, "{behind}/");
+        let upgrade_request = self.upgrade_request.as_ref();
+        if let Some(forwarded_for) =
+            upgrade_request.and_then(|upgrade_request| upgrade_request.forwarded_for)
+        {
+            let _ = write!(line, "{forwarded_for}/");
         }
         let label = match self.kind {
-            _ if self.link == Some(Family::Routes) => "rid",
-            _ if self.link == Some(Family::Gateways) => "gid",
+            _ if self.link == Some(LinkFamily::Routes) => "rid",
+            _ if self.link == Some(LinkFamily::Gateways) => "gid",
             ConnectionType::LeafnodeWebsocket => "lid_ws",
             kind if kind.is_leaf() || self.link.is_some() => "lid",
             ConnectionType::Websocket | ConnectionType::Console => "wid",
@@ -113,24 +115,24 @@ impl Endpoint {
             _ => "cid",
         };
         let _ = write!(line, "{address} - {label}:{number} - ");
-        let party = self.party.as_ref();
-        if let Some(party) = party.filter(|party| !party.shown().is_empty()) {
-            let _ = write!(line, "{} - ", party.shown());
+        let identity = self.identity.as_ref();
+        if let Some(identity) = identity.filter(|identity| !identity.display_name().is_empty()) {
+            let _ = write!(line, "{} - ", identity.display_name());
         }
-        let prefix = line.len();
+        let prefix_len = line.len();
         line.push_str(text);
-        let about = About {
+        let source = ConnectionInfo {
             number: *number,
             origin: address.clone(),
-            party: self.party.clone(),
-            prefix,
+            identity: self.identity.clone(),
+            prefix_len,
         };
-        Line::about(about, line)
+        Line::for_connection(source, line)
     }
 
     /// Logs, with rate limiting, an error that the peer may cause a million times per second.
-    pub(super) fn log_seldom(&self, text: &str, context: &mut Context<'_>) {
-        let line = self.line(text);
+    pub(super) fn log_rate_limited(&self, text: &str, context: &mut Context<'_>) {
+        let line = self.log_line(text);
         context
             .log
             .add_rate_limited_for_client(context.now, Level::Error, line);
@@ -146,7 +148,7 @@ impl Endpoint {
     ) {
         let account = context.settings.accounts.name(account);
         let key = format!("{text} - Account:{account}");
-        let line = self.line(text);
+        let line = self.log_line(text);
         context
             .log
             .add_rate_limited(context.now, Level::Error, &key, line);
@@ -157,17 +159,17 @@ impl Endpoint {
         context.log.trace(|| {
             let text = String::from_utf8_lossy(bytes);
             let text = text.trim_end().trim_start_matches('+');
-            self.line(&format!("->> [{text}]"))
+            self.log_line(&format!("->> [{text}]"))
         });
         context
             .router
             .outboxes
-            .write(self.id.slot, |into| into.extend_from_slice(bytes));
+            .write(self.id.slot, |out| out.extend_from_slice(bytes));
     }
 
     pub(super) fn send_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
-        if let Some(failure) = failures::of_error(error) {
-            self.count(failure, context);
+        if let Some(failure) = failures::from_error_reply(error) {
+            self.record_failure(failure, context);
         }
         self.write_error(error, context);
     }
@@ -181,10 +183,10 @@ impl Endpoint {
         }
         context
             .log
-            .trace(|| self.line(&format!("->> [-ERR {}]", error.text())));
+            .trace(|| self.log_line(&format!("->> [-ERR {}]", error.text())));
         context
             .router
             .outboxes
-            .write(self.id.slot, |into| error.write(into));
+            .write(self.id.slot, |out| error.write(out));
     }
 }

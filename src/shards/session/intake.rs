@@ -19,18 +19,18 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub struct Intake {
-    state: State,
+    state: IntakeState,
     /// Whether the session is in the shard's queue of sessions that are behind.
     is_queued: bool,
     /// Set if the peer hung up while the session was not open. Its earlier input is still handled.
-    hung_up: Option<CloseReason>,
+    hangup_reason: Option<CloseReason>,
     /// Whether a stream requested the current pause, rather than a slow subscriber.
-    is_held: bool,
-    pauses: u64,
+    is_throttled: bool,
+    pause_count: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum IntakeState {
     #[default]
     Open,
     /// A slow receiver of the session's messages requested a pause.
@@ -41,117 +41,120 @@ enum State {
     /// The credentials are being checked.
     Checking,
     /// A JetStream lookup is in flight, to authorize the next message.
-    Inquiring,
+    AwaitingLookup,
 }
 
 impl Intake {
     #[inline]
     pub fn is_open(&self) -> bool {
-        matches!(self.state, State::Open)
+        matches!(self.state, IntakeState::Open)
     }
 
     /// Whether the session only lacks budget to continue.
     pub fn is_behind(&self) -> bool {
-        self.state == State::Behind
+        self.state == IntakeState::Behind
     }
 
     /// Whether the session is waiting for a credentials check.
     pub fn is_checking(&self) -> bool {
-        self.state == State::Checking
+        self.state == IntakeState::Checking
     }
 
     /// When the current pause ends, if the session is paused.
     pub fn paused_until(&self) -> Option<Now> {
         match self.state {
-            State::Paused { until } => Some(until),
-            State::Open | State::Behind | State::Checking | State::Inquiring => None,
+            IntakeState::Paused { until } => Some(until),
+            IntakeState::Open
+            | IntakeState::Behind
+            | IntakeState::Checking
+            | IntakeState::AwaitingLookup => None,
         }
     }
 
     /// How often the session has been paused.
-    pub fn pauses(&self) -> u64 {
-        self.pauses
+    pub fn pause_count(&self) -> u64 {
+        self.pause_count
     }
 
     /// Starts a pause, unless the session is already paused or waiting for a check. Returns whether
     /// it did.
     pub fn pause(&mut self, until: Now) -> bool {
-        let may_pause = matches!(self.state, State::Open | State::Behind);
+        let may_pause = matches!(self.state, IntakeState::Open | IntakeState::Behind);
         if may_pause {
-            self.state = State::Paused { until };
-            self.pauses += 1;
+            self.state = IntakeState::Paused { until };
+            self.pause_count += 1;
         }
         may_pause
     }
 
     /// Extends the current pause to `until`. Returns whether there was a pause that would have
     /// ended earlier.
-    pub fn prolong_pause(&mut self, until: Now) -> bool {
+    pub fn extend_pause(&mut self, until: Now) -> bool {
         let ends_earlier = self.paused_until().is_some_and(|end| end < until);
         if ends_earlier {
-            self.state = State::Paused { until };
+            self.state = IntakeState::Paused { until };
         }
         ends_earlier
     }
 
     /// Turns the current pause into a stream's throttle, which other receivers cannot end.
-    pub fn hold(&mut self) {
-        self.is_held = self.paused_until().is_some();
+    pub fn mark_throttled(&mut self) {
+        self.is_throttled = self.paused_until().is_some();
     }
 
     /// Whether a stream requested the current pause.
-    pub fn is_held(&self) -> bool {
-        self.is_held
+    pub fn is_throttled(&self) -> bool {
+        self.is_throttled
     }
 
     /// Records that the session has work left, so that the shard resumes it later.
     pub fn fall_behind(&mut self) {
         if self.is_open() {
-            self.state = State::Behind;
+            self.state = IntakeState::Behind;
         }
     }
 
     /// Closes the intake for a credentials check.
-    pub fn begin_check(&mut self) {
-        self.state = State::Checking;
+    pub fn start_check(&mut self) {
+        self.state = IntakeState::Checking;
     }
 
     /// Ends a credentials check or a lookup. The input received in the meantime is still buffered.
     pub fn end_check(&mut self) {
-        self.state = State::Behind;
+        self.state = IntakeState::Behind;
     }
 
     /// Closes the intake until JetStream has responded to a lookup for the next message.
-    pub fn begin_inquiry(&mut self) {
-        self.state = State::Inquiring;
+    pub fn start_lookup(&mut self) {
+        self.state = IntakeState::AwaitingLookup;
     }
 
-    pub fn is_inquiring(&self) -> bool {
-        self.state == State::Inquiring
+    pub fn is_awaiting_lookup(&self) -> bool {
+        self.state == IntakeState::AwaitingLookup
     }
 
     /// Reopens a session that is paused or behind. Returns whether it did.
     pub fn resume(&mut self) -> bool {
-        let can_go_on = matches!(self.state, State::Paused { .. } | State::Behind);
-        if can_go_on {
-            self.state = State::Open;
-            self.is_held = false;
+        let can_resume = matches!(self.state, IntakeState::Paused { .. } | IntakeState::Behind);
+        if can_resume {
+            self.state = IntakeState::Open;
+            self.is_throttled = false;
         }
-        can_go_on
+        can_resume
     }
 
     /// Records that the peer hung up. Returns whether the session must handle earlier input before
     /// it ends.
     pub fn hang_up(&mut self, reason: CloseReason) -> bool {
         if !self.is_open() {
-            self.hung_up = Some(reason);
+            self.hangup_reason = Some(reason);
         }
         !self.is_open()
     }
 
     /// The close reason, if the peer hung up and the session has now handled all its input.
-    pub fn hung_up(&self) -> Option<CloseReason> {
-        self.hung_up.filter(|_| self.is_open())
+    pub fn hangup_reason(&self) -> Option<CloseReason> {
+        self.hangup_reason.filter(|_| self.is_open())
     }
 
     /// Marks the session as queued by the shard. Returns `false` if it already was.

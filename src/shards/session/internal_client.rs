@@ -8,8 +8,8 @@
 use super::carry::{self, Carry, Ingest};
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
-use super::member::{Member, Rules, publisher};
-use super::role::{Context, Ending, Handled, Role};
+use super::member::{Member, SessionLimits, publisher};
+use super::role::{CloseInfo, Context, Handled, Role};
 use super::settings::Settings;
 use super::subscriptions::Subscribe;
 use bytes::Bytes;
@@ -25,12 +25,12 @@ use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, Limits, Step};
 use trunkline_protocols::protocol::reply;
-use trunkline_routing::interest::{Memo, SubscriptionId};
+use trunkline_routing::interest::{CacheHint, SubscriptionId};
 use trunkline_routing::services;
 
 /// No external connection has this number.
-const NUMBER: ClientNumber = ClientNumber(0);
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+const INTERNAL_CLIENT_NUMBER: ClientNumber = ClientNumber(0);
+const UNSPECIFIED_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// A response may be larger than any client's message, since it may list all clients.
 const LIMITS: Limits = Limits {
     control_line: 1 << 20,
@@ -56,18 +56,23 @@ impl InternalClient {
             .router
             .outboxes
             .set_dialect(id.slot, Dialect::Internal);
-        let address = PeerAddress::Network(NOWHERE);
+        let address = PeerAddress::Network(UNSPECIFIED_ADDRESS);
         InternalClient {
-            endpoint: Endpoint::new(id, NUMBER, address, context.now),
-            member: Member::new(Rules::new(account, context.settings)),
+            endpoint: Endpoint::new(id, INTERNAL_CLIENT_NUMBER, address, context.now),
+            member: Member::new(SessionLimits::new(account, context.settings)),
             carry: Carry::default(),
         }
     }
 
-    fn handle(&mut self, op: Op<'_>, whole: Option<&Bytes>, context: &mut Context<'_>) -> Handled {
+    fn handle_op(
+        &mut self,
+        op: Op<'_>,
+        shared_buf: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> Handled {
         context.router.charge(price::OPERATION);
         match op {
-            Op::Publish(message) => self.publish(&message, whole, context),
+            Op::Publish(message) => self.publish(&message, shared_buf, context),
             Op::Subscribe {
                 subject,
                 queue,
@@ -85,7 +90,7 @@ impl InternalClient {
                 return added.map_err(|_| CloseReason::ProtocolViolation);
             }
             Op::Ping => {
-                let write = |into: &mut Vec<u8>| into.extend_from_slice(reply::PONG);
+                let write = |out: &mut Vec<u8>| out.extend_from_slice(reply::PONG);
                 context.router.outboxes.write(self.endpoint.id.slot, write);
             }
             _ => return Err(CloseReason::ProtocolViolation),
@@ -93,7 +98,12 @@ impl InternalClient {
         Ok(())
     }
 
-    fn publish(&mut self, message: &Message<'_>, whole: Option<&Bytes>, context: &mut Context<'_>) {
+    fn publish(
+        &mut self,
+        message: &Message<'_>,
+        shared_buf: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
         let account = self.member.rules.account;
         let settings = context.settings;
         let describe = |_| ClientInfo {
@@ -105,12 +115,18 @@ impl InternalClient {
             let subject = message.subject;
             context
                 .services
-                .introduce_responder(context.router, account, subject, &describe);
+                .announce_responder(context.router, account, subject, &describe);
         }
-        let mut memo = Memo::default();
+        let mut match_cache = CacheHint::default();
         // `false` disables echo.
-        let publisher = publisher(&self.endpoint, account, false, &mut memo, context.router);
-        let shared = whole.map(|whole| whole.slice_ref(message.tail));
+        let publisher = publisher(
+            &self.endpoint,
+            account,
+            false,
+            &mut match_cache,
+            context.router,
+        );
+        let shared = shared_buf.map(|shared_buf| shared_buf.slice_ref(message.tail));
         context.services.publish_internal(
             context.router,
             publisher,
@@ -130,21 +146,21 @@ impl Ingest for InternalClient {
         true
     }
 
-    fn handle_all(
+    fn handle_operations(
         &mut self,
         bytes: &[u8],
-        whole: Option<&Bytes>,
+        shared_buf: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason> {
-        let mut taken = 0;
-        while taken < bytes.len() {
-            match parser::parse(&bytes[taken..], &LIMITS) {
+        let mut consumed = 0;
+        while consumed < bytes.len() {
+            match parser::parse(&bytes[consumed..], &LIMITS) {
                 Ok(Step::Op(op, len)) => {
-                    self.handle(op, whole, context)?;
-                    taken += len;
+                    self.handle_op(op, shared_buf, context)?;
+                    consumed += len;
                 }
-                Ok(Step::More(wanted)) => {
-                    self.carry.want(wanted);
+                Ok(Step::Incomplete(needed_len)) => {
+                    self.carry.set_needed_len(needed_len);
                     break;
                 }
                 Err(_) => return Err(CloseReason::ProtocolViolation),
@@ -153,7 +169,7 @@ impl Ingest for InternalClient {
                 break;
             }
         }
-        Ok(taken)
+        Ok(consumed)
     }
 }
 
@@ -192,7 +208,7 @@ impl Role for InternalClient {
         self.member.subscriptions.end(id, None, context);
     }
 
-    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         let reason = ending.reason;
         let is_expected = matches!(
             reason,

@@ -7,12 +7,12 @@ use super::subscriptions::Subscriptions;
 use trunkline_base::ids::AccountId;
 use trunkline_routing::account::Account;
 use trunkline_routing::auth::TokenUser;
-use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::interest::{CacheHint, Scope};
 use trunkline_routing::router::{Publisher, Router, Sender, Traffic};
 
 #[derive(Debug)]
 pub(super) struct Member {
-    pub(super) rules: Rules,
+    pub(super) rules: SessionLimits,
     /// Whether the account counts the session among its connections.
     pub(super) is_counted: bool,
     /// Whether the session counts against the account's leaf node limit, instead of its connection
@@ -20,14 +20,14 @@ pub(super) struct Member {
     pub(super) is_leaf: bool,
     pub(super) subscriptions: Subscriptions,
     /// The cached routing result for the last subject.
-    pub(super) memo: Memo,
+    pub(super) match_cache: CacheHint,
     /// Messages that the session has published.
     pub(super) published: Traffic,
 }
 
 /// The limits and features that the account and the server set for a session.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(super) struct SessionLimits {
     pub(super) account: AccountId,
     pub(super) has_mappings: bool,
     /// Whether headers can request an MQTT QoS.
@@ -43,13 +43,13 @@ pub(super) struct Rules {
 }
 
 impl Member {
-    pub(super) fn new(rules: Rules) -> Member {
+    pub(super) fn new(rules: SessionLimits) -> Member {
         Member {
             rules,
             is_counted: false,
             is_leaf: false,
             subscriptions: Subscriptions::new(),
-            memo: Memo::default(),
+            match_cache: CacheHint::default(),
             published: Traffic::default(),
         }
     }
@@ -61,14 +61,14 @@ impl Member {
             self.subscriptions.is_empty() || account == self.rules.account,
             "subscriptions stay in their account"
         );
-        self.rules = Rules::new(account, settings);
-        let joined = settings.accounts.get(account);
-        self.is_counted = joined.is_some_and(if self.is_leaf {
+        self.rules = SessionLimits::new(account, settings);
+        let account_config = settings.accounts.get(account);
+        self.is_counted = account_config.is_some_and(if self.is_leaf {
             Account::admit_leaf
         } else {
             Account::admit
         });
-        self.is_counted || joined.is_none()
+        self.is_counted || account_config.is_none()
     }
 
     /// Leaves the account. Returns whether the account was counting the session.
@@ -78,9 +78,9 @@ impl Member {
         match account.filter(|_| was_counted) {
             Some(account) => {
                 if self.is_leaf {
-                    account.dismiss_leaf()
+                    account.release_leaf()
                 } else {
-                    account.dismiss()
+                    account.release()
                 }
                 true
             }
@@ -89,47 +89,47 @@ impl Member {
     }
 
     /// Leaves the account if it is over its connection limit. Returns whether it did.
-    pub(super) fn give_way(&mut self, settings: &Settings) -> bool {
+    pub(super) fn leave_if_over_limit(&mut self, settings: &Settings) -> bool {
         let account = settings.accounts.get(self.rules.account);
-        let gives_way = if self.is_leaf {
+        let shed_excess = if self.is_leaf {
             Account::shed_excess_leaf
         } else {
-            Account::give_way
+            Account::shed_excess
         };
-        let has_left = self.is_counted && account.is_some_and(gives_way);
+        let has_left = self.is_counted && account.is_some_and(shed_excess);
         self.is_counted &= !has_left;
         has_left
     }
 }
 
-impl Rules {
-    pub(super) fn new(account: AccountId, settings: &Settings) -> Rules {
-        let of = settings.accounts.get(account);
-        let limits = of.map(|account| account.limits).unwrap_or_default();
-        let lower = |limit: Option<u32>, of_server: usize| {
-            limit.map_or(of_server, |limit| of_server.min(limit as usize))
+impl SessionLimits {
+    pub(super) fn new(account: AccountId, settings: &Settings) -> SessionLimits {
+        let config = settings.accounts.get(account);
+        let limits = config.map(|account| account.limits).unwrap_or_default();
+        let min_limit = |limit: Option<u32>, server_max: usize| {
+            limit.map_or(server_max, |limit| server_max.min(limit as usize))
         };
-        let of_account = limits.subscriptions_max.map(|max| max as usize);
-        let of_both = [of_account, settings.subscriptions_max];
-        Rules {
+        let account_max = limits.subscriptions_max.map(|max| max as usize);
+        let limits_to_apply = [account_max, settings.subscriptions_max];
+        SessionLimits {
             account,
-            has_mappings: of.is_some_and(|account| !account.mappings.is_empty()),
+            has_mappings: config.is_some_and(|account| !account.mappings.is_empty()),
             has_mqtt: settings.options.mqtt.is_some(),
-            traces_contexts: of.is_some_and(|account| account.message_trace.is_some()),
-            stamps_sender: of.is_some_and(|account| account.model().stamps_sender),
-            payload_max: lower(limits.payload_max, settings.payload_max),
-            subscriptions_max: of_both.into_iter().flatten().min(),
+            traces_contexts: config.is_some_and(|account| account.message_trace.is_some()),
+            stamps_sender: config.is_some_and(|account| account.model().stamps_sender),
+            payload_max: min_limit(limits.payload_max, settings.payload_max),
+            subscriptions_max: limits_to_apply.into_iter().flatten().min(),
         }
     }
 }
 
-impl Rules {
+impl SessionLimits {
     /// Applies the limits of a user JWT, where they are lower.
-    pub(super) fn keep_to(&mut self, user: &TokenUser) {
+    pub(super) fn apply_user_limits(&mut self, user: &TokenUser) {
         let payload_max = user.payload_max.unwrap_or(usize::MAX);
         self.payload_max = self.payload_max.min(payload_max);
-        let of_both = [self.subscriptions_max, user.subscriptions_max];
-        self.subscriptions_max = of_both.into_iter().flatten().min();
+        let limits_to_apply = [self.subscriptions_max, user.subscriptions_max];
+        self.subscriptions_max = limits_to_apply.into_iter().flatten().min();
     }
 }
 
@@ -139,13 +139,13 @@ pub(super) fn publisher<'m>(
     endpoint: &Endpoint,
     account: AccountId,
     echo: bool,
-    memo: &'m mut Memo,
+    match_cache: &'m mut CacheHint,
     router: &Router,
 ) -> Publisher<'m> {
     Publisher {
         sender: Sender::new(router.lanes.shard(), endpoint.id),
         scope: Scope::published(account),
         echo,
-        memo,
+        hint: match_cache,
     }
 }

@@ -142,7 +142,7 @@ impl Session {
         let kind = ConnectionType::Standard;
         let mut client = Client::new(id, number, address, kind, context);
         client.greet(Greeting::PLAIN, context);
-        client.begin(context);
+        client.start(context);
         Session::Client(Box::new(client))
     }
 
@@ -184,17 +184,17 @@ impl Session {
     }
 
     /// A link to another server.
-    pub fn route(id: ConnectionId, facts: LinkInfo, context: &mut Context<'_>) -> Session {
-        Session::Route(Box::new(Route::of_handshake(id, facts, context)))
+    pub fn route(id: ConnectionId, info: LinkInfo, context: &mut Context<'_>) -> Session {
+        Session::Route(Box::new(Route::from_handshake(id, info, context)))
     }
 
     /// A link to a shard of another server, for the Raft frames of streams.
     pub fn replica_link(
         id: ConnectionId,
-        facts: ReplicaLinkInfo,
+        info: ReplicaLinkInfo,
         context: &mut Context<'_>,
     ) -> Session {
-        Session::ReplicaLink(Box::new(ReplicaLink::new(id, facts, context)))
+        Session::ReplicaLink(Box::new(ReplicaLink::new(id, info, context)))
     }
 
     /// Whether this is a logged-in leaf node that must become a link.
@@ -205,7 +205,7 @@ impl Session {
     /// Converts an admitted leaf node into its link.
     pub fn into_link(self, context: &mut Context<'_>) -> Session {
         match self {
-            Session::Client(client) => Session::Route(Box::new(Route::of_leaf(client, context))),
+            Session::Client(client) => Session::Route(Box::new(Route::from_leaf(client, context))),
             other => other,
         }
     }
@@ -247,7 +247,7 @@ impl Session {
         }
     }
 
-    /// Converts the session for a move to another shard, if [`Role::may_move`] allows it.
+    /// Converts the session for a move to another shard, if [`Role::check_movable`] allows it.
     pub fn into_movable(self) -> Option<MovableSession> {
         match self {
             Session::Client(client) => Some(MovableSession::Client(client)),

@@ -11,27 +11,29 @@ use trunkline_protocols::protocol::connect::ConnectOptions;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::wire::tls::TlsInfo;
 use trunkline_routing::account::{Account, Accounts};
-use trunkline_routing::auth::{CertificateNames, Claim, Directory, Identity, Name, TokenUser};
+use trunkline_routing::auth::{
+    CertificateNames, Directory, Identity, LoginAttempt, TokenUser, UserName,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Profile {
     /// Whether the profile represents a leaf node remote that this server dialled, and which
     /// therefore did not log in.
-    pub(super) is_remote: bool,
+    pub(super) is_dialled_remote: bool,
     pub(super) options: Box<ConnectOptions>,
     /// The authenticated user. Valid once the client has been admitted.
     pub(super) identity: Identity,
     certificate: Option<Box<CertificateNames>>,
     /// The result of the TLS handshake, if there was one.
-    secured: Option<Box<TlsInfo>>,
+    tls: Option<Box<TlsInfo>>,
 }
 
 impl Profile {
     /// The authenticated or claimed user, without any secret (nats-server's `getRawAuthUser`).
     pub(super) fn user(&self) -> &str {
         match &self.identity.name {
-            Some(Name::User(name) | Name::Nkey(name)) => name,
-            Some(Name::Token(user)) => user.label(),
+            Some(UserName::User(name) | UserName::Nkey(name)) => name,
+            Some(UserName::Token(user)) => user.display_name(),
             None => self.named_user(),
         }
     }
@@ -61,52 +63,52 @@ impl Profile {
     }
 
     pub(super) fn has_nkey(&self) -> bool {
-        matches!(self.identity.name, Some(Name::Nkey(_)))
+        matches!(self.identity.name, Some(UserName::Nkey(_)))
     }
 
     /// The user's JWT claims, in operator mode.
     pub(super) fn token_user(&self) -> Option<&Arc<TokenUser>> {
         match &self.identity.name {
-            Some(Name::Token(user)) => Some(user),
+            Some(UserName::Token(user)) => Some(user),
             _ => None,
         }
     }
 
     /// The user JWT for monitoring pages and events. A bearer token is as good as a password, and
     /// is withheld.
-    pub(super) fn shown_token(&self) -> &str {
+    pub(super) fn displayable_jwt(&self) -> &str {
         match self.token_user() {
             Some(user) if !user.is_bearer && !user.is_delegated => self.options.jwt.expose(),
             _ => "",
         }
     }
 
-    pub(super) fn secured(&self) -> Option<&TlsInfo> {
-        self.secured.as_deref()
+    pub(super) fn tls(&self) -> Option<&TlsInfo> {
+        self.tls.as_deref()
     }
 
     /// Records the result of the TLS handshake, including the client's certificate.
-    pub(super) fn note_handshake(&mut self, secured: Box<TlsInfo>) {
-        let own = secured.peer.first();
-        self.certificate = own.map(|own| Box::new(CertificateNames::from(own)));
-        self.secured = Some(secured);
+    pub(super) fn record_handshake(&mut self, tls: Box<TlsInfo>) {
+        let leaf_cert = tls.peer.first();
+        self.certificate = leaf_cert.map(|leaf_cert| Box::new(CertificateNames::from(leaf_cert)));
+        self.tls = Some(tls);
     }
 
-    /// Calls `ask` with the client's credentials, for a query to the user directory.
-    pub(super) fn claim<T>(
+    /// Calls `f` with the client's credentials, for a query to the user directory.
+    pub(super) fn with_login_attempt<T>(
         &self,
         endpoint: &Endpoint,
         directory: &Directory,
         now: Duration,
-        ask: impl FnOnce(&Claim<'_>) -> T,
+        f: impl FnOnce(&LoginAttempt<'_>) -> T,
     ) -> T {
         let nonce = directory.nonce(endpoint.number);
-        ask(&Claim {
+        f(&LoginAttempt {
             connect: &self.options,
             nonce: nonce.as_ref(),
-            connection_type: endpoint.kind.as_named(),
+            connection_type: endpoint.kind.public_type(),
             certificate: self.certificate.as_deref(),
-            peer: endpoint.address.peer(),
+            peer: endpoint.address.credentials(),
             address: match &endpoint.address {
                 PeerAddress::Network(address) => Some(address.ip()),
                 PeerAddress::Local(_) => None,
@@ -133,14 +135,14 @@ impl Profile {
     }
 
     /// The authenticated user, for the log.
-    pub(super) fn proven_user(&self) -> String {
+    pub(super) fn authenticated_user(&self) -> String {
         match &self.identity.name {
-            Some(Name::User(name)) => format!("User {}", quoted(name.as_bytes())),
-            Some(Name::Nkey(key)) => format!("Nkey {}", quoted(key.as_bytes())),
-            Some(Name::Token(user)) if user.is_delegated => {
-                format!("User {}", quoted(user.label().as_bytes()))
+            Some(UserName::User(name)) => format!("User {}", quoted(name.as_bytes())),
+            Some(UserName::Nkey(key)) => format!("Nkey {}", quoted(key.as_bytes())),
+            Some(UserName::Token(user)) if user.is_delegated => {
+                format!("User {}", quoted(user.display_name().as_bytes()))
             }
-            Some(Name::Token(user)) => format!("JWT User {}", quoted(user.key.as_bytes())),
+            Some(UserName::Token(user)) => format!("JWT User {}", quoted(user.key.as_bytes())),
             None => self
                 .claimed_user()
                 .unwrap_or_else(|| "User \"N/A\"".to_owned()),
@@ -148,7 +150,7 @@ impl Profile {
     }
 
     /// The client's name in subsequent log lines: its program and its user.
-    pub(super) fn party(&self, accounts: &Accounts) -> ClientIdentity {
+    pub(super) fn log_identity(&self, accounts: &Accounts) -> ClientIdentity {
         let options = &self.options;
         let program = options.label();
         let (kind, user) = match (
@@ -156,27 +158,27 @@ impl Profile {
             &*options.nkey,
             self.connect_user_field(),
         ) {
-            (Some(Name::User(name)), ..) => ("user:", name.to_string()),
-            (Some(Name::Nkey(key)), ..) => ("nkey:", key.to_string()),
-            (Some(Name::Token(user)), ..) if user.is_delegated => {
-                ("user:", user.label().to_owned())
+            (Some(UserName::User(name)), ..) => ("user:", name.to_string()),
+            (Some(UserName::Nkey(key)), ..) => ("nkey:", key.to_string()),
+            (Some(UserName::Token(user)), ..) if user.is_delegated => {
+                ("user:", user.display_name().to_owned())
             }
-            (Some(Name::Token(user)), ..) => ("jwt:", user.key.to_string()),
+            (Some(UserName::Token(user)), ..) => ("jwt:", user.key.to_string()),
             (None, "", "") if options.token.is_empty() => ("", String::new()),
             (None, "", "") => ("token", String::new()),
             (None, "", user) => ("user:", user.to_owned()),
             (None, nkey, _) => ("nkey:", nkey.to_owned()),
         };
         let account = accounts.name(self.identity.account).to_owned();
-        let label = accounts.get(self.identity.account).map(Account::label);
+        let label = accounts.get(self.identity.account).map(Account::log_name);
         let label = label.as_ref().unwrap_or(&account);
-        let place = match kind {
+        let qualified_user = match kind {
             "" => String::new(),
             kind => format!("{label}/{kind}{user}"),
         };
-        let parts = [program.as_str(), &place];
+        let parts = [program.as_str(), &qualified_user];
         let parts = parts.iter().filter(|part| !part.is_empty());
-        let shown: Vec<String> = parts.map(|part| quoted(part.as_bytes())).collect();
-        ClientIdentity::new(&shown.join(" - "), &program, &account, &user)
+        let quoted_parts: Vec<String> = parts.map(|part| quoted(part.as_bytes())).collect();
+        ClientIdentity::new(&quoted_parts.join(" - "), &program, &account, &user)
     }
 }

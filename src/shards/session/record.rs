@@ -48,7 +48,7 @@ pub struct ConnectionRecord {
     pub dropped: u64,
     pub subscriptions: usize,
     /// The result of the TLS handshake, if there was one.
-    pub secured: Option<Box<TlsInfo>>,
+    pub tls: Option<Box<TlsInfo>>,
 }
 
 impl ConnectionRecord {
@@ -58,30 +58,35 @@ impl ConnectionRecord {
     }
 
     /// Memory usage in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let texts = [&self.user, &self.name, &self.language, &self.version];
         let texts: usize = texts.iter().map(|text| text.len()).sum();
-        let secured = self.secured.as_ref().map_or(0, |secured| secured.bytes());
+        let tls = self.tls.as_ref().map_or(0, |tls| tls.memory_bytes());
         let token = self
             .token_user
             .as_ref()
-            .map_or(0, |(user, text)| user.bytes() + text.len());
-        size_of::<ConnectionRecord>() + texts + secured + token
+            .map_or(0, |(user, text)| user.memory_bytes() + text.len());
+        size_of::<ConnectionRecord>() + texts + tls + token
     }
 
     /// Whether a search for `text` finds this connection.
-    pub fn mentions(&self, text: &str) -> bool {
-        mentions(text, self.number, &[&self.name, &self.user], &self.origin)
+    pub fn matches_search(&self, text: &str) -> bool {
+        matches_search(text, self.number, &[&self.name, &self.user], &self.origin)
     }
 }
 
 /// Whether a search for `text` matches a connection: `text` equals the connection's number, or is a
 /// case-insensitive substring of one of its names or its address. `text` must be in lower case.
-pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerAddress) -> bool {
-    let is_in = |name: &str| name.to_ascii_lowercase().contains(text);
-    names.iter().any(|name| is_in(name))
+pub fn matches_search(
+    text: &str,
+    number: ClientNumber,
+    names: &[&str],
+    origin: &PeerAddress,
+) -> bool {
+    let contains_text = |name: &str| name.to_ascii_lowercase().contains(text);
+    names.iter().any(|name| contains_text(name))
         || text.parse() == Ok(number.0)
-        || is_in(&origin.to_string())
+        || contains_text(&origin.to_string())
 }
 
 /// A closed connection.
@@ -116,8 +121,8 @@ pub struct SubscriptionRecord {
 /// An upper bound on the JSON size of `texts`, where an escaped byte takes six bytes.
 pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
-    let all = texts.iter().copied().flatten();
-    all.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
+    let bytes = texts.iter().copied().flatten();
+    bytes.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
 }
 
 impl SubscriptionRecord {
@@ -127,13 +132,13 @@ impl SubscriptionRecord {
     }
 
     /// The memory usage of a record whose strings have `text_bytes` bytes.
-    pub fn bytes_with(texts: usize) -> usize {
-        size_of::<SubscriptionRecord>() + texts
+    pub fn size_with_text(text_bytes: usize) -> usize {
+        size_of::<SubscriptionRecord>() + text_bytes
     }
 
     /// Memory usage in bytes.
-    pub fn bytes(&self) -> usize {
-        SubscriptionRecord::bytes_with(self.subject.len() + self.queue.len() + self.sid.len())
+    pub fn memory_bytes(&self) -> usize {
+        SubscriptionRecord::size_with_text(self.subject.len() + self.queue.len() + self.sid.len())
     }
 }
 
@@ -144,7 +149,7 @@ mod tests {
     #[test]
     fn a_connection_is_found_by_name_number_and_address() {
         let origin = PeerAddress::Network(([10, 0, 0, 7], 4321).into());
-        let found = |text| mentions(text, ClientNumber(12), &["Billing", "ann"], &origin);
+        let found = |text| matches_search(text, ClientNumber(12), &["Billing", "ann"], &origin);
         for text in ["", "bill", "ling", "ann", "12", "10.0.0.7:43", "7:4321"] {
             assert!(found(text), "{text}");
         }

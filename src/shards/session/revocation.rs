@@ -16,11 +16,11 @@ impl ConnectedUser {
         let Some(revocations) = context.settings.revocations(self.endpoint.kind) else {
             return Ok(());
         };
-        let own = self.profile.secured().and_then(|tls| tls.peer.first());
-        if !own.is_some_and(|own| revocations.revokes(own)) {
+        let leaf_cert = self.profile.tls().and_then(|tls| tls.peer.first());
+        if !leaf_cert.is_some_and(|leaf_cert| revocations.is_revoked(leaf_cert)) {
             return Ok(());
         }
-        let line = self.endpoint.line(DISCONNECTED);
+        let line = self.endpoint.log_line(DISCONNECTED);
         context.log.add(Level::Info, line);
         Err(CloseReason::TlsHandshakeFailure)
     }

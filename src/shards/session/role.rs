@@ -5,11 +5,11 @@
 
 use super::client::mqtt::uplink::Uplinks;
 use super::close::CloseReason;
-use super::description::Description;
+use super::description::ClientView;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::replica_link::ReplicaLinks;
-use super::session_move::Immovable;
+use super::session_move::MoveError;
 use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
@@ -25,15 +25,15 @@ use trunkline_base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::file_work::WalEvent;
-pub use trunkline_jetstream::file_work::{FileDone, FileWork, WalRequest};
+pub use trunkline_jetstream::file_work::{FileCompletion, FileRequest, WalRequest};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
-use trunkline_routing::account::Change;
+use trunkline_routing::account::ConnectionChange;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkEvent;
-use trunkline_routing::router::Asked;
+use trunkline_routing::router::DeliveredRequest;
 use trunkline_routing::router::{Delivery, Router};
 use trunkline_routing::services::Services;
 use trunkline_routing::tracing::Traces;
@@ -58,7 +58,7 @@ pub trait Role {
 
     /// The session as monitoring shows it. `None` if the peer is not a client, in which case the
     /// session does not count towards client limits, and lame duck mode does not close it.
-    fn describe(&self) -> Option<Description<'_>> {
+    fn describe(&self) -> Option<ClientView<'_>> {
         None
     }
 
@@ -67,7 +67,7 @@ pub trait Role {
 
     /// Called when the stages below the session, such as TLS, have finished their handshakes. Input
     /// may arrive from now on, and timers run.
-    fn open(&mut self, _facts: HandshakeInfo, _context: &mut Context<'_>) -> Handled {
+    fn open(&mut self, _info: HandshakeInfo, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
@@ -78,13 +78,13 @@ pub trait Role {
 
     /// Called when messages have arrived in the session's sink (its in-memory input queue). Only
     /// socketless sessions have one.
-    fn take_in(&mut self, _context: &mut Context<'_>) -> Handled {
+    fn handle_sink_ready(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
     /// Sets the JetStream limits and server settings for the session's account, or disables
     /// JetStream with `None`. Only called for hosts.
-    fn serve_account(
+    fn configure_jetstream(
         &mut self,
         _terms: Option<(JetstreamLimits, Arc<Server>)>,
         _context: &mut Context<'_>,
@@ -93,23 +93,23 @@ pub trait Role {
 
     /// Called when clients of the session's account, on any shard, have subscribed to or
     /// unsubscribed from the patterns with these hashes. Only called for hosts.
-    fn clients_changed(&mut self, _patterns: &[u64]) {}
+    fn handle_interest_change(&mut self, _patterns: &[u64]) {}
 
     /// Called when the system clock has stepped, so that wall-clock deadlines map to a different
     /// [`Now`].
-    fn follow_clock(&mut self, _context: &Context<'_>) {}
+    fn handle_clock_step(&mut self, _context: &Context<'_>) {}
 
     /// Called when the server stops. Only called for hosts, which must write out what clients have
     /// sent.
     fn stop(&mut self, _context: &mut Context<'_>) {}
 
     /// Called when a file operation that the session submitted to [`Requests::wal`] has completed.
-    fn file_done(&mut self, _done: FileDone, _context: &mut Context<'_>) -> Handled {
+    fn handle_file_done(&mut self, _done: FileCompletion, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
     /// Handles an event from the shard's write-ahead log about one of the session's streams.
-    fn hear_wal(&mut self, _stream: StreamId, _news: WalEvent) {}
+    fn handle_wal_event(&mut self, _stream: StreamId, _news: WalEvent) {}
 
     /// When [`Role::tick`] must next be called.
     fn deadline(&self) -> Now {
@@ -137,7 +137,7 @@ pub trait Role {
     }
 
     /// Handles the result of a check that the session submitted to [`Requests::checks`].
-    fn checked(&mut self, _result: CheckResult, _context: &mut Context<'_>) -> Handled {
+    fn handle_check_result(&mut self, _result: CheckResult, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
@@ -160,7 +160,7 @@ pub trait Role {
 
     /// Records that a message with this reply subject was delivered to the peer, which may
     /// therefore respond.
-    fn note_request(&mut self, _asked: &Asked, _context: &mut Context<'_>) {}
+    fn record_delivered_request(&mut self, _asked: &DeliveredRequest, _context: &mut Context<'_>) {}
 
     /// Writes a delivered message to the log. Called with trace logging only.
     fn trace_delivery(&self, _delivery: &Delivery, _context: &mut Context<'_>) {}
@@ -177,13 +177,13 @@ pub trait Role {
     fn end_subscription(&mut self, _id: SubscriptionId, _context: &mut Context<'_>) {}
 
     /// Checks whether the session can migrate to another shard.
-    fn may_move(&self) -> Result<(), Immovable> {
-        Err(Immovable::NoSuchClient)
+    fn check_movable(&self) -> Result<(), MoveError> {
+        Err(MoveError::NoSuchClient)
     }
 
     /// Called when the session has migrated to the context's shard, where it has this ID and these
     /// subscription IDs.
-    fn arrive(
+    fn finish_migration(
         &mut self,
         id: ConnectionId,
         _subscriptions: &[SubscriptionId],
@@ -194,7 +194,7 @@ pub trait Role {
 
     /// Called before the connection is closed: sends any final message, ends the subscriptions, and
     /// reports the close. Returns `false` if the budget did not suffice for all subscriptions.
-    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool;
+    fn end(&mut self, close_info: CloseInfo<'_>, context: &mut Context<'_>) -> bool;
 
     /// Ends more subscriptions after [`Role::end`]. Returns whether all have ended.
     fn end_subscriptions(&mut self, _context: &mut Context<'_>) -> bool {
@@ -238,11 +238,11 @@ pub struct Requests {
     /// Checks for logins and grants, which other threads must perform.
     pub checks: Vec<(ConnectionId, Check)>,
     /// The cache of stream and consumer metadata for grants.
-    pub recent_facts: AssetInfoCache,
+    pub asset_info: AssetInfoCache,
     /// The shard's rejections, drops and other failures.
     pub failures: FailureTable,
     /// Accounts that a client joined or left.
-    pub account_changes: Vec<Change>,
+    pub account_changes: Vec<ConnectionChange>,
     /// New events for the history of streams.
     #[allow(
         clippy::vec_box,
@@ -250,7 +250,7 @@ pub struct Requests {
     )]
     pub history: Vec<Box<trunkline_jetstream::history::Event>>,
     /// In operator mode: accounts to load for their streams or for links, without a client.
-    pub wanted_accounts: Vec<String>,
+    pub accounts_to_load: Vec<String>,
     /// Messages for a host or the coordinator on this shard, each with the account of the host.
     pub host_messages: VecDeque<(AccountId, Box<dyn Any + Send>)>,
     /// File operations of streams, and all other requests for the write-ahead log.
@@ -264,25 +264,28 @@ pub struct Requests {
     /// Leaf nodes that start S2 framing, and whether their output is compressed.
     pub framings: Vec<(ConnectionId, bool)>,
     /// Links that request a measurement of their socket's send queue.
-    pub measurements: Vec<ConnectionId>,
+    pub send_queue_probes: Vec<ConnectionId>,
     /// The requests of MQTT clients to their session stores.
     pub uplinks: Uplinks,
     /// Other sessions to close.
-    pub dismissed: Vec<(ConnectionId, CloseReason)>,
+    pub to_close: Vec<(ConnectionId, CloseReason)>,
     /// Sessions that have a new deadline, a new account, or more work than the work budget allowed.
     pub changed: Vec<ConnectionId>,
 }
 
 /// Why a session ends.
 #[derive(Clone, Copy, Debug)]
-pub struct Ending<'a> {
+pub struct CloseInfo<'a> {
     pub reason: CloseReason,
     /// The backlog of a slow consumer.
-    pub slow: Option<&'a SlowConsumer>,
+    pub slow_consumer: Option<&'a SlowConsumer>,
 }
 
-impl From<CloseReason> for Ending<'_> {
+impl From<CloseReason> for CloseInfo<'_> {
     fn from(reason: CloseReason) -> Self {
-        Ending { reason, slow: None }
+        CloseInfo {
+            reason,
+            slow_consumer: None,
+        }
     }
 }

@@ -6,22 +6,22 @@ use trunkline_base::limits::{MOVED_LINK_SUBSCRIPTIONS_MAX, MOVED_SUBSCRIPTIONS_M
 
 /// A connection, by the number that monitoring shows. Routes are numbered separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mover {
+pub enum MoveTarget {
     /// A client, a leaf node or a gateway, by its `cid`.
     Connection(ClientNumber),
     /// A route, by its `rid`.
     Route(ClientNumber),
 }
 
-impl From<ClientNumber> for Mover {
-    fn from(number: ClientNumber) -> Mover {
-        Mover::Connection(number)
+impl From<ClientNumber> for MoveTarget {
+    fn from(number: ClientNumber) -> MoveTarget {
+        MoveTarget::Connection(number)
     }
 }
 
 /// Why a connection cannot move to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Immovable {
+pub enum MoveError {
     NoSuchClient,
     NoSuchShard,
     AlreadyThere,
@@ -40,25 +40,25 @@ pub enum Immovable {
     Busy,
 }
 
-impl fmt::Display for Immovable {
+impl fmt::Display for MoveError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Immovable::NoSuchClient => f.write_str("no such client id"),
-            Immovable::NoSuchShard => f.write_str("no such shard"),
-            Immovable::AlreadyThere => f.write_str("client is on this shard already"),
-            Immovable::NotLoggedIn => f.write_str("client has not logged in"),
-            Immovable::TooManySubscriptions => write!(
+            MoveError::NoSuchClient => f.write_str("no such client id"),
+            MoveError::NoSuchShard => f.write_str("no such shard"),
+            MoveError::AlreadyThere => f.write_str("client is on this shard already"),
+            MoveError::NotLoggedIn => f.write_str("client has not logged in"),
+            MoveError::TooManySubscriptions => write!(
                 f,
                 "client has more than {MOVED_SUBSCRIPTIONS_MAX} subscriptions"
             ),
-            Immovable::LinkTooLarge => write!(
+            MoveError::LinkTooLarge => write!(
                 f,
                 "the other server has more than {MOVED_LINK_SUBSCRIPTIONS_MAX} subscriptions on this connection"
             ),
-            Immovable::WithoutEcho => f.write_str("client has turned echo off"),
-            Immovable::Mqtt => f.write_str("client speaks MQTT"),
-            Immovable::Stopping => f.write_str("server is stopping"),
-            Immovable::Busy => f.write_str(
+            MoveError::WithoutEcho => f.write_str("client has turned echo off"),
+            MoveError::Mqtt => f.write_str("client speaks MQTT"),
+            MoveError::Stopping => f.write_str("server is stopping"),
+            MoveError::Busy => f.write_str(
                 "client is busy: it is paused, does not read, has a subscription that ends by itself, \
                  or is moving already",
             ),

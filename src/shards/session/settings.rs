@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
-use trunkline_configuration::config::memory::Part;
+use trunkline_configuration::config::memory::MemoryUse;
 use trunkline_configuration::config::reload::changes_accounts_only;
 use trunkline_configuration::config::{Options, Websocket};
 use trunkline_configuration::model::{self, Access, ConnectionType};
@@ -19,15 +19,15 @@ use trunkline_jetstream::capacity::Capacity;
 use trunkline_jetstream::owners::AccountOwners;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
 use trunkline_protocols::wire::tls::Revocations;
-use trunkline_routing::account::{AccountError, Accounts, Routes};
+use trunkline_routing::account::{AccountError, Accounts, ClusterRole};
 use trunkline_routing::auth::{Directory, NonceKey, Permissions};
-use trunkline_routing::links::{Family, LinkInfo};
+use trunkline_routing::links::{LinkFamily, LinkInfo};
 use trunkline_routing::router::{LinkPolicy, OutboxLimits};
 
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The sessions that a reload to these settings must visit.
-    pub concerned: AffectedSessions,
+    pub affected: AffectedSessions,
     /// Options that need no conversion are read from here.
     pub options: Arc<Options>,
     pub info: ServerInfo,
@@ -56,7 +56,7 @@ pub struct Settings {
     /// The storage capacity shared by the streams of all accounts. Preserved across reloads.
     pub capacity: Arc<Capacity>,
     /// Total bytes pending in the outboxes of all shards. Preserved across reloads.
-    pub backlogs: Arc<AtomicU64>,
+    pub total_outbox_bytes: Arc<AtomicU64>,
     /// The rate limits. Preserved across reloads that do not change them.
     pub limiters: Arc<Limiters>,
     /// Maximum number of closed connections that a shard remembers for monitoring.
@@ -70,7 +70,7 @@ pub type ListenerRevocations = Vec<(ConnectionType, Arc<Revocations>)>;
 /// The settings for links to other servers.
 #[derive(Clone, Debug)]
 pub struct RouteSettings {
-    pub terms: LinkPolicy,
+    pub policy: LinkPolicy,
     /// Maximum memory for the interest that one link announces.
     pub interest_max: usize,
     pub ping_interval: Duration,
@@ -86,61 +86,61 @@ impl RouteSettings {
     fn new(options: &Options) -> RouteSettings {
         let cluster = options.cluster.clone().unwrap_or_default();
         let permissions = cluster.permissions.as_ref().map(Permissions::new);
-        let usual_interval = options.ping_interval.min(ROUTE_PING_INTERVAL);
+        let default_interval = options.ping_interval.min(ROUTE_PING_INTERVAL);
         RouteSettings {
-            terms: LinkPolicy {
+            policy: LinkPolicy {
                 permissions: permissions.map(Arc::new),
-                replicates_in: options.has_replicas().then_some(options.system_account),
+                replication_account: options.has_replicas().then_some(options.system_account),
                 pending_max: cluster.max_pending,
-                border: None,
+                leaf: None,
             },
             interest_max: cluster.max_interest,
-            ping_interval: cluster.ping_interval.unwrap_or(usual_interval),
+            ping_interval: cluster.ping_interval.unwrap_or(default_interval),
             ping_max: cluster.ping_max.unwrap_or(options.ping_max),
             write_deadline: cluster.write_deadline.unwrap_or(options.write_deadline),
         }
     }
 
-    fn of_gateways(options: &Options) -> RouteSettings {
+    fn for_gateways(options: &Options) -> RouteSettings {
         let mut routes = RouteSettings::new(options);
-        let own = options.gateway.as_ref();
-        routes.terms.permissions = None;
+        let config = options.gateway.as_ref();
+        routes.policy.permissions = None;
         RouteSettings {
             ping_interval: options.ping_interval.min(ROUTE_PING_INTERVAL),
             ping_max: options.ping_max,
-            write_deadline: own
-                .and_then(|own| own.write_deadline)
+            write_deadline: config
+                .and_then(|config| config.write_deadline)
                 .unwrap_or(options.write_deadline),
             ..routes
         }
     }
 
     /// A hub may have very many leaf nodes, so only the dialling side pings frequently.
-    fn of_leafs(options: &Options, is_dialled: bool) -> RouteSettings {
-        let usual = RouteSettings::of_gateways(options);
-        let Some(own) = &options.leafnodes else {
-            return usual;
+    fn for_leafs(options: &Options, is_dialled: bool) -> RouteSettings {
+        let base = RouteSettings::for_gateways(options);
+        let Some(config) = &options.leafnodes else {
+            return base;
         };
         RouteSettings {
-            terms: LinkPolicy {
-                replicates_in: None,
-                pending_max: own.max_pending,
-                ..usual.terms
+            policy: LinkPolicy {
+                replication_account: None,
+                pending_max: config.max_pending,
+                ..base.policy
             },
-            interest_max: own.max_interest,
+            interest_max: config.max_interest,
             ping_interval: if is_dialled {
                 options.ping_interval.min(REMOTE_PING_INTERVAL)
             } else {
                 options.ping_interval
             },
-            write_deadline: own.write_deadline.unwrap_or(options.write_deadline),
-            ..usual
+            write_deadline: config.write_deadline.unwrap_or(options.write_deadline),
+            ..base
         }
     }
 
     /// The subjects that are imported from other servers. `None` means all.
     pub fn import(&self) -> Option<&model::SubjectRules> {
-        Some(&self.terms.permissions.as_ref()?.written().publish)
+        Some(&self.policy.permissions.as_ref()?.definition().publish)
     }
 }
 
@@ -172,14 +172,14 @@ impl Settings {
         info: ServerInfo,
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
-        let without_port = options.cluster_name_without_port.as_deref();
+        let cluster_name_without_port = options.cluster_name_without_port.as_deref();
         let routes = match (&options.cluster, &options.jetstream) {
-            (None, _) if options.gateway.is_none() => Routes::None,
-            (_, None) => Routes::Plain,
-            (_, Some(_)) => Routes::Replicating,
+            (None, _) if options.gateway.is_none() => ClusterRole::None,
+            (_, None) => ClusterRole::Plain,
+            (_, Some(_)) => ClusterRole::Replicating,
         };
-        let accounts = Accounts::compile_in(
-            options.cluster_name().or(without_port),
+        let accounts = Accounts::compile_in_cluster(
+            options.cluster_name().or(cluster_name_without_port),
             routes,
             options.asks_hub,
             &options.accounts,
@@ -187,16 +187,16 @@ impl Settings {
         )?;
         let new = |access: Access<'_>| Directory::new(&access, key);
         let others = options
-            .other_accesses()
+            .listener_accesses()
             .map(|(kind, access)| (kind, Arc::new(new(access))));
         let directories = (new(options.access()), others.collect());
-        let concerned = AffectedSessions::All;
+        let affected = AffectedSessions::All;
         Ok(Settings::from_parts(
             options,
             info,
             directories,
             accounts,
-            concerned,
+            affected,
             Arc::default(),
             Arc::default(),
         ))
@@ -206,23 +206,24 @@ impl Settings {
     ///
     /// # Errors
     /// If an account is invalid.
-    pub fn renewed(
+    pub fn reloaded(
         &self,
         options: &Options,
         info: ServerInfo,
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
-        let directory = self.directory.renewed(&options.access(), key);
-        let renewed = |(kind, access)| (kind, Arc::new(self.directory(kind).renewed(&access, key)));
-        let others: Vec<_> = options.other_accesses().map(renewed).collect();
+        let directory = self.directory.reloaded(&options.access(), key);
+        let renewed =
+            |(kind, access)| (kind, Arc::new(self.directory(kind).reloaded(&access, key)));
+        let others: Vec<_> = options.listener_accesses().map(renewed).collect();
         let changes = match options.trust() {
             // In operator mode, accounts come from the account loader.
             Some(_) => Vec::new(),
-            None => self.accounts.changes(&options.accounts),
+            None => self.accounts.find_changes(&options.accounts),
         };
-        let accounts = self.accounts.with(&changes)?;
-        let of_users = directory.accounts_changed_since(&self.directory);
-        let concerned = match of_users {
+        let accounts = self.accounts.with_changes(&changes)?;
+        let user_changes = directory.accounts_changed_since(&self.directory);
+        let affected = match user_changes {
             // If listeners have their own user directories, users may have changed there too, so
             // all sessions are affected.
             Some(mut changed)
@@ -238,9 +239,9 @@ impl Settings {
             info,
             (directory, others),
             accounts,
-            concerned,
+            affected,
             Arc::clone(&self.capacity),
-            Arc::clone(&self.backlogs),
+            Arc::clone(&self.total_outbox_bytes),
         );
         if options.rate_limits == self.options.rate_limits {
             next.limiters = Arc::clone(&self.limiters);
@@ -260,18 +261,19 @@ impl Settings {
         logins: &[AccountId],
     ) -> Result<Settings, AccountError> {
         let changed: Vec<_> = changed.iter().map(|(id, account)| (*id, account)).collect();
-        let accounts = self.accounts.with(&changed)?;
+        let accounts = self.accounts.with_changes(&changed)?;
         let logins = logins
             .iter()
             .filter_map(|id| Some((*id, accounts.get(*id)?.model())));
-        let next = |directory: &Arc<Directory>| Arc::new(directory.with_accounts(logins.clone()));
+        let updated_directory =
+            |directory: &Arc<Directory>| Arc::new(directory.with_accounts(logins.clone()));
         Ok(Settings {
-            concerned: AffectedSessions::Accounts(accounts.changed_since(&self.accounts)),
-            directory: next(&self.directory),
+            affected: AffectedSessions::Accounts(accounts.changed_since(&self.accounts)),
+            directory: updated_directory(&self.directory),
             other_directories: self
                 .other_directories
                 .iter()
-                .map(|(kind, other)| (*kind, next(other)))
+                .map(|(kind, other)| (*kind, updated_directory(other)))
                 .collect(),
             accounts: Arc::new(accounts),
             ..self.clone()
@@ -292,36 +294,39 @@ impl Settings {
     /// Sets the most recently read revocation lists. Changed lists affect all sessions.
     pub fn with_revocations(mut self, revocations: ListenerRevocations) -> Settings {
         if revocations != self.revocations {
-            self.concerned = AffectedSessions::All;
+            self.affected = AffectedSessions::All;
         }
         self.revocations = revocations;
         self
     }
 
     /// The shortest write deadline of any kind of connection.
-    pub fn write_deadline_min(&self) -> Duration {
+    pub fn min_write_deadline(&self) -> Duration {
         // Both entries of `leafs` have the same write deadline.
         let links = [&self.routes, &self.gateways, &self.leafs[0]];
         links
             .iter()
-            .map(|own| own.write_deadline)
+            .map(|config| config.write_deadline)
             .fold(self.options.write_deadline, Duration::min)
     }
 
     /// The settings that apply to a link.
     #[inline]
-    pub fn links(&self, facts: &LinkInfo) -> &RouteSettings {
-        match facts.kind().family() {
-            Family::Routes => &self.routes,
-            Family::Gateways => &self.gateways,
-            Family::Leafs => &self.leafs[usize::from(facts.is_dialled)],
+    pub fn link_settings(&self, info: &LinkInfo) -> &RouteSettings {
+        match info.kind().family() {
+            LinkFamily::Routes => &self.routes,
+            LinkFamily::Gateways => &self.gateways,
+            LinkFamily::Leafs => &self.leafs[usize::from(info.is_dialled)],
         }
     }
 
     /// The user directory for connections of this type.
     #[inline]
     pub fn directory(&self, kind: ConnectionType) -> &Arc<Directory> {
-        let other = self.other_directories.iter().find(|(of, _)| *of == kind);
+        let other = self
+            .other_directories
+            .iter()
+            .find(|(listener_kind, _)| *listener_kind == kind);
         other.map_or(&self.directory, |(_, other)| other)
     }
 
@@ -352,26 +357,30 @@ impl Settings {
             }
             other => other,
         };
-        let (_, lists) = self.revocations.iter().find(|(of, _)| *of == listener)?;
+        let (_, lists) = self
+            .revocations
+            .iter()
+            .find(|(listener_kind, _)| *listener_kind == listener)?;
         Some(lists.as_ref())
     }
 
     /// The authentication timeout for connections of this type.
     pub fn auth_timeout(&self, kind: ConnectionType) -> Duration {
-        let own = self.websocket(kind);
-        let own = own.and_then(|websocket| websocket.auth_timeout);
+        let config = self.websocket(kind);
+        let config = config.and_then(|websocket| websocket.auth_timeout);
         let leafs = self.options.leafnodes.as_ref().filter(|_| kind.is_leaf());
         let mqtt = self.options.mqtt.as_ref().filter(|_| kind.is_mqtt());
-        own.or_else(|| Some(leafs?.auth_timeout))
+        config
+            .or_else(|| Some(leafs?.auth_timeout))
             .or_else(|| mqtt?.auth_timeout)
             .unwrap_or(self.options.auth_timeout)
     }
 
     /// The interval between pings to an idle client.
     pub fn ping_interval(&self, kind: ConnectionType) -> Duration {
-        let own = self.websocket(kind);
-        let own = own.and_then(|websocket| websocket.ping_interval);
-        own.unwrap_or(self.options.ping_interval)
+        let config = self.websocket(kind);
+        let config = config.and_then(|websocket| websocket.ping_interval);
+        config.unwrap_or(self.options.ping_interval)
     }
 
     /// The WebSocket listener's options, if `kind` is a WebSocket client.
@@ -385,31 +394,32 @@ impl Settings {
         mut info: ServerInfo,
         (directory, other_directories): (Directory, Vec<(ConnectionType, Arc<Directory>)>),
         accounts: Accounts,
-        concerned: AffectedSessions,
+        affected: AffectedSessions,
         capacity: Arc<Capacity>,
-        backlogs: Arc<AtomicU64>,
+        total_outbox_bytes: Arc<AtomicU64>,
     ) -> Settings {
         if let Some(jetstream) = &options.jetstream {
-            capacity.memory.set_max(jetstream.memory_store());
-            capacity.storage.set_max(jetstream.file_store());
-            capacity.cache.set_max(jetstream.cache());
-            capacity.index.set_max(jetstream.index());
-            capacity.assets.set_max(jetstream.asset_memory());
+            capacity.memory.set_max(jetstream.memory_store_limit());
+            capacity.storage.set_max(jetstream.file_store_limit());
+            capacity.cache.set_max(jetstream.cache_limit());
+            capacity.index.set_max(jetstream.index_limit());
+            capacity.assets.set_max(jetstream.asset_memory_limit());
             capacity
                 .disk
-                .set_waiting_max(options.memory.part(Part::Unwritten));
-            let parts = [Part::Unwritten, Part::Entries].map(|part| options.memory.part(part));
-            capacity.replication.set_limit(parts.iter().sum());
+                .set_pending_bytes_max(options.memory.share_of(MemoryUse::Unwritten));
+            let shares = [MemoryUse::Unwritten, MemoryUse::RaftEntries]
+                .map(|part| options.memory.share_of(part));
+            capacity.replication.set_limit(shares.iter().sum());
         }
-        let limited = |value: usize| (value > 0).then_some(value);
+        let nonzero = |value: usize| (value > 0).then_some(value);
         let accounts = if options.no_system_account {
             accounts
         } else {
             accounts.with_system_services()
         };
-        info.auth_required = directory.wants_credentials();
+        info.auth_required = directory.requires_credentials();
         Settings {
-            concerned,
+            affected,
             options: Arc::new(options.clone()),
             info,
             directory: Arc::new(directory),
@@ -418,18 +428,18 @@ impl Settings {
             system: (!options.no_system_account).then_some(options.system_account),
             control_line_max: options.max_control_line as usize,
             payload_max: options.max_payload as usize,
-            subscriptions_max: limited(usize::try_from(options.max_subscriptions).unwrap_or(0)),
-            subscription_tokens_max: limited(usize::from(options.max_sub_tokens)),
+            subscriptions_max: nonzero(usize::try_from(options.max_subscriptions).unwrap_or(0)),
+            subscription_tokens_max: nonzero(usize::from(options.max_sub_tokens)),
             headers: !options.no_header_support,
             outbox: OutboxLimits {
                 pending: options.max_pending,
-                stall: !options.no_fast_producer_stall,
+                may_stall_publishers: !options.no_fast_producer_stall,
             },
             routes: RouteSettings::new(options),
-            gateways: RouteSettings::of_gateways(options),
-            leafs: [false, true].map(|is_dialled| RouteSettings::of_leafs(options, is_dialled)),
+            gateways: RouteSettings::for_gateways(options),
+            leafs: [false, true].map(|is_dialled| RouteSettings::for_leafs(options, is_dialled)),
             capacity,
-            backlogs,
+            total_outbox_bytes,
             limiters: Arc::new(Limiters::new(&options.rate_limits)),
             closed_connections_max: if options.is_monitored() {
                 options.max_closed_clients

@@ -2,7 +2,7 @@
 
 use super::client_event;
 use super::close::CloseReason;
-use super::description::Description;
+use super::description::ClientView;
 use std::fmt;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber};
@@ -14,7 +14,7 @@ use trunkline_routing::router::{BacklogSource, Router};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlowConsumer {
     pub number: ClientNumber,
-    pub origin: PeerAddress,
+    pub address: PeerAddress,
     pub account: AccountId,
     /// Either the pending limit or the write deadline was exceeded.
     pub reason: CloseReason,
@@ -44,33 +44,33 @@ pub struct BacklogSample {
 impl SlowConsumer {
     /// Describes a client that is about to be closed.
     pub fn new(
-        client: Description<'_>,
+        client: ClientView<'_>,
         reason: CloseReason,
         now: Now,
         router: &Router,
     ) -> SlowConsumer {
         let slot = client.id().slot;
-        let filler = router.outboxes.filler(slot);
+        let source = router.outboxes.backlog_source(slot);
         SlowConsumer {
             number: client.number(),
-            origin: client.address().clone(),
+            address: client.address().clone(),
             account: client.account(),
             reason,
             closed_at: now,
             pending_bytes: router.outboxes.pending(slot),
-            backlog_sample: filler.map(|filler| BacklogSample::new(filler, client, router)),
+            backlog_sample: source.map(|source| BacklogSample::new(source, client, router)),
         }
     }
 
     /// The log line, given the account's name. It avoids the wording of nats-server's line, because
     /// tools count slow consumers by matching that wording.
-    pub fn told(&self, account: &str) -> String {
+    pub fn log_text(&self, account: &str) -> String {
         let bytes = self.pending_bytes;
-        let what = match &self.backlog_sample {
+        let backlog = match &self.backlog_sample {
             Some(sample) => sample.to_string(),
             None => "all of them in flight".to_owned(),
         };
-        format!("Did not keep up in account {account}: {bytes} bytes waiting, {what}")
+        format!("Did not keep up in account {account}: {bytes} bytes waiting, {backlog}")
     }
 
     /// Converts to the form used in events and monitoring pages. The conversion is lossy, since a
@@ -91,13 +91,13 @@ impl SlowConsumer {
 }
 
 impl BacklogSample {
-    fn new(filler: BacklogSource, client: Description<'_>, router: &Router) -> BacklogSample {
+    fn new(source: BacklogSource, client: ClientView<'_>, router: &Router) -> BacklogSample {
         let BacklogSource {
             subject,
             sid,
             percent,
             subscription_percent,
-        } = filler;
+        } = source;
         let id = client.user.member.subscriptions.find(&sid, router);
         let interest = &router.interest;
         BacklogSample {

@@ -8,7 +8,7 @@ use super::endpoint::Endpoint;
 use super::role::Context;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::limits::{DEEP_FROM, DEEP_TOKENS_MAX};
+use trunkline_base::limits::{DEEP_TOKENS_MAX, SHALLOW_TOKENS};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::interest::{Interest, LimitExceeded, NewSubscription, SubscriptionId};
@@ -53,8 +53,8 @@ impl Subscriptions {
 
     pub(super) fn find(&self, sid: &[u8], router: &Router) -> Option<SubscriptionId> {
         let interest = &router.interest;
-        let is_it = |id: u32| interest.subscription(id).sid.as_slice() == sid;
-        self.by_sid.find(interest.hash(sid), is_it)
+        let has_sid = |id: u32| interest.subscription(id).sid.as_slice() == sid;
+        self.by_sid.find(interest.hash(sid), has_sid)
     }
 
     /// Adds a subscription, unless its sid is in use.
@@ -78,14 +78,14 @@ impl Subscriptions {
         if self.deep_tokens + deep_tokens > DEEP_TOKENS_MAX {
             return Err(ErrorReply::WildcardTokensExceeded);
         }
-        let wish = NewSubscription {
+        let subscription = NewSubscription {
             account,
             slot,
             pattern,
             queue,
             sid,
         };
-        let id = router.subscribe(&wish).map_err(refusal)?;
+        let id = router.subscribe(&subscription).map_err(limit_error)?;
         self.deep_tokens += deep_tokens;
         self.by_sid.insert(router.interest.hash(sid), id);
         Ok(())
@@ -98,7 +98,7 @@ impl Subscriptions {
         &mut self,
         sid: &[u8],
         max: Option<u64>,
-        traced: Option<&Endpoint>,
+        trace_peer: Option<&Endpoint>,
         context: &mut Context<'_>,
     ) {
         let Some(id) = self.find(sid, context.router) else {
@@ -106,20 +106,25 @@ impl Subscriptions {
         };
         let interest = &context.router.interest;
         let delivered = interest.delivered(id);
-        let is_spent = interest.is_spent(id);
+        let is_exhausted = interest.is_exhausted(id);
         match max {
-            Some(max) if max > delivered && !is_spent => {
+            Some(max) if max > delivered && !is_exhausted => {
                 context.router.interest.limit_deliveries(id, max)
             }
-            _ => self.end(id, traced, context),
+            _ => self.end(id, trace_peer, context),
         }
     }
 
     /// Frees a sid if its subscription is exhausted.
-    pub(super) fn end_if_spent(&mut self, sid: &[u8], peer: &Endpoint, context: &mut Context<'_>) {
-        if context.router.has_spent()
+    pub(super) fn end_if_exhausted(
+        &mut self,
+        sid: &[u8],
+        peer: &Endpoint,
+        context: &mut Context<'_>,
+    ) {
+        if context.router.has_exhausted()
             && let Some(id) = self.find(sid, context.router)
-            && context.router.interest.is_spent(id)
+            && context.router.interest.is_exhausted(id)
         {
             self.end(id, Some(peer), context);
         }
@@ -128,21 +133,21 @@ impl Subscriptions {
     /// Ends the exhausted subscriptions, so that they count against no limit. Returns whether there
     /// were any.
     #[cold]
-    pub(super) fn end_all_spent(&mut self, peer: &Endpoint, context: &mut Context<'_>) -> bool {
-        let before = self.len();
-        for id in context.router.spent_of(peer.id.slot) {
-            if context.router.interest.is_spent(id) {
+    pub(super) fn end_all_exhausted(&mut self, peer: &Endpoint, context: &mut Context<'_>) -> bool {
+        let old_len = self.len();
+        for id in context.router.exhausted_for(peer.id.slot) {
+            if context.router.interest.is_exhausted(id) {
                 self.end(id, Some(peer), context);
             }
         }
-        self.len() < before
+        self.len() < old_len
     }
 
     /// Ends one subscription.
     pub(super) fn end(
         &mut self,
         id: SubscriptionId,
-        traced: Option<&Endpoint>,
+        trace_peer: Option<&Endpoint>,
         context: &mut Context<'_>,
     ) {
         let interest = &context.router.interest;
@@ -152,7 +157,7 @@ impl Subscriptions {
             self.deep_tokens -= Pattern::new(pattern).map_or(0, deep_tokens);
         }
         self.by_sid.remove(interest.hash(sid.as_slice()), id);
-        trace_end(sid.as_slice(), traced, context);
+        trace_end(sid.as_slice(), trace_peer, context);
         context.services.unsubscribe(context.router, id);
     }
 
@@ -168,13 +173,13 @@ impl Subscriptions {
     /// Ends as many subscriptions as the turn's work budget allows. Returns whether all have ended.
     pub(super) fn end_some(
         &mut self,
-        traced: Option<&Endpoint>,
+        trace_peer: Option<&Endpoint>,
         context: &mut Context<'_>,
     ) -> bool {
         while let Some(id) = self.by_sid.pop() {
             if context.log.trace {
                 let sid = context.router.interest.subscription(id).sid.clone();
-                trace_end(sid.as_slice(), traced, context);
+                trace_end(sid.as_slice(), trace_peer, context);
             }
             context.services.unsubscribe(context.router, id);
             if context.router.is_spent() {
@@ -188,27 +193,27 @@ impl Subscriptions {
     }
 }
 
-fn trace_end(sid: &[u8], traced: Option<&Endpoint>, context: &mut Context<'_>) {
-    if let Some(endpoint) = traced {
+fn trace_end(sid: &[u8], trace_peer: Option<&Endpoint>, context: &mut Context<'_>) {
+    if let Some(endpoint) = trace_peer {
         context.log.trace(|| {
             let sid = String::from_utf8_lossy(sid);
-            endpoint.line(&format!("<-> [DELSUB {sid}]"))
+            endpoint.log_line(&format!("<-> [DELSUB {sid}]"))
         });
     }
 }
 
-fn refusal(too_much: LimitExceeded) -> ErrorReply<'static> {
-    match too_much {
+fn limit_error(limit: LimitExceeded) -> ErrorReply<'static> {
+    match limit {
         LimitExceeded::Groups => ErrorReply::QueueGroupsExceeded,
-        LimitExceeded::Twins => ErrorReply::TwinsExceeded,
+        LimitExceeded::Duplicates => ErrorReply::DuplicatesExceeded,
         LimitExceeded::Wildcards => ErrorReply::WildcardsExceeded,
     }
 }
 
-/// Number of a pattern's tokens beyond [`DEEP_FROM`]. Every shard has to store them.
+/// Number of a pattern's tokens beyond [`SHALLOW_TOKENS`]. Every shard has to store them.
 fn deep_tokens(pattern: Pattern<'_>) -> usize {
     if pattern.is_literal() {
         return 0;
     }
-    pattern.token_count().saturating_sub(DEEP_FROM)
+    pattern.token_count().saturating_sub(SHALLOW_TOKENS)
 }

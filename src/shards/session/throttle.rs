@@ -15,10 +15,10 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::flow::{Rate, RateLimits};
 
-const NANOS_A_SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 /// The burst size, as a duration: an idle client may publish this much time's worth of messages at
 /// once.
-const BURST_NANOS: u64 = NANOS_A_SECOND;
+const BURST_NANOS: u64 = NANOS_PER_SECOND;
 
 /// The server's rate limits, and how often they have delayed clients.
 #[derive(Debug, Default)]
@@ -46,17 +46,17 @@ struct Buckets([AtomicU64; 2]);
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     connection: Option<Arc<Limiter>>,
-    own: Buckets,
+    own_buckets: Buckets,
     shared: Vec<Arc<Limiter>>,
     /// Number of messages that were charged but not yet published, and when the last of them is
     /// due.
-    paid: usize,
+    charged_count: usize,
     due: Now,
 }
 
 impl Limiters {
     pub(super) fn new(limits: &RateLimits) -> Limiters {
-        let all = |rates: &BTreeMap<String, Rate>| {
+        let build_limiters = |rates: &BTreeMap<String, Rate>| {
             let named = rates.iter();
             named
                 .map(|(name, rate)| (name.clone(), Limiter::new(*rate)))
@@ -64,33 +64,36 @@ impl Limiters {
         };
         Limiters {
             connection: limits.connection.map(Limiter::new),
-            users: all(&limits.shared.users),
-            accounts: all(&limits.shared.accounts),
+            users: build_limiters(&limits.shared.users),
+            accounts: build_limiters(&limits.shared.accounts),
         }
     }
 
     /// Iterates over all limits, each with its scope and the name of its user or account.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, &str, &Limiter)> {
-        let connection = self.connection.iter().map(|one| ("connection", "", &**one));
+        let connection = self
+            .connection
+            .iter()
+            .map(|limiter| ("connection", "", &**limiter));
         let users = self
             .users
             .iter()
-            .map(|(name, one)| ("user", &**name, &**one));
+            .map(|(name, limiter)| ("user", &**name, &**limiter));
         let accounts = self
             .accounts
             .iter()
-            .map(|(name, one)| ("account", &**name, &**one));
+            .map(|(name, limiter)| ("account", &**name, &**limiter));
         connection.chain(users).chain(accounts)
     }
 
     /// Builds a client's limits, reusing its previous state. `None` if it has no limits. The system
     /// account is only subject to limits that name it or its users.
-    pub(super) fn throttle(
+    pub(super) fn build_throttle(
         &self,
         user: &str,
         account: &str,
         is_system: bool,
-        before: Option<Box<Throttle>>,
+        previous: Option<Box<Throttle>>,
     ) -> Option<Box<Throttle>> {
         let connection = self.connection.clone().filter(|_| !is_system);
         let shared = [self.users.get(user), self.accounts.get(account)];
@@ -98,16 +101,16 @@ impl Limiters {
         if connection.is_none() && shared.is_empty() {
             return None;
         }
-        let mut throttle = before.unwrap_or_default();
+        let mut throttle = previous.unwrap_or_default();
         let rate = |limiter: &Arc<Limiter>| limiter.rate;
         if throttle.connection.as_ref().map(rate) != connection.as_ref().map(rate) {
-            throttle.own = Buckets::default();
+            throttle.own_buckets = Buckets::default();
         }
         let old = throttle.connection.iter().chain(&throttle.shared);
         let new = connection.iter().chain(&shared);
         if !old.map(rate).eq(new.map(rate)) {
             // A raised limit takes effect immediately.
-            throttle.paid = 0;
+            throttle.charged_count = 0;
             throttle.due = Now::ZERO;
         }
         throttle.connection = connection;
@@ -131,16 +134,16 @@ impl Limiter {
     }
 
     /// Charges a message to these buckets. Returns when it may be published.
-    fn pay(&self, buckets: &Buckets, bytes: usize, now: Now) -> Now {
-        let [of_messages, of_bytes] = &buckets.0;
+    fn charge_message(&self, buckets: &Buckets, bytes: usize, now: Now) -> Now {
+        let [message_bucket, byte_bucket] = &buckets.0;
         let messages = self
             .rate
             .messages
-            .map(|rate| pay(of_messages, 1, rate, now));
+            .map(|rate| charge(message_bucket, 1, rate, now));
         let bytes = self
             .rate
             .bytes
-            .map(|rate| pay(of_bytes, bytes as u64, rate, now));
+            .map(|rate| charge(byte_bucket, bytes as u64, rate, now));
         let due = messages.max(bytes).unwrap_or(now);
         if due > now {
             self.waits.fetch_add(1, Relaxed);
@@ -150,13 +153,13 @@ impl Limiter {
 }
 
 /// Charges `units` to a bucket that allows `rate` units per second. Returns when they may be used.
-fn pay(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
-    let price = units.saturating_mul(NANOS_A_SECOND).div_ceil(rate.get());
-    let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(price));
-    let (Ok(before) | Err(before)) = bucket.fetch_update(Relaxed, Relaxed, add);
+fn charge(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
+    let cost_nanos = units.saturating_mul(NANOS_PER_SECOND).div_ceil(rate.get());
+    let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(cost_nanos));
+    let (Ok(previous) | Err(previous)) = bucket.fetch_update(Relaxed, Relaxed, add);
     // The message itself counts towards the burst, unless it exceeds the whole burst.
-    let ahead = BURST_NANOS.saturating_sub(price);
-    Now::from_duration(Duration::from_nanos(before.saturating_sub(ahead)))
+    let burst_left = BURST_NANOS.saturating_sub(cost_nanos);
+    Now::from_duration(Duration::from_nanos(previous.saturating_sub(burst_left)))
 }
 
 impl Throttle {
@@ -164,35 +167,40 @@ impl Throttle {
     ///
     /// # Errors
     /// How long the message must wait.
-    pub(super) fn admit(&mut self, behind: usize, bytes: usize, now: Now) -> Result<(), Duration> {
+    pub(super) fn admit(
+        &mut self,
+        queued_before: usize,
+        bytes: usize,
+        now: Now,
+    ) -> Result<(), Duration> {
         // Charge the message, unless an earlier attempt already did.
-        if behind >= self.paid {
-            let own = self
+        if queued_before >= self.charged_count {
+            let connection_due = self
                 .connection
                 .iter()
-                .map(|one| one.pay(&self.own, bytes, now));
+                .map(|limiter| limiter.charge_message(&self.own_buckets, bytes, now));
             let shared = self
                 .shared
                 .iter()
-                .map(|one| one.pay(&one.buckets, bytes, now));
-            self.due = own.chain(shared).max().unwrap_or(now);
-            self.paid += 1;
+                .map(|limiter| limiter.charge_message(&limiter.buckets, bytes, now));
+            self.due = connection_due.chain(shared).max().unwrap_or(now);
+            self.charged_count += 1;
         }
         // Only the last charged message can still have to wait.
-        if behind + 1 == self.paid && self.due > now {
+        if queued_before + 1 == self.charged_count && self.due > now {
             Err(self.due.since(now))
         } else {
             Ok(())
         }
     }
 
-    pub(super) fn published(&mut self, messages: usize) {
-        self.paid = self.paid.saturating_sub(messages);
+    pub(super) fn record_published(&mut self, messages: usize) {
+        self.charged_count = self.charged_count.saturating_sub(messages);
     }
 
     /// Whether a message has been charged, and is waiting.
     pub(super) fn is_waiting(&self) -> bool {
-        self.paid > 0
+        self.charged_count > 0
     }
 }
 
@@ -210,7 +218,7 @@ mod tests {
 
     fn throttle(limiters: &Limiters) -> Box<Throttle> {
         limiters
-            .throttle("bob", "A", false, None)
+            .build_throttle("bob", "A", false, None)
             .expect("A has a limit")
     }
 
@@ -219,7 +227,7 @@ mod tests {
         (0..)
             .find_map(|count| match throttle.admit(0, bytes, now) {
                 Ok(()) => {
-                    throttle.published(1);
+                    throttle.record_published(1);
                     None
                 }
                 Err(wait) => Some((count, wait)),
@@ -241,8 +249,14 @@ mod tests {
         assert_eq!(flood(&mut first, 1, now), (0, step), "it has paid once");
         assert_eq!(flood(&mut second, 1, now), (0, step * 2));
         assert_eq!(flood(&mut first, 1, now.after(step)), (1, step * 2));
-        assert_eq!(limiters.iter().map(|(.., one)| one.waits()).sum::<u64>(), 3);
-        assert!(limiters.throttle("bob", "B", false, None).is_none());
+        assert_eq!(
+            limiters
+                .iter()
+                .map(|(.., limiter)| limiter.waits())
+                .sum::<u64>(),
+            3
+        );
+        assert!(limiters.build_throttle("bob", "B", false, None).is_none());
     }
 
     #[test]

@@ -17,11 +17,12 @@ use trunkline_mqtt::records::{AgentUpdate, ConnectionEvent, Record};
 
 /// Decodes the handle by which a session store refers to a connection.
 #[inline]
-fn connection_of(handle: u64) -> ConnectionId {
-    let [slot, reuse] = [handle >> 32, handle & 0xffff_ffff].map(|it| it.try_into().unwrap_or(0));
+fn connection_of_handle(handle: u64) -> ConnectionId {
+    let [slot, generation] =
+        [handle >> 32, handle & 0xffff_ffff].map(|it| it.try_into().unwrap_or(0));
     ConnectionId {
         slot: Slot(slot),
-        reuse,
+        generation,
     }
 }
 
@@ -31,16 +32,18 @@ impl Sessions {
         let Some(account) = self.requests.uplinks.due.pop_front() else {
             return;
         };
-        let Some(known) = self.uplink(account).map(|uplink| uplink.agent) else {
+        let Some(existing) = self.uplink(account).map(|uplink| uplink.agent) else {
             return;
         };
-        let agent =
-            known.unwrap_or_else(|| self.add(|id, context| Session::agent(id, account, context)));
+        let agent = existing
+            .unwrap_or_else(|| self.add(|id, context| Session::agent(id, account, context)));
         // `|` does not short-circuit, so all three make progress.
         let has_more = !self.dispatch_store_events(account)
-            | self.renew_some(account)
-            | self.notify_rivals(account);
-        let uplink = self.uplink(account).expect("an uplink is only removed by its agent");
+            | self.renew_claims(account)
+            | self.notify_conflicts(account);
+        let uplink = self
+            .uplink(account)
+            .expect("an uplink is only removed by its agent");
         uplink.agent = Some(agent);
         uplink.is_due = false;
         self.step(agent, |session, context| {
@@ -50,7 +53,7 @@ impl Sessions {
             Ok(())
         });
         if has_more {
-            self.requests.uplinks.touch(account);
+            self.requests.uplinks.schedule(account);
         }
     }
 
@@ -72,48 +75,56 @@ impl Sessions {
 
     fn dispatch_events_of_store(&mut self, account: AccountId, index: u8) -> bool {
         let store = self.uplink(account).map(|uplink| uplink.store(index));
-        let Some(store) = store.filter(|store| store.has_news) else {
+        let Some(store) = store.filter(|store| store.has_events) else {
             return true;
         };
-        let mut input = store.channel.lend_input();
-        let mut is_all = true;
+        let mut input = store.channel.take_input();
+        let mut is_drained = true;
         while let Some(mut bytes) = input.next_record() {
             self.router
-                .charge(price::STORED / 2 + bytes.len() / price::COPIED);
-            if let Some(news) = ConnectionEvent::read(&mut { bytes }) {
-                self.step_device(account, connection_of(news.handle()), |client, context| {
-                    let (device, user) = client.mqtt();
-                    device.handle_store_event(user, index, news, context)
-                });
+                .charge(price::STORE_MESSAGE / 2 + bytes.len() / price::COPIED_BYTES_PER_STEP);
+            if let Some(event) = ConnectionEvent::read(&mut { bytes }) {
+                self.step_mqtt_client(
+                    account,
+                    connection_of_handle(event.handle()),
+                    |client, context| {
+                        let (device, user) = client.mqtt();
+                        device.handle_store_event(user, index, event, context)
+                    },
+                );
             } else {
                 self.router.charge(bytes.len());
-                if let Some(briefing) = AgentUpdate::read(&mut bytes) {
-                    let uplink = self.uplink(account).expect("an uplink is only removed by its agent");
-                    uplink.handle_briefing(index, briefing);
+                if let Some(update) = AgentUpdate::read(&mut bytes) {
+                    let uplink = self
+                        .uplink(account)
+                        .expect("an uplink is only removed by its agent");
+                    uplink.handle_agent_update(index, update);
                 }
             }
             if self.router.is_spent() {
-                is_all = false;
+                is_drained = false;
                 break;
             }
         }
-        let uplink = self.uplink(account).expect("an uplink is only removed by its agent");
+        let uplink = self
+            .uplink(account)
+            .expect("an uplink is only removed by its agent");
         let store = uplink.store(index);
-        store.channel.give_back(input);
-        store.has_news = !is_all;
-        is_all
+        store.channel.restore_input(input);
+        store.has_events = !is_drained;
+        is_drained
     }
 
     /// Notifies some connections of other connections with the same client ID. Returns whether more
     /// remain.
-    fn notify_rivals(&mut self, account: AccountId) -> bool {
-        while let Some((handle, rival)) =
-            (self.uplink(account)).and_then(|uplink| uplink.outage.rivals.pop_front())
+    fn notify_conflicts(&mut self, account: AccountId) -> bool {
+        while let Some((handle, other_rank)) =
+            (self.uplink(account)).and_then(|uplink| uplink.outage.conflicts.pop_front())
         {
-            self.router.charge(price::LOOK_UP);
-            self.step_device(account, connection_of(handle), |client, context| {
+            self.router.charge(price::LOOKUP);
+            self.step_mqtt_client(account, connection_of_handle(handle), |client, context| {
                 let (device, user) = client.mqtt();
-                device.handle_rival_notice(user, rival, context)
+                device.handle_conflict_notice(user, other_rank, context)
             });
             if self.router.is_spent() {
                 return true;
@@ -124,38 +135,38 @@ impl Sessions {
 
     /// Runs `f` on a connection, if it is still an MQTT client that uses this account's uplink.
     #[inline]
-    fn step_device(
+    fn step_mqtt_client(
         &mut self,
         account: AccountId,
         id: ConnectionId,
-        act: impl FnOnce(&mut Client, &mut Context<'_>) -> Handled,
+        f: impl FnOnce(&mut Client, &mut Context<'_>) -> Handled,
     ) {
         self.step(id, |session, context| match session {
-            Session::Client(client) if client.is_of_uplink(account) => act(client, context),
+            Session::Client(client) if client.uses_uplink(account) => f(client, context),
             _ => Ok(()),
         });
     }
 
     /// Lets some connections reclaim their sessions after the channel to a session store was
     /// replaced. Returns whether more remain.
-    fn renew_some(&mut self, account: AccountId) -> bool {
-        let Some(from) = self.uplink(account).and_then(|uplink| uplink.renews_from) else {
+    fn renew_claims(&mut self, account: AccountId) -> bool {
+        let Some(from) = self.uplink(account).and_then(|uplink| uplink.notify_cursor) else {
             return false;
         };
-        let only = AffectedSessions::Accounts(Arc::new(BTreeSet::from([account])));
-        let next = self.visit_some(&only, (account, from), |sessions, id| {
-            sessions.step_device(account, id, |client, context| {
+        let affected = AffectedSessions::Accounts(Arc::new(BTreeSet::from([account])));
+        let next = self.visit_members(&affected, (account, from), |sessions, id| {
+            sessions.step_mqtt_client(account, id, |client, context| {
                 let (device, user) = client.mqtt();
-                device.follow_uplink(user, context)
+                device.handle_uplink_change(user, context)
             });
             true
         });
         let next = next
-            .filter(|(own, _)| *own == account)
+            .filter(|(next_account, _)| *next_account == account)
             .map(|(_, slot)| slot);
         self.uplink(account)
             .expect("an uplink is only removed by its agent")
-            .renews_from = next;
+            .notify_cursor = next;
         next.is_some()
     }
 }

@@ -25,7 +25,7 @@
 //!   subscription that has exhausted its delivery limit.
 
 use super::lame_duck::LameDuck;
-use super::reload::Reloading;
+use super::reload::ReloadJob;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
 use trunkline_base::budget::price;
@@ -33,66 +33,72 @@ use trunkline_routing::router::{announcer, standby};
 
 /// The progress of unfinished jobs that visit all sessions.
 #[derive(Debug, Default)]
-pub(super) struct Chores {
-    pub(super) reloading: Option<Reloading>,
+pub(super) struct Jobs {
+    pub(super) reload: Option<ReloadJob>,
     pub(super) surplus: Option<Surplus>,
     pub(super) lame_duck: Option<LameDuck>,
     /// The next slot whose client gets a new `INFO`.
-    pub(super) informing: Option<u32>,
+    pub(super) info_cursor: Option<u32>,
     /// The next slot whose session is notified of a step of the system clock.
-    pub(super) following_clock: Option<u32>,
+    pub(super) clock_step_cursor: Option<u32>,
 }
 
-impl Chores {
-    pub(super) fn are_unfinished(&self, sessions: &Sessions) -> bool {
+impl Jobs {
+    pub(super) fn has_pending(&self, sessions: &Sessions) -> bool {
         sessions.waiting.has_work()
             || !sessions.requests.uplinks.due.is_empty()
             || sessions.router.outboxes.has_unread()
             || sessions.router.outboxes.has_overflowed()
             || sessions.router.interest.watches.has_changed()
-            || sessions.router.has_spent()
+            || sessions.router.has_exhausted()
             || sessions.router.links.has_deferred_withdrawals()
-            || sessions.has_work_for_links()
+            || sessions.has_link_work()
             || standby::is_replaying(&sessions.router)
-            || self.informing.is_some()
-            || self.following_clock.is_some()
-            || self.are_reloading()
-            || self.lame_duck.as_ref().is_some_and(LameDuck::has_to_warn)
+            || self.info_cursor.is_some()
+            || self.clock_step_cursor.is_some()
+            || self.is_reloading()
+            || self
+                .lame_duck
+                .as_ref()
+                .is_some_and(LameDuck::has_unnotified)
     }
 
     /// Whether the latest configuration or connection limit has yet to reach all sessions.
-    pub(super) fn are_reloading(&self) -> bool {
-        self.reloading.is_some() || self.surplus.is_some()
+    pub(super) fn is_reloading(&self) -> bool {
+        self.reload.is_some() || self.surplus.is_some()
     }
 
     /// Advances each job by a small step.
-    pub(super) fn go_on(&mut self, sessions: &mut Sessions) {
+    pub(super) fn run_slice(&mut self, sessions: &mut Sessions) {
         sessions.notify_jetstream_of_interest();
         match sessions.router.outboxes.next_unread() {
-            Some(slot) => sessions.hand_in(slot),
-            None => sessions.catch_up(),
+            Some(slot) => sessions.read_sink(slot),
+            None => sessions.resume_oldest(),
         }
         sessions.run_uplink();
         sessions.end_subscriptions();
         announcer::send_deferred_withdrawal(&mut sessions.router);
-        sessions.work_for_links();
-        standby::replay_some(&mut sessions.router);
-        self.informing = self.informing.and_then(|from| inform_some(sessions, from));
-        self.following_clock = (self.following_clock).and_then(|from| follow_clock(sessions, from));
+        sessions.run_link_work();
+        standby::replay_batch(&mut sessions.router);
+        self.info_cursor = self
+            .info_cursor
+            .and_then(|from| send_info_to_some(sessions, from));
+        self.clock_step_cursor =
+            (self.clock_step_cursor).and_then(|from| notify_clock_step(sessions, from));
         // `run_slice` returns `false` when its job is finished, which drops the job.
-        self.surplus.take_if(|surplus| !surplus.go_on(sessions));
-        self.reloading
-            .take_if(|reloading| !reloading.go_on(sessions));
+        self.surplus.take_if(|surplus| !surplus.run_slice(sessions));
+        self.reload
+            .take_if(|reloading| !reloading.run_slice(sessions));
         if let Some(lame_duck) = &mut self.lame_duck {
-            lame_duck.warn_some(sessions);
+            lame_duck.notify_some(sessions);
         }
         sessions.settle();
     }
 }
 
 /// Sends `INFO` to the clients in some slots starting at `from`. Returns the slot to continue with.
-pub(super) fn inform_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
-    sessions.for_some(from, |sessions, id| {
+pub(super) fn send_info_to_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
+    sessions.visit_slots(from, |sessions, id| {
         sessions.step(id, |session, context| {
             if session.send_info(&context.settings.info, context) {
                 context.router.charge(price::ERROR);
@@ -105,10 +111,10 @@ pub(super) fn inform_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
 
 /// Notifies the sessions in some slots that the clock has stepped. Returns the slot to continue
 /// with.
-fn follow_clock(sessions: &mut Sessions, from: u32) -> Option<u32> {
-    sessions.for_some(from, |sessions, id| {
+fn notify_clock_step(sessions: &mut Sessions, from: u32) -> Option<u32> {
+    sessions.visit_slots(from, |sessions, id| {
         sessions.step(id, |session, context| {
-            session.follow_clock(context);
+            session.handle_clock_step(context);
             context.requests.changed.push(id);
             Ok(())
         });

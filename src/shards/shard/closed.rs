@@ -3,12 +3,12 @@
 //! Invariants
 //! - Their number is limited (`max_closed_clients`), and so is their memory. The oldest are dropped
 //!   first (nats-server's `ring.go`).
-//! - Their subscriptions take at most [`CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX`] in total. The
+//! - Their subscriptions take at most [`CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX`] in total. The
 //!   oldest connections lose theirs first.
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
-use crate::session::description::Description;
+use crate::session::description::ClientView;
 use crate::session::record::{ClosedConnection, SubscriptionRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,113 +16,114 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::ConnectionId;
 use trunkline_base::limits::{
     CLOSED_CONNECTION_BYTES, CLOSED_SUBSCRIPTIONS_BYTES_MAX, CLOSED_SUBSCRIPTIONS_MAX,
-    CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX,
+    CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX,
 };
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::router::Traffic;
 
 /// Closed connections of one shard, oldest first.
 #[derive(Debug)]
-pub(super) struct Closed {
-    room: usize,
+pub(super) struct ClosedConnections {
+    capacity: usize,
     // Shared with monitoring responses, which only copy the pointers.
     connections: VecDeque<Arc<ClosedConnection>>,
     /// The sequence number of the first entry, counted since the shard started.
-    first: u64,
+    first_seq: u64,
     /// The entries before this sequence number have had their subscriptions dropped.
-    bare_until: u64,
+    stripped_until: u64,
     /// The memory used by the entries, excluding their subscriptions, which `subscription_bytes`
     /// counts.
     bytes: usize,
     subscription_bytes: usize,
 }
 
-impl Closed {
-    pub(super) fn new(room: usize) -> Closed {
-        Closed {
-            room,
+impl ClosedConnections {
+    pub(super) fn new(capacity: usize) -> ClosedConnections {
+        ClosedConnections {
+            capacity,
             connections: VecDeque::new(),
-            first: 0,
-            bare_until: 0,
+            first_seq: 0,
+            stripped_until: 0,
             bytes: 0,
             subscription_bytes: 0,
         }
     }
 
     /// Whether closed connections are kept at all.
-    pub(super) fn has_room(&self) -> bool {
-        self.room > 0
+    pub(super) fn is_enabled(&self) -> bool {
+        self.capacity > 0
     }
 
     pub(super) fn add(&mut self, connection: ClosedConnection) {
-        self.bytes += connection.record.bytes();
-        self.subscription_bytes += bytes_of(&connection.subscriptions);
+        self.bytes += connection.record.memory_bytes();
+        self.subscription_bytes += total_bytes(&connection.subscriptions);
         self.connections.push_back(Arc::new(connection));
         // Always keep the latest entry, however large it is.
-        while self.connections.len() > 1 && self.is_full() {
-            self.forget_oldest();
+        while self.connections.len() > 1 && self.is_over_limit() {
+            self.evict_oldest();
         }
-        self.strip();
+        self.strip_subscriptions();
     }
 
-    fn is_full(&self) -> bool {
-        self.connections.len() > self.room || self.bytes > self.room * CLOSED_CONNECTION_BYTES
+    fn is_over_limit(&self) -> bool {
+        self.connections.len() > self.capacity
+            || self.bytes > self.capacity * CLOSED_CONNECTION_BYTES
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some(oldest) = self.connections.pop_front() {
-            self.bytes -= oldest.record.bytes();
-            self.subscription_bytes -= bytes_of(&oldest.subscriptions);
-            self.first += 1;
+            self.bytes -= oldest.record.memory_bytes();
+            self.subscription_bytes -= total_bytes(&oldest.subscriptions);
+            self.first_seq += 1;
         }
     }
 
     /// The sequence number of the next entry.
-    pub(super) fn next_number(&self) -> u64 {
-        self.first + self.connections.len() as u64
+    pub(super) fn next_seq(&self) -> u64 {
+        self.first_seq + self.connections.len() as u64
     }
 
     /// The first sequence number at or after `from` that has not been dropped.
-    pub(super) fn first_from(&self, from: u64) -> u64 {
-        from.max(self.first)
+    pub(super) fn first_seq_from(&self, from: u64) -> u64 {
+        from.max(self.first_seq)
     }
 
     /// Returns at most `count` entries starting at sequence number `from`, and the number to
     /// continue with if there are more.
-    pub(super) fn from(
+    pub(super) fn page(
         &self,
         from: u64,
         count: usize,
     ) -> (Vec<Arc<ClosedConnection>>, Option<u64>) {
-        let skipped = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let listed: Vec<_> = self
+        let skipped = usize::try_from(from.saturating_sub(self.first_seq)).unwrap_or(usize::MAX);
+        let entries: Vec<_> = self
             .connections
             .iter()
             .skip(skipped)
             .take(count)
             .cloned()
             .collect();
-        let end = skipped.saturating_add(listed.len());
-        let next = (end < self.connections.len()).then_some(self.first + end as u64);
-        (listed, next)
+        let end = skipped.saturating_add(entries.len());
+        let next = (end < self.connections.len()).then_some(self.first_seq + end as u64);
+        (entries, next)
     }
 
     /// Drops the subscriptions of the oldest entries until the rest fit in their memory limit.
-    fn strip(&mut self) {
-        self.bare_until = self.bare_until.max(self.first);
-        while self.subscription_bytes > CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX {
-            let index = usize::try_from(self.bare_until - self.first).unwrap_or(usize::MAX);
+    fn strip_subscriptions(&mut self) {
+        self.stripped_until = self.stripped_until.max(self.first_seq);
+        while self.subscription_bytes > CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX {
+            let index = usize::try_from(self.stripped_until - self.first_seq).unwrap_or(usize::MAX);
             let Some(connection) = self.connections.get_mut(index) else {
                 break;
             };
-            self.bare_until += 1;
-            self.subscription_bytes -= bytes_of(&connection.subscriptions);
+            self.stripped_until += 1;
+            self.subscription_bytes -= total_bytes(&connection.subscriptions);
             if !connection.subscriptions.is_empty() {
-                let bare = ClosedConnection {
+                let stripped = ClosedConnection {
                     subscriptions: Vec::new(),
                     ..ClosedConnection::clone(connection)
                 };
-                *connection = Arc::new(bare);
+                *connection = Arc::new(stripped);
             }
         }
     }
@@ -130,7 +131,7 @@ impl Closed {
 
 impl Sessions {
     /// Records a connection that is about to end.
-    pub(super) fn remember(&mut self, id: ConnectionId, reason: CloseReason) {
+    pub(super) fn record_closed(&mut self, id: ConnectionId, reason: CloseReason) {
         let sent = self.router.outboxes.traffic(id.slot);
         let history = &mut self.history;
         let Some(client) = self.slots.client(id) else {
@@ -138,48 +139,50 @@ impl Sessions {
             if self.router.links.get(id.slot).is_none() {
                 history.delivered_to_others.add(sent);
             }
-            return self.remember_link(id, reason);
+            return self.record_closed_link(id, reason);
         };
-        history.tally.ended += 1;
-        history.tally.stale += u64::from(reason == CloseReason::StaleConnection);
-        let is_slow = reason.is_slowness();
+        history.counters.ended += 1;
+        history.counters.stale += u64::from(reason == CloseReason::StaleConnection);
+        let is_slow = reason.is_slow_consumer();
         history
-            .ended
+            .closed_traffic
             .add(client.account(), client.received(), sent, is_slow);
-        if !history.closed.has_room() {
+        if !history.closed.is_enabled() {
             return;
         }
-        let kept = self.subscriptions_to_remember(client);
-        let work = kept.len() * price::OPERATION;
+        let subscriptions = self.subscriptions_to_record(client);
+        let steps = subscriptions.len() * price::OPERATION;
         let connection = ClosedConnection {
-            record: client.record(&self.router.outboxes),
+            record: client.snapshot(&self.router.outboxes),
             stopped_at: self.now,
             reason,
-            subscriptions: self.subscription_records(kept),
+            subscriptions: self.subscription_records(subscriptions),
         };
         self.history.closed.add(connection);
-        self.router.charge(work);
+        self.router.charge(steps);
     }
 
     /// Records a closed link. Its messages were counted per account as they passed, so none are
     /// added here.
-    fn remember_link(&mut self, id: ConnectionId, reason: CloseReason) {
+    fn record_closed_link(&mut self, id: ConnectionId, reason: CloseReason) {
         let Some(link) = self.router.links.get(id.slot) else {
             return;
         };
         let history = &mut self.history;
         let family = link.kind.family() as usize;
-        let is_slow = reason.is_slowness();
-        history.tally.slow_links[family] += u64::from(is_slow);
-        history.tally.stale_links[family] += u64::from(reason == CloseReason::StaleConnection);
-        let Some(leaf) = self.slots.listed_in(id.slot) else {
+        let is_slow = reason.is_slow_consumer();
+        history.counters.slow_links[family] += u64::from(is_slow);
+        history.counters.stale_links[family] += u64::from(reason == CloseReason::StaleConnection);
+        let Some(leaf) = self.slots.client_or_leaf_in(id.slot) else {
             return;
         };
-        let nothing = Traffic::default();
-        history.ended.add(leaf.account(), nothing, nothing, is_slow);
-        if history.closed.has_room() {
+        let zero = Traffic::default();
+        history
+            .closed_traffic
+            .add(leaf.account(), zero, zero, is_slow);
+        if history.closed.is_enabled() {
             history.closed.add(ClosedConnection {
-                record: leaf.record(&self.router.outboxes),
+                record: leaf.snapshot(&self.router.outboxes),
                 stopped_at: self.now,
                 reason,
                 subscriptions: Vec::new(),
@@ -188,21 +191,25 @@ impl Sessions {
     }
 
     /// The subscriptions to remember with a closed client: as many as fit in the limits.
-    fn subscriptions_to_remember(&self, client: Description<'_>) -> Vec<SubscriptionId> {
+    fn subscriptions_to_record(&self, client: ClientView<'_>) -> Vec<SubscriptionId> {
         let interest = &self.router.interest;
-        let mut room = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
-        let has_room = |id: &SubscriptionId| {
-            let left = room.checked_sub(SubscriptionRecord::bytes_with(interest.text_bytes(*id)));
-            room = left.unwrap_or(room);
-            left.is_some()
+        let mut free_bytes = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
+        let fits = |id: &SubscriptionId| {
+            let remaining = free_bytes
+                .checked_sub(SubscriptionRecord::size_with_text(interest.text_bytes(*id)));
+            free_bytes = remaining.unwrap_or(free_bytes);
+            remaining.is_some()
         };
-        let first = client.subscriptions().take(CLOSED_SUBSCRIPTIONS_MAX);
-        first.filter(has_room).collect()
+        let candidates = client.subscriptions().take(CLOSED_SUBSCRIPTIONS_MAX);
+        candidates.filter(fits).collect()
     }
 }
 
-fn bytes_of(subscriptions: &[SubscriptionRecord]) -> usize {
-    subscriptions.iter().map(SubscriptionRecord::bytes).sum()
+fn total_bytes(subscriptions: &[SubscriptionRecord]) -> usize {
+    subscriptions
+        .iter()
+        .map(SubscriptionRecord::memory_bytes)
+        .sum()
 }
 
 #[cfg(test)]
@@ -229,7 +236,7 @@ mod tests {
             record: ConnectionRecord {
                 id: ConnectionId {
                     slot: Slot(0),
-                    reuse: 0,
+                    generation: 0,
                 },
                 number: ClientNumber(number),
                 origin: SocketAddr::from(([127, 0, 0, 1], 1)).into(),
@@ -251,7 +258,7 @@ mod tests {
                 stalls: 0,
                 dropped: 0,
                 subscriptions,
-                secured: None,
+                tls: None,
             },
             stopped_at: Now::ZERO,
             reason: CloseReason::ClientClosed,
@@ -259,12 +266,12 @@ mod tests {
         }
     }
 
-    fn numbers(closed: &Closed, piece: usize) -> Vec<u64> {
+    fn numbers(closed: &ClosedConnections, chunk: usize) -> Vec<u64> {
         let mut numbers = Vec::new();
         let mut from = Some(0);
         while let Some(next) = from {
-            let (listed, rest) = closed.from(next, piece);
-            numbers.extend(listed.iter().map(|closed| closed.record.number.0));
+            let (entries, rest) = closed.page(next, chunk);
+            numbers.extend(entries.iter().map(|closed| closed.record.number.0));
             from = rest;
         }
         numbers
@@ -272,64 +279,65 @@ mod tests {
 
     #[test]
     fn at_the_limit_the_oldest_connections_are_dropped() {
-        let mut closed = Closed::new(5);
+        let mut closed = ClosedConnections::new(5);
         for number in 1..=5 {
             closed.add(ended(number, 0));
         }
         assert_eq!(numbers(&closed, 2), [1, 2, 3, 4, 5]);
         closed.add(ended(6, 0));
-        for piece in 1..7 {
+        for chunk in 1..7 {
             assert_eq!(
-                numbers(&closed, piece),
+                numbers(&closed, chunk),
                 [2, 3, 4, 5, 6],
-                "{piece} at a time"
+                "{chunk} at a time"
             );
         }
     }
 
     #[test]
     fn pages_skip_dropped_connections_and_repeat_none() {
-        let mut closed = Closed::new(4);
+        let mut closed = ClosedConnections::new(4);
         for number in 1..=4 {
             closed.add(ended(number, 0));
         }
-        let (first, next) = closed.from(0, 2);
-        assert_eq!(first.len(), 2);
+        let (first_seq, next) = closed.page(0, 2);
+        assert_eq!(first_seq.len(), 2);
         for number in 5..=7 {
             closed.add(ended(number, 0));
         }
-        let (rest, next) = closed.from(next.expect("two more"), 10);
+        let (rest, next) = closed.page(next.expect("two more"), 10);
         let rest: Vec<u64> = rest.iter().map(|closed| closed.record.number.0).collect();
         assert_eq!((rest, next), (vec![4, 5, 6, 7], None));
     }
 
     #[test]
     fn the_oldest_lose_their_subscriptions_at_the_memory_limit() {
-        const EACH: usize = CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX / 16;
-        let mut closed = Closed::new(100);
+        const EACH: usize = CLOSED_SUBSCRIPTIONS_TOTAL_BYTES_MAX / 16;
+        let mut closed = ClosedConnections::new(100);
         for number in 0..16 {
             let mut connection = ended(number, 1);
-            let bare = SubscriptionRecord::bytes_with(connection.subscriptions[0].sid.len());
-            connection.subscriptions[0].subject = vec![b's'; EACH - bare].into();
+            let stripped =
+                SubscriptionRecord::size_with_text(connection.subscriptions[0].sid.len());
+            connection.subscriptions[0].subject = vec![b's'; EACH - stripped].into();
             closed.add(connection);
         }
-        let bare = |closed: &Closed| {
-            let (all, _) = closed.from(0, usize::MAX);
+        let stripped = |closed: &ClosedConnections| {
+            let (all, _) = closed.page(0, usize::MAX);
             all.iter()
                 .filter(|closed| closed.subscriptions.is_empty())
                 .count()
         };
-        assert_eq!(bare(&closed), 0, "the limit itself is allowed");
+        assert_eq!(stripped(&closed), 0, "the limit itself is allowed");
         let one_more = ended(1000, 1);
-        let bytes = one_more.subscriptions[0].bytes();
+        let bytes = one_more.subscriptions[0].memory_bytes();
         closed.add(one_more);
-        assert_eq!(bare(&closed), 1);
+        assert_eq!(stripped(&closed), 1);
         assert_eq!(closed.subscription_bytes, 15 * EACH + bytes);
     }
 
     #[test]
     fn long_names_count_towards_the_memory_limit() {
-        let mut closed = Closed::new(100);
+        let mut closed = ClosedConnections::new(100);
         let long: Box<str> = "n".repeat(4_000).into();
         for number in 1..=300 {
             let mut connection = ended(number, 0);
@@ -338,12 +346,12 @@ mod tests {
             }
             closed.add(connection);
             assert!(closed.bytes <= 100 * CLOSED_CONNECTION_BYTES, "{number}");
-            let kept = closed.connections.iter();
-            let bytes: usize = kept.map(|one| one.record.bytes()).sum();
+            let subscriptions = closed.connections.iter();
+            let bytes: usize = subscriptions.map(|one| one.record.memory_bytes()).sum();
             assert_eq!(closed.bytes, bytes);
         }
         assert_eq!(numbers(&closed, 7), Vec::from_iter(201..=300));
-        let mut closed = Closed::new(1);
+        let mut closed = ClosedConnections::new(1);
         let mut connection = ended(7, 0);
         connection.record.name = long;
         closed.add(connection);

@@ -4,7 +4,7 @@
 use super::sessions::Sessions;
 use super::slots::Slots;
 use crate::session::close::CloseReason;
-use crate::session::description::Description;
+use crate::session::description::ClientView;
 use crate::session::route::{RemoteSubscription, RouteRecord};
 use crate::session::settings::Settings;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_configuration::model;
 use trunkline_routing::auth::{Explanation, Operation};
-use trunkline_routing::links::Family;
+use trunkline_routing::links::LinkFamily;
 
 /// A command or query for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,20 +21,20 @@ pub enum Command {
     /// Close this client or leaf node.
     Kick(ClientNumber),
     /// Send a lame duck `INFO` to this client.
-    Warn(ClientNumber),
+    LameDuck(ClientNumber),
     /// Get this client's permissions.
     Permissions(ClientNumber),
     /// Explain why this client may or may not perform an operation.
     Explain(ClientNumber, Operation),
     /// Check which of these subjects in the system account have subscribers.
-    Wanted(Vec<Box<[u8]>>),
+    HasSubscribers(Vec<Box<[u8]>>),
     /// List the newest clients of an account, up to the given number.
     Newest(AccountId, usize),
     /// Close this client if its account has too many connections.
-    KeepToLimits(ConnectionId),
+    EnforceLimits(ConnectionId),
     /// Like `Newest`, for leaf nodes. `EnforceLeafLimits` likewise corresponds to `EnforceLimits`.
     NewestLeafs(AccountId, usize),
-    KeepLeafToLimits(ConnectionId),
+    EnforceLeafLimits(ConnectionId),
     /// List the shard's routes.
     Routes,
     /// Start a flush of every route, which confirms that the remote server has all current
@@ -47,7 +47,7 @@ pub enum Command {
 
 /// The response to a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommandResponse {
     /// The client is not on this shard.
     NoSuchClient,
     Done,
@@ -57,11 +57,11 @@ pub enum Outcome {
         /// `None` allows everything.
         allowed: Option<model::Permissions>,
         /// When the user JWT expires, as time since the Unix epoch.
-        until: Option<Duration>,
+        expires_at: Option<Duration>,
     },
     Explained(Box<Explanation>),
     /// One flag per subject.
-    Wanted(Vec<bool>),
+    HasSubscribers(Vec<bool>),
     Clients(Vec<(ClientNumber, ConnectionId)>),
     /// The shard's routes, and the final records of those that have just moved away.
     Routes(Vec<RouteRecord>, Vec<RouteRecord>),
@@ -72,66 +72,75 @@ pub enum Outcome {
 }
 
 impl Sessions {
-    pub(super) fn run(&mut self, command: &Command) -> Outcome {
-        let outcome = match command {
-            Command::Kick(number) => match self.numbered_or_leaf(*number).map(|client| client.id())
-            {
-                Some(id) => {
-                    self.close(id, CloseReason::Kicked);
-                    Outcome::Done
+    pub(super) fn run_command(&mut self, command: &Command) -> CommandResponse {
+        let response = match command {
+            Command::Kick(number) => {
+                match self.find_client_or_leaf(*number).map(|client| client.id()) {
+                    Some(id) => {
+                        self.close(id, CloseReason::Kicked);
+                        CommandResponse::Done
+                    }
+                    None => CommandResponse::NoSuchClient,
                 }
-                None => Outcome::NoSuchClient,
-            },
-            Command::Warn(number) => match self.numbered(*number).map(|client| client.id()) {
-                Some(id) => self.warn(id),
-                None => Outcome::NoSuchClient,
-            },
-            Command::Permissions(number) => match self.numbered_or_leaf(*number) {
-                Some(client) => Outcome::Permissions {
+            }
+            Command::LameDuck(number) => {
+                match self.find_client(*number).map(|client| client.id()) {
+                    Some(id) => self.send_lame_duck_info(id),
+                    None => CommandResponse::NoSuchClient,
+                }
+            }
+            Command::Permissions(number) => match self.find_client_or_leaf(*number) {
+                Some(client) => CommandResponse::Permissions {
                     allowed: client.permissions().cloned(),
-                    until: client.identity().ends_at(),
+                    expires_at: client.identity().expires_at(),
                 },
-                None => Outcome::NoSuchClient,
+                None => CommandResponse::NoSuchClient,
             },
             Command::Explain(number, operation) => self
-                .numbered(*number)
-                .and_then(|client| explained(client, &self.settings, operation))
-                .unwrap_or(Outcome::NoSuchClient),
+                .find_client(*number)
+                .and_then(|client| explain_operation(client, &self.settings, operation))
+                .unwrap_or(CommandResponse::NoSuchClient),
             Command::Newest(account, count) => {
-                Outcome::Clients(newest(&self.slots, *account, *count))
+                CommandResponse::Clients(newest_clients(&self.slots, *account, *count))
             }
-            Command::KeepToLimits(id) => {
+            Command::EnforceLimits(id) => {
                 self.close_if_surplus(*id);
-                Outcome::Done
+                CommandResponse::Done
             }
             Command::NewestLeafs(account, max) => {
-                Outcome::Clients(self.newest_leafs(*account, *max))
+                CommandResponse::Clients(self.newest_leafs(*account, *max))
             }
-            Command::KeepLeafToLimits(id) => {
+            Command::EnforceLeafLimits(id) => {
                 self.step(*id, |session, context| {
                     session.enforce_limits(context).map(|_| ())
                 });
-                Outcome::Done
+                CommandResponse::Done
             }
-            Command::FlushRoutes => Outcome::Flushing(self.flush_routes()),
+            Command::FlushRoutes => CommandResponse::Flushing(self.flush_routes()),
             Command::Routes => {
-                let left = self.links_just_left(Family::Routes);
-                Outcome::Routes(self.route_records(), left.cloned().collect())
+                let moved_away = self.recently_departed_links(LinkFamily::Routes);
+                CommandResponse::Routes(self.route_records(), moved_away.cloned().collect())
             }
             Command::RouteSubscriptions(number, from) => {
                 let (page, next) = self.route_subscriptions(*number, *from);
-                Outcome::RouteSubscriptions(page, next)
+                CommandResponse::RouteSubscriptions(page, next)
             }
-            Command::Wanted(subjects) => {
+            Command::HasSubscribers(subjects) => {
                 let system = self.settings.system;
-                let is_wanted = |subject: &[u8]| {
-                    system.is_some_and(|system| self.router.is_wanted(system, subject))
+                let has_subscriber = |subject: &[u8]| {
+                    system.is_some_and(|system| self.router.has_interest(system, subject))
                 };
-                Outcome::Wanted(subjects.iter().map(AsRef::as_ref).map(is_wanted).collect())
+                CommandResponse::HasSubscribers(
+                    subjects
+                        .iter()
+                        .map(AsRef::as_ref)
+                        .map(has_subscriber)
+                        .collect(),
+                )
             }
         };
         self.settle();
-        outcome
+        response
     }
 
     fn close_if_surplus(&mut self, id: ConnectionId) {
@@ -139,10 +148,10 @@ impl Sessions {
             return;
         };
         let account = self.settings.accounts.get(client.account());
-        if let Some(account) = account.filter(|account| account.surplus() > 0) {
+        if let Some(account) = account.filter(|account| account.excess_clients() > 0) {
             let text = "maximum account active connections exceeded";
             let key = format!("{text} - Account:{}", account.name);
-            let line = client.line(text);
+            let line = client.log_line(text);
             let context = self.context();
             context
                 .log
@@ -151,50 +160,54 @@ impl Sessions {
         }
     }
 
-    fn warn(&mut self, id: ConnectionId) -> Outcome {
+    fn send_lame_duck_info(&mut self, id: ConnectionId) -> CommandResponse {
         let mut info = self.settings.info.clone();
         info.ldm = true;
-        let mut was_told = false;
+        let mut was_sent = false;
         self.step(id, |session, context| {
-            was_told = session.send_info(&info, context);
+            was_sent = session.send_info(&info, context);
             Ok(())
         });
-        if !was_told {
-            return Outcome::NotReady;
+        if !was_sent {
+            return CommandResponse::NotReady;
         }
         if let Some(client) = self.slots.client(id) {
             let text = "Sending Lame Duck Mode info to client";
-            self.log.debug(|| client.line(text));
+            self.log.debug(|| client.log_line(text));
         }
-        Outcome::Done
+        CommandResponse::Done
     }
 
-    fn numbered_or_leaf(&self, number: ClientNumber) -> Option<Description<'_>> {
-        self.numbered(number).or_else(|| self.numbered_leaf(number))
+    fn find_client_or_leaf(&self, number: ClientNumber) -> Option<ClientView<'_>> {
+        self.find_client(number).or_else(|| self.find_leaf(number))
     }
 
-    pub(super) fn numbered(&self, number: ClientNumber) -> Option<Description<'_>> {
+    pub(super) fn find_client(&self, number: ClientNumber) -> Option<ClientView<'_>> {
         self.slots
             .clients()
             .find(|client| client.number() == number)
     }
 }
 
-fn newest(slots: &Slots, account: AccountId, count: usize) -> Vec<(ClientNumber, ConnectionId)> {
+fn newest_clients(
+    slots: &Slots,
+    account: AccountId,
+    count: usize,
+) -> Vec<(ClientNumber, ConnectionId)> {
     let clients = slots.clients().filter(|client| client.account() == account);
-    let mut all: Vec<_> = clients
+    let mut entries: Vec<_> = clients
         .map(|client| (client.number(), client.id()))
         .collect();
-    all.sort_cold_by_key(|(number, _)| std::cmp::Reverse(*number));
-    all.truncate(count);
-    all
+    entries.sort_cold_by_key(|(number, _)| std::cmp::Reverse(*number));
+    entries.truncate(count);
+    entries
 }
 
-fn explained(
-    client: Description<'_>,
+fn explain_operation(
+    client: ClientView<'_>,
     settings: &Settings,
     operation: &Operation,
-) -> Option<Outcome> {
+) -> Option<CommandResponse> {
     let account = settings.accounts.get(client.account())?;
     let explanation = crate::grants::explain(
         client.identity(),
@@ -203,5 +216,5 @@ fn explained(
         &settings.options,
         operation,
     );
-    Some(Outcome::Explained(Box::new(explanation)))
+    Some(CommandResponse::Explained(Box::new(explanation)))
 }

@@ -40,7 +40,7 @@ use super::sessions::Sessions;
 use super::{Effect, Shard};
 use crate::session::record::SubscriptionRecord;
 use crate::session::route::DepartedLink;
-use crate::session::session_move::{Immovable, Mover};
+use crate::session::session_move::{MoveError, MoveTarget};
 use crate::session::settings::Settings;
 use crate::session::{MovableSession, Session};
 use std::sync::Arc;
@@ -49,10 +49,10 @@ use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
-use trunkline_routing::lanes::Move;
+use trunkline_routing::lanes::Migration;
 use trunkline_routing::router::standby;
 use trunkline_routing::router::{
-    Asked, Delivery, LinkMoveRemainder, MovedLink, MovedOutbox, link_preparation,
+    DeliveredRequest, Delivery, LinkMoveRemainder, MovedLink, MovedOutbox, link_preparation,
 };
 
 /// Connections that are in transit between this shard and another.
@@ -61,7 +61,7 @@ pub(super) struct Transit {
     departed: Vec<Departed>,
     arrived: Vec<Arrived>,
     /// Outbox remainders, which are sent once all outgoing messages are on the lanes.
-    rests: Vec<(ShardId, Box<Rest>)>,
+    remainders: Vec<(ShardId, Box<MoveRemainder>)>,
 }
 
 /// A connection whose session has left this shard, but whose messages still arrive here.
@@ -70,7 +70,7 @@ struct Departed {
     id: ConnectionId,
     subscriptions: Vec<SubscriptionId>,
     link: Option<DepartedLink>,
-    news: News,
+    notifications: PendingNotifications,
 }
 
 /// A connection whose session has arrived on this shard.
@@ -79,16 +79,16 @@ struct Arrived {
     id: ConnectionId,
     subscriptions: Vec<SubscriptionId>,
     /// `None` until it arrives from the old shard.
-    rest: Option<Box<Rest>>,
+    remainder: Option<Box<MoveRemainder>>,
     /// The session of a link that was closed during the move. Its subscriptions end after the move.
-    ended: Option<Session>,
+    closed_session: Option<Session>,
 }
 
 /// The deliveries that the session must still be notified of.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct PendingNotifications {
     /// The reply subjects of delivered requests.
-    pub(super) requests: Vec<Asked>,
+    pub(super) requests: Vec<DeliveredRequest>,
     /// Deliveries for the trace log.
     pub(super) traced: Vec<Delivery>,
 }
@@ -104,19 +104,19 @@ pub struct MovedSession {
     outbox: MovedOutbox,
     /// The settings that the session follows, and their version number.
     settings: Arc<Settings>,
-    settings_number: u32,
+    settings_version: u32,
 }
 
 /// Everything that the old shard received for a connection after its session left.
 #[derive(Debug)]
-pub struct Rest {
+pub struct MoveRemainder {
     /// The connection's ID on its new shard.
     to: ConnectionId,
     outbox: MovedOutbox,
     /// The delivery count of each subscription on the old shard.
     deliveries: Vec<u64>,
     link: Option<LinkMoveRemainder>,
-    news: News,
+    notifications: PendingNotifications,
 }
 
 impl Shard {
@@ -127,22 +127,22 @@ impl Shard {
     /// If the connection cannot move for any other reason.
     pub fn find_movable(
         &self,
-        mover: impl Into<Mover>,
+        target: impl Into<MoveTarget>,
         to: ShardId,
-    ) -> Result<ConnectionId, Immovable> {
+    ) -> Result<ConnectionId, MoveError> {
         let sessions = &self.sessions;
-        let found = match mover.into() {
-            Mover::Connection(number) => {
-                let edge = || Some(sessions.numbered_edge(number)?.id());
-                let client = sessions.numbered(number).map(|client| client.id());
+        let found = match target.into() {
+            MoveTarget::Connection(number) => {
+                let edge = || Some(sessions.find_edge(number)?.id());
+                let client = sessions.find_client(number).map(|client| client.id());
                 client.or_else(edge)
             }
-            Mover::Route(number) => sessions.numbered_link(number),
+            MoveTarget::Route(number) => sessions.find_link(number),
         };
-        let id = found.ok_or(Immovable::NoSuchClient)?;
+        let id = found.ok_or(MoveError::NoSuchClient)?;
         match self.sessions.check_move(id, to) {
-            Ok(_) | Err(Immovable::Busy) => Ok(id),
-            Err(why) => Err(why),
+            Ok(_) | Err(MoveError::Busy) => Ok(id),
+            Err(error) => Err(error),
         }
     }
 
@@ -150,7 +150,7 @@ impl Shard {
     ///
     /// # Errors
     /// If it cannot move now.
-    pub fn move_cost(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
+    pub fn move_cost(&self, id: ConnectionId, to: ShardId) -> Result<usize, MoveError> {
         let subscriptions = self.sessions.check_move(id, to)?;
         match self.sessions.route(id) {
             Some(route) => route.move_cost(to, &self.sessions.router),
@@ -162,8 +162,8 @@ impl Shard {
     /// hint, and may be stale.
     pub fn last_recipient(&self, id: ConnectionId) -> Option<ConnectionId> {
         let slots = &self.sessions.slots;
-        let memo = slots.client(id)?.memo();
-        let slot = self.sessions.router.interest.only_recipient(memo)?;
+        let match_cache = slots.client(id)?.match_cache();
+        let slot = self.sessions.router.interest.sole_recipient(match_cache)?;
         slots.client_in(slot).map(|_| slots.id_of(slot))
     }
 
@@ -177,7 +177,7 @@ impl Shard {
         &mut self,
         id: ConnectionId,
         to: ShardId,
-    ) -> Result<Box<MovedSession>, Immovable> {
+    ) -> Result<Box<MovedSession>, MoveError> {
         self.sessions.depart(id, to)
     }
 
@@ -193,12 +193,12 @@ impl Shard {
         arrived
     }
 
-    /// Handles the rest of a moved session's outbox ([`Effect::SendRest`]).
-    pub fn complete_move(&mut self, rest: Box<Rest>) {
-        let id = rest.to;
+    /// Handles the rest of a moved session's outbox ([`Effect::SendRemainder`]).
+    pub fn complete_move(&mut self, remainder: Box<MoveRemainder>) {
+        let id = remainder.to;
         let mut arrived = self.sessions.waiting.transit.arrived.iter_mut();
         if let Some(arrived) = arrived.find(|arrived| arrived.id == id) {
-            arrived.rest = Some(rest);
+            arrived.remainder = Some(remainder);
         }
         self.sessions.serve_arrived(id);
         self.sessions.settle();
@@ -208,63 +208,68 @@ impl Shard {
 /// The old shard's part.
 impl Sessions {
     /// Checks that a connection can move to shard `to` now, and returns its subscriptions.
-    fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, Immovable> {
-        let session = self.slots.get(id).ok_or(Immovable::NoSuchClient)?;
+    fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, MoveError> {
+        let session = self.slots.get(id).ok_or(MoveError::NoSuchClient)?;
         if to == self.router.lanes.shard() {
-            return Err(Immovable::AlreadyThere);
+            return Err(MoveError::AlreadyThere);
         }
         if !self.router.lanes.peers().any(|peer| peer == to) {
-            return Err(Immovable::NoSuchShard);
+            return Err(MoveError::NoSuchShard);
         }
         if self.status.is_lame_duck {
-            return Err(Immovable::Stopping);
+            return Err(MoveError::Stopping);
         }
         let subscriptions = match session.as_route() {
             Some(route) => route.move_cost(to, &self.router).map(|_| Vec::new())?,
-            None => subscriptions_that_move(session)?,
+            None => movable_subscriptions(session)?,
         };
         // Two shards cannot count towards one delivery limit.
         let interest = &self.router.interest;
-        let is_limited = subscriptions.iter().any(|id| interest.is_limited(*id));
+        let has_delivery_limit = subscriptions.iter().any(|id| interest.is_limited(*id));
         let is_moving =
             self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
         // The connection may be a slow consumer that has not been closed yet.
         let may_be_slow = self.router.outboxes.has_overflowed();
         // The driver has yet to switch the connection's compression.
-        let switches = self.requests.compressions.iter().any(|(it, _)| *it == id);
-        if is_limited || is_moving || may_be_slow || switches || self.settings_before.is_some() {
-            Err(Immovable::Busy)
+        let switches_compression = self.requests.compressions.iter().any(|(it, _)| *it == id);
+        if has_delivery_limit
+            || is_moving
+            || may_be_slow
+            || switches_compression
+            || self.old_settings.is_some()
+        {
+            Err(MoveError::Busy)
         } else {
             Ok(subscriptions)
         }
     }
 
-    fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
+    fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, MoveError> {
         let subscriptions = self.check_move(id, to)?;
         if self.route(id).is_some() && !self.router.links.is_prepared(to) {
-            link_preparation::ask_to_prepare(&mut self.router, to);
-            return Err(Immovable::Busy);
+            link_preparation::request_prepare(&mut self.router, to);
+            return Err(MoveError::Busy);
         }
         let lanes = &self.router.lanes;
         if lanes.is_congested() || lanes.has_open_parcels() {
-            return Err(Immovable::Busy);
+            return Err(MoveError::Busy);
         }
         let from = (lanes.shard(), id);
         let records = self.subscription_records(subscriptions.clone());
-        let session = self.slots.begin_closing(id);
+        let session = self.slots.start_closing(id);
         let session = session.and_then(Session::into_movable);
-        let mut session = session.ok_or(Immovable::NoSuchClient)?;
+        let mut session = session.ok_or(MoveError::NoSuchClient)?;
         // The slot stays occupied until the subscriptions end.
         self.slots.socket_closed(id);
         self.members.leave(id.slot);
         let (link, departed_link) = match &mut session {
             MovableSession::Client(_) => {
-                self.history.tally.moved_away += 1;
+                self.history.counters.moved_out += 1;
                 (None, None)
             }
             MovableSession::Route(route) => {
                 let (link, departed, record) = route.depart(&mut self.router);
-                self.waiting.links.note_left(record, self.now);
+                self.waiting.links.record_departed(record, self.now);
                 (Some(link), Some(departed))
             }
         };
@@ -272,110 +277,117 @@ impl Sessions {
             id,
             subscriptions,
             link: departed_link,
-            news: News::default(),
+            notifications: PendingNotifications::default(),
         });
-        let all = self.all_shards();
+        let shards = self.all_shards();
         Ok(Box::new(MovedSession {
             from,
             session,
             subscriptions: records,
             link,
-            outbox: self.router.outboxes.leave(id, to, all),
+            outbox: self.router.outboxes.start_move_out(id, to, shards),
             settings: Arc::clone(&self.settings),
-            settings_number: self.settings_number,
+            settings_version: self.settings_version,
         }))
     }
 
     fn all_shards(&self) -> ShardSet {
         let lanes = &self.router.lanes;
-        let mut all = ShardSet::EMPTY;
+        let mut shards = ShardSet::EMPTY;
         lanes
             .peers()
             .chain([lanes.shard()])
-            .for_each(|shard| all.insert(shard));
-        all
+            .for_each(|shard| shards.insert(shard));
+        shards
     }
 
     /// The pending notifications for the session in this slot, if it has departed.
-    pub(super) fn pending_notifications_for(&mut self, slot: Slot) -> Option<&mut News> {
+    pub(super) fn pending_notifications_for(
+        &mut self,
+        slot: Slot,
+    ) -> Option<&mut PendingNotifications> {
         let mut departed = self.waiting.transit.departed.iter_mut();
         let departed = departed.find(|departed| departed.id.slot == slot)?;
-        Some(&mut departed.news)
+        Some(&mut departed.notifications)
     }
 
     /// Finishes the old shard's part, once all messages that it must deliver have arrived.
-    fn finish_move(&mut self, moved: Move) {
+    fn finish_move(&mut self, migration: Migration) {
         // Pending delivery reports belong to this connection, and its slot may soon be reused.
         self.report_deliveries();
-        let id = moved.old_id;
+        let id = migration.old_id;
         let departed = &mut self.waiting.transit.departed;
-        let Some(place) = departed.iter().position(|departed| departed.id == id) else {
+        let Some(index) = departed.iter().position(|departed| departed.id == id) else {
             return;
         };
         let Departed {
             subscriptions,
             link,
-            news,
+            notifications,
             ..
-        } = departed.swap_remove(place);
+        } = departed.swap_remove(index);
         let interest = &self.router.interest;
         let deliveries = subscriptions.iter().map(|id| interest.delivered(*id));
         let deliveries = deliveries.collect();
         for subscription in subscriptions {
             self.services.unsubscribe(&mut self.router, subscription);
         }
-        self.router.interest.hide(id.slot, None);
+        self.router.interest.set_denied_subjects(id.slot, None);
         self.router.interest.set_delivery_permissions(id.slot, None);
         self.router.watch_replies(id.slot, false);
-        let link = link.map(|link| link.finish(moved, &mut self.router));
-        let rest = Rest {
-            to: moved.new_id,
-            outbox: self.router.outboxes.take_rest(id.slot),
+        let link = link.map(|link| link.finish(migration, &mut self.router));
+        let remainder = MoveRemainder {
+            to: migration.new_id,
+            outbox: self.router.outboxes.take_moved_outbox(id.slot),
             deliveries,
             link,
-            news,
+            notifications,
         };
         self.slots.subscriptions_ended(id);
-        self.waiting.transit.rests.push((moved.to, Box::new(rest)));
+        self.waiting
+            .transit
+            .remainders
+            .push((migration.to, Box::new(remainder)));
     }
 
     /// Sends the outbox remainders. All outgoing messages must already be on the lanes.
-    pub(super) fn send_rests(&mut self) {
-        for (to, rest) in self.waiting.transit.rests.drain(..) {
-            self.effects.push(Effect::SendRest(to, rest));
+    pub(super) fn send_remainders(&mut self) {
+        for (to, remainder) in self.waiting.transit.remainders.drain(..) {
+            self.effects.push(Effect::SendRemainder(to, remainder));
         }
     }
 }
 
 /// The part of every shard.
 impl Sessions {
-    /// Handles a `Move` from `peer`, whose subsequent messages are for the connection's new shard.
+    /// Handles a `Migration` from `peer`, whose subsequent messages are for the connection's new
+    /// shard.
     #[cold]
-    pub(super) fn note_move(&mut self, peer: ShardId, moved: Move) {
+    pub(super) fn handle_move(&mut self, peer: ShardId, migration: Migration) {
         let this_shard = self.router.lanes.shard();
-        let all = self.all_shards();
+        let shards = self.all_shards();
         let outboxes = &mut self.router.outboxes;
         let lanes = &mut self.router.lanes;
-        let is_news = moved.to == peer;
-        if is_news {
-            for shard in [moved.from, moved.to] {
+        let is_from_new_shard = migration.to == peer;
+        if is_from_new_shard {
+            for shard in [migration.from, migration.to] {
                 if shard != this_shard {
-                    lanes.send_move(shard, moved);
+                    lanes.send_migration(shard, migration);
                 }
             }
         }
-        if moved.to == this_shard {
-            outboxes.let_in(moved.new_id, peer, all);
-            self.serve_arrived(moved.new_id);
+        if migration.to == this_shard {
+            outboxes.admit_shard(migration.new_id, peer, shards);
+            self.serve_arrived(migration.new_id);
         }
-        if moved.from == this_shard {
+        if migration.from == this_shard {
             let outboxes = &mut self.router.outboxes;
-            let mut has_all = outboxes.keep_out(moved.old_id, peer);
-            if is_news {
-                has_all = outboxes.keep_out(moved.old_id, this_shard);
+            let mut is_complete = outboxes.block_shard(migration.old_id, peer);
+            if is_from_new_shard {
+                is_complete = outboxes.block_shard(migration.old_id, this_shard);
             }
-            if has_all {
-                self.finish_move(moved);
+            if is_complete {
+                self.finish_move(migration);
             }
         }
     }
@@ -384,10 +396,10 @@ impl Sessions {
 /// The new shard's part.
 impl Sessions {
     fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
-        let lead = moved.settings_number.wrapping_sub(self.settings_number);
+        let version_lead = moved.settings_version.wrapping_sub(self.settings_version);
         // The version wraps around, so a small positive difference means that the session's is
         // newer.
-        if lead != 0 && lead < u32::MAX / 2 {
+        if version_lead != 0 && version_lead < u32::MAX / 2 {
             return Err(moved);
         }
         let MovedSession {
@@ -403,44 +415,45 @@ impl Sessions {
         let this_shard = self.router.lanes.shard();
         standby::leave(&mut self.router);
         let id = self.slots.next_id();
-        self.router.outboxes.enter(id, outbox, this_shard);
+        self.router.outboxes.start_move_in(id, outbox, this_shard);
         let subscriptions: Vec<_> = subscriptions
             .iter()
             .map(|record| {
                 self.router.subscribe_moved(&NewSubscription {
                     account: record.account,
                     slot: id.slot,
-                    pattern: Pattern::new(&record.subject).expect("the old shard has validated the pattern"),
+                    pattern: Pattern::new(&record.subject)
+                        .expect("the old shard has validated the pattern"),
                     queue: &record.queue,
                     sid: &record.sid,
                 })
             })
             .collect();
-        let moved = Move {
+        let moved = Migration {
             from: from.0,
             old_id: from.1,
             to: this_shard,
             new_id: id,
         };
         if let Some((route, link)) = session.as_route_mut().zip(link) {
-            route.arrive_as((moved, link), &mut self.context());
+            route.attach((moved, link), &mut self.context());
         } else {
-            session.arrive(id, &subscriptions, &mut self.context());
-            self.history.tally.moved_here += 1;
+            session.finish_migration(id, &subscriptions, &mut self.context());
+            self.history.counters.moved_in += 1;
             let lanes = &mut self.router.lanes;
             for peer in lanes.peers() {
-                lanes.send_move(peer, moved);
+                lanes.send_migration(peer, moved);
             }
         }
         self.members.join(id.slot, session.account());
-        self.slots.insert(session, self.settings_number);
+        self.slots.insert(session, self.settings_version);
         self.waiting.transit.arrived.push(Arrived {
             id,
             subscriptions,
-            rest: None,
-            ended: None,
+            remainder: None,
+            closed_session: None,
         });
-        if lead != 0 {
+        if version_lead != 0 {
             // The session has older settings than this shard, whose reload has already passed this
             // slot.
             self.step(id, |session, context| {
@@ -461,12 +474,12 @@ impl Sessions {
             // The messages that caused its unread input may still be on a lane.
             return;
         }
-        if self.settings_before.is_some() {
+        if self.old_settings.is_some() {
             // Apply the reload first: a link that it closes must still be found among the arrived
             // connections.
-            self.take_settings(id);
+            self.apply_settings(id);
         }
-        let is_complete = |arrived: &mut Arrived| arrived.id == id && arrived.rest.is_some();
+        let is_complete = |arrived: &mut Arrived| arrived.id == id && arrived.remainder.is_some();
         let complete = self
             .waiting
             .transit
@@ -475,14 +488,14 @@ impl Sessions {
             .next();
         let Some(Arrived {
             subscriptions,
-            rest: Some(rest),
-            ended,
+            remainder: Some(remainder),
+            closed_session,
             ..
         }) = complete
         else {
             return;
         };
-        if let Some(mut session) = ended {
+        if let Some(mut session) = closed_session {
             if let Some(route) = session.as_route_mut() {
                 route.end_arrival();
             }
@@ -491,48 +504,52 @@ impl Sessions {
         if !self.slots.has_socket(id) {
             return;
         }
-        for (subscription, deliveries) in subscriptions.into_iter().zip(rest.deliveries) {
-            self.router.count_earlier(subscription, id.slot, deliveries);
+        for (subscription, deliveries) in subscriptions.into_iter().zip(remainder.deliveries) {
+            self.router
+                .add_migrated_deliveries(subscription, id.slot, deliveries);
         }
-        self.router.add_rest(id.slot, rest.outbox);
-        let news = rest.news;
-        let link = rest.link;
+        self.router.prepend_moved_outbox(id.slot, remainder.outbox);
+        let notifications = remainder.notifications;
+        let link = remainder.link;
         self.step(id, |session, context| {
-            for asked in &news.requests {
-                session.note_request(asked, context);
+            for request in &notifications.requests {
+                session.record_delivered_request(request, context);
             }
-            for delivery in &news.traced {
+            for delivery in &notifications.traced {
                 session.trace_delivery(delivery, context);
             }
             let link = session.as_route_mut().zip(link);
-            link.map_or(Ok(()), |(route, rest)| route.settle_in(rest, context))
+            link.map_or(Ok(()), |(route, remainder)| {
+                route.finish_move(remainder, context)
+            })
         });
         self.effects.push(Effect::Arrived(id));
     }
 }
 
 /// The subscriptions of a client, if both they and its session can move.
-fn subscriptions_that_move(session: &Session) -> Result<Vec<SubscriptionId>, Immovable> {
-    session.may_move()?;
+fn movable_subscriptions(session: &Session) -> Result<Vec<SubscriptionId>, MoveError> {
+    session.check_movable()?;
     if session.subscription_count() > MOVED_SUBSCRIPTIONS_MAX {
-        return Err(Immovable::TooManySubscriptions);
+        return Err(MoveError::TooManySubscriptions);
     }
-    let client = session.describe().ok_or(Immovable::NoSuchClient)?;
+    let client = session.describe().ok_or(MoveError::NoSuchClient)?;
     let mut subscriptions: Vec<_> = client.subscriptions().collect();
     subscriptions.sort_cold();
     Ok(subscriptions)
 }
 
 impl Transit {
-    pub(super) fn has_rests(&self) -> bool {
-        !self.rests.is_empty()
+    pub(super) fn has_remainders(&self) -> bool {
+        !self.remainders.is_empty()
     }
     /// Keeps the session of a link that was closed before its move completed. Returns any other
     /// session.
-    pub(super) fn keep_ended(&mut self, session: Session) -> Option<Session> {
-        let is_it = |one: &&mut Arrived| session.as_route().is_some() && one.id == session.id();
-        match self.arrived.iter_mut().find(is_it) {
-            Some(arrived) => arrived.ended = Some(session),
+    pub(super) fn keep_closed_link(&mut self, session: Session) -> Option<Session> {
+        let is_match =
+            |entry: &&mut Arrived| session.as_route().is_some() && entry.id == session.id();
+        match self.arrived.iter_mut().find(is_match) {
+            Some(arrived) => arrived.closed_session = Some(session),
             None => return Some(session),
         }
         None

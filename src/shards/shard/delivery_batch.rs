@@ -6,8 +6,8 @@
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
-use trunkline_routing::interest::Memo;
-use trunkline_routing::lanes::{Carried, Items};
+use trunkline_routing::interest::CacheHint;
+use trunkline_routing::lanes::{ForwardedMessages, Items};
 use trunkline_routing::router::DeliveryBatch;
 
 impl Sessions {
@@ -16,22 +16,29 @@ impl Sessions {
     #[inline(never)]
     pub(super) fn receive_delivery_batch<'p>(
         &mut self,
-        first: (Option<&'p [u8]>, Carried<'p>),
+        first: (Option<&'p [u8]>, ForwardedMessages<'p>),
         mut items: Items<'p>,
-        memo: &mut Memo,
+        match_cache: &mut CacheHint,
     ) -> Items<'p> {
         let router = &mut self.router;
         let services = &mut self.services;
-        let (mut shown, mut carried) = first;
-        let mut batch = DeliveryBatch::new(carried.scope, carried.publisher);
+        let (mut stored_subject, mut item) = first;
+        let mut batch = DeliveryBatch::new(item.scope, item.publisher);
         loop {
-            self.history.tally.runs_from_lanes += u64::from(shown.is_none());
+            self.history.counters.batches_from_lanes += u64::from(stored_subject.is_none());
             // A message that the batch cannot take is routed on its own.
-            if !router.receive_in_delivery_batch(&mut batch, shown, &carried.uniform.first, memo) {
-                match shown {
-                    Some(shown) => services.receive_shown(router, shown, &carried, memo),
-                    None if router.receive(&carried, memo).is_some() => {}
-                    None => _ = services.receive(router, &carried, memo),
+            if !router.receive_in_delivery_batch(
+                &mut batch,
+                stored_subject,
+                &item.uniform.first,
+                match_cache,
+            ) {
+                match stored_subject {
+                    Some(stored_subject) => {
+                        services.receive_shown(router, stored_subject, &item, match_cache)
+                    }
+                    None if router.receive(&item, match_cache).is_some() => {}
+                    None => _ = services.receive(router, &item, match_cache),
                 }
             }
             if router.is_spent() {
@@ -40,10 +47,10 @@ impl Sessions {
             let Some(next) = items.next_in_delivery_batch() else {
                 return items;
             };
-            (shown, carried) = next;
+            (stored_subject, item) = next;
             router.charge(price::OPERATION);
-            if !batch.is_of(carried.scope, carried.publisher) {
-                batch = DeliveryBatch::new(carried.scope, carried.publisher);
+            if !batch.is_for(item.scope, item.publisher) {
+                batch = DeliveryBatch::new(item.scope, item.publisher);
             }
         }
     }

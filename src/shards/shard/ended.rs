@@ -10,15 +10,15 @@ use trunkline_routing::router::Traffic;
 
 /// The totals of one account's closed connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct ClosedTraffic {
     pub received: Traffic,
     pub sent: Traffic,
     /// Connections that were closed because they did not keep up.
     pub slow_consumers: u64,
 }
 
-impl Ended {
-    pub fn add(&mut self, other: &Ended) {
+impl ClosedTraffic {
+    pub fn add(&mut self, other: &ClosedTraffic) {
         self.received.add(other.received);
         self.sent.add(other.sent);
         self.slow_consumers += other.slow_consumers;
@@ -27,10 +27,10 @@ impl Ended {
 
 /// The totals by account. Accounts without closed connections have no entry.
 #[derive(Debug, Default)]
-pub(super) struct EndedByAccount(KeyMap<AccountId, Ended>);
+pub(super) struct ClosedTrafficByAccount(KeyMap<AccountId, ClosedTraffic>);
 
-impl EndedByAccount {
-    pub(super) fn of(&self, account: AccountId) -> Ended {
+impl ClosedTrafficByAccount {
+    pub(super) fn get(&self, account: AccountId) -> ClosedTraffic {
         self.0.get(account).copied().unwrap_or_default()
     }
 
@@ -41,7 +41,7 @@ impl EndedByAccount {
         sent: Traffic,
         is_slow: bool,
     ) {
-        self.0.get_or_default(account).add(&Ended {
+        self.0.get_or_default(account).add(&ClosedTraffic {
             received,
             sent,
             slow_consumers: u64::from(is_slow),

@@ -1,15 +1,15 @@
 //! Counters and records of a shard's past connections.
 
-use super::closed::Closed;
-use super::ended::EndedByAccount;
+use super::closed::ClosedConnections;
+use super::ended::ClosedTrafficByAccount;
 use super::slow::SlowConsumers;
 use trunkline_routing::router::Traffic;
 
 #[derive(Debug)]
 pub(super) struct History {
-    pub(super) tally: Tally,
-    pub(super) closed: Closed,
-    pub(super) ended: EndedByAccount,
+    pub(super) counters: ShardCounters,
+    pub(super) closed: ClosedConnections,
+    pub(super) closed_traffic: ClosedTrafficByAccount,
     pub(super) slow_consumers: SlowConsumers,
     /// Deliveries to closed connections that were not clients.
     pub(super) delivered_to_others: Traffic,
@@ -17,12 +17,12 @@ pub(super) struct History {
 
 /// A shard's event counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct ShardCounters {
     pub connected: u64,
     /// The part of `connected` that came to the leaf node port.
     pub connected_as_leafs: u64,
     /// Leaf nodes that have logged in, and so stopped being clients.
-    pub linked: u64,
+    pub leafs_logged_in: u64,
     /// Clients that were closed as slow: for too many pending bytes, and for a missed write
     /// deadline.
     pub slow_consumers_pending: u64,
@@ -36,31 +36,32 @@ pub struct Tally {
     /// Connections whose session has ended.
     pub ended: u64,
     /// Connections that moved here from another shard, and from here to another.
-    pub moved_here: u64,
-    pub moved_away: u64,
+    pub moved_in: u64,
+    pub moved_out: u64,
     /// The number of parcels (the units in which other shards send messages) received, and of the
     /// message batches in them.
     pub parcels: u64,
-    pub runs_from_lanes: u64,
+    pub batches_from_lanes: u64,
 }
 
 impl History {
     /// Remembers at most `max_closed` closed connections.
-    pub(super) fn new(closed_max: usize) -> History {
+    pub(super) fn new(max_closed: usize) -> History {
         History {
-            tally: Tally::default(),
-            closed: Closed::new(closed_max),
-            ended: EndedByAccount::default(),
+            counters: ShardCounters::default(),
+            closed: ClosedConnections::new(max_closed),
+            closed_traffic: ClosedTrafficByAccount::default(),
             slow_consumers: SlowConsumers::default(),
             delivered_to_others: Traffic::default(),
         }
     }
 }
 
-impl Tally {
+impl ShardCounters {
     /// Number of clients whose sessions have not ended.
     pub(super) fn client_count(&self) -> usize {
-        let came = self.connected + self.moved_here;
-        usize::try_from(came - self.linked - self.ended - self.moved_away).unwrap_or(usize::MAX)
+        let arrivals = self.connected + self.moved_in;
+        usize::try_from(arrivals - self.leafs_logged_in - self.ended - self.moved_out)
+            .unwrap_or(usize::MAX)
     }
 }

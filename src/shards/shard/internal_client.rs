@@ -12,10 +12,10 @@ impl Sessions {
     /// Adds an internal connection.
     pub(super) fn add_internal(&mut self, account: AccountId) -> ConnectionId {
         let id = self.add(|id, context| Session::internal(id, account, context));
-        let of_account = self.internal_clients.entry(account).or_default();
+        let account_clients = self.internal_clients.entry(account).or_default();
         // Forget the connections that have ended.
-        of_account.retain(|id| self.slots.get(*id).is_some());
-        of_account.push(id);
+        account_clients.retain(|id| self.slots.get(*id).is_some());
+        account_clients.push(id);
         id
     }
 
@@ -31,29 +31,32 @@ impl Sessions {
     }
 
     /// Number of subscriptions of clients and other servers in an account.
-    pub(super) fn subscriptions_of(&self, account: AccountId) -> usize {
+    pub(super) fn subscription_count_of(&self, account: AccountId) -> usize {
         let interest = &self.router.interest;
-        interest.subscriptions_of(account) + interest.remote_subscriptions_of(account)
-            - self.internal_subscriptions(account..=account)
+        interest.subscription_count_of(account) + interest.remote_subscription_count_of(account)
+            - self.internal_subscription_count(account..=account)
     }
 
     /// Number of internal subscriptions in these accounts.
-    pub(super) fn internal_subscriptions(&self, accounts: impl RangeBounds<AccountId>) -> usize {
+    pub(super) fn internal_subscription_count(
+        &self,
+        accounts: impl RangeBounds<AccountId>,
+    ) -> usize {
         self.internal_sessions(accounts)
             .map(|session| session.subscription_count())
             .sum()
     }
 
     /// The shard's routing counters, excluding deliveries to the server itself.
-    pub(super) fn counters_of_clients(&self) -> Counters {
+    pub(super) fn client_counters(&self) -> Counters {
         let mut counters = self.router.counters;
-        let mut others = self.history.delivered_to_others;
+        let mut internal_traffic = self.history.delivered_to_others;
         for session in self.internal_sessions(..) {
-            others.add(self.router.outboxes.traffic(session.id().slot));
+            internal_traffic.add(self.router.outboxes.traffic(session.id().slot));
         }
         let Traffic { messages, bytes } = &mut counters.delivered;
-        *messages = messages.saturating_sub(others.messages);
-        *bytes = bytes.saturating_sub(others.bytes);
+        *messages = messages.saturating_sub(internal_traffic.messages);
+        *bytes = bytes.saturating_sub(internal_traffic.bytes);
         counters
     }
 }

@@ -4,7 +4,7 @@
 //! Invariant: no single step iterates over all clients. They are notified slot by slot as a
 //! background job, and closed in the same order.
 
-use super::chores::inform_some;
+use super::chores::send_info_to_some;
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
 use std::time::Duration;
@@ -13,40 +13,40 @@ use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::rng::Rng;
 
 /// Maximum interval between two closes on a shard.
-const STEP_MAX: Duration = Duration::from_secs(1);
+const MAX_CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time over which clients are closed if the grace period takes up the whole lame duck
 /// duration.
-const CLOSING_MIN: Duration = Duration::from_secs(1);
+const MIN_CLOSING_TIME: Duration = Duration::from_secs(1);
 
 /// The schedule for closing clients.
 #[derive(Debug)]
 pub(super) struct LameDuck {
     next_at: Now,
-    step: Duration,
-    batch: u32,
+    interval: Duration,
+    batch_size: u32,
     /// The first slot whose client has not been notified.
-    warn_from: Option<u32>,
+    notify_cursor: Option<u32>,
     /// The slot at which to search for the next client to close.
-    close_from: u32,
+    close_cursor: u32,
 }
 
 impl LameDuck {
     /// Notifies some more clients that the server is about to stop.
-    pub(super) fn warn_some(&mut self, sessions: &mut Sessions) {
-        let Some(from) = self.warn_from else {
+    pub(super) fn notify_some(&mut self, sessions: &mut Sessions) {
+        let Some(from) = self.notify_cursor else {
             return;
         };
-        self.warn_from = inform_some(sessions, from);
+        self.notify_cursor = send_info_to_some(sessions, from);
     }
 
     /// Whether any clients have yet to be notified.
-    pub(super) fn has_to_warn(&self) -> bool {
-        self.warn_from.is_some()
+    pub(super) fn has_unnotified(&self) -> bool {
+        self.notify_cursor.is_some()
     }
 
     /// Closes the clients that are due. Returns `true` if some were due and no client is left.
     pub(super) fn close_due(&mut self, sessions: &mut Sessions, rng: &mut Rng) -> bool {
-        let count = self.due(sessions.now, rng);
+        let count = self.take_due_count(sessions.now, rng);
         if count == 0 {
             return false;
         }
@@ -64,33 +64,33 @@ impl LameDuck {
             return None;
         }
         let bound = sessions.slots.bound();
-        let from = self.close_from.min(bound);
+        let from = self.close_cursor.min(bound);
         // Wrap around, since new clients may occupy slots that were already passed.
         let mut slots = (from..bound).chain(0..from);
         let next = slots.find_map(|slot| sessions.slots.client_in(Slot(slot)))?;
-        self.close_from = next.id().slot.0 + 1;
+        self.close_cursor = next.id().slot.0 + 1;
         Some(next.id())
     }
 
     /// Plans the closing of `clients` clients: none during `grace`, and then evenly until
     /// `duration` is over.
     pub(super) fn new(now: Now, duration: Duration, grace: Duration, clients: u32) -> LameDuck {
-        let closing = match duration.saturating_sub(grace) {
-            Duration::ZERO => CLOSING_MIN,
-            closing => closing,
+        let closing_time = match duration.saturating_sub(grace) {
+            Duration::ZERO => MIN_CLOSING_TIME,
+            closing_time => closing_time,
         };
         // Timers are at least a millisecond apart, so a higher rate needs batches.
-        let slots = u32::try_from(closing.as_millis())
+        let ticks = u32::try_from(closing_time.as_millis())
             .unwrap_or(u32::MAX)
             .max(1);
-        let batch = clients.div_ceil(slots).max(1);
-        let step = (closing / clients.div_ceil(batch).max(1)).min(STEP_MAX);
+        let batch_size = clients.div_ceil(ticks).max(1);
+        let interval = (closing_time / clients.div_ceil(batch_size).max(1)).min(MAX_CLOSE_INTERVAL);
         LameDuck {
             next_at: now.after(grace),
-            step,
-            batch,
-            warn_from: Some(0),
-            close_from: 0,
+            interval,
+            batch_size,
+            notify_cursor: Some(0),
+            close_cursor: 0,
         }
     }
 
@@ -99,14 +99,14 @@ impl LameDuck {
     }
 
     /// Returns how many clients to close now, and schedules the next batch.
-    pub(super) fn due(&mut self, now: Now, rng: &mut Rng) -> u32 {
+    pub(super) fn take_due_count(&mut self, now: Now, rng: &mut Rng) -> u32 {
         if now < self.next_at {
             return 0;
         }
         // Wait for a random time between half the interval and all of it.
-        let jitter = self.step / 2 / 1000 * rng.below(1001);
-        self.next_at = now.after(self.step / 2 + jitter);
-        self.batch
+        let jitter = self.interval / 2 / 1000 * rng.below(1001);
+        self.next_at = now.after(self.interval / 2 + jitter);
+        self.batch_size
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
         let mut now = Now::ZERO;
         while left > 0 {
             now = duck.next_at();
-            left = left.saturating_sub(duck.due(now, &mut rng));
+            left = left.saturating_sub(duck.take_due_count(now, &mut rng));
             first.get_or_insert(now);
         }
         (first.unwrap_or(now).since(Now::ZERO), now.since(Now::ZERO))

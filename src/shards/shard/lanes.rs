@@ -21,9 +21,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
-use trunkline_routing::lanes::{Carried, InflowStats, Item, Left, Parcel};
+use trunkline_routing::lanes::{ForwardedMessages, InflowStats, Item, Parcel, Remainder};
 use trunkline_routing::router::relay::message_origin;
-use trunkline_routing::router::{HoldNotice, LinkControl, standby};
+use trunkline_routing::router::{LinkControl, ThrottleNotice, standby};
 use trunkline_routing::services::Requester;
 
 /// A partially handled parcel.
@@ -31,7 +31,7 @@ use trunkline_routing::services::Requester;
 pub(super) struct Unpacking {
     from: ShardId,
     parcel: Parcel,
-    left: Left,
+    remaining: Remainder,
     /// Number of messages of the next uniform batch that have already been delivered.
     delivered: usize,
 }
@@ -40,23 +40,23 @@ impl Unpacking {
     /// Takes the next parcel of the current drain.
     fn next(sessions: &mut Sessions, lane_times: &mut Histogram) -> Option<Unpacking> {
         let (from, parcel) = sessions.router.lanes.next_arrival()?;
-        standby::begin_parcel(&mut sessions.router, from, &parcel);
-        sessions.history.tally.parcels += 1;
-        let began = sessions.router.lanes.drain_began();
+        standby::start_parcel(&mut sessions.router, from, &parcel);
+        sessions.history.counters.parcels += 1;
+        let started_at = sessions.router.lanes.drain_started_at();
         // An unused shard may sleep through announcements. That delays no client, so it is recorded
         // as zero latency.
-        let is_awaited = !(sessions.slots.is_empty() && parcel.announces());
+        let counts_latency = !(sessions.slots.is_empty() && parcel.is_announcement());
         lane_times.record(
-            if is_awaited {
+            if counts_latency {
                 parcel.sealed_at()
             } else {
-                began
+                started_at
             },
-            began,
+            started_at,
         );
         Some(Unpacking {
             from,
-            left: parcel.items().left(),
+            remaining: parcel.items().remainder(),
             parcel,
             delivered: 0,
         })
@@ -71,27 +71,27 @@ impl Shard {
     /// turn.
     pub fn drain_lanes(&mut self, clock: impl FnOnce() -> Now) {
         while self.drain_next() {}
-        self.begin_drain(clock);
+        self.start_drain(clock);
         while self.drain_next() {}
     }
 
     /// Takes a snapshot of what is on the lanes, for [`Shard::drain_next`]. Does nothing while
     /// [`Shard::is_draining`].
-    pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
+    pub fn start_drain(&mut self, clock: impl FnOnce() -> Now) {
         if !self.is_draining() {
-            self.sessions.router.lanes.begin_drain(clock);
+            self.sessions.router.lanes.start_drain(clock);
         }
     }
 
-    /// The first half of [`Shard::begin_drain`]; [`Shard::note_announcements`] is the second. Other
-    /// shards may push between the two, and the simulator exercises that.
-    pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
-        self.sessions.router.lanes.note_messages(clock);
+    /// The first half of [`Shard::start_drain`]; [`Shard::snapshot_announcements`] is the second.
+    /// Other shards may push between the two, and the simulator exercises that.
+    pub fn snapshot_messages(&mut self, clock: impl FnOnce() -> Now) {
+        self.sessions.router.lanes.snapshot_messages(clock);
     }
 
-    /// See [`Shard::note_messages`].
-    pub fn note_announcements(&mut self) {
-        self.sessions.router.lanes.note_announcements();
+    /// See [`Shard::snapshot_messages`].
+    pub fn snapshot_announcements(&mut self) {
+        self.sessions.router.lanes.snapshot_announcements();
     }
 
     /// Whether part of the last drain's snapshot has not been handled yet.
@@ -103,7 +103,7 @@ impl Shard {
     /// outstanding parcel. If so, the driver holds the bytes that it reaps until the next drain
     /// starts.
     pub fn defers_input(&self) -> bool {
-        self.is_draining() || self.sessions.router.lanes.is_held()
+        self.is_draining() || self.sessions.router.lanes.is_blocked_by_debt()
     }
 
     /// Handles the drain's next parcel, or part of it. Returns `false` if there is no parcel, or no
@@ -130,71 +130,75 @@ impl Shard {
         let Unpacking {
             from: peer,
             mut parcel,
-            left,
+            remaining,
             mut delivered,
         } = unpacking;
-        let mut items = parcel.items_left(left);
-        let mut memo = self.lane_memos[peer.index()];
+        let mut items = parcel.resume_items(remaining);
+        let mut match_cache = self.lane_match_caches[peer.index()];
         let mut lookahead = Lookahead::default();
-        let mut runs = 0;
+        let mut batch_count = 0;
         self.sessions.router.outboxes.set_source(peer);
-        message_origin::pass_from(&mut self.sessions.router, peer);
-        let left = loop {
-            let left = items.left();
+        message_origin::use_context_of(&mut self.sessions.router, peer);
+        let remaining = loop {
+            let remaining = items.remainder();
             let Some(item) = items.next() else {
-                break left;
+                break remaining;
             };
             match item {
-                Item::Messages(mut carried) => {
+                Item::Messages(mut forwarded) => {
                     if delivered > 0 {
-                        carried = carried.behind(delivered);
+                        forwarded = forwarded.skip(delivered);
                     }
-                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
-                    lookahead.hint(&mut memo);
+                    allow_echo_if_publisher_left(&self.sessions, &mut forwarded);
+                    lookahead.next_hint(&mut match_cache);
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
-                    let count = match router.receive(&carried, &mut memo) {
+                    let count = match router.receive(&forwarded, &mut match_cache) {
                         Some(count) => count,
-                        None => services.receive(router, &carried, &mut memo),
+                        None => services.receive(router, &forwarded, &mut match_cache),
                     };
-                    if count < carried.uniform.count {
+                    if count < forwarded.uniform.count {
                         delivered += count;
-                        break left;
+                        break remaining;
                     }
                     delivered = 0;
-                    runs += 1;
-                    lookahead.look_ahead(&self.sessions.router.interest, memo, || items.subjects());
+                    batch_count += 1;
+                    lookahead.prefetch(&self.sessions.router.interest, match_cache, || {
+                        items.subjects()
+                    });
                 }
-                Item::PublishBatch(carried) => {
-                    let rest = carried.behind(delivered);
-                    let count = self.sessions.receive_publish_batch(rest, &mut memo);
-                    runs += count as u64;
-                    if count < rest.batch.places.len() {
+                Item::PublishBatch(forwarded) => {
+                    let rest = forwarded.skip(delivered);
+                    let count = self.sessions.receive_publish_batch(rest, &mut match_cache);
+                    batch_count += count as u64;
+                    if count < rest.batch.offset_table.len() {
                         delivered += count;
-                        break left;
+                        break remaining;
                     }
                     delivered = 0;
                 }
-                Item::InterestUpdate(wants) => self.sessions.router.apply_peer_update(peer, &wants),
-                Item::Traced(ticket, mut carried) => {
-                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
-                    self.sessions.receive_traced(ticket, &carried);
+                Item::InterestUpdate(update) => {
+                    self.sessions.router.apply_peer_update(peer, &update)
                 }
-                Item::Shown(shown, mut carried) => {
-                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
+                Item::Traced(ticket, mut forwarded) => {
+                    allow_echo_if_publisher_left(&self.sessions, &mut forwarded);
+                    self.sessions.receive_traced(ticket, &forwarded);
+                }
+                Item::Shown(stored_subject, mut forwarded) => {
+                    allow_echo_if_publisher_left(&self.sessions, &mut forwarded);
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
-                    services.receive_shown(router, shown, &carried, &mut memo);
+                    services.receive_shown(router, stored_subject, &forwarded, &mut match_cache);
                 }
-                Item::InDeliveryBatch(shown, carried) => {
-                    let first = (shown, carried);
+                Item::InDeliveryBatch(stored_subject, forwarded) => {
+                    let first = (stored_subject, forwarded);
                     items = self
                         .sessions
-                        .receive_delivery_batch(first, items, &mut memo);
+                        .receive_delivery_batch(first, items, &mut match_cache);
                 }
-                Item::Report(report) => self.sessions.handle_trace_report(report),
+                Item::TraceReport(report) => self.sessions.handle_trace_report(report),
                 Item::Responder {
                     account,
                     subject,
@@ -213,35 +217,35 @@ impl Shard {
                     self.sessions.resume(publisher);
                     self.sessions.router.outboxes.set_source(peer);
                 }
-                Item::HostMessage(account, place) => {
-                    let left = items.left();
-                    let value = parcel.take_host_message(place);
-                    self.sessions.take_value(peer, account, value);
-                    items = parcel.items_left(left);
+                Item::HostMessage(account, index) => {
+                    let remaining = items.remainder();
+                    let value = parcel.take_host_message(index);
+                    self.sessions.dispatch_value(peer, account, value);
+                    items = parcel.resume_items(remaining);
                 }
-                Item::Passing(passing) => {
-                    message_origin::handle_passing(&mut self.sessions.router, peer, passing)
+                Item::Context(context) => {
+                    message_origin::handle_context(&mut self.sessions.router, peer, context)
                 }
-                Item::Move(moved) => self.sessions.note_move(peer, moved),
+                Item::Migration(migration) => self.sessions.handle_move(peer, migration),
             }
             self.sessions.router.charge(price::OPERATION);
             if self.sessions.router.is_spent() {
-                break items.left();
+                break items.remainder();
             }
         };
         let this_shard = self.id();
         self.sessions.router.outboxes.set_source(this_shard);
-        message_origin::pass_from(&mut self.sessions.router, this_shard);
-        self.lane_memos[peer.index()] = memo;
-        self.sessions.history.tally.runs_from_lanes += runs;
+        message_origin::use_context_of(&mut self.sessions.router, this_shard);
+        self.lane_match_caches[peer.index()] = match_cache;
+        self.sessions.history.counters.batches_from_lanes += batch_count;
         self.sessions.settle();
-        if left.is_nothing() {
+        if remaining.is_empty() {
             self.sessions.router.lanes.recycle(peer, parcel);
         } else {
             self.unpacking = Some(Unpacking {
                 from: peer,
                 parcel,
-                left,
+                remaining,
                 delivered,
             });
         }
@@ -252,15 +256,15 @@ impl Shard {
     pub fn push_parcels(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
         let pushed = self.sessions.router.lanes.push(clock);
         if !self.sessions.router.lanes.is_congested() {
-            self.sessions.all_pushed();
+            self.sessions.handle_all_pushed();
         }
         pushed
     }
 
     /// Among the shards that the last [`Shard::push_parcels`] returned, those that need not be
     /// woken if they are [unused](Shard::is_unused).
-    pub fn unhurried(&self) -> ShardSet {
-        self.sessions.router.lanes.unhurried()
+    pub fn lazy_wake_shards(&self) -> ShardSet {
+        self.sessions.router.lanes.lazy_wake_shards()
     }
 
     /// Whether the shard has no session, so that nothing here acts on an announcement.
@@ -284,7 +288,7 @@ impl Shard {
 
     /// Whether an open parcel is large enough to be pushed before the turn ends.
     pub fn has_heavy_parcel(&self) -> bool {
-        self.sessions.router.lanes.is_heavy()
+        self.sessions.router.lanes.should_push_early()
     }
 
     pub fn has_arrivals(&self) -> bool {
@@ -292,8 +296,8 @@ impl Shard {
     }
 
     /// Which shards the received messages came from.
-    pub fn fed(&self) -> InflowStats {
-        self.sessions.router.lanes.fed()
+    pub fn inflow_stats(&self) -> InflowStats {
+        self.sessions.router.lanes.inflow()
     }
 
     /// Whether any packed parcels have yet to be taken by [`Shard::push_parcels`].
@@ -304,18 +308,18 @@ impl Shard {
 
 impl Sessions {
     /// Dispatches the value of an [`Item::HostMessage`] by its type.
-    fn take_value(&mut self, peer: ShardId, account: AccountId, value: Box<dyn Any + Send>) {
+    fn dispatch_value(&mut self, peer: ShardId, account: AccountId, value: Box<dyn Any + Send>) {
         let value = match value.downcast::<Requester>() {
             Ok(requester) => return self.services.record_requester(account, *requester),
             Err(value) => value,
         };
-        let value = match value.downcast::<HoldNotice>() {
-            Ok(notice) => return self.router.apply_remote_hold(*notice),
+        let value = match value.downcast::<ThrottleNotice>() {
+            Ok(notice) => return self.router.apply_remote_throttle(*notice),
             Err(value) => value,
         };
         match value.downcast::<LinkControl>() {
-            Ok(mail) => self.take_link_mail(peer, *mail),
-            Err(value) => self.take_host_message(account, value),
+            Ok(control) => self.handle_link_control(peer, *control),
+            Err(value) => self.dispatch_host_message(account, value),
         }
     }
 }
@@ -323,11 +327,11 @@ impl Sessions {
 /// A message may return to its publisher's shard. A publisher without echo must not receive it, but
 /// another client that has since taken over the publisher's slot must.
 #[inline]
-fn allow_echo_if_publisher_left(sessions: &Sessions, carried: &mut Carried<'_>) {
-    let publisher = carried.publisher;
+fn allow_echo_if_publisher_left(sessions: &Sessions, forwarded: &mut ForwardedMessages<'_>) {
+    let publisher = forwarded.publisher;
     if publisher.shard == sessions.router.lanes.shard() {
         let slots = &sessions.slots;
         let connection = publisher.connection();
-        carried.echo |= connection.is_none_or(|connection| !slots.is_current(connection));
+        forwarded.echo |= connection.is_none_or(|connection| !slots.is_current(connection));
     }
 }

@@ -12,39 +12,39 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
 use trunkline_routing::interest::LinkLocation;
-use trunkline_routing::links::{Family, LinkCommand};
+use trunkline_routing::links::{LinkCommand, LinkFamily};
 use trunkline_routing::router::{
     LinkControl, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation,
     standby,
 };
 
 /// Number of patterns that one slice of an interest sync scans.
-const PATTERNS_AT_ONCE: usize = 256;
+const PATTERNS_PER_SLICE: usize = 256;
 /// How long a link that has moved away is still reported. The monitor queries one shard after
 /// another, and could otherwise miss it on both.
-const SHOWN_FOR: Duration = Duration::from_secs(1);
+const DEPARTED_RECORD_TTL: Duration = Duration::from_secs(1);
 
 /// Deferred work for links.
 #[derive(Debug, Default)]
 pub(super) struct LinkWork {
     /// The links that are waiting until this shard is prepared.
     unopened: VecDeque<ConnectionId>,
-    introduction: Option<Introduction>,
+    interest_sync: Option<InterestSync>,
     /// Commands for links that have moved away, kept until their new shard confirms the move.
-    orders: Vec<(ClientNumber, LinkCommand)>,
+    commands: Vec<(ClientNumber, LinkCommand)>,
     /// The final records of links that have moved away, and when they did.
-    left: VecDeque<(Now, RouteRecord)>,
+    departed: VecDeque<(Now, RouteRecord)>,
 }
 
 /// The progress of announcing all of this shard's subscriptions to the shards that are preparing
 /// for links.
 #[derive(Debug)]
-struct Introduction {
-    to: ShardSet,
+struct InterestSync {
+    targets: ShardSet,
     /// The next client pattern to announce. Once it is `None`, `next_slot` is the next slot that
     /// may hold a link.
-    pattern: Option<u32>,
-    slot: u32,
+    next_pattern: Option<u32>,
+    next_slot: u32,
 }
 
 impl LinkWork {
@@ -52,70 +52,71 @@ impl LinkWork {
         self.unopened.iter().copied()
     }
 
-    pub(super) fn keep_order(&mut self, number: ClientNumber, order: LinkCommand) {
-        self.orders.push((number, order));
+    pub(super) fn defer_command(&mut self, number: ClientNumber, command: LinkCommand) {
+        self.commands.push((number, command));
     }
 
-    pub(super) fn note_left(&mut self, record: RouteRecord, now: Now) {
-        self.left.retain(|(at, _)| now.since(*at) < SHOWN_FOR);
-        self.left.push_back((now, record));
+    pub(super) fn record_departed(&mut self, record: RouteRecord, now: Now) {
+        self.departed
+            .retain(|(at, _)| now.since(*at) < DEPARTED_RECORD_TTL);
+        self.departed.push_back((now, record));
     }
 }
 
 impl Sessions {
     /// Handles a link control message from another shard.
     #[cold]
-    pub(super) fn take_link_mail(&mut self, shard: ShardId, mail: LinkControl) {
+    pub(super) fn handle_link_control(&mut self, shard: ShardId, control: LinkControl) {
         let router = &mut self.router;
-        match mail {
+        match control {
             LinkControl::Open(link) => {
-                let is_new = router.links.shard_of(link.name()).is_none();
+                let is_new = router.links.shard_of(link.key()).is_none();
                 link_directory::handle_link_opened(router, shard, Arc::clone(&link));
                 if is_new {
-                    self.judge_twins_of(&link);
+                    self.check_twins_of(&link);
                 }
             }
             LinkControl::Closed(slot) => {
                 link_directory::handle_link_closed(router, LinkLocation { shard, slot })
             }
-            LinkControl::Moved(news) => self.note_link_move(&news),
-            LinkControl::LeaveStandby => standby::begin_replay(router),
+            LinkControl::Moved(link_move) => self.handle_link_move(&link_move),
+            LinkControl::LeaveStandby => standby::start_replay(router),
             LinkControl::Prepare => link_preparation::prepare(router),
-            LinkControl::Introduce => {
-                router.links.handle_introduce(shard);
-                let earlier = self.waiting.links.introduction.take();
-                let to = earlier.map_or(ShardSet::EMPTY, |earlier| earlier.to);
-                self.waiting.links.introduction = Some(Introduction {
-                    to: to.union(ShardSet::only(shard)),
-                    pattern: Some(0),
-                    slot: 0,
+            LinkControl::RequestPatterns => {
+                router.links.handle_pattern_request(shard);
+                let previous = self.waiting.links.interest_sync.take();
+                let targets = previous.map_or(ShardSet::EMPTY, |previous| previous.targets);
+                self.waiting.links.interest_sync = Some(InterestSync {
+                    targets: targets.union(ShardSet::single(shard)),
+                    next_pattern: Some(0),
+                    next_slot: 0,
                 });
             }
-            LinkControl::Introduced => link_preparation::handle_introduced(router, shard),
+            LinkControl::PatternsSent => link_preparation::handle_patterns_sent(router, shard),
             LinkControl::Prepared => router.links.handle_prepared(shard),
-            LinkControl::Order(number, order) => self.follow_link_order(number, &order),
+            LinkControl::Command(number, command) => self.handle_link_command(number, &command),
             LinkControl::Reply(reply) => router.write_reply(&reply),
         }
     }
 
-    fn note_link_move(&mut self, news: &LinkMove) {
-        link_move::note_link_move(&mut self.router, news);
-        self.note_move(news.moved.to, news.moved);
-        for (number, order) in std::mem::take(&mut self.waiting.links.orders) {
-            self.follow_link_order(number, &order);
+    fn handle_link_move(&mut self, link_move: &LinkMove) {
+        link_move::handle_link_moved(&mut self.router, link_move);
+        self.handle_move(link_move.moved.to, link_move.moved);
+        for (number, command) in std::mem::take(&mut self.waiting.links.commands) {
+            self.handle_link_command(number, &command);
         }
     }
 
     /// Checks `link`, which opened on another shard, against its twins here: the leaf node links
     /// from the same account to the same cluster.
-    fn judge_twins_of(&mut self, link: &OpenLink) {
-        let Some((account, origin)) = link.leaf_of() else {
+    fn check_twins_of(&mut self, link: &OpenLink) {
+        let Some((account, origin)) = link.leaf_identity() else {
             return;
         };
-        let own = self.router.links.own_of_origin(account, origin);
-        for id in own.map(|twin| twin.id).collect::<Vec<_>>() {
+        let local = self.router.links.local_leafs_with_origin(account, origin);
+        for id in local.map(|twin| twin.id).collect::<Vec<_>>() {
             self.router.charge(price::OPERATION);
-            self.step_route(id, |route, context| route.judge_twin(link, context));
+            self.step_route(id, |route, context| route.check_twin(link, context));
         }
     }
 
@@ -129,21 +130,21 @@ impl Sessions {
         is_waiting
     }
 
-    /// Whether [`Sessions::work_for_links`] has work to do.
-    pub(super) fn has_work_for_links(&self) -> bool {
+    /// Whether [`Sessions::run_link_work`] has work to do.
+    pub(super) fn has_link_work(&self) -> bool {
         let work = &self.waiting.links;
-        work.introduction.is_some()
-            || self.router.links.has_to_prepare()
-            || !work.unopened.is_empty() && self.router.links.takes_links()
+        work.interest_sync.is_some()
+            || self.router.links.has_preparation_work()
+            || !work.unopened.is_empty() && self.router.links.accepts_links()
     }
 
     /// Advances each kind of [`LinkWork`] by a small step.
-    pub(super) fn work_for_links(&mut self) {
-        if let Some(introduction) = self.waiting.links.introduction.take() {
-            self.waiting.links.introduction = self.introduce_some(introduction);
+    pub(super) fn run_link_work(&mut self) {
+        if let Some(interest_sync) = self.waiting.links.interest_sync.take() {
+            self.waiting.links.interest_sync = self.sync_some_interest(interest_sync);
         }
         link_preparation::continue_preparing(&mut self.router);
-        if self.router.links.takes_links()
+        if self.router.links.accepts_links()
             && let Some(id) = self.waiting.links.unopened.pop_front()
         {
             self.step(id, |session, context| session.tick(context));
@@ -156,43 +157,46 @@ impl Sessions {
 
     /// Runs one slice of an interest sync. Returns the updated progress, or `None` when the sync is
     /// complete.
-    fn introduce_some(&mut self, mut own: Introduction) -> Option<Introduction> {
-        if own.pattern.is_some() {
-            for _ in 0..PATTERNS_AT_ONCE {
-                own.pattern = own
-                    .pattern
-                    .and_then(|id| link_preparation::announce_again(&mut self.router, id));
+    fn sync_some_interest(&mut self, mut sync: InterestSync) -> Option<InterestSync> {
+        if sync.next_pattern.is_some() {
+            for _ in 0..PATTERNS_PER_SLICE {
+                sync.next_pattern = sync
+                    .next_pattern
+                    .and_then(|id| link_preparation::reannounce(&mut self.router, id));
             }
-            return Some(own);
+            return Some(sync);
         }
-        let next = self.for_some(own.slot, |sessions, id| {
+        let next = self.visit_slots(sync.next_slot, |sessions, id| {
             let mut is_done = true;
             if sessions.route(id).is_some() {
                 sessions.step_route(id, |route, context| {
-                    is_done = route.inform_readers(context);
+                    is_done = route.sync_readers(context);
                     Ok(())
                 });
             }
             is_done
         });
         if next.is_none() {
-            for shard in own.to.iter() {
-                link_mail::mail(&mut self.router, shard, LinkControl::Introduced);
+            for shard in sync.targets.iter() {
+                link_mail::send_control(&mut self.router, shard, LinkControl::PatternsSent);
             }
         }
-        next.map(|slot| Introduction { slot, ..own })
+        next.map(|next_slot| InterestSync { next_slot, ..sync })
     }
 
     /// The final records of the links that have just moved away from this shard, and are still
     /// open.
-    pub(super) fn links_just_left(&self, family: Family) -> impl Iterator<Item = &RouteRecord> {
+    pub(super) fn recently_departed_links(
+        &self,
+        family: LinkFamily,
+    ) -> impl Iterator<Item = &RouteRecord> {
         let links = &self.router.links;
-        let left = self.waiting.links.left.iter();
-        let recent = left.filter(|(at, _)| self.now.since(*at) < SHOWN_FOR);
+        let departed = self.waiting.links.departed.iter();
+        let recent = departed.filter(|(at, _)| self.now.since(*at) < DEPARTED_RECORD_TTL);
         recent.map(|(_, record)| record).filter(move |record| {
-            let name = record.facts.name();
-            let is_open = links.named(name).is_some() || links.shard_of(name).is_some();
-            is_open && record.facts.kind().family() == family
+            let name = record.info.key();
+            let is_open = links.find_by_key(name).is_some() || links.shard_of(name).is_some();
+            is_open && record.info.kind().family() == family
         })
     }
 }

@@ -73,19 +73,19 @@ use crate::session::Session;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::replica_link::ReplicaLinkCounts;
-use crate::session::role::FileWork;
-use crate::session::route::answer_lost_requests;
+use crate::session::role::FileRequest;
+use crate::session::route::respond_to_lost_requests;
 use crate::session::settings::Settings;
 use crate::session::slow_consumer::SlowConsumer;
-use chores::Chores;
-use command::{Command, Outcome};
-use connection_move::Rest;
-pub use history::Tally;
+use chores::Jobs;
+use command::{Command, CommandResponse};
+use connection_move::MoveRemainder;
+pub use history::ShardCounters;
 use jetstream::JetStreamAccounts;
-pub use jetstream::{HostedStream, TapCursor, TapPage, front_shard_of, place};
+pub use jetstream::{HostedStream, TapCursor, TapPage, distribute_streams, frontend_shard};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
-use reload::Reloading;
+use reload::ReloadJob;
 use sessions::Sessions;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::failures::Failure;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
-use trunkline_base::limits::CHORE_STEPS;
+use trunkline_base::limits::JOB_STEPS;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_base::rng::Rng;
@@ -103,9 +103,9 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
-use trunkline_routing::account::Change;
-use trunkline_routing::auth::{Check, CheckResult, LoginFailure, Purpose};
-use trunkline_routing::interest::{Memo, Usage};
+use trunkline_routing::account::ConnectionChange;
+use trunkline_routing::auth::{Check, CheckResult, LoginFailure, LookupPurpose};
+use trunkline_routing::interest::{CacheHint, InterestStats};
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
 use trunkline_routing::links::LinkEvent;
@@ -134,33 +134,33 @@ pub enum Effect {
     /// [`Shard::handle_check_result`] or [`Shard::handle_check_dropped`].
     Check(ConnectionId, Check),
     /// Pass this to [`Shard::complete_move`] on the given shard, to which the connection has moved.
-    SendRest(ShardId, Box<Rest>),
+    SendRemainder(ShardId, Box<MoveRemainder>),
     /// A connection's move to this shard is complete. Resume reading from it.
     Arrived(ConnectionId),
     /// The last client has gone in lame duck mode.
-    Deserted,
+    LameDuckDone,
     /// A client joined or left an account.
-    AccountChanged(Change),
+    AccountChanged(ConnectionChange),
     /// Pass this event to the monitor, which stores the history of streams.
     History(Box<trunkline_jetstream::history::Event>),
     /// In operator mode: load the account with this public nkey, for its streams or for links.
-    AccountWanted(String),
-    /// Perform this file operation, and call [`Shard::file_done`]. Linked operations must run in
-    /// the order of their effects.
-    File(FileWork),
-    /// Write this batch of the write-ahead log durably, and call [`Shard::wal_written`].
-    WalWrite(trunkline_wal::Write),
-    /// Have a worker run this for the write-ahead log, and call [`Shard::wal_chore_done`].
-    WalChore(trunkline_wal::ChoreId, trunkline_wal::Chore),
+    LoadAccount(String),
+    /// Perform this file operation, and call [`Shard::handle_file_done`]. Linked operations must
+    /// run in the order of their effects.
+    File(FileRequest),
+    /// Write this batch of the write-ahead log durably, and call [`Shard::handle_wal_written`].
+    WalWrite(trunkline_wal::BatchWrite),
+    /// Have a worker run this for the write-ahead log, and call [`Shard::handle_wal_job_done`].
+    WalJob(trunkline_wal::WalJobId, trunkline_wal::WalJob),
     /// Pass this event about the link with this number to the cluster membership.
     Link(ClientNumber, LinkEvent),
     /// Enable or disable compression in this link's S2 stage.
     Compress(ConnectionId, bool),
     /// Add an S2 stage to this connection, with or without compression. Then call [`Shard::greet`].
-    Frame(ConnectionId, bool),
+    StartFraming(ConnectionId, bool),
     /// This connection has turned from a client into a link. Read from it.
     Linked(ConnectionId),
-    /// Query the kernel for this link's send queue, and call [`Shard::note_send_queue`].
+    /// Query the kernel for this link's send queue, and call [`Shard::handle_send_queue`].
     MeasureSendQueue(ConnectionId),
 }
 
@@ -171,12 +171,12 @@ pub struct Shard {
     /// The transit times of received parcels.
     lane_times: Histogram,
     /// The cached routing result for each peer shard's last message.
-    lane_memos: Vec<Memo>,
+    lane_match_caches: Vec<CacheHint>,
     /// A parcel that was interrupted when the budget ran out.
     unpacking: Option<Unpacking>,
     /// When to check for stuck sends next. `None` while nothing is in flight.
     stuck_check_at: Option<Now>,
-    chores: Chores,
+    jobs: Jobs,
     rng: Rng,
 }
 
@@ -189,17 +189,17 @@ pub struct Snapshot {
     pub subscriptions: usize,
     pub patterns: usize,
     pub cached_subjects: usize,
-    pub usage: Usage,
+    pub usage: InterestStats,
     /// Cross-account requests that are awaiting a response.
     pub responses_awaited: usize,
     /// Traced messages that are awaiting reports from other shards.
     pub traces_waiting: usize,
     /// Traced messages whose event was incomplete.
-    pub traces_cut_short: u64,
+    pub traces_incomplete: u64,
     pub routed: Counters,
     pub services: ServiceCounters,
     pub replica_links: ReplicaLinkCounts,
-    pub tally: Tally,
+    pub counters: ShardCounters,
 }
 
 impl Shard {
@@ -217,7 +217,7 @@ impl Shard {
         );
         router
             .interest
-            .limit_cache(settings.options.lookup_cache_bytes_max(shards));
+            .set_cache_limit(settings.options.lookup_cache_bytes_max(shards));
         if router.lanes.shard() != FIRST_LINK_SHARD {
             link_preparation::use_hashed_patterns(&mut router);
         }
@@ -229,10 +229,10 @@ impl Shard {
         Shard {
             sessions,
             lane_times: Histogram::default(),
-            lane_memos: vec![Memo::default(); shards],
+            lane_match_caches: vec![CacheHint::default(); shards],
             unpacking: None,
             stuck_check_at: None,
-            chores: Chores::default(),
+            jobs: Jobs::default(),
             rng,
         }
     }
@@ -240,8 +240,8 @@ impl Shard {
     /// Puts a new shard in standby, where it keeps no index of the other shards' subscriptions
     /// until it has work.
     #[must_use]
-    pub fn standing_by(mut self, shared: SharedInterest) -> Shard {
-        standby::begin(&mut self.sessions.router, shared);
+    pub fn in_standby(mut self, shared: SharedInterest) -> Shard {
+        standby::start(&mut self.sessions.router, shared);
         if !self.is_unused() {
             standby::leave(&mut self.sessions.router);
         }
@@ -260,8 +260,12 @@ impl Shard {
 
     /// Whether the backlog for disks and replicas is so large that streams pause their publishers.
     #[inline]
-    pub fn is_crowded(&self) -> bool {
-        self.sessions.settings.capacity.replication.is_crowded()
+    pub fn is_replication_under_pressure(&self) -> bool {
+        self.sessions
+            .settings
+            .capacity
+            .replication
+            .is_under_pressure()
     }
 
     /// Whether the backlog for disks and replicas exceeds the server's budget for it.
@@ -280,12 +284,12 @@ impl Shard {
         self.sessions.services.set_wall_clock(wall);
         self.sessions.traces.set_wall_clock(wall);
         self.sessions.status.wall = wall;
-        self.chores.following_clock = (!self.sessions.slots.is_empty()).then_some(0);
+        self.jobs.clock_step_cursor = (!self.sessions.slots.is_empty()).then_some(0);
     }
 
     /// Sets the event sequence, which this shard shares with other threads.
-    pub fn number_events(&mut self, events: Sequence) {
-        self.sessions.traces.number_events(events.clone());
+    pub fn set_event_sequence(&mut self, events: Sequence) {
+        self.sessions.traces.set_event_sequence(events.clone());
         self.sessions.status.events = events;
     }
 
@@ -320,24 +324,24 @@ impl Shard {
     }
 
     /// Sends the first `INFO` to a client added by `admit`.
-    pub fn greet(&mut self, id: ConnectionId, how: Greeting) {
+    pub fn greet(&mut self, id: ConnectionId, greeting: Greeting) {
         self.sessions.step(id, |session, context| {
-            session.greet(how, context);
+            session.greet(greeting, context);
             Ok(())
         });
     }
 
     /// Sets a client's real address, as reported by a proxy.
-    pub fn relocate(&mut self, id: ConnectionId, address: SocketAddr) {
+    pub fn set_proxied_address(&mut self, id: ConnectionId, address: SocketAddr) {
         if let Some(session) = self.sessions.slots.get_mut(id) {
-            session.endpoint_mut().relocate(address);
+            session.endpoint_mut().set_proxied_address(address);
         }
     }
 
     /// Starts the session of a client added by `admit`.
-    pub fn open(&mut self, id: ConnectionId, facts: HandshakeInfo) {
+    pub fn open(&mut self, id: ConnectionId, info: HandshakeInfo) {
         self.sessions
-            .step(id, |session, context| session.open(facts, context));
+            .step(id, |session, context| session.open(info, context));
         self.sessions.set_timer(id);
     }
 
@@ -347,12 +351,12 @@ impl Shard {
     }
 
     /// Logs a message about a connection.
-    pub fn note(&mut self, id: ConnectionId, level: Level, text: &str) {
+    pub fn log(&mut self, id: ConnectionId, level: Level, text: &str) {
         if level == Level::Debug && !self.sessions.log.debug {
             return;
         }
         if let Some(session) = self.sessions.slots.get(id) {
-            let line = session.endpoint().line(text);
+            let line = session.endpoint().log_line(text);
             self.sessions.log.add(level, line);
         }
     }
@@ -367,13 +371,13 @@ impl Shard {
     }
 
     /// Counts a failure that is not tied to a known connection.
-    pub fn count_failure_of_server(&mut self, failure: Failure) {
+    pub fn count_server_failure(&mut self, failure: Failure) {
         let sessions = &mut self.sessions;
         sessions.requests.failures.add(failure, sessions.now);
     }
 
     /// Adds an internal connection, as a client of `account`.
-    pub fn host(&mut self, account: AccountId) -> ConnectionId {
+    pub fn add_internal_client(&mut self, account: AccountId) -> ConnectionId {
         self.sessions.add_internal(account)
     }
 
@@ -395,8 +399,8 @@ impl Shard {
 
     /// Sets the budget for the work that may start until the next call. By default there is no
     /// limit.
-    pub fn grant(&mut self, steps: u32) {
-        self.sessions.router.grant(Budget::of(steps));
+    pub fn set_budget(&mut self, steps: u32) {
+        self.sessions.router.set_budget(Budget::with_steps(steps));
     }
 
     /// The remaining budget.
@@ -413,16 +417,16 @@ impl Shard {
     /// unless the budget is exhausted. The driver resubmits the rest before any later bytes of the
     /// connection.
     pub fn receive(&mut self, id: ConnectionId, bytes: &[u8]) -> usize {
-        let mut taken = bytes.len();
+        let mut consumed = bytes.len();
         self.sessions.step(id, |session, context| {
-            taken = session.receive(bytes, context)?;
+            consumed = session.receive(bytes, context)?;
             Ok(())
         });
         self.sessions.settle();
         if self.sessions.router.is_spent() && self.sessions.is_behind(id) {
             self.sessions.wait_for_turn(id);
         }
-        taken
+        consumed
     }
 
     /// Whether a rate limit may hold back the connection's input, even after the peer has closed
@@ -450,34 +454,36 @@ impl Shard {
     }
 
     /// Closes a connection for a cause outside of its session.
-    pub fn refuse(&mut self, id: ConnectionId, reason: CloseReason, cause: Failure) {
-        self.sessions.close_for(id, reason.into(), Some(cause));
+    pub fn reject(&mut self, id: ConnectionId, reason: CloseReason, cause: Failure) {
+        self.sessions
+            .close_with_cause(id, reason.into(), Some(cause));
         self.sessions.settle();
     }
 
     /// Handles the result of a connection's check.
-    pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
-        if let CheckResult::Inquiry(answered) = &result {
-            let (inquiry, finding) = &**answered;
+    pub fn handle_check_result(&mut self, id: ConnectionId, result: CheckResult) {
+        if let CheckResult::GrantLookup(lookup) = &result {
+            let (inquiry, finding) = &**lookup;
             let now = self.sessions.now;
-            (self.sessions.requests.recent_facts).learn(inquiry, finding, now);
+            (self.sessions.requests.asset_info).insert(inquiry, finding, now);
             // A refresh only updates the cache. No session is waiting for it.
-            if inquiry.purpose == Purpose::Renewal {
+            if inquiry.purpose == LookupPurpose::Refresh {
                 return;
             }
         }
-        self.sessions
-            .step(id, |session, context| session.checked(result, context));
+        self.sessions.step(id, |session, context| {
+            session.handle_check_result(result, context)
+        });
         self.sessions.resume_reading_if_open(id);
         self.sessions.settle();
     }
 
     /// Reports that a check was dropped, because the queue is so long that it would finish too
     /// late.
-    pub fn unchecked(&mut self, id: ConnectionId) {
+    pub fn handle_check_dropped(&mut self, id: ConnectionId) {
         if let Some(endpoint) = self.endpoint(id) {
-            let cause = endpoint.failure_of_late_login(LoginFailure::Overloaded);
-            self.refuse(id, CloseReason::AuthenticationTimeout, cause);
+            let cause = endpoint.login_timeout_failure(LoginFailure::Overloaded);
+            self.reject(id, CloseReason::AuthenticationTimeout, cause);
         }
     }
 
@@ -488,51 +494,51 @@ impl Shard {
         while !sessions.router.is_spent()
             && let Some(due) = sessions.timers.next_due(now)
         {
-            sessions.router.charge(price::LOOK_UP);
-            if due.counts {
+            sessions.router.charge(price::LOOKUP);
+            if due.is_current {
                 sessions.step(due.id, |session, context| session.tick(context));
                 sessions.set_timer(due.id);
             }
         }
         while !sessions.router.is_spent()
-            && let Some((until, id)) = sessions.waiting.next_paused(now)
+            && let Some((until, id)) = sessions.waiting.next_expired_pause(now)
         {
-            sessions.router.charge(price::LOOK_UP);
+            sessions.router.charge(price::LOOKUP);
             let intake = sessions.intake(id);
             if intake.is_some_and(|intake| intake.paused_until() == Some(until)) {
-                sessions.go_on(id);
+                sessions.resume_session(id);
             }
         }
-        if sessions.router.outboxes.have_grown() {
-            sessions.count_backlogs();
+        if sessions.router.outboxes.needs_recount() {
+            sessions.enforce_backlog_limit();
         }
         if self.stuck_check_at.is_some_and(|at| at <= now) {
             self.stuck_check_at = sessions.close_stuck();
         }
         sessions.services.expire(&mut sessions.router);
-        reply_routes::end_old_reply_routes(&mut sessions.router);
+        reply_routes::expire_reply_routes(&mut sessions.router);
         sessions.router.report_waiting_orphans();
-        answer_lost_requests(&mut sessions.router, &mut sessions.services);
-        sessions.router.give_back();
-        sessions.log.tell_repeats(now);
-        if let Some(lame_duck) = &mut self.chores.lame_duck
+        respond_to_lost_requests(&mut sessions.router, &mut sessions.services);
+        sessions.router.reclaim_memory();
+        sessions.log.flush_repeats(now);
+        if let Some(lame_duck) = &mut self.jobs.lame_duck
             && lame_duck.close_due(sessions, &mut self.rng)
         {
-            sessions.effects.push(Effect::Deserted);
+            sessions.effects.push(Effect::LameDuckDone);
         }
         sessions.settle();
     }
 
-    /// Whether [`Shard::run_chores`] has work to do.
-    pub fn has_chores(&self) -> bool {
-        self.chores.are_unfinished(&self.sessions)
+    /// Whether [`Shard::run_jobs`] has work to do.
+    pub fn has_jobs(&self) -> bool {
+        self.jobs.has_pending(&self.sessions)
     }
 
     /// Continues long-running work, as far as the budget allows. Each job makes at least a small
     /// step.
-    pub fn run_chores(&mut self) {
-        while self.has_chores() && !self.is_congested() {
-            self.chores.go_on(&mut self.sessions);
+    pub fn run_jobs(&mut self) {
+        while self.has_jobs() && !self.is_congested() {
+            self.jobs.run_slice(&mut self.sessions);
             if self.sessions.router.is_spent() {
                 break;
             }
@@ -540,8 +546,8 @@ impl Shard {
         // Keep the flag only if a session is still waiting to run because the budget ran out.
         // Congestion does not count: a lane to a stopped shard stays full, so shutdown would wait
         // forever.
-        let are_waiting = self.sessions.waiting.has_work() && !self.is_congested();
-        self.sessions.wal().has_woken &= are_waiting;
+        let has_waiting = self.sessions.waiting.has_work() && !self.is_congested();
+        self.sessions.wal().has_woken_session &= has_waiting;
     }
 
     /// When [`Shard::run_timers`] must next be called.
@@ -556,15 +562,15 @@ impl Shard {
             ..
         } = &self.sessions;
         let outboxes = &router.outboxes;
-        let has_work = self.has_chores() || outboxes.has_resumes() || outboxes.have_grown();
+        let has_work = self.has_jobs() || outboxes.has_resumes() || outboxes.needs_recount();
         [
             timers.deadline(),
             waiting.pause_ends_at(),
             has_work.then_some(*now),
             self.stuck_check_at,
-            self.chores.lame_duck.as_ref().map(LameDuck::next_at),
+            self.jobs.lame_duck.as_ref().map(LameDuck::next_at),
             services.deadline(),
-            router.links.reply_route_ends_at(),
+            router.links.next_reply_route_expiry(),
             router.orphans_due_at(),
             router.links.lost_requests_due_at(),
             router.reclaim_due_at(),
@@ -585,8 +591,8 @@ impl Shard {
     }
 
     /// Takes the pending effects, oldest first.
-    pub fn take_effects(&mut self, into: &mut Vec<Effect>) {
-        self.sessions.take_effects(into);
+    pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
+        self.sessions.take_effects(out);
     }
 
     /// Whether [`Shard::take_effects`] has anything to return.
@@ -606,9 +612,9 @@ impl Shard {
     /// Total number of messages received from and sent to connections.
     pub fn messages(&self) -> u64 {
         let counters = &self.sessions.router.counters;
-        let of_links = counters.from_links.messages + counters.to_links.messages;
-        let frames = self.sessions.requests.replica_links.frames();
-        counters.published.messages + counters.delivered.messages + of_links + frames
+        let link_messages = counters.from_links.messages + counters.to_links.messages;
+        let frames = self.sessions.requests.replica_links.frame_count();
+        counters.published.messages + counters.delivered.messages + link_messages + frames
     }
 
     /// Number of messages that its clients have published.
@@ -618,7 +624,7 @@ impl Shard {
 
     /// Number of publishes, acks and requests that its streams have received, from any shard.
     pub fn received_by_streams(&self) -> u64 {
-        self.sessions.router.outboxes.arrived_at_sinks()
+        self.sessions.router.outboxes.total_sink_messages()
     }
 
     pub fn snapshot(&self) -> Snapshot {
@@ -629,27 +635,27 @@ impl Shard {
             ..
         } = &self.sessions;
         let interest = &router.interest;
-        let of_server = self.sessions.internal_subscriptions(..);
+        let internal_count = self.sessions.internal_subscription_count(..);
         Snapshot {
             connections: self.sessions.client_count(),
             mqtt_connections: self.sessions.requests.uplinks.connections(),
-            subscriptions: interest.subscription_count() - of_server,
+            subscriptions: interest.subscription_count() - internal_count,
             patterns: interest.pattern_count(),
             cached_subjects: interest.cached_count(),
-            usage: interest.usage(),
-            responses_awaited: services.responses_awaited(),
-            traces_waiting: traces.waiting(),
-            traces_cut_short: traces.cut_short(),
-            routed: self.sessions.counters_of_clients(),
+            usage: interest.stats(),
+            responses_awaited: services.pending_response_count(),
+            traces_waiting: traces.pending_count(),
+            traces_incomplete: traces.incomplete_count(),
+            routed: self.sessions.client_counters(),
             services: services.counters,
             replica_links: self.sessions.requests.replica_links.counts(),
-            tally: self.sessions.history.tally,
+            counters: self.sessions.history.counters,
         }
     }
 
     /// Executes a command or query from the system services.
-    pub fn run(&mut self, command: &Command) -> Outcome {
-        self.sessions.run(command)
+    pub fn run_command(&mut self, command: &Command) -> CommandResponse {
+        self.sessions.run_command(command)
     }
 
     /// The recent slow consumers, oldest first.
@@ -661,37 +667,37 @@ impl Shard {
     pub fn reload(&mut self, settings: impl Into<Arc<Settings>>) {
         // The supervisor waits for the end of one reload before it begins another, so normally
         // there is none to finish here.
-        if let Some(mut unfinished) = self.chores.reloading.take() {
-            while unfinished.go_on(&mut self.sessions) {}
+        if let Some(mut unfinished) = self.jobs.reload.take() {
+            while unfinished.run_slice(&mut self.sessions) {}
         }
         let settings: Arc<Settings> = settings.into();
-        if !(settings.info.topology).looks_like(&self.sessions.settings.info.topology) {
-            self.chores.informing = Some(0);
+        if !(settings.info.topology).is_same_for_clients(&self.sessions.settings.info.topology) {
+            self.jobs.info_cursor = Some(0);
         }
-        self.chores.reloading = Some(Reloading::begin(settings, &mut self.sessions));
+        self.jobs.reload = Some(ReloadJob::start(settings, &mut self.sessions));
         if let Some(at) = self.stuck_check_at {
-            let deadline = self.sessions.settings.write_deadline_min();
+            let deadline = self.sessions.settings.min_write_deadline();
             // The write deadline may now be shorter. Stuck sends are checked eight times per
             // deadline.
-            let soon = self.sessions.now.after(deadline / 8);
-            self.stuck_check_at = Some(at.min(soon));
+            let next_check = self.sessions.now.after(deadline / 8);
+            self.stuck_check_at = Some(at.min(next_check));
         }
     }
 
     /// Whether the latest configuration or connection limit has yet to reach all sessions.
     pub fn is_reloading(&self) -> bool {
-        self.chores.are_reloading()
+        self.jobs.is_reloading()
     }
 
     /// Closes clients, the newest first, until there are no more than `max_clients`.
-    pub fn keep_at_most(&mut self, clients_max: usize) {
-        self.chores.surplus = Surplus::new(clients_max, &self.sessions);
+    pub fn limit_clients(&mut self, max_clients: usize) {
+        self.jobs.surplus = Surplus::new(max_clients, &self.sessions);
     }
 
     /// Notifies every client that the server is about to stop, and starts closing them after the
     /// grace period.
     pub fn enter_lame_duck(&mut self) {
-        if self.chores.lame_duck.is_some() {
+        if self.jobs.lame_duck.is_some() {
             return;
         }
         let sessions = &mut self.sessions;
@@ -699,14 +705,14 @@ impl Shard {
         sessions.update_coordinator();
         let clients = u32::try_from(sessions.client_count()).unwrap_or(u32::MAX);
         let options = &sessions.settings.options;
-        self.chores.lame_duck = Some(LameDuck::new(
+        self.jobs.lame_duck = Some(LameDuck::new(
             sessions.now,
             options.lame_duck_duration,
             options.lame_duck_grace_period,
             clients,
         ));
         if clients == 0 {
-            sessions.effects.push(Effect::Deserted);
+            sessions.effects.push(Effect::LameDuckDone);
         }
     }
 
@@ -714,23 +720,23 @@ impl Shard {
     /// keeps running while [`Shard::has_file_io_in_flight`].
     pub fn shut_down(&mut self) {
         // Lift the budget, since there is no other work left to be fair to.
-        self.sessions.router.grant(Budget::default());
+        self.sessions.router.set_budget(Budget::default());
         let slots = &self.sessions.slots;
         let clients = slots.clients().map(|client| client.id());
         let outboxes = &self.sessions.router.outboxes;
         let others = (0..slots.bound()).map(Slot);
         let others = others.filter(|slot| !outboxes.is_sink(*slot));
-        let all = clients.chain(others.map(|slot| slots.id_of(slot)));
-        for id in all.collect::<Vec<_>>() {
+        let ids = clients.chain(others.map(|slot| slots.id_of(slot)));
+        for id in ids.collect::<Vec<_>>() {
             self.sessions.close(id, CloseReason::ServerShutdown);
         }
         self.stop_jetstream();
         // Restore a limit for the jobs. Without one, a stream would send all that its consumers
         // want.
-        self.grant(CHORE_STEPS);
-        self.run_chores();
+        self.set_budget(JOB_STEPS);
+        self.run_jobs();
         self.sessions.stop_wal();
-        self.sessions.log.tell_repeats(Now::NEVER);
+        self.sessions.log.flush_repeats(Now::NEVER);
         self.sessions.settle();
     }
 

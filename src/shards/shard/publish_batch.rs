@@ -3,7 +3,7 @@
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
-use trunkline_routing::interest::Memo;
+use trunkline_routing::interest::CacheHint;
 use trunkline_routing::lanes::ForwardedPublishBatch;
 use trunkline_routing::router::PublishBatchBackoff;
 
@@ -13,31 +13,35 @@ impl Sessions {
     #[inline(never)]
     pub(super) fn receive_publish_batch(
         &mut self,
-        all: ForwardedPublishBatch<'_>,
-        memo: &mut Memo,
+        batch: ForwardedPublishBatch<'_>,
+        match_cache: &mut CacheHint,
     ) -> usize {
         let Sessions {
             router, services, ..
         } = self;
-        let mut tries = PublishBatchBackoff::default();
-        let mut done = 0;
+        let mut backoff = PublishBatchBackoff::default();
+        let mut delivered = 0;
         loop {
-            let together = router.receive_publish_batch(&all.behind(done), memo);
-            done += together;
+            let batched = router.receive_publish_batch(&batch.skip(delivered), match_cache);
+            delivered += batched;
             // Deliver some messages singly before trying to batch again. The backoff decides how
             // many.
-            for one in all.behind(done).singly().take(tries.to_skip(together)) {
-                if done > 0 && router.is_spent() {
+            for single in batch
+                .skip(delivered)
+                .iter_single()
+                .take(backoff.next_skip_count(batched))
+            {
+                if delivered > 0 && router.is_spent() {
                     break;
                 }
-                if router.receive(&one, memo).is_none() {
-                    services.receive(router, &one, memo);
+                if router.receive(&single, match_cache).is_none() {
+                    services.receive(router, &single, match_cache);
                 }
                 router.charge(price::OPERATION);
-                done += 1;
+                delivered += 1;
             }
-            if done == all.batch.places.len() || router.is_spent() {
-                return done;
+            if delivered == batch.batch.offset_table.len() || router.is_spent() {
+                return delivered;
             }
         }
     }

@@ -32,114 +32,118 @@ use trunkline_routing::interest::SubscriptionId;
 
 /// A reload that has not reached all affected sessions and subscriptions.
 #[derive(Debug)]
-pub(super) struct Reloading {
-    phase: Phase,
-    concerned: AffectedSessions,
+pub(super) struct ReloadJob {
+    phase: ReloadPhase,
+    affected: AffectedSessions,
     /// The accounts whose stream imports changed.
-    streams: AffectedSessions,
+    import_changes: AffectedSessions,
     /// The remaining subscriptions of the current session in one of those accounts.
     subscriptions: Vec<SubscriptionId>,
 }
 
 /// The phase of a reload, with the next session to visit.
 #[derive(Clone, Copy, Debug)]
-enum Phase {
+enum ReloadPhase {
     Settings(Member),
     /// Clients are closed if their accounts have too many. Those closed in the previous phase no
     /// longer count against the rest.
     Limits(Member),
     /// Updates the stream imports of each session's subscriptions. `None` when no session is left.
-    Streams(Option<Member>),
+    StreamImports(Option<Member>),
 }
 
 /// Number of subscriptions whose stream imports are updated in one slice.
-const SUBSCRIPTIONS_AT_ONCE: usize = 64;
+const SUBSCRIPTIONS_PER_SLICE: usize = 64;
 
-impl Reloading {
+impl ReloadJob {
     /// Replaces the shard's settings, and starts the reload.
-    pub(super) fn begin(settings: Arc<Settings>, sessions: &mut Sessions) -> Reloading {
-        let before = std::mem::replace(&mut sessions.settings, settings);
+    pub(super) fn start(settings: Arc<Settings>, sessions: &mut Sessions) -> ReloadJob {
+        let old_settings = std::mem::replace(&mut sessions.settings, settings);
         let settings = &sessions.settings;
-        before.accounts.prepare_successor(&settings.accounts);
-        let concerned = if settings.accounts.succeeds(&before.accounts) {
-            settings.concerned.clone()
+        old_settings.accounts.prepare_successor(&settings.accounts);
+        let affected = if settings.accounts.is_successor_of(&old_settings.accounts) {
+            settings.affected.clone()
         } else {
             AffectedSessions::All
         };
-        sessions.concerned = concerned.clone();
-        let before_accounts = Arc::clone(&before.accounts);
+        sessions.affected = affected.clone();
+        let old_accounts = Arc::clone(&old_settings.accounts);
         // If this holds, only the JetStream sessions of changed accounts are updated. Outside
         // operator mode it also requires the very same options, because a skipped account would
         // keep the old ones in memory.
-        let has_same_jetstream = before.options.jetstream == settings.options.jetstream
-            && before.options.streaming == settings.options.streaming
-            && (Arc::ptr_eq(&before.options, &settings.options)
-                || (before.options.trust().is_some()
-                    && before.options.auth == settings.options.auth));
-        sessions.settings_before = Some(before);
-        sessions.settings_number = sessions.settings_number.wrapping_add(1);
-        let changed = settings.accounts.changed_since(&before_accounts);
+        let has_same_jetstream = old_settings.options.jetstream == settings.options.jetstream
+            && old_settings.options.streaming == settings.options.streaming
+            && (Arc::ptr_eq(&old_settings.options, &settings.options)
+                || (old_settings.options.trust().is_some()
+                    && old_settings.options.auth == settings.options.auth));
+        sessions.old_settings = Some(old_settings);
+        sessions.settings_version = sessions.settings_version.wrapping_add(1);
+        let changed = settings.accounts.changed_since(&old_accounts);
         let options = &settings.options;
         sessions.log.debug = options.debug;
         sessions.log.trace = options.trace;
         let router = &mut sessions.router;
-        let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
+        let import_changes = router.reload(&settings.accounts, settings.outbox, options.trace);
         super::routes::relay_if_needed(settings, router);
         sessions.update_jetstream(has_same_jetstream.then_some(&changed));
         sessions.notify_links_of_accounts(&changed);
-        Reloading {
-            phase: Phase::Settings(Member::default()),
-            concerned,
-            streams: AffectedSessions::Accounts(Arc::new(streams)),
+        ReloadJob {
+            phase: ReloadPhase::Settings(Member::default()),
+            affected,
+            import_changes: AffectedSessions::Accounts(Arc::new(import_changes)),
             subscriptions: Vec::new(),
         }
     }
 
     /// Applies the new settings to some more sessions or subscriptions. Returns whether there is
     /// more to do.
-    pub(super) fn go_on(&mut self, sessions: &mut Sessions) -> bool {
+    pub(super) fn run_slice(&mut self, sessions: &mut Sessions) -> bool {
         let first = Member::default();
         self.phase = match self.phase {
-            Phase::Settings(from) => {
-                let next = sessions.visit_some(&self.concerned, from, |sessions, id| {
-                    sessions.take_settings(id);
+            ReloadPhase::Settings(from) => {
+                let next = sessions.visit_members(&self.affected, from, |sessions, id| {
+                    sessions.apply_settings(id);
                     true
                 });
-                next.map_or(Phase::Limits(first), Phase::Settings)
+                next.map_or(ReloadPhase::Limits(first), ReloadPhase::Settings)
             }
-            Phase::Limits(from) => {
-                let next = sessions.visit_some(&self.concerned, from, Sessions::enforce_limits);
-                next.map_or(Phase::Streams(Some(first)), Phase::Limits)
+            ReloadPhase::Limits(from) => {
+                let next = sessions.visit_members(&self.affected, from, Sessions::enforce_limits);
+                next.map_or(ReloadPhase::StreamImports(Some(first)), ReloadPhase::Limits)
             }
-            Phase::Streams(_) if !self.subscriptions.is_empty() => {
-                let left = self
+            ReloadPhase::StreamImports(_) if !self.subscriptions.is_empty() => {
+                let slice_start = self
                     .subscriptions
                     .len()
-                    .saturating_sub(SUBSCRIPTIONS_AT_ONCE);
-                for id in self.subscriptions.drain(left..) {
-                    sessions.router.renew(id);
+                    .saturating_sub(SUBSCRIPTIONS_PER_SLICE);
+                for id in self.subscriptions.drain(slice_start..) {
+                    sessions.router.refresh_imports(id);
                 }
                 self.phase
             }
-            Phase::Streams(Some(from)) => {
-                let Reloading {
-                    streams,
+            ReloadPhase::StreamImports(Some(from)) => {
+                let ReloadJob {
+                    import_changes,
                     subscriptions,
                     ..
                 } = self;
                 // One session at a time, because each may have a million subscriptions.
-                let next = sessions.visit_some(streams, from, |sessions, id| {
-                    let is_next = subscriptions.is_empty();
-                    if is_next && let Some(session) = sessions.slots.get(id) {
+                let next = sessions.visit_members(import_changes, from, |sessions, id| {
+                    let is_first_session = subscriptions.is_empty();
+                    if is_first_session && let Some(session) = sessions.slots.get(id) {
                         *subscriptions = session.subscription_ids();
                     }
-                    is_next
+                    is_first_session
                 });
-                Phase::Streams(next)
+                ReloadPhase::StreamImports(next)
             }
-            Phase::Streams(None) => {
-                sessions.settings_before = None;
-                if self.streams.first_from(AccountId::default()).is_some() {
+            ReloadPhase::StreamImports(None) => {
+                sessions.old_settings = None;
+                if self
+                    .import_changes
+                    .first_from(AccountId::default())
+                    .is_some()
+                {
                     // Some routing results were cached while the imports were changing.
                     sessions.router.interest.invalidate_all_answers();
                 }
@@ -153,11 +157,11 @@ impl Reloading {
 impl Sessions {
     /// Closes a session that exceeds the new limits. Returns `false` if that cannot be decided yet.
     fn enforce_limits(&mut self, id: ConnectionId) -> bool {
-        let mut is_known = true;
+        let mut is_decided = true;
         self.step(id, |session, context| {
-            is_known = session.enforce_limits(context)?;
+            is_decided = session.enforce_limits(context)?;
             Ok(())
         });
-        is_known
+        is_decided
     }
 }

@@ -31,8 +31,8 @@ impl Shard {
 
     /// Sets the send budget of a new turn, in bytes. Outboxes beyond it stay dirty.
     #[inline]
-    pub fn grant_sends(&mut self, bytes: usize) {
-        self.sessions.router.outboxes.grant(bytes);
+    pub fn set_send_budget(&mut self, bytes: usize) {
+        self.sessions.router.outboxes.set_send_budget(bytes);
     }
 
     /// Whether the last turn's send budget was insufficient.
@@ -44,7 +44,7 @@ impl Shard {
     /// Charges the rest of the batch in flight to the send budget. Returns whether the budget
     /// allows sending it.
     pub fn charge_rest(&mut self, id: ConnectionId) -> bool {
-        !self.sessions.slots.is_current(id) || self.sessions.router.outboxes.charge_rest(id.slot)
+        !self.sessions.slots.is_current(id) || self.sessions.router.outboxes.charge_unsent(id.slot)
     }
 
     /// Sets the receive buffer that holds the next bytes for [`Shard::receive`]. Large messages can
@@ -91,18 +91,18 @@ impl Shard {
         let router = &mut self.sessions.router;
         let mut budget = router.budget();
         let credit = router.outboxes.take_credit(slot);
-        router.grant(Budget::of(credit));
-        self.sessions.hand_in(slot);
-        let used = self.sessions.router.budget().used_of(credit);
+        router.set_budget(Budget::with_steps(credit));
+        self.sessions.read_sink(slot);
+        let used = self.sessions.router.budget().used_out_of(credit);
         budget.charge(usize::try_from(used).unwrap_or(0));
-        self.sessions.router.grant(budget);
+        self.sessions.router.set_budget(budget);
     }
 
     /// Whether nothing may be sent to a connection now, because messages that its client caused are
     /// waiting for space on a lane (a queue to another shard). Its outbox becomes dirty again once
     /// they have been pushed. Call this before each [`Shard::take_batch`].
-    pub fn holds_back(&mut self, id: ConnectionId) -> bool {
-        self.sessions.holds_back(id)
+    pub fn must_defer_send(&mut self, id: ConnectionId) -> bool {
+        self.sessions.must_defer_send(id)
     }
 
     /// Takes a connection's next batch, unless one is in flight.
@@ -111,14 +111,14 @@ impl Shard {
             return None;
         }
         let router = &mut self.sessions.router;
-        let batch = router.outboxes.take(id.slot)?;
+        let batch = router.outboxes.take_batch(id.slot)?;
         // Copied bytes were charged when they were delivered.
-        router.charge(batch.spliced_bytes() / price::COPIED);
+        router.charge(batch.spliced_bytes() / price::COPIED_BYTES_PER_STEP);
         Some(batch)
     }
 
     /// Ensures that a connection's next batch is short, even if it contains a large message.
-    pub fn cut_next_batch(&mut self, id: ConnectionId) {
+    pub fn split_next_batch(&mut self, id: ConnectionId) {
         if self.sessions.slots.is_current(id) {
             self.sessions.router.outboxes.split_next_batch(id.slot);
         }
@@ -127,7 +127,7 @@ impl Shard {
     /// Reports that the kernel did not accept a whole batch at once. The shard starts checking for
     /// stuck sends.
     pub fn batch_delayed(&mut self) {
-        let deadline = self.sessions.settings.write_deadline_min();
+        let deadline = self.sessions.settings.min_write_deadline();
         // Stuck sends are checked eight times per write deadline.
         let next = self.sessions.now.after(deadline / 8);
         self.stuck_check_at.get_or_insert(next);
@@ -138,7 +138,7 @@ impl Shard {
         if self.sessions.slots.is_current(id) {
             // A publisher that this unblocks is resumed in `Shard::run_timers`. Resuming it between
             // two sends would be too late for its announcements, which must be pushed first.
-            self.sessions.router.outboxes.sent(id.slot, bytes);
+            self.sessions.router.outboxes.record_sent(id.slot, bytes);
         }
     }
 
@@ -146,7 +146,7 @@ impl Shard {
     pub fn batch_finished(&mut self, id: ConnectionId, batch: SendBatch) {
         let outboxes = &mut self.sessions.router.outboxes;
         if self.sessions.slots.is_current(id) {
-            outboxes.finished(id.slot, batch);
+            outboxes.finish_batch(id.slot, batch);
         } else {
             outboxes.recycle(batch);
         }

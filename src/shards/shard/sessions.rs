@@ -6,7 +6,7 @@
 //!
 //! Invariants
 //! - During a reload, a session applies the new settings before its next step
-//!   ([`Sessions::take_settings`]).
+//!   ([`Sessions::apply_settings`]).
 //! - A session ends once. Its slot is freed when the socket is closed and its last subscription has
 //!   ended ([`Slots`]).
 
@@ -15,10 +15,10 @@ use super::history::History;
 use super::members::{Member, Members};
 use super::slots::Slots;
 use super::timers::Timers;
-use super::waiting::Waiting;
+use super::waiting::WaitQueues;
 use crate::session::Session;
 use crate::session::close::CloseReason;
-use crate::session::role::{Context, Ending, Handled, Requests};
+use crate::session::role::{CloseInfo, Context, Handled, Requests};
 use crate::session::settings::{AffectedSessions, Settings};
 use crate::session::status::ServerStatus;
 use crate::shard::jetstream::JetStreamAccounts;
@@ -29,9 +29,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::failures::Failure;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Log;
-use trunkline_routing::auth::{Check, Purpose};
+use trunkline_routing::auth::{Check, LookupPurpose};
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::lanes::{Carried, Lanes, Report, Ticket};
+use trunkline_routing::lanes::{ForwardedMessages, Lanes, TraceReport, TraceTicket};
 use trunkline_routing::router::standby;
 use trunkline_routing::router::{Router, Sender};
 use trunkline_routing::services::Services;
@@ -41,11 +41,11 @@ use trunkline_routing::tracing::{Connection, Traces};
 pub(super) struct Sessions {
     pub(super) settings: Arc<Settings>,
     /// During a reload, the old settings that some sessions still follow.
-    pub(super) settings_before: Option<Arc<Settings>>,
+    pub(super) old_settings: Option<Arc<Settings>>,
     /// The sessions that the latest change of settings affects.
-    pub(super) concerned: AffectedSessions,
+    pub(super) affected: AffectedSessions,
     /// The version of the settings, incremented by each reload.
-    pub(super) settings_number: u32,
+    pub(super) settings_version: u32,
     pub(super) status: ServerStatus,
     pub(super) router: Router,
     pub(super) services: Services,
@@ -53,7 +53,7 @@ pub(super) struct Sessions {
     pub(super) slots: Slots,
     pub(super) members: Members,
     pub(super) timers: Timers,
-    pub(super) waiting: Waiting,
+    pub(super) waiting: WaitQueues,
     pub(super) history: History,
     /// The server's internal connections on this shard, by account.
     pub(super) internal_clients: BTreeMap<AccountId, Vec<ConnectionId>>,
@@ -64,13 +64,13 @@ pub(super) struct Sessions {
     pub(super) requests: Requests,
     /// Number of complete pushes: those after which no outgoing message was left waiting for a lane
     /// (a queue to another shard).
-    pushes: u64,
+    complete_pushes: u64,
     /// Outboxes that are held back until the next complete push.
-    held: Vec<Slot>,
+    deferred_outboxes: Vec<Slot>,
 }
 
 /// Number of slots visited in one slice of a job.
-const SLOTS_AT_ONCE: u32 = 64;
+const SLOTS_PER_SLICE: u32 = 64;
 
 impl Sessions {
     pub(super) fn new(
@@ -85,9 +85,9 @@ impl Sessions {
             services.join_cluster(&settings.info.server_name);
         }
         Sessions {
-            settings_before: None,
-            concerned: AffectedSessions::All,
-            settings_number: 0,
+            old_settings: None,
+            affected: AffectedSessions::All,
+            settings_version: 0,
             status: ServerStatus::default(),
             traces: Traces::new(router.lanes.shard()),
             router,
@@ -95,15 +95,15 @@ impl Sessions {
             slots: Slots::default(),
             members: Members::new(jetstream_accounts),
             timers: Timers::default(),
-            waiting: Waiting::default(),
+            waiting: WaitQueues::default(),
             history: History::new(settings.closed_connections_max),
             internal_clients: BTreeMap::new(),
             log: Log::new(options.debug, options.trace),
             now: Now::ZERO,
             effects: Vec::new(),
             requests: Requests::default(),
-            pushes: 0,
-            held: Vec::new(),
+            complete_pushes: 0,
+            deferred_outboxes: Vec::new(),
             settings,
         }
     }
@@ -111,19 +111,19 @@ impl Sessions {
     /// Gives a new connection a slot, an outbox and a session.
     pub(super) fn add(
         &mut self,
-        begin: impl FnOnce(ConnectionId, &mut Context<'_>) -> Session,
+        create: impl FnOnce(ConnectionId, &mut Context<'_>) -> Session,
     ) -> ConnectionId {
         standby::leave(&mut self.router);
         let id = self.slots.next_id();
         self.router.outboxes.open(id.slot);
-        let session = begin(id, &mut self.context());
+        let session = create(id, &mut self.context());
         let client = session.describe();
-        let tally = &mut self.history.tally;
-        tally.connected += u64::from(client.is_some());
-        tally.connected_as_leafs += u64::from(client.is_some_and(|client| client.is_leaf()));
+        let counters = &mut self.history.counters;
+        counters.connected += u64::from(client.is_some());
+        counters.connected_as_leafs += u64::from(client.is_some_and(|client| client.is_leaf()));
         self.timers.set(id, session.deadline());
         self.members.join(id.slot, session.account());
-        self.slots.insert(session, self.settings_number);
+        self.slots.insert(session, self.settings_version);
         id
     }
 
@@ -131,17 +131,17 @@ impl Sessions {
     pub(super) fn step(
         &mut self,
         id: ConnectionId,
-        act: impl FnOnce(&mut Session, &mut Context<'_>) -> Handled,
+        f: impl FnOnce(&mut Session, &mut Context<'_>) -> Handled,
     ) {
-        if self.settings_before.is_some() {
-            self.take_settings(id);
+        if self.old_settings.is_some() {
+            self.apply_settings(id);
         }
-        let pushes = self.pushes;
+        let pushes = self.complete_pushes;
         let (slots, mut context) = self.split();
-        let Some(session) = slots.begin_step(id, pushes) else {
+        let Some(session) = slots.start_step(id, pushes) else {
             return;
         };
-        if let Err(reason) = act(session, &mut context) {
+        if let Err(reason) = f(session, &mut context) {
             self.close(id, reason);
         }
     }
@@ -171,38 +171,38 @@ impl Sessions {
         self.close_with(id, reason.into());
     }
 
-    pub(super) fn close_with(&mut self, id: ConnectionId, ending: Ending<'_>) {
+    pub(super) fn close_with(&mut self, id: ConnectionId, close_info: CloseInfo<'_>) {
         let cause = match self.slots.get(id) {
             Some(session @ Session::Client(client))
-                if ending.reason == CloseReason::AuthenticationTimeout =>
+                if close_info.reason == CloseReason::AuthenticationTimeout =>
             {
-                let fault = client.fault_if_late();
-                fault.map(|fault| session.endpoint().failure_of_late_login(fault))
+                let failure = client.timeout_failure();
+                failure.map(|failure| session.endpoint().login_timeout_failure(failure))
             }
             _ => None,
         };
-        self.close_for(id, ending, cause);
+        self.close_with_cause(id, close_info, cause);
     }
 
     /// The single place where sessions end. Without a `cause`, the close reason determines the
     /// failure that is counted.
-    pub(super) fn close_for(
+    pub(super) fn close_with_cause(
         &mut self,
         id: ConnectionId,
-        ending: Ending<'_>,
+        close_info: CloseInfo<'_>,
         cause: Option<Failure>,
     ) {
         if self.slots.get(id).is_none() {
             return;
         }
-        let reason = ending.reason;
+        let reason = close_info.reason;
         if self.traces.has_journals() {
             self.report_traces();
         }
         self.router.charge(price::SESSION);
-        self.remember(id, reason);
+        self.record_closed(id, reason);
         if let Some(session) = self.slots.get(id)
-            && let Some(failure) = (session.endpoint()).failure_of_close(
+            && let Some(failure) = (session.endpoint()).close_failure(
                 reason,
                 cause,
                 session.describe(),
@@ -211,17 +211,17 @@ impl Sessions {
         {
             self.requests.failures.add(failure, self.now);
         }
-        let Some(mut session) = self.slots.begin_closing(id) else {
+        let Some(mut session) = self.slots.start_closing(id) else {
             return;
         };
         self.members.leave(id.slot);
-        let have_ended = session.end(ending, &mut self.context());
+        let all_removed = session.end(close_info, &mut self.context());
         if reason.prevents_sending() {
             self.router.outboxes.discard(id.slot);
         } else {
             self.router.outboxes.seal(id.slot);
         }
-        if have_ended {
+        if all_removed {
             self.slots.subscriptions_ended(id);
         } else {
             self.waiting.end_later(session);
@@ -264,7 +264,7 @@ impl Sessions {
         let outboxes = &self.router.outboxes;
         self.traces.has_journals()
             || self.router.has_observed()
-            || self.router.has_spent()
+            || self.router.has_exhausted()
             || !self.requests.changed.is_empty()
             || !self.requests.host_messages.is_empty()
             || !self.requests.replica_links.arrived.is_empty()
@@ -283,53 +283,53 @@ impl Sessions {
             self.report_deliveries();
         }
         while !self.router.is_spent()
-            && let Some(id) = self.router.next_spent()
+            && let Some(id) = self.router.next_exhausted()
         {
-            self.end_spent(id);
+            self.end_exhausted(id);
         }
         while let Some((account, message)) = self.requests.host_messages.pop_front() {
-            self.take_host_message(account, message);
+            self.dispatch_host_message(account, message);
         }
         self.dispatch_received_frames();
         while let Some(id) = self.requests.changed.pop() {
-            self.follow_change(id);
-            while let Some((id, reason)) = self.requests.dismissed.pop() {
+            self.handle_session_change(id);
+            while let Some((id, reason)) = self.requests.to_close.pop() {
                 self.close(id, reason);
             }
         }
         self.log_oversized();
         self.close_overflowed();
         while let Some((publisher, pause)) = self.router.outboxes.next_pause() {
-            self.pass_on(
+            self.dispatch_to_publisher(
                 publisher,
                 |sessions, id| sessions.pause(id, pause),
                 |lanes, shard, id| lanes.pause(shard, id, pause),
             );
         }
         while let Some(publisher) = self.router.outboxes.next_resume() {
-            self.pass_on(publisher, Sessions::resume, Lanes::resume);
+            self.dispatch_to_publisher(publisher, Sessions::resume, Lanes::resume);
         }
     }
 
-    fn pass_on(
+    fn dispatch_to_publisher(
         &mut self,
         publisher: Sender,
-        here: impl FnOnce(&mut Sessions, ConnectionId),
-        there: impl FnOnce(&mut Lanes, ShardId, ConnectionId),
+        on_local: impl FnOnce(&mut Sessions, ConnectionId),
+        on_remote: impl FnOnce(&mut Lanes, ShardId, ConnectionId),
     ) {
         let Some(connection) = publisher.connection() else {
             return;
         };
         if publisher.shard == self.router.lanes.shard() {
-            here(self, connection);
+            on_local(self, connection);
         } else {
-            there(&mut self.router.lanes, publisher.shard, connection);
+            on_remote(&mut self.router.lanes, publisher.shard, connection);
         }
     }
 
     /// Handles a session that has a new deadline, a new account, or more work than its turn
     /// allowed.
-    fn follow_change(&mut self, id: ConnectionId) {
+    fn handle_session_change(&mut self, id: ConnectionId) {
         if self.slots.get(id).is_some_and(Session::is_admitted_leaf) {
             self.link_leaf(id);
         }
@@ -347,7 +347,7 @@ impl Sessions {
     fn link_leaf(&mut self, id: ConnectionId) {
         let (slots, mut context) = self.split();
         slots.convert(id, |session| session.into_link(&mut context));
-        self.history.tally.linked += 1;
+        self.history.counters.leafs_logged_in += 1;
         self.effects.push(Effect::Linked(id));
         self.step(id, |session, context| session.tick(context));
         self.queue_if_unprepared(id);
@@ -373,7 +373,9 @@ impl Sessions {
             },
             None => {
                 let route = slots.in_slot(slot).and_then(Session::as_route);
-                route.map(|route| route.in_trace()).unwrap_or_default()
+                route
+                    .map(|route| route.trace_connection())
+                    .unwrap_or_default()
             }
         };
         let router = &mut self.router;
@@ -390,19 +392,23 @@ impl Sessions {
 
     /// Delivers a traced message from another shard.
     #[cold]
-    pub(super) fn receive_traced(&mut self, ticket: Ticket, carried: &Carried<'_>) {
-        let origin = carried.publisher.shard;
+    pub(super) fn receive_traced(
+        &mut self,
+        ticket: TraceTicket,
+        forwarded: &ForwardedMessages<'_>,
+    ) {
+        let origin = forwarded.publisher.shard;
         let mut journal = self.traces.journal_for(origin, ticket, self.now);
         self.services
-            .receive_traced(&mut self.router, carried, &mut journal);
-        self.traces.keep(journal, &mut self.router);
+            .receive_traced(&mut self.router, forwarded, &mut journal);
+        self.traces.queue_journal(journal, &mut self.router);
     }
 
     /// Handles another shard's report on a traced message.
     #[cold]
-    pub(super) fn handle_trace_report(&mut self, report: Report<'_>) {
+    pub(super) fn handle_trace_report(&mut self, report: TraceReport<'_>) {
         let server = &self.settings.info;
-        if let Some(event) = self.traces.hear(report, &self.router, server) {
+        if let Some(event) = self.traces.handle_report(report, &self.router, server) {
             self.services.publish_trace_event(&mut self.router, &event);
         }
     }
@@ -410,22 +416,22 @@ impl Sessions {
     /// Reports deliveries to the sessions that need to know of them.
     #[cold]
     pub(super) fn report_deliveries(&mut self) {
-        for asked in self.router.take_reply_subjects() {
-            let bytes = asked.reply.len();
+        for request in self.router.take_reply_subjects() {
+            let bytes = request.reply.len();
             self.router
-                .charge(price::LOOK_UP + bytes / price::SUBJECT_BYTES);
-            if let Some(news) = self.pending_notifications_for(asked.slot) {
-                news.requests.push(asked);
+                .charge(price::LOOKUP + bytes / price::SUBJECT_BYTES);
+            if let Some(notifications) = self.pending_notifications_for(request.slot) {
+                notifications.requests.push(request);
                 continue;
             }
-            self.step(self.slots.id_of(asked.slot), |session, context| {
-                session.note_request(&asked, context);
+            self.step(self.slots.id_of(request.slot), |session, context| {
+                session.record_delivered_request(&request, context);
                 Ok(())
             });
         }
-        for delivery in self.router.take_traced() {
-            if let Some(news) = self.pending_notifications_for(delivery.slot) {
-                news.traced.push(delivery);
+        for delivery in self.router.take_logged_deliveries() {
+            if let Some(notifications) = self.pending_notifications_for(delivery.slot) {
+                notifications.traced.push(delivery);
                 continue;
             }
             self.step(self.slots.id_of(delivery.slot), |session, context| {
@@ -435,7 +441,7 @@ impl Sessions {
         }
     }
 
-    fn end_spent(&mut self, id: SubscriptionId) {
+    fn end_exhausted(&mut self, id: SubscriptionId) {
         let slot = self.router.interest.subscription(id).slot;
         self.step(self.slots.id_of(slot), |session, context| {
             session.end_subscription(id, context);
@@ -445,21 +451,23 @@ impl Sessions {
 
     /// Has a session apply the settings of a reload, unless it already has.
     #[cold]
-    pub(super) fn take_settings(&mut self, id: ConnectionId) {
-        let number = self.settings_number;
-        if self.slots.get(id).is_none() || !self.slots.take_settings(id, number) {
+    pub(super) fn apply_settings(&mut self, id: ConnectionId) {
+        let version = self.settings_version;
+        if self.slots.get(id).is_none() || !self.slots.set_settings_version(id, version) {
             return;
         }
         let account = self.members.account(id.slot);
-        if self.concerned.first_from(account) != Some(account) {
+        if self.affected.first_from(account) != Some(account) {
             return;
         }
         // All shards contend on this `Arc`'s reference count, so clone it only for a session that
         // needs them.
-        let Some(before) = self.settings_before.clone() else {
+        let Some(old_settings) = self.old_settings.clone() else {
             return;
         };
-        self.step(id, |session, context| session.reload(&before, context));
+        self.step(id, |session, context| {
+            session.reload(&old_settings, context)
+        });
         if self.is_behind(id) {
             self.wait_for_turn(id);
         }
@@ -471,19 +479,19 @@ impl Sessions {
     /// Calls `f` for the sessions in some slots starting at `from`. Returns the slot to continue
     /// with, if there are more. If `f` returns `false`, its session is not done, and iteration
     /// stops at that slot.
-    pub(super) fn for_some(
+    pub(super) fn visit_slots(
         &mut self,
         from: u32,
-        mut act: impl FnMut(&mut Sessions, ConnectionId) -> bool,
+        mut f: impl FnMut(&mut Sessions, ConnectionId) -> bool,
     ) -> Option<u32> {
         let bound = self.slots.bound();
-        let end = from.saturating_add(SLOTS_AT_ONCE);
+        let end = from.saturating_add(SLOTS_PER_SLICE);
         for slot in from..end.min(bound) {
             self.router.charge(price::OPERATION);
             if let Some(session) = self.slots.in_slot(Slot(slot)) {
                 let id = session.id();
-                self.router.charge(price::LOOK_UP);
-                if !act(self, id) {
+                self.router.charge(price::LOOKUP);
+                if !f(self, id) {
                     return Some(slot);
                 }
             }
@@ -494,24 +502,24 @@ impl Sessions {
     /// Calls `f` for some sessions of `accounts`, starting at `from`. Returns the session to
     /// continue with, if there are more. If `f` returns `false`, its session is not done, and
     /// iteration stops there.
-    pub(super) fn visit_some(
+    pub(super) fn visit_members(
         &mut self,
         accounts: &AffectedSessions,
         from: Member,
-        mut act: impl FnMut(&mut Sessions, ConnectionId) -> bool,
+        mut f: impl FnMut(&mut Sessions, ConnectionId) -> bool,
     ) -> Option<Member> {
         let mut next = from;
-        for _ in 0..SLOTS_AT_ONCE {
+        for _ in 0..SLOTS_PER_SLICE {
             self.router.charge(price::OPERATION);
             let member = self.members.first_from(next)?;
             let (account, slot) = member;
-            let concerned = accounts.first_from(account)?;
-            if concerned != account {
-                next = (concerned, Slot::default());
+            let next_affected = accounts.first_from(account)?;
+            if next_affected != account {
+                next = (next_affected, Slot::default());
                 continue;
             }
-            self.router.charge(price::LOOK_UP);
-            if !act(self, self.slots.id_of(slot)) {
+            self.router.charge(price::LOOKUP);
+            if !f(self, self.slots.id_of(slot)) {
                 return Some(member);
             }
             next = (account, Slot(slot.0 + 1));
@@ -521,44 +529,45 @@ impl Sessions {
 
     /// Number of clients whose sessions have not ended.
     pub(super) fn client_count(&self) -> usize {
-        self.history.tally.client_count()
+        self.history.counters.client_count()
     }
 
     /// Whether nothing may be sent to a connection now, because messages that its client caused are
     /// waiting for space on a lane. If so, its outbox is sent once they have been pushed.
-    pub(super) fn holds_back(&mut self, id: ConnectionId) -> bool {
-        let is_held = self.slots.is_current(id)
-            && self.slots.acted_after(id) == self.pushes
+    pub(super) fn must_defer_send(&mut self, id: ConnectionId) -> bool {
+        let is_deferred = self.slots.is_current(id)
+            && self.slots.last_step_push(id) == self.complete_pushes
             && self.router.lanes.is_congested();
-        if is_held {
-            self.held.push(id.slot);
+        if is_deferred {
+            self.deferred_outboxes.push(id.slot);
         }
-        is_held
+        is_deferred
     }
 
     /// Records a complete push: all outgoing messages are now on the lanes.
     #[inline]
-    pub(super) fn all_pushed(&mut self) {
-        self.pushes += 1;
-        if !self.held.is_empty() || self.waiting.transit.has_rests() {
-            self.release_held();
+    pub(super) fn handle_all_pushed(&mut self) {
+        self.complete_pushes += 1;
+        if !self.deferred_outboxes.is_empty() || self.waiting.transit.has_remainders() {
+            self.release_deferred();
         }
     }
 
     #[inline(never)]
-    fn release_held(&mut self) {
-        for slot in self.held.drain(..) {
-            self.router.outboxes.put_back(slot);
+    fn release_deferred(&mut self) {
+        for slot in self.deferred_outboxes.drain(..) {
+            self.router.outboxes.mark_dirty_if_pending(slot);
         }
-        self.send_rests();
+        self.send_remainders();
     }
 
     /// Takes the pending effects, oldest first.
-    pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
+    pub(super) fn take_effects(&mut self, out: &mut Vec<Effect>) {
         self.take_wal_effects();
         for (id, check) in self.requests.checks.drain(..) {
             // The session waits for the result, unless the check only refreshes a cache.
-            if !matches!(&check, Check::Inquiry(inquiry) if inquiry.purpose == Purpose::Renewal) {
+            if !matches!(&check, Check::GrantLookup(inquiry) if inquiry.purpose == LookupPurpose::Refresh)
+            {
                 self.effects.push(Effect::PauseReading(id));
             }
             self.effects.push(Effect::Check(id, check));
@@ -567,21 +576,20 @@ impl Sessions {
         self.effects.extend(changes.map(Effect::AccountChanged));
         let events = self.requests.history.drain(..);
         self.effects.extend(events.map(Effect::History));
-        let wanted = self.requests.wanted_accounts.drain(..);
-        self.effects.extend(wanted.map(Effect::AccountWanted));
-        let news = self.requests.links.drain(..);
+        let to_load = self.requests.accounts_to_load.drain(..);
+        self.effects.extend(to_load.map(Effect::LoadAccount));
+        let events = self.requests.links.drain(..);
         self.effects
-            .extend(news.map(|(number, news)| Effect::Link(number, news)));
+            .extend(events.map(|(number, events)| Effect::Link(number, events)));
         let compressions = self.requests.compressions.drain(..);
         self.effects
             .extend(compressions.map(|(id, is_on)| Effect::Compress(id, is_on)));
         let framings = self.requests.framings.drain(..);
         self.effects
-            .extend(framings.map(|(id, is_on)| Effect::Frame(id, is_on)));
-        let measurements = self.requests.measurements.drain(..);
-        self.effects
-            .extend(measurements.map(Effect::MeasureSendQueue));
-        into.append(&mut self.effects);
+            .extend(framings.map(|(id, is_on)| Effect::StartFraming(id, is_on)));
+        let probes = self.requests.send_queue_probes.drain(..);
+        self.effects.extend(probes.map(Effect::MeasureSendQueue));
+        out.append(&mut self.effects);
     }
 
     /// Whether [`Sessions::take_effects`] has anything to return.
@@ -590,16 +598,16 @@ impl Sessions {
             checks,
             account_changes,
             history,
-            wanted_accounts,
+            accounts_to_load,
             links,
             compressions,
             framings,
-            measurements,
+            send_queue_probes,
             ..
         } = &self.requests;
         let has_requests = !checks.is_empty() || !account_changes.is_empty() || self.has_wal_work();
-        let has_requests = has_requests || !wanted_accounts.is_empty() || !framings.is_empty();
-        let has_requests = has_requests || !measurements.is_empty() || !history.is_empty();
+        let has_requests = has_requests || !accounts_to_load.is_empty() || !framings.is_empty();
+        let has_requests = has_requests || !send_queue_probes.is_empty() || !history.is_empty();
         has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()
     }
 }

@@ -13,7 +13,7 @@
 //!   `generation`.
 
 use crate::session::Session;
-use crate::session::description::Description;
+use crate::session::description::ClientView;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::slab::Slab;
 
@@ -21,7 +21,7 @@ use trunkline_base::slab::Slab;
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     entries: Slab<Entry>,
-    uses: Vec<Use>,
+    meta: Vec<SlotMeta>,
 }
 
 #[derive(Debug)]
@@ -39,43 +39,44 @@ struct Closing {
 
 /// Metadata about the current or last connection in a slot.
 #[derive(Clone, Copy, Debug, Default)]
-struct Use {
+struct SlotMeta {
     /// The slot's generation: how often it has been used before.
-    reuse: u32,
+    generation: u32,
     /// The version of the settings that the session follows.
-    settings: u32,
+    settings_version: u32,
     /// The shard's count of pushes to other shards, as of the session's last step.
-    acted_after: u64,
+    last_step_push: u64,
 }
 
 impl Slots {
     /// The ID that the next connection will get.
     pub(super) fn next_id(&mut self) -> ConnectionId {
         let slot = Slot(self.entries.next_key());
-        if self.uses.len() <= slot.index() {
-            self.uses.resize(slot.index() + 1, Use::default());
+        if self.meta.len() <= slot.index() {
+            self.meta.resize(slot.index() + 1, SlotMeta::default());
         }
         self.id_of(slot)
     }
 
-    /// Inserts the session for [`Slots::next_id`], which follows version `settings` of the
+    /// Inserts the session for [`Slots::next_id`], which follows version `settings_version` of the
     /// settings.
-    pub(super) fn insert(&mut self, session: Session, settings: u32) {
+    pub(super) fn insert(&mut self, session: Session, settings_version: u32) {
         let id = session.id();
         let slot = Slot(self.entries.insert(Entry::Open(session)));
         assert_eq!(slot, id.slot, "the session has the name of its slot");
-        self.uses[slot.index()].settings = settings;
+        self.meta[slot.index()].settings_version = settings_version;
     }
 
     /// The session of a connection, unless it has ended.
     #[inline]
     pub(super) fn get(&self, id: ConnectionId) -> Option<&Session> {
-        self.in_slot(id.slot).filter(|_| self.has_reuse_of(id))
+        self.in_slot(id.slot)
+            .filter(|_| self.matches_generation(id))
     }
 
     #[inline]
     pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Session> {
-        if !self.has_reuse_of(id) {
+        if !self.matches_generation(id) {
             return None;
         }
         match self.entries.get_mut(id.slot.0) {
@@ -87,20 +88,20 @@ impl Slots {
     /// Returns a session that is about to take a step. Records the shard's current push count,
     /// because the step's messages for other shards leave with the next push.
     #[inline]
-    pub(super) fn begin_step(&mut self, id: ConnectionId, pushes: u64) -> Option<&mut Session> {
-        if !self.has_reuse_of(id) {
+    pub(super) fn start_step(&mut self, id: ConnectionId, pushes: u64) -> Option<&mut Session> {
+        if !self.matches_generation(id) {
             return None;
         }
         let Some(Entry::Open(session)) = self.entries.get_mut(id.slot.0) else {
             return None;
         };
-        self.uses[id.slot.index()].acted_after = pushes;
+        self.meta[id.slot.index()].last_step_push = pushes;
         Some(session)
     }
 
     /// The shard's push count as of the session's last step.
-    pub(super) fn acted_after(&self, id: ConnectionId) -> u64 {
-        self.uses[id.slot.index()].acted_after
+    pub(super) fn last_step_push(&self, id: ConnectionId) -> u64 {
+        self.meta[id.slot.index()].last_step_push
     }
 
     /// The session in a slot, unless it has ended.
@@ -112,24 +113,24 @@ impl Slots {
     }
 
     /// The monitoring view of the client in a slot.
-    pub(super) fn client_in(&self, slot: Slot) -> Option<Description<'_>> {
+    pub(super) fn client_in(&self, slot: Slot) -> Option<ClientView<'_>> {
         self.in_slot(slot)?.describe()
     }
 
     /// The monitoring view of a connection's client.
-    pub(super) fn client(&self, id: ConnectionId) -> Option<Description<'_>> {
+    pub(super) fn client(&self, id: ConnectionId) -> Option<ClientView<'_>> {
         self.get(id)?.describe()
     }
 
     /// The client or the leaf node in a slot. `/connz` lists both.
-    pub(super) fn listed_in(&self, slot: Slot) -> Option<Description<'_>> {
+    pub(super) fn client_or_leaf_in(&self, slot: Slot) -> Option<ClientView<'_>> {
         let session = self.in_slot(slot)?;
         let leaf = || session.as_route()?.describe_leaf();
         session.describe().or_else(leaf)
     }
 
     /// Iterates over all clients, which is slow if there are many.
-    pub(super) fn clients(&self) -> impl Iterator<Item = Description<'_>> {
+    pub(super) fn clients(&self) -> impl Iterator<Item = ClientView<'_>> {
         (0..self.bound()).filter_map(|slot| self.client_in(Slot(slot)))
     }
 
@@ -143,27 +144,27 @@ impl Slots {
 
     /// An exclusive upper bound on the slots in use.
     pub(super) fn bound(&self) -> u32 {
-        self.entries.bound()
+        self.entries.key_bound()
     }
 
     /// The ID of the current connection in a slot, or of the next one if the slot is free.
     pub(super) fn id_of(&self, slot: Slot) -> ConnectionId {
         ConnectionId {
             slot,
-            reuse: self.uses[slot.index()].reuse,
+            generation: self.meta[slot.index()].generation,
         }
     }
 
     #[inline]
-    fn has_reuse_of(&self, id: ConnectionId) -> bool {
-        let last = self.uses.get(id.slot.index());
-        last.is_some_and(|last| last.reuse == id.reuse)
+    fn matches_generation(&self, id: ConnectionId) -> bool {
+        let meta = self.meta.get(id.slot.index());
+        meta.is_some_and(|meta| meta.generation == id.generation)
     }
 
     /// Whether the slot still belongs to this connection.
     #[inline]
     pub(super) fn is_current(&self, id: ConnectionId) -> bool {
-        self.has_reuse_of(id) && self.entries.get(id.slot.0).is_some()
+        self.matches_generation(id) && self.entries.get(id.slot.0).is_some()
     }
 
     /// Whether the driver has not closed the socket of this connection yet.
@@ -172,25 +173,25 @@ impl Slots {
             Entry::Open(_) => true,
             Entry::Closing(closing) => closing.has_socket,
         };
-        self.has_reuse_of(id) && self.entries.get(id.slot.0).is_some_and(is_open)
+        self.matches_generation(id) && self.entries.get(id.slot.0).is_some_and(is_open)
     }
 
     /// Records that a connection's session follows this version of the settings. Returns whether
     /// that is a change.
-    pub(super) fn take_settings(&mut self, id: ConnectionId, number: u32) -> bool {
-        let settings = &mut self.uses[id.slot.index()].settings;
-        std::mem::replace(settings, number) != number
+    pub(super) fn set_settings_version(&mut self, id: ConnectionId, version: u32) -> bool {
+        let current = &mut self.meta[id.slot.index()].settings_version;
+        std::mem::replace(current, version) != version
     }
 
     /// Gives a connection another role.
     pub(super) fn convert(&mut self, id: ConnectionId, convert: impl FnOnce(Session) -> Session) {
-        if let Some(session) = self.begin_closing(id) {
+        if let Some(session) = self.start_closing(id) {
             self.entries[id.slot.0] = Entry::Open(convert(session));
         }
     }
 
     /// Removes a connection's session, and marks its slot as closing.
-    pub(super) fn begin_closing(&mut self, id: ConnectionId) -> Option<Session> {
+    pub(super) fn start_closing(&mut self, id: ConnectionId) -> Option<Session> {
         let entry = self.entries.get_mut(id.slot.0)?;
         if !matches!(entry, Entry::Open(session) if session.id() == id) {
             return None;
@@ -231,7 +232,7 @@ impl Slots {
         let closing = self.closing_mut(id);
         if !closing.has_socket && !closing.has_subscriptions {
             self.entries.remove(id.slot.0);
-            self.uses[id.slot.index()].reuse = id.reuse.wrapping_add(1);
+            self.meta[id.slot.index()].generation = id.generation.wrapping_add(1);
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
-use crate::session::role::Ending;
+use crate::session::role::CloseInfo;
 use crate::session::slow_consumer::SlowConsumer;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
@@ -14,14 +14,14 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_routing::router::{BacklogEntry, BacklogLimits};
+use trunkline_routing::router::{BacklogLimits, BacklogProgress};
 
 /// Maximum number of slow consumers that a shard remembers.
-const REMEMBERED_MAX: usize = 64;
+const MAX_RECENT: usize = 64;
 
 /// The bytes that an outbox may always hold in addition to one maximum-size message, however short
 /// memory is.
-const PENDING_BYTES_MIN: usize = 1 << 20;
+const MIN_PENDING_BYTES: usize = 1 << 20;
 
 /// The most recently closed slow consumers, oldest first.
 pub(super) type SlowConsumers = VecDeque<SlowConsumer>;
@@ -32,7 +32,7 @@ impl Sessions {
     pub(super) fn close_stuck(&mut self) -> Option<Now> {
         // Recount first: backlogs that have drained here free memory for the outboxes of other
         // shards.
-        self.count_backlogs();
+        self.enforce_backlog_limit();
         let mut any_in_flight = false;
         let mut stuck = Vec::new();
         for slot in (0..self.slots.bound()).map(Slot) {
@@ -41,7 +41,7 @@ impl Sessions {
             };
             any_in_flight = true;
             if let Some(link) = self.router.links.get(slot) {
-                self.requests.measurements.push(link.id);
+                self.requests.send_queue_probes.push(link.id);
             }
             let session = self.slots.in_slot(slot);
             let deadline = session.and_then(|session| session.write_deadline(&self.settings));
@@ -56,30 +56,30 @@ impl Sessions {
                 GoDuration(deadline)
             );
             let is_client = self.slots.client_in(slot).is_some();
-            self.history.tally.slow_consumers_deadline += u64::from(is_client);
+            self.history.counters.slow_consumers_deadline += u64::from(is_client);
             self.close_slow(slot, &text, CloseReason::SlowConsumerWriteDeadline);
             if self.router.is_spent() {
                 return Some(self.now);
             }
         }
         // Check eight times per write deadline.
-        any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
+        any_in_flight.then(|| self.now.after(self.settings.min_write_deadline() / 8))
     }
 
     /// Keeps the outboxes within their share of `memory_limit`.
     #[cold]
-    pub(super) fn count_backlogs(&mut self) {
+    pub(super) fn enforce_backlog_limit(&mut self) {
         let settings = &self.settings;
         let slots = &self.slots;
         let limits = BacklogLimits {
             total: settings.options.backlogs_max(),
             shards: self.router.lanes.peers().count() as u64 + 1,
-            pending_min: settings.payload_max + PENDING_BYTES_MIN,
+            pending_min: settings.payload_max + MIN_PENDING_BYTES,
             pending_max: settings.outbox.pending,
         };
         let is_client = |slot| slots.client_in(slot).is_some();
         let outboxes = &mut self.router.outboxes;
-        outboxes.count_backlogs(limits, &settings.backlogs, is_client);
+        outboxes.count_backlogs(limits, &settings.total_outbox_bytes, is_client);
     }
 
     /// Closes connections whose pending bytes exceed the limit, handling at least one. One message
@@ -88,8 +88,8 @@ impl Sessions {
     pub(super) fn close_overflowed(&mut self) {
         // Publishing the event for one closed connection may overflow another outbox.
         while let Some(slot) = self.router.outboxes.next_overflowed() {
-            if let Some(shelved) = self.router.outboxes.move_to_lossy_backlog(slot) {
-                self.note_drops(slot, shelved);
+            if let Some(progress) = self.router.outboxes.move_to_lossy_backlog(slot) {
+                self.record_drops(slot, progress);
                 if self.router.is_spent() {
                     return;
                 }
@@ -104,7 +104,7 @@ impl Sessions {
                 ),
                 _ => format!("Slow Consumer Detected: MaxPending of {max} Exceeded"),
             };
-            self.history.tally.slow_consumers_pending += u64::from(is_client);
+            self.history.counters.slow_consumers_pending += u64::from(is_client);
             self.close_slow(slot, &text, CloseReason::SlowConsumerPendingBytes);
             if self.router.is_spent() {
                 return;
@@ -113,43 +113,43 @@ impl Sessions {
     }
 
     /// Counts the messages that a slow consumer lost under a policy that keeps it connected.
-    fn note_drops(&mut self, slot: Slot, shelved: BacklogEntry) {
-        self.router.charge(price::OPERATION + shelved.steps);
-        self.router.counters.dropped_slow += shelved.dropped;
-        let is_first = self.router.outboxes.dropped(slot) == shelved.dropped;
+    fn record_drops(&mut self, slot: Slot, progress: BacklogProgress) {
+        self.router.charge(price::OPERATION + progress.steps);
+        self.router.counters.dropped_slow += progress.dropped;
+        let is_first_drop = self.router.outboxes.dropped(slot) == progress.dropped;
         if let Some(client) = self
             .slots
             .client_in(slot)
-            .filter(|_| shelved.dropped > 0 && is_first)
+            .filter(|_| progress.dropped > 0 && is_first_drop)
         {
             let line =
-                client.line("Not keeping up, so its slow consumer policy is dropping messages");
+                client.log_line("Not keeping up, so its slow consumer policy is dropping messages");
             self.log.add(Level::Warn, line);
         }
     }
 
     fn close_slow(&mut self, slot: Slot, text: &str, reason: CloseReason) {
         let id = self.slots.id_of(slot);
-        let freed = self.router.outboxes.pending(slot) / price::FREED_BYTES;
-        self.router.charge(price::SLOW_CONSUMER + freed);
+        let free_cost = self.router.outboxes.pending(slot) / price::FREED_BYTES;
+        self.router.charge(price::SLOW_CONSUMER + free_cost);
         let Some(client) = self.slots.client(id) else {
             self.close(id, reason);
             return;
         };
         let slow = SlowConsumer::new(client, reason, self.now, &self.router);
         let account = self.settings.accounts.name(slow.account);
-        for line in [text, &slow.told(account)] {
-            self.log.add(Level::Info, client.line(line));
+        for line in [text, &slow.log_text(account)] {
+            self.log.add(Level::Info, client.log_line(line));
         }
-        let ending = Ending {
+        let close_info = CloseInfo {
             reason,
-            slow: Some(&slow),
+            slow_consumer: Some(&slow),
         };
-        self.close_with(id, ending);
-        let remembered = &mut self.history.slow_consumers;
-        if remembered.len() >= REMEMBERED_MAX {
-            remembered.pop_front();
+        self.close_with(id, close_info);
+        let recent = &mut self.history.slow_consumers;
+        if recent.len() >= MAX_RECENT {
+            recent.pop_front();
         }
-        remembered.push_back(slow);
+        recent.push_back(slow);
     }
 }

@@ -10,42 +10,42 @@ use trunkline_base::log::Level;
 #[derive(Debug)]
 pub(super) struct Surplus {
     /// How many clients may stay.
-    clients_max: usize,
+    max_clients: usize,
     /// The next slot to scan for clients. `None` once the scan is complete.
-    list_from: Option<u32>,
+    scan_cursor: Option<u32>,
     /// Clients with their slots, the newest first.
-    listed: BinaryHeap<(ClientNumber, Slot)>,
+    candidates: BinaryHeap<(ClientNumber, Slot)>,
 }
 
 impl Surplus {
-    /// Returns `None` if there are no more than `clients_max` clients.
-    pub(super) fn new(clients_max: usize, sessions: &Sessions) -> Option<Surplus> {
-        let is_surplus = sessions.client_count() > clients_max;
-        is_surplus.then(|| Surplus {
-            clients_max,
-            list_from: Some(0),
-            listed: BinaryHeap::new(),
+    /// Returns `None` if there are no more than `max_clients` clients.
+    pub(super) fn new(max_clients: usize, sessions: &Sessions) -> Option<Surplus> {
+        let is_over_limit = sessions.client_count() > max_clients;
+        is_over_limit.then(|| Surplus {
+            max_clients,
+            scan_cursor: Some(0),
+            candidates: BinaryHeap::new(),
         })
     }
 
     /// Scans some more slots or, once the scan is complete, closes the newest client. Returns
     /// whether there is more to do.
-    pub(super) fn go_on(&mut self, sessions: &mut Sessions) -> bool {
-        if let Some(from) = self.list_from {
-            let listed = &mut self.listed;
-            self.list_from = sessions.for_some(from, |sessions, id| {
+    pub(super) fn run_slice(&mut self, sessions: &mut Sessions) -> bool {
+        if let Some(from) = self.scan_cursor {
+            let candidates = &mut self.candidates;
+            self.scan_cursor = sessions.visit_slots(from, |sessions, id| {
                 if let Some(client) = sessions.slots.client(id) {
-                    listed.push((client.number(), id.slot));
+                    candidates.push((client.number(), id.slot));
                 }
                 true
             });
             return true;
         }
-        if sessions.client_count() <= self.clients_max {
+        if sessions.client_count() <= self.max_clients {
             return false;
         }
         // Clients that connected after the scan were admitted under the new limit, and may stay.
-        let Some((number, slot)) = self.listed.pop() else {
+        let Some((number, slot)) = self.candidates.pop() else {
             return false;
         };
         let client = sessions.slots.client_in(slot);
@@ -63,7 +63,7 @@ impl Sessions {
     pub(super) fn close_over_connection_limit(&mut self, id: ConnectionId) {
         if let Some(client) = self.slots.client(id) {
             let text = "maximum connections exceeded";
-            let line = client.line(text);
+            let line = client.log_line(text);
             self.log
                 .add_rate_limited(self.now, Level::Error, text, line);
         }

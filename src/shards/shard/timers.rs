@@ -13,39 +13,39 @@ pub(super) struct Timers {
     /// Entries of deadline, slot and the slot's generation, earliest first.
     heap: BinaryHeap<Reverse<(Now, Slot, u32)>>,
     /// The time of each slot's current entry.
-    set_for: Vec<Now>,
+    deadlines: Vec<Now>,
 }
 
 impl Timers {
     /// Sets a session's timer. `Now::NEVER` cancels it.
     pub(super) fn set(&mut self, id: ConnectionId, at: Now) {
         let slot = id.slot.index();
-        if self.set_for.len() <= slot {
-            self.set_for.resize(slot + 1, Now::NEVER);
+        if self.deadlines.len() <= slot {
+            self.deadlines.resize(slot + 1, Now::NEVER);
         }
-        self.set_for[slot] = at;
+        self.deadlines[slot] = at;
         if at < Now::NEVER {
-            self.heap.push(Reverse((at, id.slot, id.reuse)));
+            self.heap.push(Reverse((at, id.slot, id.generation)));
         }
     }
 
     /// Sets a session's timer, unless it already fires at or before `at`.
     pub(super) fn set_earlier(&mut self, id: ConnectionId, at: Now) {
-        if at < self.set_for[id.slot.index()] {
+        if at < self.deadlines[id.slot.index()] {
             self.set(id, at);
         }
     }
 
     /// Pops an expired entry.
-    pub(super) fn next_due(&mut self, now: Now) -> Option<Due> {
-        let Reverse((at, slot, reuse)) = *self.heap.peek()?;
+    pub(super) fn next_due(&mut self, now: Now) -> Option<ExpiredTimer> {
+        let Reverse((at, slot, generation)) = *self.heap.peek()?;
         if at > now {
             return None;
         }
         self.heap.pop();
-        Some(Due {
-            id: ConnectionId { slot, reuse },
-            counts: self.set_for[slot.index()] == at,
+        Some(ExpiredTimer {
+            id: ConnectionId { slot, generation },
+            is_current: self.deadlines[slot.index()] == at,
         })
     }
 
@@ -57,8 +57,8 @@ impl Timers {
 
 /// An expired timer entry.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Due {
+pub(super) struct ExpiredTimer {
     pub(super) id: ConnectionId,
     /// The entry is still current: the timer has not been reset since.
-    pub(super) counts: bool,
+    pub(super) is_current: bool,
 }

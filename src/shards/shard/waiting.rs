@@ -14,7 +14,7 @@ use trunkline_routing::lanes::Pause;
 
 /// Queues of sessions, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct WaitQueues {
     /// Paused publishers, sorted by the end of their pause. Some may already have been resumed.
     paused: VecDeque<(Now, ConnectionId)>,
     /// Sessions that are *behind*: they have more work, and only lack budget to continue.
@@ -26,16 +26,16 @@ pub(super) struct Waiting {
     pub(super) links: LinkWork,
 }
 
-impl Waiting {
+impl WaitQueues {
     /// When the next pause ends.
     pub(super) fn pause_ends_at(&self) -> Option<Now> {
         self.paused.front().map(|(until, _)| *until)
     }
 
     /// Pops a session whose pause is over, with the time at which it ended.
-    pub(super) fn next_paused(&mut self, now: Now) -> Option<(Now, ConnectionId)> {
-        let is_over = self.pause_ends_at().is_some_and(|until| until <= now);
-        is_over.then(|| self.paused.pop_front()).flatten()
+    pub(super) fn next_expired_pause(&mut self, now: Now) -> Option<(Now, ConnectionId)> {
+        let has_ended = self.pause_ends_at().is_some_and(|until| until <= now);
+        has_ended.then(|| self.paused.pop_front()).flatten()
     }
 
     /// Whether any session only lacks budget to continue.
@@ -46,7 +46,7 @@ impl Waiting {
     /// Queues an ended session for the removal of its subscriptions. A link that is still moving is
     /// held until its move completes.
     pub(super) fn end_later(&mut self, session: Session) {
-        self.ending.extend(self.transit.keep_ended(session));
+        self.ending.extend(self.transit.keep_closed_link(session));
     }
 
     pub(super) fn next_ending(&mut self) -> Option<Session> {
@@ -61,8 +61,8 @@ impl Sessions {
         let Some(intake) = self.intake(id) else {
             return;
         };
-        if pause == Pause::Lifted {
-            if intake.is_held() {
+        if pause == Pause::Unthrottled {
+            if intake.is_throttled() {
                 // Queue the session instead of running it, since many throttles may be lifted at
                 // once.
                 intake.resume();
@@ -71,20 +71,20 @@ impl Sessions {
             }
             return;
         }
-        let has_begun = intake.pause(until);
-        let ends_anew = has_begun || pause != Pause::Short && intake.prolong_pause(until);
-        if pause == Pause::Held {
-            intake.hold();
+        let is_new_pause = intake.pause(until);
+        let has_new_deadline = is_new_pause || pause != Pause::Short && intake.extend_pause(until);
+        if pause == Pause::Throttled {
+            intake.mark_throttled();
         }
-        if ends_anew {
+        if has_new_deadline {
             let paused = &mut self.waiting.paused;
             paused.insert(
                 paused.partition_point(|(end, _)| *end <= until),
                 (until, id),
             );
         }
-        if has_begun {
-            self.history.tally.pauses += 1;
+        if is_new_pause {
+            self.history.counters.pauses += 1;
             set_read_interest(self, id, Effect::PauseReading);
         }
     }
@@ -92,13 +92,13 @@ impl Sessions {
     /// Ends a publisher's pause early, unless the publisher is being throttled.
     pub(super) fn resume(&mut self, id: ConnectionId) {
         let intake = self.intake(id);
-        if intake.is_some_and(|intake| intake.paused_until().is_some() && !intake.is_held()) {
-            self.go_on(id);
+        if intake.is_some_and(|intake| intake.paused_until().is_some() && !intake.is_throttled()) {
+            self.resume_session(id);
         }
     }
 
     /// Lets a session handle the input received during a pause.
-    pub(super) fn go_on(&mut self, id: ConnectionId) {
+    pub(super) fn resume_session(&mut self, id: ConnectionId) {
         self.step(id, |session, context| session.resume(context));
         self.resume_reading_if_open(id);
     }
@@ -131,7 +131,7 @@ impl Sessions {
     }
 
     /// Resumes the session that has waited longest.
-    pub(super) fn catch_up(&mut self) {
+    pub(super) fn resume_oldest(&mut self) {
         let Some(id) = self.waiting.behind.pop_front() else {
             return;
         };
@@ -140,7 +140,7 @@ impl Sessions {
             // A consumer may have requested a pause in the meantime. The session then resumes when
             // that pause ends.
             if intake.is_behind() {
-                self.go_on(id);
+                self.resume_session(id);
             }
         }
     }
@@ -152,8 +152,12 @@ impl Sessions {
 }
 
 /// Tells the driver to pause or resume reading from a connection, if it has a socket.
-fn set_read_interest(sessions: &mut Sessions, id: ConnectionId, what: fn(ConnectionId) -> Effect) {
+fn set_read_interest(
+    sessions: &mut Sessions,
+    id: ConnectionId,
+    effect: fn(ConnectionId) -> Effect,
+) {
     if !sessions.router.outboxes.is_sink(id.slot) {
-        sessions.effects.push(what(id));
+        sessions.effects.push(effect(id));
     }
 }

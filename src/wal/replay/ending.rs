@@ -16,56 +16,66 @@
 //! Killing the process never cuts a direct write between its batch and its end block. If it
 //! interrupts the next write, that write has left its batch header behind.
 
-use super::{File, Read};
-use crate::format::{EndBlock, Head, lower_half};
+use super::{FileInfo, WalFiles};
+use crate::format::{BatchHeader, EndBlock, lower_half};
 
 /// The verdict on the end of a WAL. The end block, if present, lists the streams of the one
 /// affected batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Ending<'a> {
-    Whole,
+pub(super) enum TailStatus<'a> {
+    Intact,
     Torn(Option<&'a EndBlock>),
     Damaged(Option<&'a EndBlock>),
 }
 
-impl Read {
+impl WalFiles {
     /// `page_cache` is the id of the page cache through which the files are read, or 0 if unknown.
-    pub(super) fn ending(&self, page_cache: u64, are_writes_direct: bool) -> Ending<'_> {
-        let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
-            return Ending::Whole;
+    pub(super) fn tail_status(&self, page_cache: u64, are_writes_direct: bool) -> TailStatus<'_> {
+        let Some(newest) = self.batches.values().next_back().map(|batch| batch.header) else {
+            return TailStatus::Intact;
         };
         // A batch is never started before the previous one is durable. So the header of a batch two
         // or more ahead proves that a durable batch is missing.
-        if !self.has_all_ends(newest) || self.begun.saturating_sub(newest.number) > 1 {
-            return Ending::Damaged(None);
+        if !self.has_complete_files(newest)
+            || self.highest_invalid.saturating_sub(newest.number) > 1
+        {
+            return TailStatus::Damaged(None);
         }
-        let Some(end) = (self.end_block.as_ref()).filter(|end| end.number >= newest.number) else {
-            let has_kept_power = page_cache != 0 && newest.page_cache == lower_half(page_cache);
-            let is_wiped = has_kept_power && are_writes_direct && self.begun <= newest.number;
+        let Some(end_block) =
+            (self.end_block.as_ref()).filter(|end_block| end_block.number >= newest.number)
+        else {
+            let is_same_boot = page_cache != 0 && newest.page_cache == lower_half(page_cache);
+            let is_end_block_destroyed =
+                is_same_boot && are_writes_direct && self.highest_invalid <= newest.number;
             return match newest.has_end_block {
-                true if is_wiped => Ending::Damaged(None),
-                true => Ending::Torn(None),
-                false => Ending::Whole,
+                true if is_end_block_destroyed => TailStatus::Damaged(None),
+                true => TailStatus::Torn(None),
+                false => TailStatus::Intact,
             };
         };
-        match end.number - newest.number {
-            0 => Ending::Whole,
-            1 if page_cache != 0 && end.page_cache == page_cache => Ending::Damaged(Some(end)),
-            1 => Ending::Torn(Some(end)),
-            _ => Ending::Damaged(None),
+        match end_block.number - newest.number {
+            0 => TailStatus::Intact,
+            1 if page_cache != 0 && end_block.page_cache == page_cache => {
+                TailStatus::Damaged(Some(end_block))
+            }
+            1 => TailStatus::Torn(Some(end_block)),
+            _ => TailStatus::Damaged(None),
         }
     }
 
     /// Whether all files that could contain a batch after the newest one are complete.
-    fn has_all_ends(&self, newest: Head) -> bool {
+    fn has_complete_files(&self, newest: BatchHeader) -> bool {
         // If a file has lost its leading magic bytes, its end block still shows what it contained.
-        let is_told = (self.end_block.as_ref()).is_some_and(|end| end.number > newest.number);
-        let has_head = |file: &&File| file.has_head || is_told || !newest.has_end_block;
-        let whole = self.files.iter().filter(|file| file.is_whole);
-        let slots = whole.filter(has_head).fold(0, |slots, file| {
+        let has_later_end_block =
+            (self.end_block.as_ref()).is_some_and(|end| end.number > newest.number);
+        let has_head =
+            |file: &&FileInfo| file.has_head || has_later_end_block || !newest.has_end_block;
+        let complete = self.files.iter().filter(|file| file.is_complete);
+        let slots = complete.filter(has_head).fold(0, |slots, file| {
             slots | 1_u64.wrapping_shl(file.name.slot.into())
         });
-        let is_cut = |file: &File| file.newest == newest.number && !file.is_whole;
-        newest.spares & !slots == 0 && !self.files.iter().any(is_cut)
+        let is_truncated =
+            |file: &FileInfo| file.newest_batch == newest.number && !file.is_complete;
+        newest.spares & !slots == 0 && !self.files.iter().any(is_truncated)
     }
 }

@@ -16,11 +16,11 @@ use crate::outputs::BLOCK;
 use crate::raft_update::{Entry, Member, Suspicion};
 use crate::settings::Cipher;
 use early_log::EarlyFiles;
-use ending::Ending;
-use members::{Histories, MissingBatches};
+use ending::TailStatus;
+use members::{MemberHistories, MissingBatches};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use stream_extents::Segments;
+use stream_extents::ExtentCollector;
 use trunkline_log::{FileNumber, StreamDirectory};
 
 /// The number of segment bytes before an extent that its anchor's checksum covers.
@@ -28,38 +28,38 @@ pub const ANCHOR_BYTES: u32 = 40;
 
 /// Reads the files of [`crate::DIRECTORY`] one by one, in any order.
 #[derive(Debug)]
-pub struct Reader {
-    marker: u64,
+pub struct ReplayReader {
+    applied_run: u64,
     cipher: Option<Arc<dyn Cipher>>,
     page_cache: u64,
     are_writes_direct: bool,
     /// Keyed by run and id.
-    wals: BTreeMap<(u64, u64), Read>,
-    old: Vec<(u64, Option<Member>)>,
+    wals: BTreeMap<(u64, u64), WalFiles>,
+    legacy_logs: Vec<(u64, Option<Member>)>,
 }
 
 /// The files of one WAL.
 #[derive(Debug, Default)]
-struct Read {
-    files: Vec<File>,
+struct WalFiles {
+    files: Vec<FileInfo>,
     batches: BTreeMap<u64, ParsedBatch>,
     /// The end block with the highest number.
     end_block: Option<EndBlock>,
     /// The highest number in the head of any invalid batch, or 0.
-    begun: u64,
+    highest_invalid: u64,
     /// The WAL is known to have had a durable batch.
     is_expected: bool,
     early: EarlyFiles,
 }
 
 #[derive(Debug)]
-struct File {
+struct FileInfo {
     name: FileName,
-    is_whole: bool,
+    is_complete: bool,
     /// The file starts with the magic bytes, as every blank or written file does.
     has_head: bool,
     /// The highest batch number in the file, or 0.
-    newest: u64,
+    newest_batch: u64,
 }
 
 /// A batch is encrypted, and the cipher is missing or has the wrong key.
@@ -72,8 +72,8 @@ pub struct Replay {
     /// The number of the run that is starting. The caller must make the extents durable in their
     /// segments, then store this number as the applied run, and only then start the WALs.
     pub run: u64,
-    /// The members, by stream. Each has [`crate::Receipt::FOUND`]. Remove those whose streams no
-    /// longer exist before calling [`Replay::inheritance`].
+    /// The members, by stream. Each has [`crate::Receipt::RECOVERED`]. Remove those whose streams
+    /// no longer exist before calling [`Replay::recovered_state`].
     pub members: BTreeMap<u64, Member>,
     /// Streams whose members may have lost a vote or an entry. If anything is left of such a
     /// member, it is in `members`, with [holes](Entry::HOLE).
@@ -87,7 +87,7 @@ pub struct Replay {
     /// Files that contain nothing that is needed. To free space, rename one to
     /// [`FileName::vacated`], make the rename durable, and truncate the file to zero bytes. A file
     /// that is simply removed counts as damage.
-    pub spare: Vec<FileName>,
+    pub unneeded_files: Vec<FileName>,
     /// Whether there are files of earlier runs, or Raft logs in an earlier format.
     pub has_files: bool,
     /// Whether those files contain records of any members, including ended or lost ones.
@@ -122,29 +122,29 @@ pub struct Damage {
     /// The streams that had records there, or `None` if that is unknown.
     pub streams: Option<Vec<u64>>,
     /// The streams that have commit batches or a `Forget` after the damage.
-    continued: BTreeSet<u64>,
+    continued_streams: BTreeSet<u64>,
 }
 
 /// The members with which the WAL of shard 0 starts, and whether there are files of earlier runs,
 /// which that WAL must remove.
 #[derive(Clone, Debug, Default)]
-pub struct Inheritance {
+pub struct RecoveredState {
     pub(crate) members: Vec<(u64, Member)>,
     pub(crate) has_files: bool,
     pub(crate) has_members: bool,
 }
 
-impl Reader {
+impl ReplayReader {
     /// `applied_run` is the last [`Replay::run`] that was stored, or 0. The extents of earlier runs
     /// are already in their segments.
-    pub fn new(marker: u64, cipher: Option<Arc<dyn Cipher>>) -> Reader {
-        Reader {
-            marker,
+    pub fn new(applied_run: u64, cipher: Option<Arc<dyn Cipher>>) -> ReplayReader {
+        ReplayReader {
+            applied_run,
             cipher,
             page_cache: 0,
             are_writes_direct: false,
             wals: BTreeMap::new(),
-            old: Vec::new(),
+            legacy_logs: Vec::new(),
         }
     }
 
@@ -157,109 +157,124 @@ impl Reader {
 
     /// Declares that batches bypass the page cache, so that killing the process cannot cut them at
     /// a page boundary.
-    pub fn note_direct_writes(&mut self) {
+    pub fn assume_direct_writes(&mut self) {
         self.are_writes_direct = true;
     }
 
     /// Adds the contents of a file. Pass zeros for blocks that cannot be read.
     pub fn add_file(&mut self, name: FileName, bytes: &[u8]) -> Result<(), WrongKey> {
-        let read = self.wals.entry((name.run, name.wal)).or_default();
+        let wal_files = self.wals.entry((name.run, name.wal_id)).or_default();
         if name.is_early_log() {
-            return read.early.add_log(name, bytes, self.cipher.as_deref());
+            return wal_files.early.add_log(name, bytes, self.cipher.as_deref());
         }
         if name.is_marks() {
-            read.early.add_marks(bytes);
+            wal_files.early.add_marks(bytes);
             return Ok(());
         }
-        let mut at = 0;
-        let mut newest = 0;
-        let is_whole = bytes.len() as u64 >= name.bytes();
+        let mut offset = 0;
+        let mut newest_batch = 0;
+        let is_complete = bytes.len() as u64 >= name.bytes();
         let has_head = name.kib == 0 || bytes.starts_with(&BLANK_FILE_HEAD);
         let bytes = if name.kib == 0 { &[] } else { bytes };
-        while at < bytes.len() {
-            let Some(mut found) = ParsedBatch::at(&bytes[at..], name.wal) else {
-                let end_blocks = [read.end_block.take(), EndBlock::at(&bytes[at..], name.wal)];
-                read.end_block = end_blocks.into_iter().flatten().max_by_key(|it| it.number);
-                read.begun = read
-                    .begun
-                    .max(number_at(&bytes[at..], name.wal).unwrap_or(0));
-                at += BLOCK;
+        while offset < bytes.len() {
+            let Some(mut batch) = ParsedBatch::parse(&bytes[offset..], name.wal_id) else {
+                let end_blocks = [
+                    wal_files.end_block.take(),
+                    EndBlock::parse(&bytes[offset..], name.wal_id),
+                ];
+                wal_files.end_block = end_blocks.into_iter().flatten().max_by_key(|it| it.number);
+                wal_files.highest_invalid = wal_files
+                    .highest_invalid
+                    .max(number_at(&bytes[offset..], name.wal_id).unwrap_or(0));
+                offset += BLOCK;
                 continue;
             };
-            if !found.decrypt(name.wal, self.cipher.as_deref()) {
+            if !batch.decrypt(name.wal_id, self.cipher.as_deref()) {
                 return Err(WrongKey);
             }
-            at += found.blocks() * BLOCK;
-            newest = newest.max(found.head.number);
-            read.batches.insert(found.head.number, found);
+            offset += batch.blocks() * BLOCK;
+            newest_batch = newest_batch.max(batch.header.number);
+            wal_files.batches.insert(batch.header.number, batch);
         }
-        read.files.push(File {
+        wal_files.files.push(FileInfo {
             name,
-            is_whole,
+            is_complete,
             has_head,
-            newest,
+            newest_batch,
         });
         Ok(())
     }
 
     /// Declares that this WAL has had a durable batch. If its files contain none, they are damaged.
-    pub fn expect(&mut self, run: u64, wal: u64) {
+    pub fn expect_wal(&mut self, run: u64, wal: u64) {
         self.wals.entry((run, wal)).or_default().is_expected = true;
     }
 
     /// Adds a Raft log in an earlier format, or `None` for a damaged one. It is used unless a WAL
     /// has something newer.
-    pub fn add_old(&mut self, stream: u64, member: Option<Member>) {
-        self.old.push((stream, member));
+    pub fn add_legacy(&mut self, stream: u64, member: Option<Member>) {
+        self.legacy_logs.push((stream, member));
     }
 
     pub fn finish(self) -> Replay {
-        let runs = || self.wals.iter().map(|((run, _), read)| (*run, read));
-        let supersedes = |read: &Read| read.batches.values().any(|it| it.head.supersedes);
-        let superseding = runs().filter(|(_, read)| supersedes(read));
+        let runs = || {
+            self.wals
+                .iter()
+                .map(|((run, _), wal_files)| (*run, wal_files))
+        };
+        let supersedes =
+            |wal_files: &WalFiles| wal_files.batches.values().any(|it| it.header.supersedes);
+        let superseding = runs().filter(|(_, wal_files)| supersedes(wal_files));
         let first_run = superseding.map(|(run, _)| run).max().unwrap_or(0);
-        let last_run = runs().map(|(run, _)| run).fold(self.marker, u64::max);
+        let last_run = runs().map(|(run, _)| run).fold(self.applied_run, u64::max);
         let mut replay = Replay {
             run: last_run.saturating_add(1),
-            has_files: !(self.wals.is_empty() && self.old.is_empty()),
+            has_files: !(self.wals.is_empty() && self.legacy_logs.is_empty()),
             ..Replay::default()
         };
-        let mut histories = Histories::default();
+        let mut histories = MemberHistories::default();
         if first_run == 0 {
-            for (stream, member) in &self.old {
-                histories.add_old(*stream, member.as_ref());
+            for (stream, member) in &self.legacy_logs {
+                histories.add_legacy(*stream, member.as_ref());
             }
         }
-        for (&(run, wal), read) in &self.wals {
+        for (&(run, wal), wal_files) in &self.wals {
             if run < first_run {
-                replay.spare.extend(read.files.iter().map(|file| file.name));
+                replay
+                    .unneeded_files
+                    .extend(wal_files.files.iter().map(|file| file.name));
                 continue;
             }
-            let mut segments = Segments::default();
-            let ending = read.ending(self.page_cache, self.are_writes_direct);
-            let damage = read.replay(run, wal, ending, &mut histories, &mut segments);
+            let mut extents = ExtentCollector::default();
+            let tail_status = wal_files.tail_status(self.page_cache, self.are_writes_direct);
+            let damage = wal_files.replay(run, wal, tail_status, &mut histories, &mut extents);
             // Vacating a file of a damaged or torn WAL could hide that from the next startup.
-            if damage.is_empty() && matches!(ending, Ending::Whole) {
-                let oldest = read
+            if damage.is_empty() && matches!(tail_status, TailStatus::Intact) {
+                let oldest = wal_files
                     .batches
                     .values()
                     .next_back()
-                    .map_or(1, |it| it.head.oldest);
-                let spare = read.files.iter().filter(|file| file.newest < oldest);
-                replay.spare.extend(spare.map(|file| file.name));
+                    .map_or(1, |it| it.header.oldest);
+                let unneeded = wal_files
+                    .files
+                    .iter()
+                    .filter(|file| file.newest_batch < oldest);
+                replay.unneeded_files.extend(unneeded.map(|file| file.name));
             }
             // The startup that stored the applied run has already handled the earlier runs.
-            if run >= self.marker {
+            if run >= self.applied_run {
                 replay.damage.extend(damage);
-                replay.suspect.extend(read.early.suspects(self.page_cache));
-                segments.finish(&mut replay.extents);
+                replay
+                    .suspect
+                    .extend(wal_files.early.suspect_streams(self.page_cache));
+                extents.finish(&mut replay.extents);
             }
         }
-        replay.spare.retain(|name| name.kib > 0);
+        replay.unneeded_files.retain(|name| name.kib > 0);
         let open_ended = histories.finish(&mut replay);
-        for (_, read) in runs().filter(|(run, _)| *run >= first_run) {
-            read.early.extend(&mut replay.members);
-            for stream in read.early.suspects(self.page_cache) {
+        for (_, wal_files) in runs().filter(|(run, _)| *run >= first_run) {
+            wal_files.early.extend_members(&mut replay.members);
+            for stream in wal_files.early.suspect_streams(self.page_cache) {
                 if let Some(member) = replay.members.get_mut(stream) {
                     member.state.suspicion = Suspicion::Unflushed;
                 }
@@ -282,63 +297,65 @@ impl Reader {
     }
 }
 
-impl Read {
+impl WalFiles {
     /// Passes the valid records to `histories` and `extents`, and returns the damage.
     fn replay<'a>(
         &'a self,
         run: u64,
         wal: u64,
-        ending: Ending<'_>,
-        histories: &mut Histories<'a>,
-        segments: &mut Segments<'a>,
+        tail_status: TailStatus<'_>,
+        histories: &mut MemberHistories<'a>,
+        extents: &mut ExtentCollector<'a>,
     ) -> Vec<Damage> {
-        let missing = |before, stamp, is_torn| MissingBatches {
+        let missing_batches = |next_present, stamp_of, is_torn| MissingBatches {
             wal,
-            before,
-            run_and_stamp: (run, stamp),
+            next_present,
+            run_and_stamp: (run, stamp_of),
             is_torn,
         };
-        let hit = |histories: &mut Histories<'a>, before, stamp, keys: Option<&[Key]>| {
-            histories.hit(missing(before, stamp, false), keys);
-            let streams = keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
-            let has_streams = streams.as_ref().is_none_or(|streams| !streams.is_empty());
-            let continued = BTreeSet::new();
-            has_streams.then_some(Damage {
-                run,
-                wal,
-                streams,
-                continued,
-            })
-        };
+        let report_gap =
+            |histories: &mut MemberHistories<'a>, next_present, stamp_of, keys: Option<&[Key]>| {
+                histories.add_gap(missing_batches(next_present, stamp_of, false), keys);
+                let streams =
+                    keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
+                let has_streams = streams.as_ref().is_none_or(|streams| !streams.is_empty());
+                let continued_streams = BTreeSet::new();
+                has_streams.then_some(Damage {
+                    run,
+                    wal,
+                    streams,
+                    continued_streams,
+                })
+            };
         let mut damage = Vec::new();
-        let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
+        let Some(newest) = self.batches.values().next_back().map(|batch| batch.header) else {
             // A file only gets its name once it is complete, so a short file is damage.
-            if self.is_expected || self.files.iter().any(|file| !file.is_whole) {
-                damage.extend(hit(histories, u64::MAX, u64::MAX, None));
+            if self.is_expected || self.files.iter().any(|file| !file.is_complete) {
+                damage.extend(report_gap(histories, u64::MAX, u64::MAX, None));
             }
             return damage;
         };
-        let mut expected = newest.oldest;
+        let mut expected_number = newest.oldest;
         let mut forgotten_in = BTreeMap::new();
-        for (&number, found) in self.batches.range(newest.oldest..) {
-            let Some(content) = found.content() else {
+        for (&number, batch) in self.batches.range(newest.oldest..) {
+            let Some(content) = batch.content() else {
                 continue;
             };
-            if number > expected {
-                let keys = (number == expected + 1).then_some(&content.previous[..]);
-                damage.extend(hit(histories, number, found.head.stamp, keys));
+            if number > expected_number {
+                let keys = (number == expected_number + 1).then_some(&content.previous_keys[..]);
+                damage.extend(report_gap(histories, number, batch.header.stamp, keys));
             }
-            expected = number + 1;
+            expected_number = number + 1;
             for (stream, record) in content.records {
                 match record {
                     Record::Commits { .. } | Record::Forget => {
                         for earlier in &mut damage {
-                            earlier.continued.insert(stream);
+                            earlier.continued_streams.insert(stream);
                         }
                         if matches!(record, Record::Forget) {
                             forgotten_in.insert(stream, number);
                         }
-                        segments.add(stream, record);
+                        extents.add(stream, record);
                     }
                     _ => histories.add(stream, (run, wal, number), record),
                 }
@@ -346,26 +363,26 @@ impl Read {
         }
         // An early log record is treated as if it were at the start of the following WAL batch.
         for (next, stream, record) in self.early.records() {
-            let counts = next >= newest.oldest && forgotten_in.get(&stream) < Some(&next);
-            if counts && matches!(record, Record::Commits { .. }) {
-                segments.add(stream, record);
+            let is_valid = next >= newest.oldest && forgotten_in.get(&stream) < Some(&next);
+            if is_valid && matches!(record, Record::Commits { .. }) {
+                extents.add(stream, record);
             }
         }
-        let ending = if expected <= newest.number || self.early.has_damaged_marks {
-            Ending::Damaged(None)
+        let tail_status = if expected_number <= newest.number || self.early.has_damaged_marks {
+            TailStatus::Damaged(None)
         } else {
-            ending
+            tail_status
         };
-        let stamp = |last: Option<&EndBlock>| last.map_or(u64::MAX, |it| it.stamp);
-        match ending {
-            Ending::Whole => {}
-            Ending::Torn(last) => {
+        let stamp_of = |last: Option<&EndBlock>| last.map_or(u64::MAX, |it| it.stamp);
+        match tail_status {
+            TailStatus::Intact => {}
+            TailStatus::Torn(last) => {
                 let keys = last.map(|it| &it.keys[..]);
-                histories.hit(missing(u64::MAX, stamp(last), true), keys);
+                histories.add_gap(missing_batches(u64::MAX, stamp_of(last), true), keys);
             }
-            Ending::Damaged(last) => {
+            TailStatus::Damaged(last) => {
                 let keys = last.map(|it| &it.keys[..]);
-                damage.extend(hit(histories, u64::MAX, stamp(last), keys));
+                damage.extend(report_gap(histories, u64::MAX, stamp_of(last), keys));
             }
         }
         damage
@@ -374,9 +391,9 @@ impl Read {
 
 impl Replay {
     /// The argument to [`crate::Wal::new`] for shard 0. It shares the entries' data with `self`.
-    pub fn inheritance(&self) -> Inheritance {
+    pub fn recovered_state(&self) -> RecoveredState {
         let members = self.members.iter();
-        Inheritance {
+        RecoveredState {
             members: members.map(|(stream, it)| (*stream, it.clone())).collect(),
             has_files: self.has_files,
             has_members: self.has_members || !self.members.is_empty(),
@@ -386,7 +403,7 @@ impl Replay {
 
 impl Anchor {
     /// Whether `before` equals the bytes that preceded the extent when it was written.
-    pub fn follows(self, before: &[u8]) -> bool {
+    pub fn matches(self, before: &[u8]) -> bool {
         before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
     }
 }
@@ -394,9 +411,9 @@ impl Anchor {
 impl Damage {
     /// Whether a stream's last commit batches may be lost. Its log cannot detect that itself,
     /// whereas it does detect a gap before later batches.
-    pub fn may_cut(&self, stream: u64) -> bool {
-        let is_hit = self.streams.as_ref().is_none_or(|it| it.contains(&stream));
-        is_hit && !self.continued.contains(&stream)
+    pub fn may_have_truncated(&self, stream: u64) -> bool {
+        let is_affected = self.streams.as_ref().is_none_or(|it| it.contains(&stream));
+        is_affected && !self.continued_streams.contains(&stream)
     }
 }
 

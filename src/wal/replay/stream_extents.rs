@@ -5,25 +5,25 @@ use super::{Anchor, Extent};
 use crate::format::Record;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_base::codec::Take;
+use trunkline_base::codec::Decode;
 use trunkline_base::cold::SortCold;
 use trunkline_log::{FileNumber, StreamDirectory};
 
 /// Each stream's records since its last `Forget`.
 #[derive(Debug, Default)]
-pub(super) struct Segments<'a>(BTreeMap<u64, Vec<Piece<'a>>>);
+pub(super) struct ExtentCollector<'a>(BTreeMap<u64, Vec<Chunk<'a>>>);
 
 #[derive(Debug)]
-struct Piece<'a> {
+struct Chunk<'a> {
     label: &'a [u8],
     offset: u32,
     anchor: Anchor,
     data: &'a [u8],
 }
 
-impl<'a> Segments<'a> {
+impl<'a> ExtentCollector<'a> {
     pub(super) fn add(&mut self, stream: u64, record: Record<'a>) {
-        let pieces = self.0.entry(stream).or_default();
+        let chunks = self.0.entry(stream).or_default();
         match record {
             Record::Commits {
                 label,
@@ -31,23 +31,23 @@ impl<'a> Segments<'a> {
                 identity,
                 checksum,
                 data,
-            } => pieces.push(Piece {
+            } => chunks.push(Chunk {
                 label,
                 offset,
                 anchor: Anchor { identity, checksum },
                 data,
             }),
             // A `Forget` record invalidates the stream's earlier chunks.
-            _ => pieces.clear(),
+            _ => chunks.clear(),
         }
     }
 
     pub(super) fn finish(self, extents: &mut Vec<Extent>) {
-        for (stream, mut pieces) in self.0 {
-            pieces.sort_cold_by_key(|piece| (piece.label, piece.offset));
-            for pieces in pieces.chunk_by(|a, b| a.label == b.label) {
-                if let Some((directory, file)) = read_label(stream, pieces[0].label) {
-                    join(&Arc::new(directory), file, pieces, extents);
+        for (stream, mut chunks) in self.0 {
+            chunks.sort_cold_by_key(|chunk| (chunk.label, chunk.offset));
+            for chunks in chunks.chunk_by(|a, b| a.label == b.label) {
+                if let Some((directory, file)) = read_label(stream, chunks[0].label) {
+                    merge_into_extents(&Arc::new(directory), file, chunks, extents);
                 }
             }
         }
@@ -56,42 +56,42 @@ impl<'a> Segments<'a> {
 
 /// Merges overlapping or adjacent chunks into extents. Bytes that were written to the WAL twice are
 /// identical.
-fn join(
+fn merge_into_extents(
     directory: &Arc<StreamDirectory>,
     file: FileNumber,
-    pieces: &[Piece<'_>],
+    chunks: &[Chunk<'_>],
     extents: &mut Vec<Extent>,
 ) {
-    let first = extents.len();
-    for piece in pieces {
-        if let Some(last) = extents[first..].last_mut()
-            && let Some(known) = last
+    let first_new = extents.len();
+    for chunk in chunks {
+        if let Some(last) = extents[first_new..].last_mut()
+            && let Some(overlap) = last
                 .data
                 .len()
-                .checked_sub((piece.offset - last.offset) as usize)
+                .checked_sub((chunk.offset - last.offset) as usize)
         {
             last.data
-                .extend(piece.data.get(known..).unwrap_or_default());
+                .extend(chunk.data.get(overlap..).unwrap_or_default());
             continue;
         }
         extents.push(Extent {
             directory: Arc::clone(directory),
             file,
-            offset: piece.offset,
-            anchor: piece.anchor,
-            data: piece.data.to_vec(),
+            offset: chunk.offset,
+            anchor: chunk.anchor,
+            data: chunk.data.to_vec(),
         });
     }
 }
 
 /// Decodes a label, which names a segment by its account, stream and file.
 fn read_label(number: u64, mut label: &[u8]) -> Option<(StreamDirectory, FileNumber)> {
-    let mut name = || str::from_utf8(label.string()?).ok();
+    let mut next_name = || str::from_utf8(label.take_string()?).ok();
     let directory = StreamDirectory {
-        account: name()?.to_owned(),
-        stream: name()?.to_owned(),
+        account: next_name()?.to_owned(),
+        stream: next_name()?.to_owned(),
         number,
     };
-    let file = FileNumber::parse(name()?).filter(|file| file.is_segment())?;
+    let file = FileNumber::parse(next_name()?).filter(|file| file.is_segment())?;
     Some((directory, file))
 }

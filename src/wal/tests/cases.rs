@@ -2,8 +2,8 @@
 
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
-use crate::testing::Job;
-use crate::{Chore, FileName, Reader, WrongKey};
+use crate::testing::DiskJob;
+use crate::{FileName, ReplayReader, WalJob, WrongKey};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -20,7 +20,7 @@ fn busy() -> World {
 #[test]
 fn a_name_names_its_file() {
     let name = FileName::parse("3-00000000000000ab-63-256").unwrap();
-    assert_eq!((name.run, name.wal, name.bytes()), (3, 0xab, 256 << 10));
+    assert_eq!((name.run, name.wal_id, name.bytes()), (3, 0xab, 256 << 10));
     for text in [
         "3-ab-1-256",
         "3-00000000000000ab-66-256",
@@ -46,12 +46,12 @@ fn the_updates_of_a_turn_share_a_write_and_a_stored_base_needs_none() {
     let mut world = World::new(1, 1, |_| {});
     world.append(0, 10);
     world.come_to_rest();
-    let before = world.wals[0].figures().batches;
+    let before = world.wals[0].metrics().batches;
     (0..20).for_each(|voter| drop(world.append(voter, 10)));
     world.settle();
     world.voter(0, |it| it.store(0, 0, false));
     world.settle();
-    assert_eq!(world.wals[0].figures().batches, before + 1);
+    assert_eq!(world.wals[0].metrics().batches, before + 1);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn deferred_commit_batches_reach_their_segment_in_one_write() {
         (stream.acknowledged.len(), stream.segment.len())
     };
     assert_eq!(lengths(&world), (600, 100));
-    assert_eq!(world.wals[0].figures().behind_bytes, 500);
+    assert_eq!(world.wals[0].metrics().write_behind_bytes, 500);
     // A large commit batch writes the pending bytes along with its own.
     let done = world.done;
     world.commit(PLAIN, 40_000);
@@ -141,7 +141,7 @@ fn a_failing_wal_tells_members_and_lets_commit_batches_go_to_their_segments() {
         world.commit(PLAIN, 100);
         world.wait(3 * SECOND);
     }
-    assert!(world.voters[&0].has_fault && world.wals[0].fault().is_some());
+    assert!(world.voters[&0].has_fault && world.wals[0].write_error().is_some());
     assert_eq!(world.streams[&PLAIN].acknowledged.len(), 300);
     world.disk.files = files;
     world.disk.bytes_max = None;
@@ -270,7 +270,7 @@ fn erasing_much() -> World {
 fn files_are_zeroed_one_at_a_time() {
     let mut world = erasing_much();
     let mut zeroed = 0;
-    let is_zero = |task: &Task| matches!(task, Task::Job(Job::Chore(_, Chore::Zero { .. })));
+    let is_zero = |task: &Task| matches!(task, Task::Job(DiskJob::Job(_, WalJob::Zero { .. })));
     world.turn();
     while !world.tasks.is_empty() {
         assert!(world.tasks.iter().filter(|it| is_zero(&it.1)).count() <= 1);
@@ -318,7 +318,7 @@ fn an_end_outlives_the_state_in_a_stalled_wal() {
         world.voter(1, |it| it.store(1, 0, false));
         world.turn();
         let is_due = |(shard, task): &(usize, Task)| {
-            *shard == 1 || !matches!(task, Task::Job(Job::Write(_)))
+            *shard == 1 || !matches!(task, Task::Job(DiskJob::Write(_)))
         };
         while let Some(place) = world.tasks.iter().position(is_due) {
             world.work_on(place);
@@ -366,10 +366,10 @@ fn old_raft_logs_count_until_they_are_superseded() {
     world.append(0, 100);
     let old = world.voters[&0].member.clone();
     let replay = |world: &World| {
-        let mut reader = Reader::new(world.disk.marker, None);
-        reader.add_old(0, old.clone());
-        reader.add_old(1, old.clone());
-        reader.add_old(2, None);
+        let mut reader = ReplayReader::new(world.disk.applied_run, None);
+        reader.add_legacy(0, old.clone());
+        reader.add_legacy(1, old.clone());
+        reader.add_legacy(2, None);
         for (name, bytes) in &world.disk.files {
             reader.add_file(*name, bytes).unwrap();
         }
@@ -418,9 +418,9 @@ fn files_grow_with_the_count_of_streams_that_they_hurry() {
 fn files_do_not_grow_into_the_last_room_of_a_disk() {
     let mut world = World::new(1, 1, |settings| {
         settings.bytes_max = 128 << 20;
-        settings.wals = 16;
+        settings.wal_count = 16;
     });
-    world.wals[0].set_disk_room(64 << 20);
+    world.wals[0].set_free_space(64 << 20);
     for round in 0..1500 {
         trickle(&mut world, 4, round);
         world.settle();
@@ -433,7 +433,7 @@ fn batches_do_not_wait_for_a_larger_file() {
     let mut world = World::new(1, 1, |settings| settings.bytes_max = 128 << 20);
     world.append(0, 100);
     world.settle();
-    let is_quick = |(_, task): &(usize, Task)| matches!(task, Task::Job(Job::Write(_)));
+    let is_quick = |(_, task): &(usize, Task)| matches!(task, Task::Job(DiskJob::Write(_)));
     for round in 0..100 {
         trickle(&mut world, 1, round);
         world.turn();

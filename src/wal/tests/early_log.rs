@@ -2,7 +2,7 @@
 
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
-use crate::testing::Job;
+use crate::testing::DiskJob;
 use bytes::Bytes;
 use std::time::Duration;
 use trunkline_log::{FileError, FileOp, FileResult, WRITTEN_EARLY};
@@ -21,8 +21,7 @@ fn marked() -> World {
 /// Completes only the writes to the page cache. Returns whether the commit batch is then done.
 fn is_done_without_flush(world: &mut World) -> bool {
     world.turn();
-    let is_early =
-        |it: &(usize, Task)| matches!(&it.1, Task::Job(Job::Write(it)) if it.file.is_early_log());
+    let is_early = |it: &(usize, Task)| matches!(&it.1, Task::Job(DiskJob::Write(it)) if it.file.is_early_log());
     if let Some(place) = world.tasks.iter().position(is_early) {
         world.work_on(place);
         world.turn();
@@ -94,7 +93,7 @@ fn begin_burst(world: &mut World) -> [FileOp; 2] {
 }
 
 fn report(world: &mut World, order: &FileOp, mut result: FileResult) -> FileResult {
-    world.wals[0].file_done(PLAIN, order.ticket, &mut result, world.now);
+    world.wals[0].handle_file_result(PLAIN, order.ticket, &mut result, world.now);
     world.settle();
     result
 }
@@ -113,7 +112,7 @@ fn suspicions(world: &mut World) -> [bool; 2] {
 fn a_burst_keeps_its_mark_until_it_is_flushed() {
     let mut world = marked();
     let [write, flush] = begin_burst(&mut world);
-    assert!(write.is_early);
+    assert!(write.reports_early);
     assert_eq!(
         report(&mut world, &write, Ok(Bytes::new())),
         Ok(WRITTEN_EARLY)
@@ -137,7 +136,7 @@ fn after_the_failed_flush_of_a_burst_even_a_clean_stop_leaves_the_stream_suspect
         Ok(WRITTEN_EARLY)
     );
     assert!(report(&mut world, &flush, Err(FileError::Failed)).is_err());
-    assert!(!world.wals[0].leave(PLAIN, PLAIN, world.now));
+    assert!(!world.wals[0].detach_stream(PLAIN, PLAIN, world.now));
     world.wals[0].stop(world.now);
     world.settle();
     assert!(world.wals[0].is_stopped());
@@ -149,7 +148,7 @@ fn a_burst_waits_for_its_flush_without_a_mark() {
     let mut world = marked();
     world.wait(Duration::from_secs(120));
     let [write, _] = begin_burst(&mut world);
-    assert!(!write.is_early);
+    assert!(!write.reports_early);
     assert_eq!(
         report(&mut world, &write, Ok(Bytes::new())),
         Ok(Bytes::new())
@@ -161,7 +160,7 @@ fn a_burst_waits_for_its_flush_if_the_marks_go_during_its_write() {
     let mut world = marked();
     let [write, _] = begin_burst(&mut world);
     world.wait(Duration::from_secs(120));
-    assert!(write.is_early);
+    assert!(write.reports_early);
     assert_eq!(
         report(&mut world, &write, Ok(Bytes::new())),
         Ok(Bytes::new())
@@ -176,5 +175,5 @@ fn a_stream_with_nothing_but_bursts_is_answered_early() {
         world.commit(PLAIN, 300 << 10);
         world.settle();
     }
-    assert!(begin_burst(&mut world)[0].is_early);
+    assert!(begin_burst(&mut world)[0].reports_early);
 }

@@ -1,10 +1,10 @@
 //! Models of the WAL's owners: what they have submitted, and what they may find after a crash.
 
-use crate::{Change, Entry, Member, Receipt, State, Update};
+use crate::{Entry, Member, MemberChange, MemberState, MemberUpdate, Receipt};
 use bytes::Bytes;
 use std::sync::Arc;
 use trunkline_base::rng::Rng;
-use trunkline_log::{FileNumber, FileOp, Log, StreamDirectory, Ticket, Work};
+use trunkline_log::{FileNumber, FileOp, FileOpKind, Log, StreamDirectory, Ticket};
 
 /// A Raft member.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ pub(super) fn tickets() -> Vec<Ticket> {
     let mut orders = Vec::new();
     log.put_state(b".", b"{}");
     log.flush();
-    log.take_orders(&mut orders);
+    log.take_requests(&mut orders);
     orders.iter().take(2).map(|order| order.ticket).collect()
 }
 
@@ -79,10 +79,10 @@ impl Voter {
         self.durable == self.number
     }
 
-    fn update(&mut self, stream: u64, change: Change) -> Update {
-        self.number += u64::from(!matches!(change, Change::Stored { .. }));
+    fn update(&mut self, stream: u64, change: MemberChange) -> MemberUpdate {
+        self.number += u64::from(!matches!(change, MemberChange::Stored { .. }));
         self.possible.push((self.number, self.member.clone()));
-        Update {
+        MemberUpdate {
             stream,
             number: self.number,
             change,
@@ -98,14 +98,19 @@ impl Voter {
     }
 
     /// Appends entries, replacing the last `replaced` ones.
-    pub(super) fn append(&mut self, stream: u64, replaced: usize, data: Vec<Bytes>) -> Update {
+    pub(super) fn append(
+        &mut self,
+        stream: u64,
+        replaced: usize,
+        data: Vec<Bytes>,
+    ) -> MemberUpdate {
         let is_whole = self.member.is_none() || std::mem::take(&mut self.must_be_whole);
         let number = self.number;
         let member = self.member.get_or_insert_with(|| Member {
-            state: State {
+            state: MemberState {
                 member: number + 1,
                 term: 1,
-                ..State::default()
+                ..MemberState::default()
             },
             entries: Vec::new(),
         });
@@ -119,12 +124,12 @@ impl Voter {
         let entries: Vec<Entry> = data.into_iter().map(|data| Entry { term, data }).collect();
         member.entries.extend(entries.iter().cloned());
         let change = if is_whole {
-            Change::Whole {
+            MemberChange::Replace {
                 member: member.clone(),
-                earlier: self.receipt,
+                previous: self.receipt,
             }
         } else {
-            Change::Append {
+            MemberChange::Append {
                 state: member.state.clone(),
                 after: member.state.base.0 + kept as u64,
                 entries,
@@ -136,7 +141,7 @@ impl Voter {
     }
 
     /// Stores all entries except the last `left`.
-    pub(super) fn store(&mut self, stream: u64, left: usize, erases: bool) -> Option<Update> {
+    pub(super) fn store(&mut self, stream: u64, left: usize, erases: bool) -> Option<MemberUpdate> {
         let member = self.member.as_mut().filter(|_| !self.must_be_whole)?;
         let count = member.entries.len().saturating_sub(left);
         for entry in member.entries.drain(..count) {
@@ -146,13 +151,13 @@ impl Voter {
         let base = member.state.base;
         let head = member.state.head.clone();
         self.is_asked = false;
-        Some(self.update(stream, Change::Stored { base, head, erases }))
+        Some(self.update(stream, MemberChange::Stored { base, head, erases }))
     }
 
-    pub(super) fn end(&mut self, stream: u64) -> Update {
+    pub(super) fn end(&mut self, stream: u64) -> MemberUpdate {
         self.member = None;
-        let earlier = self.receipt;
-        self.update(stream, Change::End { earlier })
+        let previous = self.receipt;
+        self.update(stream, MemberChange::End { previous })
     }
 }
 
@@ -160,32 +165,32 @@ impl Stream {
     pub(super) fn orders(&self, number: u64, tickets: &[Ticket]) -> Vec<FileOp> {
         let end = u32::try_from(self.acknowledged.len()).unwrap();
         let write = |offset, bytes| {
-            let pieces = vec![bytes];
-            vec![Work::Write { offset, pieces }, Work::Sync]
+            let chunks = vec![bytes];
+            vec![FileOpKind::Write { offset, chunks }, FileOpKind::Sync]
         };
         let works = match self.doing.clone().unwrap() {
             Doing::Commit(bytes) => write(end, bytes),
             Doing::Erase(range) => {
                 write(range.start.try_into().unwrap(), vec![0; range.len()].into())
             }
-            Doing::Read => vec![Work::Read {
+            Doing::Read => vec![FileOpKind::Read {
                 offset: 0,
                 bytes: end,
             }],
-            Doing::Truncate => vec![Work::Truncate { bytes: end }],
-            Doing::Remove => vec![Work::RemoveStream],
+            Doing::Truncate => vec![FileOpKind::Truncate { bytes: end }],
+            Doing::Remove => vec![FileOpKind::RemoveStream],
             Doing::Leave => Vec::new(),
         };
         let count = works.len();
-        let order = |(place, work)| FileOp {
+        let order = |(place, kind)| FileOp {
             ticket: tickets[2 - count + place],
             directory: directory(number),
             file: FileNumber::FIRST,
-            work,
+            kind,
             is_linked: place + 1 < count,
-            can_wait: false,
+            is_low_priority: false,
             is_append: matches!(self.doing, Some(Doing::Commit(_))),
-            is_early: false,
+            reports_early: false,
         };
         works.into_iter().enumerate().map(order).collect()
     }

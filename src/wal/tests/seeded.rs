@@ -117,7 +117,7 @@ fn expensive_starts_follow_each_other_with_failures_and_any_count_of_shards() {
                 1 => {
                     world.failing = 0..0;
                     world.come_to_rest();
-                    let run = world.disk.marker;
+                    let run = world.disk.applied_run;
                     assert!(world.disk.files.keys().all(|name| name.run == run));
                 }
                 _ => {}
@@ -155,8 +155,8 @@ fn damage_of_a_block_loses_only_the_members_in_its_batch() {
         for (name, bytes) in &world.disk.files {
             let mut batch = (0..0, Vec::new());
             for at in (0..bytes.len()).step_by(BLOCK) {
-                if let Some(mut found) = ParsedBatch::at(&bytes[at..], name.wal) {
-                    assert!(found.decrypt(name.wal, world.settings.cipher.as_deref()));
+                if let Some(mut found) = ParsedBatch::parse(&bytes[at..], name.wal_id) {
+                    assert!(found.decrypt(name.wal_id, world.settings.cipher.as_deref()));
                     let streams = found.content().unwrap().records.into_iter().map(|it| it.0);
                     batch = (at..at + found.blocks() * BLOCK, streams.collect());
                 }
@@ -261,7 +261,7 @@ fn expensive_the_files_stay_within_their_limit() {
             most = most.max(world.disk.bytes());
         }
         assert!((512 << 10..=1 << 20).contains(&most), "{most}");
-        let figures = world.wals[0].figures();
+        let figures = world.wals[0].metrics();
         assert!(
             figures.rewritten_bytes < figures.written_bytes / 20,
             "{figures:?}"

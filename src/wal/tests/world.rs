@@ -1,10 +1,10 @@
 //! A simulated server with several WALs, their owners, and a disk that completes work in any order.
 
 use super::owners::{Doing, Stream, Voter, noise, tickets, write_at};
-use crate::testing::{Disk, Done, Job, WeakCipher};
+use crate::testing::{Disk, DiskCompletion, DiskJob, WeakCipher};
 use crate::{
-    Chore, Cipher, Deferral, Inheritance, Member, MemberEvent, Note, Output, Receipt, Replay,
-    Settings, Suspicion, Update, Wal, eligible,
+    Cipher, Deferral, Member, MemberEvent, MemberUpdate, Output, Receipt, RecoveredState, Replay,
+    Suspicion, Wal, WalJob, WalMessage, WalSettings, eligible_sync_result,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -13,16 +13,16 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
-use trunkline_log::{FileError, FileOp, Ticket, Work};
+use trunkline_log::{FileError, FileOp, FileOpKind, Ticket};
 
 /// The first number of the unreplicated streams.
 pub(super) const PLAIN: u64 = 1 << 40;
 
 #[derive(Debug)]
 pub(super) enum Task {
-    Job(Job),
+    Job(DiskJob),
     Orders(u64, Vec<FileOp>),
-    Note(Note),
+    Note(WalMessage),
 }
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) now: Now,
     pub(super) disk: Disk,
-    pub(super) settings: Settings,
+    pub(super) settings: WalSettings,
     pub(super) wals: Vec<Wal<u64>>,
     pub(super) voters: BTreeMap<u64, Voter>,
     pub(super) streams: BTreeMap<u64, Stream>,
@@ -50,13 +50,13 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, shards: usize, change: impl FnOnce(&mut Settings)) -> World {
-        let mut settings = Settings {
+    pub(super) fn new(seed: u64, shards: usize, change: impl FnOnce(&mut WalSettings)) -> World {
+        let mut settings = WalSettings {
             bytes_max: 320 << 10,
             file_bytes_min: 32 << 10,
             busy_commit_batches: Some(1),
             early_log_kib: 16,
-            ..Settings::new(ShardId(0), 0, 0)
+            ..WalSettings::new(ShardId(0), 0, 0)
         };
         change(&mut settings);
         let mut world = World {
@@ -97,7 +97,7 @@ impl World {
     pub(super) fn crashed(&mut self) -> Disk {
         let mut disk = Disk::default();
         disk.files = self.disk.files.clone();
-        disk.marker = self.disk.marker;
+        disk.applied_run = self.disk.applied_run;
         disk.bytes_max = self.disk.bytes_max;
         let has_power = self.below(2) == 0;
         for (_, task) in &self.tasks {
@@ -165,7 +165,7 @@ impl World {
             for extent in own.filter(|_| !is_removed) {
                 let offset = extent.offset as usize;
                 let before = segment.get(offset - 40..offset).unwrap_or_default();
-                if extent.anchor.follows(before) {
+                if extent.anchor.matches(before) {
                     write_at(&mut segment, extent.offset, &extent.data)
                 } else {
                     // Of a failed commit batch, only the end may be left.
@@ -204,11 +204,11 @@ impl World {
             };
             self.streams.insert(number, stream);
         }
-        self.disk.begin(&replay);
+        self.disk.finish_startup(&replay);
         for (stream, voter) in &mut self.voters {
             let member = replay.members.get(stream).cloned();
             *voter = Voter {
-                receipt: member.as_ref().map(|_| Receipt::FOUND),
+                receipt: member.as_ref().map(|_| Receipt::RECOVERED),
                 possible: vec![(voter.number, member.clone())],
                 member,
                 number: voter.number,
@@ -218,7 +218,7 @@ impl World {
         }
         self.now = Now::ZERO;
         let wal = |shard: usize| {
-            let settings = Settings {
+            let settings = WalSettings {
                 shard: ShardId(shard.try_into().unwrap()),
                 run: replay.run,
                 id: self.rng.next_u64(),
@@ -226,14 +226,18 @@ impl World {
                 ..self.settings.clone()
             };
             match shard {
-                0 => Wal::new(settings, replay.inheritance()),
-                _ => Wal::new(settings, Inheritance::default()),
+                0 => Wal::new(settings, replay.recovered_state()),
+                _ => Wal::new(settings, RecoveredState::default()),
             }
         };
         self.wals = (0..shards).map(wal).collect();
     }
 
-    pub(super) fn voter(&mut self, stream: u64, act: impl FnOnce(&mut Voter) -> Option<Update>) {
+    pub(super) fn voter(
+        &mut self,
+        stream: u64,
+        act: impl FnOnce(&mut Voter) -> Option<MemberUpdate>,
+    ) {
         let voter = self.voters.entry(stream).or_insert_with(|| Voter {
             possible: vec![(0, None)],
             ..Voter::default()
@@ -280,7 +284,7 @@ impl World {
         } else {
             Deferral::Flushed
         };
-        if doing == Doing::Leave && wal.leave(number, number, self.now) {
+        if doing == Doing::Leave && wal.detach_stream(number, number, self.now) {
             return self.has_left(number);
         }
         for order in stream.orders(number, &self.tickets) {
@@ -316,8 +320,8 @@ impl World {
                         chain.push(order);
                         (!is_linked).then(|| Task::Orders(owner, std::mem::take(&mut chain)))
                     }
-                    Output::Write(write) => Some(Task::Job(Job::Write(write))),
-                    Output::Chore(id, chore) => Some(Task::Job(Job::Chore(id, chore))),
+                    Output::BatchWrite(write) => Some(Task::Job(DiskJob::Write(write))),
+                    Output::Job(id, job) => Some(Task::Job(DiskJob::Job(id, job))),
                     other => self.deliver(other),
                 };
                 self.tasks.extend(task.map(|task| (shard, task)));
@@ -338,12 +342,12 @@ impl World {
                         voter.written = number;
                         self.written_news += 1;
                     }
-                    MemberEvent::Fault(_) => voter.has_fault = true,
-                    MemberEvent::Store => voter.is_asked = true,
+                    MemberEvent::WriteError(_) => voter.has_fault = true,
+                    MemberEvent::StoreRequested => voter.is_asked = true,
                 }
             }
-            Output::Note(shard, note) => self.tasks.push((shard.index(), Task::Note(note))),
-            Output::Left(_, stream) => self.has_left(stream),
+            Output::Message(shard, note) => self.tasks.push((shard.index(), Task::Note(note))),
+            Output::Detached(_, stream) => self.has_left(stream),
             _ => {}
         }
         None
@@ -365,37 +369,37 @@ impl World {
         let wal = &mut self.wals[shard];
         let now = self.now;
         match task {
-            Task::Note(note) => wal.hear(note, now),
-            Task::Job(Job::Chore(
+            Task::Note(note) => wal.handle_message(note, now),
+            Task::Job(DiskJob::Job(
                 id,
-                Chore::Append {
+                WalJob::Append {
                     directory,
                     offset,
-                    pieces,
+                    chunks,
                     ..
                 },
             )) => {
                 let segment = &mut self.streams.get_mut(&directory.number).unwrap().segment;
-                let bytes = pieces.concat();
+                let bytes = chunks.concat();
                 write_at(
                     segment,
                     offset,
                     &bytes[..error.map_or(bytes.len(), |_| bytes.len() / 2)],
                 );
-                wal.chore_done(id, error.map_or(Ok(()), Err), now);
+                wal.handle_job_result(id, error.map_or(Ok(()), Err), now);
             }
             Task::Job(job) => {
-                self.disk.failures = fails.into();
+                self.disk.failures_left = fails.into();
                 let result = self.disk.perform(&job, &mut self.rng);
                 let shard = ShardId(0);
-                Done { shard, job, result }.report(wal, now);
+                DiskCompletion { shard, job, result }.report(wal, now);
             }
             Task::Orders(number, orders) => {
                 let stream = self.streams.get_mut(&number).unwrap();
                 let error = error.filter(|_| fails || stream.doing != Some(Doing::Remove));
                 for order in orders {
                     let mut result = error.map_or_else(|| Ok(perform(stream, &order)), Err);
-                    wal.file_done(number, order.ticket, &mut result, now);
+                    wal.handle_file_result(number, order.ticket, &mut result, now);
                 }
                 stream.is_done(error.is_none());
             }
@@ -431,7 +435,7 @@ impl World {
             assert!(stream.doing.is_none() && stream.segment.starts_with(&stream.acknowledged));
         }
         for wal in &self.wals {
-            assert_eq!((wal.next_time(), wal.fault()), (Now::NEVER, None));
+            assert_eq!((wal.next_time(), wal.write_error()), (Now::NEVER, None));
         }
         self.check_a_crash();
     }
@@ -444,12 +448,14 @@ impl World {
 }
 
 fn perform(stream: &mut Stream, order: &FileOp) -> Bytes {
-    match &order.work {
-        Work::Write { offset, pieces } => write_at(&mut stream.segment, *offset, &pieces.concat()),
-        Work::Read { .. } => assert!(stream.segment.starts_with(&stream.acknowledged)),
-        Work::Truncate { bytes } => stream.segment.truncate(*bytes as usize),
-        Work::RemoveStream => stream.segment.clear(),
-        _ => return eligible(7),
+    match &order.kind {
+        FileOpKind::Write { offset, chunks } => {
+            write_at(&mut stream.segment, *offset, &chunks.concat())
+        }
+        FileOpKind::Read { .. } => assert!(stream.segment.starts_with(&stream.acknowledged)),
+        FileOpKind::Truncate { bytes } => stream.segment.truncate(*bytes as usize),
+        FileOpKind::RemoveStream => stream.segment.clear(),
+        _ => return eligible_sync_result(7),
     }
     Bytes::new()
 }

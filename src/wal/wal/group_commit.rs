@@ -3,9 +3,9 @@
 
 use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
 use crate::file_ring::{FileDemand, RETRY_AFTER};
-use crate::format::{Batch, Head, Key};
-use crate::output_queue::ChorePurpose;
-use crate::outputs::{BLOCK, Chore, Output, Write};
+use crate::format::{Batch, BatchHeader, Key};
+use crate::output_queue::JobPurpose;
+use crate::outputs::{BLOCK, BatchWrite, Output, WalJob};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::FileError;
@@ -14,16 +14,16 @@ use trunkline_log::FileError;
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 /// How long the owners of Raft members have to store their entries in segments, before the WAL
 /// rewrites those entries itself.
-const PATIENCE: Duration = Duration::from_secs(2);
-const IDLE_AFTER: Duration = Duration::from_secs(1);
+const RETIRE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between batches that no owner is waiting for. With an interval of 1 ms, the
 /// threads and interrupts of those writes cost a waiting client a quarter of its rate on two cores.
-const FLUSH_EVERY: Duration = Duration::from_millis(5);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<O: Copy + Ord> Wal<O> {
-    pub(super) fn timer(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> Now {
         let retry = self.in_flight.as_ref().and_then(|it| it.retry.as_ref());
-        let removal = match self.earlier {
+        let removal = match self.earlier_runs {
             EarlierRuns::RemoveAt(at) => at,
             _ => Now::NEVER,
         };
@@ -33,7 +33,7 @@ impl<O: Copy + Ord> Wal<O> {
             self.erase_at(),
             self.idle_at,
             self.flush_at,
-            self.early.next_time(),
+            self.early_log.next_time(),
             self.retirement.urgent_at,
             self.ring.next_time(),
             self.write_behind.next_time(),
@@ -45,9 +45,13 @@ impl<O: Copy + Ord> Wal<O> {
     fn erase_at(&self) -> Now {
         let members = &self.members;
         let write_behind = &self.write_behind;
-        let deleted = members.erase_deleted_at.min(write_behind.erase_deleted_at);
-        let deleted = deleted.max(self.ring.erasure_pause_end);
-        match members.erase_at.min(write_behind.erase_at).min(deleted) {
+        let deleted_streams_at = members.erase_deleted_at.min(write_behind.erase_deleted_at);
+        let deleted_streams_at = deleted_streams_at.max(self.ring.erasure_cooldown_end);
+        match members
+            .erase_at
+            .min(write_behind.erase_at)
+            .min(deleted_streams_at)
+        {
             _ if self.is_erasing() => Now::NEVER,
             at if at != Now::NEVER && self.is_stopping => Now::ZERO,
             at => at,
@@ -59,81 +63,90 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     fn demand(&self) -> FileDemand {
-        let must_supersede = matches!(self.earlier, EarlierRuns::Counting(_));
+        let must_supersede = matches!(self.earlier_runs, EarlierRuns::Superseding(_));
         let is_busy = self.write_behind.is_busy(self.now) && !self.is_stopping;
-        let has_nothing = self.members.count() == 0 && self.write_behind.is_idle();
+        let is_empty = self.members.count() == 0 && self.write_behind.is_idle();
         FileDemand {
-            live: self.members.live_bytes + self.write_behind.bytes,
-            wants_files: self.has_records() || must_supersede || is_busy,
+            live_bytes: self.members.live_bytes + self.write_behind.pending_bytes,
+            needs_files: self.has_records() || must_supersede || is_busy,
             is_blocked: self.is_blocked,
             is_stopping: self.is_stopping,
-            is_closing: self.is_stopping && has_nothing && self.earlier == EarlierRuns::Gone,
+            is_closing: self.is_stopping && is_empty && self.earlier_runs == EarlierRuns::Removed,
             is_writing: self.in_flight.is_some(),
         }
     }
 
     /// Does everything that is possible now.
     pub(super) fn advance(&mut self) {
-        self.early.write(
-            self.next_number(),
+        self.early_log.write(
+            self.next_batch_number(),
             &self.settings,
             self.now,
             &mut self.outputs,
         );
         self.flush_at = Now::NEVER;
         self.write_behind.tick(&self.view(), &mut self.outputs);
-        if matches!(self.earlier, EarlierRuns::RemoveAt(at) if at <= self.now) {
+        if matches!(self.earlier_runs, EarlierRuns::RemoveAt(at) if at <= self.now) {
             let run = self.settings.run;
             let outputs = &mut self.outputs;
-            outputs.chore(ChorePurpose::RemoveEarlier, Chore::RemoveEarlier { run });
-            self.earlier = EarlierRuns::BeingRemoved;
+            outputs.push_job(JobPurpose::RemoveEarlier, WalJob::RemoveEarlier { run });
+            self.earlier_runs = EarlierRuns::BeingRemoved;
         }
         if let Some(in_flight) = &mut self.in_flight
             && let Some((write, _)) = in_flight.retry.take_if(|(_, at)| *at <= self.now)
         {
-            self.outputs.push(Output::Write(write));
+            self.outputs.push(Output::BatchWrite(write));
         }
         // A pass that writes nothing may have discovered that it needs a file, or may have emptied
         // a queue. The next pass acts on that.
-        let mut passes = 3;
-        while passes > 0 {
+        let mut attempts_left = 3;
+        while attempts_left > 0 {
             self.maintain_files();
             if self.in_flight.is_some() {
                 break;
             }
-            if self.now < self.begun_at.after(FLUSH_EVERY) && self.can_wait() {
-                self.flush_at = self.begun_at.after(FLUSH_EVERY);
+            if self.now < self.batch_started_at.after(FLUSH_INTERVAL) && self.can_delay_sync() {
+                self.flush_at = self.batch_started_at.after(FLUSH_INTERVAL);
                 break;
             }
-            let before = (self.is_blocked, self.ring.unfit, self.has_records());
+            let state_before = (
+                self.is_blocked,
+                self.ring.blocked_record_bytes,
+                self.has_records(),
+            );
             self.write_batch();
-            let is_same = before == (self.is_blocked, self.ring.unfit, self.has_records());
-            passes = if is_same || self.in_flight.is_some() {
+            let is_same = state_before
+                == (
+                    self.is_blocked,
+                    self.ring.blocked_record_bytes,
+                    self.has_records(),
+                );
+            attempts_left = if is_same || self.in_flight.is_some() {
                 0
             } else {
-                passes - 1
+                attempts_left - 1
             };
         }
-        self.note_fault();
+        self.update_write_error();
     }
 
     /// Whether the early log has all records that are waiting for a batch.
-    fn can_wait(&self) -> bool {
-        self.early.has_unflushed()
-            && !self.early.is_closing()
-            && self.members.can_wait()
-            && self.write_behind.can_wait()
+    fn can_delay_sync(&self) -> bool {
+        self.early_log.has_unflushed()
+            && !self.early_log.is_closing()
+            && self.members.can_delay_sync()
+            && self.write_behind.can_delay_sync()
     }
 
     /// The last early log batch whose records are all in WAL batches.
     fn last_early_in_batches(&self) -> u64 {
-        let mut last = self.early.last();
-        if self.early.has_unflushed() {
-            let firsts = [
+        let mut last = self.early_log.last_batch();
+        if self.early_log.has_unflushed() {
+            let first_batches = [
                 self.members.first_early_only(),
                 self.write_behind.first_early_only(),
             ];
-            last = firsts
+            last = first_batches
                 .into_iter()
                 .flatten()
                 .fold(last, |last, first| last.min(first - 1));
@@ -143,7 +156,7 @@ impl<O: Copy + Ord> Wal<O> {
 
     fn maintain_files(&mut self) {
         if self.in_flight.is_none() && !self.has_records() {
-            self.early.note_flushed(self.early.last());
+            self.early_log.mark_flushed(self.early_log.last_batch());
         }
         loop {
             if self.erase_at() <= self.now {
@@ -151,26 +164,28 @@ impl<O: Copy + Ord> Wal<O> {
                 self.write_behind.erase_at = Now::NEVER;
                 self.members.erase_deleted_at = Now::NEVER;
                 self.write_behind.erase_deleted_at = Now::NEVER;
-                self.ring.begin_erasure(self.now);
-                self.early.close();
-                self.erases_early_log = true;
+                self.ring.start_erasure(self.now);
+                self.early_log.close();
+                self.is_erasing_early_log = true;
             }
             let demand = self.demand();
             let was_erasing = self.is_erasing();
             let unflushed = &self.write_behind.unflushed;
-            self.early.maintain(unflushed, self.now, &mut self.outputs);
-            self.erases_early_log &= self.early.is_closing();
-            let has_use = demand.wants_files || self.ring.first() > 0;
-            let has_end = demand.is_closing && self.ring.room().is_some();
-            if self.in_flight.is_none() && has_use && !has_end {
-                self.ring.rotate(self.next_number(), demand.live, self.now);
+            self.early_log
+                .maintain(unflushed, self.now, &mut self.outputs);
+            self.is_erasing_early_log &= self.early_log.is_closing();
+            let is_in_use = demand.needs_files || self.ring.first_batch() > 0;
+            let is_finishing = demand.is_closing && self.ring.capacity().is_some();
+            if self.in_flight.is_none() && is_in_use && !is_finishing {
+                self.ring
+                    .rotate(self.next_batch_number(), demand.live_bytes, self.now);
             }
             self.ring.maintain(demand, self.now, &mut self.outputs);
             self.retire(demand);
             if !was_erasing || self.is_erasing() {
                 return;
             }
-            self.erasure_fault = None;
+            self.erasure_error = None;
             self.write_behind
                 .step_waiting(&self.view(), &mut self.outputs);
         }
@@ -179,40 +194,40 @@ impl<O: Copy + Ord> Wal<O> {
     /// Starts or escalates the retirement of old files, by asking members and streams to stop
     /// depending on their batches.
     fn retire(&mut self, demand: FileDemand) {
-        let (before, is_urgent) = self.ring.to_retire(demand).unwrap_or((0, false));
-        let is_new = before > self.retirement.before;
-        let is_patient = self.retirement.urgent_at != Now::NEVER;
+        let (first_kept, is_urgent) = self.ring.retirement_target(demand).unwrap_or((0, false));
+        let is_new = first_kept > self.retirement.first_kept;
+        let is_in_grace_period = self.retirement.urgent_at != Now::NEVER;
         let is_urgent = is_urgent || self.is_stopping || self.retirement.urgent_at <= self.now;
-        if !(is_new || is_patient && is_urgent) {
+        if !(is_new || is_in_grace_period && is_urgent) {
             return;
         }
-        let before = before.max(self.retirement.before);
-        self.retirement.before = before;
-        let (members, mut hurried) =
+        let first_kept = first_kept.max(self.retirement.first_kept);
+        self.retirement.first_kept = first_kept;
+        let (blocking_members, mut forced_streams) =
             self.members
-                .leave_before(before, is_urgent, &mut self.outputs);
-        let key = |is_member| move |stream| Key { stream, is_member };
-        let mut blocking: Vec<Key> = members.into_iter().map(key(true)).collect();
+                .release_batches_before(first_kept, is_urgent, &mut self.outputs);
+        let make_key = |is_member| move |stream| Key { stream, is_member };
+        let mut blocking: Vec<Key> = blocking_members.into_iter().map(make_key(true)).collect();
         let view = self.view();
         self.write_behind
-            .change_active(&view, &mut self.outputs, |stream, own| {
-                if own.needs_before(before) {
-                    blocking.push(key(false)(stream));
-                    hurried += 1;
+            .update_active(&view, &mut self.outputs, |stream, deferred| {
+                if deferred.needs_batch_before(first_kept) {
+                    blocking.push(make_key(false)(stream));
+                    forced_streams += 1;
                     if is_urgent {
-                        own.write_again(&view);
+                        deferred.relog_pending(&view);
                     }
                 }
             });
         if is_new {
-            self.ring.hurried = hurried;
+            self.ring.forced_streams = forced_streams;
         }
-        let waits = !is_urgent && !blocking.is_empty();
+        let should_wait = !is_urgent && !blocking.is_empty();
         self.retirement = Retirement {
-            before,
+            first_kept,
             blocking,
-            urgent_at: if waits {
-                self.now.after(PATIENCE)
+            urgent_at: if should_wait {
+                self.now.after(RETIRE_GRACE_PERIOD)
             } else {
                 Now::NEVER
             },
@@ -222,29 +237,32 @@ impl<O: Copy + Ord> Wal<O> {
     /// The oldest batch that is still needed, apart from those being written or filled.
     fn oldest_needed(&mut self) -> u64 {
         let Retirement {
-            before, blocking, ..
+            first_kept,
+            blocking,
+            ..
         } = &mut self.retirement;
         while let Some(key) = blocking.last() {
             let is_needed = if key.is_member {
-                self.members.needs_before(key.stream, *before)
+                self.members.needs_batch_before(key.stream, *first_kept)
             } else {
-                self.write_behind.needs_before(key.stream, *before)
+                self.write_behind
+                    .needs_batch_before(key.stream, *first_kept)
             };
             if is_needed {
-                return self.durable.oldest.max(self.ring.first());
+                return self.durable_header.oldest.max(self.ring.first_batch());
             }
             blocking.pop();
         }
         self.retirement.urgent_at = Now::NEVER;
-        self.retirement.before.max(self.ring.first())
+        self.retirement.first_kept.max(self.ring.first_batch())
     }
 
     /// Whether all members of earlier runs are in durable batches.
     fn supersedes(&mut self) -> bool {
-        let EarlierRuns::Counting(unwritten) = &mut self.earlier else {
-            return self.durable.supersedes;
+        let EarlierRuns::Superseding(unwritten) = &mut self.earlier_runs else {
+            return self.durable_header.supersedes;
         };
-        let is_written = |stream: &mut u64| !self.members.needs_before(*stream, 1);
+        let is_written = |stream: &mut u64| !self.members.needs_batch_before(*stream, 1);
         while unwritten.pop_if(is_written).is_some() {}
         unwritten.is_empty()
     }
@@ -255,28 +273,30 @@ impl<O: Copy + Ord> Wal<O> {
         if self.idle_at <= self.now {
             self.idle_at = Now::NEVER;
         }
-        let number = self.next_number();
-        let room = self.ring.room();
-        let batch = self.has_records().then(|| self.fill(number, room));
-        self.ring.unfit = batch.as_ref().map_or(0, |batch| batch.unfit as u64);
+        let number = self.next_batch_number();
+        let capacity = self.ring.capacity();
+        let batch = self.has_records().then(|| self.fill(number, capacity));
+        self.ring.blocked_record_bytes = batch
+            .as_ref()
+            .map_or(0, |batch| batch.rejected_bytes as u64);
         let has_records = batch.as_ref().is_some_and(|batch| !batch.keys.is_empty());
         let oldest = self.oldest_needed();
         let spares = if self.demand().is_closing {
             0
         } else {
-            self.ring.spares_with(oldest)
+            self.ring.spares_mask(oldest)
         };
-        let must_supersede = supersedes != self.durable.supersedes;
+        let must_supersede = supersedes != self.durable_header.supersedes;
         // An additional batch proves that the last one was durable, even after a power loss.
-        let is_wanted = must_supersede || is_idle && !self.keys.is_empty();
+        let is_needed = must_supersede || is_idle && !self.keys.is_empty();
         // Early acknowledgements require that the WAL has a first batch. Large commit batches
         // (bursts) bypass the WAL, so they would never cause one.
-        let is_wanted = is_wanted || number == 1 && self.write_behind.has_bursts;
-        let is_due = match room {
+        let is_needed = is_needed || number == 1 && self.write_behind.has_bursts;
+        let is_due = match capacity {
             None => false,
-            Some(_) if has_records || self.ring.gains_by(spares, oldest) => true,
+            Some(_) if has_records || self.ring.would_free_file(spares, oldest) => true,
             Some(0) if !self.is_stopping => false,
-            Some(_) => is_wanted || self.ring.wants_to_remove(),
+            Some(_) => is_needed || self.ring.has_blocked_removal(),
         };
         self.is_blocked = !is_due && (self.has_records() || must_supersede);
         if !is_due {
@@ -289,48 +309,56 @@ impl<O: Copy + Ord> Wal<O> {
             }
             return;
         }
-        let batch = batch.unwrap_or_else(|| self.begin_batch(number, 0));
+        let batch = batch.unwrap_or_else(|| self.start_batch(number, 0));
         self.keys.clone_from(&batch.keys);
         assert!(
-            (self.durable.oldest..=number).contains(&oldest),
+            (self.durable_header.oldest..=number).contains(&oldest),
             "a batch needs no retired one"
         );
-        let head = Head {
+        let header = BatchHeader {
             number,
             oldest,
             spares,
-            stamp: self.members.clock,
+            stamp: self.members.last_stamp,
             supersedes,
             has_end_block: true,
             page_cache: crate::format::lower_half(self.settings.page_cache),
         };
-        let (buffer, start) = batch.finish(head, &self.settings);
-        let (file, offset) = self.ring.place((buffer.len() - start) as u64, spares);
-        self.outputs.push(Output::Write(Write {
+        let (buffer, start) = batch.finish(header, &self.settings);
+        let (file, offset) = self.ring.allocate((buffer.len() - start) as u64, spares);
+        self.outputs.push(Output::BatchWrite(BatchWrite {
             file,
             offset,
             buffer,
             start,
         }));
         self.idle_at = Now::NEVER;
-        self.begun_at = self.now;
+        self.batch_started_at = self.now;
         self.in_flight = Some(BatchInFlight {
-            head,
-            flushes_early: self.last_early_in_batches(),
+            header,
+            early_batch_covered: self.last_early_in_batches(),
             error: None,
             retry: None,
         });
     }
 
-    fn begin_batch(&mut self, number: u64, room: u64) -> Batch {
-        let room = usize::try_from(room).expect("a batch fits into memory");
-        Batch::new(number, room, &self.keys, std::mem::take(&mut self.buffer))
+    fn start_batch(&mut self, number: u64, capacity: u64) -> Batch {
+        let capacity = usize::try_from(capacity).expect("a batch fits into memory");
+        Batch::new(
+            number,
+            capacity,
+            &self.keys,
+            std::mem::take(&mut self.buffer),
+        )
     }
 
-    fn fill(&mut self, number: u64, room: Option<u64>) -> Batch {
-        let for_unfit = (self.ring.unfit + BLOCK as u64).next_multiple_of(BLOCK as u64);
-        let room = room.unwrap_or(0).min(BATCH_BYTES_MAX.max(for_unfit));
-        let mut batch = self.begin_batch(number, room);
+    fn fill(&mut self, number: u64, capacity: Option<u64>) -> Batch {
+        let blocked_record_capacity =
+            (self.ring.blocked_record_bytes + BLOCK as u64).next_multiple_of(BLOCK as u64);
+        let capacity = capacity
+            .unwrap_or(0)
+            .min(BATCH_BYTES_MAX.max(blocked_record_capacity));
+        let mut batch = self.start_batch(number, capacity);
         // `true` selects the urgent members, which keep an old file from being retired.
         self.members.fill(&mut batch, true);
         // Alternate the order, so that neither members nor streams starve when batches are full.
@@ -344,53 +372,55 @@ impl<O: Copy + Ord> Wal<O> {
         batch
     }
 
-    pub(super) fn batch_is_durable(&mut self, write: Write) {
+    pub(super) fn handle_batch_durable(&mut self, write: BatchWrite) {
         let batch = self.in_flight.take().expect("a batch is in flight");
-        self.durable = batch.head;
-        self.early.note_flushed(batch.flushes_early);
-        self.figures.batches += 1;
-        self.figures.written_bytes += write.bytes().len() as u64;
+        self.durable_header = batch.header;
+        self.early_log.mark_flushed(batch.early_batch_covered);
+        self.metrics.batches += 1;
+        self.metrics.written_bytes += write.bytes().len() as u64;
         self.buffer = write.buffer;
-        self.fault = None;
-        self.idle_at = self.now.after(IDLE_AFTER);
-        self.ring.written(self.durable.oldest);
-        self.members.written(&mut self.outputs);
-        if self.durable.supersedes && matches!(self.earlier, EarlierRuns::Counting(_)) {
-            self.earlier = EarlierRuns::RemoveAt(Now::ZERO);
-            self.members.drop_ends();
+        self.write_error = None;
+        self.idle_at = self.now.after(IDLE_TIMEOUT);
+        self.ring.handle_batch_durable(self.durable_header.oldest);
+        self.members.handle_batch_durable(&mut self.outputs);
+        if self.durable_header.supersedes
+            && matches!(self.earlier_runs, EarlierRuns::Superseding(_))
+        {
+            self.earlier_runs = EarlierRuns::RemoveAt(Now::ZERO);
+            self.members.drop_end_records();
         }
         let view = self.view();
         self.write_behind
-            .written(&self.keys, &view, &mut self.outputs);
+            .handle_batch_written(&self.keys, &view, &mut self.outputs);
         self.write_behind.step_waiting(&view, &mut self.outputs);
     }
 
     /// Handles a failed write. The batch is rewritten unchanged, in another file if there is one.
     /// The first retry is immediate, and later ones are delayed.
-    pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
+    pub(super) fn handle_batch_failed(&mut self, mut write: BatchWrite, error: FileError) {
         let in_flight = self.in_flight.as_mut().expect("a batch is in flight");
-        let number = in_flight.head.number;
+        let number = in_flight.header.number;
         let bytes = write.bytes().len() as u64;
-        if let Some(place) = self.ring.replace(number, bytes, self.now) {
-            (write.file, write.offset) = place;
+        if let Some(location) = self.ring.reallocate(number, bytes, self.now) {
+            (write.file, write.offset) = location;
         }
         match in_flight.error.replace(error) {
-            None => self.outputs.push(Output::Write(write)),
+            None => self.outputs.push(Output::BatchWrite(write)),
             Some(_) => in_flight.retry = Some((write, self.now.after(RETRY_AFTER))),
         }
     }
 
-    fn note_fault(&mut self) {
-        let fault = match &self.in_flight {
+    fn update_write_error(&mut self) {
+        let write_error = match &self.in_flight {
             Some(in_flight) if in_flight.retry.is_some() => in_flight.error,
-            Some(_) => self.fault,
-            None => self.ring.lack().filter(|_| self.is_blocked),
+            Some(_) => self.write_error,
+            None => self.ring.allocation_error().filter(|_| self.is_blocked),
         };
-        let is_new = std::mem::replace(&mut self.fault, fault).is_none();
-        if let Some(error) = fault.filter(|_| is_new) {
+        let is_new = std::mem::replace(&mut self.write_error, write_error).is_none();
+        if let Some(error) = write_error.filter(|_| is_new) {
             self.members.report_write_error(error, &mut self.outputs);
             self.write_behind
-                .change_active(&self.view(), &mut self.outputs, |_, _| {});
+                .update_active(&self.view(), &mut self.outputs, |_, _| {});
         }
     }
 }

@@ -17,21 +17,21 @@ fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
     assert_eq!(client.store("s", b"")["seq"], 1);
     drop(stall);
     let page = |path| http::get(server.server().monitor(), path).unwrap();
-    let await_trouble = |is_there| {
+    let await_alert = |is_there| {
         eventually("the trouble", || {
             let text = page("/metrics").text();
             require(text.contains("archive_unreachable") == is_there, text)
         })
     };
-    for (refusal, cause) in [
+    for (rejection, cause) in [
         ((403, "InvalidAccessKeyId"), "check the credentials"),
         ((507, "Full"), "the bucket is full"),
     ] {
         await_point(&mut client, "S");
-        await_trouble(false);
-        mock.state().refusal = Some(refusal);
+        await_alert(false);
+        mock.state().rejection = Some(rejection);
         assert!(client.store("s", b"")["error"].is_null());
-        let metrics = await_trouble(true);
+        let metrics = await_alert(true);
         let lag = metrics
             .lines()
             .find(|it| it.starts_with("trunkline_archive_lag_seconds"))
@@ -50,7 +50,7 @@ fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
             .concat()
             .contains("secret-of")
         );
-        mock.state().refusal = None;
+        mock.state().rejection = None;
     }
     await_point(&mut client, "S");
     archive.expect("archive export S out", 0, "messages: 3");
@@ -182,11 +182,11 @@ fn objects_behind_delete_markers_are_found_despite_throttling_and_late_versionin
         let others = (0..5).map(|it| (format!("nats/+{it}"), Vec::new()));
         state.objects.extend(others);
     }
-    for refusals in [0, 4] {
-        mock.refuse("versions=", (503, "SlowDown"), refusals);
+    for rejections in [0, 4] {
+        mock.reject("versions=", (503, "SlowDown"), rejections);
         let (restored, report) = archive.restored("", 0);
         assert_eq!(restored.client().state("S")["messages"], 2, "{report}");
     }
-    mock.refuse("versions=", (403, "AccessDenied"), 1);
+    mock.reject("versions=", (403, "AccessDenied"), 1);
     archive.expect("archive list", 0, "may not list object versions");
 }

@@ -189,12 +189,12 @@ fn a_time_within_an_outage_of_the_bucket_is_a_gap() {
     client.add_stream("S", r#""subjects":["S"]"#);
     store(&mut client, "S", 3);
     let before = await_point(&mut client, "S");
-    mock.state().refusal = Some((403, "AccessDenied"));
+    mock.state().rejection = Some((403, "AccessDenied"));
     store(&mut client, "S", 4);
     std::thread::sleep(BEYOND_SLACK);
     let within = jiff::Timestamp::now();
     store(&mut client, "S", 1);
-    mock.state().refusal = None;
+    mock.state().rejection = None;
     await_point(&mut client, "S");
     server.stop("TERM");
     let (_, report) = archive.restored(&format!("--at {within}"), 1);

@@ -12,7 +12,7 @@ use std::time::Duration;
 const PAGE: usize = 5;
 pub(super) const SECRET: &str = "secret-of-the-bucket";
 
-type Refusal = (u16, &'static str);
+type Rejection = (u16, &'static str);
 
 pub(super) struct Mock {
     pub address: SocketAddr,
@@ -29,9 +29,9 @@ pub(super) struct Gate {
 pub(super) struct State {
     pub objects: BTreeMap<String, Vec<u8>>,
     /// The status and the code for all requests to the bucket.
-    pub refusal: Option<Refusal>,
+    pub rejection: Option<Rejection>,
     /// The same for requests whose first line has this text, so many times.
-    pub refusals: Vec<(String, Refusal, usize)>,
+    pub rejections: Vec<(String, Rejection, usize)>,
     /// Each request, with its body unless that is an object.
     pub requests: Vec<String>,
     /// The bytes of the objects that it has taken, and of those that it has given.
@@ -61,10 +61,10 @@ impl Mock {
         self.state.lock().expect("the mock does not panic")
     }
 
-    pub(super) fn refuse(&self, text: &str, refusal: Refusal, times: usize) {
+    pub(super) fn reject(&self, text: &str, rejection: Rejection, times: usize) {
         self.state()
-            .refusals
-            .push((text.to_owned(), refusal, times));
+            .rejections
+            .push((text.to_owned(), rejection, times));
     }
 
     pub(super) fn names(&self, part: &str) -> Vec<String> {
@@ -120,16 +120,16 @@ fn serve(
         .requests
         .push(head.clone() + &String::from_utf8_lossy(if method == "POST" { &body } else { b"" }));
     let line = head.lines().next()?;
-    let refusal = state
-        .refusals
+    let rejection = state
+        .rejections
         .iter_mut()
         .find(|it| it.2 > 0 && line.contains(&it.0));
-    let refusal = refusal.map(|it| {
+    let rejection = rejection.map(|it| {
         it.2 -= 1;
         it.1
     });
-    let answer = match (refusal, target.strip_prefix("/backups/")) {
-        (Some(refusal), _) => Err(refusal),
+    let answer = match (rejection, target.strip_prefix("/backups/")) {
+        (Some(rejection), _) => Err(rejection),
         (None, Some(name)) => state.answer(method, name, body, header("range: bytes=")),
         (None, None) => Ok((200, credentials(target).into())),
     };
@@ -155,8 +155,8 @@ impl State {
         name: &str,
         body: Vec<u8>,
         range: Option<&str>,
-    ) -> Result<(u16, Vec<u8>), Refusal> {
-        self.refusal.map_or(Ok(()), Err)?;
+    ) -> Result<(u16, Vec<u8>), Rejection> {
+        self.rejection.map_or(Ok(()), Err)?;
         self.uploaded += body.len();
         match (method, name.strip_prefix('?')) {
             ("PUT", _) => self.objects.insert(name.to_owned(), body),
@@ -176,7 +176,7 @@ impl State {
         Ok((200, Vec::new()))
     }
 
-    fn get(&mut self, name: &str, range: Option<&str>) -> Result<(u16, Vec<u8>), Refusal> {
+    fn get(&mut self, name: &str, range: Option<&str>) -> Result<(u16, Vec<u8>), Rejection> {
         let object = match name.split_once("?versionId=") {
             Some((name, _)) => self.objects.get(name).or_else(|| self.hidden.get(name)),
             None => self.objects.get(name),

@@ -144,10 +144,10 @@ fn an_erasure_outlasts_a_kill_and_reaches_earlier_points() {
     let archive = Archive::at(mock.address, "");
     let mut server = archive.server();
     let time = fill(&mut server.client());
-    mock.state().refusal = Some((503, "SlowDown"));
+    mock.state().rejection = Some((503, "SlowDown"));
     server.client().must("STREAM.MSG.DELETE.S", r#"{"seq":1}"#);
     server.restart("KILL");
-    mock.state().refusal = None;
+    mock.state().rejection = None;
     await_point(&mut server.client(), "S");
     let (restored, _) = archive.restored(&format!("--at {time}"), 0);
     assert!(message(&mut restored.client(), "S", 1).is_null());
@@ -224,11 +224,11 @@ fn a_deletion_and_its_last_erasure_outlast_an_outage_and_a_restart() {
     let archive = Archive::at(mock.address, "");
     let mut server = archive.server();
     let time = fill(&mut server.client());
-    mock.state().refusal = Some((403, "AccessDenied"));
+    mock.state().rejection = Some((403, "AccessDenied"));
     server.client().must("STREAM.MSG.DELETE.S", r#"{"seq":2}"#);
     server.client().must("STREAM.DELETE.S", "");
     assert!(server.stop("TERM").contains("lacks the last changes"));
-    mock.state().refusal = None;
+    mock.state().rejection = None;
     server.start_again();
     await_end(&archive);
     archive.expect("archive export S out", 2, "no restore point");

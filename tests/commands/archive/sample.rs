@@ -64,7 +64,7 @@ fn write(to: &Path) {
             await_point(&mut client, "S");
         }
         // The store has an erasure that the archive has not heard of.
-        mock.state().refusal = Some((403, "AccessDenied"));
+        mock.state().rejection = Some((403, "AccessDenied"));
         client.must("STREAM.MSG.DELETE.S", r#"{"seq":2}"#);
         server.stop("TERM");
         fs::create_dir(server.store().join("bucket")).expect("a folder");

@@ -20,12 +20,12 @@ fn add_large(client: &mut ApiClient, name: &str) {
 /// The streams `A` and `B`, each with a segment, and a server that has stopped.
 fn with_two_segments(mock: &Mock) -> Archive {
     let archive = Archive::at(mock.address, "");
-    mock.state().refusal = Some((403, "AccessDenied"));
+    mock.state().rejection = Some((403, "AccessDenied"));
     let mut server = archive.server();
     for name in ["A", "B"] {
         add_large(&mut server.client(), name);
     }
-    mock.state().refusal = None;
+    mock.state().rejection = None;
     for name in ["A", "B"] {
         await_point(&mut server.client(), name);
     }
@@ -33,16 +33,16 @@ fn with_two_segments(mock: &Mock) -> Archive {
     archive
 }
 
-fn a_refused_object_is_skipped_and_named(refusal: (u16, &'static str)) {
+fn a_rejected_object_is_skipped_and_named(rejection: (u16, &'static str)) {
     let mock = Mock::start();
     let archive = with_two_segments(&mock);
     let segment = mock.names("segments/").remove(0);
-    mock.refuse(&format!("GET /backups/{segment}"), refusal, usize::MAX);
+    mock.reject(&format!("GET /backups/{segment}"), rejection, usize::MAX);
     let (_, report) = archive.restored("", 1);
     let named = format!(
         "{} cannot be read: the bucket responded with {}",
         &segment[5..],
-        refusal.0
+        rejection.0
     );
     assert!(
         report.contains(&named) && report.contains("2 MESSAGES ARE LOST"),
@@ -53,12 +53,12 @@ fn a_refused_object_is_skipped_and_named(refusal: (u16, &'static str)) {
 
 #[test]
 fn an_object_in_cold_storage_is_skipped_and_named() {
-    a_refused_object_is_skipped_and_named((403, "InvalidObjectState"));
+    a_rejected_object_is_skipped_and_named((403, "InvalidObjectState"));
 }
 
 #[test]
 fn expensive_a_rotten_object_is_skipped_and_named() {
-    a_refused_object_is_skipped_and_named((503, "SlowDownRead"));
+    a_rejected_object_is_skipped_and_named((503, "SlowDownRead"));
 }
 
 #[test]
@@ -70,13 +70,13 @@ fn passing_errors_do_not_end_a_restore() {
         "unset AWS_CONTAINER_CREDENTIALS_RELATIVE_URI && export AWS_CONTAINER_CREDENTIALS_FULL_URI=http://{}/container",
         mock.address
     ));
-    mock.refuse("GET /container", (503, ""), 1);
-    mock.refuse("/segments/", (400, "RequestTimeout"), 1);
-    mock.refuse("/manifests/", (408, ""), 1);
-    mock.refuse("/checkpoints/", (520, ""), 1);
-    mock.refuse("bundles%2F", (524, ""), 1);
+    mock.reject("GET /container", (503, ""), 1);
+    mock.reject("/segments/", (400, "RequestTimeout"), 1);
+    mock.reject("/manifests/", (408, ""), 1);
+    mock.reject("/checkpoints/", (520, ""), 1);
+    mock.reject("bundles%2F", (524, ""), 1);
     archive.restored("", 0);
-    assert!(mock.state().refusals.iter().all(|it| it.2 == 0));
+    assert!(mock.state().rejections.iter().all(|it| it.2 == 0));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_restore_goes_on_with_its_downloads_after_a_break() {
     let archive = with_two_segments(&mock);
     let to = Folder::create().unwrap();
     // The verdict comes last, and needs the claims.
-    mock.refuse("claims%2F", (403, "AccessDenied"), 1);
+    mock.reject("claims%2F", (403, "AccessDenied"), 1);
     let words = format!("archive restore {}", to.path().display());
     archive.expect(&words, 2, "resume with the downloads");
     assert!(std::mem::take(&mut mock.state().downloaded) > 2_400_000);
@@ -98,12 +98,12 @@ fn a_restore_goes_on_with_its_downloads_after_a_break() {
 fn erasures_do_not_upload_their_segment_one_by_one() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
-    mock.state().refusal = Some((403, "AccessDenied"));
+    mock.state().rejection = Some((403, "AccessDenied"));
     let server = archive.server();
     let mut client = server.client();
     add_large(&mut client, "S");
     (0..4).for_each(|_| drop(client.store("S", &noise(1000))));
-    mock.state().refusal = None;
+    mock.state().rejection = None;
     let before = await_point(&mut client, "S");
     mock.state().uploaded = 0;
     for sequence in 3..=6 {

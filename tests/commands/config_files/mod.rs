@@ -21,7 +21,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::thread;
-use trunkline::config::language::{Surroundings, digest, parse};
+use trunkline::config::language::{ConfigEnv, digest, parse};
 
 const BROKER: &str = env!("CARGO_BIN_EXE_trunkline");
 const ENVIRONMENT: [(&str, &str); 6] = [
@@ -157,7 +157,7 @@ fn faults_of_verdict(file: &str) -> Vec<String> {
 /// A single file, without other files and variables.
 struct OneFile<'a>(&'a str);
 
-impl Surroundings for OneFile<'_> {
+impl ConfigEnv for OneFile<'_> {
     fn read(&self, _: &str) -> Result<Vec<u8>, String> {
         Ok(self.0.as_bytes().to_vec())
     }
@@ -204,7 +204,7 @@ fn bare_words() -> BTreeSet<String> {
 fn bare_words_are_read_as_by_nats_server() {
     let mut texts = String::from("server_metadata {\n");
     let mut numbers = String::from("authorization { users: [\n");
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     let mut others = Vec::new();
     let mut counts = [0; 3];
     for (word, number) in bare_words().iter().zip(0..) {
@@ -229,7 +229,7 @@ fn bare_words_are_read_as_by_nats_server() {
             }
             "nothing" => {
                 counts[2] += 1;
-                refused.push(word.clone());
+                rejected.push(word.clone());
             }
             // nats-server warns about timeouts of more than a minute.
             "a number with a fraction" if word.parse().is_ok_and(|number: f64| number < 60.0) => {
@@ -265,7 +265,7 @@ fn bare_words_are_read_as_by_nats_server() {
         let (_, told) = verdict("other.conf", text);
         assert!(told.contains(&digest(&ours.root)), "{text}: {told}");
     }
-    for word in refused.iter().step_by(refused.len() / 60 + 1) {
+    for word in rejected.iter().step_by(rejected.len() / 60 + 1) {
         let (code, told) = verdict("refused.conf", &format!("server_name: {word}\n"));
         assert_eq!(code, Some(1), "{word}: {told}");
     }

@@ -19,12 +19,12 @@ fn the_limit_holds_over_all_shards(shards: u32) {
     for _ in 0..5 {
         let mut clients: Vec<_> = (0..LIMIT).map(|_| join(server.address())).collect();
         for _ in 0..4 {
-            let mut refused = server.connect();
-            refused.patience(TEST_TIMEOUT);
-            let greeting = refused.line().expect("it is greeted");
+            let mut rejected = server.connect();
+            rejected.patience(TEST_TIMEOUT);
+            let greeting = rejected.line().expect("it is greeted");
             assert!(greeting.starts_with(b"INFO {"));
-            refused.expect_line("-ERR 'maximum connections exceeded'");
-            refused.end().expect("the server closes the connection");
+            rejected.expect_line("-ERR 'maximum connections exceeded'");
+            rejected.end().expect("the server closes the connection");
         }
         for client in &mut clients {
             client.sync().expect("the server answers");

@@ -69,15 +69,15 @@ fn wildcards_that_overlap_too_much_are_refused(shards: u32) {
     }
     bytes.extend_from_slice(b"PING\r\n");
     client.send(&bytes).expect("the server reads");
-    let mut refused = 0;
+    let mut rejected = 0;
     loop {
         match client.line().expect("an answer arrives") {
             line if line == b"PONG\r\n" => break,
             line => assert_eq!(line, b"-ERR 'maximum overlapping wildcards exceeded'\r\n"),
         }
-        refused += 1;
+        rejected += 1;
     }
-    assert!((1..1 << depth).contains(&refused), "{refused}");
+    assert!((1..1 << depth).contains(&rejected), "{rejected}");
     // The first pattern was accepted, and so are patterns that do not overlap.
     client
         .send(b"SUB b.*.> last\r\n")

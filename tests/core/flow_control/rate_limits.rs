@@ -105,7 +105,7 @@ fn a_limit_that_cannot_work_is_refused() {
         ("users { typo { msgs: 5 } }", "typo"),
         ("accounts { TYPO { msgs: 5 } }", "TYPO"),
     ] {
-        let refusal = start(1, limits).expect_err("it does not start");
-        assert!(refusal.contains(reason), "{limits}: {refusal}");
+        let rejection = start(1, limits).expect_err("it does not start");
+        assert!(rejection.contains(reason), "{limits}: {rejection}");
     }
 }

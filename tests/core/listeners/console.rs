@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 
 const QUIET: &str = r#"{"verbose":false}"#;
 
@@ -83,8 +83,8 @@ fn other_sites_are_refused_until_a_reload_lists_them() {
         format!("{own}\r\nOrigin: http://other.example"),
     ];
     assert_eq!(statuses(address, proxied), (403, 403));
-    let refused = get(address, "/dashboard", proxied);
-    assert!(refused.text().contains("allowed_origins"), "{refused:?}");
+    let rejected = get(address, "/dashboard", proxied);
+    assert!(rejected.text().contains("allowed_origins"), "{rejected:?}");
     let of_monitor = get(server.monitor(), "/dashboard/list?of=servers", proxied);
     assert_eq!(of_monitor.header("access-control-allow-origin"), Some("*"));
 
@@ -143,12 +143,15 @@ fn with_tls_the_pages_and_the_login_share_a_connection_of_http2() {
                 .header("origin", origin);
             connection.send_request(request.body(String::new()).expect("a request"))
         };
-        let refused = log_in_from("https://other.example").await;
-        assert_eq!(refused.expect("a response").status(), StatusCode::FORBIDDEN);
+        let rejected = log_in_from("https://other.example").await;
+        assert_eq!(
+            rejected.expect("a response").status(),
+            StatusCode::FORBIDDEN
+        );
         let accepted = log_in_from("https://localhost").await.expect("a response");
         let mut stream = TokioIo::new(hyper::upgrade::on(accepted).await.expect("a stream"));
         let text = b"CONNECT {\"verbose\":false}\r\nPING\r\n";
-        let greeting = frame(Head::of(Opcode::Binary, text.len()), text);
+        let greeting = frame(FrameHeader::new(Opcode::Binary, text.len()), text);
         stream.write_all(&greeting).await.expect("the server reads");
         let mut bytes = Vec::new();
         while !bytes.ends_with(b"PONG\r\n") {

@@ -8,7 +8,7 @@ use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use trunkline::wire::websocket::head::{Head, Opcode};
+use trunkline::wire::websocket::head::{FrameHeader, Opcode};
 
 const PLAIN: &str = "listen: '127.0.0.1:-1', no_tls: true";
 const LOGIN: &str = "authorization { token: secret, timeout: 60 }";
@@ -33,7 +33,7 @@ fn jars() -> Vec<Vec<u8>> {
 
 fn greeting() -> Vec<u8> {
     let text = b"CONNECT {\"verbose\":false}\r\nPING\r\n";
-    frame(Head::of(Opcode::Binary, text.len()), text)
+    frame(FrameHeader::new(Opcode::Binary, text.len()), text)
 }
 
 /// Sends a request with one more header. Returns the head of the response.

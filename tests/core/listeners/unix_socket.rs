@@ -152,7 +152,7 @@ fn users_are_identified_by_process(shards: u32) {
     );
     let (server, path) = start(shards, &folder, &config);
     let answer = |options: &str| Local::introduce(&path, options).2;
-    let refused = "-ERR 'Authorization Violation'\r\n";
+    let rejected = "-ERR 'Authorization Violation'\r\n";
     assert_eq!(answer(r#"{"verbose":false}"#), "PONG\r\n");
     assert_eq!(answer(r#"{"verbose":false,"user":"me"}"#), "PONG\r\n");
     assert_eq!(
@@ -162,7 +162,7 @@ fn users_are_identified_by_process(shards: u32) {
     for wrong in ["stranger", "both", "ann", "nobody"] {
         assert_eq!(
             answer(&format!(r#"{{"user":"{wrong}"}}"#)),
-            refused,
+            rejected,
             "{wrong}"
         );
     }
@@ -181,7 +181,7 @@ fn users_are_identified_by_process(shards: u32) {
             .expect("the server reads");
         assert_eq!(
             remote.line().expect("an answer arrives"),
-            refused.as_bytes()
+            rejected.as_bytes()
         );
     }
 }
@@ -219,13 +219,13 @@ fn the_file_goes_with_the_listener(shards: u32) {
 
     // Another server cannot start at the same path.
     let socket = path.to_str().expect("a path");
-    let refused = Launch::trunkline(shards)
+    let rejected = Launch::trunkline(shards)
         .flags(["-a", "127.0.0.1", "-p", "-1", "--unix_socket", socket])
         .command()
         .output()
         .expect("the server ends in time");
-    let text = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(1), "{text}");
+    let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    assert_eq!(rejected.status.code(), Some(1), "{text}");
     assert!(text.contains("bind: address already in use"), "{text}");
     let mut staying = Local::join(&path);
 

@@ -305,11 +305,11 @@ fn limits_and_pages_know_where_they_are(shards: u32) {
         }
         // The page still shows all of them.
         operator.cids(LIMIT);
-        let mut refused = server.connect();
-        refused.patience(TEST_TIMEOUT);
-        refused.line().expect("it is greeted");
-        refused.expect_line("-ERR 'maximum connections exceeded'");
-        refused.end().expect("the server closes the connection");
+        let mut rejected = server.connect();
+        rejected.patience(TEST_TIMEOUT);
+        rejected.line().expect("it is greeted");
+        rejected.expect_line("-ERR 'maximum connections exceeded'");
+        rejected.end().expect("the server closes the connection");
         // The oldest one, after the operator.
         let cid = operator.cids(LIMIT)[1];
         let answer = operator.ask("KICK", &format!(r#"{{"cid":{cid}}}"#));

@@ -90,8 +90,8 @@ fn bytes_cut_anywhere(shards: u32) {
         write_publish(&mut bytes, "cut", &payload);
         // Cut the record after each of its bytes, from the header to the tag.
         let sealed = writer.seal(&bytes);
-        for piece in sealed.chunks(1) {
-            std::io::Write::write_all(&mut writer.stream(), piece).expect("the server reads");
+        for chunk in sealed.chunks(1) {
+            std::io::Write::write_all(&mut writer.stream(), chunk).expect("the server reads");
             std::thread::sleep(std::time::Duration::from_micros(200));
         }
         assert!(reader.message().expect("a message arrives").body == payload);

@@ -295,11 +295,11 @@ fn the_log_names_the_used_name(launch: Launch) {
         client.send(words.as_bytes()).expect("the server reads");
         client.expect_line(answer);
     };
-    let refused = "-ERR 'Authorization Violation'";
+    let rejected = "-ERR 'Authorization Violation'";
     connect("alice", "", "PONG");
     connect("bob", "", "PONG");
-    connect("eve", "", refused);
-    connect("alice", r#","user":"x","pass":"y""#, refused);
+    connect("eve", "", rejected);
+    connect("alice", r#","user":"x","pass":"y""#, rejected);
     for line in [
         r#" - Using email found in cert for auth ["alice@acme.de"]"#,
         r#" - "$G/user:alice@acme.de" - Client connection closed: Client Closed"#,
@@ -341,7 +341,7 @@ fn a_server_may_have_several_names(shards: u32) {
 fn wrong_files_are_named(shards: u32) {
     let certificates = Certificates::create();
     certificates.issue_server("other", "other.example");
-    let refusal = |certificate: &str, key: &str, authority: &str| {
+    let rejection = |certificate: &str, key: &str, authority: &str| {
         let [certificate, key, authority] =
             [certificate, key, authority].map(|file| certificates.path(file));
         let launch = Launch::trunkline(shards).flags([
@@ -367,20 +367,20 @@ fn wrong_files_are_named(shards: u32) {
         assert!(!text.contains("BEGIN"), "no secret is shown: {text}");
         text
     };
-    let text = refusal("gone.pem", "server.key", "ca.pem");
+    let text = rejection("gone.pem", "server.key", "ca.pem");
     let gone = certificates.path("gone.pem");
     assert!(
         text.contains(&format!("open {gone}: no such file or directory")),
         "{text}"
     );
-    let text = refusal("server.pem", "other.key", "ca.pem");
+    let text = rejection("server.pem", "other.key", "ca.pem");
     assert!(text.contains("does not match the public key in"), "{text}");
-    let text = refusal("server.pem", "server.pem", "ca.pem");
+    let text = rejection("server.pem", "server.pem", "ca.pem");
     assert!(
         text.contains("server.pem has no private key in it (PEM)"),
         "{text}"
     );
-    let text = refusal("server.pem", "server.key", "server.key");
+    let text = rejection("server.pem", "server.key", "server.key");
     assert!(
         text.contains("server.key has no certificate in it (PEM)"),
         "{text}"

@@ -108,7 +108,7 @@ fn tls_may_come_first_or_info_after_a_while(shards: u32) {
 fn plain_clients_are_refused(shards: u32) {
     let certificates = Certificates::create();
     let server = start(shards, &certificates.block(""));
-    let refused = |bytes: &[u8], line: &str, answer: &[u8]| {
+    let rejected = |bytes: &[u8], line: &str, answer: &[u8]| {
         let mut client = connect(&server);
         info(&mut client);
         client.send(bytes).expect("the server reads");
@@ -129,12 +129,12 @@ fn plain_clients_are_refused(shards: u32) {
         );
     };
     let no_tls = "TLS handshake error: tls: first record does not look like a TLS handshake";
-    refused(b"CONNECT {}\r\nPING\r\n", no_tls, b"");
-    refused(b"GET / HTTP/1.1\r\n\r\n", no_tls, b"");
+    rejected(b"CONNECT {}\r\nPING\r\n", no_tls, b"");
+    rejected(b"GET / HTTP/1.1\r\n\r\n", no_tls, b"");
     let long = "TLS handshake error: tls: oversized record received with length 65535";
-    refused(b"\x16\x03\x01\xff\xff", long, &[21, 3, 1, 0, 2, 2, 22]);
+    rejected(b"\x16\x03\x01\xff\xff", long, &[21, 3, 1, 0, 2, 2, 22]);
     let old = "TLS handshake error: tls: unsupported SSLv2 handshake received";
-    refused(b"\x80\x2e\x01\x00\x02", old, &[21, 3, 1, 0, 2, 2, 70]);
+    rejected(b"\x80\x2e\x01\x00\x02", old, &[21, 3, 1, 0, 2, 2, 70]);
     // Only problems that a person should look at are logged as errors.
     let log = server.log();
     assert!(

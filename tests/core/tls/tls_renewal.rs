@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const WATCH: &str = "watch_files: true, timeout: 20";
 const TAKEN: &str = "Reloaded certificate files";
-const REFUSED: &str = "Failed to reload certificate files";
+const REJECTED: &str = "Failed to reload certificate files";
 const LISTEN: &str = "listen: \"127.0.0.1:-1\"";
 
 fn start(config: &str) -> Server {
@@ -119,7 +119,12 @@ fn a_faulty_pair_is_reported_once_and_not_taken() {
     // The server looks at the files twice more.
     let quiet = old.silence(Duration::from_millis(2500));
     quiet.expect("the connection stays");
-    assert_eq!(server.log().matches(REFUSED).count(), 2, "{}", server.log());
+    assert_eq!(
+        server.log().matches(REJECTED).count(),
+        2,
+        "{}",
+        server.log()
+    );
 
     let key = fs::read(certificates.path("next.key")).expect("a file");
     certificates.replace("server.key", &key);

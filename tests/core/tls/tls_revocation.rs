@@ -14,7 +14,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 const DISCONNECTED: &str = "Disconnected because its certificate has been revoked";
-const REFUSED: &str = "x509: certificate has been revoked";
+const REJECTED: &str = "x509: certificate has been revoked";
 const LISTEN: &str = "listen: \"127.0.0.1:-1\"";
 /// The year in which a current list expires.
 const FAR: i32 = 2200;
@@ -102,7 +102,7 @@ fn a_reload_closes_a_revoked_client_and_its_session_does_not_resume() {
         assert!(revoked.iter_mut().all(is_closed), "{}", server.log());
         expect_log(&server, DISCONNECTED);
         assert!(!gets_in(&server, &alice));
-        expect_log(&server, REFUSED);
+        expect_log(&server, REJECTED);
         is_served(&mut other).expect("another client stays");
         assert!(gets_in(&server, &bob));
     }
@@ -160,7 +160,7 @@ fn the_ports_for_http_word_a_refusal_as_the_client_port_does() {
         let parts = lines.filter_map(|line| line.split_once("TLS handshake error: "));
         parts.map(|(_, reason)| reason.to_owned()).collect()
     };
-    for (shown, wanted) in [(Some("alice"), REFUSED), (None, "provide a certificate")] {
+    for (shown, wanted) in [(Some("alice"), REJECTED), (None, "provide a certificate")] {
         let before = reasons().len();
         let config = certificates.client_of(&[&TLS13], shown);
         assert!(!gets_in(&server, &config));
@@ -190,7 +190,7 @@ fn lists_count_in_der_in_a_bundle_and_after_their_end() {
         let server = start(&block(&certificates, ""));
         let is_in = |name| gets_in(&server, &certificates.client_of(ALL_VERSIONS, Some(name)));
         assert_eq!(["alice", "bob"].map(is_in), [false, true]);
-        expect_log(&server, REFUSED);
+        expect_log(&server, REJECTED);
         assert_eq!(server.log().contains("has expired: it stays"), is_expired);
     }
 }
@@ -233,7 +233,7 @@ fn an_authority_without_a_list_counts_until_it_is_revoked() {
         assert_eq!(server.reload(&config), Ok(true));
         assert!(is_closed(&mut client), "{}", server.log());
         assert!(!gets_in(&server, &carol));
-        expect_log(&server, REFUSED);
+        expect_log(&server, REJECTED);
         let is_warned = server.log().contains("\"CN=middle\" has none");
         assert_eq!(is_warned, trusted != root);
     }
@@ -299,8 +299,8 @@ fn a_faulty_list_is_refused_and_the_old_one_stays() {
     }
     let without_authority = block(&certificates, "ca_file: \"\"");
     let started = Launch::trunkline(1).config_line(&without_authority).start();
-    let refusal = started.expect_err("no list can be verified");
-    assert!(refusal.contains("ca_file"), "{refusal}");
+    let rejection = started.expect_err("no list can be verified");
+    assert!(rejection.contains("ca_file"), "{rejection}");
 }
 
 /// The routes, leaf nodes and gateways of a server.
@@ -347,7 +347,7 @@ fn links_end(listener: &str, text: fn(&str, Option<u16>) -> String) {
             assert_eq!(servers[0].reload(&of_alice), Ok(true));
         }
         expect_log(&servers[revoker], DISCONNECTED);
-        expect_log(&servers[revoker], REFUSED);
+        expect_log(&servers[revoker], REJECTED);
         let are_apart = poll(|| servers.iter().all(|server| link_count(server) == 0));
         assert!(are_apart, "{}", logs());
     }

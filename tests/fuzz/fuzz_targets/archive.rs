@@ -34,8 +34,8 @@ fuzz_target!(|input: (u16, &[u8], &[u8])| {
     let base = Checkpoint::base_of(&name, content).map(|name| (name, other));
     drop(Checkpoint::read(name, content, base));
 
-    let mut point = Point::of_manifest(0, content).unwrap_or_default();
-    for delta in Delta::all_in(other).unwrap_or_default() {
+    let mut point = Point::from_manifest(0, content).unwrap_or_default();
+    for delta in Delta::parse_all(other).unwrap_or_default() {
         if point.apply(delta.time, delta.changes).is_some() {
             assert!(point.inventory.alive.max() < Some(point.next));
         }

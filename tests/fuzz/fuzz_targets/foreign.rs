@@ -145,7 +145,7 @@ fn read_slice(bytes: &[u8]) -> Option<()> {
     loop {
         match slice.read_next().unwrap() {
             Item::Message(message, _) => {
-                seems_sealed(&message.data, message.sequence);
+                looks_encrypted(&message.data, message.sequence);
                 assert!(ChannelKey::new("key", "a").open(&message.data).is_none());
             }
             Item::Lost(..) => {}
@@ -175,8 +175,8 @@ fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
     loop {
         match reader.next(1 << 20) {
             Ok(found @ (Next::Entry(_) | Next::File(..))) => all.push(format!("{found:?}")),
-            Ok(Next::Unpacked(_)) => {}
-            Ok(Next::Hungry) if pieces.len() > 0 => reader.take(pieces.next().unwrap()),
+            Ok(Next::Decompressed(_)) => {}
+            Ok(Next::NeedsInput) if pieces.len() > 0 => reader.take(pieces.next().unwrap()),
             end => return (all, end == Ok(Next::End)),
         }
     }

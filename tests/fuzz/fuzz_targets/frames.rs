@@ -116,7 +116,7 @@ fn perform(trio: &mut Trio<InMemory>, operation: Operation<'_>) {
         Operation::PutState(name, value) => {
             change_leader(trio, |log| log.put_state(&[name], value));
         }
-        Operation::Read => change_leader(trio, Log::confirm_lead),
+        Operation::Read => change_leader(trio, Log::confirm_leadership),
     }
 }
 

@@ -24,20 +24,20 @@ const VERBS: [&str; 9] = [
     "INFO {}",
     r#"INFO {"gateway":"west","gateway_cmd":2,"gateway_cmd_payload":"JEc="}"#,
 ];
-const WORDS: [&str; 14] = [
+const POSITIONAL_ID: [&str; 14] = [
     "$G", "$G", "$G", "X", "a", "a.b", "a.*", ">", "q", "+", "|", "1", "_GR_.a", "$GR.a.b",
 ];
 /// For this server, for the one behind its route, and for another cluster.
-const MARKS: [(&str, &str); 3] = [("east", SERVER_ID), ("east", "OTHER"), ("west", "FAR")];
+const SLOT_COUNT: [(&str, &str); 3] = [("east", SERVER_ID), ("east", "OTHER"), ("west", "FAR")];
 const CLIENT: &str = "CONNECT {\"verbose\":false,\"headers\":true}\r\nSUB > 1\r\nSUB a.* q 2\r\n";
 const PUBLISHES: &str = "PUB a 1\r\nx\r\nHPUB a.b a 12 12\r\nNATS/1.0\r\n\r\n\r\n";
 
 fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     let cut = usize::from(input.0) + 1;
     let parts = input.1;
-    let marked = MARKS.map(|(cluster, server)| Mark::new(cluster, server).before(b"a"));
+    let marked = SLOT_COUNT.map(|(cluster, server)| Mark::new(cluster, server).before(b"a"));
     let marked = marked.iter().map(|it| str::from_utf8(it).expect("letters"));
-    let words: Vec<&str> = marked.chain(WORDS).collect();
+    let words: Vec<&str> = marked.chain(POSITIONAL_ID).collect();
     let options = Options {
         gateway: Some(Gateway {
             name: "east".to_owned(),

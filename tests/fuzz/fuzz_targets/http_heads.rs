@@ -22,7 +22,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf, join, sink};
-use trunkline::monitor::targets::Escaped;
+use trunkline::monitor::targets::EscapingReader;
 
 /// Common parts of requests, so that the fuzzer does not have to find them.
 #[derive(Arbitrary, Debug)]
@@ -80,8 +80,8 @@ fuzz_target!(|input: (Vec<Part<'_>>, Vec<Size>)| {
     let mut bytes = Vec::new();
     parts.iter().for_each(|part| part.push_to(&mut bytes));
     let plain = requests(Pieces::new(&bytes, &[]));
-    let whole = requests(Escaped::new(Pieces::new(&bytes, &[])));
-    let cut = requests(Escaped::new(Pieces::new(&bytes, &pieces)));
+    let whole = requests(EscapingReader::new(Pieces::new(&bytes, &[])));
+    let cut = requests(EscapingReader::new(Pieces::new(&bytes, &pieces)));
     if bytes.len() > HEAD_BYTES_MAX / ESCAPED_BYTES {
         // Whether hyper takes a head near its limit depends on the pieces in which it comes.
         return;
@@ -121,7 +121,7 @@ fn requests(reader: impl AsyncRead + Unpin) -> Vec<Asked> {
 /// Bytes that arrive in pieces of these lengths.
 struct Pieces<'a> {
     left: &'a [u8],
-    lengths: std::iter::Cycle<std::slice::Iter<'a, Size>>,
+    lengths: std::iter::CycleError<std::slice::Iter<'a, Size>>,
     least: usize,
 }
 

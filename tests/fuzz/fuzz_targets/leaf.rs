@@ -31,7 +31,7 @@ const VERBS: [&str; 12] = [
     r#"CONNECT {"user":"leaf","pass":"leaf","server_id":"H","is_hub":true,"cluster":"up"}"#,
     r#"CONNECT {"user":"leaf","pass":"leaf","trunkline":"1","isolate":true,"deny_pub":["a.*"]}"#,
 ];
-const WORDS: [&str; 18] = [
+const POSITIONAL_ID: [&str; 18] = [
     SECRET,
     "a",
     "a.b",
@@ -77,7 +77,7 @@ fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
     let leafs = [hub, stranger, known];
     for (from, part) in &parts {
         let link = leafs[usize::from(*from) % leafs.len()];
-        server.receive(link, &part.bytes(&VERBS, &WORDS), cut);
+        server.receive(link, &part.bytes(&VERBS, &POSITIONAL_ID), cut);
         server.shard.receive(server.client, PUBLISHES.as_bytes());
     }
     let is_secret = |subject: &&Vec<u8>| *subject == SECRET.as_bytes();

@@ -36,7 +36,7 @@ fuzz_target!(|input: &[u8]| {
     match input {
         [0, first, body @ ..] => compare(*first, body, Version::V311),
         [1, first, body @ ..] => compare(*first, body, Version::V5),
-        [2, bytes @ ..] => check_head(bytes),
+        [2, bytes @ ..] => parse_fixed_header(bytes),
         [3, bytes @ ..] => check_topic(bytes),
         [4, bytes @ ..] => session_store::read_records(bytes),
         [5, bytes @ ..] => session_store::follow(bytes),
@@ -47,7 +47,7 @@ fuzz_target!(|input: &[u8]| {
 fn check_head(bytes: &[u8]) {
     let whole = packet::head(bytes);
     if let Ok(Some(head)) = whole {
-        assert_eq!(oracle::length(&bytes[1..]), Some(head.end - head.body_at));
+        assert_eq!(oracle::length(&bytes[1..]), Some(head.end - head.body_offset));
     }
     for cut in 0..bytes.len().min(6) {
         let early = packet::head(&bytes[..cut]);
@@ -208,12 +208,12 @@ fn deliver(sent: &Publish<'_>, version: Version) {
         own: 0,
     });
     let taken = window.push_stored(delivery, false, &mut Scratch::default(), &mut bytes);
-    assert_eq!(taken, Taken::Yes);
+    assert_eq!(taken, Taken::Accepted);
     let head = packet::head(&bytes).unwrap().unwrap();
     assert_eq!(head.end, bytes.len());
     let mut expected = fields_of(sent);
     let forwarded = sent.properties.iter().filter(|one| FORWARDED.has(one.0));
     expected[3] = forwarded.flat_map(|one| one.2).copied().collect();
-    let heard = oracle::read(head.first, &bytes[head.body_at..], version);
+    let heard = oracle::read(head.first, &bytes[head.body_offset..], version);
     assert_eq!(heard, Some(expected));
 }

@@ -53,7 +53,7 @@ static DIRECTORY: LazyLock<Directory> = LazyLock::new(|| {
 
 fn log_in(token: &[u8]) {
     let connect = ConnectOptions {
-        token: Secret::of_bytes(token.to_vec()),
+        token: Secret::from_bytes(token.to_vec()),
         ..ConnectOptions::default()
     };
     let claim = Claim {
@@ -67,7 +67,7 @@ fn log_in(token: &[u8]) {
     };
     match DIRECTORY.examine(&claim) {
         Verdict::Refused(_) => {}
-        Verdict::Unverified(_, identity) => {
+        Verdict::CheckToken(_, identity) => {
             let permissions = identity.permissions.expect("the rule has some");
             let allowed = &permissions
                 .written()

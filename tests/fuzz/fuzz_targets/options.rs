@@ -26,7 +26,7 @@ impl Surroundings for OneFile<'_> {
 
 fn request() -> FileRequest {
     let words = ["-c", "a"].map(Into::into);
-    match parse_command_line(&Identity::from_argument_zero(None), &words, &OneFile(b"")) {
+    match parse_command_line(&Identity::from_argv0(None), &words, &OneFile(b"")) {
         Ok(Action::Configure(request)) => *request,
         other => panic!("{other:?}"),
     }
@@ -61,7 +61,7 @@ fn check(options: &Options) {
                 .all(|user| user.account.index() < accounts.len())
         );
         let guest = options.no_auth_user.as_ref();
-        assert!(guest.is_none_or(|name| users.iter().any(|user| user.is_called(name))));
+        assert!(guest.is_none_or(|name| users.iter().any(|user| user.has_name(name))));
     }
     assert!(
         options

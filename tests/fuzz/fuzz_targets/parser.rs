@@ -162,7 +162,7 @@ fn see(op: Op<'_>) -> Seen {
     let mut scratch = Vec::new();
     let message = match op {
         Op::Publish(message) => message,
-        Op::PublishLoose(loose) => loose.canonicalize_tail(&mut scratch),
+        Op::PublishNonCanonical(loose) => loose.canonicalize_tail(&mut scratch),
         other => return Seen::Other(format!("{other:?}")),
     };
     let headers = message.headers();

@@ -13,7 +13,7 @@ use trunkline::wire::s2::S2;
 use trunkline::wire::stages::Reader;
 
 const VERBS: [&str; 7] = ["RS+", "RS-", "LS+", "LS-", "PING", "PONG", "INFO {}"];
-const WORDS: [&str; 14] = [
+const POSITIONAL_ID: [&str; 14] = [
     "$G",
     "$SYS",
     "X",
@@ -59,7 +59,7 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
     let pinned = server.link(Share::only("$G".to_owned()), None, false);
     for (is_pinned, part) in &parts {
         let link = if *is_pinned { pinned } else { pooled };
-        server.receive(link, &part.bytes(&VERBS, &WORDS), cut);
+        server.receive(link, &part.bytes(&VERBS, &POSITIONAL_ID), cut);
         server.shard.receive(server.client, PUBLISHES.as_bytes());
     }
     server.subjects_for(pooled, true, false);

@@ -51,7 +51,7 @@ enum Operation<'a> {
     },
     Ping(u8),
     /// Hold back the following data.
-    Hold,
+    RemovalBlocker,
     /// Deliver the held data in one piece.
     Arrive,
     HangUp(u8),
@@ -222,7 +222,7 @@ impl World {
                 self.say(*who, second);
             }
             Operation::Ping(who) => self.say(*who, b"PING\r\n"),
-            Operation::Hold => self.holds = true,
+            Operation::RemovalBlocker => self.holds = true,
             Operation::Arrive => self.arrive(),
             Operation::HangUp(who) => {
                 if let Some(id) = self.id_of(*who) {
@@ -277,7 +277,7 @@ impl World {
     fn settle(&mut self) {
         self.shard.grant(self.steps);
         self.shard.run_timers();
-        self.shard.run_chores();
+        self.shard.run_jobs();
         self.shard.push_parcels(|| Now::ZERO);
         assert!(self.shard.may_send(), "a lonely shard waits for nobody");
         let mut effects = Vec::new();
@@ -338,7 +338,7 @@ impl World {
         }
         self.shard.shut_down();
         self.settle();
-        while self.shard.has_chores() {
+        while self.shard.has_jobs() {
             self.settle();
         }
         let snapshot = self.shard.snapshot();

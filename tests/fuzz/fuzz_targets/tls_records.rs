@@ -53,7 +53,7 @@ const BYTES_MAX: usize = 4 << 20;
 const UPDATES_MAX: usize = 16;
 
 fuzz_target!(|input: Input<'_>| {
-    let pair = tls_pair::shake_hands(input.is_1_3, input.damage.as_ref(), &input.pieces);
+    let pair = tls_pair::shake_hands(input.is_tls13, input.damage.as_ref(), &input.pieces);
     let Some(mut pair) = pair else {
         assert!(input.damage.is_some(), "an undamaged handshake succeeds");
         return;

@@ -98,7 +98,7 @@ fuzz_target!(|input: &[u8]| {
             let grant = exchange.grant(response.as_bytes(), i64::from(NOW)).ok();
             grant.and_then(|grant| directory.accept(&grant, &delegation, &claim).ok())
         }
-        Verdict::Refused(_) | Verdict::Check(..) | Verdict::Unverified(..) => None,
+        Verdict::Refused(_) | Verdict::Check(..) | Verdict::CheckToken(..) => None,
     };
     if let Some(identity) = identity {
         let account = settings.accounts.get(identity.account).expect("an account");

@@ -164,11 +164,11 @@ impl<'a> Target<'a> {
     /// the connection.
     pub(crate) fn flood(&self, client: RawClient, bytes: &[u8]) {
         self.flood_with(client, |client| {
-            for piece in bytes.chunks(PIECE_BYTES) {
+            for chunk in bytes.chunks(CHUNK_BYTES) {
                 if !self.goes_on() {
                     break;
                 }
-                client.send(piece)?;
+                client.send(chunk)?;
             }
             Ok(())
         });
@@ -228,12 +228,12 @@ impl<'a> Target<'a> {
     }
 
     fn read_all_of(&self, mut streams: Vec<TcpStream>) {
-        let mut piece = vec![0; 1 << 18];
+        let mut chunk = vec![0; 1 << 18];
         while self.goes_on() && !streams.is_empty() {
             let mut has_come = false;
             // Leave the sockets in blocking mode: other threads write to them.
             streams.retain(
-                |stream| match net::recv(stream, &mut piece[..], RecvFlags::DONTWAIT) {
+                |stream| match net::recv(stream, &mut chunk[..], RecvFlags::DONTWAIT) {
                     Ok((_, length)) => {
                         has_come = true;
                         length > 0
@@ -258,4 +258,4 @@ const PAGE_WITHIN: Duration = Duration::from_secs(10);
 /// How many connections are tried until one reaches the right shard.
 const PLACES_TRIED: usize = 16;
 /// Bytes that an attacker sends before it checks the time.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;

@@ -107,8 +107,8 @@ fn an_account_whose_name_is_too_long_for_a_directory_is_told() {
     fill(&mut server.client_of("u0"), &"S".repeat(255), "s", 1);
     for user in ["u1", "u2"] {
         let mut client = server.client_of(user);
-        let refused = client.api("STREAM.CREATE.S", r#"{"name":"S"}"#);
-        assert_eq!(error_code(&refused), 10049);
+        let rejected = client.api("STREAM.CREATE.S", r#"{"name":"S"}"#);
+        assert_eq!(error_code(&rejected), 10049);
         client.add_stream("S", r#""storage":"memory""#);
     }
     assert_eq!(status(server.server(), "/healthz"), 200);
@@ -138,10 +138,10 @@ fn a_store_under_another_name_is_not_taken_for_an_empty_directory() {
     let volume = store.path().join("volume");
     fs::rename(store.path().join("jetstream"), &volume).expect("a store");
     let launch = Launch::trunkline(1).flags(["-js", "-sd", &volume.to_string_lossy()]);
-    let refusal = launch.start().expect_err("the start fails");
+    let rejection = launch.start().expect_err("the start fails");
     assert!(
-        refusal.contains("directly contains the files of a store"),
-        "{refusal}"
+        rejection.contains("directly contains the files of a store"),
+        "{rejection}"
     );
     assert!(!volume.join("jetstream").exists());
 }

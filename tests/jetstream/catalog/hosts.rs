@@ -76,8 +76,8 @@ fn streams_on_all_shards_fill_the_limit_of_their_account_exactly() {
     }
     let fill_up = |client: &mut ApiClient, name: &str| {
         let mut answers = std::iter::repeat_with(|| client.store(name, &[0; 100]));
-        let refusal = answers.find(|answer| !answer["error"].is_null());
-        assert_eq!(error_code(&refusal.expect("the limit")), 10002);
+        let rejection = answers.find(|answer| !answer["error"].is_null());
+        assert_eq!(error_code(&rejection.expect("the limit")), 10002);
     };
     thread::scope(|scope| {
         for name in NAMES {

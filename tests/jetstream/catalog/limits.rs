@@ -20,7 +20,7 @@ fn refusals_at_a_limit_are_logged_and_counted() {
     let launch = Launch::trunkline(2).config_line(accounts);
     let server =
         StoringServer::start_with(launch, "max_file_store: 100KB, max_memory_store: 100KB");
-    let refusals = |limit: &str| {
+    let rejections = |limit: &str| {
         let label = format!("limit={limit:?}");
         metric(
             server.server(),
@@ -37,11 +37,11 @@ fn refusals_at_a_limit_are_logged_and_counted() {
         let mut client = server.client_of(user);
         client.add_stream(storage, &format!(r#""storage":"{storage}""#));
         assert_eq!(client.store(storage, b"fits")["seq"], 1);
-        assert_eq!(refusals(limit), 0.0);
+        assert_eq!(rejections(limit), 0.0);
         for _ in 0..3 {
             assert_eq!(error_code(&client.store(storage, &vec![0; bytes])), code);
         }
-        assert_eq!(refusals(limit), 3.0);
+        assert_eq!(rejections(limit), 3.0);
         let account = user.to_uppercase();
         let line = format!("{limit} is reached, so messages of account {account:?}");
         assert!(server.server().logs_within(&line, PATIENCE), "{line}");

@@ -22,8 +22,8 @@ fn a_deliver_subject_can_change_once_its_subscriber_has_left(launch: Launch) {
     client.add_stream("S", STREAM);
     subscriber.raw.subscribe("old");
     client.add_consumer("S", "C", &to("old"));
-    let refused = client.try_consumer("S", "C", &to("new"));
-    assert_eq!(refused["error"]["err_code"], 10013, "{refused}");
+    let rejected = client.try_consumer("S", "C", &to("new"));
+    assert_eq!(rejected["error"]["err_code"], 10013, "{rejected}");
     subscriber.raw.send(b"UNSUB old\r\n").expect("it reads");
     subscriber.raw.sync().expect("it answers");
     if !server.is_trunkline() {

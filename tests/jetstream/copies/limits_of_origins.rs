@@ -25,8 +25,8 @@ fn a_copy_needs_no_place_among_the_consumers(shards: u32) {
         store(&mut client, "o.x", &[], "2");
         await_count(&mut client, "M", 2);
         await_count(&mut client, "S", 2);
-        let refusal = client.try_consumer("O", "D", ACKS);
-        assert_eq!(refusal["error"]["err_code"], 10026, "{refusal}");
+        let rejection = client.try_consumer("O", "D", ACKS);
+        assert_eq!(rejection["error"]["err_code"], 10026, "{rejection}");
     }
 }
 

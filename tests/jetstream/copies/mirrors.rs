@@ -178,8 +178,8 @@ fn a_mirror_asks_as_exports_expect(launch: Launch) {
     assert_eq!(config, expected);
 
     // An older server.
-    let refusal = json!({"error": {"code": 412, "err_code": 10185, "description": "level"}});
-    client.send(&request.reply, "", &[], refusal.to_string().as_bytes());
+    let rejection = json!({"error": {"code": 412, "err_code": 10185, "description": "level"}});
+    client.send(&request.reply, "", &[], rejection.to_string().as_bytes());
     let mut requests = std::iter::repeat_with(|| client.next());
     let plain = requests
         .find(|it| it.headers().is_empty())

@@ -162,9 +162,9 @@ fn install_filter() -> OwnedFd {
         steps.push(step(libc::BPF_RET, 0, libc::SECCOMP_RET_USER_NOTIF));
     }
     let setup = u32::try_from(libc::SYS_io_uring_setup).expect("a system call");
-    let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
+    let rejection = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
     steps.push(step(libc::BPF_JMP | libc::BPF_JEQ, 1, setup));
-    steps.push(step(libc::BPF_RET, 0, refusal));
+    steps.push(step(libc::BPF_RET, 0, rejection));
     steps.push(step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW));
     let program = libc::sock_fprog {
         len: u16::try_from(steps.len()).expect("few steps"),

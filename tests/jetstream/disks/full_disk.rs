@@ -61,10 +61,10 @@ fn fill(client: &mut ApiClient, subject: &str, bytes: usize) -> u64 {
     loop {
         let answers = publish_many(client, subject, (500_000 / bytes).min(2000), bytes);
         let errors = answers.iter().map(|answer| &answer["error"]);
-        let refused: Vec<&Value> = errors.filter(|error| !error.is_null()).collect();
-        assert!(refused.iter().all(|error| error["err_code"] == 10023));
-        stored += (answers.len() - refused.len()) as u64;
-        if refused.len() == answers.len() {
+        let rejected: Vec<&Value> = errors.filter(|error| !error.is_null()).collect();
+        assert!(rejected.iter().all(|error| error["err_code"] == 10023));
+        stored += (answers.len() - rejected.len()) as u64;
+        if rejected.len() == answers.len() {
             return stored;
         }
     }

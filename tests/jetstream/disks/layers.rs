@@ -120,7 +120,7 @@ fn expensive_a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
         let server = start(lines).unwrap_or_else(|error| panic!("{error}"));
         verify(&mut ApiClient::join(&server, ""), COUNT, &[]);
     };
-    let refuses = |lines: &str, why: &str| {
+    let rejects = |lines: &str, why: &str| {
         let before = contents(store);
         let error = start(lines).expect_err(lines);
         assert!(error.contains(why) && contents(store) == before, "{error}");
@@ -128,16 +128,16 @@ fn expensive_a_store_gets_a_key_and_then_another_and_opens_with_no_other() {
     assert!(has_text(store, "plain text"));
     opens("key: one");
     assert!(!has_text(store, "plain text"));
-    refuses("", "no key is configured");
-    refuses("key: two", "a different key");
+    rejects("", "no key is configured");
+    rejects("key: two", "a different key");
     opens("key: two\nprev_key: one\ncipher: aes");
-    refuses("key: one", "a different key");
+    rejects("key: one", "a different key");
     fs::write(store.join("jetstream/%key"), "damaged").expect("a file");
     opens("key: two");
     for name in ["%key", "%key.copy"] {
         fs::remove_file(store.join("jetstream").join(name)).expect("the start has written both");
     }
-    refuses("key: two", "missing or damaged");
+    rejects("key: two", "missing or damaged");
 }
 
 #[test]
@@ -160,9 +160,9 @@ fn expensive_closed_segments_of_a_compressed_stream_shrink_and_still_erase() {
     let before = fs::read(&first).expect("a file");
     client.must("STREAM.MSG.DELETE.S", r#"{"seq":77}"#);
     client.store("hidden.a", body(COUNT + 1).as_bytes());
-    let is_packed_anew =
+    let is_packed_again =
         || fs::read(&first).is_ok_and(|now| now != before && now.starts_with(b"TRKLPAK"));
-    assert!(wait_until(super::tools::PATIENCE, is_packed_anew));
+    assert!(wait_until(super::tools::PATIENCE, is_packed_again));
     for signal in ["KILL", "INT"] {
         server.stop(signal);
         assert_eq!(store_check(server.store()).0, Some(0));

@@ -126,7 +126,7 @@ fn await_standstill(server: &StoringServer, floods: &[Flood]) {
 }
 
 /// The messages that were refused because too many waited.
-fn refusals(server: &StoringServer) -> usize {
+fn rejections(server: &StoringServer) -> usize {
     let page = http::get(server.server().monitor(), "/metrics");
     let page = page.expect("the monitor answers").text();
     let line = page
@@ -154,7 +154,7 @@ fn fast_publishers_wait_while_all_else_goes_on(shards: u32) {
         disk.go_on();
         floods.into_iter().for_each(Flood::assert_all_stored);
         assert_eq!(other.state("S")["messages"], 8000);
-        assert_eq!(refusals(&server), 0);
+        assert_eq!(rejections(&server), 0);
     });
 }
 
@@ -240,7 +240,7 @@ fn messages_of_another_stream_are_refused_counted_and_logged() {
         assert!(server.server().logs_within(line, PATIENCE));
         disk.go_on();
         assert!(wait_until(PATIENCE, || {
-            client.state("S")["messages"] == 400 - refusals(&server)
+            client.state("S")["messages"] == 400 - rejections(&server)
         }));
     });
 }
@@ -253,12 +253,12 @@ fn expensive_publishers_get_errors_when_the_disk_stands_still() {
         client.add_stream("S", r#""subjects":["s"]"#);
         disk.stop();
         let flood = Flood::begin(server.client(), "s", "a", 400, 64 << 10);
-        assert!(wait_until(2 * PATIENCE, || refusals(&server) > 0));
+        assert!(wait_until(2 * PATIENCE, || rejections(&server) > 0));
         disk.go_on();
         let answers = flood.answers();
-        let is_refused = |ack: &&Value| ack["error"]["err_code"] == TOO_MANY_REQUESTS;
-        let refused = answers.iter().filter(is_refused).count();
-        assert_eq!(refused, refusals(&server));
-        assert_eq!(client.state("S")["messages"], 400 - refused);
+        let is_rejected = |ack: &&Value| ack["error"]["err_code"] == TOO_MANY_REQUESTS;
+        let rejected = answers.iter().filter(is_rejected).count();
+        assert_eq!(rejected, rejections(&server));
+        assert_eq!(client.state("S")["messages"], 400 - rejected);
     });
 }

@@ -31,7 +31,7 @@ fn launch(shards: u32, store: &Folder) -> Launch {
     Launch::trunkline(shards).flags(["-js", "-sd", path])
 }
 
-fn refusal(launch: Launch) -> String {
+fn rejection(launch: Launch) -> String {
     launch.start().expect_err("the start fails")
 }
 
@@ -39,10 +39,10 @@ fn refusal(launch: Launch) -> String {
 fn a_directory_is_for_one_server() {
     let store = Folder::create().expect("a folder");
     let first = launch(1, &store).start().expect("the server starts");
-    let refused = refusal(launch(1, &store));
+    let rejected = rejection(launch(1, &store));
     assert!(
-        refused.contains("Another server is using the store directory"),
-        "{refused}"
+        rejected.contains("Another server is using the store directory"),
+        "{rejected}"
     );
     drop(first);
     launch(1, &store)
@@ -60,8 +60,11 @@ fn a_store_of_nats_server_is_not_touched() {
     let mut client = server.join(OPTIONS);
     create_stream(&mut client, "OLD");
     drop(server);
-    let refused = refusal(launch(1, &store));
-    assert!(refused.contains("was written by nats-server"), "{refused}");
+    let rejected = rejection(launch(1, &store));
+    assert!(
+        rejected.contains("was written by nats-server"),
+        "{rejected}"
+    );
     assert!(!store.path().join("jetstream/trunkline").exists());
     assert!(
         store
@@ -74,14 +77,14 @@ fn a_store_of_nats_server_is_not_touched() {
 #[test]
 fn a_directory_without_rights_is_named() {
     let store = Folder::create().expect("a folder");
-    let refused = refusal(launch(1, &store).read_only());
+    let rejected = rejection(launch(1, &store).read_only());
     let text = format!(
         "Could not use the store directory {}",
         store.path().display()
     );
     assert!(
-        refused.contains(&text) && refused.contains("Read-only"),
-        "{refused}"
+        rejected.contains(&text) && rejected.contains("Read-only"),
+        "{rejected}"
     );
 }
 
@@ -107,9 +110,9 @@ fn a_full_disk_costs_publishes_only(shards: u32) {
     // The acknowledgement of the message that fills the disk waits for space.
     client.patience(Duration::from_secs(3));
     let mut acks = (0..200).map(|_| request(&mut client, "full", &body));
-    let refused = acks.find(|ack| ack.as_ref().is_some_and(|ack| !ack["error"].is_null()));
-    let refused = refused.flatten().expect("the disk is full");
-    assert_eq!(refused["error"]["err_code"], 10023, "{refused}");
+    let rejected = acks.find(|ack| ack.as_ref().is_some_and(|ack| !ack["error"].is_null()));
+    let rejected = rejected.flatten().expect("the disk is full");
+    assert_eq!(rejected["error"]["err_code"], 10023, "{rejected}");
     assert!(failures() > Some(0));
     client.patience(TEST_TIMEOUT);
 

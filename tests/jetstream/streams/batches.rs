@@ -1,6 +1,6 @@
 //! Atomic and fast batches: their limits, their gaps, and their way through an import.
 
-use super::{COMMIT, assert_refused, assert_stored, batched, last};
+use super::{COMMIT, assert_rejected, assert_stored, batched, last};
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, http};
 use serde_json::{Value, json};
@@ -47,13 +47,13 @@ fn the_configured_limits_of_batches_hold(launch: Launch) {
     }
     // Beside another batch, the second one hears of its first message.
     assert_eq!(answer(&mut client)["seq"], 1);
-    assert_refused(&batched(&mut client, "S", "c", 1, &[]), 10210);
+    assert_rejected(&batched(&mut client, "S", "c", 1, &[]), 10210);
     fast(&mut client, "c.10.ok.1.0", &[]);
-    assert_refused(&answer(&mut client), 10211);
+    assert_rejected(&answer(&mut client), 10211);
     assert!(batched(&mut client, "T", "c", 1, &[]).is_null());
-    assert_refused(&batched(&mut client, "T", "d", 1, &[]), 10210);
+    assert_rejected(&batched(&mut client, "T", "d", 1, &[]), 10210);
     assert!(batched(&mut client, "S", "a", 2, &[]).is_null());
-    assert_refused(&batched(&mut client, "S", "a", 3, &[COMMIT]), 10199);
+    assert_rejected(&batched(&mut client, "S", "a", 3, &[COMMIT]), 10199);
     // That batch has ended, so another stream may have one more.
     assert_stored(&batched(&mut client, "T", "d", 1, &[COMMIT]));
     let page = http::get(server.server().monitor(), "/jsz")
@@ -91,7 +91,7 @@ fn an_advisory_tells_why_a_batch_is_given_up(launch: Launch) {
             (&reason.into(), &reason.into())
         );
     }
-    assert_refused(
+    assert_rejected(
         &batched(&mut client, "S", "timeout", 2, &["Nats-Batch-Commit: eob"]),
         10176,
     );
@@ -133,7 +133,7 @@ fn a_ping_opens_no_fast_batch(launch: Launch) {
     let (_server, mut client) = start(launch, "");
     for tag in ["b.10.ok.1.4", "b.10.ok.2.1"] {
         fast(&mut client, tag, &[]);
-        assert_refused(&answer(&mut client), 10208);
+        assert_rejected(&answer(&mut client), 10208);
     }
 }
 

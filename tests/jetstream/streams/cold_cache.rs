@@ -1,6 +1,6 @@
 //! A publish or a get has the same answer whether the messages that it needs are cached or not.
 
-use super::{COMMIT, assert_refused, assert_stored, batched, last, store_with};
+use super::{COMMIT, assert_rejected, assert_stored, batched, last, store_with};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
 use std::collections::BTreeSet;
@@ -33,9 +33,9 @@ fn a_key_of_a_full_bucket_is_overwritten_after_a_restart(launch: Launch) {
     let mut client = server.client();
     assert_stored(&client.store("b.0", &value));
     let revision = ["Nats-Expected-Last-Subject-Sequence: 5"];
-    assert_refused(&store_with(&mut client, "b.3", &revision, b""), 10071);
+    assert_rejected(&store_with(&mut client, "b.3", &revision, b""), 10071);
     assert_stored(&store_with(&mut client, "b.4", &revision, &value[100..]));
-    assert_refused(&client.store("b.6", &vec![b'x'; 120_000]), 10077);
+    assert_rejected(&client.store("b.6", &vec![b'x'; 120_000]), 10077);
 }
 
 fn batches_go_on_from_the_stored_values_of_counters(launch: Launch) {
@@ -76,7 +76,7 @@ fn batches_go_on_from_the_stored_values_of_counters(launch: Launch) {
     assert_eq!(client.next().json()["count"], 2);
     // A batch with a message that is no increment changes no counter.
     assert!(batched(&mut client, "c.a", "b", 1, &["Nats-Incr: 1"]).is_null());
-    assert_refused(&batched(&mut client, "c.a", "b", 2, &[COMMIT]), 10169);
+    assert_rejected(&batched(&mut client, "c.a", "b", 2, &[COMMIT]), 10169);
     for (subject, value) in [("c.a", "111"), ("c.b", "98"), ("c.fast", "107")] {
         assert_eq!(last(&mut client, "C", subject).json()["val"], value);
     }

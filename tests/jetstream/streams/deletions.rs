@@ -1,6 +1,6 @@
 //! What a client hears when it deletes a message that is not there.
 
-use super::{assert_refused, assert_stored};
+use super::{assert_rejected, assert_stored};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
 
@@ -23,7 +23,7 @@ fn a_missing_message_has_the_error_of_its_place(launch: Launch) {
         (5, 10057, "stream store EOF"),
     ] {
         let answer = client.api("STREAM.MSG.DELETE.S", &body(sequence));
-        assert_refused(&answer, code);
+        assert_rejected(&answer, code);
         assert_eq!(answer["error"]["description"], text);
     }
 }

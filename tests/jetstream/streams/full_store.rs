@@ -1,6 +1,6 @@
 //! A full server or account takes a message that displaces as much as it adds.
 
-use super::{COMMIT, PATIENCE, assert_refused, assert_stored, count, store_with};
+use super::{COMMIT, PATIENCE, assert_rejected, assert_stored, count, store_with};
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, wait_until};
 
@@ -52,7 +52,7 @@ fn a_full_account_takes_messages_that_displace_others() {
     for _ in 0..10 {
         assert_stored(&client.store("S", LARGE));
     }
-    assert_refused(&client.store("S", &[b'x'; 150_000]), 10002);
+    assert_rejected(&client.store("S", &[b'x'; 150_000]), 10002);
 }
 
 /// A server with ten large messages on `s.0` to `s.9`, and no room for another one.
@@ -63,7 +63,7 @@ fn full_server(fields: &str) -> (StoringServer, ApiClient) {
     for key in 0..10 {
         assert_stored(&client.store(&format!("s.{key}"), LARGE));
     }
-    assert_refused(&client.store("s.new", LARGE), 10023);
+    assert_rejected(&client.store("s.new", LARGE), 10023);
     (server, client)
 }
 
@@ -72,7 +72,7 @@ fn a_message_that_displaces_too_little_is_refused() {
     let (_server, mut client) = full_server(r#""max_msgs_per_subject":1,"max_msgs":11"#);
     // The oldest message is also the one of its subject, and counts once.
     assert_stored(&client.store("s.small", b""));
-    assert_refused(&client.store("s.0", &[b'x'; 150_000]), 10023);
+    assert_rejected(&client.store("s.0", &[b'x'; 150_000]), 10023);
     assert_stored(&client.store("s.0", &[b'x'; 140_000]));
     assert!(client.state("S")["bytes"].as_u64() <= Some(1 << 20));
 }
@@ -93,7 +93,7 @@ fn batches_overwrite_keys_of_a_full_server() {
     // Each of these two would fit alone.
     let medium = &LARGE[..30_000];
     assert!(store_with(&mut client, "s.a", &[id, &first], medium).is_null());
-    assert_refused(
+    assert_rejected(
         &store_with(&mut client, "s.b", &[id, &second, COMMIT], medium),
         10023,
     );

@@ -1,6 +1,6 @@
 //! An update that lowers a limit removes only what the discard policy allows.
 
-use super::{assert_refused, assert_stored, update};
+use super::{assert_rejected, assert_stored, update};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
 
@@ -27,7 +27,7 @@ fn discard_new_keeps_messages_beyond_a_lowered_limit(launch: Launch) {
                 let lowered = format!(r#"{fields},"discard":"new",{limit}"#);
                 let answer = update(&mut client, &name, &lowered);
                 assert_eq!(answer["state"]["messages"], 5, "{name}");
-                assert_refused(&client.store(&name, b"0123456789"), 10077);
+                assert_rejected(&client.store(&name, b"0123456789"), 10077);
                 assert_eq!(client.state(&name)["messages"], 5, "{name}");
                 if storage == "file" {
                     in_files.push((name, format!(r#"{fields},"discard":"old",{limit}"#)));

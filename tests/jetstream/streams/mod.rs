@@ -62,7 +62,7 @@ fn assert_stored(ack: &Value) {
 }
 
 #[track_caller]
-fn assert_refused(ack: &Value, code: u64) {
+fn assert_rejected(ack: &Value, code: u64) {
     assert_eq!(ack["error"]["err_code"], code, "{ack}");
 }
 

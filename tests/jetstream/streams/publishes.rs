@@ -1,6 +1,6 @@
 //! Single publishes: which mistake a client hears of, and what is published again.
 
-use super::{assert_refused, assert_stored, store_with};
+use super::{assert_rejected, assert_stored, store_with};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
 
@@ -46,7 +46,7 @@ fn the_size_of_a_message_is_checked_before_its_headers(launch: Launch) {
         "Nats-Expected-Stream: T",
         "Nats-Rollup: sub",
     ] {
-        assert_refused(
+        assert_rejected(
             &store_with(&mut client, "S", &[header], &[b'x'; 150]),
             10054,
         );
@@ -67,5 +67,5 @@ fn the_last_sequence_of_a_pattern_is_found_among_many_subjects() {
         "Nats-Expected-Last-Subject-Sequence-Subject: s.*",
     ];
     assert_stored(&store_with(&mut client, "s.a", &expected, b""));
-    assert_refused(&store_with(&mut client, "s.a", &expected, b""), 10071);
+    assert_rejected(&store_with(&mut client, "s.a", &expected, b""), 10071);
 }

@@ -51,7 +51,7 @@ fn stored_as(subject: &str) -> Value {
     json!({"type": "js", "stream": "S", "subject": subject})
 }
 
-fn refused(error: &str) -> Value {
+fn rejected(error: &str) -> Value {
     json!({"type": "js", "stream": "S", "error": error})
 }
 
@@ -77,7 +77,7 @@ fn a_trace_has_the_step_of_the_stream(launch: Launch) {
         ("Nats-Rollup: sub", "rollup not permitted"),
     ] {
         send(&mut client, "s.a", &[header]);
-        assert_eq!(step(&mut client), refused(error));
+        assert_eq!(step(&mut client), rejected(error));
     }
     // The step tells what has happened, also behind a message that the stream has not read yet.
     client.send("s.a", "", &[], b"");
@@ -102,7 +102,10 @@ fn a_message_that_is_only_traced_is_checked_and_not_stored(launch: Launch) {
         "s.a",
         &[ONLY, "Nats-Expected-Last-Sequence: 7"],
     );
-    assert_eq!(step(&mut client), refused("last sequence mismatch: 7 vs 0"));
+    assert_eq!(
+        step(&mut client),
+        rejected("last sequence mismatch: 7 vs 0")
+    );
     client.send(
         "$JS.API.STREAM.DELETE.S",
         "gone",

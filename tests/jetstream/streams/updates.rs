@@ -1,6 +1,6 @@
 //! Each setting that an update may change holds from its answer on.
 
-use super::{COMMIT, PATIENCE, assert_refused, assert_stored, await_more};
+use super::{COMMIT, PATIENCE, assert_rejected, assert_stored, await_more};
 use super::{batched, count, last, store_with, update};
 use crate::support::jetstream::StoringServer;
 use crate::support::{Launch, wait_until};
@@ -41,9 +41,9 @@ fn open_batches_end_when_an_update_forbids_them(launch: Launch) {
     assert_eq!(client.next().json()["type"], "ack");
     update(&mut client, "S", r#""allow_atomic":false"#);
     update(&mut client, "S", both);
-    assert_refused(&batched(&mut client, "S", "a", 2, &[COMMIT]), 10176);
+    assert_rejected(&batched(&mut client, "S", "a", 2, &[COMMIT]), 10176);
     client.send("S", "fast.b.10.ok.2.2.$FI", &[], b"");
-    assert_refused(&client.next().json(), 10208);
+    assert_rejected(&client.next().json(), 10208);
 }
 
 fn features_that_an_update_turns_on_work_at_once(launch: Launch) {
@@ -56,7 +56,7 @@ fn features_that_an_update_turns_on_work_at_once(launch: Launch) {
     update(&mut client, "S", fields);
     client.listen("copy");
     assert_eq!(client.request("old.a", &[], b"").status(), Some(503));
-    assert_refused(&client.store("s.a", &[b'x'; 201]), 10054);
+    assert_rejected(&client.store("s.a", &[b'x'; 201]), 10054);
     assert_stored(&client.store("s.from", b"moved"));
     assert_eq!(last(&mut client, "S", "s.to").payload(), b"moved");
     assert_eq!(client.next().payload(), b"moved");

@@ -27,7 +27,7 @@ fn heard(bystander: &mut ApiClient) -> Vec<String> {
 }
 
 /// Says something that must end the connection. Returns the server's last words.
-fn refused(mut socket: RawClient, bytes: impl AsRef<[u8]>) -> String {
+fn rejected(mut socket: RawClient, bytes: impl AsRef<[u8]>) -> String {
     // The server may close before it has read all.
     drop(socket.send(bytes.as_ref()));
     last_words(&mut socket)
@@ -66,7 +66,7 @@ fn nothing_counts_before_connect() {
     for port in [Port::Leaf, Port::Gateway] {
         let before = complaints(&node);
         for line in lines {
-            let said = refused(greeted(node.address(port)), line);
+            let said = rejected(greeted(node.address(port)), line);
             assert!(!said.contains("S+ "), "{port:?} {line:.40}: {said}");
         }
         await_complaint(&node, before);
@@ -104,12 +104,12 @@ fn a_malformed_line_ends_its_link() {
     ];
     for line in of_both("LMSG", "HMSG").iter().chain(&of_leaf) {
         eprintln!("of a leaf node: {line:.40?}");
-        refused(leaf(&node, "shop", "").0, line);
+        rejected(leaf(&node, "shop", "").0, line);
     }
     await_complaint(&node, 0);
     for line in of_both("RMSG $G", "HMSG $G") {
         eprintln!("of a gateway: {line:.40?}");
-        refused(inbound_gateway(&node, &back).0, line);
+        rejected(inbound_gateway(&node, &back).0, line);
     }
     assert_eq!(heard(&mut bystander), [""; 0]);
 }
@@ -142,7 +142,7 @@ fn a_malformed_frame_of_s2_ends_its_link() {
             .send(b"INFO {\"compression\":\"s2_fast\"}\r\n")
             .expect("it reads");
         socket.exactly(MAGIC.len()).expect("the frames begin");
-        refused(socket, [MAGIC, frame].concat());
+        rejected(socket, [MAGIC, frame].concat());
     }
     await_complaint(&node, 0);
     assert_eq!(heard(&mut bystander), [""; 0]);
@@ -206,7 +206,7 @@ fn a_forged_mark_opens_no_way() {
 
     // A mark does not hide a subject from the permissions.
     for subject in [format!("{own}.secret"), format!("{own}.{own}.secret")] {
-        refused(
+        rejected(
             leaf(&node, "shop", &user("shop")).0,
             format!("LMSG {subject} 0\r\n\r\n?\r\n"),
         );
@@ -303,7 +303,7 @@ fn a_gateway_that_sends_all_interest_or_none_is_refused() {
     let far = Dialled::open();
     let node = Node::start(Trunkline(1), "near", &far.gateway_block());
     let old = gateway_info(far.address(), "").replace("2.15.1", "2.8.4");
-    refused(far.accept().0, old);
+    rejected(far.accept().0, old);
     node.await_log("2.8.4");
 }
 
@@ -327,7 +327,7 @@ fn a_hub_that_talks_nonsense_is_dialled_again() {
         let config = dialling(&hub.url(), "").replace("remotes", "reconnect: 1s, remotes");
         let node = Node::start(Trunkline(1), "leaf", &config);
         let mut bystander = node.subscriber(&[">"]);
-        refused(hub.accept().0, case);
+        rejected(hub.accept().0, case);
         await_complaint(&node, 0);
         assert_eq!(heard(&mut bystander), [""; 0]);
         if case == &cases[cases.len() - 1] {
@@ -366,7 +366,7 @@ fn each_port_refuses_the_connect_of_each_other_kind() {
         };
         let before = complaints(&node);
         let said = connect(kind) + message;
-        let answer = refused(greeted(node.address(port)), said);
+        let answer = rejected(greeted(node.address(port)), said);
         assert!(answer.contains("-ERR"), "{answer}");
         await_complaint(&node, before);
         assert_eq!(heard(&mut bystander), [""; 0]);

@@ -235,13 +235,13 @@ fn jetstream_with_a_gateway_needs_routes() {
     let config = "server_name: a, jetstream: true, gateway { name: a, listen: \"127.0.0.1:-1\" }";
     let folder = Folder::create().expect("a folder");
     let launch = Launch::trunkline(1).config_line(config);
-    let refusal = launch
+    let rejection = launch
         .flags(["-sd", &folder.path().to_string_lossy()])
         .start();
-    let refusal = refusal.expect_err("it does not start");
+    let rejection = rejection.expect_err("it does not start");
     assert!(
-        refusal.contains("JetStream cluster requires configured routes"),
-        "{refusal}"
+        rejection.contains("JetStream cluster requires configured routes"),
+        "{rejection}"
     );
 }
 

@@ -68,8 +68,8 @@ fn check_is_served(hub: &Node, leaf: &Node) {
     assert_eq!(client.api("STREAM.INFO.T", "")["error"]["code"], 404);
     assert_eq!(streams(hub.client_of("a")), 1);
     assert_eq!(streams(hub.client_of("b")), 0);
-    let refused = leaf.client_of("c").api("INFO", "");
-    assert_eq!(refused["error"]["err_code"], 10039);
+    let rejected = leaf.client_of("c").api("INFO", "");
+    assert_eq!(rejected["error"]["err_code"], 10039);
 }
 
 #[test]

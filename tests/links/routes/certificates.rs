@@ -210,8 +210,8 @@ fn a_resolver_shows_the_certificate_in_ca_file(launch: Launch) {
         launch.clone().config_line(&config).start()
     };
     start(&own).expect("the server starts");
-    let refusal = start(&SelfSigned::usual()).expect_err("the resolver is not trusted");
-    assert!(refusal.contains("certificate"), "{refusal}");
+    let rejection = start(&SelfSigned::usual()).expect_err("the resolver is not trusted");
+    assert!(rejection.contains("certificate"), "{rejection}");
 }
 
 on_both_servers!(

@@ -82,8 +82,8 @@ fn pushes_and_deletions_reach_all_and_a_missing_token_is_looked_up() {
         tell_all(&mut admin, "$SYS.REQ.CLAIMS.DELETE", &deletion, "deleted 1");
         assert!(poll(|| client.sync().is_err()), "{kinds:?}");
         // Another shard may hear of the deletion a moment later.
-        let is_refused = || try_join(&mesh.servers[1], &pushed).is_none();
-        assert!(poll(is_refused), "{kinds:?}");
+        let is_rejected = || try_join(&mesh.servers[1], &pushed).is_none();
+        assert!(poll(is_rejected), "{kinds:?}");
         assert!(!(0..3).any(|index| has(&pushed, index)), "{kinds:?}");
     }
 }

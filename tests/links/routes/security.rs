@@ -46,10 +46,10 @@ fn a_wrong_or_missing_login_gets_no_link() {
                 login,
                 ..Config::cluster(&lines)
             });
-            let is_refused = |log: String| {
+            let is_rejected = |log: String| {
                 log.contains("Authorization Violation") || log.contains("authentication error")
             };
-            assert!(poll(|| is_refused(mesh.servers[0].log())));
+            assert!(poll(|| is_rejected(mesh.servers[0].log())));
             mesh.await_links(0);
             assert!(mesh.servers.iter().all(|one| !one.log().contains("secret")));
         }

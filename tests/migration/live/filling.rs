@@ -188,7 +188,7 @@ fn a_wrong_chunk_is_refused_and_the_next_session_goes_on() {
     let consumer = |name: &str| {
         order(&json!({"consumer": {"config": {"name": name}, "created": "", "progress": {}}}))
     };
-    for (number, bytes, refusal) in [
+    for (number, bytes, rejection) in [
         (1, append(6, "S"), "a chunk is missing"),
         (0, append(5, "S"), "out of order"),
         (0, append(6, "a b"), "no valid subject"),
@@ -202,7 +202,7 @@ fn a_wrong_chunk_is_refused_and_the_next_session_goes_on() {
         ),
     ] {
         let answer = fill(&mut client, &[(number, &bytes)]).to_string();
-        assert!(answer.contains(refusal), "{answer}");
+        assert!(answer.contains(rejection), "{answer}");
     }
     let kept = order(&json!({"keep_consumers": ["A"]}));
     for (records, count) in [(["A", "B", "A"].map(consumer).concat(), 2), (kept, 1)] {

@@ -40,14 +40,14 @@ fn a_context_with_tls_and_an_nkey_logs_in() {
     let words = ["--dry-run", "--from-context", &context];
     Run::begin(&from, &to("s3cret"), &words).end(0);
 
-    let refused = Run::begin(&from, &to("s3cret-not"), &words).end(2);
-    refused.assert_says("error", "Authorization Violation");
+    let rejected = Run::begin(&from, &to("s3cret-not"), &words).end(2);
+    rejected.assert_says("error", "Authorization Violation");
     let untrusted = ["--from-tlsca", &certificates.path("client.pem")];
     Run::begin(&from, &to("s3cret"), &untrusted)
         .end(2)
         .assert_says("error", "TLS");
     let stray = Run::begin(&from, &to("s3cret"), &[&to("s3cret")]).end(2);
-    assert!(!format!("{refused:?}{stray:?}").contains("s3cret"));
+    assert!(!format!("{rejected:?}{stray:?}").contains("s3cret"));
 }
 
 #[test]
@@ -105,8 +105,8 @@ fn creds_log_in() {
     )
     .end(0);
     let empty = write(&folder, "empty.creds", "");
-    let refused = Run::begin(&from, &to, &["--from-creds", &empty]).end(2);
-    refused.assert_says("error", "contains no user seed");
+    let rejected = Run::begin(&from, &to, &["--from-creds", &empty]).end(2);
+    rejected.assert_says("error", "contains no user seed");
 }
 
 #[test]
@@ -117,13 +117,13 @@ fn a_missing_right_is_named() {
     ] }"#;
     let old = StoringServer::start(nats(LATEST));
     let new = StoringServer::start(trunkline().config_line(users));
-    for (user, refusal) in [
+    for (user, rejection) in [
         ("denied", "Permissions Violation"),
         ("granted", "cannot fill a stream"),
     ] {
         let to = format!("{user}:p@{}", new.server().address());
         Run::begin(&old.server().url(), &to, &[])
             .end(2)
-            .assert_says("error", refusal);
+            .assert_says("error", rejection);
     }
 }

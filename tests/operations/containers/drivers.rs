@@ -46,7 +46,7 @@ fn io_uring_is_the_default_where_it_works() {
 fn each_refused_call_leads_to_epoll_with_one_warning() {
     for call in IO_URING {
         for number in [libc::EPERM, libc::ENOSYS] {
-            let launch = Launch::trunkline(4).refuse(&[call], Answer::Error(number));
+            let launch = Launch::trunkline(4).reject(&[call], Answer::Error(number));
             let server = start(launch, "auto");
             assert_eq!(driver(&server), ("epoll".to_owned(), 1), "{call}");
             assert!(server.log().contains("seccomp"), "{}", server.log());
@@ -56,7 +56,7 @@ fn each_refused_call_leads_to_epoll_with_one_warning() {
 
 #[test]
 fn epoll_makes_no_call_of_io_uring() {
-    let launch = Launch::trunkline(2).refuse(&IO_URING, Answer::Kill);
+    let launch = Launch::trunkline(2).reject(&IO_URING, Answer::Kill);
     let server = start(launch.clone(), "epoll");
     assert_eq!(driver(&server), ("epoll".to_owned(), 0));
     let doctor = launch.flags(["--io", "epoll", "doctor"]).command().output();
@@ -81,7 +81,7 @@ fn a_reload_cannot_change_the_driver() {
 fn the_shards_fall_back_if_no_memory_can_be_locked() {
     let no_memory = Answer::Error(libc::ENOMEM);
     let server = start(
-        Launch::trunkline(4).refuse(&[SYS_io_uring_setup], no_memory),
+        Launch::trunkline(4).reject(&[SYS_io_uring_setup], no_memory),
         "auto",
     );
     assert_eq!(driver(&server), ("epoll".to_owned(), 1));

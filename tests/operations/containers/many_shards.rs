@@ -69,9 +69,9 @@ fn the_first_client_of_a_shard_gets_a_ring_and_reaches_all_subscriptions() {
         publishers.push(publisher);
     }
     // Other servers of this user may have locked all the memory that it may lock.
-    let is_refused = server.log().contains("Using epoll");
+    let is_rejected = server.log().contains("Using epoll");
     assert!(
-        is_refused || rings(&server) == before + 8,
+        is_rejected || rings(&server) == before + 8,
         "{before} {}",
         rings(&server)
     );
@@ -86,7 +86,7 @@ fn a_small_memory_limit_lowers_the_default_number_of_shards() {
         .expect("it starts");
     let log = server.log();
     assert!(log.contains("Shards:   1\n"), "{log}");
-    let has_more_cores = trunkline::os::machine::cores::usable_at_once() > 1;
+    let has_more_cores = trunkline::os::machine::cores::usable_count() > 1;
     assert_eq!(
         log.contains("one shard for each 64 MB"),
         has_more_cores,
@@ -100,7 +100,7 @@ fn the_doctor_counts_the_shards_of_a_small_memory_limit() {
     let launch = launch.flags(["--memory_limit", "100MB", "doctor"]);
     let doctor = launch.command().output().expect("the program runs");
     let said = String::from_utf8_lossy(&doctor.stdout);
-    let has_more_cores = trunkline::os::machine::cores::usable_at_once() > 1;
+    let has_more_cores = trunkline::os::machine::cores::usable_count() > 1;
     assert!(doctor.status.success(), "{said}");
     assert_eq!(said.contains("Using 1 of"), has_more_cores, "{said}");
 }

@@ -156,8 +156,8 @@ fn the_local_cluster_grows_from_one_server_and_keeps_its_majority() {
     WebSocket::join(local(8282), "", r#"{"verbose":false}"#);
 
     cluster.run(&["kill", "n2"]);
-    let refused = cluster.try_run(&["restart", "n1"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("n2 is down"));
+    let rejected = cluster.try_run(&["restart", "n1"]);
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("n2 is down"));
     cluster.run(&["start", "n2"]);
     cluster.run(&["restart", "n1"]);
     assert_stored(local(4223), sequence);

@@ -129,11 +129,11 @@ fn other_pages_are_refused_during_a_long_start_and_leave_room_for_health_checks(
         }
         let is_answered = || http::get(monitor, "/healthz").is_ok_and(|reply| reply.status == 500);
         assert!(wait_until(TEST_TIMEOUT, is_answered));
-        let is_refused = || {
+        let is_rejected = || {
             let reply = http::get(monitor, "/metrics");
             reply.is_ok_and(|reply| reply.text() == "the server is starting; try again")
         };
-        assert!(wait_until(TEST_TIMEOUT, is_refused));
+        assert!(wait_until(TEST_TIMEOUT, is_rejected));
     });
 }
 
@@ -210,19 +210,19 @@ fn unix_socket_group_needs_chown_only_for_another_group() {
         Launch::trunkline(1)
             .config_line(&format!("unix_socket: {socket:?}"))
             .config_line(&format!("unix_socket_group: \"{group}\""))
-            .refuse(&calls, answer)
+            .reject(&calls, answer)
             .start()
     };
     let own = getegid().as_raw();
     let mut server = start(own, Answer::Kill).expect("the server starts");
     server.stop("INT", TEST_TIMEOUT).expect("the server ends");
-    let refusal = start(own + 1, Answer::Error(libc::EPERM)).expect_err("a refusal");
+    let rejection = start(own + 1, Answer::Error(libc::EPERM)).expect_err("a refusal");
     let wanted = format!(
         "cannot change the file's group to unix_socket_group {}: ",
         own + 1
     );
-    assert!(refusal.contains(&wanted), "{refusal}");
-    assert!(refusal.contains("under systemd, add"), "{refusal}");
+    assert!(rejection.contains(&wanted), "{rejection}");
+    assert!(rejection.contains("under systemd, add"), "{rejection}");
     assert!(!socket.exists());
 }
 

@@ -25,8 +25,8 @@ fn lines_are_objects(shards: u32) {
     client
         .send(b"PUB b.secret 2\r\nhi\r\n")
         .expect("the server reads");
-    let refused = client.line().expect("an answer arrives");
-    assert!(refused.starts_with(b"-ERR"), "{refused:?}");
+    let rejected = client.line().expect("an answer arrives");
+    assert!(rejected.starts_with(b"-ERR"), "{rejected:?}");
     // Characters that could end a string or a line, or control a terminal.
     let mut odd = server.connect();
     odd.send(
@@ -79,8 +79,8 @@ fn lines_are_objects(shards: u32) {
     assert!(violation["shard"].as_u64() < Some(u64::from(shards)));
     let subscribed = said("<<- [SUB c.\u{1b}\"\u{fffd} 1]");
     assert_eq!(subscribed["program"], "a\"b\0\n\u{fffd}");
-    let refused = said("authentication error - User \"ann\"");
-    assert_eq!(refused["account"], Value::Null, "it was not let in");
+    let rejected = said("authentication error - User \"ann\"");
+    assert_eq!(rejected["account"], Value::Null, "it was not let in");
     let traced = |object: &Value| object["level"] == "trace";
     assert!(objects.iter().any(traced), "{log}");
     assert!(

@@ -19,8 +19,8 @@ fn equal_errors_are_logged_once(shards: u32) {
         .send("PUB b.c 0\r\n\r\n".repeat(VIOLATIONS).as_bytes())
         .expect("the server reads");
     for _ in 0..VIOLATIONS {
-        let refused = client.line().expect("each is refused");
-        assert!(refused.starts_with(b"-ERR"), "{refused:?}");
+        let rejected = client.line().expect("each is refused");
+        assert!(rejected.starts_with(b"-ERR"), "{rejected:?}");
     }
     let text = "Publish Violation - Subject \"b.c\"";
     let told = || accounted_for(&server.log(), text) == VIOLATIONS;

@@ -399,7 +399,7 @@ fn https_needs_a_certificate_and_excludes_http() {
         Launch::trunkline(2),
         Launch::nats_server().expect("nats-server is installed"),
     ] {
-        let refusal = |flags: &[&str]| {
+        let rejection = |flags: &[&str]| {
             let launch = launch
                 .clone()
                 .flags(["-a", "127.0.0.1", "-p", "-1"])
@@ -408,12 +408,12 @@ fn https_needs_a_certificate_and_excludes_http() {
             assert_eq!(output.status.code(), Some(1));
             String::from_utf8_lossy(&output.stderr).into_owned()
         };
-        let text = refusal(&["-ms", "-1"]);
+        let text = rejection(&["-ms", "-1"]);
         assert!(
             text.contains("[FTL] Can't start monitoring: TLS cert and key required for HTTPS"),
             "{text}"
         );
-        let text = refusal(&["-ms", "-1", "-m", "8222"]);
+        let text = rejection(&["-ms", "-1", "-m", "8222"]);
         let why =
             "[FTL] Can't start monitoring: can't specify both HTTP (8222) and HTTPs (-1) ports";
         assert!(text.contains(why), "{text}");

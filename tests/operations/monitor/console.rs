@@ -95,10 +95,10 @@ fn a_consumer_shows_its_messages_its_client_and_its_dead_letters() {
     );
     assert_eq!(rows("clients_of_consumer&inboxes=no.such.inbox"), json!([]));
     assert!(wait_until(TEST_TIMEOUT, || rows("letters")[0]["messages"] == 2));
-    let trouble = rows("troubles&search=letters_waiting")[0]["text"].take();
+    let alert = rows("troubles&search=letters_waiting")[0]["text"].take();
     assert!(
-        trouble.to_string().contains("holds 2 dead letters"),
-        "{trouble}"
+        alert.to_string().contains("holds 2 dead letters"),
+        "{alert}"
     );
     assert_eq!(rows("streams&search=jobs.new.7")[0]["name"], "JOBS");
 }

@@ -249,9 +249,9 @@ fn the_number_of_watchers_is_limited() {
     for watcher in &mut watchers {
         assert_eq!(watcher.status(), 200);
     }
-    let refused = get(server.monitor(), "/dashboard/events").expect("the server replies");
+    let rejected = get(server.monitor(), "/dashboard/events").expect("the server replies");
     let told = "32 browsers are already showing this dashboard, which is the limit";
-    assert_eq!((refused.status, &*refused.text()), (503, told));
+    assert_eq!((rejected.status, &*rejected.text()), (503, told));
     watchers.pop();
     assert!(wait_until(TEST_TIMEOUT, || Watcher::new(&server).status() == 200));
 }

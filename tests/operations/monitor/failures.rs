@@ -43,7 +43,7 @@ fn any_refusal_that_goes_on_is_a_trouble() {
     client.add_stream("BRIEF", r#""subjects":["brief"],"max_msgs":1"#);
     client.add_consumer("QUEUE", "work", r#""ack_policy":"explicit","max_batch":5"#);
     client.add_consumer("BRIEF", "slow", r#""ack_policy":"explicit""#);
-    let refuse_connection = |bytes: &str| {
+    let reject_connection = |bytes: &str| {
         let mut raw = RawClient::connect(server.server().address()).expect("it accepts");
         raw.send(bytes.as_bytes()).expect("the server reads");
         while raw.line().is_ok_and(|line| !line.is_empty()) {}
@@ -59,8 +59,8 @@ fn any_refusal_that_goes_on_is_a_trouble() {
         client.store("brief", b"");
         assert_eq!(client.fetch("BRIEF", "slow", 1, TEST_TIMEOUT).len(), 1);
         other.api("INFO", "");
-        refuse_connection("CONNECT {\"user\":\"a\",\"pass\":\"wrong\"}\r\n");
-        refuse_connection("CONNECT {\"user\":\"a\",\"pass\":\"p\"}\r\nPUB x 4097\r\n");
+        reject_connection("CONNECT {\"user\":\"a\",\"pass\":\"wrong\"}\r\n");
+        reject_connection("CONNECT {\"user\":\"a\",\"pass\":\"p\"}\r\nPUB x 4097\r\n");
     }
     let wanted = [
         "disconnected.max_payload",
@@ -107,20 +107,20 @@ fn expensive_a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemera
     client.must("CONSUMER.CREATE.S", ephemeral);
     client.add_consumer("S", "C", r#""ack_policy":"explicit","ack_wait":1000000000"#);
     client.store("s", &[0; 1000]);
-    let mut troubles = Vec::new();
+    let mut alerts = Vec::new();
     wait_until(TEST_TIMEOUT * 2, || {
         client.request(
             "$JS.API.CONSUMER.MSG.NEXT.S.C",
             &[],
             br#"{"max_bytes":200}"#,
         );
-        troubles = rows(&server, "troubles");
-        troubles.iter().any(|it| it["kind"] == "pulls_refused")
+        alerts = rows(&server, "troubles");
+        alerts.iter().any(|it| it["kind"] == "pulls_refused")
     });
-    assert_eq!(troubles.len(), 1, "{troubles:?}");
+    assert_eq!(alerts.len(), 1, "{alerts:?}");
     let text = "is rejecting its clients' pull requests, with 1 message left: \
                 409 Message Size Exceeds MaxBytes";
-    assert_eq!(troubles[0]["text"], text);
+    assert_eq!(alerts[0]["text"], text);
 }
 
 #[test]

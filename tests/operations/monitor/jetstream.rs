@@ -258,17 +258,17 @@ fn the_indexes_keep_their_limit_and_show_it() {
     let metric = |name| store_metric(&server, name);
     let stream = r#"{"name":"S","subjects":["s.>"]}"#;
     request(&mut client, "$JS.API.STREAM.CREATE.S", stream);
-    let mut is_refused = |number| {
+    let mut is_rejected = |number| {
         let subject = format!("s.{number}{}", ".x".repeat(20));
         request(&mut client, &subject, "").contains("insufficient resources")
     };
-    assert!((0..100).any(&mut is_refused));
+    assert!((0..100).any(&mut is_rejected));
     let max = f64::from(64 << 10);
     assert_eq!(metric("index_max_bytes"), max);
     assert!((max * 0.875..=max).contains(&metric("index_bytes")));
 
     assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
-    assert!(!is_refused(100));
+    assert!(!is_rejected(100));
 }
 
 #[test]
@@ -276,11 +276,11 @@ fn streams_themselves_keep_their_limit_and_show_it() {
     let store = Folder::create().expect("a folder");
     let (server, config) = start_with_limit(&store, "max_asset_memory", "256KB");
     let mut client = server.join(r#"{"verbose":false}"#);
-    let mut is_refused = |number| {
+    let mut is_rejected = |number| {
         let stream = format!(r#"{{"name":"S{number}","storage":"memory"}}"#);
         client.ask(&format!("$JS.API.STREAM.CREATE.S{number}"), &stream)["error"].is_object()
     };
-    assert!((0..100).any(&mut is_refused));
+    assert!((0..100).any(&mut is_rejected));
     let max = store_metric(&server, "asset_max_bytes");
     assert_eq!(max, f64::from(256 << 10));
     assert!((max * 0.8..=max * 0.875).contains(&store_metric(&server, "asset_bytes")));
@@ -288,7 +288,7 @@ fn streams_themselves_keep_their_limit_and_show_it() {
     assert!(samples(&server).keys().any(is_told));
 
     assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
-    assert!(!is_refused(100));
+    assert!(!is_rejected(100));
 }
 
 /// A server with one size in its `jetstream` block, and its configuration for other sizes.
@@ -367,7 +367,7 @@ fn streams_whose_account_has_no_jetstream_are_a_trouble() {
         let launch = Launch::trunkline(2).flags(["-m", "-1"]);
         launch.config_line(config).start().expect("it starts")
     };
-    let await_trouble = |server: &Server, is_expected: bool| {
+    let await_alert = |server: &Server, is_expected: bool| {
         eventually("the troubles are as expected", || {
             let page = get(server.monitor(), "/metrics").expect("a page").text();
             let found = page.lines().filter(|it| it.contains("stream_left_out"));
@@ -388,11 +388,11 @@ fn streams_whose_account_has_no_jetstream_are_a_trouble() {
         );
     }
     assert_eq!(server.reload(&with), Ok(true), "{}", server.log());
-    await_trouble(&server, true);
+    await_alert(&server, true);
 
     drop(server);
     let server = start(&with);
-    await_trouble(&server, true);
+    await_alert(&server, true);
     assert_eq!(server.reload(&without), Ok(true), "{}", server.log());
-    await_trouble(&server, false);
+    await_alert(&server, false);
 }

@@ -40,7 +40,7 @@ fn assert_ledger(server: &StoringServer, stream: &str, pointer: &str, wanted: &V
 }
 
 /// Each as its kind, its stream, its consumer and its text.
-fn troubles(server: &Server) -> Vec<String> {
+fn alerts(server: &Server) -> Vec<String> {
     let line = |row: &Value| {
         let fields = ["kind", "stream", "consumer", "text"];
         fields.map(|it| row[it].as_str().expect("a text")).join("|")
@@ -49,13 +49,9 @@ fn troubles(server: &Server) -> Vec<String> {
 }
 
 /// Waits for a trouble that begins with this.
-fn assert_trouble(server: &Server, start: &str) {
-    let is_shown = || troubles(server).iter().any(|it| it.starts_with(start));
-    assert!(
-        wait_until(TEST_TIMEOUT, is_shown),
-        "{:#?}",
-        troubles(server)
-    );
+fn assert_alert(server: &Server, start: &str) {
+    let is_shown = || alerts(server).iter().any(|it| it.starts_with(start));
+    assert!(wait_until(TEST_TIMEOUT, is_shown), "{:#?}", alerts(server));
 }
 
 fn store_many(client: &mut ApiClient, subject: &str, count: usize) {
@@ -91,11 +87,11 @@ fn a_work_queue_tells_of_jobs_that_newer_ones_of_their_subject_have_displaced() 
 
     let lost = "dropped|JOBS|work|has lost 229 unfinished messages to the stream's \
                 max_msgs_per_subject, which is 5";
-    assert_trouble(server.server(), lost);
-    assert_eq!(troubles(server.server()).len(), 1);
+    assert_alert(server.server(), lost);
+    assert_eq!(alerts(server.server()).len(), 1);
 
     server.restart("TERM");
-    assert_trouble(server.server(), lost);
+    assert_alert(server.server(), lost);
     let counted = samples(server.server());
     let is_lost = |name: &String| name.starts_with("trunkline_consumer_lost_messages_total");
     let counted = counted.iter().filter(|(name, _)| is_lost(name));
@@ -113,7 +109,7 @@ fn a_burst_over_max_msgs_is_told_after_the_rest_is_drained_and_after_a_kill() {
 
     server.restart("KILL");
     let lost = "dropped|JOBS||has lost 4900 unfinished messages to the stream's max_msgs";
-    assert_trouble(server.server(), lost);
+    assert_alert(server.server(), lost);
 }
 
 #[test]
@@ -166,8 +162,8 @@ fn overwritten_keys_old_telemetry_purges_and_meant_losses_are_not_lost_work() {
     finish(&mut client, "KV_a", "c", 1);
     finish(&mut client, "MEANT", "c", 3);
     // The history reports the purge, and the ledger reports nothing.
-    assert_trouble(server.server(), "discarded|PURGED||was purged");
-    assert_eq!(troubles(server.server()).len(), 1);
+    assert_alert(server.server(), "discarded|PURGED||was purged");
+    assert_eq!(alerts(server.server()).len(), 1);
 }
 
 #[test]
@@ -220,7 +216,7 @@ fn a_source_tells_of_messages_that_its_origin_has_removed_during_an_outage() {
         "/ledger",
         &json!({"held": 70, "skipped": 950}),
     );
-    assert_trouble(
+    assert_alert(
         server.server(),
         "origin_skipped|COPY||has skipped up to 950 messages",
     );
@@ -239,11 +235,11 @@ fn a_stream_that_keeps_none_of_its_messages_says_why() {
     }
 
     let server = server.server();
-    assert_trouble(
+    assert_alert(
         server,
         "nothing_kept|UNREAD||did not store 40 of its last 40 messages: its",
     );
-    assert_trouble(
+    assert_alert(
         server,
         "nothing_kept|SAME||did not store 39 of its last 40 messages: they",
     );
@@ -258,7 +254,7 @@ fn one_payment_that_reaches_max_deliver_is_a_trouble() {
     let payment = client.fetch("PAY", "bank", 1, TEST_TIMEOUT);
     client.ack(&payment[0], "-NAK");
 
-    assert_trouble(
+    assert_alert(
         server.server(),
         "given_up|PAY|bank|has given up on 1 message, ",
     );
@@ -280,7 +276,7 @@ fn jobs_that_outlast_ack_wait_are_a_trouble_although_all_are_acknowledged() {
     finish(&mut client, "SLOW", "work", 6);
 
     let text = "redelivering|SLOW|work|has repeated 18 of its last 24 deliveries";
-    assert_trouble(server.server(), text);
+    assert_alert(server.server(), text);
 }
 
 #[test]
@@ -295,7 +291,7 @@ fn logins_that_all_fail_are_a_trouble_although_each_user_tries_once() {
         while raw.line().is_ok_and(|line| !line.is_empty()) {}
     }
 
-    assert_trouble(&server, "refused|||has rejected 12 connections");
+    assert_alert(&server, "refused|||has rejected 12 connections");
 }
 
 #[test]
@@ -305,10 +301,10 @@ fn a_refused_reload_is_a_trouble_until_one_succeeds() {
         .config_line("max_payload: 100");
     let server = server.start().expect("the server starts");
     assert!(!server.reload("max_payload: 5x").expect("it answers"));
-    assert_trouble(&server, "reload_refused|||rejected a reload");
+    assert_alert(&server, "reload_refused|||rejected a reload");
 
     assert!(server.reload("max_payload: 50").expect("it answers"));
-    assert!(wait_until(TEST_TIMEOUT, || troubles(&server).is_empty()));
+    assert!(wait_until(TEST_TIMEOUT, || alerts(&server).is_empty()));
 }
 
 #[test]
@@ -327,9 +323,9 @@ fn expected_failures_are_a_trouble_only_if_nearly_all_attempts_fail() {
         }
     }
 
-    let are_shown = || troubles(server.server()).len() >= 2;
+    let are_shown = || alerts(server.server()).len() >= 2;
     wait_until(TEST_TIMEOUT, are_shown);
-    let all = troubles(server.server());
+    let all = alerts(server.server());
     // The gets raise no alert: applications poll keys that are normally absent.
     assert_eq!(all.len(), 2, "{all:#?}");
     for cause in ["wrong last sequence: 0", "consumer not found"] {
@@ -366,7 +362,7 @@ fn workers_that_terminate_all_their_jobs_are_a_trouble() {
     for job in client.fetch("S", "c", 12, TEST_TIMEOUT) {
         client.ack(&job, "+TERM");
     }
-    assert_trouble(server.server(), "terminating|S|c|has had 12 of its last 12");
+    assert_alert(server.server(), "terminating|S|c|has had 12 of its last 12");
 }
 
 #[test]
@@ -391,7 +387,7 @@ fn a_durable_consumer_without_acks_loses_what_it_has_not_read() {
     client.add_stream("S", r#""subjects":["s"],"max_msgs":3"#);
     client.add_consumer("S", "c", r#""ack_policy":"none""#);
     store_many(&mut client, "s", 10);
-    assert_trouble(server.server(), "dropped|S|c|has lost 7 unfinished");
+    assert_alert(server.server(), "dropped|S|c|has lost 7 unfinished");
 }
 
 #[test]
@@ -411,7 +407,7 @@ fn an_interest_stream_tells_the_jobs_of_an_inactive_consumer_from_those_of_a_del
 
     let wanted = json!({"removed": {"abandoned": 7, "inactive_threshold": 30}});
     assert_ledger(&server, "S", "/ledger", &wanted);
-    assert_trouble(
+    assert_alert(
         server.server(),
         "dropped|S||has lost 30 unfinished messages to the inactive",
     );
@@ -424,7 +420,7 @@ fn lost_work_outlasts_its_consumer() {
     client.add_consumer("S", "c", EXPLICIT);
     store_many(&mut client, "s", 30);
     client.must("CONSUMER.DELETE.S.c", "");
-    assert_trouble(server.server(), "dropped|S||has lost 25 unfinished");
+    assert_alert(server.server(), "dropped|S||has lost 25 unfinished");
 }
 
 #[test]
@@ -452,13 +448,13 @@ fn a_job_that_its_worker_acknowledges_after_its_removal_is_no_trouble() {
     for job in jobs[1..].iter().chain(&jobs[1..]) {
         client.ack(job, "+ACK");
     }
-    assert_trouble(
+    assert_alert(
         server.server(),
         "dropped|S|c|has lost 1 unfinished message ",
     );
 
     client.ack(&jobs[0], "+ACK");
-    assert!(wait_until(TEST_TIMEOUT, || troubles(server.server()).is_empty()));
+    assert!(wait_until(TEST_TIMEOUT, || alerts(server.server()).is_empty()));
 }
 
 #[test]
@@ -474,7 +470,7 @@ fn a_mirror_tells_of_an_origin_that_was_made_anew_but_not_of_old_gaps() {
     client.add_stream("O", r#""subjects":["o"]"#);
     store_many(&mut client, "o", 8);
     server.restart("TERM");
-    assert_trouble(
+    assert_alert(
         server.server(),
         "origin_skipped|M||has skipped up to 6 messages",
     );
@@ -540,7 +536,7 @@ fn a_pull_through_a_singleton_export_is_a_trouble() {
 
     let mut worker = server.client_of("b");
     worker.pull("S", "c", r#"{"batch":20}"#);
-    assert_trouble(server.server(), "dropped|||has dropped 19 messages");
+    assert_alert(server.server(), "dropped|||has dropped 19 messages");
 }
 
 #[test]
@@ -566,11 +562,11 @@ fn expensive_unclaimed_jobs_and_unanswered_flow_control_are_troubles() {
 
     let are_shown = || {
         while subscriber.next_within(Duration::from_secs(1)).is_some() {}
-        troubles(server.server()).len() == 2
+        alerts(server.server()).len() == 2
     };
     wait_until(Duration::from_secs(60), are_shown);
-    assert_trouble(server.server(), "flow_control|S|c|");
-    assert_trouble(server.server(), "unclaimed|JOBS||");
+    assert_alert(server.server(), "flow_control|S|c|");
+    assert_alert(server.server(), "unclaimed|JOBS||");
 }
 
 #[test]
@@ -603,6 +599,6 @@ fn consumers_that_get_none_or_few_of_their_messages_are_a_trouble() {
         r#""deliver_policy":"by_start_sequence","opt_start_seq":5000"#,
     );
     store_many(&mut client, "S", 30);
-    assert_trouble(server.server(), "overtaken|S|slow|has missed 25 messages");
-    assert_trouble(server.server(), "starts_ahead|S|ahead|");
+    assert_alert(server.server(), "overtaken|S|slow|has missed 25 messages");
+    assert_alert(server.server(), "starts_ahead|S|ahead|");
 }

@@ -101,7 +101,7 @@ const PAGES: &[&str] = &[
 const OTHER_BODIES: &[&str] = &["/", "/stacksz", "/debug/vars"];
 
 /// Requests whose reply is an error.
-const REFUSALS: &[&str] = &[
+const REJECTIONS: &[&str] = &[
     "/connz?limit=x",
     "/connz?offset=99999999999999999999",
     "/connz?cid=-1",
@@ -261,7 +261,7 @@ fn limits_are_shown_as_they_were_set() {
 fn errors_are_equal() {
     let ours = Scene::set(Launch::trunkline(2));
     let theirs = theirs();
-    for page in REFUSALS {
+    for page in REJECTIONS {
         let left = ours.page(page);
         let right = theirs.page(page);
         assert_eq!(

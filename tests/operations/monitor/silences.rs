@@ -15,14 +15,14 @@ fn page(server: &StoringServer, path: &str) -> String {
 }
 
 /// The first trouble, or null.
-fn trouble(server: &StoringServer) -> Value {
+fn alert(server: &StoringServer) -> Value {
     let all = super::listed(server.server(), "troubles");
     all.into_iter().next().unwrap_or_default()
 }
 
 fn await_loss(server: &StoringServer, count: u64) -> Value {
-    wait_until(TEST_TIMEOUT, || trouble(server)["lost"] == count);
-    let found = trouble(server);
+    wait_until(TEST_TIMEOUT, || alert(server)["lost"] == count);
+    let found = alert(server);
     assert_eq!(found["lost"], count, "{found}");
     found
 }
@@ -38,8 +38,8 @@ fn lose_a_job(server: &StoringServer, client: &mut ApiClient) -> Value {
 }
 
 /// Returns the error, which is empty if the order was carried out.
-fn order(client: &mut ApiClient, trouble: &Value, seconds: Option<u64>) -> String {
-    let mut body = trouble.clone();
+fn order(client: &mut ApiClient, alert: &Value, seconds: Option<u64>) -> String {
+    let mut body = alert.clone();
     body["seconds"] = json!(seconds);
     let answer = client
         .request(SUBJECT, &[], body.to_string().as_bytes())
@@ -56,14 +56,14 @@ fn a_dismissed_loss_stays_away_after_a_kill_and_a_further_one_shows() {
     let mut client = server.client();
     let first = lose_a_job(&server, &mut client);
     assert_eq!(order(&mut client, &first, None), "");
-    assert_eq!(trouble(&server), Value::Null);
+    assert_eq!(alert(&server), Value::Null);
 
     let file = server.store().join("jetstream/%silences");
     assert!(wait_until(TEST_TIMEOUT, || file.exists()));
     server.restart("KILL");
     let mut client = server.client();
     client.state("JOBS");
-    assert_eq!(trouble(&server), Value::Null);
+    assert_eq!(alert(&server), Value::Null);
     for path in [
         "/jsz?accounts=1&streams=1&troubles=1",
         "/dashboard/list?fresh=1&of=streams",
@@ -85,7 +85,7 @@ fn a_silenced_trouble_is_a_notice_without_an_alert() {
     let lost = lose_a_job(&server, &mut client);
     for (seconds, level) in [(3600, "notice"), (0, "critical")] {
         assert_eq!(order(&mut client, &lost, Some(seconds)), "");
-        assert_eq!(trouble(&server)["level"], level);
+        assert_eq!(alert(&server)["level"], level);
         assert_eq!(
             page(&server, "/metrics").contains("trunkline_trouble{"),
             seconds == 0
@@ -159,7 +159,7 @@ fn only_a_user_who_may_act_silences_a_trouble() {
             .client_of("worker")
             .request(SUBJECT, &[&header], lost.to_string().as_bytes());
     assert_eq!(answer.json()["error"]["code"], 400);
-    assert_eq!(trouble(&server)["level"], "critical");
+    assert_eq!(alert(&server)["level"], "critical");
 
     assert_eq!(by("owner", &lost), "");
     assert_eq!(by("operator", &lost), "");
@@ -192,7 +192,7 @@ fn a_narrowed_grant_silences_only_the_streams_that_it_covers() {
             "-ERR 'Permissions Violation for Publish to {SUBJECT:?}'"
         ));
     }
-    assert_eq!(trouble(&server)["level"], "critical");
+    assert_eq!(alert(&server)["level"], "critical");
     assert_eq!(order(&mut server.client_of("jobs"), &lost, None), "");
-    assert_eq!(trouble(&server), Value::Null);
+    assert_eq!(alert(&server), Value::Null);
 }

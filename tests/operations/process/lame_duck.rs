@@ -45,9 +45,9 @@ fn clients_are_informed_and_closed_in_time(shards: u32) {
             "{line}"
         );
     }
-    let refused = RawClient::connect(server.address()).and_then(|mut late| late.line());
-    let refused = refused.expect_err("new connections are refused");
-    assert_ne!(refused.kind(), io::ErrorKind::TimedOut, "{refused}");
+    let rejected = RawClient::connect(server.address()).and_then(|mut late| late.line());
+    let rejected = rejected.expect_err("new connections are refused");
+    assert_ne!(rejected.kind(), io::ErrorKind::TimedOut, "{rejected}");
     for client in told.iter_mut().chain(&mut untold) {
         client.patience(TEST_TIMEOUT);
         while client.line().is_ok() {}

@@ -91,7 +91,7 @@ fn the_doctor_is_right_near_the_limit() {
                     said.contains("FAIL  shards") && said.contains("ulimit -l"),
                     "{said}"
                 );
-                let told = refusal(program.command(*limit).args(on_any_port(shards)));
+                let told = rejection(program.command(*limit).args(on_any_port(shards)));
                 let told = told.unwrap_or_else(|| panic!("{limit} KiB suffice, not for: {said}"));
                 assert!(
                     told.contains("[FTL]") && told.contains("ulimit -l"),
@@ -160,7 +160,7 @@ fn serve_until(command: &mut Command, signal: &str) -> ExitStatus {
 }
 
 /// The error of a broker that does not start. `None` if it starts; then this ends it.
-fn refusal(command: &mut Command) -> Option<String> {
+fn rejection(command: &mut Command) -> Option<String> {
     match started(command) {
         Ok((broker, _)) => {
             broker.end("KILL");

@@ -44,20 +44,20 @@ const RESOURCES: [i64; 10] = [
 
 fn pinning_is_refused(shards: u32) {
     for number in [libc::EPERM, libc::ENOSYS] {
-        let refused =
-            Launch::trunkline(shards).refuse(&[SYS_sched_setaffinity], Answer::Error(number));
-        runs_unpinned(refused);
+        let rejected =
+            Launch::trunkline(shards).reject(&[SYS_sched_setaffinity], Answer::Error(number));
+        runs_unpinned(rejected);
     }
 }
 
 fn pinning_is_fatal(shards: u32) {
-    runs_unpinned(Launch::trunkline(shards).refuse(&[SYS_sched_setaffinity], Answer::Kill));
+    runs_unpinned(Launch::trunkline(shards).reject(&[SYS_sched_setaffinity], Answer::Kill));
 }
 
 fn resources_are_fatal(shards: u32) {
     let mut calls = RESOURCES.to_vec();
     calls.push(SYS_setrlimit);
-    runs_unpinned(Launch::trunkline(shards).refuse(&calls, Answer::Kill));
+    runs_unpinned(Launch::trunkline(shards).reject(&calls, Answer::Kill));
 }
 
 fn priorities_and_memory_policies_are_refused(shards: u32) {
@@ -74,9 +74,9 @@ fn priorities_and_memory_policies_are_refused(shards: u32) {
     let all = [&RESOURCES[..], &wishes[..]].concat();
     for number in [libc::EPERM, libc::ENOSYS] {
         for call in &wishes {
-            runs(Launch::trunkline(shards).refuse(&[*call], Answer::Error(number)));
+            runs(Launch::trunkline(shards).reject(&[*call], Answer::Error(number)));
         }
-        runs_unpinned(Launch::trunkline(shards).refuse(&all, Answer::Error(number)));
+        runs_unpinned(Launch::trunkline(shards).reject(&all, Answer::Error(number)));
     }
 }
 
@@ -109,7 +109,7 @@ fn files_cannot_be_written(shards: u32) {
 
 fn a_missing_io_uring_is_reported(shards: u32) {
     for number in [libc::EPERM, libc::ENOSYS] {
-        let filter = Filter::refusing(&[SYS_io_uring_setup], Answer::Error(number));
+        let filter = Filter::rejecting(&[SYS_io_uring_setup], Answer::Error(number));
         io_uring_is_missed(&Launch::trunkline(shards).filtered(filter));
     }
 }

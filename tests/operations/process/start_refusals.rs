@@ -12,7 +12,7 @@ on_1_2_and_4_shards!(
     the_pid_file_holds_digits_only
 );
 
-fn refusal(launch: &Launch) -> String {
+fn rejection(launch: &Launch) -> String {
     let output = launch
         .command()
         .stdout(Stdio::null())
@@ -28,7 +28,7 @@ fn a_port_in_use(shards: u32) {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("an address").port();
     let launch = Launch::trunkline(shards).flags(["-a", "127.0.0.1", "-p", &port.to_string()]);
-    let text = refusal(&launch);
+    let text = rejection(&launch);
     let told = text
         .lines()
         .find(|line| line.contains("[FTL]"))
@@ -41,7 +41,7 @@ fn a_port_in_use(shards: u32) {
         .start()
         .expect("the server starts");
     let port = server.address().port().to_string();
-    let text = refusal(&Launch::trunkline(shards).flags(["-a", "127.0.0.1", "-p", &port]));
+    let text = rejection(&Launch::trunkline(shards).flags(["-a", "127.0.0.1", "-p", &port]));
     assert!(
         text.contains("[FTL]") && text.contains("address already in use"),
         "{text}"
@@ -57,7 +57,7 @@ fn a_log_that_cannot_be_written(shards: u32) {
     let file = folder.path().join("no such folder").join("broker.log");
     let file = file.to_str().expect("a plain path");
     let text =
-        refusal(&Launch::trunkline(shards).flags(["-a", "127.0.0.1", "-p", "-1", "-l", file]));
+        rejection(&Launch::trunkline(shards).flags(["-a", "127.0.0.1", "-p", "-1", "-l", file]));
     assert!(
         text.contains(file) && text.contains("no such file or directory"),
         "{text}"

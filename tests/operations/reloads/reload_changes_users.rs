@@ -221,7 +221,7 @@ impl Person {
                 .expect("the server reads");
             self.subscribed[sid] = user.may_hear[*bit];
             if !self.subscribed[sid] {
-                self.listener.expect_line(&refusal(wish));
+                self.listener.expect_line(&rejection(wish));
             }
         }
         self.listener.sync().expect("the server answers");
@@ -236,7 +236,7 @@ impl Person {
     }
 }
 
-fn refusal(wish: &Wish) -> String {
+fn rejection(wish: &Wish) -> String {
     let using = match wish.queue {
         "" => String::new(),
         queue => format!(" using queue \"{queue}\""),
@@ -246,7 +246,7 @@ fn refusal(wish: &Wish) -> String {
 }
 
 fn revocation(sid: usize) -> String {
-    let refusal = refusal(&WISHES[sid]);
+    let refusal = rejection(&WISHES[sid]);
     let text = refusal.strip_suffix('\'').expect("a quote at its end");
     format!("{text} (sid \"{sid}\")'")
 }
@@ -403,13 +403,13 @@ impl Play {
             bytes.extend_from_slice(b"PING\r\n");
             person.talker.send(&bytes).expect("the server reads");
             let (_, errors) = read_on(&mut person.talker, "PONG");
-            let refused: Vec<String> = (0..CHANNELS)
+            let rejected: Vec<String> = (0..CHANNELS)
                 .filter(|channel| !user.may_publish[*channel])
                 .map(|channel| {
                     format!("-ERR 'Permissions Violation for Publish to \"c.{channel}\"'")
                 })
                 .collect();
-            assert_eq!(errors, refused);
+            assert_eq!(errors, rejected);
         }
         for person in self.people.iter_mut().flatten() {
             assert_eq!(person.listen(), [""; 0]);

@@ -11,10 +11,10 @@ on_1_2_and_4_shards!(
     it_ends_in_time
 );
 
-fn refuses(server: &Server) {
-    let refused = RawClient::connect(server.address()).and_then(|mut late| late.line());
-    let refused = refused.expect_err("new connections are refused");
-    assert_ne!(refused.kind(), io::ErrorKind::TimedOut, "{refused}");
+fn rejects(server: &Server) {
+    let rejected = RawClient::connect(server.address()).and_then(|mut late| late.line());
+    let rejected = rejected.expect_err("new connections are refused");
+    assert_ne!(rejected.kind(), io::ErrorKind::TimedOut, "{rejected}");
 }
 
 fn the_reload_takes_effect_and_new_clients_are_refused(shards: u32) {
@@ -32,14 +32,14 @@ fn the_reload_takes_effect_and_new_clients_are_refused(shards: u32) {
     assert!(server.logs_within("Entering lame duck mode", TEST_TIMEOUT));
     let info = String::from_utf8(told.line().expect("the server greets")).expect("valid UTF-8");
     assert!(info.contains("\"ldm\":true"), "{info}");
-    refuses(&server);
+    rejects(&server);
 
     assert_eq!(
         server.reload(&format!("{times}\nmax_payload: 50")),
         Ok(true)
     );
     assert_eq!(server.reload("max_payload {"), Ok(false));
-    refuses(&server);
+    rejects(&server);
     for client in &mut clients {
         is_served(client).expect("the server answers");
         client.send(b"PUB a 51\r\n").expect("the server reads");

@@ -172,8 +172,8 @@ fn a_pipe_does_not_block(shards: u32) {
     assert!(made.expect("mkfifo is there").success());
     let before = server.reloads().len();
     server.signal("HUP").expect("a signal");
-    let is_refused = || server.reloads().len() > before;
-    assert!(crate::support::wait_until(TEST_TIMEOUT, is_refused));
+    let is_rejected = || server.reloads().len() > before;
+    assert!(crate::support::wait_until(TEST_TIMEOUT, is_rejected));
     let status = server.stop("TERM", TEST_TIMEOUT).expect("it stops");
     assert_eq!(status.code(), Some(0), "{}", server.log());
 }

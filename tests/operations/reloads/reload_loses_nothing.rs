@@ -23,7 +23,7 @@ const BATCH: usize = 100;
 
 /// Configurations that differ in something that these clients should not notice, and invalid ones.
 fn config(number: usize) -> String {
-    let trouble = match number % 8 {
+    let alert = match number % 8 {
         3 => "max_pending: 1MB",
         5 => "no_such_option: 1",
         7 => "accounts {",
@@ -59,12 +59,12 @@ accounts {{
   }}
 }}
 no_auth_user: here
-{trouble}
+{alert}
 "#
     )
 }
 
-fn is_refused(number: usize) -> bool {
+fn is_rejected(number: usize) -> bool {
     matches!(number % 8, 3 | 5 | 7)
 }
 
@@ -108,7 +108,7 @@ fn expensive_messages_go_on(shards: u32) {
         let mut passing = None;
         for number in 1..RELOADS {
             let is_taken = server.reload(&config(number)).expect("an outcome");
-            assert_eq!(is_taken, !is_refused(number), "{}", server.log());
+            assert_eq!(is_taken, !is_rejected(number), "{}", server.log());
             if is_taken {
                 // The user of the earlier configuration has another password now.
                 let password = format!("p{number}");

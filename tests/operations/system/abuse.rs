@@ -164,7 +164,7 @@ struct Flood {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
     /// Answers with status 503.
-    refused: Arc<AtomicUsize>,
+    rejected: Arc<AtomicUsize>,
 }
 
 impl Flood {
@@ -172,16 +172,16 @@ impl Flood {
         let mut client = stage.join("a2");
         client.send(b"SUB in.> 1\r\n").expect("the server reads");
         let stop = Arc::new(AtomicBool::new(false));
-        let refused = Arc::new(AtomicUsize::new(0));
+        let rejected = Arc::new(AtomicUsize::new(0));
         let mut reading = client.stream().try_clone().expect("a second handle");
         let is_over = Arc::clone(&stop);
-        let counter = Arc::clone(&refused);
+        let counter = Arc::clone(&rejected);
         let reader = thread::spawn(move || {
-            let mut piece = vec![0; 1 << 20];
+            let mut chunk = vec![0; 1 << 20];
             while !is_over.load(Ordering::Relaxed) {
-                match reading.read(&mut piece) {
+                match reading.read(&mut chunk) {
                     Ok(len) if len > 0 => {
-                        let found = memmem::find_iter(&piece[..len], b"NATS/1.0 503").count();
+                        let found = memmem::find_iter(&chunk[..len], b"NATS/1.0 503").count();
                         counter.fetch_add(found, Ordering::Relaxed);
                     }
                     _ => return,
@@ -197,7 +197,7 @@ impl Flood {
         Flood {
             stop,
             threads: vec![writer, reader],
-            refused,
+            rejected,
         }
     }
 
@@ -215,9 +215,9 @@ fn expensive_a_flood_of_another_account_does_not_delay_operators() {
         let mut stage = Stage::set(Launch::trunkline(shards).flags(["-m", "-1"]));
         let monitor = stage.server.monitor();
         let flood = Flood::begin(&stage);
-        let is_refused = || flood.refused.load(Ordering::Relaxed) > 0;
+        let is_rejected = || flood.rejected.load(Ordering::Relaxed) > 0;
         assert!(
-            wait_until(TEST_TIMEOUT, is_refused),
+            wait_until(TEST_TIMEOUT, is_rejected),
             "more is asked than can wait"
         );
         // On a busy machine, each thread on the way may wait long for a core. They wait at the

@@ -87,7 +87,7 @@ fn a_client_with_many_subscriptions_moves_up_to_the_limit() {
         let sid = sid.to_string();
         assert_eq!(other.message().expect("a message").sid, sid);
     }
-    let refused = [0, 1].map(|shard| move_to(&mut stage, shard));
+    let rejected = [0, 1].map(|shard| move_to(&mut stage, shard));
     let text = Some(format!("client has more than {LIMIT} subscriptions"));
-    assert!(refused.contains(&text), "{refused:?}");
+    assert!(rejected.contains(&text), "{rejected:?}");
 }

@@ -4,20 +4,20 @@ use super::model::{Wish, Wishes};
 use crate::geography::ACCOUNTS;
 use std::sync::Arc;
 use trunkline::base::ids::ClientNumber;
-use trunkline::links::Family;
-use trunkline::model::predefined;
+use trunkline::links::LinkFamily;
+use trunkline::model::builtin_accounts;
 use trunkline::session::route::RemoteSubscription;
 use trunkline::shard::Shard;
-use trunkline::shard::command::{Command, Outcome};
-use trunkline::shard::survey::{EdgeCursor, EdgeDetail, EdgeFilter, SurveyPage, SurveyQuery};
+use trunkline::shard::command::{Command, CommandResponse};
+use trunkline::shard::survey::{EdgeCursor, EdgeDetail, EdgeFilter, StatsPage, StatsQuery};
 
 /// Without origins and weights, and without the subscriptions of the servers themselves.
-pub(super) fn known_on(shard: &mut Shard, family: Family, link: ClientNumber) -> Wishes {
+pub(super) fn known_on(shard: &mut Shard, family: LinkFamily, link: ClientNumber) -> Wishes {
     let all = match family {
-        Family::Routes => of_route(shard, link),
-        Family::Leafs | Family::Gateways => of_edge(shard, family, link),
+        LinkFamily::Routes => of_route(shard, link),
+        LinkFamily::Leafs | LinkFamily::Gateways => of_edge(shard, family, link),
     };
-    let first = predefined().len();
+    let first = builtin_accounts().len();
     let wish = |one: &RemoteSubscription| {
         let account = (one.account.0 as usize).checked_sub(first)?;
         let [pattern, group] = [&one.pattern, &one.queue].map(|it| String::from_utf8_lossy(it));
@@ -31,8 +31,8 @@ fn of_route(shard: &mut Shard, link: ClientNumber) -> Vec<RemoteSubscription> {
     let mut all = Vec::new();
     let mut from = Some(0);
     while let Some(cursor) = from {
-        let outcome = shard.run(&Command::RouteSubscriptions(link, cursor));
-        let Outcome::RouteSubscriptions(page, next) = outcome else {
+        let outcome = shard.run_command(&Command::RouteSubscriptions(link, cursor));
+        let CommandResponse::RouteSubscriptions(page, next) = outcome else {
             unreachable!("the answer fits the question");
         };
         all.extend(page);
@@ -41,8 +41,8 @@ fn of_route(shard: &mut Shard, link: ClientNumber) -> Vec<RemoteSubscription> {
     all
 }
 
-fn of_edge(shard: &Shard, family: Family, link: ClientNumber) -> Vec<RemoteSubscription> {
-    let wanted = Arc::new(EdgeFilter {
+fn of_edge(shard: &Shard, family: LinkFamily, link: ClientNumber) -> Vec<RemoteSubscription> {
+    let filter = Arc::new(EdgeFilter {
         numbers: Some([link].into()),
         detail: EdgeDetail::Listed,
         ..EdgeFilter::all(family)
@@ -50,9 +50,9 @@ fn of_edge(shard: &Shard, family: Family, link: ClientNumber) -> Vec<RemoteSubsc
     let mut all = Vec::new();
     let mut cursor = Some(EdgeCursor::default());
     while let Some(from) = cursor {
-        let wanted = Arc::clone(&wanted);
-        let page = shard.answer(&SurveyQuery::Edges { from, wanted });
-        let SurveyPage::Edges { edges, next, .. } = page else {
+        let filter = Arc::clone(&filter);
+        let page = shard.query_stats(&StatsQuery::Edges { from, filter });
+        let StatsPage::Edges { edges, next, .. } = page else {
             unreachable!("the answer fits the question");
         };
         all.extend(edges.iter().flat_map(|edge| edge.subscriptions()).cloned());

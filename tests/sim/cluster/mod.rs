@@ -38,7 +38,7 @@ use crate::promise::Promise;
 use map::Map;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tap::Mutant;
-use trunkline::links::Family;
+use trunkline::links::LinkFamily;
 use world::{Mapmaker, Work, World};
 
 /// Seeds of the quick run.
@@ -49,7 +49,7 @@ const FAILURES_MAX: usize = 10;
 #[test]
 fn clusters_keep_their_promises() {
     run_seeds(Map::of_one_cluster, |all| {
-        all.link_moves[Family::Routes as usize] > 0
+        all.link_moves[LinkFamily::Routes as usize] > 0
     });
 }
 

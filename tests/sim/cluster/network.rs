@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::ClientNumber;
-use trunkline::links::{Family, Link, LinkInfo, LinkKind, RouteSlot, Share};
+use trunkline::links::{AccountShare, Link, LinkFamily, LinkInfo, LinkKind, RouteSlot};
 use trunkline::protocol::route::greeting::RouteInfo;
 use trunkline::session::settings::Settings;
 
@@ -42,7 +42,7 @@ struct Cable {
     purpose: Purpose,
     /// The second one dials.
     ends: [End; 2],
-    share: Share,
+    share: AccountShare,
     is_cut: bool,
     /// What a server has said to a leaf node that is logging in.
     greeting: Vec<u8>,
@@ -113,7 +113,7 @@ impl Network {
         let hosts = self.map.sites[site].hosts.clone();
         let pairs = (hosts.clone()).flat_map(|new| (hosts.start..new).map(move |old| [old, new]));
         for (pair, slot) in pairs.flat_map(|pair| slots.iter().map(move |slot| (pair, slot))) {
-            let share = Share {
+            let share = AccountShare {
                 slot: slot.clone(),
                 pool_size,
                 pinned: pinned.iter().cloned().collect(),
@@ -128,13 +128,14 @@ impl Network {
                 let spoke = usize::from(!uplink.hub_dials);
                 let mut pair = [self.some_host_of(uplink.hub, rngs); 2];
                 pair[spoke] = host;
-                let share = Share::only(geography::name_of(uplink.account).to_owned());
+                let share =
+                    AccountShare::single_account(geography::name_of(uplink.account).to_owned());
                 self.lay(Purpose::Leaf { site, spoke }, pair, share, rngs);
                 continue;
             }
             for other in (0..self.map.tops).filter(|other| *other != site) {
                 let pair = [self.some_host_of(other, rngs), host];
-                self.lay(Purpose::Gateway, pair, Share::everything(), rngs);
+                self.lay(Purpose::Gateway, pair, AccountShare::all_accounts(), rngs);
             }
         }
     }
@@ -144,7 +145,7 @@ impl Network {
         *pick(&mut rngs.faults, &hosts.collect::<Vec<_>>())
     }
 
-    fn lay(&mut self, purpose: Purpose, pair: [usize; 2], share: Share, rngs: &mut Rngs) {
+    fn lay(&mut self, purpose: Purpose, pair: [usize; 2], share: AccountShare, rngs: &mut Rngs) {
         let new_end = |host: usize| {
             let shard = pick(&mut rngs.faults, &self.hosts[host].shards).id();
             let number = ClientNumber(0);
@@ -183,7 +184,7 @@ impl Network {
             end.link.number = ClientNumber(u64::MAX - self.links_made);
             end.socket = None;
             end.tap = Tap::new(cable.share.pinned_account(), is_leaf);
-            end.narrow = end.narrow.as_ref().map(Narrow::anew);
+            end.narrow = end.narrow.as_ref().map(Narrow::again);
         }
         let kinds = match cable.purpose {
             Purpose::Route => [LinkKind::Route; 2],
@@ -200,15 +201,15 @@ impl Network {
             let Cable { ends, share, .. } = &self.cables[index];
             let link = ends[side].link;
             let other = ends[1 - side].host;
-            let facts = self.setup().facts(link, other, kind, share.clone());
-            self.adopt(index, side, facts);
+            let info = self.setup().info(link, other, kind, share.clone());
+            self.adopt(index, side, info);
         }
     }
 
-    fn adopt(&mut self, index: usize, side: usize, facts: LinkInfo) {
+    fn adopt(&mut self, index: usize, side: usize, info: LinkInfo) {
         let end = &mut self.cables[index].ends[side];
         let socket = self.hosts[end.host].sockets.len();
-        self.hosts[end.host].adopt(socket, facts);
+        self.hosts[end.host].adopt(socket, info);
         end.socket = Some(socket);
     }
 
@@ -339,8 +340,8 @@ impl Network {
             let answer: RouteInfo = serde_json::from_slice(json).expect("JSON");
             let link = to.link;
             let rest = rest.to_vec();
-            let facts = self.setup().dialled(link, from, site, answer);
-            self.adopt(index, side, facts);
+            let info = self.setup().dialled(link, from, site, answer);
+            self.adopt(index, side, info);
             self.hand_over(index, side, rest);
         }
     }
@@ -419,7 +420,7 @@ impl Network {
                     (model.for_spoke(to), denied)
                 }
             };
-            (expected.0).retain(|wish, _| cable.share.has(geography::name_of(wish.account)));
+            (expected.0).retain(|wish, _| cable.share.contains(geography::name_of(wish.account)));
             let denied = denied.filter(|_| side == 0);
             let told = cable.ends[side].tap.told().without(denied);
             for (one, other, promise, verb) in [
@@ -485,9 +486,9 @@ impl Cable {
         let host = &mut hosts[end.host];
         let shard = host.sockets[end.socket.expect("all links are up")].last_shard;
         let family = match self.purpose {
-            Purpose::Route => Family::Routes,
-            Purpose::Gateway => Family::Gateways,
-            Purpose::Leaf { .. } => Family::Leafs,
+            Purpose::Route => LinkFamily::Routes,
+            Purpose::Gateway => LinkFamily::Gateways,
+            Purpose::Leaf { .. } => LinkFamily::Leafs,
         };
         known_on(&mut host.shards[shard.index()], family, end.link.number)
     }

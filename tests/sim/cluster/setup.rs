@@ -11,7 +11,7 @@ use trunkline::config::cluster::Compression;
 use trunkline::config::gateway::Gateway;
 use trunkline::config::leafnodes::Leafnodes;
 use trunkline::config::{Cluster, Options};
-use trunkline::links::{EdgeInfo, Link, LinkInfo, LinkKind, Share};
+use trunkline::links::{AccountShare, EdgeInfo, Link, LinkInfo, LinkKind};
 use trunkline::model::{Auth, Credentials, Permissions, Secret, User};
 use trunkline::protocol::info::ServerInfo;
 use trunkline::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL, RouteInfo};
@@ -49,7 +49,7 @@ impl Setup<'_> {
         };
         let options = self.options(host, accounts);
         let key = NonceKey::new([0; 32]);
-        let renewed = before.renewed(&options, before.info.clone(), key);
+        let renewed = before.reloaded(&options, before.info.clone(), key);
         renewed.expect("valid accounts")
     }
 
@@ -110,7 +110,13 @@ impl Setup<'_> {
     }
 
     /// For a route or a gateway to the server `other`.
-    pub(super) fn facts(self, link: Link, other: usize, kind: LinkKind, share: Share) -> LinkInfo {
+    pub(super) fn info(
+        self,
+        link: Link,
+        other: usize,
+        kind: LinkKind,
+        share: AccountShare,
+    ) -> LinkInfo {
         let cluster = self.map.sites[self.map.site_of(other)].name.clone();
         LinkInfo {
             edge: (kind != LinkKind::Route).then(|| Box::new(EdgeInfo::new(kind, cluster))),
@@ -177,13 +183,13 @@ impl Setup<'_> {
             deny_exports,
             ..EdgeInfo::new(kind, answer.cluster)
         };
-        let share = Share::only(geography::name_of(uplink.account).to_owned());
+        let share = AccountShare::single_account(geography::name_of(uplink.account).to_owned());
         LinkInfo {
             edge: Some(Box::new(edge)),
             is_dialled: true,
             import: answer.import,
             export: answer.export,
-            ..self.facts(link, other, kind, share)
+            ..self.info(link, other, kind, share)
         }
     }
 }

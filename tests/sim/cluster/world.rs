@@ -125,8 +125,8 @@ impl World {
         let has_edges = self.network.map.has_edges();
         let count_gone = |world: &World| {
             // A leaf node has nobody to hand on a message of its hub to.
-            let refused = world.sum(|counters| counters.refused_by_group) * u64::from(has_edges);
-            world.sum(|counters| counters.dropped_group_gone) + refused
+            let rejected = world.sum(|counters| counters.rejected_by_group) * u64::from(has_edges);
+            world.sum(|counters| counters.dropped_group_gone) + rejected
         };
         for calm in [Weather::Calm, Weather::Ebb] {
             self.go_through(Weather::Storm, work)?;
@@ -150,7 +150,7 @@ impl World {
                 *all += own;
             }
         }
-        work.handed_on += self.sum(|counters| counters.handed_on);
+        work.handed_on += self.sum(|counters| counters.rerouted);
         work.routed += self.sum(|counters| counters.from_links.messages);
         work.failovers += self.failovers;
         let left = self.network.remote_patterns();

@@ -23,7 +23,7 @@ impl Oracle {
             }
             missed_groups += self.judge(number, message)?;
             self.judge_responses(number, message)?;
-            self.judge_refusal(number, message)?;
+            self.judge_rejection(number, message)?;
         }
         self.judge_drained()?;
         let group_gone = totals.dropped_group_gone - before.dropped_group_gone;
@@ -158,11 +158,11 @@ impl Oracle {
     }
 
     /// Whether a requester was told of missing responders exactly if there were none.
-    fn judge_refusal(&self, number: u64, message: &Published) -> Checked {
+    fn judge_rejection(&self, number: u64, message: &Published) -> Checked {
         let peer = &self.peers[message.client];
         let is_served = message.settled.iter().any(|index| self.stays(*index));
-        if message.refused > 0 && (is_served || message.refused > 1) {
-            let text = format!("request {number} was refused {} times", message.refused);
+        if message.rejected > 0 && (is_served || message.rejected > 1) {
+            let text = format!("request {number} was refused {} times", message.rejected);
             return broken(Promise::Protocol, text);
         }
         let possible = |(index, subscription): (usize, &Subscription)| {
@@ -182,7 +182,7 @@ impl Oracle {
             && peer.manners.no_responders
             && !message.reply.is_empty()
             && self.subscriptions.iter().enumerate().any(gets_reply);
-        if is_unserved && must_be_told && message.refused == 0 {
+        if is_unserved && must_be_told && message.rejected == 0 {
             let text = format!("request {number} had no responders, and its client was not told");
             return broken(Promise::Protocol, text);
         }

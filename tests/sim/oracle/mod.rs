@@ -117,7 +117,7 @@ struct Published {
     /// Subscriptions that had certainly ended when it was sent.
     impossible: Vec<usize>,
     received: BTreeMap<usize, u32>,
-    refused: u32,
+    rejected: u32,
 }
 
 #[derive(Debug)]
@@ -318,7 +318,7 @@ impl Oracle {
             settled_for_response: Vec::new(),
             impossible: Vec::new(),
             received: BTreeMap::new(),
-            refused: 0,
+            rejected: 0,
         };
         for (index, subscription) in self.subscriptions.iter().enumerate() {
             let Some(place) = message.place_for(subscription) else {
@@ -389,14 +389,14 @@ impl Oracle {
     }
 
     /// A client was told that its request has no responders.
-    pub(crate) fn refused(&mut self, client: usize, reply: &str) -> Checked {
+    pub(crate) fn rejected(&mut self, client: usize, reply: &str) -> Checked {
         let requests = self.messages.iter_mut();
         let mut requests = requests.filter(|m| m.client == client && m.reply == reply);
         let Some(request) = requests.next() else {
             let text = format!("client {client} never asked with reply {reply}");
             return broken(Promise::Protocol, text);
         };
-        request.refused += 1;
+        request.rejected += 1;
         Ok(())
     }
 

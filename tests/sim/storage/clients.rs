@@ -308,7 +308,7 @@ impl Clients {
         let request = &self.requests[number];
         match self.mutant {
             Mutant::SilentLeader if heard.is_outcome_unknown() => return Ok(()),
-            Mutant::FalseRefusal if cluster.now.since(request.sent) > TIMEOUT => {
+            Mutant::FalseRejection if cluster.now.since(request.sent) > TIMEOUT => {
                 heard.headers = "NATS/1.0 503\r\n\r\n".to_owned();
                 heard.payload.clear();
             }

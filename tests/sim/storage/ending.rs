@@ -281,7 +281,7 @@ fn levels(server: &Server) -> BTreeMap<&'static str, u64> {
         ("index", capacity.index.used()),
         ("assets", capacity.assets.used()),
         ("replication", capacity.replication.used()),
-        ("waiting", capacity.disk.waiting()),
+        ("waiting", capacity.disk.pending_bytes()),
         ("memory", memory.max() - memory.free()),
         ("storage", storage.max() - storage.free()),
         ("reserved memory", memory.max() - memory.unreserved()),

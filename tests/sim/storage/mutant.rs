@@ -86,7 +86,7 @@ pub(crate) enum Mutant {
     /// A leader that has lost its lead says nothing of the entries whose fate it does not know.
     SilentLeader,
     /// A leader says that a message is not stored when its commit takes long.
-    FalseRefusal,
+    FalseRejection,
     /// A server counts as down after a silence of one second.
     HastyDetector,
     /// The servers have no limit for their memory.

@@ -158,7 +158,7 @@ fn mistakes_with_slow_and_full_servers_are_caught() {
     let slow = Setting(3, &[Streams], SLOWNESS);
     let long = |plan: &mut Plan| plan.weather = Weather::LongPauses;
     slow.catches_with(SilentLeader, &[Rule::Answered], long);
-    slow.catches_with(FalseRefusal, &[Rule::TrueRefusals], long);
+    slow.catches_with(FalseRejection, &[Rule::TrueRejections], long);
     slow.catches_with(NoBudget, &[Rule::Budget], |plan| {
         plan.weather = Weather::LongPauses;
         plan.payload_max = 60_000;

@@ -76,7 +76,7 @@ pub(super) enum Rule {
     /// Where no bytes are lost, each request gets one answer, and no connection is closed.
     Answered,
     /// A publish that is refused is not stored.
-    TrueRefusals,
+    TrueRejections,
     /// A majority serves soon after the faults have ended, and changes finish.
     Progress,
     /// A pause of up to 3 s costs no error and no election.

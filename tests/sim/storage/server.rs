@@ -11,13 +11,13 @@ use std::time::Duration;
 use trunkline::auth::NonceKey;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::base::rng::Rng;
-use trunkline::config::language::Surroundings;
+use trunkline::config::language::ConfigEnv;
 use trunkline::config::{FileRequest, Options};
 use trunkline::jetstream::capacity::{Capacity, Tuning};
 use trunkline::log::Log;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
-use trunkline::shard::{Shard, place};
+use trunkline::shard::{Shard, distribute_streams};
 use trunkline::wal::Suspicion;
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ const TURNS_MAX: u32 = 20_000;
 pub(crate) fn options_of(text: String) -> Options {
     struct OneFile(String);
 
-    impl Surroundings for OneFile {
+    impl ConfigEnv for OneFile {
         fn read(&self, _: &str) -> Result<Vec<u8>, String> {
             Ok(self.0.clone().into_bytes())
         }
@@ -90,7 +90,7 @@ pub(crate) fn options_of(text: String) -> Options {
         }
     }
 
-    let configured = FileRequest::of("sim.conf").configure(&OneFile(text));
+    let configured = FileRequest::from_path("sim.conf").configure(&OneFile(text));
     configured.expect("a valid file").options
 }
 
@@ -138,7 +138,7 @@ impl Server {
         let capacity = self.capacity();
         if let Some(bytes) = self.replication_bytes {
             capacity.replication.set_limit(bytes);
-            capacity.disk.set_waiting_max(bytes / 3 * 2);
+            capacity.disk.set_pending_bytes_max(bytes / 3 * 2);
         }
         // The head of the next segment shows that one is cut.
         if chance(&mut rngs.faults, 90) && self.disks.mutant != Mutant::CutAtDamage {
@@ -166,11 +166,16 @@ impl Server {
             .any(|it| it.state.suspicion != Suspicion::None);
         self.disks.wal.open(&mut self.host, &replay);
         if !is_single {
-            return self.host.shards[0].coordinate(found, replay);
+            return self.host.shards[0].start_coordinator(found, replay);
         }
         self.disks.set_aside(&mut found);
         self.left_out.clear();
-        for (shard, streams) in self.host.shards.iter_mut().zip(place(found, shards.into())) {
+        for (shard, streams) in self
+            .host
+            .shards
+            .iter_mut()
+            .zip(distribute_streams(found, shards.into()))
+        {
             for inherited in streams {
                 let name = inherited.directory.stream.clone();
                 let why = shard.inherit(inherited).err();
@@ -188,7 +193,7 @@ impl Server {
                 self.host.turn(index, now, rngs);
                 let shard = &self.host.shards[index];
                 // The clock stands still here, and messages leave a lane only when it has moved.
-                if (!shard.has_chores() || shard.is_congested()) && shard.may_send() {
+                if (!shard.has_jobs() || shard.is_congested()) && shard.may_send() {
                     starting.retain(|other| *other != index);
                 }
             }
@@ -205,7 +210,7 @@ impl Server {
             return false;
         }
         let info = info_of(&self.name, &self.options);
-        let renewed = (self.settings).renewed(&self.options, info, NonceKey::new([0; 32]));
+        let renewed = (self.settings).reloaded(&self.options, info, NonceKey::new([0; 32]));
         self.settings = Arc::new(renewed.expect("valid accounts"));
         self.host.reload(&self.settings);
         true
@@ -252,7 +257,7 @@ impl Server {
     /// Lets its wall clock be ahead of the true time, also after a restart.
     pub(crate) fn set_clock(&mut self, ahead: Duration, now: Now) {
         self.clock_ahead = ahead;
-        let wall = WallClock::showing(self.time_of_day(now), now);
+        let wall = WallClock::from_reading(self.time_of_day(now), now);
         self.host.set_wall_clock(wall);
     }
 

@@ -15,10 +15,10 @@ use std::ops::ControlFlow;
 use trunkline::jetstream::api::StreamInfo;
 use trunkline::jetstream::cluster::report::CatalogReport;
 use trunkline::jetstream::json::Time;
-use trunkline::monitor::health::{AccountHealth, Scope, check_catalog, check_streams};
-use trunkline::monitor::troubles::rules::Trouble;
+use trunkline::monitor::health::{AccountHealth, Scope, check_meta_group, check_streams};
+use trunkline::monitor::troubles::rules::Alert;
 use trunkline::monitor::troubles::{link_rules, stream_rules};
-use trunkline::shard::survey::{AccountStreams, StreamCursor, SurveyPage, SurveyQuery};
+use trunkline::shard::survey::{AccountStreams, StatsPage, StatsQuery, StreamCursor};
 
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
@@ -131,7 +131,7 @@ fn distort(mutant: Mutant, shown: &mut Shown) {
         match mutant {
             Mutant::TermAsAck => counts.acknowledged += std::mem::take(&mut counts.terminated),
             Mutant::ForgetLosses | Mutant::LeaderForgetsLosses => {
-                let mut times = counts.lost.all().iter().map(|it| it.last_at);
+                let mut times = counts.lost.entries().iter().map(|it| it.last_at);
                 if times.all(|at| Time::since_epoch(at) < counts.since) {
                     counts.lost = Default::default();
                 }
@@ -158,7 +158,8 @@ pub(super) struct Survey {
 
 impl Survey {
     pub(super) fn of(server: &Server) -> Survey {
-        let SurveyPage::Catalog(catalog) = server.host.shards[0].answer(&SurveyQuery::Catalog)
+        let StatsPage::MetaGroup(catalog) =
+            server.host.shards[0].query_stats(&StatsQuery::MetaGroup)
         else {
             unreachable!("a page fits its query");
         };
@@ -166,8 +167,8 @@ impl Survey {
         for shard in &server.host.shards {
             let mut cursor = Some(StreamCursor::default());
             while let Some(from) = cursor {
-                let SurveyPage::Streams { accounts, next } =
-                    shard.answer(&SurveyQuery::Streams { from })
+                let StatsPage::Streams { accounts, next } =
+                    shard.query_stats(&StatsQuery::Streams { from })
                 else {
                     unreachable!("a page fits its query");
                 };
@@ -187,23 +188,23 @@ impl Survey {
         let accounts = self.accounts.iter().map(|it| AccountHealth {
             name: "",
             is_restoring: it.is_restoring,
-            unhealthy: &it.unhealthy,
+            unhealthy_failure: &it.unhealthy,
         });
-        let failure = match self.catalog.as_ref().map(|it| check_catalog(it, scope)) {
+        let failure = match self.catalog.as_ref().map(|it| check_meta_group(it, scope)) {
             Some(ControlFlow::Break(verdict)) => verdict,
             _ => check_streams(&accounts.collect::<Vec<_>>(), scope),
         };
-        failure.map(|it| it.fault.error)
+        failure.map(|it| it.detail.error)
     }
 
     /// The alerts about the cluster and the streams.
-    pub(super) fn alerts(&self) -> Vec<Trouble> {
+    pub(super) fn alerts(&self) -> Vec<Alert> {
         let mut all = Vec::new();
         if let Some(catalog) = &self.catalog {
-            all.extend(link_rules::of_catalog(catalog, ""));
-            all.extend(link_rules::leaderless(catalog));
+            all.extend(link_rules::meta_group_alerts(catalog, ""));
+            all.extend(link_rules::leaderless_alert(catalog));
         }
-        all.extend((self.streams()).flat_map(|it| stream_rules::of_stream(it, None, &[])));
+        all.extend((self.streams()).flat_map(|it| stream_rules::stream_alerts(it, None, &[])));
         all
     }
 

@@ -1,6 +1,6 @@
 //! A blocking client for the JetStream API, used before and after a load.
 
-use crate::load::{Address, LoadError, SingleClient, Target, tag};
+use crate::load::{Address, LoadError, SingleClient, Target, random_tag};
 use crate::scenario::API_PREFIX;
 use crate::wire::nats::Nats;
 use crate::wire::{Message, Wire};
@@ -11,32 +11,29 @@ pub(crate) struct Api {
     address: Address,
     client: SingleClient,
     /// The prefix of the reply subjects.
-    inbox: String,
+    inbox_prefix: String,
     api_prefix: String,
-    asked: u64,
-    answer_within: Duration,
+    request_count: u64,
+    timeout: Duration,
 }
 
 impl Api {
     pub(crate) fn open(target: &Target) -> Result<Api, LoadError> {
-        let inbox = format!("{}.{}.api.", target.inbox_prefix, tag());
+        let inbox_prefix = format!("{}.{}.api.", target.inbox_prefix, random_tag());
         Ok(Api {
             address: target.address.clone(),
-            client: SingleClient::open(target, "api", vec![format!("{inbox}*")])?,
-            inbox,
+            client: SingleClient::open(target, "api", vec![format!("{inbox_prefix}*")])?,
+            inbox_prefix,
             api_prefix: target.api_prefix.clone(),
-            asked: 0,
-            answer_within: RESPONSE_TIMEOUT,
+            request_count: 0,
+            timeout: RESPONSE_TIMEOUT,
         })
     }
 
     /// Sets the request timeout. Use a short one for requests that are retried, because a cluster
     /// drops requests during an election.
-    pub(crate) fn with_timeout(self, answer_within: Duration) -> Api {
-        Api {
-            answer_within,
-            ..self
-        }
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Api {
+        Api { timeout, ..self }
     }
 
     /// The server's name, as it appears in API responses.
@@ -45,51 +42,51 @@ impl Api {
     }
 
     /// Prepends the API prefix to a request such as `STREAM.INFO.name`.
-    pub(super) fn subject(&self, what: &str) -> String {
-        format!("{}.{what}", self.api_prefix)
+    pub(super) fn subject(&self, endpoint: &str) -> String {
+        format!("{}.{endpoint}", self.api_prefix)
     }
 
     /// Sends a request, such as `STREAM.INFO.name`, and returns the response. An error response
     /// becomes an `Err`.
-    pub(crate) fn request(&mut self, what: &str, body: &Value) -> Result<Value, LoadError> {
-        let reply = self.inbox();
+    pub(crate) fn request(&mut self, endpoint: &str, body: &Value) -> Result<Value, LoadError> {
+        let reply = self.next_inbox();
         self.publish(
-            self.subject(what).as_bytes(),
+            self.subject(endpoint).as_bytes(),
             &reply,
             body.to_string().as_bytes(),
         );
-        let mut answer = None;
-        let begun = Instant::now();
-        while answer.is_none() {
-            if begun.elapsed() > self.answer_within {
-                return Err(self.refused(what, "no response"));
+        let mut response = None;
+        let start = Instant::now();
+        while response.is_none() {
+            if start.elapsed() > self.timeout {
+                return Err(self.request_error(endpoint, "no response"));
             }
-            self.turn(&mut |message| {
+            self.poll(&mut |message| {
                 if message.subject == reply.as_bytes() {
-                    answer = Some((message.is_no_responders, message.payload.to_vec()));
+                    response = Some((message.is_no_responders, message.payload.to_vec()));
                 }
             })?;
         }
-        let (is_off, payload) = answer.unwrap_or_default();
-        if is_off {
+        let (is_no_responders, payload) = response.unwrap_or_default();
+        if is_no_responders {
             let reason = match self.api_prefix.as_str() {
                 API_PREFIX => "JetStream is not enabled. Start it with `-js`".to_owned(),
                 prefix => format!("nothing responds on {prefix}. Check the JetStream domain"),
             };
-            return Err(self.refused(what, &reason));
+            return Err(self.request_error(endpoint, &reason));
         }
-        let answer: Value = serde_json::from_slice(&payload)
-            .map_err(|_| self.refused(what, &String::from_utf8_lossy(&payload)))?;
-        match answer["error"]["description"].as_str() {
-            Some(reason) => Err(self.refused(what, reason)),
-            None => Ok(answer),
+        let response: Value = serde_json::from_slice(&payload)
+            .map_err(|_| self.request_error(endpoint, &String::from_utf8_lossy(&payload)))?;
+        match response["error"]["description"].as_str() {
+            Some(reason) => Err(self.request_error(endpoint, reason)),
+            None => Ok(response),
         }
     }
 
     /// A new reply subject.
-    pub(crate) fn inbox(&mut self) -> String {
-        self.asked += 1;
-        format!("{}{}", self.inbox, self.asked)
+    pub(crate) fn next_inbox(&mut self) -> String {
+        self.request_count += 1;
+        format!("{}{}", self.inbox_prefix, self.request_count)
     }
 
     /// Queues a publish, which the next `poll` sends.
@@ -110,7 +107,7 @@ impl Api {
     }
 
     /// Publishes a numbered message, with an optional message id.
-    /// [`turn_numbered`](Self::turn_numbered) reports the number with the response.
+    /// [`poll_numbered`](Self::poll_numbered) reports the number with the response.
     pub(crate) fn publish_numbered(
         &mut self,
         subject: &[u8],
@@ -118,7 +115,7 @@ impl Api {
         id: Option<&str>,
         payload: &[u8],
     ) {
-        let reply = format!("{}{NUMBERED}{number}", self.inbox);
+        let reply = format!("{}{NUMBER_PREFIX}{number}", self.inbox_prefix);
         let Some(id) = id else {
             return self.publish(subject, &reply, payload);
         };
@@ -128,40 +125,45 @@ impl Api {
 
     /// Like `poll`, but reports only responses to numbered messages, each with its number. Waits at
     /// most `wait`.
-    pub(crate) fn turn_numbered(
+    pub(crate) fn poll_numbered(
         &mut self,
         wait: Duration,
-        each: &mut dyn FnMut(u64, &Message<'_>),
+        on_message: &mut dyn FnMut(u64, &Message<'_>),
     ) -> Result<(), LoadError> {
-        let inbox_length = self.inbox.len();
-        self.client.turn(wait, &mut |message| {
+        let inbox_length = self.inbox_prefix.len();
+        self.client.poll_messages(wait, &mut |message| {
             let rest = message.subject.get(inbox_length..).unwrap_or_default();
-            let digits = rest.strip_prefix(NUMBERED.as_bytes()).unwrap_or_default();
+            let digits = rest
+                .strip_prefix(NUMBER_PREFIX.as_bytes())
+                .unwrap_or_default();
             let number = std::str::from_utf8(digits)
                 .ok()
                 .and_then(|text| text.parse().ok());
             if let Some(number) = number {
-                each(number, message);
+                on_message(number, message);
             }
         })
     }
 
     /// Sends pending output, and reads once. Waits briefly if there is nothing to read.
-    pub(crate) fn turn(&mut self, each: &mut dyn FnMut(&Message<'_>)) -> Result<(), LoadError> {
-        self.client.turn(TICK, each)
+    pub(crate) fn poll(
+        &mut self,
+        on_message: &mut dyn FnMut(&Message<'_>),
+    ) -> Result<(), LoadError> {
+        self.client.poll_messages(POLL_TIMEOUT, on_message)
     }
 
-    pub(crate) fn refused(&self, what: &str, said: &str) -> LoadError {
+    pub(crate) fn request_error(&self, endpoint: &str, message: &str) -> LoadError {
         LoadError::JetStream {
             address: self.address.clone(),
-            asked: what.to_owned(),
-            said: said.to_owned(),
+            request: endpoint.to_owned(),
+            message: message.to_owned(),
         }
     }
 }
 
 /// Precedes the number in a reply subject.
-const NUMBERED: &str = "m";
+const NUMBER_PREFIX: &str = "m";
 /// Default request timeout. Deleting a large stream can take several seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-const TICK: Duration = Duration::from_millis(50);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);

@@ -8,10 +8,10 @@
 //!   acknowledged after its timeout must be stored, at any position. Both kinds are excluded from
 //!   the order check, which sees the other messages renumbered without gaps.
 
-use super::Findings;
-use super::reading::Stored;
+use super::AuditReport;
+use super::reader::StoredMessage;
 use crate::load::envelope::Envelopes;
-use crate::load::publisher::Sent;
+use crate::load::publisher::PublisherResult;
 use crate::record;
 use crate::rng::Rng;
 use crate::sequence_set::SequenceSet;
@@ -19,13 +19,13 @@ use crate::stamp::Stamp;
 use crate::verification::{self, Track};
 
 pub(super) struct Audit<'a> {
-    sent: &'a [Sent],
+    sent: &'a [PublisherResult],
     envelopes: Option<Box<Envelopes>>,
     stream: u32,
     class: u32,
     /// The state of each publisher in the current class, by its id.
     ledgers: Vec<Ledger>,
-    bonds: u64,
+    ack_hash_sum: u64,
     damaged: u64,
     verdict: record::Verdict,
     stored: record::Stored,
@@ -47,14 +47,14 @@ struct Ledger {
 }
 
 impl Audit<'_> {
-    pub(super) fn new(sent: &[Sent], envelopes: Option<Box<Envelopes>>) -> Audit<'_> {
+    pub(super) fn new(sent: &[PublisherResult], envelopes: Option<Box<Envelopes>>) -> Audit<'_> {
         Audit {
             sent,
             envelopes,
             stream: 0,
             class: 0,
             ledgers: Vec::new(),
-            bonds: 0,
+            ack_hash_sum: 0,
             damaged: 0,
             verdict: record::Verdict::default(),
             stored: record::Stored::default(),
@@ -62,7 +62,7 @@ impl Audit<'_> {
     }
 
     /// Starts auditing the messages of this stream and subject class.
-    pub(super) fn begin(&mut self, stream: u32, class: u32) {
+    pub(super) fn start_class(&mut self, stream: u32, class: u32) {
         self.close_ledgers();
         self.stream = stream;
         self.class = class;
@@ -81,7 +81,7 @@ impl Audit<'_> {
         }
     }
 
-    pub(super) fn note(&mut self, stored: &Stored<'_>) {
+    pub(super) fn check(&mut self, stored: &StoredMessage<'_>) {
         self.stored.messages += 1;
         let Ok(stamp) = Stamp::read(stored.payload) else {
             self.damaged += 1;
@@ -93,7 +93,7 @@ impl Audit<'_> {
             ..
         } = stamp;
         if let Some(envelopes) = &mut self.envelopes
-            && envelopes.of(publisher, self.class, sequence).header != stored.header
+            && envelopes.generate(publisher, self.class, sequence).header != stored.header
         {
             self.damaged += 1;
             return;
@@ -106,7 +106,7 @@ impl Audit<'_> {
             // Renumber the message, leaving out the unordered messages before it.
             let skipped = u32::try_from(ledger.unordered.rank(sequence));
             let skipped = skipped.expect("fewer sequences precede a sequence than its value");
-            ledger.track.note(sequence - skipped);
+            ledger.track.record(sequence - skipped);
         } else if !ledger.found.insert(sequence) {
             self.verdict.duplicated += 1;
         }
@@ -114,40 +114,43 @@ impl Audit<'_> {
             self.stored.unacknowledged += 1;
         } else {
             let ack_hash = ack_hash(self.stream, stored.sequence, publisher, sequence);
-            self.bonds = self.bonds.wrapping_add(ack_hash);
+            self.ack_hash_sum = self.ack_hash_sum.wrapping_add(ack_hash);
         }
     }
 
     fn close_ledgers(&mut self) {
         for ledger in self.ledgers.drain(..) {
-            let ordered = ledger.sent - ledger.unordered.len();
-            verification::add(&mut self.verdict, &ledger.track.verdict(ordered, true));
+            let ordered_count = ledger.sent - ledger.unordered.len();
+            verification::add(
+                &mut self.verdict,
+                &ledger.track.verdict(ordered_count, true),
+            );
             let overdue = &*ledger.unordered - &*ledger.unconfirmed;
             self.verdict.lost += overdue.difference_len(&ledger.found);
         }
     }
 
-    pub(super) fn finish(mut self) -> Findings {
+    pub(super) fn finish(mut self) -> AuditReport {
         self.close_ledgers();
         let mut verdict = self.verdict;
         // A damaged message was also counted as lost, because it never reached its track.
         verdict.lost = verdict.lost.saturating_sub(self.damaged);
         verdict.damaged += self.damaged;
-        let acknowledged = self.sent.iter().map(|sent| sent.answered.bonds);
-        let mut complaints = Vec::new();
+        let acked_hash_sums = self.sent.iter().map(|sent| sent.answered.bonds);
+        let mut problems = Vec::new();
         if !verdict.is_clean() {
-            complaints.push(format!(
+            problems.push(format!(
                 "the streams do not match the acknowledged messages: {verdict}"
             ));
-        } else if acknowledged.fold(0, u64::wrapping_add) != self.bonds {
+        } else if acked_hash_sums.fold(0, u64::wrapping_add) != self.ack_hash_sum {
             verdict.unexpected += 1;
-            complaints.push(
+            problems.push(
                 "the sequences in the acknowledgements differ from those in the stream".to_owned(),
             );
         }
-        Findings {
+        AuditReport {
             verdict,
-            complaints,
+            problems,
             stored: Some(self.stored),
             unverified: None,
         }
@@ -156,10 +159,10 @@ impl Audit<'_> {
 
 /// A hash that binds a message to its sequence in a stream.
 #[inline]
-pub(super) fn ack_hash(stream: u32, stored: u64, publisher: u16, sequence: u32) -> u64 {
+pub(super) fn ack_hash(stream: u32, stream_seq: u64, publisher: u16, sequence: u32) -> u64 {
     let message = u64::from(sequence) | u64::from(publisher) << 32;
-    let place = Rng::new(stored ^ u64::from(stream) << 44).number();
-    Rng::new(place ^ message).number()
+    let position_hash = Rng::new(stream_seq ^ u64::from(stream) << 44).next_u64();
+    Rng::new(position_hash ^ message).next_u64()
 }
 
 #[cfg(test)]
@@ -167,24 +170,24 @@ mod tests {
     use super::super::AckSummary;
     use super::*;
     use crate::record::Verdict;
-    use crate::scenario::subjects::Names;
+    use crate::scenario::subjects::SubjectNames;
     use crate::scenario::{JetStream, Scenario};
 
     /// Two publishers with three messages each, stored alternately.
-    fn sent() -> Vec<Sent> {
-        let bonds = |publisher: u16| {
+    fn sent() -> Vec<PublisherResult> {
+        let ack_hash_sum = |publisher: u16| {
             let ack_hash = |sequence: u32| {
                 let stored = u64::from(2 * sequence) + u64::from(publisher) + 1;
                 ack_hash(0, stored, publisher, sequence)
             };
             (0..3).map(ack_hash).fold(0, u64::wrapping_add)
         };
-        let of = |publisher| Sent {
+        let of = |publisher| PublisherResult {
             publisher,
             of_class: vec![3],
             verdict: Verdict::default(),
             answered: AckSummary {
-                bonds: bonds(publisher),
+                bonds: ack_hash_sum(publisher),
                 ..AckSummary::default()
             },
         };
@@ -204,25 +207,29 @@ mod tests {
     }
 
     /// The findings if the stream has these messages of the publishers.
-    fn findings(messages: &[(u16, u32)], damage: Option<usize>) -> Findings {
+    fn findings(messages: &[(u16, u32)], damage: Option<usize>) -> AuditReport {
         audit(&sent(), messages, damage)
     }
 
-    fn audit(sent: &[Sent], messages: &[(u16, u32)], damage: Option<usize>) -> Findings {
+    fn audit(
+        sent: &[PublisherResult],
+        messages: &[(u16, u32)],
+        damage: Option<usize>,
+    ) -> AuditReport {
         let mut audit = Audit::new(sent, None);
-        audit.begin(0, 0);
-        for (place, (publisher, sequence)) in messages.iter().enumerate() {
+        audit.start_class(0, 0);
+        for (position_hash, (publisher, sequence)) in messages.iter().enumerate() {
             let mut payload = payload(*publisher, *sequence);
-            if damage == Some(place) {
+            if damage == Some(position_hash) {
                 payload[17] ^= 1;
             }
-            let stored = Stored {
-                sequence: place as u64 + 1,
+            let stored = StoredMessage {
+                sequence: position_hash as u64 + 1,
                 subject: b"",
                 header: &[],
                 payload: &payload,
             };
-            audit.note(&stored);
+            audit.check(&stored);
         }
         audit.finish()
     }
@@ -233,7 +240,7 @@ mod tests {
     fn a_sound_stream_passes() {
         let findings = findings(&SOUND, None);
         assert_eq!(findings.verdict, Verdict::default());
-        assert!(findings.complaints.is_empty());
+        assert!(findings.problems.is_empty());
     }
 
     #[test]
@@ -269,7 +276,7 @@ mod tests {
                 let ack_hash = ack_hash(0, stored, 0, *sequence);
                 answered.bonds = answered.bonds.wrapping_add(ack_hash);
             }
-            let sent = Sent {
+            let sent = PublisherResult {
                 publisher: 0,
                 of_class: vec![5],
                 verdict: Verdict::default(),
@@ -298,14 +305,15 @@ mod tests {
             jetstream: Some(jetstream),
             ..Scenario::default()
         };
-        let mut envelopes = Envelopes::new(&scenario, &Names::new(&scenario, "tag")).unwrap();
+        let mut envelopes =
+            Envelopes::new(&scenario, &SubjectNames::new(&scenario, "tag")).unwrap();
         let sent = sent();
         let mut audit = Audit::new(&sent, Some(envelopes.clone()));
-        audit.begin(0, 0);
-        let first = envelopes.of(0, 0, 0).header;
+        audit.start_class(0, 0);
+        let first = envelopes.generate(0, 0, 0).header;
         for (sequence, header, damaged) in [(0, first, 0), (1, first, 1), (2, &[], 2)] {
             let payload = &payload(0, sequence);
-            audit.note(&Stored {
+            audit.check(&StoredMessage {
                 sequence: 1,
                 subject: b"",
                 header,
@@ -321,6 +329,6 @@ mod tests {
         exchanged.swap(0, 1);
         let findings = findings(&exchanged, None);
         assert_eq!(findings.verdict.unexpected, 1);
-        assert!(findings.complaints[0].contains("differ from those in the stream"));
+        assert!(findings.problems[0].contains("differ from those in the stream"));
     }
 }

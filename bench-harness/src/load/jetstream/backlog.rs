@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// How long the backlog may stay unchanged before the wait is abandoned. A delivery lost with its
 /// connection is redelivered only after the consumer's `ack_wait`, which is 30 s by default.
-const PATIENCE: Duration = Duration::from_secs(40);
+const STALL_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout of each request. It is short, because a cluster drops requests during an election
 /// and they must be retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,24 +19,24 @@ pub(in crate::load) struct Backlog {
     /// it reads.
     consumers: Vec<(String, String, u32)>,
     /// Whether the streams are work queues, which must end up empty.
-    is_queue: bool,
+    is_work_queue: bool,
     /// The last count, and when it changed.
-    last: Option<u64>,
-    changed: Instant,
+    last_count: Option<u64>,
+    changed_at: Instant,
 }
 
 impl Backlog {
     pub(super) fn new(
         pool: Vec<Target>,
         consumers: Vec<(String, String, u32)>,
-        is_queue: bool,
+        is_work_queue: bool,
     ) -> Backlog {
         Backlog {
             pool,
             consumers,
-            is_queue,
-            last: None,
-            changed: Instant::now(),
+            is_work_queue,
+            last_count: None,
+            changed_at: Instant::now(),
         }
     }
 
@@ -45,28 +45,28 @@ impl Backlog {
         let api = Api::open(&self.pool[0]);
         match api.and_then(|api| self.count(&mut api.with_timeout(REQUEST_TIMEOUT))) {
             Ok(0) => return false,
-            Ok(count) if self.last != Some(count) => {
-                self.last = Some(count);
-                self.changed = Instant::now();
+            Ok(count) if self.last_count != Some(count) => {
+                self.last_count = Some(count);
+                self.changed_at = Instant::now();
             }
             Ok(_) => {}
             // Try the next server on the next call.
             Err(_) => self.pool.rotate_left(1),
         }
-        self.changed.elapsed() < PATIENCE
+        self.changed_at.elapsed() < STALL_TIMEOUT
     }
 
     pub(super) fn count(&self, api: &mut Api) -> Result<u64, LoadError> {
-        let mut left = 0;
+        let mut remaining = 0;
         for (stream, consumer, _) in &self.consumers {
             let info = api.request(&format!("CONSUMER.INFO.{stream}.{consumer}"), &json!({}))?;
             let count = |field: &str| info[field].as_u64().unwrap_or(0);
-            left += count("num_ack_pending") + count("num_pending");
-            if self.is_queue {
+            remaining += count("num_ack_pending") + count("num_pending");
+            if self.is_work_queue {
                 let info = api.request(&format!("STREAM.INFO.{stream}"), &json!({}))?;
-                left += info["state"]["messages"].as_u64().unwrap_or(0);
+                remaining += info["state"]["messages"].as_u64().unwrap_or(0);
             }
         }
-        Ok(left)
+        Ok(remaining)
     }
 }

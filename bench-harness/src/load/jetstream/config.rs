@@ -7,7 +7,7 @@ use crate::scenario::{JetStream, Storage, Work};
 use serde_json::{Value, json};
 
 /// The largest `max_bytes` that the generator chooses by itself.
-const CHOSEN_BYTES_MAX: u64 = 4 << 30;
+const AUTO_MAX_BYTES: u64 = 4 << 30;
 
 /// Creates a stream. `max_bytes` is its limit, or 0 for none.
 pub(super) fn create_stream(
@@ -33,7 +33,7 @@ pub(super) fn create_stream(
 /// Whether `error` says that the account requires a `max_bytes` for each stream
 /// (`max_bytes_required`).
 pub(super) fn requires_max_bytes(error: &LoadError) -> bool {
-    matches!(error, LoadError::JetStream { said, .. } if said.contains("max bytes set"))
+    matches!(error, LoadError::JetStream { message, .. } if message.contains("max bytes set"))
 }
 
 /// Chooses a limit for each stream, given the response to `$JS.API.INFO`. Together, the streams
@@ -48,15 +48,13 @@ pub(super) fn choose_max_bytes(account: &Value, jetstream: &JetStream) -> u64 {
     // Absent limits are 0 or -1.
     let limit = |name: String| usage["limits"][name].as_u64().filter(|bytes| *bytes > 0);
     let used = |name: String| usage[name].as_u64().unwrap_or(0);
-    let taken = used(kind.to_owned()).max(used(format!("reserved_{kind}")));
-    let copies = u64::from(jetstream.streams * jetstream.replicas);
-    let share = limit(format!("max_{kind}")).map(|max| max.saturating_sub(taken) / 2 / copies);
+    let committed = used(kind.to_owned()).max(used(format!("reserved_{kind}")));
+    let replica_total = u64::from(jetstream.streams * jetstream.replicas);
+    let share =
+        limit(format!("max_{kind}")).map(|max| max.saturating_sub(committed) / 2 / replica_total);
     let limits = [share, limit(format!("{kind}_max_stream_bytes"))];
-    let chosen = limits
-        .into_iter()
-        .flatten()
-        .fold(CHOSEN_BYTES_MAX, u64::min);
-    chosen.max(1)
+    let max_bytes = limits.into_iter().flatten().fold(AUTO_MAX_BYTES, u64::min);
+    max_bytes.max(1)
 }
 
 /// Returns a subscriber's consumer name. Work queue workers share one consumer, or one per filter.
@@ -146,13 +144,13 @@ mod tests {
             replicas: 3,
             ..JetStream::default()
         };
-        let chosen = |account| choose_max_bytes(&account, &jetstream);
-        assert_eq!(chosen(json!({})), CHOSEN_BYTES_MAX);
+        let max_bytes = |account| choose_max_bytes(&account, &jetstream);
+        assert_eq!(max_bytes(json!({})), AUTO_MAX_BYTES);
         let limits = json!({"max_storage": 1400, "storage_max_stream_bytes": -1});
         let usage = json!({"storage": 50, "reserved_storage": 200, "limits": limits});
-        assert_eq!(chosen(usage.clone()), 100);
-        assert_eq!(chosen(json!({"tiers": {"R3": usage}})), 100);
+        assert_eq!(max_bytes(usage.clone()), 100);
+        assert_eq!(max_bytes(json!({"tiers": {"R3": usage}})), 100);
         let limits = json!({"max_storage": -1, "storage_max_stream_bytes": 77});
-        assert_eq!(chosen(json!({"limits": limits})), 77);
+        assert_eq!(max_bytes(json!({"limits": limits})), 77);
     }
 }

@@ -17,60 +17,60 @@
 //!
 //! Each run creates its own streams, and deletes them at the end.
 
-mod answer;
 mod api;
 mod audit;
 mod backlog;
 mod config;
-mod filling;
 mod pending;
+mod prefill;
+mod pub_ack;
 mod puller;
-mod reading;
+mod reader;
 mod redis;
 pub(crate) mod replicas;
 mod values;
 
 use super::envelope::Envelopes;
-use super::publisher::Sent;
+use super::publisher::PublisherResult;
 use super::verdict::Evidence;
-use super::{LoadError, Protocol, Role, Settings, Target, propagation, tag};
+use super::{LoadError, Protocol, Role, Settings, Target, propagation, random_tag};
 use crate::record::{self, Verdict};
 use crate::report::quantity;
 use crate::scenario::jetstream::StreamName;
-use crate::scenario::subjects::{Names, class_of_subscriber};
+use crate::scenario::subjects::{SubjectNames, class_of_subscriber};
 use crate::scenario::{JetStream, Scenario, Work};
 use crate::verification;
-pub(crate) use answer::Answer;
 pub(crate) use api::Api;
 use audit::Audit;
 use backlog::Backlog;
 use config::{consumer_config, consumer_name};
 pub(super) use pending::{AckSummary, InFlightPublish, PendingPublishes};
+pub(crate) use pub_ack::PubAck;
 pub(super) use puller::Puller;
-pub(crate) use reading::{Stored, read};
+pub(crate) use reader::{StoredMessage, read};
 use redis::Redis;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
-use values::Values;
+use values::KvAudit;
 
 /// The streams of a run. Dropping them deletes them on the server.
 pub(super) struct Streams<'a> {
     scenario: &'a Scenario,
     jetstream: &'a JetStream,
-    names: Names,
+    names: SubjectNames,
     /// The servers through which the streams are verified and deleted.
     pool: Vec<Target>,
     role: Option<Role>,
     /// How long to retry a failed request after the load, since a server may be restarting.
-    patience: Duration,
+    retry_timeout: Duration,
     stop: &'a AtomicBool,
     /// The number of streams that may exist on the server, counted from the first.
-    created: usize,
+    created_count: usize,
     /// Messages that were stored before the run, for each class (a group of subjects whose messages
     /// are numbered consecutively).
-    filled: Vec<u64>,
+    prefilled: Vec<u64>,
     /// Whether filling completed without being interrupted.
     is_prepared: bool,
     warnings: Vec<String>,
@@ -78,10 +78,10 @@ pub(super) struct Streams<'a> {
 
 /// The result of verifying the streams.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct AuditReport {
     pub(super) verdict: Verdict,
     /// Descriptions of the problems found.
-    pub(super) complaints: Vec<String>,
+    pub(super) problems: Vec<String>,
     pub(super) stored: Option<record::Stored>,
     /// Why the streams could not be verified.
     pub(super) unverified: Option<String>,
@@ -91,7 +91,7 @@ impl<'a> Streams<'a> {
     pub(super) fn new(
         scenario: &'a Scenario,
         jetstream: &'a JetStream,
-        names: &Names,
+        names: &SubjectNames,
         pool: Vec<Target>,
         settings: &Settings,
         stop: &'a AtomicBool,
@@ -102,10 +102,10 @@ impl<'a> Streams<'a> {
             names: names.clone(),
             pool,
             role: settings.role,
-            patience: settings.reconnect.unwrap_or_default(),
+            retry_timeout: settings.reconnect_timeout.unwrap_or_default(),
             stop,
-            created: 0,
-            filled: Vec::new(),
+            created_count: 0,
+            prefilled: Vec::new(),
             is_prepared: true,
             warnings: Vec::new(),
         }
@@ -127,22 +127,22 @@ impl<'a> Streams<'a> {
                     what: "replicas",
                 });
             }
-            self.created = self.names.streams().len();
+            self.created_count = self.names.streams().len();
             return Ok(self);
         }
         let mut api = Api::open(target)?;
-        self.create_streams(&mut api, target)?;
+        self.create_empty_streams(&mut api, target)?;
         let names = &self.names;
         // Wait until the first server has learned the subjects of the streams on the other servers.
-        let marker = names.silent(&format!("streams-{}", tag()), 0);
-        propagation::wait(target, &marker, propagation::WITHIN, self.stop)?;
+        let probe_subject = names.unused_subject(&format!("streams-{}", random_tag()), 0);
+        propagation::wait(target, &probe_subject, propagation::TIMEOUT, self.stop)?;
         if jetstream.work.has_buckets() {
             let keys = u64::from(scenario.subjects.count);
-            filling::fill(&mut api, scenario, names, keys, self.stop)?;
+            prefill::fill(&mut api, scenario, names, keys, self.stop)?;
         }
-        if jetstream.work.is_reading() {
+        if jetstream.work.reads_prefilled() {
             let count = u64::from(jetstream.stored);
-            self.filled = filling::fill(&mut api, scenario, names, count, self.stop)?;
+            self.prefilled = prefill::fill(&mut api, scenario, names, count, self.stop)?;
         }
         self.is_prepared = !self.stop.load(Relaxed);
         for (stream, consumer, class) in self.consumers() {
@@ -157,10 +157,10 @@ impl<'a> Streams<'a> {
         Ok(self)
     }
 
-    fn create_streams(&mut self, api: &mut Api, target: &Target) -> Result<(), LoadError> {
+    fn create_empty_streams(&mut self, api: &mut Api, target: &Target) -> Result<(), LoadError> {
         let mut max_bytes = self.jetstream.max_bytes;
         for name in self.names.streams() {
-            self.created += 1;
+            self.created_count += 1;
             match config::create_stream(api, self.jetstream, name, max_bytes) {
                 // Two processes would not choose the same limit.
                 Err(error) if config::requires_max_bytes(&error) && self.role.is_some() => {
@@ -189,7 +189,7 @@ impl<'a> Streams<'a> {
     /// not in others.
     pub(super) fn leader_first(&self, target: &Target) -> Result<Target, LoadError> {
         let count = self.scenario.replicas();
-        if count == 1 && target.others.is_empty() {
+        if count == 1 && target.peers.is_empty() {
             return Ok(target.clone());
         }
         let wait = |name: &StreamName| {
@@ -197,14 +197,14 @@ impl<'a> Streams<'a> {
         };
         let leaders = self.names.streams().iter().map(wait);
         let leaders = leaders.collect::<Result<Vec<_>, _>>()?;
-        replicas::with_first(target, &leaders[0])
+        replicas::move_to_front(target, &leaders[0])
     }
 
     /// The messages that were stored before the run, as if a publisher had sent them.
-    pub(super) fn filled(&self) -> Option<Sent> {
-        (!self.filled.is_empty()).then(|| Sent {
+    pub(super) fn prefilled_as_sent(&self) -> Option<PublisherResult> {
+        (!self.prefilled.is_empty()).then(|| PublisherResult {
             publisher: 0,
-            of_class: self.filled.clone(),
+            of_class: self.prefilled.clone(),
             verdict: Verdict::default(),
             answered: AckSummary::default(),
         })
@@ -237,43 +237,43 @@ impl<'a> Streams<'a> {
 
     /// Compares the streams with what the server acknowledged, and deletes them. If the run has
     /// already lost its server, each request is tried only once on each server.
-    pub(super) fn finish(mut self, evidence: &Evidence, is_aborted: bool) -> Findings {
+    pub(super) fn finish(mut self, evidence: &Evidence, is_aborted: bool) -> AuditReport {
         if is_aborted {
-            self.patience = Duration::ZERO;
+            self.retry_timeout = Duration::ZERO;
         }
-        let mut findings = self.audit(evidence).unwrap_or_else(|error| Findings {
+        let mut report = self.audit(evidence).unwrap_or_else(|error| AuditReport {
             unverified: Some(format!("the streams could not be verified: {error}")),
-            ..Findings::default()
+            ..AuditReport::default()
         });
-        let mut refusals = evidence.sent.iter().map(|sent| &sent.answered.refusal);
-        if let Some(refusal) = refusals.find_map(Option::as_ref) {
-            let said = format!("the server rejected messages: {refusal}");
-            findings.complaints.insert(0, said);
+        let mut rejections = evidence.sent.iter().map(|sent| &sent.answered.refusal);
+        if let Some(rejection) = rejections.find_map(Option::as_ref) {
+            let message = format!("the server rejected messages: {rejection}");
+            report.problems.insert(0, message);
         }
         // The subscribers of a split run finish last, so they delete the streams.
         if self.role == Some(Role::Publishers) {
-            self.created = 0;
+            self.created_count = 0;
         }
-        findings.complaints.extend(self.delete().err());
-        findings.complaints.append(&mut self.warnings);
-        findings
+        report.problems.extend(self.delete().err());
+        report.problems.append(&mut self.warnings);
+        report
     }
 
-    fn audit(&self, evidence: &Evidence) -> Result<Findings, LoadError> {
+    fn audit(&self, evidence: &Evidence) -> Result<AuditReport, LoadError> {
         let sent = &evidence.sent;
         match self.jetstream.work {
-            _ if !self.scenario.verify || !self.is_prepared => Ok(Findings::default()),
+            _ if !self.scenario.verify || !self.is_prepared => Ok(AuditReport::default()),
             Work::Publish => self.with_retries(|server| self.audit_messages(server, sent)),
             Work::Put => self.with_retries(|server| self.audit_values(server, sent)),
-            Work::Get => Ok(Findings::default()),
+            Work::Get => Ok(AuditReport::default()),
             // In a split run, only the consumers are audited: the subscribers' process may delete
             // the streams while this one reads them.
             Work::Live if self.role.is_none() => {
-                let of_acks = self.audit_consumers(evidence)?;
-                let mut findings = self.with_retries(|server| self.audit_messages(server, sent))?;
-                verification::add(&mut findings.verdict, &of_acks.verdict);
-                findings.complaints.extend(of_acks.complaints);
-                Ok(findings)
+                let ack_report = self.audit_consumers(evidence)?;
+                let mut report = self.with_retries(|server| self.audit_messages(server, sent))?;
+                verification::add(&mut report.verdict, &ack_report.verdict);
+                report.problems.extend(ack_report.problems);
+                Ok(report)
             }
             Work::Fetch | Work::Consume | Work::Live | Work::Queue => {
                 self.audit_consumers(evidence)
@@ -281,35 +281,43 @@ impl<'a> Streams<'a> {
         }
     }
 
-    fn audit_consumers(&self, evidence: &Evidence) -> Result<Findings, LoadError> {
+    fn audit_consumers(&self, evidence: &Evidence) -> Result<AuditReport, LoadError> {
         match self.backlog() {
             Some(backlog) if evidence.is_complete && self.jetstream.is_acknowledged() => {
                 self.with_retries(|server| audit_acks(server, &backlog))
             }
-            _ => Ok(Findings::default()),
+            _ => Ok(AuditReport::default()),
         }
     }
 
-    fn audit_values(&self, server: &Target, sent: &[Sent]) -> Result<Findings, LoadError> {
+    fn audit_values(
+        &self,
+        server: &Target,
+        sent: &[PublisherResult],
+    ) -> Result<AuditReport, LoadError> {
         let api = &mut Api::open(server)?;
-        let mut values = Values::new(self.scenario, self.jetstream, sent);
+        let mut values = KvAudit::new(self.scenario, self.jetstream, sent);
         for (stream, name) in self.names.streams().iter().enumerate() {
-            values.begin(stream, &name.front);
-            read(api, &name.stream, &mut |stored| values.note(stored))?;
+            values.start_bucket(stream, &name.subject_prefix);
+            read(api, &name.stream, &mut |stored| values.check(stored))?;
         }
         Ok(values.finish())
     }
 
-    fn audit_messages(&self, server: &Target, sent: &[Sent]) -> Result<Findings, LoadError> {
+    fn audit_messages(
+        &self,
+        server: &Target,
+        sent: &[PublisherResult],
+    ) -> Result<AuditReport, LoadError> {
         let mut audit = Audit::new(sent, Envelopes::new(self.scenario, &self.names));
-        let mut keeper = StreamClient::open(server)?;
+        let mut client = StreamClient::open(server)?;
         // Publishers number their messages for each class, and each filter of a stream is a class.
         for class in 0..self.jetstream.classes() {
             let prefix = self.names.prefix(class);
-            audit.begin(class % self.jetstream.streams, class);
-            keeper.read(self.names.stream_of(class), &mut |stored| {
+            audit.start_class(class % self.jetstream.streams, class);
+            client.read(self.names.stream_of(class), &mut |stored| {
                 if self.jetstream.filters == 0 || stored.subject.starts_with(&prefix) {
-                    audit.note(stored);
+                    audit.check(stored);
                 }
             })?;
         }
@@ -318,21 +326,21 @@ impl<'a> Streams<'a> {
 
     /// Deletes the streams. The error message names the streams that remain.
     fn delete(&mut self) -> Result<(), String> {
-        let created = mem::take(&mut self.created);
-        let mut left = &self.names.streams()[..created];
-        if left.is_empty() {
+        let created = mem::take(&mut self.created_count);
+        let mut remaining = &self.names.streams()[..created];
+        if remaining.is_empty() {
             return Ok(());
         }
-        let deleted = self.with_retries(|server| {
-            let mut keeper = StreamClient::open(server)?;
-            while let [name, rest @ ..] = left {
-                keeper.delete(name)?;
-                left = rest;
+        let result = self.with_retries(|server| {
+            let mut client = StreamClient::open(server)?;
+            while let [name, rest @ ..] = remaining {
+                client.delete(name)?;
+                remaining = rest;
             }
             Ok(())
         });
-        deleted.map_err(|error| {
-            let names: Vec<&str> = left.iter().map(|name| name.stream.as_str()).collect();
+        result.map_err(|error| {
+            let names: Vec<&str> = remaining.iter().map(|name| name.stream.as_str()).collect();
             let names = names.join(", ");
             format!(
                 "these streams remain on the server and must be deleted manually: {names}. Cause: \
@@ -341,13 +349,13 @@ impl<'a> Streams<'a> {
         })
     }
 
-    /// Calls `request` with each server of the pool in turn, until it succeeds or `patience`
+    /// Calls `request` with each server of the pool in turn, until it succeeds or `retry_timeout`
     /// elapses. Returns the last error from a server that was reachable.
     fn with_retries<T>(
         &self,
         mut request: impl FnMut(&Target) -> Result<T, LoadError>,
     ) -> Result<T, LoadError> {
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut failure = None;
         loop {
             for server in &self.pool {
@@ -361,10 +369,10 @@ impl<'a> Streams<'a> {
                     Err(error) => failure = Some(error),
                 }
             }
-            if begun.elapsed() >= self.patience || self.stop.load(Relaxed) {
+            if start.elapsed() >= self.retry_timeout || self.stop.load(Relaxed) {
                 return Err(failure.expect("the pool has a server"));
             }
-            thread::sleep(RETRY_AFTER);
+            thread::sleep(RETRY_DELAY);
         }
     }
 }
@@ -372,29 +380,29 @@ impl<'a> Streams<'a> {
 /// Checks that no consumer has pending messages and that no work item remains, since the clients
 /// acknowledged everything. Retries briefly, because the server may still be processing the last
 /// acks.
-fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError> {
+fn audit_acks(server: &Target, backlog: &Backlog) -> Result<AuditReport, LoadError> {
     let api = &mut Api::open(server)?;
-    let begun = Instant::now();
-    let mut left = backlog.count(api)?;
-    while left > 0 && begun.elapsed() < ACKS_WITHIN {
+    let start = Instant::now();
+    let mut remaining = backlog.count(api)?;
+    while remaining > 0 && start.elapsed() < ACK_TIMEOUT {
         thread::sleep(POLL_INTERVAL);
-        left = backlog.count(api)?;
+        remaining = backlog.count(api)?;
     }
-    let mut findings = Findings::default();
-    if left > 0 {
-        findings.verdict.unexpected += left;
-        findings.complaints.push(format!(
-            "{left} messages are still pending on the server, although all were acknowledged"
+    let mut report = AuditReport::default();
+    if remaining > 0 {
+        report.verdict.unexpected += remaining;
+        report.problems.push(format!(
+            "{remaining} messages are still pending on the server, although all were acknowledged"
         ));
     }
-    Ok(findings)
+    Ok(report)
 }
 
 /// Streams remain at this point only if the run failed. The run's error matters more, so a deletion
 /// error is ignored.
 impl Drop for Streams<'_> {
     fn drop(&mut self) {
-        self.patience = Duration::ZERO;
+        self.retry_timeout = Duration::ZERO;
         let _ = self.delete();
     }
 }
@@ -416,11 +424,11 @@ impl StreamClient {
     fn read(
         &mut self,
         name: &StreamName,
-        each: &mut dyn FnMut(&Stored<'_>),
+        on_message: &mut dyn FnMut(&StoredMessage<'_>),
     ) -> Result<(), LoadError> {
         match self {
-            StreamClient::JetStream(api) => read(api, &name.stream, each),
-            StreamClient::Redis(redis) => redis.read(name, each),
+            StreamClient::JetStream(api) => read(api, &name.stream, on_message),
+            StreamClient::Redis(redis) => redis.read(name, on_message),
         }
     }
 
@@ -428,7 +436,7 @@ impl StreamClient {
         match self {
             StreamClient::JetStream(api) => {
                 match api.request(&format!("STREAM.DELETE.{}", name.stream), &json!({})) {
-                    Err(error) if replicas::is_gone(&error) => Ok(()),
+                    Err(error) if replicas::is_stream_not_found(&error) => Ok(()),
                     other => other.map(drop),
                 }
             }
@@ -440,6 +448,6 @@ impl StreamClient {
 /// Maximum number of bytes that a connection requests or publishes at once. nats-server closes a
 /// connection with 64 MiB pending, and drops publishes if a stream has 128 MiB pending.
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
-const ACKS_WITHIN: Duration = Duration::from_secs(5);
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -7,8 +7,8 @@
 //! A message that times out leaves the window, but its response is still accepted. So a slow server
 //! shows up in the latencies, and only a message that never gets a response counts as unanswered.
 
-use super::answer::Answer;
 use super::audit::ack_hash;
+use super::pub_ack::PubAck;
 use crate::load::counters::Counters;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario, Work};
@@ -30,17 +30,17 @@ pub(in crate::load) struct PendingPublishes {
     window: u64,
     /// The reply subject: a fixed prefix and a number.
     reply: Vec<u8>,
-    fixed_length: usize,
-    /// The number of the oldest message in `open`.
-    first: u64,
+    prefix_len: usize,
+    /// The number of the oldest message in `entries`.
+    first_number: u64,
     /// The in-flight messages, by number. An entry is `None` once answered.
-    open: VecDeque<Option<InFlightPublish>>,
+    entries: VecDeque<Option<InFlightPublish>>,
     in_flight: u64,
     /// Messages that have timed out, by their numbers.
     expired: BTreeMap<u64, InFlightPublish>,
     is_verified: bool,
     is_replicated: bool,
-    answered: AckSummary,
+    acks: AckSummary,
 }
 
 /// A message that is waiting for its response.
@@ -101,15 +101,15 @@ impl PendingPublishes {
             streams: jetstream.streams,
             classes: jetstream.classes(),
             window: u64::from(jetstream.window),
-            fixed_length: inbox.len(),
+            prefix_len: inbox.len(),
             reply: inbox.into_bytes(),
-            first: 0,
-            open: VecDeque::new(),
+            first_number: 0,
+            entries: VecDeque::new(),
             in_flight: 0,
             expired: BTreeMap::new(),
             is_verified: scenario.verify,
             is_replicated: jetstream.replicas > 1,
-            answered: AckSummary {
+            acks: AckSummary {
                 last: vec![None; keys as usize],
                 ..AckSummary::default()
             },
@@ -117,95 +117,105 @@ impl PendingPublishes {
     }
 
     /// Returns the number of free slots in the window.
-    pub(in crate::load) fn room(&self) -> u64 {
+    pub(in crate::load) fn free_slots(&self) -> u64 {
         self.window.saturating_sub(self.in_flight)
     }
 
     /// Returns the reply subject for the next message. The caller must then call
-    /// [`note`](Self::note).
+    /// [`push`](Self::push).
     #[inline]
-    pub(in crate::load) fn reply(&mut self) -> &[u8] {
-        self.reply.truncate(self.fixed_length);
-        let number = self.first + self.open.len() as u64;
+    pub(in crate::load) fn next_reply(&mut self) -> &[u8] {
+        self.reply.truncate(self.prefix_len);
+        let number = self.first_number + self.entries.len() as u64;
         decimal::write(&mut self.reply, number);
         &self.reply
     }
 
     #[inline]
-    pub(in crate::load) fn note(&mut self, question: InFlightPublish) {
-        self.open.push_back(Some(question));
+    pub(in crate::load) fn push(&mut self, publish: InFlightPublish) {
+        self.entries.push_back(Some(publish));
         self.in_flight += 1;
     }
 
-    pub(in crate::load) fn receive(
+    pub(in crate::load) fn handle_reply(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
         counters: &mut Counters,
     ) {
-        let Some(question) = self.question(message.subject) else {
+        let Some(publish) = self.take_by_subject(message.subject) else {
             return;
         };
         if message.is_no_responders {
-            return self.reject(&question, || "no responders".to_owned(), now_ns, counters);
+            return self.reject(&publish, || "no responders".to_owned(), now_ns, counters);
         }
         if self.work != Work::Get {
-            return self.acknowledge(Answer::read(message.payload), &question, now_ns, counters);
+            return self.handle_ack(PubAck::parse(message.payload), &publish, now_ns, counters);
         }
-        match status_of(message.header) {
+        match parse_status(message.header) {
             None => {
-                self.count_success(&question, message.payload.len(), now_ns, counters);
+                self.count_success(&publish, message.payload.len(), now_ns, counters);
                 if self.is_verified {
-                    self.check_value(message.payload, question.subject);
+                    self.check_value(message.payload, publish.subject);
                 }
             }
             // Every key was put before the run, so a 404 is a loss.
             Some(status) if status.starts_with(b"404") => {
-                counters.reject(now_ns);
-                self.answered.verdict.lost += 1;
+                counters.record_rejection(now_ns);
+                self.acks.verdict.lost += 1;
             }
             Some(status) => {
                 let reason = || String::from_utf8_lossy(status).into_owned();
-                self.reject(&question, reason, now_ns, counters);
+                self.reject(&publish, reason, now_ns, counters);
             }
         }
     }
 
     /// Times out the messages that were written before the given time. Returns how many timed out.
     pub(in crate::load) fn expire(&mut self, written_before_ns: u64) -> u64 {
-        let in_flight = self.in_flight;
-        while let Some(oldest) = self.open.front()
-            && oldest.is_none_or(|question| question.written_ns < written_before_ns)
+        let in_flight_before = self.in_flight;
+        while let Some(oldest) = self.entries.front()
+            && oldest.is_none_or(|publish| publish.written_ns < written_before_ns)
         {
-            if let Some(question) = self.open.pop_front().flatten() {
-                self.expired.insert(self.first, question);
+            if let Some(publish) = self.entries.pop_front().flatten() {
+                self.expired.insert(self.first_number, publish);
                 self.in_flight -= 1;
             }
-            self.first += 1;
+            self.first_number += 1;
         }
-        in_flight - self.in_flight
+        in_flight_before - self.in_flight
     }
 
     /// Handles an entry id from Redis, which belongs to the oldest unanswered message.
-    pub(in crate::load) fn receive_id(&mut self, id: &[u8], now_ns: u64, counters: &mut Counters) {
-        let oldest = self.expired.keys().next().copied().unwrap_or(self.first);
-        let Some(question) = self.take(oldest) else {
-            self.answered.verdict.unexpected += 1;
+    pub(in crate::load) fn handle_redis_id(
+        &mut self,
+        id: &[u8],
+        now_ns: u64,
+        counters: &mut Counters,
+    ) {
+        let oldest = self
+            .expired
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(self.first_number);
+        let Some(publish) = self.take(oldest) else {
+            self.acks.verdict.unexpected += 1;
             return;
         };
-        let answer = match id_as_number(id) {
-            Some(sequence) => Answer::Stored {
+        let ack = match id_as_number(id) {
+            Some(sequence) => PubAck::Stored {
                 sequence,
                 is_duplicate: false,
             },
-            None => Answer::Refused(String::from_utf8_lossy(id).into_owned()),
+            None => PubAck::Rejected(String::from_utf8_lossy(id).into_owned()),
         };
-        self.acknowledge(answer, &question, now_ns, counters);
+        self.handle_ack(ack, &publish, now_ns, counters);
     }
 
     /// Checks that `key` has the value that was put before the run.
     fn check_value(&mut self, payload: &[u8], key: u32) {
-        let verdict = &mut self.answered.verdict;
+        let verdict = &mut self.acks.verdict;
         match Stamp::read(payload) {
             // The server found no value.
             Err(_) if payload.is_empty() => verdict.lost += 1,
@@ -214,40 +224,43 @@ impl PendingPublishes {
                 let found = (u32::from(stamp.publisher), stamp.sequence);
                 // Prefilled values carry the publisher id after the last real one, and the key's
                 // index within its bucket.
-                let is_right = found == (self.publishers, key / self.streams);
-                verdict.unexpected += u64::from(!is_right);
+                let is_expected = found == (self.publishers, key / self.streams);
+                verdict.unexpected += u64::from(!is_expected);
             }
         }
     }
 
     #[inline]
-    fn acknowledge(
+    fn handle_ack(
         &mut self,
-        answer: Answer,
-        question: &InFlightPublish,
+        ack: PubAck,
+        publish: &InFlightPublish,
         now_ns: u64,
         counters: &mut Counters,
     ) {
-        let revision = match answer {
-            Answer::Stored {
+        let stream_seq = match ack {
+            PubAck::Stored {
                 sequence,
                 is_duplicate,
             } => {
                 // No two of our messages have the same id, so a duplicate flag is an error.
-                self.answered.verdict.unexpected += u64::from(is_duplicate);
+                self.acks.verdict.unexpected += u64::from(is_duplicate);
                 sequence
             }
-            Answer::Refused(reason) => return self.reject(question, || reason, now_ns, counters),
+            PubAck::Rejected(reason) => return self.reject(publish, || reason, now_ns, counters),
         };
-        self.count_success(question, question.payload_bytes as usize, now_ns, counters);
-        let stream = question.subject % self.streams;
-        let ack_hash = ack_hash(stream, revision, self.publisher, question.sequence);
-        self.answered.bonds = self.answered.bonds.wrapping_add(ack_hash);
+        self.count_success(publish, publish.payload_bytes as usize, now_ns, counters);
+        let stream = publish.subject % self.streams;
+        let ack_hash = ack_hash(stream, stream_seq, self.publisher, publish.sequence);
+        self.acks.bonds = self.acks.bonds.wrapping_add(ack_hash);
         if self.work == Work::Put {
-            let sequence = question.sequence;
-            let last = &mut self.answered.last[(question.subject / self.publishers) as usize];
+            let sequence = publish.sequence;
+            let last = &mut self.acks.last[(publish.subject / self.publishers) as usize];
             if last.is_none_or(|last| last.sequence < sequence) {
-                *last = Some(Put { sequence, revision });
+                *last = Some(Put {
+                    sequence,
+                    revision: stream_seq,
+                });
             }
         }
     }
@@ -255,18 +268,18 @@ impl PendingPublishes {
     #[inline]
     fn count_success(
         &self,
-        question: &InFlightPublish,
+        publish: &InFlightPublish,
         payload_bytes: usize,
         now_ns: u64,
         counters: &mut Counters,
     ) {
         counters.counts.acknowledged += 1;
         // If there are subscribers, they count the deliveries and their latencies instead.
-        if self.work.is_answered() {
-            counters.deliver(payload_bytes, now_ns);
-            counters.record(
-                now_ns.saturating_sub(question.intended_ns),
-                now_ns.saturating_sub(question.written_ns),
+        if self.work.is_request_reply() {
+            counters.record_delivery(payload_bytes, now_ns);
+            counters.record_latency(
+                now_ns.saturating_sub(publish.intended_ns),
+                now_ns.saturating_sub(publish.written_ns),
             );
         }
     }
@@ -274,78 +287,81 @@ impl PendingPublishes {
     #[cold]
     fn reject(
         &mut self,
-        question: &InFlightPublish,
+        publish: &InFlightPublish,
         reason: impl FnOnce() -> String,
         now_ns: u64,
         counters: &mut Counters,
     ) {
-        counters.reject(now_ns);
-        self.answered.verdict.unanswered += 1;
-        self.answered.refusal.get_or_insert_with(reason);
-        self.mark_unconfirmed(question);
+        counters.record_rejection(now_ns);
+        self.acks.verdict.unanswered += 1;
+        self.acks.refusal.get_or_insert_with(reason);
+        self.mark_unconfirmed(publish);
     }
 
-    fn mark_unconfirmed(&mut self, question: &InFlightPublish) {
-        let class = question.subject % self.classes;
-        if let Some(overdue) = self.answered.overdue.get_mut(&class) {
-            overdue.remove(question.sequence);
+    fn mark_unconfirmed(&mut self, publish: &InFlightPublish) {
+        let class = publish.subject % self.classes;
+        if let Some(overdue) = self.acks.overdue.get_mut(&class) {
+            overdue.remove(publish.sequence);
         }
-        let unconfirmed = self.answered.unconfirmed.entry(class).or_default();
-        unconfirmed.insert(question.sequence);
+        let unconfirmed = self.acks.unconfirmed.entry(class).or_default();
+        unconfirmed.insert(publish.sequence);
     }
 
     /// Removes and returns the message that a response with this subject belongs to. A second
     /// response counts as a duplicate.
     #[inline]
-    fn question(&mut self, subject: &[u8]) -> Option<InFlightPublish> {
-        let digits = subject.get(self.fixed_length..).unwrap_or_default();
-        let Some(number) = decimal::read(digits) else {
-            self.answered.verdict.unexpected += 1;
+    fn take_by_subject(&mut self, subject: &[u8]) -> Option<InFlightPublish> {
+        let digits = subject.get(self.prefix_len..).unwrap_or_default();
+        let Some(number) = decimal::parse(digits) else {
+            self.acks.verdict.unexpected += 1;
             return None;
         };
-        let question = self.take(number);
-        if question.is_none() && self.is_replicated {
+        let publish = self.take(number);
+        if publish.is_none() && self.is_replicated {
             // Both the old and the new leader may respond. The audit detects messages that were
             // stored twice.
-            self.answered.verdict.uncertain += 1;
-        } else if question.is_none() {
-            self.answered.verdict.duplicated += 1;
+            self.acks.verdict.uncertain += 1;
+        } else if publish.is_none() {
+            self.acks.verdict.duplicated += 1;
         }
-        question
+        publish
     }
 
     /// Removes the unanswered message with this number.
     #[inline]
     fn take(&mut self, number: u64) -> Option<InFlightPublish> {
-        let Some(offset) = number.checked_sub(self.first) else {
-            let question = self.expired.remove(&number)?;
-            let overdue = self.answered.overdue.entry(question.subject % self.classes);
-            overdue.or_default().insert(question.sequence);
-            return Some(question);
+        let Some(offset) = number.checked_sub(self.first_number) else {
+            let publish = self.expired.remove(&number)?;
+            let overdue = self.acks.overdue.entry(publish.subject % self.classes);
+            overdue.or_default().insert(publish.sequence);
+            return Some(publish);
         };
-        let question = self.open.get_mut(usize::try_from(offset).ok()?)?.take()?;
+        let publish = self
+            .entries
+            .get_mut(usize::try_from(offset).ok()?)?
+            .take()?;
         self.in_flight -= 1;
-        while let Some(None) = self.open.front() {
-            self.open.pop_front();
-            self.first += 1;
+        while let Some(None) = self.entries.front() {
+            self.entries.pop_front();
+            self.first_number += 1;
         }
-        Some(question)
+        Some(publish)
     }
 
     /// Returns the final summary. `is_complete` means that the server had time to respond to every
     /// message.
-    pub(in crate::load) fn result(mut self, is_complete: bool) -> AckSummary {
+    pub(in crate::load) fn finish(mut self, is_complete: bool) -> AckSummary {
         self.expire(u64::MAX);
-        for question in mem::take(&mut self.expired).values() {
-            self.answered.verdict.unanswered += u64::from(is_complete);
-            self.mark_unconfirmed(question);
+        for publish in mem::take(&mut self.expired).values() {
+            self.acks.verdict.unanswered += u64::from(is_complete);
+            self.mark_unconfirmed(publish);
         }
-        self.answered
+        self.acks
     }
 }
 
 /// The status code and its description, if the headers start with one.
-fn status_of(header: &[u8]) -> Option<&[u8]> {
+fn parse_status(header: &[u8]) -> Option<&[u8]> {
     let status = header.strip_prefix(b"NATS/1.0 ")?;
     status.split(|byte| *byte == b'\r').next()
 }
@@ -366,8 +382,11 @@ mod tests {
         let inbox = "_INBOX.a.3.".to_owned();
         let mut asks = PendingPublishes::new(3, &Scenario::default(), &jetstream, inbox);
         for sequence in 0..count {
-            assert_eq!(asks.reply(), format!("_INBOX.a.3.{sequence}").as_bytes());
-            asks.note(InFlightPublish {
+            assert_eq!(
+                asks.next_reply(),
+                format!("_INBOX.a.3.{sequence}").as_bytes()
+            );
+            asks.push(InFlightPublish {
                 subject: 0,
                 sequence,
                 payload_bytes: 128,
@@ -378,7 +397,7 @@ mod tests {
         asks
     }
 
-    fn answer(asks: &mut PendingPublishes, subject: &str, payload: &str) -> Counters {
+    fn ack(asks: &mut PendingPublishes, subject: &str, payload: &str) -> Counters {
         let message = Message {
             subscription: Some(1),
             subject: subject.as_bytes(),
@@ -388,69 +407,69 @@ mod tests {
             is_no_responders: payload.is_empty(),
         };
         let mut counters = Counters::new(true);
-        asks.receive(&message, 5, &mut counters);
+        asks.handle_reply(&message, 5, &mut counters);
         counters
     }
 
     const STORED: &str = r#"{"stream":"S","seq":1}"#;
 
     fn verdict(asks: PendingPublishes) -> Verdict {
-        asks.result(true).verdict
+        asks.finish(true).verdict
     }
 
     #[test]
     fn each_message_has_one_answer_in_any_order() {
         let mut asks = asks(3);
         for number in [1, 0, 2] {
-            answer(&mut asks, &format!("_INBOX.a.3.{number}"), STORED);
+            ack(&mut asks, &format!("_INBOX.a.3.{number}"), STORED);
         }
-        assert!(asks.open.is_empty());
+        assert!(asks.entries.is_empty());
         assert_eq!(verdict(asks), Verdict::default());
     }
 
     #[test]
     fn missing_and_repeated_answers_are_counted() {
         let mut asks = asks(4);
-        answer(&mut asks, "_INBOX.a.3.0", STORED);
-        answer(&mut asks, "_INBOX.a.3.0", STORED);
-        answer(&mut asks, "_INBOX.a.3.1", "");
-        let refused = r#"{"error":{"description":"full"},"seq":0}"#;
-        answer(&mut asks, "_INBOX.a.3.2", refused);
-        let answered = asks.result(true);
+        ack(&mut asks, "_INBOX.a.3.0", STORED);
+        ack(&mut asks, "_INBOX.a.3.0", STORED);
+        ack(&mut asks, "_INBOX.a.3.1", "");
+        let rejected = r#"{"error":{"description":"full"},"seq":0}"#;
+        ack(&mut asks, "_INBOX.a.3.2", rejected);
+        let acks = asks.finish(true);
         let expected = Verdict {
             duplicated: 1,
             unanswered: 3,
             ..Verdict::default()
         };
-        assert_eq!(answered.verdict, expected);
-        assert_eq!(answered.refusal.as_deref(), Some("no responders"));
+        assert_eq!(acks.verdict, expected);
+        assert_eq!(acks.refusal.as_deref(), Some("no responders"));
     }
 
     #[test]
     fn an_error_reply_is_neither_stored_nor_timed() {
         let mut asks = asks(1);
-        let refused = r#"{"error":{"description":"full"},"stream":"S","seq":7}"#;
-        let counters = answer(&mut asks, "_INBOX.a.3.0", refused);
+        let rejected = r#"{"error":{"description":"full"},"stream":"S","seq":7}"#;
+        let counters = ack(&mut asks, "_INBOX.a.3.0", rejected);
         let rejected = crate::timeline::Counts {
             rejected: 1,
             ..Default::default()
         };
         assert_eq!(counters.counts, rejected);
         assert!(counters.latency.unwrap().is_empty());
-        assert!(asks.result(true).unconfirmed[&0].contains(0));
+        assert!(asks.finish(true).unconfirmed[&0].contains(0));
     }
 
     #[test]
     fn a_timeout_frees_the_window_and_a_late_ack_still_counts() {
         let mut asks = asks(2);
-        assert_eq!((asks.expire(0), asks.room()), (0, 0));
-        assert_eq!((asks.expire(1), asks.room()), (2, 1));
-        let counts = answer(&mut asks, "_INBOX.a.3.1", STORED).counts;
+        assert_eq!((asks.expire(0), asks.free_slots()), (0, 0));
+        assert_eq!((asks.expire(1), asks.free_slots()), (2, 1));
+        let counts = ack(&mut asks, "_INBOX.a.3.1", STORED).counts;
         assert_eq!(counts.acknowledged, 1);
-        let answered = asks.result(true);
-        assert_eq!(answered.verdict.unanswered, 1);
-        assert_eq!(Vec::from_iter(answered.unconfirmed[&0].iter()), [0]);
-        assert_eq!(Vec::from_iter(answered.overdue[&0].iter()), [1]);
+        let acks = asks.finish(true);
+        assert_eq!(acks.verdict.unanswered, 1);
+        assert_eq!(Vec::from_iter(acks.unconfirmed[&0].iter()), [0]);
+        assert_eq!(Vec::from_iter(acks.overdue[&0].iter()), [1]);
     }
 
     #[test]
@@ -469,7 +488,7 @@ mod tests {
         let found = |payload: &[u8]| {
             let mut asks = asks_for(1, Work::Get);
             asks.check_value(payload, 0);
-            asks.answered.verdict
+            asks.acks.verdict
         };
         assert_eq!(found(&value(1, 0)), Verdict::default());
         assert_eq!(found(&value(1, 1)).unexpected, 1);
@@ -480,7 +499,7 @@ mod tests {
     #[test]
     fn an_ack_counts_the_stored_payload_and_a_get_its_value() {
         let counted = |work, payload| {
-            answer(&mut asks_for(1, work), "_INBOX.a.3.0", payload)
+            ack(&mut asks_for(1, work), "_INBOX.a.3.0", payload)
                 .counts
                 .delivered_bytes
         };
@@ -492,8 +511,8 @@ mod tests {
     #[test]
     fn the_window_limits_open_messages() {
         let mut asks = asks(1);
-        assert_eq!(asks.room(), 0);
-        answer(&mut asks, "_INBOX.a.3.0", STORED);
-        assert_eq!(asks.room(), 1);
+        assert_eq!(asks.free_slots(), 0);
+        ack(&mut asks, "_INBOX.a.3.0", STORED);
+        assert_eq!(asks.free_slots(), 1);
     }
 }

@@ -11,10 +11,10 @@
 
 use super::IN_FLIGHT_BYTES_MAX;
 use super::config::consumer_name;
-use crate::load::connection::Listener;
+use crate::load::connection::MessageHandler;
 use crate::load::counters::Counters;
-use crate::load::subscriber::{Findings, Subscriber};
-use crate::scenario::subjects::{Names, class_of_subscriber};
+use crate::load::subscriber::{Subscriber, SubscriberResult};
+use crate::scenario::subjects::{SubjectNames, class_of_subscriber};
 use crate::scenario::{JetStream, Scenario, Work};
 use crate::wire::{Message, Wire};
 use std::io::Write;
@@ -23,22 +23,22 @@ use std::io::Write;
 pub(in crate::load) struct Puller {
     subscriber: Subscriber,
     /// The subject for pull requests.
-    next: Vec<u8>,
+    pull_subject: Vec<u8>,
     inbox: Vec<u8>,
     batch: u64,
     max_bytes: Option<u64>,
-    is_fetching: bool,
+    is_fetch_mode: bool,
     is_acknowledging: bool,
     /// Set before the load starts, and from a failed request until the next tick.
     is_paused: bool,
-    has_begun: bool,
+    is_started: bool,
     /// When the consumer last sent a message or a status. 0 before its first message.
-    received_ns: u64,
+    last_received_ns: u64,
     /// Number of messages requested but not yet received.
-    missing: u64,
+    outstanding: u64,
     /// The bytes received for a request with `max_bytes`, as the server counts them.
     received_bytes: u64,
-    asked_ns: u64,
+    requested_ns: u64,
 }
 
 impl Puller {
@@ -46,68 +46,73 @@ impl Puller {
         scenario: &Scenario,
         jetstream: &JetStream,
         index: u32,
-        names: &Names,
+        names: &SubjectNames,
     ) -> Puller {
         let stream = &names.stream_of(class_of_subscriber(scenario, index)).stream;
         let consumer = consumer_name(jetstream, index);
         let batch = u64::from(jetstream.batch);
-        let greatest = u64::from(scenario.size.greatest());
-        let is_large = batch * greatest > IN_FLIGHT_BYTES_MAX;
+        let max_size = u64::from(scenario.size.max_bytes());
+        let is_large = batch * max_size > IN_FLIGHT_BYTES_MAX;
         Puller {
             subscriber: Subscriber::new::<W>(scenario, index, names, 1),
-            next: format!(
+            pull_subject: format!(
                 "{}.CONSUMER.MSG.NEXT.{stream}.{consumer}",
                 names.api_prefix()
             )
             .into_bytes(),
             inbox: names.inbox_of_subscriber(index).into_bytes(),
             batch,
-            max_bytes: is_large.then_some(IN_FLIGHT_BYTES_MAX.max(greatest + ENVELOPE_BYTES_MAX)),
-            is_fetching: jetstream.work == Work::Fetch,
+            max_bytes: is_large.then_some(IN_FLIGHT_BYTES_MAX.max(max_size + ENVELOPE_BYTES_MAX)),
+            is_fetch_mode: jetstream.work == Work::Fetch,
             is_acknowledging: jetstream.is_acknowledged(),
             is_paused: true,
-            has_begun: false,
-            received_ns: 0,
-            missing: 0,
+            is_started: false,
+            last_received_ns: 0,
+            outstanding: 0,
             received_bytes: 0,
-            asked_ns: 0,
+            requested_ns: 0,
         }
     }
 
-    /// Allows [`ask`](Self::ask) to send pull requests.
-    pub(in crate::load) fn begin(&mut self) {
-        self.has_begun = true;
+    /// Allows [`request_more`](Self::request_more) to send pull requests.
+    pub(in crate::load) fn start(&mut self) {
+        self.is_started = true;
         self.is_paused = false;
     }
 
     /// Forgets the outstanding requests, which were lost with the connection.
-    pub(in crate::load) fn forget_requests(&mut self) {
-        self.missing = 0;
+    pub(in crate::load) fn reset_requests(&mut self) {
+        self.outstanding = 0;
     }
 
     /// Abandons a request that has missed its heartbeats, and ends a pause. Returns `true` if the
     /// load has started and no request is outstanding, so that a new one must be sent.
     pub(in crate::load) fn tick(&mut self, now_ns: u64, counters: &mut Counters) -> bool {
-        let silent_ns = now_ns.saturating_sub(self.received_ns.max(self.asked_ns));
-        if self.missing > 0 && silent_ns > SILENCE_NS {
+        let idle_ns = now_ns.saturating_sub(self.last_received_ns.max(self.requested_ns));
+        if self.outstanding > 0 && idle_ns > HEARTBEAT_TIMEOUT_NS {
             counters.counts.pull_retries += 1;
-            self.missing = 0;
+            self.outstanding = 0;
         }
         // Once the load has started, a pause lasts only until the next tick.
-        self.is_paused &= !self.has_begun;
-        self.has_begun && self.missing == 0
+        self.is_paused &= !self.is_started;
+        self.is_started && self.outstanding == 0
     }
 
     /// Sends a pull request if too few messages are outstanding.
     #[inline]
-    pub(in crate::load) fn ask<W: Wire>(&mut self, wire: &W, out: &mut Vec<u8>, now_ns: u64) {
-        let is_one_at_a_time = self.is_fetching || self.max_bytes.is_some();
-        let enough = if is_one_at_a_time { 0 } else { self.batch / 2 };
-        if self.missing > enough || self.is_paused {
+    pub(in crate::load) fn request_more<W: Wire>(
+        &mut self,
+        wire: &W,
+        out: &mut Vec<u8>,
+        now_ns: u64,
+    ) {
+        let is_one_at_a_time = self.is_fetch_mode || self.max_bytes.is_some();
+        let low_water_mark = if is_one_at_a_time { 0 } else { self.batch / 2 };
+        if self.outstanding > low_water_mark || self.is_paused {
             return;
         }
         let mut request = Vec::with_capacity(64);
-        let count = self.batch - self.missing;
+        let count = self.batch - self.outstanding;
         write!(
             request,
             "{{\"batch\":{count},\"expires\":{EXPIRES_NS},\"idle_heartbeat\":{HEARTBEAT_NS}"
@@ -117,20 +122,20 @@ impl Puller {
             write!(request, ",\"max_bytes\":{max_bytes}").expect("writing to a Vec cannot fail");
         }
         request.push(b'}');
-        wire.publish(out, &self.next, Some(&self.inbox), &request);
-        self.missing = self.batch;
+        wire.publish(out, &self.pull_subject, Some(&self.inbox), &request);
+        self.outstanding = self.batch;
         self.received_bytes = 0;
-        self.asked_ns = now_ns;
+        self.requested_ns = now_ns;
     }
 
-    pub(in crate::load) fn result(self) -> Option<Findings> {
-        self.subscriber.result()
+    pub(in crate::load) fn finish(self) -> Option<SubscriberResult> {
+        self.subscriber.finish()
     }
 
     /// Handles a status message: a heartbeat, or the end of a request, such as its expiry.
     fn handle_status(&mut self, status: &Message<'_>, now_ns: u64, counters: &mut Counters) {
         if status.header.starts_with(HEARTBEAT) {
-            self.received_ns = now_ns;
+            self.last_received_ns = now_ns;
             return;
         }
         // This status is for a request that was already completed by its last message. A newer
@@ -142,25 +147,25 @@ impl Puller {
             self.complete_batch(now_ns, counters);
         } else if !status.header.starts_with(EXPIRED) {
             // Before its first response, the consumer may just not be known on this server yet.
-            counters.counts.pull_retries += u64::from(self.received_ns > 0);
+            counters.counts.pull_retries += u64::from(self.last_received_ns > 0);
             self.is_paused = true;
         }
-        self.missing = 0;
+        self.outstanding = 0;
     }
 
     fn complete_batch(&mut self, now_ns: u64, counters: &mut Counters) {
-        self.missing = 0;
-        if self.is_fetching {
-            let took_ns = now_ns.saturating_sub(self.asked_ns);
+        self.outstanding = 0;
+        if self.is_fetch_mode {
+            let elapsed_ns = now_ns.saturating_sub(self.requested_ns);
             // A fetch has no schedule, so its corrected latency equals its service latency.
-            counters.record(took_ns, took_ns);
+            counters.record_latency(elapsed_ns, elapsed_ns);
         }
     }
 }
 
-impl<W: Wire> Listener<W> for Puller {
+impl<W: Wire> MessageHandler<W> for Puller {
     #[inline]
-    fn message(
+    fn on_message(
         &mut self,
         message: &Message<'_>,
         now_ns: u64,
@@ -170,24 +175,24 @@ impl<W: Wire> Listener<W> for Puller {
     ) {
         let Some(reply) = message.reply else {
             self.handle_status(message, now_ns, counters);
-            self.ask(wire, out, now_ns);
+            self.request_more(wire, out, now_ns);
             return;
         };
-        self.received_ns = now_ns;
+        self.last_received_ns = now_ns;
         self.subscriber
-            .message(message, now_ns, counters, wire, out);
+            .on_message(message, now_ns, counters, wire, out);
         if self.is_acknowledging {
             wire.publish(out, reply, None, b"+ACK");
         }
-        self.missing = self.missing.saturating_sub(1);
+        self.outstanding = self.outstanding.saturating_sub(1);
         let envelope_bytes = message.subject.len() + reply.len() + message.header.len();
         self.received_bytes += (envelope_bytes + message.payload.len()) as u64;
         // If a message brings the total to exactly `max_bytes`, the server ends the request without
         // a status.
-        if self.missing == 0 || self.max_bytes == Some(self.received_bytes) {
+        if self.outstanding == 0 || self.max_bytes == Some(self.received_bytes) {
             self.complete_batch(now_ns, counters);
         }
-        self.ask(wire, out, now_ns);
+        self.request_more(wire, out, now_ns);
     }
 }
 
@@ -195,7 +200,7 @@ impl<W: Wire> Listener<W> for Puller {
 const EXPIRES_NS: u64 = 30_000_000_000;
 const HEARTBEAT_NS: u64 = 1_000_000_000;
 /// After two missed heartbeats, the request is considered lost.
-const SILENCE_NS: u64 = HEARTBEAT_NS * 5 / 2;
+const HEARTBEAT_TIMEOUT_NS: u64 = HEARTBEAT_NS * 5 / 2;
 /// Allowance for a message's subjects and headers, which also count toward `max_bytes`.
 const ENVELOPE_BYTES_MAX: u64 = 8 << 10;
 const HEARTBEAT: &[u8] = b"NATS/1.0 100";
@@ -225,9 +230,9 @@ mod tests {
             size: crate::scenario::Size::Fixed(size),
             ..Scenario::default()
         };
-        let names = Names::new(&scenario, "tag");
+        let names = SubjectNames::new(&scenario, "tag");
         let mut puller = Puller::new::<Nats>(&scenario, &jetstream, 0, &names);
-        puller.begin();
+        puller.start();
         (puller, Nats::new(&Credentials::default(), ""))
     }
 
@@ -244,7 +249,7 @@ mod tests {
                 payload: b"",
                 is_no_responders: false,
             };
-            puller.message(&message, 0, &mut counters, wire, &mut out);
+            puller.on_message(&message, 0, &mut counters, wire, &mut out);
         }
         String::from_utf8(out).unwrap()
     }
@@ -253,7 +258,7 @@ mod tests {
     fn fetching_waits_for_the_whole_batch() {
         let (mut puller, wire) = puller(Work::Fetch);
         let mut out = Vec::new();
-        puller.ask(&wire, &mut out, 0);
+        puller.request_more(&wire, &mut out, 0);
         let first = String::from_utf8(out).unwrap();
         assert!(first.starts_with("PUB $JS.API.CONSUMER.MSG.NEXT.BENCH_tag_0.reader-0 "));
         assert!(first.contains("\"batch\":4,"), "{first}");
@@ -265,10 +270,10 @@ mod tests {
     #[test]
     fn consuming_asks_again_at_half_a_batch() {
         let (mut puller, wire) = puller(Work::Consume);
-        puller.ask(&wire, &mut Vec::new(), 0);
+        puller.request_more(&wire, &mut Vec::new(), 0);
         assert!(!sent(&mut puller, &wire, 1).contains("MSG.NEXT"));
         assert!(sent(&mut puller, &wire, 1).contains("\"batch\":2,"));
-        assert_eq!(puller.missing, 4);
+        assert_eq!(puller.outstanding, 4);
     }
 
     fn asks_after_status(puller: &mut Puller, wire: &Nats, header: &[u8]) -> bool {
@@ -281,7 +286,7 @@ mod tests {
             is_no_responders: false,
         };
         let mut out = Vec::new();
-        puller.message(&status, 0, &mut Counters::new(true), wire, &mut out);
+        puller.on_message(&status, 0, &mut Counters::new(true), wire, &mut out);
         !out.is_empty()
     }
 
@@ -289,10 +294,10 @@ mod tests {
     fn a_failed_or_silent_request_is_repeated_after_a_tick() {
         let (mut puller, wire) = puller(Work::Consume);
         let mut counters = Counters::new(false);
-        puller.ask(&wire, &mut Vec::new(), 0);
+        puller.request_more(&wire, &mut Vec::new(), 0);
         assert!(!asks_after_status(&mut puller, &wire, HEARTBEAT));
-        assert!(!puller.tick(SILENCE_NS, &mut counters));
-        assert!(puller.tick(SILENCE_NS + 1, &mut counters));
+        assert!(!puller.tick(HEARTBEAT_TIMEOUT_NS, &mut counters));
+        assert!(puller.tick(HEARTBEAT_TIMEOUT_NS + 1, &mut counters));
         assert_eq!(counters.counts.pull_retries, 1);
         assert!(asks_after_status(&mut puller, &wire, EXPIRED));
         let failover = b"NATS/1.0 409 Leadership Change";
@@ -305,7 +310,7 @@ mod tests {
     fn large_batches_have_max_bytes_and_one_request_at_a_time() {
         assert_eq!(puller_of_size(Work::Consume, 8 << 20).0.max_bytes, None);
         let (mut puller, wire) = puller_of_size(Work::Consume, (8 << 20) + 1);
-        puller.ask(&wire, &mut Vec::new(), 0);
+        puller.request_more(&wire, &mut Vec::new(), 0);
         assert!(!sent(&mut puller, &wire, 3).contains("MSG.NEXT"));
         assert!(sent(&mut puller, &wire, 1).contains(",\"max_bytes\":33554432}"));
         assert!(!asks_after_status(&mut puller, &wire, BATCH_COMPLETED));
@@ -316,7 +321,7 @@ mod tests {
     fn a_request_ends_when_its_bytes_are_used_up_exactly() {
         let (mut puller, wire) = puller(Work::Consume);
         puller.max_bytes = Some(("tag.0.0".len() + "$JS.ACK.x".len()) as u64);
-        puller.ask(&wire, &mut Vec::new(), 0);
+        puller.request_more(&wire, &mut Vec::new(), 0);
         assert!(sent(&mut puller, &wire, 1).contains("\"batch\":4,"));
     }
 }

@@ -1,6 +1,6 @@
 //! Reads and deletes the streams of a Redis server after a load. The load itself creates them.
 
-use super::reading::Stored;
+use super::reader::StoredMessage;
 use crate::load::{Address, LoadError, SingleClient, Target};
 use crate::scenario::jetstream::StreamName;
 use crate::wire::Message;
@@ -21,64 +21,72 @@ impl Redis {
         })
     }
 
-    /// Calls `each` for all entries of the stream.
+    /// Calls `on_entry` for all entries of the stream.
     pub(super) fn read(
         &mut self,
         stream: &StreamName,
-        each: &mut dyn FnMut(&Stored<'_>),
+        on_entry: &mut dyn FnMut(&StoredMessage<'_>),
     ) -> Result<(), LoadError> {
         let mut start = b"-".to_vec();
         loop {
-            let mut last = Vec::new();
-            let command: [&[u8]; 6] = [b"XRANGE", &stream.front, &start, b"+", b"COUNT", b"10000"];
+            let mut last_id = Vec::new();
+            let command: [&[u8]; 6] = [
+                b"XRANGE",
+                &stream.subject_prefix,
+                &start,
+                b"+",
+                b"COUNT",
+                b"10000",
+            ];
             self.request(&command, &mut |id, entry| {
-                id.clone_into(&mut last);
-                each(&Stored {
+                id.clone_into(&mut last_id);
+                on_entry(&StoredMessage {
                     sequence: id_as_number(id).unwrap_or(0),
                     subject: entry.subject,
                     header: &[],
                     payload: entry.payload,
                 });
             })?;
-            if last.is_empty() {
+            if last_id.is_empty() {
                 return Ok(());
             }
             // The `(` makes the start of the range exclusive.
-            start = [b"(", &last[..]].concat();
+            start = [b"(", &last_id[..]].concat();
         }
     }
 
     pub(super) fn delete(&mut self, stream: &StreamName) -> Result<(), LoadError> {
-        self.request(&[b"UNLINK", &stream.front], &mut |_, _| {})
+        self.request(&[b"UNLINK", &stream.subject_prefix], &mut |_, _| {})
     }
 
-    /// Sends a command, and calls `each` for each entry in the response, with its id. An `ECHO`
+    /// Sends a command, and calls `on_entry` for each entry in the response, with its id. An `ECHO`
     /// marks the end of the response.
     fn request(
         &mut self,
         command: &[&[u8]],
-        each: &mut dyn FnMut(&[u8], &Message<'_>),
+        on_entry: &mut dyn FnMut(&[u8], &Message<'_>),
     ) -> Result<(), LoadError> {
         write_command(self.client.outbox(), command);
         write_command(self.client.outbox(), &[b"ECHO", b"end"]);
-        let begun = Instant::now();
-        let mut is_over = false;
-        while !is_over {
-            if begun.elapsed() > RESPONSE_TIMEOUT {
+        let start = Instant::now();
+        let mut is_done = false;
+        while !is_done {
+            if start.elapsed() > RESPONSE_TIMEOUT {
                 return Err(LoadError::JetStream {
                     address: self.address.clone(),
-                    asked: String::from_utf8_lossy(command[0]).into_owned(),
-                    said: "no response".to_owned(),
+                    request: String::from_utf8_lossy(command[0]).into_owned(),
+                    message: "no response".to_owned(),
                 });
             }
-            self.client.turn(TICK, &mut |message| match message.reply {
-                Some(id) => each(id, message),
-                None => is_over = true,
-            })?;
+            self.client
+                .poll_messages(POLL_TIMEOUT, &mut |message| match message.reply {
+                    Some(id) => on_entry(id, message),
+                    None => is_done = true,
+                })?;
         }
         Ok(())
     }
 }
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-const TICK: Duration = Duration::from_millis(50);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);

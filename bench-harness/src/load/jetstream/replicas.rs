@@ -4,7 +4,7 @@
 //! connection, and only the last error is reported.
 
 use super::api::Api;
-use crate::load::{LoadError, Target, tag};
+use crate::load::{LoadError, Target, random_tag};
 use crate::scenario::jetstream::REPLICAS_MAX;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -25,19 +25,19 @@ pub(crate) fn config(name: &str, replicas: u16) -> Value {
 /// Returns once the cluster has created and deleted a stream with as many replicas as possible.
 pub(crate) fn wait_for_placement(
     target: &Target,
-    within: Duration,
+    timeout: Duration,
     stop: &AtomicBool,
 ) -> Result<(), LoadError> {
     let servers = u16::try_from(target.servers().count()).unwrap_or(u16::MAX);
-    let name = format!("PROBE_{}", tag());
+    let name = format!("PROBE_{}", random_tag());
     let config = config(&name, servers.min(REPLICAS_MAX));
     let create = format!("STREAM.CREATE.{name}");
-    retry(target, within, stop, |api| api.request(&create, &config))?;
+    retry(target, timeout, stop, |api| api.request(&create, &config))?;
     let delete = format!("STREAM.DELETE.{name}");
-    retry(target, within, stop, |api| {
+    retry(target, timeout, stop, |api| {
         match api.request(&delete, &json!({})) {
             // An earlier attempt succeeded, but its response came too late.
-            Err(error) if is_gone(&error) => Ok(()),
+            Err(error) if is_stream_not_found(&error) => Ok(()),
             other => other.map(drop),
         }
     })
@@ -49,10 +49,10 @@ pub(crate) fn wait_for_leader(
     stream: &str,
     stop: &AtomicBool,
 ) -> Result<String, LoadError> {
-    let ask = format!("STREAM.INFO.{stream}");
-    retry(target, WITHIN, stop, |api| {
-        let info = api.request(&ask, &json!({}))?;
-        leader(&info).ok_or_else(|| api.refused(&ask, NO_LEADER))
+    let subject = format!("STREAM.INFO.{stream}");
+    retry(target, LEADER_TIMEOUT, stop, |api| {
+        let info = api.request(&subject, &json!({}))?;
+        leader(&info).ok_or_else(|| api.request_error(&subject, NO_LEADER))
     })
 }
 
@@ -64,22 +64,22 @@ pub(crate) fn wait_until_current(
     replicas: u16,
     stop: &AtomicBool,
 ) -> Result<String, LoadError> {
-    let ask = format!("STREAM.INFO.{stream}");
-    retry(target, WITHIN, stop, |api| {
-        let info = api.request(&ask, &json!({}))?;
-        let leader = leader(&info).ok_or_else(|| api.refused(&ask, NO_LEADER))?;
+    let subject = format!("STREAM.INFO.{stream}");
+    retry(target, LEADER_TIMEOUT, stop, |api| {
+        let info = api.request(&subject, &json!({}))?;
+        let leader = leader(&info).ok_or_else(|| api.request_error(&subject, NO_LEADER))?;
         match 1 + current_followers(&info) {
             current if current == usize::from(replicas) => Ok(leader),
             current => {
-                let said = format!("{current} of {replicas} replicas are current");
-                Err(api.refused(&ask, &said))
+                let message = format!("{current} of {replicas} replicas are current");
+                Err(api.request_error(&subject, &message))
             }
         }
     })
 }
 
 /// Moves the server called `name` to the front. The order is unchanged if there is no such server.
-pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadError> {
+pub(super) fn move_to_front(target: &Target, name: &str) -> Result<Target, LoadError> {
     let mut servers = Vec::new();
     for server in target.servers() {
         let position = if Api::open(server)?.server_name() == name {
@@ -87,9 +87,9 @@ pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadErro
         } else {
             servers.len()
         };
-        servers.insert(position, server.alone());
+        servers.insert(position, server.without_cluster());
     }
-    Ok(Target::of_cluster(servers).expect("a target has a server"))
+    Ok(Target::from_servers(servers).expect("a target has a server"))
 }
 
 /// Extracts the leader's name from a stream info response.
@@ -99,8 +99,8 @@ pub(crate) fn leader(info: &Value) -> Option<String> {
 }
 
 /// Whether the server says that the stream does not exist.
-pub(crate) fn is_gone(error: &LoadError) -> bool {
-    matches!(error, LoadError::JetStream { said, .. } if said == "stream not found")
+pub(crate) fn is_stream_not_found(error: &LoadError) -> bool {
+    matches!(error, LoadError::JetStream { message, .. } if message == "stream not found")
 }
 
 fn current_followers(info: &Value) -> usize {
@@ -110,32 +110,36 @@ fn current_followers(info: &Value) -> usize {
             && follower["lag"].as_u64().unwrap_or(0) == 0
     };
     let followers = info["cluster"]["replicas"].as_array();
-    followers.map_or(0, |all| all.iter().filter(is_current).count())
+    followers.map_or(0, |followers| followers.iter().filter(is_current).count())
 }
 
 /// Repeats `attempt` on a new connection until it succeeds, `max_wait` elapses, or `stop` is set.
 fn retry<T>(
     target: &Target,
-    within: Duration,
+    max_wait: Duration,
     stop: &AtomicBool,
-    mut ask: impl FnMut(&mut Api) -> Result<T, LoadError>,
+    mut attempt: impl FnMut(&mut Api) -> Result<T, LoadError>,
 ) -> Result<T, LoadError> {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         // The timeout grows, so a slow cluster gets the time that it needs.
-        let timeout = begun.elapsed().clamp(TIMEOUT_MIN, TIMEOUT_MAX);
-        match Api::open(target).and_then(|api| ask(&mut api.with_timeout(timeout))) {
-            Err(_) if begun.elapsed() < within && !stop.load(Relaxed) => thread::sleep(PAUSE),
+        let timeout = start
+            .elapsed()
+            .clamp(REQUEST_TIMEOUT_MIN, REQUEST_TIMEOUT_MAX);
+        match Api::open(target).and_then(|api| attempt(&mut api.with_timeout(timeout))) {
+            Err(_) if start.elapsed() < max_wait && !stop.load(Relaxed) => {
+                thread::sleep(RETRY_DELAY)
+            }
             other => return other,
         }
     }
 }
 
 pub(crate) const NO_LEADER: &str = "the stream has no leader";
-const WITHIN: Duration = Duration::from_secs(120);
-const TIMEOUT_MIN: Duration = Duration::from_millis(250);
-const TIMEOUT_MAX: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {

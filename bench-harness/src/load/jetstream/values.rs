@@ -4,49 +4,53 @@
 //! between publishers. A put that was not acknowledged in time may also be the last, if its
 //! revision is higher than that of the last acknowledged put.
 
-use super::reading::Stored;
-use super::{AckSummary, Findings};
-use crate::load::publisher::Sent;
+use super::reader::StoredMessage;
+use super::{AckSummary, AuditReport};
+use crate::load::publisher::PublisherResult;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario};
 use crate::stamp::Stamp;
 
-pub(super) struct Values<'a> {
+pub(super) struct KvAudit<'a> {
     streams: u32,
     publishers: u32,
     /// The bucket that is being read, and the length of its subjects without the key.
     stream: u32,
-    fixed_length: usize,
+    prefix_len: usize,
     /// The acks that each publisher received, indexed by publisher id.
-    answered: Vec<Option<&'a AckSummary>>,
+    acks: Vec<Option<&'a AckSummary>>,
     is_found: Vec<bool>,
     verdict: Verdict,
 }
 
-impl<'a> Values<'a> {
-    pub(super) fn new(scenario: &Scenario, jetstream: &JetStream, sent: &'a [Sent]) -> Values<'a> {
-        let mut answered = vec![None; scenario.publishers as usize];
+impl<'a> KvAudit<'a> {
+    pub(super) fn new(
+        scenario: &Scenario,
+        jetstream: &JetStream,
+        sent: &'a [PublisherResult],
+    ) -> KvAudit<'a> {
+        let mut acks = vec![None; scenario.publishers as usize];
         for sent in sent {
-            answered[usize::from(sent.publisher)] = Some(&sent.answered);
+            acks[usize::from(sent.publisher)] = Some(&sent.answered);
         }
-        Values {
+        KvAudit {
             streams: jetstream.streams,
             publishers: scenario.publishers,
             stream: 0,
-            fixed_length: 0,
-            answered,
+            prefix_len: 0,
+            acks,
             is_found: vec![false; scenario.subjects.count as usize],
             verdict: Verdict::default(),
         }
     }
 
-    /// Starts verifying the values of this bucket, whose subjects start with `front`.
-    pub(super) fn begin(&mut self, stream: usize, front: &[u8]) {
+    /// Starts verifying the values of this bucket, whose subjects start with `prefix`.
+    pub(super) fn start_bucket(&mut self, stream: usize, prefix: &[u8]) {
         self.stream = u32::try_from(stream).unwrap_or(u32::MAX);
-        self.fixed_length = front.len();
+        self.prefix_len = prefix.len();
     }
 
-    pub(super) fn note(&mut self, stored: &Stored<'_>) {
+    pub(super) fn check(&mut self, stored: &StoredMessage<'_>) {
         let Some(key) = self.key(stored.subject) else {
             self.verdict.unexpected += 1;
             return;
@@ -60,31 +64,31 @@ impl<'a> Values<'a> {
             return;
         };
         let publisher = key % self.publishers;
-        let answered = self.answered[publisher as usize];
+        let acks = self.acks[publisher as usize];
         let index = (key / self.publishers) as usize;
-        let last = answered.and_then(|answered| *answered.last.get(index)?);
+        let last_put = acks.and_then(|acks| *acks.last.get(index)?);
         let found = (u32::from(stamp.publisher), stamp.sequence);
-        let is_last = match last {
+        let is_last = match last_put {
             // No put was acknowledged, so expect the prefilled value. It has the publisher id after
             // the last real one.
             None => found == (self.publishers, key / self.streams),
-            Some(last) => found == (publisher, last.sequence),
+            Some(last_put) => found == (publisher, last_put.sequence),
         };
-        let unordered = answered
+        let late_or_unacked = acks
             .iter()
-            .flat_map(|it| [&it.unconfirmed, &it.overdue]);
-        let mut unordered = unordered.filter_map(|sets| sets.get(&self.stream));
-        let is_later = found.0 == publisher
-            && unordered.any(|set| set.contains(stamp.sequence))
-            && last.is_none_or(|last| stored.sequence > last.revision);
-        if !is_last && !is_later {
+            .flat_map(|summary| [&summary.unconfirmed, &summary.overdue]);
+        let mut late_or_unacked = late_or_unacked.filter_map(|sets| sets.get(&self.stream));
+        let is_later_unacked_put = found.0 == publisher
+            && late_or_unacked.any(|set| set.contains(stamp.sequence))
+            && last_put.is_none_or(|last_put| stored.sequence > last_put.revision);
+        if !is_last && !is_later_unacked_put {
             self.verdict.lost += 1;
         }
     }
 
     /// The number of the key in a subject.
     fn key(&self, subject: &[u8]) -> Option<u32> {
-        let digits = std::str::from_utf8(subject.get(self.fixed_length..)?).ok()?;
+        let digits = std::str::from_utf8(subject.get(self.prefix_len..)?).ok()?;
         let ordinal: u32 = digits.parse().ok()?;
         let key = ordinal
             .checked_mul(self.streams)?
@@ -92,18 +96,18 @@ impl<'a> Values<'a> {
         ((key as usize) < self.is_found.len()).then_some(key)
     }
 
-    pub(super) fn finish(mut self) -> Findings {
-        let mut findings = Findings::default();
+    pub(super) fn finish(mut self) -> AuditReport {
+        let mut report = AuditReport::default();
         let missing = self.is_found.iter().filter(|is_found| !**is_found);
         self.verdict.lost += missing.count() as u64;
         if self.verdict != Verdict::default() {
-            findings.complaints.push(format!(
+            report.problems.push(format!(
                 "the buckets do not have the last value of each key: {}",
                 self.verdict
             ));
         }
-        findings.verdict = self.verdict;
-        findings
+        report.verdict = self.verdict;
+        report
     }
 }
 
@@ -129,20 +133,20 @@ mod tests {
             sequence,
             revision: 20,
         };
-        let of = |publisher, last: [Option<u32>; 2]| Sent {
+        let of = |publisher, last_put: [Option<u32>; 2]| PublisherResult {
             publisher,
             of_class: Vec::new(),
             verdict: Verdict::default(),
             answered: AckSummary {
-                last: last.map(|it| it.map(put)).to_vec(),
+                last: last_put.map(|summary| summary.map(put)).to_vec(),
                 ..AckSummary::default()
             },
         };
         let mut sent = [of(0, [Some(5), None]), of(1, [None, Some(7)])];
         let unconfirmed = sent[0].answered.unconfirmed.entry(0).or_default();
         unconfirmed.extend([3, 9]);
-        let mut audit = Values::new(&scenario, &jetstream, &sent);
-        audit.begin(0, b"front.");
+        let mut audit = KvAudit::new(&scenario, &jetstream, &sent);
+        audit.start_bucket(0, b"front.");
         for (key, publisher, sequence) in values {
             let mut payload = vec![b'x'; 16];
             let stamp = Stamp {
@@ -152,7 +156,7 @@ mod tests {
                 written_ns: 0,
             };
             stamp.write(&mut payload);
-            audit.note(&Stored {
+            audit.check(&StoredMessage {
                 sequence: u64::from(*sequence) + 15,
                 subject: format!("front.{key}").as_bytes(),
                 header: &[],

@@ -9,13 +9,13 @@ pub(super) fn sum<'a>(
     distributions: impl Iterator<Item = &'a Distribution>,
 ) -> Result<Option<Histogram<u64>>, String> {
     let mut sum: Option<Histogram<u64>> = None;
-    for distribution in distributions.filter(|one| !one.histogram.is_empty()) {
-        let one = distribution.decode()?;
+    for distribution in distributions.filter(|entry| !entry.histogram.is_empty()) {
+        let entry = distribution.decode()?;
         match &mut sum {
-            Some(sum) => sum.add(&one).map_err(|error| error.to_string())?,
+            Some(sum) => sum.add(&entry).map_err(|error| error.to_string())?,
             None => {
                 // Enable auto-resizing, because the runs' histograms may have different ranges.
-                let mut first = one;
+                let mut first = entry;
                 first.auto(true);
                 sum = Some(first);
             }

@@ -1,7 +1,7 @@
 //! A scenario as text: short for a table, and as a list of parameters.
 
 use super::Case;
-use crate::report::quantity::{bytes, count, counted, rate, seconds};
+use crate::report::quantity::{bytes, count, pluralize, rate, seconds};
 use crate::scenario::{Exchange, JetStream, Length, Pick, Rate, Scenario, Sharing, Size};
 
 impl Case<'_> {
@@ -20,7 +20,7 @@ impl Case<'_> {
     }
 
     /// Returns the publishers, subscribers and payload size in short form, such as `1 → 8, 128 B`.
-    pub(in crate::report) fn shape(&self) -> String {
+    pub(in crate::report) fn summary(&self) -> String {
         let scenario = self.scenario;
         let mut text = format!(
             "{} → {}, {}",
@@ -83,12 +83,12 @@ impl Case<'_> {
         if scenario.idle_connections > 0 {
             list.push(("Idle connections", count(scenario.idle_connections.into())));
         }
-        let checked = if scenario.verify {
+        let verification = if scenario.verify {
             "count, order and checksum"
         } else {
             "count only"
         };
-        list.push(("Verified", checked.to_owned()));
+        list.push(("Verified", verification.to_owned()));
         list
     }
 }
@@ -108,7 +108,7 @@ fn subscribers(scenario: &Scenario) -> String {
         Sharing::All => format!("{number}, each gets all messages"),
         Sharing::Dealt => format!("{number}, each has its own subjects"),
         Sharing::Groups(groups) => {
-            format!("{number} in {}", counted(groups as usize, "queue group"))
+            format!("{number} in {}", pluralize(groups as usize, "queue group"))
         }
     }
 }
@@ -117,10 +117,10 @@ fn messages(scenario: &Scenario) -> String {
     if let Some(jetstream) = &scenario.jetstream {
         let streams = format!(
             "{} ({})",
-            counted(jetstream.streams as usize, "stream"),
+            pluralize(jetstream.streams as usize, "stream"),
             storage(jetstream)
         );
-        return if jetstream.work.is_reading() {
+        return if jetstream.work.reads_prefilled() {
             format!(
                 "{} read from {streams}, {} at a time",
                 count(jetstream.stored.into()),
@@ -155,7 +155,7 @@ fn subjects(scenario: &Scenario) -> String {
     let mut text = format!(
         "{} with {}",
         count(subjects.count.into()),
-        counted(subjects.depth as usize, "token")
+        pluralize(subjects.depth as usize, "token")
     );
     if subjects.count > 1 {
         text.push_str(&format!(", {pick}"));
@@ -170,11 +170,11 @@ fn subjects(scenario: &Scenario) -> String {
 fn size(size: &Size) -> String {
     match size {
         Size::Fixed(fixed) => bytes(f64::from(*fixed)),
-        Size::Between(least, most) => {
-            format!("{}–{}", bytes(f64::from(*least)), bytes(f64::from(*most)))
+        Size::Between(min, max) => {
+            format!("{}–{}", bytes(f64::from(*min)), bytes(f64::from(*max)))
         }
         Size::Mix(shares) => match shares.iter().map(|share| share.bytes).max() {
-            Some(most) => format!("mix up to {}", bytes(f64::from(most))),
+            Some(max) => format!("mix up to {}", bytes(f64::from(max))),
             None => "empty mix".to_owned(),
         },
     }

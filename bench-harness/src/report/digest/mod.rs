@@ -14,7 +14,7 @@ use hdrhistogram::Histogram;
 pub(super) use histogram::latency_curve;
 pub(super) use verification::Verification;
 
-use super::quantity::{cores, counted};
+use super::quantity::{cores, pluralize};
 use super::{Content, Input, ReportError, sweep, timeline};
 use crate::record::{
     Comparison, Finding, GateResult, Machine, Ratios, Record, ServerIdentity, Spread, Sweep,
@@ -49,7 +49,7 @@ pub(super) struct Case<'a> {
 pub(super) struct Series<'a> {
     pub label: String,
     /// Selects the colour and the mark of the server.
-    pub slot: usize,
+    pub style_index: usize,
     /// Empty if the server has no run in this case.
     pub runs: Vec<&'a Record>,
     pub ratios: Option<&'a Ratios>,
@@ -61,19 +61,21 @@ pub(super) struct Series<'a> {
 pub(super) fn parts(inputs: &[Input]) -> Result<Vec<Part<'_>>, ReportError> {
     let mut parts = Vec::new();
     let mut runs = Vec::new();
-    let mut of_sweeps = Vec::new();
+    let mut sweep_parts = Vec::new();
     for input in inputs {
         match &input.content {
-            Content::Comparison(comparison) => parts.push(Part::of_comparison(input, comparison)?),
+            Content::Comparison(comparison) => {
+                parts.push(Part::from_comparison(input, comparison)?)
+            }
             Content::Run(record) => runs.push((input, &**record)),
-            Content::Sweep(sweep) => add_sweep(&mut of_sweeps, input, sweep),
+            Content::Sweep(sweep) => add_sweep(&mut sweep_parts, input, sweep),
         }
     }
     if !runs.is_empty() {
-        parts.push(Part::of_runs(&runs)?);
+        parts.push(Part::from_runs(&runs)?);
     }
     name_by_file(&mut parts, inputs);
-    parts.extend(of_sweeps);
+    parts.extend(sweep_parts);
     Ok(parts)
 }
 
@@ -83,8 +85,8 @@ fn add_sweep<'a>(parts: &mut Vec<Part<'a>>, input: &Input, sweep: &'a Sweep) {
         SweepKind::Rate => format!("Rate sweep of {}", sweep.scenario.title()),
         SweepKind::Shards => format!("Shard sweep of {}", sweep.scenario.title()),
     };
-    let known = parts.iter().position(|part| part.heading == heading);
-    let index = known.unwrap_or_else(|| {
+    let existing = parts.iter().position(|part| part.heading == heading);
+    let index = existing.unwrap_or_else(|| {
         parts.push(Part {
             heading,
             ..Part::default()
@@ -100,20 +102,20 @@ fn add_sweep<'a>(parts: &mut Vec<Part<'a>>, input: &Input, sweep: &'a Sweep) {
         label = format!("{label} ({})", stem.to_string_lossy());
     }
     part.servers.extend(server);
-    push_new(&mut part.machines, &sweep.machine);
-    push_new(&mut part.started, &sweep.started);
+    push_unique(&mut part.machines, &sweep.machine);
+    push_unique(&mut part.started, &sweep.started);
     part.sweeps.push((label, sweep));
 }
 
 impl<'a> Part<'a> {
-    fn of_comparison(input: &Input, comparison: &'a Comparison) -> Result<Part<'a>, ReportError> {
+    fn from_comparison(input: &Input, comparison: &'a Comparison) -> Result<Part<'a>, ReportError> {
         let (reference, others) = match comparison.servers.split_first() {
             Some((first, others)) => (Some(first.as_str()), others),
             None => (None, &[][..]),
         };
         let heading = match reference {
             Some(first) if !others.is_empty() => {
-                format!("{first} compared with {}", enumerate(others))
+                format!("{first} compared with {}", join_with_and(others))
             }
             Some(first) => first.to_owned(),
             None => "Empty comparison".to_owned(),
@@ -132,47 +134,47 @@ impl<'a> Part<'a> {
             for (slot, server) in comparison.servers.iter().enumerate() {
                 let records = case.rounds.iter().flat_map(|round| &round.records);
                 let runs = records.filter(|record| record.server.name == *server);
-                let mut one = Series::of(input, server.clone(), slot, runs.collect())?;
-                one.ratios = case.ratios.get(server);
-                series.push(one);
+                let mut entry = Series::from_runs(input, server.clone(), slot, runs.collect())?;
+                entry.ratios = case.ratios.get(server);
+                series.push(entry);
             }
             part.add_case(&case.scenario, series);
         }
         Ok(part)
     }
 
-    fn of_runs(runs: &[(&Input, &'a Record)]) -> Result<Part<'a>, ReportError> {
+    fn from_runs(runs: &[(&Input, &'a Record)]) -> Result<Part<'a>, ReportError> {
         let mut part = Part {
             heading: match runs {
-                [(_, only)] => format!("{} on {}", only.scenario.name, only.server.name),
-                _ => counted(runs.len(), "single run"),
+                [(_, single)] => format!("{} on {}", single.scenario.name, single.server.name),
+                _ => pluralize(runs.len(), "single run"),
             },
             ..Part::default()
         };
         let mut scenarios: Vec<&Scenario> = Vec::new();
         for (_, record) in runs {
-            push_new(&mut scenarios, &record.scenario);
-            push_new(&mut part.machines, &record.machine);
-            push_new(&mut part.started, record.started.as_str());
+            push_unique(&mut scenarios, &record.scenario);
+            push_unique(&mut part.machines, &record.machine);
+            push_unique(&mut part.started, record.started.as_str());
         }
         for scenario in scenarios {
-            let same: Vec<_> = runs
+            let matching: Vec<_> = runs
                 .iter()
                 .filter(|(_, record)| record.scenario == *scenario)
                 .collect();
             let mut series = Vec::new();
-            for (slot, (input, record)) in same.iter().enumerate() {
+            for (slot, (input, record)) in matching.iter().enumerate() {
                 let name = &record.server.name;
-                let alone = same
+                let is_unique = matching
                     .iter()
                     .filter(|(_, other)| other.server.name == *name)
                     .count()
                     == 1;
                 let label = match input.path.file_stem() {
-                    Some(stem) if !alone => format!("{name} ({})", stem.to_string_lossy()),
+                    Some(stem) if !is_unique => format!("{name} ({})", stem.to_string_lossy()),
                     _ => name.clone(),
                 };
-                series.push(Series::of(input, label, slot, vec![record])?);
+                series.push(Series::from_runs(input, label, slot, vec![record])?);
             }
             part.add_case(scenario, series);
         }
@@ -181,25 +183,27 @@ impl<'a> Part<'a> {
 
     fn add_case(&mut self, scenario: &'a Scenario, series: Vec<Series<'a>>) {
         let case = Case { scenario, series };
-        for one in &case.series {
-            for run in &one.runs {
-                let is_same = |known: &&ServerIdentity| is_same_ignoring_ports(known, &run.server);
+        for entry in &case.series {
+            for run in &entry.runs {
+                let is_same =
+                    |existing: &&ServerIdentity| is_same_ignoring_ports(existing, &run.server);
                 if !self.servers.iter().any(is_same) {
                     self.servers.push(&run.server);
                 }
             }
-            let origin = format!("{}, {}", case.title(), one.label);
-            self.warnings.extend(one.warnings(&origin));
-            for run in &one.runs {
+            let prefix = format!("{}, {}", case.title(), entry.label);
+            self.warnings.extend(entry.warnings(&prefix));
+            for run in &entry.runs {
                 let aborted = run
                     .aborted
                     .iter()
-                    .map(|it| format!("{origin}: aborted: {it}"));
+                    .map(|it| format!("{prefix}: aborted: {it}"));
                 self.warnings.extend(aborted);
             }
-            let problems = timeline::problems(&one.runs.iter().filter_map(|it| it.totals()).sum());
+            let problems =
+                timeline::problems(&entry.runs.iter().filter_map(|it| it.totals()).sum());
             if !problems.is_empty() {
-                self.warnings.push(format!("{origin}: {problems}"));
+                self.warnings.push(format!("{prefix}: {problems}"));
             }
         }
         self.cases.push(case);
@@ -215,14 +219,14 @@ impl<'a> Part<'a> {
         let mut outcomes = Vec::new();
         outcomes.extend(self.gate.map(|gate| (!gate.has_failed(), gate.sentence())));
         for (label, sweep) in &self.sweeps {
-            let (is_good, conclusion) = sweep::conclusion(sweep);
-            outcomes.push((is_good, format!("{label}: {conclusion}")));
+            let (passed, conclusion) = sweep::conclusion(sweep);
+            outcomes.push((passed, format!("{label}: {conclusion}")));
         }
         if self.sweeps.is_empty() {
-            outcomes.push(self.outcome_of_runs());
+            outcomes.push(self.runs_outcome());
         }
-        let (are_good, sentences): (Vec<bool>, Vec<String>) = outcomes.into_iter().unzip();
-        (!are_good.contains(&false), sentences.join(" "))
+        let (passed_flags, sentences): (Vec<bool>, Vec<String>) = outcomes.into_iter().unzip();
+        (!passed_flags.contains(&false), sentences.join(" "))
     }
 
     /// The gate's sentences about the cases that did not simply pass.
@@ -231,11 +235,11 @@ impl<'a> Part<'a> {
         findings.filter_map(Finding::sentence).collect()
     }
 
-    fn outcome_of_runs(&self) -> (bool, String) {
+    fn runs_outcome(&self) -> (bool, String) {
         let runs = self.runs().count();
         let failed = self
             .runs()
-            .filter(|run| Verification::of(&[run]).failed())
+            .filter(|run| Verification::from_runs(&[run]).has_failed())
             .count();
         let unmeasured = self
             .series()
@@ -247,7 +251,7 @@ impl<'a> Part<'a> {
         if failed > 0 {
             let sentence = format!(
                 "{failed} of {} failed. The column \"Verification\" says why.",
-                counted(runs, "run")
+                pluralize(runs, "run")
             );
             return (false, sentence);
         }
@@ -259,7 +263,7 @@ impl<'a> Part<'a> {
         let mut sentence = match (&missed[..], runs) {
             ([], 1) => "The run passed".to_owned(),
             ([], _) => format!("All {runs} runs passed"),
-            ([only], 1) => format!("The rate was not reached: {only}. Verification passed"),
+            ([single], 1) => format!("The rate was not reached: {single}. Verification passed"),
             _ => format!(
                 "{} of {runs} runs did not reach their rate. Verification passed",
                 missed.len()
@@ -272,10 +276,10 @@ impl<'a> Part<'a> {
         });
         let interrupted = self.runs().filter(|run| run.interrupted).count();
         if interrupted > 0 {
-            sentence.push_str(&format!(" Interrupted: {}.", counted(interrupted, "run")));
+            sentence.push_str(&format!(" Interrupted: {}.", pluralize(interrupted, "run")));
         }
         if unmeasured > 0 {
-            let missing = counted(unmeasured, "server");
+            let missing = pluralize(unmeasured, "server");
             sentence.push_str(&format!(" Not measured: {missing} in some cases."));
         }
         (interrupted + unmeasured + missed.len() == 0, sentence)
@@ -286,37 +290,37 @@ impl<'a> Part<'a> {
     }
 
     /// The servers against which the first server has ratios.
-    pub(super) fn others(&self) -> Vec<&str> {
+    pub(super) fn compared_servers(&self) -> Vec<&str> {
         let mut names = Vec::new();
         for series in self.series().filter(|series| series.ratios.is_some()) {
-            push_new(&mut names, series.label.as_str());
+            push_unique(&mut names, series.label.as_str());
         }
         names
     }
 
     /// The only server against which the first server has ratios. `None` if there are several, or
     /// none.
-    pub(super) fn only_other(&self) -> Option<&str> {
-        match self.others()[..] {
-            [only] => Some(only),
+    pub(super) fn sole_competitor(&self) -> Option<&str> {
+        match self.compared_servers()[..] {
+            [single] => Some(single),
             _ => None,
         }
     }
 
     /// `5 rounds per case`.
-    fn rounds(&self) -> String {
+    fn rounds_text(&self) -> String {
         let measured = || self.series().filter(|series| !series.runs.is_empty());
         let lengths = || measured().map(|series| series.runs.len());
         match (lengths().min(), lengths().max()) {
-            (Some(least), Some(most)) if least != most => {
-                format!("{least} to {most} rounds per case")
+            (Some(min), Some(max)) if min != max => {
+                format!("{min} to {max} rounds per case")
             }
-            (_, most) => format!("{} per case", counted(most.unwrap_or(0), "round")),
+            (_, max) => format!("{} per case", pluralize(max.unwrap_or(0), "round")),
         }
     }
 
     /// Explains the methodology, in a sentence or two per topic.
-    pub(super) fn method(&self) -> Vec<String> {
+    pub(super) fn methodology(&self) -> Vec<String> {
         if self.runs().next().is_none() {
             return Vec::new();
         }
@@ -332,7 +336,7 @@ impl<'a> Part<'a> {
             Some(first) => {
                 method.push(format!(
                     "Servers: they ran in turns on the same machine, {}. Results are medians of the rounds.",
-                    self.rounds()
+                    self.rounds_text()
                 ));
                 method.push(format!(
                     "Comparison: each round compares {first} with the other server. The table has the \
@@ -364,17 +368,17 @@ impl Case<'_> {
 }
 
 impl<'a> Series<'a> {
-    fn of(
+    fn from_runs(
         input: &Input,
         label: String,
-        slot: usize,
+        style_index: usize,
         runs: Vec<&'a Record>,
     ) -> Result<Series<'a>, ReportError> {
-        let sum = |which: fn(&crate::record::Latency) -> &crate::record::Distribution| {
+        let sum = |select: fn(&crate::record::Latency) -> &crate::record::Distribution| {
             let distributions = runs
                 .iter()
                 .filter_map(|run| run.latency.as_ref())
-                .map(which);
+                .map(select);
             histogram::sum(distributions).map_err(|error| ReportError::Histogram {
                 path: input.path.clone(),
                 scenario: runs
@@ -389,16 +393,16 @@ impl<'a> Series<'a> {
             corrected: sum(|latency| &latency.corrected)?,
             service: sum(|latency| &latency.service)?,
             label,
-            slot,
+            style_index,
             runs,
             ratios: None,
         })
     }
 
     /// Returns the median and range of a metric, over the runs that have it.
-    pub(super) fn spread(&self, figure: impl Fn(&Record) -> Option<f64>) -> Option<Spread> {
-        let values: Vec<f64> = self.runs.iter().filter_map(|run| figure(run)).collect();
-        Spread::of(&values)
+    pub(super) fn spread(&self, metric: impl Fn(&Record) -> Option<f64>) -> Option<Spread> {
+        let values: Vec<f64> = self.runs.iter().filter_map(|run| metric(run)).collect();
+        Spread::from_values(&values)
     }
 
     pub(super) fn delivered_per_s(&self) -> Option<Spread> {
@@ -430,20 +434,22 @@ impl<'a> Series<'a> {
     }
 
     pub(super) fn verification(&self) -> Verification {
-        Verification::of(&self.runs)
+        Verification::from_runs(&self.runs)
     }
 
     /// Deduplicates the warnings, and counts the runs that have each. Warnings that differ only in
     /// their numbers are merged, keeping the highest numbers.
-    fn warnings(&self, origin: &str) -> Vec<String> {
+    fn warnings(&self, prefix: &str) -> Vec<String> {
         let mut sentences: Vec<(&str, usize)> = Vec::new();
         for sentence in self.runs.iter().flat_map(|run| &run.warnings) {
-            let is_same = |(known, _): &&mut (&str, usize)| words(known) == words(sentence);
+            let is_same = |(existing, _): &&mut (&str, usize)| {
+                without_digits(existing) == without_digits(sentence)
+            };
             match sentences.iter_mut().find(is_same) {
-                Some((known, times)) => {
-                    *times += 1;
-                    if figures(sentence) > figures(known) {
-                        *known = sentence;
+                Some((existing, count)) => {
+                    *count += 1;
+                    if numbers_in(sentence) > numbers_in(existing) {
+                        *existing = sentence;
                     }
                 }
                 None => sentences.push((sentence, 1)),
@@ -452,9 +458,9 @@ impl<'a> Series<'a> {
         let total = self.runs.len();
         sentences
             .into_iter()
-            .map(|(sentence, times)| match total {
-                1 => format!("{origin}: {sentence}"),
-                _ => format!("{origin}, {times} of {total} runs: {sentence}"),
+            .map(|(sentence, count)| match total {
+                1 => format!("{prefix}: {sentence}"),
+                _ => format!("{prefix}, {count} of {total} runs: {sentence}"),
             })
             .collect()
     }
@@ -463,7 +469,8 @@ impl<'a> Series<'a> {
 /// Appends the file name to the headings of comparisons that have the same servers.
 fn name_by_file(parts: &mut [Part<'_>], inputs: &[Input]) {
     let headings: Vec<String> = parts.iter().map(|part| part.heading.clone()).collect();
-    let is_repeated = |heading: &String| headings.iter().filter(|one| *one == heading).count() > 1;
+    let is_repeated =
+        |heading: &String| headings.iter().filter(|entry| *entry == heading).count() > 1;
     let is_comparison = |input: &&Input| matches!(input.content, Content::Comparison(_));
     for (part, input) in parts.iter_mut().zip(inputs.iter().filter(is_comparison)) {
         if let Some(stem) = input
@@ -477,45 +484,46 @@ fn name_by_file(parts: &mut [Part<'_>], inputs: &[Input]) {
 }
 
 /// Compares two servers, ignoring ports and directories, which differ for each run.
-fn is_same_ignoring_ports(one: &ServerIdentity, other: &ServerIdentity) -> bool {
-    if one.command.is_empty() || other.command.is_empty() {
-        return one == other;
+fn is_same_ignoring_ports(left: &ServerIdentity, right: &ServerIdentity) -> bool {
+    if left.command.is_empty() || right.command.is_empty() {
+        return left == right;
     }
     let command = |server: &ServerIdentity| -> Vec<String> {
         let port = server.address.rsplit(':').next().unwrap_or_default();
-        let is_ours = |part: &str| part.starts_with(DIRECTORY_PREFIX);
-        let plain = |part: &str| if is_ours(part) { "DIRECTORY" } else { part }.to_owned();
-        let words = server.command.iter().map(|word| {
+        let is_temp_dir = |part: &str| part.starts_with(DIRECTORY_PREFIX);
+        let normalize = |part: &str| if is_temp_dir(part) { "DIRECTORY" } else { part }.to_owned();
+        let args = server.command.iter().map(|word| {
             // Drop the port of a route URL. The record does not list route ports, so they cannot be
             // replaced like the client port.
             let word = match word.rsplit_once(':') {
                 Some((host, _)) if host.starts_with("nats://") => host,
                 _ => word,
             };
-            let parts: Vec<String> = word.split('/').map(plain).collect();
+            let parts: Vec<String> = word.split('/').map(normalize).collect();
             parts.join("/").replace(port, "PORT")
         });
-        words.collect()
+        args.collect()
     };
-    one.others.len() == other.others.len()
-        && (&one.name, &one.version, command(one)) == (&other.name, &other.version, command(other))
+    left.others.len() == right.others.len()
+        && (&left.name, &left.version, command(left))
+            == (&right.name, &right.version, command(right))
 }
 
 /// Returns the sentence with its digits removed.
-fn words(sentence: &str) -> String {
+fn without_digits(sentence: &str) -> String {
     sentence
         .chars()
-        .filter(|letter| !letter.is_ascii_digit())
+        .filter(|character| !character.is_ascii_digit())
         .collect()
 }
 
-fn figures(sentence: &str) -> Vec<u64> {
-    let parts = sentence.split(|letter: char| !letter.is_ascii_digit());
+fn numbers_in(sentence: &str) -> Vec<u64> {
+    let parts = sentence.split(|character: char| !character.is_ascii_digit());
     parts.filter_map(|part| part.parse().ok()).collect()
 }
 
 /// `one`, `one and two`, `one, two and three`.
-fn enumerate(names: &[String]) -> String {
+fn join_with_and(names: &[String]) -> String {
     match names.split_last() {
         Some((last, [])) => last.clone(),
         Some((last, others)) => format!("{} and {last}", others.join(", ")),
@@ -523,7 +531,7 @@ fn enumerate(names: &[String]) -> String {
     }
 }
 
-fn push_new<T: PartialEq>(list: &mut Vec<T>, item: T) {
+fn push_unique<T: PartialEq>(list: &mut Vec<T>, item: T) {
     if !list.contains(&item) {
         list.push(item);
     }

@@ -8,7 +8,7 @@ use std::fmt;
 #[derive(Debug, Default)]
 pub(in crate::report) struct Verification {
     runs: usize,
-    found: Verdict,
+    verdict: Verdict,
     interrupted: usize,
     aborted: usize,
     missed_rate: usize,
@@ -20,13 +20,13 @@ pub(in crate::report) struct Verification {
 }
 
 impl Verification {
-    pub(super) fn of(runs: &[&Record]) -> Verification {
+    pub(super) fn from_runs(runs: &[&Record]) -> Verification {
         let mut verification = Verification {
             runs: runs.len(),
             ..Verification::default()
         };
         for run in runs {
-            add(&mut verification.found, &run.verdict);
+            add(&mut verification.verdict, &run.verdict);
             verification.interrupted += usize::from(run.interrupted);
             verification.aborted += usize::from(run.aborted.is_some());
             verification.missed_rate += usize::from(run.missed_rate().is_some());
@@ -37,21 +37,21 @@ impl Verification {
         verification
     }
 
-    pub(in crate::report) fn failed(&self) -> bool {
-        self.found != Verdict::default() || self.aborted > 0
+    pub(in crate::report) fn has_failed(&self) -> bool {
+        self.verdict != Verdict::default() || self.aborted > 0
     }
 
     /// Whether verification passed, but the results may be misleading.
-    pub(in crate::report) fn doubtful(&self) -> bool {
+    pub(in crate::report) fn is_doubtful(&self) -> bool {
         let doubts = self.interrupted + self.generator_limited + self.missed_rate + self.unmerged;
-        !self.failed() && (self.runs == 0 || doubts > 0)
+        !self.has_failed() && (self.runs == 0 || doubts > 0)
     }
 
     /// Returns a text such as `interrupted in 2 of 5`, or only `label` if there is a single run.
-    fn share(&self, words: &str, runs: usize) -> String {
+    fn with_run_count(&self, label: &str, runs: usize) -> String {
         match self.runs {
-            1 => words.to_owned(),
-            total => format!("{words} in {runs} of {total}"),
+            1 => label.to_owned(),
+            total => format!("{label} in {runs} of {total}"),
         }
     }
 }
@@ -62,13 +62,13 @@ impl fmt::Display for Verification {
             return out.write_str(ABSENT);
         }
         let mut parts = Vec::new();
-        if self.failed() {
-            let faults = self.found.errors();
-            let mut faults: Vec<String> = faults
-                .map(|(number, word)| format!("{} {word}", count(number)))
+        if self.has_failed() {
+            let errors = self.verdict.errors();
+            let mut errors: Vec<String> = errors
+                .map(|(number, name)| format!("{} {name}", count(number)))
                 .collect();
-            faults.extend((self.aborted > 0).then(|| self.share("aborted", self.aborted)));
-            parts.push(format!("FAILED: {}", faults.join(", ")));
+            errors.extend((self.aborted > 0).then(|| self.with_run_count("aborted", self.aborted)));
+            parts.push(format!("FAILED: {}", errors.join(", ")));
         } else if self.unmerged > 0 {
             parts.push("unknown until merged".to_owned());
         } else if self.unverified == 0 {
@@ -77,13 +77,14 @@ impl fmt::Display for Verification {
             parts.push("ok (only counted)".to_owned());
         }
         if self.missed_rate > 0 {
-            parts.push(self.share("rate not reached", self.missed_rate));
+            parts.push(self.with_run_count("rate not reached", self.missed_rate));
         }
         if self.interrupted > 0 {
-            parts.push(self.share("interrupted", self.interrupted));
+            parts.push(self.with_run_count("interrupted", self.interrupted));
         }
         if self.generator_limited > 0 {
-            parts.push(self.share("limited by the load generator", self.generator_limited));
+            parts
+                .push(self.with_run_count("limited by the load generator", self.generator_limited));
         }
         out.write_str(&parts.join("; "))
     }

@@ -1,6 +1,6 @@
 //! The line charts of the page: a run over time, and sweeps.
 
-use super::Text;
+use super::Escaped;
 use super::tables;
 use crate::record::{Distribution, Point, Record, Sweep, SweepKind};
 use crate::report::difference::{P50_LATENCY, P99_LATENCY, THROUGHPUT};
@@ -19,7 +19,12 @@ pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
     }
     // `slot` selects the line's colour and mark. Reference lines use slot 7.
     let line = |label: &str, slot, value: &dyn Fn(&Interval) -> Option<f64>| {
-        let point = |it: &Interval| (it.start_s + it.duration_s / 2.0, value(it));
+        let point = |interval: &Interval| {
+            (
+                interval.start_s + interval.duration_s / 2.0,
+                value(interval),
+            )
+        };
         Line {
             label: label.to_owned(),
             slot,
@@ -27,12 +32,12 @@ pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
             points: run.timeline.iter().map(point).collect(),
         }
     };
-    let chart = |name: &str, title, y_unit, is_logarithmic, lines| Chart {
+    let chart = |name: &str, title, format_y, is_logarithmic, lines| Chart {
         id: format!("{name}-{id}"),
         title,
         x_name: "seconds",
-        x_unit: plain,
-        y_unit,
+        format_x: plain,
+        format_y,
         is_logarithmic,
         lines,
     };
@@ -45,24 +50,28 @@ pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
         });
     }
     for (slot, (name, count)) in timeline::flows(run).into_iter().enumerate() {
-        rates.push(line(name, slot, &|it| Some(it.per_s(count(&it.counts)))));
+        rates.push(line(name, slot, &|interval| {
+            Some(interval.per_s(count(&interval.counts)))
+        }));
     }
     let mut problems = Vec::new();
     for (index, (name, total)) in totals.problems().into_iter().enumerate() {
         let count = |counts: &Counts| counts.problems()[index].1 as f64;
         if total > 0 {
-            problems.push(line(name, 3 + index, &|it| Some(count(&it.counts))));
+            problems.push(line(name, 3 + index, &|interval| {
+                Some(count(&interval.counts))
+            }));
         }
     }
     let percentile = |name, slot, pick: fn(&Distribution) -> u64| {
-        line(name, slot, &|it| {
-            Some(pick(&it.latency.as_ref()?.corrected) as f64)
+        line(name, slot, &|interval| {
+            Some(pick(&interval.latency.as_ref()?.corrected) as f64)
         })
     };
     let latencies = vec![
-        percentile("p50", 0, |it| it.p50_ns),
-        percentile("p99", 1, |it| it.p99_ns),
-        percentile("max", 2, |it| it.max_ns),
+        percentile("p50", 0, |interval| interval.p50_ns),
+        percentile("p99", 1, |interval| interval.p99_ns),
+        percentile("max", 2, |interval| interval.max_ns),
     ];
     let mut text = figure(
         &format!("{label}: messages per second. A failover shows as a dip."),
@@ -126,31 +135,38 @@ fn lines(sweeps: &[(String, &Sweep)], point: impl Fn(&Point) -> (f64, Option<f64
 
 fn rate_chart(id: usize, sweeps: &[(String, &Sweep)]) -> String {
     let achieved = |point: &Point| point.median(sweep::achieved_per_s).unwrap_or_default();
-    let p50 = lines(sweeps, |it| (achieved(it), it.median(P50_LATENCY.value)));
-    let mut all = lines(sweeps, |it| (achieved(it), it.median(P99_LATENCY.value)));
-    all.extend(p50.into_iter().map(|line| Line {
+    let p50 = lines(sweeps, |point| {
+        (achieved(point), point.median(P50_LATENCY.value))
+    });
+    let mut all_lines = lines(sweeps, |point| {
+        (achieved(point), point.median(P99_LATENCY.value))
+    });
+    all_lines.extend(p50.into_iter().map(|line| Line {
         label: format!("{}, p50", line.label),
         is_dashed: true,
         ..line
     }));
-    let xs = all.iter().flat_map(|line| &line.points).map(|it| it.0);
-    let end = xs.fold(0.0, f64::max);
+    let xs = all_lines
+        .iter()
+        .flat_map(|line| &line.points)
+        .map(|point| point.0);
+    let max_rate = xs.fold(0.0, f64::max);
     if let Some(limit_ns) = sweeps[0].1.max_p99_ns {
-        all.push(Line {
+        all_lines.push(Line {
             label: "limit".to_owned(),
             slot: 7,
             is_dashed: true,
-            points: vec![(0.0, Some(limit_ns)), (end, Some(limit_ns))],
+            points: vec![(0.0, Some(limit_ns)), (max_rate, Some(limit_ns))],
         });
     }
     let chart = Chart {
         id: format!("sweep-latency-{id}"),
         title: "Latency against throughput",
         x_name: "messages sent per second",
-        x_unit: rate,
-        y_unit: time,
+        format_x: rate,
+        format_y: time,
         is_logarithmic: true,
-        lines: all,
+        lines: all_lines,
     };
     figure(
         "Corrected p99 latency against the rate that each run achieved. Lower is better.",
@@ -160,20 +176,20 @@ fn rate_chart(id: usize, sweeps: &[(String, &Sweep)]) -> String {
 
 fn shard_charts(id: usize, sweeps: &[(String, &Sweep)]) -> String {
     let shards = |point: &Point| f64::from(point.shards.unwrap_or_default());
-    let chart = |name: &str, title, y_unit, lines| Chart {
+    let chart = |name: &str, title, format_y, lines| Chart {
         id: format!("sweep-{name}-{id}"),
         title,
         x_name: "shards",
-        x_unit: plain,
-        y_unit,
+        format_x: plain,
+        format_y,
         is_logarithmic: false,
         lines,
     };
     let throughput = lines(sweeps, |it| (shards(it), it.median(THROUGHPUT.value)));
     let percent = |point: &Point| Some(point.median(sweep::busiest_thread)? * 100.0);
     let mut shares = lines(sweeps, |it| (shards(it), percent(it)));
-    let even = lines(&sweeps[..1], |it| (shards(it), Some(100.0 / shards(it))));
-    shares.extend(even.into_iter().map(|line| Line {
+    let even_split = lines(&sweeps[..1], |it| (shards(it), Some(100.0 / shards(it))));
+    shares.extend(even_split.into_iter().map(|line| Line {
         label: "an even split".to_owned(),
         slot: 7,
         is_dashed: true,
@@ -202,10 +218,10 @@ fn figure(caption: &str, chart: &Chart<'_>) -> String {
     let mut legend = String::new();
     for line in &chart.lines {
         let swatch = swatch(line.slot, line.is_dashed);
-        let _ = writeln!(legend, "<li>{swatch} {}</li>", Text(&line.label));
+        let _ = writeln!(legend, "<li>{swatch} {}</li>", Escaped(&line.label));
     }
     format!(
         "<figure>\n<figcaption>{}</figcaption>\n<ul class=\"legend\">\n{legend}</ul>\n{svg}</figure>\n",
-        Text(caption)
+        Escaped(caption)
     )
 }

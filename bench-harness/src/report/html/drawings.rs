@@ -1,7 +1,7 @@
 //! The page's bar charts and latency percentile curves, with captions and legends. A chart without
 //! data is omitted.
 
-use super::Text;
+use super::Escaped;
 use crate::record::Spread;
 use crate::report::digest::{Case, Part, Series, latency_curve};
 use crate::report::plot::{Bar, Bars, Curve, curves, swatch};
@@ -9,44 +9,44 @@ use crate::report::quantity::{bytes, rate, time};
 use std::fmt::Write as _;
 
 /// A metric that is drawn as bars for all cases.
-pub(super) struct Measure {
+pub(super) struct BarMetric {
     pub(super) id: &'static str,
     pub(super) heading: &'static str,
-    figure: &'static str,
+    description: &'static str,
     caption: &'static str,
-    unit: fn(f64) -> String,
+    format: fn(f64) -> String,
     value: fn(&Series<'_>) -> Option<Spread>,
 }
 
-pub(super) const MEASURES: [Measure; 3] = [
-    Measure {
+pub(super) const BAR_METRICS: [BarMetric; 3] = [
+    BarMetric {
         id: "throughput",
         heading: "Throughput",
-        figure: "delivered messages per second",
+        description: "delivered messages per second",
         caption: "Delivered messages per second. More is better. With a fixed rate, equal bars mean that the servers kept up.",
-        unit: rate,
+        format: rate,
         value: |series| series.delivered_per_s(),
     },
-    Measure {
+    BarMetric {
         id: "cpu",
         heading: "CPU per message",
-        figure: "CPU time of the server per message",
+        description: "CPU time of the server per message",
         caption: "CPU time of the server (user and system) per message in or out, or per request. Less is better.",
-        unit: time,
+        format: time,
         value: |series| series.server_ns_per_message(),
     },
-    Measure {
+    BarMetric {
         id: "memory",
         heading: "Memory per idle connection",
-        figure: "memory of the server per idle connection",
+        description: "memory of the server per idle connection",
         caption: "How much the server's memory grew, divided by the idle connections. Less is better.",
-        unit: bytes,
+        format: bytes,
         value: |series| series.memory_per_connection_bytes(),
     },
 ];
 
-impl Measure {
-    pub(super) fn bars(&self, number: usize, part: &Part<'_>) -> String {
+impl BarMetric {
+    pub(super) fn bars(&self, part_number: usize, part: &Part<'_>) -> String {
         let mut panels = String::new();
         for (index, case) in (1..).zip(&part.cases) {
             let value_of = |series: &Series<'_>| (self.value)(series);
@@ -54,16 +54,16 @@ impl Measure {
                 continue;
             }
             let bars = Bars {
-                id: &format!("{}-{number}-{index}", self.id),
+                id: &format!("{}-{part_number}-{index}", self.id),
                 heading: &case.title(),
-                figure: self.figure,
-                unit: self.unit,
+                metric: self.description,
+                format: self.format,
                 bars: case
                     .series
                     .iter()
                     .map(|series| Bar {
                         label: &series.label,
-                        slot: series.slot,
+                        slot: series.style_index,
                         value: value_of(series),
                     })
                     .collect(),
@@ -71,7 +71,7 @@ impl Measure {
             let _ = write!(
                 panels,
                 "<div>\n<p>{}</p>\n{}</div>\n",
-                Text(&case.title()),
+                Escaped(&case.title()),
                 bars.svg()
             );
         }
@@ -93,13 +93,13 @@ impl Measure {
 
 /// The latency curves of one case.
 pub(super) fn latency(id: &str, case: &Case<'_>) -> String {
-    let lines: Vec<Curve<'_>> = case
+    let latency_curves: Vec<Curve<'_>> = case
         .series
         .iter()
         .filter_map(|series| {
             Some(Curve {
                 label: &series.label,
-                slot: series.slot,
+                slot: series.style_index,
                 corrected: latency_curve(series.corrected.as_ref()?),
                 service: series
                     .service
@@ -109,16 +109,16 @@ pub(super) fn latency(id: &str, case: &Case<'_>) -> String {
             })
         })
         .collect();
-    if lines.is_empty() {
+    if latency_curves.is_empty() {
         return String::new();
     }
     let mut legend = String::new();
-    for line in &lines {
+    for line in &latency_curves {
         let _ = writeln!(
             legend,
             "<li>{} {}</li>",
             swatch(line.slot, false),
-            Text(line.label)
+            Escaped(line.label)
         );
     }
     let rounds = if case.has_rounds() {
@@ -131,6 +131,6 @@ pub(super) fn latency(id: &str, case: &Case<'_>) -> String {
          Solid: from the time at which a message should have been sent (corrected). \
          Dashed: from the time at which it was sent (service time).\
          </figcaption>\n<ul class=\"legend\">\n{legend}</ul>\n{}</figure>\n",
-        curves(&format!("curves-{id}"), &case.title(), &lines)
+        curves(&format!("curves-{id}"), &case.title(), &latency_curves)
     )
 }

@@ -1,27 +1,28 @@
 //! The HTML report: a self-contained file with its style sheet and charts, and without scripts or
 //! external links.
 //!
-//! All text from input files is escaped through [`Text`]. Every chart has a table with its values.
+//! All text from input files is escaped through [`Escaped`]. Every chart has a table with its
+//! values.
 
 mod charts;
 mod drawings;
 mod tables;
 
 use super::digest::{Case, Part};
-use super::quantity::{bytes, counted};
+use super::quantity::{bytes, pluralize};
 use std::fmt::{self, Write as _};
 
 pub(super) fn page(parts: &[Part<'_>]) -> String {
     let title = match parts {
-        [only] => format!("Benchmark: {}", only.heading),
+        [part] => format!("Benchmark: {}", part.heading),
         _ => "Benchmark report".to_owned(),
     };
     let mut contents = String::new();
     let mut body = String::new();
     for (number, part) in (1..).zip(parts) {
         let sections = sections(number, part);
-        contents.push_str(&contents_of(number, part, &sections));
-        body.push_str(&text_of(number, part, &sections));
+        contents.push_str(&table_of_contents(number, part, &sections));
+        body.push_str(&render_part(number, part, &sections));
     }
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
@@ -31,7 +32,7 @@ pub(super) fn page(parts: &[Part<'_>]) -> String {
          <header>\n<h1>Benchmark report</h1>\n</header>\n\
          <nav aria-label=\"Contents\">\n<ul>\n{contents}</ul>\n</nav>\n<main>\n{body}</main>\n\
          <footer>\n<p>Written by trunkline-bench {version}.</p>\n</footer>\n</body>\n</html>\n",
-        title = Text(&title),
+        title = Escaped(&title),
         style = include_str!("page.css"),
         version = env!("CARGO_PKG_VERSION"),
     )
@@ -57,7 +58,7 @@ fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
     add(
         "gate",
         "Regression gate".to_owned(),
-        list(&part.gate_remarks()),
+        bullet_list(&part.gate_remarks()),
     );
     add(
         "sweep",
@@ -66,11 +67,11 @@ fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
     );
     add("comparison", "Comparison".to_owned(), tables::ratios(part));
     add("results", "Results".to_owned(), tables::results(part));
-    for measure in &drawings::MEASURES {
+    for metric in &drawings::BAR_METRICS {
         add(
-            measure.id,
-            measure.heading.to_owned(),
-            measure.bars(number, part),
+            metric.id,
+            metric.heading.to_owned(),
+            metric.bars(number, part),
         );
     }
     for (index, case) in (1..).zip(&part.cases) {
@@ -78,40 +79,44 @@ fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
         add(
             &id,
             case.title(),
-            case_text(&format!("{number}-{index}"), case),
+            render_case(&format!("{number}-{index}"), case),
         );
     }
-    add("warnings", "Warnings".to_owned(), list(&part.warnings));
-    add("method", "Method".to_owned(), method(part));
+    add(
+        "warnings",
+        "Warnings".to_owned(),
+        bullet_list(&part.warnings),
+    );
+    add("method", "Method".to_owned(), render_methodology(part));
     sections
 }
 
-fn contents_of(number: usize, part: &Part<'_>, sections: &[Section]) -> String {
+fn table_of_contents(number: usize, part: &Part<'_>, sections: &[Section]) -> String {
     let mut text = format!(
         "<li><a href=\"#part-{number}\">{}</a>\n<ul>\n",
-        Text(&part.heading)
+        Escaped(&part.heading)
     );
     for Section { id, heading, .. } in sections {
-        let _ = writeln!(text, "<li><a href=\"#{id}\">{}</a></li>", Text(heading));
+        let _ = writeln!(text, "<li><a href=\"#{id}\">{}</a></li>", Escaped(heading));
     }
     text.push_str("</ul>\n</li>\n");
     text
 }
 
-fn text_of(number: usize, part: &Part<'_>, sections: &[Section]) -> String {
-    let (is_good, outcome) = part.outcome();
-    let class = if is_good { "good" } else { "bad" };
+fn render_part(number: usize, part: &Part<'_>, sections: &[Section]) -> String {
+    let (passed, outcome) = part.outcome();
+    let class = if passed { "good" } else { "bad" };
     let mut text = format!(
         "<section aria-labelledby=\"part-{number}\">\n<h2 id=\"part-{number}\">{}</h2>\n\
          <p class=\"outcome {class}\">{}</p>\n",
-        Text(&part.heading),
-        Text(&outcome)
+        Escaped(&part.heading),
+        Escaped(&outcome)
     );
     for section in sections {
         let _ = write!(
             text,
             "<article aria-labelledby=\"{id}\">\n<h3 id=\"{id}\">{}</h3>\n{}</article>\n",
-            Text(&section.heading),
+            Escaped(&section.heading),
             section.text,
             id = section.id
         );
@@ -120,14 +125,18 @@ fn text_of(number: usize, part: &Part<'_>, sections: &[Section]) -> String {
     text
 }
 
-fn case_text(id: &str, case: &Case<'_>) -> String {
+fn render_case(id: &str, case: &Case<'_>) -> String {
     let mut text = String::new();
     if !case.scenario.about.is_empty() {
-        let _ = writeln!(text, "<p>{}</p>", Text(&case.scenario.about));
+        let _ = writeln!(text, "<p>{}</p>", Escaped(&case.scenario.about));
     }
     text.push_str("<dl class=\"parameters\">\n");
     for (name, value) in case.parameters() {
-        let _ = writeln!(text, "<div><dt>{name}</dt><dd>{}</dd></div>", Text(&value));
+        let _ = writeln!(
+            text,
+            "<div><dt>{name}</dt><dd>{}</dd></div>",
+            Escaped(&value)
+        );
     }
     text.push_str("</dl>\n");
     for (index, series) in case.series.iter().enumerate() {
@@ -149,32 +158,32 @@ fn case_text(id: &str, case: &Case<'_>) -> String {
     text
 }
 
-fn list(warnings: &[String]) -> String {
-    if warnings.is_empty() {
+fn bullet_list(items: &[String]) -> String {
+    if items.is_empty() {
         return String::new();
     }
     let mut text = String::from("<ul class=\"warnings\">\n");
-    for warning in warnings {
-        let _ = writeln!(text, "<li>{}</li>", Text(warning));
+    for warning in items {
+        let _ = writeln!(text, "<li>{}</li>", Escaped(warning));
     }
     text.push_str("</ul>\n");
     text
 }
 
-fn method(part: &Part<'_>) -> String {
+fn render_methodology(part: &Part<'_>) -> String {
     let mut text = String::new();
-    for sentence in part.method() {
-        let _ = writeln!(text, "<p>{}</p>", Text(&sentence));
+    for sentence in part.methodology() {
+        let _ = writeln!(text, "<p>{}</p>", Escaped(&sentence));
     }
     text.push_str("<dl class=\"facts\">\n");
     for machine in &part.machines {
         let _ = writeln!(
             text,
             "<div><dt>Machine</dt><dd>{}, {}, {}, {}</dd></div>",
-            Text(&machine.processor),
-            counted(machine.processors as usize, "processor"),
+            Escaped(&machine.processor),
+            pluralize(machine.processors as usize, "processor"),
             bytes(machine.memory_bytes as f64),
-            Text(&machine.kernel)
+            Escaped(&machine.kernel)
         );
     }
     for server in &part.servers {
@@ -186,10 +195,10 @@ fn method(part: &Part<'_>) -> String {
         let _ = writeln!(
             text,
             "<div><dt>{}</dt><dd>{}{}<br><code>{}</code></dd></div>",
-            Text(&server.name),
-            Text(&server.version),
+            Escaped(&server.name),
+            Escaped(&server.version),
             server.cluster_note(),
-            Text(&command)
+            Escaped(&command)
         );
     }
     if !part.started.is_empty() {
@@ -197,7 +206,7 @@ fn method(part: &Part<'_>) -> String {
         let _ = writeln!(
             text,
             "<div><dt>Started</dt><dd>{}</dd></div>",
-            Text(&started)
+            Escaped(&started)
         );
     }
     text.push_str("</dl>\n");
@@ -205,9 +214,9 @@ fn method(part: &Part<'_>) -> String {
 }
 
 /// Displays a string HTML-escaped, for use in elements and quoted attributes.
-pub(super) struct Text<'a>(pub &'a str);
+pub(super) struct Escaped<'a>(pub &'a str);
 
-impl fmt::Display for Text<'_> {
+impl fmt::Display for Escaped<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for character in self.0.chars() {
             match character {

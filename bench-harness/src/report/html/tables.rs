@@ -1,19 +1,19 @@
 //! The tables of the page. A wide table scrolls in its own frame, so the page never scrolls
 //! horizontally.
 
-use super::Text;
+use super::Escaped;
 use crate::columns::Row;
 use crate::record::{Distribution, Latency, Record, ServerCost, Spread};
-use crate::report::difference::{Difference, FIGURES};
+use crate::report::difference::{Difference, TABLE_METRICS};
 use crate::report::digest::{Case, Part, Series};
 use crate::report::quantity::{ABSENT, bytes, plain, range, rate, time};
 use std::fmt::Write as _;
 
-type Unit = fn(f64) -> String;
+type Formatter = fn(f64) -> String;
 
 /// All cases and servers, as in the Markdown page.
 pub(super) fn results(part: &Part<'_>) -> String {
-    let head = [
+    let headings = [
         "Publishers → subscribers",
         "Server",
         "Delivered",
@@ -27,20 +27,20 @@ pub(super) fn results(part: &Part<'_>) -> String {
     } else {
         "Results per run"
     };
-    let mut table = Table::new(caption, "Case", &head);
+    let mut table = Table::new(caption, "Case", &headings);
     for case in &part.cases {
         for (row, series) in case.series.iter().enumerate() {
             if row == 0 {
-                table.begin_group(&case.title(), case.series.len());
-                table.spanning(&case.shape(), case.series.len());
+                table.start_group(&case.title(), case.series.len());
+                table.spanning_cell(&case.summary(), case.series.len());
             } else {
-                table.begin_row();
+                table.start_row();
             }
-            table.name(&series.label);
-            table.figure(series.delivered_per_s(), rate);
-            table.figure(series.server_ns_per_message(), time);
-            table.figure(series.p50_ns(), time);
-            table.figure(series.p99_ns(), time);
+            table.header_cell(&series.label);
+            table.median_with_range(series.delivered_per_s(), rate);
+            table.median_with_range(series.server_ns_per_message(), time);
+            table.median_with_range(series.p50_ns(), time);
+            table.median_with_range(series.p99_ns(), time);
             table.verdict(series);
         }
     }
@@ -49,15 +49,15 @@ pub(super) fn results(part: &Part<'_>) -> String {
 
 /// Shows how the first server's metrics differ from each other server's.
 pub(super) fn ratios(part: &Part<'_>) -> String {
-    let first = part.reference.unwrap_or_default();
-    let only_other = part.only_other();
+    let reference = part.reference.unwrap_or_default();
+    let only_other = part.sole_competitor();
     let other = only_other.unwrap_or("the other server");
-    let caption = format!("{first} compared with {other}");
-    let mut head: Vec<&str> = FIGURES.iter().map(|figure| figure.name).collect();
+    let caption = format!("{reference} compared with {other}");
+    let mut headings: Vec<&str> = TABLE_METRICS.iter().map(|metric| metric.name).collect();
     if only_other.is_none() {
-        head.insert(0, "Compared with");
+        headings.insert(0, "Compared with");
     }
-    let mut table = Table::new(&caption, "Case", &head);
+    let mut table = Table::new(&caption, "Case", &headings);
     for case in &part.cases {
         let rows: Vec<_> = case
             .series
@@ -66,15 +66,15 @@ pub(super) fn ratios(part: &Part<'_>) -> String {
             .collect();
         for (row, (series, ratios)) in rows.iter().enumerate() {
             if row == 0 {
-                table.begin_group(&case.title(), rows.len());
+                table.start_group(&case.title(), rows.len());
             } else {
-                table.begin_row();
+                table.start_row();
             }
             if only_other.is_none() {
-                table.name(&series.label);
+                table.header_cell(&series.label);
             }
-            for figure in FIGURES {
-                table.difference(figure.difference(ratios));
+            for metric in TABLE_METRICS {
+                table.difference(metric.difference(ratios));
             }
         }
     }
@@ -83,12 +83,12 @@ pub(super) fn ratios(part: &Part<'_>) -> String {
 
 /// A table of text. The first row has the headings.
 pub(super) fn plain_table(caption: &str, rows: &[Row]) -> String {
-    let head: Vec<&str> = rows[0].iter().map(String::as_str).collect();
-    let mut table = Table::new(caption, head[0], &head[1..]);
+    let headings: Vec<&str> = rows[0].iter().map(String::as_str).collect();
+    let mut table = Table::new(caption, headings[0], &headings[1..]);
     for row in &rows[1..] {
-        table.begin_group(&row[0], 1);
+        table.start_group(&row[0], 1);
         for cell in &row[1..] {
-            table.number(&Text(cell).to_string());
+            table.number_cell(&Escaped(cell).to_string());
         }
     }
     table.finish()
@@ -123,20 +123,20 @@ pub(super) fn latency(case: &Case<'_>) -> String {
         ("corrected", |latency| &latency.corrected),
         ("service", |latency| &latency.service),
     ];
-    let mut head = vec![""];
-    head.extend(PERCENTILES.map(|(name, _)| name));
-    let mut table = Table::new(&caption(case, "Latency"), "Server", &head);
+    let mut headings = vec![""];
+    headings.extend(PERCENTILES.map(|(name, _)| name));
+    let mut table = Table::new(&caption(case, "Latency"), "Server", &headings);
     for series in &case.series {
         if series.runs.iter().all(|run| run.latency.is_none()) {
             continue;
         }
         for (row, (kind, distribution)) in KINDS.iter().enumerate() {
             if row == 0 {
-                table.begin_group(&series.label, KINDS.len());
+                table.start_group(&series.label, KINDS.len());
             } else {
-                table.begin_row();
+                table.start_row();
             }
-            table.name(kind);
+            table.header_cell(kind);
             for (_, percentile) in PERCENTILES {
                 let value = |run: &Record| Some(percentile(distribution(run.latency.as_ref()?)));
                 table.median(series.spread(value), time);
@@ -147,7 +147,7 @@ pub(super) fn latency(case: &Case<'_>) -> String {
 }
 
 /// One metric of a run, with its unit.
-type Cost = (&'static str, Unit, fn(&Record) -> Option<f64>);
+type Cost = (&'static str, Formatter, fn(&Record) -> Option<f64>);
 
 const COSTS: [Cost; 13] = [
     ("User CPU per message", time, |run| {
@@ -200,16 +200,16 @@ pub(super) fn costs(case: &Case<'_>) -> String {
         .map(|series| series.label.as_str())
         .collect();
     let mut table = Table::new(&caption(case, "Resources"), "Figure", &labels);
-    for (name, unit, figure) in COSTS {
+    for (name, unit, metric) in COSTS {
         let values: Vec<_> = case
             .series
             .iter()
-            .map(|series| series.spread(figure))
+            .map(|series| series.spread(metric))
             .collect();
         if values.iter().all(Option::is_none) {
             continue;
         }
-        table.begin_group(name, 1);
+        table.start_group(name, 1);
         for value in values {
             table.median(value, unit);
         }
@@ -218,11 +218,11 @@ pub(super) fn costs(case: &Case<'_>) -> String {
 }
 
 /// The user or the system part of the server's CPU time per message.
-fn per_message(run: &Record, part: impl Fn(&ServerCost) -> u64) -> Option<f64> {
+fn per_message(run: &Record, cpu_ns: impl Fn(&ServerCost) -> u64) -> Option<f64> {
     let cost = run.server_cost.as_ref()?;
-    let whole = cost.user_ns.saturating_add(cost.system_ns) as f64;
-    let share = if whole > 0.0 {
-        part(cost) as f64 / whole
+    let total = cost.user_ns.saturating_add(cost.system_ns) as f64;
+    let share = if total > 0.0 {
+        cpu_ns(cost) as f64 / total
     } else {
         0.0
     };
@@ -246,15 +246,15 @@ struct Table {
 }
 
 impl Table {
-    fn new(caption: &str, first: &str, head: &[&str]) -> Table {
-        let caption = Text(caption);
+    fn new(caption: &str, first: &str, headings: &[&str]) -> Table {
+        let caption = Escaped(caption);
         let mut text = format!(
             "<div class=\"scroll\" role=\"region\" aria-label=\"{caption}\" tabindex=\"0\">\n<table>\n\
              <caption>{caption}</caption>\n<thead>\n<tr><th scope=\"col\">{}</th>",
-            Text(first)
+            Escaped(first)
         );
-        for name in head {
-            let _ = write!(text, "<th scope=\"col\">{}</th>", Text(name));
+        for name in headings {
+            let _ = write!(text, "<th scope=\"col\">{}</th>", Escaped(name));
         }
         text.push_str("</tr>\n</thead>\n");
         Table {
@@ -264,7 +264,7 @@ impl Table {
         }
     }
 
-    fn begin_group(&mut self, name: &str, rows: usize) {
+    fn start_group(&mut self, name: &str, rows: usize) {
         self.end_row();
         if self.groups > 0 {
             self.text.push_str("</tbody>\n");
@@ -275,17 +275,17 @@ impl Table {
             1 => write!(
                 self.text,
                 "<tbody>\n<tr><th scope=\"row\">{}</th>",
-                Text(name)
+                Escaped(name)
             ),
             _ => write!(
                 self.text,
                 "<tbody>\n<tr><th scope=\"rowgroup\" rowspan=\"{rows}\">{}</th>",
-                Text(name)
+                Escaped(name)
             ),
         };
     }
 
-    fn begin_row(&mut self) {
+    fn start_row(&mut self) {
         self.end_row();
         self.row_open = true;
         self.text.push_str("<tr>");
@@ -300,41 +300,47 @@ impl Table {
 
     /// Adds a cell that spans `rows` rows. Its text wraps only at commas, so that numbers stay with
     /// their units.
-    fn spanning(&mut self, text: &str, rows: usize) {
+    fn spanning_cell(&mut self, text: &str, rows: usize) {
         let unbroken = text.replace(' ', "\u{a0}").replace(",\u{a0}", ", ");
-        let _ = write!(self.text, "<td rowspan=\"{rows}\">{}</td>", Text(&unbroken));
+        let _ = write!(
+            self.text,
+            "<td rowspan=\"{rows}\">{}</td>",
+            Escaped(&unbroken)
+        );
     }
 
-    fn name(&mut self, text: &str) {
-        let _ = write!(self.text, "<th scope=\"row\">{}</th>", Text(text));
+    fn header_cell(&mut self, text: &str) {
+        let _ = write!(self.text, "<th scope=\"row\">{}</th>", Escaped(text));
     }
 
     /// Adds a numeric cell. `text` is HTML, so the caller must escape it.
-    fn number(&mut self, text: &str) {
+    fn number_cell(&mut self, text: &str) {
         let _ = write!(self.text, "<td class=\"number\">{text}</td>");
     }
 
-    fn median(&mut self, spread: Option<Spread>, unit: Unit) {
+    fn median(&mut self, spread: Option<Spread>, unit: Formatter) {
         let text = spread.map_or_else(|| ABSENT.to_owned(), |spread| unit(spread.median));
-        self.number(&Text(&text).to_string());
+        self.number_cell(&Escaped(&text).to_string());
     }
 
     /// A median and its range.
-    fn figure(&mut self, spread: Option<Spread>, unit: Unit) {
+    fn median_with_range(&mut self, spread: Option<Spread>, unit: Formatter) {
         match spread {
             // Omit the range if both ends format the same.
-            Some(spread) if unit(spread.least) != unit(spread.greatest) => self.number(&format!(
-                "{} <span class=\"range\">{}</span>",
-                Text(&unit(spread.median)),
-                Text(&range(&unit(spread.least), &unit(spread.greatest)))
-            )),
+            Some(spread) if unit(spread.least) != unit(spread.greatest) => {
+                self.number_cell(&format!(
+                    "{} <span class=\"range\">{}</span>",
+                    Escaped(&unit(spread.median)),
+                    Escaped(&range(&unit(spread.least), &unit(spread.greatest)))
+                ))
+            }
             other => self.median(other, unit),
         }
     }
 
     fn difference(&mut self, difference: Option<Difference>) {
         let Some(difference) = difference else {
-            return self.number(ABSENT);
+            return self.number_cell(ABSENT);
         };
         let class = match difference.is_better {
             Some(true) => " good",
@@ -344,23 +350,23 @@ impl Table {
         let _ = write!(
             self.text,
             "<td class=\"number{class}\">{} <span class=\"range\">({})</span></td>",
-            Text(&difference.words),
-            Text(&difference.interval)
+            Escaped(&difference.description),
+            Escaped(&difference.interval)
         );
     }
 
     fn verdict(&mut self, series: &Series<'_>) {
         let verification = series.verification();
-        let class = match (verification.failed(), verification.doubtful()) {
+        let class = match (verification.has_failed(), verification.is_doubtful()) {
             (true, _) => "bad",
             (_, true) => "doubtful",
             _ => "good",
         };
-        let words = verification.to_string();
+        let text = verification.to_string();
         let _ = write!(
             self.text,
             "<td class=\"verdict {class}\">{}</td>",
-            Text(&words)
+            Escaped(&text)
         );
     }
 

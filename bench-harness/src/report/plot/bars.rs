@@ -1,7 +1,7 @@
 //! A horizontal bar chart of one metric in one case (a scenario at one rate), with a bar per
 //! server. The bar shows the median, and a thin line over it shows the range of the rounds.
 
-use super::{Picture, Text, colour, percent};
+use super::{Escaped, Picture, colour, percent};
 use crate::record::Spread;
 use crate::report::quantity::ABSENT;
 use std::fmt::Write as _;
@@ -12,8 +12,8 @@ pub(in crate::report) struct Bars<'a> {
     /// The title of the case.
     pub heading: &'a str,
     /// What the bars show, such as `delivered messages per second`.
-    pub figure: &'a str,
-    pub unit: fn(f64) -> String,
+    pub metric: &'a str,
+    pub format: fn(f64) -> String,
     pub bars: Vec<Bar<'a>>,
 }
 
@@ -28,16 +28,16 @@ pub(in crate::report) struct Bar<'a> {
 const ROW_HEIGHT: usize = 30;
 const BAR_HEIGHT: usize = 18;
 /// Length of the longest bar, as a fraction of the width. The rest is for its value.
-const LONGEST: f64 = 0.72;
+const MAX_BAR_LENGTH: f64 = 0.72;
 /// Maximum label length. The tables show the full name.
-const LABEL_CHARACTERS: usize = 18;
+const MAX_LABEL_CHARS: usize = 18;
 
 impl Bars<'_> {
     pub(in crate::report) fn svg(&self) -> String {
         let picture = Picture {
             id: self.id,
             class: "bars",
-            title: &format!("{}: {}", self.heading, self.figure),
+            title: &format!("{}: {}", self.heading, self.metric),
             description: &self.description(),
             height: ROW_HEIGHT * self.bars.len(),
         };
@@ -51,7 +51,7 @@ impl Bars<'_> {
         let middle = ROW_HEIGHT * row + ROW_HEIGHT / 2;
         let mut text = format!(
             "<text class=\"left\" x=\"0\" y=\"{middle}\" dx=\"-8\" dy=\"0.35em\">{}</text>",
-            Text(&shortened(bar.label))
+            Escaped(&truncate_label(bar.label))
         );
         let (end, number) = match bar.value {
             None => (0.0, ABSENT.to_owned()),
@@ -65,45 +65,45 @@ impl Bars<'_> {
                 );
                 text.push_str(&self.range(value, middle));
                 let end = self.length(value.median.max(value.greatest));
-                (end, (self.unit)(value.median))
+                (end, (self.format)(value.median))
             }
         };
         let _ = writeln!(
             text,
             "<text x=\"{}\" y=\"{middle}\" dx=\"8\" dy=\"0.35em\">{}</text>",
             percent(end),
-            Text(&number)
+            Escaped(&number)
         );
         text
     }
 
     /// Draws the range as a line with a whisker at each end.
     fn range(&self, value: Spread, middle: usize) -> String {
-        let least = self.length(value.least);
-        let greatest = self.length(value.greatest);
-        if least >= greatest {
+        let min = self.length(value.least);
+        let max = self.length(value.greatest);
+        if min >= max {
             return String::new();
         }
-        let least = percent(least);
-        let greatest = percent(greatest);
-        let line = |from: &str, to: &str, above: usize| {
+        let min = percent(min);
+        let max = percent(max);
+        let line = |from: &str, to: &str, half_height: usize| {
             format!(
                 "<line class=\"line text\" x1=\"{from}\" x2=\"{to}\" y1=\"{}\" y2=\"{}\"/>",
-                middle - above,
-                middle + above
+                middle - half_height,
+                middle + half_height
             )
         };
-        line(&least, &greatest, 0) + &line(&least, &least, 4) + &line(&greatest, &greatest, 4)
+        line(&min, &max, 0) + &line(&min, &min, 4) + &line(&max, &max, 4)
     }
 
     /// Returns the length of a bar, as a fraction of the width.
     fn length(&self, value: f64) -> f64 {
         let values = self.bars.iter().filter_map(|bar| bar.value);
-        let greatest = values
+        let max = values
             .map(|value| value.greatest.max(value.median))
             .fold(0.0, f64::max);
-        if greatest > 0.0 {
-            LONGEST * (value / greatest).clamp(0.0, 1.0)
+        if max > 0.0 {
+            MAX_BAR_LENGTH * (value / max).clamp(0.0, 1.0)
         } else {
             0.0
         }
@@ -120,19 +120,19 @@ impl Bars<'_> {
             None => format!("{label} not measured"),
             Some(value) if value.least < value.greatest => format!(
                 "{label} {} ({} to {})",
-                (self.unit)(value.median),
-                (self.unit)(value.least),
-                (self.unit)(value.greatest)
+                (self.format)(value.median),
+                (self.format)(value.least),
+                (self.format)(value.greatest)
             ),
-            Some(value) => format!("{label} {}", (self.unit)(value.median)),
+            Some(value) => format!("{label} {}", (self.format)(value.median)),
         }
     }
 }
 
-fn shortened(label: &str) -> String {
-    if label.chars().count() <= LABEL_CHARACTERS {
+fn truncate_label(label: &str) -> String {
+    if label.chars().count() <= MAX_LABEL_CHARS {
         return label.to_owned();
     }
-    let kept: String = label.chars().take(LABEL_CHARACTERS - 1).collect();
-    format!("{}…", kept.trim_end())
+    let prefix: String = label.chars().take(MAX_LABEL_CHARS - 1).collect();
+    format!("{}…", prefix.trim_end())
 }

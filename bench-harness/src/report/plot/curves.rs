@@ -4,7 +4,7 @@
 //! The percentiles 90 %, 99 %, 99.9 % and so on are evenly spaced on the x axis, as in
 //! HdrHistogram's own plots. The latency axis is logarithmic.
 
-use super::{Picture, UNITS, colour, decade_ticks, mark, percent};
+use super::{Picture, VIEWBOX_SIZE, colour, decade_ticks, marker, percent};
 use crate::report::quantity::time;
 use std::fmt::Write as _;
 
@@ -27,7 +27,7 @@ const HEIGHT: usize = 320;
 const NINES_MAX: f64 = 6.0;
 
 pub(in crate::report) fn curves(id: &str, heading: &str, curves: &[Curve<'_>]) -> String {
-    let axes = Axes::around(curves);
+    let axes = Axes::fit(curves);
     let picture = Picture {
         id,
         class: "curves",
@@ -38,7 +38,7 @@ pub(in crate::report) fn curves(id: &str, heading: &str, curves: &[Curve<'_>]) -
     let mut content = axes.grid();
     let _ = writeln!(
         content,
-        "<svg width=\"100%\" height=\"100%\" viewBox=\"0 0 {UNITS} {UNITS}\" preserveAspectRatio=\"none\">"
+        "<svg width=\"100%\" height=\"100%\" viewBox=\"0 0 {VIEWBOX_SIZE} {VIEWBOX_SIZE}\" preserveAspectRatio=\"none\">"
     );
     // Draw the dashed curves first, so that the solid one is on top where they coincide.
     for curve in curves {
@@ -50,7 +50,7 @@ pub(in crate::report) fn curves(id: &str, heading: &str, curves: &[Curve<'_>]) -
     }
     content.push_str("</svg>\n");
     for curve in curves {
-        content.push_str(&axes.marks(curve));
+        content.push_str(&axes.markers(curve));
     }
     picture.svg(&content)
 }
@@ -77,44 +77,44 @@ fn description(curves: &[Curve<'_>]) -> String {
 
 /// The ends of both axes. Latencies are decimal logarithms of nanoseconds.
 struct Axes {
-    nines: f64,
-    lowest: f64,
-    highest: f64,
+    max_nines: f64,
+    log_ns_min: f64,
+    log_ns_max: f64,
 }
 
 impl Axes {
-    fn around(curves: &[Curve<'_>]) -> Axes {
+    fn fit(curves: &[Curve<'_>]) -> Axes {
         let points = || {
             curves
                 .iter()
                 .flat_map(|curve| curve.corrected.iter().chain(&curve.service))
         };
         let nines = points().map(|point| point.0).fold(1.0, f64::max);
-        let latencies = || points().map(|point| logarithm(point.1));
-        let least = latencies().fold(f64::INFINITY, f64::min);
-        let greatest = latencies().fold(0.0, f64::max);
+        let latencies = || points().map(|point| log10_ns(point.1));
+        let min = latencies().fold(f64::INFINITY, f64::min);
+        let max = latencies().fold(0.0, f64::max);
         // Leave a margin around the curves, even if all latencies are equal.
-        let lowest = (least.min(greatest) - 0.1).max(0.0);
+        let log_ns_min = (min.min(max) - 0.1).max(0.0);
         Axes {
-            nines: nines.min(NINES_MAX),
-            lowest,
-            highest: (greatest + 0.1).max(lowest + 0.4),
+            max_nines: nines.min(NINES_MAX),
+            log_ns_min,
+            log_ns_max: (max + 0.1).max(log_ns_min + 0.4),
         }
     }
 
     /// Returns a point's position as fractions of the width and height, from the top left.
-    fn place(&self, (nines, ns): Point) -> (f64, f64) {
-        let up = (logarithm(ns) - self.lowest) / (self.highest - self.lowest);
+    fn position(&self, (nines, ns): Point) -> (f64, f64) {
+        let y_fraction = (log10_ns(ns) - self.log_ns_min) / (self.log_ns_max - self.log_ns_min);
         (
-            (nines / self.nines).clamp(0.0, 1.0),
-            1.0 - up.clamp(0.0, 1.0),
+            (nines / self.max_nines).clamp(0.0, 1.0),
+            1.0 - y_fraction.clamp(0.0, 1.0),
         )
     }
 
     fn grid(&self) -> String {
         let mut text = String::new();
-        for ns in decade_ticks(self.lowest, self.highest) {
-            let y = percent(self.place((0.0, ns)).1);
+        for ns in decade_ticks(self.log_ns_min, self.log_ns_max) {
+            let y = percent(self.position((0.0, ns)).1);
             let _ = writeln!(
                 text,
                 "<line class=\"line grid\" x1=\"0\" x2=\"100%\" y1=\"{y}\" y2=\"{y}\"/>\
@@ -123,7 +123,7 @@ impl Axes {
             );
         }
         for (nines, name) in self.percentile_ticks() {
-            let x = percent(self.place((nines, 1.0)).0);
+            let x = percent(self.position((nines, 1.0)).0);
             let _ = writeln!(
                 text,
                 "<line class=\"line grid\" x1=\"{x}\" x2=\"{x}\" y1=\"0\" y2=\"100%\"/>\
@@ -138,7 +138,7 @@ impl Axes {
 
     fn percentile_ticks(&self) -> impl Iterator<Item = (f64, &'static str)> {
         const NAMES: [&str; 7] = ["0%", "90%", "99%", "99.9%", "99.99%", "99.999%", "99.9999%"];
-        let end = self.nines;
+        let end = self.max_nines;
         (0..)
             .map(f64::from)
             .zip(NAMES)
@@ -146,19 +146,22 @@ impl Axes {
     }
 
     fn line(&self, points: &[Point], class: &str) -> String {
-        let within = points.iter().filter(|point| point.0 <= self.nines);
-        let places = within.map(|point| self.place(*point));
+        let visible = points.iter().filter(|point| point.0 <= self.max_nines);
+        let positions = visible.map(|point| self.position(*point));
         let mut path: Vec<(String, String)> = Vec::new();
-        for (x, y) in places {
-            let place = (format!("{:.1}", x * UNITS), format!("{:.1}", y * UNITS));
+        for (x, y) in positions {
+            let position = (
+                format!("{:.1}", x * VIEWBOX_SIZE),
+                format!("{:.1}", y * VIEWBOX_SIZE),
+            );
             // A horizontal stretch needs only its two ends.
             if let [.., before, last] = &path[..]
-                && before.1 == place.1
-                && last.1 == place.1
+                && before.1 == position.1
+                && last.1 == position.1
             {
                 path.pop();
             }
-            path.push(place);
+            path.push(position);
         }
         if path.is_empty() {
             return String::new();
@@ -168,18 +171,18 @@ impl Axes {
     }
 
     /// Draws the curve's markers at 0 %, 90 %, 99 % and so on.
-    fn marks(&self, curve: &Curve<'_>) -> String {
+    fn markers(&self, curve: &Curve<'_>) -> String {
         let mut text = String::new();
         for (nines, _) in self.percentile_ticks() {
             let nearest = curve.corrected.iter().find(|point| point.0 >= nines - 1e-9);
             if let Some((_, ns)) = nearest {
-                let (x, y) = self.place((nines, *ns));
+                let (x, y) = self.position((nines, *ns));
                 let _ = writeln!(
                     text,
                     "<svg class=\"mark\" x=\"{}\" y=\"{}\">{}</svg>",
                     percent(x),
                     percent(y),
-                    mark(curve.slot)
+                    marker(curve.slot)
                 );
             }
         }
@@ -188,6 +191,6 @@ impl Axes {
 }
 
 /// Returns the decimal logarithm. A latency of 0 is treated as one nanosecond.
-fn logarithm(ns: f64) -> f64 {
+fn log10_ns(ns: f64) -> f64 {
     ns.max(1.0).log10()
 }

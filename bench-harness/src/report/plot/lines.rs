@@ -1,6 +1,6 @@
 //! A line chart with a linear x axis, for timelines and sweeps.
 
-use super::{Picture, UNITS, colour, decade_ticks, mark, percent};
+use super::{Picture, VIEWBOX_SIZE, colour, decade_ticks, marker, percent};
 use std::fmt::Write as _;
 
 const HEIGHT: usize = 240;
@@ -10,7 +10,7 @@ const MARKED_POINTS_MAX: usize = 40;
 /// About the number of x axis labels that fit on a phone.
 const TICKS_MAX: f64 = 5.0;
 
-type Unit = fn(f64) -> String;
+type Formatter = fn(f64) -> String;
 
 #[derive(Debug)]
 pub(in crate::report) struct Line {
@@ -27,8 +27,8 @@ pub(in crate::report) struct Chart<'a> {
     pub id: String,
     pub title: &'a str,
     pub x_name: &'a str,
-    pub x_unit: Unit,
-    pub y_unit: Unit,
+    pub format_x: Formatter,
+    pub format_y: Formatter,
     /// Whether the y axis is logarithmic. Otherwise it is linear, and starts at 0.
     pub is_logarithmic: bool,
     pub lines: Vec<Line>,
@@ -43,14 +43,14 @@ struct Axis {
 }
 
 impl Axis {
-    /// From 0 to a round number above `greatest`, in whole steps of at least `least_step`.
-    fn linear(greatest: f64, least_step: f64) -> Axis {
-        let wanted = (greatest / TICKS_MAX).max(least_step);
-        let power = 10_f64.powf(wanted.log10().floor());
+    /// From 0 to a round number above `max`, in whole steps of at least `min_step`.
+    fn linear(max: f64, min_step: f64) -> Axis {
+        let target_step = (max / TICKS_MAX).max(min_step);
+        let power = 10_f64.powf(target_step.log10().floor());
         let steps = [1.0, 2.0, 5.0].map(|factor| factor * power);
-        let step = steps.into_iter().find(|step| *step >= wanted);
+        let step = steps.into_iter().find(|step| *step >= target_step);
         let step = step.unwrap_or(10.0 * power);
-        let high = (greatest / step).ceil().max(1.0) * step;
+        let high = (max / step).ceil().max(1.0) * step;
         let ticks = (0..=10).map(|number| f64::from(number) * step);
         Axis {
             is_logarithmic: false,
@@ -60,9 +60,9 @@ impl Axis {
         }
     }
 
-    fn logarithmic(least: f64, greatest: f64) -> Axis {
-        let low = least.max(1.0).log10() - 0.1;
-        let high = (greatest.max(1.0).log10() + 0.1).max(low + 0.4);
+    fn logarithmic(min: f64, max: f64) -> Axis {
+        let low = min.max(1.0).log10() - 0.1;
+        let high = (max.max(1.0).log10() + 0.1).max(low + 0.4);
         Axis {
             is_logarithmic: true,
             low,
@@ -72,7 +72,7 @@ impl Axis {
     }
 
     /// The position of a value, from 0 to 1.
-    fn share(&self, value: f64) -> f64 {
+    fn fraction(&self, value: f64) -> f64 {
         let value = if self.is_logarithmic {
             value.max(1.0).log10()
         } else {
@@ -86,31 +86,31 @@ impl Chart<'_> {
     /// Renders the chart. Returns an empty string if there is no point to draw.
     pub(in crate::report) fn svg(&self) -> String {
         let points = || self.lines.iter().flat_map(|line| &line.points);
-        let known = || {
+        let y_values = || {
             points()
                 .filter_map(|point| point.1)
                 .filter(|y| y.is_finite())
         };
-        let Some(greatest) = known().reduce(f64::max) else {
+        let Some(max) = y_values().reduce(f64::max) else {
             return String::new();
         };
         let x = Axis::linear(points().map(|point| point.0).fold(0.0, f64::max), 1.0);
         let y = if self.is_logarithmic {
-            Axis::logarithmic(known().fold(greatest, f64::min), greatest)
+            Axis::logarithmic(y_values().fold(max, f64::min), max)
         } else {
-            Axis::linear(greatest, 1.0)
+            Axis::linear(max, 1.0)
         };
         let mut content = self.grid(&x, &y);
         let _ = writeln!(
             content,
-            "<svg width=\"100%\" height=\"100%\" viewBox=\"0 0 {UNITS} {UNITS}\" preserveAspectRatio=\"none\">"
+            "<svg width=\"100%\" height=\"100%\" viewBox=\"0 0 {VIEWBOX_SIZE} {VIEWBOX_SIZE}\" preserveAspectRatio=\"none\">"
         );
         for line in &self.lines {
             content.push_str(&line.path(&x, &y));
         }
         content.push_str("</svg>\n");
         for line in self.lines.iter().filter(|line| !line.is_dashed) {
-            content.push_str(&line.marks(&x, &y));
+            content.push_str(&line.markers(&x, &y));
         }
         let picture = Picture {
             id: &self.id,
@@ -125,21 +125,21 @@ impl Chart<'_> {
     fn grid(&self, x: &Axis, y: &Axis) -> String {
         let mut text = String::new();
         for &tick in &y.ticks {
-            let at = percent(1.0 - y.share(tick));
+            let position = percent(1.0 - y.fraction(tick));
             let _ = writeln!(
                 text,
-                "<line class=\"line grid\" x1=\"0\" x2=\"100%\" y1=\"{at}\" y2=\"{at}\"/>\
-                 <text class=\"left\" x=\"0\" y=\"{at}\" dx=\"-8\" dy=\"0.35em\">{}</text>",
-                (self.y_unit)(tick)
+                "<line class=\"line grid\" x1=\"0\" x2=\"100%\" y1=\"{position}\" y2=\"{position}\"/>\
+                 <text class=\"left\" x=\"0\" y=\"{position}\" dx=\"-8\" dy=\"0.35em\">{}</text>",
+                (self.format_y)(tick)
             );
         }
         for &tick in &x.ticks {
-            let at = percent(x.share(tick));
+            let position = percent(x.fraction(tick));
             let _ = writeln!(
                 text,
-                "<line class=\"line grid\" x1=\"{at}\" x2=\"{at}\" y1=\"0\" y2=\"100%\"/>\
-                 <text class=\"below\" x=\"{at}\" y=\"100%\" dy=\"1.4em\">{}</text>",
-                (self.x_unit)(tick)
+                "<line class=\"line grid\" x1=\"{position}\" x2=\"{position}\" y1=\"0\" y2=\"100%\"/>\
+                 <text class=\"below\" x=\"{position}\" y=\"100%\" dy=\"1.4em\">{}</text>",
+                (self.format_x)(tick)
             );
         }
         let _ = writeln!(
@@ -163,9 +163,9 @@ impl Line {
         for segment in self.segments() {
             for (index, point) in segment.iter().enumerate() {
                 let command = if index == 0 { 'M' } else { 'L' };
-                let across = x.share(point.0) * UNITS;
-                let down = (1.0 - y.share(point.1.unwrap_or_default())) * UNITS;
-                let _ = write!(path, "{command}{across:.1} {down:.1}");
+                let x_pos = x.fraction(point.0) * VIEWBOX_SIZE;
+                let y_pos = (1.0 - y.fraction(point.1.unwrap_or_default())) * VIEWBOX_SIZE;
+                let _ = write!(path, "{command}{x_pos:.1} {y_pos:.1}");
             }
         }
         if path.is_empty() {
@@ -176,17 +176,19 @@ impl Line {
         format!("<path class=\"line {colour}{dashed}\" d=\"{path}\"/>\n")
     }
 
-    fn marks(&self, x: &Axis, y: &Axis) -> String {
+    fn markers(&self, x: &Axis, y: &Axis) -> String {
         let is_short = self.points.len() <= MARKED_POINTS_MAX;
-        let marked = self.segments().filter(|it| is_short || it.len() == 1);
+        let marked = self
+            .segments()
+            .filter(|segment| is_short || segment.len() == 1);
         let mut text = String::new();
         for point in marked.flatten() {
             let _ = writeln!(
                 text,
                 "<svg class=\"mark\" x=\"{}\" y=\"{}\">{}</svg>",
-                percent(x.share(point.0)),
-                percent(1.0 - y.share(point.1.unwrap_or_default())),
-                mark(self.slot)
+                percent(x.fraction(point.0)),
+                percent(1.0 - y.fraction(point.1.unwrap_or_default())),
+                marker(self.slot)
             );
         }
         text

@@ -12,12 +12,12 @@ pub(super) use bars::{Bar, Bars};
 pub(super) use curves::{Curve, curves};
 pub(super) use lines::{Chart, Line};
 
-use super::html::Text;
+use super::html::Escaped;
 
 /// Number of distinct series colours. Further series reuse them with a different marker.
 const COLOURS: usize = 8;
 /// Size of the SVG `viewBox` in which lines are drawn. It stretches with the page.
-const UNITS: f64 = 1000.0;
+const VIEWBOX_SIZE: f64 = 1000.0;
 /// A logarithmic axis that spans at least this many decades has grid lines only at the powers of
 /// ten.
 const DECADES_WITH_STEPS: f64 = 3.0;
@@ -40,8 +40,8 @@ impl Picture<'_> {
              <title id=\"{id}-title\">{}</title>\n<desc id=\"{id}-desc\">{}</desc>\n{content}</svg>\n",
             self.class,
             self.height,
-            Text(self.title),
-            Text(self.description),
+            Escaped(self.title),
+            Escaped(self.description),
         )
     }
 }
@@ -52,15 +52,15 @@ fn colour(slot: usize) -> String {
 }
 
 /// Formats a fraction of the width or height as a percentage.
-fn percent(share: f64) -> String {
-    format!("{:.2}%", share * 100.0)
+fn percent(fraction: f64) -> String {
+    format!("{:.2}%", fraction * 100.0)
 }
 
 /// The values with a grid line on a logarithmic axis, whose ends are given as decimal logarithms.
 fn decade_ticks(lowest: f64, highest: f64) -> Vec<f64> {
     let steps: &[f64] = match highest - lowest {
-        few if few < 0.9 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],
-        some if some < DECADES_WITH_STEPS => &[1.0, 2.0, 5.0],
+        decades if decades < 0.9 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],
+        decades if decades < DECADES_WITH_STEPS => &[1.0, 2.0, 5.0],
         _ => &[1.0],
     };
     let powers = (0..20).map(|power| 10_f64.powi(power));
@@ -71,7 +71,7 @@ fn decade_ticks(lowest: f64, highest: f64) -> Vec<f64> {
 }
 
 /// Returns a series' marker. Its shape distinguishes series for readers who cannot see the colours.
-fn mark(slot: usize) -> String {
+fn marker(slot: usize) -> String {
     // A circle, a square, a triangle, a diamond and an inverted triangle.
     let shape = match slot % 5 {
         0 => "M-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0z",
@@ -89,7 +89,7 @@ pub(super) fn swatch(slot: usize, is_dashed: bool) -> String {
     let (style, mark) = if is_dashed {
         (" dashed", String::new())
     } else {
-        ("", mark(slot))
+        ("", marker(slot))
     };
     format!(
         "<svg class=\"swatch\" viewBox=\"-14 -7 28 14\" aria-hidden=\"true\">\

@@ -17,8 +17,8 @@ pub(super) struct Ledger {
     messages: Vec<Entry>,
     keys: Vec<Key>,
     is_ordered: bool,
-    handled: AtomicUsize,
-    begun: Instant,
+    finished_count: AtomicUsize,
+    created_at: Instant,
     /// The first error.
     failure: OnceLock<String>,
 }
@@ -27,7 +27,7 @@ pub(super) struct Ledger {
 struct Entry {
     key: usize,
     /// The message's position among those with its key.
-    place: u32,
+    key_position: u32,
     has_arrived: AtomicBool,
     /// Time since the ledger was created, or 0 if not finished yet.
     finished_ns: AtomicU64,
@@ -36,34 +36,34 @@ struct Entry {
 #[derive(Debug)]
 struct Key {
     subject: String,
-    finished: AtomicU32,
+    finished_count: AtomicU32,
 }
 
 impl Ledger {
     /// `keys` has the key of each message.
     pub(super) fn new(keys: &[u32], partitions: u32, is_ordered: bool) -> Ledger {
-        let highest = keys.iter().copied().max().unwrap_or(0);
-        let mut counts = vec![0; highest as usize + 1];
+        let max_key = keys.iter().copied().max().unwrap_or(0);
+        let mut counts = vec![0; max_key as usize + 1];
         let entry = |key: &u32| {
             let key = *key as usize;
             counts[key] += 1;
             Entry {
                 key,
-                place: counts[key] - 1,
+                key_position: counts[key] - 1,
                 has_arrived: AtomicBool::new(false),
                 finished_ns: AtomicU64::new(0),
             }
         };
         let key = |key| Key {
             subject: format!("orders.{}.{key}.placed", key % partitions),
-            finished: AtomicU32::new(0),
+            finished_count: AtomicU32::new(0),
         };
         Ledger {
             messages: keys.iter().map(entry).collect(),
-            keys: (0..=highest).map(key).collect(),
+            keys: (0..=max_key).map(key).collect(),
             is_ordered,
-            handled: AtomicUsize::new(0),
-            begun: Instant::now(),
+            finished_count: AtomicUsize::new(0),
+            created_at: Instant::now(),
             failure: OnceLock::new(),
         }
     }
@@ -72,8 +72,8 @@ impl Ledger {
         self.messages.len()
     }
 
-    pub(super) fn age(&self) -> Duration {
-        self.begun.elapsed()
+    pub(super) fn elapsed(&self) -> Duration {
+        self.created_at.elapsed()
     }
 
     /// The subject and the payload of a message.
@@ -84,21 +84,21 @@ impl Ledger {
     }
 
     /// Records and checks the arrival of a message. Returns its index.
-    pub(super) fn begin(&self, subject: &[u8], payload: &[u8]) -> Result<usize, String> {
+    pub(super) fn start(&self, subject: &[u8], payload: &[u8]) -> Result<usize, String> {
         let index = payload.first_chunk().copied().map(usize::from_le_bytes);
         let index = index.filter(|index| *index < self.len()).filter(|index| {
-            let (own_subject, own_payload) = self.message(*index);
-            own_subject.as_bytes() == subject && own_payload == payload
+            let (expected_subject, expected_payload) = self.message(*index);
+            expected_subject.as_bytes() == subject && expected_payload == payload
         });
         let subject = subject.escape_ascii();
         let index = index.ok_or_else(|| format!("a message on {subject} is damaged"))?;
         let entry = &self.messages[index];
-        let number = entry.place + 1;
+        let number = entry.key_position + 1;
         if entry.has_arrived.swap(true, Relaxed) {
             return Err(format!("message {number} of {subject} was delivered twice"));
         }
-        let finished = self.keys[entry.key].finished.load(Acquire);
-        if self.is_ordered && finished != entry.place {
+        let finished = self.keys[entry.key].finished_count.load(Acquire);
+        if self.is_ordered && finished != entry.key_position {
             Err(format!(
                 "message {number} of {subject} was delivered before message {} was acknowledged",
                 finished + 1
@@ -110,26 +110,26 @@ impl Ledger {
 
     pub(super) fn finish(&self, index: usize) {
         let entry = &self.messages[index];
-        let now_ns = u64::try_from(self.age().as_nanos()).unwrap_or(u64::MAX);
+        let now_ns = u64::try_from(self.elapsed().as_nanos()).unwrap_or(u64::MAX);
         entry.finished_ns.store(now_ns.max(1), Relaxed);
-        self.keys[entry.key].finished.fetch_add(1, Release);
-        self.handled.fetch_add(1, Relaxed);
+        self.keys[entry.key].finished_count.fetch_add(1, Release);
+        self.finished_count.fetch_add(1, Relaxed);
     }
 
     /// How many messages are finished.
-    pub(super) fn handled(&self) -> usize {
-        self.handled.load(Relaxed)
+    pub(super) fn finished_count(&self) -> usize {
+        self.finished_count.load(Relaxed)
     }
 
     /// When a message was finished, measured from the ledger's creation. `None` if it is not
     /// finished.
-    pub(super) fn handled_at(&self, index: usize) -> Option<Duration> {
+    pub(super) fn finished_at(&self, index: usize) -> Option<Duration> {
         let ns = self.messages[index].finished_ns.load(Relaxed);
         (ns > 0).then(|| Duration::from_nanos(ns))
     }
 
-    pub(super) fn fail(&self, why: String) {
-        self.failure.get_or_init(|| why);
+    pub(super) fn fail(&self, reason: String) {
+        self.failure.get_or_init(|| reason);
     }
 
     pub(super) fn verdict(&self) -> Result<(), String> {
@@ -143,7 +143,7 @@ mod tests {
 
     fn begin(ledger: &Ledger, index: usize) -> Result<usize, String> {
         let (subject, payload) = ledger.message(index);
-        ledger.begin(subject.as_bytes(), &payload)
+        ledger.start(subject.as_bytes(), &payload)
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
         let (subject, mut payload) = ledger.message(0);
         payload[100] ^= 1;
         for wrong in [&payload[..], b"x"] {
-            let error = ledger.begin(subject.as_bytes(), wrong).unwrap_err();
+            let error = ledger.start(subject.as_bytes(), wrong).unwrap_err();
             assert!(error.contains("damaged"), "{error}");
         }
     }

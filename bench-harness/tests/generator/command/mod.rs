@@ -99,7 +99,7 @@ pub(crate) fn result<T: serde::de::DeserializeOwned>(line: &str) -> (T, String) 
     (serde_json::from_value(ran.json()).unwrap(), ran.err)
 }
 
-pub(crate) fn refusal(line: &str) -> String {
+pub(crate) fn rejection(line: &str) -> String {
     let ran = ran_line(line);
     assert_eq!(ran.code, Some(2), "{ran:?}");
     ran.err

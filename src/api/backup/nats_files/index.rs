@@ -5,18 +5,18 @@
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
 use std::collections::BTreeMap;
-use trunkline_base::codec::Take;
+use trunkline_base::codec::Decode;
 use trunkline_log::Sequence;
 
 #[derive(Debug)]
 pub struct Index {
-    pub last: Sequence,
+    pub last_sequence: Sequence,
     pub last_time: u64,
     /// The non-empty blocks, keyed by block number.
     pub blocks: BTreeMap<u32, IndexedBlock>,
     last_block: u32,
     /// The trailing checksum of `last_block`.
-    last_bytes: [u8; CHECKSUM_BYTES],
+    last_checksum: [u8; CHECKSUM_BYTES],
 }
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Index {
     /// ignores the index in these cases too.
     pub fn read(file: &[u8], stream: &str, decrypt: Option<&Decrypt<'_>>) -> Option<Index> {
         let (content, expected) = file.split_last_chunk()?;
-        if Checksum::named(stream).of(&[content]) != *expected {
+        if Checksum::from_name(stream).compute(&[content]) != *expected {
             return None;
         }
         match decrypt {
@@ -54,61 +54,63 @@ impl Index {
         let [MAGIC, version @ 1..=4] = take_array(rest)? else {
             return None;
         };
-        let [mut messages, _bytes, _first] = rest.numbers()?;
+        let [mut messages, _bytes, _first] = rest.take_varints()?;
         let first_time = take_signed(rest)?;
-        let last = take_sequence(rest)?;
+        let last_sequence = take_sequence(rest)?;
         let last_time = unsigned_time(take_signed(rest)?);
         // Skip the per-subject entries: the subject, its message count, and its first and last
         // block.
-        for _ in 0..rest.number()? {
-            if !rest.string()?.is_empty() {
-                let [total, _first_block] = rest.numbers()?;
+        for _ in 0..rest.take_varint()? {
+            if !rest.take_string()?.is_empty() {
+                let [total, _first_block] = rest.take_varints()?;
                 // Before version 4, a subject with only one message has no last block.
                 if total > 1 || version >= 4 {
-                    rest.number()?;
+                    rest.take_varint()?;
                 }
             }
         }
         let mut blocks = BTreeMap::new();
-        for _ in 0..rest.number()? {
-            let number = u32::try_from(rest.number()?).ok()?;
+        for _ in 0..rest.take_varint()? {
+            let number = u32::try_from(rest.take_varint()?).ok()?;
             let block = IndexedBlock::parse(rest, version, first_time)?;
             messages = messages.checked_sub(block.messages)?;
-            if block.messages > 0 && (block.last > last || blocks.insert(number, block).is_some()) {
+            if block.messages > 0
+                && (block.last > last_sequence || blocks.insert(number, block).is_some())
+            {
                 return None;
             }
         }
         let index = Index {
-            last,
+            last_sequence,
             last_time,
             blocks,
-            last_block: u32::try_from(rest.number()?).ok()?,
-            last_bytes: take_array(rest)?,
+            last_block: u32::try_from(rest.take_varint()?).ok()?,
+            last_checksum: take_array(rest)?,
         };
         (messages == 0).then_some(index)
     }
 
     /// Whether nothing was written after the index. The arguments describe the highest-numbered
     /// block.
-    pub fn is_current(&self, number: u32, plain: &[u8]) -> bool {
-        let last_bytes = plain.last_chunk().copied().unwrap_or_default();
-        (number, last_bytes) == (self.last_block, self.last_bytes)
+    pub fn is_current(&self, block_number: u32, block_bytes: &[u8]) -> bool {
+        let last_checksum = block_bytes.last_chunk().copied().unwrap_or_default();
+        (block_number, last_checksum) == (self.last_block, self.last_checksum)
     }
 }
 
 impl IndexedBlock {
     /// Parses a block's entry, whose timestamps are relative to `base_time`.
     fn parse(rest: &mut &[u8], version: u8, base_time: i64) -> Option<IndexedBlock> {
-        let _bytes = rest.number()?;
-        let first = rest.number()?;
+        let _bytes = rest.take_varint()?;
+        let first = rest.take_varint()?;
         let _first_time = take_signed(rest)?;
         let last = take_sequence(rest)?;
         let last_time = take_signed(rest)?;
-        let deleted = rest.number()?;
+        let deleted = rest.take_varint()?;
         // Skip the count of TTLs (from version 2 on) and the count of schedules (from version 3
         // on).
         for _ in 1..version.min(3) {
-            rest.number()?;
+            rest.take_varint()?;
         }
         let sequences = (last + 1).saturating_sub(first.max(1));
         Some(IndexedBlock {
@@ -118,12 +120,12 @@ impl IndexedBlock {
             messages: sequences.saturating_sub(deleted),
             deleted: match deleted {
                 0 => BTreeMap::new(),
-                _ => take_set(rest)?,
+                _ => take_sequence_set(rest)?,
             },
         })
     }
 
-    pub fn is_alive(&self, sequence: Sequence) -> bool {
+    pub fn is_live(&self, sequence: Sequence) -> bool {
         let is_deleted = || {
             let (base, bits) = self.deleted.range(..=sequence).next_back()?;
             let bit = usize::try_from(sequence - base).ok()?;
@@ -134,12 +136,12 @@ impl IndexedBlock {
 }
 
 fn take_sequence(rest: &mut &[u8]) -> Option<Sequence> {
-    rest.number().filter(|sequence| *sequence < 1 << 62)
+    rest.take_varint().filter(|sequence| *sequence < 1 << 62)
 }
 
 /// Parses a sequence set, a tree in which each node has a base, a bitmap and a height.
-fn take_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
-    let bytes = match take_array(rest)? {
+fn take_sequence_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
+    let bitmap_bytes = match take_array(rest)? {
         [SET_MAGIC, 1] => 512,
         [SET_MAGIC, 2] => 256,
         _ => return None,
@@ -149,7 +151,7 @@ fn take_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
     let mut set = BTreeMap::new();
     for _ in 0..u32::from_le_bytes(nodes) {
         let base = u64::from_le_bytes(take_array(rest)?);
-        set.insert(base, rest.split_off(..bytes)?.into());
+        set.insert(base, rest.split_off(..bitmap_bytes)?.into());
         // Skip the node's height.
         take_array::<2>(rest)?;
     }

@@ -7,7 +7,7 @@
 use super::Checksum;
 use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
 use crate::config_readers::ReadConfig;
-use crate::consumer_config::{self as consumer, ConsumerConfig, Surroundings};
+use crate::consumer_config::{self as consumer, ConfigContext, ConsumerConfig};
 use crate::errors::ApiError;
 use crate::json::{self, Time, UnknownFields};
 use crate::portable::{PortableConsumer, PortableStream};
@@ -26,8 +26,8 @@ struct Meta<'a, T> {
 }
 
 /// Returns the contents of `meta.sum`. `owner` is `STREAM` or `STREAM/CONSUMER`.
-pub fn sum(owner: &str, file: &[u8]) -> String {
-    HEXLOWER.encode(&Checksum::named(owner).of(&[file]))
+pub fn checksum_hex(owner: &str, file: &[u8]) -> String {
+    HEXLOWER.encode(&Checksum::from_name(owner).compute(&[file]))
 }
 
 /// Parses the configuration of the stream in directory `name`, and adapts it to a single server.
@@ -37,10 +37,10 @@ pub fn sum(owner: &str, file: &[u8]) -> String {
 /// Returns the reason if this server cannot host the stream.
 pub fn read_stream(
     name: &str,
-    plain: &[u8],
+    file: &[u8],
     notes: &mut Vec<String>,
 ) -> Result<PortableStream, String> {
-    let (mut config, created): (StreamConfig, _) = read(plain)?;
+    let (mut config, created): (StreamConfig, _) = read(file)?;
     if config.name != name || config.storage != Storage::File {
         return Err("its configuration belongs to another stream".to_owned());
     }
@@ -55,7 +55,7 @@ pub fn read_stream(
         config.placement = None;
     }
     let config = config::check(config, &AccountLimits::default(), &ServerLimits::default());
-    Ok(PortableStream::new(config.map_err(refusal)?, created))
+    Ok(PortableStream::new(config.map_err(error_text)?, created))
 }
 
 /// Parses the configuration of the consumer in directory `name`.
@@ -64,14 +64,14 @@ pub fn read_stream(
 /// Returns the reason if this server cannot host the consumer.
 pub fn read_consumer(
     name: &str,
-    plain: &[u8],
+    file: &[u8],
     stream: &StreamConfig,
 ) -> Result<PortableConsumer, String> {
-    let (mut config, created): (ConsumerConfig, _) = read(plain)?;
-    let is_other = [&config.name, &config.durable]
+    let (mut config, created): (ConsumerConfig, _) = read(file)?;
+    let is_mismatch = [&config.name, &config.durable]
         .iter()
-        .any(|own| !own.is_empty() && *own != name);
-    if !config::is_asset_name(name) || is_other {
+        .any(|field| !field.is_empty() && *field != name);
+    if !config::is_asset_name(name) || is_mismatch {
         return Err("its configuration belongs to another consumer".to_owned());
     }
     name.clone_into(&mut config.name);
@@ -88,15 +88,15 @@ pub fn new_consumer(
     created: Time,
     stream: &StreamConfig,
 ) -> Result<PortableConsumer, String> {
-    let around = Surroundings {
+    let context = ConfigContext {
         stream,
         account: &AccountLimits::default(),
         max_ack_pending: 0,
         max_request_batch: 0,
     };
     // `false`: not pedantic.
-    consumer::fill_in(&mut config, &around, false).map_err(refusal)?;
-    consumer::check(&config, &around).map_err(refusal)?;
+    consumer::fill_defaults(&mut config, &context, false).map_err(error_text)?;
+    consumer::check(&config, &context).map_err(error_text)?;
     Ok(PortableConsumer {
         config,
         created,
@@ -124,17 +124,18 @@ pub fn write_consumer(name: &str, consumer: &PortableConsumer) -> Vec<u8> {
 ///
 /// # Errors
 /// Returns a description of the parse error.
-pub fn read<T: ReadConfig>(plain: &[u8]) -> Result<(T, Time), String> {
-    let unreadable = |why: String| format!("its configuration cannot be read: {why}");
-    let fields = serde_json::from_slice::<Map<String, Value>>(plain);
-    let mut fields = fields.map_err(|error| unreadable(error.to_string()))?;
+pub fn read<T: ReadConfig>(file: &[u8]) -> Result<(T, Time), String> {
+    let parse_error = |reason: String| format!("its configuration cannot be read: {reason}");
+    let fields = serde_json::from_slice::<Map<String, Value>>(file);
+    let mut fields = fields.map_err(|error| parse_error(error.to_string()))?;
     fields.remove("Name");
     let created = fields.remove("Created").unwrap_or_default();
-    let created = serde_json::from_value(created).map_err(|error| unreadable(error.to_string()))?;
-    let config = T::read(&json::write(&fields), UnknownFields::Refuse).map_err(unreadable)?;
+    let created =
+        serde_json::from_value(created).map_err(|error| parse_error(error.to_string()))?;
+    let config = T::read(&json::write(&fields), UnknownFields::Reject).map_err(parse_error)?;
     Ok((config, created))
 }
 
-fn refusal(error: ApiError) -> String {
+fn error_text(error: ApiError) -> String {
     error.description.into_owned()
 }

@@ -19,7 +19,7 @@ pub mod progress;
 
 use highway::{HighwayHash, HighwayHasher, Key};
 use sha2::{Digest, Sha256};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// The checksum of these files: HighwayHash-64, keyed with the SHA-256 of a name.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct Checksum(HighwayHasher);
 const CHECKSUM_BYTES: usize = 8;
 
 impl Checksum {
-    pub fn named(name: &str) -> Checksum {
+    pub fn from_name(name: &str) -> Checksum {
         let digest = Sha256::digest(name);
         let (words, _) = digest.as_chunks();
         let key = std::array::from_fn(|at| u64::from_le_bytes(words[at]));
@@ -36,7 +36,7 @@ impl Checksum {
     }
 
     /// Returns the checksum of the concatenation of `parts`.
-    pub fn of(&self, parts: &[&[u8]]) -> [u8; CHECKSUM_BYTES] {
+    pub fn compute(&self, parts: &[&[u8]]) -> [u8; CHECKSUM_BYTES] {
         let mut hasher = self.0.clone();
         parts.iter().for_each(|part| hasher.append(part));
         hasher.finalize64().to_le_bytes()
@@ -50,12 +50,12 @@ pub fn take_array<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
 
 /// Consumes a zigzag-encoded varint.
 fn take_signed(rest: &mut &[u8]) -> Option<i64> {
-    let number = rest.number()?;
+    let number = rest.take_varint()?;
     Some(((number >> 1) ^ (number & 1).wrapping_neg()).cast_signed())
 }
 
 fn put_signed(out: &mut Vec<u8>, number: i64) {
-    out.number(((number << 1) ^ (number >> 63)).cast_unsigned());
+    out.put_varint(((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
 /// Converts a timestamp to our store's unsigned format, clamping times before 1970 to zero.

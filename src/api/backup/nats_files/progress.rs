@@ -12,23 +12,23 @@
 
 use super::{put_signed, take_signed, unsigned_time};
 use crate::progress::{PortablePending, PortableProgress, SequencePair};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
-const START: &[u8] = &[22, 2];
+const MAGIC: &[u8] = &[22, 2];
 
 /// Returns `None` if the file is corrupt or has an unknown version.
-pub fn read(plain: &[u8]) -> Option<PortableProgress> {
+pub fn read(file: &[u8]) -> Option<PortableProgress> {
     let mut progress = PortableProgress::default();
-    if plain.is_empty() {
+    if file.is_empty() {
         return Some(progress);
     }
-    let rest = &mut plain.strip_prefix(START)?;
-    let floor = take_progress(rest)?;
-    (progress.floor, progress.delivered) = (floor, take_progress(rest)?);
-    let count = rest.number()?;
+    let rest = &mut file.strip_prefix(MAGIC)?;
+    let floor = take_sequence_pair(rest)?;
+    (progress.floor, progress.delivered) = (floor, take_sequence_pair(rest)?);
+    let count = rest.take_varint()?;
     let base_time = if count > 0 { take_signed(rest)? } else { 0 };
     for _ in 0..count {
-        let [sequence, consumer_sequence] = rest.numbers()?;
+        let [sequence, consumer_sequence] = rest.take_varints()?;
         let pending = PortablePending {
             consumer_sequence: floor.consumer_sequence.wrapping_add(consumer_sequence),
             deliveries: 1,
@@ -37,21 +37,21 @@ pub fn read(plain: &[u8]) -> Option<PortableProgress> {
         let sequence = floor.stream_sequence.wrapping_add(sequence);
         progress.pending.insert(sequence, pending);
     }
-    for _ in 0..rest.number()? {
-        let [sequence, again] = rest.numbers()?;
+    for _ in 0..rest.take_varint()? {
+        let [sequence, redeliveries] = rest.take_varints()?;
         let sequence = floor.stream_sequence.wrapping_add(sequence);
-        let again = u32::try_from(again).unwrap_or(u32::MAX);
+        let redeliveries = u32::try_from(redeliveries).unwrap_or(u32::MAX);
         match progress.pending.get_mut(&sequence) {
             // Leave headroom for the next redelivery to increment the count.
-            Some(pending) => pending.deliveries = again.min(u32::MAX - 2) + 1,
+            Some(pending) => pending.deliveries = redeliveries.min(u32::MAX - 2) + 1,
             None => drop(progress.given_up.insert(sequence)),
         }
     }
     rest.is_empty().then_some(progress)
 }
 
-fn take_progress(rest: &mut &[u8]) -> Option<SequencePair> {
-    let [consumer_sequence, stream_sequence] = rest.numbers()?;
+fn take_sequence_pair(rest: &mut &[u8]) -> Option<SequencePair> {
+    let [consumer_sequence, stream_sequence] = rest.take_varints()?;
     (consumer_sequence.max(stream_sequence) < 1 << 63).then_some(SequencePair {
         consumer_sequence,
         stream_sequence,
@@ -60,32 +60,38 @@ fn take_progress(rest: &mut &[u8]) -> Option<SequencePair> {
 
 /// Serializes `progress`. `max_deliver` comes from the consumer's configuration.
 pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
-    let mut out = START.to_vec();
+    let mut out = MAGIC.to_vec();
     let floor = progress.floor;
-    for point in [floor, progress.delivered] {
-        out.numbers(&[point.consumer_sequence, point.stream_sequence]);
+    for pair in [floor, progress.delivered] {
+        out.put_varints(&[pair.consumer_sequence, pair.stream_sequence]);
     }
-    out.number(progress.pending.len() as u64);
-    let times = progress.pending.values().map(|one| one.since_seconds);
+    out.put_varint(progress.pending.len() as u64);
+    let times = progress.pending.values().map(|entry| entry.since_seconds);
     if let Some(base_time) = times.max() {
         put_signed(&mut out, base_time.cast_signed());
         for (sequence, pending) in &progress.pending {
-            out.number(sequence.wrapping_sub(floor.stream_sequence));
-            out.number((pending.consumer_sequence).wrapping_sub(floor.consumer_sequence));
+            out.put_varint(sequence.wrapping_sub(floor.stream_sequence));
+            out.put_varint((pending.consumer_sequence).wrapping_sub(floor.consumer_sequence));
             put_signed(&mut out, (base_time - pending.since_seconds).cast_signed());
         }
     }
-    let again = progress
+    let redelivered = progress
         .pending
         .iter()
-        .filter(|(_, one)| one.deliveries > 1);
-    let again = again.map(|(sequence, one)| (*sequence, u64::from(one.deliveries - 1)));
+        .filter(|(_, entry)| entry.deliveries > 1);
+    let redelivered =
+        redelivered.map(|(sequence, entry)| (*sequence, u64::from(entry.deliveries - 1)));
     // The count is at least 1, because nats-server ignores a count of 0.
-    let most = (max_deliver.max(2) - 1).cast_unsigned();
-    let again = again.chain(progress.given_up.iter().map(|sequence| (*sequence, most)));
-    out.number(again.clone().count() as u64);
-    for (sequence, count) in again {
-        out.numbers(&[sequence.wrapping_sub(floor.stream_sequence), count]);
+    let max_redeliveries = (max_deliver.max(2) - 1).cast_unsigned();
+    let redelivered = redelivered.chain(
+        progress
+            .given_up
+            .iter()
+            .map(|sequence| (*sequence, max_redeliveries)),
+    );
+    out.put_varint(redelivered.clone().count() as u64);
+    for (sequence, count) in redelivered {
+        out.put_varints(&[sequence.wrapping_sub(floor.stream_sequence), count]);
     }
     out
 }

@@ -8,7 +8,7 @@ use crate::consumer_config::ConsumerConfig;
 use crate::json::Nanos;
 use crate::progress::{ConsumerState, PortableProgress};
 use proptest::prelude::*;
-use trunkline_base::codec::Put;
+use trunkline_base::codec::Encode;
 use trunkline_base::subject::Subject;
 use trunkline_log::NewMessage;
 use trunkline_protocols::wire::s2::S2;
@@ -93,7 +93,7 @@ fn what_nats_server_cannot_store_is_refused() {
         ..message("a")
     };
     assert!(block::write_message(&mut out, &checksum, 1, &large).is_err());
-    assert!(block::write_gone(&mut out, &checksum, 1 << 62, 0).is_err());
+    assert!(block::write_erased(&mut out, &checksum, 1 << 62, 0).is_err());
     assert!(out.is_empty());
 }
 
@@ -103,10 +103,10 @@ fn a_compressed_block_is_read_whatever_length_it_says() {
     let (body, end) = plain.split_at(plain.len() - 8);
     for said in [plain.len() as u64, u64::MAX, 20] {
         let mut packed = b"cmp\x01".to_vec();
-        packed.number(said);
-        S2::new(true).wrap([body].into_iter(), &mut packed);
+        packed.put_varint(said);
+        S2::new(true).encode([body].into_iter(), &mut packed);
         packed.extend_from_slice(end);
-        assert_eq!(block::unpack(packed).as_ref(), Ok(&plain));
+        assert_eq!(block::decompress(packed).as_ref(), Ok(&plain));
     }
 }
 
@@ -118,16 +118,16 @@ proptest! {
         again in prop::collection::vec([0..50_u64, 0..u64::MAX], 0..9),
     ) {
         let mut file = vec![22, 2];
-        file.numbers(&marks);
-        file.numbers(&[pending.len() as u64, 8000]);
-        file.numbers(pending.as_flattened());
-        file.number(again.len() as u64);
-        file.numbers(again.as_flattened());
+        file.put_varints(&marks);
+        file.put_varints(&[pending.len() as u64, 8000]);
+        file.put_varints(pending.as_flattened());
+        file.put_varint(again.len() as u64);
+        file.put_varints(again.as_flattened());
         let config = ConsumerConfig { ack_wait: Nanos::from_millis(1500), ..Default::default() };
         let mut read = progress::read(&file).expect("a state");
-        read.fit(&config, 40);
+        read.clamp_to_stream(&config, 40);
         let state = ConsumerState::read(&read.to_state(&config, 4000)).expect("our own");
-        let back = progress::write(&PortableProgress::of(&state, &config), 3);
+        let back = progress::write(&PortableProgress::from_state(&state, &config), 3);
         prop_assert_eq!(progress::read(&back), Some(read));
         prop_assert!((1..file.len()).all(|cut| progress::read(&file[..cut]).is_none()));
     }
@@ -137,9 +137,9 @@ proptest! {
         let behind = |start: &[u8]| [start, &bytes].concat();
         outcome(&bytes);
         Records::new(&bytes, block::checksum("S", 1)).intact().for_each(drop);
-        let _ = block::unpack(behind(b"cmp\x01\x7f\xff\x06\0\0S2sTwO"));
+        let _ = block::decompress(behind(b"cmp\x01\x7f\xff\x06\0\0S2sTwO"));
         let index = behind(&[11, version]);
-        Index::read(&[&index, &Checksum::named("S").of(&[&index])[..]].concat(), "S", None);
+        Index::read(&[&index, &Checksum::from_name("S").compute(&[&index])[..]].concat(), "S", None);
         progress::read(&behind(&[22, 2]));
         prop_assert!(meta::read_stream("S", &bytes, &mut Vec::new()).is_err());
     }

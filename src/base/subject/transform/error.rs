@@ -7,7 +7,7 @@ use std::fmt;
 pub struct TransformError {
     pub reason: Reason,
     /// Empty if the error concerns the whole destination.
-    pub place: String,
+    pub token: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,10 +27,10 @@ pub enum Reason {
 }
 
 impl TransformError {
-    pub(in crate::subject) fn new(reason: Reason, place: impl Into<String>) -> TransformError {
+    pub(in crate::subject) fn new(reason: Reason, token: impl Into<String>) -> TransformError {
         TransformError {
             reason,
-            place: place.into(),
+            token: token.into(),
         }
     }
 
@@ -55,8 +55,8 @@ impl fmt::Display for TransformError {
             }
         };
         write!(f, "invalid mapping destination: {reason}")?;
-        if !self.place.is_empty() {
-            write!(f, " in {}", self.place)?;
+        if !self.token.is_empty() {
+            write!(f, " in {}", self.token)?;
         }
         Ok(())
     }

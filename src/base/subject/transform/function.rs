@@ -23,9 +23,9 @@ pub(super) enum Function {
         wildcard: i64,
         delimiter: String,
     },
-    Cut {
+    SplitAt {
         wildcard: i64,
-        at: i32,
+        offset: i32,
         from: End,
     },
     Slice {
@@ -59,7 +59,7 @@ pub(super) fn parse(token: &str) -> Result<Option<Function>, TransformError> {
     }
     for (words, kind) in NAMES {
         if let Some(arguments) = arguments(token, words) {
-            let function = kind.function(&arguments);
+            let function = kind.parse_arguments(&arguments);
             return function
                 .map(Some)
                 .map_err(|reason| TransformError::new(reason, token));
@@ -75,11 +75,11 @@ pub(super) fn is_call(token: &str) -> bool {
 }
 
 /// Whether a token of an import's subject stands for a wildcard.
-pub(super) fn stands_for_wildcard(token: &str) -> bool {
-    let dollar = token
+pub(super) fn is_wildcard_reference(token: &str) -> bool {
+    let is_dollar_form = token
         .strip_prefix('$')
         .is_some_and(|number| number.starts_with(|digit| matches!(digit, '1'..='9')));
-    dollar
+    is_dollar_form
         || arguments(token, &["wildcard"])
             .is_some_and(|found| found.len() == 1 && !found[0].is_empty())
 }
@@ -88,8 +88,11 @@ pub(super) fn stands_for_wildcard(token: &str) -> bool {
 const NAMES: [(&[&str], FunctionName); 10] = [
     (&["wildcard"], FunctionName::Wildcard),
     (&["partition"], FunctionName::Partition),
-    (&["split", "from", "left"], FunctionName::Cut(End::Left)),
-    (&["split", "from", "right"], FunctionName::Cut(End::Right)),
+    (&["split", "from", "left"], FunctionName::SplitAt(End::Left)),
+    (
+        &["split", "from", "right"],
+        FunctionName::SplitAt(End::Right),
+    ),
     (&["slice", "from", "left"], FunctionName::Slice(End::Left)),
     (&["slice", "from", "right"], FunctionName::Slice(End::Right)),
     (&["right"], FunctionName::Keep(End::Right)),
@@ -103,14 +106,14 @@ enum FunctionName {
     Wildcard,
     Partition,
     Split,
-    Cut(End),
+    SplitAt(End),
     Slice(End),
     Keep(End),
     Random,
 }
 
 impl FunctionName {
-    fn function(self, arguments: &[&str]) -> Result<Function, Reason> {
+    fn parse_arguments(self, arguments: &[&str]) -> Result<Function, Reason> {
         match self {
             FunctionName::Wildcard => match arguments {
                 [""] => Err(Reason::NotEnoughArguments),
@@ -127,7 +130,7 @@ impl FunctionName {
                 })
             }
             FunctionName::Split => {
-                let [wildcard, delimiter] = pair(arguments)?;
+                let [wildcard, delimiter] = exactly_two(arguments)?;
                 let wildcard = number(wildcard)?;
                 if delimiter.contains(' ') {
                     return Err(Reason::InvalidArgument);
@@ -137,9 +140,13 @@ impl FunctionName {
                     delimiter: delimiter.to_owned(),
                 })
             }
-            FunctionName::Cut(from) => {
-                let (wildcard, at) = wildcard_and_length(arguments)?;
-                Ok(Function::Cut { wildcard, at, from })
+            FunctionName::SplitAt(from) => {
+                let (wildcard, offset) = wildcard_and_length(arguments)?;
+                Ok(Function::SplitAt {
+                    wildcard,
+                    offset,
+                    from,
+                })
             }
             FunctionName::Slice(from) => {
                 let (wildcard, size) = wildcard_and_length(arguments)?;
@@ -167,7 +174,7 @@ impl FunctionName {
     }
 }
 
-fn pair<'a>(arguments: &[&'a str]) -> Result<[&'a str; 2], Reason> {
+fn exactly_two<'a>(arguments: &[&'a str]) -> Result<[&'a str; 2], Reason> {
     match *arguments {
         [first, second] => Ok([first, second]),
         [] | [_] => Err(Reason::NotEnoughArguments),
@@ -176,7 +183,7 @@ fn pair<'a>(arguments: &[&'a str]) -> Result<[&'a str; 2], Reason> {
 }
 
 fn wildcard_and_length(arguments: &[&str]) -> Result<(i64, i32), Reason> {
-    let [wildcard, length] = pair(arguments)?;
+    let [wildcard, length] = exactly_two(arguments)?;
     let wildcard = number(wildcard)?;
     let length = number(length)?;
     let length = i32::try_from(length).map_err(|_| Reason::InvalidArgument)?;
@@ -204,17 +211,19 @@ fn count(argument: &str) -> Result<i32, Reason> {
 fn arguments<'a>(token: &'a str, words: &[&str]) -> Option<Vec<&'a str>> {
     let mut calls = token
         .char_indices()
-        .filter_map(|(at, _)| token[at..].strip_prefix("{{"));
+        .filter_map(|(offset, _)| token[offset..].strip_prefix("{{"));
     calls.find_map(|call| {
-        let behind = without_name(call.trim_start_matches(SPACE), words)?;
-        let inside = behind.trim_start_matches(SPACE).strip_prefix('(')?;
+        let after_name = strip_name(call.trim_start_matches(SPACE), words)?;
+        let after_paren = after_name.trim_start_matches(SPACE).strip_prefix('(')?;
         // The arguments must be on one line, but the whitespace before the closing braces may
         // contain newlines.
-        let line = inside.split('\n').next().unwrap_or_default();
-        let (end, _) = line
-            .rmatch_indices(')')
-            .find(|(at, _)| inside[at + 1..].trim_start_matches(SPACE).starts_with("}}"))?;
-        let list = inside[..end].split(',').enumerate();
+        let line = after_paren.split('\n').next().unwrap_or_default();
+        let (end, _) = line.rmatch_indices(')').find(|(offset, _)| {
+            after_paren[offset + 1..]
+                .trim_start_matches(SPACE)
+                .starts_with("}}")
+        })?;
+        let list = after_paren[..end].split(',').enumerate();
         Some(
             list.map(|(index, argument)| match index {
                 0 => argument,
@@ -225,12 +234,12 @@ fn arguments<'a>(token: &'a str, words: &[&str]) -> Option<Vec<&'a str>> {
     })
 }
 
-fn without_name<'a>(text: &'a str, words: &[&str]) -> Option<&'a str> {
+fn strip_name<'a>(text: &'a str, words: &[&str]) -> Option<&'a str> {
     words.iter().try_fold(text, |rest, word| {
-        let (first, others) = word.split_at(1);
+        let (first, tail) = word.split_at(1);
         let initial = rest.get(..1)?;
         initial
             .eq_ignore_ascii_case(first)
-            .then(|| rest[1..].strip_prefix(others))?
+            .then(|| rest[1..].strip_prefix(tail))?
     })
 }

@@ -22,7 +22,7 @@ mod tests;
 use super::{is_short_enough, tokens};
 use crate::budget::price;
 use function::Function;
-use source::{Piece, Shape};
+use source::{ParsedPattern, PatternToken};
 use step::Step;
 
 pub use error::{Reason, TransformError};
@@ -42,60 +42,64 @@ impl Transform {
     /// Compiles the transform from the pattern `source` to `destination`. An empty source matches
     /// every subject.
     pub fn compile(source: &str, destination: &str) -> Result<Transform, TransformError> {
-        Transform::compiled(source, destination, false)
+        Transform::compile_with(source, destination, false)
     }
 
     /// Compiles a transform for an import. Only the `wildcard` function is allowed, and every
     /// source wildcard must be used.
     pub fn compile_strict(source: &str, destination: &str) -> Result<Transform, TransformError> {
-        Transform::compiled(source, destination, true)
+        Transform::compile_with(source, destination, true)
     }
 
     /// Compiles a transform for a subject mapping, with specific errors for whitespace and
     /// malformed destinations.
     pub fn compile_mapping(source: &str, destination: &str) -> Result<Transform, TransformError> {
-        let mut closed = false;
+        let mut saw_full_wildcard = false;
         for token in destination.split('.') {
-            if token.is_empty() || closed {
+            if token.is_empty() || saw_full_wildcard {
                 return Err(TransformError::new(Reason::InvalidTransform, token));
             }
             if function::is_call(token) {
                 let parsed = function::parse(token);
-                parsed.map_or_else(unknown_function, |_| Ok(()))?;
+                parsed.map_or_else(only_unknown_function, |_| Ok(()))?;
             } else if token.contains(SPACE) {
                 return Err(TransformError::new(Reason::InvalidTransform, ""));
             }
-            closed = token == ">";
+            saw_full_wildcard = token == ">";
         }
         Transform::compile(source, destination)
     }
 
-    fn compiled(
+    fn compile_with(
         source: &str,
         destination: &str,
         strict: bool,
     ) -> Result<Transform, TransformError> {
         let source = if source.is_empty() { ">" } else { source };
-        let from = Shape::of(source).ok_or_else(TransformError::invalid_subject)?;
-        let to = Shape::of(destination).ok_or_else(TransformError::invalid_subject)?;
-        if !to.wildcards.is_empty() || from.open != to.open {
+        let parsed_source =
+            ParsedPattern::parse(source).ok_or_else(TransformError::invalid_subject)?;
+        let parsed_destination =
+            ParsedPattern::parse(destination).ok_or_else(TransformError::invalid_subject)?;
+        if !parsed_destination.wildcards.is_empty()
+            || parsed_source.is_open_ended != parsed_destination.is_open_ended
+        {
             return Err(TransformError::invalid_subject());
         }
         let compiler = Compiler {
-            wildcards: &from.wildcards,
-            fixed: from.wildcards.is_empty() && !from.open,
+            wildcards: &parsed_source.wildcards,
+            is_literal_source: parsed_source.wildcards.is_empty() && !parsed_source.is_open_ended,
             strict,
         };
-        let mut steps = Vec::with_capacity(to.tokens.len());
-        let mut used = 0;
-        for token in &to.tokens {
-            steps.push(compiler.step(token, &mut used)?);
+        let mut steps = Vec::with_capacity(parsed_destination.tokens.len());
+        let mut wildcard_uses = 0;
+        for token in &parsed_destination.tokens {
+            steps.push(compiler.compile_token(token, &mut wildcard_uses)?);
         }
-        let transform = Transform::new(Source::from(&from), steps.into());
+        let transform = Transform::new(Source::from(&parsed_source), steps.into());
         if transform.reads > READS_MAX {
             return Err(TransformError::new(Reason::TooManyArguments, ""));
         }
-        if strict && used < from.wildcards.len() {
+        if strict && wildcard_uses < parsed_source.wildcards.len() {
             return Err(TransformError::new(Reason::UnusedWildcards, destination));
         }
         Ok(transform)
@@ -112,20 +116,20 @@ impl Transform {
     /// Rewrites `subject`; `None` if the source does not match. `random` picks a number below its
     /// argument.
     pub fn apply(&self, subject: &[u8], random: &mut impl FnMut(u32) -> u32) -> Option<Vec<u8>> {
-        let words: Vec<&[u8]> = tokens(subject).collect();
+        let subject_tokens: Vec<&[u8]> = tokens(subject).collect();
         self.source
-            .matches(&words)
-            .then(|| self.rewrite_tokens(subject, &words, random))
+            .matches(&subject_tokens)
+            .then(|| self.rewrite_tokens(subject, &subject_tokens, random))
     }
 
     /// Rewrites a subject or a pattern that is known to match.
     pub fn rewrite(&self, subject: &[u8], random: &mut impl FnMut(u32) -> u32) -> Vec<u8> {
-        let words: Vec<&[u8]> = tokens(subject).collect();
-        self.rewrite_tokens(subject, &words, random)
+        let subject_tokens: Vec<&[u8]> = tokens(subject).collect();
+        self.rewrite_tokens(subject, &subject_tokens, random)
     }
 
     /// An upper bound on the budget steps needed to rewrite a subject of this length.
-    pub fn price(&self, subject_len: usize) -> usize {
+    pub fn cost(&self, subject_len: usize) -> usize {
         self.destination.len() + (1 + self.reads) * subject_len / price::SUBJECT_BYTES
     }
 
@@ -142,26 +146,26 @@ impl Transform {
     ///
     /// nats-server's inverse is wrong for some orders of wildcards, such as `$2.$3.$1`.
     pub fn reverse(&self) -> Option<Transform> {
-        let pieces = self.destination.iter().map(|step| match step {
-            Step::Literal(text) => Some(Piece::Literal(text.clone())),
-            Step::Wildcard(_) => Some(Piece::Any),
+        let pattern_tokens = self.destination.iter().map(|step| match step {
+            Step::Literal(text) => Some(PatternToken::Literal(text.clone())),
+            Step::Wildcard(_) => Some(PatternToken::Any),
             _ => None,
         });
         let source = Source {
-            pieces: pieces.collect::<Option<_>>()?,
-            open: self.source.open,
+            tokens: pattern_tokens.collect::<Option<_>>()?,
+            is_open_ended: self.source.is_open_ended,
         };
-        if source.wildcards() != self.source.wildcards() {
+        if source.wildcard_count() != self.source.wildcard_count() {
             return None;
         }
         let position_of = |wildcard| {
             let mut steps = self.destination.iter();
             steps.position(|step| *step == Step::Wildcard(wildcard))
         };
-        let pieces = self.source.pieces.iter().enumerate();
-        let steps = pieces.map(|(position, piece)| match piece {
-            Piece::Literal(text) => Some(Step::Literal(text.clone())),
-            Piece::Any => position_of(position).map(Step::Wildcard),
+        let pattern_tokens = self.source.tokens.iter().enumerate();
+        let steps = pattern_tokens.map(|(position, token)| match token {
+            PatternToken::Literal(text) => Some(Step::Literal(text.clone())),
+            PatternToken::Any => position_of(position).map(Step::Wildcard),
         });
         Some(Transform::new(source, steps.collect::<Option<_>>()?))
     }
@@ -169,10 +173,10 @@ impl Transform {
     fn rewrite_tokens(
         &self,
         subject: &[u8],
-        words: &[&[u8]],
+        subject_tokens: &[&[u8]],
         random: &mut impl FnMut(u32) -> u32,
     ) -> Vec<u8> {
-        let mut result = Vec::with_capacity(subject.len() + SLACK);
+        let mut result = Vec::with_capacity(subject.len() + EXTRA_CAPACITY);
         for (index, step) in self.destination.iter().enumerate() {
             if !is_short_enough(&result) {
                 // The result is already too long for a subject. Stop here, since a destination that
@@ -182,14 +186,18 @@ impl Transform {
             if index > 0 {
                 result.push(b'.');
             }
-            step.write(subject, words, random, &mut result);
+            step.write(subject, subject_tokens, random, &mut result);
         }
-        if self.source.open {
-            for (index, word) in words.iter().skip(self.source.pieces.len()).enumerate() {
+        if self.source.is_open_ended {
+            for (index, token) in subject_tokens
+                .iter()
+                .skip(self.source.tokens.len())
+                .enumerate()
+            {
                 if index > 0 || !self.destination.is_empty() {
                     result.push(b'.');
                 }
-                result.extend_from_slice(word);
+                result.extend_from_slice(token);
             }
         }
         result
@@ -197,7 +205,7 @@ impl Transform {
 }
 
 /// Keeps only unknown-function errors. The compiler reports the others in its own order.
-fn unknown_function(error: TransformError) -> Result<(), TransformError> {
+fn only_unknown_function(error: TransformError) -> Result<(), TransformError> {
     match error.reason {
         Reason::UnknownFunction => Err(error),
         _ => Ok(()),
@@ -212,10 +220,10 @@ pub(super) const SPACE: &[char] = &['\t', '\n', '\u{c}', '\r', ' '];
 const READS_MAX: usize = 256;
 
 /// Extra capacity for a result. Most results are about as long as the subject.
-const SLACK: usize = 16;
+const EXTRA_CAPACITY: usize = 16;
 
 /// Replaces a pattern's wildcards with `$1`, `$2` and so on, which gives the identity destination.
-pub fn numbered(pattern: &str) -> String {
+pub fn number_wildcards(pattern: &str) -> String {
     let mut number = 0;
     let tokens = pattern.split('.').map(|token| {
         if token != "*" {
@@ -229,9 +237,9 @@ pub fn numbered(pattern: &str) -> String {
 
 /// Replaces each wildcard reference with `*`. If the destination uses no other function, this is
 /// the pattern of all its results.
-pub fn unnumbered(destination: &str) -> String {
+pub fn unnumber_wildcards(destination: &str) -> String {
     let tokens = destination.split('.').map(|token| {
-        if function::stands_for_wildcard(token) {
+        if function::is_wildcard_reference(token) {
             "*"
         } else {
             token
@@ -245,31 +253,37 @@ struct Compiler<'a> {
     /// Positions of the source's wildcards.
     wildcards: &'a [usize],
     /// Whether the source has no wildcards.
-    fixed: bool,
+    is_literal_source: bool,
     strict: bool,
 }
 
 impl Compiler<'_> {
     /// Compiles one token. `wildcard_uses` counts the wildcard references.
-    fn step(&self, token: &str, used: &mut usize) -> Result<Step, TransformError> {
+    fn compile_token(
+        &self,
+        token: &str,
+        wildcard_uses: &mut usize,
+    ) -> Result<Step, TransformError> {
         let Some(function) = function::parse(token)? else {
             return Ok(Step::Literal(token.as_bytes().into()));
         };
-        if self.fixed && !matches!(function, Function::Random(_) | Function::Partition { .. }) {
+        if self.is_literal_source
+            && !matches!(function, Function::Random(_) | Function::Partition { .. })
+        {
             return Err(TransformError::new(Reason::WildcardOutOfRange, token));
         }
-        if self.strict && !self.fixed && !matches!(function, Function::Wildcard(_)) {
+        if self.strict && !self.is_literal_source && !matches!(function, Function::Wildcard(_)) {
             return Err(TransformError::new(Reason::NotForImports, token));
         }
         let mut position = |wildcard: i64| {
-            *used += 1;
+            *wildcard_uses += 1;
             self.position(token, wildcard)
         };
         Ok(match function {
             Function::Wildcard(wildcard) => Step::Wildcard(position(wildcard)?),
             Function::Partition { wildcards, count } => Step::Partition {
                 // If the source has no wildcards, the wildcard numbers are ignored.
-                positions: if self.fixed {
+                positions: if self.is_literal_source {
                     Box::default()
                 } else {
                     wildcards
@@ -286,9 +300,13 @@ impl Compiler<'_> {
                 position: position(wildcard)?,
                 delimiter: delimiter.into_boxed_str().into_boxed_bytes(),
             },
-            Function::Cut { wildcard, at, from } => Step::Cut {
+            Function::SplitAt {
+                wildcard,
+                offset,
+                from,
+            } => Step::Cut {
                 position: position(wildcard)?,
-                at,
+                at: offset,
                 from,
             },
             Function::Slice {

@@ -5,13 +5,13 @@
 /// A compiled pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::subject) struct Source {
-    pub(super) pieces: Box<[Piece]>,
+    pub(super) tokens: Box<[PatternToken]>,
     /// Whether the pattern ends in `>`.
-    pub(super) open: bool,
+    pub(super) is_open_ended: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Piece {
+pub(super) enum PatternToken {
     Literal(Box<[u8]>),
     /// `*`
     Any,
@@ -19,68 +19,71 @@ pub(super) enum Piece {
 
 impl Source {
     pub(in crate::subject) fn compile(text: &str) -> Option<Source> {
-        Shape::of(text).map(|shape| Source::from(&shape))
+        ParsedPattern::parse(text).map(|parsed| Source::from(&parsed))
     }
 
     /// Whether the pattern matches a subject with these tokens.
-    pub(in crate::subject) fn matches(&self, words: &[&[u8]]) -> bool {
-        let fixed = self.pieces.len();
-        let enough = if self.open {
-            words.len() > fixed
+    pub(in crate::subject) fn matches(&self, subject_tokens: &[&[u8]]) -> bool {
+        let fixed_len = self.tokens.len();
+        let is_length_ok = if self.is_open_ended {
+            subject_tokens.len() > fixed_len
         } else {
-            words.len() == fixed
+            subject_tokens.len() == fixed_len
         };
         // `*` does not match a `>` in a published subject.
-        let mut pairs = self.pieces.iter().zip(words);
-        enough
-            && pairs.all(|(piece, word)| match piece {
-                Piece::Literal(text) => **text == **word,
-                Piece::Any => !word.is_empty() && *word != b">",
+        let mut pairs = self.tokens.iter().zip(subject_tokens);
+        is_length_ok
+            && pairs.all(|(token, subject_token)| match token {
+                PatternToken::Literal(text) => **text == **subject_token,
+                PatternToken::Any => !subject_token.is_empty() && *subject_token != b">",
             })
     }
 
-    pub(super) fn wildcards(&self) -> usize {
-        let any = self.pieces.iter().filter(|piece| **piece == Piece::Any);
-        any.count()
+    pub(super) fn wildcard_count(&self) -> usize {
+        let stars = self
+            .tokens
+            .iter()
+            .filter(|token| **token == PatternToken::Any);
+        stars.count()
     }
 }
 
-impl From<&Shape<'_>> for Source {
-    fn from(shape: &Shape<'_>) -> Source {
-        let pieces = shape.tokens.iter().map(|token| match *token {
-            "*" => Piece::Any,
-            _ => Piece::Literal(token.as_bytes().into()),
+impl From<&ParsedPattern<'_>> for Source {
+    fn from(parsed: &ParsedPattern<'_>) -> Source {
+        let tokens = parsed.tokens.iter().map(|token| match *token {
+            "*" => PatternToken::Any,
+            _ => PatternToken::Literal(token.as_bytes().into()),
         });
         Source {
-            pieces: pieces.collect(),
-            open: shape.open,
+            tokens: tokens.collect(),
+            is_open_ended: parsed.is_open_ended,
         }
     }
 }
 
 /// The tokens of a valid pattern, without a `>` at the end.
-pub(super) struct Shape<'a> {
+pub(super) struct ParsedPattern<'a> {
     pub(super) tokens: Vec<&'a str>,
     /// Positions of `*`.
     pub(super) wildcards: Vec<usize>,
-    pub(super) open: bool,
+    pub(super) is_open_ended: bool,
 }
 
-impl<'a> Shape<'a> {
-    pub(super) fn of(text: &'a str) -> Option<Shape<'a>> {
+impl<'a> ParsedPattern<'a> {
+    pub(super) fn parse(text: &'a str) -> Option<ParsedPattern<'a>> {
         let mut tokens: Vec<&str> = text.split('.').collect();
-        let open = tokens.last() == Some(&">");
-        if open {
+        let is_open_ended = tokens.last() == Some(&">");
+        if is_open_ended {
             tokens.pop();
         }
         if tokens.iter().any(|token| token.is_empty() || *token == ">") {
             return None;
         }
-        let wildcards = (0..tokens.len()).filter(|at| tokens[*at] == "*").collect();
-        Some(Shape {
+        let wildcards = (0..tokens.len()).filter(|i| tokens[*i] == "*").collect();
+        Some(ParsedPattern {
             tokens,
             wildcards,
-            open,
+            is_open_ended,
         })
     }
 }

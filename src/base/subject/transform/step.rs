@@ -54,43 +54,43 @@ impl Step {
     pub(super) fn write(
         &self,
         subject: &[u8],
-        words: &[&[u8]],
+        subject_tokens: &[&[u8]],
         random: &mut impl FnMut(u32) -> u32,
         result: &mut Vec<u8>,
     ) {
         // A pattern that is being rewritten may have fewer tokens than the transform's source.
-        let word = |position: &usize| words.get(*position).copied().unwrap_or_default();
+        let token = |position: &usize| subject_tokens.get(*position).copied().unwrap_or_default();
         match self {
             Step::Literal(text) => result.extend_from_slice(text),
-            Step::Wildcard(position) => result.extend_from_slice(word(position)),
+            Step::Wildcard(position) => result.extend_from_slice(token(position)),
             Step::Partition { positions, count } => {
                 let hash = if positions.is_empty() {
                     fnv_1a_32(subject)
                 } else {
-                    fnv_1a_32(positions.iter().flat_map(word))
+                    fnv_1a_32(positions.iter().flat_map(token))
                 };
                 write_decimal(hash.checked_rem(*count).unwrap_or(0).into(), result);
             }
             Step::Split {
                 position,
                 delimiter,
-            } => write_split(result, word(position), delimiter),
-            Step::Cut { position, at, from } => write_cut(result, word(position), *at, *from),
+            } => write_split(result, token(position), delimiter),
+            Step::Cut { position, at, from } => write_cut(result, token(position), *at, *from),
             Step::Slice {
                 position,
                 size,
                 from,
-            } => write_slices(result, word(position), *size, *from),
+            } => write_slices(result, token(position), *size, *from),
             Step::Keep {
                 position,
                 length,
                 from,
             } => {
-                let word = word(position);
-                result.extend_from_slice(match (inside(word, *length), from) {
-                    (None, _) => word,
-                    (Some(length), End::Left) => &word[..length],
-                    (Some(length), End::Right) => &word[word.len() - length..],
+                let token = token(position);
+                result.extend_from_slice(match (inner_length(token, *length), from) {
+                    (None, _) => token,
+                    (Some(length), End::Left) => &token[..length],
+                    (Some(length), End::Right) => &token[token.len() - length..],
                 });
             }
             // With only one possible value, the result is 0, as for partitions.
@@ -102,38 +102,38 @@ impl Step {
 
 /// Returns `length` if it is positive and shorter than `token`. Otherwise the function leaves the
 /// token unchanged.
-fn inside(word: &[u8], length: i32) -> Option<usize> {
+fn inner_length(token: &[u8], length: i32) -> Option<usize> {
     let length = usize::try_from(length).ok()?;
-    (0 < length && length < word.len()).then_some(length)
+    (0 < length && length < token.len()).then_some(length)
 }
 
-fn write_cut(result: &mut Vec<u8>, word: &[u8], at: i32, from: End) {
-    let Some(at) = inside(word, at) else {
-        result.extend_from_slice(word);
+fn write_cut(result: &mut Vec<u8>, token: &[u8], at: i32, from: End) {
+    let Some(at) = inner_length(token, at) else {
+        result.extend_from_slice(token);
         return;
     };
-    let (left, right) = word.split_at(match from {
+    let (left, right) = token.split_at(match from {
         End::Left => at,
-        End::Right => word.len() - at,
+        End::Right => token.len() - at,
     });
     result.extend_from_slice(left);
     result.push(b'.');
     result.extend_from_slice(right);
 }
 
-fn write_slices(result: &mut Vec<u8>, word: &[u8], size: i32, from: End) {
-    let Some(size) = inside(word, size) else {
-        result.extend_from_slice(word);
+fn write_slices(result: &mut Vec<u8>, token: &[u8], size: i32, from: End) {
+    let Some(size) = inner_length(token, size) else {
+        result.extend_from_slice(token);
         return;
     };
     // The short remainder goes at the opposite end.
-    let (odd, even) = word.split_at(match from {
+    let (remainder, full_slices) = token.split_at(match from {
         End::Left => 0,
-        End::Right => word.len() % size,
+        End::Right => token.len() % size,
     });
-    result.extend_from_slice(odd);
-    for (index, slice) in even.chunks(size).enumerate() {
-        if index > 0 || !odd.is_empty() {
+    result.extend_from_slice(remainder);
+    for (index, slice) in full_slices.chunks(size).enumerate() {
+        if index > 0 || !remainder.is_empty() {
             result.push(b'.');
         }
         result.extend_from_slice(slice);
@@ -142,26 +142,26 @@ fn write_slices(result: &mut Vec<u8>, word: &[u8], size: i32, from: End) {
 
 /// Writes the non-empty parts between delimiters. Each is preceded by a dot, except the first part,
 /// and the second if the first is empty.
-fn write_split(result: &mut Vec<u8>, word: &[u8], delimiter: &[u8]) {
-    let parts = split(word, delimiter);
+fn write_split(result: &mut Vec<u8>, token: &[u8], delimiter: &[u8]) {
+    let parts = split(token, delimiter);
     for (index, part) in parts.iter().enumerate() {
         result.extend_from_slice(part);
-        let next_counts = parts.get(index + 1).is_some_and(|next| !next.is_empty());
-        if next_counts && !(index == 0 && part.is_empty()) {
+        let next_is_nonempty = parts.get(index + 1).is_some_and(|next| !next.is_empty());
+        if next_is_nonempty && !(index == 0 && part.is_empty()) {
             result.push(b'.');
         }
     }
 }
 
 /// The parts between delimiters. An empty delimiter splits the token into characters.
-fn split<'a>(word: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
+fn split<'a>(token: &'a [u8], delimiter: &[u8]) -> Vec<&'a [u8]> {
     let mut parts = Vec::new();
-    let mut rest = word;
+    let mut rest = token;
     if delimiter.is_empty() {
         while !rest.is_empty() {
-            let (character, behind) = rest.split_at(character_length(rest));
+            let (character, tail) = rest.split_at(character_length(rest));
             parts.push(character);
-            rest = behind;
+            rest = tail;
         }
         return parts;
     }

@@ -65,7 +65,7 @@ fn other_subjects_are_not_rewritten() {
         ("a.*.>", "a.b"),
         ("a.*.>", "a..b"),
     ] {
-        let transform = Transform::compile(source, &numbered(source)).expect("it compiles");
+        let transform = Transform::compile(source, &number_wildcards(source)).expect("it compiles");
         assert_eq!(
             transform.apply(subject.as_bytes(), &mut certain),
             None,
@@ -164,9 +164,12 @@ fn an_inverse_needs_every_wildcard_once() {
 
 #[test]
 fn wildcards_are_numbered_and_back() {
-    assert_eq!(numbered("a.*.b.*.>"), "a.$1.b.$2.>");
-    assert_eq!(unnumbered("a.$2.b.{{ wildcard(1) }}.$x.>"), "a.*.b.*.$x.>");
-    assert_eq!(unnumbered("$0.{{wildcard()}}"), "$0.{{wildcard()}}");
+    assert_eq!(number_wildcards("a.*.b.*.>"), "a.$1.b.$2.>");
+    assert_eq!(
+        unnumber_wildcards("a.$2.b.{{ wildcard(1) }}.$x.>"),
+        "a.*.b.*.$x.>"
+    );
+    assert_eq!(unnumber_wildcards("$0.{{wildcard()}}"), "$0.{{wildcard()}}");
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! - The search is bounded. It skips the accounts that could not be part of a cycle whatever their
 //!   subjects.
 
-use super::patterns::{Effort, Exhausted, PatternTrie};
+use super::patterns::{Exhausted, PatternTrie, SearchBudget};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::intersection;
@@ -25,7 +25,7 @@ pub(super) struct ImportEdge {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cycle {
+pub(super) enum CycleError {
     Found,
     /// The search hit its depth or effort limit without a result.
     TooDeep,
@@ -33,160 +33,160 @@ pub(super) enum Cycle {
 
 /// The graph of the stream or service imports added so far.
 #[derive(Debug)]
-pub(super) struct Cycles {
+pub(super) struct ImportGraph {
     /// Accounts that may be part of a cycle. `None` means all.
-    suspects: Option<BTreeSet<AccountId>>,
+    candidates: Option<BTreeSet<AccountId>>,
     /// Keyed by importer, then by local subject.
-    links: BTreeMap<AccountId, PatternTrie<ImportEdge>>,
-    effort: Effort,
+    edges: BTreeMap<AccountId, PatternTrie<ImportEdge>>,
+    budget: SearchBudget,
 }
 
-impl Default for Cycles {
+impl Default for ImportGraph {
     /// For use when the imports are not known in advance, so every account is a candidate.
-    fn default() -> Cycles {
-        Cycles {
-            suspects: None,
-            links: BTreeMap::new(),
-            effort: Effort::new(EFFORT),
+    fn default() -> ImportGraph {
+        ImportGraph {
+            candidates: None,
+            edges: BTreeMap::new(),
+            budget: SearchBudget::new(SEARCH_BUDGET),
         }
     }
 }
 
-impl Cycles {
+impl ImportGraph {
     /// Creates an empty graph. `edges` are the imports that will be added later, and determine the
     /// candidates.
-    pub(super) fn new(all: &[ImportEdge]) -> Cycles {
-        Cycles {
-            suspects: Some(suspects(all)),
-            ..Cycles::default()
+    pub(super) fn new(edges: &[ImportEdge]) -> ImportGraph {
+        ImportGraph {
+            candidates: Some(cycle_candidates(edges)),
+            ..ImportGraph::default()
         }
     }
 
-    /// Removes an account's imports. `effort` bounds the search for its new imports.
-    pub(super) fn forget(&mut self, importer: AccountId, effort: Effort) {
-        self.links.remove(&importer);
-        self.effort = effort;
+    /// Removes an account's imports. `budget` bounds the search for its new imports.
+    pub(super) fn remove_account(&mut self, importer: AccountId, budget: SearchBudget) {
+        self.edges.remove(&importer);
+        self.budget = budget;
     }
 
     /// Adds an import.
     ///
     /// # Errors
     /// If the import closes a cycle, in which case it is not added.
-    pub(super) fn add(&mut self, link: ImportEdge) -> Result<(), Cycle> {
+    pub(super) fn add(&mut self, edge: ImportEdge) -> Result<(), CycleError> {
         // Every account in a cycle is a candidate, so other imports need no search.
-        let is_suspect = |account| {
-            self.suspects
+        let is_candidate = |account| {
+            self.candidates
                 .as_ref()
-                .is_none_or(|all| all.contains(account))
+                .is_none_or(|candidates| candidates.contains(account))
         };
-        if is_suspect(&link.importer) && is_suspect(&link.exporter) {
+        if is_candidate(&edge.importer) && is_candidate(&edge.exporter) {
             let mut search = Search {
-                links: &self.links,
-                effort: &mut self.effort,
-                way: vec![link.importer],
-                done: BTreeSet::new(),
+                edges: &self.edges,
+                budget: &mut self.budget,
+                path: vec![edge.importer],
+                visited: BTreeSet::new(),
             };
-            search.visit(link.exporter, link.remote.as_bytes())?;
+            search.visit(edge.exporter, edge.remote.as_bytes())?;
         }
-        let links = self.links.entry(link.importer).or_default();
-        links.insert(&link.local.clone(), link);
+        let edges = self.edges.entry(edge.importer).or_default();
+        edges.insert(&edge.local.clone(), edge);
         Ok(())
     }
 }
 
 /// A depth-first search that starts at the exporter of a new import.
 struct Search<'a> {
-    links: &'a BTreeMap<AccountId, PatternTrie<ImportEdge>>,
-    effort: &'a mut Effort,
+    edges: &'a BTreeMap<AccountId, PatternTrie<ImportEdge>>,
+    budget: &'a mut SearchBudget,
     /// The path of accounts from the importer to the current account.
-    way: Vec<AccountId>,
+    path: Vec<AccountId>,
     /// Subjects that were searched without finding a cycle.
-    done: BTreeSet<(AccountId, Vec<u8>)>,
+    visited: BTreeSet<(AccountId, Vec<u8>)>,
 }
 
 impl Search<'_> {
-    /// Follows the imports that supply `subject` to `account`. The limit on `way` bounds the
+    /// Follows the imports that supply `subject` to `account`. The limit on `path` bounds the
     /// recursion.
-    fn visit(&mut self, account: AccountId, subject: &[u8]) -> Result<(), Cycle> {
-        if self.way.len() >= DEPTH_MAX {
-            return Err(Cycle::TooDeep);
+    fn visit(&mut self, account: AccountId, subject: &[u8]) -> Result<(), CycleError> {
+        if self.path.len() >= DEPTH_MAX {
+            return Err(CycleError::TooDeep);
         }
         let state = (account, subject.to_owned());
-        if self.done.contains(&state) {
+        if self.visited.contains(&state) {
             return Ok(());
         }
-        self.way.push(account);
-        let links = self.links;
-        if let Some(links) = links.get(&account) {
-            for link in links.overlapping(subject, self.effort)? {
-                if self.way.contains(&link.exporter) {
-                    return Err(Cycle::Found);
+        self.path.push(account);
+        let edges = self.edges;
+        if let Some(edges) = edges.get(&account) {
+            for edge in edges.overlapping(subject, self.budget)? {
+                if self.path.contains(&edge.exporter) {
+                    return Err(CycleError::Found);
                 }
-                let remote = link.remote.as_bytes();
+                let remote = edge.remote.as_bytes();
                 // If the import does not rename subjects, only messages that match `subject`
                 // matter.
-                let common = if link.local == link.remote {
+                let narrowed_subject = if edge.local == edge.remote {
                     intersection(remote, subject)
                 } else {
                     None
                 };
-                self.visit(link.exporter, common.as_deref().unwrap_or(remote))?;
+                self.visit(edge.exporter, narrowed_subject.as_deref().unwrap_or(remote))?;
             }
         }
-        self.way.pop();
-        self.done.insert(state);
+        self.path.pop();
+        self.visited.insert(state);
         Ok(())
     }
 }
 
-impl From<Exhausted> for Cycle {
-    fn from(_: Exhausted) -> Cycle {
-        Cycle::TooDeep
+impl From<Exhausted> for CycleError {
+    fn from(_: Exhausted) -> CycleError {
+        CycleError::TooDeep
     }
 }
 
 /// The accounts that may be part of a cycle: those left after repeatedly removing accounts that
 /// have no importers or no imports.
-fn suspects(links: &[ImportEdge]) -> BTreeSet<AccountId> {
-    let ways = [
-        prune_sinks(links, |link| (link.importer, link.exporter)),
-        prune_sinks(links, |link| (link.exporter, link.importer)),
+fn cycle_candidates(edges: &[ImportEdge]) -> BTreeSet<AccountId> {
+    let pruned = [
+        prune_sinks(edges, |edge| (edge.importer, edge.exporter)),
+        prune_sinks(edges, |edge| (edge.exporter, edge.importer)),
     ];
-    ways[0].intersection(&ways[1]).copied().collect()
+    pruned[0].intersection(&pruned[1]).copied().collect()
 }
 
 /// The accounts left after repeatedly removing those with no outgoing edge.
 fn prune_sinks(
-    links: &[ImportEdge],
-    arrow: impl Fn(&ImportEdge) -> (AccountId, AccountId),
+    edges: &[ImportEdge],
+    direction: impl Fn(&ImportEdge) -> (AccountId, AccountId),
 ) -> BTreeSet<AccountId> {
-    let mut arrows: BTreeMap<AccountId, usize> = BTreeMap::new();
-    let mut backwards: BTreeMap<AccountId, Vec<AccountId>> = BTreeMap::new();
-    for link in links {
-        let (from, to) = arrow(link);
-        *arrows.entry(from).or_default() += 1;
-        arrows.entry(to).or_default();
-        backwards.entry(to).or_default().push(from);
+    let mut out_degree: BTreeMap<AccountId, usize> = BTreeMap::new();
+    let mut predecessors: BTreeMap<AccountId, Vec<AccountId>> = BTreeMap::new();
+    for edge in edges {
+        let (from, to) = direction(edge);
+        *out_degree.entry(from).or_default() += 1;
+        out_degree.entry(to).or_default();
+        predecessors.entry(to).or_default().push(from);
     }
-    let is_end = |(account, count): (&AccountId, &usize)| (*count == 0).then_some(*account);
-    let mut ends: Vec<AccountId> = arrows.iter().filter_map(is_end).collect();
-    while let Some(end) = ends.pop() {
-        arrows.remove(&end);
-        for from in backwards.get(&end).into_iter().flatten() {
-            let Some(count) = arrows.get_mut(from) else {
+    let is_sink = |(account, count): (&AccountId, &usize)| (*count == 0).then_some(*account);
+    let mut sinks: Vec<AccountId> = out_degree.iter().filter_map(is_sink).collect();
+    while let Some(sink) = sinks.pop() {
+        out_degree.remove(&sink);
+        for from in predecessors.get(&sink).into_iter().flatten() {
+            let Some(count) = out_degree.get_mut(from) else {
                 continue;
             };
             *count -= 1;
             if *count == 0 {
-                ends.push(*from);
+                sinks.push(*from);
             }
         }
     }
-    arrows.into_keys().collect()
+    out_degree.into_keys().collect()
 }
 
 /// Maximum number of accounts in a chain of imports, as in nats-server.
 const DEPTH_MAX: usize = 1024;
 /// Limits the search over all imports of one kind to a few seconds. Real configurations stay far
 /// below it.
-const EFFORT: usize = 5_000_000;
+const SEARCH_BUDGET: usize = 5_000_000;

@@ -13,32 +13,32 @@
 mod cycles;
 mod patterns;
 
-use super::shown;
+use super::quote_value;
 use super::subjects;
 use crate::model::{Account, Export, ExportKind, Import, ImportKind, ResponseKind};
-use cycles::{Cycle, Cycles, ImportEdge};
-use patterns::{Effort, Exhausted, PatternTrie};
+use cycles::{CycleError, ImportEdge, ImportGraph};
+use patterns::{Exhausted, PatternTrie, SearchBudget};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;
-use trunkline_base::subject::{Transform, numbered, tokens, unnumbered};
+use trunkline_base::subject::{Transform, number_wildcards, tokens, unnumber_wildcards};
 
 /// The exports of one account and kind, keyed by subject. Values are indices into the account's
 /// export list.
-type Exported = PatternTrie<usize>;
+type ExportTrie = PatternTrie<usize>;
 
 /// The exports of all accounts, by kind.
 #[derive(Debug)]
 pub struct ExportIndex {
-    streams: BTreeMap<AccountId, Exported>,
-    services: BTreeMap<AccountId, Exported>,
+    streams: BTreeMap<AccountId, ExportTrie>,
+    services: BTreeMap<AccountId, ExportTrie>,
     /// Bounds the work of matching imports to exports.
-    effort: Effort,
+    budget: SearchBudget,
     has_system_account: bool,
 }
 
 /// An import that has not been validated yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
+pub struct ImportRequest<'a> {
     pub importer: AccountId,
     pub exporter: AccountId,
     /// The subject in the exporting account.
@@ -49,22 +49,22 @@ pub struct Wanted<'a> {
     pub allow_trace: bool,
 }
 
-impl Wanted<'_> {
+impl ImportRequest<'_> {
     /// The pattern that the import covers in the exporting account. For a service, a token such as
     /// `$1` counts as a wildcard.
-    fn reach(&self) -> String {
+    fn remote_pattern(&self) -> String {
         match self.kind {
             ImportKind::Stream { .. } => self.subject.to_owned(),
-            ImportKind::Service { .. } => unnumbered(self.subject),
+            ImportKind::Service { .. } => unnumber_wildcards(self.subject),
         }
     }
 }
 
 /// An import that is valid on its own. Duplicates and cycles are checked later.
 #[derive(Debug)]
-pub struct Resolved {
+pub struct ResolvedImport {
     import: Import,
-    link: ImportEdge,
+    edge: ImportEdge,
 }
 
 impl ExportIndex {
@@ -72,20 +72,20 @@ impl ExportIndex {
         ExportIndex {
             streams: BTreeMap::new(),
             services: BTreeMap::new(),
-            effort: Effort::new(EFFORT),
+            budget: SearchBudget::new(SEARCH_BUDGET),
             has_system_account,
         }
     }
 
     /// Removes the exports of an account.
-    pub fn forget(&mut self, account: AccountId) {
+    pub fn remove_account(&mut self, account: AccountId) {
         self.streams.remove(&account);
         self.services.remove(&account);
     }
 
     /// Resets the search budget, so that one account is not charged for the previous one.
-    pub fn reset_effort(&mut self) {
-        self.effort = Effort::new(EFFORT_PER_ACCOUNT);
+    pub fn reset_budget(&mut self) {
+        self.budget = SearchBudget::new(SEARCH_BUDGET_PER_ACCOUNT);
     }
 
     /// Adds an export to its account.
@@ -100,22 +100,24 @@ impl ExportIndex {
         export: Export,
     ) -> Result<(), String> {
         let is_stream = export.kind == ExportKind::Stream;
-        let subject = shown(&export.subject);
-        if let Err(reason) = check_token(&export) {
-            let what = if is_stream { "stream" } else { "service" };
-            return Err(format!("Error adding {what} export {subject}: {reason}"));
+        let subject = quote_value(&export.subject);
+        if let Err(reason) = check_token_position(&export) {
+            let kind_name = if is_stream { "stream" } else { "service" };
+            return Err(format!(
+                "Error adding {kind_name} export {subject}: {reason}"
+            ));
         }
         let exports = &mut accounts[account.index()].exports;
-        let (offered, effort) = if is_stream {
-            (&mut self.streams, &mut self.effort)
+        let (tries, budget) = if is_stream {
+            (&mut self.streams, &mut self.budget)
         } else {
-            (&mut self.services, &mut self.effort)
+            (&mut self.services, &mut self.budget)
         };
-        let exported = offered.entry(account).or_default();
-        let place = match exported.get(&export.subject) {
-            [place, ..] => {
-                merge(&mut exports[*place], export);
-                *place
+        let exported = tries.entry(account).or_default();
+        let index = match exported.get(&export.subject) {
+            [index, ..] => {
+                merge(&mut exports[*index], export);
+                *index
             }
             [] => {
                 exported.insert(&export.subject, exports.len());
@@ -123,9 +125,9 @@ impl ExportIndex {
                 exports.len() - 1
             }
         };
-        let checked = check_latency(&exports[place], exported, self.has_system_account, effort);
+        let checked = check_latency(&exports[index], exported, self.has_system_account, budget);
         checked.map_err(|reason| {
-            if let ExportKind::Service { latency, .. } = &mut exports[place].kind {
+            if let ExportKind::Service { latency, .. } = &mut exports[index].kind {
                 *latency = None;
             }
             format!("Error adding service latency sampling for {subject}: {reason}")
@@ -137,26 +139,26 @@ impl ExportIndex {
     ///
     /// # Errors
     /// If there are too many exports to compare.
-    pub fn deciding(&mut self, wanted: &Wanted<'_>) -> Result<Option<usize>, String> {
-        let offered = match wanted.kind {
+    pub fn find_export(&mut self, request: &ImportRequest<'_>) -> Result<Option<usize>, String> {
+        let tries = match request.kind {
             ImportKind::Stream { .. } => &self.streams,
             ImportKind::Service { .. } => &self.services,
         };
-        let Some(exported) = offered.get(&wanted.exporter) else {
+        let Some(exported) = tries.get(&request.exporter) else {
             return Ok(None);
         };
-        if !subjects::is_pattern(wanted.subject) {
+        if !subjects::is_pattern(request.subject) {
             return Ok(None);
         }
-        let reach = wanted.reach();
-        let places = match exported.get(&reach) {
+        let remote_pattern = request.remote_pattern();
+        let indexes = match exported.get(&remote_pattern) {
             [] => {
-                let covering = exported.covering(&reach, &mut self.effort);
-                covering.map_err(|Exhausted| TOO_MANY.to_owned())?
+                let covering = exported.covering(&remote_pattern, &mut self.budget);
+                covering.map_err(|Exhausted| TOO_MANY_EXPORTS.to_owned())?
             }
-            places => places,
+            indexes => indexes,
         };
-        Ok(places.first().copied())
+        Ok(indexes.first().copied())
     }
 
     /// Validates an import.
@@ -166,33 +168,38 @@ impl ExportIndex {
     pub fn resolve(
         &mut self,
         accounts: &[Account],
-        wanted: &Wanted<'_>,
-    ) -> Result<Resolved, String> {
-        let importer = &accounts[wanted.importer.index()].name;
-        let is_allowed = |place: usize| {
-            let export = &accounts[wanted.exporter.index()].exports[place];
-            allows(export, &wanted.reach(), wanted.importer, importer)
+        request: &ImportRequest<'_>,
+    ) -> Result<ResolvedImport, String> {
+        let importer = &accounts[request.importer.index()].name;
+        let is_allowed = |index: usize| {
+            let export = &accounts[request.exporter.index()].exports[index];
+            allows(
+                export,
+                &request.remote_pattern(),
+                request.importer,
+                importer,
+            )
         };
-        if !self.deciding(wanted)?.is_some_and(is_allowed) {
-            let what = what(wanted.kind);
-            return Err(format!("{what} import not authorized"));
+        if !self.find_export(request)?.is_some_and(is_allowed) {
+            let kind = kind_name(request.kind);
+            return Err(format!("{kind} import not authorized"));
         }
-        let (to, local) = fit(wanted)?;
-        Ok(Resolved {
+        let (to, local) = local_subject(request)?;
+        Ok(ResolvedImport {
             import: Import {
-                from: wanted.exporter,
-                subject: wanted.subject.to_owned(),
-                kind: match wanted.kind {
+                from: request.exporter,
+                subject: request.subject.to_owned(),
+                kind: match request.kind {
                     ImportKind::Stream { .. } => ImportKind::Stream { to },
                     ImportKind::Service { share, .. } => ImportKind::Service { to, share: *share },
                 },
-                allow_trace: wanted.allow_trace,
+                allow_trace: request.allow_trace,
             },
-            link: ImportEdge {
-                importer: wanted.importer,
-                exporter: wanted.exporter,
+            edge: ImportEdge {
+                importer: request.importer,
+                exporter: request.exporter,
                 local,
-                remote: wanted.subject.to_owned(),
+                remote: request.subject.to_owned(),
             },
         })
     }
@@ -200,14 +207,17 @@ impl ExportIndex {
 
 /// Adds imports to their accounts. Each import comes with a `T` by which the caller identifies it.
 /// Returns the `T` of each rejected import (a duplicate or a cycle), with the reason.
-pub fn add_imports<T>(accounts: &mut [Account], resolved: Vec<(T, Resolved)>) -> Vec<(T, String)> {
-    let links = |of_streams: bool| -> Vec<ImportEdge> {
-        let all = resolved.iter().map(|(_, one)| one);
-        let of_kind = all.filter(|one| is_stream(&one.import) == of_streams);
-        of_kind.map(|one| one.link.clone()).collect()
+pub fn add_imports<T>(
+    accounts: &mut [Account],
+    resolved: Vec<(T, ResolvedImport)>,
+) -> Vec<(T, String)> {
+    let edges = |want_streams: bool| -> Vec<ImportEdge> {
+        let imports = resolved.iter().map(|(_, entry)| entry);
+        let matching = imports.filter(|entry| is_stream(&entry.import) == want_streams);
+        matching.map(|entry| entry.edge.clone()).collect()
     };
-    let streams = Cycles::new(&links(true));
-    let services = Cycles::new(&links(false));
+    let streams = ImportGraph::new(&edges(true));
+    let services = ImportGraph::new(&edges(false));
     Imports { streams, services }.add(accounts, resolved)
 }
 
@@ -218,8 +228,8 @@ fn is_stream(import: &Import) -> bool {
 /// The imports of all accounts, by kind.
 #[derive(Debug, Default)]
 pub struct Imports {
-    streams: Cycles,
-    services: Cycles,
+    streams: ImportGraph,
+    services: ImportGraph,
 }
 
 impl Imports {
@@ -228,11 +238,11 @@ impl Imports {
         &mut self,
         accounts: &mut [Account],
         importer: AccountId,
-        resolved: Vec<(T, Resolved)>,
+        resolved: Vec<(T, ResolvedImport)>,
     ) -> Vec<(T, String)> {
         accounts[importer.index()].imports.clear();
-        for cycles in [&mut self.streams, &mut self.services] {
-            cycles.forget(importer, Effort::new(EFFORT_PER_ACCOUNT));
+        for graph in [&mut self.streams, &mut self.services] {
+            graph.remove_account(importer, SearchBudget::new(SEARCH_BUDGET_PER_ACCOUNT));
         }
         self.add(accounts, resolved)
     }
@@ -240,45 +250,45 @@ impl Imports {
     fn add<T>(
         &mut self,
         accounts: &mut [Account],
-        resolved: Vec<(T, Resolved)>,
+        resolved: Vec<(T, ResolvedImport)>,
     ) -> Vec<(T, String)> {
-        let mut taken = BTreeSet::new();
-        let mut refused = Vec::new();
-        for (origin, Resolved { import, link }) in resolved {
-            let importer = link.importer;
+        let mut seen = BTreeSet::new();
+        let mut rejected = Vec::new();
+        for (tag, ResolvedImport { import, edge }) in resolved {
+            let importer = edge.importer;
             let is_stream = is_stream(&import);
             // Streams are deduplicated by the exporter's subject, and services by the local
             // subject.
-            let name = if is_stream { &link.remote } else { &link.local };
-            if !taken.insert((is_stream, importer, import.from, name.clone())) {
+            let name = if is_stream { &edge.remote } else { &edge.local };
+            if !seen.insert((is_stream, importer, import.from, name.clone())) {
                 let reason = if is_stream {
                     "stream import already exists".to_owned()
                 } else {
-                    format!("duplicate service import subject {}", shown(name))
+                    format!("duplicate service import subject {}", quote_value(name))
                 };
-                refused.push((origin, reason));
+                rejected.push((tag, reason));
                 continue;
             }
-            let cycles = if is_stream {
+            let graph = if is_stream {
                 &mut self.streams
             } else {
                 &mut self.services
             };
-            let reason = match cycles.add(link) {
+            let reason = match graph.add(edge) {
                 Ok(()) => {
                     accounts[importer.index()].imports.push(import);
                     continue;
                 }
-                Err(Cycle::Found) => "import forms a cycle",
-                Err(Cycle::TooDeep) => "search cycle depth exhausted",
+                Err(CycleError::Found) => "import forms a cycle",
+                Err(CycleError::TooDeep) => "search cycle depth exhausted",
             };
-            refused.push((origin, reason.to_owned()));
+            rejected.push((tag, reason.to_owned()));
         }
-        refused
+        rejected
     }
 }
 
-pub fn what(kind: &ImportKind) -> &'static str {
+pub fn kind_name(kind: &ImportKind) -> &'static str {
     match kind {
         ImportKind::Stream { .. } => "stream",
         ImportKind::Service { .. } => "service",
@@ -286,28 +296,30 @@ pub fn what(kind: &ImportKind) -> &'static str {
 }
 
 /// Checks that the token at `account_token_position` is a `*` in the export's subject.
-fn check_token(export: &Export) -> Result<(), &'static str> {
-    let Some(place) = export.account_token_position.checked_sub(1) else {
+fn check_token_position(export: &Export) -> Result<(), &'static str> {
+    let Some(index) = export.account_token_position.checked_sub(1) else {
         return Ok(());
     };
-    match tokens(export.subject.as_bytes()).nth(place) {
+    match tokens(export.subject.as_bytes()).nth(index) {
         Some(b"*") => Ok(()),
         _ => Err("invalid subject"),
     }
 }
 
 /// Merges an export with an earlier one of the same subject.
-fn merge(export: &mut Export, again: Export) {
-    if again.accounts.is_some() || again.account_token_position > 0 {
-        export.account_token_position = again.account_token_position;
+fn merge(export: &mut Export, duplicate: Export) {
+    if duplicate.accounts.is_some() || duplicate.account_token_position > 0 {
+        export.account_token_position = duplicate.account_token_position;
     }
-    if let Some(more) = again.accounts {
+    if let Some(extra_accounts) = duplicate.accounts {
         let accounts = export.accounts.get_or_insert_default();
-        let new = more.into_iter().filter(|id| !accounts.contains(id));
+        let new = extra_accounts
+            .into_iter()
+            .filter(|id| !accounts.contains(id));
         let new: Vec<AccountId> = new.collect();
         accounts.extend(new);
     }
-    export.allow_trace |= again.allow_trace;
+    export.allow_trace |= duplicate.allow_trace;
     if let (
         ExportKind::Service {
             responses,
@@ -319,7 +331,7 @@ fn merge(export: &mut Export, again: Export) {
             response_threshold: new_threshold,
             latency: new_latency,
         },
-    ) = (&mut export.kind, again.kind)
+    ) = (&mut export.kind, duplicate.kind)
     {
         if new_responses != ResponseKind::Singleton {
             *responses = new_responses;
@@ -335,9 +347,9 @@ fn merge(export: &mut Export, again: Export) {
 /// subject must not itself be an exported service.
 fn check_latency(
     export: &Export,
-    exported: &Exported,
+    exported: &ExportTrie,
     has_system_account: bool,
-    effort: &mut Effort,
+    budget: &mut SearchBudget,
 ) -> Result<(), &'static str> {
     let ExportKind::Service {
         responses,
@@ -353,10 +365,10 @@ fn check_latency(
     if !subjects::is_literal(&latency.subject) {
         return Err("invalid publish subject");
     }
-    match exported.covering(&latency.subject, effort) {
+    match exported.covering(&latency.subject, budget) {
         Ok([]) => {}
         Ok(_) => return Err("invalid publish subject"),
-        Err(Exhausted) => return Err(TOO_MANY),
+        Err(Exhausted) => return Err(TOO_MANY_EXPORTS),
     }
     if *responses != ResponseKind::Singleton {
         return Err("bad service response type");
@@ -370,20 +382,20 @@ fn allows(export: &Export, subject: &str, importer: AccountId, importer_name: &s
         .accounts
         .as_ref()
         .is_none_or(|accounts| accounts.contains(&importer));
-    let is_named = export
+    let matches_token_position = export
         .account_token_position
         .checked_sub(1)
-        .is_none_or(|place| {
-            tokens(subject.as_bytes()).nth(place) == Some(importer_name.as_bytes())
+        .is_none_or(|index| {
+            tokens(subject.as_bytes()).nth(index) == Some(importer_name.as_bytes())
         });
-    is_listed && is_named
+    is_listed && matches_token_position
 }
 
 /// Computes the subject in the importing account, both as the `to` stored in the options and as a
 /// pattern.
-fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
-    let remote = wanted.subject;
-    let local = match (wanted.prefix, wanted.kind) {
+fn local_subject(request: &ImportRequest<'_>) -> Result<(Option<String>, String), String> {
+    let remote = request.subject;
+    let local = match (request.prefix, request.kind) {
         (Some(prefix), _) if !subjects::is_literal(prefix.strip_suffix('.').unwrap_or(prefix)) => {
             return Err("stream import prefix can not contain wildcard tokens".to_owned());
         }
@@ -402,48 +414,50 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     if subjects::is_literal(remote) {
         // With a literal remote subject, a service import may keep a wildcard local subject: all
         // its requests go to that one subject.
-        return match wanted.kind {
+        return match request.kind {
             ImportKind::Stream { .. } if !subjects::is_literal(&local) => {
-                let local = filled_in(&local, remote).ok_or("invalid subject")?;
+                let local = substitute_wildcards(&local, remote).ok_or("invalid subject")?;
                 Ok((Some(local.clone()), local))
             }
             _ => Ok((Some(local.clone()), local)),
         };
     }
-    let failed = |reason: &dyn std::fmt::Display| {
-        let what = what(wanted.kind);
-        let remote = shown(remote);
-        let local = shown(&local);
+    let transform_error = |reason: &dyn std::fmt::Display| {
+        let kind = kind_name(request.kind);
+        let remote = quote_value(remote);
+        let local = quote_value(&local);
         format!(
-            "failed to create mapping transform for {what} import subject from {remote} to {local}: {reason}"
+            "failed to create mapping transform for {kind} import subject from {remote} to {local}: {reason}"
         )
     };
-    let transform = Transform::compile_strict(remote, &numbered(&local));
-    let transform = transform.map_err(|error| failed(&error))?;
+    let transform = Transform::compile_strict(remote, &number_wildcards(&local));
+    let transform = transform.map_err(|error| transform_error(&error))?;
     if transform.reverse().is_none() {
-        return Err(failed(&"it cannot be reversed"));
+        return Err(transform_error(&"it cannot be reversed"));
     }
-    let pattern = unnumbered(&local);
+    let pattern = unnumber_wildcards(&local);
     Ok((Some(local), pattern))
 }
 
 /// Replaces each wildcard in `pattern` with the corresponding tokens of `subject`.
-fn filled_in(pattern: &str, subject: &str) -> Option<String> {
-    let given: Vec<&str> = subject.split('.').collect();
+fn substitute_wildcards(pattern: &str, subject: &str) -> Option<String> {
+    let subject_tokens: Vec<&str> = subject.split('.').collect();
     let filled = pattern
         .split('.')
         .enumerate()
         .map(|(at, token)| match token {
-            "*" => given.get(at).map(|it| (*it).to_owned()),
-            ">" => given.get(at).map(|_| given[at..].join(".")),
+            "*" => subject_tokens.get(at).map(|it| (*it).to_owned()),
+            ">" => subject_tokens
+                .get(at)
+                .map(|_| subject_tokens[at..].join(".")),
             _ => Some(token.to_owned()),
         });
     Some(filled.collect::<Option<Vec<_>>>()?.join("."))
 }
 
-const TOO_MANY: &str = "there are too many exports with wildcards to compare";
+const TOO_MANY_EXPORTS: &str = "there are too many exports with wildcards to compare";
 /// Limits the checks of all imports and latency settings to a few seconds. Real configurations stay
 /// far below it.
-const EFFORT: usize = 5_000_000;
+const SEARCH_BUDGET: usize = 5_000_000;
 /// The search budget for a single account JWT, which can be updated while the server runs.
-const EFFORT_PER_ACCOUNT: usize = 500_000;
+const SEARCH_BUDGET_PER_ACCOUNT: usize = 500_000;

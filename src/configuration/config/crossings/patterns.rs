@@ -30,15 +30,15 @@ struct Node<T> {
 
 /// The number of nodes that searches may still visit.
 #[derive(Debug)]
-pub(super) struct Effort(usize);
+pub(super) struct SearchBudget(usize);
 
 /// The error for a search that has used up its budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Exhausted;
 
-impl Effort {
-    pub(super) fn new(nodes: usize) -> Effort {
-        Effort(nodes)
+impl SearchBudget {
+    pub(super) fn new(nodes: usize) -> SearchBudget {
+        SearchBudget(nodes)
     }
 
     fn spend(&mut self) -> Result<(), Exhausted> {
@@ -67,28 +67,28 @@ impl<T> Default for Node<T> {
 impl<T> PatternTrie<T> {
     /// The values of exactly this pattern.
     pub(super) fn get(&self, pattern: &str) -> &[T] {
-        let mut place = 0;
+        let mut node_index = 0;
         for token in tokens(pattern.as_bytes()) {
-            match self.nodes[place].children.get(token) {
-                Some(next) => place = *next,
+            match self.nodes[node_index].children.get(token) {
+                Some(next) => node_index = *next,
                 None => return &[],
             }
         }
-        &self.nodes[place].values
+        &self.nodes[node_index].values
     }
 
     pub(super) fn insert(&mut self, pattern: &str, value: T) {
-        let mut place = 0;
+        let mut node_index = 0;
         for token in tokens(pattern.as_bytes()) {
-            let known = self.nodes[place].children.get(token).copied();
-            place = known.unwrap_or_else(|| {
-                let new = self.nodes.len();
+            let existing = self.nodes[node_index].children.get(token).copied();
+            node_index = existing.unwrap_or_else(|| {
+                let child = self.nodes.len();
                 self.nodes.push(Node::default());
-                self.nodes[place].children.insert(token.into(), new);
-                new
+                self.nodes[node_index].children.insert(token.into(), child);
+                child
             });
         }
-        self.nodes[place].values.push(value);
+        self.nodes[node_index].values.push(value);
     }
 
     /// The values of a pattern that fully covers `pattern`. If several do, the most specific one
@@ -96,29 +96,33 @@ impl<T> PatternTrie<T> {
     ///
     /// # Errors
     /// If `budget` is exhausted.
-    pub(super) fn covering(&self, pattern: &str, effort: &mut Effort) -> Result<&[T], Exhausted> {
-        let words: Vec<&[u8]> = tokens(pattern.as_bytes()).collect();
+    pub(super) fn covering(
+        &self,
+        pattern: &str,
+        budget: &mut SearchBudget,
+    ) -> Result<&[T], Exhausted> {
+        let query: Vec<&[u8]> = tokens(pattern.as_bytes()).collect();
         // A stack of `(node, tokens consumed)`. A `>` consumes all remaining tokens.
-        let mut ahead = vec![(0, 0)];
-        while let Some((place, taken)) = ahead.pop() {
-            effort.spend()?;
-            let node = &self.nodes[place];
-            let Some(word) = words.get(taken) else {
+        let mut stack = vec![(0, 0)];
+        while let Some((node_index, consumed)) = stack.pop() {
+            budget.spend()?;
+            let node = &self.nodes[node_index];
+            let Some(query_token) = query.get(consumed) else {
                 if node.values.is_empty() {
                     continue;
                 }
                 return Ok(&node.values);
             };
-            let mut follow = |token: &[u8], taken| {
-                ahead.extend(node.children.get(token).map(|next| (*next, taken)));
+            let mut push_child = |token: &[u8], consumed| {
+                stack.extend(node.children.get(token).map(|next| (*next, consumed)));
             };
             // Pushed from least to most specific, so that the most specific child is popped first.
-            follow(b">", words.len());
-            if *word != b">" {
-                follow(b"*", taken + 1);
+            push_child(b">", query.len());
+            if *query_token != b">" {
+                push_child(b"*", consumed + 1);
             }
-            if *word != b">" && *word != b"*" {
-                follow(word, taken + 1);
+            if *query_token != b">" && *query_token != b"*" {
+                push_child(query_token, consumed + 1);
             }
         }
         Ok(&[])
@@ -131,41 +135,41 @@ impl<T> PatternTrie<T> {
     pub(super) fn overlapping(
         &self,
         pattern: &[u8],
-        effort: &mut Effort,
+        budget: &mut SearchBudget,
     ) -> Result<Vec<&T>, Exhausted> {
-        let words: Vec<&[u8]> = tokens(pattern).collect();
+        let query: Vec<&[u8]> = tokens(pattern).collect();
         let mut found = Vec::new();
-        let mut ahead = vec![(0, 0)];
-        while let Some((place, taken)) = ahead.pop() {
-            effort.spend()?;
-            let node = &self.nodes[place];
-            let word = words.get(taken).copied();
+        let mut stack = vec![(0, 0)];
+        while let Some((node_index, consumed)) = stack.pop() {
+            budget.spend()?;
+            let node = &self.nodes[node_index];
+            let query_token = query.get(consumed).copied();
             // Either `pattern` ends here, or its final `>` has matched at least one token.
-            if taken >= words.len() {
+            if consumed >= query.len() {
                 found.extend(&node.values);
             }
-            match word {
-                None if words.last() == Some(&&b">"[..]) => {
-                    ahead.extend(node.children.values().map(|next| (*next, taken)));
+            match query_token {
+                None if query.last() == Some(&&b">"[..]) => {
+                    stack.extend(node.children.values().map(|next| (*next, consumed)));
                 }
                 None => {}
                 Some(b">" | b"*") => {
                     for (token, next) in &node.children {
-                        let taken = if **token == *b">" {
-                            words.len()
+                        let consumed = if **token == *b">" {
+                            query.len()
                         } else {
-                            taken + 1
+                            consumed + 1
                         };
-                        ahead.push((*next, taken));
+                        stack.push((*next, consumed));
                     }
                 }
-                Some(word) => {
-                    let mut follow = |token: &[u8], taken| {
-                        ahead.extend(node.children.get(token).map(|next| (*next, taken)));
+                Some(query_token) => {
+                    let mut push_child = |token: &[u8], consumed| {
+                        stack.extend(node.children.get(token).map(|next| (*next, consumed)));
                     };
-                    follow(b">", words.len());
-                    follow(b"*", taken + 1);
-                    follow(word, taken + 1);
+                    push_child(b">", query.len());
+                    push_child(b"*", consumed + 1);
+                    push_child(query_token, consumed + 1);
                 }
             }
         }
@@ -182,11 +186,11 @@ mod tests {
 
     fn pattern() -> impl Strategy<Value = String> {
         let token = prop::sample::select(&["a", "b", "*"][..]);
-        let words = prop::collection::vec(token, 0..4).prop_map(|tokens| tokens.join("."));
-        (words, any::<bool>()).prop_map(|(words, open)| match (words.as_str(), open) {
+        let query = prop::collection::vec(token, 0..4).prop_map(|tokens| tokens.join("."));
+        (query, any::<bool>()).prop_map(|(query, open)| match (query.as_str(), open) {
             ("", _) => ">".to_owned(),
-            (_, true) => format!("{words}.>"),
-            (_, false) => words,
+            (_, true) => format!("{query}.>"),
+            (_, false) => query,
         })
     }
 
@@ -196,29 +200,29 @@ mod tests {
             all in prop::collection::vec(pattern(), 0..8), asked in pattern()
         ) {
             let mut patterns = PatternTrie::default();
-            for (place, pattern) in all.iter().enumerate() {
-                patterns.insert(pattern, place);
+            for (node_index, pattern) in all.iter().enumerate() {
+                patterns.insert(pattern, node_index);
             }
-            let mut effort = Effort::new(10_000);
-            let found = patterns.covering(&asked, &mut effort).expect("enough effort");
+            let mut budget = SearchBudget::new(10_000);
+            let found = patterns.covering(&asked, &mut budget).expect("enough effort");
             let any_covers = all.iter().any(|one| covers(one.as_bytes(), asked.as_bytes()));
             prop_assert_eq!(!found.is_empty(), any_covers);
-            for place in found {
-                prop_assert!(covers(all[*place].as_bytes(), asked.as_bytes()));
+            for node_index in found {
+                prop_assert!(covers(all[*node_index].as_bytes(), asked.as_bytes()));
             }
             let mut found: Vec<usize> = patterns
-                .overlapping(asked.as_bytes(), &mut effort)
+                .overlapping(asked.as_bytes(), &mut budget)
                 .expect("enough effort")
                 .into_iter()
                 .copied()
                 .collect();
             found.sort_unstable();
             let expected: Vec<usize> = (0..all.len())
-                .filter(|place| intersection(all[*place].as_bytes(), asked.as_bytes()).is_some())
+                .filter(|node_index| intersection(all[*node_index].as_bytes(), asked.as_bytes()).is_some())
                 .collect();
             prop_assert_eq!(found, expected);
-            for (place, pattern) in all.iter().enumerate() {
-                prop_assert!(patterns.get(pattern).contains(&place));
+            for (node_index, pattern) in all.iter().enumerate() {
+                prop_assert!(patterns.get(pattern).contains(&node_index));
             }
         }
     }
@@ -228,14 +232,14 @@ mod tests {
         let long = vec!["a"; 30_000].join(".");
         let mut patterns = PatternTrie::default();
         patterns.insert(&long, ());
-        let mut effort = Effort::new(70_000);
-        assert_eq!(patterns.covering(&long, &mut effort), Ok(&[()][..]));
+        let mut budget = SearchBudget::new(70_000);
+        assert_eq!(patterns.covering(&long, &mut budget), Ok(&[()][..]));
         assert_eq!(
             patterns
-                .overlapping(b">", &mut effort)
+                .overlapping(b">", &mut budget)
                 .map(|found| found.len()),
             Ok(1)
         );
-        assert_eq!(patterns.covering(&long, &mut effort), Err(Exhausted));
+        assert_eq!(patterns.covering(&long, &mut budget), Err(Exhausted));
     }
 }

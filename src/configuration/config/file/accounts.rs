@@ -9,26 +9,26 @@ use super::{
 };
 use crate::claims::is_public_key;
 use crate::config::language::{List, Map, Position, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::{Account, AccountLimits, MessageTrace, User};
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 
 /// The parts of an account definition that are resolved after the whole file has been read.
 #[derive(Debug)]
-pub(super) struct Defined {
+pub(super) struct PendingAccount {
     pub(super) id: AccountId,
     /// The account's users. Its default permissions are not applied to them yet, because those may
     /// come later in the file.
     pub(super) users: Vec<Positioned<User>>,
-    pub(super) exports: Vec<exports::Written>,
-    pub(super) imports: Vec<imports::Written>,
+    pub(super) exports: Vec<exports::UnresolvedExport>,
+    pub(super) imports: Vec<imports::UnresolvedImport>,
 }
 
 /// Reads the `accounts` block.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     match field.value() {
-        Value::List(list) => names(reader, list),
+        Value::List(list) => read_names(reader, list),
         _ => {
             for (name, entry) in field.map().in_order() {
                 // A key that is referenced elsewhere defines a variable, not an account.
@@ -38,7 +38,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
                 match &entry.value {
                     Value::Map(map) => define(reader, name, entry.position, Some(map)),
                     other => {
-                        reader.fault(entry.position, wrong_type(name, "a map", other));
+                        reader.error(entry.position, wrong_type(name, "a map", other));
                     }
                 }
             }
@@ -48,67 +48,76 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 /// Reads `system_account`.
 pub(super) fn system_account<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.system_account = Some(Positioned {
+    reader.pending.system_account = Some(Positioned {
         position: field.position(),
         value: field.text().to_owned(),
     });
 }
 
 /// Reads the short form, a list of names.
-fn names<'a>(reader: &mut Reader<'a>, list: &'a List) {
+fn read_names<'a>(reader: &mut Reader<'a>, list: &'a List) {
     for (position, element) in &list.elements {
         match element {
             Value::Text(name) => define(reader, name, *position, None),
             other => {
                 let reason = wrong_type("the name of an account", "a text", other);
-                reader.fault(*position, reason);
+                reader.error(*position, reason);
             }
         }
     }
 }
 
 fn define<'a>(reader: &mut Reader<'a>, name: &str, position: Position, map: Option<&'a Map>) {
-    let id = match reader.gathered.define(name) {
+    let id = match reader.pending.define(name) {
         Ok(id) => id,
-        Err(reason) => return reader.fault(position, reason),
+        Err(reason) => return reader.error(position, reason),
     };
     let mut account = Account {
         name: name.to_owned(),
         ..Account::default()
     };
-    let mut defined = Defined {
+    let mut pending = PendingAccount {
         id,
         users: Vec::new(),
         exports: Vec::new(),
         imports: Vec::new(),
     };
     if let Some(map) = map {
-        parts(reader, map, &mut account, &mut defined);
+        read_fields(reader, map, &mut account, &mut pending);
     }
-    reader.gathered.add(account, defined);
+    reader.pending.add(account, pending);
 }
 
-fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defined: &mut Defined) {
-    for part in reader.parts("account", map) {
-        match part.name() {
-            "nkey" => account.nkey = nkey(reader, &part),
-            "users" => defined.users = users::read(reader, &part, defined.id),
+fn read_fields<'a>(
+    reader: &mut Reader<'a>,
+    map: &'a Map,
+    account: &mut Account,
+    pending: &mut PendingAccount,
+) {
+    for child in reader.fields("account", map) {
+        match child.name() {
+            "nkey" => account.nkey = nkey(reader, &child),
+            "users" => pending.users = users::read(reader, &child, pending.id),
             "default_permissions" => {
-                account.default_permissions = Some(permissions::read(reader, &part));
+                account.default_permissions = Some(permissions::read(reader, &child));
             }
-            "stamp_sender" => account.stamps_sender = part.switch(),
-            "exports" => defined.exports = exports::read(reader, &part),
-            "imports" => defined.imports = imports::read(reader, &part),
-            "mappings" => account.mappings = mappings::read(reader, &part),
-            "limits" => account.limits = limits(reader, part.map()),
-            "msg_trace" => account.message_trace = message_trace(reader, &part),
+            "stamp_sender" => account.stamps_sender = child.boolean(),
+            "exports" => pending.exports = exports::read(reader, &child),
+            "imports" => pending.imports = imports::read(reader, &child),
+            "mappings" => account.mappings = mappings::read(reader, &child),
+            "limits" => account.limits = limits(reader, child.map()),
+            "msg_trace" => account.message_trace = message_trace(reader, &child),
             "jetstream" => {
-                account.jetstream = jetstream::of_account(reader, &part);
-                let without = account.jetstream.is_none().then(|| account.name.clone());
-                reader.draft.streaming.without_jetstream.extend(without);
+                account.jetstream = jetstream::read_account_block(reader, &child);
+                let disabled_account = account.jetstream.is_none().then(|| account.name.clone());
+                reader
+                    .builder
+                    .streaming
+                    .without_jetstream
+                    .extend(disabled_account);
             }
             // `reader.fields` yields only the keys in the option table.
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
 }
@@ -116,25 +125,28 @@ fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defin
 fn nkey<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<String> {
     let text = field.text();
     if !is_public_key(text, &KeyPairType::Account) {
-        let reason = format!("Not a valid public nkey for an account: {}", shown(text));
-        reader.fault(field.position(), reason);
+        let reason = format!(
+            "Not a valid public nkey for an account: {}",
+            quote_value(text)
+        );
+        reader.error(field.position(), reason);
     }
     Some(text.to_owned())
 }
 
 fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> AccountLimits {
     let mut limits = AccountLimits::default();
-    for part in reader.parts("limits", map) {
-        let limit = match part.value() {
-            Value::Integer(number) => limit(reader, &part, *number),
-            _ => part.unreachable_type(),
+    for child in reader.fields("limits", map) {
+        let limit = match child.value() {
+            Value::Integer(number) => limit(reader, &child, *number),
+            _ => child.unreachable_type(),
         };
-        match part.name() {
+        match child.name() {
             "max_connections" => limits.connections_max = limit,
             "max_subscriptions" => limits.subscriptions_max = limit,
             "max_payload" => limits.payload_max = limit,
             "max_leafnodes" => limits.leafnodes_max = limit,
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     limits
@@ -146,18 +158,18 @@ fn limit<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<
     if number == -1 {
         return None;
     }
-    let fitting = i32::try_from(number)
+    let valid = i32::try_from(number)
         .ok()
         .and_then(|number| u32::try_from(number).ok());
-    if fitting.is_none() {
+    if valid.is_none() {
         let reason = format!(
             "invalid value {number} for {}: must be -1 to {}",
             field.key,
             i32::MAX
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
-    fitting
+    valid
 }
 
 /// Reads `msg_trace`. Without a destination, returns `None`, and warns if a sampling rate was set.
@@ -167,11 +179,11 @@ fn message_trace<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Messa
     match field.value() {
         Value::Text(_) => destination = Some(trace_destination(reader, field)),
         _ => {
-            for part in reader.parts("trace", field.map()) {
-                match part.name() {
-                    "dest" => destination = Some(trace_destination(reader, &part)),
-                    "sampling" => sampling = percent(reader, &part),
-                    _ => part.unreachable_type(),
+            for child in reader.fields("trace", field.map()) {
+                match child.name() {
+                    "dest" => destination = Some(trace_destination(reader, &child)),
+                    "sampling" => sampling = percent(reader, &child),
+                    _ => child.unreachable_type(),
                 }
             }
         }
@@ -191,8 +203,8 @@ fn message_trace<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Messa
 fn trace_destination<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
     let text = field.text();
     if !subjects::is_literal(text) {
-        let reason = format!("Trace destination {} is not valid", shown(text));
-        reader.fault(field.position(), reason);
+        let reason = format!("Trace destination {} is not valid", quote_value(text));
+        reader.error(field.position(), reason);
     }
     text.to_owned()
 }
@@ -209,7 +221,7 @@ pub(super) fn percent<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<
         .filter(|percent| (1..=100).contains(percent));
     if percent.is_none() {
         let reason = format!("{} must be 1 to 100, or 1% to 100% in quotes", field.key);
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     percent
 }

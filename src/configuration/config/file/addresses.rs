@@ -5,19 +5,19 @@
 use super::{Field, Reader};
 use crate::config::HostPort;
 use crate::config::language::Value;
-use crate::config::shown;
+use crate::config::quote_value;
 
 /// The field's string, or `None` if it is empty.
-pub(super) fn text(field: &Field<'_>) -> Option<String> {
+pub(super) fn non_empty_text(field: &Field<'_>) -> Option<String> {
     Some(field.text().to_owned()).filter(|text| !text.is_empty())
 }
 
 /// Reads a `listen` value: a port, or `host:port`.
-pub(super) fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String, Option<u16>) {
+pub(super) fn read_listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String, Option<u16>) {
     match super::values::address(field.key, field.value()) {
         Ok((host, number)) => (host.to_owned(), checked_port(reader, field, number)),
         Err(reason) => {
-            reader.fault(field.position(), reason);
+            reader.error(field.position(), reason);
             (String::new(), None)
         }
     }
@@ -39,21 +39,21 @@ fn checked_port<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> 
     };
     if port.is_none() {
         let reason = format!("{}: the port must be -1 to 65535, not {number}", field.key);
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     port
 }
 
-pub(super) fn advertise<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HostPort> {
-    let written = text(field)?;
-    let parsed = HostPort::parse(&written);
+pub(super) fn read_advertise<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HostPort> {
+    let raw = non_empty_text(field)?;
+    let parsed = HostPort::parse(&raw);
     if parsed.is_none() {
         let reason = format!(
             "invalid value {} for {}: expected host or host:port",
-            shown(&written),
+            quote_value(&raw),
             field.key
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     parsed
 }

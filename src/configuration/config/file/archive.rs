@@ -9,28 +9,28 @@ use crate::model::Secret;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-const HOUR: u64 = 3600;
+const SECONDS_PER_HOUR: u64 = 3600;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
     let mut archive = Archive::default();
-    let parts = reader.parts("jetstream_archive", field.map());
-    for part in &parts {
-        if let Err(rule) = set(&mut archive, part) {
-            reader.fault(
-                part.position(),
-                format!("the {} of the archive {rule}", part.key),
+    let children = reader.fields("jetstream_archive", field.map());
+    for child in &children {
+        if let Err(requirement) = set_field(&mut archive, child) {
+            reader.error(
+                child.position(),
+                format!("the {} of the archive {requirement}", child.key),
             );
         }
     }
-    let has = |name: &str| parts.iter().any(|part| part.name() == name);
-    if !has("url") {
-        reader.fault(
+    let has_field = |name: &str| children.iter().any(|child| child.name() == name);
+    if !has_field("url") {
+        reader.error(
             field.position(),
             "the archive needs a url, such as s3://backups/nats",
         );
-    } else if !has("region") && !has("endpoint") {
+    } else if !has_field("region") && !has_field("endpoint") {
         let reason = "the archive needs the region of its bucket, or the endpoint of a store other than Amazon S3";
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     let encryption = archive
         .server_side_encryption
@@ -38,45 +38,49 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
         .unwrap_or_default();
     if archive.kms_key_id.is_some() && !encryption.starts_with("aws:kms") {
         let reason = r#"the kms_key_id of the archive needs server_side_encryption: "aws:kms""#;
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     // In `scheme://host`, the host follows three separators.
     let host = archive
         .endpoint
         .as_deref()
         .and_then(|it| it.split(['/', ':']).nth(3));
-    let is_address = |it: &str| it.starts_with('[') || it.parse::<Ipv4Addr>().is_ok();
-    if archive.addressing == Some(Addressing::Virtual) && host.is_some_and(is_address) {
+    let is_ip_address = |it: &str| it.starts_with('[') || it.parse::<Ipv4Addr>().is_ok();
+    if archive.addressing == Some(Addressing::Virtual) && host.is_some_and(is_ip_address) {
         let reason =
             "the addressing_style virtual needs an endpoint with a name, not an IP address";
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     archive
 }
 
-fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
-    let text = part.text().trim();
-    match part.name() {
+fn set_field(archive: &mut Archive, child: &Field<'_>) -> Result<(), &'static str> {
+    let text = child.text().trim();
+    match child.name() {
         "url" => {
-            let rule = "must be like s3://bucket/prefix, with letters, digits and . _ - between the slashes";
+            let requirement = "must be like s3://bucket/prefix, with letters, digits and . _ - between the slashes";
             let path = text
                 .strip_prefix("s3://")
                 .map(|it| it.trim_end_matches('/'));
-            let path = path.filter(|it| it.split('/').all(is_name)).ok_or(rule)?;
+            let path = path
+                .filter(|it| it.split('/').all(is_safe_segment))
+                .ok_or(requirement)?;
             let mut names = path.split('/');
             archive.bucket = names.next().unwrap_or_default().to_owned();
             archive.prefix = names.flat_map(|name| [name, "/"]).collect();
         }
-        "region" if !is_name(text) => return Err("must be a name such as eu-central-1"),
+        "region" if !is_safe_segment(text) => return Err("must be a name such as eu-central-1"),
         "region" => archive.region = text.to_owned(),
         "endpoint" => {
-            let rule = "must be like https://host or http://host:9000, without a user or a query";
+            let requirement =
+                "must be like https://host or http://host:9000, without a user or a query";
             let url = text.trim_end_matches('/');
             let rest = url
                 .strip_prefix("https://")
                 .or_else(|| url.strip_prefix("http://"));
-            let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-:[]/".contains(it);
-            rest.filter(|it| it.chars().all(is_plain)).ok_or(rule)?;
+            let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._-:[]/".contains(it);
+            rest.filter(|it| it.chars().all(is_allowed))
+                .ok_or(requirement)?;
             archive.endpoint = Some(url.to_owned());
         }
         "addressing_style" => {
@@ -87,10 +91,10 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
             })
         }
         "server_side_encryption" => {
-            let mut all = ["AES256", "aws:kms", "aws:kms:dsse"].into_iter();
-            let own = all.find(|it| it.eq_ignore_ascii_case(text));
-            let own = own.ok_or(r#"must be "AES256", "aws:kms" or "aws:kms:dsse""#)?;
-            archive.server_side_encryption = Some(own.to_owned());
+            let mut methods = ["AES256", "aws:kms", "aws:kms:dsse"].into_iter();
+            let method = methods.find(|it| it.eq_ignore_ascii_case(text));
+            let method = method.ok_or(r#"must be "AES256", "aws:kms" or "aws:kms:dsse""#)?;
+            archive.server_side_encryption = Some(method.to_owned());
         }
         "kms_key_id" if text.is_empty() || !text.bytes().all(|it| it.is_ascii_graphic()) => {
             return Err("must be the id, the alias or the ARN of a key");
@@ -110,27 +114,37 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
             return Err("is empty. If it comes from a variable, set that variable");
         }
         "key" => archive.key = Some(Secret::new(text)),
-        "interval" => archive.interval = span(text, 1, HOUR).ok_or("must be from 1s to 1h")?,
+        "interval" => {
+            archive.interval =
+                parse_bounded_duration(text, 1, SECONDS_PER_HOUR).ok_or("must be from 1s to 1h")?
+        }
         "history" => {
-            let history = span(text, 24 * HOUR, 36_500 * 24 * HOUR);
+            let history =
+                parse_bounded_duration(text, 24 * SECONDS_PER_HOUR, 36_500 * 24 * SECONDS_PER_HOUR);
             archive.history = history.ok_or("must be from 1d to 36500d, in days or hours")?;
         }
-        _ => part.unreachable_type(),
+        _ => child.unreachable_type(),
     }
     Ok(())
 }
 
 /// Whether `text` is a path segment that needs no URL escaping and cannot escape the prefix.
-fn is_name(text: &str) -> bool {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
-    !["", ".", ".."].contains(&text) && text.chars().all(is_plain)
+fn is_safe_segment(text: &str) -> bool {
+    let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    !["", ".", ".."].contains(&text) && text.chars().all(is_allowed)
 }
 
 /// Parses a Go duration or a number of days (`7d`), which must be from `min` to `max` seconds.
-fn span(text: &str, min: u64, max: u64) -> Option<Duration> {
-    let span = match text.strip_suffix('d') {
-        Some(days) => Duration::from_secs(days.parse::<u64>().ok()?.checked_mul(24 * HOUR)?),
+fn parse_bounded_duration(text: &str, min: u64, max: u64) -> Option<Duration> {
+    let duration = match text.strip_suffix('d') {
+        Some(days) => Duration::from_secs(
+            days.parse::<u64>()
+                .ok()?
+                .checked_mul(24 * SECONDS_PER_HOUR)?,
+        ),
         None => parse_duration(text)?,
     };
-    (min..=max).contains(&span.as_secs()).then_some(span)
+    (min..=max)
+        .contains(&duration.as_secs())
+        .then_some(duration)
 }

@@ -2,14 +2,14 @@
 //!
 //! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
-use super::addresses::{advertise, listen, port, text};
+use super::addresses::{non_empty_text, port, read_advertise, read_listen};
 use super::{Field, Positioned, Reader, permissions, tls};
 use crate::config::cluster::{
     Cluster, Compression, Login, PING_INTERVAL_MAX, POOL_SIZE_MAX, RouteUrl,
 };
 use crate::config::duration::parse_duration;
 use crate::config::language::Value;
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::config::tls::Tls;
 use crate::model::{Permissions, Secret};
 use std::ops::RangeInclusive;
@@ -17,43 +17,43 @@ use std::time::Duration;
 
 /// Valid range of `max_pending` and `max_interest`. A smaller limit could not hold one message of
 /// the default `max_payload`.
-pub(super) const LIMIT_BYTES: RangeInclusive<i64> = 1 << 20..=u32::MAX as i64;
-const COUNT: RangeInclusive<i64> = 0..=i32::MAX as i64;
+pub(super) const BYTE_LIMIT_RANGE: RangeInclusive<i64> = 1 << 20..=u32::MAX as i64;
+const COUNT_RANGE: RangeInclusive<i64> = 0..=i32::MAX as i64;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut cluster = Cluster::default();
-    let mut own_port = None;
-    for part in reader.parts("cluster", field.map()) {
-        match part.name() {
-            "name" => cluster.name = text(&part),
-            "listen" => (cluster.host, own_port) = listen(reader, &part),
-            "host" => part.text().clone_into(&mut cluster.host),
-            "port" => own_port = port(reader, &part),
-            "advertise" => cluster.advertise = advertise(reader, &part),
-            "no_advertise" => cluster.no_advertise = part.switch(),
-            "routes" => cluster.routes = routes(reader, &part),
-            "connect_retries" => cluster.connect_retries = connect_retries(reader, &part),
-            "connect_backoff" => cluster.connect_backoff = part.switch(),
-            "authorization" => authorization(reader, &part, &mut cluster),
-            "permissions" => cluster.permissions = Some(import_and_export(reader, &part)),
-            "tls" => cluster.tls = Some(mutual(tls::read_server_tls(reader, &part))),
-            "pool_size" => cluster.pool_size = pool_size(reader, &part, cluster.pool_size),
-            "accounts" => cluster.accounts = accounts(reader, &part),
-            "compression" => cluster.compression = compression(reader, &part, Compression::Fast),
-            "ping_interval" => cluster.ping_interval = ping_interval(reader, &part),
+    let mut listen_port = None;
+    for child in reader.fields("cluster", field.map()) {
+        match child.name() {
+            "name" => cluster.name = non_empty_text(&child),
+            "listen" => (cluster.host, listen_port) = read_listen(reader, &child),
+            "host" => child.text().clone_into(&mut cluster.host),
+            "port" => listen_port = port(reader, &child),
+            "advertise" => cluster.advertise = read_advertise(reader, &child),
+            "no_advertise" => cluster.no_advertise = child.boolean(),
+            "routes" => cluster.routes = routes(reader, &child),
+            "connect_retries" => cluster.connect_retries = connect_retries(reader, &child),
+            "connect_backoff" => cluster.connect_backoff = child.boolean(),
+            "authorization" => authorization(reader, &child, &mut cluster),
+            "permissions" => cluster.permissions = Some(route_permissions(reader, &child)),
+            "tls" => cluster.tls = Some(require_mutual(tls::read_server_tls(reader, &child))),
+            "pool_size" => cluster.pool_size = pool_size(reader, &child, cluster.pool_size),
+            "accounts" => cluster.accounts = accounts(reader, &child),
+            "compression" => cluster.compression = compression(reader, &child, Compression::Fast),
+            "ping_interval" => cluster.ping_interval = ping_interval(reader, &child),
             "ping_max" => {
-                cluster.ping_max = Some(number(reader, &part, COUNT)).filter(|max| *max > 0);
+                cluster.ping_max = Some(number(reader, &child, COUNT_RANGE)).filter(|max| *max > 0);
             }
-            "write_deadline" => cluster.write_deadline = span(reader, &part),
-            "write_timeout" => write_timeout(reader, &part),
-            "max_pending" => cluster.max_pending = number(reader, &part, LIMIT_BYTES),
-            "accept_clients_after" => cluster.awaits_sync = awaits_sync(reader, &part),
-            "max_interest" => cluster.max_interest = number(reader, &part, LIMIT_BYTES),
-            _ => part.unreachable_type(),
+            "write_deadline" => cluster.write_deadline = read_duration(reader, &child),
+            "write_timeout" => write_timeout(reader, &child),
+            "max_pending" => cluster.max_pending = number(reader, &child, BYTE_LIMIT_RANGE),
+            "accept_clients_after" => cluster.awaits_sync = awaits_sync(reader, &child),
+            "max_interest" => cluster.max_interest = number(reader, &child, BYTE_LIMIT_RANGE),
+            _ => child.unreachable_type(),
         }
     }
-    reader.draft.cluster = cluster;
-    reader.draft.cluster_port = own_port;
+    reader.builder.cluster = cluster;
+    reader.builder.cluster_port = listen_port;
 }
 
 /// Reads an integer in `range`, which must fit in `T`.
@@ -68,18 +68,18 @@ pub(super) fn number<'a, T: TryFrom<i64> + Default>(
     if !range.contains(number) {
         let (min, max) = range.into_inner();
         let reason = format!("{} must be {min} to {max}, not {number}", field.key);
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     T::try_from(*number).unwrap_or_default()
 }
 
 /// Reads a duration. Zero selects the default and yields `None`.
-pub(super) fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
-    Some(reader.read_duration_field(field)).filter(|span| !span.is_zero())
+pub(super) fn read_duration<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
+    Some(reader.read_duration_field(field)).filter(|duration| !duration.is_zero())
 }
 
 fn ping_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
-    let interval = span(reader, field)?;
+    let interval = read_duration(reader, field)?;
     if interval > PING_INTERVAL_MAX {
         let text = "Cluster 'ping_interval' will reset to 30s which is the max for routes";
         reader.warn(field.position(), text);
@@ -92,14 +92,14 @@ fn ping_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
 pub(super) fn write_timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if !matches!(field.text(), "default" | "close" | "retry") {
         let reason = "write_timeout must be 'default', 'close' or 'retry'";
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
 }
 
 fn awaits_sync<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
     if !matches!(field.text(), "at_once" | "synced") {
         let reason = "accept_clients_after must be 'at_once' or 'synced'";
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     field.text() == "synced"
 }
@@ -109,7 +109,7 @@ pub(super) fn connect_retries<'a>(reader: &mut Reader<'a>, field: &Field<'a>) ->
     if is_negative(field) {
         0
     } else {
-        number(reader, field, COUNT)
+        number(reader, field, COUNT_RANGE)
     }
 }
 
@@ -132,9 +132,9 @@ fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     let mut accounts: Vec<String> = Vec::new();
     for Positioned { position, value } in reader.texts(field) {
         if accounts.iter().any(|account| account == value) {
-            let name = shown(value);
+            let name = quote_value(value);
             let reason = format!("found duplicate account name {name} in pinned accounts list");
-            reader.fault(position, reason);
+            reader.error(position, reason);
         }
         accounts.push(value.to_owned());
     }
@@ -149,25 +149,31 @@ fn routes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RouteUrl> {
                 reader.warn(position, "Duplicate route entry detected");
             }
             Ok(url) => routes.push(url),
-            Err(why) => reader.fault(position, format!("error parsing route url: {why}")),
+            Err(reason) => reader.error(position, format!("error parsing route url: {reason}")),
         }
     }
     routes
 }
 
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut Cluster) {
-    let other = |reader: &mut Reader<'a>, part: &Field<'a>| match part.name() {
-        "timeout" => cluster.auth_timeout = span(reader, part),
+    let read_other = |reader: &mut Reader<'a>, child: &Field<'a>| match child.name() {
+        "timeout" => cluster.auth_timeout = read_duration(reader, child),
         "permissions" => {
             let text = "invalid use of field \"authorization\": setting \"permissions\" within \
                         cluster authorization block is deprecated";
             reader.warn(field.position(), text);
-            let permissions = import_and_export(reader, part);
+            let permissions = route_permissions(reader, child);
             cluster.permissions.get_or_insert(permissions);
         }
-        _ => part.unreachable_type(),
+        _ => child.unreachable_type(),
     };
-    cluster.login = login(reader, field, "cluster_authorization", "Cluster", other);
+    cluster.login = login(
+        reader,
+        field,
+        "cluster_authorization",
+        "Cluster",
+        read_other,
+    );
 }
 
 /// Reads the single user in the `authorization` block of a server-to-server listener. Error
@@ -177,45 +183,45 @@ pub(super) fn login<'a>(
     field: &Field<'a>,
     section: &str,
     noun: &str,
-    mut other: impl FnMut(&mut Reader<'a>, &Field<'a>),
+    mut read_other: impl FnMut(&mut Reader<'a>, &Field<'a>),
 ) -> Option<Login> {
     let mut login = Login::default();
-    for part in reader.parts(section, field.map()) {
-        let mut refuse = |what: &str| {
-            let reason = format!("{noun} authorization does not {what}");
-            reader.fault(field.position(), reason);
+    for child in reader.fields(section, field.map()) {
+        let mut reject = |restriction: &str| {
+            let reason = format!("{noun} authorization does not {restriction}");
+            reader.error(field.position(), reason);
         };
-        match part.name() {
-            "users" => refuse("allow multiple users"),
-            "token" => refuse("support tokens"),
-            "auth_callout" => refuse("support callouts"),
-            "user" => part.text().clone_into(&mut login.user),
-            "password" => login.password = Secret::new(part.text()),
-            _ => other(reader, &part),
+        match child.name() {
+            "users" => reject("allow multiple users"),
+            "token" => reject("support tokens"),
+            "auth_callout" => reject("support callouts"),
+            "user" => child.text().clone_into(&mut login.user),
+            "password" => login.password = Secret::new(child.text()),
+            _ => read_other(reader, &child),
         }
     }
     if login.user.is_empty() && !login.password.is_empty() {
-        reader.fault(field.position(), "a password needs a user");
+        reader.error(field.position(), "a password needs a user");
     }
     Some(login).filter(|login| !login.user.is_empty())
 }
 
-fn import_and_export<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
+fn route_permissions<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
     let permissions = permissions::read(reader, field);
     if permissions.grants.is_some() {
-        reader.fault(
+        reader.error(
             field.position(),
             "Cluster permissions do not support grants",
         );
     }
     if permissions.responses.is_some() {
         let reason = "Cluster permissions do not support dynamic responses";
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     permissions
 }
 
-pub(super) fn mutual(tls: Tls) -> Tls {
+pub(super) fn require_mutual(tls: Tls) -> Tls {
     Tls {
         verify: true,
         ..tls
@@ -227,22 +233,22 @@ pub(super) fn mutual(tls: Tls) -> Tls {
 pub(super) fn compression<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
-    on: Compression,
+    enabled_mode: Compression,
 ) -> Compression {
     let name = match field.value() {
         Value::Boolean(true) => "on",
         Value::Boolean(false) => "off",
         Value::Text(name) => name,
-        _ => return compression_block(reader, field, on),
+        _ => return compression_block(reader, field, enabled_mode),
     };
     if matches!(&*name.to_ascii_lowercase(), "on" | "enabled" | "true") {
-        return on;
+        return enabled_mode;
     }
     // Uncompressed framing cannot be configured; it results only from `s2_auto`.
-    let mode = Compression::named(name).filter(|mode| *mode != Compression::Uncompressed);
+    let mode = Compression::from_name(name).filter(|mode| *mode != Compression::Uncompressed);
     mode.unwrap_or_else(|| {
-        let reason = format!("unsupported compression mode {}", shown(name));
-        reader.fault(field.position(), reason);
+        let reason = format!("unsupported compression mode {}", quote_value(name));
+        reader.error(field.position(), reason);
         Compression::Off
     })
 }
@@ -250,38 +256,38 @@ pub(super) fn compression<'a>(
 fn compression_block<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
-    on: Compression,
+    enabled_mode: Compression,
 ) -> Compression {
     // The default mode is `s2_auto` for leaf nodes, whose `enabled_mode` is also `s2_auto`, and
     // `accept` for routes.
-    let usual = Some(on).filter(|on| *on == Compression::AUTO);
-    let mut mode = usual.unwrap_or_default();
-    let mut near = None;
-    for part in reader.parts("compression", field.map()) {
-        match part.name() {
-            "mode" => mode = compression(reader, &part, on),
-            "rtt_thresholds" => near = thresholds(reader, &part).first().copied(),
-            _ => part.unreachable_type(),
+    let default_mode = Some(enabled_mode).filter(|enabled_mode| *enabled_mode == Compression::AUTO);
+    let mut mode = default_mode.unwrap_or_default();
+    let mut threshold = None;
+    for child in reader.fields("compression", field.map()) {
+        match child.name() {
+            "mode" => mode = compression(reader, &child, enabled_mode),
+            "rtt_thresholds" => threshold = thresholds(reader, &child).first().copied(),
+            _ => child.unreachable_type(),
         }
     }
-    match (mode, near) {
-        (Compression::Auto(_), Some(near)) => Compression::Auto(near),
+    match (mode, threshold) {
+        (Compression::Auto(_), Some(threshold)) => Compression::Auto(threshold),
         _ => mode,
     }
 }
 
 fn thresholds<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Duration> {
-    let mut spans = Vec::new();
+    let mut durations = Vec::new();
     for (position, element) in &field.list().elements {
-        let span = match element {
+        let duration = match element {
             Value::Integer(0) => Some(Duration::ZERO),
             Value::Text(text) => parse_duration(text),
             _ => None,
         };
-        match span {
-            Some(span) => spans.push(span),
-            None => reader.fault(*position, "expected a duration such as \"10ms\""),
+        match duration {
+            Some(duration) => durations.push(duration),
+            None => reader.error(*position, "expected a duration such as \"10ms\""),
         }
     }
-    spans
+    durations
 }

@@ -4,71 +4,76 @@
 //! *Control path.* No I/O.
 
 use super::{Reader, exports, imports};
-use crate::config::crossings::{ExportIndex, Resolved, Wanted, add_imports, what};
-use crate::config::shown;
+use crate::config::crossings::{
+    ExportIndex, ImportRequest, ResolvedImport, add_imports, kind_name,
+};
+use crate::config::quote_value;
 use crate::model::{Export, ExportKind};
 use trunkline_base::ids::AccountId;
 
 impl Reader<'_> {
     /// Checks the exports and imports of the file, and stores them.
     pub(super) fn resolve_exports_and_imports(&mut self) {
-        let mut defined = std::mem::take(&mut self.gathered.defined);
-        let mut crossings = ExportIndex::new(!self.draft.options.no_system_account);
+        let mut defined = std::mem::take(&mut self.pending.defined);
+        let mut index = ExportIndex::new(!self.builder.options.no_system_account);
         for account in &mut defined {
-            for written in std::mem::take(&mut account.exports) {
-                self.resolve_export(account.id, &written, &mut crossings);
+            for unresolved in std::mem::take(&mut account.exports) {
+                self.resolve_export(account.id, &unresolved, &mut index);
             }
         }
         let mut resolved = Vec::new();
         for account in &mut defined {
-            for written in std::mem::take(&mut account.imports) {
-                let import = self.resolve_import(account.id, &written, &mut crossings);
-                resolved.extend(import.map(|import| (written, import)));
+            for unresolved in std::mem::take(&mut account.imports) {
+                let import = self.resolve_import(account.id, &unresolved, &mut index);
+                resolved.extend(import.map(|import| (unresolved, import)));
             }
         }
-        self.gathered.defined = defined;
-        for (written, reason) in add_imports(&mut self.gathered.accounts, resolved) {
-            self.import_error(&written, &reason);
+        self.pending.defined = defined;
+        for (unresolved, reason) in add_imports(&mut self.pending.accounts, resolved) {
+            self.import_error(&unresolved, &reason);
         }
     }
 
     fn resolve_export(
         &mut self,
         account: AccountId,
-        written: &exports::Written,
-        crossings: &mut ExportIndex,
+        unresolved: &exports::UnresolvedExport,
+        index: &mut ExportIndex,
     ) {
-        let Some(accounts) = self.allowed_accounts(written) else {
+        let Some(accounts) = self.allowed_accounts(unresolved) else {
             return;
         };
         let export = Export {
-            subject: written.subject.clone(),
+            subject: unresolved.subject.clone(),
             accounts,
-            account_token_position: written.account_token_position,
-            kind: written.kind.clone(),
-            allow_trace: written.allow_trace,
+            account_token_position: unresolved.account_token_position,
+            kind: unresolved.kind.clone(),
+            allow_trace: unresolved.allow_trace,
         };
-        if let Err(reason) = crossings.add_export(&mut self.gathered.accounts, account, export) {
-            self.fault(written.position, reason);
+        if let Err(reason) = index.add_export(&mut self.pending.accounts, account, export) {
+            self.error(unresolved.position, reason);
         }
     }
 
     /// Resolves the accounts that may use an export. The outer `None` means that one of them does
     /// not exist, and the inner `None` that the export is public.
-    fn allowed_accounts(&mut self, written: &exports::Written) -> Option<Option<Vec<AccountId>>> {
-        let Some(names) = &written.accounts else {
+    fn allowed_accounts(
+        &mut self,
+        unresolved: &exports::UnresolvedExport,
+    ) -> Option<Option<Vec<AccountId>>> {
+        let Some(names) = &unresolved.accounts else {
             return Some(None);
         };
-        let is_stream = written.kind == ExportKind::Stream;
-        let what = if is_stream { "stream" } else { "service" };
+        let is_stream = unresolved.kind == ExportKind::Stream;
+        let kind = if is_stream { "stream" } else { "service" };
         let mut accounts = Vec::with_capacity(names.len());
         for name in names {
-            match self.gathered.find(&name.value) {
+            match self.pending.find(&name.value) {
                 Some(id) => accounts.push(id),
                 None => {
-                    let name_shown = shown(&name.value);
-                    let reason = format!("{name_shown} account not defined for {what} export");
-                    self.fault(name.position, reason);
+                    let quoted_name = quote_value(&name.value);
+                    let reason = format!("{quoted_name} account not defined for {kind} export");
+                    self.error(name.position, reason);
                 }
             }
         }
@@ -78,37 +83,37 @@ impl Reader<'_> {
     fn resolve_import(
         &mut self,
         importer: AccountId,
-        written: &imports::Written,
-        crossings: &mut ExportIndex,
-    ) -> Option<Resolved> {
-        let Some(exporter) = self.gathered.find(&written.from) else {
-            let name = shown(&written.from);
-            let what = what(&written.kind);
-            let reason = format!("{name} account not defined for {what} import");
-            self.fault(written.position, reason);
+        unresolved: &imports::UnresolvedImport,
+        index: &mut ExportIndex,
+    ) -> Option<ResolvedImport> {
+        let Some(exporter) = self.pending.find(&unresolved.from) else {
+            let name = quote_value(&unresolved.from);
+            let kind = kind_name(&unresolved.kind);
+            let reason = format!("{name} account not defined for {kind} import");
+            self.error(unresolved.position, reason);
             return None;
         };
-        let wanted = Wanted {
+        let request = ImportRequest {
             importer,
             exporter,
-            subject: &written.subject,
-            prefix: written.prefix.as_deref(),
-            kind: &written.kind,
-            allow_trace: written.allow_trace,
+            subject: &unresolved.subject,
+            prefix: unresolved.prefix.as_deref(),
+            kind: &unresolved.kind,
+            allow_trace: unresolved.allow_trace,
         };
-        match crossings.resolve(&self.gathered.accounts, &wanted) {
+        match index.resolve(&self.pending.accounts, &request) {
             Ok(resolved) => Some(resolved),
             Err(reason) => {
-                self.import_error(written, &reason);
+                self.import_error(unresolved, &reason);
                 None
             }
         }
     }
 
-    fn import_error(&mut self, written: &imports::Written, reason: &str) {
-        let what = what(&written.kind);
-        let subject = shown(&written.subject);
-        let reason = format!("Error adding {what} import {subject}: {reason}");
-        self.fault(written.position, reason);
+    fn import_error(&mut self, unresolved: &imports::UnresolvedImport, reason: &str) {
+        let kind = kind_name(&unresolved.kind);
+        let subject = quote_value(&unresolved.subject);
+        let reason = format!("Error adding {kind} import {subject}: {reason}");
+        self.error(unresolved.position, reason);
     }
 }

@@ -7,7 +7,7 @@ use super::values::wrong_type;
 use super::{Field, Reader, subjects};
 use crate::claims::is_public_key;
 use crate::config::language::Value;
-use crate::config::shown;
+use crate::config::quote_value;
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 
@@ -15,10 +15,10 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (account, entry) in field.map().in_order() {
         match &entry.value {
             Value::Text(domain) => {
-                let domains = &mut reader.draft.options.default_js_domains;
+                let domains = &mut reader.builder.options.default_js_domains;
                 domains.insert(account.to_string(), domain.to_string());
             }
-            other => reader.fault(entry.position, wrong_type("a domain", "a text", other)),
+            other => reader.error(entry.position, wrong_type("a domain", "a text", other)),
         }
     }
 }
@@ -29,22 +29,22 @@ impl Reader<'_> {
         let Some(position) = self.position_of_option("default_js_domain") else {
             return;
         };
-        for (name, domain) in self.draft.options.default_js_domains.clone() {
+        for (name, domain) in self.builder.options.default_js_domains.clone() {
             if let Some(reason) = self.default_domain_error(&name, &domain) {
-                self.fault(position, reason);
+                self.error(position, reason);
             }
         }
     }
 
     fn default_domain_error(&self, name: &str, domain: &str) -> Option<String> {
-        let accounts = &self.gathered.accounts;
-        let quoted = shown(name);
-        let system = accounts.get(self.draft.options.system_account.index());
-        let id = self.gathered.find(name);
+        let accounts = &self.pending.accounts;
+        let quoted = quote_value(name);
+        let system_account = accounts.get(self.builder.options.system_account.index());
+        let id = self.pending.find(name);
         let id = id.or_else(|| (name == GLOBAL).then_some(AccountId::GLOBAL));
         let has_jetstream = id.is_some_and(|id| accounts[id.index()].jetstream.is_some());
-        let has_operators = self.draft.trust.is_some();
-        let what = if system.is_some_and(|system| system.name == name) {
+        let has_operators = self.builder.trust.is_some();
+        let detail = if system_account.is_some_and(|system_account| system_account.name == name) {
             return Some(format!(
                 "system account {quoted} can not be in default_js_domain"
             ));
@@ -59,10 +59,10 @@ impl Reader<'_> {
         } else if has_jetstream {
             format!("name {quoted} with enabled JetStream")
         } else if !subjects::is_literal(domain) {
-            format!("{quoted} with invalid domain name {}", shown(domain))
+            format!("{quoted} with invalid domain name {}", quote_value(domain))
         } else {
             return None;
         };
-        Some(format!("default_js_domain contains account {what}"))
+        Some(format!("default_js_domain contains account {detail}"))
     }
 }

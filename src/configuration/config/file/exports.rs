@@ -7,13 +7,13 @@ use super::accounts::percent;
 use super::{Field, Positioned, Reader, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::{ExportKind, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency};
 use std::time::Duration;
 
 /// An export as written in the file, with unresolved account names.
 #[derive(Debug)]
-pub(super) struct Written {
+pub(super) struct UnresolvedExport {
     pub(super) position: Position,
     pub(super) subject: String,
     /// The accounts that may import it. `None` means all accounts.
@@ -24,16 +24,16 @@ pub(super) struct Written {
 }
 
 /// Reads a list of exports.
-pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Written> {
+pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<UnresolvedExport> {
     let maps = reader.maps(field.list(), "an export");
     maps.into_iter()
-        .filter_map(|Positioned { position, value }| export(reader, position, value))
+        .filter_map(|Positioned { position, value }| read_export(reader, position, value))
         .collect()
 }
 
 /// The fields of an export, collected before its kind is known.
 #[derive(Default)]
-struct Parts<'a> {
+struct ExportFields<'a> {
     stream: Option<&'a str>,
     service: Option<&'a str>,
     accounts: Option<Vec<Positioned<String>>>,
@@ -43,69 +43,75 @@ struct Parts<'a> {
     latency: Option<ServiceLatency>,
     allow_trace: bool,
     /// The name and position of a field that is valid only for services.
-    of_services: Option<(&'static str, Position)>,
+    service_only_field: Option<(&'static str, Position)>,
 }
 
-fn export<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Option<Written> {
-    let mut parts = Parts::default();
-    for part in reader.parts("export", map) {
-        match part.name() {
-            "stream" => parts.stream = Some(part.text()),
-            "service" => parts.service = Some(part.text()),
-            "accounts" => parts.accounts = Some(accounts(reader, &part)),
+fn read_export<'a>(
+    reader: &mut Reader<'a>,
+    position: Position,
+    map: &'a Map,
+) -> Option<UnresolvedExport> {
+    let mut fields = ExportFields::default();
+    for child in reader.fields("export", map) {
+        match child.name() {
+            "stream" => fields.stream = Some(child.text()),
+            "service" => fields.service = Some(child.text()),
+            "accounts" => fields.accounts = Some(accounts(reader, &child)),
             "account_token_position" => {
-                parts.account_token_position = token_position(reader, &part);
+                fields.account_token_position = token_position(reader, &child);
             }
-            "response_type" => parts.responses = responses(reader, &part),
-            "response_threshold" => parts.threshold = threshold(reader, &part),
-            "latency" => parts.latency = latency(reader, &part),
-            "allow_trace" => parts.allow_trace = part.switch(),
-            _ => part.unreachable_type(),
+            "response_type" => fields.responses = responses(reader, &child),
+            "response_threshold" => fields.threshold = threshold(reader, &child),
+            "latency" => fields.latency = latency(reader, &child),
+            "allow_trace" => fields.allow_trace = child.boolean(),
+            _ => child.unreachable_type(),
         }
-        match part.name() {
+        match child.name() {
             "response_type" | "response_threshold" => {
-                parts.of_services = Some(("response", part.position()));
+                fields.service_only_field = Some(("response", child.position()));
             }
-            "latency" => parts.of_services = Some(("latency", part.position())),
-            "allow_trace" => parts.of_services = Some(("allow_trace", part.position())),
+            "latency" => fields.service_only_field = Some(("latency", child.position())),
+            "allow_trace" => fields.service_only_field = Some(("allow_trace", child.position())),
             _ => {}
         }
     }
-    let (subject, kind) = match kind(&parts) {
+    let (subject, kind) = match kind(&fields) {
         Ok(found) => found,
-        Err((place, reason)) => {
-            reader.fault(place.unwrap_or(position), reason);
+        Err((error_position, reason)) => {
+            reader.error(error_position.unwrap_or(position), reason);
             return None;
         }
     };
     if !subjects::is_pattern(subject) {
-        let reason = format!("subject {} is not a valid subject", shown(subject));
-        reader.fault(position, reason);
+        let reason = format!("subject {} is not a valid subject", quote_value(subject));
+        reader.error(position, reason);
         return None;
     }
-    Some(Written {
+    Some(UnresolvedExport {
         position,
         subject: subject.to_owned(),
-        accounts: parts.accounts,
-        account_token_position: parts.account_token_position,
+        accounts: fields.accounts,
+        account_token_position: fields.account_token_position,
         kind,
-        allow_trace: parts.allow_trace,
+        allow_trace: fields.allow_trace,
     })
 }
 
 /// Determines the subject and the kind of the export. An error has a position only if one field is
 /// at fault.
-fn kind<'a>(parts: &Parts<'a>) -> Result<(&'a str, ExportKind), (Option<Position>, String)> {
-    match (parts.stream, parts.service) {
+fn kind<'a>(
+    fields: &ExportFields<'a>,
+) -> Result<(&'a str, ExportKind), (Option<Position>, String)> {
+    match (fields.stream, fields.service) {
         (None, None) => Err((None, "an export needs a stream or a service".to_owned())),
         (Some(_), Some(service)) => {
-            let service = shown(service);
+            let service = quote_value(service);
             let reason = format!("Detected service {service} but already saw a stream");
             Err((None, reason))
         }
-        (Some(stream), None) => match parts.of_services {
-            Some((what, position)) => {
-                let reason = format!("Detected {what} directive on non-service");
+        (Some(stream), None) => match fields.service_only_field {
+            Some((field_name, position)) => {
+                let reason = format!("Detected {field_name} directive on non-service");
                 Err((Some(position), reason))
             }
             None => Ok((stream, ExportKind::Stream)),
@@ -113,9 +119,9 @@ fn kind<'a>(parts: &Parts<'a>) -> Result<(&'a str, ExportKind), (Option<Position
         (None, Some(service)) => Ok((
             service,
             ExportKind::Service {
-                responses: parts.responses.unwrap_or_default(),
-                response_threshold: parts.threshold.unwrap_or(RESPONSE_THRESHOLD),
-                latency: parts.latency.clone(),
+                responses: fields.responses.unwrap_or_default(),
+                response_threshold: fields.threshold.unwrap_or(RESPONSE_THRESHOLD),
+                latency: fields.latency.clone(),
             },
         )),
     }
@@ -128,7 +134,7 @@ fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<St
             "{} is empty, which allows every account: omit it if that is intended",
             field.key
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     let owned = |Positioned { position, value }: Positioned<&str>| Positioned {
         position,
@@ -146,59 +152,61 @@ fn token_position<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> usize {
             "invalid value {number} for {}: must not be negative",
             field.key
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
         0
     })
 }
 
 fn responses<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<ResponseKind> {
     let text = field.text();
-    let known = RESPONSES
+    let matched = RESPONSE_KINDS
         .iter()
         .find(|(name, _)| text.eq_ignore_ascii_case(name));
-    if known.is_none() {
+    if matched.is_none() {
         let reason = format!(
             "Unknown response type: {}; expected singleton, stream or chunked",
-            shown(text)
+            quote_value(text)
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
-    known.map(|(_, responses)| *responses)
+    matched.map(|(_, responses)| *responses)
 }
 
 /// Reads the response threshold. Zero selects the default and yields `None`.
 fn threshold<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let text = field.text();
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
-    let span = parse_duration(text).filter(|_| has_unit);
-    if span.is_none() {
+    let duration = parse_duration(text).filter(|_| has_unit);
+    if duration.is_none() {
         let reason = format!(
             "Expected response threshold to be a parseable time duration, got {}",
-            shown(text)
+            quote_value(text)
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
-    span.filter(|span| !span.is_zero())
+    duration.filter(|duration| !duration.is_zero())
 }
 
 fn latency<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<ServiceLatency> {
-    let all = Sampling::Percent(100);
+    let default_sampling = Sampling::Percent(100);
     let mut latency = ServiceLatency {
-        sampling: all,
+        sampling: default_sampling,
         subject: String::new(),
     };
     match field.value() {
         Value::Text(subject) => latency.subject = (**subject).to_owned(),
         _ => {
-            for part in reader.parts("latency", field.map()) {
-                match part.name() {
-                    "sampling" => latency.sampling = sampling(reader, &part).unwrap_or(all),
-                    "subject" => latency.subject = part.text().to_owned(),
-                    _ => part.unreachable_type(),
+            for child in reader.fields("latency", field.map()) {
+                match child.name() {
+                    "sampling" => {
+                        latency.sampling = sampling(reader, &child).unwrap_or(default_sampling)
+                    }
+                    "subject" => latency.subject = child.text().to_owned(),
+                    _ => child.unreachable_type(),
                 }
             }
             if latency.subject.is_empty() {
-                reader.fault(field.position(), "Latency subject required, but missing");
+                reader.error(field.position(), "Latency subject required, but missing");
                 return None;
             }
         }
@@ -213,7 +221,7 @@ fn sampling<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Sampling> 
     }
 }
 
-const RESPONSES: &[(&str, ResponseKind)] = &[
+const RESPONSE_KINDS: &[(&str, ResponseKind)] = &[
     ("singleton", ResponseKind::Singleton),
     ("single", ResponseKind::Singleton),
     ("stream", ResponseKind::Stream),

@@ -13,15 +13,15 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (flag, entry) in field.map().in_order() {
         match &entry.value {
             Value::Boolean(is_on) if flag == "js_ack_fc_v2" => {
-                reader.draft.options.writes_v2_acks = *is_on;
+                reader.builder.options.writes_v2_acks = *is_on;
                 has_effect = true;
             }
             Value::Boolean(_) => {}
-            other => reader.fault(entry.position, wrong_type(flag, "true or false", other)),
+            other => reader.error(entry.position, wrong_type(flag, "true or false", other)),
         }
     }
     if !has_effect {
-        let why = "none of these flags changes what clients see";
-        reader.warn_no_effect(field.position(), field.key, why);
+        let reason = "none of these flags changes what clients see";
+        reader.warn_no_effect(field.position(), field.key, reason);
     }
 }

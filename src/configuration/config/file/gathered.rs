@@ -6,16 +6,16 @@
 //!   registered first.
 //! - The order of blocks in a file does not matter.
 
-use super::accounts::Defined;
+use super::accounts::PendingAccount;
 use super::{Positioned, Reader, callout, leafnodes, operators};
 use crate::config::language::Position;
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::{Account, Credentials, Permissions, User};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;
 
 #[derive(Debug)]
-pub(super) struct Gathered {
+pub(super) struct PendingBlocks {
     /// `authorization { users }`.
     pub(super) users: Option<Positioned<Vec<Positioned<User>>>>,
     /// `authorization { default_permissions }`.
@@ -26,44 +26,44 @@ pub(super) struct Gathered {
     pub(super) accounts: Vec<Account>,
     ids: BTreeMap<String, AccountId>,
     /// The accounts that the file defines, in file order.
-    pub(super) defined: Vec<Defined>,
+    pub(super) defined: Vec<PendingAccount>,
     defined_ids: BTreeSet<AccountId>,
     /// Operators and their account JWTs.
-    pub(super) trust: operators::Written,
-    pub(super) callout: callout::Written,
-    pub(super) oidc: super::oidc::Written,
-    pub(super) leafnodes: leafnodes::Written,
+    pub(super) trust: operators::UnresolvedTrust,
+    pub(super) callout: callout::UnresolvedCallout,
+    pub(super) oidc: super::oidc::UnresolvedAccounts,
+    pub(super) leafnodes: leafnodes::UnresolvedLeafnodes,
 }
 
 /// The number of accounts that exist without being defined: `$G` and `$SYS`.
-const PREDEFINED: usize = 2;
+const BUILTIN_ACCOUNTS: usize = 2;
 
-impl Gathered {
+impl PendingBlocks {
     /// `existing` holds the server's existing accounts, indexed by ID.
-    pub(super) fn new(known: &[Account]) -> Gathered {
-        let mut gathered = Gathered {
+    pub(super) fn new(existing: &[Account]) -> PendingBlocks {
+        let mut pending = PendingBlocks {
             users: None,
             default_permissions: None,
             oidc: Vec::new(),
             system_account: None,
-            accounts: Vec::with_capacity(known.len()),
+            accounts: Vec::with_capacity(existing.len()),
             ids: BTreeMap::new(),
             defined: Vec::new(),
             defined_ids: BTreeSet::new(),
-            trust: operators::Written::default(),
-            callout: callout::Written::default(),
-            leafnodes: leafnodes::Written::default(),
+            trust: operators::UnresolvedTrust::default(),
+            callout: callout::UnresolvedCallout::default(),
+            leafnodes: leafnodes::UnresolvedLeafnodes::default(),
         };
-        for account in known {
-            let id = gathered.id(&account.name);
+        for account in existing {
+            let id = pending.find_or_insert(&account.name);
             assert!(id.is_some(), "there were not too many accounts before");
         }
-        for account in gathered.accounts.iter_mut().skip(PREDEFINED) {
-            account.is_former = true;
+        for account in pending.accounts.iter_mut().skip(BUILTIN_ACCOUNTS) {
+            account.is_removed = true;
         }
-        assert_eq!(gathered.ids.get(GLOBAL), Some(&AccountId::GLOBAL));
-        assert_eq!(gathered.ids.get(SYSTEM), Some(&AccountId::SYSTEM));
-        gathered
+        assert_eq!(pending.ids.get(GLOBAL), Some(&AccountId::GLOBAL));
+        assert_eq!(pending.ids.get(SYSTEM), Some(&AccountId::SYSTEM));
+        pending
     }
 
     /// Assigns an ID to an account that the file defines.
@@ -72,12 +72,12 @@ impl Gathered {
     /// If the name is reserved or already used, or if there are too many accounts.
     pub(super) fn define(&mut self, name: &str) -> Result<AccountId, String> {
         if name == GLOBAL {
-            return Err(format!("{} is a Reserved Account", shown(name)));
+            return Err(format!("{} is a Reserved Account", quote_value(name)));
         }
         if name.is_empty() {
             return Err("an account needs a name".to_owned());
         }
-        let Some(id) = self.id(name) else {
+        let Some(id) = self.find_or_insert(name) else {
             return Err(format!(
                 "there are more than {ACCOUNTS_MAX} accounts, including those of earlier configurations"
             ));
@@ -89,9 +89,9 @@ impl Gathered {
     }
 
     /// Stores the definition of an account.
-    pub(super) fn add(&mut self, account: Account, defined: Defined) {
-        self.accounts[defined.id.index()] = account;
-        self.defined.push(defined);
+    pub(super) fn add(&mut self, account: Account, pending_account: PendingAccount) {
+        self.accounts[pending_account.id.index()] = account;
+        self.defined.push(pending_account);
     }
 
     /// The ID of an account that the file defines.
@@ -100,14 +100,14 @@ impl Gathered {
         self.defined_ids.contains(id).then_some(*id)
     }
 
-    fn id(&mut self, name: &str) -> Option<AccountId> {
+    fn find_or_insert(&mut self, name: &str) -> Option<AccountId> {
         if let Some(id) = self.ids.get(name) {
             return Some(*id);
         }
         if self.accounts.len() == ACCOUNTS_MAX {
             return None;
         }
-        let id = AccountId::at(self.accounts.len())?;
+        let id = AccountId::from_index(self.accounts.len())?;
         self.ids.insert(name.to_owned(), id);
         self.accounts.push(Account {
             name: name.to_owned(),
@@ -119,13 +119,13 @@ impl Gathered {
 
 impl Reader<'_> {
     /// Resolves the settings that span several blocks, and stores them in the options.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn resolve_blocks(&mut self) {
         // If a user was rejected, do not also report that there are no users.
-        let is_sound = self.faults.is_empty();
+        let has_no_errors = self.errors.is_empty();
         self.resolve_oidc();
         let users = self.resolve_users();
-        if is_sound {
-            self.check_lists(&users);
+        if has_no_errors {
+            self.check_ineffective_auth(&users);
         }
         self.check_single_user(&users);
         self.check_unique(&users);
@@ -138,28 +138,28 @@ impl Reader<'_> {
         self.validate_websocket_auth(!users.is_empty());
         self.validate_mqtt_auth(!users.is_empty());
         // As in nats-server, imports are matched with exports only if there are no other errors.
-        if self.faults.is_empty() {
+        if self.errors.is_empty() {
             self.resolve_exports_and_imports();
         }
-        self.draft.users = users.into_iter().map(|user| user.value).collect();
-        self.draft.options.accounts = std::mem::take(&mut self.gathered.accounts);
+        self.builder.users = users.into_iter().map(|user| user.value).collect();
+        self.builder.options.accounts = std::mem::take(&mut self.pending.accounts);
     }
 
     /// Returns all users with their effective permissions: first the users of the `authorization`
     /// block, then those of the accounts.
     fn resolve_users(&mut self) -> Vec<Positioned<User>> {
-        let mut all = Vec::new();
-        let defaults = self.gathered.default_permissions.take();
-        if let Some(users) = &mut self.gathered.users {
+        let mut all_users = Vec::new();
+        let defaults = self.pending.default_permissions.take();
+        if let Some(users) = &mut self.pending.users {
             let defaults = defaults.as_ref().map(|defaults| &defaults.value);
-            all.append(&mut with_defaults(
+            all_users.append(&mut with_defaults(
                 std::mem::take(&mut users.value),
                 defaults,
             ));
         }
         if let Some(defaults) = defaults
-            && all.is_empty()
-            && self.draft.options.oidc.is_empty()
+            && all_users.is_empty()
+            && self.builder.options.oidc.is_empty()
         {
             self.note(
                 defaults.position,
@@ -167,83 +167,89 @@ impl Reader<'_> {
                  in the list of this block, and there are none",
             );
         }
-        for defined in &mut self.gathered.defined {
-            let defaults = self.gathered.accounts[defined.id.index()]
+        for defined in &mut self.pending.defined {
+            let defaults = self.pending.accounts[defined.id.index()]
                 .default_permissions
                 .as_ref();
-            all.append(&mut with_defaults(
+            all_users.append(&mut with_defaults(
                 std::mem::take(&mut defined.users),
                 defaults,
             ));
         }
-        for Positioned { position, value } in &mut all {
-            let named = value.permissions.take().map(|it| it.of_user(value.name()));
-            match named.transpose() {
+        for Positioned { position, value } in &mut all_users {
+            let expanded = value.permissions.take().map(|it| it.for_user(value.name()));
+            match expanded.transpose() {
                 Ok(permissions) => value.permissions = permissions,
-                Err(reason) => self.fault(*position, reason),
+                Err(reason) => self.error(*position, reason),
             }
         }
-        all
+        all_users
     }
 
     /// Reports an empty user list, and also a `proxy_required` that applies to no user.
-    fn check_lists(&mut self, users: &[Positioned<User>]) {
-        let is_single = !self.draft.user.is_empty() || !self.draft.token.is_empty();
-        if let Some(list) = &self.gathered.users
+    fn check_ineffective_auth(&mut self, users: &[Positioned<User>]) {
+        let has_single_login = !self.builder.user.is_empty() || !self.builder.token.is_empty();
+        if let Some(list) = &self.pending.users
             && users.is_empty()
-            && !is_single
-            && self.draft.options.oidc.is_empty()
-            && !self.gathered.trust.has_operator()
+            && !has_single_login
+            && self.builder.options.oidc.is_empty()
+            && !self.pending.trust.has_operator()
         {
             let position = list.position;
-            self.fault(
+            self.error(
                 position,
                 "there are no users, so anyone can connect: omit users if that is intended",
             );
         }
-        if self.draft.options.proxy_required
-            && !is_single
+        if self.builder.options.proxy_required
+            && !has_single_login
             && self
                 .position_of_option("authorization.auth_callout")
                 .is_none()
             && let Some(position) = self.position_of_option("authorization.proxy_required")
         {
-            let why = "it is for the user or the token of this block, and there is none; \
+            let reason = "it is for the user or the token of this block, and there is none; \
                        a user in a list has its own";
-            self.warn_no_effect(position, "proxy_required", why);
+            self.warn_no_effect(position, "proxy_required", reason);
         }
     }
 
     /// Rejects a single user or a token that is combined with a user list, even an empty one.
     fn check_single_user(&mut self, users: &[Positioned<User>]) {
-        let has_user = !self.draft.user.is_empty();
-        let has_token = !self.draft.token.is_empty();
-        let what = match (has_user, has_token) {
+        let has_user = !self.builder.user.is_empty();
+        let has_token = !self.builder.token.is_empty();
+        let setting = match (has_user, has_token) {
             (_, true) => "a token",
             (true, _) => "a single user/pass",
             _ => return,
         };
-        if let Some(list) = &self.gathered.users {
+        if let Some(list) = &self.pending.users {
             let position = list.position;
-            self.fault(position, format!("Can not have {what} and a users array"));
+            self.error(
+                position,
+                format!("Can not have {setting} and a users array"),
+            );
         } else if let Some(user) = users.first() {
-            self.fault(user.position, format!("Can not have {what} and accounts"));
+            self.error(
+                user.position,
+                format!("Can not have {setting} and accounts"),
+            );
         }
     }
 
     fn check_unique(&mut self, users: &[Positioned<User>]) {
         let mut names = BTreeSet::new();
         for Positioned { position, value } in users {
-            let (what, name) = match &value.credentials {
+            let (setting, name) = match &value.credentials {
                 Credentials::Password { name, .. } | Credentials::Process { name, .. } => {
                     ("user", name)
                 }
                 Credentials::Nkey(key) => ("nkey", key),
             };
             if !names.insert(name) {
-                self.fault(
+                self.error(
                     *position,
-                    format!("Duplicate {what} {} detected", shown(name)),
+                    format!("Duplicate {setting} {} detected", quote_value(name)),
                 );
             }
         }
@@ -251,57 +257,57 @@ impl Reader<'_> {
 
     /// Finds the system account: the configured one, or `$SYS`.
     fn resolve_system_account(&mut self) {
-        let named = match self.gathered.system_account.take() {
+        let configured = match self.pending.system_account.take() {
             // nats-server ignores an empty name.
-            Some(named) if !named.value.is_empty() => {
-                match self.gathered.find(&named.value) {
+            Some(configured) if !configured.value.is_empty() => {
+                match self.pending.find(&configured.value) {
                     Some(id) => Some(id),
-                    None if named.value == GLOBAL => Some(AccountId::GLOBAL),
+                    None if configured.value == GLOBAL => Some(AccountId::GLOBAL),
                     // nats-server has this error too, but only at startup.
                     None => {
-                        let name = shown(&named.value);
+                        let name = quote_value(&configured.value);
                         let reason =
                             format!("error resolving system account: {name} is not defined");
-                        return self.fault(named.position, reason);
+                        return self.error(configured.position, reason);
                     }
                 }
             }
-            _ => self.gathered.find(SYSTEM),
+            _ => self.pending.find(SYSTEM),
         };
-        let Some(system) = named else {
+        let Some(system) = configured else {
             return;
         };
-        self.draft.options.system_account = system;
-        self.draft.options.no_system_account = false;
+        self.builder.options.system_account = system;
+        self.builder.options.no_system_account = false;
         // A configuration that defines only the system account protects just that account. Other
         // clients may still connect without credentials.
-        self.draft.opens_global_account = system != AccountId::GLOBAL
-            && self.gathered.defined.len() == 1
+        self.builder.opens_global_account = system != AccountId::GLOBAL
+            && self.pending.defined.len() == 1
             && !self.has_authorization_block();
     }
 
     /// Reports settings that have no effect because JetStream is disabled. Must run after the flags
     /// are applied.
     pub(super) fn warn_missing_jetstream(&mut self) {
-        if self.draft.jetstream_on || self.draft.streaming.is_on {
+        if self.builder.jetstream_enabled || self.builder.streaming.is_enabled {
             return;
         }
-        let why = "the server has no JetStream; add a jetstream block at the top level, or -js";
-        let accounts = self.draft.options.accounts.iter();
+        let reason = "the server has no JetStream; add a jetstream block at the top level, or -js";
+        let accounts = self.builder.options.accounts.iter();
         let mut enabled = accounts.filter(|account| account.jetstream.is_some());
         // With `extension_hint: will_extend`, the accounts use the hub's JetStream.
-        if !self.draft.jetstream.will_extend
+        if !self.builder.jetstream.will_extend
             && let (Some(first), Some(position)) =
                 (enabled.next(), self.position_of_option("accounts"))
         {
-            let what = match enabled.count() {
+            let setting = match enabled.count() {
                 0 => format!("jetstream of account {}", first.name),
-                more => format!("jetstream of account {} and of {more} more", first.name),
+                others => format!("jetstream of account {} and of {others} more", first.name),
             };
-            self.warn_no_effect(position, &what, why);
+            self.warn_no_effect(position, &setting, reason);
         }
         if let Some(position) = self.position_of_option("store_dir") {
-            self.warn_no_effect(position, "store_dir", why);
+            self.warn_no_effect(position, "store_dir", reason);
         }
     }
 
@@ -314,8 +320,8 @@ impl Reader<'_> {
 
     /// The position at which the named option was last set.
     pub(super) fn position_of_option(&self, name: &str) -> Option<Position> {
-        let set = self.seen.iter().rev().find(|(row, _)| row.name() == name);
-        set.map(|(_, position)| *position)
+        let last_set = self.seen.iter().rev().find(|(row, _)| row.name() == name);
+        last_set.map(|(_, position)| *position)
     }
 }
 

@@ -7,11 +7,11 @@ use crate::config::language::{MapEntry, Value};
 use crate::model::{AssetGrant, AssetKind, Right};
 use std::collections::BTreeMap;
 
-/// Reads one of the three maps, and records the location of each entry in `places`.
+/// Reads one of the three maps, and records the location of each entry in `locations`.
 pub(super) fn read<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
-    places: &mut BTreeMap<String, String>,
+    locations: &mut BTreeMap<String, String>,
 ) -> Vec<AssetGrant> {
     let kind = match field.name() {
         "streams" => AssetKind::Stream,
@@ -21,32 +21,34 @@ pub(super) fn read<'a>(
     let mut grants = Vec::new();
     for (name, entry) in field.map().in_order() {
         let rule = format!("{}.{name}", field.name());
-        places.insert(rule.clone(), reader.document.place(entry.position));
-        if let (named, own) = AssetKind::of(name)
-            && named == kind
-            && own != name
+        locations.insert(rule.clone(), reader.document.location(entry.position));
+        if let (name_kind, asset_name) = AssetKind::from_stream_name(name)
+            && name_kind == kind
+            && asset_name != name
         {
             let noun = kind.noun();
             reader.warn(
                 entry.position,
-                format!("{name:?} is the stream of a {noun}: to grant that {noun}, write {own}"),
+                format!(
+                    "{name:?} is the stream of a {noun}: to grant that {noun}, write {asset_name}"
+                ),
             );
         }
-        for (right, only) in rights(reader, name, entry) {
-            let grant = Right::named(right).and_then(|right| {
+        for (right, patterns) in rights(reader, name, entry) {
+            let grant = Right::from_name(right).and_then(|right| {
                 let grant = AssetGrant {
                     kind,
                     name: name.to_owned(),
                     ignores_case: false,
                     right,
-                    only,
+                    patterns,
                     rule: rule.clone(),
                 };
                 grant.check().map(|()| grant)
             });
             match grant {
                 Ok(grant) => grants.push(grant),
-                Err(reason) => reader.fault(entry.position, reason),
+                Err(reason) => reader.error(entry.position, reason),
             }
         }
     }
@@ -60,44 +62,44 @@ fn rights<'a>(
     entry: &'a MapEntry,
 ) -> Vec<(&'a str, Vec<String>)> {
     let mut rights = Vec::new();
-    let mut misfit = None;
+    let mut invalid_value = None;
     match &entry.value {
         Value::Text(right) => rights.push((&**right, Vec::new())),
         Value::List(list) => {
             for (_, element) in &list.elements {
                 match element {
                     Value::Text(right) => rights.push((&**right, Vec::new())),
-                    other => misfit = Some(other),
+                    other => invalid_value = Some(other),
                 }
             }
         }
         Value::Map(map) => {
-            for part in reader.parts("grant", map) {
-                rights.extend(patterns(reader, &part).map(|only| (part.name(), only)));
+            for child in reader.fields("grant", map) {
+                rights.extend(patterns(reader, &child).map(|subjects| (child.name(), subjects)));
             }
         }
-        other => misfit = Some(other),
+        other => invalid_value = Some(other),
     }
-    if let Some(value) = misfit {
+    if let Some(value) = invalid_value {
         let expected = "rights such as [read, write], or a map of rights to subjects";
-        reader.fault(entry.position, wrong_type(name, expected, value));
+        reader.error(entry.position, wrong_type(name, expected, value));
     }
     rights
 }
 
 /// Reads the patterns that restrict a right. Returns `None` if the right is not granted.
-fn patterns<'a>(reader: &mut Reader<'a>, part: &Field<'a>) -> Option<Vec<String>> {
-    if let Value::Boolean(is_given) = part.value() {
-        return is_given.then(Vec::new);
+fn patterns<'a>(reader: &mut Reader<'a>, child: &Field<'a>) -> Option<Vec<String>> {
+    if let Value::Boolean(is_granted) = child.value() {
+        return is_granted.then(Vec::new);
     }
     let owned = |Positioned { value, .. }: Positioned<&str>| value.to_owned();
-    let patterns: Vec<String> = reader.texts(part).into_iter().map(owned).collect();
+    let patterns: Vec<String> = reader.texts(child).into_iter().map(owned).collect();
     if patterns.is_empty() {
         let reason = format!(
             "{} is empty: name subjects, or write true or false",
-            part.key
+            child.key
         );
-        reader.fault(part.position(), reason);
+        reader.error(child.position(), reason);
     }
     Some(patterns).filter(|patterns| !patterns.is_empty())
 }

@@ -9,7 +9,7 @@ use crate::model::ImportKind;
 
 /// An import as written in the file, with an unresolved account name.
 #[derive(Debug)]
-pub(super) struct Written {
+pub(super) struct UnresolvedImport {
     pub(super) position: Position,
     /// The exporting account.
     pub(super) from: String,
@@ -21,10 +21,10 @@ pub(super) struct Written {
 }
 
 /// Reads a list of imports.
-pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Written> {
+pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<UnresolvedImport> {
     let maps = reader.maps(field.list(), "an import");
     maps.into_iter()
-        .filter_map(|Positioned { position, value }| import(reader, position, value))
+        .filter_map(|Positioned { position, value }| read_import(reader, position, value))
         .collect()
 }
 
@@ -34,31 +34,35 @@ struct Origin<'a> {
     subject: &'a str,
 }
 
-fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Option<Written> {
+fn read_import<'a>(
+    reader: &mut Reader<'a>,
+    position: Position,
+    map: &'a Map,
+) -> Option<UnresolvedImport> {
     let mut stream = None;
     let mut service = None;
     let mut prefix = None;
     let mut to = None;
     let mut share = false;
     let mut trace = None;
-    for part in reader.parts("import", map) {
-        match part.name() {
-            "stream" => stream = Some(origin(reader, &part)),
-            "service" => service = Some(origin(reader, &part)),
+    for child in reader.fields("import", map) {
+        match child.name() {
+            "stream" => stream = Some(origin(reader, &child)),
+            "service" => service = Some(origin(reader, &child)),
             // As in nats-server, an empty string means unset.
             "prefix" => {
-                prefix = Some(&part)
-                    .filter(|part| !part.text().is_empty())
-                    .map(placed)
+                prefix = Some(&child)
+                    .filter(|child| !child.text().is_empty())
+                    .map(positioned_text)
             }
             "to" => {
-                to = Some(&part)
-                    .filter(|part| !part.text().is_empty())
-                    .map(placed)
+                to = Some(&child)
+                    .filter(|child| !child.text().is_empty())
+                    .map(positioned_text)
             }
-            "share" => share = part.switch(),
-            "allow_trace" => trace = Some((part.position(), part.switch())),
-            _ => part.unreachable_type(),
+            "share" => share = child.boolean(),
+            "allow_trace" => trace = Some((child.position(), child.boolean())),
+            _ => child.unreachable_type(),
         }
     }
     if let Some(prefix) = prefix.take_if(|_| stream.is_none() && service.is_some()) {
@@ -68,7 +72,7 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
             "a service import has 'to' instead",
         );
     }
-    let wrong = match (&stream, &service, &prefix, &to, trace) {
+    let error = match (&stream, &service, &prefix, &to, trace) {
         (None, None, ..) => Some((position, "an import needs a stream or a service")),
         (Some(_), Some(_), ..) => Some((position, "Detected service but already saw a stream")),
         (Some(_), _, Some(_), Some(to), _) => Some((
@@ -80,15 +84,15 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
         }
         _ => None,
     };
-    if let Some((position, reason)) = wrong {
-        reader.fault(position, reason);
+    if let Some((position, reason)) = error {
+        reader.error(position, reason);
         return None;
     }
     let to = to.map(|to| to.value.to_owned());
     let is_stream = stream.is_some();
     // The inner `None` is an invalid origin, which has already been reported.
     let origin = stream.or(service)??;
-    Some(Written {
+    Some(UnresolvedImport {
         position,
         from: origin.account.to_owned(),
         subject: origin.subject.to_owned(),
@@ -102,7 +106,7 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
     })
 }
 
-fn placed<'a>(field: &Field<'a>) -> Positioned<&'a str> {
+fn positioned_text<'a>(field: &Field<'a>) -> Positioned<&'a str> {
     Positioned {
         position: field.position(),
         value: field.text(),
@@ -112,15 +116,15 @@ fn placed<'a>(field: &Field<'a>) -> Positioned<&'a str> {
 fn origin<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Origin<'a>> {
     let mut account = "";
     let mut subject = "";
-    for part in reader.parts("origin", field.map()) {
-        match part.name() {
-            "account" => account = part.text(),
-            "subject" => subject = part.text(),
-            _ => part.unreachable_type(),
+    for child in reader.fields("origin", field.map()) {
+        match child.name() {
+            "account" => account = child.text(),
+            "subject" => subject = child.text(),
+            _ => child.unreachable_type(),
         }
     }
     if account.is_empty() || subject.is_empty() {
-        reader.fault(field.position(), "Expect an account name and a subject");
+        reader.error(field.position(), "Expect an account name and a subject");
         return None;
     }
     Some(Origin { account, subject })

@@ -9,7 +9,7 @@ use crate::config::language::Value;
 /// Reads `server_tags`.
 pub(super) fn tags<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for tag in reader.texts(field) {
-        reader.draft.options.labels.add_tag(tag.value);
+        reader.builder.options.labels.add_tag(tag.value);
     }
 }
 
@@ -17,11 +17,11 @@ pub(super) fn tags<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 pub(super) fn metadata<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (name, entry) in field.map().in_order() {
         if let Value::Text(text) = &entry.value {
-            let metadata = &mut reader.draft.options.labels.metadata;
+            let metadata = &mut reader.builder.options.labels.metadata;
             metadata.insert(name.to_owned(), text.to_string());
         } else {
             let reason = wrong_type(name, "a text", &entry.value);
-            reader.fault(entry.position, reason);
+            reader.error(entry.position, reason);
         }
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
-use super::cluster::{compression, span};
+use super::cluster::{compression, read_duration};
 use super::{Field, Positioned, Reader, subjects, tls};
 use crate::config::cluster::{Compression, Login, RouteUrl};
 use crate::config::language::{Map, Value};
 use crate::config::leafnodes::{HttpProxy, LeafCredentials, LeafRemote, LeafUrl};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::Secret;
 use nkeys::{KeyPair, KeyPairType};
 use std::path::PathBuf;
@@ -22,22 +22,25 @@ pub(super) fn read<'a>(
     let mut remotes: Vec<LeafRemote> = Vec::new();
     for Positioned { position, value } in reader.maps(field.list(), "a remote") {
         let remote = remote(reader, value, dial_timeout);
-        let Some(first) = remote.urls.first() else {
+        let Some(first_url) = remote.urls.first() else {
             reader.warn_no_effect(position, "a remote", "it has no URL");
             continue;
         };
-        let is_like_first = |url: &LeafUrl| url.is_websocket == first.is_websocket;
-        if !remote.urls.iter().all(is_like_first) {
+        let has_same_transport = |url: &LeafUrl| url.is_websocket == first_url.is_websocket;
+        if !remote.urls.iter().all(has_same_transport) {
             let reason = "remote leaf node configuration cannot have a mix of websocket and \
                           non-websocket urls";
-            reader.fault(position, reason);
+            reader.error(position, reason);
         }
         if remotes.iter().any(|other| other.is_same_as(&remote)) {
-            let account = shown(&remote.account);
-            reader.fault(position, format!("duplicate remote {first} for {account}"));
+            let account = quote_value(&remote.account);
+            reader.error(
+                position,
+                format!("duplicate remote {first_url} for {account}"),
+            );
         }
         let value = remote.account.clone();
-        let accounts = &mut reader.gathered.leafnodes.of_remotes;
+        let accounts = &mut reader.pending.leafnodes.remote_accounts;
         accounts.push(Positioned { position, value });
         remotes.push(remote);
     }
@@ -48,44 +51,44 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
     let mut remote = LeafRemote::default();
     let mut dial_timeout = dial_timeout;
     let mut info_timeout = None;
-    let mut keeps_frames = false;
-    for part in reader.parts("remote", map) {
-        match part.name() {
-            "urls" => urls(reader, &part, &mut remote.urls),
-            "no_randomize" => remote.no_randomize = part.switch(),
-            "ignore_discovered_servers" => remote.ignores_discovered = part.switch(),
-            "account" | "credentials" if part.text().is_empty() => {}
-            "account" => part.text().clone_into(&mut remote.account),
+    let mut ws_compression = false;
+    for child in reader.fields("remote", map) {
+        match child.name() {
+            "urls" => urls(reader, &child, &mut remote.urls),
+            "no_randomize" => remote.no_randomize = child.boolean(),
+            "ignore_discovered_servers" => remote.ignores_discovered = child.boolean(),
+            "account" | "credentials" if child.text().is_empty() => {}
+            "account" => child.text().clone_into(&mut remote.account),
             "credentials" | "nkey" => {
-                let proof = proof(reader, &part);
-                if remote.proof.replace(proof).is_some() {
+                let credentials = read_credentials(reader, &child);
+                if remote.credentials.replace(credentials).is_some() {
                     let reason = "Remote leafnode can not have both creds and nkey defined";
-                    reader.fault(part.position(), reason);
+                    reader.error(child.position(), reason);
                 }
             }
-            "tls" => remote.tls = Some(tls::read_outbound_tls(reader, &part)),
-            "hub" => remote.is_hub = part.switch(),
-            "deny_imports" => remote.deny_imports = patterns(reader, &part),
-            "deny_exports" => remote.deny_exports = patterns(reader, &part),
-            "compression" => remote.compression = compression(reader, &part, Compression::AUTO),
-            "ws_no_masking" => remote.ws_no_masking = part.switch(),
-            "isolate_leafnode_interest" => remote.isolates = part.switch(),
-            "request_isolation" => remote.requests_isolation = part.switch(),
-            "dial_timeout" => dial_timeout = span(reader, &part).or(dial_timeout),
-            "first_info_timeout" => info_timeout = span(reader, &part),
-            "proxy" => remote.proxy = proxy(reader, &part),
-            "disabled" => remote.is_disabled = part.switch(),
-            "ws_compression" => keeps_frames = part.switch(),
+            "tls" => remote.tls = Some(tls::read_outbound_tls(reader, &child)),
+            "hub" => remote.is_hub = child.boolean(),
+            "deny_imports" => remote.deny_imports = patterns(reader, &child),
+            "deny_exports" => remote.deny_exports = patterns(reader, &child),
+            "compression" => remote.compression = compression(reader, &child, Compression::AUTO),
+            "ws_no_masking" => remote.ws_no_masking = child.boolean(),
+            "isolate_leafnode_interest" => remote.isolates_interest = child.boolean(),
+            "request_isolation" => remote.requests_isolation = child.boolean(),
+            "dial_timeout" => dial_timeout = read_duration(reader, &child).or(dial_timeout),
+            "first_info_timeout" => info_timeout = read_duration(reader, &child),
+            "proxy" => remote.proxy = proxy(reader, &child),
+            "disabled" => remote.is_disabled = child.boolean(),
+            "ws_compression" => ws_compression = child.boolean(),
             "jetstream_cluster_migrate" => {
-                let why = "streams keep their leaders while this connection is down";
-                warn_unless_disabled(reader, &part, why);
+                let reason = "streams keep their leaders while this connection is down";
+                warn_unless_disabled(reader, &child, reason);
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     // As in nats-server, `ws_compression` disables S2, which would hide the frames from proxies
     // that inspect them.
-    if keeps_frames && remote.urls.iter().any(|url| url.is_websocket) {
+    if ws_compression && remote.urls.iter().any(|url| url.is_websocket) {
         remote.compression = Compression::Off;
     }
     remote.dial_timeout = dial_timeout.unwrap_or(remote.dial_timeout);
@@ -93,9 +96,9 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
     remote
 }
 
-fn warn_unless_disabled<'a>(reader: &mut Reader<'a>, field: &Field<'a>, why: &str) {
+fn warn_unless_disabled<'a>(reader: &mut Reader<'a>, field: &Field<'a>, reason: &str) {
     if !matches!(field.value(), Value::Boolean(false)) {
-        reader.warn_no_effect(field.position(), field.key, why);
+        reader.warn_no_effect(field.position(), field.key, reason);
     }
 }
 
@@ -106,7 +109,7 @@ fn urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>, urls: &mut Vec<LeafUrl>)
                 reader.warn(position, "Duplicate leafnode entry detected");
             }
             Ok(url) => urls.push(url),
-            Err(why) => reader.fault(position, format!("error parsing leafnode url: {why}")),
+            Err(reason) => reader.error(position, format!("error parsing leafnode url: {reason}")),
         }
     }
 }
@@ -115,44 +118,46 @@ fn patterns<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
     let mut patterns = Vec::new();
     for Positioned { position, value } in reader.texts(field) {
         if !subjects::is_pattern(value) {
-            let reason = format!("subject {} is not a valid subject", shown(value));
-            reader.fault(position, reason);
+            let reason = format!("subject {} is not a valid subject", quote_value(value));
+            reader.error(position, reason);
         }
         patterns.push(value.to_owned());
     }
     patterns
 }
 
-fn proof<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> LeafCredentials {
+fn read_credentials<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> LeafCredentials {
     if field.name() == "credentials" {
-        let path = expanded(field.text(), |name| reader.machine.0.variable(name));
+        let path = expand_path(field.text(), |name| reader.machine.0.variable(name));
         return LeafCredentials::Creds(path);
     }
     let pair = KeyPair::from_seed(field.text());
     if !pair.is_ok_and(|pair| pair.key_pair_type() == KeyPairType::User) {
         let reason = "Remote leafnode nkey is not a valid seed";
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     LeafCredentials::Seed(Secret::new(field.text()))
 }
 
 /// Expands `$NAME`, `${NAME}` and a leading `~` in a path.
-fn expanded(path: &str, variable: impl Fn(&str) -> Option<String>) -> PathBuf {
-    let home = path.strip_prefix('~');
-    let path = home.map_or_else(|| path.to_owned(), |rest| format!("${{HOME}}{rest}"));
-    let mut pieces = path.split('$');
-    let mut whole = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let in_braces = piece.strip_prefix('{').and_then(|all| all.split_once('}'));
-        let end = piece.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        let (name, rest) = in_braces.unwrap_or_else(|| piece.split_at(end.unwrap_or(piece.len())));
+fn expand_path(path: &str, variable: impl Fn(&str) -> Option<String>) -> PathBuf {
+    let after_tilde = path.strip_prefix('~');
+    let path = after_tilde.map_or_else(|| path.to_owned(), |rest| format!("${{HOME}}{rest}"));
+    let mut chunks = path.split('$');
+    let mut result = chunks.next().unwrap_or_default().to_owned();
+    for chunk in chunks {
+        let in_braces = chunk
+            .strip_prefix('{')
+            .and_then(|inner| inner.split_once('}'));
+        let end = chunk.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let (name, rest) = in_braces.unwrap_or_else(|| chunk.split_at(end.unwrap_or(chunk.len())));
         match name {
-            "" => whole.push('$'),
-            name => whole.push_str(&variable(name).unwrap_or_default()),
+            "" => result.push('$'),
+            name => result.push_str(&variable(name).unwrap_or_default()),
         }
-        whole.push_str(rest);
+        result.push_str(rest);
     }
-    whole.into()
+    result.into()
 }
 
 fn proxy<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HttpProxy> {
@@ -160,18 +165,18 @@ fn proxy<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HttpProxy> {
     let mut login = Login::default();
     let mut timeout = None;
     let mut tls = None;
-    for part in reader.parts("remote_proxy", field.map()) {
-        match part.name() {
-            "url" => url = part.text(),
-            "username" => part.text().clone_into(&mut login.user),
-            "password" => login.password = Secret::new(part.text()),
-            "timeout" => timeout = span(reader, &part),
-            "tls" => tls = Some(tls::read_outbound_tls(reader, &part)),
-            _ => part.unreachable_type(),
+    for child in reader.fields("remote_proxy", field.map()) {
+        match child.name() {
+            "url" => url = child.text(),
+            "username" => child.text().clone_into(&mut login.user),
+            "password" => login.password = Secret::new(child.text()),
+            "timeout" => timeout = read_duration(reader, &child),
+            "tls" => tls = Some(tls::read_outbound_tls(reader, &child)),
+            _ => child.unreachable_type(),
         }
     }
     let is_secure = url.starts_with("https://");
-    let reason = match RouteUrl::parse_with(url, if is_secure { 443 } else { 80 }) {
+    let reason = match RouteUrl::parse_with_port(url, if is_secure { 443 } else { 80 }) {
         _ if url.is_empty() && login == Login::default() && timeout.is_none() && tls.is_none() => {
             return None;
         }
@@ -187,12 +192,14 @@ fn proxy<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HttpProxy> {
                 host: url.host,
                 port: url.port,
                 tls: is_secure.then(|| tls.unwrap_or_default()),
-                login: Some(login).filter(|one| !one.user.is_empty()).or(url.login),
+                login: Some(login)
+                    .filter(|login| !login.user.is_empty())
+                    .or(url.login),
                 timeout,
             });
         }
     };
-    reader.fault(field.position(), reason);
+    reader.error(field.position(), reason);
     None
 }
 
@@ -202,7 +209,7 @@ mod tests {
 
     #[test]
     fn paths_have_variables_and_a_home() {
-        let of = |path| expanded(path, |name| Some(format!("<{name}>")));
+        let of = |path| expand_path(path, |name| Some(format!("<{name}>")));
         assert_eq!(of("~/$A.b/${C}d$"), PathBuf::from("<HOME>/<A>.b/<C>d$"));
         assert_eq!(of("/a~"), PathBuf::from("/a~"));
     }

@@ -5,15 +5,15 @@
 use super::values::wrong_type;
 use super::{Field, Reader};
 use crate::config::language::{Map, Position, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::{Destination, Mapping};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{self, Mappings};
 
 /// Reads the top-level `mappings`, which belong to `$G`.
-pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+pub(super) fn read_top_level<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mappings = read(reader, field);
-    reader.gathered.accounts[AccountId::GLOBAL.index()].mappings = mappings;
+    reader.pending.accounts[AccountId::GLOBAL.index()].mappings = mappings;
 }
 
 /// Reads a map from source subjects to destinations.
@@ -30,8 +30,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Mappin
         match check(&mapping) {
             Ok(()) => mappings.push(mapping),
             Err(reason) => {
-                let reason = format!("Error adding mapping for {}: {reason}", shown(source));
-                reader.fault(entry.position, reason);
+                let reason = format!("Error adding mapping for {}: {reason}", quote_value(source));
+                reader.error(entry.position, reason);
             }
         }
     }
@@ -55,17 +55,17 @@ fn destinations<'a>(
         Value::List(list) => {
             let maps = reader.maps(list, "a destination");
             let is_complete = maps.len() == list.elements.len();
-            let written = maps
+            let parsed = maps
                 .into_iter()
                 .map(|map| destination(reader, map.position, map.value));
             // Collect first, so that the errors of all destinations are reported.
-            let written: Vec<Option<Destination>> = written.collect();
-            let destinations: Option<Vec<Destination>> = written.into_iter().collect();
+            let parsed: Vec<Option<Destination>> = parsed.collect();
+            let destinations: Option<Vec<Destination>> = parsed.into_iter().collect();
             destinations.filter(|_| is_complete)
         }
         other => {
             let expected = "a subject, a map or a list of maps";
-            reader.fault(position, wrong_type(source, expected, other));
+            reader.error(position, wrong_type(source, expected, other));
             None
         }
     }
@@ -78,20 +78,23 @@ fn destination<'a>(
 ) -> Option<Destination> {
     let mut subject = "";
     let mut cluster = "";
-    let mut share = None;
-    for part in reader.parts("destination", map) {
-        match part.name() {
-            "destination" => subject = part.text(),
-            "weight" => share = Some(weight(reader, &part)),
-            "cluster" => cluster = part.text(),
-            _ => part.unreachable_type(),
+    let mut parsed_weight = None;
+    for child in reader.fields("destination", map) {
+        match child.name() {
+            "destination" => subject = child.text(),
+            "weight" => parsed_weight = Some(weight(reader, &child)),
+            "cluster" => cluster = child.text(),
+            _ => child.unreachable_type(),
         }
     }
     // The outer `None` is a missing weight. The inner one is an invalid weight, which was already
     // reported.
-    let Some(weight) = share else {
-        let reason = format!("Missing weight for mapping destination {}", shown(subject));
-        reader.fault(position, reason);
+    let Some(weight) = parsed_weight else {
+        let reason = format!(
+            "Missing weight for mapping destination {}",
+            quote_value(subject)
+        );
+        reader.error(position, reason);
         return None;
     };
     Some(Destination {
@@ -103,11 +106,11 @@ fn destination<'a>(
 
 /// Reads a weight from 0 to 100, as a number or as a string with an optional `%`.
 fn weight<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u8> {
-    let (number, written) = match field.value() {
+    let (number, raw) = match field.value() {
         Value::Integer(number) => (Some(*number), number.to_string()),
         Value::Text(text) => {
             let digits = text.strip_suffix('%').unwrap_or(text);
-            (digits.parse().ok(), shown(text))
+            (digits.parse().ok(), quote_value(text))
         }
         _ => field.unreachable_type(),
     };
@@ -115,24 +118,27 @@ fn weight<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u8> {
         .and_then(|number| u8::try_from(number).ok())
         .filter(|weight| *weight <= 100);
     if weight.is_none() {
-        let reason =
-            format!("Invalid weight {written} for mapping destination: it must be 0 to 100");
-        reader.fault(field.position(), reason);
+        let reason = format!("Invalid weight {raw} for mapping destination: it must be 0 to 100");
+        reader.error(field.position(), reason);
     }
     weight
 }
 
 fn check(mapping: &Mapping) -> Result<(), String> {
-    if mapping.destinations.iter().any(|to| to.subject.is_empty()) {
+    if mapping
+        .destinations
+        .iter()
+        .any(|destination| destination.subject.is_empty())
+    {
         return Err("a destination is missing".to_owned());
     }
     let destinations: Vec<subject::Destination<'_>> = mapping
         .destinations
         .iter()
-        .map(|to| subject::Destination {
-            subject: &to.subject,
-            weight: to.weight,
-            cluster: to.cluster.as_deref(),
+        .map(|destination| subject::Destination {
+            subject: &destination.subject,
+            weight: destination.weight,
+            cluster: destination.cluster.as_deref(),
         })
         .collect();
     Mappings::default()

@@ -52,15 +52,17 @@ mod websocket;
 use super::finish::OptionConflict;
 use super::flags::Flags;
 use super::language::{
-    ConfigError, Document, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, as_utf8,
-    digest, parse,
+    ConfigEnv, ConfigError, Document, EmptyReason, List, Map, MapEntry, Position, Value, digest,
+    parse, to_utf8,
 };
-use super::shown;
+use super::quote_value;
 use super::source::ConfigFile;
-use super::table::{Draft, OptionKind, Options, Row, Shape, ValueType, find_key, is_section, rows};
+use super::table::{
+    OptionKind, Options, OptionsBuilder, Row, Shape, ValueType, find_key, is_section, rows,
+};
 use super::{subjects, system_names};
 use crate::model::{self, Account};
-use gathered::Gathered;
+use gathered::PendingBlocks;
 use std::fmt;
 use trunkline_base::go_text::go_quote;
 use values::wrong_type;
@@ -76,7 +78,7 @@ pub struct FileRequest {
     pub check_only: bool,
     /// Whether the server has disabled its own JetStream in favour of the hub's, regardless of the
     /// file.
-    pub uses_jetstream_of_hub: bool,
+    pub uses_hub_jetstream: bool,
     pub(super) flags: Flags,
     /// Whether a flag or the program name has enabled streaming.
     pub(super) has_streaming: bool,
@@ -86,7 +88,7 @@ pub struct FileRequest {
 
 /// The result of loading a configuration file.
 #[derive(Debug)]
-pub struct Configured {
+pub struct LoadedConfig {
     pub options: Options,
     /// Problems that nats-server logs at startup, but treats as errors when it only checks the
     /// file.
@@ -95,11 +97,11 @@ pub struct Configured {
 
 impl FileRequest {
     /// A request to load `path` with no flags.
-    pub fn of(path: &str) -> FileRequest {
+    pub fn from_path(path: &str) -> FileRequest {
         FileRequest {
             path: path.to_owned(),
             check_only: false,
-            uses_jetstream_of_hub: false,
+            uses_hub_jetstream: false,
             flags: Flags::default(),
             has_streaming: false,
             streaming_path: None,
@@ -110,11 +112,8 @@ impl FileRequest {
     ///
     /// # Errors
     /// All problems in the file, warnings first. With `check_only`, warnings count as errors.
-    pub fn configure(
-        &self,
-        surroundings: &dyn Surroundings,
-    ) -> Result<Configured, Vec<ConfigError>> {
-        self.reconfigure(surroundings, &model::predefined())
+    pub fn configure(&self, environment: &dyn ConfigEnv) -> Result<LoadedConfig, Vec<ConfigError>> {
+        self.reconfigure(environment, &model::builtin_accounts())
     }
 
     /// Loads the file for a server that already has the accounts `existing`. Existing accounts keep
@@ -124,52 +123,52 @@ impl FileRequest {
     /// As for [`FileRequest::configure`].
     pub fn reconfigure(
         &self,
-        surroundings: &dyn Surroundings,
-        known: &[Account],
-    ) -> Result<Configured, Vec<ConfigError>> {
-        let parsed = |path| parse(path, surroundings).map_err(|fault| vec![fault]);
-        let document = parsed(&self.path)?;
-        let of_streaming = self.streaming_path.as_deref().map(parsed).transpose()?;
-        let mut reader = Reader::new(&document, known, surroundings);
+        environment: &dyn ConfigEnv,
+        existing: &[Account],
+    ) -> Result<LoadedConfig, Vec<ConfigError>> {
+        let parse_file = |path| parse(path, environment).map_err(|error| vec![error]);
+        let document = parse_file(&self.path)?;
+        let streaming_document = self.streaming_path.as_deref().map(parse_file).transpose()?;
+        let mut reader = Reader::new(&document, existing, environment);
         if document.root.is_empty() {
             let text = format!("{}: config has no values or is empty", self.path);
             reader.warnings.push(ConfigError::general(text));
         }
-        reader.draft.streaming.is_on = self.has_streaming;
-        match &of_streaming {
-            Some(own) => reader.read_separate_files(own),
+        reader.builder.streaming.is_enabled = self.has_streaming;
+        match &streaming_document {
+            Some(streaming) => reader.read_separate_files(streaming),
             None => reader.read_shared_file(),
         }
-        reader.settle();
-        self.flags.apply(&mut reader.draft);
-        reader.draft.streaming.read_key_variable(surroundings);
+        reader.resolve_blocks();
+        self.flags.apply(&mut reader.builder);
+        reader.builder.streaming.read_key_variable(environment);
         reader.warn_missing_jetstream();
-        reader.note_unused_directory();
-        reader.note_quoted_variables(&document.root);
-        reader.draft.jetstream_on &= !self.uses_jetstream_of_hub;
-        let finished = std::mem::take(&mut reader.draft).finish();
-        if reader.faults.is_empty()
-            && let Err(contradiction) = &finished
+        reader.report_unused_directory();
+        reader.report_quoted_variables(&document.root);
+        reader.builder.jetstream_enabled &= !self.uses_hub_jetstream;
+        let finished = std::mem::take(&mut reader.builder).finish();
+        if reader.errors.is_empty()
+            && let Err(conflict) = &finished
         {
-            reader.report_conflict(contradiction);
+            reader.report_conflict(conflict);
         }
         let Reader {
-            mut faults,
+            mut errors,
             mut warnings,
             notes,
             ..
         } = reader;
         match finished {
-            Ok(mut options) if faults.is_empty() && (warnings.is_empty() || !self.check_only) => {
+            Ok(mut options) if errors.is_empty() && (warnings.is_empty() || !self.check_only) => {
                 options.config_file = Some(ConfigFile {
                     path: self.path.clone(),
                     digest: digest(&document.root),
                     notes: notes.iter().map(ConfigError::headline).collect(),
                 });
-                Ok(Configured { options, warnings })
+                Ok(LoadedConfig { options, warnings })
             }
             _ => {
-                warnings.append(&mut faults);
+                warnings.append(&mut errors);
                 Err(warnings)
             }
         }
@@ -181,18 +180,18 @@ impl FileRequest {
 pub struct Reader<'a> {
     document: &'a Document,
     machine: Machine<'a>,
-    draft: Draft,
-    gathered: Gathered,
+    builder: OptionsBuilder,
+    pending: PendingBlocks,
     /// The table rows that have been set, each with the position of its key.
     seen: Vec<(&'static Row, Position)>,
-    faults: Vec<ConfigError>,
+    errors: Vec<ConfigError>,
     warnings: Vec<ConfigError>,
     /// Reports of settings that have no effect. They do not make the file invalid.
     notes: Vec<ConfigError>,
 }
 
 /// Access to the files of this machine.
-struct Machine<'a>(&'a dyn Surroundings);
+struct Machine<'a>(&'a dyn ConfigEnv);
 
 impl fmt::Debug for Machine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -202,13 +201,13 @@ impl fmt::Debug for Machine<'_> {
 
 impl Machine<'_> {
     /// Resolves a user or group, given by name or number, using the database in `file`.
-    fn number(&self, text: &str, file: &str) -> Option<u32> {
-        let listed = self.0.read(file).unwrap_or_default();
-        system_names::number(text, &listed)
+    fn resolve_id(&self, text: &str, file: &str) -> Option<u32> {
+        let database = self.0.read(file).unwrap_or_default();
+        system_names::resolve_id(text, &database)
     }
 
-    fn text(&self, path: &str) -> Result<String, String> {
-        let bytes = as_utf8(self.0.read(path)?).map_err(|why| format!("{path}: {why}"))?;
+    fn read_text(&self, path: &str) -> Result<String, String> {
+        let bytes = to_utf8(self.0.read(path)?).map_err(|reason| format!("{path}: {reason}"))?;
         String::from_utf8(bytes).map_err(|_| format!("{path} is not valid text"))
     }
 }
@@ -246,7 +245,7 @@ impl<'a> Field<'a> {
     }
 
     /// The value of a boolean field.
-    fn switch(&self) -> bool {
+    fn boolean(&self) -> bool {
         match self.value() {
             Value::Boolean(on) => *on,
             _ => self.unreachable_type(),
@@ -294,73 +293,79 @@ struct Positioned<T> {
 impl<'a> Reader<'a> {
     fn new(
         document: &'a Document,
-        known: &[Account],
-        surroundings: &'a dyn Surroundings,
+        existing: &[Account],
+        environment: &'a dyn ConfigEnv,
     ) -> Reader<'a> {
         Reader {
             document,
-            machine: Machine(surroundings),
-            draft: Draft::default(),
-            gathered: Gathered::new(known),
+            machine: Machine(environment),
+            builder: OptionsBuilder::default(),
+            pending: PendingBlocks::new(existing),
             seen: Vec::new(),
-            faults: Vec::new(),
+            errors: Vec::new(),
             warnings: Vec::new(),
             notes: Vec::new(),
         }
     }
 
     /// Reads the entries of a map of options. `section` is empty at the top level.
-    fn options_of(&mut self, section: &str, entries: Vec<(&'a str, &'a MapEntry)>) {
+    fn read_options(&mut self, section: &str, entries: Vec<(&'a str, &'a MapEntry)>) {
         for (key, entry) in entries {
             let path = path(section, key);
             if is_section(&path) {
                 match &entry.value {
-                    Value::Map(map) => self.options_of(&path, map.in_order()),
-                    other => self.fault(entry.position, wrong_type(key, "a map", other)),
+                    Value::Map(map) => self.read_options(&path, map.in_order()),
+                    other => self.error(entry.position, wrong_type(key, "a map", other)),
                 }
             } else if let Some(row) = find_key(&path) {
                 if let OptionKind::Block(shape) = &row.kind {
-                    if let Some(field) = self.shaped(row, shape, key, entry) {
+                    if let Some(field) = self.check_type(row, shape, key, entry) {
                         self.seen.push((row, entry.position));
                         blocks::read(self, &field);
                     }
                     continue;
                 }
                 self.reject_empty_secret(row, key, entry);
-                match self.value(row, key, entry) {
+                match self.read_value(row, key, entry) {
                     Ok(()) => self.seen.push((row, entry.position)),
-                    Err(reason) => self.fault(entry.position, reason),
+                    Err(reason) => self.error(entry.position, reason),
                 }
             } else {
-                self.unknown(section, &path, key, entry);
+                self.report_unknown(section, &path, key, entry);
             }
         }
     }
 
     /// The fields of a block, in file order. Unknown and mistyped fields are reported as errors and
     /// omitted.
-    fn parts(&mut self, section: &str, map: &'a Map) -> Vec<Field<'a>> {
-        self.parts_of(section, map.in_order())
+    fn fields(&mut self, section: &str, map: &'a Map) -> Vec<Field<'a>> {
+        self.fields_of(section, map.in_order())
     }
 
-    fn parts_of(&mut self, section: &str, entries: Vec<(&'a str, &'a MapEntry)>) -> Vec<Field<'a>> {
-        let mut parts = Vec::new();
+    fn fields_of(
+        &mut self,
+        section: &str,
+        entries: Vec<(&'a str, &'a MapEntry)>,
+    ) -> Vec<Field<'a>> {
+        let mut fields = Vec::new();
         for (key, entry) in entries {
             let path = path(section, key);
             match find_key(&path) {
-                None => self.unknown(section, &path, key, entry),
+                None => self.report_unknown(section, &path, key, entry),
                 Some(row) => match &row.kind {
                     OptionKind::Part(_) if self.reject_empty_secret(row, key, entry) => {}
-                    OptionKind::Part(shape) => parts.extend(self.shaped(row, shape, key, entry)),
+                    OptionKind::Part(shape) => {
+                        fields.extend(self.check_type(row, shape, key, entry))
+                    }
                     _ => {
-                        if let Err(reason) = self.value(row, key, entry) {
-                            self.fault(entry.position, reason);
+                        if let Err(reason) = self.read_value(row, key, entry) {
+                            self.error(entry.position, reason);
                         }
                     }
                 },
             }
         }
-        parts
+        fields
     }
 
     /// Rejects an empty password or token, unless it is written literally as `""`, because an empty
@@ -369,21 +374,21 @@ impl<'a> Reader<'a> {
         let name = row.name();
         let is_secret = SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name));
         let is_empty = matches!(&entry.value, Value::Text(text) if text.is_empty());
-        let unwritten = self.document.unwritten(entry.position);
-        let reason = match unwritten.filter(|_| is_secret && is_empty) {
+        let empty_reason = self.document.empty_reason(entry.position);
+        let reason = match empty_reason.filter(|_| is_secret && is_empty) {
             None => return false,
-            Some(Unwritten::Variable(name)) => {
-                format!("{key}: the variable {} is empty", shown(name))
+            Some(EmptyReason::Variable(name)) => {
+                format!("{key}: the variable {} is empty", quote_value(name))
             }
-            Some(Unwritten::Value) => format!("{key}: the value is missing"),
+            Some(EmptyReason::MissingValue) => format!("{key}: the value is missing"),
         };
-        self.fault(entry.position, reason);
+        self.error(entry.position, reason);
         true
     }
 
     /// The maps in a list. Any other element is an error, in which `label` describes the expected
     /// element.
-    fn maps(&mut self, list: &'a List, what: &str) -> Vec<Positioned<&'a Map>> {
+    fn maps(&mut self, list: &'a List, label: &str) -> Vec<Positioned<&'a Map>> {
         let mut maps = Vec::with_capacity(list.elements.len());
         for (position, element) in &list.elements {
             match element {
@@ -392,8 +397,8 @@ impl<'a> Reader<'a> {
                     value: &**map,
                 }),
                 other => {
-                    let reason = format!("{what} must be a map, not {}", other.kind());
-                    self.fault(*position, reason);
+                    let reason = format!("{label} must be a map, not {}", other.kind());
+                    self.error(*position, reason);
                 }
             }
         }
@@ -420,8 +425,8 @@ impl<'a> Reader<'a> {
                     value: &**text,
                 }),
                 other => {
-                    let what = format!("an entry of {}", field.key);
-                    self.fault(*position, wrong_type(&what, "a text", other));
+                    let label = format!("an entry of {}", field.key);
+                    self.error(*position, wrong_type(&label, "a text", other));
                 }
             }
         }
@@ -429,64 +434,72 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the field if its value has the right type, and otherwise reports an error.
-    fn shaped(
+    fn check_type(
         &mut self,
         row: &'static Row,
         shape: &Shape,
         key: &'a str,
         entry: &'a MapEntry,
     ) -> Option<Field<'a>> {
-        if sort(&entry.value).is_some_and(|sort| shape.sorts.contains(&sort)) {
+        if value_type(&entry.value).is_some_and(|value_type| shape.types.contains(&value_type)) {
             return Some(Field { row, key, entry });
         }
-        self.fault(entry.position, wrong_type(key, shape.shown, &entry.value));
+        self.error(
+            entry.position,
+            wrong_type(key, shape.description, &entry.value),
+        );
         None
     }
 
-    fn unknown(&mut self, section: &str, path: &str, key: &str, entry: &MapEntry) {
+    fn report_unknown(&mut self, section: &str, path: &str, key: &str, entry: &MapEntry) {
         // Skip the search for a similar key if the error would not be reported anyway.
-        if !entry.is_referenced() && self.faults.len() <= ERRORS_MAX {
-            self.fault(entry.position, unknown_field(key, path, section));
+        if !entry.is_referenced() && self.errors.len() <= ERRORS_MAX {
+            self.error(entry.position, unknown_field(key, path, section));
         }
     }
 
-    fn report_conflict(&mut self, contradiction: &OptionConflict) {
-        let part = self
+    fn report_conflict(&mut self, conflict: &OptionConflict) {
+        let last_set = self
             .seen
             .iter()
             .rev()
-            .find(|(row, _)| contradiction.keys.contains(&row.name()));
-        match part {
-            Some((_, position)) => self.fault(*position, contradiction.text.clone()),
+            .find(|(row, _)| conflict.keys.contains(&row.name()));
+        match last_set {
+            Some((_, position)) => self.error(*position, conflict.text.clone()),
             None => self
-                .faults
-                .push(ConfigError::general(contradiction.text.as_str())),
+                .errors
+                .push(ConfigError::general(conflict.text.as_str())),
         }
     }
 
-    fn fault(&mut self, position: Position, reason: impl Into<String>) {
-        push(&mut self.faults, self.document, position, reason.into());
+    fn error(&mut self, position: Position, reason: impl Into<String>) {
+        push_error(&mut self.errors, self.document, position, reason.into());
     }
 
     fn warn(&mut self, position: Position, reason: impl Into<String>) {
-        push(&mut self.warnings, self.document, position, reason.into());
+        push_error(&mut self.warnings, self.document, position, reason.into());
     }
 
     fn note(&mut self, position: Position, text: impl Into<String>) {
-        push(&mut self.notes, self.document, position, text.into());
+        push_error(&mut self.notes, self.document, position, text.into());
     }
 
-    fn warn_no_effect(&mut self, position: Position, key: &str, why: &str) {
-        self.note(position, format!("{key} has no effect: {why}"));
+    fn warn_no_effect(&mut self, position: Position, key: &str, reason: &str) {
+        self.note(position, format!("{key} has no effect: {reason}"));
     }
 }
 
 /// Records an error. After `ERRORS_MAX` errors, adds a single "and more" and drops the rest.
-fn push(faults: &mut Vec<ConfigError>, document: &Document, position: Position, reason: String) {
-    if faults.len() < ERRORS_MAX {
-        faults.push(document.fault(position, reason));
-    } else if faults.len() == ERRORS_MAX {
-        faults.push(ConfigError::general("and more"));
+fn push_error(
+    errors: &mut Vec<ConfigError>,
+    document: &Document,
+    position: Position,
+    reason: String,
+) {
+    if errors.len() < ERRORS_MAX {
+        errors.push(document.error_at(position, reason));
+    } else if errors.len() == ERRORS_MAX {
+        errors.push(ConfigError::general("and more"));
     }
 }
 
@@ -501,7 +514,7 @@ fn path(section: &str, key: &str) -> String {
 }
 
 /// The type of a value, or `None` for a date, which no option accepts.
-fn sort(value: &Value) -> Option<ValueType> {
+fn value_type(value: &Value) -> Option<ValueType> {
     Some(match value {
         Value::Text(_) => ValueType::Text,
         Value::Boolean(_) => ValueType::Boolean,
@@ -514,10 +527,10 @@ fn sort(value: &Value) -> Option<ValueType> {
 }
 
 fn unknown_field(key: &str, path: &str, section: &str) -> String {
-    let mut text = format!("unknown field {}", shown(key));
+    let mut text = format!("unknown field {}", quote_value(key));
     // Suggest unsupported keys too, so that the next attempt gets a precise error.
-    let in_section = |known: &&'static str| match known.rsplit_once('.') {
-        Some((of, _)) => of == section,
+    let in_section = |candidate: &&'static str| match candidate.rsplit_once('.') {
+        Some((parent, _)) => parent == section,
         None => section.is_empty(),
     };
     let sections = rows()
@@ -528,13 +541,13 @@ fn unknown_field(key: &str, path: &str, section: &str) -> String {
         .flat_map(|row| row.keys.iter().copied())
         .chain(sections)
         .filter(in_section)
-        .filter(|known| known.len().abs_diff(path.len()) <= known.len() / 3)
-        .map(|known| (strsim::damerau_levenshtein(path, known), known))
-        .filter(|(distance, known)| *distance <= known.len() / 3)
+        .filter(|candidate| candidate.len().abs_diff(path.len()) <= candidate.len() / 3)
+        .map(|candidate| (strsim::damerau_levenshtein(path, candidate), candidate))
+        .filter(|(distance, candidate)| *distance <= candidate.len() / 3)
         .min();
-    if let Some((_, known)) = nearest {
-        let known = known.rsplit_once('.').map_or(known, |(_, key)| key);
-        text.push_str(&format!("; did you mean {}?", go_quote(known)));
+    if let Some((_, candidate)) = nearest {
+        let candidate = candidate.rsplit_once('.').map_or(candidate, |(_, key)| key);
+        text.push_str(&format!("; did you mean {}?", go_quote(candidate)));
     }
     text
 }

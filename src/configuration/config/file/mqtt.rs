@@ -2,68 +2,68 @@
 //!
 //! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
-use super::addresses::{listen, port, text};
-use super::cluster::{number, span};
+use super::addresses::{non_empty_text, port, read_listen};
+use super::cluster::{number, read_duration};
 use super::unused::no_effect_reason;
 use super::{Field, Reader, tls, websocket};
 use crate::config::mqtt::{Mqtt, SESSION_STORES_MAX};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::config::subjects;
 use crate::model::Auth;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    if let Some(why) = no_effect_reason("mqtt", field.value()) {
-        return reader.warn_no_effect(field.position(), field.key, why);
+    if let Some(reason) = no_effect_reason("mqtt", field.value()) {
+        return reader.warn_no_effect(field.position(), field.key, reason);
     }
     let mut mqtt = Mqtt::default();
-    let mut own_port = None;
-    for part in reader.parts("mqtt", field.map()) {
-        match part.name() {
-            "listen" => (mqtt.host, own_port) = listen(reader, &part),
-            "host" => part.text().clone_into(&mut mqtt.host),
-            "port" => own_port = port(reader, &part),
-            "tls" => mqtt.tls = Some(tls::read(reader, &part)),
+    let mut listen_port = None;
+    for child in reader.fields("mqtt", field.map()) {
+        match child.name() {
+            "listen" => (mqtt.host, listen_port) = read_listen(reader, &child),
+            "host" => child.text().clone_into(&mut mqtt.host),
+            "port" => listen_port = port(reader, &child),
+            "tls" => mqtt.tls = Some(tls::read(reader, &child)),
             "authorization" => {
                 (mqtt.auth, mqtt.auth_timeout) =
-                    websocket::single_login(reader, &part, "mqtt_authorization");
+                    websocket::read_single_login(reader, &child, "mqtt_authorization");
             }
-            "no_auth_user" => mqtt.no_auth_user = text(&part),
-            "ack_wait" => mqtt.ack_wait = span(reader, &part),
-            "js_api_timeout" => mqtt.api_timeout = span(reader, &part),
-            "max_ack_pending" => mqtt.max_ack_pending = number(reader, &part, 0..=0xffff),
-            "js_domain" => mqtt.js_domain = domain(reader, &part),
+            "no_auth_user" => mqtt.no_auth_user = non_empty_text(&child),
+            "ack_wait" => mqtt.ack_wait = read_duration(reader, &child),
+            "js_api_timeout" => mqtt.api_timeout = read_duration(reader, &child),
+            "max_ack_pending" => mqtt.max_ack_pending = number(reader, &child, 0..=0xffff),
+            "js_domain" => mqtt.js_domain = domain(reader, &child),
             "stream_replicas" => {
-                mqtt.stream_replicas = number::<i64>(reader, &part, i64::MIN..=5)
+                mqtt.stream_replicas = number::<i64>(reader, &child, i64::MIN..=5)
                     .try_into()
                     .unwrap_or(0)
             }
             "session_stores" => {
-                mqtt.session_stores = number(reader, &part, 1..=SESSION_STORES_MAX.into())
+                mqtt.session_stores = number(reader, &child, 1..=SESSION_STORES_MAX.into())
             }
-            "reject_qos2_publish" => mqtt.rejects_qos2 = part.switch(),
-            "downgrade_qos2_subscribe" => mqtt.downgrades_qos2 = part.switch(),
-            "max_session_bytes" => mqtt.max_session_bytes = number(reader, &part, 1..=i64::MAX),
-            "max_session_expiry" => mqtt.max_session_expiry = span(reader, &part),
+            "reject_qos2_publish" => mqtt.rejects_qos2 = child.boolean(),
+            "downgrade_qos2_subscribe" => mqtt.downgrades_qos2 = child.boolean(),
+            "max_session_bytes" => mqtt.max_session_bytes = number(reader, &child, 1..=i64::MAX),
+            "max_session_expiry" => mqtt.max_session_expiry = read_duration(reader, &child),
             "consumer_inactive_threshold" => {
-                let why =
+                let reason =
                     "MQTT sessions have no consumers; max_session_expiry ends unused sessions";
-                reader.warn_no_effect(part.position(), part.key, why);
+                reader.warn_no_effect(child.position(), child.key, reason);
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
-    if own_port.is_none() {
+    if listen_port.is_none() {
         reader.warn_no_effect(field.position(), field.key, "it has no port");
     }
-    reader.draft.options.mqtt = own_port.map(|port| Mqtt { port, ..mqtt });
+    reader.builder.options.mqtt = listen_port.map(|port| Mqtt { port, ..mqtt });
 }
 
 fn domain<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
     let name = field.text();
     if !name.is_empty() && (!subjects::is_literal(name) || name.contains('.')) {
-        reader.fault(
+        reader.error(
             field.position(),
-            format!("invalid js_domain {}", shown(name)),
+            format!("invalid js_domain {}", quote_value(name)),
         );
     }
     name.to_owned()
@@ -73,25 +73,26 @@ impl Reader<'_> {
     /// Rejects a single user or token in the `mqtt` block if the server also has a user list.
     pub(super) fn validate_mqtt_auth(&mut self, has_users: bool) {
         let auth = self
-            .draft
+            .builder
             .options
             .mqtt
             .as_ref()
             .and_then(|mqtt| mqtt.auth.as_ref());
-        let what = auth.map(|auth| {
+        let credential = auth.map(|auth| {
             if matches!(auth, Auth::Token(_)) {
                 "token"
             } else {
                 "username"
             }
         });
-        if let Some((what, position)) = what
+        if let Some((credential, position)) = credential
             .filter(|_| has_users)
             .zip(self.position_of_option("mqtt"))
         {
-            let reason =
-                format!("mqtt authentication {what} not compatible with presence of users/nkeys");
-            self.fault(position, reason);
+            let reason = format!(
+                "mqtt authentication {credential} not compatible with presence of users/nkeys"
+            );
+            self.error(position, reason);
         }
     }
 }

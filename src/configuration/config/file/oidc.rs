@@ -4,7 +4,7 @@ use super::gathered::GLOBAL;
 use super::values::wrong_type;
 use super::{Field, Positioned, Reader, permissions, users};
 use crate::config::language::{Map, Position, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::{
     OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, WebKeys, is_safe_for_keys,
 };
@@ -12,27 +12,30 @@ use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 
 /// The account name of each rule, in file order. The account may be defined later in the file.
-pub(super) type Written = Vec<Positioned<String>>;
+pub(super) type UnresolvedAccounts = Vec<Positioned<String>>;
 
 /// Reads `authorization { oidc }`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.oidc.clear();
+    reader.pending.oidc.clear();
     let mut issuers: Vec<OidcIssuer> = Vec::new();
     for Positioned { position, value } in reader.maps(field.list(), "an issuer") {
-        let new = issuer(reader, position, value);
-        let name = &new.provider.issuer;
-        if issuers.iter().any(|old| old.provider.issuer == *name) {
-            reader.fault(
+        let parsed = issuer(reader, position, value);
+        let name = &parsed.provider.issuer;
+        if issuers
+            .iter()
+            .any(|existing| existing.provider.issuer == *name)
+        {
+            reader.error(
                 position,
-                format!("the issuer {} is listed twice", shown(name)),
+                format!("the issuer {} is listed twice", quote_value(name)),
             );
         }
-        issuers.push(new);
+        issuers.push(parsed);
     }
     if field.list().elements.is_empty() {
-        reader.fault(field.position(), "oidc has no issuer: leave it out");
+        reader.error(field.position(), "oidc has no issuer: leave it out");
     }
-    reader.draft.options.oidc = issuers;
+    reader.builder.options.oidc = issuers;
 }
 
 fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> OidcIssuer {
@@ -46,30 +49,30 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
     };
     let mut keys_file = None;
     reject_repeated_keys(reader, map);
-    for part in reader.parts("oidc", map) {
-        match part.name() {
-            "issuer" => part.text().clone_into(&mut provider.issuer),
-            "audience" => provider.audiences = owned_texts(reader, &part),
-            "algorithms" => provider.algorithms = algorithms(reader, &part),
+    for child in reader.fields("oidc", map) {
+        match child.name() {
+            "issuer" => child.text().clone_into(&mut provider.issuer),
+            "audience" => provider.audiences = owned_texts(reader, &child),
+            "algorithms" => provider.algorithms = algorithms(reader, &child),
             "keys_url" | "keys_file" if provider.keys != OidcKeys::Discovered => {
-                reader.fault(part.position(), "give keys_url or keys_file, not both");
+                reader.error(child.position(), "give keys_url or keys_file, not both");
             }
-            "keys_url" => provider.keys = OidcKeys::Url(part.text().to_owned()),
+            "keys_url" => provider.keys = OidcKeys::Url(child.text().to_owned()),
             "keys_file" => {
-                provider.keys = OidcKeys::File(readable(reader, &part).into());
-                keys_file = Some(part);
+                provider.keys = OidcKeys::File(readable_path(reader, &child).into());
+                keys_file = Some(child);
             }
-            "ca_file" => provider.ca_file = Some(readable(reader, &part).into()),
-            "token_file" => provider.token_file = Some(readable(reader, &part).into()),
-            "name_claim" => part.text().clone_into(&mut issuer.name_claim),
-            "name_prefix" => part.text().clone_into(&mut issuer.name_prefix),
+            "ca_file" => provider.ca_file = Some(readable_path(reader, &child).into()),
+            "token_file" => provider.token_file = Some(readable_path(reader, &child).into()),
+            "name_claim" => child.text().clone_into(&mut issuer.name_claim),
+            "name_prefix" => child.text().clone_into(&mut issuer.name_prefix),
             "rules" => {
-                let maps = reader.maps(part.list(), "a rule");
+                let maps = reader.maps(child.list(), "a rule");
                 issuer
                     .rules
                     .extend(maps.into_iter().map(|map| rule(reader, map)));
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     if let Some(field) = keys_file {
@@ -80,7 +83,7 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
         OidcKeys::Url(url) => Some(url),
         OidcKeys::File(_) => None,
     };
-    let fault = if provider.issuer.is_empty() {
+    let problem = if provider.issuer.is_empty() {
         "oidc needs an issuer".to_owned()
     } else if provider.audiences.is_empty() || provider.audiences.iter().any(String::is_empty) {
         "oidc needs an audience, otherwise tokens issued for any other service would be \
@@ -91,13 +94,13 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
     } else if let Some(url) = url.filter(|url| !is_safe_for_keys(url)) {
         format!(
             "keys would come from {}: that needs https://, or localhost",
-            shown(url)
+            quote_value(url)
         )
     } else {
         String::new()
     };
-    if !fault.is_empty() {
-        reader.fault(position, fault);
+    if !problem.is_empty() {
+        reader.error(position, problem);
     }
     issuer.provider = Arc::new(provider);
     issuer
@@ -116,24 +119,24 @@ fn algorithms<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
             .all(|name| OIDC_ALGORITHMS.contains(&name.as_str()))
     {
         let reason = format!("algorithms must be some of {}", OIDC_ALGORITHMS.join(", "));
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     names
 }
 
-fn readable<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> &'a str {
-    if let Err(why) = reader.machine.text(field.text()) {
-        reader.fault(field.position(), format!("{}: {why}", field.key));
+fn readable_path<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> &'a str {
+    if let Err(problem) = reader.machine.read_text(field.text()) {
+        reader.error(field.position(), format!("{}: {problem}", field.key));
     }
     field.text()
 }
 
 fn check_keys_file(reader: &mut Reader<'_>, field: &Field<'_>, algorithms: &[String]) {
-    if let Ok(text) = reader.machine.text(field.text())
-        && let Some(why) =
-            WebKeys::read(text.as_bytes(), algorithms).map_or_else(Some, |it| it.fault())
+    if let Ok(text) = reader.machine.read_text(field.text())
+        && let Some(problem) =
+            WebKeys::read(text.as_bytes(), algorithms).map_or_else(Some, |it| it.unusable_reason())
     {
-        reader.fault(field.position(), format!("{} {why}", field.text()));
+        reader.error(field.position(), format!("{} {problem}", field.text()));
     }
 }
 
@@ -142,9 +145,9 @@ fn reject_repeated_keys(reader: &mut Reader<'_>, map: &Map) {
     for (name, entry) in map.in_order().into_iter().filter(|it| it.1.is_repeated) {
         let reason = format!(
             "{} is given twice: write it once, with all its values",
-            shown(name)
+            quote_value(name)
         );
-        reader.fault(entry.position, reason);
+        reader.error(entry.position, reason);
     }
 }
 
@@ -155,16 +158,20 @@ fn rule<'a>(reader: &mut Reader<'a>, map: Positioned<&'a Map>) -> OidcRule {
         value: GLOBAL.to_owned(),
     };
     reject_repeated_keys(reader, map.value);
-    for part in reader.parts("oidc_rule", map.value) {
-        match part.name() {
-            "claims" => rule.claims = claims(reader, part.map()),
-            "account" => (account.position, account.value) = (part.position(), part.text().into()),
-            "permissions" => rule.permissions = Some(permissions::read(reader, &part)),
-            "allowed_connection_types" => rule.connection_types = Some(users::ways(reader, &part)),
-            _ => part.unreachable_type(),
+    for child in reader.fields("oidc_rule", map.value) {
+        match child.name() {
+            "claims" => rule.claims = claims(reader, child.map()),
+            "account" => {
+                (account.position, account.value) = (child.position(), child.text().into())
+            }
+            "permissions" => rule.permissions = Some(permissions::read(reader, &child)),
+            "allowed_connection_types" => {
+                rule.connection_types = Some(users::read_connection_types(reader, &child))
+            }
+            _ => child.unreachable_type(),
         }
     }
-    reader.gathered.oidc.push(account);
+    reader.pending.oidc.push(account);
     rule
 }
 
@@ -172,9 +179,13 @@ fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
     let mut claims = Vec::new();
     reject_repeated_keys(reader, map);
     for (name, entry) in map.in_order() {
-        if entry.is_respelled {
-            let why = "is read as a number or as true or false, and not as typed: put it in quotes";
-            reader.fault(entry.position, format!("a value of {} {why}", shown(name)));
+        if entry.is_noncanonical {
+            let problem =
+                "is read as a number or as true or false, and not as typed: put it in quotes";
+            reader.error(
+                entry.position,
+                format!("a value of {} {problem}", quote_value(name)),
+            );
         }
         let values: Vec<&Value> = match &entry.value {
             Value::List(list) => list.elements.iter().map(|(_, value)| value).collect(),
@@ -188,7 +199,7 @@ fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
                 Value::Integer(number) => texts.push(number.to_string()),
                 other => {
                     let expected = "a string, an integer, true, false, or a list of these";
-                    reader.fault(entry.position, wrong_type(name, expected, other));
+                    reader.error(entry.position, wrong_type(name, expected, other));
                 }
             }
         }
@@ -201,23 +212,26 @@ impl Reader<'_> {
     /// Resolves the account of each rule. A rule without permissions gets the account's default
     /// permissions.
     pub(super) fn resolve_oidc(&mut self) {
-        let mut issuers = std::mem::take(&mut self.draft.options.oidc);
+        let mut issuers = std::mem::take(&mut self.builder.options.oidc);
         let rules = issuers.iter_mut().flat_map(|issuer| &mut issuer.rules);
-        for (rule, name) in rules.zip(std::mem::take(&mut self.gathered.oidc)) {
-            let (account, defaults) = match self.gathered.find(&name.value) {
+        for (rule, name) in rules.zip(std::mem::take(&mut self.pending.oidc)) {
+            let (account, defaults) = match self.pending.find(&name.value) {
                 _ if name.value == GLOBAL => {
-                    let defaults = self.gathered.default_permissions.as_ref();
+                    let defaults = self.pending.default_permissions.as_ref();
                     (AccountId::GLOBAL, defaults.map(|it| &it.value))
                 }
                 Some(id) => (
                     id,
-                    self.gathered.accounts[id.index()]
+                    self.pending.accounts[id.index()]
                         .default_permissions
                         .as_ref(),
                 ),
                 None => {
-                    let reason = format!("oidc: the account {} is not defined", shown(&name.value));
-                    self.fault(name.position, reason);
+                    let reason = format!(
+                        "oidc: the account {} is not defined",
+                        quote_value(&name.value)
+                    );
+                    self.error(name.position, reason);
                     continue;
                 }
             };
@@ -225,11 +239,15 @@ impl Reader<'_> {
             rule.permissions = rule.permissions.take().or_else(|| defaults.cloned());
             // Expand the placeholders with dummy values, to report unknown ones now rather than at
             // login.
-            let any = |_: &str| Ok("x".to_owned());
-            if let Some(Err(reason)) = rule.permissions.clone().map(|it| it.filled("x", &any)) {
-                self.fault(name.position, reason);
+            let dummy_claim = |_: &str| Ok("x".to_owned());
+            if let Some(Err(reason)) = rule
+                .permissions
+                .clone()
+                .map(|it| it.expand_placeholders("x", &dummy_claim))
+            {
+                self.error(name.position, reason);
             }
         }
-        self.draft.options.oidc = issuers;
+        self.builder.options.oidc = issuers;
     }
 }

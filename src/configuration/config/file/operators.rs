@@ -4,11 +4,11 @@
 //! turns the JWTs into accounts.
 
 use super::{Field, Positioned, Reader};
-use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_in};
+use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, extract_token, is_public_key};
 use crate::config::NATS_SERVER_VERSION;
 use crate::config::duration::parse_duration;
 use crate::config::language::{Position, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::model::{Deletion, Resolver, ResolverTls, Secret, Sentinel, TokenDirectory, Trust};
 use nkeys::KeyPairType;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// The operator settings as written. They are resolved after the whole file has been read.
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct UnresolvedTrust {
     operators: Vec<Signed<Operator>>,
     /// The position of `operator` or `trusted_keys`.
     position: Option<Position>,
@@ -30,7 +30,7 @@ pub(super) struct Written {
     sentinel: Option<Positioned<String>>,
 }
 
-impl Written {
+impl UnresolvedTrust {
     pub(super) fn has_operator(&self) -> bool {
         self.position.is_some()
     }
@@ -38,15 +38,15 @@ impl Written {
 
 /// Reads `operator`: JWTs, or paths of files that contain them.
 pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.trust.position = Some(field.position());
+    reader.pending.trust.position = Some(field.position());
     for Positioned { position, value } in reader.texts(field) {
         let text = if value.starts_with(TOKEN_PREFIX) {
             Ok(value.to_owned())
         } else {
-            reader.machine.text(value)
+            reader.machine.read_text(value)
         };
         let token = text.and_then(|text| {
-            let token = token_in(&text).to_owned();
+            let token = extract_token(&text).to_owned();
             Ok((
                 Token::operator(&token).map_err(|error| error.to_string())?,
                 token,
@@ -54,24 +54,24 @@ pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         });
         match token {
             Ok((operator, token)) => {
-                reader.gathered.trust.operators.push(operator);
-                reader.gathered.trust.operator_tokens.push(token);
+                reader.pending.trust.operators.push(operator);
+                reader.pending.trust.operator_tokens.push(token);
             }
-            Err(why) => reader.fault(position, format!("error parsing operator JWT: {why}")),
+            Err(reason) => reader.error(position, format!("error parsing operator JWT: {reason}")),
         }
     }
 }
 
 /// Reads `trusted_keys`.
 pub(super) fn trusted_keys<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.trust.position = Some(field.position());
+    reader.pending.trust.position = Some(field.position());
     for Positioned { position, value } in reader.texts(field) {
         if !is_public_key(value, &KeyPairType::Operator) {
-            let key = shown(value);
+            let key = quote_value(value);
             let reason = format!("trust key {key} required to be a valid public operator nkey");
-            reader.fault(position, reason);
+            reader.error(position, reason);
         }
-        reader.gathered.trust.trusted_keys.push(value.to_owned());
+        reader.pending.trust.trusted_keys.push(value.to_owned());
     }
 }
 
@@ -81,8 +81,8 @@ pub(super) fn resolver<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         Value::Text(text) => named_resolver(text.trim()),
         _ => directory_resolver(reader, field),
     };
-    let resolver = resolver.map_err(|reason| reader.fault(field.position(), reason));
-    reader.gathered.trust.resolver = Some(resolver.unwrap_or_default());
+    let resolver = resolver.map_err(|reason| reader.error(field.position(), reason));
+    reader.pending.trust.resolver = Some(resolver.unwrap_or_default());
 }
 
 /// Parses `MEMORY` or `URL(…)`.
@@ -125,17 +125,17 @@ fn directory_resolver<'a>(
     let mut interval = None;
     let mut ttl = None;
     let mut timeout = None;
-    for part in reader.parts("resolver", field.map()) {
-        match (part.name(), part.value()) {
-            ("type", _) => kind = part.text(),
-            ("dir", _) => path = part.text(),
-            ("allow_delete", _) => allow_delete = part.switch(),
-            ("hard_delete", _) => hard_delete = Some(part.switch()),
+    for child in reader.fields("resolver", field.map()) {
+        match (child.name(), child.value()) {
+            ("type", _) => kind = child.text(),
+            ("dir", _) => path = child.text(),
+            ("allow_delete", _) => allow_delete = child.boolean(),
+            ("hard_delete", _) => hard_delete = Some(child.boolean()),
             ("limit", Value::Integer(number)) => files_max = usize::try_from(*number).unwrap_or(0),
-            ("interval", _) => interval = span(reader, &part),
-            ("ttl", _) => ttl = span(reader, &part),
-            ("timeout", _) => timeout = span(reader, &part),
-            _ => part.unreachable_type(),
+            ("interval", _) => interval = read_duration(reader, &child),
+            ("ttl", _) => ttl = read_duration(reader, &child),
+            ("timeout", _) => timeout = read_duration(reader, &child),
+            _ => child.unreachable_type(),
         }
     }
     let directory = |deletion, files_max| TokenDirectory {
@@ -153,12 +153,12 @@ fn directory_resolver<'a>(
         }
         "FULL" => {
             let deletion = allow_delete.then_some(match hard_delete {
-                Some(true) => Deletion::Removes,
-                _ => Deletion::Renames,
+                Some(true) => Deletion::Remove,
+                _ => Deletion::Rename,
             });
             Ok(Resolver::Full {
                 directory: directory(deletion, files_max),
-                interval: interval.unwrap_or(Resolver::INTERVAL),
+                interval: interval.unwrap_or(Resolver::DEFAULT_INTERVAL),
             })
         }
         "CACHE" if interval.is_some() => Err("CACHE does not accept sync"),
@@ -171,9 +171,9 @@ fn directory_resolver<'a>(
                 files_max
             };
             Ok(Resolver::Cache {
-                directory: directory(Some(Deletion::Removes), files_max),
+                directory: directory(Some(Deletion::Remove), files_max),
                 ttl: ttl.unwrap_or_default(),
-                timeout: timeout.unwrap_or(Resolver::TIMEOUT),
+                timeout: timeout.unwrap_or(Resolver::DEFAULT_TIMEOUT),
             })
         }
         other => named_resolver(other),
@@ -181,13 +181,13 @@ fn directory_resolver<'a>(
 }
 
 /// Reads a duration. Returns `None` if it is zero or invalid.
-fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
-    let span = parse_duration(field.text());
-    if span.is_none() {
-        let text = shown(field.text());
-        reader.fault(field.position(), format!("time: invalid duration {text}"));
+fn read_duration<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
+    let duration = parse_duration(field.text());
+    if duration.is_none() {
+        let text = quote_value(field.text());
+        reader.error(field.position(), format!("time: invalid duration {text}"));
     }
-    span.filter(|span| !span.is_zero())
+    duration.filter(|duration| !duration.is_zero())
 }
 
 /// Reads `resolver_tls`.
@@ -195,45 +195,49 @@ pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut tls = ResolverTls::default();
     let mut certificate = None;
     let mut key = None;
-    for part in reader.parts("resolver_tls", field.map()) {
-        match part.name() {
-            "ca_file" => tls.ca_file = Some(part.text().into()),
-            "cert_file" => certificate = Some(part.text().into()),
-            "key_file" => key = Some(part.text().into()),
-            "insecure" => tls.insecure = part.switch(),
+    for child in reader.fields("resolver_tls", field.map()) {
+        match child.name() {
+            "ca_file" => tls.ca_file = Some(child.text().into()),
+            "cert_file" => certificate = Some(child.text().into()),
+            "key_file" => key = Some(child.text().into()),
+            "insecure" => tls.insecure = child.boolean(),
             "timeout" | "verify" => {
-                reader.warn_no_effect(part.position(), part.key, "it is for ports that accept TLS");
+                reader.warn_no_effect(
+                    child.position(),
+                    child.key,
+                    "it is for ports that accept TLS",
+                );
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     if certificate.is_some() != key.is_some() {
-        reader.fault(
+        reader.error(
             field.position(),
             "cert_file and key_file must be set together",
         );
     }
     tls.identity = certificate.zip(key);
-    reader.gathered.trust.tls = tls;
+    reader.pending.trust.tls = tls;
 }
 
 /// Reads `resolver_preload`: account JWTs keyed by public nkey.
 pub(super) fn preload<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (key, entry) in field.map().in_order() {
         let Value::Text(token) = &entry.value else {
-            reader.fault(entry.position, "preload map value should be a string JWT");
+            reader.error(entry.position, "preload map value should be a string JWT");
             continue;
         };
         match Token::account(token) {
             Ok(_) => {
                 reader
-                    .gathered
+                    .pending
                     .trust
                     .preloads
                     .insert(key.to_owned(), token.to_string());
             }
             Err(error) => {
-                reader.fault(entry.position, format!("invalid account JWT: {error}"));
+                reader.error(entry.position, format!("invalid account JWT: {error}"));
             }
         }
     }
@@ -244,13 +248,13 @@ pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut keys = BTreeSet::new();
     for Positioned { position, value } in reader.texts(field) {
         if !is_public_key(value, &KeyPairType::Account) {
-            let key = shown(value);
+            let key = quote_value(value);
             let reason = format!("pinned account key {key} is not a valid public account nkey");
-            reader.fault(position, reason);
+            reader.error(position, reason);
         }
         keys.insert(value.to_owned());
     }
-    reader.gathered.trust.pinned_accounts = Some(Positioned {
+    reader.pending.trust.pinned_accounts = Some(Positioned {
         position: field.position(),
         value: keys,
     });
@@ -258,7 +262,7 @@ pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 /// Reads `default_sentinel`.
 pub(super) fn sentinel<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.trust.sentinel = Some(Positioned {
+    reader.pending.trust.sentinel = Some(Positioned {
         position: field.position(),
         value: field.text().to_owned(),
     });
@@ -268,73 +272,73 @@ impl Reader<'_> {
     /// Resolves which operators and accounts the server trusts. Must run before the system account
     /// is resolved.
     pub(super) fn resolve_trust(&mut self) {
-        let written = std::mem::take(&mut self.gathered.trust);
-        let Some(position) = written.position else {
-            return self.check_without_operator(&written);
+        let unresolved = std::mem::take(&mut self.pending.trust);
+        let Some(position) = unresolved.position else {
+            return self.check_without_operator(&unresolved);
         };
-        let resolver = self.choose_resolver(&written, position);
+        let resolver = self.choose_resolver(&unresolved, position);
         if let Some(position) = self.position_of_option("accounts") {
-            if self.gathered.defined.is_empty() {
+            if self.pending.defined.is_empty() {
                 self.warn_no_effect(position, "accounts", "it is empty")
             } else {
                 let reason = "operators do not allow Accounts to be configured directly";
-                self.fault(position, reason);
+                self.error(position, reason);
             }
         }
         self.drop_single_login();
-        if !written.operators.is_empty() && !written.trusted_keys.is_empty() {
+        if !unresolved.operators.is_empty() && !unresolved.trusted_keys.is_empty() {
             let reason = "conflicting options for 'TrustedKeys' and 'TrustedOperators'";
-            self.fault(position, reason);
+            self.error(position, reason);
         }
-        for operator in &written.operators {
+        for operator in &unresolved.operators {
             if let Err(reason) = check_version(operator) {
-                self.fault(position, reason);
+                self.error(position, reason);
             }
         }
-        let system = self.operator_system_account(&written.operators, position);
+        let system_account_key = self.operator_system_account(&unresolved.operators, position);
         let mut trust = Trust {
-            operators: written.operators,
-            trusted_keys: written.trusted_keys,
-            default_sentinel: self.validate_sentinel(written.sentinel),
-            operator_tokens: written.operator_tokens,
+            operators: unresolved.operators,
+            trusted_keys: unresolved.trusted_keys,
+            default_sentinel: self.validate_sentinel(unresolved.sentinel),
+            operator_tokens: unresolved.operator_tokens,
             resolver,
-            preloads: written.preloads,
+            preloads: unresolved.preloads,
             pinned_accounts: None,
         };
-        self.reserve_system_account(&trust, system.as_deref(), position);
-        trust.pinned_accounts = written.pinned_accounts.map(|pinned| {
+        self.reserve_system_account(&trust, system_account_key.as_deref(), position);
+        trust.pinned_accounts = unresolved.pinned_accounts.map(|pinned| {
             let mut pinned = pinned.value;
             // The system account is always pinned, so that the operator can always connect.
-            pinned.extend(system);
+            pinned.extend(system_account_key);
             pinned
         });
-        self.draft.trust = Some(trust);
+        self.builder.trust = Some(trust);
     }
 
     /// Returns the configured resolver. If none is configured and there is exactly one operator,
     /// that operator's account server is used.
-    fn choose_resolver(&mut self, written: &Written, position: Position) -> Resolver {
-        let of_operator = || match &written.operators[..] {
+    fn choose_resolver(&mut self, unresolved: &UnresolvedTrust, position: Position) -> Resolver {
+        let operator_resolver = || match &unresolved.operators[..] {
             [operator] => {
                 let url = operator.claims.account_server_url.trim_end_matches('/');
                 url_resolver(&format!("{url}/accounts")).ok()
             }
             _ => None,
         };
-        match written.resolver.clone().or_else(of_operator) {
+        match unresolved.resolver.clone().or_else(operator_resolver) {
             Some(Resolver::Url { base, .. }) => {
                 if let Some(position) = self.position_of_option("resolver_preload") {
                     let reason = "resolver preloads only available for writeable resolver types MEM/DIR/CACHE_DIR";
-                    self.fault(position, reason);
+                    self.error(position, reason);
                 }
                 Resolver::Url {
                     base,
-                    tls: written.tls.clone(),
+                    tls: unresolved.tls.clone(),
                 }
             }
             Some(resolver) => resolver,
             None => {
-                self.fault(
+                self.error(
                     position,
                     "operators require an account resolver to be configured",
                 );
@@ -348,19 +352,19 @@ impl Reader<'_> {
     fn reserve_system_account(&mut self, trust: &Trust, key: Option<&str>, position: Position) {
         let Some(key) = key else {
             if matches!(trust.resolver, Resolver::Cache { .. }) {
-                self.fault(position, "a cache resolver needs a system account");
+                self.error(position, "a cache resolver needs a system account");
             }
             return;
         };
         let is_valid = |token: &String| trust.verify(key, token).is_ok();
-        let can_be_had = match trust.resolver {
+        let is_available = match trust.resolver {
             Resolver::Memory => trust.preloads.get(key).is_some_and(is_valid),
             _ => is_public_key(key, &KeyPairType::Account),
         };
         // An account that is not defined here is reported later, when the system account is
         // resolved.
-        if can_be_had && let Ok(id) = self.gathered.define(key) {
-            self.gathered.accounts[id.index()].is_former = false;
+        if is_available && let Ok(id) = self.pending.define(key) {
+            self.pending.accounts[id.index()].is_removed = false;
         }
     }
 
@@ -372,12 +376,12 @@ impl Reader<'_> {
                 self.warn_no_effect(position, key, "with an operator, clients log in with JWTs");
             }
         }
-        self.draft.user.clear();
-        (self.draft.password, self.draft.token) = Default::default();
+        self.builder.user.clear();
+        (self.builder.password, self.builder.token) = Default::default();
     }
 
     /// Reports operator-only options in a file that has no operator.
-    fn check_without_operator(&mut self, written: &Written) {
+    fn check_without_operator(&mut self, unresolved: &UnresolvedTrust) {
         let keys = [
             "resolver",
             "resolver_preload",
@@ -389,10 +393,10 @@ impl Reader<'_> {
                 self.warn_no_effect(position, key, "there is no operator, so no JWT is checked");
             }
         }
-        let sentinel = written.sentinel.as_ref();
+        let sentinel = unresolved.sentinel.as_ref();
         if let Some(sentinel) = sentinel.filter(|sentinel| !sentinel.value.is_empty()) {
             let reason = "default sentinel requires operators and accounts";
-            self.fault(sentinel.position, reason);
+            self.error(sentinel.position, reason);
         }
     }
 
@@ -403,48 +407,52 @@ impl Reader<'_> {
         operators: &[Signed<Operator>],
         position: Position,
     ) -> Option<String> {
-        let named = operators
+        let declared = operators
             .iter()
             .map(|operator| &operator.claims.system_account);
-        let mut named = named.filter(|account| !account.is_empty()).peekable();
-        let configured = self.gathered.system_account.as_ref();
+        let mut declared = declared.filter(|account| !account.is_empty()).peekable();
+        let configured = self.pending.system_account.as_ref();
         let configured = configured.filter(|account| !account.value.is_empty());
         let Some(configured) = configured else {
             let [operator] = operators else {
                 return None;
             };
-            let of_operator = operator.claims.system_account.clone();
-            if of_operator.is_empty() {
+            let operator_account = operator.claims.system_account.clone();
+            if operator_account.is_empty() {
                 return None;
             }
-            self.gathered.system_account = Some(Positioned {
+            self.pending.system_account = Some(Positioned {
                 position,
-                value: of_operator.clone(),
+                value: operator_account.clone(),
             });
-            return Some(of_operator);
+            return Some(operator_account);
         };
         let position = configured.position;
         let key = configured.value.clone();
-        if named.peek().is_some() && !named.any(|account| *account == key) {
+        if declared.peek().is_some() && !declared.any(|account| *account == key) {
             let reason = "system_account in config and operator JWT must be identical";
-            self.fault(position, reason);
+            self.error(position, reason);
         }
         Some(key)
     }
 
     /// Validates the default sentinel. It must be a bearer token, because clients that use it
     /// cannot sign the nonce.
-    fn validate_sentinel(&mut self, written: Option<Positioned<String>>) -> Option<Arc<Sentinel>> {
-        let Positioned { position, value } = written.filter(|written| !written.value.is_empty())?;
+    fn validate_sentinel(
+        &mut self,
+        unresolved: Option<Positioned<String>>,
+    ) -> Option<Arc<Sentinel>> {
+        let Positioned { position, value } =
+            unresolved.filter(|unresolved| !unresolved.value.is_empty())?;
         let Ok(user) = Token::user(&value) else {
-            self.fault(position, "default sentinel JWT not valid");
+            self.error(position, "default sentinel JWT not valid");
             return None;
         };
         let rights = &user.claims.rights;
         // A scoped signing key may set `bearer_token` for its users through its template.
         let is_scoped = !user.claims.issuer_account.is_empty() && *rights == Default::default();
         if !rights.bearer_token && !is_scoped {
-            self.fault(position, "default sentinel must be a bearer token");
+            self.error(position, "default sentinel must be a bearer token");
         }
         Some(Arc::new(Sentinel {
             token: Secret::new(value),
@@ -457,14 +465,14 @@ impl Reader<'_> {
 fn check_version(operator: &Signed<Operator>) -> Result<(), String> {
     let subject = &operator.base.subject;
     let expected = &operator.claims.assert_server_version;
-    let wanted = operator.claims.version().map_err(|why| {
-        format!("operator {subject} expects version {expected} got error instead: {why}")
+    let required = operator.claims.required_version().map_err(|reason| {
+        format!("operator {subject} expects version {expected} got error instead: {reason}")
     })?;
-    let own = NATS_SERVER_VERSION
+    let server_version = NATS_SERVER_VERSION
         .split('.')
-        .map(|part| part.parse().unwrap_or(0));
-    let own: Vec<u32> = own.collect();
-    if wanted[..] > own[..] {
+        .map(|component| component.parse().unwrap_or(0));
+    let server_version: Vec<u32> = server_version.collect();
+    if required[..] > server_version[..] {
         Err(format!(
             "operator {subject} expected version {expected} > server version {NATS_SERVER_VERSION}"
         ))

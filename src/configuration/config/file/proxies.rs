@@ -6,10 +6,10 @@ use super::{Field, Positioned, Reader};
 use crate::config::language::Map;
 
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    for part in reader.parts("proxies", field.map()) {
-        match part.name() {
-            "trusted" => reader.draft.options.trusted_proxies = trusted(reader, &part),
-            _ => part.unreachable_type(),
+    for child in reader.fields("proxies", field.map()) {
+        match child.name() {
+            "trusted" => reader.builder.options.trusted_proxies = trusted(reader, &child),
+            _ => child.unreachable_type(),
         }
     }
 }
@@ -20,7 +20,7 @@ fn trusted<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
         match key(reader, value) {
             Some(key) => keys.push(key),
             // nats-server has this error too, but only at startup.
-            None => reader.fault(position, "a trusted proxy needs a key"),
+            None => reader.error(position, "a trusted proxy needs a key"),
         }
     }
     keys
@@ -28,17 +28,17 @@ fn trusted<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
 
 fn key<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Option<String> {
     let mut key = None;
-    for part in reader.parts("proxy", map) {
-        match part.name() {
+    for child in reader.fields("proxy", map) {
+        match child.name() {
             "key" => {
-                let text = part.text();
+                let text = child.text();
                 if nkeys::from_public_key(text).is_err() {
-                    let reason = format!("invalid proxy key {}", crate::config::shown(text));
-                    reader.fault(part.position(), reason);
+                    let reason = format!("invalid proxy key {}", crate::config::quote_value(text));
+                    reader.error(child.position(), reason);
                 }
                 key = Some(text.to_owned());
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     key

@@ -23,7 +23,7 @@ const SECRET_KEYS: &[&str] = &[
 ];
 
 impl Reader<'_> {
-    pub(super) fn note_quoted_variables(&mut self, map: &Map) {
+    pub(super) fn report_quoted_variables(&mut self, map: &Map) {
         for (key, entry) in map.in_order() {
             self.check_quoted_value(key, entry.position, &entry.value);
         }
@@ -31,7 +31,7 @@ impl Reader<'_> {
 
     fn check_quoted_value(&mut self, key: &str, position: Position, value: &Value) {
         match value {
-            Value::Map(map) => self.note_quoted_variables(map),
+            Value::Map(map) => self.report_quoted_variables(map),
             Value::List(list) => {
                 for (position, element) in &list.elements {
                     self.check_quoted_value(key, *position, element);
@@ -40,23 +40,23 @@ impl Reader<'_> {
             Value::Text(text)
                 if SECRET_KEYS.contains(&&*key.to_lowercase()) && is_variable(text) =>
             {
-                let why = "looks like a variable, but in quotes the literal text is used as the \
+                let hint = "looks like a variable, but in quotes the literal text is used as the \
                            secret. Remove the quotes to use the variable's value";
-                self.note(position, format!("{key} {why}"));
+                self.note(position, format!("{key} {hint}"));
             }
             Value::Text(text)
-                if login_of(text).is_some_and(|it| it.split(':').any(is_variable)) =>
+                if url_credentials(text).is_some_and(|it| it.split(':').any(is_variable)) =>
             {
-                let why = "has a login that looks like a variable, but no variable is replaced \
+                let hint = "has a login that looks like a variable, but no variable is replaced \
                            inside a URL. Put the whole URL into the variable";
-                self.note(position, format!("{key} {why}"));
+                self.note(position, format!("{key} {hint}"));
             }
             _ => {}
         }
     }
 }
 
-fn login_of(url: &str) -> Option<&str> {
+fn url_credentials(url: &str) -> Option<&str> {
     Some(url.split_once("://")?.1.rsplit_once('@')?.0)
 }
 

@@ -1,7 +1,7 @@
 //! The keys of an encrypted Trunkline or nats-server store.
 
-use crate::config::language::{ConfigError, Map, Surroundings, Value, parse};
-use crate::config::streaming::draft::StreamingDraft;
+use crate::config::language::{ConfigEnv, ConfigError, Map, Value, parse};
+use crate::config::streaming::builder::StreamingBuilder;
 use crate::model::Secret;
 use std::fmt;
 
@@ -21,7 +21,7 @@ pub enum StoreCipher {
 }
 
 impl StoreCipher {
-    pub(in crate::config) fn named(name: &str) -> Option<StoreCipher> {
+    pub(in crate::config) fn from_name(name: &str) -> Option<StoreCipher> {
         match name.to_lowercase().as_str() {
             "chacha" | "chachapoly" => Some(StoreCipher::ChaCha),
             "aes" => Some(StoreCipher::Aes),
@@ -43,10 +43,10 @@ impl StoreKeys {
     ///
     /// # Errors
     /// If the file cannot be parsed.
-    pub fn read(path: &str, surroundings: &dyn Surroundings) -> Result<StoreKeys, ConfigError> {
-        let document = parse(path, surroundings)?;
+    pub fn read(path: &str, environment: &dyn ConfigEnv) -> Result<StoreKeys, ConfigError> {
+        let document = parse(path, environment)?;
         let mut keys = StoreKeys::default();
-        for (name, value) in values_in(&document.root, "jetstream") {
+        for (name, value) in block_entries(&document.root, "jetstream") {
             let Value::Text(text) = value else {
                 continue;
             };
@@ -54,29 +54,29 @@ impl StoreKeys {
             match name.as_str() {
                 "key" | "ek" | "encryption_key" => keys.key = secret,
                 "prev_key" | "prev_ek" | "prev_encryption_key" => keys.previous = secret,
-                "cipher" => keys.cipher = StoreCipher::named(text).unwrap_or_default(),
+                "cipher" => keys.cipher = StoreCipher::from_name(text).unwrap_or_default(),
                 _ => {}
             }
         }
-        let mut streaming = StreamingDraft::default();
-        for (name, value) in values_in(&document.root, "streaming") {
+        let mut streaming = StreamingBuilder::default();
+        for (name, value) in block_entries(&document.root, "streaming") {
             match (name.as_str(), value) {
-                ("encrypt", Value::Boolean(on)) => streaming.encrypts = *on,
+                ("encrypt", Value::Boolean(enabled)) => streaming.encrypts = *enabled,
                 ("encryption_key", Value::Text(key)) => streaming.key = Some(Secret::new(&**key)),
                 ("encryption_cipher", Value::Text(name)) => {
-                    streaming.cipher = StoreCipher::named(name);
+                    streaming.cipher = StoreCipher::from_name(name);
                 }
                 _ => {}
             }
         }
-        streaming.read_key_variable(surroundings);
+        streaming.read_key_variable(environment);
         streaming.share_key_with(&mut keys);
         Ok(keys)
     }
 }
 
 /// The entries of a top-level block, with lowercased keys.
-fn values_in<'a>(root: &'a Map, block: &str) -> impl Iterator<Item = (String, &'a Value)> {
+fn block_entries<'a>(root: &'a Map, block: &str) -> impl Iterator<Item = (String, &'a Value)> {
     let top = root.in_order().into_iter();
     let maps = top.filter_map(move |(name, entry)| match &entry.value {
         Value::Map(map) if name.eq_ignore_ascii_case(block) => Some(map),

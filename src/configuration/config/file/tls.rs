@@ -5,7 +5,7 @@
 use super::{Field, Positioned, Reader};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::config::tls::{
     Availability, CIPHER_SUITES, CURVES, CertificateFiles, HANDSHAKE_FIRST_AUTO, HANDSHAKE_TIMEOUT,
     HandshakeFirst, Tls, TlsVersion, available,
@@ -14,36 +14,36 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Reads the top-level `tls` block, for the client port.
-pub(super) fn of_clients<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+pub(super) fn read_client_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let tls = read(reader, field);
-    reader.draft.options.tls = Some(tls);
+    reader.builder.options.tls = Some(tls);
 }
 
 /// The certificate and key paths, each with its position.
 #[derive(Default)]
-struct Pair<'a> {
+struct CertKeyPaths<'a> {
     certificate: Option<Positioned<&'a str>>,
     key: Option<Positioned<&'a str>>,
 }
 
 /// Reads the `tls` block of a client-facing listener.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, reject_known_urls, HANDSHAKE_TIMEOUT)
+    read_listener_tls(reader, field, reject_known_urls, HANDSHAKE_TIMEOUT)
 }
 
 /// Reads the `tls` block of the WebSocket listener. The timeout is zero if it is not set.
-pub(super) fn of_websocket<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, reject_known_urls, Duration::ZERO)
+pub(super) fn read_websocket_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+    read_listener_tls(reader, field, reject_known_urls, Duration::ZERO)
 }
 
 /// Reads the `tls` block of a server-to-server listener.
 pub(super) fn read_server_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
+    read_listener_tls(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
 /// Reads the `tls` block for outbound connections, which need no certificate.
 pub(super) fn read_outbound_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_parts(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
+    read_fields(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
 /// The error for a listener without a certificate. nats-server starts in that case, but no client
@@ -51,23 +51,23 @@ pub(super) fn read_outbound_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) 
 pub(super) const NO_CERTIFICATE: &str = "missing 'cert_file' and 'key_file' in TLS configuration";
 
 /// Reads the `tls` block of a listener, which must have a certificate.
-fn read_with<'a>(
+fn read_listener_tls<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     check_known_urls: fn(&mut Reader<'a>, &Field<'a>),
     default_timeout: Duration,
 ) -> Tls {
-    let faults = reader.faults.len();
-    let tls = read_parts(reader, field, check_known_urls, default_timeout);
-    if tls.certificates.is_empty() && reader.faults.len() == faults {
-        reader.fault(field.position(), NO_CERTIFICATE);
+    let error_count = reader.errors.len();
+    let tls = read_fields(reader, field, check_known_urls, default_timeout);
+    if tls.certificates.is_empty() && reader.errors.len() == error_count {
+        reader.error(field.position(), NO_CERTIFICATE);
     }
     tls
 }
 
 /// Reads the fields of a `tls` block. `check_known_urls` validates
 /// `verify_cert_and_check_known_urls`.
-fn read_parts<'a>(
+fn read_fields<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     check_known_urls: fn(&mut Reader<'a>, &Field<'a>),
@@ -77,68 +77,69 @@ fn read_parts<'a>(
         timeout: default_timeout,
         ..Tls::default()
     };
-    let mut pair = Pair::default();
+    let mut pair = CertKeyPaths::default();
     let mut suites = Vec::new();
     let mut insecure_allowed = false;
     let mut certs = None;
-    let mut has_empty_list = false;
-    for part in reader.parts("tls", field.map()) {
-        match part.name() {
-            "cert_file" => pair.certificate = placed(&part),
-            "key_file" => pair.key = placed(&part),
+    let mut has_empty_certs = false;
+    for child in reader.fields("tls", field.map()) {
+        match child.name() {
+            "cert_file" => pair.certificate = positioned_text(&child),
+            "key_file" => pair.key = positioned_text(&child),
             "certs" => {
-                has_empty_list = part.list().elements.is_empty();
-                certs = Some((part.position(), certificates(reader, &part)));
+                has_empty_certs = child.list().elements.is_empty();
+                certs = Some((child.position(), certificates(reader, &child)));
             }
-            "ca_file" => tls.ca_file = placed(&part).map(|file| file.value.into()),
-            "crl_file" if part.text().is_empty() => {
-                reader.fault(part.position(), "crl_file is empty, so no certificate would be revoked: name a file, or leave it out");
+            "ca_file" => tls.ca_file = positioned_text(&child).map(|file| file.value.into()),
+            "crl_file" if child.text().is_empty() => {
+                reader.error(child.position(), "crl_file is empty, so no certificate would be revoked: name a file, or leave it out");
             }
-            "crl_file" if part.entry.is_repeated => {
-                reader.fault(
-                    part.position(),
+            "crl_file" if child.entry.is_repeated => {
+                reader.error(
+                    child.position(),
                     "crl_file is given twice: put all lists into one file",
                 );
             }
-            "crl_file" => tls.crl_file = placed(&part).map(|file| file.value.into()),
-            "watch_files" => tls.watches_files = part.switch(),
-            "verify" => tls.verify |= part.switch(),
-            "verify_and_map" => tls.map = part.switch(),
+            "crl_file" => tls.crl_file = positioned_text(&child).map(|file| file.value.into()),
+            "watch_files" => tls.watches_files = child.boolean(),
+            "verify" => tls.verify |= child.boolean(),
+            "verify_and_map" => tls.map = child.boolean(),
             "verify_cert_and_check_known_urls" => {
-                check_known_urls(reader, &part);
-                tls.checks_known_urls = part.switch();
+                check_known_urls(reader, &child);
+                tls.checks_known_urls = child.boolean();
             }
-            "timeout" => tls.timeout = timeout(reader, &part).unwrap_or(default_timeout),
-            "handshake_first" => tls.handshake_first = handshake_first(reader, &part),
-            "min_version" => tls.min_version = min_version(reader, &part),
-            "cipher_suites" => suites = names(reader, &part),
-            "allow_insecure_cipher_suites" => insecure_allowed = part.switch(),
+            "timeout" => tls.timeout = timeout(reader, &child).unwrap_or(default_timeout),
+            "handshake_first" => tls.handshake_first = handshake_first(reader, &child),
+            "min_version" => tls.min_version = min_version(reader, &child),
+            "cipher_suites" => suites = names(reader, &child),
+            "allow_insecure_cipher_suites" => insecure_allowed = child.boolean(),
             "curve_preferences" => {
-                let wanted = names(reader, &part);
-                tls.curves = curves(reader, wanted);
+                let requested = names(reader, &child);
+                tls.curves = curves(reader, requested);
             }
-            "pinned_certs" => tls.pinned_certs = Some(pinned(reader, &part)),
-            "connection_rate_limit" => tls.connection_rate_limit = rate(reader, &part),
-            "insecure" => tls.insecure = part.switch(),
-            _ => part.unreachable_type(),
+            "pinned_certs" => tls.pinned_certs = Some(pinned(reader, &child)),
+            "connection_rate_limit" => tls.connection_rate_limit = rate(reader, &child),
+            "insecure" => tls.insecure = child.boolean(),
+            _ => child.unreachable_type(),
         }
     }
     tls.verify |= tls.map;
     tls.cipher_suites = cipher_suites(reader, suites, insecure_allowed);
     // An empty `certs` list is ignored if `cert_file` is set.
-    if has_empty_list {
+    if has_empty_certs {
         match &certs {
             Some((position, _)) if pair.certificate.is_none() => {
-                reader.fault(*position, "certs is empty");
+                reader.error(*position, "certs is empty");
             }
             _ => certs = None,
         }
     }
     match (certs, pair) {
-        (Some((position, _)), Pair { certificate, .. }) if certificate.is_some() => reader.fault(
-            position,
-            "error parsing tls config, cannot combine 'cert_file' option with 'certs' option",
-        ),
+        (Some((position, _)), CertKeyPaths { certificate, .. }) if certificate.is_some() => reader
+            .error(
+                position,
+                "error parsing tls config, cannot combine 'cert_file' option with 'certs' option",
+            ),
         (Some((_, certificates)), _) => tls.certificates = certificates,
         (None, pair) => tls.certificates.extend(files(reader, &pair)),
     }
@@ -146,15 +147,15 @@ fn read_parts<'a>(
 }
 
 /// The field's string with its position. An empty string means unset, as in nats-server.
-fn placed<'a>(field: &Field<'a>) -> Option<Positioned<&'a str>> {
-    let placed = Positioned {
+fn positioned_text<'a>(field: &Field<'a>) -> Option<Positioned<&'a str>> {
+    let text = Positioned {
         position: field.position(),
         value: field.text(),
     };
-    Some(placed).filter(|placed| !placed.value.is_empty())
+    Some(text).filter(|text| !text.value.is_empty())
 }
 
-fn files(reader: &mut Reader<'_>, pair: &Pair<'_>) -> Option<CertificateFiles> {
+fn files(reader: &mut Reader<'_>, pair: &CertKeyPaths<'_>) -> Option<CertificateFiles> {
     match (&pair.certificate, &pair.key) {
         (Some(certificate), Some(key)) => {
             return Some(CertificateFiles {
@@ -162,12 +163,12 @@ fn files(reader: &mut Reader<'_>, pair: &Pair<'_>) -> Option<CertificateFiles> {
                 key: key.value.into(),
             });
         }
-        (Some(certificate), None) => reader.fault(
+        (Some(certificate), None) => reader.error(
             certificate.position,
             "missing 'key_file' in TLS configuration",
         ),
         (None, Some(key)) => {
-            reader.fault(key.position, "missing 'cert_file' in TLS configuration");
+            reader.error(key.position, "missing 'cert_file' in TLS configuration");
         }
         (None, None) => {}
     }
@@ -184,7 +185,7 @@ fn certificates<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Certifica
                 certificate: certificate.value.into(),
                 key: key.value.into(),
             }),
-            _ => reader.fault(
+            _ => reader.error(
                 position,
                 "error parsing certificates config: both 'cert_file' and 'key_file' options are required",
             ),
@@ -193,41 +194,41 @@ fn certificates<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Certifica
     certificates
 }
 
-fn pair<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Pair<'a> {
-    let mut pair = Pair::default();
-    for part in reader.parts("certificate", map) {
-        match part.name() {
-            "cert_file" => pair.certificate = placed(&part),
-            "key_file" => pair.key = placed(&part),
-            _ => part.unreachable_type(),
+fn pair<'a>(reader: &mut Reader<'a>, map: &'a Map) -> CertKeyPaths<'a> {
+    let mut pair = CertKeyPaths::default();
+    for child in reader.fields("certificate", map) {
+        match child.name() {
+            "cert_file" => pair.certificate = positioned_text(&child),
+            "key_file" => pair.key = positioned_text(&child),
+            _ => child.unreachable_type(),
         }
     }
     pair
 }
 
 fn reject_known_urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    if field.switch() {
+    if field.boolean() {
         let reason = format!("{} not supported in this context", field.key);
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
 }
 
 /// Reads the handshake timeout. Zero selects the default and yields `None`.
 fn timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
-    let span = match reader.span(field.row, field.key, field.entry, field.value()) {
-        Ok(Some(span)) if span <= TIMEOUT_MAX => span,
+    let duration = match reader.convert_duration(field.row, field.key, field.entry, field.value()) {
+        Ok(Some(duration)) if duration <= TIMEOUT_MAX => duration,
         Ok(Some(_)) => {
             let reason = format!("{} is longer than an hour", field.key);
-            reader.fault(field.position(), reason);
+            reader.error(field.position(), reason);
             Duration::ZERO
         }
         Ok(None) => field.unreachable_type(),
         Err(reason) => {
-            reader.fault(field.position(), reason);
+            reader.error(field.position(), reason);
             Duration::ZERO
         }
     };
-    Some(span).filter(|span| !span.is_zero())
+    Some(duration).filter(|duration| !duration.is_zero())
 }
 
 fn handshake_first<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> HandshakeFirst {
@@ -245,14 +246,14 @@ fn handshake_first<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> HandshakeF
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
     match parse_duration(text).filter(|_| has_unit) {
         Some(Duration::ZERO) => HandshakeFirst::Always,
-        Some(span) if span <= TIMEOUT_MAX => HandshakeFirst::Within(span),
+        Some(duration) if duration <= TIMEOUT_MAX => HandshakeFirst::Within(duration),
         _ => {
             let reason = format!(
                 "field {}'s value {} is invalid: expected true, false, auto or a duration of up to an hour",
                 field.key,
-                shown(text)
+                quote_value(text)
             );
-            reader.fault(field.position(), reason);
+            reader.error(field.position(), reason);
             HandshakeFirst::Always
         }
     }
@@ -263,9 +264,9 @@ fn min_version<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> TlsVersion {
         "1.2" => return TlsVersion::V1_2,
         "1.3" => return TlsVersion::V1_3,
         old @ ("1.0" | "1.1") => format!("unsupported TLS version: {old}"),
-        other => format!("unknown version: {}", shown(other)),
+        other => format!("unknown version: {}", quote_value(other)),
     };
-    reader.fault(
+    reader.error(
         field.position(),
         format!("error parsing tls config: {reason}; there are \"1.2\" and \"1.3\""),
     );
@@ -280,39 +281,42 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Positioned<&'a s
             "error parsing tls config, '{}' cannot be empty",
             field.name()
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     names
 }
 
 /// Whether `requested` names at least one supported entry. If so, dropping the unsupported ones
 /// cannot allow anything that the list forbids.
-fn has_available(known: &[(&str, Availability)], wanted: &[Positioned<&str>]) -> bool {
-    let is_wanted = |name: &str| wanted.iter().any(|one| one.value == name);
-    known.iter().any(|(name, availability)| {
-        matches!(availability, Availability::Available) && is_wanted(name)
+fn requests_any_available(
+    supported: &[(&str, Availability)],
+    requested: &[Positioned<&str>],
+) -> bool {
+    let is_requested = |name: &str| requested.iter().any(|item| item.value == name);
+    supported.iter().any(|(name, availability)| {
+        matches!(availability, Availability::Available) && is_requested(name)
     })
 }
 
 fn cipher_suites(
     reader: &mut Reader<'_>,
-    wanted: Vec<Positioned<&str>>,
+    requested: Vec<Positioned<&str>>,
     insecure_allowed: bool,
 ) -> Vec<String> {
-    let mut suites = Vec::with_capacity(wanted.len());
-    let has_others = has_available(CIPHER_SUITES, &wanted);
-    for Positioned { position, value } in wanted {
-        let known = CIPHER_SUITES.iter().find(|(name, _)| *name == value);
-        let reason = match known.map(|(_, availability)| *availability) {
+    let mut suites = Vec::with_capacity(requested.len());
+    let has_supported = requests_any_available(CIPHER_SUITES, &requested);
+    for Positioned { position, value } in requested {
+        let entry = CIPHER_SUITES.iter().find(|(name, _)| *name == value);
+        let reason = match entry.map(|(_, availability)| *availability) {
             Some(Availability::Available) => {
                 suites.push(value.to_owned());
                 continue;
             }
-            None => format!("unrecognized cipher {}", shown(value)),
+            None => format!("unrecognized cipher {}", quote_value(value)),
             Some(Availability::Insecure) if !insecure_allowed => format!(
                 "insecure cipher suites configured without 'allow_insecure_cipher_suites' option set: {value}"
             ),
-            Some(_) if has_others => {
+            Some(_) if has_supported => {
                 let text = format!("cipher suite {value} has no effect: it is not supported");
                 reader.note(position, text);
                 continue;
@@ -320,7 +324,7 @@ fn cipher_suites(
             Some(_) => format!("cipher suite {value} is not supported"),
         };
         let names: Vec<&str> = available(CIPHER_SUITES).collect();
-        reader.fault(
+        reader.error(
             position,
             format!("{reason}; there are {}", names.join(", ")),
         );
@@ -328,18 +332,18 @@ fn cipher_suites(
     suites
 }
 
-fn curves(reader: &mut Reader<'_>, wanted: Vec<Positioned<&str>>) -> Vec<String> {
-    let mut curves = Vec::with_capacity(wanted.len());
-    let has_others = has_available(CURVES, &wanted);
-    for Positioned { position, value } in wanted {
-        let known = CURVES.iter().find(|(name, _)| *name == value);
-        let reason = match known.map(|(_, availability)| *availability) {
+fn curves(reader: &mut Reader<'_>, requested: Vec<Positioned<&str>>) -> Vec<String> {
+    let mut curves = Vec::with_capacity(requested.len());
+    let has_supported = requests_any_available(CURVES, &requested);
+    for Positioned { position, value } in requested {
+        let entry = CURVES.iter().find(|(name, _)| *name == value);
+        let reason = match entry.map(|(_, availability)| *availability) {
             Some(Availability::Available) => {
                 curves.push(value.to_owned());
                 continue;
             }
-            None => format!("unrecognized curve preference {}", shown(value)),
-            Some(_) if has_others => {
+            None => format!("unrecognized curve preference {}", quote_value(value)),
+            Some(_) if has_supported => {
                 let text = format!("curve preference {value} has no effect: it is not supported");
                 reader.note(position, text);
                 continue;
@@ -347,7 +351,7 @@ fn curves(reader: &mut Reader<'_>, wanted: Vec<Positioned<&str>>) -> Vec<String>
             Some(_) => format!("curve preference {value} is not supported"),
         };
         let names: Vec<&str> = available(CURVES).collect();
-        reader.fault(
+        reader.error(
             position,
             format!("{reason}; there are {}", names.join(", ")),
         );
@@ -362,11 +366,11 @@ fn pinned<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> BTreeSet<[u8; 32]> 
             "{} is empty, which allows every certificate: omit it if that is intended",
             field.key
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
     let mut pins = BTreeSet::new();
     for Positioned { position, value } in texts {
-        match digest(value) {
+        match parse_digest(value) {
             Some(pin) => {
                 pins.insert(pin);
             }
@@ -374,9 +378,9 @@ fn pinned<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> BTreeSet<[u8; 32]> 
                 let reason = format!(
                     "error parsing tls config, 'pinned_certs' key {} does not look like hex-encoded sha256 of \
                      DER encoded SubjectPublicKeyInfo",
-                    shown(value)
+                    quote_value(value)
                 );
-                reader.fault(position, reason);
+                reader.error(position, reason);
             }
         }
     }
@@ -384,7 +388,7 @@ fn pinned<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> BTreeSet<[u8; 32]> 
 }
 
 /// Parses a hex-encoded 32-byte digest.
-fn digest(text: &str) -> Option<[u8; 32]> {
+fn parse_digest(text: &str) -> Option<[u8; 32]> {
     let mut digest = [0; 32];
     if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -408,7 +412,7 @@ fn rate<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u32> {
                 field.key,
                 u32::MAX
             );
-            reader.fault(field.position(), reason);
+            reader.error(field.position(), reason);
             None
         }
     }

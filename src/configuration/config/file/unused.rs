@@ -16,10 +16,12 @@ pub(super) fn no_effect_reason(name: &str, value: &Value) -> Option<&'static str
             makes_no_connections(map).then_some("it has no port, and no servers to dial")
         }
         ("ocsp", Value::Map(map)) => {
-            has(map, "mode", |mode| is_word(mode, "never")).then_some("its mode is never")
+            key_satisfies(map, "mode", |mode| is_word(mode, "never")).then_some("its mode is never")
         }
         ("tls.ocsp_peer", Value::Map(map)) => {
-            let is_off = has(map, "verify", |on| matches!(on, Value::Boolean(false)));
+            let is_off = key_satisfies(map, "verify", |value| {
+                matches!(value, Value::Boolean(false))
+            });
             is_off.then_some("verify is false")
         }
         ("ocsp_cache", Value::Map(_) | Value::Boolean(_)) => Some("it is for ocsp_peer"),
@@ -27,14 +29,14 @@ pub(super) fn no_effect_reason(name: &str, value: &Value) -> Option<&'static str
     }
 }
 
-/// Whether the map contains `key`, and every occurrence of it satisfies `fits`.
-fn has(map: &Map, key: &str, fits: impl Fn(&Value) -> bool) -> bool {
+/// Whether the map contains `key`, and every occurrence of it satisfies `predicate`.
+fn key_satisfies(map: &Map, key: &str, predicate: impl Fn(&Value) -> bool) -> bool {
     let entries = map.in_order();
-    let named = entries
+    let matching = entries
         .iter()
-        .filter(|(own, _)| own.eq_ignore_ascii_case(key));
-    let mut values = named.map(|(_, entry)| &entry.value).peekable();
-    values.peek().is_some() && values.all(fits)
+        .filter(|(name, _)| name.eq_ignore_ascii_case(key));
+    let mut values = matching.map(|(_, entry)| &entry.value).peekable();
+    values.peek().is_some() && values.all(predicate)
 }
 
 fn makes_no_connections(block: &Map) -> bool {
@@ -44,12 +46,15 @@ fn makes_no_connections(block: &Map) -> bool {
         .all(|(key, entry)| match (&*key.to_lowercase(), &entry.value) {
             ("port" | "listen", Value::Integer(port)) => *port == 0,
             ("remotes" | "gateways", Value::List(servers)) => servers.elements.is_empty(),
-            (key, _) => entry.is_referenced() || SETTINGS.split_whitespace().any(|one| one == key),
+            (key, _) => {
+                entry.is_referenced()
+                    || TUNING_KEYS.split_whitespace().any(|setting| setting == key)
+            }
         })
 }
 
 /// Keys of `leafnodes`, `gateway` and `mqtt` that only tune connections, without enabling any.
-const SETTINGS: &str = "
+const TUNING_KEYS: &str = "
     host net advertise leafnode_advertise no_advertise tls authorization authentication no_auth_user
     write_deadline write_timeout compression min_version minimum_version isolate
     isolate_leafnode_interest reconnect reconnect_delay reconnect_interval dial_timeout

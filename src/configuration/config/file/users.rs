@@ -11,9 +11,9 @@ use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 
 /// Reads `authorization { users }`.
-pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+pub(super) fn read_global_users<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let value = read(reader, field, AccountId::GLOBAL);
-    reader.gathered.users = Some(Positioned {
+    reader.pending.users = Some(Positioned {
         position: field.position(),
         value,
     });
@@ -49,35 +49,37 @@ fn user<'a>(
     let mut permissions: Option<Permissions> = None;
     let mut connection_types = None;
     let mut proxy_required = false;
-    let mut rule = PeerRule::default();
-    let mut is_sound = true;
+    let mut peer_rule = PeerRule::default();
+    let mut is_valid = true;
     let mut nkey_position = position;
-    for part in reader.parts("user", map) {
-        match part.name() {
-            "user" => name = part.text(),
-            "password" => password = Some(part.text()),
+    for child in reader.fields("user", map) {
+        match child.name() {
+            "user" => name = child.text(),
+            "password" => password = Some(child.text()),
             "nkey" => {
-                nkey = part.text();
-                nkey_position = part.position();
+                nkey = child.text();
+                nkey_position = child.position();
             }
-            "permissions" => permissions = Some(permissions::read(reader, &part)),
-            "allowed_connection_types" => connection_types = Some(ways(reader, &part)),
-            "proxy_required" => proxy_required = part.switch(),
+            "permissions" => permissions = Some(permissions::read(reader, &child)),
+            "allowed_connection_types" => {
+                connection_types = Some(read_connection_types(reader, &child))
+            }
+            "proxy_required" => proxy_required = child.boolean(),
             "peer_user" => {
-                rule.user = number(reader, &part, USERS_FILE);
-                is_sound &= rule.user.is_some();
+                peer_rule.user = read_system_id(reader, &child, USERS_FILE);
+                is_valid &= peer_rule.user.is_some();
             }
             "peer_group" => {
-                rule.group = number(reader, &part, GROUPS_FILE);
-                is_sound &= rule.group.is_some();
+                peer_rule.group = read_system_id(reader, &child, GROUPS_FILE);
+                is_valid &= peer_rule.group.is_some();
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
-    if !is_sound {
+    if !is_valid {
         return None;
     }
-    match credentials(name, password, nkey, rule) {
+    match credentials(name, password, nkey, peer_rule) {
         Ok(credentials) => Some(User {
             credentials,
             account,
@@ -85,12 +87,12 @@ fn user<'a>(
             connection_types,
             proxy_required,
         }),
-        Err(fault) => {
-            match fault {
+        Err(error) => {
+            match error {
                 BadCredentials::Nkey => {
-                    reader.fault(nkey_position, "Not a valid public nkey for a user")
+                    reader.error(nkey_position, "Not a valid public nkey for a user")
                 }
-                BadCredentials::Combination(reason) => reader.fault(position, reason),
+                BadCredentials::Combination(reason) => reader.error(position, reason),
             }
             None
         }
@@ -107,14 +109,14 @@ fn credentials(
     name: &str,
     password: Option<&str>,
     nkey: &str,
-    rule: PeerRule,
+    peer_rule: PeerRule,
 ) -> Result<Credentials, BadCredentials> {
-    if rule != PeerRule::default() {
+    if peer_rule != PeerRule::default() {
         return match (name, password, nkey) {
             ("", _, _) => Err(BadCredentials::Combination("User entry requires a user")),
             (name, None, "") => Ok(Credentials::Process {
                 name: name.to_owned(),
-                rule,
+                rule: peer_rule,
             }),
             _ => Err(BadCredentials::Combination(
                 "Users with peer_user or peer_group take no password and no nkey",
@@ -138,46 +140,49 @@ fn credentials(
 }
 
 /// Resolves a field to a Linux user or group ID.
-fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<u32> {
+fn read_system_id<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<u32> {
     let found = match field.value() {
         Value::Integer(number) => u32::try_from(*number).ok(),
-        Value::Text(text) => reader.machine.number(text, file),
+        Value::Text(text) => reader.machine.resolve_id(text, file),
         _ => field.unreachable_type(),
     };
     if found.is_none() {
-        let what = field.name();
-        let reason = format!("{what}: {file} does not list it, and it is not a numeric ID");
-        reader.fault(field.position(), reason);
+        let name = field.name();
+        let reason = format!("{name}: {file} does not list it, and it is not a numeric ID");
+        reader.error(field.position(), reason);
     }
     found
 }
 
 /// Reads a user's allowed connection types. An empty list is rejected, because nats-server would
 /// treat it as allowing all types.
-pub(super) fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<ConnectionType> {
+pub(super) fn read_connection_types<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+) -> Vec<ConnectionType> {
     let texts = reader.texts(field);
     if texts.is_empty() {
         let reason = format!(
             "{} is empty, which allows every connection type: omit it",
             field.key
         );
-        reader.fault(field.position(), reason);
+        reader.error(field.position(), reason);
     }
-    let mut ways = Vec::new();
+    let mut types = Vec::new();
     for Positioned { position, value } in texts {
-        match ConnectionType::named(value) {
-            Some(way) if ways.contains(&way) => {}
-            Some(way) => ways.push(way),
+        match ConnectionType::from_name(value) {
+            Some(connection_type) if types.contains(&connection_type) => {}
+            Some(connection_type) => types.push(connection_type),
             None => {
                 let names = ConnectionType::NAMES.map(|(name, _)| name);
                 let reason = format!(
                     "invalid connection types [{}]: there are {}",
-                    crate::config::shown(value),
+                    crate::config::quote_value(value),
                     names.join(", ")
                 );
-                reader.fault(position, reason);
+                reader.error(position, reason);
             }
         }
     }
-    ways
+    types
 }

@@ -2,11 +2,11 @@
 //!
 //! *Control path.* No I/O. Error messages match nats-server's, where it has an equivalent.
 
-use super::addresses::{advertise, listen, port, text};
+use super::addresses::{non_empty_text, port, read_advertise, read_listen};
 use super::{Field, Positioned, Reader, tls};
 use crate::config::console::Console;
 use crate::config::language::{Map, Value};
-use crate::config::shown;
+use crate::config::quote_value;
 use crate::config::websocket::{HttpGateway, Origin, Websocket};
 use crate::model::{Auth, Secret};
 use std::time::Duration;
@@ -14,105 +14,111 @@ use std::time::Duration;
 /// Reads the `websocket` block.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut websocket = Websocket::default();
-    for part in reader.parts("websocket", field.map()) {
-        match part.name() {
-            "listen" => (websocket.host, websocket.port) = listen(reader, &part),
-            "http2" => websocket.http2 = part.switch(),
-            "host" => part.text().clone_into(&mut websocket.host),
-            "port" => websocket.port = port(reader, &part),
-            "advertise" => websocket.advertise = advertise(reader, &part),
-            "tls" => websocket.tls = Some(tls::of_websocket(reader, &part)),
-            "no_tls" => websocket.no_tls = part.switch(),
-            "same_origin" => websocket.same_origin = part.switch(),
-            "allowed_origins" => websocket.allowed_origins = origins(reader, &part),
-            "compression" => websocket.compression = part.switch(),
-            "handshake_timeout" => websocket.handshake_timeout = reader.read_duration_field(&part),
+    for child in reader.fields("websocket", field.map()) {
+        match child.name() {
+            "listen" => (websocket.host, websocket.port) = read_listen(reader, &child),
+            "http2" => websocket.http2 = child.boolean(),
+            "host" => child.text().clone_into(&mut websocket.host),
+            "port" => websocket.port = port(reader, &child),
+            "advertise" => websocket.advertise = read_advertise(reader, &child),
+            "tls" => websocket.tls = Some(tls::read_websocket_tls(reader, &child)),
+            "no_tls" => websocket.no_tls = child.boolean(),
+            "same_origin" => websocket.same_origin = child.boolean(),
+            "allowed_origins" => websocket.allowed_origins = origins(reader, &child),
+            "compression" => websocket.compression = child.boolean(),
+            "handshake_timeout" => websocket.handshake_timeout = reader.read_duration_field(&child),
             "authorization" => {
                 (websocket.auth, websocket.auth_timeout) =
-                    single_login(reader, &part, "websocket_authorization");
+                    read_single_login(reader, &child, "websocket_authorization");
             }
-            "no_auth_user" => websocket.no_auth_user = text(&part),
-            "jwt_cookie" => part.text().clone_into(&mut websocket.cookies.jwt),
-            "user_cookie" => part.text().clone_into(&mut websocket.cookies.user),
-            "pass_cookie" => part.text().clone_into(&mut websocket.cookies.password),
-            "token_cookie" => part.text().clone_into(&mut websocket.cookies.token),
-            "headers" => websocket.headers = headers(reader, part.map()),
+            "no_auth_user" => websocket.no_auth_user = non_empty_text(&child),
+            "jwt_cookie" => child.text().clone_into(&mut websocket.cookies.jwt),
+            "user_cookie" => child.text().clone_into(&mut websocket.cookies.user),
+            "pass_cookie" => child.text().clone_into(&mut websocket.cookies.password),
+            "token_cookie" => child.text().clone_into(&mut websocket.cookies.token),
+            "headers" => websocket.headers = headers(reader, child.map()),
             "ping_interval" => {
-                let interval = reader.read_duration_field(&part);
+                let interval = reader.read_duration_field(&child);
                 websocket.ping_interval = Some(interval).filter(|interval| !interval.is_zero());
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     // As in nats-server, the TLS timeout defaults to the whole handshake timeout.
-    let whole = websocket.handshake_time();
+    let handshake_timeout = websocket.effective_handshake_timeout();
     if let Some(tls) = websocket.tls.as_mut().filter(|tls| tls.timeout.is_zero()) {
-        tls.timeout = whole;
+        tls.timeout = handshake_timeout;
     }
     if websocket.port.is_none() {
         reader.warn_no_effect(field.position(), field.key, "it has no port");
     }
     if websocket.port.is_some() && websocket.tls.is_none() && !websocket.no_tls {
-        reader.fault(field.position(), "websocket requires TLS configuration");
+        reader.error(field.position(), "websocket requires TLS configuration");
     }
     if websocket.http2 && websocket.tls.is_none() {
-        reader.fault(
+        reader.error(
             field.position(),
             "websocket: http2 requires TLS configuration",
         );
     }
-    reader.draft.options.websocket = Some(websocket).filter(|block| block.port.is_some());
+    reader.builder.options.websocket = Some(websocket).filter(|block| block.port.is_some());
 }
 
 /// Reads the `http_gateway` block.
-pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let mut gateway = HttpGateway::default();
+pub(super) fn read_http_gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    let mut read_http_gateway = HttpGateway::default();
     let mut port = None;
     let mut no_tls = false;
-    for part in reader.parts("http_gateway", field.map()) {
-        match part.name() {
-            "listen" => (gateway.host, port) = listen(reader, &part),
-            "tls" => gateway.tls = Some(tls::read(reader, &part)),
-            "no_tls" => no_tls = part.switch(),
-            "allowed_origins" => gateway.allowed_origins = origins(reader, &part),
-            _ => part.unreachable_type(),
+    for child in reader.fields("http_gateway", field.map()) {
+        match child.name() {
+            "listen" => (read_http_gateway.host, port) = read_listen(reader, &child),
+            "tls" => read_http_gateway.tls = Some(tls::read(reader, &child)),
+            "no_tls" => no_tls = child.boolean(),
+            "allowed_origins" => read_http_gateway.allowed_origins = origins(reader, &child),
+            _ => child.unreachable_type(),
         }
     }
-    if gateway.tls.is_none() && !no_tls {
-        reader.fault(
+    if read_http_gateway.tls.is_none() && !no_tls {
+        reader.error(
             field.position(),
             "http_gateway requires TLS configuration, or no_tls: true",
         );
     }
     match port {
-        Some(port) => reader.draft.options.http_gateway = Some(HttpGateway { port, ..gateway }),
-        None => reader.fault(field.position(), "http_gateway needs a port in listen"),
+        Some(port) => {
+            reader.builder.options.http_gateway = Some(HttpGateway {
+                port,
+                ..read_http_gateway
+            })
+        }
+        None => reader.error(field.position(), "http_gateway needs a port in listen"),
     }
 }
 
 /// Reads `console`, which is an address or a block.
-pub(super) fn console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let mut console = Console::default();
+pub(super) fn read_console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    let mut read_console = Console::default();
     let address = match field.value() {
         Value::Map(map) => {
             let mut address = None;
-            for part in reader.parts("console", map) {
-                match part.name() {
-                    "listen" => address = Some(listen(reader, &part)),
-                    "tls" => console.tls = Some(tls::read(reader, &part)),
-                    "allowed_origins" => console.allowed_origins = origins(reader, &part),
-                    _ => part.unreachable_type(),
+            for child in reader.fields("console", map) {
+                match child.name() {
+                    "listen" => address = Some(read_listen(reader, &child)),
+                    "tls" => read_console.tls = Some(tls::read(reader, &child)),
+                    "allowed_origins" => read_console.allowed_origins = origins(reader, &child),
+                    _ => child.unreachable_type(),
                 }
             }
             address
         }
-        _ => Some(listen(reader, field)),
+        _ => Some(read_listen(reader, field)),
     };
     match address {
         Some((host, port)) => {
-            reader.draft.options.console = port.map(|port| console.at(&host, port));
+            reader.builder.options.console =
+                port.map(|port| read_console.with_address(&host, port));
         }
-        None => reader.fault(field.position(), "console needs a port in listen"),
+        None => reader.error(field.position(), "console needs a port in listen"),
     }
 }
 
@@ -121,9 +127,12 @@ fn origins<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Origin> {
     for Positioned { position, value } in reader.texts(field) {
         match Origin::parse(value) {
             Ok(origin) => origins.push(origin),
-            Err(why) => {
-                let reason = format!("unable to parse allowed origin {}: {why}", shown(value));
-                reader.fault(position, reason);
+            Err(error) => {
+                let reason = format!(
+                    "unable to parse allowed origin {}: {error}",
+                    quote_value(value)
+                );
+                reader.error(position, reason);
             }
         }
     }
@@ -132,7 +141,7 @@ fn origins<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Origin> {
 
 /// Reads a listener's own `authorization` block: a single user or token, and the authentication
 /// timeout.
-pub(super) fn single_login<'a>(
+pub(super) fn read_single_login<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     section: &'static str,
@@ -141,16 +150,16 @@ pub(super) fn single_login<'a>(
     let mut user = String::new();
     let mut password = Secret::default();
     let mut token = Secret::default();
-    for part in reader.parts(section, field.map()) {
-        match part.name() {
-            "user" => part.text().clone_into(&mut user),
-            "password" => password = Secret::new(part.text()),
-            "token" => token = Secret::new(part.text()),
+    for child in reader.fields(section, field.map()) {
+        match child.name() {
+            "user" => child.text().clone_into(&mut user),
+            "password" => password = Secret::new(child.text()),
+            "token" => token = Secret::new(child.text()),
             "timeout" => {
-                let timeout = reader.read_duration_field(&part);
+                let timeout = reader.read_duration_field(&child);
                 auth_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
             }
-            _ => part.unreachable_type(),
+            _ => child.unreachable_type(),
         }
     }
     // In this tuple, `true` means that the value is absent.
@@ -159,11 +168,11 @@ pub(super) fn single_login<'a>(
         (true, true, false) => Some(Auth::Token(token)),
         (false, _, true) => Some(Auth::UserPassword { user, password }),
         (true, false, true) => {
-            reader.fault(field.position(), "a password needs a user");
+            reader.error(field.position(), "a password needs a user");
             None
         }
         _ => {
-            reader.fault(field.position(), "Cannot have a user/pass and token");
+            reader.error(field.position(), "Cannot have a user/pass and token");
             None
         }
     };
@@ -176,26 +185,29 @@ fn headers<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Vec<(String, String)> {
         let lower = name.to_ascii_lowercase();
         let is_reserved =
             RESERVED_HEADERS.contains(&&*lower) || lower.starts_with("sec-websocket-");
-        let is_letter =
+        let is_name_byte =
             |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
         let value = match &entry.value {
             Value::Text(text) => Some(&**text),
             _ => None,
         };
-        let is_line = |text: &&str| text.chars().all(|letter| !letter.is_control());
+        let is_line = |text: &&str| text.chars().all(|c| !c.is_control());
         match value.filter(is_line) {
             // An invalid name is reported whatever the value is.
-            _ if is_reserved || name.is_empty() || !name.bytes().all(is_letter) => {
-                let reason = format!("websocket: invalid header {} not allowed", shown(name));
-                reader.fault(entry.position, reason);
+            _ if is_reserved || name.is_empty() || !name.bytes().all(is_name_byte) => {
+                let reason = format!(
+                    "websocket: invalid header {} not allowed",
+                    quote_value(name)
+                );
+                reader.error(entry.position, reason);
             }
             Some(value) => headers.push((name.to_string(), value.to_owned())),
             None => {
                 let reason = format!(
                     "websocket: the header {} must be a line of text",
-                    shown(name)
+                    quote_value(name)
                 );
-                reader.fault(entry.position, reason);
+                reader.error(entry.position, reason);
             }
         }
     }
@@ -217,17 +229,17 @@ impl Reader<'_> {
         let Some(position) = self.position_of_option("websocket") else {
             return;
         };
-        let websocket = self.draft.options.websocket.as_ref();
-        let what = match websocket.and_then(|websocket| websocket.auth.as_ref()) {
+        let websocket = self.builder.options.websocket.as_ref();
+        let credential = match websocket.and_then(|websocket| websocket.auth.as_ref()) {
             Some(Auth::Token(_)) => "token",
             Some(_) => "username",
             None => return,
         };
         if has_users {
             let reason = format!(
-                "websocket authentication {what} not compatible with presence of users/nkeys"
+                "websocket authentication {credential} not compatible with presence of users/nkeys"
             );
-            self.fault(position, reason);
+            self.error(position, reason);
         }
     }
 }

@@ -24,7 +24,7 @@ pub fn digest(root: &Map) -> String {
 fn write_value(hasher: &mut Sha256, value: &Value) {
     match value {
         Value::Text(text) | Value::Date(text) => write_text(hasher, text),
-        Value::Boolean(on) => hasher.update(on.to_string()),
+        Value::Boolean(flag) => hasher.update(flag.to_string()),
         Value::Integer(number) => hasher.update(number.to_string()),
         Value::Float(number) => hasher.update(float_text(*number)),
         Value::List(list) => {
@@ -57,8 +57,8 @@ fn write_map(hasher: &mut Sha256, map: &Map) {
 fn write_text(hasher: &mut Sha256, text: &str) {
     let mut escaped = String::with_capacity(text.len() + 2);
     escaped.push('"');
-    for letter in text.chars() {
-        match letter {
+    for c in text.chars() {
+        match c {
             '"' => escaped.push_str("\\\""),
             '\\' => escaped.push_str("\\\\"),
             '\u{8}' => escaped.push_str("\\b"),
@@ -67,9 +67,9 @@ fn write_text(hasher: &mut Sha256, text: &str) {
             '\r' => escaped.push_str("\\r"),
             '\t' => escaped.push_str("\\t"),
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\0'..='\u{1f}' => {
-                let _ = write!(escaped, "\\u{:04x}", u32::from(letter));
+                let _ = write!(escaped, "\\u{:04x}", u32::from(c));
             }
-            letter => escaped.push(letter),
+            c => escaped.push(c),
         }
     }
     escaped.push('"');
@@ -79,11 +79,13 @@ fn write_text(hasher: &mut Sha256, text: &str) {
 /// Formats the shortest decimal that round-trips, using an exponent wherever Go's JSON encoder
 /// does.
 fn float_text(number: f64) -> String {
-    let size = number.abs();
-    if size != 0.0 && !(1e-6..1e21).contains(&size) {
+    let magnitude = number.abs();
+    if magnitude != 0.0 && !(1e-6..1e21).contains(&magnitude) {
         let text = format!("{number:e}");
         return match text.split_once('e') {
-            Some((digits, power)) if !power.starts_with('-') => format!("{digits}e+{power}"),
+            Some((digits, exponent)) if !exponent.starts_with('-') => {
+                format!("{digits}e+{exponent}")
+            }
             _ => text,
         };
     }

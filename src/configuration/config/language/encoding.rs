@@ -7,7 +7,7 @@
 ///
 /// # Errors
 /// A description of the encoding problem, to be printed after the file name.
-pub fn as_utf8(bytes: Vec<u8>) -> Result<Vec<u8>, &'static str> {
+pub fn to_utf8(bytes: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     let mut text = match bytes[..] {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             return Err("the file is in UTF-32: save it as UTF-8");
@@ -29,9 +29,10 @@ pub fn as_utf8(bytes: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     Ok(text)
 }
 
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, &'static str> {
+fn from_utf16(bytes: &[u8], decode_unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, &'static str> {
     let (pairs, rest) = bytes.as_chunks();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    let text: Result<String, _> =
+        char::decode_utf16(pairs.iter().copied().map(decode_unit)).collect();
     match text {
         Ok(text) if rest.is_empty() => Ok(text.into_bytes()),
         _ => Err("the file begins as UTF-16, but not all of it is: save it as UTF-8"),

@@ -13,7 +13,7 @@
 
 mod digest;
 mod encoding;
-mod fault;
+mod error;
 mod lexer;
 mod parser;
 mod quotable;
@@ -23,13 +23,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 pub use digest::digest;
-pub use encoding::as_utf8;
-pub use fault::{ConfigError, ErrorLocation};
+pub use encoding::to_utf8;
+pub use error::{ConfigError, ErrorLocation};
 pub use parser::parse;
 pub use value::{List, Map, MapEntry, Position, Value};
 
 /// The parser's access to files and environment variables.
-pub trait Surroundings {
+pub trait ConfigEnv {
     /// Reads a file. The parser needs at most [`FILES_BYTES_MAX`] + 1 bytes of it.
     ///
     /// # Errors
@@ -52,32 +52,32 @@ pub struct Document {
     pub path: String,
     pub root: Map,
     sources: Vec<Source>,
-    unwritten: BTreeMap<Position, Unwritten>,
+    empty_reasons: BTreeMap<Position, EmptyReason>,
 }
 
 /// The reason why a value is an empty string, when it is not a literal `""`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unwritten {
+pub enum EmptyReason {
     /// The value comes from this variable, which is empty.
     Variable(String),
     /// The key has no value.
-    Value,
+    MissingValue,
 }
 
 impl Document {
     /// Why the key at `position` has an empty value. `None` for a literal `""`.
-    pub fn unwritten(&self, position: Position) -> Option<&Unwritten> {
-        self.unwritten.get(&position)
+    pub fn empty_reason(&self, position: Position) -> Option<&EmptyReason> {
+        self.empty_reasons.get(&position)
     }
 
     /// Formats a position as `file:line`.
-    pub fn place(&self, position: Position) -> String {
+    pub fn location(&self, position: Position) -> String {
         let source = &self.sources[usize::from(position.source)];
         format!("{}:{}", source.path, position.line)
     }
 
     /// Creates an error at `position`, with an excerpt of its line.
-    pub fn fault(&self, position: Position, reason: impl Into<String>) -> ConfigError {
+    pub fn error_at(&self, position: Position, reason: impl Into<String>) -> ConfigError {
         let source = &self.sources[usize::from(position.source)];
         ConfigError::at(&source.path, &source.bytes, position, reason)
     }

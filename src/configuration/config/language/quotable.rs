@@ -16,20 +16,20 @@ use crate::config::table::may_be_quoted;
 
 /// A source line after redaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Shown<'a> {
+pub(super) struct RedactedLine<'a> {
     /// The line up to the first redacted part.
     pub(super) visible: &'a [u8],
     /// Whether part of the line is redacted.
-    pub(super) is_cut: bool,
+    pub(super) is_truncated: bool,
     /// Whether part of the line is redacted, or a redacted value starts or ends on another line.
-    pub(super) hides: bool,
+    pub(super) has_redaction: bool,
     /// All quotable parts of the line, including those after a redacted part.
-    pub(super) seen: String,
+    pub(super) quotable: String,
 }
 
 /// An open bracket, and whether its content may be quoted.
 #[derive(Clone, Copy, Debug)]
-enum Open {
+enum OpenBracket {
     /// With `true`, values under keys that are not options may also be quoted. This is for
     /// mappings, whose keys are subjects.
     Map(bool),
@@ -37,42 +37,42 @@ enum Open {
 }
 
 /// Redacts the line with the given zero-based number.
-pub(super) fn shown_line(bytes: &[u8], line: usize) -> Shown<'_> {
-    let (from, to) = span(bytes, line);
-    let mut scan = Scan {
+pub(super) fn redact_line(bytes: &[u8], line: usize) -> RedactedLine<'_> {
+    let (from, to) = line_range(bytes, line);
+    let mut scanner = Scanner {
         bytes,
-        at: 0,
-        open: Vec::new(),
-        pending: None,
-        shown_to: None,
-        seen: String::new(),
-        line: (from, to),
+        offset: 0,
+        stack: Vec::new(),
+        next_value_is_quotable: None,
+        visible_to: None,
+        quotable: String::new(),
+        line_range: (from, to),
         hidden_from: None,
     };
-    while scan.at < to {
-        scan.step();
+    while scanner.offset < to {
+        scanner.step();
     }
     // The value of a secret may be on the next line.
-    let is_within = match (scan.pending, scan.open.last()) {
+    let is_inside_secret = match (scanner.next_value_is_quotable, scanner.stack.last()) {
         (Some(is_quotable), _) => !is_quotable,
-        (None, Some(Open::List(is_quotable))) => !is_quotable,
+        (None, Some(OpenBracket::List(is_quotable))) => !is_quotable,
         _ => false,
     };
-    Shown {
-        visible: &bytes[from..scan.hidden_from.unwrap_or(to)],
-        is_cut: scan.hidden_from.is_some(),
-        hides: scan.hidden_from.is_some() || is_within,
-        seen: scan.seen,
+    RedactedLine {
+        visible: &bytes[from..scanner.hidden_from.unwrap_or(to)],
+        is_truncated: scanner.hidden_from.is_some(),
+        has_redaction: scanner.hidden_from.is_some() || is_inside_secret,
+        quotable: scanner.quotable,
     }
 }
 
 /// The rest of a line after its first `visible` bytes. Used only for comparisons, never displayed.
-pub(super) fn hidden_at(bytes: &[u8], line: usize, visible: usize) -> String {
-    let (from, to) = span(bytes, line);
+pub(super) fn hidden_text(bytes: &[u8], line: usize, visible: usize) -> String {
+    let (from, to) = line_range(bytes, line);
     String::from_utf8_lossy(&bytes[from + visible..to]).into_owned()
 }
 
-fn span(bytes: &[u8], line: usize) -> (usize, usize) {
+fn line_range(bytes: &[u8], line: usize) -> (usize, usize) {
     let mut from = 0;
     for _ in 0..line {
         match memchr::memchr(b'\n', &bytes[from..]) {
@@ -84,48 +84,48 @@ fn span(bytes: &[u8], line: usize) -> (usize, usize) {
     (from, from + len)
 }
 
-struct Scan<'a> {
+struct Scanner<'a> {
     bytes: &'a [u8],
-    at: usize,
-    open: Vec<Open>,
+    offset: usize,
+    stack: Vec<OpenBracket>,
     /// `Some` if the last key has no value yet, holding whether that value may be quoted.
-    pending: Option<bool>,
+    next_value_is_quotable: Option<bool>,
     /// The end of the last value that may be quoted.
-    shown_to: Option<usize>,
+    visible_to: Option<usize>,
     /// The keys and values of the line that may be quoted.
-    seen: String,
-    line: (usize, usize),
+    quotable: String,
+    line_range: (usize, usize),
     hidden_from: Option<usize>,
 }
 
-impl Scan<'_> {
+impl Scanner<'_> {
     fn step(&mut self) {
-        let start = self.at;
-        self.at += 1;
+        let start = self.offset;
+        self.offset += 1;
         match self.bytes[start] {
             b' ' | b'\t' | b'\r' | b'\n' | b',' | b';' | b':' | b'=' => {}
             b'#' => self.hide_comment(start),
-            b'/' if self.bytes.get(self.at) == Some(&b'/') => self.hide_comment(start),
+            b'/' if self.bytes.get(self.offset) == Some(&b'/') => self.hide_comment(start),
             b'{' => {
-                let inherited = matches!(self.open.last(), Some(Open::Map(true)));
-                let is_quotable = self.pending.take() == Some(true) && inherited;
-                self.open.push(Open::Map(is_quotable));
+                let inherited = matches!(self.stack.last(), Some(OpenBracket::Map(true)));
+                let is_quotable = self.next_value_is_quotable.take() == Some(true) && inherited;
+                self.stack.push(OpenBracket::Map(is_quotable));
             }
             b'[' => {
-                let inherited = matches!(self.open.last(), Some(Open::List(true)));
-                let is_quotable = self.pending.take().unwrap_or(inherited);
-                self.open.push(Open::List(is_quotable));
+                let inherited = matches!(self.stack.last(), Some(OpenBracket::List(true)));
+                let is_quotable = self.next_value_is_quotable.take().unwrap_or(inherited);
+                self.stack.push(OpenBracket::List(is_quotable));
             }
             b'}' | b']' => {
-                self.open.pop();
-                self.pending = None;
+                self.stack.pop();
+                self.next_value_is_quotable = None;
             }
-            _ => match (self.pending.take(), self.open.last()) {
-                (Some(is_quotable), _) | (None, Some(&Open::List(is_quotable))) => {
-                    self.at = self.value_end(start);
+            _ => match (self.next_value_is_quotable.take(), self.stack.last()) {
+                (Some(is_quotable), _) | (None, Some(&OpenBracket::List(is_quotable))) => {
+                    self.offset = self.value_end(start);
                     if is_quotable {
-                        self.shown_to = Some(self.at);
-                        self.see(start, self.at);
+                        self.visible_to = Some(self.offset);
+                        self.record_quotable(start, self.offset);
                     } else {
                         self.hide(start);
                     }
@@ -147,33 +147,33 @@ impl Scan<'_> {
             .take_while(|byte| matches!(byte, b' ' | b'\t'))
             .count();
         let next = self.bytes.get(end + blanks);
-        let is_followed = matches!(next, Some(b':' | b'=' | b'{' | b'['));
+        let has_value = matches!(next, Some(b':' | b'=' | b'{' | b'['));
         // `None` if the name is not an option, and otherwise whether the option's value may be
         // quoted.
-        let known = may_be_quoted(&name);
-        self.at = end;
-        if known.is_none() && !is_followed {
+        let key_is_quotable = may_be_quoted(&name);
+        self.offset = end;
+        if key_is_quotable.is_none() && !has_value {
             // In a malformed file, this word may belong to the previous value, if only spaces
             // separate them.
             let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
-            let belongs = |end: usize| self.bytes[end..start].iter().all(is_blank);
-            return match self.shown_to {
-                Some(end) if belongs(end) => self.shown_to = Some(self.at),
+            let is_adjacent = |end: usize| self.bytes[end..start].iter().all(is_blank);
+            return match self.visible_to {
+                Some(end) if is_adjacent(end) => self.visible_to = Some(self.offset),
                 _ => self.hide(start),
             };
         }
-        self.see(start, end);
-        let is_mapping = MAPPINGS.contains(&&*name);
-        let inherited = matches!(self.open.last(), Some(Open::Map(true)));
+        self.record_quotable(start, end);
+        let is_mapping = SUBJECT_MAP_KEYS.contains(&&*name);
+        let inherited = matches!(self.stack.last(), Some(OpenBracket::Map(true)));
         if is_mapping && matches!(next, Some(b':' | b'=' | b'{')) {
             // The keys and values of mappings are subjects.
             if let Some(brace) = self.brace_after(end + blanks) {
-                self.open.push(Open::Map(true));
-                self.at = brace + 1;
+                self.stack.push(OpenBracket::Map(true));
+                self.offset = brace + 1;
                 return;
             }
         }
-        self.pending = Some(known.unwrap_or(inherited));
+        self.next_value_is_quotable = Some(key_is_quotable.unwrap_or(inherited));
     }
 
     /// The position of an opening brace at offset `at`, skipping whitespace and separators.
@@ -216,22 +216,22 @@ impl Scan<'_> {
     }
 
     fn hide_comment(&mut self, start: usize) {
-        self.at = self.word_end(start, b"\n");
+        self.offset = self.word_end(start, b"\n");
         self.hide(start);
     }
 
-    fn see(&mut self, start: usize, end: usize) {
-        if start >= self.line.0 {
-            self.seen.push(' ');
-            let written = String::from_utf8_lossy(&self.bytes[start..end]);
-            self.seen.push_str(&written);
+    fn record_quotable(&mut self, start: usize, end: usize) {
+        if start >= self.line_range.0 {
+            self.quotable.push(' ');
+            let text = String::from_utf8_lossy(&self.bytes[start..end]);
+            self.quotable.push_str(&text);
         }
     }
 
     /// Redacts the line from `start` to the current position.
     fn hide(&mut self, start: usize) {
-        let (from, to) = self.line;
-        if self.at > from && start < to {
+        let (from, to) = self.line_range;
+        if self.offset > from && start < to {
             self.hidden_from.get_or_insert_with(|| start.max(from));
         }
     }
@@ -240,61 +240,61 @@ impl Scan<'_> {
 /// Redacts the text that `reason` quotes from the file. A long number counts as quoted text too.
 /// Three things are kept: text that is in `quotable`, punctuation, and the names of variables that
 /// occur in `hidden` (the redacted part of the line).
-pub(super) fn redact_quotations(reason: &str, seen: &str, hidden: &str) -> String {
-    let mut told = String::with_capacity(reason.len());
+pub(super) fn redact_quotations(reason: &str, quotable: &str, hidden: &str) -> String {
+    let mut redacted = String::with_capacity(reason.len());
     let mut rest = reason;
-    while let Some(start) = rest.find(|one: char| is_quote(one) || one.is_ascii_digit()) {
+    while let Some(start) = rest.find(|c: char| is_quote(c) || c.is_ascii_digit()) {
         let (before, from) = rest.split_at(start);
-        told.push_str(before);
+        redacted.push_str(before);
         // Our own messages mention escape sequences such as `\"`.
         let is_escaped = before.ends_with('\\');
         let (content, len) = if is_escaped { ("", 1) } else { quotation(from) };
-        let is_sign = |one: char| one == '…' || one.is_ascii_punctuation() && one != '$';
-        let is_shown = content.chars().all(is_sign)
-            || shows(seen, content)
+        let is_punctuation = |c: char| c == '…' || c.is_ascii_punctuation() && c != '$';
+        let is_visible = content.chars().all(is_punctuation)
+            || contains_word(quotable, content)
             || nkeys::from_public_key(content).is_ok()
             || if from.starts_with(is_quote) {
                 may_be_quoted(&content.to_lowercase()).is_some()
-                    || is_variable(content, seen)
+                    || is_variable(content, quotable)
                         && (hidden.is_empty() || hidden.contains(&format!("${content}")))
             } else {
-                let mut words = hidden.split(|one: char| !one.is_alphanumeric());
-                content.len() <= OWN_NUMBERS_MAX && words.all(|word| word != content)
+                let mut words = hidden.split(|c: char| !c.is_alphanumeric());
+                content.len() <= SAFE_DIGITS_MAX && words.all(|word| word != content)
             };
-        told.push_str(if is_shown { &from[..len] } else { "…" });
+        redacted.push_str(if is_visible { &from[..len] } else { "…" });
         rest = &from[len..];
     }
-    told + rest
+    redacted + rest
 }
 
 /// Whether `content` is in `quotable`, as a word or between quotes.
-fn shows(seen: &str, content: &str) -> bool {
-    let is_end = |one: char| one.is_whitespace() || ":={}[],;\"'".contains(one);
-    seen.split(is_end).any(|word| word == content)
+fn contains_word(quotable: &str, content: &str) -> bool {
+    let is_end = |c: char| c.is_whitespace() || ":={}[],;\"'".contains(c);
+    quotable.split(is_end).any(|word| word == content)
         || ['"', '\'']
             .iter()
-            .any(|quote| seen.contains(&format!("{quote}{content}{quote}")))
+            .any(|quote| quotable.contains(&format!("{quote}{content}{quote}")))
 }
 
-fn is_quote(one: char) -> bool {
-    matches!(one, '"' | '\'')
+fn is_quote(c: char) -> bool {
+    matches!(c, '"' | '\'')
 }
 
 /// The quotation at the beginning of `text`, and its length with the quotes.
 fn quotation(text: &str) -> (&str, usize) {
-    let quote = text.chars().next().filter(|one| is_quote(*one));
+    let quote = text.chars().next().filter(|c| is_quote(*c));
     let Some(quote) = quote else {
-        let end = text.find(|one: char| one.is_whitespace() || matches!(one, ',' | ';' | ':'));
+        let end = text.find(|c: char| c.is_whitespace() || matches!(c, ',' | ';' | ':'));
         let len = end.unwrap_or(text.len());
         return (&text[..len], len);
     };
     let mut is_escaped = false;
-    for (at, one) in text.char_indices().skip(1) {
-        match one {
+    for (at, c) in text.char_indices().skip(1) {
+        match c {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
             // Three quotes in a row are a quoted quote character.
-            one if one == quote && (at > 1 || !text[2..].starts_with(quote)) => {
+            c if c == quote && (at > 1 || !text[2..].starts_with(quote)) => {
                 return (&text[1..at], at + 1);
             }
             _ => {}
@@ -305,15 +305,15 @@ fn quotation(text: &str) -> (&str, usize) {
 
 /// Whether `name` may be shown as a variable name. An unquoted secret may also start with `$`, so
 /// after a key that may hold a secret, only conventional uppercase names qualify.
-fn is_variable(name: &str, seen: &str) -> bool {
-    let seen = seen.to_lowercase();
-    let is_secret = SECRET_KEY_HINTS.iter().any(|word| seen.contains(word));
-    let is_usual = |byte: u8| match byte {
+fn is_variable(name: &str, quotable: &str) -> bool {
+    let quotable = quotable.to_lowercase();
+    let is_secret = SECRET_KEY_HINTS.iter().any(|word| quotable.contains(word));
+    let is_name_byte = |byte: u8| match byte {
         b'_' | b'0'..=b'9' | b'A'..=b'Z' => true,
         b'a'..=b'z' => !is_secret,
         _ => false,
     };
-    !name.is_empty() && name.bytes().all(is_usual)
+    !name.is_empty() && name.bytes().all(is_name_byte)
 }
 
 const SECRET_KEY_HINTS: &[&str] = &[
@@ -321,22 +321,26 @@ const SECRET_KEY_HINTS: &[&str] = &[
 ];
 /// Maximum number of digits in a number that is left unredacted. Our own messages contain only
 /// short numbers: line numbers and limits.
-const OWN_NUMBERS_MAX: usize = 4;
+const SAFE_DIGITS_MAX: usize = 4;
 /// Keys of maps that contain only names, subjects and rights: mappings and grants.
-const MAPPINGS: &[&str] = &["mappings", "maps", "streams", "buckets", "object_stores"];
+const SUBJECT_MAP_KEYS: &[&str] = &["mappings", "maps", "streams", "buckets", "object_stores"];
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn shown(text: &str, line: usize) -> (String, bool) {
-        let Shown { visible, hides, .. } = shown_line(text.as_bytes(), line);
-        (String::from_utf8_lossy(visible).into_owned(), hides)
+        let RedactedLine {
+            visible,
+            has_redaction,
+            ..
+        } = redact_line(text.as_bytes(), line);
+        (String::from_utf8_lossy(visible).into_owned(), has_redaction)
     }
 
     fn whole(text: &str, line: usize) -> bool {
-        let (visible, hides) = shown(text, line);
-        !hides && text.lines().nth(line) == Some(&*visible)
+        let (visible, has_redaction) = shown(text, line);
+        !has_redaction && text.lines().nth(line) == Some(&*visible)
     }
 
     #[test]
@@ -391,9 +395,11 @@ mod tests {
     #[test]
     fn a_reason_names_only_what_its_line_shows() {
         let line = b"EDGE_PW = hunter2, $TOKEN, $tok, \"ot her\": 1";
-        let Shown { visible, seen, .. } = shown_line(line, 0);
-        let hidden = hidden_at(line, 0, visible.len());
-        let told = |reason| redact_quotations(reason, &seen, &hidden);
+        let RedactedLine {
+            visible, quotable, ..
+        } = redact_line(line, 0);
+        let hidden = hidden_text(line, 0, visible.len());
+        let redacted = |reason| redact_quotations(reason, &quotable, &hidden);
         for (reason, expected) in [
             (
                 "unknown field \"EDGE_PW\"; did you mean \"port\"?",
@@ -423,7 +429,7 @@ mod tests {
             ("\"a\\\"hunter2\" b", "… b"),
             ("\"hunter2", "…"),
         ] {
-            assert_eq!(told(reason), expected);
+            assert_eq!(redacted(reason), expected);
         }
     }
 }

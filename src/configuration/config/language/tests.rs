@@ -40,9 +40,9 @@ impl Given {
         }
     }
 
-    fn refused(&self) -> String {
+    fn rejected(&self) -> String {
         let fault = self.parse().expect_err("a fault");
-        match &fault.place {
+        match &fault.location {
             Some(place) => format!(
                 "{}:{}:{}: {}",
                 place.file, place.line, place.column, fault.reason
@@ -52,7 +52,7 @@ impl Given {
     }
 }
 
-impl Surroundings for Given {
+impl ConfigEnv for Given {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         let missing = || format!("open {path}: no such file or directory");
         self.files.get(path).cloned().ok_or_else(missing)
@@ -91,8 +91,8 @@ fn read(text: &str) -> String {
     Given::file(text).shown()
 }
 
-fn refused(text: &str) -> String {
-    Given::file(text).refused()
+fn rejected(text: &str) -> String {
+    Given::file(text).rejected()
 }
 
 #[test]
@@ -165,13 +165,13 @@ fn numbers_have_suffixes() {
         "1.5k",
     ] {
         assert!(
-            refused(&format!("a: {text}")).starts_with("a.conf:1:"),
+            rejected(&format!("a: {text}")).starts_with("a.conf:1:"),
             "{text}"
         );
     }
     for text in ["2023-02-29T12:00:00Z", "2024-1-1", "12-34", "2024-02-29"] {
         assert!(
-            refused(&format!("a: {text}")).contains("must be a date"),
+            rejected(&format!("a: {text}")).contains("must be a date"),
             "{text}"
         );
     }
@@ -238,13 +238,13 @@ fn faults_in_a_variable_point_to_its_reference() {
 fn empty_texts_from_variables_are_marked() {
     let given = Given::file("a: \"\"\nb: ;\nc { d: $E; e: ;\nf: $b }").with("E", "");
     let document = given.parse().expect("a document");
-    let unwritten = |map: &Map| -> Vec<Option<Unwritten>> {
+    let unwritten = |map: &Map| -> Vec<Option<EmptyReason>> {
         let entries = map.in_order().into_iter();
-        let known = entries.map(|(_, entry)| document.unwritten(entry.position).cloned());
+        let known = entries.map(|(_, entry)| document.empty_reason(entry.position).cloned());
         known.collect()
     };
-    let variable = |name: &str| Some(Unwritten::Variable(name.to_owned()));
-    let value = Some(Unwritten::Value);
+    let variable = |name: &str| Some(EmptyReason::Variable(name.to_owned()));
+    let value = Some(EmptyReason::MissingValue);
     assert_eq!(unwritten(&document.root), [None, value.clone(), None]);
     let Value::Map(inner) = &document.root.in_order()[2].1.value else {
         panic!("a map");
@@ -255,29 +255,29 @@ fn empty_texts_from_variables_are_marked() {
 #[test]
 fn undefined_variables_are_refused() {
     assert_eq!(
-        refused("a: 1\nb: $c"),
+        rejected("a: 1\nb: $c"),
         "a.conf:2:4: variable reference for 'c' on line 2 can not be found"
     );
     let cycle = Given::file("a: $B").with("B", "$C").with("C", "$B");
     assert!(
         cycle
-            .refused()
+            .rejected()
             .ends_with("variable reference cycle for 'B'")
     );
     let broken = Given::file("a: $b").with("b", "1 2");
     assert!(
         broken
-            .refused()
+            .rejected()
             .contains("'b' on line 1 could not be parsed: expected the end")
     );
     let including = Given::file("a: $b").with("b", "1\ninclude 'a.conf'");
-    assert!(including.refused().contains("must not include files"));
+    assert!(including.rejected().contains("must not include files"));
 }
 
 #[test]
 fn a_bcrypt_hash_needs_no_quotes() {
     assert_eq!(read("a: $2a$11$W2zko"), "{a=\"$2a$11$W2zko\"}");
-    let other = refused("a: $2b$11$W2zko");
+    let other = rejected("a: $2b$11$W2zko");
     assert!(other.ends_with("needs quotes"), "{other}");
 }
 
@@ -293,7 +293,7 @@ fn included_files_are_found_beside_the_including_one() {
     assert_eq!(read("include: x"), "{include=\"x\"}");
     let within = Given::file("a: 1\ninclude b.conf").and("b.conf", "b: $a");
     assert!(
-        within.refused().starts_with("b.conf:1:4: "),
+        within.rejected().starts_with("b.conf:1:4: "),
         "it sees nothing of the other file"
     );
 }
@@ -301,18 +301,18 @@ fn included_files_are_found_beside_the_including_one() {
 #[test]
 fn invalid_includes_are_refused() {
     assert_eq!(
-        refused("\n include x.conf"),
+        rejected("\n include x.conf"),
         "a.conf:2:2: error parsing include file 'x.conf', open x.conf: no such file or directory"
     );
     assert_eq!(
-        refused("include ./a.conf"),
+        rejected("include ./a.conf"),
         "a.conf:1:1: error parsing include file './a.conf', it includes itself"
     );
     let round = Given::file("include b.conf").and("b.conf", "x: 1\n\ninclude a.conf");
     assert!(
-        round.refused().starts_with("b.conf:3:1: "),
+        round.rejected().starts_with("b.conf:3:1: "),
         "{}",
-        round.refused()
+        round.rejected()
     );
     let chain = (1..40).fold(Given::file("include c1.conf"), |given, number| {
         given.and(
@@ -322,14 +322,14 @@ fn invalid_includes_are_refused() {
     });
     assert!(
         chain
-            .refused()
+            .rejected()
             .contains("more than 16 files include each other")
     );
     let text = "include b.conf\n".repeat(INCLUDES_MAX + 1);
     let many = Given::file(text).and("b.conf", "b: 1");
-    assert!(many.refused().contains("more than 1000 includes"));
+    assert!(many.rejected().contains("more than 1000 includes"));
     for text in ["include [", "include 5", "include", "include 'x"] {
-        refused(text);
+        rejected(text);
     }
 }
 
@@ -388,10 +388,10 @@ fn faults_have_a_line_and_a_column() {
         ("a: {b: }", "1:5: expected a value for \"b\", but found '}'"),
         ("a: \"\\xff\"", "1:4: this text is not UTF-8"),
     ] {
-        assert_eq!(refused(text), format!("a.conf:{expected}"), "{text:?}");
+        assert_eq!(rejected(text), format!("a.conf:{expected}"), "{text:?}");
     }
     assert_eq!(
-        Given::file(b"a: \"\xff\"").refused(),
+        Given::file(b"a: \"\xff\"").rejected(),
         "a.conf:1:4: this text is not UTF-8"
     );
     assert_eq!(Given::file(b"a: 1 # \xff").shown(), "{a=1}");
@@ -459,16 +459,16 @@ fn a_fault_shows_its_line_and_no_secret() {
 #[test]
 fn expensive_limits_hold() {
     let deep = "a: ".to_owned() + &"[".repeat(DEPTH_MAX + 1);
-    assert!(refused(&deep).contains("more than 100 deep"));
+    assert!(rejected(&deep).contains("more than 100 deep"));
     let braces = "{".repeat(DEPTH_MAX + 1);
-    assert!(refused(&braces).contains("more than 100 deep"));
+    assert!(rejected(&braces).contains("more than 100 deep"));
     let fits = format!("a: {}{}", "[".repeat(DEPTH_MAX), "]".repeat(DEPTH_MAX));
     read(&fits);
     // Each line nests one level deeper than the line before.
     let ladder: String = (1..200)
         .map(|step| format!("a{step}: [$a{}]\n", step - 1))
         .collect();
-    assert!(refused(&format!("a0: 1\n{ladder}")).contains("more than 100 deep"));
+    assert!(rejected(&format!("a0: 1\n{ladder}")).contains("more than 100 deep"));
     // Each line is ten times as long as the line before.
     let bomb: String = (1..90)
         .map(|step| {
@@ -478,14 +478,14 @@ fn expensive_limits_hold() {
             )
         })
         .collect();
-    assert!(refused(&format!("a0: x\n{bomb}")).contains("more than 64 MiB"));
+    assert!(rejected(&format!("a0: x\n{bomb}")).contains("more than 64 MiB"));
     let crowd = "a: [\n".to_owned() + &"1\n".repeat(2_000_000);
-    assert!(refused(&crowd).contains("more than 64 MiB"));
-    let long = Given::file(vec![b'#'; FILES_BYTES_MAX + 1]).refused();
+    assert!(rejected(&crowd).contains("more than 64 MiB"));
+    let long = Given::file(vec![b'#'; FILES_BYTES_MAX + 1]).rejected();
     assert!(long.contains("longer than 8 MiB"), "{long}");
     let line = "a:1,".repeat(FILES_BYTES_MAX / 5);
     assert!(
-        refused(&line).contains("more than 64 MiB"),
+        rejected(&line).contains("more than 64 MiB"),
         "time is linear in one line too"
     );
 }
@@ -536,7 +536,7 @@ proptest! {
             Ok(document) => {
                 digest(&document.root);
                 for (_, entry) in document.root.in_order() {
-                    let _ = document.fault(entry.position, "x").to_string();
+                    let _ = document.error_at(entry.position, "x").to_string();
                 }
             }
             Err(fault) => {

@@ -33,7 +33,7 @@ pub enum Value {
 #[derive(Debug, Default)]
 pub struct List {
     pub elements: Vec<(Position, Value)>,
-    pub(super) weight: usize,
+    pub(super) expanded_bytes: usize,
     pub(super) depth: usize,
 }
 
@@ -41,7 +41,7 @@ pub struct List {
 #[derive(Debug, Default)]
 pub struct Map {
     pub(super) entries: BTreeMap<Rc<str>, MapEntry>,
-    pub(super) weight: usize,
+    pub(super) expanded_bytes: usize,
     pub(super) depth: usize,
 }
 
@@ -54,7 +54,7 @@ pub struct MapEntry {
     pub is_repeated: bool,
     /// Whether the value, or an element of it, is a number or boolean in a non-canonical spelling,
     /// such as `007`, `5k` or `NO`.
-    pub is_respelled: bool,
+    pub is_noncanonical: bool,
     /// The entry's index in source order, across the whole document.
     pub(super) order: usize,
     /// Whether a `$NAME` refers to this entry. Such a key need not be an option.
@@ -99,24 +99,24 @@ impl Value {
         }
     }
 
-    /// Whether this is a number or boolean whose canonical spelling differs from `typed`.
-    pub(super) fn is_respelling_of(&self, typed: &[u8]) -> bool {
-        let usual = match self {
-            Value::Boolean(is_set) => is_set.to_string(),
+    /// Whether this is a number or boolean whose canonical spelling differs from `source_text`.
+    pub(super) fn is_noncanonical_in(&self, source_text: &[u8]) -> bool {
+        let canonical = match self {
+            Value::Boolean(value) => value.to_string(),
             Value::Integer(number) => number.to_string(),
             _ => return false,
         };
-        !usual.as_bytes().eq_ignore_ascii_case(typed)
+        !canonical.as_bytes().eq_ignore_ascii_case(source_text)
     }
 
     /// The approximate size in bytes with all variables expanded.
-    pub(super) fn weight(&self) -> usize {
-        VALUE_WEIGHT
+    pub(super) fn expanded_bytes(&self) -> usize {
+        VALUE_OVERHEAD_BYTES
             + match self {
                 Value::Text(text) | Value::Date(text) => text.len(),
                 Value::Boolean(_) | Value::Integer(_) | Value::Float(_) => 0,
-                Value::List(list) => list.weight,
-                Value::Map(map) => map.weight,
+                Value::List(list) => list.expanded_bytes,
+                Value::Map(map) => map.expanded_bytes,
             }
     }
 
@@ -132,4 +132,4 @@ impl Value {
 
 /// The approximate overhead of a value in bytes, besides its text: its fields, its position and the
 /// allocator's overhead.
-pub(super) const VALUE_WEIGHT: usize = 64;
+pub(super) const VALUE_OVERHEAD_BYTES: usize = 64;

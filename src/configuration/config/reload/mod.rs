@@ -13,9 +13,9 @@ use trunkline_base::cold::SortCold;
 pub fn changes(old: &Options, new: &Options) -> Result<Vec<String>, String> {
     let mut rows: Vec<(usize, &Row)> = TABLE
         .iter()
-        .filter_map(|row| Some((place(row.field()?), row)))
+        .filter_map(|row| Some((field_order(row.nats_field_name()?), row)))
         .collect();
-    rows.sort_cold_by_key(|(place, _)| *place);
+    rows.sort_cold_by_key(|(order, _)| *order);
     let mut lines = Vec::new();
     for (_, row) in rows {
         lines.extend(row.compare(old, new)?);
@@ -35,9 +35,9 @@ pub fn changes_accounts_only(old: &Options, new: &Options) -> bool {
 }
 
 /// The index of a field in nats-server's `Options`. Fields that nats-server lacks sort last.
-fn place(field: &str) -> usize {
-    let known = FIELDS.split_ascii_whitespace();
-    known.take_while(|known| *known != field).count()
+fn field_order(field: &str) -> usize {
+    let fields = FIELDS.split_ascii_whitespace();
+    fields.take_while(|fields| *fields != field).count()
 }
 
 /// The fields of nats-server's `Options` (2.15.1), in declaration order. nats-server reports

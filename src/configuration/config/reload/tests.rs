@@ -1,7 +1,7 @@
 //! Tests of the changes that a reload reports or rejects, and of their messages.
 
 use super::*;
-use crate::config::language::Surroundings;
+use crate::config::language::ConfigEnv;
 use crate::config::table::{Group, Reload, rows};
 use crate::config::{Action, FileRequest, Identity, parse_command_line};
 use crate::model::Account;
@@ -10,7 +10,7 @@ use std::ffi::OsString;
 /// A file's text, and no environment.
 struct Text<'a>(&'a str);
 
-impl Surroundings for Text<'_> {
+impl ConfigEnv for Text<'_> {
     fn read(&self, _: &str) -> Result<Vec<u8>, String> {
         Ok(self.0.as_bytes().to_vec())
     }
@@ -26,7 +26,7 @@ fn request(flags: &[&str]) -> FileRequest {
         .chain(flags)
         .map(OsString::from)
         .collect();
-    let identity = Identity::from_argument_zero(None);
+    let identity = Identity::from_argv0(None);
     match parse_command_line(&identity, &words, &Text("")) {
         Ok(Action::Configure(request)) => *request,
         other => panic!("{other:?}"),
@@ -40,7 +40,7 @@ fn options(text: &str, known: &[Account]) -> Options {
 
 /// The log lines for a change from one file to the other.
 fn between(old: &str, new: &str) -> Result<Vec<String>, String> {
-    let old = options(old, &crate::model::predefined());
+    let old = options(old, &crate::model::builtin_accounts());
     let new = options(new, &old.accounts);
     changes(&old, &new)
 }
@@ -49,10 +49,10 @@ fn between(old: &str, new: &str) -> Result<Vec<String>, String> {
 fn every_option_has_a_rule_for_reloads() {
     for row in rows() {
         let name = row.name();
-        let is_refused = matches!(row.group, Group::Unsupported | Group::Replaced);
-        let can_change = !row.keys.is_empty() && !is_refused;
+        let is_rejected = matches!(row.group, Group::Unsupported | Group::Replaced);
+        let can_change = !row.keys.is_empty() && !is_rejected;
         assert_eq!(row.reload.effect().is_some(), can_change, "{name}");
-        if matches!(row.reload, Reload::Applied(_) | Reload::Refused(_)) {
+        if matches!(row.reload, Reload::Applied(_) | Reload::Rejected(_)) {
             assert!(row.shown.is_some(), "{name} has no value to compare");
         }
     }

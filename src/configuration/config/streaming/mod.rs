@@ -2,7 +2,7 @@
 //!
 //! *Control path.* No I/O.
 
-pub(super) mod draft;
+pub(super) mod builder;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -75,8 +75,9 @@ impl Default for Streaming {
 
 impl Streaming {
     pub fn limits_of(&self, channel: &str) -> ChannelLimits {
-        let mut own = self.channels.iter().rev();
-        own.find(|(pattern, _)| matches(pattern.as_bytes(), channel.as_bytes()))
+        let mut patterns = self.channels.iter().rev();
+        patterns
+            .find(|(pattern, _)| matches(pattern.as_bytes(), channel.as_bytes()))
             .map_or(self.limits, |(_, limits)| *limits)
     }
 }

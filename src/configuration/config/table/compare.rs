@@ -23,71 +23,76 @@ use trunkline_base::go_text::go_quote;
 use trunkline_base::ids::AccountId;
 
 /// The log lines for a change, or the error that rejects the reload.
-type Lines = Result<Vec<String>, String>;
+type ReloadLines = Result<Vec<String>, String>;
 
 /// A line for the log, if a value has changed.
-fn line<T: PartialEq>(old: &T, new: &T, text: impl FnOnce() -> String) -> Lines {
+fn line_if_changed<T: PartialEq>(old: &T, new: &T, text: impl FnOnce() -> String) -> ReloadLines {
     let line = (old != new).then(text);
     Ok(line.into_iter().collect())
 }
 
-pub(super) fn client_advertise(old: &Options, new: &Options) -> Lines {
+pub(super) fn client_advertise(old: &Options, new: &Options) -> ReloadLines {
     let old = &old.client_advertise;
     let new = &new.client_advertise;
     // "Reload" instead of "Reloaded" matches nats-server's message.
-    line(old, new, || {
+    line_if_changed(old, new, || {
         format!("Reload: client_advertise = {}", new.shown())
     })
 }
 
 /// As in nats-server, the old file is left in place, and nothing is logged if the option was
 /// removed.
-pub(super) fn pid_file(old: &Options, new: &Options) -> Lines {
+pub(super) fn pid_file(old: &Options, new: &Options) -> ReloadLines {
     let old = &old.pid_file;
     let new = &new.pid_file;
     match new {
-        Some(path) => line(old, new, || {
+        Some(path) => line_if_changed(old, new, || {
             format!("Reloaded: pid_file = {}", path.display())
         }),
         None => Ok(Vec::new()),
     }
 }
 
-pub(super) fn tags(old: &Options, new: &Options) -> Lines {
+pub(super) fn tags(old: &Options, new: &Options) -> ReloadLines {
     let tags = || "Reloaded: tags".to_owned();
-    line(&old.labels.tags(), &new.labels.tags(), tags)
+    line_if_changed(&old.labels.tags(), &new.labels.tags(), tags)
 }
 
-pub(super) fn metadata(old: &Options, new: &Options) -> Lines {
+pub(super) fn metadata(old: &Options, new: &Options) -> ReloadLines {
     let metadata = || "Reloaded: metadata".to_owned();
-    line(&old.labels.metadata, &new.labels.metadata, metadata)
+    line_if_changed(&old.labels.metadata, &new.labels.metadata, metadata)
 }
 
-pub(super) fn oidc(old: &Options, new: &Options) -> Lines {
-    line(&old.oidc, &new.oidc, || "Reloaded: oidc".to_owned())
+pub(super) fn oidc(old: &Options, new: &Options) -> ReloadLines {
+    line_if_changed(&old.oidc, &new.oidc, || "Reloaded: oidc".to_owned())
 }
 
-pub(super) fn rate_limits(old: &Options, new: &Options) -> Lines {
+pub(super) fn rate_limits(old: &Options, new: &Options) -> ReloadLines {
     let text = || "Reloaded: rate_limits".to_owned();
-    line(&old.rate_limits, &new.rate_limits, text)
+    line_if_changed(&old.rate_limits, &new.rate_limits, text)
 }
 
-pub(super) fn slow_consumers(old: &Options, new: &Options) -> Lines {
+pub(super) fn slow_consumers(old: &Options, new: &Options) -> ReloadLines {
     let text = || "Reloaded: slow_consumers".to_owned();
-    line(&old.slow_consumers, &new.slow_consumers, text)
+    line_if_changed(&old.slow_consumers, &new.slow_consumers, text)
 }
 
-pub(super) fn fast_producer_stall(old: &Options, new: &Options) -> Lines {
+pub(super) fn fast_producer_stall(old: &Options, new: &Options) -> ReloadLines {
     let old = old.no_fast_producer_stall;
     let new = new.no_fast_producer_stall;
-    let not = if new { "not " } else { "" };
-    line(&old, &new, || {
-        format!("Reloaded: fast producers will {not}be stalled")
+    let negation = if new { "not " } else { "" };
+    line_if_changed(&old, &new, || {
+        format!("Reloaded: fast producers will {negation}be stalled")
     })
 }
 
-pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
-    let has_hint = |options: &Options| options.jetstream.as_ref().map(|own| own.will_extend);
+pub(super) fn jetstream(old: &Options, new: &Options) -> ReloadLines {
+    let has_hint = |options: &Options| {
+        options
+            .jetstream
+            .as_ref()
+            .map(|jetstream| jetstream.will_extend)
+    };
     let hints = has_hint(old).zip(has_hint(new));
     if old.asks_hub != new.asks_hub || hints.is_some_and(|(old, new)| old != new) {
         return Err("config reload not supported for JetStreamExtHint".to_owned());
@@ -97,21 +102,21 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
         (None, None) => return Ok(Vec::new()),
         _ => return Ok(vec!["Reloaded: JetStream".to_owned()]),
     };
-    let refuse = |field, old: &dyn Display, new: &dyn Display| {
+    let reject = |field, old: &dyn Display, new: &dyn Display| {
         Err(not_supported(field, &old.to_string(), &new.to_string()))
     };
     if old.archive != new.archive {
         return Err("config reload not supported for the archive of jetstream".to_owned());
     }
     if old.strict != new.strict {
-        return refuse("NoJetStreamStrict", &!old.strict, &!new.strict);
+        return reject("NoJetStreamStrict", &!old.strict, &!new.strict);
     }
     let mut lines = Vec::new();
     for (name, old, new) in [
         ("max_mem_store", old.max_memory_store, new.max_memory_store),
         ("max_file_store", old.max_file_store, new.max_file_store),
     ] {
-        let what = match (old, new) {
+        let detail = match (old, new) {
             (old, new) if old == new => continue,
             (Some(old), Some(new)) if new > old => {
                 let size = friendly_bytes(new);
@@ -122,15 +127,23 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             (Some(_), None) => "jetstream max memory and max store",
             (None, _) => "jetstream dynamic max memory and store",
         };
-        return Err(format!("config reload not supported for {what}"));
+        return Err(format!("config reload not supported for {detail}"));
     }
     for (name, has_changed, size) in [
-        ("max_cache", old.max_cache != new.max_cache, new.cache()),
-        ("max_index", old.max_index != new.max_index, new.index()),
+        (
+            "max_cache",
+            old.max_cache != new.max_cache,
+            new.cache_limit(),
+        ),
+        (
+            "max_index",
+            old.max_index != new.max_index,
+            new.index_limit(),
+        ),
         (
             "max_asset_memory",
             old.max_asset_memory != new.max_asset_memory,
-            new.asset_memory(),
+            new.asset_memory_limit(),
         ),
     ] {
         if has_changed {
@@ -173,26 +186,28 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
         lines.push(format!("Reloaded: JetStream durability = {name}"));
     }
     if old.consistent_reads != new.consistent_reads {
-        let is_on = new.consistent_reads;
-        lines.push(format!("Reloaded: JetStream consistent_reads = {is_on}"));
+        let is_enabled = new.consistent_reads;
+        lines.push(format!(
+            "Reloaded: JetStream consistent_reads = {is_enabled}"
+        ));
     }
     if old.keys.key != new.keys.key || old.keys.cipher != new.keys.cipher {
         return Err("config reload not supported for JetStreamKey and JetStreamCipher".to_owned());
     }
     if old.domain != new.domain {
-        return refuse("JetStreamDomain", &old.domain, &new.domain);
+        return reject("JetStreamDomain", &old.domain, &new.domain);
     }
     if old.unique_tag != new.unique_tag {
-        return refuse("JetStreamUniqueTag", &old.unique_tag, &new.unique_tag);
+        return reject("JetStreamUniqueTag", &old.unique_tag, &new.unique_tag);
     }
-    let limits = |of: &Jetstream| {
-        let of_consumers = (of.max_ack_pending, of.max_request_batch);
+    let limits = |settings: &Jetstream| {
+        let consumer_limits = (settings.max_ack_pending, settings.max_request_batch);
         (
-            of_consumers,
-            of.duplicate_window,
-            of.default_max_consumers,
-            of.max_ha_assets,
-            of.batch,
+            consumer_limits,
+            settings.duplicate_window,
+            settings.default_max_consumers,
+            settings.max_ha_assets,
+            settings.batch,
         )
     };
     if limits(old) != limits(new) {
@@ -201,17 +216,17 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
     match (old.sync_interval, new.sync_interval) {
         (old, new) if old == new => Ok(lines),
         (SyncInterval::Every(old), SyncInterval::Every(new)) => {
-            refuse("SyncInterval", &GoDuration(old), &GoDuration(new))
+            reject("SyncInterval", &GoDuration(old), &GoDuration(new))
         }
         (old, new) => {
             let is_always = |interval| interval == SyncInterval::Always;
-            refuse("SyncAlways", &is_always(old), &is_always(new))
+            reject("SyncAlways", &is_always(old), &is_always(new))
         }
     }
 }
 
 /// Only the certificates can change. Their files are reread, as for [`tls`].
-pub(super) fn websocket(old: &Options, new: &Options) -> Lines {
+pub(super) fn websocket(old: &Options, new: &Options) -> ReloadLines {
     let without_tls = |options: &Options| {
         let mut websocket = options.websocket.clone();
         if let Some(websocket) = &mut websocket {
@@ -226,28 +241,29 @@ pub(super) fn websocket(old: &Options, new: &Options) -> Lines {
 }
 
 /// Session settings can change, and apply to new connections.
-pub(super) fn mqtt(old: &Options, new: &Options) -> Lines {
-    let lasting = |options: &Options| {
-        let own = options.mqtt.clone()?;
+pub(super) fn mqtt(old: &Options, new: &Options) -> ReloadLines {
+    let immutable = |options: &Options| {
+        let mqtt = options.mqtt.clone()?;
         let logins = (
-            own.auth,
-            own.auth_timeout,
-            own.no_auth_user,
-            own.tls.map(|tls| tls.map),
+            mqtt.auth,
+            mqtt.auth_timeout,
+            mqtt.no_auth_user,
+            mqtt.tls.map(|tls| tls.map),
         );
-        Some((own.host, own.port, own.js_domain, logins))
+        Some((mqtt.host, mqtt.port, mqtt.js_domain, logins))
     };
-    if lasting(old) != lasting(new) {
+    if immutable(old) != immutable(new) {
         return Err("config reload not supported for MQTT".to_owned());
     }
-    let without_tls = |options: &Options| options.mqtt.clone().map(|own| Mqtt { tls: None, ..own });
-    line(&without_tls(old), &without_tls(new), || {
+    let without_tls =
+        |options: &Options| options.mqtt.clone().map(|mqtt| Mqtt { tls: None, ..mqtt });
+    line_if_changed(&without_tls(old), &without_tls(new), || {
         "Reloaded: MQTT".to_owned()
     })
 }
 
 /// Limits, heartbeats and `replace_durable` can change.
-pub(super) fn streaming(old: &Options, new: &Options) -> Lines {
+pub(super) fn streaming(old: &Options, new: &Options) -> ReloadLines {
     let (old, new) = match (&old.streaming, &new.streaming) {
         (Some(old), Some(new)) => (old, new),
         (None, None) => return Ok(Vec::new()),
@@ -257,27 +273,31 @@ pub(super) fn streaming(old: &Options, new: &Options) -> Lines {
             return Err(not_supported("Streaming", &old, &new));
         }
     };
-    let lasting = |of: &Streaming| {
-        let store = if of.is_in_memory { "memory" } else { "file" };
+    let immutable = |settings: &Streaming| {
+        let store = if settings.is_in_memory {
+            "memory"
+        } else {
+            "file"
+        };
         [
-            ("cluster_id", of.cluster_id.clone()),
-            ("discover_prefix", of.discover_prefix.clone()),
-            ("subject_prefix", of.subject_prefix.clone()),
-            ("account", of.account.clone()),
+            ("cluster_id", settings.cluster_id.clone()),
+            ("discover_prefix", settings.discover_prefix.clone()),
+            ("subject_prefix", settings.subject_prefix.clone()),
+            ("account", settings.account.clone()),
             ("store", store.to_owned()),
-            ("replicas", of.replicas.shown()),
+            ("replicas", settings.replicas.shown()),
         ]
     };
-    let mut pairs = lasting(old).into_iter().zip(lasting(new));
+    let mut pairs = immutable(old).into_iter().zip(immutable(new));
     match pairs.find(|(old, new)| old != new) {
         Some(((key, old), (_, new))) => Err(not_supported(&format!("Streaming {key}"), &old, &new)),
-        None => line(old, new, || "Reloaded: streaming".to_owned()),
+        None => line_if_changed(old, new, || "Reloaded: streaming".to_owned()),
     }
 }
 
-pub(super) fn accounts(old: &Options, new: &Options) -> Lines {
+pub(super) fn accounts(old: &Options, new: &Options) -> ReloadLines {
     let accounts = || "Reloaded: accounts".to_owned();
-    line(&old.accounts, &new.accounts, accounts)
+    line_if_changed(&old.accounts, &new.accounts, accounts)
 }
 
 /// The user of [`Auth::UserPassword`], and the password.
@@ -288,71 +308,71 @@ fn single_user(options: &Options) -> (&str, &str) {
     }
 }
 
-pub(super) fn user(old: &Options, new: &Options) -> Lines {
+pub(super) fn user(old: &Options, new: &Options) -> ReloadLines {
     let user = || "Reloaded: authorization username".to_owned();
-    line(&single_user(old).0, &single_user(new).0, user)
+    line_if_changed(&single_user(old).0, &single_user(new).0, user)
 }
 
-pub(super) fn password(old: &Options, new: &Options) -> Lines {
+pub(super) fn password(old: &Options, new: &Options) -> ReloadLines {
     let password = || "Reloaded: authorization password".to_owned();
-    line(&single_user(old).1, &single_user(new).1, password)
+    line_if_changed(&single_user(old).1, &single_user(new).1, password)
 }
 
-pub(super) fn token(old: &Options, new: &Options) -> Lines {
+pub(super) fn token(old: &Options, new: &Options) -> ReloadLines {
     let token = |options: &Options| match &options.auth {
         Auth::Token(token) => token.expose().to_owned(),
         _ => String::new(),
     };
-    line(&token(old), &token(new), || {
+    line_if_changed(&token(old), &token(new), || {
         "Reloaded: authorization token".to_owned()
     })
 }
 
-pub(super) fn auth_timeout(old: &Options, new: &Options) -> Lines {
+pub(super) fn auth_timeout(old: &Options, new: &Options) -> ReloadLines {
     let old = old.auth_timeout;
     let new = new.auth_timeout;
-    line(&old, &new, || {
+    line_if_changed(&old, &new, || {
         format!("Reloaded: authorization timeout = {}", new.as_secs_f64())
     })
 }
 
-pub(super) fn users(old: &Options, new: &Options) -> Lines {
-    let of_kind = |options: &Options, by_key: bool| -> Vec<User> {
+pub(super) fn users(old: &Options, new: &Options) -> ReloadLines {
+    let users_of_kind = |options: &Options, with_nkey: bool| -> Vec<User> {
         let Auth::Users(users) = &options.auth else {
             return Vec::new();
         };
-        let is_keyed = |user: &&User| matches!(user.credentials, Credentials::Nkey(_));
-        let users = users.iter().filter(|user| is_keyed(user) == by_key);
+        let has_nkey = |user: &&User| matches!(user.credentials, Credentials::Nkey(_));
+        let users = users.iter().filter(|user| has_nkey(user) == with_nkey);
         let mut users: Vec<User> = users.cloned().collect();
         // Their order in the file does not matter.
-        users.sort_cold_by(|one, other| one.name().cmp(other.name()));
+        users.sort_cold_by(|a, b| a.name().cmp(b.name()));
         users
     };
     let lines = [(true, "nkey users"), (false, "users")]
         .into_iter()
-        .filter(|(by_key, _)| of_kind(old, *by_key) != of_kind(new, *by_key))
-        .map(|(_, what)| format!("Reloaded: authorization {what}"));
+        .filter(|(with_nkey, _)| users_of_kind(old, *with_nkey) != users_of_kind(new, *with_nkey))
+        .map(|(_, detail)| format!("Reloaded: authorization {detail}"));
     Ok(lines.collect())
 }
 
 /// The option cannot change, except to be removed together with its user. The implicit user added
 /// by the server is ignored.
-pub(super) fn no_auth_user(old: &Options, new: &Options) -> Lines {
+pub(super) fn no_auth_user(old: &Options, new: &Options) -> ReloadLines {
     let configured = |options: &Options| {
         let name = options.no_auth_user.clone();
         let name = name.filter(|name| !is_default_user(name));
         name.unwrap_or_default()
     };
-    let was = configured(old);
-    let is = configured(new);
+    let old_user = configured(old);
+    let new_user = configured(new);
     let is_user = |name: &str| match &new.auth {
-        Auth::Users(users) => users.iter().any(|user| user.is_called(name)),
+        Auth::Users(users) => users.iter().any(|user| user.has_name(name)),
         _ => false,
     };
-    if was == is || is.is_empty() && !is_user(&was) {
+    if old_user == new_user || new_user.is_empty() && !is_user(&old_user) {
         return Ok(Vec::new());
     }
-    Err(not_supported("NoAuthUser", &was, &is))
+    Err(not_supported("NoAuthUser", &old_user, &new_user))
 }
 
 /// The name of the system account. As in nats-server, it is empty for the built-in one.
@@ -364,7 +384,7 @@ pub(super) fn system_account(options: &Options) -> String {
 }
 
 /// Like [`websocket`], allows only the certificates to change.
-pub(super) fn http_gateway(old: &Options, new: &Options) -> Lines {
+pub(super) fn http_gateway(old: &Options, new: &Options) -> ReloadLines {
     let without_tls = |options: &Options| {
         let mut gateway = options.http_gateway.clone()?;
         Some((gateway.tls.take().map(|tls| tls.map), gateway))
@@ -377,22 +397,22 @@ pub(super) fn http_gateway(old: &Options, new: &Options) -> Lines {
 }
 
 /// The certificates and the origins can change.
-pub(super) fn console(old: &Options, new: &Options) -> Lines {
-    let fixed = |options: &Options| {
+pub(super) fn console(old: &Options, new: &Options) -> ReloadLines {
+    let immutable = |options: &Options| {
         let console = options.console.as_ref()?;
-        let maps = console.tls.as_ref().map(|tls| tls.map);
-        Some((console.host.clone(), console.port, maps))
+        let maps_certificates = console.tls.as_ref().map(|tls| tls.map);
+        Some((console.host.clone(), console.port, maps_certificates))
     };
-    if fixed(old) != fixed(new) {
+    if immutable(old) != immutable(new) {
         return Err("config reload not supported for Console".to_owned());
     }
     let origins = |options: &Options| Some(options.console.as_ref()?.allowed_origins.clone());
-    line(&origins(old), &origins(new), || {
+    line_if_changed(&origins(old), &origins(new), || {
         "Reloaded: console allowed_origins".to_owned()
     })
 }
 
-pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
+pub(super) fn auth_callout(old: &Options, new: &Options) -> ReloadLines {
     if old.auth_callout == new.auth_callout {
         Ok(Vec::new())
     } else {
@@ -401,36 +421,36 @@ pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
 }
 
 /// Rejects any change to a list, formatting the list as Go does.
-fn unchangeable(field: &str, old: &[String], new: &[String]) -> Lines {
-    let shown = |list: &[String]| format!("[{}]", list.join(" "));
+fn reject_if_changed(field: &str, old: &[String], new: &[String]) -> ReloadLines {
+    let format_list = |list: &[String]| format!("[{}]", list.join(" "));
     if old == new {
         Ok(Vec::new())
     } else {
-        Err(not_supported(field, &shown(old), &shown(new)))
+        Err(not_supported(field, &format_list(old), &format_list(new)))
     }
 }
 
 /// Operators cannot change. The error lists their public nkeys.
-pub(super) fn operators(old: &Options, new: &Options) -> Lines {
-    let of = |options| -> Vec<Signed<Operator>> {
+pub(super) fn operators(old: &Options, new: &Options) -> ReloadLines {
+    let operators_of = |options| -> Vec<Signed<Operator>> {
         Options::trust(options).map_or_else(Vec::new, |trust| trust.operators.clone())
     };
-    let old = of(old);
-    let new = of(new);
+    let old = operators_of(old);
+    let new = operators_of(new);
     let keys = |operators: &[Signed<Operator>]| -> Vec<String> {
         let keys = operators.iter().map(|operator| &operator.base.subject);
         keys.cloned().collect()
     };
-    unchangeable("TrustedOperators", &keys(&old), &keys(&new))?;
+    reject_if_changed("TrustedOperators", &keys(&old), &keys(&new))?;
     if old == new {
         Ok(Vec::new())
     } else {
-        let why = "config reload not supported for TrustedOperators: a token has changed";
-        Err(why.to_owned())
+        let reason = "config reload not supported for TrustedOperators: a token has changed";
+        Err(reason.to_owned())
     }
 }
 
-pub(super) fn resolver(old: &Options, new: &Options) -> Lines {
+pub(super) fn resolver(old: &Options, new: &Options) -> ReloadLines {
     let resolver = |options| Options::trust(options).map(|trust| &trust.resolver);
     if resolver(old) == resolver(new) {
         Ok(Vec::new())
@@ -439,33 +459,33 @@ pub(super) fn resolver(old: &Options, new: &Options) -> Lines {
     }
 }
 
-pub(super) fn trusted_keys(old: &Options, new: &Options) -> Lines {
+pub(super) fn trusted_keys(old: &Options, new: &Options) -> ReloadLines {
     let keys = |options| -> Vec<String> {
         Options::trust(options).map_or_else(Vec::new, |trust| trust.trusted_keys.clone())
     };
-    unchangeable("TrustedKeys", &keys(old), &keys(new))
+    reject_if_changed("TrustedKeys", &keys(old), &keys(new))
 }
 
-pub(super) fn proxies(old: &Options, new: &Options) -> Lines {
-    let missing = |from: &[String], of: &[String]| -> Vec<String> {
-        let of = of.iter().filter(|key| !from.contains(key));
-        of.map(|key| go_quote(key)).collect()
+pub(super) fn proxies(old: &Options, new: &Options) -> ReloadLines {
+    let missing = |baseline: &[String], candidates: &[String]| -> Vec<String> {
+        let candidates = candidates.iter().filter(|key| !baseline.contains(key));
+        candidates.map(|key| go_quote(key)).collect()
     };
     let old = &old.trusted_proxies;
     let new = &new.trusted_proxies;
     let lines = [(missing(new, old), "removed"), (missing(old, new), "added")]
         .into_iter()
         .filter(|(keys, _)| !keys.is_empty())
-        .map(|(keys, what)| {
+        .map(|(keys, detail)| {
             let keys = keys.join(" ");
-            format!("Reloaded: proxies trusted keys [{keys}] were {what}")
+            format!("Reloaded: proxies trusted keys [{keys}] were {detail}")
         });
     Ok(lines.collect())
 }
 
 /// Certificates may have changed even if their paths have not, so every reload rereads the files
 /// and logs that.
-pub(super) fn tls(old: &Options, new: &Options) -> Lines {
+pub(super) fn tls(old: &Options, new: &Options) -> ReloadLines {
     let is_enabled = new.tls.is_some();
     if old.tls.is_none() && !is_enabled {
         return Ok(Vec::new());
@@ -489,18 +509,18 @@ pub(super) fn tls(old: &Options, new: &Options) -> Lines {
     };
     let pinned = new.pinned_certs.as_ref().map_or(0, |pins| pins.len());
     let lines = [
-        line(&old.timeout, &new.timeout, || {
+        line_if_changed(&old.timeout, &new.timeout, || {
             format!("Reloaded: tls timeout = {}", new.timeout.as_secs_f64())
         })?,
         vec![format!("Reloaded: tls = {state}")],
-        line(&old.pinned_certs, &new.pinned_certs, || {
+        line_if_changed(&old.pinned_certs, &new.pinned_certs, || {
             format!("Reloaded: {pinned} pinned_certs")
         })?,
-        line(&is_first(&old), &is_first(&new), || {
+        line_if_changed(&is_first(&old), &is_first(&new), || {
             let first = is_first(&new);
             format!("Reloaded: Client TLS handshake first: {first}")
         })?,
-        line(&fallback(&old), &fallback(&new), || {
+        line_if_changed(&fallback(&old), &fallback(&new), || {
             let wait = GoDuration(fallback(&new));
             format!("Reloaded: Client TLS handshake first fallback delay: {wait}")
         })?,
@@ -510,23 +530,23 @@ pub(super) fn tls(old: &Options, new: &Options) -> Lines {
 
 /// The cluster's name, address and use of TLS cannot change, because other servers know them.
 /// Everything else can.
-pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
-    let refuse = |what: &str| Err(format!("config reload not supported for Cluster{what}"));
+pub(super) fn cluster(old: &Options, new: &Options) -> ReloadLines {
+    let reject = |detail: &str| Err(format!("config reload not supported for Cluster{detail}"));
     let keeps_name = old.cluster_name_without_port == new.cluster_name_without_port;
     let (old, new) = match (&old.cluster, &new.cluster) {
-        (None, None) if !keeps_name => return refuse(" name"),
+        (None, None) if !keeps_name => return reject(" name"),
         (None, None) => return Ok(Vec::new()),
         (Some(old), Some(new)) => (old, new),
-        _ => return refuse(": it cannot be turned on or off"),
+        _ => return reject(": it cannot be turned on or off"),
     };
-    let fixed = [
+    let immutable = [
         (" name", old.name != new.name),
         (" host", old.host != new.host),
         (" port", old.port != new.port),
         (" tls", old.tls.is_some() != new.tls.is_some()),
     ];
-    if let Some((what, _)) = fixed.iter().find(|(_, has_changed)| *has_changed) {
-        return refuse(what);
+    if let Some((detail, _)) = immutable.iter().find(|(_, has_changed)| *has_changed) {
+        return reject(detail);
     }
     let with_old_routes = Cluster {
         routes: old.routes.clone(),
@@ -540,46 +560,53 @@ pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
 }
 
 /// The gateway's name, address and use of TLS cannot change, because other clusters know them.
-pub(super) fn gateway(old: &Options, new: &Options) -> Lines {
-    let fixed = |options: &Options| {
-        let own = options.gateway.as_ref()?;
+pub(super) fn gateway(old: &Options, new: &Options) -> ReloadLines {
+    let immutable = |options: &Options| {
+        let gateway = options.gateway.as_ref()?;
         Some((
-            own.name.clone(),
-            own.host.clone(),
-            own.port,
-            own.tls.is_some(),
+            gateway.name.clone(),
+            gateway.host.clone(),
+            gateway.port,
+            gateway.tls.is_some(),
         ))
     };
-    if fixed(old) != fixed(new) {
-        let why = "its name, its address, and whether it has TLS cannot be changed";
-        return Err(format!("config reload not supported for Gateway: {why}"));
+    if immutable(old) != immutable(new) {
+        let reason = "its name, its address, and whether it has TLS cannot be changed";
+        return Err(format!("config reload not supported for Gateway: {reason}"));
     }
-    line(&old.gateway, &new.gateway, || {
+    line_if_changed(&old.gateway, &new.gateway, || {
         "Reloaded: gateway".to_owned()
     })
 }
 
 /// A clustered server cannot gain leaf nodes by a reload: with leaf nodes, all routes live on one
 /// shard, and a reload does not move them.
-pub(super) fn leafnodes(old: &Options, new: &Options) -> Lines {
-    let port = |options: &Options| {
-        let own = options.leafnodes.as_ref()?;
-        Some((own.host.clone(), own.port?, own.tls.is_some(), own.account))
+pub(super) fn leafnodes(old: &Options, new: &Options) -> ReloadLines {
+    let listener_settings = |options: &Options| {
+        let leafnodes = options.leafnodes.as_ref()?;
+        Some((
+            leafnodes.host.clone(),
+            leafnodes.port?,
+            leafnodes.tls.is_some(),
+            leafnodes.account,
+        ))
     };
-    let why = if port(old) != port(new) {
+    let reason = if listener_settings(old) != listener_settings(new) {
         "its address, its `account`, and whether it has TLS cannot be changed"
     } else if old.leafnodes.is_some() && new.leafnodes.is_none() {
         "it cannot be turned off"
-    } else if !old.has_edges() && new.has_edges() && new.cluster.is_some() {
+    } else if !old.has_leafs_or_gateways() && new.has_leafs_or_gateways() && new.cluster.is_some() {
         "a server in a cluster must start with a list of remotes, which may be empty"
     } else {
         let text = || "Reloaded: leafnodes".to_owned();
-        return line(&old.leafnodes, &new.leafnodes, text);
+        return line_if_changed(&old.leafnodes, &new.leafnodes, text);
     };
-    Err(format!("config reload not supported for LeafNode: {why}"))
+    Err(format!(
+        "config reload not supported for LeafNode: {reason}"
+    ))
 }
 
-pub(super) fn feature_flags(old: &Options, new: &Options) -> Lines {
+pub(super) fn feature_flags(old: &Options, new: &Options) -> ReloadLines {
     if old.writes_v2_acks == new.writes_v2_acks {
         Ok(Vec::new())
     } else {
@@ -587,7 +614,7 @@ pub(super) fn feature_flags(old: &Options, new: &Options) -> Lines {
     }
 }
 
-pub(super) fn default_js_domains(old: &Options, new: &Options) -> Lines {
+pub(super) fn default_js_domains(old: &Options, new: &Options) -> ReloadLines {
     if old.default_js_domains == new.default_js_domains {
         Ok(Vec::new())
     } else {

@@ -10,9 +10,9 @@
 //! - nats-server options that are rejected or ignored are in `refused`.
 
 pub mod blocks;
+mod builder;
 mod compare;
 mod declare;
-mod draft;
 mod refused;
 mod row;
 mod search;
@@ -23,7 +23,7 @@ use self::blocks::{
     ADDRESS_OR_MAP, LIST, LIST_OR_MAP, MAP, SWITCH_TEXT_OR_MAP, TEXT, TEXT_OR_MAP, TEXTS,
 };
 use self::declare::{options, row};
-use self::row::Reload::{Applied, Compared, Elsewhere, Refused};
+use self::row::Reload::{Applied, Custom, Delegated, Rejected};
 use self::row::{MILLISECOND, address, block, integer, request, size, span, switch, text};
 use self::value::{Shown, Store};
 use super::cluster::{Cluster, RouteUrl};
@@ -53,14 +53,14 @@ use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 
-pub use draft::Draft;
+pub use builder::OptionsBuilder;
 pub use row::{
-    Effect, Expected, Group, OptionKind, Reload, Request, Row, Seconds, Shape, ValueError,
-    ValueType, Zero, parse_go_bool,
+    BareNumber, Group, IgnoredType, OptionKind, Reload, ReloadEffect, Request, Row, Shape,
+    ValueError, ValueType, ZeroMeaning, parse_go_bool,
 };
 pub use search::{find_flag, find_key, is_section, may_be_quoted, rows};
 
-pub(super) use draft::TlsFlags;
+pub(super) use builder::TlsFlags;
 pub(super) use row::{format_duration_range, format_range};
 pub(super) use streaming::STREAMING;
 
@@ -105,30 +105,30 @@ options! {
         }) {
             help: "Bind to host address",
             flags: &["a", "addr", "net"], operand: "<host>", keys: &["host", "net"], default: "0.0.0.0",
-            reload: Refused("Host"),
+            reload: Rejected("Host"),
             shown: Some(|options| match (&options.unix_socket, options.listens_on_tcp) {
                 (Some(path), false) => format!("unix:{}", path.display()),
                 _ => options.host.clone(),
             }),
         }
         // 0 lets the kernel choose.
-        port: u16 = integer(PORTS, Zero::Default) {
+        port: u16 = integer(PORT_RANGE, ZeroMeaning::Default) {
             help: "Port for clients, -1 for any free port",
             flags: &["p", "port"], operand: "<port>", keys: &["port"], default: "4222",
-            reload: Refused("Port"),
+            reload: Rejected("Port"),
         }
         _ = address(|draft, host, port| {
             let host = if host.is_empty() { "0.0.0.0" } else { host };
             draft.options.host = host.to_owned();
             draft.options.port.store(port)
-        }, PORTS) {
+        }, PORT_RANGE) {
             help: "Client listen address as host:port, or unix:/path for a Unix socket only",
-            keys: &["listen"], reload: Elsewhere(Effect::Refused),
+            keys: &["listen"], reload: Delegated(ReloadEffect::Rejected),
         }
         unix_socket: Option<PathBuf> = text() {
             help: "Unix socket for clients, as well as the port",
             flags: &["unix_socket"], operand: "<path>", keys: &["unix_socket"],
-            reload: Refused("UnixSocket"),
+            reload: Rejected("UnixSocket"),
         }
         unix_socket_mode: u32 = text(|draft, text| {
             let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
@@ -137,31 +137,31 @@ options! {
         }) {
             help: "Permissions of the Unix socket, in octal",
             flags: &["unix_socket_mode"], operand: "<mode>", keys: &["unix_socket_mode"], default: "0660",
-            reload: Refused("UnixSocketMode"),
+            reload: Rejected("UnixSocketMode"),
             shown: Some(|options| format!("{:04o}", options.unix_socket_mode)),
         }
         unix_socket_group: Option<String> = text() {
             help: "Group of the Unix socket, by name or ID (default: the process's group)",
             flags: &["unix_socket_group"], operand: "<group>", keys: &["unix_socket_group"],
-            reload: Refused("UnixSocketGroup"),
+            reload: Rejected("UnixSocketGroup"),
         }
         server_name: Option<String> = text() {
             help: "Server name (default: auto)",
             flags: &["n", "name", "server_name"], operand: "<server_name>", keys: &["server_name"],
-            reload: Refused("ServerName"),
+            reload: Rejected("ServerName"),
         }
         _ = block(TEXTS) {
             help: "Lowercase tags that `$SYS` requests can use to select servers",
-            keys: &["server_tags"], reload: Compared("Tags", Effect::Applied, compare::tags),
+            keys: &["server_tags"], reload: Custom("Tags", ReloadEffect::Applied, compare::tags),
         }
         _ = block(MAP) {
             help: "Key-value pairs that describe the server to its operators",
-            keys: &["server_metadata"], reload: Compared("Metadata", Effect::Applied, compare::metadata),
+            keys: &["server_metadata"], reload: Custom("Metadata", ReloadEffect::Applied, compare::metadata),
         }
         pid_file: Option<PathBuf> = text() {
             help: "File to store PID",
             flags: &["P", "pid"], operand: "<file>", keys: &["pid_file", "pidfile"],
-            reload: Compared("PidFile", Effect::Applied, compare::pid_file),
+            reload: Custom("PidFile", ReloadEffect::Applied, compare::pid_file),
         }
         _ = request(Request::Signal) {
             help: "Send signal to a running process (ldm, stop, quit, term, reopen, reload);\n\
@@ -171,30 +171,30 @@ options! {
         client_advertise: Option<HostPort> = text() {
             help: "Client URL to advertise to other servers",
             flags: &["client_advertise"], operand: "<string>", keys: &["client_advertise"],
-            reload: Compared("ClientAdvertise", Effect::Applied, compare::client_advertise),
+            reload: Custom("ClientAdvertise", ReloadEffect::Applied, compare::client_advertise),
         }
         ports_file_dir: Option<PathBuf> = text() {
             help: "Creates a ports file in the specified directory (<executable_name>_<pid>.ports)",
             flags: &["ports_file_dir"], operand: "<dir>", keys: &["ports_file_dir"],
             reload: Applied("PortsFileDir"),
         }
-        lame_duck_duration: Duration = span(MILLISECOND..=SPAN_MAX) {
+        lame_duck_duration: Duration = span(MILLISECOND..=DURATION_MAX) {
             help: "Time over which clients are closed in lame duck mode",
             flags: &["lame_duck_duration"], operand: "<duration>", keys: &["lame_duck_duration"],
-            default: "2m", seconds: Seconds::Refused { min: LAME_DUCK_DURATION_MIN },
-            reload: Refused("LameDuckDuration"),
+            default: "2m", seconds: BareNumber::Rejected { min: LAME_DUCK_DURATION_MIN },
+            reload: Rejected("LameDuckDuration"),
         }
         // Always shorter than `lame_duck_duration`.
-        lame_duck_grace_period: Duration = span(MILLISECOND..=SPAN_MAX) {
+        lame_duck_grace_period: Duration = span(MILLISECOND..=DURATION_MAX) {
             help: "Time before the first client is closed in lame duck mode",
             flags: &["lame_duck_grace_period"], operand: "<duration>", keys: &["lame_duck_grace_period"],
-            default: "10s", seconds: Seconds::Refused { min: Duration::ZERO },
-            reload: Refused("LameDuckGracePeriod"),
+            default: "10s", seconds: BareNumber::Rejected { min: Duration::ZERO },
+            reload: Rejected("LameDuckGracePeriod"),
         }
         no_header_support: bool = switch() {
             help: "Disable message header support",
             flags: &["no_header_support"], keys: &["no_header_support"],
-            reload: Refused("NoHeaderSupport"),
+            reload: Rejected("NoHeaderSupport"),
         }
         strict_compatibility: bool = switch() {
             help: "Omit Trunkline-specific fields unless a client requests them",
@@ -203,12 +203,12 @@ options! {
         }
         writes_v2_acks: bool = block(MAP) {
             help: "js_ack_fc_v2: true adds the domain and the account to the subjects of acks and flow control; other flags have no effect",
-            keys: &["feature_flags"], reload: Compared("FeatureFlags", Effect::Refused, compare::feature_flags),
+            keys: &["feature_flags"], reload: Custom("FeatureFlags", ReloadEffect::Rejected, compare::feature_flags),
         }
         no_fast_producer_stall: bool = switch() {
             help: "Do not throttle publishers that outpace their subscribers",
             flags: &["no_fast_producer_stall"], keys: &["no_fast_producer_stall"],
-            reload: Compared("NoFastProducerStall", Effect::Applied, compare::fast_producer_stall),
+            reload: Custom("NoFastProducerStall", ReloadEffect::Applied, compare::fast_producer_stall),
         }
         _ = request(Request::Config) {
             help: "Configuration file; flags override it",
@@ -283,15 +283,15 @@ draft.options.trace_headers = on;
             flags: &["trace_headers"], keys: &["trace_headers"],
             reload: Applied("TraceHeaders"),
         }
-        log_size_limit: u64 = size(-1..=i64::MAX, Zero::Itself) {
+        log_size_limit: u64 = size(-1..=i64::MAX, ZeroMeaning::Literal) {
             help: "Size at which the log file is rotated (default: never)",
             flags: &["log_size_limit"], operand: "<limit>", keys: &["log_size_limit", "logfile_size_limit"],
-            reload: Refused("LogSizeLimit"),
+            reload: Rejected("LogSizeLimit"),
         }
-        log_files_max: u32 = integer(-1..=INT32_MAX, Zero::Itself) {
+        log_files_max: u32 = integer(-1..=INT32_MAX, ZeroMeaning::Literal) {
             help: "Log files to keep, including the active one (default: all)",
             keys: &["logfile_max_num", "log_max_num"],
-            reload: Refused("LogMaxFiles"),
+            reload: Rejected("LogMaxFiles"),
         }
         syslog: bool = switch() {
             help: "Log to syslog",
@@ -309,7 +309,7 @@ draft.options.trace_headers = on;
             reload: Applied("LogFormat"),
         }
         // 0 means no limit.
-        max_traced_msg_len: usize = integer(-1..=INT32_MAX, Zero::Itself) {
+        max_traced_msg_len: usize = integer(-1..=INT32_MAX, ZeroMeaning::Literal) {
             help: "Maximum printable length for traced messages (default: unlimited)",
             flags: &["max_traced_msg_len"], operand: "<len>", keys: &["max_traced_msg_len"],
             reload: Applied("MaxTracedMsgLen"),
@@ -324,12 +324,12 @@ draft.options.trace_headers = on;
         // `None` without JetStream.
         jetstream: Option<Jetstream> = block(SWITCH_TEXT_OR_MAP) {
             help: "Enables or disables JetStream, or a map of its settings, which are below",
-            keys: &["jetstream"], reload: Compared("JetStream", Effect::Applied, compare::jetstream),
+            keys: &["jetstream"], reload: Custom("JetStream", ReloadEffect::Applied, compare::jetstream),
         }
         _ = text(|draft, text| draft.store_dir.store(text)) {
             help: "Set the storage directory",
             flags: &["sd", "store_dir"], operand: "<dir>", keys: &["store_dir", "storedir"],
-            reload: Elsewhere(Effect::Refused),
+            reload: Delegated(ReloadEffect::Rejected),
         }
     }
 
@@ -338,7 +338,7 @@ draft.options.trace_headers = on;
         streaming: Option<Arc<Streaming>> = block(MAP) {
             help: "Serves NATS Streaming clients and enables JetStream. So does each flag below, and the program name \
                    `nats-streaming-server`; then the keys may stand at the top level of a file without this block",
-            keys: &["streaming"], reload: Compared("Streaming", Effect::Refused, compare::streaming),
+            keys: &["streaming"], reload: Custom("Streaming", ReloadEffect::Rejected, compare::streaming),
         }
     }
 
@@ -346,111 +346,111 @@ draft.options.trace_headers = on;
         _ = text(|draft, text| draft.user.store(text)) {
             help: "User required for connections",
             flags: &["user"], operand: "<user>", keys: &["authorization.user", "authorization.username"],
-            reload: Compared("Username", Effect::Applied, compare::user),
+            reload: Custom("Username", ReloadEffect::Applied, compare::user),
         }
         _ = text(|draft, text| { draft.password = Secret::new(text); Ok(()) }) {
             help: "Password required for connections",
             flags: &["pass"], operand: "<password>", keys: &["authorization.password", "authorization.pass"],
-            reload: Compared("Password", Effect::Applied, compare::password),
+            reload: Custom("Password", ReloadEffect::Applied, compare::password),
         }
         _ = text(|draft, text| { draft.token = Secret::new(text); Ok(()) }) {
             help: "Authorization token required for connections",
             flags: &["auth"], operand: "<token>", keys: &["authorization.token"],
-            reload: Compared("Authorization", Effect::Applied, compare::token),
+            reload: Custom("Authorization", ReloadEffect::Applied, compare::token),
         }
         auth_timeout: Duration = span(|draft, span| {
             draft.auth_timeout = Some(span);
             Ok(())
-        }, MILLISECOND..=SPAN_MAX) {
+        }, MILLISECOND..=DURATION_MAX) {
             help: "Timeout for client authentication",
             flags: &["auth_timeout"], operand: "<duration>", keys: &["authorization.timeout"],
-            default: "2s", seconds: Seconds::Plain { unwarned_max: MINUTE },
-            reload: Compared("AuthTimeout", Effect::Applied, compare::auth_timeout),
+            default: "2s", seconds: BareNumber::Plain { warn_above: MINUTE },
+            reload: Custom("AuthTimeout", ReloadEffect::Applied, compare::auth_timeout),
         }
         _ = block(LIST) {
             help: "Several users instead of one; their keys are below",
-            keys: &["authorization.users"], reload: Compared("Users", Effect::Applied, compare::users),
+            keys: &["authorization.users"], reload: Custom("Users", ReloadEffect::Applied, compare::users),
         }
         _ = block(MAP) {
             help: "Default permissions for users in this block that have none",
             keys: &["authorization.default_permissions", "authorization.default_permission", "authorization.permissions"],
-            reload: Elsewhere(Effect::Applied),
+            reload: Delegated(ReloadEffect::Applied),
         }
         auth_callout: Option<Callout> = block(MAP) {
             help: "An external authentication service; its keys are below",
             keys: &["authorization.auth_callout", "authorization.auth_hook"],
-            reload: Compared("AuthCallout", Effect::Refused, compare::auth_callout),
+            reload: Custom("AuthCallout", ReloadEffect::Rejected, compare::auth_callout),
         }
         oidc: Vec<OidcIssuer> = block(LIST) {
             help: "OpenID Connect issuers whose tokens are accepted; their keys are below",
-            keys: &["authorization.oidc"], reload: Compared("Oidc", Effect::Applied, compare::oidc),
+            keys: &["authorization.oidc"], reload: Custom("Oidc", ReloadEffect::Applied, compare::oidc),
         }
         proxy_required: bool = switch() {
             help: "Whether clients using the single user or the token must connect via a trusted proxy",
-            keys: &["authorization.proxy_required"], reload: Refused("ProxyRequired"),
+            keys: &["authorization.proxy_required"], reload: Rejected("ProxyRequired"),
         }
         no_auth_user: Option<String> = text() {
             help: "User for clients that connect without credentials",
-            keys: &["no_auth_user"], reload: Compared("NoAuthUser", Effect::Refused, compare::no_auth_user),
+            keys: &["no_auth_user"], reload: Custom("NoAuthUser", ReloadEffect::Rejected, compare::no_auth_user),
         }
         // Indexed by `AccountId`. `$G` and `$SYS` are always the first two.
         accounts: Vec<Account> = block(LIST_OR_MAP) {
             help: "Accounts, each with its own subject space: a map by name, or a list of names",
-            keys: &["accounts"], reload: Compared("Accounts", Effect::Applied, compare::accounts),
+            keys: &["accounts"], reload: Custom("Accounts", ReloadEffect::Applied, compare::accounts),
         }
         _ = block(MAP) {
             help: "Subject mappings for messages in the global account: from a subject to another, or to a list of \
                    weighted destinations",
-            keys: &["mappings", "maps"], reload: Elsewhere(Effect::Applied),
+            keys: &["mappings", "maps"], reload: Delegated(ReloadEffect::Applied),
         }
         system_account: AccountId = block(TEXT) {
             help: "Account for the server's own events and services (default: $SYS)",
-            keys: &["system_account", "system"], reload: Refused("SystemAccount"),
+            keys: &["system_account", "system"], reload: Rejected("SystemAccount"),
             shown: Some(compare::system_account),
         }
         no_system_account: bool = switch() {
             help: "No system account, unless one is named",
-            keys: &["no_system_account", "no_system", "no_sys_acc"], reload: Refused("NoSystemAccount"),
+            keys: &["no_system_account", "no_system", "no_sys_acc"], reload: Rejected("NoSystemAccount"),
         }
         _ = block(TEXTS) {
             help: "Operators whose accounts the server trusts: their JWTs, or paths of JWT files",
             keys: &["operator", "operators", "root", "roots", "root_operator", "root_operators"],
-            reload: Compared("TrustedOperators", Effect::Refused, compare::operators),
+            reload: Custom("TrustedOperators", ReloadEffect::Rejected, compare::operators),
         }
         _ = block(TEXTS) {
             help: "Public nkeys of trusted operators, instead of their JWTs",
-            keys: &["trusted_keys", "trusted"], reload: Compared("TrustedKeys", Effect::Refused, compare::trusted_keys),
+            keys: &["trusted_keys", "trusted"], reload: Custom("TrustedKeys", ReloadEffect::Rejected, compare::trusted_keys),
         }
         _ = block(TEXT_OR_MAP) {
             help: "Source of account JWTs: `MEMORY` for those in `resolver_preload`; `URL(…)`; or a map, for a directory",
             keys: &["resolver", "account_resolver", "accounts_resolver"],
-            reload: Compared("AccountResolver", Effect::Refused, compare::resolver),
+            reload: Custom("AccountResolver", ReloadEffect::Rejected, compare::resolver),
         }
         _ = block(MAP) {
             help: "TLS for a resolver with an `https` URL; its keys are below",
-            keys: &["resolver_tls"], reload: Elsewhere(Effect::Refused),
+            keys: &["resolver_tls"], reload: Delegated(ReloadEffect::Rejected),
         }
         _ = block(MAP) {
             help: "Account JWTs, keyed by the account's public nkey",
-            keys: &["resolver_preload"], reload: Elsewhere(Effect::Applied),
+            keys: &["resolver_preload"], reload: Delegated(ReloadEffect::Applied),
         }
         _ = block(TEXTS) {
             help: "Accounts whose users may connect, by public nkey (default: all)",
-            keys: &["resolver_pinned_accounts"], reload: Elsewhere(Effect::Applied),
+            keys: &["resolver_pinned_accounts"], reload: Delegated(ReloadEffect::Applied),
         }
         _ = block(TEXT) {
             help: "Bearer JWT used for clients that present no JWT",
-            keys: &["default_sentinel"], reload: Elsewhere(Effect::Applied),
+            keys: &["default_sentinel"], reload: Delegated(ReloadEffect::Applied),
         }
         // The public nkeys of the proxies.
         trusted_proxies: Vec<String> = block(MAP) {
             help: "Trusted proxies",
-            keys: &["proxies"], reload: Compared("Proxies", Effect::Applied, compare::proxies),
+            keys: &["proxies"], reload: Custom("Proxies", ReloadEffect::Applied, compare::proxies),
         }
     }
 
     Tls {
-        _ = switch(|draft, on| { draft.tls_flags.on = Some(on); Ok(()) }) {
+        _ = switch(|draft, on| { draft.tls_flags.enabled = Some(on); Ok(()) }) {
             help: "Enable TLS, do not verify clients",
             flags: &["tls"],
         }
@@ -472,29 +472,29 @@ draft.options.trace_headers = on;
         }
         tls: Option<Tls> = block(MAP) {
             help: "TLS for clients; its keys are below",
-            keys: &["tls"], reload: Compared("TLSConfig", Effect::Applied, compare::tls),
+            keys: &["tls"], reload: Custom("TLSConfig", ReloadEffect::Applied, compare::tls),
         }
         allow_non_tls: bool = switch() {
             help: "Accept plaintext connections as well as TLS",
-            keys: &["allow_non_tls"], reload: Refused("AllowNonTLS"),
+            keys: &["allow_non_tls"], reload: Rejected("AllowNonTLS"),
         }
         // `None` without a port for WebSocket.
         websocket: Option<Websocket> = block(MAP) {
             help: "WebSocket for clients; its keys are below",
-            keys: &["websocket", "ws"], reload: Compared("Websocket", Effect::Refused, compare::websocket),
+            keys: &["websocket", "ws"], reload: Custom("Websocket", ReloadEffect::Rejected, compare::websocket),
         }
         // `None` without a port for MQTT.
         mqtt: Option<Mqtt> = block(MAP) {
             help: "MQTT 3.1.1 and 5 for devices; its keys are below",
-            keys: &["mqtt"], reload: Compared("MQTT", Effect::Applied, compare::mqtt),
+            keys: &["mqtt"], reload: Custom("MQTT", ReloadEffect::Applied, compare::mqtt),
         }
         http_gateway: Option<HttpGateway> = block(MAP) {
             help: "Publishing, requests and subscriptions over plain HTTP; its keys are below",
-            keys: &["http_gateway"], reload: Compared("HttpGateway", Effect::Refused, compare::http_gateway),
+            keys: &["http_gateway"], reload: Custom("HttpGateway", ReloadEffect::Rejected, compare::http_gateway),
         }
         proxy_protocol: bool = switch() {
             help: "Connections start with a PROXY protocol header, version 1 or 2",
-            keys: &["proxy_protocol"], reload: Refused("ProxyProtocol"),
+            keys: &["proxy_protocol"], reload: Rejected("ProxyProtocol"),
         }
     }
 
@@ -502,7 +502,7 @@ draft.options.trace_headers = on;
         // `None` without a port for routes.
         cluster: Option<Cluster> = block(MAP) {
             help: "Routes to the other servers of a cluster; its keys are below",
-            keys: &["cluster"], reload: Compared("Cluster", Effect::Applied, compare::cluster),
+            keys: &["cluster"], reload: Custom("Cluster", ReloadEffect::Applied, compare::cluster),
         }
         _ = text(|draft, text| draft.listen_for_routes(text)) {
             help: "Cluster URL for solicited routes",
@@ -528,77 +528,77 @@ draft.options.trace_headers = on;
             help: "Cluster URL to advertise to other servers",
             flags: &["cluster_advertise"], operand: "<string>",
         }
-        _ = integer(|draft, retries| draft.cluster.connect_retries.store(retries), 0..=INT32_MAX, Zero::Itself) {
+        _ = integer(|draft, retries| draft.cluster.connect_retries.store(retries), 0..=INT32_MAX, ZeroMeaning::Literal) {
             help: "For implicit routes, number of connect retries",
             flags: &["connect_retries"], operand: "<number>",
         }
         // `None` without a port for gateways.
         gateway: Option<Gateway> = block(MAP) {
             help: "Gateways to other clusters; its keys are below",
-            keys: &["gateway"], reload: Compared("Gateway", Effect::Applied, compare::gateway),
+            keys: &["gateway"], reload: Custom("Gateway", ReloadEffect::Applied, compare::gateway),
         }
         // `None` without a port for leaf nodes and without a list of remotes.
         leafnodes: Option<Leafnodes> = block(MAP) {
             help: "A port for leaf nodes, and hubs to dial; its keys are below",
-            keys: &["leafnodes", "leaf"], reload: Compared("LeafNode", Effect::Applied, compare::leafnodes),
+            keys: &["leafnodes", "leaf"], reload: Custom("LeafNode", ReloadEffect::Applied, compare::leafnodes),
         }
         // Keyed by account name.
         default_js_domains: BTreeMap<String, String> = block(MAP) {
             help: "For accounts without JetStream: the domain that receives their requests; if empty, requests can cross leaf nodes",
-            keys: &["default_js_domain"], reload: Compared("JsAccDefaultDomain", Effect::Refused, compare::default_js_domains),
+            keys: &["default_js_domain"], reload: Custom("JsAccDefaultDomain", ReloadEffect::Rejected, compare::default_js_domains),
         }
     }
 
     Limits {
         // Includes the headers. At most `max_pending`.
-        max_payload: u32 = size(1..=INT32_MAX, Zero::Default) {
+        max_payload: u32 = size(1..=INT32_MAX, ZeroMeaning::Default) {
             help: "Maximum message size",
             flags: &["max_payload"], operand: "<size>", keys: &["max_payload"], default: "1MB",
             reload: Applied("MaxPayload"),
         }
-        max_pending: usize = size(1..=i64::MAX, Zero::Default) {
+        max_pending: usize = size(1..=i64::MAX, ZeroMeaning::Default) {
             help: "Pending bytes at which a slow consumer is disconnected",
             flags: &["max_pending"], operand: "<size>", keys: &["max_pending"], default: "64MB",
-            reload: Refused("MaxPending"),
+            reload: Rejected("MaxPending"),
         }
         slow_consumers: ByName<SlowPolicy> = block(MAP) {
             help: "Users and accounts whose slow consumers drop messages but stay connected",
-            keys: &["slow_consumers"], reload: Compared("SlowConsumers", Effect::Applied, compare::slow_consumers),
+            keys: &["slow_consumers"], reload: Custom("SlowConsumers", ReloadEffect::Applied, compare::slow_consumers),
         }
         rate_limits: RateLimits = block(MAP) {
             help: "Per-second publish limits for a connection, user or account",
-            keys: &["rate_limits"], reload: Compared("RateLimits", Effect::Applied, compare::rate_limits),
+            keys: &["rate_limits"], reload: Custom("RateLimits", ReloadEffect::Applied, compare::rate_limits),
         }
-        memory_limit: Option<u64> = size(MEMORY_LIMIT_MIN..=i64::MAX, Zero::Itself) {
+        memory_limit: Option<u64> = size(MEMORY_LIMIT_MIN..=i64::MAX, ZeroMeaning::Literal) {
             help: "Memory budget from which other limits derive (default: the process limit)",
             flags: &["memory_limit"], operand: "<size>", keys: &["memory_limit"],
-            reload: Refused("MemoryLimit"),
+            reload: Rejected("MemoryLimit"),
         }
-        max_connections: u32 = integer(-1..=COUNT_MAX, Zero::Itself) {
+        max_connections: u32 = integer(-1..=COUNT_MAX, ZeroMeaning::Literal) {
             help: "Maximum concurrent clients; 0 and -1 reject all",
             flags: &["max_connections"], operand: "<number>", keys: &["max_connections", "max_conn"], default: "65536",
             reload: Applied("MaxConn"),
             shown: Some(|options| options.reported_max_connections().to_string()),
         }
         // Excludes the payload.
-        max_control_line: u32 = size(1..=CONTROL_LINE_MAX, Zero::Default) {
+        max_control_line: u32 = size(1..=CONTROL_LINE_MAX, ZeroMeaning::Default) {
             help: "Maximum protocol line length",
             flags: &["max_control_line"], operand: "<size>", keys: &["max_control_line"], default: "4096",
             reload: Applied("MaxControlLine"),
         }
         // Both 0 and -1 mean no limit. Monitoring reports the value as configured.
-        max_subscriptions: i64 = integer(-1..=COUNT_MAX, Zero::Itself) {
+        max_subscriptions: i64 = integer(-1..=COUNT_MAX, ZeroMeaning::Literal) {
             help: "Maximum subscriptions per client (default: unlimited)",
             flags: &["max_subscriptions", "max_subs"], operand: "<number>", keys: &["max_subscriptions", "max_subs"],
-            reload: Refused("MaxSubs"),
+            reload: Rejected("MaxSubs"),
         }
-        max_sub_tokens: u8 = integer(0..=255, Zero::Itself) {
+        max_sub_tokens: u8 = integer(0..=255, ZeroMeaning::Literal) {
             help: "Maximum tokens in a subscription subject (default: unlimited)",
             flags: &["max_sub_tokens", "max_subscription_tokens"], operand: "<number>",
             keys: &["max_sub_tokens", "max_subscription_tokens"],
-            reload: Refused("MaxSubTokens"),
+            reload: Rejected("MaxSubTokens"),
         }
-        write_deadline: Duration = span(MILLISECOND..=SPAN_MAX) {
+        write_deadline: Duration = span(MILLISECOND..=DURATION_MAX) {
             help: "Time a write may block before a slow consumer is closed",
             flags: &["write_deadline"], operand: "<duration>", keys: &["write_deadline"], default: "10s",
             reload: Applied("WriteDeadline"),
@@ -609,14 +609,14 @@ draft.options.trace_headers = on;
             _ => Err("must be default, close or retry"),
         }) {
             help: "Action when a write to a client times out: default and close both disconnect it",
-            keys: &["write_timeout"], reload: Elsewhere(Effect::Refused),
+            keys: &["write_timeout"], reload: Delegated(ReloadEffect::Rejected),
         }
-        ping_interval: Duration = span(MILLISECOND..=SPAN_MAX) {
+        ping_interval: Duration = span(MILLISECOND..=DURATION_MAX) {
             help: "Interval between PINGs to an idle client",
             flags: &["ping_interval"], operand: "<duration>", keys: &["ping_interval"], default: "2m",
             reload: Applied("PingInterval"),
         }
-        ping_max: u32 = integer(1..=INT32_MAX, Zero::Default) {
+        ping_max: u32 = integer(1..=INT32_MAX, ZeroMeaning::Default) {
             help: "Unanswered PINGs before a client is closed as stale",
             flags: &["ping_max"], operand: "<number>", keys: &["ping_max"], default: "2",
             reload: Applied("MaxPingsOut"),
@@ -628,49 +628,49 @@ draft.options.trace_headers = on;
         monitor_port: Option<u16> = integer(|draft, port| {
             draft.options.monitor_port = monitor_port(port);
             Ok(())
-        }, PORTS, Zero::Itself) {
+        }, PORT_RANGE, ZeroMeaning::Literal) {
             help: "HTTP port for monitoring, -1 for any free port (default: none)",
             flags: &["m", "http_port"], operand: "<port>", keys: &["http_port", "monitor_port"],
-            reload: Refused("HTTPPort"),
-            shown: Some(|options| shown_port(options.monitor_port)),
+            reload: Rejected("HTTPPort"),
+            shown: Some(|options| format_port(options.monitor_port)),
         }
         _ = address(|draft, host, port| {
             draft.options.monitor_host = host.to_owned();
             draft.options.monitor_port = monitor_port(port);
             Ok(())
-        }, PORTS) {
+        }, PORT_RANGE) {
             help: "HTTP monitoring address as host:port; the host defaults to the client host",
-            keys: &["http"], reload: Refused("HTTPHost"),
+            keys: &["http"], reload: Rejected("HTTPHost"),
             shown: Some(|options| options.monitor_host().to_owned()),
         }
         // Monitoring uses either HTTP or HTTPS, not both.
         monitor_https_port: Option<u16> = integer(|draft, port| {
             draft.options.monitor_https_port = monitor_port(port);
             Ok(())
-        }, PORTS, Zero::Itself) {
+        }, PORT_RANGE, ZeroMeaning::Literal) {
             help: "HTTPS port for monitoring, certificate as in tls block (default: none)",
             flags: &["ms", "https_port"], operand: "<port>", keys: &["https_port"],
-            reload: Refused("HTTPSPort"),
-            shown: Some(|options| shown_port(options.monitor_https_port)),
+            reload: Rejected("HTTPSPort"),
+            shown: Some(|options| format_port(options.monitor_https_port)),
         }
         _ = address(|draft, host, port| {
             draft.options.monitor_host = host.to_owned();
             draft.options.monitor_https_port = monitor_port(port);
             Ok(())
-        }, PORTS) {
+        }, PORT_RANGE) {
             help: "HTTPS monitoring address as host:port",
-            keys: &["https"], reload: Elsewhere(Effect::Refused),
+            keys: &["https"], reload: Delegated(ReloadEffect::Rejected),
         }
         // As configured, with or without leading and trailing slashes.
         monitor_base_path: String = text() {
             help: "Base path of the monitoring endpoints (default: /)",
             flags: &["http_base_path"], operand: "<path>", keys: &["http_base_path"],
-            reload: Refused("HTTPBasePath"),
+            reload: Rejected("HTTPBasePath"),
         }
         _ = text(|draft, text| {
             let (host, port) = console::parse_address(text)?;
             let of_file = draft.options.console.take().unwrap_or_default();
-            draft.options.console = port.map(|port| of_file.at(host, port));
+            draft.options.console = port.map(|port| of_file.with_address(host, port));
             Ok(())
         }) {
             help: "Port for the web console and its login, on 127.0.0.1\nunless a host is given; -1 for a free one (default: none)",
@@ -678,46 +678,46 @@ draft.options.trace_headers = on;
         }
         console: Option<Console> = block(ADDRESS_OR_MAP) {
             help: "The same as `--console`, or a block whose keys are below",
-            keys: &["console"], reload: Compared("Console", Effect::Refused, compare::console),
+            keys: &["console"], reload: Custom("Console", ReloadEffect::Rejected, compare::console),
         }
-        max_closed_clients: usize = integer(1..=CLOSED_MAX, Zero::Default) {
+        max_closed_clients: usize = integer(1..=CLOSED_CLIENTS_MAX, ZeroMeaning::Default) {
             help: "Number of closed connections kept for monitoring",
             flags: &["max_closed_clients"], operand: "<number>", keys: &["max_closed_clients"], default: "10000",
-            reload: Refused("MaxClosedClients"),
+            reload: Rejected("MaxClosedClients"),
         }
     }
 
     Shards {
-        shards: Option<u8> = integer(1..=SHARDS_MAX as i64, Zero::Itself) {
+        shards: Option<u8> = integer(1..=SHARDS_MAX as i64, ZeroMeaning::Literal) {
             help: "Shards to run (default: one per core, and at most one per 64 MB of memory)",
             flags: &["shards"], operand: "<number>", keys: &["shards"],
-            reload: Refused("Shards"),
+            reload: Rejected("Shards"),
             shown: Some(|options| options.shards.map_or_else(|| "auto".to_owned(), |count| count.to_string())),
         }
         io: Io = text() {
             help: "Socket I/O driver: auto (io_uring if allowed), io_uring, epoll",
             flags: &["io"], operand: "<driver>", keys: &["io"], default: "auto",
-            reload: Refused("Io"),
+            reload: Rejected("Io"),
         }
         pin: Pin = text() {
             help: "Pin shards to cores: auto (not beside busy programs), always, never",
             flags: &["pin"], operand: "<when>", keys: &["pin"], default: "auto",
-            reload: Refused("Pin"),
+            reload: Rejected("Pin"),
         }
         placement: Placement = text() {
             help: "Connection placement: pack (onto few shards), spread (over all)",
             flags: &["placement"], operand: "<how>", keys: &["placement"], default: "pack",
-            reload: Refused("Placement"),
+            reload: Rejected("Placement"),
         }
-        spin_us: u32 = integer(0..=SPIN_US_MAX, Zero::Itself) {
+        spin_us: u32 = integer(0..=SPIN_US_MAX, ZeroMeaning::Literal) {
             help: "Microseconds an idle shard spins before it sleeps, 0 for none",
             flags: &["spin_us"], operand: "<number>", keys: &["spin_us"], default: SPIN_US_DEFAULT,
-            reload: Refused("SpinUs"),
+            reload: Rejected("SpinUs"),
         }
-        linger_us: u32 = integer(0..=LINGER_US_MAX, Zero::Itself) {
+        linger_us: u32 = integer(0..=LINGER_US_MAX, ZeroMeaning::Literal) {
             help: "Microseconds a shard batches one-way messages, 0 for none",
             flags: &["linger_us"], operand: "<number>", keys: &["linger_us"], default: LINGER_US_DEFAULT,
-            reload: Refused("LingerUs"),
+            reload: Rejected("LingerUs"),
         }
     }
 
@@ -739,10 +739,10 @@ draft.options.trace_headers = on;
 
 /// The upper bound of options that nats-server stores in an `int32`.
 const INT32_MAX: i64 = i32::MAX as i64;
-const PORTS: RangeInclusive<i64> = -1..=65_535;
+const PORT_RANGE: RangeInclusive<i64> = -1..=65_535;
 const COUNT_MAX: i64 = u32::MAX as i64;
 /// The upper bound of durations. A year is long enough for any timer, and far from overflowing.
-const SPAN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const MINUTE: Duration = Duration::from_secs(60);
 /// nats-server's minimum `lame_duck_duration` in a configuration file. nats-server has no such
 /// flag. Trunkline's flag accepts less, with a warning, so that tests need not wait.
@@ -751,7 +751,7 @@ pub(super) const LAME_DUCK_DURATION_MIN: Duration = Duration::from_secs(30);
 /// the lengths of subjects and arguments in 16 bits. nats-server's limit has 31 bits.
 const CONTROL_LINE_MAX: i64 = SUBJECT_BYTES_MAX as i64;
 /// The upper bound of `max_closed_clients`. Each record takes about 500 bytes.
-const CLOSED_MAX: i64 = 1_000_000;
+const CLOSED_CLIENTS_MAX: i64 = 1_000_000;
 /// The upper bound of `spin_us`. Spinning for longer only wastes the core.
 const SPIN_US_MAX: i64 = 10_000;
 /// Chosen by measurement, like [`LINGER_US_DEFAULT`]: see docs/decisions/0006.
@@ -771,12 +771,14 @@ fn without_brackets(host: &str) -> &str {
 
 /// Converts a configured port. As in nats-server, 0 means no port (`None`), and -1 means any free
 /// port (`Some(0)`).
-fn monitor_port(port: i64) -> Option<u16> {
-    u16::try_from(port.max(0)).ok().filter(|_| port != 0)
+fn monitor_port(configured_port: i64) -> Option<u16> {
+    u16::try_from(configured_port.max(0))
+        .ok()
+        .filter(|_| configured_port != 0)
 }
 
 /// The inverse of `monitor_port`, as a string.
-fn shown_port(port: Option<u16>) -> String {
+fn format_port(port: Option<u16>) -> String {
     match port {
         None => "0".to_owned(),
         Some(0) => "-1".to_owned(),

@@ -3,31 +3,31 @@
 //! *Control path.* No I/O. When a rejected option becomes supported, its row moves to the main
 //! table.
 
-use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, of_kind};
+use super::row::{Group, IgnoredType, OptionKind, Reload, ReloadEffect, Row, blank_row};
 
-pub(super) static REFUSED: &[Row] = &[
+pub(super) static REJECTED: &[Row] = &[
     Row {
         flags: &["profile"],
-        ..ignored(&["prof_port"], Expected::Integer, NO_PROFILER)
+        ..ignored(&["prof_port"], IgnoredType::Integer, NO_PROFILER)
     },
     switch(&["ocsp"]),
     switch(&["ocsp_cache"]),
     ignored(
         &["connect_error_reports"],
-        Expected::Integer,
+        IgnoredType::Integer,
         "the log reports once a minute that another server cannot be reached",
     ),
     ignored(
         &["reconnect_error_reports"],
-        Expected::Integer,
+        IgnoredType::Integer,
         "the log reports once a minute that another server cannot be reached",
     ),
     ignored(
         &["disable_sublist_cache", "no_sublist_cache"],
-        Expected::Boolean,
+        IgnoredType::Boolean,
         "it turns off a cache of nats-server; messages go the same way with and without it",
     ),
-    ignored(&["prof_block_rate"], Expected::Integer, NO_PROFILER),
+    ignored(&["prof_block_rate"], IgnoredType::Integer, NO_PROFILER),
 ];
 
 const NO_PROFILER: &str = "it is for the profiler of Go; profile this server with `perf`";
@@ -36,7 +36,7 @@ const NO_PROFILER: &str = "it is for the profiler of Go; profile this server wit
 pub(super) const fn key(keys: &'static [&'static str]) -> Row {
     Row {
         keys,
-        ..of_kind(OptionKind::Unsupported { takes_value: true })
+        ..blank_row(OptionKind::Unsupported { takes_value: true })
     }
 }
 
@@ -44,7 +44,7 @@ pub(super) const fn key(keys: &'static [&'static str]) -> Row {
 pub(super) const fn switch(keys: &'static [&'static str]) -> Row {
     Row {
         keys,
-        ..of_kind(OptionKind::Unsupported { takes_value: false })
+        ..blank_row(OptionKind::Unsupported { takes_value: false })
     }
 }
 
@@ -52,14 +52,14 @@ pub(super) const fn switch(keys: &'static [&'static str]) -> Row {
 /// to "has no effect".
 pub(super) const fn ignored(
     keys: &'static [&'static str],
-    expected: Expected,
-    why: &'static str,
+    expected: IgnoredType,
+    reason: &'static str,
 ) -> Row {
     Row {
         group: Group::Ignored,
         keys,
-        help: why,
-        reload: Reload::Elsewhere(Effect::Applied),
-        ..of_kind(OptionKind::Ignored(expected))
+        help: reason,
+        reload: Reload::Delegated(ReloadEffect::Applied),
+        ..blank_row(OptionKind::Ignored(expected))
     }
 }

@@ -8,7 +8,7 @@
 //! - A rejected value leaves the builder unchanged.
 
 use super::Options;
-use super::draft::Draft;
+use super::builder::OptionsBuilder;
 use crate::config::duration::{GoDuration, parse_duration};
 use crate::config::size::parse_size;
 use std::ops::RangeInclusive;
@@ -29,7 +29,7 @@ pub struct Row {
     /// The keys in the configuration file, as `section.key` inside a section. The first is the
     /// canonical one. Empty for options that exist only as flags.
     pub keys: &'static [&'static str],
-    pub seconds: Seconds,
+    pub seconds: BareNumber,
     pub reload: Reload,
     /// Formats the value as nats-server's log does.
     pub shown: Option<fn(&Options) -> String>,
@@ -38,17 +38,31 @@ pub struct Row {
 /// The type of an option's value, with the setter that stores it.
 pub enum OptionKind {
     /// Any string. An empty one usually means unset.
-    Text(fn(&mut Draft, &str) -> Stored),
+    Text(fn(&mut OptionsBuilder, &str) -> StoreResult),
     /// A boolean in Go's syntax. A flag without a value means true.
-    Switch(fn(&mut Draft, bool) -> Stored),
+    Switch(fn(&mut OptionsBuilder, bool) -> StoreResult),
     /// An integer.
-    Integer(RangeInclusive<i64>, Zero, fn(&mut Draft, i64) -> Stored),
+    Integer(
+        RangeInclusive<i64>,
+        ZeroMeaning,
+        fn(&mut OptionsBuilder, i64) -> StoreResult,
+    ),
     /// A byte count, see [`parse_size`].
-    Size(RangeInclusive<i64>, Zero, fn(&mut Draft, i64) -> Stored),
+    Size(
+        RangeInclusive<i64>,
+        ZeroMeaning,
+        fn(&mut OptionsBuilder, i64) -> StoreResult,
+    ),
     /// A duration, see [`parse_duration`]. Zero selects the default, unless the range includes it.
-    Span(RangeInclusive<Duration>, fn(&mut Draft, Duration) -> Stored),
+    Span(
+        RangeInclusive<Duration>,
+        fn(&mut OptionsBuilder, Duration) -> StoreResult,
+    ),
     /// A listen address: `host:port` or a bare port. Only in files.
-    Address(RangeInclusive<i64>, fn(&mut Draft, &str, i64) -> Stored),
+    Address(
+        RangeInclusive<i64>,
+        fn(&mut OptionsBuilder, &str, i64) -> StoreResult,
+    ),
     /// A flag that requests an action instead of setting an option.
     Request(Request),
     /// A nats-server option that Trunkline does not support yet.
@@ -57,7 +71,7 @@ pub enum OptionKind {
     /// names its replacement.
     Replaced { takes_value: bool },
     /// An option that has no effect in Trunkline. The help text explains why.
-    Ignored(Expected),
+    Ignored(IgnoredType),
     /// A structured value. Only in files. `config::file` has its parser, and [`super::blocks`] has
     /// the rows of its fields.
     Block(Shape),
@@ -66,14 +80,14 @@ pub enum OptionKind {
 }
 
 /// The result of a setter. `Err` holds the reason for rejecting the value.
-pub(super) type Stored = Result<(), &'static str>;
+pub(super) type StoreResult = Result<(), &'static str>;
 
 /// The value types that a block or field accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
-    pub sorts: &'static [ValueType],
+    pub types: &'static [ValueType],
     /// A description for error messages, which follows "must be".
-    pub shown: &'static str,
+    pub description: &'static str,
 }
 
 /// A value type of the configuration language.
@@ -89,7 +103,7 @@ pub enum ValueType {
 
 /// The type of an ignored option's value. Other types are still rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expected {
+pub enum IgnoredType {
     Boolean,
     Integer,
     /// A number, or a string such as `"1M"`.
@@ -100,21 +114,21 @@ pub enum Expected {
 
 /// How a duration option treats a bare number in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seconds {
+pub enum BareNumber {
     /// As seconds, with a warning, because this is nats-server's deprecated form.
     Warned,
-    /// As seconds, which may be fractional. A value above `unwarned_max` may be a mistake and gets
+    /// As seconds, which may be fractional. A value above `warn_above` may be a mistake and gets
     /// a warning. nats-server warns above a minute.
-    Plain { unwarned_max: Duration },
+    Plain { warn_above: Duration },
     /// As an error. `min` is the minimum in a file, and does not apply to flags.
-    Refused { min: Duration },
+    Rejected { min: Duration },
 }
 
 /// What a configured 0 means for a numeric option: the option's default, or the number 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Zero {
+pub enum ZeroMeaning {
     Default,
-    Itself,
+    Literal,
 }
 
 /// The action that a flag requests.
@@ -160,11 +174,11 @@ pub enum Reload {
     /// = value`.
     Applied(&'static str),
     /// The reload is rejected.
-    Refused(&'static str),
+    Rejected(&'static str),
     /// A custom function compares the old and new options.
-    Compared(&'static str, Effect, Compare),
+    Custom(&'static str, ReloadEffect, Compare),
     /// Another row's comparison covers this option.
-    Elsewhere(Effect),
+    Delegated(ReloadEffect),
 }
 
 /// Compares the old and new options. Returns log lines, or the reason for rejecting the reload.
@@ -172,9 +186,9 @@ pub(super) type Compare = fn(&Options, &Options) -> Result<Vec<String>, String>;
 
 /// The reload behaviour shown in the documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum ReloadEffect {
     Applied,
-    Refused,
+    Rejected,
 }
 
 /// The reason a value was rejected. The caller adds the flag or key, as the user spelled it.
@@ -189,31 +203,31 @@ pub enum ValueError {
 }
 
 impl Row {
-    /// Parses `text` and stores the value in `draft`.
+    /// Parses `text` and stores the value in `builder`.
     ///
     /// # Errors
     /// If `text` is not a valid value of this option, or is out of range.
-    pub fn set(&self, draft: &mut Draft, text: &str) -> Result<(), ValueError> {
+    pub fn set(&self, builder: &mut OptionsBuilder, text: &str) -> Result<(), ValueError> {
         let invalid = |reason: String| Err(ValueError::Invalid(reason));
         match &self.kind {
-            OptionKind::Text(set) => Ok(set(draft, text)?),
+            OptionKind::Text(set) => Ok(set(builder, text)?),
             OptionKind::Switch(set) => {
-                let on = parse_go_bool(text).ok_or(ValueError::NotABoolean)?;
-                Ok(set(draft, on)?)
+                let enabled = parse_go_bool(text).ok_or(ValueError::NotABoolean)?;
+                Ok(set(builder, enabled)?)
             }
             OptionKind::Integer(range, zero, set) => match text.parse() {
-                Ok(value) => self.set_number(draft, range, *zero, *set, value),
+                Ok(value) => self.set_number(builder, range, *zero, *set, value),
                 Err(_) => invalid(format!("expected a whole number, {}", format_range(range))),
             },
             OptionKind::Size(range, zero, set) => match parse_size(text) {
-                Some(value) => self.set_number(draft, range, *zero, *set, value),
+                Some(value) => self.set_number(builder, range, *zero, *set, value),
                 None => invalid(format!(
                     "expected a size such as 512k or 8MB, {}",
                     format_range(range)
                 )),
             },
             OptionKind::Span(range, set) => match parse_duration(text) {
-                Some(value) => self.set_span(draft, range, *set, value),
+                Some(value) => self.set_duration(builder, range, *set, value),
                 None => invalid(format!(
                     "expected a duration such as 2m, 1h30m or 500ms, {}",
                     format_duration_range(range)
@@ -238,20 +252,20 @@ impl Row {
     /// If the number is out of range.
     pub(in crate::config) fn set_number(
         &self,
-        draft: &mut Draft,
+        builder: &mut OptionsBuilder,
         range: &RangeInclusive<i64>,
-        zero: Zero,
-        set: fn(&mut Draft, i64) -> Stored,
+        zero: ZeroMeaning,
+        set: fn(&mut OptionsBuilder, i64) -> StoreResult,
         value: i64,
     ) -> Result<(), ValueError> {
-        if value == 0 && zero == Zero::Default {
-            return self.set(draft, self.default);
+        if value == 0 && zero == ZeroMeaning::Default {
+            return self.set(builder, self.default);
         }
         if !range.contains(&value) {
             let reason = format!("must be {}", format_range(range));
             return Err(ValueError::Invalid(reason));
         }
-        Ok(set(draft, value)?)
+        Ok(set(builder, value)?)
     }
 
     /// Checks a duration against `range` and stores it. Zero selects the default, unless the range
@@ -259,18 +273,18 @@ impl Row {
     ///
     /// # Errors
     /// If the duration is out of range.
-    pub(in crate::config) fn set_span(
+    pub(in crate::config) fn set_duration(
         &self,
-        draft: &mut Draft,
+        builder: &mut OptionsBuilder,
         range: &RangeInclusive<Duration>,
-        set: fn(&mut Draft, Duration) -> Stored,
+        set: fn(&mut OptionsBuilder, Duration) -> StoreResult,
         value: Duration,
     ) -> Result<(), ValueError> {
         if value.is_zero() {
             return if range.contains(&value) {
-                Ok(set(draft, value)?)
+                Ok(set(builder, value)?)
             } else {
-                self.set(draft, self.default)
+                self.set(builder, self.default)
             };
         }
         // Raise a shorter duration to one millisecond, because a shard's clock has millisecond
@@ -280,19 +294,19 @@ impl Row {
             let reason = format!("must be {}", format_duration_range(range));
             return Err(ValueError::Invalid(reason));
         }
-        Ok(set(draft, value)?)
+        Ok(set(builder, value)?)
     }
 
-    /// Stores the row's default in `draft`.
+    /// Stores the row's default in `builder`.
     ///
     /// # Panics
     /// If the row rejects its own default, which is a bug in the table.
-    pub fn apply_default(&self, draft: &mut Draft) {
+    pub fn apply_default(&self, builder: &mut OptionsBuilder) {
         if self.default.is_empty() {
             return;
         }
-        let stored = self.set(draft, self.default);
-        assert!(stored.is_ok(), "default of {}: {stored:?}", self.name());
+        let result = self.set(builder, self.default);
+        assert!(result.is_ok(), "default of {}: {result:?}", self.name());
     }
 
     /// The option's canonical name: its first key, or else its first flag.
@@ -309,7 +323,7 @@ impl Row {
             OptionKind::Switch(_)
             | OptionKind::Unsupported { takes_value: false }
             | OptionKind::Replaced { takes_value: false }
-            | OptionKind::Ignored(Expected::Boolean) => true,
+            | OptionKind::Ignored(IgnoredType::Boolean) => true,
             OptionKind::Request(request) => !matches!(
                 request,
                 Request::Signal | Request::Config | Request::StreamingConfig
@@ -320,12 +334,12 @@ impl Row {
 
     /// The option's field name in nats-server's `Options`, or `None` if this row does no comparison
     /// on reload.
-    pub fn field(&self) -> Option<&'static str> {
+    pub fn nats_field_name(&self) -> Option<&'static str> {
         match self.reload {
-            Reload::Applied(field) | Reload::Refused(field) | Reload::Compared(field, ..) => {
+            Reload::Applied(field) | Reload::Rejected(field) | Reload::Custom(field, ..) => {
                 Some(field)
             }
-            Reload::Never | Reload::Elsewhere(_) => None,
+            Reload::Never | Reload::Delegated(_) => None,
         }
     }
 
@@ -334,15 +348,19 @@ impl Row {
     /// # Errors
     /// nats-server's message, if the option has changed and cannot be reloaded.
     pub fn compare(&self, old: &Options, new: &Options) -> Result<Vec<String>, String> {
-        if let Reload::Compared(.., compare) = self.reload {
+        if let Reload::Custom(.., compare) = self.reload {
             return compare(old, new);
         }
-        let shown = |options| self.shown.map(|shown| shown(options)).unwrap_or_default();
-        let old = shown(old);
-        let new = shown(new);
+        let format_value = |options| {
+            self.shown
+                .map(|format_value| format_value(options))
+                .unwrap_or_default()
+        };
+        let old = format_value(old);
+        let new = format_value(new);
         match self.reload {
             _ if old == new => Ok(Vec::new()),
-            Reload::Refused(field) => Err(not_supported(field, &old, &new)),
+            Reload::Rejected(field) => Err(not_supported(field, &old, &new)),
             _ => Ok(vec![format!("Reloaded: {} = {new}", self.name())]),
         }
     }
@@ -350,12 +368,12 @@ impl Row {
 
 impl Reload {
     /// `None` for rows that no file can change.
-    pub fn effect(self) -> Option<Effect> {
+    pub fn effect(self) -> Option<ReloadEffect> {
         match self {
             Reload::Never => None,
-            Reload::Applied(_) => Some(Effect::Applied),
-            Reload::Refused(_) => Some(Effect::Refused),
-            Reload::Compared(_, effect, _) | Reload::Elsewhere(effect) => Some(effect),
+            Reload::Applied(_) => Some(ReloadEffect::Applied),
+            Reload::Rejected(_) => Some(ReloadEffect::Rejected),
+            Reload::Custom(_, effect, _) | Reload::Delegated(effect) => Some(effect),
         }
     }
 }
@@ -394,7 +412,7 @@ pub(in crate::config) fn format_duration_range(range: &RangeInclusive<Duration>)
 }
 
 /// A blank row of the given kind, to be completed with struct update syntax.
-pub(super) const fn of_kind(kind: OptionKind) -> Row {
+pub(super) const fn blank_row(kind: OptionKind) -> Row {
     Row {
         group: Group::Unsupported,
         flags: &[],
@@ -403,56 +421,56 @@ pub(super) const fn of_kind(kind: OptionKind) -> Row {
         default: "",
         help: "",
         keys: &[],
-        seconds: Seconds::Warned,
+        seconds: BareNumber::Warned,
         reload: Reload::Never,
         shown: None,
     }
 }
 
-pub(super) const fn text(set: fn(&mut Draft, &str) -> Stored) -> Row {
-    of_kind(OptionKind::Text(set))
+pub(super) const fn text(set: fn(&mut OptionsBuilder, &str) -> StoreResult) -> Row {
+    blank_row(OptionKind::Text(set))
 }
 
-pub(super) const fn switch(set: fn(&mut Draft, bool) -> Stored) -> Row {
-    of_kind(OptionKind::Switch(set))
+pub(super) const fn switch(set: fn(&mut OptionsBuilder, bool) -> StoreResult) -> Row {
+    blank_row(OptionKind::Switch(set))
 }
 
 pub(super) const fn integer(
-    set: fn(&mut Draft, i64) -> Stored,
+    set: fn(&mut OptionsBuilder, i64) -> StoreResult,
     range: RangeInclusive<i64>,
-    zero: Zero,
+    zero: ZeroMeaning,
 ) -> Row {
-    of_kind(OptionKind::Integer(range, zero, set))
+    blank_row(OptionKind::Integer(range, zero, set))
 }
 
 pub(super) const fn size(
-    set: fn(&mut Draft, i64) -> Stored,
+    set: fn(&mut OptionsBuilder, i64) -> StoreResult,
     range: RangeInclusive<i64>,
-    zero: Zero,
+    zero: ZeroMeaning,
 ) -> Row {
-    of_kind(OptionKind::Size(range, zero, set))
+    blank_row(OptionKind::Size(range, zero, set))
 }
 
 pub(super) const fn span(
-    set: fn(&mut Draft, Duration) -> Stored,
+    set: fn(&mut OptionsBuilder, Duration) -> StoreResult,
     range: RangeInclusive<Duration>,
 ) -> Row {
-    of_kind(OptionKind::Span(range, set))
+    blank_row(OptionKind::Span(range, set))
 }
 
 pub(super) const fn address(
-    set: fn(&mut Draft, &str, i64) -> Stored,
+    set: fn(&mut OptionsBuilder, &str, i64) -> StoreResult,
     ports: RangeInclusive<i64>,
 ) -> Row {
-    of_kind(OptionKind::Address(ports, set))
+    blank_row(OptionKind::Address(ports, set))
 }
 
 pub(super) const fn request(request: Request) -> Row {
-    of_kind(OptionKind::Request(request))
+    blank_row(OptionKind::Request(request))
 }
 
 pub(super) const fn block(shape: Shape) -> Row {
-    of_kind(OptionKind::Block(shape))
+    blank_row(OptionKind::Block(shape))
 }
 
 impl std::fmt::Debug for OptionKind {

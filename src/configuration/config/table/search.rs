@@ -3,7 +3,7 @@
 //! *Control path.* No I/O.
 
 use super::blocks::BLOCKS;
-use super::refused::REFUSED;
+use super::refused::REJECTED;
 use super::row::{OptionKind, Row};
 use super::{STREAMING, TABLE};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 /// All rows: supported options, unsupported options, and the fields of blocks.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
-    TABLE.iter().chain(REFUSED).chain(BLOCKS).chain(STREAMING)
+    TABLE.iter().chain(REJECTED).chain(BLOCKS).chain(STREAMING)
 }
 
 /// The row of a flag, which is given without dashes.
@@ -38,23 +38,24 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
     static KEYS: LazyLock<BTreeMap<&str, bool>> = LazyLock::new(|| {
         let mut keys = BTreeMap::new();
         for row in rows() {
-            let is_known = !matches!(
+            let has_known_contents = !matches!(
                 row.kind,
                 OptionKind::Unsupported { .. } | OptionKind::Request(_)
             );
             for name in row.keys.iter().flat_map(|key| key.split('.')) {
-                let is_secret = SECRETS.iter().any(|word| name.contains(word)) || name == "ns";
+                let is_secret =
+                    SECRET_KEY_PARTS.iter().any(|word| name.contains(word)) || name == "ns";
                 // Encryption keys are secret, and the URLs in routes, remotes and gateways may
                 // contain passwords.
-                let may = is_known
+                let is_quotable = has_known_contents
                     && !matches!(
                         name,
                         "key" | "ek" | "prev_key" | "prev_ek" | "routes" | "remotes" | "gateways"
                     )
                     && (!is_secret || name == "account_token_position");
                 keys.entry(name)
-                    .and_modify(|before| *before &= may)
-                    .or_insert(may);
+                    .and_modify(|previous| *previous &= is_quotable)
+                    .or_insert(is_quotable);
             }
         }
         keys.insert("include", true);
@@ -65,7 +66,7 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
 
 /// Substrings of the keys whose values may be or contain secrets. Public keys are included, because
 /// a seed is easily pasted in place of one.
-const SECRETS: &[&str] = &[
+const SECRET_KEY_PARTS: &[&str] = &[
     "pass",
     "token",
     "users",
@@ -84,7 +85,7 @@ const SECRETS: &[&str] = &[
 /// Whether `path` is a section: a map whose keys are options. A block is not a section, because it
 /// has its own parser.
 pub fn is_section(path: &str) -> bool {
-    let keys = TABLE.iter().chain(REFUSED).flat_map(|row| row.keys);
+    let keys = TABLE.iter().chain(REJECTED).flat_map(|row| row.keys);
     keys.filter_map(|key| key.rsplit_once('.'))
         .any(|(section, _)| section == path)
 }

@@ -2,7 +2,7 @@
 //!
 //! *Control path.* No I/O.
 
-use super::row::Stored;
+use super::row::StoreResult;
 use crate::config::duration::GoDuration;
 use crate::config::host_port::HostPort;
 use crate::config::io::Io;
@@ -18,7 +18,7 @@ pub(super) trait Store<T> {
     ///
     /// # Errors
     /// The reason for rejecting the value, in which case the field is unchanged.
-    fn store(&mut self, value: T) -> Stored;
+    fn store(&mut self, value: T) -> StoreResult;
 }
 
 /// Formats a value as nats-server's log does.
@@ -27,20 +27,20 @@ pub(super) trait Shown {
 }
 
 /// A value that is parsed from a string.
-trait Written: Sized {
+trait FromText: Sized {
     fn read(text: &str) -> Result<Self, &'static str>;
 }
 
 impl Store<bool> for bool {
-    fn store(&mut self, on: bool) -> Stored {
-        *self = on;
+    fn store(&mut self, value: bool) -> StoreResult {
+        *self = value;
         Ok(())
     }
 }
 
 impl Store<Duration> for Duration {
-    fn store(&mut self, span: Duration) -> Stored {
-        *self = span;
+    fn store(&mut self, duration: Duration) -> StoreResult {
+        *self = duration;
         Ok(())
     }
 }
@@ -50,7 +50,7 @@ impl Store<Duration> for Duration {
 macro_rules! numbers {
     ($($type:ty)*) => {$(
         impl Store<i64> for $type {
-            fn store(&mut self, number: i64) -> Stored {
+            fn store(&mut self, number: i64) -> StoreResult {
                 *self = <$type>::try_from(number.max(0)).map_err(|_| "it is too large")?;
                 Ok(())
             }
@@ -61,7 +61,7 @@ macro_rules! numbers {
 numbers!(u8 u16 u32 u64 usize);
 
 impl Store<i64> for i64 {
-    fn store(&mut self, number: i64) -> Stored {
+    fn store(&mut self, number: i64) -> StoreResult {
         *self = number;
         Ok(())
     }
@@ -71,7 +71,7 @@ impl<T: Default> Store<i64> for Option<T>
 where
     T: Store<i64>,
 {
-    fn store(&mut self, number: i64) -> Stored {
+    fn store(&mut self, number: i64) -> StoreResult {
         let mut value = T::default();
         value.store(number)?;
         *self = Some(value);
@@ -80,8 +80,8 @@ where
 }
 
 /// An empty string means unset.
-impl<T: Written> Store<&str> for Option<T> {
-    fn store(&mut self, text: &str) -> Stored {
+impl<T: FromText> Store<&str> for Option<T> {
+    fn store(&mut self, text: &str) -> StoreResult {
         *self = match text {
             "" => None,
             text => Some(T::read(text)?),
@@ -90,25 +90,25 @@ impl<T: Written> Store<&str> for Option<T> {
     }
 }
 
-impl Written for String {
+impl FromText for String {
     fn read(text: &str) -> Result<String, &'static str> {
         Ok(text.to_owned())
     }
 }
 
-impl Written for PathBuf {
+impl FromText for PathBuf {
     fn read(text: &str) -> Result<PathBuf, &'static str> {
         Ok(text.into())
     }
 }
 
-impl Written for HostPort {
+impl FromText for HostPort {
     fn read(text: &str) -> Result<HostPort, &'static str> {
         HostPort::parse(text).ok_or("expected host or host:port")
     }
 }
 
-impl Written for RemoteSyslog {
+impl FromText for RemoteSyslog {
     fn read(text: &str) -> Result<RemoteSyslog, &'static str> {
         let expected = "expected udp://host:port, tcp://host:port or unix:///path";
         RemoteSyslog::parse(text).ok_or(expected)
@@ -116,35 +116,35 @@ impl Written for RemoteSyslog {
 }
 
 impl Store<&str> for String {
-    fn store(&mut self, text: &str) -> Stored {
+    fn store(&mut self, text: &str) -> StoreResult {
         *self = text.to_owned();
         Ok(())
     }
 }
 
 impl Store<&str> for LogFormat {
-    fn store(&mut self, text: &str) -> Stored {
+    fn store(&mut self, text: &str) -> StoreResult {
         *self = LogFormat::parse(text).ok_or("expected text or json")?;
         Ok(())
     }
 }
 
 impl Store<&str> for Io {
-    fn store(&mut self, text: &str) -> Stored {
+    fn store(&mut self, text: &str) -> StoreResult {
         *self = Io::parse(text).ok_or("expected auto, io_uring or epoll")?;
         Ok(())
     }
 }
 
 impl Store<&str> for Pin {
-    fn store(&mut self, text: &str) -> Stored {
+    fn store(&mut self, text: &str) -> StoreResult {
         *self = Pin::parse(text).ok_or("expected auto, always or never")?;
         Ok(())
     }
 }
 
 impl Store<&str> for Placement {
-    fn store(&mut self, text: &str) -> Stored {
+    fn store(&mut self, text: &str) -> StoreResult {
         *self = Placement::parse(text).ok_or("expected pack or spread")?;
         Ok(())
     }

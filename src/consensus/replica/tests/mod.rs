@@ -6,22 +6,22 @@ use super::StateMachine;
 use std::time::Duration;
 use trio::{Owner, Trio};
 use trunkline_base::rng::Rng;
-use trunkline_log::testing::{Run, seeds};
-use trunkline_log::{Change, Forgotten, Log, Storage};
+use trunkline_log::testing::{Harness, seeds};
+use trunkline_log::{Change, Log, RemovalProgress, Storage};
 
 const ROUND: Duration = Duration::from_millis(20);
 
-impl StateMachine for Run {
+impl StateMachine for Harness {
     fn log(&mut self) -> &mut Log {
         &mut self.log
     }
 
-    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+    fn apply(&mut self, change: &Change<'_>) -> RemovalProgress {
         self.log.apply(change)
     }
 }
 
-impl Owner for Run {
+impl Owner for Harness {
     fn open_again(&mut self) {
         self.reopen();
     }
@@ -35,7 +35,7 @@ impl Owner for Run {
 }
 
 struct Test {
-    trio: Trio<Run>,
+    trio: Trio<Harness>,
     rng: Rng,
     /// One in this many frames is lost and one is duplicated (`losses`), or has a byte changed
     /// (`mutations`). 0 disables the fault.
@@ -52,10 +52,12 @@ struct Test {
 impl Test {
     /// The founder has messages and holes before the other members join.
     fn new(storage: Storage, seed: u64) -> Test {
-        let mut owners = [0, 1, 2].map(|place| Run::with_storage(storage, 3 * seed + place));
-        (0..60).for_each(|_| owners[0].change(3));
+        let mut owners = [0, 1, 2].map(|place| Harness::with_storage(storage, 3 * seed + place));
+        (0..60).for_each(|_| owners[0].apply_random_op(3));
         let mut trio = Trio::new(owners, seed);
-        trio.nodes.iter_mut().for_each(|node| node.owner.settle());
+        trio.nodes
+            .iter_mut()
+            .for_each(|node| node.owner.run_until_idle());
         Test {
             trio,
             rng: Rng::from_seed(seed),
@@ -71,7 +73,7 @@ impl Test {
         count > 0 && self.rng.below(count) == 0
     }
 
-    fn leader(&mut self) -> &mut Run {
+    fn leader(&mut self) -> &mut Harness {
         let place = self.trio.leader().expect("a log leads");
         &mut self.trio.nodes[place].owner
     }
@@ -79,7 +81,7 @@ impl Test {
     /// The leader makes up to `changes` changes, and all queued frames are delivered once.
     fn round(&mut self, changes: u32) {
         if self.trio.leader().is_some() {
-            (0..self.rng.below(changes + 1)).for_each(|_| self.leader().change(5));
+            (0..self.rng.below(changes + 1)).for_each(|_| self.leader().apply_random_op(5));
         }
         self.trio.run(ROUND);
         while let Some((place, mut frame)) = self.trio.frames.pop_front() {
@@ -100,17 +102,22 @@ impl Test {
         for place in 0..3 {
             let is_unlucky = self.crashes > 0 && self.is_one_in(4);
             let node = &mut self.trio.nodes[place];
-            (0..6).for_each(|_| node.owner.work());
+            (0..6).for_each(|_| node.owner.random_step());
             self.has_received[place] |= node.replica.is_receiving();
             if is_unlucky && node.replica.is_receiving() {
                 self.crashes -= 1;
-                node.replica.forget_log();
+                node.replica.reset_log_state();
                 node.owner.reopen();
             }
         }
     }
 
-    fn run_until(&mut self, what: &str, changes: u32, is_done: impl Fn(&mut Trio<Run>) -> bool) {
+    fn run_until(
+        &mut self,
+        what: &str,
+        changes: u32,
+        is_done: impl Fn(&mut Trio<Harness>) -> bool,
+    ) {
         for round in 0..5000 {
             if is_done(&mut self.trio) {
                 return;
@@ -126,7 +133,11 @@ impl Test {
     /// with the leader's model.
     fn catch_up_and_compare(&mut self) {
         self.run_until("all vote and follow", 3, |trio| {
-            let base = trio.nodes.iter().map(|it| it.replica.group.cache().0).max();
+            let base = trio
+                .nodes
+                .iter()
+                .map(|it| it.replica.group.cache_extent().0)
+                .max();
             let mut groups = trio.nodes.iter().map(|it| &it.replica.group);
             groups.all(|it| it.members().voters().count() == 3 && Some(it.committed()) >= base)
         });
@@ -158,7 +169,7 @@ impl Test {
     }
 
     /// Partitions a follower until the leader has evicted entries that it lacks. Returns its index.
-    fn leave_behind(&mut self, meanwhile: impl FnOnce(&mut Run)) -> usize {
+    fn leave_behind(&mut self, meanwhile: impl FnOnce(&mut Harness)) -> usize {
         let leader = self.trio.leader().expect("a log leads");
         let place = (leader + 1 + self.rng.below(2) as usize) % 3;
         self.trio.cut_off(Some(place));
@@ -168,7 +179,7 @@ impl Test {
         self.run_until("the entries are freed", 0, |trio| {
             let last = trio.nodes[place].replica.group.last().0;
             let mut others = (0..3).filter(|other| *other != place);
-            others.all(|other| trio.nodes[other].replica.group.cache().0 > last + 1)
+            others.all(|other| trio.nodes[other].replica.group.cache_extent().0 > last + 1)
         });
         self.has_received[place] = false;
         self.trio.cut_off(None);
@@ -206,7 +217,7 @@ fn a_copy_and_the_entries_behind_it_equal_the_leader() {
         test.losses = [0, 30][(seed % 2) as usize];
         for is_first in [true, false] {
             // Forces a slice of several chunks, and a point that is chosen late.
-            let lengthen = |leader: &mut Run| {
+            let lengthen = |leader: &mut Harness| {
                 if seed % 5 < 2 {
                     leader.store_payload(&vec![7; 300 << 10]);
                     leader.skip_far();
@@ -234,13 +245,17 @@ fn a_copy_erases_what_the_leader_has_erased() {
         test.catch_up_and_compare();
         let sequence = test.leader().store_payload(secret);
         test.run_until("all have stored it", 0, |trio| {
-            trio.nodes.iter().all(|it| it.owner.disk.has(secret))
+            trio.nodes
+                .iter()
+                .all(|it| it.owner.disk.contains_bytes(secret))
         });
         let place = test.leave_behind(|leader| leader.erase(sequence));
-        assert!(test.trio.nodes[place].owner.disk.has(secret));
+        assert!(test.trio.nodes[place].owner.disk.contains_bytes(secret));
         test.catch_up_and_compare();
         test.run_until("no disk has it", 0, |trio| {
-            trio.nodes.iter().all(|it| !it.owner.disk.has(secret))
+            trio.nodes
+                .iter()
+                .all(|it| !it.owner.disk.contains_bytes(secret))
         });
     }
 }
@@ -280,7 +295,7 @@ fn a_deposed_leader_ends_with_the_log_of_the_next_one() {
         test.trio.cut_off(None);
         test.catch_up_and_compare();
         let mut disks = test.trio.nodes.iter().map(|it| &it.owner.disk);
-        assert!(disks.all(|disk| !disk.has(b"never committed")));
+        assert!(disks.all(|disk| !disk.contains_bytes(b"never committed")));
     }
 }
 

@@ -3,7 +3,7 @@
 //! file.
 
 use crate::replica::{Replica, StateMachine};
-use crate::{Frame, Group, Identity, Member, Members, Peer, Peers, Presence};
+use crate::{Frame, Group, Identity, Member, Members, Peer, PeerInfo, Peers};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -43,8 +43,8 @@ impl<O: Owner> Trio<O> {
                 index: is_founder.into(),
                 erased_at: 0,
             };
-            owner.log().replicate(applied, None);
-            owner.log().store_applied();
+            owner.log().start_replication(applied, None);
+            owner.log().persist_applied();
             let identity = Identity {
                 cluster: 1,
                 group: 1,
@@ -85,9 +85,9 @@ impl<O: Owner> Trio<O> {
         for node in &mut self.nodes {
             let me = node.known_peers.me;
             for peer in PEERS {
-                let presence = Presence {
+                let presence = PeerInfo {
                     is_up: cut != Some(me) && cut != Some(peer),
-                    ..Presence::default()
+                    ..PeerInfo::default()
                 };
                 node.known_peers.servers.insert(peer, presence);
             }
@@ -107,7 +107,8 @@ impl<O: Owner> Trio<O> {
     pub(crate) fn deliver(&mut self, place: usize, bytes: &[u8]) {
         let node = &mut self.nodes[place];
         if let Some(frame) = Frame::read(bytes) {
-            node.replica.take(frame, Some(node.owner.log()), self.now);
+            node.replica
+                .handle_frame(frame, Some(node.owner.log()), self.now);
         }
     }
 
@@ -129,7 +130,7 @@ impl<O: Owner> Node<O> {
     /// Whether a host would replace this member with a new one.
     pub(crate) fn is_stale(&mut self) -> bool {
         let group = &self.replica.group;
-        group.is_broken() || self.owner.log().applied().index < group.cache().0
+        group.is_broken() || self.owner.log().applied().index < group.cache_extent().0
     }
 
     fn turn(&mut self, now: Now) {
@@ -140,19 +141,19 @@ impl<O: Owner> Node<O> {
         replica.group.advance(now);
         let is_deposed = !replica.group.is_leader() || replica.group.term() != self.term;
         if !self.owner.log().is_leading() {
-            let _ = replica.follow(&mut self.owner, now);
+            let _ = replica.run_follower(&mut self.owner, now);
             replica
                 .group
                 .change_membership(&PEERS, &self.known_peers, now);
             if replica.is_ready_to_lead(self.owner.log()) {
                 self.owner.take_over();
-                self.owner.log().replicator().lead();
+                self.owner.log().replicator().become_leader();
                 self.term = replica.group.term();
             }
         } else if is_deposed || replica.is_deadlocked(now) {
             self.resign();
         } else {
-            replica.lead(self.owner.log(), true, false, now);
+            replica.run_leader(self.owner.log(), true, false, now);
             replica
                 .group
                 .change_membership(&PEERS, &self.known_peers, now);
@@ -162,7 +163,7 @@ impl<O: Owner> Node<O> {
             .send_snapshots(&mut self.owner, &self.known_peers, now);
         let log = self.owner.log();
         self.replica
-            .finish(Some(log), &self.known_peers, &PEERS, now);
+            .finish_turn(Some(log), &self.known_peers, &PEERS, now);
         self.replica.check_invariants();
     }
 
@@ -171,9 +172,9 @@ impl<O: Owner> Node<O> {
         if !log.is_leading() {
             return;
         }
-        self.replica.forget_log();
+        self.replica.reset_log_state();
         if !log.replication().is_some_and(|own| own.has_uncommitted()) {
-            log.replicator().follow();
+            log.replicator().become_follower();
         } else if log.storage() == Storage::File {
             self.owner.open_again();
         } else {

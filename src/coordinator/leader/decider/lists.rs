@@ -1,85 +1,99 @@
 //! Selects the streams needed for a list request or an account info request. *Control path.*
 
 use super::Decider;
-use crate::leader::gathering::Gathering;
+use crate::leader::gathering::StatsQuery;
 use crate::leader::outcome::Outcome;
 use crate::sums::RECENT_MAX;
 use std::sync::Arc;
 use trunkline_api::errors::ApiError;
 use trunkline_api::{config, json};
 use trunkline_jetstream::api::{self, Kind, List, NamesRequest, Page};
-use trunkline_jetstream::catalog::{NAMES_SHOWN, STREAMS_SHOWN, read, shown_bytes};
+use trunkline_jetstream::catalog::{
+    NAMES_PAGE_SIZE, STREAMS_PAGE_SIZE, estimated_json_bytes, read,
+};
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 use trunkline_jetstream::stream::Request;
 
 impl Decider<'_> {
-    pub(super) fn plan_gathering(
+    pub(super) fn plan_stats_query(
         &self,
-        asked: &ClientRequest,
+        client_request: &ClientRequest,
         request: &Request<'_>,
     ) -> Result<Outcome, ApiError> {
-        let all = self
+        let matching = self
             .round
             .catalog
-            .of_account(&asked.account)
-            .filter(|it| it.phase != Phase::Creating);
-        if request.call.kind != Kind::StreamNames && self.gatherings.is_full_for(&asked.account) {
-            return Ok(Outcome::Later);
+            .account_streams(&client_request.account)
+            .filter(|stream| stream.phase != Phase::Creating);
+        if request.call.kind != Kind::StreamNames
+            && self.stats_queries.is_full_for(&client_request.account)
+        {
+            return Ok(Outcome::RetryLater);
         }
         if request.call.kind == Kind::AccountInfo {
             // One more than the maximum tells `limit_to_recent` that the account has too many
             // streams to query them all.
-            let streams = all.take(RECENT_MAX + 1).cloned().collect();
-            return Ok(Outcome::Gather(Gathering::new(None, streams)));
+            let streams = matching.take(RECENT_MAX + 1).cloned().collect();
+            return Ok(Outcome::QueryStats(StatsQuery::new(None, streams)));
         }
         let mut options = NamesRequest::default();
         if json::has_options(request.body) {
             options = read(request.body, &self.round.context.setup.server)?;
         }
         let subject = &options.subject;
-        let has_subject = |it: &Assignment| {
-            it.config
+        let has_subject = |stream: &Assignment| {
+            stream
+                .config
                 .subjects
                 .iter()
-                .any(|own| config::overlap(own, subject))
+                .any(|stream_subject| config::overlap(stream_subject, subject))
         };
-        let all: Vec<_> = all
-            .filter(|it| subject.is_empty() || has_subject(it))
+        let matching: Vec<_> = matching
+            .filter(|stream| subject.is_empty() || has_subject(stream))
             .collect();
-        let offset = usize::try_from(options.offset).unwrap_or(0).min(all.len());
-        let total = all.len();
-        let rest = all[offset..].iter();
+        let offset = usize::try_from(options.offset)
+            .unwrap_or(0)
+            .min(matching.len());
+        let total = matching.len();
+        let from_offset = matching[offset..].iter();
         if request.call.kind == Kind::StreamNames {
-            let names: Vec<String> = rest
-                .take(NAMES_SHOWN)
-                .map(|it| it.name().to_owned())
+            let names: Vec<String> = from_offset
+                .take(NAMES_PAGE_SIZE)
+                .map(|stream| stream.name().to_owned())
                 .collect();
             let page = Page {
                 total,
                 offset,
-                limit: NAMES_SHOWN,
+                limit: NAMES_PAGE_SIZE,
             };
             let list = List {
                 page,
                 streams: Some(names).filter(|names| !names.is_empty()),
             };
-            return Ok(Outcome::Answer(api::answer(request.call.answer, Ok(list))));
+            return Ok(Outcome::Respond(api::serialize_response(
+                request.call.response_type,
+                Ok(list),
+            )));
         }
         // Shorten the page if the response would be too large.
-        let count = api::fitting(
-            rest.clone()
-                .take(STREAMS_SHOWN)
-                .map(|it| shown_bytes(&it.config)),
+        let count = api::count_fitting(
+            from_offset
+                .clone()
+                .take(STREAMS_PAGE_SIZE)
+                .map(|stream| estimated_json_bytes(&stream.config)),
         );
         let page = Page {
             total,
             offset,
-            limit: STREAMS_SHOWN,
+            limit: STREAMS_PAGE_SIZE,
         };
-        let streams = rest.take(count).map(|it| Arc::clone(it)).collect();
-        Ok(Outcome::Gather(Gathering::new(
-            Some(page.cut_to(count)),
+        let streams = from_offset
+            .take(count)
+            .map(|stream| Arc::clone(stream))
+            .collect();
+        Ok(Outcome::QueryStats(StatsQuery::new(
+            Some(page.truncate(count)),
             streams,
         )))
     }

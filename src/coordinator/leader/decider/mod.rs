@@ -15,8 +15,8 @@ mod operators;
 mod peers;
 
 use super::adoption;
-use super::awaited::AwaitedAnswers;
-use super::gathering::Gatherings;
+use super::awaited::PendingResponses;
+use super::gathering::StatsQueries;
 use super::offers::Offers;
 use super::outcome::Outcome;
 use super::rebalancing::Rebalancing;
@@ -33,9 +33,9 @@ use trunkline_api::json::{self, Time};
 use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
 use trunkline_configuration::config::mqtt::extra_store_index;
-use trunkline_jetstream::api::{self, Call, Kind, Success, needs_higher_level};
-use trunkline_jetstream::catalog::{read, read_new, reservation};
-use trunkline_jetstream::cluster::DELETED_MARK;
+use trunkline_jetstream::api::{self, Call, Kind, Success, requires_higher_level};
+use trunkline_jetstream::catalog::{parse_new_config, read, reservation};
+use trunkline_jetstream::cluster::DELETED_PREFIX;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase, is_for_stream};
 use trunkline_jetstream::stream::Request;
@@ -43,9 +43,9 @@ use trunkline_jetstream::stream::Request;
 /// Decides the requests of one round. Borrows the parts of the meta leader that this requires.
 pub(super) struct Decider<'a> {
     pub(super) round: RoundContext<'a>,
-    pub(super) awaited: &'a mut AwaitedAnswers,
+    pub(super) pending_responses: &'a mut PendingResponses,
     pub(super) rebalancing: &'a mut Rebalancing,
-    pub(super) gatherings: &'a Gatherings,
+    pub(super) stats_queries: &'a StatsQueries,
     pub(super) offers: &'a Offers,
     pub(super) statuses: &'a ReplicaStatuses,
 }
@@ -54,42 +54,42 @@ impl Decider<'_> {
     /// Decides one request. Adds to `changes` only on success.
     pub(super) fn decide(
         &mut self,
-        asked: &ClientRequest,
-        draft: &mut CatalogChangeSet,
+        client_request: &ClientRequest,
+        changes: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
-        if needs_higher_level(&asked.headers.0) {
+        if requires_higher_level(&client_request.headers.0) {
             return Err(errors::REQUIRED_API_LEVEL);
         }
-        let Some(call) = Call::of(asked.subject.as_bytes()) else {
-            return self.decide_for_operator(asked, draft, network);
+        let Some(call) = Call::parse(client_request.subject.as_bytes()) else {
+            return self.decide_for_operator(client_request, changes, network);
         };
         let request = Request {
             call,
-            reply: &asked.reply.0,
-            headers: &asked.headers.0,
-            body: &asked.body.0,
+            reply: &client_request.reply.0,
+            headers: &client_request.headers.0,
+            body: &client_request.body.0,
         };
-        let limits =
-            AccountLimits::from_numbers(&asked.limits).ok_or(errors::NOT_ENABLED_FOR_ACCOUNT)?;
+        let limits = AccountLimits::from_numbers(&client_request.limits)
+            .ok_or(errors::NOT_ENABLED_FOR_ACCOUNT)?;
         let stream = self
             .round
             .catalog
-            .named(&asked.account, call.stream)
+            .stream_by_name(&client_request.account, call.stream)
             .cloned();
-        let found = || stream.as_deref().ok_or(errors::STREAM_NOT_FOUND);
+        let existing_stream = || stream.as_deref().ok_or(errors::STREAM_NOT_FOUND);
         // A stream that awaits adoption must not be reported as missing, or be replaced by an empty
         // one.
         if stream.is_none()
             && adoption::is_imminent(
-                &asked.account,
+                &client_request.account,
                 call.stream,
                 self.offers,
-                self.awaited,
+                self.pending_responses,
                 &self.round,
             )
         {
-            return Ok(Outcome::Later);
+            return Ok(Outcome::RetryLater);
         }
         match call.kind {
             Kind::StreamCreate | Kind::Restore
@@ -98,33 +98,37 @@ impl Decider<'_> {
             {
                 Err(errors::REQUIRED_API_LEVEL)
             }
-            Kind::StreamCreate | Kind::Restore => self.create(asked, &request, &limits, draft),
-            Kind::StreamUpdate => self.update(asked, &request, &limits, draft, network),
+            Kind::StreamCreate | Kind::Restore => {
+                self.create(client_request, &request, &limits, changes)
+            }
+            Kind::StreamUpdate => self.update(client_request, &request, &limits, changes, network),
             Kind::StreamDelete if !json::is_empty(request.body) => Err(errors::NOT_EMPTY_REQUEST),
             Kind::StreamDelete => {
-                let stream = found()?;
-                draft.put(Assignment {
+                let stream = existing_stream()?;
+                changes.put(Assignment {
                     phase: Phase::Deleted,
                     ..stream.clone()
                 });
-                Ok(Outcome::Removal(
+                Ok(Outcome::AwaitRemoval(
                     vec![stream.number],
-                    api::answer(call.answer, Ok(Success::DONE)),
-                    vec![self.deletion_event(asked, stream)],
+                    api::serialize_response(call.response_type, Ok(Success::DONE)),
+                    vec![self.deletion_event(client_request, stream)],
                 ))
             }
             Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => {
-                self.plan_gathering(asked, &request)
+                self.plan_stats_query(client_request, &request)
             }
-            _ if call.is_adoption() => adoption::decide(&asked.account, &call, &self.round, draft),
+            _ if call.is_adoption() => {
+                adoption::decide(&client_request.account, &call, &self.round, changes)
+            }
             Kind::ConsumerDelete if json::is_empty(request.body) => {
-                Ok(self.delete_consumer(found()?, &call, draft))
+                Ok(self.delete_consumer(existing_stream()?, &call, changes))
             }
             _ if is_for_stream(&call) => match stream {
                 Some(_) => Ok(Outcome::AwaitLeader),
-                None => Err(request.without_stream(&self.round.context.setup.server, true)),
+                None => Err(request.missing_stream_error(&self.round.context.setup.server, true)),
             },
-            _ => self.decide_about_peers(found(), &request, draft, network),
+            _ => self.decide_peer_request(existing_stream(), &request, changes, network),
         }
     }
 
@@ -155,18 +159,21 @@ impl Decider<'_> {
         &self,
         stream: &Assignment,
         call: &Call<'_>,
-        draft: &mut CatalogChangeSet,
+        changes: &mut CatalogChangeSet,
     ) -> Outcome {
         let is_up = |peer| self.round.context.known_peers.is_up(peer);
         let definition = definitions::get(&self.round.catalog.log, stream.number, call.consumer);
-        match definition.filter(|it| !it.starts_with(DELETED_MARK)) {
+        match definition.filter(|definition| !definition.starts_with(DELETED_PREFIX)) {
             // The definition is a JSON object. Replace its opening brace with the deletion marker.
             Some([b'{', fields @ ..]) if !stream.active.iter().copied().any(is_up) => {
-                let state = definitions::state_of(stream.number, call.consumer);
-                draft
+                let state = definitions::state_name(stream.number, call.consumer);
+                changes
                     .definitions
-                    .insert(state, Some([DELETED_MARK, fields].concat()));
-                Outcome::Answer(api::answer(call.answer, Ok(Success::DONE)))
+                    .insert(state, Some([DELETED_PREFIX, fields].concat()));
+                Outcome::Respond(api::serialize_response(
+                    call.response_type,
+                    Ok(Success::DONE),
+                ))
             }
             _ => Outcome::AwaitLeader,
         }
@@ -180,7 +187,7 @@ impl Decider<'_> {
     ) -> Result<StreamConfig, ApiError> {
         let pedantic = config.pedantic;
         let mut config = config::check(config, limits, &self.round.context.setup.server.limits)?;
-        let find = |name: &str| Some(&self.round.catalog.named(account, name)?.config);
+        let find = |name: &str| Some(&self.round.catalog.stream_by_name(account, name)?.config);
         config::check_origins(&mut config, pedantic, find)?;
         Ok(config)
     }
@@ -191,9 +198,9 @@ impl Decider<'_> {
         old: Option<&StreamConfig>,
         new: &StreamConfig,
     ) -> Result<(), ApiError> {
-        let is_on = |config: &StreamConfig| config::consistent_reads(config) == Some(true);
-        if is_on(new)
-            && !old.is_some_and(is_on)
+        let is_enabled = |config: &StreamConfig| config::consistent_reads(config) == Some(true);
+        if is_enabled(new)
+            && !old.is_some_and(is_enabled)
             && let Some(server) = self.round.server_without_consistent_reads()
         {
             return Err(errors::STREAM_INVALID_CONFIG.with(format_args!(
@@ -206,30 +213,38 @@ impl Decider<'_> {
 
     fn create(
         &mut self,
-        asked: &ClientRequest,
+        client_request: &ClientRequest,
         request: &Request<'_>,
         limits: &AccountLimits,
-        draft: &mut CatalogChangeSet,
+        changes: &mut CatalogChangeSet,
     ) -> Result<Outcome, ApiError> {
-        let config = read_new(request, &self.round.context.setup.server)?;
+        let config = parse_new_config(request, &self.round.context.setup.server)?;
         let tier = limits
-            .of_replicas(config.num_replicas.min(5))
+            .for_replicas(config.num_replicas.min(5))
             .ok_or(errors::NO_LIMITS)?;
-        let config = self.check_config(&asked.account, config, &tier)?;
+        let config = self.check_config(&client_request.account, config, &tier)?;
         let is_restore = request.call.kind == Kind::Restore;
-        if let Some(existing) = self.round.catalog.named(&asked.account, &config.name) {
+        if let Some(existing) = self
+            .round
+            .catalog
+            .stream_by_name(&client_request.account, &config.name)
+        {
             if is_restore {
                 return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
             }
             return if config::is_same(&existing.config, &config) {
-                Ok(Outcome::Show(existing.number, existing.revision, None))
+                Ok(Outcome::AwaitRevision(
+                    existing.number,
+                    existing.revision,
+                    None,
+                ))
             } else {
                 Err(errors::STREAM_NAME_IN_USE)
             };
         }
         self.check_servers_for_reads(None, &config)?;
-        self.check_account(&asked.account, &config, &tier, &[])?;
-        let wanted = self.round.placer().place(
+        self.check_account(&client_request.account, &config, &tier, &[])?;
+        let servers = self.round.placer().place(
             &config,
             0,
             &[],
@@ -237,7 +252,7 @@ impl Decider<'_> {
                 .round
                 .context
                 .known_peers
-                .clusters_from(&[asked.origin]),
+                .clusters_from(&[client_request.origin]),
         )?;
         // Clear the top bit, because half of all numbers are reserved for Raft logs. The lowest
         // numbers are not used for streams either.
@@ -250,50 +265,50 @@ impl Decider<'_> {
         };
         let event = Box::new(Event {
             changes: initial_fields(&config),
-            ..self.event(action, asked, &config.name)
+            ..self.event(action, client_request, &config.name)
         });
-        draft.put(Assignment {
-            account: asked.account.clone(),
+        changes.put(Assignment {
+            account: client_request.account.clone(),
             number,
             created: config.original_created().unwrap_or(now),
             revision: 1,
-            group: u64::from(wanted.len() > 1),
-            ordinal: (wanted.len() > 1).then(|| free_ordinal(self.round.catalog)),
-            founder: Some((wanted[0], self.round.context.boot_of(wanted[0]))),
-            restore_for: is_restore.then(|| asked.reply.clone()),
-            active: wanted.clone(),
-            holders: wanted.clone(),
-            wanted,
+            group: u64::from(servers.len() > 1),
+            ordinal: (servers.len() > 1).then(|| free_ordinal(self.round.catalog)),
+            founder: Some((servers[0], self.round.context.boot_id_of(servers[0]))),
+            restore_for: is_restore.then(|| client_request.reply.clone()),
+            active: servers.clone(),
+            holders: servers.clone(),
+            wanted: servers,
             config,
             ..Assignment::default()
         });
         Ok(if is_restore {
-            Outcome::LeftToFounder(event)
+            Outcome::FounderResponds(event)
         } else {
-            Outcome::Show(number, 1, Some(event))
+            Outcome::AwaitRevision(number, 1, Some(event))
         })
     }
 
     fn update(
         &mut self,
-        asked: &ClientRequest,
+        client_request: &ClientRequest,
         request: &Request<'_>,
         limits: &AccountLimits,
-        draft: &mut CatalogChangeSet,
+        changes: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let config: StreamConfig = read(request.body, &self.round.context.setup.server)?;
         let tier = limits
-            .of_replicas(config.num_replicas.min(5))
+            .for_replicas(config.num_replicas.min(5))
             .ok_or(errors::NO_LIMITS)?;
-        let config = self.check_config(&asked.account, config, &tier)?;
+        let config = self.check_config(&client_request.account, config, &tier)?;
         if config.name != request.call.stream {
             return Err(errors::STREAM_MISMATCH);
         }
         let old = self
             .round
             .catalog
-            .named(&asked.account, &config.name)
+            .stream_by_name(&client_request.account, &config.name)
             .cloned();
         let old = old.ok_or(errors::STREAM_NOT_FOUND)?;
         let config = config::update(&old.config, config)?;
@@ -305,24 +320,27 @@ impl Decider<'_> {
         {
             return Err(errors::STREAM_IS_OFFLINE);
         }
-        let is_reshaped = config.num_replicas != old.config.num_replicas
+        let placement_changed = config.num_replicas != old.config.num_replicas
             || config.placement != old.config.placement;
-        let can_change =
-            self.round.is_led(&old, network) || is_reshaped && self.round.lacks_server(&old);
+        let can_change = self.round.has_leader(&old, network)
+            || placement_changed && self.round.is_partly_down(&old);
         if old.previous.is_some() || old.phase != Phase::Ready || !can_change {
-            return Ok(Outcome::Later);
+            return Ok(Outcome::RetryLater);
         }
-        self.check_account(&asked.account, &config, &tier, &old.subjects())?;
+        self.check_account(&client_request.account, &config, &tier, &old.subjects())?;
         let event = Box::new(Event {
             changes: changed_fields(&old.config, &config),
-            ..self.event(Action::StreamUpdated, asked, &config.name)
+            ..self.event(Action::StreamUpdated, client_request, &config.name)
         });
-        let mut new = self.round.placer().replace(&old, &config, asked.origin)?;
+        let mut new = self
+            .round
+            .placer()
+            .reconfigure(&old, &config, client_request.origin)?;
         new.previous = Some(std::mem::replace(&mut new.config, config));
         new.revision = old.revision + 1;
-        let outcome = Outcome::Show(new.number, new.revision, Some(event));
-        self.awaited.forget_refusal(new.number);
-        draft.put(new);
+        let outcome = Outcome::AwaitRevision(new.number, new.revision, Some(event));
+        self.pending_responses.clear_rejection(new.number);
+        changes.put(new);
         Ok(outcome)
     }
 
@@ -334,50 +352,52 @@ impl Decider<'_> {
         account: &str,
         config: &StreamConfig,
         limits: &AccountLimits,
-        own: &[String],
+        own_subjects: &[String],
     ) -> Result<(), ApiError> {
         let catalog = &mut *self.round.catalog;
-        let is_counted = |it: &StreamConfig| {
-            it.name != config.name && (!limits.is_tier || it.num_replicas == config.num_replicas)
+        let is_counted = |other: &StreamConfig| {
+            other.name != config.name
+                && (!limits.is_tier || other.num_replicas == config.num_replicas)
         };
         let others = || {
             catalog
-                .of_account(account)
+                .account_streams(account)
                 .map(|stream| &stream.config)
-                .filter(|it| is_counted(it))
+                .filter(|other| is_counted(other))
         };
         let max = StreamConfig::limit(limits.max_streams).filter(|max| *max > 0);
         if max.is_some_and(|max| others().count() as u64 >= max) {
             return Err(errors::MAXIMUM_STREAMS_LIMIT);
         }
-        let weigh = |it: &StreamConfig| {
+        let reserved_bytes = |other: &StreamConfig| {
             if limits.is_tier {
-                reservation(it)
+                reservation(other)
             } else {
-                reservation(it).saturating_mul(it.num_replicas.unsigned_abs())
+                reservation(other).saturating_mul(other.num_replicas.unsigned_abs())
             }
         };
-        let before = catalog
-            .named(account, &config.name)
-            .map(|old| (weigh(&old.config), old.config.num_replicas));
-        let grows = before.is_none_or(|(bytes, replicas)| {
-            bytes < weigh(config) || replicas != config.num_replicas
+        let previous = catalog
+            .stream_by_name(account, &config.name)
+            .map(|old| (reserved_bytes(&old.config), old.config.num_replicas));
+        let needs_more_space = previous.is_none_or(|(bytes, replicas)| {
+            bytes < reserved_bytes(config) || replicas != config.num_replicas
         });
-        if grows && (limits.max_memory >= 0 || limits.max_storage >= 0) {
+        if needs_more_space && (limits.max_memory >= 0 || limits.max_storage >= 0) {
             let reserved = others()
-                .filter(|it| it.storage == config.storage)
-                .map(weigh);
+                .filter(|other| other.storage == config.storage)
+                .map(reserved_bytes);
             let reserved = reserved.fold(0, u64::saturating_add);
-            let is_new = before.is_none_or(|(_, old)| limits.is_tier && old != config.num_replicas);
+            let is_new =
+                previous.is_none_or(|(_, old)| limits.is_tier && old != config.num_replicas);
             // A new stream needs at least one byte, so an account that is at its limit cannot
             // create one.
-            let bytes = weigh(config).max(u64::from(is_new));
+            let bytes = reserved_bytes(config).max(u64::from(is_new));
             config::check_reservation(limits, config.storage, bytes, reserved, u64::MAX)?;
         }
-        catalog.are_free(
+        catalog.check_subjects_free(
             account,
             &config.subjects,
-            own,
+            own_subjects,
             Comparison::new(&Meter::default()),
         )
     }

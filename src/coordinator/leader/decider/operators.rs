@@ -5,7 +5,7 @@ use super::Decider;
 use crate::catalog::{CatalogChangeSet, ServerRecord};
 use crate::leader::outcome::Outcome;
 use crate::leader::rebalancing::RebalanceRequest;
-use crate::operator_request::{OperatorRequest, Purged, ServerRequest};
+use crate::operator_request::{OperatorRequest, PurgeResponse, ServerRequest};
 use crate::setup::Network;
 use trunkline_api::advisory::ClusterEvent;
 use trunkline_api::errors::{self, ApiError};
@@ -20,18 +20,18 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 impl Decider<'_> {
     pub(super) fn decide_for_operator(
         &mut self,
-        asked: &ClientRequest,
-        draft: &mut CatalogChangeSet,
+        client_request: &ClientRequest,
+        changes: &mut CatalogChangeSet,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
-        let request = OperatorRequest::of(&asked.subject)
-            .filter(|_| asked.account == self.round.context.setup.system_account);
-        let (request, answer) = request.ok_or(errors::BAD_REQUEST)?;
-        let body = &asked.body.0[..];
+        let request = OperatorRequest::parse(&client_request.subject)
+            .filter(|_| client_request.account == self.round.context.setup.system_account);
+        let (request, response_type) = request.ok_or(errors::BAD_REQUEST)?;
+        let body = &client_request.body.0[..];
         match request {
             OperatorRequest::StepDown => {
                 let now = self.round.context.time.now;
-                let next = successor(
+                let successor_id = successor(
                     self.round.group,
                     body,
                     &self.round.context.known_peers,
@@ -39,28 +39,29 @@ impl Decider<'_> {
                     now,
                 )?;
                 return Ok(Outcome::StepDown(
-                    next,
-                    api::answer(answer, Ok(Success::DONE)),
+                    successor_id,
+                    api::serialize_response(response_type, Ok(Success::DONE)),
                 ));
             }
-            OperatorRequest::RemoveServer => self.dismiss(body, true, draft)?,
-            OperatorRequest::EvacuateServer => self.dismiss(body, false, draft)?,
+            OperatorRequest::RemoveServer => self.remove_or_evacuate(body, true, changes)?,
+            OperatorRequest::EvacuateServer => self.remove_or_evacuate(body, false, changes)?,
             OperatorRequest::Purge(account) => {
                 self.round.context.outbox.log(
                     Level::Info,
                     format!("Purge request for account {account:?}"),
                 );
                 let mut events = Vec::new();
-                for stream in self.round.catalog.of_account(account) {
-                    events.push(self.deletion_event(asked, stream));
-                    draft.put(Assignment {
+                for stream in self.round.catalog.account_streams(account) {
+                    events.push(self.deletion_event(client_request, stream));
+                    changes.put(Assignment {
                         phase: Phase::Deleted,
                         ..(**stream).clone()
                     });
                 }
-                let payload = api::answer(answer, Ok(Purged { initiated: true }));
-                return Ok(Outcome::Removal(
-                    draft.streams.keys().copied().collect(),
+                let payload =
+                    api::serialize_response(response_type, Ok(PurgeResponse { initiated: true }));
+                return Ok(Outcome::AwaitRemoval(
+                    changes.streams.keys().copied().collect(),
                     payload,
                     events,
                 ));
@@ -69,21 +70,23 @@ impl Decider<'_> {
                 let stream = self
                     .round
                     .catalog
-                    .named(account, name)
+                    .stream_by_name(account, name)
                     .ok_or(errors::STREAM_NOT_FOUND)?;
                 let can_change =
-                    self.round.is_led(stream, network) || self.round.lacks_server(stream);
+                    self.round.has_leader(stream, network) || self.round.is_partly_down(stream);
                 if stream.previous.is_some() || !can_change {
-                    return Ok(Outcome::Later);
+                    return Ok(Outcome::RetryLater);
                 }
                 let new = match request {
-                    OperatorRequest::Move(..) => self.round.placer().move_off(stream, body)?,
+                    OperatorRequest::Move(..) => {
+                        self.round.placer().handle_move_request(stream, body)?
+                    }
                     _ => self.round.placer().cancel_move(stream)?,
                 };
                 let config = new.config.clone();
                 let created = new.created;
                 let time = Time::since_epoch(self.round.context.time.wall);
-                draft.put(new);
+                changes.put(new);
                 let info = StreamInfo {
                     config,
                     created,
@@ -91,7 +94,10 @@ impl Decider<'_> {
                     ..StreamInfo::default()
                 };
                 let info = info.for_client(self.round.context.setup.server.is_strict);
-                return Ok(Outcome::Answer(api::answer(answer, Ok(Some(info)))));
+                return Ok(Outcome::Respond(api::serialize_response(
+                    response_type,
+                    Ok(Some(info)),
+                )));
             }
             OperatorRequest::Rebalance => {
                 let request = if json::is_empty(body) {
@@ -99,21 +105,27 @@ impl Decider<'_> {
                 } else {
                     read(body, &self.round.context.setup.server)?
                 };
-                let shown = self.rebalancing.handle_request(&request, &mut self.round);
-                return Ok(Outcome::Answer(api::answer(answer, Ok(shown))));
+                let response = self.rebalancing.handle_request(&request, &mut self.round);
+                return Ok(Outcome::Respond(api::serialize_response(
+                    response_type,
+                    Ok(response),
+                )));
             }
             OperatorRequest::Rescue => return Err(errors::BAD_REQUEST),
         }
-        Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
+        Ok(Outcome::Respond(api::serialize_response(
+            response_type,
+            Ok(Success::DONE),
+        )))
     }
 
     /// Removes a server from the cluster if `is_removal` is set, and otherwise only evacuates it.
     /// Either way, the server gets no new streams, and its existing streams move away.
-    fn dismiss(
+    fn remove_or_evacuate(
         &mut self,
         body: &[u8],
-        is_removed: bool,
-        draft: &mut CatalogChangeSet,
+        is_removal: bool,
+        changes: &mut CatalogChangeSet,
     ) -> Result<(), ApiError> {
         if json::is_empty(body) {
             return Err(errors::BAD_REQUEST);
@@ -126,36 +138,38 @@ impl Decider<'_> {
                 .find(if peer_id.is_empty() { &peer } else { &peer_id });
         let record = peer
             .and_then(|peer| self.round.catalog.servers.get(&peer))
-            .filter(|it| !it.is_removed);
+            .filter(|entry| !entry.is_removed);
         let (peer, record) = peer
             .zip(record.cloned())
             .ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         // The last server cannot be removed.
-        if is_removed
+        if is_removal
             && self
                 .round
                 .catalog
                 .servers
                 .values()
-                .filter(|it| !it.is_removed)
+                .filter(|entry| !entry.is_removed)
                 .count()
                 == 1
         {
             return Err(errors::BAD_REQUEST);
         }
-        if is_removed {
-            self.round.context.advise(&ClusterEvent::ServerRemoved {
-                server: &record.name,
-                peer: &peer.to_string(),
-            });
+        if is_removal {
+            self.round
+                .context
+                .publish_advisory(&ClusterEvent::ServerRemoved {
+                    server: &record.name,
+                    peer: &peer.to_string(),
+                });
         } else {
             self.round.placer().check_evacuation(peer)?;
         }
-        draft.servers.insert(
+        changes.servers.insert(
             peer,
             ServerRecord {
-                dismissed: Some(self.round.context.boot_of(peer)),
-                is_removed,
+                dismissed: Some(self.round.context.boot_id_of(peer)),
+                is_removed: is_removal,
                 ..record
             },
         );

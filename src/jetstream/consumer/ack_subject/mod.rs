@@ -21,48 +21,48 @@ use trunkline_protocols::events::server_hash;
 /// Whether the server writes the older or the newer (v2) form, and the tokens that precede the
 /// stream name in the newer form.
 #[derive(Clone, Debug, Default)]
-pub struct AckForm {
-    writes_newer: bool,
+pub struct AckFormat {
+    writes_v2: bool,
     /// The domain and the account hash. Empty until the account is known.
-    origin: Box<str>,
+    v2_prefix: Box<str>,
 }
 
-impl AckForm {
-    pub fn new(writes_newer: bool) -> AckForm {
-        AckForm {
-            writes_newer,
-            ..AckForm::default()
+impl AckFormat {
+    pub fn new(writes_v2: bool) -> AckFormat {
+        AckFormat {
+            writes_v2,
+            ..AckFormat::default()
         }
     }
 
     /// Specializes the form for the streams of one account.
     #[must_use]
-    pub fn of_account(&self, domain: &str, account: &str) -> AckForm {
+    pub fn for_account(&self, domain: &str, account: &str) -> AckFormat {
         let domain = if domain.is_empty() { "_" } else { domain };
-        AckForm {
-            writes_newer: self.writes_newer,
-            origin: format!("{domain}.{}", server_hash(account)).into(),
+        AckFormat {
+            writes_v2: self.writes_v2,
+            v2_prefix: format!("{domain}.{}", server_hash(account)).into(),
         }
     }
 
     /// Returns the tokens that identify a stream in the subjects that this server writes.
     pub fn stream_tokens(&self, stream: &str) -> Box<str> {
-        if self.writes_newer {
-            self.newer_tokens(stream).into()
+        if self.writes_v2 {
+            self.v2_tokens(stream).into()
         } else {
             stream.into()
         }
     }
 
     /// Returns the tokens that identify a stream in the newer form.
-    pub fn newer_tokens(&self, stream: &str) -> String {
-        format!("{}.{stream}", self.origin)
+    pub fn v2_tokens(&self, stream: &str) -> String {
+        format!("{}.{stream}", self.v2_prefix)
     }
 }
 
 /// The delivery metadata encoded in an ack subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeliveryNumbers {
+pub struct DeliveryMetadata {
     /// The message's delivery count, including this delivery.
     pub deliveries: u64,
     pub stream_sequence: Sequence,
@@ -88,13 +88,13 @@ const ACK: &[u8] = b"$JS.ACK.";
 const FLOW_CONTROL: &[u8] = b"$JS.FC.";
 
 /// The number of tokens after the consumer's name.
-const NUMBERS: usize = 5;
+const NUMBER_TOKENS: usize = 5;
 
 /// The number of digits in `u64::MAX`.
 const DIGITS_MAX: usize = 20;
 
 /// Lookup table with the two ASCII digits of each number below 100.
-const PAIRS: [[u8; 2]; 100] = {
+const DIGIT_PAIRS: [[u8; 2]; 100] = {
     let mut pairs = [[0; 2]; 100];
     let mut number = 0;
     while number < 100 {
@@ -104,18 +104,18 @@ const PAIRS: [[u8; 2]; 100] = {
     pairs
 };
 
-impl DeliveryNumbers {
-    /// Appends the ack subject to `subject`. `stream` comes from [`AckForm::stream_tokens`].
+impl DeliveryMetadata {
+    /// Appends the ack subject to `subject`. `stream` comes from [`AckFormat::stream_tokens`].
     pub fn write(&self, stream: &str, consumer: &str, subject: &mut Vec<u8>) {
         subject.extend_from_slice(ACK);
         subject.extend_from_slice(stream.as_bytes());
         subject.push(b'.');
         subject.extend_from_slice(consumer.as_bytes());
         // Format backwards into a buffer, so that all numbers are appended with one copy.
-        let mut numbers = [0; NUMBERS * (1 + DIGITS_MAX)];
+        let mut numbers = [0; NUMBER_TOKENS * (1 + DIGITS_MAX)];
         let mut start = numbers.len();
-        for number in self.in_order().into_iter().rev() {
-            start = write_before(number, &mut numbers[..start]) - 1;
+        for number in self.as_array().into_iter().rev() {
+            start = write_decimal_backwards(number, &mut numbers[..start]) - 1;
             numbers[start] = b'.';
         }
         subject.extend_from_slice(&numbers[start..]);
@@ -123,11 +123,11 @@ impl DeliveryNumbers {
 
     /// Returns the length of the ack subject.
     pub(super) fn subject_len(&self, stream: &str, consumer: &str) -> usize {
-        let numbers = self.in_order().map(|number| 1 + digits(number));
-        ACK.len() + stream.len() + 1 + consumer.len() + numbers.iter().sum::<usize>()
+        let token_lens = self.as_array().map(|number| 1 + digit_count(number));
+        ACK.len() + stream.len() + 1 + consumer.len() + token_lens.iter().sum::<usize>()
     }
 
-    fn in_order(&self) -> [u64; NUMBERS] {
+    fn as_array(&self) -> [u64; NUMBER_TOKENS] {
         [
             self.deliveries,
             self.stream_sequence,
@@ -142,21 +142,21 @@ impl DeliveryNumbers {
 ///
 /// Clients may send anything. A token that is not a number, or that overflows, becomes `u64::MAX`,
 /// which matches no message.
-pub fn read_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, DeliveryNumbers)> {
+pub fn parse_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, DeliveryMetadata)> {
     let (address, numbers) = split_ack(subject)?;
-    Some((address, read_numbers(numbers)))
+    Some((address, parse_numbers(numbers)))
 }
 
 /// Splits an ack subject into the consumer's address and the tokens after its name.
 pub(super) fn split_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
     // `true`: the newer form of an ack subject may have extra tokens at its end.
-    read_address(subject.strip_prefix(ACK)?, NUMBERS, true)
+    parse_address(subject.strip_prefix(ACK)?, NUMBER_TOKENS, true)
 }
 
 /// Parses the tokens after the consumer's name.
-pub(super) fn read_numbers(mut rest: &[u8]) -> DeliveryNumbers {
+pub(super) fn parse_numbers(mut rest: &[u8]) -> DeliveryMetadata {
     let mut number = || take_decimal(&mut rest);
-    DeliveryNumbers {
+    DeliveryMetadata {
         deliveries: number(),
         stream_sequence: number(),
         consumer_sequence: number(),
@@ -167,37 +167,37 @@ pub(super) fn read_numbers(mut rest: &[u8]) -> DeliveryNumbers {
 
 /// Parses the subject of a flow control response into the consumer's address and the request's
 /// number.
-pub fn read_flow_control(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
-    read_address(subject.strip_prefix(FLOW_CONTROL)?, 1, false)
+pub fn parse_flow_control(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
+    parse_address(subject.strip_prefix(FLOW_CONTROL)?, 1, false)
 }
 
 /// Builds the reply subject of a flow control request, which the client answers once it has
 /// processed all earlier messages.
-pub(super) fn flow_control(stream: &str, consumer: &str, question: u32) -> Vec<u8> {
+pub(super) fn flow_control(stream: &str, consumer: &str, request_id: u32) -> Vec<u8> {
     let mut subject = FLOW_CONTROL.to_vec();
     subject.extend_from_slice(stream.as_bytes());
     subject.push(b'.');
     subject.extend_from_slice(consumer.as_bytes());
     subject.push(b'.');
-    write_decimal(question.into(), &mut subject);
+    write_decimal(request_id.into(), &mut subject);
     subject
 }
 
-/// Splits off the consumer's address. Exactly `tail` tokens must follow, except that the newer form
-/// may have more if `may_have_more` is set.
-fn read_address(
+/// Splits off the consumer's address. Exactly `tail_tokens` tokens must follow, except that the
+/// newer form may have more if `may_have_more` is set.
+fn parse_address(
     subject: &[u8],
-    tail: usize,
+    tail_tokens: usize,
     may_have_more: bool,
 ) -> Option<(ConsumerAddress<'_>, &[u8])> {
     let dots = memchr::memchr_iter(b'.', subject).count();
     // The address has two tokens in the older form, and four in the newer one.
-    let is_newer = dots == 3 + tail || (may_have_more && dots > 3 + tail);
-    if !is_newer && dots != 1 + tail {
+    let is_v2 = dots == 3 + tail_tokens || (may_have_more && dots > 3 + tail_tokens);
+    if !is_v2 && dots != 1 + tail_tokens {
         return None;
     }
-    let mut parts = subject.splitn(if is_newer { 5 } else { 3 }, |byte| *byte == b'.');
-    let (domain, account_hash) = if is_newer {
+    let mut parts = subject.splitn(if is_v2 { 5 } else { 3 }, |byte| *byte == b'.');
+    let (domain, account_hash) = if is_v2 {
         (
             Some(parts.next()?).filter(|domain| *domain != b"_"),
             Some(parts.next()?),
@@ -226,7 +226,7 @@ pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
     // Take the slow path if the token is empty, may have overflowed, or contains a non-digit.
     if !(1..DIGITS_MAX).contains(&length) || rest.get(length).is_some_and(|next| *next != b'.') {
         length = memchr::memchr(b'.', rest).unwrap_or(rest.len());
-        number = read_decimal(&rest[..length]);
+        number = parse_decimal(&rest[..length]);
     }
     *rest = rest.get(length + 1..).unwrap_or_default();
     number
@@ -234,7 +234,7 @@ pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
 
 /// The slow path of `take_decimal`, which handles any token.
 #[cold]
-fn read_decimal(token: &[u8]) -> u64 {
+fn parse_decimal(token: &[u8]) -> u64 {
     let digit = |byte: u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
     let add = |number: u64, byte: &u8| number.checked_mul(10)?.checked_add(digit(*byte)?);
     let number = token.iter().try_fold(0, add);
@@ -243,12 +243,12 @@ fn read_decimal(token: &[u8]) -> u64 {
 
 /// Formats a number at the end of `buffer`. Returns the offset of its first digit.
 #[inline]
-fn write_before(mut number: u64, room: &mut [u8]) -> usize {
-    let mut start = room.len();
+fn write_decimal_backwards(mut number: u64, buffer: &mut [u8]) -> usize {
+    let mut start = buffer.len();
     loop {
         let pair = (number % 100) as usize;
         start -= 2;
-        room[start..start + 2].copy_from_slice(&PAIRS[pair]);
+        buffer[start..start + 2].copy_from_slice(&DIGIT_PAIRS[pair]);
         number /= 100;
         if number == 0 {
             // Skip the leading zero of the last pair.
@@ -257,7 +257,7 @@ fn write_before(mut number: u64, room: &mut [u8]) -> usize {
     }
 }
 
-fn digits(number: u64) -> usize {
+fn digit_count(number: u64) -> usize {
     number.checked_ilog10().map_or(1, |log| log as usize + 1)
 }
 
@@ -267,13 +267,13 @@ mod tests {
     use proptest::prelude::*;
 
     fn sequence_in(subject: &str) -> Option<u64> {
-        read_ack(subject.as_bytes()).map(|(_, numbers)| numbers.stream_sequence)
+        parse_ack(subject.as_bytes()).map(|(_, numbers)| numbers.stream_sequence)
     }
 
     /// The expected subject comes from nats-server 2.15.1.
     #[test]
     fn writes_what_nats_server_writes() {
-        let numbers = DeliveryNumbers {
+        let numbers = DeliveryMetadata {
             deliveries: 2,
             stream_sequence: 3,
             consumer_sequence: 5,
@@ -288,13 +288,13 @@ mod tests {
 
     #[test]
     fn reads_both_forms() {
-        let (address, _) = read_ack(b"$JS.ACK.S.c.1.2.3.4.5").expect("the older form");
+        let (address, _) = parse_ack(b"$JS.ACK.S.c.1.2.3.4.5").expect("the older form");
         assert_eq!((address.stream, address.consumer), (&b"S"[..], &b"c"[..]));
         for (subject, domain) in [
             ("$JS.ACK.hub.h4sh.S.c.1.2.3.4.5", Some(&b"hub"[..])),
             ("$JS.ACK._.h4sh.S.c.1.2.3.4.5.later.tokens", None),
         ] {
-            let (address, numbers) = read_ack(subject.as_bytes()).expect("the newer form");
+            let (address, numbers) = parse_ack(subject.as_bytes()).expect("the newer form");
             assert_eq!((address.stream, address.consumer), (&b"S"[..], &b"c"[..]));
             assert_eq!(
                 (address.domain, address.account_hash),
@@ -338,41 +338,42 @@ mod tests {
     #[test]
     fn flow_control_subjects_come_back() {
         let subject = flow_control("S", "c", 70);
-        let (address, question) = read_flow_control(&subject).expect("our own subject");
+        let (address, request_id) = parse_flow_control(&subject).expect("our own subject");
         assert_eq!(
-            (address.stream, address.consumer, question),
+            (address.stream, address.consumer, request_id),
             (&b"S"[..], &b"c"[..], &b"70"[..])
         );
-        let (address, question) = read_flow_control(b"$JS.FC._.hash.S.c.x1").expect("newer form");
-        assert_eq!((address.consumer, question), (&b"c"[..], &b"x1"[..]));
-        assert_eq!(read_flow_control(b"$JS.FC.S.c.1.2"), None);
+        let (address, request_id) =
+            parse_flow_control(b"$JS.FC._.hash.S.c.x1").expect("newer form");
+        assert_eq!((address.consumer, request_id), (&b"c"[..], &b"x1"[..]));
+        assert_eq!(parse_flow_control(b"$JS.FC.S.c.1.2"), None);
     }
 
     proptest! {
         #[test]
         fn numbers_come_back(deliveries: u64, stream_sequence: u64, consumer_sequence: u64, time: u64, pending: u64) {
-            let numbers = DeliveryNumbers { deliveries, stream_sequence, consumer_sequence, time, pending };
+            let numbers = DeliveryMetadata { deliveries, stream_sequence, consumer_sequence, time, pending };
             let mut subject = Vec::new();
             numbers.write("STREAM", "consumer", &mut subject);
             prop_assert_eq!(subject.len(), numbers.subject_len("STREAM", "consumer"));
-            let read = read_ack(&subject).map(|(_, numbers)| numbers);
+            let read = parse_ack(&subject).map(|(_, numbers)| numbers);
             prop_assert_eq!(read, Some(numbers));
         }
 
         #[test]
         fn numbers_of_any_length_are_decimal(number: u64, shift in 0..64) {
             let n = number >> shift;
-            let numbers = DeliveryNumbers { deliveries: n, stream_sequence: n, consumer_sequence: 0, time: n, pending: n };
+            let numbers = DeliveryMetadata { deliveries: n, stream_sequence: n, consumer_sequence: 0, time: n, pending: n };
             let mut subject = Vec::new();
             numbers.write("S", "c", &mut subject);
             prop_assert_eq!(&subject, &format!("$JS.ACK.S.c.{n}.{n}.0.{n}.{n}").into_bytes());
-            prop_assert_eq!(read_ack(&subject).map(|(_, read)| read), Some(numbers));
+            prop_assert_eq!(parse_ack(&subject).map(|(_, read)| read), Some(numbers));
         }
 
         #[test]
         fn any_bytes_are_read(subject in "\\$JS\\.(ACK|FC)\\.[ -~]{0,40}") {
-            read_ack(subject.as_bytes());
-            read_flow_control(subject.as_bytes());
+            parse_ack(subject.as_bytes());
+            parse_flow_control(subject.as_bytes());
         }
     }
 }

@@ -4,7 +4,7 @@
 //! The `stream-consume` benchmark uses 26 % more CPU time without the template, and 6 % more
 //! without `AckLength`.
 
-use super::{ACK, DeliveryNumbers, NUMBERS, PAIRS, digits};
+use super::{ACK, DIGIT_PAIRS, DeliveryMetadata, NUMBER_TOKENS, digit_count};
 
 /// Formats the first ack subject of a delivery batch, and then patches its digits in place for each
 /// later one.
@@ -14,7 +14,7 @@ pub struct AckTemplate<'a> {
     consumer: &'a str,
     /// Empty until the first subject is formatted.
     text: &'a mut Vec<u8>,
-    fields: [Field; NUMBERS],
+    fields: [Field; NUMBER_TOKENS],
 }
 
 /// One number in the formatted subject.
@@ -22,11 +22,11 @@ pub struct AckTemplate<'a> {
 struct Field {
     number: u64,
     /// The offset of the number's last digit.
-    last: usize,
+    last_digit: usize,
 }
 
 impl<'a> AckTemplate<'a> {
-    /// `stream` comes from [`AckForm::stream_tokens`](super::AckForm::stream_tokens).
+    /// `stream` comes from [`AckFormat::stream_tokens`](super::AckFormat::stream_tokens).
     #[inline]
     pub fn new(stream: &'a str, consumer: &'a str, buffer: &'a mut Vec<u8>) -> AckTemplate<'a> {
         buffer.clear();
@@ -34,28 +34,28 @@ impl<'a> AckTemplate<'a> {
             stream,
             consumer,
             text: buffer,
-            fields: [Field::default(); NUMBERS],
+            fields: [Field::default(); NUMBER_TOKENS],
         }
     }
 
     /// Returns the ack subject for `numbers`.
     #[inline]
-    pub fn subject(&mut self, numbers: &DeliveryNumbers) -> &[u8] {
+    pub fn subject(&mut self, numbers: &DeliveryMetadata) -> &[u8] {
         let text = &mut self.text[..];
-        let mut fields = self.fields.iter_mut().zip(numbers.in_order());
-        if text.is_empty() || !fields.all(|(field, number)| field.change(number, text)) {
-            self.write(numbers);
+        let mut fields = self.fields.iter_mut().zip(numbers.as_array());
+        if text.is_empty() || !fields.all(|(field, number)| field.patch(number, text)) {
+            self.reformat(numbers);
         }
         self.text
     }
 
-    fn write(&mut self, numbers: &DeliveryNumbers) {
+    fn reformat(&mut self, numbers: &DeliveryMetadata) {
         self.text.clear();
         numbers.write(self.stream, self.consumer, self.text);
-        let mut last = self.text.len() - 1;
-        for (field, number) in self.fields.iter_mut().zip(numbers.in_order()).rev() {
-            *field = Field { number, last };
-            last -= 1 + digits(number);
+        let mut last_digit = self.text.len() - 1;
+        for (field, number) in self.fields.iter_mut().zip(numbers.as_array()).rev() {
+            *field = Field { number, last_digit };
+            last_digit -= 1 + digit_count(number);
         }
     }
 }
@@ -64,19 +64,19 @@ impl Field {
     /// Patches the number in `text`. Returns `false` if its digit count changes, in which case the
     /// subject must be reformatted.
     #[inline]
-    fn change(&mut self, new: u64, text: &mut [u8]) -> bool {
+    fn patch(&mut self, new: u64, text: &mut [u8]) -> bool {
         let old = std::mem::replace(&mut self.number, new);
         if old == new {
             return true;
         }
         // Fast path: only the last digit changes.
-        let tens = old - u64::from(text[self.last] - b'0');
-        match new.checked_sub(tens).map(u8::try_from) {
+        let rounded_down = old - u64::from(text[self.last_digit] - b'0');
+        match new.checked_sub(rounded_down).map(u8::try_from) {
             Some(Ok(digit @ 0..=9)) => {
-                text[self.last] = b'0' + digit;
+                text[self.last_digit] = b'0' + digit;
                 true
             }
-            _ => overwrite(old, new, &mut text[..=self.last]),
+            _ => overwrite(old, new, &mut text[..=self.last_digit]),
         }
     }
 }
@@ -87,13 +87,13 @@ impl Field {
 fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
     let mut end = text.len();
     while old != new {
-        let pair = PAIRS[(new % 100) as usize];
+        let pair = DIGIT_PAIRS[(new % 100) as usize];
         if old < 10 || new < 10 {
-            let are_digits = (1..10).contains(&old) && (1..10).contains(&new);
-            if are_digits {
+            let both_single_digit = (1..10).contains(&old) && (1..10).contains(&new);
+            if both_single_digit {
                 text[end - 1] = pair[1];
             }
-            return are_digits;
+            return both_single_digit;
         }
         text[end - 2..end].copy_from_slice(&pair);
         old /= 100;
@@ -107,20 +107,20 @@ fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
 #[derive(Debug)]
 pub(in crate::consumer) struct AckLength {
     total: usize,
-    widths: [Width; NUMBERS],
+    widths: [DigitRange; NUMBER_TOKENS],
 }
 
 /// The range of numbers that have `digits` digits: `count` numbers, starting at `lowest`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Width {
+struct DigitRange {
     digits: usize,
     lowest: u64,
     count: u64,
 }
 
 /// The `DigitRange` for each width, from 1 to 20 digits.
-const WIDTHS: [Width; 20] = {
-    let mut widths = [Width {
+const WIDTHS: [DigitRange; 20] = {
+    let mut widths = [DigitRange {
         digits: 1,
         lowest: 0,
         count: 10,
@@ -129,7 +129,7 @@ const WIDTHS: [Width; 20] = {
     let mut lowest = 1_u64;
     while index < widths.len() {
         lowest *= 10;
-        widths[index] = Width {
+        widths[index] = DigitRange {
             digits: index + 1,
             lowest,
             count: lowest.saturating_mul(10) - lowest,
@@ -143,19 +143,19 @@ impl AckLength {
     #[inline]
     pub(in crate::consumer) fn new(stream: &str, consumer: &str) -> AckLength {
         AckLength {
-            total: ACK.len() + stream.len() + 1 + consumer.len() + NUMBERS,
-            widths: [Width::default(); NUMBERS],
+            total: ACK.len() + stream.len() + 1 + consumer.len() + NUMBER_TOKENS,
+            widths: [DigitRange::default(); NUMBER_TOKENS],
         }
     }
 
     /// Returns the length of the ack subject for `numbers`.
     #[inline]
-    pub(in crate::consumer) fn of(&mut self, numbers: &DeliveryNumbers) -> usize {
-        for (width, number) in self.widths.iter_mut().zip(numbers.in_order()) {
+    pub(in crate::consumer) fn length_of(&mut self, numbers: &DeliveryMetadata) -> usize {
+        for (width, number) in self.widths.iter_mut().zip(numbers.as_array()) {
             // One comparison checks both ends of the range, because a smaller number wraps around.
             if number.wrapping_sub(width.lowest) >= width.count {
-                let before = std::mem::replace(width, WIDTHS[digits(number) - 1]);
-                self.total = self.total - before.digits + width.digits;
+                let old_width = std::mem::replace(width, WIDTHS[digit_count(number) - 1]);
+                self.total = self.total - old_width.digits + width.digits;
             }
         }
         self.total
@@ -196,11 +196,11 @@ mod tests {
             for step in steps {
                 let [deliveries, stream_sequence, consumer_sequence, time, pending] = values;
                 let numbers =
-                    DeliveryNumbers { deliveries, stream_sequence, consumer_sequence, time, pending };
+                    DeliveryMetadata { deliveries, stream_sequence, consumer_sequence, time, pending };
                 let mut expected = Vec::new();
                 numbers.write("S", "c", &mut expected);
                 prop_assert_eq!(template.subject(&numbers), &expected[..]);
-                prop_assert_eq!(length.of(&numbers), expected.len());
+                prop_assert_eq!(length.length_of(&numbers), expected.len());
                 for (value, step) in values.iter_mut().zip(step) {
                     *value = value.wrapping_add(step);
                 }

@@ -8,90 +8,103 @@ use trunkline_log::{Log, MatchCache, Sequence, Stored};
 
 /// A consumer with wildcard filters caches which subjects match once it lags by this many
 /// sequences.
-const FAR_BEHIND: u64 = 1024;
+const MATCH_CACHE_MIN_LAG: u64 = 1024;
 
 /// Yields the messages that successive calls to [`Cursor::peek`] would return. It stops early where
 /// `peek` would need a disk read or a longer search, and at the end of the last-per-subject list.
 #[derive(Debug)]
-pub(in crate::consumer) struct Ahead<'a> {
-    stored: trunkline_log::Cursor<'a>,
+pub(in crate::consumer) struct Lookahead<'a> {
+    log_cursor: trunkline_log::Cursor<'a>,
     /// The last-per-subject list (the last message of each subject, for that deliver policy), and
     /// the index of its next entry.
-    lasts: Option<(&'a LastPerSubjectList, usize)>,
+    last_per_subject: Option<(&'a LastPerSubjectList, usize)>,
 }
 
 impl Cursor {
     #[inline]
-    pub(in crate::consumer) fn ahead<'a>(&'a mut self, log: &'a Log) -> Ahead<'a> {
-        let stored = if self.lasts.is_some() || self.filter.is_all() {
+    pub(in crate::consumer) fn lookahead<'a>(&'a mut self, log: &'a Log) -> Lookahead<'a> {
+        let log_cursor = if self.last_per_subject.is_some() || self.filter.is_all() {
             log.read_from(self.next)
         } else {
-            self.renew_verdicts(log);
-            let mut stored = log.read_matching(self.next, &self.filter);
-            if let Some(verdicts) = &mut self.verdicts {
-                stored.remember_in(verdicts);
+            self.refresh_match_cache(log);
+            let mut log_cursor = log.read_matching(self.next, &self.filter);
+            if let Some(cache) = &mut self.match_cache {
+                log_cursor.set_match_cache(cache);
             }
-            stored
+            log_cursor
         };
-        let lasts = self.lasts.as_deref().map(|lasts| (lasts, lasts.at));
-        Ahead { stored, lasts }
+        let last_per_subject = self
+            .last_per_subject
+            .as_deref()
+            .map(|last_per_subject| (last_per_subject, last_per_subject.next_index));
+        Lookahead {
+            log_cursor,
+            last_per_subject,
+        }
     }
 
-    fn renew_verdicts(&mut self, log: &Log) {
-        if (self.verdicts.as_ref()).is_some_and(|verdicts| verdicts.hold_for(self.next)) {
+    fn refresh_match_cache(&mut self, log: &Log) {
+        if (self.match_cache.as_ref()).is_some_and(|cache| cache.is_valid_for(self.next)) {
             return;
         }
         let end = log.next_sequence();
-        let is_far_behind = end.saturating_sub(self.next) >= FAR_BEHIND;
-        let are_useful = is_far_behind && self.filter.literal().is_none();
-        self.verdicts = are_useful.then(|| MatchCache::before(end));
+        let is_far_behind = end.saturating_sub(self.next) >= MATCH_CACHE_MIN_LAG;
+        let use_cache = is_far_behind && self.filter.literal().is_none();
+        self.match_cache = use_cache.then(|| MatchCache::new(end));
     }
 
     /// Advances past the next `count` messages, the last of which is `last`.
     #[inline]
-    pub(in crate::consumer) fn pass_batch(&mut self, count: u64, last: Sequence) {
+    pub(in crate::consumer) fn advance_batch(&mut self, count: u64, last: Sequence) {
         self.next = last + 1;
-        match &mut self.lasts {
-            Some(lasts) => {
-                let left = lasts.left;
-                lasts.remove_up_to(last);
-                debug_assert_eq!(left - lasts.left, count, "the run has left none out");
-                self.leave_lasts_if_over();
+        match &mut self.last_per_subject {
+            Some(last_per_subject) => {
+                let remaining_before = last_per_subject.remaining;
+                last_per_subject.remove_up_to(last);
+                debug_assert_eq!(
+                    remaining_before - last_per_subject.remaining,
+                    count,
+                    "the run has left none out"
+                );
+                self.drop_list_if_done();
             }
-            None => self.left = self.left.saturating_sub(count),
+            None => self.remaining = self.remaining.saturating_sub(count),
         }
-        if self.left == 0 {
-            self.verdicts = None;
+        if self.remaining == 0 {
+            self.match_cache = None;
         }
     }
 }
 
-impl Ahead<'_> {
+impl Lookahead<'_> {
     /// Returns the sequence that the search has reached. Every matching message before it has been
     /// yielded. Returns `None` while iterating over the last-per-subject list.
     pub(in crate::consumer) fn searched_to(&self) -> Option<Sequence> {
-        self.lasts.is_none().then(|| self.stored.next_sequence())
+        self.last_per_subject
+            .is_none()
+            .then(|| self.log_cursor.next_sequence())
     }
 }
 
-impl<'a> Iterator for Ahead<'a> {
+impl<'a> Iterator for Lookahead<'a> {
     type Item = Stored<'a>;
 
     #[inline]
     fn next(&mut self) -> Option<Stored<'a>> {
-        let mut wanted = None;
-        if let Some((lasts, at)) = &mut self.lasts {
-            while *lasts.are_gone.get(*at)? {
-                *at += 1;
+        let mut expected_seq = None;
+        if let Some((last_per_subject, index)) = &mut self.last_per_subject {
+            while *last_per_subject.is_removed.get(*index)? {
+                *index += 1;
             }
-            let sequence = lasts.sequences[*at];
-            *at += 1;
-            if self.stored.next_sequence() != sequence {
-                self.stored.seek(sequence);
+            let sequence = last_per_subject.sequences[*index];
+            *index += 1;
+            if self.log_cursor.next_sequence() != sequence {
+                self.log_cursor.seek(sequence);
             }
-            wanted = Some(sequence);
+            expected_seq = Some(sequence);
         }
-        let message = self.stored.next()?;
-        (wanted.is_none_or(|wanted| wanted == message.sequence)).then_some(message)
+        let message = self.log_cursor.next()?;
+        (expected_seq.is_none_or(|expected_seq| expected_seq == message.sequence))
+            .then_some(message)
     }
 }

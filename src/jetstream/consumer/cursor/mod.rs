@@ -9,40 +9,43 @@
 
 mod ahead;
 
-pub(super) use ahead::Ahead;
+pub(super) use ahead::Lookahead;
 
-use super::Rest;
+use super::RunState;
 use super::config::DeliverPolicy;
-use trunkline_log::EARLY_SEQUENCES_MAX;
-use trunkline_log::{Count, Filter, Found, Leading, Listing, Log, MatchCache, Sequence, SubjectId};
+use trunkline_log::RELEASED_SEQUENCES_MAX;
+use trunkline_log::{
+    CountCursor, Filter, LeadingSegment, ListingCursor, Log, MatchCache, SearchResult, Sequence,
+    SubjectId,
+};
 
 #[derive(Debug)]
 pub(super) struct Cursor {
     filter: Filter,
     /// The first sequence not yet examined.
     next: Sequence,
-    work: Work,
-    /// The number of matching messages at or after `next`, excluding those in `lasts`.
-    left: u64,
+    preparation: Preparation,
+    /// The number of matching messages at or after `next`, excluding those in `last_per_subject`.
+    remaining: u64,
     /// The last-per-subject messages that are still to be delivered.
-    lasts: Option<Box<LastPerSubjectList>>,
+    last_per_subject: Option<Box<LastPerSubjectList>>,
     /// Caches which subjects match, while the cursor lags far behind.
-    verdicts: Option<Box<MatchCache>>,
+    match_cache: Option<Box<MatchCache>>,
 }
 
 /// The preparation that remains before the first delivery.
 #[derive(Debug)]
-enum Work {
+enum Preparation {
     /// Find the first message stored at or after this time.
-    Time(u64),
+    FindTime(u64),
     /// Scan the subjects for the last message of each. If `only_last` is set, keep only the newest
     /// of those messages.
-    Subjects {
-        at: Listing,
+    ScanSubjects {
+        at: ListingCursor,
         only_last: bool,
     },
     /// Count the matching messages that remain.
-    Count(Count),
+    Count(CountCursor),
     Done,
 }
 
@@ -52,11 +55,11 @@ struct LastPerSubjectList {
     /// A removed message keeps its slot.
     sequences: Vec<Sequence>,
     /// For each entry of `sequences`, whether the message was removed.
-    are_gone: Vec<bool>,
+    is_removed: Vec<bool>,
     /// The index of the first undelivered entry.
-    at: usize,
+    next_index: usize,
     /// The number of undelivered messages that still exist.
-    left: u64,
+    remaining: u64,
     /// All entries are below this sequence, at which the cursor continues afterwards.
     end: Sequence,
     /// While the list is being built, an upper bound on its length.
@@ -64,12 +67,12 @@ struct LastPerSubjectList {
     /// Messages that were removed before the list was complete and sorted.
     removed_early: Vec<Sequence>,
     /// All messages up to this sequence were dropped before the list was complete.
-    dropped_early: Sequence,
+    dropped_early_through: Sequence,
 }
 
 /// The result of searching for the next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum PeekResult {
     Message(Sequence),
     /// The search continues in the next slice (bounded unit of work).
     Searching,
@@ -82,11 +85,11 @@ impl Cursor {
     pub(super) fn new(filter: Filter, policy: DeliverPolicy, start: u64, log: &Log) -> Cursor {
         let state = log.state();
         let end = state.last + 1;
-        let mut work = Work::Done;
+        let mut preparation = Preparation::Done;
         // After data loss, a stream skips a range of sequences. Its last sequence then has no
         // message, so the last message must be searched for.
         let has_skipped = || {
-            let skipped = end.saturating_sub(EARLY_SEQUENCES_MAX);
+            let skipped = end.saturating_sub(RELEASED_SEQUENCES_MAX);
             state.first < skipped && log.first_in(skipped, state.last).is_none()
         };
         let next = match policy {
@@ -94,8 +97,8 @@ impl Cursor {
             DeliverPolicy::New => end,
             DeliverPolicy::Last if filter.is_all() && !has_skipped() => state.last,
             DeliverPolicy::Last | DeliverPolicy::LastPerSubject => {
-                work = Work::Subjects {
-                    at: Listing::default(),
+                preparation = Preparation::ScanSubjects {
+                    at: ListingCursor::default(),
                     only_last: policy == DeliverPolicy::Last,
                 };
                 state.first
@@ -103,41 +106,45 @@ impl Cursor {
             // A start beyond the end of the stream is kept.
             DeliverPolicy::ByStartSequence => start,
             DeliverPolicy::ByStartTime => log.find_time(start).unwrap_or_else(|| {
-                work = Work::Time(start);
+                preparation = Preparation::FindTime(start);
                 state.first
             }),
         };
-        let mut cursor = Cursor::at(filter, next.max(state.first));
-        if let Work::Subjects { .. } = work {
-            cursor.lasts = Some(LastPerSubjectList::before(end));
+        let mut cursor = Cursor::starting_at(filter, next.max(state.first));
+        if let Preparation::ScanSubjects { .. } = preparation {
+            cursor.last_per_subject = Some(LastPerSubjectList::ending_at(end));
         }
-        if !matches!(work, Work::Done) {
-            cursor.work = work;
+        if !matches!(preparation, Preparation::Done) {
+            cursor.preparation = preparation;
         }
         cursor
     }
 
     /// Creates a cursor that resumes at `next`.
-    pub(super) fn at(filter: Filter, next: Sequence) -> Cursor {
+    pub(super) fn starting_at(filter: Filter, next: Sequence) -> Cursor {
         Cursor {
             filter,
             next,
-            work: Work::Count(Count::new(next)),
-            left: 0,
-            lasts: None,
-            verdicts: None,
+            preparation: Preparation::Count(CountCursor::new(next)),
+            remaining: 0,
+            last_per_subject: None,
+            match_cache: None,
         }
     }
 
     /// Resumes a cursor within the last-per-subject messages before `last_per_subject_end`.
     /// Subjects that have since received newer messages are omitted, because the newer messages are
     /// delivered later.
-    pub(super) fn among_lasts(filter: Filter, next: Sequence, lasts_end: Sequence) -> Cursor {
-        let mut cursor = Cursor::at(filter, next);
-        if next < lasts_end {
-            cursor.lasts = Some(LastPerSubjectList::before(lasts_end));
-            cursor.work = Work::Subjects {
-                at: Listing::default(),
+    pub(super) fn resume_last_per_subject(
+        filter: Filter,
+        next: Sequence,
+        last_per_subject_end: Sequence,
+    ) -> Cursor {
+        let mut cursor = Cursor::starting_at(filter, next);
+        if next < last_per_subject_end {
+            cursor.last_per_subject = Some(LastPerSubjectList::ending_at(last_per_subject_end));
+            cursor.preparation = Preparation::ScanSubjects {
+                at: ListingCursor::default(),
                 only_last: false,
             };
         }
@@ -147,10 +154,10 @@ impl Cursor {
     /// Returns the approximate memory used by the match cache and the last-per-subject list,
     /// including entries not found yet.
     pub(super) fn bytes(&self) -> usize {
-        let lasts = self.lasts.as_ref().map_or(0, |lasts| {
-            lasts.sequences.len().max(lasts.len_max) * (size_of::<Sequence>() + 1)
+        let list_bytes = self.last_per_subject.as_ref().map_or(0, |list_bytes| {
+            list_bytes.sequences.len().max(list_bytes.len_max) * (size_of::<Sequence>() + 1)
         });
-        lasts + self.verdicts.as_deref().map_or(0, MatchCache::bytes)
+        list_bytes + self.match_cache.as_deref().map_or(0, MatchCache::bytes)
     }
 
     pub(super) fn filter(&self) -> &Filter {
@@ -163,213 +170,231 @@ impl Cursor {
     }
 
     /// Returns the end of the last-per-subject range, or 0 if the cursor is past it.
-    pub(super) fn lasts_end(&self) -> Sequence {
-        self.lasts.as_ref().map_or(0, |lasts| lasts.end)
+    pub(super) fn last_per_subject_end(&self) -> Sequence {
+        self.last_per_subject.as_ref().map_or(0, |list| list.end)
     }
 
     /// Returns the number of messages left to deliver.
-    pub(super) fn left(&self) -> u64 {
-        self.left + self.lasts.as_ref().map_or(0, |lasts| lasts.left)
+    pub(super) fn remaining(&self) -> u64 {
+        self.remaining
+            + self
+                .last_per_subject
+                .as_ref()
+                .map_or(0, |list| list.remaining)
     }
 
     /// Whether [`Cursor::prepare`] has finished.
     pub(super) fn is_prepared(&self) -> bool {
-        matches!(self.work, Work::Done)
+        matches!(self.preparation, Preparation::Done)
     }
 
     /// Whether the start position of the deliver policy has been resolved.
-    pub(super) fn is_placed(&self) -> bool {
+    pub(super) fn is_positioned(&self) -> bool {
         !matches!(
-            self.work,
-            Work::Time(_)
-                | Work::Subjects {
+            self.preparation,
+            Preparation::FindTime(_)
+                | Preparation::ScanSubjects {
                     only_last: true,
                     ..
                 }
         )
     }
 
-    /// Does one slice of the preparation for the first delivery. Returns [`Rest::Idle`] when
+    /// Does one slice of the preparation for the first delivery. Returns [`RunState::Idle`] when
     /// finished.
     #[inline]
-    pub(super) fn prepare(&mut self, log: &Log) -> Rest {
-        match &mut self.work {
-            Work::Done => return Rest::Idle,
-            Work::Time(time) => match log.find_time(*time) {
+    pub(super) fn prepare(&mut self, log: &Log) -> RunState {
+        match &mut self.preparation {
+            Preparation::Done => return RunState::Idle,
+            Preparation::FindTime(time) => match log.find_time(*time) {
                 Some(first) => self.restart(first.max(self.next)),
-                None => return Rest::Reading,
+                None => return RunState::Reading,
             },
-            Work::Count(count) => {
-                let Some(found) = log.count(count, &self.filter) else {
-                    return Rest::of_search(log);
+            Preparation::Count(count_cursor) => {
+                let Some(found) = log.count(count_cursor, &self.filter) else {
+                    return RunState::after_search(log);
                 };
-                self.left = found;
-                self.work = Work::Done;
-                return Rest::Idle;
+                self.remaining = found;
+                self.preparation = Preparation::Done;
+                return RunState::Idle;
             }
-            Work::Subjects { at, only_last } => {
+            Preparation::ScanSubjects { at, only_last } => {
                 let only_last = *only_last;
                 let mut found = Vec::new();
-                let are_all = log.subjects(&self.filter, at, &mut found);
-                if let Some(lasts) = &mut self.lasts {
-                    lasts.add(log, self.next, &found);
+                let is_complete = log.subjects(&self.filter, at, &mut found);
+                if let Some(list) = &mut self.last_per_subject {
+                    list.add(log, self.next, &found);
                 }
-                if are_all {
-                    self.end_subjects(only_last);
+                if is_complete {
+                    self.finish_subject_scan(only_last);
                 }
             }
         }
-        Rest::More
+        RunState::MoreWork
     }
 
-    fn end_subjects(&mut self, only_last: bool) {
-        let Some(lasts) = &mut self.lasts else {
+    fn finish_subject_scan(&mut self, only_last: bool) {
+        let Some(list) = &mut self.last_per_subject else {
             return;
         };
-        lasts.complete();
+        list.finish();
         if only_last {
-            let last = lasts.are_gone.iter().rposition(|is_gone| !is_gone);
-            self.next = last.map_or(self.next, |index| lasts.sequences[index]);
-            self.lasts = None;
-            self.work = Work::Count(Count::new(self.next));
+            let last = list.is_removed.iter().rposition(|is_removed| !is_removed);
+            self.next = last.map_or(self.next, |index| list.sequences[index]);
+            self.last_per_subject = None;
+            self.preparation = Preparation::Count(CountCursor::new(self.next));
         } else {
-            self.next = lasts.peek().unwrap_or(lasts.end);
-            self.work = Work::Count(Count::new(lasts.end));
-            self.leave_lasts_if_over();
+            self.next = list.peek().unwrap_or(list.end);
+            self.preparation = Preparation::Count(CountCursor::new(list.end));
+            self.drop_list_if_done();
         }
     }
 
-    /// Returns the next message without consuming it. [`Cursor::pass`] consumes it.
-    pub(super) fn peek(&mut self, log: &Log) -> Next {
-        if let Some(sequence) = self.lasts.as_mut().and_then(|lasts| lasts.peek()) {
-            return Next::Message(sequence);
+    /// Returns the next message without consuming it. [`Cursor::advance`] consumes it.
+    pub(super) fn peek(&mut self, log: &Log) -> PeekResult {
+        if let Some(sequence) = self.last_per_subject.as_mut().and_then(|list| list.peek()) {
+            return PeekResult::Message(sequence);
         }
         match log.next(self.next, &self.filter) {
-            Found::Message(sequence) => {
+            SearchResult::Message(sequence) => {
                 self.next = sequence;
-                Next::Message(sequence)
+                PeekResult::Message(sequence)
             }
-            Found::More(sequence) => {
+            SearchResult::More(sequence) => {
                 self.next = sequence;
-                Next::Searching
+                PeekResult::Searching
             }
-            Found::End => {
+            SearchResult::End => {
                 self.next = self.next.max(log.state().last + 1);
-                Next::End
+                PeekResult::End
             }
         }
     }
 
     /// Advances past the message that [`Cursor::peek`] returned.
-    pub(super) fn pass(&mut self, sequence: Sequence) {
+    pub(super) fn advance(&mut self, sequence: Sequence) {
         self.next = sequence + 1;
-        match &mut self.lasts {
-            Some(lasts) => {
-                lasts.at += 1;
-                lasts.left -= 1;
-                self.leave_lasts_if_over();
+        match &mut self.last_per_subject {
+            Some(list) => {
+                list.next_index += 1;
+                list.remaining -= 1;
+                self.drop_list_if_done();
             }
-            None => self.left = self.left.saturating_sub(1),
+            None => self.remaining = self.remaining.saturating_sub(1),
         }
     }
 
-    fn leave_lasts_if_over(&mut self) {
-        if let Some(lasts) = self.lasts.take_if(|lasts| lasts.left == 0) {
-            self.next = lasts.end;
+    fn drop_list_if_done(&mut self) {
+        if let Some(list) = self.last_per_subject.take_if(|list| list.remaining == 0) {
+            self.next = list.end;
         }
     }
 
     /// Handles `count` appended, matching messages with consecutive sequences. Returns how many of
     /// them the cursor will deliver.
     #[inline]
-    pub(super) fn appended(&mut self, first: Sequence, count: u64) -> u64 {
-        let ahead = count.saturating_sub(self.next.saturating_sub(first));
+    pub(super) fn handle_append(&mut self, first: Sequence, count: u64) -> u64 {
+        let deliverable = count.saturating_sub(self.next.saturating_sub(first));
         // If the cursor is still being prepared, its count will include these messages.
-        if matches!(self.work, Work::Done) {
-            self.left += ahead;
+        if matches!(self.preparation, Preparation::Done) {
+            self.remaining += deliverable;
         }
-        ahead
+        deliverable
     }
 
     /// Handles the removal of a matching message. Returns whether it is known to have been ahead of
     /// the cursor.
-    pub(super) fn removed(&mut self, sequence: Sequence) -> bool {
-        let is_listing = matches!(self.work, Work::Subjects { .. });
-        let was_ahead = !is_listing && self.is_placed() && self.will_deliver(sequence);
-        match (&mut self.lasts, &mut self.work) {
-            (Some(lasts), _) if sequence < lasts.end => {
-                if is_listing {
-                    lasts.removed_early.push(sequence);
+    pub(super) fn handle_removal(&mut self, sequence: Sequence) -> bool {
+        let is_scanning = matches!(self.preparation, Preparation::ScanSubjects { .. });
+        let was_ahead = !is_scanning && self.is_positioned() && self.will_deliver(sequence);
+        match (&mut self.last_per_subject, &mut self.preparation) {
+            (Some(list), _) if sequence < list.end => {
+                if is_scanning {
+                    list.removed_early.push(sequence);
                 } else {
-                    lasts.removed(sequence);
-                    self.leave_lasts_if_over();
+                    list.handle_removal(sequence);
+                    self.drop_list_if_done();
                 }
             }
-            (_, Work::Count(count)) => count.removed(sequence),
-            (_, Work::Done) if sequence >= self.next => self.left = self.left.saturating_sub(1),
+            (_, Preparation::Count(count)) => count.record_removal(sequence),
+            (_, Preparation::Done) if sequence >= self.next => {
+                self.remaining = self.remaining.saturating_sub(1)
+            }
             _ => {}
         }
         was_ahead
     }
 
     /// Handles the removal of the log's oldest segment, in which `matching` messages matched.
-    pub(super) fn dropped(&mut self, segment: &Leading, matching: u64) {
-        let counted_from = self.lasts.as_ref().map_or(self.next, |lasts| lasts.end);
-        match &mut self.work {
-            Work::Time(_) => return,
-            Work::Subjects { .. } => {
-                let lasts = self.lasts.as_mut().expect("a cursor that scans subjects has a last-per-subject list");
-                lasts.dropped_early = segment.last;
+    pub(super) fn handle_segment_dropped(&mut self, segment: &LeadingSegment, matching: u64) {
+        let counted_from = self
+            .last_per_subject
+            .as_ref()
+            .map_or(self.next, |list| list.end);
+        match &mut self.preparation {
+            Preparation::FindTime(_) => return,
+            Preparation::ScanSubjects { .. } => {
+                let list = self
+                    .last_per_subject
+                    .as_mut()
+                    .expect("a cursor that scans subjects has a last-per-subject list");
+                list.dropped_early_through = segment.last;
                 return;
             }
             _ if counted_from > segment.last => {}
-            Work::Done if counted_from <= segment.first => {
-                self.left = self.left.saturating_sub(matching);
+            Preparation::Done if counted_from <= segment.first => {
+                self.remaining = self.remaining.saturating_sub(matching);
             }
-            work => *work = Work::Count(Count::new(counted_from)),
+            preparation => *preparation = Preparation::Count(CountCursor::new(counted_from)),
         }
-        if let Some(lasts) = &mut self.lasts {
-            lasts.remove_up_to(segment.last);
-            self.leave_lasts_if_over();
+        if let Some(list) = &mut self.last_per_subject {
+            list.remove_up_to(segment.last);
+            self.drop_list_if_done();
         }
     }
 
     /// Whether a matching message still awaits its first delivery.
     pub(super) fn will_deliver(&self, sequence: Sequence) -> bool {
-        let is_listing = matches!(self.work, Work::Subjects { .. });
-        match &self.lasts {
-            Some(lasts) if sequence < lasts.end => is_listing || lasts.find(sequence).is_some(),
+        let is_scanning = matches!(self.preparation, Preparation::ScanSubjects { .. });
+        match &self.last_per_subject {
+            Some(list) if sequence < list.end => is_scanning || list.find(sequence).is_some(),
             _ => sequence >= self.next,
         }
     }
 
     /// Skips ahead, given that no message before `first` matches.
     pub(super) fn skip_to(&mut self, first: Sequence) {
-        assert!(self.lasts.is_none(), "the lasts decide about the place");
+        assert!(
+            self.last_per_subject.is_none(),
+            "the lasts decide about the place"
+        );
         self.next = self.next.max(first);
     }
 
     /// Moves the cursor to `next`, backwards or forwards.
     pub(super) fn restart(&mut self, next: Sequence) {
-        *self = Cursor::at(std::mem::take(&mut self.filter), next);
+        *self = Cursor::starting_at(std::mem::take(&mut self.filter), next);
     }
 
     /// Replaces the filter, keeping the position.
     pub(super) fn set_filter(&mut self, filter: Filter) {
-        let new = Cursor::among_lasts(filter, self.next, self.lasts_end());
-        let before = std::mem::replace(self, new);
-        match (before.work, &mut self.work) {
-            (Work::Time(time), work) => *work = Work::Time(time),
-            (Work::Subjects { only_last, .. }, Work::Subjects { only_last: new, .. }) => {
-                *new = only_last
+        let new = Cursor::resume_last_per_subject(filter, self.next, self.last_per_subject_end());
+        let old = std::mem::replace(self, new);
+        match (old.preparation, &mut self.preparation) {
+            (Preparation::FindTime(time), preparation) => {
+                *preparation = Preparation::FindTime(time)
             }
+            (
+                Preparation::ScanSubjects { only_last, .. },
+                Preparation::ScanSubjects { only_last: new, .. },
+            ) => *new = only_last,
             _ => {}
         }
     }
 }
 
 impl LastPerSubjectList {
-    fn before(end: Sequence) -> Box<LastPerSubjectList> {
+    fn ending_at(end: Sequence) -> Box<LastPerSubjectList> {
         Box::new(LastPerSubjectList {
             end,
             ..LastPerSubjectList::default()
@@ -379,58 +404,61 @@ impl LastPerSubjectList {
     /// Adds the last message of each of `subjects`, if it is in `from..self.end`.
     fn add(&mut self, log: &Log, from: Sequence, subjects: &[SubjectId]) {
         let states = subjects.iter().filter_map(|id| log.subject_state(*id));
-        let wanted = from..self.end;
-        let lasts = states.map(|state| state.last);
-        let before = self.sequences.len();
+        let range = from..self.end;
+        let last_sequences = states.map(|state| state.last);
+        let old_len = self.sequences.len();
         self.sequences
-            .extend(lasts.filter(|last| wanted.contains(last)));
-        self.left += (self.sequences.len() - before) as u64;
-        self.are_gone.resize(self.sequences.len(), false);
+            .extend(last_sequences.filter(|last| range.contains(last)));
+        self.remaining += (self.sequences.len() - old_len) as u64;
+        self.is_removed.resize(self.sequences.len(), false);
         self.len_max = usize::try_from(log.state().subjects).unwrap_or(0);
     }
 
     /// Finalizes the list after all subjects have been scanned.
-    fn complete(&mut self) {
+    fn finish(&mut self) {
         self.len_max = 0;
         self.sequences.sort_unstable();
         for sequence in std::mem::take(&mut self.removed_early) {
-            self.removed(sequence);
+            self.handle_removal(sequence);
         }
-        self.remove_up_to(self.dropped_early);
+        self.remove_up_to(self.dropped_early_through);
     }
 
     fn remove_up_to(&mut self, last: Sequence) {
         while self
             .sequences
-            .get(self.at)
+            .get(self.next_index)
             .is_some_and(|next| *next <= last)
         {
-            self.left -= u64::from(!std::mem::replace(&mut self.are_gone[self.at], true));
-            self.at += 1;
+            self.remaining -= u64::from(!std::mem::replace(
+                &mut self.is_removed[self.next_index],
+                true,
+            ));
+            self.next_index += 1;
         }
     }
 
     fn peek(&mut self) -> Option<Sequence> {
-        while let Some(sequence) = self.sequences.get(self.at) {
-            if !self.are_gone[self.at] {
+        while let Some(sequence) = self.sequences.get(self.next_index) {
+            if !self.is_removed[self.next_index] {
                 return Some(*sequence);
             }
-            self.at += 1;
+            self.next_index += 1;
         }
         None
     }
 
-    fn removed(&mut self, sequence: Sequence) {
+    fn handle_removal(&mut self, sequence: Sequence) {
         if let Some(index) = self.find(sequence) {
-            self.are_gone[index] = true;
-            self.left -= 1;
+            self.is_removed[index] = true;
+            self.remaining -= 1;
         }
     }
 
     /// Returns the index of the message, if it still exists and is undelivered.
     fn find(&self, sequence: Sequence) -> Option<usize> {
-        let rest = self.sequences.get(self.at..)?;
-        let index = self.at + rest.binary_search(&sequence).ok()?;
-        (!self.are_gone[index]).then_some(index)
+        let rest = self.sequences.get(self.next_index..)?;
+        let index = self.next_index + rest.binary_search(&sequence).ok()?;
+        (!self.is_removed[index]).then_some(index)
     }
 }

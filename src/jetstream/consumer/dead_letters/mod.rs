@@ -11,15 +11,15 @@
 
 mod queue;
 
-pub use queue::LetterFailure;
+pub use queue::DeadLetterFailure;
 pub(super) use queue::{Cause, DeadLetters};
 
 use super::config::dead_letter_subject;
-use super::pending::{Wait, nanos};
-use super::progress::Worker;
-use super::{Action, Consumer, Event, Output, Rest, push_output};
-use crate::consumer::progress::Ending;
-use queue::HOLD;
+use super::pending::{Timer, nanos};
+use super::progress::WorkerState;
+use super::{Action, Consumer, Event, Output, RunState, push_output};
+use crate::consumer::progress::Disposition;
+use queue::REDELIVERY_DELAY;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -31,7 +31,7 @@ use trunkline_protocols::protocol::headers;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     pub sequence: Sequence,
-    pub to: Box<[u8]>,
+    pub subject: Box<[u8]>,
     /// Filled in by the consumer's stream.
     pub reply: String,
     pub headers: Vec<u8>,
@@ -40,21 +40,21 @@ pub struct DeadLetter {
 
 impl Consumer {
     /// Returns why dead letters are not being stored, if they are failing.
-    pub fn dead_letter_failure(&self) -> Option<&LetterFailure> {
-        self.dead_letters.as_ref()?.refusal()
+    pub fn dead_letter_failure(&self) -> Option<&DeadLetterFailure> {
+        self.dead_letters.as_ref()?.failure()
     }
 
     /// Whether any dead letter is not stored yet.
     pub fn has_dead_letters(&self) -> bool {
-        let letters = self.dead_letters.as_ref();
-        letters.is_some_and(|letters| !letters.is_empty())
+        let queue = self.dead_letters.as_ref();
+        queue.is_some_and(|queue| !queue.is_empty())
     }
 
     /// Whether a message is waiting for its dead letter to be stored.
     #[inline]
-    pub(super) fn is_dead(&self, sequence: Sequence) -> bool {
-        let letters = self.dead_letters.as_ref();
-        letters.is_some_and(|letters| letters.cause_of(sequence).is_some())
+    pub(super) fn is_dead_letter(&self, sequence: Sequence) -> bool {
+        let queue = self.dead_letters.as_ref();
+        queue.is_some_and(|queue| queue.cause_of(sequence).is_some())
     }
 
     /// Turns a pending message into a dead letter, or renews its redelivery delay if it already is
@@ -67,25 +67,21 @@ impl Consumer {
         now: Now,
         outputs: &mut Vec<Output>,
     ) -> bool {
-        let has_letters = dead_letter_subject(&self.config).is_some() || self.is_dead(sequence);
-        let Some(entry) = self
-            .progress
-            .pending()
-            .get(sequence)
-            .filter(|_| has_letters)
-        else {
+        let is_enabled =
+            dead_letter_subject(&self.config).is_some() || self.is_dead_letter(sequence);
+        let Some(entry) = self.progress.pending().get(sequence).filter(|_| is_enabled) else {
             return false;
         };
-        let is_overdue = self.is_dead(sequence)
-            && matches!(entry.wait, Wait::Until(until) if until <= nanos(now));
-        let letters = self.dead_letters.get_or_insert_default();
-        let hold = if is_overdue {
-            letters.renewed_hold()
+        let is_overdue = self.is_dead_letter(sequence)
+            && matches!(entry.timer, Timer::Until(until) if until <= nanos(now));
+        let queue = self.dead_letters.get_or_insert_default();
+        let delay = if is_overdue {
+            queue.renewed_delay()
         } else {
-            HOLD
+            REDELIVERY_DELAY
         };
-        let is_given_up = matches!(cause, Cause::MaxDeliver);
-        if letters.add(sequence, cause) && is_given_up {
+        let reached_max_deliver = matches!(cause, Cause::MaxDeliver);
+        if queue.add(sequence, cause) && reached_max_deliver {
             let deliveries = entry.deliveries.into();
             let event = Event::MaxDeliveries {
                 sequence,
@@ -93,7 +89,7 @@ impl Consumer {
             };
             push_output(outputs, Action::Event(event));
         }
-        self.progress.delay(sequence, now.after(hold), now);
+        self.progress.delay(sequence, now.after(delay), now);
         true
     }
 
@@ -104,36 +100,40 @@ impl Consumer {
         now: Now,
         log: &mut Log,
         outputs: &mut Vec<Output>,
-    ) -> Rest {
-        let Some(mut letters) = self.dead_letters.take() else {
-            return Rest::Idle;
+    ) -> RunState {
+        let Some(mut queue) = self.dead_letters.take() else {
+            return RunState::Idle;
         };
-        letters.requeue_overdue(now);
-        let slice = log.slice();
-        let mut rest = Rest::Idle;
-        while let Some(sequence) = letters.next_unsent() {
-            if log.meter.has_reached(slice) {
-                rest = Rest::More;
+        queue.requeue_overdue(now);
+        let slice_end = log.slice_end();
+        let mut state = RunState::Idle;
+        while let Some(sequence) = queue.next_unsent() {
+            if log.meter.has_reached(slice_end) {
+                state = RunState::MoreWork;
                 break;
             }
-            log.meter.count(price::STORED);
-            match self.dead_letter(sequence, &letters, log) {
+            log.meter.count(price::STORE_MESSAGE);
+            match self.build_dead_letter(sequence, &queue, log) {
                 Err(reading) => {
-                    rest = reading;
+                    state = reading;
                     break;
                 }
                 Ok(Some(letter)) => {
                     let bytes = letter.headers.len() + letter.payload.len();
-                    log.meter.count(bytes / price::COPIED);
-                    letters.note_sent(bytes, now);
+                    log.meter.count(bytes / price::COPIED_BYTES_PER_STEP);
+                    queue.record_sent(bytes, now);
                     push_output(outputs, Action::DeadLetter(Box::new(letter)));
                 }
                 // No dead letter is needed any more, so the message is terminated or given up in
                 // the usual way.
-                Ok(None) => match letters.drop_next() {
-                    Some(Cause::Terminated(_, reply)) => {
-                        self.settle_dead_letter(sequence, Ending::Terminated, &reply, now, outputs)
-                    }
+                Ok(None) => match queue.drop_next() {
+                    Some(Cause::Terminated(_, reply)) => self.settle_dead_letter(
+                        sequence,
+                        Disposition::Terminated,
+                        &reply,
+                        now,
+                        outputs,
+                    ),
                     Some(Cause::MaxDeliver) => {
                         self.give_up_without_dead_letter(sequence, now);
                     }
@@ -141,38 +141,38 @@ impl Consumer {
                 },
             }
         }
-        self.dead_letters = Some(letters).filter(|letters| !letters.is_empty());
-        rest
+        self.dead_letters = Some(queue).filter(|queue| !queue.is_empty());
+        state
     }
 
     /// Handles a response that says the target stream was too busy for a dead letter.
     pub fn defer_dead_letter(&mut self, sequence: Sequence, now: Now) {
-        if let Some(letters) = &mut self.dead_letters {
-            letters.defer(sequence, now);
+        if let Some(queue) = &mut self.dead_letters {
+            queue.defer(sequence, now);
         }
     }
 
-    /// Handles the target stream's response to a dead letter. `refusal` is the reason if it was
+    /// Handles the target stream's response to a dead letter. `rejection` is the reason if it was
     /// rejected.
-    pub fn dead_letter_answered(
+    pub fn handle_dead_letter_response(
         &mut self,
         sequence: Sequence,
-        refusal: Option<String>,
+        rejection: Option<String>,
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
-        let Some(letters) = &mut self.dead_letters else {
+        let Some(queue) = &mut self.dead_letters else {
             return;
         };
-        if let Some(reason) = refusal {
-            return letters.note_refusal(reason);
+        if let Some(reason) = rejection {
+            return queue.record_rejection(reason);
         }
-        match letters.note_stored(sequence) {
+        match queue.record_stored(sequence) {
             Some(Cause::Terminated(_, reply)) => {
-                self.settle_dead_letter(sequence, Ending::Terminated, &reply, now, outputs)
+                self.settle_dead_letter(sequence, Disposition::Terminated, &reply, now, outputs)
             }
             Some(Cause::MaxDeliver) => {
-                self.settle_dead_letter(sequence, Ending::GivenUp, b"", now, outputs)
+                self.settle_dead_letter(sequence, Disposition::GivenUp, b"", now, outputs)
             }
             None => {}
         }
@@ -182,12 +182,14 @@ impl Consumer {
     fn settle_dead_letter(
         &mut self,
         sequence: Sequence,
-        ending: Ending,
+        disposition: Disposition,
         reply: &[u8],
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
-        let settled = self.progress.settle(sequence, ending, Worker::IsDone, now);
+        let settled = self
+            .progress
+            .settle(sequence, disposition, WorkerState::Done, now);
         if settled.is_some() {
             self.release(sequence, sequence, outputs);
         }
@@ -196,34 +198,34 @@ impl Consumer {
 
     /// Builds the dead letter for a message. Returns `None` if the message is settled or removed,
     /// or if dead letters were disabled. Returns `Err` while the message is being read from disk.
-    fn dead_letter(
+    fn build_dead_letter(
         &self,
         sequence: Sequence,
-        letters: &DeadLetters,
+        queue: &DeadLetters,
         log: &mut Log,
-    ) -> Result<Option<DeadLetter>, Rest> {
-        let known = (
-            letters.cause_of(sequence),
+    ) -> Result<Option<DeadLetter>, RunState> {
+        let lookups = (
+            queue.cause_of(sequence),
             self.progress.pending().get(sequence),
             dead_letter_subject(&self.config),
         );
-        let (Some(cause), Some(entry), Some(to)) = known else {
+        let (Some(cause), Some(entry), Some(subject)) = lookups else {
             return Ok(None);
         };
         match log.get(sequence) {
             Lookup::Ready(message) => Ok(Some(DeadLetter {
                 sequence,
-                to: to.as_bytes().into(),
+                subject: subject.as_bytes().into(),
                 reply: String::new(),
-                headers: self.letter_headers(&message, sequence, entry.deliveries, cause),
+                headers: self.dead_letter_headers(&message, sequence, entry.deliveries, cause),
                 payload: message.payload().to_vec(),
             })),
-            Lookup::Reading => Err(Rest::Reading),
-            Lookup::Gone | Lookup::Damaged => Ok(None),
+            Lookup::Reading => Err(RunState::Reading),
+            Lookup::NotFound | Lookup::Damaged => Ok(None),
         }
     }
 
-    fn letter_headers(
+    fn dead_letter_headers(
         &self,
         message: &Stored<'_>,
         sequence: Sequence,
@@ -238,10 +240,10 @@ impl Consumer {
             Cause::Terminated(reason, _) => ("terminated", &reason[..]),
         };
         let mut block = b"NATS/1.0\r\n".to_vec();
-        let mut add = |prefix: &str, name: &[u8], value: &[u8]| {
+        let mut add_header = |prefix: &str, name: &[u8], value: &[u8]| {
             block.extend([prefix.as_bytes(), name, b": ", value, b"\r\n"].concat());
         };
-        add("", b"Nats-Msg-Id", id.as_bytes());
+        add_header("", b"Nats-Msg-Id", id.as_bytes());
         for (name, value) in [
             ("Stream", stream.as_bytes()),
             ("Consumer", consumer.as_bytes()),
@@ -256,16 +258,16 @@ impl Consumer {
             ("Detail", detail),
         ] {
             if !value.is_empty() {
-                add("Nats-Dead-Letter-", name.as_bytes(), value);
+                add_header("Nats-Dead-Letter-", name.as_bytes(), value);
             }
         }
         // Rename `Nats-` headers, so that the target stream does not obey directives meant for this
         // one.
         for (name, value) in headers::iter(message.headers()) {
-            let is_order = name
+            let is_directive = name
                 .get(..5)
                 .is_some_and(|start| start.eq_ignore_ascii_case(b"Nats-"));
-            add(if is_order { "Original-" } else { "" }, name, value);
+            add_header(if is_directive { "Original-" } else { "" }, name, value);
         }
         block.extend(b"\r\n");
         block

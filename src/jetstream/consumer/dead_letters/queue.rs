@@ -7,40 +7,40 @@ use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 /// The minimum time after which an unacknowledged dead letter is resent.
-const AGAIN_AFTER: Duration = Duration::from_secs(2);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The assumed speed of a slow link. Large dead letters may still be in transit on such a link, and
 /// retries would saturate it. The retry interval therefore doubles with each timeout, up to the
 /// time that the letters in flight take at this speed.
 const SLOW_BYTES_PER_SECOND: usize = 16 << 10;
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(64);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(64);
 /// The redelivery delay of a dead letter's pending message. It is renewed until the letter is
 /// stored, so it only matters after a crash or a leader change.
-pub(super) const HOLD: Duration = Duration::from_secs(5);
-const HOLD_MAX: Duration = Duration::from_secs(60);
+pub(super) const REDELIVERY_DELAY: Duration = Duration::from_secs(5);
+const MAX_REDELIVERY_DELAY: Duration = Duration::from_secs(60);
 /// Limits on the number and the total size of dead letters in flight.
-const OUT_MAX: usize = 256;
-const OUT_BYTES_MAX: usize = 4 << 20;
+const MAX_IN_FLIGHT: usize = 256;
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 /// Maximum length of the client's reason in a dead letter.
 const REASON_BYTES_MAX: usize = 1024;
 /// The approximate memory used by a queued dead letter, including its reason.
-const LETTER_BYTES: usize = 256;
+const DEAD_LETTER_BYTES: usize = 256;
 
 /// A consumer's dead letters that are not stored yet.
 #[derive(Debug, Default)]
 pub(in crate::consumer) struct DeadLetters {
-    waiting: BTreeMap<Sequence, Cause>,
+    causes: BTreeMap<Sequence, Cause>,
     unsent: VecDeque<Sequence>,
     /// The letters in flight as (retry time, sequence, size), sorted by retry time.
-    out: VecDeque<(Now, Sequence, usize)>,
+    in_flight: VecDeque<(Now, Sequence, usize)>,
     /// The letters in flight that the target stream was too busy for. One is resent for each letter
     /// that is stored, which paces them at the rate that the stream accepts.
     deferred: BTreeSet<Sequence>,
     /// Each stored letter earns one credit, and each resend of a deferred letter spends one.
     credit: usize,
     /// Why the latest letter was not stored.
-    refusal: Option<LetterFailure>,
+    failure: Option<DeadLetterFailure>,
     /// The number of retry rounds so far. `round_ends_at` is the end of the latest one.
-    silences: u32,
+    retry_rounds: u32,
     round_ends_at: Now,
 }
 
@@ -54,16 +54,16 @@ pub(in crate::consumer) enum Cause {
 
 /// Why a consumer's dead letters are not being stored.
 #[derive(Debug, PartialEq, Eq)]
-pub enum LetterFailure {
-    Unanswered,
-    Refused(String),
+pub enum DeadLetterFailure {
+    NoResponse,
+    Rejected(String),
 }
 
-impl LetterFailure {
+impl DeadLetterFailure {
     pub fn text(&self) -> &str {
         match self {
-            LetterFailure::Unanswered => "no stream acknowledged them",
-            LetterFailure::Refused(why) => why,
+            DeadLetterFailure::NoResponse => "no stream acknowledged them",
+            DeadLetterFailure::Rejected(reason) => reason,
         }
     }
 }
@@ -79,56 +79,64 @@ impl Cause {
 
 impl DeadLetters {
     pub(in crate::consumer) fn bytes(&self) -> usize {
-        self.waiting.len() * LETTER_BYTES
+        self.causes.len() * DEAD_LETTER_BYTES
     }
 
-    pub(in crate::consumer) fn next_time(&self) -> Now {
-        self.out
+    pub(in crate::consumer) fn next_deadline(&self) -> Now {
+        self.in_flight
             .front()
-            .map_or(Now::NEVER, |(again_at, ..)| *again_at)
+            .map_or(Now::NEVER, |(retry_at, ..)| *retry_at)
     }
 
-    fn out_bytes(&self) -> usize {
-        self.out.iter().map(|(.., bytes)| bytes).sum()
+    fn in_flight_bytes(&self) -> usize {
+        self.in_flight.iter().map(|(.., bytes)| bytes).sum()
     }
 
-    fn has_room(&self) -> bool {
-        self.out.len() < OUT_MAX && self.out_bytes() < OUT_BYTES_MAX
+    fn has_capacity(&self) -> bool {
+        self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES
     }
 
     /// Returns the next redelivery delay of a message whose dead letter is overdue. A stall that
     /// delays a letter often causes a leader change too, and the next leader has to wait out this
     /// delay. So the delay does not grow with time. It grows only with the number of letters, so
     /// that renewing their delays stays cheaper than resending them.
-    pub(super) fn renewed_hold(&self) -> Duration {
-        let rounds = u32::try_from(self.waiting.len().div_ceil(OUT_MAX)).unwrap_or(u32::MAX);
-        HOLD.saturating_mul(rounds).min(HOLD_MAX)
+    pub(super) fn renewed_delay(&self) -> Duration {
+        let rounds = u32::try_from(self.causes.len().div_ceil(MAX_IN_FLIGHT)).unwrap_or(u32::MAX);
+        REDELIVERY_DELAY
+            .saturating_mul(rounds)
+            .min(MAX_REDELIVERY_DELAY)
     }
 
-    fn doubled_wait(&self) -> Duration {
-        (AGAIN_AFTER * (1 << self.silences.min(8))).min(AGAIN_AFTER_MAX)
+    fn backoff(&self) -> Duration {
+        (MIN_RETRY_INTERVAL * (1 << self.retry_rounds.min(8))).min(MAX_RETRY_INTERVAL)
     }
 
     /// Records a timeout. Letters that were sent together also time out together, and that counts
     /// as a single retry round. The retry interval therefore doubles at most once per interval.
     fn record_timeout(&mut self, now: Now) {
         if self.round_ends_at <= now {
-            self.silences = self.silences.saturating_add(1);
-            self.round_ends_at = now.after(self.doubled_wait());
+            self.retry_rounds = self.retry_rounds.saturating_add(1);
+            self.round_ends_at = now.after(self.backoff());
         }
     }
 
     /// Marks the next unsent letter as in flight.
-    pub(super) fn note_sent(&mut self, bytes: usize, now: Now) {
-        let sequence = self.unsent.pop_front().expect("`next_unsent` has returned a letter");
-        let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_PER_SECOND;
-        let wait = Duration::from_secs(on_slow_link as u64).clamp(AGAIN_AFTER, self.doubled_wait());
-        self.send_again_at(now.after(wait), sequence, bytes);
+    pub(super) fn record_sent(&mut self, bytes: usize, now: Now) {
+        let sequence = self
+            .unsent
+            .pop_front()
+            .expect("`next_unsent` has returned a letter");
+        let transfer_secs = (self.in_flight_bytes() + bytes) / SLOW_BYTES_PER_SECOND;
+        let wait =
+            Duration::from_secs(transfer_secs as u64).clamp(MIN_RETRY_INTERVAL, self.backoff());
+        self.schedule_retry(now.after(wait), sequence, bytes);
     }
 
-    fn send_again_at(&mut self, again_at: Now, sequence: Sequence, bytes: usize) {
-        let place = self.out.partition_point(|(other, ..)| *other <= again_at);
-        self.out.insert(place, (again_at, sequence, bytes));
+    fn schedule_retry(&mut self, retry_at: Now, sequence: Sequence, bytes: usize) {
+        let index = self
+            .in_flight
+            .partition_point(|(other, ..)| *other <= retry_at);
+        self.in_flight.insert(index, (retry_at, sequence, bytes));
     }
 
     /// Resends one deferred letter, if there is credit for it.
@@ -137,32 +145,32 @@ impl DeadLetters {
             && let Some(sequence) = self.deferred.pop_first()
         {
             self.credit -= 1;
-            self.out.retain(|(_, other, _)| *other != sequence);
+            self.in_flight.retain(|(_, other, _)| *other != sequence);
             self.unsent.push_front(sequence);
         }
     }
 
-    pub(super) fn refusal(&self) -> Option<&LetterFailure> {
-        self.refusal.as_ref()
+    pub(super) fn failure(&self) -> Option<&DeadLetterFailure> {
+        self.failure.as_ref()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.causes.is_empty()
     }
 
     #[inline]
     pub(super) fn cause_of(&self, sequence: Sequence) -> Option<&Cause> {
-        self.waiting.get(&sequence)
+        self.causes.get(&sequence)
     }
 
     /// Adds a letter, or updates its cause if the client timed out and terminated the message
     /// again. Returns whether the letter is new.
     pub(super) fn add(&mut self, sequence: Sequence, cause: Cause) -> bool {
-        match (self.waiting.get_mut(&sequence), cause) {
+        match (self.causes.get_mut(&sequence), cause) {
             (Some(_), Cause::MaxDeliver) => {}
-            (Some(known), cause) => *known = cause,
+            (Some(existing), cause) => *existing = cause,
             (None, cause) => {
-                self.waiting.insert(sequence, cause);
+                self.causes.insert(sequence, cause);
                 self.unsent.push_back(sequence);
                 return true;
             }
@@ -172,74 +180,77 @@ impl DeadLetters {
 
     /// Requeues the letters in flight that have timed out.
     pub(super) fn requeue_overdue(&mut self, now: Now) {
-        if self.next_time() <= now {
+        if self.next_deadline() <= now {
             self.record_timeout(now);
         }
-        while self.next_time() <= now
-            && let Some((_, sequence, _)) = self.out.pop_front()
+        while self.next_deadline() <= now
+            && let Some((_, sequence, _)) = self.in_flight.pop_front()
         {
-            self.refusal.get_or_insert(LetterFailure::Unanswered);
+            self.failure.get_or_insert(DeadLetterFailure::NoResponse);
             self.deferred.remove(&sequence);
             self.unsent.push_back(sequence);
         }
     }
 
     /// Returns the next letter, if it may be sent now. The caller must then call
-    /// [`DeadLetters::note_sent`] or [`DeadLetters::drop_next`].
+    /// [`DeadLetters::record_sent`] or [`DeadLetters::drop_next`].
     pub(super) fn next_unsent(&self) -> Option<Sequence> {
-        self.unsent.front().copied().filter(|_| self.has_room())
+        self.unsent.front().copied().filter(|_| self.has_capacity())
     }
 
     /// Discards the next unsent letter. Returns its cause, unless the letter was already stored.
     pub(super) fn drop_next(&mut self) -> Option<Cause> {
-        let sequence = self.unsent.pop_front().expect("`next_unsent` has returned a letter");
-        self.waiting.remove(&sequence)
+        let sequence = self
+            .unsent
+            .pop_front()
+            .expect("`next_unsent` has returned a letter");
+        self.causes.remove(&sequence)
     }
 
     /// Defers a letter that the target stream was too busy for. It is no longer in transit, so its
     /// retry need not wait long.
     pub(super) fn defer(&mut self, sequence: Sequence, now: Now) {
-        if let Some(place) = self.out.iter().position(|it| it.1 == sequence)
-            && let Some((again_at, _, bytes)) = self.out.remove(place)
+        if let Some(index) = self.in_flight.iter().position(|it| it.1 == sequence)
+            && let Some((retry_at, _, bytes)) = self.in_flight.remove(index)
         {
-            self.send_again_at(again_at.min(now.after(AGAIN_AFTER)), sequence, bytes);
+            self.schedule_retry(retry_at.min(now.after(MIN_RETRY_INTERVAL)), sequence, bytes);
             self.deferred.insert(sequence);
             self.spend_credit();
         }
     }
 
-    pub(super) fn note_refusal(&mut self, reason: String) {
-        self.refusal = Some(LetterFailure::Refused(reason));
+    pub(super) fn record_rejection(&mut self, reason: String) {
+        self.failure = Some(DeadLetterFailure::Rejected(reason));
     }
 
     /// Records that a letter was stored. Returns its cause, or `None` for a duplicate response.
-    pub(super) fn note_stored(&mut self, sequence: Sequence) -> Option<Cause> {
-        self.refusal = None;
-        self.out.retain(|(_, other, _)| *other != sequence);
+    pub(super) fn record_stored(&mut self, sequence: Sequence) -> Option<Cause> {
+        self.failure = None;
+        self.in_flight.retain(|(_, other, _)| *other != sequence);
         self.deferred.remove(&sequence);
-        self.credit = (self.credit + 1).min(OUT_MAX);
+        self.credit = (self.credit + 1).min(MAX_IN_FLIGHT);
         self.spend_credit();
-        self.waiting.remove(&sequence)
+        self.causes.remove(&sequence)
     }
 
     pub(in crate::consumer) fn check_invariants(&self) {
         let DeadLetters {
-            waiting,
+            causes,
             unsent,
-            out,
+            in_flight,
             deferred,
             credit,
             // These only affect retry intervals and status reports.
-            refusal: _,
-            silences: _,
+            failure: _,
+            retry_rounds: _,
             round_ends_at: _,
         } = self;
-        assert!(out.len() <= OUT_MAX && *credit <= OUT_MAX);
-        assert!(out.iter().is_sorted_by_key(|(again_at, ..)| again_at));
-        let on_their_way: BTreeSet<Sequence> = out.iter().map(|(_, it, _)| *it).collect();
-        assert!(deferred.is_subset(&on_their_way));
+        assert!(in_flight.len() <= MAX_IN_FLIGHT && *credit <= MAX_IN_FLIGHT);
+        assert!(in_flight.iter().is_sorted_by_key(|(retry_at, ..)| retry_at));
+        let in_flight_seqs: BTreeSet<Sequence> = in_flight.iter().map(|(_, it, _)| *it).collect();
+        assert!(deferred.is_subset(&in_flight_seqs));
         let queued: BTreeSet<Sequence> = unsent.iter().copied().collect();
-        let is_sent = |it| on_their_way.contains(it) || queued.contains(it);
-        assert!(waiting.keys().all(is_sent), "no letter is forgotten");
+        let is_tracked = |it| in_flight_seqs.contains(it) || queued.contains(it);
+        assert!(causes.keys().all(is_tracked), "no letter is forgotten");
     }
 }

@@ -18,21 +18,21 @@ use trunkline_log::Sequence;
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    known: VecDeque<Sequence>,
-    /// The number of further deferred messages, all at or after `rest_from`.
-    rest: u64,
-    rest_from: Sequence,
+    cached: VecDeque<Sequence>,
+    /// The number of further deferred messages, all at or after `uncached_from`.
+    uncached: u64,
+    uncached_from: Sequence,
     /// During a count, the first sequence that it has not reached. Otherwise 0.
     uncounted_from: Sequence,
     /// The sequence of the key's lingering message, or 0. A message lingers if the stream has
     /// removed it while a client is still processing it.
     pub(super) lingering: Sequence,
-    pub(super) listed: Listed,
+    pub(super) index_entries: IndexEntries,
     /// Whether a refill is requested or in progress.
-    pub(super) is_sought: bool,
+    pub(super) is_refilling: bool,
     /// The number of the last scan that found a message while `cached` was full. That scan has
     /// skipped a message, so it cannot refill this backlog any further.
-    missed_in: u64,
+    overflowed_scan: u64,
     /// The backlog as last saved. `is_unsaved` is set while it is queued for the consumer's next
     /// progress record.
     saved: SavedKey,
@@ -41,7 +41,7 @@ pub(super) struct Backlog {
 
 /// A backlog's current entries in the indexes of `Keys`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Listed {
+pub(super) struct IndexEntries {
     /// The backlog's sort key in `Keys::ready`, if it is listed there. The next two fields do the
     /// same for `unready` and `blocked`.
     pub(super) ready: Option<Sequence>,
@@ -53,7 +53,7 @@ pub(super) struct Listed {
 
 /// One scan over a part of the stream.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pass {
+pub(super) struct Scan {
     /// Identifies the scan. The first scan has number 1.
     pub(super) number: u64,
     pub(super) start: Sequence,
@@ -61,7 +61,7 @@ pub(super) struct Pass {
 
 impl Backlog {
     /// Restores a backlog, whose messages still have to be counted.
-    pub(super) fn restored(saved: SavedKey) -> Backlog {
+    pub(super) fn from_saved(saved: SavedKey) -> Backlog {
         Backlog {
             uncounted_from: saved.first_deferred,
             lingering: saved.lingering,
@@ -71,38 +71,38 @@ impl Backlog {
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.known.len() as u64 + self.rest
+        self.cached.len() as u64 + self.uncached
     }
 
     /// Returns the sequence of the first deferred message or, if that is unknown, a lower bound
     /// that is above all delivered messages of the key.
     pub(super) fn head(&self) -> Option<Sequence> {
-        let rest = (self.rest > 0).then_some(self.rest_from);
+        let uncached = (self.uncached > 0).then_some(self.uncached_from);
         let uncounted = Some(self.uncounted_from).filter(|from| *from > 0);
-        self.known.front().copied().or(rest).or(uncounted)
+        self.cached.front().copied().or(uncached).or(uncounted)
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_unused(&self) -> bool {
         self.head().is_none() && self.lingering == 0
     }
 
-    pub(super) fn lists(&self, has_pending: bool, since: Now) -> Listed {
+    pub(super) fn compute_index_entries(&self, has_pending: bool, since: Now) -> IndexEntries {
         let head = self.head();
-        let is_held = has_pending || self.lingering > 0;
-        let is_ready = !is_held && !self.known.is_empty();
-        Listed {
+        let is_busy = has_pending || self.lingering > 0;
+        let is_ready = !is_busy && !self.cached.is_empty();
+        IndexEntries {
             ready: head.filter(|_| is_ready),
             unready: head.filter(|_| !is_ready && !has_pending),
-            blocked: (is_held && head.is_some()).then_some(since),
-            is_incomplete: self.rest > 0,
+            blocked: (is_busy && head.is_some()).then_some(since),
+            is_incomplete: self.uncached > 0,
         }
     }
 
     /// Whether the backlog contains a message, which must have this key and precede the cursor.
     pub(super) fn contains(&self, sequence: Sequence) -> bool {
         self.is_uncounted(sequence)
-            || self.rest > 0 && sequence >= self.rest_from
-            || self.known.binary_search(&sequence).is_ok()
+            || self.uncached > 0 && sequence >= self.uncached_from
+            || self.cached.binary_search(&sequence).is_ok()
     }
 
     pub(super) fn is_uncounted(&self, sequence: Sequence) -> bool {
@@ -110,19 +110,19 @@ impl Backlog {
     }
 
     /// Appends a message. Returns whether its sequence is kept in memory.
-    pub(super) fn push(&mut self, sequence: Sequence, known_max: usize) -> bool {
+    pub(super) fn push(&mut self, sequence: Sequence, max_cached: usize) -> bool {
         if self.uncounted_from > 0 {
             self.uncounted_from = sequence + 1;
         }
-        if self.rest == 0 && self.known.len() < known_max {
-            debug_assert!(self.known.back() < Some(&sequence), "sequences ascend");
-            self.known.push_back(sequence);
+        if self.uncached == 0 && self.cached.len() < max_cached {
+            debug_assert!(self.cached.back() < Some(&sequence), "sequences ascend");
+            self.cached.push_back(sequence);
             return true;
         }
-        if self.rest == 0 {
-            self.rest_from = sequence;
+        if self.uncached == 0 {
+            self.uncached_from = sequence;
         }
-        self.rest += 1;
+        self.uncached += 1;
         false
     }
 
@@ -131,78 +131,84 @@ impl Backlog {
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<bool> {
         if self.is_uncounted(sequence) {
             return None;
-        } else if self.rest > 0 && sequence >= self.rest_from {
-            self.rest -= 1;
+        } else if self.uncached > 0 && sequence >= self.uncached_from {
+            self.uncached -= 1;
             return Some(false);
         }
-        self.known.remove(self.known.binary_search(&sequence).ok()?);
-        if self.known.capacity() > 4 * self.known.len() + 8 {
-            self.known.shrink_to(2 * self.known.len());
+        self.cached
+            .remove(self.cached.binary_search(&sequence).ok()?);
+        if self.cached.capacity() > 4 * self.cached.len() + 8 {
+            self.cached.shrink_to(2 * self.cached.len());
         }
         Some(true)
     }
 
     /// Discards the messages so that they are recounted. Returns where the count must start.
-    pub(super) fn begin_count(&mut self) -> Option<Sequence> {
+    pub(super) fn start_count(&mut self) -> Option<Sequence> {
         let head = self.head();
         self.count_from(head.unwrap_or(0));
         head
     }
 
     pub(super) fn count_from(&mut self, first: Sequence) {
-        self.known = VecDeque::new();
-        self.rest = 0;
+        self.cached = VecDeque::new();
+        self.uncached = 0;
         self.uncounted_from = first;
     }
 
-    pub(super) fn end_count(&mut self) {
+    pub(super) fn finish_count(&mut self) {
         self.uncounted_from = 0;
     }
 
     /// Whether the backlog needs a refill.
-    pub(super) fn runs_low(&self, known_max: usize) -> bool {
-        self.rest > 0 && self.known.len() * 2 <= known_max
+    pub(super) fn needs_refill(&self, max_cached: usize) -> bool {
+        self.uncached > 0 && self.cached.len() * 2 <= max_cached
     }
 
     /// Returns where a refill must start.
-    pub(super) fn rest_from(&self) -> Sequence {
-        self.rest_from
+    pub(super) fn uncached_from(&self) -> Sequence {
+        self.uncached_from
     }
 
-    /// Whether `pass` can refill this backlog: the next message of this key that it finds at or
-    /// after `rest_from` must be the first uncached one.
-    pub(super) fn takes_part_in(&self, pass: Pass) -> bool {
-        self.rest > 0 && self.rest_from >= pass.start && self.missed_in != pass.number
+    /// Whether `scan` can refill this backlog: the next message of this key that it finds at or
+    /// after `uncached_from` must be the first uncached one.
+    pub(super) fn can_refill_from(&self, scan: Scan) -> bool {
+        self.uncached > 0 && self.uncached_from >= scan.start && self.overflowed_scan != scan.number
     }
 
-    /// Handles a message of this key found by `pass`. Returns whether its sequence was added to
-    /// `known`.
-    pub(super) fn found(&mut self, sequence: Sequence, pass: Pass, known_max: usize) -> bool {
-        if !self.takes_part_in(pass) || sequence < self.rest_from {
+    /// Handles a message of this key found by `scan`. Returns whether its sequence was added to
+    /// `cached`.
+    pub(super) fn handle_found(
+        &mut self,
+        sequence: Sequence,
+        scan: Scan,
+        max_cached: usize,
+    ) -> bool {
+        if !self.can_refill_from(scan) || sequence < self.uncached_from {
             return false;
-        } else if self.known.len() >= known_max {
-            self.missed_in = pass.number;
-            self.rest_from = sequence;
+        } else if self.cached.len() >= max_cached {
+            self.overflowed_scan = scan.number;
+            self.uncached_from = sequence;
             return false;
         }
-        self.known.push_back(sequence);
-        self.rest -= 1;
-        self.rest_from = sequence + 1;
+        self.cached.push_back(sequence);
+        self.uncached -= 1;
+        self.uncached_from = sequence + 1;
         true
     }
 
     /// Records that a scan in which this backlog took part ended before `end`.
-    pub(super) fn passed_to(&mut self, end: Sequence) {
-        self.rest_from = self.rest_from.max(end);
+    pub(super) fn advance_to(&mut self, end: Sequence) {
+        self.uncached_from = self.uncached_from.max(end);
     }
 
     /// Drops the uncached messages after a scan reached the cursor without finding them, which
     /// means that they were lost to corruption. Returns the number of messages dropped.
-    pub(super) fn give_up_rest(&mut self) -> u64 {
-        std::mem::take(&mut self.rest)
+    pub(super) fn drop_uncached(&mut self) -> u64 {
+        std::mem::take(&mut self.uncached)
     }
 
-    fn record(&self) -> SavedKey {
+    fn to_record(&self) -> SavedKey {
         SavedKey {
             first_deferred: self.head().unwrap_or(0),
             lingering: self.lingering,
@@ -215,12 +221,12 @@ impl Backlog {
 
     /// Marks the backlog as unsaved if it has changed since it was last saved. Returns `true` if it
     /// was not marked before, in which case the caller must queue it for the next record.
-    pub(super) fn begins_to_differ_from_record(&mut self) -> bool {
-        self.record() != self.saved && !std::mem::replace(&mut self.is_unsaved, true)
+    pub(super) fn mark_unsaved_if_changed(&mut self) -> bool {
+        self.to_record() != self.saved && !std::mem::replace(&mut self.is_unsaved, true)
     }
 
     pub(super) fn take_record(&mut self) -> SavedKey {
-        self.saved = self.record();
+        self.saved = self.to_record();
         self.is_unsaved = false;
         self.saved
     }

@@ -19,42 +19,48 @@ impl Keys {
         saved: &SavedKeys,
         pending: Vec<Sequence>,
         now: Now,
-        ends_at: Now,
+        deadline: Now,
     ) {
-        self.lasts_end = self.lasts_end.max(saved.lasts_end);
-        for (name, key) in &saved.keys {
-            let mut key = *key;
-            self.name.clear();
-            self.name.extend_from_slice(name);
-            let slot = self.slot_of(self.find_name(), now).expect("a lookup by name never returns `NoKey`");
+        self.last_per_subject_end = self.last_per_subject_end.max(saved.lasts_end);
+        for (name, saved_key) in &saved.keys {
+            let mut saved_key = *saved_key;
+            self.key_buffer.clear();
+            self.key_buffer.extend_from_slice(name);
+            let slot = self
+                .get_or_insert_slot(self.look_up_buffered_key(), now)
+                .expect("a lookup by name never returns `NoKey`");
             // A record comes from a file, and may list a message twice.
-            let is_taken = pending.binary_search(&key.lingering).is_ok();
-            if is_taken || self.flight_of(key.lingering).is_some() {
-                key.lingering = 0;
-            } else if key.lingering > 0 {
-                self.add_flight(slot, key.lingering, Some(ends_at));
-                self.removed.insert((ends_at, key.lingering));
+            let is_pending = pending.binary_search(&saved_key.lingering).is_ok();
+            if is_pending || self.find_in_flight(saved_key.lingering).is_some() {
+                saved_key.lingering = 0;
+            } else if saved_key.lingering > 0 {
+                self.add_in_flight(slot, saved_key.lingering, Some(deadline));
+                self.lingering.insert((deadline, saved_key.lingering));
             }
             let entry = &mut self.entries[slot];
-            entry.blocker = key.lingering;
-            entry.backlog = Some(Box::new(Backlog::restored(key)));
+            entry.blocker = saved_key.lingering;
+            entry.backlog = Some(Box::new(Backlog::from_saved(saved_key)));
         }
-        self.begin_count();
-        self.begin_keying(pending, now);
+        self.start_count();
+        self.start_key_lookup(pending, now);
     }
 
-    /// Returns the changes since the last record or, if `is_whole`, the full state.
-    pub(in crate::consumer) fn take_record(&mut self, is_whole: bool) -> SavedKeys {
+    /// Returns the changes since the last record or, if `is_full`, the full state.
+    pub(in crate::consumer) fn take_record(&mut self, is_full: bool) -> SavedKeys {
         let mut record = SavedKeys {
-            lasts_end: self.lasts_end,
+            lasts_end: self.last_per_subject_end,
             ..SavedKeys::default()
         };
-        let ended = std::mem::take(&mut self.ended);
+        let deleted_keys = std::mem::take(&mut self.deleted_keys);
         let mut slots = std::mem::take(&mut self.unsaved);
-        if is_whole {
-            slots = self.with_backlogs();
+        if is_full {
+            slots = self.slots_with_backlog();
         } else {
-            (record.keys).extend(ended.into_iter().map(|it| (it, SavedKey::default())))
+            (record.keys).extend(
+                deleted_keys
+                    .into_iter()
+                    .map(|name| (name, SavedKey::default())),
+            )
         }
         for slot in slots {
             if let Some(key) = self.entries.get_mut(slot)

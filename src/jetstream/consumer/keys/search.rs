@@ -6,9 +6,9 @@
 //! cursor. A *refill* finds the next sequences of a backlog that has run low. It also refills all
 //! other backlogs that it passes, so keys that advance together share one scan.
 
-use super::backlog::Pass;
+use super::backlog::Scan;
 use super::{KeyLookup, Keys};
-use crate::consumer::Rest;
+use crate::consumer::RunState;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 use trunkline_log::{Filter, Log, Sequence, SubjectId};
@@ -19,80 +19,83 @@ pub(super) struct Search {
     unkeyed: Vec<Sequence>,
     restored_at: Now,
     /// The sequence at which the count continues.
-    count: Option<Sequence>,
+    count_position: Option<Sequence>,
     /// The queue of keys waiting for a refill.
-    sought: VecDeque<u32>,
+    refill_queue: VecDeque<u32>,
     refill: Option<Refill>,
-    passes: u64,
+    scan_count: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Refill {
     /// The slot of the key for which the refill was started.
     slot: u32,
-    pass: Pass,
+    scan: Scan,
     next: Sequence,
     /// The refill yields to other keys at this sequence, however few messages it has found.
     end: Sequence,
 }
 
 /// Maximum number of sequences that one refill scans for its key.
-const REFILL_SPAN: u64 = if cfg!(test) { 8 } else { 1 << 18 };
+const MAX_REFILL_SPAN: u64 = if cfg!(test) { 8 } else { 1 << 18 };
 
 impl Search {
-    pub(super) fn ask_for(&mut self, slot: u32) {
-        self.sought.push_back(slot);
+    pub(super) fn queue_refill(&mut self, slot: u32) {
+        self.refill_queue.push_back(slot);
     }
 }
 
 impl Keys {
     /// Whether all keys and their counts are known. Nothing is delivered until then.
     pub(in crate::consumer) fn is_prepared(&self) -> bool {
-        self.search.unkeyed.is_empty() && self.search.count.is_none()
+        self.search.unkeyed.is_empty() && self.search.count_position.is_none()
     }
 
     /// Whether any backlog is waiting for a refill.
-    pub(in crate::consumer) fn is_seeking(&self) -> bool {
-        self.search.refill.is_some() || !self.search.sought.is_empty()
+    pub(in crate::consumer) fn is_refilling(&self) -> bool {
+        self.search.refill.is_some() || !self.search.refill_queue.is_empty()
     }
 
     /// Schedules [`Keys::prepare`] to find the keys of `pending`, which is in ascending order.
-    pub(super) fn begin_keying(&mut self, mut pending: Vec<Sequence>, now: Now) {
+    pub(super) fn start_key_lookup(&mut self, mut pending: Vec<Sequence>, now: Now) {
         pending.reverse();
         self.search.unkeyed = pending;
         self.search.restored_at = now;
     }
 
     /// Handles a filter change. Each key then defers all matching messages after its pending one.
-    pub(in crate::consumer) fn follow_filter(&mut self) {
-        let held = self.entries.iter().filter(|(_, key)| key.pending > 0);
-        for slot in held.map(|(slot, _)| slot).collect::<Vec<_>>() {
+    pub(in crate::consumer) fn handle_filter_change(&mut self) {
+        let busy_keys = self.entries.iter().filter(|(_, key)| key.pending > 0);
+        for slot in busy_keys.map(|(slot, _)| slot).collect::<Vec<_>>() {
             let key = &mut self.entries[slot];
             let backlog = key.backlog.get_or_insert_default();
             backlog.count_from(key.blocker + 1);
         }
-        self.begin_count();
+        self.start_count();
     }
 
     /// Schedules [`Keys::prepare`] to recount the deferred messages.
-    pub(super) fn begin_count(&mut self) {
-        self.deferred = 0;
-        self.known = 0;
-        self.search.count = None;
+    pub(super) fn start_count(&mut self) {
+        self.deferred_count = 0;
+        self.cached_count = 0;
+        self.search.count_position = None;
         if let Some(refill) = self.search.refill.take() {
-            self.search.ask_for(refill.slot);
+            self.search.queue_refill(refill.slot);
         }
-        for slot in self.with_backlogs() {
-            let backlog = self.entries[slot].backlog.as_mut().expect("`slots_with_backlog` only returns keys with a backlog");
-            let starts = [backlog.begin_count(), self.search.count];
-            self.search.count = starts.into_iter().flatten().min();
-            self.review(slot);
+        for slot in self.slots_with_backlog() {
+            let backlog = self.entries[slot]
+                .backlog
+                .as_mut()
+                .expect("`slots_with_backlog` only returns keys with a backlog");
+            let starts = [backlog.start_count(), self.search.count_position];
+            self.search.count_position = starts.into_iter().flatten().min();
+            self.reindex(slot);
         }
     }
 
-    pub(super) fn with_backlogs(&self) -> Vec<u32> {
-        let all = self.entries.iter().filter(|(_, key)| key.backlog.is_some());
-        all.map(|(slot, _)| slot).collect()
+    pub(super) fn slots_with_backlog(&self) -> Vec<u32> {
+        let keys = self.entries.iter().filter(|(_, key)| key.backlog.is_some());
+        keys.map(|(slot, _)| slot).collect()
     }
 
     /// Does one slice of the preparation for the first delivery: finds the keys of restored pending
@@ -104,49 +107,55 @@ impl Keys {
         cursor: Sequence,
         log: &Log,
         is_pending: impl Fn(Sequence) -> bool,
-    ) -> Rest {
-        let slice = log.slice();
+    ) -> RunState {
+        let slice_end = log.slice_end();
         while let Some(&sequence) = self.search.unkeyed.last() {
-            if log.meter.has_reached(slice) {
-                return Rest::More;
+            if log.meter.has_reached(slice_end) {
+                return RunState::MoreWork;
             } else if is_pending(sequence) {
                 if !log.is_indexed(sequence) {
-                    return Rest::Reading;
+                    return RunState::Reading;
                 }
-                let turn = self.look_up_stored(sequence, log);
-                self.delivered(turn, sequence, self.search.restored_at);
+                let lookup = self.look_up_stored(sequence, log);
+                self.record_delivery(lookup, sequence, self.search.restored_at);
             }
             self.search.unkeyed.pop();
         }
         self.search.unkeyed = Vec::new();
-        let Some(mut next) = self.search.count else {
-            return Rest::Idle;
+        let Some(mut next) = self.search.count_position else {
+            return RunState::Idle;
         };
-        let rest = self.visit(
+        let state = self.scan_range(
             &mut next,
             cursor,
             filter,
             log,
-            |keys, slot, sequence, id| {
-                let is_last = || log.subject_state(id).is_some_and(|it| it.last == sequence);
+            |keys, slot, sequence, subject_id| {
+                let is_last = || {
+                    log.subject_state(subject_id)
+                        .is_some_and(|it| it.last == sequence)
+                };
                 let backlog = keys.entries[slot].backlog.as_ref();
                 if backlog.is_some_and(|backlog| backlog.is_uncounted(sequence))
-                    && (sequence >= keys.lasts_end || is_last())
+                    && (sequence >= keys.last_per_subject_end || is_last())
                 {
                     keys.defer(slot, sequence);
                 }
                 true
             },
         );
-        self.search.count = Some(next).filter(|_| rest != Rest::Idle);
-        if rest == Rest::Idle {
-            for slot in self.with_backlogs() {
-                let backlog = self.entries[slot].backlog.as_mut().expect("`slots_with_backlog` only returns keys with a backlog");
-                backlog.end_count();
-                self.review(slot);
+        self.search.count_position = Some(next).filter(|_| state != RunState::Idle);
+        if state == RunState::Idle {
+            for slot in self.slots_with_backlog() {
+                let backlog = self.entries[slot]
+                    .backlog
+                    .as_mut()
+                    .expect("`slots_with_backlog` only returns keys with a backlog");
+                backlog.finish_count();
+                self.reindex(slot);
             }
         }
-        rest
+        state
     }
 
     /// Does one slice of refill work.
@@ -155,125 +164,125 @@ impl Keys {
         filter: &Filter,
         cursor: Sequence,
         log: &Log,
-    ) -> Rest {
-        let slice = log.slice();
-        while let Some(mut refill) = self.search.refill.take().or_else(|| self.begin_refill(log)) {
-            let own = refill.slot;
-            let pass = refill.pass;
+    ) -> RunState {
+        let slice_end = log.slice_end();
+        while let Some(mut refill) = self.search.refill.take().or_else(|| self.start_refill(log)) {
+            let target_slot = refill.slot;
+            let scan = refill.scan;
             let end = refill.end.min(cursor);
-            if self.takes_part(own, pass) {
-                let found = |keys: &mut Keys, slot: u32, sequence: Sequence, _: SubjectId| {
-                    let known_max = keys.known_max();
+            if self.can_refill(target_slot, scan) {
+                let on_match = |keys: &mut Keys, slot: u32, sequence: Sequence, _: SubjectId| {
+                    let max_cached = keys.max_cached();
                     let backlog = keys.entries[slot].backlog.as_mut();
-                    if backlog.is_some_and(|it| it.found(sequence, pass, known_max)) {
-                        keys.known += 1;
-                        keys.review(slot);
+                    if backlog.is_some_and(|it| it.handle_found(sequence, scan, max_cached)) {
+                        keys.cached_count += 1;
+                        keys.reindex(slot);
                     }
-                    slot != own || keys.takes_part(own, pass)
+                    slot != target_slot || keys.can_refill(target_slot, scan)
                 };
-                let rest = self.visit(&mut refill.next, end, filter, log, found);
-                if rest != Rest::Idle {
+                let state = self.scan_range(&mut refill.next, end, filter, log, on_match);
+                if state != RunState::Idle {
                     self.search.refill = Some(refill);
-                    return rest;
+                    return state;
                 }
             }
-            self.end_refill(refill, cursor);
-            if log.meter.has_reached(slice) && self.is_seeking() {
-                return Rest::More;
+            self.finish_refill(refill, cursor);
+            if log.meter.has_reached(slice_end) && self.is_refilling() {
+                return RunState::MoreWork;
             }
         }
-        Rest::Idle
+        RunState::Idle
     }
 
-    fn takes_part(&self, slot: u32, pass: Pass) -> bool {
+    fn can_refill(&self, slot: u32, scan: Scan) -> bool {
         let backlog = self.entries.get(slot).and_then(|key| key.backlog.as_ref());
-        backlog.is_some_and(|backlog| backlog.takes_part_in(pass))
+        backlog.is_some_and(|backlog| backlog.can_refill_from(scan))
     }
 
-    fn begin_refill(&mut self, log: &Log) -> Option<Refill> {
-        let known_max = self.known_max();
+    fn start_refill(&mut self, log: &Log) -> Option<Refill> {
+        let max_cached = self.max_cached();
         loop {
-            let slot = self.search.sought.pop_front()?;
+            let slot = self.search.refill_queue.pop_front()?;
             let key = self.entries.get_mut(slot);
             let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
                 continue;
             };
             // Another key's refill may have filled this backlog already.
-            backlog.is_sought = backlog.runs_low(known_max);
-            if backlog.is_sought {
+            backlog.is_refilling = backlog.needs_refill(max_cached);
+            if backlog.is_refilling {
                 // Start slightly earlier, to also serve keys that lag slightly behind this one.
-                let before = (self.incomplete - 1) * known_max / 4;
-                let start = backlog.rest_from().saturating_sub(before as u64);
-                self.search.passes += 1;
-                let number = self.search.passes;
+                let lookbehind = (self.incomplete_count - 1) * max_cached / 4;
+                let start = backlog.uncached_from().saturating_sub(lookbehind as u64);
+                self.search.scan_count += 1;
+                let number = self.search.scan_count;
                 return Some(Refill {
                     slot,
-                    pass: Pass { number, start },
+                    scan: Scan { number, start },
                     next: start.max(log.state().first),
-                    end: backlog.rest_from().max(log.state().first) + REFILL_SPAN,
+                    end: backlog.uncached_from().max(log.state().first) + MAX_REFILL_SPAN,
                 });
             }
         }
     }
 
-    fn end_refill(&mut self, refill: Refill, cursor: Sequence) {
+    fn finish_refill(&mut self, refill: Refill, cursor: Sequence) {
         let key = self.entries.get_mut(refill.slot);
         let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
             return;
         };
-        backlog.is_sought = false;
-        if backlog.takes_part_in(refill.pass) {
-            backlog.passed_to(refill.next);
+        backlog.is_refilling = false;
+        if backlog.can_refill_from(refill.scan) {
+            backlog.advance_to(refill.next);
             if refill.next >= cursor {
-                self.deferred -= backlog.give_up_rest();
+                self.deferred_count -= backlog.drop_uncached();
             }
         }
-        self.review(refill.slot);
+        self.reindex(refill.slot);
     }
 
-    /// Calls `found` with the key's slot for each matching message in `next..end` whose key is
-    /// busy. Stops after one slice, or when `found` returns `false`. Returns [`Rest::Idle`] when
-    /// finished.
-    fn visit(
+    /// Calls `on_match` with the key's slot for each matching message in `next..end` whose key is
+    /// busy. Stops after one slice, or when `on_match` returns `false`. Returns [`RunState::Idle`]
+    /// when finished.
+    fn scan_range(
         &mut self,
         next: &mut Sequence,
         end: Sequence,
         filter: &Filter,
         log: &Log,
-        mut found: impl FnMut(&mut Keys, u32, Sequence, SubjectId) -> bool,
-    ) -> Rest {
+        mut on_match: impl FnMut(&mut Keys, u32, Sequence, SubjectId) -> bool,
+    ) -> RunState {
         if *next >= end {
-            return Rest::Idle;
+            return RunState::Idle;
         }
-        let slice = log.slice();
+        let slice_end = log.slice_end();
         // Caches the previous message's subject and key slot, to skip the lookup if the subject
         // repeats.
-        let mut last = None;
-        for (sequence, id, _) in log.sizes(*next) {
+        let mut last_lookup = None;
+        for (sequence, subject_id, _) in log.sizes(*next) {
             if sequence >= end {
                 *next = end;
-                return Rest::Idle;
-            } else if log.meter.has_reached(slice) {
-                return Rest::More;
+                return RunState::Idle;
+            } else if log.meter.has_reached(slice_end) {
+                return RunState::MoreWork;
             }
             log.meter.count(1 + filter.patterns().len());
-            let slot = match last {
-                Some((same, slot)) if same == id => slot,
-                _ => match self.look_up_subject(id, log) {
-                    KeyLookup::Busy(slot) if filter.matches(&self.subject) => Some(slot),
+            let slot = match last_lookup {
+                Some((last_id, slot)) if last_id == subject_id => slot,
+                _ => match self.look_up_subject(subject_id, log) {
+                    KeyLookup::Busy(slot) if filter.matches(&self.subject_buffer) => Some(slot),
                     _ => None,
                 },
             };
-            last = Some((id, slot));
+            last_lookup = Some((subject_id, slot));
             *next = sequence + 1;
-            if slot.is_some_and(|slot| !found(self, slot, sequence, id)) {
-                return Rest::Idle;
+            if slot.is_some_and(|slot| !on_match(self, slot, sequence, subject_id)) {
+                return RunState::Idle;
             }
         }
         if *next < end && log.awaits_index() {
-            return Rest::Reading;
+            return RunState::Reading;
         }
         *next = end;
-        Rest::Idle
+        RunState::Idle
     }
 }

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::Sequence;
 
 #[derive(Debug, Default)]
-pub(super) struct Late {
+pub(super) struct OutOfOrder {
     /// Maps stream sequences to slots in the slab of pending entries.
     slots: BTreeMap<Sequence, u32>,
     /// The consumer sequence of each message's first delivery, with its slot.
-    firsts: BTreeSet<(u64, u32)>,
+    first_deliveries: BTreeSet<(u64, u32)>,
 }
 
-impl Late {
+impl OutOfOrder {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.slots.is_empty()
@@ -30,16 +30,16 @@ impl Late {
     }
 
     pub(super) fn first_consumer_sequence(&self) -> Option<u64> {
-        self.firsts.first().map(|(first, _)| *first)
+        self.first_deliveries.first().map(|(first, _)| *first)
     }
 
     pub(super) fn insert(&mut self, sequence: Sequence, consumer_sequence: u64, slot: u32) {
         self.slots.insert(sequence, slot);
-        self.firsts.insert((consumer_sequence, slot));
+        self.first_deliveries.insert((consumer_sequence, slot));
     }
 
     pub(super) fn remove(&mut self, sequence: Sequence, consumer_sequence: u64, slot: u32) {
         self.slots.remove(&sequence);
-        self.firsts.remove(&(consumer_sequence, slot));
+        self.first_deliveries.remove(&(consumer_sequence, slot));
     }
 }

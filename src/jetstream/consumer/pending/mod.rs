@@ -16,7 +16,7 @@ mod late;
 mod ring;
 
 use super::linked_list::{Linked, Links, SlabList};
-use late::Late;
+use late::OutOfOrder;
 use ring::{Ring, RingEntry, RingEntryState};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -24,7 +24,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_log::Sequence;
 
@@ -35,46 +35,46 @@ pub(super) struct Unacked {
     /// The consumer sequence of the first delivery.
     pub(super) consumer_sequence: u64,
     pub(super) deliveries: u32,
-    awaiting: Awaiting,
+    queue: WaitQueue,
     /// Whether any delivery of this message is recorded in the log.
-    pub(super) is_known: bool,
+    pub(super) was_ever_recorded: bool,
     /// Whether the latest delivery and the current timer are recorded in the log.
-    is_noted: bool,
-    pub(super) wait: Wait,
-    order: Links,
-    turn: Links,
-    news: Links,
+    is_recorded: bool,
+    pub(super) timer: Timer,
+    order_links: Links,
+    queue_links: Links,
+    unrecorded_links: Links,
 }
 
 impl Unacked {
-    /// Builds the entry for a fresh ring position. `is_noted` says whether its delivery is recorded
-    /// in the log.
+    /// Builds the entry for a fresh ring position. `is_recorded` says whether its delivery is
+    /// recorded in the log.
     #[inline]
-    fn fresh(place: &RingEntry, is_noted: bool) -> Unacked {
+    fn fresh(ring_entry: &RingEntry, is_recorded: bool) -> Unacked {
         Unacked {
-            sequence: place.sequence,
-            consumer_sequence: place.consumer_sequence,
+            sequence: ring_entry.sequence,
+            consumer_sequence: ring_entry.consumer_sequence,
             deliveries: 1,
-            awaiting: Awaiting::FirstAck,
-            is_known: is_noted,
-            is_noted,
-            wait: Wait::Since(place.since),
-            order: Links::UNLINKED,
-            turn: Links::UNLINKED,
-            news: Links::UNLINKED,
+            queue: WaitQueue::FirstAck,
+            was_ever_recorded: is_recorded,
+            is_recorded,
+            timer: Timer::Since(ring_entry.delivered_at),
+            order_links: Links::UNLINKED,
+            queue_links: Links::UNLINKED,
+            unrecorded_links: Links::UNLINKED,
         }
     }
 
     /// Whether the message is queued for redelivery.
     pub(super) fn is_due(&self) -> bool {
-        self.awaiting == Awaiting::Delivery
+        self.queue == WaitQueue::Redelivery
     }
 }
 
 /// A message's redelivery timer, in nanoseconds on the shard's clock. Times before the server
 /// started are negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wait {
+pub(super) enum Timer {
     /// The time of the delivery, or of the latest in-progress ack.
     Since(i64),
     /// The end of the delay.
@@ -83,7 +83,7 @@ pub(super) enum Wait {
 
 /// What a pending message is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaiting {
+enum WaitQueue {
     /// The ack of its first delivery, after being evicted from the ring.
     FirstAck,
     /// Its ack. Holds the index of the backoff step.
@@ -91,17 +91,17 @@ enum Awaiting {
     /// The end of a delay. An entry that is temporarily in no queue also has this value.
     Delay,
     /// Redelivery, which needs a pull request or capacity at the push receiver.
-    Delivery,
+    Redelivery,
 }
 
 /// A consumer's ack timeouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AckWaits {
     /// The ack wait. Zero means no timeout.
-    pub(super) usual: Duration,
+    pub(super) ack_wait: Duration,
     /// The backoff, indexed by delivery count. The last step applies to all further deliveries. If
-    /// empty, `usual` applies.
-    pub(super) steps: Vec<Duration>,
+    /// empty, `ack_wait` applies.
+    pub(super) backoff: Vec<Duration>,
 }
 
 /// All unacknowledged messages of a consumer.
@@ -110,110 +110,110 @@ pub(super) struct Pending {
     ring: Ring,
     entries: Slab<Unacked>,
     slots: KeyTable,
-    hasher: Keyed,
+    hasher: KeyedHasher,
     /// The entries that precede the ring, in stream order.
-    order: SlabList<ORDER>,
-    late: Late,
+    order: SlabList<ORDER_LIST>,
+    out_of_order: OutOfOrder,
     /// The entries evicted from a crowded ring, oldest first. None is newer than a fresh message.
-    first_acks: SlabList<TURN>,
+    evicted: SlabList<QUEUE_LIST>,
     /// The entries awaiting an ack: one list per backoff step, oldest delivery first.
-    acks: Vec<SlabList<TURN>>,
+    ack_queues: Vec<SlabList<QUEUE_LIST>>,
     delays: BTreeSet<(Now, u32)>,
     /// The redelivery queue.
-    again: SlabList<TURN>,
+    redeliveries: SlabList<QUEUE_LIST>,
     redeliveries_len: usize,
     /// The entries whose delivery or timer is not yet recorded in the log, oldest first.
-    news: SlabList<NEWS>,
+    unrecorded: SlabList<UNRECORDED_LIST>,
     unrecorded_len: usize,
     redelivered: usize,
     /// The high-water mark of pending messages since the set was last empty.
-    most: usize,
+    high_water_mark: usize,
 }
 
-const ORDER: usize = 0;
-const TURN: usize = 1;
-const NEWS: usize = 2;
+const ORDER_LIST: usize = 0;
+const QUEUE_LIST: usize = 1;
+const UNRECORDED_LIST: usize = 2;
 
 /// The memory used by an entry, including its share of the hash table and of `delays`. A fresh
 /// message is charged the same, because a timeout can promote all of them to entries.
 const UNACKED_BYTES: usize = 136;
 
 /// Memory is accounted in chunks of this many messages, as the slab allocates it.
-const CHUNK: usize = 128;
+const CHUNK_LEN: usize = 128;
 
 /// The number of backoff steps that get their own list. Later deliveries get individual deadlines.
-const STEPS_MAX: u32 = 32;
+const MAX_BACKOFF_LISTS: u32 = 32;
 
-impl Linked<ORDER> for Unacked {
+impl Linked<ORDER_LIST> for Unacked {
     fn links(&self) -> &Links {
-        &self.order
+        &self.order_links
     }
 
     fn links_mut(&mut self) -> &mut Links {
-        &mut self.order
+        &mut self.order_links
     }
 }
 
-impl Linked<TURN> for Unacked {
+impl Linked<QUEUE_LIST> for Unacked {
     fn links(&self) -> &Links {
-        &self.turn
+        &self.queue_links
     }
 
     fn links_mut(&mut self) -> &mut Links {
-        &mut self.turn
+        &mut self.queue_links
     }
 }
 
-impl Linked<NEWS> for Unacked {
+impl Linked<UNRECORDED_LIST> for Unacked {
     fn links(&self) -> &Links {
-        &self.news
+        &self.unrecorded_links
     }
 
     fn links_mut(&mut self) -> &mut Links {
-        &mut self.news
+        &mut self.unrecorded_links
     }
 }
 
 impl Unacked {
     /// Returns the ack deadline, or `None` if no client is processing the message.
     pub(super) fn ack_deadline(&self, waits: &AckWaits) -> Option<Now> {
-        matches!(self.awaiting, Awaiting::FirstAck | Awaiting::Ack(_))
-            .then(|| deadline(self, waits))
+        matches!(self.queue, WaitQueue::FirstAck | WaitQueue::Ack(_)).then(|| deadline(self, waits))
     }
 
     /// Returns the time since the delivery, or since the latest in-progress ack.
-    pub(super) fn held_for(&self, now: Now) -> Duration {
-        match self.wait {
-            Wait::Since(since) => duration(nanos(now).saturating_sub(since)),
-            Wait::Until(_) => Duration::ZERO,
+    pub(super) fn time_in_flight(&self, now: Now) -> Duration {
+        match self.timer {
+            Timer::Since(since) => duration(nanos(now).saturating_sub(since)),
+            Timer::Until(_) => Duration::ZERO,
         }
     }
 }
 
 impl AckWaits {
     /// Returns the ack wait after delivery number `deliveries`. `None` means no timeout.
-    pub(super) fn after(&self, deliveries: u32) -> Option<Duration> {
-        if self.usual.is_zero() {
+    pub(super) fn after_delivery(&self, deliveries: u32) -> Option<Duration> {
+        if self.ack_wait.is_zero() {
             return None;
         }
         let step = deliveries.saturating_sub(1) as usize;
-        let wait = self.steps.get(step).or_else(|| self.steps.last());
-        Some(wait.copied().unwrap_or(self.usual))
+        let wait = self.backoff.get(step).or_else(|| self.backoff.last());
+        Some(wait.copied().unwrap_or(self.ack_wait))
     }
 }
 
 impl Pending {
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.entries.len() + self.ring.fresh()
+        self.entries.len() + self.ring.fresh_count()
     }
 
     /// Returns the approximate memory usage, not counting a small initial allocation.
     pub(super) fn bytes(&self) -> usize {
-        let further = self.entries.further_capacity();
-        let kept = further + self.entries.len().min(CHUNK) + self.ring.places().len();
-        let counted = kept.min(self.most).saturating_sub(1) / CHUNK * CHUNK;
-        (counted * UNACKED_BYTES).max(further * UNACKED_BYTES + self.ring.further_bytes())
+        let extra_capacity = self.entries.extra_capacity();
+        let allocated =
+            extra_capacity + self.entries.len().min(CHUNK_LEN) + self.ring.entries().len();
+        let counted = allocated.min(self.high_water_mark).saturating_sub(1) / CHUNK_LEN * CHUNK_LEN;
+        (counted * UNACKED_BYTES).max(extra_capacity * UNACKED_BYTES + self.ring.extra_bytes())
     }
 
     #[inline]
@@ -223,9 +223,9 @@ impl Pending {
 
     /// Returns the extra cost of a delivery, in meter steps, while the ring has to evict entries.
     #[inline]
-    pub(super) fn price_of_growth(&self) -> usize {
+    pub(super) fn growth_cost(&self) -> usize {
         if self.ring.is_crowded(1) {
-            price::OPERATION + self.slots.price_of_growth()
+            price::OPERATION + self.slots.growth_cost()
         } else {
             0
         }
@@ -239,25 +239,29 @@ impl Pending {
     /// The first message in stream order.
     #[inline]
     pub(super) fn first(&self) -> Option<Unacked> {
-        if self.late.is_empty() {
+        if self.out_of_order.is_empty() {
             self.first_in_order()
         } else {
-            self.first_of_all()
+            self.first_with_out_of_order()
         }
     }
 
     #[inline(never)]
-    fn first_of_all(&self) -> Option<Unacked> {
-        let late = self.late.slots().next().map(|slot| self.entries[slot]);
-        let firsts = [self.first_in_order(), late].into_iter().flatten();
-        firsts.min_by_key(|entry| entry.sequence)
+    fn first_with_out_of_order(&self) -> Option<Unacked> {
+        let out_of_order = self
+            .out_of_order
+            .slots()
+            .next()
+            .map(|slot| self.entries[slot]);
+        let heads = [self.first_in_order(), out_of_order].into_iter().flatten();
+        heads.min_by_key(|entry| entry.sequence)
     }
 
     /// Returns the lowest consumer sequence of any pending message's first delivery.
     pub(super) fn first_consumer_sequence(&self) -> Option<u64> {
         let in_order = self.first_in_order().map(|entry| entry.consumer_sequence);
-        let firsts = [in_order, self.late.first_consumer_sequence()];
-        firsts.into_iter().flatten().min()
+        let heads = [in_order, self.out_of_order.first_consumer_sequence()];
+        heads.into_iter().flatten().min()
     }
 
     #[inline]
@@ -265,33 +269,39 @@ impl Pending {
         match self.order.first() {
             Some(slot) => Some(self.entries[slot]),
             None => Some(Unacked::fresh(
-                self.ring.places().front()?,
-                self.ring.is_noted(0),
+                self.ring.entries().front()?,
+                self.ring.is_recorded(0),
             )),
         }
     }
 
     #[inline]
     pub(super) fn get(&self, sequence: Sequence) -> Option<Unacked> {
-        if let Some(slot) = self.late.slot(sequence) {
+        if let Some(slot) = self.out_of_order.slot(sequence) {
             return Some(self.entries[slot]);
         }
         if self.ring.covers(sequence) {
-            self.in_ring(self.ring.find(sequence)?)
+            self.get_in_ring(self.ring.find(sequence)?)
         } else {
-            Some(self.entries[self.slot(sequence)?])
+            Some(self.entries[self.slot_before_ring(sequence)?])
         }
     }
 
     /// Iterates over all messages in stream order.
     pub(super) fn iter(&self) -> impl Iterator<Item = Unacked> {
-        let before = (self.order.iter(&self.entries)).map(|slot| self.entries[slot]);
-        let in_ring = (0..self.ring.places().len()).filter_map(|at| self.in_ring(at));
-        let mut in_order = before.chain(in_ring).peekable();
-        let mut late = self.late.slots().map(|slot| self.entries[slot]).peekable();
+        let before_ring = (self.order.iter(&self.entries)).map(|slot| self.entries[slot]);
+        let in_ring = (0..self.ring.entries().len()).filter_map(|index| self.get_in_ring(index));
+        let mut in_order = before_ring.chain(in_ring).peekable();
+        let mut out_of_order = self
+            .out_of_order
+            .slots()
+            .map(|slot| self.entries[slot])
+            .peekable();
         std::iter::from_fn(move || {
-            let bound = late.peek().map_or(Sequence::MAX, |entry| entry.sequence);
-            (in_order.next_if(|entry| entry.sequence < bound)).or_else(|| late.next())
+            let bound = out_of_order
+                .peek()
+                .map_or(Sequence::MAX, |entry| entry.sequence);
+            (in_order.next_if(|entry| entry.sequence < bound)).or_else(|| out_of_order.next())
         })
     }
 
@@ -299,7 +309,7 @@ impl Pending {
     /// sequences. They must come after all pending messages. This is cheap even for a single
     /// message.
     #[inline]
-    pub(super) fn delivered_range(
+    pub(super) fn record_delivery_range(
         &mut self,
         first: Sequence,
         consumer_sequence: u64,
@@ -308,18 +318,18 @@ impl Pending {
     ) {
         let count = usize::try_from(count).expect("the length of a batch fits in a usize");
         if self.ring.is_crowded(count) {
-            self.make_room(count);
+            self.evict_for(count);
         }
         debug_assert!(
             self.order.last().map(|last| self.entries[last].sequence) < Some(first),
             "first deliveries are in stream order"
         );
-        self.count_new(count);
+        self.update_high_water_mark(count);
         self.ring.push(first, consumer_sequence, count, nanos(now));
     }
 
     /// Records a delivery.
-    pub(super) fn delivered(
+    pub(super) fn record_delivery(
         &mut self,
         sequence: Sequence,
         consumer_sequence: u64,
@@ -327,17 +337,17 @@ impl Pending {
         now: Now,
         waits: &AckWaits,
     ) {
-        let last = self.ring.places().back().map(|last| last.sequence);
+        let last = self.ring.entries().back().map(|last| last.sequence);
         let last = last.or_else(|| Some(self.entries[self.order.last()?].sequence));
-        if deliveries == 1 && last < Some(sequence) && self.late.slot(sequence).is_none() {
-            return self.delivered_range(sequence, consumer_sequence, 1, now);
+        if deliveries == 1 && last < Some(sequence) && self.out_of_order.slot(sequence).is_none() {
+            return self.record_delivery_range(sequence, consumer_sequence, 1, now);
         }
-        let slot = match self.entry_of(sequence) {
+        let slot = match self.promote(sequence) {
             Some(slot) => {
-                self.leave(slot);
+                self.dequeue(slot);
                 slot
             }
-            None if last > Some(sequence) => self.insert_late(sequence, consumer_sequence),
+            None if last > Some(sequence) => self.insert_out_of_order(sequence, consumer_sequence),
             None => self.insert(sequence, consumer_sequence),
         };
         let entry = &mut self.entries[slot];
@@ -355,34 +365,34 @@ impl Pending {
         sequence: Sequence,
         consumer_sequence: u64,
         deliveries: u32,
-        wait: Wait,
-        may_be_late: bool,
+        wait: Timer,
+        may_be_out_of_order: bool,
     ) {
-        let slot = if may_be_late {
-            self.insert_late(sequence, consumer_sequence)
+        let slot = if may_be_out_of_order {
+            self.insert_out_of_order(sequence, consumer_sequence)
         } else {
             self.insert(sequence, consumer_sequence)
         };
         self.redelivered += usize::from(deliveries > 1);
         let entry = &mut self.entries[slot];
         entry.deliveries = deliveries;
-        entry.wait = wait;
-        entry.is_known = true;
-        if let Wait::Until(until) = wait {
+        entry.timer = wait;
+        entry.was_ever_recorded = true;
+        if let Timer::Until(until) = wait {
             self.wait_until(slot, until);
         }
     }
 
     /// Puts the messages that await an ack into the lists of their backoff steps, oldest first.
-    pub(super) fn sort(&mut self, waits: &AckWaits) {
-        let awaited = |(slot, entry): (u32, &Unacked)| match entry.wait {
-            Wait::Since(since) if !entry.is_due() => Some((since, slot)),
+    pub(super) fn rebuild_ack_queues(&mut self, waits: &AckWaits) {
+        let timers = |(slot, entry): (u32, &Unacked)| match entry.timer {
+            Timer::Since(since) if !entry.is_due() => Some((since, slot)),
             _ => None,
         };
-        let mut awaited: Vec<_> = self.entries.iter().filter_map(awaited).collect();
-        awaited.sort_unstable();
-        for (since, slot) in awaited {
-            self.leave(slot);
+        let mut timers: Vec<_> = self.entries.iter().filter_map(timers).collect();
+        timers.sort_unstable();
+        for (since, slot) in timers {
+            self.dequeue(slot);
             self.await_ack(slot, since, waits);
         }
     }
@@ -390,31 +400,32 @@ impl Pending {
     /// Removes a message, and returns its entry.
     #[inline]
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Unacked> {
-        if let Some(slot) = self.late.slot(sequence) {
+        if let Some(slot) = self.out_of_order.slot(sequence) {
             let entry = self.remove_entry(slot);
-            self.late.remove(sequence, entry.consumer_sequence, slot);
+            self.out_of_order
+                .remove(sequence, entry.consumer_sequence, slot);
             return Some(entry);
         } else if !self.ring.covers(sequence) {
             return self.remove_before_ring(sequence);
         }
-        let at = self.ring.find(sequence)?;
-        let place = &self.ring.places()[at];
-        let entry = match place.holds() {
-            RingEntryState::Fresh => Unacked::fresh(place, self.ring.is_noted(at)),
-            RingEntryState::Moved(slot) => self.remove_entry(slot),
-            RingEntryState::Gone => return None,
+        let index = self.ring.find(sequence)?;
+        let ring_entry = &self.ring.entries()[index];
+        let entry = match ring_entry.state() {
+            RingEntryState::Fresh => Unacked::fresh(ring_entry, self.ring.is_recorded(index)),
+            RingEntryState::Promoted(slot) => self.remove_entry(slot),
+            RingEntryState::Removed => return None,
         };
-        self.vacate(at, None);
+        self.vacate(index, None);
         Some(entry)
     }
 
     /// Returns the message at the head of the redelivery queue.
     pub(super) fn next_redelivery(&self) -> Option<&Unacked> {
-        self.entries.get(self.again.first()?)
+        self.entries.get(self.redeliveries.first()?)
     }
 
     pub(super) fn has_redeliveries(&self) -> bool {
-        self.again.first().is_some()
+        self.redeliveries.first().is_some()
     }
 
     /// Returns the length of the redelivery queue.
@@ -424,25 +435,27 @@ impl Pending {
 
     /// Appends a message to the redelivery queue, unless it is already queued.
     pub(super) fn queue_redelivery(&mut self, sequence: Sequence) {
-        let slot = self.entry_of(sequence);
-        if let Some(slot) = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery) {
-            self.await_delivery(slot);
+        let slot = self.promote(sequence);
+        if let Some(slot) = slot.filter(|slot| self.entries[*slot].queue != WaitQueue::Redelivery) {
+            self.enqueue_redelivery(slot);
         }
     }
 
     /// Queues the first `max` messages for redelivery, in stream order.
-    pub(super) fn deliver_first_again(&mut self, max: usize) {
+    pub(super) fn redeliver_first(&mut self, max: usize) {
         let first: Vec<_> = self.iter().take(max).map(|entry| entry.sequence).collect();
         for sequence in first {
-            let slot = self.entry_of(sequence).expect("the message was just listed as pending");
-            self.await_delivery(slot);
+            let slot = self
+                .promote(sequence)
+                .expect("the message was just listed as pending");
+            self.enqueue_redelivery(slot);
         }
     }
 
     /// Schedules a message for redelivery at `until`.
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
-        if let Some(slot) = self.entry_of(sequence) {
-            self.leave(slot);
+        if let Some(slot) = self.promote(sequence) {
+            self.dequeue(slot);
             self.mark_unrecorded(slot);
             self.wait_until(slot, nanos(until));
         }
@@ -458,11 +471,16 @@ impl Pending {
 
     /// Restarts the ack wait of a message that its client is still processing. A message that is
     /// already queued for redelivery stays queued. Returns whether anything changed.
-    pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) -> bool {
-        let slot = self.entry_of(sequence);
-        let slot = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery);
+    pub(super) fn renew_ack_wait(
+        &mut self,
+        sequence: Sequence,
+        now: Now,
+        waits: &AckWaits,
+    ) -> bool {
+        let slot = self.promote(sequence);
+        let slot = slot.filter(|slot| self.entries[*slot].queue != WaitQueue::Redelivery);
         if let Some(slot) = slot {
-            self.leave(slot);
+            self.dequeue(slot);
             self.mark_unrecorded(slot);
             self.await_ack(slot, nanos(now), waits);
         }
@@ -471,8 +489,8 @@ impl Pending {
 
     /// Undoes a delivery that did not reach its client. It is not counted, and the message is
     /// appended to the redelivery queue.
-    pub(super) fn undelivered(&mut self, sequence: Sequence) {
-        if let Some(slot) = self.entry_of(sequence) {
+    pub(super) fn undo_delivery(&mut self, sequence: Sequence) {
+        if let Some(slot) = self.promote(sequence) {
             let deliveries = &mut self.entries[slot].deliveries;
             self.redelivered -= usize::from(*deliveries == 2);
             *deliveries = deliveries.saturating_sub(1);
@@ -483,19 +501,27 @@ impl Pending {
 
     /// Adds up to about `max` messages whose ack wait or delay has expired to `due`, in stream
     /// order.
-    pub(super) fn due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
-        self.first_due(now, waits, max, due);
-        for acks in self.acks.iter().skip(1) {
-            let entries = acks.iter(&self.entries).map(|slot| &self.entries[slot]);
-            let over = entries.take_while(|entry| deadline(entry, waits) <= now);
-            let room = max.saturating_sub(due.len());
-            due.extend(over.take(room).map(|entry| entry.sequence));
+    pub(super) fn collect_due(
+        &self,
+        now: Now,
+        waits: &AckWaits,
+        max: usize,
+        due: &mut Vec<Sequence>,
+    ) {
+        self.collect_first_step_due(now, waits, max, due);
+        for ack_queue in self.ack_queues.iter().skip(1) {
+            let entries = ack_queue
+                .iter(&self.entries)
+                .map(|slot| &self.entries[slot]);
+            let expired = entries.take_while(|entry| deadline(entry, waits) <= now);
+            let remaining = max.saturating_sub(due.len());
+            due.extend(expired.take(remaining).map(|entry| entry.sequence));
         }
         let delays = self.delays.range(..=(now, u32::MAX));
-        let room = max.saturating_sub(due.len());
+        let remaining = max.saturating_sub(due.len());
         due.extend(
             delays
-                .take(room)
+                .take(remaining)
                 .map(|(_, slot)| self.entries[*slot].sequence),
         );
         due.sort_unstable();
@@ -503,159 +529,183 @@ impl Pending {
 
     /// Returns when the next ack wait or delay expires.
     pub(super) fn next_due(&self, waits: &AckWaits) -> Now {
-        let lists = self.acks.iter().chain([&self.first_acks]);
-        let firsts = lists.filter_map(SlabList::first);
-        let deadlines = firsts.map(|slot| deadline(&self.entries[slot], waits));
-        let fresh = self.ring.places().front();
-        let deadlines = deadlines.chain(fresh.map(|place| first_deadline(place.since, waits)));
+        let lists = self.ack_queues.iter().chain([&self.evicted]);
+        let heads = lists.filter_map(SlabList::first);
+        let deadlines = heads.map(|slot| deadline(&self.entries[slot], waits));
+        let fresh = self.ring.entries().front();
+        let deadlines =
+            deadlines.chain(fresh.map(|ring_entry| first_deadline(ring_entry.delivered_at, waits)));
         let delay = self.delays.first().map(|(until, _)| *until);
         deadlines.chain(delay).min().unwrap_or(Now::NEVER)
     }
 
     /// Returns when the last finite ack wait or delay expires.
     pub(super) fn last_due(&self, waits: &AckWaits) -> Option<Now> {
-        let lists = self.acks.iter().chain([&self.first_acks]);
-        let lasts = lists.filter_map(SlabList::last);
-        let deadlines = lasts.map(|slot| deadline(&self.entries[slot], waits));
+        let lists = self.ack_queues.iter().chain([&self.evicted]);
+        let tails = lists.filter_map(SlabList::last);
+        let deadlines = tails.map(|slot| deadline(&self.entries[slot], waits));
         let fresh = self.ring.last_fresh();
-        let deadlines = deadlines.chain(fresh.map(|place| first_deadline(place.since, waits)));
+        let deadlines =
+            deadlines.chain(fresh.map(|ring_entry| first_deadline(ring_entry.delivered_at, waits)));
         let delay = self.delays.last().map(|(until, _)| *until);
         deadlines.chain(delay).filter(|end| *end < Now::NEVER).max()
     }
 
     /// Returns the number of messages whose delivery or timer is not yet recorded in the log.
     pub(super) fn unrecorded_len(&self) -> usize {
-        self.unrecorded_len + self.ring.news()
+        self.unrecorded_len + self.ring.unrecorded_count()
     }
 
     /// Passes each unrecorded message to `record`, and marks it as recorded.
-    pub(super) fn take_unrecorded(&mut self, mut note: impl FnMut(&Unacked)) {
-        while let Some(slot) = self.news.first() {
-            note(&self.entries[slot]);
-            self.entries[slot].is_known = true;
-            self.set_noted(slot);
+    pub(super) fn take_unrecorded(&mut self, mut record: impl FnMut(&Unacked)) {
+        while let Some(slot) = self.unrecorded.first() {
+            record(&self.entries[slot]);
+            self.entries[slot].was_ever_recorded = true;
+            self.mark_recorded(slot);
         }
-        for place in self.ring.take_unrecorded() {
-            note(&Unacked::fresh(place, false));
+        for ring_entry in self.ring.take_unrecorded() {
+            record(&Unacked::fresh(ring_entry, false));
         }
     }
 
     fn mark_unrecorded(&mut self, slot: u32) {
-        if std::mem::replace(&mut self.entries[slot].is_noted, false) {
-            self.news.push(&mut self.entries, slot);
+        if std::mem::replace(&mut self.entries[slot].is_recorded, false) {
+            self.unrecorded.push(&mut self.entries, slot);
             self.unrecorded_len += 1;
         }
     }
 
-    fn set_noted(&mut self, slot: u32) {
-        if !std::mem::replace(&mut self.entries[slot].is_noted, true) {
-            self.news.remove(&mut self.entries, slot);
+    fn mark_recorded(&mut self, slot: u32) {
+        if !std::mem::replace(&mut self.entries[slot].is_recorded, true) {
+            self.unrecorded.remove(&mut self.entries, slot);
             self.unrecorded_len -= 1;
         }
     }
 
     /// Adds the oldest expired messages of the first backoff step to `due`.
-    fn first_due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
-        let is_over = |since| first_deadline(since, waits) <= now;
-        let listed = |list: &SlabList<TURN>| {
+    fn collect_first_step_due(
+        &self,
+        now: Now,
+        waits: &AckWaits,
+        max: usize,
+        due: &mut Vec<Sequence>,
+    ) {
+        let is_expired = |since| first_deadline(since, waits) <= now;
+        let expired_in = |list: &SlabList<QUEUE_LIST>| {
             let entries = list.iter(&self.entries).map(|slot| &self.entries[slot]);
-            let over = entries.take_while(|entry| deadline(entry, waits) <= now);
-            over.map(|entry| (entry.wait, entry.sequence))
+            let expired = entries.take_while(|entry| deadline(entry, waits) <= now);
+            expired.map(|entry| (entry.timer, entry.sequence))
         };
-        let places = (self.ring.places().iter()).take_while(|place| is_over(place.since));
-        let fresh = places.filter(|place| place.is_fresh());
-        let fresh = fresh.map(|place| (Wait::Since(place.since), place.sequence));
-        let room = max.saturating_sub(due.len());
-        let mut over: Vec<_> = listed(&self.first_acks).chain(fresh).take(room).collect();
-        over.extend(self.acks.first().into_iter().flat_map(listed).take(room));
-        over.sort_by_key(|(wait, _)| *wait);
-        due.extend(over.into_iter().take(room).map(|(_, sequence)| sequence));
+        let ring_entries = (self.ring.entries().iter())
+            .take_while(|ring_entry| is_expired(ring_entry.delivered_at));
+        let fresh = ring_entries.filter(|ring_entry| ring_entry.is_fresh());
+        let fresh =
+            fresh.map(|ring_entry| (Timer::Since(ring_entry.delivered_at), ring_entry.sequence));
+        let remaining = max.saturating_sub(due.len());
+        let mut expired: Vec<_> = expired_in(&self.evicted)
+            .chain(fresh)
+            .take(remaining)
+            .collect();
+        expired.extend(
+            self.ack_queues
+                .first()
+                .into_iter()
+                .flat_map(expired_in)
+                .take(remaining),
+        );
+        expired.sort_by_key(|(wait, _)| *wait);
+        due.extend(
+            expired
+                .into_iter()
+                .take(remaining)
+                .map(|(_, sequence)| sequence),
+        );
     }
 
-    /// Returns the message at ring index `at`, unless it is gone.
+    /// Returns the message at ring index `index`, unless it is gone.
     #[inline]
-    fn in_ring(&self, at: usize) -> Option<Unacked> {
-        let place = &self.ring.places()[at];
-        match place.holds() {
-            RingEntryState::Fresh => Some(Unacked::fresh(place, self.ring.is_noted(at))),
-            RingEntryState::Moved(slot) => Some(self.entries[slot]),
-            RingEntryState::Gone => None,
+    fn get_in_ring(&self, index: usize) -> Option<Unacked> {
+        let ring_entry = &self.ring.entries()[index];
+        match ring_entry.state() {
+            RingEntryState::Fresh => Some(Unacked::fresh(ring_entry, self.ring.is_recorded(index))),
+            RingEntryState::Promoted(slot) => Some(self.entries[slot]),
+            RingEntryState::Removed => None,
         }
     }
 
     /// Returns the slot of a message, promoting it to an entry if it is fresh.
-    fn entry_of(&mut self, sequence: Sequence) -> Option<u32> {
-        if let Some(slot) = self.late.slot(sequence) {
+    fn promote(&mut self, sequence: Sequence) -> Option<u32> {
+        if let Some(slot) = self.out_of_order.slot(sequence) {
             return Some(slot);
         } else if !self.ring.covers(sequence) {
-            return self.slot(sequence);
+            return self.slot_before_ring(sequence);
         }
-        let at = self.ring.find(sequence)?;
-        match self.ring.places()[at].holds() {
-            RingEntryState::Fresh => Some(self.move_to_entry(at, Awaiting::Delay)),
-            RingEntryState::Moved(slot) => Some(slot),
-            RingEntryState::Gone => None,
+        let index = self.ring.find(sequence)?;
+        match self.ring.entries()[index].state() {
+            RingEntryState::Fresh => Some(self.promote_at(index, WaitQueue::Delay)),
+            RingEntryState::Promoted(slot) => Some(slot),
+            RingEntryState::Removed => None,
         }
     }
 
     /// Promotes a fresh message to an entry, without adding it to a wait queue. `queue` only sets
     /// the entry's tag. With [`WaitQueue::Delay`], the entry counts as being in no queue, and the
     /// caller must add it to one.
-    fn move_to_entry(&mut self, at: usize, awaiting: Awaiting) -> u32 {
-        let fresh = Unacked::fresh(&self.ring.places()[at], self.ring.is_noted(at));
+    fn promote_at(&mut self, index: usize, queue: WaitQueue) -> u32 {
+        let fresh = Unacked::fresh(&self.ring.entries()[index], self.ring.is_recorded(index));
         let slot = self.entries.insert(Unacked {
-            awaiting,
-            is_noted: true,
+            queue,
+            is_recorded: true,
             ..fresh
         });
         self.slots
             .insert(self.hasher.hash_one(fresh.sequence), slot);
-        if !fresh.is_noted {
+        if !fresh.is_recorded {
             self.mark_unrecorded(slot);
         }
-        self.vacate(at, Some(slot));
+        self.vacate(index, Some(slot));
         slot
     }
 
     /// Marks a ring position as promoted to `slot` or, with `None`, as removed. Then trims the
     /// front of the ring.
     #[inline]
-    fn vacate(&mut self, at: usize, slot: Option<u32>) {
-        self.ring.vacate(at, slot);
-        if at == 0 {
+    fn vacate(&mut self, index: usize, slot: Option<u32>) {
+        self.ring.vacate(index, slot);
+        if index == 0 {
             (self.ring).trim(|slot| self.order.push(&mut self.entries, slot));
         }
     }
 
     /// Evicts the oldest messages of a crowded ring to entries, two for each message added.
     #[cold]
-    fn make_room(&mut self, added: usize) {
+    fn evict_for(&mut self, added: usize) {
         for _ in 0..2 * added {
             if !self.ring.is_crowded(added) {
                 break;
             }
-            self.move_oldest();
+            self.evict_oldest();
         }
     }
 
-    fn move_oldest(&mut self) {
-        let slot = self.move_to_entry(0, Awaiting::FirstAck);
-        self.first_acks.push(&mut self.entries, slot);
+    fn evict_oldest(&mut self) {
+        let slot = self.promote_at(0, WaitQueue::FirstAck);
+        self.evicted.push(&mut self.entries, slot);
     }
 
     /// Updates the high-water mark before `count` messages are added.
     #[inline]
-    fn count_new(&mut self, count: usize) {
-        self.most = match self.len() {
+    fn update_high_water_mark(&mut self, count: usize) {
+        self.high_water_mark = match self.len() {
             0 => count,
-            len => self.most.max(len + count),
+            len => self.high_water_mark.max(len + count),
         };
     }
 
     /// Adds an entry for a message that is not in the ring. The entry is in no wait queue.
     fn insert(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
-        while self.ring.fresh() > 0 {
-            self.move_oldest();
+        while self.ring.fresh_count() > 0 {
+            self.evict_oldest();
         }
         let last = self.order.last().map(|last| self.entries[last].sequence);
         debug_assert!(
@@ -668,38 +718,38 @@ impl Pending {
         slot
     }
 
-    fn insert_late(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
+    fn insert_out_of_order(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
         let slot = self.new_entry(sequence, consumer_sequence);
-        self.late.insert(sequence, consumer_sequence, slot);
+        self.out_of_order.insert(sequence, consumer_sequence, slot);
         slot
     }
 
     fn new_entry(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
-        self.count_new(1);
+        self.update_high_water_mark(1);
         self.entries.insert(Unacked {
             sequence,
             consumer_sequence,
             deliveries: 0,
-            awaiting: Awaiting::Delay,
-            is_known: false,
-            is_noted: true,
-            wait: Wait::Since(0),
-            order: Links::UNLINKED,
-            turn: Links::UNLINKED,
-            news: Links::UNLINKED,
+            queue: WaitQueue::Delay,
+            was_ever_recorded: false,
+            is_recorded: true,
+            timer: Timer::Since(0),
+            order_links: Links::UNLINKED,
+            queue_links: Links::UNLINKED,
+            unrecorded_links: Links::UNLINKED,
         })
     }
 
     fn remove_before_ring(&mut self, sequence: Sequence) -> Option<Unacked> {
-        let slot = self.slot(sequence)?;
+        let slot = self.slot_before_ring(sequence)?;
         self.order.remove(&mut self.entries, slot);
         Some(self.remove_entry(slot))
     }
 
     /// Frees an entry that is not in `order`.
     fn remove_entry(&mut self, slot: u32) -> Unacked {
-        self.leave(slot);
-        self.set_noted(slot);
+        self.dequeue(slot);
+        self.mark_recorded(slot);
         let entry = self.entries.remove(slot).expect("a slot has its entry");
         self.slots
             .remove(self.hasher.hash_one(entry.sequence), slot);
@@ -711,54 +761,56 @@ impl Pending {
     fn await_ack(&mut self, slot: u32, since: i64, waits: &AckWaits) {
         let entry = &mut self.entries[slot];
         // Each list stays sorted by deadline, because all its messages have the same ack wait.
-        let steps = waits.steps.len().max(1);
-        let last = u32::try_from(steps - 1).unwrap_or(u32::MAX);
-        let step = entry.deliveries.saturating_sub(1).min(last);
+        let steps = waits.backoff.len().max(1);
+        let last_step = u32::try_from(steps - 1).unwrap_or(u32::MAX);
+        let step = entry.deliveries.saturating_sub(1).min(last_step);
         match u8::try_from(step) {
-            Ok(number) if step < STEPS_MAX => {
-                entry.wait = Wait::Since(since);
-                entry.awaiting = Awaiting::Ack(number);
-                let index = usize::from(number);
-                if self.acks.len() <= index {
-                    self.acks.resize_with(index + 1, SlabList::default);
+            Ok(short_step) if step < MAX_BACKOFF_LISTS => {
+                entry.timer = Timer::Since(since);
+                entry.queue = WaitQueue::Ack(short_step);
+                let index = usize::from(short_step);
+                if self.ack_queues.len() <= index {
+                    self.ack_queues.resize_with(index + 1, SlabList::default);
                 }
-                self.acks[index].push(&mut self.entries, slot);
+                self.ack_queues[index].push(&mut self.entries, slot);
             }
             _ => {
-                let until = end_of(since, waits.after(entry.deliveries));
+                let until = expiry_nanos(since, waits.after_delivery(entry.deliveries));
                 self.wait_until(slot, until);
             }
         }
     }
 
     /// Moves a message to the back of the redelivery queue.
-    fn await_delivery(&mut self, slot: u32) {
-        self.leave(slot);
-        self.entries[slot].awaiting = Awaiting::Delivery;
-        self.again.push(&mut self.entries, slot);
+    fn enqueue_redelivery(&mut self, slot: u32) {
+        self.dequeue(slot);
+        self.entries[slot].queue = WaitQueue::Redelivery;
+        self.redeliveries.push(&mut self.entries, slot);
         self.redeliveries_len += 1;
     }
 
     fn wait_until(&mut self, slot: u32, until: i64) {
         let entry = &mut self.entries[slot];
-        entry.awaiting = Awaiting::Delay;
-        entry.wait = Wait::Until(until);
-        self.delays.insert((point(until), slot));
+        entry.queue = WaitQueue::Delay;
+        entry.timer = Timer::Until(until);
+        self.delays.insert((from_nanos(until), slot));
     }
 
     /// Removes a message from its wait queue.
-    fn leave(&mut self, slot: u32) {
+    fn dequeue(&mut self, slot: u32) {
         let entry = &self.entries[slot];
-        match entry.awaiting {
-            Awaiting::FirstAck => self.first_acks.remove(&mut self.entries, slot),
-            Awaiting::Ack(step) => self.acks[usize::from(step)].remove(&mut self.entries, slot),
-            Awaiting::Delay => {
-                if let Wait::Until(until) = entry.wait {
-                    self.delays.remove(&(point(until), slot));
+        match entry.queue {
+            WaitQueue::FirstAck => self.evicted.remove(&mut self.entries, slot),
+            WaitQueue::Ack(step) => {
+                self.ack_queues[usize::from(step)].remove(&mut self.entries, slot)
+            }
+            WaitQueue::Delay => {
+                if let Timer::Until(until) = entry.timer {
+                    self.delays.remove(&(from_nanos(until), slot));
                 }
             }
-            Awaiting::Delivery => {
-                self.again.remove(&mut self.entries, slot);
+            WaitQueue::Redelivery => {
+                self.redeliveries.remove(&mut self.entries, slot);
                 self.redeliveries_len -= 1;
             }
         }
@@ -766,35 +818,35 @@ impl Pending {
 
     /// Returns the slot of a message that precedes the ring.
     #[inline]
-    fn slot(&self, sequence: Sequence) -> Option<u32> {
-        let is_it = |slot: u32| self.entries[slot].sequence == sequence;
+    fn slot_before_ring(&self, sequence: Sequence) -> Option<u32> {
+        let is_match = |slot: u32| self.entries[slot].sequence == sequence;
         // Most acks arrive in order.
         let first = self.order.first()?;
-        if is_it(first) {
+        if is_match(first) {
             Some(first)
         } else {
-            self.slots.find(self.hasher.hash_one(sequence), is_it)
+            self.slots.find(self.hasher.hash_one(sequence), is_match)
         }
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
             ring,
-            entries: own_entries,
-            first_acks,
-            acks,
+            entries: slab,
+            evicted,
+            ack_queues,
             delays,
-            again,
+            redeliveries,
             redeliveries_len,
-            news,
+            unrecorded,
             unrecorded_len,
             redelivered,
             // No invariants are checked for these.
             slots: _,
             hasher: _,
             order: _,
-            late: _,
-            most: _,
+            out_of_order: _,
+            high_water_mark: _,
         } = self;
         ring.check_invariants();
         assert!(
@@ -802,16 +854,16 @@ impl Pending {
             "messages are in stream order"
         );
         assert_eq!(self.iter().count(), self.len());
-        let entries = own_entries;
-        let lists = acks.iter().chain([first_acks, again]);
+        let entries = slab;
+        let lists = ack_queues.iter().chain([evicted, redeliveries]);
         let listed = lists.map(|list| list.iter(entries).count()).sum::<usize>();
         assert_eq!(
             listed + delays.len(),
             entries.len(),
             "each message waits in one place"
         );
-        assert_eq!(again.iter(entries).count(), *redeliveries_len);
-        assert_eq!(news.iter(entries).count(), *unrecorded_len);
+        assert_eq!(redeliveries.iter(entries).count(), *redeliveries_len);
+        assert_eq!(unrecorded.iter(entries).count(), *unrecorded_len);
         assert_eq!(
             entries.iter().filter(|(_, it)| it.deliveries > 1).count(),
             *redelivered
@@ -821,32 +873,33 @@ impl Pending {
 
 /// Returns an entry's ack deadline.
 fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
-    match (entry.awaiting, entry.wait) {
-        (Awaiting::Ack(step), Wait::Since(since)) => {
-            point(end_of(since, waits.after(u32::from(step) + 1)))
-        }
-        (Awaiting::FirstAck, Wait::Since(since)) => first_deadline(since, waits),
+    match (entry.queue, entry.timer) {
+        (WaitQueue::Ack(step), Timer::Since(since)) => from_nanos(expiry_nanos(
+            since,
+            waits.after_delivery(u32::from(step) + 1),
+        )),
+        (WaitQueue::FirstAck, Timer::Since(since)) => first_deadline(since, waits),
         _ => Now::NEVER,
     }
 }
 
 /// Returns the ack deadline of a first delivery.
 fn first_deadline(since: i64, waits: &AckWaits) -> Now {
-    point(end_of(since, waits.after(1)))
+    from_nanos(expiry_nanos(since, waits.after_delivery(1)))
 }
 
-fn end_of(since: i64, wait: Option<Duration>) -> i64 {
+fn expiry_nanos(since: i64, wait: Option<Duration>) -> i64 {
     let wait = wait.and_then(|wait| i64::try_from(wait.as_nanos()).ok());
     wait.map_or(i64::MAX, |wait| since.saturating_add(wait))
 }
 
-/// Converts a time on the shard's clock to the representation in [`Wait`].
+/// Converts a time on the shard's clock to the representation in [`Timer`].
 pub(super) fn nanos(now: Now) -> i64 {
     i64::try_from(now.nanos()).unwrap_or(i64::MAX)
 }
 
 /// The inverse of `nanos`. A negative time maps to the start of the clock, so it has expired.
-fn point(nanos: i64) -> Now {
+fn from_nanos(nanos: i64) -> Now {
     match nanos {
         i64::MAX => Now::NEVER,
         _ => Now::from_duration(duration(nanos)),

@@ -21,9 +21,9 @@ pub(super) struct RingEntry {
     pub(super) sequence: Sequence,
     pub(super) consumer_sequence: u64,
     /// The delivery time, in nanoseconds on the shard's clock.
-    pub(super) since: i64,
-    /// [`FRESH`], [`GONE`], or the slot of the entry to which the message was promoted.
-    holds: u32,
+    pub(super) delivered_at: i64,
+    /// [`FRESH`], [`REMOVED`], or the slot of the entry to which the message was promoted.
+    slot: u32,
     /// The number of non-fresh positions directly before this one when it was added.
     gap: u32,
 }
@@ -33,106 +33,106 @@ pub(super) struct RingEntry {
 pub(super) enum RingEntryState {
     Fresh,
     /// Promoted to the entry in this slot.
-    Moved(u32),
-    Gone,
+    Promoted(u32),
+    Removed,
 }
 
 const FRESH: u32 = u32::MAX;
-const GONE: u32 = u32::MAX - 1;
+const REMOVED: u32 = u32::MAX - 1;
 
 /// Limits the ring to one megabyte. Older messages are promoted to full entries to make space.
-const PLACES_MAX: usize = if cfg!(test) { 1 << 11 } else { 1 << 15 };
+const MAX_POSITIONS: usize = if cfg!(test) { 1 << 11 } else { 1 << 15 };
 
 /// The capacity that is never released, and not counted as memory usage.
-const PLACES_KEPT: usize = 128;
+const MIN_CAPACITY: usize = 128;
 
 /// The ring is sparse if it has more than this many positions per fresh one, plus a small
 /// allowance.
-const SPARSE: usize = 4;
+const SPARSE_RATIO: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Ring {
-    places: VecDeque<RingEntry>,
-    fresh: usize,
+    entries: VecDeque<RingEntry>,
+    fresh_count: usize,
     /// One past the index of the last fresh position.
     fresh_end: usize,
     /// The deliveries before this index are recorded in the log.
-    noted: usize,
-    /// The number of fresh positions from `noted` on.
-    news: usize,
+    recorded_end: usize,
+    /// The number of fresh positions from `recorded_end` on.
+    unrecorded_count: usize,
 }
 
 impl RingEntry {
     #[inline]
-    pub(super) fn holds(&self) -> RingEntryState {
-        match self.holds {
+    pub(super) fn state(&self) -> RingEntryState {
+        match self.slot {
             FRESH => RingEntryState::Fresh,
-            GONE => RingEntryState::Gone,
-            slot => RingEntryState::Moved(slot),
+            REMOVED => RingEntryState::Removed,
+            slot => RingEntryState::Promoted(slot),
         }
     }
 
     #[inline]
     pub(super) fn is_fresh(&self) -> bool {
-        self.holds == FRESH
+        self.slot == FRESH
     }
 }
 
 impl Ring {
     /// Returns the number of fresh messages.
     #[inline]
-    pub(super) fn fresh(&self) -> usize {
-        self.fresh
+    pub(super) fn fresh_count(&self) -> usize {
+        self.fresh_count
     }
 
     /// Returns the number of fresh messages that are not yet recorded in the log.
-    pub(super) fn news(&self) -> usize {
-        self.news
+    pub(super) fn unrecorded_count(&self) -> usize {
+        self.unrecorded_count
     }
 
-    /// Returns the memory used beyond `PLACES_KEPT` positions.
-    pub(super) fn further_bytes(&self) -> usize {
-        self.places.capacity().saturating_sub(PLACES_KEPT) * size_of::<RingEntry>()
+    /// Returns the memory used beyond `MIN_CAPACITY` positions.
+    pub(super) fn extra_bytes(&self) -> usize {
+        self.entries.capacity().saturating_sub(MIN_CAPACITY) * size_of::<RingEntry>()
     }
 
     #[inline]
-    pub(super) fn places(&self) -> &VecDeque<RingEntry> {
-        &self.places
+    pub(super) fn entries(&self) -> &VecDeque<RingEntry> {
+        &self.entries
     }
 
     pub(super) fn last_fresh(&self) -> Option<&RingEntry> {
-        self.places.get(self.fresh_end.checked_sub(1)?)
+        self.entries.get(self.fresh_end.checked_sub(1)?)
     }
 
-    /// Whether the delivery at index `at` is recorded in the log.
+    /// Whether the delivery at index `index` is recorded in the log.
     #[inline]
-    pub(super) fn is_noted(&self, at: usize) -> bool {
-        at < self.noted
+    pub(super) fn is_recorded(&self, index: usize) -> bool {
+        index < self.recorded_end
     }
 
     /// Whether a pending message with this sequence would be in the ring.
     #[inline]
     pub(super) fn covers(&self, sequence: Sequence) -> bool {
-        (self.places.front()).is_some_and(|first| first.sequence <= sequence)
+        (self.entries.front()).is_some_and(|first| first.sequence <= sequence)
     }
 
     /// Returns the index of a message's position.
     #[inline]
     pub(super) fn find(&self, sequence: Sequence) -> Option<usize> {
         // If the sequences have no gaps, the distance from the front's sequence is the index.
-        let distance = sequence.checked_sub(self.places.front()?.sequence)?;
+        let distance = sequence.checked_sub(self.entries.front()?.sequence)?;
         let guess = usize::try_from(distance).unwrap_or(usize::MAX);
-        match self.places.get(guess) {
-            Some(place) if place.sequence == sequence => Some(guess),
+        match self.entries.get(guess) {
+            Some(entry) if entry.sequence == sequence => Some(guess),
             _ => self.search(sequence),
         }
     }
 
     fn search(&self, sequence: Sequence) -> Option<usize> {
-        if self.places.back()?.sequence < sequence {
+        if self.entries.back()?.sequence < sequence {
             return None;
         }
-        let found = (self.places).binary_search_by_key(&sequence, |place| place.sequence);
+        let found = (self.entries).binary_search_by_key(&sequence, |entry| entry.sequence);
         found.ok()
     }
 
@@ -141,48 +141,56 @@ impl Ring {
     /// positions of everything acked since.
     #[inline]
     pub(super) fn is_crowded(&self, added: usize) -> bool {
-        let len = self.places.len();
-        len > 0 && (len + added > PLACES_MAX || len > SPARSE * self.fresh + PLACES_KEPT / 2)
+        let len = self.entries.len();
+        len > 0
+            && (len + added > MAX_POSITIONS
+                || len > SPARSE_RATIO * self.fresh_count + MIN_CAPACITY / 2)
     }
 
     /// Appends fresh positions for messages with consecutive sequences.
     #[inline]
-    pub(super) fn push(&mut self, first: Sequence, consumer_first: u64, count: usize, since: i64) {
+    pub(super) fn push(
+        &mut self,
+        first: Sequence,
+        first_consumer_seq: u64,
+        count: usize,
+        delivered_at: i64,
+    ) {
         debug_assert!(
-            self.places.back().is_none_or(|last| last.sequence < first),
+            self.entries.back().is_none_or(|last| last.sequence < first),
             "places are in stream order"
         );
         if count == 0 {
             return;
         }
-        let gap = u32::try_from(self.places.len() - self.fresh_end).unwrap_or(0);
-        let place = |at: usize, gap| RingEntry {
-            sequence: first + at as u64,
-            consumer_sequence: consumer_first + at as u64,
-            since,
-            holds: FRESH,
+        let gap = u32::try_from(self.entries.len() - self.fresh_end).unwrap_or(0);
+        let entry = |index: usize, gap| RingEntry {
+            sequence: first + index as u64,
+            consumer_sequence: first_consumer_seq + index as u64,
+            delivered_at,
+            slot: FRESH,
             gap,
         };
-        self.places.push_back(place(0, gap));
+        self.entries.push_back(entry(0, gap));
         if count > 1 {
-            self.places.extend((1..count).map(|at| place(at, 0)));
+            self.entries.extend((1..count).map(|index| entry(index, 0)));
         }
-        self.fresh_end = self.places.len();
-        self.fresh += count;
-        self.news += count;
+        self.fresh_end = self.entries.len();
+        self.fresh_count += count;
+        self.unrecorded_count += count;
     }
 
-    /// Marks the message at index `at` as promoted to `slot`, or as removed. If it was at the
+    /// Marks the message at index `index` as promoted to `slot`, or as removed. If it was at the
     /// front, the caller must then call [`Ring::trim`].
     #[inline]
-    pub(super) fn vacate(&mut self, at: usize, slot: Option<u32>) {
-        let holds = &mut self.places[at].holds;
-        if std::mem::replace(holds, slot.unwrap_or(GONE)) != FRESH {
+    pub(super) fn vacate(&mut self, index: usize, slot: Option<u32>) {
+        let entry_slot = &mut self.entries[index].slot;
+        if std::mem::replace(entry_slot, slot.unwrap_or(REMOVED)) != FRESH {
             return;
         }
-        self.fresh -= 1;
-        self.news -= usize::from(at >= self.noted);
-        if at + 1 == self.fresh_end {
+        self.fresh_count -= 1;
+        self.unrecorded_count -= usize::from(index >= self.recorded_end);
+        if index + 1 == self.fresh_end {
             // Move `fresh_end` back to the previous fresh position. `gap` skips the positions that
             // an earlier call has already passed, so each is visited only once.
             while let Some(last) = self.last_fresh().filter(|last| !last.is_fresh()) {
@@ -192,52 +200,55 @@ impl Ring {
     }
 
     /// Drops the positions before the first fresh one, and passes the slots of promoted messages to
-    /// `moved`.
+    /// `on_promoted`.
     #[inline]
-    pub(super) fn trim(&mut self, mut moved: impl FnMut(u32)) {
+    pub(super) fn trim(&mut self, mut on_promoted: impl FnMut(u32)) {
         let mut dropped = 0;
-        while let Some(holds) = self.places.front().map(RingEntry::holds) {
-            match holds {
+        while let Some(state) = self.entries.front().map(RingEntry::state) {
+            match state {
                 RingEntryState::Fresh => break,
-                RingEntryState::Moved(slot) => moved(slot),
-                RingEntryState::Gone => {}
+                RingEntryState::Promoted(slot) => on_promoted(slot),
+                RingEntryState::Removed => {}
             }
-            self.places.pop_front();
+            self.entries.pop_front();
             dropped += 1;
         }
-        self.noted = self.noted.saturating_sub(dropped);
+        self.recorded_end = self.recorded_end.saturating_sub(dropped);
         self.fresh_end = self.fresh_end.saturating_sub(dropped);
-        let len = self.places.len();
-        let capacity = self.places.capacity();
-        if len * SPARSE < capacity && capacity > PLACES_KEPT {
-            self.places.shrink_to(PLACES_KEPT.max(len * 2));
+        let len = self.entries.len();
+        let capacity = self.entries.capacity();
+        if len * SPARSE_RATIO < capacity && capacity > MIN_CAPACITY {
+            self.entries.shrink_to(MIN_CAPACITY.max(len * 2));
         }
     }
 
     /// Returns the fresh positions that are not yet recorded in the log, and marks them as
     /// recorded.
     pub(super) fn take_unrecorded(&mut self) -> impl Iterator<Item = &RingEntry> {
-        let from = std::mem::replace(&mut self.noted, self.places.len());
-        self.news = 0;
-        self.places.range(from..).filter(|place| place.is_fresh())
+        let from = std::mem::replace(&mut self.recorded_end, self.entries.len());
+        self.unrecorded_count = 0;
+        self.entries.range(from..).filter(|entry| entry.is_fresh())
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
-            places,
-            fresh,
+            entries,
+            fresh_count,
             fresh_end,
-            noted,
-            news,
+            recorded_end,
+            unrecorded_count,
         } = self;
-        let fresh_from = |at: usize| {
-            places
+        let fresh_from = |index: usize| {
+            entries
                 .iter()
-                .skip(at)
-                .filter(|it| it.holds == FRESH)
+                .skip(index)
+                .filter(|it| it.slot == FRESH)
                 .count()
         };
-        assert!(places.front().is_none_or(|first| first.holds == FRESH));
-        assert_eq!([0, *noted, *fresh_end].map(fresh_from), [*fresh, *news, 0]);
+        assert!(entries.front().is_none_or(|first| first.slot == FRESH));
+        assert_eq!(
+            [0, *recorded_end, *fresh_end].map(fresh_from),
+            [*fresh_count, *unrecorded_count, 0]
+        );
     }
 }

@@ -4,11 +4,11 @@
 
 use super::Progress;
 use super::records::Recorder;
-use crate::consumer::cursor::{Ahead, Cursor};
-use crate::consumer::delivery::{Outcome, Source};
+use crate::consumer::cursor::{Cursor, Lookahead};
+use crate::consumer::delivery::{BatchOutcome, MessageSource};
 use crate::consumer::keys::{KeyLookup, Keys};
 use crate::consumer::pending::Unacked;
-use crate::consumer::{Rest, SequencePair};
+use crate::consumer::{RunState, SequencePair};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
@@ -18,44 +18,47 @@ const DEFERRED_PER_BATCH: u64 = 1024;
 /// Maximum number of lingering messages that expire in one slice (bounded unit of work).
 const EXPIRIES_PER_SLICE: usize = 256;
 
-/// The `Source` of a batch with per-key ordering. It yields the deliverable deferred messages, and
-/// then new messages whose keys are free. It defers the others as it passes them.
-pub(in crate::consumer) struct InOrder<'a> {
+/// The `MessageSource` of a batch with per-key ordering. It yields the deliverable deferred
+/// messages, and then new messages whose keys are free. It defers the others as it passes them.
+pub(in crate::consumer) struct InOrderSource<'a> {
     keys: &'a mut Keys,
     recorder: &'a mut Recorder,
     log: &'a Log,
     now: Now,
-    deferred: trunkline_log::Cursor<'a>,
-    ahead: Ahead<'a>,
+    deferred_cursor: trunkline_log::Cursor<'a>,
+    lookahead: Lookahead<'a>,
     /// The key lookup of the peeked message. `None` if that message comes from a key's backlog of
     /// deferred messages.
-    turn: Option<KeyLookup>,
-    pub(in crate::consumer) outcome: Outcome,
+    lookup: Option<KeyLookup>,
+    pub(in crate::consumer) outcome: BatchOutcome,
 }
 
-impl InOrder<'_> {
-    fn pass(&mut self, sequence: Sequence) {
-        self.outcome.passed += 1;
+impl InOrderSource<'_> {
+    fn advance(&mut self, sequence: Sequence) {
+        self.outcome.advanced_count += 1;
         self.outcome.last = sequence;
-        self.recorder.changed(self.now);
+        self.recorder.mark_dirty(self.now);
     }
 }
 
-impl<'a> Source<'a> for InOrder<'a> {
+impl<'a> MessageSource<'a> for InOrderSource<'a> {
     #[inline]
-    fn offer(&mut self) -> Option<Stored<'a>> {
+    fn peek(&mut self) -> Option<Stored<'a>> {
         if let Some(sequence) = self.keys.first_ready() {
-            self.turn = None;
-            self.deferred.seek(sequence);
-            return self.deferred.next().filter(|it| it.sequence == sequence);
+            self.lookup = None;
+            self.deferred_cursor.seek(sequence);
+            return self
+                .deferred_cursor
+                .next()
+                .filter(|message| message.sequence == sequence);
         }
-        while self.outcome.passed < DEFERRED_PER_BATCH {
-            let Some(message) = self.ahead.next() else {
-                self.outcome.searched_to = self.ahead.searched_to();
+        while self.outcome.advanced_count < DEFERRED_PER_BATCH {
+            let Some(message) = self.lookahead.next() else {
+                self.outcome.searched_to = self.lookahead.searched_to();
                 break;
             };
-            let work = price::OPERATION + message.subject.len() / price::SUBJECT_BYTES;
-            self.log.meter.count(work);
+            let cost = price::OPERATION + message.subject.len() / price::SUBJECT_BYTES;
+            self.log.meter.count(cost);
             match self.keys.look_up(message.subject) {
                 // A message is not deferred before it is durable.
                 KeyLookup::Busy(_)
@@ -64,69 +67,69 @@ impl<'a> Source<'a> for InOrder<'a> {
                     break;
                 }
                 KeyLookup::Busy(slot) => self.keys.defer(slot, message.sequence),
-                turn => {
-                    self.turn = Some(turn);
+                lookup => {
+                    self.lookup = Some(lookup);
                     return Some(message);
                 }
             }
-            self.pass(message.sequence);
+            self.advance(message.sequence);
         }
         None
     }
 
     #[inline]
-    fn taken(&mut self, sequence: Sequence) {
-        match self.turn {
-            Some(turn) => {
-                self.keys.delivered(turn, sequence, self.now);
-                self.pass(sequence);
+    fn consume(&mut self, sequence: Sequence) {
+        match self.lookup {
+            Some(lookup) => {
+                self.keys.record_delivery(lookup, sequence, self.now);
+                self.advance(sequence);
             }
             None => {
                 self.keys.deliver_ready(self.now);
-                self.outcome.late += 1;
+                self.outcome.deferred_count += 1;
             }
         }
     }
 }
 
 impl Progress {
-    /// Returns the source for a delivery batch, or gives `ahead` back if the consumer has no
+    /// Returns the source for a delivery batch, or gives `lookahead` back if the consumer has no
     /// per-key ordering.
     #[inline]
     #[expect(clippy::result_large_err, reason = "the other variant holds it too")]
-    pub(in crate::consumer) fn in_order<'a>(
+    pub(in crate::consumer) fn in_order_source<'a>(
         &'a mut self,
-        ahead: Ahead<'a>,
+        lookahead: Lookahead<'a>,
         log: &'a Log,
         now: Now,
-    ) -> Result<InOrder<'a>, Ahead<'a>> {
+    ) -> Result<InOrderSource<'a>, Lookahead<'a>> {
         let Some(keys) = &mut self.keys else {
-            return Err(ahead);
+            return Err(lookahead);
         };
-        Ok(InOrder {
+        Ok(InOrderSource {
             keys,
             recorder: &mut self.recorder,
             log,
             now,
-            deferred: log.read_from(0),
-            ahead,
-            turn: None,
-            outcome: Outcome::default(),
+            deferred_cursor: log.read_from(0),
+            lookahead,
+            lookup: None,
+            outcome: BatchOutcome::default(),
         })
     }
 
     /// Does one slice of finding the keys and counting their deferred messages.
     #[cold]
-    pub(in crate::consumer) fn prepare_keys(&mut self, cursor: &Cursor, log: &Log) -> Rest {
+    pub(in crate::consumer) fn prepare_keys(&mut self, cursor: &Cursor, log: &Log) -> RunState {
         let Some(keys) = self.keys.as_mut().filter(|keys| !keys.is_prepared()) else {
-            return Rest::Idle;
+            return RunState::Idle;
         };
         let is_pending = |sequence| self.pending.get(sequence).is_some();
-        let rest = keys.prepare(cursor.filter(), cursor.next(), log, is_pending);
-        if rest == Rest::Idle {
+        let state = keys.prepare(cursor.filter(), cursor.next(), log, is_pending);
+        if state == RunState::Idle {
             self.raise_floor();
         }
-        rest
+        state
     }
 
     /// Frees the keys of lingering messages that have timed out, and does one slice of the search
@@ -137,17 +140,17 @@ impl Progress {
         is_short_of_memory: bool,
         log: &Log,
         now: Now,
-    ) -> Rest {
+    ) -> RunState {
         let Some(keys) = &mut self.keys else {
-            return Rest::Idle;
+            return RunState::Idle;
         };
         keys.set_short_of_memory(is_short_of_memory);
         for _ in 0..EXPIRIES_PER_SLICE {
             let Some((_, sequence)) = keys.first_lingering().filter(|(end, _)| *end <= now) else {
                 break;
             };
-            keys.answered(sequence, None);
-            self.recorder.changed(now);
+            keys.handle_client_response(sequence, None);
+            self.recorder.mark_dirty(now);
         }
         keys.refill(cursor.filter(), cursor.next(), log)
     }
@@ -157,7 +160,7 @@ impl Progress {
     /// needed.
     pub(in crate::consumer) fn raise_floor(&mut self) {
         if self.floor.consumer_sequence > 0 || self.pending.is_empty() {
-            self.move_floor();
+            self.update_floor();
         }
     }
 
@@ -174,8 +177,8 @@ impl Progress {
             return false;
         };
         keys.defer(slot, sequence);
-        cursor.pass(sequence);
-        self.recorder.changed(now);
+        cursor.advance(sequence);
+        self.recorder.mark_dirty(now);
         true
     }
 
@@ -187,20 +190,25 @@ impl Progress {
         sequence: Sequence,
         log: &Log,
     ) -> Option<u32> {
-        self.keys.as_mut()?.deferring(sequence, log)
+        self.keys.as_mut()?.deferring_key(sequence, log)
     }
 
     /// Handles the stream's removal of a message that this key defers.
-    pub(in crate::consumer) fn remove_deferred(&mut self, key: u32, sequence: Sequence, now: Now) {
+    pub(in crate::consumer) fn remove_deferred(
+        &mut self,
+        key_slot: u32,
+        sequence: Sequence,
+        now: Now,
+    ) {
         let keys = self.keys.as_mut().expect("a key defers the message");
-        keys.remove_deferred(key, sequence);
-        self.move_floor();
-        self.recorder.changed(now);
+        keys.remove_deferred(key_slot, sequence);
+        self.update_floor();
+        self.recorder.mark_dirty(now);
     }
 
     /// Marks a message's key as busy at its first delivery. Returns whether the message was
     /// deferred.
-    pub(in crate::consumer) fn hold_key(
+    pub(in crate::consumer) fn acquire_key(
         &mut self,
         sequence: Sequence,
         log: &Log,
@@ -213,54 +221,58 @@ impl Progress {
         if was_deferred {
             keys.deliver_ready(now);
         } else {
-            let turn = keys.look_up_stored(sequence, log);
-            keys.delivered(turn, sequence, now);
+            let lookup = keys.look_up_stored(sequence, log);
+            keys.record_delivery(lookup, sequence, now);
         }
-        self.recorder.changed(now);
+        self.recorder.mark_dirty(now);
         was_deferred
     }
 
     /// Skips a message that was due for its first delivery but cannot be read.
-    pub(in crate::consumer) fn pass_over(&mut self, sequence: Sequence, cursor: &mut Cursor) {
+    pub(in crate::consumer) fn skip_unreadable(&mut self, sequence: Sequence, cursor: &mut Cursor) {
         match &mut self.keys {
             Some(keys) if keys.first_ready() == Some(sequence) => {
                 keys.skip_ready();
-                self.move_floor();
+                self.update_floor();
             }
-            _ => cursor.pass(sequence),
+            _ => cursor.advance(sequence),
         }
     }
 
     /// Handles a worker's response for a lingering message. The message holds its key until
     /// `deadline`. If that is `None`, the key is freed.
-    pub(in crate::consumer) fn answer_for_lingering(
+    pub(in crate::consumer) fn ack_lingering(
         &mut self,
         sequence: Sequence,
-        ends_at: Option<Now>,
+        deadline: Option<Now>,
         now: Now,
     ) {
-        if (self.keys.as_mut()).is_some_and(|keys| keys.answered(sequence, ends_at)) {
-            self.recorder.changed(now);
+        if (self.keys.as_mut()).is_some_and(|keys| keys.handle_client_response(sequence, deadline))
+        {
+            self.recorder.mark_dirty(now);
         }
     }
 
     /// Makes a message linger. It is no longer pending, but its key stays busy, because its worker
     /// may still be processing it.
-    pub(super) fn hold_key_for_worker(&mut self, entry: &Unacked, now: Now) {
+    pub(super) fn linger(&mut self, entry: &Unacked, now: Now) {
         if let Some(keys) = &mut self.keys
-            && let Some(ends_at) = entry.ack_deadline(&self.waits)
+            && let Some(deadline) = entry.ack_deadline(&self.ack_waits)
         {
-            keys.linger(entry.sequence, entry.deliveries, ends_at);
+            keys.linger(entry.sequence, entry.deliveries, deadline);
             // Once the message is removed, a restart cannot derive which key it holds.
-            self.recorder.changed_urgently(now);
+            self.recorder.mark_urgent(now);
         }
     }
 
     /// Computes the ack floor. Messages are delivered out of stream order, so its two sequences may
     /// come from different messages.
     pub(super) fn floor_in_order(&self, keys: &Keys) -> SequencePair {
-        let pending = self.pending.first().map(|entry| entry.sequence);
-        let first = [pending, keys.first_unpinned()].into_iter().flatten().min();
+        let first_pending = self.pending.first().map(|entry| entry.sequence);
+        let first = [first_pending, keys.min_deferred_without_pending()]
+            .into_iter()
+            .flatten()
+            .min();
         let below = |first: Option<u64>, last: u64| match first {
             Some(first) => first.saturating_sub(1).min(last),
             None => last,

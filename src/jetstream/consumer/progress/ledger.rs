@@ -11,21 +11,21 @@ use crate::consumer::Moment;
 use crate::json::{self, Time};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_api::ledger::{ByCause, Cause, ConsumerLedger, LostWork};
+use trunkline_api::ledger::{Cause, CauseCounts, ConsumerLedger, LostWork};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 /// Minimum intervals between saves of lost work, and between advisories about it. An abandoned
 /// consumer of a full stream loses a message on every publish.
-const SAVED_EVERY: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const ADVISORY_INTERVAL: Duration = Duration::from_secs(10);
 /// How many of the most recently lost pending messages are remembered, so that late acks can be
 /// counted.
-const WITH_WORKERS_MAX: usize = 1024;
+const MAX_LATE_ACK_CANDIDATES: usize = 1024;
 
 /// How a message stops being pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::consumer) enum Ending {
+pub(in crate::consumer) enum Disposition {
     Acknowledged,
     Terminated,
     /// The message reached `max_deliver`.
@@ -36,13 +36,13 @@ pub(in crate::consumer) enum Ending {
 /// Why the undelivered messages are being counted. Until the count finishes, the totals do not add
 /// up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::consumer) enum Recount {
+pub(in crate::consumer) enum RecountReason {
     /// The consumer has just started.
-    First,
+    Initial,
     /// Many messages were removed at once. The count shows how many of them were undelivered.
     Removed(Cause, Moment),
     /// A user reset the consumer or changed its filter.
-    Ordered,
+    UserChange,
 }
 
 #[derive(Debug, Default)]
@@ -50,41 +50,41 @@ pub(in crate::consumer) struct Ledger {
     /// When counting started, in nanoseconds since the Unix epoch.
     since: u64,
     /// The total number of messages that the consumer is meant to receive.
-    owed: u64,
-    recount: Option<Recount>,
+    expected: u64,
+    recount: Option<RecountReason>,
     acknowledged: u64,
     terminated: u64,
     given_up: u64,
-    removed: ByCause,
+    removed: CauseCounts,
     /// The messages that a reset or a filter change has skipped.
     skipped: u64,
     deliveries: u64,
     redeliveries: u64,
     /// `None` until the consumer loses work.
-    lost: Option<Box<Lost>>,
+    lost: Option<Box<LossState>>,
 }
 
 #[derive(Debug, Default)]
-struct Lost {
+struct LossState {
     work: LostWork,
     /// When `work` must be saved, if it has changed.
     save_at: Option<Now>,
     /// When the last save was due.
     saved_at: Option<Now>,
     /// The latest cause, and the number of lost messages not yet reported in an advisory.
-    untold: Option<(Cause, u64)>,
-    tell_from: Now,
+    unreported: Option<(Cause, u64)>,
+    next_advisory_at: Now,
     /// The losses that are not yet in the stream's history.
     unrecorded: Vec<(Cause, u64)>,
     /// The lost messages that a worker may still hold, oldest loss first.
-    with_workers: VecDeque<(Sequence, Cause)>,
+    late_ack_candidates: VecDeque<(Sequence, Cause)>,
 }
 
-impl Lost {
+impl LossState {
     #[inline]
     fn save_soon(&mut self, now: Now) {
         if self.save_at.is_none() {
-            let earliest = self.saved_at.map(|at| at.min(now).after(SAVED_EVERY));
+            let earliest = self.saved_at.map(|at| at.min(now).after(SAVE_INTERVAL));
             self.save_at = earliest.max(Some(now));
         }
     }
@@ -95,78 +95,83 @@ impl Ledger {
     pub(super) fn new(time: Moment) -> Ledger {
         Ledger {
             since: time.wall,
-            recount: Some(Recount::First),
+            recount: Some(RecountReason::Initial),
             ..Ledger::default()
         }
     }
 
     #[inline]
-    pub(super) fn delivered(&mut self, count: u64) {
+    pub(super) fn record_deliveries(&mut self, count: u64) {
         self.deliveries += count;
     }
 
     /// Uncounts the latest delivery, because it happened before counting started.
-    pub(super) fn delivered_before_start(&mut self) {
+    pub(super) fn uncount_delivery(&mut self) {
         self.deliveries -= 1;
     }
 
     /// Counts the latest delivery as a redelivery.
-    pub(super) fn delivered_again(&mut self) {
+    pub(super) fn record_redelivery(&mut self) {
         self.redeliveries += 1;
     }
 
     #[inline]
-    pub(super) fn ended(&mut self, ending: Ending, count: u64) {
-        match ending {
-            Ending::Acknowledged => self.acknowledged += count,
-            Ending::Terminated => self.terminated += count,
-            Ending::GivenUp => self.given_up += count,
-            Ending::Removed(cause) => self.removed.add(cause, count),
+    pub(super) fn record_ended(&mut self, disposition: Disposition, count: u64) {
+        match disposition {
+            Disposition::Acknowledged => self.acknowledged += count,
+            Disposition::Terminated => self.terminated += count,
+            Disposition::GivenUp => self.given_up += count,
+            Disposition::Removed(cause) => self.removed.add(cause, count),
         }
     }
 }
 
 impl Ledger {
     /// Reclassifies one of the messages just acknowledged under the ack policy `all` as terminated.
-    pub(in crate::consumer) fn terminated_among_acknowledged(&mut self) {
+    pub(in crate::consumer) fn reclassify_as_terminated(&mut self) {
         self.acknowledged -= 1;
         self.terminated += 1;
     }
 
     #[inline]
-    pub(in crate::consumer) fn arrived(&mut self, count: u64) {
-        self.owed += count;
+    pub(in crate::consumer) fn record_arrivals(&mut self, count: u64) {
+        self.expected += count;
     }
 
     #[inline]
-    pub(in crate::consumer) fn removed_undelivered(&mut self, cause: Cause, count: u64) {
+    pub(in crate::consumer) fn record_removed(&mut self, cause: Cause, count: u64) {
         self.removed.add(cause, count);
     }
 
-    pub(in crate::consumer) fn recount(&self) -> Option<Recount> {
+    pub(in crate::consumer) fn recount(&self) -> Option<RecountReason> {
         self.recount
     }
 
     /// Starts a recount, which [`Ledger::finish_recount`] finishes. Does nothing while the initial
     /// count is still running, because there is no earlier total to compare with.
-    pub(in crate::consumer) fn begin_recount(&mut self, why: Recount) {
-        if self.recount != Some(Recount::First) {
-            self.recount = Some(why);
+    pub(in crate::consumer) fn start_recount(&mut self, reason: RecountReason) {
+        if self.recount != Some(RecountReason::Initial) {
+            self.recount = Some(reason);
         }
     }
 
-    /// Finishes a recount that found `open` messages pending or undelivered. Returns its reason,
-    /// and how many messages are missing.
-    pub(in crate::consumer) fn end_recount(&mut self, open: u64) -> Option<(Recount, u64)> {
-        let why = self.recount.take()?;
-        let missing = self.owed.saturating_sub(self.ended_count() + open);
-        match why {
-            Recount::First => {}
-            Recount::Removed(cause, _) => self.removed.add(cause, missing),
-            Recount::Ordered => self.skipped += missing,
+    /// Finishes a recount that found `outstanding` messages pending or undelivered. Returns its
+    /// reason, and how many messages are missing.
+    pub(in crate::consumer) fn finish_recount(
+        &mut self,
+        outstanding: u64,
+    ) -> Option<(RecountReason, u64)> {
+        let reason = self.recount.take()?;
+        let missing = self
+            .expected
+            .saturating_sub(self.ended_count() + outstanding);
+        match reason {
+            RecountReason::Initial => {}
+            RecountReason::Removed(cause, _) => self.removed.add(cause, missing),
+            RecountReason::UserChange => self.skipped += missing,
         }
-        self.owed = self.ended_count() + open;
-        Some((why, missing))
+        self.expected = self.ended_count() + outstanding;
+        Some((reason, missing))
     }
 
     fn ended_count(&self) -> u64 {
@@ -178,11 +183,15 @@ impl Ledger {
 impl Ledger {
     /// Records `count` messages as lost work. The caller counts their disposition separately.
     #[cold]
-    pub(in crate::consumer) fn lose(&mut self, cause: Cause, count: u64, time: Moment) {
+    pub(in crate::consumer) fn record_loss(&mut self, cause: Cause, count: u64, time: Moment) {
         let lost = self.lost.get_or_insert_default();
         lost.work.add(cause, count, time.wall);
         lost.save_soon(time.now);
-        match lost.unrecorded.iter_mut().find(|(own, _)| *own == cause) {
+        match lost
+            .unrecorded
+            .iter_mut()
+            .find(|(entry_cause, _)| *entry_cause == cause)
+        {
             Some((_, sum)) => *sum += count,
             None => lost.unrecorded.push((cause, count)),
         }
@@ -190,30 +199,30 @@ impl Ledger {
         // Each message that reaches `max_deliver` gets its own advisory, so it is left out of the
         // advisory about lost work.
         if cause != Cause::MaxDeliver {
-            let before = lost.untold.map_or(0, |(_, count)| count);
-            lost.untold = Some((cause, before + count));
+            let prior_count = lost.unreported.map_or(0, |(_, count)| count);
+            lost.unreported = Some((cause, prior_count + count));
         }
     }
 
     /// Remembers a message that was pending when it was lost.
     #[cold]
     pub(in crate::consumer) fn await_late_ack(&mut self, sequence: Sequence, cause: Cause) {
-        let with_workers = &mut self.lost.get_or_insert_default().with_workers;
-        if with_workers.len() == WITH_WORKERS_MAX {
-            with_workers.pop_front();
+        let late_ack_candidates = &mut self.lost.get_or_insert_default().late_ack_candidates;
+        if late_ack_candidates.len() == MAX_LATE_ACK_CANDIDATES {
+            late_ack_candidates.pop_front();
         }
-        with_workers.push_back((sequence, cause));
+        late_ack_candidates.push_back((sequence, cause));
     }
 
     /// Counts an ack as late if its message is among the recently lost ones.
     #[inline]
-    pub(in crate::consumer) fn take_late_ack(&mut self, sequence: Sequence, now: Now) {
+    pub(in crate::consumer) fn handle_late_ack(&mut self, sequence: Sequence, now: Now) {
         if let Some(lost) = &mut self.lost
-            && let Some(place) = lost
-                .with_workers
+            && let Some(index) = lost
+                .late_ack_candidates
                 .iter()
-                .position(|(own, _)| *own == sequence)
-            && let Some((_, cause)) = lost.with_workers.remove(place)
+                .position(|(candidate, _)| *candidate == sequence)
+            && let Some((_, cause)) = lost.late_ack_candidates.remove(index)
         {
             lost.work.acknowledge_late(cause);
             lost.save_soon(now);
@@ -246,11 +255,11 @@ impl Ledger {
         self.state()
     }
 
-    /// Returns when [`Ledger::take_event`] will have an event.
+    /// Returns when [`Ledger::poll_event`] will have an event.
     #[inline]
-    pub(in crate::consumer) fn next_time(&self) -> Now {
-        let untold = self.lost.as_ref().filter(|lost| lost.untold.is_some());
-        untold.map_or(Now::NEVER, |lost| lost.tell_from)
+    pub(in crate::consumer) fn next_deadline(&self) -> Now {
+        let unreported = self.lost.as_ref().filter(|lost| lost.unreported.is_some());
+        unreported.map_or(Now::NEVER, |lost| lost.next_advisory_at)
     }
 
     pub(in crate::consumer) fn take_unrecorded(&mut self) -> Vec<(Cause, u64)> {
@@ -260,26 +269,26 @@ impl Ledger {
 
     /// Returns the advisory that is due, if any.
     #[inline]
-    pub(in crate::consumer) fn take_event(&mut self, now: Now) -> Option<Event> {
+    pub(in crate::consumer) fn poll_event(&mut self, now: Now) -> Option<Event> {
         let lost = self.lost.as_mut()?;
-        let (cause, messages) = lost.untold.take_if(|_| lost.tell_from <= now)?;
-        lost.tell_from = now.after(ADVISORY_INTERVAL);
+        let (cause, messages) = lost.unreported.take_if(|_| lost.next_advisory_at <= now)?;
+        lost.next_advisory_at = now.after(ADVISORY_INTERVAL);
         Some(Event::Lost { cause, messages })
     }
 }
 
 impl Ledger {
-    pub(in crate::consumer) fn shown(&self, pending: u64, waiting: u64) -> ConsumerLedger {
+    pub(in crate::consumer) fn to_api(&self, pending: u64, waiting: u64) -> ConsumerLedger {
         // During a recount, derive the number of waiting messages from the other counts.
         let waiting = match self.recount {
-            Some(Recount::Removed(..) | Recount::Ordered) => {
-                self.owed.saturating_sub(self.ended_count() + pending)
+            Some(RecountReason::Removed(..) | RecountReason::UserChange) => {
+                self.expected.saturating_sub(self.ended_count() + pending)
             }
-            Some(Recount::First) | None => waiting,
+            Some(RecountReason::Initial) | None => waiting,
         };
         let messages = match self.recount {
             Some(_) => self.ended_count() + pending + waiting,
-            None => self.owed,
+            None => self.expected,
         };
         let lost = self.lost.as_ref().map(|lost| lost.work.clone());
         ConsumerLedger {
@@ -298,10 +307,10 @@ impl Ledger {
         }
     }
 
-    /// `open` is the number of pending or undelivered messages.
-    pub(in crate::consumer) fn check_invariants(&self, open: u64) {
+    /// `outstanding` is the number of pending or undelivered messages.
+    pub(in crate::consumer) fn check_invariants(&self, outstanding: u64) {
         let Ledger {
-            owed,
+            expected,
             recount,
             acknowledged,
             terminated,
@@ -318,8 +327,8 @@ impl Ledger {
 
         let ended = acknowledged + terminated + given_up + removed.total() + skipped;
         assert!(
-            recount.is_some() || *owed == ended + open,
-            "each message is accounted for: {open} are open, {self:?}"
+            recount.is_some() || *expected == ended + outstanding,
+            "each message is accounted for: {outstanding} are open, {self:?}"
         );
     }
 }

@@ -16,9 +16,9 @@ mod ledger;
 mod records;
 mod settling;
 
-pub(super) use ledger::{Ending, Ledger, Recount};
+pub(super) use ledger::{Disposition, Ledger, RecountReason};
 pub(super) use records::Record;
-pub(super) use settling::{AckedRange, Worker};
+pub(super) use settling::{AckedRange, WorkerState};
 
 use super::cursor::Cursor;
 use super::delivery::Sequences;
@@ -34,7 +34,7 @@ pub(super) struct Progress {
     delivered: SequencePair,
     floor: SequencePair,
     pending: Pending,
-    waits: AckWaits,
+    ack_waits: AckWaits,
     /// Messages that reached `max_deliver`. A work queue or interest stream keeps them until they
     /// are removed manually.
     given_up: SequenceSet,
@@ -64,8 +64,8 @@ impl Progress {
     }
 
     #[inline]
-    pub(super) fn waits(&self) -> &AckWaits {
-        &self.waits
+    pub(super) fn ack_waits(&self) -> &AckWaits {
+        &self.ack_waits
     }
 
     #[inline]
@@ -107,7 +107,7 @@ impl Progress {
             delivered: SequencePair::default(),
             floor: SequencePair::default(),
             pending: Pending::default(),
-            waits: AckWaits::default(),
+            ack_waits: AckWaits::default(),
             given_up: SequenceSet::default(),
             reset_from: 0,
             keys,
@@ -119,7 +119,7 @@ impl Progress {
     /// Moves the positions to just before `next`, the start that the cursor has resolved, unless
     /// the log already has a record of them.
     pub(super) fn start_before(&mut self, next: Sequence) {
-        if self.recorder.is_new() {
+        if self.recorder.has_no_record() {
             self.delivered.stream_sequence = next.saturating_sub(1);
             self.floor.stream_sequence = next.saturating_sub(1);
         }
@@ -134,29 +134,29 @@ impl Progress {
         self.keys = self
             .keys
             .take()
-            .map(|keys| keys.renewed(cursor.lasts_end()));
+            .map(|keys| keys.cleared(cursor.last_per_subject_end()));
         self.delivered = SequencePair {
             consumer_sequence: 0,
             stream_sequence: next - 1,
         };
         self.floor = self.delivered;
-        self.record_whole(now);
+        self.request_full_record(now);
     }
 
-    pub(super) fn set_waits(&mut self, waits: AckWaits) {
-        let has_other_steps = waits.steps.len() != self.waits.steps.len();
-        self.waits = waits;
-        if has_other_steps {
-            self.pending.sort(&self.waits);
+    pub(super) fn set_ack_waits(&mut self, ack_waits: AckWaits) {
+        let step_count_changed = ack_waits.backoff.len() != self.ack_waits.backoff.len();
+        self.ack_waits = ack_waits;
+        if step_count_changed {
+            self.pending.rebuild_ack_queues(&self.ack_waits);
         }
     }
 
     /// Handles a filter change. No record lists the messages that the old filter skipped.
-    pub(super) fn follow_filter(&mut self, now: Now) {
+    pub(super) fn handle_filter_change(&mut self, now: Now) {
         if let Some(keys) = &mut self.keys {
-            keys.follow_filter();
+            keys.handle_filter_change();
         }
-        self.recorder.changed(now);
+        self.recorder.mark_dirty(now);
     }
 }
 
@@ -169,39 +169,45 @@ impl Progress {
         deliveries: Option<u32>,
         now: Now,
     ) {
-        self.advance(1, sequence, now);
+        self.advance_delivered(1, sequence, now);
         let consumer_sequence = self.delivered.consumer_sequence;
         match deliveries {
             Some(deliveries) => {
-                let before = self.pending.len();
-                (self.pending).delivered(sequence, consumer_sequence, deliveries, now, &self.waits);
+                let pending_before = self.pending.len();
+                (self.pending).record_delivery(
+                    sequence,
+                    consumer_sequence,
+                    deliveries,
+                    now,
+                    &self.ack_waits,
+                );
                 // The pending set did not grow, so the message was already in it.
-                if self.pending.len() == before {
-                    self.ledger.delivered_again();
+                if self.pending.len() == pending_before {
+                    self.ledger.record_redelivery();
                 }
             }
             None => {
-                self.ledger.ended(Ending::Acknowledged, 1);
-                self.follow_deliveries();
+                self.ledger.record_ended(Disposition::Acknowledged, 1);
+                self.advance_floor_if_idle();
             }
         }
     }
 
     /// Records a first delivery that happened before the restart, which the ledger does not count.
-    pub(super) fn recall_delivery(&mut self, sequence: Sequence, now: Now) {
+    pub(super) fn recover_delivery(&mut self, sequence: Sequence, now: Now) {
         self.record_delivery(sequence, Some(1), now);
-        self.ledger.delivered_before_start();
+        self.ledger.uncount_delivery();
     }
 
     /// Records the delivery of a copy of a message that a newer one has displaced from the stream.
     /// The message counts as removed, and needs no ack.
-    pub(super) fn note_copy(&mut self, sequence: Sequence, now: Now) {
-        self.advance(1, sequence, now);
-        self.follow_deliveries();
+    pub(super) fn record_copy_delivery(&mut self, sequence: Sequence, now: Now) {
+        self.advance_delivered(1, sequence, now);
+        self.advance_floor_if_idle();
     }
 
     #[inline]
-    fn follow_deliveries(&mut self) {
+    fn advance_floor_if_idle(&mut self) {
         if self.pending.is_empty() {
             self.floor = self.delivered;
         }
@@ -210,20 +216,32 @@ impl Progress {
     /// Records a batch of first deliveries that need acks. The first `deferred_count` of them had
     /// been deferred by per-key ordering, so they may be out of stream order.
     #[inline]
-    pub(super) fn record_batch(&mut self, sequences: &Sequences, count: u64, late: u64, now: Now) {
+    pub(super) fn record_batch(
+        &mut self,
+        sequences: &Sequences,
+        count: u64,
+        deferred_count: u64,
+        now: Now,
+    ) {
         let mut consumer_sequence = self.delivered.consumer_sequence + 1;
-        let late_end = consumer_sequence + late;
-        self.advance(count, sequences.last(), now);
+        let deferred_end = consumer_sequence + deferred_count;
+        self.advance_delivered(count, sequences.last(), now);
         for mut range in sequences.ranges() {
-            while consumer_sequence < late_end
+            while consumer_sequence < deferred_end
                 && let Some(sequence) = range.next()
             {
-                (self.pending).delivered(sequence, consumer_sequence, 1, now, &self.waits);
+                (self.pending).record_delivery(
+                    sequence,
+                    consumer_sequence,
+                    1,
+                    now,
+                    &self.ack_waits,
+                );
                 consumer_sequence += 1;
             }
             let length = range.end - range.start;
             if length > 0 {
-                (self.pending).delivered_range(range.start, consumer_sequence, length, now);
+                (self.pending).record_delivery_range(range.start, consumer_sequence, length, now);
             }
             consumer_sequence += length;
         }
@@ -232,29 +250,29 @@ impl Progress {
     /// Records a batch of deliveries that need no acks, ending with the message `last`.
     #[inline]
     pub(super) fn record_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
-        self.advance(count, last, now);
-        self.ledger.ended(Ending::Acknowledged, count);
-        self.follow_deliveries();
+        self.advance_delivered(count, last, now);
+        self.ledger.record_ended(Disposition::Acknowledged, count);
+        self.advance_floor_if_idle();
     }
 
     #[inline]
-    fn advance(&mut self, count: u64, last: Sequence, now: Now) {
-        self.ledger.delivered(count);
+    fn advance_delivered(&mut self, count: u64, last: Sequence, now: Now) {
+        self.ledger.record_deliveries(count);
         self.delivered.consumer_sequence += count;
         self.delivered.stream_sequence = self.delivered.stream_sequence.max(last);
-        self.recorder.changed(now);
+        self.recorder.mark_dirty(now);
     }
 
     /// Schedules a message for redelivery at `until`.
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now, now: Now) {
         self.pending.delay(sequence, until);
-        self.recorder.changed(now);
+        self.recorder.mark_dirty(now);
     }
 
     /// Restarts a message's ack wait.
-    pub(super) fn renew_wait(&mut self, sequence: Sequence, now: Now) {
-        if self.pending.progress(sequence, now, &self.waits) {
-            self.recorder.changed(now);
+    pub(super) fn renew_ack_wait(&mut self, sequence: Sequence, now: Now) {
+        if self.pending.renew_ack_wait(sequence, now, &self.ack_waits) {
+            self.recorder.mark_dirty(now);
         }
     }
 
@@ -265,23 +283,23 @@ impl Progress {
     }
 
     /// Queues the first `max` pending messages for redelivery, also without a record.
-    pub(super) fn deliver_first_again(&mut self, max: usize) {
-        self.pending.deliver_first_again(max);
+    pub(super) fn redeliver_first(&mut self, max: usize) {
+        self.pending.redeliver_first(max);
     }
 
     /// Undoes a delivery that reached no client, so that it does not count. This needs a record:
     /// otherwise, if it was the last allowed delivery, the next leader would give up on the
     /// message.
     pub(super) fn undo_delivery(&mut self, sequence: Sequence, now: Now) {
-        self.pending.undelivered(sequence);
-        self.recorder.changed_urgently(now);
+        self.pending.undo_delivery(sequence);
+        self.recorder.mark_urgent(now);
     }
 
     /// Makes the next record include which messages are queued for redelivery.
     pub(super) fn record_due_messages(&mut self, now: Now) {
         if self.pending.has_redeliveries() {
             self.pending.convert_redeliveries_to_delays(now);
-            self.recorder.changed(now);
+            self.recorder.mark_dirty(now);
         }
     }
 
@@ -291,7 +309,7 @@ impl Progress {
             floor,
             pending,
             // Any timeouts are valid.
-            waits: _,
+            ack_waits: _,
             given_up,
             // The stream may have had any sequence before a reset.
             reset_from: _,

@@ -8,9 +8,11 @@
 use super::Progress;
 use crate::consumer::Moment;
 use crate::consumer::cursor::Cursor;
-use crate::consumer::pending::{Pending, Unacked, Wait, nanos};
+use crate::consumer::pending::{Pending, Timer, Unacked, nanos};
 use std::time::Duration;
-use trunkline_api::progress::state::{self, Changes, ConsumerState, Delivered, Marks, SavedWait};
+use trunkline_api::progress::state::{
+    self, Changes, ConsumerState, Delivered, Positions, SavedWait,
+};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
@@ -19,98 +21,98 @@ use trunkline_log::Sequence;
 pub(super) struct Recorder {
     changes: Changes,
     /// The reply subjects of clients waiting for their acks to become durable.
-    answers: Vec<Box<[u8]>>,
+    ack_replies: Vec<Box<[u8]>>,
     /// Additional settled ranges of a consumer with per-key ordering, whose workers ack in any
     /// order.
-    unsorted: Vec<(Sequence, Sequence)>,
+    unsorted_settled: Vec<(Sequence, Sequence)>,
     /// The deadline for the next record.
     due: Option<Now>,
     /// Whether the next record must be a full state.
-    is_whole: bool,
-    origin: Origin,
+    needs_full_state: bool,
+    origin: ClockOrigin,
 }
 
 /// The wall-clock time at the origin of the shard's clock, in nanoseconds since the Unix epoch.
 /// Only wall-clock times are meaningful after a restart.
 #[derive(Clone, Copy, Debug, Default)]
-struct Origin(i128);
+struct ClockOrigin(i128);
 
 const NANOS_PER_MILLI: i128 = 1_000_000;
 
-impl Origin {
-    fn of(time: Moment) -> Origin {
-        Origin(i128::from(time.wall) - i128::from(time.now.nanos()))
+impl ClockOrigin {
+    fn from_moment(time: Moment) -> ClockOrigin {
+        ClockOrigin(i128::from(time.wall) - i128::from(time.now.nanos()))
     }
 
     /// Converts a time on the shard's clock to wall-clock milliseconds. It rounds up, so that no
     /// wait ends early.
-    fn date(self, nanos: i64) -> u64 {
-        let date = self.0 + i128::from(nanos) + (NANOS_PER_MILLI - 1);
-        u64::try_from(date / NANOS_PER_MILLI).unwrap_or(0)
+    fn to_wall_millis(self, nanos: i64) -> u64 {
+        let wall_time = self.0 + i128::from(nanos) + (NANOS_PER_MILLI - 1);
+        u64::try_from(wall_time / NANOS_PER_MILLI).unwrap_or(0)
     }
 
     /// The inverse of `to_wall_millis`.
-    fn nanos(self, date: u64) -> i64 {
-        let nanos = i128::from(date) * NANOS_PER_MILLI - self.0;
+    fn to_shard_nanos(self, wall_time: u64) -> i64 {
+        let nanos = i128::from(wall_time) * NANOS_PER_MILLI - self.0;
         i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
     }
 
     /// Returns a function that converts a pending message for a record. It caches the last
     /// converted time, which the messages of one delivery batch share.
-    fn noting(self) -> impl FnMut(&Unacked) -> Delivered {
-        let mut last = (None, SavedWait::Unknown);
+    fn converter(self) -> impl FnMut(&Unacked) -> Delivered {
+        let mut cached = (None, SavedWait::Unknown);
         move |entry| {
-            if last.0 != Some(entry.wait) {
-                let noted = match entry.wait {
-                    Wait::Since(since) => SavedWait::Since(self.date(since)),
-                    Wait::Until(until) => SavedWait::Until(self.date(until)),
+            if cached.0 != Some(entry.timer) {
+                let saved_wait = match entry.timer {
+                    Timer::Since(since) => SavedWait::Since(self.to_wall_millis(since)),
+                    Timer::Until(until) => SavedWait::Until(self.to_wall_millis(until)),
                 };
-                last = (Some(entry.wait), noted);
+                cached = (Some(entry.timer), saved_wait);
             }
             Delivered {
                 consumer_sequence: entry.consumer_sequence,
                 deliveries: entry.deliveries,
-                wait: last.1,
+                wait: cached.1,
             }
         }
     }
 }
 
 pub(in crate::consumer) enum Record {
-    Whole(Vec<u8>),
-    Change(Vec<u8>),
+    Full(Vec<u8>),
+    Delta(Vec<u8>),
 }
 
 /// Maximum time for which a change waits for its record.
-const EVERY: Duration = Duration::from_millis(100);
+const SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of deliveries in one record. Encoding this many takes a fraction of a
 /// millisecond.
-const DELIVERIES_MAX: usize = 4096;
+const MAX_RECORD_DELIVERIES: usize = 4096;
 
 /// Maximum number of acks waiting for confirmation.
-const ANSWERS_MAX: usize = 4096;
+const MAX_ACK_REPLIES: usize = 4096;
 
 impl Recorder {
     pub(super) fn new(time: Moment) -> Recorder {
         Recorder {
-            origin: Origin::of(time),
+            origin: ClockOrigin::from_moment(time),
             ..Recorder::default()
         }
     }
 
     /// Whether the log has no record since the consumer was created or reset.
-    pub(super) fn is_new(&self) -> bool {
-        self.is_whole
+    pub(super) fn has_no_record(&self) -> bool {
+        self.needs_full_state
     }
 
     #[inline]
-    pub(super) fn changed(&mut self, now: Now) {
-        self.due.get_or_insert_with(|| now.after(EVERY));
+    pub(super) fn mark_dirty(&mut self, now: Now) {
+        self.due.get_or_insert_with(|| now.after(SAVE_INTERVAL));
     }
 
     /// Makes the next record due immediately.
-    pub(super) fn changed_urgently(&mut self, now: Now) {
+    pub(super) fn mark_urgent(&mut self, now: Now) {
         self.due = Some(now);
     }
 
@@ -122,45 +124,46 @@ impl Recorder {
 
     #[inline]
     pub(super) fn record_settled_unordered(&mut self, first: Sequence, last: Sequence) {
-        self.unsorted.push((first, last));
+        self.unsorted_settled.push((first, last));
     }
 
     pub(super) fn record_given_up(&mut self, sequence: Sequence, now: Now) {
         self.changes.given_up.insert(sequence);
-        self.changed(now);
+        self.mark_dirty(now);
     }
 
     /// Records that these messages are no longer given up.
     pub(super) fn record_forgotten(&mut self, first: Sequence, last: Sequence, now: Now) {
         self.changes.given_up.remove_range(first, last);
         self.record_settled(first, last);
-        self.changed(now);
+        self.mark_dirty(now);
     }
 
     pub(super) fn check_invariants(&self, pending: &Pending) {
         let Recorder {
             changes,
-            answers,
-            unsorted,
+            ack_replies,
+            unsorted_settled,
             due,
-            is_whole,
+            needs_full_state,
             origin: _,
         } = self;
-        let has_settled = !changes.settled.is_empty() || !unsorted.is_empty();
-        let has_news = has_settled || !changes.given_up.is_empty() || pending.unrecorded_len() > 0;
+        let has_settled = !changes.settled.is_empty() || !unsorted_settled.is_empty();
+        let has_changes =
+            has_settled || !changes.given_up.is_empty() || pending.unrecorded_len() > 0;
         assert!(
-            due.is_some() || !has_news && !is_whole,
+            due.is_some() || !has_changes && !needs_full_state,
             "each change makes a record due"
         );
-        assert!(answers.iter().all(|to| !to.is_empty()));
+        assert!(ack_replies.iter().all(|reply| !reply.is_empty()));
     }
 }
 
 impl Progress {
     /// Updates the offset to the wall clock, which the timestamps in records need.
     #[inline]
-    pub(in crate::consumer) fn follow_clock(&mut self, time: Moment) {
-        self.recorder.origin = Origin::of(time);
+    pub(in crate::consumer) fn update_clock(&mut self, time: Moment) {
+        self.recorder.origin = ClockOrigin::from_moment(time);
     }
 
     /// Pairs a time on the shard's clock with the corresponding wall-clock time.
@@ -171,22 +174,22 @@ impl Progress {
     }
 
     /// Makes the next record a full state, because a delta cannot express what happened.
-    pub(in crate::consumer) fn record_whole(&mut self, now: Now) {
-        self.recorder.is_whole = true;
-        self.recorder.changed_urgently(now);
+    pub(in crate::consumer) fn request_full_record(&mut self, now: Now) {
+        self.recorder.needs_full_state = true;
+        self.recorder.mark_urgent(now);
     }
 
-    /// Queues a confirmation to `to` for when the ack is durable, unless `to` is empty.
+    /// Queues a confirmation to `reply` for when the ack is durable, unless `reply` is empty.
     #[inline]
-    pub(in crate::consumer) fn confirm_when_durable(&mut self, to: &[u8], now: Now) {
-        if !to.is_empty() {
-            self.recorder.answers.push(to.into());
-            self.recorder.changed_urgently(now);
+    pub(in crate::consumer) fn confirm_when_durable(&mut self, reply: &[u8], now: Now) {
+        if !reply.is_empty() {
+            self.recorder.ack_replies.push(reply.into());
+            self.recorder.mark_urgent(now);
         }
     }
 
-    pub(in crate::consumer) fn take_answers(&mut self) -> Vec<Box<[u8]>> {
-        std::mem::take(&mut self.recorder.answers)
+    pub(in crate::consumer) fn take_ack_replies(&mut self) -> Vec<Box<[u8]>> {
+        std::mem::take(&mut self.recorder.ack_replies)
     }
 
     /// Returns the deadline for the next record.
@@ -195,12 +198,12 @@ impl Progress {
         // Write no record while a cumulative ack is only partly applied: after a crash, its
         // remaining messages would never be released. Also wait until the cursor has resolved its
         // start position.
-        if self.first_settled().is_some() || !cursor.is_placed() {
+        if self.first_settled().is_some() || !cursor.is_positioned() {
             return None;
         }
-        let has_much = self.pending.unrecorded_len() >= DELIVERIES_MAX
-            || self.recorder.answers.len() >= ANSWERS_MAX;
-        if has_much {
+        let is_over_limit = self.pending.unrecorded_len() >= MAX_RECORD_DELIVERIES
+            || self.recorder.ack_replies.len() >= MAX_ACK_REPLIES;
+        if is_over_limit {
             Some(Now::ZERO)
         } else {
             self.recorder.due
@@ -211,50 +214,52 @@ impl Progress {
     pub(in crate::consumer) fn take_record(&mut self, cursor: &Cursor) -> Option<Record> {
         // Write no record before the cursor has resolved the start of the deliver policy. Without a
         // record, a restart resolves it again.
-        self.recorder.due.take_if(|_| cursor.is_placed())?;
-        Some(if std::mem::take(&mut self.recorder.is_whole) {
-            Record::Whole(self.whole_state(cursor))
+        self.recorder.due.take_if(|_| cursor.is_positioned())?;
+        Some(if std::mem::take(&mut self.recorder.needs_full_state) {
+            Record::Full(self.encode_full_state(cursor))
         } else {
-            Record::Change(self.change(cursor))
+            Record::Delta(self.encode_delta(cursor))
         })
     }
 
     /// Encodes the full state as one record, so that the log can discard the earlier records.
-    pub(in crate::consumer) fn whole_state(&mut self, cursor: &Cursor) -> Vec<u8> {
+    pub(in crate::consumer) fn encode_full_state(&mut self, cursor: &Cursor) -> Vec<u8> {
         self.pending.take_unrecorded(|_| ());
         self.recorder.changes = Changes::default();
-        self.recorder.unsorted = Vec::new();
-        let whole = Changes {
+        self.recorder.unsorted_settled = Vec::new();
+        let full = Changes {
             given_up: self.given_up.clone(),
             keys: self.keys.as_mut().map(|keys| keys.take_record(true)),
             ..Changes::default()
         };
-        let mut noted = self.recorder.origin.noting();
-        state::write(&self.marks(cursor), &whole, self.pending.len(), |note| {
+        let mut convert = self.recorder.origin.converter();
+        state::write(&self.positions(cursor), &full, self.pending.len(), |emit| {
             for entry in self.pending.iter() {
-                note(entry.sequence, noted(&entry));
+                emit(entry.sequence, convert(&entry));
             }
         })
     }
 
-    fn change(&mut self, cursor: &Cursor) -> Vec<u8> {
-        let marks = self.marks(cursor);
+    fn encode_delta(&mut self, cursor: &Cursor) -> Vec<u8> {
+        let positions = self.positions(cursor);
         let mut changes = std::mem::take(&mut self.recorder.changes);
-        changes.settled.insert_all(&mut self.recorder.unsorted);
+        changes
+            .settled
+            .insert_all(&mut self.recorder.unsorted_settled);
         changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
         let pending = &mut self.pending;
-        let mut noted = self.recorder.origin.noting();
-        state::write(&marks, &changes, pending.unrecorded_len(), |note| {
-            pending.take_unrecorded(|entry| note(entry.sequence, noted(entry)));
+        let mut convert = self.recorder.origin.converter();
+        state::write(&positions, &changes, pending.unrecorded_len(), |emit| {
+            pending.take_unrecorded(|entry| emit(entry.sequence, convert(entry)));
         })
     }
 
-    fn marks(&self, cursor: &Cursor) -> Marks {
-        Marks {
+    fn positions(&self, cursor: &Cursor) -> Positions {
+        Positions {
             next: cursor.next(),
             delivered: self.delivered,
             floor: self.floor,
-            lasts_end: cursor.lasts_end(),
+            lasts_end: cursor.last_per_subject_end(),
             reset_from: self.reset_from,
         }
     }
@@ -267,28 +272,36 @@ impl Progress {
         mut is_stored: impl FnMut(Sequence) -> bool,
         now: Now,
     ) {
-        self.delivered = state.marks.delivered;
-        self.floor = state.marks.floor;
-        self.reset_from = state.marks.reset_from;
+        self.delivered = state.positions.delivered;
+        self.floor = state.positions.floor;
+        self.reset_from = state.positions.reset_from;
         let origin = self.recorder.origin;
-        let mut are_pending_gone = false;
+        let mut dropped_pending = false;
         for (sequence, delivered) in &state.pending {
             if !is_stored(*sequence) {
                 self.recorder.record_forgotten(*sequence, *sequence, now);
-                are_pending_gone = true;
+                dropped_pending = true;
                 continue;
             }
             let wait = match delivered.wait {
-                SavedWait::Unknown => Wait::Since(nanos(now)),
+                SavedWait::Unknown => Timer::Since(nanos(now)),
                 // The wall clock may have been set back.
-                SavedWait::Since(date) => Wait::Since(origin.nanos(date).min(nanos(now))),
-                SavedWait::Until(date) => Wait::Until(origin.nanos(date)),
+                SavedWait::Since(wall_time) => {
+                    Timer::Since(origin.to_shard_nanos(wall_time).min(nanos(now)))
+                }
+                SavedWait::Until(wall_time) => Timer::Until(origin.to_shard_nanos(wall_time)),
             };
-            let first = delivered.consumer_sequence;
-            let may_be_late = self.keys.is_some();
-            (self.pending).restore(*sequence, first, delivered.deliveries, wait, may_be_late);
+            let first_delivery = delivered.consumer_sequence;
+            let may_be_out_of_order = self.keys.is_some();
+            (self.pending).restore(
+                *sequence,
+                first_delivery,
+                delivered.deliveries,
+                wait,
+                may_be_out_of_order,
+            );
         }
-        self.pending.sort(&self.waits);
+        self.pending.rebuild_ack_queues(&self.ack_waits);
         // A delivery count of 0 means that the delivery was undone. No client has these messages,
         // so queue them now, before later ones can overtake them.
         for (sequence, _) in state.pending.iter().filter(|(_, it)| it.deliveries == 0) {
@@ -297,7 +310,7 @@ impl Progress {
         for sequence in state
             .given_up
             .ranges()
-            .flat_map(|(first, last)| first..=last)
+            .flat_map(|(first_delivery, last)| first_delivery..=last)
         {
             if is_stored(sequence) {
                 self.given_up.insert(sequence)
@@ -308,14 +321,14 @@ impl Progress {
         if let Some(keys) = &mut self.keys {
             let pending = self.pending.iter().map(|entry| entry.sequence).collect();
             let saved = state.keys.clone().unwrap_or_default();
-            keys.restore(&saved, pending, now, now.after(self.waits.usual));
+            keys.restore(&saved, pending, now, now.after(self.ack_waits.ack_wait));
         }
-        if are_pending_gone {
-            self.move_floor();
+        if dropped_pending {
+            self.update_floor();
         }
-        if state.marks.lasts_end > 0 {
+        if state.positions.lasts_end > 0 {
             // Some of the last-per-subject messages may be omitted from now on.
-            self.recorder.changed(now);
+            self.recorder.mark_dirty(now);
         }
     }
 }

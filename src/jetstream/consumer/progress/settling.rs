@@ -1,7 +1,7 @@
 //! The ways in which a message stops being pending (is *settled*), and the resulting ack floor.
 //! *Hot path.*
 
-use super::Ending;
+use super::Disposition;
 use super::Progress;
 use crate::consumer::SequencePair;
 use crate::consumer::pending::Unacked;
@@ -10,11 +10,11 @@ use trunkline_log::Sequence;
 
 /// Whether the worker that holds a message has finished with it when it stops being pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::consumer) enum Worker {
-    IsDone,
+pub(in crate::consumer) enum WorkerState {
+    Done,
     /// With per-key ordering, the message keeps its key busy until the worker responds or the ack
     /// wait expires.
-    MayGoOn,
+    MayBeWorking,
 }
 
 /// A range of consecutive messages that acks have removed from the pending set.
@@ -24,7 +24,7 @@ pub(in crate::consumer) struct AckedRange {
     first: Sequence,
     last: Sequence,
     /// Whether their deliveries are recorded in the log.
-    are_known: bool,
+    are_recorded: bool,
 }
 
 impl AckedRange {
@@ -32,7 +32,7 @@ impl AckedRange {
     /// returns the old range.
     #[inline]
     pub(in crate::consumer) fn join(&mut self, next: AckedRange) -> Option<AckedRange> {
-        if self.last + 1 == next.first && self.are_known == next.are_known {
+        if self.last + 1 == next.first && self.are_recorded == next.are_recorded {
             self.last = next.last;
             return None;
         }
@@ -45,17 +45,17 @@ impl Progress {
     pub(in crate::consumer) fn settle(
         &mut self,
         sequence: Sequence,
-        ending: Ending,
-        worker: Worker,
+        disposition: Disposition,
+        worker: WorkerState,
         now: Now,
     ) -> Option<Unacked> {
         let entry = self.pending.remove(sequence)?;
-        self.ledger.ended(ending, 1);
-        if worker == Worker::MayGoOn {
-            self.hold_key_for_worker(&entry, now);
+        self.ledger.record_ended(disposition, 1);
+        if worker == WorkerState::MayBeWorking {
+            self.linger(&entry, now);
         }
-        self.record_settled(sequence, sequence, entry.is_known, now);
-        self.move_floor_of_keys();
+        self.record_settled(sequence, sequence, entry.was_ever_recorded, now);
+        self.update_floor_if_keyed();
         Some(entry)
     }
 
@@ -69,7 +69,7 @@ impl Progress {
         let range = AckedRange {
             first: sequence,
             last: sequence,
-            are_known: entry.is_known,
+            are_recorded: entry.was_ever_recorded,
         };
         Some((entry, range))
     }
@@ -85,38 +85,41 @@ impl Progress {
         now: Now,
     ) -> (Sequence, Sequence) {
         let count = range.last - range.first + 1;
-        self.ledger.ended(Ending::Acknowledged, count);
-        self.record_settled(range.first, range.last, range.are_known, now);
+        self.ledger.record_ended(Disposition::Acknowledged, count);
+        self.record_settled(range.first, range.last, range.are_recorded, now);
         if self.given_up.overlaps(range.first, range.last) {
             for sequence in range.first..=range.last {
                 self.forget_given_up(sequence, now);
             }
         }
         if is_last {
-            self.move_floor_of_keys();
+            self.update_floor_if_keyed();
         }
         (range.first, range.last)
     }
 
     /// Raises the ack floor to a cumulatively acked message. [`Progress::drop_first_settled`] then
-    /// removes the messages that this settles. `delivery` is the consumer sequence that was acked,
-    /// or 0.
+    /// removes the messages that this settles. `acked_consumer_seq` is the consumer sequence that
+    /// was acked, or 0.
     pub(in crate::consumer) fn settle_through(
         &mut self,
         sequence: Sequence,
-        delivery: u64,
+        acked_consumer_seq: u64,
         now: Now,
     ) {
         self.forget_given_up_through(sequence, now);
         if sequence > self.floor.stream_sequence {
-            let first_delivery = self.pending.get(sequence).map(|it| it.consumer_sequence);
-            let delivery = delivery.min(self.delivered.consumer_sequence);
-            let acked = delivery.max(first_delivery.unwrap_or(0));
+            let first_delivery = self
+                .pending
+                .get(sequence)
+                .map(|entry| entry.consumer_sequence);
+            let acked_consumer_seq = acked_consumer_seq.min(self.delivered.consumer_sequence);
+            let acked = acked_consumer_seq.max(first_delivery.unwrap_or(0));
             self.floor = SequencePair {
                 consumer_sequence: acked.max(self.floor.consumer_sequence),
                 stream_sequence: sequence,
             };
-            self.recorder.changed(now);
+            self.recorder.mark_dirty(now);
         }
     }
 
@@ -132,8 +135,11 @@ impl Progress {
     #[inline]
     pub(in crate::consumer) fn drop_first_settled(&mut self) -> Option<Sequence> {
         let first = self.first_settled()?;
-        let entry = self.pending.remove(first).expect("`first_settled` returns a pending message");
-        self.ledger.ended(Ending::Acknowledged, 1);
+        let entry = self
+            .pending
+            .remove(first)
+            .expect("`first_settled` returns a pending message");
+        self.ledger.record_ended(Disposition::Acknowledged, 1);
         self.floor.consumer_sequence = entry.consumer_sequence.max(self.floor.consumer_sequence);
         Some(first)
     }
@@ -141,7 +147,7 @@ impl Progress {
     /// Marks a message that reached `max_deliver` as given up, so that a work queue or interest
     /// stream does not silently drop it. Returns its delivery count if it was pending.
     pub(in crate::consumer) fn give_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
-        let entry = self.settle(sequence, Ending::GivenUp, Worker::IsDone, now)?;
+        let entry = self.settle(sequence, Disposition::GivenUp, WorkerState::Done, now)?;
         self.given_up.insert(sequence);
         self.recorder.record_given_up(sequence, now);
         Some(entry.deliveries.into())
@@ -166,54 +172,54 @@ impl Progress {
 
     /// Handles a purge that left no message before `first`, with the cursor at `next`. The purged
     /// messages count as delivered and acknowledged.
-    pub(in crate::consumer) fn follow_purge(&mut self, first: Sequence, next: Sequence, now: Now) {
-        let before = (self.delivered, self.floor);
+    pub(in crate::consumer) fn handle_purge(&mut self, first: Sequence, next: Sequence, now: Now) {
+        let old_positions = (self.delivered, self.floor);
         let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
         let next = if may_defer { first } else { next };
         self.delivered.stream_sequence = next.saturating_sub(1).max(self.delivered.stream_sequence);
         match self.pending.first() {
-            _ if self.keys.is_some() => self.move_floor(),
+            _ if self.keys.is_some() => self.update_floor(),
             None => self.floor = self.delivered,
             Some(pending) => {
                 let floor = &mut self.floor.stream_sequence;
                 *floor = first.min(pending.sequence).saturating_sub(1).max(*floor);
             }
         }
-        if (self.delivered, self.floor) != before {
-            self.recorder.changed(now);
+        if (self.delivered, self.floor) != old_positions {
+            self.recorder.mark_dirty(now);
         }
     }
 
     /// Updates the ack floor and the next record after these messages have left the pending set.
     /// Call [`Progress::update_floor_if_keyed`] after the last range.
     #[inline]
-    fn record_settled(&mut self, first: Sequence, last: Sequence, are_known: bool, now: Now) {
+    fn record_settled(&mut self, first: Sequence, last: Sequence, are_recorded: bool, now: Now) {
         if let Some(keys) = &mut self.keys {
-            (first..=last).for_each(|sequence| keys.settled(sequence));
-            if are_known {
+            (first..=last).for_each(|sequence| keys.handle_settled(sequence));
+            if are_recorded {
                 self.recorder.record_settled_unordered(first, last);
             }
         } else {
             if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
-                self.move_floor();
+                self.update_floor();
             }
-            if are_known && last > self.floor.stream_sequence {
+            if are_recorded && last > self.floor.stream_sequence {
                 self.recorder.record_settled(first, last);
             }
         }
-        self.recorder.changed(now);
+        self.recorder.mark_dirty(now);
     }
 
     #[inline]
-    fn move_floor_of_keys(&mut self) {
+    fn update_floor_if_keyed(&mut self) {
         if self.keys.is_some() {
-            self.move_floor();
+            self.update_floor();
         }
     }
 
     /// Moves the floor to just below the first pending message, or the first one that per-key
     /// ordering has deferred.
-    pub(super) fn move_floor(&mut self) {
+    pub(super) fn update_floor(&mut self) {
         if let Some(keys) = &self.keys {
             self.floor = self.floor_in_order(keys);
             return;

@@ -18,8 +18,8 @@ use super::delivery::ReplySubject;
 use super::linked_list::{Linked, Links, SlabList};
 use super::pin::Pins;
 use super::pull_request::PullRequest;
-use super::status::{Status, Unfilled};
-use super::{LOW_MEMORY_LIMIT, LOW_MEMORY_REPLY_BYTES, Moment, Rest};
+use super::status::{PullRemainder, Status};
+use super::{LOW_MEMORY_LIMIT, LOW_MEMORY_REPLY_BYTES, Moment, RunState};
 use crate::advisory::Event;
 use crate::json::Nanos;
 use std::collections::BTreeSet;
@@ -44,7 +44,7 @@ pub trait Interest {
     }
 
     /// Whether a subject has any recipient other than one subscription on this shard.
-    fn has_further_recipient(&mut self, _subject: &[u8]) -> bool {
+    fn has_other_recipient(&mut self, _subject: &[u8]) -> bool {
         true
     }
 
@@ -69,11 +69,11 @@ pub trait Interest {
 pub(super) struct Request {
     reply: ReplySubject,
     /// The number of messages still wanted. A value below 1 is treated as 1.
-    messages: i64,
+    messages_left: i64,
     /// The number of bytes still wanted, or 0 if unlimited.
-    bytes: i64,
+    bytes_left: i64,
     no_wait: bool,
-    has_got_some: bool,
+    was_served: bool,
     expires: Now,
     heartbeat: Duration,
     next_heartbeat: Now,
@@ -82,13 +82,13 @@ pub(super) struct Request {
     min_ack_pending: i64,
     /// The queue that the request uses if the consumer has priorities.
     priority: u8,
-    line: u8,
-    /// The request's key in `wakes`. It is never later than the request's next deadline.
-    wake: Now,
+    queue: u8,
+    /// The request's key in `timers`. It is never later than the request's next deadline.
+    wake_at: Now,
     /// The last slice in which the reply subject was known to have a subscriber.
-    heard_in: u64,
-    turn: Links,
-    impatient: Links,
+    interest_slice: u64,
+    queue_links: Links,
+    no_wait_links: Links,
 }
 
 /// All waiting requests of a consumer.
@@ -96,23 +96,23 @@ pub(super) struct Request {
 pub(super) struct Requests {
     entries: Slab<Request>,
     /// One queue per priority, most urgent first. Without priorities, only one is used.
-    lines: [SlabList<TURN>; LINES],
+    queues: [SlabList<QUEUE_LIST>; QUEUE_COUNT],
     /// The no-wait requests that end when there are no more messages.
-    impatient: SlabList<IMPATIENT>,
-    wakes: BTreeSet<(Now, u32)>,
+    no_wait_list: SlabList<NO_WAIT_LIST>,
+    timers: BTreeSet<(Now, u32)>,
     /// The total length of all reply subjects.
     reply_bytes: usize,
     /// The total number of messages that all requests still want. It is wider than a batch size, so
     /// the sum cannot overflow.
-    wanted: u128,
-    len_max: usize,
+    demand: u128,
+    max_len: usize,
     /// The number of consecutive requests that declined the next message.
-    passed_over: usize,
+    declined_count: usize,
     /// The number of the current delivery slice, starting at 1. No subscription ends during a
     /// slice.
-    slice: u64,
+    slice_number: u64,
     /// The last slice that ended because nothing more could be delivered.
-    rested_in: u64,
+    last_idle_slice: u64,
     /// When a request that finds the queue full may next trigger a sweep of all requests.
     next_sweep: Now,
     policy: PriorityPolicy,
@@ -120,17 +120,17 @@ pub(super) struct Requests {
 }
 
 /// The reply subject and the final status of a request that has ended.
-pub(super) type Ended = (ReplySubject, Status);
+pub(super) type EndedRequest = (ReplySubject, Status);
 
-const TURN: usize = 0;
-const IMPATIENT: usize = 1;
+const QUEUE_LIST: usize = 0;
+const NO_WAIT_LIST: usize = 1;
 
 /// Priorities range from 0 to 9. Requests without one come last.
 const NO_PRIORITY: u8 = 10;
-const LINES: usize = NO_PRIORITY as usize + 1;
+const QUEUE_COUNT: usize = NO_PRIORITY as usize + 1;
 
 /// The queue of requests that carry a pin ID. Those without one are in the next queue.
-const PINNED: usize = 0;
+const PINNED_QUEUE: usize = 0;
 
 /// Maximum number of waiting requests per consumer. Scanning this many takes a fraction of a
 /// millisecond.
@@ -139,80 +139,81 @@ const REQUESTS_MAX: usize = 16_384;
 /// Maximum total length of their reply subjects. A typical one has 50 bytes.
 const REPLY_BYTES_MAX: usize = 4 << 20;
 
-/// The memory used by a request and its entry in `wakes`, excluding its reply subject.
+/// The memory used by a request and its entry in `timers`, excluding its reply subject.
 const REQUEST_BYTES: usize = size_of::<Request>() + 48;
 
 /// Minimum heartbeat interval, so that one request cannot keep its shard busy.
 const HEARTBEAT_MIN: Nanos = Nanos::from_millis(1);
 
 /// Minimum interval between sweeps of a large queue on behalf of requests that find it full.
-const SWEEP_EVERY: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a waiting request's reply subject is checked for a subscriber.
-const INTEREST_EVERY: Duration = Duration::from_secs(5);
+const INTEREST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Linked<TURN> for Request {
+impl Linked<QUEUE_LIST> for Request {
     fn links(&self) -> &Links {
-        &self.turn
+        &self.queue_links
     }
 
     fn links_mut(&mut self) -> &mut Links {
-        &mut self.turn
+        &mut self.queue_links
     }
 }
 
-impl Linked<IMPATIENT> for Request {
+impl Linked<NO_WAIT_LIST> for Request {
     fn links(&self) -> &Links {
-        &self.impatient
+        &self.no_wait_links
     }
 
     fn links_mut(&mut self) -> &mut Links {
-        &mut self.impatient
+        &mut self.no_wait_links
     }
 }
 
 impl Request {
-    fn unfilled(&self) -> Unfilled {
-        Unfilled {
-            messages: self.messages,
-            bytes: self.bytes,
+    fn remainder(&self) -> PullRemainder {
+        PullRemainder {
+            messages: self.messages_left,
+            bytes: self.bytes_left,
         }
     }
 
-    fn wanted(&self) -> u128 {
-        u128::try_from(self.messages).unwrap_or(0)
+    fn demand(&self) -> u128 {
+        u128::try_from(self.messages_left).unwrap_or(0)
     }
 
     /// Whether the request ends when there are no more messages. A no-wait request with an expiry
     /// first waits for one message.
-    fn is_impatient(&self) -> bool {
-        self.no_wait && (self.expires == Now::NEVER || self.has_got_some)
+    fn ends_when_drained(&self) -> bool {
+        self.no_wait && (self.expires == Now::NEVER || self.was_served)
     }
 
     fn next_wake(&self, now: Now) -> Now {
-        let checked = now.after(INTEREST_EVERY);
-        self.expires.min(self.next_heartbeat).min(checked)
+        let next_check = now.after(INTEREST_CHECK_INTERVAL);
+        self.expires.min(self.next_heartbeat).min(next_check)
     }
 
     fn is_too_small_for(&self, size: i64) -> bool {
-        self.bytes > 0 && size > self.bytes
+        self.bytes_left > 0 && size > self.bytes_left
     }
 
-    fn has_conditions(&self) -> bool {
+    fn has_thresholds(&self) -> bool {
         self.min_pending > 0 || self.min_ack_pending > 0
     }
 
     /// Whether the request wants a message, given the consumer's counts. If it has overflow
     /// thresholds, at least one must be reached.
     fn wants_now(&self, pending: u64, ack_pending: usize) -> bool {
-        let is_met = |least: i64, number: u64| least > 0 && least.unsigned_abs() <= number;
-        !self.has_conditions()
+        let is_met =
+            |threshold: i64, count: u64| threshold > 0 && threshold.unsigned_abs() <= count;
+        !self.has_thresholds()
             || is_met(self.min_pending, pending)
             || is_met(self.min_ack_pending, ack_pending as u64)
     }
 }
 
 /// Returns the queue in which a request waits.
-fn line_of(policy: PriorityPolicy, priority: u8, has_pin: bool) -> u8 {
+fn queue_for(policy: PriorityPolicy, priority: u8, has_pin: bool) -> u8 {
     match policy {
         PriorityPolicy::PinnedClient => u8::from(!has_pin),
         PriorityPolicy::Prioritized => priority,
@@ -226,16 +227,16 @@ impl Requests {
         let has_pins = config.priority_policy == PriorityPolicy::PinnedClient;
         Requests {
             entries: Slab::new(),
-            lines: Default::default(),
-            impatient: SlabList::default(),
-            wakes: BTreeSet::new(),
+            queues: Default::default(),
+            no_wait_list: SlabList::default(),
+            timers: BTreeSet::new(),
             reply_bytes: 0,
-            wanted: 0,
-            passed_over: 0,
-            slice: 0,
-            rested_in: 0,
+            demand: 0,
+            declined_count: 0,
+            slice_number: 0,
+            last_idle_slice: 0,
             next_sweep: Now::ZERO,
-            len_max: max_waiting.min(REQUESTS_MAX),
+            max_len: max_waiting.min(REQUESTS_MAX),
             policy: config.priority_policy,
             pins: has_pins.then(|| Box::new(Pins::new(config))),
         }
@@ -252,13 +253,13 @@ impl Requests {
         }
         let has_pins = policy == PriorityPolicy::PinnedClient;
         self.pins = has_pins.then(|| Box::new(Pins::new(config)));
-        let lines = std::mem::take(&mut self.lines);
-        let keys = lines.iter().flat_map(|line| line.iter(&self.entries));
+        let queues = std::mem::take(&mut self.queues);
+        let keys = queues.iter().flat_map(|queue| queue.iter(&self.entries));
         for key in keys.collect::<Vec<u32>>() {
             let request = &mut self.entries[key];
-            request.line = line_of(policy, request.priority, false);
-            let line = usize::from(request.line);
-            self.lines[line].push(&mut self.entries, key);
+            request.queue = queue_for(policy, request.priority, false);
+            let queue = usize::from(request.queue);
+            self.queues[queue].push(&mut self.entries, key);
         }
     }
 
@@ -271,37 +272,37 @@ impl Requests {
     }
 
     /// Returns the total number of messages that all requests still want.
-    pub(super) fn wanted(&self) -> u64 {
-        u64::try_from(self.wanted).unwrap_or(u64::MAX)
+    pub(super) fn demand(&self) -> u64 {
+        u64::try_from(self.demand).unwrap_or(u64::MAX)
     }
 
     /// Returns the approximate memory usage, beyond a small free allowance.
     pub(super) fn bytes(&self) -> usize {
         let replies = self.reply_bytes.saturating_sub(2 * LOW_MEMORY_REPLY_BYTES);
-        self.entries.further_capacity() * REQUEST_BYTES + replies
+        self.entries.extra_capacity() * REQUEST_BYTES + replies
     }
 
-    pub(super) fn are_few(&self) -> bool {
+    pub(super) fn is_within_low_memory_limit(&self) -> bool {
         self.len() < LOW_MEMORY_LIMIT && self.reply_bytes < LOW_MEMORY_REPLY_BYTES
     }
 
     /// Returns whether there is space for another request, evicting the requests of departed
     /// clients if necessary.
-    pub(super) fn make_room(&mut self, now: Now, interest: &mut dyn Interest) -> bool {
+    pub(super) fn ensure_capacity(&mut self, now: Now, interest: &mut dyn Interest) -> bool {
         if self.is_full() && (self.len() <= LOW_MEMORY_LIMIT || self.next_sweep <= now) {
-            self.next_sweep = now.after(SWEEP_EVERY);
+            self.next_sweep = now.after(SWEEP_INTERVAL);
             self.drop_without_interest(interest);
         }
         !self.is_full()
     }
 
     fn is_full(&self) -> bool {
-        self.len() >= self.len_max || self.reply_bytes > REPLY_BYTES_MAX
+        self.len() >= self.max_len || self.reply_bytes > REPLY_BYTES_MAX
     }
 
     /// Appends a request to its queue.
     pub(super) fn add(&mut self, request: &PullRequest, reply: ReplySubject, now: Now) {
-        let after = |nanos: i64| match nanos {
+        let deadline_after = |nanos: i64| match nanos {
             ..=0 => Now::NEVER,
             _ => now.after(Duration::from_nanos(nanos.unsigned_abs())),
         };
@@ -309,45 +310,45 @@ impl Requests {
         let priority = u8::try_from(request.priority).ok();
         let priority = priority.filter(|_| request.is_object);
         let priority = priority.unwrap_or(NO_PRIORITY).min(NO_PRIORITY);
-        let line = line_of(self.policy, priority, !request.id.is_empty());
+        let queue = queue_for(self.policy, priority, !request.id.is_empty());
         let heartbeat = match request.idle_heartbeat {
             Nanos(..=0) => Nanos::ZERO,
-            wanted => wanted.max(HEARTBEAT_MIN),
+            requested => requested.max(HEARTBEAT_MIN),
         };
         let key = self.entries.insert(Request {
             reply,
-            messages: request.batch,
-            bytes: request.max_bytes.max(0),
+            messages_left: request.batch,
+            bytes_left: request.max_bytes.max(0),
             no_wait: request.no_wait,
-            has_got_some: false,
-            expires: after(request.expires.0),
+            was_served: false,
+            expires: deadline_after(request.expires.0),
             heartbeat: heartbeat.duration(),
-            next_heartbeat: after(heartbeat.0),
+            next_heartbeat: deadline_after(heartbeat.0),
             min_pending: request.min_pending,
             min_ack_pending: request.min_ack_pending,
             priority,
-            line,
-            wake: Now::ZERO,
-            heard_in: 0,
-            turn: Links::UNLINKED,
-            impatient: Links::UNLINKED,
+            queue,
+            wake_at: Now::ZERO,
+            interest_slice: 0,
+            queue_links: Links::UNLINKED,
+            no_wait_links: Links::UNLINKED,
         });
-        self.wanted += self.entries[key].wanted();
-        self.lines[usize::from(line)].push(&mut self.entries, key);
-        if self.entries[key].is_impatient() {
-            self.impatient.push(&mut self.entries, key);
+        self.demand += self.entries[key].demand();
+        self.queues[usize::from(queue)].push(&mut self.entries, key);
+        if self.entries[key].ends_when_drained() {
+            self.no_wait_list.push(&mut self.entries, key);
         }
-        self.set_wake(key, now);
+        self.schedule_timer(key, now);
     }
 
     /// Must be called before the first [`Requests::choose`] of a slice.
-    pub(super) fn begin_slice(&mut self) {
-        self.slice += 1;
+    pub(super) fn start_slice(&mut self) {
+        self.slice_number += 1;
     }
 
     /// Must be called after a slice that ended because nothing more can be delivered.
-    pub(super) fn rest(&mut self) {
-        self.rested_in = self.slice;
+    pub(super) fn mark_idle(&mut self) {
+        self.last_idle_slice = self.slice_number;
     }
 
     /// Picks the request that gets the next message. Requests that end during the search are added
@@ -362,55 +363,57 @@ impl Requests {
         (pending, ack_pending): (u64, usize),
         now: Now,
         interest: &mut dyn Interest,
-        steps: &mut usize,
-        ended: &mut Vec<Ended>,
-    ) -> Result<u32, Rest> {
-        while *steps > 0 {
-            *steps -= 1;
+        budget: &mut usize,
+        ended: &mut Vec<EndedRequest>,
+    ) -> Result<u32, RunState> {
+        while *budget > 0 {
+            *budget -= 1;
             let is_pinned = self.pins.as_ref().map(|pins| pins.is_set());
             let key = match is_pinned {
-                Some(true) => self.lines[PINNED].first(),
-                _ => self.lines.iter().find_map(SlabList::first),
+                Some(true) => self.queues[PINNED_QUEUE].first(),
+                _ => self.queues.iter().find_map(SlabList::first),
             };
             let Some(key) = key else {
-                return Err(Rest::Idle);
+                return Err(RunState::Idle);
             };
             let request = &self.entries[key];
             if request.expires <= now {
-                let status = Status::Timeout(request.unfilled());
+                let status = Status::Timeout(request.remainder());
                 self.end(key, status, ended);
-            } else if is_pinned == Some(false) && usize::from(request.line) == PINNED {
-                let status = Status::WrongPin(request.unfilled());
+            } else if is_pinned == Some(false) && usize::from(request.queue) == PINNED_QUEUE {
+                let status = Status::WrongPin(request.remainder());
                 self.end(key, status, ended);
             } else if !request.wants_now(pending, ack_pending) {
                 self.requeue(key);
-                self.passed_over += 1;
-                if self.passed_over >= self.len() {
-                    self.passed_over = 0;
-                    return Err(Rest::Idle);
+                self.declined_count += 1;
+                if self.declined_count >= self.len() {
+                    self.declined_count = 0;
+                    return Err(RunState::Idle);
                 }
             } else if request.is_too_small_for(size) {
-                let status = Status::MessageTooLarge(request.unfilled());
+                let status = Status::MessageTooLarge(request.remainder());
                 self.end(key, status, ended);
-            } else if request.heard_in != self.slice && !interest.exists(&request.reply) {
+            } else if request.interest_slice != self.slice_number
+                && !interest.exists(&request.reply)
+            {
                 self.remove(key);
             } else {
-                self.passed_over = 0;
-                self.entries[key].heard_in = self.slice;
+                self.declined_count = 0;
+                self.entries[key].interest_slice = self.slice_number;
                 return Ok(key);
             }
         }
-        Err(Rest::More)
+        Err(RunState::MoreWork)
     }
 
     /// Pins the client of a chosen request, if the consumer uses pinning and no client is pinned.
     pub(super) fn pin(&mut self, key: u32, time: Moment) -> Option<Event> {
         let pins = self.pins.as_mut().filter(|pins| !pins.is_set())?;
-        let event = pins.give(time);
-        let line = usize::from(self.entries[key].line);
-        self.lines[line].remove(&mut self.entries, key);
-        self.lines[PINNED].push(&mut self.entries, key);
-        self.entries[key].line = 0;
+        let event = pins.issue(time);
+        let queue = usize::from(self.entries[key].queue);
+        self.queues[queue].remove(&mut self.entries, key);
+        self.queues[PINNED_QUEUE].push(&mut self.entries, key);
+        self.entries[key].queue = 0;
         Some(event)
     }
 
@@ -419,12 +422,15 @@ impl Requests {
     }
 
     pub(super) fn replies(&self) -> impl Iterator<Item = &[u8]> {
-        let keys = self.lines.iter().flat_map(|line| line.iter(&self.entries));
+        let keys = self
+            .queues
+            .iter()
+            .flat_map(|queue| queue.iter(&self.entries));
         keys.map(|key| &*self.entries[key].reply)
     }
 
     /// Records that a request received a message.
-    pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<Ended>) {
+    pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<EndedRequest>) {
         self.record_served(key, now);
         self.count_message(key, size, ended);
     }
@@ -432,36 +438,36 @@ impl Requests {
     /// The part of [`Requests::serve`] that does not depend on the number of messages.
     fn record_served(&mut self, key: u32, now: Now) {
         let request = &mut self.entries[key];
-        let was_impatient = request.is_impatient();
-        request.has_got_some = true;
+        let was_listed = request.ends_when_drained();
+        request.was_served = true;
         if request.heartbeat > Duration::ZERO {
             request.next_heartbeat = now.after(request.heartbeat);
         }
-        if !was_impatient && request.is_impatient() {
-            self.impatient.push(&mut self.entries, key);
+        if !was_listed && request.ends_when_drained() {
+            self.no_wait_list.push(&mut self.entries, key);
         }
     }
 
     /// Deducts a message from a request, which then ends or moves to the back of its queue.
-    fn count_message(&mut self, key: u32, size: i64, ended: &mut Vec<Ended>) {
+    fn count_message(&mut self, key: u32, size: i64, ended: &mut Vec<EndedRequest>) {
         let request = &mut self.entries[key];
-        let wanted = request.wanted();
-        let has_limit = request.bytes > 0;
-        request.bytes -= if has_limit { size } else { 0 };
+        let demand_before = request.demand();
+        let has_limit = request.bytes_left > 0;
+        request.bytes_left -= if has_limit { size } else { 0 };
         // The byte limit is used up, so make this the request's last message.
-        if has_limit && request.bytes == 0 {
-            request.messages = 1;
+        if has_limit && request.bytes_left == 0 {
+            request.messages_left = 1;
         }
-        request.messages = request.messages.saturating_sub(1);
-        let left = request.wanted();
-        let unfilled = request.unfilled();
-        self.wanted -= wanted - left;
-        if left > 0 {
+        request.messages_left = request.messages_left.saturating_sub(1);
+        let remaining = request.demand();
+        let remainder = request.remainder();
+        self.demand -= demand_before - remaining;
+        if remaining > 0 {
             if self.len() > 1 {
                 self.requeue(key);
             }
-        } else if unfilled.bytes > 0 {
-            self.end(key, Status::BatchCompleted(unfilled), ended);
+        } else if remainder.bytes > 0 {
+            self.end(key, Status::BatchCompleted(remainder), ended);
         } else {
             self.remove(key);
         }
@@ -470,10 +476,13 @@ impl Requests {
     /// Silently drops the request with this reply subject, after a message failed to reach its
     /// client. The subject may still appear to have a subscriber, for example through an import
     /// that has no service behind it. If the request stayed, it would get the same message forever.
-    pub(super) fn give_up(&mut self, reply: &[u8]) {
-        let mut lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
-        let key = lines.find(|key| *self.entries[*key].reply == *reply);
-        drop(lines);
+    pub(super) fn drop_request(&mut self, reply: &[u8]) {
+        let mut queues = self
+            .queues
+            .iter()
+            .flat_map(|queue| queue.iter(&self.entries));
+        let key = queues.find(|key| *self.entries[*key].reply == *reply);
+        drop(queues);
         if let Some(key) = key {
             self.remove(key);
         }
@@ -481,19 +490,19 @@ impl Requests {
 
     /// Ends the no-wait requests, because there are no more messages.
     ///
-    /// If `times_out`, those that were served since the last call to `rest` end as if they had
+    /// If `times_out`, those that were served since the last call to `mark_idle` end as if they had
     /// expired.
     pub(super) fn end_no_wait_requests(
         &mut self,
         now: Now,
         times_out: bool,
-        ended: &mut Vec<Ended>,
+        ended: &mut Vec<EndedRequest>,
     ) {
-        while let Some(key) = self.impatient.first() {
+        while let Some(key) = self.no_wait_list.first() {
             let request = &self.entries[key];
-            let was_served = request.heard_in > self.rested_in;
-            let status = if request.expires <= now || times_out && was_served {
-                Status::Timeout(request.unfilled())
+            let was_just_served = request.interest_slice > self.last_idle_slice;
+            let status = if request.expires <= now || times_out && was_just_served {
+                Status::Timeout(request.remainder())
             } else {
                 Status::NoMessages
             };
@@ -505,25 +514,25 @@ impl Requests {
     ///
     /// `is_at_max_ack_pending` means that the limit on pending acks is reached. No-wait requests
     /// then end when the next timer of any request fires, as in nats-server.
-    pub(super) fn wake(
+    pub(super) fn handle_timeouts(
         &mut self,
         now: Now,
-        is_full: bool,
+        is_at_max_ack_pending: bool,
         interest: &mut dyn Interest,
         heartbeats: &mut Vec<ReplySubject>,
-        ended: &mut Vec<Ended>,
+        ended: &mut Vec<EndedRequest>,
     ) {
-        while let Some((wake, key)) = self.wakes.first().copied()
+        while let Some((wake, key)) = self.timers.first().copied()
             && wake <= now
         {
             let request = &mut self.entries[key];
             let is_due = request.expires.min(request.next_heartbeat) <= now;
-            if is_full && is_due && self.impatient.first().is_some() {
+            if is_at_max_ack_pending && is_due && self.no_wait_list.first().is_some() {
                 self.end_no_wait_requests(now, false, ended);
                 continue;
             }
             if request.expires <= now {
-                let status = Status::Timeout(request.unfilled());
+                let status = Status::Timeout(request.remainder());
                 self.end(key, status, ended);
                 continue;
             }
@@ -535,7 +544,7 @@ impl Requests {
                 request.next_heartbeat = now.after(request.heartbeat);
                 heartbeats.push(ReplySubject::clone(&request.reply));
             }
-            self.set_wake(key, now);
+            self.schedule_timer(key, now);
         }
     }
 
@@ -544,137 +553,150 @@ impl Requests {
         self.drop_if(|reply| !interest.exists(reply));
     }
 
-    /// Removes the requests whose reply subjects satisfy `is_gone`, without sending a status.
-    pub(super) fn drop_if(&mut self, mut is_gone: impl FnMut(&[u8]) -> bool) {
-        let lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
-        let gone = lines.filter(|key| is_gone(&self.entries[*key].reply));
-        for key in gone.collect::<Vec<u32>>() {
+    /// Removes the requests whose reply subjects satisfy `should_drop`, without sending a status.
+    pub(super) fn drop_if(&mut self, mut should_drop: impl FnMut(&[u8]) -> bool) {
+        let queues = self
+            .queues
+            .iter()
+            .flat_map(|queue| queue.iter(&self.entries));
+        let dropped = queues.filter(|key| should_drop(&self.entries[*key].reply));
+        for key in dropped.collect::<Vec<u32>>() {
             self.remove(key);
         }
     }
 
     /// Removes requests from the front until one has a subscriber.
-    pub(super) fn drop_until_interest(&mut self, interest: &mut dyn Interest) {
-        while let Some(key) = self.lines.iter().find_map(SlabList::first)
+    pub(super) fn drop_leading_without_interest(&mut self, interest: &mut dyn Interest) {
+        while let Some(key) = self.queues.iter().find_map(SlabList::first)
             && !interest.exists(&self.entries[key].reply)
         {
             self.remove(key);
         }
     }
 
-    /// Returns when [`Requests::wake`] next has work to do.
+    /// Returns when [`Requests::handle_timeouts`] next has work to do.
     pub(super) fn next_wake(&self) -> Now {
-        let pin_ends = self.pins.as_ref().map_or(Now::NEVER, |pins| pins.ends_at());
-        self.wakes
+        let pin_expires_at = self
+            .pins
+            .as_ref()
+            .map_or(Now::NEVER, |pins| pins.expires_at());
+        self.timers
             .first()
-            .map_or(pin_ends, |(wake, _)| pin_ends.min(*wake))
+            .map_or(pin_expires_at, |(wake, _)| pin_expires_at.min(*wake))
     }
 
     /// Ends all requests.
-    pub(super) fn end_all(&mut self, status: impl Fn(Unfilled) -> Status, ended: &mut Vec<Ended>) {
-        while let Some(key) = self.lines.iter().find_map(SlabList::first) {
-            self.end(key, status(self.entries[key].unfilled()), ended);
+    pub(super) fn end_all(
+        &mut self,
+        status: impl Fn(PullRemainder) -> Status,
+        ended: &mut Vec<EndedRequest>,
+    ) {
+        while let Some(key) = self.queues.iter().find_map(SlabList::first) {
+            self.end(key, status(self.entries[key].remainder()), ended);
         }
     }
 
     /// Removes all requests, and returns each with a body that requests its remainder from the next
     /// leader. Pins do not survive a leader change, so a consumer with pinning hands over nothing.
-    pub(super) fn hand_over(
+    pub(super) fn take_for_transfer(
         &mut self,
         group: Option<&String>,
         now: Now,
     ) -> Vec<(ReplySubject, String)> {
-        let mut all = Vec::new();
+        let mut transferred = Vec::new();
         while let Some(key) = self
-            .lines
+            .queues
             .iter()
             .find_map(SlabList::first)
             .filter(|_| self.pins.is_none())
         {
             let request = &self.entries[key];
-            let left = Some(request.expires)
+            let remaining_ns = Some(request.expires)
                 .filter(|at| *at < Now::NEVER)
                 .map(|at| at.since(now).as_nanos().max(1));
             // The heartbeat interval must be at most half of the expiry.
             let heartbeat = Some(request.heartbeat.as_nanos())
-                .filter(|it| left.is_some_and(|left| 2 * it <= left));
+                .filter(|it| remaining_ns.is_some_and(|remaining_ns| 2 * it <= remaining_ns));
             let body = serde_json::json!({
-                "batch": request.messages,
-                "max_bytes": request.bytes,
+                "batch": request.messages_left,
+                "max_bytes": request.bytes_left,
                 "no_wait": request.no_wait,
-                "expires": left.unwrap_or(0),
+                "expires": remaining_ns.unwrap_or(0),
                 "idle_heartbeat": heartbeat.unwrap_or(0),
                 "group": group.map_or("", String::as_str),
                 "min_pending": request.min_pending,
                 "min_ack_pending": request.min_ack_pending,
                 "priority": request.priority.min(NO_PRIORITY - 1) * u8::from(self.policy == PriorityPolicy::Prioritized),
             });
-            all.extend(self.remove(key).map(|reply| (reply, body.to_string())));
+            transferred.extend(self.remove(key).map(|reply| (reply, body.to_string())));
         }
-        all
+        transferred
     }
 
-    fn set_wake(&mut self, key: u32, now: Now) {
+    fn schedule_timer(&mut self, key: u32, now: Now) {
         let request = &mut self.entries[key];
-        self.wakes.remove(&(request.wake, key));
-        request.wake = request.next_wake(now);
-        self.wakes.insert((request.wake, key));
+        self.timers.remove(&(request.wake_at, key));
+        request.wake_at = request.next_wake(now);
+        self.timers.insert((request.wake_at, key));
     }
 
     /// Moves a request to the back of its queue.
     fn requeue(&mut self, key: u32) {
-        let line = usize::from(self.entries[key].line);
-        self.lines[line].remove(&mut self.entries, key);
-        self.lines[line].push(&mut self.entries, key);
+        let queue = usize::from(self.entries[key].queue);
+        self.queues[queue].remove(&mut self.entries, key);
+        self.queues[queue].push(&mut self.entries, key);
     }
 
-    fn end(&mut self, key: u32, status: Status, ended: &mut Vec<Ended>) {
+    fn end(&mut self, key: u32, status: Status, ended: &mut Vec<EndedRequest>) {
         ended.extend(self.remove(key).map(|reply| (reply, status)));
     }
 
     fn remove(&mut self, key: u32) -> Option<ReplySubject> {
         let request = self.entries.get(key)?;
-        let line = usize::from(request.line);
-        let wake = request.wake;
-        self.wanted -= request.wanted();
+        let queue = usize::from(request.queue);
+        let wake = request.wake_at;
+        self.demand -= request.demand();
         self.reply_bytes -= request.reply.len();
-        if request.is_impatient() {
-            self.impatient.remove(&mut self.entries, key);
+        if request.ends_when_drained() {
+            self.no_wait_list.remove(&mut self.entries, key);
         }
-        self.lines[line].remove(&mut self.entries, key);
-        self.wakes.remove(&(wake, key));
+        self.queues[queue].remove(&mut self.entries, key);
+        self.timers.remove(&(wake, key));
         self.entries.remove(key).map(|request| request.reply)
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
             entries,
-            lines: own_lines,
-            wakes,
+            queues: all_queues,
+            timers,
             reply_bytes,
-            wanted,
+            demand,
             // No invariants are checked for these.
-            impatient: _,
-            len_max: _,
-            passed_over: _,
-            slice: _,
-            rested_in: _,
+            no_wait_list: _,
+            max_len: _,
+            declined_count: _,
+            slice_number: _,
+            last_idle_slice: _,
             next_sweep: _,
             policy: _,
             pins: _,
         } = self;
-        let all = || entries.iter().map(|(_, request)| request);
-        let lines = own_lines.iter().map(|line| line.iter(entries).count());
+        let requests = || entries.iter().map(|(_, request)| request);
+        let queues = all_queues.iter().map(|queue| queue.iter(entries).count());
         assert_eq!(
-            lines.sum::<usize>(),
+            queues.sum::<usize>(),
             entries.len(),
             "each request is in one line"
         );
-        assert_eq!(all().map(Request::wanted).sum::<u128>(), *wanted);
-        assert_eq!(all().map(|it| it.reply.len()).sum::<usize>(), *reply_bytes);
+        assert_eq!(requests().map(Request::demand).sum::<u128>(), *demand);
+        assert_eq!(
+            requests().map(|it| it.reply.len()).sum::<usize>(),
+            *reply_bytes
+        );
         for (key, request) in entries.iter() {
             assert!(
-                wakes.contains(&(request.wake, key)) && request.wake <= request.expires,
+                timers.contains(&(request.wake_at, key)) && request.wake_at <= request.expires,
                 "a request is woken when it expires"
             );
         }

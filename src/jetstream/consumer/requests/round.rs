@@ -6,9 +6,9 @@
 //! once, at the end. A round stops before a request that must end or be skipped, and after one that
 //! is complete.
 
-use super::{Ended, Interest, PINNED, ReplySubject, Requests};
+use super::{EndedRequest, Interest, PINNED_QUEUE, ReplySubject, Requests};
 use crate::consumer::delivery::Recipients;
-use crate::consumer::delivery_batch::Taken;
+use crate::consumer::delivery_batch::Acceptance;
 use trunkline_base::clock::Now;
 
 /// The state of distributing one batch. The caller must call [`Round::finish`].
@@ -17,37 +17,40 @@ use trunkline_base::clock::Now;
 pub(in crate::consumer) struct Round<'a> {
     requests: &'a mut Requests,
     now: Now,
-    line: usize,
+    queue: usize,
     /// The request that gets the next message.
-    key: u32,
+    current_key: u32,
     /// The number of requests that have received a message. They are at the front of the queue.
-    members: usize,
+    served_count: usize,
     /// Whether every request in the queue has received a message.
-    has_all: bool,
+    has_wrapped: bool,
     /// The number of messages delivered that did not complete their request.
-    taken: u64,
+    delivered: u64,
     /// The size of the message that completed its request.
-    completing: Option<i64>,
+    final_size: Option<i64>,
 }
 
 impl Requests {
     /// Starts a round. Returns `None` if no request is waiting, or if a client must be pinned
     /// first.
     #[inline]
-    pub(in crate::consumer) fn round(&mut self, now: Now) -> Option<Round<'_>> {
-        let line = match &self.pins {
-            Some(pins) => pins.is_set().then_some(PINNED)?,
-            None => self.lines.iter().position(|line| line.first().is_some())?,
+    pub(in crate::consumer) fn start_round(&mut self, now: Now) -> Option<Round<'_>> {
+        let queue = match &self.pins {
+            Some(pins) => pins.is_set().then_some(PINNED_QUEUE)?,
+            None => self
+                .queues
+                .iter()
+                .position(|queue| queue.first().is_some())?,
         };
         Some(Round {
-            key: self.lines[line].first()?,
+            current_key: self.queues[queue].first()?,
             requests: self,
             now,
-            line,
-            members: 0,
-            has_all: false,
-            taken: 0,
-            completing: None,
+            queue,
+            served_count: 0,
+            has_wrapped: false,
+            delivered: 0,
+            final_size: None,
         })
     }
 }
@@ -55,72 +58,78 @@ impl Requests {
 impl Round<'_> {
     /// Offers a message of this size to the current request.
     #[inline]
-    pub(in crate::consumer) fn offer(&mut self, size: u64, interest: &mut dyn Interest) -> Taken {
+    pub(in crate::consumer) fn offer(
+        &mut self,
+        size: u64,
+        interest: &mut dyn Interest,
+    ) -> Acceptance {
         let size = i64::try_from(size).unwrap_or(i64::MAX);
-        if !self.has_all && !self.admit(size, interest) {
-            return Taken::No;
+        if !self.has_wrapped && !self.admit(size, interest) {
+            return Acceptance::Rejected;
         }
-        let request = &mut self.requests.entries[self.key];
+        let request = &mut self.requests.entries[self.current_key];
         if request.is_too_small_for(size) {
-            return Taken::No;
+            return Acceptance::Rejected;
         }
-        if request.messages <= 1 || request.bytes == size {
-            self.completing = Some(size);
-            return Taken::AsLast;
+        if request.messages_left <= 1 || request.bytes_left == size {
+            self.final_size = Some(size);
+            return Acceptance::AcceptedLast;
         }
-        request.messages -= 1;
-        request.bytes -= if request.bytes > 0 { size } else { 0 };
-        self.taken += 1;
-        self.key = request.turn.after().unwrap_or_else(|| {
-            self.has_all = true;
-            let line = &self.requests.lines[self.line];
-            line.first().expect("the queue contains the current request")
+        request.messages_left -= 1;
+        request.bytes_left -= if request.bytes_left > 0 { size } else { 0 };
+        self.delivered += 1;
+        self.current_key = request.queue_links.next().unwrap_or_else(|| {
+            self.has_wrapped = true;
+            let queue = &self.requests.queues[self.queue];
+            queue
+                .first()
+                .expect("the queue contains the current request")
         });
-        Taken::Yes
+        Acceptance::Accepted
     }
 
     /// Whether the current request joins the round, starting with a message of this size.
     fn admit(&mut self, size: i64, interest: &mut dyn Interest) -> bool {
         let requests = &mut *self.requests;
-        let request = &mut requests.entries[self.key];
+        let request = &mut requests.entries[self.current_key];
         // A request with overflow thresholds cannot join a round, because the consumer's counts
         // must be checked against them for each message.
-        let takes_part = request.expires > self.now
-            && !request.has_conditions()
+        let is_eligible = request.expires > self.now
+            && !request.has_thresholds()
             && !request.is_too_small_for(size)
-            && (request.heard_in == requests.slice || interest.exists(&request.reply));
-        if takes_part {
-            request.heard_in = requests.slice;
-            requests.passed_over = 0;
-            requests.record_served(self.key, self.now);
-            self.members += 1;
+            && (request.interest_slice == requests.slice_number || interest.exists(&request.reply));
+        if is_eligible {
+            request.interest_slice = requests.slice_number;
+            requests.declined_count = 0;
+            requests.record_served(self.current_key, self.now);
+            self.served_count += 1;
         }
-        takes_part
+        is_eligible
     }
 
     /// Returns the recipients, if any message was taken. A request that ends is added to `ended`.
     #[inline]
-    pub(in crate::consumer) fn finish(self, ended: &mut Vec<Ended>) -> Option<Recipients> {
+    pub(in crate::consumer) fn finish(self, ended: &mut Vec<EndedRequest>) -> Option<Recipients> {
         let requests = self.requests;
-        let to = {
-            let keys = requests.lines[self.line].iter(&requests.entries);
+        let recipients = {
+            let keys = requests.queues[self.queue].iter(&requests.entries);
             let reply = |key| ReplySubject::clone(requests.reply(key));
-            let mut replies = keys.take(self.members).map(reply);
+            let mut replies = keys.take(self.served_count).map(reply);
             Recipients {
                 first: replies.next()?,
                 others: replies.collect(),
             }
         };
-        requests.wanted -= u128::from(self.taken);
+        requests.demand -= u128::from(self.delivered);
         // Rotate the queue until the current request is at its front.
-        while let Some(first) = requests.lines[self.line].first()
-            && first != self.key
+        while let Some(first) = requests.queues[self.queue].first()
+            && first != self.current_key
         {
             requests.requeue(first);
         }
-        if let Some(size) = self.completing {
-            requests.count_message(self.key, size, ended);
+        if let Some(size) = self.final_size {
+            requests.count_message(self.current_key, size, ended);
         }
-        Some(to)
+        Some(recipients)
     }
 }

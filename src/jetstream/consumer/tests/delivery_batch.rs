@@ -30,7 +30,7 @@ struct Twin {
     outputs: Vec<Output>,
     millis: u64,
     requests: usize,
-    deliveries: Vec<DeliveryNumbers>,
+    deliveries: Vec<DeliveryMetadata>,
     question: Vec<u8>,
 }
 
@@ -41,13 +41,13 @@ impl Twin {
             store(&mut log, &format!("a.{}", number * 7 % 40), number % 5);
         }
         let mut consumer = Consumer::new("c", config.clone(), &STREAM, &log, moment(0));
-        consumer.terms = TERMS;
+        consumer.context = TERMS;
         consumer.set_listening(true, moment(0));
         if !has_runs {
             // Pacing disables batching, although no interval is long enough to delay a message.
             consumer.replay = Replay::until(Sequence::MAX);
         }
-        while consumer.prepare(&log) != Rest::Idle {}
+        while consumer.prepare(&log) != RunState::Idle {}
         Twin {
             log,
             consumer,
@@ -71,14 +71,14 @@ impl Twin {
                     let subject = format!("{letter}.{}", number % 3);
                     let sequence = store(&mut self.log, &subject, bytes >> (number % 3));
                     if consumer.filter().matches(subject.as_bytes()) {
-                        consumer.appended(sequence);
+                        consumer.handle_append(sequence);
                     }
                 }
             }
             Step::Remove(index, why) => self.remove(*index, *why),
             Step::Pull(fields) => {
                 let pin = consumer
-                    .pinned()
+                    .pinned_client()
                     .filter(|_| !self.requests.is_multiple_of(3));
                 let pin = pin.map_or_else(String::new, |(id, _)| format!(r#","id":"{id}""#));
                 let group = consumer.config().priority_groups.first();
@@ -86,7 +86,13 @@ impl Twin {
                 let body = format!("{{{fields}{pin}{group}}}");
                 let reply = format!("r{}", self.requests);
                 self.requests += 1;
-                consumer.request(body.as_bytes(), reply.as_bytes(), time, gone, outputs);
+                consumer.handle_pull_request(
+                    body.as_bytes(),
+                    reply.as_bytes(),
+                    time,
+                    gone,
+                    outputs,
+                );
             }
             Step::Ack(body, index, count) if consumer.accepts_acks() => {
                 let from = index.index(self.deliveries.len() + 1);
@@ -97,9 +103,9 @@ impl Twin {
             Step::Ack(..) => {}
             Step::Leave(index) => _ = gone.0.insert(index.index(self.requests + 1)),
             Step::AnswerFlowControl => {
-                consumer.flow_control_answered(&self.question, None, time, outputs);
+                consumer.handle_flow_control_response(&self.question, None, time, outputs);
             }
-            Step::SetShortOfMemory(is_short) => consumer.terms.is_short_of_memory = *is_short,
+            Step::SetShortOfMemory(is_short) => consumer.context.is_short_of_memory = *is_short,
             Step::Wait(millis) => self.millis += millis,
         }
     }
@@ -113,12 +119,12 @@ impl Twin {
         };
         if self.consumer.filter().matches(message.subject) {
             if why.is_displacement() && self.consumer.keeps_up_with(sequence) {
-                let copy = MessageCopy::of(&message, position).into();
+                let copy = MessageCopy::from_stored(&message, position).into();
                 self.consumer.keep_copy(sequence, &copy);
             }
-            (self.consumer).removed(sequence, why, moment(self.millis), &mut self.outputs);
+            (self.consumer).handle_removal(sequence, why, moment(self.millis), &mut self.outputs);
         }
-        self.log.remove(sequence, trunkline_log::Removal::Plain);
+        self.log.remove(sequence, trunkline_log::RemovalMode::Plain);
     }
 
     /// Runs the consumer until it is idle. Returns a line for each message it sent, and one for its
@@ -127,12 +133,16 @@ impl Twin {
         let time = moment(self.millis);
         let log = &mut self.log;
         let gone = &mut self.gone;
-        while self.consumer.run(time, log, gone, &mut self.outputs) != Rest::Idle {}
+        while self.consumer.run(time, log, gone, &mut self.outputs) != RunState::Idle {}
         let mut lines = Vec::new();
         for output in self.outputs.drain(..) {
             match output.action {
                 Action::Deliver(delivery) => {
-                    let format = (delivery.pin.is_some(), &delivery.copy, delivery.releases);
+                    let format = (
+                        delivery.pin.is_some(),
+                        &delivery.copy,
+                        delivery.releases_on_send,
+                    );
                     for (to, numbers) in delivery.messages(log) {
                         lines.push(format!("{} {numbers:?} {format:?}", number_of(&to)));
                         self.deliveries.push(numbers);
@@ -142,7 +152,7 @@ impl Twin {
                 Action::Event(Event::Pinned { .. }) => lines.push("pinned".to_owned()),
                 action => {
                     if let Action::Status { reply, .. } = &action
-                        && let Some((_, question)) = read_flow_control(reply)
+                        && let Some((_, question)) = parse_flow_control(reply)
                     {
                         self.question = question.to_vec();
                     }
@@ -153,12 +163,12 @@ impl Twin {
         let consumer = &self.consumer;
         let mut line = Vec::new();
         consumer.visit_pulls(|reply| line.push(number_of(reply)));
-        let wanted = match &consumer.side {
-            Side::Pull(requests) => requests.wanted(),
-            Side::Push(_) => 0,
+        let wanted = match &consumer.mode {
+            DeliveryMode::Pull(requests) => requests.demand(),
+            DeliveryMode::Push(_) => 0,
         };
         let pending: Vec<_> = consumer.pending_up_to(Sequence::MAX).collect();
-        let marks = (consumer.cursor.next(), consumer.next_time(), wanted);
+        let marks = (consumer.cursor.next(), consumer.next_deadline(), wanted);
         let counts = consumer.counts(time);
         lines.push(format!("{counts:?} {marks:?} {line:?} {pending:?}"));
         lines

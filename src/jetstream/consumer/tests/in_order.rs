@@ -31,7 +31,7 @@ struct Account {
     pending: BTreeMap<Sequence, &'static str>,
     lingering: BTreeMap<Sequence, &'static str>,
     /// The latest delivery of each message that a worker holds.
-    held: BTreeMap<Sequence, DeliveryNumbers>,
+    held: BTreeMap<Sequence, DeliveryMetadata>,
     stored: BTreeMap<Sequence, &'static str>,
     settled: BTreeSet<Sequence>,
     lasts_end: Sequence,
@@ -66,7 +66,7 @@ impl Account {
         self.stored.insert(sequence, subject);
         if subject != "other" {
             self.undelivered.insert(sequence, subject);
-            world.consumer.appended(sequence);
+            world.consumer.handle_append(sequence);
         }
     }
 
@@ -105,9 +105,11 @@ impl Account {
         {
             let why = Removal::Single(Cause::Deleted);
             (world.consumer).before_removal(sequence, why, &world.log, time);
-            (world.consumer).removed(sequence, why, time, &mut world.outputs);
+            (world.consumer).handle_removal(sequence, why, time, &mut world.outputs);
         }
-        world.log.remove(sequence, trunkline_log::Removal::Plain);
+        world
+            .log
+            .remove(sequence, trunkline_log::RemovalMode::Plain);
         self.undelivered.remove(&sequence);
         if let Some(subject) = self.pending.remove(&sequence)
             && self.held.contains_key(&sequence)
@@ -129,7 +131,13 @@ impl Account {
             Step::Pull(count) => {
                 let body = count.to_string();
                 let gone = &mut world.gone;
-                (world.consumer).request(body.as_bytes(), b"r0", time, gone, &mut world.outputs);
+                (world.consumer).handle_pull_request(
+                    body.as_bytes(),
+                    b"r0",
+                    time,
+                    gone,
+                    &mut world.outputs,
+                );
                 self.wanted += count;
             }
             Step::Ack(body, index) if !held.is_empty() => {
@@ -192,7 +200,7 @@ impl Account {
         if self.wanted > 0 && !world.consumer.is_full() {
             let held_up = self.undelivered.keys().find(|it| self.may_deliver(**it));
             assert_eq!(held_up, None);
-            assert_eq!(world.consumer.deferred(), counts.pending);
+            assert_eq!(world.consumer.deferred_count(), counts.pending);
         }
         let open = self.pending.keys().chain(self.undelivered.keys()).min();
         let below = open.map_or(Sequence::MAX, |first| first - 1);
@@ -203,11 +211,12 @@ impl Account {
             let is_open =
                 self.pending.contains_key(sequence) || self.undelivered.contains_key(sequence);
             let consumer = &mut world.consumer;
-            let is_kept = consumer.needs(*sequence) || consumer.defers(*sequence, &world.log);
+            let is_kept = consumer.needs(*sequence) || consumer.is_deferred(*sequence, &world.log);
             assert_eq!(is_kept, is_open, "{sequence}");
-            let mut claims = Claims::none(*sequence, *sequence);
+            let mut claims = Claims::empty(*sequence, *sequence);
             consumer.claim(&mut claims, false);
-            let is_free = claims.at(*sequence).0 == Claim::Free || consumer.is_past(*sequence);
+            let is_free =
+                claims.claim_at(*sequence).0 == Claim::Free || consumer.is_past(*sequence);
             assert!(!(is_open && is_free), "{sequence} would be removed");
         }
     }
@@ -240,7 +249,7 @@ proptest! {
         let mut account = Account::default();
         before.iter().for_each(|subject| account.append(&mut world, subject));
         world.consumer = Consumer::new("c", config, &STREAM, &world.log, moment(0));
-        world.consumer.terms = TERMS;
+        world.consumer.context = TERMS;
         if policy == DeliverPolicy::LastPerSubject {
             account.lasts_end = world.log.next_sequence();
             account.drop_replaced_lasts();
@@ -267,7 +276,7 @@ fn a_long_backlog_takes_no_more_memory_and_no_longer_record() {
         let got = world.deliveries.iter().map(|it| it.stream_sequence);
         assert_eq!(Vec::from_iter(got), [1, backlog as u64 + 1]);
         let keys = world.consumer.progress.keys().expect("it orders keys");
-        (keys.bytes(), world.consumer.whole_state().len())
+        (keys.bytes(), world.consumer.encode_full_state().len())
     });
     assert!(
         sizes[1].0 <= sizes[0].0 + 16 && sizes[1].1 <= sizes[0].1 + 4,

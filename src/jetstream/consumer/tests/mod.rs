@@ -50,7 +50,7 @@ const STREAM: ParentStream<'_> = ParentStream {
 };
 
 const TERMS: ConsumerContext = ConsumerContext {
-    releases: true,
+    releases_on_ack: true,
     is_short_of_memory: false,
     has_replicas: false,
 };
@@ -85,7 +85,7 @@ struct World {
     millis: u64,
     gone: Gone,
     requests: usize,
-    deliveries: Vec<DeliveryNumbers>,
+    deliveries: Vec<DeliveryMetadata>,
     seen: Vec<Seen>,
     ended: Vec<(usize, u16)>,
     /// The acks that await confirmation, by reply subject.
@@ -103,7 +103,7 @@ impl World {
         }
         let moment = moment(0);
         let mut consumer = Consumer::new("c", config.clone(), &STREAM, &log, moment);
-        consumer.terms = TERMS;
+        consumer.context = TERMS;
         let mut world = World {
             log,
             config,
@@ -120,22 +120,22 @@ impl World {
             answered: BTreeSet::new(),
             released: BTreeSet::new(),
         };
-        while world.consumer.prepare(&world.log) != Rest::Idle {}
+        while world.consumer.prepare(&world.log) != RunState::Idle {}
         world.note();
         world
     }
 
     fn note(&mut self) {
         match self.consumer.progress.take_record(&self.consumer.cursor) {
-            Some(Record::Whole(state)) => {
+            Some(Record::Full(state)) => {
                 self.state = ConsumerState::read(&state).expect("our own record");
             }
-            Some(Record::Change(change)) => {
-                self.state.change(&change).expect("our own record");
+            Some(Record::Delta(change)) => {
+                self.state.apply_delta(&change).expect("our own record");
             }
             None => return,
         }
-        let answers = self.consumer.progress.take_answers();
+        let answers = self.consumer.progress.take_ack_replies();
         for reply in answers {
             self.answered.extend(self.asked.remove(&*reply));
         }
@@ -144,9 +144,9 @@ impl World {
     fn crash(&mut self) {
         let config = self.config.clone();
         let time = moment(self.millis);
-        self.consumer = Consumer::restored("c", config, &STREAM, &self.state, &self.log, time);
-        self.consumer.terms = TERMS;
-        while self.consumer.prepare(&self.log) != Rest::Idle {}
+        self.consumer = Consumer::from_saved("c", config, &STREAM, &self.state, &self.log, time);
+        self.consumer.context = TERMS;
+        while self.consumer.prepare(&self.log) != RunState::Idle {}
         self.asked.clear();
     }
 
@@ -157,12 +157,18 @@ impl World {
             let log = &mut self.log;
             let gone = &mut self.gone;
             let rest = self.consumer.run(time, log, gone, &mut self.outputs);
-            if rest == Rest::Idle {
+            if rest == RunState::Idle {
                 break;
             }
-            assert_eq!(rest, Rest::More, "memory is durable, and read at once");
+            assert_eq!(
+                rest,
+                RunState::MoreWork,
+                "memory is durable, and read at once"
+            );
         }
-        assert!(self.consumer.next_time() > time.now || self.consumer.save_deadline().is_some());
+        assert!(
+            self.consumer.next_deadline() > time.now || self.consumer.save_deadline().is_some()
+        );
         for output in std::mem::take(&mut self.outputs) {
             self.hear(output.action);
         }
@@ -306,20 +312,20 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
                 .filter()
                 .matches(letter.to_string().as_bytes())
             {
-                world.consumer.appended(sequence);
+                world.consumer.handle_append(sequence);
             }
         }
         Operation::Remove(index) => {
             let sequence = index.index(model.messages.len() + 1) as u64 + 1;
             if world
                 .log
-                .remove(sequence, trunkline_log::Removal::Plain)
+                .remove(sequence, trunkline_log::RemovalMode::Plain)
                 .is_some()
             {
                 let letter = model.messages[place(sequence)].expect("it exists");
                 if model.settings.filter.contains(&letter) {
                     let outputs = &mut world.outputs;
-                    world.consumer.removed(
+                    world.consumer.handle_removal(
                         sequence,
                         Removal::Single(Cause::Deleted),
                         time,
@@ -341,9 +347,13 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
             let reply = format!("r{id}");
             let gone = &mut world.gone;
             let outputs = &mut world.outputs;
-            world
-                .consumer
-                .request(body.as_bytes(), reply.as_bytes(), time, gone, outputs);
+            world.consumer.handle_pull_request(
+                body.as_bytes(),
+                reply.as_bytes(),
+                time,
+                gone,
+                outputs,
+            );
             model.request(Request {
                 id,
                 messages: *messages,
@@ -390,7 +400,7 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
     model.run();
 }
 
-fn ack(world: &mut World, model: &mut Model, numbers: &DeliveryNumbers, body: &str) {
+fn ack(world: &mut World, model: &mut Model, numbers: &DeliveryMetadata, body: &str) {
     let sequence = numbers.stream_sequence;
     let time = moment(world.millis);
     let reply = format!("r-{}", world.asked.len()).into_bytes();

@@ -30,10 +30,10 @@ fn pull(world: &mut World, messages: u32) {
     let body = messages.to_string();
     let gone = &mut world.gone;
     let outputs = &mut world.outputs;
-    (world.consumer).request(body.as_bytes(), b"r1", time, gone, outputs);
+    (world.consumer).handle_pull_request(body.as_bytes(), b"r1", time, gone, outputs);
 }
 
-fn ack_singly(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
+fn ack_singly(world: &mut World, acks: &[(DeliveryMetadata, &[u8])]) {
     for (numbers, reply) in acks.iter().copied() {
         let ack = ClientAck {
             numbers,
@@ -47,8 +47,8 @@ fn ack_singly(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
     }
 }
 
-pub(super) fn ack_as_run(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
-    let subject_of = |numbers: &DeliveryNumbers| {
+pub(super) fn ack_as_run(world: &mut World, acks: &[(DeliveryMetadata, &[u8])]) {
+    let subject_of = |numbers: &DeliveryMetadata| {
         let deliveries = numbers.deliveries;
         let sequence = numbers.stream_sequence;
         let own = numbers.consumer_sequence;
@@ -57,9 +57,9 @@ pub(super) fn ack_as_run(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
         format!("$JS.ACK.S.c.{deliveries}.{sequence}.{own}.{time}.{left}")
     };
     let subjects: Vec<_> = acks.iter().map(|ack| subject_of(&ack.0)).collect();
-    let (prefix, _) = AckPrefix::of(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack subject");
+    let (prefix, _) = AckPrefix::from_subject(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack subject");
     let read = subjects.iter().zip(acks).map(|(subject, (_, reply))| {
-        let ack = prefix.read(subject.as_bytes(), b"+ACK", reply);
+        let ack = prefix.parse(subject.as_bytes(), b"+ACK", reply);
         ack.expect("a plain ack")
     });
     let time = moment(world.millis);
@@ -80,18 +80,18 @@ fn events(world: &World) -> Vec<&Event> {
 fn check_claims(world: &World, first: Sequence) {
     let consumer = &world.consumer;
     let mut name = Vec::new();
-    let mut claims = Claims::none(first, MESSAGES);
+    let mut claims = Claims::empty(first, MESSAGES);
     consumer.claim(&mut claims, false);
     for sequence in first..=claims.last() {
         let subject = world.log.subject_of(sequence).expect("it is stored");
         world.log.subject_name(subject, &mut name);
         let matches = consumer.filter().is_all() || consumer.filter().matches(&name);
-        let (claim, last) = claims.at(sequence);
-        assert_eq!(claims.at(last).0, claim);
+        let (claim, last) = claims.claim_at(sequence);
+        assert_eq!(claims.claim_at(last).0, claim);
         match claim {
             Claim::Needed => assert!(matches && consumer.needs(sequence)),
             Claim::Free => assert!(!consumer.needs(sequence)),
-            Claim::Unsure => {}
+            Claim::Unknown => {}
         }
     }
 }
@@ -106,7 +106,7 @@ fn a_run_of_acks_does_what_its_acks_do_one_by_one() {
             let number = rng.below(30);
             let delivered = &both[0].deliveries;
             let from = delivered.len().saturating_sub(rng.below(60) as usize);
-            let mut acks: Vec<(DeliveryNumbers, &[u8])> = Vec::new();
+            let mut acks: Vec<(DeliveryMetadata, &[u8])> = Vec::new();
             for numbers in delivered[from..].iter().take(number as usize) {
                 match rng.below(12) {
                     0 => {}
@@ -135,7 +135,7 @@ fn a_run_of_acks_does_what_its_acks_do_one_by_one() {
             assert_eq!(singly.state, in_runs.state);
             let one = &singly.consumer;
             let other = &in_runs.consumer;
-            assert_eq!(one.next_time(), other.next_time());
+            assert_eq!(one.next_deadline(), other.next_deadline());
             assert_eq!(one.last_active(time), other.last_active(time));
             check_claims(in_runs, 1 + u64::from(rng.below(140)));
         }

@@ -6,7 +6,9 @@ fn pull(world: &mut World, reply: &[u8]) {
     let time = moment(world.millis);
     let gone = &mut world.gone;
     let outputs = &mut world.outputs;
-    world.consumer.request(b"1", reply, time, gone, outputs);
+    world
+        .consumer
+        .handle_pull_request(b"1", reply, time, gone, outputs);
     world.run();
 }
 
@@ -23,7 +25,7 @@ fn a_delivery_that_has_reached_no_client_neither_counts_nor_waits_after_a_crash(
     let mut world = World::new(config, &['a']);
     pull(&mut world, b"r1");
     world.note();
-    world.consumer.undelivered(b"r1", 1, Now::ZERO);
+    world.consumer.handle_undelivered(b"r1", 1, Now::ZERO);
     world.note();
 
     world.crash();

@@ -18,7 +18,7 @@ fn with_one_left(ack_wait: Nanos) -> World {
         outputs,
         ..
     } = &mut world;
-    consumer.request(b"1000", b"r1", moment(0), gone, outputs);
+    consumer.handle_pull_request(b"1000", b"r1", moment(0), gone, outputs);
     world.run();
     ack(&mut world, 0);
     ack(&mut world, 2);
@@ -42,7 +42,7 @@ fn ack(world: &mut World, delivery: usize) {
 fn stall_at(world: &mut World, second: u64) -> Option<Stall> {
     world.millis = second * 1000;
     let new = append(&mut world.log, 'a');
-    world.consumer.appended(new);
+    world.consumer.handle_append(new);
     world.run();
     let mut deliveries = world.deliveries.iter();
     let delivery = deliveries.position(|one| one.stream_sequence == new);
@@ -82,7 +82,7 @@ fn with_a_full_window() -> World {
     let mut world = World::new(config, &['a'; 2]);
     let gone = &mut world.gone;
     let outputs = &mut world.outputs;
-    (world.consumer).request(b"1000", b"r1", moment(0), gone, outputs);
+    (world.consumer).handle_pull_request(b"1000", b"r1", moment(0), gone, outputs);
     world.run();
     world
 }
@@ -124,7 +124,7 @@ fn the_long_delay_of_one_message_does_not_hide_a_worker_that_hangs() {
         ..ConsumerConfig::default()
     };
     let mut world = World::new(config, &['a'; 3]);
-    (world.consumer).request(
+    (world.consumer).handle_pull_request(
         b"1000",
         b"r1",
         moment(0),
@@ -172,7 +172,7 @@ fn a_batch_worker_that_left_with_nothing_pending_is_missed_after_five_minutes() 
     let outputs = &mut world.outputs;
     world
         .consumer
-        .request(b"1", b"r1", moment(0), gone, outputs);
+        .handle_pull_request(b"1", b"r1", moment(0), gone, outputs);
     world.run();
     ack(&mut world, 0);
 

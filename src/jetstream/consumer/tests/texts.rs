@@ -25,7 +25,7 @@ impl Client {
         };
         change(&mut config);
         let mut consumer = Consumer::new("c", config, &STREAM, &log, moment(0));
-        while consumer.prepare(&log) != Rest::Idle {}
+        while consumer.prepare(&log) != RunState::Idle {}
         Client {
             log,
             consumer,
@@ -39,12 +39,12 @@ impl Client {
         let body = body.as_bytes();
         let reply = reply.as_bytes();
         self.consumer
-            .request(body, reply, time, &mut Everything, &mut self.outputs);
+            .handle_pull_request(body, reply, time, &mut Everything, &mut self.outputs);
         self.heard()
     }
 
     fn ack(&mut self, sequence: Sequence, body: &str) -> Vec<String> {
-        let numbers = DeliveryNumbers {
+        let numbers = DeliveryMetadata {
             deliveries: 1,
             stream_sequence: sequence,
             consumer_sequence: sequence,
@@ -61,7 +61,7 @@ impl Client {
             &mut Everything,
             outputs,
         );
-        self.consumer.note(&mut self.log, outputs);
+        self.consumer.save_progress(&mut self.log, outputs);
         self.heard()
     }
 
@@ -77,11 +77,11 @@ impl Client {
         while self
             .consumer
             .run(time, &mut self.log, &mut Everything, outputs)
-            == Rest::More
+            == RunState::MoreWork
         {}
         let texts = outputs.drain(..).filter_map(|output| match output.action {
             Action::Deliver(delivery) => {
-                let line = |(to, numbers): (ReplySubject, DeliveryNumbers)| {
+                let line = |(to, numbers): (ReplySubject, DeliveryMetadata)| {
                     let mut subject = Vec::new();
                     numbers.write("S", "c", &mut subject);
                     format!("{} {}", text(&to), text(&subject))
@@ -89,7 +89,7 @@ impl Client {
                 let lines = delivery.messages(&self.log).into_iter().map(line);
                 Some(lines.collect::<Vec<_>>().join("\n"))
             }
-            Action::DeadLetter(letter) => Some(format!("{} letter", text(&letter.to))),
+            Action::DeadLetter(letter) => Some(format!("{} letter", text(&letter.subject))),
             Action::Status { to, reply, status } => {
                 let status = status.to_string();
                 let status = status.trim_start_matches("NATS/1.0 ").trim_end();
@@ -100,7 +100,7 @@ impl Client {
                         .to_owned(),
                 )
             }
-            Action::AnswerAck { to } => Some(format!("{} answered", text(&to))),
+            Action::ConfirmAck { to } => Some(format!("{} answered", text(&to))),
             Action::RecordLoss(..) => None,
             Action::Event(event) => Some(format!("{event:?}")),
             Action::Release(..) | Action::ReleaseIfMatching(_) => None,
@@ -205,7 +205,7 @@ fn requests_share_messages_in_turn() {
     assert!(client.pull("three", patient).is_empty());
     for time in 2000..2003 {
         let sequence = store(&mut client.log, 'd', time);
-        client.consumer.appended(sequence);
+        client.consumer.handle_append(sequence);
     }
     let heard = client.heard();
     let clients = heard
@@ -303,7 +303,7 @@ fn push_consumers_ask_for_answers_and_send_heartbeats() {
             payload: b"",
             time,
         });
-        client.consumer.appended(sequence);
+        client.consumer.handle_append(sequence);
     }
     let heard = client.heard();
     let question = heard.iter().find(|heard| heard.contains("FlowControl"));
@@ -320,11 +320,11 @@ fn push_consumers_ask_for_answers_and_send_heartbeats() {
     let time = moment(client.millis);
     client
         .consumer
-        .flow_control_answered(b"1", None, time, &mut client.outputs);
+        .handle_flow_control_response(b"1", None, time, &mut client.outputs);
     assert!(client.heard().is_empty());
     client
         .consumer
-        .flow_control_answered(b"0", None, time, &mut client.outputs);
+        .handle_flow_control_response(b"0", None, time, &mut client.outputs);
     assert!(!client.heard().is_empty());
 }
 
@@ -339,13 +339,15 @@ fn a_replay_keeps_the_pauses() {
     let config = client.consumer.config().clone();
     client.consumer = Consumer::new("c", config, &STREAM, &client.log, moment(0));
     assert_eq!(client.pull("r", "9").len(), 1);
-    client.consumer.note(&mut client.log, &mut client.outputs);
-    assert_eq!(client.consumer.next_time(), moment(500).now);
+    client
+        .consumer
+        .save_progress(&mut client.log, &mut client.outputs);
+    assert_eq!(client.consumer.next_deadline(), moment(500).now);
     assert_eq!((client.wait(499).len(), client.wait(1).len()), (0, 1));
     assert_eq!((client.wait(1499).len(), client.wait(1).len()), (0, 1));
     // Newer messages are delivered immediately.
     let sequence = store(&mut client.log, 'd', 9 * second);
-    client.consumer.appended(sequence);
+    client.consumer.handle_append(sequence);
     assert_eq!(client.heard().len(), 1);
 }
 
@@ -389,11 +391,11 @@ fn only_many_overdue_letters_hold_their_messages_for_long() {
             .pending()
             .get(1)
             .expect("it is pending");
-        entry.wait == pending::Wait::Until(seconds * 1_000_000_000)
+        entry.timer == pending::Timer::Until(seconds * 1_000_000_000)
     };
     client.pull("r", "1");
     assert!(client.ack(1, "-NAK").contains(&"d letter".to_owned()));
-    client.consumer.undelivered(b"r", 1, Now::ZERO);
+    client.consumer.handle_undelivered(b"r", 1, Now::ZERO);
     client.pull("s", "1");
     assert!(is_held_until(&client, 5));
     client.ack(1, "+TERM");
@@ -402,7 +404,7 @@ fn only_many_overdue_letters_hold_their_messages_for_long() {
     assert!(is_held_until(&client, 10));
     for time in 2000..2300 {
         let sequence = store(&mut client.log, 'a', time);
-        client.consumer.appended(sequence);
+        client.consumer.handle_append(sequence);
     }
     client.pull("t", "300");
     (2..=301).for_each(|sequence| drop(client.ack(sequence, "+TERM")));
@@ -425,7 +427,7 @@ fn letters_that_are_overdue_one_after_another_double_their_wait_once() {
         payload: &payload,
         time: 2000,
     });
-    client.consumer.appended(large);
+    client.consumer.handle_append(large);
     client.pull("r", "7");
     let letters = |heard: Vec<String>| heard.iter().filter(|it| *it == "d letter").count();
     assert_eq!(letters(client.ack(large, "+TERM")), 1);

@@ -1,7 +1,7 @@
 //! Applies the same random operations to `Pending` and to a plain map. They must agree, whether a
 //! message is in the ring or was evicted from it.
 
-use crate::consumer::pending::{AckWaits, Pending, Unacked, Wait, nanos};
+use crate::consumer::pending::{AckWaits, Pending, Timer, Unacked, nanos};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -14,7 +14,7 @@ const WAIT: Duration = Duration::from_millis(400);
 struct Naive {
     consumer_sequence: u64,
     deliveries: u32,
-    wait: Wait,
+    wait: Timer,
     is_due: bool,
     is_known: bool,
 }
@@ -24,9 +24,9 @@ impl Naive {
         Naive {
             consumer_sequence: entry.consumer_sequence,
             deliveries: entry.deliveries,
-            wait: entry.wait,
+            wait: entry.timer,
             is_due: entry.is_due(),
-            is_known: entry.is_known,
+            is_known: entry.was_ever_recorded,
         }
     }
 
@@ -34,8 +34,8 @@ impl Naive {
         let point = |at: i64| Now::from_duration(Duration::from_nanos(at.cast_unsigned()));
         match self.wait {
             _ if self.is_due => None,
-            Wait::Since(since) => Some(point(since).after(WAIT)),
-            Wait::Until(until) => Some(point(until)),
+            Timer::Since(since) => Some(point(since).after(WAIT)),
+            Timer::Until(until) => Some(point(until)),
         }
     }
 }
@@ -55,11 +55,11 @@ impl Both {
         let first = self.next + gap;
         let number = self.delivered + 1;
         for at in 0..count {
-            (self.pending).delivered(first + at, number + at, 1, self.now, &self.waits);
+            (self.pending).record_delivery(first + at, number + at, 1, self.now, &self.waits);
             let naive = Naive {
                 consumer_sequence: number + at,
                 deliveries: 1,
-                wait: Wait::Since(nanos(self.now)),
+                wait: Timer::Since(nanos(self.now)),
                 is_due: false,
                 is_known: false,
             };
@@ -78,7 +78,7 @@ impl Both {
         self.news.remove(&sequence);
     }
 
-    fn set_wait(&mut self, sequence: Sequence, wait: Wait) {
+    fn set_wait(&mut self, sequence: Sequence, wait: Timer) {
         if let Some(naive) = self.model.get_mut(&sequence) {
             naive.wait = wait;
             naive.is_due = false;
@@ -98,15 +98,21 @@ impl Both {
             let sequence = entry.sequence;
             let deliveries = entry.deliveries + 1;
             self.delivered += 1;
-            (self.pending).delivered(sequence, self.delivered, deliveries, self.now, &self.waits);
-            self.set_wait(sequence, Wait::Since(nanos(self.now)));
+            (self.pending).record_delivery(
+                sequence,
+                self.delivered,
+                deliveries,
+                self.now,
+                &self.waits,
+            );
+            self.set_wait(sequence, Timer::Since(nanos(self.now)));
             self.model.get_mut(&sequence).expect("pending").deliveries += 1;
         }
     }
 
     fn time_out(&mut self) {
         let mut due = Vec::new();
-        (self.pending).due(self.now, &self.waits, usize::MAX, &mut due);
+        (self.pending).collect_due(self.now, &self.waits, usize::MAX, &mut due);
         let is_over = |naive: &Naive| naive.deadline().is_some_and(|end| end <= self.now);
         let over = self.model.iter().filter(|(_, naive)| is_over(naive));
         assert_eq!(due, over.map(|(at, _)| *at).collect::<Vec<_>>());
@@ -153,8 +159,8 @@ fn pending_messages_behave_like_a_map() {
             model: BTreeMap::new(),
             news: BTreeSet::new(),
             waits: AckWaits {
-                usual: WAIT,
-                steps: Vec::new(),
+                ack_wait: WAIT,
+                backoff: Vec::new(),
             },
             now: Now::ZERO,
             next: 1,
@@ -180,10 +186,10 @@ fn pending_messages_behave_like_a_map() {
                 10 => {
                     let until = both.now.after(Duration::from_millis(back));
                     both.pending.delay(sequence, until);
-                    both.set_wait(sequence, Wait::Until(nanos(until)));
+                    both.set_wait(sequence, Timer::Until(nanos(until)));
                 }
-                11 if both.pending.progress(sequence, both.now, &both.waits) => {
-                    both.set_wait(sequence, Wait::Since(nanos(both.now)));
+                11 if both.pending.renew_ack_wait(sequence, both.now, &both.waits) => {
+                    both.set_wait(sequence, Timer::Since(nanos(both.now)));
                 }
                 12 => both.queue_redelivery(),
                 13 => both.note(),
@@ -198,17 +204,17 @@ fn pending_messages_behave_like_a_map() {
 #[test]
 fn a_full_ring_gives_up_its_oldest_messages_with_their_waits() {
     let waits = AckWaits {
-        usual: WAIT,
-        steps: Vec::new(),
+        ack_wait: WAIT,
+        backoff: Vec::new(),
     };
     let at = |micros| Now::from_duration(Duration::from_micros(micros));
     let mut pending = Pending::default();
     for sequence in 1..=5000 {
-        pending.delivered(sequence, sequence, 1, at(sequence), &waits);
+        pending.record_delivery(sequence, sequence, 1, at(sequence), &waits);
     }
     assert_eq!(pending.next_due(&waits), at(1).after(WAIT));
     let mut due = Vec::new();
-    pending.due(at(4500).after(WAIT), &waits, 4000, &mut due);
+    pending.collect_due(at(4500).after(WAIT), &waits, 4000, &mut due);
     assert!(due.into_iter().eq(1..=4000));
     assert!((1..=5000).all(|sequence| pending.remove(sequence).is_some()));
     assert_eq!((pending.len(), pending.bytes()), (0, 0));

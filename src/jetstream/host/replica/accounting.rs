@@ -11,7 +11,7 @@ use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
 use crate::cluster::storage_index;
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::host::context::HostContext;
-use crate::host::slot::{Counted, CountedUsage, StreamSlot};
+use crate::host::slot::{CountedUsage, StreamSlot, UsageShare};
 use crate::host::table::StreamTable;
 use crate::ids::StreamId;
 use std::collections::BTreeSet;
@@ -19,65 +19,74 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
-pub(super) struct Accounts {
-    pub(super) elsewhere: BytesByTier,
-    led: BytesByTier,
+pub(super) struct ClusterUsage {
+    pub(super) remote_bytes: BytesByTier,
+    local_bytes: BytesByTier,
     /// The streams whose usage has not been reported to the coordinator, and when to report it.
-    untold: BTreeSet<StreamId>,
-    tell_at: Option<Now>,
+    unreported: BTreeSet<StreamId>,
+    report_at: Option<Now>,
     /// The API request counts that have been reported to the coordinator.
-    told_requests: ApiCounts,
+    reported_requests: ApiCounts,
 }
 
 /// How long changes in usage are batched before they are reported to the coordinator.
-const TELL_AFTER: Duration = Duration::from_millis(100);
+const REPORT_DELAY: Duration = Duration::from_millis(100);
 
-impl Accounts {
+impl ClusterUsage {
     /// Accounts for a stream that leaves for another host. Returns the usage of all of the
     /// account's streams.
-    pub(super) fn hand_over(&mut self, counted: &CountedUsage) -> BytesByTier {
-        if let Some(Counted {
-            tier, kind, bytes, ..
-        }) = counted.part
+    pub(super) fn move_out(&mut self, counted: &CountedUsage) -> BytesByTier {
+        if let Some(UsageShare {
+            tier,
+            storage_index,
+            bytes,
+            ..
+        }) = counted.share
         {
-            self.led[tier][kind] -= bytes;
-            self.elsewhere[tier][kind] = self.elsewhere[tier][kind].saturating_add(bytes);
+            self.local_bytes[tier][storage_index] -= bytes;
+            self.remote_bytes[tier][storage_index] =
+                self.remote_bytes[tier][storage_index].saturating_add(bytes);
         }
         std::array::from_fn(|tier| {
-            [0, 1].map(|kind| self.elsewhere[tier][kind].saturating_add(self.led[tier][kind]))
+            [0, 1].map(|storage_index| {
+                self.remote_bytes[tier][storage_index]
+                    .saturating_add(self.local_bytes[tier][storage_index])
+            })
         })
     }
 
     /// Accounts for a stream that has arrived from another host. `total` is the account's usage as
     /// that host knew it.
-    pub(super) fn take_over(
+    pub(super) fn move_in(
         &mut self,
         id: StreamId,
         counted: &mut CountedUsage,
-        all: BytesByTier,
+        total: BytesByTier,
         now: Now,
     ) {
-        if let Some(part) = counted.part {
-            self.led[part.tier][part.kind] += part.bytes;
-            counted.is_told = false;
-            self.untold.insert(id);
-            self.tell_at = Some(now);
+        if let Some(share) = counted.share {
+            self.local_bytes[share.tier][share.storage_index] += share.bytes;
+            counted.is_reported = false;
+            self.unreported.insert(id);
+            self.report_at = Some(now);
         }
-        self.elsewhere = std::array::from_fn(|tier| {
-            [0, 1].map(|kind| all[tier][kind].saturating_sub(self.led[tier][kind]))
+        self.remote_bytes = std::array::from_fn(|tier| {
+            [0, 1]
+                .map(|storage| total[tier][storage].saturating_sub(self.local_bytes[tier][storage]))
         });
     }
 
     /// Schedules a report to the coordinator if the host has counted more requests.
     #[inline]
-    pub(super) fn note_requests(&mut self, counts: ApiCounts, now: Now) {
-        if counts != self.told_requests {
-            self.tell_at.get_or_insert_with(|| now.after(TELL_AFTER));
+    pub(super) fn record_requests(&mut self, counts: ApiCounts, now: Now) {
+        if counts != self.reported_requests {
+            self.report_at
+                .get_or_insert_with(|| now.after(REPORT_DELAY));
         }
     }
 
-    pub(super) fn next_time(&self) -> Now {
-        self.tell_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> Now {
+        self.report_at.unwrap_or(Now::NEVER)
     }
 }
 
@@ -90,14 +99,18 @@ fn tier_of(config: &StreamConfig) -> usize {
 impl ClusterContext {
     /// The bytes that the account's limits leave available for one replica of a stream.
     #[inline]
-    pub(in crate::host) fn room(&self, limits: &AccountLimits, config: &StreamConfig) -> u64 {
+    pub(in crate::host) fn available_bytes(
+        &self,
+        limits: &AccountLimits,
+        config: &StreamConfig,
+    ) -> u64 {
         let max_of = |limits: &AccountLimits| match config.storage {
             Storage::Memory => limits.max_memory,
             Storage::File => limits.max_storage,
         };
         let max = if limits.is_tier {
             limits
-                .of_replicas(config.num_replicas)
+                .for_replicas(config.num_replicas)
                 .map_or(0, |tier| max_of(&tier))
         } else {
             max_of(limits)
@@ -105,16 +118,17 @@ impl ClusterContext {
         let Some(max) = StreamConfig::limit(max) else {
             return u64::MAX;
         };
-        let own = tier_of(config);
-        let kind = storage_index(config.storage);
-        let accounts = &self.accounts;
-        let used =
-            |tier: usize| accounts.elsewhere[tier][kind].saturating_add(accounts.led[tier][kind]);
+        let stream_tier = tier_of(config);
+        let storage = storage_index(config.storage);
+        let usage = &self.usage;
+        let used = |tier: usize| {
+            usage.remote_bytes[tier][storage].saturating_add(usage.local_bytes[tier][storage])
+        };
         if limits.is_tier {
-            return max.saturating_sub(used(own));
+            return max.saturating_sub(used(stream_tier));
         }
-        let all = (1..=5).map(|tier| used(tier).saturating_mul(tier as u64));
-        max.saturating_sub(all.fold(0, u64::saturating_add)) / own as u64
+        let per_tier = (1..=5).map(|tier| used(tier).saturating_mul(tier as u64));
+        max.saturating_sub(per_tier.fold(0, u64::saturating_add)) / stream_tier as u64
     }
 }
 
@@ -126,43 +140,43 @@ impl ClusterContext {
             && let Some(claim) = &mut open.claim
             && claim.resize(open.stream.log().bytes(), false)
         {
-            self.news.push_back(HostEvent::Resized);
+            self.events.push_back(HostEvent::Resized);
         }
-        let counted = slot
+        let current = slot
             .as_open()
             .filter(|_| slot.is_serving)
-            .map(|open| Counted {
+            .map(|open| UsageShare {
                 tier: tier_of(open.stream.config()),
-                kind: storage_index(open.stream.config().storage),
+                storage_index: storage_index(open.stream.config().storage),
                 bytes: open.stream.log().bytes(),
                 consumers: open.stream.consumers().len(),
             });
-        let before = std::mem::replace(&mut slot.counted.part, counted);
-        if before == counted {
+        let previous = std::mem::replace(&mut slot.counted_usage.share, current);
+        if previous == current {
             return;
         }
         let id = slot.id;
-        let accounts = &mut self.accounts;
-        before.inspect(|old| accounts.led[old.tier][old.kind] -= old.bytes);
-        counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
-        if counted.is_none() {
-            slot.counted.is_told = false;
-            self.news.push_back(HostEvent::Resigned(id.0));
-        } else if before.is_none() {
+        let usage = &mut self.usage;
+        previous.inspect(|old| usage.local_bytes[old.tier][old.storage_index] -= old.bytes);
+        current.inspect(|new| usage.local_bytes[new.tier][new.storage_index] += new.bytes);
+        if current.is_none() {
+            slot.counted_usage.is_reported = false;
+            self.events.push_back(HostEvent::Resigned(id.0));
+        } else if previous.is_none() {
             // The coordinator has counted this stream as another host's. Until it sends a new
             // tally, these bytes would count twice, and messages within the limit would be
             // rejected.
-            if let Some(new) = counted {
-                let others = &mut accounts.elsewhere[new.tier][new.kind];
-                *others = others.saturating_sub(new.bytes);
+            if let Some(new) = current {
+                let remote = &mut usage.remote_bytes[new.tier][new.storage_index];
+                *remote = remote.saturating_sub(new.bytes);
             }
-            accounts.untold.insert(id);
-            accounts.tell_at = Some(now);
-        } else if std::mem::take(&mut slot.counted.is_told) {
-            accounts.untold.insert(id);
-            accounts
-                .tell_at
-                .get_or_insert_with(|| now.after(TELL_AFTER));
+            usage.unreported.insert(id);
+            usage.report_at = Some(now);
+        } else if std::mem::take(&mut slot.counted_usage.is_reported) {
+            usage.unreported.insert(id);
+            usage
+                .report_at
+                .get_or_insert_with(|| now.after(REPORT_DELAY));
         }
     }
 }
@@ -173,10 +187,12 @@ impl StreamReplica {
         StreamUsage {
             number: slot.id.0,
             bytes: open.map_or(0, |it| it.stream.log().bytes()),
-            memory: open.map_or([0; 2], |it| [it.counted.in_index, it.counted.in_assets]),
-            consumers: slot.consumers(),
+            memory: open.map_or([0; 2], |it| {
+                [it.accounted.index_bytes, it.accounted.asset_bytes]
+            }),
+            consumers: slot.consumer_count(),
             in_lower_tiers: open.map_or([0; 4], |it| it.stream.consumers_in_lower_tiers()),
-            lead: (self.assignment.group, self.lead.term),
+            lead: (self.assignment.group, self.leader_state.term),
         }
     }
 }
@@ -184,30 +200,31 @@ impl StreamReplica {
 impl Replicas {
     pub(super) fn report_usage(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
         let now = context.responder.time.now;
-        let accounts = &mut context.cluster_mut().accounts;
-        if accounts.tell_at.take_if(|at| *at <= now).is_none() {
+        let usage = &mut context.cluster_mut().usage;
+        if usage.report_at.take_if(|at| *at <= now).is_none() {
             return;
         }
-        for id in std::mem::take(&mut accounts.untold) {
+        for id in std::mem::take(&mut usage.unreported) {
             if let Some(key) = streams.key_of(id).filter(|key| streams[*key].is_serving) {
-                let figures = self[key].usage(&streams[key]);
-                streams[key].counted.is_told = true;
+                let usage = self[key].usage(&streams[key]);
+                streams[key].counted_usage.is_reported = true;
                 context
                     .cluster_mut()
-                    .news
-                    .push_back(HostEvent::Figures(figures));
+                    .events
+                    .push_back(HostEvent::Usage(usage));
             }
         }
         let counts = context.responder.requests;
-        let told = std::mem::replace(&mut context.cluster_mut().accounts.told_requests, counts);
-        if told != counts {
-            let further = ApiCounts {
-                total: counts.total - told.total,
-                errors: counts.errors - told.errors,
+        let reported =
+            std::mem::replace(&mut context.cluster_mut().usage.reported_requests, counts);
+        if reported != counts {
+            let delta = ApiCounts {
+                total: counts.total - reported.total,
+                errors: counts.errors - reported.errors,
                 ..counts
             };
-            let news = HostEvent::Requests(context.responder.account.to_string(), further);
-            context.cluster_mut().news.push_back(news);
+            let event = HostEvent::ApiCounts(context.responder.account.to_string(), delta);
+            context.cluster_mut().events.push_back(event);
         }
     }
 }

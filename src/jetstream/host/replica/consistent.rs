@@ -10,13 +10,13 @@
 //! - `ClusterContext::waiting_gets_bytes` is the total size of the queues of all of the account's
 //!   replicas on this shard.
 
-use super::{Stage, StreamReplica};
+use super::{ReplicaStage, StreamReplica};
 use crate::consumer::Interest;
 use crate::host::backlog::QueuedMessage;
 use crate::host::context::HostContext;
-use crate::host::full::TOO_MANY_REQUESTS;
+use crate::host::limit_rejections::TOO_MANY_REQUESTS;
 use crate::host::view::StreamView;
-use crate::stream::{NO_RESPONDERS, Publication, read_bytes_of_gets};
+use crate::stream::{NO_RESPONDERS, Publication, weighted_get_bytes};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -30,75 +30,84 @@ pub(super) struct ConsistentGets {
     waiting: VecDeque<(Now, QueuedMessage)>,
     bytes: usize,
     /// The number of the first waiting get.
-    first: u64,
+    first_number: u64,
     /// The identity of the Raft member that started the rounds. If it changes, the rounds are
     /// discarded.
     member: Option<Identity>,
     /// The rounds in flight, as (round, end) pairs. `read_indexes` holds the completed rounds, as
     /// (read index, end) pairs. Each pair covers the gets whose numbers are below `end`.
     rounds: VecDeque<(u64, u64)>,
-    indexes: VecDeque<(u64, u64)>,
+    read_indexes: VecDeque<(u64, u64)>,
 }
 
 /// The response to a get that cannot be confirmed. It uses neither 503, which clients treat as "no
 /// responders", nor 404, which means a missing key.
-const UNCONFIRMED: &[u8] = b"NATS/1.0 500 Read Not Confirmed By A Majority\r\n\r\n";
+const UNCONFIRMED_STATUS: &[u8] = b"NATS/1.0 500 Read Not Confirmed By A Majority\r\n\r\n";
 
 /// Maximum wait of a get. It outlasts a short pause of a server, and ends before a client times
 /// out.
-const WAIT_MAX: Duration = Duration::from_secs(4);
+const GET_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of the queued gets of one stream, and of all streams of a host.
-const BYTES_MAX: usize = 4 << 20;
-const HOST_BYTES_MAX: usize = 32 << 20;
-const GETS_A_SLICE: usize = 256;
+const MAX_STREAM_QUEUE_BYTES: usize = 4 << 20;
+const MAX_HOST_QUEUE_BYTES: usize = 32 << 20;
+const GETS_PER_SLICE: usize = 256;
 
 impl ConsistentGets {
     /// The number that the next get will receive.
-    fn end(&self) -> u64 {
-        self.first + self.waiting.len() as u64
+    fn next_number(&self) -> u64 {
+        self.first_number + self.waiting.len() as u64
     }
 
-    fn need_round(&self) -> bool {
-        self.indexes.back().map_or(self.first, |(_, end)| *end) < self.end()
+    fn needs_round(&self) -> bool {
+        self.read_indexes
+            .back()
+            .map_or(self.first_number, |(_, end)| *end)
+            < self.next_number()
     }
 
     /// Collects the group's responses, and starts a round for the gets that are not covered yet.
-    fn follow_rounds(&mut self, group: &mut Group, now: Now) {
+    fn advance_rounds(&mut self, group: &mut Group, now: Now) {
         if self.member != Some(group.identity()) {
-            self.forget_rounds();
+            self.clear_rounds();
             self.member = Some(group.identity());
         }
-        self.take_answer(group);
-        if self.need_round()
+        self.collect_read_index(group);
+        if self.needs_round()
             && let Some(round) = group.request_read_index(now)
         {
-            self.rounds.push_back((round, self.end()));
+            self.rounds.push_back((round, self.next_number()));
             group.respond_to_read_requests(now);
-            self.take_answer(group);
+            self.collect_read_index(group);
         }
     }
 
-    fn take_answer(&mut self, group: &Group) {
-        let answer = group.read_index();
+    fn collect_read_index(&mut self, group: &Group) {
+        let read_index = group.read_index();
         while let Some((round, end)) = self.rounds.front().copied()
-            && round <= answer.round
+            && round <= read_index.round
         {
             self.rounds.pop_front();
-            self.indexes.push_back((answer.index, end));
+            self.read_indexes.push_back((read_index.index, end));
         }
     }
 
-    fn forget_rounds(&mut self) {
+    fn clear_rounds(&mut self) {
         self.rounds.clear();
-        self.indexes.clear();
+        self.read_indexes.clear();
     }
 
     fn pop(&mut self) -> QueuedMessage {
-        let (_, get) = self.waiting.pop_front().expect("the queue of gets is not empty");
-        (self.first, self.bytes) = (self.first + 1, self.bytes - get.size());
-        for covering in [&mut self.rounds, &mut self.indexes] {
-            while covering.front().is_some_and(|(_, end)| *end <= self.first) {
-                covering.pop_front();
+        let (_, get) = self
+            .waiting
+            .pop_front()
+            .expect("the queue of gets is not empty");
+        (self.first_number, self.bytes) = (self.first_number + 1, self.bytes - get.size());
+        for queue in [&mut self.rounds, &mut self.read_indexes] {
+            while queue
+                .front()
+                .is_some_and(|(_, end)| *end <= self.first_number)
+            {
+                queue.pop_front();
             }
         }
         get
@@ -113,24 +122,25 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         get: &Publication<'_>,
     ) -> bool {
-        if matches!(self.stage, Stage::Alone) && self.assignment.group == 0 {
+        if matches!(self.stage, ReplicaStage::Unreplicated) && self.assignment.group == 0 {
             return false;
         }
         let queued = QueuedMessage::new(get);
         let now = view.context.responder.time.now;
         let size = queued.size();
-        let own = self.waiting_gets_bytes();
-        let of_host = &mut view.context.cluster_mut().waiting_gets_bytes;
-        if own + size > BYTES_MAX || *of_host + size > HOST_BYTES_MAX {
-            view.note_backlog_refusals(1);
-            (view.context.responder).answer(get.reply, TOO_MANY_REQUESTS, b"");
+        let stream_bytes = self.waiting_gets_bytes();
+        let host_bytes = &mut view.context.cluster_mut().waiting_gets_bytes;
+        if stream_bytes + size > MAX_STREAM_QUEUE_BYTES || *host_bytes + size > MAX_HOST_QUEUE_BYTES
+        {
+            view.record_backlog_rejections(1);
+            (view.context.responder).respond(get.reply, TOO_MANY_REQUESTS, b"");
             return true;
         }
-        *of_host += size;
+        *host_bytes += size;
         let gets = self.consistent_gets.get_or_insert_default();
         gets.bytes += size;
-        gets.waiting.push_back((now.after(WAIT_MAX), queued));
-        view.context.scheduler.busy.add(view.key);
+        gets.waiting.push_back((now.after(GET_TIMEOUT), queued));
+        view.context.scheduler.busy.push(view.key);
         true
     }
 
@@ -141,9 +151,9 @@ impl StreamReplica {
     /// The size of the waiting gets, weighted for backpressure. It slows down clients that send a
     /// burst of gets.
     #[inline]
-    pub(in crate::host) fn awaited_read_bytes(&self) -> u64 {
+    pub(in crate::host) fn queued_read_bytes(&self) -> u64 {
         let gets = self.consistent_gets.as_ref();
-        gets.map_or(0, |gets| read_bytes_of_gets(gets.waiting.len()))
+        gets.map_or(0, |gets| weighted_get_bytes(gets.waiting.len()))
     }
 
     /// Serves a bounded number of the waiting gets. Must run before the group's Raft messages are
@@ -160,9 +170,9 @@ impl StreamReplica {
         let Some(mut gets) = self.consistent_gets.take() else {
             return Now::NEVER;
         };
-        let wake = self.serve_gets(&mut gets, view, clients);
+        let wake_at = self.serve_gets(&mut gets, view, clients);
         self.consistent_gets = Some(gets).filter(|gets| !gets.waiting.is_empty());
-        wake
+        wake_at
     }
 
     fn serve_gets(
@@ -172,60 +182,64 @@ impl StreamReplica {
         clients: &mut dyn Interest,
     ) -> Now {
         let now = view.context.responder.time.now;
-        let is_member = matches!(self.stage, Stage::Member) && !self.is_abandoned;
+        let is_member = matches!(self.stage, ReplicaStage::Member) && !self.is_abandoned;
         let mut round_at = Now::NEVER;
         let mut lacks_majority = false;
         // A replica that is receiving a snapshot requests no read index. A partly applied snapshot
         // is not a state that the stream ever had, and only a later index covers all of it.
         match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {
             Some(replica) => {
-                gets.follow_rounds(&mut replica.group, now);
+                gets.advance_rounds(&mut replica.group, now);
                 round_at = replica.group.next_round_at();
                 lacks_majority = replica.group.lacks_majority(view.context.known_peers());
             }
-            None => gets.forget_rounds(),
+            None => gets.clear_rounds(),
         }
-        let reached = self.reached_index(view);
-        let slice = view.context.responder.meter.after(price::SLICE);
-        for _ in 0..GETS_A_SLICE {
-            let Some(&(until, _)) = gets.waiting.front() else {
+        let applied = self.readable_index(view);
+        let slice_end = view.context.responder.meter.limit_after(price::SLICE);
+        for _ in 0..GETS_PER_SLICE {
+            let Some(&(deadline, _)) = gets.waiting.front() else {
                 return Now::NEVER;
             };
-            let index = gets.indexes.front().map(|(index, _)| *index);
-            let is_ready = index.is_some_and(|index| Some(index) <= reached);
-            if !is_ready && !lacks_majority && until > now {
-                return if gets.need_round() {
-                    until.min(round_at)
+            let index = gets.read_indexes.front().map(|(index, _)| *index);
+            let is_ready = index.is_some_and(|index| Some(index) <= applied);
+            if !is_ready && !lacks_majority && deadline > now {
+                return if gets.needs_round() {
+                    deadline.min(round_at)
                 } else {
-                    until
+                    deadline
                 };
             }
             let get = gets.pop();
             view.context.cluster_mut().waiting_gets_bytes -= get.size();
-            view.context.responder.meter.count(price::STORED);
+            view.context.responder.meter.count(price::STORE_MESSAGE);
             if is_ready {
-                view.answer_gets(&get.get(), &mut std::iter::empty(), clients);
+                view.serve_gets(&get.as_publication(), &mut std::iter::empty(), clients);
             } else {
-                view.context.refusals.unconfirmed_gets += 1;
-                (view.context.responder).answer(get.get().reply, UNCONFIRMED, b"");
+                view.context.rejections.unconfirmed_gets += 1;
+                (view.context.responder).respond(
+                    get.as_publication().reply,
+                    UNCONFIRMED_STATUS,
+                    b"",
+                );
                 // This replica is far behind, so it leaves the gets to the others until it has
                 // caught up.
                 if index.is_some() && !lacks_majority {
                     self.has_caught_up = false;
-                    view.context.scheduler.busy.add(view.key);
+                    view.context.scheduler.busy.push(view.key);
                 }
             }
-            if view.context.responder.meter.has_reached(slice) {
+            if view.context.responder.meter.has_reached(slice_end) {
                 break;
             }
         }
-        view.context.scheduler.busy.add(view.key);
+        view.context.scheduler.busy.push(view.key);
         Now::NEVER
     }
 
     /// The index up to which the stream has all entries. Returns `None` while it cannot serve
     /// reads.
-    fn reached_index(&self, view: &mut StreamView<'_>) -> Option<u64> {
+    fn readable_index(&self, view: &mut StreamView<'_>) -> Option<u64> {
         let group = &self.member.as_ref()?.group;
         let stream = view.slot.recovered_stream();
         let log = stream.filter(|_| self.rollback.is_none())?.log();
@@ -234,16 +248,16 @@ impl StreamReplica {
         }
         // A leader's log applies no entries, so its applied index omits the entries that Raft
         // itself creates. Use the commit index instead.
-        (group.is_leader() && group.term() == self.lead.term).then(|| group.committed())
+        (group.is_leader() && group.term() == self.leader_state.term).then(|| group.committed())
     }
 
     /// Rejects the waiting gets because the replica is being removed. The status is "no
     /// responders", which clients cannot mistake for a value or a missing key.
-    pub(super) fn refuse_consistent_gets(&mut self, context: &mut HostContext) {
+    pub(super) fn reject_consistent_gets(&mut self, context: &mut HostContext) {
         if let Some(gets) = self.consistent_gets.take() {
             context.cluster_mut().waiting_gets_bytes -= gets.bytes;
             for (_, get) in gets.waiting {
-                (context.responder).answer(get.get().reply, NO_RESPONDERS, b"");
+                (context.responder).respond(get.as_publication().reply, NO_RESPONDERS, b"");
             }
         }
     }

@@ -1,12 +1,12 @@
 //! The state shared by all replicas of a host (the part that runs an account's streams on one
 //! shard). *Hot path.*
 
-use super::accounting::Accounts;
-use super::definitions::Defined;
-use super::forwarding::{ForLeader, Pending};
+use super::accounting::ClusterUsage;
+use super::definitions::CatalogDefinitions;
+use super::forwarding::{LeaderRequest, PendingRequests};
 use super::receipts::{Receipts, Tickets};
 use super::retirement::Retirements;
-use super::uncommitted_answers::UncommittedAnswers;
+use super::uncommitted_responses::UncommittedResponses;
 use crate::cluster::messages::HostEvent;
 use crate::host::context::HostContext;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,22 +21,22 @@ pub(in crate::host) struct ClusterContext {
     /// Empty until the coordinator has registered the host.
     pub(super) known_peers: Arc<Peers>,
     /// Events for the server's coordinator, which keeps the server in the cluster.
-    pub(in crate::host) news: VecDeque<HostEvent>,
+    pub(in crate::host) events: VecDeque<HostEvent>,
     /// Messages to publish in the system account, as subject and payload.
     pub(in crate::host) messages: VecDeque<(String, Vec<u8>)>,
-    pub(in crate::host) for_leaders: VecDeque<ForLeader>,
+    pub(in crate::host) leader_requests: VecDeque<LeaderRequest>,
     /// Outgoing Raft messages, each with its destination server.
     pub(super) frames: VecDeque<(Peer, Address, Frame)>,
     /// The streams whose replicas have arrived on this host (`true`) or have left it.
-    pub(super) placed: VecDeque<(u64, bool)>,
+    pub(super) placement_changes: VecDeque<(u64, bool)>,
     /// The catalog's consumer definitions for each local stream.
-    pub(super) defined: BTreeMap<u64, Defined>,
-    pub(super) pending: Pending,
+    pub(super) definitions: BTreeMap<u64, CatalogDefinitions>,
+    pub(super) pending_requests: PendingRequests,
     pub(super) retirements: Retirements,
-    pub(super) uncommitted: UncommittedAnswers,
+    pub(super) uncommitted_responses: UncommittedResponses,
     pub(super) tickets: Tickets,
     pub(super) receipts: Receipts,
-    pub(super) accounts: Accounts,
+    pub(super) usage: ClusterUsage,
     /// Total size of the consistent gets waiting at this host's replicas.
     pub(super) waiting_gets_bytes: usize,
     /// The streams most recently changed by requests from this server's clients, oldest first.
@@ -46,9 +46,9 @@ pub(in crate::host) struct ClusterContext {
 impl ClusterContext {
     /// Releases the unused capacity of the queues.
     pub(in crate::host) fn shrink(&mut self) {
-        self.news.shrink_to_fit();
+        self.events.shrink_to_fit();
         self.messages.shrink_to_fit();
-        self.for_leaders.shrink_to_fit();
+        self.leader_requests.shrink_to_fit();
         self.frames.shrink_to_fit();
     }
 
@@ -56,18 +56,18 @@ impl ClusterContext {
         ClusterContext {
             account,
             known_peers: Arc::default(),
-            news: VecDeque::new(),
+            events: VecDeque::new(),
             messages: VecDeque::new(),
-            for_leaders: VecDeque::new(),
+            leader_requests: VecDeque::new(),
             frames: VecDeque::new(),
-            placed: VecDeque::new(),
-            defined: BTreeMap::new(),
-            pending: Pending::default(),
+            placement_changes: VecDeque::new(),
+            definitions: BTreeMap::new(),
+            pending_requests: PendingRequests::default(),
             retirements: Retirements::default(),
-            uncommitted: UncommittedAnswers::default(),
+            uncommitted_responses: UncommittedResponses::default(),
             tickets: Tickets::default(),
             receipts: Receipts::default(),
-            accounts: Accounts::default(),
+            usage: ClusterUsage::default(),
             waiting_gets_bytes: 0,
             changed_streams: VecDeque::new(),
         }

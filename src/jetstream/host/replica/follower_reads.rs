@@ -17,7 +17,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(super) struct FollowerReads {
     /// Each item holds the Raft index that a get is waiting for, its deadline, and the get itself.
     waiting: VecDeque<(u64, Now, QueuedMessage)>,
     bytes: usize,
@@ -25,30 +25,30 @@ pub(super) struct Reads {
 
 /// Limits on how long a get waits, and on the size of all waiting gets. Beyond either limit, a get
 /// is served from the replica's current state.
-const WAIT_MAX: Duration = Duration::from_millis(250);
+const MAX_READ_DELAY: Duration = Duration::from_millis(250);
 const WAITING_BYTES_MAX: usize = 4 << 20;
-const READS_A_SLICE: usize = 64;
+const READS_PER_SLICE: usize = 64;
 
-impl Reads {
+impl FollowerReads {
     /// Makes the waiting gets also wait for the entries up to `index`, which arrived before them.
     pub(super) fn wait_for(&mut self, index: u64) {
-        for (awaited, ..) in &mut self.waiting {
-            *awaited = index.max(*awaited);
+        for (awaited_index, ..) in &mut self.waiting {
+            *awaited_index = index.max(*awaited_index);
         }
     }
 
     /// Rejects all gets because the replica is being removed. The status is "no responders", which
     /// clients cannot mistake for a value or a missing key.
-    pub(super) fn refuse_all(&mut self, responder: &mut Responder) {
+    pub(super) fn reject_all(&mut self, responder: &mut Responder) {
         for (.., get) in std::mem::take(self).waiting {
-            responder.answer(get.get().reply, NO_RESPONDERS, b"");
+            responder.respond(get.as_publication().reply, NO_RESPONDERS, b"");
         }
     }
 
-    pub(super) fn next_time(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> Now {
         self.waiting
             .front()
-            .map_or(Now::NEVER, |(_, until, _)| *until)
+            .map_or(Now::NEVER, |(_, deadline, _)| *deadline)
     }
 }
 
@@ -69,10 +69,10 @@ impl StreamReplica {
             return false;
         };
         let group = self.member.as_ref().map(|it| &it.group);
-        let last = group
+        let last_index = group
             .filter(|it| it.leader().is_some())
             .map_or(0, |it| it.last().0);
-        let is_current = last <= applied && self.held_frames.is_none();
+        let is_current = last_index <= applied && self.held_frames.is_none();
         if is_current && self.reads.waiting.is_empty() || self.reads.bytes > WAITING_BYTES_MAX {
             return false;
         }
@@ -80,35 +80,38 @@ impl StreamReplica {
         self.reads.bytes += get.size();
         self.reads
             .waiting
-            .push_back((last, now.after(WAIT_MAX), get));
-        view.context.scheduler.busy.add(view.key);
+            .push_back((last_index, now.after(MAX_READ_DELAY), get));
+        view.context.scheduler.busy.push(view.key);
         true
     }
 
     /// Serves a bounded number of the gets whose entries have been applied, or whose deadline has
     /// passed.
     pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
-        for _ in 0..READS_A_SLICE {
+        for _ in 0..READS_PER_SLICE {
             let slot = &mut *view.slot;
             let now = view.context.responder.time.now;
             let applied = slot
                 .as_open()
                 .map_or(u64::MAX, |it| it.stream.log().applied().index);
-            let is_due = |reads: &&mut Reads| {
+            let is_due = |reads: &&mut FollowerReads| {
                 let first = reads.waiting.front();
-                first.is_some_and(|(index, until, _)| *index <= applied || *until <= now)
+                first.is_some_and(|(index, deadline, _)| *index <= applied || *deadline <= now)
             };
             let Some(reads) = Some(&mut self.reads).filter(is_due) else {
                 return;
             };
-            let (_, _, get) = reads.waiting.pop_front().expect("`is_due` has found a waiting get");
+            let (_, _, get) = reads
+                .waiting
+                .pop_front()
+                .expect("`is_due` has found a waiting get");
             reads.bytes -= get.size();
             if reads.waiting.is_empty() {
-                *reads = Reads::default();
+                *reads = FollowerReads::default();
             }
             view.context.responder.meter.count(price::STREAM_REQUEST);
-            view.request(&get.get(), None, clients);
+            view.handle_request(&get.as_publication(), None, clients);
         }
-        view.context.scheduler.busy.add(view.key);
+        view.context.scheduler.busy.push(view.key);
     }
 }

@@ -18,16 +18,16 @@ use crate::errors::{
 };
 use crate::history;
 use crate::host::context::HostContext;
-use crate::host::front::REQUESTS;
-use crate::host::interests::{InterestKind, Role, api_patterns};
-use crate::host::messages::Forwarded;
+use crate::host::frontend::REQUEST_PATTERNS;
+use crate::host::interests::{InterestKind, SubscriptionRole, api_patterns};
+use crate::host::messages::ForwardedRequest;
 use crate::host::requests::REQUEST_BYTES_MAX;
 use crate::host::responder::Responder;
 use crate::host::slot::StreamSlot;
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
 use crate::ids::StreamId;
-use crate::stream::{Publication, refusal};
+use crate::stream::{Publication, error_response};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,18 +38,18 @@ use trunkline_consensus::Frame;
 /// Requests that are waiting at their leader, for a subscription to the reply subject or for the
 /// stream to apply the revision of its configuration that the meta leader has decided.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    waiting: Waiting,
+pub(super) struct PendingRequests {
+    waiting: RequestQueue,
     bytes: usize,
-    look_at: Option<Now>,
+    poll_at: Option<Now>,
 }
 
 /// Requests, each with its stream and its arrival time.
-pub(super) type Waiting = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
+pub(super) type RequestQueue = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
 
 /// A request that is about to be sent to a stream's leader: the leader's subject, the request and,
 /// for a pull request, the stream's id.
-pub(in crate::host) type ForLeader = (String, Box<ClientRequest>, Option<StreamId>);
+pub(in crate::host) type LeaderRequest = (String, Box<ClientRequest>, Option<StreamId>);
 
 /// The parts of a host that are needed to pass requests on, to a stream's leader or to the server's
 /// coordinator.
@@ -60,34 +60,35 @@ pub(in crate::host) struct Relay<'a> {
 }
 
 /// The key for the frontend's subscriptions, which belong to no stream.
-const FRONT: u32 = u32::MAX;
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const FRONTEND_KEY: u32 = u32::MAX;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum wait for a subscription to a request's reply subject.
-const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
+const REPLY_INTEREST_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum wait for a revision. It outlasts a short pause of a server, and ends before a client
 /// times out.
-const REVISION_WAIT_MAX: Duration = Duration::from_secs(4);
+const REVISION_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time for which a pull request waits for its stream to have a leader.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
 const CHANGED_STREAMS_MAX: usize = 8;
 
-impl Pending {
+impl PendingRequests {
     /// Removes and returns the requests of a stream that is leaving this host.
-    pub(super) fn take_of(&mut self, stream: StreamId) -> Waiting {
-        let all = std::mem::take(&mut self.waiting).into_iter();
-        let (taken, others): (Waiting, Waiting) = all.partition(|(id, ..)| *id == stream);
+    pub(super) fn take_for_stream(&mut self, stream: StreamId) -> RequestQueue {
+        let requests = std::mem::take(&mut self.waiting).into_iter();
+        let (taken, others): (RequestQueue, RequestQueue) =
+            requests.partition(|(id, ..)| *id == stream);
         self.bytes -= taken.iter().map(|it| it.1.bytes()).sum::<usize>();
         self.waiting = others;
         taken
     }
 
     /// Puts the requests of a stream that has arrived from another shard at the front of the queue.
-    pub(super) fn put_first(&mut self, requests: Waiting) {
+    pub(super) fn push_front(&mut self, requests: RequestQueue) {
         for request in requests.into_iter().rev() {
             self.bytes += request.1.bytes();
             self.waiting.push_front(request);
-            self.look_at = Some(Now::ZERO);
+            self.poll_at = Some(Now::ZERO);
         }
     }
 
@@ -95,19 +96,22 @@ impl Pending {
         self.waiting.is_empty()
     }
 
-    pub(super) fn next_time(&self) -> Now {
-        self.look_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> Now {
+        self.poll_at.unwrap_or(Now::NEVER)
     }
 }
 
 impl HostContext {
     /// Subscribes to the API requests of the account's clients on this server, and on servers
     /// without JetStream.
-    pub(in crate::host) fn become_front(&mut self) {
-        let endings = [&REQUESTS[..], &["CONSUMER.PEER.*.*.*"]].concat();
-        let patterns = api_patterns(&self.responder.server.domain, &endings);
-        self.interests
-            .set_in(InterestKind::Shared, (FRONT, Role::Front), &patterns);
+    pub(in crate::host) fn become_frontend(&mut self) {
+        let suffixes = [&REQUEST_PATTERNS[..], &["CONSUMER.PEER.*.*.*"]].concat();
+        let patterns = api_patterns(&self.responder.server.domain, &suffixes);
+        self.interests.set_with_kind(
+            InterestKind::Shared,
+            (FRONTEND_KEY, SubscriptionRole::Frontend),
+            &patterns,
+        );
     }
 
     pub(in crate::host) fn relay(&mut self) -> Relay<'_> {
@@ -125,26 +129,26 @@ impl Replicas {
         streams: &mut StreamTable,
         context: &mut HostContext,
         key: u32,
-        role: Role,
+        role: SubscriptionRole,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
         let bytes = message.payload;
-        if role == Role::Front {
+        if role == SubscriptionRole::Frontend {
             let limits = context.limits;
             return context.relay().forward(limits, message, clients);
         }
         // Any client of the account may have published this, so it must not be treated as a Raft
         // message.
-        if role == Role::Badges {
+        if role == SubscriptionRole::LeaderMarkers {
             return;
         }
-        if role == Role::Orphans {
+        if role == SubscriptionRole::Orphans {
             return context.handle_orphaned_request(key, message);
         }
         if !messages::is_control(bytes) {
             if let Some(frame) = Frame::read(bytes) {
-                self.take_frame(streams, context, key, frame);
+                self.handle_frame(streams, context, key, frame);
             }
             return;
         }
@@ -152,21 +156,26 @@ impl Replicas {
             .responder
             .meter
             .count(price::STREAM_REQUEST + bytes.len() * price::JSON_BYTE);
-        match messages::read(bytes) {
-            Some(ToReplica::Request(asked)) if *asked.account == *context.responder.account => {
+        match messages::decode(bytes) {
+            Some(ToReplica::Request(request)) if *request.account == *context.responder.account => {
                 let id = streams[key].id;
                 let now = context.responder.time.now;
-                if let Some(asked) =
-                    self.try_handle_request(streams, context, id, asked, now, clients)
+                if let Some(request) =
+                    self.try_handle_request(streams, context, id, request, now, clients)
                 {
-                    context.relay().put_off(id, asked, now);
+                    context.relay().defer_request(id, request, now);
                 }
             }
             Some(ToReplica::Survey {
                 number,
                 from,
                 with_info,
-            }) => self[key].handle_survey(&mut streams.view(key, context), number, from, with_info),
+            }) => self[key].handle_list_query(
+                &mut streams.view(key, context),
+                number,
+                from,
+                with_info,
+            ),
             Some(ToReplica::Pulls {
                 term,
                 replies,
@@ -177,7 +186,7 @@ impl Replicas {
     }
 
     /// Passes a pull request to its stream's leader. Returns the request while there is no leader.
-    fn pass_pull(
+    fn forward_pull(
         streams: &mut StreamTable,
         context: &mut HostContext,
         id: StreamId,
@@ -185,21 +194,21 @@ impl Replicas {
         waited: Duration,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
-        let leader = subjects::leader(
+        let leader_subject = subjects::leader(
             context.known_peers().cluster,
             &pull.account,
             pull.pull_of.as_deref()?,
         );
-        let own = streams.key_of(id);
-        if let Some(key) = own.filter(|key| streams[*key].is_serving) {
+        let local_key = streams.key_of(id);
+        if let Some(key) = local_key.filter(|key| streams[*key].is_serving) {
             streams
                 .view(key, context)
-                .request(&pull.message()?, None, clients);
-        } else if pull.hops > 0 || waited >= LEADER_WAIT_MAX {
+                .handle_request(&pull.message()?, None, clients);
+        } else if pull.hops > 0 || waited >= LEADER_TIMEOUT {
             context.relay().end_pull(&pull);
-        } else if clients.has_system_receiver(leader.as_bytes()) {
-            let leaving = &mut context.cluster_mut().for_leaders;
-            leaving.push_back((leader, pull, Some(id)));
+        } else if clients.has_system_receiver(leader_subject.as_bytes()) {
+            let queue = &mut context.cluster_mut().leader_requests;
+            queue.push_back((leader_subject, pull, Some(id)));
         } else {
             return Some(pull);
         }
@@ -213,15 +222,15 @@ impl Replicas {
         clients: &mut dyn Interest,
     ) {
         let now = context.responder.time.now;
-        let pending = &mut context.cluster_mut().pending;
-        if pending.next_time() > now {
+        let pending = &mut context.cluster_mut().pending_requests;
+        if pending.next_deadline() > now {
             return;
         }
-        for (id, asked, since) in std::mem::take(pending).waiting {
-            if let Some(asked) =
-                self.try_handle_request(streams, context, id, asked, since, clients)
+        for (id, request, arrived_at) in std::mem::take(pending).waiting {
+            if let Some(request) =
+                self.try_handle_request(streams, context, id, request, arrived_at, clients)
             {
-                context.relay().put_off(id, asked, since);
+                context.relay().defer_request(id, request, arrived_at);
             }
         }
     }
@@ -232,68 +241,76 @@ impl Replicas {
         streams: &mut StreamTable,
         context: &mut HostContext,
         id: StreamId,
-        asked: Box<ClientRequest>,
-        since: Now,
+        client_request: Box<ClientRequest>,
+        arrived_at: Now,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
         if streams
             .key_of(id)
             .is_some_and(|key| streams[key].is_switching())
         {
-            return Some(asked);
+            return Some(client_request);
         }
-        let waited = context.responder.time.now.since(since);
-        if asked.pull_of.is_some() {
-            if let Some((key, pull)) = streams.key_of(id).zip(asked.message())
+        let waited = context.responder.time.now.since(arrived_at);
+        if client_request.pull_of.is_some() {
+            if let Some((key, pull)) = streams.key_of(id).zip(client_request.message())
                 && streams[key].is_serving
             {
-                self[key].note_pull(&pull, context.responder.time.now);
+                self[key].record_pull(&pull, context.responder.time.now);
             }
-            return Replicas::pass_pull(streams, context, id, asked, waited, clients);
+            return Replicas::forward_pull(streams, context, id, client_request, waited, clients);
         }
-        let call = Call::of(asked.subject.as_bytes())?;
-        let message = asked.message()?;
+        let call = Call::parse(client_request.subject.as_bytes())?;
+        let message = client_request.message()?;
         let key = streams.key_of(id).filter(|key| {
             let slot = &streams[*key];
             slot.is_serving
-                || asked.is_for_any_replica && call.kind == Kind::StreamInfo && slot.is_open()
+                || client_request.is_for_any_replica
+                    && call.kind == Kind::StreamInfo
+                    && slot.is_open()
         });
         let Some(key) = key else {
             context
                 .cluster_mut()
-                .news
-                .push_back(HostEvent::Request(asked));
+                .events
+                .push_back(HostEvent::Request(client_request));
             return None;
         };
-        let revised = self[key].lead.revised.0;
-        let is_unheard =
-            !message.reply.is_empty() && waited < REPLY_WAIT_MAX && !clients.exists(message.reply);
+        let applied_revision = self[key].leader_state.applied_revision.0;
+        let lacks_reply_interest = !message.reply.is_empty()
+            && waited < REPLY_INTEREST_TIMEOUT
+            && !clients.exists(message.reply);
         // Once a stepdown has been acknowledged, the next leader handles all requests.
-        let is_leaving = self[key].lead.announced.is_some();
-        if is_leaving || is_unheard || revised < asked.revision && waited < REVISION_WAIT_MAX {
-            return Some(asked);
+        let is_stepping_down = self[key].leader_state.announcement.is_some();
+        if is_stepping_down
+            || lacks_reply_interest
+            || applied_revision < client_request.revision && waited < REVISION_TIMEOUT
+        {
+            return Some(client_request);
         }
-        let cluster = self[key].describe_for(&streams.view(key, context), asked.origin);
+        let cluster = self[key].describe_for(&streams.view(key, context), client_request.origin);
         if let Some(open) = streams[key].as_open_mut() {
             open.stream.set_cluster_info(cluster);
         }
-        if revised < asked.revision {
+        if applied_revision < client_request.revision {
             context
                 .relay()
-                .reject_request(&asked, CLUSTER_NOT_AVAILABLE);
+                .reject_request(&client_request, CLUSTER_NOT_AVAILABLE);
             return None;
         }
         // The meta leader has already decided this create or update request, so only respond to it.
-        if asked.revision > 0 {
-            let request = Forwarded::new(&message, asked.audited.clone());
-            streams.view(key, context).show(&request, asked.is_change);
+        if client_request.revision > 0 {
+            let forwarded = ForwardedRequest::new(&message, client_request.audited.clone());
+            streams
+                .view(key, context)
+                .respond_with_info(&forwarded, client_request.is_change);
             let action = if call.kind == Kind::StreamCreate {
                 Action::Create
             } else {
                 Action::Update
             };
-            if asked.is_change {
-                context.responder.tell(
+            if client_request.is_change {
+                context.responder.publish_advisory(
                     &Advisory::Stream {
                         name: call.stream,
                         action,
@@ -304,27 +321,31 @@ impl Replicas {
         } else if call.is_stepdown() {
             match self[key].step_down(&mut streams.view(key, context), &call, message.payload) {
                 Ok(()) => {
-                    let actor = asked.actor.as_deref();
+                    let actor = client_request.actor.as_deref();
                     streams
                         .view(key, context)
                         .record_now(history::Action::StepdownRequested, actor);
-                    let answer = api::answer(call.answer, Ok(Success::DONE));
-                    context.relay().pass_answer(&asked, &answer, false);
+                    let response = api::serialize_response(call.response_type, Ok(Success::DONE));
+                    context
+                        .relay()
+                        .forward_response(&client_request, &response, false);
                 }
-                Err(error) => context.relay().reject_request(&asked, error),
+                Err(error) => context.relay().reject_request(&client_request, error),
             }
             return None;
         } else if is_for_stream(&call) {
-            streams.view(key, context).request_by(
-                asked.actor.as_deref(),
+            streams.view(key, context).handle_request_as(
+                client_request.actor.as_deref(),
                 &message,
-                asked.audited.as_deref(),
+                client_request.audited.as_deref(),
                 clients,
             );
         }
-        let awaits = streams[key].as_open().map(|it| (id, it.stream.log().end()));
+        let commit_wait = streams[key].as_open().map(|it| (id, it.stream.log().end()));
         let now = context.responder.time.now;
-        context.cluster_mut().owe_receipt(&asked, awaits, now);
+        context
+            .cluster_mut()
+            .queue_receipt(&client_request, commit_wait, now);
         None
     }
 }
@@ -338,7 +359,7 @@ impl Relay<'_> {
         clients: &mut dyn Interest,
     ) {
         let subject = self.responder.without_domain(message.subject.as_bytes());
-        let (Some(call), Ok(text)) = (Call::of(&subject), std::str::from_utf8(&subject)) else {
+        let (Some(call), Ok(text)) = (Call::parse(&subject), std::str::from_utf8(&subject)) else {
             return;
         };
         if message.payload.len() > REQUEST_BYTES_MAX {
@@ -347,16 +368,16 @@ impl Relay<'_> {
             self.responder.requests.total += 1;
             return self
                 .responder
-                .refuse(&call, message.reply, INVALID_JSON.with(text));
+                .reject(&call, message.reply, INVALID_JSON.with(text));
         }
-        let mut asked = Box::new(ClientRequest {
+        let mut request = Box::new(ClientRequest {
             account: self.responder.account.to_string(),
             origin: self.cluster.known_peers.me,
             subject: text.to_owned(),
             reply: Base64Bytes(message.reply.to_vec()),
             headers: Base64Bytes(message.headers.to_vec()),
             body: Base64Bytes(message.payload.to_vec()),
-            audited: self.responder.audited_client(&call, message, clients),
+            audited: self.responder.audit_client(&call, message, clients),
             actor: self.responder.actor(message, clients),
             limits: limits.to_numbers(),
             counts: api::ApiCounts {
@@ -369,21 +390,25 @@ impl Relay<'_> {
         self.responder
             .meter
             .count(message.payload.len() * price::JSON_BYTE);
-        self.track_changed_streams(&call, &mut asked);
+        self.track_changed_streams(&call, &mut request);
         let cluster = &mut *self.cluster;
-        let leader = subjects::leader(cluster.known_peers.cluster, &asked.account, call.stream);
-        let is_direct = is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes());
+        let leader_subject =
+            subjects::leader(cluster.known_peers.cluster, &request.account, call.stream);
+        let is_direct =
+            is_for_stream(&call) && clients.has_system_receiver(leader_subject.as_bytes());
         // A restore gets no ticket. The server that creates the stream responds without seeing the
         // request, so it could not send a receipt.
         if call.kind != Kind::Restore {
-            asked.ticket = cluster
+            request.ticket = cluster
                 .tickets
-                .issue(&asked, is_direct, self.responder.time.now);
+                .issue(&request, is_direct, self.responder.time.now);
         }
         if is_direct {
-            cluster.for_leaders.push_back((leader, asked, None));
+            cluster
+                .leader_requests
+                .push_back((leader_subject, request, None));
         } else {
-            cluster.news.push_back(HostEvent::Request(asked));
+            cluster.events.push_back(HostEvent::Request(request));
         }
     }
 
@@ -410,53 +435,63 @@ impl Relay<'_> {
     /// Publishes the requests for leaders through `send`. `send` rejects a request whose leader has
     /// resigned since it arrived, and that request then waits for the next leader. Returns whether
     /// any was rejected.
-    pub(in crate::host) fn ask_leaders(
+    pub(in crate::host) fn send_leader_requests(
         &mut self,
         mut send: impl FnMut(&str, &[u8]) -> bool,
     ) -> bool {
-        let mut has_returned = false;
-        while let Some((leader, mut asked, pulled)) = self.cluster.for_leaders.pop_front() {
-            asked.hops = 1;
-            let message = ToReplica::Request(asked);
-            if !send(&leader, &messages::write(&message))
-                && let ToReplica::Request(mut asked) = message
+        let mut any_requeued = false;
+        while let Some((leader_subject, mut request, pull_stream)) =
+            self.cluster.leader_requests.pop_front()
+        {
+            request.hops = 1;
+            let message = ToReplica::Request(request);
+            if !send(&leader_subject, &messages::encode(&message))
+                && let ToReplica::Request(mut request) = message
             {
-                asked.hops = 0;
-                has_returned = true;
-                match pulled {
-                    Some(id) => self.put_off(id, asked, self.responder.time.now),
-                    None => self.cluster.news.push_back(HostEvent::Request(asked)),
+                request.hops = 0;
+                any_requeued = true;
+                match pull_stream {
+                    Some(id) => self.defer_request(id, request, self.responder.time.now),
+                    None => self.cluster.events.push_back(HostEvent::Request(request)),
                 }
             }
         }
-        has_returned
+        any_requeued
     }
 
     /// Passes a coordinator's response on to the client.
-    pub(super) fn pass_answer(&mut self, asked: &ClientRequest, payload: &[u8], is_refusal: bool) {
+    pub(super) fn forward_response(
+        &mut self,
+        request: &ClientRequest,
+        payload: &[u8],
+        is_error: bool,
+    ) {
         self.cluster
-            .owe_receipt(asked, None, self.responder.time.now);
-        let Some(message) = asked.message() else {
+            .queue_receipt(request, None, self.responder.time.now);
+        let Some(message) = request.message() else {
             return;
         };
-        let call = Call::of(asked.subject.as_bytes());
-        if let Some(call) = call.filter(|_| is_refusal) {
-            self.responder.count_refusals(&call, 1);
+        let call = Call::parse(request.subject.as_bytes());
+        if let Some(call) = call.filter(|_| is_error) {
+            self.responder.count_rejections(&call, 1);
         }
-        let to = self.responder.reply_to(&message, asked.audited.as_deref());
-        self.responder.answer_call(call.as_ref(), &to, b"", payload);
+        let reply = self
+            .responder
+            .response_subject(&message, request.audited.as_deref());
+        self.responder
+            .respond_to_call(call.as_ref(), &reply, b"", payload);
     }
 
     /// Holds a pull request until its stream has a new leader. Responding with a status instead
     /// makes some clients wait a long time.
-    pub(super) fn keep_pull(
+    pub(super) fn hold_pull(
         &mut self,
         slot: &StreamSlot,
         subject: String,
         reply: &[u8],
         body: String,
     ) {
-        let asked = ClientRequest {
+        let request = ClientRequest {
             account: self.responder.account.to_string(),
             pull_of: Some(slot.name.clone()),
             subject,
@@ -464,38 +499,41 @@ impl Relay<'_> {
             body: Base64Bytes(body.into_bytes()),
             ..ClientRequest::default()
         };
-        self.put_off(slot.id, Box::new(asked), self.responder.time.now);
+        self.defer_request(slot.id, Box::new(request), self.responder.time.now);
     }
 
     /// Rejects all pending requests, because the server is stopping.
-    pub(super) fn refuse_pending(&mut self) {
-        for (_, asked, _) in std::mem::take(&mut self.cluster.pending).waiting {
-            self.reject_request(&asked, CLUSTER_NOT_AVAILABLE);
+    pub(super) fn reject_pending(&mut self) {
+        for (_, request, _) in std::mem::take(&mut self.cluster.pending_requests).waiting {
+            self.reject_request(&request, CLUSTER_NOT_AVAILABLE);
         }
     }
 
     fn end_pull(&mut self, pull: &ClientRequest) {
         let status = Status::LeadershipChange.to_string();
-        self.responder.answer(&pull.reply.0, status.as_bytes(), b"");
+        self.responder
+            .respond(&pull.reply.0, status.as_bytes(), b"");
     }
 
-    fn reject_request(&mut self, asked: &ClientRequest, error: ApiError) {
-        if asked.pull_of.is_some() {
-            self.end_pull(asked);
-        } else if let Some(call) = Call::of(asked.subject.as_bytes()) {
-            self.pass_answer(asked, &refusal(&call, error), true);
+    fn reject_request(&mut self, request: &ClientRequest, error: ApiError) {
+        if request.pull_of.is_some() {
+            self.end_pull(request);
+        } else if let Some(call) = Call::parse(request.subject.as_bytes()) {
+            self.forward_response(request, &error_response(&call, error), true);
         }
     }
 
-    fn put_off(&mut self, id: StreamId, asked: Box<ClientRequest>, since: Now) {
+    fn defer_request(&mut self, id: StreamId, request: Box<ClientRequest>, arrived_at: Now) {
         let now = self.responder.time.now;
-        let pending = &mut self.cluster.pending;
-        if pending.bytes + asked.bytes() > PENDING_BYTES_MAX {
-            return self.reject_request(&asked, STREAM_TOO_MANY_REQUESTS);
+        let pending = &mut self.cluster.pending_requests;
+        if pending.bytes + request.bytes() > PENDING_BYTES_MAX {
+            return self.reject_request(&request, STREAM_TOO_MANY_REQUESTS);
         }
-        pending.bytes += asked.bytes();
-        pending.look_at.get_or_insert_with(|| now.after(LOOK_EVERY));
-        pending.waiting.push_back((id, asked, since));
+        pending.bytes += request.bytes();
+        pending
+            .poll_at
+            .get_or_insert_with(|| now.after(POLL_INTERVAL));
+        pending.waiting.push_back((id, request, arrived_at));
     }
 }
 
@@ -518,16 +556,16 @@ impl StreamReplica {
         let Some(replica) = &self.member else {
             return Ok(());
         };
-        if let Some(next) = stepdown::successor(
+        if let Some(successor) = stepdown::successor(
             &replica.group,
             body,
             &known_peers,
             &view.context.responder.server,
             now,
         )? {
-            let news = HostEvent::StepsDown(self.assignment.number);
-            view.context.cluster_mut().news.push_back(news);
-            self.begin_handover(view, next, "a step-down was requested");
+            let event = HostEvent::SteppingDown(self.assignment.number);
+            view.context.cluster_mut().events.push_back(event);
+            self.start_handover(view, successor, "a step-down was requested");
         }
         Ok(())
     }

@@ -15,20 +15,20 @@ use trunkline_consensus::link::Address;
 use trunkline_consensus::{Frame, Peer};
 
 /// The system account subject for a frame that is not sent over a replica link.
-pub fn frame_subject(server: Peer, to: Address) -> String {
-    subjects::replica(to.cluster, server, to.stream)
+pub fn frame_subject(server: Peer, address: Address) -> String {
+    subjects::replica(address.cluster, server, address.stream)
 }
 
 impl JetStreamAccount {
     /// Handles a frame that has arrived on a replica link.
-    pub fn take_frame(&mut self, to: Address, frame: Frame, time: Moment) {
+    pub fn handle_frame(&mut self, address: Address, frame: Frame, time: Moment) {
         let host = &mut self.host;
         host.context.responder.time = time;
         if let Some(replicas) = &mut host.replicas
-            && host.context.known_peers().cluster == to.cluster
-            && let Some(key) = host.streams.key_of(StreamId(to.stream))
+            && host.context.known_peers().cluster == address.cluster
+            && let Some(key) = host.streams.key_of(StreamId(address.stream))
         {
-            replicas.take_frame(&mut host.streams, &mut host.context, key, frame);
+            replicas.handle_frame(&mut host.streams, &mut host.context, key, frame);
         }
     }
 
@@ -41,13 +41,18 @@ impl JetStreamAccount {
     /// Returns the number of the next stream whose replica has arrived on this shard (`true`) or
     /// has left it (`false`).
     #[inline]
-    pub fn poll_placed(&mut self) -> Option<(u64, bool)> {
-        self.host.context.cluster.as_mut()?.placed.pop_front()
+    pub fn poll_placement_change(&mut self) -> Option<(u64, bool)> {
+        self.host
+            .context
+            .cluster
+            .as_mut()?
+            .placement_changes
+            .pop_front()
     }
 }
 
 impl Replicas {
-    pub(super) fn take_frame(
+    pub(super) fn handle_frame(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
@@ -55,7 +60,7 @@ impl Replicas {
         frame: Frame,
     ) {
         if let Some(member) = self[key].handle_frame(&mut streams.view(key, context), frame) {
-            self.end(streams, context, key, Some(member));
+            self.remove_replica(streams, context, key, Some(member));
         }
     }
 }

@@ -34,6 +34,7 @@
 //! it is leader, and the catalog marks it as ready.
 
 mod accounting;
+mod capacity;
 mod commands;
 mod consistent;
 mod context;
@@ -43,6 +44,7 @@ mod forwarding;
 mod frames;
 mod handover;
 mod leadership;
+mod list_queries;
 mod pulls;
 mod receipts;
 mod repairing;
@@ -50,20 +52,18 @@ mod replica_move;
 mod replicas;
 mod reports;
 mod retirement;
-mod room;
 mod scrubbing;
 mod stages;
 mod stale;
-mod surveys;
-mod uncommitted_answers;
+mod uncommitted_responses;
 
 use crate::cluster::Assignment;
 use crate::consumer::Interest;
 use crate::errors::ApiError;
-use crate::host::slot::{State, StreamSlot};
+use crate::host::slot::{SlotState, StreamSlot};
 use crate::host::view::StreamView;
 use crate::json::Time;
-use crate::stream::{Rest, Stream, UnloggedState};
+use crate::stream::{SliceStatus, Stream, UnloggedState};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,13 +72,13 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_consensus::link::Address;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Body, Frame, RaftLog, Saved};
+use trunkline_consensus::{Body, Frame, RaftLog, SavedMember};
 use trunkline_log::{Position, Rollback};
-use trunkline_wal::{MemberEvent, Update};
+use trunkline_wal::{MemberEvent, MemberUpdate};
 
 pub(super) use context::ClusterContext;
 pub use frames::frame_subject;
-pub(super) use replica_move::{Carried, Expected};
+pub(super) use replica_move::{IncomingReplica, ReplicaInTransit};
 pub(super) use replicas::Replicas;
 
 /// One stream's replica on this host.
@@ -91,87 +91,87 @@ pub(super) struct StreamReplica {
     membership_changed_at: Option<Time>,
     /// The catalog no longer places the stream on this server.
     is_abandoned: bool,
-    stage: Stage,
+    stage: ReplicaStage,
     /// The replica's member of the Raft group.
     member: Option<Replica>,
     /// The Raft log, while no member is using it.
     spare_log: Option<Box<RaftLog>>,
     /// The number of the last group that this replica founded.
-    founded: u64,
+    founded_group: u64,
     /// Whether the replica founded that group with damaged files, because no replica had better
     /// ones.
     accepts_damage: bool,
     /// `None` unless the replica is repairing itself or helping another replica.
-    repairs: Option<Box<repairing::Repairs>>,
+    repairs: Option<Box<repairing::RepairState>>,
     /// The member id under which the replica is recreated once its files are gone.
-    rebirth: Option<u64>,
-    lead: Lead,
+    replacement_id: Option<u64>,
+    leader_state: LeaderState,
     rollback: Option<Box<Rollback>>,
     /// The stream's state that is not in its log, held until the stream is reopened.
     unlogged_state: Option<Box<UnloggedState>>,
     /// Since when no leader has been known, and whether an advisory has reported that.
     leaderless: Option<(Now, bool)>,
     /// Whether the meta leader has been notified that this replica has no leader.
-    has_told_status: bool,
+    has_reported_status: bool,
     /// The earliest time to resend a report to the meta leader.
-    note_at: Now,
+    next_report_at: Now,
     /// The replica has caught up at some point, so it serves direct gets.
     has_caught_up: bool,
     /// Until the replica has caught up: the index that it must reach to count as caught up.
-    catches_up_to: Option<u64>,
-    reads: follower_reads::Reads,
+    catch_up_target: Option<u64>,
+    reads: follower_reads::FollowerReads,
     /// `None` while no consistent get is waiting.
     consistent_gets: Option<Box<consistent::ConsistentGets>>,
     /// The frames that arrived while the replica was frozen for a move to another shard.
     held_frames: Option<Box<replica_move::HeldFrames>>,
     /// List requests that are waiting for a majority to confirm its leadership, oldest first.
-    surveys: VecDeque<surveys::Survey>,
+    list_requests: VecDeque<list_queries::ListQuery>,
     /// The replica's key in `Retirements`, which responds to late messages. Set if it has ever
     /// stopped serving.
-    retirement: Option<u32>,
+    retirement_key: Option<u32>,
     /// `None` before the first pull request.
-    pulls: Option<Box<pulls::Pulls>>,
+    pulls: Option<Box<pulls::SharedPulls>>,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum ReplicaStage {
     /// The files are being read at startup. Contains the state from the Raft log.
-    Opening(Option<Box<Saved>>),
+    Opening(Option<Box<SavedMember>>),
     /// The stream has always had a single replica, and has no group.
-    Alone,
+    Unreplicated,
     /// The group with this number starts once the log has persisted its applied index.
     Founding(u64),
     Member,
-    Stale(Box<stale::Stale>),
+    Stale(Box<stale::StaleReplica>),
 }
 
 /// A stream's state for its current period of leadership.
 #[derive(Debug, Default)]
-struct Lead {
+struct LeaderState {
     /// The Raft term in which the stream took over.
     term: u64,
     since: Option<(Now, Time)>,
     /// The catalog revision that was applied, and the log position at which that is durable.
-    revised: (u64, Position),
+    applied_revision: (u64, Position),
     /// A revision that was rejected, with the error.
-    refusal: Option<(u64, ApiError)>,
+    rejection: Option<(u64, ApiError)>,
     /// The target of a leadership transfer, and the deadline for the final commit.
     handover: Option<(u64, Now)>,
     /// The announcement that precedes `handover`.
-    announced: Option<handover::Announced>,
-    stall: Option<uncommitted_answers::Stall>,
+    announcement: Option<handover::TransferAnnouncement>,
+    stall: Option<uncommitted_responses::CommitStall>,
     /// For a revision that reduces the replica count: the revision, and the next message to verify.
-    verified: (u64, u64),
+    verify_progress: (u64, u64),
     /// A summary of the last report, to detect changes: its revision, its number of voters,
     /// `is_established` and `is_done`.
-    reported: (u64, usize, bool, bool),
+    last_report: (u64, usize, bool, bool),
 }
 
 /// Interval at which a report is resent until the catalog reflects it.
-const NOTE_EVERY: Duration = Duration::from_millis(250);
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 impl StreamReplica {
-    fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<StreamReplica> {
+    fn new(assignment: Arc<Assignment>, stage: ReplicaStage) -> Box<StreamReplica> {
         Box::new(StreamReplica {
             assignment,
             mirrors: Vec::new(),
@@ -180,96 +180,101 @@ impl StreamReplica {
             stage,
             member: None,
             spare_log: None,
-            founded: 0,
+            founded_group: 0,
             accepts_damage: false,
             repairs: None,
-            rebirth: None,
-            lead: Lead::default(),
+            replacement_id: None,
+            leader_state: LeaderState::default(),
             rollback: None,
             unlogged_state: None,
             leaderless: None,
-            has_told_status: false,
-            note_at: Now::ZERO,
+            has_reported_status: false,
+            next_report_at: Now::ZERO,
             has_caught_up: false,
-            catches_up_to: None,
-            reads: follower_reads::Reads::default(),
+            catch_up_target: None,
+            reads: follower_reads::FollowerReads::default(),
             consistent_gets: None,
             held_frames: None,
-            surveys: VecDeque::new(),
-            retirement: None,
+            list_requests: VecDeque::new(),
+            retirement_key: None,
             pulls: None,
         })
     }
 
     fn raft_log(&mut self) -> Option<&mut RaftLog> {
-        let of_member = self
+        let member_log = self
             .member
             .as_mut()
             .and_then(|it| it.group.raft_log.as_mut());
-        of_member.or(self.spare_log.as_deref_mut())
+        member_log.or(self.spare_log.as_deref_mut())
     }
 
     /// Whether a restart could still find this deleted replica's member.
-    pub(super) fn is_ending(&self) -> bool {
+    pub(super) fn is_being_removed(&self) -> bool {
         self.spare_log.is_some()
     }
 
-    /// Passes the updates for the write-ahead log of `shard` to `give`.
+    /// Passes the updates for the write-ahead log of `shard` to `emit`.
     #[inline]
-    pub(super) fn take_updates(&mut self, shard: ShardId, mut give: impl FnMut(Update)) {
+    pub(super) fn take_updates(&mut self, shard: ShardId, mut emit: impl FnMut(MemberUpdate)) {
         if let Some(member) = &mut self.member {
-            member.group.take_updates(shard, &mut give);
+            member.group.take_updates(shard, &mut emit);
         }
-        if let Some(end) = self.spare_log.as_mut().and_then(|it| it.take_end()) {
-            give(end);
+        if let Some(deletion) = self.spare_log.as_mut().and_then(|it| it.take_deletion()) {
+            emit(deletion);
         }
     }
 
     pub(super) fn check_invariants(&self, slot: &StreamSlot) {
         let Self {
             stage,
-            member: own_member,
+            member: replica,
             spare_log,
-            lead,
+            leader_state,
             // No invariants to check.
             assignment: _,
             mirrors: _,
             membership_changed_at: _,
             is_abandoned: _,
-            founded: _,
+            founded_group: _,
             accepts_damage: _,
             repairs: _,
-            rebirth: _,
+            replacement_id: _,
             rollback: _,
             unlogged_state: _,
             leaderless: _,
-            has_told_status: _,
-            note_at: _,
+            has_reported_status: _,
+            next_report_at: _,
             has_caught_up: _,
-            catches_up_to: _,
+            catch_up_target: _,
             reads: _,
             consistent_gets: _,
             held_frames: _,
-            surveys: _,
-            retirement: _,
+            list_requests: _,
+            retirement_key: _,
             pulls: _,
         } = self;
-        own_member.iter().for_each(Replica::check_invariants);
-        let has_log = own_member
+        replica.iter().for_each(Replica::check_invariants);
+        let has_log = replica
             .as_ref()
             .is_some_and(|it| it.group.raft_log.is_some());
         assert!(
             !(has_log && spare_log.is_some()),
             "a stream has one Raft log on a server"
         );
-        assert!(!matches!(*stage, Stage::Alone | Stage::Opening(_)) || own_member.is_none());
-        if let Some(member) = own_member
-            && let State::Open(open) = &slot.state
+        assert!(
+            !matches!(
+                *stage,
+                ReplicaStage::Unreplicated | ReplicaStage::Opening(_)
+            ) || replica.is_none()
+        );
+        if let Some(member) = replica
+            && let SlotState::Open(open) = &slot.state
             && let log = open.stream.log()
             && log.replication().is_some_and(|it| it.closed_count() > 0)
         {
             assert!(
-                lead.term <= member.group.term(),
+                leader_state.term <= member.group.term(),
                 "a log leads in a term that its member has seen"
             );
             assert_eq!(
@@ -285,7 +290,7 @@ impl StreamSlot {
     /// The stream, once it has finished recovering from its files.
     fn recovered_stream(&mut self) -> Option<&mut Stream> {
         match &mut self.state {
-            State::Open(open) => Some(&mut open.stream),
+            SlotState::Open(open) => Some(&mut open.stream),
             _ => None,
         }
     }
@@ -298,11 +303,11 @@ impl StreamReplica {
             return;
         }
         if self.held_frames.is_some() {
-            self.take_held_frames(view);
+            self.replay_held_frames(view);
         }
         let now = view.context.responder.time.now;
-        let mut wake = Now::NEVER;
-        if matches!(view.slot.state, State::Deleting(_) | State::Deleted) {
+        let mut wake_at = Now::NEVER;
+        if matches!(view.slot.state, SlotState::Deleting(_) | SlotState::Deleted) {
             self.spare_log.take_if(|raft_log| raft_log.is_idle());
         } else if !self.is_abandoned {
             if self.rollback.is_none()
@@ -311,33 +316,33 @@ impl StreamReplica {
             {
                 stream.restore_unlogged_state(*unlogged_state);
             }
-            let mut rest = self.run_stage(view);
-            wake = self.run_repairs(view, &mut rest);
-            rest = rest.or(self.run_member(view, clients));
+            let mut status = self.run_stage(view);
+            wake_at = self.run_repairs(view, &mut status);
+            status = status.or(self.run_member(view, clients));
             self.enforce_capacity(view);
-            wake = wake.min(self.report_to_meta_leader(view, clients));
+            wake_at = wake_at.min(self.report_to_meta_leader(view, clients));
             self.update_subscriptions(view, clients);
-            wake = wake.min(self.compare_definitions(view));
-            wake = wake.min(self.watch_stall(view));
-            wake = wake.min(self.run_pulls(view, clients));
-            if rest == Rest::More {
-                view.context.scheduler.busy.add(view.key);
+            wake_at = wake_at.min(self.compare_definitions(view));
+            wake_at = wake_at.min(self.watch_stall(view));
+            wake_at = wake_at.min(self.run_pulls(view, clients));
+            if status == SliceStatus::More {
+                view.context.scheduler.busy.push(view.key);
             }
         }
-        wake = wake.min(self.run_consistent_gets(view, clients));
+        wake_at = wake_at.min(self.run_consistent_gets(view, clients));
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
             let cluster = view.context.cluster_mut();
             let number = self.assignment.number;
-            wake = wake.min(replica.group.announce_commit(now));
-            if self.reads.next_time() < Now::NEVER {
-                replica.group.hurry_commit(now);
+            wake_at = wake_at.min(replica.group.announce_commit(now));
+            if self.reads.next_deadline() < Now::NEVER {
+                replica.group.expedite_commit(now);
             }
             for (peer, frame) in replica.group.outbox.drain(..) {
-                let to = Address {
+                let address = Address {
                     cluster: cluster.known_peers.cluster,
                     stream: number,
                 };
-                cluster.frames.push_back((peer, to, frame));
+                cluster.frames.push_back((peer, address, frame));
             }
             let context = &mut *view.context;
             let known_peers = &context
@@ -349,11 +354,11 @@ impl StreamReplica {
                 let account = &context.responder.account;
                 let stream = &view.slot.name;
                 context
-                    .refusals
+                    .rejections
                     .debug_lines
                     .push(format!("RAFT [{account} > {stream}] {line}"));
             });
-            wake = wake.min(replica.next_time());
+            wake_at = wake_at.min(replica.next_deadline());
             if replica.group.is_quiescent()
                 && let Some(open) = view.slot.as_open_mut()
             {
@@ -361,32 +366,32 @@ impl StreamReplica {
                 open.flush_on_quiesce(now);
             }
         }
-        if let Some((_, until)) = self.lead.handover {
+        if let Some((_, deadline)) = self.leader_state.handover {
             let drained_at = self.drained_at(view.context);
-            wake = wake.min(if drained_at > now {
-                drained_at.min(until)
+            wake_at = wake_at.min(if drained_at > now {
+                drained_at.min(deadline)
             } else {
-                until
+                deadline
             });
         }
 
-        let announced = self.lead.announced.map(|it| it.due_at());
-        wake = wake.min(announced.filter(|at| *at > now).unwrap_or(Now::NEVER));
-        wake = wake.min(self.run_surveys(view));
+        let announcement = self.leader_state.announcement.map(|it| it.due_at());
+        wake_at = wake_at.min(announcement.filter(|at| *at > now).unwrap_or(Now::NEVER));
+        wake_at = wake_at.min(self.run_list_queries(view));
         self.run_reads(view, clients);
         let slot = &mut *view.slot;
-        wake = wake.min(self.reads.next_time());
+        wake_at = wake_at.min(self.reads.next_deadline());
         // If one of the stream's timers is due, the stream is already marked as busy.
-        let own = Some(slot.wake)
-            .filter(|wake| *wake > now)
+        let stream_wake = Some(slot.wake_at)
+            .filter(|wake_at| *wake_at > now)
             .unwrap_or(Now::NEVER);
-        if slot.wake <= now && slot.as_open().is_some() {
-            view.context.scheduler.busy.add(view.key);
+        if slot.wake_at <= now && slot.as_open().is_some() {
+            view.context.scheduler.busy.push(view.key);
         }
         view.context
             .scheduler
-            .set_wake(view.key, &mut slot.wake, own.min(wake));
-        view.count();
+            .set_timer(view.key, &mut slot.wake_at, stream_wake.min(wake_at));
+        view.account_work();
     }
 
     /// Handles a frame of the stream's group. Returns the id of the member that must replace this
@@ -398,44 +403,47 @@ impl StreamReplica {
             self.hold_frame(frame);
             return None;
         }
-        slot.steps += (price::OPERATION + frame.size_max() / price::COPIED) as u64;
+        slot.steps +=
+            (price::OPERATION + frame.max_encoded_len() / price::COPIED_BYTES_PER_STEP) as u64;
         if matches!(frame.body, Body::Repair(..)) && !self.is_abandoned {
-            view.context.scheduler.busy.add(view.key);
+            view.context.scheduler.busy.push(view.key);
             self.handle_repair_frame(view, frame);
             return None;
         }
-        let is_stale = matches!(self.stage, Stage::Stale(..));
+        let is_stale = matches!(self.stage, ReplicaStage::Stale(..));
         let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
         let log = match &slot.state {
-            State::Open(open) if !is_stale && self.rollback.is_none() => Some(open.stream.log()),
+            SlotState::Open(open) if !is_stale && self.rollback.is_none() => {
+                Some(open.stream.log())
+            }
             _ => None,
         };
         let leader = frame.from;
-        let offered = replica.take(frame, log, now);
-        view.context.scheduler.busy.add(view.key);
+        let snapshot_gaps = replica.handle_frame(frame, log, now);
+        view.context.scheduler.busy.push(view.key);
         // The group has admitted the new member, so a majority has everything that is committed.
-        let (gaps, Stage::Stale(stale)) = (offered?, &mut self.stage) else {
+        let (gaps, ReplicaStage::Stale(stale)) = (snapshot_gaps?, &mut self.stage) else {
             return None;
         };
-        let joiner = &mut replica.group;
+        let group = &mut replica.group;
         let is_replaced = match view.slot.recovered_stream() {
-            Some(own) => stale.may_be_replaced(own.log_mut(), &gaps, joiner, leader, now),
+            Some(stream) => stale.may_be_replaced(stream.log_mut(), &gaps, group, leader, now),
             None => {
-                view.slot.keeps_files = !gaps.is_empty();
+                view.slot.sets_files_aside = !gaps.is_empty();
                 view.slot.failure().is_some()
             }
         };
-        is_replaced.then(|| joiner.identity().member)
+        is_replaced.then(|| group.identity().member)
     }
 
     /// Handles an event from the write-ahead log about this replica's member.
-    pub(super) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: MemberEvent) {
+    pub(super) fn handle_wal_event(&mut self, view: &mut StreamView<'_>, event: MemberEvent) {
         if let Some(raft_log) = self.raft_log() {
-            raft_log.hear(news);
+            raft_log.handle_event(event);
         }
-        if let (MemberEvent::Store, Some(open)) = (news, view.slot.as_open_mut()) {
+        if let (MemberEvent::StoreRequested, Some(open)) = (event, view.slot.as_open_mut()) {
             open.flush_soon();
         }
-        view.context.scheduler.busy.add(view.key);
+        view.context.scheduler.busy.push(view.key);
     }
 }

@@ -27,16 +27,16 @@ use trunkline_base::fnv::fnv_1a_64;
 
 /// The state of a stream's pull requests that is shared with its other replicas.
 #[derive(Debug, Default)]
-pub(super) struct Pulls {
+pub(super) struct SharedPulls {
     /// The reply subjects of pull requests with heartbeats, and when each was last used.
-    steady: BTreeMap<Box<[u8]>, Now>,
+    heartbeat_clients: BTreeMap<Box<[u8]>, Now>,
     /// The number of pull requests that were waiting at the last check.
-    waiting: usize,
+    waiting_count: usize,
     /// A hash of the last list and its receivers. 0 while the followers have an empty list.
-    sent: u64,
-    look_at: Option<Now>,
+    sent_hash: u64,
+    check_at: Option<Now>,
     /// The earliest time of the next check, which limits the share of CPU time that checks use.
-    rest_until: Now,
+    earliest_check_at: Now,
     /// The reply subjects received from another leader, each followed by a space, and that leader's
     /// term.
     inherited: String,
@@ -47,69 +47,70 @@ pub(super) struct Pulls {
 }
 
 /// Delay after a pull request before the leader checks whether it is still waiting.
-const NEW_AFTER: Duration = Duration::from_millis(20);
+const NEW_PULL_DELAY: Duration = Duration::from_millis(20);
 /// Delay after other work before the leader checks whether pull requests have ended.
-const ENDED_AFTER: Duration = Duration::from_millis(250);
+const ENDED_PULL_DELAY: Duration = Duration::from_millis(250);
 /// The pause after sending a list, and the pause per consumer and pull request scanned.
-const LIST_REST: Duration = Duration::from_millis(100);
-const ITEM_REST: Duration = Duration::from_micros(50);
+const LIST_COOLDOWN: Duration = Duration::from_millis(100);
+const COOLDOWN_PER_ITEM: Duration = Duration::from_micros(50);
 /// A longer list is split into several messages.
-const PART_BYTES: usize = 256 << 10;
+const MAX_PART_BYTES: usize = 256 << 10;
 /// Number of clients that are remembered between their pull requests, in addition to two per
 /// waiting request.
-const STEADY_SPARE: usize = 1024;
-const STEADY_BYTES_MAX: usize = 256;
-const STEADY_FOR: Duration = Duration::from_secs(5);
+const SPARE_CLIENTS: usize = 1024;
+const MAX_REPLY_BYTES: usize = 256;
+const CLIENT_TTL: Duration = Duration::from_secs(5);
 /// The interval between searches for the clients of inherited pull requests, and the maximum number
 /// of searches. The leaf nodes of a dead server need a few seconds to connect to another server.
-const SEARCH_EVERY: Duration = Duration::from_millis(250);
-const SEARCHES: u8 = 40;
+const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_SEARCHES: u8 = 40;
 
-impl Pulls {
-    fn look_by(&mut self, at: Now) {
-        let at = at.max(self.rest_until);
-        self.look_at = Some(self.look_at.map_or(at, |known| known.min(at)));
+impl SharedPulls {
+    fn schedule_check(&mut self, at: Now) {
+        let at = at.max(self.earliest_check_at);
+        self.check_at = Some(self.check_at.map_or(at, |scheduled| scheduled.min(at)));
     }
 
     /// Ends the inherited pull requests whose clients are reachable.
     fn search(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         let now = view.context.responder.time.now;
-        let (at, left) = self.search.unwrap_or((now, SEARCHES));
+        let (at, attempts_left) = self.search.unwrap_or((now, MAX_SEARCHES));
         if at > now {
             return;
         }
-        let mut unheard = String::new();
+        let mut unreachable = String::new();
         for reply in self.inherited.split_terminator(' ') {
             match clients.exists(reply.as_bytes()) {
                 true => view.context.end_pull(reply.as_bytes()),
-                false if left > 0 => unheard.extend([reply, " "]),
+                false if attempts_left > 0 => unreachable.extend([reply, " "]),
                 false => {}
             }
         }
-        self.search = (!unheard.is_empty()).then(|| (now.after(SEARCH_EVERY), left - 1));
-        self.inherited = unheard;
+        self.search =
+            (!unreachable.is_empty()).then(|| (now.after(SEARCH_INTERVAL), attempts_left - 1));
+        self.inherited = unreachable;
         // The other followers still have the inherited list. A nonzero hash makes the next check
         // replace it.
-        self.sent = self.sent.max(1);
-        self.look_by(now);
+        self.sent_hash = self.sent_hash.max(1);
+        self.schedule_check(now);
     }
 }
 
 impl StreamReplica {
     /// Records a pull request that has arrived at the leader.
-    pub(in crate::host) fn note_pull(&mut self, pull: &Publication<'_>, now: Now) {
+    pub(in crate::host) fn record_pull(&mut self, pull: &Publication<'_>, now: Now) {
         if self.member.is_none() {
             return;
         }
         let pulls = self.pulls.get_or_insert_default();
-        pulls.look_by(now.after(NEW_AFTER));
-        if let Some(used) = pulls.steady.get_mut(pull.reply) {
-            *used = now;
-        } else if pulls.steady.len() < STEADY_SPARE + 2 * pulls.waiting
-            && pull.reply.len() <= STEADY_BYTES_MAX
+        pulls.schedule_check(now.after(NEW_PULL_DELAY));
+        if let Some(last_used) = pulls.heartbeat_clients.get_mut(pull.reply) {
+            *last_used = now;
+        } else if pulls.heartbeat_clients.len() < SPARE_CLIENTS + 2 * pulls.waiting_count
+            && pull.reply.len() <= MAX_REPLY_BYTES
             && has_heartbeats(pull.payload)
         {
-            pulls.steady.insert(pull.reply.into(), now);
+            pulls.heartbeat_clients.insert(pull.reply.into(), now);
         }
     }
 
@@ -131,8 +132,8 @@ impl StreamReplica {
     /// deposed leader's followers keep their list, because that leader may be unable to reach the
     /// clients.
     pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
-        let leads = self.member.as_ref().is_some_and(|it| it.group.is_leader());
-        if self.pulls.take().is_some_and(|it| it.sent != 0) && leads {
+        let is_leader = self.member.as_ref().is_some_and(|it| it.group.is_leader());
+        if self.pulls.take().is_some_and(|it| it.sent_hash != 0) && is_leader {
             self.send_pulls(view, "");
         }
     }
@@ -157,56 +158,62 @@ impl StreamReplica {
             }
             pulls.search(view, clients);
         }
-        if pulls.look_at.take_if(|at| *at <= now).is_some() {
+        if pulls.check_at.take_if(|at| *at <= now).is_some() {
             self.list_pulls(&mut pulls, view, clients);
-        } else if pulls.sent != 0 {
-            pulls.look_by(now.after(ENDED_AFTER));
+        } else if pulls.sent_hash != 0 {
+            pulls.schedule_check(now.after(ENDED_PULL_DELAY));
         }
         let next = pulls.search.map_or(Now::NEVER, |(at, _)| at);
-        let next = next.min(pulls.look_at.unwrap_or(Now::NEVER));
+        let next = next.min(pulls.check_at.unwrap_or(Now::NEVER));
         self.pulls = Some(pulls);
         next
     }
 
     /// Sends the list of waiting pull requests to the followers, unless they already have it.
-    fn list_pulls(&self, pulls: &mut Pulls, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+    fn list_pulls(
+        &self,
+        pulls: &mut SharedPulls,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) {
         let now = view.context.responder.time.now;
         let (Some(open), Some(member)) = (view.slot.as_open(), &self.member) else {
             return;
         };
         pulls
-            .steady
-            .retain(|reply, used| now.since(*used) < STEADY_FOR && clients.exists(reply));
-        let mut all: BTreeSet<Box<[u8]>> = pulls.steady.keys().cloned().collect();
+            .heartbeat_clients
+            .retain(|reply, last_used| now.since(*last_used) < CLIENT_TTL && clients.exists(reply));
+        let mut replies: BTreeSet<Box<[u8]>> = pulls.heartbeat_clients.keys().cloned().collect();
         let consumers = open.stream.consumers();
-        pulls.waiting = 0;
+        pulls.waiting_count = 0;
         consumers.visit_pulls(|reply| {
-            pulls.waiting += 1;
-            all.insert(reply.into());
+            pulls.waiting_count += 1;
+            replies.insert(reply.into());
         });
         let mut list = String::new();
-        for reply in all.iter().filter_map(|it| std::str::from_utf8(it).ok()) {
+        for reply in replies.iter().filter_map(|it| std::str::from_utf8(it).ok()) {
             if !reply.is_empty() {
                 list.extend([reply, " "]);
             }
         }
-        let items = consumers.len() + all.len();
+        let items = consumers.len() + replies.len();
         let group = &member.group;
-        view.context.responder.meter.count(items * price::LOOK_UP);
-        pulls.rest_until = now.after(ITEM_REST * u32::try_from(items).unwrap_or(u32::MAX));
+        view.context.responder.meter.count(items * price::LOOKUP);
+        pulls.earliest_check_at =
+            now.after(COOLDOWN_PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX));
         // A follower that has restarted needs the list again.
         let servers = &view.context.known_peers().servers;
-        let current = group.members().voters();
-        let current = current.filter(|it| group.progress(it.id, now).is_replicating);
-        let boots = current.filter_map(|it| Some(servers.get(&it.peer)?.boot));
+        let followers = group.members().voters();
+        let followers = followers.filter(|it| group.progress(it.id, now).is_replicating);
+        let boot_ids = followers.filter_map(|it| Some(servers.get(&it.peer)?.boot));
         // Setting bit 1 keeps the hash distinct from 0 (an empty list) and 1 (an inherited list).
-        let stamp = if list.is_empty() {
+        let hash = if list.is_empty() {
             0
         } else {
-            boots.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2
+            boot_ids.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2
         };
-        if std::mem::replace(&mut pulls.sent, stamp) != stamp {
-            pulls.rest_until = pulls.rest_until.max(now.after(LIST_REST));
+        if std::mem::replace(&mut pulls.sent_hash, hash) != hash {
+            pulls.earliest_check_at = pulls.earliest_check_at.max(now.after(LIST_COOLDOWN));
             self.send_pulls(view, &list);
         }
     }
@@ -217,17 +224,17 @@ impl StreamReplica {
         };
         let term = member.group.term();
         let cluster = view.context.cluster_mut();
-        let known = &cluster.known_peers;
+        let peers = &cluster.known_peers;
         let number = self.assignment.number;
-        for (place, part) in parts_of(list).into_iter().enumerate() {
-            let message = messages::write(&ToReplica::Pulls {
+        for (index, part) in split_list(list).into_iter().enumerate() {
+            let message = messages::encode(&ToReplica::Pulls {
                 term,
                 replies: part.to_owned(),
-                continues: place > 0,
+                continues: index > 0,
             });
             for peer in member.group.members().voting_replicas() {
-                if peer != known.me && known.is_up(peer) {
-                    let subject = subjects::replica(known.cluster, peer, number);
+                if peer != peers.me && peers.is_up(peer) {
+                    let subject = subjects::replica(peers.cluster, peer, number);
                     cluster.messages.push_back((subject, message.clone()));
                 }
             }
@@ -237,10 +244,10 @@ impl StreamReplica {
 
 /// Splits a list into one or more parts. The final, shortest part is sent first, because a follower
 /// of release 0.5 keeps only the last part.
-fn parts_of(mut list: &str) -> Vec<&str> {
+fn split_list(mut list: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    while list.len() > PART_BYTES
-        && let Some(last) = memchr::memrchr(b' ', &list.as_bytes()[..PART_BYTES])
+    while list.len() > MAX_PART_BYTES
+        && let Some(last) = memchr::memrchr(b' ', &list.as_bytes()[..MAX_PART_BYTES])
             .or_else(|| list[..list.len() - 1].find(' '))
     {
         let (part, rest) = list.split_at(last + 1);
@@ -265,13 +272,13 @@ mod tests {
 
     #[test]
     fn the_parts_of_a_list_have_whole_subjects() {
-        assert_eq!(parts_of(""), [""]);
+        assert_eq!(split_list(""), [""]);
         let list: String = (0..50_000).map(|it| format!("_INBOX.{it} ")).collect();
-        let parts = parts_of(&list);
+        let parts = split_list(&list);
         assert!(
             parts
                 .iter()
-                .all(|it| it.len() <= PART_BYTES && it.ends_with(' '))
+                .all(|it| it.len() <= MAX_PART_BYTES && it.ends_with(' '))
         );
         assert_eq!(parts.len(), 3);
         assert_eq!(String::from_iter(parts.into_iter().rev()), list);

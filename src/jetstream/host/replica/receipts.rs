@@ -18,7 +18,7 @@ use crate::host::context::HostContext;
 use crate::host::responder::Responder;
 use crate::host::table::StreamTable;
 use crate::ids::StreamId;
-use crate::stream::{outcome_unknown, refusal};
+use crate::stream::{error_response, outcome_unknown};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -31,18 +31,18 @@ use trunkline_log::Position;
 pub(super) struct Tickets {
     /// Both maps are keyed by ticket. Index 0 has the requests that went directly to a stream's
     /// leader, and index 1 has all others.
-    open: [BTreeMap<u64, Open>; 2],
-    count: u64,
+    open: [BTreeMap<u64, OpenTicket>; 2],
+    last_ticket: u64,
     bytes: usize,
     /// When a server last went down.
-    lost_at: Option<Now>,
+    server_lost_at: Option<Now>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenTicket {
     subject: Box<str>,
     reply: Box<[u8]>,
-    since: Now,
+    created_at: Now,
 }
 
 /// The receipts that a host owes, oldest first.
@@ -51,40 +51,40 @@ pub(super) struct Receipts(VecDeque<Receipt>);
 
 #[derive(Debug)]
 struct Receipt {
-    to: Peer,
+    origin: Peer,
     ticket: u64,
     /// The response is sent once this stream has committed up to this position.
-    awaits: Option<(StreamId, Position)>,
-    since: Now,
-    look_at: Now,
+    commit_wait: Option<(StreamId, Position)>,
+    created_at: Now,
+    check_at: Now,
 }
 
 /// Maximum lifetime of a ticket. A request may wait this long for an election, and clients wait
 /// five seconds.
-const OPEN_MAX: Duration = Duration::from_millis(4600);
+const TICKET_TIMEOUT: Duration = Duration::from_millis(4600);
 /// After a server is lost, a surviving stream leader has this long to send its receipt.
-const RECEIPT_WITHIN: Duration = Duration::from_secs(1);
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A vanished server's subscriptions outlive it, and attract requests until other servers take
 /// over.
-const ELECTIONS_WITHIN: Duration = Duration::from_secs(10);
+const ELECTION_WINDOW: Duration = Duration::from_secs(10);
 /// Delay before a receipt is sent. A receipt travels over a different link than the response, and
 /// must not overtake that response.
-const RECEIPT_AFTER: Duration = Duration::from_millis(50);
+const RECEIPT_DELAY: Duration = Duration::from_millis(50);
 /// Timer slack, so that receipts and tickets that are due in quick succession share one wake-up.
-const LOOK_LATE: Duration = Duration::from_millis(20);
+const TIMER_SLACK: Duration = Duration::from_millis(20);
 /// Beyond these limits, a request gets no ticket, or no receipt.
-const OPEN_BYTES_MAX: usize = 4 << 20;
+const MAX_TICKET_BYTES: usize = 4 << 20;
 const RECEIPTS_MAX: usize = 1 << 15;
-const A_SLICE: usize = 256;
+const ITEMS_PER_SLICE: usize = 256;
 
-impl Open {
+impl OpenTicket {
     fn bytes(&self) -> usize {
         128 + self.subject.len() + self.reply.len()
     }
 }
 
 /// Whether a request is read-only.
-pub(super) fn only_reads(kind: Kind) -> bool {
+pub(super) fn is_read_only(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::AccountInfo
@@ -101,84 +101,92 @@ pub(super) fn only_reads(kind: Kind) -> bool {
 impl Tickets {
     /// Issues a ticket for a request, or returns 0 if it has no reply subject or too many tickets
     /// are open. `is_direct` means that the request goes straight to a stream's leader.
-    pub(super) fn issue(&mut self, asked: &ClientRequest, is_direct: bool, now: Now) -> u64 {
-        if asked.reply.0.is_empty() || self.bytes >= OPEN_BYTES_MAX {
+    pub(super) fn issue(&mut self, request: &ClientRequest, is_direct: bool, now: Now) -> u64 {
+        if request.reply.0.is_empty() || self.bytes >= MAX_TICKET_BYTES {
             return 0;
         }
-        let open = Open {
-            subject: asked.subject.as_str().into(),
-            reply: asked.reply.0.as_slice().into(),
-            since: now,
+        let open = OpenTicket {
+            subject: request.subject.as_str().into(),
+            reply: request.reply.0.as_slice().into(),
+            created_at: now,
         };
-        self.count += 1;
+        self.last_ticket += 1;
         self.bytes += open.bytes();
-        self.open[usize::from(!is_direct)].insert(self.count, open);
-        self.count
+        self.open[usize::from(!is_direct)].insert(self.last_ticket, open);
+        self.last_ticket
     }
 
     /// Closes the ticket of a request that was answered. Returns whether the ticket was open.
     pub(super) fn close(&mut self, ticket: u64) -> bool {
-        let open = self.open.iter_mut().find_map(|all| all.remove(&ticket));
-        self.bytes -= open.as_ref().map_or(0, Open::bytes);
+        let open = self
+            .open
+            .iter_mut()
+            .find_map(|tickets| tickets.remove(&ticket));
+        self.bytes -= open.as_ref().map_or(0, OpenTicket::bytes);
         open.is_some()
     }
 
-    pub(super) fn note_peers(&mut self, before: &Peers, after: &Peers, now: Now) {
-        let mut were_up = before.servers.iter().filter(|(_, it)| it.is_up);
+    pub(super) fn handle_peers_changed(&mut self, old_peers: &Peers, new_peers: &Peers, now: Now) {
+        let mut were_up = old_peers.servers.iter().filter(|(_, it)| it.is_up);
         let is_lost = were_up.any(|(peer, old)| {
-            let new = after.servers.get(peer);
+            let new = new_peers.servers.get(peer);
             new.is_none_or(|new| !new.is_up || new.boot != old.boot)
         });
         if is_lost {
-            self.lost_at = Some(now);
+            self.server_lost_at = Some(now);
         }
     }
 
     /// Whether a server that has gone down may have received the request.
-    fn may_be_lost(&self, open: &Open, call: &Call<'_>) -> bool {
+    fn may_be_lost(&self, ticket: &OpenTicket, call: &Call<'_>) -> bool {
         // After a server is lost, the subscriptions of its stream leaders still attract requests
         // for a while. That includes requests to create an existing stream. Other requests go to a
         // live meta leader, which may take a long time to give a stream a new group.
-        let is_attracted = is_for_stream(call) || call.kind == Kind::StreamCreate;
-        self.lost_at.is_some_and(|at| {
-            if is_attracted {
-                open.since < at.after(ELECTIONS_WITHIN)
+        let goes_to_stream_leader = is_for_stream(call) || call.kind == Kind::StreamCreate;
+        self.server_lost_at.is_some_and(|at| {
+            if goes_to_stream_leader {
+                ticket.created_at < at.after(ELECTION_WINDOW)
             } else {
-                open.since <= at
+                ticket.created_at <= at
             }
         })
     }
 
     /// When the oldest request in `open[index]` expires.
-    fn end_of_first(&self, place: usize) -> Option<Now> {
-        let (_, open) = self.open[place].first_key_value()?;
-        let lost_at = self.lost_at.filter(|at| place == 0 && open.since <= *at);
-        let early = lost_at.map_or(Now::NEVER, |at| at.after(RECEIPT_WITHIN));
-        Some(early.min(open.since.after(OPEN_MAX)))
+    fn oldest_deadline(&self, index: usize) -> Option<Now> {
+        let (_, open) = self.open[index].first_key_value()?;
+        let lost_at = self
+            .server_lost_at
+            .filter(|at| index == 0 && open.created_at <= *at);
+        let loss_deadline = lost_at.map_or(Now::NEVER, |at| at.after(RECEIPT_TIMEOUT));
+        Some(loss_deadline.min(open.created_at.after(TICKET_TIMEOUT)))
     }
 
-    pub(super) fn next_time(&self) -> Now {
-        let ends = (0..2).filter_map(|place| self.end_of_first(place));
-        ends.min().map_or(Now::NEVER, |at| at.after(LOOK_LATE))
+    pub(super) fn next_deadline(&self) -> Now {
+        let deadlines = (0..2).filter_map(|index| self.oldest_deadline(index));
+        deadlines
+            .min()
+            .map_or(Now::NEVER, |at| at.after(TIMER_SLACK))
     }
 
     /// Expires a bounded number of tickets.
     pub(super) fn run(&mut self, responder: &mut Responder) {
         let now = responder.time.now;
-        for _ in 0..A_SLICE {
-            let is_over = |place: &usize| self.end_of_first(*place).is_some_and(|at| at <= now);
+        for _ in 0..ITEMS_PER_SLICE {
+            let is_expired =
+                |index: &usize| self.oldest_deadline(*index).is_some_and(|at| at <= now);
             let Some((_, open)) = (0..2)
-                .find(is_over)
+                .find(is_expired)
                 .and_then(|it| self.open[it].pop_first())
             else {
                 return;
             };
             self.bytes -= open.bytes();
             responder.meter.count(price::OPERATION);
-            if let Some(call) = Call::of(open.subject.as_bytes())
+            if let Some(call) = Call::parse(open.subject.as_bytes())
                 && self.may_be_lost(&open, &call)
             {
-                let error = match only_reads(call.kind) {
+                let error = match is_read_only(call.kind) {
                     true => CLUSTER_NOT_AVAILABLE,
                     false if is_for_stream(&call) => outcome_unknown(),
                     false => STREAM_GENERAL.with(
@@ -186,36 +194,41 @@ impl Tickets {
                          request may still take effect",
                     ),
                 };
-                responder.answer_call(Some(&call), &open.reply, b"", &refusal(&call, error));
+                responder.respond_to_call(
+                    Some(&call),
+                    &open.reply,
+                    b"",
+                    &error_response(&call, error),
+                );
             }
         }
     }
 }
 
 impl Receipts {
-    pub(super) fn next_time(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> Now {
         let first = self.0.front();
-        first.map_or(Now::NEVER, |it| it.look_at.after(LOOK_LATE))
+        first.map_or(Now::NEVER, |it| it.check_at.after(TIMER_SLACK))
     }
 }
 
 impl ClusterContext {
     /// Records that this host has responded to a request, or will once a stream has committed up to
     /// `commit_wait`.
-    pub(super) fn owe_receipt(
+    pub(super) fn queue_receipt(
         &mut self,
-        asked: &ClientRequest,
-        awaits: Option<(StreamId, Position)>,
+        request: &ClientRequest,
+        commit_wait: Option<(StreamId, Position)>,
         now: Now,
     ) {
-        let is_closed = asked.origin == self.known_peers.me && self.tickets.close(asked.ticket);
-        if asked.ticket > 0 && !is_closed && self.receipts.0.len() < RECEIPTS_MAX {
+        let is_closed = request.origin == self.known_peers.me && self.tickets.close(request.ticket);
+        if request.ticket > 0 && !is_closed && self.receipts.0.len() < RECEIPTS_MAX {
             self.receipts.0.push_back(Receipt {
-                to: asked.origin,
-                ticket: asked.ticket,
-                awaits,
-                since: now,
-                look_at: now.after(RECEIPT_AFTER),
+                origin: request.origin,
+                ticket: request.ticket,
+                commit_wait,
+                created_at: now,
+                check_at: now.after(RECEIPT_DELAY),
             });
         }
     }
@@ -226,22 +239,24 @@ impl HostContext {
     pub(super) fn send_receipts(&mut self, streams: &StreamTable) {
         let now = self.responder.time.now;
         let mut due = BTreeMap::<_, Vec<_>>::new();
-        let is_held = |(id, end): (StreamId, Position)| {
+        let is_uncommitted = |(id, end): (StreamId, Position)| {
             let slot = streams.key_of(id).map(|key| &streams[key]);
             let open = slot.filter(|it| it.is_serving).and_then(|it| it.as_open());
             open.is_some_and(|it| it.stream.log().durable() < end)
         };
-        for _ in 0..A_SLICE {
-            let all = &mut self.cluster_mut().receipts.0;
-            if all.front().is_none_or(|it| it.look_at > now) {
+        for _ in 0..ITEMS_PER_SLICE {
+            let queue = &mut self.cluster_mut().receipts.0;
+            if queue.front().is_none_or(|it| it.check_at > now) {
                 break;
             }
-            let mut receipt = all.pop_front().expect("it is due");
-            if now.since(receipt.since) < OPEN_MAX && receipt.awaits.is_some_and(is_held) {
-                receipt.look_at = now.after(RECEIPT_AFTER);
-                all.push_back(receipt);
+            let mut receipt = queue.pop_front().expect("it is due");
+            if now.since(receipt.created_at) < TICKET_TIMEOUT
+                && receipt.commit_wait.is_some_and(is_uncommitted)
+            {
+                receipt.check_at = now.after(RECEIPT_DELAY);
+                queue.push_back(receipt);
             } else {
-                due.entry(receipt.to).or_default().push(receipt.ticket);
+                due.entry(receipt.origin).or_default().push(receipt.ticket);
             }
             self.responder.meter.count(price::OPERATION);
         }
@@ -251,11 +266,11 @@ impl HostContext {
             let subject = subjects::coordinator(cluster.known_peers.cluster, to);
             cluster
                 .messages
-                .push_back((subject, messages::write(&control)));
+                .push_back((subject, messages::encode(&control)));
         }
-        let all = &mut self.cluster_mut().receipts.0;
-        if all.is_empty() {
-            *all = VecDeque::new();
+        let queue = &mut self.cluster_mut().receipts.0;
+        if queue.is_empty() {
+            *queue = VecDeque::new();
         }
     }
 }

@@ -7,7 +7,7 @@
 //! | a message on all replicas | The leader records it as lost, and removes it. |
 //! | anything else | The replica becomes stale, and gets a full snapshot: `stages`. |
 
-use super::{Stage, StreamReplica};
+use super::{ReplicaStage, StreamReplica};
 use crate::host::open_failure::Salvage;
 use crate::host::view::StreamView;
 use crate::ids::LogId;
@@ -18,33 +18,33 @@ use trunkline_base::backoff::Backoff;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{Donors, Repair};
 use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep, Testimony};
-use trunkline_log::{Rest, Work};
+use trunkline_log::{FileOpKind, SliceStatus};
 
 /// A replica's state while it repairs itself or helps another replica.
 #[derive(Debug, Default)]
-pub(super) struct Repairs {
+pub(super) struct RepairState {
     exchange: Repair,
     /// The logged description of what the repair is waiting for.
-    pub(super) stall: Option<String>,
+    pub(super) stall_reason: Option<String>,
     /// Since when the replica has been following a leader while lacking a message that is not
     /// recorded as lost.
-    unlisted_since: Option<Now>,
+    unrecorded_since: Option<Now>,
     /// Since when the replica has been its group's leader, but unable to serve until the repair is
     /// done.
     elected_at: Option<Now>,
     /// Limits how often a repair without progress reopens the stream.
-    reopenings: Backoff,
+    reopen_backoff: Backoff,
 }
 
 /// How long a follower waits for the leader to record a message as lost. The leader does so as soon
 /// as it finds that it lacks the message too.
-const LISTED_WITHIN: Duration = Duration::from_secs(5);
+const LOSS_RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LEAD_HELD_UP_MAX: Duration = Duration::from_secs(2);
+const MAX_LEADER_REPAIR_WAIT: Duration = Duration::from_secs(2);
 
-impl Repairs {
+impl RepairState {
     pub(super) fn forget_log(&mut self) {
-        self.exchange.forget_log();
+        self.exchange.reset_log_state();
     }
 
     pub(super) fn awaits_commit(&self) -> bool {
@@ -53,16 +53,20 @@ impl Repairs {
 
     /// Call this while the replica is its group's leader but cannot serve. Returns whether it
     /// should let another member try now.
-    pub(super) fn holds_up_lead(&mut self, now: Now) -> bool {
-        let is_due = self.elected_at.get_or_insert(now).after(LEAD_HELD_UP_MAX) <= now;
+    pub(super) fn should_yield_leadership(&mut self, now: Now) -> bool {
+        let is_due = self
+            .elected_at
+            .get_or_insert(now)
+            .after(MAX_LEADER_REPAIR_WAIT)
+            <= now;
         self.elected_at.take_if(|_| is_due).is_some()
     }
 
     /// Whether the leader has a message that this replica could not repair. That is assumed if the
     /// leader has not recorded the loss in time.
-    pub(super) fn lacks_message_of_leader(&self, now: Now) -> bool {
-        self.unlisted_since
-            .is_some_and(|since| since.after(LISTED_WITHIN) <= now)
+    pub(super) fn lacks_leaders_message(&self, now: Now) -> bool {
+        self.unrecorded_since
+            .is_some_and(|since| since.after(LOSS_RECORD_TIMEOUT) <= now)
     }
 }
 
@@ -78,10 +82,10 @@ impl StreamReplica {
             (&Body::Repair(last, RepairStep::Fork { time }), _) => {
                 if let Some(stream) = stream.filter(|it| it.role() == Role::Leading)
                     && let Some(member) = &mut self.member
-                    && stream.list_fork(last, time)
+                    && stream.record_fork(last, time)
                 {
-                    let noted = Body::Repair(last, RepairStep::ForkNoted);
-                    member.group.send_to(frame.peer, frame.from, noted);
+                    let ack = Body::Repair(last, RepairStep::ForkRecorded);
+                    member.group.send_to(frame.peer, frame.from, ack);
                 }
             }
             (
@@ -100,16 +104,16 @@ impl StreamReplica {
                     stream.handle_testimony(&Testimony { member, last, term });
                 }
             }
-            (Body::Repair(_, RepairStep::ForkNoted), Stage::Stale(stale)) => {
-                stale.note_listed_fork()
+            (Body::Repair(_, RepairStep::ForkRecorded), ReplicaStage::Stale(stale)) => {
+                stale.handle_fork_recorded()
             }
-            (_, Stage::Stale(stale)) if stale.has_forked() => {
+            (_, ReplicaStage::Stale(stale)) if stale.has_forked() => {
                 // A forked replica's messages may differ from the requested ones.
-                if let (&Body::Repair(sequence, RepairStep::Ask { .. }), Some(member)) =
+                if let (&Body::Repair(sequence, RepairStep::Request { .. }), Some(member)) =
                     (&frame.body, &mut self.member)
                 {
-                    let lacks = Body::Repair(sequence, RepairStep::Lacks { end: u64::MAX });
-                    member.group.send_to(frame.peer, frame.from, lacks);
+                    let response = Body::Repair(sequence, RepairStep::Unknown { end: u64::MAX });
+                    member.group.send_to(frame.peer, frame.from, response);
                 }
             }
             _ => {
@@ -123,58 +127,76 @@ impl StreamReplica {
 
     /// Runs the repair work that is due. Returns when to run next.
     #[inline]
-    pub(super) fn run_repairs(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
+    pub(super) fn run_repairs(
+        &mut self,
+        view: &mut StreamView<'_>,
+        status: &mut SliceStatus,
+    ) -> Now {
         let is_open = self.member.is_some() && self.rollback.is_none();
         let stream = view.slot.recovered_stream().filter(|_| is_open);
         let Some(log) = stream.map(|it| it.log_mut()) else {
-            return self.answer_without_files(view);
+            return self.respond_without_files(view);
         };
-        log.begin_repairs();
+        log.enable_repairs();
         if self.repairs.is_none() && log.damage().is_none() {
             return Now::NEVER;
         }
-        self.repair(view, rest)
+        self.repair(view, status)
     }
 
     /// Responds to repair requests while the stream is not open. A replica that has only lost its
     /// configuration still supplies its messages. One whose files cannot be opened has nothing to
     /// supply.
-    fn answer_without_files(&mut self, view: &mut StreamView<'_>) -> Now {
+    fn respond_without_files(&mut self, view: &mut StreamView<'_>) -> Now {
         let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member) else {
             return Now::NEVER;
         };
-        let is_lasting = view.slot.failure().is_some_and(|it| it.is_lasting());
+        let is_permanent = view.slot.failure().is_some_and(|it| it.is_permanent());
         let id = LogId::Stream(view.slot.id);
         match view.slot.salvage() {
             Some(Salvage::Messages(log)) => {
-                repairs.exchange.answer_with_remains(log, &mut member.group);
-                let mut orders = Vec::new();
-                log.take_orders(&mut orders);
-                orders.retain(|it| matches!(it.work, Work::Read { .. } | Work::ReadIndex { .. }));
-                view.slot.opening_orders += orders.len();
-                let orders = orders.into_iter().map(|order| (id, order));
-                view.context.scheduler.orders.extend(orders);
+                repairs
+                    .exchange
+                    .respond_from_partial_log(log, &mut member.group);
+                let mut ops = Vec::new();
+                log.take_requests(&mut ops);
+                ops.retain(|it| {
+                    matches!(
+                        it.kind,
+                        FileOpKind::Read { .. } | FileOpKind::ReadIndex { .. }
+                    )
+                });
+                view.slot.opening_ops_in_flight += ops.len();
+                let ops = ops.into_iter().map(|op| (id, op));
+                view.context.scheduler.file_ops.extend(ops);
             }
-            Some(Salvage::Nothing) if is_lasting => repairs.exchange.refuse(&mut member.group),
+            Some(Salvage::Nothing) if is_permanent => repairs.exchange.reject(&mut member.group),
             Some(Salvage::Nothing | Salvage::Unknown) | None => {}
         }
         Now::NEVER
     }
 
     #[cold]
-    fn repair(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
+    fn repair(&mut self, view: &mut StreamView<'_>, status: &mut SliceStatus) -> Now {
         let known_peers = Arc::clone(view.context.known_peers());
         let now = view.context.responder.time.now;
         // A stale replica needs no repair, because it is about to get a full snapshot. The
         // exception is a replica that must found the stream's new group.
-        let is_needed = matches!(self.stage, Stage::Member) || self.must_found(&known_peers);
-        let open = view.slot.as_open_mut().expect("`run_repairs` has checked that the stream is open");
-        let group = &mut self.member.as_mut().expect("`run_repairs` has checked that the replica has a member").group;
+        let is_needed = matches!(self.stage, ReplicaStage::Member) || self.must_found(&known_peers);
+        let open = view
+            .slot
+            .as_open_mut()
+            .expect("`run_repairs` has checked that the stream is open");
+        let group = &mut self
+            .member
+            .as_mut()
+            .expect("`run_repairs` has checked that the replica has a member")
+            .group;
         let repairs = self.repairs.get_or_insert_default();
         let log = open.stream.log_mut();
         let was_waiting = log.awaits_messages();
         let may_apply = group.last().0 > log.applied().index;
-        repairs.exchange.answer(log, group, may_apply);
+        repairs.exchange.respond(log, group, may_apply);
         if is_needed {
             // A departing server keeps its files until the other replicas are known to be intact.
             let wanted = &self.assignment.wanted;
@@ -184,81 +206,82 @@ impl StreamReplica {
             let donors = Donors {
                 servers: &servers,
                 known_peers: &known_peers,
-                patience: known_peers
+                timeout: known_peers
                     .continues_without_majority
                     .then_some(ABSENT_WAIT),
             };
-            repairs.exchange.ask(log, group, donors, now);
+            repairs.exchange.send_requests(log, group, donors, now);
         }
         if was_waiting && !log.awaits_messages() {
-            *rest = Rest::More;
+            *status = SliceStatus::More;
         }
-        let is_unlisted = group.leader().is_some_and(|it| it != known_peers.me)
+        let is_unrecorded = group.leader().is_some_and(|it| it != known_peers.me)
             && !self.accepts_damage
             && !log.unlisted_losses().is_empty();
-        repairs.unlisted_since = is_unlisted.then(|| repairs.unlisted_since.unwrap_or(now));
+        repairs.unrecorded_since = is_unrecorded.then(|| repairs.unrecorded_since.unwrap_or(now));
         let is_repairing = log.is_repairing();
         let must_be_reopened = log.must_be_reopened();
         if is_needed && is_repairing {
             open.flush_soon();
-        } else if open.stream.role() == Role::Leading && open.stream.list_damage() {
-            *rest = Rest::More;
+        } else if open.stream.role() == Role::Leading && open.stream.record_damage() {
+            *status = SliceStatus::More;
         }
         let name = self.assignment.name();
-        let stall = repairs.exchange.stalled_at(now).filter(|_| is_needed);
-        let stall = stall.map(|(sequence, servers)| stall_text(sequence, &servers, &known_peers));
-        if stall != repairs.stall {
-            if let Some(text) = &stall {
-                view.context.responder.report(name, text);
+        let stall_reason = repairs.exchange.stalled_at(now).filter(|_| is_needed);
+        let stall_reason =
+            stall_reason.map(|(sequence, servers)| stall_text(sequence, &servers, &known_peers));
+        if stall_reason != repairs.stall_reason {
+            if let Some(text) = &stall_reason {
+                view.context.responder.raise_alert(name, text);
             }
-            repairs.stall = stall;
+            repairs.stall_reason = stall_reason;
             // Lets readers that cannot wait get their error.
-            *rest = Rest::More;
+            *status = SliceStatus::More;
         }
-        let repaired = if is_repairing {
+        let repaired_count = if is_repairing {
             0
         } else {
             repairs.exchange.take_repaired()
         };
-        if repaired > 0 {
+        if repaired_count > 0 {
             let account = &self.assignment.account;
-            view.context.refusals.notices.push(format!(
+            view.context.rejections.notices.push(format!(
                 "JetStream stream {name:?} of account {account:?} has repaired its damaged \
-                 messages from its other replicas: {repaired}"
+                 messages from its other replicas: {repaired_count}"
             ));
         }
-        let listed_by = repairs
-            .unlisted_since
-            .map(|since| since.after(LISTED_WITHIN));
-        let wake = repairs
+        let record_deadline = repairs
+            .unrecorded_since
+            .map(|since| since.after(LOSS_RECORD_TIMEOUT));
+        let wake_at = repairs
             .exchange
-            .next_time()
-            .min(listed_by.unwrap_or(Now::NEVER));
-        let has_work = is_unlisted || is_needed && is_repairing;
+            .next_deadline()
+            .min(record_deadline.unwrap_or(Now::NEVER));
+        let has_work = is_unrecorded || is_needed && is_repairing;
         if !has_work && repairs.exchange.is_idle() {
             self.repairs = None;
         } else if is_needed && must_be_reopened {
-            if !repairs.reopenings.try_attempt(now) {
-                return wake.min(repairs.reopenings.next_time());
+            if !repairs.reopen_backoff.try_attempt(now) {
+                return wake_at.min(repairs.reopen_backoff.next_attempt_at());
             }
             self.reopen(view);
-            *rest = Rest::More;
+            *status = SliceStatus::More;
         }
-        wake
+        wake_at
     }
 }
 
 /// Describes a repair that is waiting for `servers`, as text that follows the stream's name in a
 /// log line.
 fn stall_text(sequence: u64, servers: &[Peer], known_peers: &Peers) -> String {
-    let end = if known_peers.continues_without_majority {
+    let advice = if known_peers.continues_without_majority {
         "After a minute, the message is considered lost"
     } else {
         "To continue without that message, set `on_lost_majority: continue`, and reload"
     };
     format!(
         "is waiting for {}, which may have the only intact copy of the damaged message {sequence}. \
-         {end}",
-        known_peers.names(servers)
+         {advice}",
+        known_peers.format_names(servers)
     )
 }

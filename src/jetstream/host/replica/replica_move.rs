@@ -13,14 +13,14 @@
 //! - Frames and requests buffered by the old host are handled before those buffered by the new
 //!   host.
 
-use super::definitions::Defined;
-use super::forwarding::Waiting;
-use super::leadership::is_quiet;
-use super::{ClusterContext, Replicas, Stage, StreamReplica};
+use super::definitions::CatalogDefinitions;
+use super::forwarding::RequestQueue;
+use super::leadership::is_assignment_stable;
+use super::{ClusterContext, ReplicaStage, Replicas, StreamReplica};
 use crate::cluster::Assignment;
 use crate::cluster::messages::{BytesByTier, HostEvent};
 use crate::host::context::HostContext;
-use crate::host::interests::Role;
+use crate::host::interests::SubscriptionRole;
 use crate::host::slot::CountedUsage;
 use crate::host::view::StreamView;
 use crate::ids::StreamId;
@@ -37,7 +37,7 @@ pub(super) struct HeldFrames {
 
 /// What the new host needs to subscribe on behalf of an incoming replica.
 #[derive(Debug)]
-pub(in crate::host) struct Expected {
+pub(in crate::host) struct IncomingReplica {
     assignment: Arc<Assignment>,
     /// For a host that the coordinator has not registered yet.
     known_peers: Arc<Peers>,
@@ -47,30 +47,30 @@ pub(in crate::host) struct Expected {
 
 /// A replica in transit between two hosts, with everything that the old host held for it.
 #[derive(Debug)]
-pub(in crate::host) struct Carried {
+pub(in crate::host) struct ReplicaInTransit {
     replica: Box<StreamReplica>,
-    defined: Option<Defined>,
-    requests: Waiting,
-    counted: CountedUsage,
+    definitions: Option<CatalogDefinitions>,
+    requests: RequestQueue,
+    counted_usage: CountedUsage,
     /// The usage of all of the account's streams, as the old host knew it.
-    tally: BytesByTier,
+    account_usage: BytesByTier,
     known_peers: Arc<Peers>,
 }
 
 /// Maximum size of the buffered frames. Further frames are dropped, and their senders resend them.
 const HELD_BYTES_MAX: usize = 16 << 20;
 /// Memory overhead of a frame, excluding its payload.
-const FRAME_BYTES: usize = size_of::<Frame>();
+const FRAME_OVERHEAD_BYTES: usize = size_of::<Frame>();
 
 impl StreamReplica {
     /// Whether the replica is simply leading or following, and nothing on this host is waiting for
     /// its group.
     pub(in crate::host) fn can_move(&self, context: &HostContext) -> bool {
         let cluster = context.cluster();
-        let stream = &self.assignment;
+        let assignment = &self.assignment;
         let is_settled = match (&self.stage, &self.member) {
-            (Stage::Alone, _) => stream.group == 0,
-            (Stage::Member, Some(member)) => {
+            (ReplicaStage::Unreplicated, _) => assignment.group == 0,
+            (ReplicaStage::Member, Some(member)) => {
                 member.group.leader().is_some()
                     && !member.has_snapshot_transfer()
                     && !member.has_fault(None)
@@ -78,24 +78,26 @@ impl StreamReplica {
             _ => false,
         };
         // A former leader must stay on this host while it still responds to late messages.
-        let is_retiring = (self.retirement).is_some_and(|key| cluster.retirements.contains(key));
+        let is_retiring =
+            (self.retirement_key).is_some_and(|key| cluster.retirements.contains(key));
         is_settled
-            && is_quiet(stream)
+            && is_assignment_stable(assignment)
             && !self.is_abandoned
             && self.rollback.is_none()
             && self.unlogged_state.is_none()
-            && self.lead.handover.is_none()
+            && self.leader_state.handover.is_none()
             && !is_retiring
-            && !cluster.uncommitted.contains(stream.number)
+            && !cluster.uncommitted_responses.contains(assignment.number)
     }
 
     /// Whether an update of this replica's member is in flight in the shard's write-ahead log.
-    pub(in crate::host) fn has_update_out(&mut self) -> bool {
-        self.raft_log().is_some_and(|log| log.has_update_out())
+    pub(in crate::host) fn has_update_in_flight(&mut self) -> bool {
+        self.raft_log()
+            .is_some_and(|log| log.has_update_in_flight())
     }
 
-    pub(in crate::host) fn expected(&self, view: &StreamView<'_>) -> Box<Expected> {
-        Box::new(Expected {
+    pub(in crate::host) fn describe_for_move(&self, view: &StreamView<'_>) -> Box<IncomingReplica> {
+        Box::new(IncomingReplica {
             assignment: Arc::clone(&self.assignment),
             known_peers: Arc::clone(view.context.known_peers()),
             is_serving: view.slot.is_serving,
@@ -107,7 +109,7 @@ impl StreamReplica {
     #[cold]
     pub(super) fn hold_frame(&mut self, frame: Frame) {
         let held = self.held_frames.get_or_insert_default();
-        let bytes = FRAME_BYTES + frame.size_max();
+        let bytes = FRAME_OVERHEAD_BYTES + frame.max_encoded_len();
         if held.bytes + bytes <= HELD_BYTES_MAX {
             held.bytes += bytes;
             held.frames.push(frame);
@@ -115,10 +117,10 @@ impl StreamReplica {
     }
 
     #[cold]
-    pub(super) fn take_held_frames(&mut self, view: &mut StreamView<'_>) {
+    pub(super) fn replay_held_frames(&mut self, view: &mut StreamView<'_>) {
         for frame in self.held_frames.take().into_iter().flat_map(|it| it.frames) {
-            let rebirth = self.handle_frame(view, frame);
-            assert!(rebirth.is_none(), "a stale replica does not move");
+            let replacement_id = self.handle_frame(view, frame);
+            assert!(replacement_id.is_none(), "a stale replica does not move");
         }
         if let Some(member) = &self.member {
             self.reads.wait_for(member.group.last().0);
@@ -128,57 +130,70 @@ impl StreamReplica {
 
 impl Replicas {
     /// Subscribes on behalf of an incoming replica. Its slot must already exist.
-    pub(in crate::host) fn expect(&mut self, view: &mut StreamView<'_>, expected: &Expected) {
+    pub(in crate::host) fn prepare_arrival(
+        &mut self,
+        view: &mut StreamView<'_>,
+        incoming: &IncomingReplica,
+    ) {
         let known_peers = &mut view.context.cluster_mut().known_peers;
         if known_peers.servers.is_empty() {
-            *known_peers = Arc::clone(&expected.known_peers);
+            *known_peers = Arc::clone(&incoming.known_peers);
         }
-        let mut placeholder = StreamReplica::new(Arc::clone(&expected.assignment), Stage::Alone);
-        view.slot.serves_reads = expected.serves_reads;
-        placeholder.set_serving(view, expected.is_serving);
+        let mut placeholder =
+            StreamReplica::new(Arc::clone(&incoming.assignment), ReplicaStage::Unreplicated);
+        view.slot.serves_reads = incoming.serves_reads;
+        placeholder.set_serving(view, incoming.is_serving);
         view.sync_subscriptions();
         self.attach(view.context, view.key, placeholder);
     }
 
     /// Removes a departing replica, and its subscriptions in the system account.
-    pub(in crate::host) fn depart(&mut self, view: &mut StreamView<'_>) -> Box<Carried> {
+    pub(in crate::host) fn depart(&mut self, view: &mut StreamView<'_>) -> Box<ReplicaInTransit> {
         let mut replica = self.remove(view.key);
         let id = view.slot.id;
-        assert!(!replica.has_update_out(), "an update stays behind");
-        replica.retirement = None;
+        assert!(!replica.has_update_in_flight(), "an update stays behind");
+        replica.retirement_key = None;
         view.slot.is_serving = false;
         view.slot.serves_reads = false;
-        for role in [Role::Frames, Role::Requests, Role::Badges] {
+        for role in [
+            SubscriptionRole::Frames,
+            SubscriptionRole::Requests,
+            SubscriptionRole::LeaderMarkers,
+        ] {
             view.context.interests.set((view.key, role), &[]);
         }
-        let counted = std::mem::take(&mut view.slot.counted);
+        let counted_usage = std::mem::take(&mut view.slot.counted_usage);
         let cluster = view.context.cluster_mut();
-        cluster.placed.push_back((id.0, false));
+        cluster.placement_changes.push_back((id.0, false));
         cluster.waiting_gets_bytes -= replica.waiting_gets_bytes();
-        Box::new(Carried {
+        Box::new(ReplicaInTransit {
             replica,
-            defined: cluster.defined.remove(&id.0),
-            requests: cluster.pending.take_of(id),
-            tally: cluster.accounts.hand_over(&counted),
-            counted,
+            definitions: cluster.definitions.remove(&id.0),
+            requests: cluster.pending_requests.take_for_stream(id),
+            account_usage: cluster.usage.move_out(&counted_usage),
+            counted_usage,
             known_peers: Arc::clone(&cluster.known_peers),
         })
     }
 
     /// Replaces the placeholder with the replica that has arrived.
-    pub(in crate::host) fn arrive(&mut self, view: &mut StreamView<'_>, carried: Carried) {
-        let Carried {
+    pub(in crate::host) fn arrive(
+        &mut self,
+        view: &mut StreamView<'_>,
+        in_transit: ReplicaInTransit,
+    ) {
+        let ReplicaInTransit {
             mut replica,
-            defined,
+            definitions,
             requests,
-            mut counted,
-            tally,
+            mut counted_usage,
+            account_usage,
             known_peers,
-        } = carried;
+        } = in_transit;
         let id = view.slot.id;
         let now = view.context.responder.time.now;
-        let later = self.remove(view.key).held_frames;
-        for frame in later.into_iter().flat_map(|it| it.frames) {
+        let placeholder_frames = self.remove(view.key).held_frames;
+        for frame in placeholder_frames.into_iter().flat_map(|it| it.frames) {
             replica.hold_frame(frame);
         }
         // The replica may have missed a change of the peer list while in transit.
@@ -190,24 +205,27 @@ impl Replicas {
         let cluster = view.context.cluster_mut();
         cluster.waiting_gets_bytes += replica.waiting_gets_bytes();
         self.insert(view.key, replica);
-        cluster.defined.extend(defined.map(|it| (id.0, it)));
-        cluster.pending.put_first(requests);
-        cluster.accounts.take_over(id, &mut counted, tally, now);
-        view.slot.counted = counted;
+        cluster.definitions.extend(definitions.map(|it| (id.0, it)));
+        cluster.pending_requests.push_front(requests);
+        cluster
+            .usage
+            .move_in(id, &mut counted_usage, account_usage, now);
+        view.slot.counted_usage = counted_usage;
     }
 }
 
 impl ClusterContext {
-    pub(in crate::host) fn ask_for_move(&mut self, stream: StreamId, to: ShardId) {
-        self.news.push_back(HostEvent::WantsMove(stream.0, to));
+    pub(in crate::host) fn request_move(&mut self, stream: StreamId, to: ShardId) {
+        self.events
+            .push_back(HostEvent::MoveRequested(stream.0, to));
     }
 
     /// Responds to the coordinator's command to move a stream.
-    pub(in crate::host) fn answer_move(&mut self, stream: StreamId, has_arrived: bool) {
-        self.news.push_back(if has_arrived {
-            HostEvent::Arrived(stream.0)
+    pub(in crate::host) fn report_move(&mut self, stream: StreamId, has_arrived: bool) {
+        self.events.push_back(if has_arrived {
+            HostEvent::MoveCompleted(stream.0)
         } else {
-            HostEvent::Stayed(stream.0)
+            HostEvent::MoveAborted(stream.0)
         });
     }
 }

@@ -22,25 +22,29 @@ pub(in crate::host) struct Replicas {
     /// Streams that are placed here but could not be created or restored. Keyed by stream number,
     /// each with the reason.
     pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
-    pub(super) create_at: Now,
+    pub(super) retry_create_at: Now,
     pub(super) scrub: Scrub,
 }
 
-const ONE_EACH: &str = "each stream of a cluster has one replica";
+const ONE_REPLICA_PER_STREAM: &str = "each stream of a cluster has one replica";
 
 impl Index<u32> for Replicas {
     type Output = StreamReplica;
 
     #[inline]
     fn index(&self, key: u32) -> &StreamReplica {
-        self.by_key[key as usize].as_ref().expect(ONE_EACH)
+        self.by_key[key as usize]
+            .as_ref()
+            .expect(ONE_REPLICA_PER_STREAM)
     }
 }
 
 impl IndexMut<u32> for Replicas {
     #[inline]
     fn index_mut(&mut self, key: u32) -> &mut StreamReplica {
-        self.by_key[key as usize].as_mut().expect(ONE_EACH)
+        self.by_key[key as usize]
+            .as_mut()
+            .expect(ONE_REPLICA_PER_STREAM)
     }
 }
 
@@ -49,7 +53,7 @@ impl Replicas {
         Replicas {
             by_key: Vec::new(),
             missing: BTreeMap::new(),
-            create_at: Now::NEVER,
+            retry_create_at: Now::NEVER,
             scrub: Scrub::default(),
         }
     }
@@ -59,34 +63,41 @@ impl Replicas {
         if index >= self.by_key.len() {
             self.by_key.resize_with(index + 1, || None);
         }
-        let before = self.by_key[index].replace(replica);
-        assert!(before.is_none(), "{ONE_EACH}");
+        let previous = self.by_key[index].replace(replica);
+        assert!(previous.is_none(), "{ONE_REPLICA_PER_STREAM}");
     }
 
     pub(in crate::host) fn remove(&mut self, key: u32) -> Box<StreamReplica> {
-        self.by_key[key as usize].take().expect(ONE_EACH)
+        self.by_key[key as usize]
+            .take()
+            .expect(ONE_REPLICA_PER_STREAM)
     }
 
     /// The next time at which [`Replicas::run`] has work.
-    pub(in crate::host) fn next_time(&self, cluster: &ClusterContext) -> Now {
-        let own = self.create_at.min(self.scrub.next_time());
-        own.min(cluster.pending.next_time())
-            .min(cluster.accounts.next_time())
-            .min(cluster.uncommitted.next_time())
-            .min(cluster.tickets.next_time())
-            .min(cluster.receipts.next_time())
-            .min(cluster.retirements.next_time())
+    pub(in crate::host) fn next_deadline(&self, cluster: &ClusterContext) -> Now {
+        let local_deadline = self.retry_create_at.min(self.scrub.next_deadline());
+        local_deadline
+            .min(cluster.pending_requests.next_deadline())
+            .min(cluster.usage.next_deadline())
+            .min(cluster.uncommitted_responses.next_deadline())
+            .min(cluster.tickets.next_deadline())
+            .min(cluster.receipts.next_deadline())
+            .min(cluster.retirements.next_deadline())
     }
 
     /// Whether any replica is a leader whose role another server could take over. Also `true` while
     /// a former leader still has responses or pull requests pending.
-    pub(in crate::host) fn have_to_hand_over(&self, cluster: &ClusterContext, now: Now) -> bool {
-        let mut all = self.by_key.iter().flatten();
-        !cluster.uncommitted.is_empty()
-            || !cluster.pending.is_empty()
-            || !cluster.for_leaders.is_empty()
-            || cluster.retirements.are_busy(now)
-            || all.any(|replica| replica.has_to_hand_over(&cluster.known_peers, now))
+    pub(in crate::host) fn any_needs_leader_transfer(
+        &self,
+        cluster: &ClusterContext,
+        now: Now,
+    ) -> bool {
+        let mut replicas = self.by_key.iter().flatten();
+        !cluster.uncommitted_responses.is_empty()
+            || !cluster.pending_requests.is_empty()
+            || !cluster.leader_requests.is_empty()
+            || cluster.retirements.is_busy(now)
+            || replicas.any(|replica| replica.needs_leader_transfer(&cluster.known_peers, now))
     }
 
     /// Runs the work that belongs to no single stream.
@@ -98,10 +109,10 @@ impl Replicas {
     ) {
         let now = context.responder.time.now;
         let requests = context.responder.requests;
-        context.cluster_mut().accounts.note_requests(requests, now);
-        if self.next_time(context.cluster()) <= now {
+        context.cluster_mut().usage.record_requests(requests, now);
+        if self.next_deadline(context.cluster()) <= now {
             if let Some(cluster) = &mut context.cluster {
-                cluster.uncommitted.run(&mut context.responder);
+                cluster.uncommitted_responses.run(&mut context.responder);
                 cluster.tickets.run(&mut context.responder);
             }
             context.send_receipts(streams);

@@ -1,7 +1,7 @@
 //! Describes replicas for API responses, advisories and the monitor. *Control path.*
 
 use super::scrubbing::scrubbed_at;
-use super::{Replicas, Stage, StreamReplica};
+use super::{ReplicaStage, Replicas, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::api::{Alternate, Cluster, Desired, DesiredPeer, DesiredStatus, Origin, StreamInfo};
 use crate::catalog::reservation;
@@ -12,7 +12,7 @@ use crate::config::Storage;
 use crate::consumer::{Interest, Moment};
 use crate::host::context::HostContext;
 use crate::host::responder::Responder;
-use crate::host::slot::{State, StreamSlot};
+use crate::host::slot::{SlotState, StreamSlot};
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
 use crate::host::{JetStreamAccount, StreamTotals};
@@ -28,22 +28,22 @@ impl StreamReplica {
     /// is that leader's, so a replica that is not serving names no leader.
     pub(super) fn describe_for(&self, view: &StreamView<'_>, server: Peer) -> Cluster {
         let known_peers = view.context.known_peers();
-        let alternate = |stream: &Arc<Assignment>| Alternate {
-            name: stream.name().to_owned(),
+        let alternate = |assignment: &Arc<Assignment>| Alternate {
+            name: assignment.name().to_owned(),
             domain: view.context.responder.server.domain.clone(),
-            cluster: known_peers.cluster_of(&stream.wanted).to_owned(),
+            cluster: known_peers.cluster_of(&assignment.wanted).to_owned(),
         };
-        let own = Some(&self.assignment).filter(|_| !self.mirrors.is_empty());
-        let all = own.into_iter().chain(&self.mirrors);
-        let mut alternates: Vec<Alternate> = all.map(alternate).collect();
-        alternates.sort_cold_by_key(|one| one.cluster != known_peers.cluster_of(&[server]));
-        let earlier = known_peers
+        let this_stream = Some(&self.assignment).filter(|_| !self.mirrors.is_empty());
+        let streams = this_stream.into_iter().chain(&self.mirrors);
+        let mut alternates: Vec<Alternate> = streams.map(alternate).collect();
+        alternates.sort_cold_by_key(|entry| entry.cluster != known_peers.cluster_of(&[server]));
+        let earlier_release_server = known_peers
             .servers
             .values()
             .find(|it| it.is_earlier_release);
         Cluster {
             alternates,
-            earlier_release: earlier.map(|server| server.name.clone()),
+            earlier_release: earlier_release_server.map(|server| server.name.clone()),
             ..self.describe(
                 known_peers,
                 view.slot.is_serving,
@@ -56,93 +56,115 @@ impl StreamReplica {
     pub(in crate::host) fn describe(
         &self,
         known_peers: &Peers,
-        names_leader: bool,
+        include_leader: bool,
         now: Now,
     ) -> Cluster {
-        let stream = &self.assignment;
-        let is_single = stream.active == [known_peers.me]
+        let assignment = &self.assignment;
+        let is_single = assignment.active == [known_peers.me]
             && self.member.as_ref().is_none_or(|it| it.group.is_leader());
         let Some(member) = self.member.as_ref().filter(|_| !is_single) else {
             return Cluster {
                 name: known_peers.cluster_name.clone(),
                 leader: known_peers.name(known_peers.me),
-                desired: self.desired(known_peers),
+                desired: self.desired_state(known_peers),
                 ..Cluster::default()
             };
         };
         // A server that is neither desired nor a member only has leftover files.
         let is_member = |peer| member.group.members().0.iter().any(|it| it.peer == peer);
-        let servers = stream
+        let servers = assignment
             .active
             .iter()
             .copied()
-            .filter(|it| stream.wanted.contains(it) || is_member(*it));
-        let mut cluster = ReplicaView(member).describe_under(
-            member.group.leader().filter(|_| names_leader),
-            stream.group_name(),
+            .filter(|it| assignment.wanted.contains(it) || is_member(*it));
+        let mut cluster = ReplicaView(member).describe_with_leader(
+            member.group.leader().filter(|_| include_leader),
+            assignment.group_name(),
             &servers.collect::<Vec<_>>(),
             known_peers,
             now,
         );
-        let since = self.lead.since.filter(|_| names_leader);
+        let since = self.leader_state.since.filter(|_| include_leader);
         cluster.leader_since = since.map(|(_, since)| since);
-        cluster.desired = self.desired(known_peers);
+        cluster.desired = self.desired_state(known_peers);
         cluster
     }
 
     /// Describes an unfinished move or scaling. Returns `None` if there is none.
-    fn desired(&self, known_peers: &Peers) -> Option<Box<Desired>> {
-        let stream = &self.assignment;
-        let (_, before) = stream.origin.as_ref()?;
-        let shown = |peer: &Peer| DesiredPeer {
+    fn desired_state(&self, known_peers: &Peers) -> Option<Box<Desired>> {
+        let assignment = &self.assignment;
+        let (_, old_config) = assignment.origin.as_ref()?;
+        let to_desired_peer = |peer: &Peer| DesiredPeer {
             name: known_peers.name(*peer),
             offline: !known_peers.is_up(*peer),
             peer: peer.to_string(),
         };
-        let replicas: Vec<_> = stream.wanted.iter().map(shown).collect();
+        let replicas: Vec<_> = assignment.wanted.iter().map(to_desired_peer).collect();
         let (kind, description) = if replicas.iter().any(|it| it.offline) {
             ("quorum", "a target server is down")
-        } else if stream.wanted.iter().all(|it| stream.voters.contains(it)) {
+        } else if assignment
+            .wanted
+            .iter()
+            .all(|it| assignment.voters.contains(it))
+        {
             ("membership", "the old replicas are being removed")
         } else {
             ("catchup", "the new replicas are receiving their copies")
         };
         Some(Box::new(Desired {
-            created: self.membership_changed_at.unwrap_or(stream.created),
-            name: known_peers.cluster_of(&stream.wanted).to_owned(),
+            created: self.membership_changed_at.unwrap_or(assignment.created),
+            name: known_peers.cluster_of(&assignment.wanted).to_owned(),
             replicas,
             origin: Origin {
-                replicas: before.num_replicas,
-                placement: before.placement.clone(),
+                replicas: old_config.num_replicas,
+                placement: old_config.placement.clone(),
             },
             status: DesiredStatus { description, kind },
         }))
     }
 
     /// The stream's info for a list response.
-    pub(super) fn shown(&self, view: &StreamView<'_>, names_leader: bool) -> Option<StreamInfo> {
+    pub(super) fn list_info(
+        &self,
+        view: &StreamView<'_>,
+        include_leader: bool,
+    ) -> Option<StreamInfo> {
         let Responder { server, time, .. } = &view.context.responder;
-        let cluster = self.describe(view.context.known_peers(), names_leader, time.now);
+        let cluster = self.describe(view.context.known_peers(), include_leader, time.now);
         view.slot.info(Some(cluster), server, *time)
     }
 
     /// Why the replica is not current, or `None` if it is.
-    pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<String> {
-        let stall = self.repairs.as_ref().and_then(|it| it.stall.as_ref());
+    pub(super) fn not_current_reason(
+        &self,
+        slot: &StreamSlot,
+        known_peers: &Peers,
+    ) -> Option<String> {
+        let stall = self
+            .repairs
+            .as_ref()
+            .and_then(|it| it.stall_reason.as_ref());
         let stall = stall.map(|text| format!("it {text}"));
-        stall.or_else(|| self.plain_trouble(slot, known_peers).map(str::to_owned))
+        stall.or_else(|| {
+            self.static_not_current_reason(slot, known_peers)
+                .map(str::to_owned)
+        })
     }
 
-    fn plain_trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<&'static str> {
+    fn static_not_current_reason(
+        &self,
+        slot: &StreamSlot,
+        known_peers: &Peers,
+    ) -> Option<&'static str> {
         let log = slot
             .as_open()
-            .filter(|_| matches!(slot.state, State::Open(_)))
+            .filter(|_| matches!(slot.state, SlotState::Open(_)))
             .map(|open| open.stream.log());
         match (&self.stage, &self.member, log) {
             _ if self.is_abandoned || slot.is_arriving() => None,
-            (Stage::Stale(..), ..) => Some("it is waiting for a copy from a leader"),
+            (ReplicaStage::Stale(..), ..) => Some("it is waiting for a copy from a leader"),
             (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
-            (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
+            (_, _, None) | (ReplicaStage::Opening(_), ..) => Some("its files are being read"),
             // No client knows of the stream yet.
             _ if self.assignment.phase == Phase::Creating => None,
             (_, Some(_), Some(log)) if log.is_repairing() => {
@@ -157,9 +179,9 @@ impl StreamReplica {
                 // problem.
                 let group = &member.group;
                 let applied = log.applied().index;
-                let takes_over = group.is_leader() && applied < group.last().0;
-                let is_behind = !slot.is_serving && (!self.has_caught_up || takes_over);
-                (ReplicaView(member).trouble(applied))
+                let is_taking_over = group.is_leader() && applied < group.last().0;
+                let is_behind = !slot.is_serving && (!self.has_caught_up || is_taking_over);
+                (ReplicaView(member).not_current_reason(applied))
                     .or_else(|| is_behind.then_some("it is catching up with its leader"))
             }
             (_, None, _) => None,
@@ -170,14 +192,14 @@ impl StreamReplica {
     /// the replica still counts as a voter, it must have caught up. Otherwise restarting the next
     /// server would cost the group its majority.
     fn is_dispensable(&self, me: Peer) -> bool {
-        let stream = &self.assignment;
-        !stream.wanted.contains(&me) && (self.has_caught_up || !stream.voters.contains(&me))
+        let assignment = &self.assignment;
+        !assignment.wanted.contains(&me) && (self.has_caught_up || !assignment.voters.contains(&me))
     }
 }
 
 impl HostContext {
     /// Publishes an advisory in the account, and in the system account.
-    pub(in crate::host) fn announce(
+    pub(in crate::host) fn publish_cluster_event(
         &mut self,
         event: &ClusterEvent<'_>,
         clients: &mut dyn Interest,
@@ -186,7 +208,7 @@ impl HostContext {
         if clients.exists(subject.as_bytes()) {
             // The version for the account itself omits the account's name.
             let payload = self.responder.cluster_advisory(event, false);
-            self.responder.answer(subject.as_bytes(), b"", &payload);
+            self.responder.respond(subject.as_bytes(), b"", &payload);
         }
         if clients.exists_in_system(subject.as_bytes()) {
             let payload = self.responder.cluster_advisory(event, true);
@@ -199,39 +221,39 @@ impl Replicas {
     fn missing(&self) -> impl Iterator<Item = (&Assignment, &str)> {
         self.missing
             .values()
-            .map(|(stream, error)| (&**stream, &*error.description))
+            .map(|(assignment, error)| (&**assignment, &*error.description))
     }
 
     /// The replicas that are not current, each with the reason.
-    pub(in crate::host) fn uncurrent_streams<'a>(
+    pub(in crate::host) fn non_current_streams<'a>(
         &'a self,
         streams: &'a StreamTable,
         known_peers: &'a Peers,
     ) -> impl Iterator<Item = (&'a str, String)> {
-        let known = streams.iter().filter_map(|(key, slot)| {
+        let present = streams.iter().filter_map(|(key, slot)| {
             let replica = &self[key];
-            let why = match slot.config() {
-                Some(_) => replica.trouble(slot, known_peers),
+            let reason = match slot.config() {
+                Some(_) => replica.not_current_reason(slot, known_peers),
                 None => replica
-                    .rebirth
+                    .replacement_id
                     .map(|_| "it is waiting for a copy from a leader".to_owned()),
             };
-            Some((&*slot.name, why?))
+            Some((&*slot.name, reason?))
         });
-        known.chain(
+        present.chain(
             self.missing()
-                .map(|(stream, why)| (stream.name(), why.to_owned())),
+                .map(|(assignment, reason)| (assignment.name(), reason.to_owned())),
         )
     }
 
     /// Adds the totals that only a clustered host knows.
     pub(in crate::host) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
-        let all = streams.by_name(Bound::Unbounded);
-        for (_, key) in all.filter(|(_, key)| !streams[*key].is_arriving()) {
+        let slots = streams.by_name(Bound::Unbounded);
+        for (_, key) in slots.filter(|(_, key)| !streams[*key].is_arriving()) {
             let slot = &streams[key];
             let replica = &self[key];
             let config = &replica.assignment.config;
-            let consumers = slot.consumers() as u64;
+            let consumers = slot.consumer_count() as u64;
             let reserved = match config.storage {
                 Storage::Memory => &mut totals.reserved_memory,
                 Storage::File => &mut totals.reserved_storage,
@@ -266,18 +288,18 @@ impl JetStreamAccount {
                 let log = slot.as_open().map(|open| open.stream.log());
                 let applied = log.map_or(0, |log| log.applied().index);
                 let name = replica.assignment.group_name();
-                let since = replica.lead.since.map(|(_, it)| it);
+                let since = replica.leader_state.since.map(|(_, it)| it);
                 ReplicaReport {
                     stream: slot.name.clone(),
                     replicas: replica.assignment.replicas(),
-                    consumers: slot.consumers(),
+                    consumers: slot.consumer_count(),
                     is_leader: slot.is_serving,
                     cluster: replica.describe(known_peers, true, time.now),
                     group: replica.member.as_ref().map(|it| {
                         ReplicaView(it).report(name, applied, since, known_peers, time.now)
                     }),
                     scrubbed_at: log.and_then(|log| scrubbed_at(log, replica.assignment.created)),
-                    trouble: replica.trouble(slot, known_peers),
+                    alert: replica.not_current_reason(slot, known_peers),
                 }
             });
         reports.take(max).collect()

@@ -14,17 +14,17 @@
 //! failed. Its error is delayed briefly, so that the successor's response arrives first.
 
 use super::StreamReplica;
-use super::receipts::only_reads;
+use super::receipts::is_read_only;
 use crate::api::Call;
 use crate::cluster::messages::{self, ClientRequest, HostEvent, ToReplica};
 use crate::cluster::subjects;
-use crate::consumer::{Interest, ReplySubject, Status, read_ack};
+use crate::consumer::{Interest, ReplySubject, Status, parse_ack};
 use crate::failures;
 use crate::host::context::HostContext;
-use crate::host::interests::{InterestKind, Role};
+use crate::host::interests::{InterestKind, SubscriptionRole};
 use crate::host::view::StreamView;
 use crate::interest::InterestId;
-use crate::stream::{Publication, outcome_unknown, publish_error_ack, refusal};
+use crate::stream::{Publication, error_response, outcome_unknown, publish_error_ack};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -38,90 +38,94 @@ use trunkline_base::subject::{Subject, handovers, orphans};
 pub(super) struct Retirements {
     /// Each retirement has its own key, under which it subscribes to orphaned requests. These keys
     /// are disjoint from those of streams.
-    all: BTreeMap<u32, Retirement>,
+    by_key: BTreeMap<u32, Retirement>,
     /// Maps a leader's subject to its key in `by_key`. A stream name has only one key, so an
     /// orphaned request gets only one response.
     keys: BTreeMap<String, u32>,
-    count: u32,
+    key_counter: u32,
     /// The streams' removed subscriptions, each with its key in `by_key`.
-    ended: BTreeMap<InterestId, (u32, Role)>,
+    removed_interests: BTreeMap<InterestId, (u32, SubscriptionRole)>,
     /// Delayed errors, oldest first: the time to send each, its subject and its payload.
     errors: VecDeque<(Now, Box<[u8]>, Vec<u8>)>,
     /// Total size of the errors, and of the reply subjects of the waiting pull requests.
     bytes: usize,
-    look_at: Option<Now>,
+    check_at: Option<Now>,
 }
 
 #[derive(Debug, Default)]
 struct Retirement {
     /// The subject that the next leader subscribes to.
-    leader: String,
+    leader_subject: String,
     /// The error response for a publish.
-    unknown: Vec<u8>,
-    ended: Vec<InterestId>,
+    outcome_unknown_ack: Vec<u8>,
+    interest_ids: Vec<InterestId>,
     /// No other server can serve the stream before this time.
-    alone_until: Now,
+    sole_leader_until: Now,
     /// When the stream stopped serving, or when the last message arrived.
-    heard_at: Now,
+    last_message_at: Now,
     /// When the current quiet period ends, and the number of consecutive quiet periods.
-    quiet: (Now, u8),
+    quiet_periods: (Now, u8),
     /// Pull requests to end once the next leader is serving, and the deadline for that.
     pulls: Vec<ReplySubject>,
-    pulls_until: Now,
+    pulls_deadline: Now,
     /// The servers hold back their clients until the next leader is serving, or until this time.
-    holds_until: Option<Now>,
+    throttle_until: Option<Now>,
 }
 
 /// How long an error is delayed, so that another leader's response can arrive first.
-pub(super) const SUCCESSOR_FIRST: Duration = Duration::from_millis(500);
+pub(super) const ERROR_DELAY: Duration = Duration::from_millis(500);
 /// A leader that is transferring leadership resigns once no message has arrived for this long.
-const DRAINED_AFTER: Duration = Duration::from_millis(10);
+const DRAIN_QUIET_TIME: Duration = Duration::from_millis(10);
 /// A stopping server waits until no message has arrived for this long.
-const STOP_AFTER: Duration = Duration::from_millis(50);
+const SHUTDOWN_QUIET_TIME: Duration = Duration::from_millis(50);
 /// A leader that is transferring leadership can only assume for this long that it is the sole
 /// leader, because it may have been paused.
-const ALONE_MAX: Duration = Duration::from_secs(1);
+const SOLE_LEADER_WINDOW: Duration = Duration::from_secs(1);
 /// A stream is forgotten after two full periods of this length without a message. Periods are
 /// counted, so that a long pause of the server counts as only one.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum time that pull requests are held. A client that pulls again while there is no leader
 /// gets no responders, and then waits a long time.
-const PULLS_WAIT_MAX: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const MAX_PULL_HOLD: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Beyond this size, errors and pull requests are no longer delayed.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const MAX_DELAYED_BYTES: usize = 8 << 20;
 /// Memory overhead of each delayed error or pull request.
-const WAITING_BYTES: usize = 64;
-const ERRORS_A_SLICE: usize = 256;
+const ITEM_OVERHEAD_BYTES: usize = 64;
+const ERRORS_PER_SLICE: usize = 256;
 
 impl Retirements {
     pub(super) fn contains(&self, key: u32) -> bool {
-        self.all.contains_key(&key)
+        self.by_key.contains_key(&key)
     }
 
-    pub(super) fn next_time(&self) -> Now {
-        self.look_at.unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> Now {
+        self.check_at.unwrap_or(Now::NEVER)
     }
 
     /// Whether errors or pull requests are waiting, or more messages may be in flight.
-    pub(super) fn are_busy(&self, now: Now) -> bool {
-        let is_busy =
-            |it: &Retirement| it.holds_until.is_some() || now < it.heard_at.after(STOP_AFTER);
-        self.bytes > 0 || self.all.values().any(is_busy)
+    pub(super) fn is_busy(&self, now: Now) -> bool {
+        let is_busy = |it: &Retirement| {
+            it.throttle_until.is_some() || now < it.last_message_at.after(SHUTDOWN_QUIET_TIME)
+        };
+        self.bytes > 0 || self.by_key.values().any(is_busy)
     }
 
     /// The key for the stream whose leader has this subject.
-    fn key_for(&mut self, leader: &str) -> u32 {
-        *self.keys.entry(leader.to_owned()).or_insert_with(|| {
-            self.count = (self.count + 1) % (1 << 30);
-            // Count down from the top of the key space, which streams do not use. `u32::MAX` is the
-            // frontend's key.
-            u32::MAX - 1 - self.count
-        })
+    fn key_for(&mut self, leader_subject: &str) -> u32 {
+        *self
+            .keys
+            .entry(leader_subject.to_owned())
+            .or_insert_with(|| {
+                self.key_counter = (self.key_counter + 1) % (1 << 30);
+                // Count down from the top of the key space, which streams do not use. `u32::MAX` is
+                // the frontend's key.
+                u32::MAX - 1 - self.key_counter
+            })
     }
 
-    fn look_by(&mut self, at: Now) {
-        self.look_at = Some(self.next_time().min(at));
+    fn schedule_check(&mut self, at: Now) {
+        self.check_at = Some(self.next_deadline().min(at));
     }
 }
 
@@ -129,86 +133,110 @@ impl StreamReplica {
     /// When all messages that were in flight to this leader have probably arrived. A stopping
     /// server does not wait for them.
     pub(super) fn drained_at(&self, context: &HostContext) -> Now {
-        let key = self.retirement.filter(|_| !context.scheduler.is_closing);
-        let own = key.and_then(|key| context.cluster().retirements.all.get(&key));
-        own.map_or(Now::ZERO, |it| it.heard_at.after(DRAINED_AFTER))
+        let key = self
+            .retirement_key
+            .filter(|_| !context.scheduler.is_closing);
+        let retirement = key.and_then(|key| context.cluster().retirements.by_key.get(&key));
+        retirement.map_or(Now::ZERO, |it| it.last_message_at.after(DRAIN_QUIET_TIME))
     }
 
     /// Asks all servers to hold back the publishes, pull requests and acks for a stream that is
     /// still serving.
-    pub(super) fn hold_clients(&mut self, view: &mut StreamView<'_>) {
+    pub(super) fn throttle_clients(&mut self, view: &mut StreamView<'_>) {
         let context = &mut *view.context;
-        let stream = &self.assignment;
+        let assignment = &self.assignment;
         let now = context.responder.time.now;
         let cluster = context.known_peers().cluster;
-        let mut patterns = vec![handovers::UNDER_WAY.to_owned()];
-        for (_, role, pattern) in context.interests.described(view.key) {
+        let mut patterns = vec![handovers::IN_PROGRESS.to_owned()];
+        for (_, role, pattern) in context.interests.stream_subscriptions(view.key) {
             if matches!(
                 role,
-                Role::Messages | Role::Pulls | Role::Acks | Role::NewerAcks
+                SubscriptionRole::Messages
+                    | SubscriptionRole::Pulls
+                    | SubscriptionRole::Acks
+                    | SubscriptionRole::AcksV2
             ) {
-                patterns.push(handovers::prefix(&stream.account) + pattern);
+                patterns.push(handovers::prefix(&assignment.account) + pattern);
             }
         }
-        let leader = subjects::leader(cluster, &stream.account, stream.name());
-        let all = &mut context.cluster_mut().retirements;
-        let key = *self.retirement.insert(all.key_for(&leader));
-        let own = all.all.entry(key).or_default();
-        own.leader = leader;
-        own.quiet = (now.after(QUIET_PERIOD), 0);
-        own.alone_until = now.after(ALONE_MAX);
-        own.holds_until = Some(now.after(handovers::WAIT_MAX));
-        all.look_by(now.after(LOOK_EVERY));
-        (context.interests).set_in(InterestKind::System, (key, Role::Badges), &patterns);
+        let leader_subject = subjects::leader(cluster, &assignment.account, assignment.name());
+        let retirements = &mut context.cluster_mut().retirements;
+        let key = *self
+            .retirement_key
+            .insert(retirements.key_for(&leader_subject));
+        let retirement = retirements.by_key.entry(key).or_default();
+        retirement.leader_subject = leader_subject;
+        retirement.quiet_periods = (now.after(QUIET_PERIOD), 0);
+        retirement.sole_leader_until = now.after(SOLE_LEADER_WINDOW);
+        retirement.throttle_until = Some(now.after(handovers::WAIT_MAX));
+        retirements.schedule_check(now.after(POLL_INTERVAL));
+        (context.interests).set_with_kind(
+            InterestKind::System,
+            (key, SubscriptionRole::LeaderMarkers),
+            &patterns,
+        );
     }
 
     /// Subscribes to orphaned requests, just before the stream's subscriptions are removed.
     pub(super) fn retire(&mut self, view: &mut StreamView<'_>) {
         let context = &mut *view.context;
-        let stream = &self.assignment;
-        let has_acks = !view.slot.config().unwrap_or(&stream.config).no_ack;
+        let assignment = &self.assignment;
+        let has_acks = !view.slot.config().unwrap_or(&assignment.config).no_ack;
         let now = context.responder.time.now;
-        let leader = subjects::leader(
+        let leader_subject = subjects::leader(
             context.known_peers().cluster,
-            &stream.account,
-            stream.name(),
+            &assignment.account,
+            assignment.name(),
         );
         let group = self.member.as_ref().map(|it| &it.group);
-        let mut ended = Vec::new();
-        let mut patterns = vec![orphans::LISTENING.to_owned()];
-        for (id, role, pattern) in context.interests.described(view.key) {
+        let mut removed = Vec::new();
+        let mut patterns = vec![orphans::LISTENER_SUBJECT.to_owned()];
+        for (id, role, pattern) in context.interests.stream_subscriptions(view.key) {
             let account = match role {
-                Role::Messages if has_acks => Some(&*context.responder.account),
-                Role::Pulls | Role::Acks | Role::NewerAcks => Some(&*context.responder.account),
-                Role::Requests => None,
+                SubscriptionRole::Messages if has_acks => Some(&*context.responder.account),
+                SubscriptionRole::Pulls | SubscriptionRole::Acks | SubscriptionRole::AcksV2 => {
+                    Some(&*context.responder.account)
+                }
+                SubscriptionRole::Requests => None,
                 _ => continue,
             };
-            ended.push((id, role));
+            removed.push((id, role));
             // A stream without a group has no successor, but the meta leader responds to its API
             // requests.
-            if group.is_some() || role == Role::Requests {
+            if group.is_some() || role == SubscriptionRole::Requests {
                 patterns.push(orphans::prefix(account) + pattern);
             }
         }
-        let all = &mut context.cluster_mut().retirements;
-        let key = all.key_for(&leader);
-        self.retirement = Some(key);
-        let is_alone = group.is_none_or(|it| it.is_leader() && it.term() == self.lead.term);
-        let own = all.all.entry(key).or_default();
-        own.unknown = publish_error_ack(stream.name(), &outcome_unknown());
-        own.alone_until = if is_alone { now.after(ALONE_MAX) } else { now };
-        own.leader = leader;
-        own.heard_at = now;
-        own.quiet = (now.after(QUIET_PERIOD), 0);
-        for id in std::mem::replace(&mut own.ended, ended.iter().map(|it| it.0).collect()) {
-            all.ended.remove(&id);
+        let retirements = &mut context.cluster_mut().retirements;
+        let key = retirements.key_for(&leader_subject);
+        self.retirement_key = Some(key);
+        let is_sole_leader =
+            group.is_none_or(|it| it.is_leader() && it.term() == self.leader_state.term);
+        let retirement = retirements.by_key.entry(key).or_default();
+        retirement.outcome_unknown_ack = publish_error_ack(assignment.name(), &outcome_unknown());
+        retirement.sole_leader_until = if is_sole_leader {
+            now.after(SOLE_LEADER_WINDOW)
+        } else {
+            now
+        };
+        retirement.leader_subject = leader_subject;
+        retirement.last_message_at = now;
+        retirement.quiet_periods = (now.after(QUIET_PERIOD), 0);
+        for id in std::mem::replace(
+            &mut retirement.interest_ids,
+            removed.iter().map(|it| it.0).collect(),
+        ) {
+            retirements.removed_interests.remove(&id);
         }
-        all.ended
-            .extend(ended.into_iter().map(|(id, role)| (id, (key, role))));
-        all.look_by(now.after(QUIET_PERIOD));
-        context
-            .interests
-            .set_in(InterestKind::System, (key, Role::Orphans), &patterns);
+        retirements
+            .removed_interests
+            .extend(removed.into_iter().map(|(id, role)| (id, (key, role))));
+        retirements.schedule_check(now.after(QUIET_PERIOD));
+        context.interests.set_with_kind(
+            InterestKind::System,
+            (key, SubscriptionRole::Orphans),
+            &patterns,
+        );
     }
 
     /// Records that the stream has resigned, so another server may serve it. The pull requests in
@@ -218,14 +246,17 @@ impl StreamReplica {
         context: &mut HostContext,
         mut pulls: Vec<ReplySubject>,
     ) {
-        let all = &mut context.cluster_mut().retirements.all;
-        if let Some(own) = self.retirement.and_then(|key| all.get_mut(&key)) {
-            own.alone_until = Now::ZERO;
+        let retirements = &mut context.cluster_mut().retirements.by_key;
+        if let Some(retirement) = self
+            .retirement_key
+            .and_then(|key| retirements.get_mut(&key))
+        {
+            retirement.sole_leader_until = Now::ZERO;
         }
         pulls.sort_cold();
         pulls.dedup();
         for pull in pulls {
-            context.end_pull_later(self.retirement, pull);
+            context.end_pull_later(self.retirement_key, pull);
         }
     }
 }
@@ -233,23 +264,32 @@ impl StreamReplica {
 impl HostContext {
     /// If subscription `id` was recently removed by a retirement, returns that retirement's key and
     /// the subscription's role.
-    pub(in crate::host) fn retired(&self, id: InterestId) -> Option<(u32, Role)> {
-        self.cluster.as_ref()?.retirements.ended.get(&id).copied()
+    pub(in crate::host) fn retired_interest(
+        &self,
+        id: InterestId,
+    ) -> Option<(u32, SubscriptionRole)> {
+        self.cluster
+            .as_ref()?
+            .retirements
+            .removed_interests
+            .get(&id)
+            .copied()
     }
 
     pub(in crate::host) fn handle_orphaned_request(&mut self, key: u32, orphan: &Publication<'_>) {
-        let Some(subject) = orphans::original(orphan.subject.as_bytes()).and_then(Subject::new)
+        let Some(subject) =
+            orphans::original_subject(orphan.subject.as_bytes()).and_then(Subject::new)
         else {
             return;
         };
-        let usual = self.responder.without_domain(subject.as_bytes());
-        let role = match Call::of(&usual) {
+        let plain_subject = self.responder.without_domain(subject.as_bytes());
+        let role = match Call::parse(&plain_subject) {
             // An orphan from the account itself always has a reply subject. One without is a
             // request that another server has forwarded to the leader.
-            _ if orphan.reply.is_empty() => Role::Requests,
-            Some(_) => Role::Pulls,
-            None if read_ack(&usual).is_some() => Role::Acks,
-            None => Role::Messages,
+            _ if orphan.reply.is_empty() => SubscriptionRole::Requests,
+            Some(_) => SubscriptionRole::Pulls,
+            None if parse_ack(&plain_subject).is_some() => SubscriptionRole::Acks,
+            None => SubscriptionRole::Messages,
         };
         self.handle_retired_message((key, role), &Publication { subject, ..*orphan });
     }
@@ -257,161 +297,183 @@ impl HostContext {
     /// Responds to a message that was in flight when its stream stopped serving.
     pub(in crate::host) fn handle_retired_message(
         &mut self,
-        (key, role): (u32, Role),
+        (key, role): (u32, SubscriptionRole),
         message: &Publication<'_>,
     ) {
         let now = self.responder.time.now;
-        let Some(own) = self.cluster_mut().retirements.all.get_mut(&key) else {
+        let Some(retirement) = self.cluster_mut().retirements.by_key.get_mut(&key) else {
             return;
         };
-        own.heard_at = now;
-        own.quiet.1 = 0;
-        let is_alone = now < own.alone_until;
+        retirement.last_message_at = now;
+        retirement.quiet_periods.1 = 0;
+        let is_sole_leader = now < retirement.sole_leader_until;
         match role {
-            Role::Requests => match messages::read(message.payload) {
-                Some(ToReplica::Request(asked)) => self.handle_late_request(key, asked, is_alone),
+            SubscriptionRole::Requests => match messages::decode(message.payload) {
+                Some(ToReplica::Request(request)) => {
+                    self.handle_late_request(key, request, is_sole_leader)
+                }
                 _ => self.responder.meter.count(price::OPERATION),
             },
             _ if message.reply.is_empty() => {}
-            Role::Pulls => self.end_pull_later(Some(key), message.reply.into()),
-            Role::Messages if !is_alone => {
-                let error = own.unknown.clone();
-                let failure = failures::of_error(Outcome::RefusedPublish, &outcome_unknown());
-                let failure = failure.of_message(message.subject.as_bytes(), message.reply);
+            SubscriptionRole::Pulls => self.end_pull_later(Some(key), message.reply.into()),
+            SubscriptionRole::Messages if !is_sole_leader => {
+                let error = retirement.outcome_unknown_ack.clone();
+                let failure = failures::from_error(Outcome::RejectedPublish, &outcome_unknown());
+                let failure = failure.with_message(message.subject.as_bytes(), message.reply);
                 self.responder.failures.add(failure);
-                self.refuse_later(message.reply.into(), error);
+                self.reject_later(message.reply.into(), error);
             }
-            _ => self.responder.no_responders(message),
+            _ => self.responder.send_no_responders(message),
         }
     }
 
-    fn handle_late_request(&mut self, key: u32, asked: Box<ClientRequest>, is_alone: bool) {
-        if asked.pull_of.is_some() {
-            return self.end_pull_later(Some(key), asked.reply.0.into());
+    fn handle_late_request(&mut self, key: u32, request: Box<ClientRequest>, is_sole_leader: bool) {
+        if request.pull_of.is_some() {
+            return self.end_pull_later(Some(key), request.reply.0.into());
         }
-        let (Some(call), Some(message)) = (Call::of(asked.subject.as_bytes()), asked.message())
+        let (Some(call), Some(message)) =
+            (Call::parse(request.subject.as_bytes()), request.message())
         else {
             return;
         };
         // If there is a revision, the meta leader has made the change, and the stream only reports
         // it.
-        if is_alone || only_reads(call.kind) || asked.revision > 0 {
-            return self.cluster_mut().news.push_back(HostEvent::Request(asked));
+        if is_sole_leader || is_read_only(call.kind) || request.revision > 0 {
+            return self
+                .cluster_mut()
+                .events
+                .push_back(HostEvent::Request(request));
         }
         let now = self.responder.time.now;
-        self.cluster_mut().owe_receipt(&asked, None, now);
-        self.responder.count_refusals(&call, 1);
-        let to = self.responder.reply_to(&message, asked.audited.as_deref());
-        self.refuse_later(to.into(), refusal(&call, outcome_unknown()));
+        self.cluster_mut().queue_receipt(&request, None, now);
+        self.responder.count_rejections(&call, 1);
+        let reply = self
+            .responder
+            .response_subject(&message, request.audited.as_deref());
+        self.reject_later(reply.into(), error_response(&call, outcome_unknown()));
     }
 
-    fn refuse_later(&mut self, to: Box<[u8]>, payload: Vec<u8>) {
-        let at = self.responder.time.now.after(SUCCESSOR_FIRST);
-        let all = &mut self.cluster_mut().retirements;
-        all.bytes += WAITING_BYTES + to.len() + payload.len();
-        all.errors.push_back((at, to, payload));
-        all.look_by(at);
-        if all.bytes > WAITING_BYTES_MAX {
+    fn reject_later(&mut self, reply: Box<[u8]>, payload: Vec<u8>) {
+        let at = self.responder.time.now.after(ERROR_DELAY);
+        let retirements = &mut self.cluster_mut().retirements;
+        retirements.bytes += ITEM_OVERHEAD_BYTES + reply.len() + payload.len();
+        retirements.errors.push_back((at, reply, payload));
+        retirements.schedule_check(at);
+        if retirements.bytes > MAX_DELAYED_BYTES {
             self.send_oldest_error();
         }
     }
 
     fn send_oldest_error(&mut self) {
-        let all = &mut self.cluster_mut().retirements;
-        if let Some((_, to, payload)) = all.errors.pop_front() {
-            all.bytes -= WAITING_BYTES + to.len() + payload.len();
-            self.responder.answer(&to, b"", &payload);
+        let retirements = &mut self.cluster_mut().retirements;
+        if let Some((_, reply, payload)) = retirements.errors.pop_front() {
+            retirements.bytes -= ITEM_OVERHEAD_BYTES + reply.len() + payload.len();
+            self.responder.respond(&reply, b"", &payload);
         }
     }
 
     fn end_pull_later(&mut self, key: Option<u32>, reply: ReplySubject) {
         let now = self.responder.time.now;
-        let all = &mut self.cluster_mut().retirements;
-        let own = key.and_then(|key| all.all.get_mut(&key));
-        let Some(own) = own.filter(|_| all.bytes < WAITING_BYTES_MAX) else {
+        let retirements = &mut self.cluster_mut().retirements;
+        let retirement = key.and_then(|key| retirements.by_key.get_mut(&key));
+        let Some(retirement) = retirement.filter(|_| retirements.bytes < MAX_DELAYED_BYTES) else {
             return self.end_pull(&reply);
         };
-        if own.pulls.is_empty() {
-            own.pulls_until = now.after(PULLS_WAIT_MAX);
+        if retirement.pulls.is_empty() {
+            retirement.pulls_deadline = now.after(MAX_PULL_HOLD);
         }
-        all.bytes += WAITING_BYTES + reply.len();
-        own.pulls.push(reply);
-        all.look_by(now.after(LOOK_EVERY));
+        retirements.bytes += ITEM_OVERHEAD_BYTES + reply.len();
+        retirement.pulls.push(reply);
+        retirements.schedule_check(now.after(POLL_INTERVAL));
     }
 
     /// Notifies the client of a pull request that it must pull again.
     pub(super) fn end_pull(&mut self, reply: &[u8]) {
         let status = Status::LeadershipChange.to_string();
-        self.responder.answer(reply, status.as_bytes(), b"");
+        self.responder.respond(reply, status.as_bytes(), b"");
     }
 
     /// Sends the errors that are due, ends pull requests, and forgets streams that no longer
     /// receive messages.
     pub(super) fn run_retirements(&mut self, clients: &mut dyn Interest) {
         let now = self.responder.time.now;
-        if self.cluster().retirements.next_time() > now {
+        if self.cluster().retirements.next_deadline() > now {
             return;
         }
-        for _ in 0..ERRORS_A_SLICE {
+        for _ in 0..ERRORS_PER_SLICE {
             let oldest = self.cluster().retirements.errors.front();
             if oldest.is_none_or(|(at, ..)| *at > now) {
                 break;
             }
             self.send_oldest_error();
         }
-        let all = &mut self.cluster_mut().retirements;
-        let mut next = all.errors.front().map_or(Now::NEVER, |(at, ..)| *at);
-        if next <= now {
+        let retirements = &mut self.cluster_mut().retirements;
+        let mut next_check = retirements
+            .errors
+            .front()
+            .map_or(Now::NEVER, |(at, ..)| *at);
+        if next_check <= now {
             return;
         }
         // Errors that are due in quick succession share one scan of the streams.
-        next = next.max(now.after(LOOK_EVERY));
+        next_check = next_check.max(now.after(POLL_INTERVAL));
         let mut pulls = Vec::new();
-        let mut over = Vec::new();
-        let mut released = Vec::new();
-        for (key, own) in &mut all.all {
-            if let Some(until) = own.holds_until {
-                let has_resigned = own.alone_until == Now::ZERO;
+        let mut expired = Vec::new();
+        let mut unthrottled = Vec::new();
+        for (key, retirement) in &mut retirements.by_key {
+            if let Some(until) = retirement.throttle_until {
+                let has_resigned = retirement.sole_leader_until == Now::ZERO;
                 if until <= now
-                    || has_resigned && clients.has_system_receiver(own.leader.as_bytes())
+                    || has_resigned
+                        && clients.has_system_receiver(retirement.leader_subject.as_bytes())
                 {
-                    own.holds_until = None;
-                    released.push(*key);
+                    retirement.throttle_until = None;
+                    unthrottled.push(*key);
                 }
-                next = next.min(now.after(LOOK_EVERY));
+                next_check = next_check.min(now.after(POLL_INTERVAL));
             }
-            if !own.pulls.is_empty() {
-                if own.pulls_until <= now || clients.has_system_receiver(own.leader.as_bytes()) {
-                    pulls.append(&mut own.pulls)
+            if !retirement.pulls.is_empty() {
+                if retirement.pulls_deadline <= now
+                    || clients.has_system_receiver(retirement.leader_subject.as_bytes())
+                {
+                    pulls.append(&mut retirement.pulls)
                 } else {
-                    next = next.min(now.after(LOOK_EVERY));
+                    next_check = next_check.min(now.after(POLL_INTERVAL));
                 }
             }
-            if own.quiet.0 <= now {
-                own.quiet = (now.after(QUIET_PERIOD), own.quiet.1.saturating_add(1));
+            if retirement.quiet_periods.0 <= now {
+                retirement.quiet_periods = (
+                    now.after(QUIET_PERIOD),
+                    retirement.quiet_periods.1.saturating_add(1),
+                );
             }
-            if own.quiet.1 > 2 && own.pulls.is_empty() {
-                over.push(*key)
+            if retirement.quiet_periods.1 > 2 && retirement.pulls.is_empty() {
+                expired.push(*key)
             } else {
-                next = next.min(own.quiet.0.max(now.after(LOOK_EVERY)));
+                next_check =
+                    next_check.min(retirement.quiet_periods.0.max(now.after(POLL_INTERVAL)));
             }
         }
-        all.look_at = Some(next);
-        all.bytes -= (pulls.iter().map(|it| WAITING_BYTES + it.len())).sum::<usize>();
-        if all.errors.is_empty() {
-            all.errors = VecDeque::new();
+        retirements.check_at = Some(next_check);
+        retirements.bytes -= (pulls.iter().map(|it| ITEM_OVERHEAD_BYTES + it.len())).sum::<usize>();
+        if retirements.errors.is_empty() {
+            retirements.errors = VecDeque::new();
         }
-        for own in over.iter().filter_map(|key| all.all.remove(key)) {
-            all.keys.remove(&own.leader);
-            for id in own.ended {
-                all.ended.remove(&id);
+        for retirement in expired
+            .iter()
+            .filter_map(|key| retirements.by_key.remove(key))
+        {
+            retirements.keys.remove(&retirement.leader_subject);
+            for id in retirement.interest_ids {
+                retirements.removed_interests.remove(&id);
             }
         }
-        for key in released {
-            self.interests.set((key, Role::Badges), &[]);
+        for key in unthrottled {
+            self.interests
+                .set((key, SubscriptionRole::LeaderMarkers), &[]);
         }
-        for key in over {
-            self.interests.set((key, Role::Orphans), &[]);
+        for key in expired {
+            self.interests.set((key, SubscriptionRole::Orphans), &[]);
         }
         for reply in pulls {
             self.end_pull(&reply);

@@ -13,37 +13,37 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{Replica, StateMachine};
 use trunkline_consensus::{Body, Group, RepairStep, Suspicion, Testimony};
-use trunkline_log::{Applied, Change, Forgotten, Log, Rest, Sequence};
+use trunkline_log::{Applied, Change, Log, RemovalProgress, Sequence, SliceStatus};
 
 #[derive(Debug)]
-pub(super) struct Stale {
+pub(super) struct StaleReplica {
     /// The status of the previous member.
     pub(super) status: ReplicaStatus,
-    earlier: Option<Replica>,
+    previous_member: Option<Replica>,
     /// Whether the files must be set aside.
-    is_kept: bool,
+    must_set_aside: bool,
     /// The stream has applied everything that the previous member's entries can supply.
     has_applied_all: bool,
     /// Whether replay has skipped a hole (a range of lost entries) in the previous member's Raft
     /// log.
-    has_passed_hole: bool,
+    has_skipped_hole: bool,
     /// The first sequence that the previous member did not know to be committed.
     pub(super) first_uncommitted: Option<Sequence>,
     /// The sequence ranges that were lost in such holes.
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
     /// Until when the replica keeps reporting its fork (a history that has diverged) to the leader.
     /// `None` before the first report.
-    fork_told_until: Option<Now>,
-    has_testified: bool,
+    report_fork_until: Option<Now>,
+    has_sent_testimony: bool,
     /// If the replica founds a new group: the next message to verify.
-    pub(super) verified: Sequence,
+    pub(super) verify_cursor: Sequence,
     /// If the replica founds a new group: whether its segments have been padded to their former
     /// lengths.
     pub(super) has_padded: bool,
 }
 
 /// How long a fork is reported. A leader of an earlier release never responds.
-const FORK_TOLD_FOR: Duration = Duration::from_secs(5);
+const FORK_REPORT_DURATION: Duration = Duration::from_secs(5);
 
 /// A state machine for the entries after a hole. It applies only messages and removals, because a
 /// change to a saved state could depend on changes that were lost.
@@ -57,11 +57,11 @@ impl StateMachine for AfterHole<'_> {
         self.stream.log_mut()
     }
 
-    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+    fn apply(&mut self, change: &Change<'_>) -> RemovalProgress {
         let next = self.stream.log().next_sequence();
         match *change {
             Change::PutState(..) | Change::ChangeState(..) | Change::RemoveState(_) => {
-                return Forgotten::All;
+                return RemovalProgress::Done;
             }
             Change::Append(first, _) | Change::SkipTo(first, _) if first > next => {
                 self.lost.push((next, first - 1));
@@ -72,106 +72,119 @@ impl StateMachine for AfterHole<'_> {
     }
 }
 
-impl Stale {
+impl StaleReplica {
     /// `is_intact` means that the member is intact, and was only superseded by a later group.
-    pub(super) fn new(earlier: Option<Replica>, is_sound: bool) -> Box<Stale> {
-        let group = earlier.as_ref().map(|it| &it.group);
+    pub(super) fn new(previous_member: Option<Replica>, is_intact: bool) -> Box<StaleReplica> {
+        let group = previous_member.as_ref().map(|it| &it.group);
         let mut status = group.map(status_of).unwrap_or_default();
-        let is_sure = |group: &Group| !group.is_broken() && !ends_with_hole(group);
-        status.log = status.log.filter(|_| group.is_some_and(is_sure));
-        status.is_whole = is_sound && group.is_some();
-        Box::new(Stale {
+        let has_reliable_log = |group: &Group| !group.is_broken() && !ends_with_hole(group);
+        status.log = status.log.filter(|_| group.is_some_and(has_reliable_log));
+        status.is_whole = is_intact && group.is_some();
+        Box::new(StaleReplica {
             status,
-            is_kept: group.is_some_and(Group::has_forked),
-            earlier,
+            must_set_aside: group.is_some_and(Group::has_forked),
+            previous_member,
             has_applied_all: false,
-            has_passed_hole: false,
+            has_skipped_hole: false,
             first_uncommitted: None,
             lost_in_holes: Vec::new(),
-            fork_told_until: None,
-            has_testified: false,
-            verified: 1,
+            report_fork_until: None,
+            has_sent_testimony: false,
+            verify_cursor: 1,
             has_padded: false,
         })
     }
 
     pub(super) fn has_forked(&self) -> bool {
-        self.earlier
+        self.previous_member
             .as_ref()
             .is_some_and(|it| it.group.has_forked())
     }
 
-    pub(super) fn is_kept(&self) -> bool {
-        self.is_kept
+    pub(super) fn must_set_aside(&self) -> bool {
+        self.must_set_aside
     }
 
     /// Marks the files to be set aside when they are removed. Returns whether they contain all
     /// entries.
-    pub(super) fn keep(&mut self, log: &mut Log) -> bool {
-        self.is_kept = true;
-        log.keep_files();
-        self.has_applied_all && log.stored().index >= log.applied().index || log.fault().is_some()
+    pub(super) fn set_aside(&mut self, log: &mut Log) -> bool {
+        self.must_set_aside = true;
+        log.quarantine_on_delete();
+        self.has_applied_all && log.stored().index >= log.applied().index
+            || log.write_error().is_some()
     }
 
-    pub(super) fn note_listed_fork(&mut self) {
-        self.fork_told_until = Some(Now::ZERO);
+    pub(super) fn handle_fork_recorded(&mut self) {
+        self.report_fork_until = Some(Now::ZERO);
     }
 
     /// The previous member, if its entries continue `log`.
-    fn continuation(&self, log: &Log) -> Option<&Group> {
+    fn continuing_member(&self, log: &Log) -> Option<&Group> {
         let Applied { group, index, .. } = log.applied();
-        let earlier = self.earlier.as_ref().map(|it| &it.group);
-        earlier.filter(|it| it.identity().group == group && index >= it.cache().0)
+        let previous_member = self.previous_member.as_ref().map(|it| &it.group);
+        previous_member.filter(|it| it.identity().group == group && index >= it.cache_extent().0)
     }
 
     /// The term and index of the last entry up to which this replica can give a stream every entry.
     pub(super) fn reach(&self, log: &Log) -> Option<(u64, u64)> {
-        Some(self.continuation(log)?.reach(log.applied().index))
+        Some(
+            self.continuing_member(log)?
+                .last_intact(log.applied().index),
+        )
     }
 
     /// Runs a bounded part of applying all of the previous member's entries to `stream`, whether
     /// committed or not.
-    pub(super) fn apply_all(&mut self, stream: &mut Stream) -> Rest {
-        if self.continuation(stream.log()).is_none() {
+    pub(super) fn apply_all(&mut self, stream: &mut Stream) -> SliceStatus {
+        if self.continuing_member(stream.log()).is_none() {
             self.has_applied_all = true;
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
-        let earlier = self.earlier.as_mut().expect("a previous member that continues the log exists");
-        let last = earlier.group.last().0;
+        let previous_member = self
+            .previous_member
+            .as_mut()
+            .expect("a previous member that continues the log exists");
+        let last = previous_member.group.last().0;
         if self.first_uncommitted.is_none() {
-            let committed = earlier.group.committed().min(last);
-            match earlier.apply_up_to(committed, stream) {
-                Rest::Idle => self.first_uncommitted = Some(stream.log().next_sequence()),
-                rest => return rest,
+            let committed = previous_member.group.committed().min(last);
+            match previous_member.apply_up_to(committed, stream) {
+                SliceStatus::Idle => self.first_uncommitted = Some(stream.log().next_sequence()),
+                status => return status,
             }
         }
         let lost = &mut self.lost_in_holes;
-        let rest = if self.has_passed_hole {
-            earlier.apply_up_to(last, &mut AfterHole { stream, lost })
+        let status = if self.has_skipped_hole {
+            previous_member.apply_up_to(last, &mut AfterHole { stream, lost })
         } else {
-            earlier.apply_up_to(last, stream)
+            previous_member.apply_up_to(last, stream)
         };
         let applied = stream.log().applied();
-        match earlier.group.hole_after(applied.index.min(last)) {
-            Some(hole) if rest == Rest::Idle && hole < last && !earlier.is_amid_entry() => {
-                self.has_passed_hole = true;
+        match previous_member.group.hole_after(applied.index.min(last)) {
+            Some(hole)
+                if status == SliceStatus::Idle
+                    && hole < last
+                    && !previous_member.is_mid_entry() =>
+            {
+                self.has_skipped_hole = true;
                 let index = hole;
                 stream
                     .log_mut()
                     .replicator()
                     .set_applied(Applied { index, ..applied });
-                Rest::More
+                SliceStatus::More
             }
             _ => {
-                self.has_applied_all = rest == Rest::Idle;
-                rest
+                self.has_applied_all = status == SliceStatus::Idle;
+                status
             }
         }
     }
 
     /// Handles a reopening of the stream's files: a partly applied entry starts over.
     pub(super) fn forget_log(&mut self) {
-        self.earlier.iter_mut().for_each(Replica::forget_log);
+        self.previous_member
+            .iter_mut()
+            .for_each(Replica::reset_log_state);
         self.has_applied_all = false;
     }
 
@@ -186,34 +199,38 @@ impl Stale {
         leader: u64,
         now: Now,
     ) -> bool {
-        if let Some(earlier) = self.earlier.as_ref().filter(|_| self.status.is_whole)
-            && let Some(testimony) = Testimony::of(&earlier.group, u64::MAX)
+        if let Some(previous_member) = self
+            .previous_member
+            .as_ref()
+            .filter(|_| self.status.is_whole)
+            && let Some(testimony) = Testimony::from_group(&previous_member.group, u64::MAX)
             && !gaps.is_empty()
         {
             joiner.send(leader, testimony.to_body());
             // The joiner's unsent frames would be dropped with the files, so wait for the next
             // offer.
-            if !std::mem::replace(&mut self.has_testified, true) {
+            if !std::mem::replace(&mut self.has_sent_testimony, true) {
                 return false;
             }
         }
         let applied = log.applied().index;
-        let has_entries = self
-            .continuation(log)
+        let has_unapplied_entries = self
+            .continuing_member(log)
             .is_some_and(|it| it.last().0 > applied + u64::from(ends_with_hole(it)));
-        self.is_kept |= gaps.iter().any(|&(first, last)| {
-            log.first_in(first, last).is_some() || has_entries && log.next_sequence() <= last
+        self.must_set_aside |= gaps.iter().any(|&(first, last)| {
+            log.first_in(first, last).is_some()
+                || has_unapplied_entries && log.next_sequence() <= last
         });
-        if !self.is_kept {
+        if !self.must_set_aside {
             return true;
         }
-        if !self.keep(log) {
+        if !self.set_aside(log) {
             return false;
         }
-        let until = *self
-            .fork_told_until
-            .get_or_insert_with(|| now.after(FORK_TOLD_FOR));
-        if self.has_forked() && now < until {
+        let deadline = *self
+            .report_fork_until
+            .get_or_insert_with(|| now.after(FORK_REPORT_DURATION));
+        if self.has_forked() && now < deadline {
             let state = log.state();
             let time = state.last_time;
             joiner.send(leader, Body::Repair(state.last, RepairStep::Fork { time }));
@@ -226,7 +243,7 @@ impl Stale {
 /// Whether an unknown number of entries may be missing at the end of a member's log.
 fn ends_with_hole(group: &Group) -> bool {
     let last = group.last().0;
-    last > group.cache().0 && group.hole_after(last - 1).is_some()
+    last > group.cache_extent().0 && group.hole_after(last - 1).is_some()
 }
 
 /// The status that a leaderless member reports to the meta leader.
@@ -239,7 +256,7 @@ pub(super) fn status_of(group: &Group) -> ReplicaStatus {
         members: group.members().clone(),
         is_suspect: group.suspicion() == Suspicion::Unflushed,
         is_torn: group.suspicion() == Suspicion::Torn,
-        last_members: group.at(index).map(|(_, members)| members),
+        last_members: group.term_and_members_at(index).map(|(_, members)| members),
         ..ReplicaStatus::default()
     }
 }

@@ -8,12 +8,12 @@
 //! the coordinator has already agreed. In that case the replica is frozen, and buffers its input
 //! (`replica::replica_move`).
 
-use super::{Moves, Stage};
+use super::{MoveStage, Moves};
 use crate::cluster::messages::HostCommand;
 use crate::consumer::Interest;
 use crate::host::backlog::QueuedMessage;
-use crate::host::interests::Role;
-use crate::host::slot::State;
+use crate::host::interests::SubscriptionRole;
+use crate::host::slot::SlotState;
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::stream::Publication;
@@ -24,7 +24,7 @@ impl Moves {
     #[cold]
     pub(in crate::host) fn holds_updates(&self, key: u32) -> bool {
         let stage = self.leaving.get(&key).map(|it| it.stage);
-        matches!(stage, Some(Stage::Draining | Stage::Asked))
+        matches!(stage, Some(MoveStage::Draining | MoveStage::Requested))
     }
 }
 
@@ -38,39 +38,42 @@ impl StreamHost {
         let streams = &mut self.streams;
         let context = &mut self.context;
         if let HostCommand::Move(number, to) = command {
-            return self.leave_for(StreamId(number), to);
+            return self.handle_move_approval(StreamId(number), to);
         }
         if let HostCommand::Remove(number, _) = command
             && let Some(key) = streams.key_of(StreamId(number))
         {
-            self.moves.stay(streams, context, key);
+            self.moves.cancel(streams, context, key);
         }
         let replicas = self.replicas.as_mut().expect("the host is in a cluster");
         replicas.handle_command(streams, context, command, clients);
     }
 
     /// Handles the coordinator's approval of a move, which the host may have cancelled since.
-    fn leave_for(&mut self, id: StreamId, to: ShardId) {
+    fn handle_move_approval(&mut self, id: StreamId, to: ShardId) {
         let streams = &mut self.streams;
         let context = &mut self.context;
         let replicas = self.replicas.as_mut().expect("the host is in a cluster");
         if let Some(key) = streams.key_of(id) {
             let replica = &mut replicas[key];
-            if !replica.can_move(context) || replica.has_update_out() {
-                self.moves.stay(streams, context, key);
+            if !replica.can_move(context) || replica.has_update_in_flight() {
+                self.moves.cancel(streams, context, key);
             }
-            let expected = Some(replica.expected(&streams.view(key, context)));
-            if self.moves.leave(streams, context, id, to, expected) {
+            let incoming = Some(replica.describe_for_move(&streams.view(key, context)));
+            if self
+                .moves
+                .handle_approval(streams, context, id, to, incoming)
+            {
                 return;
             }
         }
-        context.end_move(id, false);
+        context.report_move_result(id, false);
     }
 
     /// Called after a leaving stream's replica has run. Either asks the coordinator to approve the
     /// move, or cancels the move.
     #[cold]
-    pub(in crate::host) fn review_move(&mut self, key: u32) {
+    pub(in crate::host) fn advance_move(&mut self, key: u32) {
         let streams = &mut self.streams;
         let context = &mut self.context;
         let replica = &mut self.replicas.as_mut().expect("the host is in a cluster")[key];
@@ -80,33 +83,33 @@ impl StreamHost {
             return;
         };
         if !slot.is_open() || !replica.can_move(context) {
-            self.moves.stay(streams, context, key);
-        } else if leaving.stage == Stage::Draining && !replica.has_update_out() {
-            leaving.stage = Stage::Asked;
-            context.cluster_mut().ask_for_move(slot.id, leaving.to);
+            self.moves.cancel(streams, context, key);
+        } else if leaving.stage == MoveStage::Draining && !replica.has_update_in_flight() {
+            leaving.stage = MoveStage::Requested;
+            context.cluster_mut().request_move(slot.id, leaving.to);
         }
     }
 
     /// Whether a message from another server must queue behind the messages that arrived before its
     /// stream did.
     #[inline]
-    pub(in crate::host) fn joins_backlog(
+    pub(in crate::host) fn must_join_backlog(
         &self,
         key: u32,
-        role: Role,
+        role: SubscriptionRole,
         message: &Publication<'_>,
     ) -> bool {
-        if !matches!(role, Role::Frames | Role::Requests) {
+        if !matches!(role, SubscriptionRole::Frames | SubscriptionRole::Requests) {
             return false;
         }
         let slot = &self.streams[key];
         let has_backlog = match slot.state {
-            State::Arriving(_) => true,
-            State::Open(_) => !slot.backlog.is_empty(),
+            SlotState::Arriving(_) => true,
+            SlotState::Open(_) => !slot.backlog.is_empty(),
             _ => false,
         };
         // If the backlog is full, the message overtakes it. A frozen replica then buffers the
         // message itself.
-        has_backlog && self.has_room(key, QueuedMessage::new(message).size())
+        has_backlog && self.backlog_has_capacity(key, QueuedMessage::new(message).size())
     }
 }

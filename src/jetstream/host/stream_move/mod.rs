@@ -29,11 +29,11 @@ mod in_cluster;
 
 use super::backlog::QueuedMessage;
 use super::context::HostContext;
-use super::interests::Role;
-use super::messages::{MoveStep, ToFront, ToHost};
+use super::interests::SubscriptionRole;
+use super::messages::{MoveStep, ToFrontend, ToHost};
 use super::open_stream::OpenStream;
-use super::replica::{Expected, Replicas};
-use super::slot::{State, StreamSlot};
+use super::replica::{IncomingReplica, Replicas};
+use super::slot::{SlotState, StreamSlot};
 use super::table::StreamTable;
 use super::view::StreamView;
 use crate::config::AccountLimits;
@@ -74,7 +74,7 @@ pub enum Gate {
 /// A host's moves in progress.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
-    leaving: BTreeMap<u32, Leaving>,
+    leaving: BTreeMap<u32, OutgoingMove>,
     /// For each incoming move, how many of its two events are outstanding: the stream's arrival and
     /// the gate's switch.
     arriving: BTreeMap<u32, u8>,
@@ -82,58 +82,58 @@ pub(super) struct Moves {
     /// Messages for other hosts.
     pub(super) outbox: VecDeque<(ShardId, ToHost)>,
     /// Number of streams that have arrived, and that have left, since startup.
-    pub(super) came: u64,
-    pub(super) left: u64,
+    pub(super) arrived_count: u64,
+    pub(super) departed_count: u64,
 }
 
 #[derive(Debug)]
-struct Leaving {
+struct OutgoingMove {
     from: ShardId,
     to: ShardId,
-    stage: Stage,
+    stage: MoveStage,
     /// When the move is cancelled. `NEVER` once the frontend has agreed.
-    until: Now,
+    deadline: Now,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum MoveStage {
     /// File operations are in flight.
     Writing,
     /// The write-ahead log is bringing the segments up to date.
-    Settling,
+    FlushingWal,
     /// In a cluster: updates of the stream's member are in flight in the write-ahead log.
     Draining,
     /// The host has requested the frontend's approval.
-    Asked,
+    Requested,
 }
 
 /// How long a stream's writes are held while it waits for the disk and the frontend, before the
 /// move is cancelled.
-const WAIT_MAX: Duration = Duration::from_millis(100);
+const MOVE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of a host's streams that are waiting to move. The frontend moves one at a time.
-const LEAVING_MAX: usize = 16;
+const MAX_OUTGOING_MOVES: usize = 16;
 
 /// Maximum number of requests without a responder that travel with a stream. The clients of further
 /// ones time out.
-const UNANSWERED_MAX: usize = 4096;
+const MAX_NO_RESPONDER_REQUESTS: usize = 4096;
 
 impl Moves {
     /// Whether any stream is moving to or from this host, or is about to leave.
-    pub(super) fn are_under_way(&self) -> bool {
+    pub(super) fn in_progress(&self) -> bool {
         !self.leaving.is_empty() || !self.arriving.is_empty()
     }
 
     /// The next time at which [`Moves::run`] has work.
     #[inline]
-    pub(super) fn next_time(&self) -> Now {
-        let times = self.leaving.values().map(|leaving| leaving.until);
-        times.min().unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> Now {
+        let deadlines = self.leaving.values().map(|leaving| leaving.deadline);
+        deadlines.min().unwrap_or(Now::NEVER)
     }
 }
 
 impl Moves {
-    pub(super) fn begin(
+    pub(super) fn start(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
@@ -141,45 +141,58 @@ impl Moves {
         [from, to]: [ShardId; 2],
     ) -> bool {
         let is_moving = streams[key].is_leaving || self.arriving.contains_key(&key);
-        if is_moving || self.leaving.len() >= LEAVING_MAX || !can_leave(&streams[key], context) {
+        if is_moving
+            || self.leaving.len() >= MAX_OUTGOING_MOVES
+            || !can_leave(&streams[key], context)
+        {
             return false;
         }
-        let leaving = Leaving {
+        let leaving = OutgoingMove {
             from,
             to,
-            stage: Stage::Writing,
-            until: context.responder.time.now.after(WAIT_MAX),
+            stage: MoveStage::Writing,
+            deadline: context.responder.time.now.after(MOVE_TIMEOUT),
         };
         self.leaving.insert(key, leaving);
         let slot = &mut streams[key];
         slot.is_leaving = true;
         // Early acknowledgements would keep the stream on this shard for as long as a burst lasts.
         if let Some(log) = slot.as_open_mut().map(|open| open.stream.log_mut())
-            && log.is_early()
+            && log.allows_early_ack()
             && !log.is_replicated()
             && log.files().has_batch_in_flight()
         {
-            log.require_flush();
+            log.require_sync();
         }
-        slot.as_open_mut().expect("a stream that can leave is open").forget_flush();
-        self.ask_wal(streams, context, key);
+        slot.as_open_mut()
+            .expect("a stream that can leave is open")
+            .cancel_flush_timer();
+        self.request_wal_release(streams, context, key);
         true
     }
 
     /// Asks the write-ahead log to release a stream, once none of its file operations are in
     /// flight.
     #[cold]
-    pub(super) fn ask_wal(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
+    pub(super) fn request_wal_release(
+        &mut self,
+        streams: &StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
         let slot = &streams[key];
-        let leaving = self.leaving.get_mut(&key).expect("the stream has an outgoing move");
+        let leaving = self
+            .leaving
+            .get_mut(&key)
+            .expect("the stream has an outgoing move");
         let log = slot.as_open().map(|open| open.stream.log());
         let needs_sync = log.is_some_and(|log| log.files().has_unsynced_acks());
-        if slot.orders_out > 0 || needs_sync || leaving.stage != Stage::Writing {
+        if slot.ops_in_flight > 0 || needs_sync || leaving.stage != MoveStage::Writing {
             return;
         }
-        leaving.stage = Stage::Settling;
+        leaving.stage = MoveStage::FlushingWal;
         match log.map(|log| log.storage()) {
-            Some(Storage::Memory) => self.ask_front(streams, context, key),
+            Some(Storage::Memory) => self.request_approval(streams, context, key),
             _ => (context.scheduler.wal_requests).push(WalRequest::Leave(slot.id)),
         }
     }
@@ -187,74 +200,97 @@ impl Moves {
     /// Asks the frontend for the move, once the write-ahead log has released the stream, unless the
     /// move was cancelled.
     #[cold]
-    pub(super) fn ask_front(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
+    pub(super) fn request_approval(
+        &mut self,
+        streams: &StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
         let leaving = self.leaving.get_mut(&key);
-        if let Some(leaving) = leaving.filter(|it| it.stage == Stage::Settling) {
+        if let Some(leaving) = leaving.filter(|it| it.stage == MoveStage::FlushingWal) {
             if context.cluster.is_some() {
-                leaving.stage = Stage::Draining;
-                return context.scheduler.busy.add(key);
+                leaving.stage = MoveStage::Draining;
+                return context.scheduler.busy.push(key);
             }
-            leaving.stage = Stage::Asked;
+            leaving.stage = MoveStage::Requested;
             let slot = &streams[key];
-            context.send_to_front(ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to));
+            context.send_to_frontend(ToFrontend::MoveRequested(
+                slot.id,
+                slot.name.clone(),
+                leaving.to,
+            ));
         }
     }
 
     /// Cancels the moves that have waited too long for the disk or the frontend.
     #[inline]
     pub(super) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext, now: Now) {
-        let is_due = |(key, leaving): (&u32, &Leaving)| {
-            (leaving.until <= now && leaving.until < Now::NEVER).then_some(*key)
+        let is_due = |(key, leaving): (&u32, &OutgoingMove)| {
+            (leaving.deadline <= now && leaving.deadline < Now::NEVER).then_some(*key)
         };
         while let Some(key) = self.leaving.iter().find_map(is_due) {
-            self.stay(streams, context, key);
+            self.cancel(streams, context, key);
         }
     }
 
     /// Cancels a stream's move, if there is one. Its file operations resume.
-    pub(super) fn stay(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
+    pub(super) fn cancel(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
         if self.leaving.remove(&key).is_some() {
             streams[key].is_leaving = false;
-            context.scheduler.changed.add(key);
-            context.scheduler.busy.add(key);
-            context.answer_unanswered(&streams[key].unanswered.take().unwrap_or_default());
+            context.scheduler.dirty.push(key);
+            context.scheduler.busy.push(key);
+            context.send_all_no_responders(
+                &streams[key]
+                    .no_responder_requests
+                    .take()
+                    .unwrap_or_default(),
+            );
         }
     }
 
     /// Handles the frontend's approval of a move. Returns `false` if the stream can no longer
     /// leave.
-    pub(super) fn leave(
+    pub(super) fn handle_approval(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
         id: StreamId,
         to: ShardId,
-        replica: Option<Box<Expected>>,
+        replica: Option<Box<IncomingReplica>>,
     ) -> bool {
         let Some(key) = streams.key_of(id) else {
             return false;
         };
-        let is_ready = can_leave(&streams[key], context) && streams[key].orders_out == 0;
+        let is_ready = can_leave(&streams[key], context) && streams[key].ops_in_flight == 0;
         let leaving = self
             .leaving
             .get_mut(&key)
-            .filter(|it| it.stage == Stage::Asked);
+            .filter(|it| it.stage == MoveStage::Requested);
         let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
-            self.stay(streams, context, key);
+            self.cancel(streams, context, key);
             return false;
         };
-        leaving.until = Now::NEVER;
-        streams[key].unanswered.get_or_insert_default();
-        let open = streams[key].as_open().expect("a stream that can leave is open");
+        leaving.deadline = Now::NEVER;
+        streams[key].no_responder_requests.get_or_insert_default();
+        let open = streams[key]
+            .as_open()
+            .expect("a stream that can leave is open");
         let config = Box::new(open.stream.config().clone());
         if replica.is_none() {
             // A request in flight may create a consumer, whose pull requests must switch over too.
             // So subscribe to them now.
-            streams.view(key, context).serve(true, config.allow_direct);
+            streams
+                .view(key, context)
+                .set_subscriptions(true, config.allow_direct);
         }
         self.gates.push_back(Gate::Leaving {
             stream: id,
-            interests: context.interests.of_stream(key),
+            interests: context.interests.subscription_ids(key),
         });
         let step = MoveStep::Expect(
             leaving.from,
@@ -274,8 +310,8 @@ impl Moves {
         id: StreamId,
         step: MoveStep,
     ) {
-        let known = streams.key_of(id);
-        let key = || known.expect("no stream is deleted while it moves");
+        let found_key = streams.key_of(id);
+        let key = || found_key.expect("no stream is deleted while it moves");
         match step {
             MoveStep::Expect(from, config, capacity, replica) => {
                 // A cluster enforces the account's limits across its servers.
@@ -289,35 +325,35 @@ impl Moves {
                     // Any stream with this name that is still here is about to be removed.
                     streams.free_name(&name);
                 }
-                let mut slot = StreamSlot::new(id, name, State::Arriving(config));
-                slot.is_announced = true;
+                let mut slot = StreamSlot::new(id, name, SlotState::Arriving(config));
+                slot.is_reported_open = true;
                 let key = streams.insert(context, slot, &subjects);
                 if let Some((replicas, replica)) = replicas.zip(replica) {
-                    replicas.expect(&mut streams.view(key, context), &replica);
+                    replicas.prepare_arrival(&mut streams.view(key, context), &replica);
                 }
                 // Two events are outstanding: the stream's arrival and the gate's switch.
                 self.arriving.insert(key, 2);
                 self.gates.push_back(Gate::Arriving {
                     stream: id,
-                    interests: context.interests.of_stream(key),
+                    interests: context.interests.subscription_ids(key),
                     from,
                 });
             }
             MoveStep::Declined => {
-                self.stay(streams, context, key());
+                self.cancel(streams, context, key());
                 self.gates.push_back(Gate::Remove { stream: id });
-                context.end_move(id, false);
+                context.report_move_result(id, false);
             }
             MoveStep::Switched if streams[key()].is_leaving => {
                 self.depart(streams, context, replicas, key())
             }
-            MoveStep::Switched => self.note_arrival(context, id, key()),
-            MoveStep::Arrive(open, unanswered, replica) => {
+            MoveStep::Switched => self.record_arrival_step(context, id, key()),
+            MoveStep::Arrive(open, no_responder_requests, replica) => {
                 if let Some((replicas, replica)) = replicas.zip(replica) {
                     replicas.arrive(&mut streams.view(key(), context), *replica);
                 }
                 self.arrive(streams, context, key(), open);
-                context.answer_unanswered(&unanswered);
+                context.send_all_no_responders(&no_responder_requests);
             }
         }
     }
@@ -333,29 +369,34 @@ impl Moves {
             // During shutdown the stream stays here, so that this host writes its files.
             return;
         }
-        let leaving = self.leaving.remove(&key).expect("the stream has an outgoing move");
+        let leaving = self
+            .leaving
+            .remove(&key)
+            .expect("the stream has an outgoing move");
         let mut view = streams.view(key, context);
         // The next dead letter reopens the inbox. A letter in flight is resent with the same id.
-        if (view.slot.as_open()).is_some_and(|open| open.stream.has_letter_inbox()) {
-            view.end_background(false);
+        if (view.slot.as_open()).is_some_and(|open| open.stream.has_dead_letter_inbox()) {
+            view.stop_background(false);
         }
-        let replica = replicas.map(|all| all.depart(&mut view));
+        let replica = replicas.map(|replicas| replicas.depart(&mut view));
         let slot = &mut streams[key];
         let id = slot.id;
-        let is_idle = slot.orders_out == 0 && slot.backlog.is_empty();
+        let is_idle = slot.ops_in_flight == 0 && slot.backlog.is_empty();
         assert!(is_idle, "a stream leaves its file work or backlog behind");
-        let State::Open(mut open) = slot.take_state() else {
+        let SlotState::Open(mut open) = slot.take_state() else {
             unreachable!("only an open stream moves");
         };
-        let unanswered = slot.unanswered.take().unwrap_or_default();
-        streams.forget_name(context, key);
-        context.usage.hand_over(key, &mut open);
-        context.interests.set((key, Role::Messages), &[]);
+        let no_responder_requests = slot.no_responder_requests.take().unwrap_or_default();
+        streams.release_name(context, key);
+        context.usage.move_out(key, &mut open);
+        context
+            .interests
+            .set((key, SubscriptionRole::Messages), &[]);
         streams.view(key, context).sync_subscriptions();
         streams.remove(context, key);
-        self.left += 1;
+        self.departed_count += 1;
         self.gates.push_back(Gate::Remove { stream: id });
-        let message = ToHost::Move(id, MoveStep::Arrive(open, unanswered, replica));
+        let message = ToHost::Move(id, MoveStep::Arrive(open, no_responder_requests, replica));
         self.outbox.push_back((leaving.to, message));
     }
 
@@ -366,32 +407,35 @@ impl Moves {
         key: u32,
         mut open: Box<OpenStream>,
     ) {
-        context.usage.take_over(&open);
+        context.usage.move_in(&open);
         let server = Arc::clone(&context.responder.server);
-        let tier = (context.limits).of_replicas(open.stream.config().num_replicas);
+        let tier = (context.limits).for_replicas(open.stream.config().num_replicas);
         open.stream
             .set_limits(tier.unwrap_or(context.limits), server);
         // The stream has missed subscription changes while in transit.
-        open.stream.dispatcher().look_for_receivers(0..=u64::MAX);
+        open.stream.dispatcher().recheck_push_interest(0..=u64::MAX);
         if context.scheduler.is_closing {
             open.stream.dispatcher().shut_down();
         }
-        let before = std::mem::replace(&mut streams[key].state, State::Open(open));
-        assert!(matches!(before, State::Arriving(_)), "it comes once");
-        self.came += 1;
+        let old_state = std::mem::replace(&mut streams[key].state, SlotState::Open(open));
+        assert!(matches!(old_state, SlotState::Arriving(_)), "it comes once");
+        self.arrived_count += 1;
         streams.view(key, context).touch();
         if context.scheduler.is_stopping {
             streams.view(key, context).stop();
         }
-        self.note_arrival(context, streams[key].id, key);
+        self.record_arrival_step(context, streams[key].id, key);
     }
 
-    fn note_arrival(&mut self, context: &mut HostContext, id: StreamId, key: u32) {
-        let awaited = self.arriving.get_mut(&key).expect("the stream has an incoming move");
-        *awaited -= 1;
-        if *awaited == 0 {
+    fn record_arrival_step(&mut self, context: &mut HostContext, id: StreamId, key: u32) {
+        let remaining = self
+            .arriving
+            .get_mut(&key)
+            .expect("the stream has an incoming move");
+        *remaining -= 1;
+        if *remaining == 0 {
             self.arriving.remove(&key);
-            context.end_move(id, true);
+            context.report_move_result(id, true);
         }
     }
 }
@@ -402,17 +446,17 @@ fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
     // The subscriptions of feeds (mirrors and sources) and of transfers (backups and restores)
     // change too often to be switched by a gate. A follower runs no feeds.
     let is_follower = context.cluster.is_some() && !slot.is_serving;
-    let is_sound = |open: &OpenStream| {
-        !open.stream.log().wants_retry()
+    let is_movable = |open: &OpenStream| {
+        !open.stream.log().needs_retry()
             && (is_follower || !open.stream.config().has_origins())
             && !open.stream.has_transfers()
             && open.stream.service().is_none()
             && !open.stream.has_dead_letters()
     };
-    (slot.is_open() && slot.is_announced && slot.as_open().is_some_and(is_sound))
+    (slot.is_open() && slot.is_reported_open && slot.as_open().is_some_and(is_movable))
         && !context.damaged.contains(&slot.name)
-        && context.start.surveys.is_empty()
-        && context.responder.audits.are_answered()
+        && context.startup.list_requests.is_empty()
+        && context.responder.audits.is_empty()
         && !context.scheduler.is_closing
 }
 
@@ -420,34 +464,34 @@ impl StreamView<'_> {
     /// Responds to a request for this stream as if it had no subscriber. During a move, the request
     /// is kept instead, and the new host sends the status.
     #[cold]
-    pub(super) fn no_responders(&mut self, request: &Publication<'_>) {
-        match &mut self.slot.unanswered {
-            Some(unanswered) if !request.reply.is_empty() => {
-                if unanswered.len() < UNANSWERED_MAX {
-                    unanswered.push(QueuedMessage::new(&Publication {
+    pub(super) fn send_no_responders(&mut self, request: &Publication<'_>) {
+        match &mut self.slot.no_responder_requests {
+            Some(no_responder_requests) if !request.reply.is_empty() => {
+                if no_responder_requests.len() < MAX_NO_RESPONDER_REQUESTS {
+                    no_responder_requests.push(QueuedMessage::new(&Publication {
                         headers: b"",
                         payload: b"",
                         ..*request
                     }));
                 }
             }
-            _ => self.context.responder.no_responders(request),
+            _ => self.context.responder.send_no_responders(request),
         }
     }
 }
 
 impl HostContext {
     /// Reports the result of an approved move to the frontend or the coordinator.
-    fn end_move(&mut self, id: StreamId, is_made: bool) {
+    fn report_move_result(&mut self, id: StreamId, is_applied: bool) {
         match &mut self.cluster {
-            Some(cluster) => cluster.answer_move(id, is_made),
-            None => self.send_to_front(ToFront::Changed { is_made }),
+            Some(cluster) => cluster.report_move(id, is_applied),
+            None => self.send_to_frontend(ToFrontend::Changed { is_applied }),
         }
     }
 
-    fn answer_unanswered(&mut self, requests: &[QueuedMessage]) {
+    fn send_all_no_responders(&mut self, requests: &[QueuedMessage]) {
         for request in requests {
-            self.responder.no_responders(&request.get());
+            self.responder.send_no_responders(&request.as_publication());
         }
     }
 }

@@ -188,13 +188,13 @@ fn expensive_requests_are_refused_while_too_many_wait() {
 #[test]
 fn requests_have_a_largest_size() {
     let mut world = World::with_subjects(1, |_| "a.1".to_owned());
-    for (subject, answer, refusal) in [
+    for (subject, answer, rejection) in [
         ("STREAM.MSG.GET.S", r#""subject":"a.1""#, "not supported"),
         ("DIRECT.GET.S", "Nats-Subject: a.1", "NATS/1.0 400"),
     ] {
         for (bytes, expected) in [
             (REQUEST_BYTES_MAX, answer),
-            (REQUEST_BYTES_MAX + 1, refusal),
+            (REQUEST_BYTES_MAX + 1, rejection),
         ] {
             let body = r#"{"seq":1}"#;
             let body = " ".repeat(bytes - body.len()) + body;
@@ -331,12 +331,12 @@ impl World {
     /// Publishes the subject and headers returned for each number, until the server is full.
     /// Returns the number of accepted messages.
     fn fill(&mut self, message: impl Fn(usize) -> (String, String)) -> usize {
-        let is_refused = |number: &usize| {
+        let is_rejected = |number: &usize| {
             let (subject, headers) = message(*number);
             self.send(&subject, &headers, "");
             self.heard().concat().contains(r#""err_code":10023"#)
         };
-        (0..20_000).find(is_refused).expect("there is a limit")
+        (0..20_000).find(is_rejected).expect("there is a limit")
     }
 }
 
@@ -414,9 +414,9 @@ impl World {
 #[test]
 fn streams_and_consumers_have_a_limit_in_bytes() {
     let (mut world, capacity) = World::with_few_assets();
-    let is_refused =
+    let is_rejected =
         |number: &usize| world.lacks_memory_for_consumer(&format!("n{number}"), json!({}));
-    let admitted = (0..1000).find(is_refused).expect("a limit") as u64;
+    let admitted = (0..1000).find(is_rejected).expect("a limit") as u64;
     assert!(
         (2500..4000).contains(&(ASSETS_MAX / 8 * 7 / admitted)),
         "{admitted}"
@@ -529,10 +529,10 @@ fn the_last_messages_of_subjects_count_while_they_are_sought() {
     // Without their lists, all of them would fit.
     (0..30).for_each(|_| world.send("$JS.API.CONSUMER.CREATE.S", "", &body));
     let answers = world.heard();
-    let refused = answers
+    let rejected = answers
         .iter()
         .filter(|one| one.contains(r#""err_code":10023"#));
-    assert!((20..30).contains(&refused.count()));
+    assert!((20..30).contains(&rejected.count()));
     assert!(capacity.assets.used() < ASSETS_MAX);
 }
 
@@ -697,8 +697,8 @@ fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
     open.stream.log_mut().put_state(b"odd.", b"no JSON");
     world.ask("a.1", "");
     world.restart();
-    let troubles = world.troubles.clone();
-    assert!(troubles.contains(r#""odd" of stream "S""#), "{troubles}");
+    let alerts = world.alerts.clone();
+    assert!(alerts.contains(r#""odd" of stream "S""#), "{alerts}");
     let payload = "x".repeat(1 << 20);
     for _ in 0..64 {
         world.ask("a.1", &payload);

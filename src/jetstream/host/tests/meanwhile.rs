@@ -2,7 +2,7 @@
 //! acks, or a server shutdown.
 
 use super::*;
-use crate::catalog::Claimed;
+use crate::catalog::ClaimStatus;
 use serde_json::json;
 
 /// More than any single slice handles.
@@ -117,7 +117,7 @@ fn streams_that_a_crash_has_left_with_the_same_subjects_are_both_there() {
     let claimed = world
         .account
         .restore(&Arc::new(directory), opened, world.time);
-    assert_eq!(claimed, Ok(Claimed::Shared));
+    assert_eq!(claimed, Ok(ClaimStatus::Shared));
     assert_eq!(world.answer("STREAM.NAMES", &json!({}))["total"], 2);
 
     let moved = world.answer("STREAM.UPDATE.S", &json!({"name": "S", "subjects": ["b"]}));

@@ -19,7 +19,9 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, matches};
 use trunkline_log::FileError;
-use trunkline_log::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
+use trunkline_log::{
+    Checkpoint, FileNumber, FileOpKind, LogOpener, OpenStep, OpenedLog, StreamDirectory,
+};
 
 /// A disk on which all file names and all written data survive a restart.
 #[derive(Default)]
@@ -37,7 +39,7 @@ struct Clients(BTreeSet<String>);
 struct World {
     account: JetStreamAccount,
     subscriptions: BTreeMap<InterestId, Box<str>>,
-    troubles: String,
+    alerts: String,
     clients: Clients,
     disk: Disk,
     /// If set, the disk executes no file operations.
@@ -60,42 +62,46 @@ impl Interest for Clients {
 impl Disk {
     fn work(&mut self, order: &FileOp) -> Bytes {
         self.directory = Some(Arc::clone(&order.directory));
-        if matches!(order.work, Work::List) {
+        if matches!(order.kind, FileOpKind::List) {
             let files = self.files.iter();
             let files = files.map(|(number, file)| (*number, file.len() as u64));
-            return FileNumber::listing(&files.collect::<Vec<_>>());
+            return FileNumber::encode_listing(&files.collect::<Vec<_>>());
         }
         let file = self.files.entry(order.file).or_default();
-        match &order.work {
-            Work::Make => file.clear(),
-            Work::Allocate { bytes } => file.resize((*bytes as usize).max(file.len()), 0),
-            Work::Truncate { bytes } => file.truncate(*bytes as usize),
-            Work::Write { offset, pieces } => {
+        match &order.kind {
+            FileOpKind::Create => file.clear(),
+            FileOpKind::Allocate { bytes } => file.resize((*bytes as usize).max(file.len()), 0),
+            FileOpKind::Truncate { bytes } => file.truncate(*bytes as usize),
+            FileOpKind::Write { offset, chunks } => {
                 let start = *offset as usize;
-                let content = pieces.concat();
+                let content = chunks.concat();
                 file.resize(file.len().max(start + content.len()), 0);
                 file[start..start + content.len()].copy_from_slice(&content);
                 self.end = start + content.len();
             }
-            Work::Read { offset, bytes } => {
+            FileOpKind::Read { offset, bytes } => {
                 let start = (*offset as usize).min(file.len());
                 let end = (start + *bytes as usize).min(file.len());
                 return Bytes::copy_from_slice(&file[start..end]);
             }
-            Work::Remove => {
+            FileOpKind::Remove => {
                 self.files.remove(&order.file);
             }
-            Work::Replace { by } => {
-                let copy = self.files.remove(by).unwrap_or_default();
+            FileOpKind::Replace { source } => {
+                let copy = self.files.remove(source).unwrap_or_default();
                 self.files.insert(order.file, copy);
             }
-            Work::RemoveStream | Work::SetAside => {
+            FileOpKind::RemoveStream | FileOpKind::QuarantineStream => {
                 self.files.clear();
                 self.directory = None;
             }
-            Work::Sync | Work::Pack | Work::SyncDirectory | Work::Quarantine | Work::List => {}
+            FileOpKind::Sync
+            | FileOpKind::Compress
+            | FileOpKind::SyncDirectory
+            | FileOpKind::Quarantine
+            | FileOpKind::List => {}
             // Without index files, the entries are rebuilt from the segments.
-            Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
+            FileOpKind::WriteIndex { .. } | FileOpKind::ReadIndex { .. } => {}
         }
         Bytes::new()
     }
@@ -106,19 +112,19 @@ impl Disk {
     }
 
     /// Opens the log, as the server does at startup.
-    fn open(&mut self) -> Option<(Arc<StreamDirectory>, Opened)> {
+    fn open(&mut self) -> Option<(Arc<StreamDirectory>, OpenedLog)> {
         let directory = Arc::clone(self.directory.as_ref()?);
         let files = self.files.iter();
         let files = files.map(|(number, file)| (*number, file.len() as u64));
-        let mut opening = Opening::new(Arc::clone(&directory), files.collect(), 1, 7);
+        let mut opening = LogOpener::new(Arc::clone(&directory), files.collect(), 1, 7);
         loop {
             let mut orders = Vec::new();
-            opening.take_orders(&mut orders);
+            opening.take_requests(&mut orders);
             for order in orders {
                 let result = self.work(&order);
-                opening.completed(order.ticket, Ok(result));
+                opening.handle_completion(order.ticket, Ok(result));
             }
-            if let Step::Done(opened) = opening.step() {
+            if let OpenStep::Done(opened) = opening.step() {
                 return Some((directory, *opened));
             }
         }
@@ -132,14 +138,14 @@ impl JetStreamAccount {
         directory: &Arc<StreamDirectory>,
         restored: Restored,
         time: Moment,
-    ) -> Result<Claimed, &'static str> {
-        let mut parts = spread(vec![(Arc::clone(directory), restored)], 1, |_| ShardId(0));
-        let mut claimed = Claimed::Alone;
+    ) -> Result<ClaimStatus, &'static str> {
+        let mut parts = distribute(vec![(Arc::clone(directory), restored)], 1, |_| ShardId(0));
+        let mut claimed = ClaimStatus::Exclusive;
         for mut part in parts.remove(0) {
             // Startup distributes all streams at once, so they share one capacity.
-            part.capacity = Arc::clone(&self.front_mut().capacity);
-            if self.inherit(part, time)? == Claimed::Shared {
-                claimed = Claimed::Shared;
+            part.capacity = Arc::clone(&self.frontend_mut().capacity);
+            if self.inherit(part, time)? == ClaimStatus::Shared {
+                claimed = ClaimStatus::Shared;
             }
         }
         Ok(claimed)
@@ -148,9 +154,9 @@ impl JetStreamAccount {
     fn restore(
         &mut self,
         directory: &Arc<StreamDirectory>,
-        opened: Opened,
+        opened: OpenedLog,
         time: Moment,
-    ) -> Result<Claimed, &'static str> {
+    ) -> Result<ClaimStatus, &'static str> {
         self.restore_as(directory, Restored::Read(Box::new(opened)), time)
     }
 }
@@ -159,15 +165,15 @@ impl JetStreamAccount {
 fn poll<'a>(
     account: &'a mut JetStreamAccount,
     subscriptions: &mut BTreeMap<InterestId, Box<str>>,
-    troubles: &mut String,
-) -> Messages<'a> {
+    alerts: &mut String,
+) -> PendingMessages<'a> {
     account.poll_outputs(|output| match output {
         Output::Interest(
             InterestChange::Add { id, pattern } | InterestChange::AddForDeliveries { id, pattern },
         ) => drop(subscriptions.insert(id, pattern)),
         Output::Interest(InterestChange::Remove { id }) => drop(subscriptions.remove(&id)),
         Output::Interest(_) => unreachable!("it is in no cluster"),
-        Output::Trouble(line) => troubles.push_str(&line),
+        Output::Alert(line) => alerts.push_str(&line),
         _ => {}
     })
 }
@@ -183,7 +189,7 @@ impl World {
         let mut world = World {
             account: account_on(capacity, limits, 1),
             subscriptions: BTreeMap::new(),
-            troubles: String::new(),
+            alerts: String::new(),
             clients: Clients(clients.into()),
             disk: Disk::default(),
             is_disk_idle: false,
@@ -214,7 +220,7 @@ impl World {
         let files = self.disk.files.iter();
         let files = files.map(|(number, file)| (*number, file.len() as u64));
         let checkpoint = Checkpoint::new(files.collect(), opened.log.state(), &opened.states);
-        let resting = UnloadedStream::read(&checkpoint.state, &opened.states, Services::NONE)
+        let resting = UnloadedStream::if_idle(&checkpoint.state, &opened.states, Services::NONE)
             .expect("nothing to do");
         self.account = new_account(AccountLimits::default(), 3);
         self.subscriptions.clear();
@@ -227,12 +233,8 @@ impl World {
         let _ = self.messages_out();
     }
 
-    fn messages_out(&mut self) -> Messages<'_> {
-        poll(
-            &mut self.account,
-            &mut self.subscriptions,
-            &mut self.troubles,
-        )
+    fn messages_out(&mut self) -> PendingMessages<'_> {
+        poll(&mut self.account, &mut self.subscriptions, &mut self.alerts)
     }
 
     fn send(&mut self, subject: &str, headers: &str, payload: &str) {
@@ -245,7 +247,7 @@ impl World {
         for (id, pattern) in &self.subscriptions {
             if matches(pattern.as_bytes(), subject.as_bytes()) {
                 self.account
-                    .take(*id, &message, self.time, &mut self.clients);
+                    .handle_message(*id, &message, self.time, &mut self.clients);
             }
         }
     }
@@ -255,13 +257,9 @@ impl World {
     fn heard(&mut self) -> Vec<String> {
         let mut heard = Vec::new();
         loop {
-            let messages = poll(
-                &mut self.account,
-                &mut self.subscriptions,
-                &mut self.troubles,
-            );
+            let messages = poll(&mut self.account, &mut self.subscriptions, &mut self.alerts);
             messages.drain(&mut |message: &Outgoing<'_>| {
-                let shown = message.shown.unwrap_or(message.to);
+                let shown = message.display_subject.unwrap_or(message.to);
                 let parts = [shown, message.reply, message.headers, message.payload];
                 let parts = parts.map(|part| String::from_utf8_lossy(part).trim().to_owned());
                 heard.push(parts.join("|"));
@@ -271,12 +269,14 @@ impl World {
             while !self.is_disk_idle
                 && let Some((stream, order)) = self.account.poll_file_op()
             {
-                let result = if self.is_disk_full && !matches!(order.work, Work::Read { .. }) {
+                let result = if self.is_disk_full && !matches!(order.kind, FileOpKind::Read { .. })
+                {
                     Err(FileError::Full)
                 } else {
                     Ok(self.disk.work(&order))
                 };
-                self.account.file_done(stream, order.ticket, result);
+                self.account
+                    .handle_file_result(stream, order.ticket, result);
                 has_news = true;
             }
             if self.account.poll_timeout() <= self.time.now {
@@ -345,9 +345,9 @@ fn account_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> JetS
         name: "S1".to_owned(),
         version: "1".to_owned(),
         domain: String::new(),
-        ack_form: crate::consumer::AckForm::default(),
+        ack_format: crate::consumer::AckFormat::default(),
         owners: Default::default(),
-        unknown_fields: UnknownFields::Refuse,
+        unknown_fields: UnknownFields::Reject,
         is_strict: false,
         max_payload: 1 << 20,
         max_pending: 64 << 20,
@@ -356,7 +356,7 @@ fn account_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> JetS
         limits: ServerLimits::default(),
         capacity,
     };
-    JetStreamAccount::new("A", Arc::new(server), limits, Location::ALONE, seed)
+    JetStreamAccount::new("A", Arc::new(server), limits, Location::SINGLE_SHARD, seed)
 }
 
 #[test]
@@ -388,8 +388,8 @@ fn a_repeated_change_waits_for_a_full_disk() {
         let answers = world.ask("$JS.API.STREAM.PURGE.S", "");
         assert!(answers.is_empty(), "{answers:?}");
     }
-    let refusal = world.ask("$JS.API.CONSUMER.CREATE.S.c", consumer);
-    assert!(refusal.concat().contains("10023"), "{refusal:?}");
+    let rejection = world.ask("$JS.API.CONSUMER.CREATE.S.c", consumer);
+    assert!(rejection.concat().contains("10023"), "{rejection:?}");
     assert!(world.info().contains(r#""messages":0,"#));
     assert!(world.ask("a.3", "3").concat().contains("10023"));
     world.is_disk_full = false;
@@ -481,8 +481,11 @@ fn a_restart_forgets_nothing() {
 #[test]
 fn no_client_brings_a_stream_to_the_end_of_its_sequences() {
     let mut world = World::new(AccountLimits::default());
-    let refusal = world.create_stream(r#","first_seq":9223372036854775808"#);
-    assert!(refusal[0].contains("first sequence above"), "{refusal:?}");
+    let rejection = world.create_stream(r#","first_seq":9223372036854775808"#);
+    assert!(
+        rejection[0].contains("first sequence above"),
+        "{rejection:?}"
+    );
     world.create_stream(r#","first_seq":9223372036854775807"#);
     for sequence in ["9223372036854775807", "9223372036854775808"] {
         world.ask("$JS.API.STREAM.PURGE.S", r#"{"seq":18446744073709551615}"#);
@@ -589,7 +592,7 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     for mut world in [world, with_hole, with_filter, with_loss] {
         let (_, opened) = world.disk.open().expect("a stream");
         assert!(
-            UnloadedStream::read(&opened.log.state(), &opened.states, Services::NONE).is_none()
+            UnloadedStream::if_idle(&opened.log.state(), &opened.states, Services::NONE).is_none()
         );
     }
 }
@@ -675,9 +678,11 @@ fn a_batch_is_stored_in_one_commit_batch() {
     assert!(world.heard().is_empty(), "the batch is not durable yet");
     let mut writes = 0;
     while let Some((stream, order)) = world.account.poll_file_op() {
-        writes += u32::from(matches!(order.work, Work::Write { .. }));
+        writes += u32::from(matches!(order.kind, FileOpKind::Write { .. }));
         let result = world.disk.work(&order);
-        world.account.file_done(stream, order.ticket, Ok(result));
+        world
+            .account
+            .handle_file_result(stream, order.ticket, Ok(result));
     }
     assert_eq!(writes, 1);
     let ack = r#"inbox|||{"stream":"S","seq":100,"batch":"b","count":100}"#;
@@ -712,19 +717,19 @@ fn what_reaches_no_client_is_delivered_again() {
     world.clients.0.insert("to".to_owned());
     world
         .account
-        .look_for_receivers(&[trunkline_base::fnv::fnv_1a_64(b"other")]);
+        .recheck_push_interest(&[trunkline_base::fnv::fnv_1a_64(b"other")]);
     assert!(
         world.heard().is_empty(),
         "it looks only for its own subject"
     );
     let to = [trunkline_base::fnv::fnv_1a_64(b"to")];
-    world.account.look_for_receivers(&to);
+    world.account.recheck_push_interest(&to);
     // The client unsubscribes before the message is sent.
     world.account.run(world.time, &mut world.clients);
     world.clients.0.remove("to");
     assert_eq!(world.heard().len(), 1);
     world.clients.0.insert("to".to_owned());
-    world.account.look_for_receivers(&to);
+    world.account.recheck_push_interest(&to);
     let heard = world.heard();
     assert!(heard[0].starts_with("a.1|$JS.ACK.S.c."), "{heard:?}");
 }
@@ -740,10 +745,10 @@ fn full_accounts_take_no_messages() {
     // Each message counts 16 bytes, plus its subject and its payload.
     assert!(world.ask("a.1", "x").concat().ends_with(r#""seq":1}"#));
     assert!(world.ask("a.1", "x").concat().ends_with(r#""seq":2}"#));
-    let refusal = world.ask("a.1", "x").concat();
+    let rejection = world.ask("a.1", "x").concat();
     assert!(
-        refusal.contains("resource limits exceeded for account"),
-        "{refusal}"
+        rejection.contains("resource limits exceeded for account"),
+        "{rejection}"
     );
     world.ask("$JS.API.STREAM.PURGE.S", "");
     assert!(world.ask("a.1", "x").concat().ends_with(r#""seq":3}"#));

@@ -8,16 +8,16 @@ use trunkline_log::Sequence;
 
 /// The outcome of a publish that was not rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::stream) enum Accepted {
+pub(in crate::stream) enum PublishOutcome {
     Stored(Sequence),
     /// A message with the same ID was already stored.
     Duplicate(Sequence),
     /// Stored, with the new value of its counter.
     Counted(Sequence, String),
     /// The message is waiting for the rest of its batch.
-    Waiting,
+    BatchPending,
     /// The client has already received its responses, or gets none.
-    Told,
+    AlreadyResponded,
     /// The message completed a batch, which is now stored.
     Batch {
         sequence: Sequence,
@@ -33,85 +33,87 @@ pub(in crate::stream) enum Accepted {
 pub(in crate::stream) struct PublishAcks {
     stream: Box<str>,
     /// The common prefix of all acks, up to the sequence.
-    start: Box<[u8]>,
+    prefix: Box<[u8]>,
 }
 
 /// The ack for a rejected message.
 #[derive(Serialize)]
-struct Refusal<'a> {
+struct Rejection<'a> {
     error: &'a ApiError,
     stream: &'a str,
     seq: u64,
 }
 
-const DUPLICATE: &[u8] = b",\"duplicate\": true";
+const DUPLICATE_FIELD: &[u8] = b",\"duplicate\": true";
 
 impl PublishAcks {
     pub(super) fn new(stream: &str, domain: &str) -> PublishAcks {
-        let mut start = [b"{\"stream\":", &json::write(&stream)[..]].concat();
+        let mut prefix = [b"{\"stream\":", &json::write(&stream)[..]].concat();
         if !domain.is_empty() {
-            start.extend_from_slice(b",\"domain\":");
-            start.extend_from_slice(&json::write(&domain));
+            prefix.extend_from_slice(b",\"domain\":");
+            prefix.extend_from_slice(&json::write(&domain));
         }
-        start.extend_from_slice(b",\"seq\":");
+        prefix.extend_from_slice(b",\"seq\":");
         PublishAcks {
             stream: stream.into(),
-            start: start.into(),
+            prefix: prefix.into(),
         }
     }
 
     /// Returns the payload of an ack up to its sequence.
     #[inline]
-    pub(in crate::stream) fn start(&self) -> &[u8] {
-        &self.start
+    pub(in crate::stream) fn prefix(&self) -> &[u8] {
+        &self.prefix
     }
 
     /// Appends the payload of an ack to `bytes`. Appends nothing for an outcome without a sequence,
     /// such as a message whose batch is still open.
     #[inline]
-    pub(in crate::stream) fn write(&self, accepted: &Accepted, bytes: &mut Vec<u8>) {
-        let (Accepted::Stored(sequence)
-        | Accepted::Duplicate(sequence)
-        | Accepted::Counted(sequence, _)
-        | Accepted::Batch { sequence, .. }) = accepted
+    pub(in crate::stream) fn write(&self, outcome: &PublishOutcome, bytes: &mut Vec<u8>) {
+        let (PublishOutcome::Stored(sequence)
+        | PublishOutcome::Duplicate(sequence)
+        | PublishOutcome::Counted(sequence, _)
+        | PublishOutcome::Batch { sequence, .. }) = outcome
         else {
             return;
         };
-        bytes.extend_from_slice(&self.start);
+        bytes.extend_from_slice(&self.prefix);
         write_decimal(*sequence, bytes);
-        match accepted {
-            Accepted::Duplicate(_) => bytes.extend_from_slice(DUPLICATE),
-            Accepted::Counted(_, value) => {
+        match outcome {
+            PublishOutcome::Duplicate(_) => bytes.extend_from_slice(DUPLICATE_FIELD),
+            PublishOutcome::Counted(_, value) => {
                 bytes.extend_from_slice(format!(",\"val\":\"{value}\"").as_bytes());
             }
-            Accepted::Batch {
+            PublishOutcome::Batch {
                 id,
                 count,
                 is_duplicate,
                 ..
             } => {
                 if *is_duplicate {
-                    bytes.extend_from_slice(DUPLICATE);
+                    bytes.extend_from_slice(DUPLICATE_FIELD);
                 }
                 bytes.extend_from_slice(b",\"batch\":");
                 bytes.extend_from_slice(&json::write(id));
                 bytes.extend_from_slice(b",\"count\":");
                 write_decimal(*count, bytes);
             }
-            Accepted::Stored(_) | Accepted::Waiting | Accepted::Told => {}
+            PublishOutcome::Stored(_)
+            | PublishOutcome::BatchPending
+            | PublishOutcome::AlreadyResponded => {}
         }
         bytes.push(b'}');
     }
 
     /// Returns the payload of an error ack.
-    pub(in crate::stream) fn refusal(&self, error: &ApiError) -> Vec<u8> {
+    pub(in crate::stream) fn error_ack(&self, error: &ApiError) -> Vec<u8> {
         publish_error_ack(&self.stream, error)
     }
 }
 
 /// Returns the payload of an error ack from the named stream.
 pub(crate) fn publish_error_ack(stream: &str, error: &ApiError) -> Vec<u8> {
-    json::write(&Refusal {
+    json::write(&Rejection {
         error,
         stream,
         seq: 0,

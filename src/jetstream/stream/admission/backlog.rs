@@ -36,10 +36,10 @@ pub(in crate::stream) struct QueuedMessage {
 }
 
 /// Maximum total size of the queued messages.
-const BYTES_MAX: usize = 64 << 20;
+const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 /// The overhead of a queued message.
-const MESSAGE_BYTES: usize = 100;
+const MESSAGE_OVERHEAD_BYTES: usize = 100;
 
 impl Backlog {
     #[inline]
@@ -48,7 +48,7 @@ impl Backlog {
     }
 
     pub(in crate::stream) fn is_full(&self) -> bool {
-        self.bytes > BYTES_MAX
+        self.bytes > MAX_BACKLOG_BYTES
     }
 
     pub(in crate::stream) fn bytes(&self) -> usize {
@@ -68,7 +68,7 @@ impl Backlog {
     }
 
     /// Returns a message from [`Backlog::pop`] to the front, because it must keep waiting.
-    pub(in crate::stream) fn put_back(&mut self, message: QueuedMessage) {
+    pub(in crate::stream) fn push_front(&mut self, message: QueuedMessage) {
         self.bytes += message.bytes();
         self.messages.push_front(message);
     }
@@ -90,7 +90,8 @@ impl QueuedMessage {
 
     pub(in crate::stream) fn publication(&self) -> Publication<'_> {
         Publication {
-            subject: Subject::new(&self.subject).expect("the bytes were copied from a valid subject"),
+            subject: Subject::new(&self.subject)
+                .expect("the bytes were copied from a valid subject"),
             reply: &self.reply,
             headers: &self.headers,
             payload: &self.payload,
@@ -100,6 +101,6 @@ impl QueuedMessage {
     /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         let content = self.subject.len() + self.reply.len() + self.headers.len();
-        MESSAGE_BYTES + content + self.payload.len()
+        MESSAGE_OVERHEAD_BYTES + content + self.payload.len()
     }
 }

@@ -5,13 +5,13 @@
 //! sending: after a timeout the batch is abandoned, and an advisory is published.
 
 use super::backlog::QueuedMessage;
-use super::{Declined, Target};
+use super::{AdmissionContext, NotAccepted};
 use crate::advisory::AbandonReason;
-use crate::api::{Server, needs_higher_level};
+use crate::api::{Server, requires_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::stream::Publication;
-use crate::stream::headers::{Name, PublishHeaders, without_level};
+use crate::stream::headers::{HeaderName, PublishHeaders, without_api_level};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_protocols::protocol::headers;
 
@@ -22,7 +22,7 @@ pub(in crate::stream) struct AtomicBatches {
     /// The total size of the buffered messages.
     bytes: usize,
     /// No batch times out before this time.
-    next_end: u64,
+    next_timeout: u64,
     /// Abandoned batches whose advisories have not been sent yet.
     abandoned: VecDeque<(String, AbandonReason)>,
 }
@@ -34,12 +34,12 @@ pub(in crate::stream) struct Batch {
     messages: Vec<QueuedMessage>,
     bytes: usize,
     /// When the batch times out, unless another message arrives.
-    ends: u64,
+    expires_at: u64,
 }
 
 /// Limits on the open batches of a stream, and on the length of a batch ID, as in nats-server. The
 /// configuration may override the first.
-const OPEN_MAX: u64 = 50;
+const MAX_OPEN_BATCHES: u64 = 50;
 const ID_BYTES_MAX: usize = 64;
 
 /// Maximum number of queued advisories. They are drained every time the stream runs.
@@ -53,15 +53,18 @@ impl AtomicBatches {
     }
 
     /// Puts a batch back to wait for its next message, and restarts its timeout.
-    pub(in crate::stream) fn put(
+    pub(in crate::stream) fn put_back(
         &mut self,
         id: &[u8],
         mut batch: Batch,
         server: &Server,
         now: u64,
     ) {
-        batch.ends = server.limits.batch_end(now);
-        self.next_end = self.next_time().unwrap_or(u64::MAX).min(batch.ends);
+        batch.expires_at = server.limits.batch_deadline(now);
+        self.next_timeout = self
+            .next_deadline()
+            .unwrap_or(u64::MAX)
+            .min(batch.expires_at);
         self.bytes += batch.bytes;
         self.open.insert(id.into(), batch);
     }
@@ -76,21 +79,24 @@ impl AtomicBatches {
 
     /// Abandons the batches that have timed out.
     pub(super) fn expire_old(&mut self, now: u64) {
-        if self.next_time().is_none_or(|next| next > now) {
+        if self.next_deadline().is_none_or(|next| next > now) {
             return;
         }
-        let old = self.open.iter().filter(|(_, batch)| batch.ends <= now);
-        for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+        let expired = self
+            .open
+            .iter()
+            .filter(|(_, batch)| batch.expires_at <= now);
+        for id in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.take(&id);
             self.abandon(&id, AbandonReason::Timeout);
         }
-        let ends = self.open.values().map(|batch| batch.ends);
-        self.next_end = ends.min().unwrap_or(0);
+        let deadlines = self.open.values().map(|batch| batch.expires_at);
+        self.next_timeout = deadlines.min().unwrap_or(0);
     }
 
     /// Returns the earliest time at which a batch may time out.
-    pub(super) fn next_time(&self) -> Option<u64> {
-        (!self.open.is_empty()).then_some(self.next_end)
+    pub(super) fn next_deadline(&self) -> Option<u64> {
+        (!self.open.is_empty()).then_some(self.next_timeout)
     }
 }
 
@@ -98,7 +104,7 @@ impl Batch {
     pub(in crate::stream) fn add(&mut self, message: &Publication<'_>) {
         let message = QueuedMessage::new(&Publication {
             reply: b"",
-            headers: &without_level(message.headers),
+            headers: &without_api_level(message.headers),
             ..*message
         });
         self.bytes += message.bytes();
@@ -107,8 +113,8 @@ impl Batch {
 
     /// Adds the message that commits the batch. If that message is only an end marker, the previous
     /// one gets the commit header instead.
-    pub(in crate::stream) fn close(&mut self, message: &Publication<'_>, end: End) {
-        if end == End::Stored {
+    pub(in crate::stream) fn close(&mut self, message: &Publication<'_>, commit: CommitKind) {
+        if commit == CommitKind::Stored {
             self.add(message);
         } else if let Some(last) = self.messages.last_mut() {
             last.headers = headers::with(&last.headers, "Nats-Batch-Commit", b"1");
@@ -116,8 +122,8 @@ impl Batch {
     }
 
     /// Undoes `close`, because the committing message must wait and will be retried.
-    pub(in crate::stream) fn reopen(&mut self, end: End) {
-        if end == End::Stored {
+    pub(in crate::stream) fn reopen(&mut self, commit: CommitKind) {
+        if commit == CommitKind::Stored {
             let last = self.messages.pop().expect("the batch was closed");
             self.bytes -= last.bytes();
         }
@@ -130,7 +136,7 @@ impl Batch {
     /// Returns the parsed headers of each message.
     pub(in crate::stream) fn headers(&self) -> Vec<PublishHeaders<'_>> {
         let blocks = self.messages.iter().map(|message| &message.headers);
-        blocks.map(|block| PublishHeaders::of(block)).collect()
+        blocks.map(|block| PublishHeaders::parse(block)).collect()
     }
 
     pub(in crate::stream) fn bytes(&self) -> usize {
@@ -142,37 +148,39 @@ impl Batch {
 pub(in crate::stream) struct BatchPosition {
     /// The message's number within the batch, starting at 1.
     sequence: u64,
-    pub(in crate::stream) end: End,
+    pub(in crate::stream) commit: CommitKind,
 }
 
 /// Whether a message commits its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::stream) enum End {
-    No,
+pub(in crate::stream) enum CommitKind {
+    None,
     /// The message commits the batch, and is stored as its last message.
     Stored,
     /// The message only commits the batch, and is not stored.
-    Empty,
+    EndMarker,
     Invalid,
 }
 
 impl BatchPosition {
-    fn read(block: &[u8]) -> Result<BatchPosition, ApiError> {
+    fn parse(block: &[u8]) -> Result<BatchPosition, ApiError> {
         let header = |name: &[u8]| {
-            let mut all = headers::iter(block);
-            all.find(|(own, _)| *own == name).map(|(_, value)| value)
+            let mut fields = headers::iter(block);
+            fields
+                .find(|(field_name, _)| *field_name == name)
+                .map(|(_, value)| value)
         };
         let digits = header(b"Nats-Batch-Sequence").unwrap_or_default();
         let digits = std::str::from_utf8(digits).unwrap_or_default();
         let sequence = digits.parse();
         let sequence = sequence.map_err(|_| errors::ATOMIC_PUBLISH_MISSING_SEQUENCE)?;
-        let end = match header(b"Nats-Batch-Commit") {
-            None => End::No,
-            Some(b"1") => End::Stored,
-            Some(b"eob") => End::Empty,
-            Some(_) => End::Invalid,
+        let commit = match header(b"Nats-Batch-Commit") {
+            None => CommitKind::None,
+            Some(b"1") => CommitKind::Stored,
+            Some(b"eob") => CommitKind::EndMarker,
+            Some(_) => CommitKind::Invalid,
         };
-        Ok(BatchPosition { sequence, end })
+        Ok(BatchPosition { sequence, commit })
     }
 }
 
@@ -192,28 +200,29 @@ impl AtomicBatches {
     }
 
     /// Takes out the batch that a message continues, or starts a new one. An error ends the batch.
-    pub(in crate::stream) fn batch_for(
+    pub(in crate::stream) fn take_or_start(
         &mut self,
         server: &Server,
         message: &Publication<'_>,
         id: &[u8],
-        &BatchPosition { sequence, end }: &BatchPosition,
+        &BatchPosition { sequence, commit }: &BatchPosition,
     ) -> Result<Batch, ApiError> {
-        let messages_max = server.limits.batch_messages();
-        let is_too_large = sequence.saturating_sub(u64::from(end == End::Empty)) > messages_max;
+        let messages_max = server.limits.batch_messages_max();
+        let is_too_large =
+            sequence.saturating_sub(u64::from(commit == CommitKind::EndMarker)) > messages_max;
         let too_large = || errors::ATOMIC_PUBLISH_TOO_LARGE.with(messages_max);
         let batch = match self.take(id) {
             Some(batch) => batch,
-            None if sequence == 1 => self.begin(server).ok_or(errors::ATOMIC_PUBLISH_TOO_MANY)?,
+            None if sequence == 1 => self.start(server).ok_or(errors::ATOMIC_PUBLISH_TOO_MANY)?,
             None if is_too_large => return Err(too_large()),
             None => return Err(errors::ATOMIC_PUBLISH_INCOMPLETE),
         };
         let is_next = batch.messages.len() as u64 + 1 == sequence;
-        let (reason, error) = if end == End::Invalid {
+        let (reason, error) = if commit == CommitKind::Invalid {
             return Err(errors::ATOMIC_PUBLISH_INVALID_COMMIT);
-        } else if needs_higher_level(message.headers) {
+        } else if requires_higher_level(message.headers) {
             (AbandonReason::Unsupported, errors::REQUIRED_API_LEVEL)
-        } else if !is_next || (sequence == 1 && end == End::Empty) {
+        } else if !is_next || (sequence == 1 && commit == CommitKind::EndMarker) {
             (AbandonReason::Incomplete, errors::ATOMIC_PUBLISH_INCOMPLETE)
         } else if is_too_large {
             (AbandonReason::Large, too_large())
@@ -225,36 +234,41 @@ impl AtomicBatches {
     }
 
     /// Starts a batch. Returns `None` if too many are open.
-    fn begin(&self, server: &Server) -> Option<Batch> {
-        let (per_stream, total) = server.limits.open_batches(OPEN_MAX);
+    fn start(&self, server: &Server) -> Option<Batch> {
+        let (per_stream, total) = server.limits.open_batches_max(MAX_OPEN_BATCHES);
         if self.open.len() as u64 >= per_stream {
             return None;
         }
         Some(Batch {
-            _permit: server.capacity.atomic_batches.open(total)?,
+            _permit: server.capacity.atomic_batches.try_acquire(total)?,
             messages: Vec::new(),
             bytes: 0,
-            ends: 0,
+            expires_at: 0,
         })
     }
 }
 
-impl Target<'_> {
+impl AdmissionContext<'_> {
     /// Runs the checks that do not depend on the batch's state, and returns the message's position.
     pub(in crate::stream) fn position_in_batch(
         &self,
         message: &Publication<'_>,
         publish_headers: &PublishHeaders<'_>,
-    ) -> Result<BatchPosition, Declined> {
-        let position = BatchPosition::read(message.headers);
+    ) -> Result<BatchPosition, NotAccepted> {
+        let position = BatchPosition::parse(message.headers);
         let is_stored = !position
             .as_ref()
-            .is_ok_and(|position| position.end == End::Empty);
+            .is_ok_and(|position| position.commit == CommitKind::EndMarker);
         self.check_batched(message, publish_headers, is_stored)?;
         if !self.config.allow_atomic {
             return Err(errors::ATOMIC_PUBLISH_DISABLED.into());
         }
-        if publish_headers.get(Name::BatchId).unwrap_or_default().len() > ID_BYTES_MAX {
+        if publish_headers
+            .get(HeaderName::BatchId)
+            .unwrap_or_default()
+            .len()
+            > ID_BYTES_MAX
+        {
             return Err(errors::ATOMIC_PUBLISH_INVALID_ID.into());
         }
         Ok(position?)

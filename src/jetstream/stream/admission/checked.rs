@@ -1,11 +1,11 @@
 //! Messages that have passed all checks, in the form in which they are stored. *Hot path.*
 
-use super::Target;
+use super::AdmissionContext;
 use super::checks::Rollup;
-use super::counters::SOURCES;
+use super::counters::SOURCES_HEADER;
 use super::quota::Arrival;
 use crate::stream::Publication;
-use crate::stream::headers::{self, Name, PublishHeaders};
+use crate::stream::headers::{self, HeaderName, PublishHeaders};
 use crate::stream::timers::Lifetime;
 use std::borrow::Cow;
 use trunkline_base::budget::{Meter, price};
@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::headers as block;
 
 /// A message that the stream has accepted.
 #[derive(Debug)]
-pub(in crate::stream) struct Checked<'a> {
+pub(in crate::stream) struct CheckedMessage<'a> {
     subject: Subject<'a>,
     headers: Cow<'a, [u8]>,
     payload: Cow<'a, [u8]>,
@@ -26,78 +26,78 @@ pub(in crate::stream) struct Checked<'a> {
     pub(in crate::stream) rollup: Option<Rollup>,
     pub(in crate::stream) has_schedule: bool,
     /// The subject of the schedule that this message cancels.
-    pub(in crate::stream) ends: Option<&'a [u8]>,
+    pub(in crate::stream) cancels_schedule: Option<&'a [u8]>,
     /// `false` if the stream has interest retention and no consumer wants the message. It is then
     /// not stored.
-    pub(in crate::stream) is_wanted: bool,
+    pub(in crate::stream) has_interest: bool,
     /// The new value of the message's counter, if the stream has counters.
-    pub(in crate::stream) value: Option<String>,
+    pub(in crate::stream) counter_value: Option<String>,
 }
 
-impl<'a> Checked<'a> {
+impl<'a> CheckedMessage<'a> {
     #[inline]
     pub(super) fn new(
-        target: &Target<'_>,
+        context: &AdmissionContext<'_>,
         message: &Publication<'a>,
         publish_headers: &'a PublishHeaders<'a>,
         mut rollup: Option<Rollup>,
         has_schedule: bool,
-    ) -> Checked<'a> {
-        let mut headers = headers::stored(message.headers, publish_headers);
-        let mut lifetime = match publish_headers.get(Name::Ttl) {
+    ) -> CheckedMessage<'a> {
+        let mut headers = headers::for_storage(message.headers, publish_headers);
+        let mut lifetime = match publish_headers.get(HeaderName::Ttl) {
             // A mirrored or sourced message keeps its TTL header, even if the stream does not allow
             // TTLs.
-            Some(value) if !target.config.allow_msg_ttl => {
-                Lifetime::read(value).map(|_| Lifetime::Unlimited)
+            Some(value) if !context.config.allow_msg_ttl => {
+                Lifetime::parse(value).map(|_| Lifetime::Unlimited)
             }
-            Some(value) => Lifetime::read(value),
+            Some(value) => Lifetime::parse(value),
             None => Some(Lifetime::Unlimited),
         };
         if let Some(Lifetime::Seconds(seconds)) = &mut lifetime
-            && let Some(least) = target.config.marker_seconds()
-            && *seconds < least
-            && target.config.max_msgs_per_subject != 1
+            && let Some(min_seconds) = context.config.marker_ttl_seconds()
+            && *seconds < min_seconds
+            && context.config.max_msgs_per_subject != 1
         {
             // Raise the TTL to that of delete markers. If the message expired while an earlier
             // marker for its subject still existed, it would get no marker of its own.
-            *seconds = least;
-            let value = least.to_string();
+            *seconds = min_seconds;
+            let value = min_seconds.to_string();
             headers = Cow::Owned(block::with(&headers, "Nats-TTL", value.as_bytes()));
         }
         if has_schedule && rollup.is_none() {
             rollup = Some(Rollup::Subject);
             headers = Cow::Owned(block::with(&headers, "Nats-Rollup", b"sub"));
         }
-        Checked {
+        CheckedMessage {
             subject: message.subject,
             headers,
             payload: Cow::Borrowed(message.payload),
-            time: match target.config.mirror {
+            time: match context.config.mirror {
                 // A mirror keeps its origin's timestamps, which may be equal.
-                Some(_) => target.now.max(target.log.last_time()),
-                None => target.log.time_for(target.now),
+                Some(_) => context.now.max(context.log.last_time()),
+                None => context.log.next_timestamp(context.now),
             },
             publish_headers,
             lifetime,
             rollup,
             has_schedule,
-            ends: target.schedule_removed_by(publish_headers),
-            is_wanted: target.has_interest(message.subject.as_bytes()),
-            value: None,
+            cancels_schedule: context.schedule_removed_by(publish_headers),
+            has_interest: context.has_interest(message.subject.as_bytes()),
+            counter_value: None,
         }
     }
 
     /// Replaces the payload with the counter's new value.
-    pub(super) fn set_value(&mut self, value: String, meter: &Meter) {
+    pub(super) fn set_counter_value(&mut self, value: String, meter: &Meter) {
         meter.count(value.len() * price::JSON_BYTE);
         self.payload = Cow::Owned(format!("{{\"val\":\"{value}\"}}").into_bytes());
-        self.value = Some(value);
+        self.counter_value = Some(value);
     }
 
     /// Carries over the header that records each source's contribution to the counter.
     pub(super) fn keep_counter_sources(&mut self, sources: &[u8]) {
         if !sources.is_empty() {
-            self.headers = Cow::Owned(block::with(&self.headers, SOURCES, sources));
+            self.headers = Cow::Owned(block::with(&self.headers, SOURCES_HEADER, sources));
         }
     }
 
@@ -114,11 +114,11 @@ impl<'a> Checked<'a> {
     /// Returns what the message adds to the stream, or `None` if it is not stored.
     #[inline]
     pub(super) fn arrival(&self, storage: Storage) -> Option<Arrival<'_>> {
-        self.is_wanted.then(|| Arrival {
+        self.has_interest.then(|| Arrival {
             subject: self.subject.as_bytes(),
             bytes: storage.message_bytes(&self.message()),
             rollup: self.rollup,
-            ends: self.ends,
+            cancels_schedule: self.cancels_schedule,
         })
     }
 }

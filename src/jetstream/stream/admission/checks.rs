@@ -1,17 +1,17 @@
 //! The publish checks that depend on the message's headers and on the stored messages. They run in
 //! nats-server's order. *Hot path.*
 
-use super::counters::Number;
+use super::counters::BigInt;
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
 use crate::stream::Publication;
-use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::scan::still_matches;
 use crate::stream::timers::{Lifetime, Schedules, check_schedule};
-use trunkline_base::budget::{Mark, price};
+use trunkline_base::budget::{MeterLimit, price};
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, is_pedantic_publish};
-use trunkline_log::{Filter, Listing, Log, Sequence};
+use trunkline_log::{Filter, ListingCursor, Log, Sequence};
 
 /// A message being checked, and the stream state that it is checked against.
 #[derive(Clone, Copy, Debug)]
@@ -23,12 +23,12 @@ pub(super) struct PublishChecks<'a> {
     pub(super) schedules: &'a Schedules,
     /// The meter reading at which [`MAX_SEARCH_STEPS`] are used up. The log's meter counts work in
     /// steps.
-    pub(super) search_end: Mark,
+    pub(super) search_limit: MeterLimit,
 }
 
 /// Where a message comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::stream) enum Origin {
+pub(in crate::stream) enum MessageOrigin {
     Client,
     /// A client that is only tracing the message, which is checked but not stored.
     Trace,
@@ -41,10 +41,10 @@ pub(in crate::stream) enum Origin {
     Source,
 }
 
-impl Origin {
+impl MessageOrigin {
     #[inline]
     pub(in crate::stream) fn is_client(self) -> bool {
-        matches!(self, Origin::Client | Origin::Trace)
+        matches!(self, MessageOrigin::Client | MessageOrigin::Trace)
     }
 }
 
@@ -56,35 +56,35 @@ pub(in crate::stream) enum Rollup {
 }
 
 /// The headers that a counter message must not have.
-const NOT_FOR_COUNTERS: [Name; 6] = [
-    Name::Rollup,
-    Name::ExpectedStream,
-    Name::ExpectedLastId,
-    Name::ExpectedLastSequence,
-    Name::ExpectedLastSubjectSequence,
-    Name::ExpectedLastSubjectSequenceSubject,
+const FORBIDDEN_COUNTER_HEADERS: [HeaderName; 6] = [
+    HeaderName::Rollup,
+    HeaderName::ExpectedStream,
+    HeaderName::ExpectedLastId,
+    HeaderName::ExpectedLastSequence,
+    HeaderName::ExpectedLastSubjectSequence,
+    HeaderName::ExpectedLastSubjectSequenceSubject,
 ];
 
 /// Maximum steps that a publish, or a whole atomic batch, may spend searching for the last message
 /// of a pattern. The search cannot be interrupted, and this many steps take about 10 ms.
-pub(super) const SEARCH_STEPS: usize = 96 * price::SLICE;
+pub(super) const MAX_SEARCH_STEPS: usize = 96 * price::SLICE;
 
 impl PublishChecks<'_> {
     /// Runs the checks that precede duplicate detection. Returns whether the message has a
     /// schedule.
     pub(super) fn check(&self) -> Result<bool, ApiError> {
-        self.features()?;
-        self.sequences()?;
-        let has_schedule = self.schedule()?;
-        self.scheduler()?;
+        self.check_features()?;
+        self.check_expected_sequences()?;
+        let has_schedule = self.validate_schedule()?;
+        self.check_scheduler_headers()?;
         Ok(has_schedule)
     }
 
     /// Rejects messages that use a disabled feature, or that expect another stream.
-    pub(super) fn features(&self) -> Result<(), ApiError> {
+    pub(super) fn check_features(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
-        if let Some(increment) = publish_headers.get(Name::Increment) {
-            if Number::read(increment).is_none() {
+        if let Some(increment) = publish_headers.get(HeaderName::Increment) {
+            if BigInt::parse(increment).is_none() {
                 return Err(errors::MESSAGE_INCR_INVALID);
             }
             if !self.config.allow_msg_counter {
@@ -93,19 +93,21 @@ impl PublishChecks<'_> {
             if !self.message.payload.is_empty() {
                 return Err(errors::MESSAGE_INCR_PAYLOAD);
             }
-            if NOT_FOR_COUNTERS
+            if FORBIDDEN_COUNTER_HEADERS
                 .iter()
                 .any(|name| publish_headers.has(*name))
             {
                 return Err(errors::MESSAGE_INCR_INVALID);
             }
         }
-        let expected = publish_headers.get(Name::ExpectedStream);
+        let expected = publish_headers.get(HeaderName::ExpectedStream);
         if expected.is_some_and(|name| name != self.config.name.as_bytes()) {
             return Err(errors::STREAM_NOT_MATCH);
         }
         // An invalid TTL passes here, and is rejected by a later check.
-        let lifetime = publish_headers.get(Name::Ttl).and_then(Lifetime::read);
+        let lifetime = publish_headers
+            .get(HeaderName::Ttl)
+            .and_then(Lifetime::parse);
         if lifetime.is_some() && !self.config.allow_msg_ttl {
             return Err(errors::MESSAGE_TTL_DISABLED);
         }
@@ -113,25 +115,26 @@ impl PublishChecks<'_> {
     }
 
     /// Checks the sequences that the client expects, which implements compare-and-set.
-    fn sequences(&self) -> Result<(), ApiError> {
+    fn check_expected_sequences(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
-        let wrong = |last: Sequence| Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
-        let pattern = publish_headers.get(Name::ExpectedLastSubjectSequenceSubject);
-        if let Some(expected) = publish_headers.number(Name::ExpectedLastSubjectSequence) {
+        let wrong_last_sequence =
+            |last_sequence: Sequence| Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last_sequence));
+        let pattern = publish_headers.get(HeaderName::ExpectedLastSubjectSequenceSubject);
+        if let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSubjectSequence) {
             let pattern = pattern.unwrap_or(self.message.subject.as_bytes());
-            let last = self.last_matching(pattern)?;
-            if last != expected {
-                return wrong(last);
+            let last_sequence = self.last_matching(pattern)?;
+            if last_sequence != expected {
+                return wrong_last_sequence(last_sequence);
             }
         } else if pattern.is_some() {
             return Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_INVALID);
         }
-        let Some(expected) = publish_headers.number(Name::ExpectedLastSequence) else {
+        let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSequence) else {
             return Ok(());
         };
         match self.log.state().last {
-            last if last == expected => Ok(()),
-            last => wrong(last),
+            last_sequence if last_sequence == expected => Ok(()),
+            last_sequence => wrong_last_sequence(last_sequence),
         }
     }
 
@@ -144,16 +147,16 @@ impl PublishChecks<'_> {
             return Ok(0);
         };
         let filter = Filter::new([pattern]);
-        let mut at = Listing::default();
+        let mut cursor = ListingCursor::default();
         let mut subjects = Vec::new();
-        let mut is_first_slice = true;
-        while !self.log.meter.has_reached(self.search_end) {
-            if self.log.subjects(&filter, &mut at, &mut subjects) {
+        let mut is_first_pass = true;
+        while !self.log.meter.has_reached(self.search_limit) {
+            if self.log.subjects(&filter, &mut cursor, &mut subjects) {
                 let states = subjects.iter().filter_map(|id| self.log.subject_state(*id));
                 return Ok(states.map(|state| state.last).max().unwrap_or(0));
             }
-            if std::mem::take(&mut is_first_slice)
-                && let Some(last) = self.last_among_recent(&filter)
+            if std::mem::take(&mut is_first_pass)
+                && let Some(last) = self.last_matching_recent(&filter)
             {
                 return Ok(last);
             }
@@ -163,10 +166,10 @@ impl PublishChecks<'_> {
 
     /// Like `last_matching`, but only scans the newest messages. That often suffices when many
     /// subjects match.
-    fn last_among_recent(&self, filter: &Filter) -> Option<Sequence> {
+    fn last_matching_recent(&self, filter: &Filter) -> Option<Sequence> {
         let mut last = self.log.state().last + 1;
         // Search backwards for one matching message.
-        let is_found = self.log.go_back(&mut last, &mut 1, filter);
+        let is_found = self.log.seek_back(&mut last, &mut 1, filter);
         (is_found && self.log.is_indexed(last)).then(|| {
             let subject = self.log.subject_of(last);
             if subject.is_some_and(|subject| still_matches(subject, filter, self.log)) {
@@ -178,14 +181,14 @@ impl PublishChecks<'_> {
     }
 
     /// Parses and checks the rollup header.
-    pub(super) fn rollup(&self, origin: Origin) -> Result<Option<Rollup>, ApiError> {
-        let Some(value) = self.publish_headers.get(Name::Rollup) else {
+    pub(super) fn check_rollup(&self, origin: MessageOrigin) -> Result<Option<Rollup>, ApiError> {
+        let Some(value) = self.publish_headers.get(HeaderName::Rollup) else {
             return Ok(None);
         };
-        let refuse = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
-        let is_copy = matches!(origin, Origin::Mirror | Origin::Source);
+        let reject = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
+        let is_copy = matches!(origin, MessageOrigin::Mirror | MessageOrigin::Source);
         match self.config.rollup_is_allowed() {
-            false if origin.is_client() => return refuse("rollup not permitted"),
+            false if origin.is_client() => return reject("rollup not permitted"),
             // A mirrored or sourced message keeps the header, but the rollup is not applied.
             false if is_copy => return Ok(None),
             _ => {}
@@ -195,13 +198,13 @@ impl PublishChecks<'_> {
             "sub" => Ok(Some(Rollup::Subject)),
             "all" => Ok(Some(Rollup::All)),
             _ if is_copy => Ok(None),
-            other => refuse(&format!("rollup value invalid: {}", go_quote(other))),
+            other => reject(&format!("rollup value invalid: {}", go_quote(other))),
         }
     }
 
     /// Validates the schedule headers, and returns whether the message has a schedule.
-    pub(super) fn schedule(&self) -> Result<bool, ApiError> {
-        if self.publish_headers.has(Name::Schedule) {
+    pub(super) fn validate_schedule(&self) -> Result<bool, ApiError> {
+        if self.publish_headers.has(HeaderName::Schedule) {
             self.log.meter.count(price::SCHEDULE);
         }
         check_schedule(self.message, self.publish_headers, self.config)
@@ -209,25 +212,27 @@ impl PublishChecks<'_> {
 
     /// Rejects headers that only the scheduler and sources may set. A client may only cancel a
     /// schedule.
-    pub(super) fn scheduler(&self) -> Result<(), ApiError> {
+    pub(super) fn check_scheduler_headers(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
-        let scheduler = publish_headers.get(Name::Scheduler);
-        if let Some(next) = publish_headers.get(Name::ScheduleNext) {
-            let is_other = |subject: &&[u8]| {
+        let scheduler = publish_headers.get(HeaderName::Scheduler);
+        if let Some(next) = publish_headers.get(HeaderName::ScheduleNext) {
+            let is_other_subject = |subject: &&[u8]| {
                 *subject != self.message.subject.as_bytes() && is_pedantic_publish(subject)
             };
-            let scheduler = scheduler.filter(is_other).filter(|_| next == b"purge");
+            let scheduler = scheduler
+                .filter(is_other_subject)
+                .filter(|_| next == b"purge");
             let scheduler = scheduler.ok_or(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)?;
             if !self.config.allow_msg_schedules {
                 return Err(errors::MESSAGE_SCHEDULES_DISABLED);
             }
-            if self.schedules.has(scheduler, self.log) == Some(false) {
+            if self.schedules.subject_has_schedule(scheduler, self.log) == Some(false) {
                 return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
             }
         } else if scheduler.is_some() {
             return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
         }
-        if publish_headers.has(Name::Source) {
+        if publish_headers.has(HeaderName::Source) {
             Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED)
         } else {
             Ok(())

@@ -4,12 +4,12 @@
 //! publishes to the stream are queued in order until the read completes.
 
 use super::batches::Batch;
-use super::{Declined, Target};
+use super::{AdmissionContext, NotAccepted};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use crate::stream::Publication;
-use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::scan::Unread;
+use crate::stream::headers::{HeaderName, PublishHeaders};
+use crate::stream::scan::NeedsRead;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ use trunkline_protocols::protocol::headers;
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Counters {
     /// `None` means that the counter is corrupt.
-    values: BTreeMap<Sequence, Option<Number>>,
-    /// The [`SOURCES`] header of each loaded message that has one.
+    values: BTreeMap<Sequence, Option<BigInt>>,
+    /// The [`SOURCES_HEADER`] header of each loaded message that has one.
     sources: BTreeMap<Sequence, Vec<u8>>,
     /// The total size of the loaded payloads and source headers.
     bytes: usize,
@@ -32,7 +32,7 @@ pub(in crate::stream) struct Counters {
 
 /// The header of a counter that aggregates the counters of other streams. It holds the last value
 /// of each of those counters, by stream and subject.
-pub(super) const SOURCES: &str = "Nats-Counter-Sources";
+pub(super) const SOURCES_HEADER: &str = "Nats-Counter-Sources";
 
 /// The payload of a counter.
 #[derive(Default, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ struct Counter {
 
 /// An arbitrary-precision integer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Number {
+pub(super) struct BigInt {
     is_negative: bool,
     /// Decimal digits, least significant first, without leading zeros. Empty for zero.
     digits: Vec<u8>,
@@ -51,10 +51,10 @@ pub(super) struct Number {
 
 /// Maximum size of the counter values that one atomic batch loads, and of the values that it
 /// produces. A batch cannot be interrupted, and this many bytes take about 10 ms.
-pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
+pub(super) const MAX_BATCH_COUNTER_BYTES: usize = 2 << 20;
 
-impl Number {
-    pub(super) fn read(text: &[u8]) -> Option<Number> {
+impl BigInt {
+    pub(super) fn parse(text: &[u8]) -> Option<BigInt> {
         let (is_negative, digits) = match text {
             [b'-', digits @ ..] => (true, digits),
             [b'+', digits @ ..] | digits => (false, digits),
@@ -63,32 +63,32 @@ impl Number {
             return None;
         }
         let digits = digits.iter().rev().map(|digit| digit - b'0').collect();
-        Some(Number::new(is_negative, digits))
+        Some(BigInt::new(is_negative, digits))
     }
 
-    fn new(is_negative: bool, mut digits: Vec<u8>) -> Number {
+    fn new(is_negative: bool, mut digits: Vec<u8>) -> BigInt {
         while digits.last() == Some(&0) {
             digits.pop();
         }
-        Number {
+        BigInt {
             is_negative: is_negative && !digits.is_empty(),
             digits,
         }
     }
 
-    fn add(&self, other: &Number) -> Number {
+    fn add(&self, other: &BigInt) -> BigInt {
         if self.is_negative == other.is_negative {
-            return Number::new(self.is_negative, sum(&self.digits, &other.digits));
+            return BigInt::new(self.is_negative, sum(&self.digits, &other.digits));
         }
         match compare(&self.digits, &other.digits) {
             Ordering::Less => {
-                Number::new(other.is_negative, difference(&other.digits, &self.digits))
+                BigInt::new(other.is_negative, difference(&other.digits, &self.digits))
             }
-            _ => Number::new(self.is_negative, difference(&self.digits, &other.digits)),
+            _ => BigInt::new(self.is_negative, difference(&self.digits, &other.digits)),
         }
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_decimal(&self) -> String {
         let mut text = String::from(if self.is_negative { "-" } else { "" });
         let digits = self.digits.iter().rev();
         text.extend(digits.map(|digit| char::from(b'0' + digit)));
@@ -99,13 +99,13 @@ impl Number {
     }
 }
 
-fn value_in(payload: &[u8]) -> Option<Number> {
+fn parse_value(payload: &[u8]) -> Option<BigInt> {
     let counter = json::read::<Counter>(payload, UnknownFields::Ignore).ok()?;
-    Number::read(counter.val.as_bytes())
+    BigInt::parse(counter.val.as_bytes())
 }
 
-/// Parses the [`SOURCES`] header. As in Go, `null` at any level is an empty value.
-fn sources_in(text: &[u8]) -> Option<BTreeMap<String, BTreeMap<String, String>>> {
+/// Parses the [`SOURCES_HEADER`] header. As in Go, `null` at any level is an empty value.
+fn parse_sources(text: &[u8]) -> Option<BTreeMap<String, BTreeMap<String, String>>> {
     type Nullable<T> = Option<BTreeMap<String, T>>;
     if text.is_empty() {
         return Some(BTreeMap::new());
@@ -137,11 +137,11 @@ fn sum(left: &[u8], right: &[u8]) -> Vec<u8> {
 
 /// Computes `left - right`, which must not be negative.
 fn difference(left: &[u8], right: &[u8]) -> Vec<u8> {
-    let mut borrowed = 0;
+    let mut borrow = 0;
     let digits = left.iter().enumerate().map(|(index, digit)| {
-        let taken = right.get(index).copied().unwrap_or(0) + borrowed;
-        borrowed = u8::from(*digit < taken);
-        digit + 10 * borrowed - taken
+        let subtrahend = right.get(index).copied().unwrap_or(0) + borrow;
+        borrow = u8::from(*digit < subtrahend);
+        digit + 10 * borrow - subtrahend
     });
     digits.collect()
 }
@@ -149,39 +149,45 @@ fn difference(left: &[u8], right: &[u8]) -> Vec<u8> {
 impl Counters {
     /// Drops the loaded values once the current message is done.
     #[inline]
-    pub(in crate::stream) fn forget_values(&mut self) {
+    pub(in crate::stream) fn clear(&mut self) {
         if !self.values.is_empty() {
             *self = Counters::default();
         }
     }
 
-    /// Loads a counter's value for [`Counters::next`].
-    pub(in crate::stream) fn load(&mut self, log: &mut Log, subject: &[u8]) -> Result<(), Unread> {
-        let last = log.subject(subject).map(|(_, state)| state.last);
-        let Some(last) = last.filter(|last| !self.values.contains_key(last)) else {
+    /// Loads a counter's value for [`Counters::next_value`].
+    pub(in crate::stream) fn load(
+        &mut self,
+        log: &mut Log,
+        subject: &[u8],
+    ) -> Result<(), NeedsRead> {
+        let last_sequence = log.subject(subject).map(|(_, state)| state.last);
+        let Some(last_sequence) =
+            last_sequence.filter(|last_sequence| !self.values.contains_key(last_sequence))
+        else {
             return Ok(());
         };
-        let (value, bytes) = match log.get(last) {
-            Lookup::Reading => return Err(Unread),
+        let (value, bytes) = match log.get(last_sequence) {
+            Lookup::Reading => return Err(NeedsRead),
             Lookup::Ready(stored) => {
-                let mut all = headers::iter(stored.headers());
-                let sources = all.find(|(name, _)| *name == SOURCES.as_bytes());
+                let mut fields = headers::iter(stored.headers());
+                let sources = fields.find(|(name, _)| *name == SOURCES_HEADER.as_bytes());
                 self.sources
-                    .extend(sources.map(|(_, value)| (last, value.to_vec())));
+                    .extend(sources.map(|(_, value)| (last_sequence, value.to_vec())));
                 (
-                    value_in(stored.payload()),
+                    parse_value(stored.payload()),
                     stored.payload().len() + sources.map_or(0, |(_, value)| value.len()),
                 )
             }
-            Lookup::Damaged | Lookup::Gone => (None, 0),
+            Lookup::Damaged | Lookup::NotFound => (None, 0),
         };
         log.meter.count(bytes * price::JSON_BYTE);
-        self.values.insert(last, value);
+        self.values.insert(last_sequence, value);
         self.bytes += bytes;
         Ok(())
     }
 
-    /// Returns the [`SOURCES`] header of a loaded counter, or an empty slice if it has none.
+    /// Returns the [`SOURCES_HEADER`] header of a loaded counter, or an empty slice if it has none.
     pub(super) fn sources(&self, log: &Log, subject: &[u8]) -> &[u8] {
         let last = log
             .subject(subject)
@@ -192,36 +198,36 @@ impl Counters {
     /// Rewrites the headers of a sourced message, so that its increment is the change in the
     /// source's counter since its last sourced message. Increments whose messages the source has
     /// removed in the meantime are thus counted too.
-    pub(in crate::stream) fn add_source(
+    pub(in crate::stream) fn rewrite_sourced_headers(
         &mut self,
         log: &mut Log,
         message: &Publication<'_>,
         stream: &str,
         subject: &[u8],
-        block: &mut Vec<u8>,
-    ) -> Result<(), Declined> {
-        if !PublishHeaders::of(block).has(Name::Increment) {
+        header_block: &mut Vec<u8>,
+    ) -> Result<(), NotAccepted> {
+        if !PublishHeaders::parse(header_block).has(HeaderName::Increment) {
             return Err(errors::MESSAGE_INCR_MISSING.into());
         }
         self.load(log, message.subject.as_bytes())?;
-        let known = self.sources(log, message.subject.as_bytes());
-        let mut all = sources_in(known).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
-        let value = value_in(message.payload).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
+        let stored_sources = self.sources(log, message.subject.as_bytes());
+        let mut by_stream = parse_sources(stored_sources).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
+        let value = parse_value(message.payload).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
         let subject = String::from_utf8_lossy(subject).into_owned();
-        let before = all
+        let previous = by_stream
             .entry(stream.to_owned())
             .or_default()
-            .insert(subject, value.text());
-        let gain = match before.and_then(|text| Number::read(text.as_bytes())) {
-            Some(before) => value.add(&Number::new(!before.is_negative, before.digits)),
+            .insert(subject, value.to_decimal());
+        let delta = match previous.and_then(|text| BigInt::parse(text.as_bytes())) {
+            Some(previous) => value.add(&BigInt::new(!previous.is_negative, previous.digits)),
             None => value,
         };
-        let sources = json::write(&all);
+        let sources = json::write(&by_stream);
         log.meter
             .count((sources.len() + message.payload.len()) * price::JSON_BYTE);
-        *block = headers::with(
-            &headers::with(block, "Nats-Incr", gain.text().as_bytes()),
-            SOURCES,
+        *header_block = headers::with(
+            &headers::with(header_block, "Nats-Incr", delta.to_decimal().as_bytes()),
+            SOURCES_HEADER,
             &sources,
         );
         Ok(())
@@ -232,13 +238,13 @@ impl Counters {
         &mut self,
         log: &mut Log,
         batch: &Batch,
-    ) -> Result<(), Declined> {
+    ) -> Result<(), NotAccepted> {
         let mut result = Ok(());
         for message in batch.messages() {
-            log.meter.count(price::LOOK_UP);
+            log.meter.count(price::LOOKUP);
             let loaded = self.load(log, message.subject.as_bytes());
             result = result.and(loaded);
-            if self.bytes > BATCH_BYTES_MAX {
+            if self.bytes > MAX_BATCH_COUNTER_BYTES {
                 return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM.into());
             }
         }
@@ -248,19 +254,21 @@ impl Counters {
     /// Returns a counter's new value, or `None` if the stream has no counters. `in_batch` is the
     /// value after the batch's earlier messages, if any of them has this subject.
     #[inline]
-    pub(super) fn next(
+    pub(super) fn next_value(
         &self,
-        target: &Target<'_>,
+        context: &AdmissionContext<'_>,
         subject: &[u8],
         publish_headers: &PublishHeaders<'_>,
-        in_batch: Option<&Number>,
-    ) -> Result<Option<Number>, ApiError> {
-        if !target.config.allow_msg_counter {
+        in_batch: Option<&BigInt>,
+    ) -> Result<Option<BigInt>, ApiError> {
+        if !context.config.allow_msg_counter {
             return Ok(None);
         }
-        let increment = publish_headers.get(Name::Increment).and_then(Number::read);
+        let increment = publish_headers
+            .get(HeaderName::Increment)
+            .and_then(BigInt::parse);
         let increment = increment.ok_or(errors::MESSAGE_INCR_MISSING)?;
-        let value = match (in_batch, target.log.subject(subject)) {
+        let value = match (in_batch, context.log.subject(subject)) {
             (Some(value), _) => value,
             (None, None) => return Ok(Some(increment)),
             (None, Some((_, state))) => {
@@ -296,12 +304,12 @@ mod tests {
                 "100000000000000000000000000000000",
             ),
         ] {
-            let number = |text: &str| Number::read(text.as_bytes()).expect(text);
-            assert_eq!(number(left).add(&number(right)).text(), sum);
-            assert_eq!(number(right).add(&number(left)).text(), sum);
+            let number = |text: &str| BigInt::parse(text.as_bytes()).expect(text);
+            assert_eq!(number(left).add(&number(right)).to_decimal(), sum);
+            assert_eq!(number(right).add(&number(left)).to_decimal(), sum);
         }
         for text in ["", "-", "+-1", "1.5", "1e3", " 1"] {
-            assert_eq!(Number::read(text.as_bytes()), None, "{text:?}");
+            assert_eq!(BigInt::parse(text.as_bytes()), None, "{text:?}");
         }
     }
 }

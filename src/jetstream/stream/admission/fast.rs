@@ -11,8 +11,8 @@
 //! A replicated stream saves each open batch together with its messages, so that the next leader
 //! can continue it.
 
-use super::{Declined, Target};
-use crate::api::{Server, needs_higher_level};
+use super::{AdmissionContext, NotAccepted};
+use crate::api::{Server, requires_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::failures;
@@ -35,7 +35,7 @@ use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as 
 pub(in crate::stream) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
     /// No batch times out before this time.
-    next_end: u64,
+    next_timeout: u64,
     /// The IDs of the batches that have changed or ended since they were last saved.
     unsaved: Vec<Box<[u8]>>,
 }
@@ -45,17 +45,17 @@ pub(in crate::stream) struct FastBatches {
 pub(in crate::stream) struct FastBatch {
     _permit: BatchPermit,
     /// The number, within the batch, of the last message received.
-    pub(in crate::stream) last: u64,
+    pub(in crate::stream) last_received: u64,
     /// The stream sequence of the last message stored.
-    pub(in crate::stream) stored: Sequence,
+    pub(in crate::stream) last_stored: Sequence,
     /// The number, within the batch, of the last message acked to the client.
-    told: u64,
+    last_acked: u64,
     /// The number of messages between two acks.
-    every: u64,
-    every_max: u64,
-    gaps_are_fine: bool,
+    ack_interval: u64,
+    max_ack_interval: u64,
+    allows_gaps: bool,
     /// When the batch times out, unless another message arrives.
-    ends: u64,
+    expires_at: u64,
     is_saved: bool,
 }
 
@@ -67,8 +67,8 @@ type SavedBatch = (u64, Sequence, u64, u64, u64, bool);
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::stream) struct FastBatchReply<'a> {
     pub(in crate::stream) batch: &'a [u8],
-    every: u64,
-    gaps_are_fine: bool,
+    ack_interval: u64,
+    allows_gaps: bool,
     number: u64,
     operation: Operation,
 }
@@ -103,9 +103,9 @@ enum FastBatchNotice<'a> {
 }
 
 /// Whether a batch continues.
-pub(in crate::stream) enum Next {
+pub(in crate::stream) enum BatchStatus {
     Open,
-    Over,
+    Ended,
     /// The batch's only message was a duplicate of the message with this sequence.
     Duplicate(Sequence),
 }
@@ -115,21 +115,21 @@ pub(in crate::stream) struct Notifier<'a> {
     pub(in crate::stream) replies: &'a mut Replies,
     pub(in crate::stream) log: &'a Log,
     /// The reply subject, or empty if the stream sends no acks.
-    pub(in crate::stream) to: &'a [u8],
+    pub(in crate::stream) reply: &'a [u8],
 }
 
 /// Limits on the open batches of a stream, on the length of a batch ID, and on the ack interval, as
 /// in nats-server. The configuration may override the first.
-const OPEN_MAX: u64 = 1000;
+const MAX_OPEN_BATCHES: u64 = 1000;
 const ID_BYTES_MAX: usize = 64;
-const EVERY_MAX: u64 = 500;
+const MAX_ACK_INTERVAL: u64 = 500;
 
 /// The default number of messages between acks.
-const EVERY: u64 = 10;
+const DEFAULT_ACK_INTERVAL: u64 = 10;
 
 /// Returns the reply subject that describes a fast batch message, or `None` for any other message.
 #[inline]
-pub(in crate::stream) fn reply_of<'a>(
+pub(in crate::stream) fn fast_batch_reply<'a>(
     message: &Publication<'a>,
     publish_headers: &PublishHeaders<'_>,
 ) -> Option<Cow<'a, [u8]>> {
@@ -150,25 +150,25 @@ fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
 
 impl FastBatches {
     /// Takes out the batch that a message continues, or starts a new one. An error ends the batch.
-    pub(in crate::stream) fn batch_for(
+    pub(in crate::stream) fn take_or_start(
         &mut self,
         server: &Server,
         message: &Publication<'_>,
-        tag: &FastBatchReply<'_>,
+        parsed_reply: &FastBatchReply<'_>,
     ) -> Result<FastBatch, ApiError> {
-        let mut batch = match self.open.remove(tag.batch) {
+        let mut batch = match self.open.remove(parsed_reply.batch) {
             Some(batch) => batch,
-            None if tag.number != 1 || tag.operation == Operation::Ping => {
+            None if parsed_reply.number != 1 || parsed_reply.operation == Operation::Ping => {
                 return Err(errors::BATCH_PUBLISH_UNKNOWN_ID);
             }
             None => self
-                .begin(server, tag)
+                .start(server, parsed_reply)
                 .ok_or(errors::BATCH_PUBLISH_TOO_MANY)?,
         };
         if std::mem::take(&mut batch.is_saved) {
-            self.unsaved.push(tag.batch.into());
+            self.unsaved.push(parsed_reply.batch.into());
         }
-        if needs_higher_level(message.headers) {
+        if requires_higher_level(message.headers) {
             Err(errors::REQUIRED_API_LEVEL)
         } else {
             Ok(batch)
@@ -176,25 +176,25 @@ impl FastBatches {
     }
 
     /// Starts a batch. Returns `None` if too many are open.
-    fn begin(&self, server: &Server, tag: &FastBatchReply<'_>) -> Option<FastBatch> {
-        let (per_stream, total) = server.limits.open_batches(OPEN_MAX);
+    fn start(&self, server: &Server, parsed_reply: &FastBatchReply<'_>) -> Option<FastBatch> {
+        let (per_stream, total) = server.limits.open_batches_max(MAX_OPEN_BATCHES);
         if self.open.len() as u64 >= per_stream {
             return None;
         }
         Some(FastBatch {
-            _permit: server.capacity.fast_batches.open(total)?,
-            last: 0,
-            stored: 0,
-            told: 0,
+            _permit: server.capacity.fast_batches.try_acquire(total)?,
+            last_received: 0,
+            last_stored: 0,
+            last_acked: 0,
             // If other batches are open, a new one starts slowly.
-            every: if self.open.is_empty() {
-                tag.every.min(EVERY_MAX)
+            ack_interval: if self.open.is_empty() {
+                parsed_reply.ack_interval.min(MAX_ACK_INTERVAL)
             } else {
                 1
             },
-            every_max: tag.every,
-            gaps_are_fine: tag.gaps_are_fine,
-            ends: 0,
+            max_ack_interval: parsed_reply.ack_interval,
+            allows_gaps: parsed_reply.allows_gaps,
+            expires_at: 0,
             is_saved: true,
         })
     }
@@ -214,18 +214,18 @@ impl FastBatches {
 
     fn save(&mut self, id: &[u8], log: &mut Log) {
         let name = [work::BATCH_PREFIX, id].concat();
-        let Some(it) = self.open.get_mut(id) else {
+        let Some(batch) = self.open.get_mut(id) else {
             return work::remove(log, &name);
         };
-        it.is_saved = true;
+        batch.is_saved = true;
         if log.is_replicated() {
             let saved: SavedBatch = (
-                it.last,
-                it.stored,
-                it.told,
-                it.every,
-                it.every_max,
-                it.gaps_are_fine,
+                batch.last_received,
+                batch.last_stored,
+                batch.last_acked,
+                batch.ack_interval,
+                batch.max_ack_interval,
+                batch.allows_gaps,
             );
             work::put(log, &name, &saved);
         }
@@ -234,30 +234,40 @@ impl FastBatches {
     /// Reopens the batches of the previous leader.
     pub(in crate::stream) fn restore(&mut self, log: &Log, server: &Server, now: u64) {
         let from = (Bound::Included(work::BATCH_PREFIX), Bound::Unbounded);
-        let (_, total) = server.limits.open_batches(OPEN_MAX);
+        let (_, total) = server.limits.open_batches_max(MAX_OPEN_BATCHES);
         for (name, _) in log.states().range::<[u8], _>(from) {
             let Some(id) = name.strip_prefix(work::BATCH_PREFIX) else {
                 break;
             };
             let saved = work::get::<SavedBatch>(log, name);
-            let saved = saved.filter(|(last, _, told, every, ..)| told <= last && *every > 0);
-            let Some((saved, permit)) = saved.zip(server.capacity.fast_batches.open(total)) else {
+            let saved = saved.filter(|(last_received, _, last_acked, ack_interval, ..)| {
+                last_acked <= last_received && *ack_interval > 0
+            });
+            let Some((saved, permit)) = saved.zip(server.capacity.fast_batches.try_acquire(total))
+            else {
                 self.unsaved.push(id.into());
                 continue;
             };
-            let (last, stored, told, every, every_max, gaps_are_fine) = saved;
+            let (
+                last_received,
+                last_stored,
+                last_acked,
+                ack_interval,
+                max_ack_interval,
+                allows_gaps,
+            ) = saved;
             let batch = FastBatch {
                 _permit: permit,
-                last,
-                stored,
-                told,
-                every,
-                every_max,
-                gaps_are_fine,
-                ends: 0,
+                last_received,
+                last_stored,
+                last_acked,
+                ack_interval,
+                max_ack_interval,
+                allows_gaps,
+                expires_at: 0,
                 is_saved: true,
             };
-            self.put(id, batch, server, now);
+            self.put_back(id, batch, server, now);
         }
     }
 
@@ -267,48 +277,51 @@ impl FastBatches {
     }
 
     /// Puts a batch back to wait for its next message, and restarts its timeout.
-    pub(in crate::stream) fn put(
+    pub(in crate::stream) fn put_back(
         &mut self,
         id: &[u8],
         mut batch: FastBatch,
         server: &Server,
         now: u64,
     ) {
-        batch.ends = server.limits.batch_end(now);
-        self.next_end = self.next_time().unwrap_or(u64::MAX).min(batch.ends);
+        batch.expires_at = server.limits.batch_deadline(now);
+        self.next_timeout = self
+            .next_deadline()
+            .unwrap_or(u64::MAX)
+            .min(batch.expires_at);
         self.open.insert(id.into(), batch);
     }
 
     /// Drops the batches that have timed out.
     pub(super) fn expire_old(&mut self, now: u64) {
-        if self.next_time().is_some_and(|next| next <= now) {
-            let old = self.open.extract_if(.., |_, batch| batch.ends <= now);
-            self.unsaved.extend(old.map(|(id, _)| id));
-            let ends = self.open.values().map(|batch| batch.ends);
-            self.next_end = ends.min().unwrap_or(0);
+        if self.next_deadline().is_some_and(|next| next <= now) {
+            let expired = self.open.extract_if(.., |_, batch| batch.expires_at <= now);
+            self.unsaved.extend(expired.map(|(id, _)| id));
+            let deadlines = self.open.values().map(|batch| batch.expires_at);
+            self.next_timeout = deadlines.min().unwrap_or(0);
         }
     }
 
     /// Returns the earliest time at which a batch may time out.
-    pub(super) fn next_time(&self) -> Option<u64> {
-        (!self.open.is_empty()).then_some(self.next_end)
+    pub(super) fn next_deadline(&self) -> Option<u64> {
+        (!self.open.is_empty()).then_some(self.next_timeout)
     }
 }
 
 impl<'a> FastBatchReply<'a> {
-    fn read(reply: &'a [u8]) -> Option<FastBatchReply<'a>> {
+    fn parse(reply: &'a [u8]) -> Option<FastBatchReply<'a>> {
         let mut tokens = reply.strip_suffix(SUFFIX)?.rsplit(|byte| *byte == b'.');
         let mut next = || std::str::from_utf8(tokens.next()?).ok();
         let operation: u8 = next()?.parse().ok()?;
         let number: u64 = next()?.parse().ok()?;
-        let gaps_are_fine = match next()? {
+        let allows_gaps = match next()? {
             "ok" => true,
             "fail" => false,
             _ => return None,
         };
-        let every = match next()?.parse::<i64>() {
-            Ok(every @ 1..) => every.unsigned_abs().min(u16::MAX.into()),
-            _ => EVERY,
+        let ack_interval = match next()?.parse::<i64>() {
+            Ok(ack_interval @ 1..) => ack_interval.unsigned_abs().min(u16::MAX.into()),
+            _ => DEFAULT_ACK_INTERVAL,
         };
         // The operation codes are 0 for start, 1 for append, 2 for commit, 3 for end and 4 for
         // ping. Only message 1 can start a batch.
@@ -322,79 +335,84 @@ impl<'a> FastBatchReply<'a> {
         };
         Some(FastBatchReply {
             batch: next()?.as_bytes(),
-            every,
-            gaps_are_fine,
+            ack_interval,
+            allows_gaps,
             number,
             operation,
         })
     }
 }
 
-impl Target<'_> {
+impl AdmissionContext<'_> {
     /// Runs the checks that do not depend on the batch's state, and parses `reply`, which comes
-    /// from [`reply_of`].
-    pub(in crate::stream) fn tag_of<'a>(
+    /// from [`fast_batch_reply`].
+    pub(in crate::stream) fn check_fast_reply<'a>(
         &self,
         message: &Publication<'_>,
         reply: &'a [u8],
         publish_headers: &PublishHeaders<'_>,
-    ) -> Result<FastBatchReply<'a>, Declined> {
-        let tag = FastBatchReply::read(reply);
-        let steers =
-            |tag: &FastBatchReply<'_>| matches!(tag.operation, Operation::End | Operation::Ping);
-        self.check_batched(message, publish_headers, !tag.as_ref().is_some_and(steers))?;
+    ) -> Result<FastBatchReply<'a>, NotAccepted> {
+        let parsed_reply = FastBatchReply::parse(reply);
+        let is_control = |parsed_reply: &FastBatchReply<'_>| {
+            matches!(parsed_reply.operation, Operation::End | Operation::Ping)
+        };
+        self.check_batched(
+            message,
+            publish_headers,
+            !parsed_reply.as_ref().is_some_and(is_control),
+        )?;
         if !self.config.allow_batched {
             return Err(errors::BATCH_PUBLISH_DISABLED.into());
         }
-        let tag = tag.ok_or(errors::BATCH_PUBLISH_INVALID_PATTERN)?;
-        if tag.batch.len() > ID_BYTES_MAX {
+        let parsed_reply = parsed_reply.ok_or(errors::BATCH_PUBLISH_INVALID_PATTERN)?;
+        if parsed_reply.batch.len() > ID_BYTES_MAX {
             Err(errors::BATCH_PUBLISH_INVALID_ID.into())
         } else {
-            Ok(tag)
+            Ok(parsed_reply)
         }
     }
 }
 
 impl FastBatches {
     /// Advances a batch to a new message. Returns `None` if the message should be stored, after
-    /// which the caller must call [`FastBatches::settle`].
+    /// which the caller must call [`FastBatches::handle_store_result`].
     pub(in crate::stream) fn advance(
         &self,
         batch: &mut FastBatch,
-        tag: &FastBatchReply<'_>,
+        parsed_reply: &FastBatchReply<'_>,
         client: &mut Notifier<'_>,
-    ) -> Option<Next> {
-        let next = batch.last + 1;
+    ) -> Option<BatchStatus> {
+        let next = batch.last_received + 1;
         let gap = |seq| FastBatchNotice::Gap {
             last_seq: next,
             seq,
         };
-        if tag.operation == Operation::Ping {
-            if tag.number >= next {
-                client.notify(&gap(tag.number + 1));
-                if !batch.gaps_are_fine {
-                    return Some(Next::Over);
+        if parsed_reply.operation == Operation::Ping {
+            if parsed_reply.number >= next {
+                client.notify(&gap(parsed_reply.number + 1));
+                if !batch.allows_gaps {
+                    return Some(BatchStatus::Ended);
                 }
-                batch.last = tag.number;
+                batch.last_received = parsed_reply.number;
                 if self.ack_progress_if_due(batch, client) {
-                    return Some(Next::Open);
+                    return Some(BatchStatus::Open);
                 }
             }
             client.acknowledge(batch);
-            return Some(Next::Open);
+            return Some(BatchStatus::Open);
         }
-        if tag.number != next {
-            client.notify(&gap(tag.number));
-            if !(batch.gaps_are_fine && tag.number > next) {
-                return Some(Next::Over);
+        if parsed_reply.number != next {
+            client.notify(&gap(parsed_reply.number));
+            if !(batch.allows_gaps && parsed_reply.number > next) {
+                return Some(BatchStatus::Ended);
             }
         }
-        if tag.operation == Operation::End {
-            batch.last = tag.number - 1;
-            return Some(Next::Over);
+        if parsed_reply.operation == Operation::End {
+            batch.last_received = parsed_reply.number - 1;
+            return Some(BatchStatus::Ended);
         }
-        batch.last = tag.number;
-        if tag.number == 1 && tag.operation != Operation::Commit {
+        batch.last_received = parsed_reply.number;
+        if parsed_reply.number == 1 && parsed_reply.operation != Operation::Commit {
             client.acknowledge(batch);
         }
         None
@@ -402,58 +420,60 @@ impl FastBatches {
 
     /// Handles the result of storing a message. `original` is the sequence of a stored message with
     /// the same ID.
-    pub(in crate::stream) fn settle(
+    pub(in crate::stream) fn handle_store_result(
         &self,
         batch: &mut FastBatch,
-        tag: &FastBatchReply<'_>,
-        stored: Result<Sequence, ApiError>,
+        parsed_reply: &FastBatchReply<'_>,
+        result: Result<Sequence, ApiError>,
         original: Option<Sequence>,
         client: &mut Notifier<'_>,
-    ) -> Result<Next, ApiError> {
-        let is_commit = tag.operation == Operation::Commit;
+    ) -> Result<BatchStatus, ApiError> {
+        let is_commit = parsed_reply.operation == Operation::Commit;
         // The first message of a batch that allows no gaps. Its outcome is reported like that of a
         // plain publish.
-        let is_strict_first = batch.last == 1 && !batch.gaps_are_fine;
-        match stored {
-            Ok(sequence) => batch.stored = sequence,
+        let is_strict_first = batch.last_received == 1 && !batch.allows_gaps;
+        match result {
+            Ok(sequence) => batch.last_stored = sequence,
             Err(error) if error == errors::ATOMIC_PUBLISH_DUPLICATE => {
-                if let Some(first) = original.filter(|_| is_commit && is_strict_first) {
-                    return Ok(Next::Duplicate(first));
+                if let Some(original_sequence) = original.filter(|_| is_commit && is_strict_first) {
+                    return Ok(BatchStatus::Duplicate(original_sequence));
                 }
             }
             Err(error) if is_strict_first => return Err(error),
             Err(error) => {
-                let failure = failures::of_error(Outcome::RefusedPublish, &error);
+                let failure = failures::from_error(Outcome::RejectedPublish, &error);
                 client.replies.failures.add(failure);
-                let seq = tag.number;
+                let seq = parsed_reply.number;
                 client.notify(&FastBatchNotice::Err { seq, error: &error });
-                if !batch.gaps_are_fine || is_commit {
-                    batch.last -= 1;
-                    return Ok(Next::Over);
+                if !batch.allows_gaps || is_commit {
+                    batch.last_received -= 1;
+                    return Ok(BatchStatus::Ended);
                 }
             }
         }
         if is_commit {
-            return Ok(Next::Over);
+            return Ok(BatchStatus::Ended);
         }
         self.ack_progress_if_due(batch, client);
-        Ok(Next::Open)
+        Ok(BatchStatus::Open)
     }
 
     /// Sends a progress ack if one is due. Returns whether it did.
     fn ack_progress_if_due(&self, batch: &mut FastBatch, client: &mut Notifier<'_>) -> bool {
-        let steps = (batch.last - batch.told) / batch.every;
-        if steps == 0 {
+        let intervals = (batch.last_received - batch.last_acked) / batch.ack_interval;
+        if intervals == 0 {
             return false;
         }
-        batch.told += steps * batch.every;
+        batch.last_acked += intervals * batch.ack_interval;
         // All open batches share one budget of messages in flight.
-        let open = self.open.len() as u64 + 1;
-        let max = (EVERY_MAX / open).max(1).min(batch.every_max);
-        batch.every = if batch.every < max {
-            (2 * batch.every).min(max)
+        let open_count = self.open.len() as u64 + 1;
+        let max = (MAX_ACK_INTERVAL / open_count)
+            .max(1)
+            .min(batch.max_ack_interval);
+        batch.ack_interval = if batch.ack_interval < max {
+            (2 * batch.ack_interval).min(max)
         } else {
-            (batch.every / 2).max(max)
+            (batch.ack_interval / 2).max(max)
         };
         client.acknowledge(batch);
         true
@@ -463,15 +483,15 @@ impl FastBatches {
 impl Notifier<'_> {
     fn acknowledge(&mut self, batch: &FastBatch) {
         self.notify(&FastBatchNotice::Ack {
-            seq: batch.told,
-            msgs: batch.every,
+            seq: batch.last_acked,
+            msgs: batch.ack_interval,
         });
     }
 
     fn notify(&mut self, notice: &FastBatchNotice<'_>) {
-        if !self.to.is_empty() {
+        if !self.reply.is_empty() {
             self.replies
-                .answer(self.log, self.to, b"", &json::write(notice));
+                .respond(self.log, self.reply, b"", &json::write(notice));
         }
     }
 }
@@ -482,25 +502,34 @@ mod tests {
 
     #[test]
     fn a_reply_subject_says_what_a_message_is() {
-        let tag = |rest: &str| {
+        let parsed_reply = |rest: &str| {
             let reply = format!("_INBOX.x.{rest}.$FI");
-            FastBatchReply::read(reply.as_bytes()).map(|tag| {
+            FastBatchReply::parse(reply.as_bytes()).map(|parsed_reply| {
                 (
-                    String::from_utf8_lossy(tag.batch).into_owned(),
-                    tag.every,
-                    tag.gaps_are_fine,
-                    tag.number,
-                    tag.operation,
+                    String::from_utf8_lossy(parsed_reply.batch).into_owned(),
+                    parsed_reply.ack_interval,
+                    parsed_reply.allows_gaps,
+                    parsed_reply.number,
+                    parsed_reply.operation,
                 )
             })
         };
         let batch = || "b".to_owned();
         let add = Operation::Add;
-        assert_eq!(tag("b.5.ok.1.0"), Some((batch(), 5, true, 1, add)));
-        assert_eq!(tag("b.0.fail.2.1"), Some((batch(), 10, false, 2, add)));
-        assert_eq!(tag("b.99999.ok.9.1"), Some((batch(), 65535, true, 9, add)));
+        assert_eq!(parsed_reply("b.5.ok.1.0"), Some((batch(), 5, true, 1, add)));
+        assert_eq!(
+            parsed_reply("b.0.fail.2.1"),
+            Some((batch(), 10, false, 2, add))
+        );
+        assert_eq!(
+            parsed_reply("b.99999.ok.9.1"),
+            Some((batch(), 65535, true, 9, add))
+        );
         let commit = Operation::Commit;
-        assert_eq!(tag("b.5.ok.1.2"), Some((batch(), 5, true, 1, commit)));
+        assert_eq!(
+            parsed_reply("b.5.ok.1.2"),
+            Some((batch(), 5, true, 1, commit))
+        );
         for wrong in [
             "b.5.ok.2.0",
             "b.5.ok.1.1",
@@ -510,7 +539,7 @@ mod tests {
             "b.5.maybe.1.0",
             "b.5.ok.x.0",
         ] {
-            assert_eq!(tag(wrong), None, "{wrong}");
+            assert_eq!(parsed_reply(wrong), None, "{wrong}");
         }
     }
 }

@@ -8,7 +8,7 @@
 //! message that a [`Headroom`] admits. Nothing is rejected here: a message that is not admitted
 //! goes through the full checks.
 
-use super::{HEADERS_BYTES_MAX, STORED_TOKENS_MAX, Target, reply_of};
+use super::{AdmissionContext, HEADERS_BYTES_MAX, STORED_TOKENS_MAX, fast_batch_reply};
 use crate::config::{Discard, StreamConfig};
 use crate::stream::Publication;
 use crate::stream::headers::{self, PublishHeaders};
@@ -22,21 +22,21 @@ pub(in crate::stream) struct Headroom {
     /// The remaining bytes, counted as the stream's limits count them.
     bytes: u64,
     /// Maximum size of one message's headers and payload.
-    size_max: usize,
+    max_size: usize,
     storage: Storage,
 }
 
 /// A plain message that is admitted, unless it is a duplicate.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::stream) struct Plain<'a> {
+pub(in crate::stream) struct PlainMessage<'a> {
     /// The timestamp is assigned when the message is stored.
-    pub(in crate::stream) new: NewMessage<'a>,
+    pub(in crate::stream) message: NewMessage<'a>,
     pub(in crate::stream) reply: &'a [u8],
     /// Empty if the message has no ID.
     pub(in crate::stream) id: &'a [u8],
 }
 
-impl Target<'_> {
+impl AdmissionContext<'_> {
     /// Returns `None` if every message needs the full checks.
     #[inline]
     pub(in crate::stream) fn headroom(&self) -> Option<Headroom> {
@@ -91,7 +91,7 @@ impl Target<'_> {
             || allow_msg_counter
             || discard_new_per_subject
             || !quota.has_index
-            || self.log.fault().is_some()
+            || self.log.write_error().is_some()
         {
             return None;
         }
@@ -99,22 +99,22 @@ impl Target<'_> {
         let mut messages = u64::MAX;
         let mut bytes = quota.account.min(quota.server);
         if storage == Storage::File {
-            bytes = bytes.min(self.log.room_on(&self.server.capacity.disk));
+            bytes = bytes.min(self.log.available_space(&self.server.capacity.disk));
         }
         if discard == Discard::New {
-            let left = |limit: i64, used: u64| {
+            let remaining = |limit: i64, used: u64| {
                 StreamConfig::limit(limit).map_or(u64::MAX, |max| max.saturating_sub(used))
             };
-            bytes = bytes.min(left(max_bytes, self.log.bytes()));
+            bytes = bytes.min(remaining(max_bytes, self.log.bytes()));
             if StreamConfig::limit(max_msgs).is_some() {
-                messages = left(max_msgs, self.log.state().messages);
+                messages = remaining(max_msgs, self.log.state().messages);
             }
         }
-        let size_max = usize::try_from(max_msg_size).unwrap_or(usize::MAX);
+        let max_size = usize::try_from(max_msg_size).unwrap_or(usize::MAX);
         Some(Headroom {
             messages,
             bytes: bytes.min(quota.disks),
-            size_max: size_max.min(self.content_bytes_max()),
+            max_size: max_size.min(self.content_bytes_max()),
             storage,
         })
     }
@@ -123,7 +123,7 @@ impl Target<'_> {
 impl Headroom {
     /// Caps the remaining byte capacity at `bytes`.
     #[inline]
-    pub(in crate::stream) fn limit(&mut self, bytes: u64) {
+    pub(in crate::stream) fn cap_bytes(&mut self, bytes: u64) {
         self.bytes = self.bytes.min(bytes);
     }
 
@@ -132,31 +132,31 @@ impl Headroom {
     pub(in crate::stream) fn admit<'a>(
         &mut self,
         message: &Publication<'a>,
-        stream: &str,
-    ) -> Option<Plain<'a>> {
-        let new = NewMessage {
+        stream_name: &str,
+    ) -> Option<PlainMessage<'a>> {
+        let new_message = NewMessage {
             subject: message.subject,
             headers: message.headers,
             payload: message.payload,
             time: 0,
         };
-        let bytes = self.storage.message_bytes(&new);
+        let bytes = self.storage.message_bytes(&new_message);
         let fits = self.messages > 0
             && bytes <= self.bytes
-            && new.headers.len() + new.payload.len() <= self.size_max
-            && new.subject.as_bytes().len() <= STORED_TOKENS_MAX;
-        if !fits || reply_of(message, &PublishHeaders::NONE).is_some() {
+            && new_message.headers.len() + new_message.payload.len() <= self.max_size
+            && new_message.subject.as_bytes().len() <= STORED_TOKENS_MAX;
+        if !fits || fast_batch_reply(message, &PublishHeaders::NONE).is_some() {
             return None;
         }
-        let id = match new.headers.len() {
+        let id = match new_message.headers.len() {
             0 => &[],
-            1..=HEADERS_BYTES_MAX => headers::id_if_plain(new.headers, stream)?,
+            1..=HEADERS_BYTES_MAX => headers::id_if_plain(new_message.headers, stream_name)?,
             _ => return None,
         };
         self.messages -= 1;
         self.bytes -= bytes;
-        Some(Plain {
-            new,
+        Some(PlainMessage {
+            message: new_message,
             reply: message.reply,
             id,
         })

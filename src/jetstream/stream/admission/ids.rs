@@ -8,14 +8,14 @@
 use crate::json::Nanos;
 use std::collections::VecDeque;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Lasting;
+use trunkline_base::keyed::StableHasher;
 use trunkline_log::Sequence;
 
 #[derive(Debug)]
 pub(in crate::stream) struct MessageIds {
     seed: u64,
-    keys: [Lasting; 2],
-    runs: VecDeque<IdRange>,
+    hashers: [StableHasher; 2],
+    runs: VecDeque<IdRun>,
     /// The key of the oldest ID. A key combines a run's number with an index in that run, and wraps
     /// around.
     first_key: u32,
@@ -26,7 +26,7 @@ pub(in crate::stream) struct MessageIds {
 }
 
 #[derive(Debug)]
-struct IdRange {
+struct IdRun {
     /// The sequence and time of the run's first message.
     sequence: Sequence,
     time: u64,
@@ -36,16 +36,16 @@ struct IdRange {
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
 struct IdEntry {
-    short: IdFingerprint,
+    fingerprint: IdFingerprint,
     /// The offsets from the run's first message: the sequence in the high bits, the time in the low
     /// `TIME_BITS`.
-    distances: u64,
+    offsets: u64,
 }
 
 /// The fingerprint of an ID.
 type IdFingerprint = [u32; 3];
 
-const RUN_IDS: u32 = 1024;
+const IDS_PER_RUN: u32 = 1024;
 
 /// The width of a time offset. A run spans at most 73 minutes, so there are enough keys for any
 /// window.
@@ -58,27 +58,28 @@ const ID_BYTES: usize = size_of::<IdEntry>() + 16;
 
 /// A text whose hashes are saved together with the IDs and the seed. If another version computes
 /// different hashes for it, its hash function has changed, and the saved IDs are unusable.
-const PROBE: &[u8] =
+const HASH_PROBE: &[u8] =
     b"Each length has its own way through the hash function, so this text is long \
                        enough for all of them, and each of its beginnings counts. It takes more \
                        than a hundred and twenty-eight bytes, and then as many again, to reach the \
                        widest loop of the function.";
 
-impl IdRange {
-    fn sequence_of(&self, known: IdEntry) -> Sequence {
-        self.sequence.saturating_add(known.distances >> TIME_BITS)
+impl IdRun {
+    fn sequence_of(&self, entry: IdEntry) -> Sequence {
+        self.sequence.saturating_add(entry.offsets >> TIME_BITS)
     }
 
-    fn time_of(&self, known: IdEntry) -> u64 {
-        self.time.saturating_add(known.distances % (1 << TIME_BITS))
+    fn time_of(&self, entry: IdEntry) -> u64 {
+        self.time.saturating_add(entry.offsets % (1 << TIME_BITS))
     }
 
     /// Packs the offsets of a message. Returns `None` if it needs a new run.
-    fn distances(&self, sequence: Sequence, time: u64) -> Option<u64> {
-        let of_sequence = sequence.checked_sub(self.sequence)?;
-        let of_time = time.saturating_sub(self.time);
-        let fits = of_sequence >> (64 - TIME_BITS) == 0 && of_time >> TIME_BITS == 0;
-        (fits && self.ids.len() < RUN_IDS as usize).then_some(of_sequence << TIME_BITS | of_time)
+    fn offsets(&self, sequence: Sequence, time: u64) -> Option<u64> {
+        let sequence_offset = sequence.checked_sub(self.sequence)?;
+        let time_offset = time.saturating_sub(self.time);
+        let fits = sequence_offset >> (64 - TIME_BITS) == 0 && time_offset >> TIME_BITS == 0;
+        (fits && self.ids.len() < IDS_PER_RUN as usize)
+            .then_some(sequence_offset << TIME_BITS | time_offset)
     }
 }
 
@@ -87,7 +88,7 @@ impl MessageIds {
     pub(in crate::stream) fn new(seed: u64) -> MessageIds {
         MessageIds {
             seed,
-            keys: [seed, !seed.rotate_left(17)].map(Lasting::with_seed),
+            hashers: [seed, !seed.rotate_left(17)].map(StableHasher::with_seed),
             runs: VecDeque::new(),
             first_key: 0,
             count: 0,
@@ -97,18 +98,18 @@ impl MessageIds {
 
     /// Returns the sequence of the message with this ID, if it is within the window.
     pub(in crate::stream) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
-        self.within(self.key_of(self.short(id))?, window, now)
+        self.sequence_if_in_window(self.key_of(self.fingerprint(id))?, window, now)
     }
 
     /// Adds an ID. Messages must be added in order.
     pub(in crate::stream) fn insert(&mut self, id: &[u8], sequence: Sequence, time: u64) {
-        self.insert_short(self.short(id), sequence, time);
+        self.insert_fingerprint(self.fingerprint(id), sequence, time);
     }
 
     /// Combines [`MessageIds::find`] and, if that finds nothing, [`MessageIds::insert`] in one
     /// lookup.
     #[inline]
-    pub(in crate::stream) fn claim(
+    pub(in crate::stream) fn find_or_insert(
         &mut self,
         id: &[u8],
         window: Nanos,
@@ -119,75 +120,79 @@ impl MessageIds {
         if window == Nanos::ZERO {
             return None;
         }
-        let short = self.short(id);
-        let earlier = self.key_of(short);
-        let original = earlier.and_then(|key| self.within(key, window, now));
+        let fingerprint = self.fingerprint(id);
+        let previous_key = self.key_of(fingerprint);
+        let original = previous_key.and_then(|key| self.sequence_if_in_window(key, window, now));
         if original.is_none() {
-            self.replace(earlier, short, sequence, time);
+            self.replace(previous_key, fingerprint, sequence, time);
         }
         original
     }
 
     /// Returns the sequence of the entry at `key`, if it is within the window.
-    fn within(&self, key: u32, window: Nanos, now: u64) -> Option<Sequence> {
-        let (run, known) = self.at(key);
-        (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
+    fn sequence_if_in_window(&self, key: u32, window: Nanos, now: u64) -> Option<Sequence> {
+        let (run, entry) = self.entry_at(key);
+        (!is_expired(run.time_of(entry), window, now)).then_some(run.sequence_of(entry))
     }
 
-    fn insert_short(&mut self, short: IdFingerprint, sequence: Sequence, time: u64) {
-        self.replace(self.key_of(short), short, sequence, time);
+    fn insert_fingerprint(&mut self, fingerprint: IdFingerprint, sequence: Sequence, time: u64) {
+        self.replace(self.key_of(fingerprint), fingerprint, sequence, time);
     }
 
     /// Adds an ID, superseding its previous entry `previous_key`.
     #[inline]
     fn replace(
         &mut self,
-        earlier: Option<u32>,
-        short: IdFingerprint,
+        previous_key: Option<u32>,
+        fingerprint: IdFingerprint,
         sequence: Sequence,
         time: u64,
     ) {
-        if let Some(earlier) = earlier {
-            self.latest.remove(hash_of(short), earlier);
+        if let Some(previous_key) = previous_key {
+            self.latest.remove(hash_of(fingerprint), previous_key);
         }
         let last = self.runs.back();
-        let distances = last.and_then(|run| run.distances(sequence, time));
-        if distances.is_none() {
+        let offsets = last.and_then(|run| run.offsets(sequence, time));
+        if offsets.is_none() {
             // After a full run, the next one will probably fill up too.
-            let is_full = last.is_some_and(|run| run.ids.len() == RUN_IDS as usize);
-            let ids = Vec::with_capacity(usize::from(is_full) * RUN_IDS as usize);
-            self.runs.push_back(IdRange {
+            let is_full = last.is_some_and(|run| run.ids.len() == IDS_PER_RUN as usize);
+            let ids = Vec::with_capacity(usize::from(is_full) * IDS_PER_RUN as usize);
+            self.runs.push_back(IdRun {
                 sequence,
                 time,
                 ids,
             });
         }
         let index = self.runs.len() - 1;
-        let distances = distances.unwrap_or(0);
+        let offsets = offsets.unwrap_or(0);
         let ids = &mut self.runs[index].ids;
-        let offset = u32::try_from(index * RUN_IDS as usize + ids.len());
+        let offset = u32::try_from(index * IDS_PER_RUN as usize + ids.len());
         let offset = offset.expect("memory runs out before the number of IDs overflows a u32");
-        ids.push(IdEntry { short, distances });
+        ids.push(IdEntry {
+            fingerprint,
+            offsets,
+        });
         let key = self.first_run_key().wrapping_add(offset);
-        self.latest.insert(hash_of(short), key);
+        self.latest.insert(hash_of(fingerprint), key);
         self.count += 1;
     }
 
     /// Drops up to [`EXPIRED_PER_CALL`] IDs that are older than the window.
     pub(in crate::stream) fn expire_old(&mut self, window: Nanos, now: u64) {
         for _ in 0..self.count.min(EXPIRED_PER_CALL) {
-            let (run, known) = self.at(self.first_key);
-            if !is_old(run.time_of(known), window, now) {
+            let (run, entry) = self.entry_at(self.first_key);
+            if !is_expired(run.time_of(entry), window, now) {
                 return;
             }
-            let is_last = (self.first_key % RUN_IDS) as usize + 1 == run.ids.len();
-            self.latest.remove(hash_of(known.short), self.first_key);
+            let is_last_of_run = (self.first_key % IDS_PER_RUN) as usize + 1 == run.ids.len();
+            self.latest
+                .remove(hash_of(entry.fingerprint), self.first_key);
             self.count -= 1;
-            if !is_last {
+            if !is_last_of_run {
                 self.first_key += 1;
                 continue;
             }
-            self.first_key = self.first_run_key().wrapping_add(RUN_IDS);
+            self.first_key = self.first_run_key().wrapping_add(IDS_PER_RUN);
             self.runs.pop_front();
             if self.runs.len() < self.runs.capacity() / 8 {
                 self.runs.shrink_to(2 * self.runs.len());
@@ -196,17 +201,18 @@ impl MessageIds {
     }
 
     /// Drops the IDs of the messages from `first` on.
-    pub(in crate::stream) fn forget_from(&mut self, first: Sequence) {
+    pub(in crate::stream) fn truncate(&mut self, first: Sequence) {
         while self.count > 0 {
             let index = self.runs.len() - 1;
-            let offset = index * RUN_IDS as usize + self.runs[index].ids.len() - 1;
-            let offset = u32::try_from(offset).expect("the offset of an existing entry fits in a u32");
+            let offset = index * IDS_PER_RUN as usize + self.runs[index].ids.len() - 1;
+            let offset =
+                u32::try_from(offset).expect("the offset of an existing entry fits in a u32");
             let key = self.first_run_key().wrapping_add(offset);
-            let (run, known) = self.at(key);
-            if run.sequence_of(known) < first {
+            let (run, entry) = self.entry_at(key);
+            if run.sequence_of(entry) < first {
                 return;
             }
-            self.latest.remove(hash_of(known.short), key);
+            self.latest.remove(hash_of(entry.fingerprint), key);
             self.count -= 1;
             self.runs[index].ids.pop();
             if self.runs[index].ids.is_empty() {
@@ -223,29 +229,29 @@ impl MessageIds {
     }
 
     /// Returns when the oldest ID expires.
-    pub(in crate::stream) fn next_time(&self, window: Nanos) -> Option<u64> {
-        let (run, known) = (self.count > 0).then(|| self.at(self.first_key))?;
-        Some(run.time_of(known).saturating_add(length(window)))
+    pub(in crate::stream) fn next_deadline(&self, window: Nanos) -> Option<u64> {
+        let (run, entry) = (self.count > 0).then(|| self.entry_at(self.first_key))?;
+        Some(run.time_of(entry).saturating_add(window_nanos(window)))
     }
 
     fn first_run_key(&self) -> u32 {
-        self.first_key - self.first_key % RUN_IDS
+        self.first_key - self.first_key % IDS_PER_RUN
     }
 
-    fn at(&self, key: u32) -> (&IdRange, IdEntry) {
-        let run = &self.runs[(key.wrapping_sub(self.first_run_key()) / RUN_IDS) as usize];
-        (run, run.ids[(key % RUN_IDS) as usize])
+    fn entry_at(&self, key: u32) -> (&IdRun, IdEntry) {
+        let run = &self.runs[(key.wrapping_sub(self.first_run_key()) / IDS_PER_RUN) as usize];
+        (run, run.ids[(key % IDS_PER_RUN) as usize])
     }
 
-    fn key_of(&self, short: IdFingerprint) -> Option<u32> {
-        let is_it = |key: u32| self.at(key).1.short == short;
-        self.latest.find(hash_of(short), is_it)
+    fn key_of(&self, fingerprint: IdFingerprint) -> Option<u32> {
+        let is_match = |key: u32| self.entry_at(key).1.fingerprint == fingerprint;
+        self.latest.find(hash_of(fingerprint), is_match)
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "it takes halves")]
-    fn short(&self, id: &[u8]) -> IdFingerprint {
-        let [one, other] = self.keys.each_ref().map(|key| key.hash_bytes(id));
-        [(one >> 32) as u32, one as u32, (other >> 32) as u32]
+    fn fingerprint(&self, id: &[u8]) -> IdFingerprint {
+        let [first, second] = self.hashers.each_ref().map(|key| key.hash_bytes(id));
+        [(first >> 32) as u32, first as u32, (second >> 32) as u32]
     }
 
     pub(super) fn check_invariants(&self) {
@@ -255,7 +261,7 @@ impl MessageIds {
             latest,
             // These only determine how entries are identified.
             seed: _,
-            keys: _,
+            hashers: _,
             first_key: _,
         } = self;
         assert!(*count <= runs.iter().map(|run| run.ids.len()).sum());
@@ -270,8 +276,8 @@ impl MessageIds {
 impl MessageIds {
     /// Returns the seed and the probe hash, which are needed to use saved IDs again.
     pub(in crate::stream) fn saved_keys(&self) -> [u64; 2] {
-        let ends = (0..=PROBE.len()).step_by(3);
-        let hashes = ends.map(|end| self.keys[0].hash_bytes(&PROBE[..end]));
+        let prefix_lens = (0..=HASH_PROBE.len()).step_by(3);
+        let hashes = prefix_lens.map(|end| self.hashers[0].hash_bytes(&HASH_PROBE[..end]));
         [self.seed, hashes.fold(0, u64::wrapping_add)]
     }
 
@@ -282,7 +288,7 @@ impl MessageIds {
     }
 
     /// Returns the first sequence of the last run.
-    pub(in crate::stream) fn last_run(&self) -> Option<Sequence> {
+    pub(in crate::stream) fn last_run_start(&self) -> Option<Sequence> {
         self.runs.back().map(|run| run.sequence)
     }
 
@@ -296,8 +302,8 @@ impl MessageIds {
     ) -> Option<Sequence> {
         let index = self.runs.partition_point(|run| run.sequence < from);
         let run = self.runs.get(index).filter(|run| run.sequence < end)?;
-        let forgotten = if index == 0 {
-            self.first_key % RUN_IDS
+        let expired_count = if index == 0 {
+            self.first_key % IDS_PER_RUN
         } else {
             0
         };
@@ -306,11 +312,14 @@ impl MessageIds {
                 .into_iter()
                 .flat_map(u64::to_le_bytes),
         );
-        let ids = run.ids[forgotten as usize..].iter();
-        for known in ids.take_while(|known| run.sequence_of(**known) < end) {
-            let IdEntry { short, distances } = *known;
-            out.extend_from_slice(short.map(u32::to_le_bytes).as_flattened());
-            out.extend_from_slice(&distances.to_le_bytes());
+        let ids = run.ids[expired_count as usize..].iter();
+        for entry in ids.take_while(|entry| run.sequence_of(**entry) < end) {
+            let IdEntry {
+                fingerprint,
+                offsets,
+            } = *entry;
+            out.extend_from_slice(fingerprint.map(u32::to_le_bytes).as_flattened());
+            out.extend_from_slice(&offsets.to_le_bytes());
         }
         Some(run.sequence + 1)
     }
@@ -324,17 +333,20 @@ impl MessageIds {
         now: u64,
     ) -> Option<()> {
         let rest = &mut saved;
-        let run = IdRange {
+        let run = IdRun {
             sequence: u64::from_le_bytes(take(rest)?),
             time: u64::from_le_bytes(take(rest)?),
             ids: Vec::new(),
         };
         while !rest.is_empty() {
-            let short = [take(rest)?, take(rest)?, take(rest)?].map(u32::from_le_bytes);
-            let distances = u64::from_le_bytes(take(rest)?);
-            let known = IdEntry { short, distances };
-            if !is_old(run.time_of(known), window, now) {
-                self.insert_short(short, run.sequence_of(known), run.time_of(known));
+            let fingerprint = [take(rest)?, take(rest)?, take(rest)?].map(u32::from_le_bytes);
+            let offsets = u64::from_le_bytes(take(rest)?);
+            let entry = IdEntry {
+                fingerprint,
+                offsets,
+            };
+            if !is_expired(run.time_of(entry), window, now) {
+                self.insert_fingerprint(fingerprint, run.sequence_of(entry), run.time_of(entry));
             }
         }
         Some(())
@@ -347,15 +359,15 @@ fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
 
 /// The hash of a fingerprint in `latest`. Only the upper 32 bits are filled, because the table uses
 /// only those.
-fn hash_of(short: IdFingerprint) -> u64 {
-    u64::from(short[0]) << 32
+fn hash_of(fingerprint: IdFingerprint) -> u64 {
+    u64::from(fingerprint[0]) << 32
 }
 
-fn is_old(time: u64, window: Nanos, now: u64) -> bool {
-    now.saturating_sub(time) >= length(window)
+fn is_expired(time: u64, window: Nanos, now: u64) -> bool {
+    now.saturating_sub(time) >= window_nanos(window)
 }
 
-fn length(window: Nanos) -> u64 {
+fn window_nanos(window: Nanos) -> u64 {
     u64::try_from(window.0).unwrap_or_default()
 }
 
@@ -373,13 +385,13 @@ mod tests {
         ids.insert(b"b", 2, 105);
         assert_eq!(ids.find(b"a", window, 109), Some(1));
         assert_eq!(ids.find(b"a", window, 110), None);
-        assert_eq!(ids.next_time(window), Some(110));
+        assert_eq!(ids.next_deadline(window), Some(110));
         ids.insert(b"a", 3, 110);
         ids.expire_old(window, 114);
         assert_eq!(ids.find(b"a", window, 114), Some(3));
         assert_eq!(ids.find(b"b", window, 114), Some(2));
         ids.expire_old(window, 1000);
-        assert_eq!((ids.runs.len(), ids.next_time(window)), (0, None));
+        assert_eq!((ids.runs.len(), ids.next_deadline(window)), (0, None));
     }
 
     #[test]
@@ -390,12 +402,12 @@ mod tests {
         let knows = |ids: &MessageIds, at: u64| ids.find(&at.to_le_bytes(), window, 3000).is_some();
         (1..=3000).for_each(|at| insert(&mut ids, at));
         ids.expire_old(window, 3000);
-        ids.forget_from(1000);
+        ids.truncate(1000);
         assert!((1..=3000).all(|at| knows(&ids, at) == (501..1000).contains(&at)));
         insert(&mut ids, 1000);
         assert!(knows(&ids, 1000));
-        ids.forget_from(1);
-        assert_eq!((ids.bytes(), ids.next_time(window)), (0, None));
+        ids.truncate(1);
+        assert_eq!((ids.bytes(), ids.next_deadline(window)), (0, None));
         insert(&mut ids, 2000);
         assert!(knows(&ids, 2000));
     }
@@ -407,7 +419,7 @@ mod tests {
         let window = Nanos(5 << TIME_BITS);
         let mut ids = MessageIds::new(1);
         let mut plain = BTreeMap::new();
-        ids.first_key = 0u32.wrapping_sub(2 * RUN_IDS);
+        ids.first_key = 0u32.wrapping_sub(2 * IDS_PER_RUN);
         let mut sequence = 0;
         let mut now = 0;
         let mut duplicates = 0;
@@ -419,10 +431,12 @@ mod tests {
                 7
             };
             let id = rng.below(8000).to_le_bytes();
-            let known = plain.get(&id).filter(|(_, at)| !is_old(*at, window, now));
-            let known = known.map(|(sequence, _)| *sequence);
-            assert_eq!(ids.find(&id, window, now), known, "{step}");
-            duplicates += u32::from(known.is_some());
+            let entry = plain
+                .get(&id)
+                .filter(|(_, at)| !is_expired(*at, window, now));
+            let entry = entry.map(|(sequence, _)| *sequence);
+            assert_eq!(ids.find(&id, window, now), entry, "{step}");
+            duplicates += u32::from(entry.is_some());
             ids.insert(&id, sequence, now);
             plain.insert(id, (sequence, now));
             ids.expire_old(window, now);

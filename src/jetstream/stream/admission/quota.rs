@@ -7,7 +7,7 @@
 //! so the result never depends on the state of the cache.
 
 use super::checks::Rollup;
-use super::{Declined, Target};
+use super::{AdmissionContext, NotAccepted};
 use crate::capacity::Shortage;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
@@ -47,8 +47,8 @@ impl Quota {
     };
 
     /// Returns the quota that remains after the stream has grown from `old_bytes` to `new_bytes`.
-    pub(in crate::stream) fn after(&self, before: u64, now: u64) -> Quota {
-        let grown = now.saturating_sub(before);
+    pub(in crate::stream) fn after_growth(&self, old_bytes: u64, new_bytes: u64) -> Quota {
+        let grown = new_bytes.saturating_sub(old_bytes);
         Quota {
             account: self.account.saturating_sub(grown),
             server: self.server.saturating_sub(grown),
@@ -66,22 +66,22 @@ pub(super) struct Arrival<'a> {
     pub(super) bytes: u64,
     pub(super) rollup: Option<Rollup>,
     /// The subject of a schedule that the message cancels.
-    pub(super) ends: Option<&'a [u8]>,
+    pub(super) cancels_schedule: Option<&'a [u8]>,
 }
 
 /// A search for the stored messages that new ones would displace.
-struct Displaced<'a> {
+struct DisplacementSearch<'a> {
     log: &'a Log,
     messages: u64,
     bytes: u64,
     /// The search stops once it has found this many bytes.
-    enough: u64,
+    target_bytes: u64,
     /// For each subject that `add_subject` has visited, the last displaced message. That subject's
     /// earlier messages are displaced too, so `add_oldest` must not count them again.
-    up_to: BTreeMap<SubjectId, Sequence>,
+    last_displaced: BTreeMap<SubjectId, Sequence>,
     visits: usize,
     /// Whether a search stopped early because part of the index is not in memory.
-    is_unread: bool,
+    needs_read: bool,
 }
 
 /// Maximum number of messages that one search visits, which takes about 200 µs.
@@ -90,10 +90,10 @@ const VISITS_MAX: usize = 1 << 16;
 /// The number of visited messages that cost one step of the shard's work budget.
 const VISITS_PER_STEP: usize = 4;
 
-impl Target<'_> {
+impl AdmissionContext<'_> {
     /// Rejects messages, to be stored together, that the server or the account has no capacity for.
     #[inline]
-    pub(super) fn admit(&self, arrivals: &[Arrival<'_>]) -> Result<(), Declined> {
+    pub(super) fn admit(&self, arrivals: &[Arrival<'_>]) -> Result<(), NotAccepted> {
         let bytes = arrivals.iter().map(|arrival| arrival.bytes).sum();
         self.check_server(bytes)?;
         if bytes <= self.quota.server.min(self.quota.account) {
@@ -108,16 +108,16 @@ impl Target<'_> {
     fn check_server(&self, bytes: u64) -> Result<(), ApiError> {
         let has_disk = || {
             self.log.storage() == Storage::Memory
-                || bytes <= self.log.room_on(&self.server.capacity.disk)
+                || bytes <= self.log.available_space(&self.server.capacity.disk)
         };
-        match self.log.fault() {
+        match self.log.write_error() {
             Some(FileError::Failed | FileError::Closed) => {
                 Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
             }
             Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
             None if !has_disk() || bytes > self.quota.disks => Err(errors::INSUFFICIENT_RESOURCES),
             None if !self.quota.has_index => {
-                self.shortages.note(Shortage::Server);
+                self.shortages.record(Shortage::Server);
                 Err(errors::INSUFFICIENT_RESOURCES)
             }
             None => Ok(()),
@@ -125,15 +125,15 @@ impl Target<'_> {
     }
 
     #[cold]
-    fn admit_displacing(&self, arrivals: &[Arrival<'_>], bytes: u64) -> Result<(), Declined> {
+    fn admit_displacing(&self, arrivals: &[Arrival<'_>], bytes: u64) -> Result<(), NotAccepted> {
         let quota = self.quota;
         let growth = self.growth(arrivals, bytes, quota.server.min(quota.account))?;
         if growth > quota.server {
-            self.shortages.note(Shortage::Server);
+            self.shortages.record(Shortage::Server);
             return Err(errors::INSUFFICIENT_RESOURCES.into());
         }
         if growth > quota.account {
-            self.shortages.note(Shortage::Account);
+            self.shortages.record(Shortage::Account);
             return Err(errors::ACCOUNT_RESOURCES_EXCEEDED.into());
         }
         Ok(())
@@ -142,7 +142,12 @@ impl Target<'_> {
     /// Returns an upper bound on how much the stream grows from `arrivals`, which total `bytes`.
     /// The search stops as soon as the bound is within `allowed`, so such a result may be a large
     /// overestimate.
-    fn growth(&self, arrivals: &[Arrival<'_>], bytes: u64, allowed: u64) -> Result<u64, Declined> {
+    fn growth(
+        &self,
+        arrivals: &[Arrival<'_>],
+        bytes: u64,
+        allowed: u64,
+    ) -> Result<u64, NotAccepted> {
         let state = self.log.state();
         let limit = |value| match self.config.discard {
             Discard::Old => StreamConfig::limit(value).unwrap_or(u64::MAX),
@@ -150,99 +155,110 @@ impl Target<'_> {
         };
         let messages_max = limit(self.config.max_msgs);
         let bytes_max = limit(self.config.max_bytes);
-        let at_most = bytes_max.saturating_sub(state.bytes);
-        if at_most <= allowed {
-            return Ok(at_most);
+        let max_growth = bytes_max.saturating_sub(state.bytes);
+        if max_growth <= allowed {
+            return Ok(max_growth);
         }
-        if arrivals.iter().any(|one| one.rollup == Some(Rollup::All)) {
-            return Ok(bytes.saturating_sub(state.bytes).min(at_most));
+        if arrivals
+            .iter()
+            .any(|arrival| arrival.rollup == Some(Rollup::All))
+        {
+            return Ok(bytes.saturating_sub(state.bytes).min(max_growth));
         }
-        let mut displaced = Displaced {
+        let mut search = DisplacementSearch {
             log: self.log,
             messages: 0,
             bytes: 0,
-            enough: bytes - allowed,
-            up_to: BTreeMap::new(),
+            target_bytes: bytes - allowed,
+            last_displaced: BTreeMap::new(),
             visits: 0,
-            is_unread: false,
+            needs_read: false,
         };
-        for (name, kept) in self.kept_by_subject(arrivals) {
+        for (name, keep_count) in self.keep_counts(arrivals) {
             if let Some((subject, state)) = self.log.subject(name) {
-                displaced.add_of_subject(subject, state, kept);
+                search.add_subject(subject, state, keep_count);
             }
         }
-        displaced.add_oldest(
+        search.add_oldest(
             (state.messages + arrivals.len() as u64).saturating_sub(messages_max),
             (state.bytes + bytes).saturating_sub(bytes_max),
         );
-        let steps = arrivals.len() * price::LOOK_UP + displaced.visits / VISITS_PER_STEP;
+        let steps = arrivals.len() * price::LOOKUP + search.visits / VISITS_PER_STEP;
         self.log.meter.count(steps);
-        if displaced.is_unread && !displaced.is_over() {
-            Err(Declined::Unread)
+        if search.needs_read && !search.is_done() {
+            Err(NotAccepted::NeedsRead)
         } else {
-            Ok(bytes.saturating_sub(displaced.bytes).min(at_most))
+            Ok(bytes.saturating_sub(search.bytes).min(max_growth))
         }
     }
 
     /// Returns how many stored messages each subject may keep alongside `arrivals`.
-    fn kept_by_subject<'a>(&self, arrivals: &[Arrival<'a>]) -> BTreeMap<&'a [u8], u64> {
+    fn keep_counts<'a>(&self, arrivals: &[Arrival<'a>]) -> BTreeMap<&'a [u8], u64> {
         let max = StreamConfig::limit(self.config.max_msgs_per_subject).unwrap_or(u64::MAX);
-        let mut all = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for arrival in arrivals {
-            let kept = all.entry(arrival.subject).or_insert(max);
-            *kept = match arrival.rollup {
+            let keep_count = counts.entry(arrival.subject).or_insert(max);
+            *keep_count = match arrival.rollup {
                 Some(_) => 0,
-                None => kept.saturating_sub(1),
+                None => keep_count.saturating_sub(1),
             };
-            all.extend(arrival.ends.map(|scheduler| (scheduler, 0)));
+            counts.extend(arrival.cancels_schedule.map(|scheduler| (scheduler, 0)));
         }
-        all
+        counts
     }
 }
 
-impl Displaced<'_> {
-    fn is_over(&self) -> bool {
-        self.bytes >= self.enough || self.visits >= VISITS_MAX
+impl DisplacementSearch<'_> {
+    fn is_done(&self) -> bool {
+        self.bytes >= self.target_bytes || self.visits >= VISITS_MAX
     }
 
     /// Adds all of a subject's messages except for the last `keep_count`.
-    fn add_of_subject(&mut self, subject: SubjectId, state: SubjectState, kept: u64) {
-        let Some(mut from) = self.log.first_of(subject) else {
-            self.is_unread = true;
+    fn add_subject(&mut self, subject: SubjectId, state: SubjectState, keep_count: u64) {
+        let Some(mut search_from) = self.log.first_of(subject) else {
+            self.needs_read = true;
             return;
         };
-        for left in (kept..state.count).rev() {
-            if self.is_over() {
+        for remaining in (keep_count..state.count).rev() {
+            if self.is_done() {
                 return;
             }
             // Jump to the last message, which may be far from the previous one.
-            let from_here = self.log.sizes(if left == 0 { state.last } else { from });
-            let mut within_reach = from_here.take(VISITS_MAX - self.visits);
-            let Some((sequence, _, bytes)) = within_reach.find(|(_, own, _)| {
+            let sizes = self.log.sizes(if remaining == 0 {
+                state.last
+            } else {
+                search_from
+            });
+            let mut candidates = sizes.take(VISITS_MAX - self.visits);
+            let Some((sequence, _, bytes)) = candidates.find(|(_, candidate_subject, _)| {
                 self.visits += 1;
-                *own == subject
+                *candidate_subject == subject
             }) else {
-                self.is_unread |= self.log.awaits_index();
+                self.needs_read |= self.log.awaits_index();
                 return;
             };
             self.visits += VISITS_PER_STEP * price::NODE;
             self.messages += 1;
             self.bytes += bytes;
-            self.up_to.insert(subject, sequence);
-            from = sequence + 1;
+            self.last_displaced.insert(subject, sequence);
+            search_from = sequence + 1;
         }
     }
 
     /// Adds the oldest messages, until a total of `messages` and `bytes` is displaced.
     fn add_oldest(&mut self, messages: u64, bytes: u64) {
         let mut oldest = self.log.sizes(0);
-        while !self.is_over() && (self.messages < messages || self.bytes < bytes) {
+        while !self.is_done() && (self.messages < messages || self.bytes < bytes) {
             let Some((sequence, subject, size)) = oldest.next() else {
-                self.is_unread |= self.log.awaits_index();
+                self.needs_read |= self.log.awaits_index();
                 return;
             };
             self.visits += 1;
-            if self.up_to.get(&subject).is_none_or(|last| sequence > *last) {
+            if self
+                .last_displaced
+                .get(&subject)
+                .is_none_or(|last| sequence > *last)
+            {
                 self.messages += 1;
                 self.bytes += size;
             }

@@ -1,6 +1,6 @@
 //! Applies a stream's subject transforms, for storing and for republishing. *Hot path.*
 
-use crate::answers::Answer;
+use crate::answers::Response;
 use crate::config::StreamConfig;
 use crate::json::Time;
 use crate::stream::headers;
@@ -13,17 +13,17 @@ use trunkline_log::{Log, NewMessage, Sequence};
 /// A stream's compiled subject transforms.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Rewrites {
-    stored: Option<Transform>,
-    published: Option<Transform>,
+    store_transform: Option<Transform>,
+    republish_transform: Option<Transform>,
     headers_only: bool,
 }
 
 /// The destination and metadata for republishing one message.
 #[derive(Debug)]
-pub(in crate::stream) struct Republished {
-    to: Vec<u8>,
+pub(in crate::stream) struct RepublishTarget {
+    subject: Vec<u8>,
     /// The sequence of the previous message on the same subject, or 0.
-    previous: Sequence,
+    previous_sequence: Sequence,
     headers_only: bool,
 }
 
@@ -31,84 +31,85 @@ impl Rewrites {
     /// Compiles the transforms of a validated configuration.
     pub(super) fn new(config: &StreamConfig) -> Rewrites {
         let compile = |source: &str, destination: &str| {
-            let is_some = !destination.is_empty();
-            is_some.then(|| Transform::compile(source, destination).ok())?
+            let has_destination = !destination.is_empty();
+            has_destination.then(|| Transform::compile(source, destination).ok())?
         };
         let transform = config.subject_transform.as_ref();
         let republish = config.republish.as_ref();
         Rewrites {
-            stored: transform.and_then(|own| compile(&own.source, &own.destination)),
-            published: republish.and_then(|own| compile(&own.source, &own.destination)),
-            headers_only: republish.is_some_and(|own| own.headers_only),
+            store_transform: transform.and_then(|rule| compile(&rule.source, &rule.destination)),
+            republish_transform: republish
+                .and_then(|rule| compile(&rule.source, &rule.destination)),
+            headers_only: republish.is_some_and(|rule| rule.headers_only),
         }
     }
 
     /// Whether the stream neither transforms subjects nor republishes.
     #[inline]
     pub(in crate::stream) fn is_empty(&self) -> bool {
-        self.stored.is_none() && self.published.is_none()
+        self.store_transform.is_none() && self.republish_transform.is_none()
     }
 
     /// Returns the transformed subject under which to store a message, if a transform applies.
     /// Charges the worst-case cost of both transforms to `meter`.
     #[inline]
-    pub(in crate::stream) fn stored(
+    pub(in crate::stream) fn stored_subject(
         &self,
         subject: Subject<'_>,
         random: &mut Secrets,
         meter: &Meter,
     ) -> Option<Vec<u8>> {
         let subject = subject.as_bytes();
-        if let Some(transform) = &self.published {
-            meter.count(transform.price(subject.len()));
+        if let Some(transform) = &self.republish_transform {
+            meter.count(transform.cost(subject.len()));
         }
-        let transform = self.stored.as_ref()?;
-        meter.count(transform.price(subject.len()));
-        transform.apply(subject, &mut below(random))
+        let transform = self.store_transform.as_ref()?;
+        meter.count(transform.cost(subject.len()));
+        transform.apply(subject, &mut random_below(random))
     }
 
     /// Determines where a message will be republished. Call this before appending it to the log.
     #[inline]
-    pub(in crate::stream) fn republished(
+    pub(in crate::stream) fn republish_target(
         &self,
         subject: Subject<'_>,
         random: &mut Secrets,
         log: &Log,
-    ) -> Option<Republished> {
-        let transform = self.published.as_ref()?;
-        let to = transform.apply(subject.as_bytes(), &mut below(random))?;
+    ) -> Option<RepublishTarget> {
+        let transform = self.republish_transform.as_ref()?;
+        let destination = transform.apply(subject.as_bytes(), &mut random_below(random))?;
         let previous = log.subject(subject.as_bytes());
         // Like nats-server, do not republish to a destination that is not a valid publish subject.
-        is_publishable(&to).then(|| Republished {
-            to,
-            previous: previous.map_or(0, |(_, state)| state.last),
+        is_publishable(&destination).then(|| RepublishTarget {
+            subject: destination,
+            previous_sequence: previous.map_or(0, |(_, state)| state.last),
             headers_only: self.headers_only,
         })
     }
 }
 
 /// Returns a function that generates random numbers below a bound.
-pub(in crate::stream) fn below(random: &mut Secrets) -> impl FnMut(u32) -> u32 {
+pub(in crate::stream) fn random_below(random: &mut Secrets) -> impl FnMut(u32) -> u32 {
     |bound| u32::try_from(random.next_u64() % u64::from(bound)).unwrap_or(0)
 }
 
-impl Republished {
+impl RepublishTarget {
     /// Republishes a stored message once it is durable. Headers from an earlier republish are kept,
     /// so a message lists all the streams that it has passed through.
     pub(in crate::stream) fn send(
         &self,
         replies: &mut Replies,
         log: &Log,
-        stream: &str,
+        stream_name: &str,
         message: &NewMessage<'_>,
         sequence: Sequence,
     ) {
         let time = Time::since_epoch(message.time).to_string();
         let sequence = sequence.to_string();
-        let previous = self.previous.to_string();
+        let previous = self.previous_sequence.to_string();
         let size = message.payload.len().to_string();
-        let added = [
-            ("Nats-Stream", stream.as_bytes()),
+        let extra_headers = [
+            ("Nats-Stream", stream_name.as_bytes()),
             ("Nats-Subject", message.subject.as_bytes()),
             ("Nats-Sequence", sequence.as_bytes()),
             ("Nats-Time-Stamp", time.as_bytes()),
@@ -116,17 +117,17 @@ impl Republished {
             ("Nats-Msg-Size", size.as_bytes()),
         ];
         // The last header, `Nats-Msg-Size`, is only sent in place of the payload.
-        let (added, payload) = if self.headers_only {
-            (&added[..], &b""[..])
+        let (extra_headers, payload) = if self.headers_only {
+            (&extra_headers[..], &b""[..])
         } else {
-            (&added[..added.len() - 1], message.payload)
+            (&extra_headers[..extra_headers.len() - 1], message.payload)
         };
-        let headers = headers::extended(message.headers, added);
-        let answer = Answer {
-            to: &self.to,
+        let headers = headers::extended(message.headers, extra_headers);
+        let response = Response {
+            subject: &self.subject,
             headers: &headers,
             payload,
         };
-        replies.push(log, answer);
+        replies.push_republished(log, response);
     }
 }

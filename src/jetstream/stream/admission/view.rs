@@ -2,37 +2,37 @@
 //! checked as if those were already in the stream.
 
 use super::checks::{PublishChecks, Rollup};
-use super::counters::Number;
+use super::counters::BigInt;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
-use crate::stream::headers::Name;
+use crate::stream::headers::HeaderName;
 use crate::stream::timers::Lifetime;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_base::budget::Mark;
+use trunkline_base::budget::MeterLimit;
 use trunkline_log::{NewMessage, Storage};
 
 #[derive(Debug, Default)]
-pub(super) struct View {
-    subjects: BTreeMap<Box<[u8]>, Written>,
+pub(super) struct BatchView {
+    subjects: BTreeMap<Box<[u8]>, BatchSubject>,
     ids: BTreeSet<Box<[u8]>>,
     messages: u64,
     pub(super) bytes: u64,
     /// Limits the work that all messages of the batch may spend on searching the log. The first
     /// message sets it.
-    pub(super) search_end: Option<Mark>,
+    pub(super) search_limit: Option<MeterLimit>,
 }
 
 /// The batch's messages on one subject.
 #[derive(Debug, Default)]
-struct Written {
+struct BatchSubject {
     messages: u64,
     /// Whether the last message has a schedule.
     has_schedule: bool,
     /// The counter's value after the last message.
-    value: Option<Number>,
+    counter_value: Option<BigInt>,
 }
 
-impl View {
+impl BatchView {
     /// Checks a message, in nats-server's order. Returns its rollup, and whether it has a schedule.
     pub(super) fn check(
         &mut self,
@@ -40,9 +40,9 @@ impl View {
         is_duplicate: bool,
     ) -> Result<(Option<Rollup>, bool), ApiError> {
         let publish_headers = checks.publish_headers;
-        checks.features()?;
-        if let Some(value) = publish_headers.get(Name::Ttl)
-            && Lifetime::read(value).is_none()
+        checks.check_features()?;
+        if let Some(value) = publish_headers.get(HeaderName::Ttl)
+            && Lifetime::parse(value).is_none()
         {
             return Err(if checks.config.allow_msg_ttl {
                 errors::MESSAGE_TTL_INVALID
@@ -50,16 +50,16 @@ impl View {
                 errors::MESSAGE_TTL_DISABLED
             });
         }
-        if let Some(id) = publish_headers.get(Name::Id)
+        if let Some(id) = publish_headers.get(HeaderName::Id)
             && (is_duplicate || !self.ids.insert(id.into()))
         {
             return Err(errors::ATOMIC_PUBLISH_DUPLICATE);
         }
-        if publish_headers.has(Name::Source) {
+        if publish_headers.has(HeaderName::Source) {
             return Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED);
         }
         self.check_sequences(checks)?;
-        let has_schedule = checks.schedule()?;
+        let has_schedule = checks.validate_schedule()?;
         self.check_scheduler(checks)?;
         let rollup = self.check_rollup(checks, has_schedule)?;
         Ok((rollup, has_schedule))
@@ -67,7 +67,7 @@ impl View {
 
     fn check_sequences(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
         let publish_headers = checks.publish_headers;
-        if let Some(expected) = publish_headers.number(Name::ExpectedLastSequence) {
+        if let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSequence) {
             let last = checks.log.state().last + self.messages;
             if expected != last {
                 return Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
@@ -76,8 +76,8 @@ impl View {
                 return Err(errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH);
             }
         }
-        let pattern = publish_headers.get(Name::ExpectedLastSubjectSequenceSubject);
-        let Some(expected) = publish_headers.number(Name::ExpectedLastSubjectSequence) else {
+        let pattern = publish_headers.get(HeaderName::ExpectedLastSubjectSequenceSubject);
+        let Some(expected) = publish_headers.number(HeaderName::ExpectedLastSubjectSequence) else {
             return match pattern {
                 Some(_) => Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_INVALID),
                 None => Ok(()),
@@ -98,13 +98,13 @@ impl View {
     fn check_scheduler(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
         let scheduler = checks
             .publish_headers
-            .get(Name::Scheduler)
+            .get(HeaderName::Scheduler)
             .unwrap_or_default();
         match self.subjects.get(scheduler) {
-            Some(written) if !written.has_schedule => {
+            Some(batch_subject) if !batch_subject.has_schedule => {
                 Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)
             }
-            _ => checks.scheduler(),
+            _ => checks.check_scheduler_headers(),
         }
     }
 
@@ -115,7 +115,7 @@ impl View {
         checks: &PublishChecks<'_>,
         has_schedule: bool,
     ) -> Result<Option<Rollup>, ApiError> {
-        let rollup = checks.rollup(super::checks::Origin::Client)?;
+        let rollup = checks.check_rollup(super::checks::MessageOrigin::Client)?;
         let subject = checks.message.subject.as_bytes();
         match rollup.or_else(|| has_schedule.then_some(Rollup::Subject)) {
             Some(Rollup::Subject) if self.subjects.contains_key(subject) => {
@@ -129,8 +129,8 @@ impl View {
     }
 
     /// Returns the value of a counter that the batch has changed.
-    pub(super) fn value(&self, subject: &[u8]) -> Option<&Number> {
-        self.subjects.get(subject)?.value.as_ref()
+    pub(super) fn counter_value(&self, subject: &[u8]) -> Option<&BigInt> {
+        self.subjects.get(subject)?.counter_value.as_ref()
     }
 
     /// Adds a message that has passed its checks.
@@ -139,19 +139,19 @@ impl View {
         message: &NewMessage<'_>,
         storage: Storage,
         has_schedule: bool,
-        value: Option<Number>,
+        counter_value: Option<BigInt>,
     ) {
         let subject = message.subject.as_bytes().into();
-        let written = self.subjects.entry(subject).or_default();
-        written.messages += 1;
-        written.has_schedule = has_schedule;
-        written.value = value;
+        let batch_subject = self.subjects.entry(subject).or_default();
+        batch_subject.messages += 1;
+        batch_subject.has_schedule = has_schedule;
+        batch_subject.counter_value = counter_value;
         self.messages += 1;
         self.bytes += storage.message_bytes(message);
     }
 
     /// Rejects the batch if it would exceed the limits of a stream that discards new messages.
-    pub(super) fn check_room(
+    pub(super) fn check_limits(
         &self,
         checks: &PublishChecks<'_>,
         is_rollup: bool,
@@ -161,25 +161,25 @@ impl View {
         if config.discard != Discard::New {
             return Ok(());
         }
-        let refuse = |text: &str| Err(errors::STREAM_STORE_FAILED.with(text));
-        let is_beyond =
+        let reject = |text: &str| Err(errors::STREAM_STORE_FAILED.with(text));
+        let exceeds =
             |limit: i64, value: u64| StreamConfig::limit(limit).is_some_and(|limit| value > limit);
         let state = log.state();
-        if is_beyond(config.max_msgs, state.messages + self.messages) {
-            return refuse("maximum messages exceeded");
+        if exceeds(config.max_msgs, state.messages + self.messages) {
+            return reject("maximum messages exceeded");
         }
-        if is_beyond(config.max_bytes, state.bytes + self.bytes) {
-            return refuse("maximum bytes exceeded");
+        if exceeds(config.max_bytes, state.bytes + self.bytes) {
+            return reject("maximum bytes exceeded");
         }
         let subject = checks.message.subject.as_bytes();
-        let stored = log.subject(subject).map_or(0, |(_, state)| state.count);
-        let written = self.subjects.get(subject);
-        let count = stored + written.map_or(0, |written| written.messages);
+        let stored_count = log.subject(subject).map_or(0, |(_, state)| state.count);
+        let batch_subject = self.subjects.get(subject);
+        let count = stored_count + batch_subject.map_or(0, |batch_subject| batch_subject.messages);
         if config.discard_new_per_subject
             && !is_rollup
-            && is_beyond(config.max_msgs_per_subject, count)
+            && exceeds(config.max_msgs_per_subject, count)
         {
-            return refuse("maximum messages per subject exceeded");
+            return reject("maximum messages per subject exceeded");
         }
         Ok(())
     }

@@ -9,7 +9,7 @@
 //! Invariant: file names in the backup are only compared, and never used as paths.
 
 use super::BackupConsumer;
-use super::restore::{Content, failure, refusal};
+use super::restore::{RestoredContent, consumer_error, restore_error};
 use crate::api::BackupState;
 use crate::backup::Entry;
 use crate::backup::nats_files::block::{self, Records};
@@ -19,17 +19,17 @@ use crate::consumer::BackupProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::stream::Rest;
+use crate::stream::SliceStatus;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_log::{Change, Forgotten, Sequence};
+use trunkline_log::{Change, RemovalProgress, Sequence};
 
 #[derive(Debug, Default)]
 pub(super) struct LegacyRestore {
     /// The stream's original name, on which the checksums depend.
-    name: Option<String>,
+    stream_name: Option<String>,
     index: Option<Index>,
     /// The position of the sweep: the next sequence to look up in the index, and the first block
     /// that may contain it.
@@ -37,10 +37,10 @@ pub(super) struct LegacyRestore {
     /// The current block. `block_number` is its number, and `read_offset` the offset of its next
     /// record.
     block: Vec<u8>,
-    number: u32,
-    read: usize,
+    block_number: u32,
+    read_offset: usize,
     /// The last assigned sequence, and its timestamp.
-    last: (Sequence, u64),
+    last_assigned: (Sequence, u64),
     /// The consumer whose configuration was read last. Its progress file may follow.
     consumer: Option<(String, ConsumerConfig)>,
 }
@@ -49,9 +49,9 @@ pub(super) struct LegacyRestore {
 const META_BYTES_MAX: usize = 1 << 20;
 
 impl LegacyRestore {
-    pub(super) fn take_file(
+    pub(super) fn handle_file(
         &mut self,
-        content: &mut Content,
+        content: &mut RestoredContent,
         stream: &mut Core,
         name: &str,
         bytes: Vec<u8>,
@@ -59,22 +59,22 @@ impl LegacyRestore {
         stream
             .log
             .meter
-            .count(price::STREAM_REQUEST + bytes.len() / price::COPIED);
+            .count(price::STREAM_REQUEST + bytes.len() / price::COPIED_BYTES_PER_STEP);
         let parts: Vec<&str> = name.splitn(4, '/').collect();
         if name.ends_with("meta.inf") && bytes.len() > META_BYTES_MAX {
-            return Err(failure("a configuration is too long"));
+            return Err(restore_error("a configuration is too long"));
         }
-        match (&parts[..], &self.name) {
+        match (&parts[..], &self.stream_name) {
             (["meta.inf"], None) => {
                 let config: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
                 let name = config["name"]
                     .as_str()
-                    .ok_or_else(|| failure("meta.inf cannot be read"))?;
-                self.name = Some(name.to_owned());
+                    .ok_or_else(|| restore_error("meta.inf cannot be read"))?;
+                self.stream_name = Some(name.to_owned());
             }
-            (_, None) => return Err(failure("expected meta.inf first")),
+            (_, None) => return Err(restore_error("expected meta.inf first")),
             (["errors.txt"], _) => {
-                return Err(failure(
+                return Err(restore_error(
                     "the server that made the backup has noted an error in it",
                 ));
             }
@@ -83,23 +83,25 @@ impl LegacyRestore {
                 self.sweep = Some((1, 0));
             }
             (["msgs", file], _) if file.strip_suffix(".idx").is_some() => {
-                return Err(failure(
+                return Err(restore_error(
                     "archives of nats-server 2.9 and older are not supported by this server",
                 ));
             }
             (["msgs", file], _) => {
                 if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
-                    let plain = block::unpack(bytes)
-                        .map_err(|why| failure(format_args!("block {number}: {why}")))?;
-                    self.block = plain;
-                    self.number = number;
-                    self.read = 0;
+                    let decompressed = block::decompress(bytes).map_err(|reason| {
+                        restore_error(format_args!("block {number}: {reason}"))
+                    })?;
+                    self.block = decompressed;
+                    self.block_number = number;
+                    self.read_offset = 0;
                 }
             }
             (["obs", name, "meta.inf"], _) => {
                 // The previous consumer, if any, had no progress file.
                 self.add_consumer(content, stream, &[])?;
-                let (config, _) = meta::read(&bytes).map_err(|why| refusal(name, &why))?;
+                let (config, _) =
+                    meta::read(&bytes).map_err(|reason| consumer_error(name, &reason))?;
                 self.consumer = Some(((*name).to_owned(), config));
             }
             (["obs", name, "o.dat"], _)
@@ -114,7 +116,7 @@ impl LegacyRestore {
 
     fn add_consumer(
         &mut self,
-        content: &mut Content,
+        content: &mut RestoredContent,
         stream: &Core,
         state: &[u8],
     ) -> Result<(), ApiError> {
@@ -122,65 +124,80 @@ impl LegacyRestore {
             return Ok(());
         };
         let progress =
-            progress::read(state).ok_or_else(|| refusal(&name, &"its state is damaged"))?;
-        let own = BackupConsumer {
-            state: BackupProgress::of_portable(&progress, &config),
+            progress::read(state).ok_or_else(|| consumer_error(&name, &"its state is damaged"))?;
+        let consumer = BackupConsumer {
+            state: BackupProgress::from_portable(&progress, &config),
             config,
         };
-        content.add_consumer(stream, &name, own, state.len())
+        content.add_consumer(stream, &name, consumer, state.len())
     }
 
     pub(super) fn has_records(&self) -> bool {
-        self.read < self.block.len() || self.due_sweep().is_some()
+        self.read_offset < self.block.len() || self.due_sweep().is_some()
     }
 
     /// Returns the sweep's position, once the blocks have reached the index's last sequence.
     fn due_sweep(&self) -> Option<(Sequence, u32)> {
         let index = self.index.as_ref()?;
-        self.sweep.filter(|_| index.last <= self.last.0)
+        self.sweep
+            .filter(|_| index.last_sequence <= self.last_assigned.0)
     }
 
     /// Removes the next message if the index does not list it as live.
-    fn sweep_on(&mut self, follower: &mut Follower<'_>, (from, number): (Sequence, u32)) -> Rest {
-        follower.core.log.meter.count(price::RECORD);
-        let index = self.index.as_ref().filter(|index| from <= index.last);
-        let next = index.and_then(|it| Some((it, follower.core.log.first_in(from, it.last)?)));
+    fn sweep_step(
+        &mut self,
+        follower: &mut Follower<'_>,
+        (from, block_number): (Sequence, u32),
+    ) -> SliceStatus {
+        follower.core.log.meter.count(price::TLS_RECORD);
+        let index = self
+            .index
+            .as_ref()
+            .filter(|index| from <= index.last_sequence);
+        let next =
+            index.and_then(|it| Some((it, follower.core.log.first_in(from, it.last_sequence)?)));
         let Some((index, sequence)) = next else {
             self.sweep = None;
-            return Rest::More;
+            return SliceStatus::More;
         };
-        let mut blocks = index.blocks.range(number..);
+        let mut blocks = index.blocks.range(block_number..);
         let block = blocks.find(|(_, it)| it.last >= sequence);
-        if !block.is_some_and(|(_, it)| it.is_alive(sequence)) {
+        if !block.is_some_and(|(_, it)| it.is_live(sequence)) {
             match follower.apply(&Change::Remove(sequence, sequence)) {
-                Forgotten::All => {}
-                Forgotten::More | Forgotten::Waiting => return Rest::Reading,
+                RemovalProgress::Done => {}
+                RemovalProgress::More | RemovalProgress::Waiting => return SliceStatus::Reading,
             }
         }
-        self.sweep = Some((sequence + 1, block.map_or(u32::MAX, |(number, _)| *number)));
-        Rest::More
+        self.sweep = Some((
+            sequence + 1,
+            block.map_or(u32::MAX, |(block_number, _)| *block_number),
+        ));
+        SliceStatus::More
     }
 
     /// Applies a bounded number of records from the current block, or one step of the index sweep.
-    pub(super) fn take_records(
+    pub(super) fn apply_records(
         &mut self,
-        content: &mut Content,
+        content: &mut RestoredContent,
         follower: &mut Follower<'_>,
-    ) -> Result<Rest, ApiError> {
-        if let Some(place) = self.due_sweep() {
-            return Ok(self.sweep_on(follower, place));
+    ) -> Result<SliceStatus, ApiError> {
+        if let Some(position) = self.due_sweep() {
+            return Ok(self.sweep_step(follower, position));
         }
-        let number = self.number;
-        let slice = follower.core.log.slice();
-        let checksum = block::checksum(self.name.as_deref().unwrap_or_default(), number);
-        let mut records = Records::new(&self.block[self.read..], checksum);
-        while records.bytes_left() > 0 && !follower.core.log.meter.has_reached(slice) {
+        let block_number = self.block_number;
+        let slice_end = follower.core.log.slice_end();
+        let checksum = block::checksum(
+            self.stream_name.as_deref().unwrap_or_default(),
+            block_number,
+        );
+        let mut records = Records::new(&self.block[self.read_offset..], checksum);
+        while records.bytes_left() > 0 && !follower.core.log.meter.has_reached(slice_end) {
             let record = records
                 .next()
-                .ok_or_else(|| failure(format_args!("block {number} is damaged")))?;
+                .ok_or_else(|| restore_error(format_args!("block {block_number} is damaged")))?;
             let sequence = record.sequence;
             let time = record.time;
-            follower.core.log.meter.count(price::RECORD);
+            follower.core.log.meter.count(price::TLS_RECORD);
             match record.content {
                 block::Content::Message(message)
                     if sequence >= follower.core.log.next_sequence() =>
@@ -188,7 +205,7 @@ impl LegacyRestore {
                     let name = message.subject.as_bytes();
                     let headers = message.headers;
                     let payload = message.payload;
-                    content.take_message(
+                    content.handle_message(
                         follower,
                         &Entry {
                             name,
@@ -201,28 +218,36 @@ impl LegacyRestore {
                 }
                 block::Content::Tombstone if follower.core.log.contains(sequence) => {
                     match follower.apply(&Change::Remove(sequence, sequence)) {
-                        Forgotten::All => {}
-                        Forgotten::More | Forgotten::Waiting => return Ok(Rest::Reading),
+                        RemovalProgress::Done => {}
+                        RemovalProgress::More | RemovalProgress::Waiting => {
+                            return Ok(SliceStatus::Reading);
+                        }
                     }
                 }
-                block::Content::Unusable => {
-                    return Err(failure(format_args!(
+                block::Content::InvalidSubject => {
+                    return Err(restore_error(format_args!(
                         "message sequence {sequence} has no valid subject"
                     )));
                 }
                 _ => {}
             }
-            self.last = self.last.max((sequence, time));
-            self.read = self.block.len() - records.bytes_left();
+            self.last_assigned = self.last_assigned.max((sequence, time));
+            self.read_offset = self.block.len() - records.bytes_left();
         }
-        Ok(Rest::More)
+        Ok(SliceStatus::More)
     }
 
     /// Finalizes the restored content at the end of the backup.
-    pub(super) fn finish(mut self, content: &mut Content, stream: &Core) -> Result<(), ApiError> {
+    pub(super) fn finish(
+        mut self,
+        content: &mut RestoredContent,
+        stream: &Core,
+    ) -> Result<(), ApiError> {
         self.add_consumer(content, stream, &[])?;
-        let indexed = self.index.map(|index| (index.last, index.last_time));
-        let (last_seq, time) = self.last.max(indexed.unwrap_or_default());
+        let indexed = self
+            .index
+            .map(|index| (index.last_sequence, index.last_time));
+        let (last_seq, time) = self.last_assigned.max(indexed.unwrap_or_default());
         content.state = Some(BackupState {
             last_seq,
             last_ts: Time::since_epoch(time),

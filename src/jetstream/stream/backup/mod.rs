@@ -28,7 +28,7 @@ use crate::advisory::Transfer;
 use crate::backup::{BackupConsumer, CONSUMER_ENTRY, STATE_ENTRY};
 use crate::consumer::Moment;
 use crate::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
-use fill::Fill;
+use fill::FillSession;
 use restore::Restore;
 use sending::OutgoingBackup;
 use std::collections::{BTreeMap, VecDeque};
@@ -40,12 +40,12 @@ pub(super) use restore::RestoreProgress;
 
 /// The state of a stream's running backups, restore and fill session.
 #[derive(Debug, Default)]
-pub(super) struct Backups {
-    backups: BTreeMap<u8, OutgoingBackup>,
+pub(super) struct TransferState {
+    outgoing: BTreeMap<u8, OutgoingBackup>,
     restore: Option<Box<Restore>>,
-    fill: Option<Box<Fill>>,
+    fill: Option<Box<FillSession>>,
     /// The bytes that the restore or the fill session holds while it waits for its client.
-    held_bytes: u64,
+    buffered_bytes: u64,
     pub(super) effects: VecDeque<StreamEffect>,
     events: VecDeque<Transfer>,
 }
@@ -53,49 +53,53 @@ pub(super) struct Backups {
 /// The chunk size, unless the client chooses another.
 const CHUNK_BYTES_DEFAULT: usize = 128 << 10;
 
-impl Backups {
+impl TransferState {
     /// Returns the bytes that count towards `max_asset_memory`.
     pub(super) fn asset_bytes(&self) -> u64 {
-        self.held_bytes
+        self.buffered_bytes
     }
 
     /// Charges the input that a transfer cannot process until its client sends more, against
     /// `max_asset_memory`. A client could leave such input behind in any number of streams, so it
     /// must be limited.
-    fn hold(held_bytes: &mut u64, bytes: usize, stream: &mut Core) -> Result<(), ApiError> {
-        let growth = (bytes as u64).saturating_sub(*held_bytes);
-        if growth > stream.allowance {
-            return Err(lack_of_memory());
+    fn charge_buffered(
+        buffered_bytes: &mut u64,
+        bytes: usize,
+        stream: &mut Core,
+    ) -> Result<(), ApiError> {
+        let growth = (bytes as u64).saturating_sub(*buffered_bytes);
+        if growth > stream.memory_allowance {
+            return Err(out_of_memory_error());
         }
-        stream.allowance -= growth;
-        *held_bytes = bytes as u64;
+        stream.memory_allowance -= growth;
+        *buffered_bytes = bytes as u64;
         Ok(())
     }
 
     /// Returns when a transfer next has work to do, unless an event arrives first.
-    pub(super) fn next_time(&self) -> Now {
-        let restore = self.restore.as_ref().map(|it| it.next_time());
-        let all = self.backups.values().map(|it| it.wake).chain(restore);
-        let all = all.chain(self.fill.as_ref().map(|it| it.next_time()));
-        all.min().unwrap_or(Now::NEVER)
+    pub(super) fn next_deadline(&self) -> Now {
+        let restore = self.restore.as_ref().map(|it| it.next_deadline());
+        let deadlines = self.outgoing.values().map(|it| it.wake_at).chain(restore);
+        let deadlines = deadlines.chain(self.fill.as_ref().map(|it| it.next_deadline()));
+        deadlines.min().unwrap_or(Now::NEVER)
     }
 }
 
-fn lack_of_memory() -> ApiError {
-    restore::failure("an unfinished record does not fit into max_asset_memory")
+fn out_of_memory_error() -> ApiError {
+    restore::restore_error("an unfinished record does not fit into max_asset_memory")
 }
 
 /// A handle for starting and ending a stream's transfers, and for passing messages to them.
 #[derive(Debug)]
 pub struct Transfers<'a> {
     core: &'a mut Core,
-    backups: &'a mut Option<Box<Backups>>,
+    state: &'a mut Option<Box<TransferState>>,
 }
 
 impl<'a> Transfers<'a> {
     #[inline]
-    pub(super) fn new(core: &'a mut Core, backups: &'a mut Option<Box<Backups>>) -> Self {
-        Transfers { core, backups }
+    pub(super) fn new(core: &'a mut Core, state: &'a mut Option<Box<TransferState>>) -> Self {
+        Transfers { core, state }
     }
 
     /// Handles a message received on a transfer's subscription.
@@ -106,35 +110,35 @@ impl<'a> Transfers<'a> {
         time: Moment,
     ) {
         self.core.time = time;
-        let Some(own) = self.backups else {
+        let Some(state) = self.state else {
             return;
         };
         match subscription {
-            StreamSubscription::Backup(number) => own.take_ack(number, time.now),
-            _ if own.restore.is_none() => own.handle_fill_chunk(self.core, message),
-            _ => own.take_chunk(self.core, message),
+            StreamSubscription::Backup(number) => state.handle_ack(number, time.now),
+            _ if state.restore.is_none() => state.handle_fill_chunk(self.core, message),
+            _ => state.handle_chunk(self.core, message),
         }
     }
 
     /// Aborts all transfers, because the stream was deleted or lost leadership, or the server is
     /// stopping.
     pub fn stop_transfers(&mut self) {
-        if let Some(own) = self.backups {
-            own.stop_snapshots(self.core);
-            own.stop_restore(self.core);
-            own.end_fill(self.core, &CLUSTER_NOT_AVAILABLE);
+        if let Some(state) = self.state {
+            state.stop_backups(self.core);
+            state.stop_restore(self.core);
+            state.end_fill(self.core, &CLUSTER_NOT_AVAILABLE);
         }
     }
 
     /// Returns the next start or end of a transfer, for an advisory.
-    pub fn next_transfer(&mut self) -> Option<Transfer> {
-        let event = self.backups.as_mut()?.events.pop_front();
-        self.backups.take_if(|own| {
-            own.backups.is_empty()
-                && own.restore.is_none()
-                && own.fill.is_none()
-                && own.effects.is_empty()
-                && own.events.is_empty()
+    pub fn poll_transfer_event(&mut self) -> Option<Transfer> {
+        let event = self.state.as_mut()?.events.pop_front();
+        self.state.take_if(|state| {
+            state.outgoing.is_empty()
+                && state.restore.is_none()
+                && state.fill.is_none()
+                && state.effects.is_empty()
+                && state.events.is_empty()
         });
         event
     }

@@ -7,7 +7,9 @@
 
 use super::legacy::LegacyRestore;
 use super::timeout::TransferTimeout;
-use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
+use super::{
+    BackupConsumer, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, TransferState, Transfers,
+};
 use crate::advisory::Transfer;
 use crate::api::{
     self, BackupState, CREATE_RESPONSE_TYPE, InfoRequest, Kind, RestoreResponse, Success,
@@ -15,50 +17,52 @@ use crate::api::{
 use crate::backup::{Entry, Next, Reader};
 use crate::config::{Storage, is_asset_name};
 use crate::consumer::config::{self, ConsumerConfig};
-use crate::consumer::{Moment, OWN_BYTES};
+use crate::consumer::{BASE_BYTES, Moment};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
 use crate::stream::admission::STORED_TOKENS_MAX;
 use crate::stream::consumer_api::Definitions;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
-use crate::stream::readers::Show;
+use crate::stream::readers::StreamInfoJob;
 use crate::stream::saved::STREAM;
 use crate::stream::sourcing::LearnedPositions;
-use crate::stream::{OutboundMessage, Publication, Quota, Rest, StreamEffect, StreamSubscription};
+use crate::stream::{
+    OutboundMessage, Publication, Quota, SliceStatus, StreamEffect, StreamSubscription,
+};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Subject, has_white_space};
-use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
+use trunkline_log::{CLIENT_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
 
 #[derive(Debug)]
 pub(super) struct Restore {
-    step: Step,
+    step: RestoreStep,
     reader: Reader,
-    content: Content,
+    content: RestoredContent,
     /// Set if the backup comes from nats-server 2.14 or older.
-    older: Option<Box<LegacyRestore>>,
+    legacy: Option<Box<LegacyRestore>>,
     /// The reply subjects of the unacknowledged chunks. Once the final, empty chunk has arrived,
     /// its reply subject is the last one in the list.
-    owed: Vec<Vec<u8>>,
+    pending_replies: Vec<Vec<u8>>,
     has_last_chunk: bool,
     /// Since when the server has been waiting for the client. `Now::NEVER` while the client waits
     /// for the server.
     idle_since: Now,
-    patience: TransferTimeout,
+    timeout: TransferTimeout,
     start: Time,
     bytes: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum RestoreStep {
     Entries,
     /// All entries have been read, and the consumers are being added.
     Consumers,
     /// The stream is complete, and waits until it may serve.
-    Whole,
+    Complete,
     Failed(ApiError),
 }
 
@@ -66,16 +70,16 @@ enum Step {
 /// do next.
 #[derive(Debug)]
 pub(in crate::stream) enum RestoreProgress {
-    Slice(Rest),
+    Slice(SliceStatus),
     /// The stream is complete. It must resume its sources at these positions, and start leading.
-    Whole(LearnedPositions),
+    Complete(LearnedPositions),
     /// The stream is serving. It must send this response to the client.
-    Concluded(Box<Show>),
+    Serving(Box<StreamInfoJob>),
 }
 
 /// Everything read from the backup so far, other than messages.
 #[derive(Debug, Default)]
-pub(super) struct Content {
+pub(super) struct RestoredContent {
     pub(super) state: Option<BackupState>,
     consumers: BTreeMap<String, BackupConsumer>,
     consumers_bytes: usize,
@@ -86,79 +90,79 @@ pub(super) struct Content {
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// An allowance for the headers that a stream adds, which can make a stored message exceed
 /// `max_payload`.
-const ADDED_BYTES_MAX: usize = 64 << 10;
+const ADDED_HEADER_BYTES: usize = 64 << 10;
 /// Limits for clients that send chunks without waiting for the responses.
 const UNREAD_BYTES_MAX: usize = 192 << 20;
-const OWED_MAX: usize = 4096;
+const MAX_PENDING_CHUNKS: usize = 4096;
 /// Parsing pauses while more than this many bytes wait for the disk.
 const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
-pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
-    errors::STREAM_RESTORE.with(why)
+pub(super) fn restore_error(reason: impl std::fmt::Display) -> ApiError {
+    errors::STREAM_RESTORE.with(reason)
 }
 
 impl Transfers<'_> {
     /// Puts a new stream into the restoring state, and responds with the subject for the backup's
     /// chunks.
-    pub(in crate::stream) fn begin_restore(&mut self, reply: &[u8], time: Moment) {
+    pub(in crate::stream) fn start_restore(&mut self, reply: &[u8], time: Moment) {
         let subject = format!(
             "$JS.SNAPSHOT.RESTORE.{}.{}",
             self.core.config.name,
-            self.core.random.name()
+            self.core.random.next_name()
         );
-        self.await_archive(Step::Entries, time);
+        self.init_restore(RestoreStep::Entries, time);
         self.core.save(STREAM);
-        let own = self.backups.get_or_insert_default();
-        own.effects.push_back(StreamEffect::Listen(
+        let backups = self.state.get_or_insert_default();
+        backups.effects.push_back(StreamEffect::Subscribe(
             StreamSubscription::Restore,
             Some(subject.clone()),
         ));
-        own.events.push_back(Transfer::RestoreBegins {});
-        let shown = RestoreResponse {
+        backups.events.push_back(Transfer::RestoreBegins {});
+        let response = RestoreResponse {
             deliver_subject: subject,
         };
-        self.core.answer(
+        self.core.respond(
             reply,
             b"",
-            &api::answer(api::RESTORE_RESPONSE_TYPE, Ok(shown)),
+            &api::serialize_response(api::RESTORE_RESPONSE_TYPE, Ok(response)),
         );
     }
 
     /// Handles a stream that was found half restored at startup. It never becomes ready.
-    pub(in crate::stream) fn give_up_restore(&mut self) {
-        let error = failure("the server has stopped");
-        self.await_archive(Step::Failed(error), self.core.time);
+    pub(in crate::stream) fn abort_interrupted_restore(&mut self) {
+        let error = restore_error("the server has stopped");
+        self.init_restore(RestoreStep::Failed(error), self.core.time);
         self.core.is_recovering = true;
-        let what = "is deleted: its restore was not finished".to_owned();
-        self.backups
+        let text = "is deleted: its restore was not finished".to_owned();
+        self.state
             .get_or_insert_default()
             .effects
-            .extend([StreamEffect::Warn(what), StreamEffect::GiveUp]);
+            .extend([StreamEffect::Warn(text), StreamEffect::RestoreFailed]);
     }
 
-    fn await_archive(&mut self, step: Step, time: Moment) {
+    fn init_restore(&mut self, step: RestoreStep, time: Moment) {
         self.core.time = time;
         self.core.is_restoring = true;
-        self.backups.get_or_insert_default().restore = Some(Box::new(Restore {
+        self.state.get_or_insert_default().restore = Some(Box::new(Restore {
             step,
             reader: Reader::default(),
-            content: Content::default(),
-            older: None,
-            owed: Vec::new(),
+            content: RestoredContent::default(),
+            legacy: None,
+            pending_replies: Vec::new(),
             has_last_chunk: false,
             idle_since: time.now,
-            patience: TransferTimeout::for_chunks_of(CHUNK_BYTES_DEFAULT),
+            timeout: TransferTimeout::for_chunk_size(CHUNK_BYTES_DEFAULT),
             start: Time::since_epoch(time.wall),
             bytes: 0,
         }));
     }
 }
 
-impl Backups {
+impl TransferState {
     /// Returns why the restore failed, if it did.
     pub(in crate::stream) fn restore_failure(&self) -> Option<&ApiError> {
         match &self.restore.as_ref()?.step {
-            Step::Failed(error) => Some(error),
+            RestoreStep::Failed(error) => Some(error),
             _ => None,
         }
     }
@@ -166,38 +170,41 @@ impl Backups {
     /// Returns the reply subject and the response for the client of a failed restore. The response
     /// is sent once the stream's name is free again.
     pub(in crate::stream) fn restore_failure_reply(&self) -> Option<(&[u8], Vec<u8>)> {
-        let to = self.restore.as_ref()?.owed.last()?;
+        let reply = self.restore.as_ref()?.pending_replies.last()?;
         let error = self.restore_failure()?.clone();
         Some((
-            to,
-            api::answer(CREATE_RESPONSE_TYPE, Err::<Success, _>(error)),
+            reply,
+            api::serialize_response(CREATE_RESPONSE_TYPE, Err::<Success, _>(error)),
         ))
     }
 
-    pub(super) fn take_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
-        let Some(own) = self.restore.as_mut().filter(|it| !it.has_last_chunk) else {
+    pub(super) fn handle_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
+        let Some(restore) = self.restore.as_mut().filter(|it| !it.has_last_chunk) else {
             return;
         };
-        own.owed
+        restore
+            .pending_replies
             .extend((!chunk.reply.is_empty()).then(|| chunk.reply.to_vec()));
         if chunk.reply.is_empty() {
-            return self.fail(stream, failure("each chunk needs a reply subject"));
+            return self.fail(stream, restore_error("each chunk needs a reply subject"));
         }
-        if own.reader.bytes() > UNREAD_BYTES_MAX || own.owed.len() > OWED_MAX {
+        if restore.reader.bytes() > UNREAD_BYTES_MAX
+            || restore.pending_replies.len() > MAX_PENDING_CHUNKS
+        {
             return self.fail(
                 stream,
-                failure("chunks come without waiting for their answers"),
+                restore_error("chunks come without waiting for their answers"),
             );
         }
-        if own.idle_since < Now::NEVER {
-            let pause = stream.time.now.since(own.idle_since);
-            own.patience.note_pause(pause);
+        if restore.idle_since < Now::NEVER {
+            let idle_time = stream.time.now.since(restore.idle_since);
+            restore.timeout.record_pause(idle_time);
         }
-        own.has_last_chunk = chunk.payload.is_empty();
-        own.idle_since = Now::NEVER;
-        own.bytes += chunk.payload.len() as u64;
-        if own.step == Step::Entries {
-            own.reader.take(chunk.payload);
+        restore.has_last_chunk = chunk.payload.is_empty();
+        restore.idle_since = Now::NEVER;
+        restore.bytes += chunk.payload.len() as u64;
+        if restore.step == RestoreStep::Entries {
+            restore.reader.feed(chunk.payload);
         }
     }
 
@@ -207,119 +214,130 @@ impl Backups {
         quota: &Quota,
         is_serving: bool,
     ) -> RestoreProgress {
-        let Some(own) = &mut self.restore else {
-            return RestoreProgress::Slice(Rest::Idle);
+        let Some(restore) = &mut self.restore else {
+            return RestoreProgress::Slice(SliceStatus::Idle);
         };
-        let result = match own.step {
-            Step::Entries | Step::Consumers if own.next_time() <= follower.core.time.now => {
-                let seconds = own.patience.silence_max().as_secs();
-                Err(failure(format_args!("no chunk has come for {seconds} s")))
+        let result = match restore.step {
+            RestoreStep::Entries | RestoreStep::Consumers
+                if restore.next_deadline() <= follower.core.time.now =>
+            {
+                let seconds = restore.timeout.current().as_secs();
+                Err(restore_error(format_args!(
+                    "no chunk has come for {seconds} s"
+                )))
             }
-            Step::Entries => own.read(follower, quota),
-            Step::Consumers if own.has_last_chunk => own.add_consumers(follower.core),
-            Step::Whole if is_serving && follower.core.is_ready() => {
-                return self.conclude(follower.core);
+            RestoreStep::Entries => restore.apply_entries(follower, quota),
+            RestoreStep::Consumers if restore.has_last_chunk => {
+                restore.add_consumers(follower.core)
             }
-            Step::Consumers => Ok(Rest::Idle),
-            Step::Whole | Step::Failed(_) => return RestoreProgress::Slice(Rest::Idle),
+            RestoreStep::Complete if is_serving && follower.core.is_ready() => {
+                return self.finish_restore(follower.core);
+            }
+            RestoreStep::Consumers => Ok(SliceStatus::Idle),
+            RestoreStep::Complete | RestoreStep::Failed(_) => {
+                return RestoreProgress::Slice(SliceStatus::Idle);
+            }
         };
-        let result = result.and_then(|rest| {
-            if rest == Rest::Idle {
-                let bytes = own.reader.bytes() + own.content.consumers_bytes;
-                Backups::hold(&mut self.held_bytes, bytes, follower.core)?;
+        let result = result.and_then(|status| {
+            if status == SliceStatus::Idle {
+                let bytes = restore.reader.bytes() + restore.content.consumers_bytes;
+                TransferState::charge_buffered(&mut self.buffered_bytes, bytes, follower.core)?;
             }
-            Ok(rest)
+            Ok(status)
         });
         match result {
             // All input has been parsed, so acknowledge its chunks. The final chunk gets the final
             // response instead.
-            Ok(Rest::Idle) => {
-                let answered = own.owed.len() - usize::from(own.has_last_chunk);
-                for to in own.owed.drain(..answered) {
+            Ok(SliceStatus::Idle) => {
+                let ack_count = restore.pending_replies.len() - usize::from(restore.has_last_chunk);
+                for reply in restore.pending_replies.drain(..ack_count) {
                     self.effects.push_back(StreamEffect::Send(OutboundMessage {
-                        to,
+                        to: reply,
                         ..OutboundMessage::default()
                     }));
-                    own.idle_since = follower.core.time.now;
+                    restore.idle_since = follower.core.time.now;
                 }
-                RestoreProgress::Slice(Rest::Idle)
+                RestoreProgress::Slice(SliceStatus::Idle)
             }
-            Ok(_) if own.step == Step::Whole => {
-                RestoreProgress::Whole(std::mem::take(&mut own.content.positions))
+            Ok(_) if restore.step == RestoreStep::Complete => {
+                RestoreProgress::Complete(std::mem::take(&mut restore.content.positions))
             }
-            Ok(rest) => RestoreProgress::Slice(rest),
+            Ok(status) => RestoreProgress::Slice(status),
             Err(error) => {
                 self.fail(follower.core, error);
-                RestoreProgress::Slice(Rest::Idle)
+                RestoreProgress::Slice(SliceStatus::Idle)
             }
         }
     }
 
-    fn conclude(&mut self, stream: &Core) -> RestoreProgress {
-        let own = self.restore.take().expect("a restore is in progress");
-        self.held_bytes = 0;
+    fn finish_restore(&mut self, stream: &Core) -> RestoreProgress {
+        let restore = self.restore.take().expect("a restore is in progress");
+        self.buffered_bytes = 0;
         self.effects.extend([
-            StreamEffect::Listen(StreamSubscription::Restore, None),
-            StreamEffect::Open,
+            StreamEffect::Subscribe(StreamSubscription::Restore, None),
+            StreamEffect::RestoreCompleted,
         ]);
-        self.events.push_back(own.end(stream));
-        let to = own.owed.last().expect("the last chunk has a reply subject");
-        let show = Show::new(
-            to,
+        self.events.push_back(restore.end_event(stream));
+        let reply = restore
+            .pending_replies
+            .last()
+            .expect("the last chunk has a reply subject");
+        let info_response = StreamInfoJob::new(
+            reply,
             Kind::Restore,
             CREATE_RESPONSE_TYPE,
             &InfoRequest::default(),
         );
-        RestoreProgress::Concluded(Box::new(show))
+        RestoreProgress::Serving(Box::new(info_response))
     }
 
     pub(super) fn stop_restore(&mut self, stream: &Core) {
-        self.end_restore(
+        self.mark_failed(
             stream,
-            failure("the stream is deleted, or the server stops"),
+            restore_error("the stream is deleted, or the server stops"),
         );
     }
 
     fn fail(&mut self, stream: &Core, error: ApiError) {
-        let what = format!("is deleted: {:?}", error.description);
-        if self.end_restore(stream, error) {
+        let text = format!("is deleted: {:?}", error.description);
+        if self.mark_failed(stream, error) {
             self.effects
-                .extend([StreamEffect::Warn(what), StreamEffect::GiveUp]);
+                .extend([StreamEffect::Warn(text), StreamEffect::RestoreFailed]);
         }
     }
 
     /// Fails the restore with `error`. Returns whether one was in progress.
-    fn end_restore(&mut self, stream: &Core, error: ApiError) -> bool {
-        let Some(own) = self
+    fn mark_failed(&mut self, stream: &Core, error: ApiError) -> bool {
+        let Some(restore) = self
             .restore
             .as_mut()
-            .filter(|it| !matches!(it.step, Step::Failed(_)))
+            .filter(|it| !matches!(it.step, RestoreStep::Failed(_)))
         else {
             return false;
         };
-        own.step = Step::Failed(error);
-        own.reader = Reader::default();
-        own.content = Content::default();
-        own.older = None;
-        self.held_bytes = 0;
+        restore.step = RestoreStep::Failed(error);
+        restore.reader = Reader::default();
+        restore.content = RestoredContent::default();
+        restore.legacy = None;
+        self.buffered_bytes = 0;
         self.effects
-            .push_back(StreamEffect::Listen(StreamSubscription::Restore, None));
-        self.events.push_back(own.end(stream));
+            .push_back(StreamEffect::Subscribe(StreamSubscription::Restore, None));
+        self.events.push_back(restore.end_event(stream));
         true
     }
 }
 
 impl Restore {
-    pub(super) fn next_time(&self) -> Now {
+    pub(super) fn next_deadline(&self) -> Now {
         match self.step {
-            Step::Entries | Step::Consumers if !self.has_last_chunk => {
-                self.idle_since.after(self.patience.silence_max())
+            RestoreStep::Entries | RestoreStep::Consumers if !self.has_last_chunk => {
+                self.idle_since.after(self.timeout.current())
             }
             _ => Now::NEVER,
         }
     }
 
-    fn end(&self, stream: &Core) -> Transfer {
+    fn end_event(&self, stream: &Core) -> Transfer {
         Transfer::RestoreEnds {
             start: self.start,
             end: Time::since_epoch(stream.time.wall),
@@ -328,87 +346,97 @@ impl Restore {
     }
 
     /// Applies one slice of the received entries.
-    fn read(&mut self, follower: &mut Follower<'_>, quota: &Quota) -> Result<Rest, ApiError> {
-        let slice = follower.core.log.slice();
-        let before = follower.core.log.bytes();
+    fn apply_entries(
+        &mut self,
+        follower: &mut Follower<'_>,
+        quota: &Quota,
+    ) -> Result<SliceStatus, ApiError> {
+        let slice_end = follower.core.log.slice_end();
+        let bytes_before = follower.core.log.bytes();
         let message_bytes_max =
-            (follower.core.server.max_payload + ADDED_BYTES_MAX).min(MESSAGE_BYTES_MAX) as u64;
-        if follower.core.log.fault().is_some() {
-            return Err(failure("the files cannot be written"));
+            (follower.core.server.max_payload + ADDED_HEADER_BYTES).min(MESSAGE_BYTES_MAX) as u64;
+        if follower.core.log.write_error().is_some() {
+            return Err(restore_error("the files cannot be written"));
         }
-        if follower.core.log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
-            return Ok(Rest::Reading);
+        if follower.core.log.pending_bytes() > UNWRITTEN_BYTES_MAX {
+            return Ok(SliceStatus::Reading);
         }
-        let room = remaining_capacity(follower.core, quota);
-        let mut rest = Rest::More;
-        while rest == Rest::More && !follower.core.log.meter.has_reached(slice) {
-            if let Some(older) = self.older.as_mut().filter(|it| it.has_records()) {
-                rest = older.take_records(&mut self.content, follower)?;
+        let capacity = remaining_capacity(follower.core, quota);
+        let mut status = SliceStatus::More;
+        while status == SliceStatus::More && !follower.core.log.meter.has_reached(slice_end) {
+            if let Some(legacy) = self.legacy.as_mut().filter(|it| it.has_records()) {
+                status = legacy.apply_records(&mut self.content, follower)?;
                 continue;
             }
-            let has_files = self.content.awaits_files();
+            let expects_files = self.content.awaits_files();
             match self
                 .reader
-                .next(if has_files {
+                .next(if expects_files {
                     FILE_BYTES_MAX
                 } else {
                     message_bytes_max
                 })
-                .map_err(failure)?
+                .map_err(restore_error)?
             {
-                Next::Unpacked(bytes) => follower
+                Next::Decompressed(bytes) => follower
                     .core
                     .log
                     .meter
-                    .count(price::RECORD + bytes / price::RECORD_BYTES),
-                Next::Entry(entry) if has_files => {
-                    self.content.take_file(follower.core, &entry, room)?
+                    .count(price::TLS_RECORD + bytes / price::TLS_RECORD_BYTES),
+                Next::Entry(entry) if expects_files => {
+                    self.content.handle_file(follower.core, &entry, capacity)?
                 }
-                Next::Entry(entry) => self.content.take_message(follower, &entry)?,
-                Next::File(name, bytes) => self.older.get_or_insert_default().take_file(
+                Next::Entry(entry) => self.content.handle_message(follower, &entry)?,
+                Next::File(name, bytes) => self.legacy.get_or_insert_default().handle_file(
                     &mut self.content,
                     follower.core,
                     &name,
                     bytes,
                 )?,
-                Next::End if self.older.is_some() => {
-                    self.older
+                Next::End if self.legacy.is_some() => {
+                    self.legacy
                         .take()
                         .expect("the match guard has checked for a legacy restore")
                         .finish(&mut self.content, follower.core)?;
                     self.content.end_messages(follower);
-                    self.step = Step::Consumers;
+                    self.step = RestoreStep::Consumers;
                     break;
                 }
-                Next::Hungry if !self.has_last_chunk => rest = Rest::Idle,
-                Next::End if !has_files => {
+                Next::NeedsInput if !self.has_last_chunk => status = SliceStatus::Idle,
+                Next::End if !expects_files => {
                     self.content.end_messages(follower);
-                    self.step = Step::Consumers;
+                    self.step = RestoreStep::Consumers;
                     break;
                 }
-                Next::Hungry | Next::End => return Err(failure("backup was truncated")),
+                Next::NeedsInput | Next::End => return Err(restore_error("backup was truncated")),
             }
         }
-        let grown = follower.core.log.bytes().saturating_sub(before);
-        if grown > room || grown > 0 && !quota.has_index {
+        let grown = follower.core.log.bytes().saturating_sub(bytes_before);
+        if grown > capacity || grown > 0 && !quota.has_index {
             Err(insufficient_storage(follower.core))
         } else {
-            Ok(rest)
+            Ok(status)
         }
     }
 
     /// Adds one slice of the consumers. After the last one, the stream is complete.
-    fn add_consumers(&mut self, stream: &mut Core) -> Result<Rest, ApiError> {
-        let slice = stream.log.slice();
+    fn add_consumers(&mut self, stream: &mut Core) -> Result<SliceStatus, ApiError> {
+        let slice_end = stream.log.slice_end();
         let time = stream.time;
-        while let Some((_, own)) = self.content.consumers.pop_first() {
-            stream.check_key_order(&own.config)?;
+        while let Some((_, consumer)) = self.content.consumers.pop_first() {
+            stream.check_key_order(&consumer.config)?;
             let seconds = time.wall / 1_000_000_000;
-            let state = own.state.within(stream.state().last, &own.config, seconds);
+            let state = consumer
+                .state
+                .to_state(stream.state().last, &consumer.config, seconds);
             let created = Time::since_epoch(time.wall);
-            Definitions::new(stream, &mut None).add_restored(own.config, created, state.as_ref());
-            if stream.log.meter.has_reached(slice) {
-                return Ok(Rest::More);
+            Definitions::new(stream, &mut None).add_restored(
+                consumer.config,
+                created,
+                state.as_ref(),
+            );
+            if stream.log.meter.has_reached(slice_end) {
+                return Ok(SliceStatus::More);
             }
         }
         for name in stream
@@ -419,17 +447,19 @@ impl Restore {
         {
             stream.consumers.start(&name);
         }
-        self.step = Step::Whole;
+        self.step = RestoreStep::Complete;
         self.reader = Reader::default();
         stream.is_restoring = false;
         stream.save(STREAM);
 
-        Ok(Rest::More)
+        Ok(SliceStatus::More)
     }
 }
 
-pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
-    failure(format_args!("failed to add consumer {consumer:?}: {why}"))
+pub(super) fn consumer_error(consumer: &str, reason: &dyn std::fmt::Display) -> ApiError {
+    restore_error(format_args!(
+        "failed to add consumer {consumer:?}: {reason}"
+    ))
 }
 
 /// Sets the name of a consumer from another server, validates its configuration, and fills in its
@@ -437,28 +467,28 @@ pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
 pub(super) fn check_consumer(
     stream: &Core,
     name: &str,
-    own: &mut ConsumerConfig,
+    config: &mut ConsumerConfig,
     other_bytes: usize,
 ) -> Result<(), ApiError> {
     if !is_asset_name(name) || name.len() > 255 {
-        return Err(refusal(name, &"that is no name of a consumer"));
+        return Err(consumer_error(name, &"that is no name of a consumer"));
     }
-    name.clone_into(&mut own.name);
-    let around = stream.surroundings();
-    config::fill_in(own, &around, false)
-        .and_then(|()| config::check(own, &around))
-        .and_then(|()| stream.check_growth(0, OWN_BYTES + own.memory() + other_bytes))
-        .map_err(|error| refusal(name, &error.description))
+    name.clone_into(&mut config.name);
+    let context = stream.config_context();
+    config::fill_defaults(config, &context, false)
+        .and_then(|()| config::check(config, &context))
+        .and_then(|()| stream.check_growth(0, BASE_BYTES + config.memory_bytes() + other_bytes))
+        .map_err(|error| consumer_error(name, &error.description))
 }
 
 #[inline]
 pub(super) fn check_subject(name: &[u8], sequence: u64) -> Result<Subject<'_>, ApiError> {
-    let is_short = |it: &Subject<'_>| {
+    let has_few_tokens = |it: &Subject<'_>| {
         name.len() <= STORED_TOKENS_MAX || it.tokens().nth(STORED_TOKENS_MAX).is_none()
     };
-    let subject = Subject::new(name).filter(|it| !has_white_space(name) && is_short(it));
+    let subject = Subject::new(name).filter(|it| !has_white_space(name) && has_few_tokens(it));
     subject.ok_or_else(|| {
-        failure(format_args!(
+        restore_error(format_args!(
             "message sequence {sequence} has no valid subject"
         ))
     })
@@ -466,10 +496,10 @@ pub(super) fn check_subject(name: &[u8], sequence: u64) -> Result<Subject<'_>, A
 
 /// Returns how many bytes the stream may grow by.
 pub(super) fn remaining_capacity(stream: &Core, quota: &Quota) -> u64 {
-    let room = quota.account.min(quota.server);
+    let capacity = quota.account.min(quota.server);
     match stream.config.storage {
-        Storage::File => room.min(stream.server.capacity.disk.room()),
-        Storage::Memory => room,
+        Storage::File => capacity.min(stream.server.capacity.disk.available()),
+        Storage::Memory => capacity,
     }
 }
 
@@ -480,52 +510,54 @@ pub(super) fn insufficient_storage(stream: &Core) -> ApiError {
     }
 }
 
-impl Content {
+impl RestoredContent {
     /// Whether the next entry is the stream's state or a consumer, rather than a message.
     fn awaits_files(&self) -> bool {
         self.state
             .is_none_or(|state| self.consumers.len() < state.consumer_count)
     }
 
-    fn take_file(
+    fn handle_file(
         &mut self,
         stream: &mut Core,
         entry: &Entry<'_>,
-        room: u64,
+        capacity: u64,
     ) -> Result<(), ApiError> {
         stream
             .log
             .meter
             .count(price::STREAM_REQUEST + entry.payload.len() * price::JSON_BYTE);
         if self.state.is_some() {
-            return self.take_consumer(stream, entry);
+            return self.handle_consumer(stream, entry);
         }
         if entry.name != STATE_ENTRY {
-            return Err(failure("expected state.json first"));
+            return Err(restore_error("expected state.json first"));
         }
         let state: BackupState = serde_json::from_slice(entry.payload)
-            .map_err(|error| failure(format_args!("error in state.json: {error}")))?;
-        if state.last_seq >= CHOSEN_SEQUENCE_MAX || state.first_seq > state.last_seq + 1 {
-            return Err(failure(
+            .map_err(|error| restore_error(format_args!("error in state.json: {error}")))?;
+        if state.last_seq >= CLIENT_SEQUENCE_MAX || state.first_seq > state.last_seq + 1 {
+            return Err(restore_error(
                 "invalid stream state: inconsistent message count or sequence range",
             ));
         }
         self.state = Some(state);
-        if state.bytes > room {
+        if state.bytes > capacity {
             Err(insufficient_storage(stream))
         } else {
             Ok(())
         }
     }
 
-    fn take_consumer(&mut self, stream: &Core, entry: &Entry<'_>) -> Result<(), ApiError> {
-        let shown = String::from_utf8_lossy(&entry.name[..entry.name.len().min(300)]);
-        let name = shown.strip_prefix(CONSUMER_ENTRY);
-        let name =
-            name.ok_or_else(|| failure(format_args!("expected consumer, found {shown:?}")))?;
+    fn handle_consumer(&mut self, stream: &Core, entry: &Entry<'_>) -> Result<(), ApiError> {
+        let entry_name = String::from_utf8_lossy(&entry.name[..entry.name.len().min(300)]);
+        let name = entry_name.strip_prefix(CONSUMER_ENTRY);
+        let name = name.ok_or_else(|| {
+            restore_error(format_args!("expected consumer, found {entry_name:?}"))
+        })?;
 
-        let own = serde_json::from_slice(entry.payload).map_err(|error| refusal(name, &error))?;
-        self.add_consumer(stream, name, own, entry.payload.len())
+        let consumer =
+            serde_json::from_slice(entry.payload).map_err(|error| consumer_error(name, &error))?;
+        self.add_consumer(stream, name, consumer, entry.payload.len())
     }
 
     /// Adds a consumer. `bytes` is its size in the backup.
@@ -533,24 +565,24 @@ impl Content {
         &mut self,
         stream: &Core,
         name: &str,
-        mut own: BackupConsumer,
+        mut consumer: BackupConsumer,
         bytes: usize,
     ) -> Result<(), ApiError> {
         // The stream may now have fewer replicas than before.
-        if own.config.num_replicas != stream.config.num_replicas {
-            own.config.num_replicas = 0;
+        if consumer.config.num_replicas != stream.config.num_replicas {
+            consumer.config.num_replicas = 0;
         }
         self.consumers_bytes += bytes;
-        check_consumer(stream, name, &mut own.config, self.consumers_bytes)?;
-        self.consumers_bytes += OWN_BYTES + own.config.memory();
-        match self.consumers.insert(name.to_owned(), own) {
-            Some(_) => Err(refusal(name, &"it is in the archive twice")),
+        check_consumer(stream, name, &mut consumer.config, self.consumers_bytes)?;
+        self.consumers_bytes += BASE_BYTES + consumer.config.memory_bytes();
+        match self.consumers.insert(name.to_owned(), consumer) {
+            Some(_) => Err(consumer_error(name, &"it is in the archive twice")),
             None => Ok(()),
         }
     }
 
     #[inline]
-    pub(super) fn take_message(
+    pub(super) fn handle_message(
         &mut self,
         follower: &mut Follower<'_>,
         entry: &Entry<'_>,
@@ -558,9 +590,9 @@ impl Content {
         let sequence = entry.sequence;
         let last = self
             .state
-            .map_or(CHOSEN_SEQUENCE_MAX, |state| state.last_seq);
+            .map_or(CLIENT_SEQUENCE_MAX, |state| state.last_seq);
         if !(follower.core.log.next_sequence()..=last).contains(&sequence) {
-            return Err(failure(format_args!(
+            return Err(restore_error(format_args!(
                 "message sequence {sequence} out of order"
             )));
         }
@@ -579,11 +611,9 @@ impl Content {
                 time,
             },
         ));
-        follower
-            .core
-            .log
-            .meter
-            .count(price::STORED + (headers.len() + payload.len()) / price::COPIED);
+        follower.core.log.meter.count(
+            price::STORE_MESSAGE + (headers.len() + payload.len()) / price::COPIED_BYTES_PER_STEP,
+        );
         if !follower.core.config.sources.is_empty() {
             self.positions.learn(headers);
         }
@@ -592,7 +622,9 @@ impl Content {
 
     /// Skips to the backup's last sequence, because its last messages may have been deleted.
     fn end_messages(&self, follower: &mut Follower<'_>) {
-        let state = self.state.expect("the stream's state precedes its messages in a backup");
+        let state = self
+            .state
+            .expect("the stream's state precedes its messages in a backup");
         let time = u64::try_from(state.last_ts.nanos()).unwrap_or(0);
         follower.apply(&Change::SkipTo(
             state.last_seq + 1,

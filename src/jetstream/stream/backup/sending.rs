@@ -3,7 +3,9 @@
 //! a point-in-time copy.
 
 use super::timeout::TransferTimeout;
-use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
+use super::{
+    BackupConsumer, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, TransferState, Transfers,
+};
 use crate::advisory::Transfer;
 use crate::api::{self, BackupDescription, BackupRequest, StreamState};
 use crate::backup::{Entry, Writer};
@@ -12,87 +14,89 @@ use crate::consumer::{BackupProgress, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::core::Core;
-use crate::stream::{OutboundMessage, Quota, Request, Rest, StreamEffect, StreamSubscription};
+use crate::stream::{
+    OutboundMessage, Quota, Request, SliceStatus, StreamEffect, StreamSubscription,
+};
 use std::fmt::Debug;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{is_pedantic_publish, is_publishable};
-use trunkline_log::{InView, Lookup, Position, Sequence, ViewId};
+use trunkline_log::{Lookup, Position, Sequence, ViewId, ViewItem};
 
 #[derive(Debug)]
 pub(super) struct OutgoingBackup {
-    to: Vec<u8>,
+    deliver_subject: Vec<u8>,
     /// The prefix of the chunks' reply subjects.
-    acks: String,
+    ack_prefix: String,
     start: Time,
     /// The log position that must be durable before a chunk is sent.
     waits_for: Position,
     /// The deadline for a subscriber to the deliver subject to appear. `None` once sending has
     /// started.
-    waits_until: Option<Now>,
+    subscriber_deadline: Option<Now>,
     writer: Writer,
     /// The consumers not yet written, each with its progress record.
     consumers: Vec<(ConsumerConfig, Vec<u8>)>,
     /// The view of the messages not yet written. `None` once all are written.
     view: Option<ViewId>,
     /// The last message that had to be read from disk.
-    awaited: Option<Sequence>,
+    last_read: Option<Sequence>,
     chunk_bytes: usize,
     /// The flow control window, in chunks: how many may be sent now without a further ack, and the
     /// maximum.
     window: (usize, usize),
-    sent: u64,
+    sent_chunks: u64,
     /// The time of the latest progress.
-    moved_at: Now,
-    patience: TransferTimeout,
-    pub(super) wake: Now,
+    last_progress_at: Now,
+    timeout: TransferTimeout,
+    pub(super) wake_at: Now,
 }
 
-const SNAPSHOTS_MAX: u8 = 8;
+const MAX_BACKUPS: u8 = 8;
 /// The minimum, default and maximum sizes of a chunk and of the window.
 const CHUNK_BYTES: [usize; 3] = [1 << 10, CHUNK_BYTES_DEFAULT, 1 << 20];
 const WINDOW_BYTES: [usize; 3] = [1 << 10, 8 << 20, 32 << 20];
-const SUBSCRIBER_WAIT: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const SUBSCRIBER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the disk may stall a backup.
-const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
+const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A view may retain this many bytes of removed messages even when the server is out of index
 /// memory.
-const KEPT_BYTES_MIN: usize = 1 << 20;
-const OVERTAKEN: &str = "500 too many messages were removed during the backup";
+const MIN_RETAINED_BYTES: usize = 1 << 20;
+const TOO_MANY_REMOVED: &str = "500 too many messages were removed during the backup";
 
-fn size(wanted: i64, [least, default, most]: [usize; 3]) -> usize {
-    match wanted {
+fn clamp_size(requested: i64, [min, default, max]: [usize; 3]) -> usize {
+    match requested {
         0 => default,
-        _ => usize::try_from(wanted).unwrap_or(0).clamp(least, most),
+        _ => usize::try_from(requested).unwrap_or(0).clamp(min, max),
     }
 }
 
 impl Transfers<'_> {
-    pub(in crate::stream) fn begin_backup(
+    pub(in crate::stream) fn start_backup(
         &mut self,
         request: &Request<'_>,
     ) -> Result<(), ApiError> {
-        let wanted: BackupRequest = request.needed(&self.core.server)?;
-        let to = wanted.deliver_subject.into_bytes();
-        if !is_publishable(&to) || !is_pedantic_publish(&to) {
+        let options: BackupRequest = request.required_body(&self.core.server)?;
+        let deliver_subject = options.deliver_subject.into_bytes();
+        if !is_publishable(&deliver_subject) || !is_pedantic_publish(&deliver_subject) {
             return Err(errors::SNAPSHOT_DELIVER_SUBJECT_INVALID);
         }
-        if !wanted.no_consumers && !self.core.damage.offline_consumers.is_empty() {
+        if !options.no_consumers && !self.core.damage.offline_consumers.is_empty() {
             return Err(errors::STREAM_SNAPSHOT
                 .with("a consumer is damaged: delete it, or leave out consumers"));
         }
         let is_taken = |number: &u8| {
-            self.backups
+            self.state
                 .as_ref()
-                .is_some_and(|own| own.backups.contains_key(number))
+                .is_some_and(|transfers| transfers.outgoing.contains_key(number))
         };
-        let number = (0..SNAPSHOTS_MAX).find(|number| !is_taken(number));
+        let number = (0..MAX_BACKUPS).find(|number| !is_taken(number));
         let number = number.ok_or_else(|| {
             errors::STREAM_SNAPSHOT.with("too many snapshots of this stream are under way")
         })?;
-        let consumers = if wanted.no_consumers {
+        let consumers = if options.no_consumers {
             Vec::new()
         } else {
             self.capture_consumers()
@@ -107,56 +111,56 @@ impl Transfers<'_> {
             payload,
             ..Entry::default()
         });
-        let shown = StreamState::new(&state, self.core.consumer_count());
+        let stream_state = StreamState::new(&state, self.core.consumer_count());
         let mut config = self.core.config.clone();
         if self.core.server.is_strict {
             crate::config::remove_status(&mut config.metadata);
         }
-        let answer = BackupDescription {
+        let description = BackupDescription {
             config: Some(config),
-            state: Some(shown.clone()),
+            state: Some(stream_state.clone()),
         };
-        self.core.answer(
+        self.core.respond(
             request.reply,
             b"",
-            &api::answer(request.call.answer, Ok(answer)),
+            &api::serialize_response(request.call.response_type, Ok(description)),
         );
 
         let chunk_bytes =
-            size(wanted.chunk_size, CHUNK_BYTES).min(self.core.server.max_payload.max(1));
-        let window = (size(wanted.window_size, WINDOW_BYTES) / chunk_bytes).max(1);
-        let acks = format!(
+            clamp_size(options.chunk_size, CHUNK_BYTES).min(self.core.server.max_payload.max(1));
+        let window = (clamp_size(options.window_size, WINDOW_BYTES) / chunk_bytes).max(1);
+        let ack_prefix = format!(
             "$JS.SNAPSHOT.ACK.{}.{}",
             self.core.config.name,
-            self.core.random.name()
+            self.core.random.next_name()
         );
         let now = self.core.time.now;
-        let own = self.backups.get_or_insert_default();
-        own.effects.push_back(StreamEffect::Listen(
+        let transfers = self.state.get_or_insert_default();
+        transfers.effects.push_back(StreamEffect::Subscribe(
             StreamSubscription::Backup(number),
-            Some(format!("{acks}.>")),
+            Some(format!("{ack_prefix}.>")),
         ));
-        own.events.push_back(Transfer::BackupBegins {
-            state: Box::new(shown),
+        transfers.events.push_back(Transfer::BackupBegins {
+            state: Box::new(stream_state),
         });
         let backup = OutgoingBackup {
-            to,
-            acks,
+            deliver_subject,
+            ack_prefix,
             start,
             waits_for: self.core.log.end(),
-            waits_until: Some(now.after(SUBSCRIBER_WAIT)),
+            subscriber_deadline: Some(now.after(SUBSCRIBER_TIMEOUT)),
             writer,
             consumers,
             view: Some(self.core.log.views().open()),
-            awaited: None,
+            last_read: None,
             chunk_bytes,
             window: (window, window),
-            sent: 0,
-            moved_at: now,
-            patience: TransferTimeout::for_chunks_of(chunk_bytes),
-            wake: now.after(LOOK_EVERY),
+            sent_chunks: 0,
+            last_progress_at: now,
+            timeout: TransferTimeout::for_chunk_size(chunk_bytes),
+            wake_at: now.after(POLL_INTERVAL),
         };
-        own.backups.insert(number, backup);
+        transfers.outgoing.insert(number, backup);
         Ok(())
     }
 
@@ -169,11 +173,15 @@ impl Transfers<'_> {
             })
             .collect();
         let with_progress = |config: ConsumerConfig| {
-            let progress = self.core.consumers.get_mut(&config.name)?.whole_state();
+            let progress = self
+                .core
+                .consumers
+                .get_mut(&config.name)?
+                .encode_full_state();
             self.core
                 .log
                 .meter
-                .count(price::LOOK_UP + progress.len() / price::COPIED);
+                .count(price::LOOKUP + progress.len() / price::COPIED_BYTES_PER_STEP);
             // Encoding has reset the consumer's unsaved changes, so this state must be saved too.
             // Later deltas are based on it.
             if !config.mem_storage || self.core.log.is_replicated() {
@@ -189,79 +197,85 @@ impl Transfers<'_> {
     }
 }
 
-impl Backups {
-    pub(super) fn take_ack(&mut self, number: u8, now: Now) {
-        if let Some(backup) = self.backups.get_mut(&number) {
-            let (open, most) = backup.window;
-            if open == 0 {
-                backup.patience.note_pause(now.since(backup.moved_at));
+impl TransferState {
+    pub(super) fn handle_ack(&mut self, number: u8, now: Now) {
+        if let Some(backup) = self.outgoing.get_mut(&number) {
+            let (available, max) = backup.window;
+            if available == 0 {
+                backup
+                    .timeout
+                    .record_pause(now.since(backup.last_progress_at));
             }
-            backup.window.0 = most.min(open + 1);
-            backup.moved_at = now;
+            backup.window.0 = max.min(available + 1);
+            backup.last_progress_at = now;
         }
     }
 
-    pub(in crate::stream) fn run_snapshots(
+    pub(in crate::stream) fn run_backups(
         &mut self,
         stream: &mut Core,
         quota: &Quota,
         clients: &mut dyn Interest,
-    ) -> Rest {
-        let mut rest = Rest::Idle;
+    ) -> SliceStatus {
+        let mut state = SliceStatus::Idle;
         let mut ended = Vec::new();
-        for (number, backup) in &mut self.backups {
-            let takes_memory = |view: ViewId| stream.log.views().kept_bytes(view) > KEPT_BYTES_MIN;
-            if !quota.has_index && backup.view.is_some_and(takes_memory) {
+        for (number, backup) in &mut self.outgoing {
+            let uses_much_memory =
+                |view: ViewId| stream.log.views().retained_bytes(view) > MIN_RETAINED_BYTES;
+            if !quota.has_index && backup.view.is_some_and(uses_much_memory) {
                 // Otherwise the backup's memory would cause publishes to be rejected.
-                ended.push((*number, Some(OVERTAKEN.to_owned())));
+                ended.push((*number, Some(TOO_MANY_REMOVED.to_owned())));
                 continue;
             }
             match backup.run(stream, clients, &mut |chunk| {
                 self.effects.push_back(StreamEffect::Send(chunk))
             }) {
-                Ok(Some(own)) => rest = rest.or(own),
+                Ok(Some(backup_status)) => state = state.or(backup_status),
                 Ok(None) => ended.push((*number, None)),
                 Err(status) => ended.push((*number, Some(status))),
             }
         }
         for (number, failure) in ended {
-            self.end_snapshot(stream, number, failure.as_deref());
+            self.end_backup(stream, number, failure.as_deref());
         }
-        rest
+        state
     }
 
-    pub(super) fn stop_snapshots(&mut self, stream: &mut Core) {
-        while let Some(number) = self.backups.keys().next().copied() {
-            self.end_snapshot(stream, number, Some("500 the stream has left this server"));
+    pub(super) fn stop_backups(&mut self, stream: &mut Core) {
+        while let Some(number) = self.outgoing.keys().next().copied() {
+            self.end_backup(stream, number, Some("500 the stream has left this server"));
         }
     }
 
     /// Ends a backup. `failure` is the error status for the client.
-    fn end_snapshot(&mut self, stream: &mut Core, number: u8, failure: Option<&str>) {
-        let backup = self.backups.remove(&number).expect("a backup is only ended once");
+    fn end_backup(&mut self, stream: &mut Core, number: u8, failure: Option<&str>) {
+        let backup = self
+            .outgoing
+            .remove(&number)
+            .expect("a backup is only ended once");
         if let Some(view) = backup.view {
             stream.log.views().close(view);
         }
-        let status = failure.or_else(|| (backup.sent > 0).then_some("204"));
+        let status = failure.or_else(|| (backup.sent_chunks > 0).then_some("204"));
         let headers = status
             .map(|it| format!("NATS/1.0 {it}\r\n\r\n"))
             .unwrap_or_default();
         let error = failure
             .and_then(|it| it.split_once(' '))
-            .map(|(_, why)| why.to_lowercase());
+            .map(|(_, reason)| reason.to_lowercase());
         let end = OutboundMessage {
-            to: backup.to,
+            to: backup.deliver_subject,
             headers,
             ..OutboundMessage::default()
         };
         self.effects.extend([
             StreamEffect::Send(end),
-            StreamEffect::Listen(StreamSubscription::Backup(number), None),
+            StreamEffect::Subscribe(StreamSubscription::Backup(number), None),
         ]);
         self.effects.extend(
             error
                 .iter()
-                .map(|why| StreamEffect::Warn(format!("failed to send its backup: {why}"))),
+                .map(|reason| StreamEffect::Warn(format!("failed to send its backup: {reason}"))),
         );
         self.events.push_back(Transfer::BackupEnds {
             start: backup.start,
@@ -279,75 +293,78 @@ impl OutgoingBackup {
         stream: &mut Core,
         clients: &mut dyn Interest,
         send: &mut dyn FnMut(OutboundMessage),
-    ) -> Result<Option<Rest>, String> {
+    ) -> Result<Option<SliceStatus>, String> {
         let now = stream.time.now;
-        let slice = stream.log.slice();
-        if let Some(until) = self.waits_until {
+        let slice_end = stream.log.slice_end();
+        if let Some(deadline) = self.subscriber_deadline {
             if stream.log.durable() < self.waits_for {
-                return self.await_disk(now, LOOK_EVERY);
+                return self.await_disk(now, POLL_INTERVAL);
             }
             // Wait at least until `wake_at`, so that the response to the request is sent first.
             // Then wait for a subscriber, up to the deadline.
-            if self.wake > now || until > now && !clients.has_receiver(&self.to, b"") {
-                self.wake = if self.wake > now {
-                    self.wake
+            if self.wake_at > now
+                || deadline > now && !clients.has_receiver(&self.deliver_subject, b"")
+            {
+                self.wake_at = if self.wake_at > now {
+                    self.wake_at
                 } else {
-                    now.after(LOOK_EVERY)
+                    now.after(POLL_INTERVAL)
                 };
-                return Ok(Some(Rest::Idle));
+                return Ok(Some(SliceStatus::Idle));
             }
-            self.waits_until = None;
-            self.moved_at = now;
+            self.subscriber_deadline = None;
+            self.last_progress_at = now;
         }
-        let mut taken = 0;
+        let mut sent_bytes = 0;
         let result = loop {
-            let packed = &self.writer.packed[taken..];
+            let unsent = &self.writer.compressed[sent_bytes..];
             if self.window.0 == 0 {
-                self.wake = self.moved_at.after(self.patience.silence_max());
-                break if self.wake > now {
-                    Ok(Some(Rest::Idle))
+                self.wake_at = self.last_progress_at.after(self.timeout.current());
+                break if self.wake_at > now {
+                    Ok(Some(SliceStatus::Idle))
                 } else {
                     Err("408 No Flow Response".to_owned())
                 };
-            } else if stream.log.meter.has_reached(slice) {
-                break Ok(Some(Rest::More));
-            } else if let Some(chunk) = packed.get(..self.chunk_bytes) {
-                (self.sent, self.window.0, self.moved_at) = (self.sent + 1, self.window.0 - 1, now);
-                let reply = format!("{}.{}.{}", self.acks, chunk.len(), self.sent);
+            } else if stream.log.meter.has_reached(slice_end) {
+                break Ok(Some(SliceStatus::More));
+            } else if let Some(chunk) = unsent.get(..self.chunk_bytes) {
+                (self.sent_chunks, self.window.0, self.last_progress_at) =
+                    (self.sent_chunks + 1, self.window.0 - 1, now);
+                let reply = format!("{}.{}.{}", self.ack_prefix, chunk.len(), self.sent_chunks);
                 stream
                     .log
                     .meter
-                    .count(price::OPERATION + chunk.len() / price::COPIED);
+                    .count(price::OPERATION + chunk.len() / price::COPIED_BYTES_PER_STEP);
                 send(OutboundMessage {
-                    to: self.to.clone(),
+                    to: self.deliver_subject.clone(),
                     reply,
                     payload: chunk.to_vec(),
                     ..OutboundMessage::default()
                 });
-                taken += chunk.len();
+                sent_bytes += chunk.len();
             } else if self.view.is_none() {
-                if !packed.is_empty() {
+                if !unsent.is_empty() {
                     send(OutboundMessage {
-                        to: self.to.clone(),
-                        payload: packed.to_vec(),
+                        to: self.deliver_subject.clone(),
+                        payload: unsent.to_vec(),
                         ..OutboundMessage::default()
                     });
                 }
                 break Ok(None);
             } else if self.write_next(stream)? {
-                self.moved_at = now;
+                self.last_progress_at = now;
             } else {
                 break self.await_disk(now, Duration::from_secs(1));
             }
         };
-        self.writer.packed.drain(..taken);
+        self.writer.compressed.drain(..sent_bytes);
         result
     }
 
-    fn await_disk(&mut self, now: Now, pause: Duration) -> Result<Option<Rest>, String> {
-        self.wake = now.after(pause);
-        if self.moved_at.after(DISK_WAIT_MAX) > now {
-            Ok(Some(Rest::Reading))
+    fn await_disk(&mut self, now: Now, interval: Duration) -> Result<Option<SliceStatus>, String> {
+        self.wake_at = now.after(interval);
+        if self.last_progress_at.after(DISK_TIMEOUT) > now {
+            Ok(Some(SliceStatus::Reading))
         } else {
             Err("500 the files of the stream cannot be read or written".to_owned())
         }
@@ -357,8 +374,8 @@ impl OutgoingBackup {
     #[inline]
     fn write_next(&mut self, stream: &mut Core) -> Result<bool, String> {
         if let Some((config, progress)) = self.consumers.pop() {
-            let state =
-                BackupProgress::of(&progress, &config).map_err(|error| format!("500 {error}"))?;
+            let state = BackupProgress::from_record(&progress, &config)
+                .map_err(|error| format!("500 {error}"))?;
             let name = format!("{CONSUMER_ENTRY}{}", config.name);
             let payload = &json::write(&BackupConsumer { config, state });
             stream.log.meter.count(payload.len() * price::JSON_BYTE);
@@ -370,11 +387,13 @@ impl OutgoingBackup {
             });
             return Ok(true);
         }
-        let view = self.view.expect("the view is open until all messages are written");
+        let view = self
+            .view
+            .expect("the view is open until all messages are written");
         let sequence = match stream.log.views().next(view) {
-            InView::Message(sequence) => sequence,
-            InView::Lost => return Err(OVERTAKEN.to_owned()),
-            InView::End => {
+            ViewItem::Message(sequence) => sequence,
+            ViewItem::Lost => return Err(TOO_MANY_REMOVED.to_owned()),
+            ViewItem::End => {
                 self.writer.finish();
                 stream.log.views().close(view);
                 self.view = None;
@@ -383,13 +402,17 @@ impl OutgoingBackup {
         };
         let bytes = match stream.log.views().get(view, sequence) {
             Lookup::Reading => {
-                if let Some(passed) = self.awaited.replace(sequence).filter(|it| *it != sequence) {
-                    stream.log.cache().free_passed(passed);
+                if let Some(previous) = self
+                    .last_read
+                    .replace(sequence)
+                    .filter(|it| *it != sequence)
+                {
+                    stream.log.cache().evict_consumed(previous);
                 }
                 return Ok(false);
             }
             Lookup::Damaged => return Err(format!("500 message {sequence} is damaged")),
-            Lookup::Gone => unreachable!("a view keeps its messages"),
+            Lookup::NotFound => unreachable!("a view keeps its messages"),
             Lookup::Ready(stored) => {
                 let headers = stored.headers();
                 let payload = stored.payload();
@@ -407,8 +430,8 @@ impl OutgoingBackup {
         stream
             .log
             .meter
-            .count(price::LOOK_UP + bytes / price::RECORD_BYTES);
-        stream.log.views().pass(view, sequence);
+            .count(price::LOOKUP + bytes / price::TLS_RECORD_BYTES);
+        stream.log.views().advance_past(view, sequence);
         Ok(true)
     }
 }

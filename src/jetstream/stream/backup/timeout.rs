@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 /// The bounds of the timeout. Even a fast client gets the minimum.
-const SILENCE_MIN: Duration = Duration::from_secs(5);
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const MIN_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 /// The link speed assumed until the client has shown its actual pace.
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
 /// The timeout is this multiple of the client's longest pause so far.
@@ -15,26 +15,28 @@ const PAUSE_FACTOR: u32 = 3;
 #[derive(Debug)]
 pub(super) struct TransferTimeout {
     /// The timeout for the first chunk.
-    first: Duration,
+    initial: Duration,
     longest_pause: Option<Duration>,
 }
 
 impl TransferTimeout {
-    pub(super) fn for_chunks_of(bytes: usize) -> TransferTimeout {
+    pub(super) fn for_chunk_size(bytes: usize) -> TransferTimeout {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         TransferTimeout {
-            first: SILENCE_MIN + Duration::from_secs(bytes.into()) / SLOW_LINK_BYTES_PER_SECOND,
+            initial: MIN_TIMEOUT + Duration::from_secs(bytes.into()) / SLOW_LINK_BYTES_PER_SECOND,
             longest_pause: None,
         }
     }
 
     /// Records that the client made progress after being silent for `pause`.
-    pub(super) fn note_pause(&mut self, pause: Duration) {
+    pub(super) fn record_pause(&mut self, pause: Duration) {
         self.longest_pause = self.longest_pause.max(Some(pause));
     }
 
-    pub(super) fn silence_max(&self) -> Duration {
-        let paced = self.longest_pause.map(|it| it.saturating_mul(PAUSE_FACTOR));
-        paced.unwrap_or(self.first).clamp(SILENCE_MIN, SILENCE_MAX)
+    pub(super) fn current(&self) -> Duration {
+        let adaptive = self.longest_pause.map(|it| it.saturating_mul(PAUSE_FACTOR));
+        adaptive
+            .unwrap_or(self.initial)
+            .clamp(MIN_TIMEOUT, MAX_TIMEOUT)
     }
 }

@@ -11,26 +11,26 @@
 use super::feeding::without_start;
 use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::lost_work_of;
+use crate::consumer::lost_work_state_name;
 use crate::consumer::{Consumer, ConsumerState, Event, Moment};
 use crate::history::{Action, changed_fields, initial_fields};
 use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::{Core, backlog};
-use crate::stream::replies::{error_in_place_of, outcome_unknown};
+use crate::stream::replies::{outcome_unknown, replace_with_error};
 use crate::stream::saved::{
-    Created, STREAM, config_of, consumer_of, progress, read, safe_progress,
+    Created, STREAM, config_state_name, consumer_of, parse_progress, parse_state, safe_progress,
 };
-use crate::stream::{Rest, Role};
+use crate::stream::{Role, SliceStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_api::ledger::LostWork;
-use trunkline_log::{Doubt, Filter, SavedState};
+use trunkline_log::{Filter, SavedState, Suspicion};
 
 /// Tracks changes to *lasting* consumers (those whose definitions the catalog keeps), while the
 /// stream's host (the part that runs it on its shard) is watching for such changes.
 #[derive(Debug, Default)]
-pub(in crate::stream) struct Watch {
+pub(in crate::stream) struct DefinitionWatch {
     /// The changed consumers that were not yet reported to the host.
     redefined: BTreeSet<String>,
     /// The consumers whose responses are waiting for the catalog.
@@ -39,36 +39,36 @@ pub(in crate::stream) struct Watch {
 
 /// A response that waits until the catalog has a consumer's definition or its removal.
 #[derive(Debug)]
-pub(in crate::stream) struct Confirmation {
+pub(in crate::stream) struct PendingResponse {
     consumer: String,
-    to: Box<[u8]>,
+    reply: Box<[u8]>,
     payload: Vec<u8>,
 }
 
-impl Confirmation {
+impl PendingResponse {
     /// Responds that the outcome is unknown, because the stream has lost leadership.
-    pub(super) fn give_up(&self, core: &mut Core) {
-        core.answer(
-            &self.to,
+    pub(super) fn abort(&self, core: &mut Core) {
+        core.respond(
+            &self.reply,
             b"",
-            &error_in_place_of(&self.payload, &outcome_unknown()),
+            &replace_with_error(&self.payload, &outcome_unknown()),
         );
     }
 
-    pub(super) fn new(consumer: &str, to: &[u8], payload: Vec<u8>) -> Confirmation {
-        Confirmation {
+    pub(super) fn new(consumer: &str, reply: &[u8], payload: Vec<u8>) -> PendingResponse {
+        PendingResponse {
             consumer: consumer.to_owned(),
-            to: to.into(),
+            reply: reply.into(),
             payload,
         }
     }
 
-    pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
+    pub(super) fn run(&self, stream: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
         if awaits_catalog(stream, watch, &self.consumer) {
-            return Rest::Reading;
+            return SliceStatus::Reading;
         }
-        stream.answer(&self.to, b"", &self.payload);
-        Rest::Idle
+        stream.respond(&self.reply, b"", &self.payload);
+        SliceStatus::Idle
     }
 }
 
@@ -76,14 +76,14 @@ impl Confirmation {
 #[derive(Debug)]
 pub struct Definitions<'a> {
     core: &'a mut Core,
-    watch: &'a mut Option<Box<Watch>>,
+    watch: &'a mut Option<Box<DefinitionWatch>>,
 }
 
 impl Definitions<'_> {
     #[inline]
     pub(in crate::stream) fn new<'a>(
         core: &'a mut Core,
-        watch: &'a mut Option<Box<Watch>>,
+        watch: &'a mut Option<Box<DefinitionWatch>>,
     ) -> Definitions<'a> {
         Definitions { core, watch }
     }
@@ -104,10 +104,14 @@ impl Definitions<'_> {
             .events
             .extend(created.into_iter().chain(paused));
         self.forget_offline_consumer(name);
-        self.core.save(&config_of(name));
+        self.core.save(&config_state_name(name));
         self.mark_redefined(name);
         if let Some(mut event) = self.core.consumer_event(Action::ConsumerCreated, name) {
-            let consumer = self.core.consumers.get(name).expect("the consumer was just added");
+            let consumer = self
+                .core
+                .consumers
+                .get(name)
+                .expect("the consumer was just added");
             event.changes = initial_fields(consumer.config());
             self.core.record(event);
         }
@@ -126,11 +130,11 @@ impl Definitions<'_> {
         let log = &self.core.log;
         let time = self.core.time;
         let consumer = match state {
-            Some(state) => Consumer::restored(&name, config, &parent, state, log, time),
+            Some(state) => Consumer::from_saved(&name, config, &parent, state, log, time),
             None => Consumer::new(&name, config, &parent, log, time),
         };
         self.core.consumers.insert(consumer, created);
-        self.core.save(&config_of(&name));
+        self.core.save(&config_state_name(&name));
         self.core.save(name.as_bytes());
         self.mark_redefined(&name);
     }
@@ -139,7 +143,7 @@ impl Definitions<'_> {
     /// checks.
     pub(super) fn update_consumer(&mut self, name: &str, config: ConsumerConfig) {
         let time = self.core.time;
-        let mut filters = None;
+        let mut filter_change = None;
         let mut event = self.core.consumer_event(Action::ConsumerUpdated, name);
         if let Some((event, old)) = event.as_mut().zip(self.core.consumers.get(name)) {
             event.changes = changed_fields(old.config(), &config);
@@ -147,23 +151,24 @@ impl Definitions<'_> {
                 event.unfinished = backlog(old);
             }
         }
-        let removal = event.map(|event| self.core.begin_removal(event, Cause::Abandoned));
+        let removal = event.map(|event| self.core.start_removal(event, Cause::Abandoned));
         // Mark it both before and after, because the update may change whether the consumer is
         // lasting.
         self.mark_redefined(name);
         self.core.with_consumer(name, time, |consumer, _, outputs| {
-            let before = consumer.filter().clone();
+            let old_filter = consumer.filter().clone();
             consumer.update(config, time, outputs);
-            if *consumer.filter() != before {
-                filters = Some((before, consumer.filter().clone()));
+            if *consumer.filter() != old_filter {
+                filter_change = Some((old_filter, consumer.filter().clone()));
             }
         });
-        if let Some((before, after)) = filters
-            && self.core.consumers.refilter(name, &before, &after)
+        if let Some((old_filter, new_filter)) = filter_change
+            && self.core.consumers.refilter(name, &old_filter, &new_filter)
         {
-            self.core.interest_ended(before, Cause::Abandoned);
+            self.core
+                .handle_interest_ended(old_filter, Cause::Abandoned);
         }
-        self.core.save(&config_of(name));
+        self.core.save(&config_state_name(name));
         self.mark_redefined(name);
         if let Some(removal) = removal {
             self.core.record_removal(*removal);
@@ -173,7 +178,7 @@ impl Definitions<'_> {
     /// Removes a consumer, and returns whether it existed. Messages that were kept only for it are
     /// removed, except in a work queue.
     pub(in crate::stream) fn remove_consumer(&mut self, name: &str) -> bool {
-        self.remove_consumer_for(name, Cause::Abandoned)
+        self.remove_consumer_with_cause(name, Cause::Abandoned)
     }
 
     /// Removes a consumer that reached its `inactive_threshold`, which is the normal end of an
@@ -183,10 +188,10 @@ impl Definitions<'_> {
             Some(consumer) if consumer.config().is_durable() => Cause::InactiveThreshold,
             _ => Cause::Abandoned,
         };
-        self.remove_consumer_for(name, cause);
+        self.remove_consumer_with_cause(name, cause);
     }
 
-    fn remove_consumer_for(&mut self, name: &str, cause: Cause) -> bool {
+    fn remove_consumer_with_cause(&mut self, name: &str, cause: Cause) -> bool {
         if self.core.consumers.get(name).is_some() || self.is_offline_consumer(name) {
             self.mark_redefined(name);
             if let Some(watch) = self.watch.as_mut().filter(|it| it.redefined.contains(name)) {
@@ -197,22 +202,26 @@ impl Definitions<'_> {
             return self.forget_offline_consumer(name);
         };
         let event = self.core.consumer_end_event(name, cause);
-        let removal = event.map(|event| self.core.begin_removal(event, cause));
+        let removal = event.map(|event| self.core.start_removal(event, cause));
         if consumer.has_lost_work() {
             self.core
                 .ledger
                 .inherit(&consumer.ledger().lost, self.core.time.wall);
-            self.core.log.remove_state(&lost_work_of(name));
+            self.core.log.remove_state(&lost_work_state_name(name));
         }
-        let consumer = self.core.consumers.get_mut(name).expect("the consumer was found above");
+        let consumer = self
+            .core
+            .consumers
+            .get_mut(name)
+            .expect("the consumer was found above");
         for (cause, count) in consumer.take_unrecorded_losses() {
             self.core.record_consumer_loss(name, cause, count);
         }
-        self.core.log.remove_state(&config_of(name));
+        self.core.log.remove_state(&config_state_name(name));
         self.core.log.remove_state(name.as_bytes());
         let filter = self.core.consumers.remove(name, &self.core.log);
         self.core
-            .interest_ended(filter.expect("the consumer was found above"), cause);
+            .handle_interest_ended(filter.expect("the consumer was found above"), cause);
         if let Some(removal) = removal {
             self.core.record_removal(*removal);
         }
@@ -221,18 +230,19 @@ impl Definitions<'_> {
 
     /// Adjusts the consumers with an explicit replica count to the stream's. Each may have at most
     /// as many replicas, and must have exactly as many in a work queue or interest stream.
-    pub(in crate::stream) fn fit_replicas_of_consumers(&mut self) {
-        let given = self.core.config.num_replicas;
-        let must_agree = self.core.config.retention != Retention::Limits;
-        let unfit = self.core.consumers.iter().filter(|consumer| {
-            let asked = consumer.config().num_replicas;
-            asked > given || must_agree && asked != 0 && asked != given
+    pub(in crate::stream) fn adjust_consumer_replicas(&mut self) {
+        let stream_replicas = self.core.config.num_replicas;
+        let must_match = self.core.config.retention != Retention::Limits;
+        let mismatched = self.core.consumers.iter().filter(|consumer| {
+            let consumer_replicas = consumer.config().num_replicas;
+            consumer_replicas > stream_replicas
+                || must_match && consumer_replicas != 0 && consumer_replicas != stream_replicas
         });
-        let unfit: Vec<_> = unfit
+        let mismatched: Vec<_> = mismatched
             .map(|it| (it.name().to_owned(), it.config().clone()))
             .collect();
-        for (name, mut config) in unfit {
-            config.num_replicas = given;
+        for (name, mut config) in mismatched {
+            config.num_replicas = stream_replicas;
             self.update_consumer(&name, config);
         }
     }
@@ -244,12 +254,13 @@ impl Definitions<'_> {
             return false;
         }
         self.core.damage.proven_damaged.remove(name);
-        for state in [&config_of(name)[..], name.as_bytes()] {
+        for state in [&config_state_name(name)[..], name.as_bytes()] {
             self.core.damage.remains.remove(state);
             self.core.log.remove_state(state);
         }
         self.core.save(STREAM);
-        self.core.interest_ended(Filter::all(), Cause::Abandoned);
+        self.core
+            .handle_interest_ended(Filter::all(), Cause::Abandoned);
         true
     }
 
@@ -261,7 +272,7 @@ impl Definitions<'_> {
             .core
             .consumers
             .iter()
-            .filter(|it| it.config().is_lasting());
+            .filter(|it| it.config().is_long_lived());
         let names = lasting.map(|it| it.name().to_owned());
         names.chain(unconfirmed).collect()
     }
@@ -276,8 +287,8 @@ impl Definitions<'_> {
     /// Returns the definition that the catalog should hold, or `None` if there is no lasting
     /// consumer of this name.
     pub fn definition(&self, name: &str) -> Option<Vec<u8>> {
-        let is_lasting = self.core.consumers.get(name)?.config().is_lasting();
-        self.core.saved_config(name).filter(|_| is_lasting)
+        let is_lasting = self.core.consumers.get(name)?.config().is_long_lived();
+        self.core.serialize_config(name).filter(|_| is_lasting)
     }
 
     /// Removes a consumer that was deleted while its stream was offline, unless a newer one has the
@@ -312,16 +323,16 @@ impl Definitions<'_> {
     /// scratch.
     pub fn define_consumers<'a>(
         &mut self,
-        all: impl Iterator<Item = (&'a str, &'a [u8])>,
+        definitions: impl Iterator<Item = (&'a str, &'a [u8])>,
         time: Moment,
     ) {
         let mut states = BTreeMap::new();
-        for (name, value) in all {
-            let state = config_of(name);
+        for (name, value) in definitions {
+            let state_name = config_state_name(name);
             let value = without_start(name, value).unwrap_or_else(|| value.to_vec());
-            self.core.log.put_state(&state, &value);
+            self.core.log.put_state(&state_name, &value);
             let changes = Vec::new();
-            states.insert(state.into_boxed_slice(), SavedState { value, changes });
+            states.insert(state_name.into_boxed_slice(), SavedState { value, changes });
         }
         // A follower reads them when it becomes leader.
         if self.core.role == Role::Leading {
@@ -333,7 +344,7 @@ impl Definitions<'_> {
     pub(in crate::stream) fn restore_consumers(
         &mut self,
         states: &BTreeMap<Box<[u8]>, SavedState>,
-        doubts: &BTreeMap<Box<[u8]>, Doubt>,
+        doubts: &BTreeMap<Box<[u8]>, Suspicion>,
     ) {
         let names = states.keys().chain(doubts.keys());
         let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
@@ -341,7 +352,7 @@ impl Definitions<'_> {
             if restore_consumer(self.core, name, states, doubts).is_none() {
                 self.core.damage.offline_consumers.insert(name.to_owned());
                 self.core.damage.proven_damaged.insert(name.to_owned());
-                for state in [&config_of(name)[..], name.as_bytes()] {
+                for state in [&config_state_name(name)[..], name.as_bytes()] {
                     let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
                     self.core.damage.remains.extend(saved);
                 }
@@ -352,7 +363,7 @@ impl Definitions<'_> {
     /// Marks a consumer that is created, updated or about to be removed.
     fn mark_redefined(&mut self, name: &str) {
         let consumer = self.core.consumers.get(name);
-        let is_lasting = consumer.is_none_or(|it| it.config().is_lasting());
+        let is_lasting = consumer.is_none_or(|it| it.config().is_long_lived());
         if let Some(watch) = self.watch.as_mut().filter(|_| is_lasting) {
             watch.redefined.insert(name.to_owned());
             if self.core.config.storage == Storage::Memory {
@@ -362,7 +373,7 @@ impl Definitions<'_> {
     }
 }
 
-pub(super) fn awaits_catalog(stream: &Core, watch: Option<&Watch>, name: &str) -> bool {
+pub(super) fn awaits_catalog(stream: &Core, watch: Option<&DefinitionWatch>, name: &str) -> bool {
     stream.role == Role::Leading && watch.is_some_and(|it| it.unconfirmed.contains(name))
 }
 
@@ -372,31 +383,35 @@ fn restore_consumer(
     stream: &mut Core,
     name: &str,
     states: &BTreeMap<Box<[u8]>, SavedState>,
-    doubts: &BTreeMap<Box<[u8]>, Doubt>,
+    doubts: &BTreeMap<Box<[u8]>, Suspicion>,
 ) -> Option<()> {
-    let config = config_of(name);
-    let of_config = doubts.get(&config[..]).copied();
-    let of_progress = doubts.get(name.as_bytes()).copied();
-    if of_config == Some(Doubt::Lost) || stream.damage.proven_damaged.contains(name) {
+    let config_state = config_state_name(name);
+    let config_doubt = doubts.get(&config_state[..]).copied();
+    let progress_doubt = doubts.get(name.as_bytes()).copied();
+    if config_doubt == Some(Suspicion::Lost) || stream.damage.proven_damaged.contains(name) {
         return None;
     }
-    let own: Created<ConsumerConfig> = read(states.get(&config[..])?)?;
+    let definition: Created<ConsumerConfig> = parse_state(states.get(&config_state[..])?)?;
     let parent = stream.parent();
     let log = &stream.log;
     let time = stream.time;
-    let (mut consumer, is_set_back) = match states.get(name.as_bytes()) {
+    let (mut consumer, was_rewound) = match states.get(name.as_bytes()) {
         Some(saved) => {
-            let (progress, is_set_back) = safe_progress(saved, of_progress)?;
-            let consumer = Consumer::restored(name, own.config, &parent, &progress, log, time);
-            (consumer, is_set_back)
+            let (progress, was_rewound) = safe_progress(saved, progress_doubt)?;
+            let consumer =
+                Consumer::from_saved(name, definition.config, &parent, &progress, log, time);
+            (consumer, was_rewound)
         }
         // The record of its start position may be lost.
-        None if of_config.or(of_progress).is_some() => return None,
-        None => (Consumer::new(name, own.config, &parent, log, time), false),
+        None if config_doubt.or(progress_doubt).is_some() => return None,
+        None => (
+            Consumer::new(name, definition.config, &parent, log, time),
+            false,
+        ),
     };
     if stream.damage.offline_consumers.contains(name) {
-        let saved = states.get(name.as_bytes()).and_then(progress);
-        if is_set_back || !saved.is_some_and(|state| state.has_keys()) {
+        let saved = states.get(name.as_bytes()).and_then(parse_progress);
+        if was_rewound || !saved.is_some_and(|state| state.has_keys()) {
             return None;
         }
         stream.damage.offline_consumers.remove(name);
@@ -405,20 +420,20 @@ fn restore_consumer(
     // An earlier release that does not track lost work leaves this state behind when it deletes a
     // consumer. A new consumer of the same name then shows the old one's losses. Timestamps cannot
     // be used to detect that case, because the clock may have been set back.
-    let lost = states.get(&lost_work_of(name)[..]);
-    let lost = lost.and_then(|saved| LostWork::read(&saved.value));
-    if let Some(lost) = lost {
-        consumer.restore_lost_work(lost);
+    let lost_work = states.get(&lost_work_state_name(name)[..]);
+    let lost_work = lost_work.and_then(|saved| LostWork::read(&saved.value));
+    if let Some(lost_work) = lost_work {
+        consumer.restore_lost_work(lost_work);
     }
     // The limits may remove messages before the consumer first runs, so set its context now.
-    consumer.terms = stream.consumer_context();
+    consumer.context = stream.consumer_context();
 
-    stream.consumers.insert(consumer, own.created);
+    stream.consumers.insert(consumer, definition.created);
     stream.consumers.start(name);
-    if is_set_back {
+    if was_rewound {
         stream.damage.set_back.push(name.to_owned());
     }
-    if of_progress.is_some() {
+    if progress_doubt.is_some() {
         // Write a full state, so that later deltas do not follow a gap.
         stream.save(name.as_bytes());
     }

@@ -8,14 +8,14 @@ use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time, UnknownFields};
 use crate::stream::Request;
 use crate::stream::saved::Created;
-use crate::stream::sourcing::{IDENTITY, Mark, SOURCE_PREFIX, identity_of};
+use crate::stream::sourcing::{CopyMark, IDENTITY_HEADER, SOURCE_PREFIX, identity_of};
 use trunkline_protocols::protocol::headers;
 
 /// Returns the stream identity that a request expects. The identity is derived from the stream's
 /// creation time. An empty value expects none, and only asks the stream to report it.
 pub(super) fn expected_identity<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
-    let mut all = headers::iter(request.headers);
-    all.find_map(|(name, value)| (name == IDENTITY.as_bytes()).then_some(value))
+    let mut fields = headers::iter(request.headers);
+    fields.find_map(|(name, value)| (name == IDENTITY_HEADER.as_bytes()).then_some(value))
 }
 
 /// Removes the start sequence from the definition of a source's consumer, for a stream that
@@ -26,18 +26,19 @@ pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
     if !name.starts_with(SOURCE_PREFIX) {
         return None;
     }
-    let mut own: Created<ConsumerConfig> = json::read(definition, UnknownFields::Ignore).ok()?;
-    if !own.config.sourcing || own.config.deliver_policy != DeliverPolicy::ByStartSequence {
+    let mut created: Created<ConsumerConfig> =
+        json::read(definition, UnknownFields::Ignore).ok()?;
+    if !created.config.sourcing || created.config.deliver_policy != DeliverPolicy::ByStartSequence {
         return None;
     }
-    own.config.deliver_policy = DeliverPolicy::All;
-    own.config.opt_start_seq = 0;
-    Some(json::write(&own))
+    created.config.deliver_policy = DeliverPolicy::All;
+    created.config.opt_start_seq = 0;
+    Some(json::write(&created))
 }
 
 /// Builds the response headers that report the stream's identity.
 pub(super) fn identity_headers(created: Time) -> Vec<u8> {
-    headers::with(b"", IDENTITY, identity_of(created).as_bytes())
+    headers::with(b"", IDENTITY_HEADER, identity_of(created).as_bytes())
 }
 
 impl ConsumerRequests<'_> {
@@ -48,10 +49,11 @@ impl ConsumerRequests<'_> {
         request: &Request<'_>,
         config: &mut ConsumerConfig,
     ) -> Result<(), ApiError> {
-        let own = identity_of(self.core.created);
-        let is_another = |it: &[u8]| !it.is_empty() && it != own.as_bytes();
-        if expected_identity(request).is_some_and(is_another) || self.has_started_again(request) {
-            return Err(errors::STREAM_IDENTITY_MISMATCH.with(own));
+        let identity = identity_of(self.core.created);
+        let is_mismatch = |it: &[u8]| !it.is_empty() && it != identity.as_bytes();
+        if expected_identity(request).is_some_and(is_mismatch) || self.has_restarted_empty(request)
+        {
+            return Err(errors::STREAM_IDENTITY_MISMATCH.with(identity));
         }
         if config.direct && config.sourcing && !config.name.is_empty() {
             if self.core.config.retention == Retention::Limits {
@@ -64,10 +66,10 @@ impl ConsumerRequests<'_> {
                 config.inactive_threshold = Nanos::ZERO;
             }
         }
-        let threshold_max = self.core.config.consumer_limits.inactive_threshold;
-        if threshold_max > Nanos::ZERO {
+        let max_threshold = self.core.config.consumer_limits.inactive_threshold;
+        if max_threshold > Nanos::ZERO {
             // Clamp the value, because a user has no way to make the feed ask for less.
-            config.inactive_threshold = config.inactive_threshold.min(threshold_max);
+            config.inactive_threshold = config.inactive_threshold.min(max_threshold);
         }
         let existing = self.core.consumers.get(&config.name).map(|it| it.config());
         if let Some(old) = existing.filter(|_| config.sourcing && config.is_durable()) {
@@ -80,25 +82,25 @@ impl ConsumerRequests<'_> {
     }
 
     /// Whether the stream has restarted empty since the feed last copied from it.
-    fn has_started_again(&self, request: &Request<'_>) -> bool {
+    fn has_restarted_empty(&self, request: &Request<'_>) -> bool {
         // As in nats-server, a mirror resumes at its next sequence if the stream was recreated.
-        let is_of_source = expected_identity(request).is_some();
-        let mark = Mark::among(request.headers);
-        let mark = mark.filter(|it| is_of_source || !it.is_before(self.core.created));
-        mark.is_some_and(|it| {
+        let is_source = expected_identity(request).is_some();
+        let last_copied = CopyMark::from_headers(request.headers);
+        let last_copied = last_copied.filter(|it| is_source || !it.is_before(self.core.created));
+        last_copied.is_some_and(|it| {
             it.is_outdated_by(&self.core.state(), self.core.config.mirror.is_some())
         })
     }
 
     /// Rewinds a feed's consumer to its ack floor. A feed that requests its consumer again is
     /// missing everything that it has not acknowledged.
-    pub(super) fn rewind_feeding(&mut self, name: &str) {
+    pub(super) fn rewind_feed_consumer(&mut self, name: &str) {
         let time = self.core.time;
         self.core
             .with_consumer(name, time, |consumer, log, outputs| {
                 if let Ok(Some(next)) = consumer.position_after_reset(None, log) {
                     consumer.reset(next, time);
-                    consumer.note(log, outputs);
+                    consumer.save_progress(log, outputs);
                 }
             });
     }

@@ -1,19 +1,19 @@
 //! Validates and executes consumer requests. The checks run in nats-server's order. *Control path.*
 
-use super::definitions::Confirmation;
+use super::definitions::PendingResponse;
 use super::responses::{
-    Change, ConsumerInfoJob, ListConsumers, ResetConsumer, consumer_info_response,
+    ConsumerChange, ConsumerInfoJob, ListConsumers, ResetConsumer, consumer_info_response,
 };
-use super::{ConsumerJob, Definitions, Watch};
+use super::{ConsumerJob, DefinitionWatch, Definitions};
 use crate::api::{
-    self, Action, ConsumerList, Kind, NamesRequest, Page, PauseRequest, Paused, ResetRequest,
-    Success,
+    self, Action, ConsumerList, Kind, NamesRequest, Page, PauseRequest, PauseResponse,
+    ResetRequest, Success,
 };
 use crate::config::Retention;
 use crate::config::channel::channel_of;
-use crate::config::extensions::OF_CONSUMERS;
+use crate::config::extensions::CONSUMER_EXTENSIONS;
 use crate::consumer::config::{self, ConsumerConfig};
-use crate::consumer::{Interest, OWN_BYTES};
+use crate::consumer::{BASE_BYTES, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{Nanos, Time};
 use crate::stream::Request;
@@ -26,19 +26,22 @@ const NAMES_PAGE_SIZE: usize = 1024;
 const CONSUMERS_PAGE_SIZE: usize = 256;
 /// Maximum number of waiting pull requests whose interest one list request checks. Any further ones
 /// are counted as waiting, even if their clients have left.
-const REQUESTS_CHECKED_MAX: usize = 4096;
+const MAX_CHECKED_PULLS: usize = 4096;
 const NAME_BYTES_MAX: usize = 255;
 
 /// Validates and executes the consumer requests of a stream.
 #[derive(Debug)]
 pub(in crate::stream) struct ConsumerRequests<'a> {
     pub(super) core: &'a mut Core,
-    watch: &'a mut Option<Box<Watch>>,
+    watch: &'a mut Option<Box<DefinitionWatch>>,
 }
 
 impl<'a> ConsumerRequests<'a> {
     #[inline]
-    pub(in crate::stream) fn new(core: &'a mut Core, watch: &'a mut Option<Box<Watch>>) -> Self {
+    pub(in crate::stream) fn new(
+        core: &'a mut Core,
+        watch: &'a mut Option<Box<DefinitionWatch>>,
+    ) -> Self {
         ConsumerRequests { core, watch }
     }
 
@@ -50,30 +53,33 @@ impl<'a> ConsumerRequests<'a> {
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
         let kind = request.call.kind;
-        let answer = request.call.answer;
+        let response_type = request.call.response_type;
         let payload = match kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
                 return self.create_consumer(request, interest);
             }
             Kind::ConsumerNames => {
-                let mut list = self.list(request, NAMES_PAGE_SIZE)?;
-                list.page = list.page.cut_to(list.consumers.len());
-                self.core
-                    .inform(request.reply, b"", &api::answer(answer, Ok(list)));
+                let mut list = self.name_page(request, NAMES_PAGE_SIZE)?;
+                list.page = list.page.truncate(list.consumers.len());
+                self.core.respond_informational(
+                    request.reply,
+                    b"",
+                    &api::serialize_response(response_type, Ok(list)),
+                );
                 return Ok(None);
             }
             Kind::ConsumerList => return self.list_consumers(request, interest),
-            Kind::ConsumerInfo => return self.show_consumer(request, interest),
+            Kind::ConsumerInfo => return self.consumer_info(request, interest),
             Kind::ConsumerDelete => {
-                request.no_options()?;
+                request.check_empty_body()?;
                 if !self.definitions().remove_consumer(request.call.consumer) {
                     return Err(errors::CONSUMER_NOT_FOUND);
                 }
-                api::answer(answer, Ok(Success::DONE))
+                api::serialize_response(response_type, Ok(Success::DONE))
             }
-            Kind::ConsumerPause => api::answer(answer, Ok(self.pause(request)?)),
+            Kind::ConsumerPause => api::serialize_response(response_type, Ok(self.pause(request)?)),
             Kind::ConsumerUnpin => {
-                let unpin = request.unpinning(&self.core.server)?;
+                let unpin = request.parse_unpin(&self.core.server)?;
                 let consumer = self.core.consumers.get(request.call.consumer);
                 let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
                 if !consumer.config().priority_groups.contains(&unpin.group) {
@@ -83,16 +89,16 @@ impl<'a> ConsumerRequests<'a> {
                 let time = self.core.time;
                 self.core
                     .with_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
-                api::answer(answer, Ok(Success::default()))
+                api::serialize_response(response_type, Ok(Success::default()))
             }
             // The only remaining kind is a consumer reset.
             _ => return self.reset_consumer(request),
         };
-        let confirmation = Confirmation::new(request.call.consumer, request.reply, payload);
+        let confirmation = PendingResponse::new(request.call.consumer, request.reply, payload);
         Ok(Some(ConsumerJob::Confirm(Box::new(confirmation))))
     }
 
-    fn show_consumer(
+    fn consumer_info(
         &mut self,
         request: &Request<'_>,
         interest: &mut dyn Interest,
@@ -103,9 +109,9 @@ impl<'a> ConsumerRequests<'a> {
             return consumer_info_response(self.core, name, false).map(|_| None);
         }
         self.check_client_interest(name, interest);
-        let mut show = ConsumerInfoJob::new(name.to_owned(), Change::Nothing, request);
-        show.wants_status = wants_status;
-        Ok(Some(ConsumerJob::Show(Box::new(show))))
+        let mut job = ConsumerInfoJob::new(name.to_owned(), ConsumerChange::Nothing, request);
+        job.wants_status = wants_status;
+        Ok(Some(ConsumerJob::Info(Box::new(job))))
     }
 
     fn list_consumers(
@@ -113,11 +119,11 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        let list = self.list(request, CONSUMERS_PAGE_SIZE)?;
-        let mut requests = 0;
+        let list = self.name_page(request, CONSUMERS_PAGE_SIZE)?;
+        let mut checked_pulls = 0;
         for name in &list.consumers {
-            if requests < REQUESTS_CHECKED_MAX {
-                requests += self.check_client_interest(name, interest);
+            if checked_pulls < MAX_CHECKED_PULLS {
+                checked_pulls += self.check_client_interest(name, interest);
             }
         }
         let list = ListConsumers::new(list, request);
@@ -128,22 +134,26 @@ impl<'a> ConsumerRequests<'a> {
     /// number of pull requests checked.
     fn check_client_interest(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
         let time = self.core.time;
-        let mut requests = 0;
+        let mut pull_count = 0;
         self.core
             .with_consumer(name, time, |consumer, log, outputs| {
                 // The state in a response must survive a failover.
                 if log.is_replicated() && consumer.save_deadline().is_some() {
-                    consumer.note(log, outputs);
+                    consumer.save_progress(log, outputs);
                 }
-                requests = consumer.counts(time).waiting;
+                pull_count = consumer.counts(time).waiting;
                 consumer.check_client_interest(time, interest);
             });
-        requests
+        pull_count
     }
 
     /// Returns the requested page of consumer names.
-    fn list(&self, request: &Request<'_>, limit: usize) -> Result<ConsumerList<String>, ApiError> {
-        let options: NamesRequest = request.options(&self.core.server)?;
+    fn name_page(
+        &self,
+        request: &Request<'_>,
+        limit: usize,
+    ) -> Result<ConsumerList<String>, ApiError> {
+        let options: NamesRequest = request.optional_body(&self.core.server)?;
         let total = self.core.consumers.listed_count();
         let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
         let page = Page {
@@ -155,9 +165,11 @@ impl<'a> ConsumerRequests<'a> {
             .core
             .consumers
             .iter()
-            .filter(|one| !one.config().direct);
-        let shown = listed.skip(offset).take(limit);
-        let consumers = shown.map(|one| one.name().to_owned()).collect();
+            .filter(|consumer| !consumer.config().direct);
+        let page_consumers = listed.skip(offset).take(limit);
+        let consumers = page_consumers
+            .map(|consumer| consumer.name().to_owned())
+            .collect();
         Ok(ConsumerList { page, consumers })
     }
 
@@ -166,9 +178,10 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        let wanted = request.new_consumer(&self.core.server, self.core.cluster.is_some())?;
-        let mut config = wanted.config;
-        if !config.is_worker() {
+        let options =
+            request.parse_consumer_request(&self.core.server, self.core.cluster.is_some())?;
+        let mut config = options.config;
+        if !config.serves_clients() {
             self.core.server.owners.check(&self.core.config, &config)?;
             self.adapt_feed_consumer(request, &mut config)?;
         }
@@ -181,20 +194,20 @@ impl<'a> ConsumerRequests<'a> {
         if let Some(existing) = &existing {
             // Keep the existing `pause_until`, because only a pause request may change it.
             config.pause_until = existing.pause_until;
-            if wanted.action == Action::Create {
-                OF_CONSUMERS.inherit(&existing.metadata, &mut config.metadata);
+            if options.action == Action::Create {
+                CONSUMER_EXTENSIONS.inherit(&existing.metadata, &mut config.metadata);
             }
         }
         config.record_required_level();
-        let around = self.core.surroundings();
-        let of_stream = self.core.config.consumer_limits.inactive_threshold;
+        let context = self.core.config_context();
+        let stream_threshold = self.core.config.consumer_limits.inactive_threshold;
         let has_threshold =
-            config.is_durable() || config.inactive_threshold.max(of_stream) != Nanos::ZERO;
-        config::fill_in(&mut config, &around, wanted.pedantic)?;
-        config::check(&config, &around)?;
+            config.is_durable() || config.inactive_threshold.max(stream_threshold) != Nanos::ZERO;
+        config::fill_defaults(&mut config, &context, options.pedantic)?;
+        config::check(&config, &context)?;
         let is_new = existing.is_none();
         if !is_new
-            && wanted.action == Action::Create
+            && options.action == Action::Create
             && !has_threshold
             && self.core.cluster.is_none()
         {
@@ -205,21 +218,21 @@ impl<'a> ConsumerRequests<'a> {
         let warning = match &existing {
             Some(old) => {
                 let is_change = !config::is_same(old, &config);
-                OF_CONSUMERS.record_dropped(&old.metadata, &mut config.metadata, is_change);
-                OF_CONSUMERS.new_warning(&old.metadata, &config.metadata)
+                CONSUMER_EXTENSIONS.record_dropped(&old.metadata, &mut config.metadata, is_change);
+                CONSUMER_EXTENSIONS.new_warning(&old.metadata, &config.metadata)
             }
-            None => OF_CONSUMERS
+            None => CONSUMER_EXTENSIONS
                 .warning(&config.metadata)
-                .filter(|_| config.is_lasting()),
+                .filter(|_| config.is_long_lived()),
         };
         match existing {
             Some(existing) => {
-                self.change_consumer(&existing, config.clone(), wanted.action)?;
+                self.change_consumer(&existing, config.clone(), options.action)?;
                 if config.sourcing {
-                    self.rewind_feeding(&config.name);
+                    self.rewind_feed_consumer(&config.name);
                 }
             }
-            None if wanted.action == Action::Update => {
+            None if options.action == Action::Update => {
                 return Err(errors::CONSUMER_DOES_NOT_EXIST);
             }
             None => {
@@ -241,12 +254,12 @@ impl<'a> ConsumerRequests<'a> {
             consumer.check_push_interest(time, interest);
         }
         let change = if is_new {
-            Change::Created
+            ConsumerChange::Created
         } else {
-            Change::Updated
+            ConsumerChange::Updated
         };
-        let show = ConsumerInfoJob::new(config.name, change, request);
-        Ok(Some(ConsumerJob::Show(Box::new(show))))
+        let job = ConsumerInfoJob::new(config.name, change, request);
+        Ok(Some(ConsumerJob::Info(Box::new(job))))
     }
 
     fn change_consumer(
@@ -262,41 +275,41 @@ impl<'a> ConsumerRequests<'a> {
             .core
             .consumers
             .get(&old.name)
-            .map(|own| own.counts(self.core.time));
+            .map(|consumer| consumer.counts(self.core.time));
         // A mirror or source unsubscribes before it repeats its request, but the unsubscription may
         // not have propagated here yet.
-        let is_heard = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
-        config::update(old, &new, is_heard)?;
+        let has_subscriber = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
+        config::update(old, &new, has_subscriber)?;
         if self.core.config.retention == Retention::WorkQueue {
-            let all = self.core.consumers.iter().map(|consumer| consumer.config());
-            let others = all.filter(|other| other.name != new.name);
+            let configs = self.core.consumers.iter().map(|consumer| consumer.config());
+            let others = configs.filter(|other| other.name != new.name);
             config::check_work_queue(&new, others, &self.core.log.meter)?;
         }
         // With new filters, the consumer may rebuild its last-per-subject list, like a new
         // consumer.
-        let before = if old.filters().eq(new.filters()) {
-            old.memory()
+        let old_bytes = if old.filters().eq(new.filters()) {
+            old.memory_bytes()
         } else {
             0
         };
-        self.core.check_growth(before, new.memory())?;
+        self.core.check_growth(old_bytes, new.memory_bytes())?;
         self.definitions().update_consumer(&old.name, new);
         Ok(())
     }
 
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        let all = self.core.consumers.iter().map(|consumer| consumer.config());
-        let counted = all.filter(|other| other.is_worker());
+        let configs = self.core.consumers.iter().map(|consumer| consumer.config());
+        let workers = configs.filter(|other| other.serves_clients());
         // The consumer of a mirror or source does not count towards the limit, so it is not subject
         // to it either.
-        if new.is_worker() && self.is_consumer_limit_reached(new) {
+        if new.serves_clients() && self.is_consumer_limit_reached(new) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
         self.core.check_key_order(new)?;
         self.core.check_disk(new)?;
-        self.core.check_growth(0, OWN_BYTES + new.memory())?;
+        self.core.check_growth(0, BASE_BYTES + new.memory_bytes())?;
         match self.core.config.retention {
-            Retention::WorkQueue => config::check_work_queue(new, counted, &self.core.log.meter),
+            Retention::WorkQueue => config::check_work_queue(new, workers, &self.core.log.meter),
             _ => Ok(()),
         }
     }
@@ -304,33 +317,33 @@ impl<'a> ConsumerRequests<'a> {
     /// Whether a consumer limit is reached. A tier's limit applies to the consumers with that
     /// tier's replica count.
     fn is_consumer_limit_reached(&self, new: &ConsumerConfig) -> bool {
-        let stream = &self.core.config;
+        let stream_config = &self.core.config;
         let account = &self.core.account;
-        let replicas_of = |config: &ConsumerConfig| self.core.tier_of(config);
+        let replicas_of = |config: &ConsumerConfig| self.core.tier_replicas(config);
         let tier = account
-            .of_replicas(replicas_of(new))
+            .for_replicas(replicas_of(new))
             .filter(|it| it.is_tier);
-        let of_account = tier.as_ref().unwrap_or(account).max_consumers;
-        let of_stream = match stream.max_consumers {
+        let account_max = tier.as_ref().unwrap_or(account).max_consumers;
+        let stream_max = match stream_config.max_consumers {
             // A NATS Streaming channel is limited by `max_subs` instead.
-            ..=0 if of_account <= 0 && channel_of(stream).is_none() => {
+            ..=0 if account_max <= 0 && channel_of(stream_config).is_none() => {
                 self.core.server.limits.default_max_consumers
             }
             max => max,
         };
-        let is_reached = |max: i64, is_of_tier: bool| {
-            let all = self.core.consumers.iter().map(|consumer| consumer.config());
-            let counted = all.filter(|it| {
-                it.is_worker() && (!is_of_tier || replicas_of(it) == replicas_of(new))
+        let is_reached = |max: i64, is_tier_limit: bool| {
+            let configs = self.core.consumers.iter().map(|consumer| consumer.config());
+            let workers = configs.filter(|it| {
+                it.serves_clients() && (!is_tier_limit || replicas_of(it) == replicas_of(new))
             });
             let max = usize::try_from(max).unwrap_or(0);
-            max > 0 && self.core.consumers.len() >= max && counted.count() >= max
+            max > 0 && self.core.consumers.len() >= max && workers.count() >= max
         };
-        is_reached(of_stream, false) || is_reached(of_account, tier.is_some())
+        is_reached(stream_max, false) || is_reached(account_max, tier.is_some())
     }
 
-    fn pause(&mut self, request: &Request<'_>) -> Result<Paused, ApiError> {
-        let wanted: PauseRequest = request.options(&self.core.server)?;
+    fn pause(&mut self, request: &Request<'_>) -> Result<PauseResponse, ApiError> {
+        let options: PauseRequest = request.optional_body(&self.core.server)?;
         let name = request.call.consumer;
         let time = self.core.time;
         let consumer = self
@@ -339,23 +352,23 @@ impl<'a> ConsumerRequests<'a> {
             .get(name)
             .ok_or(errors::CONSUMER_NOT_FOUND)?;
         let mut config = consumer.config().clone();
-        let until = wanted.pause_until;
+        let until = options.pause_until;
         config.pause_until = (!until.is_zero()).then(|| until.into());
         config.record_required_level();
         self.definitions().update_consumer(name, config);
-        let remaining = until
+        let remaining_ns = until
             .nanos()
             .saturating_sub(Time::since_epoch(time.wall).nanos());
-        Ok(Paused {
-            paused: remaining > 0,
+        Ok(PauseResponse {
+            paused: remaining_ns > 0,
             pause_until: until,
-            pause_remaining: Nanos(remaining.max(0)),
+            pause_remaining: Nanos(remaining_ns.max(0)),
         })
     }
 
     fn reset_consumer(&self, request: &Request<'_>) -> Result<Option<ConsumerJob>, ApiError> {
-        let wanted: ResetRequest = request.options(&self.core.server)?;
-        let from = (wanted.sequence > 0).then_some(wanted.sequence);
+        let options: ResetRequest = request.optional_body(&self.core.server)?;
+        let from = (options.sequence > 0).then_some(options.sequence);
         let reset = ResetConsumer::new(from, request, self.core);
         Ok(Some(ConsumerJob::Reset(Box::new(reset))))
     }

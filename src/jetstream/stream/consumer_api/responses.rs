@@ -1,19 +1,19 @@
 //! Responses that contain consumer info. Each waits until its consumer has counted its remaining
 //! messages, which may need disk reads. *Control path.*
 
-use super::Watch;
+use super::DefinitionWatch;
 use super::definitions::awaits_catalog;
 use super::feeding::{expected_identity, identity_headers};
-use crate::api::{self, ConsumerInfo, ConsumerList, ConsumerStatus, Page, Reset};
-use crate::config::extensions::OF_CONSUMERS;
-use crate::config::{Retention, add_server};
+use crate::api::{self, ConsumerInfo, ConsumerList, ConsumerStatus, Page, ResetResponse};
+use crate::config::extensions::CONSUMER_EXTENSIONS;
+use crate::config::{Retention, add_server_info};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
 use crate::history::{Action, Event, FieldChange};
-use crate::stream::admission::Declined;
+use crate::stream::admission::NotAccepted;
 use crate::stream::core::{Core, backlog};
-use crate::stream::sourcing::Mark;
-use crate::stream::{Request, Rest};
+use crate::stream::sourcing::CopyMark;
+use crate::stream::{Request, SliceStatus};
 use std::fmt::Debug;
 use trunkline_api::ledger::{Attempt, Cause};
 use trunkline_log::Sequence;
@@ -22,20 +22,20 @@ use trunkline_log::Sequence;
 #[derive(Debug)]
 pub(in crate::stream) struct ConsumerInfoJob {
     name: String,
-    change: Change,
-    to: Box<[u8]>,
-    answer: &'static str,
+    change: ConsumerChange,
+    reply: Box<[u8]>,
+    response_type: &'static str,
     /// Whether the requester is a source, which needs to know which incarnation of the stream
     /// responds.
-    tells_identity: bool,
+    reports_identity: bool,
     /// The last message that the requesting mirror or source has copied.
-    copied: Option<Mark>,
+    last_copied: Option<CopyMark>,
     pub(super) wants_status: bool,
 }
 
 /// What the request changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ConsumerChange {
     Nothing,
     Created,
     Updated,
@@ -45,71 +45,91 @@ pub(super) enum Change {
 
 impl ConsumerInfoJob {
     /// Notifies the client that the stream has lost leadership.
-    pub(super) fn give_up(&self, core: &mut Core) {
-        core.give_up(&self.to, self.answer, self.change != Change::Nothing);
+    pub(super) fn abort(&self, core: &mut Core) {
+        core.abort_request(
+            &self.reply,
+            self.response_type,
+            self.change != ConsumerChange::Nothing,
+        );
     }
 
-    pub(super) fn new(name: String, change: Change, request: &Request<'_>) -> ConsumerInfoJob {
+    pub(super) fn new(
+        name: String,
+        change: ConsumerChange,
+        request: &Request<'_>,
+    ) -> ConsumerInfoJob {
         ConsumerInfoJob {
             name,
             change,
-            to: request.reply.into(),
-            answer: request.call.answer,
-            tells_identity: expected_identity(request).is_some(),
-            copied: Mark::among(request.headers),
+            reply: request.reply.into(),
+            response_type: request.call.response_type,
+            reports_identity: expected_identity(request).is_some(),
+            last_copied: CopyMark::from_headers(request.headers),
             wants_status: false,
         }
     }
 
-    pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
-        let is_queue = stream.config.retention == Retention::WorkQueue;
-        if self.change == Change::Created && is_queue && stream.has_change_in_progress() {
+    pub(super) fn run(&self, stream: &mut Core, watch: Option<&DefinitionWatch>) -> SliceStatus {
+        let is_work_queue = stream.config.retention == Retention::WorkQueue;
+        if self.change == ConsumerChange::Created
+            && is_work_queue
+            && stream.has_change_in_progress()
+        {
             // The new consumer must not deliver messages that a previous consumer acknowledged, so
             // wait until their removal has finished.
             return if stream.can_continue_change() {
-                Rest::More
+                SliceStatus::More
             } else {
-                Rest::Reading
+                SliceStatus::Reading
             };
         }
-        let is_defining = matches!(self.change, Change::Created | Change::Updated);
+        let is_defining = matches!(
+            self.change,
+            ConsumerChange::Created | ConsumerChange::Updated
+        );
         if is_defining && awaits_catalog(stream, watch, &self.name) {
-            return Rest::Reading;
+            return SliceStatus::Reading;
         }
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
             // A new consumer reports its counts from before its first delivery.
-            Rest::Idle => consumer_info_response(stream, &self.name, self.wants_status).map(Some),
-            Rest::Reading
-                if self.change == Change::Nothing && stream.log.files().index_has_failed() =>
-            {
-                Err(Declined::Unread.into_error())
+            SliceStatus::Idle => {
+                consumer_info_response(stream, &self.name, self.wants_status).map(Some)
             }
-            rest => return rest,
+            SliceStatus::Reading
+                if self.change == ConsumerChange::Nothing
+                    && stream.log.files().has_unreadable_index() =>
+            {
+                Err(NotAccepted::NeedsRead.into_error())
+            }
+            state => return state,
         };
         stream
             .ledger
             .attempts
-            .succeed(Attempt::ConsumerRequest, info.is_ok().into());
+            .record_success(Attempt::ConsumerRequest, info.is_ok().into());
         let payload = match self.change {
-            Change::Reset(reset_seq) => {
-                api::answer(self.answer, info.map(|info| Reset { info, reset_seq }))
-            }
-            _ => api::answer(self.answer, info),
+            ConsumerChange::Reset(reset_seq) => api::serialize_response(
+                self.response_type,
+                info.map(|info| ResetResponse { info, reset_seq }),
+            ),
+            _ => api::serialize_response(self.response_type, info),
         };
         match self.change {
-            Change::Nothing => stream.inform(&self.to, b"", &payload),
-            _ if self.tells_identity => {
-                stream.answer(&self.to, &identity_headers(stream.created), &payload)
+            ConsumerChange::Nothing => stream.respond_informational(&self.reply, b"", &payload),
+            _ if self.reports_identity => {
+                stream.respond(&self.reply, &identity_headers(stream.created), &payload)
             }
             _ => {
-                let headers = self.copied.and_then(|mark| mark.reuse_headers(stream));
-                stream.answer(&self.to, &headers.unwrap_or_default(), &payload);
+                let headers = self
+                    .last_copied
+                    .and_then(|position| position.reuse_headers(stream));
+                stream.respond(&self.reply, &headers.unwrap_or_default(), &payload);
             }
         }
-        if self.change == Change::Created {
+        if self.change == ConsumerChange::Created {
             stream.consumers.start(&self.name);
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 }
 
@@ -117,14 +137,14 @@ impl ConsumerInfoJob {
 #[derive(Debug)]
 pub(in crate::stream) struct ResetConsumer {
     from: Option<Sequence>,
-    show: ConsumerInfoJob,
+    info_job: ConsumerInfoJob,
     event: Option<Event>,
 }
 
 impl ResetConsumer {
     /// Notifies the client that the stream has lost leadership.
-    pub(super) fn give_up(&self, core: &mut Core) {
-        self.show.give_up(core);
+    pub(super) fn abort(&self, core: &mut Core) {
+        self.info_job.abort(core);
     }
 
     pub(super) fn new(
@@ -133,37 +153,50 @@ impl ResetConsumer {
         stream: &Core,
     ) -> ResetConsumer {
         let name = request.call.consumer.to_owned();
-        let show = ConsumerInfoJob::new(name, Change::Nothing, request);
+        let info_job = ConsumerInfoJob::new(name, ConsumerChange::Nothing, request);
         let event = stream.consumer_event(Action::ConsumerReset, request.call.consumer);
-        ResetConsumer { from, show, event }
+        ResetConsumer {
+            from,
+            info_job,
+            event,
+        }
     }
 
-    pub(super) fn run(&mut self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
-        if self.show.change == Change::Nothing {
-            let ConsumerInfoJob { to, answer, .. } = &self.show;
-            let refusal = |error| api::answer(answer, Err::<Reset, _>(error));
+    pub(super) fn run(
+        &mut self,
+        stream: &mut Core,
+        watch: Option<&DefinitionWatch>,
+    ) -> SliceStatus {
+        if self.info_job.change == ConsumerChange::Nothing {
+            let ConsumerInfoJob {
+                reply,
+                response_type,
+                ..
+            } = &self.info_job;
+            let rejection =
+                |error| api::serialize_response(response_type, Err::<ResetResponse, _>(error));
             match self.reset(stream) {
-                Ok(next) => self.show.change = Change::Reset(next),
-                Err(Declined::Unread) if !stream.log.files().index_has_failed() => {
-                    return Rest::Reading;
+                Ok(next) => self.info_job.change = ConsumerChange::Reset(next),
+                Err(NotAccepted::NeedsRead) if !stream.log.files().has_unreadable_index() => {
+                    return SliceStatus::Reading;
                 }
-                Err(declined) => {
-                    stream.refuse(to, declined.into_error(), refusal);
-                    return Rest::Idle;
+                Err(not_accepted) => {
+                    stream.reject(reply, not_accepted.into_error(), rejection);
+                    return SliceStatus::Idle;
                 }
             }
         }
-        self.show.run(stream, watch)
+        self.info_job.run(stream, watch)
     }
 
     /// Resets the consumer, and returns the sequence at which it resumes.
-    fn reset(&self, stream: &mut Core) -> Result<Sequence, Declined> {
-        let name = &self.show.name;
+    fn reset(&self, stream: &mut Core) -> Result<Sequence, NotAccepted> {
+        let name = &self.info_job.name;
         let time = stream.time;
         let consumer = stream.consumers.get(name);
         let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
         let next = consumer.position_after_reset(self.from, &stream.log)?;
-        let next = next.ok_or(Declined::Unread)?;
+        let next = next.ok_or(NotAccepted::NeedsRead)?;
         let filter = consumer.filter().clone();
         let removal = self.event.clone().map(|event| {
             let event = Event {
@@ -175,14 +208,14 @@ impl ResetConsumer {
                 }],
                 ..event
             };
-            stream.begin_removal(event, Cause::Abandoned)
+            stream.start_removal(event, Cause::Abandoned)
         });
         stream.with_consumer(name, time, |consumer, log, outputs| {
             consumer.reset(next, time);
             // Write the progress now, so that the response waits until it is durable.
-            consumer.note(log, outputs);
+            consumer.save_progress(log, outputs);
         });
-        stream.interest_ended(filter, Cause::Abandoned);
+        stream.handle_interest_ended(filter, Cause::Abandoned);
         if let Some(removal) = removal {
             stream.record_removal(*removal);
         }
@@ -196,71 +229,80 @@ pub(in crate::stream) struct ListConsumers {
     page: Page,
     names: Vec<String>,
     /// The number of consumers in `names` that have finished counting.
-    prepared: usize,
-    to: Box<[u8]>,
-    answer: &'static str,
+    prepared_count: usize,
+    reply: Box<[u8]>,
+    response_type: &'static str,
 }
 
 impl ListConsumers {
     /// Notifies the client that the stream has lost leadership.
-    pub(super) fn give_up(&self, core: &mut Core) {
-        core.give_up(&self.to, self.answer, false);
+    pub(super) fn abort(&self, core: &mut Core) {
+        core.abort_request(&self.reply, self.response_type, false);
     }
 
     pub(super) fn new(list: ConsumerList<String>, request: &Request<'_>) -> ListConsumers {
         ListConsumers {
             page: list.page,
             names: list.consumers,
-            prepared: 0,
-            to: request.reply.into(),
-            answer: request.call.answer,
+            prepared_count: 0,
+            reply: request.reply.into(),
+            response_type: request.call.response_type,
         }
     }
 
-    pub(super) fn run(&mut self, stream: &mut Core) -> Rest {
-        let slice = stream.log.slice();
-        while let Some(name) = self.names.get(self.prepared) {
+    pub(super) fn run(&mut self, stream: &mut Core) -> SliceStatus {
+        let slice_end = stream.log.slice_end();
+        while let Some(name) = self.names.get(self.prepared_count) {
             match stream.consumers.prepare(name, &stream.log) {
-                Rest::Idle => self.prepared += 1,
-                Rest::Reading if stream.log.files().index_has_failed() => {
-                    let error = Declined::Unread.into_error();
-                    let refusal =
-                        |error| api::answer(self.answer, Err::<ConsumerList<String>, _>(error));
-                    stream.refuse(&self.to, error, refusal);
-                    return Rest::Idle;
+                SliceStatus::Idle => self.prepared_count += 1,
+                SliceStatus::Reading if stream.log.files().has_unreadable_index() => {
+                    let error = NotAccepted::NeedsRead.into_error();
+                    let rejection = |error| {
+                        api::serialize_response(
+                            self.response_type,
+                            Err::<ConsumerList<String>, _>(error),
+                        )
+                    };
+                    stream.reject(&self.reply, error, rejection);
+                    return SliceStatus::Idle;
                 }
-                rest => return rest,
+                state => return state,
             }
-            if stream.log.meter.has_reached(slice) {
-                return Rest::More;
+            if stream.log.meter.has_reached(slice_end) {
+                return SliceStatus::More;
             }
         }
-        let all = self
+        let consumers_in_page = self
             .names
             .iter()
             .filter_map(|name| stream.consumers.get(name));
-        let count = api::fitting(all.clone().map(|one| shown_bytes(one.config())));
-        let shown = all.take(count);
-        let infos = shown.filter_map(|consumer| stream.consumer_info(consumer.name()));
+        let count = api::count_fitting(
+            consumers_in_page
+                .clone()
+                .map(|consumer| estimated_json_bytes(consumer.config())),
+        );
+        let fitting = consumers_in_page.take(count);
+        let infos = fitting.filter_map(|consumer| stream.consumer_info(consumer.name()));
         let consumers: Vec<_> = infos
             .map(|it| it.for_client(stream.server.is_strict))
             .collect();
-        let page = self.page.cut_to(consumers.len());
-        let payload = api::answer(self.answer, Ok(ConsumerList { page, consumers }));
-        stream.inform(&self.to, b"", &payload);
-        Rest::Idle
+        let page = self.page.truncate(consumers.len());
+        let payload =
+            api::serialize_response(self.response_type, Ok(ConsumerList { page, consumers }));
+        stream.respond_informational(&self.reply, b"", &payload);
+        SliceStatus::Idle
     }
 }
 
 /// Returns the approximate size of a configuration in a list.
-fn shown_bytes(config: &ConsumerConfig) -> usize {
+fn estimated_json_bytes(config: &ConsumerConfig) -> usize {
     let texts = config.filter_subjects.iter().chain(&config.priority_groups);
-    let others = [
+    let strings = [
         &config.description,
         &config.filter_subject,
         &config.deliver_subject,
     ];
-    api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
+    api::listed_bytes(texts.chain(strings), &config.metadata) + size_of_val(&*config.backoff)
 }
 
 pub(super) fn consumer_info_response(
@@ -274,8 +316,8 @@ pub(super) fn consumer_info_response(
     let mut info = stream
         .consumer_info(name)
         .ok_or(errors::CONSUMER_NOT_FOUND)?;
-    add_server(&mut info.config.metadata, &stream.server.version);
-    let warning = OF_CONSUMERS.show_warning(&mut info.config.metadata);
+    add_server_info(&mut info.config.metadata, &stream.server.version);
+    let warning = CONSUMER_EXTENSIONS.show_warning(&mut info.config.metadata);
     info.status = wants_status.then(|| {
         Box::new(ConsumerStatus {
             num_deferred: info.num_deferred,

@@ -7,14 +7,14 @@
 
 use super::Consumers;
 use trunkline_base::budget::Meter;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_log::Sequence;
 
 /// A batch of messages with consecutive sequences. Consumers are not fully notified until
-/// [`Arrivals::finish`].
+/// [`AppendNotifier::finish`].
 #[derive(Debug)]
 #[must_use]
-pub(in crate::stream) struct Arrivals<'a, 'm> {
+pub(in crate::stream) struct AppendNotifier<'a, 'm> {
     consumers: &'a mut Consumers,
     first: Sequence,
     has_filters: bool,
@@ -29,10 +29,13 @@ pub(in crate::stream) struct Arrivals<'a, 'm> {
 impl Consumers {
     /// Starts a batch whose first message gets the sequence `first`.
     #[inline]
-    pub(in crate::stream) fn arrivals<'m>(&mut self, first: Sequence) -> Arrivals<'_, 'm> {
-        Arrivals {
+    pub(in crate::stream) fn append_notifier<'m>(
+        &mut self,
+        first: Sequence,
+    ) -> AppendNotifier<'_, 'm> {
+        AppendNotifier {
             first,
-            has_filters: self.filters.need_subjects(),
+            has_filters: self.filters.needs_subjects(),
             has_unfiltered: self.filters.has_unfiltered(),
             subject: b"",
             is_matched: false,
@@ -53,7 +56,7 @@ impl Consumers {
         let mut is_matched = false;
         self.filters.visit_filtered(subject, meter, |key| {
             let entry = &mut self.entries[key];
-            entry.consumer.appended_range(first, count);
+            entry.consumer.handle_append_range(first, count);
             entry.make_ready(key, &mut self.ready);
             is_matched = true;
         });
@@ -61,11 +64,11 @@ impl Consumers {
     }
 }
 
-impl<'m> Arrivals<'_, 'm> {
+impl<'m> AppendNotifier<'_, 'm> {
     /// Adds the message that gets the next sequence. Returns whether a consumer wants it, in which
     /// case it must be stored.
     #[inline]
-    pub(in crate::stream) fn note(
+    pub(in crate::stream) fn add(
         &mut self,
         subject: &'m [u8],
         sequence: Sequence,
@@ -74,7 +77,7 @@ impl<'m> Arrivals<'_, 'm> {
         if !self.has_filters {
             return self.has_unfiltered;
         }
-        if same(subject, self.subject) {
+        if bytes_eq(subject, self.subject) {
             self.repeats += 1;
         } else {
             self.notify_repeats(sequence, meter);
@@ -98,13 +101,13 @@ impl<'m> Arrivals<'_, 'm> {
     #[inline]
     pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
         self.notify_repeats(end, meter);
-        let all = self.consumers;
+        let consumers = self.consumers;
         let first = self.first;
         if self.has_unfiltered && end > first {
-            all.filters.visit_unfiltered(meter, |key| {
-                let entry = &mut all.entries[key];
-                entry.consumer.appended_range(first, end - first);
-                entry.make_ready(key, &mut all.ready);
+            consumers.filters.visit_unfiltered(meter, |key| {
+                let entry = &mut consumers.entries[key];
+                entry.consumer.handle_append_range(first, end - first);
+                entry.make_ready(key, &mut consumers.ready);
             });
         }
     }

@@ -17,34 +17,40 @@ impl Consumers {
         old: &ConsumerLimits,
         new: &ConsumerLimits,
     ) -> Result<(), ApiError> {
-        let threshold = new.inactive_threshold;
-        let pending = new.max_ack_pending;
-        let has_threshold = threshold > Nanos::ZERO && threshold != old.inactive_threshold;
-        let has_pending = pending > 0 && pending != old.max_ack_pending;
-        if !has_threshold && !has_pending {
+        let max_threshold = new.inactive_threshold;
+        let max_ack_pending = new.max_ack_pending;
+        let threshold_changed =
+            max_threshold > Nanos::ZERO && max_threshold != old.inactive_threshold;
+        let pending_changed = max_ack_pending > 0 && max_ack_pending != old.max_ack_pending;
+        if !threshold_changed && !pending_changed {
             return Ok(());
         }
-        let is_beyond = |consumer: &&Consumer| {
+        let exceeds_limits = |consumer: &&Consumer| {
             let config = consumer.config();
-            let exceeds = (threshold > Nanos::ZERO && config.inactive_threshold > threshold)
-                || (pending > 0 && config.max_ack_pending > pending);
+            let exceeds = (max_threshold > Nanos::ZERO
+                && config.inactive_threshold > max_threshold)
+                || (max_ack_pending > 0 && config.max_ack_pending > max_ack_pending);
             // The user did not create the consumer of a mirror or source, and cannot change it, so
             // it is exempt.
-            exceeds && config.is_worker()
+            exceeds && config.serves_clients()
         };
-        let beyond: Vec<&str> = self.iter().filter(is_beyond).map(Consumer::name).collect();
-        if beyond.is_empty() {
+        let violators: Vec<&str> = self
+            .iter()
+            .filter(exceeds_limits)
+            .map(Consumer::name)
+            .collect();
+        if violators.is_empty() {
             return Ok(());
         }
-        let names = beyond.join(", ");
+        let names = violators.join(", ");
         let text = format_args!("change to limits violates consumers: {names}");
         Err(errors::STREAM_UPDATE.with(text))
     }
 
     /// Generates an unused consumer name.
-    pub(in crate::stream) fn new_name(&self, names: &mut Secrets) -> String {
+    pub(in crate::stream) fn new_name(&self, random: &mut Secrets) -> String {
         loop {
-            let mut name = names.name();
+            let mut name = random.next_name();
             name.truncate(NAME_LENGTH);
             if self.get(&name).is_none() {
                 return name;

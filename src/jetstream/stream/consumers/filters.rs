@@ -7,7 +7,7 @@ use crate::patterns::{Patterns, Search};
 use hashbrown::HashMap;
 use std::cell::RefCell;
 use trunkline_base::budget::Meter;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::Pattern;
 use trunkline_log::Filter;
 use trunkline_log::buffers::is_oversized;
@@ -15,8 +15,8 @@ use trunkline_log::buffers::is_oversized;
 /// Consumer keys, indexed by their filters.
 #[derive(Debug, Default)]
 pub(super) struct Filters {
-    of_all: Vec<u32>,
-    of_one: HashMap<Box<[u8]>, Vec<u32>, Keyed>,
+    unfiltered: Vec<u32>,
+    by_literal: HashMap<Box<[u8]>, Vec<u32>, KeyedHasher>,
     /// `None` if no filter has wildcards.
     wildcards: Option<Box<Wildcards>>,
 }
@@ -30,42 +30,43 @@ struct Wildcards {
 impl Filters {
     /// Adds a consumer. None of its patterns may cover another, or the consumer would be visited
     /// twice.
-    pub(super) fn insert(&mut self, reader: u32, filter: &Filter) {
+    pub(super) fn insert(&mut self, key: u32, filter: &Filter) {
         if filter.is_all() {
-            self.of_all.push(reader);
+            self.unfiltered.push(key);
         }
         for pattern in filter.patterns() {
             if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-                self.of_one.entry(pattern.into()).or_default().push(reader)
+                self.by_literal.entry(pattern.into()).or_default().push(key)
             } else {
-                let own = self.wildcards.get_or_insert_default();
-                own.patterns.insert(pattern, reader);
+                let wildcards = self.wildcards.get_or_insert_default();
+                wildcards.patterns.insert(pattern, key);
             }
         }
     }
 
     /// Removes a consumer that was added with this filter.
-    pub(super) fn remove(&mut self, reader: u32, filter: &Filter) {
+    pub(super) fn remove(&mut self, key: u32, filter: &Filter) {
         if filter.is_all() {
-            self.of_all.retain(|other| *other != reader);
+            self.unfiltered.retain(|other| *other != key);
         }
         for pattern in filter.patterns() {
-            let Some(readers) = self.of_one.get_mut(pattern) else {
-                if let Some(own) = &mut self.wildcards {
-                    own.patterns.remove(pattern, reader);
+            let Some(keys) = self.by_literal.get_mut(pattern) else {
+                if let Some(wildcards) = &mut self.wildcards {
+                    wildcards.patterns.remove(pattern, key);
                     // Free the search buffers, which grow with the number of patterns.
-                    own.search.take();
+                    wildcards.search.take();
                 }
                 continue;
             };
-            readers.retain(|other| *other != reader);
-            if readers.is_empty() {
-                self.of_one.remove(pattern);
+            keys.retain(|other| *other != key);
+            if keys.is_empty() {
+                self.by_literal.remove(pattern);
             }
         }
-        self.wildcards.take_if(|own| own.patterns.is_empty());
-        if is_oversized(self.of_one.len(), self.of_one.capacity()) {
-            self.of_one.shrink_to(self.of_one.len() * 2);
+        self.wildcards
+            .take_if(|wildcards| wildcards.patterns.is_empty());
+        if is_oversized(self.by_literal.len(), self.by_literal.capacity()) {
+            self.by_literal.shrink_to(self.by_literal.len() * 2);
         }
     }
 
@@ -74,25 +75,25 @@ impl Filters {
     pub(super) fn unused_bytes(&self) -> usize {
         self.wildcards
             .as_ref()
-            .map_or(0, |own| own.patterns.unused_bytes())
+            .map_or(0, |wildcards| wildcards.patterns.unused_bytes())
     }
 
     /// Whether any consumer filters by subject.
     #[inline]
-    pub(super) fn need_subjects(&self) -> bool {
-        !self.of_one.is_empty() || self.wildcards.is_some()
+    pub(super) fn needs_subjects(&self) -> bool {
+        !self.by_literal.is_empty() || self.wildcards.is_some()
     }
 
     /// Whether any consumer wants all subjects.
     #[inline]
     pub(super) fn has_unfiltered(&self) -> bool {
-        !self.of_all.is_empty()
+        !self.unfiltered.is_empty()
     }
 
     /// Calls `visit` for each unfiltered consumer.
     #[inline]
     pub(super) fn visit_unfiltered(&self, meter: &Meter, visit: impl FnMut(u32)) {
-        visit_all(&self.of_all, meter, visit);
+        visit_all(&self.unfiltered, meter, visit);
     }
 
     /// Calls `visit` once for each consumer that wants `subject`, and charges the work to `meter`.
@@ -105,13 +106,13 @@ impl Filters {
     /// Like `visit`, but skips the unfiltered consumers.
     #[inline]
     pub(super) fn visit_filtered(&self, subject: &[u8], meter: &Meter, mut visit: impl FnMut(u32)) {
-        if let Some(readers) = self.of_one.get(subject) {
-            visit_all(readers, meter, &mut visit);
+        if let Some(keys) = self.by_literal.get(subject) {
+            visit_all(keys, meter, &mut visit);
         }
-        if let Some(own) = &self.wildcards {
-            let mut search = own.search.borrow_mut();
+        if let Some(wildcards) = &self.wildcards {
+            let mut search = wildcards.search.borrow_mut();
             visit_all(
-                own.patterns.search(subject, &mut search, meter),
+                wildcards.patterns.search(subject, &mut search, meter),
                 meter,
                 visit,
             );
@@ -120,9 +121,9 @@ impl Filters {
 }
 
 #[inline]
-fn visit_all(readers: &[u32], meter: &Meter, visit: impl FnMut(u32)) {
-    meter.count(readers.len() * VISIT_STEPS);
-    readers.iter().copied().for_each(visit);
+fn visit_all(keys: &[u32], meter: &Meter, visit: impl FnMut(u32)) {
+    meter.count(keys.len() * VISIT_STEPS);
+    keys.iter().copied().for_each(visit);
 }
 
 /// The cost of notifying one consumer of a message, in steps of the shard's work budget.
@@ -143,30 +144,30 @@ mod tests {
     #[test]
     fn each_consumer_that_wants_a_subject_is_visited_once() {
         let filters = [&[][..], &["a.b", "c"], &["a.*", "*.b"], &["b.>"]].map(filter);
-        let mut readers = Filters::default();
-        let visited = |readers: &Filters| {
+        let mut keys = Filters::default();
+        let visited = |keys: &Filters| {
             let mut found = Vec::new();
-            readers.visit(b"a.b", &Meter::default(), |reader| found.push(reader));
+            keys.visit(b"a.b", &Meter::default(), |key| found.push(key));
             found
         };
-        for (filter, reader) in filters.iter().zip(0..) {
-            readers.insert(reader, filter);
+        for (filter, key) in filters.iter().zip(0..) {
+            keys.insert(key, filter);
         }
-        for (filter, reader) in filters.iter().zip(0..) {
-            assert_eq!(visited(&readers), (reader..3).collect::<Vec<_>>());
-            readers.remove(reader, filter);
+        for (filter, key) in filters.iter().zip(0..) {
+            assert_eq!(visited(&keys), (key..3).collect::<Vec<_>>());
+            keys.remove(key, filter);
         }
-        assert!(readers.of_one.is_empty() && readers.wildcards.is_none());
+        assert!(keys.by_literal.is_empty() && keys.wildcards.is_none());
     }
 
     #[test]
     fn filters_that_are_gone_leave_little_memory() {
         let texts: Vec<String> = (0..1000).map(|number| number.to_string()).collect();
         let many = filter(&texts.iter().map(String::as_str).collect::<Vec<_>>());
-        let mut readers = Filters::default();
-        readers.insert(0, &filter(&["stays"]));
-        readers.insert(1, &many);
-        readers.remove(1, &many);
-        assert!(readers.of_one.capacity() < 10);
+        let mut keys = Filters::default();
+        keys.insert(0, &filter(&["stays"]));
+        keys.insert(1, &many);
+        keys.remove(1, &many);
+        assert!(keys.by_literal.capacity() < 10);
     }
 }

@@ -20,10 +20,10 @@ mod sending;
 mod turns;
 mod unanswered;
 
-use super::Rest;
+use super::SliceStatus;
 use crate::consumer::{Action, Consumer, Event, Moment, Output, ReplySubject, Status};
+use crate::interest_waiters::InterestWaiters;
 use crate::json::Time;
-use crate::unheard::Unheard;
 use filters::Filters;
 use outputs::Outputs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,28 +33,28 @@ use std::sync::Arc;
 use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
 use trunkline_base::slab::Slab;
-use trunkline_log::buffers::{KEPT_BYTES, shrink};
+use trunkline_log::buffers::{IDLE_CAPACITY_BYTES, shrink};
 use trunkline_log::{Filter, Log, Position, Sequence};
 
-pub(super) use outputs::FromConsumer;
-pub(super) use release::Release;
+pub(super) use outputs::ConsumerOutput;
+pub(super) use release::ReleaseJob;
 
 /// The consumers of one stream.
 #[derive(Debug, Default)]
 pub struct Consumers {
     /// Boxed, because a single remaining entry keeps a whole chunk of the slab allocated.
-    entries: Slab<Box<Entry>>,
+    entries: Slab<Box<ConsumerEntry>>,
     names: BTreeMap<Arc<str>, u32>,
     filters: Filters,
     /// The run queue of consumers with work to do.
     ready: VecDeque<u32>,
     /// The next timer of each of the other consumers.
-    wakes: BTreeSet<(Now, u32)>,
+    timers: BTreeSet<(Now, u32)>,
     /// Push consumers without a subscriber.
-    unheard: Unheard,
+    awaiting_subscriber: InterestWaiters,
     /// The hashes of the deliver subjects that were added to or removed from `awaiting_subscriber`,
     /// until `poll_awaited_subject` reports them.
-    untold: Vec<u64>,
+    unreported_subjects: Vec<u64>,
     /// The consumers that may have delivered messages which no longer match their filters.
     refiltered: BTreeSet<u32>,
     /// The consumers that have reached their inactive threshold.
@@ -66,7 +66,7 @@ pub struct Consumers {
     pub(super) is_stopped: bool,
     /// In a replicated log, some deliveries are sent without waiting for their progress record to
     /// commit. This is the position of the latest such record.
-    deliveries_noted_at: Position,
+    deliveries_recorded_at: Position,
     /// The queued outputs for clients.
     pub(super) outputs: Outputs,
     /// Consumer events, each with the consumer's name.
@@ -74,39 +74,39 @@ pub struct Consumers {
     /// Lost work for the stream's history: the consumer, the cause and the number of messages.
     pub(super) losses: Vec<(Arc<str>, crate::ledger::Cause, u64)>,
     /// The dead letters produced during the current call.
-    pub(super) dead_letters: Vec<FromConsumer>,
+    pub(super) dead_letters: Vec<ConsumerOutput>,
     /// The messages released during the current call.
-    pub(super) releases: VecDeque<Release>,
+    pub(super) releases: VecDeque<ReleaseJob>,
     /// Scratch buffer for the outputs of one call into a consumer.
-    said: Vec<Output>,
+    scratch_outputs: Vec<Output>,
     /// Scratch buffer for a message's subject.
-    subject: Vec<u8>,
+    subject_buffer: Vec<u8>,
     /// The number of direct consumers, which feed other streams and are never listed.
-    direct: usize,
-    /// The sum of [`Entry::counted`].
+    direct_count: usize,
+    /// The sum of [`ConsumerEntry::accounted_bytes`].
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct ConsumerEntry {
     name: Arc<str>,
     consumer: Consumer,
     created: Time,
     /// Whether the consumer is in `ready`. It is also set for a new consumer until its creation has
     /// been answered, because it must not deliver before then.
     is_ready: bool,
-    wake: Now,
+    wake_at: Now,
     /// While the consumer has deliveries that wait for the log, its later outputs are held too,
     /// until the log is durable up to this position.
     held_until: Position,
     /// When to next renew the ack waits of held deliveries, or never if there are none.
     renew_at: Now,
     /// The consumer's memory usage when last counted.
-    counted: usize,
+    accounted_bytes: usize,
 }
 
 /// The number of consumers freed in one call to `free_step`.
-const FREED_AT_ONCE: usize = 64;
+const FREED_PER_SLICE: usize = 64;
 
 impl Consumers {
     pub fn len(&self) -> usize {
@@ -114,7 +114,7 @@ impl Consumers {
     }
 
     pub(super) fn listed_count(&self) -> usize {
-        self.len() - self.direct
+        self.len() - self.direct_count
     }
 
     pub fn is_empty(&self) -> bool {
@@ -139,8 +139,8 @@ impl Consumers {
 
     /// Iterates over the consumer names that sort after `after`.
     pub fn names_after(&self, after: &str) -> impl Iterator<Item = &str> {
-        let next = (Bound::Excluded(after), Bound::Unbounded);
-        self.names.range::<str, _>(next).map(|(name, _)| &**name)
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        self.names.range::<str, _>(range).map(|(name, _)| &**name)
     }
 
     /// Returns a consumer's creation time.
@@ -150,25 +150,25 @@ impl Consumers {
     }
 
     /// Returns when any consumer next has work to do, unless an event arrives first.
-    pub fn next_time(&self) -> Now {
-        self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake)
+    pub fn next_deadline(&self) -> Now {
+        self.timers.first().map_or(Now::NEVER, |(wake, _)| *wake)
     }
 
     /// Adds a consumer. It delivers nothing before [`Consumers::start`].
     pub(super) fn insert(&mut self, consumer: Consumer, created: Time) {
         let filter = consumer.filter().clone();
         let name: Arc<str> = consumer.name().into();
-        let is_refiltered = consumer.has_earlier_filter();
-        self.direct += usize::from(consumer.config().direct);
-        let key = self.entries.insert(Box::new(Entry {
+        let is_refiltered = consumer.has_old_filter_messages();
+        self.direct_count += usize::from(consumer.config().direct);
+        let key = self.entries.insert(Box::new(ConsumerEntry {
             name: Arc::clone(&name),
             consumer,
             created,
             is_ready: true,
-            wake: Now::NEVER,
+            wake_at: Now::NEVER,
             held_until: Position::default(),
             renew_at: Now::NEVER,
-            counted: 0,
+            accounted_bytes: 0,
         }));
         self.names.insert(name, key);
         self.filters.insert(key, &filter);
@@ -180,19 +180,21 @@ impl Consumers {
     pub(super) fn remove(&mut self, name: &str, log: &Log) -> Option<Filter> {
         let key = self.names.remove(name)?;
         let entry = &mut self.entries[key];
-        entry.consumer.answer_acks(log.end(), &mut self.said);
-        (entry.consumer).end(|_| Status::ConsumerDeleted, &mut self.said);
+        entry
+            .consumer
+            .confirm_acks(log.end(), &mut self.scratch_outputs);
+        (entry.consumer).end_requests(|_| Status::ConsumerDeleted, &mut self.scratch_outputs);
         self.drain_consumer_outputs(key, log);
         let entry = self.entries.remove(key).expect("a name has its entry");
-        self.bytes -= entry.counted;
-        self.wakes.remove(&(entry.wake, key));
+        self.bytes -= entry.accounted_bytes;
+        self.timers.remove(&(entry.wake_at, key));
         self.ready.retain(|ready| *ready != key);
-        self.set_unheard(key, None);
+        self.set_awaited_subject(key, None);
         self.refiltered.remove(&key);
         let filter = entry.consumer.filter().clone();
         self.filters.remove(key, &filter);
         if entry.consumer.config().direct {
-            self.direct -= 1;
+            self.direct_count -= 1;
         } else {
             self.events.push_back((entry.name, Event::Deleted))
         }
@@ -200,17 +202,17 @@ impl Consumers {
     }
 
     /// Ends all pull requests because the stream is deleted, and returns their reply subjects.
-    pub(super) fn end(&mut self) -> Vec<ReplySubject> {
+    pub(super) fn end_requests(&mut self) -> Vec<ReplySubject> {
         let mut outputs = Vec::new();
         for key in self.names.values() {
             let consumer = &mut self.entries[*key].consumer;
-            consumer.end(|_| Status::ConsumerDeleted, &mut outputs);
+            consumer.end_requests(|_| Status::ConsumerDeleted, &mut outputs);
         }
-        let receiver = |output: Output| match output.action {
+        let reply_subject = |output: Output| match output.action {
             Action::Status { to, .. } => Some(to),
             _ => None,
         };
-        outputs.into_iter().filter_map(receiver).collect()
+        outputs.into_iter().filter_map(reply_subject).collect()
     }
 
     /// Returns the approximate memory usage.
@@ -220,18 +222,18 @@ impl Consumers {
 
     fn recount(&mut self, key: u32) {
         let entry = &mut self.entries[key];
-        let before = std::mem::replace(&mut entry.counted, entry.consumer.bytes());
-        self.bytes = self.bytes - before + entry.counted;
+        let previous = std::mem::replace(&mut entry.accounted_bytes, entry.consumer.bytes());
+        self.bytes = self.bytes - previous + entry.accounted_bytes;
     }
 
     /// Does one slice (a bounded unit of work) of [`Consumer::prepare`], if the consumer exists.
-    pub(super) fn prepare(&mut self, name: &str, log: &Log) -> Rest {
+    pub(super) fn prepare(&mut self, name: &str, log: &Log) -> SliceStatus {
         let Some(key) = self.names.get(name).copied() else {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         };
-        let rest = self.entries[key].consumer.prepare(log);
+        let state = self.entries[key].consumer.prepare(log);
         self.recount(key);
-        rest.into()
+        state.into()
     }
 
     /// Allows a new consumer to deliver.
@@ -244,22 +246,22 @@ impl Consumers {
 
     /// Invalidates the cached checks of the consumers' owners, because users' grants (permissions)
     /// may have changed. Returns whether any consumer that a failed check had stopped must now run.
-    pub(super) fn forget_owner_verdicts(&mut self) -> bool {
-        let mut has_stopped = false;
+    pub(super) fn invalidate_owner_checks(&mut self) -> bool {
+        let mut has_woken_any = false;
         for key in self.names.values() {
             let entry = &mut self.entries[*key];
-            if matches!(entry.consumer.owner_verdict.take(), Some(Err(_))) {
+            if matches!(entry.consumer.owner_authorization.take(), Some(Err(_))) {
                 entry.make_ready(*key, &mut self.ready);
-                has_stopped = true;
+                has_woken_any = true;
             }
         }
-        has_stopped
+        has_woken_any
     }
 
-    pub(super) fn follow_clock(&mut self, time: Moment) {
+    pub(super) fn handle_clock_step(&mut self, time: Moment) {
         for key in self.names.values() {
             let entry = &mut self.entries[*key];
-            if entry.consumer.follow_clock(time) {
+            if entry.consumer.handle_clock_step(time) {
                 entry.make_ready(*key, &mut self.ready);
             }
         }
@@ -271,19 +273,19 @@ impl Consumers {
 
     /// Notifies the matching consumers of an appended message.
     #[inline]
-    pub(super) fn appended(&mut self, subject: &[u8], sequence: Sequence, meter: &Meter) {
+    pub(super) fn handle_append(&mut self, subject: &[u8], sequence: Sequence, meter: &Meter) {
         if self.is_empty() {
             return;
         }
         self.filters.visit(subject, meter, |key| {
             let entry = &mut self.entries[key];
-            entry.consumer.appended(sequence);
+            entry.consumer.handle_append(sequence);
             entry.make_ready(key, &mut self.ready);
         });
     }
 
     /// Whether any consumer wants messages on this subject.
-    pub(super) fn want(&self, subject: &[u8], meter: &Meter) -> bool {
+    pub(super) fn has_interest(&self, subject: &[u8], meter: &Meter) -> bool {
         let mut is_wanted = false;
         self.filters.visit(subject, meter, |_| is_wanted = true);
         is_wanted
@@ -291,8 +293,8 @@ impl Consumers {
 
     /// Frees a bounded number of consumers of a stream that has ended. Returns `true` once all are
     /// freed.
-    pub fn free_some(&mut self) -> bool {
-        for _ in 0..FREED_AT_ONCE {
+    pub fn free_step(&mut self) -> bool {
+        for _ in 0..FREED_PER_SLICE {
             let Some((_, key)) = self.names.pop_first() else {
                 return true;
             };
@@ -302,20 +304,25 @@ impl Consumers {
     }
 
     /// Whether anything is waiting for the log to become durable.
-    pub(super) fn await_log(&self, log: &Log) -> bool {
+    pub(super) fn awaits_log(&self, log: &Log) -> bool {
         self.wants_durable
-            || self.outputs.await_log()
-            || log.is_leading() && log.durable() < self.deliveries_noted_at
+            || self.outputs.awaits_log()
+            || log.is_leading() && log.durable() < self.deliveries_recorded_at
     }
 
     /// Updates the index after a consumer's filter has changed. Returns whether the consumer
     /// exists.
-    pub(super) fn refilter(&mut self, name: &str, before: &Filter, after: &Filter) -> bool {
+    pub(super) fn refilter(
+        &mut self,
+        name: &str,
+        old_filter: &Filter,
+        new_filter: &Filter,
+    ) -> bool {
         let Some(key) = self.names.get(name).copied() else {
             return false;
         };
-        self.filters.remove(key, before);
-        self.filters.insert(key, after);
+        self.filters.remove(key, old_filter);
+        self.filters.insert(key, new_filter);
         self.refiltered.insert(key);
         true
     }
@@ -327,7 +334,7 @@ impl Consumers {
     }
 
     /// Takes the next consumer event, with the consumer's name.
-    pub(super) fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
+    pub(super) fn poll_event(&mut self) -> Option<(Arc<str>, Event)> {
         self.events.pop_front()
     }
 
@@ -335,9 +342,10 @@ impl Consumers {
         self.outputs.shrink();
         shrink(&mut self.events);
         shrink(&mut self.releases);
-        self.said.shrink_to(KEPT_BYTES / size_of::<Output>());
-        self.subject.clear();
-        self.subject.shrink_to(KEPT_BYTES);
+        self.scratch_outputs
+            .shrink_to(IDLE_CAPACITY_BYTES / size_of::<Output>());
+        self.subject_buffer.clear();
+        self.subject_buffer.shrink_to(IDLE_CAPACITY_BYTES);
     }
 
     pub(super) fn check_invariants(&self) {
@@ -346,24 +354,24 @@ impl Consumers {
             names,
             bytes,
             ready,
-            wakes,
-            unheard,
-            untold: _,
+            timers,
+            awaiting_subscriber,
+            unreported_subjects: _,
             refiltered,
-            direct,
+            direct_count,
             // No invariants are checked for these.
             filters: _,
             inactive: _,
             wants_durable: _,
             is_stopped: _,
-            deliveries_noted_at: _,
+            deliveries_recorded_at: _,
             outputs: _,
             events: _,
             losses: _,
             dead_letters: _,
             releases: _,
-            said: _,
-            subject: _,
+            scratch_outputs: _,
+            subject_buffer: _,
         } = self;
         assert_eq!(names.len(), entries.len());
         for (key, entry) in entries.iter() {
@@ -371,29 +379,35 @@ impl Consumers {
             entry.consumer.check_invariants();
         }
         assert_eq!(
-            entries.iter().map(|(_, it)| it.counted).sum::<usize>(),
+            entries
+                .iter()
+                .map(|(_, it)| it.accounted_bytes)
+                .sum::<usize>(),
             *bytes
         );
 
         let configs = entries.iter().map(|(_, entry)| entry.consumer.config());
-        assert_eq!(configs.filter(|config| config.direct).count(), *direct);
+        assert_eq!(
+            configs.filter(|config| config.direct).count(),
+            *direct_count
+        );
 
         let has_entry = |key: &u32| entries.get(*key).is_some();
         assert!(
-            unheard
-                .waiting_among(0..=u64::MAX)
+            awaiting_subscriber
+                .waiters_in_range(0..=u64::MAX)
                 .all(|key| has_entry(&key))
         );
         assert!(refiltered.iter().all(has_entry));
         assert!(ready.iter().all(|key| entries[*key].is_ready));
 
-        let waiting = entries.iter().map(|(key, entry)| (entry.wake, key));
+        let waiting = entries.iter().map(|(key, entry)| (entry.wake_at, key));
         let waiting = waiting.filter(|(wake, _)| *wake != Now::NEVER);
-        assert_eq!(&waiting.collect::<BTreeSet<_>>(), wakes);
+        assert_eq!(&waiting.collect::<BTreeSet<_>>(), timers);
     }
 }
 
-impl Entry {
+impl ConsumerEntry {
     fn make_ready(&mut self, key: u32, ready: &mut VecDeque<u32>) {
         if !std::mem::replace(&mut self.is_ready, true) {
             ready.push_back(key);

@@ -2,7 +2,7 @@
 //!
 //! A delivery holds only the sequences of its messages, which are read when they are sent.
 
-use super::sending::{Buffers, Halt, send_other};
+use super::sending::{Buffers, SendError, send_other};
 use crate::consumer::{Action, MessageCopy, Output, ReplySubject, SequenceSet};
 use crate::stream::Outlet;
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use trunkline_log::{Log, Lookup, Position, Sequence};
 
 /// An output, together with the name of the consumer that produced it.
 #[derive(Debug)]
-pub(in crate::stream) struct FromConsumer {
+pub(in crate::stream) struct ConsumerOutput {
     pub(in crate::stream) consumer: Arc<str>,
     pub(in crate::stream) output: Output,
 }
@@ -22,22 +22,22 @@ pub(in crate::stream) struct FromConsumer {
 #[derive(Debug)]
 pub(in crate::stream) struct Undelivered {
     pub(in crate::stream) consumer: Arc<str>,
-    pub(in crate::stream) to: ReplySubject,
+    pub(in crate::stream) subject: ReplySubject,
     pub(in crate::stream) sequence: Sequence,
 }
 
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Outputs {
     /// The outputs that may be sent now.
-    ready: VecDeque<FromConsumer>,
+    ready: VecDeque<ConsumerOutput>,
     /// How many messages of the first entry in `ready` were already sent.
-    left: u64,
+    sent_count: u64,
     /// The outputs that wait for the log to become durable, in order.
-    held: VecDeque<FromConsumer>,
+    held: VecDeque<ConsumerOutput>,
     /// Whether `held` has contained a delivery since it was last empty.
     holds_deliveries: bool,
     /// The log's durable position when `held` was last checked.
-    released_to: Position,
+    checked_up_to: Position,
     /// Whether `ready` has contained a delivery since it was last empty.
     has_deliveries: bool,
     /// Whether a delivery had to be read again because the cache evicted it. Consumers then pause
@@ -46,7 +46,7 @@ pub(in crate::stream) struct Outputs {
     is_behind: bool,
     /// The messages of consumers without acks, which the stream may remove once their deliveries
     /// are sent.
-    pub(super) leaving: SequenceSet,
+    pub(super) release_after_send: SequenceSet,
     buffers: Buffers,
 }
 
@@ -54,76 +54,79 @@ impl Outputs {
     /// Queues an output. `held_until` is the consumer's own marker, which this updates. Once the
     /// log is durable up to that position, none of the consumer's deliveries remain in `held`.
     #[inline]
-    pub(super) fn push(&mut self, new: FromConsumer, held_until: &mut Position, log: &Log) {
-        if let Action::Deliver(delivery) = &new.output.action {
+    pub(super) fn push(&mut self, queued: ConsumerOutput, held_until: &mut Position, log: &Log) {
+        if let Action::Deliver(delivery) = &queued.output.action {
             self.has_deliveries = true;
-            if delivery.releases {
+            if delivery.releases_on_send {
                 for range in delivery.sequences.ranges() {
-                    self.leaving.insert_range(range.start, range.end - 1);
+                    self.release_after_send
+                        .insert_range(range.start, range.end - 1);
                 }
             }
         }
         // A consumer's output must not overtake one of its own deliveries that is waiting for a
         // commit. The outputs of other consumers may.
-        let is_early = new.output.waits_for > log.durable();
-        if is_early && matches!(new.output.action, Action::Deliver(_)) || self.holds(*held_until) {
+        let must_wait = queued.output.waits_for > log.durable();
+        if must_wait && matches!(queued.output.action, Action::Deliver(_))
+            || self.has_held_deliveries(*held_until)
+        {
             self.holds_deliveries = true;
             *held_until = log.end();
-            self.held.push_back(new);
+            self.held.push_back(queued);
         } else {
-            self.push_unordered(new, log);
+            self.push_unordered(queued, log);
         }
     }
 
     /// Queues an output that waits only for its own `waits_for`.
     #[inline]
-    pub(in crate::stream) fn push_unordered(&mut self, new: FromConsumer, log: &Log) {
-        if new.output.waits_for > log.durable() {
-            self.held.push_back(new)
+    pub(in crate::stream) fn push_unordered(&mut self, queued: ConsumerOutput, log: &Log) {
+        if queued.output.waits_for > log.durable() {
+            self.held.push_back(queued)
         } else {
-            self.ready.push_back(new)
+            self.ready.push_back(queued)
         }
     }
 
     /// Gives a copy of a message that is about to be removed to the queued deliveries that include
     /// it.
-    pub(super) fn keep_copy(&mut self, sequence: Sequence, log: &mut Log) {
+    pub(super) fn keep_copy_for_deliveries(&mut self, sequence: Sequence, log: &mut Log) {
         log.meter.count(self.ready.len() + self.held.len());
         let position = log.position_of(sequence);
-        for said in self.ready.iter_mut().chain(&mut self.held) {
-            if let Action::Deliver(delivery) = &mut said.output.action
+        for queued in self.ready.iter_mut().chain(&mut self.held) {
+            if let Action::Deliver(delivery) = &mut queued.output.action
                 && delivery.sequences.contains(sequence)
-                && let Lookup::Ready(message) = log.get_again(sequence)
+                && let Lookup::Ready(message) = log.get_uncounted(sequence)
             {
-                let copy = Arc::new(MessageCopy::of(&message, position));
-                delivery.removed.push((sequence, copy));
+                let copy = Arc::new(MessageCopy::from_stored(&message, position));
+                delivery.removed_copies.push((sequence, copy));
             }
         }
     }
 
     /// Takes all unsent outputs, in order.
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = FromConsumer> + use<> {
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = ConsumerOutput> + use<> {
         let Outputs { ready, held, .. } = std::mem::take(self);
         ready.into_iter().chain(held)
     }
 
     /// Removes the ack confirmations that are not durable yet, and passes their subjects to
     /// `on_removed`.
-    pub(in crate::stream) fn take_out_confirmations(
+    pub(in crate::stream) fn remove_confirmations(
         &mut self,
         durable: Position,
-        mut take: impl FnMut(&[u8]),
+        mut on_removed: impl FnMut(&[u8]),
     ) {
         self.held.retain(|held| match &held.output.action {
-            Action::AnswerAck { to } if held.output.waits_for > durable => {
-                take(to);
+            Action::ConfirmAck { to } if held.output.waits_for > durable => {
+                on_removed(to);
                 false
             }
             _ => true,
         });
     }
 
-    pub(in crate::stream) fn await_log(&self) -> bool {
+    pub(in crate::stream) fn awaits_log(&self) -> bool {
         !self.held.is_empty()
     }
 
@@ -133,15 +136,19 @@ impl Outputs {
 
     /// Whether the consumer with this `held_until` has deliveries that wait for the log.
     #[inline]
-    pub(super) fn holds(&self, held_until: Position) -> bool {
-        self.holds_deliveries && held_until > self.released_to
+    pub(super) fn has_held_deliveries(&self, held_until: Position) -> bool {
+        self.holds_deliveries && held_until > self.checked_up_to
     }
 
     /// Iterates over a consumer's messages whose deliveries wait for the log.
-    pub(super) fn held_of(&self, consumer: &Arc<str>, log: &Log) -> impl Iterator<Item = Sequence> {
+    pub(super) fn held_sequences(
+        &self,
+        consumer: &Arc<str>,
+        log: &Log,
+    ) -> impl Iterator<Item = Sequence> {
         log.meter.count(self.held.len());
-        let own = (self.held.iter()).filter(|held| Arc::ptr_eq(&held.consumer, consumer));
-        let deliveries = own.filter_map(|held| match &held.output.action {
+        let outputs = (self.held.iter()).filter(|held| Arc::ptr_eq(&held.consumer, consumer));
+        let deliveries = outputs.filter_map(|held| match &held.output.action {
             Action::Deliver(delivery) => Some(delivery),
             _ => None,
         });
@@ -175,31 +182,38 @@ impl Outputs {
             self.ready.extend(self.held.pop_front());
         }
         self.holds_deliveries &= !self.held.is_empty();
-        self.released_to = durable;
-        while let Some(FromConsumer { consumer, output }) = self.ready.front() {
+        self.checked_up_to = durable;
+        while let Some(ConsumerOutput { consumer, output }) = self.ready.front() {
             if let Action::Deliver(delivery) = &output.action {
-                let mut sender = (self.buffers).sender(delivery, ack_tokens, consumer, self.left);
+                let mut sender =
+                    (self.buffers).sender(delivery, ack_tokens, consumer, self.sent_count);
                 let sent = sender.send_all(log, outlet);
-                self.left = sender.done;
+                self.sent_count = sender.sent_count;
                 match sent {
-                    Ok(()) => self.left = 0,
-                    Err(Halt::Reading) => {
+                    Ok(()) => self.sent_count = 0,
+                    Err(SendError::Reading) => {
                         self.is_behind = true;
                         return None;
                     }
-                    Err(Halt::Unheard(to, sequence)) => {
+                    Err(SendError::NoSubscriber(subject, sequence)) => {
                         return Some(Undelivered {
                             consumer: Arc::clone(consumer),
-                            to,
+                            subject,
                             sequence,
                         });
                     }
                 }
             } else {
-                if let Action::Status { to, status, .. } = &output.action
+                if let Action::Status {
+                    to: subject,
+                    status,
+                    ..
+                } = &output.action
                     && let Some(failure) = status.failure()
                 {
-                    outlet.count(failure.of_stream("", consumer).of_message(b"", to));
+                    outlet.count_failure(
+                        failure.with_stream("", consumer).with_message(b"", subject),
+                    );
                 }
                 send_other(&output.action, outlet);
             }
@@ -211,10 +225,10 @@ impl Outputs {
 
     /// Once all deliveries are sent, takes `release_after_send` and `is_behind`. Returns `None`
     /// before then.
-    pub(in crate::stream) fn catch_up(&mut self) -> Option<(SequenceSet, bool)> {
+    pub(in crate::stream) fn take_if_drained(&mut self) -> Option<(SequenceSet, bool)> {
         (self.ready.is_empty() && !self.holds_deliveries).then(|| {
-            let leaving = std::mem::take(&mut self.leaving);
-            (leaving, std::mem::take(&mut self.is_behind))
+            let release_after_send = std::mem::take(&mut self.release_after_send);
+            (release_after_send, std::mem::take(&mut self.is_behind))
         })
     }
 

@@ -7,13 +7,13 @@
 //! - A consumer is notified of the removal of every message that it has delivered, even if its
 //!   filter has changed since.
 
-use super::{Consumers, Entry};
+use super::{ConsumerEntry, Consumers};
 use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal as Why};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
 use trunkline_base::subject::covers;
-use trunkline_log::{Filter, Found, Leading, Log, Lookup, Sequence};
+use trunkline_log::{Filter, LeadingSegment, Log, Lookup, SearchResult, Sequence};
 
 /// Maximum age at which a message is still copied for consumers when a newer one displaces it. An
 /// older message was waiting for its consumers, not for the disk.
@@ -24,18 +24,18 @@ const RECENT_NANOS: u64 = 5_000_000_000;
 const CONSUMERS_PER_MESSAGE_MAX: usize = 2;
 
 /// Whether consumers that keep up get a copy of a removed message with the timestamp `stored_at`.
-fn is_copied(why: Why, stored: u64, time: Moment) -> bool {
-    why.is_displacement() && stored >= time.wall.saturating_sub(RECENT_NANOS)
+fn is_copied(removal: Why, stored_at: u64, time: Moment) -> bool {
+    removal.is_displacement() && stored_at >= time.wall.saturating_sub(RECENT_NANOS)
 }
 
 impl Consumers {
     /// Loads a message's subject into the buffer, if any filter needs it. Returns whether the
     /// message exists. Its index entry must be in memory.
     #[inline]
-    fn find_subject(&mut self, log: &Log, sequence: Sequence) -> bool {
+    fn load_subject(&mut self, log: &Log, sequence: Sequence) -> bool {
         let subject = log.subject_of(sequence);
-        if let Some(subject) = subject.filter(|_| self.filters.need_subjects()) {
-            log.subject_name(subject, &mut self.subject);
+        if let Some(subject) = subject.filter(|_| self.filters.needs_subjects()) {
+            log.subject_name(subject, &mut self.subject_buffer);
         }
         subject.is_some()
     }
@@ -46,29 +46,31 @@ impl Consumers {
         &mut self,
         log: &mut Log,
         sequence: Sequence,
-        why: Why,
+        removal: Why,
         time: Moment,
     ) {
-        if !self.find_subject(log, sequence) {
+        if !self.load_subject(log, sequence) {
             return;
         }
-        let may_copy = why.is_displacement()
+        let may_copy = removal.is_displacement()
             && log
                 .time_of(sequence)
-                .is_some_and(|at| is_copied(why, at, time));
+                .is_some_and(|at| is_copied(removal, at, time));
         let mut keeping_up = Vec::new();
-        let mut said = Vec::new();
+        let mut outputs = Vec::new();
         let mut is_in_flight = false;
-        self.filters.visit(&self.subject, &log.meter, |key| {
+        self.filters.visit(&self.subject_buffer, &log.meter, |key| {
             let entry = &mut self.entries[key];
             if may_copy && entry.consumer.keeps_up_with(sequence) {
                 keeping_up.push(key);
             }
             is_in_flight |= entry.consumer.has_in_flight(sequence);
-            entry.consumer.before_removal(sequence, why, log, time);
-            entry.consumer.removed(sequence, why, time, &mut said);
+            entry.consumer.before_removal(sequence, removal, log, time);
+            entry
+                .consumer
+                .handle_removal(sequence, removal, time, &mut outputs);
             entry.make_ready(key, &mut self.ready);
-            keep_events(entry, &mut said, &mut self.events);
+            keep_events(entry, &mut outputs, &mut self.events);
         });
         if !keeping_up.is_empty() {
             self.copy_for(&keeping_up, log, sequence);
@@ -76,7 +78,7 @@ impl Consumers {
         if is_in_flight {
             // With per-key ordering, the message's key stays busy until a client responds, so the
             // delivery must still be sent.
-            self.outputs.keep_copy(sequence, log);
+            self.outputs.keep_copy_for_deliveries(sequence, log);
         }
         if self.refiltered.is_empty() {
             return;
@@ -84,10 +86,10 @@ impl Consumers {
         log.meter.count(self.refiltered.len() * price::NODE);
         self.refiltered.retain(|key| {
             let entry = &mut self.entries[*key];
-            entry.consumer.forget(sequence, why, time, &mut said);
+            entry.consumer.forget(sequence, removal, time, &mut outputs);
             entry.make_ready(*key, &mut self.ready);
-            keep_events(entry, &mut said, &mut self.events);
-            entry.consumer.has_earlier_filter()
+            keep_events(entry, &mut outputs, &mut self.events);
+            entry.consumer.has_old_filter_messages()
         });
     }
 
@@ -95,8 +97,8 @@ impl Consumers {
         let position = log.position_of(sequence);
         // Make no copy of a message that was evicted from the cache. It has been durable for long
         // enough that these consumers could have delivered it.
-        if let Lookup::Ready(message) = log.get_again(sequence) {
-            let copy = Arc::new(MessageCopy::of(&message, position));
+        if let Lookup::Ready(message) = log.get_uncounted(sequence) {
+            let copy = Arc::new(MessageCopy::from_stored(&message, position));
             for key in keys {
                 self.entries[*key].consumer.keep_copy(sequence, &copy);
             }
@@ -104,28 +106,28 @@ impl Consumers {
     }
 
     /// Whether the oldest messages may be dropped in bulk. They must be removed one by one if more
-    /// than `pending_max` of them are pending, if a consumer would get copies, or if a consumer
+    /// than `max_pending` of them are pending, if a consumer would get copies, or if a consumer
     /// needs their keys.
-    pub(in crate::stream) fn allow_drop(
+    pub(in crate::stream) fn can_drop_in_bulk(
         &self,
-        oldest: &Leading,
-        why: Why,
+        oldest: &LeadingSegment,
+        removal: Why,
         time: Moment,
-        pending_max: usize,
+        max_pending: usize,
         meter: &Meter,
     ) -> bool {
-        let may_copy = is_copied(why, oldest.last_time, time);
-        let mut pending = 0;
+        let may_copy = is_copied(removal, oldest.last_time, time);
+        let mut pending_count = 0;
         let is_allowed = self.iter().all(|consumer| {
-            pending += consumer
+            pending_count += consumer
                 .pending_up_to(oldest.last)
-                .take(pending_max + 1)
+                .take(max_pending + 1)
                 .count();
-            pending <= pending_max
+            pending_count <= max_pending
                 && !consumer.needs_single_removals(oldest.last)
                 && !(may_copy && consumer.keeps_up_with(oldest.last))
         });
-        meter.count(self.len() * price::LOOK_UP + pending);
+        meter.count(self.len() * price::LOOKUP + pending_count);
         is_allowed
     }
 
@@ -134,8 +136,8 @@ impl Consumers {
     pub(in crate::stream) fn drop_segment(
         &mut self,
         log: &mut Log,
-        segment: &Leading,
-        why: Why,
+        segment: &LeadingSegment,
+        removal: Why,
         time: Moment,
     ) -> bool {
         let meter = Meter::default();
@@ -146,7 +148,7 @@ impl Consumers {
         });
         log.meter.count(meter.take());
         if is_dropped {
-            self.dropped(segment, why, time, |key, filter| {
+            self.handle_dropped(segment, removal, time, |key, filter| {
                 if filter.is_all() {
                     segment.messages
                 } else {
@@ -159,39 +161,49 @@ impl Consumers {
 
     /// Notifies consumers that the log has dropped all its messages, which `dropped_range`
     /// describes.
-    pub(in crate::stream) fn dropped_all(&mut self, all: &Leading, why: Why, time: Moment) {
-        self.dropped(all, why, time, |_, _| u64::MAX);
+    pub(in crate::stream) fn handle_all_dropped(
+        &mut self,
+        dropped_range: &LeadingSegment,
+        removal: Why,
+        time: Moment,
+    ) {
+        self.handle_dropped(dropped_range, removal, time, |_, _| u64::MAX);
     }
 
     /// Notifies all consumers that the messages of `oldest` were dropped. `matching` returns how
     /// many of them match a consumer's filter. It may overestimate if no message is left.
-    fn dropped(
+    fn handle_dropped(
         &mut self,
-        oldest: &Leading,
-        why: Why,
+        oldest: &LeadingSegment,
+        removal: Why,
         time: Moment,
         matching: impl Fn(u32, &Filter) -> u64,
     ) {
-        let mut said = Vec::new();
+        let mut outputs = Vec::new();
         for key in self.names.values() {
             let entry = &mut self.entries[*key];
             let matching = matching(*key, entry.consumer.filter());
-            (entry.consumer).dropped(oldest, matching, why, time, &mut said);
+            (entry.consumer).handle_segment_dropped(oldest, matching, removal, time, &mut outputs);
             entry.make_ready(*key, &mut self.ready);
-            keep_events(entry, &mut said, &mut self.events);
+            keep_events(entry, &mut outputs, &mut self.events);
         }
     }
 
     /// Whether any consumer has yet to deliver a message, or awaits its ack. The message's index
     /// entry must be in memory. If `is_work_done`, the message has been processed, so consumers
     /// that serve clients do not count.
-    pub(in crate::stream) fn need(&mut self, log: &Log, sequence: Sequence, is_done: bool) -> bool {
-        self.find_subject(log, sequence);
-        let mut is_needed = self.outputs.leaving.contains(sequence);
-        self.filters.visit(&self.subject, &log.meter, |key| {
+    pub(in crate::stream) fn is_needed(
+        &mut self,
+        log: &Log,
+        sequence: Sequence,
+        is_work_done: bool,
+    ) -> bool {
+        self.load_subject(log, sequence);
+        let mut is_needed = self.outputs.release_after_send.contains(sequence);
+        self.filters.visit(&self.subject_buffer, &log.meter, |key| {
             let consumer = &mut self.entries[key].consumer;
-            is_needed |= !(is_done && consumer.config().is_worker())
-                && (consumer.needs(sequence) || consumer.defers(sequence, log));
+            is_needed |= !(is_work_done && consumer.config().serves_clients())
+                && (consumer.needs(sequence) || consumer.is_deferred(sequence, log));
         });
         is_needed
     }
@@ -204,20 +216,20 @@ impl Consumers {
         log: &Log,
         first: Sequence,
         last: Sequence,
-        is_done: bool,
+        is_work_done: bool,
     ) -> Claims {
-        let mut claims = Claims::none(first, last);
-        let leaving = self.outputs.leaving.first();
-        if leaving.is_some_and(|at| at <= claims.last()) {
-            claims.mark_all_unsure();
+        let mut claims = Claims::empty(first, last);
+        let first_unsent = self.outputs.release_after_send.first();
+        if first_unsent.is_some_and(|at| at <= claims.last()) {
+            claims.mark_all_unknown();
         }
         if self.len() > CONSUMERS_PER_MESSAGE_MAX * claims.span() {
-            claims.mark_all_unsure();
+            claims.mark_all_unknown();
             return claims;
         }
         for consumer in self.iter() {
             log.meter
-                .count(price::NODE + consumer.claim(&mut claims, is_done));
+                .count(price::NODE + consumer.claim(&mut claims, is_work_done));
             if claims.are_all_needed() {
                 break;
             }
@@ -226,18 +238,22 @@ impl Consumers {
     }
 
     /// Whether all consumers are past the messages up to `last`, on any subject.
-    pub(in crate::stream) fn are_past(&self, log: &Log, last: Sequence) -> bool {
+    pub(in crate::stream) fn all_past(&self, log: &Log, last: Sequence) -> bool {
         log.meter.count(self.len() * price::NODE);
-        let is_leaving = self.outputs.leaving.first().is_some_and(|at| at <= last);
-        !is_leaving && self.iter().all(|consumer| consumer.is_past(last))
+        let has_unsent_delivery = self
+            .outputs
+            .release_after_send
+            .first()
+            .is_some_and(|at| at <= last);
+        !has_unsent_delivery && self.iter().all(|consumer| consumer.is_past(last))
     }
 
     /// Advances the affected consumers after a purge or rollup removed the messages matching
     /// `purge_filter` before `end`.
-    pub(in crate::stream) fn purged(
+    pub(in crate::stream) fn handle_purge(
         &mut self,
         log: &Log,
-        purged: &Filter,
+        purge_filter: &Filter,
         end: Sequence,
         time: Moment,
     ) {
@@ -245,12 +261,12 @@ impl Consumers {
             return;
         }
         let state = log.state();
-        let first_of_purged = match log.next(state.first.max(end), purged) {
-            Found::Message(sequence) | Found::More(sequence) => sequence,
-            Found::End => state.last + 1,
+        let first_remaining = match log.next(state.first.max(end), purge_filter) {
+            SearchResult::Message(sequence) | SearchResult::More(sequence) => sequence,
+            SearchResult::End => state.last + 1,
         };
         let mut keys = Vec::new();
-        match purged.literal() {
+        match purge_filter.literal() {
             Some(subject) => self
                 .filters
                 .visit(subject, &log.meter, |key| keys.push(key)),
@@ -258,16 +274,20 @@ impl Consumers {
         }
         for key in keys {
             let entry = &mut self.entries[key];
-            let own = entry.consumer.filter();
-            log.meter.count((1 + own.patterns().len()) * price::NODE);
-            let first = if is_within(own, purged) {
-                first_of_purged
-            } else if purged.patterns().any(|pattern| own.matches(pattern)) {
+            let consumer_filter = entry.consumer.filter();
+            log.meter
+                .count((1 + consumer_filter.patterns().len()) * price::NODE);
+            let first = if is_subset(consumer_filter, purge_filter) {
+                first_remaining
+            } else if purge_filter
+                .patterns()
+                .any(|pattern| consumer_filter.matches(pattern))
+            {
                 state.first
             } else {
                 continue;
             };
-            entry.consumer.purged(first, time);
+            entry.consumer.handle_purge(first, time);
             entry.make_ready(key, &mut self.ready);
         }
     }
@@ -275,8 +295,12 @@ impl Consumers {
 
 /// Keeps only the events among a consumer's outputs for a removal. A removed message needs no
 /// release.
-fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Arc<str>, Event)>) {
-    for output in said.drain(..) {
+fn keep_events(
+    entry: &ConsumerEntry,
+    outputs: &mut Vec<Output>,
+    events: &mut VecDeque<(Arc<str>, Event)>,
+) {
+    for output in outputs.drain(..) {
         if let Action::Event(event) = output.action {
             events.push_back((Arc::clone(&entry.name), event));
         }
@@ -284,7 +308,7 @@ fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Arc
 }
 
 /// Whether `wide` matches everything that `narrow` does.
-fn is_within(narrow: &Filter, wide: &Filter) -> bool {
+fn is_subset(narrow: &Filter, wide: &Filter) -> bool {
     if wide.is_all() || narrow.is_all() {
         return wide.is_all();
     }

@@ -4,18 +4,18 @@
 use crate::consumer::{AckTemplate, Action, Delivery, ReplySubject};
 use crate::stream::{Outgoing, Outlet};
 use trunkline_base::bytes::write_decimal;
-use trunkline_log::buffers::KEPT_BYTES;
+use trunkline_log::buffers::IDLE_CAPACITY_BYTES;
 use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::protocol::headers;
-use trunkline_protocols::protocol::route::delivery::tracked;
+use trunkline_protocols::protocol::route::delivery::with_tracking;
 
 /// Why sending a delivery stopped.
 #[derive(Debug)]
-pub(super) enum Halt {
+pub(super) enum SendError {
     /// The next message is being read from a file.
     Reading,
     /// This message reached no subscriber on this subject. The delivery resumes after it.
-    Unheard(ReplySubject, Sequence),
+    NoSubscriber(ReplySubject, Sequence),
 }
 
 /// Scratch buffers for the outgoing message.
@@ -32,12 +32,12 @@ struct HeaderBuffers {
 }
 
 /// Sends the messages of one delivery.
-pub(super) struct Sender<'a> {
+pub(super) struct DeliverySender<'a> {
     delivery: &'a Delivery,
-    subjects: AckTemplate<'a>,
+    ack_template: AckTemplate<'a>,
     headers: &'a mut HeaderBuffers,
     /// How many of the delivery's messages were sent or no longer exist.
-    pub(super) done: u64,
+    pub(super) sent_count: u64,
 }
 
 impl Buffers {
@@ -48,59 +48,63 @@ impl Buffers {
         delivery: &'a Delivery,
         stream: &'a str,
         consumer: &'a str,
-        done: u64,
-    ) -> Sender<'a> {
-        Sender {
+        sent_count: u64,
+    ) -> DeliverySender<'a> {
+        DeliverySender {
             delivery,
-            subjects: AckTemplate::new(stream, consumer, &mut self.reply),
+            ack_template: AckTemplate::new(stream, consumer, &mut self.reply),
             headers: &mut self.headers,
-            done,
+            sent_count,
         }
     }
 
     pub(super) fn shrink(&mut self) {
         self.headers.block.clear();
-        self.headers.block.shrink_to(KEPT_BYTES);
+        self.headers.block.shrink_to(IDLE_CAPACITY_BYTES);
     }
 }
 
-impl Sender<'_> {
+impl DeliverySender<'_> {
     /// Sends the remaining messages.
     #[inline]
-    pub(super) fn send_all(&mut self, log: &mut Log, outlet: &mut impl Outlet) -> Result<(), Halt> {
+    pub(super) fn send_all(
+        &mut self,
+        log: &mut Log,
+        outlet: &mut impl Outlet,
+    ) -> Result<(), SendError> {
         let delivery = self.delivery;
         if let Some(copy) = &delivery.copy {
             let sequence = delivery.numbers.stream_sequence;
             let time = delivery.numbers.time;
-            return match self.done {
+            return match self.sent_count {
                 0 => self.send(sequence, time, copy.parts(), outlet),
                 _ => Ok(()),
             };
         }
-        let mut skipped = self.done;
-        let mut left = delivery.sequences.ranges().flat_map(|range| {
-            let here = skipped.min(range.end - range.start);
-            skipped -= here;
-            range.start + here..range.end
+        let mut left_to_skip = self.sent_count;
+        let mut remaining = delivery.sequences.ranges().flat_map(|range| {
+            let skip_count = left_to_skip.min(range.end - range.start);
+            left_to_skip -= skip_count;
+            range.start + skip_count..range.end
         });
-        let mut next = left.next();
-        while let Some(first) = next {
-            let mut stored = log.read_again(first);
-            while let Some(sequence) = next {
-                if stored.next_sequence() != sequence {
-                    stored.seek(sequence);
+        let mut next_sequence = remaining.next();
+        while let Some(first) = next_sequence {
+            let mut cursor = log.reread_from(first);
+            while let Some(sequence) = next_sequence {
+                if cursor.next_sequence() != sequence {
+                    cursor.seek(sequence);
                 }
-                match stored.next() {
+                match cursor.next() {
                     Some(message) if message.sequence == sequence => {
                         self.send_stored(&message, outlet)?;
                     }
                     _ => break,
                 }
-                next = left.next();
+                next_sequence = remaining.next();
             }
-            if let Some(sequence) = next {
-                self.send_missed(sequence, log, outlet)?;
-                next = left.next();
+            if let Some(sequence) = next_sequence {
+                self.send_by_lookup(sequence, log, outlet)?;
+                next_sequence = remaining.next();
             }
         }
         Ok(())
@@ -108,28 +112,36 @@ impl Sender<'_> {
 
     /// Sends a message that the log cursor did not yield, or starts reading it.
     #[cold]
-    fn send_missed(
+    fn send_by_lookup(
         &mut self,
         sequence: Sequence,
         log: &mut Log,
         outlet: &mut impl Outlet,
-    ) -> Result<(), Halt> {
+    ) -> Result<(), SendError> {
         let delivery = self.delivery;
-        if let Some((_, copy)) = delivery.removed.iter().find(|(at, _)| *at == sequence) {
+        if let Some((_, copy)) = delivery
+            .removed_copies
+            .iter()
+            .find(|(copy_seq, _)| *copy_seq == sequence)
+        {
             return self.send(sequence, copy.time(), copy.parts(), outlet);
         }
-        match log.get_again(sequence) {
+        match log.get_uncounted(sequence) {
             Lookup::Ready(message) => return self.send_stored(&message, outlet),
-            Lookup::Reading => return Err(Halt::Reading),
+            Lookup::Reading => return Err(SendError::Reading),
             // The message no longer exists, so skip it. The consumer was already notified of the
             // removal.
-            Lookup::Gone | Lookup::Damaged => self.done += 1,
+            Lookup::NotFound | Lookup::Damaged => self.sent_count += 1,
         }
         Ok(())
     }
 
     #[inline]
-    fn send_stored(&mut self, message: &Stored<'_>, outlet: &mut impl Outlet) -> Result<(), Halt> {
+    fn send_stored(
+        &mut self,
+        message: &Stored<'_>,
+        outlet: &mut impl Outlet,
+    ) -> Result<(), SendError> {
         let parts = [message.subject, message.headers(), message.payload()];
         self.send(message.sequence, message.time, parts, outlet)
     }
@@ -141,53 +153,69 @@ impl Sender<'_> {
         time: u64,
         [subject, mut headers, mut payload]: [&[u8]; 3],
         outlet: &mut impl Outlet,
-    ) -> Result<(), Halt> {
+    ) -> Result<(), SendError> {
         let delivery = self.delivery;
-        let index = self.done;
-        self.done += 1;
-        let to = delivery.to.at(index);
+        let index = self.sent_count;
+        self.sent_count += 1;
+        let recipient = delivery.recipients.at(index);
         let numbers = delivery.numbers.in_batch(index, sequence, time);
         if delivery.headers_only || delivery.is_tracked || delivery.pin.is_some() {
-            headers = self.headers.changed(delivery, headers, payload.len());
+            headers = self
+                .headers
+                .with_delivery_headers(delivery, headers, payload.len());
             if delivery.headers_only {
                 payload = b"";
             }
         }
         let message = Outgoing {
-            to,
-            shown: Some(subject),
-            reply: self.subjects.subject(&numbers),
+            to: recipient,
+            display_subject: Some(subject),
+            reply: self.ack_template.subject(&numbers),
             headers,
             payload,
-            is_of_service: false,
+            is_from_service: false,
         };
         if outlet.send(&message) {
             Ok(())
         } else {
-            Err(Halt::Unheard(ReplySubject::clone(to), sequence))
+            Err(SendError::NoSubscriber(
+                ReplySubject::clone(recipient),
+                sequence,
+            ))
         }
     }
 }
 
 impl HeaderBuffers {
     /// Returns the stored headers plus those that the delivery adds.
-    fn changed(&mut self, delivery: &Delivery, stored: &[u8], payload_bytes: usize) -> &[u8] {
-        const PIN: &str = "Nats-Pin-Id";
+    fn with_delivery_headers(
+        &mut self,
+        delivery: &Delivery,
+        stored_headers: &[u8],
+        payload_bytes: usize,
+    ) -> &[u8] {
+        const PIN_HEADER: &str = "Nats-Pin-Id";
         if delivery.headers_only {
             self.size.clear();
             write_decimal(payload_bytes as u64, &mut self.size);
-            headers::write_with(stored, "Nats-Msg-Size", &self.size, &mut self.block);
+            headers::write_with(stored_headers, "Nats-Msg-Size", &self.size, &mut self.block);
         }
         match &delivery.pin {
             Some(pin) if delivery.headers_only => {
-                self.block = headers::with(&self.block, PIN, pin.as_bytes());
+                self.block = headers::with(&self.block, PIN_HEADER, pin.as_bytes());
             }
-            Some(pin) => headers::write_with(stored, PIN, pin.as_bytes(), &mut self.block),
+            Some(pin) => {
+                headers::write_with(stored_headers, PIN_HEADER, pin.as_bytes(), &mut self.block)
+            }
             None => {}
         }
         if delivery.is_tracked {
             let is_changed = delivery.headers_only || delivery.pin.is_some();
-            self.block = tracked(if is_changed { &self.block } else { stored });
+            self.block = with_tracking(if is_changed {
+                &self.block
+            } else {
+                stored_headers
+            });
         }
         &self.block
     }
@@ -196,14 +224,18 @@ impl HeaderBuffers {
 /// Sends an output other than a delivery. Whether it reaches a client does not matter.
 pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
     let text;
-    let [to, reply, headers, payload]: [&[u8]; 4] = match action {
-        Action::Status { to, reply, status } => {
+    let [recipient, reply, headers, payload]: [&[u8]; 4] = match action {
+        Action::Status {
+            to: recipient,
+            reply,
+            status,
+        } => {
             text = status.to_string();
-            [to, reply, text.as_bytes(), b""]
+            [recipient, reply, text.as_bytes(), b""]
         }
-        Action::AnswerAck { to } => [to, b"", b"", b""],
+        Action::ConfirmAck { to: recipient } => [recipient, b"", b"", b""],
         Action::DeadLetter(letter) => [
-            &letter.to,
+            &letter.subject,
             letter.reply.as_bytes(),
             &letter.headers,
             &letter.payload,
@@ -216,11 +248,11 @@ pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
         | Action::DeleteInactive => unreachable!("it is a single message for a client"),
     };
     outlet.send(&Outgoing {
-        to,
-        shown: None,
+        to: recipient,
+        display_subject: None,
         reply,
         headers,
         payload,
-        is_of_service: false,
+        is_from_service: false,
     });
 }

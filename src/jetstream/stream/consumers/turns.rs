@@ -1,15 +1,15 @@
 //! Schedules consumers: each runs when it has work to do, and its outputs are routed to whatever
 //! must act on them. *Hot path.*
 
-use super::outputs::FromConsumer;
-use super::{Consumers, Release};
+use super::outputs::ConsumerOutput;
+use super::{Consumers, ReleaseJob};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
     self, Action, Consumer, ConsumerContext, INTEREST_CHECK_INTERVAL_MIN, Interest, Moment, Output,
-    Status, Unfilled,
+    PullRemainder, Status,
 };
-use crate::stream::Rest;
-use crate::stream::scan::Slice;
+use crate::stream::SliceStatus;
+use crate::stream::scan::LoopBudget;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,21 +23,21 @@ const CONSUMERS_PER_SLICE: usize = 8;
 
 /// How often a push consumer checks that it still has a subscriber. One with a shorter inactive
 /// threshold checks more often.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const INTEREST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 fn interest_check_interval(config: &ConsumerConfig) -> Duration {
     match config.inactive_threshold.duration() {
-        Duration::ZERO => LOOK_EVERY,
-        threshold => threshold.clamp(INTEREST_CHECK_INTERVAL_MIN, LOOK_EVERY),
+        Duration::ZERO => INTEREST_CHECK_INTERVAL,
+        threshold => threshold.clamp(INTEREST_CHECK_INTERVAL_MIN, INTEREST_CHECK_INTERVAL),
     }
 }
 
-impl From<consumer::Rest> for Rest {
-    fn from(rest: consumer::Rest) -> Rest {
-        match rest {
-            consumer::Rest::More => Rest::More,
-            consumer::Rest::Reading | consumer::Rest::Undurable => Rest::Reading,
-            consumer::Rest::Idle => Rest::Idle,
+impl From<consumer::RunState> for SliceStatus {
+    fn from(state: consumer::RunState) -> SliceStatus {
+        match state {
+            consumer::RunState::MoreWork => SliceStatus::More,
+            consumer::RunState::Reading | consumer::RunState::AwaitingSync => SliceStatus::Reading,
+            consumer::RunState::Idle => SliceStatus::Idle,
         }
     }
 }
@@ -45,19 +45,19 @@ impl From<consumer::Rest> for Rest {
 impl Consumers {
     /// Calls `call` with a consumer, and then schedules that consumer. Returns whether it exists.
     #[inline]
-    pub(in crate::stream) fn tell(
+    pub(in crate::stream) fn with_consumer(
         &mut self,
         name: &str,
         log: &mut Log,
-        terms: ConsumerContext,
-        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+        context: ConsumerContext,
+        call: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
         let Some(key) = self.names.get(name).copied() else {
             return false;
         };
         let consumer = &mut self.entries[key].consumer;
-        consumer.terms = terms;
-        tell(consumer, log, &mut self.said);
+        consumer.context = context;
+        call(consumer, log, &mut self.scratch_outputs);
         self.drain_consumer_outputs(key, log);
         self.recount(key);
         self.wake(key);
@@ -68,42 +68,45 @@ impl Consumers {
     pub(in crate::stream) fn run(
         &mut self,
         log: &mut Log,
-        terms: ConsumerContext,
+        context: ConsumerContext,
         check_owner: impl Fn(&ConsumerConfig) -> Result<(), Box<str>>,
         time: Moment,
         interest: &mut dyn Interest,
-    ) -> Rest {
-        while let Some((wake, key)) = self.wakes.first().copied()
-            && wake <= time.now
+    ) -> SliceStatus {
+        while let Some((wake_at, key)) = self.timers.first().copied()
+            && wake_at <= time.now
         {
-            self.wakes.pop_first();
-            self.entries[key].wake = Now::NEVER;
+            self.timers.pop_first();
+            self.entries[key].wake_at = Now::NEVER;
             self.wake(key);
         }
         if self.outputs.is_behind() {
-            return Rest::Reading;
+            return SliceStatus::Reading;
         }
         self.wants_durable = false;
-        let mut rest = Rest::Idle;
-        let mut slice = Slice::new(log, self.ready.len().min(CONSUMERS_PER_SLICE));
-        while slice.goes_on(log) {
-            let key = self.ready.pop_front().expect("the loop budget is at most the length of the run queue");
+        let mut status = SliceStatus::Idle;
+        let mut budget = LoopBudget::new(log, self.ready.len().min(CONSUMERS_PER_SLICE));
+        while budget.try_continue(log) {
+            let key = self
+                .ready
+                .pop_front()
+                .expect("the loop budget is at most the length of the run queue");
             let consumer = &mut self.entries[key].consumer;
-            consumer.terms = terms;
-            if consumer.owner_verdict.is_none() {
-                consumer.owner_verdict = Some(check_owner(consumer.config()));
+            consumer.context = context;
+            if consumer.owner_authorization.is_none() {
+                consumer.owner_authorization = Some(check_owner(consumer.config()));
             }
-            let own = self.run_one(key, log, time, interest);
-            if own != consumer::Rest::Idle {
+            let consumer_state = self.run_one(key, log, time, interest);
+            if consumer_state != consumer::RunState::Idle {
                 // A waiting consumer is polled again once the log has made progress.
                 self.wake(key);
             }
-            self.wants_durable |= own == consumer::Rest::Undurable;
-            rest = rest.or(own.into());
+            self.wants_durable |= consumer_state == consumer::RunState::AwaitingSync;
+            status = status.or(consumer_state.into());
         }
-        match rest {
-            Rest::Idle if !self.ready.is_empty() => Rest::More,
-            rest => rest,
+        match status {
+            SliceStatus::Idle if !self.ready.is_empty() => SliceStatus::More,
+            status => status,
         }
     }
 
@@ -113,75 +116,76 @@ impl Consumers {
         log: &mut Log,
         time: Moment,
         interest: &mut dyn Interest,
-    ) -> consumer::Rest {
+    ) -> consumer::RunState {
         if self.entries[key].renew_at <= time.now {
-            self.renew_waits(key, log, time.now);
+            self.renew_ack_waits(key, log, time.now);
         }
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
         entry.is_ready = false;
-        let mut look_at = Now::NEVER;
+        let mut check_at = Now::NEVER;
         if self.is_stopped {
             consumer.set_listening(false, time);
         } else if consumer.config().is_push() {
-            look_at = time.now.after(interest_check_interval(consumer.config()));
-            let is_unheard = consumer.check_push_interest(time, interest);
+            check_at = time.now.after(interest_check_interval(consumer.config()));
+            let lacks_subscriber = consumer.check_push_interest(time, interest);
             let subject = consumer.config().deliver_subject.as_bytes();
-            let subject = is_unheard.then(|| fnv_1a_64(subject));
-            self.set_unheard(key, subject);
+            let subject = lacks_subscriber.then(|| fnv_1a_64(subject));
+            self.set_awaited_subject(key, subject);
         }
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
-        let rest = consumer.run(time, log, interest, &mut self.said);
+        let state = consumer.run(time, log, interest, &mut self.scratch_outputs);
         // Charge the work budget only for a run without deliveries. Deliveries are charged when
         // they are sent, and charging them here too would let publishers outrun consumers.
         let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
-        let has_delivered = self.said.iter().any(is_delivery);
-        if rest == consumer::Rest::More && !has_delivered {
+        let has_delivered = self.scratch_outputs.iter().any(is_delivery);
+        if state == consumer::RunState::MoreWork && !has_delivered {
             log.meter.count(price::SLICE / 2);
         }
         // A new leader must know of a delivery, or it would repeat it immediately.
-        let must_note = has_delivered && consumer.logs_deliveries(log.is_replicated());
+        let must_record = has_delivered && consumer.logs_deliveries(log.is_replicated());
         if consumer
             .save_deadline()
-            .is_some_and(|due| must_note || due <= time.now)
+            .is_some_and(|due| must_record || due <= time.now)
         {
-            consumer.note(log, &mut self.said);
+            consumer.save_progress(log, &mut self.scratch_outputs);
         }
-        if must_note && consumer.awaits_acks() {
-            self.said
+        if must_record && consumer.awaits_acks() {
+            self.scratch_outputs
                 .iter_mut()
                 .for_each(|output| output.waits_for = log.end());
-        } else if must_note {
+        } else if must_record {
             // Without acks, the delivery is sent while its record is still being committed. If the
             // delivery waited, a failover or a limit could lose the message.
-            self.deliveries_noted_at = log.end();
+            self.deliveries_recorded_at = log.end();
         }
-        let may_be_held = must_note || has_delivered && self.outputs.holds(entry.held_until);
+        let may_be_held =
+            must_record || has_delivered && self.outputs.has_held_deliveries(entry.held_until);
         if may_be_held && entry.renew_at == Now::NEVER {
             entry.renew_at = consumer.next_renewal(time.now);
         }
-        let wake = consumer.next_time().min(look_at).min(entry.renew_at);
-        if wake != entry.wake {
-            self.wakes.remove(&(entry.wake, key));
-            self.wakes
-                .extend((wake < Now::NEVER).then_some((wake, key)));
-            entry.wake = wake;
+        let wake_at = consumer.next_deadline().min(check_at).min(entry.renew_at);
+        if wake_at != entry.wake_at {
+            self.timers.remove(&(entry.wake_at, key));
+            self.timers
+                .extend((wake_at < Now::NEVER).then_some((wake_at, key)));
+            entry.wake_at = wake_at;
         }
         self.drain_consumer_outputs(key, log);
         self.recount(key);
-        rest
+        state
     }
 
     /// Restarts the ack waits of held deliveries. No client can ack a delivery that waits for a
     /// slow disk or for other replicas, so that time must count neither towards `ack_wait` nor,
     /// through timeouts, towards `max_deliver`.
     #[cold]
-    fn renew_waits(&mut self, key: u32, log: &Log, now: Now) {
+    fn renew_ack_waits(&mut self, key: u32, log: &Log, now: Now) {
         let entry = &mut *self.entries[key];
         let mut renewed = 0;
-        for sequence in self.outputs.held_of(&entry.name, log) {
-            entry.consumer.renew_wait(sequence, now);
+        for sequence in self.outputs.held_sequences(&entry.name, log) {
+            entry.consumer.renew_ack_wait(sequence, now);
             renewed += 1;
         }
         log.meter.count(renewed * price::OPERATION);
@@ -194,20 +198,22 @@ impl Consumers {
     /// Routes a consumer's outputs to its clients, to the advisories and to the stream.
     #[inline]
     pub(super) fn drain_consumer_outputs(&mut self, key: u32, log: &Log) {
-        if self.said.is_empty() {
+        if self.scratch_outputs.is_empty() {
             return;
         }
         let entry = &mut *self.entries[key];
-        for output in self.said.drain(..) {
+        for output in self.scratch_outputs.drain(..) {
             match output.action {
                 Action::Release(first, last) => {
-                    let release = Release::new(Filter::all(), first, last);
-                    self.releases.push_back(release.by(entry.consumer.config()));
+                    let release = ReleaseJob::new(Filter::all(), first, last);
+                    self.releases
+                        .push_back(release.by_consumer(entry.consumer.config()));
                 }
                 Action::ReleaseIfMatching(sequence) if log.contains(sequence) => {
                     let filter = entry.consumer.filter().clone();
-                    let release = Release::new(filter, sequence, sequence);
-                    self.releases.push_back(release.by(entry.consumer.config()));
+                    let release = ReleaseJob::new(filter, sequence, sequence);
+                    self.releases
+                        .push_back(release.by_consumer(entry.consumer.config()));
                 }
                 Action::ReleaseIfMatching(_) => {}
                 Action::Event(event) => {
@@ -220,13 +226,13 @@ impl Consumers {
                 }
                 Action::DeadLetter(_) => {
                     let consumer = Arc::clone(&entry.name);
-                    self.dead_letters.push(FromConsumer { consumer, output });
+                    self.dead_letters.push(ConsumerOutput { consumer, output });
                 }
                 Action::DeleteInactive => self.inactive.push(Arc::clone(&entry.name)),
-                Action::Deliver(_) | Action::Status { .. } | Action::AnswerAck { .. } => {
+                Action::Deliver(_) | Action::Status { .. } | Action::ConfirmAck { .. } => {
                     let consumer = Arc::clone(&entry.name);
-                    let new = FromConsumer { consumer, output };
-                    self.outputs.push(new, &mut entry.held_until, log);
+                    let queued = ConsumerOutput { consumer, output };
+                    self.outputs.push(queued, &mut entry.held_until, log);
                 }
             }
         }
@@ -234,38 +240,49 @@ impl Consumers {
 
     /// Wakes the push consumers that are waiting for a subscriber to a subject in this range of
     /// hashes.
-    pub(in crate::stream) fn look_for_receivers(&mut self, subjects: RangeInclusive<u64>) {
-        for key in self.unheard.waiting_among(subjects).collect::<Vec<_>>() {
-            self.set_unheard(key, None);
+    pub(in crate::stream) fn recheck_push_interest(&mut self, subject_hashes: RangeInclusive<u64>) {
+        for key in self
+            .awaiting_subscriber
+            .waiters_in_range(subject_hashes)
+            .collect::<Vec<_>>()
+        {
+            self.set_awaited_subject(key, None);
             self.wake(key);
         }
     }
 
     /// Records the hash of the subject on which a consumer is waiting for a subscriber, if any.
-    pub(super) fn set_unheard(&mut self, key: u32, subject: Option<u64>) {
-        let before = self.unheard.subject_of(key);
-        if before != subject {
-            self.unheard.forget(key);
-            subject
+    pub(super) fn set_awaited_subject(&mut self, key: u32, subject_hash: Option<u64>) {
+        let previous = self.awaiting_subscriber.any_subject_of(key);
+        if previous != subject_hash {
+            self.awaiting_subscriber.remove(key);
+            subject_hash
                 .into_iter()
-                .for_each(|it| self.unheard.set(key, it, true));
-            self.untold.extend(before.into_iter().chain(subject));
+                .for_each(|it| self.awaiting_subscriber.set(key, it, true));
+            self.unreported_subjects
+                .extend(previous.into_iter().chain(subject_hash));
         }
     }
 
     /// Returns the next subject hash whose waiters have changed, and whether any consumer still
     /// waits for it.
     #[inline]
-    pub(in crate::stream) fn next_unheard(&mut self) -> Option<(u64, bool)> {
-        let subject = self.untold.pop()?;
-        Some((subject, self.unheard.waiting_for(subject).next().is_some()))
+    pub(in crate::stream) fn poll_awaited_subject(&mut self) -> Option<(u64, bool)> {
+        let subject = self.unreported_subjects.pop()?;
+        Some((
+            subject,
+            self.awaiting_subscriber
+                .waiters_for(subject)
+                .next()
+                .is_some(),
+        ))
     }
 
     /// Ends all waiting pull requests with a status, so that their clients retry elsewhere.
-    pub(in crate::stream) fn shut_down(&mut self, why: fn(Unfilled) -> Status, log: &Log) {
+    pub(in crate::stream) fn shut_down(&mut self, status: fn(PullRemainder) -> Status, log: &Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
             let consumer = &mut self.entries[key].consumer;
-            consumer.end(why, &mut self.said);
+            consumer.end_requests(status, &mut self.scratch_outputs);
             self.drain_consumer_outputs(key, log);
         }
     }
@@ -273,7 +290,9 @@ impl Consumers {
     /// Writes the progress of all consumers to the log.
     pub(in crate::stream) fn save_all_progress(&mut self, log: &mut Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
-            self.entries[key].consumer.note(log, &mut self.said);
+            self.entries[key]
+                .consumer
+                .save_progress(log, &mut self.scratch_outputs);
             self.drain_consumer_outputs(key, log);
         }
     }

@@ -2,7 +2,7 @@
 //! the stream loses leadership. *Control path.*
 
 use super::Consumers;
-use crate::answers::{Answers, Topic};
+use crate::answers::{ResponseKind, ResponseQueue};
 use crate::consumer::{Action, ReplySubject, Status};
 use trunkline_log::Log;
 
@@ -16,36 +16,41 @@ impl Consumers {
 
     /// Takes all unsent outputs. Returns the ack confirmations, and the reply subjects of the pull
     /// requests that would have received a message or their final status.
-    pub(in crate::stream) fn take_unanswered(&mut self, log: &Log) -> (Answers, Vec<ReplySubject>) {
-        let mut confirmations = Answers::default();
+    pub(in crate::stream) fn take_unsent(
+        &mut self,
+        log: &Log,
+    ) -> (ResponseQueue, Vec<ReplySubject>) {
+        let mut confirmations = ResponseQueue::default();
         let mut pulls = Vec::new();
-        let mut confirm = |waits_for, to: &[u8]| {
-            confirmations.write(waits_for, to, b"", |_| ());
-            confirmations.mark(Topic::Confirmation);
+        let mut confirm = |waits_for, reply: &[u8]| {
+            confirmations.write(waits_for, reply, b"", |_| ());
+            confirmations.set_kind(ResponseKind::Confirmation);
         };
-        for said in self.outputs.take_all() {
+        for queued in self.outputs.take_all() {
             let is_push = self
-                .get(&said.consumer)
+                .get(&queued.consumer)
                 .is_some_and(|it| it.config().is_push());
-            match said.output.action {
-                Action::AnswerAck { to } => confirm(said.output.waits_for, &to),
+            match queued.output.action {
+                Action::ConfirmAck { to: reply } => confirm(queued.output.waits_for, &reply),
                 Action::Status {
                     status: Status::IdleHeartbeat { .. },
                     ..
                 } => {}
-                Action::Status { to, .. } if !is_push => pulls.push(to),
-                Action::Deliver(delivery) if !is_push => pulls.extend(delivery.to.iter().cloned()),
+                Action::Status { to: reply, .. } if !is_push => pulls.push(reply),
+                Action::Deliver(delivery) if !is_push => {
+                    pulls.extend(delivery.recipients.iter().cloned())
+                }
                 _ => {}
             }
         }
-        let mut unnoted = Vec::new();
+        let mut unrecorded_acks = Vec::new();
         for key in self.names.values() {
             let consumer = &mut self.entries[*key].consumer;
-            consumer.answer_acks(log.end(), &mut unnoted);
+            consumer.confirm_acks(log.end(), &mut unrecorded_acks);
         }
-        for output in unnoted {
-            if let Action::AnswerAck { to } = output.action {
-                confirm(output.waits_for, &to);
+        for output in unrecorded_acks {
+            if let Action::ConfirmAck { to: reply } = output.action {
+                confirm(output.waits_for, &reply);
             }
         }
         (confirmations, pulls)

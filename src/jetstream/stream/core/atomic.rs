@@ -8,10 +8,10 @@
 use super::{Core, Purge};
 use crate::config::Retention;
 use crate::json::Base64Bytes;
-use crate::stream::Rest;
-use crate::stream::consumers::Release;
+use crate::stream::SliceStatus;
+use crate::stream::consumers::ReleaseJob;
 use crate::stream::saved::work;
-use crate::stream::scan::Slice;
+use crate::stream::scan::LoopBudget;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -25,7 +25,7 @@ pub(in crate::stream) enum AtomicJob {
     Rollup(Box<Purge>),
     /// Removes the messages that a new message on this subject has displaced.
     Displace(Box<[u8]>),
-    Release(Release),
+    Release(ReleaseJob),
 }
 
 /// The queue of unfinished atomic jobs. Only the first one runs.
@@ -60,19 +60,19 @@ const ATOMIC_JOBS_PER_SLICE: usize = 256;
 /// The request's size includes [`JOB_OVERHEAD_BYTES`], so about 8,192 jobs may wait for small
 /// requests.
 const JOBS_BYTES_MAX: usize = crate::admission::STREAM_QUEUE_BYTES;
-const JOB_BYTES: usize = 1024;
+const JOB_OVERHEAD_BYTES: usize = 1024;
 
 impl AtomicJob {
-    fn run(&mut self, core: &mut Core) -> Rest {
-        let rest = match self {
+    fn run(&mut self, core: &mut Core) -> SliceStatus {
+        let state = match self {
             AtomicJob::Rollup(job) => job.run(core),
             AtomicJob::Displace(subject) => {
                 let subject = core.log.subject(subject).map(|(id, _)| id);
-                core.displace(subject).map(|()| Rest::Idle)
+                core.displace(subject).map(|()| SliceStatus::Idle)
             }
             AtomicJob::Release(job) => job.run(core),
         };
-        rest.unwrap_or(Rest::Reading)
+        state.unwrap_or(SliceStatus::Reading)
     }
 
     fn to_saved(&self) -> Option<SavedJob> {
@@ -91,26 +91,26 @@ impl AtomicJob {
             is_literal: job.filter.literal().is_some(),
             first: job.next,
             last: job.last,
-            is_of_worker: job.is_of_worker,
+            is_of_worker: job.is_from_worker,
             cause: job.cause,
         })
     }
 
     fn from_saved(saved: &SavedJob) -> Option<AtomicJob> {
         let filter = if saved.is_literal {
-            Filter::only(&saved.patterns.first()?.0)
+            Filter::exact(&saved.patterns.first()?.0)
         } else {
             let patterns = saved.patterns.iter().map(|it| Pattern::new(&it.0));
             Filter::new(patterns.collect::<Option<Vec<_>>>()?)
         };
         if saved.is_rollup {
-            let rollup = Purge::within(saved.first, saved.last, filter, saved.cause);
+            let rollup = Purge::matching_in_range(saved.first, saved.last, filter, saved.cause);
             return Some(AtomicJob::Rollup(Box::new(rollup)));
         }
-        Some(AtomicJob::Release(Release {
-            is_of_worker: saved.is_of_worker,
+        Some(AtomicJob::Release(ReleaseJob {
+            is_from_worker: saved.is_of_worker,
             cause: saved.cause,
-            ..Release::new(filter, saved.first, saved.last)
+            ..ReleaseJob::new(filter, saved.first, saved.last)
         }))
     }
 }
@@ -123,7 +123,7 @@ impl AtomicJobs {
     }
 
     /// Queues a job that is waiting for a read.
-    pub(super) fn push_unread(&mut self, job: AtomicJob) {
+    pub(super) fn push_awaiting_read(&mut self, job: AtomicJob) {
         self.awaits_read = true;
         self.push(job);
     }
@@ -142,8 +142,8 @@ impl AtomicJobs {
     /// Whether a message has yet to displace older ones on its subject.
     #[inline]
     pub(super) fn has_displacement(&self) -> bool {
-        let is_it = |job: &AtomicJob| matches!(job, AtomicJob::Displace(_));
-        self.awaits_read && self.queue.iter().any(is_it)
+        let is_displacement = |job: &AtomicJob| matches!(job, AtomicJob::Displace(_));
+        self.awaits_read && self.queue.iter().any(is_displacement)
     }
 
     pub(in crate::stream) fn has_release(&self) -> bool {
@@ -159,11 +159,11 @@ impl AtomicJobs {
 
 impl Core {
     /// Runs the first slice of a job immediately. Most jobs need no more.
-    pub(in crate::stream) fn begin(&mut self, mut job: AtomicJob) {
+    pub(in crate::stream) fn start_job(&mut self, mut job: AtomicJob) {
         match job.run(self) {
-            Rest::Idle => {}
-            Rest::More => self.atomic.push(job),
-            Rest::Reading => self.atomic.push_unread(job),
+            SliceStatus::Idle => {}
+            SliceStatus::More => self.atomic.push(job),
+            SliceStatus::Reading => self.atomic.push_awaiting_read(job),
         }
     }
 
@@ -174,34 +174,34 @@ impl Core {
         other_jobs: usize,
         request_bytes: usize,
     ) -> bool {
-        let waiting = self.atomic.queue.len() + self.dropped.len() + other_jobs;
-        waiting * (JOB_BYTES + request_bytes) >= JOBS_BYTES_MAX
+        let job_count = self.atomic.queue.len() + self.dropped.len() + other_jobs;
+        job_count * (JOB_OVERHEAD_BYTES + request_bytes) >= JOBS_BYTES_MAX
     }
 
     /// Does one slice of the atomic jobs.
-    pub(in crate::stream) fn run_atomic_jobs(&mut self) -> Rest {
-        let mut slice = Slice::new(&self.log, ATOMIC_JOBS_PER_SLICE);
+    pub(in crate::stream) fn run_atomic_jobs(&mut self) -> SliceStatus {
+        let mut budget = LoopBudget::new(&self.log, ATOMIC_JOBS_PER_SLICE);
         while let Some(mut job) = self.atomic.queue.pop_front() {
-            let rest = if slice.goes_on(&self.log) {
+            let status = if budget.try_continue(&self.log) {
                 job.run(self)
             } else {
-                Rest::More
+                SliceStatus::More
             };
-            if rest != Rest::Idle {
-                self.atomic.awaits_read |= rest == Rest::Reading;
+            if status != SliceStatus::Idle {
+                self.atomic.awaits_read |= status == SliceStatus::Reading;
                 self.atomic.queue.push_front(job);
-                return rest;
+                return status;
             }
         }
         self.atomic.awaits_read = false;
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     /// Whether a change is in progress that a crash must not leave half done. The log must not
     /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because
     /// [`Core::save_stuck_removals`] saves its remainder in the same batch.
     pub(in crate::stream) fn has_change_in_progress(&self) -> bool {
-        let is_stuck = || self.atomic.awaits_read && self.log.files().index_has_failed();
+        let is_stuck = || self.atomic.awaits_read && self.log.files().has_unreadable_index();
         !self.atomic.is_empty() && !is_stuck()
     }
 
@@ -249,23 +249,23 @@ impl Core {
 
     /// Handles a consumer that may have lost interest in messages matching `filter`. An interest
     /// stream removes those that no other consumer needs. A work queue keeps them.
-    pub(in crate::stream) fn interest_ended(&mut self, filter: Filter, cause: Cause) {
+    pub(in crate::stream) fn handle_interest_ended(&mut self, filter: Filter, cause: Cause) {
         if self.config.retention == Retention::Interest {
             let state = self.state();
-            let all = Release::new(filter, state.first, state.last);
-            self.begin(AtomicJob::Release(Release { cause, ..all }));
+            let release = ReleaseJob::new(filter, state.first, state.last);
+            self.start_job(AtomicJob::Release(ReleaseJob { cause, ..release }));
         }
     }
 
     /// Removes the matching messages in a range that no consumer needs.
     pub(in crate::stream) fn release(&mut self, filter: Filter, first: Sequence, last: Sequence) {
-        self.begin(AtomicJob::Release(Release::new(filter, first, last)));
+        self.start_job(AtomicJob::Release(ReleaseJob::new(filter, first, last)));
     }
 
     #[inline]
-    pub(in crate::stream) fn begin_releases(&mut self) {
+    pub(in crate::stream) fn start_releases(&mut self) {
         while let Some(release) = self.consumers.releases.pop_front() {
-            self.begin(AtomicJob::Release(release));
+            self.start_job(AtomicJob::Release(release));
         }
     }
 }

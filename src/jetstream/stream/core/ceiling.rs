@@ -8,11 +8,11 @@
 
 use super::Core;
 use super::removals::exceeded_limit;
-use crate::consumer::{Claim, Claims, KEEPING_UP_LEFT_MAX};
+use crate::consumer::{Claim, Claims, MAX_BACKLOG};
 use trunkline_api::ledger::Cause;
 use trunkline_log::Sequence;
 
-/// [`Core::make_room`] must be called when either value is exceeded.
+/// [`Core::enforce_limits`] must be called when either value is exceeded.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct Ceiling {
     /// The number of messages added.
@@ -37,7 +37,7 @@ impl Core {
             // Each message displaces older ones on its own subject.
             return Ceiling { added: 0, bytes: 0 };
         }
-        let Some((messages_max, bytes_max)) = limits.totals() else {
+        let Some((max_messages, max_bytes)) = limits.max_totals() else {
             return Ceiling {
                 added: u64::MAX,
                 bytes: u64::MAX,
@@ -46,9 +46,9 @@ impl Core {
         let messages = self.state().messages;
         // The excess must not push a consumer's backlog over `MAX_BACKLOG`, beyond which it gets no
         // copies of displaced messages.
-        let is_critical =
-            !self.consumers.is_empty() && messages.abs_diff(KEEPING_UP_LEFT_MAX) < BATCH_MARGIN;
-        let removals = if is_critical {
+        let is_near_backlog_limit =
+            !self.consumers.is_empty() && messages.abs_diff(MAX_BACKLOG) < BATCH_MARGIN;
+        let slice_removals = if is_near_backlog_limit {
             0
         } else {
             self.removals_per_slice() as u64
@@ -56,8 +56,8 @@ impl Core {
         // Allow an eighth of a slice's removals by count. By size, allow 8 bytes per removal: a
         // message counts as more than 16 bytes, so removing that excess takes at most half a slice.
         Ceiling {
-            added: (messages_max.saturating_add(removals / 8)).saturating_sub(messages),
-            bytes: bytes_max.saturating_add(removals * 8),
+            added: (max_messages.saturating_add(slice_removals / 8)).saturating_sub(messages),
+            bytes: max_bytes.saturating_add(slice_removals * 8),
         }
     }
 
@@ -70,7 +70,7 @@ impl Core {
                 break;
             };
             let claims = self.consumers.claims(&self.log, first, last, false);
-            let (claim, last) = claims.at(first);
+            let (claim, last) = claims.claim_at(first);
             if claim != Claim::Free || self.remove_unclaimed(first, last, cause).is_err() {
                 break;
             }
@@ -82,27 +82,27 @@ impl Core {
     /// would cause, or if the messages must be removed one by one.
     #[inline]
     fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence, Cause)> {
-        let (messages_max, bytes_max) = self.limits().totals()?;
+        let (max_messages, max_bytes) = self.limits().max_totals()?;
         let state = self.state();
         let mut messages = state.messages;
         let mut bytes = state.bytes;
         // Small means at most one message, and at most twice the average message size.
-        let are_few = messages.saturating_sub(messages_max) <= 1
-            && bytes.saturating_sub(bytes_max) <= 2 * bytes / messages.max(1);
-        if are_few || self.atomic.has_displacement() || self.log.needs_single_removals() {
+        let is_small_excess = messages.saturating_sub(max_messages) <= 1
+            && bytes.saturating_sub(max_bytes) <= 2 * bytes / messages.max(1);
+        if is_small_excess || self.atomic.has_displacement() || self.log.needs_single_removals() {
             return None;
         }
-        let end = newest.min(state.first + Claims::SPAN);
+        let end = newest.min(state.first + Claims::MAX_SPAN);
         let mut last = None;
         for (sequence, _, size) in self.log.sizes(state.first) {
-            if sequence >= end || messages <= messages_max && bytes <= bytes_max {
+            if sequence >= end || messages <= max_messages && bytes <= max_bytes {
                 break;
             }
             messages -= 1;
             bytes -= size;
             last = Some(sequence);
         }
-        let cause = exceeded_limit(state.messages, messages_max);
+        let cause = exceeded_limit(state.messages, max_messages);
         Some((state.first, last?, cause))
     }
 }

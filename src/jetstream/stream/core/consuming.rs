@@ -4,7 +4,7 @@
 use super::{Core, Role};
 use crate::api::ConsumerInfo;
 use crate::config::Retention;
-use crate::consumer::config::{ConsumerConfig, KeyRule, Surroundings, key_order_error};
+use crate::consumer::config::{ConfigContext, ConsumerConfig, KeyRule, key_order_error};
 use crate::consumer::{Consumer, ConsumerContext, Moment, Output, ParentStream};
 use crate::errors::ApiError;
 use crate::stream::saved::listed_consumers;
@@ -18,18 +18,20 @@ impl Core {
         &mut self,
         name: &str,
         time: Moment,
-        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+        call: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
         self.time = time;
-        let terms = self.consumer_context();
-        let is_there = self.consumers.tell(name, &mut self.log, terms, tell);
-        self.begin_releases();
-        is_there
+        let context = self.consumer_context();
+        let exists = self
+            .consumers
+            .with_consumer(name, &mut self.log, context, call);
+        self.start_releases();
+        exists
     }
 
     pub(in crate::stream) fn consumer_context(&self) -> ConsumerContext {
         ConsumerContext {
-            releases: self.config.retention != Retention::Limits,
+            releases_on_ack: self.config.retention != Retention::Limits,
             is_short_of_memory: self.is_short_of_memory,
             has_replicas: self.config.num_replicas > 1,
         }
@@ -47,8 +49,8 @@ impl Core {
         }
     }
 
-    pub(in crate::stream) fn surroundings(&self) -> Surroundings<'_> {
-        Surroundings {
+    pub(in crate::stream) fn config_context(&self) -> ConfigContext<'_> {
+        ConfigContext {
             stream: &self.config,
             account: &self.account,
             max_ack_pending: self.server.limits.max_ack_pending,
@@ -59,7 +61,10 @@ impl Core {
     /// Rejects a new consumer with per-key ordering while any server in the cluster could not run
     /// it.
     pub(in crate::stream) fn check_key_order(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        let cluster = self.cluster.as_ref().filter(|_| KeyRule::of(new).is_some());
+        let cluster = self
+            .cluster
+            .as_ref()
+            .filter(|_| KeyRule::from_config(new).is_some());
         match cluster.and_then(|it| it.earlier_release.as_ref()) {
             Some(server) => Err(key_order_error(format_args!(
                 "needs all servers upgraded, and {server:?} runs an earlier release"
@@ -70,14 +75,14 @@ impl Core {
 
     /// Returns the replica count that determines a consumer's tier. If the account has no tier for
     /// the consumer's own count, the stream's replica count applies.
-    pub(in crate::stream) fn tier_of(&self, consumer: &ConsumerConfig) -> i64 {
-        let own = match consumer.num_replicas {
+    pub(in crate::stream) fn tier_replicas(&self, consumer: &ConsumerConfig) -> i64 {
+        let replicas = match consumer.num_replicas {
             0 if !consumer.is_durable() && self.config.retention == Retention::Limits => 1,
             0 => self.config.num_replicas,
-            asked => asked,
+            requested_replicas => requested_replicas,
         };
-        match self.account.of_replicas(own) {
-            Some(_) => own,
+        match self.account.for_replicas(replicas) {
+            Some(_) => replicas,
             None => self.config.num_replicas,
         }
     }
@@ -86,11 +91,13 @@ impl Core {
     pub(in crate::stream) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
         let mut counts = [0; 4];
         if self.account.is_tier && self.config.num_replicas > 1 {
-            let all = self.consumers.iter().map(|it| it.config());
-            let tiers = all.filter(|it| !it.direct).map(|it| self.tier_of(it));
+            let configs = self.consumers.iter().map(|it| it.config());
+            let tiers = configs
+                .filter(|it| !it.direct)
+                .map(|it| self.tier_replicas(it));
             for tier in tiers.filter(|it| *it < self.config.num_replicas) {
-                let place = usize::try_from(tier - 1).ok();
-                if let Some(count) = place.and_then(|it| counts.get_mut(it)) {
+                let index = usize::try_from(tier - 1).ok();
+                if let Some(count) = index.and_then(|it| counts.get_mut(it)) {
                     *count += 1;
                 }
             }
@@ -102,9 +109,9 @@ impl Core {
     pub(in crate::stream) fn consumer_count(&self) -> usize {
         match self.role {
             Role::Following => *self
-                .followed
+                .follower_consumer_count
                 .get_or_init(|| listed_consumers(self.log.states())),
-            Role::Leading | Role::Leaving => self.consumers.listed_count(),
+            Role::Leading | Role::SteppingDown => self.consumers.listed_count(),
         }
     }
 
@@ -123,15 +130,15 @@ impl Core {
         let created = self.consumers.created(name)?;
         let consumer = self.consumers.get(name)?;
         let mut info = consumer.info(created, time);
-        info.cluster = self.cluster.as_ref().map(|it| it.of_consumer(name));
+        info.cluster = self.cluster.as_ref().map(|it| it.for_consumer(name));
         if self.config.max_age.0 > 0 && !self.keeps_last {
-            info.backlog_age = consumer.age_of_backlog(&self.log, time);
+            info.backlog_age = consumer.backlog_age(&self.log, time);
         }
         // All of the stream's replicas hold the consumer, but clients expect to see the count that
         // they requested.
-        let asked = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
-        if let Some(cluster) = info.cluster.as_mut().filter(|_| asked > 0) {
-            cluster.replicas.truncate(asked - 1);
+        let requested_replicas = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
+        if let Some(cluster) = info.cluster.as_mut().filter(|_| requested_replicas > 0) {
+            cluster.replicas.truncate(requested_replicas - 1);
         }
         Some(info)
     }

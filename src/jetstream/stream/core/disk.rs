@@ -6,27 +6,27 @@ use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
 use trunkline_log::Storage;
 
 /// Maximum size of a stream's messages that wait for the disk.
-const WAITING_BYTES_MAX: u64 = 64 << 20;
+const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
 /// The same limit for paced publishers (those that the stream slows down by pausing reads from
 /// them). They are paused long before they reach it. Many publishers together can still reach it,
 /// because no client can be paused before its first message has arrived.
-const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
+const MAX_PACED_QUEUED_BYTES: u64 = 256 << 20;
 
 /// A stream may always queue this much, so that a flood in other streams cannot block a quiet one.
-const WAITING_BYTES_MIN: u64 = 64 << 10;
+const MIN_QUEUED_BYTES: u64 = 64 << 10;
 
 /// The factor by which paced publishers of replicated streams may exceed the server-wide limit on
 /// queued bytes. The stream's leader receives publishes from all servers, and publishers on other
 /// servers are paused slightly later.
-const REPLICATED_EXCESS: u64 = 3;
+const REPLICATED_LIMIT_FACTOR: u64 = 3;
 
 #[inline]
-fn waiting_max(is_paced: bool) -> u64 {
+fn stream_max_queued(is_paced: bool) -> u64 {
     if is_paced {
-        PACED_WAITING_BYTES_MAX
+        MAX_PACED_QUEUED_BYTES
     } else {
-        WAITING_BYTES_MAX
+        MAX_QUEUED_BYTES
     }
 }
 
@@ -39,30 +39,32 @@ impl Core {
     /// Whether so much is waiting to be written that nothing more is accepted.
     #[inline]
     pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
-        let waiting = self.log.waiting_bytes();
+        let queued = self.log.pending_bytes();
         let disk = &self.server.capacity.disk;
-        let are_all_behind = || disk.waiting() > self.waiting_max_of_all(is_paced);
-        waiting > WAITING_BYTES_MIN && (waiting > waiting_max(is_paced) || are_all_behind())
+        let is_server_behind = || disk.pending_bytes() > self.server_max_queued(is_paced);
+        queued > MIN_QUEUED_BYTES && (queued > stream_max_queued(is_paced) || is_server_behind())
     }
 
     /// Returns how many more bytes may be queued before [`Core::is_disk_behind`] becomes true.
     #[inline]
     pub(in crate::stream) fn write_queue_capacity(&self, is_paced: bool) -> u64 {
-        let waiting = self.log.waiting_bytes();
+        let queued = self.log.pending_bytes();
         let disk = &self.server.capacity.disk;
-        let of_all = (self.waiting_max_of_all(is_paced)).saturating_sub(disk.waiting());
-        let own = waiting_max(is_paced).saturating_sub(waiting);
-        own.min(of_all)
-            .max(WAITING_BYTES_MIN.saturating_sub(waiting))
+        let server_capacity =
+            (self.server_max_queued(is_paced)).saturating_sub(disk.pending_bytes());
+        let stream_capacity = stream_max_queued(is_paced).saturating_sub(queued);
+        stream_capacity
+            .min(server_capacity)
+            .max(MIN_QUEUED_BYTES.saturating_sub(queued))
     }
 
     /// Returns the limit on the queued bytes of all streams, as it applies to a publisher to this
     /// stream.
     #[inline]
-    fn waiting_max_of_all(&self, is_paced: bool) -> u64 {
-        let max = self.server.capacity.disk.waiting_max();
+    fn server_max_queued(&self, is_paced: bool) -> u64 {
+        let max = self.server.capacity.disk.pending_bytes_max();
         if is_paced && self.log.is_replicated() {
-            max.saturating_mul(REPLICATED_EXCESS)
+            max.saturating_mul(REPLICATED_LIMIT_FACTOR)
         } else {
             max
         }
@@ -71,7 +73,7 @@ impl Core {
     /// Rejects a new consumer that could not be written, because its client would never get a
     /// response.
     pub(in crate::stream) fn check_disk(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        if self.log.fault().is_some() || self.is_disk_full() && !new.mem_storage {
+        if self.log.write_error().is_some() || self.is_disk_full() && !new.mem_storage {
             Err(INSUFFICIENT_RESOURCES)
         } else {
             Ok(())

@@ -8,11 +8,11 @@
 
 use super::Core;
 use crate::config::Retention;
-use crate::config::extensions::{MEANT_LOSSES_KEY, is_on};
+use crate::config::extensions::{EXPECTED_LOSSES_KEY, is_enabled};
 use crate::consumer::Consumer;
 use crate::history::{Action, Actor, Event};
 use crate::ledger::Cause;
-use crate::stream::{Outlet, Rest};
+use crate::stream::{Outlet, SliceStatus};
 use std::collections::VecDeque;
 use trunkline_log::Position;
 
@@ -26,13 +26,13 @@ pub(in crate::stream) struct PendingEvents {
     /// Set while a configuration update is applied. Holds whether the update changed the retention
     /// policy, and the value of `removed_by_config` before the update.
     trim: Option<(bool, u64)>,
-    uncounted: VecDeque<Removal>,
+    uncounted: VecDeque<RemovalEvent>,
     uncommitted: VecDeque<(Position, Event)>,
 }
 
 /// An event that removes messages, with the ledger counts from before it started.
 #[derive(Debug)]
-pub(in crate::stream) struct Removal {
+pub(in crate::stream) struct RemovalEvent {
     event: Event,
     cause: Cause,
     removed_before: u64,
@@ -41,9 +41,9 @@ pub(in crate::stream) struct Removal {
     consumers_before: Option<Vec<(String, u64)>>,
 }
 
-impl Removal {
+impl RemovalEvent {
     /// Whether the event already has its count of unfinished messages, as a consumer's event does.
-    fn is_of_consumer(&self) -> bool {
+    fn is_consumer_event(&self) -> bool {
         !matches!(self.event.action, Action::Purged | Action::MessageDeleted)
     }
 }
@@ -56,11 +56,11 @@ pub(in crate::stream) fn backlog(consumer: &Consumer) -> u64 {
 
 impl Core {
     /// A new event of this stream, attributed to the current requester.
-    pub(in crate::stream) fn event(&self, action: Action) -> Event {
+    pub(in crate::stream) fn new_event(&self, action: Action) -> Event {
         let account = &self.server.owners.account;
         Event {
             by: self.history.requester.as_deref().cloned(),
-            intended: is_on(&self.config.metadata, MEANT_LOSSES_KEY),
+            intended: is_enabled(&self.config.metadata, EXPECTED_LOSSES_KEY),
             ..Event::new(action, account, &self.config.name, self.time.wall)
         }
     }
@@ -72,7 +72,7 @@ impl Core {
         let is_recorded = consumer.config().is_durable() && !self.is_filling;
         is_recorded.then(|| Event {
             consumer: name.to_owned(),
-            ..self.event(action)
+            ..self.new_event(action)
         })
     }
 
@@ -91,7 +91,7 @@ impl Core {
             has_claims.then(|| Event {
                 by: None,
                 cause: Some(Cause::Abandoned),
-                ..self.event(Action::Discarded)
+                ..self.new_event(Action::Discarded)
             })
         })?;
         Some(Event {
@@ -101,27 +101,27 @@ impl Core {
     }
 
     /// Starts counting the messages that a new configuration removes.
-    pub(in crate::stream) fn begin_trim(&mut self, has_new_retention: bool) {
+    pub(in crate::stream) fn start_trim(&mut self, has_new_retention: bool) {
         if self.history.trim.is_none() {
             let removed = self.removed_by_config(has_new_retention);
             self.history.trim = Some((has_new_retention, removed));
         }
     }
 
-    /// Records the messages counted since `begin_trim`. Call this when the stream has no work left.
+    /// Records the messages counted since `start_trim`. Call this when the stream has no work left.
     #[inline]
-    pub(in crate::stream) fn end_trim(&mut self) {
-        if let Some((has_new_retention, before)) = self.history.trim.take() {
-            self.record_trim(has_new_retention, before);
+    pub(in crate::stream) fn finish_trim(&mut self) {
+        if let Some((has_new_retention, removed_before)) = self.history.trim.take() {
+            self.record_trim(has_new_retention, removed_before);
         }
     }
 
     #[cold]
-    fn record_trim(&mut self, has_new_retention: bool, before: u64) {
+    fn record_trim(&mut self, has_new_retention: bool, removed_before: u64) {
         let removed = self.removed_by_config(has_new_retention);
         self.record(Event {
-            messages: removed.saturating_sub(before),
-            ..self.event(Action::Trimmed)
+            messages: removed.saturating_sub(removed_before),
+            ..self.new_event(Action::Trimmed)
         });
     }
 
@@ -142,16 +142,16 @@ impl Core {
             && last.is_repeated_by(&event)
             && *position == self.log.end()
         {
-            last.extend(&event);
+            last.add_repetition(&event);
         } else if queue.len() < UNCOMMITTED_MAX {
             queue.push_back((self.log.end(), event));
         }
     }
 
     /// Call this before `event` removes messages for `cause`, and [`Core::record_removal`] after.
-    pub(in crate::stream) fn begin_removal(&self, event: Event, cause: Cause) -> Box<Removal> {
+    pub(in crate::stream) fn start_removal(&self, event: Event, cause: Cause) -> Box<RemovalEvent> {
         let durables = || self.consumers.iter().filter(|it| it.config().is_durable());
-        let is_by_consumer = match event.action {
+        let counts_by_consumer = match event.action {
             // Purging its subject is the way to cancel a schedule, which no consumer waits for.
             Action::Purged if self.config.allow_msg_schedules && durables().next().is_some() => {
                 true
@@ -166,13 +166,13 @@ impl Core {
         };
         // Removing keys is the normal use of a bucket, even if it has durable consumers.
         let is_bucket = self.config.name.starts_with("KV_");
-        let consumers_before = is_by_consumer.then(|| {
+        let consumers_before = counts_by_consumer.then(|| {
             durables()
                 .filter(|_| !is_bucket)
-                .map(|it| (it.name().to_owned(), it.ledger().removed.of(cause)))
+                .map(|it| (it.name().to_owned(), it.ledger().removed.get(cause)))
                 .collect()
         });
-        Box::new(Removal {
+        Box::new(RemovalEvent {
             event,
             cause,
             removed_before: self.ledger.removed_for(cause),
@@ -180,7 +180,7 @@ impl Core {
         })
     }
 
-    pub(in crate::stream) fn record_removal(&mut self, removal: Removal) {
+    pub(in crate::stream) fn record_removal(&mut self, removal: RemovalEvent) {
         if self.history.uncounted.len() < UNCOMMITTED_MAX {
             self.history.uncounted.push_back(removal);
             // `Stream::run` continues if the counts are not known yet.
@@ -190,44 +190,48 @@ impl Core {
 
     /// Completes the events whose counts are known. Returns whether more work is left.
     #[inline]
-    pub(in crate::stream) fn count_removals(&mut self) -> Rest {
+    pub(in crate::stream) fn count_removals(&mut self) -> SliceStatus {
         if self.history.uncounted.is_empty() {
-            Rest::Idle
+            SliceStatus::Idle
         } else {
             self.count_next_removals()
         }
     }
 
     #[cold]
-    fn count_next_removals(&mut self) -> Rest {
+    fn count_next_removals(&mut self) -> SliceStatus {
         while let Some(removal) = self.history.uncounted.front() {
-            if removal.is_of_consumer() && self.atomic.has_release() {
+            if removal.is_consumer_event() && self.atomic.has_release() {
                 // The job that releases the consumer's messages keeps the stream running.
-                return Rest::Idle;
+                return SliceStatus::Idle;
             }
             for (name, _) in removal.consumers_before.iter().flatten() {
                 match self.consumers.prepare(name, &self.log) {
-                    Rest::Idle => {}
-                    Rest::Reading if self.log.files().index_has_failed() => {}
-                    rest => return rest,
+                    SliceStatus::Idle => {}
+                    SliceStatus::Reading if self.log.files().has_unreadable_index() => {}
+                    status => return status,
                 }
             }
-            let removal = self.history.uncounted.pop_front().expect("the queue has a front entry");
+            let removal = self
+                .history
+                .uncounted
+                .pop_front()
+                .expect("the queue has a front entry");
             let event = self.with_counts(removal);
             self.record(event);
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
-    fn with_counts(&self, removal: Removal) -> Event {
-        let is_of_consumer = removal.is_of_consumer();
-        let Removal {
+    fn with_counts(&self, removal: RemovalEvent) -> Event {
+        let is_consumer_event = removal.is_consumer_event();
+        let RemovalEvent {
             mut event,
             cause,
             removed_before,
             consumers_before,
         } = removal;
-        if is_of_consumer {
+        if is_consumer_event {
             // The difference may include removals for other consumers that were deleted meanwhile,
             // so it is capped at this consumer's backlog.
             let removed = self
@@ -240,11 +244,13 @@ impl Core {
         }
 
         event.unfinished = if let Some(consumers_before) = consumers_before {
-            let missed = consumers_before.iter().filter_map(|(name, before)| {
-                let removed = self.consumers.get(name)?.ledger().removed.of(cause);
-                Some(removed.saturating_sub(*before))
-            });
-            missed.max().unwrap_or(0).min(event.messages)
+            let unfinished = consumers_before
+                .iter()
+                .filter_map(|(name, removed_before)| {
+                    let removed = self.consumers.get(name)?.ledger().removed.get(cause);
+                    Some(removed.saturating_sub(*removed_before))
+                });
+            unfinished.max().unwrap_or(0).min(event.messages)
         } else {
             event.messages
         };
@@ -253,7 +259,11 @@ impl Core {
     }
 
     /// Like [`Core::record_removal`], for a request that knows how many messages it has removed.
-    pub(in crate::stream) fn record_removed(&mut self, mut removal: Removal, messages: u64) {
+    pub(in crate::stream) fn record_removal_with_count(
+        &mut self,
+        mut removal: RemovalEvent,
+        messages: u64,
+    ) {
         removal.event.messages = messages;
         if messages > 0 {
             self.record_removal(removal);
@@ -262,7 +272,7 @@ impl Core {
 
     /// The event for the deletion of the stream, without a requester.
     pub(in crate::stream) fn deletion_event(&self) -> Event {
-        let mut event = self.event(Action::StreamDeleted);
+        let mut event = self.new_event(Action::StreamDeleted);
         let durables = self.consumers.iter().filter(|it| it.config().is_durable());
         event.count_deletion(&self.config, self.state().messages, durables.map(backlog));
         event
@@ -278,7 +288,7 @@ impl Core {
             messages: if is_removal { count } else { 0 },
             unfinished: count,
             discarded: count,
-            ..self.event(Action::Discarded)
+            ..self.new_event(Action::Discarded)
         });
     }
 
@@ -312,7 +322,7 @@ impl Core {
         {
             self.take_events(self.log.durable())
                 .into_iter()
-                .for_each(|event| outlet.record(event));
+                .for_each(|event| outlet.record_event(event));
         }
     }
 
@@ -326,7 +336,7 @@ impl Core {
             self.record_consumer_loss(&name, cause, count);
         }
         let queue = &mut self.history.uncommitted;
-        let ready = queue.partition_point(|(at, _)| *at <= position);
+        let ready = queue.partition_point(|(event_position, _)| *event_position <= position);
         let events = queue.drain(..ready).map(|(_, event)| event).collect();
         if queue.is_empty() {
             *queue = VecDeque::new();

@@ -11,12 +11,12 @@ use super::{Core, Role};
 use crate::config::Storage;
 use crate::json::{self, Time};
 use trunkline_api::ledger::{
-    Attempt, Attempts, ByCause, Cause, LOSS_RECENT_FOR, LostWork, StreamLedger,
+    Attempt, Attempts, Cause, CauseCounts, LostWork, RECENT_LOSS_WINDOW, StreamLedger,
 };
 use trunkline_log::{Log, SavedState};
 
 /// The name of the state that stores the stream's own lost work.
-pub(in crate::stream) const LOST_WORK: &[u8] = b".ledger";
+pub(in crate::stream) const LOST_WORK_STATE: &[u8] = b".ledger";
 
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Ledger {
@@ -26,8 +26,8 @@ pub(in crate::stream) struct Ledger {
     /// The value of [`Log::appended`] at the start.
     appended_before: u64,
     /// Accepted messages that were never appended to the log.
-    passed_over: u64,
-    removed: ByCause,
+    never_appended: u64,
+    removed: CauseCounts,
     duplicates: u64,
     skipped: u64,
     /// Counts the outcomes of operations. Accepted publishes are excluded, because the log counts
@@ -41,7 +41,7 @@ pub(in crate::stream) struct Ledger {
     /// list.
     expects_first: bool,
     /// Whether this is a memory stream that had no data from before `since`.
-    has_begun_again: bool,
+    has_restarted_empty: bool,
     is_unsaved: bool,
     /// Lost work that is not yet in the stream's history.
     unrecorded: Vec<(Cause, u64)>,
@@ -49,11 +49,11 @@ pub(in crate::stream) struct Ledger {
 
 impl Ledger {
     #[inline]
-    pub(in crate::stream) fn removed(&mut self, cause: Cause, count: u64, wall: u64) {
+    pub(in crate::stream) fn count_removed(&mut self, cause: Cause, count: u64, wall_ns: u64) {
         self.removed.add(cause, count);
         // In a work queue, every stored message is unfinished work.
         if self.is_work_queue && cause.loses_work(true) || cause == Cause::InactiveThreshold {
-            self.lose(cause, count, wall);
+            self.count_loss(cause, count, wall_ns);
         } else if self.is_work_queue && cause == Cause::Rollup {
             // A publisher requested the rollup, so it is not lost work. The history still shows it.
             self.add_unrecorded(cause, count);
@@ -63,21 +63,21 @@ impl Ledger {
     /// Counts a message that no consumer wants. `was_appended` says whether it was briefly in the
     /// log.
     #[inline]
-    pub(in crate::stream) fn unwanted(&mut self, was_appended: bool) {
-        self.passed_over += u64::from(!was_appended);
+    pub(in crate::stream) fn record_unwanted(&mut self, was_appended: bool) {
+        self.never_appended += u64::from(!was_appended);
         self.removed.add(Cause::Unwanted, 1);
     }
 
     #[inline]
-    pub(in crate::stream) fn duplicate(&mut self) {
+    pub(in crate::stream) fn record_duplicate(&mut self) {
         self.duplicates += 1;
     }
 
     /// Counts origin sequences that a mirror or source will never receive.
-    pub(in crate::stream) fn skipped(&mut self, count: u64, is_loss: bool, wall: u64) {
+    pub(in crate::stream) fn record_skipped(&mut self, count: u64, is_loss: bool, wall_ns: u64) {
         self.skipped = self.skipped.saturating_add(count);
         if is_loss {
-            self.lose(Cause::Origin, count, wall);
+            self.count_loss(Cause::Origin, count, wall_ns);
         }
     }
 
@@ -93,36 +93,47 @@ impl Ledger {
     /// Counts the first `count` messages of an origin that was recreated at `created`. A mirror
     /// skips them, because they reuse sequences. Returns `false` if they were already counted,
     /// since every restart and election rediscovers them.
-    pub(in crate::stream) fn skip_reused(&mut self, count: u64, created: Time, wall: u64) -> bool {
-        if count == 0 || self.lost.has_reuse(created) {
+    pub(in crate::stream) fn skip_reused(
+        &mut self,
+        count: u64,
+        created: Time,
+        wall_ns: u64,
+    ) -> bool {
+        if count == 0 || self.lost.has_counted_reuse(created) {
             return false;
         }
-        self.skipped(count, true, wall);
+        self.record_skipped(count, true, wall_ns);
         self.lost.mark_reuse(created);
         true
     }
 
     /// Counts a schedule that reached `max_age` before it fired.
-    pub(in crate::stream) fn lose_schedule(&mut self, wall: u64) {
+    pub(in crate::stream) fn record_lost_schedule(&mut self, wall_ns: u64) {
         // A work queue already counts it like any other message.
-        self.lose(Cause::MaxAge, u64::from(!self.is_work_queue), wall);
+        self.count_loss(Cause::MaxAge, u64::from(!self.is_work_queue), wall_ns);
     }
 
     /// Takes over the recent losses of a deleted consumer. A work queue has already counted its
     /// removed jobs, and keeps the abandoned ones for the next consumer.
-    pub(in crate::stream) fn inherit(&mut self, work: &LostWork, wall: u64) {
-        for lost in work.all() {
-            if !self.is_work_queue && lost.age(wall) < LOSS_RECENT_FOR {
-                let own = self.lost.all().iter().find(|own| own.cause == lost.cause);
-                let last_at = own.map_or(0, |own| own.last_at).max(lost.last_at);
+    pub(in crate::stream) fn inherit(&mut self, consumer_losses: &LostWork, wall_ns: u64) {
+        for lost in consumer_losses.entries() {
+            if !self.is_work_queue && lost.age(wall_ns) < RECENT_LOSS_WINDOW {
+                let existing = self
+                    .lost
+                    .entries()
+                    .iter()
+                    .find(|existing| existing.cause == lost.cause);
+                let last_at = existing
+                    .map_or(0, |existing| existing.last_at)
+                    .max(lost.last_at);
                 self.add_lost(lost.cause, lost.unfinished(), last_at);
             }
         }
     }
 
     #[cold]
-    fn lose(&mut self, cause: Cause, count: u64, wall: u64) {
-        self.add_lost(cause, count, wall);
+    fn count_loss(&mut self, cause: Cause, count: u64, wall_ns: u64) {
+        self.add_lost(cause, count, wall_ns);
         // The expiry of a consumer has its own event.
         if cause != Cause::InactiveThreshold {
             self.add_unrecorded(cause, count);
@@ -131,7 +142,11 @@ impl Ledger {
 
     #[cold]
     fn add_unrecorded(&mut self, cause: Cause, count: u64) {
-        match self.unrecorded.iter_mut().find(|(own, _)| *own == cause) {
+        match self
+            .unrecorded
+            .iter_mut()
+            .find(|(entry_cause, _)| *entry_cause == cause)
+        {
             Some((_, sum)) => *sum = sum.saturating_add(count),
             None => self.unrecorded.push((cause, count)),
         }
@@ -148,23 +163,23 @@ impl Ledger {
 
     /// The number of messages removed for `cause` since the counts began.
     pub(super) fn removed_for(&self, cause: Cause) -> u64 {
-        self.removed.of(cause)
+        self.removed.get(cause)
     }
 
-    fn add_lost(&mut self, cause: Cause, count: u64, wall: u64) {
+    fn add_lost(&mut self, cause: Cause, count: u64, wall_ns: u64) {
         if count > 0 {
-            self.lost.add(cause, count, wall);
+            self.lost.add(cause, count, wall_ns);
             self.is_unsaved = true;
         }
     }
 
-    /// The value of [`LOST_WORK`], if there is anything to store.
-    pub(super) fn state(&self) -> Option<Vec<u8>> {
+    /// The value of [`LOST_WORK_STATE`], if there is anything to store.
+    pub(super) fn encode_state(&self) -> Option<Vec<u8>> {
         (self.expects_first || !self.lost.is_empty()).then(|| json::write(&self.lost))
     }
 
     fn accepted(&self, log: &Log) -> u64 {
-        log.appended() - self.appended_before + self.passed_over
+        log.appended() - self.appended_before + self.never_appended
     }
 
     pub(in crate::stream) fn check_invariants(&self, log: &Log) {
@@ -176,10 +191,10 @@ impl Ledger {
             is_unsaved,
             // Checked through `accepted`.
             appended_before: _,
-            passed_over: _,
+            never_appended: _,
             // Any value is valid for these.
             since: _,
-            has_begun_again: _,
+            has_restarted_empty: _,
             duplicates: _,
             skipped: _,
             attempts: _,
@@ -196,13 +211,13 @@ impl Ledger {
 }
 
 impl Core {
-    /// Starts counting at wall-clock time `wall_ns`. `saved` is the state [`LOST_WORK`].
-    pub(in crate::stream) fn open_ledger(&mut self, saved: Option<&SavedState>, wall: u64) {
+    /// Starts counting at wall-clock time `wall_ns`. `saved` is the state [`LOST_WORK_STATE`].
+    pub(in crate::stream) fn open_ledger(&mut self, saved: Option<&SavedState>, wall_ns: u64) {
         let lost = saved.and_then(|saved| LostWork::read(&saved.value));
         let has_history = saved.is_some() || self.state().last_time > 0;
         self.ledger = Ledger {
-            since: wall,
-            has_begun_again: self.config.storage == Storage::Memory && !has_history,
+            since: wall_ns,
+            has_restarted_empty: self.config.storage == Storage::Memory && !has_history,
             held_at_start: self.state().messages,
             appended_before: self.log.appended(),
             is_work_queue: self.ledger.is_work_queue,
@@ -214,7 +229,7 @@ impl Core {
 
     /// Returns the time since which the stream has been copying its origins.
     pub(in crate::stream) fn copying_since(&self) -> Time {
-        if self.ledger.has_begun_again {
+        if self.ledger.has_restarted_empty {
             Time::since_epoch(self.ledger.since)
         } else {
             self.created
@@ -231,7 +246,7 @@ impl Core {
         let ledger = &self.ledger;
         self.keeps_ledger().then(|| {
             let mut attempts = ledger.attempts;
-            attempts.succeed(Attempt::Publish, ledger.accepted(&self.log));
+            attempts.record_success(Attempt::Publish, ledger.accepted(&self.log));
             Box::new(StreamLedger {
                 since: Time::since_epoch(ledger.since),
                 held_at_start: ledger.held_at_start,
@@ -251,7 +266,7 @@ impl Core {
     pub(in crate::stream) fn save_lost_work(&mut self) {
         if self.ledger.is_unsaved && self.role != Role::Following {
             self.ledger.is_unsaved = false;
-            self.save(LOST_WORK);
+            self.save(LOST_WORK_STATE);
         }
     }
 }

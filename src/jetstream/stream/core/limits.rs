@@ -5,7 +5,7 @@
 
 use crate::config::{Discard, StreamConfig};
 use crate::stream::saved::Damage;
-use crate::stream::scan::{Unread, need_entry};
+use crate::stream::scan::{NeedsRead, require_index_entry};
 use std::fmt::Debug;
 use trunkline_log::{Log, Pinned};
 
@@ -18,11 +18,11 @@ pub(in crate::stream) struct Limits<'a> {
 
 /// The longest history of a key in a bucket. A stream with a per-subject limit up to this value has
 /// only a few messages per subject, which may be anywhere in its log.
-const HISTORY_MAX: u64 = 64;
+const MAX_KV_HISTORY: u64 = 64;
 
 impl<'a> Limits<'a> {
     #[inline]
-    pub(in crate::stream) fn of(config: &'a StreamConfig, damage: &Damage) -> Limits<'a> {
+    pub(in crate::stream) fn new(config: &'a StreamConfig, damage: &Damage) -> Limits<'a> {
         Limits {
             config,
             may_remove: !damage.is_unconfirmed,
@@ -31,7 +31,7 @@ impl<'a> Limits<'a> {
 
     /// Disables removals if `is_suspended`.
     #[inline]
-    pub(super) fn suspended(mut self, is_suspended: bool) -> Limits<'a> {
+    pub(super) fn suspended_if(mut self, is_suspended: bool) -> Limits<'a> {
         self.may_remove &= !is_suspended;
         self
     }
@@ -45,7 +45,7 @@ impl<'a> Limits<'a> {
     /// Returns how many messages and bytes to keep, or `None` to keep all. A stream that discards
     /// new messages loses none to these limits, even if an update lowers them or seals the stream.
     #[inline]
-    pub(super) fn totals(self) -> Option<(u64, u64)> {
+    pub(super) fn max_totals(self) -> Option<(u64, u64)> {
         let messages = StreamConfig::limit(self.config.max_msgs);
         let bytes = StreamConfig::limit(self.config.max_bytes);
         let removes = self.may_remove && self.config.discard == Discard::Old;
@@ -54,7 +54,7 @@ impl<'a> Limits<'a> {
     }
 
     /// Returns how long to keep messages, in nanoseconds.
-    pub(in crate::stream) fn age(self) -> Option<u64> {
+    pub(in crate::stream) fn max_age(self) -> Option<u64> {
         let age = u64::try_from(self.config.max_age.0).ok();
         age.filter(|age| *age > 0 && self.may_remove)
     }
@@ -63,9 +63,9 @@ impl<'a> Limits<'a> {
     pub(super) fn pinned(self) -> Pinned {
         match self.per_subject() {
             Some(..=2) => Pinned::Changed,
-            Some(3..=HISTORY_MAX) => Pinned::All,
+            Some(3..=MAX_KV_HISTORY) => Pinned::All,
             Some(_) => Pinned::OldestOfSubjects,
-            None if self.totals().is_some() => Pinned::Oldest,
+            None if self.max_totals().is_some() => Pinned::Oldest,
             None => Pinned::Nothing,
         }
     }
@@ -73,13 +73,13 @@ impl<'a> Limits<'a> {
     /// Returns the reason for rejecting a message under `Discard::New`, or `None` if it fits.
     /// `size` is the message's size as the limits count it.
     #[inline]
-    pub(in crate::stream) fn refusal(
+    pub(in crate::stream) fn rejection_reason(
         self,
         log: &Log,
         subject: &[u8],
         size: u64,
         is_rollup: bool,
-    ) -> Result<Option<&'static str>, Unread> {
+    ) -> Result<Option<&'static str>, NeedsRead> {
         let config = self.config;
         if config.discard != Discard::New {
             return Ok(None);
@@ -93,8 +93,8 @@ impl<'a> Limits<'a> {
         if replaced.is_some() && config.discard_new_per_subject && !is_rollup {
             return Ok(Some("maximum messages per subject exceeded"));
         }
-        let messages_max = StreamConfig::limit(config.max_msgs);
-        if replaced.is_none() && messages_max.is_some_and(|max| state.messages >= max) {
+        let max_messages = StreamConfig::limit(config.max_msgs);
+        if replaced.is_none() && max_messages.is_some_and(|max| state.messages >= max) {
             return Ok(Some("maximum messages exceeded"));
         }
         if StreamConfig::limit(config.max_bytes).is_none_or(|max| state.bytes + size <= max) {
@@ -102,8 +102,8 @@ impl<'a> Limits<'a> {
         }
         let mut freed = 0;
         if let Some(subject) = replaced {
-            let first = log.first_of(subject).ok_or(Unread)?;
-            need_entry(log, first)?;
+            let first = log.first_of(subject).ok_or(NeedsRead)?;
+            require_index_entry(log, first)?;
             freed = log.size_of(first).unwrap_or(0);
         }
         // A message may exceed `max_bytes` only if it replaces one that is at least as large.

@@ -15,7 +15,8 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Testimony, Witnesses};
 use trunkline_log::{
-    EARLY_SEQUENCES_MAX, LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, Removal, Sequence,
+    LOSSES_STATE, Loss, LossCause, Losses, PENDING_LOSS_STATE, RELEASED_SEQUENCES_MAX, RemovalMode,
+    Sequence,
 };
 
 /// If nothing else bounds a loss, the stream is assumed to have used this many sequences per second
@@ -44,7 +45,7 @@ impl Core {
     /// configuration.
     pub(in crate::stream) fn losses(&self) -> Losses {
         let mut losses = self.log.losses();
-        if let Some(old) = self.damage.loss.as_deref().and_then(|it| it.to_listed())
+        if let Some(old) = self.damage.loss.as_deref().and_then(|it| it.to_log_loss())
             && losses.all().iter().all(|it| it.sequences != old.sequences)
         {
             losses.add(old);
@@ -53,43 +54,46 @@ impl Core {
     }
 
     /// Summarizes `losses` for the stream's state. `wall` is the wall-clock time.
-    pub(in crate::stream) fn lost(&self, losses: &Losses, wall: u64) -> Option<Lost> {
+    pub(in crate::stream) fn loss_summary(&self, losses: &Losses, wall: u64) -> Option<Lost> {
         // Corruption in one replica is not a loss as long as another can repair it.
         let damage = self.log.damage().filter(|_| !self.log.is_replicated());
         Lost::new(losses, damage, self.state().first, wall)
     }
 
     /// Updates the list when the stream becomes leader, before it stores anything. `tail_loss` is
-    /// the value of [`LOSS_STATE`], if the log has that state or produced it while opening.
-    pub(in crate::stream) fn review_losses(&mut self, lost_end: Option<&[u8]>) {
-        let before = self.log.losses();
+    /// the value of [`PENDING_LOSS_STATE`], if the log has that state or produced it while opening.
+    pub(in crate::stream) fn update_losses(&mut self, tail_loss: Option<&[u8]>) {
+        let saved_losses = self.log.losses();
         let mut losses = self.losses();
         // An operator may have put intact files back.
         losses.retain(|loss| {
             let (first, last) = loss.sequences.clone().into_inner();
-            let is_back = self
+            let is_restored = self
                 .log
                 .first_in(first, last)
                 .is_some_and(|it| !self.log.is_lost(it));
-            loss.cause != LossCause::Damage || !is_back
+            loss.cause != LossCause::Damage || !is_restored
         });
-        if losses != before {
+        if losses != saved_losses {
             self.log.put_state(LOSSES_STATE, &losses.to_state());
         }
         if self.damage.loss.take().is_some() {
             self.save(STREAM);
         }
-        self.list_damage();
-        if let Some(value) = lost_end {
-            self.skip_lost_end(LossCause::of_state(value), LossCause::floor_in_state(value));
+        self.record_damage();
+        if let Some(value) = tail_loss {
+            self.skip_lost_tail(
+                LossCause::from_state(value),
+                LossCause::floor_in_state(value),
+            );
         }
     }
 
     /// Records as lost the corrupt messages that no replica can restore. A replicated stream also
     /// removes them, so that its consumers and Raft snapshots can proceed. A standalone server
     /// keeps them for the operator. Returns whether the log changed.
-    pub(in crate::stream) fn list_damage(&mut self) -> bool {
-        let before = self.log.end();
+    pub(in crate::stream) fn record_damage(&mut self) -> bool {
+        let end_before = self.log.end();
         let mut ranges = self.log.take_unlisted_losses();
         ranges.sort_cold_by_key(|range| *range.start());
         // Merge adjacent and overlapping ranges.
@@ -113,16 +117,16 @@ impl Core {
         self.add_losses(LossCause::Damage, ranges);
         for sequence in self.log.unrepairable_messages() {
             // If an index must be read first, that read makes the stream run again.
-            let _ = self.remove(sequence, Removal::Plain, Why::Single(Cause::Damaged));
+            let _ = self.remove(sequence, RemovalMode::Plain, Why::Single(Cause::Damaged));
         }
-        self.log.end() != before
+        self.log.end() != end_before
     }
 
     /// Messages may have been lost from the end of the log. Skips every sequence that they could
     /// have had. The stream is known to have reached `floor` earlier.
-    pub(in crate::stream) fn skip_lost_end(&mut self, cause: LossCause, floor: Sequence) {
-        if self.log.states().contains_key(LOSS_STATE) {
-            self.log.remove_state(LOSS_STATE);
+    pub(in crate::stream) fn skip_lost_tail(&mut self, cause: LossCause, floor: Sequence) {
+        if self.log.states().contains_key(PENDING_LOSS_STATE) {
+            self.log.remove_state(PENDING_LOSS_STATE);
         }
         // A mirror uses its origin's sequences, and copies the messages again.
         if self.config.mirror.is_some() {
@@ -137,9 +141,9 @@ impl Core {
             return work::put(&mut self.log, work::MIRROR, &lost);
         }
         let state = self.state();
-        let (count, why) = match cause {
+        let (count, reason) = match cause {
             LossCause::PowerCut => (
-                EARLY_SEQUENCES_MAX,
+                RELEASED_SEQUENCES_MAX,
                 "which were written but not synced before a power failure or a disk error",
             ),
             _ if self.config.num_replicas == 1 => (
@@ -154,7 +158,7 @@ impl Core {
         };
         let first = state.last + 1;
         let next = first.max(floor + 1) + count;
-        let before = match state.last_time {
+        let last_message_text = match state.last_time {
             0 => String::new(),
             time => format!(
                 " The preceding message is from {}.",
@@ -162,7 +166,7 @@ impl Core {
             ),
         };
         self.warnings.push(format!(
-            "may have lost messages from {first} on, {why}.{before} Its next sequence is {next}"
+            "may have lost messages from {first} on, {reason}.{last_message_text} Its next sequence is {next}"
         ));
         self.add_losses(cause, vec![first..=next - 1]);
         self.log.skip_to(next);
@@ -179,21 +183,21 @@ impl Core {
         // With a per-subject limit, as in a key-value bucket, a gap is no loss: the origin has
         // merely overwritten those values.
         if let Some(lost) = lost.filter(|_| first < next && self.config.max_msgs_per_subject <= 0) {
-            self.list_lost_copies(&lost, first..=next - 1);
+            self.record_lost_copies(&lost, first..=next - 1);
         }
         self.log.skip_to(next);
     }
 
     /// Records a gap in the origin as a loss. Later gaps in the same catch-up widen that entry.
-    fn list_lost_copies(&mut self, lost: &LostCopies, gap: RangeInclusive<Sequence>) {
+    fn record_lost_copies(&mut self, lost: &LostCopies, gap: RangeInclusive<Sequence>) {
         let mut losses = self.log.losses();
-        let is_of_catch_up =
-            |it: &Loss| it.cause.is_only_possible() && *it.sequences.start() >= lost.first;
-        if let Some(listed) = losses.all().iter().find(|it| is_of_catch_up(it)).cloned() {
-            losses.retain(|it| *it != listed);
+        let is_from_catch_up =
+            |it: &Loss| it.cause.is_unconfirmed() && *it.sequences.start() >= lost.first;
+        if let Some(existing) = losses.all().iter().find(|it| is_from_catch_up(it)).cloned() {
+            losses.retain(|it| *it != existing);
             losses.add(Loss {
-                sequences: *listed.sequences.start()..=*gap.end(),
-                ..listed
+                sequences: *existing.sequences.start()..=*gap.end(),
+                ..existing
             });
             return self.log.put_state(LOSSES_STATE, &losses.to_state());
         }
@@ -222,7 +226,7 @@ impl Core {
             .losses()
             .all()
             .iter()
-            .any(|it| is_possible_from(it, first))
+            .any(|it| is_possible_loss_from(it, first))
         {
             work::put(
                 &mut self.log,
@@ -246,9 +250,9 @@ impl Core {
         }
         work::remove(&mut self.log, work::WITNESSES);
         let mut losses = self.log.losses();
-        losses.retain(|it| !is_possible_from(it, loss.first));
+        losses.retain(|it| !is_possible_loss_from(it, loss.first));
         self.log.put_state(LOSSES_STATE, &losses.to_state());
-        self.log.require_flush();
+        self.log.require_sync();
         self.warnings.push(format!(
             "has lost no message from {} on: the replicas that were absent had no more than the \
              others",
@@ -264,29 +268,32 @@ impl Core {
             .all()
             .iter()
             .filter(|it| it.cause == LossCause::LostMajority);
-        let known = self
+        let last_known_time = self
             .state()
             .last_time
             .max(self.created.nanos().try_into().unwrap_or(0));
-        let ended_at = skips.map(|loss| loss.found_at).fold(known, u64::max);
-        let seconds = Duration::from_nanos(self.time.wall.saturating_sub(ended_at)).as_secs();
+        let last_activity_at = skips
+            .map(|loss| loss.found_at)
+            .fold(last_known_time, u64::max);
+        let seconds =
+            Duration::from_nanos(self.time.wall.saturating_sub(last_activity_at)).as_secs();
         (seconds + SLACK_SECONDS) * SEQUENCES_PER_SECOND_MAX
     }
 
     /// Records the loss from a replica with a divergent history, whose last message has the
     /// sequence `last` and the timestamp `time`. Returns whether the list already covers that loss.
-    pub(in crate::stream) fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
+    pub(in crate::stream) fn record_fork(&mut self, last: Sequence, time: u64) -> bool {
         let losses = self.log.losses();
-        let is_copy = self.config.mirror.is_some();
-        if last == 0 || is_copy || losses.all().iter().any(|it| it.sequences.contains(&last)) {
+        let is_mirror = self.config.mirror.is_some();
+        if last == 0 || is_mirror || losses.all().iter().any(|it| it.sequences.contains(&last)) {
             return true;
         }
         if !self.log.is_indexed(last) {
             return false;
         }
         let state = self.state();
-        let is_own_end = (state.last, state.last_time) == (last, time);
-        if is_own_end || self.log.time_of(last) == Some(time) {
+        let matches_end = (state.last, state.last_time) == (last, time);
+        if matches_end || self.log.time_of(last) == Some(time) {
             return true;
         }
         // The histories diverge no later than this log's first message after `time`.
@@ -322,13 +329,13 @@ impl Core {
                 last_time: self.state().last_time,
             };
             losses.add(loss.clone());
-            self.untold_losses.get_or_insert_default().add(loss);
+            self.unreported_losses.get_or_insert_default().add(loss);
         }
         self.log.put_state(LOSSES_STATE, &losses.to_state());
-        self.log.require_flush();
+        self.log.require_sync();
     }
 }
 
-fn is_possible_from(loss: &Loss, first: Sequence) -> bool {
-    loss.cause.is_only_possible() && *loss.sequences.start() == first
+fn is_possible_loss_from(loss: &Loss, first: Sequence) -> bool {
+    loss.cause.is_unconfirmed() && *loss.sequences.start() == first
 }

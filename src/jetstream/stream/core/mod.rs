@@ -48,8 +48,8 @@ use super::timers::{Lifetime, Timers};
 use crate::api::{self, Cluster, Server};
 use crate::capacity::{Shortage, Shortages};
 use crate::config::Retention;
-use crate::config::extensions::{KEEP_LAST_KEY, RENEW_TTL_KEY, is_on};
-use crate::config::{AccountLimits, StreamConfig, consistent_reads, memory_of};
+use crate::config::extensions::{KEEP_LAST_KEY, RENEW_TTL_KEY, is_enabled};
+use crate::config::{AccountLimits, StreamConfig, consistent_reads, estimate_memory};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
 use crate::failures;
@@ -61,11 +61,11 @@ use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::failures::Outcome;
 use trunkline_base::secrets::Secrets;
-use trunkline_log::{Dropped, Log, LogState, NewMessage, Sequence};
+use trunkline_log::{DroppedIndex, Log, LogState, NewMessage, Sequence};
 
 pub(super) use atomic::AtomicJob;
-pub(super) use history::{Removal as RemovalEvent, backlog};
-pub(super) use ledger::{LOST_WORK, Ledger};
+pub(super) use history::{RemovalEvent, backlog};
+pub(super) use ledger::{LOST_WORK_STATE, Ledger};
 pub(super) use limits::Limits;
 pub(super) use observed::ObservedLog;
 pub(super) use purge::Purge;
@@ -75,7 +75,7 @@ pub(super) use purge::Purge;
 pub enum Role {
     Leading,
     /// Stepping down: the stream starts nothing new, and waits for its changes to commit.
-    Leaving,
+    SteppingDown,
     Following,
 }
 
@@ -96,7 +96,7 @@ pub(super) struct Core {
     /// Whether a service, such as the MQTT session store, keeps its data in this stream's log.
     pub(super) has_service: bool,
     /// The losses not yet reported in an advisory.
-    pub(super) untold_losses: Option<Box<trunkline_log::Losses>>,
+    pub(super) unreported_losses: Option<Box<trunkline_log::Losses>>,
     /// Whether `max_age` spares the last message of each subject.
     pub(super) keeps_last: bool,
     /// The messages before this sequence are older than `max_age`. Zero unless `keeps_last` has
@@ -112,13 +112,13 @@ pub(super) struct Core {
     /// The memory used by `config`.
     pub(super) config_bytes: usize,
     /// The additional memory that the stream and its consumers may use.
-    pub(super) allowance: u64,
-    /// See [`Allowance::is_short`](crate::capacity::Allowance::is_short).
+    pub(super) memory_allowance: u64,
+    /// See [`Allowance::is_low`](crate::capacity::Allowance::is_low).
     pub(super) is_short_of_memory: bool,
     pub(super) created: Time,
     pub(super) role: Role,
     /// On a follower, the cached number of consumers. Any change clears it.
-    pub(super) followed: std::cell::OnceCell<usize>,
+    pub(super) follower_consumer_count: std::cell::OnceCell<usize>,
     /// The revision of the cluster's catalog that the configuration corresponds to.
     pub(super) revision: u64,
     /// In a cluster, the server information to include in responses.
@@ -143,7 +143,7 @@ pub(super) struct Core {
     pub(super) shortages: Shortages,
     pub(super) atomic: AtomicJobs,
     /// Dropped messages, kept until a job takes them over to free their memory.
-    dropped: Vec<Dropped>,
+    dropped: Vec<DroppedIndex>,
 }
 
 impl Core {
@@ -154,20 +154,20 @@ impl Core {
         log: Log,
         seed: u64,
     ) -> Core {
-        server.capacity.domain.note_stream();
+        server.capacity.domain.record_stream();
         let mut core = Core {
-            ack_tokens: server.ack_form.stream_tokens(&config.name),
+            ack_tokens: server.ack_format.stream_tokens(&config.name),
             server,
             account: AccountLimits::default(),
             random: Secrets::from_seed(seed),
-            config_bytes: memory_of(&config),
-            allowance: u64::MAX,
+            config_bytes: estimate_memory(&config),
+            memory_allowance: u64::MAX,
             is_short_of_memory: false,
             config,
             has_consistent_reads: false,
             is_async: false,
             has_service: false,
-            untold_losses: None,
+            unreported_losses: None,
             keeps_last: false,
             spared_before: 0,
             renews_ttl: false,
@@ -177,7 +177,7 @@ impl Core {
             ledger: Ledger::default(),
             history: PendingEvents::default(),
             role: Role::Leading,
-            followed: Default::default(),
+            follower_consumer_count: Default::default(),
             revision: 0,
             cluster: None,
             timers: Timers::default(),
@@ -196,30 +196,37 @@ impl Core {
             shortages: Shortages::default(),
         };
         core.open_ledger(None, created.nanos().try_into().unwrap_or(0));
-        core.review_settings();
+        core.update_settings();
         core.pin_index();
         core
     }
 
     /// Recomputes the derived settings after a change to the configuration, or to the account's or
     /// server's defaults.
-    pub(super) fn review_settings(&mut self) {
-        let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
-        self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
+    pub(super) fn update_settings(&mut self) {
+        let configured = consistent_reads(&self.config).or(self.account.consistent_reads);
+        self.has_consistent_reads = configured.unwrap_or(self.server.limits.consistent_reads);
         self.is_filling = self.config.is_filling();
         self.ledger.is_work_queue = self.config.retention == Retention::WorkQueue;
-        self.review_durability();
-        self.keeps_last = is_on(&self.config.metadata, KEEP_LAST_KEY);
-        self.renews_ttl = is_on(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
+        self.update_durability();
+        self.keeps_last = is_enabled(&self.config.metadata, KEEP_LAST_KEY);
+        self.renews_ttl =
+            is_enabled(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
     }
 
     /// Stores a message, and notifies timers and consumers. The caller must then call
-    /// [`Core::make_room`].
+    /// [`Core::enforce_limits`].
     #[inline]
-    pub(super) fn append(&mut self, new: &NewMessage<'_>, lifetime: Option<Lifetime>) -> Sequence {
-        let sequence = self.observed_log().append(new);
+    pub(super) fn append(
+        &mut self,
+        message: &NewMessage<'_>,
+        lifetime: Option<Lifetime>,
+    ) -> Sequence {
+        let sequence = self.observed_log().append(message);
         if let Some(lifetime) = lifetime {
-            self.timers.lifetimes.insert(sequence, new.time, lifetime);
+            self.timers
+                .lifetimes
+                .insert(sequence, message.time, lifetime);
         }
         sequence
     }
@@ -236,7 +243,7 @@ impl Core {
 
     /// Takes the dropped messages whose memory is not yet freed.
     #[inline]
-    pub(super) fn take_dropped(&mut self) -> Vec<Dropped> {
+    pub(super) fn take_dropped(&mut self) -> Vec<DroppedIndex> {
         std::mem::take(&mut self.dropped)
     }
 
@@ -263,50 +270,59 @@ impl Core {
     }
 
     /// Fails if there is not enough memory to grow from `old_bytes` to `new_bytes`.
-    pub(super) fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
-        if after.saturating_sub(before) as u64 > self.allowance {
-            self.shortages.note(Shortage::Assets);
+    pub(super) fn check_growth(&self, old_bytes: usize, new_bytes: usize) -> Result<(), ApiError> {
+        if new_bytes.saturating_sub(old_bytes) as u64 > self.memory_allowance {
+            self.shortages.record(Shortage::Assets);
             Err(INSUFFICIENT_RESOURCES)
         } else {
             Ok(())
         }
     }
 
-    /// See [`Replies::answer`].
-    pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+    /// See [`Replies::respond`].
+    pub(super) fn respond(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
         if confirms_request(payload) {
-            self.log.require_flush();
+            self.log.require_sync();
         }
-        self.replies.answer(&self.log, to, headers, payload);
+        self.replies.respond(&self.log, reply, headers, payload);
     }
 
-    /// See [`Replies::inform`].
-    pub(super) fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        self.replies.inform(&self.log, to, headers, payload);
+    /// See [`Replies::respond_informational`].
+    pub(super) fn respond_informational(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies
+            .respond_informational(&self.log, reply, headers, payload);
     }
 
     /// Fails a request that is unfinished when the stream loses leadership. If `is_change`, the
     /// request may still take effect, so the client is told that the outcome is unknown.
-    pub(super) fn give_up(&mut self, to: &[u8], kind: &'static str, is_change: bool) {
-        let error = |error| api::answer(kind, Err::<api::Success, _>(error));
+    pub(super) fn abort_request(
+        &mut self,
+        reply: &[u8],
+        response_type: &'static str,
+        is_change: bool,
+    ) {
+        let error_payload = |error_payload| {
+            api::serialize_response(response_type, Err::<api::Success, _>(error_payload))
+        };
         if is_change {
-            let failure = failures::of_error(Outcome::RefusedRequest, &outcome_unknown());
-            self.replies.failures.add(failure.of_message(b"", to));
-            self.answer(to, b"", &error(outcome_unknown()));
+            let failure = failures::from_error(Outcome::RejectedRequest, &outcome_unknown());
+            self.replies.failures.add(failure.with_message(b"", reply));
+            self.respond(reply, b"", &error_payload(outcome_unknown()));
         } else {
-            self.inform(to, b"", &error(errors::CLUSTER_NOT_AVAILABLE))
+            self.respond_informational(reply, b"", &error_payload(errors::CLUSTER_NOT_AVAILABLE))
         }
     }
 
     /// Rejects a request with the payload that `write` builds.
-    pub(super) fn refuse(
+    pub(super) fn reject(
         &mut self,
-        to: &[u8],
+        reply: &[u8],
         error: ApiError,
         write: impl FnOnce(ApiError) -> Vec<u8>,
     ) {
         // nats-server does not count this error.
-        self.replies.refusals += u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
-        self.inform(to, b"", &write(error));
+        self.replies.rejected_requests +=
+            u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
+        self.respond_informational(reply, b"", &write(error));
     }
 }

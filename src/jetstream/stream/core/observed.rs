@@ -4,7 +4,7 @@ use super::Ledger;
 use crate::consumer::{Moment, Removal as Why};
 use crate::stream::consumers::Consumers;
 use crate::stream::timers::Timers;
-use trunkline_log::{Log, NewMessage, Removal, Sequence};
+use trunkline_log::{Log, NewMessage, RemovalMode, Sequence};
 
 /// A stream's log, together with the components that must be notified of its changes.
 #[derive(Debug)]
@@ -18,10 +18,10 @@ pub(in crate::stream) struct ObservedLog<'a> {
 impl ObservedLog<'_> {
     /// Stores a message, and wakes the consumers that want it.
     #[inline(always)]
-    pub(in crate::stream) fn append(self, new: &NewMessage<'_>) -> Sequence {
-        let sequence = self.log.append(new);
+    pub(in crate::stream) fn append(self, message: &NewMessage<'_>) -> Sequence {
+        let sequence = self.log.append(message);
         self.consumers
-            .appended(new.subject.as_bytes(), sequence, &self.log.meter);
+            .handle_append(message.subject.as_bytes(), sequence, &self.log.meter);
         sequence
     }
 
@@ -30,17 +30,18 @@ impl ObservedLog<'_> {
     pub(in crate::stream) fn remove(
         self,
         sequence: Sequence,
-        how: Removal,
-        why: Why,
+        mode: RemovalMode,
+        reason: Why,
         time: Moment,
     ) -> bool {
         if !self.consumers.is_empty() {
-            self.consumers.before_removal(self.log, sequence, why, time);
+            self.consumers
+                .before_removal(self.log, sequence, reason, time);
         }
-        let is_removed = self.log.remove(sequence, how).is_some();
+        let is_removed = self.log.remove(sequence, mode).is_some();
         if is_removed {
-            self.timers.removed(sequence);
-            self.ledger.removed(why.cause(), 1, time.wall);
+            self.timers.remove(sequence);
+            self.ledger.count_removed(reason.cause(), 1, time.wall);
         }
         is_removed
     }

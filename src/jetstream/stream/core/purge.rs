@@ -2,16 +2,18 @@
 //! need). They may take several slices, which are bounded amounts of work.
 
 use super::{Core, RemovalEvent};
-use crate::api::{self, Purged};
+use crate::api::{self, PurgeResponse};
 use crate::config::Retention;
 use crate::consumer::{Claim, Claims, Removal as Why};
 use crate::history::Event;
-use crate::stream::Rest;
-use crate::stream::consumers::Release;
-use crate::stream::scan::{Unread, need_entry};
+use crate::stream::SliceStatus;
+use crate::stream::consumers::ReleaseJob;
+use crate::stream::scan::{NeedsRead, require_index_entry};
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
-use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
+use trunkline_log::{
+    CLIENT_SEQUENCE_MAX, Filter, Log, LogState, RemovalMode, SearchResult, Sequence,
+};
 
 /// Removes the matching messages in a range. Messages stored in the meantime are kept.
 #[derive(Debug)]
@@ -23,10 +25,10 @@ pub(in crate::stream) struct Purge {
     /// The number of matching messages before `end` that must still be kept. Before removing
     /// anything, the purge moves `end` back past that many matches.
     keep: u64,
-    purged: u64,
+    purged_count: u64,
     cause: Cause,
     /// The reply subject of the waiting client, and the response type.
-    to: Option<(Box<[u8]>, &'static str)>,
+    requester: Option<(Box<[u8]>, &'static str)>,
     /// For a requested purge, its history event: in `event` before the job starts, and in `removal`
     /// afterwards.
     event: Option<Box<Event>>,
@@ -35,10 +37,10 @@ pub(in crate::stream) struct Purge {
 
 impl Purge {
     /// Notifies the client that the stream has lost leadership.
-    pub(in crate::stream) fn give_up(&self, core: &mut Core) {
-        if let Some((to, answer)) = &self.to {
+    pub(in crate::stream) fn abort(&self, core: &mut Core) {
+        if let Some((reply, response_type)) = &self.requester {
             // `true`: a purge is a change, so its outcome is reported as unknown.
-            core.give_up(to, answer, true);
+            core.abort_request(reply, response_type, true);
         }
     }
 
@@ -48,11 +50,11 @@ impl Purge {
         filter: Filter,
         sequence: Sequence,
         keep: u64,
-        to: (Box<[u8]>, &'static str),
+        requester: (Box<[u8]>, &'static str),
         event: Event,
     ) -> Purge {
         let LogState { first, last, .. } = log.state();
-        let next = sequence.min(CHOSEN_SEQUENCE_MAX);
+        let next = sequence.min(CLIENT_SEQUENCE_MAX);
         if filter.is_all() && next > last + 1 {
             // Skip immediately, so that messages stored in the meantime come after the skip.
             log.skip_to(next);
@@ -65,9 +67,9 @@ impl Purge {
                 sequence.min(last + 1)
             },
             keep,
-            purged: 0,
+            purged_count: 0,
             cause: Cause::Purged,
-            to: Some(to),
+            requester: Some(requester),
             event: Some(Box::new(event)),
             removal: None,
             filter,
@@ -75,15 +77,15 @@ impl Purge {
     }
 
     /// Creates the purge for a rollup, which removes all matching messages before `sequence`.
-    pub(in crate::stream) fn before(sequence: Sequence, filter: Filter, cause: Cause) -> Purge {
+    pub(in crate::stream) fn up_to(sequence: Sequence, filter: Filter, cause: Cause) -> Purge {
         Purge {
             filter,
             next: 0,
             end: sequence,
             keep: 0,
-            purged: 0,
+            purged_count: 0,
             cause,
-            to: None,
+            requester: None,
             event: None,
             removal: None,
         }
@@ -91,118 +93,123 @@ impl Purge {
 
     /// Creates a purge of `first..=last`, for a migration in which the original stream has removed
     /// that range.
-    pub(in crate::stream) fn between(first: Sequence, last: Sequence) -> Purge {
-        Purge::within(first, last, Filter::all(), Cause::Deleted)
+    pub(in crate::stream) fn for_migrated_range(first: Sequence, last: Sequence) -> Purge {
+        Purge::matching_in_range(first, last, Filter::all(), Cause::Deleted)
     }
 
     /// Creates a purge of the matching messages in `first..=last`.
-    pub(super) fn within(first: Sequence, last: Sequence, filter: Filter, cause: Cause) -> Purge {
+    pub(super) fn matching_in_range(
+        first: Sequence,
+        last: Sequence,
+        filter: Filter,
+        cause: Cause,
+    ) -> Purge {
         Purge {
             next: first,
-            ..Purge::before(last.saturating_add(1), filter, cause)
+            ..Purge::up_to(last.saturating_add(1), filter, cause)
         }
     }
 
     /// Returns the messages that a rollup has yet to remove.
-    pub(super) fn remainder(&self) -> Release {
-        Release {
+    pub(super) fn remainder(&self) -> ReleaseJob {
+        ReleaseJob {
             cause: self.cause,
-            ..Release::new(self.filter.clone(), self.next, self.end.saturating_sub(1))
+            ..ReleaseJob::new(self.filter.clone(), self.next, self.end.saturating_sub(1))
         }
     }
 
     pub(in crate::stream) fn is_rollup(&self) -> bool {
-        self.to.is_none()
+        self.requester.is_none()
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
+    pub(in crate::stream) fn run(&mut self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
         if let Some(event) = self.event.take() {
-            self.removal = Some(stream.begin_removal(*event, self.cause));
+            self.removal = Some(core.start_removal(*event, self.cause));
         }
-        let log = &stream.log;
-        if self.keep > 0 && !log.go_back(&mut self.end, &mut self.keep, &self.filter) {
-            return Ok(Rest::of_search(log));
+        let log = &core.log;
+        if self.keep > 0 && !log.seek_back(&mut self.end, &mut self.keep, &self.filter) {
+            return Ok(SliceStatus::from_search(log));
         }
-        let why = if self.is_rollup() {
+        let reason = if self.is_rollup() {
             Why::Rollup(self.cause)
         } else {
             Why::Purge(self.cause)
         };
-        let takes_oldest = self.filter.is_all() && self.next <= stream.state().first;
-        if takes_oldest && self.end > stream.state().last {
-            self.purged += stream.drop_all(why);
+        let includes_oldest = self.filter.is_all() && self.next <= core.state().first;
+        if includes_oldest && self.end > core.state().last {
+            self.purged_count += core.drop_all(reason);
         }
-        if takes_oldest {
-            let dropped = stream.drop_segments(why, |_, segment| segment.last < self.end);
+        if includes_oldest {
+            let dropped = core.drop_segments(reason, |_, segment| segment.last < self.end);
             if dropped > 0 {
-                self.purged += dropped;
-                return Ok(Rest::More);
+                self.purged_count += dropped;
+                return Ok(SliceStatus::More);
             }
         }
-        let mut slice = stream.slice_of_removals();
-        while slice.goes_on(&stream.log) {
+        let mut slice = core.removal_slice();
+        while slice.try_continue(&core.log) {
             if self.next >= self.end {
-                return Ok(self.finish(stream));
+                return Ok(self.finish(core));
             }
-            match stream.log.next(self.next, &self.filter) {
-                Found::Message(sequence) if sequence < self.end => {
+            match core.log.next(self.next, &self.filter) {
+                SearchResult::Message(sequence) if sequence < self.end => {
                     self.next = sequence;
-                    stream.remove(sequence, Removal::Plain, why)?;
+                    core.remove(sequence, RemovalMode::Plain, reason)?;
                     self.next = sequence + 1;
-                    self.purged += 1;
+                    self.purged_count += 1;
                 }
-                Found::More(next) if next < self.end => {
+                SearchResult::More(next) if next < self.end => {
                     self.next = next;
-                    return Ok(Rest::of_search(&stream.log));
+                    return Ok(SliceStatus::from_search(&core.log));
                 }
-                _ => return Ok(self.finish(stream)),
+                _ => return Ok(self.finish(core)),
             }
         }
-        Ok(Rest::More)
+        Ok(SliceStatus::More)
     }
 
-    fn finish(&mut self, stream: &mut Core) -> Rest {
-        let consumers = &mut stream.consumers;
-        consumers.purged(&stream.log, &self.filter, self.end, stream.time);
+    fn finish(&mut self, core: &mut Core) -> SliceStatus {
+        let consumers = &mut core.consumers;
+        consumers.handle_purge(&core.log, &self.filter, self.end, core.time);
         if let Some(removal) = self.removal.take() {
-            stream.record_removed(*removal, self.purged);
+            core.record_removal_with_count(*removal, self.purged_count);
         }
-        if let Some((to, answer)) = self.to.take() {
-            let purged = Purged {
+        if let Some((reply, response_type)) = self.requester.take() {
+            let purged = PurgeResponse {
                 success: true,
-                purged: self.purged,
+                purged: self.purged_count,
             };
-            let payload = api::answer(answer, Ok(purged));
-            stream.answer(&to, b"", &payload);
+            let payload = api::serialize_response(response_type, Ok(purged));
+            core.respond(&reply, b"", &payload);
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 }
 
-impl Release {
-    pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
-        if stream.config.retention == Retention::Limits || stream.has_unknown_interest() {
-            return Ok(Rest::Idle);
+impl ReleaseJob {
+    pub(in crate::stream) fn run(&mut self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
+        if core.config.retention == Retention::Limits || core.has_unknown_interest() {
+            return Ok(SliceStatus::Idle);
         }
         if self.filter.is_all() && self.next < self.last {
-            let dropped = stream.drop_segments(Why::Purge(self.cause), |stream, segment| {
+            let dropped = core.drop_segments(Why::Purge(self.cause), |core, segment| {
                 let is_within = self.next <= segment.first && segment.last <= self.last;
-                is_within && stream.consumers.are_past(&stream.log, segment.last)
+                is_within && core.consumers.all_past(&core.log, segment.last)
             });
             if dropped > 0 {
-                return Ok(Rest::More);
+                return Ok(SliceStatus::More);
             }
         }
         // In a work queue, a worker's ack completes the message.
-        let is_done = self.is_of_worker && stream.config.retention == Retention::WorkQueue;
-        let mut slice = stream.slice_of_removals();
+        let is_work_done = self.is_from_worker && core.config.retention == Retention::WorkQueue;
+        let mut slice = core.removal_slice();
         let mut claims: Option<Claims> = None;
         while self.next <= self.last {
-            if !slice.goes_on(&stream.log) {
-                return Ok(Rest::More);
+            if !slice.try_continue(&core.log) {
+                return Ok(SliceStatus::More);
             }
-            match stream.log.next(self.next, &self.filter) {
-                Found::Message(sequence) if sequence <= self.last => {
+            match core.log.next(self.next, &self.filter) {
+                SearchResult::Message(sequence) if sequence <= self.last => {
                     self.next = sequence;
                     // The messages between two matches of a filter are not being released.
                     let last = if self.filter.is_all() {
@@ -212,37 +219,37 @@ impl Release {
                     };
                     claims.take_if(|claims| claims.last() < sequence);
                     let claims = claims.get_or_insert_with(|| {
-                        (stream.consumers).claims(&stream.log, sequence, last, is_done)
+                        (core.consumers).claims(&core.log, sequence, last, is_work_done)
                     });
-                    self.next = release_alike(stream, sequence, claims, is_done, self.cause)? + 1;
+                    self.next = release_run(core, sequence, claims, is_work_done, self.cause)? + 1;
                 }
-                Found::More(next) if next <= self.last => {
+                SearchResult::More(next) if next <= self.last => {
                     self.next = next;
-                    return Ok(Rest::of_search(&stream.log));
+                    return Ok(SliceStatus::from_search(&core.log));
                 }
                 _ => break,
             }
         }
-        Ok(Rest::Idle)
+        Ok(SliceStatus::Idle)
     }
 }
 
 /// Removes the message `sequence` unless a consumer needs it. May also handle the following
 /// messages, if `claims` gives the same answer for them. Returns the last sequence handled.
-fn release_alike(
-    stream: &mut Core,
+fn release_run(
+    core: &mut Core,
     sequence: Sequence,
     claims: &Claims,
-    is_done: bool,
+    is_work_done: bool,
     cause: Cause,
-) -> Result<Sequence, Unread> {
-    match claims.at(sequence) {
+) -> Result<Sequence, NeedsRead> {
+    match claims.claim_at(sequence) {
         (Claim::Needed, last) => Ok(last),
-        (Claim::Free, last) => stream.remove_unclaimed(sequence, last, cause),
-        (Claim::Unsure, _) => {
-            need_entry(&stream.log, sequence)?;
-            if !stream.consumers.need(&stream.log, sequence, is_done) {
-                stream.remove(sequence, Removal::Plain, Why::Purge(cause))?;
+        (Claim::Free, last) => core.remove_unclaimed(sequence, last, cause),
+        (Claim::Unknown, _) => {
+            require_index_entry(&core.log, sequence)?;
+            if !core.consumers.is_needed(&core.log, sequence, is_work_done) {
+                core.remove(sequence, RemovalMode::Plain, Why::Purge(cause))?;
             }
             Ok(sequence)
         }

@@ -6,11 +6,11 @@
 use super::{AtomicJob, Core, Limits};
 use crate::config::Retention;
 use crate::consumer::Removal as Why;
-use crate::stream::Rest;
-use crate::stream::scan::{Slice, Unread, need_entry};
+use crate::stream::SliceStatus;
+use crate::stream::scan::{LoopBudget, NeedsRead, require_index_entry};
 use trunkline_api::ledger::Cause;
 use trunkline_base::budget::price;
-use trunkline_log::{Leading, Removal, Sequence, SubjectId};
+use trunkline_log::{LeadingSegment, RemovalMode, Sequence, SubjectId};
 
 /// Maximum number of individual removals in one slice (a bounded amount of work). That many take
 /// about 100 µs.
@@ -18,13 +18,13 @@ const REMOVALS_PER_SLICE: usize = 1024;
 
 /// A segment is only dropped whole if at most this many of its messages have a timer or a pending
 /// ack. Each of those needs individual work.
-const TRACKED_IN_SEGMENT_MAX: usize = 8 * REMOVALS_PER_SLICE;
+const MAX_TRACKED_PER_SEGMENT: usize = 8 * REMOVALS_PER_SLICE;
 
 /// Returns which limit a stream with this many messages exceeds, given that it exceeds `max_msgs`
 /// or `max_bytes`.
 #[inline]
-pub(super) fn exceeded_limit(messages: u64, messages_max: u64) -> Cause {
-    if messages > messages_max {
+pub(super) fn exceeded_limit(messages: u64, max_messages: u64) -> Cause {
+    if messages > max_messages {
         Cause::MaxMsgs
     } else {
         Cause::MaxBytes
@@ -36,12 +36,12 @@ impl Core {
     pub(in crate::stream) fn remove(
         &mut self,
         sequence: Sequence,
-        how: Removal,
-        why: Why,
-    ) -> Result<bool, Unread> {
-        need_entry(&self.log, sequence)?;
+        mode: RemovalMode,
+        reason: Why,
+    ) -> Result<bool, NeedsRead> {
+        require_index_entry(&self.log, sequence)?;
         let time = self.time;
-        Ok(self.observed_log().remove(sequence, how, why, time))
+        Ok(self.observed_log().remove(sequence, mode, reason, time))
     }
 
     /// Removes the oldest message of a non-empty subject.
@@ -49,10 +49,10 @@ impl Core {
     pub(in crate::stream) fn remove_first_of(
         &mut self,
         subject: SubjectId,
-        why: Why,
-    ) -> Result<(), Unread> {
-        let first = self.log.first_of(subject).ok_or(Unread)?;
-        self.remove(first, Removal::Plain, why).map(drop)
+        reason: Why,
+    ) -> Result<(), NeedsRead> {
+        let first = self.log.first_of(subject).ok_or(NeedsRead)?;
+        self.remove(first, RemovalMode::Plain, reason).map(drop)
     }
 
     /// Removes the message `first`, and any number of the following ones up to `last`. No consumer
@@ -62,14 +62,14 @@ impl Core {
         first: Sequence,
         last: Sequence,
         cause: Cause,
-    ) -> Result<Sequence, Unread> {
-        need_entry(&self.log, first)?;
-        let before = self.state().messages;
+    ) -> Result<Sequence, NeedsRead> {
+        require_index_entry(&self.log, first)?;
+        let count_before = self.state().messages;
         let end = self.log.remove_range(first, last);
-        let count = before - self.state().messages;
-        self.ledger.removed(cause, count, self.time.wall);
+        let count = count_before - self.state().messages;
+        self.ledger.count_removed(cause, count, self.time.wall);
         for sequence in first..=end {
-            self.timers.removed(sequence);
+            self.timers.remove(sequence);
             self.log.meter.count(price::OPERATION);
         }
         Ok(end)
@@ -80,76 +80,81 @@ impl Core {
     /// cannot be dropped whole, the caller removes its messages one by one.
     pub(in crate::stream) fn drop_segments(
         &mut self,
-        why: Why,
-        is_over: impl Fn(&Core, &Leading) -> bool,
+        reason: Why,
+        should_drop: impl Fn(&Core, &LeadingSegment) -> bool,
     ) -> u64 {
-        let slice = self.log.slice();
+        let slice_end = self.log.slice_end();
         let mut messages = 0;
-        while !self.log.meter.has_reached(slice)
+        while !self.log.meter.has_reached(slice_end)
             && let Some(segment) = self.log.leading_segment()
             // Dropping a segment visits every consumer, so it only pays off if the segment has more
             // messages than there are consumers.
             && segment.messages > 1 + self.consumers.len() as u64
-            && is_over(self, &segment)
+            && should_drop(self, &segment)
         {
-            let Some(timed) = self.check_drop(&segment, why) else {
+            let Some(with_timers) = self.check_bulk_drop(&segment, reason) else {
                 break;
             };
-            if !(self.consumers).drop_segment(&mut self.log, &segment, why, self.time) {
+            if !(self.consumers).drop_segment(&mut self.log, &segment, reason, self.time) {
                 break;
             }
-            timed.into_iter().for_each(|one| self.timers.removed(one));
+            with_timers
+                .into_iter()
+                .for_each(|sequence| self.timers.remove(sequence));
             debug_assert!(
                 self.timers.up_to(segment.last).next().is_none(),
                 "a timer outlives its segment"
             );
-            (self.ledger).removed(why.cause(), segment.messages, self.time.wall);
+            (self.ledger).count_removed(reason.cause(), segment.messages, self.time.wall);
             messages += segment.messages;
         }
         messages
     }
 
     /// Drops all messages at once, if possible. Returns how many were dropped.
-    pub(super) fn drop_all(&mut self, why: Why) -> u64 {
+    pub(super) fn drop_all(&mut self, reason: Why) -> u64 {
         let state = self.state();
-        let all = Leading {
+        let whole_log = LeadingSegment {
             first: state.first,
             last: state.last,
             messages: state.messages,
             bytes: state.bytes,
             last_time: state.last_time,
         };
-        if all.messages <= 1 + self.consumers.len() as u64 {
+        if whole_log.messages <= 1 + self.consumers.len() as u64 {
             return 0;
         }
-        let Some(timed) = self.check_drop(&all, why) else {
+        let Some(with_timers) = self.check_bulk_drop(&whole_log, reason) else {
             return 0;
         };
         let dropped = self.log.drop_all();
         self.dropped.push(dropped);
-        self.consumers.dropped_all(&all, why, self.time);
-        (self.ledger).removed(why.cause(), all.messages, self.time.wall);
-        timed.into_iter().for_each(|one| self.timers.removed(one));
+        self.consumers
+            .handle_all_dropped(&whole_log, reason, self.time);
+        (self.ledger).count_removed(reason.cause(), whole_log.messages, self.time.wall);
+        with_timers
+            .into_iter()
+            .for_each(|sequence| self.timers.remove(sequence));
         debug_assert!(
-            self.timers.up_to(all.last).next().is_none(),
+            self.timers.up_to(whole_log.last).next().is_none(),
             "a timer outlives its message"
         );
-        all.messages
+        whole_log.messages
     }
 
     /// Checks whether the oldest messages may be dropped in bulk. If so, returns the sequences of
     /// those that have timers.
-    fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
-        let max = TRACKED_IN_SEGMENT_MAX;
+    fn check_bulk_drop(&self, oldest: &LeadingSegment, reason: Why) -> Option<Vec<Sequence>> {
+        let max = MAX_TRACKED_PER_SEGMENT;
         let meter = &self.log.meter;
-        let timed: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
-        meter.count(timed.len());
-        let is_allowed = timed.len() <= max
+        let with_timers: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
+        meter.count(with_timers.len());
+        let is_allowed = with_timers.len() <= max
             && !self.log.needs_single_removals()
             && self
                 .consumers
-                .allow_drop(oldest, why, self.time, max, meter);
-        is_allowed.then_some(timed)
+                .can_drop_in_bulk(oldest, reason, self.time, max, meter);
+        is_allowed.then_some(with_timers)
     }
 
     /// Returns how many messages one slice may remove. Every consumer may have to be notified of
@@ -161,13 +166,13 @@ impl Core {
     /// Returns a work budget limited to `removals_per_slice` removals, or fewer if their subjects
     /// make them expensive.
     #[inline]
-    pub(in crate::stream) fn slice_of_removals(&self) -> Slice {
-        Slice::new(&self.log, self.removals_per_slice())
+    pub(in crate::stream) fn removal_slice(&self) -> LoopBudget {
+        LoopBudget::new(&self.log, self.removals_per_slice())
     }
 
     #[inline]
     pub(in crate::stream) fn limits(&self) -> Limits<'_> {
-        Limits::of(&self.config, &self.damage).suspended(self.is_filling)
+        Limits::new(&self.config, &self.damage).suspended_if(self.is_filling)
     }
 
     /// Pins the part of the log's index that the limits need on every publish.
@@ -178,26 +183,30 @@ impl Core {
 
     /// Removes the messages that exceed the limits now that `sequence` has been stored.
     #[inline]
-    pub(in crate::stream) fn make_room(&mut self, sequence: Sequence) {
+    pub(in crate::stream) fn enforce_limits(&mut self, sequence: Sequence) {
         let limits = self.limits();
-        if limits.per_subject().is_none() && limits.totals().is_none() {
+        if limits.per_subject().is_none() && limits.max_totals().is_none() {
             return;
         }
         if limits.per_subject().is_none() {
             self.displace_ranges(sequence);
         }
-        let subject = self.log.subject_of(sequence).expect("the message was just stored");
+        let subject = self
+            .log
+            .subject_of(sequence)
+            .expect("the message was just stored");
         if self.displace(Some(subject)).is_err() {
             // Keep the name, because the subject's ID may be reused in the meantime.
             let mut name = Vec::new();
             self.log.subject_name(subject, &mut name);
-            self.atomic.push_unread(AtomicJob::Displace(name.into()));
+            self.atomic
+                .push_awaiting_read(AtomicJob::Displace(name.into()));
         }
     }
 
-    /// Does one slice of [`Core::make_room`]. [`Core::trim_totals`] does the rest.
+    /// Does one slice of [`Core::enforce_limits`]. [`Core::trim_totals`] does the rest.
     #[inline]
-    pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), Unread> {
+    pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), NeedsRead> {
         if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
             for _ in 0..self.removals_per_slice() {
                 let state = self.log.subject_state(subject);
@@ -213,40 +222,40 @@ impl Core {
     /// Returns the stream-wide limits. They are suspended while a per-subject displacement is
     /// pending, which may free enough space.
     #[inline]
-    fn totals(&self) -> Option<(u64, u64)> {
-        let totals = self.limits().totals();
+    fn active_totals(&self) -> Option<(u64, u64)> {
+        let totals = self.limits().max_totals();
         totals.filter(|_| !self.atomic.has_displacement())
     }
 
     /// Removes the oldest messages beyond `max_msgs` and `max_bytes`, one by one.
     #[inline]
-    fn remove_beyond_limits(&mut self) -> Result<Rest, Unread> {
-        let Some((messages_max, bytes_max)) = self.totals() else {
-            return Ok(Rest::Idle);
+    fn remove_beyond_limits(&mut self) -> Result<SliceStatus, NeedsRead> {
+        let Some((max_messages, max_bytes)) = self.active_totals() else {
+            return Ok(SliceStatus::Idle);
         };
-        let mut slice = self.slice_of_removals();
-        while slice.goes_on(&self.log) {
+        let mut slice = self.removal_slice();
+        while slice.try_continue(&self.log) {
             let state = self.state();
-            if state.messages <= messages_max && state.bytes <= bytes_max {
-                return Ok(Rest::Idle);
+            if state.messages <= max_messages && state.bytes <= max_bytes {
+                return Ok(SliceStatus::Idle);
             }
-            let why = Why::Displaced(exceeded_limit(state.messages, messages_max));
-            self.remove(state.first, Removal::Plain, why)?;
+            let reason = Why::Displaced(exceeded_limit(state.messages, max_messages));
+            self.remove(state.first, RemovalMode::Plain, reason)?;
         }
-        Ok(Rest::More)
+        Ok(SliceStatus::More)
     }
 
     /// Does one slice of removing the messages beyond `max_msgs` and `max_bytes`.
-    pub(in crate::stream) fn trim_totals(&mut self) -> Result<Rest, Unread> {
-        if let Some((messages_max, bytes_max)) = self.totals() {
-            let is_beyond = |stream: &Core, segment: &Leading| {
-                let state = stream.state();
-                state.messages - segment.messages >= messages_max
-                    || state.bytes - segment.bytes >= bytes_max
+    pub(in crate::stream) fn trim_totals(&mut self) -> Result<SliceStatus, NeedsRead> {
+        if let Some((max_messages, max_bytes)) = self.active_totals() {
+            let is_excess = |core: &Core, segment: &LeadingSegment| {
+                let state = core.state();
+                state.messages - segment.messages >= max_messages
+                    || state.bytes - segment.bytes >= max_bytes
             };
-            let why = Why::Displaced(exceeded_limit(self.state().messages, messages_max));
-            if self.drop_segments(why, is_beyond) > 0 {
-                return Ok(Rest::More);
+            let reason = Why::Displaced(exceeded_limit(self.state().messages, max_messages));
+            if self.drop_segments(reason, is_excess) > 0 {
+                return Ok(SliceStatus::More);
             }
         }
         self.remove_beyond_limits()
@@ -256,6 +265,7 @@ impl Core {
     /// being filled by a migration.
     #[inline]
     pub(super) fn has_unknown_interest(&self) -> bool {
-        self.config.retention == Retention::Interest && self.damage.needs_user() || self.is_filling
+        self.config.retention == Retention::Interest && self.damage.needs_operator()
+            || self.is_filling
     }
 }

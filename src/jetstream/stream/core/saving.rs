@@ -2,7 +2,7 @@
 //! that the log stores beside the messages. *Control path.*
 
 use super::Core;
-use super::LOST_WORK;
+use super::LOST_WORK_STATE;
 use crate::consumer::LOST_WORK_PREFIX;
 use crate::json;
 use crate::stream::saved::{Created, Damage, STREAM};
@@ -12,7 +12,7 @@ impl Core {
     /// Writes the full value of a stream or consumer state. Returns `false` if there is nothing to
     /// write.
     pub(in crate::stream) fn save(&mut self, name: &[u8]) -> bool {
-        let Some(value) = self.saved(name) else {
+        let Some(value) = self.serialize_state(name) else {
             return false;
         };
         self.put_state(name, &value);
@@ -27,7 +27,7 @@ impl Core {
 
     /// Serializes a state. Returns `None` if its consumer no longer exists, or is kept only in
     /// memory.
-    pub(in crate::stream) fn saved(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+    pub(in crate::stream) fn serialize_state(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         if name == STREAM {
             return Some(json::write(&Created {
                 config: &self.config,
@@ -39,8 +39,8 @@ impl Core {
             }));
         }
 
-        if name == LOST_WORK {
-            return self.ledger.state();
+        if name == LOST_WORK_STATE {
+            return self.ledger.encode_state();
         }
         if let Some(consumer) = name.strip_prefix(LOST_WORK_PREFIX) {
             let consumer = std::str::from_utf8(consumer).ok()?;
@@ -49,20 +49,20 @@ impl Core {
 
         // The state `NAME` holds a consumer's progress, and `NAME.` holds its configuration.
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
-        let kept = self.consumers.get_mut(consumer)?;
-        let is_in_memory = kept.config().mem_storage && !self.log.is_replicated();
+        let entry = self.consumers.get_mut(consumer)?;
+        let is_in_memory = entry.config().mem_storage && !self.log.is_replicated();
         if !name.ends_with(b".") {
-            return (!is_in_memory).then(|| kept.whole_state());
+            return (!is_in_memory).then(|| entry.encode_full_state());
         }
         // In a cluster (`revision > 0`), a long-lived memory consumer keeps its configuration
         // across a restart, and loses only its progress.
-        let comes_back = self.revision > 0 && kept.config().is_lasting();
-        self.saved_config(consumer)
-            .filter(|_| !is_in_memory || comes_back)
+        let survives_restart = self.revision > 0 && entry.config().is_long_lived();
+        self.serialize_config(consumer)
+            .filter(|_| !is_in_memory || survives_restart)
     }
 
     /// Serializes the state that holds a consumer's configuration.
-    pub(in crate::stream) fn saved_config(&self, consumer: &str) -> Option<Vec<u8>> {
+    pub(in crate::stream) fn serialize_config(&self, consumer: &str) -> Option<Vec<u8>> {
         Some(json::write(&Created {
             config: self.consumers.get(consumer)?.config(),
             created: self.consumers.created(consumer)?,
@@ -74,7 +74,7 @@ impl Core {
     }
 
     /// Rewrites what remains of an offline consumer's state. Returns whether anything remains.
-    pub(in crate::stream) fn save_remains(&mut self, name: &[u8]) -> bool {
+    pub(in crate::stream) fn save_offline_state(&mut self, name: &[u8]) -> bool {
         let Some(saved) = self.damage.remains.get(name) else {
             return false;
         };

@@ -5,21 +5,21 @@
 //! subject consists of that inbox, the consumer's name and the message's sequence.
 
 use super::Dispatcher;
-use crate::consumer::{Action, DeadLetter, LetterFailure, Moment};
-use crate::stream::consumers::FromConsumer;
+use crate::consumer::{Action, DeadLetter, DeadLetterFailure, Moment};
+use crate::stream::consumers::ConsumerOutput;
 use crate::stream::{Publication, StreamEffect, StreamSubscription};
 use serde::Deserialize;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
 
 /// The error code with which a stream reports that too many messages are queued.
-const TOO_BUSY: u64 = 429;
+const TOO_BUSY_CODE: u64 = 429;
 /// Maximum number of bytes of a response that are parsed. A publish ack is much shorter.
-const ANSWER_BYTES_MAX: usize = 4096;
+const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// A stream's subscription for the acks of its dead letters.
 #[derive(Debug, Default)]
-pub(in crate::stream) struct LetterInbox {
+pub(in crate::stream) struct DeadLetterInbox {
     /// The inbox's subject prefix. `None` once the inbox is closed.
     prefix: Option<String>,
     effect: Option<StreamEffect>,
@@ -31,11 +31,11 @@ pub(in crate::stream) struct LetterInbox {
 #[derive(Deserialize)]
 struct Acknowledgement {
     stream: String,
-    error: Option<Refusal>,
+    error: Option<Rejection>,
 }
 
 #[derive(Deserialize)]
-struct Refusal {
+struct Rejection {
     #[serde(default)]
     code: u64,
     description: String,
@@ -44,18 +44,18 @@ struct Refusal {
 impl Dispatcher<'_> {
     /// Assigns reply subjects to the consumers' new dead letters, and queues them for sending.
     #[cold]
-    pub(super) fn post_dead_letters(&mut self) {
-        let inbox = self.letter_inbox.get_or_insert_default();
+    pub(super) fn queue_dead_letters(&mut self) {
+        let inbox = self.dead_letter_inbox.get_or_insert_default();
         let prefix = inbox.prefix.get_or_insert_with(|| {
-            let prefix = format!("$JSC.R.{}", self.core.random.name());
-            inbox.effect = Some(StreamEffect::Listen(
+            let prefix = format!("$JSC.R.{}", self.core.random.next_name());
+            inbox.effect = Some(StreamEffect::Subscribe(
                 StreamSubscription::DeadLetters,
                 Some(format!("{prefix}.*.*")),
             ));
             prefix
         });
         let prefix = prefix.clone();
-        for FromConsumer {
+        for ConsumerOutput {
             consumer,
             mut output,
         } in std::mem::take(&mut self.core.consumers.dead_letters)
@@ -67,7 +67,7 @@ impl Dispatcher<'_> {
             self.core
                 .consumers
                 .outputs
-                .push_unordered(FromConsumer { consumer, output }, &self.core.log);
+                .push_unordered(ConsumerOutput { consumer, output }, &self.core.log);
         }
     }
 
@@ -76,26 +76,34 @@ impl Dispatcher<'_> {
     /// and the limit of a leaf node link.
     fn report_unstored(&mut self, name: &str, letter: &DeadLetter) {
         let consumer = self.core.consumers.get(name);
-        let Some(known) = consumer.and_then(|it| it.dead_letter_failure()) else {
+        let Some(failure) = consumer.and_then(|it| it.dead_letter_failure()) else {
             return;
         };
-        let mut why = known.text().to_owned();
+        let mut reason = failure.text().to_owned();
         let time = self.core.time;
         let bytes = letter.headers.len() + letter.payload.len();
         let sequence = letter.sequence;
-        let max = self.core.server.max_payload;
-        if *known == LetterFailure::Unanswered && bytes > max {
-            why += &format!(
+        let max_payload = self.core.server.max_payload;
+        if *failure == DeadLetterFailure::NoResponse && bytes > max_payload {
+            reason += &format!(
                 "; the dead letter for message {sequence} has {bytes} bytes, which exceeds \
-                 max_payload ({max}) and may be too large for a leaf node link"
+                 max_payload ({max_payload}) and may be too large for a leaf node link"
             );
             self.core.with_consumer(name, time, |consumer, _, outputs| {
-                consumer.dead_letter_answered(sequence, Some(why.clone()), time.now, outputs);
+                consumer.handle_dead_letter_response(
+                    sequence,
+                    Some(reason.clone()),
+                    time.now,
+                    outputs,
+                );
             });
         }
-        let inbox = self.letter_inbox.as_mut().expect("the inbox is created before a dead letter is queued");
+        let inbox = self
+            .dead_letter_inbox
+            .as_mut()
+            .expect("the inbox is created before a dead letter is queued");
         inbox.warning = Some(format!(
-            "cannot store the dead letters of consumer {name:?}: {why:?}"
+            "cannot store the dead letters of consumer {name:?}: {reason:?}"
         ));
     }
 
@@ -108,16 +116,18 @@ impl Dispatcher<'_> {
         else {
             return;
         };
-        let payload = &message.payload[..message.payload.len().min(ANSWER_BYTES_MAX)];
+        let payload = &message.payload[..message.payload.len().min(MAX_RESPONSE_BYTES)];
         self.core.log.meter.count(payload.len() * price::JSON_BYTE);
         let Ok(Acknowledgement { stream, error }) = serde_json::from_slice(payload) else {
             return;
         };
-        let is_busy = error.as_ref().is_some_and(|error| error.code == TOO_BUSY);
-        let refusal =
+        let is_busy = error
+            .as_ref()
+            .is_some_and(|error| error.code == TOO_BUSY_CODE);
+        let rejection =
             error.map(|error| format!("stream {stream} rejected them: {}", error.description));
         self.core.with_consumer(name, time, |consumer, _, outputs| {
-            consumer.dead_letter_answered(sequence, refusal, time.now, outputs);
+            consumer.handle_dead_letter_response(sequence, rejection, time.now, outputs);
             if is_busy {
                 consumer.defer_dead_letter(sequence, time.now);
             }
@@ -125,17 +135,21 @@ impl Dispatcher<'_> {
     }
 
     /// Closes the inbox, because the stream stops serving on this server.
-    pub fn close_letter_inbox(&mut self) {
-        if let Some(inbox) = &mut self.letter_inbox {
+    pub fn close_dead_letter_inbox(&mut self) {
+        if let Some(inbox) = &mut self.dead_letter_inbox {
             inbox.prefix = None;
-            inbox.effect = Some(StreamEffect::Listen(StreamSubscription::DeadLetters, None));
+            inbox.effect = Some(StreamEffect::Subscribe(
+                StreamSubscription::DeadLetters,
+                None,
+            ));
         }
     }
 
     pub(in crate::stream) fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let inbox = self.letter_inbox.as_mut()?;
+        let inbox = self.dead_letter_inbox.as_mut()?;
         let effect = (inbox.effect.take()).or_else(|| inbox.warning.take().map(StreamEffect::Warn));
-        self.letter_inbox.take_if(|inbox| inbox.prefix.is_none());
+        self.dead_letter_inbox
+            .take_if(|inbox| inbox.prefix.is_none());
         effect
     }
 }

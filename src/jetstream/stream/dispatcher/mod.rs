@@ -3,69 +3,69 @@
 
 mod dead_letters;
 
-use super::consumer_api::{Definitions, Watch};
+use super::consumer_api::{DefinitionWatch, Definitions};
 use super::core::Core;
-use super::{Request, Rest};
-use crate::api::needs_higher_level;
+use super::{Request, SliceStatus};
+use crate::api::requires_higher_level;
 use crate::consumer::{ClientAck, Consumer, Interest, Moment, Output, PlainAck, Status};
 use std::fmt::Debug;
 use trunkline_log::Log;
 
-pub(super) use dead_letters::LetterInbox;
+pub(super) use dead_letters::DeadLetterInbox;
 
 /// The interface through which the host (which runs the account's streams on a shard) drives a
 /// stream's consumers.
 #[derive(Debug)]
 pub struct Dispatcher<'a> {
     core: &'a mut Core,
-    watch: &'a mut Option<Box<Watch>>,
-    letter_inbox: &'a mut Option<Box<LetterInbox>>,
+    watch: &'a mut Option<Box<DefinitionWatch>>,
+    dead_letter_inbox: &'a mut Option<Box<DeadLetterInbox>>,
 }
 
 impl<'a> Dispatcher<'a> {
     #[inline]
     pub(super) fn new(
         core: &'a mut Core,
-        watch: &'a mut Option<Box<Watch>>,
-        letter_inbox: &'a mut Option<Box<LetterInbox>>,
+        watch: &'a mut Option<Box<DefinitionWatch>>,
+        dead_letter_inbox: &'a mut Option<Box<DeadLetterInbox>>,
     ) -> Self {
         Dispatcher {
             core,
             watch,
-            letter_inbox,
+            dead_letter_inbox,
         }
     }
 
     /// Does one slice (a bounded amount) of the consumers' work.
-    pub fn run_consumers(&mut self, time: Moment, interest: &mut dyn Interest) -> Rest {
+    pub fn run_consumers(&mut self, time: Moment, interest: &mut dyn Interest) -> SliceStatus {
         if !self.core.is_active() {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
         self.core.time = time;
-        let terms = self.core.consumer_context();
+        let context = self.core.consumer_context();
         let core = &mut *self.core;
         let check_owner = |config: &_| {
             let checked = core.server.owners.check(&core.config, config);
             checked.map_err(|error| error.description.into())
         };
-        let rest = (core.consumers).run(&mut core.log, terms, check_owner, time, interest);
-        self.core.begin_releases();
+        let status = (core.consumers).run(&mut core.log, context, check_owner, time, interest);
+        self.core.start_releases();
         if !self.core.consumers.dead_letters.is_empty() {
-            self.post_dead_letters();
+            self.queue_dead_letters();
         }
         for name in std::mem::take(&mut self.core.consumers.inactive) {
             Definitions::new(self.core, self.watch).remove_inactive_consumer(&name);
         }
         // The removals above may have notified consumers, which makes them ready to run again.
-        match rest {
-            Rest::Idle if self.core.consumers.has_ready() => Rest::More,
-            rest => rest,
+        match status {
+            SliceStatus::Idle if self.core.consumers.has_ready() => SliceStatus::More,
+            status => status,
         }
     }
 
     /// Handles a pull request. Returns whether the consumer exists. If not, the client gets "no
     /// responders".
-    pub fn next_messages(
+    pub fn handle_pull_request(
         &mut self,
         request: &Request<'_>,
         time: Moment,
@@ -73,10 +73,16 @@ impl<'a> Dispatcher<'a> {
     ) -> bool {
         self.core
             .with_consumer(request.call.consumer, time, |consumer, _, outputs| {
-                if needs_higher_level(request.headers) {
+                if requires_higher_level(request.headers) {
                     consumer.reject_api_level(request.reply, outputs)
                 } else {
-                    consumer.request(request.body, request.reply, time, interest, outputs)
+                    consumer.handle_pull_request(
+                        request.body,
+                        request.reply,
+                        time,
+                        interest,
+                        outputs,
+                    )
                 }
             })
     }
@@ -84,7 +90,7 @@ impl<'a> Dispatcher<'a> {
     /// Passes an ack to a consumer. Returns whether the consumer exists and accepts acks. If not,
     /// the client gets "no responders".
     #[inline]
-    pub fn ack(
+    pub fn handle_ack(
         &mut self,
         name: &str,
         ack: &ClientAck<'_>,
@@ -99,7 +105,7 @@ impl<'a> Dispatcher<'a> {
     /// Like `handle_ack`, for a batch of plain acks. If the consumer does not exist or accepts no
     /// acks, `acks` is not consumed.
     #[inline]
-    pub fn plain_acks<'b>(
+    pub fn handle_plain_acks<'b>(
         &mut self,
         name: &str,
         acks: impl Iterator<Item = PlainAck<'b>>,
@@ -117,30 +123,30 @@ impl<'a> Dispatcher<'a> {
         &mut self,
         name: &str,
         time: Moment,
-        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+        call: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
-        let mut are_taken = false;
+        let mut accepts_acks = false;
         self.core
             .with_consumer(name, time, |consumer, log, outputs| {
-                are_taken = consumer.accepts_acks();
-                if are_taken {
-                    tell(consumer, log, outputs);
+                accepts_acks = consumer.accepts_acks();
+                if accepts_acks {
+                    call(consumer, log, outputs);
                 }
             });
-        are_taken
+        accepts_acks
     }
 
     /// Makes push consumers without a subscriber check again, because the account has new
     /// subscriptions.
-    pub fn look_for_receivers(&mut self, subjects: std::ops::RangeInclusive<u64>) {
-        self.core.consumers.look_for_receivers(subjects);
+    pub fn recheck_push_interest(&mut self, subject_hashes: std::ops::RangeInclusive<u64>) {
+        self.core.consumers.recheck_push_interest(subject_hashes);
     }
 
     /// Takes the next update for the host: the hash of a deliver subject, and whether a consumer is
     /// now waiting for a subscriber to that subject.
     #[inline]
-    pub fn next_unheard(&mut self) -> Option<(u64, bool)> {
-        self.core.consumers.next_unheard()
+    pub fn poll_awaited_subject(&mut self) -> Option<(u64, bool)> {
+        self.core.consumers.poll_awaited_subject()
     }
 
     /// Writes the progress of all consumers to the log.

@@ -9,17 +9,17 @@ mod snapshot_ids;
 
 use super::admission::Admission;
 use super::core::Core;
-use super::headers::{Name, PublishHeaders};
+use super::headers::{HeaderName, PublishHeaders};
 use super::saved::{Created, STREAM};
 use super::timers::Lifetime;
-use crate::config::{StreamConfig, memory_of};
+use crate::config::{StreamConfig, estimate_memory};
 use crate::json::{self, Nanos, UnknownFields};
 use snapshot_ids::NO_SEQUENCE;
 use std::fmt::Debug;
-use trunkline_log::{Change, Forgotten, NewMessage, Sequence};
+use trunkline_log::{Change, NewMessage, RemovalProgress, Sequence};
 
 pub(super) use activity::Activity;
-pub(super) use snapshot_ids::copy_ids;
+pub(super) use snapshot_ids::write_snapshot_ids;
 
 /// Applies changes to the log of a stream.
 #[derive(Debug)]
@@ -35,13 +35,13 @@ impl<'a> Follower<'a> {
     }
 
     #[inline]
-    pub(super) fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+    pub(super) fn apply(&mut self, change: &Change<'_>) -> RemovalProgress {
         let next = self.core.log.next_sequence();
 
-        let forgotten = self.core.log.apply(change);
+        let result = self.core.log.apply(change);
         match *change {
             Change::Append(sequence, message) if sequence >= next => {
-                self.note_headers(sequence, &message)
+                self.record_headers(sequence, &message)
             }
             Change::Append(NO_SEQUENCE, part) => {
                 // Not a real message: it carries the duplicate window's IDs in a Raft snapshot.
@@ -49,46 +49,46 @@ impl<'a> Follower<'a> {
             }
             // A skip of exactly one sequence stands for a message that no consumer wanted, and that
             // had no ID.
-            Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {
+            Change::SkipTo(target_seq, _) if target_seq.checked_sub(next) == Some(1) => {
                 self.admission.last_id.clear();
             }
             Change::Remove(first, last) if first < last => {
-                let timed = self.core.timers.lifetimes.between(first, last);
-                let gone = timed.filter(|sequence| !self.core.log.contains(*sequence));
-                for sequence in gone.collect::<Vec<_>>() {
-                    self.core.timers.removed(sequence);
+                let with_timers = self.core.timers.lifetimes.between(first, last);
+                let removed = with_timers.filter(|sequence| !self.core.log.contains(*sequence));
+                for sequence in removed.collect::<Vec<_>>() {
+                    self.core.timers.remove(sequence);
                 }
             }
             Change::Remove(sequence, _) | Change::Erase(sequence) => {
-                self.core.timers.removed(sequence)
+                self.core.timers.remove(sequence)
             }
-            Change::PutState(STREAM, value) => self.follow_config(value),
+            Change::PutState(STREAM, value) => self.apply_config(value),
             Change::PutState(name, _) | Change::RemoveState(name) if name.ends_with(b".") => {
                 // A state whose name ends in a dot is a consumer's configuration, so the cached
                 // count is stale.
-                self.core.followed.take();
+                self.core.follower_consumer_count.take();
             }
             _ => {}
         }
-        forgotten
+        result
     }
 
     /// Records the message ID and TTL from the headers of an appended message.
     #[inline]
-    fn note_headers(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
+    fn record_headers(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
         self.admission.last_id.clear();
         if message.headers.is_empty() {
             return;
         }
-        let headers = PublishHeaders::of(message.headers);
-        if let Some(id) = headers.get(Name::Id) {
+        let headers = PublishHeaders::parse(message.headers);
+        if let Some(id) = headers.get(HeaderName::Id) {
             self.admission.last_id.extend_from_slice(id);
             if self.core.config.duplicate_window != Nanos::ZERO {
                 self.admission.ids.insert(id, sequence, message.time);
             }
         }
         if self.core.config.allow_msg_ttl
-            && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
+            && let Some(lifetime) = headers.get(HeaderName::Ttl).and_then(Lifetime::parse)
         {
             self.core
                 .timers
@@ -97,19 +97,21 @@ impl<'a> Follower<'a> {
         }
     }
 
-    fn follow_config(&mut self, value: &[u8]) {
-        let Ok(own) = json::read::<Created<StreamConfig>>(value, UnknownFields::Ignore) else {
+    fn apply_config(&mut self, value: &[u8]) {
+        let Ok(saved) = json::read::<Created<StreamConfig>>(value, UnknownFields::Ignore) else {
             return;
         };
-        let old = std::mem::replace(&mut self.core.config, own.config);
-        self.core.created = own.created;
-        self.core.damage = own.damage;
-        self.core.revision = own.revision;
-        self.core.is_async = own.is_async;
-        self.core.config_bytes = memory_of(&self.core.config);
+        let old = std::mem::replace(&mut self.core.config, saved.config);
+        self.core.created = saved.created;
+        self.core.damage = saved.damage;
+        self.core.revision = saved.revision;
+        self.core.is_async = saved.is_async;
+        self.core.config_bytes = estimate_memory(&self.core.config);
         self.admission.update(&old, &self.core.config);
-        self.core.timers.follow_update(&old, &self.core.config);
-        self.core.review_settings();
+        self.core
+            .timers
+            .handle_config_update(&old, &self.core.config);
+        self.core.update_settings();
         self.core.pin_index();
     }
 }

@@ -17,7 +17,7 @@
 use super::Follower;
 use crate::stream::admission::MessageIds;
 use trunkline_base::budget::price;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::subject::Subject;
 use trunkline_log::{Change, Log, NewMessage, Sequence, Storage};
 
@@ -29,33 +29,33 @@ const END: &[u8] = b"end";
 
 /// Writes the next part to `out`, and advances `cursor`. Returns whether more parts are ready. See
 /// [`trunkline_consensus::replica::StateMachine::extend_snapshot`].
-pub(in crate::stream) fn copy_ids(
+pub(in crate::stream) fn write_snapshot_ids(
     ids: &MessageIds,
     log: &Log,
-    from: &mut Sequence,
+    cursor: &mut Sequence,
     end: Option<Sequence>,
     out: &mut Vec<u8>,
 ) -> bool {
     let mut part = Vec::new();
-    if *from == NO_SEQUENCE {
-        if log.storage() == Storage::File || ids.last_run().is_none() {
+    if *cursor == NO_SEQUENCE {
+        if log.storage() == Storage::File || ids.last_run_start().is_none() {
             return false;
         }
-        part.numbers(&ids.saved_keys());
+        part.put_varints(&ids.saved_keys());
         write_part(KEYS, &part, out);
-        *from = 1;
+        *cursor = 1;
     }
     part.clear();
     // The last run may still grow.
-    let bound = end.or_else(|| ids.last_run()).unwrap_or_default();
-    if let Some(next) = ids.save_run(*from, bound, &mut part) {
-        log.meter.count(part.len() / price::COPIED);
+    let bound = end.or_else(|| ids.last_run_start()).unwrap_or_default();
+    if let Some(next) = ids.save_run(*cursor, bound, &mut part) {
+        log.meter.count(part.len() / price::COPIED_BYTES_PER_STEP);
         write_part(RUN, &part, out);
-        *from = next;
+        *cursor = next;
         return true;
     }
     if let Some(end) = end {
-        part.number(end);
+        part.put_varint(end);
         write_part(END, &part, out);
     }
     false
@@ -64,28 +64,30 @@ pub(in crate::stream) fn copy_ids(
 impl Follower<'_> {
     /// Applies one part. Returns `None` if it is unusable.
     pub(super) fn apply_snapshot_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
-        let ids = self.admission.copied_ids.take();
+        let ids = self.admission.snapshot_ids.take();
         let mut payload = part.payload;
         match part.subject.as_bytes() {
             KEYS => {
-                let ids = MessageIds::with_saved_keys(payload.numbers()?)?;
-                self.admission.copied_ids = Some(Box::new(ids));
+                let ids = MessageIds::with_saved_keys(payload.take_varints()?)?;
+                self.admission.snapshot_ids = Some(Box::new(ids));
             }
             RUN => {
                 let mut ids = ids?;
                 self.core
                     .log
                     .meter
-                    .count(payload.len() / 16 * price::LOOK_UP);
+                    .count(payload.len() / 16 * price::LOOKUP);
                 // Merges the run into the IDs received so far.
                 ids.restore_run(
                     payload,
                     self.core.config.duplicate_window,
                     self.core.time.wall,
                 )?;
-                self.admission.copied_ids = Some(ids);
+                self.admission.snapshot_ids = Some(ids);
             }
-            END if self.core.log.next_sequence() <= payload.number()? => self.admission.ids = *ids?,
+            END if self.core.log.next_sequence() <= payload.take_varint()? => {
+                self.admission.ids = *ids?
+            }
             _ => return None,
         }
         Some(())

@@ -4,9 +4,10 @@ use super::Intake;
 use crate::advisory::AbandonReason;
 use crate::errors;
 use crate::stream::admission::{
-    Accepted, Batch, BatchPosition, Declined, End, Next, Notifier, Origin,
+    Batch, BatchPosition, BatchStatus, CommitKind, MessageOrigin, NotAccepted, Notifier,
+    PublishOutcome,
 };
-use crate::stream::headers::{PublishHeaders, without_level};
+use crate::stream::headers::{PublishHeaders, without_api_level};
 use crate::stream::{Publication, Quota};
 
 impl Intake<'_> {
@@ -22,27 +23,27 @@ impl Intake<'_> {
         id: &[u8],
         position: &BatchPosition,
         quota: &Quota,
-    ) -> Result<Accepted, Declined> {
+    ) -> Result<PublishOutcome, NotAccepted> {
         let batches = &mut self.admission.atomic;
-        let mut batch = batches.batch_for(&self.core.server, message, id, position)?;
-        let result = if position.end == End::No {
+        let mut batch = batches.take_or_start(&self.core.server, message, id, position)?;
+        let result = if position.commit == CommitKind::None {
             batch.add(message);
             if batches.bytes() + batch.bytes() > quota.batches {
                 return Err(errors::ATOMIC_PUBLISH_TOO_MANY.into());
             }
-            Ok(Accepted::Waiting)
+            Ok(PublishOutcome::BatchPending)
         } else {
-            batch.close(message, position.end);
+            batch.close(message, position.commit);
             let result = self.store_batch(&batch, id, quota);
-            if result != Err(Declined::Unread) {
+            if result != Err(NotAccepted::NeedsRead) {
                 return result;
             }
             // The commit must wait for a read. Undo the close, so that this message can be retried.
-            batch.reopen(position.end);
+            batch.reopen(position.commit);
             result
         };
         let batches = &mut self.admission.atomic;
-        batches.put(id, batch, &self.core.server, self.core.time.now.nanos());
+        batches.put_back(id, batch, &self.core.server, self.core.time.now.nanos());
         result
     }
 
@@ -53,26 +54,26 @@ impl Intake<'_> {
         batch: &Batch,
         id: &[u8],
         quota: &Quota,
-    ) -> Result<Accepted, Declined> {
+    ) -> Result<PublishOutcome, NotAccepted> {
         if self.core.config.allow_msg_counter {
             self.admission
                 .counters
                 .load_all(&mut self.core.log, batch)?;
         }
-        let target = self.target(quota);
+        let context = self.context(quota);
         let headers = batch.headers();
-        let mut all = self.admission.check_atomic(&target, batch, &headers)?;
+        let mut checked_messages = self.admission.check_atomic(&context, batch, &headers)?;
         let mut sequence = 0;
-        for checked in &mut all {
+        for checked in &mut checked_messages {
             // All messages were checked before the first was stored, so they got the same
             // timestamp. Assign each its own.
-            checked.time = self.core.log.time_for(checked.time);
+            checked.time = self.core.log.next_timestamp(checked.time);
             sequence = self.store(checked);
         }
-        Ok(Accepted::Batch {
+        Ok(PublishOutcome::Batch {
             sequence,
             id: String::from_utf8_lossy(id).into_owned(),
-            count: all.len() as u64,
+            count: checked_messages.len() as u64,
             is_duplicate: false,
         })
     }
@@ -84,38 +85,45 @@ impl Intake<'_> {
         reply: &[u8],
         publish_headers: &PublishHeaders<'_>,
         quota: &Quota,
-        origin: Origin,
-    ) -> Result<Accepted, Declined> {
-        let target = self.target(quota);
-        let tag = target.tag_of(message, reply, publish_headers)?;
-        if origin == Origin::Trace {
-            return Ok(Accepted::Told);
+        origin: MessageOrigin,
+    ) -> Result<PublishOutcome, NotAccepted> {
+        let context = self.context(quota);
+        let tag = context.check_fast_reply(message, reply, publish_headers)?;
+        if origin == MessageOrigin::Trace {
+            return Ok(PublishOutcome::AlreadyResponded);
         }
         // Check the message before advancing the batch. If it must wait for a read, it is retried,
         // which is only possible while the batch is unchanged.
         let stored = Publication {
-            headers: &without_level(message.headers),
+            headers: &without_api_level(message.headers),
             ..*message
         };
-        let checked = match self.admission.check_fast(&target, &stored, publish_headers) {
-            Err(Declined::Unread) => return Err(Declined::Unread),
-            checked => checked.map_err(Declined::into_error),
+        let checked = match self
+            .admission
+            .check_fast(&context, &stored, publish_headers)
+        {
+            Err(NotAccepted::NeedsRead) => return Err(NotAccepted::NeedsRead),
+            checked => checked.map_err(NotAccepted::into_error),
         };
-        let original = self.admission.original(&target, publish_headers);
+        let duplicate_of = self.admission.find_duplicate(&context, publish_headers);
         let mut batch = self
             .admission
             .fast
-            .batch_for(&self.core.server, message, &tag)?;
-        let to = if self.core.config.no_ack {
+            .take_or_start(&self.core.server, message, &tag)?;
+        let notify_subject = if self.core.config.no_ack {
             b""
         } else {
             message.reply
         };
         let replies = &mut self.core.replies;
         let log = &self.core.log;
-        let client = &mut Notifier { replies, log, to };
-        let next = match self.admission.fast.advance(&mut batch, &tag, client) {
-            Some(next) => next,
+        let notifier = &mut Notifier {
+            replies,
+            log,
+            reply: notify_subject,
+        };
+        let status = match self.admission.fast.advance(&mut batch, &tag, notifier) {
+            Some(status) => status,
             None => {
                 let stored = checked.map(|checked| self.store(&checked));
                 if stored == Err(crate::errors::ATOMIC_PUBLISH_DUPLICATE) {
@@ -123,29 +131,33 @@ impl Intake<'_> {
                 }
                 let replies = &mut self.core.replies;
                 let log = &self.core.log;
-                let client = &mut Notifier { replies, log, to };
+                let notifier = &mut Notifier {
+                    replies,
+                    log,
+                    reply: notify_subject,
+                };
                 let batches = &self.admission.fast;
-                batches.settle(&mut batch, &tag, stored, original, client)?
+                batches.handle_store_result(&mut batch, &tag, stored, duplicate_of, notifier)?
             }
         };
-        let (sequence, is_duplicate) = match next {
-            Next::Open => {
+        let (sequence, is_duplicate) = match status {
+            BatchStatus::Open => {
                 let batches = &mut self.admission.fast;
-                batches.put(
+                batches.put_back(
                     tag.batch,
                     batch,
                     &self.core.server,
                     self.core.time.now.nanos(),
                 );
-                return Ok(Accepted::Told);
+                return Ok(PublishOutcome::AlreadyResponded);
             }
-            Next::Over => (batch.stored, false),
-            Next::Duplicate(first) => (first, true),
+            BatchStatus::Ended => (batch.last_stored, false),
+            BatchStatus::Duplicate(original_seq) => (original_seq, true),
         };
-        Ok(Accepted::Batch {
+        Ok(PublishOutcome::Batch {
             sequence,
             id: String::from_utf8_lossy(tag.batch).into_owned(),
-            count: batch.last,
+            count: batch.last_received,
             is_duplicate,
         })
     }

@@ -12,14 +12,14 @@
 //! Invariant: clients cannot distinguish a message batch from the same messages going through
 //! [`Intake::publish_checked`] one by one.
 
-use super::{Intake, pass_over};
+use super::{Intake, skip_unwanted};
 use crate::config::Retention;
 use crate::config::extensions::StreamSetting;
 use crate::consumer::Moment;
 use crate::failures::{self, Failures};
-use crate::stream::admission::{Accepted, Headroom, Plain, Quota};
+use crate::stream::admission::{Headroom, PlainMessage, PublishOutcome, Quota};
 use crate::stream::{MessageBatch, Publication};
-use trunkline_base::budget::{Mark, Meter, price};
+use trunkline_base::budget::{Meter, MeterLimit, price};
 use trunkline_base::subject::Subject;
 use trunkline_log::Messages;
 
@@ -37,34 +37,34 @@ impl Intake<'_> {
         &mut self,
         first: &Publication<'m>,
         rest: &mut impl MessageBatch<'m>,
-        bytes_max: u64,
+        max_bytes: u64,
         quota: &Quota,
         time: Moment,
     ) -> usize {
         self.core.time = time;
-        let admitted = self.headroom(quota).and_then(|mut room| {
-            let message = room.admit(first, &self.core.config.name)?;
-            Some((message, room))
+        let admitted = self.headroom(quota).and_then(|mut headroom| {
+            let message = headroom.admit(first, &self.core.config.name)?;
+            Some((message, headroom))
         });
-        let Some((mut message, mut room)) = admitted else {
+        let Some((mut message, mut headroom)) = admitted else {
             self.publish_checked(first, quota);
             return 0;
         };
-        room.limit(bytes_max);
-        let mut rest = Admitted {
-            run: rest,
-            room,
-            slice: self.core.log.slice(),
+        headroom.cap_bytes(max_bytes);
+        let mut rest = AdmittedBatch {
+            batch: rest,
+            headroom,
+            slice_end: self.core.log.slice_end(),
             count: 0,
         };
-        while self.store_until_full(message, &mut rest)
+        while self.store_until_ceiling(message, &mut rest)
             && !self.core.atomic.awaits_read()
             && let Some(next) = rest.next(&self.core.config.name, &self.core.log.meter)
         {
             message = next;
             // Prefetch once per group, starting with the first message of `rest`.
             if rest.count % Messages::PREFETCH_GROUP == 1 {
-                self.prefetch_displaced(&message, &*rest.run);
+                self.prefetch_displaced(&message, &*rest.batch);
             }
         }
         rest.count
@@ -72,14 +72,15 @@ impl Intake<'_> {
 
     /// Prefetches the index entries for `message` and those after it, if each displaces a message
     /// on its subject.
-    fn prefetch_displaced<'m>(&self, message: &Plain<'m>, rest: &impl MessageBatch<'m>) {
+    fn prefetch_displaced<'m>(&self, message: &PlainMessage<'m>, rest: &impl MessageBatch<'m>) {
         if self.core.limits().per_subject().is_some() {
             // A message with headers often ends the batch.
-            let later = rest.ahead().take_while(|next| next.headers.is_empty());
-            let subjects = std::iter::once(message.new.subject).chain(later.map(|it| it.subject));
+            let upcoming = rest.peek_ahead().take_while(|next| next.headers.is_empty());
+            let subjects =
+                std::iter::once(message.message.subject).chain(upcoming.map(|it| it.subject));
             self.core
                 .log
-                .prefetch_firsts(subjects.map(Subject::as_bytes));
+                .prefetch_first_messages(subjects.map(Subject::as_bytes));
         }
     }
 
@@ -96,7 +97,7 @@ impl Intake<'_> {
             StreamSetting::Archive
             | StreamSetting::ConsistentReads
             | StreamSetting::Durability
-            | StreamSetting::MeantLosses => false,
+            | StreamSetting::ExpectedLosses => false,
         };
         if !admission.backlog.is_empty()
             || core.atomic.awaits_read()
@@ -106,69 +107,80 @@ impl Intake<'_> {
         {
             return None;
         }
-        let mut room = self.target(quota).headroom()?;
+        let mut headroom = self.context(quota).headroom()?;
         // A queued message uses less than twice the size that the limits count.
-        room.limit(core.write_queue_capacity(quota.is_paced) / 2);
-        Some(room)
+        headroom.cap_bytes(core.write_queue_capacity(quota.is_paced) / 2);
+        Some(headroom)
     }
 
     /// Stores `message` and those after it until the limits must be enforced, and then enforces
     /// them. Returns whether the batch may continue.
     #[inline]
-    fn store_until_full<'m>(
+    fn store_until_ceiling<'m>(
         &mut self,
-        mut message: Plain<'m>,
-        rest: &mut Admitted<'_, impl MessageBatch<'m>>,
+        mut message: PlainMessage<'m>,
+        rest: &mut AdmittedBatch<'_, impl MessageBatch<'m>>,
     ) -> bool {
         let core = &mut *self.core;
         let admission = &mut *self.admission;
         let ceiling = core.ceiling();
         let config = &core.config;
         let now = core.time.wall;
-        let keeps_all = config.retention != Retention::Interest || core.damage.needs_user();
+        let keeps_all = config.retention != Retention::Interest || core.damage.needs_operator();
         let mut added = 0;
         let mut last_added = None;
         let mut last_id = None;
         let mut unstored: Option<Unstored<'m>> = None;
-        let goes_on = {
+        let may_continue = {
             let log = &mut core.log;
-            let mut arrivals = core.consumers.arrivals(log.next_sequence());
-            let mut acks = core.replies.acks(admission.acks.start());
-            let goes_on = loop {
-                let Plain { mut new, reply, id } = message;
-                new.time = log.time_for(now);
+            let mut append_notifier = core.consumers.append_notifier(log.next_sequence());
+            let mut acks = core.replies.acks(admission.acks.prefix());
+            let may_continue = loop {
+                let PlainMessage {
+                    message: mut new_message,
+                    reply,
+                    id,
+                } = message;
+                new_message.time = log.next_timestamp(now);
                 let sequence = log.next_sequence();
-                let is_answered = !reply.is_empty() && !config.no_ack;
-                let mut original = None;
+                let needs_ack = !reply.is_empty() && !config.no_ack;
+                let mut duplicate_of = None;
                 if !id.is_empty() {
                     log.meter.count(price::NODE);
                     let window = config.duplicate_window;
-                    original = admission.ids.claim(id, window, now, sequence, new.time);
+                    duplicate_of =
+                        admission
+                            .ids
+                            .find_or_insert(id, window, now, sequence, new_message.time);
                 }
-                if let Some(original) = original {
-                    core.ledger.duplicate();
+                if let Some(duplicate_of) = duplicate_of {
+                    core.ledger.record_duplicate();
                     unstored
                         .get_or_insert_default()
                         .duplicates
-                        .add(new.subject, reply);
-                    if is_answered {
+                        .add(new_message.subject, reply);
+                    if needs_ack {
                         acks.write_other(log.end(), reply, |bytes| {
-                            admission.acks.write(&Accepted::Duplicate(original), bytes);
+                            admission
+                                .acks
+                                .write(&PublishOutcome::Duplicate(duplicate_of), bytes);
                         });
                     }
                 } else {
-                    if arrivals.note(new.subject.as_bytes(), sequence, &log.meter) || keeps_all {
-                        last_added = Some(log.append(&new));
+                    if append_notifier.add(new_message.subject.as_bytes(), sequence, &log.meter)
+                        || keeps_all
+                    {
+                        last_added = Some(log.append(&new_message));
                         added += 1;
                     } else {
                         unstored
                             .get_or_insert_default()
                             .unwanted
-                            .add(new.subject, reply);
-                        pass_over(log, &mut core.ledger, &new, !id.is_empty());
+                            .add(new_message.subject, reply);
+                        skip_unwanted(log, &mut core.ledger, &new_message, !id.is_empty());
                     }
                     last_id = Some(id);
-                    if is_answered {
+                    if needs_ack {
                         acks.add(reply, sequence, || log.end());
                     }
                 }
@@ -180,75 +192,75 @@ impl Intake<'_> {
                     None => break false,
                 }
             };
-            arrivals.finish(log.next_sequence(), &log.meter);
+            append_notifier.finish(log.next_sequence(), &log.meter);
             // No commit batch or Raft entry can end between here and the removals below, so the
             // acks also wait for those removals.
             acks.finish(log.end());
-            goes_on
+            may_continue
         };
         if let Some(unstored) = &unstored {
-            unstored.count(&mut core.replies.failures);
+            unstored.record_failures(&mut core.replies.failures);
         }
         if let Some(id) = last_id {
             id.clone_into(&mut admission.last_id);
         }
         if let Some(sequence) = last_added {
-            core.make_room(sequence);
+            core.enforce_limits(sequence);
         }
-        goes_on
+        may_continue
     }
 }
 
 /// The messages of a batch that were acked but not stored.
 #[derive(Default)]
 struct Unstored<'m> {
-    duplicates: Tally<'m>,
-    unwanted: Tally<'m>,
+    duplicates: MessageCount<'m>,
+    unwanted: MessageCount<'m>,
 }
 
 /// A message count, with the subject and reply subject of the last message.
 #[derive(Default)]
-struct Tally<'m>(u64, &'m [u8], &'m [u8]);
+struct MessageCount<'m>(u64, &'m [u8], &'m [u8]);
 
-impl<'m> Tally<'m> {
+impl<'m> MessageCount<'m> {
     fn add(&mut self, subject: Subject<'m>, reply: &'m [u8]) {
-        *self = Tally(self.0 + 1, subject.as_bytes(), reply);
+        *self = MessageCount(self.0 + 1, subject.as_bytes(), reply);
     }
 }
 
 impl Unstored<'_> {
     #[cold]
-    fn count(&self, all: &mut Failures) {
-        for (&Tally(count, subject, reply), failure) in [
+    fn record_failures(&self, failure_counts: &mut Failures) {
+        for (&MessageCount(count, subject, reply), failure) in [
             (&self.duplicates, failures::duplicate()),
-            (&self.unwanted, failures::unwanted()),
+            (&self.unwanted, failures::no_interest()),
         ] {
             if count > 0 {
-                all.add(failure.times(count).of_message(subject, reply));
+                failure_counts.add(failure.with_count(count).with_message(subject, reply));
             }
         }
     }
 }
 
 /// Yields the messages of a batch for as long as the stream admits them.
-struct Admitted<'a, R> {
-    run: &'a mut R,
-    room: Headroom,
+struct AdmittedBatch<'a, R> {
+    batch: &'a mut R,
+    headroom: Headroom,
     /// The work limit at which expensive messages end the batch.
-    slice: Mark,
+    slice_end: MeterLimit,
     count: usize,
 }
 
-impl<'m, R: MessageBatch<'m>> Admitted<'_, R> {
+impl<'m, R: MessageBatch<'m>> AdmittedBatch<'_, R> {
     #[inline(always)]
-    fn next(&mut self, stream: &str, meter: &Meter) -> Option<Plain<'m>> {
-        if meter.has_reached(self.slice) {
+    fn next(&mut self, stream: &str, meter: &Meter) -> Option<PlainMessage<'m>> {
+        if meter.has_reached(self.slice_end) {
             return None;
         }
-        let admitted = self.room.admit(&self.run.next()?, stream);
+        let admitted = self.headroom.admit(&self.batch.next()?, stream);
         match admitted {
             Some(_) => self.count += 1,
-            None => self.run.put_back(),
+            None => self.batch.put_back(),
         }
         admitted
     }

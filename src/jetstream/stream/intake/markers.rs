@@ -5,24 +5,24 @@
 
 use super::Intake;
 use crate::consumer::Removal as Why;
-use crate::stream::admission::Origin;
-use crate::stream::scan::{Unread, need_entry};
+use crate::stream::admission::MessageOrigin;
+use crate::stream::scan::{NeedsRead, require_index_entry};
 use crate::stream::{Publication, Quota};
 use std::time::Duration;
 use trunkline_api::ledger::Cause;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_log::{Lookup, Removal, Sequence};
+use trunkline_log::{Lookup, RemovalMode, Sequence};
 use trunkline_protocols::protocol::headers;
 
 impl Intake<'_> {
     /// Removes an expired message, or replaces it with a marker.
-    pub(in crate::stream) fn end_message(
+    pub(in crate::stream) fn expire_message(
         &mut self,
         sequence: Sequence,
         cause: Cause,
-    ) -> Result<(), Unread> {
-        need_entry(&self.core.log, sequence)?;
+    ) -> Result<(), NeedsRead> {
+        require_index_entry(&self.core.log, sequence)?;
         let is_schedule = self.core.timers.schedules.contains(sequence);
         // A TTL is the intended way to end a repeating schedule.
         let cause = if is_schedule && cause == Cause::Ttl {
@@ -30,11 +30,11 @@ impl Intake<'_> {
         } else {
             cause
         };
-        if let Some(seconds) = self.core.config.marker_seconds()
+        if let Some(seconds) = self.core.config.marker_ttl_seconds()
             && self.is_last_of_subject(sequence)
         {
             let subject = match self.core.log.get(sequence) {
-                Lookup::Reading => return Err(Unread),
+                Lookup::Reading => return Err(NeedsRead),
                 Lookup::Ready(stored) if !is_marker(stored.headers()) => stored.subject.to_vec(),
                 _ => Vec::new(),
             };
@@ -47,9 +47,9 @@ impl Intake<'_> {
         // If the stream accepted a marker, the marker's rollup has already removed the message, and
         // this does nothing.
         self.core
-            .remove(sequence, Removal::Plain, Why::Single(cause))?;
+            .remove(sequence, RemovalMode::Plain, Why::Single(cause))?;
         if is_schedule && cause == Cause::MaxAge {
-            self.core.ledger.lose_schedule(self.core.time.wall);
+            self.core.ledger.record_lost_schedule(self.core.time.wall);
         }
         Ok(())
     }
@@ -60,8 +60,8 @@ impl Intake<'_> {
         state.is_some_and(|state| state.count == 1)
     }
 
-    fn publish_marker(&mut self, subject: Subject<'_>, seconds: u64) {
-        let lifetime = GoDuration(Duration::from_secs(seconds));
+    fn publish_marker(&mut self, subject: Subject<'_>, ttl_seconds: u64) {
+        let lifetime = GoDuration(Duration::from_secs(ttl_seconds));
         let headers = format!(
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {lifetime}\r\n\
              Nats-Rollup: sub\r\n\r\n"
@@ -74,13 +74,13 @@ impl Intake<'_> {
         };
         // The marker replaces a message, so it needs no quota. If it is rejected, the message is
         // simply removed.
-        let _ = self.accept(&marker, &Quota::UNLIMITED, Origin::Marker);
+        let _ = self.accept(&marker, &Quota::UNLIMITED, MessageOrigin::Marker);
     }
 }
 
 /// Whether a message marks its subject as deleted. Such a message needs no marker when it expires.
-pub(super) fn is_marker(block: &[u8]) -> bool {
-    headers::iter(block).any(|(name, value)| match name {
+pub(super) fn is_marker(header_block: &[u8]) -> bool {
+    headers::iter(header_block).any(|(name, value)| match name {
         b"Nats-Marker-Reason" => !value.is_empty(),
         b"KV-Operation" => value == b"PURGE",
         _ => false,

@@ -16,13 +16,13 @@ mod successors;
 mod traced;
 
 use super::admission::{
-    Accepted, Admission, Checked, Declined, Origin, Quota, Rollup, STORED_TOKENS_MAX, Target,
-    Verdict, reply_of,
+    Admission, AdmissionContext, CheckedMessage, MessageOrigin, NotAccepted, PublishOutcome, Quota,
+    Rollup, STORED_TOKENS_MAX, Verdict, fast_batch_reply,
 };
 use super::core::{AtomicJob, Core, Purge};
-use super::headers::{Name, PublishHeaders};
+use super::headers::{HeaderName, PublishHeaders};
 use super::request::TOO_MANY_REQUESTS;
-use super::{Publication, Rest};
+use super::{Publication, SliceStatus};
 use crate::errors::{self, ApiError};
 use crate::failures;
 use crate::stream::core::Ledger;
@@ -30,7 +30,7 @@ use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
-use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
+use trunkline_log::{Filter, Log, NewMessage, RemovalMode, Sequence};
 
 /// Maximum number of backlog messages published in one slice (a bounded amount of work).
 const PUBLISHES_PER_SLICE: usize = 256;
@@ -62,45 +62,49 @@ impl Intake<'_> {
     /// Like [`Intake::publish`], but always with the full checks.
     pub(super) fn publish_checked(&mut self, message: &Publication<'_>, quota: &Quota) {
         if self.is_overloaded(quota) {
-            return self.refuse_busy(message);
+            return self.reject_busy(message);
         }
-        if self.has_queue() || !self.publish_now(message, quota) {
+        if self.must_queue() || !self.publish_now(message, quota) {
             self.enqueue(message, quota);
         }
     }
 
     /// Rejects a message because too many are queued for the stream. Clients read either the status
     /// or the payload, so the response has both.
-    pub fn refuse_busy(&mut self, message: &Publication<'_>) {
-        self.admission.busy_refusals += 1;
+    pub fn reject_busy(&mut self, message: &Publication<'_>) {
+        self.admission.busy_rejections += 1;
         let error = errors::STREAM_TOO_MANY_REQUESTS;
-        self.count_refusal(message, &error);
+        self.count_rejection(message, &error);
         if !message.reply.is_empty() {
-            let payload = self.admission.acks.refusal(&error);
-            self.core.inform(message.reply, TOO_MANY_REQUESTS, &payload);
+            let payload = self.admission.acks.error_ack(&error);
+            self.core
+                .respond_informational(message.reply, TOO_MANY_REQUESTS, &payload);
         }
     }
 
     #[cold]
-    fn count_refusal(&mut self, message: &Publication<'_>, error: &ApiError) {
-        self.count_failure(message, failures::of_publish(error, &self.core.config));
+    fn count_rejection(&mut self, message: &Publication<'_>, error: &ApiError) {
+        self.count_failure(
+            message,
+            failures::from_publish_error(error, &self.core.config),
+        );
     }
 
     #[cold]
     pub(super) fn count_duplicate(&mut self, message: &Publication<'_>) {
-        self.core.ledger.duplicate();
+        self.core.ledger.record_duplicate();
         self.count_failure(message, failures::duplicate());
     }
 
     #[cold]
     fn count_failure(&mut self, message: &Publication<'_>, failure: Failure) {
-        let failure = failure.of_message(message.subject.as_bytes(), message.reply);
+        let failure = failure.with_message(message.subject.as_bytes(), message.reply);
         self.core.replies.failures.add(failure);
     }
 
     /// Returns how many messages were rejected as too busy since the last call.
-    pub fn take_busy_refusals(&mut self) -> u64 {
-        std::mem::take(&mut self.admission.busy_refusals)
+    pub fn take_busy_rejections(&mut self) -> u64 {
+        std::mem::take(&mut self.admission.busy_rejections)
     }
 
     /// Whether the disk is too far behind to accept any message.
@@ -113,7 +117,7 @@ impl Intake<'_> {
     /// Whether a new message must queue behind others, or wait for the removals that earlier
     /// messages caused.
     #[inline]
-    pub(super) fn has_queue(&self) -> bool {
+    pub(super) fn must_queue(&self) -> bool {
         !self.admission.backlog.is_empty() || self.core.awaits_removals()
     }
 
@@ -121,47 +125,51 @@ impl Intake<'_> {
     fn enqueue(&mut self, message: &Publication<'_>, quota: &Quota) {
         self.admission.backlog.quota = *quota;
         if self.admission.backlog.is_full() {
-            self.refuse_busy(message)
+            self.reject_busy(message)
         } else {
             self.admission.backlog.push(message)
         }
     }
 
     /// Publishes one slice of the backlog.
-    pub(super) fn publish_backlog(&mut self, quota: &Quota) -> Rest {
-        let bytes = self.core.log.bytes();
+    pub(super) fn publish_backlog(&mut self, quota: &Quota) -> SliceStatus {
+        let bytes_before = self.core.log.bytes();
         for _ in 0..PUBLISHES_PER_SLICE {
             if self.admission.backlog.is_empty() {
-                return Rest::Idle;
+                return SliceStatus::Idle;
             }
             if self.core.awaits_removals() {
-                return Rest::Reading;
+                return SliceStatus::Reading;
             }
-            let queued = self.admission.backlog.pop().expect("the backlog is not empty");
-            let quota = quota.after(bytes, self.core.log.bytes());
+            let queued = self
+                .admission
+                .backlog
+                .pop()
+                .expect("the backlog is not empty");
+            let quota = quota.after_growth(bytes_before, self.core.log.bytes());
             self.admission.backlog.quota = quota;
             let message = queued.publication();
             if !self.publish_now(&message, &quota) {
-                self.admission.backlog.put_back(queued);
-                return Rest::Reading;
+                self.admission.backlog.push_front(queued);
+                return SliceStatus::Reading;
             }
         }
-        Rest::More
+        SliceStatus::More
     }
 
     /// Publishes a message. Returns `false` if it must wait for a read.
     #[inline]
     fn publish_now(&mut self, message: &Publication<'_>, quota: &Quota) -> bool {
-        let result = match self.accept(message, quota, Origin::Client) {
+        let result = match self.accept(message, quota, MessageOrigin::Client) {
             // Once an index read has failed, a message is rejected instead of waiting. A counter
             // stream is the exception, because it needs the current value.
-            Err(Declined::Unread)
+            Err(NotAccepted::NeedsRead)
                 if self.core.config.allow_msg_counter
-                    || !self.core.log.files().index_has_failed() =>
+                    || !self.core.log.files().has_unreadable_index() =>
             {
                 return false;
             }
-            result => result.map_err(Declined::into_error),
+            result => result.map_err(NotAccepted::into_error),
         };
         self.acknowledge(message, &result);
         true
@@ -172,12 +180,12 @@ impl Intake<'_> {
     pub(super) fn acknowledge(
         &mut self,
         message: &Publication<'_>,
-        result: &Result<Accepted, ApiError>,
+        result: &Result<PublishOutcome, ApiError>,
     ) {
-        self.admission.counters.forget_values();
+        self.admission.counters.clear();
         match result {
-            Err(error) => self.count_refusal(message, error),
-            Ok(Accepted::Duplicate(_)) => self.count_duplicate(message),
+            Err(error) => self.count_rejection(message, error),
+            Ok(PublishOutcome::Duplicate(_)) => self.count_duplicate(message),
             Ok(_) => {}
         }
         let reply = message.reply;
@@ -186,8 +194,10 @@ impl Intake<'_> {
         }
         let acks = &self.admission.acks;
         match result {
-            Ok(Accepted::Told) => {}
-            Ok(Accepted::Waiting) => self.core.replies.write_early(reply, b"", |_| ()),
+            Ok(PublishOutcome::AlreadyResponded) => {}
+            Ok(PublishOutcome::BatchPending) => {
+                self.core.replies.write_unordered(reply, b"", |_| ())
+            }
             Ok(accepted) => {
                 let write = |bytes: &mut Vec<u8>| acks.write(accepted, bytes);
                 self.core
@@ -197,10 +207,13 @@ impl Intake<'_> {
             Err(error) => {
                 // Confirm leadership before responding, because a deposed leader would have checked
                 // the message against stale state.
-                self.core.log.confirm_lead();
-                self.core
-                    .replies
-                    .inform(&self.core.log, reply, b"", &acks.refusal(error));
+                self.core.log.confirm_leadership();
+                self.core.replies.respond_informational(
+                    &self.core.log,
+                    reply,
+                    b"",
+                    &acks.error_ack(error),
+                );
             }
         }
     }
@@ -211,20 +224,24 @@ impl Intake<'_> {
         &mut self,
         message: &Publication<'_>,
         quota: &Quota,
-        origin: Origin,
-    ) -> Result<Accepted, Declined> {
-        let stored = match origin {
-            Origin::Marker => None,
-            _ => self.transformed(message.subject),
+        origin: MessageOrigin,
+    ) -> Result<PublishOutcome, NotAccepted> {
+        let stored_subject = match origin {
+            MessageOrigin::Marker => None,
+            _ => self.transformed_subject(message.subject),
         };
-        self.accept_transformed(&message.stored_as(stored.as_deref()), quota, origin)
+        self.accept_transformed(
+            &message.with_subject(stored_subject.as_deref()),
+            quota,
+            origin,
+        )
     }
 
     /// Returns the transformed subject under which to store a message, if a transform applies.
     #[inline]
-    pub(super) fn transformed(&mut self, subject: Subject<'_>) -> Option<Vec<u8>> {
+    pub(super) fn transformed_subject(&mut self, subject: Subject<'_>) -> Option<Vec<u8>> {
         let rewrites = &self.admission.rewrites;
-        rewrites.stored(subject, &mut self.core.random, &self.core.log.meter)
+        rewrites.stored_subject(subject, &mut self.core.random, &self.core.log.meter)
     }
 
     /// Like [`Intake::accept`], for a message whose subject is already transformed.
@@ -232,8 +249,8 @@ impl Intake<'_> {
         &mut self,
         message: &Publication<'_>,
         quota: &Quota,
-        origin: Origin,
-    ) -> Result<Accepted, Declined> {
+        origin: MessageOrigin,
+    ) -> Result<PublishOutcome, NotAccepted> {
         let subject = message.subject.as_bytes();
         // Counting tokens is only necessary if the subject has more bytes than the token limit.
         let is_long = subject.len() > STORED_TOKENS_MAX;
@@ -259,34 +276,34 @@ impl Intake<'_> {
         }
         let publish_headers = match message.headers {
             [] => &PublishHeaders::NONE,
-            block => &PublishHeaders::of(block),
+            block => &PublishHeaders::parse(block),
         };
         if origin.is_client() {
-            if let Some(reply) = reply_of(message, publish_headers) {
+            if let Some(reply) = fast_batch_reply(message, publish_headers) {
                 return self.accept_fast(message, &reply, publish_headers, quota, origin);
             }
-            if let Some(id) = publish_headers.get(Name::BatchId) {
+            if let Some(id) = publish_headers.get(HeaderName::BatchId) {
                 let position = self
-                    .target(quota)
+                    .context(quota)
                     .position_in_batch(message, publish_headers)?;
                 return match origin {
-                    Origin::Trace => Ok(Accepted::Told),
+                    MessageOrigin::Trace => Ok(PublishOutcome::AlreadyResponded),
                     _ => self.accept_atomic(message, id, &position, quota),
                 };
             }
         }
-        let target = self.target(quota);
+        let context = self.context(quota);
         let verdict = self
             .admission
-            .check(&target, message, publish_headers, origin);
+            .check(&context, message, publish_headers, origin);
         Ok(match verdict? {
-            Verdict::Duplicate(first) => Accepted::Duplicate(first),
-            Verdict::Store(_) if origin == Origin::Trace => Accepted::Told,
+            Verdict::Duplicate(original_seq) => PublishOutcome::Duplicate(original_seq),
+            Verdict::Store(_) if origin == MessageOrigin::Trace => PublishOutcome::AlreadyResponded,
             Verdict::Store(checked) => {
                 let sequence = self.store(&checked);
-                match checked.value {
-                    Some(value) => Accepted::Counted(sequence, value),
-                    None => Accepted::Stored(sequence),
+                match checked.counter_value {
+                    Some(value) => PublishOutcome::Counted(sequence, value),
+                    None => PublishOutcome::Stored(sequence),
                 }
             }
         })
@@ -294,8 +311,8 @@ impl Intake<'_> {
 
     /// Returns the view of the stream that the checks use.
     #[inline]
-    fn target<'a>(&'a self, quota: &'a Quota) -> Target<'a> {
-        Target {
+    fn context<'a>(&'a self, quota: &'a Quota) -> AdmissionContext<'a> {
+        AdmissionContext {
             server: &self.core.server,
             config: &self.core.config,
             damage: &self.core.damage,
@@ -309,58 +326,59 @@ impl Intake<'_> {
     }
 
     /// Stores a message, and applies its side effects: limits, rollups, schedules and republishing.
-    fn store(&mut self, checked: &Checked<'_>) -> Sequence {
-        let new = checked.message();
-        let subject = new.subject.as_bytes();
+    fn store(&mut self, checked: &CheckedMessage<'_>) -> Sequence {
+        let message = checked.message();
+        let subject = message.subject.as_bytes();
         let publish_headers = checked.publish_headers;
-        let (copy, sequence) = if checked.is_wanted {
+        let (republish, sequence) = if checked.has_interest {
             if self.core.spared_before > 0 {
-                self.end_spared(subject);
+                self.expire_spared(subject);
             }
             let rewrites = &self.admission.rewrites;
-            let copy = rewrites.republished(new.subject, &mut self.core.random, &self.core.log);
-            (copy, self.core.append(&new, checked.lifetime))
+            let republish =
+                rewrites.republish_target(message.subject, &mut self.core.random, &self.core.log);
+            (republish, self.core.append(&message, checked.lifetime))
         } else {
-            let failure = failures::unwanted().of_message(subject, b"");
+            let failure = failures::no_interest().with_message(subject, b"");
             self.core.replies.failures.add(failure);
-            let has_id = publish_headers.has(Name::Id);
+            let has_id = publish_headers.has(HeaderName::Id);
             let Core { log, ledger, .. } = self.core;
-            (None, pass_over(log, ledger, &new, has_id))
+            (None, skip_unwanted(log, ledger, &message, has_id))
         };
         let window = self.core.config.duplicate_window;
-        self.admission.note_stored(checked, sequence, window);
-        if checked.is_wanted {
-            self.core.make_room(sequence);
+        self.admission.record_stored(checked, sequence, window);
+        if checked.has_interest {
+            self.core.enforce_limits(sequence);
         }
         if let Some(rollup) = checked.rollup {
             let filter = match rollup {
-                Rollup::Subject => subjects_rolled_up(checked, subject),
+                Rollup::Subject => rollup_filter(checked, subject),
                 Rollup::All => Filter::all(),
             };
             let cause = self.admission.marker_cause.unwrap_or(Cause::Rollup);
-            let purge = Purge::before(sequence, filter, cause);
-            self.core.begin(AtomicJob::Rollup(Box::new(purge)));
+            let purge = Purge::up_to(sequence, filter, cause);
+            self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
         }
-        if let Some(scheduler) = checked.ends {
+        if let Some(scheduler) = checked.cancels_schedule {
             // The schedule has published its last message, or a client has cancelled it.
-            let purge = Purge::before(sequence + 1, Filter::only(scheduler), Cause::Released);
-            self.core.begin(AtomicJob::Rollup(Box::new(purge)));
+            let purge = Purge::up_to(sequence + 1, Filter::exact(scheduler), Cause::Released);
+            self.core.start_job(AtomicJob::Rollup(Box::new(purge)));
         }
-        if checked.is_wanted {
+        if checked.has_interest {
             let schedules = &mut self.core.timers.schedules;
             if checked.has_schedule {
-                schedules.begin(&self.core.log, sequence, &new, self.core.time.wall)
+                schedules.start(&self.core.log, sequence, &message, self.core.time.wall)
             } else {
                 schedules.supersede(&self.core.log, subject, publish_headers)
             }
         }
-        if let Some(copy) = copy {
+        if let Some(republish) = republish {
             let stream = &self.core.config.name;
-            copy.send(
+            republish.send(
                 &mut self.core.replies,
                 &self.core.log,
                 stream,
-                &new,
+                &message,
                 sequence,
             );
         }
@@ -370,28 +388,33 @@ impl Intake<'_> {
 
 /// Consumes a sequence for a message that no consumer wants. The client is acked as if the message
 /// had been stored and removed immediately.
-fn pass_over(log: &mut Log, ledger: &mut Ledger, new: &NewMessage<'_>, has_id: bool) -> Sequence {
+fn skip_unwanted(
+    log: &mut Log,
+    ledger: &mut Ledger,
+    message: &NewMessage<'_>,
+    has_id: bool,
+) -> Sequence {
     let must_be_appended = has_id && log.is_replicated();
-    ledger.unwanted(must_be_appended);
+    ledger.record_unwanted(must_be_appended);
     if !must_be_appended {
-        return log.skip_at(new.time);
+        return log.skip_at(message.time);
     }
     // Followers learn message IDs only from appended messages, so append this one and remove it
     // again.
-    let sequence = log.append(new);
-    log.remove(sequence, Removal::Plain);
+    let sequence = log.append(message);
+    log.remove(sequence, RemovalMode::Plain);
     sequence
 }
 
 /// Returns the filter for what `Nats-Rollup: sub` removes. As in nats-server, wildcards in the
 /// subject match, which clients use to purge many keys at once. The server itself adds that header
 /// to schedules and delete markers, and those replace only their literal subject.
-fn subjects_rolled_up(checked: &Checked<'_>, subject: &[u8]) -> Filter {
+fn rollup_filter(checked: &CheckedMessage<'_>, subject: &[u8]) -> Filter {
     let mut headers = trunkline_protocols::protocol::headers::iter(checked.message().headers);
-    let is_of_server = checked.has_schedule
+    let is_server_generated = checked.has_schedule
         || headers.any(|(name, _)| matches!(name, b"Nats-Marker-Reason" | b"Nats-Scheduler"));
     match trunkline_base::subject::Pattern::new(subject) {
-        Some(pattern) if !is_of_server => Filter::new([pattern]),
-        _ => Filter::only(subject),
+        Some(pattern) if !is_server_generated => Filter::new([pattern]),
+        _ => Filter::exact(subject),
     }
 }

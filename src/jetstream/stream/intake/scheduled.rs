@@ -1,43 +1,46 @@
 //! Publishes scheduled messages when they are due.
 
 use super::Intake;
-use crate::stream::admission::{Declined, Origin};
-use crate::stream::scan::Unread;
-use crate::stream::{Publication, Quota, Rest};
+use crate::stream::admission::{MessageOrigin, NotAccepted};
+use crate::stream::scan::NeedsRead;
+use crate::stream::{Publication, Quota, SliceStatus};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 use trunkline_log::Sequence;
 
 impl Intake<'_> {
     /// Publishes the scheduled messages that are due.
-    pub(in crate::stream) fn publish_scheduled(&mut self, quota: &Quota) -> Rest {
-        self.core.timers.schedules.is_reading = self.core.timers.doubts_schedules();
+    pub(in crate::stream) fn publish_scheduled(&mut self, quota: &Quota) -> SliceStatus {
+        self.core.timers.schedules.is_reading = self.core.timers.has_unscanned_schedules();
         if self.core.timers.schedules.is_reading {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
-        let slice = self.core.log.slice();
-        let bytes = self.core.log.bytes();
+        let slice = self.core.log.slice_end();
+        let bytes_before = self.core.log.bytes();
         let now = self.core.time.wall;
         while let Some(due) = self.core.timers.schedules.due(now) {
             if self.core.log.meter.has_reached(slice) {
-                return Rest::More;
+                return SliceStatus::More;
             }
-            self.core.log.meter.count(price::LOOK_UP);
-            let published = if self.core.awaits_removals() {
-                Err(Unread)
+            self.core.log.meter.count(price::LOOKUP);
+            let result = if self.core.awaits_removals() {
+                Err(NeedsRead)
             } else {
-                self.publish_due(due, &quota.after(bytes, self.core.log.bytes()))
+                self.publish_due(
+                    due,
+                    &quota.after_growth(bytes_before, self.core.log.bytes()),
+                )
             };
-            if published.is_err() {
+            if result.is_err() {
                 self.core.timers.schedules.is_reading = true;
-                return Rest::Reading;
+                return SliceStatus::Reading;
             }
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     /// Fires one schedule. `due` is its due time and the sequence of the message that defines it.
-    fn publish_due(&mut self, due: (u64, Sequence), quota: &Quota) -> Result<(), Unread> {
+    fn publish_due(&mut self, due: (u64, Sequence), quota: &Quota) -> Result<(), NeedsRead> {
         let fired =
             self.core
                 .timers
@@ -57,13 +60,13 @@ impl Intake<'_> {
             self.core
                 .log
                 .meter
-                .count(3 * fired.payload.len() / price::COPIED);
-            match self.accept(&message, quota, Origin::Schedule) {
-                Err(Declined::Unread) => {
-                    self.core.timers.schedules.put_back(due);
-                    return Err(Unread);
+                .count(3 * fired.payload.len() / price::COPIED_BYTES_PER_STEP);
+            match self.accept(&message, quota, MessageOrigin::Schedule) {
+                Err(NotAccepted::NeedsRead) => {
+                    self.core.timers.schedules.requeue(due);
+                    return Err(NeedsRead);
                 }
-                Err(Declined::Refused(error)) => self.count_refusal(&message, &error),
+                Err(NotAccepted::Rejected(error)) => self.count_rejection(&message, &error),
                 Ok(_) => {}
             }
         }

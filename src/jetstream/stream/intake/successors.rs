@@ -4,8 +4,8 @@
 use super::Intake;
 use super::markers::is_marker;
 use crate::stream::Publication;
-use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::scan::Unread;
+use crate::stream::headers::{HeaderName, PublishHeaders};
+use crate::stream::scan::NeedsRead;
 use trunkline_log::{Lookup, Sequence};
 use trunkline_protocols::protocol::headers;
 
@@ -15,20 +15,22 @@ impl Intake<'_> {
     pub(super) fn with_renewed_ttl(
         &mut self,
         message: &Publication<'_>,
-    ) -> Result<Option<Vec<u8>>, Unread> {
+    ) -> Result<Option<Vec<u8>>, NeedsRead> {
         // Delete markers and key-value deletes neither inherit nor pass on a TTL.
         let is_value = |block: &[u8]| !is_marker(block) && !headers::has(block, "KV-Operation");
         let lifetimes = &self.core.timers.lifetimes;
-        let last = self.last_of(message.subject.as_bytes()).filter(|last| {
-            // The predecessor must have a TTL timer.
-            lifetimes.between(*last, *last).next().is_some()
-                && is_value(message.headers)
-                && !PublishHeaders::of(message.headers).has(Name::Ttl)
-        });
+        let last = self
+            .last_sequence_of(message.subject.as_bytes())
+            .filter(|last| {
+                // The predecessor must have a TTL timer.
+                lifetimes.between(*last, *last).next().is_some()
+                    && is_value(message.headers)
+                    && !PublishHeaders::parse(message.headers).has(HeaderName::Ttl)
+            });
         match last.map(|last| self.core.log.get(last)) {
-            Some(Lookup::Reading) => Err(Unread),
+            Some(Lookup::Reading) => Err(NeedsRead),
             Some(Lookup::Ready(stored)) if is_value(stored.headers()) => {
-                let ttl = PublishHeaders::of(stored.headers()).get(Name::Ttl);
+                let ttl = PublishHeaders::parse(stored.headers()).get(HeaderName::Ttl);
                 Ok(ttl.map(|ttl| headers::with(message.headers, "Nats-TTL", ttl)))
             }
             _ => Ok(None),
@@ -38,16 +40,19 @@ impl Intake<'_> {
     /// Expires a subject's last message if it is older than `max_age` and was only kept by
     /// `keep_last`. Called when the subject is about to get a new message.
     #[inline(never)]
-    pub(super) fn end_spared(&mut self, subject: &[u8]) {
-        if let Some(last) = self.last_of(subject)
+    pub(super) fn expire_spared(&mut self, subject: &[u8]) {
+        if let Some(last) = self.last_sequence_of(subject)
             && last < self.core.spared_before
-            && !self.core.timers.lifetimes.is_endless(last)
+            && !self.core.timers.lifetimes.never_expires(last)
         {
-            self.core.timers.lifetimes.end_at(last, self.core.time.wall);
+            self.core
+                .timers
+                .lifetimes
+                .set_expiry(last, self.core.time.wall);
         }
     }
 
-    fn last_of(&self, subject: &[u8]) -> Option<Sequence> {
+    fn last_sequence_of(&self, subject: &[u8]) -> Option<Sequence> {
         Some(self.core.log.subject(subject)?.1.last)
     }
 }

@@ -1,13 +1,15 @@
 //! Rewinds the consumers and sources of a saved stream, so that streams saved at different times
 //! repeat work rather than skip it. *Used when restoring an archive.*
 
-use super::portable::with_time;
+use super::portable::serialize_with_time;
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::json::Time;
 use crate::portable::SourcePositions;
-use crate::stream::saved::{Created, STREAM, config_of, consumer_of, progress, read};
+use crate::stream::saved::{
+    Created, STREAM, config_state_name, consumer_of, parse_progress, parse_state,
+};
 use crate::stream::sourcing::{POSITIONS, identity_of};
 use std::collections::BTreeMap;
 use trunkline_log::{SavedState, Sequence};
@@ -25,55 +27,65 @@ pub fn rewind_consumers(
 ) -> usize {
     let configs = states.iter().filter(|(name, _)| name.ends_with(b"."));
     let consumers: Vec<(String, Created<ConsumerConfig>)> = configs
-        .filter_map(|(name, saved)| Some((consumer_of(name)?.to_owned(), read(saved)?)))
+        .filter_map(|(name, earlier_progress)| {
+            Some((
+                consumer_of(name)?.to_owned(),
+                parse_state(earlier_progress)?,
+            ))
+        })
         .collect();
-    let mut count = 0;
-    for (name, own) in consumers {
-        let then = earlier
-            .get(&config_of(&name)[..])
-            .and_then(read::<Created<ConsumerConfig>>);
-        let then = then.filter(|it| it.created == own.created);
-        let saved = earlier.get(name.as_bytes());
-        let wanted = match then {
-            _ if own.created > moment => start_of(&own.config, last, states.get(name.as_bytes())),
-            Some(then) if then.config == own.config => saved.cloned(),
-            Some(then) => saved.and_then(progress).map(|state| {
-                let plain = PortableProgress::of(&state, &then.config).without_keys();
-                state_of(&plain, &own.config)
+    let mut rewound_count = 0;
+    for (name, definition) in consumers {
+        let earlier_definition = earlier
+            .get(&config_state_name(&name)[..])
+            .and_then(parse_state::<Created<ConsumerConfig>>);
+        let earlier_definition = earlier_definition.filter(|it| it.created == definition.created);
+        let earlier_progress = earlier.get(name.as_bytes());
+        let rewound = match earlier_definition {
+            _ if definition.created > moment => {
+                initial_progress(&definition.config, last, states.get(name.as_bytes()))
+            }
+            Some(earlier_definition) if earlier_definition.config == definition.config => {
+                earlier_progress.cloned()
+            }
+            Some(earlier_definition) => earlier_progress.and_then(parse_progress).map(|state| {
+                let portable =
+                    PortableProgress::from_state(&state, &earlier_definition.config).without_keys();
+                encode_progress(&portable, &definition.config)
             }),
-            None => start_of(&own.config, last, states.get(name.as_bytes())),
+            None => initial_progress(&definition.config, last, states.get(name.as_bytes())),
         };
-        count += usize::from(states.get(name.as_bytes()) != wanted.as_ref());
-        match wanted {
+        rewound_count += usize::from(states.get(name.as_bytes()) != rewound.as_ref());
+        match rewound {
             Some(state) => states.insert(name.as_bytes().into(), state),
             None => states.remove(name.as_bytes()),
         };
     }
-    count
+    rewound_count
 }
 
 /// Returns the progress of a consumer that has delivered nothing, or `None` if its deliver policy
 /// does not depend on where the stream ends, so that it needs no saved progress.
-fn start_of(
+fn initial_progress(
     config: &ConsumerConfig,
     last: Sequence,
-    own: Option<&SavedState>,
+    saved: Option<&SavedState>,
 ) -> Option<SavedState> {
-    let before = match config.deliver_policy {
+    let start_floor = match config.deliver_policy {
         DeliverPolicy::New => last,
         DeliverPolicy::Last => last.saturating_sub(1),
         _ => return None,
     };
-    let floor = own
-        .and_then(progress)
-        .map(|it| it.marks.floor.stream_sequence);
+    let floor = saved
+        .and_then(parse_progress)
+        .map(|it| it.positions.floor.stream_sequence);
     let mut start = PortableProgress::default();
-    start.floor.stream_sequence = floor.map_or(before, |it| it.min(before));
+    start.floor.stream_sequence = floor.map_or(start_floor, |it| it.min(start_floor));
     start.delivered = start.floor;
-    Some(state_of(&start, config))
+    Some(encode_progress(&start, config))
 }
 
-fn state_of(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState {
+fn encode_progress(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState {
     SavedState {
         value: progress.to_state(config, u64::MAX),
         changes: Vec::new(),
@@ -83,32 +95,35 @@ fn state_of(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState 
 /// Raises the stream's limits in `states`, so that restored messages displace no others. The array
 /// gives the amounts that the stream holds. A limit that is below its amount is increased by that
 /// amount. Returns the changed keys and their new values.
-pub fn make_room(
+pub fn raise_limits(
     states: &mut States,
-    [messages, bytes, of_a_subject]: [u64; 3],
+    [messages, bytes, max_per_subject]: [u64; 3],
 ) -> Vec<(&'static str, i64)> {
-    let Some(mut own) = states.get(STREAM).and_then(read::<Created<StreamConfig>>) else {
+    let Some(mut definition) = states
+        .get(STREAM)
+        .and_then(parse_state::<Created<StreamConfig>>)
+    else {
         return Vec::new();
     };
-    let config = &mut own.config;
+    let config = &mut definition.config;
     let limits = [
         ("max_msgs", &mut config.max_msgs, messages),
         ("max_bytes", &mut config.max_bytes, bytes),
         (
             "max_msgs_per_subject",
             &mut config.max_msgs_per_subject,
-            of_a_subject,
+            max_per_subject,
         ),
     ];
     let mut raised = Vec::new();
-    for (key, limit, held) in limits {
-        if StreamConfig::limit(*limit).is_some_and(|it| it < held) {
-            *limit = limit.saturating_add_unsigned(held);
+    for (key, limit, amount) in limits {
+        if StreamConfig::limit(*limit).is_some_and(|it| it < amount) {
+            *limit = limit.saturating_add_unsigned(amount);
             raised.push((key, *limit));
         }
     }
     if !raised.is_empty() {
-        let value = with_time(&own.config, own.created);
+        let value = serialize_with_time(&definition.config, definition.created);
         let changes = Vec::new();
         states.insert(STREAM.into(), SavedState { value, changes });
     }
@@ -121,7 +136,7 @@ pub fn rewind_sources(states: &mut States, positions: &SourcePositions) {
         .get_mut(POSITIONS)
         .filter(|_| !positions.0.is_empty())
     {
-        saved.changes.push(positions.to_run());
+        saved.changes.push(positions.encode());
     }
 }
 

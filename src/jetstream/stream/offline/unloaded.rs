@@ -5,11 +5,12 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
 use crate::stream::saved::{
-    Created, STREAM, config_of, has_open_damage, listed_consumers, progress, read,
+    Created, STREAM, config_state_name, has_unresolved_damage, listed_consumers, parse_progress,
+    parse_state,
 };
 use crate::stream::service::Services;
 use std::collections::BTreeMap;
-use trunkline_log::{Checkpoint, Fit, LogState, SavedState};
+use trunkline_log::{Checkpoint, CheckpointMatch, LogState, SavedState};
 
 /// A stream of which only the checkpoint has been read.
 #[derive(Debug)]
@@ -20,27 +21,27 @@ pub struct UnloadedStream {
     /// `None` if the stream stays unloaded until a client uses it. Otherwise it is loaded during
     /// startup, and its statistics must not be reported until then. The value says how well the
     /// checkpoint matches the files.
-    pub loads_at_once: Option<Fit>,
+    pub loads_at_startup: Option<CheckpointMatch>,
 }
 
 impl UnloadedStream {
     /// Returns `None` if the stream must be loaded before clients connect, because the checkpoint
     /// may lack its subjects. `is_large` means that its segments exceed
     /// [`trunkline_log::SMALL_LOG_BYTES`].
-    pub fn at_start(
+    pub fn at_startup(
         checkpoint: &Checkpoint,
-        fit: Fit,
+        checkpoint_match: CheckpointMatch,
         is_large: bool,
         services: Services,
     ) -> Option<UnloadedStream> {
-        let has_subjects = match fit {
-            Fit::Exact => true,
-            Fit::Touched => is_large,
-            Fit::Behind => is_large && checkpoint.is_large,
+        let has_subjects = match checkpoint_match {
+            CheckpointMatch::Exact => true,
+            CheckpointMatch::ModifiedExternally => is_large,
+            CheckpointMatch::Behind => is_large && checkpoint.is_large,
         };
         let states = has_subjects.then(|| checkpoint.states())?;
         if !is_large
-            && let Some(unloaded) = UnloadedStream::read(&checkpoint.state, &states, services)
+            && let Some(unloaded) = UnloadedStream::if_idle(&checkpoint.state, &states, services)
         {
             return Some(unloaded);
         }
@@ -49,7 +50,7 @@ impl UnloadedStream {
             config,
             created,
             consumers: listed_consumers(&states),
-            loads_at_once: Some(fit),
+            loads_at_startup: Some(checkpoint_match),
         })
     }
 
@@ -57,39 +58,41 @@ impl UnloadedStream {
     /// expire or become due, or if a consumer has work to do: it awaits acks, pushes, or has an
     /// inactive threshold. Also returns `None` if a consumer's backlog can only be counted from the
     /// messages.
-    pub fn read(
+    pub fn if_idle(
         state: &LogState,
         states: &BTreeMap<Box<[u8]>, SavedState>,
         services: Services,
     ) -> Option<UnloadedStream> {
         let (config, created) = UnloadedStream::config_in(states)?;
         let is_empty = state.messages == 0;
-        let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
-        let is_restoring = read::<Created<StreamConfig>>(states.get(STREAM)?)?.is_restoring;
-        if !is_empty && have_times
+        let has_timers = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
+        let is_restoring = parse_state::<Created<StreamConfig>>(states.get(STREAM)?)?.is_restoring;
+        if !is_empty && has_timers
             || is_restoring
             || config.has_origins()
-            || services.of_stream(&config.name).is_some()
-            || has_open_damage(states)
+            || services.for_stream(&config.name).is_some()
+            || has_unresolved_damage(states)
         {
             return None;
         }
         let mut consumers = 0;
         for (name, saved) in states {
-            let rests = match name.strip_suffix(b".") {
+            let is_idle = match name.strip_suffix(b".") {
                 // The state `.` is the stream's configuration, and `NAME.` is a consumer's.
                 Some(b"") => true,
                 Some(consumer) => {
                     consumers += 1;
-                    let own = read::<Created<ConsumerConfig>>(saved)?.config;
-                    let has_timer = own.inactive_threshold.0 > 0 || own.pause_until.is_some();
-                    let is_counted = left(state, &own, states.get(consumer)).is_some();
-                    !own.is_push() && !has_timer && is_counted
+                    let definition = parse_state::<Created<ConsumerConfig>>(saved)?.config;
+                    let has_timer =
+                        definition.inactive_threshold.0 > 0 || definition.pause_until.is_some();
+                    let is_backlog_known =
+                        remaining(state, &definition, states.get(consumer)).is_some();
+                    !definition.is_push() && !has_timer && is_backlog_known
                 }
                 // Any other state must be the progress of a consumer.
                 None => states.contains_key(&[&name[..], b"."].concat()[..]),
             };
-            if !rests {
+            if !is_idle {
                 return None;
             }
         }
@@ -97,32 +100,35 @@ impl UnloadedStream {
             config,
             created,
             consumers,
-            loads_at_once: None,
+            loads_at_startup: None,
         })
     }
 
     /// Extracts any stream's configuration and creation time from the states of its log.
     pub fn config_in(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<(StreamConfig, Time)> {
-        let own = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
-        Some((own.config, own.created))
+        let definition = parse_state::<Created<StreamConfig>>(states.get(STREAM)?)?;
+        Some((definition.config, definition.created))
     }
 
     /// Returns how many messages a consumer of an unloaded stream has left.
-    pub fn left_for(
+    pub fn remaining_for(
         consumer: &str,
         state: &LogState,
         states: &BTreeMap<Box<[u8]>, SavedState>,
     ) -> Option<u64> {
-        let own = read::<Created<ConsumerConfig>>(states.get(&config_of(consumer)[..])?)?;
-        left(state, &own.config, states.get(consumer.as_bytes()))
+        let definition =
+            parse_state::<Created<ConsumerConfig>>(states.get(&config_state_name(consumer)[..])?)?;
+        remaining(state, &definition.config, states.get(consumer.as_bytes()))
     }
 }
 
 /// Returns how many messages a consumer has yet to deliver, if that is known without reading them.
 /// `saved` is the consumer's progress.
-fn left(state: &LogState, config: &ConsumerConfig, saved: Option<&SavedState>) -> Option<u64> {
+fn remaining(state: &LogState, config: &ConsumerConfig, saved: Option<&SavedState>) -> Option<u64> {
     match saved {
-        Some(saved) => progress(saved)?.left_in(state, config.filters().next().is_some()),
+        Some(saved) => {
+            parse_progress(saved)?.remaining_in(state, config.filters().next().is_some())
+        }
         None => (state.messages == 0).then_some(0),
     }
 }

@@ -4,17 +4,17 @@
 use super::Reader;
 use crate::api::{self, DigestRequest, DigestShown, FILL_RESPONSE_TYPE, MessageDigest, Server};
 use crate::errors::{ApiError, STREAM_GENERAL};
-use crate::stream::{Request, Rest};
+use crate::stream::{Request, SliceStatus};
 use trunkline_base::budget::price;
 use trunkline_log::Lookup;
 
 /// A digest request in progress. `bytes` counts the message bytes digested so far.
 #[derive(Debug)]
 pub(in crate::stream) struct Digest {
-    wanted: DigestRequest,
-    shown: DigestShown,
+    options: DigestRequest,
+    response: DigestShown,
     bytes: usize,
-    pub(in crate::stream) to: Box<[u8]>,
+    pub(in crate::stream) reply: Box<[u8]>,
 }
 
 /// Limits on the per-message digests, messages and bytes that one response covers, so that it
@@ -28,64 +28,72 @@ impl Digest {
         request: &Request<'_>,
         server: &Server,
     ) -> Result<Digest, ApiError> {
-        let wanted: DigestRequest = request.needed(server)?;
+        let options: DigestRequest = request.required_body(server)?;
         Ok(Digest {
-            wanted,
-            shown: DigestShown {
-                next: wanted.first,
+            options,
+            response: DigestShown {
+                next: options.first,
                 ..DigestShown::default()
             },
             bytes: 0,
-            to: request.reply.into(),
+            reply: request.reply.into(),
         })
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
-        let result = match self.read(stream) {
-            Ok(Rest::Idle) => Ok(std::mem::take(&mut self.shown)),
-            Ok(rest) => return rest,
+    pub(in crate::stream) fn run(&mut self, reader: &mut Reader<'_>) -> SliceStatus {
+        let result = match self.read(reader) {
+            Ok(SliceStatus::Idle) => Ok(std::mem::take(&mut self.response)),
+            Ok(status) => return status,
             Err(error) => Err(error),
         };
-        stream.answer(&self.to, b"", &api::answer(FILL_RESPONSE_TYPE, result));
-        Rest::Idle
+        reader.respond(
+            &self.reply,
+            b"",
+            &api::serialize_response(FILL_RESPONSE_TYPE, result),
+        );
+        SliceStatus::Idle
     }
 
     /// Digests messages until the response is full, the range ends, or the work budget runs out.
-    fn read(&mut self, stream: &mut Reader<'_>) -> Result<Rest, ApiError> {
-        let log = &mut *stream.log;
-        let shown = &mut self.shown;
-        let slice = log.slice();
-        let last = self.wanted.last.min(log.state().last);
-        while shown.details.len() < DETAILS_MAX
-            && shown.messages < MESSAGES_MAX
+    fn read(&mut self, reader: &mut Reader<'_>) -> Result<SliceStatus, ApiError> {
+        let log = &mut *reader.log;
+        let response = &mut self.response;
+        let slice_end = log.slice_end();
+        let last = self.options.last.min(log.state().last);
+        while response.details.len() < DETAILS_MAX
+            && response.messages < MESSAGES_MAX
             && self.bytes < BYTES_MAX
         {
-            let next = (shown.next <= last).then(|| log.first_in(shown.next, last));
+            let next = (response.next <= last).then(|| log.first_in(response.next, last));
             let Some(sequence) = next.flatten() else {
-                shown.next = self.wanted.last.saturating_add(1);
+                response.next = self.options.last.saturating_add(1);
                 break;
             };
-            let damaged = || STREAM_GENERAL.with(format_args!("message {sequence} cannot be read"));
-            if log.meter.has_reached(slice) {
-                return Ok(Rest::More);
+            let unreadable_error =
+                || STREAM_GENERAL.with(format_args!("message {sequence} cannot be read"));
+            if log.meter.has_reached(slice_end) {
+                return Ok(SliceStatus::More);
             } else if log.files().is_unreadable(sequence) {
-                return Err(damaged());
+                return Err(unreadable_error());
             }
             let (digest, bytes) = match log.get(sequence) {
-                Lookup::Ready(it) => {
-                    let parts = [it.subject, it.headers(), it.payload()];
-                    let bytes: usize = parts.iter().map(|it| it.len()).sum();
-                    (MessageDigest::of(sequence, it.time, parts), bytes)
+                Lookup::Ready(stored) => {
+                    let parts = [stored.subject, stored.headers(), stored.payload()];
+                    let bytes: usize = parts.iter().map(|stored| stored.len()).sum();
+                    (MessageDigest::compute(sequence, stored.time, parts), bytes)
                 }
-                Lookup::Reading => return Ok(Rest::Reading),
-                Lookup::Damaged | Lookup::Gone => return Err(damaged()),
+                Lookup::Reading => return Ok(SliceStatus::Reading),
+                Lookup::Damaged | Lookup::NotFound => return Err(unreadable_error()),
             };
-            log.meter.count(price::OPERATION + bytes / price::COPIED);
-            shown.add(digest);
-            shown.details.extend(self.wanted.details.then_some(digest));
-            shown.next = sequence + 1;
+            log.meter
+                .count(price::OPERATION + bytes / price::COPIED_BYTES_PER_STEP);
+            response.add(digest);
+            response
+                .details
+                .extend(self.options.details.then_some(digest));
+            response.next = sequence + 1;
             self.bytes += bytes;
         }
-        Ok(Rest::Idle)
+        Ok(SliceStatus::Idle)
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::stream::Role;
 use crate::stream::core::{Core, Limits};
-use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::timers::Lifetime;
 use std::fmt::Debug;
 use trunkline_log::Stored;
@@ -15,37 +15,37 @@ use trunkline_log::Stored;
 pub(in crate::stream) struct Expiry {
     /// `now` and `max_age` are in nanoseconds.
     now: u64,
-    age_max: Option<u64>,
-    has_lifetimes: bool,
+    max_age: Option<u64>,
+    allows_msg_ttl: bool,
 }
 
 impl Expiry {
     /// Returns the stream's current rules. On a leader, they treat no message as expired.
     #[inline]
-    pub(in crate::stream) fn of(stream: &Core) -> Expiry {
-        match stream.role {
+    pub(in crate::stream) fn for_stream(core: &Core) -> Expiry {
+        match core.role {
             Role::Leading => Expiry::default(),
-            Role::Leaving | Role::Following => Expiry {
-                now: stream.time.wall,
-                age_max: Limits::of(&stream.config, &stream.damage)
-                    .age()
-                    .filter(|_| !stream.keeps_last),
-                has_lifetimes: stream.config.allow_msg_ttl,
+            Role::SteppingDown | Role::Following => Expiry {
+                now: core.time.wall,
+                max_age: Limits::new(&core.config, &core.damage)
+                    .max_age()
+                    .filter(|_| !core.keeps_last),
+                allows_msg_ttl: core.config.allow_msg_ttl,
             },
         }
     }
 
     #[inline]
-    pub(in crate::stream) fn hides(self, stored: &Stored<'_>) -> bool {
+    pub(in crate::stream) fn is_expired(self, stored: &Stored<'_>) -> bool {
         let age = self.now.saturating_sub(stored.time);
         let headers = self
-            .has_lifetimes
-            .then(|| PublishHeaders::of(stored.headers()));
-        let own = headers.and_then(|it| it.get(Name::Ttl).and_then(Lifetime::read));
-        match own {
+            .allows_msg_ttl
+            .then(|| PublishHeaders::parse(stored.headers()));
+        let lifetime = headers.and_then(|it| it.get(HeaderName::Ttl).and_then(Lifetime::parse));
+        match lifetime {
             Some(Lifetime::Never) => false,
             Some(Lifetime::Seconds(seconds)) if age / 1_000_000_000 >= seconds => true,
-            _ => self.age_max.is_some_and(|max| age >= max),
+            _ => self.max_age.is_some_and(|max| age >= max),
         }
     }
 }

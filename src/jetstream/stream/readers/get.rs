@@ -5,10 +5,10 @@ use crate::api::{self, MessageGetResponse, MessageRequest, Server};
 use crate::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
 use crate::stream::scan::still_matches;
-use crate::stream::{Request, Rest};
+use crate::stream::{Request, SliceStatus};
 use std::fmt::Debug;
 use trunkline_base::subject::Pattern;
-use trunkline_log::{Filter, Found, Listing, Log, Lookup, Sequence, SubjectId};
+use trunkline_log::{Filter, ListingCursor, Log, Lookup, SearchResult, Sequence, SubjectId};
 
 /// The search for the message that a request selects.
 #[derive(Debug)]
@@ -22,42 +22,45 @@ pub(in crate::stream) enum Search {
     /// The last matching message.
     Last {
         filter: Filter,
-        at: Listing,
+        cursor: ListingCursor,
         /// The candidates: from each slice (bounded step) of the search, the subject with the
         /// newest message.
         subjects: Vec<SubjectId>,
         /// How many more times the search may restart because one of `subjects` lost its messages.
-        restarts: u8,
+        restarts_left: u8,
     },
     /// The requested subject is invalid.
-    Nothing,
+    Invalid,
 }
 
 impl Search {
     pub(in crate::stream) fn new(request: &MessageRequest) -> Search {
-        let next = match &*request.next {
+        let next_filter = match &*request.next {
             "" => None,
-            next => Some(filter(next)),
+            next_filter => Some(filter(next_filter)),
         };
-        match (next, request.start_time) {
+        match (next_filter, request.start_time) {
             // A filter was given, but it is invalid.
-            (Some(None), _) => return Search::Nothing,
-            (next, Some(time)) => {
-                return Search::Since(next.flatten().unwrap_or_default(), nanos(time));
+            (Some(None), _) => return Search::Invalid,
+            (next_filter, Some(time)) => {
+                return Search::Since(
+                    next_filter.flatten().unwrap_or_default(),
+                    to_timestamp(time),
+                );
             }
             (Some(Some(filter)), None) => return Search::Next(filter, request.sequence),
             (None, None) if request.sequence > 0 => return Search::Exactly(request.sequence),
             (None, None) => {}
         }
-        filter(&request.last).map_or(Search::Nothing, Search::last)
+        filter(&request.last).map_or(Search::Invalid, Search::last)
     }
 
     pub(super) fn last(filter: Filter) -> Search {
         Search::Last {
             filter,
-            at: Listing::default(),
+            cursor: ListingCursor::default(),
             subjects: Vec::new(),
-            restarts: 3,
+            restarts_left: 3,
         }
     }
 
@@ -69,7 +72,7 @@ impl Search {
 
     /// Continues after the message `found`, if a later one would satisfy the request. Returns
     /// whether the search continues.
-    pub(super) fn pass(&mut self, found: Sequence) -> bool {
+    pub(super) fn skip(&mut self, found: Sequence) -> bool {
         let Search::Next(_, from) = self else {
             return false;
         };
@@ -79,52 +82,52 @@ impl Search {
 
     /// Does one slice of the search. `More(0)` means that it is unfinished and has no position to
     /// report.
-    pub(super) fn run(&mut self, log: &Log) -> Found {
+    pub(super) fn run(&mut self, log: &Log) -> SearchResult {
         match self {
             Search::Since(filter, time) => match log.find_time(*time) {
                 Some(from) => {
                     *self = Search::Next(std::mem::take(filter), from);
                     self.run(log)
                 }
-                None => Found::More(0),
+                None => SearchResult::More(0),
             },
-            Search::Exactly(sequence) => Found::Message(*sequence),
+            Search::Exactly(sequence) => SearchResult::Message(*sequence),
             Search::Next(filter, from) => {
                 let found = log.next(*from, filter);
-                if let Found::More(next) | Found::Message(next) = found {
+                if let SearchResult::More(next) | SearchResult::Message(next) = found {
                     *from = next;
                 }
                 found
             }
             Search::Last {
                 filter,
-                at,
+                cursor,
                 subjects,
-                restarts,
+                restarts_left,
             } => {
                 if let Some(subject) = filter.literal() {
                     let last = log.subject(subject).map(|(_, state)| state.last);
-                    return last.map_or(Found::End, Found::Message);
+                    return last.map_or(SearchResult::End, SearchResult::Message);
                 }
                 let last_of = |id: &SubjectId| log.subject_state(*id).map(|state| state.last);
                 let mut found = Vec::new();
-                let are_all = log.subjects(filter, at, &mut found);
+                let is_complete = log.subjects(filter, cursor, &mut found);
                 subjects.extend(found.into_iter().max_by_key(last_of));
-                if !are_all {
-                    return Found::More(0);
+                if !is_complete {
+                    return SearchResult::More(0);
                 }
                 let last_of =
                     |id: &SubjectId| last_of(id).filter(|_| still_matches(*id, filter, log));
-                if *restarts > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
-                    *at = Listing::default();
+                if *restarts_left > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
+                    *cursor = ListingCursor::default();
                     *subjects = Vec::new();
-                    *restarts -= 1;
-                    return Found::More(0);
+                    *restarts_left -= 1;
+                    return SearchResult::More(0);
                 }
                 let last = subjects.iter().filter_map(last_of).max();
-                last.map_or(Found::End, Found::Message)
+                last.map_or(SearchResult::End, SearchResult::Message)
             }
-            Search::Nothing => Found::End,
+            Search::Invalid => SearchResult::End,
         }
     }
 }
@@ -136,67 +139,72 @@ pub(in crate::stream) fn filter(pattern: &str) -> Option<Filter> {
 }
 
 /// Converts a time to a timestamp. Times before 1970 precede all messages.
-pub(super) fn nanos(time: Time) -> u64 {
+pub(super) fn to_timestamp(time: Time) -> u64 {
     u64::try_from(time.nanos()).unwrap_or(0)
 }
 
 /// A request for one message.
 #[derive(Debug)]
-pub(in crate::stream) struct Get {
+pub(in crate::stream) struct MessageGet {
     pub(in crate::stream) search: Search,
     pub(in crate::stream) no_headers: bool,
-    pub(in crate::stream) to: Box<[u8]>,
-    pub(in crate::stream) answer: &'static str,
+    pub(in crate::stream) reply: Box<[u8]>,
+    pub(in crate::stream) response_type: &'static str,
 }
 
-impl Get {
-    pub(in crate::stream) fn new(request: &Request<'_>, server: &Server) -> Result<Get, ApiError> {
-        let wanted = request.wanted_message(server)?;
-        Ok(Get {
-            search: Search::new(&wanted),
-            no_headers: wanted.no_headers,
-            to: request.reply.into(),
-            answer: request.call.answer,
+impl MessageGet {
+    pub(in crate::stream) fn new(
+        request: &Request<'_>,
+        server: &Server,
+    ) -> Result<MessageGet, ApiError> {
+        let options = request.parse_message_request(server)?;
+        Ok(MessageGet {
+            search: Search::new(&options),
+            no_headers: options.no_headers,
+            reply: request.reply.into(),
+            response_type: request.call.response_type,
         })
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
-        let found = self.search.run(stream.log);
+    pub(in crate::stream) fn run(&mut self, reader: &mut Reader<'_>) -> SliceStatus {
+        let found = self.search.run(reader.log);
         let is_durable = match found {
-            Found::Message(sequence) => stream.log.position_of(sequence) <= stream.log.durable(),
+            SearchResult::Message(sequence) => {
+                reader.log.position_of(sequence) <= reader.log.durable()
+            }
             _ => true,
         };
         let unreadable = || STREAM_STORE_FAILED.with("the message cannot be read at the moment");
-        let shown = match found {
-            Found::More(_) if !self.search.is_in_index() => return Rest::More,
-            Found::More(_) => match stream.rest_of_search() {
-                Some(rest) => return rest,
+        let response = match found {
+            SearchResult::More(_) if !self.search.is_in_index() => return SliceStatus::More,
+            SearchResult::More(_) => match reader.search_status() {
+                Some(state) => return state,
                 None => Err(unreadable()),
             },
-            Found::End => Err(NO_MESSAGE_FOUND),
-            Found::Message(sequence)
-                if stream.replies.is_copy_limit_reached(stream.log, sequence) =>
+            SearchResult::End => Err(NO_MESSAGE_FOUND),
+            SearchResult::Message(sequence)
+                if reader.replies.is_copy_limit_reached(reader.log, sequence) =>
             {
-                return Rest::Reading;
+                return SliceStatus::Reading;
             }
-            Found::Message(sequence) if stream.log.files().is_unreadable(sequence) => {
+            SearchResult::Message(sequence) if reader.log.files().is_unreadable(sequence) => {
                 Err(unreadable())
             }
-            Found::Message(sequence) => match stream.log.get(sequence) {
-                Lookup::Reading => return Rest::Reading,
-                Lookup::Gone => Err(NO_MESSAGE_FOUND),
+            SearchResult::Message(sequence) => match reader.log.get(sequence) {
+                Lookup::Reading => return SliceStatus::Reading,
+                Lookup::NotFound => Err(NO_MESSAGE_FOUND),
                 Lookup::Damaged => Err(STREAM_GENERAL.with("the message is damaged")),
                 Lookup::Ready(stored) => Ok(MessageGetResponse::new(&stored, self.no_headers)),
             },
         };
-        stream.replies.refusals += u64::from(shown.is_err());
-        let payload = api::answer(self.answer, shown);
+        reader.replies.rejected_requests += u64::from(response.is_err());
+        let payload = api::serialize_response(self.response_type, response);
         if is_durable {
-            stream.inform(&self.to, b"", &payload)
+            reader.respond_informational(&self.reply, b"", &payload)
         } else {
-            stream.replies.note_copy(payload.len());
-            stream.answer(&self.to, b"", &payload);
+            reader.replies.record_copy(payload.len());
+            reader.respond(&self.reply, b"", &payload);
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 }

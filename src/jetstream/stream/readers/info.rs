@@ -4,25 +4,25 @@ use super::get::filter;
 use crate::api::{
     self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState, StreamStatus,
 };
-use crate::config::extensions::OF_STREAMS;
-use crate::config::{add_server, show_consistent_reads};
+use crate::config::extensions::STREAM_EXTENSIONS;
+use crate::config::{add_server_info, show_consistent_reads};
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
-use crate::stream::Rest;
+use crate::stream::SliceStatus;
 use crate::stream::core::Core;
-use crate::stream::scan::{SubjectWalk, Walked};
+use crate::stream::scan::{SubjectWalk, WalkStep};
 use crate::stream::sourcing::{Sourcing, origins_info};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_log::{Filter, Found, Sequence};
+use trunkline_log::{Filter, SearchResult, Sequence};
 
 /// The response to a request that created, updated or queried the stream.
 #[derive(Debug)]
-pub(in crate::stream) struct Show {
-    to: Box<[u8]>,
+pub(in crate::stream) struct StreamInfoJob {
+    reply: Box<[u8]>,
     kind: Kind,
-    answer: &'static str,
+    response_type: &'static str,
     pub(in crate::stream) did_create: bool,
     wants_status: bool,
     offset: usize,
@@ -38,40 +38,40 @@ pub(in crate::stream) struct Show {
     page: Vec<(String, u64)>,
     page_bytes: usize,
     /// The sequence at which the search for deleted sequences continues.
-    gaps_from: Option<Sequence>,
+    deleted_cursor: Option<Sequence>,
     deleted: Vec<Sequence>,
 }
 
 /// Limits on the number and the total length of subjects in one response. nats-server limits only
 /// their number.
 const SUBJECTS_PAGE_SIZE: usize = 100_000;
-const SHOWN_BYTES_MAX: usize = 8 << 20;
+const MAX_PAGE_BYTES: usize = 8 << 20;
 /// Maximum number of subjects counted for a response. nats-server has no limit.
 const SUBJECTS_MAX: usize = 1 << 20;
 /// Maximum number of deleted sequences in a response. nats-server has no limit.
 const DELETED_MAX: usize = 1 << 20;
 /// The number of subjects or messages examined in one slice (a bounded amount of work).
-const STEPS: usize = 1024;
+const ITEMS_PER_SLICE: usize = 1024;
 
-impl Show {
+impl StreamInfoJob {
     /// Notifies the client that the stream has lost leadership.
-    pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+    pub(in crate::stream) fn abort(&self, core: &mut Core) {
         // `false`: the client gets the error for a request that changes nothing.
-        core.give_up(&self.to, self.answer, false);
+        core.abort_request(&self.reply, self.response_type, false);
     }
 
     pub(in crate::stream) fn new(
-        to: &[u8],
+        reply: &[u8],
         kind: Kind,
-        answer: &'static str,
+        response_type: &'static str,
         request: &InfoRequest,
-    ) -> Show {
+    ) -> StreamInfoJob {
         let subjects = &request.subjects_filter;
         let filter = (!subjects.is_empty()).then(|| filter(subjects)).flatten();
-        Show {
-            to: to.into(),
+        StreamInfoJob {
+            reply: reply.into(),
             kind,
-            answer,
+            response_type,
             did_create: false,
             wants_status: request.trunkline,
             offset: usize::try_from(request.offset).unwrap_or(0),
@@ -81,80 +81,81 @@ impl Show {
             skipped: 0,
             page: Vec::new(),
             page_bytes: 0,
-            gaps_from: request.deleted_details.then_some(0),
+            deleted_cursor: request.deleted_details.then_some(0),
             deleted: Vec::new(),
         }
     }
 
     /// Whether the response includes a list, which may use much memory while it is built.
     pub(in crate::stream) fn has_list(&self) -> bool {
-        self.walk.is_some() || self.gaps_from.is_some()
+        self.walk.is_some() || self.deleted_cursor.is_some()
     }
 
     /// Does one slice of work. `is_applying_config` says whether a job is still enforcing a new
     /// configuration.
     pub(in crate::stream) fn run(
         &mut self,
-        stream: &mut Core,
+        core: &mut Core,
         sourcing: Option<&Sourcing>,
-        has_change: impl FnOnce(&Core) -> bool,
-    ) -> Rest {
-        let may_wait = self.kind != Kind::StreamInfo && !stream.log.files().has_failed_reads();
-        if may_wait && has_change(stream) {
-            return Rest::More;
+        is_applying_config: impl FnOnce(&Core) -> bool,
+    ) -> SliceStatus {
+        let may_wait = self.kind != Kind::StreamInfo && !core.log.files().has_failed_reads();
+        if may_wait && is_applying_config(core) {
+            return SliceStatus::More;
         }
-        if !self.list_deleted(stream) || !self.count_subjects(stream) || !self.fill_page() {
-            return Rest::More;
+        if !self.list_deleted(core) || !self.count_subjects(core) || !self.fill_page() {
+            return SliceStatus::More;
         }
         let payload = match self.kind {
             Kind::StreamInfo => {
                 let info = if self.total > SUBJECTS_MAX {
                     Err(STREAM_INFO_MAX_SUBJECTS)
                 } else {
-                    Ok(self.info(stream, sourcing))
+                    Ok(self.paged_info(core, sourcing))
                 };
-                api::answer(self.answer, info)
+                api::serialize_response(self.response_type, info)
             }
             kind => {
-                let mut info = self.whole_info(stream, sourcing);
+                let mut info = self.full_info(core, sourcing);
                 if kind != Kind::StreamUpdate {
                     info.domain.clear();
                 }
                 info.did_create = self.did_create;
-                api::answer(self.answer, Ok(Some(info)))
+                api::serialize_response(self.response_type, Ok(Some(info)))
             }
         };
         match self.kind {
-            Kind::StreamInfo => stream.inform(&self.to, b"", &payload),
-            _ => stream.answer(&self.to, b"", &payload),
+            Kind::StreamInfo => core.respond_informational(&self.reply, b"", &payload),
+            _ => core.respond(&self.reply, b"", &payload),
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     /// Returns the stream's info, including the parts that lists omit.
-    fn whole_info(&self, stream: &Core, sourcing: Option<&Sourcing>) -> StreamInfo {
-        let now = stream.time.wall;
-        let mut info = stream_info(stream, sourcing, now);
+    fn full_info(&self, core: &Core, sourcing: Option<&Sourcing>) -> StreamInfo {
+        let now = core.time.wall;
+        let mut info = stream_info(core, sourcing, now);
         let metadata = &mut info.config.metadata;
-        let are_all_able = (stream.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
-        let archived = stream.log.tap().and_then(|it| it.archived);
+        let all_servers_support =
+            (core.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
+        let archived = core.log.tap().and_then(|it| it.archived);
         let status = StreamStatus {
-            durability: stream.durability_in_force(),
-            consistent_reads: stream.has_consistent_reads && are_all_able,
-            archived: stream.config.archived_period(archived, now),
-            warning: OF_STREAMS.show_warning(metadata),
+            durability: core.effective_durability(),
+            consistent_reads: core.has_consistent_reads && all_servers_support,
+            archived: core.config.archived_period(archived, now),
+            warning: STREAM_EXTENSIONS.show_warning(metadata),
         };
-        add_server(metadata, &stream.server.version);
+        add_server_info(metadata, &core.server.version);
         show_consistent_reads(metadata, status.consistent_reads);
-        stream.show_durability(metadata);
+        core.add_durability_metadata(metadata);
         info.status = self.wants_status.then(|| Box::new(status));
-        info.for_client(stream.server.is_strict)
+        info.for_client(core.server.is_strict)
     }
 
-    fn info(&mut self, stream: &Core, sourcing: Option<&Sourcing>) -> Info {
-        let mut info = self.whole_info(stream, sourcing);
+    fn paged_info(&mut self, core: &Core, sourcing: Option<&Sourcing>) -> Info {
+        let mut info = self.full_info(core, sourcing);
         let cluster = info.cluster.get_or_insert_with(|| Cluster {
-            leader: stream.server.name.clone(),
+            leader: core.server.name.clone(),
             ..Cluster::default()
         });
         info.alternates = std::mem::take(&mut cluster.alternates);
@@ -166,7 +167,7 @@ impl Show {
             offset: self.offset,
             limit: SUBJECTS_PAGE_SIZE,
         };
-        let page = page.cut_to(info.state.subjects.len());
+        let page = page.truncate(info.state.subjects.len());
         Info {
             page: if total > 0 { page } else { Page::default() },
             info: Some(info),
@@ -174,49 +175,49 @@ impl Show {
     }
 
     /// Does one slice of listing the deleted sequences. Returns whether the list is complete.
-    fn list_deleted(&mut self, stream: &Core) -> bool {
-        let Some(mut from) = self.gaps_from else {
+    fn list_deleted(&mut self, core: &Core) -> bool {
+        let Some(mut from) = self.deleted_cursor else {
             return true;
         };
-        let state = stream.state();
+        let state = core.state();
         from = from.max(state.first);
-        for _ in 0..STEPS {
+        for _ in 0..ITEMS_PER_SLICE {
             let is_complete = self.deleted.len() as u64 >= state.deleted();
             // The count alone cannot end the search: a message removed behind the cursor leaves a
             // gap that is never found. So also stop at the end of the stream.
             if is_complete || from > state.last || self.deleted.len() >= DELETED_MAX {
-                self.gaps_from = None;
+                self.deleted_cursor = None;
                 return true;
             }
-            let next = match stream.log.next(from, &Filter::all()) {
-                Found::Message(next) => next,
-                Found::More(_) => break,
-                Found::End => state.last + 1,
+            let next = match core.log.next(from, &Filter::all()) {
+                SearchResult::Message(next) => next,
+                SearchResult::More(_) => break,
+                SearchResult::End => state.last + 1,
             };
-            let room = DELETED_MAX - self.deleted.len();
-            self.deleted.extend((from..next).take(room));
+            let remaining = DELETED_MAX - self.deleted.len();
+            self.deleted.extend((from..next).take(remaining));
             from = next + 1;
         }
-        self.gaps_from = Some(from);
+        self.deleted_cursor = Some(from);
         false
     }
 
     /// Does one slice of counting the messages per subject. Returns whether the count is complete.
-    fn count_subjects(&mut self, stream: &Core) -> bool {
+    fn count_subjects(&mut self, core: &Core) -> bool {
         let Some(walk) = &mut self.walk else {
             return true;
         };
         let mut name = Vec::new();
-        let slice = stream.log.slice();
-        while !stream.log.meter.has_reached(slice) {
-            let (id, state) = match walk.step(&stream.log) {
-                Walked::At(id, state) if self.total <= SUBJECTS_MAX => (id, state),
-                Walked::At(..) | Walked::End => return true,
-                Walked::Searching => continue,
+        let slice_end = core.log.slice_end();
+        while !core.log.meter.has_reached(slice_end) {
+            let (id, state) = match walk.step(&core.log) {
+                WalkStep::At(id, state) if self.total <= SUBJECTS_MAX => (id, state),
+                WalkStep::At(..) | WalkStep::End => return true,
+                WalkStep::Searching => continue,
             };
-            walk.pass();
-            stream.log.subject_name(id, &mut name);
-            stream.log.meter.count(price::LOOK_UP + name.len());
+            walk.advance();
+            core.log.subject_name(id, &mut name);
+            core.log.meter.count(price::LOOKUP + name.len());
             let name = String::from_utf8_lossy(&name).into_owned();
             self.total += usize::from(self.subjects.insert(name, state.count).is_none());
             if self.subjects.len() > self.offset.saturating_add(SUBJECTS_PAGE_SIZE) {
@@ -229,13 +230,13 @@ impl Show {
     /// Does one slice of extracting the page from the counted subjects. Returns whether it is
     /// finished.
     fn fill_page(&mut self) -> bool {
-        for _ in 0..STEPS {
+        for _ in 0..ITEMS_PER_SLICE {
             let Some((name, count)) = self.subjects.pop_first() else {
                 return true;
             };
             if self.skipped < self.offset {
                 self.skipped += 1;
-            } else if self.page_bytes < SHOWN_BYTES_MAX {
+            } else if self.page_bytes < MAX_PAGE_BYTES {
                 self.page_bytes += name.len();
                 self.page.push((name, count));
             }
@@ -246,32 +247,32 @@ impl Show {
 
 /// Returns the stream's info, as used in lists.
 pub(in crate::stream) fn stream_info(
-    stream: &Core,
+    core: &Core,
     sourcing: Option<&Sourcing>,
     now: u64,
 ) -> StreamInfo {
-    let (mirror, sources) = origins_info(stream, sourcing, now);
-    let losses = stream.losses();
+    let (mirror, sources) = origins_info(core, sourcing, now);
+    let losses = core.losses();
     StreamInfo {
         mirror,
         sources,
         alternates: Vec::new(),
-        config: stream
+        config: core
             .config
             .clone()
-            .with_archived(stream.log.tap().and_then(|it| it.archived), now),
-        created: stream.created,
+            .with_archived(core.log.tap().and_then(|it| it.archived), now),
+        created: core.created,
         state: StreamState {
-            lost: stream.lost(&losses, now),
+            lost: core.loss_summary(&losses, now),
             losses,
-            ..StreamState::new(&stream.state(), stream.consumer_count())
+            ..StreamState::new(&core.state(), core.consumer_count())
         },
-        domain: stream.server.domain.clone(),
-        cluster: stream.cluster.as_deref().cloned(),
+        domain: core.server.domain.clone(),
+        cluster: core.cluster.as_deref().cloned(),
         time: Time::since_epoch(now),
         did_create: false,
         status: None,
-        ledger: stream.ledger_snapshot(),
-        durability: stream.durability_in_force(),
+        ledger: core.ledger_snapshot(),
+        durability: core.effective_durability(),
     }
 }

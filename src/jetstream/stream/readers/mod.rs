@@ -6,7 +6,7 @@ mod expiry;
 mod get;
 mod info;
 
-use super::Rest;
+use super::SliceStatus;
 use super::core::Core;
 use super::replies::Replies;
 use expiry::Expiry;
@@ -15,8 +15,8 @@ use trunkline_log::Log;
 
 pub(super) use digest::Digest;
 pub(super) use direct::DirectGet;
-pub(super) use get::{Get, filter};
-pub(super) use info::{Show, stream_info};
+pub(super) use get::{MessageGet, filter};
+pub(super) use info::{StreamInfoJob, stream_info};
 
 /// The parts of a stream that a get needs.
 #[derive(Debug)]
@@ -29,15 +29,15 @@ pub(super) struct Reader<'a> {
     /// Whether this is the leader of a stream with consistent reads. A get could otherwise miss a
     /// message because of a removal that is later rolled back, so no direct get is answered until
     /// all earlier changes are committed.
-    awaits_all: bool,
+    waits_for_all_changes: bool,
 }
 
 impl<'a> Reader<'a> {
     #[inline]
-    pub(super) fn of(core: &'a mut Core) -> Reader<'a> {
+    pub(super) fn new(core: &'a mut Core) -> Reader<'a> {
         Reader {
-            expiry: Expiry::of(core),
-            awaits_all: core.has_consistent_reads && core.log.is_leading(),
+            expiry: Expiry::for_stream(core),
+            waits_for_all_changes: core.has_consistent_reads && core.log.is_leading(),
             name: &core.config.name,
             log: &mut core.log,
             replies: &mut core.replies,
@@ -46,21 +46,22 @@ impl<'a> Reader<'a> {
 
     /// Returns the status of an unfinished search: more work, or waiting for a read. Returns `None`
     /// if the index reads are failing. The caller then notifies the client, which may retry.
-    fn rest_of_search(&self) -> Option<Rest> {
-        match Rest::of_search(self.log) {
-            Rest::Reading if self.log.files().index_has_failed() => None,
-            rest => Some(rest),
+    fn search_status(&self) -> Option<SliceStatus> {
+        match SliceStatus::from_search(self.log) {
+            SliceStatus::Reading if self.log.files().has_unreadable_index() => None,
+            state => Some(state),
         }
     }
 
-    fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        if let Some(failure) = crate::failures::of_answer(to, headers, payload) {
+    fn respond(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
+        if let Some(failure) = crate::failures::from_response(reply, headers, payload) {
             self.replies.failures.add(failure);
         }
-        self.replies.answer(self.log, to, headers, payload);
+        self.replies.respond(self.log, reply, headers, payload);
     }
 
-    fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        self.replies.inform(self.log, to, headers, payload);
+    fn respond_informational(&mut self, reply: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies
+            .respond_informational(self.log, reply, headers, payload);
     }
 }

@@ -15,57 +15,57 @@
 //! The stream keeps running between writing two parts, so a part may name messages that have since
 //! been removed.
 
-use crate::stream::Rest;
+use crate::stream::SliceStatus;
 use crate::stream::admission::{Admission, MessageIds};
 use crate::stream::core::Core;
 use crate::stream::timers::{Lifetime, Timers};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_log::{Count, Filter, Lookup, Memo, MemoCursor, Sequence};
+use trunkline_log::{CountCursor, Filter, Lookup, OwnerState, OwnerStateCursor, Sequence};
 
 const KEYS: u8 = 0;
 const IDS: u8 = 1;
-const ENDS: u8 = 2;
-const ENDLESS: u8 = 3;
+const EXPIRIES: u8 = 2;
+const NON_EXPIRING: u8 = 3;
 const SCHEDULES: u8 = 4;
 
 const PAIRS_PER_PART: usize = 1024;
 
-/// Appends the next part, if there is one. `missing_flags` comes from [`Timers::lacks`].
+/// Appends the next part, if there is one. `missing_flags` comes from [`Timers::needs_scan`].
 pub(in crate::stream) fn write(
     ids: &MessageIds,
     timers: &Timers,
-    lacks: [bool; 2],
-    place: &mut MemoCursor,
+    missing_flags: [bool; 2],
+    cursor: &mut OwnerStateCursor,
     out: &mut Vec<u8>,
 ) {
     let start = out.len();
-    while place.section <= SCHEDULES {
-        out.push(place.section);
-        let from = place.from;
-        let end = place.next;
-        let next = match place.section {
+    while cursor.section <= SCHEDULES {
+        out.push(cursor.section);
+        let from = cursor.from;
+        let end = cursor.next;
+        let next = match cursor.section {
             KEYS => (from == 0).then(|| {
                 write_pair(ids.saved_keys().into(), out);
-                write_pair(lacks.map(u64::from).into(), out);
+                write_pair(missing_flags.map(u64::from).into(), out);
                 1
             }),
             IDS => ids.save_run(from, end, out),
-            ENDS => write_pairs(timers.lifetimes.ends_from(from), end, out),
-            ENDLESS => {
-                let endless = timers.lifetimes.endless_from(from);
-                write_pairs(endless.map(|sequence| (sequence, 0)), end, out)
+            EXPIRIES => write_pairs(timers.lifetimes.expiries_from(from), end, out),
+            NON_EXPIRING => {
+                let non_expiring = timers.lifetimes.never_expiring_from(from);
+                write_pairs(non_expiring.map(|sequence| (sequence, 0)), end, out)
             }
             _ => write_pairs(timers.schedules.times_from(from), end, out),
         };
         if let Some(next) = next {
-            place.from = next;
+            cursor.from = next;
             return;
         }
         out.truncate(start);
-        place.section += 1;
-        place.from = 0;
+        cursor.section += 1;
+        cursor.from = 0;
     }
 }
 
@@ -88,82 +88,87 @@ fn write_pair(pair: (u64, u64), out: &mut Vec<u8>) {
     out.extend_from_slice([pair.0, pair.1].map(u64::to_le_bytes).as_flattened());
 }
 
-fn pairs(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64)> {
-    let mut number = move || Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?));
-    std::iter::from_fn(move || number().zip(number()))
+fn pairs(mut bytes: &[u8]) -> impl Iterator<Item = (u64, u64)> {
+    let mut next_number = move || Some(u64::from_le_bytes(bytes.split_off(..8)?.try_into().ok()?));
+    std::iter::from_fn(move || next_number().zip(next_number()))
 }
 
 /// Loads a memo.
 #[derive(Debug)]
 pub(in crate::stream) struct MemoReader {
-    memo: Memo,
+    memo: OwnerState,
     /// The remaining schedules of the current part.
     schedules: VecDeque<(Sequence, u64)>,
     /// The cursor for counting the messages that are newer than the memo, on the subject of the
     /// first of `schedules`.
-    later: Option<Count>,
+    later_count: Option<CountCursor>,
 }
 
 impl MemoReader {
     /// Starts loading, and installs the hash keys of the saved IDs. Returns `None` if the memo is
     /// unusable.
-    pub(in crate::stream) fn new(
-        stream: &mut Core,
-        admission: &mut Admission,
-    ) -> Option<MemoReader> {
-        let mut memo = stream.log.checkpointer().take_memo()?;
+    pub(in crate::stream) fn new(core: &mut Core, admission: &mut Admission) -> Option<MemoReader> {
+        let mut memo = core.log.checkpointer().take_owner_state()?;
         let part = memo.parts.pop_front()?;
         let mut pairs = pairs(part.strip_prefix(&[KEYS])?);
         admission.ids = MessageIds::with_saved_keys(pairs.next()?.into())?;
         // A memo from an earlier release lacks these flags.
-        let lacks: [u64; 2] = pairs.next().unwrap_or_default().into();
-        (stream.timers).resume(lacks.map(|it| it != 0), &stream.config);
+        let missing_flags: [u64; 2] = pairs.next().unwrap_or_default().into();
+        (core.timers).request_scan(missing_flags.map(|it| it != 0), &core.config);
         Some(MemoReader {
             memo,
             schedules: VecDeque::new(),
-            later: None,
+            later_count: None,
         })
     }
 
     /// Returns the first sequence that the memo does not cover.
-    pub(in crate::stream) fn next(&self) -> Sequence {
+    pub(in crate::stream) fn first_uncovered(&self) -> Sequence {
         self.memo.next
     }
 
     /// Does one slice (a bounded amount) of loading. Returns [`SliceStatus::Idle`] when finished.
-    pub(in crate::stream) fn run(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
-        let slice = stream.log.slice();
-        while !stream.log.meter.has_reached(slice) {
+    pub(in crate::stream) fn run(
+        &mut self,
+        core: &mut Core,
+        admission: &mut Admission,
+    ) -> SliceStatus {
+        let slice_end = core.log.slice_end();
+        while !core.log.meter.has_reached(slice_end) {
             if let Some((sequence, due)) = self.schedules.front().copied() {
-                match self.resume_schedule(stream, sequence, due) {
-                    Rest::Idle => drop(self.schedules.pop_front()),
-                    rest => return rest,
+                match self.resume_schedule(core, sequence, due) {
+                    SliceStatus::Idle => drop(self.schedules.pop_front()),
+                    status => return status,
                 }
             } else if let Some(part) = self.memo.parts.pop_front() {
-                self.load_part(stream, admission, &part);
+                self.load_part(core, admission, &part);
             } else {
-                return Rest::Idle;
+                return SliceStatus::Idle;
             }
         }
-        Rest::More
+        SliceStatus::More
     }
 
-    fn load_part(&mut self, stream: &mut Core, admission: &mut Admission, part: &[u8]) {
+    fn load_part(&mut self, core: &mut Core, admission: &mut Admission, part: &[u8]) {
         let Some((section, part)) = part.split_first() else {
             return;
         };
-        let log = &stream.log;
-        let lifetimes = &mut stream.timers.lifetimes;
-        log.meter.count(part.len() / 16 * price::LOOK_UP);
+        let log = &core.log;
+        let lifetimes = &mut core.timers.lifetimes;
+        log.meter.count(part.len() / 16 * price::LOOKUP);
         let stored = pairs(part).filter(|(sequence, _)| log.contains(*sequence));
         match *section {
             IDS => {
-                let window = stream.config.duplicate_window;
-                let now = stream.time.wall;
+                let window = core.config.duplicate_window;
+                let now = core.time.wall;
                 admission.ids.restore_run(part, window, now);
             }
-            ENDS => stored.for_each(|(sequence, end)| lifetimes.end_at(sequence, end)),
-            ENDLESS => stored.for_each(|(at, _)| lifetimes.insert(at, 0, Lifetime::Never)),
+            EXPIRIES => {
+                stored.for_each(|(sequence, expires_at)| lifetimes.set_expiry(sequence, expires_at))
+            }
+            NON_EXPIRING => {
+                stored.for_each(|(sequence, _)| lifetimes.insert(sequence, 0, Lifetime::Never))
+            }
             SCHEDULES => self.schedules.extend(stored),
             _ => {}
         }
@@ -171,28 +176,34 @@ impl MemoReader {
 
     /// Reads a scheduled message and resumes its schedule, unless later messages on its subject
     /// have ended it.
-    fn resume_schedule(&mut self, stream: &mut Core, sequence: Sequence, due: u64) -> Rest {
-        let log = &mut stream.log;
-        log.meter.count(price::LOOK_UP);
-        let (name, headers, time) = match log.get(sequence) {
-            Lookup::Ready(own) => (own.subject.to_vec(), own.headers().to_vec(), own.time),
-            Lookup::Reading => return Rest::Reading,
-            Lookup::Damaged | Lookup::Gone => (Vec::new(), Vec::new(), 0),
+    fn resume_schedule(&mut self, core: &mut Core, sequence: Sequence, due: u64) -> SliceStatus {
+        let log = &mut core.log;
+        log.meter.count(price::LOOKUP);
+        let (subject_name, headers, time) = match log.get(sequence) {
+            Lookup::Ready(stored) => (
+                stored.subject.to_vec(),
+                stored.headers().to_vec(),
+                stored.time,
+            ),
+            Lookup::Reading => return SliceStatus::Reading,
+            Lookup::Damaged | Lookup::NotFound => (Vec::new(), Vec::new(), 0),
         };
-        let count = self.later.get_or_insert_with(|| Count::new(self.memo.next));
-        if let Some((subject, state)) = log.subject(&name) {
+        let cursor = self
+            .later_count
+            .get_or_insert_with(|| CountCursor::new(self.memo.next));
+        if let Some((subject, state)) = log.subject(&subject_name) {
             let later = if state.last < self.memo.next {
                 Some(0)
             } else {
-                log.count(count, &Filter::only(&name))
+                log.count(cursor, &Filter::exact(&subject_name))
             };
             let Some(later) = later else {
-                return Rest::of_search(log);
+                return SliceStatus::from_search(log);
             };
-            let schedules = &mut stream.timers.schedules;
-            schedules.resume(log, sequence, subject, &headers, [time, due], later);
+            let schedules = &mut core.timers.schedules;
+            schedules.restore(log, sequence, subject, &headers, [time, due], later);
         }
-        self.later = None;
-        Rest::Idle
+        self.later_count = None;
+        SliceStatus::Idle
     }
 }

@@ -7,28 +7,28 @@
 
 mod memo;
 
-use super::Rest;
+use super::SliceStatus;
 use super::admission::Admission;
 use super::core::Core;
-use super::headers::{Name, PublishHeaders};
+use super::headers::{HeaderName, PublishHeaders};
 use super::scan::next_with_headers_from;
 use super::timers::{Lifetime, Timers};
 use memo::MemoReader;
 use std::fmt::Debug;
-use trunkline_log::{Filter, Found, Sequence};
+use trunkline_log::{Filter, SearchResult, Sequence};
 
-pub(super) use memo::write as write_memo;
+pub(super) use memo::write as write_owner_state;
 
 #[derive(Debug)]
 pub(super) struct Recovery {
     memo: Option<Box<MemoReader>>,
     /// The first sequence that the memo does not cover.
-    unknown_from: Sequence,
+    first_uncovered: Sequence,
     /// The start time of the duplicate window.
     window_start: u64,
     /// The next sequence to examine, and the first sequence in the duplicate window. `None` until
     /// the latter is found.
-    place: Option<(Sequence, Sequence)>,
+    position: Option<(Sequence, Sequence)>,
     /// The consumers that have not counted their messages yet.
     consumers: Vec<Box<str>>,
     counting_slices: u32,
@@ -40,15 +40,15 @@ pub(super) struct Recovery {
 const COUNTING_SLICES_MAX: u32 = 128;
 
 impl Recovery {
-    pub(super) fn new(stream: &mut Core, admission: &mut Admission) -> Recovery {
-        let memo = MemoReader::new(stream, admission).map(Box::new);
-        let window = u64::try_from(stream.config.duplicate_window.0).unwrap_or(0);
-        let consumers = stream.consumers.iter();
+    pub(super) fn new(core: &mut Core, admission: &mut Admission) -> Recovery {
+        let memo = MemoReader::new(core, admission).map(Box::new);
+        let window = u64::try_from(core.config.duplicate_window.0).unwrap_or(0);
+        let consumers = core.consumers.iter();
         Recovery {
-            unknown_from: memo.as_ref().map_or(0, |memo| memo.next()),
+            first_uncovered: memo.as_ref().map_or(0, |memo| memo.first_uncovered()),
             memo,
-            window_start: stream.time.wall.saturating_sub(window),
-            place: None,
+            window_start: core.time.wall.saturating_sub(window),
+            position: None,
             consumers: consumers.map(|consumer| consumer.name().into()).collect(),
             counting_slices: 0,
         }
@@ -56,40 +56,40 @@ impl Recovery {
 
     /// Creates the recovery for a follower that becomes leader, which already knows the IDs and
     /// TTLs.
-    pub(super) fn of_takeover(stream: &mut Core, admission: &mut Admission) -> Recovery {
+    pub(super) fn for_takeover(core: &mut Core, admission: &mut Admission) -> Recovery {
         let mut next = Sequence::MAX;
-        if stream.config.allow_msg_schedules {
-            (stream.timers, next) = (Timers::default(), stream.state().first);
+        if core.config.allow_msg_schedules {
+            (core.timers, next) = (Timers::default(), core.state().first);
         }
         Recovery {
             // `Sequence::MAX` means that nothing is read: no IDs, and no messages at all unless the
             // stream allows schedules.
-            place: Some((next, Sequence::MAX)),
-            ..Recovery::new(stream, admission)
+            position: Some((next, Sequence::MAX)),
+            ..Recovery::new(core, admission)
         }
     }
 
-    pub(super) fn run(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
+    pub(super) fn run(&mut self, core: &mut Core, admission: &mut Admission) -> SliceStatus {
         if let Some(memo) = &mut self.memo {
-            match memo.run(stream, admission) {
-                Rest::Idle => self.memo = None,
-                rest => return rest,
+            match memo.run(core, admission) {
+                SliceStatus::Idle => self.memo = None,
+                status => return status,
             }
         }
-        match self.read_headers(stream, admission) {
-            Rest::Idle => self.count(stream),
-            rest => rest,
+        match self.read_headers(core, admission) {
+            SliceStatus::Idle => self.count_backlogs(core),
+            status => status,
         }
     }
 
     /// Computes the initial `position`. Returns `None` while an index is being read.
-    fn first_place(&self, stream: &Core) -> Option<(Sequence, Sequence)> {
-        let state = stream.state();
-        let config = &stream.config;
-        let ids_from = if self.unknown_from > state.last {
-            self.unknown_from
+    fn initial_position(&self, core: &Core) -> Option<(Sequence, Sequence)> {
+        let state = core.state();
+        let config = &core.config;
+        let ids_from = if self.first_uncovered > state.last {
+            self.first_uncovered
         } else {
-            stream.log.find_time(self.window_start)?
+            core.log.find_time(self.window_start)?
         };
         let next = if config.allow_msg_ttl || config.allow_msg_schedules {
             state.first
@@ -97,60 +97,60 @@ impl Recovery {
             ids_from
         };
         // The last message's ID is needed, however old it is.
-        Some((next.max(self.unknown_from).min(state.last), ids_from))
+        Some((next.max(self.first_uncovered).min(state.last), ids_from))
     }
 
-    fn read_headers(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
-        self.place = self.place.or_else(|| self.first_place(stream));
-        let Some((next, ids_from)) = &mut self.place else {
-            return Rest::Reading;
+    fn read_headers(&mut self, core: &mut Core, admission: &mut Admission) -> SliceStatus {
+        self.position = self.position.or_else(|| self.initial_position(core));
+        let Some((next, ids_from)) = &mut self.position else {
+            return SliceStatus::Reading;
         };
-        let slice = stream.log.slice();
-        while !stream.log.meter.has_reached(slice) {
-            let (sequence, block, time) = match next_with_headers_from(&mut stream.log, next) {
+        let slice_end = core.log.slice_end();
+        while !core.log.meter.has_reached(slice_end) {
+            let (sequence, header_block, time) = match next_with_headers_from(&mut core.log, next) {
                 Ok(Some(message)) => (message.sequence, message.headers, message.time),
                 Ok(None) => {
                     *next = Sequence::MAX;
-                    return Rest::Idle;
+                    return SliceStatus::Idle;
                 }
-                Err(rest) => return rest,
+                Err(status) => return status,
             };
-            let headers = PublishHeaders::of(&block);
-            let id = headers.get(Name::Id).unwrap_or_default();
-            if !id.is_empty() && stream.log.next(*next, &Filter::all()) == Found::End {
+            let headers = PublishHeaders::parse(&header_block);
+            let id = headers.get(HeaderName::Id).unwrap_or_default();
+            if !id.is_empty() && core.log.next(*next, &Filter::all()) == SearchResult::End {
                 admission.last_id = id.to_vec();
             }
-            if sequence < self.unknown_from {
+            if sequence < self.first_uncovered {
                 continue;
             }
             if !id.is_empty() && sequence >= *ids_from {
                 admission.ids.insert(id, sequence, time);
             }
             // A mirrored or sourced message keeps its headers even if the stream lacks the feature.
-            if stream.config.allow_msg_ttl
-                && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
+            if core.config.allow_msg_ttl
+                && let Some(lifetime) = headers.get(HeaderName::Ttl).and_then(Lifetime::parse)
             {
-                stream.timers.lifetimes.insert(sequence, time, lifetime);
+                core.timers.lifetimes.insert(sequence, time, lifetime);
             }
-            if stream.config.allow_msg_schedules {
-                (stream.timers.schedules).remember(&stream.log, sequence, &block, &headers, time);
+            if core.config.allow_msg_schedules {
+                (core.timers.schedules).recover(&core.log, sequence, &header_block, &headers, time);
             }
         }
-        Rest::More
+        SliceStatus::More
     }
 
-    fn count(&mut self, stream: &mut Core) -> Rest {
+    fn count_backlogs(&mut self, core: &mut Core) -> SliceStatus {
         let can_wait = self.counting_slices < COUNTING_SLICES_MAX;
         let Some(name) = self.consumers.last().filter(|_| can_wait) else {
-            stream.is_recovering = false;
-            return Rest::Idle;
+            core.is_recovering = false;
+            return SliceStatus::Idle;
         };
-        let rest = stream.consumers.prepare(name, &stream.log);
-        if rest != Rest::Idle {
+        let status = core.consumers.prepare(name, &core.log);
+        if status != SliceStatus::Idle {
             self.counting_slices += 1;
-            return rest;
+            return status;
         }
         self.consumers.pop();
-        Rest::More
+        SliceStatus::More
     }
 }

@@ -7,109 +7,112 @@ use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
 use crate::history::{Action, Event};
 use crate::stream::core::{Core, Purge};
 use crate::stream::readers::filter;
-use crate::stream::scan::{SubjectWalk, Unread, Walked};
-use crate::stream::{Request, Rest};
+use crate::stream::scan::{NeedsRead, SubjectWalk, WalkStep};
+use crate::stream::{Request, SliceStatus};
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
-use trunkline_log::{Filter, Removal, Sequence};
+use trunkline_log::{Filter, RemovalMode, Sequence};
 
 /// Validates a purge request, in nats-server's order, and creates its job.
-pub(in crate::stream) fn purge_for(
-    stream: &mut Core,
+pub(in crate::stream) fn new_purge_job(
+    core: &mut Core,
     request: &Request<'_>,
 ) -> Result<Purge, ApiError> {
-    let options = request.purge(&stream.server)?;
-    if stream.config.sealed {
+    let options = request.parse_purge(&core.server)?;
+    if core.config.sealed {
         return Err(errors::STREAM_SEALED);
     }
-    if stream.config.deny_purge {
+    if core.config.deny_purge {
         return Err(errors::STREAM_PURGE_FAILED.with("stream purge not permitted"));
     }
     let filter = match &*options.filter {
         "" => Some(Filter::all()),
         subject => filter(subject),
     };
-    let to = (request.reply.into(), request.call.answer);
+    let requester = (request.reply.into(), request.call.response_type);
     // An invalid subject must match no message. Emulate that with a purge of everything before
     // sequence 1, which removes nothing.
     let (filter, sequence) = match filter {
         Some(filter) => (filter, options.sequence),
         None => (Filter::all(), 1),
     };
-    let event = stream.event(Action::Purged);
+    let event = core.new_event(Action::Purged);
     Ok(Purge::new(
-        &mut stream.log,
+        &mut core.log,
         filter,
         sequence,
         options.keep,
-        to,
+        requester,
         event,
     ))
 }
 
 /// Removes one message by request.
 #[derive(Debug)]
-pub(in crate::stream) struct Delete {
+pub(in crate::stream) struct DeleteJob {
     sequence: Sequence,
-    how: Removal,
-    to: Box<[u8]>,
-    answer: &'static str,
+    mode: RemovalMode,
+    reply: Box<[u8]>,
+    response_type: &'static str,
     event: Event,
 }
 
-impl Delete {
+impl DeleteJob {
     /// Notifies the client that the stream has lost leadership.
-    pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+    pub(in crate::stream) fn abort(&self, core: &mut Core) {
         // `true`: a deletion is a change, so its outcome is reported as unknown.
-        core.give_up(&self.to, self.answer, true);
+        core.abort_request(&self.reply, self.response_type, true);
     }
 
     /// Validates a delete request, in nats-server's order.
-    pub(in crate::stream) fn new(stream: &Core, request: &Request<'_>) -> Result<Delete, ApiError> {
-        let unwanted: DeletionRequest = request.needed(&stream.server)?;
-        if stream.config.sealed {
+    pub(in crate::stream) fn new(
+        core: &Core,
+        request: &Request<'_>,
+    ) -> Result<DeleteJob, ApiError> {
+        let options: DeletionRequest = request.required_body(&core.server)?;
+        if core.config.sealed {
             return Err(errors::STREAM_SEALED);
         }
-        if stream.config.deny_delete {
+        if core.config.deny_delete {
             return Err(errors::STREAM_MSG_DELETE_FAILED.with("message delete not permitted"));
         }
-        let how = if unwanted.no_erase {
-            Removal::Plain
+        let mode = if options.no_erase {
+            RemovalMode::Plain
         } else {
-            Removal::Erase
+            RemovalMode::Erase
         };
-        Ok(Delete {
-            sequence: unwanted.sequence,
-            how,
-            to: request.reply.into(),
-            answer: request.call.answer,
-            event: stream.event(Action::MessageDeleted),
+        Ok(DeleteJob {
+            sequence: options.sequence,
+            mode,
+            reply: request.reply.into(),
+            response_type: request.call.response_type,
+            event: core.new_event(Action::MessageDeleted),
         })
     }
 
-    pub(in crate::stream) fn run(&self, stream: &mut Core) -> Result<Rest, Unread> {
-        let why = Why::Single(Cause::Deleted);
-        let removal = stream.begin_removal(self.event.clone(), Cause::Deleted);
-        let error = match stream.remove(self.sequence, self.how, why) {
+    pub(in crate::stream) fn run(&self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
+        let reason = Why::Single(Cause::Deleted);
+        let removal = core.start_removal(self.event.clone(), Cause::Deleted);
+        let error = match core.remove(self.sequence, self.mode, reason) {
             Ok(true) => {
-                stream.record_removed(*removal, 1);
-                if self.how == Removal::Erase && stream.server.limits.has_archive {
-                    stream.log.record_erasure(self.sequence);
+                core.record_removal_with_count(*removal, 1);
+                if self.mode == RemovalMode::Erase && core.server.limits.has_archive {
+                    core.log.record_erasure(self.sequence);
                 }
-                let payload = api::answer(self.answer, Ok(Success::DONE));
-                stream.answer(&self.to, b"", &payload);
-                return Ok(Rest::Idle);
+                let payload = api::serialize_response(self.response_type, Ok(Success::DONE));
+                core.respond(&self.reply, b"", &payload);
+                return Ok(SliceStatus::Idle);
             }
-            Ok(false) => nothing_to_delete(stream, self.sequence),
-            Err(Unread) if stream.log.files().is_unreadable(self.sequence) => {
+            Ok(false) => missing_message_error(core, self.sequence),
+            Err(NeedsRead) if core.log.files().is_unreadable(self.sequence) => {
                 STREAM_MSG_DELETE_FAILED.with("the message cannot be read at the moment")
             }
-            Err(Unread) => return Err(Unread),
+            Err(NeedsRead) => return Err(NeedsRead),
         };
-        stream.refuse(&self.to, error, |error| {
-            api::answer(self.answer, Err::<Success, _>(error))
+        core.reject(&self.reply, error, |error| {
+            api::serialize_response(self.response_type, Err::<Success, _>(error))
         });
-        Ok(Rest::Idle)
+        Ok(SliceStatus::Idle)
     }
 }
 
@@ -118,32 +121,32 @@ impl Delete {
 pub(in crate::stream) struct TrimSubjects(SubjectWalk);
 
 impl TrimSubjects {
-    pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
-        let Some(max) = stream.limits().per_subject() else {
-            return Ok(Rest::Idle);
+    pub(in crate::stream) fn run(&mut self, core: &mut Core) -> Result<SliceStatus, NeedsRead> {
+        let Some(max_per_subject) = core.limits().per_subject() else {
+            return Ok(SliceStatus::Idle);
         };
-        let mut slice = stream.slice_of_removals();
-        while slice.goes_on(&stream.log) {
-            match self.0.step(&stream.log) {
-                Walked::At(subject, state) if state.count > max => {
-                    let why = Why::Purge(Cause::MaxMsgsPerSubject);
-                    stream.remove_first_of(subject, why)?;
+        let mut budget = core.removal_slice();
+        while budget.try_continue(&core.log) {
+            match self.0.step(&core.log) {
+                WalkStep::At(subject, state) if state.count > max_per_subject => {
+                    let reason = Why::Purge(Cause::MaxMsgsPerSubject);
+                    core.remove_first_of(subject, reason)?;
                 }
-                Walked::At(..) => self.0.pass(),
-                Walked::Searching => {}
-                Walked::End => return Ok(Rest::Idle),
+                WalkStep::At(..) => self.0.advance(),
+                WalkStep::Searching => {}
+                WalkStep::End => return Ok(SliceStatus::Idle),
             }
         }
-        Ok(Rest::More)
+        Ok(SliceStatus::More)
     }
 }
 
 /// Returns the error for deleting a nonexistent message. For file storage, nats-server uses
 /// different errors beyond either end of the stream.
-fn nothing_to_delete(stream: &Core, sequence: Sequence) -> ApiError {
-    let state = stream.state();
+fn missing_message_error(core: &Core, sequence: Sequence) -> ApiError {
+    let state = core.state();
     let failed = errors::STREAM_MSG_DELETE_FAILED;
-    match stream.config.storage {
+    match core.config.storage {
         Storage::File if sequence > state.last => failed.with("stream store EOF"),
         Storage::File if sequence < state.first => failed.with("no message found"),
         _ => errors::SEQUENCE_NOT_FOUND.with(sequence),

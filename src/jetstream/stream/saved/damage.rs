@@ -17,7 +17,7 @@ use crate::consumer::ConsumerState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use trunkline_log::{Doubt, FileOffset, Report, SavedState};
+use trunkline_log::{DamageReport, FileOffset, SavedState, Suspicion};
 
 /// The consequences of corruption that a user must resolve. Saved with the stream's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,28 +45,28 @@ pub(in crate::stream) struct Damage {
 
 impl Damage {
     pub(in crate::stream) fn is_none(&self) -> bool {
-        !self.needs_user() && self.confirmed_gaps.is_empty() && self.loss.is_none()
+        !self.needs_operator() && self.confirmed_gaps.is_empty() && self.loss.is_none()
     }
 
-    pub(in crate::stream) fn needs_user(&self) -> bool {
+    pub(in crate::stream) fn needs_operator(&self) -> bool {
         self.is_unconfirmed || !self.offline_consumers.is_empty()
     }
 
     /// Confirms the configuration, which a user has just supplied and which is saved next. Returns
     /// whether it was unconfirmed.
-    pub(in crate::stream) fn confirm(&mut self, report: Option<&Report>) -> bool {
+    pub(in crate::stream) fn confirm(&mut self, report: Option<&DamageReport>) -> bool {
         let gaps = report.map(|report| &report.gaps[..]);
         self.confirmed_gaps = gaps.unwrap_or_default().iter().copied().collect();
         std::mem::take(&mut self.is_unconfirmed)
     }
 
     /// Adds the corruption found while opening the log.
-    pub(in crate::stream) fn add(&mut self, report: &Report, retention: Retention) {
+    pub(in crate::stream) fn add(&mut self, report: &DamageReport, retention: Retention) {
         // A gap (an unreadable part of the log) may have held all the records of a consumer, even
         // if the stream's configuration was written after it.
         let is_new = |gap| !self.confirmed_gaps.contains(gap);
         let may_lack_consumer = retention == Retention::Interest && report.gaps.iter().any(is_new);
-        self.is_unconfirmed |= report.doubts.contains_key(STREAM) || may_lack_consumer;
+        self.is_unconfirmed |= report.suspect_states.contains_key(STREAM) || may_lack_consumer;
     }
 }
 
@@ -78,28 +78,28 @@ impl Damage {
 /// only used if everything that may have been delivered in the gap is acknowledged.
 pub(in crate::stream) fn safe_progress(
     saved: &SavedState,
-    doubt: Option<Doubt>,
+    suspicion: Option<Suspicion>,
 ) -> Option<(ConsumerState, bool)> {
-    let after = |count: usize| {
+    let state_after = |count: usize| {
         let mut state = ConsumerState::read(&saved.value).ok()?;
         for change in saved.changes.iter().take(count) {
-            state.change(change).ok()?;
+            state.apply_delta(change).ok()?;
         }
         Some(state)
     };
-    let whole = after(saved.changes.len())?;
-    match doubt {
-        None => Some((whole, false)),
-        Some(Doubt::Lost) => None,
-        Some(Doubt::Gaps { first, last }) => {
+    let latest = state_after(saved.changes.len())?;
+    match suspicion {
+        None => Some((latest, false)),
+        Some(Suspicion::Lost) => None,
+        Some(Suspicion::Gaps { first, last }) => {
             // `first` and `last` are the indices in `saved.changes` at which the first and the last
             // gap lie.
-            let is_whole = first == saved.changes.len()
-                || last < saved.changes.len() && whole.has_settled(&after(last + 1)?);
-            if is_whole {
-                Some((whole, false))
+            let is_complete = first == saved.changes.len()
+                || last < saved.changes.len() && latest.has_settled(&state_after(last + 1)?);
+            if is_complete {
+                Some((latest, false))
             } else {
-                Some((after(first)?, true))
+                Some((state_after(first)?, true))
             }
         }
     }

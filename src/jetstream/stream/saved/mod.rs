@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use trunkline_base::cold::SortCold;
-use trunkline_log::{CONFIG_STATE, Log, MARK_STATE, SavedState};
+use trunkline_log::{APPLIED_STATE, CONFIG_STATE, Log, SavedState};
 
 pub(super) use damage::{Damage, safe_progress};
 
@@ -61,10 +61,10 @@ pub(super) const STREAM: &[u8] = CONFIG_STATE;
 pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usize {
     // Parsing all configurations would take too long. The substring search cannot match inside a
     // string value, because quotes inside strings are escaped.
-    let direct = memchr::memmem::Finder::new(br#""direct":true"#);
+    let direct_finder = memchr::memmem::Finder::new(br#""direct":true"#);
     let is_config = |name: &[u8]| name.ends_with(b".") && consumer_of(name).is_some();
     let configs = states.iter().filter(|(name, _)| is_config(name));
-    let listed = configs.filter(|(_, saved)| direct.find(&saved.value).is_none());
+    let listed = configs.filter(|(_, saved)| direct_finder.find(&saved.value).is_none());
     listed.count()
 }
 
@@ -74,16 +74,18 @@ pub(super) fn consumers_after<'a>(
     after: &str,
     max: usize,
 ) -> Vec<&'a str> {
-    let later = states.range::<[u8], _>((Bound::Excluded(after.as_bytes()), Bound::Unbounded));
-    let configs = later.filter(|(state, _)| state.ends_with(b"."));
+    let following = states.range::<[u8], _>((Bound::Excluded(after.as_bytes()), Bound::Unbounded));
+    let configs = following.filter(|(state, _)| state.ends_with(b"."));
     let names = configs.filter_map(|(state, _)| consumer_of(state));
     let mut names: Vec<&str> = names.filter(|it| *it > after).take(max).collect();
     // States and names sort differently: the state `a.` sorts after `a-b.`, but the name `a` sorts
     // before `a-b`. So the scan may have missed consumers whose names are prefixes of the last name
     // found.
     let last = names.last().copied().unwrap_or_default();
-    let beginnings = last.char_indices().map(|(end, _)| &last[..end]);
-    names.extend(beginnings.filter(|it| *it > after && states.contains_key(&config_of(it)[..])));
+    let prefixes = last.char_indices().map(|(end, _)| &last[..end]);
+    names.extend(
+        prefixes.filter(|it| *it > after && states.contains_key(&config_state_name(it)[..])),
+    );
     names.sort_cold();
     names.dedup();
     names.truncate(max);
@@ -91,7 +93,7 @@ pub(super) fn consumers_after<'a>(
 }
 
 /// Returns the name of the state that holds a consumer's configuration.
-pub(super) fn config_of(consumer: &str) -> Vec<u8> {
+pub(super) fn config_state_name(consumer: &str) -> Vec<u8> {
     format!("{consumer}.").into_bytes()
 }
 
@@ -104,65 +106,79 @@ pub(super) fn consumer_of(state: &[u8]) -> Option<&str> {
 
 /// Whether the stream with these states has ever been in a cluster's catalog.
 pub fn has_been_in_cluster(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
-    let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);
-    states.contains_key(MARK_STATE) || own.is_some_and(|own| own.revision > 0)
+    let definition = states
+        .get(STREAM)
+        .and_then(parse_state::<Created<StreamConfig>>);
+    states.contains_key(APPLIED_STATE)
+        || definition.is_some_and(|definition| definition.revision > 0)
 }
 
 /// Sets the stream in a log, and its consumers, to one replica. In-memory consumers are removed, as
 /// in the restart of a standalone server. Returns `false` if the log has no stream.
-pub(crate) fn save_as_single(log: &mut Log) -> bool {
+pub(crate) fn save_as_standalone(log: &mut Log) -> bool {
     let states = log.states().clone();
-    let Some(mut own) = states.get(STREAM).and_then(read::<Created<StreamConfig>>) else {
+    let Some(mut definition) = states
+        .get(STREAM)
+        .and_then(parse_state::<Created<StreamConfig>>)
+    else {
         return false;
     };
     for (state, saved) in states.iter().filter(|(name, _)| name.ends_with(b".")) {
-        let consumer = consumer_of(state).zip(read::<Created<ConsumerConfig>>(saved));
+        let consumer = consumer_of(state).zip(parse_state::<Created<ConsumerConfig>>(saved));
         match consumer {
-            Some((name, own)) if own.config.mem_storage => {
+            Some((name, definition)) if definition.config.mem_storage => {
                 log.remove_state(name.as_bytes());
                 log.remove_state(state);
             }
-            Some((_, mut own)) if own.config.num_replicas > 1 => {
-                own.config.num_replicas = 0;
-                log.put_state(state, &json::write(&own));
+            Some((_, mut definition)) if definition.config.num_replicas > 1 => {
+                definition.config.num_replicas = 0;
+                log.put_state(state, &json::write(&definition));
             }
             _ => {}
         }
     }
-    if own.revision > 0 || own.config.num_replicas > 1 {
-        own.revision = 0;
-        own.config.num_replicas = 1;
-        own.config.placement = None;
-        log.put_state(STREAM, &json::write(&own));
+    if definition.revision > 0 || definition.config.num_replicas > 1 {
+        definition.revision = 0;
+        definition.config.num_replicas = 1;
+        definition.config.placement = None;
+        log.put_state(STREAM, &json::write(&definition));
     }
     true
 }
 
 /// Marks the stream in a log as never having been in a cluster. The stream keeps its replica count.
 pub fn save_for_adoption(log: &mut Log) {
-    let own = log
+    let definition = log
         .states()
         .get(STREAM)
-        .and_then(read::<Created<StreamConfig>>);
-    if let Some(own) = own.filter(|own| own.revision > 0) {
-        log.put_state(STREAM, &json::write(&Created { revision: 0, ..own }));
+        .and_then(parse_state::<Created<StreamConfig>>);
+    if let Some(definition) = definition.filter(|definition| definition.revision > 0) {
+        log.put_state(
+            STREAM,
+            &json::write(&Created {
+                revision: 0,
+                ..definition
+            }),
+        );
     }
 }
 
 /// Whether the stream's saved configuration records corruption that a user must resolve.
-pub fn has_open_damage(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
-    let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);
-    own.is_some_and(|own| own.damage.needs_user())
+pub fn has_unresolved_damage(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
+    let definition = states
+        .get(STREAM)
+        .and_then(parse_state::<Created<StreamConfig>>);
+    definition.is_some_and(|definition| definition.damage.needs_operator())
 }
 
-pub(super) fn read<T: DeserializeOwned>(saved: &SavedState) -> Option<T> {
+pub(super) fn parse_state<T: DeserializeOwned>(saved: &SavedState) -> Option<T> {
     json::read(&saved.value, UnknownFields::Ignore).ok()
 }
 
-pub(super) fn progress(saved: &SavedState) -> Option<ConsumerState> {
+pub(super) fn parse_progress(saved: &SavedState) -> Option<ConsumerState> {
     let mut state = ConsumerState::read(&saved.value).ok()?;
     for change in &saved.changes {
-        state.change(change).ok()?;
+        state.apply_delta(change).ok()?;
     }
     Some(state)
 }
@@ -174,7 +190,7 @@ mod tests {
     #[test]
     fn pages_of_consumers_follow_their_names() {
         let names = ["$", "a", "a!", "a-b", "a-b-c", "a-c", "a0", "b"];
-        let state = |name| (config_of(name).into(), SavedState::default());
+        let state = |name| (config_state_name(name).into(), SavedState::default());
         let states = BTreeMap::from(names.map(state));
         for (place, after) in [""].into_iter().chain(names).enumerate() {
             for max in 1..=names.len() {

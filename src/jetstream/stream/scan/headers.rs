@@ -1,8 +1,8 @@
 //! Reads the headers of stored messages in order, while the stream is serving. *Control path.*
 
-use crate::stream::Rest;
+use crate::stream::SliceStatus;
 use trunkline_base::budget::price;
-use trunkline_log::{Found, Log, Lookup, Sequence};
+use trunkline_log::{Log, Lookup, SearchResult, Sequence};
 
 /// A stored message that has headers, without its payload.
 #[derive(Debug)]
@@ -22,23 +22,27 @@ pub(in crate::stream) struct MessageHeaders {
 pub(in crate::stream) fn next_with_headers_from(
     log: &mut Log,
     from: &mut Sequence,
-) -> Result<Option<MessageHeaders>, Rest> {
+) -> Result<Option<MessageHeaders>, SliceStatus> {
     let sequence = match log.next_with_headers(*from) {
-        Found::Message(sequence) => sequence,
-        Found::More(next) => {
+        SearchResult::Message(sequence) => sequence,
+        SearchResult::More(next) => {
             *from = next;
-            return Err(Rest::of_search(log));
+            return Err(SliceStatus::from_search(log));
         }
-        Found::End => return Ok(None),
+        SearchResult::End => return Ok(None),
     };
     let (subject, headers, time) = match log.get(sequence) {
-        Lookup::Ready(own) => (own.subject.to_vec(), own.headers().to_vec(), own.time),
-        Lookup::Reading => return Err(Rest::Reading),
+        Lookup::Ready(stored) => (
+            stored.subject.to_vec(),
+            stored.headers().to_vec(),
+            stored.time,
+        ),
+        Lookup::Reading => return Err(SliceStatus::Reading),
         // Treat an unreadable message as having no headers. The log itself reports the corruption.
-        Lookup::Damaged | Lookup::Gone => (Vec::new(), Vec::new(), 0),
+        Lookup::Damaged | Lookup::NotFound => (Vec::new(), Vec::new(), 0),
     };
-    let steps = price::LOOK_UP + headers.len() / price::COPIED;
-    log.meter.count(steps);
+    let cost = price::LOOKUP + headers.len() / price::COPIED_BYTES_PER_STEP;
+    log.meter.count(cost);
     *from = sequence + 1;
     Ok(Some(MessageHeaders {
         sequence,

@@ -5,44 +5,44 @@ mod headers;
 mod subjects;
 
 use std::fmt::Debug;
-use trunkline_base::budget::Mark;
+use trunkline_base::budget::MeterLimit;
 use trunkline_log::{Log, Sequence};
 
 pub(super) use headers::{MessageHeaders, next_with_headers_from};
-pub(super) use subjects::{SubjectWalk, Walked, still_matches};
+pub(super) use subjects::{SubjectWalk, WalkStep, still_matches};
 
 /// The data is being read from a file. Retry when the read completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Unread;
+pub(super) struct NeedsRead;
 
-/// Fails with `Unread` unless a message's index entry is in memory.
+/// Fails with `NeedsRead` unless a message's index entry is in memory.
 #[inline]
-pub(super) fn need_entry(log: &Log, sequence: Sequence) -> Result<(), Unread> {
-    log.is_indexed(sequence).then_some(()).ok_or(Unread)
+pub(super) fn require_index_entry(log: &Log, sequence: Sequence) -> Result<(), NeedsRead> {
+    log.is_indexed(sequence).then_some(()).ok_or(NeedsRead)
 }
 
 /// Limits a loop to a number of iterations. The loop ends earlier if the slice's work limit is
 /// reached.
 #[derive(Debug)]
-pub(super) struct Slice {
-    rounds_left: usize,
-    end: Mark,
+pub(super) struct LoopBudget {
+    iterations_left: usize,
+    work_limit: MeterLimit,
 }
 
-impl Slice {
+impl LoopBudget {
     #[inline]
-    pub(super) fn new(log: &Log, rounds_max: usize) -> Slice {
-        Slice {
-            rounds_left: rounds_max,
-            end: log.slice(),
+    pub(super) fn new(log: &Log, max_iterations: usize) -> LoopBudget {
+        LoopBudget {
+            iterations_left: max_iterations,
+            work_limit: log.slice_end(),
         }
     }
 
     /// Whether another iteration may start. If so, it is counted.
     #[inline]
-    pub(super) fn goes_on(&mut self, log: &Log) -> bool {
-        let has_round = self.rounds_left > 0;
-        self.rounds_left -= usize::from(has_round);
-        has_round && !log.meter.has_reached(self.end)
+    pub(super) fn try_continue(&mut self, log: &Log) -> bool {
+        let has_iteration = self.iterations_left > 0;
+        self.iterations_left -= usize::from(has_iteration);
+        has_iteration && !log.meter.has_reached(self.work_limit)
     }
 }

@@ -5,15 +5,15 @@
 //! subject.
 
 use trunkline_base::budget::price;
-use trunkline_log::{Filter, Listing, Log, Position, SubjectId, SubjectState};
+use trunkline_log::{Filter, ListingCursor, Log, Position, SubjectId, SubjectState};
 
 /// Visits the subjects that match a filter. Subjects that appear or disappear in the meantime may
 /// be missed.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct SubjectWalk {
     filter: Filter,
-    at: Listing,
-    are_all_found: bool,
+    cursor: ListingCursor,
+    is_exhausted: bool,
     found: Vec<SubjectId>,
     /// The log's change position when `found` was filled.
     found_at: Position,
@@ -21,8 +21,9 @@ pub(in crate::stream) struct SubjectWalk {
 
 /// The result of one step of a walk.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::stream) enum Walked {
-    /// The walk stays at this subject until [`SubjectWalk::pass`], or until the subject disappears.
+pub(in crate::stream) enum WalkStep {
+    /// The walk stays at this subject until [`SubjectWalk::advance`], or until the subject
+    /// disappears.
     At(SubjectId, SubjectState),
     /// No subject is available yet. Call `step` again.
     Searching,
@@ -38,9 +39,9 @@ impl SubjectWalk {
     }
 
     /// Creates a walk that has already finished.
-    pub(in crate::stream) fn ended() -> SubjectWalk {
+    pub(in crate::stream) fn finished() -> SubjectWalk {
         SubjectWalk {
-            are_all_found: true,
+            is_exhausted: true,
             ..SubjectWalk::default()
         }
     }
@@ -50,29 +51,29 @@ impl SubjectWalk {
     }
 
     /// Does a bounded amount of work, and charges it to the log's meter.
-    pub(in crate::stream) fn step(&mut self, log: &Log) -> Walked {
+    pub(in crate::stream) fn step(&mut self, log: &Log) -> WalkStep {
         let Some(id) = self.found.last().copied() else {
-            if self.are_all_found {
-                return Walked::End;
+            if self.is_exhausted {
+                return WalkStep::End;
             }
-            self.are_all_found = log.subjects(&self.filter, &mut self.at, &mut self.found);
-            self.found_at = log.changed();
-            return Walked::Searching;
+            self.is_exhausted = log.subjects(&self.filter, &mut self.cursor, &mut self.found);
+            self.found_at = log.local_end();
+            return WalkStep::Searching;
         };
-        let is_certain = self.filter.is_all() || log.changed() == self.found_at;
+        let needs_no_recheck = self.filter.is_all() || log.local_end() == self.found_at;
         match log.subject_state(id) {
-            Some(state) if is_certain || still_matches(id, &self.filter, log) => {
-                Walked::At(id, state)
+            Some(state) if needs_no_recheck || still_matches(id, &self.filter, log) => {
+                WalkStep::At(id, state)
             }
             _ => {
-                self.pass();
-                Walked::Searching
+                self.advance();
+                WalkStep::Searching
             }
         }
     }
 
     /// Advances past the current subject.
-    pub(in crate::stream) fn pass(&mut self) {
+    pub(in crate::stream) fn advance(&mut self) {
         self.found.pop();
     }
 }
@@ -82,7 +83,7 @@ impl SubjectWalk {
 pub(in crate::stream) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
     let mut name = Vec::new();
     log.subject_name(id, &mut name);
-    let each = price::NODE + name.len() / price::SUBJECT_BYTES;
-    log.meter.count(filter.patterns().len() * each);
+    let cost_per_pattern = price::NODE + name.len() / price::SUBJECT_BYTES;
+    log.meter.count(filter.patterns().len() * cost_per_pattern);
     filter.matches(&name)
 }

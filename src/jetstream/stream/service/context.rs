@@ -13,7 +13,7 @@ use std::fmt;
 use std::ops::Deref;
 use trunkline_api::ledger::Cause;
 use trunkline_base::secrets::Secrets;
-use trunkline_log::{Log, Lookup, NewMessage, Removal, Sequence, Storage};
+use trunkline_log::{Log, Lookup, NewMessage, RemovalMode, Sequence, Storage};
 
 /// Publishes a message, given as subject, reply, headers and payload, once all changes made to the
 /// log so far are durable.
@@ -28,7 +28,7 @@ pub struct ServiceContext<'a> {
     pub config: &'a StreamConfig,
     pub random: &'a mut Secrets,
     /// The additional memory that the stream may use.
-    pub allowance: &'a mut u64,
+    pub memory_allowance: &'a mut u64,
     /// The stream's creation time, which is the same across restarts and replicas.
     pub created: Time,
     pub time: Moment,
@@ -40,14 +40,18 @@ pub struct ServiceContext<'a> {
 impl ServiceContext<'_> {
     /// Returns how many more bytes of messages the disk, the account and the index can take.
     #[inline]
-    pub fn room(&self) -> u64 {
+    pub fn available_bytes(&self) -> u64 {
         let log = &self.log;
         let quota = self.quota;
-        let disk = log.room_on(&self.server.capacity.disk);
-        let has_room = quota.has_index && log.fault().is_none() && !self.is_disk_full;
+        let disk_space = log.available_space(&self.server.capacity.disk);
+        let has_capacity = quota.has_index && log.write_error().is_none() && !self.is_disk_full;
         match log.storage() {
-            _ if !has_room || self.is_sealed => 0,
-            Storage::File => quota.account.min(quota.server).min(disk).min(quota.disks),
+            _ if !has_capacity || self.is_sealed => 0,
+            Storage::File => quota
+                .account
+                .min(quota.server)
+                .min(disk_space)
+                .min(quota.disks),
             Storage::Memory => quota.account.min(quota.server),
         }
     }
@@ -94,14 +98,19 @@ impl<'a> ServiceLog<'a> {
     #[inline]
     pub fn remove(&mut self, sequence: Sequence, time: Moment) {
         let Some(observed) = self.observed() else {
-            self.log.remove(sequence, Removal::Plain);
+            self.log.remove(sequence, RemovalMode::Plain);
             return;
         };
         debug_assert!(
             observed.consumers.is_empty() || !observed.consumers.outputs.has_deliveries(),
             "deliveries leave first"
         );
-        observed.remove(sequence, Removal::Plain, Why::Single(Cause::Released), time);
+        observed.remove(
+            sequence,
+            RemovalMode::Plain,
+            Why::Single(Cause::Released),
+            time,
+        );
     }
 
     #[inline(always)]
@@ -137,9 +146,9 @@ impl<'a> ServiceLog<'a> {
         self.log.remove_state(name);
     }
 
-    /// See [`Log::confirm_lead`].
-    pub fn confirm_lead(&mut self) {
-        self.log.confirm_lead();
+    /// See [`Log::confirm_leadership`].
+    pub fn confirm_leadership(&mut self) {
+        self.log.confirm_leadership();
     }
 }
 

@@ -21,7 +21,7 @@ mod context;
 mod registry;
 mod running;
 
-use super::{Publication, Rest, StreamEffect};
+use super::{Publication, SliceStatus, StreamEffect};
 use crate::consumer::Moment;
 use crate::failures::Failures;
 use std::any::Any;
@@ -36,7 +36,7 @@ pub use running::ServiceRunner;
 pub trait Service: Any + Debug + Send {
     /// Does one slice (a bounded amount) of work. The first call, and the first after
     /// [`Service::stop`], starts the service from the log. Only this method may remove messages.
-    fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest;
+    fn run(&mut self, account: &str, context: ServiceContext<'_>) -> SliceStatus;
 
     /// Panics if the service's state is inconsistent. The simulators call this after each step.
     fn check_invariants(&self) {}
@@ -62,7 +62,7 @@ pub trait Service: Any + Debug + Send {
     fn failures(&mut self) -> Option<&mut Failures>;
 
     /// Returns when [`Service::run`] next has work to do, unless an event arrives first.
-    fn next_time(&self, time: Moment) -> Now;
+    fn next_deadline(&self, time: Moment) -> Now;
 
     /// Estimates the memory of clients, sessions and subscriptions.
     fn asset_bytes(&self) -> u64;
@@ -88,7 +88,7 @@ pub trait Service: Any + Debug + Send {
     }
 
     /// Serializes one of the service's states as a single value, without deltas.
-    fn whole_state(&self, _name: &[u8]) -> Option<Vec<u8>> {
+    fn serialize_state(&self, _name: &[u8]) -> Option<Vec<u8>> {
         None
     }
 }
@@ -118,9 +118,9 @@ pub enum Traffic {
     Requests,
     /// Messages from publishers, which get backpressure through [`Service::waiting_bytes`].
     Publishes,
-    /// JetStream responses and advisories. Streams may only send to `Answers`, `Deliveries` and
+    /// JetStream responses and advisories. Streams may only send to `Responses`, `Deliveries` and
     /// `Siblings`.
-    Answers,
+    Responses,
     /// The deliveries of a consumer.
     Deliveries,
     /// Messages from the same kind of service on another stream.
@@ -129,23 +129,23 @@ pub enum Traffic {
 
 impl Traffic {
     /// Whether a busy host responds with a status.
-    pub(crate) fn is_refused_with_status(self) -> bool {
+    pub(crate) fn is_rejected_with_status(self) -> bool {
         matches!(self, Traffic::Frames | Traffic::Copies)
     }
 
     /// Whether the host recounts the stream's memory and executes its effects after each message.
     /// Otherwise the effects of many messages are executed together, after the next run.
-    pub(crate) fn is_counted_at_once(self) -> bool {
+    pub(crate) fn needs_immediate_accounting(self) -> bool {
         matches!(
             self,
             Traffic::Frames | Traffic::Copies | Traffic::Registrations
         )
     }
 
-    pub(crate) fn is_from_streams(self) -> bool {
+    pub(crate) fn accepts_stream_messages(self) -> bool {
         matches!(
             self,
-            Traffic::Answers | Traffic::Deliveries | Traffic::Siblings
+            Traffic::Responses | Traffic::Deliveries | Traffic::Siblings
         )
     }
 }

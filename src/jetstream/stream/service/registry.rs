@@ -40,14 +40,14 @@ pub trait ServiceFactory: Debug + Sync {
 #[derive(Clone, Copy, Debug)]
 pub struct StateFormat {
     /// Whether a state with this name belongs to the service.
-    pub has_name: fn(&[u8]) -> bool,
+    pub owns_name: fn(&[u8]) -> bool,
     /// Whether startup would be able to parse the state.
     pub is_readable: fn(&SavedState) -> bool,
     /// What to call such a state in a note for the operator, as in "LOST: the session".
     pub noun: &'static str,
     /// The rest of the operator's note about a state that a repair has rolled back. It follows the
     /// noun and the state's name.
-    pub if_set_back: &'static str,
+    pub rollback_note: &'static str,
 }
 
 /// Creates a service's stream if it is missing. A founder runs on every server, on the shard that
@@ -57,7 +57,7 @@ pub trait Founder: Debug + Send {
     fn inbox(&self) -> &str;
 
     /// Returns when to call [`Founder::run`].
-    fn next_time(&self) -> Now;
+    fn next_deadline(&self) -> Now;
 
     fn run(
         &mut self,
@@ -67,7 +67,7 @@ pub trait Founder: Debug + Send {
     ) -> Option<FounderEffect>;
 
     /// Handles a response. Returns a log message if an operator has to act.
-    fn handle_answer(&mut self, answer: &Publication<'_>, now: Now) -> Option<String>;
+    fn handle_response(&mut self, response: &Publication<'_>, now: Now) -> Option<String>;
 }
 
 /// An action for the host of a [`Founder`] to execute.
@@ -90,7 +90,7 @@ impl Services {
         Services(factories)
     }
 
-    pub(crate) fn of_stream(self, name: &str) -> Option<&'static dyn ServiceFactory> {
+    pub(crate) fn for_stream(self, name: &str) -> Option<&'static dyn ServiceFactory> {
         let mut claiming = self.0.iter().copied().filter(|it| it.claims(name));
         let factory = claiming.next();
         assert!(claiming.next().is_none(), "two services claim a stream");
@@ -98,9 +98,9 @@ impl Services {
     }
 
     /// Returns the format of the named state, if a service owns it.
-    pub(crate) fn of_state(self, name: &[u8]) -> Option<StateFormat> {
+    pub(crate) fn for_state(self, name: &[u8]) -> Option<StateFormat> {
         let mut formats = self.0.iter().filter_map(|it| it.state_format());
-        formats.find(|format| (format.has_name)(name))
+        formats.find(|format| (format.owns_name)(name))
     }
 
     pub(crate) fn founder(

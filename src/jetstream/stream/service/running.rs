@@ -4,7 +4,7 @@
 use super::{Service, ServiceContext, ServiceLog, ServiceSubscription};
 use crate::consumer::{Interest, Moment};
 use crate::stream::core::Core;
-use crate::stream::{Publication, Quota, Rest};
+use crate::stream::{Publication, Quota, SliceStatus};
 use std::fmt::Debug;
 use trunkline_log::Log;
 
@@ -33,16 +33,16 @@ impl<'a> ServiceRunner<'a> {
         quota: &Quota,
         time: Moment,
         clients: &mut dyn Interest,
-    ) -> Rest {
+    ) -> SliceStatus {
         let can_run = self.core.is_ready() && self.core.is_active();
         if self.service.is_none() || !can_run {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
         if self.core.consumers.outputs.has_deliveries() {
             // Deliveries must be sent first, because the service may remove their messages.
-            return Rest::More;
+            return SliceStatus::More;
         }
-        let rest = self.with_service(quota, time, clients, |service, context| {
+        let status = self.with_service(quota, time, clients, |service, context| {
             service.run(account, context)
         });
         if let Some(failures) = self.service.as_mut().and_then(|it| it.failures())
@@ -52,7 +52,7 @@ impl<'a> ServiceRunner<'a> {
                 self.core.replies.failures.add(failure);
             }
         }
-        rest.unwrap_or(Rest::Idle)
+        status.unwrap_or(SliceStatus::Idle)
     }
 
     /// Handles a message from one of the service's subscriptions. The stream must then be run.
@@ -82,7 +82,7 @@ impl<'a> ServiceRunner<'a> {
         quota: &Quota,
         time: Moment,
         clients: &mut dyn Interest,
-        act: impl FnOnce(&mut dyn Service, ServiceContext<'_>) -> T,
+        call: impl FnOnce(&mut dyn Service, ServiceContext<'_>) -> T,
     ) -> Option<T> {
         self.core.time = time;
         let is_disk_full = self.core.is_disk_full();
@@ -96,18 +96,20 @@ impl<'a> ServiceRunner<'a> {
                     &mut self.core.ledger,
                 )),
             },
-            publish: &mut |log: &Log, message: [&[u8]; 4]| replies.publish(log, message),
+            publish: &mut |log: &Log, message: [&[u8]; 4]| {
+                replies.push_service_message(log, message)
+            },
             clients,
             server: &self.core.server,
             config: &self.core.config,
             random: &mut self.core.random,
-            allowance: &mut self.core.allowance,
+            memory_allowance: &mut self.core.memory_allowance,
             created: self.core.created,
             time,
             is_disk_full,
             is_sealed: self.core.config.sealed,
             quota,
         };
-        Some(act(self.service.as_deref_mut()?, context))
+        Some(call(self.service.as_deref_mut()?, context))
     }
 }

@@ -18,7 +18,7 @@
 use super::Sourcing;
 use crate::consumer::config::{AckPolicy, ConsumerConfig};
 use crate::errors::{ApiError, CONSUMER_CREATE};
-use crate::stream::Rest;
+use crate::stream::SliceStatus;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use std::time::Duration;
@@ -28,97 +28,110 @@ use trunkline_protocols::protocol::headers;
 
 /// An origin's progress in sending notices.
 #[derive(Debug)]
-pub(in crate::stream) struct Notices {
+pub(in crate::stream) struct NoticeSender {
     is_consistent: bool,
     due_at: Now,
     /// The name of the last consumer visited in this pass.
-    after: String,
+    last_visited: String,
 }
 
 /// The header with which a mirror says that it would serve direct gets.
-pub(super) const ANSWERS_GETS: &str = "Trunkline-Answers-Gets";
-const REFUSAL: &str = "the stream has consistent reads, so no mirror may answer its direct gets";
+pub(super) const SERVES_GETS_HEADER: &str = "Trunkline-Answers-Gets";
+const REJECTION_TEXT: &str =
+    "the stream has consistent reads, so no mirror may answer its direct gets";
 
-const BEGINS: &[u8] = b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: true\r\n\r\n";
-const ENDS: &[u8] = b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: false\r\n\r\n";
+const ENABLED_NOTICE: &[u8] = b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: true\r\n\r\n";
+const DISABLED_NOTICE: &[u8] =
+    b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: false\r\n\r\n";
 
 /// The interval between notices. They have no timer, because the heartbeats of a mirror's consumer
 /// already run the stream this often.
-const NOTICE_EVERY: Duration = Duration::from_secs(1);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 const CONSUMERS_PER_SLICE: usize = 256;
 
-/// Returns the origin's rejection of a consumer request, if it has the [`ANSWERS_GETS`] header.
-pub(in crate::stream) fn refusal_of_mirror(block: &[u8]) -> Option<ApiError> {
-    let answers = headers::iter(block).any(|(name, _)| name == ANSWERS_GETS.as_bytes());
-    answers.then(|| CONSUMER_CREATE.with(REFUSAL))
+/// Returns the origin's rejection of a consumer request, if it has the [`SERVES_GETS_HEADER`]
+/// header.
+pub(in crate::stream) fn reject_serving_mirror(header_block: &[u8]) -> Option<ApiError> {
+    let serves_gets =
+        headers::iter(header_block).any(|(name, _)| name == SERVES_GETS_HEADER.as_bytes());
+    serves_gets.then(|| CONSUMER_CREATE.with(REJECTION_TEXT))
 }
 
-pub(super) fn announcement_of(origin: &str) -> String {
+pub(super) fn announcement_subject(origin: &str) -> String {
     format!("$JS.M.{origin}.consistent")
 }
 
-pub(super) fn is_refusal_of_mirror(error: &ApiError) -> bool {
-    error.err_code == CONSUMER_CREATE.err_code && error.description == REFUSAL
+pub(super) fn is_mirror_rejection(error: &ApiError) -> bool {
+    error.err_code == CONSUMER_CREATE.err_code && error.description == REJECTION_TEXT
 }
 
-impl Notices {
+impl NoticeSender {
     /// Does one slice (a bounded amount) of notifying the origin's mirrors. `sender_slot` is `None`
     /// while there is nothing to send.
-    pub(in crate::stream) fn run(state: &mut Option<Box<Notices>>, origin: &mut Core) -> Rest {
+    pub(in crate::stream) fn run(
+        sender_slot: &mut Option<Box<NoticeSender>>,
+        origin: &mut Core,
+    ) -> SliceStatus {
         let is_consistent = origin.has_consistent_reads;
         let now = origin.time.now;
         // Start over if the setting has changed.
-        state.take_if(|own| own.is_consistent != is_consistent);
-        let own = state.get_or_insert_with(|| {
+        sender_slot.take_if(|sender| sender.is_consistent != is_consistent);
+        let sender = sender_slot.get_or_insert_with(|| {
             if is_consistent {
-                let to = announcement_of(&origin.config.name);
-                origin.replies.write_early(to.as_bytes(), b"", |_| ());
+                let subject = announcement_subject(&origin.config.name);
+                origin
+                    .replies
+                    .write_unordered(subject.as_bytes(), b"", |_| ());
             }
-            Box::new(Notices {
+            Box::new(NoticeSender {
                 is_consistent,
                 due_at: now,
-                after: String::new(),
+                last_visited: String::new(),
             })
         });
-        if own.due_at > now {
-            return Rest::Idle;
+        if sender.due_at > now {
+            return SliceStatus::Idle;
         }
-        let notice = if is_consistent { BEGINS } else { ENDS };
-        let after = std::mem::take(&mut own.after);
-        for (count, name) in (1..).zip(origin.consumers.names_after(&after)) {
-            origin.log.meter.count(price::LOOK_UP);
+        let notice = if is_consistent {
+            ENABLED_NOTICE
+        } else {
+            DISABLED_NOTICE
+        };
+        let resume_after = std::mem::take(&mut sender.last_visited);
+        for (count, name) in (1..).zip(origin.consumers.names_after(&resume_after)) {
+            origin.log.meter.count(price::LOOKUP);
             let config = origin.consumers.get(name).map(|it| it.config());
             if let Some(config) = config.filter(|it| may_feed_a_mirror(it)) {
-                let to = config.deliver_subject.as_bytes();
-                origin.replies.write_early(to, notice, |_| ());
+                let subject = config.deliver_subject.as_bytes();
+                origin.replies.write_unordered(subject, notice, |_| ());
             }
             if count == CONSUMERS_PER_SLICE {
-                own.after = name.to_owned();
-                return Rest::More;
+                sender.last_visited = name.to_owned();
+                return SliceStatus::More;
             }
         }
-        own.due_at = now.after(NOTICE_EVERY);
+        sender.due_at = now.after(NOTICE_INTERVAL);
         // The notice that the setting is off is sent only once.
-        state.take_if(|_| !is_consistent);
-        Rest::Idle
+        sender_slot.take_if(|_| !is_consistent);
+        SliceStatus::Idle
     }
 }
 
 /// Whether a consumer may feed a mirror. A consumer that a user created for copying does not reveal
 /// whether it feeds a mirror or a source, so it counts too.
 fn may_feed_a_mirror(config: &ConsumerConfig) -> bool {
-    let is_of_user = config.is_worker() && config.ack_policy == AckPolicy::FlowControl;
+    let is_user_created = config.serves_clients() && config.ack_policy == AckPolicy::FlowControl;
     !config.deliver_subject.is_empty()
-        && (is_of_user || config.metadata.contains_key("_nats.mirror.stream"))
+        && (is_user_created || config.metadata.contains_key("_nats.mirror.stream"))
 }
 
 impl Sourcing {
     /// Handles a feed message without a reply subject. Returns whether it was a notice.
-    pub(super) fn handle_notice(&mut self, stream: &Core, id: FeedId, block: &[u8]) -> bool {
-        let is_notice = block == BEGINS || block == ENDS;
+    pub(super) fn handle_notice(&mut self, stream: &Core, id: FeedId, header_block: &[u8]) -> bool {
+        let is_notice = header_block == ENABLED_NOTICE || header_block == DISABLED_NOTICE;
         if is_notice {
-            self.feed(id).has_consistent_origin = block == BEGINS;
-            self.review_direct_gets(stream);
+            self.feed(id).has_consistent_origin = header_block == ENABLED_NOTICE;
+            self.update_direct_gets(stream);
         }
         is_notice
     }

@@ -6,9 +6,9 @@
 //! level.
 
 use super::Sourcing;
-use super::consistent_origin::{ANSWERS_GETS, is_refusal_of_mirror};
-use super::feed::{Feed, Phase, Reading, Request};
-use super::history::Mark;
+use super::consistent_origin::{SERVES_GETS_HEADER, is_mirror_rejection};
+use super::feed::{Feed, FeedPhase, PendingRequest, ReadState};
+use super::history::CopyMark;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
@@ -23,35 +23,35 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Pattern, has_white_space, is_pedantic_publish};
-use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
+use trunkline_log::{CLIENT_SEQUENCE_MAX, Sequence};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::headers;
 
 /// The header from which a source learns that its origin was deleted and recreated.
-pub(in crate::stream) const IDENTITY: &str = "Nats-Stream-Identity";
+pub(in crate::stream) const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
 /// The prefix of the name of a source's consumer.
 pub(in crate::stream) const SOURCE_PREFIX: &str = "JS_SRC_";
 
-/// The API levels that introduced [`IDENTITY`] and the `sourcing` setting.
-const WITH_IDENTITY: u32 = 5;
-const WITH_SOURCING: u32 = 4;
+/// The API levels that introduced [`IDENTITY_HEADER`] and the `sourcing` setting.
+const IDENTITY_API_LEVEL: u32 = 5;
+const SOURCING_API_LEVEL: u32 = 4;
 /// The timeout of the first request. It doubles with each retry, up to the maximum.
-const ANSWER_WAIT_MIN: Duration = Duration::from_secs(2);
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(16);
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(16);
 /// The number of attempts to remember, which covers about ten minutes.
-const ATTEMPTS_KEPT: usize = 32;
+const MAX_TRACKED_ATTEMPTS: usize = 32;
 /// While a silent consumer may just be slow, this many unanswered attempts are not reported as an
 /// error.
 const QUIET_ATTEMPTS: u32 = 2;
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The length of the random parts of subjects and names.
 const RANDOM_LENGTH: usize = 8;
 /// Maximum length of a filter that is included in a request's subject.
 const FILTER_BYTES_MAX: usize = 2048;
-const INVALID_ANSWER: &str = "invalid consumer create response";
+const INVALID_RESPONSE: &str = "invalid consumer create response";
 
 #[derive(Serialize)]
-struct Creation<'a> {
+struct CreateRequest<'a> {
     stream_name: &'a str,
     config: &'a ConsumerConfig,
 }
@@ -59,17 +59,17 @@ struct Creation<'a> {
 /// The fields of a consumer's info that a feed needs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Answer {
+struct CreateResponse {
     error: Option<ApiError>,
     name: String,
-    config: Option<AnsweredConfig>,
+    config: Option<ResponseConfig>,
     delivered: Delivered,
     num_pending: u64,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct AnsweredConfig {
+struct ResponseConfig {
     deliver_subject: String,
     ack_policy: AckPolicy,
 }
@@ -89,13 +89,13 @@ impl Feed {
     /// Returns the name of the feed's consumer, which is stable across restarts.
     fn consumer_name(&self, stream: &Core, account: &str) -> String {
         let names = [&*stream.config.name, account, &*stream.server.domain];
-        let own = server_hash(names.join(" ").trim_end());
-        match (self.is_mirror, self.is_namesake) {
-            (true, _) => format!("JS_MIRROR_{own}"),
-            (false, false) => format!("{SOURCE_PREFIX}{}", server_hash(&own)),
+        let hash = server_hash(names.join(" ").trim_end());
+        match (self.is_mirror, self.shares_origin_name) {
+            (true, _) => format!("JS_MIRROR_{hash}"),
+            (false, false) => format!("{SOURCE_PREFIX}{}", server_hash(&hash)),
             (false, true) => format!(
                 "{SOURCE_PREFIX}{}",
-                server_hash(&format!("{own} {}", self.key()))
+                server_hash(&format!("{hash} {}", self.key()))
             ),
         }
     }
@@ -118,7 +118,7 @@ impl Feed {
     }
 
     /// Records that the origin currently has no more messages.
-    fn reach_end(&mut self, stream: &mut Core) {
+    fn mark_end_reached(&mut self, stream: &mut Core) {
         self.has_reached_end = true;
         stream.mark_mirror_complete();
         if self.is_mirror && self.position_in(stream) == 0 {
@@ -137,7 +137,7 @@ impl Feed {
         &self,
         stream: &mut Core,
         position: Sequence,
-        passed: Sequence,
+        skipped_to: Sequence,
         was_following: bool,
     ) -> bool {
         let source = &self.source;
@@ -146,24 +146,26 @@ impl Feed {
         let wants_all = source.consumer.is_none()
             && is_all(&source.filter_subject)
             && transforms.iter().all(|it| is_all(&it.source));
-        let count = passed.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
-        let has_met_origin =
+        let count = skipped_to.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
+        let has_contacted_origin =
             self.has_reached_end || self.is_mirror && stream.ledger.expects_first();
-        let has_begun = position > 0
-            || has_met_origin && self.since.is_none() && source.opt_start_time.is_none();
-        if !has_begun || count == 0 || !wants_all {
+        let has_started = position > 0
+            || has_contacted_origin && self.start_time.is_none() && source.opt_start_time.is_none();
+        if !has_started || count == 0 || !wants_all {
             return false;
         }
 
         // With a per-subject limit, as in a key-value bucket, a gap is no loss: the origin has
         // merely overwritten those values.
         let is_loss = was_following && stream.config.max_msgs_per_subject <= 0;
-        stream.ledger.skipped(count, is_loss, stream.time.wall);
+        stream
+            .ledger
+            .record_skipped(count, is_loss, stream.time.wall);
         is_loss
     }
 
-    fn consumer(&self, stream: &mut Core, account: &str, level: u32) -> ConsumerConfig {
-        let took = self.answer_took.as_secs().cast_signed();
+    fn consumer_config(&self, stream: &mut Core, account: &str, level: u32) -> ConsumerConfig {
+        let latency_secs = self.response_latency.as_secs().cast_signed();
         let mut config = ConsumerConfig {
             name: self.consumer_name(stream, account),
             deliver_subject: self.deliver_prefix() + &random_token(&mut stream.random),
@@ -172,24 +174,26 @@ impl Feed {
             idle_heartbeat: Nanos::from_secs(1),
             flow_control: true,
             direct: true,
-            sourcing: level >= WITH_SOURCING,
+            sourcing: level >= SOURCING_API_LEVEL,
             // The consumer must survive until the response has arrived and the feed has subscribed.
-            inactive_threshold: Nanos::from_secs(10 + 2 * took),
+            inactive_threshold: Nanos::from_secs(10 + 2 * latency_secs),
             ..ConsumerConfig::default()
         };
         if !config.sourcing {
             config.name += &format!("_{}", random_token(&mut stream.random));
         }
         let kind = if self.is_mirror { "mirror" } else { "src" };
-        let own = [
+        let origin_labels = [
             ("stream", &*stream.config.name),
             ("acc", account),
             ("domain", &*stream.server.domain),
         ];
-        let named = own.into_iter().filter(|(_, value)| !value.is_empty());
-        config
-            .metadata
-            .extend(named.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())));
+        let non_empty_labels = origin_labels
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty());
+        config.metadata.extend(
+            non_empty_labels.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())),
+        );
         // Pass on the stream's owner, so that the origin checks that user's permissions.
         if let Some(owner) = stream.config.metadata.get(OWNER_KEY) {
             config.metadata.insert(OWNER_KEY.to_owned(), owner.clone());
@@ -197,19 +201,19 @@ impl Feed {
 
         let source = &self.source;
         let position = self.position_in(stream);
-        if position > 0 || source.opt_start_seq > 0 && self.since.is_none() {
+        if position > 0 || source.opt_start_seq > 0 && self.start_time.is_none() {
             config.deliver_policy = DeliverPolicy::ByStartSequence;
             config.opt_start_seq = source.opt_start_seq.max(position.saturating_add(1));
-        } else if let Some(start) = self.since.map(Into::into).or(source.opt_start_time) {
+        } else if let Some(start) = self.start_time.map(Into::into).or(source.opt_start_time) {
             config.deliver_policy = DeliverPolicy::ByStartTime;
             config.opt_start_time = Some(start);
         }
         match &source.subject_transforms[..] {
             [] => config.filter_subject.clone_from(&source.filter_subject),
-            [only] => config.filter_subject.clone_from(&only.source),
-            all => config
+            [transform] => config.filter_subject.clone_from(&transform.source),
+            transforms => config
                 .filter_subjects
-                .extend(all.iter().map(|it| it.source.clone())),
+                .extend(transforms.iter().map(|it| it.source.clone())),
         }
         config
     }
@@ -218,25 +222,28 @@ impl Feed {
 impl Sourcing {
     /// Sends or repeats the request for a consumer. Without `level`, a new request uses the highest
     /// API level for its kind of feed.
-    pub(super) fn ask(&mut self, stream: &mut Core, id: FeedId, level: Option<u32>) {
+    pub(super) fn request_consumer(&mut self, stream: &mut Core, id: FeedId, level: Option<u32>) {
         let feed = &self.feeds[&id];
         let account = self.account.as_deref().unwrap_or_default();
-        let open = feed.request.as_deref();
+        let pending = feed.request.as_deref();
         let now = stream.time.now;
-        let level = level.or_else(|| open.map(|it| it.level));
+        let level = level.or_else(|| pending.map(|it| it.level));
         let level = level.unwrap_or(if feed.is_mirror {
-            WITH_SOURCING
+            SOURCING_API_LEVEL
         } else {
-            WITH_IDENTITY
+            IDENTITY_API_LEVEL
         });
         let origin = &feed.source.name;
         let mut deliver_subject = String::new();
-        let (request, payload) = match &feed.source.consumer {
-            Some(own) => (format!("CONSUMER.RESET.{origin}.{}", own.name), Vec::new()),
+        let (api_path, payload) = match &feed.source.consumer {
+            Some(consumer) => (
+                format!("CONSUMER.RESET.{origin}.{}", consumer.name),
+                Vec::new(),
+            ),
             None => {
-                let config = &feed.consumer(stream, account, level);
+                let config = &feed.consumer_config(stream, account, level);
                 deliver_subject.clone_from(&config.deliver_subject);
-                let mut request = format!("CONSUMER.CREATE.{origin}");
+                let mut api_path = format!("CONSUMER.CREATE.{origin}");
                 let filter = &config.filter_subject;
                 // Append the consumer name and the filter, because an export may allow only this
                 // form of the subject. An invalid filter is left out, and the origin rejects it in
@@ -244,79 +251,81 @@ impl Sourcing {
                 let is_pattern = Pattern::new(filter.as_bytes()).is_some()
                     && !has_white_space(filter.as_bytes());
                 if is_pattern && filter.len() <= FILTER_BYTES_MAX {
-                    request += &format!(".{}.{filter}", config.name);
+                    api_path += &format!(".{}.{filter}", config.name);
                 }
                 (
-                    request,
-                    json::write(&Creation {
+                    api_path,
+                    json::write(&CreateRequest {
                         stream_name: origin,
                         config,
                     }),
                 )
             }
         };
-        let mark = feed.mark_in(stream).map(Mark::header_line);
-        let mut lines = mark.unwrap_or_default();
-        if feed.is_mirror && stream.config.mirror_direct && !feed.is_refused_gets {
-            lines += &format!("{ANSWERS_GETS}: true\r\n");
+        let mark_header = feed.last_copied_in(stream).map(CopyMark::header_line);
+        let mut extra_headers = mark_header.unwrap_or_default();
+        if feed.is_mirror && stream.config.mirror_direct && !feed.gets_were_rejected {
+            extra_headers += &format!("{SERVES_GETS_HEADER}: true\r\n");
         }
         let headers = match level {
-            WITH_IDENTITY => format!(
-                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY}: {}\r\n{lines}\r\n",
+            IDENTITY_API_LEVEL => format!(
+                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY_HEADER}: {}\r\n{extra_headers}\r\n",
                 feed.identity
             ),
-            WITH_SOURCING => format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{lines}\r\n"),
+            SOURCING_API_LEVEL => {
+                format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{extra_headers}\r\n")
+            }
             _ => String::new(),
         };
-        let (reply, mut attempts) = match open {
-            Some(open) => (open.reply.clone(), open.attempts.clone()),
+        let (reply, mut attempts) = match pending {
+            Some(pending) => (pending.reply.clone(), pending.attempts.clone()),
             None => (
                 format!("$JSC.R.{}", random_token(&mut stream.random)),
                 Vec::new(),
             ),
         };
-        if attempts.len() == ATTEMPTS_KEPT {
+        if attempts.len() == MAX_TRACKED_ATTEMPTS {
             attempts.remove(0);
         }
         attempts.push((deliver_subject, now));
-        let ask = OutboundMessage {
-            to: feed.source.api_subject(&request).into_bytes(),
+        let outbound = OutboundMessage {
+            to: feed.source.api_subject(&api_path).into_bytes(),
             reply: reply.clone(),
             headers,
             payload,
             is_for_origin: true,
         };
-        let wait = (ANSWER_WAIT_MIN * (1 << feed.failures.min(4))).min(ANSWER_WAIT_MAX);
+        let timeout = (MIN_REQUEST_TIMEOUT * (1 << feed.failures.min(4))).min(MAX_REQUEST_TIMEOUT);
         self.effects.extend([
-            StreamEffect::Listen(StreamSubscription::FeedAnswers(id), Some(reply.clone())),
-            StreamEffect::Send(ask),
+            StreamEffect::Subscribe(StreamSubscription::FeedResponses(id), Some(reply.clone())),
+            StreamEffect::Send(outbound),
         ]);
         let feed = self.feed(id);
-        feed.phase = Phase::Asking;
-        feed.request = Some(Box::new(Request {
+        feed.phase = FeedPhase::Requesting;
+        feed.request = Some(Box::new(PendingRequest {
             level,
             reply,
             attempts,
         }));
-        self.wake_at(id, now.after(wait));
+        self.set_timer(id, now.after(timeout));
     }
 
     /// Handles a request timeout. The request stays open, and is retried after a delay.
     pub(super) fn handle_response_timeout(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         if feed.reading.is_none() || feed.failures >= QUIET_ATTEMPTS {
-            let error = feed.failure("the origin does not answer");
+            let error = feed.setup_error("the origin does not answer");
             self.report_error(id, error);
         }
-        self.ask_later(stream, id);
-        self.review_direct_gets(stream);
+        self.schedule_request(stream, id);
+        self.update_direct_gets(stream);
     }
 
     pub(super) fn end_request(&mut self, id: FeedId) {
         if self.feed(id).request.take().is_some() {
-            let subscription = StreamSubscription::FeedAnswers(id);
+            let subscription = StreamSubscription::FeedResponses(id);
             self.effects
-                .push_back(StreamEffect::Listen(subscription, None));
+                .push_back(StreamEffect::Subscribe(subscription, None));
         }
     }
 
@@ -332,16 +341,16 @@ impl Sourcing {
         let Some(request) = &feed.request else {
             return self.handle_probe_response(stream, id);
         };
-        let payload = Some(message.payload).filter(|it| it.len() <= ANSWER_BYTES_MAX);
+        let payload = Some(message.payload).filter(|it| it.len() <= MAX_RESPONSE_BYTES);
         stream
             .log
             .meter
             .count(payload.map_or(0, <[u8]>::len) * price::JSON_BYTE);
-        match payload.and_then(|it| serde_json::from_slice::<Answer>(it).ok()) {
-            Some(Answer {
+        match payload.and_then(|it| serde_json::from_slice::<CreateResponse>(it).ok()) {
+            Some(CreateResponse {
                 error: Some(error), ..
             }) => self.handle_rejection(stream, id, error),
-            Some(Answer {
+            Some(CreateResponse {
                 name,
                 config: Some(config),
                 delivered,
@@ -350,73 +359,82 @@ impl Sourcing {
             }) => {
                 let is_durable = config.ack_policy == AckPolicy::FlowControl;
                 let mut attempts = request.attempts.iter();
-                let own = attempts.find(|(subject, _)| *subject == config.deliver_subject);
-                feed.answer_took = own.map_or(Duration::ZERO, |it| stream.time.now.since(it.1));
+                let attempt = attempts.find(|(subject, _)| *subject == config.deliver_subject);
+                feed.response_latency =
+                    attempt.map_or(Duration::ZERO, |it| stream.time.now.since(it.1));
                 if is_durable && !attempts.as_slice().is_empty() {
                     // A later attempt gives this consumer another deliver subject, and its response
                     // will follow.
-                    let wait = feed.answer_took + ANSWER_WAIT_MAX;
-                    feed.phase = Phase::Asking;
-                    return self.wake_at(id, stream.time.now.after(wait));
+                    let wait = feed.response_latency + MAX_REQUEST_TIMEOUT;
+                    feed.phase = FeedPhase::Requesting;
+                    return self.set_timer(id, stream.time.now.after(wait));
                 }
                 let feed = &self.feeds[&id];
-                let mut all = headers::iter(message.headers);
-                let identity = all.find(|(name, _)| *name == IDENTITY.as_bytes());
+                let mut fields = headers::iter(message.headers);
+                let identity = fields.find(|(name, _)| *name == IDENTITY_HEADER.as_bytes());
                 let identity = identity.map(|(_, value)| value).unwrap_or_default();
-                let is_word = identity.len() <= 64 && identity.iter().all(u8::is_ascii_graphic);
+                let is_valid_identity =
+                    identity.len() <= 64 && identity.iter().all(u8::is_ascii_graphic);
                 match feed.subject_for(config) {
-                    Ok(_) if !is_word || delivered.stream_seq >= CHOSEN_SEQUENCE_MAX => {
-                        self.fail(stream, id, feed.failure(INVALID_ANSWER))
+                    Ok(_) if !is_valid_identity || delivered.stream_seq >= CLIENT_SEQUENCE_MAX => {
+                        self.fail(stream, id, feed.setup_error(INVALID_RESPONSE))
                     }
                     Ok(subject) => {
-                        self.place(stream, id, delivered.stream_seq, identity);
-                        self.note_reuse(stream, id, message.headers);
+                        self.position_feed(stream, id, delivered.stream_seq, identity);
+                        self.record_reuse(stream, id, message.headers);
                         if num_pending == 0 {
-                            self.feed(id).reach_end(stream);
+                            self.feed(id).mark_end_reached(stream);
                         }
-                        self.begin_reading(stream, id, name, subject, is_durable);
+                        self.start_reading(stream, id, name, subject, is_durable);
                     }
                     Err(error) => self.fail(stream, id, error),
                 }
             }
             _ if message.headers.starts_with(b"NATS/1.0 503") => {
-                let error = feed.failure("no responders");
+                let error = feed.setup_error("no responders");
                 self.fail(stream, id, error);
             }
             _ => {
-                let error = feed.failure(INVALID_ANSWER);
+                let error = feed.setup_error(INVALID_RESPONSE);
                 self.fail(stream, id, error);
             }
         }
     }
 
     fn handle_rejection(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
-        let level = self.feed(id).request.as_ref().expect("the feed exists and has sent a request").level;
+        let level = self
+            .feed(id)
+            .request
+            .as_ref()
+            .expect("the feed exists and has sent a request")
+            .level;
         // Other attempts of the same request would get the same rejection.
         self.disconnect(id);
         let feed = self.feed(id);
         // Reset the latency, because it lengthens the requested inactive threshold, which the
         // origin may limit.
-        feed.answer_took = Duration::ZERO;
-        let is = |other: ApiError| error.err_code == other.err_code;
-        let is_another = is(errors::STREAM_IDENTITY_MISMATCH);
-        if is_refusal_of_mirror(&error) && !feed.is_refused_gets {
+        feed.response_latency = Duration::ZERO;
+        let has_code = |other: ApiError| error.err_code == other.err_code;
+        let is_identity_mismatch = has_code(errors::STREAM_IDENTITY_MISMATCH);
+        if is_mirror_rejection(&error) && !feed.gets_were_rejected {
             feed.has_consistent_origin = true;
-            feed.is_refused_gets = true;
-            self.review_direct_gets(stream);
-            self.ask(stream, id, Some(level));
-        } else if is_another && feed.is_mirror {
-            let error = feed.restart_failure();
+            feed.gets_were_rejected = true;
+            self.update_direct_gets(stream);
+            self.request_consumer(stream, id, Some(level));
+        } else if is_identity_mismatch && feed.is_mirror {
+            let error = feed.restart_error();
             self.fail(stream, id, error);
-        } else if is_another && (!feed.identity.is_empty() || feed.position > 0) {
-            self.start_over(id);
-            self.ask(stream, id, None);
-        } else if level > 0 && (is(errors::REQUIRED_API_LEVEL) || is(errors::INVALID_JSON)) {
-            self.ask(
+        } else if is_identity_mismatch && (!feed.identity.is_empty() || feed.position > 0) {
+            self.restart_source(id);
+            self.request_consumer(stream, id, None);
+        } else if level > 0
+            && (has_code(errors::REQUIRED_API_LEVEL) || has_code(errors::INVALID_JSON))
+        {
+            self.request_consumer(
                 stream,
                 id,
-                Some(if level == WITH_IDENTITY {
-                    WITH_SOURCING
+                Some(if level == IDENTITY_API_LEVEL {
+                    SOURCING_API_LEVEL
                 } else {
                     0
                 }),
@@ -428,14 +446,17 @@ impl Sourcing {
 
     /// Restarts a source from the beginning, because its origin is a different stream than before,
     /// or has restarted empty.
-    fn start_over(&mut self, id: FeedId) {
-        let feed = self.feeds.get_mut(&id).expect("the feed exists and has sent a request");
+    fn restart_source(&mut self, id: FeedId) {
+        let feed = self
+            .feeds
+            .get_mut(&id)
+            .expect("the feed exists and has sent a request");
         feed.position = 0;
         feed.identity = String::new();
-        feed.since = None;
-        feed.mark = None;
+        feed.start_time = None;
+        feed.last_copied = None;
         feed.has_reached_end = true;
-        self.positions.change(id, feed);
+        self.positions.mark_changed(id, feed);
         let name = &feed.source.name;
         let text =
             format!("is copying {name:?} from the beginning: that stream was recreated or reset");
@@ -443,40 +464,49 @@ impl Sourcing {
     }
 
     /// Advances the feed's position to `skipped_to`, up to which the origin has no messages for it.
-    fn place(&mut self, stream: &mut Core, id: FeedId, passed: Sequence, identity: &[u8]) {
+    fn position_feed(
+        &mut self,
+        stream: &mut Core,
+        id: FeedId,
+        skipped_to: Sequence,
+        identity: &[u8],
+    ) {
         if self.feed(id).is_mirror {
-            self.count_missed(stream, id, passed);
-            if passed >= stream.log.next_sequence() {
-                stream.skip_in_mirror(passed + 1);
+            self.count_missed(stream, id, skipped_to);
+            if skipped_to >= stream.log.next_sequence() {
+                stream.skip_in_mirror(skipped_to + 1);
             }
             return;
         }
-        let known = &self.feed(id).identity;
+        let known_identity = &self.feed(id).identity;
         let identity = String::from_utf8_lossy(identity);
         // Only a user-created consumer gets this far with a different identity.
-        if !known.is_empty() && !identity.is_empty() && *known != identity {
-            self.start_over(id);
+        if !known_identity.is_empty() && !identity.is_empty() && *known_identity != identity {
+            self.restart_source(id);
         }
-        self.count_missed(stream, id, passed);
-        let feed = self.feeds.get_mut(&id).expect("the feed exists and has sent a request");
-        if passed > feed.position || feed.identity != identity || feed.since.is_some() {
-            feed.position = feed.position.max(passed);
+        self.count_missed(stream, id, skipped_to);
+        let feed = self
+            .feeds
+            .get_mut(&id)
+            .expect("the feed exists and has sent a request");
+        if skipped_to > feed.position || feed.identity != identity || feed.start_time.is_some() {
+            feed.position = feed.position.max(skipped_to);
             feed.identity = identity.into_owned();
-            feed.since = None;
-            self.positions.change(id, feed);
+            feed.start_time = None;
+            self.positions.mark_changed(id, feed);
         }
     }
 
     /// Accounts for messages up to `skipped_to` that the origin may have removed while the feed was
     /// disconnected.
-    fn count_missed(&mut self, stream: &mut Core, id: FeedId, passed: Sequence) {
+    fn count_missed(&mut self, stream: &mut Core, id: FeedId, skipped_to: Sequence) {
         let feed = &self.feeds[&id];
         let position = feed.position_in(stream);
-        if feed.count_skipped(stream, position, passed, true) {
+        if feed.count_skipped(stream, position, skipped_to, true) {
             let name = &feed.source.name;
             let first = position + 1;
             let text = format!(
-                "skipped messages {first} to {passed} of {name:?}: that stream removed them before \
+                "skipped messages {first} to {skipped_to} of {name:?}: that stream removed them before \
                  they were copied"
             );
             self.effects.push_back(StreamEffect::Warn(text));
@@ -485,7 +515,7 @@ impl Sourcing {
 
     /// Starts reading. The feed only subscribes now, so that no delivery can arrive before the
     /// response.
-    fn begin_reading(
+    fn start_reading(
         &mut self,
         stream: &Core,
         id: FeedId,
@@ -495,8 +525,8 @@ impl Sourcing {
     ) {
         self.disconnect(id);
         let feed = self.feed(id);
-        feed.phase = Phase::Reading;
-        feed.reading = Some(Box::new(Reading {
+        feed.phase = FeedPhase::Reading;
+        feed.reading = Some(Box::new(ReadState {
             consumer,
             is_durable,
             probe: None,
@@ -507,14 +537,14 @@ impl Sourcing {
             stalled: None,
         }));
         feed.error = None;
-        feed.heard_at = Some(stream.time.now);
-        feed.has_consistent_origin = std::mem::take(&mut feed.is_refused_gets);
-        self.effects.push_back(StreamEffect::Listen(
+        feed.last_contact_at = Some(stream.time.now);
+        feed.has_consistent_origin = std::mem::take(&mut feed.gets_were_rejected);
+        self.effects.push_back(StreamEffect::Subscribe(
             StreamSubscription::Feed(id),
             Some(subject),
         ));
-        self.wake_at(id, stream.time.now);
-        self.review_direct_gets(stream);
+        self.set_timer(id, stream.time.now);
+        self.update_direct_gets(stream);
     }
 
     /// Makes a single attempt to delete the feed's consumer. A leftover durable consumer would
@@ -549,11 +579,11 @@ pub(super) fn is_token(text: &str) -> bool {
 impl Feed {
     /// Returns the deliver subject to subscribe to. The subject is validated, so that a response
     /// cannot make the feed subscribe to arbitrary subjects.
-    fn subject_for(&self, answered: AnsweredConfig) -> Result<String, ApiError> {
-        let subject = answered.deliver_subject;
+    fn subject_for(&self, config: ResponseConfig) -> Result<String, ApiError> {
+        let subject = config.deliver_subject;
         match &self.source.consumer {
-            Some(own) if answered.ack_policy == AckPolicy::FlowControl => {
-                Ok(own.deliver_subject.clone())
+            Some(consumer) if config.ack_policy == AckPolicy::FlowControl => {
+                Ok(consumer.deliver_subject.clone())
             }
             Some(_) if self.is_mirror => Err(errors::MIRROR_CONSUMER_REQUIRES_ACK_FC),
             Some(_) => Err(errors::SOURCE_CONSUMER_REQUIRES_ACK_FC),
@@ -564,13 +594,13 @@ impl Feed {
             {
                 Ok(subject)
             }
-            None => Err(self.failure(INVALID_ANSWER)),
+            None => Err(self.setup_error(INVALID_RESPONSE)),
         }
     }
 }
 
 pub(super) fn random_token(random: &mut Secrets) -> String {
-    let mut name = random.name();
+    let mut name = random.next_name();
     name.truncate(RANDOM_LENGTH);
     name
 }

@@ -5,33 +5,33 @@
 //! else queues behind it, so the origin gets no flow control response and soon stops sending.
 
 use super::Sourcing;
-use super::feed::{Feed, Phase};
-use super::history::Mark;
-use super::silence::TRY_EVERY;
-use crate::consumer::{DeliveryNumbers, read_ack};
+use super::feed::{Feed, FeedPhase};
+use super::history::CopyMark;
+use super::silence::STORE_RETRY_INTERVAL;
+use crate::consumer::{DeliveryMetadata, parse_ack};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
-use crate::stream::admission::{Accepted, Declined, Origin, below};
+use crate::stream::admission::{MessageOrigin, NotAccepted, PublishOutcome, random_below};
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
-use crate::stream::headers::copy_for_origin;
+use crate::stream::headers::copy_from_origin;
 use crate::stream::intake::Intake;
-use crate::stream::scan::Slice;
-use crate::stream::{OutboundMessage, Publication, Quota, Rest};
+use crate::stream::scan::LoopBudget;
+use crate::stream::{OutboundMessage, Publication, Quota, SliceStatus};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::is_publishable;
-use trunkline_log::CHOSEN_SEQUENCE_MAX;
+use trunkline_log::CLIENT_SEQUENCE_MAX;
 use trunkline_protocols::protocol::headers;
 
 /// The result of handling a message from the origin.
-enum Outcome {
+enum DeliveryOutcome {
     Done,
     /// The stream cannot accept the message now. Holds the rejection, unless the delay is only
     /// momentary.
-    Later(Option<ApiError>),
+    RetryLater(Option<ApiError>),
     /// Deliveries were lost, or the consumer has ended.
     Broken,
     /// The origin has restarted empty and reuses its sequences, so this consumer cannot be used.
@@ -43,12 +43,12 @@ enum Outcome {
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 const QUEUED_PER_SLICE: usize = 256;
 /// A mirror has caught up once fewer messages than this remain.
-const CAUGHT_UP_BELOW: u64 = 10;
+const CAUGHT_UP_LAG: u64 = 10;
 /// If heartbeats repeat the same flow control request for this long, the responses are not
 /// arriving. The number of heartbeats proves nothing, because a slow link delivers many at once.
-const STALLED_AFTER: Duration = Duration::from_millis(1500);
+const STALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// After this many attempts in which the next message was lost, an error is reported.
-const LOSSES_SHOWN: u32 = 2;
+const LOSS_REPORT_THRESHOLD: u32 = 2;
 
 impl Sourcing {
     pub(super) fn handle_delivery(
@@ -66,82 +66,86 @@ impl Sourcing {
         if feed.reading.is_none() {
             return;
         }
-        feed.heard_at = Some(now);
-        if feed.phase != Phase::Reading {
+        feed.last_contact_at = Some(now);
+        if feed.phase != FeedPhase::Reading {
             self.keep_reading(intake.core, id);
             feed = self.feed(id);
         }
         if feed.reading().queue.is_empty() {
-            match self.handle(intake, id, message, quota) {
-                Outcome::Done => return,
-                Outcome::Broken => return self.retry_after_loss(intake.core, id),
-                Outcome::Outdated => return self.leave_old_history(intake.core, id),
-                Outcome::Later(error) => error.into_iter().for_each(|it| self.report_error(id, it)),
+            match self.process_delivery(intake, id, message, quota) {
+                DeliveryOutcome::Done => return,
+                DeliveryOutcome::Broken => return self.retry_after_loss(intake.core, id),
+                DeliveryOutcome::Outdated => return self.abandon_old_history(intake.core, id),
+                DeliveryOutcome::RetryLater(error) => {
+                    error.into_iter().for_each(|it| self.report_error(id, it))
+                }
             }
             self.feed(id).reading().stuck_since = now;
-            self.behind.push_back(id);
-            self.wake_at(id, now.after(TRY_EVERY));
+            self.backlogged.push_back(id);
+            self.set_timer(id, now.after(STORE_RETRY_INTERVAL));
         } else if message.reply.is_empty() {
             // Drop the heartbeat, as more will follow.
             return;
         }
         let queue = &mut self.feed(id).reading().queue;
-        let before = queue.bytes();
+        let bytes_before = queue.bytes();
         queue.push(message);
-        self.queued_bytes += self.feed(id).reading().queue.bytes() - before;
+        self.queued_bytes += self.feed(id).reading().queue.bytes() - bytes_before;
         if self.queued_bytes > QUEUED_BYTES_MAX {
             self.retry(intake.core, id);
         }
     }
 
     /// Handles one slice of the queued deliveries, round-robin among the feeds.
-    pub(super) fn run_queues(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> Rest {
-        let mut slice = Slice::new(&intake.core.log, QUEUED_PER_SLICE);
-        let bytes = intake.core.log.bytes();
-        let mut stuck = 0;
-        let mut has_taken = false;
-        while stuck < self.behind.len()
-            && slice.goes_on(&intake.core.log)
-            && let Some(id) = self.behind.pop_front()
+    pub(super) fn run_queues(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> SliceStatus {
+        let mut budget = LoopBudget::new(&intake.core.log, QUEUED_PER_SLICE);
+        let log_bytes_before = intake.core.log.bytes();
+        let mut stuck_feeds = 0;
+        let mut has_progressed = false;
+        while stuck_feeds < self.backlogged.len()
+            && budget.try_continue(&intake.core.log)
+            && let Some(id) = self.backlogged.pop_front()
         {
             let queue = &mut self.feed(id).reading().queue;
-            let before = queue.bytes();
-            let queued = queue.pop().expect("a backlogged feed has a queued delivery");
-            let own = before - queue.bytes();
+            let bytes_before = queue.bytes();
+            let queued = queue
+                .pop()
+                .expect("a backlogged feed has a queued delivery");
+            let message_bytes = bytes_before - queue.bytes();
             intake
                 .core
                 .log
                 .meter
-                .count(price::STORED + own / price::COPIED);
-            let quota = quota.after(bytes, intake.core.log.bytes());
-            let outcome = self.handle(intake, id, &queued.publication(), &quota);
+                .count(price::STORE_MESSAGE + message_bytes / price::COPIED_BYTES_PER_STEP);
+            let quota = quota.after_growth(log_bytes_before, intake.core.log.bytes());
+            let outcome = self.process_delivery(intake, id, &queued.publication(), &quota);
             let reading = self.feed(id).reading();
-            if let Outcome::Later(error) = outcome {
-                reading.queue.put_back(queued);
+            if let DeliveryOutcome::RetryLater(error) = outcome {
+                reading.queue.push_front(queued);
                 error.into_iter().for_each(|it| self.report_error(id, it));
-                self.behind.push_back(id);
-                stuck += 1;
+                self.backlogged.push_back(id);
+                stuck_feeds += 1;
                 continue;
             }
             reading.stuck_since = intake.core.time.now;
-            stuck = 0;
-            has_taken = true;
+            stuck_feeds = 0;
+            has_progressed = true;
             if reading.queue.is_empty() {
                 (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER);
             } else {
-                self.behind.push_back(id)
+                self.backlogged.push_back(id)
             }
-            self.queued_bytes -= own;
+            self.queued_bytes -= message_bytes;
             match outcome {
-                Outcome::Broken => self.retry_after_loss(intake.core, id),
-                Outcome::Outdated => self.leave_old_history(intake.core, id),
-                Outcome::Done | Outcome::Later(_) => {}
+                DeliveryOutcome::Broken => self.retry_after_loss(intake.core, id),
+                DeliveryOutcome::Outdated => self.abandon_old_history(intake.core, id),
+                DeliveryOutcome::Done | DeliveryOutcome::RetryLater(_) => {}
             }
         }
-        if has_taken && stuck < self.behind.len() {
-            Rest::More
+        if has_progressed && stuck_feeds < self.backlogged.len() {
+            SliceStatus::More
         } else {
-            Rest::Idle
+            SliceStatus::Idle
         }
     }
 
@@ -150,10 +154,10 @@ impl Sourcing {
     #[cold]
     fn retry_after_loss(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
-        if feed.failures < LOSSES_SHOWN || feed.reading().has_progressed {
+        if feed.failures < LOSS_REPORT_THRESHOLD || feed.reading().has_progressed {
             return self.retry(stream, id);
         }
-        let error = feed.failure(&format!(
+        let error = feed.setup_error(&format!(
             "the message after sequence {} does not arrive; with its headers, it may exceed the \
              max_payload of a leaf node link",
             feed.position_in(stream)
@@ -162,93 +166,103 @@ impl Sourcing {
     }
 
     #[inline]
-    fn handle(
+    fn process_delivery(
         &mut self,
         intake: &mut Intake<'_>,
         id: FeedId,
         message: &Publication<'_>,
         quota: &Quota,
-    ) -> Outcome {
-        let Some((address, numbers)) = read_ack(message.reply) else {
+    ) -> DeliveryOutcome {
+        let Some((address, metadata)) = parse_ack(message.reply) else {
             return self.handle_status(intake.core, id, message);
         };
-        let feed = self.feeds.get_mut(&id).expect("a feed that receives a delivery exists");
+        let feed = self
+            .feeds
+            .get_mut(&id)
+            .expect("a feed that receives a delivery exists");
         let position = feed.position_in(intake.core);
         if address.consumer != feed.reading().consumer.as_bytes() {
-            return Outcome::Done;
+            return DeliveryOutcome::Done;
         }
-        let own = numbers.consumer_sequence;
-        let sequence = numbers.stream_sequence;
-        if sequence <= position && feed.meets_new_history(intake.core, &numbers) {
-            return if self.go_back(id, &numbers) {
-                self.handle(intake, id, message, quota)
+        let consumer_seq = metadata.consumer_sequence;
+        let sequence = metadata.stream_sequence;
+        if sequence <= position && feed.is_new_history(intake.core, &metadata) {
+            return if self.rewind(id, &metadata) {
+                self.process_delivery(intake, id, message, quota)
             } else {
-                Outcome::Outdated
+                DeliveryOutcome::Outdated
             };
         }
         let reading = feed.reading();
         // Skip a message that is already stored. It arrives again if the consumer has rewound after
         // a failover, or as a redelivery with a new consumer sequence.
-        if sequence <= position && own <= reading.delivered + 1 {
-            reading.delivered = own;
-            return Outcome::Done;
+        if sequence <= position && consumer_seq <= reading.delivered + 1 {
+            reading.delivered = consumer_seq;
+            return DeliveryOutcome::Done;
         }
-        if own != reading.delivered + 1 || sequence > CHOSEN_SEQUENCE_MAX {
-            return Outcome::Broken;
+        if consumer_seq != reading.delivered + 1 || sequence > CLIENT_SEQUENCE_MAX {
+            return DeliveryOutcome::Broken;
         }
-        if intake.is_overloaded(quota) || intake.has_queue() {
-            return Outcome::Later(None);
+        if intake.is_overloaded(quota) || intake.must_queue() {
+            return DeliveryOutcome::RetryLater(None);
         }
-        let result = feed.store(intake, message, &numbers, quota, &mut self.headers);
-        intake.admission.counters.forget_values();
+        let result = feed.store(intake, message, &metadata, quota, &mut self.header_buffer);
+        intake.admission.counters.clear();
         match result {
             Ok(()) => {}
-            Err(Declined::Unread) => return Outcome::Later(None),
-            Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
+            Err(NotAccepted::NeedsRead) => return DeliveryOutcome::RetryLater(None),
+            Err(NotAccepted::Rejected(error)) => return DeliveryOutcome::RetryLater(Some(error)),
         }
         if sequence > position + 1 {
             // A gap is only a loss if it appeared while the feed was following the origin. After a
             // restart, the only evidence for that is the timestamp of the message after the gap.
-            let is_younger = Time::since_epoch(numbers.time) > intake.core.copying_since();
+            let is_newer = Time::since_epoch(metadata.time) > intake.core.copying_since();
             let was_following =
-                feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_younger;
+                feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_newer;
             feed.count_skipped(intake.core, position, sequence - 1, was_following);
         }
-        feed.has_reached_end |= numbers.pending == 0;
+        feed.has_reached_end |= metadata.pending == 0;
         feed.position = sequence;
-        feed.lag = numbers.pending;
-        let time = numbers.time.max(feed.mark.map_or(0, |mark| mark.time));
-        feed.mark = Some(Mark { sequence, time });
+        feed.lag = metadata.pending;
+        let time = metadata
+            .time
+            .max(feed.last_copied.map_or(0, |mark| mark.time));
+        feed.last_copied = Some(CopyMark { sequence, time });
         feed.failures = 0;
         feed.error = None;
         let reading = feed.reading();
-        reading.delivered = own;
+        reading.delivered = consumer_seq;
         reading.has_progressed = true;
-        self.positions.change(id, feed);
-        if numbers.pending < CAUGHT_UP_BELOW && !feed.has_caught_up {
+        self.positions.mark_changed(id, feed);
+        if metadata.pending < CAUGHT_UP_LAG && !feed.has_caught_up {
             feed.has_caught_up = true;
-            self.review_direct_gets(intake.core);
+            self.update_direct_gets(intake.core);
         }
-        Outcome::Done
+        DeliveryOutcome::Done
     }
 
-    fn handle_status(&mut self, stream: &Core, id: FeedId, message: &Publication<'_>) -> Outcome {
+    fn handle_status(
+        &mut self,
+        stream: &Core,
+        id: FeedId,
+        message: &Publication<'_>,
+    ) -> DeliveryOutcome {
         if !message.headers.starts_with(b"NATS/1.0 100") {
             return if message.headers.starts_with(b"NATS/1.0 4") {
-                Outcome::Broken
+                DeliveryOutcome::Broken
             } else {
-                Outcome::Done
+                DeliveryOutcome::Done
             };
         }
         if !message.reply.is_empty() {
-            self.answer_flow_control(stream, id, message.reply);
-            return Outcome::Done;
+            self.respond_to_flow_control(stream, id, message.reply);
+            return DeliveryOutcome::Done;
         }
-        let header = |wanted: &[u8]| {
-            let mut all = headers::iter(message.headers);
-            all.find_map(|(name, value)| (name == wanted).then_some(value))
+        let header = |header_name: &[u8]| {
+            let mut fields = headers::iter(message.headers);
+            fields.find_map(|(name, value)| (name == header_name).then_some(value))
         };
-        let sent =
+        let last_sent =
             header(b"Nats-Last-Consumer").and_then(|it| std::str::from_utf8(it).ok()?.parse().ok());
         let feed = self.feed(id);
         let delivered = feed.reading().delivered;
@@ -256,57 +270,67 @@ impl Sourcing {
         // A higher sequence means that deliveries were lost. A lower one means that a durable
         // consumer has rewound. Its origin may then have restarted empty, and the feed must not
         // acknowledge messages that it has not seen.
-        if sent.is_some_and(|sent: u64| sent > delivered || sent < delivered && is_durable) {
-            return Outcome::Broken;
+        if last_sent.is_some_and(|last_sent: u64| {
+            last_sent > delivered || last_sent < delivered && is_durable
+        }) {
+            return DeliveryOutcome::Broken;
         }
-        let Some(question) = header(b"Nats-Consumer-Stalled") else {
+        let Some(request_subject) = header(b"Nats-Consumer-Stalled") else {
             feed.failures = 0;
-            feed.silences = 0;
+            feed.silence_count = 0;
             feed.error = None;
             let reading = feed.reading();
             reading.stalled = None;
             reading.has_progressed = true;
-            if feed.lag < CAUGHT_UP_BELOW && !std::mem::replace(&mut feed.has_caught_up, true) {
-                self.review_direct_gets(stream);
+            if feed.lag < CAUGHT_UP_LAG && !std::mem::replace(&mut feed.has_caught_up, true) {
+                self.update_direct_gets(stream);
             }
-            return Outcome::Done;
+            return DeliveryOutcome::Done;
         };
         // The flow control response is still queued until the log is durable, so it has not been
         // lost.
-        if self.acks.iter().any(|(_, ask)| ask.to == question) {
-            return Outcome::Done;
+        if self
+            .flow_responses
+            .iter()
+            .any(|(_, response)| response.to == request_subject)
+        {
+            return DeliveryOutcome::Done;
         }
         let stalled = &mut self.feed(id).reading().stalled;
         let now = stream.time.now;
-        stalled.take_if(|(known, _)| known != question);
-        let (_, since) = stalled.get_or_insert_with(|| (question.to_vec(), now));
-        if now.since(*since) >= STALLED_AFTER {
+        stalled.take_if(|(stalled_subject, _)| stalled_subject != request_subject);
+        let (_, since) = stalled.get_or_insert_with(|| (request_subject.to_vec(), now));
+        if now.since(*since) >= STALL_TIMEOUT {
             self.report_error(id, errors::SOURCE_FLOW_CONTROL_STALLED);
         }
-        self.answer_flow_control(stream, id, question);
-        Outcome::Done
+        self.respond_to_flow_control(stream, id, request_subject);
+        DeliveryOutcome::Done
     }
 
-    fn answer_flow_control(&mut self, stream: &Core, id: FeedId, to: &[u8]) {
+    fn respond_to_flow_control(&mut self, stream: &Core, id: FeedId, subject: &[u8]) {
         // A client that can publish to the feed must not be able to redirect the response to
         // another subject.
-        let is_question = to.starts_with(b"$JS.FC.") && !to.starts_with(b"$JS.FC.API.");
+        let is_flow_control =
+            subject.starts_with(b"$JS.FC.") && !subject.starts_with(b"$JS.FC.API.");
         // At most four responses per feed are queued, on average.
-        if !is_question || !is_publishable(to) || self.acks.len() > 4 * self.feeds.len() {
+        if !is_flow_control
+            || !is_publishable(subject)
+            || self.flow_responses.len() > 4 * self.feeds.len()
+        {
             return;
         }
         let feed = self.feed(id);
         let position = feed.position_in(stream);
         let delivered = feed.reading().delivered;
-        let ask = OutboundMessage {
-            to: to.to_vec(),
+        let response = OutboundMessage {
+            to: subject.to_vec(),
             headers: format!(
                 "NATS/1.0\r\nNats-Last-Consumer: {delivered}\r\nNats-Last-Stream: {position}\r\n\r\n"
             ),
             is_for_origin: true,
             ..OutboundMessage::default()
         };
-        self.acks.push_back((stream.log.end(), ask));
+        self.flow_responses.push_back((stream.log.end(), response));
     }
 }
 
@@ -317,25 +341,29 @@ impl Feed {
         &self,
         intake: &mut Intake<'_>,
         delivery: &Publication<'_>,
-        numbers: &DeliveryNumbers,
+        metadata: &DeliveryMetadata,
         quota: &Quota,
-        block: &mut Vec<u8>,
-    ) -> Result<(), Declined> {
-        let original = delivery.subject.as_bytes();
-        let own = self.transforms.iter().find_map(|transform| {
-            intake.core.log.meter.count(transform.price(original.len()));
-            transform.apply(original, &mut below(&mut intake.core.random))
+        header_buffer: &mut Vec<u8>,
+    ) -> Result<(), NotAccepted> {
+        let original_subject = delivery.subject.as_bytes();
+        let transformed = self.transforms.iter().find_map(|transform| {
+            intake
+                .core
+                .log
+                .meter
+                .count(transform.cost(original_subject.len()));
+            transform.apply(original_subject, &mut random_below(&mut intake.core.random))
         });
-        let message = delivery.stored_as(own.as_deref());
-        let stored = intake.transformed(message.subject);
-        let message = message.stored_as(stored.as_deref());
-        let source = |out: &mut Vec<u8>| {
+        let message = delivery.with_subject(transformed.as_deref());
+        let stored_subject = intake.transformed_subject(message.subject);
+        let message = message.with_subject(stored_subject.as_deref());
+        let write_source_header = |out: &mut Vec<u8>| {
             out.extend_from_slice(self.label.as_bytes());
             out.push(b' ');
-            write_decimal(numbers.stream_sequence, out);
+            write_decimal(metadata.stream_sequence, out);
             let words = [
                 self.selection.as_bytes(),
-                original,
+                original_subject,
                 self.identity.as_bytes(),
             ];
             for word in words.into_iter().filter(|word| !word.is_empty()) {
@@ -343,33 +371,43 @@ impl Feed {
                 out.extend_from_slice(word);
             }
         };
-        copy_for_origin(delivery.headers, (!self.is_mirror).then_some(source), block);
+        copy_from_origin(
+            delivery.headers,
+            (!self.is_mirror).then_some(write_source_header),
+            header_buffer,
+        );
         if intake.core.config.allow_msg_counter {
             let counters = &mut intake.admission.counters;
             let log = &mut intake.core.log;
-            counters.add_source(log, &message, &self.label, original, block)?;
+            counters.rewrite_sourced_headers(
+                log,
+                &message,
+                &self.label,
+                original_subject,
+                header_buffer,
+            )?;
         }
         let message = Publication {
             reply: b"",
-            headers: block,
+            headers: header_buffer,
             ..message
         };
         if !self.is_mirror {
-            let accepted = intake.accept_transformed(&message, quota, Origin::Source)?;
-            if matches!(accepted, Accepted::Duplicate(_)) {
+            let accepted = intake.accept_transformed(&message, quota, MessageOrigin::Source)?;
+            if matches!(accepted, PublishOutcome::Duplicate(_)) {
                 intake.count_duplicate(&message);
             }
             return Ok(());
         }
-        if numbers.stream_sequence > intake.core.log.next_sequence() {
-            intake.core.skip_in_mirror(numbers.stream_sequence);
+        if metadata.stream_sequence > intake.core.log.next_sequence() {
+            intake.core.skip_in_mirror(metadata.stream_sequence);
         }
         // A mirror keeps each message's original timestamp.
         let wall = std::mem::replace(
             &mut intake.core.time.wall,
-            numbers.time.min(i64::MAX as u64),
+            metadata.time.min(i64::MAX as u64),
         );
-        let result = intake.accept_transformed(&message, quota, Origin::Mirror);
+        let result = intake.accept_transformed(&message, quota, MessageOrigin::Mirror);
         intake.core.time.wall = wall;
         result.map(drop)
     }

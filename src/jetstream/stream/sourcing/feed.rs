@@ -13,7 +13,7 @@
 //! While the feed requests a replacement for a silent consumer, a message from the old one also
 //! returns it to `Reading`.
 
-use super::history::Mark;
+use super::history::CopyMark;
 use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::errors::{self, ApiError};
@@ -30,7 +30,7 @@ pub(super) struct Feed {
     pub(super) is_mirror: bool,
     /// Whether another source has an origin of the same name. If so, the consumer's name is also
     /// derived from the feed's key.
-    pub(super) is_namesake: bool,
+    pub(super) shares_origin_name: bool,
     /// The two parts of the feed's key: `label` names the origin, and `selection` its filters. In a
     /// message's `Nats-Stream-Source` header, the sequence stands between them.
     pub(super) label: String,
@@ -40,30 +40,30 @@ pub(super) struct Feed {
     pub(super) position: Sequence,
     /// The identity of the origin that `position` refers to, or empty if unknown.
     pub(super) identity: String,
-    pub(super) mark: Option<Mark>,
+    pub(super) last_copied: Option<CopyMark>,
     /// The start time of a source that has no position yet, if it overrides the configuration.
-    pub(super) since: Option<Time>,
+    pub(super) start_time: Option<Time>,
     /// Whether the position has changed since it was last written to the log.
-    pub(super) is_unnoted: bool,
+    pub(super) is_unsaved: bool,
     /// For a re-added source, the sequence at which the search for its earlier messages continues.
     pub(super) search_from: Option<Sequence>,
-    pub(super) phase: Phase,
+    pub(super) phase: FeedPhase,
     /// A feed has both `reading` and `request` while it requests a replacement for a silent
     /// consumer.
-    pub(super) reading: Option<Box<Reading>>,
-    pub(super) request: Option<Box<Request>>,
-    pub(super) wake: Now,
+    pub(super) reading: Option<Box<ReadState>>,
+    pub(super) request: Option<Box<PendingRequest>>,
+    pub(super) wake_at: Now,
     /// The number of attempts since the feed last made progress.
     pub(super) failures: u32,
     /// How often the consumer has gone silent, possibly because of a slow link, since the feed last
     /// caught up.
-    pub(super) silences: u32,
+    pub(super) silence_count: u32,
     /// The latency of the last response.
-    pub(super) answer_took: Duration,
+    pub(super) response_latency: Duration,
     pub(super) error: Option<ApiError>,
     /// The number of messages remaining in the origin, as of the last delivery.
     pub(super) lag: u64,
-    pub(super) heard_at: Option<Now>,
+    pub(super) last_contact_at: Option<Now>,
     pub(super) has_caught_up: bool,
     /// Whether the feed has ever had all of its origin's messages, so that any later gap is new.
     pub(super) has_reached_end: bool,
@@ -72,16 +72,16 @@ pub(super) struct Feed {
     pub(super) has_consistent_origin: bool,
     /// Whether an origin with consistent reads has rejected the mirror. If so, the mirror's further
     /// requests for a consumer do not offer to serve direct gets.
-    pub(super) is_refused_gets: bool,
+    pub(super) gets_were_rejected: bool,
 }
 
 /// What a feed's timer is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum FeedPhase {
     /// The backoff before a request.
     Waiting,
     /// The response to a request.
-    Asking,
+    Requesting,
     /// A delivery or a heartbeat.
     Reading,
 }
@@ -89,7 +89,7 @@ pub(super) enum Phase {
 /// An outstanding request for a consumer. All attempts share one reply subject, so a late response
 /// still counts.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct PendingRequest {
     /// The API level that the request requires.
     pub(super) level: u32,
     pub(super) reply: String,
@@ -99,7 +99,7 @@ pub(super) struct Request {
 
 /// The state of a feed that has a consumer on the origin.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct ReadState {
     pub(super) consumer: String,
     /// Whether the consumer is durable. It then survives outages, and another request would rewind
     /// it to its last ack.
@@ -119,44 +119,44 @@ pub(super) struct Reading {
 }
 
 impl Feed {
-    pub(super) fn new(source: &StreamSource, is_mirror: bool, is_namesake: bool) -> Feed {
+    pub(super) fn new(source: &StreamSource, is_mirror: bool, shares_origin_name: bool) -> Feed {
         let transforms = source.subject_transforms.iter();
         let transforms = transforms.filter(|it| !it.destination.is_empty());
         Feed {
             source: source.clone(),
             is_mirror,
-            is_namesake,
+            shares_origin_name,
             label: source.label(),
-            selection: source.selection(),
+            selection: source.filter_key(),
             transforms: transforms
                 .filter_map(|it| Transform::compile(&it.source, &it.destination).ok())
                 .collect(),
             position: 0,
             identity: String::new(),
-            mark: None,
-            since: None,
-            is_unnoted: false,
+            last_copied: None,
+            start_time: None,
+            is_unsaved: false,
             search_from: None,
-            phase: Phase::Waiting,
+            phase: FeedPhase::Waiting,
             reading: None,
             request: None,
-            wake: Now::NEVER,
+            wake_at: Now::NEVER,
             failures: 0,
-            silences: 0,
-            answer_took: Duration::ZERO,
+            silence_count: 0,
+            response_latency: Duration::ZERO,
             error: None,
             lag: 0,
-            heard_at: None,
+            last_contact_at: None,
             has_caught_up: false,
             has_reached_end: false,
             is_resumed: false,
             has_consistent_origin: false,
-            is_refused_gets: false,
+            gets_were_rejected: false,
         }
     }
 
     #[inline]
-    pub(super) fn reading(&mut self) -> &mut Reading {
+    pub(super) fn reading(&mut self) -> &mut ReadState {
         let reading = self.reading.as_mut();
         reading.expect("only a feed that reads has deliveries")
     }
@@ -166,15 +166,15 @@ impl Feed {
     }
 
     /// Whether both feeds would send the same request.
-    pub(super) fn is_like(&self, other: &Feed) -> bool {
+    pub(super) fn is_equivalent(&self, other: &Feed) -> bool {
         self.source == other.source && self.shares_consumer(other)
     }
 
     /// Whether both feeds would use the same consumer name on the origin.
     pub(super) fn shares_consumer(&self, other: &Feed) -> bool {
-        (self.is_mirror, self.is_namesake) == (other.is_mirror, other.is_namesake)
+        (self.is_mirror, self.shares_origin_name) == (other.is_mirror, other.shares_origin_name)
             && self.label == other.label
-            && (!self.is_namesake || self.selection == other.selection)
+            && (!self.shares_origin_name || self.selection == other.selection)
     }
 
     pub(super) fn is_origin_gone(&self) -> bool {
@@ -183,21 +183,21 @@ impl Feed {
     }
 
     /// Builds the error for a failure to create the consumer.
-    pub(super) fn failure(&self, why: &str) -> ApiError {
+    pub(super) fn setup_error(&self, reason: &str) -> ApiError {
         if self.is_mirror {
-            errors::MIRROR_CONSUMER_SETUP_FAILED.with(why)
+            errors::MIRROR_CONSUMER_SETUP_FAILED.with(reason)
         } else {
-            errors::SOURCE_CONSUMER_SETUP_FAILED.with(why)
+            errors::SOURCE_CONSUMER_SETUP_FAILED.with(reason)
         }
     }
 
     pub(super) fn info(&self, now: Now) -> SourceInfo {
-        let silence = |at: Now| i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX);
+        let since_contact = |at: Now| i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX);
         SourceInfo {
             lag: self.lag,
             sequence: if self.is_mirror { 0 } else { self.position },
             // -1 means that there has been no contact.
-            active: Nanos(self.heard_at.map_or(-1, silence)),
+            active: Nanos(self.last_contact_at.map_or(-1, since_contact)),
             error: self.error.clone(),
             ..SourceInfo::new(&self.source)
         }

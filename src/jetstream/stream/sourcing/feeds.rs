@@ -7,7 +7,7 @@ use super::positions::Positions;
 use crate::consumer::Moment;
 use crate::stream::effects::FeedId;
 use crate::stream::intake::Intake;
-use crate::stream::{Publication, Quota, Rest, Role};
+use crate::stream::{Publication, Quota, Role, SliceStatus};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::clock::Now;
@@ -30,18 +30,20 @@ impl<'a> Feeds<'a> {
     }
 
     /// Does one slice (a bounded amount) of the feeds' work. The first call starts them.
-    pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> Rest {
+    pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> SliceStatus {
         if self.intake.core.role != Role::Leading || !self.intake.core.is_ready() {
-            return Rest::Idle;
+            return SliceStatus::Idle;
         }
         if self.intake.core.consumers.outputs.has_deliveries() {
             // Deliveries must be sent first, because a new message may displace the messages that
             // they refer to.
-            return Rest::More;
+            return SliceStatus::More;
         }
         self.intake.core.time = time;
-        let own = self.sourcing.as_mut();
-        own.map_or(Rest::Idle, |own| own.run(&mut self.intake, account, quota))
+        let sourcing = self.sourcing.as_mut();
+        sourcing.map_or(SliceStatus::Idle, |sourcing| {
+            sourcing.run(&mut self.intake, account, quota)
+        })
     }
 
     /// Handles a message received on a feed's subscription.
@@ -53,18 +55,18 @@ impl<'a> Feeds<'a> {
         time: Moment,
     ) {
         self.intake.core.time = time;
-        if let Some(own) = self.sourcing
-            && own.feeds.contains_key(&id)
+        if let Some(sourcing) = self.sourcing
+            && sourcing.feeds.contains_key(&id)
         {
-            own.handle_delivery(&mut self.intake, id, message, quota);
+            sourcing.handle_delivery(&mut self.intake, id, message, quota);
         }
     }
 
     /// Handles the response to a feed's request.
     pub fn handle_origin_response(&mut self, id: FeedId, message: &Publication<'_>, time: Moment) {
         self.intake.core.time = time;
-        if let Some(own) = self.sourcing {
-            own.handle_response(self.intake.core, id, message);
+        if let Some(sourcing) = self.sourcing {
+            sourcing.handle_response(self.intake.core, id, message);
         }
     }
 
@@ -72,29 +74,29 @@ impl<'a> Feeds<'a> {
     /// origin, and confirms the setting with a new request.
     pub fn handle_consistent_origin(&mut self, time: Moment) {
         self.intake.core.time = time;
-        if let Some(own) = self.sourcing.as_mut().filter(|it| it.answers_for_origin)
-            && let Some(id) = own.feeds.keys().next().copied()
+        if let Some(sourcing) = self.sourcing.as_mut().filter(|it| it.serves_origin_gets)
+            && let Some(id) = sourcing.feeds.keys().next().copied()
         {
-            own.feed(id).has_consistent_origin = true;
-            own.review_direct_gets(self.intake.core);
-            own.retry(self.intake.core, id);
+            sourcing.feed(id).has_consistent_origin = true;
+            sourcing.update_direct_gets(self.intake.core);
+            sourcing.retry(self.intake.core, id);
         }
     }
 
     /// Ends the feeds' subscriptions until the next [`Feeds::run_feeds`]. `is_deleted` means that
     /// the stream is deleted, so its consumers on the origins are deleted too.
-    pub fn stop_feeds(&mut self, is_for_good: bool) {
-        if let Some(own) = self.sourcing {
-            for id in own.feeds.keys().copied().collect::<Vec<_>>() {
-                if is_for_good {
-                    own.delete_consumer(self.intake.core, id);
+    pub fn stop_feeds(&mut self, is_deleted: bool) {
+        if let Some(sourcing) = self.sourcing {
+            for id in sourcing.feeds.keys().copied().collect::<Vec<_>>() {
+                if is_deleted {
+                    sourcing.delete_consumer(self.intake.core, id);
                 }
-                own.disconnect(id);
-                own.wake_at(id, Now::NEVER);
+                sourcing.disconnect(id);
+                sourcing.set_timer(id, Now::NEVER);
             }
-            own.answer_for(None);
-            own.account = None;
-            own.acks = VecDeque::new();
+            sourcing.serve_gets_for(None);
+            sourcing.account = None;
+            sourcing.flow_responses = VecDeque::new();
         }
     }
 
@@ -106,16 +108,16 @@ impl<'a> Feeds<'a> {
                 ..Sourcing::default()
             })
         });
-        self.follow_origins();
+        self.sync_with_config();
     }
 
     /// Starts and stops feeds to match the configuration.
-    pub(in crate::stream) fn follow_origins(&mut self) {
+    pub(in crate::stream) fn sync_with_config(&mut self) {
         if self.intake.core.config.has_origins() {
             self.sourcing.get_or_insert_default();
         }
-        if let Some(own) = self.sourcing {
-            own.follow(self.intake.core);
+        if let Some(sourcing) = self.sourcing {
+            sourcing.sync_with_config(self.intake.core);
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use super::Sourcing;
 use super::feed::Feed;
-use crate::consumer::DeliveryNumbers;
+use crate::consumer::DeliveryMetadata;
 use crate::errors::ApiError;
 use crate::json::Time;
 use crate::stream::StreamEffect;
@@ -21,35 +21,36 @@ use std::fmt::Debug;
 use trunkline_log::{LogState, Sequence};
 use trunkline_protocols::protocol::headers;
 
-/// The request header that holds the sequence and time of a [`Mark`].
-const COPIED: &str = "Trunkline-Copied";
+/// The request header that holds the sequence and time of a [`CopyMark`].
+const COPIED_HEADER: &str = "Trunkline-Copied";
 /// The response header that tells a mirror how many of its sequences a recreated origin reuses, and
 /// when that origin was created.
-const REUSED: &str = "Trunkline-Reused";
+const REUSED_HEADER: &str = "Trunkline-Reused";
 
-/// Parses the value of [`COPIED`] or [`REUSED`].
-fn two_numbers(block: &[u8], header: &str) -> Option<(u64, u64)> {
-    let (_, value) = headers::iter(block).find(|(name, _)| *name == header.as_bytes())?;
+/// Parses the value of [`COPIED_HEADER`] or [`REUSED_HEADER`].
+fn parse_number_pair(header_block: &[u8], header: &str) -> Option<(u64, u64)> {
+    let (_, value) = headers::iter(header_block).find(|(name, _)| *name == header.as_bytes())?;
     let (first, second) = str::from_utf8(value).ok()?.split_once(' ')?;
     Some((first.parse().ok()?, second.parse().ok()?))
 }
 
 /// Identifies the last message that a feed has copied. No earlier message is newer than `time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::stream) struct Mark {
+pub(in crate::stream) struct CopyMark {
     pub(super) sequence: Sequence,
     /// By the origin's clock, or `u64::MAX` if unknown.
     pub(super) time: u64,
 }
 
-impl Mark {
+impl CopyMark {
     /// Parses the mark in a request's headers.
-    pub(in crate::stream) fn among(block: &[u8]) -> Option<Mark> {
-        two_numbers(block, COPIED).map(|(sequence, time)| Mark { sequence, time })
+    pub(in crate::stream) fn from_headers(header_block: &[u8]) -> Option<CopyMark> {
+        parse_number_pair(header_block, COPIED_HEADER)
+            .map(|(sequence, time)| CopyMark { sequence, time })
     }
 
     pub(super) fn header_line(self) -> String {
-        format!("{COPIED}: {} {}\r\n", self.sequence, self.time)
+        format!("{COPIED_HEADER}: {} {}\r\n", self.sequence, self.time)
     }
 
     /// Whether a message with this sequence and time cannot belong to the same history.
@@ -64,30 +65,34 @@ impl Mark {
     /// Builds the response headers for a mirror that will skip this origin's first messages.
     pub(in crate::stream) fn reuse_headers(self, origin: &Core) -> Option<Vec<u8>> {
         let state = origin.state();
-        let is_new = self.is_before(origin.created)
+        let is_recreated = self.is_before(origin.created)
             && self.is_outdated_by(&state, origin.config.mirror.is_some());
         let count = self
             .sequence
             .saturating_sub(origin.config.first_seq.saturating_sub(1));
         let value = format!("{count} {}", origin.created.nanos());
-        is_new.then(|| headers::with(b"", REUSED, value.as_bytes()))
+        is_recreated.then(|| headers::with(b"", REUSED_HEADER, value.as_bytes()))
     }
 
     /// Whether the origin has restarted since this mark, and has no message from before. An empty
     /// origin that is itself a mirror does not count as restarted, because it will copy the same
     /// messages again.
-    pub(in crate::stream) fn is_outdated_by(self, origin: &LogState, is_mirror: bool) -> bool {
+    pub(in crate::stream) fn is_outdated_by(
+        self,
+        origin: &LogState,
+        origin_is_mirror: bool,
+    ) -> bool {
         if origin.messages > 0 {
             return self.excludes(origin.first, origin.first_time);
         }
-        let is_new = origin.last_time == 0 || origin.last_time > self.time;
-        origin.last < self.sequence && is_new && !is_mirror
+        let has_no_old_timestamp = origin.last_time == 0 || origin.last_time > self.time;
+        origin.last < self.sequence && has_no_old_timestamp && !origin_is_mirror
     }
 }
 
 impl Feed {
     /// Returns what is known about the feed's last message.
-    pub(super) fn mark_in(&self, stream: &Core) -> Option<Mark> {
+    pub(super) fn last_copied_in(&self, stream: &Core) -> Option<CopyMark> {
         let sequence = self.position_in(stream);
         let time = if self.is_mirror {
             stream
@@ -97,8 +102,8 @@ impl Feed {
         } else {
             (sequence >= self.source.opt_start_seq.max(1)).then_some(u64::MAX)
         };
-        self.mark.or_else(|| {
-            Some(Mark {
+        self.last_copied.or_else(|| {
+            Some(CopyMark {
                 sequence,
                 time: time?,
             })
@@ -108,11 +113,11 @@ impl Feed {
     /// Whether a delivery belongs to a new history. For a mirror with an ephemeral consumer, this
     /// returns `false`: the origin may have been recreated, and the mirror just skips the delivery.
     #[cold]
-    pub(super) fn meets_new_history(&mut self, stream: &Core, numbers: &DeliveryNumbers) -> bool {
-        let sequence = numbers.stream_sequence;
+    pub(super) fn is_new_history(&mut self, stream: &Core, metadata: &DeliveryMetadata) -> bool {
+        let sequence = metadata.stream_sequence;
         let is_durable = self.reading().is_durable;
-        match self.mark_in(stream) {
-            Some(mark) => mark.excludes(sequence, numbers.time) && (!self.is_mirror || is_durable),
+        match self.last_copied_in(stream) {
+            Some(mark) => mark.excludes(sequence, metadata.time) && (!self.is_mirror || is_durable),
             // The source has copied nothing yet, and its consumer lost its start position with the
             // old history. Skipping the message would acknowledge it.
             None => !self.is_mirror && is_durable && sequence > 0,
@@ -120,8 +125,8 @@ impl Feed {
     }
 
     /// The error for a mirror whose origin reuses sequences that the mirror already has.
-    pub(super) fn restart_failure(&self) -> ApiError {
-        self.failure(
+    pub(super) fn restart_error(&self) -> ApiError {
+        self.setup_error(
             "the origin has started again with sequences that the mirror has used; \
              create the mirror again",
         )
@@ -130,8 +135,8 @@ impl Feed {
 
 impl Sourcing {
     /// Counts the messages that a mirror skips, according to the headers of its origin's response.
-    pub(super) fn note_reuse(&mut self, stream: &mut Core, id: FeedId, block: &[u8]) {
-        if let Some((count, created)) = two_numbers(block, REUSED)
+    pub(super) fn record_reuse(&mut self, stream: &mut Core, id: FeedId, header_block: &[u8]) {
+        if let Some((count, created)) = parse_number_pair(header_block, REUSED_HEADER)
             && stream
                 .ledger
                 .skip_reused(count, Time::since_epoch(created), stream.time.wall)
@@ -149,21 +154,24 @@ impl Sourcing {
     /// from there. A durable consumer can, because it resumed after its last ack. An ephemeral one
     /// has omitted messages, and must be replaced.
     #[cold]
-    pub(super) fn go_back(&mut self, id: FeedId, numbers: &DeliveryNumbers) -> bool {
-        let feed = self.feeds.get_mut(&id).expect("a feed that receives a delivery exists");
+    pub(super) fn rewind(&mut self, id: FeedId, metadata: &DeliveryMetadata) -> bool {
+        let feed = self
+            .feeds
+            .get_mut(&id)
+            .expect("a feed that receives a delivery exists");
         let reading = feed.reading();
         let is_durable = reading.is_durable;
-        let has_gap = numbers.consumer_sequence != reading.delivered + 1;
+        let has_gap = metadata.consumer_sequence != reading.delivered + 1;
         if feed.is_mirror || is_durable && has_gap {
             return false;
         }
-        let since = feed.mark.take().map(|it| it.time.saturating_add(1));
-        (feed.position, feed.since) = if is_durable {
-            (numbers.stream_sequence.saturating_sub(1), None)
+        let since = feed.last_copied.take().map(|it| it.time.saturating_add(1));
+        (feed.position, feed.start_time) = if is_durable {
+            (metadata.stream_sequence.saturating_sub(1), None)
         } else {
             (0, since.map(Time::since_epoch))
         };
-        self.positions.change(id, feed);
+        self.positions.mark_changed(id, feed);
         let name = &feed.source.name;
         let text = format!("is rewinding in {name:?}: that stream is reusing sequences");
         self.effects.push_back(StreamEffect::Warn(text));
@@ -172,10 +180,10 @@ impl Sourcing {
 
     /// Abandons a consumer that has delivered a message from a new history.
     #[cold]
-    pub(super) fn leave_old_history(&mut self, stream: &mut Core, id: FeedId) {
+    pub(super) fn abandon_old_history(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];
         if feed.is_mirror {
-            self.fail(stream, id, feed.restart_failure())
+            self.fail(stream, id, feed.restart_error())
         } else {
             self.retry(stream, id)
         }

@@ -35,11 +35,11 @@ mod silence;
 use super::core::Core;
 use super::effects::FeedId;
 use super::intake::Intake;
-use super::{OutboundMessage, Quota, Rest, Role, StreamEffect, StreamSubscription};
+use super::{OutboundMessage, Quota, Role, SliceStatus, StreamEffect, StreamSubscription};
 use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::errors::ApiError;
-use feed::{Feed, Phase};
+use feed::{Feed, FeedPhase};
 use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
@@ -48,11 +48,11 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position};
 
-pub(super) use consistent_origin::{Notices, refusal_of_mirror};
-pub(super) use consumer_request::{IDENTITY, SOURCE_PREFIX, identity_of};
+pub(super) use consistent_origin::{NoticeSender, reject_serving_mirror};
+pub(super) use consumer_request::{IDENTITY_HEADER, SOURCE_PREFIX, identity_of};
 pub use feeds::Feeds;
-pub(super) use history::Mark;
-pub(super) use positions::{LearnedPositions, MARK_KEY, POSITIONS, are_positions};
+pub(super) use history::CopyMark;
+pub(super) use positions::{LearnedPositions, MARK_KEY, POSITIONS, is_valid_positions};
 
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
@@ -62,28 +62,28 @@ pub(super) struct Sourcing {
     /// The stream's account. Set once the feeds may run.
     account: Option<Box<str>>,
     /// The feeds' timers. Each feed has at most one.
-    wakes: BTreeSet<(Now, FeedId)>,
+    timers: BTreeSet<(Now, FeedId)>,
     /// The feeds that have queued deliveries. `queued_bytes` is the total size of those deliveries.
-    behind: VecDeque<FeedId>,
+    backlogged: VecDeque<FeedId>,
     queued_bytes: usize,
     effects: VecDeque<StreamEffect>,
     /// Flow control responses, each with the log position that must be durable first.
-    acks: VecDeque<(Position, OutboundMessage)>,
-    answers_for_origin: bool,
-    /// Whether the stream itself had consistent reads when `answers_for_origin` was decided.
+    flow_responses: VecDeque<(Position, OutboundMessage)>,
+    serves_origin_gets: bool,
+    /// Whether the stream itself had consistent reads when `serves_origin_gets` was decided.
     had_consistent_reads: bool,
     /// Scratch buffer for a message's headers.
-    headers: Vec<u8>,
+    header_buffer: Vec<u8>,
 }
 
 /// The retry delay after the first failure. It doubles with each further one, up to the maximum.
-const RETRY_MIN: Duration = Duration::from_millis(125);
-const RETRY_MAX: Duration = Duration::from_secs(8);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(125);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// Maximum retry delay for a mirror that serves gets in place of a deleted origin. The mirror must
 /// stop serving them promptly when the origin is recreated.
-const RETRY_FOR_GONE_ORIGIN_MAX: Duration = Duration::from_millis(250);
+const MAX_DELETED_ORIGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of feed timers handled in one slice.
-const WAKES_PER_SLICE: usize = 32;
+const TIMERS_PER_SLICE: usize = 32;
 
 impl Sourcing {
     #[inline]
@@ -91,23 +91,23 @@ impl Sourcing {
         if let Some(effect) = self.effects.pop_front() {
             return Some(effect);
         }
-        self.acks
+        self.flow_responses
             .front()
             .filter(|(position, _)| *position <= log.durable())?;
-        self.acks
+        self.flow_responses
             .pop_front()
-            .map(|(_, ask)| StreamEffect::Send(ask))
+            .map(|(_, response)| StreamEffect::Send(response))
     }
 
     /// Returns when a feed next has work to do, unless an event arrives first.
     #[inline]
-    pub(super) fn next_time(&self) -> Now {
-        self.wakes.first().map_or(Now::NEVER, |(at, _)| *at)
+    pub(super) fn next_deadline(&self) -> Now {
+        self.timers.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 
     /// Whether a flow control response is waiting for the log to become durable.
     pub(super) fn awaits_log(&self) -> bool {
-        !self.acks.is_empty()
+        !self.flow_responses.is_empty()
     }
 
     /// Returns the memory used by queued deliveries.
@@ -116,67 +116,80 @@ impl Sourcing {
     }
 
     fn feed(&mut self, id: FeedId) -> &mut Feed {
-        self.feeds.get_mut(&id).expect("the id belongs to an existing feed")
+        self.feeds
+            .get_mut(&id)
+            .expect("the id belongs to an existing feed")
     }
 
-    fn follow(&mut self, stream: &mut Core) {
+    fn sync_with_config(&mut self, stream: &mut Core) {
         let config = &stream.config;
-        let takes_messages = !config.sealed && !config.is_filling();
-        let origins = || config.origins().filter(|_| takes_messages);
-        let mut counts = BTreeMap::<&str, usize>::new();
-        origins().for_each(|it| *counts.entry(&it.name).or_default() += 1);
-        let new = |it: &StreamSource| Feed::new(it, config.mirror.is_some(), counts[&*it.name] > 1);
-        let mut wanted: BTreeMap<String, Feed> = origins().map(|it| (it.key(), new(it))).collect();
-        stream.log.meter.count(wanted.len() * price::STREAM_REQUEST);
+        let accepts_messages = !config.sealed && !config.is_filling();
+        let origins = || config.origins().filter(|_| accepts_messages);
+        let mut origin_name_counts = BTreeMap::<&str, usize>::new();
+        origins().for_each(|it| *origin_name_counts.entry(&it.name).or_default() += 1);
+        let new = |it: &StreamSource| {
+            Feed::new(
+                it,
+                config.mirror.is_some(),
+                origin_name_counts[&*it.name] > 1,
+            )
+        };
+        let mut desired: BTreeMap<String, Feed> = origins().map(|it| (it.key(), new(it))).collect();
+        stream
+            .log
+            .meter
+            .count(desired.len() * price::STREAM_REQUEST);
         for (key, id) in self.by_key.clone() {
-            if wanted
+            if desired
                 .get(&key)
-                .is_some_and(|new| new.is_like(&self.feeds[&id]))
+                .is_some_and(|new| new.is_equivalent(&self.feeds[&id]))
             {
-                wanted.remove(&key);
+                desired.remove(&key);
                 continue;
             }
             // A source whose filter changes keeps the same durable consumer.
-            if !wanted
+            if !desired
                 .values()
                 .any(|new| new.shares_consumer(&self.feeds[&id]))
             {
                 self.delete_consumer(stream, id);
             }
             self.disconnect(id);
-            self.wake_at(id, Now::NEVER);
+            self.set_timer(id, Now::NEVER);
             self.by_key.remove(&key);
             let old = self.feeds.remove(&id).expect("each key has its feed");
             self.positions.retire(&old);
         }
-        let taken: BTreeSet<FeedId> = self.feeds.keys().copied().collect();
-        let free = (0..=u16::MAX).map(FeedId).filter(|it| !taken.contains(it));
-        for ((key, mut feed), id) in wanted.into_iter().zip(free) {
-            self.positions.begin(id, &mut feed, &stream.state());
+        let used_ids: BTreeSet<FeedId> = self.feeds.keys().copied().collect();
+        let free_ids = (0..=u16::MAX)
+            .map(FeedId)
+            .filter(|it| !used_ids.contains(it));
+        for ((key, mut feed), id) in desired.into_iter().zip(free_ids) {
+            self.positions.init_feed(id, &mut feed, &stream.state());
             self.feeds.insert(id, feed);
             self.by_key.insert(key, id);
             if self.account.is_some() {
-                self.wake_at(id, Now::ZERO);
+                self.set_timer(id, Now::ZERO);
             }
         }
-        self.review_direct_gets(stream);
+        self.update_direct_gets(stream);
     }
 
-    fn run(&mut self, intake: &mut Intake<'_>, account: &str, quota: &Quota) -> Rest {
+    fn run(&mut self, intake: &mut Intake<'_>, account: &str, quota: &Quota) -> SliceStatus {
         if self.account.is_none() {
             self.account = Some(account.into());
             for id in self.feeds.keys().copied().collect::<Vec<_>>() {
-                self.wake_at(id, Now::ZERO);
+                self.set_timer(id, Now::ZERO);
             }
         }
         if self.had_consistent_reads != intake.core.has_consistent_reads {
-            self.review_direct_gets(intake.core);
+            self.update_direct_gets(intake.core);
         }
-        let rest = self.run_queues(intake, quota);
+        let status = self.run_queues(intake, quota);
         let now = intake.core.time.now;
-        for _ in 0..WAKES_PER_SLICE {
-            let Some((_, id)) = self.wakes.first().copied().filter(|(at, _)| *at <= now) else {
-                return rest;
+        for _ in 0..TIMERS_PER_SLICE {
+            let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= now) else {
+                return status;
             };
             intake.core.log.meter.count(price::STREAM_REQUEST);
             let feed = self.feed(id);
@@ -185,33 +198,33 @@ impl Sourcing {
                     self.search_earlier_messages(intake.core, id, from);
                     break;
                 }
-                (Phase::Waiting, None) => self.ask(intake.core, id, None),
-                (Phase::Asking, None) => self.handle_response_timeout(intake.core, id),
-                (Phase::Reading, None) => self.watch(intake.core, id),
+                (FeedPhase::Waiting, None) => self.request_consumer(intake.core, id, None),
+                (FeedPhase::Requesting, None) => self.handle_response_timeout(intake.core, id),
+                (FeedPhase::Reading, None) => self.handle_reading_timeout(intake.core, id),
             }
         }
-        Rest::More
+        SliceStatus::More
     }
 
-    fn wake_at(&mut self, id: FeedId, at: Now) {
-        let before = std::mem::replace(&mut self.feed(id).wake, at);
-        self.wakes.remove(&(before, id));
-        self.wakes.extend((at < Now::NEVER).then_some((at, id)));
+    fn set_timer(&mut self, id: FeedId, at: Now) {
+        let previous = std::mem::replace(&mut self.feed(id).wake_at, at);
+        self.timers.remove(&(previous, id));
+        self.timers.extend((at < Now::NEVER).then_some((at, id)));
     }
 
     /// Ends a feed's subscriptions, and drops its queued deliveries.
     fn disconnect(&mut self, id: FeedId) {
         self.end_request(id);
         let feed = self.feed(id);
-        feed.phase = Phase::Waiting;
+        feed.phase = FeedPhase::Waiting;
         if let Some(reading) = feed.reading.take() {
             self.queued_bytes -= reading.queue.bytes();
-            self.behind.retain(|other| *other != id);
+            self.backlogged.retain(|other| *other != id);
             self.effects
-                .push_back(StreamEffect::Listen(StreamSubscription::Feed(id), None));
+                .push_back(StreamEffect::Subscribe(StreamSubscription::Feed(id), None));
             if reading.probe.is_some() {
-                self.effects.push_back(StreamEffect::Listen(
-                    StreamSubscription::FeedAnswers(id),
+                self.effects.push_back(StreamEffect::Subscribe(
+                    StreamSubscription::FeedResponses(id),
                     None,
                 ));
             }
@@ -221,36 +234,36 @@ impl Sourcing {
     /// Schedules the creation of a new consumer after a delay. The position is kept.
     fn retry(&mut self, stream: &mut Core, id: FeedId) {
         self.disconnect(id);
-        self.ask_later(stream, id);
+        self.schedule_request(stream, id);
     }
 
-    fn ask_later(&mut self, stream: &mut Core, id: FeedId) {
+    fn schedule_request(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
-        feed.phase = Phase::Waiting;
-        let wait_max = if feed.is_mirror && stream.config.mirror_direct && feed.is_origin_gone() {
-            RETRY_FOR_GONE_ORIGIN_MAX
+        feed.phase = FeedPhase::Waiting;
+        let max_delay = if feed.is_mirror && stream.config.mirror_direct && feed.is_origin_gone() {
+            MAX_DELETED_ORIGIN_RETRY_DELAY
         } else {
-            RETRY_MAX
+            MAX_RETRY_DELAY
         };
-        let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(wait_max);
+        let wait = (MIN_RETRY_DELAY * (1 << feed.failures.min(8))).min(max_delay);
         feed.failures = feed.failures.saturating_add(1);
         // Add up to 25 % of jitter, so that the feeds of a hub do not all reconnect at once.
-        let spread = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
-        self.wake_at(id, stream.time.now.after(wait + wait / 256 * spread));
+        let jitter = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
+        self.set_timer(id, stream.time.now.after(wait + wait / 256 * jitter));
     }
 
     fn fail(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
         self.report_error(id, error);
         self.retry(stream, id);
-        self.review_direct_gets(stream);
+        self.update_direct_gets(stream);
     }
 
     fn report_error(&mut self, id: FeedId, error: ApiError) {
         let feed = self.feed(id);
         if feed.error.as_ref() != Some(&error) {
             let name = &feed.source.name;
-            let why = &error.description;
-            let text = format!("cannot copy from {name:?}: {why:?}");
+            let reason = &error.description;
+            let text = format!("cannot copy from {name:?}: {reason:?}");
             feed.error = Some(error);
             self.effects.push_back(StreamEffect::Warn(text));
         }
@@ -260,7 +273,7 @@ impl Sourcing {
     /// up. On a standalone server, serving them for a local origin gains nothing, so the mirror
     /// does so only while the origin is deleted. A mirror always lags, so it does not serve gets if
     /// either stream has consistent reads.
-    fn review_direct_gets(&mut self, stream: &Core) {
+    fn update_direct_gets(&mut self, stream: &Core) {
         self.had_consistent_reads = stream.has_consistent_reads;
         let is_wanted =
             stream.config.mirror_direct && !stream.has_consistent_reads && self.account.is_some();
@@ -269,19 +282,21 @@ impl Sourcing {
             .values()
             .next()
             .filter(|it| it.is_mirror && is_wanted && !it.has_consistent_origin);
-        let helps = |it: &&Feed| {
-            let is_apart = stream.revision > 0 || it.source.external.is_some();
-            it.has_caught_up && is_apart || it.is_origin_gone()
+        let should_serve = |it: &&Feed| {
+            let is_remote = stream.revision > 0 || it.source.external.is_some();
+            it.has_caught_up && is_remote || it.is_origin_gone()
         };
-        self.answer_for(mirror.filter(helps).map(|it| it.source.name.clone()));
+        self.serve_gets_for(mirror.filter(should_serve).map(|it| it.source.name.clone()));
     }
 
-    fn answer_for(&mut self, origin: Option<String>) {
-        if std::mem::replace(&mut self.answers_for_origin, origin.is_some()) != origin.is_some() {
-            let subject = origin.as_deref().map(consistent_origin::announcement_of);
-            let listen = StreamEffect::Listen(StreamSubscription::ConsistentOrigin, subject);
+    fn serve_gets_for(&mut self, origin: Option<String>) {
+        if std::mem::replace(&mut self.serves_origin_gets, origin.is_some()) != origin.is_some() {
+            let subject = origin
+                .as_deref()
+                .map(consistent_origin::announcement_subject);
+            let subscribe = StreamEffect::Subscribe(StreamSubscription::ConsistentOrigin, subject);
             self.effects
-                .extend([listen, StreamEffect::AnswerFor(origin)]);
+                .extend([subscribe, StreamEffect::ServeGetsFor(origin)]);
         }
     }
 
@@ -289,24 +304,24 @@ impl Sourcing {
         let Sourcing {
             feeds,
             by_key,
-            wakes,
+            timers,
             queued_bytes,
             // These may refer to removed feeds.
             positions: _,
-            behind: _,
+            backlogged: _,
             effects: _,
-            acks: _,
+            flow_responses: _,
             // Settings and buffers.
             account: _,
-            answers_for_origin: _,
+            serves_origin_gets: _,
             had_consistent_reads: _,
-            headers: _,
+            header_buffer: _,
         } = self;
         assert!(by_key.values().all(|id| feeds.contains_key(id)));
         assert!(
-            wakes
+            timers
                 .iter()
-                .all(|(at, id)| feeds.get(id).is_some_and(|feed| feed.wake == *at))
+                .all(|(at, id)| feeds.get(id).is_some_and(|feed| feed.wake_at == *at))
         );
         let readings = feeds.values().filter_map(|feed| feed.reading.as_deref());
         assert_eq!(
@@ -328,9 +343,9 @@ pub(super) fn origins_info(
         .time
         .now
         .after(Duration::from_nanos(wall.saturating_sub(stream.time.wall)));
-    let own = sourcing.filter(|_| stream.role == Role::Leading);
+    let active = sourcing.filter(|_| stream.role == Role::Leading);
     let info = |source: &StreamSource| {
-        let feed = own.and_then(|own| own.feeds.get(own.by_key.get(&source.key())?));
+        let feed = active.and_then(|active| active.feeds.get(active.by_key.get(&source.key())?));
         feed.map_or_else(|| SourceInfo::new(source), |it| it.info(now))
     };
     let sources = stream.config.sources.iter().map(info).collect();

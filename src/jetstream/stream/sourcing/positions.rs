@@ -14,19 +14,19 @@
 //! `opt_start_seq` if the stream no longer has any of its messages.
 
 use super::feed::Feed;
-use super::history::Mark;
+use super::history::CopyMark;
 use super::{Feeds, Sourcing};
 use crate::config::{StreamConfig, StreamSource};
 use crate::json::Time;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
-use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::scan::next_with_headers_from;
-use crate::stream::{Rest, Role};
+use crate::stream::{Role, SliceStatus};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_log::{LogState, SavedState, Sequence};
 
 pub(in crate::stream) const POSITIONS: &[u8] = b".sources";
@@ -36,25 +36,25 @@ pub(in crate::stream) const MARK_KEY: &str = "";
 #[derive(Debug, Default)]
 pub(super) struct Positions {
     /// The positions of sources that currently have no feed (no running copy task), by key.
-    retired: Saved,
-    unnoted: Vec<FeedId>,
+    retired: PositionMap,
+    unsaved: Vec<FeedId>,
     /// Whether the log has a full value, to which deltas can be appended.
-    has_value: bool,
+    has_full_value: bool,
 }
 
-type Saved = BTreeMap<String, (Sequence, String, Option<Mark>)>;
+type PositionMap = BTreeMap<String, (Sequence, String, Option<CopyMark>)>;
 
 /// The positions derived from the headers of copied messages.
 #[derive(Debug, Default)]
-pub(in crate::stream) struct LearnedPositions(Saved);
+pub(in crate::stream) struct LearnedPositions(PositionMap);
 
 /// Maximum number of derived positions. It exceeds the number of sources that a stream may have.
 const LEARNED_MAX: usize = 1 << 14;
 
 impl LearnedPositions {
     /// Updates the positions from the headers of the next message.
-    pub(in crate::stream) fn learn(&mut self, block: &[u8]) {
-        if let Some((key, sequence, identity)) = source_of(block)
+    pub(in crate::stream) fn learn(&mut self, header_block: &[u8]) {
+        if let Some((key, sequence, identity)) = parse_source_header(header_block)
             && (self.0.len() < LEARNED_MAX || self.0.contains_key(&key))
         {
             self.0.insert(key, (sequence, identity.to_owned(), None));
@@ -64,8 +64,9 @@ impl LearnedPositions {
 
 /// Parses a sourced message's headers into the source's key, the origin sequence and the origin's
 /// identity.
-fn source_of(block: &[u8]) -> Option<(String, Sequence, &str)> {
-    let value = std::str::from_utf8(PublishHeaders::of(block).get(Name::Source)?).ok()?;
+fn parse_source_header(header_block: &[u8]) -> Option<(String, Sequence, &str)> {
+    let value =
+        std::str::from_utf8(PublishHeaders::parse(header_block).get(HeaderName::Source)?).ok()?;
     // The fields are: label, sequence, filters, destinations, original subject, identity.
     let words: Vec<&str> = value.splitn(7, ' ').collect();
     let [label, sequence, filters, destinations, rest @ ..] = &words[..] else {
@@ -77,42 +78,44 @@ fn source_of(block: &[u8]) -> Option<(String, Sequence, &str)> {
 }
 
 /// How often a search polls for the reads that it needs.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Maximum number of removed sources whose positions are kept.
 const RETIRED_MAX: usize = 1024;
 
 /// Whether startup would be able to parse the state.
-pub(in crate::stream) fn are_positions(saved: &SavedState) -> bool {
-    read(saved, &mut Saved::new()).is_some()
+pub(in crate::stream) fn is_valid_positions(saved: &SavedState) -> bool {
+    read_positions(saved, &mut PositionMap::new()).is_some()
 }
 
-fn read(saved: &SavedState, all: &mut Saved) -> Option<()> {
-    let text = |rest: &mut &[u8]| String::from_utf8(rest.string()?.to_vec()).ok();
+fn read_positions(saved: &SavedState, positions: &mut PositionMap) -> Option<()> {
+    let text = |rest: &mut &[u8]| String::from_utf8(rest.take_string()?.to_vec()).ok();
     let changes = saved.changes.iter().map(Vec::as_slice);
     for mut rest in std::iter::once(&saved.value[..]).chain(changes) {
-        let mut before = None;
+        let mut previous_key = None;
         while !rest.is_empty() {
             let key = text(&mut rest)?;
-            let number = rest.number()?;
-            let word = text(&mut rest)?;
+            let number = rest.take_varint()?;
+            let text_field = text(&mut rest)?;
             if key != MARK_KEY {
-                all.insert(key.clone(), (number, word, None));
-                before = Some(key);
-            } else if let Some((_, _, mark)) = before.take().and_then(|key| all.get_mut(&key)) {
-                let sequence = word.parse().ok()?;
+                positions.insert(key.clone(), (number, text_field, None));
+                previous_key = Some(key);
+            } else if let Some((_, _, mark)) =
+                previous_key.take().and_then(|key| positions.get_mut(&key))
+            {
+                let sequence = text_field.parse().ok()?;
                 let time = number;
-                *mark = Some(Mark { sequence, time });
+                *mark = Some(CopyMark { sequence, time });
             }
         }
     }
     Some(())
 }
 
-fn write(key: &str, position: Sequence, identity: &str, mark: Option<Mark>, out: &mut Vec<u8>) {
-    out.string(key.as_bytes());
-    out.number(position);
-    out.string(identity.as_bytes());
+fn write(key: &str, position: Sequence, identity: &str, mark: Option<CopyMark>, out: &mut Vec<u8>) {
+    out.put_string(key.as_bytes());
+    out.put_varint(position);
+    out.put_string(identity.as_bytes());
     if let Some(mark) = mark {
         write(MARK_KEY, mark.time, &mark.sequence.to_string(), None, out);
     }
@@ -120,13 +123,19 @@ fn write(key: &str, position: Sequence, identity: &str, mark: Option<Mark>, out:
 
 impl Feed {
     /// Whether the feed has a position that must survive a restart.
-    fn is_placed(&self) -> bool {
-        !self.is_mirror && self.since.is_none()
+    fn has_position(&self) -> bool {
+        !self.is_mirror && self.start_time.is_none()
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        if self.is_placed() {
-            write(&self.key(), self.position, &self.identity, self.mark, out);
+        if self.has_position() {
+            write(
+                &self.key(),
+                self.position,
+                &self.identity,
+                self.last_copied,
+                out,
+            );
         }
     }
 }
@@ -134,22 +143,22 @@ impl Feed {
 impl Positions {
     /// Restores as much of the state as is readable.
     pub(super) fn restored(saved: &SavedState) -> Positions {
-        let mut retired = Saved::new();
-        let has_value = read(saved, &mut retired).is_some();
+        let mut retired = PositionMap::new();
+        let has_full_value = read_positions(saved, &mut retired).is_some();
         Positions {
             retired,
-            unnoted: Vec::new(),
-            has_value,
+            unsaved: Vec::new(),
+            has_full_value,
         }
     }
 
     /// Gives a new feed its saved position, or determines where it starts without one.
-    pub(super) fn begin(&mut self, id: FeedId, feed: &mut Feed, state: &LogState) {
+    pub(super) fn init_feed(&mut self, id: FeedId, feed: &mut Feed, state: &LogState) {
         if feed.is_mirror {
             return;
         }
-        if let Some(known) = self.retired.remove(&feed.key()) {
-            (feed.position, feed.identity, feed.mark) = known;
+        if let Some(saved_position) = self.retired.remove(&feed.key()) {
+            (feed.position, feed.identity, feed.last_copied) = saved_position;
             feed.is_resumed = true;
             // The source contacted its origin before the origin had lost any message.
             feed.has_reached_end = feed.position == 0 && !feed.identity.is_empty();
@@ -158,37 +167,37 @@ impl Positions {
         // As in nats-server, assume that the stream may already have had this origin's older
         // messages.
         let last = (state.last_time > 0).then(|| Time::since_epoch(state.last_time));
-        feed.since = match feed.source.opt_start_time {
+        feed.start_time = match feed.source.opt_start_time {
             _ if feed.source.opt_start_seq > 0 => None,
             Some(start) => last.filter(|last| start.time < *last),
             None => last.filter(|_| state.first > 1),
         };
-        self.change(id, feed);
+        self.mark_changed(id, feed);
     }
 
     pub(super) fn retire(&mut self, feed: &Feed) {
         // The feed's last change may not be saved yet, so force a write of the full value. Any id
         // in `unsaved` triggers that write.
-        self.has_value = false;
-        self.unnoted.push(FeedId(0));
-        if feed.is_placed() && self.retired.len() < RETIRED_MAX {
-            let known = (feed.position, feed.identity.clone(), feed.mark);
-            self.retired.insert(feed.key(), known);
+        self.has_full_value = false;
+        self.unsaved.push(FeedId(0));
+        if feed.has_position() && self.retired.len() < RETIRED_MAX {
+            let saved_position = (feed.position, feed.identity.clone(), feed.last_copied);
+            self.retired.insert(feed.key(), saved_position);
         }
     }
 
     /// Marks a feed's position or identity as changed.
     #[inline]
-    pub(super) fn change(&mut self, id: FeedId, feed: &mut Feed) {
-        if !feed.is_mirror && !std::mem::replace(&mut feed.is_unnoted, true) {
-            self.unnoted.push(id);
+    pub(super) fn mark_changed(&mut self, id: FeedId, feed: &mut Feed) {
+        if !feed.is_mirror && !std::mem::replace(&mut feed.is_unsaved, true) {
+            self.unsaved.push(id);
         }
     }
 }
 
 impl Sourcing {
     /// Serializes the full state.
-    pub(in crate::stream) fn saved(&self) -> Vec<u8> {
+    pub(in crate::stream) fn serialize(&self) -> Vec<u8> {
         let mut value = Vec::new();
         for (key, (position, identity, mark)) in &self.positions.retired {
             write(key, *position, identity, *mark, &mut value);
@@ -198,20 +207,24 @@ impl Sourcing {
     }
 
     /// Sets a source's position from the headers of a migrated message.
-    pub(in crate::stream) fn learn_position(&mut self, block: &[u8]) {
-        if let Some((key, sequence, _)) = source_of(block) {
+    pub(in crate::stream) fn learn_position(&mut self, header_block: &[u8]) {
+        if let Some((key, sequence, _)) = parse_source_header(header_block) {
             self.set_position(key, sequence);
         }
     }
 
     /// Sets where a source starts when its stream opens.
     pub(in crate::stream) fn set_position(&mut self, key: String, position: Sequence) {
-        let own = &mut self.positions;
-        if own.retired.len() < LEARNED_MAX || own.retired.contains_key(&key) {
-            own.retired.insert(key, (position, String::new(), None));
-            if std::mem::replace(&mut own.has_value, false) || own.unnoted.is_empty() {
+        let positions = &mut self.positions;
+        if positions.retired.len() < LEARNED_MAX || positions.retired.contains_key(&key) {
+            positions
+                .retired
+                .insert(key, (position, String::new(), None));
+            if std::mem::replace(&mut positions.has_full_value, false)
+                || positions.unsaved.is_empty()
+            {
                 // Any id will do: a non-empty `unsaved` triggers the write of the full value.
-                own.unnoted.push(FeedId(0));
+                positions.unsaved.push(FeedId(0));
             }
         }
     }
@@ -225,53 +238,55 @@ impl Sourcing {
     ) {
         let feed = self.feeds.get_mut(&id).expect("the searching feed exists");
         let key = feed.key();
-        let slice = stream.log.slice();
-        let mut wake = stream.time.now;
+        let slice_end = stream.log.slice_end();
+        let mut wake_at = stream.time.now;
         feed.search_from = loop {
-            if stream.log.meter.has_reached(slice) {
+            if stream.log.meter.has_reached(slice_end) {
                 break Some(from);
             }
             match next_with_headers_from(&mut stream.log, &mut from) {
-                Ok(Some(message)) if source_of(&message.headers).is_some_and(|it| it.0 == key) => {
+                Ok(Some(message))
+                    if parse_source_header(&message.headers).is_some_and(|it| it.0 == key) =>
+                {
                     break None;
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => {
                     feed.position = 0;
                     feed.identity = String::new();
-                    feed.mark = None;
-                    self.positions.change(id, feed);
+                    feed.last_copied = None;
+                    self.positions.mark_changed(id, feed);
                     break None;
                 }
-                Err(Rest::Reading) => {
-                    wake = wake.after(LOOK_EVERY);
+                Err(SliceStatus::Reading) => {
+                    wake_at = wake_at.after(POLL_INTERVAL);
                     break Some(from);
                 }
                 Err(_) => break Some(from),
             }
         };
-        self.wake_at(id, wake);
+        self.set_timer(id, wake_at);
     }
 }
 
 impl Feeds<'_> {
     /// Handles sources that an update has re-added, and whose saved position is already past their
     /// `opt_start_seq`. For each, starts a search for messages that it copied earlier.
-    pub(in crate::stream) fn review_added_sources(&mut self, old: &StreamConfig) {
-        let Some(own) = self.sourcing else {
+    pub(in crate::stream) fn search_readded_sources(&mut self, old: &StreamConfig) {
+        let Some(sourcing) = self.sourcing else {
             return;
         };
-        let known: BTreeSet<String> = old.sources.iter().map(StreamSource::key).collect();
-        for feed in own.feeds.values_mut() {
+        let old_keys: BTreeSet<String> = old.sources.iter().map(StreamSource::key).collect();
+        for feed in sourcing.feeds.values_mut() {
             let has_passed = (1..=feed.position).contains(&feed.source.opt_start_seq);
-            if has_passed && !feed.is_mirror && !known.contains(&feed.key()) {
+            if has_passed && !feed.is_mirror && !old_keys.contains(&feed.key()) {
                 feed.search_from = Some(self.intake.core.log.state().first);
             }
         }
     }
 
     /// Creates the feeds of a stream that was restored from a backup.
-    pub(in crate::stream) fn begin_feeds_at(&mut self, learned: LearnedPositions) {
+    pub(in crate::stream) fn start_feeds_at(&mut self, learned: LearnedPositions) {
         let positions = Positions {
             retired: learned.0,
             ..Positions::default()
@@ -282,9 +297,9 @@ impl Feeds<'_> {
                 ..Sourcing::default()
             })
         });
-        self.follow_origins();
-        if let Some(own) = self.sourcing {
-            self.intake.core.put_state(POSITIONS, &own.saved());
+        self.sync_with_config();
+        if let Some(sourcing) = self.sourcing {
+            self.intake.core.put_state(POSITIONS, &sourcing.serialize());
         }
     }
 }
@@ -293,21 +308,21 @@ impl Sourcing {
     /// Writes the positions that have changed.
     #[inline]
     pub(in crate::stream) fn save_positions(&mut self, stream: &mut Core) {
-        if !self.positions.unnoted.is_empty() && stream.role != Role::Following {
+        if !self.positions.unsaved.is_empty() && stream.role != Role::Following {
             self.write_positions(stream);
         }
     }
 
     fn write_positions(&mut self, stream: &mut Core) {
         let mut change = Vec::new();
-        for id in self.positions.unnoted.drain(..) {
+        for id in self.positions.unsaved.drain(..) {
             if let Some(feed) = self.feeds.get_mut(&id) {
-                feed.is_unnoted = false;
+                feed.is_unsaved = false;
                 feed.write(&mut change);
             }
         }
-        if !std::mem::replace(&mut self.positions.has_value, true) {
-            stream.put_state(POSITIONS, &self.saved());
+        if !std::mem::replace(&mut self.positions.has_full_value, true) {
+            stream.put_state(POSITIONS, &self.serialize());
         } else if !change.is_empty() {
             stream.log.change_state(POSITIONS, &change);
         }

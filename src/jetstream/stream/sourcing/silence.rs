@@ -17,7 +17,7 @@
 
 use super::Sourcing;
 use super::consumer_request::{is_token, random_token};
-use super::feed::{Feed, Phase};
+use super::feed::{Feed, FeedPhase};
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use crate::stream::{OutboundMessage, StreamEffect, StreamSubscription};
@@ -25,58 +25,61 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 
 /// The initial timeout, which is five heartbeats.
-const SILENCE_FIRST: Duration = Duration::from_secs(5);
-const SILENCE_MAX: Duration = Duration::from_secs(40);
-const DURABLE_SILENCE_FIRST: Duration = Duration::from_secs(10);
-const DURABLE_SILENCE_MAX: Duration = Duration::from_secs(640);
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const INITIAL_SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(40);
+const INITIAL_DURABLE_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_DURABLE_TIMEOUT: Duration = Duration::from_secs(640);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// This long after the first probe, a missing response is reported as an error.
-const PROBED_QUIETLY_FOR: Duration = Duration::from_secs(10);
+const PROBE_ERROR_DELAY: Duration = Duration::from_secs(10);
 /// The feed waits for a probe's response for this multiple of the silence timeout.
-const PROBED_SILENCES: u32 = 6;
+const PROBE_TIMEOUT_FACTOR: u32 = 6;
 /// How often a delivery that the stream has not accepted is retried. After `STUCK_TIMEOUT` without
 /// progress, the feed drops its queue and reconnects.
-pub(super) const TRY_EVERY: Duration = Duration::from_millis(100);
-const STUCK_MAX: Duration = Duration::from_secs(10);
+pub(super) const STORE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Feed {
-    fn silence_max(&mut self) -> Duration {
-        let factor = 1 << self.silences.min(8);
+    fn silence_timeout(&mut self) -> Duration {
+        let factor = 1 << self.silence_count.min(8);
         if self.reading().is_durable {
-            (DURABLE_SILENCE_FIRST * factor).min(DURABLE_SILENCE_MAX)
+            (INITIAL_DURABLE_TIMEOUT * factor).min(MAX_DURABLE_TIMEOUT)
         } else {
-            (SILENCE_FIRST * factor).min(SILENCE_MAX)
+            (INITIAL_SILENCE_TIMEOUT * factor).min(MAX_SILENCE_TIMEOUT)
         }
     }
 
-    fn silent_at(&mut self, now: Now) -> Now {
-        self.heard_at.unwrap_or(now).after(self.silence_max())
+    fn silence_deadline(&mut self, now: Now) -> Now {
+        self.last_contact_at
+            .unwrap_or(now)
+            .after(self.silence_timeout())
     }
 }
 
 impl Sourcing {
     /// Handles the timer of a feed in the `Reading` phase.
-    pub(super) fn watch(&mut self, stream: &mut Core, id: FeedId) {
+    pub(super) fn handle_reading_timeout(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let now = stream.time.now;
-        let silent_at = feed.silent_at(now);
-        let probed_max = (feed.silence_max() * PROBED_SILENCES).min(DURABLE_SILENCE_MAX);
+        let silence_deadline = feed.silence_deadline(now);
+        let probe_timeout =
+            (feed.silence_timeout() * PROBE_TIMEOUT_FACTOR).min(MAX_DURABLE_TIMEOUT);
         let reading = feed.reading();
         if !reading.queue.is_empty() {
-            let given_up_at = reading.stuck_since.after(STUCK_MAX);
-            return if given_up_at <= now {
+            let stuck_deadline = reading.stuck_since.after(STUCK_TIMEOUT);
+            return if stuck_deadline <= now {
                 self.retry(stream, id)
             } else {
-                self.wake_at(id, given_up_at.min(now.after(TRY_EVERY)))
+                self.set_timer(id, stuck_deadline.min(now.after(STORE_RETRY_INTERVAL)))
             };
         }
-        if silent_at > now {
-            return self.wake_at(id, silent_at);
+        if silence_deadline > now {
+            return self.set_timer(id, silence_deadline);
         }
-        let probed_for = now.since(silent_at);
-        if reading.is_durable && probed_for < probed_max && is_token(&reading.consumer) {
-            if probed_for >= PROBED_QUIETLY_FOR {
-                let error = feed.failure("the origin does not answer");
+        let probed_for = now.since(silence_deadline);
+        if reading.is_durable && probed_for < probe_timeout && is_token(&reading.consumer) {
+            if probed_for >= PROBE_ERROR_DELAY {
+                let error = feed.setup_error("the origin does not answer");
                 self.report_error(id, error);
             }
             return self.probe(stream, id);
@@ -88,19 +91,19 @@ impl Sourcing {
         let feed = self.feed(id);
         let consumer = feed.reading().consumer.clone();
         let request = format!("CONSUMER.INFO.{}.{consumer}", feed.source.name);
-        let new = || format!("$JSC.R.{}", random_token(&mut stream.random));
-        let reply = feed.reading().probe.get_or_insert_with(new).clone();
-        let ask = OutboundMessage {
+        let new_inbox = || format!("$JSC.R.{}", random_token(&mut stream.random));
+        let reply = feed.reading().probe.get_or_insert_with(new_inbox).clone();
+        let outbound = OutboundMessage {
             to: feed.source.api_subject(&request).into_bytes(),
             reply: reply.clone(),
             is_for_origin: true,
             ..OutboundMessage::default()
         };
         self.effects.extend([
-            StreamEffect::Listen(StreamSubscription::FeedAnswers(id), Some(reply)),
-            StreamEffect::Send(ask),
+            StreamEffect::Subscribe(StreamSubscription::FeedResponses(id), Some(reply)),
+            StreamEffect::Send(outbound),
         ]);
-        self.wake_at(id, stream.time.now.after(PROBE_EVERY));
+        self.set_timer(id, stream.time.now.after(PROBE_INTERVAL));
     }
 
     /// Handles the response to a probe. The content is irrelevant: its arrival proves that nothing
@@ -109,7 +112,7 @@ impl Sourcing {
         let feed = self.feed(id);
         let now = stream.time.now;
         let has_probed = feed.reading.as_ref().is_some_and(|it| it.probe.is_some());
-        if has_probed && feed.silent_at(now) <= now {
+        if has_probed && feed.silence_deadline(now) <= now {
             self.replace_consumer(stream, id);
         }
     }
@@ -118,12 +121,12 @@ impl Sourcing {
         let feed = self.feed(id);
         let reading = feed.reading();
         let is_durable = reading.is_durable;
-        let is_in_vain = !reading.has_progressed;
-        feed.silences = feed.silences.saturating_add(is_in_vain.into());
+        let made_no_progress = !reading.has_progressed;
+        feed.silence_count = feed.silence_count.saturating_add(made_no_progress.into());
         if is_durable {
             self.retry(stream, id)
         } else {
-            self.ask(stream, id, None)
+            self.request_consumer(stream, id, None)
         }
     }
 
@@ -132,7 +135,8 @@ impl Sourcing {
     pub(super) fn keep_reading(&mut self, stream: &Core, id: FeedId) {
         self.end_request(id);
         let feed = self.feed(id);
-        (feed.phase, feed.silences) = (Phase::Reading, feed.silences.saturating_add(1));
-        self.wake_at(id, stream.time.now);
+        (feed.phase, feed.silence_count) =
+            (FeedPhase::Reading, feed.silence_count.saturating_add(1));
+        self.set_timer(id, stream.time.now);
     }
 }

@@ -6,7 +6,9 @@ use super::*;
 use crate::consumer::ClientAck;
 use trunkline_base::rng::Rng;
 use trunkline_log::testing::Disk;
-use trunkline_log::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
+use trunkline_log::{
+    EvictionReason as CacheShortage, FileError, FileOp, FileOpKind, StreamDirectory,
+};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 const SEEDS: u64 = 40;
@@ -52,8 +54,9 @@ impl World {
         let mut heard = Vec::new();
         for _ in 0..100_000 {
             let mut has_more = stream.renew_outdated_state();
-            has_more |= stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
-            has_more |= stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More;
+            has_more |= stream.run(&Quota::UNLIMITED, at(now)) == SliceStatus::More;
+            has_more |=
+                stream.dispatcher().run_consumers(at(now), &mut Everybody) == SliceStatus::More;
             has_more |= stream.can_continue_change();
             stream.drain(&mut |message: &Outgoing<'_>| {
                 let body = [message.headers, message.payload].concat();
@@ -61,37 +64,34 @@ impl World {
                 heard.push(parts.map(|part| String::from_utf8_lossy(part).into_owned()));
                 true
             });
-            has_more |= stream.catch_up();
+            has_more |= stream.after_drain();
             let has_change_in_progress = stream.has_change_in_progress();
             let mut orders = Vec::new();
-            stream
-                .core
-                .log
-                .hold_back_commit_batches(has_change_in_progress);
+            stream.core.log.pause_commit_batches(has_change_in_progress);
             if stream.core.log.durable() < stream.core.log.end() {
                 stream.core.log.flush();
             }
-            stream.core.log.take_orders(&mut orders);
-            let is_read = |work: &Work| matches!(work, Work::ReadIndex { .. });
-            self.index_reads += orders.iter().filter(|order| is_read(&order.work)).count();
+            stream.core.log.take_requests(&mut orders);
+            let is_read = |work: &FileOpKind| matches!(work, FileOpKind::ReadIndex { .. });
+            self.index_reads += orders.iter().filter(|order| is_read(&order.kind)).count();
             let fails = |order: &mut FileOp| {
-                let is_read = is_read(&order.work) || matches!(order.work, Work::Read { .. });
+                let is_read = is_read(&order.kind) || matches!(order.kind, FileOpKind::Read { .. });
                 is_read && self.are_reads_failing
             };
             for order in orders.extract_if(.., fails) {
                 stream
                     .core
                     .log
-                    .completed(order.ticket, Err(FileError::Failed));
+                    .handle_completion(order.ticket, Err(FileError::Failed));
                 has_more = true;
             }
             self.disk.submit(orders);
-            match self.disk.work() {
-                Some((ticket, result)) => stream.core.log.completed(ticket, result),
+            match self.disk.step() {
+                Some((ticket, result)) => stream.core.log.handle_completion(ticket, result),
                 None if has_more || stream.core.log.durable() < stream.core.log.end() => {}
                 None => {
                     for _ in 0..3 * usize::from(self.is_evicting) {
-                        stream.core.log.cache().free(CacheShortage::None);
+                        stream.core.log.cache().evict(CacheShortage::Periodic);
                     }
                     return heard;
                 }
@@ -124,7 +124,7 @@ impl World {
             Step::Request(subject, body) => {
                 let subject = format!("$JS.API.{subject}");
                 let request = Request {
-                    call: Call::of(subject.as_bytes()).expect("a request"),
+                    call: Call::parse(subject.as_bytes()).expect("a request"),
                     reply: b"asked",
                     headers: b"",
                     body: body.as_bytes(),
@@ -132,20 +132,22 @@ impl World {
                 if subject.contains("MSG.NEXT") {
                     _ = stream
                         .dispatcher()
-                        .next_messages(&request, at(now), &mut Everybody)
+                        .handle_pull_request(&request, at(now), &mut Everybody)
                 } else {
-                    stream.request(&request, at(now), &mut Everybody)
+                    stream.handle_request(&request, at(now), &mut Everybody)
                 }
             }
             Step::Ack(subject) => {
-                let (address, numbers) = read_ack(subject.as_bytes()).expect("an ack subject");
+                let (address, numbers) = parse_ack(subject.as_bytes()).expect("an ack subject");
                 let name = std::str::from_utf8(address.consumer).expect("a name");
                 let ack = ClientAck {
                     numbers,
                     body: b"+ACK",
                     reply: b"",
                 };
-                stream.dispatcher().ack(name, &ack, at(now), &mut Everybody);
+                stream
+                    .dispatcher()
+                    .handle_ack(name, &ack, at(now), &mut Everybody);
             }
             Step::Limit(messages) => {
                 let mut config = stream.config().clone();
@@ -340,7 +342,7 @@ fn expensive_eviction_and_dropped_segments_change_no_answer() {
 fn large_world(fields: &str) -> World {
     let mut world = World::new(fields, true, 1);
     world.stream.core.log.set_segment_bytes_max(32 << 10);
-    world.stream.core.log.cache().keep_few_rows();
+    world.stream.core.log.cache().reset_cold_policy();
     let hundred = (0..100).map(|number| (format!("a.{}", number % 4), ""));
     let hundred = Step::Publish(hundred.collect());
     for _ in 0..200 {
@@ -385,14 +387,18 @@ fn purges_limits_and_age_read_no_index_of_a_segment_that_goes_whole() {
 fn an_ack_from_before_a_crash_waits_for_the_index() {
     let mut world = large_world("");
     let before = [".", "one", "one."].map(|name| {
-        let value = world.stream.core.saved(name.as_bytes()).expect("a state");
+        let value = world
+            .stream
+            .core
+            .serialize_state(name.as_bytes())
+            .expect("a state");
         let changes = Vec::new();
         (name.as_bytes().into(), SavedState { value, changes })
     });
     let pull = Step::Request("CONSUMER.MSG.NEXT.S.one".to_owned(), "500".to_owned());
     let [_, last, _] = world.take(&pull, SECOND).pop().expect("a delivery");
     let Core { server, log, .. } = world.stream.core;
-    let restored = Stream::restored(server, log, &before.into(), 3, at(SECOND));
+    let restored = Stream::restore(server, log, &before.into(), 3, at(SECOND));
     world.stream = restored.expect("a stream");
     world.settle(SECOND);
     world.take(&Step::Ack(last), SECOND);
@@ -427,12 +433,12 @@ fn a_stop_stores_the_messages_that_wait_for_an_index() {
     loop {
         world.stream.finish_changes();
         let mut orders = Vec::new();
-        world.stream.core.log.take_orders(&mut orders);
+        world.stream.core.log.take_requests(&mut orders);
         world.disk.submit(orders);
-        let Some((ticket, result)) = world.disk.work() else {
+        let Some((ticket, result)) = world.disk.step() else {
             break;
         };
-        world.stream.core.log.completed(ticket, result);
+        world.stream.core.log.handle_completion(ticket, result);
     }
     let state = world.stream.core.state();
     assert_eq!((state.last, state.messages), (22_004, 20_000));
@@ -503,7 +509,7 @@ fn a_restart_finishes_the_removal_of_an_ack_whose_index_could_not_be_read() {
     let deliveries = world.take(&pull, SECOND);
     world.are_reads_failing = true;
     world.take(&Step::Ack(deliveries[50][1].clone()), SECOND);
-    world.stream.save_positions();
+    world.stream.save_pending_state();
     world.settle(SECOND);
     assert!(world.stream.core.log.contains(51), "the removal is stuck");
 
@@ -512,12 +518,12 @@ fn a_restart_finishes_the_removal_of_an_ack_whose_index_could_not_be_read() {
     } = world.stream.core;
     log.retry();
     let states = log.states().clone();
-    world.stream = Stream::restored(server, log, &states, 3, at(SECOND)).expect("a stream");
+    world.stream = Stream::restore(server, log, &states, 3, at(SECOND)).expect("a stream");
     world.are_reads_failing = false;
     world.settle(SECOND);
     assert_eq!(world.stream.core.state().messages, 199);
     assert!(!world.stream.core.log.contains(51));
-    world.stream.save_positions();
+    world.stream.save_pending_state();
     assert!(
         world
             .stream

@@ -40,12 +40,12 @@ fn stand_still(stream: &mut Stream, end: u64) -> Vec<String> {
     let mut now = SECOND;
     let mut left = Vec::new();
     while now < end {
-        while stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More {}
+        while stream.dispatcher().run_consumers(at(now), &mut Everybody) == SliceStatus::More {}
         stream.drain(&mut |message: &Outgoing<'_>| {
             left.push(delivery(&String::from_utf8_lossy(message.reply)));
             true
         });
-        let next = stream.consumers().next_time().nanos();
+        let next = stream.consumers().next_deadline().nanos();
         assert!(next > now, "the consumers come to rest");
         now = next;
     }

@@ -8,7 +8,7 @@ mod held_deliveries;
 use super::*;
 use crate::api::Call;
 use crate::config::{self, AccountLimits, ServerLimits};
-use crate::consumer::{DeliveryNumbers, Event, Interest, read_ack};
+use crate::consumer::{DeliveryMetadata, Event, Interest, parse_ack};
 use crate::json::{self, UnknownFields};
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -23,15 +23,15 @@ fn stream(fields: &str) -> Stream {
 fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
     let limits = ServerLimits::default();
     let request = format!(r#"{{"name":"S","subjects":["a.>"],"storage":"{storage}"{fields}}}"#);
-    let config = json::read(request.as_bytes(), UnknownFields::Refuse).expect("a configuration");
+    let config = json::read(request.as_bytes(), UnknownFields::Reject).expect("a configuration");
     let config = config::check(config, &AccountLimits::default(), &limits).expect("a valid one");
     let server = Arc::new(Server {
         name: "S1".to_owned(),
         version: "1".to_owned(),
         domain: String::new(),
-        ack_form: crate::consumer::AckForm::default(),
+        ack_format: crate::consumer::AckFormat::default(),
         owners: Default::default(),
-        unknown_fields: UnknownFields::Refuse,
+        unknown_fields: UnknownFields::Reject,
         is_strict: false,
         max_payload: 1 << 20,
         max_pending: 64 << 20,
@@ -76,7 +76,7 @@ fn publish(stream: &mut Stream, subject: &str, headers: &str, payload: &str, now
 
 fn finish(stream: &mut Stream, now: u64) -> usize {
     let mut slices = 0;
-    while stream.run(&Quota::UNLIMITED, at(now)) != Rest::Idle {
+    while stream.run(&Quota::UNLIMITED, at(now)) != SliceStatus::Idle {
         slices += 1;
     }
     slices
@@ -84,12 +84,12 @@ fn finish(stream: &mut Stream, now: u64) -> usize {
 
 fn ask(stream: &mut Stream, subject: &str, body: &str) -> (String, usize) {
     let request = Request {
-        call: Call::of(subject.as_bytes()).expect("a request"),
+        call: Call::parse(subject.as_bytes()).expect("a request"),
         reply: b"r",
         headers: b"",
         body: body.as_bytes(),
     };
-    stream.request(&request, at(0), &mut Everybody);
+    stream.handle_request(&request, at(0), &mut Everybody);
     let slices = finish(stream, 0);
     (answer(stream), slices)
 }
@@ -102,7 +102,7 @@ fn an_id_may_come_again_after_the_window() {
     assert!(publish(&mut stream, "a.x", headers, "", 1000).ends_with(r#""seq":1}"#));
     let duplicate = publish(&mut stream, "a.x", headers, "", 1000 + window - 1);
     assert!(duplicate.ends_with("\"duplicate\": true}"), "{duplicate}");
-    assert_eq!(stream.next_time(), Some(1000 + window));
+    assert_eq!(stream.next_deadline(), Some(1000 + window));
     assert!(publish(&mut stream, "a.x", headers, "", 1000 + window).ends_with(r#""seq":2}"#));
 }
 
@@ -112,7 +112,7 @@ fn messages_grow_too_old() {
     let age = 1_000_000_000;
     publish(&mut stream, "a.x", "", "", 5);
     publish(&mut stream, "a.x", "", "", 10);
-    assert_eq!(stream.next_time(), Some(5 + age));
+    assert_eq!(stream.next_deadline(), Some(5 + age));
     finish(&mut stream, 4 + age);
     assert_eq!(stream.core.state().messages, 2);
     finish(&mut stream, 5 + age);
@@ -120,7 +120,7 @@ fn messages_grow_too_old() {
         (stream.core.state().messages, stream.core.state().first),
         (1, 2)
     );
-    assert_eq!(stream.next_time(), Some(10 + age));
+    assert_eq!(stream.next_deadline(), Some(10 + age));
 }
 
 /// A clock that steps back does not put timestamps out of order.
@@ -150,12 +150,12 @@ fn a_large_purge_takes_several_slices_and_spares_new_messages() {
         publish(&mut stream, "a.x", "", "", 1);
     }
     let request = Request {
-        call: Call::of(b"$JS.API.STREAM.PURGE.S").expect("a request"),
+        call: Call::parse(b"$JS.API.STREAM.PURGE.S").expect("a request"),
         reply: b"r",
         headers: b"",
         body: br#"{"keep":1000}"#,
     };
-    stream.request(&request, at(1), &mut Everybody);
+    stream.handle_request(&request, at(1), &mut Everybody);
     assert_eq!(next_answer(&mut stream), None, "it is not over");
     stream.intake().publish(
         &Publication {
@@ -229,7 +229,7 @@ fn busy_streams_say_so_in_both_ways() {
         headers: b"",
         payload: b"",
     };
-    stream.intake().refuse_busy(&message);
+    stream.intake().reject_busy(&message);
     let [headers, answer] = next_answer(&mut stream).expect("an answer");
     assert!(headers.starts_with("NATS/1.0 429 "));
     let error = r#"{"code":429,"err_code":10167,"description":"too many requests"}"#;
@@ -288,11 +288,11 @@ fn add_consumer(stream: &mut Stream, name: &str, filter: &str) {
 }
 
 /// Makes a consumer deliver `count` messages.
-fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
+fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryMetadata> {
     let subject = format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}");
     let body = count.to_string();
     let request = Request {
-        call: Call::of(subject.as_bytes()).expect("a request"),
+        call: Call::parse(subject.as_bytes()).expect("a request"),
         reply: b"inbox",
         headers: b"",
         body: body.as_bytes(),
@@ -300,12 +300,12 @@ fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
     assert!(
         stream
             .dispatcher()
-            .next_messages(&request, at(1), &mut Everybody)
+            .handle_pull_request(&request, at(1), &mut Everybody)
     );
-    while stream.dispatcher().run_consumers(at(1), &mut Everybody) != Rest::Idle {}
+    while stream.dispatcher().run_consumers(at(1), &mut Everybody) != SliceStatus::Idle {}
     let mut deliveries = Vec::new();
     stream.drain(&mut |message: &Outgoing<'_>| {
-        if let Some((address, numbers)) = read_ack(message.reply) {
+        if let Some((address, numbers)) = parse_ack(message.reply) {
             assert_eq!(address.consumer, name.as_bytes());
             deliveries.push(numbers);
         }
@@ -315,7 +315,7 @@ fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
     deliveries
 }
 
-fn ack(stream: &mut Stream, name: &str, numbers: &DeliveryNumbers) {
+fn ack(stream: &mut Stream, name: &str, numbers: &DeliveryMetadata) {
     let is_there = stream.with_consumer(name, at(2), |consumer, _, outputs| {
         consumer.ack(numbers, b"+ACK", b"", at(2), &mut Everybody, outputs);
     });
@@ -381,8 +381,8 @@ fn consumers_hear_of_removed_messages() {
     for _ in 0..3 {
         publish(&mut stream, "a.1", "", "", 1);
     }
-    stream.next_event().expect("its creation");
-    let (_, event) = stream.next_event().expect("an event");
+    stream.poll_event().expect("its creation");
+    let (_, event) = stream.poll_event().expect("an event");
     let is_terminated = matches!(event, Event::Terminated { sequence: 1, .. });
     assert!(is_terminated, "{event:?}");
     let info = stream.core.consumer_info("c").expect("the consumer");
@@ -398,13 +398,16 @@ fn restart(mut stream: Stream, now: u64) -> Stream {
         names.extend([consumer.name().to_owned(), format!("{}.", consumer.name())]);
     }
     let saved = names.into_iter().map(|name| {
-        let value = stream.core.saved(name.as_bytes()).expect("a state");
+        let value = stream
+            .core
+            .serialize_state(name.as_bytes())
+            .expect("a state");
         let changes = Vec::new();
         (name.into_bytes().into(), SavedState { value, changes })
     });
     let saved = saved.collect();
     let Core { server, log, .. } = stream.core;
-    let mut stream = Stream::restored(server, log, &saved, 3, at(now)).expect("a stream");
+    let mut stream = Stream::restore(server, log, &saved, 3, at(now)).expect("a stream");
     assert!(!stream.is_ready());
     finish(&mut stream, now);
     assert!(stream.is_ready());
@@ -421,7 +424,7 @@ fn messages_end_with_their_lifetime_also_after_a_restart() {
     publish(&mut stream, "a.x", "", "", 400 * second);
     // The duplicate window starts after the first message.
     let mut stream = restart(stream, 500 * second);
-    assert_eq!(stream.next_time(), Some(1001 * second));
+    assert_eq!(stream.next_deadline(), Some(1001 * second));
     finish(&mut stream, 1001 * second - 1);
     assert_eq!(stream.core.state().messages, 3);
     finish(&mut stream, 1001 * second);
@@ -449,7 +452,7 @@ fn a_consumer_with_keys_comes_back_that_only_an_earlier_release_could_not_read()
         (damage.proven_damaged).extend(is_proven.then(|| "c".to_owned()));
         let stream = restart(stream, 1);
         assert_eq!(stream.consumers().get("c").is_some(), comes_back, "{key}");
-        assert_eq!(stream.core.damage.needs_user(), !comes_back, "{key}");
+        assert_eq!(stream.core.damage.needs_operator(), !comes_back, "{key}");
     }
 }
 
@@ -601,8 +604,8 @@ proptest! {
     #[test]
     fn a_stream_keeps_what_a_naive_one_keeps(
         steps in prop::collection::vec(step(), 1..80),
-        messages: 0..12_u8, bytes: 0..300_u16, per_subject: 0..4_u8,
-        is_new: any::<bool>(), per_subject_too: any::<bool>(), has_age: any::<bool>(),
+        (messages, bytes, per_subject) in (0..12_u8, 0..300_u16, 0..4_u8),
+        (is_new, per_subject_too, has_age) in (any::<bool>(), any::<bool>(), any::<bool>()),
     ) {
         let per_subject_too = is_new && per_subject_too && per_subject > 0;
         let discard = if is_new { "new" } else { "old" };

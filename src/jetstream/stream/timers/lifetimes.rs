@@ -20,7 +20,7 @@ pub(in crate::stream) enum Lifetime {
 
 impl Lifetime {
     /// Parses the header's value: `never`, whole seconds, or a duration of at least one second.
-    pub(in crate::stream) fn read(value: &[u8]) -> Option<Lifetime> {
+    pub(in crate::stream) fn parse(value: &[u8]) -> Option<Lifetime> {
         let text = std::str::from_utf8(value).ok()?;
         if text.eq_ignore_ascii_case("never") {
             return Some(Lifetime::Never);
@@ -33,78 +33,80 @@ impl Lifetime {
 /// The expiry times of a stream's messages.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Lifetimes {
-    ends: Timetable,
+    expiries: Timetable,
     /// The messages that never expire, despite `max_age`.
-    endless: BTreeSet<Sequence>,
+    never_expiring: BTreeSet<Sequence>,
 }
 
 impl Lifetimes {
-    /// Adds a message with the timestamp `stored`.
+    /// Adds a message with the timestamp `stored_at`.
     #[inline]
     pub(in crate::stream) fn insert(
         &mut self,
         sequence: Sequence,
-        stored: u64,
+        stored_at: u64,
         lifetime: Lifetime,
     ) {
         match lifetime {
             Lifetime::Unlimited => {}
             Lifetime::Seconds(seconds) => {
-                let ends = stored.saturating_add(seconds.saturating_mul(NANOS_PER_SECOND));
-                self.ends.set(sequence, ends);
+                let expires_at = stored_at.saturating_add(seconds.saturating_mul(NANOS_PER_SECOND));
+                self.expiries.set(sequence, expires_at);
             }
-            Lifetime::Never => _ = self.endless.insert(sequence),
+            Lifetime::Never => _ = self.never_expiring.insert(sequence),
         }
     }
 
-    /// Sets a message's expiry time, as returned by [`Lifetimes::ends_from`].
-    pub(in crate::stream) fn end_at(&mut self, sequence: Sequence, time: u64) {
-        self.ends.set(sequence, time);
+    /// Sets a message's expiry time, as returned by [`Lifetimes::expiries_from`].
+    pub(in crate::stream) fn set_expiry(&mut self, sequence: Sequence, time: u64) {
+        self.expiries.set(sequence, time);
     }
 
     /// Iterates over the expiring messages from `first` on, with their expiry times.
-    pub(in crate::stream) fn ends_from(
+    pub(in crate::stream) fn expiries_from(
         &self,
         first: Sequence,
     ) -> impl Iterator<Item = (Sequence, u64)> {
-        self.ends.from(first)
+        self.expiries.iter_from(first)
     }
 
-    pub(in crate::stream) fn endless_from(
+    pub(in crate::stream) fn never_expiring_from(
         &self,
         first: Sequence,
     ) -> impl Iterator<Item = Sequence> {
-        self.endless.range(first..).copied()
+        self.never_expiring.range(first..).copied()
     }
 
-    /// Returns the next expired message. It stays listed until [`Lifetimes::removed`].
-    pub(in crate::stream) fn ended(&self, now: u64) -> Option<Sequence> {
-        self.ends.due(now).map(|(_, sequence)| sequence)
+    /// Returns the next expired message. It stays listed until [`Lifetimes::remove`].
+    pub(in crate::stream) fn next_expired(&self, now: u64) -> Option<Sequence> {
+        self.expiries.due(now).map(|(_, sequence)| sequence)
     }
 
     /// Returns when the next message expires.
-    pub(in crate::stream) fn next_time(&self) -> Option<u64> {
-        self.ends.next_time()
+    pub(in crate::stream) fn next_expiry(&self) -> Option<u64> {
+        self.expiries.next_time()
     }
 
     /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
-        self.ends.bytes() + self.endless.len() * 2 * size_of::<Sequence>()
+        self.expiries.bytes() + self.never_expiring.len() * 2 * size_of::<Sequence>()
     }
 
-    pub(in crate::stream) fn is_endless(&self, sequence: Sequence) -> bool {
-        self.endless.contains(&sequence)
+    pub(in crate::stream) fn never_expires(&self, sequence: Sequence) -> bool {
+        self.never_expiring.contains(&sequence)
     }
 
     /// Whether any message up to `last` never expires.
-    pub(in crate::stream) fn has_endless_up_to(&self, last: Sequence) -> bool {
-        self.endless.first().is_some_and(|first| *first <= last)
+    pub(in crate::stream) fn has_never_expiring_up_to(&self, last: Sequence) -> bool {
+        self.never_expiring
+            .first()
+            .is_some_and(|first| *first <= last)
     }
 
     /// Iterates over the messages up to `last` that have a TTL, including `never`.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
-        let endless = self.endless.range(..=last).copied();
-        self.ends.up_to(last).chain(endless)
+        let never_expiring = self.never_expiring.range(..=last).copied();
+        self.expiries.up_to(last).chain(never_expiring)
     }
 
     /// Iterates over the messages in `first..=last` that have a TTL, including `never`.
@@ -113,25 +115,30 @@ impl Lifetimes {
         first: Sequence,
         last: Sequence,
     ) -> impl Iterator<Item = Sequence> {
-        self.ends
+        self.expiries
             .between(first, last)
-            .chain(self.endless.range(first..=last).copied())
+            .chain(self.never_expiring.range(first..=last).copied())
     }
 
     /// Drops the TTL of a removed message.
     #[inline]
-    pub(in crate::stream) fn removed(&mut self, sequence: Sequence) {
-        if !self.endless.is_empty() {
-            self.endless.remove(&sequence);
+    pub(in crate::stream) fn remove(&mut self, sequence: Sequence) {
+        if !self.never_expiring.is_empty() {
+            self.never_expiring.remove(&sequence);
         }
-        self.ends.remove(sequence);
+        self.expiries.remove(sequence);
     }
 
     pub(super) fn check_invariants(&self) {
-        let Lifetimes { ends, endless } = self;
-        ends.check_invariants();
+        let Lifetimes {
+            expiries,
+            never_expiring,
+        } = self;
+        expiries.check_invariants();
         assert!(
-            !endless.iter().any(|it| ends.contains(*it)),
+            !never_expiring
+                .iter()
+                .any(|sequence| expiries.contains(*sequence)),
             "a message has one lifetime"
         );
     }
@@ -156,7 +163,7 @@ mod tests {
             ("-5", None),
             ("soon", None),
         ] {
-            assert_eq!(Lifetime::read(text.as_bytes()), lifetime, "{text}");
+            assert_eq!(Lifetime::parse(text.as_bytes()), lifetime, "{text}");
         }
     }
 
@@ -166,15 +173,15 @@ mod tests {
         lifetimes.insert(1, 0, Lifetime::Seconds(3));
         lifetimes.insert(2, NANOS_PER_SECOND, Lifetime::Seconds(1));
         lifetimes.insert(3, 0, Lifetime::Never);
-        assert_eq!(lifetimes.next_time(), Some(2 * NANOS_PER_SECOND));
-        assert_eq!(lifetimes.ended(2 * NANOS_PER_SECOND - 1), None);
-        assert_eq!(lifetimes.ended(2 * NANOS_PER_SECOND), Some(2));
-        lifetimes.removed(2);
-        assert_eq!(lifetimes.ended(u64::MAX), Some(1));
-        lifetimes.removed(1);
-        assert_eq!(lifetimes.next_time(), None);
-        assert!(lifetimes.is_endless(3));
-        lifetimes.removed(3);
-        assert!(!lifetimes.is_endless(3));
+        assert_eq!(lifetimes.next_expiry(), Some(2 * NANOS_PER_SECOND));
+        assert_eq!(lifetimes.next_expired(2 * NANOS_PER_SECOND - 1), None);
+        assert_eq!(lifetimes.next_expired(2 * NANOS_PER_SECOND), Some(2));
+        lifetimes.remove(2);
+        assert_eq!(lifetimes.next_expired(u64::MAX), Some(1));
+        lifetimes.remove(1);
+        assert_eq!(lifetimes.next_expiry(), None);
+        assert!(lifetimes.never_expires(3));
+        lifetimes.remove(3);
+        assert!(!lifetimes.never_expires(3));
     }
 }

@@ -1,11 +1,11 @@
 //! The per-message timers of a stream: TTLs and schedules. *Hot path.*
 
-mod allowed_later;
+mod backfill;
 mod lifetimes;
 mod schedules;
 mod timetable;
 
-use allowed_later::Unknown;
+use backfill::ScanCursors;
 use trunkline_log::Sequence;
 
 pub(super) use lifetimes::{Lifetime, Lifetimes};
@@ -15,15 +15,15 @@ pub(super) use schedules::{Schedules, check_schedule};
 pub(super) struct Timers {
     pub(super) lifetimes: Lifetimes,
     pub(super) schedules: Schedules,
-    unknown: Unknown,
+    scan_cursors: ScanCursors,
 }
 
 impl Timers {
     /// Drops the timers of a removed message.
     #[inline]
-    pub(super) fn removed(&mut self, sequence: Sequence) {
-        self.lifetimes.removed(sequence);
-        self.schedules.removed(sequence);
+    pub(super) fn remove(&mut self, sequence: Sequence) {
+        self.lifetimes.remove(sequence);
+        self.schedules.remove(sequence);
     }
 
     /// Iterates over the messages up to `last` that have a timer. A message with both a TTL and a
@@ -42,7 +42,7 @@ impl Timers {
             lifetimes,
             schedules,
             // Any range of messages may be unscanned.
-            unknown: _,
+            scan_cursors: _,
         } = self;
         lifetimes.check_invariants();
         schedules.check_invariants();

@@ -32,9 +32,9 @@ use crate::errors::{self, ApiError};
 use crate::json::{Time, read_time};
 use crate::schedule::Schedule;
 use crate::stream::Publication;
-use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::headers::{HeaderName, PublishHeaders};
 use crate::stream::saved::work;
-use crate::stream::scan::{MessageHeaders, Unread};
+use crate::stream::scan::{MessageHeaders, NeedsRead};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -48,7 +48,7 @@ use trunkline_protocols::protocol::headers;
 struct ScheduleHeaders<'a> {
     schedule: Schedule,
     /// This field and the following ones are empty if their header is absent.
-    lifetime: &'a [u8],
+    ttl: &'a [u8],
     rollup: &'a [u8],
     target: &'a [u8],
     source: &'a [u8],
@@ -59,9 +59,9 @@ struct ScheduleHeaders<'a> {
 pub(in crate::stream) struct Schedules {
     times: Timetable,
     by_subject: BTreeMap<SubjectId, Sequence>,
-    known: BTreeMap<Sequence, ScheduleEntry>,
+    entries: BTreeMap<Sequence, ScheduleEntry>,
     /// The time and sequence up to which all schedules have fired.
-    run_up_to: (u64, Sequence),
+    fired_up_to: (u64, Sequence),
     /// Whether a due message is being read from disk.
     pub(in crate::stream) is_reading: bool,
 }
@@ -71,15 +71,15 @@ pub(in crate::stream) struct Schedules {
 struct ScheduleEntry {
     subject: SubjectId,
     /// When the schedule is first due.
-    first: u64,
+    first_due: u64,
     /// After a restart, the number of later messages on its subject that are not yet known to have
     /// a `Nats-Scheduler` header. The schedule is armed once this reaches zero.
-    doubts: u64,
+    unchecked_messages: u64,
 }
 
 /// The message that a schedule publishes when it fires.
 #[derive(Debug)]
-pub(in crate::stream) struct Due {
+pub(in crate::stream) struct ScheduledMessage {
     pub(in crate::stream) target: Vec<u8>,
     pub(in crate::stream) headers: Vec<u8>,
     pub(in crate::stream) payload: Vec<u8>,
@@ -89,46 +89,46 @@ pub(in crate::stream) struct Due {
 const RETRY_NANOS: u64 = 10_000_000_000;
 
 /// The memory used by a schedule in `by_subject` and `entries`.
-const KNOWN_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 64;
 
 impl Schedules {
     /// Sets a subject's schedule, replacing any earlier one.
-    fn insert(&mut self, sequence: Sequence, known: ScheduleEntry) {
-        self.end(known.subject);
-        self.by_subject.insert(known.subject, sequence);
-        self.known.insert(sequence, known);
-        if known.doubts == 0 {
-            self.times.set(sequence, known.first);
+    fn insert(&mut self, sequence: Sequence, entry: ScheduleEntry) {
+        self.end(entry.subject);
+        self.by_subject.insert(entry.subject, sequence);
+        self.entries.insert(sequence, entry);
+        if entry.unchecked_messages == 0 {
+            self.times.set(sequence, entry.first_due);
         }
     }
 
     /// Ends a subject's schedule, but keeps its message.
     fn end(&mut self, subject: SubjectId) {
         if let Some(sequence) = self.by_subject.get(&subject) {
-            self.removed(*sequence);
+            self.remove(*sequence);
         }
     }
 
     /// During recovery, records that one more message on `subject` names a scheduler.
-    fn clear_doubt(&mut self, subject: SubjectId) {
+    fn mark_message_checked(&mut self, subject: SubjectId) {
         if let Some(sequence) = self.by_subject.get(&subject)
-            && let Some(known) = self.known.get_mut(sequence)
-            && known.doubts > 0
+            && let Some(entry) = self.entries.get_mut(sequence)
+            && entry.unchecked_messages > 0
         {
-            known.doubts -= 1;
-            if known.doubts == 0 {
-                self.times.set(*sequence, known.first);
+            entry.unchecked_messages -= 1;
+            if entry.unchecked_messages == 0 {
+                self.times.set(*sequence, entry.first_due);
             }
         }
     }
 
     /// During recovery, sets when a subject's schedule is next due.
-    fn move_to(&mut self, subject: SubjectId, next: u64) {
+    fn set_next_due(&mut self, subject: SubjectId, next: u64) {
         if let Some(sequence) = self.by_subject.get(&subject)
-            && let Some(known) = self.known.get_mut(sequence)
+            && let Some(entry) = self.entries.get_mut(sequence)
         {
-            known.first = next;
-            if known.doubts == 0 {
+            entry.first_due = next;
+            if entry.unchecked_messages == 0 {
                 self.times.set(*sequence, next);
             }
         }
@@ -136,40 +136,44 @@ impl Schedules {
 
     /// Drops the schedule of a removed message.
     #[inline]
-    pub(super) fn removed(&mut self, sequence: Sequence) {
-        if !self.known.is_empty()
-            && let Some(known) = self.known.remove(&sequence)
+    pub(super) fn remove(&mut self, sequence: Sequence) {
+        if !self.entries.is_empty()
+            && let Some(entry) = self.entries.remove(&sequence)
         {
-            self.by_subject.remove(&known.subject);
+            self.by_subject.remove(&entry.subject);
             self.times.remove(sequence);
         }
     }
 
     #[inline]
     pub(in crate::stream) fn contains(&self, sequence: Sequence) -> bool {
-        self.known.contains_key(&sequence)
+        self.entries.contains_key(&sequence)
     }
 
     /// Whether a subject's last message has a schedule. Returns `None` if the subject has no
     /// message.
-    pub(in crate::stream) fn has(&self, subject: &[u8], log: &Log) -> Option<bool> {
+    pub(in crate::stream) fn subject_has_schedule(
+        &self,
+        subject: &[u8],
+        log: &Log,
+    ) -> Option<bool> {
         let (_, state) = log.subject(subject)?;
         Some(self.times.contains(state.last))
     }
 
     #[inline]
     pub(in crate::stream) fn is_empty(&self) -> bool {
-        self.known.is_empty()
+        self.entries.is_empty()
     }
 
     /// Iterates over the messages up to `last` that have a schedule.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
-        self.known.range(..=last).map(|(sequence, _)| *sequence)
+        self.entries.range(..=last).map(|(sequence, _)| *sequence)
     }
 
     /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
-        self.times.bytes() + self.known.len() * KNOWN_BYTES
+        self.times.bytes() + self.entries.len() * ENTRY_BYTES
     }
 
     /// Returns when the next schedule is due.
@@ -181,27 +185,30 @@ impl Schedules {
         let Schedules {
             times,
             by_subject,
-            known,
-            run_up_to: _,
+            entries,
+            fired_up_to: _,
             is_reading: _,
         } = self;
         times.check_invariants();
         assert!(
             times
-                .from(0)
-                .all(|(sequence, _)| known.contains_key(&sequence))
+                .iter_from(0)
+                .all(|(sequence, _)| entries.contains_key(&sequence))
         );
         for (subject, sequence) in by_subject {
-            assert_eq!(known.get(sequence).map(|it| it.subject), Some(*subject));
+            assert_eq!(
+                entries.get(sequence).map(|entry| entry.subject),
+                Some(*subject)
+            );
         }
     }
 }
 
 impl<'a> ScheduleHeaders<'a> {
-    fn read(block: &'a [u8]) -> Result<ScheduleHeaders<'a>, ApiError> {
+    fn parse(block: &'a [u8]) -> Result<ScheduleHeaders<'a>, ApiError> {
         let header = |name: &str| {
-            let mut all = headers::iter(block);
-            let found = all.find(|(own, _)| *own == name.as_bytes());
+            let mut entries = headers::iter(block);
+            let found = entries.find(|(key, _)| *key == name.as_bytes());
             found.map(|(_, value)| value)
         };
         let text = |value| std::str::from_utf8(value).unwrap_or_default();
@@ -215,7 +222,7 @@ impl<'a> ScheduleHeaders<'a> {
         Ok(ScheduleHeaders {
             schedule: Schedule::read(pattern, zone)
                 .ok_or(errors::MESSAGE_SCHEDULES_PATTERN_INVALID)?,
-            lifetime: header("Nats-Schedule-TTL").unwrap_or_default(),
+            ttl: header("Nats-Schedule-TTL").unwrap_or_default(),
             rollup: header("Nats-Schedule-Rollup").unwrap_or_default(),
             target: header("Nats-Schedule-Target").unwrap_or_default(),
             source: header("Nats-Schedule-Source").unwrap_or_default(),
@@ -224,31 +231,34 @@ impl<'a> ScheduleHeaders<'a> {
 
     /// Validates the schedule of a message on `subject` against the stream's configuration.
     fn check(&self, subject: &[u8], config: &StreamConfig) -> Result<(), ApiError> {
-        if !self.lifetime.is_empty() && Lifetime::read(self.lifetime).is_none() {
+        if !self.ttl.is_empty() && Lifetime::parse(self.ttl).is_none() {
             return Err(errors::MESSAGE_SCHEDULES_TTL_INVALID);
         }
         if ![&b""[..], b"sub"].contains(&self.rollup) {
             return Err(errors::MESSAGE_SCHEDULES_ROLLUP_INVALID);
         }
-        if !self.lifetime.is_empty() && !config.allow_msg_ttl {
+        if !self.ttl.is_empty() && !config.allow_msg_ttl {
             return Err(errors::MESSAGE_TTL_DISABLED);
         }
-        let is_own = |other: &[u8]| {
+        let is_stream_subject = |other: &[u8]| {
             let other = std::str::from_utf8(other).unwrap_or_default();
-            config.subjects.iter().any(|own| overlap(own, other))
+            config
+                .subjects
+                .iter()
+                .any(|pattern| overlap(pattern, other))
         };
-        let is_other = |other: &[u8]| is_publishable(other) && other != subject;
-        if !is_other(self.target) {
+        let is_valid_subject = |other: &[u8]| is_publishable(other) && other != subject;
+        if !is_valid_subject(self.target) {
             return Err(errors::MESSAGE_SCHEDULES_TARGET_INVALID);
         }
         let has_source = !self.source.is_empty();
-        if has_source && (!is_other(self.source) || self.source == self.target) {
+        if has_source && (!is_valid_subject(self.source) || self.source == self.target) {
             return Err(errors::MESSAGE_SCHEDULES_SOURCE_INVALID);
         }
-        if !is_own(self.target) {
+        if !is_stream_subject(self.target) {
             return Err(errors::MESSAGE_SCHEDULES_TARGET_INVALID);
         }
-        if has_source && !is_own(self.source) {
+        if has_source && !is_stream_subject(self.source) {
             return Err(errors::MESSAGE_SCHEDULES_SOURCE_INVALID);
         }
         Ok(())
@@ -256,8 +266,8 @@ impl<'a> ScheduleHeaders<'a> {
 
     /// Builds the headers of the message to publish: those of `content`, minus the ones that
     /// controlled its own publish. `next` is when the schedule of `subject` fires again.
-    fn headers(&self, content: &[u8], subject: &[u8], next: Option<u64>) -> Vec<u8> {
-        const LEFT_OUT: [&[u8]; 5] = [
+    fn publish_headers_for(&self, content: &[u8], subject: &[u8], next: Option<u64>) -> Vec<u8> {
+        const STRIPPED_HEADERS: [&[u8]; 5] = [
             b"Nats-Schedule",
             b"Nats-Expected-",
             b"Nats-Msg-Id:",
@@ -266,7 +276,7 @@ impl<'a> ScheduleHeaders<'a> {
         ];
         let mut block = b"NATS/1.0\r\n".to_vec();
         for line in content.split_inclusive(|byte| *byte == b'\n').skip(1) {
-            if line != b"\r\n" && !LEFT_OUT.iter().any(|start| line.starts_with(start)) {
+            if line != b"\r\n" && !STRIPPED_HEADERS.iter().any(|start| line.starts_with(start)) {
                 block.extend_from_slice(line);
             }
         }
@@ -277,7 +287,7 @@ impl<'a> ScheduleHeaders<'a> {
         for (name, value) in [
             (&b"Nats-Scheduler"[..], subject),
             (b"Nats-Schedule-Next", next.as_bytes()),
-            (b"Nats-TTL", self.lifetime),
+            (b"Nats-TTL", self.ttl),
             (b"Nats-Rollup", self.rollup),
         ] {
             if !value.is_empty() {
@@ -295,15 +305,15 @@ pub(in crate::stream) fn check_schedule(
     publish_headers: &PublishHeaders<'_>,
     config: &StreamConfig,
 ) -> Result<bool, ApiError> {
-    if !publish_headers.has(Name::Schedule) {
+    if !publish_headers.has(HeaderName::Schedule) {
         return Ok(false);
     }
     if !config.allow_msg_schedules {
         return Err(errors::MESSAGE_SCHEDULES_DISABLED);
     }
-    let order = ScheduleHeaders::read(message.headers)?;
-    order.check(message.subject.as_bytes(), config)?;
-    match publish_headers.get(Name::Rollup) {
+    let parsed = ScheduleHeaders::parse(message.headers)?;
+    parsed.check(message.subject.as_bytes(), config)?;
+    match publish_headers.get(HeaderName::Rollup) {
         None | Some(b"sub") => Ok(true),
         Some(_) => Err(errors::MESSAGE_SCHEDULES_ROLLUP_INVALID),
     }
@@ -312,7 +322,7 @@ pub(in crate::stream) fn check_schedule(
 impl Schedules {
     /// Starts the schedule of a message that was just stored, unless the message is already
     /// removed.
-    pub(in crate::stream) fn begin(
+    pub(in crate::stream) fn start(
         &mut self,
         log: &Log,
         sequence: Sequence,
@@ -336,7 +346,7 @@ impl Schedules {
     ) {
         let sequence = message.sequence;
         self.end_fired(log, sequence, publish_headers);
-        if publish_headers.has(Name::Schedule)
+        if publish_headers.has(HeaderName::Schedule)
             && let Some((subject, state)) = log.subject(&message.subject)
             && state.last == sequence
         {
@@ -348,7 +358,7 @@ impl Schedules {
     /// If the message `sequence` is the final one that a schedule published, ends that schedule. A
     /// stream that was a mirror or had sources may still hold the schedule's own message.
     fn end_fired(&mut self, log: &Log, sequence: Sequence, publish_headers: &PublishHeaders<'_>) {
-        let scheduler = publish_headers.ended_schedule();
+        let scheduler = publish_headers.cancelled_schedule();
         if let Some((subject, _)) = scheduler.and_then(|name| log.subject(name))
             && self.by_subject.get(&subject) < Some(&sequence)
         {
@@ -364,15 +374,15 @@ impl Schedules {
         subject: &[u8],
         publish_headers: &PublishHeaders<'_>,
     ) {
-        if !self.known.is_empty()
-            && !publish_headers.has(Name::Scheduler)
+        if !self.entries.is_empty()
+            && !publish_headers.has(HeaderName::Scheduler)
             && let Some((subject, _)) = log.subject(subject)
         {
             self.end(subject);
         }
     }
 
-    /// Adds the schedule of a message with the timestamp `stored`. Its first occurrence is at or
+    /// Adds the schedule of a message with the timestamp `stored_at`. Its first occurrence is at or
     /// after `from`.
     fn add(
         &mut self,
@@ -380,18 +390,18 @@ impl Schedules {
         sequence: Sequence,
         subject: SubjectId,
         block: &[u8],
-        [stored, from]: [u64; 2],
-        doubts: u64,
+        [stored_at, from]: [u64; 2],
+        unchecked_messages: u64,
     ) {
         log.meter.count(price::SCHEDULE);
-        let order = ScheduleHeaders::read(block).ok();
-        if let Some(first) = order.and_then(|order| order.schedule.first(stored, from)) {
-            let known = ScheduleEntry {
+        let parsed = ScheduleHeaders::parse(block).ok();
+        if let Some(first_due) = parsed.and_then(|parsed| parsed.schedule.first(stored_at, from)) {
+            let entry = ScheduleEntry {
                 subject,
-                first,
-                doubts,
+                first_due,
+                unchecked_messages,
             };
-            self.insert(sequence, known);
+            self.insert(sequence, entry);
         }
     }
 
@@ -400,42 +410,50 @@ impl Schedules {
         &self,
         first: Sequence,
     ) -> impl Iterator<Item = (Sequence, u64)> {
-        self.times.from(first)
+        self.times.iter_from(first)
     }
 
     /// Restores a schedule that was due at `due` when a checkpoint was written. Its subject has
-    /// received `later` messages since, which [`Schedules::remember`] processes next.
-    pub(in crate::stream) fn resume(
+    /// received `later_messages` messages since, which [`Schedules::recover`] processes next.
+    pub(in crate::stream) fn restore(
         &mut self,
         log: &Log,
         sequence: Sequence,
         subject: SubjectId,
         block: &[u8],
-        [stored, due]: [u64; 2],
-        later: u64,
+        [stored_at, due]: [u64; 2],
+        later_messages: u64,
     ) {
         let missed_from = self.missed_from(log, sequence);
-        self.add(log, sequence, subject, block, [stored, missed_from], later);
+        self.add(
+            log,
+            sequence,
+            subject,
+            block,
+            [stored_at, missed_from],
+            later_messages,
+        );
         if due >= missed_from {
-            self.move_to(subject, due);
+            self.set_next_due(subject, due);
         }
     }
 
     /// During recovery, returns the earliest time at which this message's schedule may have an
     /// occurrence that has not fired.
     fn missed_from(&mut self, log: &Log, sequence: Sequence) -> u64 {
-        let all = (log.state().last_time, Sequence::MAX);
-        self.run_up_to = work::get(log, work::SCHEDULES).map_or(all, |saved| all.min(saved));
-        let (time, last) = self.run_up_to;
+        let last_message = (log.state().last_time, Sequence::MAX);
+        self.fired_up_to =
+            work::get(log, work::SCHEDULES).map_or(last_message, |saved| last_message.min(saved));
+        let (time, last_fired) = self.fired_up_to;
         // At `time` itself, the schedules up to that sequence have already fired.
-        time.saturating_add((sequence <= last).into())
+        time.saturating_add((sequence <= last_fired).into())
     }
 
     /// Saves `fired_up_to` while schedules are overdue. Otherwise the time of the stream's last
     /// message implies it, and the saved state is removed.
-    pub(in crate::stream) fn save_backlog(&self, log: &mut Log) {
+    pub(in crate::stream) fn save_fired_position(&self, log: &mut Log) {
         if self.times.due(log.state().last_time).is_some() {
-            work::put(log, work::SCHEDULES, &self.run_up_to);
+            work::put(log, work::SCHEDULES, &self.fired_up_to);
         } else {
             work::remove(log, work::SCHEDULES);
         }
@@ -445,7 +463,7 @@ impl Schedules {
     /// in order, and each must [be indexed](trunkline_log::Messages::is_indexed).
     ///
     /// A schedule catches up on all its missed occurrences with a single message.
-    pub(in crate::stream) fn remember(
+    pub(in crate::stream) fn recover(
         &mut self,
         log: &Log,
         sequence: Sequence,
@@ -453,7 +471,8 @@ impl Schedules {
         publish_headers: &PublishHeaders<'_>,
         time: u64,
     ) {
-        if !publish_headers.has(Name::Schedule) && !publish_headers.has(Name::Scheduler) {
+        if !publish_headers.has(HeaderName::Schedule) && !publish_headers.has(HeaderName::Scheduler)
+        {
             return;
         }
         let subject = log.subject_of(sequence);
@@ -461,30 +480,41 @@ impl Schedules {
         let (Some(subject), Some(state)) = (subject, state) else {
             return;
         };
-        if publish_headers.has(Name::Schedule) {
+        if publish_headers.has(HeaderName::Schedule) {
             let missed_from = self.missed_from(log, sequence);
-            let later = if log.first_of(subject) == Some(sequence) {
+            let later_messages = if log.first_of(subject) == Some(sequence) {
                 state.count - 1
             } else {
                 // The server stopped during this message's rollup, so the subject's count includes
                 // earlier messages. It is only known whether a later one exists.
                 u64::from(state.last != sequence)
             };
-            return self.add(log, sequence, subject, block, [time, missed_from], later);
+            return self.add(
+                log,
+                sequence,
+                subject,
+                block,
+                [time, missed_from],
+                later_messages,
+            );
         }
-        self.clear_doubt(subject);
+        self.mark_message_checked(subject);
         self.end_fired(log, sequence, publish_headers);
-        let next = publish_headers.get(Name::ScheduleNext).and_then(|next| {
-            let next = read_time(std::str::from_utf8(next).ok()?)?;
-            u64::try_from(next.as_nanosecond()).ok()
-        });
-        let scheduler = publish_headers.get(Name::Scheduler).unwrap_or_default();
+        let next = publish_headers
+            .get(HeaderName::ScheduleNext)
+            .and_then(|next| {
+                let next = read_time(std::str::from_utf8(next).ok()?)?;
+                u64::try_from(next.as_nanosecond()).ok()
+            });
+        let scheduler = publish_headers
+            .get(HeaderName::Scheduler)
+            .unwrap_or_default();
         if let Some(next) = next
             && let Some((scheduler, _)) = log.subject(scheduler)
             && let Some(schedule) = self.by_subject.get(&scheduler).copied()
             && next >= self.missed_from(log, schedule)
         {
-            self.move_to(scheduler, next);
+            self.set_next_due(scheduler, next);
         }
     }
 
@@ -494,10 +524,10 @@ impl Schedules {
     }
 
     /// Makes a schedule due again, because its message could not be published yet.
-    pub(in crate::stream) fn put_back(&mut self, (due, sequence): (u64, Sequence)) {
+    pub(in crate::stream) fn requeue(&mut self, (due, sequence): (u64, Sequence)) {
         self.times.set(sequence, due);
-        if self.run_up_to == (due, sequence) {
-            self.run_up_to.1 -= 1;
+        if self.fired_up_to == (due, sequence) {
+            self.fired_up_to.1 -= 1;
         }
     }
 
@@ -509,42 +539,42 @@ impl Schedules {
         log: &mut Log,
         (due, sequence): (u64, Sequence),
         now: u64,
-    ) -> Result<Option<Due>, Unread> {
+    ) -> Result<Option<ScheduledMessage>, NeedsRead> {
         let content = |stored: &Stored<'_>| (stored.headers().to_vec(), stored.payload().to_vec());
-        let (own, subject) = match log.get(sequence) {
-            Lookup::Reading => return Err(Unread),
+        let (schedule_message, subject) = match log.get(sequence) {
+            Lookup::Reading => return Err(NeedsRead),
             Lookup::Ready(stored) => (content(&stored), stored.subject.to_vec()),
-            Lookup::Gone | Lookup::Damaged => {
-                self.removed(sequence);
+            Lookup::NotFound | Lookup::Damaged => {
+                self.remove(sequence);
                 return Ok(None);
             }
         };
-        let order = ScheduleHeaders::read(&own.0).ok();
-        let Some(order) = order.filter(|order| is_publishable(order.target)) else {
-            self.removed(sequence);
+        let parsed = ScheduleHeaders::parse(&schedule_message.0).ok();
+        let Some(parsed) = parsed.filter(|parsed| is_publishable(parsed.target)) else {
+            self.remove(sequence);
             return Ok(None);
         };
-        let source = log.subject(order.source);
+        let source = log.subject(parsed.source);
         let content = match source.map(|(_, state)| log.get(state.last)) {
-            Some(Lookup::Reading) => return Err(Unread),
+            Some(Lookup::Reading) => return Err(NeedsRead),
             Some(Lookup::Ready(stored)) => Some(content(&stored)),
-            None => Some(own.clone()),
+            None => Some(schedule_message.clone()),
             // The source subject has an unreadable message, so the schedule's own content would be
             // wrong.
             Some(_) => None,
         };
-        let next = if order.schedule.repeats() {
-            order.schedule.next(due, now)
+        let next = if parsed.schedule.repeats() {
+            parsed.schedule.next(due, now)
         } else {
             None
         };
-        self.run_up_to = self.run_up_to.max((due, sequence));
+        self.fired_up_to = self.fired_up_to.max((due, sequence));
         // Set the next time before publishing, because the message may end its own schedule.
         self.times.set(sequence, next.unwrap_or(now + RETRY_NANOS));
         log.meter.count(price::SCHEDULE);
-        Ok(content.map(|(block, payload)| Due {
-            target: order.target.to_vec(),
-            headers: order.headers(&block, &subject, next),
+        Ok(content.map(|(block, payload)| ScheduledMessage {
+            target: parsed.target.to_vec(),
+            headers: parsed.publish_headers_for(&block, &subject, next),
             payload,
         }))
     }

@@ -57,7 +57,7 @@ impl Timetable {
     }
 
     /// Iterates over the messages from `first` on with their times, in ascending order.
-    pub(super) fn from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u64)> {
+    pub(super) fn iter_from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u64)> {
         let times = self.by_sequence.range(first..);
         times.map(|(sequence, time)| (*sequence, *time))
     }

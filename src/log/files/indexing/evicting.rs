@@ -2,9 +2,9 @@
 //! small summary stays in memory in their place. *Control path.*
 
 use super::{Indexer, Pinned};
-use crate::files::orders::Purpose;
+use crate::files::requests::Purpose;
 use crate::format::file_op::FileNumber;
-use crate::messages::content::{Shortage, Usage};
+use crate::messages::content::{EvictionReason, Usage};
 
 /// Maximum number of summaries built per sweep. Each takes about 100 µs.
 const SUMMARIES_PER_SWEEP: usize = 2;
@@ -15,21 +15,21 @@ const SEGMENTS_AGED: usize = 3;
 
 impl Indexer<'_> {
     /// Runs one sweep, evicting the entries that were not used since the previous one.
-    pub(crate) fn free(&mut self, shortage: Shortage) {
+    pub(crate) fn sweep(&mut self, reason: EvictionReason) {
         let cached = self.index.cached.keys();
-        let mut summaries = 0;
+        let mut summaries_built = 0;
         for number in cached.copied().collect::<Vec<_>>() {
-            let index = self.messages.segments.with_file(number);
+            let index = self.messages.segments.index_of_file(number);
             let index = index.expect("a segment leaves the cache with its last message");
             let segment = &self.messages.segments[index];
-            match (segment.need.get(), shortage) {
+            match (segment.usage.get(), reason) {
                 _ if self.is_pinned(index) => self.evict(index),
-                (Usage::Awaited, Shortage::Bytes(_)) => {}
-                (Usage::Awaited, Shortage::None) => segment.need.set(Usage::Used),
-                (Usage::Used, _) => segment.need.set(Usage::Unused),
+                (Usage::Awaited, EvictionReason::NeedBytes(_)) => {}
+                (Usage::Awaited, EvictionReason::Periodic) => segment.usage.set(Usage::Used),
+                (Usage::Used, _) => segment.usage.set(Usage::Unused),
                 (Usage::Unused, _) if segment.has_summary() => self.evict(index),
-                (Usage::Unused, _) if summaries < SUMMARIES_PER_SWEEP => {
-                    summaries += 1;
+                (Usage::Unused, _) if summaries_built < SUMMARIES_PER_SWEEP => {
+                    summaries_built += 1;
                     self.evict(index);
                 }
                 (Usage::Unused, _) => {}
@@ -42,17 +42,17 @@ impl Indexer<'_> {
         let end = self
             .messages
             .segments
-            .with_file(file)
+            .index_of_file(file)
             .expect("the segment has messages, so it is still in the log");
         for index in end.saturating_sub(SEGMENTS_AGED)..end {
             let segment = &self.messages.segments[index];
             // A segment with recent removals will soon need its entries again.
             let is_unchanged = !segment.has_new_removals;
             let is_cached = || self.index.cached.contains_key(&segment.number());
-            match segment.need.get() {
+            match segment.usage.get() {
                 _ if !is_unchanged || !is_cached() => {}
                 Usage::Awaited => {}
-                Usage::Used => segment.need.set(Usage::Unused),
+                Usage::Used => segment.usage.set(Usage::Unused),
                 Usage::Unused => self.evict(index),
             }
         }
@@ -81,12 +81,12 @@ impl Indexer<'_> {
         let segment = &mut self.messages.segments[index];
         self.index.uncache(segment.number());
         if is_pinned {
-            return self.index.recount(segment);
+            return self.index.update_totals(segment);
         }
-        let is_new = !segment.has_summary();
+        let builds_summary = !segment.has_summary();
         segment.evict();
-        self.index.recount(segment);
-        if let Some(summary) = segment.evicted().filter(|_| is_new) {
+        self.index.update_totals(segment);
+        if let Some(summary) = segment.evicted_summary().filter(|_| builds_summary) {
             self.messages.meter.count(segment.alive());
             self.messages
                 .subjects
@@ -96,7 +96,8 @@ impl Indexer<'_> {
 
     /// Whether in-flight work needs a segment's entries.
     fn needs_entries(&self, file: FileNumber) -> bool {
-        let is_read = |purpose: &Purpose| matches!(purpose, Purpose::Read(of, _) if *of == file);
-        self.compactor.has(file) || self.orders.purposes().any(is_read)
+        let is_read =
+            |purpose: &Purpose| matches!(purpose, Purpose::Read(number, _) if *number == file);
+        self.compactor.is_working_on(file) || self.requests.purposes().any(is_read)
     }
 }

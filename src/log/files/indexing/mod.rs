@@ -16,24 +16,24 @@
 mod evicting;
 mod loading;
 mod rebuilding;
-mod unfolding;
+mod removal_scan;
 mod writing;
 
 use super::Files;
 use super::checkpointing::Checkpoints;
 use super::compaction::Compactor;
-use super::orders::FileOpQueue;
 use super::reading::READ_ATTEMPTS;
+use super::requests::FileOpQueue;
 use super::states::StateLocations;
 use crate::format::file_op::{FileNumber, FileResult};
 use crate::messages::Messages;
-use crate::messages::content::{Shortage, Usage};
-use crate::messages::segment::{InFiles, IndexFile, Segment};
+use crate::messages::content::{EvictionReason, Usage};
+use crate::messages::index_requests::IndexPart;
+use crate::messages::segment::{EvictableTotals, IndexFile, Segment};
 use crate::messages::segments::Segments;
-use crate::messages::wanted::Part;
 use rebuilding::Rebuild;
+use removal_scan::RemovalScan;
 use std::collections::{BTreeMap, BTreeSet};
-use unfolding::Unfolding;
 
 /// Which entries stay in memory even if unused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,33 +68,33 @@ pub(crate) struct IndexFiles {
     /// Number of consecutive failed index writes. `backoff_ticks` is the number of `Log::retry`
     /// calls before the next attempt.
     failures: u32,
-    rests: u32,
+    backoff_ticks: u32,
     /// Whether some segment may still have per-subject rows although it should be cold.
-    may_have_rows: bool,
+    may_need_cold_conversion: bool,
     rebuilds: BTreeMap<FileNumber, Rebuild>,
-    unfolding: Option<Box<Unfolding>>,
+    removal_scan: Option<Box<RemovalScan>>,
     /// The segments whose entries can be evicted, with their memory use.
     cached: BTreeMap<FileNumber, u64>,
     pub(super) cached_bytes: u64,
     /// The totals over all segments.
-    pub(crate) in_files: InFiles,
+    pub(crate) totals: EvictableTotals,
 }
 
 /// The purpose of an index operation.
 #[derive(Clone, Debug)]
-pub(crate) enum Indexing {
+pub(crate) enum IndexOp {
     /// Holds the length of the segment that the index describes.
     Write(IndexFile, u32),
     /// A read of part of an index file. Holds the stamp that identifies the file's version.
-    Read(Part, u32),
+    Read(IndexPart, u32),
     Rebuild,
-    Unfold,
+    ScanRemovals,
 }
 
 impl IndexFiles {
     /// Queues an index write for a segment that was closed or compacted, or whose index file is
     /// unusable.
-    pub(crate) fn write_later(&mut self, file: FileNumber) {
+    pub(crate) fn queue_write(&mut self, file: FileNumber) {
         self.uncache(file);
         if self.pinned != Pinned::All {
             self.unwritten.insert(file);
@@ -102,11 +102,11 @@ impl IndexFiles {
     }
 
     /// Drops the index of a segment that has lost its last message.
-    pub(crate) fn forget(&mut self, segment: &mut Segment) {
+    pub(crate) fn remove_index(&mut self, segment: &mut Segment) {
         let number = segment.number();
         self.uncache(number);
         segment.index_file = None;
-        self.recount(segment);
+        self.update_totals(segment);
     }
 
     /// Pins everything after the log has been opened, until its owner chooses what to pin.
@@ -115,14 +115,14 @@ impl IndexFiles {
     }
 
     /// Whether a segment's entries are evicted, or may be at any time.
-    pub(crate) fn is_in_files(&self, segment: &Segment) -> bool {
+    pub(crate) fn is_evictable(&self, segment: &Segment) -> bool {
         segment.is_evicted() || segment.index_file.is_some() && self.pinned != Pinned::All
     }
 
     /// Updates the totals after a segment has changed.
-    pub(crate) fn recount(&mut self, segment: &mut Segment) {
-        let new = if self.is_in_files(segment) {
-            InFiles {
+    pub(crate) fn update_totals(&mut self, segment: &mut Segment) {
+        let new_totals = if self.is_evictable(segment) {
+            EvictableTotals {
                 messages: segment.alive() as u64,
                 bytes: if self.cached.contains_key(&segment.number()) {
                     segment.summary_bytes()
@@ -131,12 +131,12 @@ impl IndexFiles {
                 },
             }
         } else {
-            InFiles::default()
+            EvictableTotals::default()
         };
-        let old = std::mem::replace(&mut segment.in_files, new);
-        let sum = &mut self.in_files;
-        sum.messages = sum.messages + new.messages - old.messages;
-        sum.bytes = sum.bytes + new.bytes - old.bytes;
+        let old_totals = std::mem::replace(&mut segment.evictable, new_totals);
+        let totals = &mut self.totals;
+        totals.messages = totals.messages + new_totals.messages - old_totals.messages;
+        totals.bytes = totals.bytes + new_totals.bytes - old_totals.bytes;
     }
 
     /// Whether this segment's entries are unreadable until the next `Log::retry`.
@@ -149,12 +149,12 @@ impl IndexFiles {
         self.rebuilds.values().any(|rebuild| rebuild.failures > 0)
     }
 
-    pub(crate) fn wants_retry(&self) -> bool {
-        self.rests > 0 || self.has_failed_reads()
+    pub(crate) fn needs_retry(&self) -> bool {
+        self.backoff_ticks > 0 || self.has_failed_reads()
     }
 
     pub(crate) fn retry(&mut self) {
-        self.rests = self.rests.saturating_sub(1);
+        self.backoff_ticks = self.backoff_ticks.saturating_sub(1);
         for rebuild in self.rebuilds.values_mut() {
             rebuild.failures = 0;
         }
@@ -162,8 +162,8 @@ impl IndexFiles {
 
     fn cache(&mut self, segment: &Segment) {
         let bytes = segment.entries_bytes();
-        let before = self.cached.insert(segment.number(), bytes);
-        self.cached_bytes = self.cached_bytes + bytes - before.unwrap_or(0);
+        let old_bytes = self.cached.insert(segment.number(), bytes);
+        self.cached_bytes = self.cached_bytes + bytes - old_bytes.unwrap_or(0);
     }
 
     fn uncache(&mut self, file: FileNumber) {
@@ -171,22 +171,22 @@ impl IndexFiles {
     }
 
     /// Whether any needed entries are currently unreadable.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(super) fn has_unreadable(&self) -> bool {
         self.rebuilds.keys().any(|file| self.is_unreadable(*file))
     }
 
     /// Rechecks all closed segments for missing index files and evictable entries.
-    pub(super) fn review(&mut self, segments: &mut Segments) {
+    pub(super) fn recheck(&mut self, segments: &mut Segments) {
         self.unwritten.clear();
-        self.may_have_rows = true;
+        self.may_need_cold_conversion = true;
         let closed = segments.len() - 1;
         for segment in segments.range_mut(..closed) {
             match &segment.index_file {
                 Some(_) if segment.entries_bytes() > 0 => self.cache(segment),
-                None if !segment.is_evicted() => self.write_later(segment.number()),
+                None if !segment.is_evicted() => self.queue_write(segment.number()),
                 _ => {}
             }
-            self.recount(segment);
+            self.update_totals(segment);
         }
     }
 
@@ -194,15 +194,15 @@ impl IndexFiles {
     pub(crate) fn evict_soon(&mut self, segment: &Segment) {
         self.pinned = Pinned::Nothing;
         if segment.index_file.is_none() && !segment.is_evicted() {
-            segment.need.set(Usage::Unused);
-            self.write_later(segment.number());
+            segment.usage.set(Usage::Unused);
+            self.queue_write(segment.number());
         }
     }
 
     /// Checks the totals against the segments.
     pub(crate) fn check_invariants(&self, segments: &Segments) {
         let Self {
-            in_files,
+            totals,
             // No invariants are checked for these.
             pinned: _,
             is_eager: _,
@@ -211,16 +211,16 @@ impl IndexFiles {
             unwritten: _,
             writing: _,
             failures: _,
-            rests: _,
-            may_have_rows: _,
+            backoff_ticks: _,
+            may_need_cold_conversion: _,
             rebuilds: _,
-            unfolding: _,
+            removal_scan: _,
             cached: _,
             cached_bytes: _,
         } = self;
-        let counted = segments.iter().filter(|one| self.is_in_files(one));
+        let counted = segments.iter().filter(|segment| self.is_evictable(segment));
         let counted = counted.map(Segment::alive).sum::<usize>();
-        assert_eq!(counted as u64, in_files.messages);
+        assert_eq!(counted as u64, totals.messages);
     }
 }
 
@@ -230,7 +230,7 @@ impl IndexFiles {
 pub(crate) struct Indexer<'a> {
     index: &'a mut IndexFiles,
     messages: &'a mut Messages,
-    orders: &'a mut FileOpQueue,
+    requests: &'a mut FileOpQueue,
     compactor: &'a Compactor,
     checkpoints: &'a mut Checkpoints,
     states: &'a mut StateLocations,
@@ -241,7 +241,7 @@ impl Files {
         Indexer {
             index: &mut self.index,
             messages,
-            orders: &mut self.orders,
+            requests: &mut self.requests,
             compactor: &self.compactor,
             checkpoints: &mut self.checkpoints,
             states: &mut self.states,
@@ -251,30 +251,34 @@ impl Files {
 
 impl Indexer<'_> {
     /// Submits the operations that are due.
-    pub(crate) fn order_work(&mut self) {
+    pub(crate) fn submit_due(&mut self) {
         let index = &*self.index;
         let messages = &*self.messages;
         if matches!(index.pinned, Pinned::Oldest | Pinned::OldestOfSubjects)
-            && index.in_files.messages > 0
-            && let Some(oldest) = messages.leading_index().map(|at| &messages.segments[at])
+            && index.totals.messages > 0
+            && let Some(oldest) = messages
+                .leading_index()
+                .map(|position| &messages.segments[position])
             && oldest.is_evicted()
         {
-            messages.wanted.add(oldest.number(), Part::Whole);
+            messages
+                .index_requests
+                .add(oldest.number(), IndexPart::Whole);
         }
-        if index.may_have_rows
+        if index.may_need_cold_conversion
             && index.writing.is_none()
             && index.unwritten.is_empty()
             && !index.is_disk_full
-            && messages.wanted.is_empty()
+            && messages.index_requests.is_empty()
         {
-            self.rewrite_next();
+            self.convert_next_to_cold();
         }
         let index = &*self.index;
         let messages = &*self.messages;
-        let has_reads = !messages.wanted.is_empty();
+        let has_reads = !messages.index_requests.is_empty();
         let has_writes = index.writing.is_none() && !index.unwritten.is_empty();
         if index.is_eager {
-            self.free(Shortage::Bytes(u64::MAX));
+            self.sweep(EvictionReason::NeedBytes(u64::MAX));
         }
         if has_reads {
             self.submit_index_reads();
@@ -282,15 +286,15 @@ impl Indexer<'_> {
         if has_writes {
             self.submit_index_write();
         }
-        self.order_unfolding();
+        self.submit_removal_scan();
     }
 
-    pub(crate) fn finish(&mut self, file: FileNumber, done: Indexing, result: &FileResult) {
-        match done {
-            Indexing::Write(written, end) => self.finish_write(file, written, end, result),
-            Indexing::Read(part, stamp) => self.finish_read(file, part, stamp, result),
-            Indexing::Rebuild => self.finish_rebuild_read(file, result),
-            Indexing::Unfold => self.finish_unfolding_read(file, result),
+    pub(crate) fn handle_completion(&mut self, file: FileNumber, op: IndexOp, result: &FileResult) {
+        match op {
+            IndexOp::Write(written, end) => self.finish_write(file, written, end, result),
+            IndexOp::Read(part, stamp) => self.finish_read(file, part, stamp, result),
+            IndexOp::Rebuild => self.finish_rebuild_read(file, result),
+            IndexOp::ScanRemovals => self.finish_removal_scan_read(file, result),
         }
     }
 }

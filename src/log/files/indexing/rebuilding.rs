@@ -4,7 +4,7 @@
 //! Invariant: a failed read proves nothing about a message, and is retried. A message counts as
 //! damaged only if the bytes were read and its record is not among them.
 
-use crate::format::file_op::Work;
+use crate::format::file_op::FileOpKind;
 use crate::format::head;
 use crate::format::record::{self, Record, length};
 use crate::messages::segment::{Entry, Segment};
@@ -14,8 +14,8 @@ use crate::messages::subjects::Subjects;
 pub(super) struct Rebuild {
     /// The offset and length of the next read.
     offset: u32,
-    bytes: u32,
-    pub(super) found: Vec<Entry>,
+    read_len: u32,
+    pub(super) entries: Vec<Entry>,
     /// Number of failed reads since the last `Log::retry`.
     pub(super) failures: u32,
 }
@@ -26,23 +26,23 @@ impl Default for Rebuild {
     fn default() -> Rebuild {
         Rebuild {
             offset: head::HEAD_BYTES,
-            bytes: SLICE_BYTES,
-            found: Vec::new(),
+            read_len: SLICE_BYTES,
+            entries: Vec::new(),
             failures: 0,
         }
     }
 }
 
 impl Rebuild {
-    pub(super) fn next_read(&self, segment: &Segment) -> Work {
+    pub(super) fn next_read(&self, segment: &Segment) -> FileOpKind {
         let offset = self.offset;
-        let bytes = self.wanted(segment);
-        Work::Read { offset, bytes }
+        let bytes = self.next_read_len(segment);
+        FileOpKind::Read { offset, bytes }
     }
 
-    fn wanted(&self, segment: &Segment) -> u32 {
-        let left = segment.content.end().saturating_sub(self.offset);
-        self.bytes.min(left)
+    fn next_read_len(&self, segment: &Segment) -> u32 {
+        let remaining = segment.content.end().saturating_sub(self.offset);
+        self.read_len.min(remaining)
     }
 
     /// Collects the entries in the bytes just read. Returns whether the end of the file was
@@ -51,47 +51,51 @@ impl Rebuild {
         &mut self,
         bytes: &[u8],
         segment: &Segment,
-        names: &Subjects,
+        subjects: &Subjects,
     ) -> bool {
-        let mut found = std::mem::take(&mut self.found);
-        let has_ended = self.scan(bytes, segment, |record, place| {
+        let mut entries = std::mem::take(&mut self.entries);
+        let reached_end = self.scan(bytes, segment, |record, location| {
             if let Record::Message(message) = record
-                && let Some(id) = names.find(message.subject)
+                && let Some(id) = subjects.find(message.subject)
             {
-                segment.collect(&mut found, &message, id, place);
+                segment.collect_entry(&mut entries, &message, id, location);
             }
         });
-        self.found = found;
-        has_ended
+        self.entries = entries;
+        reached_end
     }
 
-    /// Like [`Rebuild::collect_entries`], but calls `each` with every intact record, its offset and
-    /// its length.
+    /// Like [`Rebuild::collect_entries`], but calls `on_record` with every intact record, its
+    /// offset and its length.
     pub(super) fn scan(
         &mut self,
         mut rest: &[u8],
         segment: &Segment,
-        mut each: impl FnMut(Record<'_>, (u32, u32)),
+        mut on_record: impl FnMut(Record<'_>, (u32, u32)),
     ) -> bool {
-        let salt = segment.file.as_ref().expect("an evicted segment has a file").salt;
+        let salt = segment
+            .file
+            .as_ref()
+            .expect("an evicted segment has a file")
+            .salt;
         // A short read means that damage has truncated the file, so the scan ends there.
-        let end = if length(rest.len()) < self.wanted(segment) {
+        let end = if length(rest.len()) < self.next_read_len(segment) {
             self.offset + length(rest.len())
         } else {
             segment.content.end().max(self.offset)
         };
-        self.bytes = SLICE_BYTES;
+        self.read_len = SLICE_BYTES;
         while rest.len() >= record::HEAD_BYTES {
-            let bytes = record::u32_at(rest, 0).unwrap_or(0);
-            let is_possible = record::has_kind(rest) && bytes <= end - self.offset;
-            if is_possible && bytes as usize > rest.len() {
-                self.bytes = SLICE_BYTES.max(bytes);
+            let record_len = record::u32_at(rest, 0).unwrap_or(0);
+            let is_plausible = record::has_known_kind(rest) && record_len <= end - self.offset;
+            if is_plausible && record_len as usize > rest.len() {
+                self.read_len = SLICE_BYTES.max(record_len);
                 return false;
             }
-            let verified = is_possible.then(|| record::verified(rest, salt, self.offset));
+            let verified = is_plausible.then(|| record::verified(rest, salt, self.offset));
             let verified = verified.flatten();
             if let Some(record) = verified.and_then(record::parse) {
-                each(record, (self.offset, bytes));
+                on_record(record, (self.offset, record_len));
             }
             // After damage, the next record may start at any byte.
             let step = verified.map_or(1, <[u8]>::len);

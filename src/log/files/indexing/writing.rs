@@ -1,31 +1,37 @@
 //! Writes the index files of closed segments. *Control path.*
 
-use super::{Indexer, Indexing, Pinned};
-use crate::format::file_op::{FileNumber, FileResult, Work};
+use super::{IndexOp, Indexer, Pinned};
+use crate::format::file_op::{FileNumber, FileOpKind, FileResult};
 use crate::messages::content::Usage;
+use crate::messages::index_requests::IndexPart;
 use crate::messages::segment::{BLOCK_ENTRIES, IndexFile, Segment};
-use crate::messages::wanted::Part;
 
 /// Minimum number of messages for an index file. With fewer, the in-memory entries take little more
 /// memory than the summary that would replace them.
 const MESSAGES_MIN: usize = 256;
 
 /// Maximum number of times that the backoff doubles on consecutive failures.
-const REST_DOUBLINGS_MAX: u32 = 8;
+const BACKOFF_DOUBLINGS_MAX: u32 = 8;
 
 impl Indexer<'_> {
     /// Submits the next index write. Only one runs at a time, since each takes memory and CPU time
     /// on the shard.
     pub(super) fn submit_index_write(&mut self) {
-        let least = if self.index.is_eager { 1 } else { MESSAGES_MIN };
+        let min_messages = if self.index.is_eager { 1 } else { MESSAGES_MIN };
         while let Some(number) = self.index.unwritten.first().copied()
-            && self.index.rests == 0
+            && self.index.backoff_ticks == 0
             && !self.index.is_disk_full
         {
-            let index = self.messages.segments.with_file(number).filter(|index| {
-                let segment = &self.messages.segments[*index];
-                segment.alive() >= least && segment.index_file.is_none() && !segment.is_evicted()
-            });
+            let index = self
+                .messages
+                .segments
+                .index_of_file(number)
+                .filter(|index| {
+                    let segment = &self.messages.segments[*index];
+                    segment.alive() >= min_messages
+                        && segment.index_file.is_none()
+                        && !segment.is_evicted()
+                });
             let Some(index) = index else {
                 self.index.unwritten.remove(&number);
                 continue;
@@ -61,10 +67,10 @@ impl Indexer<'_> {
             let (file, bytes) = segment.write_index(&self.messages.cold, block_entries);
             self.messages.meter.count(segment.alive());
             self.index.writing = Some(number);
-            let work = Work::WriteIndex {
+            let op = FileOpKind::WriteIndex {
                 bytes: bytes.into(),
             };
-            return (self.orders).add_index(number, Indexing::Write(file, end), work);
+            return (self.requests).add_index_op(number, IndexOp::Write(file, end), op);
         }
     }
 
@@ -75,62 +81,65 @@ impl Indexer<'_> {
             Pinned::Changed | Pinned::All => false,
             // For tests: two in three segments.
             _ if self.index.is_often_cold => !segment.number().0.is_multiple_of(3),
-            Pinned::Nothing | Pinned::Oldest => self.messages.are_too_many_rows(rows),
+            Pinned::Nothing | Pinned::Oldest => self.messages.has_too_many_rows(rows),
             Pinned::OldestOfSubjects => true,
         }
     }
 
     /// Converts the next segment that should be cold but still has its rows. It may have been
     /// indexed when the log had few messages or other limits, or by an earlier release.
-    pub(super) fn rewrite_next(&mut self) {
-        let is_due = |it: &Segment| {
-            it.index_file.is_some()
-                && it
+    pub(super) fn convert_next_to_cold(&mut self) {
+        let is_due = |segment: &Segment| {
+            segment.index_file.is_some()
+                && segment
                     .rows()
-                    .is_some_and(|rows| self.should_be_cold(it, rows.len()))
+                    .is_some_and(|rows| self.should_be_cold(segment, rows.len()))
         };
         let Some(index) = self.messages.segments.iter().position(is_due) else {
-            self.index.may_have_rows = false;
+            self.index.may_need_cold_conversion = false;
             return;
         };
         let segment = &mut self.messages.segments[index];
         if segment.is_evicted() {
-            return self.messages.wanted.add(segment.number(), Part::Whole);
+            return self
+                .messages
+                .index_requests
+                .add(segment.number(), IndexPart::Whole);
         }
         segment.index_file = None;
-        self.index.write_later(segment.number());
-        self.index.recount(segment);
+        self.index.queue_write(segment.number());
+        self.index.update_totals(segment);
     }
 
     pub(super) fn finish_write(
         &mut self,
         number: FileNumber,
-        written: IndexFile,
+        index_file: IndexFile,
         end: u32,
         result: &FileResult,
     ) {
         self.index.writing = None;
         if result.is_err() {
-            self.index.rests = 1 << self.index.failures.min(REST_DOUBLINGS_MAX);
+            self.index.backoff_ticks = 1 << self.index.failures.min(BACKOFF_DOUBLINGS_MAX);
             self.index.failures += 1;
-            return self.index.write_later(number);
+            return self.index.queue_write(number);
         }
         self.index.failures = 0;
-        self.index.may_have_rows = true;
-        let index = self.messages.segments.with_file(number);
+        self.index.may_need_cold_conversion = true;
+        let index = self.messages.segments.index_of_file(number);
         let index = index.expect("a segment stays while its index is written");
         let segment = &mut self.messages.segments[index];
         // Compaction may have replaced the file in the meantime.
         if segment.alive() == 0 || segment.content.end() != end {
             return;
         }
-        segment.index_file = Some(written);
+        segment.index_file = Some(index_file);
         self.index.cache(segment);
-        self.index.recount(segment);
+        self.index.update_totals(segment);
         // The next start learns of the index file only from a checkpoint, so the next stop must
         // write a new one.
         self.checkpoints.last = None;
-        if segment.need.get() == Usage::Unused {
+        if segment.usage.get() == Usage::Unused {
             self.evict(index);
         }
         self.age_before(number);

@@ -8,7 +8,7 @@ use crate::messages::subjects::SubjectEnd;
 use crate::{Sequence, SubjectId};
 
 #[derive(Debug, Default)]
-pub(super) struct BySubject {
+pub(super) struct SubjectOrder {
     /// The subject id and distance (sequence minus the segment's base) of each entry before `end`.
     /// Some may have been removed since.
     sorted: Vec<(u32, u32)>,
@@ -18,7 +18,7 @@ pub(super) struct BySubject {
 }
 
 /// A search that visits more entries than this counts as long.
-const SHORT_VISITS: usize = 512;
+const LONG_SEARCH_VISITS: usize = 512;
 
 /// The approximate cost of sorting one entry, in visits.
 const SORT_VISITS: usize = 16;
@@ -31,72 +31,86 @@ impl Segment {
         &mut self,
         id: SubjectId,
         end: SubjectEnd,
-        gone: Sequence,
+        removed: Sequence,
         visits: &mut usize,
     ) -> Option<Sequence> {
         *visits += SORT_VISITS;
         if let Some(rows) = self.rows() {
             let state = rows.get(id)?;
-            assert!(gone < state.first || gone > state.last, "a removal ends it");
+            assert!(
+                removed < state.first || removed > state.last,
+                "a removal ends it"
+            );
             return Some(state.end(end));
         }
         let sorted_end = self.by_subject.as_ref().map_or(0, |sorted| sorted.end);
         let mut visited = 0;
-        let is_it = |(_, entry): &(Sequence, &Entry)| {
+        let is_match = |(_, entry): &(Sequence, &Entry)| {
             visited += 1;
             entry.subject() == id
         };
         let found = match end {
-            SubjectEnd::First => self.among_sorted(id, end, gone).or_else(|| {
-                let found = self.from(sorted_end.max(gone + 1)).find(is_it);
+            SubjectEnd::First => self.find_in_sorted(id, end, removed).or_else(|| {
+                let found = self.iter_from(sorted_end.max(removed + 1)).find(is_match);
                 found.map(|(sequence, _)| sequence)
             }),
             SubjectEnd::Last => {
-                let mut unsorted = self.before(gone).take_while(|(at, _)| *at >= sorted_end);
-                let found = unsorted.find(is_it).map(|(sequence, _)| sequence);
-                found.or_else(|| self.among_sorted(id, end, gone))
+                let mut unsorted = self
+                    .iter_before(removed)
+                    .take_while(|(sequence, _)| *sequence >= sorted_end);
+                let found = unsorted.find(is_match).map(|(sequence, _)| sequence);
+                found.or_else(|| self.find_in_sorted(id, end, removed))
             }
         };
         *visits += visited;
-        if visited > SHORT_VISITS {
-            self.note_long_search(visited);
+        if visited > LONG_SEARCH_VISITS {
+            self.record_long_search(visited);
         }
         found
     }
 
-    fn among_sorted(&self, id: SubjectId, end: SubjectEnd, gone: Sequence) -> Option<Sequence> {
+    fn find_in_sorted(
+        &self,
+        id: SubjectId,
+        end: SubjectEnd,
+        removed: Sequence,
+    ) -> Option<Sequence> {
         let sorted = &self.by_subject.as_ref()?.sorted;
         let from = (
             id.0,
-            self.distance_to(gone + u64::from(end == SubjectEnd::First)),
+            self.distance_to(removed + u64::from(end == SubjectEnd::First)),
         );
         let (before, after) = sorted.split_at(sorted.partition_point(|key| *key < from));
-        let is_its = |(subject, _): &&(u32, u32)| *subject == id.0;
-        let if_left = |(_, distance): &(u32, u32)| {
+        let is_match = |(subject, _): &&(u32, u32)| *subject == id.0;
+        let live_sequence = |(_, distance): &(u32, u32)| {
             let sequence = self.sequence_at(*distance);
             self.entry(sequence).map(|_| sequence)
         };
         match end {
-            SubjectEnd::First => after.iter().take_while(is_its).find_map(if_left),
-            SubjectEnd::Last => before.iter().rev().take_while(is_its).find_map(if_left),
+            SubjectEnd::First => after.iter().take_while(is_match).find_map(live_sequence),
+            SubjectEnd::Last => before
+                .iter()
+                .rev()
+                .take_while(is_match)
+                .find_map(live_sequence),
         }
     }
 
     /// Records a long search, and sorts the entries once such searches have cost more than sorting
     /// would.
     #[cold]
-    fn note_long_search(&mut self, visited: usize) {
+    fn record_long_search(&mut self, visited: usize) {
         let mut by_subject = self.by_subject.take().unwrap_or_default();
         by_subject.visits += visited;
         if by_subject.visits > self.alive * SORT_VISITS {
             let keys = self
-                .from(0)
+                .iter_from(0)
                 .map(|(_, entry)| (entry.subject, entry.distance));
             let mut sorted = Vec::with_capacity(self.alive);
             sorted.extend(keys);
             sorted.sort_unstable();
             let last = self.entries.last();
-            *by_subject = BySubject {
+            *by_subject = SubjectOrder {
                 sorted,
                 end: last.map_or(0, |last| self.sequence_of(last) + 1),
                 visits: 0,

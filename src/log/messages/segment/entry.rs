@@ -8,9 +8,9 @@
 //! ```
 
 use crate::Storage;
-use crate::format::record::{MESSAGE_EXTRA_BYTES, length};
+use crate::format::record::{MESSAGE_OVERHEAD_BYTES, length};
 use crate::messages::subjects::SubjectId;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// A message's location, size, time and subject, in 24 bytes.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +21,7 @@ pub(crate) struct Entry {
     pub(super) distance: u32,
     pub(crate) offset: u32,
     /// The record's length, combined with the flags [`HAS_HEADERS`] and [`LOST`].
-    pub(super) size: u32,
+    pub(super) size_and_flags: u32,
     /// The subject id, or [`REMOVED`].
     pub(super) subject: u32,
 }
@@ -32,11 +32,11 @@ pub(super) const HAS_HEADERS: u32 = 1 << 31;
 /// meaningless.
 pub(super) const LOST: u32 = 1 << 30;
 /// Distances from this value on are not literal, but refer to the segment's table of far sequences.
-pub(super) const FAR: u32 = 1 << 31;
+pub(super) const FAR_DISTANCE: u32 = 1 << 31;
 
 impl Entry {
     /// The baseline for the first entry of a delta-encoded list.
-    pub(crate) const ORIGIN: Entry = Entry::new(0, 0, 0, false);
+    pub(crate) const BASELINE: Entry = Entry::new(0, 0, 0, false);
 
     /// Creates an entry without a sequence or subject.
     pub(super) const fn new(time: u64, offset: u32, bytes: u32, has_headers: bool) -> Entry {
@@ -44,41 +44,41 @@ impl Entry {
             time,
             distance: 0,
             offset,
-            size: bytes | if has_headers { HAS_HEADERS } else { 0 },
+            size_and_flags: bytes | if has_headers { HAS_HEADERS } else { 0 },
             subject: 0,
         }
     }
 
-    /// Encodes everything but the sequence, relative to `before`. `subject` is the id used in the
+    /// Encodes everything but the sequence, relative to `previous`. `subject` is the id used in the
     /// file.
     #[inline(always)]
-    pub(crate) fn write(&self, before: &Entry, subject: SubjectId, out: &mut Vec<u8>) {
-        let gap = self.offset.checked_sub(before.end());
+    pub(crate) fn write(&self, previous: &Entry, subject: SubjectId, out: &mut Vec<u8>) {
+        let gap = self.offset.checked_sub(previous.end());
         let numbers = [
-            self.time.wrapping_sub(before.time),
+            self.time.wrapping_sub(previous.time),
             u64::from(gap.expect("records are in ascending offset order")),
             (self.record_bytes() as u64) << 1 | u64::from(self.has_headers()),
             u64::from(subject.0),
         ];
         for number in numbers {
-            out.number(number);
+            out.put_varint(number);
         }
     }
 
     /// The inverse of [`Entry::write`]. `None` if no file could hold such a record.
     #[inline(always)]
-    pub(crate) fn read(rest: &mut &[u8], before: &Entry) -> Option<Entry> {
-        let time = before.time.wrapping_add(rest.number()?);
-        let mut number = || u32::try_from(rest.number()?).ok();
-        let offset = before.end().checked_add(number()?)?;
-        let size = number()?;
+    pub(crate) fn read(rest: &mut &[u8], previous: &Entry) -> Option<Entry> {
+        let time = previous.time.wrapping_add(rest.take_varint()?);
+        let mut next_u32 = || u32::try_from(rest.take_varint()?).ok();
+        let offset = previous.end().checked_add(next_u32()?)?;
+        let encoded_size = next_u32()?;
         let entry = Entry {
-            subject: number()?,
-            ..Entry::new(time, offset, size >> 1, size & 1 == 1)
+            subject: next_u32()?,
+            ..Entry::new(time, offset, encoded_size >> 1, encoded_size & 1 == 1)
         };
-        let is_possible =
-            size >> 1 >= length(MESSAGE_EXTRA_BYTES) && offset.checked_add(size >> 1)? < LOST;
-        is_possible.then_some(entry)
+        let is_plausible = encoded_size >> 1 >= length(MESSAGE_OVERHEAD_BYTES)
+            && offset.checked_add(encoded_size >> 1)? < LOST;
+        is_plausible.then_some(entry)
     }
 
     pub(crate) fn subject(&self) -> SubjectId {
@@ -86,21 +86,21 @@ impl Entry {
     }
 
     pub(crate) fn has_headers(&self) -> bool {
-        self.size & HAS_HEADERS != 0
+        self.size_and_flags & HAS_HEADERS != 0
     }
 
     pub(crate) fn record_bytes(&self) -> usize {
-        (self.size & (LOST - 1)) as usize
+        (self.size_and_flags & (LOST - 1)) as usize
     }
 
     /// The size of the message, as limits count it.
     pub(crate) fn counted_bytes(&self, storage: Storage) -> u64 {
-        let content = self.record_bytes() - MESSAGE_EXTRA_BYTES;
+        let content = self.record_bytes() - MESSAGE_OVERHEAD_BYTES;
         storage.counted_bytes(content, self.has_headers())
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        self.size & LOST != 0
+        self.size_and_flags & LOST != 0
     }
 
     pub(super) fn end(&self) -> u32 {
@@ -112,13 +112,16 @@ impl Entry {
     }
 }
 
-/// The index of the first entry whose distance is at least `wanted`.
+/// The index of the first entry whose distance is at least `distance`.
 #[inline]
-pub(super) fn lower_bound(entries: &[Entry], wanted: u32) -> usize {
+pub(super) fn lower_bound(entries: &[Entry], distance: u32) -> usize {
     // Without gaps, the distance equals the index. With gaps, the index is smaller.
-    let guess = wanted as usize;
-    if entries.get(guess).is_some_and(|one| one.distance == wanted) {
+    let guess = distance as usize;
+    if entries
+        .get(guess)
+        .is_some_and(|candidate| candidate.distance == distance)
+    {
         return guess;
     }
-    entries[..entries.len().min(guess)].partition_point(|entry| entry.distance < wanted)
+    entries[..entries.len().min(guess)].partition_point(|entry| entry.distance < distance)
 }

@@ -18,7 +18,7 @@ use crate::format::record::length;
 use crate::messages::cold::ColdSubjects;
 use crate::messages::subjects::SubjectId;
 use std::ops::Range;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"TRKLIDX\x01";
@@ -31,7 +31,7 @@ pub(crate) const BLOCK_ENTRIES: usize = 512;
 pub(crate) struct IndexFile {
     /// A checksum of the whole file, which identifies this version of the index.
     pub(crate) stamp: u32,
-    pub(super) blocks: Box<[Block]>,
+    pub(super) blocks: Box<[EntryBlock]>,
     /// Empty unless the segment is cold.
     pub(super) postings: Box<[PostingBlock]>,
 }
@@ -44,7 +44,7 @@ pub(super) struct PostingBlock {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Block {
+pub(super) struct EntryBlock {
     /// The distance (sequence minus the segment's base) of the block's first entry.
     pub(super) first: u32,
     /// The block's end offset in the file.
@@ -62,27 +62,31 @@ impl IndexFile {
     ) -> (IndexFile, Vec<u8>) {
         let mut out = MAGIC.to_vec();
         let mut blocks = Vec::new();
-        let mut all = Vec::new();
+        let mut all_postings = Vec::new();
         let mut entries = entries.peekable();
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
-            let mut before = &Entry::ORIGIN;
+            let mut previous = &Entry::BASELINE;
             for entry in entries.by_ref().take(block_entries) {
-                let number = cold.map(|it| it.get(entry.subject()).expect("every subject of a cold segment has a number").number);
-                all.extend(number.map(|number| (number, entry.distance)));
-                out.number((entry.distance - before.distance).into());
+                let number = cold.map(|it| {
+                    it.get(entry.subject())
+                        .expect("every subject of a cold segment has a number")
+                        .number
+                });
+                all_postings.extend(number.map(|number| (number, entry.distance)));
+                out.put_varint((entry.distance - previous.distance).into());
                 entry.write(
-                    before,
+                    previous,
                     number.map_or_else(|| entry.subject(), SubjectId),
                     &mut out,
                 );
-                before = entry;
+                previous = entry;
             }
             out.extend([0; 4]);
             let end = length(out.len());
-            blocks.push(Block { first, end });
+            blocks.push(EntryBlock { first, end });
         }
 
-        all.sort_unstable_by_key(|(number, distance)| {
+        all_postings.sort_unstable_by_key(|(number, distance)| {
             u64::from(*number) << 32 | u64::from(*distance)
         });
         let write_block = |block: &[Posting]| {
@@ -92,33 +96,38 @@ impl IndexFile {
             let end = length(out.len());
             PostingBlock { first, end }
         };
-        let postings = all.chunks(2 * block_entries).map(write_block).collect();
+        let postings = all_postings
+            .chunks(2 * block_entries)
+            .map(write_block)
+            .collect();
         let file = IndexFile {
             stamp: crc32c::crc32c(&out),
             blocks: blocks.into(),
             postings,
         };
 
-        let of_entries = file.all_blocks().map(|it| file.place_of(it..it + 1));
-        let of_postings = (0..file.postings.len()).map(|it| file.range_of_postings(it..it + 1));
-        for place in of_entries.chain(of_postings) {
-            let start = place.start as usize;
-            let end = place.end as usize;
-            let crc = file.checksum(&out[start..end - 4], place.start, segment);
+        let entry_ranges = file
+            .all_blocks()
+            .map(|it| file.range_of_entries(it..it + 1));
+        let posting_ranges = (0..file.postings.len()).map(|it| file.range_of_postings(it..it + 1));
+        for range in entry_ranges.chain(posting_ranges) {
+            let start = range.start as usize;
+            let end = range.end as usize;
+            let crc = file.checksum(&out[start..end - 4], range.start, segment);
             out[end - 4..end].copy_from_slice(&crc.to_le_bytes());
         }
         (file, out)
     }
 
-    /// Takes the block at `place` from the front of `bytes`, verifies it, and returns its content.
-    fn verified<'a>(
+    /// Takes the block at `range` from the front of `bytes`, verifies it, and returns its content.
+    fn take_verified<'a>(
         &self,
-        place: Range<u32>,
+        range: Range<u32>,
         bytes: &mut &'a [u8],
         segment: &SegmentFile,
     ) -> Option<&'a [u8]> {
-        let (content, crc) = bytes.split_off(..place.len())?.split_last_chunk()?;
-        (u32::from_le_bytes(*crc) == self.checksum(content, place.start, segment))
+        let (content, crc) = bytes.split_off(..range.len())?.split_last_chunk()?;
+        (u32::from_le_bytes(*crc) == self.checksum(content, range.start, segment))
             .then_some(content)
     }
 
@@ -129,16 +138,21 @@ impl IndexFile {
         mut bytes: &[u8],
         segment: &SegmentFile,
     ) -> Option<Vec<Posting>> {
-        let mut all = Vec::with_capacity(blocks.len() * 2 * BLOCK_ENTRIES);
+        let mut all_postings = Vec::with_capacity(blocks.len() * 2 * BLOCK_ENTRIES);
         for block in blocks {
-            let place = self.range_of_postings(block..block + 1);
-            postings::read(self.verified(place, &mut bytes, segment)?, &mut all)?;
+            let range = self.range_of_postings(block..block + 1);
+            postings::read(
+                self.take_verified(range, &mut bytes, segment)?,
+                &mut all_postings,
+            )?;
         }
-        all.is_sorted_by(|one, next| one < next).then_some(all)
+        all_postings
+            .is_sorted_by(|left, right| left < right)
+            .then_some(all_postings)
     }
 
-    /// Decodes the entries of `blocks` from the bytes at [`IndexFile::place_of`]. `None` if they
-    /// are corrupt.
+    /// Decodes the entries of `blocks` from the bytes at [`IndexFile::range_of_entries`]. `None` if
+    /// they are corrupt.
     pub(super) fn read(
         &self,
         blocks: Range<usize>,
@@ -146,33 +160,35 @@ impl IndexFile {
         segment: &SegmentFile,
     ) -> Option<Vec<Entry>> {
         let mut entries = Vec::with_capacity(blocks.len() * BLOCK_ENTRIES);
-        let mut distance_min = 0;
-        let mut end = 0;
+        let mut next_distance_min = 0;
+        let mut previous_record_end = 0;
         for block in blocks {
-            let place = self.place_of(block..block + 1);
-            let mut rest = self.verified(place, &mut bytes, segment)?;
-            let mut before = Entry::ORIGIN;
+            let range = self.range_of_entries(block..block + 1);
+            let mut rest = self.take_verified(range, &mut bytes, segment)?;
+            let mut previous = Entry::BASELINE;
             while !rest.is_empty() {
-                let step = u32::try_from(rest.number()?).ok()?;
-                before = Entry {
-                    distance: before.distance.checked_add(step)?,
-                    ..Entry::read(&mut rest, &before)?
+                let delta = u32::try_from(rest.take_varint()?).ok()?;
+                previous = Entry {
+                    distance: previous.distance.checked_add(delta)?,
+                    ..Entry::read(&mut rest, &previous)?
                 };
-                if u64::from(before.distance) < distance_min || before.offset < end {
+                if u64::from(previous.distance) < next_distance_min
+                    || previous.offset < previous_record_end
+                {
                     return None;
                 }
-                distance_min = u64::from(before.distance) + 1;
-                end = before.end();
-                entries.push(before);
+                next_distance_min = u64::from(previous.distance) + 1;
+                previous_record_end = previous.end();
+                entries.push(previous);
             }
         }
-        (!entries.is_empty() && end <= segment.durable).then_some(entries)
+        (!entries.is_empty() && previous_record_end <= segment.durable).then_some(entries)
     }
 
     /// The byte range of `blocks` in the file.
-    pub(crate) fn place_of(&self, blocks: Range<usize>) -> Range<u32> {
+    pub(crate) fn range_of_entries(&self, blocks: Range<usize>) -> Range<u32> {
         let start = |block: usize| match block.checked_sub(1) {
-            Some(before) => self.blocks[before].end,
+            Some(previous) => self.blocks[previous].end,
             None => length(MAGIC.len()),
         };
         start(blocks.start)..start(blocks.end)
@@ -180,8 +196,8 @@ impl IndexFile {
 
     pub(crate) fn range_of_postings(&self, blocks: Range<usize>) -> Range<u32> {
         let start = |block: usize| match block.checked_sub(1) {
-            Some(before) => self.postings[before].end,
-            None => self.place_of(self.all_blocks()).end,
+            Some(previous) => self.postings[previous].end,
+            None => self.range_of_entries(self.all_blocks()).end,
         };
         start(blocks.start)..start(blocks.end)
     }
@@ -190,7 +206,7 @@ impl IndexFile {
         self.range_of_postings(0..self.postings.len())
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.blocks) + size_of_val(&*self.postings)
     }
 

@@ -10,7 +10,7 @@
 //! - An *evicted* segment has its entries in an index file. In memory, it has a summary and at most
 //!   a few blocks of its entries.
 //! - A *cold* segment's summary has no rows, which are per-subject counts
-//!   (`message_bytes/cold.rs`).
+//!   (`messages/cold.rs`).
 
 mod by_subject;
 mod entry;
@@ -23,21 +23,21 @@ mod saved;
 mod summary;
 
 pub(crate) use entry::Entry;
-pub(crate) use eviction::InFiles;
+pub(crate) use eviction::EvictableTotals;
 pub(crate) use index_file::{BLOCK_ENTRIES, IndexFile};
-pub(crate) use postings::Missing;
+pub(crate) use postings::MissingBlock;
 pub(crate) use rows::Rows;
 pub(crate) use summary::Summary;
 
 use crate::format::file_op::FileNumber;
-use crate::format::head::{self, Previous};
+use crate::format::head::{self, PreviousSegment};
 use crate::format::record::{self, Record, Salt, length};
-use crate::messages::content::{Content, Usage};
+use crate::messages::content::{SegmentContent, Usage};
 use crate::messages::subjects::SubjectId;
 use crate::messages::tally::tally;
 use crate::{NewMessage, Sequence, Storage, Stored, SubjectState};
-use by_subject::BySubject;
-use entry::FAR;
+use by_subject::SubjectOrder;
+use entry::FAR_DISTANCE;
 use postings::Posting;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -54,9 +54,9 @@ pub(crate) struct Segment {
     entries: Vec<Entry>,
     /// The sequences that are too far from `base` for an entry to encode, ascending. A purge can
     /// skip any number of sequences in the middle of a batch, when no new segment can start.
-    far: Vec<Sequence>,
+    far_sequences: Vec<Sequence>,
     /// All entries before this index are removed.
-    first: usize,
+    first_live_index: usize,
     alive: usize,
     /// The total size of the live messages' records.
     alive_bytes: u32,
@@ -76,14 +76,14 @@ pub(crate) struct Segment {
     postings: BTreeMap<usize, Box<[Posting]>>,
     /// Whether a message was removed since the segment was created or last evicted.
     pub(crate) has_new_removals: bool,
-    by_subject: Option<Box<BySubject>>,
+    by_subject: Option<Box<SubjectOrder>>,
     /// The index file that holds the entries.
     pub(crate) index_file: Option<IndexFile>,
     /// This segment's contribution to the log's totals of evictable entries.
-    pub(crate) in_files: InFiles,
+    pub(crate) evictable: EvictableTotals,
     /// How the entries were used since the cache last visited them.
-    pub(crate) need: Cell<Usage>,
-    pub(crate) content: Content,
+    pub(crate) usage: Cell<Usage>,
+    pub(crate) content: SegmentContent,
     /// `None` in a memory log.
     pub(crate) file: Option<SegmentFile>,
 }
@@ -114,28 +114,28 @@ pub(crate) struct SegmentFile {
     pub(crate) other_bytes: u32,
     /// The preceding segment, if it is missing. The header still names it, so that it can be put
     /// back.
-    pub(crate) missing_previous: Option<Previous>,
+    pub(crate) missing_previous: Option<PreviousSegment>,
 }
 
 /// Maps the offsets of messages in a file to their offsets in its compacted copy.
 #[derive(Debug, Default)]
-pub(crate) struct Copied {
-    places: Vec<(u32, u32)>,
+pub(crate) struct OffsetMap {
+    offsets: Vec<(u32, u32)>,
     /// The total size of the messages.
     bytes: u32,
 }
 
-impl Copied {
+impl OffsetMap {
     /// Adds the next message.
     pub(crate) fn add(&mut self, old: u32, new: u32, bytes: u32) {
-        self.places.push((old, new));
+        self.offsets.push((old, new));
         self.bytes += bytes;
     }
 
     /// A message's new offset. `None` if it was not copied.
-    pub(crate) fn place_of(&self, old: u32) -> Option<u32> {
-        let index = self.places.binary_search_by_key(&old, |(old, _)| *old);
-        index.ok().map(|index| self.places[index].1)
+    pub(crate) fn new_offset(&self, old: u32) -> Option<u32> {
+        let index = self.offsets.binary_search_by_key(&old, |(old, _)| *old);
+        index.ok().map(|index| self.offsets[index].1)
     }
 }
 
@@ -158,12 +158,12 @@ impl SegmentFile {
 
 impl Segment {
     pub(crate) fn new(base: Sequence, file: Option<SegmentFile>) -> Segment {
-        let place = file.as_ref().map_or(0, |_| head::HEAD_BYTES);
+        let start = file.as_ref().map_or(0, |_| head::HEAD_BYTES);
         Segment {
             base,
             entries: Vec::new(),
-            far: Vec::new(),
-            first: 0,
+            far_sequences: Vec::new(),
+            first_live_index: 0,
             alive: 0,
             alive_bytes: 0,
             with_headers: 0,
@@ -176,16 +176,16 @@ impl Segment {
             has_new_removals: false,
             by_subject: None,
             index_file: None,
-            in_files: InFiles::default(),
-            need: Cell::new(Usage::Unused),
-            content: Content::new(place),
+            evictable: EvictableTotals::default(),
+            usage: Cell::new(Usage::Unused),
+            content: SegmentContent::new(start),
             file,
         }
     }
 
     /// Marks all records up to `end` as durable in the file. New records follow from there.
-    pub(crate) fn ends_at(&mut self, end: u32) {
-        self.content = Content::new(end);
+    pub(crate) fn set_durable_end(&mut self, end: u32) {
+        self.content = SegmentContent::new(end);
         self.entries.shrink_to_fit();
         if let Some(file) = &mut self.file {
             file.durable = end;
@@ -204,10 +204,10 @@ impl Segment {
 
     /// The bytes that compaction would free. 0 in a memory log.
     pub(crate) fn removed_bytes(&self) -> u32 {
-        let others = |file: &SegmentFile| head::HEAD_BYTES + file.other_bytes;
-        let kept = self.file.as_ref().map_or(u32::MAX, others);
-        let messages = self.content.end().saturating_sub(kept);
-        messages.saturating_sub(self.alive_bytes)
+        let overhead = |file: &SegmentFile| head::HEAD_BYTES + file.other_bytes;
+        let overhead_bytes = self.file.as_ref().map_or(u32::MAX, overhead);
+        let message_bytes = self.content.end().saturating_sub(overhead_bytes);
+        message_bytes.saturating_sub(self.alive_bytes)
     }
 
     /// Records that another compaction would drop `bytes` of non-message records.
@@ -219,24 +219,24 @@ impl Segment {
 
     /// Excludes the file from compaction, by counting all its bytes as ones that a compaction would
     /// keep.
-    pub(crate) fn keep_file(&mut self) {
+    pub(crate) fn exclude_from_compaction(&mut self) {
         if let Some(file) = &mut self.file {
             file.other_bytes = file.durable;
         }
     }
 
     /// Switches to a compacted copy of length `end`, which has replaced the file.
-    pub(crate) fn replace_file(&mut self, copied: &Copied, end: u32) {
+    pub(crate) fn replace_file(&mut self, copied: &OffsetMap, end: u32) {
         self.index_file = None;
-        let mut copies = copied.places.iter().peekable();
+        let mut copies = copied.offsets.iter().peekable();
         self.entries.retain_mut(|entry| {
             while copies.next_if(|(old, _)| *old < entry.offset).is_some() {}
             let copy = copies.next_if(|(old, _)| *old == entry.offset);
             entry.offset = copy.map_or(entry.offset, |(_, new)| *new);
             entry.is_alive()
         });
-        self.first = 0;
-        self.content = Content::new(end);
+        self.first_live_index = 0;
+        self.content = SegmentContent::new(end);
         if let Some(file) = &mut self.file {
             file.former_length = file.former_length.or(Some(file.durable));
             file.other_bytes = end - head::HEAD_BYTES - copied.bytes;
@@ -269,7 +269,7 @@ impl Segment {
     }
 
     /// Whether a message with this sequence may still be added.
-    pub(crate) fn has_room(
+    pub(crate) fn has_capacity(
         &self,
         sequence: Sequence,
         record_bytes: usize,
@@ -290,7 +290,7 @@ impl Segment {
     ) -> Option<Range<u32>> {
         let bytes = record::message_bytes(message);
         let write = |out: &mut Vec<u8>| record::write_message(out, message, sequence);
-        let (offset, closed) = self.write(bytes, write);
+        let (offset, closed) = self.write_record(bytes, write);
         let has_headers = !message.headers.is_empty();
         self.add(sequence, message.time, id, offset, bytes, has_headers);
         closed
@@ -310,12 +310,12 @@ impl Segment {
 
     /// Appends a record other than a message.
     pub(crate) fn append_record(&mut self, record: &Record<'_>) -> Option<Range<u32>> {
-        self.write(0, |out| record::write(out, record)).1
+        self.write_record(0, |out| record::write(out, record)).1
     }
 
     /// Appends a copy of a record with a new checksum, and indexes its message, if any.
     pub(crate) fn append_copy(&mut self, record: &[u8], message: Option<(&Stored<'_>, SubjectId)>) {
-        let (offset, _) = self.write(record.len(), |out| out.extend_from_slice(record));
+        let (offset, _) = self.write_record(record.len(), |out| out.extend_from_slice(record));
         if let Some((message, id)) = message {
             self.restore(message, id, offset, record.len());
         }
@@ -341,7 +341,7 @@ impl Segment {
     }
 
     #[inline]
-    fn write(
+    fn write_record(
         &mut self,
         bytes: usize,
         write: impl FnOnce(&mut Vec<u8>),
@@ -349,10 +349,10 @@ impl Segment {
         let offset = self.content.end();
         let mut closed = None;
         let salt = self.file.as_ref().map(|file| file.salt);
-        write(self.content.room(bytes, salt, &mut closed));
+        write(self.content.reserve(bytes, salt, &mut closed));
         if self.file.is_none()
             && let Some(closed) = &closed
-            && let Some(sparse) = self.content.if_sparse(closed.start)
+            && let Some(sparse) = self.content.sparse_range(closed.start)
         {
             self.compact(sparse);
         }
@@ -381,8 +381,8 @@ impl Segment {
     pub(crate) fn push(&mut self, sequence: Sequence, id: SubjectId, entry: Entry) {
         assert!(self.summary.is_none(), "it is open");
         let distance = self.distance_to(sequence);
-        if distance >= FAR {
-            self.far.push(sequence);
+        if distance >= FAR_DISTANCE {
+            self.far_sequences.push(sequence);
         }
         self.entries.push(Entry {
             distance,
@@ -397,18 +397,18 @@ impl Segment {
 
     /// The size of the live messages, as limits count it.
     pub(crate) fn counted_bytes(&self, storage: Storage) -> u64 {
-        let content = self.alive_bytes as usize - self.alive * record::MESSAGE_EXTRA_BYTES;
-        let extra = |count: usize, headers| count as u64 * storage.counted_bytes(0, headers);
+        let content = self.alive_bytes as usize - self.alive * record::MESSAGE_OVERHEAD_BYTES;
+        let overhead = |count: usize, headers| count as u64 * storage.counted_bytes(0, headers);
         content as u64
-            + extra(self.with_headers, true)
-            + extra(self.alive - self.with_headers, false)
+            + overhead(self.with_headers, true)
+            + overhead(self.alive - self.with_headers, false)
     }
 
     /// The subjects of the live messages, ascending.
     pub(crate) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
         match self.rows() {
             Some(rows) => rows.iter().collect(),
-            None => tally(self.from(0)),
+            None => tally(self.iter_from(0)),
         }
     }
 
@@ -430,7 +430,7 @@ impl Segment {
 
     /// The summary, if the segment is evicted.
     #[inline]
-    pub(crate) fn evicted(&self) -> Option<&Summary> {
+    pub(crate) fn evicted_summary(&self) -> Option<&Summary> {
         self.summary.as_deref().filter(|_| self.is_evicted)
     }
 
@@ -439,12 +439,12 @@ impl Segment {
     }
 
     /// Whether any message's record is lost.
-    pub(crate) fn has_lost(&self) -> bool {
-        self.from(0).any(|(_, entry)| entry.is_lost())
+    pub(crate) fn has_lost_records(&self) -> bool {
+        self.iter_from(0).any(|(_, entry)| entry.is_lost())
     }
 
     pub(crate) fn contains(&self, sequence: Sequence) -> bool {
-        match self.evicted() {
+        match self.evicted_summary() {
             Some(summary) => sequence >= self.base && summary.contains(self.distance_to(sequence)),
             None => self.index_of(sequence).is_some(),
         }
@@ -453,18 +453,23 @@ impl Segment {
     /// The sequence and the time of the first message.
     #[inline]
     pub(super) fn first_message(&self) -> Option<(Sequence, u64)> {
-        match self.evicted() {
+        match self.evicted_summary() {
             Some(summary) => Some((summary.first(), summary.first_time)),
-            None => self.from(0).next().map(|(at, entry)| (at, entry.time)),
+            None => self
+                .iter_from(0)
+                .next()
+                .map(|(sequence, entry)| (sequence, entry.time)),
         }
     }
 
     /// The first message at or after `from`.
     #[inline]
     pub(crate) fn first_from(&self, from: Sequence) -> Option<Sequence> {
-        match self.evicted() {
-            Some(summary) => Some(self.sequence_at(summary.from(self.distance_to(from)).next()?)),
-            None => self.from(from).next().map(|(sequence, _)| sequence),
+        match self.evicted_summary() {
+            Some(summary) => {
+                Some(self.sequence_at(summary.iter_from(self.distance_to(from)).next()?))
+            }
+            None => self.iter_from(from).next().map(|(sequence, _)| sequence),
         }
     }
 
@@ -472,14 +477,14 @@ impl Segment {
     pub(super) fn count_from(&self, from: Sequence) -> usize {
         match &self.summary {
             Some(summary) => summary.count_from(self.distance_to(from)),
-            None => self.from(from).count(),
+            None => self.iter_from(from).count(),
         }
     }
 
     /// Closes the segment to new messages. Only accesses from now on count as uses of its entries.
     pub(crate) fn close(&mut self) {
         self.entries.shrink_to_fit();
-        self.need.set(Usage::Unused);
+        self.usage.set(Usage::Unused);
     }
 
     /// Checks that the entries are ordered and agree with the counts.
@@ -492,8 +497,8 @@ impl Segment {
             postings,
             // No invariants are checked for these.
             base: _,
-            far: _,
-            first: _,
+            far_sequences: _,
+            first_live_index: _,
             alive: _,
             alive_bytes: _,
             with_headers: _,
@@ -502,19 +507,19 @@ impl Segment {
             has_new_removals: _,
             by_subject: _,
             index_file: _,
-            in_files: _,
-            need: _,
+            evictable: _,
+            usage: _,
             content: _,
             file: _,
         } = self;
-        let ascend = |one: &Entry, next: &Entry| one.distance < next.distance;
-        assert!(entries.is_sorted_by(ascend), "entries ascend");
+        let is_ascending = |left: &Entry, next: &Entry| left.distance < next.distance;
+        assert!(entries.is_sorted_by(is_ascending), "entries ascend");
         assert!(postings.is_empty() || *is_cold && *is_evicted);
         if !*is_evicted {
-            let alive: Vec<Entry> = self.from(0).map(|(_, entry)| *entry).collect();
+            let alive: Vec<Entry> = self.iter_from(0).map(|(_, entry)| *entry).collect();
             match *summary {
-                Some(_) => assert!(self.add_up(&alive), "entries match the summary"),
-                None => assert!(self.has_sums_of(&alive), "entries add up"),
+                Some(_) => assert!(self.matches_summary(&alive), "entries match the summary"),
+                None => assert!(self.matches_totals(&alive), "entries add up"),
             }
         }
     }
@@ -531,18 +536,18 @@ impl Segment {
 
     fn set_entries(&mut self, entries: Vec<Entry>) {
         self.entries = entries;
-        self.first = 0;
+        self.first_live_index = 0;
         self.by_subject = None;
         self.postings.clear();
     }
 
     /// A message's entry, including its subject. The entry must be in memory.
     pub(crate) fn indexed_entry(&self, sequence: Sequence) -> Option<&Entry> {
-        self.entries.get(self.indexed(sequence)?)
+        self.entries.get(self.expect_index_of(sequence)?)
     }
 
     #[inline]
-    fn indexed(&self, sequence: Sequence) -> Option<usize> {
+    fn expect_index_of(&self, sequence: Sequence) -> Option<usize> {
         let index = self.index_of(sequence);
         assert!(
             !self.is_evicted || self.is_cold && index.is_some() || !self.contains(sequence),
@@ -564,32 +569,32 @@ impl Segment {
         record::parse_message(self.content.get(entry.offset, entry.record_bytes())?)
     }
 
-    /// Discards everything from offset `place` on.
-    pub(crate) fn truncate(&mut self, place: u32) {
-        let end = self.entries.partition_point(|entry| entry.offset < place);
+    /// Discards everything from offset `offset` on.
+    pub(crate) fn truncate(&mut self, offset: u32) {
+        let end = self.entries.partition_point(|entry| entry.offset < offset);
         self.entries.truncate(end);
         self.newest_time = self.entries.last().map(|entry| entry.time);
         self.by_subject = None;
-        self.first = self.first.min(end);
+        self.first_live_index = self.first_live_index.min(end);
         let alive = self.entries.iter().filter(|entry| entry.is_alive());
         self.alive = alive.clone().count();
         self.with_headers = alive.clone().filter(|entry| entry.has_headers()).count();
         self.alive_bytes = alive.map(|entry| length(entry.record_bytes())).sum();
-        self.content.truncate(place);
+        self.content.truncate(offset);
     }
 
     /// The messages at or after `from`, ascending.
-    pub(crate) fn from(&self, from: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
+    pub(crate) fn iter_from(&self, from: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
         assert!(!self.is_evicted, "its entries are in memory");
-        let start = self.lower_bound(from).max(self.first);
-        self.iterate(start..self.entries.len())
+        let start = self.lower_bound(from).max(self.first_live_index);
+        self.live_entries(start..self.entries.len())
     }
 
     /// The entries at or after `from`, including those of removed messages.
     #[inline]
     pub(crate) fn entries_from(&self, from: Sequence) -> &[Entry] {
         assert!(!self.is_evicted, "its entries are in memory");
-        &self.entries[self.lower_bound(from).max(self.first)..]
+        &self.entries[self.lower_bound(from).max(self.first_live_index)..]
     }
 
     /// Whether the segment may have a message at or after `from`. A removed message's entry can
@@ -604,29 +609,30 @@ impl Segment {
         }
     }
 
-    /// The offset of the first live message record at or after `place`.
-    pub(crate) fn first_record_from(&self, place: u32) -> Option<u32> {
-        let rest = self.content.end().saturating_sub(place) as usize;
-        let (_, entry) = self.messages_in(place, rest).next()?;
+    /// The offset of the first live message record at or after `offset`.
+    pub(crate) fn first_record_from(&self, offset: u32) -> Option<u32> {
+        let rest = self.content.end().saturating_sub(offset) as usize;
+        let (_, entry) = self.messages_in(offset, rest).next()?;
         Some(entry.offset)
     }
 
     /// The messages before `before`, descending.
-    pub(crate) fn before(&self, before: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
+    pub(crate) fn iter_before(&self, before: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
         assert!(!self.is_evicted, "its entries are in memory");
-        let end = self.lower_bound(before).max(self.first);
-        self.iterate(self.first..end).rev()
+        let end = self.lower_bound(before).max(self.first_live_index);
+        self.live_entries(self.first_live_index..end).rev()
     }
 
     /// The ranges of sequences between `base` and `end` that have no message.
-    pub(crate) fn holes(&self, end: Sequence) -> impl Iterator<Item = RangeInclusive<Sequence>> {
+    pub(crate) fn gaps(&self, end: Sequence) -> impl Iterator<Item = RangeInclusive<Sequence>> {
         let mut next = self.base;
-        let ends = std::iter::successors(self.first_from(0), |at| self.first_from(at + 1));
+        let ends =
+            std::iter::successors(self.first_from(0), |previous| self.first_from(previous + 1));
         let ends = ends.chain([end]);
         ends.filter_map(move |sequence| {
-            let hole = next..=sequence.saturating_sub(1);
+            let gap = next..=sequence.saturating_sub(1);
             next = sequence + 1;
-            (!hole.is_empty()).then_some(hole)
+            (!gap.is_empty()).then_some(gap)
         })
     }
 
@@ -635,33 +641,36 @@ impl Segment {
     }
 
     /// The first message that is not older than `time`.
-    pub(crate) fn at_time(&self, time: u64) -> Option<Sequence> {
+    pub(crate) fn first_at_time(&self, time: u64) -> Option<Sequence> {
         let start = self.entries.partition_point(|entry| entry.time < time);
-        let mut found = self.iterate(start..self.entries.len());
+        let mut found = self.live_entries(start..self.entries.len());
         found.next().map(|(sequence, _)| sequence)
     }
 
     /// The range to read for the record at `offset`: that record and its successors, up to
     /// `bytes_max` or the next one that is in memory.
-    pub(crate) fn to_read(&self, offset: u32, bytes_max: usize) -> Range<u32> {
+    pub(crate) fn read_range(&self, offset: u32, bytes_max: usize) -> Range<u32> {
         let limit = self.content.next_in_memory(offset);
         let start = self.entries.partition_point(|entry| entry.offset < offset);
         // Stay within one index block: each message read is verified against its entry, and the
         // next block may not be loaded.
         let file = self.index_file.as_ref().filter(|_| self.is_evicted);
-        let end = match file.zip(self.entries.get(start)) {
+        let distance_end = match file.zip(self.entries.get(start)) {
             Some((file, entry)) => file.distances_of(file.block_of(entry.distance)).end,
             None if self.is_evicted => 0,
             None => u32::MAX,
         };
-        let later = self.entries[start..]
+        let candidates = self.entries[start..]
             .iter()
             .filter(|entry| !entry.is_lost());
-        let later = later.take_while(|entry| entry.distance < end || entry.offset == offset);
-        let later = later.map(Entry::end);
-        let is_near = |end: &u32| *end <= limit && (*end - offset) as usize <= bytes_max;
-        let first = later.clone().next().unwrap_or(offset);
-        offset..later.take_while(is_near).last().unwrap_or(first)
+        let candidates =
+            candidates.take_while(|entry| entry.distance < distance_end || entry.offset == offset);
+        let candidates = candidates.map(Entry::end);
+        let is_near = |distance_end: &u32| {
+            *distance_end <= limit && (*distance_end - offset) as usize <= bytes_max
+        };
+        let first = candidates.clone().next().unwrap_or(offset);
+        offset..candidates.take_while(is_near).last().unwrap_or(first)
     }
 
     /// The messages whose records start within `bytes` bytes from offset `start`.
@@ -673,7 +682,7 @@ impl Segment {
         let first = self.entries.partition_point(|entry| entry.offset < start);
         let end = start + length(bytes);
         let end = self.entries.partition_point(|entry| entry.offset < end);
-        self.iterate(first..end)
+        self.live_entries(first..end)
             .filter(|(_, entry)| !entry.is_lost())
     }
 
@@ -684,7 +693,10 @@ impl Segment {
         record.is_some_and(|record| record.len() == entry.record_bytes())
     }
 
-    fn iterate(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = (Sequence, &Entry)> {
+    fn live_entries(
+        &self,
+        range: Range<usize>,
+    ) -> impl DoubleEndedIterator<Item = (Sequence, &Entry)> {
         let entries = self.entries.get(range).unwrap_or_default().iter();
         let alive = entries.filter(|entry| entry.is_alive());
         alive.map(|entry| (self.sequence_of(entry), entry))
@@ -697,9 +709,9 @@ impl Segment {
 
     #[inline]
     fn sequence_at(&self, distance: u32) -> Sequence {
-        match distance.checked_sub(FAR) {
+        match distance.checked_sub(FAR_DISTANCE) {
             None => self.base + u64::from(distance),
-            Some(place) => self.far[place as usize],
+            Some(far_index) => self.far_sequences[far_index as usize],
         }
     }
 
@@ -708,17 +720,17 @@ impl Segment {
     #[inline]
     fn distance_to(&self, sequence: Sequence) -> u32 {
         match u32::try_from(sequence.saturating_sub(self.base)) {
-            Ok(distance @ ..FAR) => distance,
+            Ok(distance @ ..FAR_DISTANCE) => distance,
             // This cannot overflow, because a segment has fewer messages than bytes.
-            _ => FAR + length(self.far.partition_point(|far| *far < sequence)),
+            _ => FAR_DISTANCE + length(self.far_sequences.partition_point(|far| *far < sequence)),
         }
     }
 
     fn index_of(&self, sequence: Sequence) -> Option<usize> {
         let index = self.lower_bound(sequence);
         let entry = self.entries.get(index)?;
-        let is_it = self.sequence_of(entry) == sequence && entry.is_alive();
-        is_it.then_some(index)
+        let is_match = self.sequence_of(entry) == sequence && entry.is_alive();
+        is_match.then_some(index)
     }
 
     /// The index of the first entry at or after `sequence`.
@@ -729,23 +741,23 @@ impl Segment {
 
     /// Rewrites an in-memory chunk with only its live records.
     #[inline(never)]
-    fn compact(&mut self, piece: Range<u32>) {
+    fn compact(&mut self, chunk: Range<u32>) {
         let start = self
             .entries
-            .partition_point(|entry| entry.offset < piece.start);
+            .partition_point(|entry| entry.offset < chunk.start);
         let end = self
             .entries
-            .partition_point(|entry| entry.offset < piece.end);
-        let mut kept = Vec::new();
+            .partition_point(|entry| entry.offset < chunk.end);
+        let mut live_records = Vec::new();
         for entry in self.entries.get_mut(start..end).unwrap_or_default() {
             // Move the entries of removed messages too, so that offsets stay ordered.
-            let place = piece.start + length(kept.len());
+            let new_offset = chunk.start + length(live_records.len());
             let record = self.content.get(entry.offset, entry.record_bytes());
             if let (true, Some(record)) = (entry.is_alive(), record) {
-                kept.extend_from_slice(record);
+                live_records.extend_from_slice(record);
             }
-            entry.offset = place;
+            entry.offset = new_offset;
         }
-        self.content.replace(piece.start, kept);
+        self.content.replace(chunk.start, live_records);
     }
 }

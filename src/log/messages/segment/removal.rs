@@ -8,17 +8,17 @@ use crate::messages::subjects::SubjectId;
 use crate::{Sequence, SubjectState};
 
 /// The entries of removed messages are dropped once they outnumber the live ones by more than this.
-const REMOVED_KEPT: usize = 64;
+const TOMBSTONES_SLACK: usize = 64;
 
 impl Segment {
     /// Removes a message. In a memory log, its record is freed too.
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
-        let index = self.indexed(sequence)?;
+        let index = self.expect_index_of(sequence)?;
         let removed = self.remove_at(index);
         if self.is_evicted {
-            self.end_cold_removal(removed.distance)
+            self.finish_cold_removal(removed.distance)
         } else {
-            self.end_removals()
+            self.finish_removals()
         }
         Some(removed)
     }
@@ -27,20 +27,29 @@ impl Segment {
     /// allowed for a cold segment. If the first message was removed, the next one's entry must be
     /// in memory too.
     #[cold]
-    fn end_cold_removal(&mut self, distance: u32) {
-        self.need.set(Usage::Used);
+    fn finish_cold_removal(&mut self, distance: u32) {
+        self.usage.set(Usage::Used);
         if self.alive == 0 {
             self.summary = None;
             self.is_evicted = false;
             return self.set_entries(Vec::new());
         }
-        let summary = self.summary.as_mut().expect("an evicted segment has a summary");
+        let summary = self
+            .summary
+            .as_mut()
+            .expect("an evicted segment has a summary");
         let was_first = summary.first() == self.base + u64::from(distance);
         summary.remove(distance);
         if was_first {
             let first = summary.first();
-            let time = self.entry(first).expect("the new first message's entry was loaded before the removal").time;
-            self.summary.as_mut().expect("an evicted segment has a summary").first_time = time;
+            let time = self
+                .entry(first)
+                .expect("the new first message's entry was loaded before the removal")
+                .time;
+            self.summary
+                .as_mut()
+                .expect("an evicted segment has a summary")
+                .first_time = time;
         }
     }
 
@@ -53,11 +62,11 @@ impl Segment {
         last: Sequence,
     ) -> Option<(SubjectId, SubjectState)> {
         assert!(!self.is_evicted, "its entries are in memory");
-        let mut gone: Option<(SubjectId, SubjectState)> = None;
+        let mut run: Option<(SubjectId, SubjectState)> = None;
         // A range usually starts with the oldest message.
-        let oldest = self.entries.get(self.first)?;
+        let oldest = self.entries.get(self.first_live_index)?;
         let start = if self.sequence_of(oldest) >= from {
-            self.first
+            self.first_live_index
         } else {
             self.lower_bound(from)
         };
@@ -65,22 +74,22 @@ impl Segment {
             let entry = &self.entries[index];
             let sequence = self.sequence_of(entry);
             let id = entry.subject();
-            match &mut gone {
+            match &mut run {
                 _ if sequence > last => break,
                 _ if !entry.is_alive() => continue,
-                Some((known, _)) if *known != id => break,
+                Some((run_id, _)) if *run_id != id => break,
                 Some((_, state)) => (state.last, state.count) = (sequence, state.count + 1),
-                None => gone = Some((id, SubjectState::of_one(sequence))),
+                None => run = Some((id, SubjectState::single(sequence))),
             }
             self.remove_at(index);
         }
-        if gone.is_some() {
-            self.end_removals();
+        if run.is_some() {
+            self.finish_removals();
         }
-        gone
+        run
     }
 
-    /// Removes the message of the entry at `index`. Call [`Segment::end_removals`] afterwards.
+    /// Removes the message of the entry at `index`. Call [`Segment::finish_removals`] afterwards.
     #[inline]
     fn remove_at(&mut self, index: usize) -> Entry {
         let entry = &mut self.entries[index];
@@ -90,30 +99,30 @@ impl Segment {
         self.alive_bytes -= length(removed.record_bytes());
         self.with_headers -= usize::from(removed.has_headers());
         if self.file.is_none()
-            && let Some(piece) = self.content.release(removed.offset, removed.record_bytes())
+            && let Some(chunk) = self.content.release(removed.offset, removed.record_bytes())
         {
-            self.compact(piece);
+            self.compact(chunk);
         }
         removed
     }
 
     /// Skips leading entries of removed messages, and drops all such entries if there are many.
     #[inline]
-    fn end_removals(&mut self) {
+    fn finish_removals(&mut self) {
         self.summary = None;
         self.has_new_removals = true;
-        self.need.set(Usage::Used);
+        self.usage.set(Usage::Used);
         while self
             .entries
-            .get(self.first)
+            .get(self.first_live_index)
             .is_some_and(|entry| !entry.is_alive())
         {
-            self.first += 1;
+            self.first_live_index += 1;
         }
-        if self.entries.len() > 2 * self.alive + REMOVED_KEPT {
+        if self.entries.len() > 2 * self.alive + TOMBSTONES_SLACK {
             self.entries.retain(Entry::is_alive);
             self.entries.shrink_to(self.alive * 2);
-            self.first = 0;
+            self.first_live_index = 0;
         }
     }
 }

@@ -12,7 +12,7 @@
 use crate::Sequence;
 use crate::format::record::length;
 use crate::messages::subjects::{SubjectId, SubjectState};
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 
 /// Packed rows, sorted by subject.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,35 +23,35 @@ pub(crate) struct Rows {
     bytes: Box<[u8]>,
     /// The points at which a search can start decoding, besides the first row. Each holds the
     /// subject of the preceding row, and the row's byte offset.
-    marks: Box<[(SubjectId, u32)]>,
+    restart_points: Box<[(SubjectId, u32)]>,
 }
 
-const ROWS_PER_MARK: usize = 32;
+const RESTART_INTERVAL: usize = 32;
 
 impl Rows {
     pub(super) fn new(base: Sequence, subjects: &[(SubjectId, SubjectState)]) -> Rows {
         let mut bytes = Vec::new();
-        let mut marks = Vec::new();
-        let mut before = SubjectId(0);
+        let mut restart_points = Vec::new();
+        let mut previous = SubjectId(0);
         for (index, (id, state)) in subjects.iter().enumerate() {
-            if index > 0 && index % ROWS_PER_MARK == 0 {
-                marks.push((before, length(bytes.len())));
+            if index > 0 && index % RESTART_INTERVAL == 0 {
+                restart_points.push((previous, length(bytes.len())));
             }
-            let has_several = state.count > 1;
-            let step = u64::from(id.0 - before.0);
-            bytes.number(step << 1 | u64::from(has_several));
-            bytes.number(state.first - base);
-            if has_several {
-                bytes.number(state.count);
-                bytes.number(state.last - state.first);
+            let has_multiple = state.count > 1;
+            let delta = u64::from(id.0 - previous.0);
+            bytes.put_varint(delta << 1 | u64::from(has_multiple));
+            bytes.put_varint(state.first - base);
+            if has_multiple {
+                bytes.put_varint(state.count);
+                bytes.put_varint(state.last - state.first);
             }
-            before = *id;
+            previous = *id;
         }
         Rows {
             base,
             len: subjects.len(),
             bytes: bytes.as_slice().into(),
-            marks: marks.into(),
+            restart_points: restart_points.into(),
         }
     }
 
@@ -59,8 +59,8 @@ impl Rows {
         self.len
     }
 
-    pub(super) fn memory(&self) -> usize {
-        self.bytes.len() + size_of_val(&*self.marks)
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&*self.restart_points)
     }
 
     /// The encoded rows, as [`read`] expects them.
@@ -73,32 +73,38 @@ impl Rows {
     }
 
     pub(crate) fn get(&self, id: SubjectId) -> Option<SubjectState> {
-        let passed = self.marks.partition_point(|(before, _)| *before < id);
-        let mark = self.marks[..passed].last().copied();
-        let (before, place) = mark.unwrap_or((SubjectId(0), 0));
-        let mut rows = read(&self.bytes[place as usize..], self.base, before);
+        let index = self
+            .restart_points
+            .partition_point(|(previous, _)| *previous < id);
+        let restart = self.restart_points[..index].last().copied();
+        let (previous, offset) = restart.unwrap_or((SubjectId(0), 0));
+        let mut rows = read(&self.bytes[offset as usize..], self.base, previous);
         let (found, state) = rows.find(|(other, _)| *other >= id)?;
         (found == id).then_some(state)
     }
 }
 
-/// Decodes the rows in `bytes`, which follow the row of the subject `before`. Stops at the first
+/// Decodes the rows in `bytes`, which follow the row of the subject `previous`. Stops at the first
 /// invalid row.
 pub(super) fn read(
     mut bytes: &[u8],
     base: Sequence,
-    mut before: SubjectId,
+    mut previous: SubjectId,
 ) -> impl Iterator<Item = (SubjectId, SubjectState)> {
     std::iter::from_fn(move || {
-        let step = bytes.number()?;
-        before = SubjectId(before.0.checked_add(u32::try_from(step >> 1).ok()?)?);
-        let first = base.checked_add(bytes.number()?)?;
-        let (count, span) = match step & 1 {
+        let tagged_delta = bytes.take_varint()?;
+        previous = SubjectId(
+            previous
+                .0
+                .checked_add(u32::try_from(tagged_delta >> 1).ok()?)?,
+        );
+        let first = base.checked_add(bytes.take_varint()?)?;
+        let (count, span) = match tagged_delta & 1 {
             0 => (1, 0),
-            _ => (bytes.number()?, bytes.number()?),
+            _ => (bytes.take_varint()?, bytes.take_varint()?),
         };
         let last = first.checked_add(span)?;
-        Some((before, SubjectState { count, first, last }))
+        Some((previous, SubjectState { count, first, last }))
     })
 }
 

@@ -41,7 +41,7 @@ impl Summary {
             span,
             first_time,
             bits: if runs.len() > 1 {
-                bits_of(runs)
+                bitmap_from_runs(runs)
             } else {
                 Box::default()
             },
@@ -52,17 +52,19 @@ impl Summary {
     /// Removes a message from a cold segment's summary. It must not be the segment's only message.
     pub(super) fn remove(&mut self, distance: u32) {
         if distance == self.span.start {
-            self.span.start = self.first_from(distance + 1).expect("the segment has further messages");
+            self.span.start = self
+                .first_from(distance + 1)
+                .expect("the segment has further messages");
             return;
         }
         if self.bits.is_empty() {
-            self.bits = bits_of(std::slice::from_ref(&self.span));
+            self.bits = bitmap_from_runs(std::slice::from_ref(&self.span));
         }
         self.bits[distance as usize / 64] &= !(1 << (distance % 64));
     }
 
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Summary>() + size_of_val(&*self.bits) + self.subjects.memory()
+        size_of::<Summary>() + size_of_val(&*self.bits) + self.subjects.memory_bytes()
     }
 
     pub(super) fn first(&self) -> Sequence {
@@ -75,21 +77,23 @@ impl Summary {
     }
 
     /// The distances from `from` on that have a message.
-    pub(super) fn from(&self, from: u32) -> impl Iterator<Item = u32> {
-        std::iter::successors(self.first_from(from), |at| self.first_from(at + 1))
+    pub(super) fn iter_from(&self, from: u32) -> impl Iterator<Item = u32> {
+        std::iter::successors(self.first_from(from), |distance| {
+            self.first_from(distance + 1)
+        })
     }
 
     fn first_from(&self, from: u32) -> Option<u32> {
-        let mut at = from.max(self.span.start);
-        while at < self.span.end {
+        let mut distance = from.max(self.span.start);
+        while distance < self.span.end {
             match self
                 .bits
-                .get(at as usize / 64)
-                .map(|word| word >> (at % 64))
+                .get(distance as usize / 64)
+                .map(|word| word >> (distance % 64))
             {
-                None => return Some(at),
-                Some(0) => at = (at + 1).next_multiple_of(64),
-                Some(rest) => return Some(at + rest.trailing_zeros()),
+                None => return Some(distance),
+                Some(0) => distance = (distance + 1).next_multiple_of(64),
+                Some(rest) => return Some(distance + rest.trailing_zeros()),
             }
         }
         None
@@ -112,26 +116,26 @@ impl Summary {
         if self.bits.is_empty() {
             return vec![self.span.clone()];
         }
-        runs_of(self.from(0))
+        runs_from_distances(self.iter_from(0))
     }
 }
 
 /// Merges ascending distances into runs.
-pub(super) fn runs_of(distances: impl Iterator<Item = u32>) -> Vec<Range<u32>> {
+pub(super) fn runs_from_distances(distances: impl Iterator<Item = u32>) -> Vec<Range<u32>> {
     let mut runs: Vec<Range<u32>> = Vec::new();
-    for at in distances {
-        match runs.last_mut().filter(|run| run.end == at) {
+    for distance in distances {
+        match runs.last_mut().filter(|run| run.end == distance) {
             Some(run) => run.end += 1,
-            None => runs.push(at..at + 1),
+            None => runs.push(distance..distance + 1),
         }
     }
     runs
 }
 
-fn bits_of(runs: &[Range<u32>]) -> Box<[u64]> {
+fn bitmap_from_runs(runs: &[Range<u32>]) -> Box<[u64]> {
     let mut bits = vec![0; runs[runs.len() - 1].end.div_ceil(64) as usize];
-    for at in runs.iter().cloned().flatten() {
-        bits[at as usize / 64] |= 1 << (at % 64);
+    for distance in runs.iter().cloned().flatten() {
+        bits[distance as usize / 64] |= 1 << (distance % 64);
     }
     bits.into()
 }

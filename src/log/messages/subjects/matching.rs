@@ -16,29 +16,29 @@ const TOKEN_BYTES_PER_VISIT: usize = 128;
 
 /// The node that a walk visits next.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::messages) struct Stop {
+pub(in crate::messages) struct WalkPosition {
     node: u32,
     depth: usize,
 }
 
-/// A [`Stop`] that stays valid while the trie changes.
+/// A [`WalkPosition`] that stays valid while the trie changes.
 #[derive(Clone, Debug)]
 pub(in crate::messages) struct Bookmark {
-    stop: Stop,
+    position: WalkPosition,
     pin: Pin,
 }
 
 impl Subjects {
     /// Appends the subjects that match `pattern` to `found`. Each node costs one of `visits_left`,
     /// and a long token costs more. Returns `false` if they run out.
-    pub(crate) fn matching(
+    pub(crate) fn find_matching(
         &self,
         pattern: &[u8],
-        visits: &mut usize,
+        visits_left: &mut usize,
         found: &mut Vec<SubjectId>,
     ) -> bool {
-        let stop = self.walk(pattern, None, visits, |id, _| found.push(id));
-        stop.is_none() && *visits > 0
+        let position = self.walk(pattern, None, visits_left, |id, _| found.push(id));
+        position.is_none() && *visits_left > 0
     }
 
     /// Calls `on_match` with every matching subject and the remaining visits. If `visits_left` runs
@@ -46,84 +46,97 @@ impl Subjects {
     pub(in crate::messages) fn walk(
         &self,
         pattern: &[u8],
-        from: Option<Stop>,
-        visits: &mut usize,
-        mut each: impl FnMut(SubjectId, &mut usize),
-    ) -> Option<Stop> {
-        let wanted: Vec<&[u8]> = subject::tokens(pattern).collect();
-        let token_at = |depth: usize| wanted.get(depth).copied().unwrap_or(b">");
-        let (mut at, mut depth) = match from {
-            Some(Stop { node, depth }) => (node, depth),
-            None => (self.first_match(NONE, token_at(0), visits)?, 0),
+        from: Option<WalkPosition>,
+        visits_left: &mut usize,
+        mut on_match: impl FnMut(SubjectId, &mut usize),
+    ) -> Option<WalkPosition> {
+        let pattern_tokens: Vec<&[u8]> = subject::tokens(pattern).collect();
+        let token_at = |depth: usize| pattern_tokens.get(depth).copied().unwrap_or(b">");
+        let (mut node_id, mut depth) = match from {
+            Some(WalkPosition { node, depth }) => (node, depth),
+            None => (
+                self.first_matching_child(NONE, token_at(0), visits_left)?,
+                0,
+            ),
         };
-        while *visits > 0 {
-            *visits -= 1;
-            let is_last = depth + 1 >= wanted.len();
-            if is_last && self.state(SubjectId(at)).is_some() {
-                each(SubjectId(at), visits);
+        while *visits_left > 0 {
+            *visits_left -= 1;
+            let is_last_token = depth + 1 >= pattern_tokens.len();
+            if is_last_token && self.state(SubjectId(node_id)).is_some() {
+                on_match(SubjectId(node_id), visits_left);
             }
-            if (!is_last || token_at(depth) == b">")
-                && let Some(child) = self.first_match(at, token_at(depth + 1), visits)
+            if (!is_last_token || token_at(depth) == b">")
+                && let Some(child) =
+                    self.first_matching_child(node_id, token_at(depth + 1), visits_left)
             {
-                at = child;
+                node_id = child;
                 depth += 1;
                 continue;
             }
-            let mut node = &self.nodes[at];
+            let mut node = &self.nodes[node_id];
             // Ascend to the nearest wildcard level that has another sibling.
             while node.next == NONE || !is_wildcard(token_at(depth)) {
                 depth = depth.checked_sub(1)?;
                 node = &self.nodes[node.parent];
             }
-            at = node.next;
+            node_id = node.next;
         }
-        Some(Stop { node: at, depth })
+        Some(WalkPosition {
+            node: node_id,
+            depth,
+        })
     }
 
     /// The first child of `parent` that matches a token of a pattern.
     #[inline]
-    fn first_match(&self, parent: u32, token: &[u8], visits: &mut usize) -> Option<u32> {
+    fn first_matching_child(
+        &self,
+        parent: u32,
+        token: &[u8],
+        visits_left: &mut usize,
+    ) -> Option<u32> {
         let first = self.first_child(parent);
         let node = self.nodes.get(first)?;
         if is_wildcard(token) {
             return Some(first);
         }
-        *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_PER_VISIT);
+        *visits_left = visits_left.saturating_sub(token.len() / TOKEN_BYTES_PER_VISIT);
         // An only child is usually next to its parent in memory, while looking up its edge would
         // miss the cache.
         match node.next {
-            NONE => self.tokens.is(&node.token, token).then_some(first),
+            NONE => self.tokens.equals(&node.token, token).then_some(first),
             _ => self.child(parent, token, self.hasher.hash_bytes(token)),
         }
     }
 
-    pub(in crate::messages) fn bookmark(&self, stop: Stop) -> Bookmark {
+    pub(in crate::messages) fn bookmark(&self, position: WalkPosition) -> Bookmark {
         // A pin keeps a node in the trie. An empty node must keep its pin entry, even if released,
         // until a removal can prune the node.
-        let is_needed = |at| self.nodes.get(at).map(Node::holds) != Some(NodePayload::Nothing);
+        let is_needed =
+            |node_id| self.nodes.get(node_id).map(Node::payload) != Some(NodePayload::Empty);
         // Sweep two entries for each pin that is added, so that released pins cannot accumulate.
         for _ in 0..2 {
-            self.pins.sweep(is_needed);
+            self.pins.sweep_one(is_needed);
         }
-        let pin = self.pins.add(stop.node);
-        Bookmark { stop, pin }
+        let pin = self.pins.add(position.node);
+        Bookmark { position, pin }
     }
 
     /// Resolves a bookmark. `None` if the whole trie has been replaced since.
-    pub(in crate::messages) fn resume(&self, bookmark: &Bookmark) -> Option<Stop> {
-        let Bookmark { stop, pin } = bookmark;
-        self.pins.has(stop.node, pin).then_some(*stop)
+    pub(in crate::messages) fn resume(&self, bookmark: &Bookmark) -> Option<WalkPosition> {
+        let Bookmark { position, pin } = bookmark;
+        self.pins.owns(position.node, pin).then_some(*position)
     }
 
     /// Whether a subject matches a pattern without `>`, comparing from the last token.
     #[inline]
     pub(in crate::messages) fn matches_from_end(&self, id: SubjectId, pattern: &[u8]) -> bool {
         let mut tokens = pattern.rsplit(|byte| *byte == b'.');
-        let above = tokens.try_fold(id.0, |at, token| {
-            let node = self.nodes.get(at)?;
-            (token == b"*" || self.tokens.is(&node.token, token)).then_some(node.parent)
+        let ancestor = tokens.try_fold(id.0, |node_id, token| {
+            let node = self.nodes.get(node_id)?;
+            (token == b"*" || self.tokens.equals(&node.token, token)).then_some(node.parent)
         });
-        above == Some(NONE)
+        ancestor == Some(NONE)
     }
 }
 
@@ -146,9 +159,10 @@ mod tests {
     #[test]
     fn a_pinned_node_goes_after_its_walk() {
         let mut subjects = Subjects::new(1);
-        let ids = [("a.x", 1), ("b", 2), ("c", 3)].map(|(name, at)| add(&mut subjects, name, at));
-        let stop = subjects.walk(b"a.*", None, &mut 1, |_, _| {});
-        let bookmark = subjects.bookmark(stop.expect("one visit is too few"));
+        let ids = [("a.x", 1), ("b", 2), ("c", 3)]
+            .map(|(name, node_id)| add(&mut subjects, name, node_id));
+        let position = subjects.walk(b"a.*", None, &mut 1, |_, _| {});
+        let bookmark = subjects.bookmark(position.expect("one visit is too few"));
         subjects.remove(ids[0], 1);
         subjects.remove(ids[1], 2);
         assert_eq!((subjects.nodes.len(), subjects.find(b"a.x")), (4, None));
@@ -183,14 +197,14 @@ mod tests {
             let mut seen = BTreeSet::new();
             loop {
                 let mut found = Vec::new();
-                let stop = subjects.walk(pattern, from, &mut 1, |id, _| found.push(id));
+                let position = subjects.walk(pattern, from, &mut 1, |id, _| found.push(id));
                 for id in found {
                     let (name, _) = model.iter().find(|(_, it)| it.0 == id).expect("it exists");
                     prop_assert!(is_wanted(name) && seen.insert(name.clone()), "{}", name);
                     missing.remove(name);
                 }
-                let Some(stop) = stop else { break };
-                let bookmark = subjects.bookmark(stop);
+                let Some(position) = position else { break };
+                let bookmark = subjects.bookmark(position);
                 for (name, sequence) in changes.by_ref().take(3) {
                     missing.remove(&name);
                     if let Some((id, sequence)) = model.remove(&name) {

@@ -29,9 +29,9 @@ use pins::Pins;
 use std::collections::VecDeque;
 use tokens::Tokens;
 use trunkline_base::budget::price;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::{self, Subject};
 
@@ -57,7 +57,7 @@ pub struct SubjectState {
 
 impl SubjectState {
     /// A lower bound on the subject's first message.
-    pub fn earliest(self) -> Sequence {
+    pub fn first_lower_bound(self) -> Sequence {
         self.first
     }
 
@@ -68,7 +68,7 @@ impl SubjectState {
         }
     }
 
-    pub(crate) fn of_one(sequence: Sequence) -> SubjectState {
+    pub(crate) fn single(sequence: Sequence) -> SubjectState {
         SubjectState {
             count: 1,
             first: sequence,
@@ -91,17 +91,17 @@ pub(crate) struct Subjects {
     details: Slab<Details>,
     tokens: Tokens,
     edges: KeyTable,
-    hasher: Keyed,
+    hasher: KeyedHasher,
     /// The first top-level node.
-    top: u32,
+    first_root: u32,
     len: usize,
     /// The subject that just lost its last message, or `NONE`.
-    emptied: u32,
+    last_emptied: u32,
     pins: Pins,
     /// The approximate memory of the nodes.
     bytes: usize,
     /// Number of node insertions and removals not yet charged to the meter.
-    changes: usize,
+    uncharged_changes: usize,
 }
 
 const NONE: u32 = u32::MAX;
@@ -114,26 +114,26 @@ const NO_MESSAGES: SubjectState = SubjectState {
 
 /// Maximum length of a subject's list of messages between its first and last. Each takes 8 bytes,
 /// and a removal moves at most half of them.
-const LISTED_MAX: usize = 1024;
+const LIST_LEN_MAX: usize = 1024;
 
 impl Subjects {
     pub(crate) fn new(seed: u64) -> Subjects {
-        Subjects::with_hasher(Keyed::with_seed(seed))
+        Subjects::with_hasher(KeyedHasher::with_seed(seed))
     }
 
-    fn with_hasher(hasher: Keyed) -> Subjects {
+    fn with_hasher(hasher: KeyedHasher) -> Subjects {
         Subjects {
             nodes: Slab::new(),
             details: Slab::new(),
             tokens: Tokens::default(),
             edges: KeyTable::new(),
             hasher,
-            top: NONE,
+            first_root: NONE,
             len: 0,
-            emptied: NONE,
+            last_emptied: NONE,
             pins: Pins::default(),
             bytes: 0,
-            changes: 0,
+            uncharged_changes: 0,
         }
     }
 
@@ -157,31 +157,31 @@ impl Subjects {
     /// removing a node costs more than visiting one.
     #[inline]
     pub(super) fn take_steps(&mut self) -> usize {
-        std::mem::take(&mut self.changes) * 2 * price::NODE
+        std::mem::take(&mut self.uncharged_changes) * 2 * price::NODE
     }
 
     /// The approximate memory, excluding the message lists. It includes unused slab capacity,
     /// because a few remaining nodes can keep the memory of many allocated.
     pub(crate) fn bytes(&self) -> usize {
-        let nodes = self.nodes.further_capacity() * size_of::<Node>();
-        let details = self.details.len().max(self.details.further_capacity());
+        let nodes = self.nodes.extra_capacity() * size_of::<Node>();
+        let details = self.details.len().max(self.details.extra_capacity());
         self.bytes.max(nodes) + details * size_of::<Details>()
     }
 
     pub(crate) fn find(&self, name: &[u8]) -> Option<SubjectId> {
-        let mut at = NONE;
+        let mut node_id = NONE;
         for token in subject::tokens(name) {
-            at = self.child(at, token, self.hasher.hash_bytes(token))?;
+            node_id = self.child(node_id, token, self.hasher.hash_bytes(token))?;
         }
-        self.state(SubjectId(at)).map(|_| SubjectId(at))
+        self.state(SubjectId(node_id)).map(|_| SubjectId(node_id))
     }
 
     /// `None` if the subject has no messages.
     #[inline]
     pub(crate) fn state(&self, id: SubjectId) -> Option<SubjectState> {
-        match self.nodes.get(id.0)?.holds() {
-            NodePayload::Nothing | NodePayload::Children(_) => None,
-            NodePayload::Message(sequence) => Some(SubjectState::of_one(sequence)),
+        match self.nodes.get(id.0)?.payload() {
+            NodePayload::Empty | NodePayload::Children(_) => None,
+            NodePayload::Message(sequence) => Some(SubjectState::single(sequence)),
             NodePayload::Details(key) => Some(self.details[key].state),
         }
     }
@@ -189,15 +189,15 @@ impl Subjects {
     /// Writes the name of a subject to `name`.
     pub(crate) fn name(&self, id: SubjectId, name: &mut Vec<u8>) {
         name.clear();
-        let mut at = id.0;
-        while let Some(node) = self.nodes.get(at) {
+        let mut node_id = id.0;
+        while let Some(node) = self.nodes.get(node_id) {
             // Append the tokens from last to first, each reversed, and reverse the whole at the
             // end.
             if !name.is_empty() {
                 name.push(b'.');
             }
             name.extend(self.tokens.bytes(&node.token).iter().rev());
-            at = node.parent;
+            node_id = node.parent;
         }
         name.reverse();
     }
@@ -205,66 +205,66 @@ impl Subjects {
     /// Adds a message, which must be the newest in the log.
     #[inline]
     pub(crate) fn add(&mut self, subject: Subject<'_>, sequence: Sequence) -> SubjectId {
-        let id = self.number(subject);
+        let id = self.intern(subject);
         self.add_to(id, sequence);
         id
     }
 
     /// Finds or assigns a subject's id. A message must be added to it next.
     #[inline]
-    pub(crate) fn number(&mut self, subject: Subject<'_>) -> SubjectId {
-        self.number_below(NONE, subject.as_bytes())
+    pub(crate) fn intern(&mut self, subject: Subject<'_>) -> SubjectId {
+        self.intern_below(NONE, subject.as_bytes())
     }
 
-    /// Like [`Subjects::number`], given the name and id of a nearby subject that has messages.
+    /// Like [`Subjects::intern`], given the name and id of a nearby subject that has messages.
     /// Consecutive subjects are often equal, or differ only in their last tokens.
     #[inline]
-    pub(super) fn number_near(
+    pub(super) fn intern_near(
         &mut self,
-        (known, id): (&[u8], SubjectId),
+        (nearby_name, id): (&[u8], SubjectId),
         subject: Subject<'_>,
     ) -> SubjectId {
-        if same(known, subject.as_bytes()) {
+        if bytes_eq(nearby_name, subject.as_bytes()) {
             id
         } else {
-            self.number_beside(known, id, subject.as_bytes())
+            self.intern_from_sibling(nearby_name, id, subject.as_bytes())
         }
     }
 
     /// Ascends from a known subject to the last shared token, and descends from there.
-    fn number_beside(&mut self, known: &[u8], id: SubjectId, name: &[u8]) -> SubjectId {
-        let shared = &name[..shared_bytes(known, name)];
+    fn intern_from_sibling(&mut self, nearby_name: &[u8], id: SubjectId, name: &[u8]) -> SubjectId {
+        let shared = &name[..common_prefix_len(nearby_name, name)];
         let Some(dot) = shared.iter().rposition(|byte| *byte == b'.') else {
-            return self.number_below(NONE, name);
+            return self.intern_below(NONE, name);
         };
-        let dots = known[dot..].iter().filter(|byte| **byte == b'.');
-        let parent = dots.fold(id.0, |at, _| self.nodes[at].parent);
-        self.number_below(parent, &name[dot + 1..])
+        let dots = nearby_name[dot..].iter().filter(|byte| **byte == b'.');
+        let parent = dots.fold(id.0, |node_id, _| self.nodes[node_id].parent);
+        self.intern_below(parent, &name[dot + 1..])
     }
 
-    fn number_below(&mut self, mut at: u32, tokens: &[u8]) -> SubjectId {
+    fn intern_below(&mut self, mut node_id: u32, tokens: &[u8]) -> SubjectId {
         for token in subject::tokens(tokens) {
             let hash = self.hasher.hash_bytes(token);
-            at = match self.child(at, token, hash) {
+            node_id = match self.child(node_id, token, hash) {
                 Some(child) => child,
-                None => self.insert(at, token, hash),
+                None => self.insert(node_id, token, hash),
             };
         }
-        SubjectId(at)
+        SubjectId(node_id)
     }
 
     #[inline]
     pub(super) fn add_to(&mut self, id: SubjectId, sequence: Sequence) {
         let node = &mut self.nodes[id.0];
-        if node.holds() == NodePayload::Nothing {
-            node.hold(NodePayload::Message(sequence));
+        if node.payload() == NodePayload::Empty {
+            node.set_payload(NodePayload::Message(sequence));
             self.len += 1;
         } else {
-            let Details { state, between, .. } = self.details_of(id.0);
+            let Details { state, between, .. } = self.details_mut(id.0);
             assert!(state.last < sequence, "sequences ascend");
             if state.count == 2 || !between.is_empty() {
                 between.push_back(state.last);
-                if between.len() > LISTED_MAX {
+                if between.len() > LIST_LEN_MAX {
                     *between = VecDeque::new();
                 }
             }
@@ -275,29 +275,29 @@ impl Subjects {
                 self.len += 1;
             }
         }
-        if self.emptied != NONE {
-            self.forget_emptied();
+        if self.last_emptied != NONE {
+            self.prune_emptied();
         }
     }
 
     /// Adds a whole segment's messages on one subject, which must be the newest in the log. Returns
     /// `false` if the subject already has newer ones.
-    pub(super) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
-        if more.count == 1 && self.state(id).is_none() {
-            self.add_to(id, more.first);
+    pub(super) fn add_many(&mut self, id: SubjectId, added: SubjectState) -> bool {
+        if added.count == 1 && self.state(id).is_none() {
+            self.add_to(id, added.first);
             return true;
         }
-        let Details { state, between, .. } = self.details_of(id.0);
+        let Details { state, between, .. } = self.details_mut(id.0);
         *between = VecDeque::new();
         match state.count {
             0 => {
-                *state = more;
+                *state = added;
                 self.len += 1;
             }
-            _ if state.last >= more.first => return false,
-            _ => (state.count, state.last) = (state.count + more.count, more.last),
+            _ if state.last >= added.first => return false,
+            _ => (state.count, state.last) = (state.count + added.count, added.last),
         }
-        self.shrink(id.0);
+        self.inline_details(id.0);
         true
     }
 
@@ -305,7 +305,7 @@ impl Subjects {
     /// grow with the messages whose index is only on disk.
     pub(crate) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
         for id in ids {
-            if let NodePayload::Details(key) = self.nodes[id.0].holds() {
+            if let NodePayload::Details(key) = self.nodes[id.0].payload() {
                 self.details[key].between = VecDeque::new();
             }
         }
@@ -313,13 +313,16 @@ impl Subjects {
 
     /// Removes one message of a subject. Returns the end that the log must search for, if any.
     pub(crate) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<SubjectEnd> {
-        self.forget_emptied();
+        self.prune_emptied();
         let node = &mut self.nodes[id.0];
-        let NodePayload::Details(key) = node.holds() else {
-            assert!(node.holds() == NodePayload::Message(sequence), "it has it");
-            node.hold(NodePayload::Nothing);
+        let NodePayload::Details(key) = node.payload() else {
+            assert!(
+                node.payload() == NodePayload::Message(sequence),
+                "it has it"
+            );
+            node.set_payload(NodePayload::Empty);
             self.len -= 1;
-            self.emptied = id.0;
+            self.last_emptied = id.0;
             return None;
         };
         let Details { state, between, .. } = &mut self.details[key];
@@ -328,7 +331,7 @@ impl Subjects {
         let is_first = sequence == state.first;
         let is_last = sequence == state.last;
         match state.count {
-            0 => (self.len, self.emptied) = (self.len - 1, id.0),
+            0 => (self.len, self.last_emptied) = (self.len - 1, id.0),
             1 if is_first => state.first = state.last,
             1 => state.last = state.first,
             _ if between.is_empty() && is_first => return Some(SubjectEnd::First),
@@ -339,7 +342,11 @@ impl Subjects {
                 } else if is_last {
                     state.last = between.pop_back().expect("the list is not empty");
                 } else {
-                    between.remove(between.binary_search(&sequence).expect("a message between the first and last is in the list"));
+                    between.remove(
+                        between
+                            .binary_search(&sequence)
+                            .expect("a message between the first and last is in the list"),
+                    );
                 }
                 if is_oversized(between.len(), between.capacity()) {
                     between.shrink_to(between.len() * 2);
@@ -347,48 +354,52 @@ impl Subjects {
                 return None;
             }
         }
-        self.shrink(id.0);
+        self.inline_details(id.0);
         None
     }
 
-    /// Removes the messages `gone` from a subject, which has no others between them. Returns the
+    /// Removes the messages `removed` from a subject, which has no others between them. Returns the
     /// end that the log must search for, if any.
-    pub(super) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<SubjectEnd> {
-        self.forget_emptied();
-        let Details { state, between, .. } = self.details_of(id.0);
+    pub(super) fn remove_many(
+        &mut self,
+        id: SubjectId,
+        removed: SubjectState,
+    ) -> Option<SubjectEnd> {
+        self.prune_emptied();
+        let Details { state, between, .. } = self.details_mut(id.0);
         *between = VecDeque::new();
-        let left = state.count.checked_sub(gone.count);
-        state.count = left.expect("a subject loses only what it has");
-        let is_first = gone.first == state.first;
+        let remaining = state.count.checked_sub(removed.count);
+        state.count = remaining.expect("a subject loses only what it has");
+        let is_first = removed.first == state.first;
         match state.count {
-            0 => (self.len, self.emptied) = (self.len - 1, id.0),
+            0 => (self.len, self.last_emptied) = (self.len - 1, id.0),
             1 if is_first => state.first = state.last,
             1 => state.last = state.first,
             _ if is_first => return Some(SubjectEnd::First),
-            _ => return (gone.last == state.last).then_some(SubjectEnd::Last),
+            _ => return (removed.last == state.last).then_some(SubjectEnd::Last),
         }
-        self.shrink(id.0);
+        self.inline_details(id.0);
         None
     }
 
     /// Replaces a subject's state, which makes it dense.
-    pub(super) fn set_state(&mut self, id: SubjectId, new: SubjectState) {
+    pub(super) fn set_state(&mut self, id: SubjectId, new_state: SubjectState) {
         // Add details first, so that a new subject's node is not pruned as empty.
-        self.details_of(id.0);
-        self.forget_emptied();
-        let Details { state, between, .. } = self.details_of(id.0);
+        self.details_mut(id.0);
+        self.prune_emptied();
+        let Details { state, between, .. } = self.details_mut(id.0);
         *between = VecDeque::new();
-        match (std::mem::replace(state, new).count, new.count) {
+        match (std::mem::replace(state, new_state).count, new_state.count) {
             (0, _) => self.len += 1,
-            (_, 0) => (self.len, self.emptied) = (self.len - 1, id.0),
+            (_, 0) => (self.len, self.last_emptied) = (self.len - 1, id.0),
             _ => {}
         }
-        self.shrink(id.0);
+        self.inline_details(id.0);
     }
 
     /// Sets the end that a search has found.
-    pub(crate) fn found(&mut self, id: SubjectId, end: SubjectEnd, sequence: Sequence) {
-        let state = &mut self.details_of(id.0).state;
+    pub(crate) fn set_end(&mut self, id: SubjectId, end: SubjectEnd, sequence: Sequence) {
+        let state = &mut self.details_mut(id.0).state;
         match end {
             SubjectEnd::First => state.first = sequence,
             SubjectEnd::Last => state.last = sequence,
@@ -396,42 +407,45 @@ impl Subjects {
         assert!(state.first < state.last, "it has several messages");
     }
 
-    /// Returns a node's details, creating them if necessary. [`Subjects::shrink`] frees them again.
+    /// Returns a node's details, creating them if necessary. [`Subjects::inline_details`] frees
+    /// them again.
     #[inline]
-    fn details_of(&mut self, at: u32) -> &mut Details {
-        match self.nodes[at].holds() {
+    fn details_mut(&mut self, node_id: u32) -> &mut Details {
+        match self.nodes[node_id].payload() {
             NodePayload::Details(key) => &mut self.details[key],
-            _ => self.new_details(at),
+            _ => self.new_details(node_id),
         }
     }
 
-    fn new_details(&mut self, at: u32) -> &mut Details {
-        let node = &mut self.nodes[at];
-        let (state, child) = match node.holds() {
+    fn new_details(&mut self, node_id: u32) -> &mut Details {
+        let node = &mut self.nodes[node_id];
+        let (state, first_child) = match node.payload() {
             NodePayload::Details(_) => unreachable!("the caller has looked"),
-            NodePayload::Nothing => (NO_MESSAGES, NONE),
-            NodePayload::Message(sequence) => (SubjectState::of_one(sequence), NONE),
+            NodePayload::Empty => (NO_MESSAGES, NONE),
+            NodePayload::Message(sequence) => (SubjectState::single(sequence), NONE),
             NodePayload::Children(first) => (NO_MESSAGES, first),
         };
         let key = self.details.insert(Details {
             state,
             between: VecDeque::new(),
-            child,
+            first_child,
         });
-        node.hold(NodePayload::Details(key));
+        node.set_payload(NodePayload::Details(key));
         &mut self.details[key]
     }
 
     /// Frees a node's details if the node can hold the same information inline.
     #[inline]
-    fn shrink(&mut self, at: u32) {
-        let node = &mut self.nodes[at];
-        let NodePayload::Details(key) = node.holds() else {
+    fn inline_details(&mut self, node_id: u32) {
+        let node = &mut self.nodes[node_id];
+        let NodePayload::Details(key) = node.payload() else {
             return;
         };
-        let Details { state, child, .. } = &self.details[key];
-        node.hold(match (state.count, *child) {
-            (0, NONE) => NodePayload::Nothing,
+        let Details {
+            state, first_child, ..
+        } = &self.details[key];
+        node.set_payload(match (state.count, *first_child) {
+            (0, NONE) => NodePayload::Empty,
             (0, first) => NodePayload::Children(first),
             (1, NONE) => NodePayload::Message(state.last),
             _ => return,
@@ -441,46 +455,50 @@ impl Subjects {
 
     /// Samples `count` nodes from across the trie, and yields those that are subjects.
     pub(super) fn sample(&self, count: u32) -> impl Iterator<Item = SubjectId> {
-        let bound = u64::from(self.nodes.bound());
+        let bound = u64::from(self.nodes.key_bound());
         // Step by the golden ratio, because equal steps could coincide with a period in the names.
-        let shares = (0..count).map(|step| u64::from(step.wrapping_mul(0x9e37_79b9)));
-        let ids = shares.map(move |share| SubjectId(((share * bound) >> 32) as u32));
+        let fractions = (0..count).map(|step| u64::from(step.wrapping_mul(0x9e37_79b9)));
+        let ids = fractions.map(move |fraction| SubjectId(((fraction * bound) >> 32) as u32));
         ids.filter(|id| self.state(*id).is_some())
     }
 
     /// Returns the subjects among at most `count` nodes starting at `from`, and the node at which
     /// to resume.
-    pub(crate) fn slice(&self, from: u32, count: u32) -> (impl Iterator<Item = SubjectId>, u32) {
-        let end = self.nodes.bound().min(from.saturating_add(count));
+    pub(crate) fn scan_range(
+        &self,
+        from: u32,
+        count: u32,
+    ) -> (impl Iterator<Item = SubjectId>, u32) {
+        let end = self.nodes.key_bound().min(from.saturating_add(count));
         let ids = (from..end).map(SubjectId);
         (ids.filter(|id| self.state(*id).is_some()), end)
     }
 
-    /// Whether [`Subjects::slice`] has nothing from `from` on.
-    pub(super) fn is_end(&self, from: u32) -> bool {
-        from >= self.nodes.bound()
+    /// Whether [`Subjects::scan_range`] has nothing from `from` on.
+    pub(super) fn is_scan_done(&self, from: u32) -> bool {
+        from >= self.nodes.key_bound()
     }
 
     fn first_child(&self, parent: u32) -> u32 {
-        match self.nodes.get(parent).map(Node::holds) {
-            None => self.top,
-            Some(NodePayload::Nothing | NodePayload::Message(_)) => NONE,
+        match self.nodes.get(parent).map(Node::payload) {
+            None => self.first_root,
+            Some(NodePayload::Empty | NodePayload::Message(_)) => NONE,
             Some(NodePayload::Children(first)) => first,
-            Some(NodePayload::Details(key)) => self.details[key].child,
+            Some(NodePayload::Details(key)) => self.details[key].first_child,
         }
     }
 
     #[inline]
     fn child(&self, parent: u32, token: &[u8], token_hash: u64) -> Option<u32> {
-        let is_it = |key: u32| {
+        let is_match = |key: u32| {
             let node = &self.nodes[key];
-            node.parent == parent && self.tokens.is(&node.token, token)
+            node.parent == parent && self.tokens.equals(&node.token, token)
         };
-        self.edges.find(edge_hash(parent, token_hash), is_it)
+        self.edges.find(edge_hash(parent, token_hash), is_match)
     }
 
     fn insert(&mut self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
-        self.changes += 1;
+        self.uncharged_changes += 1;
         self.bytes += node_bytes(token);
         let next = self.first_child(parent);
         let key = self
@@ -496,50 +514,50 @@ impl Subjects {
 
     fn set_first_child(&mut self, parent: u32, child: u32) {
         match self.nodes.get_mut(parent) {
-            None => self.top = child,
+            None => self.first_root = child,
             Some(node)
                 if matches!(
-                    node.holds(),
-                    NodePayload::Nothing | NodePayload::Children(_)
+                    node.payload(),
+                    NodePayload::Empty | NodePayload::Children(_)
                 ) =>
             {
-                node.hold(match child {
-                    NONE => NodePayload::Nothing,
+                node.set_payload(match child {
+                    NONE => NodePayload::Empty,
                     first => NodePayload::Children(first),
                 });
             }
             Some(_) => {
-                self.details_of(parent).child = child;
-                self.shrink(parent);
+                self.details_mut(parent).first_child = child;
+                self.inline_details(parent);
             }
         }
     }
 
     /// Prunes the subject that lost its last message, and one node that a walk had pinned.
     #[inline]
-    fn forget_emptied(&mut self) {
-        if self.emptied != NONE {
-            let emptied = std::mem::replace(&mut self.emptied, NONE);
+    fn prune_emptied(&mut self) {
+        if self.last_emptied != NONE {
+            let emptied = std::mem::replace(&mut self.last_emptied, NONE);
             self.prune(emptied);
         }
         if !self.pins.is_empty()
-            && let Some(released) = self.pins.sweep(|_| true)
+            && let Some(released) = self.pins.sweep_one(|_| true)
         {
             self.prune(released);
         }
     }
 
     /// Removes a node and its ancestors, up to the first one that a subject or a walk still needs.
-    fn prune(&mut self, mut at: u32) {
-        while self.nodes.get(at).map(Node::holds) == Some(NodePayload::Nothing)
-            && !self.pins.contains(at)
+    fn prune(&mut self, mut node_id: u32) {
+        while self.nodes.get(node_id).map(Node::payload) == Some(NodePayload::Empty)
+            && !self.pins.contains(node_id)
         {
-            let node = self.nodes.remove(at).expect("the node exists");
+            let node = self.nodes.remove(node_id).expect("the node exists");
             let token = self.tokens.bytes(&node.token);
-            self.changes += 1;
+            self.uncharged_changes += 1;
             self.bytes -= node_bytes(token);
             let hash = edge_hash(node.parent, self.hasher.hash_bytes(token));
-            assert!(self.edges.remove(hash, at), "each node has an edge");
+            assert!(self.edges.remove(hash, node_id), "each node has an edge");
             self.tokens.remove(&node.token);
             if let Some(next) = self.nodes.get_mut(node.next) {
                 next.previous = node.previous;
@@ -548,18 +566,18 @@ impl Subjects {
                 Some(previous) => previous.next = node.next,
                 None => self.set_first_child(node.parent, node.next),
             }
-            at = node.parent;
+            node_id = node.parent;
         }
     }
 }
 
 /// The length of the common prefix of two names.
 #[inline]
-fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
-    let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
-    let start = 8 * words.take_while(|(one, other)| one == other).count();
-    let bytes = one[start..].iter().zip(&other[start..]);
-    start + bytes.take_while(|(one, other)| one == other).count()
+fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+    let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
+    let start = 8 * words.take_while(|(a, b)| a == b).count();
+    let bytes = a[start..].iter().zip(&b[start..]);
+    start + bytes.take_while(|(a, b)| a == b).count()
 }
 
 /// The memory of a node, including its edge and token.
@@ -595,7 +613,7 @@ mod tests {
         let id = subjects.add(key, 1);
         subjects.add(key, 2);
         subjects.remove(id, 1);
-        assert_eq!(subjects.state(id), Some(SubjectState::of_one(2)));
+        assert_eq!(subjects.state(id), Some(SubjectState::single(2)));
         assert!(subjects.details.is_empty());
     }
 
@@ -642,14 +660,14 @@ mod tests {
                 }
             }
             let mut found = Vec::new();
-            prop_assert!(subjects.matching(pattern.as_bytes(), &mut 1000, &mut found));
+            prop_assert!(subjects.find_matching(pattern.as_bytes(), &mut 1000, &mut found));
             let mut found: Vec<String> = found.into_iter().map(|id| name(&subjects, id)).collect();
             found.sort();
             let wanted = |subject: &&String| matches(pattern.as_bytes(), subject.as_bytes());
             prop_assert_eq!(found, model.keys().filter(wanted).cloned().collect::<Vec<_>>());
-            let (all, end) = subjects.slice(0, 1000);
+            let (all, end) = subjects.scan_range(0, 1000);
             prop_assert_eq!(all.count(), model.len());
-            prop_assert!(subjects.is_end(end));
+            prop_assert!(subjects.is_scan_done(end));
         }
     }
 }

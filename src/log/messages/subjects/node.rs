@@ -24,7 +24,7 @@ pub(super) struct Node {
 /// The payload of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodePayload {
-    Nothing,
+    Empty,
     Message(Sequence),
     /// Holds the first child.
     Children(u32),
@@ -39,12 +39,12 @@ pub(super) struct Details {
     /// The messages between the first and the last one. Empty if the subject has too many messages
     /// to list (it is dense).
     pub(super) between: VecDeque<Sequence>,
-    pub(super) child: u32,
+    pub(super) first_child: u32,
 }
 
 /// Tags for `packed`. Sequences stay far below them.
-const DETAILS: u64 = 0xffff_ffff;
-const CHILDREN: u64 = 0xffff_fffe;
+const DETAILS_TAG: u64 = 0xffff_ffff;
+const CHILDREN_TAG: u64 = 0xffff_fffe;
 
 impl Node {
     /// Creates the new first child of `parent`, before `next`.
@@ -60,23 +60,23 @@ impl Node {
 
     #[inline]
     #[allow(clippy::cast_possible_truncation, reason = "the lower half is the key")]
-    pub(super) fn holds(&self) -> NodePayload {
+    pub(super) fn payload(&self) -> NodePayload {
         match self.packed >> 32 {
-            DETAILS => NodePayload::Details(self.packed as u32),
-            CHILDREN => NodePayload::Children(self.packed as u32),
-            _ if self.packed == 0 => NodePayload::Nothing,
+            DETAILS_TAG => NodePayload::Details(self.packed as u32),
+            CHILDREN_TAG => NodePayload::Children(self.packed as u32),
+            _ if self.packed == 0 => NodePayload::Empty,
             _ => NodePayload::Message(self.packed),
         }
     }
 
     #[inline]
-    pub(super) fn hold(&mut self, holds: NodePayload) {
-        self.packed = match holds {
-            NodePayload::Nothing => 0,
+    pub(super) fn set_payload(&mut self, payload: NodePayload) {
+        self.packed = match payload {
+            NodePayload::Empty => 0,
             NodePayload::Message(sequence) => sequence,
-            NodePayload::Children(first) => CHILDREN << 32 | u64::from(first),
-            NodePayload::Details(key) => DETAILS << 32 | u64::from(key),
+            NodePayload::Children(first) => CHILDREN_TAG << 32 | u64::from(first),
+            NodePayload::Details(key) => DETAILS_TAG << 32 | u64::from(key),
         };
-        debug_assert_eq!(self.holds(), holds);
+        debug_assert_eq!(self.payload(), payload);
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct Pin(Arc<()>);
 pub(super) struct Pins {
     by_node: RefCell<BTreeMap<u32, Arc<()>>>,
     /// The node at which the sweep resumes.
-    swept: Cell<u32>,
+    sweep_cursor: Cell<u32>,
 }
 
 impl Pins {
@@ -41,22 +41,22 @@ impl Pins {
     }
 
     /// Whether `pin` belongs to this trie, rather than to one that it replaced.
-    pub(super) fn has(&self, node: u32, pin: &Pin) -> bool {
+    pub(super) fn owns(&self, node: u32, pin: &Pin) -> bool {
         let by_node = self.by_node.borrow();
         by_node
             .get(&node)
-            .is_some_and(|own| Arc::ptr_eq(own, &pin.0))
+            .is_some_and(|entry| Arc::ptr_eq(entry, &pin.0))
     }
 
     /// Examines the next entry, round-robin. If its pin is released and `can_remove` agrees,
     /// removes the entry and returns its node.
-    pub(super) fn sweep(&self, may_go: impl FnOnce(u32) -> bool) -> Option<u32> {
+    pub(super) fn sweep_one(&self, can_remove: impl FnOnce(u32) -> bool) -> Option<u32> {
         let mut by_node = self.by_node.borrow_mut();
-        let next = by_node.range(self.swept.get()..).next();
+        let next = by_node.range(self.sweep_cursor.get()..).next();
         let (&node, pin) = next.or_else(|| by_node.first_key_value())?;
-        self.swept.set(node + 1);
+        self.sweep_cursor.set(node + 1);
         // If the map holds the only reference, all pins on this node have been dropped.
-        let goes = Arc::strong_count(pin) == 1 && may_go(node);
-        goes.then(|| by_node.remove(&node)).map(|_| node)
+        let should_remove = Arc::strong_count(pin) == 1 && can_remove(node);
+        should_remove.then(|| by_node.remove(&node)).map(|_| node)
     }
 }

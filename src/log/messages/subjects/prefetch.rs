@@ -14,31 +14,31 @@ impl Subjects {
         &self,
         mut names: [&[u8]; N],
     ) -> [SubjectId; N] {
-        let mut at = [NONE; N];
+        let mut node_ids = [NONE; N];
         for _ in 0..DEPTH_MAX {
             if names.iter().all(|name| name.is_empty()) {
                 break;
             }
             // For each name with tokens left: the hash of its edge, and whether its token is long.
-            let mut steps = [None; N];
-            for ((step, name), parent) in steps.iter_mut().zip(&mut names).zip(at) {
+            let mut edges = [None; N];
+            for ((edge, name), parent) in edges.iter_mut().zip(&mut names).zip(node_ids) {
                 if !name.is_empty() {
                     let end = name.iter().position(|byte| *byte == b'.');
                     let (token, rest) = name.split_at(end.unwrap_or(name.len()));
                     let hash = edge_hash(parent, self.hasher.hash_bytes(token));
-                    *step = Some((hash, tokens::extra_bytes(token) > 0));
+                    *edge = Some((hash, tokens::extra_bytes(token) > 0));
                     *name = rest.get(1..).unwrap_or_default();
                 }
             }
             // Look up each edge by its hash alone. Comparing tokens would stall on the node.
-            for (step, at) in steps.iter().zip(&mut at) {
-                if let Some((hash, _)) = step {
-                    *at = self.edges.find(*hash, |_| true).unwrap_or(NONE);
+            for (edge, node_ids) in edges.iter().zip(&mut node_ids) {
+                if let Some((hash, _)) = edge {
+                    *node_ids = self.edges.find(*hash, |_| true).unwrap_or(NONE);
                 }
             }
             // Touch each node, and its token if that is stored outside the node.
-            for ((step, name), at) in steps.iter().zip(&mut names).zip(at) {
-                match (step, self.nodes.get(at)) {
+            for ((edge, name), node_ids) in edges.iter().zip(&mut names).zip(node_ids) {
+                match (edge, self.nodes.get(node_ids)) {
                     (Some((_, true)), Some(node)) => {
                         black_box(self.tokens.bytes(&node.token).last().copied());
                     }
@@ -49,6 +49,6 @@ impl Subjects {
                 }
             }
         }
-        at.map(SubjectId)
+        node_ids.map(SubjectId)
     }
 }

@@ -6,7 +6,7 @@ use trunkline_base::small_bytes::SmallBytes;
 /// A short token stored inline, or the key of a longer one in [`Tokens`]. Takes 12 bytes.
 #[derive(Debug)]
 pub(super) enum Token {
-    /// Padded with [`FILLER`].
+    /// Padded with [`PADDING`].
     Short([u8; SHORT_MAX]),
     Medium(u32),
     Long(u32),
@@ -26,13 +26,13 @@ const MEDIUM_MAX: usize = 22;
 const LONG_INLINE_MAX: usize = 46;
 
 /// The padding byte, which no token contains.
-const FILLER: u8 = b'.';
+const PADDING: u8 = b'.';
 
 impl Tokens {
     pub(super) fn add(&mut self, token: &[u8]) -> Token {
         match token.len() {
             ..=SHORT_MAX => {
-                let mut bytes = [FILLER; SHORT_MAX];
+                let mut bytes = [PADDING; SHORT_MAX];
                 bytes[..token.len()].copy_from_slice(token);
                 Token::Short(bytes)
             }
@@ -54,7 +54,7 @@ impl Tokens {
     pub(super) fn bytes<'a>(&'a self, token: &'a Token) -> &'a [u8] {
         match token {
             Token::Short(bytes) => {
-                let length = bytes.iter().position(|byte| *byte == FILLER);
+                let length = bytes.iter().position(|byte| *byte == PADDING);
                 &bytes[..length.unwrap_or(SHORT_MAX)]
             }
             Token::Medium(key) => self.medium[*key].as_slice(),
@@ -63,13 +63,13 @@ impl Tokens {
     }
 
     #[inline]
-    pub(super) fn is(&self, token: &Token, wanted: &[u8]) -> bool {
+    pub(super) fn equals(&self, token: &Token, expected: &[u8]) -> bool {
         match token {
             Token::Short(bytes) => {
-                let rest = bytes.strip_prefix(wanted);
-                rest.is_some_and(|rest| rest.first().is_none_or(|next| *next == FILLER))
+                let rest = bytes.strip_prefix(expected);
+                rest.is_some_and(|rest| rest.first().is_none_or(|next| *next == PADDING))
             }
-            Token::Medium(_) | Token::Long(_) => self.bytes(token) == wanted,
+            Token::Medium(_) | Token::Long(_) => self.bytes(token) == expected,
         }
     }
 
@@ -99,7 +99,7 @@ mod tests {
             let token = tokens.add(&text[..length]);
             assert_eq!(tokens.bytes(&token), &text[..length]);
             for other in 0..62 {
-                assert_eq!(tokens.is(&token, &text[..other]), other == length);
+                assert_eq!(tokens.equals(&token, &text[..other]), other == length);
             }
             tokens.remove(&token);
         }

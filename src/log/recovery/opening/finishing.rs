@@ -1,73 +1,79 @@
 //! The last phase of opening: compares the log with its end mark (where it ended at the last clean
 //! stop) and its manifest (the list of its segments), and reports what was lost. *Control path.*
 
-use super::{Opened, Opening, Step};
+use super::{LogOpener, OpenStep, OpenedLog};
 use crate::files::checkpointing::SMALL_LOG_BYTES;
-use crate::files::end::{EndMark, UNFLUSHED_END};
+use crate::files::end::{EndMark, UNSYNCED_END};
 use crate::format::file_op::FileNumber;
 use crate::format::manifest::{self, Manifest, SegmentStatus};
 use crate::log::Log;
-use crate::log::dropping::Forgotten;
-use crate::losses::LOSS_STATE;
+use crate::log::dropping::RemovalProgress;
+use crate::losses::PENDING_LOSS_STATE;
 use crate::messages::segment::Segment;
-use crate::report::Report;
+use crate::report::DamageReport;
 use crate::states::CONFIG_STATE;
 use trunkline_base::cold::SortCold;
 
-impl Opening {
-    pub(super) fn finish(&mut self) -> Step {
+impl LogOpener {
+    pub(super) fn finish(&mut self) -> OpenStep {
         let mut log = self
             .log
             .take()
-            .unwrap_or_else(|| self.new_log(self.first, None));
+            .unwrap_or_else(|| self.new_log(self.first_seq, None));
         // Drop all messages before the first sequence. Their files may have reappeared, if their
         // removal was not synced.
         let first = self.first_alive;
-        match log.forget_some(&mut (0..=first.saturating_sub(1))) {
-            Forgotten::All => {}
-            Forgotten::More | Forgotten::Waiting => {
+        match log.unindex_some(&mut (0..=first.saturating_sub(1))) {
+            RemovalProgress::Done => {}
+            RemovalProgress::More | RemovalProgress::Waiting => {
                 self.log = Some(log);
-                return Step::More;
+                return OpenStep::More;
             }
         }
-        self.reach_end_mark(&mut log);
+        self.apply_end_mark(&mut log);
         self.compare_with_manifest(&mut log);
-        self.report_doubts(&mut log);
+        self.report_suspect_states(&mut log);
         self.report.remove_lost(&(0..=first.saturating_sub(1)));
-        let bytes = log.messages.segments.bytes();
-        let end = log.messages.segments.durable_place();
+        let segment_bytes = log.messages.segments.bytes();
+        let end = log.messages.segments.durable_end();
         let files = log.files.as_mut().expect("the log uses file storage");
         let erasures = std::mem::take(&mut self.torn_erasures).finish(&mut self.report);
-        files.holes.short = self.holes.take_short(&self.report);
-        files.holes.open = std::mem::take(&mut self.holes).finish(&self.report, &erasures);
+        files.holes.short_segments = self.holes.take_short_segments(&self.report);
+        files.holes.queue = std::mem::take(&mut self.holes).finish(&self.report, &erasures);
         files.holes.committed_first = first;
-        for place in erasures {
-            files.eraser.add_recorded(place, 0);
+        for location in erasures {
+            files.eraser.add_recorded(location, 0);
         }
-        let is_there = |file| log.messages.segments.with_file(file).is_some();
-        let has_states = files.states.files_with_values().all(is_there);
-        let is_sound = self.report == Report::default() && has_states && end >= self.resumed_end;
-        if self.resumed_bytes.is_some() && !is_sound {
-            return self.start_over();
+        let file_exists = |file| log.messages.segments.index_of_file(file).is_some();
+        let has_all_state_files = files.states.files_with_values().all(file_exists);
+        let is_intact = self.report == DamageReport::default()
+            && has_all_state_files
+            && end >= self.restored_end;
+        if self.checkpoint_bytes.is_some() && !is_intact {
+            return self.restart_without_checkpoint();
         }
-        let own = &mut files.checkpoints;
-        own.values.set(&self.states);
-        own.written_since = self.read_bytes;
-        own.last_bytes = self.resumed_bytes.unwrap_or(0);
-        own.is_large = self.resumed_bytes.is_some();
-        own.is_outdated = self.has_unused_checkpoint
-            || own.is_large && self.resumed_config.as_ref() != self.states.get(CONFIG_STATE);
-        let mut listed = self.listed.iter();
-        own.has_draft_file = listed.any(|file| file.0 == FileNumber::CHECKPOINT_DRAFT);
-        let has_all = self.resumed_bytes.is_some() || bytes <= SMALL_LOG_BYTES;
-        own.last = (self.is_durable && has_all).then_some((0, bytes));
+        let checkpoints = &mut files.checkpoints;
+        checkpoints.state_values.replace_all(&self.states);
+        checkpoints.bytes_since_last = self.read_bytes;
+        checkpoints.last_bytes = self.checkpoint_bytes.unwrap_or(0);
+        checkpoints.is_large = self.checkpoint_bytes.is_some();
+        checkpoints.is_outdated = self.has_unused_checkpoint
+            || checkpoints.is_large
+                && self.restored_config.as_ref() != self.states.get(CONFIG_STATE);
+        let mut listed = self.listed_files.iter();
+        checkpoints.has_draft_file = listed.any(|file| file.0 == FileNumber::CHECKPOINT_DRAFT);
+        let is_fully_covered = self.checkpoint_bytes.is_some() || segment_bytes <= SMALL_LOG_BYTES;
+        checkpoints.last = (self.is_durable && is_fully_covered).then_some((0, segment_bytes));
         files.mark_opened(self.next_ticket, &self.report, &mut log.messages);
         // Messages may be missing at the end. Every open reports that through this state, until the
         // stream has skipped their sequences.
-        if self.end_mark.is_some_and(|it| log.messages.next < it.base) {
-            self.states.entry(LOSS_STATE.into()).or_default();
+        if self
+            .end_mark
+            .is_some_and(|mark| log.messages.next < mark.base)
+        {
+            self.states.entry(PENDING_LOSS_STATE.into()).or_default();
         }
-        Step::Done(Box::new(Opened {
+        OpenStep::Done(Box::new(OpenedLog {
             log,
             states: std::mem::take(&mut self.states),
             report: std::mem::take(&mut self.report),
@@ -76,39 +82,43 @@ impl Opening {
 
     /// Reports the file and the messages that should exist according to the end mark but do not,
     /// and skips those sequences. Starts a new segment if the last one cannot accept more records.
-    fn reach_end_mark(&mut self, log: &mut Log) {
-        let last = log
+    fn apply_end_mark(&mut self, log: &mut Log) {
+        let last_file = log
             .messages
             .segments
             .back()
-            .and_then(|last| last.file.as_ref());
-        let last = last.filter(|file| file.durable > 0).map(|file| file.number);
+            .and_then(|last_file| last_file.file.as_ref());
+        let last_file = last_file
+            .filter(|file| file.durable > 0)
+            .map(|file| file.number);
         // If the last segment is a compacted copy, its successors are lost, and nothing can be
         // appended to it.
-        let mut is_closed = self.is_copy || self.is_damaged;
+        let mut needs_new_segment = self.is_compacted || self.is_damaged;
         let mut missing = None;
         if let Some(mark) = self.end_mark {
-            missing = mark.previous.filter(|newest| Some(newest.number) > last);
+            missing = mark
+                .previous
+                .filter(|newest| Some(newest.number) > last_file);
             if let Some(newest) = missing {
                 self.report
                     .damaged
                     .push((newest.number, newest.length.into()));
                 self.report.missing.push(newest.number);
-                self.doubts.gaps.push((newest.number.0, 0));
-                is_closed = true;
+                self.suspect_states.gaps.push((newest.number.0, 0));
+                needs_new_segment = true;
             }
-            if log.messages.next < mark.base && mark.salt != UNFLUSHED_END {
+            if log.messages.next < mark.base && mark.salt != UNSYNCED_END {
                 self.report.add_lost(log.messages.next, mark.base);
                 if missing.is_none() {
-                    self.holes.close(log.messages.next..mark.base);
+                    self.holes.resolve_sequences(log.messages.next..mark.base);
                 }
                 log.messages.next = mark.base;
                 log.messages.last_time = mark.last_time;
             }
         }
         if let Some(files) = &mut log.files {
-            files.end_mark = EndMark::found(self.end_mark);
-            if is_closed && last.is_some() {
+            files.end_mark = EndMark::from_existing(self.end_mark);
+            if needs_new_segment && last_file.is_some() {
                 let mut file = files.names.next_file();
                 file.missing_previous = missing;
                 let missing = missing.map(|missing| (missing.number, file.number));
@@ -126,36 +136,41 @@ impl Opening {
         let Some(files) = &mut log.files else {
             return;
         };
-        let Some((mut manifest, place)) = self.manifest.take() else {
+        let Some((mut manifest, location)) = self.manifest.take() else {
             // A missing file must be recorded in a manifest, even if there is only one segment.
             let is_needed = !files.manifests.missing.is_empty();
-            files.manifests.written = is_needed.then(Manifest::default);
+            files.manifests.last_written = is_needed.then(Manifest::default);
             return;
         };
         // If a later manifest was lost, files that this one needs may have been removed
         // legitimately.
-        let is_last = manifest.file == self.last_written
-            && !self.doubts.has_loss_after(manifest::NAME, place);
+        let is_latest_manifest = manifest.file == self.last_written
+            && !self.suspect_states.has_loss_after(manifest::NAME, location);
         for (number, status) in &manifest.closed {
-            let index = self.starts.partition_point(|(file, _)| file < number);
-            let Some((next, start)) = self.starts.get(index).filter(|(file, _)| file != number)
+            let index = self
+                .segment_starts
+                .partition_point(|(file, _)| file < number);
+            let Some((next, start)) = self
+                .segment_starts
+                .get(index)
+                .filter(|(file, _)| file != number)
             else {
                 continue;
             };
-            let before = match status {
-                SegmentStatus::Needed if is_last => *next,
-                SegmentStatus::Missing { before } => *before,
-                SegmentStatus::Needed | SegmentStatus::Spare => continue,
+            let next_file = match status {
+                SegmentStatus::Needed if is_latest_manifest => *next,
+                SegmentStatus::Missing { next_file } => *next_file,
+                SegmentStatus::Needed | SegmentStatus::Removable => continue,
             };
-            files.manifests.missing.push((*number, before));
+            files.manifests.missing.push((*number, next_file));
             self.report.missing.push(*number);
-            self.doubts.gaps.push((number.0, 0));
+            self.suspect_states.gaps.push((number.0, 0));
             let base = log
                 .messages
                 .segments
                 .get(index)
                 .map_or(0, |segment| segment.base);
-            let base = self.headless.get(next).copied().flatten().unwrap_or(base);
+            let base = self.headerless.get(next).copied().flatten().unwrap_or(base);
             if !self.report.lost.iter().any(|lost| lost.contains(start)) {
                 self.report.add_lost(*start, base);
             }
@@ -173,24 +188,24 @@ impl Opening {
                 Some(status) => matches!(status, SegmentStatus::Missing { .. }),
             };
             if is_unexpected {
-                files.emptied.unexpected.insert(number);
+                files.empty_files.unexpected.insert(number);
                 self.report.unexpected.push(number);
             }
         }
-        if !is_last {
+        if !is_latest_manifest {
             // No segment has this number, so the next batch writes a manifest.
             manifest.file = FileNumber(0);
         }
-        files.manifests.written = Some(manifest);
+        files.manifests.last_written = Some(manifest);
     }
 
-    fn report_doubts(&mut self, log: &mut Log) {
-        self.doubts.forget(manifest::NAME);
-        self.report.doubts = self.doubts.of(&self.states);
-        self.report.gaps.clone_from(&self.doubts.gaps);
+    fn report_suspect_states(&mut self, log: &mut Log) {
+        self.suspect_states.clear(manifest::NAME);
+        self.report.suspect_states = self.suspect_states.suspects(&self.states);
+        self.report.gaps.clone_from(&self.suspect_states.gaps);
         if let Some(files) = &mut log.files {
-            for (name, file) in self.doubts.lost() {
-                files.states.note_lost(name, file);
+            for (name, file) in self.suspect_states.lost_states() {
+                files.states.track_lost(name, file);
             }
         }
     }

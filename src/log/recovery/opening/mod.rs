@@ -34,47 +34,47 @@ mod finishing;
 mod indexing;
 mod planning;
 mod replaying;
-mod resuming;
+mod restoring;
 
-use super::holes::FoundHoles;
+use super::holes::HoleCollector;
 use super::suspect_states::SuspectStates;
 use super::torn_erasures::TornErasures;
 use crate::Sequence;
 use crate::files::Files;
 use crate::format::body::BodyReader;
-use crate::format::checkpoint::{Fit, SavedState};
+use crate::format::checkpoint::{CheckpointMatch, SavedState};
 use crate::format::file_op::{
-    FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work,
+    FileError, FileNumber, FileOp, FileOpKind, FileResult, StreamDirectory, Ticket,
 };
-use crate::format::head::{HEAD_BYTES, Head};
+use crate::format::head::{HEAD_BYTES, SegmentHeader};
 use crate::format::manifest::Manifest;
 use crate::format::record::{COMMIT_BYTES, Commit, Salt, length};
 use crate::log::Log;
 use crate::messages::segment::{Segment, SegmentFile};
-use crate::report::{FileOffset, Report};
+use crate::report::{DamageReport, FileOffset};
 use bytes::Bytes;
 use indexing::IndexProgress;
-use replaying::Records;
-use resuming::Resuming;
+use replaying::SegmentReplay;
+use restoring::CheckpointRestore;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::cold::SortCold;
 
 /// A log that is being opened.
 #[derive(Debug)]
-pub struct Opening {
+pub struct LogOpener {
     directory: Arc<StreamDirectory>,
-    first: Sequence,
+    first_seq: Sequence,
     seed: u64,
     next_number: u32,
     next_ticket: u64,
-    orders: Vec<FileOp>,
+    requests: Vec<FileOp>,
     /// The operations in flight, each with its index in `results`.
-    out: BTreeMap<Ticket, usize>,
+    in_flight: BTreeMap<Ticket, usize>,
     /// The results of this phase's operations.
     results: Vec<FileResult>,
     phase: Phase,
-    files: VecDeque<File>,
+    pending_segments: VecDeque<PendingSegment>,
     log: Option<Log>,
     /// Whether the caller knows that the files are durable.
     is_durable: bool,
@@ -82,18 +82,18 @@ pub struct Opening {
     first_alive: Sequence,
     /// The value that the log's next sequence had before a segment header raised it. Kept until a
     /// record confirms the header.
-    next_before_head: Option<Sequence>,
+    next_before_header: Option<Sequence>,
     /// Whether the current segment is a compacted copy.
-    is_copy: bool,
+    is_compacted: bool,
     /// The segments without a valid header, each with the first sequence named by one of its
     /// records.
-    headless: BTreeMap<FileNumber, Option<Sequence>>,
+    headerless: BTreeMap<FileNumber, Option<Sequence>>,
     /// The newest headerless segment that an earlier pass found after all valid headers, or 0.
-    headless_end: FileNumber,
+    headerless_end: FileNumber,
     /// Whether the current segment is damaged.
     is_damaged: bool,
     /// The end mark written by the last clean stop.
-    end_mark: Option<Head>,
+    end_mark: Option<SegmentHeader>,
     /// Whether the end mark's file exists. It may be blank.
     has_end_mark_file: bool,
     /// The current segment's last commit record.
@@ -101,215 +101,218 @@ pub struct Opening {
     /// The offset and bytes of the last batch, including the header if it is its segment's first.
     last_batch: (u32, Bytes),
     states: BTreeMap<Box<[u8]>, SavedState>,
-    report: Report,
+    report: DamageReport,
     /// The log's next sequence when the last damage was found. Kept until a later record shows how
     /// many messages were lost.
-    damage: Option<Sequence>,
-    doubts: SuspectStates,
-    holes: FoundHoles,
+    damage_start: Option<Sequence>,
+    suspect_states: SuspectStates,
+    holes: HoleCollector,
     torn_erasures: TornErasures,
     /// The last manifest, and its location.
     manifest: Option<(Manifest, FileOffset)>,
     /// The last file with a valid batch.
     last_written: FileNumber,
     /// For each segment, the sequence that follows those of all earlier segments.
-    starts: Vec<(FileNumber, Sequence)>,
+    segment_starts: Vec<(FileNumber, Sequence)>,
     /// All files, with their lengths.
-    listed: Vec<(FileNumber, u64)>,
+    listed_files: Vec<(FileNumber, u64)>,
     may_use_checkpoint: bool,
     /// Whether a large log's checkpoint may exist that the log was not restored from.
     has_unused_checkpoint: bool,
     /// The size of the checkpoint that the log was restored from, or `None` if none was used.
-    resumed_bytes: Option<u64>,
+    checkpoint_bytes: Option<u64>,
     /// How far the segments must extend for that checkpoint to be valid, and the configuration in
     /// it.
-    resumed_end: (FileNumber, u32),
-    resumed_config: Option<SavedState>,
+    restored_end: (FileNumber, u32),
+    restored_config: Option<SavedState>,
     /// The suspended checkpoint restore, while a compacted segment is read.
-    paused: Option<Box<Resuming>>,
+    paused_restore: Option<Box<CheckpointRestore>>,
     /// Bytes read from segments.
     read_bytes: u64,
     has_changed_files: bool,
-    indexer: IndexProgress,
+    index_progress: IndexProgress,
 }
 
 #[derive(Debug)]
 enum Phase {
     /// Waiting for the directory listing.
     Listing,
-    Heads(Vec<(FileNumber, u64)>),
+    Headers(Vec<(FileNumber, u64)>),
     /// Waiting for the checkpoint's head.
     Checkpoint(BodyReader),
-    Resuming(Box<Resuming>),
+    Restoring(Box<CheckpointRestore>),
     /// Waiting for this many bytes of the first remaining file.
     Content(u32),
-    Records(Records),
+    Records(SegmentReplay),
     /// Waiting for this many more bytes.
-    MoreRecords(Records, u32),
+    MoreRecords(SegmentReplay, u32),
     /// Waiting for the end of the log to be synced.
     Sync,
 }
 
 /// A segment file that remains to be read.
 #[derive(Debug)]
-struct File {
+struct PendingSegment {
     number: FileNumber,
     bytes: u32,
     /// The seed of the file's checksums. `None` if neither its own header nor a later one records
     /// it.
     salt: Option<Salt>,
-    head: Option<Head>,
+    header: Option<SegmentHeader>,
     /// The segment's length, if the next segment records it.
-    known: Option<u32>,
+    known_length: Option<u32>,
     /// The minimum length of the last segment, or 0 if unknown.
-    least: u32,
+    min_length: u32,
     /// Whether a later segment exists.
-    is_followed: bool,
+    has_successor: bool,
     /// Whether neither this file nor any later one has a readable header.
-    is_headless_end: bool,
+    is_headerless_end: bool,
     /// The offset up to which the checkpoint covers the file.
-    resumed: Option<u32>,
+    checkpoint_end: Option<u32>,
 }
 
-impl File {
+impl PendingSegment {
     /// The offset at which reading starts: the header, or the last commit record that the
     /// checkpoint covers.
     fn read_from(&self) -> u32 {
-        self.resumed.map_or(0, |end| end - length(COMMIT_BYTES))
+        self.checkpoint_end
+            .map_or(0, |end| end - length(COMMIT_BYTES))
     }
 }
 
-/// The result of [`Opening::step`].
+/// The result of [`LogOpener::step`].
 #[derive(Debug)]
-pub enum Step {
+pub enum OpenStep {
     /// Work remains. Call again.
     More,
     /// File operations are in flight.
     Waiting,
-    Done(Box<Opened>),
+    Done(Box<OpenedLog>),
     /// The files are currently unusable.
     Failed(FileError),
 }
 
 /// An opened log, with its states and a report of any damage.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedLog {
     pub log: Log,
     pub states: BTreeMap<Box<[u8]>, SavedState>,
-    pub report: Report,
+    pub report: DamageReport,
 }
 
 /// Size of one read.
 const READ_BYTES: u32 = 2 << 20;
 
-impl Opening {
+impl LogOpener {
     /// Starts opening the log in `directory`, given its `files` and their lengths. If they hold no
-    /// message, the next one gets the sequence `first` or a later one.
+    /// message, the next one gets the sequence `first_seq` or a later one.
     pub fn new(
         directory: Arc<StreamDirectory>,
         mut files: Vec<(FileNumber, u64)>,
         first: Sequence,
         seed: u64,
-    ) -> Opening {
+    ) -> LogOpener {
         files.sort_cold();
-        let listed = files.clone();
+        let listed_files = files.clone();
         files.retain(|(number, _)| *number < FileNumber::CHECKPOINT_DRAFT);
         let last = files.last().map_or(0, |(number, _)| number.0);
-        let mut opening = Opening {
+        let mut opener = LogOpener {
             directory,
-            first: first.max(1),
+            first_seq: first.max(1),
             seed,
             next_number: last.saturating_add(1),
             next_ticket: 1,
-            orders: Vec::new(),
-            out: BTreeMap::new(),
+            requests: Vec::new(),
+            in_flight: BTreeMap::new(),
             results: Vec::new(),
-            phase: Phase::Heads(Vec::new()),
-            files: VecDeque::new(),
+            phase: Phase::Headers(Vec::new()),
+            pending_segments: VecDeque::new(),
             log: None,
             is_durable: false,
             first_alive: 0,
-            next_before_head: None,
-            is_copy: false,
-            headless: BTreeMap::new(),
-            headless_end: FileNumber(0),
+            next_before_header: None,
+            is_compacted: false,
+            headerless: BTreeMap::new(),
+            headerless_end: FileNumber(0),
             is_damaged: false,
             end_mark: None,
             has_end_mark_file: false,
             last_commit: None,
             last_batch: (0, Bytes::new()),
             states: BTreeMap::new(),
-            report: Report::default(),
-            damage: None,
-            doubts: SuspectStates::default(),
-            holes: FoundHoles::default(),
+            report: DamageReport::default(),
+            damage_start: None,
+            suspect_states: SuspectStates::default(),
+            holes: HoleCollector::default(),
             torn_erasures: TornErasures::default(),
             manifest: None,
             last_written: FileNumber(0),
-            starts: Vec::new(),
-            has_unused_checkpoint: listed.iter().any(|file| file.0 == FileNumber::CHECKPOINT),
-            listed,
+            segment_starts: Vec::new(),
+            has_unused_checkpoint: listed_files
+                .iter()
+                .any(|file| file.0 == FileNumber::CHECKPOINT),
+            listed_files,
             may_use_checkpoint: true,
-            resumed_bytes: None,
-            resumed_end: (FileNumber(0), 0),
-            resumed_config: None,
-            paused: None,
+            checkpoint_bytes: None,
+            restored_end: (FileNumber(0), 0),
+            restored_config: None,
+            paused_restore: None,
             read_bytes: 0,
             has_changed_files: false,
-            indexer: IndexProgress::default(),
+            index_progress: IndexProgress::default(),
         };
         for (number, _) in &files {
             let offset = 0;
             let bytes = HEAD_BYTES;
-            opening.order(*number, Work::Read { offset, bytes }, false);
+            opener.submit(*number, FileOpKind::Read { offset, bytes }, false);
         }
-        opening.phase = Phase::Heads(files);
-        opening
+        opener.phase = Phase::Headers(files);
+        opener
     }
 
     /// Starts opening the log in `directory` by listing its files.
-    pub fn listing(directory: Arc<StreamDirectory>, seed: u64) -> Opening {
-        let mut opening = Opening::new(directory, Vec::new(), 1, seed);
-        opening.order(FileNumber(0), Work::List, false);
-        opening.phase = Phase::Listing;
-        opening
+    pub fn from_directory(directory: Arc<StreamDirectory>, seed: u64) -> LogOpener {
+        let mut opener = LogOpener::new(directory, Vec::new(), 1, seed);
+        opener.submit(FileNumber(0), FileOpKind::List, false);
+        opener.phase = Phase::Listing;
+        opener
     }
 
-    /// Sets how the files compare with the checkpoint. For [`Fit::Exact`] they must be durable, and
-    /// nothing is written.
-    pub fn with_fit(mut self, fit: Fit) -> Opening {
-        self.is_durable = fit == Fit::Exact;
-        self.may_use_checkpoint = fit != Fit::Touched;
+    /// Sets how the files compare with the checkpoint. For [`CheckpointMatch::Exact`] they must be
+    /// durable, and nothing is written.
+    pub fn with_checkpoint_match(mut self, checkpoint_match: CheckpointMatch) -> LogOpener {
+        self.is_durable = checkpoint_match == CheckpointMatch::Exact;
+        self.may_use_checkpoint = checkpoint_match != CheckpointMatch::ModifiedExternally;
         self
     }
 
     /// Ignores the checkpoint and reads all segments, which finds all damage.
-    pub fn without_checkpoint(mut self) -> Opening {
+    pub fn without_checkpoint(mut self) -> LogOpener {
         self.may_use_checkpoint = false;
         self
     }
 
-    /// Appends the file operations that are due to `orders`.
-    pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
-        orders.append(&mut self.orders);
+    /// Appends the file operations that are due to `requests`.
+    pub fn take_requests(&mut self, requests: &mut Vec<FileOp>) {
+        requests.append(&mut self.requests);
     }
 
     /// Reports the result of a file operation.
-    pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
-        self.index_work_completed(ticket, &result);
-        if let Some(place) = self.out.remove(&ticket)
-            && let Some(slot) = self.results.get_mut(place)
+    pub fn handle_completion(&mut self, ticket: Ticket, result: FileResult) {
+        self.handle_index_completion(ticket, &result);
+        if let Some(index) = self.in_flight.remove(&ticket)
+            && let Some(slot) = self.results.get_mut(index)
         {
             *slot = result;
         }
     }
 
     /// Runs one slice of the work.
-    pub fn step(&mut self) -> Step {
-        if !self.out.is_empty() || !self.orders.is_empty() {
-            return Step::Waiting;
+    pub fn step(&mut self) -> OpenStep {
+        if !self.in_flight.is_empty() || !self.requests.is_empty() {
+            return OpenStep::Waiting;
         }
-        if let Some(step) = self.work_on_index() {
+        if let Some(step) = self.poll_index_ops() {
             return step;
         }
         let results = std::mem::take(&mut self.results);
@@ -317,97 +320,97 @@ impl Opening {
             Phase::Listing => match results.last() {
                 Some(Ok(listing)) => {
                     let directory = &self.directory;
-                    let files = FileNumber::listed(listing);
-                    *self = Opening {
+                    let files = FileNumber::decode_listing(listing);
+                    *self = LogOpener {
                         may_use_checkpoint: self.may_use_checkpoint,
-                        indexer: self.indexer.renewed(),
-                        ..Opening::new(Arc::clone(directory), files, self.first, self.seed)
+                        index_progress: self.index_progress.fresh(),
+                        ..LogOpener::new(Arc::clone(directory), files, self.first_seq, self.seed)
                     };
-                    Step::More
+                    OpenStep::More
                 }
-                Some(Err(error)) => Step::Failed(*error),
-                None => Step::Failed(FileError::Failed),
+                Some(Err(error)) => OpenStep::Failed(*error),
+                None => OpenStep::Failed(FileError::Failed),
             },
-            Phase::Heads(files) => match results.into_iter().collect::<Result<Vec<_>, _>>() {
-                Ok(heads) => {
-                    self.plan(&files, &heads);
+            Phase::Headers(files) => match results.into_iter().collect::<Result<Vec<_>, _>>() {
+                Ok(headers) => {
+                    self.plan(&files, &headers);
                     self.read_checkpoint()
                 }
-                Err(error) => Step::Failed(error),
+                Err(error) => OpenStep::Failed(error),
             },
-            Phase::Checkpoint(body) => self.read_head(body, results),
-            Phase::Resuming(resuming) => self.resume(resuming, results),
-            Phase::Content(asked) => self.begin_records(results, asked),
+            Phase::Checkpoint(body) => self.read_checkpoint_head(body, results),
+            Phase::Restoring(restore) => self.restore_slice(restore, results),
+            Phase::Content(requested) => self.start_replay(results, requested),
             Phase::Records(records) => self.replay_records(records),
-            Phase::MoreRecords(mut records, asked) => match results.last() {
+            Phase::MoreRecords(mut records, requested) => match results.last() {
                 Some(Ok(bytes)) => {
-                    records.scan.feed(bytes, asked);
+                    records.scan.feed(bytes, requested);
                     self.replay_records(records)
                 }
-                Some(Err(error)) => Step::Failed(*error),
-                None => Step::Failed(FileError::Failed),
+                Some(Err(error)) => OpenStep::Failed(*error),
+                None => OpenStep::Failed(FileError::Failed),
             },
             Phase::Sync => match results.into_iter().find_map(Result::err) {
-                Some(error) => Step::Failed(error),
+                Some(error) => OpenStep::Failed(error),
                 None => self.finish(),
             },
         }
     }
 
-    fn order(&mut self, file: FileNumber, work: Work, is_linked: bool) {
+    fn submit(&mut self, file: FileNumber, kind: FileOpKind, is_linked: bool) {
         self.has_changed_files |= !matches!(
-            work,
-            Work::Read { .. } | Work::ReadIndex { .. } | Work::List
+            kind,
+            FileOpKind::Read { .. } | FileOpKind::ReadIndex { .. } | FileOpKind::List
         );
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
-        self.orders.push(FileOp {
+        self.requests.push(FileOp {
             ticket,
             directory: Arc::clone(&self.directory),
             file,
-            work,
+            kind,
             is_linked,
-            can_wait: false,
+            is_low_priority: false,
             is_append: false,
-            is_early: false,
+            reports_early: false,
         });
-        self.out.insert(ticket, self.results.len());
+        self.in_flight.insert(ticket, self.results.len());
         self.results.push(Err(FileError::Failed));
     }
 
     fn read(&mut self, file: FileNumber, offset: u32, bytes: u32) {
         self.read_bytes += u64::from(bytes);
-        self.order(file, Work::Read { offset, bytes }, false);
+        self.submit(file, FileOpKind::Read { offset, bytes }, false);
     }
 
     /// Starts reading the first remaining file.
-    fn read_first_file(&mut self) -> Step {
-        let file = self.files.front().expect("a file is left");
+    fn read_first_file(&mut self) -> OpenStep {
+        let file = self.pending_segments.front().expect("a file is left");
         let number = file.number;
         let from = file.read_from();
         // If the salt is unknown, it can only be recovered from the end of the file, so read all of
         // it.
-        let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
-        let bytes = most.min(file.bytes - from);
+        let max_bytes = file.salt.map_or(u32::MAX, |_| READ_BYTES);
+        let bytes = max_bytes.min(file.bytes - from);
         if bytes > 0 {
             self.read(number, from, bytes);
         }
         self.phase = Phase::Content(bytes);
-        Step::More
+        OpenStep::More
     }
 
     /// Reads the next segment or, after the last one, syncs the end of the log.
-    fn read_next(&mut self) -> Step {
-        if let Some(resuming) = self.paused.take() {
-            self.phase = Phase::Resuming(resuming);
-            return Step::More;
+    fn read_next(&mut self) -> OpenStep {
+        if let Some(restore) = self.paused_restore.take() {
+            self.phase = Phase::Restoring(restore);
+            return OpenStep::More;
         }
-        if !self.files.is_empty() {
+        if !self.pending_segments.is_empty() {
             return self.read_first_file();
         }
         self.phase = Phase::Sync;
         if self.is_durable {
-            return Step::More;
+            return OpenStep::More;
         }
         if let Some(segment) = self
             .log
@@ -417,35 +420,36 @@ impl Opening {
             let number = segment.number();
             let bytes = segment.content.end();
             let (offset, batch) = std::mem::take(&mut self.last_batch);
-            self.order(number, Work::Truncate { bytes }, true);
+            self.submit(number, FileOpKind::Truncate { bytes }, true);
             // A batch that a checkpoint covers was already durable, and need not be rewritten.
             if !batch.is_empty() {
-                let pieces = vec![batch];
-                self.order(number, Work::Write { offset, pieces }, true);
+                let chunks = vec![batch];
+                self.submit(number, FileOpKind::Write { offset, chunks }, true);
             }
-            self.order(number, Work::Sync, false);
+            self.submit(number, FileOpKind::Sync, false);
             if !self.has_end_mark_file {
                 self.make_blank_end_mark();
             }
         }
         // Sync the directory. Otherwise a removed file could reappear, and contradict what is
         // written from now on.
-        self.order(FileNumber(0), Work::SyncDirectory, false);
-        Step::More
+        self.submit(FileNumber(0), FileOpKind::SyncDirectory, false);
+        OpenStep::More
     }
 
     /// Creates a blank end mark, so that the next stop does not change the names and lengths
     /// recorded in a checkpoint. The log works without it, so these operations may fail.
     fn make_blank_end_mark(&mut self) {
-        let pieces = vec![Bytes::from_static(&[0; HEAD_BYTES as usize])];
-        for (work, is_linked) in [
-            (Work::Make, true),
-            (Work::Write { offset: 0, pieces }, false),
+        let chunks = vec![Bytes::from_static(&[0; HEAD_BYTES as usize])];
+        for (kind, is_linked) in [
+            (FileOpKind::Create, true),
+            (FileOpKind::Write { offset: 0, chunks }, false),
         ] {
-            self.order(FileNumber::END_MARK, work, is_linked);
+            self.submit(FileNumber::END_MARK, kind, is_linked);
             // Point the ticket at no slot, so that its result is ignored.
             self.results.pop();
-            self.out.insert(Ticket(self.next_ticket - 1), usize::MAX);
+            self.in_flight
+                .insert(Ticket(self.next_ticket - 1), usize::MAX);
         }
     }
 

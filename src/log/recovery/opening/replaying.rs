@@ -1,15 +1,15 @@
 //! Replays the records of each segment into the log. *Control path.*
 
-use super::{File, Opening, Phase, READ_BYTES, Step};
+use super::{LogOpener, OpenStep, PendingSegment, Phase, READ_BYTES};
 use crate::Sequence;
-use crate::format::file_op::{FileError, FileNumber, FileResult, Work};
-use crate::format::head::{HEAD_BYTES, Head};
+use crate::format::file_op::{FileError, FileNumber, FileOpKind, FileResult};
+use crate::format::head::{HEAD_BYTES, SegmentHeader};
 use crate::format::manifest::{self, Manifest};
 use crate::format::ranges;
 use crate::format::record::{Record, Salt, length, parse};
-use crate::format::scan::{Scan, salt_at_end};
+use crate::format::scan::{SegmentScan, salt_at_end};
 use crate::log::Log;
-use crate::log::dropping::Forgotten;
+use crate::log::dropping::RemovalProgress;
 use crate::messages::segment::{Segment, SegmentFile};
 use crate::report::FileOffset;
 use bytes::Bytes;
@@ -18,24 +18,24 @@ use std::ops::{Range, RangeInclusive};
 
 /// The records of one segment that remain to be replayed.
 #[derive(Debug)]
-pub(super) struct Records {
-    pub(super) scan: Scan,
+pub(super) struct SegmentReplay {
+    pub(super) scan: SegmentScan,
     /// Valid records that were found.
-    found: VecDeque<Range<usize>>,
+    valid_ranges: VecDeque<Range<usize>>,
     /// Messages to overwrite.
     to_erase: VecDeque<RangeInclusive<Sequence>>,
     /// Messages to remove.
     removed: VecDeque<RangeInclusive<Sequence>>,
     /// Everything before this offset has been replayed.
-    done: usize,
+    replayed_up_to: usize,
 }
 
 /// Records replayed per call, which takes about 100 µs.
-const SLICE: usize = 512;
+const RECORDS_PER_SLICE: usize = 512;
 
-impl Opening {
-    pub(super) fn begin_records(&mut self, results: Vec<FileResult>, asked: u32) -> Step {
-        let Some(file) = self.files.pop_front() else {
+impl LogOpener {
+    pub(super) fn start_replay(&mut self, results: Vec<FileResult>, requested: u32) -> OpenStep {
+        let Some(file) = self.pending_segments.pop_front() else {
             return self.read_next();
         };
         let mut data = Bytes::new();
@@ -43,38 +43,40 @@ impl Opening {
         for result in results {
             match result {
                 Ok(bytes) => data = bytes,
-                Err(error) => return Step::Failed(error),
+                Err(error) => return OpenStep::Failed(error),
             }
         }
         // An unfinished compaction copy has the same salt as its segment.
-        let is_new = |salt: &Salt| {
+        let is_unique = |salt: &Salt| {
             let segments = self.log.iter().flat_map(|log| log.messages.segments.iter());
             let mut files = segments.filter_map(|segment| segment.file.as_ref());
             files.all(|file| file.salt != *salt)
         };
-        let found = || salt_at_end(&data).filter(|salt| file.is_headless_end && is_new(salt));
-        let Some(salt) = file.salt.or_else(found) else {
+        let recovered_salt =
+            || salt_at_end(&data).filter(|salt| file.is_headerless_end && is_unique(salt));
+        let Some(salt) = file.salt.or_else(recovered_salt) else {
             // The salt is unknown: a crash came before the file's first batch was durable, its
             // header is lost, or the file does not belong to the log.
             if data.iter().all(|byte| *byte == 0) {
-                self.order(file.number, Work::Remove, false);
-            } else if self.resumed_bytes.is_some() {
-                return self.start_over();
+                self.submit(file.number, FileOpKind::Remove, false);
+            } else if self.checkpoint_bytes.is_some() {
+                return self.restart_without_checkpoint();
             } else {
-                self.order(file.number, Work::Quarantine, false);
+                self.submit(file.number, FileOpKind::Quarantine, false);
                 self.report.quarantined.push(file.number);
             }
             return self.read_next();
         };
-        if file.is_headless_end && self.log.is_some() && file.number > self.headless_end {
+        if file.is_headerless_end && self.log.is_some() && file.number > self.headerless_end {
             return self.start_over_before(file.number);
         }
-        let start = file.resumed.unwrap_or(HEAD_BYTES);
-        let mut scan = Scan::new(file.read_from(), start, file.bytes, salt, file.known)
-            .followed(file.is_followed)
-            .durable_up_to(file.least);
-        scan.feed(&data, asked);
-        if file.resumed.is_none() {
+        let start = file.checkpoint_end.unwrap_or(HEAD_BYTES);
+        let mut scan =
+            SegmentScan::new(file.read_from(), start, file.bytes, salt, file.known_length)
+                .with_successor(file.has_successor)
+                .durable_up_to(file.min_length);
+        scan.feed(&data, requested);
+        if file.checkpoint_end.is_none() {
             self.begin_segment(&file, salt);
         } else {
             let end = self
@@ -83,57 +85,61 @@ impl Opening {
                 .map(|log| (log.messages.next, log.messages.last_time));
             let commit = scan.commit_before();
             if commit.map(|commit| (commit.next, commit.last_time)) != end {
-                return self.start_over();
+                return self.restart_without_checkpoint();
             }
         }
-        self.phase = Phase::Records(Records {
+        self.phase = Phase::Records(SegmentReplay {
             scan,
-            found: VecDeque::new(),
+            valid_ranges: VecDeque::new(),
             to_erase: VecDeque::new(),
             removed: VecDeque::new(),
-            done: start as usize,
+            replayed_up_to: start as usize,
         });
-        Step::More
+        OpenStep::More
     }
 
     /// Starts over because a headerless file turned out to be a segment. Its predecessor was read
     /// as the last segment, in which a damaged batch looks torn.
-    fn start_over_before(&mut self, headless_end: FileNumber) -> Step {
+    fn start_over_before(&mut self, headerless_end: FileNumber) -> OpenStep {
         let quarantined = std::mem::take(&mut self.report.quarantined);
-        let step = self.start_over();
-        self.headless_end = headless_end;
+        let step = self.restart_without_checkpoint();
+        self.headerless_end = headerless_end;
         self.report.quarantined = quarantined;
         step
     }
 
-    fn begin_segment(&mut self, file: &File, salt: Salt) {
+    fn begin_segment(&mut self, file: &PendingSegment, salt: Salt) {
         let next = self
             .log
             .as_ref()
-            .map_or(self.first, |log| log.messages.next);
-        self.starts.push((file.number, next));
+            .map_or(self.first_seq, |log| log.messages.next);
+        self.segment_starts.push((file.number, next));
         // The header's base may count skipped sequences that never became durable, so it is
         // normally ignored. But if earlier files are missing or damaged, the header is the only
         // source of the sequence.
-        let before = self
+        let previous_file = self
             .log
             .as_ref()
             .and_then(|log| log.messages.segments.back())
             .map(Segment::number);
-        let follows = |head: &Head| head.previous.map(|previous| previous.number) == before;
-        let is_next = self.damage.is_none()
-            && before.is_some()
-            && file.head.is_some_and(|head| follows(&head));
+        let names_previous = |header: &SegmentHeader| {
+            header.previous.map(|previous| previous.number) == previous_file
+        };
+        let follows_previous = self.damage_start.is_none()
+            && previous_file.is_some()
+            && file.header.is_some_and(|header| names_previous(&header));
         let base = file
-            .head
-            .filter(|_| !is_next)
-            .map_or(next, |head| head.base.max(next));
+            .header
+            .filter(|_| !follows_previous)
+            .map_or(next, |header| header.base.max(next));
         if base > next {
-            self.next_before_head.get_or_insert(next);
+            self.next_before_header.get_or_insert(next);
         }
         let mut segment_file = SegmentFile::new(file.number, salt);
-        segment_file.has_leftovers = file.known.is_some_and(|known| known < file.bytes);
-        segment_file.former_length = (file.least > file.bytes).then_some(file.least);
+        segment_file.has_leftovers = file
+            .known_length
+            .is_some_and(|known_length| known_length < file.bytes);
+        segment_file.former_length = (file.min_length > file.bytes).then_some(file.min_length);
         match &mut self.log {
             Some(log) => {
                 log.messages
@@ -143,93 +149,101 @@ impl Opening {
             }
             None => self.log = Some(self.new_log(base, Some(segment_file))),
         }
-        if let (Some(log), Some(head)) = (&mut self.log, file.head) {
-            log.messages.last_time = head.last_time;
+        if let (Some(log), Some(header)) = (&mut self.log, file.header) {
+            log.messages.last_time = header.last_time;
         }
-        self.is_copy = file.head.is_some_and(|head| head.is_copy);
-        self.is_damaged = file.head.is_none();
-        self.headless
+        self.is_compacted = file.header.is_some_and(|header| header.is_compacted);
+        self.is_damaged = file.header.is_none();
+        self.headerless
             .extend(self.is_damaged.then_some((file.number, None)));
     }
 
     /// Replays one slice of records.
-    pub(super) fn replay_records(&mut self, mut records: Records) -> Step {
-        for _ in 0..SLICE {
-            if let Some(range) = records.to_erase.front_mut() {
-                let log = self.log.as_mut().expect("the log exists once a segment's replay has started");
-                match erase_again(log, range) {
-                    Forgotten::All => drop(records.to_erase.pop_front()),
-                    Forgotten::More => {}
-                    Forgotten::Waiting => break,
+    pub(super) fn replay_records(&mut self, mut replay: SegmentReplay) -> OpenStep {
+        for _ in 0..RECORDS_PER_SLICE {
+            if let Some(range) = replay.to_erase.front_mut() {
+                let log = self
+                    .log
+                    .as_mut()
+                    .expect("the log exists once a segment's replay has started");
+                match resume_erasure(log, range) {
+                    RemovalProgress::Done => drop(replay.to_erase.pop_front()),
+                    RemovalProgress::More => {}
+                    RemovalProgress::Waiting => break,
                 }
-            } else if let Some(range) = records.removed.front_mut() {
+            } else if let Some(range) = replay.removed.front_mut() {
                 let Some(log) = &mut self.log else {
-                    return Step::Failed(FileError::Failed);
+                    return OpenStep::Failed(FileError::Failed);
                 };
-                match log.forget_some(range) {
-                    Forgotten::All => drop(records.removed.pop_front()),
-                    Forgotten::More | Forgotten::Waiting => break,
+                match log.unindex_some(range) {
+                    RemovalProgress::Done => drop(replay.removed.pop_front()),
+                    RemovalProgress::More | RemovalProgress::Waiting => break,
                 }
-            } else if let Some(range) = records.found.front_mut() {
+            } else if let Some(range) = replay.valid_ranges.front_mut() {
                 if range.start == range.end {
-                    records.found.pop_front();
+                    replay.valid_ranges.pop_front();
                     continue;
                 }
-                if range.start > records.done {
-                    self.note_damage(&records.scan, records.done..range.start);
+                if range.start > replay.replayed_up_to {
+                    self.record_damage(&replay.scan, replay.replayed_up_to..range.start);
                 }
                 let offset = range.start;
-                let record = records.scan.record(range.start);
+                let record = replay.scan.record(range.start);
                 let bytes = record.map_or(range.end - range.start, <[u8]>::len);
                 range.start += bytes;
-                records.done = range.start;
+                replay.replayed_up_to = range.start;
                 if let Some(record) = record.and_then(parse) {
-                    if let Record::ToErase(all) = record {
-                        for range in ranges::read(all) {
+                    if let Record::ToErase(encoded) = record {
+                        for range in ranges::read(encoded) {
                             self.torn_erasures.record_erase_request(&range);
-                            records.to_erase.push_back(range);
+                            replay.to_erase.push_back(range);
                         }
                     }
-                    self.replay_record(&record, offset, bytes, &mut records.removed);
+                    self.replay_record(&record, offset, bytes, &mut replay.removed);
                 }
-            } else if let Some(found) = records.scan.next_batch() {
-                records.found.extend(found);
-                self.phase = Phase::Records(records);
-                return Step::More;
-            } else if !records.scan.unread().is_empty() {
-                let unread = records.scan.unread();
+            } else if let Some(found) = replay.scan.next_batch() {
+                replay.valid_ranges.extend(found);
+                self.phase = Phase::Records(replay);
+                return OpenStep::More;
+            } else if !replay.scan.unread().is_empty() {
+                let unread = replay.scan.unread();
                 let bytes = READ_BYTES.min(unread.end - unread.start);
-                self.read(FileNumber(self.place(0).0), unread.start, bytes);
-                self.phase = Phase::MoreRecords(records, bytes);
-                return Step::More;
+                self.read(FileNumber(self.location_of(0).0), unread.start, bytes);
+                self.phase = Phase::MoreRecords(replay, bytes);
+                return OpenStep::More;
             } else {
-                if records.scan.end() as usize > records.done || records.scan.is_cut {
-                    self.note_damage(&records.scan, records.done..records.scan.end() as usize);
+                if replay.scan.end() as usize > replay.replayed_up_to || replay.scan.is_truncated {
+                    self.record_damage(
+                        &replay.scan,
+                        replay.replayed_up_to..replay.scan.end() as usize,
+                    );
                 }
-                if records.scan.is_cut {
-                    self.doubts.gaps.push(self.place(records.done));
+                if replay.scan.is_truncated {
+                    self.suspect_states
+                        .gaps
+                        .push(self.location_of(replay.replayed_up_to));
                 }
                 let segment = self
                     .log
                     .as_ref()
                     .and_then(|log| log.messages.segments.back());
-                self.is_damaged |= records.scan.damaged > 0;
-                if self.is_damaged && self.resumed_bytes.is_some() {
-                    return self.start_over();
+                self.is_damaged |= replay.scan.damaged_bytes > 0;
+                if self.is_damaged && self.checkpoint_bytes.is_some() {
+                    return self.restart_without_checkpoint();
                 }
                 if let Some(segment) = segment.filter(|_| self.is_damaged) {
                     // If no record is damaged, the damage is in the header.
-                    let bytes = Some(records.scan.damaged as u64).filter(|bytes| *bytes > 0);
+                    let bytes = Some(replay.scan.damaged_bytes as u64).filter(|bytes| *bytes > 0);
                     let bytes = bytes.unwrap_or_else(|| HEAD_BYTES.into());
                     self.report.damaged.push((segment.number(), bytes));
                 }
-                self.end_segment(&records.scan);
+                self.finish_segment(&replay.scan);
                 self.evict_older();
                 return self.read_next();
             }
         }
-        self.phase = Phase::Records(records);
-        Step::More
+        self.phase = Phase::Records(replay);
+        OpenStep::More
     }
 
     fn replay_record(
@@ -240,20 +254,20 @@ impl Opening {
         removed: &mut VecDeque<RangeInclusive<Sequence>>,
     ) {
         match record {
-            Record::Message(message) => self.confirm_head(message.sequence),
-            Record::Commit(commit) => self.confirm_head(commit.next),
+            Record::Message(message) => self.confirm_header(message.sequence),
+            Record::Commit(commit) => self.confirm_header(commit.next),
             _ => {}
         }
-        let place = self.place(offset);
+        let location = self.location_of(offset);
         if let Record::ChangeState { name, change } = *record
             && name == manifest::NAME
         {
-            self.doubts.forget(name);
-            let manifest = Manifest::from_bytes(FileNumber(place.0), change);
-            self.manifest = manifest.map(|manifest| (manifest, place));
+            self.suspect_states.clear(name);
+            let manifest = Manifest::from_bytes(FileNumber(location.0), change);
+            self.manifest = manifest.map(|manifest| (manifest, location));
             return;
         }
-        self.doubts.note(record, place);
+        self.suspect_states.track_record(record, location);
         let Some(log) = &mut self.log else {
             return;
         };
@@ -262,7 +276,7 @@ impl Opening {
             .segments
             .back()
             .map_or(FileNumber(0), Segment::number);
-        if self.is_copy
+        if self.is_compacted
             && !matches!(record, Record::Message(_))
             && let Some(file) = log
                 .messages
@@ -273,26 +287,26 @@ impl Opening {
             file.other_bytes += length(bytes);
         }
         if let Some(files) = &mut log.files {
-            files.states.note(record, number);
-            if self.is_copy
+            files.states.track_record(record, number);
+            if self.is_compacted
                 && matches!(record, Record::PutState { .. } | Record::ChangeState { .. })
             {
-                files.states.add_copied(number, length(bytes));
+                files.states.add_compacted_bytes(number, length(bytes));
             }
         }
         match record {
             Record::Message(message) => {
-                if let Some(from) = self.damage.take() {
+                if let Some(from) = self.damage_start.take() {
                     self.report.add_lost(from, message.sequence);
-                    self.holes.close(from..message.sequence);
+                    self.holes.resolve_sequences(from..message.sequence);
                     self.torn_erasures.end_damage(message.sequence);
                 }
-                self.report.misplaced += u64::from(message.sequence < log.messages.next);
+                self.report.duplicate_records += u64::from(message.sequence < log.messages.next);
                 log.messages.restore(message, length(offset), bytes);
             }
             Record::Removed(ranges) | Record::ToErase(ranges) => {
                 let ranges: Vec<_> = ranges::read(ranges).collect();
-                log.messages.segments.note_removed(&ranges);
+                log.messages.segments.record_removal_location(&ranges);
                 for range in &ranges {
                     self.report.remove_lost(range);
                 }
@@ -313,14 +327,14 @@ impl Opening {
             Record::RemoveState { name } => {
                 self.states.remove(*name);
                 if let Some(files) = &mut log.files {
-                    files.states.removal_is_durable(name);
+                    files.states.handle_removal_durable(name);
                 }
             }
             Record::Erased => {}
             Record::Commit(commit) => {
-                if let Some(from) = self.damage.take() {
+                if let Some(from) = self.damage_start.take() {
                     self.report.add_lost(from, commit.next);
-                    self.holes.close(from..commit.next);
+                    self.holes.resolve_sequences(from..commit.next);
                     self.torn_erasures.end_damage(commit.next);
                 }
                 log.messages.next = log.messages.next.max(commit.next);
@@ -334,17 +348,17 @@ impl Opening {
 
     /// Lets the first record with a sequence override the segment's header. A header may count
     /// sequences that only a torn first batch skipped, in which case the log continued below them.
-    fn confirm_head(&mut self, sequence: Sequence) {
+    fn confirm_header(&mut self, sequence: Sequence) {
         if self.is_damaged
-            && let Some((file, _)) = self.starts.last()
-            && let Some(first) = self.headless.get_mut(file)
+            && let Some((file, _)) = self.segment_starts.last()
+            && let Some(first) = self.headerless.get_mut(file)
         {
             first.get_or_insert(sequence);
         }
-        let (Some(least), Some(log)) = (self.next_before_head.take(), &mut self.log) else {
+        let (Some(min_next), Some(log)) = (self.next_before_header.take(), &mut self.log) else {
             return;
         };
-        let next = sequence.max(least);
+        let next = sequence.max(min_next);
         if next >= log.messages.next {
             return;
         }
@@ -353,37 +367,39 @@ impl Opening {
         for segment in segments.take_while(|segment| segment.base > next) {
             segment.base = next;
         }
-        if self.damage.is_some_and(|from| from > next) {
-            self.damage = Some(least);
+        if self.damage_start.is_some_and(|from| from > next) {
+            self.damage_start = Some(min_next);
         }
     }
 
     /// Pairs `offset` with the current segment's file number.
-    fn place(&self, offset: usize) -> FileOffset {
-        let file = self.starts.last().map_or(0, |(file, _)| file.0);
+    fn location_of(&self, offset: usize) -> FileOffset {
+        let file = self.segment_starts.last().map_or(0, |(file, _)| file.0);
         (file, length(offset))
     }
 
-    fn note_damage(&mut self, scan: &Scan, bytes: Range<usize>) {
-        let place = self.place(bytes.start);
+    fn record_damage(&mut self, scan: &SegmentScan, bytes: Range<usize>) {
+        let location = self.location_of(bytes.start);
         let bytes = scan.bytes(bytes);
-        let casualty = self.doubts.note_damage(bytes, scan.salt(), place);
-        let range = place.1..place.1 + length(bytes.len());
-        self.holes.add(FileNumber(place.0), range, casualty);
+        let kind = self
+            .suspect_states
+            .record_damage(bytes, scan.salt(), location);
+        let range = location.1..location.1 + length(bytes.len());
+        self.holes.add(FileNumber(location.0), range, kind);
         let next = self.log.as_ref().map(|log| log.messages.next);
-        self.damage = self.damage.or(next);
-        if let Some(next) = self.damage {
-            self.torn_erasures.note_damage(bytes, place, next);
+        self.damage_start = self.damage_start.or(next);
+        if let Some(next) = self.damage_start {
+            self.torn_erasures.record_damage(bytes, location, next);
         }
     }
 
-    fn end_segment(&mut self, scan: &Scan) {
+    fn finish_segment(&mut self, scan: &SegmentScan) {
         if let Some(segment) = self
             .log
             .as_mut()
             .and_then(|log| log.messages.segments.back_mut())
         {
-            segment.ends_at(scan.end());
+            segment.set_durable_end(scan.end());
             // A crash may have brought back preallocated space, and the header that recorded the
             // segment's length may be gone.
             if let Some(file) = segment.file.as_mut().filter(|_| !self.is_damaged) {
@@ -395,28 +411,28 @@ impl Opening {
         // An unsynced batch can name an offset before the checkpoint, up to which everything is
         // durable.
         let start = if is_inside {
-            start.max(scan.first_held())
+            start.max(scan.buffer_start())
         } else {
             0
         };
-        let batch = scan.from(start as usize);
+        let batch = scan.valid_from(start as usize);
         self.last_batch = (start, Bytes::copy_from_slice(batch));
     }
 }
 
 /// Resumes an interrupted erasure: schedules the first message in `range` that is still readable to
 /// be overwritten, and advances the range past it.
-fn erase_again(log: &mut Log, range: &mut RangeInclusive<Sequence>) -> Forgotten {
+fn resume_erasure(log: &mut Log, range: &mut RangeInclusive<Sequence>) -> RemovalProgress {
     let Some(sequence) = log.first_in(*range.start(), *range.end()) else {
-        return Forgotten::All;
+        return RemovalProgress::Done;
     };
     if !log.is_indexed(sequence) {
-        return Forgotten::Waiting;
+        return RemovalProgress::Waiting;
     }
     let files = log.files.as_mut().expect("the log uses file storage");
-    if let Some(place) = log.messages.segments.place_of(sequence) {
-        files.eraser.add_recorded(place, 0);
+    if let Some(location) = log.messages.segments.location_of(sequence) {
+        files.eraser.add_recorded(location, 0);
     }
     *range = sequence + 1..=*range.end();
-    Forgotten::More
+    RemovalProgress::More
 }

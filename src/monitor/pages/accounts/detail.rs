@@ -36,9 +36,9 @@ pub(crate) struct AccountDetail<'a> {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     mappings: BTreeMap<&'a str, Vec<Destination<'a>>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    exports: Vec<Exported<'a>>,
+    exports: Vec<ExportInfo<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    imports: Vec<Imported<'a>>,
+    imports: Vec<ImportInfo<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     jwt: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -54,7 +54,7 @@ pub(crate) struct AccountDetail<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Exported<'a> {
+struct ExportInfo<'a> {
     subject: &'a str,
     #[serde(rename = "type")]
     kind: &'static str,
@@ -65,7 +65,7 @@ struct Exported<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Imported<'a> {
+struct ImportInfo<'a> {
     subject: Cow<'a, str>,
     account: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -83,40 +83,40 @@ impl<'a> AccountDetail<'a> {
         context: &'a MonitorContext,
         id: AccountId,
         account: &'a Account,
-        figures: &AccountTotals,
+        totals: &AccountTotals,
     ) -> AccountDetail<'a> {
         let mappings = account
             .mappings
             .iter()
             .map(|mapping| (mapping.source.as_str(), destinations(mapping)));
-        let trusted = account.token.as_deref();
-        let revocations = trusted
+        let token = account.token.as_deref();
+        let revocations = token
             .into_iter()
-            .flat_map(|trusted| &trusted.claims.claims.revocations);
+            .flat_map(|token| &token.claims.claims.revocations);
         let revoked = revocations.map(|(key, seconds)| {
             let since = Duration::from_secs((*seconds).clamp(0, SECONDS_MAX).unsigned_abs());
             (key.as_str(), Time(SystemTime::UNIX_EPOCH + since))
         });
         AccountDetail {
             account_name: &account.name,
-            update_time: Time(context.time_of_day(context.server_state.accounts_at)),
+            update_time: Time(context.time_of_day(context.server_state.accounts_updated_at)),
             is_system: id == context.server_state.options.system_account,
-            expired: trusted.is_some_and(|trusted| trusted.claims.base.has_expired(unix_seconds())),
-            complete: account.omissions.is_empty(),
+            expired: token.is_some_and(|token| token.claims.base.has_expired(unix_seconds())),
+            complete: account.ignored_settings.is_empty(),
             jetstream_enabled: context.has_jetstream(account),
             leafnode_connections: super::leaf_count(context, id),
-            client_connections: figures.sums.connections,
-            subscriptions: figures.subscriptions as u64,
+            client_connections: totals.open.connections,
+            subscriptions: totals.subscriptions as u64,
             mappings: mappings.collect(),
             exports: exports(context, id, account),
             imports: imports(context, id, account),
-            jwt: trusted.map(|trusted| &*trusted.token),
-            issuer_key: trusted.map(|trusted| &*trusted.claims.base.issuer),
-            name_tag: account.tag(),
-            tags: trusted.map_or(&[], |trusted| &trusted.claims.claims.tags),
-            decoded_jwt: trusted.and_then(|trusted| unverified_claims(&trusted.token)),
+            jwt: token.map(|token| &*token.token),
+            issuer_key: token.map(|token| &*token.claims.base.issuer),
+            name_tag: account.display_name(),
+            tags: token.map_or(&[], |token| &token.claims.claims.tags),
+            decoded_jwt: token.and_then(|token| unverified_claims(&token.token)),
             revoked_user: revoked.collect(),
-            sublist_stats: SublistStats::of_account(figures.subscriptions),
+            sublist_stats: SublistStats::for_account(totals.subscriptions),
         }
     }
 }
@@ -126,15 +126,15 @@ fn exports<'a>(
     context: &'a MonitorContext,
     id: AccountId,
     account: &'a Account,
-) -> Vec<Exported<'a>> {
-    let written = account
+) -> Vec<ExportInfo<'a>> {
+    let configured = account
         .exports
         .iter()
-        .map(|export| Exported::new(context, export));
-    let mut exports: Vec<Exported<'a>> = written.collect();
+        .map(|export| ExportInfo::new(context, export));
+    let mut exports: Vec<ExportInfo<'a>> = configured.collect();
     if id == context.server_state.options.system_account {
         let services = context.server_state.accounts.system_exports();
-        exports.extend(services.map(|(subject, responses)| Exported {
+        exports.extend(services.map(|(subject, responses)| ExportInfo {
             subject,
             kind: "service",
             response_type: Some(response_type(responses)),
@@ -149,24 +149,24 @@ fn imports<'a>(
     context: &'a MonitorContext,
     id: AccountId,
     account: &'a Account,
-) -> Vec<Imported<'a>> {
+) -> Vec<ImportInfo<'a>> {
     let server_state = &context.server_state;
-    let written = account
+    let configured = account
         .imports
         .iter()
-        .map(|import| Imported::new(context, import));
+        .map(|import| ImportInfo::new(context, import));
     let services = server_state.accounts.system_services_of(id).into_iter();
-    let services = services.map(|(subject, local, share)| Imported {
+    let services = services.map(|(subject, local_subject, share)| ImportInfo {
         subject: Cow::Owned(subject),
         account: context.account_name(server_state.options.system_account),
-        to: Some(local),
-        local_subject: local,
+        to: Some(local_subject),
+        local_subject,
         kind: "service",
         invalid: false,
         share,
         tracking: false,
     });
-    written.chain(services).collect()
+    configured.chain(services).collect()
 }
 
 fn response_type(responses: ResponseKind) -> &'static str {
@@ -177,14 +177,14 @@ fn response_type(responses: ResponseKind) -> &'static str {
     }
 }
 
-impl<'a> Exported<'a> {
-    fn new(context: &'a MonitorContext, export: &'a Export) -> Exported<'a> {
+impl<'a> ExportInfo<'a> {
+    fn new(context: &'a MonitorContext, export: &'a Export) -> ExportInfo<'a> {
         let (kind, response_type) = match &export.kind {
             ExportKind::Stream => ("stream", None),
             ExportKind::Service { responses, .. } => ("service", Some(response_type(*responses))),
         };
         let approved = export.accounts.iter().flatten();
-        Exported {
+        ExportInfo {
             subject: &export.subject,
             kind,
             response_type,
@@ -195,14 +195,14 @@ impl<'a> Exported<'a> {
     }
 }
 
-impl<'a> Imported<'a> {
-    fn new(context: &'a MonitorContext, import: &'a Import) -> Imported<'a> {
+impl<'a> ImportInfo<'a> {
+    fn new(context: &'a MonitorContext, import: &'a Import) -> ImportInfo<'a> {
         let (kind, to, share) = match &import.kind {
             ImportKind::Stream { to } => ("stream", to, false),
             ImportKind::Service { to, share } => ("service", to, *share),
         };
         let local = to.as_deref().unwrap_or(&import.subject);
-        Imported {
+        ImportInfo {
             subject: Cow::Borrowed(&import.subject),
             account: context.account_name(import.from),
             // nats-server shows `to` for services only.

@@ -4,7 +4,7 @@
 
 use serde::Serialize;
 use trunkline_base::cold::SortCold;
-use trunkline_base::subject::numbered;
+use trunkline_base::subject::number_wildcards;
 use trunkline_configuration::model::Mapping;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -24,41 +24,46 @@ pub(super) fn destinations(mapping: &Mapping) -> Vec<Destination<'_>> {
             clusters.push(cluster);
         }
     }
-    let shown = clusters.into_iter().map(|cluster| within(mapping, cluster));
-    shown.flatten().collect()
+    let per_cluster = clusters
+        .into_iter()
+        .map(|cluster| cluster_destinations(mapping, cluster));
+    per_cluster.flatten().collect()
 }
 
-fn within<'a>(mapping: &'a Mapping, cluster: Option<&'a str>) -> Vec<Destination<'a>> {
-    let of_cluster = mapping.destinations.iter();
-    let of_cluster = of_cluster.filter(|destination| destination.cluster.as_deref() == cluster);
-    let mut shown: Vec<Destination<'_>> = of_cluster
+fn cluster_destinations<'a>(
+    mapping: &'a Mapping,
+    cluster: Option<&'a str>,
+) -> Vec<Destination<'a>> {
+    let matching = mapping.destinations.iter();
+    let matching = matching.filter(|destination| destination.cluster.as_deref() == cluster);
+    let mut rows: Vec<Destination<'_>> = matching
         .map(|destination| Destination {
             subject: destination.subject.clone(),
             weight: destination.weight,
             cluster,
         })
         .collect();
-    let covered: u8 = shown.iter().map(|one| one.weight).sum();
+    let total_weight: u8 = rows.iter().map(|row| row.weight).sum();
     let drops_rest = mapping
         .destinations
         .iter()
         .any(|destination| destination.subject == mapping.source);
     // The remaining weight keeps the original subject, unless the mapping lists its own source as a
     // destination. In that case the remainder is dropped.
-    if covered < 100 && !drops_rest {
-        shown.push(Destination {
-            subject: numbered(&mapping.source),
-            weight: 100 - covered,
+    if total_weight < 100 && !drops_rest {
+        rows.push(Destination {
+            subject: number_wildcards(&mapping.source),
+            weight: 100 - total_weight,
             cluster,
         });
     }
-    shown.sort_cold_by_key(|one| one.weight);
-    let mut so_far = 0;
-    for one in &mut shown {
-        so_far += one.weight;
-        one.weight = so_far;
+    rows.sort_cold_by_key(|row| row.weight);
+    let mut cumulative = 0;
+    for row in &mut rows {
+        cumulative += row.weight;
+        row.weight = cumulative;
     }
-    shown
+    rows
 }
 
 #[cfg(test)]
@@ -80,7 +85,7 @@ mod tests {
         };
         destinations(&mapping)
             .into_iter()
-            .map(|one| (one.subject, one.weight, one.cluster.map(str::to_owned)))
+            .map(|row| (row.subject, row.weight, row.cluster.map(str::to_owned)))
             .collect()
     }
 

@@ -9,15 +9,15 @@ mod mapped;
 use crate::context::MonitorContext;
 use crate::go_json::{Time, pretty};
 use crate::query::Query;
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use crate::surveyor::{AccountTotals, PerAccount};
 use detail::AccountDetail;
 use serde::Serialize;
 use trunkline_base::ids::AccountId;
-use trunkline_routing::links::Family;
+use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::Traffic;
 
-pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let mut page = Accountz {
         server_id: &context.server_state.info.server_id,
         now: Time(context.now()),
@@ -39,15 +39,17 @@ pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<
 pub(crate) async fn detail<'a>(
     context: &'a MonitorContext,
     name: &str,
-) -> Result<AccountDetail<'a>, Refusal> {
+) -> Result<AccountDetail<'a>, Rejection> {
     let Some((id, account)) = context.account_named(name) else {
-        return Err(Refusal::Bad(format!("Account {name} does not exist")));
+        return Err(Rejection::BadRequest(format!(
+            "Account {name} does not exist"
+        )));
     };
-    let figures = context.surveyor.scan().await?.accounts().await?.of(id);
-    Ok(AccountDetail::new(context, id, account, &figures))
+    let totals = context.collector.scan().await?.accounts().await?.get(id);
+    Ok(AccountDetail::new(context, id, account, &totals))
 }
 
-pub(super) async fn accstatz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(super) async fn accstatz(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
     let with_unused = query.boolean("unused")?;
     let page = statistics(context, &[], with_unused).await?;
     Ok(Reply::page(JSON, pretty(&page)))
@@ -58,24 +60,26 @@ pub(crate) async fn statistics<'a>(
     context: &'a MonitorContext,
     names: &[String],
     with_unused: bool,
-) -> Result<Accstatz<'a>, Refusal> {
-    let figures = context.surveyor.scan().await?.accounts().await?;
-    let mut page = Accstatz::new(context, &figures, with_unused);
+) -> Result<Accstatz<'a>, Rejection> {
+    let totals = context.collector.scan().await?.accounts().await?;
+    let mut page = Accstatz::new(context, &totals, with_unused);
     if !names.is_empty() {
-        let is_wanted = |stat: &AccountStat<'_>| names.iter().any(|name| name == stat.acc);
-        page.account_statz.retain(is_wanted);
+        let is_requested = |stat: &AccountStat<'_>| names.iter().any(|name| name == stat.acc);
+        page.account_statz.retain(is_requested);
     }
     Ok(page)
 }
 
-/// The statistics of the accounts in `wanted`.
-pub(crate) async fn figures<'a>(
+/// The statistics of the accounts in `account_ids`.
+pub(crate) async fn stats_by_id<'a>(
     context: &'a MonitorContext,
-    wanted: &[AccountId],
-) -> Result<Vec<(AccountId, AccountStat<'a>)>, Refusal> {
-    let figures = context.surveyor.scan().await?.accounts().await?;
-    let accounts = context.accounts().filter(|(id, _)| wanted.contains(id));
-    let stats = accounts.map(|(id, _)| (id, AccountStat::of(context, id, &figures)));
+    account_ids: &[AccountId],
+) -> Result<Vec<(AccountId, AccountStat<'a>)>, Rejection> {
+    let totals = context.collector.scan().await?.accounts().await?;
+    let accounts = context
+        .accounts()
+        .filter(|(id, _)| account_ids.contains(id));
+    let stats = accounts.map(|(id, _)| (id, AccountStat::from_totals(context, id, &totals)));
     Ok(stats.collect())
 }
 
@@ -134,12 +138,12 @@ impl<'a> Accstatz<'a> {
 
     pub fn new(
         context: &'a MonitorContext,
-        figures: &PerAccount,
+        totals: &PerAccount,
         with_unused: bool,
     ) -> Accstatz<'a> {
         let stats = context
             .accounts()
-            .map(|(id, _)| AccountStat::of(context, id, figures));
+            .map(|(id, _)| AccountStat::from_totals(context, id, totals));
         Accstatz {
             server_id: &context.server_state.info.server_id,
             now: Time(context.now()),
@@ -157,43 +161,44 @@ impl<'a> AccountStat<'a> {
     }
 
     /// Overrides the number of clients with the count at the time of an earlier change.
-    pub fn count(&mut self, connections: u64) {
+    pub fn set_connections(&mut self, connections: u64) {
         self.conns = connections;
         self.total_conns = connections + self.leafnodes;
     }
 
-    fn of(context: &'a MonitorContext, id: AccountId, figures: &PerAccount) -> AccountStat<'a> {
+    fn from_totals(
+        context: &'a MonitorContext,
+        id: AccountId,
+        totals: &PerAccount,
+    ) -> AccountStat<'a> {
         let name = context.account_name(id);
         let tag = context.account_tag(id);
-        AccountStat::new(name, tag, &figures.of(id), leaf_count(context, id))
+        AccountStat::new(name, tag, &totals.get(id), leaf_count(context, id))
     }
 
     pub fn new(
         acc: &'a str,
         name: &'a str,
-        figures: &AccountTotals,
+        totals: &AccountTotals,
         leafnodes: u64,
     ) -> AccountStat<'a> {
         AccountStat {
             acc,
             name,
-            conns: figures.sums.connections,
+            conns: totals.open.connections,
             leafnodes,
-            total_conns: figures.sums.connections + leafnodes,
-            num_subscriptions: figures.subscriptions as u64,
-            sent: DataStats::new(figures.sent(), figures.routed.map(|links| links.sent)),
-            received: DataStats::new(
-                figures.received(),
-                figures.routed.map(|links| links.received),
-            ),
-            slow_consumers: figures.ended.slow_consumers,
+            total_conns: totals.open.connections + leafnodes,
+            num_subscriptions: totals.subscriptions as u64,
+            sent: DataStats::new(totals.sent(), totals.routed.map(|links| links.sent)),
+            received: DataStats::new(totals.received(), totals.routed.map(|links| links.received)),
+            slow_consumers: totals.closed.slow_consumers,
         }
     }
 }
 
 impl AccountStat<'_> {
     /// The total number of messages sent and received, for sorting.
-    pub fn weight(&self) -> u64 {
+    pub fn total_messages(&self) -> u64 {
         self.sent.all.msgs + self.received.all.msgs
     }
 }
@@ -208,14 +213,16 @@ impl From<Traffic> for MsgBytes {
 }
 
 impl DataStats {
-    fn new(of_clients: Traffic, of_links: [Traffic; 3]) -> DataStats {
-        let mut all = of_clients;
-        of_links.into_iter().for_each(|traffic| all.add(traffic));
+    fn new(client_traffic: Traffic, link_traffic: [Traffic; 3]) -> DataStats {
+        let mut all = client_traffic;
+        link_traffic
+            .into_iter()
+            .for_each(|traffic| all.add(traffic));
         DataStats {
             all: all.into(),
-            gateways: of_links[Family::Gateways as usize].into(),
-            routes: of_links[Family::Routes as usize].into(),
-            leafs: of_links[Family::Leafs as usize].into(),
+            gateways: link_traffic[LinkFamily::Gateways as usize].into(),
+            routes: link_traffic[LinkFamily::Routes as usize].into(),
+            leafs: link_traffic[LinkFamily::Leafs as usize].into(),
         }
     }
 }

@@ -85,18 +85,20 @@ pub(super) struct ConnectionEntry<'a> {
 impl<'a> ConnectionEntry<'a> {
     pub(super) fn open(
         context: &'a MonitorContext,
-        shown: IncludedDetails,
+        details: IncludedDetails,
         record: &ConnectionRecord,
         subscriptions: &[SubscriptionRecord],
         now: Now,
     ) -> ConnectionEntry<'a> {
-        let mut entry = ConnectionEntry::new(context, shown, record, now);
-        match shown.subscriptions {
+        let mut entry = ConnectionEntry::new(context, details, record, now);
+        match details.subscriptions {
             Subscriptions::None => {}
             Subscriptions::Subjects => entry.subscriptions_list = subjects(subscriptions),
             Subscriptions::Detail => {
-                entry.subscriptions_list_detail =
-                    subscriptions.iter().map(SubscriptionDetail::bare).collect();
+                entry.subscriptions_list_detail = subscriptions
+                    .iter()
+                    .map(SubscriptionDetail::without_account)
+                    .collect();
             }
         }
         entry
@@ -104,10 +106,10 @@ impl<'a> ConnectionEntry<'a> {
 
     pub(super) fn closed(
         context: &'a MonitorContext,
-        shown: IncludedDetails,
+        details: IncludedDetails,
         closed: &ClosedConnection,
     ) -> ConnectionEntry<'a> {
-        let mut entry = ConnectionEntry::new(context, shown, &closed.record, closed.stopped_at);
+        let mut entry = ConnectionEntry::new(context, details, &closed.record, closed.stopped_at);
         entry.stop = Some(Time(context.time_of_day(closed.stopped_at)));
         entry.reason = closed.reason.to_string();
         // nats-server shows the issuer of a closed connection even without the `auth` parameter.
@@ -122,14 +124,14 @@ impl<'a> ConnectionEntry<'a> {
             entry.name_tag = "".into();
         }
         let subscriptions = &closed.subscriptions;
-        match shown.subscriptions {
+        match details.subscriptions {
             Subscriptions::None => {}
             Subscriptions::Subjects => entry.subscriptions_list = subjects(subscriptions),
             Subscriptions::Detail => {
-                let details = subscriptions
+                let rows = subscriptions
                     .iter()
-                    .map(|one| SubscriptionDetail::of_closed(context, one));
-                entry.subscriptions_list_detail = details.collect();
+                    .map(|subscription| SubscriptionDetail::from_closed(context, subscription));
+                entry.subscriptions_list_detail = rows.collect();
             }
         }
         entry
@@ -137,23 +139,21 @@ impl<'a> ConnectionEntry<'a> {
 
     fn new(
         context: &'a MonitorContext,
-        shown: IncludedDetails,
+        details: IncludedDetails,
         record: &ConnectionRecord,
         now: Now,
     ) -> ConnectionEntry<'a> {
         let account = context.account_name(record.account);
         let name_tag = context.account_tag(record.account);
-        let (user, account, name_tag) = match (shown.auth, record.account) {
+        let (user, account, name_tag) = match (details.auth, record.account) {
             (false, _) => ("".into(), "", ""),
             (true, AccountId::GLOBAL) => (record.user.clone(), "", name_tag),
             (true, _) => (record.user.clone(), account, name_tag),
         };
-        let token_user = record.token_user.as_ref().filter(|_| shown.auth);
-        let secured = record.secured.as_deref();
-        let peer = secured
-            .filter(|_| shown.auth)
-            .map(|secured| secured.peer.as_slice());
-        let peer = peer.unwrap_or_default();
+        let token_user = record.token_user.as_ref().filter(|_| details.auth);
+        let tls = record.tls.as_deref();
+        let peer_certs = tls.filter(|_| details.auth).map(|tls| tls.peer.as_slice());
+        let peer_certs = peer_certs.unwrap_or_default();
         ConnectionEntry {
             cid: record.number.0,
             kind: if record.is_leaf { "Leafnode" } else { "Client" },
@@ -178,16 +178,16 @@ impl<'a> ConnectionEntry<'a> {
             name: record.name.clone(),
             lang: record.language.clone(),
             version: record.version.clone(),
-            tls_version: secured.map_or("", |secured| secured.version),
-            tls_cipher_suite: secured.map_or("", |secured| secured.cipher_suite),
-            tls_peer_certs: peer.iter().map(PeerCert::new).collect(),
-            tls_first: secured.is_some_and(|secured| secured.is_first),
+            tls_version: tls.map_or("", |tls| tls.version),
+            tls_cipher_suite: tls.map_or("", |tls| tls.cipher_suite),
+            tls_peer_certs: peer_certs.iter().map(PeerCert::new).collect(),
+            tls_first: tls.is_some_and(|tls| tls.is_handshake_first),
             authorized_user: user,
             account,
             subscriptions_list: Vec::new(),
             subscriptions_list_detail: Vec::new(),
             jwt: token_user.map(|(_, text)| text.clone()).unwrap_or_default(),
-            issuer_key: if shown.auth {
+            issuer_key: if details.auth {
                 issuer_key(context, record)
             } else {
                 "".into()
@@ -228,7 +228,10 @@ fn issuer_key(context: &MonitorContext, record: &ConnectionRecord) -> Box<str> {
 }
 
 fn subjects(subscriptions: &[SubscriptionRecord]) -> Vec<String> {
-    subscriptions.iter().map(|one| text(&one.subject)).collect()
+    subscriptions
+        .iter()
+        .map(|subscription| text(&subscription.subject))
+        .collect()
 }
 
 #[allow(

@@ -10,7 +10,7 @@ mod entry;
 use crate::context::MonitorContext;
 use crate::go_json::{Time, pretty};
 use crate::query::{Page, Query, Subscriptions};
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use crate::surveyor::Scan;
 use entry::{ConnectionEntry, IncludedDetails};
 use serde::Serialize;
@@ -18,53 +18,55 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 use trunkline_base::subject::intersection;
-use trunkline_routing::links::Family;
+use trunkline_routing::links::LinkFamily;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
-use trunkline_shards::shard::survey::{ConnectionFilter, Rank, Ranked, SubscriptionFilter};
+use trunkline_shards::shard::survey::{
+    ConnectionFilter, RankedConnection, SortKey, SubscriptionFilter,
+};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeFilter, Inboxes};
 
 /// Maximum number of subscriptions on one page. With details, that is about 100 MB of JSON.
 const SUBSCRIPTIONS_MAX: usize = 1_000_000;
 
-pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let wanted = ConnzQuery::read(query)?;
-    let list = wanted.list(context).await?;
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let request = ConnzQuery::parse(query)?;
+    let list = request.list(context).await?;
     Ok(Reply::page(JSON, pretty(&list)))
 }
 
 /// `/connz` for the dashboard, with an additional `search` parameter.
-pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let mut wanted = ConnzQuery::read(query)?;
-    wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
-    let list = wanted.list(context).await?;
+pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let mut request = ConnzQuery::parse(query)?;
+    request.search_text = Some(query.text("search").trim().to_ascii_lowercase().into());
+    let list = request.list(context).await?;
     Ok(Reply::page(JSON, pretty(&list)))
 }
 
 /// For the console: returns the number of matching connections, and the first `count` of them in
 /// the given order, each with its key as `(sort value, cid)`. With `inboxes`, a client matches only
 /// if it subscribes to one of them.
-pub async fn first(
+pub async fn first_sorted(
     context: &MonitorContext,
     query: &Query,
     sort: &str,
     is_reversed: bool,
     count: usize,
     inboxes: Option<Inboxes>,
-) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Refusal> {
-    let mut wanted = ConnzQuery::read(query)?;
-    wanted.sort = Sort::read(sort, wanted.state)?;
-    wanted.shown.auth = true;
-    wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
-    let account = match wanted
+) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Rejection> {
+    let mut request = ConnzQuery::parse(query)?;
+    request.sort = Sort::parse(sort, request.state)?;
+    request.details.auth = true;
+    request.search_text = Some(query.text("search").trim().to_ascii_lowercase().into());
+    let account = match request
         .account
         .as_deref()
         .map(|name| context.account_named(name))
     {
         Some(None) => return Ok((0, Vec::new())),
-        named => named.flatten().map(|(id, _)| id),
+        lookup => lookup.flatten().map(|(id, _)| id),
     };
-    let scan = context.surveyor.scan().await?;
-    let mut found = wanted.sorted(wanted.candidates(context, &scan, account).await?.0);
+    let scan = context.collector.scan().await?;
+    let mut candidates = request.sorted(request.candidates(context, &scan, account).await?.0);
     if inboxes.is_some() {
         let subscriptions = SubscriptionFilter {
             account,
@@ -72,25 +74,34 @@ pub async fn first(
             ..SubscriptionFilter::default()
         };
         let numbers = subscribers(context, &scan, subscriptions).await?;
-        found.retain(|one| numbers.contains(&one.number));
+        candidates.retain(|candidate| numbers.contains(&candidate.number));
     }
-    let total = found.len();
+    let total = candidates.len();
     if is_reversed {
-        found.reverse();
+        candidates.reverse();
     }
-    found.truncate(count);
-    let is_down = matches!(wanted.sort, Sort::By(_, Direction::Down));
+    candidates.truncate(count);
+    let is_descending = matches!(request.sort, Sort::By(_, Direction::Descending));
     // Invert the values of a descending sort, so that the returned keys always ascend in list
     // order.
-    let figures: HashMap<u64, u64> = found
+    let sort_keys: HashMap<u64, u64> = candidates
         .iter()
-        .map(|one| (one.number.0, if is_down { !one.figure } else { one.figure }))
+        .map(|candidate| {
+            (
+                candidate.number.0,
+                if is_descending {
+                    !candidate.sort_value
+                } else {
+                    candidate.sort_value
+                },
+            )
+        })
         .collect();
-    let entries = wanted.entries(context, &scan, found).await?;
-    let placed = entries
+    let entries = request.entries(context, &scan, candidates).await?;
+    let keyed_entries = entries
         .iter()
-        .map(|entry| ((figures[&entry.cid], entry.cid), serde_json::json!(entry)));
-    Ok((total, placed.collect()))
+        .map(|entry| ((sort_keys[&entry.cid], entry.cid), serde_json::json!(entry)));
+    Ok((total, keyed_entries.collect()))
 }
 
 #[derive(Debug, Serialize)]
@@ -108,7 +119,7 @@ struct Connz<'a> {
 #[derive(Debug)]
 struct ConnzQuery {
     sort: Sort,
-    shown: IncludedDetails,
+    details: IncludedDetails,
     page: Page,
     number: Option<ClientNumber>,
     state: StateFilter,
@@ -116,11 +127,11 @@ struct ConnzQuery {
     /// The account's name.
     account: Option<String>,
     /// Only connections that contain this text.
-    mentioning: Option<Box<str>>,
+    search_text: Option<Box<str>>,
     /// Only the MQTT client with this id.
     mqtt_client: Option<Box<str>>,
     /// Only connections with a subscription that overlaps this pattern.
-    meeting: Option<Box<[u8]>>,
+    filter_subject: Option<Box<[u8]>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +144,7 @@ enum StateFilter {
 /// The order of the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sort {
-    By(Rank, Direction),
+    By(SortKey, Direction),
     /// For closed connections: most recently closed first.
     Stop,
     /// For closed connections: by the text of the reason.
@@ -142,21 +153,21 @@ enum Sort {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Direction {
-    Up,
-    Down,
+    Ascending,
+    Descending,
 }
 
 /// A matching connection with its sort key.
 #[derive(Debug)]
 struct Candidate {
-    figure: u64,
+    sort_value: u64,
     number: ClientNumber,
     connection: OpenOrClosed,
 }
 
 #[derive(Debug)]
 enum OpenOrClosed {
-    Open(ShardId, Ranked),
+    Open(ShardId, RankedConnection),
     Closed(Arc<ClosedConnection>),
 }
 
@@ -166,39 +177,39 @@ pub(crate) fn subject_filter(query: &Query) -> Option<&str> {
 }
 
 impl ConnzQuery {
-    fn read(query: &Query) -> Result<ConnzQuery, Refusal> {
-        let some = |name: &str| Some(query.text(name)).filter(|text| !text.is_empty());
+    fn parse(query: &Query) -> Result<ConnzQuery, Rejection> {
+        let non_empty = |name: &str| Some(query.text(name)).filter(|text| !text.is_empty());
         let auth = query.boolean("auth")?;
         let subscriptions = query.subscriptions()?;
         let mut page = query.page()?;
         let number = query.unsigned("cid")?;
-        let state = StateFilter::read(query.text("state"))?;
-        let sort = Sort::read(query.text("sort"), state)?;
+        let state = StateFilter::parse(query.text("state"))?;
+        let sort = Sort::parse(query.text("sort"), state)?;
         if number > 0 {
             page.limit = 1;
         }
         // Without an account, nats-server's HTTP page ignores this filter, whereas a `$SYS` request
         // is rejected.
-        let meeting = subject_filter(query).filter(|_| some("acc").is_some());
-        let meeting = meeting.map(|filter| filter.as_bytes().into());
+        let filter_subject = subject_filter(query).filter(|_| non_empty("acc").is_some());
+        let filter_subject = filter_subject.map(|filter| filter.as_bytes().into());
         Ok(ConnzQuery {
             sort,
-            shown: IncludedDetails {
+            details: IncludedDetails {
                 auth,
                 subscriptions,
             },
             page,
             number: (number > 0).then_some(ClientNumber(number)),
             state,
-            user: some("user").map(Into::into),
-            account: some("acc").map(str::to_owned),
-            mentioning: None,
-            mqtt_client: some("mqtt_client").map(Into::into),
-            meeting,
+            user: non_empty("user").map(Into::into),
+            account: non_empty("acc").map(str::to_owned),
+            search_text: None,
+            mqtt_client: non_empty("mqtt_client").map(Into::into),
+            filter_subject,
         })
     }
 
-    async fn list<'a>(&self, context: &'a MonitorContext) -> Result<Connz<'a>, Refusal> {
+    async fn list<'a>(&self, context: &'a MonitorContext) -> Result<Connz<'a>, Rejection> {
         let mut list = Connz {
             server_id: &context.server_state.info.server_id,
             now: Time(context.now()),
@@ -220,10 +231,10 @@ impl ConnzQuery {
                 }
             },
         };
-        let scan = context.surveyor.scan().await?;
+        let scan = context.collector.scan().await?;
         let (candidates, total) = self.candidates(context, &scan, account).await?;
         list.total = total;
-        let page = self.page.cut(self.sorted(candidates));
+        let page = self.page.slice(self.sorted(candidates));
         let entries = self.entries(context, &scan, page).await?;
         list.num_connections = entries.len();
         list.connections = Some(entries);
@@ -236,7 +247,7 @@ impl ConnzQuery {
         context: &MonitorContext,
         scan: &Scan<'_>,
         account: Option<AccountId>,
-    ) -> Result<(Vec<Candidate>, usize), Refusal> {
+    ) -> Result<(Vec<Candidate>, usize), Rejection> {
         let mut candidates = Vec::new();
         let mut total = 0;
         let now = context.server_state.clock.now();
@@ -246,16 +257,16 @@ impl ConnzQuery {
                     number: self.number,
                     account,
                     user: self.user.clone(),
-                    mentioning: self.mentioning.clone(),
+                    search_text: self.search_text.clone(),
                     mqtt_client: self.mqtt_client.clone(),
-                    rank: self.sort.rank(),
+                    sort_key: self.sort.sort_key(),
                 })
                 .await?;
-            total += open.of_account;
+            total += open.account_total;
             candidates.extend(open.ranked.into_iter().map(|(shard, ranked)| Candidate {
-                figure: match self.sort.rank() {
-                    Rank::StartedAt => now.nanos().saturating_sub(ranked.figure),
-                    _ => ranked.figure,
+                sort_value: match self.sort.sort_key() {
+                    SortKey::StartedAt => now.nanos().saturating_sub(ranked.sort_value),
+                    _ => ranked.sort_value,
                 },
                 number: ranked.number,
                 connection: OpenOrClosed::Open(shard, ranked),
@@ -266,32 +277,32 @@ impl ConnzQuery {
             // Each shard keeps up to `max_closed_clients`, but that limit applies to the whole
             // server. So keep only the newest across all shards.
             closed.sort_unstable_by_key(|closed| closed.stopped_at);
-            let kept = closed
+            let excess = closed
                 .len()
                 .saturating_sub(context.server_state.options.max_closed_clients);
-            closed.drain(..kept);
+            closed.drain(..excess);
             closed.retain(|closed| account.is_none_or(|account| account == closed.record.account));
             total += closed.len();
             // A `cid` that matched an open connection is not searched among the closed ones.
             if self.number.is_none() || candidates.is_empty() {
-                let wanted = closed
+                let matching = closed
                     .into_iter()
-                    .filter(|closed| self.takes(&closed.record));
-                candidates.extend(wanted.map(|closed| self.closed_candidate(closed)));
+                    .filter(|closed| self.matches(&closed.record));
+                candidates.extend(matching.map(|closed| self.closed_candidate(closed)));
             }
         }
 
-        if let Some(filter) = &self.meeting {
+        if let Some(filter) = &self.filter_subject {
             let numbers = with_overlapping_subscriptions(context, scan, account, filter).await?;
-            candidates.retain(|one| match one.connection {
-                OpenOrClosed::Open(..) => numbers.contains(&one.number),
+            candidates.retain(|candidate| match candidate.connection {
+                OpenOrClosed::Open(..) => numbers.contains(&candidate.number),
                 OpenOrClosed::Closed(_) => true,
             });
         }
         Ok((candidates, total))
     }
 
-    fn takes(&self, record: &ConnectionRecord) -> bool {
+    fn matches(&self, record: &ConnectionRecord) -> bool {
         self.number.is_none_or(|number| number == record.number)
             && self
                 .mqtt_client
@@ -302,21 +313,21 @@ impl ConnzQuery {
                 .as_deref()
                 .is_none_or(|user| user == &*record.user)
             && self
-                .mentioning
+                .search_text
                 .as_deref()
-                .is_none_or(|text| record.mentions(text))
+                .is_none_or(|text| record.matches_search(text))
     }
 
     fn closed_candidate(&self, closed: Arc<ClosedConnection>) -> Candidate {
-        let figure = match self.sort.rank() {
-            Rank::StartedAt => closed
+        let sort_key = match self.sort.sort_key() {
+            SortKey::StartedAt => closed
                 .stopped_at
                 .nanos()
                 .saturating_sub(closed.record.started_at.nanos()),
-            rank => rank.of(&closed.record),
+            rank => rank.extract(&closed.record),
         };
         Candidate {
-            figure,
+            sort_value: sort_key,
             number: closed.record.number,
             connection: OpenOrClosed::Closed(closed),
         }
@@ -325,22 +336,23 @@ impl ConnzQuery {
     fn sorted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
         // Break ties by connection number. Otherwise two pages could overlap or skip a connection.
         match self.sort {
-            Sort::By(_, Direction::Up) => {
-                candidates.sort_unstable_by_key(|one| (one.figure, one.number.0));
+            Sort::By(_, Direction::Ascending) => {
+                candidates
+                    .sort_unstable_by_key(|candidate| (candidate.sort_value, candidate.number.0));
             }
-            Sort::By(_, Direction::Down) => {
-                candidates.sort_unstable_by_key(|one| (std::cmp::Reverse(one.figure), one.number.0))
-            }
-            Sort::Stop => candidates.sort_by_key(|one| {
+            Sort::By(_, Direction::Descending) => candidates.sort_unstable_by_key(|candidate| {
+                (std::cmp::Reverse(candidate.sort_value), candidate.number.0)
+            }),
+            Sort::Stop => candidates.sort_by_key(|candidate| {
                 (
-                    std::cmp::Reverse(one.closed().map(|closed| closed.stopped_at)),
-                    one.number.0,
+                    std::cmp::Reverse(candidate.closed().map(|closed| closed.stopped_at)),
+                    candidate.number.0,
                 )
             }),
-            Sort::Reason => candidates.sort_by_cached_key(|one| {
+            Sort::Reason => candidates.sort_by_cached_key(|candidate| {
                 (
-                    one.closed().map(|closed| closed.reason.to_string()),
-                    one.number.0,
+                    candidate.closed().map(|closed| closed.reason.to_string()),
+                    candidate.number.0,
                 )
             }),
         }
@@ -352,9 +364,9 @@ impl ConnzQuery {
         context: &'a MonitorContext,
         scan: &Scan<'_>,
         page: Vec<Candidate>,
-    ) -> Result<Vec<ConnectionEntry<'a>>, Refusal> {
+    ) -> Result<Vec<ConnectionEntry<'a>>, Rejection> {
         let mut open = OpenDetails::fetch(scan, &page).await?;
-        if self.shown.subscriptions != Subscriptions::None {
+        if self.details.subscriptions != Subscriptions::None {
             open.fetch_subscriptions(scan).await?;
         }
         let now = context.server_state.clock.now();
@@ -368,51 +380,58 @@ impl ConnzQuery {
                     let subscriptions = subscriptions.unwrap_or_default();
                     Some(ConnectionEntry::open(
                         context,
-                        self.shown,
+                        self.details,
                         &record,
                         &subscriptions,
                         now,
                     ))
                 }
                 OpenOrClosed::Closed(closed) => {
-                    Some(ConnectionEntry::closed(context, self.shown, &closed))
+                    Some(ConnectionEntry::closed(context, self.details, &closed))
                 }
             });
         Ok(entries.collect())
     }
 }
 
-/// The connections of an account with a subscription that overlaps `filter`.
+/// The connections of an account with a subscription that overlaps `pattern`.
 async fn with_overlapping_subscriptions(
     context: &MonitorContext,
     scan: &Scan<'_>,
     account: Option<AccountId>,
-    filter: &[u8],
-) -> Result<HashSet<ClientNumber>, Refusal> {
-    let wanted = SubscriptionFilter {
+    pattern: &[u8],
+) -> Result<HashSet<ClientNumber>, Rejection> {
+    let subscription_filter = SubscriptionFilter {
         account,
-        meeting: Some(filter.into()),
+        overlapping: Some(pattern.into()),
         ..SubscriptionFilter::default()
     };
-    let mut numbers = subscribers(context, scan, wanted).await?;
+    let mut numbers = subscribers(context, scan, subscription_filter).await?;
     if context.server_state.options.leafnodes.is_some() {
-        let leafs = subscriptions_of_leafs(scan, account, None).await?;
-        let overlaps = |one: &&SubscriptionRecord| intersection(filter, &one.subject).is_some();
-        numbers.extend(leafs.iter().filter(overlaps).map(|one| one.client));
+        let leafs = leaf_subscriptions(scan, account, None).await?;
+        let overlaps = |subscription: &&SubscriptionRecord| {
+            intersection(pattern, &subscription.subject).is_some()
+        };
+        numbers.extend(
+            leafs
+                .iter()
+                .filter(overlaps)
+                .map(|subscription| subscription.client),
+        );
     }
     Ok(numbers)
 }
 
-/// The clients that have a subscription matching `wanted`.
+/// The clients that have a subscription matching `filter`.
 async fn subscribers(
     context: &MonitorContext,
     scan: &Scan<'_>,
-    wanted: SubscriptionFilter,
-) -> Result<HashSet<ClientNumber>, Refusal> {
-    let wanted = Arc::new(wanted);
+    filter: SubscriptionFilter,
+) -> Result<HashSet<ClientNumber>, Rejection> {
+    let filter = Arc::new(filter);
     let mut numbers = HashSet::new();
-    for shard in context.surveyor.shards() {
-        let found = scan.subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX);
+    for shard in context.collector.shards() {
+        let found = scan.subscriptions(shard, &filter, 0, SUBSCRIPTIONS_MAX);
         numbers.extend(found.await?.0.iter().map(|record| record.client));
     }
     Ok(numbers)
@@ -420,26 +439,26 @@ async fn subscribers(
 
 /// The subscriptions of leaf nodes. As in nats-server, their `sid` is the subject followed by the
 /// queue group.
-async fn subscriptions_of_leafs(
+async fn leaf_subscriptions(
     scan: &Scan<'_>,
     account: Option<AccountId>,
     numbers: Option<HashSet<ClientNumber>>,
-) -> Result<Vec<SubscriptionRecord>, Refusal> {
-    let wanted = EdgeFilter {
-        family: Family::Leafs,
+) -> Result<Vec<SubscriptionRecord>, Rejection> {
+    let filter = EdgeFilter {
+        family: LinkFamily::Leafs,
         account,
         numbers,
         detail: EdgeDetail::Listed,
     };
     let mut records = Vec::new();
-    for leaf in scan.edges(wanted).await? {
-        records.extend(leaf.subscriptions().map(|one| {
+    for leaf in scan.edges(filter).await? {
+        records.extend(leaf.subscriptions().map(|subscription| {
             SubscriptionRecord {
-                client: leaf.link.facts.link.number,
-                account: one.account,
-                subject: one.pattern.clone(),
-                queue: one.queue.clone(),
-                sid: [&*one.pattern, b" ", &one.queue]
+                client: leaf.link.info.link.number,
+                account: subscription.account,
+                subject: subscription.pattern.clone(),
+                queue: subscription.queue.clone(),
+                sid: [&*subscription.pattern, b" ", &subscription.queue]
                     .concat()
                     .trim_ascii_end()
                     .into(),
@@ -456,12 +475,12 @@ async fn subscriptions_of_leafs(
 #[derive(Debug, Default)]
 struct OpenDetails {
     records: HashMap<u64, ConnectionRecord>,
-    shards: HashMap<ShardId, HashSet<Slot>>,
+    slots_by_shard: HashMap<ShardId, HashSet<Slot>>,
     subscriptions: HashMap<u64, Vec<SubscriptionRecord>>,
 }
 
 impl OpenDetails {
-    async fn fetch(scan: &Scan<'_>, page: &[Candidate]) -> Result<OpenDetails, Refusal> {
+    async fn fetch(scan: &Scan<'_>, page: &[Candidate]) -> Result<OpenDetails, Rejection> {
         let mut by_shard: HashMap<ShardId, Vec<_>> = HashMap::new();
         for candidate in page {
             if let OpenOrClosed::Open(shard, ranked) = &candidate.connection {
@@ -469,50 +488,50 @@ impl OpenDetails {
             }
         }
         let mut open = OpenDetails::default();
-        for (shard, of) in by_shard {
-            let records = scan.records(shard, &of).await?;
-            open.shards
-                .insert(shard, of.iter().map(|id| id.slot).collect());
+        for (shard, ids) in by_shard {
+            let records = scan.records(shard, &ids).await?;
+            open.slots_by_shard
+                .insert(shard, ids.iter().map(|id| id.slot).collect());
             open.records
                 .extend(records.into_iter().map(|record| (record.number.0, record)));
         }
         Ok(open)
     }
 
-    async fn fetch_subscriptions(&mut self, scan: &Scan<'_>) -> Result<(), Refusal> {
-        let listed: usize = self
+    async fn fetch_subscriptions(&mut self, scan: &Scan<'_>) -> Result<(), Rejection> {
+        let total: usize = self
             .records
             .values()
             .map(|record| record.subscriptions)
             .sum();
-        if listed > SUBSCRIPTIONS_MAX {
-            return Err(Refusal::Unavailable(format!(
-                "these connections have {listed} subscriptions, more than one page can list: use limit to request fewer"
+        if total > SUBSCRIPTIONS_MAX {
+            return Err(Rejection::Unavailable(format!(
+                "these connections have {total} subscriptions, more than one page can list: use limit to request fewer"
             )));
         }
         let leafs = self.records.values().filter(|record| record.is_leaf);
         let leafs: HashSet<ClientNumber> = leafs.map(|record| record.number).collect();
         if !leafs.is_empty() {
-            for one in subscriptions_of_leafs(scan, None, Some(leafs)).await? {
+            for subscription in leaf_subscriptions(scan, None, Some(leafs)).await? {
                 self.subscriptions
-                    .entry(one.client.0)
+                    .entry(subscription.client.0)
                     .or_default()
-                    .push(one);
+                    .push(subscription);
             }
         }
-        for (shard, slots) in std::mem::take(&mut self.shards) {
-            let wanted = Arc::new(SubscriptionFilter {
+        for (shard, slots) in std::mem::take(&mut self.slots_by_shard) {
+            let filter = Arc::new(SubscriptionFilter {
                 slots: Some(slots),
                 ..SubscriptionFilter::default()
             });
             let (found, _) = scan
-                .subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX)
+                .subscriptions(shard, &filter, 0, SUBSCRIPTIONS_MAX)
                 .await?;
-            for one in found {
+            for subscription in found {
                 self.subscriptions
-                    .entry(one.client.0)
+                    .entry(subscription.client.0)
                     .or_default()
-                    .push(one);
+                    .push(subscription);
             }
         }
         Ok(())
@@ -529,47 +548,51 @@ impl Candidate {
 }
 
 impl StateFilter {
-    fn read(text: &str) -> Result<StateFilter, Refusal> {
+    fn parse(text: &str) -> Result<StateFilter, Rejection> {
         match text.to_lowercase().as_str() {
             "" | "open" => Ok(StateFilter::Open),
             "closed" => Ok(StateFilter::Closed),
             "any" | "all" => Ok(StateFilter::Any),
-            _ => Err(Refusal::Bad(format!("Error decoding state for {text}"))),
+            _ => Err(Rejection::BadRequest(format!(
+                "Error decoding state for {text}"
+            ))),
         }
     }
 }
 
 impl Sort {
-    fn read(text: &str, state: StateFilter) -> Result<Sort, Refusal> {
-        let down = |rank| Ok(Sort::By(rank, Direction::Down));
+    fn parse(text: &str, state: StateFilter) -> Result<Sort, Rejection> {
+        let descending = |rank| Ok(Sort::By(rank, Direction::Descending));
         match text {
             // Connection numbers are assigned in start order.
-            "" | "cid" | "start" => Ok(Sort::By(Rank::Number, Direction::Up)),
-            "subs" => down(Rank::Subscriptions),
-            "pending" => down(Rank::Pending),
-            "msgs_to" => down(Rank::MessagesTo),
-            "msgs_from" => down(Rank::MessagesFrom),
-            "bytes_to" => down(Rank::BytesTo),
-            "bytes_from" => down(Rank::BytesFrom),
-            "last" => down(Rank::ActiveAt),
+            "" | "cid" | "start" => Ok(Sort::By(SortKey::Number, Direction::Ascending)),
+            "subs" => descending(SortKey::Subscriptions),
+            "pending" => descending(SortKey::Pending),
+            "msgs_to" => descending(SortKey::MessagesTo),
+            "msgs_from" => descending(SortKey::MessagesFrom),
+            "bytes_to" => descending(SortKey::BytesTo),
+            "bytes_from" => descending(SortKey::BytesFrom),
+            "last" => descending(SortKey::ActiveAt),
             // Longest idle first.
-            "idle" => Ok(Sort::By(Rank::ActiveAt, Direction::Up)),
+            "idle" => Ok(Sort::By(SortKey::ActiveAt, Direction::Ascending)),
             // The uptime is computed from the start time. Shortest first, as in nats-server.
-            "uptime" => Ok(Sort::By(Rank::StartedAt, Direction::Up)),
-            "rtt" => down(Rank::RoundTrip),
-            "stop" | "reason" if state != StateFilter::Closed => Err(Refusal::Bad(format!(
-                "sort by {text} only valid on closed connections"
-            ))),
+            "uptime" => Ok(Sort::By(SortKey::StartedAt, Direction::Ascending)),
+            "rtt" => descending(SortKey::RoundTrip),
+            "stop" | "reason" if state != StateFilter::Closed => Err(Rejection::BadRequest(
+                format!("sort by {text} only valid on closed connections"),
+            )),
             "stop" => Ok(Sort::Stop),
             "reason" => Ok(Sort::Reason),
-            _ => Err(Refusal::Bad(format!("invalid sorting option: {text}"))),
+            _ => Err(Rejection::BadRequest(format!(
+                "invalid sorting option: {text}"
+            ))),
         }
     }
 
-    fn rank(self) -> Rank {
+    fn sort_key(self) -> SortKey {
         match self {
             Sort::By(rank, _) => rank,
-            Sort::Stop | Sort::Reason => Rank::Number,
+            Sort::Stop | Sort::Reason => SortKey::Number,
         }
     }
 }

@@ -34,11 +34,11 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
         let sent = link.sent;
         // Label by slot (the route's index in the pool, or its pinned account), because a link's
         // number changes on every reconnect.
-        let slot = match &link.facts.share.slot {
+        let slot = match &link.info.share.slot {
             RouteSlot::Pooled(index) => format!("pool:{index}"),
             RouteSlot::Pinned(account) => format!("account:{account}"),
         };
-        let labels = vec![("remote", link.facts.server_name.clone()), ("slot", slot)];
+        let labels = vec![("remote", link.info.server_name.clone()), ("slot", slot)];
         for (name, help, value) in [
             (
                 "messages_received",
@@ -78,7 +78,7 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
             (
                 "round_trip_seconds",
                 "Round-trip time of the last PING",
-                Value::Gauge(link.facts.round_trip.as_secs_f64()),
+                Value::Gauge(link.info.round_trip.as_secs_f64()),
             ),
         ] {
             families.add(

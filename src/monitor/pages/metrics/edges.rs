@@ -4,8 +4,8 @@
 use super::family::{Families, Labels, Value, as_float};
 use crate::context::MonitorContext;
 use crate::dials;
-use crate::pages::gatewayz::{cluster_of, is_outbound};
-use crate::reply::Refusal;
+use crate::pages::gatewayz::{is_outbound, remote_cluster};
+use crate::reply::Rejection;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use trunkline_base::cold::SortCold;
@@ -14,9 +14,12 @@ use trunkline_shards::session::route::RouteRecord;
 /// Maximum number of leaf nodes, and of gateway links, that get their own series.
 const LINKS_MAX: usize = 1000;
 /// Maximum length of a remote name in a label, since other servers choose those names.
-const NAME_CHARACTERS_MAX: usize = 128;
+const MAX_NAME_CHARS: usize = 128;
 
-pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Result<(), Refusal> {
+pub(super) async fn add(
+    families: &mut Families,
+    context: &MonitorContext,
+) -> Result<(), Rejection> {
     let server_id = &context.server_state.info.server_id;
     add_leafs(families, server_id, &context.leafs().await?);
     let mut gateways = context.gateways().await?;
@@ -42,9 +45,9 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
     // them.
     let mut by_labels: BTreeMap<_, Vec<&RouteRecord>> = BTreeMap::new();
     for link in links {
-        let facts = &link.facts;
-        let account = facts.share.pinned_account().unwrap_or_default();
-        let key = (account, shortened(&facts.server_name), facts.address);
+        let info = &link.info;
+        let account = info.share.pinned_account().unwrap_or_default();
+        let key = (account, truncate_name(&info.server_name), info.address);
         by_labels.entry(key).or_default().push(link);
     }
     for ((account, name, address), links) in by_labels.into_iter().take(LINKS_MAX) {
@@ -56,8 +59,8 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
             ("port", address.port().to_string()),
             ("name", name.to_owned()),
         ];
-        let sum = |of: fn(&RouteRecord) -> u64| as_float(links.iter().copied().map(of).sum());
-        let round_trip = links.iter().map(|link| link.facts.round_trip).max();
+        let sum = |field: fn(&RouteRecord) -> u64| as_float(links.iter().copied().map(field).sum());
+        let round_trip = links.iter().map(|link| link.info.round_trip).max();
         for (key, value) in [
             ("info", 1.0),
             ("conn_rtt", round_trip.unwrap_or_default().as_secs_f64()),
@@ -78,18 +81,18 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
 
 fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRecord) {
     let state = &context.server_state;
-    let facts = &link.facts;
+    let info = &link.info;
     let now = context.clock();
     let labels: Labels = vec![
         ("gateway_name", state.info.topology.cluster.clone()),
-        ("cid", facts.link.number.0.to_string()),
+        ("cid", info.link.number.0.to_string()),
         (
             "remote_gateway_name",
-            shortened(cluster_of(link)).to_owned(),
+            truncate_name(remote_cluster(link)).to_owned(),
         ),
         ("server_id", state.info.server_id.clone()),
     ];
-    let seconds = |at| {
+    let unix_seconds = |at| {
         let since_epoch = context
             .time_of_day(at)
             .duration_since(SystemTime::UNIX_EPOCH);
@@ -103,10 +106,10 @@ fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRe
     for (key, value) in [
         (
             "configured",
-            f64::from(facts.is_configured && is_outbound(link)),
+            f64::from(info.is_configured && is_outbound(link)),
         ),
-        ("conn_start_time_seconds", seconds(link.started_at)),
-        ("conn_last_activity_seconds", seconds(link.active_at)),
+        ("conn_start_time_seconds", unix_seconds(link.started_at)),
+        ("conn_last_activity_seconds", unix_seconds(link.active_at)),
         (
             "conn_uptime_seconds",
             as_float(now.since(link.started_at).as_secs()),
@@ -115,7 +118,7 @@ fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRe
             "conn_idle_seconds",
             as_float(now.since(link.active_at).as_secs()),
         ),
-        ("conn_rtt", facts.round_trip.as_secs_f64()),
+        ("conn_rtt", info.round_trip.as_secs_f64()),
         ("conn_pending_bytes", as_float(link.pending as u64)),
         ("conn_in_msgs", as_float(link.received.messages)),
         ("conn_out_msgs", as_float(link.sent.messages)),
@@ -149,7 +152,7 @@ fn add_dials(families: &mut Families, context: &MonitorContext) {
     }
 }
 
-fn shortened(name: &str) -> &str {
-    let end = name.char_indices().nth(NAME_CHARACTERS_MAX);
+fn truncate_name(name: &str) -> &str {
+    let end = name.char_indices().nth(MAX_NAME_CHARS);
     end.map_or(name, |(end, _)| &name[..end])
 }

@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value as Json;
 use std::collections::BTreeSet;
-use trunkline_shards::shard::survey::Sums;
+use trunkline_shards::shard::survey::ConnectionTotals;
 
-const SYSTEM: &str = "gnatsd";
+const PREFIX: &str = "gnatsd";
 /// The string fields that are exported. Other strings are omitted.
-const LABELS: &[&str] = &[
+const EXPORTED_STRING_FIELDS: &[&str] = &[
     "server_id",
     "server_name",
     "version",
@@ -39,12 +39,12 @@ impl<'a> Exporter<'a> {
     /// Adds every number in a page, named after its JSON path.
     pub(super) fn add_page(&mut self, endpoint: &str, page: &impl Serialize) {
         let json = serde_json::to_value(page).unwrap_or_default();
-        self.add_values(&format!("{SYSTEM}_{endpoint}"), &json);
+        self.add_values(&format!("{PREFIX}_{endpoint}"), &json);
     }
 
     fn add_values(&mut self, name: &str, json: &Json) {
         for (key, value) in json.as_object().into_iter().flatten() {
-            let name = joined(name, key);
+            let name = join_name(name, key);
             match value {
                 Json::Number(number) => {
                     self.gauge(
@@ -54,14 +54,14 @@ impl<'a> Exporter<'a> {
                         number.as_f64().unwrap_or_default(),
                     );
                 }
-                Json::String(text) if LABELS.contains(&key.as_str()) => {
-                    if let Ok(stamp) = text.parse::<Timestamp>() {
+                Json::String(text) if EXPORTED_STRING_FIELDS.contains(&key.as_str()) => {
+                    if let Ok(timestamp) = text.parse::<Timestamp>() {
                         // Timestamps are exported in milliseconds.
                         #[allow(
                             clippy::cast_precision_loss,
                             reason = "Prometheus keeps nothing else"
                         )]
-                        let millis = stamp.as_millisecond() as f64;
+                        let millis = timestamp.as_millisecond() as f64;
                         self.gauge(&name, key, self.labels(), millis);
                     } else {
                         let mut labels = self.labels();
@@ -77,20 +77,20 @@ impl<'a> Exporter<'a> {
 
     /// Adds totals over all connections. In contrast, prometheus-nats-exporter sums only the 1,024
     /// connections on the first page.
-    pub(super) fn add_connections(&mut self, sums: &Sums) {
+    pub(super) fn add_connections(&mut self, totals: &ConnectionTotals) {
         for (key, value) in [
-            ("num_connections", sums.connections),
-            ("total", sums.connections),
+            ("num_connections", totals.connections),
+            ("total", totals.connections),
             ("offset", 0),
-            ("limit", sums.connections),
-            ("pending_bytes", sums.pending_bytes),
-            ("subscriptions", sums.subscriptions),
-            ("in_bytes", sums.received.bytes),
-            ("out_bytes", sums.sent.bytes),
-            ("in_msgs", sums.received.messages),
-            ("out_msgs", sums.sent.messages),
+            ("limit", totals.connections),
+            ("pending_bytes", totals.pending_bytes),
+            ("subscriptions", totals.subscriptions),
+            ("in_bytes", totals.received.bytes),
+            ("out_bytes", totals.sent.bytes),
+            ("in_msgs", totals.received.messages),
+            ("out_msgs", totals.sent.messages),
         ] {
-            let name = format!("{SYSTEM}_connz_{key}");
+            let name = format!("{PREFIX}_connz_{key}");
             self.gauge(&name, key, self.labels(), as_float(value));
         }
     }
@@ -121,7 +121,7 @@ impl<'a> Exporter<'a> {
                 labels.push(("account", text("acc")));
                 labels.push(("account_id", text("acc")));
                 labels.push(("account_name", text("name")));
-                let name = format!("{SYSTEM}_accstatz_{key}");
+                let name = format!("{PREFIX}_accstatz_{key}");
                 self.gauge(&name, key, labels, value.as_f64().unwrap_or_default());
             }
             let is_system = f64::from(text("acc") == system_account);
@@ -141,7 +141,7 @@ impl<'a> Exporter<'a> {
                 let mut labels = self.labels();
                 labels.push(("account_id", text("acc")));
                 labels.push(("account_name", text("name")));
-                let name = format!("{SYSTEM}_accountz_{key}");
+                let name = format!("{PREFIX}_accountz_{key}");
                 self.gauge(&name, key, labels, value);
             }
         }
@@ -159,7 +159,7 @@ impl<'a> Exporter<'a> {
             } else {
                 (1.0, "error")
             };
-            let name = format!("{SYSTEM}_{endpoint}_status");
+            let name = format!("{PREFIX}_{endpoint}_status");
             self.gauge(&name, "status", self.labels(), status);
             let mut labels = self.labels();
             labels.push(("value", text.to_owned()));
@@ -178,7 +178,7 @@ impl<'a> Exporter<'a> {
 
 /// Appends `key` to a metric name, replacing slashes with underscores and collapsing runs of
 /// underscores.
-fn joined(name: &str, key: &str) -> String {
+fn join_name(name: &str, key: &str) -> String {
     let key = key.replace('/', "_");
     let parts = key.split('_').filter(|part| !part.is_empty());
     parts.fold(name.to_owned(), |name, part| format!("{name}_{part}"))
@@ -191,12 +191,12 @@ mod tests {
     #[test]
     fn paths_become_names_like_the_exporters() {
         assert_eq!(
-            joined("gnatsd_varz_http_req_stats", "/debug/vars"),
+            join_name("gnatsd_varz_http_req_stats", "/debug/vars"),
             "gnatsd_varz_http_req_stats_debug_vars"
         );
-        assert_eq!(joined("gnatsd_varz", "in_msgs"), "gnatsd_varz_in_msgs");
+        assert_eq!(join_name("gnatsd_varz", "in_msgs"), "gnatsd_varz_in_msgs");
         assert_eq!(
-            joined("gnatsd_varz_http_req_stats", "/"),
+            join_name("gnatsd_varz_http_req_stats", "/"),
             "gnatsd_varz_http_req_stats"
         );
     }

@@ -77,33 +77,33 @@ impl Families {
 
     /// Encodes the page in chunks of whole lines. Samples are freed as their chunk is encoded.
     pub(super) fn into_text(self) -> impl Iterator<Item = String> {
-        let pieces = self.0.into_iter().flat_map(|mut family| {
+        let chunks = self.0.into_iter().flat_map(|mut family| {
             let mut samples = std::mem::take(&mut family.samples).into_iter();
             (0..samples.len().div_ceil(SAMPLES_PER_CHUNK)).map(move |number| {
-                let piece = Family {
+                let chunk = Family {
                     name: family.name.clone(),
                     help: family.help.clone(),
                     samples: samples.by_ref().take(SAMPLES_PER_CHUNK).collect(),
                 };
                 // Only a family's first chunk has the `# HELP` and `# TYPE` header.
-                piece.into_text(number == 0)
+                chunk.into_text(number == 0)
             })
         });
-        pieces.chain(["# EOF\n".to_owned()])
+        chunks.chain(["# EOF\n".to_owned()])
     }
 }
 
 impl Family {
-    fn into_text(self, with_head: bool) -> String {
+    fn into_text(self, with_header: bool) -> String {
         let mut registry = Registry::default();
         let mut text = String::new();
         registry.register_collector(Box::new(self));
         encode_registry(&mut text, &registry).expect("writing to a `String` cannot fail");
-        if !with_head {
-            let head = text
+        if !with_header {
+            let header = text
                 .split_inclusive('\n')
-                .take_while(|it| it.starts_with('#'));
-            text.drain(..head.map(str::len).sum::<usize>());
+                .take_while(|line| line.starts_with('#'));
+            text.drain(..header.map(str::len).sum::<usize>());
         }
         text
     }
@@ -111,10 +111,11 @@ impl Family {
 
 impl Collector for Family {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some((_, first)) = self.samples.first() else {
+        let Some((_, first_value)) = self.samples.first() else {
             return Ok(());
         };
-        let mut metric = encoder.encode_descriptor(&self.name, &self.help, None, first.kind())?;
+        let mut metric =
+            encoder.encode_descriptor(&self.name, &self.help, None, first_value.kind())?;
         for (labels, value) in &self.samples {
             let mut sample = metric.encode_family(labels)?;
             match value {
@@ -134,8 +135,8 @@ impl Collector for Family {
 }
 
 impl SharedLabels {
-    pub(super) fn with(&self, further: Labels) -> SharedLabels {
-        SharedLabels(Arc::new((Some(self.clone()), further)))
+    pub(super) fn extended(&self, extra: Labels) -> SharedLabels {
+        SharedLabels(Arc::new((Some(self.clone()), extra)))
     }
 }
 
@@ -147,9 +148,11 @@ impl From<Labels> for SharedLabels {
 
 impl EncodeLabelSet for SharedLabels {
     fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> Result<(), fmt::Error> {
-        let (first, own) = &*self.0;
-        first.iter().try_for_each(|it| it.encode(encoder))?;
-        own.encode(encoder)
+        let (first_value, own_labels) = &*self.0;
+        first_value
+            .iter()
+            .try_for_each(|labels| labels.encode(encoder))?;
+        own_labels.encode(encoder)
     }
 }
 
@@ -164,9 +167,9 @@ impl Value {
 }
 
 /// Pairs bucket counts with the upper bounds in `finite_bounds`. The last bucket is unbounded.
-pub(super) fn buckets(steps: impl Iterator<Item = f64>, counts: &[u64]) -> Vec<(f64, u64)> {
-    let ends = steps.chain(std::iter::once(f64::INFINITY));
-    ends.zip(counts.iter().copied()).collect()
+pub(super) fn buckets(finite_bounds: impl Iterator<Item = f64>, counts: &[u64]) -> Vec<(f64, u64)> {
+    let upper_bounds = finite_bounds.chain(std::iter::once(f64::INFINITY));
+    upper_bounds.zip(counts.iter().copied()).collect()
 }
 
 /// Converts a count to a float, the only number type that Prometheus stores.

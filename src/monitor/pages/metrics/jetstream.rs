@@ -17,7 +17,7 @@ pub(super) const STREAMS_MAX: usize = 25_000;
 const CONSUMERS_MAX: usize = 25_000;
 
 /// Metrics of the server: name, help, and a JSON pointer into `/jsz`.
-const OF_SERVER: &[(&str, &str, &str)] = &[
+const SERVER_METRICS: &[(&str, &str, &str)] = &[
     (
         "jetstream_disabled",
         "JetStream disabled or not",
@@ -35,7 +35,7 @@ const OF_SERVER: &[(&str, &str, &str)] = &[
     ("total_message_bytes", "Stored bytes", "/bytes"),
 ];
 
-const OF_STREAM: &[(&str, &str, &str)] = &[
+const STREAM_METRICS: &[(&str, &str, &str)] = &[
     ("total_messages", "Messages of a stream", "/state/messages"),
     ("total_bytes", "Bytes of a stream", "/state/bytes"),
     (
@@ -51,7 +51,7 @@ const OF_STREAM: &[(&str, &str, &str)] = &[
     ),
 ];
 
-const OF_CONSUMER: &[(&str, &str, &str)] = &[
+const CONSUMER_METRICS: &[(&str, &str, &str)] = &[
     (
         "delivered_consumer_seq",
         "Deliveries to a consumer",
@@ -93,9 +93,9 @@ const OF_CONSUMER: &[(&str, &str, &str)] = &[
 /// Adds the contents of `/jsz`. Only one stream or consumer at a time is converted to JSON.
 pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>) {
     let mut streams = page.take_streams();
-    let page = json_of(&page);
+    let page = to_json(&page);
     // Without a cluster, no leader is reported, and this server counts as the leader.
-    let leads = |json: &Json, group: &str| {
+    let is_leader_label = |json: &Json, group: &str| {
         json.get(group)
             .is_none_or(|group| group["leader"] == info.server_name)
             .to_string()
@@ -106,30 +106,30 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
         ("cluster", text(&page, "/meta_cluster/name")),
         ("domain", info.domain.clone()),
         ("meta_leader", text(&page, "/meta_cluster/leader")),
-        ("is_meta_leader", leads(&page, "meta_cluster")),
+        ("is_meta_leader", is_leader_label(&page, "meta_cluster")),
     ]);
-    add_all(families, "server", OF_SERVER, &labels, &page);
+    add_metrics(families, "server", SERVER_METRICS, &labels, &page);
 
     if streams.len() > STREAMS_MAX {
         streams.sort_cold_by_key(|(_, stream, _)| Reverse(stream.bytes()));
     }
-    let all_consumers: usize = streams.iter().map(|(.., consumers)| consumers.len()).sum();
+    let total_consumers: usize = streams.iter().map(|(.., consumers)| consumers.len()).sum();
     let omitted_streams = streams.len().saturating_sub(STREAMS_MAX);
-    let mut shown = 0;
+    let mut exported_consumers = 0;
     for (account, stream, consumers) in streams.into_iter().take(STREAMS_MAX) {
-        let stream = &json_of(&stream);
-        let mut own = vec![
+        let stream = &to_json(&stream);
+        let mut stream_labels = vec![
             ("account", account.to_owned()),
             ("account_id", account.to_owned()),
             ("stream_name", text(stream, "/name")),
             ("stream_leader", text(stream, "/cluster/leader")),
-            ("is_stream_leader", leads(stream, "cluster")),
+            ("is_stream_leader", is_leader_label(stream, "cluster")),
         ];
         if page.get("meta_cluster").is_some() {
-            own.push(("stream_raft_group", text(stream, "/stream_raft_group")));
+            stream_labels.push(("stream_raft_group", text(stream, "/stream_raft_group")));
         }
-        let labels = labels.with(own);
-        add_all(families, "stream", OF_STREAM, &labels, stream);
+        let labels = labels.extended(stream_labels);
+        add_metrics(families, "stream", STREAM_METRICS, &labels, stream);
         if let Some(sequences) = stream.pointer("/losses/sequences").and_then(Json::as_f64) {
             let help = "Sequences in the stream's loss list";
             let value = Value::Gauge(sequences);
@@ -140,31 +140,39 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
                 value,
             );
         }
-        let names = SharedLabels::from(vec![
+        let ledger_labels = SharedLabels::from(vec![
             ("server_name", info.server_name.clone()),
             ("account", account.to_owned()),
             ("stream_name", text(stream, "/name")),
         ]);
-        ledger::add_stream(families, &names, &stream["ledger"]);
+        ledger::add_stream(families, &ledger_labels, &stream["ledger"]);
 
-        for consumer in consumers.into_iter().take(CONSUMERS_MAX - shown) {
-            shown += 1;
-            let json = &json_of(&consumer);
-            let labels = labels.with(vec![
+        for consumer in consumers
+            .into_iter()
+            .take(CONSUMERS_MAX - exported_consumers)
+        {
+            exported_consumers += 1;
+            let json = &to_json(&consumer);
+            let labels = labels.extended(vec![
                 ("consumer_name", consumer.name.clone()),
                 ("consumer_leader", text(json, "/cluster/leader")),
-                ("is_consumer_leader", leads(stream, "cluster")),
+                ("is_consumer_leader", is_leader_label(stream, "cluster")),
                 ("consumer_desc", text(json, "/config/description")),
                 ("consumer_created", text(json, "/created")),
             ]);
-            add_all(families, "consumer", OF_CONSUMER, &labels, json);
+            add_metrics(families, "consumer", CONSUMER_METRICS, &labels, json);
 
-            let names = names.with(vec![("consumer_name", consumer.name)]);
-            ledger::add_consumer(families, &names, &json_of(&consumer.ledger));
+            let ledger_labels = ledger_labels.extended(vec![("consumer_name", consumer.name)]);
+            ledger::add_consumer(families, &ledger_labels, &to_json(&consumer.ledger));
         }
     }
     add_omitted(families, info, "stream", omitted_streams);
-    add_omitted(families, info, "consumer", all_consumers - shown);
+    add_omitted(
+        families,
+        info,
+        "consumer",
+        total_consumers - exported_consumers,
+    );
 }
 
 pub(super) fn add_omitted(families: &mut Families, info: &ServerInfo, kind: &str, count: usize) {
@@ -177,11 +185,11 @@ pub(super) fn add_omitted(families: &mut Families, info: &ServerInfo, kind: &str
     families.add("trunkline_metrics_omitted", help, labels, value);
 }
 
-fn json_of(value: &impl Serialize) -> Json {
+fn to_json(value: &impl Serialize) -> Json {
     serde_json::to_value(value).unwrap_or_default()
 }
 
-fn add_all(
+fn add_metrics(
     families: &mut Families,
     kind: &str,
     metrics: &[(&str, &str, &str)],

@@ -8,7 +8,7 @@ use serde_json::Value as Json;
 /// cause.
 type Counter = (&'static str, &'static str, &'static str);
 
-const OF_STREAM: &[Counter] = &[
+const STREAM_COUNTERS: &[Counter] = &[
     (
         "accepted_messages",
         "Messages accepted by the stream",
@@ -31,7 +31,7 @@ const OF_STREAM: &[Counter] = &[
     ),
 ];
 
-const OF_CONSUMER: &[Counter] = &[
+const CONSUMER_COUNTERS: &[Counter] = &[
     (
         "acknowledged_messages",
         "Messages acknowledged on the consumer",
@@ -65,11 +65,11 @@ const OF_CONSUMER: &[Counter] = &[
 ];
 
 pub(super) fn add_stream(families: &mut Families, labels: &SharedLabels, ledger: &Json) {
-    add(families, "stream", OF_STREAM, labels, ledger);
+    add(families, "stream", STREAM_COUNTERS, labels, ledger);
 }
 
 pub(super) fn add_consumer(families: &mut Families, labels: &SharedLabels, ledger: &Json) {
-    add(families, "consumer", OF_CONSUMER, labels, ledger);
+    add(families, "consumer", CONSUMER_COUNTERS, labels, ledger);
 }
 
 fn add(
@@ -82,7 +82,7 @@ fn add(
     let mut count = |name: &str, help: &str, cause: Option<&str>, count: &Json| {
         if let Some(count) = count.as_u64().filter(|count| *count > 0) {
             let labels = match cause {
-                Some(cause) => labels.with(vec![("cause", cause.to_owned())]),
+                Some(cause) => labels.extended(vec![("cause", cause.to_owned())]),
                 None => labels.clone(),
             };
             let name = format!("trunkline_{kind}_{name}");
@@ -101,13 +101,13 @@ fn add(
         }
     }
 
-    for lost in ledger["lost"].as_array().into_iter().flatten() {
+    for loss in ledger["lost"].as_array().into_iter().flatten() {
         let help = "Unprocessed messages lost; persists across restarts";
         count(
             "lost_messages",
             help,
-            lost["cause"].as_str(),
-            &lost["messages"],
+            loss["cause"].as_str(),
+            &loss["messages"],
         );
     }
 }

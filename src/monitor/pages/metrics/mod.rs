@@ -26,13 +26,13 @@ mod streaming;
 mod troubles;
 
 use super::accounts::Accstatz;
-use super::jsz::{JetstreamVarz, Jsz, Wanted};
+use super::jsz::{JetstreamVarz, Jsz, JszQuery};
 use super::routez::Routez;
 use super::subsz::Subsz;
 use super::varz::Varz;
 use crate::context::MonitorContext;
 use crate::exposition::OPEN_METRICS;
-use crate::reply::{ChunkedBody, Refusal, Reply};
+use crate::reply::{ChunkedBody, Rejection, Reply};
 use crate::slow_consumers::newest_slow_consumers;
 use crate::totals::Totals;
 use exporter::Exporter;
@@ -44,20 +44,20 @@ const SLOW_CONSUMERS_MAX: usize = 16;
 /// If the samples take more memory than this, the page is encoded incrementally while it is sent.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
-pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let shards = context.surveyor.counts().await?;
-    let accounts = context.surveyor.scan().await?.accounts().await?;
-    let slow = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
-    let sums = accounts.together().sums;
-    let totals = Totals::of(&shards);
+pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let shards = context.collector.counts().await?;
+    let accounts = context.collector.scan().await?.accounts().await?;
+    let slow_consumers = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
+    let connection_totals = accounts.total().open;
+    let totals = Totals::from_shards(&shards);
     let mut families = Families::default();
     let mut exporter = Exporter::new(&mut families, &context.server_state.info.server_id);
-    let in_varz = JetstreamVarz::new(context).await?;
-    exporter.add_page("varz", &Varz::new(context, &shards, in_varz));
+    let jetstream_varz = JetstreamVarz::new(context).await?;
+    exporter.add_page("varz", &Varz::new(context, &shards, jetstream_varz));
     exporter.add_page("subsz", &Subsz::new(context, totals.index.into()));
     let links = context.links().await?;
     exporter.add_page("routez", &Routez::new(context, &links));
-    exporter.add_connections(&sums);
+    exporter.add_connections(&connection_totals);
     let with_jetstream = context.accounts().map(|(_, account)| account);
     let with_jetstream = with_jetstream.filter(|account| context.has_jetstream(account));
     // `true` includes the accounts that have no connections.
@@ -68,7 +68,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     );
     let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
-    let streams = Jsz::new(context, &Wanted::everything()).await?;
+    let streams = Jsz::new(context, &JszQuery::all_details()).await?;
     jetstream::add(&mut families, &context.server_state.info, streams);
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
@@ -81,7 +81,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         &mut families,
         &context.server_state.info.server_id,
         &shards,
-        &sums,
+        &connection_totals,
     );
     own::add_driver(&mut families, context.server_state.io);
     own::add_memory_limit(&mut families, context.server_state.options.memory);
@@ -102,18 +102,22 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     );
     if let Some(store) = &context.server_state.store {
         let server_id = &context.server_state.info.server_id;
-        own::add_store(&mut families, server_id, &store.get());
-        let by_shard = (context.surveyor.scan().await?)
+        own::add_store(&mut families, server_id, &store.snapshot());
+        let by_shard = (context.collector.scan().await?)
             .stream_totals_by_shard()
             .await?;
         let totals = by_shard.iter().sum();
         own::add_streams(&mut families, &by_shard);
         let options = context.server_state.options.jetstream.as_ref();
         own::add_memory(&mut families, server_id, &totals, options);
-        own::add_troubles(&mut families, server_id, &totals);
+        own::add_store_failures(&mut families, server_id, &totals);
     }
-    for one in &slow {
-        own::add_slow_consumer(&mut families, context.account_name(one.account), one);
+    for slow_consumer in &slow_consumers {
+        own::add_slow_consumer(
+            &mut families,
+            context.account_name(slow_consumer.account),
+            slow_consumer,
+        );
     }
     let held_bytes = families.bytes();
     if held_bytes <= BUFFERED_BYTES_MAX {

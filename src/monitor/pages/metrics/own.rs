@@ -5,40 +5,45 @@ use crate::surveyor::ShardCounts;
 use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};
-use trunkline_disk::figures::{COMMIT_BATCH_STEPS, Figures};
+use trunkline_disk::figures::{COMMIT_BATCH_BUCKETS, StoreMetrics};
 use trunkline_jetstream::host::{Limit, StreamTotals};
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
-use trunkline_shards::shard::survey::{PENDING_STEPS, Sums};
+use trunkline_shards::shard::survey::{ConnectionTotals, PENDING_BUCKETS};
 
 /// Adds the metrics of all shards.
-pub(super) fn add(families: &mut Families, server_id: &str, shards: &[ShardCounts], sums: &Sums) {
+pub(super) fn add(
+    families: &mut Families,
+    server_id: &str,
+    shards: &[ShardCounts],
+    connection_totals: &ConnectionTotals,
+) {
     for shard in shards {
         add_counts(families, shard);
-        add_pulse(families, shard);
+        add_event_loop(families, shard);
         add_lanes(families, shard);
     }
-    let steps = PENDING_STEPS.iter().map(|step| as_float(*step as u64));
+    let bounds = PENDING_BUCKETS.iter().map(|bound| as_float(*bound as u64));
     families.add(
         "trunkline_pending_bytes",
         "Pending outbound bytes per connection",
         vec![("server_id", server_id.to_owned())],
         Value::Histogram {
-            sum: as_float(sums.pending_bytes),
-            buckets: buckets(steps, &sums.pending),
+            sum: as_float(connection_totals.pending_bytes),
+            buckets: buckets(bounds, &connection_totals.pending),
         },
     );
 }
 
 /// Adds the I/O driver that the shards use.
-pub(super) fn add_driver(families: &mut Families, running: Io) {
+pub(super) fn add_driver(families: &mut Families, active: Io) {
     for io in [Io::IoUring, Io::Epoll] {
         families.add(
             "trunkline_io",
             "1 for the I/O driver in use",
             vec![("driver", io.to_string())],
-            Value::Gauge(f64::from(io == running)),
+            Value::Gauge(f64::from(io == active)),
         );
     }
 }
@@ -56,19 +61,19 @@ pub(super) fn add_memory_limit(families: &mut Families, budget: MemoryBudget) {
 /// Adds the pinning and scheduler wait time of the shards' threads.
 pub(super) fn add_threads(families: &mut Families, threads: &[ThreadId]) {
     for (shard, thread) in threads.iter().enumerate() {
-        let of_shard = || vec![("shard", shard.to_string())];
+        let labels = || vec![("shard", shard.to_string())];
         families.add(
-            &full("pinned"),
+            &shard_metric("pinned"),
             "1 if the shard is pinned to one core",
-            of_shard(),
+            labels(),
             Value::Gauge(f64::from(thread.is_pinned())),
         );
-        if let Some(scheduled) = thread.scheduled() {
+        if let Some(sched_stats) = thread.sched_stats() {
             families.add(
-                &full("waited_for_core_seconds"),
+                &shard_metric("waited_for_core_seconds"),
                 "Time the shard was runnable but had to wait for a CPU core",
-                of_shard(),
-                Value::Seconds(scheduled.waited.as_secs_f64()),
+                labels(),
+                Value::Seconds(sched_stats.wait_time.as_secs_f64()),
             );
         }
     }
@@ -85,16 +90,16 @@ pub(super) fn add_log(families: &mut Families, server_id: &str, lost_lines: u64)
 }
 
 /// Adds the metrics of the file store.
-pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figures) {
+pub(super) fn add_store(families: &mut Families, server_id: &str, stats: &StoreMetrics) {
     let labels = || vec![("server_id", server_id.to_owned())];
-    let steps = Histogram::steps().map(|step| step.as_secs_f64());
+    let bounds = Histogram::bounds().map(|bound| bound.as_secs_f64());
     families.add(
         "trunkline_store_write_seconds",
         "Duration of stream writes, including the fsync",
         labels(),
         Value::Histogram {
-            sum: figures.commit_batches.sum().as_secs_f64(),
-            buckets: buckets(steps, figures.commit_batches.counts()),
+            sum: stats.commit_batches.sum().as_secs_f64(),
+            buckets: buckets(bounds, stats.commit_batches.counts()),
         },
     );
     families.add(
@@ -102,10 +107,10 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         "Size of each batch written and fsynced",
         labels(),
         Value::Histogram {
-            sum: as_float(figures.commit_batch_bytes),
+            sum: as_float(stats.commit_batch_bytes),
             buckets: buckets(
-                COMMIT_BATCH_STEPS.into_iter().map(as_float),
-                &figures.commit_batch_sizes,
+                COMMIT_BATCH_BUCKETS.into_iter().map(as_float),
+                &stats.commit_batch_sizes,
             ),
         },
     );
@@ -113,40 +118,40 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         "trunkline_store_waiting_bytes",
         "Bytes waiting to be written and fsynced",
         labels(),
-        Value::Gauge(as_float(figures.waiting_bytes)),
+        Value::Gauge(as_float(stats.waiting_bytes)),
     );
     families.add(
         "trunkline_store_wal_bytes",
         "Current size of the write-ahead log files in bytes",
         labels(),
-        Value::Gauge(as_float(figures.wal_file_bytes)),
+        Value::Gauge(as_float(stats.wal_file_bytes)),
     );
     for (name, help, count) in [
         (
             "wal_rewritten_bytes",
             "Bytes rewritten to a write-ahead log to free one of its files",
-            figures.wal_rewritten_bytes,
+            stats.wal_rewritten_bytes,
         ),
         (
             "wal_shared_writes",
             "Writes by unreplicated streams that shared an fsync in a write-ahead log",
-            figures.wal_commit_batches,
+            stats.wal_commit_batches,
         ),
         (
             "reads",
             "File reads for messages not in memory",
-            figures.reads,
+            stats.reads,
         ),
-        ("read_bytes", "Bytes read from files", figures.read_bytes),
+        ("read_bytes", "Bytes read from files", stats.read_bytes),
         (
             "copied_bytes",
             "Bytes copied by compaction to reclaim disk space",
-            figures.copied_bytes,
+            stats.copied_bytes,
         ),
         (
             "failures",
             "File system operations that failed",
-            figures.failures,
+            stats.failures,
         ),
     ] {
         let name = format!("trunkline_store_{name}");
@@ -171,7 +176,7 @@ pub(super) fn add_memory(
         (
             "cache_max_bytes",
             "Memory limit of the cache",
-            Value::Gauge(as_float(options.map_or(0, Jetstream::cache))),
+            Value::Gauge(as_float(options.map_or(0, Jetstream::cache_limit))),
         ),
         (
             "cache_hits",
@@ -186,7 +191,7 @@ pub(super) fn add_memory(
         (
             "index_max_bytes",
             "Index memory limit, at which messages are rejected",
-            Value::Gauge(as_float(options.map_or(0, Jetstream::index))),
+            Value::Gauge(as_float(options.map_or(0, Jetstream::index_limit))),
         ),
         (
             "asset_bytes",
@@ -196,7 +201,7 @@ pub(super) fn add_memory(
         (
             "asset_max_bytes",
             "Asset memory limit, at which new streams and consumers are rejected",
-            Value::Gauge(as_float(options.map_or(0, Jetstream::asset_memory))),
+            Value::Gauge(as_float(options.map_or(0, Jetstream::asset_memory_limit))),
         ),
     ] {
         let name = format!("trunkline_store_{name}");
@@ -212,24 +217,24 @@ pub(super) fn add_memory(
 /// Adds the distribution of streams over the shards.
 pub(super) fn add_streams(families: &mut Families, by_shard: &[StreamTotals]) {
     for (shard, totals) in by_shard.iter().enumerate() {
-        let of_shard = || vec![("shard", shard.to_string())];
+        let labels = || vec![("shard", shard.to_string())];
         families.add(
-            &full("streams"),
+            &shard_metric("streams"),
             "Streams on the shard",
-            of_shard(),
+            labels(),
             Value::Gauge(as_float(totals.streams)),
         );
         families.add(
-            &full("streams_moved_in"),
+            &shard_metric("streams_moved_in"),
             "Streams moved in from another shard",
-            of_shard(),
-            Value::Count(totals.moved_here),
+            labels(),
+            Value::Count(totals.moved_in),
         );
     }
 }
 
 /// Adds the number of offline streams, and the rejections at each limit.
-pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &StreamTotals) {
+pub(super) fn add_store_failures(families: &mut Families, server_id: &str, totals: &StreamTotals) {
     let server = || ("server_id", server_id.to_owned());
     families.add(
         "trunkline_store_offline_streams",
@@ -243,7 +248,7 @@ pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &St
         vec![server()],
         Value::Count(totals.unconfirmed_gets),
     );
-    for (limit, count) in Limit::ALL.into_iter().zip(totals.refused_at_limit) {
+    for (limit, count) in Limit::ALL.into_iter().zip(totals.rejected_at_limit) {
         families.add(
             "trunkline_store_limit_refusals",
             "Messages, streams and consumers rejected by a limit",
@@ -282,8 +287,8 @@ const WRITE_DEADLINE: &str = "write_deadline";
 fn add_counts(families: &mut Families, shard: &ShardCounts) {
     let snapshot = &shard.counts.snapshot;
     let routed = &snapshot.routed;
-    let tally = &snapshot.tally;
-    let usage = &snapshot.usage;
+    let counters = &snapshot.counters;
+    let interest_stats = &snapshot.usage;
     for (name, help, value) in [
         (
             "connections",
@@ -311,23 +316,28 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
             snapshot.cached_subjects as u64,
         ),
     ] {
-        families.add(&full(name), help, of(shard), Value::Gauge(as_float(value)));
+        families.add(
+            &shard_metric(name),
+            help,
+            shard_labels(shard),
+            Value::Gauge(as_float(value)),
+        );
     }
     for (name, help, value) in [
         (
             "connections_accepted",
             "Connections accepted",
-            tally.connected,
+            counters.connected,
         ),
         (
             "connections_moved_in",
             "Connections moved in from another shard",
-            tally.moved_here,
+            counters.moved_in,
         ),
         (
             "connections_moved_out",
             "Connections moved out to another shard",
-            tally.moved_away,
+            counters.moved_out,
         ),
         (
             "messages_in",
@@ -352,55 +362,60 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         (
             "parcels_in",
             "Parcels received from other shards",
-            tally.parcels,
+            counters.parcels,
         ),
         (
             "runs_from_lanes",
             "Message runs in received parcels",
-            tally.runs_from_lanes,
+            counters.batches_from_lanes,
         ),
         (
             "messages_handed_on",
             "Messages forwarded because their queue group had no local members left",
-            routed.handed_on,
+            routed.rerouted,
         ),
         (
             "requests_refused",
             "Requests to other accounts or to the server rejected because there were too many",
-            snapshot.services.requests_refused,
+            snapshot.services.requests_rejected,
         ),
         (
             "traces_cut_short",
             "Message traces that were incomplete",
-            snapshot.traces_cut_short,
+            snapshot.traces_incomplete,
         ),
         (
             "publishers_paused",
             "Times a publisher was paused by backpressure",
-            tally.pauses,
+            counters.pauses,
         ),
         (
             "stale_connections",
             "Connections closed after unanswered PINGs",
-            tally.stale,
+            counters.stale,
         ),
         (
             "cache_misses",
             "Subject lookups that missed the subscriber cache",
-            usage.misses,
+            interest_stats.misses,
         ),
     ] {
-        families.add(&full(name), help, of(shard), Value::Count(value));
+        families.add(
+            &shard_metric(name),
+            help,
+            shard_labels(shard),
+            Value::Count(value),
+        );
     }
     for (reason, value) in [
-        (PENDING_BYTES, tally.slow_consumers_pending),
-        (WRITE_DEADLINE, tally.slow_consumers_deadline),
+        (PENDING_BYTES, counters.slow_consumers_pending),
+        (WRITE_DEADLINE, counters.slow_consumers_deadline),
     ] {
         let help = "Connections closed as slow consumers";
         families.add(
-            &full("slow_consumers"),
+            &shard_metric("slow_consumers"),
             help,
-            with(shard, "reason", reason),
+            shard_labels_with(shard, "reason", reason),
             Value::Count(value),
         );
     }
@@ -416,108 +431,113 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
     ] {
         let help = "Messages that reached no client";
         families.add(
-            &full("messages_dropped"),
+            &shard_metric("messages_dropped"),
             help,
-            with(shard, "reason", reason),
+            shard_labels_with(shard, "reason", reason),
             Value::Count(value),
         );
     }
     for (reason, value) in [
-        ("closing", routed.refused_closing),
-        ("group", routed.refused_by_group),
+        ("closing", routed.rejected_closing),
+        ("group", routed.rejected_by_group),
     ] {
         let help = "Deliveries not accepted; other subscribers may have got the message";
         families.add(
-            &full("deliveries_refused"),
+            &shard_metric("deliveries_refused"),
             help,
-            with(shard, "reason", reason),
+            shard_labels_with(shard, "reason", reason),
             Value::Count(value),
         );
     }
 }
 
-fn add_pulse(families: &mut Families, shard: &ShardCounts) {
-    let pulse = &shard.pulse;
+fn add_event_loop(families: &mut Families, shard: &ShardCounts) {
+    let pump_stats = &shard.pump_stats;
     for (name, help, value) in [
-        ("turns", "Event loop turns", pulse.turns),
+        ("turns", "Event loop turns", pump_stats.turns),
         (
             "spins",
             "Number of times the shard busy-polled before sleeping",
-            pulse.spins,
+            pump_stats.spins,
         ),
         (
             "spins_paid",
             "Number of busy-polls that found work",
-            pulse.spins_paid,
+            pump_stats.useful_spins,
         ),
-        ("parks", "Times the shard slept", pulse.parks),
+        ("parks", "Times the shard slept", pump_stats.parks),
         (
             "lingers",
             "Times the shard slept to batch messages",
-            pulse.lingers,
+            pump_stats.lingers,
         ),
-        ("reads", "Number of socket reads", pulse.reads),
-        ("sends", "Number of socket sends", pulse.sends),
+        ("reads", "Number of socket reads", pump_stats.reads),
+        ("sends", "Number of socket sends", pump_stats.sends),
     ] {
-        families.add(&full(name), help, of(shard), Value::Count(value));
+        families.add(
+            &shard_metric(name),
+            help,
+            shard_labels(shard),
+            Value::Count(value),
+        );
     }
     families.add(
-        &full("busy_seconds"),
+        &shard_metric("busy_seconds"),
         "Time spent in non-idle event loop turns",
-        of(shard),
-        Value::Seconds(pulse.turn_times.sum().as_secs_f64()),
+        shard_labels(shard),
+        Value::Seconds(pump_stats.turn_times.sum().as_secs_f64()),
     );
     families.add(
-        &full("turn_seconds"),
+        &shard_metric("turn_seconds"),
         "Duration of non-idle event loop turns",
-        of(shard),
-        times(&pulse.turn_times),
+        shard_labels(shard),
+        duration_histogram(&pump_stats.turn_times),
     );
 }
 
 fn add_lanes(families: &mut Families, shard: &ShardCounts) {
     families.add(
-        &full("lane_seconds"),
+        &shard_metric("lane_seconds"),
         "Latency of parcels sent to the shard, from the start of the turn that packed them to the start of the turn that received them",
-        of(shard),
-        times(&shard.counts.lane_times),
+        shard_labels(shard),
+        duration_histogram(&shard.counts.lane_times),
     );
     for lane in &shard.counts.lanes {
-        let here = shard.shard.to_string();
-        let there = lane.peer.to_string();
+        let local = shard.shard.to_string();
+        let peer = lane.peer.to_string();
         families.add(
             "trunkline_lane_parcels",
             "Parcels on a lane that are not yet received",
-            vec![("from", there.clone()), ("to", here.clone())],
+            vec![("from", peer.clone()), ("to", local.clone())],
             Value::Gauge(as_float(lane.arrived as u64)),
         );
         families.add(
             "trunkline_lane_parcels_waiting",
             "Parcels waiting for space on a lane",
-            vec![("from", here), ("to", there)],
+            vec![("from", local), ("to", peer)],
             Value::Gauge(as_float(lane.waiting as u64)),
         );
     }
 }
 
-fn times(histogram: &Histogram) -> Value {
-    let steps = Histogram::steps().map(|step| step.as_secs_f64());
+fn duration_histogram(histogram: &Histogram) -> Value {
+    let bounds = Histogram::bounds().map(|bound| bound.as_secs_f64());
     Value::Histogram {
         sum: histogram.sum().as_secs_f64(),
-        buckets: buckets(steps, histogram.counts()),
+        buckets: buckets(bounds, histogram.counts()),
     }
 }
 
-fn full(name: &str) -> String {
+fn shard_metric(name: &str) -> String {
     format!("trunkline_shard_{name}")
 }
 
-fn of(shard: &ShardCounts) -> Labels {
+fn shard_labels(shard: &ShardCounts) -> Labels {
     vec![("shard", shard.shard.to_string())]
 }
 
-fn with(shard: &ShardCounts, label: &'static str, value: &str) -> Labels {
-    let mut labels = of(shard);
+fn shard_labels_with(shard: &ShardCounts, label: &'static str, value: &str) -> Labels {
+    let mut labels = shard_labels(shard);
     labels.push((label, value.to_owned()));
     labels
 }

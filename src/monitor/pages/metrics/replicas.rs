@@ -4,20 +4,28 @@
 use super::family::{Families, Value, as_float};
 use super::jetstream::STREAMS_MAX;
 use crate::context::MonitorContext;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use std::time::{Duration, UNIX_EPOCH};
 use trunkline_jetstream::api::PeerInfo;
 use trunkline_jetstream::cluster::report::ReplicaReport;
 
-pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Result<(), Refusal> {
-    let Some(catalog) = context.catalog().await? else {
+pub(super) async fn add(
+    families: &mut Families,
+    context: &MonitorContext,
+) -> Result<(), Rejection> {
+    let Some(meta) = context.meta_report().await? else {
         return Ok(());
     };
-    let replicas = context.surveyor.scan().await?.replicas().await?;
+    let replicas = context.collector.scan().await?.replicas().await?;
     let info = &context.server_state.info;
-    let count = |is: fn(&ReplicaReport) -> bool| replicas.iter().filter(|(_, one)| is(one)).count();
-    let leader = &catalog.cluster.leader;
-    let servers = &catalog.servers;
+    let count = |predicate: fn(&ReplicaReport) -> bool| {
+        replicas
+            .iter()
+            .filter(|(_, report)| predicate(report))
+            .count()
+    };
+    let leader = &meta.cluster.leader;
+    let servers = &meta.servers;
     for (name, help, value) in [
         (
             "meta_has_leader",
@@ -32,13 +40,13 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         (
             "meta_is_current",
             "1 if this server has applied all metadata changes",
-            usize::from(catalog.is_current),
+            usize::from(meta.is_current),
         ),
         ("meta_servers", "Meta group servers", servers.len()),
         (
             "meta_servers_offline",
             "Meta group servers that are down",
-            servers.iter().filter(|one| !one.is_up).count(),
+            servers.iter().filter(|report| !report.is_up).count(),
         ),
         (
             "replicas",
@@ -48,31 +56,37 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         (
             "replicas_leading",
             "Replicated streams led by this server",
-            count(|one| one.is_leader),
+            count(|report| report.is_leader),
         ),
         (
             "replicas_leaderless",
             "Local replicas that have no leader",
-            count(|one| one.cluster.leader.is_empty()),
+            count(|report| report.cluster.leader.is_empty()),
         ),
         (
             "replicas_behind",
             "Local replicas that have not caught up",
-            count(|one| one.trouble.is_some()),
+            count(|report| report.alert.is_some()),
         ),
         (
             "replicas_degraded",
             "Streams led by this server with a follower that is down or behind",
-            count(|one| one.is_leader && !one.cluster.replicas.iter().all(is_healthy_peer)),
+            count(|report| {
+                report.is_leader && !report.cluster.replicas.iter().all(is_healthy_peer)
+            }),
         ),
     ] {
         let labels = vec![("server_id", info.server_id.clone())];
         let value = Value::Gauge(as_float(value as u64));
         families.add(&format!("trunkline_{name}"), help, labels, value);
     }
-    let oldest = replicas.iter().filter_map(|(_, one)| one.scrubbed_at).min();
-    let oldest = oldest.map(|it| UNIX_EPOCH + Duration::from_nanos(it.nanos().unsigned_abs()));
-    let age = oldest.and_then(|oldest| context.now().duration_since(oldest).ok());
+    let oldest_scrub = replicas
+        .iter()
+        .filter_map(|(_, report)| report.scrubbed_at)
+        .min();
+    let oldest_scrub =
+        oldest_scrub.map(|time| UNIX_EPOCH + Duration::from_nanos(time.nanos().unsigned_abs()));
+    let age = oldest_scrub.and_then(|oldest_scrub| context.now().duration_since(oldest_scrub).ok());
     families.add(
         "trunkline_scrub_oldest_pass_age_seconds",
         "Longest time that any replica on this server has gone without a complete scrub",
@@ -89,8 +103,8 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         families.add(&name, help, labels, Value::Gauge(as_float(bytes)));
     }
     // Only the leader knows the followers' progress.
-    let led = replicas.iter().filter(|(_, one)| one.is_leader);
-    for (account, replica) in led.take(STREAMS_MAX) {
+    let leader_replicas = replicas.iter().filter(|(_, report)| report.is_leader);
+    for (account, replica) in leader_replicas.take(STREAMS_MAX) {
         for peer in &replica.cluster.replicas {
             let labels = vec![
                 ("account", context.account_name(*account).to_owned()),

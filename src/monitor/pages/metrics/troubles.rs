@@ -3,7 +3,7 @@
 use super::family::{Families, Value};
 use super::jetstream::{STREAMS_MAX, add_omitted};
 use crate::context::MonitorContext;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use crate::surveyor::ShardCounts;
 use crate::troubles::account_limits;
 use crate::troubles::census::{self, Freshness};
@@ -14,32 +14,32 @@ pub(super) async fn add(
     families: &mut Families,
     context: &MonitorContext,
     shards: &[ShardCounts],
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let server = || ("server_name", context.server_state.info.server_name.clone());
-    let census = census::take(context, Freshness::Usual).await?;
-    let troubles = rules::find(context, &census).await?;
-    let omitted = troubles.len().saturating_sub(STREAMS_MAX);
+    let snapshot = census::get_or_refresh(context, Freshness::Normal).await?;
+    let alerts = rules::evaluate(context, &snapshot).await?;
+    let omitted = alerts.len().saturating_sub(STREAMS_MAX);
     add_omitted(families, &context.server_state.info, "trouble", omitted);
-    for trouble in troubles.into_iter().take(STREAMS_MAX) {
-        let level = match trouble.level {
+    for alert in alerts.into_iter().take(STREAMS_MAX) {
+        let level = match alert.level {
             Level::Critical => "critical",
             Level::Warning => "warning",
-            Level::Notice if trouble.silenced_until.is_some() => continue,
+            Level::Notice if alert.silenced_until.is_some() => continue,
             Level::Notice => "notice",
         };
         let mut labels = vec![
             server(),
-            ("kind", trouble.kind.to_owned()),
+            ("kind", alert.kind.to_owned()),
             ("level", level.to_owned()),
-            ("about", trouble.about),
-            ("account", trouble.account),
-            ("stream_name", trouble.stream),
-            ("consumer_name", trouble.consumer),
+            ("about", alert.about),
+            ("account", alert.account),
+            ("stream_name", alert.stream),
+            ("consumer_name", alert.consumer),
         ];
         // A failure that belongs to a wider category is labelled with that category, and its own
         // name becomes the `cause`.
-        if let Some((outcome, name)) = trouble.failure.split_once('.') {
-            let reason = trouble.wider_reason.unwrap_or(name);
+        if let Some((outcome, name)) = alert.failure.split_once('.') {
+            let reason = alert.wider_reason.unwrap_or(name);
             labels.push(("failure", format!("{outcome}.{reason}")));
             labels.extend((reason != name).then(|| ("cause", name.to_owned())));
         }
@@ -50,22 +50,22 @@ pub(super) async fn add(
             Value::Gauge(1.0),
         );
     }
-    let history = context.trends.history.borrow();
+    let history = context.alert_state.history.borrow();
     let mut totals: BTreeMap<_, u64> = history.drops.totals().clone();
     for (reason, count) in shards.iter().flat_map(|shard| &shard.counts.failures) {
         *totals.entry(*reason).or_default() += count;
     }
     // Merge by lowercase name. API errors have uppercase names, and a status reply may have the
     // same name in lowercase.
-    let mut named: BTreeMap<_, u64> = BTreeMap::new();
+    let mut by_name: BTreeMap<_, u64> = BTreeMap::new();
     for (reason, count) in totals {
         let name = reason.name.to_ascii_lowercase();
-        *named
-            .entry((reason.outcome, name, reason.wider, reason.is_expected))
+        *by_name
+            .entry((reason.outcome, name, reason.parent, reason.is_expected))
             .or_default() += count;
     }
-    for ((outcome, name, wider, is_expected), count) in named {
-        let reason = wider.unwrap_or(&name);
+    for ((outcome, name, category, is_expected), count) in by_name {
+        let reason = category.unwrap_or(&name);
         let mut labels = vec![
             server(),
             ("outcome", outcome.name().to_owned()),
@@ -77,7 +77,10 @@ pub(super) async fn add(
         families.add("trunkline_failures", help, labels, Value::Count(count));
     }
     if context.server_state.store.is_some() {
-        let longest = history.flushes.times().map_or(0.0, |it| it.longest_seconds);
+        let longest = history
+            .write_latency
+            .times()
+            .map_or(0.0, |times| times.longest_seconds);
         let help = "Longest write, including fsync, in the last five minutes";
         families.add(
             "trunkline_store_longest_write_seconds",
@@ -86,7 +89,7 @@ pub(super) async fn add(
             Value::Gauge(longest),
         );
     }
-    for (account, limit, percent) in account_limits::percents(context, &census)
+    for (account, limit, percent) in account_limits::usage_percents(context, &snapshot)
         .into_iter()
         .take(STREAMS_MAX)
     {

@@ -6,7 +6,7 @@
 
 use crate::context::MonitorContext;
 use crate::query::Page;
-use crate::reply::Refusal;
+use crate::reply::Rejection;
 use crate::surveyor::{Adapter, Scan};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +19,10 @@ use trunkline_stan::mapping::{CLIENT_KEY, DURABLE_KEY, GROUP_KEY, channel_of, st
 use trunkline_stan::report::{ClientReport, Counts, SubscriptionReport};
 
 /// Maximum number of subscriptions on one page. Each takes about 500 bytes.
-const LISTED_MAX: usize = 200_000;
+const MAX_SUBSCRIPTIONS: usize = 200_000;
 
 #[derive(Debug)]
-pub(in crate::pages) struct Census<'a> {
+pub(in crate::pages) struct Snapshot<'a> {
     pub(super) options: &'a Streaming,
     scan: Scan<'a>,
     /// `None` until the account's JWT has been loaded.
@@ -84,26 +84,26 @@ pub(in crate::pages) struct Subscription {
 
 /// The subscriptions that clients have on one channel.
 #[derive(Debug, Default)]
-struct Members {
+struct ChannelSubscriptions {
     count: usize,
-    consumers: BTreeSet<String>,
-    listed: Vec<Subscription>,
+    consumers_in_use: BTreeSet<String>,
+    subscriptions: Vec<Subscription>,
 }
 
-impl<'a> Census<'a> {
+impl<'a> Snapshot<'a> {
     /// Starts a scan of the shards. Other pages that need a scan wait until the `Snapshot` is
     /// dropped.
-    pub(in crate::pages) async fn begin(
+    pub(in crate::pages) async fn start(
         context: &'a MonitorContext,
         options: &'a Streaming,
-    ) -> Result<Census<'a>, Refusal> {
-        let scan = context.surveyor.scan().await?;
+    ) -> Result<Snapshot<'a>, Rejection> {
+        let scan = context.collector.scan().await?;
         let account = context.account_named(&options.account).map(|(id, _)| id);
         let adapter = match account {
             Some(account) => scan.adapter(account).await?,
             None => None,
         };
-        Ok(Census {
+        Ok(Snapshot {
             options,
             scan,
             account,
@@ -117,16 +117,20 @@ impl<'a> Census<'a> {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        self.adapter.map(|it| it.counts).unwrap_or_default()
+        self.adapter
+            .map(|adapter| adapter.counts)
+            .unwrap_or_default()
     }
 
     /// All channels, sorted by name, without their subscriptions.
-    pub(in crate::pages) async fn channels(&self) -> Result<Vec<Channel>, Refusal> {
+    pub(in crate::pages) async fn channels(&self) -> Result<Vec<Channel>, Rejection> {
         let mut accounts = self.scan.streams().await?;
-        let Some((account, found)) = self.account.and_then(|id| accounts.remove_entry(&id)) else {
+        let Some((account, account_streams)) =
+            self.account.and_then(|id| accounts.remove_entry(&id))
+        else {
             return Ok(Vec::new());
         };
-        let channels = found.streams.iter().filter_map(|info| {
+        let channels = account_streams.streams.iter().filter_map(|info| {
             Some(Channel {
                 name: channel_of(&info.config)?.to_owned(),
                 msgs: info.state.messages,
@@ -136,7 +140,7 @@ impl<'a> Census<'a> {
                 subs_count: 0,
                 subscriptions: Vec::new(),
                 stream: Stream {
-                    shard: *found.shards.get(&info.config.name)?,
+                    shard: *account_streams.shards.get(&info.config.name)?,
                     account,
                     name: info.config.name.clone(),
                     consumers: info.state.consumer_count,
@@ -146,17 +150,20 @@ impl<'a> Census<'a> {
         let mut channels: Vec<Channel> = channels.collect();
         // A copy of a channel's stream has the same metadata, so prefer the original.
         let is_copy = |channel: &Channel| channel.stream.name != stream_name(&channel.name);
-        channels.sort_cold_by(|one, other| {
-            let by_name = one.name.cmp(&other.name);
-            by_name.then_with(|| is_copy(one).cmp(&is_copy(other)))
+        channels.sort_cold_by(|a, b| {
+            let by_name = a.name.cmp(&b.name);
+            by_name.then_with(|| is_copy(a).cmp(&is_copy(b)))
         });
-        channels.dedup_by(|one, other| one.name == other.name);
+        channels.dedup_by(|a, b| a.name == b.name);
         Ok(channels)
     }
 
-    pub(super) async fn offline_durables(&self, channels: &[Channel]) -> Result<u64, Refusal> {
+    pub(super) async fn offline_durables(&self, channels: &[Channel]) -> Result<u64, Rejection> {
         let mut count = 0;
-        for (channel, members) in channels.iter().zip(self.members(channels, 0).await?) {
+        for (channel, members) in channels
+            .iter()
+            .zip(self.subscriptions_by_channel(channels, 0).await?)
+        {
             count += self.count_offline(channel, &members).await? as u64;
         }
         Ok(count)
@@ -165,8 +172,8 @@ impl<'a> Census<'a> {
     pub(super) async fn count_subscriptions(
         &self,
         channels: &mut [Channel],
-    ) -> Result<(), Refusal> {
-        let members = self.members(channels, 0).await?;
+    ) -> Result<(), Rejection> {
+        let members = self.subscriptions_by_channel(channels, 0).await?;
         for (channel, members) in channels.iter_mut().zip(members) {
             channel.subs_count = members.count + self.count_offline(channel, &members).await?;
         }
@@ -176,9 +183,10 @@ impl<'a> Census<'a> {
     pub(super) async fn list_all_subscriptions(
         &self,
         channels: &mut [Channel],
-    ) -> Result<(), Refusal> {
-        self.list_subscriptions(channels, LISTED_MAX + 1).await?;
-        check_listed(channels.iter().map(|it| it.subscriptions.len()).sum())
+    ) -> Result<(), Rejection> {
+        self.list_subscriptions(channels, MAX_SUBSCRIPTIONS + 1)
+            .await?;
+        check_subscription_count(channels.iter().map(|entry| entry.subscriptions.len()).sum())
     }
 
     /// Fills in the channels' subscriptions, up to `max` in total. Offline durables come last.
@@ -186,18 +194,24 @@ impl<'a> Census<'a> {
         &self,
         channels: &mut [Channel],
         max: usize,
-    ) -> Result<(), Refusal> {
-        let members = self.members(channels, max).await?;
-        let mut room = max - members.iter().map(|it| it.listed.len()).sum::<usize>();
+    ) -> Result<(), Rejection> {
+        let members = self.subscriptions_by_channel(channels, max).await?;
+        let mut remaining = max
+            - members
+                .iter()
+                .map(|entry| entry.subscriptions.len())
+                .sum::<usize>();
         for (channel, members) in channels.iter_mut().zip(members) {
-            let mut listed = members.listed;
-            if room > 0 || !listed.is_empty() {
+            let mut listed = members.subscriptions;
+            if remaining > 0 || !listed.is_empty() {
                 let consumers = self.consumers(channel).await?;
                 let online = listed.len();
-                listed.iter_mut().for_each(|it| it.catch_up(&consumers));
-                let offline = offline_among(&consumers, &members.consumers);
-                listed.extend(offline.take(room).map(Subscription::offline));
-                room -= listed.len() - online;
+                listed
+                    .iter_mut()
+                    .for_each(|entry| entry.fill_last_sent(&consumers));
+                let offline = unused_durables(&consumers, &members.consumers_in_use);
+                listed.extend(offline.take(remaining).map(Subscription::offline));
+                remaining -= listed.len() - online;
             }
             channel.subs_count = listed.len();
             channel.subscriptions = listed;
@@ -209,7 +223,7 @@ impl<'a> Census<'a> {
         &self,
         page: Page,
         with_subscriptions: bool,
-    ) -> Result<Vec<Client>, Refusal> {
+    ) -> Result<Vec<Client>, Rejection> {
         self.clients_after("", page, with_subscriptions).await
     }
 
@@ -217,13 +231,13 @@ impl<'a> Census<'a> {
         &self,
         id: &str,
         with_subscriptions: bool,
-    ) -> Result<Option<Client>, Refusal> {
+    ) -> Result<Option<Client>, Rejection> {
         let first = Page {
             offset: 0,
             limit: 1,
         };
         // Clients can only be listed after a key, so start just before `id`.
-        let after = just_before(id);
+        let after = preceding_key(id);
         let next = self
             .clients_after(&after, first, with_subscriptions)
             .await?;
@@ -235,7 +249,7 @@ impl<'a> Census<'a> {
         after: &str,
         page: Page,
         with_subscriptions: bool,
-    ) -> Result<Vec<Client>, Refusal> {
+    ) -> Result<Vec<Client>, Rejection> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());
         };
@@ -249,33 +263,41 @@ impl<'a> Census<'a> {
             }
             listed += report.subscriptions.len() * usize::from(with_subscriptions);
             clients.push(Client::new(report, with_subscriptions));
-            if clients.len() < page.limit && listed <= LISTED_MAX {
+            if clients.len() < page.limit && listed <= MAX_SUBSCRIPTIONS {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
             }
         };
         self.scan.visit_clients(adapter, after, visit).await?;
-        check_listed(listed)?;
-        self.catch_up(&mut clients).await?;
+        check_subscription_count(listed)?;
+        self.fill_last_sent(&mut clients).await?;
         Ok(clients)
     }
 
     /// For subscriptions that have had no delivery yet, takes `last_sent` from their consumers.
-    async fn catch_up(&self, clients: &mut [Client]) -> Result<(), Refusal> {
-        let mut waiting: BTreeMap<&str, Vec<&mut Subscription>> = BTreeMap::new();
-        for (channel, own) in clients.iter_mut().flat_map(|it| &mut it.subscriptions) {
-            for subscription in own.iter_mut().filter(|it| it.last_sent == 0) {
-                waiting.entry(channel).or_default().push(subscription);
+    async fn fill_last_sent(&self, clients: &mut [Client]) -> Result<(), Rejection> {
+        let mut undelivered: BTreeMap<&str, Vec<&mut Subscription>> = BTreeMap::new();
+        for (channel, subscriptions) in clients
+            .iter_mut()
+            .flat_map(|entry| &mut entry.subscriptions)
+        {
+            for subscription in subscriptions
+                .iter_mut()
+                .filter(|entry| entry.last_sent == 0)
+            {
+                undelivered.entry(channel).or_default().push(subscription);
             }
         }
-        if waiting.is_empty() {
+        if undelivered.is_empty() {
             return Ok(());
         }
         for channel in self.channels().await? {
-            if let Some(own) = waiting.remove(&*channel.name) {
+            if let Some(subscriptions) = undelivered.remove(&*channel.name) {
                 let consumers = self.consumers(&channel).await?;
-                own.into_iter().for_each(|it| it.catch_up(&consumers));
+                subscriptions
+                    .into_iter()
+                    .for_each(|entry| entry.fill_last_sent(&consumers));
             }
         }
         Ok(())
@@ -283,22 +305,32 @@ impl<'a> Census<'a> {
 
     /// The online subscriptions of each channel in the sorted `channels`, listing up to `max` in
     /// total. Empty if the adapter does not run here.
-    async fn members(&self, channels: &[Channel], max: usize) -> Result<Vec<Members>, Refusal> {
+    async fn subscriptions_by_channel(
+        &self,
+        channels: &[Channel],
+        max: usize,
+    ) -> Result<Vec<ChannelSubscriptions>, Rejection> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());
         };
-        let mut all: Vec<Members> = channels.iter().map(|_| Members::default()).collect();
-        let mut room = max;
+        let mut all: Vec<ChannelSubscriptions> = channels
+            .iter()
+            .map(|_| ChannelSubscriptions::default())
+            .collect();
+        let mut remaining = max;
         let visit = |client: ClientReport| {
             for report in client.subscriptions {
-                let Ok(at) = channels.binary_search_by(|it| it.name.cmp(&report.channel)) else {
+                let Ok(index) = channels.binary_search_by(|entry| entry.name.cmp(&report.channel))
+                else {
                     continue;
                 };
-                all[at].count += 1;
-                all[at].consumers.insert(report.consumer.clone());
-                if room > 0 {
-                    room -= 1;
-                    all[at].listed.push(Subscription::of(&client.id, report));
+                all[index].count += 1;
+                all[index].consumers_in_use.insert(report.consumer.clone());
+                if remaining > 0 {
+                    remaining -= 1;
+                    all[index]
+                        .subscriptions
+                        .push(Subscription::from_report(&client.id, report));
                 }
             }
             ControlFlow::Continue(())
@@ -309,44 +341,52 @@ impl<'a> Census<'a> {
         Ok(all)
     }
 
-    async fn count_offline(&self, channel: &Channel, members: &Members) -> Result<usize, Refusal> {
-        if channel.stream.consumers <= members.consumers.len() {
+    async fn count_offline(
+        &self,
+        channel: &Channel,
+        members: &ChannelSubscriptions,
+    ) -> Result<usize, Rejection> {
+        if channel.stream.consumers <= members.consumers_in_use.len() {
             return Ok(0);
         }
         let consumers = self.consumers(channel).await?;
-        Ok(offline_among(&consumers, &members.consumers).count())
+        Ok(unused_durables(&consumers, &members.consumers_in_use).count())
     }
 
     /// The channel's consumers, sorted by name.
-    async fn consumers(&self, channel: &Channel) -> Result<Vec<ConsumerInfo>, Refusal> {
-        let it = &channel.stream;
-        match it.consumers {
+    async fn consumers(&self, channel: &Channel) -> Result<Vec<ConsumerInfo>, Rejection> {
+        let stream = &channel.stream;
+        match stream.consumers {
             0 => Ok(Vec::new()),
-            _ => self.scan.consumers(it.shard, it.account, &it.name).await,
+            _ => {
+                self.scan
+                    .consumers(stream.shard, stream.account, &stream.name)
+                    .await
+            }
         }
     }
 }
 
-fn offline_among<'a>(
+fn unused_durables<'a>(
     consumers: &'a [ConsumerInfo],
     in_use: &BTreeSet<String>,
 ) -> impl Iterator<Item = &'a ConsumerInfo> {
-    let is_durable = |it: &&ConsumerInfo| it.config.metadata.contains_key(DURABLE_KEY);
+    let is_durable = |consumer: &&ConsumerInfo| consumer.config.metadata.contains_key(DURABLE_KEY);
     let durables = consumers.iter().filter(is_durable);
-    durables.filter(|it| !in_use.contains(&it.name))
+    durables.filter(|consumer| !in_use.contains(&consumer.name))
 }
 
-fn check_listed(subscriptions: usize) -> Result<(), Refusal> {
-    if subscriptions > LISTED_MAX {
-        return Err(Refusal::Unavailable(format!(
-            "more than {LISTED_MAX} subscriptions for one page: use limit to request fewer"
+fn check_subscription_count(subscriptions: usize) -> Result<(), Rejection> {
+    if subscriptions > MAX_SUBSCRIPTIONS {
+        return Err(Rejection::Unavailable(format!(
+            "more than {MAX_SUBSCRIPTIONS} subscriptions for one page: use limit to request fewer"
         )));
     }
     Ok(())
 }
 
 /// A string that sorts just before `id`, with no possible client ID in between.
-fn just_before(id: &str) -> String {
+fn preceding_key(id: &str) -> String {
     let mut text = id.to_owned();
     let last = text.pop().map(u32::from);
     if let Some(lower) = last.and_then(|last| char::from_u32(last.checked_sub(1)?)) {
@@ -360,9 +400,11 @@ impl Client {
         let subs_count = report.subscriptions.len();
         let mut subscriptions: BTreeMap<String, Vec<Subscription>> = BTreeMap::new();
         let listed = report.subscriptions.into_iter();
-        for one in listed.filter(|_| with_subscriptions) {
-            let of_channel = subscriptions.entry(one.channel.clone()).or_default();
-            of_channel.push(Subscription::of(&report.id, one));
+        for subscription in listed.filter(|_| with_subscriptions) {
+            let channel_subscriptions = subscriptions
+                .entry(subscription.channel.clone())
+                .or_default();
+            channel_subscriptions.push(Subscription::from_report(&report.id, subscription));
         }
         Client {
             id: report.id,
@@ -374,7 +416,7 @@ impl Client {
 }
 
 impl Subscription {
-    fn named(client: &str, durable: &str, group: &str) -> Subscription {
+    fn with_names(client: &str, durable: &str, group: &str) -> Subscription {
         let (durable_name, queue_name) = match (durable, group) {
             ("", _) | (_, "") => (durable.to_owned(), group.to_owned()),
             _ => (String::new(), format!("{durable}:{group}")),
@@ -390,11 +432,11 @@ impl Subscription {
 
     /// The durable name and the group, as the client gave them.
     pub(in crate::pages) fn durable_and_group(&self) -> (&str, &str) {
-        let both = self.queue_name.split_once(':').filter(|_| self.is_durable);
-        both.unwrap_or((&self.durable_name, &self.queue_name))
+        let parts = self.queue_name.split_once(':').filter(|_| self.is_durable);
+        parts.unwrap_or((&self.durable_name, &self.queue_name))
     }
 
-    fn of(client: &str, report: SubscriptionReport) -> Subscription {
+    fn from_report(client: &str, report: SubscriptionReport) -> Subscription {
         Subscription {
             inbox: report.inbox,
             ack_inbox: report.ack_inbox,
@@ -404,7 +446,7 @@ impl Subscription {
             pending_count: report.pending.into(),
             is_stalled: report.pending >= report.max_in_flight,
             consumer: report.consumer,
-            ..Subscription::named(client, &report.durable, &report.group)
+            ..Subscription::with_names(client, &report.durable, &report.group)
         }
     }
 
@@ -417,15 +459,15 @@ impl Subscription {
             ack_wait: u64::try_from(config.ack_wait.0 / 1_000_000_000).unwrap_or(0),
             last_sent: consumer.last_delivered(),
             pending_count: consumer.num_ack_pending as u64,
-            ..Subscription::named(text(CLIENT_KEY), text(DURABLE_KEY), text(GROUP_KEY))
+            ..Subscription::with_names(text(CLIENT_KEY), text(DURABLE_KEY), text(GROUP_KEY))
         }
     }
 
     /// If the subscription has had no delivery yet, takes `last_sent` from its consumer.
-    fn catch_up(&mut self, consumers: &[ConsumerInfo]) {
-        let found = consumers.binary_search_by(|it| it.name.cmp(&self.consumer));
-        if let (0, Ok(at)) = (self.last_sent, found) {
-            self.last_sent = consumers[at].last_delivered();
+    fn fill_last_sent(&mut self, consumers: &[ConsumerInfo]) {
+        let found = consumers.binary_search_by(|entry| entry.name.cmp(&self.consumer));
+        if let (0, Ok(index)) = (self.last_sent, found) {
+            self.last_sent = consumers[index].last_delivered();
         }
     }
 }

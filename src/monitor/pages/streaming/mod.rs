@@ -8,9 +8,9 @@ pub(super) mod census;
 use super::index;
 use crate::context::MonitorContext;
 use crate::go_json::{Time, nanos, pretty, uptime};
-use crate::query::{LIMIT_DEFAULT, Page, Query};
-use crate::reply::{JSON, Refusal, Reply, TEXT};
-use census::{Census, Channel, Client};
+use crate::query::{DEFAULT_LIMIT, Page, Query};
+use crate::reply::{JSON, Rejection, Reply, TEXT};
+use census::{Channel, Client, Snapshot};
 use hyper::StatusCode;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -22,33 +22,33 @@ use trunkline_os::machine::usage;
 /// The nats-streaming-server release whose behaviour Trunkline matches.
 const VERSION: &str = "0.25.6";
 
-fn options(context: &MonitorContext) -> Result<&Streaming, Refusal> {
-    let options = context.server_state.options.streaming.as_deref();
-    options.ok_or(Refusal::NotFound("404 page not found\n"))
+fn streaming_options(context: &MonitorContext) -> Result<&Streaming, Rejection> {
+    let streaming_options = context.server_state.options.streaming.as_deref();
+    streaming_options.ok_or(Rejection::NotFound("404 page not found\n"))
 }
 
-pub(super) fn root(context: &MonitorContext) -> Result<Reply, Refusal> {
-    options(context).map(|_| index::page(context))
+pub(super) fn root(context: &MonitorContext) -> Result<Reply, Rejection> {
+    streaming_options(context).map(|_| index::page(context))
 }
 
 /// Always returns 204. A 200 would denote the active server of a fault tolerance group, and
 /// Trunkline has no such groups.
-pub(super) fn is_ft_active(context: &MonitorContext) -> Result<Reply, Refusal> {
-    options(context).map(|_| plain(StatusCode::NO_CONTENT, String::new()))
+pub(super) fn is_ft_active(context: &MonitorContext) -> Result<Reply, Rejection> {
+    streaming_options(context).map(|_| plain(StatusCode::NO_CONTENT, String::new()))
 }
 
-pub(super) async fn serverz(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let census = Census::begin(context, options(context)?).await?;
-    let channels = census.channels().await?;
-    Ok(json(&Serverz::new(context, &census, &channels).await?))
+pub(super) async fn serverz(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let snapshot = Snapshot::start(context, streaming_options(context)?).await?;
+    let channels = snapshot.channels().await?;
+    Ok(json(&Serverz::new(context, &snapshot, &channels).await?))
 }
 
-pub(super) async fn storez(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let options = options(context)?;
-    let channels = Census::begin(context, options).await?.channels().await?;
-    let own = options.channels.iter();
+pub(super) async fn storez(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let options = streaming_options(context)?;
+    let channels = Snapshot::start(context, options).await?.channels().await?;
+    let overrides = options.channels.iter();
     Ok(json(&Storez {
-        head: Head::new(context, options),
+        head: PageHeader::new(context, options),
         kind: if options.is_in_memory {
             "MEMORY"
         } else {
@@ -57,55 +57,67 @@ pub(super) async fn storez(context: &MonitorContext) -> Result<Reply, Refusal> {
         limits: StoreLimits {
             max_channels: options.max_channels,
             of_each: Limits::from(&options.limits),
-            channels: own.map(|(name, its)| (&**name, its.into())).collect(),
+            channels: overrides
+                .map(|(name, limits)| (&**name, limits.into()))
+                .collect(),
         },
-        stored: Stored::in_all(&channels),
+        stored: StoredTotals::sum(&channels),
     }))
 }
 
-pub(super) async fn clientsz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let options = options(context)?;
-    let census = Census::begin(context, options).await?;
+pub(super) async fn clientsz(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let options = streaming_options(context)?;
+    let snapshot = Snapshot::start(context, options).await?;
     let id = query.text("client");
     let with_subscriptions = wants_subscriptions(query);
     if !id.is_empty() {
-        return Ok(match census.client(id, with_subscriptions).await? {
+        return Ok(match snapshot.client(id, with_subscriptions).await? {
             Some(client) => json(&client),
             None => plain(StatusCode::NOT_FOUND, format!("Client {id} not found\n")),
         });
     }
-    let page = wanted_page(query);
-    let clients = census.clients(page, with_subscriptions).await?;
-    let total = usize::try_from(census.counts().clients).unwrap_or(usize::MAX);
-    let list = List::new(Head::new(context, options), page, clients.len(), total);
+    let page = parse_page(query);
+    let clients = snapshot.clients(page, with_subscriptions).await?;
+    let total = usize::try_from(snapshot.counts().clients).unwrap_or(usize::MAX);
+    let list = ListHeader::new(
+        PageHeader::new(context, options),
+        page,
+        clients.len(),
+        total,
+    );
     Ok(json(&Clientsz { list, clients }))
 }
 
-pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let options = options(context)?;
-    let census = Census::begin(context, options).await?;
-    let mut channels = census.channels().await?;
+pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result<Reply, Rejection> {
+    let options = streaming_options(context)?;
+    let snapshot = Snapshot::start(context, options).await?;
+    let mut channels = snapshot.channels().await?;
     let name = query.text("channel");
     let with_subscriptions = wants_subscriptions(query);
     if !name.is_empty() {
         channels.retain(|channel| channel.name == name);
         if with_subscriptions {
-            census.list_all_subscriptions(&mut channels).await?
+            snapshot.list_all_subscriptions(&mut channels).await?
         } else {
-            census.count_subscriptions(&mut channels).await?
+            snapshot.count_subscriptions(&mut channels).await?
         }
         return Ok(match channels.first() {
             Some(channel) => json(channel),
             None => plain(StatusCode::NOT_FOUND, format!("Channel {name} not found\n")),
         });
     }
-    let page = wanted_page(query);
+    let page = parse_page(query);
     let total = channels.len();
-    let mut channels = page.cut(channels);
-    let list = List::new(Head::new(context, options), page, channels.len(), total);
+    let mut channels = page.slice(channels);
+    let list = ListHeader::new(
+        PageHeader::new(context, options),
+        page,
+        channels.len(),
+        total,
+    );
     let mut names = Vec::new();
     if with_subscriptions {
-        census.list_all_subscriptions(&mut channels).await?
+        snapshot.list_all_subscriptions(&mut channels).await?
     } else {
         names.extend(channels.drain(..).map(|channel| channel.name))
     }
@@ -121,12 +133,12 @@ fn wants_subscriptions(query: &Query) -> bool {
 }
 
 /// Parses the paging parameters. Unlike nats-server, nats-streaming-server ignores invalid numbers.
-fn wanted_page(query: &Query) -> Page {
+fn parse_page(query: &Query) -> Page {
     let number = |name| usize::try_from(query.integer(name).ok()?).ok();
     let limit = number("limit").filter(|limit| *limit > 0);
     Page {
         offset: number("offset").unwrap_or(0),
-        limit: limit.unwrap_or(LIMIT_DEFAULT),
+        limit: limit.unwrap_or(DEFAULT_LIMIT),
     }
 }
 
@@ -159,7 +171,7 @@ pub(super) struct Serverz<'a> {
     subscriptions: u64,
     channels: usize,
     #[serde(flatten)]
-    stored: Stored,
+    stored: StoredTotals,
     in_msgs: u64,
     in_bytes: u64,
     out_msgs: u64,
@@ -172,19 +184,19 @@ pub(super) struct Serverz<'a> {
 impl<'a> Serverz<'a> {
     pub(super) async fn new(
         context: &'a MonitorContext,
-        census: &Census<'a>,
+        snapshot: &Snapshot<'a>,
         channels: &[Channel],
-    ) -> Result<Serverz<'a>, Refusal> {
+    ) -> Result<Serverz<'a>, Rejection> {
         let server = &context.server_state;
-        let counts = census.counts();
-        let (state, role, node_id) = match (server.options.is_replicated(), census.is_active()) {
+        let counts = snapshot.counts();
+        let (state, role, node_id) = match (server.options.is_replicated(), snapshot.is_active()) {
             (false, _) => ("STANDALONE", "", ""),
             (true, true) => ("CLUSTERED", "Leader", &*server.info.server_name),
             (true, false) => ("CLUSTERED", "Follower", &*server.info.server_name),
         };
-        let offline = census.offline_durables(channels).await?;
+        let offline = snapshot.offline_durables(channels).await?;
         Ok(Serverz {
-            cluster_id: &census.options.cluster_id,
+            cluster_id: &snapshot.options.cluster_id,
             server_id: &server.info.server_id,
             version: VERSION,
             go: &server.info.go,
@@ -197,7 +209,7 @@ impl<'a> Serverz<'a> {
             clients: counts.clients,
             subscriptions: counts.subscriptions + offline,
             channels: channels.len(),
-            stored: Stored::in_all(channels),
+            stored: StoredTotals::sum(channels),
             in_msgs: counts.in_msgs,
             in_bytes: counts.in_bytes,
             out_msgs: counts.out_msgs,
@@ -209,14 +221,14 @@ impl<'a> Serverz<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Stored {
+struct StoredTotals {
     total_msgs: u64,
     total_bytes: u64,
 }
 
-impl Stored {
-    fn in_all(channels: &[Channel]) -> Stored {
-        Stored {
+impl StoredTotals {
+    fn sum(channels: &[Channel]) -> StoredTotals {
+        StoredTotals {
             total_msgs: channels.iter().map(|channel| channel.msgs).sum(),
             total_bytes: channels.iter().map(|channel| channel.bytes).sum(),
         }
@@ -224,16 +236,16 @@ impl Stored {
 }
 
 #[derive(Debug, Serialize)]
-struct Head<'a> {
+struct PageHeader<'a> {
     cluster_id: &'a str,
     server_id: &'a str,
     now: Time,
 }
 
-impl<'a> Head<'a> {
-    fn new(context: &'a MonitorContext, options: &'a Streaming) -> Head<'a> {
-        Head {
-            cluster_id: &options.cluster_id,
+impl<'a> PageHeader<'a> {
+    fn new(context: &'a MonitorContext, streaming_options: &'a Streaming) -> PageHeader<'a> {
+        PageHeader {
+            cluster_id: &streaming_options.cluster_id,
             server_id: &context.server_state.info.server_id,
             now: Time(context.now()),
         }
@@ -243,12 +255,12 @@ impl<'a> Head<'a> {
 #[derive(Debug, Serialize)]
 struct Storez<'a> {
     #[serde(flatten)]
-    head: Head<'a>,
+    head: PageHeader<'a>,
     #[serde(rename = "type")]
     kind: &'a str,
     limits: StoreLimits<'a>,
     #[serde(flatten)]
-    stored: Stored,
+    stored: StoredTotals,
 }
 
 #[derive(Debug, Serialize)]
@@ -283,18 +295,18 @@ impl From<&ChannelLimits> for Limits {
 
 /// The paging fields that precede the entries of a list.
 #[derive(Debug, Serialize)]
-struct List<'a> {
+struct ListHeader<'a> {
     #[serde(flatten)]
-    head: Head<'a>,
+    head: PageHeader<'a>,
     offset: usize,
     limit: usize,
     count: usize,
     total: usize,
 }
 
-impl<'a> List<'a> {
-    fn new(head: Head<'a>, page: Page, count: usize, total: usize) -> List<'a> {
-        List {
+impl<'a> ListHeader<'a> {
+    fn new(head: PageHeader<'a>, page: Page, count: usize, total: usize) -> ListHeader<'a> {
+        ListHeader {
             head,
             offset: page.offset,
             limit: page.limit,
@@ -307,14 +319,14 @@ impl<'a> List<'a> {
 #[derive(Debug, Serialize)]
 struct Clientsz<'a> {
     #[serde(flatten)]
-    list: List<'a>,
+    list: ListHeader<'a>,
     clients: Vec<Client>,
 }
 
 #[derive(Debug, Serialize)]
 struct Channelsz<'a> {
     #[serde(flatten)]
-    list: List<'a>,
+    list: ListHeader<'a>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     names: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

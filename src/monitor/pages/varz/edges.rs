@@ -10,7 +10,7 @@ use trunkline_configuration::config::listening_host;
 
 /// The listener fields common to both sections.
 #[derive(Debug, Serialize)]
-struct Port<'a> {
+struct ListenerFields<'a> {
     host: &'a str,
     port: u16,
     auth_timeout: Float,
@@ -24,7 +24,7 @@ struct Port<'a> {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Leaf<'a> {
     #[serde(flatten)]
-    port: Option<Port<'a>>,
+    port: Option<ListenerFields<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     remotes: Vec<Remote<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -54,13 +54,13 @@ pub(super) struct Gateway<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     name: &'a str,
     #[serde(flatten)]
-    port: Option<Port<'a>>,
+    port: Option<ListenerFields<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     connect_retries: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    gateways: Vec<OtherCluster<'a>>,
+    gateways: Vec<RemoteGateway<'a>>,
     #[serde(skip_serializing_if = "is_false")]
     reject_unknown: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +68,7 @@ pub(super) struct Gateway<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct OtherCluster<'a> {
+struct RemoteGateway<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_timeout: Option<Float>,
@@ -78,22 +78,22 @@ struct OtherCluster<'a> {
 
 impl<'a> Leaf<'a> {
     pub(super) fn new(context: &'a MonitorContext) -> Leaf<'a> {
-        let Some(own) = &context.server_state.options.leafnodes else {
+        let Some(config) = &context.server_state.options.leafnodes else {
             return Leaf::default();
         };
-        let tls = own.tls.as_ref();
+        let tls = config.tls.as_ref();
         let address = context.server_state.mesh.leaf_address;
         Leaf {
-            port: address.map(|address| Port {
-                host: listening_host(&own.host),
+            port: address.map(|address| ListenerFields {
+                host: listening_host(&config.host),
                 port: address.port(),
-                auth_timeout: Float(own.auth_timeout.as_secs_f64()),
+                auth_timeout: Float(config.auth_timeout.as_secs_f64()),
                 tls_timeout: tls_timeout(tls),
                 tls_required: tls.is_some(),
                 tls_verify: tls.is_some_and(|tls| tls.verify),
             }),
-            remotes: own.remotes.iter().map(Remote::new).collect(),
-            write_deadline: own.write_deadline.map(nanos),
+            remotes: config.remotes.iter().map(Remote::new).collect(),
+            write_deadline: config.write_deadline.map(nanos),
         }
     }
 }
@@ -102,53 +102,56 @@ impl<'a> Remote<'a> {
     fn new(remote: &'a LeafRemote) -> Remote<'a> {
         let exports = &remote.deny_exports;
         let imports = &remote.deny_imports;
-        let denies = !exports.is_empty() || !imports.is_empty();
+        let has_denials = !exports.is_empty() || !imports.is_empty();
         Remote {
             local_account: &remote.account,
             tls_timeout: remote.tls.as_ref().map(|tls| tls_timeout(Some(tls))),
             urls: remote.urls.iter().map(ToString::to_string).collect(),
-            deny: denies.then_some(Denied { exports, imports }),
+            deny: has_denials.then_some(Denied { exports, imports }),
         }
     }
 }
 
 impl<'a> Gateway<'a> {
     pub(super) fn new(context: &'a MonitorContext) -> Gateway<'a> {
-        let Some(own) = &context.server_state.options.gateway else {
+        let Some(config) = &context.server_state.options.gateway else {
             return Gateway::default();
         };
-        let tls = own.tls.as_ref();
-        let dialled = dials::gateways(context);
-        let gateways = own.gateways.iter().map(|remote| {
+        let tls = config.tls.as_ref();
+        let dial_targets = dials::gateways(context);
+        let gateways = config.gateways.iter().map(|remote| {
             // Prefer the dialler's URLs, which include servers discovered from the other cluster.
-            let known = dialled.iter().find(|one| one.name == remote.name);
-            let written = || remote.urls.iter().map(ToString::to_string).collect();
-            OtherCluster {
+            let dial_target = dial_targets
+                .iter()
+                .find(|target| target.name == remote.name);
+            let configured_urls = || remote.urls.iter().map(ToString::to_string).collect();
+            RemoteGateway {
                 name: &remote.name,
                 tls_timeout: remote.tls.as_ref().map(|tls| tls_timeout(Some(tls))),
-                urls: known.map_or_else(written, |known| known.urls.to_vec()),
+                urls: dial_target
+                    .map_or_else(configured_urls, |dial_target| dial_target.urls.to_vec()),
             }
         });
         Gateway {
-            name: &own.name,
+            name: &config.name,
             port: context
                 .server_state
                 .mesh
                 .gateway_address
-                .map(|address| Port {
-                    host: listening_host(&own.host),
+                .map(|address| ListenerFields {
+                    host: listening_host(&config.host),
                     port: address.port(),
-                    auth_timeout: Float(own.admission().auth_timeout().as_secs_f64()),
+                    auth_timeout: Float(config.to_cluster_auth().auth_timeout().as_secs_f64()),
                     tls_timeout: tls_timeout(tls),
                     tls_required: tls.is_some(),
                     // With TLS, a gateway always verifies its peer's certificate.
                     tls_verify: tls.is_some(),
                 }),
-            advertise: own.advertise.as_ref().map(ToString::to_string),
-            connect_retries: Some(own.connect_retries).filter(|retries| *retries > 0),
+            advertise: config.advertise.as_ref().map(ToString::to_string),
+            connect_retries: Some(config.connect_retries).filter(|retries| *retries > 0),
             gateways: gateways.collect(),
-            reject_unknown: own.rejects_unknown,
-            write_deadline: own.write_deadline.map(nanos),
+            reject_unknown: config.rejects_unknown,
+            write_deadline: config.write_deadline.map(nanos),
         }
     }
 }

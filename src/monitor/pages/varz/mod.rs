@@ -7,7 +7,7 @@ mod mqtt;
 use super::jsz::JetstreamVarz;
 use crate::context::MonitorContext;
 use crate::go_json::{Float, Time, nanos, pretty, uptime};
-use crate::reply::{JSON, Refusal, Reply};
+use crate::reply::{JSON, Rejection, Reply};
 use crate::server_state::ServerState;
 use crate::surveyor::ShardCounts;
 use crate::totals::{ByKind, Totals};
@@ -26,8 +26,8 @@ use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::tls::peer::hex;
 
-pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let counts = context.surveyor.counts().await?;
+pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Rejection> {
+    let counts = context.collector.counts().await?;
     let jetstream = JetstreamVarz::new(context).await?;
     let varz = Varz::new(context, &counts, jetstream);
     Ok(Reply::page(JSON, pretty(&varz)))
@@ -263,7 +263,7 @@ impl<'a> Varz<'a> {
         jetstream: JetstreamVarz,
     ) -> Varz<'a> {
         let server_state = &context.server_state;
-        let totals = Totals::of(counts);
+        let totals = Totals::from_shards(counts);
         let options = &server_state.options;
         let info = &server_state.info;
         let start = context.time_of_day(Now::ZERO);
@@ -274,7 +274,7 @@ impl<'a> Varz<'a> {
             version: &info.version,
             trunkline: &info.trunkline,
             io: server_state.io.name(),
-            unpinned: server_state.unpinned.as_deref(),
+            unpinned: server_state.unpinned_reason.as_deref(),
             memory_limit: options.memory.bytes,
             memory_limit_source: options.memory.source.name(),
             proto: info.proto,
@@ -291,9 +291,9 @@ impl<'a> Varz<'a> {
             ping_interval: nanos(options.ping_interval),
             ping_max: options.ping_max,
             http_host: options.monitor_host(),
-            http_port: shown_port(options.monitor_port),
+            http_port: configured_port(options.monitor_port),
             http_base_path: &options.monitor_base_path,
-            https_port: shown_port(options.monitor_https_port),
+            https_port: configured_port(options.monitor_https_port),
             auth_timeout: Float(options.auth_timeout.as_secs_f64()),
             max_control_line: options.max_control_line,
             max_payload: options.max_payload,
@@ -312,9 +312,9 @@ impl<'a> Varz<'a> {
             mem: usage::resident_bytes(),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             gomaxprocs: counts.len(),
-            cpu: Float(context.load_percent()),
+            cpu: Float(context.cpu_percent()),
             connections: totals.connections,
-            total_connections: totals.connected,
+            total_connections: totals.total_connections,
             routes: server_state.mesh.links,
             remotes: server_state.mesh.server_ids.len(),
             leafnodes: context.leaf_count(),
@@ -326,7 +326,7 @@ impl<'a> Varz<'a> {
             out_bytes: totals.all_sent.bytes,
             out_client_msgs: totals.sent.messages,
             out_client_bytes: totals.sent.bytes,
-            slow_consumers: totals.slow.sum(),
+            slow_consumers: totals.slow_consumers.sum(),
             stale_connections: totals.stale.sum(),
             stalled_clients: totals.pauses,
             subscriptions: totals.subscriptions,
@@ -341,7 +341,7 @@ impl<'a> Varz<'a> {
                 .iter()
                 .filter_map(|token| unverified_claims(token))
                 .collect(),
-            slow_consumer_stats: totals.slow,
+            slow_consumer_stats: totals.slow_consumers,
             stale_connection_stats: totals.stale,
             disk_io_wait_stats: DiskWaits::default(),
             tls_cert_not_after: server_state.tls.as_deref().and_then(not_after),
@@ -355,7 +355,7 @@ fn not_after(tls: &Acceptor) -> Option<Time> {
 }
 
 /// A port in the configuration's notation: 0 if disabled, and -1 to pick any free port.
-fn shown_port(port: Option<u16>) -> i32 {
+fn configured_port(port: Option<u16>) -> i32 {
     match port {
         None => 0,
         Some(0) => -1,

@@ -33,23 +33,25 @@ pub(super) struct Mqtt<'a> {
 
 impl<'a> Mqtt<'a> {
     pub(super) fn new(options: &'a Options, info: &ServerInfo) -> Mqtt<'a> {
-        let Some(own) = &options.mqtt else {
+        let Some(config) = &options.mqtt else {
             return Mqtt::default();
         };
-        let tls = own.tls.as_ref();
+        let tls = config.tls.as_ref();
         let pins = tls.and_then(|tls| tls.pinned_certs.as_ref());
         Mqtt {
-            host: listening_host(&own.host),
+            host: listening_host(&config.host),
             port: info.mqtt_port,
-            no_auth_user: own.no_auth_user.as_deref(),
-            auth_timeout: own.auth_timeout.map(|it| Float(it.as_secs_f64())),
+            no_auth_user: config.no_auth_user.as_deref(),
+            auth_timeout: config
+                .auth_timeout
+                .map(|timeout| Float(timeout.as_secs_f64())),
             tls_map: tls.is_some_and(|tls| tls.map),
             tls_timeout: Some(Float(tls.map_or(2.0, |tls| tls.timeout.as_secs_f64()))),
             tls_pinned_certs: pins.into_iter().flatten().map(|pin| hex(pin)).collect(),
-            js_domain: &own.js_domain,
-            ack_wait: own.ack_wait.map(nanos),
-            max_ack_pending: Some(own.max_ack_pending).filter(|max| *max > 0),
-            session_stores: Some(own.session_stores).filter(|count| *count > 0),
+            js_domain: &config.js_domain,
+            ack_wait: config.ack_wait.map(nanos),
+            max_ack_pending: Some(config.max_ack_pending).filter(|max| *max > 0),
+            session_stores: Some(config.session_stores).filter(|count| *count > 0),
         }
     }
 }

@@ -7,7 +7,7 @@
 //! - A failed send is retried on a new connection. If that fails too, the line is dropped, and the
 //!   writer counts it.
 //! - While the server is down, lines are dropped immediately, and reconnection is attempted once
-//!   per second. No call blocks for longer than [`WAIT_MAX`].
+//!   per second. No call blocks for longer than [`IO_TIMEOUT`].
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -29,9 +29,9 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::RemoteSyslog;
 
 /// Timeout for connecting and for sending.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between reconnection attempts.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer lines are truncated to fit into a datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_000;
 /// The paths at which Go looks for the local syslog.
@@ -84,7 +84,7 @@ impl Syslog {
     fn connect_to(target: Target) -> Result<Syslog, LogStartError> {
         let connection = target
             .connect()
-            .map_err(|(_, why)| LogStartError::Syslog(why))?;
+            .map_err(|(_, reason)| LogStartError::Syslog(reason))?;
         let program = std::env::args_os().next().unwrap_or_default();
         let program = Path::new(&program).file_name().unwrap_or_default();
         Ok(Syslog {
@@ -102,17 +102,17 @@ impl Syslog {
 
     /// Sends one line.
     pub(super) fn send(&mut self, entry: &Entry, message: &str) -> io::Result<()> {
-        let frame = self.frame(entry, message);
+        let frame = self.format_frame(entry, message);
         if let Some(connection) = &mut self.connection {
             match connection.send(&frame) {
                 Ok(()) => return Ok(()),
                 Err(_) => self.connection = None,
             }
         }
-        self.connect_again()?.send(&frame)
+        self.reconnect()?.send(&frame)
     }
 
-    fn connect_again(&mut self) -> io::Result<&mut Connection> {
+    fn reconnect(&mut self) -> io::Result<&mut Connection> {
         let now = Instant::now();
         if self.retry_at.is_some_and(|at| now < at) {
             return Err(io::ErrorKind::NotConnected.into());
@@ -123,26 +123,26 @@ impl Syslog {
                 Ok(self.connection.insert(connection))
             }
             Err((error, _)) => {
-                self.retry_at = Some(now + RETRY_AFTER);
+                self.retry_at = Some(now + RECONNECT_INTERVAL);
                 Err(error)
             }
         }
     }
 
-    fn frame(&self, entry: &Entry, message: &str) -> String {
-        let when = Timestamp::try_from(entry.when).unwrap_or(Timestamp::UNIX_EPOCH);
+    fn format_frame(&self, entry: &Entry, message: &str) -> String {
+        let time = Timestamp::try_from(entry.time).unwrap_or(Timestamp::UNIX_EPOCH);
         let tag = &self.tag;
         let pid = std::process::id();
         let severity = severity(entry.record.level);
         let head = match self.target.server {
             None => {
-                let when = self.zone.to_datetime(when).strftime("%b %e %H:%M:%S");
-                format!("<{}>{when} {tag}[{pid}]: ", DAEMON | severity)
+                let time = self.zone.to_datetime(time).strftime("%b %e %H:%M:%S");
+                format!("<{}>{time} {tag}[{pid}]: ", DAEMON | severity)
             }
             Some(_) => {
-                let when = self.rfc_3339(when);
+                let time = self.rfc_3339(time);
                 let host = &self.host;
-                format!("<{}>{when} {host} {tag}[{pid}]: ", KERNEL | severity)
+                format!("<{}>{time} {host} {tag}[{pid}]: ", KERNEL | severity)
             }
         };
         let mut end = message.len();
@@ -159,10 +159,10 @@ impl Syslog {
         format!("{head}{message}\n")
     }
 
-    fn rfc_3339(&self, when: Timestamp) -> String {
-        match self.zone.to_offset(when) {
-            Offset::UTC => format!("{when:.0}"),
-            offset => format!("{:.0}", when.display_with_offset(offset)),
+    fn rfc_3339(&self, time: Timestamp) -> String {
+        match self.zone.to_offset(time) {
+            Offset::UTC => format!("{time:.0}"),
+            offset => format!("{:.0}", time.display_with_offset(offset)),
         }
     }
 }
@@ -180,16 +180,16 @@ impl Target {
                 })
             }
             Some(RemoteSyslog::Unix(path)) => {
-                let connected = UnixStream::connect(path).and_then(with_deadline);
-                connected.map_err(|error| failed("unix", path.display(), error))
+                let connected = UnixStream::connect(path).and_then(with_write_timeout);
+                connected.map_err(|error| dial_error("unix", path.display(), error))
             }
             Some(RemoteSyslog::Udp(address)) => {
                 let connected = connect_any(address, connect_udp).map(Connection::Udp);
-                connected.map_err(|error| failed("udp", address, error))
+                connected.map_err(|error| dial_error("udp", address, error))
             }
             Some(RemoteSyslog::Tcp(address)) => {
                 let connected = connect_any(address, connect_tcp).map(Connection::Tcp);
-                connected.map_err(|error| failed("tcp", address, error))
+                connected.map_err(|error| dial_error("tcp", address, error))
             }
         }
     }
@@ -218,49 +218,49 @@ impl Connection {
 fn connect_unix(path: &Path) -> io::Result<Connection> {
     let socket = UnixDatagram::unbound()?;
     if socket.connect(path).is_ok() {
-        socket.set_write_timeout(Some(WAIT_MAX))?;
+        socket.set_write_timeout(Some(IO_TIMEOUT))?;
         return Ok(Connection::UnixDatagrams(socket));
     }
-    UnixStream::connect(path).and_then(with_deadline)
+    UnixStream::connect(path).and_then(with_write_timeout)
 }
 
-fn with_deadline(stream: UnixStream) -> io::Result<Connection> {
-    stream.set_write_timeout(Some(WAIT_MAX))?;
+fn with_write_timeout(stream: UnixStream) -> io::Result<Connection> {
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(Connection::UnixStream(stream))
 }
 
 fn connect_udp(server: SocketAddr) -> io::Result<UdpSocket> {
-    let any: SocketAddr = match server {
+    let local_address: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let socket = UdpSocket::bind(any)?;
-    socket.set_write_timeout(Some(WAIT_MAX))?;
+    let socket = UdpSocket::bind(local_address)?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
     socket.connect(server)?;
     Ok(socket)
 }
 
 fn connect_tcp(server: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&server, WAIT_MAX)?;
-    stream.set_write_timeout(Some(WAIT_MAX))?;
+    let stream = TcpStream::connect_timeout(&server, IO_TIMEOUT)?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
 }
 
 /// Resolves `address`, and connects to the first result that accepts.
 fn connect_any<T>(address: &str, connect: fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
-    let mut last = io::Error::from(io::ErrorKind::NotFound);
+    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     for server in address.to_socket_addrs()? {
         match connect(server) {
             Ok(connected) => return Ok(connected),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn failed(network: &str, address: impl Display, error: io::Error) -> (io::Error, String) {
-    let why = format!("dial {network} {address}: connect: {}", go_error(&error));
-    (error, why)
+fn dial_error(network: &str, address: impl Display, error: io::Error) -> (io::Error, String) {
+    let reason = format!("dial {network} {address}: connect: {}", go_error(&error));
+    (error, reason)
 }
 
 /// The severities that nats-server uses.

@@ -9,7 +9,7 @@ use trunkline_base::log::Record;
 
 fn entry(level: Level, text: &str) -> Entry {
     Entry {
-        when: SystemTime::now(),
+        time: SystemTime::now(),
         shard: None,
         record: Record::new(level, text),
     }

@@ -12,38 +12,38 @@ use crate::protocol::message::Message;
 const VERB: &[u8] = b"HMSG ";
 
 /// Writes the head for all deliveries of `subject` to the subscription `sid`.
-pub fn write_head(subject: &[u8], sid: &[u8], into: &mut Vec<u8>) {
-    into.extend_from_slice(VERB);
-    into.extend_from_slice(subject);
-    into.push(b' ');
-    into.extend_from_slice(sid);
-    into.push(b' ');
+pub fn write_head(subject: &[u8], sid: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(VERB);
+    out.extend_from_slice(subject);
+    out.push(b' ');
+    out.extend_from_slice(sid);
+    out.push(b' ');
 }
 
 /// Writes the head of a single delivery, in the form that [`head_for`] returns.
 #[inline(always)]
-pub fn write_head_for(has_headers: bool, subject: &[u8], sid: &[u8], into: &mut Vec<u8>) {
+pub fn write_head_for(has_headers: bool, subject: &[u8], sid: &[u8], out: &mut Vec<u8>) {
     if has_headers {
-        into.extend_from_slice(VERB);
+        out.extend_from_slice(VERB);
     } else {
-        into.extend_from_slice(without_headers(VERB));
+        out.extend_from_slice(without_headers(VERB));
     }
-    into.extend_from_slice(subject);
+    out.extend_from_slice(subject);
     match *sid {
-        [only] => into.extend_from_slice(&[b' ', only, b' ']),
-        [first, second] => into.extend_from_slice(&[b' ', first, second, b' ']),
+        [digit] => out.extend_from_slice(&[b' ', digit, b' ']),
+        [first, second] => out.extend_from_slice(&[b' ', first, second, b' ']),
         _ => {
-            into.push(b' ');
-            into.extend_from_slice(sid);
-            into.push(b' ');
+            out.push(b' ');
+            out.extend_from_slice(sid);
+            out.push(b' ');
         }
     }
 }
 
 /// Returns the subject in `head`, given the subject's length.
 #[inline(always)]
-pub fn subject_of(head: &[u8], len: usize) -> &[u8] {
-    &head[VERB.len()..VERB.len() + len]
+pub fn subject_of(head: &[u8], subject_len: usize) -> &[u8] {
+    &head[VERB.len()..VERB.len() + subject_len]
 }
 
 #[inline]
@@ -55,9 +55,9 @@ pub fn head_len(subject: &[u8], sid: &[u8]) -> usize {
 #[inline]
 pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
     let words = &head[VERB.len()..head.len() - 1];
-    let blank = words.iter().rposition(|byte| *byte == b' ');
-    let blank = blank.expect("a head contains a subject and a sid");
-    (&words[..blank], &words[blank + 1..])
+    let space = words.iter().rposition(|byte| *byte == b' ');
+    let space = space.expect("a head contains a subject and a sid");
+    (&words[..space], &words[space + 1..])
 }
 
 /// Returns the `HMSG` or `MSG` form of `head`, depending on whether the message has headers.
@@ -75,9 +75,9 @@ fn without_headers(head: &[u8]) -> &[u8] {
 }
 
 /// Writes a delivery, and returns the size of the message.
-pub(super) fn write(head: &[u8], message: &Message<'_>, into: &mut Vec<u8>) -> usize {
-    into.extend_from_slice(head_for(head, message));
-    into.extend_from_slice(message.tail);
+pub(super) fn write(head: &[u8], message: &Message<'_>, out: &mut Vec<u8>) -> usize {
+    out.extend_from_slice(head_for(head, message));
+    out.extend_from_slice(message.tail);
     message.size()
 }
 
@@ -86,10 +86,10 @@ pub(super) fn write(head: &[u8], message: &Message<'_>, into: &mut Vec<u8>) -> u
 pub(super) fn write_without_headers(
     head: &[u8],
     message: &Message<'_>,
-    into: &mut Vec<u8>,
+    out: &mut Vec<u8>,
 ) -> usize {
-    into.extend_from_slice(without_headers(head));
-    message.write_tail_without_headers(into);
+    out.extend_from_slice(without_headers(head));
+    message.write_tail_without_headers(out);
     message.payload().len()
 }
 
@@ -110,12 +110,14 @@ pub struct Line<'a> {
 pub fn read_line(line: &[u8]) -> Option<Line<'_>> {
     let words: Vec<&[u8]> = line.trim_ascii_end().split(|byte| *byte == b' ').collect();
     let (verb, words) = words.split_first()?;
-    let (named, header_len, size) = match (*verb, words) {
-        (b"MSG", [named @ .., size]) => (named, 0, number(size)?),
-        (b"HMSG", [named @ .., headers, size]) => (named, number(headers)?, number(size)?),
+    let (args, header_len, size) = match (*verb, words) {
+        (b"MSG", [args @ .., size]) => (args, 0, parse_number(size)?),
+        (b"HMSG", [args @ .., headers, size]) => {
+            (args, parse_number(headers)?, parse_number(size)?)
+        }
         _ => return None,
     };
-    let (subject, sid, reply) = match named {
+    let (subject, sid, reply) = match args {
         [subject, sid] => (subject, sid, &b""[..]),
         [subject, sid, reply] => (subject, sid, *reply),
         _ => return None,
@@ -129,7 +131,7 @@ pub fn read_line(line: &[u8]) -> Option<Line<'_>> {
     })
 }
 
-fn number(digits: &[u8]) -> Option<usize> {
+fn parse_number(digits: &[u8]) -> Option<usize> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 

@@ -41,10 +41,10 @@ impl Dialect {
     }
 
     /// Writes a whole delivery, and returns the size of the message in it.
-    pub fn write(self, head: &[u8], message: &Message<'_>, into: &mut Vec<u8>) -> usize {
+    pub fn write(self, head: &[u8], message: &Message<'_>, out: &mut Vec<u8>) -> usize {
         match self {
-            Dialect::Msg => client::write_without_headers(head, message, into),
-            Dialect::Hmsg | Dialect::Internal | Dialect::Mqtt => client::write(head, message, into),
+            Dialect::Msg => client::write_without_headers(head, message, out),
+            Dialect::Hmsg | Dialect::Internal | Dialect::Mqtt => client::write(head, message, out),
         }
     }
 

@@ -9,46 +9,48 @@
 //! Invariant: the header's value only advances in the order of [`CopyState`], because a copy that
 //! was dropped on the way cannot reappear.
 
-use super::envelope::{Envelope, OF_REQUEST, QOS, STORED, site_of};
+use super::envelope::{Envelope, QOS, REQUEST_INFO_HEADER, STORED, site_of};
 use crate::protocol::headers;
 use crate::protocol::message::{Message, UniformBatch};
 use crate::protocol::route::delivery::is_ack;
-use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, site_named};
+use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, site_id};
 
-const NOTE: &str = "Nmqtt-Copy";
+const COPY_HEADER: &str = "Nmqtt-Copy";
 /// The header prefix of a QoS 0 message from an MQTT client.
-const START_OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0";
+const QOS_0_PREFIX: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0";
 
 /// What has happened to a message's copy on its path so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Copied {
+pub enum CopyState {
     /// No server has set the header, so a copy is expected if the two session stores are at
     /// different sites.
-    Unsaid,
+    Unset,
     /// The copy crosses the same leaf node links. Only recorded for clusters without a domain,
     /// which all have the same site.
-    Along,
+    Forwarded,
     /// The copy cannot cross a link, but the session store that creates it may be beyond that link.
     /// A copy is then expected if the two session stores are at different sites.
-    Unclear,
+    Unknown,
     /// An import or a permission dropped the copy, or no session store has seen the message.
     Missing,
 }
 
-impl Copied {
+impl CopyState {
     /// Reads the state from a header block. Lines before `Nmqtt-Stored` are left over from an
     /// earlier publish of the message, and are ignored.
-    pub fn of(block: &[u8]) -> Copied {
-        let all = headers::iter(block).skip_while(|(name, _)| *name != STORED.as_bytes());
-        let notes = all.map(|(name, value)| match (name == NOTE.as_bytes(), value) {
-            (true, b"1") => Copied::Along,
-            (true, b"0") => Copied::Missing,
-            (true, _) => Copied::Unclear,
-            // The message has crossed a service import.
-            (false, _) if name == OF_REQUEST => Copied::Missing,
-            (false, _) => Copied::Unsaid,
-        });
-        notes.max().unwrap_or(Copied::Unsaid)
+    pub fn from_headers(block: &[u8]) -> CopyState {
+        let lines = headers::iter(block).skip_while(|(name, _)| *name != STORED.as_bytes());
+        let states = lines.map(
+            |(name, value)| match (name == COPY_HEADER.as_bytes(), value) {
+                (true, b"1") => CopyState::Forwarded,
+                (true, b"0") => CopyState::Missing,
+                (true, _) => CopyState::Unknown,
+                // The message has crossed a service import.
+                (false, _) if name == REQUEST_INFO_HEADER => CopyState::Missing,
+                (false, _) => CopyState::Unset,
+            },
+        );
+        states.max().unwrap_or(CopyState::Unset)
     }
 
     /// Whether any subscription needs this state recorded in `message`.
@@ -56,25 +58,25 @@ impl Copied {
         let envelope = Envelope::read(message.headers());
         envelope.has_copy(message.subject)
             && !is_ack(message.reply())
-            && (self == Copied::Missing || site_of(envelope.store_id) == u64::from(site_named("")))
-            && self > Copied::of(message.headers())
+            && (self == CopyState::Missing || site_of(envelope.store_id) == u64::from(site_id("")))
+            && self > CopyState::from_headers(message.headers())
     }
 
     /// Returns the message with this state recorded, if any subscription needs it. `tail` must be
     /// empty.
-    pub fn note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Option<Message<'a>> {
+    pub fn annotate<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Option<Message<'a>> {
         self.is_needed_in(message)
-            .then(|| self.write_note(message, tail))
+            .then(|| self.write_annotated(message, tail))
     }
 
     /// Returns the message with this state recorded. `tail` must be empty.
-    pub fn write_note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Message<'a> {
+    pub fn write_annotated<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Message<'a> {
         let value = match self {
-            Copied::Along => b"1",
-            Copied::Missing => b"0",
-            Copied::Unsaid | Copied::Unclear => b"?",
+            CopyState::Forwarded => b"1",
+            CopyState::Missing => b"0",
+            CopyState::Unset | CopyState::Unknown => b"?",
         };
-        let block = headers::with(message.headers(), NOTE, value);
+        let block = headers::with(message.headers(), COPY_HEADER, value);
         Message::write(
             message.subject,
             message.reply(),
@@ -87,32 +89,32 @@ impl Copied {
 
 /// Records in the headers of an MQTT client's message that no session store will copy it.
 #[inline]
-pub fn note_missing(block: &mut Vec<u8>) {
+pub fn mark_missing(block: &mut Vec<u8>) {
     debug_assert!(block.ends_with(b"\r\n\r\n"));
     block.truncate(block.len() - 2);
-    block.extend_from_slice(NOTE.as_bytes());
+    block.extend_from_slice(COPY_HEADER.as_bytes());
     block.extend_from_slice(b":0\r\n\r\n");
 }
 
 /// Whether any message in the batch may be an MQTT message with QoS 1 or 2.
 #[inline]
 pub fn may_have_copies(uniform: &UniformBatch<'_>) -> bool {
-    let has_qos = |one: UniformBatch<'_>| {
-        let block = one.first.headers();
-        let rest = block.strip_prefix(START_OF_QOS_0).unwrap_or(block);
+    let has_qos = |single: UniformBatch<'_>| {
+        let block = single.first.headers();
+        let rest = block.strip_prefix(QOS_0_PREFIX).unwrap_or(block);
         memchr::memmem::find(rest, QOS.as_bytes()).is_some()
     };
-    uniform.first.header_len.is_some() && uniform.singly().any(has_qos)
+    uniform.first.header_len.is_some() && uniform.iter_single().any(has_qos)
 }
 
-/// Calls `act` with the subject of a message's copy. Allocates only for long subjects.
-pub fn with_subject_of_copy<T>(subject: &[u8], act: impl FnOnce(&[u8]) -> T) -> T {
+/// Calls `action` with the subject of a message's copy. Allocates only for long subjects.
+pub fn with_copy_subject<T>(subject: &[u8], action: impl FnOnce(&[u8]) -> T) -> T {
     let prefix = QUEUED_PREFIX.as_bytes();
-    let mut room = [0; 256];
-    let Some(copy) = room.get_mut(..prefix.len() + subject.len()) else {
-        return act(&[prefix, subject].concat());
+    let mut buffer = [0; 256];
+    let Some(copy) = buffer.get_mut(..prefix.len() + subject.len()) else {
+        return action(&[prefix, subject].concat());
     };
     copy[..prefix.len()].copy_from_slice(prefix);
     copy[prefix.len()..].copy_from_slice(subject);
-    act(copy)
+    action(copy)
 }

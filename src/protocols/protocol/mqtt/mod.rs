@@ -68,7 +68,7 @@ impl Reason {
 
 /// An error that closes the connection: a reason code, and a text for the client and the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fault(pub Reason, pub &'static str);
+pub struct MqttError(pub Reason, pub &'static str);
 
 /// The packets that acknowledge a `PUBLISH`, by their first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,13 +85,13 @@ pub struct SubscriptionOptions(pub u8);
 
 impl SubscriptionOptions {
     /// The options that a Mosquitto bridge gets implicitly: No Local and Retain As Published.
-    pub const OF_BRIDGE: u8 = 0b1100;
+    pub const BRIDGE_DEFAULTS: u8 = 0b1100;
     /// A bit that the standard reserves and the server uses internally. If it is set, the session
     /// store queues QoS 1 and 2 messages for the subscription, even if its session is clean or its
     /// QoS is 0.
     pub const QUEUED: u8 = 0x80;
 
-    pub fn asks_for_queue(self) -> bool {
+    pub fn requests_queue(self) -> bool {
         self.0 & Self::QUEUED != 0
     }
 

@@ -3,12 +3,12 @@
 //! Invariant: [`head`] determines a packet's type and length from at most five bytes, so the caller
 //! can reject the packet before buffering it.
 
-use super::properties::{self as kind, CUT_SHORT, FORWARDED, Fields, Kinds, Properties};
-use super::{Ack, Fault, Reason, SubscriptionOptions, Version};
+use super::properties::{self as kind, FORWARDED, FieldReader, Properties, PropertySet, TRUNCATED};
+use super::{Ack, MqttError, Reason, SubscriptionOptions, Version};
 
 pub const CONNECT: u8 = 0x10;
 
-const OF_CONNECT: Kinds = Kinds::of(&[
+const CONNECT_PROPERTIES: PropertySet = PropertySet::from_ids(&[
     kind::SESSION_EXPIRY,
     kind::AUTHENTICATION_METHOD,
     kind::AUTHENTICATION_DATA,
@@ -19,20 +19,22 @@ const OF_CONNECT: Kinds = Kinds::of(&[
     kind::USER_PROPERTY,
     kind::MAXIMUM_PACKET_SIZE,
 ]);
-const OF_WILL: Kinds = FORWARDED.and(&[kind::MESSAGE_EXPIRY, kind::WILL_DELAY]);
-const OF_PUBLISH: Kinds = FORWARDED.and(&[kind::MESSAGE_EXPIRY, kind::TOPIC_ALIAS]);
-const OF_UNSUBSCRIBE: Kinds = Kinds::of(&[kind::USER_PROPERTY]);
-const OF_SUBSCRIBE: Kinds = OF_UNSUBSCRIBE.and(&[kind::SUBSCRIPTION_ID]);
-const OF_ACK: Kinds = OF_UNSUBSCRIBE.and(&[kind::REASON_STRING]);
-const OF_DISCONNECT: Kinds = OF_ACK.and(&[kind::SESSION_EXPIRY, kind::SERVER_REFERENCE]);
-const OF_AUTH: Kinds = OF_ACK.and(&[kind::AUTHENTICATION_METHOD, kind::AUTHENTICATION_DATA]);
+const WILL_PROPERTIES: PropertySet = FORWARDED.with(&[kind::MESSAGE_EXPIRY, kind::WILL_DELAY]);
+const PUBLISH_PROPERTIES: PropertySet = FORWARDED.with(&[kind::MESSAGE_EXPIRY, kind::TOPIC_ALIAS]);
+const UNSUBSCRIBE_PROPERTIES: PropertySet = PropertySet::from_ids(&[kind::USER_PROPERTY]);
+const SUBSCRIBE_PROPERTIES: PropertySet = UNSUBSCRIBE_PROPERTIES.with(&[kind::SUBSCRIPTION_ID]);
+const ACK_PROPERTIES: PropertySet = UNSUBSCRIBE_PROPERTIES.with(&[kind::REASON_STRING]);
+const DISCONNECT_PROPERTIES: PropertySet =
+    ACK_PROPERTIES.with(&[kind::SESSION_EXPIRY, kind::SERVER_REFERENCE]);
+const AUTH_PROPERTIES: PropertySet =
+    ACK_PROPERTIES.with(&[kind::AUTHENTICATION_METHOD, kind::AUTHENTICATION_DATA]);
 
 /// The fixed header of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
-    pub first: u8,
+pub struct FixedHeader {
+    pub first_byte: u8,
     /// The offsets at which the body starts and ends.
-    pub body_at: usize,
+    pub body_offset: usize,
     pub end: usize,
 }
 
@@ -77,8 +79,8 @@ pub struct Connect<'a> {
 /// The validated topic filters of a packet. In `UNSUBSCRIBE`, they have no options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filters<'a> {
-    fields: Fields<'a>,
-    have_options: bool,
+    fields: FieldReader<'a>,
+    has_options: bool,
 }
 
 impl std::fmt::Debug for Connect<'_> {
@@ -88,8 +90,8 @@ impl std::fmt::Debug for Connect<'_> {
     }
 }
 
-const fn malformed<T>(text: &'static str) -> Result<T, Fault> {
-    Err(Fault(Reason::MALFORMED, text))
+const fn malformed<T>(text: &'static str) -> Result<T, MqttError> {
+    Err(MqttError(Reason::MALFORMED, text))
 }
 
 /// Parses the fixed header at the start of `bytes`. Returns `None` if more bytes are needed.
@@ -97,11 +99,11 @@ const fn malformed<T>(text: &'static str) -> Result<T, Fault> {
 /// # Errors
 /// If the header is not valid for a client packet.
 #[inline]
-pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
-    let Some((&first, rest)) = bytes.split_first() else {
+pub fn head(bytes: &[u8]) -> Result<Option<FixedHeader>, MqttError> {
+    let Some((&first_byte, rest)) = bytes.split_first() else {
         return Ok(None);
     };
-    match first {
+    match first_byte {
         // `PUBLISH` with valid flags.
         0x30..=0x35 | 0x3a..=0x3d => {}
         // The others: `PUBACK`, `PUBREC`, `PUBREL`, `PUBCOMP`, `SUBSCRIBE`, `UNSUBSCRIBE`,
@@ -112,16 +114,16 @@ pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
         0x36 | 0x37 | 0x3e | 0x3f => return malformed("QoS 3 is invalid"),
         _ => return malformed("a packet has an invalid type or invalid flags"),
     }
-    let mut fields = Fields(rest);
+    let mut fields = FieldReader(rest);
     let length = match fields.varint() {
-        Err(CUT_SHORT) => return Ok(None),
+        Err(TRUNCATED) => return Ok(None),
         length => length? as usize,
     };
-    let body_at = bytes.len() - fields.0.len();
-    Ok(Some(Head {
-        first,
-        body_at,
-        end: body_at + length,
+    let body_offset = bytes.len() - fields.0.len();
+    Ok(Some(FixedHeader {
+        first_byte,
+        body_offset,
+        end: body_offset + length,
     }))
 }
 
@@ -129,13 +131,13 @@ pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
 ///
 /// # Errors
 /// If it is neither 3.1.1 nor 5.
-pub fn version(body: &[u8]) -> Result<Version, Fault> {
-    let mut fields = Fields(body);
+pub fn version(body: &[u8]) -> Result<Version, MqttError> {
+    let mut fields = FieldReader(body);
     // A Mosquitto bridge sets the highest bit of the protocol level.
     match (fields.binary()?, fields.byte()? & 0x7f) {
         (b"MQTT", 4) => Ok(Version::V311),
         (b"MQTT", 5) => Ok(Version::V5),
-        (b"MQTT" | b"MQIsdp", _) => Err(Fault(
+        (b"MQTT" | b"MQIsdp", _) => Err(MqttError(
             Reason::UNSUPPORTED_VERSION,
             "only the versions 3.1.1 and 5 are supported",
         )),
@@ -147,45 +149,45 @@ pub fn version(body: &[u8]) -> Result<Version, Fault> {
 ///
 /// # Errors
 /// If the body is invalid.
-pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
-    let mut fields = Fields(body);
+pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, MqttError> {
+    let mut fields = FieldReader(body);
     fields.binary()?;
     let level = fields.byte()?;
     let flags = fields.byte()?;
-    let keep_alive = fields.short()?;
+    let keep_alive = fields.read_u16()?;
     // Flag bits: 0 reserved, 1 clean start, 2 will, 3 and 4 will QoS, 5 will retain, 6 password, 7
     // user name.
-    let has = |bit: u8| flags >> bit & 1 == 1;
+    let has_flag = |bit: u8| flags >> bit & 1 == 1;
     let qos = flags >> 3 & 3;
-    if has(0) {
+    if has_flag(0) {
         return malformed("the reserved flag of CONNECT is set");
-    } else if qos == 3 || !has(2) && (qos > 0 || has(5)) {
+    } else if qos == 3 || !has_flag(2) && (qos > 0 || has_flag(5)) {
         return malformed("the flags of the will are invalid");
-    } else if version == Version::V311 && has(6) && !has(7) {
+    } else if version == Version::V311 && has_flag(6) && !has_flag(7) {
         return malformed("there is a password without a user name");
     }
-    let properties = properties(&mut fields, version, OF_CONNECT)?;
-    let client_id = kind::as_text(fields.binary()?).ok_or(Fault(
+    let properties = properties(&mut fields, version, CONNECT_PROPERTIES)?;
+    let client_id = kind::as_text(fields.binary()?).ok_or(MqttError(
         Reason::INVALID_CLIENT_ID,
         "the client id is not UTF-8, or has a null character",
     ))?;
     let mut will = None;
-    if has(2) {
+    if has_flag(2) {
         will = Some(Publish {
-            properties: self::properties(&mut fields, version, OF_WILL)?,
+            properties: self::properties(&mut fields, version, WILL_PROPERTIES)?,
             topic: fields.binary()?,
             payload: fields.binary()?,
             qos,
-            is_retained: has(5),
+            is_retained: has_flag(5),
             id: 0,
         });
     }
-    let user = if has(7) { fields.text()? } else { "" };
-    let password = if has(6) { fields.binary()? } else { b"" };
-    finish(fields)?;
+    let user = if has_flag(7) { fields.text()? } else { "" };
+    let password = if has_flag(6) { fields.binary()? } else { b"" };
+    expect_end(fields)?;
     Ok(Connect {
         is_bridge: level >= 0x80,
-        is_clean_start: has(1),
+        is_clean_start: has_flag(1),
         keep_alive,
         properties,
         client_id,
@@ -200,67 +202,71 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
 /// # Errors
 /// If the body is invalid.
 #[inline]
-pub fn parse(first: u8, body: &[u8], version: Version) -> Result<Packet<'_>, Fault> {
-    let mut fields = Fields(body);
+pub fn parse(first_byte: u8, body: &[u8], version: Version) -> Result<Packet<'_>, MqttError> {
+    let mut fields = FieldReader(body);
     // Packet type 3 is `PUBLISH`.
-    if first >> 4 != 3 {
-        return parse_other(first, fields, version);
+    if first_byte >> 4 != 3 {
+        return parse_other(first_byte, fields, version);
     }
     let topic = fields.binary()?;
-    let qos = first >> 1 & 3;
+    let qos = first_byte >> 1 & 3;
     Ok(Packet::Publish(Publish {
         topic,
         qos,
-        is_retained: first & 1 == 1,
+        is_retained: first_byte & 1 == 1,
         id: if qos > 0 { id(&mut fields)? } else { 0 },
-        properties: properties(&mut fields, version, OF_PUBLISH)?,
+        properties: properties(&mut fields, version, PUBLISH_PROPERTIES)?,
         payload: fields.0,
     }))
 }
 
-fn parse_other(first: u8, mut fields: Fields<'_>, version: Version) -> Result<Packet<'_>, Fault> {
+fn parse_other(
+    first_byte: u8,
+    mut fields: FieldReader<'_>,
+    version: Version,
+) -> Result<Packet<'_>, MqttError> {
     let fields = &mut fields;
     let mut ack = |ack| {
         Ok(Packet::Ack(
             ack,
             id(fields)?,
-            end(fields, version, OF_ACK)?.0,
+            end(fields, version, ACK_PROPERTIES)?.0,
         ))
     };
-    let packet = match first {
+    let packet = match first_byte {
         0x40 => ack(Ack::Puback)?,
         0x50 => ack(Ack::Pubrec)?,
         0x62 => ack(Ack::Pubrel)?,
         0x70 => ack(Ack::Pubcomp)?,
         0x82 => {
             let id = id(fields)?;
-            let properties = properties(fields, version, OF_SUBSCRIBE)?;
+            let properties = properties(fields, version, SUBSCRIBE_PROPERTIES)?;
             Packet::Subscribe(id, properties, filters(fields, Some(version))?)
         }
         0xa2 => {
             let id = id(fields)?;
-            let _ = properties(fields, version, OF_UNSUBSCRIBE)?;
+            let _ = properties(fields, version, UNSUBSCRIBE_PROPERTIES)?;
             Packet::Unsubscribe(id, filters(fields, None)?)
         }
         0xc0 => Packet::Ping,
         0xe0 => {
-            let (reason, properties) = end(fields, version, OF_DISCONNECT)?;
+            let (reason, properties) = end(fields, version, DISCONNECT_PROPERTIES)?;
             Packet::Disconnect(reason, properties)
         }
         0xf0 if version == Version::V5 => {
-            let (reason, properties) = end(fields, version, OF_AUTH)?;
+            let (reason, properties) = end(fields, version, AUTH_PROPERTIES)?;
             Packet::Auth(reason, properties)
         }
-        CONNECT => return Err(Fault(Reason::PROTOCOL_ERROR, "second connect packet")),
+        CONNECT => return Err(MqttError(Reason::PROTOCOL_ERROR, "second connect packet")),
         _ => return malformed("a packet has an invalid type or invalid flags"),
     };
-    finish(*fields).map(|()| packet)
+    expect_end(*fields).map(|()| packet)
 }
 
 #[inline]
-fn id(fields: &mut Fields<'_>) -> Result<u16, Fault> {
-    match fields.short()? {
-        0 => Err(Fault(
+fn id(fields: &mut FieldReader<'_>) -> Result<u16, MqttError> {
+    match fields.read_u16()? {
+        0 => Err(MqttError(
             Reason::PROTOCOL_ERROR,
             "packet identifier cannot be 0",
         )),
@@ -270,10 +276,10 @@ fn id(fields: &mut Fields<'_>) -> Result<u16, Fault> {
 
 #[inline]
 fn properties<'a>(
-    fields: &mut Fields<'a>,
+    fields: &mut FieldReader<'a>,
     version: Version,
-    allowed: Kinds,
-) -> Result<Properties<'a>, Fault> {
+    allowed: PropertySet,
+) -> Result<Properties<'a>, MqttError> {
     match version {
         Version::V311 => Ok(Properties::default()),
         Version::V5 => fields.properties(allowed),
@@ -282,10 +288,10 @@ fn properties<'a>(
 
 /// Parses the optional reason code and properties at the end of a packet.
 fn end<'a>(
-    fields: &mut Fields<'a>,
+    fields: &mut FieldReader<'a>,
     version: Version,
-    allowed: Kinds,
-) -> Result<(Reason, Properties<'a>), Fault> {
+    allowed: PropertySet,
+) -> Result<(Reason, Properties<'a>), MqttError> {
     Ok(match (version, fields.0.len()) {
         (Version::V311, _) | (_, 0) => (Reason::SUCCESS, Properties::default()),
         (_, 1) => (Reason(fields.byte()?), Properties::default()),
@@ -293,7 +299,7 @@ fn end<'a>(
     })
 }
 
-fn finish(fields: Fields<'_>) -> Result<(), Fault> {
+fn expect_end(fields: FieldReader<'_>) -> Result<(), MqttError> {
     if fields.0.is_empty() {
         Ok(())
     } else {
@@ -301,14 +307,18 @@ fn finish(fields: Fields<'_>) -> Result<(), Fault> {
     }
 }
 
-/// Validates the topic filters. `options_of` is the protocol version if the filters carry options.
-fn filters<'a>(fields: &mut Fields<'a>, options_of: Option<Version>) -> Result<Filters<'a>, Fault> {
-    let all = Filters {
+/// Validates the topic filters. `options_version` is the protocol version if the filters carry
+/// options.
+fn filters<'a>(
+    fields: &mut FieldReader<'a>,
+    options_version: Option<Version>,
+) -> Result<Filters<'a>, MqttError> {
+    let parsed = Filters {
         fields: *fields,
-        have_options: options_of.is_some(),
+        has_options: options_version.is_some(),
     };
     if fields.0.is_empty() {
-        return Err(Fault(
+        return Err(MqttError(
             Reason::PROTOCOL_ERROR,
             "a packet has no topic filter",
         ));
@@ -317,17 +327,17 @@ fn filters<'a>(fields: &mut Fields<'a>, options_of: Option<Version>) -> Result<F
         if fields.text()?.is_empty() {
             return malformed("a topic filter is empty");
         }
-        let Some(version) = options_of else {
+        let Some(version) = options_version else {
             continue;
         };
         let options = fields.byte()?;
         // From this value on, the byte has reserved bits set, or an invalid Retain Handling.
-        let end = if version == Version::V5 { 0x30 } else { 3 };
-        if options & 3 == 3 || options >= end {
+        let options_limit = if version == Version::V5 { 0x30 } else { 3 };
+        if options & 3 == 3 || options >= options_limit {
             return malformed("the options of a subscription are invalid");
         }
     }
-    Ok(all)
+    Ok(parsed)
 }
 
 impl<'a> Iterator for Filters<'a> {
@@ -335,7 +345,7 @@ impl<'a> Iterator for Filters<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let filter = self.fields.binary().ok()?;
-        let options = self.have_options.then(|| self.fields.byte().ok()).flatten();
+        let options = self.has_options.then(|| self.fields.byte().ok()).flatten();
         Some((filter, SubscriptionOptions(options.unwrap_or(0))))
     }
 }

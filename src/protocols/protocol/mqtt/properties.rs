@@ -2,7 +2,7 @@
 //!
 //! Invariant: [`Properties`] are validated on construction, so reading them cannot fail.
 
-use super::{Fault, Reason};
+use super::{MqttError, Reason};
 
 pub const PAYLOAD_FORMAT: u8 = 0x01;
 pub const MESSAGE_EXPIRY: u8 = 0x02;
@@ -27,7 +27,7 @@ pub const USER_PROPERTY: u8 = 0x26;
 pub const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
 /// The properties that are forwarded unchanged from a publisher to its subscribers.
-pub const FORWARDED: Kinds = Kinds::of(&[
+pub const FORWARDED: PropertySet = PropertySet::from_ids(&[
     PAYLOAD_FORMAT,
     CONTENT_TYPE,
     RESPONSE_TOPIC,
@@ -39,11 +39,12 @@ pub const FORWARDED: Kinds = Kinds::of(&[
 /// message.
 const BYTES_MAX: usize = 256 << 10;
 
-pub(super) const CUT_SHORT: Fault = Fault(Reason::MALFORMED, "a field is longer than its packet");
+pub(super) const TRUNCATED: MqttError =
+    MqttError(Reason::MALFORMED, "a field is longer than its packet");
 
 /// A set of property identifiers.
 #[derive(Clone, Copy, Debug)]
-pub struct Kinds(u64);
+pub struct PropertySet(u64);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Properties<'a>(&'a [u8]);
@@ -57,46 +58,46 @@ pub enum Value<'a> {
 
 /// A cursor over the unparsed remainder of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
 
-impl Kinds {
-    pub const fn of(mut kinds: &[u8]) -> Kinds {
+impl PropertySet {
+    pub const fn from_ids(mut kinds: &[u8]) -> PropertySet {
         let mut bits = 0;
         while let [first, rest @ ..] = kinds {
             bits = bits | 1 << *first;
             kinds = rest;
         }
-        Kinds(bits)
+        PropertySet(bits)
     }
 
-    pub const fn and(self, more: &[u8]) -> Kinds {
-        Kinds(self.0 | Kinds::of(more).0)
+    pub const fn with(self, more: &[u8]) -> PropertySet {
+        PropertySet(self.0 | PropertySet::from_ids(more).0)
     }
 
-    pub fn has(self, kind: u8) -> bool {
+    pub fn contains(self, kind: u8) -> bool {
         kind < 64 && self.0 >> kind & 1 == 1
     }
 }
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     #[inline]
-    pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], Fault> {
-        self.0.split_off(..count).ok_or(CUT_SHORT)
+    pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], MqttError> {
+        self.0.split_off(..count).ok_or(TRUNCATED)
     }
 
     #[inline]
-    pub(super) fn byte(&mut self) -> Result<u8, Fault> {
+    pub(super) fn byte(&mut self) -> Result<u8, MqttError> {
         Ok(self.take(1)?[0])
     }
 
     #[inline]
-    pub(super) fn short(&mut self) -> Result<u16, Fault> {
+    pub(super) fn read_u16(&mut self) -> Result<u16, MqttError> {
         let bytes = self.take(2)?;
         Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
     #[inline]
-    pub(super) fn varint(&mut self) -> Result<u32, Fault> {
+    pub(super) fn varint(&mut self) -> Result<u32, MqttError> {
         let mut number = 0;
         for shift in [0, 7, 14, 21] {
             let byte = self.byte()?;
@@ -105,44 +106,44 @@ impl<'a> Fields<'a> {
                 return Ok(number);
             }
         }
-        Err(Fault(
+        Err(MqttError(
             Reason::MALFORMED,
             "a length has more than four bytes",
         ))
     }
 
     #[inline]
-    pub(super) fn binary(&mut self) -> Result<&'a [u8], Fault> {
-        let length = self.short()?;
+    pub(super) fn binary(&mut self) -> Result<&'a [u8], MqttError> {
+        let length = self.read_u16()?;
         self.take(length.into())
     }
 
-    pub(super) fn text(&mut self) -> Result<&'a str, Fault> {
-        as_text(self.binary()?).ok_or(Fault(
+    pub(super) fn text(&mut self) -> Result<&'a str, MqttError> {
+        as_text(self.binary()?).ok_or(MqttError(
             Reason::MALFORMED,
             "a string is not UTF-8, or has a null character",
         ))
     }
 
     #[inline]
-    pub(super) fn properties(&mut self, allowed: Kinds) -> Result<Properties<'a>, Fault> {
+    pub(super) fn properties(&mut self, allowed: PropertySet) -> Result<Properties<'a>, MqttError> {
         match self.varint()? {
             0 => Ok(Properties::default()),
             length => Properties::new(self.take(length as usize)?, allowed),
         }
     }
 
-    fn property(&mut self) -> Result<(u8, Value<'a>), Fault> {
+    fn property(&mut self) -> Result<(u8, Value<'a>), MqttError> {
         let kind = self.byte()?;
         let value = match kind {
             PAYLOAD_FORMAT | REQUEST_PROBLEM_INFORMATION | REQUEST_RESPONSE_INFORMATION => {
                 Value::Number(self.byte()?.into())
             }
             RECEIVE_MAXIMUM | TOPIC_ALIAS_MAXIMUM | TOPIC_ALIAS => {
-                Value::Number(self.short()?.into())
+                Value::Number(self.read_u16()?.into())
             }
             MESSAGE_EXPIRY | SESSION_EXPIRY | WILL_DELAY | MAXIMUM_PACKET_SIZE => {
-                Value::Number(u32::from(self.short()?) << 16 | u32::from(self.short()?))
+                Value::Number(u32::from(self.read_u16()?) << 16 | u32::from(self.read_u16()?))
             }
             SUBSCRIPTION_ID => Value::Number(self.varint()?),
             CORRELATION_DATA | AUTHENTICATION_DATA => Value::Bytes(self.binary()?),
@@ -152,7 +153,7 @@ impl<'a> Fields<'a> {
             | SERVER_REFERENCE
             | REASON_STRING => Value::Bytes(self.text()?.as_bytes()),
             USER_PROPERTY => Value::Pair(self.text()?.as_bytes(), self.text()?.as_bytes()),
-            _ => return Err(Fault(Reason::MALFORMED, "a property is unknown")),
+            _ => return Err(MqttError(Reason::MALFORMED, "a property is unknown")),
         };
         Ok((kind, value))
     }
@@ -160,8 +161,8 @@ impl<'a> Fields<'a> {
 
 /// Returns the bytes as a string, if they are a valid MQTT string.
 pub(super) fn as_text(bytes: &[u8]) -> Option<&str> {
-    let fits = bytes.len() <= usize::from(u16::MAX) && !bytes.contains(&0);
-    std::str::from_utf8(bytes).ok().filter(|_| fits)
+    let is_allowed = bytes.len() <= usize::from(u16::MAX) && !bytes.contains(&0);
+    std::str::from_utf8(bytes).ok().filter(|_| is_allowed)
 }
 
 impl<'a> Properties<'a> {
@@ -169,20 +170,20 @@ impl<'a> Properties<'a> {
     ///
     /// # Errors
     /// If a property is malformed, duplicated, not `allowed`, or has a forbidden value.
-    pub fn new(bytes: &'a [u8], allowed: Kinds) -> Result<Properties<'a>, Fault> {
+    pub fn new(bytes: &'a [u8], allowed: PropertySet) -> Result<Properties<'a>, MqttError> {
         if bytes.len() > BYTES_MAX {
-            return Err(Fault(
+            return Err(MqttError(
                 Reason::TOO_LARGE,
                 "properties have more than 256 KiB",
             ));
         }
-        let mut fields = Fields(bytes);
-        let mut seen = Kinds(0);
+        let mut fields = FieldReader(bytes);
+        let mut seen = PropertySet(0);
         while !fields.0.is_empty() {
             let (kind, value) = fields.property()?;
-            let why = match (kind, value) {
-                _ if !allowed.has(kind) => "a property does not belong in its packet",
-                _ if kind != USER_PROPERTY && seen.has(kind) => "a property appears twice",
+            let error_text = match (kind, value) {
+                _ if !allowed.contains(kind) => "a property does not belong in its packet",
+                _ if kind != USER_PROPERTY && seen.contains(kind) => "a property appears twice",
                 (
                     PAYLOAD_FORMAT | REQUEST_PROBLEM_INFORMATION | REQUEST_RESPONSE_INFORMATION,
                     Value::Number(2..),
@@ -196,11 +197,11 @@ impl<'a> Properties<'a> {
                     "the response topic is empty, or has a wildcard"
                 }
                 _ => {
-                    seen = seen.and(&[kind]);
+                    seen = seen.with(&[kind]);
                     continue;
                 }
             };
-            return Err(Fault(Reason::PROTOCOL_ERROR, why));
+            return Err(MqttError(Reason::PROTOCOL_ERROR, error_text));
         }
         Ok(Properties(bytes))
     }
@@ -211,11 +212,11 @@ impl<'a> Properties<'a> {
 
     /// Iterates over the properties, yielding the identifier, value and encoded bytes of each.
     pub fn iter(self) -> impl Iterator<Item = (u8, Value<'a>, &'a [u8])> {
-        let mut fields = Fields(self.0);
+        let mut fields = FieldReader(self.0);
         std::iter::from_fn(move || {
-            let before = fields.0;
+            let start = fields.0;
             let (kind, value) = fields.property().ok()?;
-            Some((kind, value, &before[..before.len() - fields.0.len()]))
+            Some((kind, value, &start[..start.len() - fields.0.len()]))
         })
     }
 
@@ -240,46 +241,48 @@ impl<'a> Properties<'a> {
         if self.is_empty() {
             return None;
         }
-        self.iter().find(|one| one.0 == kind).map(|one| one.1)
+        self.iter()
+            .find(|entry| entry.0 == kind)
+            .map(|entry| entry.1)
     }
 }
 
 #[inline]
-pub(super) fn put_varint(mut number: usize, into: &mut Vec<u8>) {
+pub(super) fn put_varint(mut number: usize, out: &mut Vec<u8>) {
     while number > 0x7f {
-        into.push(number.to_le_bytes()[0] | 0x80);
+        out.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
     }
-    into.push(number.to_le_bytes()[0]);
+    out.push(number.to_le_bytes()[0]);
 }
 
 #[inline]
-pub(super) fn varint_bytes(number: usize) -> usize {
+pub(super) fn varint_len(number: usize) -> usize {
     number.max(1).ilog2() as usize / 7 + 1
 }
 
 /// Appends length-prefixed bytes, truncated to 65,535.
 #[inline]
-pub(super) fn put_binary(bytes: &[u8], into: &mut Vec<u8>) {
+pub(super) fn put_binary(bytes: &[u8], out: &mut Vec<u8>) {
     let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
-    into.extend_from_slice(&length.to_be_bytes());
-    into.extend_from_slice(&bytes[..length.into()]);
+    out.extend_from_slice(&length.to_be_bytes());
+    out.extend_from_slice(&bytes[..length.into()]);
 }
 
 /// Appends a property.
-pub fn put(kind: u8, value: Value<'_>, into: &mut Vec<u8>) {
-    into.push(kind);
+pub fn put(kind: u8, value: Value<'_>, out: &mut Vec<u8>) {
+    out.push(kind);
     match (kind, value) {
-        (SUBSCRIPTION_ID, Value::Number(number)) => put_varint(number as usize, into),
-        (PAYLOAD_FORMAT | MAXIMUM_QOS, Value::Number(number)) => into.push(number.to_be_bytes()[3]),
+        (SUBSCRIPTION_ID, Value::Number(number)) => put_varint(number as usize, out),
+        (PAYLOAD_FORMAT | MAXIMUM_QOS, Value::Number(number)) => out.push(number.to_be_bytes()[3]),
         (RECEIVE_MAXIMUM | TOPIC_ALIAS_MAXIMUM | TOPIC_ALIAS, Value::Number(number)) => {
-            into.extend_from_slice(&number.to_be_bytes()[2..]);
+            out.extend_from_slice(&number.to_be_bytes()[2..]);
         }
-        (_, Value::Number(number)) => into.extend_from_slice(&number.to_be_bytes()),
-        (_, Value::Bytes(bytes)) => put_binary(bytes, into),
+        (_, Value::Number(number)) => out.extend_from_slice(&number.to_be_bytes()),
+        (_, Value::Bytes(bytes)) => put_binary(bytes, out),
         (_, Value::Pair(name, value)) => {
-            put_binary(name, into);
-            put_binary(value, into);
+            put_binary(name, out);
+            put_binary(value, out);
         }
     }
 }

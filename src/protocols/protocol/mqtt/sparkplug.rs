@@ -18,35 +18,38 @@ const TIME_TAG: u8 = 0x08;
 
 /// The message type, which is the third token of a Sparkplug B subject.
 #[inline]
-fn kind_of(subject: &[u8]) -> Option<&[u8]> {
+fn message_type(subject: &[u8]) -> Option<&[u8]> {
     let mut tokens = subject.strip_prefix(NAMESPACE)?.split(|byte| *byte == b'.');
     let kind = tokens.nth(1)?;
     // Device messages (`D…`) end in a node ID and a device ID, and node messages only in a node ID.
-    let ids = if kind.starts_with(b"D") { 2 } else { 1 };
-    (tokens.count() == ids).then_some(kind)
+    let id_count = if kind.starts_with(b"D") { 2 } else { 1 };
+    (tokens.count() == id_count).then_some(kind)
 }
 
 /// The subject under which a birth message is retained. `None` for any other message.
 #[inline]
-pub fn certificate_of(subject: &[u8]) -> Option<Vec<u8>> {
-    let is_birth = matches!(kind_of(subject)?, b"NBIRTH" | b"DBIRTH");
+pub fn certificate_subject(subject: &[u8]) -> Option<Vec<u8>> {
+    let is_birth = matches!(message_type(subject)?, b"NBIRTH" | b"DBIRTH");
     is_birth.then(|| [CERTIFICATES, subject].concat())
 }
 
 #[inline]
 pub fn is_death(subject: &[u8]) -> bool {
-    matches!(kind_of(subject), Some(b"NDEATH" | b"DDEATH"))
+    matches!(message_type(subject), Some(b"NDEATH" | b"DDEATH"))
 }
 
 /// Returns the payload of a death message with its [`TIME`] appended as the timestamp field. In
 /// protobuf, a field's last value wins. `None` for any other message.
 #[inline]
-pub(super) fn stamped(subject: &[u8], block: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn with_death_time(subject: &[u8], block: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
     if !is_death(subject) {
         return None;
     }
     let (_, time) = headers::iter(block).find(|(name, _)| *name == TIME.as_bytes())?;
-    let mut stamped = [payload, &[TIME_TAG]].concat();
-    put_varint(std::str::from_utf8(time).ok()?.parse().ok()?, &mut stamped);
-    Some(stamped)
+    let mut stamped_payload = [payload, &[TIME_TAG]].concat();
+    put_varint(
+        std::str::from_utf8(time).ok()?.parse().ok()?,
+        &mut stamped_payload,
+    );
+    Some(stamped_payload)
 }

@@ -5,7 +5,7 @@ use super::delivery::{Delivery, Scratch};
 use super::envelope::Envelope;
 use super::packet::{self, Packet, Publish};
 use super::properties::{self as kind, FORWARDED, Properties, Value, put_binary, put_varint};
-use super::{Fault, Reason, Version, topic};
+use super::{MqttError, Reason, Version, topic};
 use crate::protocol::headers;
 use proptest::collection::vec;
 use proptest::option;
@@ -18,7 +18,7 @@ const TOPIC: &str = "([/. *>$_trnvfd\x0b]|[/.*>a]|[^\0+#\t\r\n\x0c\x7f]){1,24}";
 const TEXT: &str = "([a-z: \r\n]|[^\0]){0,12}";
 const NAME: &str = "[a-z: \r\n]{0,4}|(Nmqtt|nmqtt|Nats)-(Pub|Retain|Stored|Expiry|Properties)";
 
-fn subject_of(topic: &[u8]) -> Result<Vec<u8>, Fault> {
+fn subject_of(topic: &[u8]) -> Result<Vec<u8>, MqttError> {
     let mut subject = Vec::new();
     topic::to_subject(topic, &mut subject).map(|()| subject)
 }
@@ -42,16 +42,16 @@ fn property(kind: u8, value: Value<'_>) -> Vec<u8> {
 }
 
 /// Reads a whole packet. `None` for `CONNECT`.
-fn read(bytes: &[u8], version: Version) -> Result<Option<Packet<'_>>, Fault> {
+fn read(bytes: &[u8], version: Version) -> Result<Option<Packet<'_>>, MqttError> {
     let head = packet::head(bytes)?.expect("the head is whole");
-    let body = &bytes[head.body_at..head.end];
-    match head.first {
+    let body = &bytes[head.body_offset..head.end];
+    match head.first_byte {
         packet::CONNECT => packet::connect(body, packet::version(body)?).map(|_| None),
         first => packet::parse(first, body, version).map(Some),
     }
 }
 
-fn refusal(first: u8, body: &[u8], version: Version) -> Option<Reason> {
+fn rejection(first: u8, body: &[u8], version: Version) -> Option<Reason> {
     let bytes = [&[first], &with_length(body)[..]].concat();
     read(&bytes, version).err().map(|fault| fault.0)
 }
@@ -151,11 +151,11 @@ proptest! {
     #[test]
     fn properties_come_back_from_their_headers(
         sent in forwarded(),
-        qos: 0..3u8, is_retained: any::<bool>(), expiry: option::of(any::<u32>()),
-        store_id: 1..3u64, subject: any::<u32>(), from: any::<u64>(),
+        (qos, is_retained, expiry) in (0..3u8, any::<bool>(), option::of(any::<u32>())),
+        (store_id, subject_hash, publisher_hash) in (1..3u64, any::<u32>(), any::<u64>()),
     ) {
         let envelope =
-            Envelope { qos, is_retained, store_id, subject, from, expiry, properties: None };
+            Envelope { qos, is_retained, store_id, subject_hash, publisher_hash, expiry, properties: None };
         let mut block = Vec::new();
         let mut bytes = Vec::new();
         envelope.write(Properties::new(&sent, FORWARDED).unwrap(), &mut block);
@@ -171,7 +171,7 @@ proptest! {
             payload: b"hello",
             envelope: heard,
             qos,
-            id: u16::from(qos),
+            packet_id: u16::from(qos),
             is_retained,
             ..Delivery::default()
         };
@@ -183,7 +183,7 @@ proptest! {
             qos,
             is_retained,
             id: u16::from(qos),
-            properties: Properties::new(&all, FORWARDED.and(&[kind::MESSAGE_EXPIRY])).unwrap(),
+            properties: Properties::new(&all, FORWARDED.with(&[kind::MESSAGE_EXPIRY])).unwrap(),
             payload: b"hello",
         };
         prop_assert_eq!(read(&bytes, Version::V5), Ok(Some(Packet::Publish(expected))));
@@ -203,11 +203,11 @@ proptest! {
         (first, body, version) in exact_packet(),
         more: u8,
     ) {
-        prop_assert_eq!(refusal(first, &body, version), None);
+        prop_assert_eq!(rejection(first, &body, version), None);
         for end in 0..body.len() {
-            prop_assert!(refusal(first, &body[..end], version).is_some(), "cut at {}", end);
+            prop_assert!(rejection(first, &body[..end], version).is_some(), "cut at {}", end);
         }
-        prop_assert!(refusal(first, &[&body[..], &[more]].concat(), version).is_some());
+        prop_assert!(rejection(first, &[&body[..], &[more]].concat(), version).is_some());
     }
 }
 
@@ -359,7 +359,7 @@ fn malformed_packets_are_refused() {
         ),
     ];
     for (name, first, body, version, reason) in cases {
-        assert_eq!(refusal(first, body, version), Some(reason), "{name}");
+        assert_eq!(rejection(first, body, version), Some(reason), "{name}");
     }
     assert_eq!(packet::head(b"\x30\xff\xff\xff"), Ok(None));
     assert!(packet::head(b"\x30\xff\xff\xff\xff").is_err());

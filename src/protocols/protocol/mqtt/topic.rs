@@ -7,7 +7,7 @@
 //! Invariant: every topic round-trips through its subject, and no subject contains whitespace.
 
 use super::properties::as_text;
-use super::{Fault, Reason};
+use super::{MqttError, Reason};
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::subject::{Pattern, SHARE_PREFIX};
 
@@ -55,13 +55,13 @@ fn has_control(text: &[u8]) -> bool {
 /// # Errors
 /// If the topic is invalid or too long.
 #[inline]
-pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
-    if swap_separators(topic, b'/', b'.', into) {
+pub fn to_subject(topic: &[u8], out: &mut Vec<u8>) -> Result<(), MqttError> {
+    if swap_separators(topic, b'/', b'.', out) {
         return Ok(());
     }
-    let invalid = |text| Err(Fault(Reason::INVALID_TOPIC, text));
+    let invalid = |text| Err(MqttError(Reason::INVALID_TOPIC, text));
     if as_text(topic).is_none() {
-        return Err(Fault(
+        return Err(MqttError(
             Reason::MALFORMED,
             "the topic is not UTF-8, or has a null character",
         ));
@@ -72,11 +72,11 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
     } else if has_control(topic) {
         return invalid("the topic has a tab, a line break or a delete character");
     }
-    let is_short = put_levels(topic, into, |level, into| match level {
-        b"*" | b">" => into.extend_from_slice(&[b'/', level[0]]),
-        _ => put_level(level, into),
+    let within_limits = put_levels(topic, out, |level, out| match level {
+        b"*" | b">" => out.extend_from_slice(&[b'/', level[0]]),
+        _ => put_level(level, out),
     });
-    if is_short {
+    if within_limits {
         Ok(())
     } else {
         invalid("the topic has more than 2,048 bytes or 128 levels")
@@ -86,42 +86,42 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
 /// Fast path: appends a short text of plain levels, replacing the separator. For any other text,
 /// appends nothing and returns `false`.
 #[inline]
-fn swap_separators(text: &[u8], from: u8, to: u8, into: &mut Vec<u8>) -> bool {
-    let start = into.len();
-    let mut before = from;
-    let mut is_usual = text.len() <= 2 * LEVELS_MAX;
-    into.extend(text.iter().map(|&byte| {
+fn swap_separators(text: &[u8], from: u8, to: u8, out: &mut Vec<u8>) -> bool {
+    let start = out.len();
+    let mut previous = from;
+    let mut is_simple = text.len() <= 2 * LEVELS_MAX;
+    out.extend(text.iter().map(|&byte| {
         // A separator that follows another one, or starts the text, means an empty level.
-        is_usual &= is_plain(byte) | (byte == from) & (before != from);
-        before = byte;
+        is_simple &= is_plain(byte) | (byte == from) & (previous != from);
+        previous = byte;
         if byte == from { to } else { byte }
     }));
-    is_usual &= before != from;
-    if !is_usual {
-        into.truncate(start);
+    is_simple &= previous != from;
+    if !is_simple {
+        out.truncate(start);
     }
-    is_usual
+    is_simple
 }
 
 /// Appends each level with `put`. Returns whether the result is within the limits.
-fn put_levels(topic: &[u8], into: &mut Vec<u8>, mut put: impl FnMut(&[u8], &mut Vec<u8>)) -> bool {
-    let start = into.len();
+fn put_levels(topic: &[u8], out: &mut Vec<u8>, mut put: impl FnMut(&[u8], &mut Vec<u8>)) -> bool {
+    let start = out.len();
     for (number, level) in topic.split(|byte| *byte == b'/').enumerate() {
         if number == LEVELS_MAX {
             return false;
         }
-        into.extend((number > 0).then_some(b'.'));
-        put(level, into);
+        out.extend((number > 0).then_some(b'.'));
+        put(level, out);
     }
-    into.len() - start <= SUBJECT_BYTES_MAX
+    out.len() - start <= SUBJECT_BYTES_MAX
 }
 
-fn put_level(level: &[u8], into: &mut Vec<u8>) {
-    into.extend(level.is_empty().then_some(b'/'));
+fn put_level(level: &[u8], out: &mut Vec<u8>) {
+    out.extend(level.is_empty().then_some(b'/'));
     for byte in level {
-        match ESCAPES.iter().find(|(own, _)| own == byte) {
-            Some((_, letter)) => into.extend_from_slice(&[b'/', *letter]),
-            None => into.push(*byte),
+        match ESCAPES.iter().find(|(raw, _)| raw == byte) {
+            Some((_, letter)) => out.extend_from_slice(&[b'/', *letter]),
+            None => out.push(*byte),
         }
     }
 }
@@ -129,24 +129,26 @@ fn put_level(level: &[u8], into: &mut Vec<u8>) {
 /// Appends the topic for a subject. Returns `false` if there is no valid topic, possibly after
 /// appending part of one.
 #[inline]
-pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
-    if swap_separators(subject, b'.', b'/', into) {
+pub fn to_topic(subject: &[u8], out: &mut Vec<u8>) -> bool {
+    if swap_separators(subject, b'.', b'/', out) {
         return true;
     }
-    let start = into.len();
+    let start = out.len();
     let mut bytes = subject.iter().copied().peekable();
     while let Some(byte) = bytes.next() {
         match byte {
-            b'.' => into.push(b'/'),
+            b'.' => out.push(b'/'),
             // As in nats-server, any other slash is dropped.
             b'/' => {
-                let escape = ESCAPES.iter().find(|(_, it)| Some(it) == bytes.peek());
-                into.extend(escape.and_then(|(own, _)| bytes.next().and(Some(*own))));
+                let escape = ESCAPES
+                    .iter()
+                    .find(|(_, escape_letter)| Some(escape_letter) == bytes.peek());
+                out.extend(escape.and_then(|(raw, _)| bytes.next().and(Some(*raw))));
             }
-            _ => into.push(byte),
+            _ => out.push(byte),
         }
     }
-    let topic = &into[start..];
+    let topic = &out[start..];
     !topic.is_empty() && as_text(topic).is_some() && memchr::memchr2(b'+', b'#', topic).is_none()
 }
 
@@ -156,30 +158,31 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
     let (group, filter) = match filter.strip_prefix(SHARE_PREFIX) {
         Some(rest) => {
             let (group, rest) = rest.split_at(memchr::memchr(b'/', rest)?);
-            let is_word = |byte: &u8| *byte > b' ' && !b"+#\x7f".contains(byte);
-            let is_name = (1..=GROUP_BYTES_MAX).contains(&group.len()) && group.iter().all(is_word);
-            (is_name.then_some(group)?, &rest[1..])
+            let is_name_byte = |byte: &u8| *byte > b' ' && !b"+#\x7f".contains(byte);
+            let is_valid_name =
+                (1..=GROUP_BYTES_MAX).contains(&group.len()) && group.iter().all(is_name_byte);
+            (is_valid_name.then_some(group)?, &rest[1..])
         }
         None => (&b""[..], filter),
     };
     let mut pattern = Vec::new();
     let mut is_valid = !filter.is_empty() && !has_control(filter);
-    let mut has_ended = false;
-    let is_short = put_levels(filter, &mut pattern, |level, into| {
-        is_valid &= !has_ended;
+    let mut has_multi_level_wildcard = false;
+    let within_limits = put_levels(filter, &mut pattern, |level, out| {
+        is_valid &= !has_multi_level_wildcard;
         match level {
-            b"+" => into.push(b'*'),
+            b"+" => out.push(b'*'),
             b"#" | b">" => {
-                into.push(b'>');
-                has_ended = true;
+                out.push(b'>');
+                has_multi_level_wildcard = true;
             }
             _ => {
                 is_valid &= memchr::memchr2(b'+', b'#', level).is_none();
-                put_level(level, into);
+                put_level(level, out);
             }
         }
     });
-    (is_short && is_valid).then_some(Filter { group, pattern })
+    (within_limits && is_valid).then_some(Filter { group, pattern })
 }
 
 /// The queue group of a shared subscription. It consists of the name and the filter, because NATS
@@ -202,12 +205,13 @@ pub fn patterns(pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Whether a pattern starts with a wildcard. Such a filter does not match topics that start with
 /// `$`.
-pub fn begins_with_wildcard(pattern: &[u8]) -> bool {
+pub fn starts_with_wildcard(pattern: &[u8]) -> bool {
     matches!(pattern, [b'>' | b'*'] | [b'*', b'.', ..])
 }
 
 /// Whether the filter with this pattern matches a subject.
 pub fn matches(pattern: &[u8], subject: &[u8]) -> bool {
-    let is_hidden = subject.starts_with(b"$") && begins_with_wildcard(pattern);
-    !is_hidden && patterns(pattern).any(|one| trunkline_base::subject::matches(one, subject))
+    let is_hidden = subject.starts_with(b"$") && starts_with_wildcard(pattern);
+    !is_hidden
+        && patterns(pattern).any(|candidate| trunkline_base::subject::matches(candidate, subject))
 }

@@ -1,6 +1,6 @@
 //! Encodes server packets, except `PUBLISH`.
 
-use super::properties::{put_varint, varint_bytes};
+use super::properties::{put_varint, varint_len};
 use super::{Ack, Reason, Version};
 
 pub const PINGRESP: &[u8] = b"\xd0\x00";
@@ -10,16 +10,22 @@ pub const DISCONNECT: u8 = 0xe0;
 pub const AUTH: u8 = 0xf0;
 
 /// Writes a packet from its parts. `properties` is `None` in 3.1.1.
-fn packet(first: u8, before: &[u8], properties: Option<&[u8]>, after: &[u8], into: &mut Vec<u8>) {
-    let between = properties.map_or(0, |all| varint_bytes(all.len()) + all.len());
-    into.push(first);
-    put_varint(before.len() + between + after.len(), into);
-    into.extend_from_slice(before);
+fn write_packet(
+    first_byte: u8,
+    prefix: &[u8],
+    properties: Option<&[u8]>,
+    suffix: &[u8],
+    out: &mut Vec<u8>,
+) {
+    let properties_len = properties.map_or(0, |encoded| varint_len(encoded.len()) + encoded.len());
+    out.push(first_byte);
+    put_varint(prefix.len() + properties_len + suffix.len(), out);
+    out.extend_from_slice(prefix);
     if let Some(properties) = properties {
-        put_varint(properties.len(), into);
-        into.extend_from_slice(properties);
+        put_varint(properties.len(), out);
+        out.extend_from_slice(properties);
     }
-    into.extend_from_slice(after);
+    out.extend_from_slice(suffix);
 }
 
 /// Writes `CONNACK`, or nothing for a failure that 3.1.1 has no code for.
@@ -28,7 +34,7 @@ pub fn connack(
     has_session: bool,
     reason: Reason,
     properties: &[u8],
-    into: &mut Vec<u8>,
+    out: &mut Vec<u8>,
 ) {
     let code = match reason {
         _ if version == Version::V5 => reason.0,
@@ -46,34 +52,34 @@ pub fn connack(
         _ => return,
     };
     let properties = (version == Version::V5).then_some(properties);
-    packet(0x20, &[has_session.into(), code], properties, b"", into);
+    write_packet(0x20, &[has_session.into(), code], properties, b"", out);
 }
 
 #[inline]
-pub fn ack(version: Version, ack: Ack, id: u16, reason: Reason, into: &mut Vec<u8>) {
+pub fn ack(version: Version, ack: Ack, id: u16, reason: Reason, out: &mut Vec<u8>) {
     let [high, low] = id.to_be_bytes();
     if version == Version::V5 && reason != Reason::SUCCESS {
-        into.extend_from_slice(&[ack as u8, 3, high, low, reason.0])
+        out.extend_from_slice(&[ack as u8, 3, high, low, reason.0])
     } else {
-        into.extend_from_slice(&[ack as u8, 2, high, low])
+        out.extend_from_slice(&[ack as u8, 2, high, low])
     }
 }
 
-/// Writes [`SUBACK`] or [`UNSUBACK`], depending on `first`. `codes` are MQTT 5 reason codes.
-pub fn filters_ack(version: Version, first: u8, id: u16, codes: &[u8], into: &mut Vec<u8>) {
+/// Writes [`SUBACK`] or [`UNSUBACK`], depending on `first_byte`. `codes` are MQTT 5 reason codes.
+pub fn filters_ack(version: Version, first_byte: u8, id: u16, codes: &[u8], out: &mut Vec<u8>) {
     let id = id.to_be_bytes();
-    match (version, first) {
-        (Version::V5, _) => packet(first, &id, Some(b""), codes, into),
+    match (version, first_byte) {
+        (Version::V5, _) => write_packet(first_byte, &id, Some(b""), codes, out),
         (Version::V311, SUBACK) => {
             // In 3.1.1, the only failure code is 0x80.
             let codes: Vec<u8> = codes.iter().map(|code| *code.min(&0x80)).collect();
-            packet(first, &id, None, &codes, into);
+            write_packet(first_byte, &id, None, &codes, out);
         }
-        (Version::V311, _) => packet(first, &id, None, b"", into),
+        (Version::V311, _) => write_packet(first_byte, &id, None, b"", out),
     }
 }
 
-/// Writes [`DISCONNECT`] or [`AUTH`], depending on `first`. MQTT 5 only.
-pub fn with_reason(first: u8, reason: Reason, properties: &[u8], into: &mut Vec<u8>) {
-    packet(first, &[reason.0], Some(properties), b"", into);
+/// Writes [`DISCONNECT`] or [`AUTH`], depending on `first_byte`. MQTT 5 only.
+pub fn with_reason(first_byte: u8, reason: Reason, properties: &[u8], out: &mut Vec<u8>) {
+    write_packet(first_byte, &[reason.0], Some(properties), b"", out);
 }

@@ -11,11 +11,11 @@
 //! - An error is final: no further input can make the operation valid. An unknown verb or an
 //!   overlong line is reported before the line is complete.
 //! - No input makes the parser panic.
-//! - The part of an incomplete operation that the session must buffer ([`essential`]) is bounded.
+//! - The part of an incomplete operation that the session must buffer ([`must_buffer`]) is bounded.
 
-use super::message::{Message, NonCanonicalMessage, UniformBatch, narrow};
+use super::message::{Message, NonCanonicalMessage, UniformBatch, to_u32};
 use super::op::Op;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
 /// Limits on a client's input.
@@ -35,7 +35,7 @@ pub enum Step<'a> {
     /// An operation, and its length in bytes.
     Op(Op<'a>, usize),
     /// The operation is incomplete, and needs at least this many bytes in total.
-    More(usize),
+    Incomplete(usize),
 }
 
 /// An error in a client's input. Every one of them closes the connection.
@@ -44,8 +44,8 @@ pub enum ParseError {
     /// The bytes do not begin with a verb.
     UnknownOperation,
     /// The CRLF after the payload is missing. `at` is the offset of the first wrong byte in the
-    /// operation. `is_half` is set if only the line feed is missing.
-    MissingLineEnd { at: usize, is_half: bool },
+    /// operation. `has_cr` is set if only the line feed is missing.
+    MissingLineEnd { at: usize, has_cr: bool },
     /// The arguments exceed [`Limits::control_line`].
     ControlLineTooLong,
     /// The number of arguments is wrong, or a length is not a number. The text is nats-server's,
@@ -62,7 +62,7 @@ type Parsed<'a> = Result<Step<'a>, ParseError>;
 /// Parses the operation at the start of `bytes`, which must not be empty.
 #[inline]
 pub fn parse<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
-    match next_publish(bytes, limits, &mut LineMemo::default()) {
+    match next_publish(bytes, limits, &mut LineCache::default()) {
         Some((message, len)) => Ok(Step::Op(Op::Publish(message), len)),
         None => parse_other(bytes, limits),
     }
@@ -79,9 +79,9 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
 pub fn next_publish<'a>(
     bytes: &'a [u8],
     limits: &Limits,
-    memo: &mut LineMemo<'a>,
+    cache: &mut LineCache<'a>,
 ) -> Option<(Message<'a>, usize)> {
-    if !memo.is_repeated_by(bytes) {
+    if !cache.is_repeated_by(bytes) {
         let line = match bytes.first_chunk::<4>()? {
             b"PUB " => Line::find(bytes, 4, false)?,
             b"HPUB" if limits.headers && bytes.get(4) == Some(&b' ') => Line::find(bytes, 5, true)?,
@@ -90,22 +90,22 @@ pub fn next_publish<'a>(
         if !line.is_allowed(limits) {
             return None;
         }
-        *memo = LineMemo {
-            text: &bytes[..line.body],
+        *cache = LineCache {
+            text: &bytes[..line.body_offset],
             line,
         };
     }
-    let line = memo.line;
-    let end = line.body + line.size;
+    let line = cache.line;
+    let end = line.body_offset + line.size;
     if bytes.get(end..end + 2)? != b"\r\n" {
         return None;
     }
     let message = Message {
-        subject: &bytes[line.subject..line.subject_end],
+        subject: &bytes[line.subject_offset..line.subject_end],
         tail: &bytes[line.subject_end + 1..end + 2],
-        line_len: narrow(line.body - line.subject_end - 1),
-        reply_len: narrow(line.reply_len),
-        header_len: (line.header_len > 0).then_some(narrow(line.header_len)),
+        line_len: to_u32(line.body_offset - line.subject_end - 1),
+        reply_len: to_u32(line.reply_len),
+        header_len: (line.header_len > 0).then_some(to_u32(line.header_len)),
     };
     Some((message, end + 2))
 }
@@ -118,28 +118,28 @@ pub fn next_publish<'a>(
 pub fn next_uniform<'a>(
     bytes: &'a [u8],
     limits: &Limits,
-    memo: &mut LineMemo<'a>,
-    more: bool,
+    cache: &mut LineCache<'a>,
+    batching: bool,
 ) -> Option<(UniformBatch<'a>, usize)> {
-    let (first, len) = next_publish(bytes, limits, memo)?;
+    let (first, len) = next_publish(bytes, limits, cache)?;
     let mut count = 1;
-    let more = more && bytes.len() >= 2 * len;
-    if more && first.reply_len == 0 && first.tail.len() < SHARED_TAIL_BYTES {
-        count += repetitions(&bytes[len..], len, memo.text);
+    let batching = batching && bytes.len() >= 2 * len;
+    if batching && first.reply_len == 0 && first.tail.len() < SHARED_TAIL_BYTES {
+        count += count_repeats(&bytes[len..], len, cache.text);
     }
     let end = count * len;
-    let tails = &bytes[memo.line.subject_end + 1..end];
+    let tails = &bytes[cache.line.subject_end + 1..end];
     Some((UniformBatch::new(first, count, tails, len), end))
 }
 
 /// Counts the leading messages in `bytes` that are `len` bytes long, have the control line `line`,
 /// and end in CRLF. The comparison is chosen once, by the length of the line.
 #[inline(always)]
-pub(super) fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
+pub(super) fn count_repeats(bytes: &[u8], len: usize, line: &[u8]) -> usize {
     match line.len() {
-        ..=16 => repetitions_by::<8>(bytes, len, line),
-        17..=32 => repetitions_by::<16>(bytes, len, line),
-        33..=64 => repetitions_by::<32>(bytes, len, line),
+        ..=16 => count_repeats_by::<8>(bytes, len, line),
+        17..=32 => count_repeats_by::<16>(bytes, len, line),
+        33..=64 => count_repeats_by::<32>(bytes, len, line),
         _ => {
             let is_repeated = |next: &&[u8]| next.starts_with(line) && next.ends_with(b"\r\n");
             bytes.chunks_exact(len).take_while(is_repeated).count()
@@ -151,14 +151,14 @@ pub(super) fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
 ///
 /// Never inlined, because register pressure in the caller would spill the loop's variables.
 #[inline(never)]
-fn repetitions_by<const N: usize>(bytes: &[u8], len: usize, line: &[u8]) -> usize {
+fn count_repeats_by<const N: usize>(bytes: &[u8], len: usize, line: &[u8]) -> usize {
     let (Some(first), Some(last)) = (line.first_chunk::<N>(), line.last_chunk::<N>()) else {
         return 0;
     };
-    let last_at = line.len() - N;
+    let last_offset = line.len() - N;
     let is_repeated = |next: &&[u8]| {
         next.first_chunk() == Some(first)
-            && next[last_at..].first_chunk() == Some(last)
+            && next[last_offset..].first_chunk() == Some(last)
             && next.ends_with(b"\r\n")
     };
     bytes.chunks_exact(len).take_while(is_repeated).count()
@@ -167,11 +167,11 @@ fn repetitions_by<const N: usize>(bytes: &[u8], len: usize, line: &[u8]) -> usiz
 /// The subjects of the messages at the start of `bytes`, up to the first operation that
 /// [`next_publish`] does not parse.
 pub fn subjects<'a>(bytes: &'a [u8], limits: &Limits) -> impl Iterator<Item = &'a [u8]> {
-    let mut memo = LineMemo::default();
-    let mut left = bytes;
+    let mut cache = LineCache::default();
+    let mut rest = bytes;
     std::iter::from_fn(move || {
-        let (message, len) = next_publish(left, limits, &mut memo)?;
-        left = &left[len..];
+        let (message, len) = next_publish(rest, limits, &mut cache)?;
+        rest = &rest[len..];
         Some(message.subject)
     })
 }
@@ -182,50 +182,53 @@ pub fn subjects<'a>(bytes: &'a [u8], limits: &Limits) -> impl Iterator<Item = &'
 /// The line was checked against the limits in force at the time, so the caller must use a new cache
 /// when they change.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LineMemo<'a> {
+pub struct LineCache<'a> {
     text: &'a [u8],
     line: Line,
 }
 
-impl LineMemo<'_> {
+impl LineCache<'_> {
     #[inline(always)]
     fn is_repeated_by(&self, bytes: &[u8]) -> bool {
         let len = self.text.len();
-        len > 0 && bytes.get(..len).is_some_and(|start| same(start, self.text))
+        len > 0
+            && bytes
+                .get(..len)
+                .is_some_and(|start| bytes_eq(start, self.text))
     }
 }
 
 /// The control line of a canonical message. Positions are offsets in the operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Line {
-    pub(super) subject: usize,
+    pub(super) subject_offset: usize,
     pub(super) subject_end: usize,
     pub(super) reply_len: usize,
     /// 0 for `PUB`.
     pub(super) header_len: usize,
     pub(super) size: usize,
-    pub(super) body: usize,
+    pub(super) body_offset: usize,
 }
 
 impl Line {
     #[inline(always)]
     pub(super) fn is_allowed(&self, limits: &Limits) -> bool {
-        self.body - 2 - self.subject <= limits.control_line
+        self.body_offset - 2 - self.subject_offset <= limits.control_line
             && self.size <= limits.payload
             && self.header_len <= self.size
     }
 
     /// Returns `None` if the line is incomplete, invalid or non-canonical.
     #[inline(always)]
-    pub(super) fn find(bytes: &[u8], subject: usize, with_headers: bool) -> Option<Line> {
-        let subject_end = blank_from(bytes, subject)?;
+    pub(super) fn find(bytes: &[u8], subject_offset: usize, with_headers: bool) -> Option<Line> {
+        let subject_end = find_blank(bytes, subject_offset)?;
         let mut reply_end = subject_end;
         let mut header_len = 0;
         // The second argument is either a length or the reply subject.
-        let mut number = number_from(bytes, subject_end + 1);
+        let mut number = parse_number_at(bytes, subject_end + 1);
         if number.is_none() {
-            reply_end = blank_from(bytes, subject_end + 1)?;
-            number = number_from(bytes, reply_end + 1);
+            reply_end = find_blank(bytes, subject_end + 1)?;
+            number = parse_number_at(bytes, reply_end + 1);
         }
         let (mut size, mut end) = number?;
         if with_headers {
@@ -234,21 +237,21 @@ impl Line {
             if bytes.get(end) != Some(&b' ') {
                 return None;
             }
-            (size, end) = number_from(bytes, end + 1)?;
+            (size, end) = parse_number_at(bytes, end + 1)?;
         }
-        let is_usual = subject_end > subject
+        let is_canonical = subject_end > subject_offset
             && bytes[subject_end] == b' '
             && (reply_end == subject_end
                 || reply_end > subject_end + 1 && bytes[reply_end] == b' ')
             && bytes.get(end..end + 2)? == b"\r\n";
         let reply_len = reply_end.saturating_sub(subject_end + 1);
-        is_usual.then_some(Line {
-            subject,
+        is_canonical.then_some(Line {
+            subject_offset,
             subject_end,
             reply_len,
             header_len,
             size,
-            body: end + 2,
+            body_offset: end + 2,
         })
     }
 }
@@ -256,14 +259,14 @@ impl Line {
 /// Finds the end of an argument: the first space or control character at or after `start`. Scans
 /// eight bytes at a time.
 #[inline(always)]
-fn blank_from(bytes: &[u8], start: usize) -> Option<usize> {
+fn find_blank(bytes: &[u8], start: usize) -> Option<usize> {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     let mut at = start;
-    while let Some(eight) = bytes.get(at..).and_then(|left| left.first_chunk::<8>()) {
-        let eight = u64::from_le_bytes(*eight);
+    while let Some(word) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
+        let word = u64::from_le_bytes(*word);
         // Sets the high bit of each byte below b'!'. The subtraction may borrow from the next
         // bytes, so only the lowest set bit is reliable.
-        let found = eight.wrapping_sub(ONES * 0x21) & !eight & (ONES * 0x80);
+        let found = word.wrapping_sub(ONES * 0x21) & !word & (ONES * 0x80);
         if found != 0 {
             return Some(at + found.trailing_zeros() as usize / 8);
         }
@@ -278,7 +281,7 @@ fn blank_from(bytes: &[u8], start: usize) -> Option<usize> {
 /// The number at `start`, and its end. `None` if the argument is not a number of one to nine
 /// digits.
 #[inline(always)]
-fn number_from(bytes: &[u8], start: usize) -> Option<(usize, usize)> {
+fn parse_number_at(bytes: &[u8], start: usize) -> Option<(usize, usize)> {
     let mut number = 0;
     let mut at = start;
     loop {
@@ -320,19 +323,23 @@ fn check_publish(
 /// Returns the length of the whole operation, or `None` if the body or its CRLF is incomplete. The
 /// body starts at `body_offset` and has `size` bytes.
 #[inline]
-fn complete(bytes: &[u8], body: usize, size: usize) -> Result<Option<usize>, ParseError> {
-    let end = body + size;
+fn complete_len(
+    bytes: &[u8],
+    body_offset: usize,
+    size: usize,
+) -> Result<Option<usize>, ParseError> {
+    let end = body_offset + size;
     match bytes.get(end..end + 2) {
         Some(b"\r\n") => Ok(Some(end + 2)),
         found => match (bytes.get(end), found) {
             (Some(b'\r'), Some(_)) => Err(ParseError::MissingLineEnd {
                 at: end + 1,
-                is_half: true,
+                has_cr: true,
             }),
             (Some(b'\r') | None, _) => Ok(None),
             (Some(_), _) => Err(ParseError::MissingLineEnd {
                 at: end,
-                is_half: false,
+                has_cr: false,
             }),
         },
     }
@@ -341,7 +348,7 @@ fn complete(bytes: &[u8], body: usize, size: usize) -> Result<Option<usize>, Par
 /// Returns the part of an incomplete operation that the session must buffer. `PING`, `PONG` and
 /// `+OK` may be followed by any number of bytes before the line end, and arguments may be preceded
 /// by any number of blanks. nats-server ignores those bytes, so they can be discarded.
-pub fn essential(unfinished: &[u8]) -> &[u8] {
+pub fn must_buffer(unfinished: &[u8]) -> &[u8] {
     match verb(unfinished) {
         Ok(Some((Verb::Ping | Verb::Pong | Verb::Ok, len))) => &unfinished[..len],
         Ok(Some((_, len))) if unfinished[len..].iter().all(|byte| is_blank(*byte)) => {
@@ -383,7 +390,7 @@ impl Verb {
     }
 
     /// The states of nats-server's parser after each letter.
-    fn states(self) -> &'static [u8] {
+    fn nats_parser_states(self) -> &'static [u8] {
         match self {
             Verb::Pub => &[29, 30, 31],
             Verb::Hpub => &[18, 19, 20, 21],
@@ -402,13 +409,15 @@ impl Verb {
 /// Finds the first byte that matches no verb. Returns the state of nats-server's parser at that
 /// byte, and the byte's offset.
 pub fn first_mismatch(bytes: &[u8]) -> (u8, usize) {
-    let common = |name: &[u8]| {
+    let common_prefix = |name: &[u8]| {
         let pairs = name.iter().zip(bytes);
         pairs.take_while(|(a, b)| a.eq_ignore_ascii_case(b)).count()
     };
-    let verbs = VERBS.iter().map(|(name, verb, _)| (common(name), *verb));
+    let verbs = VERBS
+        .iter()
+        .map(|(name, verb, _)| (common_prefix(name), *verb));
     match verbs.max_by_key(|(len, _)| *len) {
-        Some((len, verb)) if len > 0 => (verb.states()[len - 1], len),
+        Some((len, verb)) if len > 0 => (verb.nats_parser_states()[len - 1], len),
         _ => (0, 0),
     }
 }
@@ -417,11 +426,14 @@ pub fn first_mismatch(bytes: &[u8]) -> (u8, usize) {
 /// the blanks belongs to the arguments even if it is a line end.
 pub fn control_line(bytes: &[u8]) -> Option<(Verb, &[u8])> {
     let (verb, verb_len) = verb(bytes).ok()??;
-    let after = &bytes[verb_len..];
-    let blanks = after.iter().take_while(|byte| is_blank(**byte)).count();
-    let args = &after[blanks..];
-    let feed = memchr::memchr(b'\n', args.get(1..)?)?;
-    let args = &args[..=feed];
+    let after_verb = &bytes[verb_len..];
+    let blanks = after_verb
+        .iter()
+        .take_while(|byte| is_blank(**byte))
+        .count();
+    let args = &after_verb[blanks..];
+    let newline = memchr::memchr(b'\n', args.get(1..)?)?;
+    let args = &args[..=newline];
     Some((
         verb,
         match args {
@@ -449,28 +461,32 @@ const VERBS: [(&[u8], Verb, bool); 10] = [
 #[inline(never)]
 pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
     let Some((verb, verb_len)) = verb(bytes)? else {
-        return Ok(Step::More(bytes.len() + 1));
+        return Ok(Step::Incomplete(bytes.len() + 1));
     };
-    let after = &bytes[verb_len..];
-    let blanks = after.iter().take_while(|byte| is_blank(**byte)).count();
+    let after_verb = &bytes[verb_len..];
+    let blanks = after_verb
+        .iter()
+        .take_while(|byte| is_blank(**byte))
+        .count();
     let start = verb_len + blanks;
     // As in nats-server, the first byte of the arguments may be a line feed.
     let has_args = !matches!(verb, Verb::Ping | Verb::Pong | Verb::Ok);
-    let search = (start + usize::from(has_args)).min(bytes.len());
-    let feed = memchr::memchr(b'\n', &bytes[search..]).map(|feed| search + feed);
-    let text = &bytes[start..feed.unwrap_or(bytes.len())];
+    let search_start = (start + usize::from(has_args)).min(bytes.len());
+    let newline =
+        memchr::memchr(b'\n', &bytes[search_start..]).map(|newline| search_start + newline);
+    let text = &bytes[start..newline.unwrap_or(bytes.len())];
     let args = text.strip_suffix(b"\r").unwrap_or(text);
     if args.len() > limits.control_line && has_args {
         return Err(ParseError::ControlLineTooLong);
     }
-    let Some(feed) = feed else {
-        return Ok(Step::More(bytes.len() + 1));
+    let Some(newline) = newline else {
+        return Ok(Step::Incomplete(bytes.len() + 1));
     };
-    let end = feed + 1;
+    let end = newline + 1;
     let op = match verb {
-        Verb::Pub => return publish_loose(bytes, args, end, false, limits),
+        Verb::Pub => return parse_non_canonical(bytes, args, end, false, limits),
         Verb::Hpub if !limits.headers => return Err(ParseError::HeadersNotSupported),
-        Verb::Hpub => return publish_loose(bytes, args, end, true, limits),
+        Verb::Hpub => return parse_non_canonical(bytes, args, end, true, limits),
         Verb::Sub => subscribe(args)?,
         Verb::Unsub => unsubscribe(args)?,
         Verb::Connect => Op::Connect(args),
@@ -486,16 +502,16 @@ pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
 /// Returns the verb and its length, including the blank if one is required. Returns `None` if the
 /// verb is incomplete.
 fn verb(bytes: &[u8]) -> Result<Option<(Verb, usize)>, ParseError> {
-    for (name, verb, wants_blank) in VERBS {
-        let common = name.len().min(bytes.len());
-        if !bytes[..common].eq_ignore_ascii_case(&name[..common]) {
+    for (name, verb, needs_blank) in VERBS {
+        let common_len = name.len().min(bytes.len());
+        if !bytes[..common_len].eq_ignore_ascii_case(&name[..common_len]) {
             continue;
         }
-        if common < name.len() {
+        if common_len < name.len() {
             return Ok(None);
         }
         return match bytes.get(name.len()) {
-            _ if !wants_blank => Ok(Some((verb, name.len()))),
+            _ if !needs_blank => Ok(Some((verb, name.len()))),
             None => Ok(None),
             Some(byte) if is_blank(*byte) => Ok(Some((verb, name.len() + 1))),
             Some(_) => Err(ParseError::UnknownOperation),
@@ -504,23 +520,23 @@ fn verb(bytes: &[u8]) -> Result<Option<(Verb, usize)>, ParseError> {
     Err(ParseError::UnknownOperation)
 }
 
-fn publish_loose<'a>(
+fn parse_non_canonical<'a>(
     bytes: &'a [u8],
     args: &'a [u8],
-    end: usize,
+    body_offset: usize,
     with_headers: bool,
     limits: &Limits,
 ) -> Parsed<'a> {
-    let bad = |of_plain, with_header| {
-        ParseError::BadArguments(if with_headers { with_header } else { of_plain })
+    let bad = |pub_text, hpub_text| {
+        ParseError::BadArguments(if with_headers { hpub_text } else { pub_text })
     };
     // Unlike nats-server, also split at line ends. nats-server leaves them in a subject, and so
     // writes them into the control lines of other clients.
-    let (found, count) = split(args);
-    let numbers = 1 + usize::from(with_headers);
-    let (subject, reply, lengths) = match count.checked_sub(numbers) {
-        Some(1) => (found[0], &b""[..], &found[1..]),
-        Some(2) => (found[0], found[1], &found[2..]),
+    let (fields, count) = split_args(args);
+    let length_count = 1 + usize::from(with_headers);
+    let (subject, reply, lengths) = match count.checked_sub(length_count) {
+        Some(1) => (fields[0], &b""[..], &fields[1..]),
+        Some(2) => (fields[0], fields[1], &fields[2..]),
         _ => {
             return Err(bad(
                 "processPub Parse Error",
@@ -537,7 +553,7 @@ fn publish_loose<'a>(
         digits = [&b""[..], lengths[1]];
         // With 0 bytes of headers, nats-server delivers a `MSG`.
         if number > 0 {
-            header_len = Some(narrow(number));
+            header_len = Some(to_u32(number));
             digits[0] = lengths[0];
         }
     }
@@ -548,10 +564,10 @@ fn publish_loose<'a>(
         )
     })?;
     check_publish(args.len(), header_len, size, limits)?;
-    let Some(op_len) = complete(bytes, end, size)? else {
-        return Ok(Step::More(end + size + 2));
+    let Some(op_len) = complete_len(bytes, body_offset, size)? else {
+        return Ok(Step::Incomplete(body_offset + size + 2));
     };
-    let body = &bytes[end..op_len];
+    let body = &bytes[body_offset..op_len];
     let message = NonCanonicalMessage {
         subject,
         reply,
@@ -559,11 +575,11 @@ fn publish_loose<'a>(
         lengths: digits,
         body,
     };
-    Ok(Step::Op(Op::PublishLoose(message), op_len))
+    Ok(Step::Op(Op::PublishNonCanonical(message), op_len))
 }
 
 fn subscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
-    match split(args) {
+    match split_args(args) {
         ([subject, sid, ..], 2) => Ok(Op::Subscribe {
             subject,
             queue: b"",
@@ -579,7 +595,7 @@ fn subscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
 }
 
 fn unsubscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
-    match split(args) {
+    match split_args(args) {
         ([sid, ..], 1) => Ok(Op::Unsubscribe { sid, max: None }),
         ([sid, max, ..], 2) => Ok(Op::Unsubscribe {
             sid,
@@ -593,15 +609,15 @@ fn unsubscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
 const ARGS_MAX: usize = 4;
 
 /// Returns the first [`ARGS_MAX`] arguments of a line, and the total number of arguments.
-fn split(line: &[u8]) -> ([&[u8]; ARGS_MAX], usize) {
+fn split_args(line: &[u8]) -> ([&[u8]; ARGS_MAX], usize) {
     let mut found = [&b""[..]; ARGS_MAX];
     let mut count = 0;
     for argument in line
-        .split(|byte| is_white(*byte))
+        .split(|byte| is_whitespace(*byte))
         .filter(|part| !part.is_empty())
     {
-        if let Some(place) = found.get_mut(count) {
-            *place = argument;
+        if let Some(slot) = found.get_mut(count) {
+            *slot = argument;
         }
         count += 1;
     }
@@ -612,7 +628,7 @@ pub(super) fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-pub(super) fn is_white(byte: u8) -> bool {
+pub(super) fn is_whitespace(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 

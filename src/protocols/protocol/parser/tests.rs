@@ -26,7 +26,7 @@ fn own(op: Op<'_>) -> Owned {
     let mut scratch = Vec::new();
     let message = match op {
         Op::Publish(message) => message,
-        Op::PublishLoose(loose) => loose.canonicalize_tail(&mut scratch),
+        Op::PublishNonCanonical(loose) => loose.canonicalize_tail(&mut scratch),
         other => return Owned::Other(format!("{other:?}")),
     };
     Owned::Publish {
@@ -38,16 +38,16 @@ fn own(op: Op<'_>) -> Owned {
 }
 
 /// Parses input that arrives in chunks, as a session does.
-fn parse_chunks<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
+fn parse_chunks<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
     let mut found = Vec::new();
     let mut carry: Vec<u8> = Vec::new();
-    for piece in pieces {
-        carry.extend_from_slice(piece);
+    for chunk in chunks {
+        carry.extend_from_slice(chunk);
         let mut taken = 0;
-        let mut memo = LineMemo::default();
+        let mut memo = LineCache::default();
         while taken < carry.len() {
             if let Some((uniform, len)) = next_uniform(&carry[taken..], &LIMITS, &mut memo, true) {
-                found.extend(uniform.singly().map(|one| own(Op::Publish(one.first))));
+                found.extend(uniform.iter_single().map(|one| own(Op::Publish(one.first))));
                 taken += len;
                 continue;
             }
@@ -57,7 +57,7 @@ fn parse_chunks<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
                     found.push(own(op));
                     taken += len;
                 }
-                Ok(Step::More(wanted)) => {
+                Ok(Step::Incomplete(wanted)) => {
                     assert!(
                         wanted > carry.len() - taken,
                         "the parser asks for bytes that it has"
@@ -216,10 +216,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn a_dialogue_is_parsed_as_by_the_naive_parser(bytes in dialogue(), piece in 1usize..40) {
+    fn a_dialogue_is_parsed_as_by_the_naive_parser(bytes in dialogue(), chunk in 1usize..40) {
         let expected = parse_naively(&bytes);
         prop_assert_eq!(parse_chunks(std::iter::once(bytes.as_slice())), parse_naively(&bytes));
-        prop_assert_eq!(parse_chunks(bytes.chunks(piece)), expected);
+        prop_assert_eq!(parse_chunks(bytes.chunks(chunk)), expected);
     }
 
     /// The result does not depend on how the input is split.
@@ -228,10 +228,10 @@ proptest! {
         bytes in prop::collection::vec(prop_oneof![
             8 => prop::sample::select(b"PUBHSCONEIG+-RKpubs \t\r\n0123456789.*>a{}".to_vec()),
             1 => any::<u8>()], 0..200),
-        piece in 1usize..30,
+        chunk in 1usize..30,
     ) {
         let whole = parse_chunks(std::iter::once(bytes.as_slice()));
-        prop_assert_eq!(whole, parse_chunks(bytes.chunks(piece)));
+        prop_assert_eq!(whole, parse_chunks(bytes.chunks(chunk)));
     }
 }
 
@@ -311,7 +311,10 @@ fn every_limit_holds_at_the_limit() {
         Ok(Step::Op(..))
     ));
     assert_eq!(only_error(&publish(65)), ParseError::ControlLineTooLong);
-    assert_eq!(parse(b"PUB a 32\r\n", &LIMITS), Ok(Step::More(10 + 32 + 2)));
+    assert_eq!(
+        parse(b"PUB a 32\r\n", &LIMITS),
+        Ok(Step::Incomplete(10 + 32 + 2))
+    );
     assert_eq!(
         only_error("PUB a 33\r\n"),
         ParseError::PayloadTooLarge { size: 33, max: 32 }
@@ -328,11 +331,11 @@ fn every_limit_holds_at_the_limit() {
 
 #[test]
 fn a_crlf_must_follow_the_payload() {
-    let missing = |at, is_half| ParseError::MissingLineEnd { at, is_half };
+    let missing = |at, has_cr| ParseError::MissingLineEnd { at, has_cr };
     assert_eq!(only_error("PUB a 1\r\nxx"), missing(10, false));
     assert_eq!(only_error("PUB a 1\r\nx\n\n"), missing(10, false));
     assert_eq!(only_error("PUB a 1\r\nx\rx"), missing(11, true));
-    assert_eq!(parse(b"PUB a 1\r\nx\r", &LIMITS), Ok(Step::More(12)));
+    assert_eq!(parse(b"PUB a 1\r\nx\r", &LIMITS), Ok(Step::Incomplete(12)));
 }
 
 #[test]
@@ -346,7 +349,7 @@ fn a_run_ends_before_the_first_different_line() {
         let line = format!("PUB {} 2\r\n", "s".repeat(subject_len));
         let text = format!("{line}ab\r\n").repeat(4);
         let run_of = |text: &[u8]| {
-            let uniform = next_uniform(text, &limits, &mut LineMemo::default(), true);
+            let uniform = next_uniform(text, &limits, &mut LineCache::default(), true);
             uniform.map_or(0, |(uniform, len)| {
                 assert_eq!(len, uniform.count * (line.len() + 4));
                 uniform.count

@@ -14,23 +14,23 @@ const DOTS_BEFORE_SUBJECT: usize = 8;
 /// The response that a worker's server sends for a [`with_tracking`] delivery if the worker (the
 /// client that received the delivery) disconnects.
 pub const DISCONNECTED: &[u8] = b"-GONE";
-const TRACKED_END: &[u8] = b"Trunkline-Redeliver: on-disconnect\r\n\r\n";
+const TRACKING_SUFFIX: &[u8] = b"Trunkline-Redeliver: on-disconnect\r\n\r\n";
 
 /// Adds the header that makes the worker's server track the delivery until it is acknowledged.
-pub fn tracked(block: &[u8]) -> Vec<u8> {
+pub fn with_tracking(block: &[u8]) -> Vec<u8> {
     let block = headers::with(block, "Trunkline-Redeliver", b"on-disconnect");
-    debug_assert!(block.ends_with(TRACKED_END));
+    debug_assert!(block.ends_with(TRACKING_SUFFIX));
     block
 }
 
-/// The length of [`tracked`] for a block of `len` bytes.
+/// The length of [`with_tracking`] for a block of `len` bytes.
 pub fn tracked_len(len: usize) -> usize {
-    len.max(b"NATS/1.0\r\n\r\n".len()) + TRACKED_END.len() - b"\r\n".len()
+    len.max(b"NATS/1.0\r\n\r\n".len()) + TRACKING_SUFFIX.len() - b"\r\n".len()
 }
 
 #[inline]
 pub fn is_tracked(block: &[u8], reply: &[u8]) -> bool {
-    block.ends_with(TRACKED_END) && is_ack(reply)
+    block.ends_with(TRACKING_SUFFIX) && is_ack(reply)
 }
 
 /// Whether a message to this subject acknowledges a delivery.
@@ -48,24 +48,24 @@ pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     }
     let last_dot = memchr::memchr_iter(b'.', reply).nth(DOTS_BEFORE_SUBJECT - 1)?;
     let at = last_dot + memchr::memchr(b'@', &reply[last_dot..])?;
-    Some((&reply[..at], &reply[at + 1..])).filter(|(_, shown)| !shown.is_empty())
+    Some((&reply[..at], &reply[at + 1..])).filter(|(_, stored_subject)| !stored_subject.is_empty())
 }
 
 /// Appends `stored_subject` to a delivery's reply subject. `None` if the message is not a delivery.
-pub fn join_reply(reply: &[u8], shown: &[u8]) -> Option<Vec<u8>> {
+pub fn join_reply(reply: &[u8], stored_subject: &[u8]) -> Option<Vec<u8>> {
     let is_delivery = reply.starts_with(ACK_PREFIX);
-    is_delivery.then(|| [reply, b"@", shown].concat())
+    is_delivery.then(|| [reply, b"@", stored_subject].concat())
 }
 
 /// Whether these are the headers of a direct get response. The stream appends its own headers last,
 /// so the last two names decide. The headers of a republished message end with other names.
 pub fn is_direct_get_response(block: &[u8]) -> bool {
-    let mut last: [&[u8]; 2] = [b""; 2];
+    let mut last_two_names: [&[u8]; 2] = [b""; 2];
     for (name, _) in headers::iter(block) {
-        last = [last[1], name];
+        last_two_names = [last_two_names[1], name];
     }
     matches!(
-        last,
+        last_two_names,
         [b"Nats-Sequence", b"Nats-Time-Stamp"] | [b"Nats-Num-Pending", b"Nats-Last-Sequence"]
     )
 }
@@ -77,9 +77,9 @@ mod tests {
     #[test]
     fn names_and_subjects_may_have_the_separator() {
         let reply = &b"$JS.ACK.s@1.c@2.1.2.3.4.5"[..];
-        let shown = &b"to.ann@acme"[..];
-        let joined = join_reply(reply, shown).unwrap();
-        assert_eq!(split_reply(&joined), Some((reply, shown)));
+        let stored_subject = &b"to.ann@acme"[..];
+        let joined = join_reply(reply, stored_subject).unwrap();
+        assert_eq!(split_reply(&joined), Some((reply, stored_subject)));
         for other in [reply, b"$JS.ACK.s.c.1.2.3.4.5@", b"a.b.c.d.e.f.g.h.i@j"] {
             assert_eq!(split_reply(other), None);
         }

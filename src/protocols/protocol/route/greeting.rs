@@ -15,11 +15,11 @@ pub const ROUTE_PROTOCOL_MIN: i64 = 2;
 /// too.
 pub const GATEWAY_GOSSIP: u8 = 1;
 /// This command and the next bracket the initial list of an account's subscriptions.
-pub const GATEWAY_LIST_BEGINS: u8 = 2;
-pub const GATEWAY_LIST_ENDS: u8 = 3;
+pub const GATEWAY_LIST_START: u8 = 2;
+pub const GATEWAY_LIST_END: u8 = 3;
 
 /// Allowance for the headers that servers add to a message after its size was checked.
-pub const GROWTH_BYTES: usize = 16 << 10;
+pub const HEADER_GROWTH_BYTES: usize = 16 << 10;
 
 /// A server's `INFO`, describing itself or gossiping about a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub struct RouteInfo {
     pub gateway_urls: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_url: String,
-    /// [`GATEWAY_GOSSIP`], [`GATEWAY_LIST_BEGINS`] or [`GATEWAY_LIST_ENDS`].
+    /// [`GATEWAY_GOSSIP`], [`GATEWAY_LIST_START`] or [`GATEWAY_LIST_END`].
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_cmd: u8,
     /// The account whose subscription list starts or ends, as Base64.
@@ -324,7 +324,7 @@ impl std::fmt::Debug for RouteConnect {
 
 impl Rules {
     /// `None` for rules that allow everything.
-    pub fn of(rules: &SubjectRules) -> Option<Rules> {
+    pub fn from_subject_rules(rules: &SubjectRules) -> Option<Rules> {
         let rules = Rules {
             allow: rules.allow.clone().unwrap_or_default(),
             deny: rules.deny.clone(),

@@ -11,7 +11,7 @@ const MARK_BYTES: usize = PREFIX.len() + 2 * (HASH_BYTES + 1);
 pub type NameHash = [u8; HASH_BYTES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct ReplyMark {
     cluster: NameHash,
     server: NameHash,
 }
@@ -23,9 +23,12 @@ pub fn server_hash(name: &str) -> String {
     Sha256::digest(name).iter().take(8).map(digit).collect()
 }
 
-pub fn hash_of(name: &str) -> NameHash {
+pub fn name_hash(name: &str) -> NameHash {
     let hash = server_hash(name);
-    *hash.as_bytes().first_chunk().expect("a server hash is longer than a name hash")
+    *hash
+        .as_bytes()
+        .first_chunk()
+        .expect("a server hash is longer than a name hash")
 }
 
 /// Whether a subject or pattern starts like a mark, in the current or the pre-2.1 format.
@@ -34,25 +37,25 @@ pub fn may_be_marked(subject: &[u8]) -> bool {
     subject.starts_with(PREFIX) || subject.starts_with(b"$GR.")
 }
 
-impl Mark {
-    pub fn new(gateway: &str, server_id: &str) -> Mark {
-        Mark {
-            cluster: hash_of(gateway),
-            server: hash_of(server_id),
+impl ReplyMark {
+    pub fn new(gateway: &str, server_id: &str) -> ReplyMark {
+        ReplyMark {
+            cluster: name_hash(gateway),
+            server: name_hash(server_id),
         }
     }
 
     /// Splits a subject into its mark and the rest.
-    pub fn split(subject: &[u8]) -> Option<(Mark, &[u8])> {
+    pub fn split(subject: &[u8]) -> Option<(ReplyMark, &[u8])> {
         let (cluster, rest) = subject.strip_prefix(PREFIX)?.split_first_chunk()?;
         let (server, rest) = rest.strip_prefix(b".")?.split_first_chunk()?;
         let rest = rest.strip_prefix(b".").filter(|rest| !rest.is_empty())?;
         let cluster = *cluster;
         let server = *server;
-        Some((Mark { cluster, server }, rest))
+        Some((ReplyMark { cluster, server }, rest))
     }
 
-    pub fn before(self, subject: &[u8]) -> Vec<u8> {
+    pub fn prepend_to(self, subject: &[u8]) -> Vec<u8> {
         let marked = [PREFIX, &self.cluster, b".", &self.server, b".", subject].concat();
         debug_assert_eq!(marked.len(), MARK_BYTES + subject.len());
         marked
@@ -62,13 +65,13 @@ impl Mark {
         [self.cluster, self.server]
     }
 
-    /// Decodes a mark written by [`Mark::to_bytes`], and returns it with the remaining bytes.
-    pub fn from_bytes(bytes: &[u8]) -> Option<(Mark, &[u8])> {
+    /// Decodes a mark written by [`ReplyMark::to_bytes`], and returns it with the remaining bytes.
+    pub fn from_bytes(bytes: &[u8]) -> Option<(ReplyMark, &[u8])> {
         let (cluster, rest) = bytes.split_first_chunk()?;
         let (server, rest) = rest.split_first_chunk()?;
         let cluster = *cluster;
         let server = *server;
-        Some((Mark { cluster, server }, rest))
+        Some((ReplyMark { cluster, server }, rest))
     }
 
     pub fn cluster(self) -> NameHash {
@@ -82,15 +85,15 @@ impl Mark {
 
 #[cfg(test)]
 mod tests {
-    use super::Mark;
+    use super::ReplyMark;
 
     #[test]
     fn a_mark_is_read_as_it_was_written_and_only_whole() {
-        let mark = Mark::new("east", "NABC");
-        let marked = mark.before(b"_INBOX.a");
-        assert_eq!(Mark::split(&marked), Some((mark, &b"_INBOX.a"[..])));
+        let mark = ReplyMark::new("east", "NABC");
+        let marked = mark.prepend_to(b"_INBOX.a");
+        assert_eq!(ReplyMark::split(&marked), Some((mark, &b"_INBOX.a"[..])));
         for len in 0..=marked.len() - "_INBOX.a".len() {
-            assert_eq!(Mark::split(&marked[..len]), None);
+            assert_eq!(ReplyMark::split(&marked[..len]), None);
         }
     }
 }

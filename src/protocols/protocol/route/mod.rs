@@ -49,10 +49,10 @@ pub enum RouteOp<'a> {
         /// empty.
         origin: &'a [u8],
         account: &'a [u8],
-        groups: Groups<'a>,
+        groups: QueueGroups<'a>,
         message: NonCanonicalMessage<'a>,
     },
-    Interest(Announced<'a>),
+    Interest(InterestOp<'a>),
     Connect(&'a [u8]),
     Info(&'a [u8]),
     Ping,
@@ -65,7 +65,7 @@ pub enum RouteOp<'a> {
 /// An interest update: the remote server's new number of subscriptions for one pattern and queue
 /// group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Announced<'a> {
+pub struct InterestOp<'a> {
     /// Empty for the server's own clients.
     pub origin: &'a [u8],
     /// Empty on the connection of a pinned account.
@@ -80,9 +80,9 @@ pub struct Announced<'a> {
 
 /// The space-separated names of the queue groups that each get one copy of a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Groups<'a>(&'a [u8]);
+pub struct QueueGroups<'a>(&'a [u8]);
 
-impl<'a> Groups<'a> {
+impl<'a> QueueGroups<'a> {
     pub fn is_empty(self) -> bool {
         self.0.is_empty()
     }

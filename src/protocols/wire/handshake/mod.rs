@@ -30,7 +30,7 @@ use super::tls::handshake::{Progress, TlsHandshake};
 use super::tls::stream::Stream;
 use super::tls::{Failure, TlsInfo};
 use super::websocket::framing::Framing;
-use super::websocket::upgrade::Introduction;
+use super::websocket::upgrade::UpgradeInfo;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,13 +55,13 @@ pub struct Greeting {
     pub tls: TlsOffer,
     /// Set `tls_required` even if the listener does not require TLS, because this client has
     /// started TLS or is about to.
-    pub insists_on_tls: bool,
+    pub force_tls_required: bool,
     /// Include `client_ip`. Behind a proxy, the address is only known after the PROXY header.
-    pub names_client: bool,
+    pub include_client_ip: bool,
     /// The WebSocket upgrade request came from a leaf node.
     pub is_leaf: bool,
     /// Do not offer S2 to that leaf node.
-    pub keeps_frames: bool,
+    pub disable_s2: bool,
     /// The WebSocket upgrade request came from an MQTT client, which gets no `INFO`.
     pub is_mqtt: bool,
 }
@@ -70,10 +70,10 @@ impl Greeting {
     /// For connections without stages (no TLS, PROXY header or WebSocket).
     pub const PLAIN: Greeting = Greeting {
         tls: TlsOffer::NONE,
-        insists_on_tls: false,
-        names_client: true,
+        force_tls_required: false,
+        include_client_ip: true,
         is_leaf: false,
-        keeps_frames: false,
+        disable_s2: false,
         is_mqtt: false,
     };
 }
@@ -82,24 +82,24 @@ impl Greeting {
 #[derive(Debug)]
 pub enum Step {
     /// Send `INFO`.
-    Greet(Greeting),
+    SendInfo(Greeting),
     /// Replace the peer address, which is the proxy's, with the client's real address.
-    Source(SocketAddr),
+    SetPeerAddress(SocketAddr),
     /// Log that the TLS handshake begins.
-    TlsBegins,
+    TlsStarted,
     /// Start the session. This is the last step.
     Open(Established),
     /// Flush `outgoing` and close the connection. This is the last step.
-    Refuse(Refusal),
+    Reject(Rejection),
 }
 
 /// The result of a handshake.
 #[derive(Debug)]
 pub struct Established {
     /// `None` for a connection without TLS.
-    pub secure: Option<(Box<Stream>, Box<TlsInfo>)>,
+    pub tls: Option<(Box<Stream>, Box<TlsInfo>)>,
     /// `None` for a connection without WebSocket.
-    pub websocket: Option<(Box<Framing>, Box<Introduction>)>,
+    pub websocket: Option<(Box<Framing>, Box<UpgradeInfo>)>,
     /// The `INFO` to send now; `None` if it has been sent before.
     pub greeting: Option<Greeting>,
 }
@@ -108,23 +108,23 @@ pub struct Established {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HandshakeInfo {
     /// `None` for a connection without TLS.
-    pub secured: Option<Box<TlsInfo>>,
+    pub tls: Option<Box<TlsInfo>>,
     /// `None` for a connection without WebSocket.
-    pub introduction: Option<Box<Introduction>>,
+    pub websocket: Option<Box<UpgradeInfo>>,
 }
 
 /// The result of a handshake performed by another thread, which keeps the client's socket and TLS
 /// state, and relays the bytes.
 #[derive(Debug)]
-pub struct Relayed {
-    pub facts: HandshakeInfo,
+pub struct RelayedHandshake {
+    pub info: HandshakeInfo,
     /// `None` for a connection without WebSocket.
     pub framing: Option<Box<Framing>>,
 }
 
 /// The reason why a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     ProxyHeader(String),
     /// More TLS handshakes than `connection_rate_limit` allows.
     Throttled,
@@ -134,39 +134,40 @@ pub enum Refusal {
     Upgrade(String),
 }
 
-impl Refusal {
+impl Rejection {
     /// Converts the rejection to a monitoring failure. Those that load balancer probes cause are
     /// marked as expected.
     pub fn failure(&self) -> failures::Failure {
         // `is_probe` is `true` if a load balancer's probe may be the cause.
-        let refused = |name, text, is_probe| {
-            let reason = Reason::new(Outcome::RefusedConnection, name);
+        let rejected = |name, text, is_probe| {
+            let reason = Reason::new(Outcome::RejectedConnection, name);
             failures::Failure::new(reason.expected_if(is_probe), text)
         };
         let violation = |name, text, is_probe| {
-            let mut failure = refused(name, text, is_probe);
-            failure.reason = failure.reason.within("protocol_violation");
+            let mut failure = rejected(name, text, is_probe);
+            failure.reason = failure.reason.with_parent("protocol_violation");
             failure
         };
-        let of_tls = |is_probe| refused("tls_handshake", "the TLS handshake failed", is_probe);
+        let tls_failure =
+            |is_probe| rejected("tls_handshake", "the TLS handshake failed", is_probe);
         match self {
-            Refusal::ProxyHeader(why) => {
+            Rejection::ProxyHeader(reason) => {
                 let text = "the PROXY header is missing or not valid";
-                violation("proxy_header", text, why.ends_with("EOF")).with_detail(why)
+                violation("proxy_header", text, reason.ends_with("EOF")).with_detail(reason)
             }
-            Refusal::Throttled => {
+            Rejection::Throttled => {
                 let text = "too many TLS handshakes per second";
-                refused("connection_rate_limit", text, false)
+                rejected("connection_rate_limit", text, false)
             }
-            Refusal::TlsTimeout => of_tls(false).with_detail("timeout"),
-            Refusal::Tls(failure) => of_tls(failure.is_probe).with_detail(&failure.text),
-            Refusal::Upgrade(why) if why.starts_with("origin not allowed") => {
+            Rejection::TlsTimeout => tls_failure(false).with_detail("timeout"),
+            Rejection::Tls(failure) => tls_failure(failure.is_probe).with_detail(&failure.text),
+            Rejection::Upgrade(reason) if reason.starts_with("origin not allowed") => {
                 let text = "the origin of the WebSocket is not allowed";
-                violation("websocket_origin", text, false).with_detail(why)
+                violation("websocket_origin", text, false).with_detail(reason)
             }
-            Refusal::Upgrade(why) => {
+            Rejection::Upgrade(reason) => {
                 let text = "the request for a WebSocket is missing or not valid";
-                violation("websocket_upgrade", text, true).with_detail(why)
+                violation("websocket_upgrade", text, true).with_detail(reason)
             }
         }
     }
@@ -178,10 +179,10 @@ pub struct Handshake {
     listener_policy: Arc<ListenerPolicy>,
     phase: Phase,
     /// Received bytes that no phase has consumed yet.
-    kept: Vec<u8>,
+    buffer: Vec<u8>,
     deadline: Now,
     /// The deadline for the WebSocket upgrade request.
-    upgrade_by: Now,
+    upgrade_deadline: Now,
     /// Whether the TLS handshake comes before `INFO`.
     is_tls_first: bool,
     wants_tls: bool,
@@ -200,18 +201,18 @@ enum Phase {
     },
     /// As [`Phase::DetectTls`], for the first byte after the PROXY header.
     DetectTlsAgain,
-    BeginTls,
+    StartTls,
     Tls(Box<TlsHandshake>),
     Upgrade(Box<Upgrade>),
-    Over,
+    Done,
 }
 
 /// The outcome of polling the current phase once.
 #[derive(Debug)]
-enum Next {
-    Again,
+enum PollResult {
+    Continue,
     Wait,
-    Do(Step),
+    Emit(Step),
 }
 
 impl Handshake {
@@ -220,21 +221,21 @@ impl Handshake {
             wants_tls: listener_policy.tls.is_some() && !listener_policy.allow_non_tls,
             listener_policy,
             phase: Phase::Start,
-            kept: Vec::new(),
+            buffer: Vec::new(),
             deadline: Now::ZERO,
-            upgrade_by: Now::ZERO,
+            upgrade_deadline: Now::ZERO,
             is_tls_first: false,
         }
     }
 
     /// Adds received bytes.
-    pub fn receive(&mut self, bytes: &[u8]) {
-        self.kept.extend_from_slice(bytes);
+    pub fn handle_input(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
     }
 
     /// Number of received bytes that [`Handshake::advance`] has not consumed yet.
-    pub fn waiting_bytes(&self) -> usize {
-        self.kept.len()
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
     }
 
     /// When to call [`Handshake::advance`] even if no bytes arrive.
@@ -244,65 +245,66 @@ impl Handshake {
 
     /// The received bytes that belong to the session.
     pub fn take_rest(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.kept)
+        std::mem::take(&mut self.buffer)
     }
 
     /// Returns the next step, or `None` if more bytes or time are needed. Appends any output to
     /// `outgoing`.
     pub fn advance(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Option<Step> {
         loop {
-            match self.next(now, outgoing) {
-                Next::Again => {}
-                Next::Wait => return None,
-                Next::Do(step) => return Some(step),
+            match self.poll_phase(now, outgoing) {
+                PollResult::Continue => {}
+                PollResult::Wait => return None,
+                PollResult::Emit(step) => return Some(step),
             }
         }
     }
 
     /// Handles the peer's disconnect. Returns why the handshake failed, or `None` if it is not
     /// worth logging. `error` is the socket's read error, or `None` if the peer closed it.
-    pub fn cut_off(&self, error: Option<&str>) -> Option<Refusal> {
+    pub fn handle_disconnect(&self, error: Option<&str>) -> Option<Rejection> {
         match &self.phase {
-            Phase::ProxyHeader { .. } => {
-                Some(Refusal::ProxyHeader(proxy::cut_off(&self.kept, error)))
-            }
-            Phase::AwaitTlsFirst | Phase::BeginTls | Phase::Tls(_) => {
+            Phase::ProxyHeader { .. } => Some(Rejection::ProxyHeader(proxy::truncation_error(
+                &self.buffer,
+                error,
+            ))),
+            Phase::AwaitTlsFirst | Phase::StartTls | Phase::Tls(_) => {
                 let text = match error {
                     Some(error) => error,
-                    None if self.kept.is_empty() => "EOF",
+                    None if self.buffer.is_empty() => "EOF",
                     None => "unexpected EOF",
                 };
-                Some(Refusal::Tls(Failure::new(text)))
+                Some(Rejection::Tls(Failure::new(text)))
             }
             Phase::Start
             | Phase::DetectTls
             | Phase::DetectTlsAgain
             | Phase::Upgrade(_)
-            | Phase::Over => None,
+            | Phase::Done => None,
         }
     }
 
-    fn next(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Next {
+    fn poll_phase(&mut self, now: Now, outgoing: &mut Vec<u8>) -> PollResult {
         match self.phase {
             Phase::Start => self.start(now),
             Phase::AwaitTlsFirst => self.await_tls_first(now),
             Phase::DetectTls | Phase::DetectTlsAgain => self.detect_tls(now),
-            Phase::ProxyHeader { is_recognized } => self.read_header(is_recognized, now),
-            Phase::BeginTls => self.begin_tls(now),
-            Phase::Tls(_) => self.shake_hands(now, outgoing),
+            Phase::ProxyHeader { is_recognized } => self.read_proxy_header(is_recognized, now),
+            Phase::StartTls => self.start_tls(now),
+            Phase::Tls(_) => self.advance_tls(now, outgoing),
             Phase::Upgrade(_) => self.upgrade(now, outgoing),
-            Phase::Over => Next::Wait,
+            Phase::Done => PollResult::Wait,
         }
     }
 
-    fn start(&mut self, now: Now) -> Next {
+    fn start(&mut self, now: Now) -> PollResult {
         if let Some(websocket) = &self.listener_policy.websocket {
-            self.upgrade_by = now.after(websocket.timeout());
+            self.upgrade_deadline = now.after(websocket.timeout());
             return self.expect_proxy_header(now);
         }
         let tls = self.listener_policy.tls.as_ref();
         match tls.map_or(HandshakeFirst::No, |tls| tls.handshake_first()) {
-            HandshakeFirst::No => self.greet(now),
+            HandshakeFirst::No => self.send_info(now),
             HandshakeFirst::Always => {
                 self.is_tls_first = true;
                 self.wants_tls = true;
@@ -311,185 +313,189 @@ impl Handshake {
             HandshakeFirst::Within(delay) => {
                 self.is_tls_first = true;
                 self.wants_tls = true;
-                self.wait(now, delay);
-                self.go_on(Phase::AwaitTlsFirst)
+                self.set_deadline(now, delay);
+                self.enter_phase(Phase::AwaitTlsFirst)
             }
         }
     }
 
-    fn await_tls_first(&mut self, now: Now) -> Next {
-        if !self.kept.is_empty() {
+    fn await_tls_first(&mut self, now: Now) -> PollResult {
+        if !self.buffer.is_empty() {
             self.expect_proxy_header(now)
         } else if now >= self.deadline {
             self.is_tls_first = false;
-            self.greet(now)
+            self.send_info(now)
         } else {
-            Next::Wait
+            PollResult::Wait
         }
     }
 
-    fn greet(&mut self, now: Now) -> Next {
+    fn send_info(&mut self, now: Now) -> PollResult {
         match &self.listener_policy.tls {
             Some(tls) if self.listener_policy.allow_non_tls => {
                 let timeout = tls.timeout();
-                self.wait(now, timeout);
+                self.set_deadline(now, timeout);
                 self.phase = Phase::DetectTls;
             }
             _ => {
                 self.expect_proxy_header(now);
             }
         }
-        Next::Do(Step::Greet(self.greeting(false)))
+        PollResult::Emit(Step::SendInfo(self.greeting(false)))
     }
 
-    fn go_on(&mut self, phase: Phase) -> Next {
+    fn enter_phase(&mut self, phase: Phase) -> PollResult {
         self.phase = phase;
-        Next::Again
+        PollResult::Continue
     }
 
-    fn greeting(&self, names_client: bool) -> Greeting {
+    fn greeting(&self, is_past_proxy_header: bool) -> Greeting {
         Greeting {
             tls: self.listener_policy.tls_offer(),
-            insists_on_tls: self.is_tls_first,
-            names_client: names_client || !self.listener_policy.proxy_protocol,
+            force_tls_required: self.is_tls_first,
+            include_client_ip: is_past_proxy_header || !self.listener_policy.proxy_protocol,
             ..Greeting::PLAIN
         }
     }
 
-    fn expect_proxy_header(&mut self, now: Now) -> Next {
+    fn expect_proxy_header(&mut self, now: Now) -> PollResult {
         if !self.listener_policy.proxy_protocol {
-            return self.go_on(Phase::BeginTls);
+            return self.enter_phase(Phase::StartTls);
         }
-        self.wait(now, PROXY_TIMEOUT);
-        self.go_on(Phase::ProxyHeader {
+        self.set_deadline(now, PROXY_TIMEOUT);
+        self.enter_phase(Phase::ProxyHeader {
             is_recognized: false,
         })
     }
 
-    fn detect_tls(&mut self, now: Now) -> Next {
-        if self.kept.is_empty() && now < self.deadline {
-            return Next::Wait;
+    fn detect_tls(&mut self, now: Now) -> PollResult {
+        if self.buffer.is_empty() && now < self.deadline {
+            return PollResult::Wait;
         }
-        self.wants_tls = self.kept.first() == Some(&TLS_HANDSHAKE);
+        self.wants_tls = self.buffer.first() == Some(&TLS_HANDSHAKE);
         match self.phase {
             Phase::DetectTls => self.expect_proxy_header(now),
-            _ => self.go_on(Phase::BeginTls),
+            _ => self.enter_phase(Phase::StartTls),
         }
     }
 
-    fn read_header(&mut self, was_recognized: bool, now: Now) -> Next {
-        match proxy::parse(&self.kept) {
+    fn read_proxy_header(&mut self, was_recognized: bool, now: Now) -> PollResult {
+        match proxy::parse(&self.buffer) {
             Ok(Header::Partial { is_recognized }) => {
                 if is_recognized && !was_recognized {
                     // nats-server restarts the timeout once it has detected the version.
-                    self.wait(now, PROXY_TIMEOUT);
+                    self.set_deadline(now, PROXY_TIMEOUT);
                     self.phase = Phase::ProxyHeader { is_recognized };
                 }
                 if now < self.deadline {
-                    return Next::Wait;
+                    return PollResult::Wait;
                 }
-                let what = proxy::unfinished(&self.kept);
-                self.refuse(Refusal::ProxyHeader(format!("{what}: i/o timeout")))
+                let context = proxy::pending_part(&self.buffer);
+                self.reject(Rejection::ProxyHeader(format!("{context}: i/o timeout")))
             }
-            Ok(Header::Absent) => self.go_on(Phase::BeginTls),
+            Ok(Header::Absent) => self.enter_phase(Phase::StartTls),
             Ok(Header::Present { source, len }) => {
-                self.kept.drain(..len);
-                self.after_header(now);
-                source.map_or(Next::Again, |source| Next::Do(Step::Source(source)))
+                self.buffer.drain(..len);
+                self.after_proxy_header(now);
+                source.map_or(PollResult::Continue, |source| {
+                    PollResult::Emit(Step::SetPeerAddress(source))
+                })
             }
-            Err(error) => self.refuse(Refusal::ProxyHeader(error.to_string())),
+            Err(error) => self.reject(Rejection::ProxyHeader(error.to_string())),
         }
     }
 
-    fn after_header(&mut self, now: Now) {
-        self.phase = Phase::BeginTls;
+    fn after_proxy_header(&mut self, now: Now) {
+        self.phase = Phase::StartTls;
         if let Some(tls) = &self.listener_policy.tls
             && self.listener_policy.allow_non_tls
             && !self.is_tls_first
         {
             // The byte used for TLS detection was part of the PROXY header, so detect again.
             let timeout = tls.timeout();
-            self.wait(now, timeout);
+            self.set_deadline(now, timeout);
             self.phase = Phase::DetectTlsAgain;
         }
     }
 
-    fn begin_tls(&mut self, now: Now) -> Next {
+    fn start_tls(&mut self, now: Now) -> PollResult {
         let tls = self.listener_policy.tls.clone().filter(|_| self.wants_tls);
         let Some(tls) = tls else {
             return self.after_tls(None);
         };
-        if !tls.allow(now) {
-            return self.refuse(Refusal::Throttled);
+        if !tls.admit_handshake(now) {
+            return self.reject(Rejection::Throttled);
         }
         match TlsHandshake::new(&tls) {
             Ok(handshake) => {
-                self.wait(now, tls.timeout());
+                self.set_deadline(now, tls.timeout());
                 if self.listener_policy.websocket.is_some() {
-                    self.deadline = self.deadline.min(self.upgrade_by);
+                    self.deadline = self.deadline.min(self.upgrade_deadline);
                 }
                 self.phase = Phase::Tls(Box::new(handshake));
-                Next::Do(Step::TlsBegins)
+                PollResult::Emit(Step::TlsStarted)
             }
-            Err(failure) => self.refuse(Refusal::Tls(failure)),
+            Err(failure) => self.reject(Rejection::Tls(failure)),
         }
     }
 
-    fn shake_hands(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Next {
+    fn advance_tls(&mut self, now: Now, outgoing: &mut Vec<u8>) -> PollResult {
         let Phase::Tls(handshake) = &mut self.phase else {
-            return Next::Wait;
+            return PollResult::Wait;
         };
-        let is_plain = self.listener_policy.websocket.is_some()
-            && PLAIN_REQUESTS.iter().any(|it| self.kept.starts_with(*it));
-        let sent = outgoing.len();
-        match handshake.advance(&mut self.kept, outgoing) {
-            Ok(Progress::Waiting) if now >= self.deadline => self.refuse(Refusal::TlsTimeout),
-            Ok(Progress::Waiting) => Next::Wait,
-            Ok(Progress::Finished) => self.finish(outgoing),
+        let is_plain_http = self.listener_policy.websocket.is_some()
+            && PLAIN_REQUESTS
+                .iter()
+                .any(|prefix| self.buffer.starts_with(*prefix));
+        let len_before = outgoing.len();
+        match handshake.advance(&mut self.buffer, outgoing) {
+            Ok(Progress::Waiting) if now >= self.deadline => self.reject(Rejection::TlsTimeout),
+            Ok(Progress::Waiting) => PollResult::Wait,
+            Ok(Progress::Finished) => self.finish_tls(outgoing),
             Err(failure) => {
-                if is_plain {
-                    outgoing.truncate(sent);
+                if is_plain_http {
+                    outgoing.truncate(len_before);
                     outgoing.extend_from_slice(PLAIN_HTTP_REJECTION);
                 }
-                self.refuse(Refusal::Tls(failure))
+                self.reject(Rejection::Tls(failure))
             }
         }
     }
 
-    fn finish(&mut self, outgoing: &mut Vec<u8>) -> Next {
-        let Phase::Tls(handshake) = std::mem::replace(&mut self.phase, Phase::Over) else {
-            return Next::Wait;
+    fn finish_tls(&mut self, outgoing: &mut Vec<u8>) -> PollResult {
+        let Phase::Tls(handshake) = std::mem::replace(&mut self.phase, Phase::Done) else {
+            return PollResult::Wait;
         };
         match handshake.into_stream(outgoing) {
-            Ok((stream, mut secured)) => {
-                secured.is_first = self.is_tls_first;
-                self.after_tls(Some((Box::new(stream), Box::new(secured))))
+            Ok((stream, mut tls_info)) => {
+                tls_info.is_handshake_first = self.is_tls_first;
+                self.after_tls(Some((Box::new(stream), Box::new(tls_info))))
             }
-            Err(failure) => self.refuse(Refusal::Tls(failure)),
+            Err(failure) => self.reject(Rejection::Tls(failure)),
         }
     }
 
     /// Opens the session, or first waits for the WebSocket upgrade request.
-    fn after_tls(&mut self, secure: Option<(Box<Stream>, Box<TlsInfo>)>) -> Next {
+    fn after_tls(&mut self, tls: Option<(Box<Stream>, Box<TlsInfo>)>) -> PollResult {
         if self.listener_policy.websocket.is_some() {
-            self.deadline = self.upgrade_by;
-            return self.go_on(Phase::Upgrade(Box::new(Upgrade::new(secure))));
+            self.deadline = self.upgrade_deadline;
+            return self.enter_phase(Phase::Upgrade(Box::new(Upgrade::new(tls))));
         }
-        self.phase = Phase::Over;
-        Next::Do(Step::Open(Established {
+        self.phase = Phase::Done;
+        PollResult::Emit(Step::Open(Established {
             greeting: self.is_tls_first.then(|| self.greeting(true)),
-            secure,
+            tls,
             websocket: None,
         }))
     }
 
-    fn refuse(&mut self, refusal: Refusal) -> Next {
-        self.phase = Phase::Over;
-        Next::Do(Step::Refuse(refusal))
+    fn reject(&mut self, rejection: Rejection) -> PollResult {
+        self.phase = Phase::Done;
+        PollResult::Emit(Step::Reject(rejection))
     }
 
-    fn wait(&mut self, now: Now, time: Duration) {
-        self.deadline = now.after(time);
+    fn set_deadline(&mut self, now: Now, timeout: Duration) {
+        self.deadline = now.after(timeout);
     }
 }
 

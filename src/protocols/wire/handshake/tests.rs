@@ -1,7 +1,7 @@
 //! The steps of a handshake, without sockets and clocks.
 
 use super::*;
-use crate::wire::tls::pair::{Peer, TestTlsEnvironment, block, each_suite};
+use crate::wire::tls::pair::{Peer, TestTlsEnvironment, each_suite, tls_block};
 use rustls::crypto::aws_lc_rs;
 use trunkline_configuration::config::Tls;
 
@@ -25,7 +25,7 @@ fn listener_policy(
         allow_non_tls,
         tls: tls.map(|tls| world.acceptor(&tls)),
         websocket: None,
-        gateway: None,
+        http_gateway: None,
         console: None,
     })
 }
@@ -36,7 +36,7 @@ fn steps(handshake: &mut Handshake, now: Now) -> Vec<String> {
     let mut steps = Vec::new();
     while let Some(step) = handshake.advance(now, &mut outgoing) {
         steps.push(short(&step));
-        if matches!(step, Step::TlsBegins) {
+        if matches!(step, Step::TlsStarted) {
             // The peer has to answer first.
             break;
         }
@@ -46,31 +46,37 @@ fn steps(handshake: &mut Handshake, now: Now) -> Vec<String> {
 
 fn short(step: &Step) -> String {
     let greeting = |greeting: &Greeting| {
-        let tls = if greeting.insists_on_tls { " tls" } else { "" };
-        let ip = if greeting.names_client { " ip" } else { "" };
+        let tls = if greeting.force_tls_required {
+            " tls"
+        } else {
+            ""
+        };
+        let ip = if greeting.include_client_ip {
+            " ip"
+        } else {
+            ""
+        };
         format!("info{tls}{ip}")
     };
     match step {
-        Step::Greet(how) => greeting(how),
-        Step::Source(address) => format!("from {address}"),
-        Step::TlsBegins => "handshake".to_owned(),
+        Step::SendInfo(how) => greeting(how),
+        Step::SetPeerAddress(address) => format!("from {address}"),
+        Step::TlsStarted => "handshake".to_owned(),
         Step::Open(Established {
-            secure: None,
+            tls: None,
             greeting: None,
             ..
         }) => OPEN_PLAIN.to_owned(),
         Step::Open(Established {
-            secure,
-            greeting: how,
-            ..
+            tls, greeting: how, ..
         }) => {
-            let secure = secure.as_ref().map(|(_, secured)| secured.version);
+            let tls = tls.as_ref().map(|(_, secured)| secured.version);
             format!(
-                "open {secure:?} {}",
+                "open {tls:?} {}",
                 how.as_ref().map(greeting).unwrap_or_default()
             )
         }
-        Step::Refuse(refusal) => format!("{refusal:?}"),
+        Step::Reject(rejection) => format!("{rejection:?}"),
     }
 }
 
@@ -78,9 +84,9 @@ fn short(step: &Step) -> String {
 fn shake_hands(handshake: &mut Handshake, peer: &mut Peer, now: Now) -> String {
     let mut outgoing = Vec::new();
     for _ in 0..10 {
-        handshake.receive(&peer.sends());
+        handshake.handle_input(&peer.take_output());
         let step = handshake.advance(now, &mut outgoing);
-        peer.hears(&std::mem::take(&mut outgoing));
+        peer.receive(&std::mem::take(&mut outgoing));
         if let Some(step) = step {
             return short(&step);
         }
@@ -99,7 +105,8 @@ fn peer(world: &TestTlsEnvironment) -> Peer {
 fn info_precedes_the_tls_handshake() {
     let world = TestTlsEnvironment::new();
     for provider in each_suite() {
-        let mut handshake = Handshake::new(listener_policy(&world, Some(block()), false, false));
+        let mut handshake =
+            Handshake::new(listener_policy(&world, Some(tls_block()), false, false));
         assert_eq!(steps(&mut handshake, at(0)), ["info ip", "handshake"]);
         assert!(matches!(handshake.phase, Phase::Tls(_)));
         let mut peer = Peer::new(world.client(provider, None), "localhost");
@@ -117,7 +124,7 @@ fn tls_may_come_before_info() {
     let world = TestTlsEnvironment::new();
     let tls = Tls {
         handshake_first: HandshakeFirst::Always,
-        ..block()
+        ..tls_block()
     };
     let mut handshake = Handshake::new(listener_policy(&world, Some(tls), true, false));
     assert_eq!(steps(&mut handshake, at(0)), ["handshake"]);
@@ -132,12 +139,12 @@ fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
     let world = TestTlsEnvironment::new();
     let tls = Tls {
         handshake_first: HandshakeFirst::Within(Duration::from_millis(50)),
-        ..block()
+        ..tls_block()
     };
     let mut eager = Handshake::new(listener_policy(&world, Some(tls.clone()), false, false));
     assert!(steps(&mut eager, at(0)).is_empty());
     assert_eq!(eager.deadline(), at(50));
-    eager.receive(b"\x16");
+    eager.handle_input(b"\x16");
     assert_eq!(steps(&mut eager, at(49)), ["handshake"]);
     assert_eq!(eager.deadline(), at(2049));
 
@@ -149,7 +156,7 @@ fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
     let mut plain = Handshake::new(listener_policy(&world, Some(tls), true, false));
     assert!(steps(&mut plain, at(0)).is_empty());
     assert_eq!(steps(&mut plain, at(50)), ["info ip"]);
-    plain.receive(b"CONNECT");
+    plain.handle_input(b"CONNECT");
     assert_eq!(steps(&mut plain, at(60)), [OPEN_PLAIN]);
     assert_eq!(plain.take_rest(), b"CONNECT");
 }
@@ -157,17 +164,17 @@ fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
 #[test]
 fn the_first_byte_tells_who_wants_tls() {
     let world = TestTlsEnvironment::new();
-    let open = || Handshake::new(listener_policy(&world, Some(block()), true, false));
+    let open = || Handshake::new(listener_policy(&world, Some(tls_block()), true, false));
     let mut with = open();
     assert_eq!(steps(&mut with, at(0)), ["info ip"]);
     let mut client = peer(&world);
-    with.receive(&client.sends());
+    with.handle_input(&client.take_output());
     assert_eq!(steps(&mut with, at(0)), ["handshake"]);
     assert!(shake_hands(&mut with, &mut client, at(1)).starts_with("open Some"));
 
     let mut without = open();
     steps(&mut without, at(0));
-    without.receive(b"P");
+    without.handle_input(b"P");
     assert_eq!(steps(&mut without, at(0)), [OPEN_PLAIN]);
     assert_eq!(without.take_rest(), b"P");
 
@@ -180,10 +187,10 @@ fn the_first_byte_tells_who_wants_tls() {
 #[test]
 fn a_tls_handshake_has_a_deadline() {
     let world = TestTlsEnvironment::new();
-    let mut handshake = Handshake::new(listener_policy(&world, Some(block()), false, false));
+    let mut handshake = Handshake::new(listener_policy(&world, Some(tls_block()), false, false));
     steps(&mut handshake, at(0));
-    let hello = peer(&world).sends();
-    handshake.receive(&hello[..hello.len() / 2]);
+    let hello = peer(&world).take_output();
+    handshake.handle_input(&hello[..hello.len() / 2]);
     assert!(steps(&mut handshake, at(1999)).is_empty());
     assert_eq!(steps(&mut handshake, at(2000)), ["TlsTimeout"]);
     assert!(steps(&mut handshake, at(9000)).is_empty());
@@ -194,8 +201,8 @@ fn the_proxy_header_comes_first_and_gives_the_address() {
     let world = TestTlsEnvironment::new();
     let mut handshake = Handshake::new(listener_policy(&world, None, false, true));
     assert_eq!(steps(&mut handshake, at(0)), ["info"]);
-    handshake.receive(HEADER);
-    handshake.receive(b"PING\r\n");
+    handshake.handle_input(HEADER);
+    handshake.handle_input(b"PING\r\n");
     assert_eq!(
         steps(&mut handshake, at(1)),
         ["from 192.0.2.7:5000", OPEN_PLAIN]
@@ -204,13 +211,13 @@ fn the_proxy_header_comes_first_and_gives_the_address() {
 
     let mut absent = Handshake::new(listener_policy(&world, None, false, true));
     steps(&mut absent, at(0));
-    absent.receive(b"CONNECT {}\r\n");
+    absent.handle_input(b"CONNECT {}\r\n");
     assert_eq!(steps(&mut absent, at(1)), [OPEN_PLAIN]);
     assert_eq!(absent.take_rest(), b"CONNECT {}\r\n");
 
     let mut unknown = Handshake::new(listener_policy(&world, None, false, true));
     steps(&mut unknown, at(0));
-    unknown.receive(b"PROXY UNKNOWN\r\n");
+    unknown.handle_input(b"PROXY UNKNOWN\r\n");
     assert_eq!(steps(&mut unknown, at(1)), [OPEN_PLAIN]);
 }
 
@@ -222,34 +229,34 @@ fn a_proxy_header_has_a_deadline_and_must_be_valid() {
         steps(&mut handshake, at(0));
         handshake
     };
-    let refusal = |text: &str| vec![format!("{:?}", Refusal::ProxyHeader(text.to_owned()))];
+    let rejection = |text: &str| vec![format!("{:?}", Rejection::ProxyHeader(text.to_owned()))];
     let mut silent = open();
     assert!(steps(&mut silent, at(4999)).is_empty());
     assert_eq!(
         steps(&mut silent, at(5000)),
-        refusal("failed to read protocol version: i/o timeout")
+        rejection("failed to read protocol version: i/o timeout")
     );
 
     let mut half = open();
-    half.receive(&HEADER[..10]);
+    half.handle_input(&HEADER[..10]);
     assert!(steps(&mut half, at(4000)).is_empty());
     assert!(steps(&mut half, at(8999)).is_empty());
     assert_eq!(
-        half.cut_off(None),
-        Some(Refusal::ProxyHeader(
+        half.handle_disconnect(None),
+        Some(Rejection::ProxyHeader(
             "failed to read v1 line: EOF".to_owned()
         ))
     );
     assert_eq!(
         steps(&mut half, at(9000)),
-        refusal("failed to read v1 line: i/o timeout")
+        rejection("failed to read v1 line: i/o timeout")
     );
 
     let mut wrong = open();
-    wrong.receive(b"PROXY TCP4\r\n");
+    wrong.handle_input(b"PROXY TCP4\r\n");
     assert_eq!(
         steps(&mut wrong, at(1)),
-        refusal("invalid PROXY protocol header: invalid v1 format")
+        rejection("invalid PROXY protocol header: invalid v1 format")
     );
 }
 
@@ -261,7 +268,7 @@ fn proxy_and_tls_go_together_in_every_mode() {
         for allow_non_tls in [false, true] {
             let tls = Tls {
                 handshake_first: first,
-                ..block()
+                ..tls_block()
             };
             let mut handshake =
                 Handshake::new(listener_policy(&world, Some(tls), allow_non_tls, true));
@@ -269,7 +276,7 @@ fn proxy_and_tls_go_together_in_every_mode() {
             let greeted = if is_first { vec![] } else { vec!["info"] };
             assert_eq!(steps(&mut handshake, at(0)), greeted);
             let mut client = peer(&world);
-            handshake.receive(&[HEADER, &client.sends()].concat());
+            handshake.handle_input(&[HEADER, &client.take_output()].concat());
             assert_eq!(
                 steps(&mut handshake, at(1)),
                 ["from 192.0.2.7:5000", "handshake"]
@@ -280,11 +287,11 @@ fn proxy_and_tls_go_together_in_every_mode() {
         }
     }
     // TLS detection restarts after the PROXY header.
-    let mut plain = Handshake::new(listener_policy(&world, Some(block()), true, true));
+    let mut plain = Handshake::new(listener_policy(&world, Some(tls_block()), true, true));
     steps(&mut plain, at(0));
-    plain.receive(HEADER);
+    plain.handle_input(HEADER);
     assert_eq!(steps(&mut plain, at(1)), ["from 192.0.2.7:5000"]);
-    plain.receive(b"+");
+    plain.handle_input(b"+");
     assert_eq!(steps(&mut plain, at(1)), [OPEN_PLAIN]);
 }
 
@@ -293,7 +300,7 @@ fn tls_handshakes_beyond_the_rate_limit_are_refused() {
     let world = TestTlsEnvironment::new();
     let tls = Tls {
         connection_rate_limit: Some(2),
-        ..block()
+        ..tls_block()
     };
     let listener_policy = listener_policy(&world, Some(tls), false, false);
     let verdicts: Vec<String> = (0..3)
@@ -301,43 +308,46 @@ fn tls_handshakes_beyond_the_rate_limit_are_refused() {
         .filter(|step| step != "info ip")
         .collect();
     assert_eq!(verdicts, ["handshake", "handshake", "Throttled"]);
-    assert_eq!(listener_policy.tls.as_ref().unwrap().take_refused(), 1);
+    assert_eq!(
+        listener_policy.tls.as_ref().unwrap().take_rejected_count(),
+        1
+    );
 }
 
 #[test]
 fn an_interrupted_handshake_is_logged_as_in_go() {
     let world = TestTlsEnvironment::new();
-    let mut handshake = Handshake::new(listener_policy(&world, Some(block()), false, false));
+    let mut handshake = Handshake::new(listener_policy(&world, Some(tls_block()), false, false));
     steps(&mut handshake, at(0));
     assert_eq!(
-        handshake.cut_off(None),
-        Some(Refusal::Tls(Failure::new("EOF")))
+        handshake.handle_disconnect(None),
+        Some(Rejection::Tls(Failure::new("EOF")))
     );
-    handshake.receive(b"\x16\x03");
+    handshake.handle_input(b"\x16\x03");
     steps(&mut handshake, at(0));
     assert_eq!(
-        handshake.cut_off(None),
-        Some(Refusal::Tls(Failure::new("unexpected EOF")))
+        handshake.handle_disconnect(None),
+        Some(Rejection::Tls(Failure::new("unexpected EOF")))
     );
     assert_eq!(
-        handshake.cut_off(Some("reset")),
-        Some(Refusal::Tls(Failure::new("reset")))
+        handshake.handle_disconnect(Some("reset")),
+        Some(Rejection::Tls(Failure::new("reset")))
     );
-    let mut sniffing = Handshake::new(listener_policy(&world, Some(block()), true, false));
+    let mut sniffing = Handshake::new(listener_policy(&world, Some(tls_block()), true, false));
     steps(&mut sniffing, at(0));
-    assert_eq!(sniffing.cut_off(None), None);
+    assert_eq!(sniffing.handle_disconnect(None), None);
 }
 
 #[test]
 fn refused_clients_get_info_unless_tls_comes_first() {
     let world = TestTlsEnvironment::new();
     let of =
-        |tls: Option<Tls>, proxy| listener_policy(&world, tls, false, proxy).refusal_greeting();
-    let greeting = |tls, names_client| {
+        |tls: Option<Tls>, proxy| listener_policy(&world, tls, false, proxy).rejection_greeting();
+    let greeting = |tls, include_client_ip| {
         Some(Greeting {
             tls,
-            insists_on_tls: false,
-            names_client,
+            force_tls_required: false,
+            include_client_ip,
             ..Greeting::PLAIN
         })
     };
@@ -346,10 +356,10 @@ fn refused_clients_get_info_unless_tls_comes_first() {
         ..TlsOffer::NONE
     };
     assert_eq!(of(None, true), greeting(TlsOffer::NONE, false));
-    assert_eq!(of(Some(block()), false), greeting(required, true));
+    assert_eq!(of(Some(tls_block()), false), greeting(required, true));
     let first = Tls {
         handshake_first: HandshakeFirst::Always,
-        ..block()
+        ..tls_block()
     };
     assert_eq!(of(Some(first), false), None);
 }

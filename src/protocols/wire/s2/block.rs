@@ -21,49 +21,49 @@ pub(super) fn decode(
         return Err("a block is too large");
     }
     plain.reserve(len);
-    let is_whole = elements(input, len, plain).is_some() && plain.len() == len;
-    is_whole.then_some(()).ok_or(CORRUPT)
+    let is_complete = decode_elements(input, len, plain).is_some() && plain.len() == len;
+    is_complete.then_some(()).ok_or(CORRUPT)
 }
 
-fn elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Option<()> {
-    let mut offset = 0;
-    while let Some(tag) = input.number(1) {
-        let room = len - plain.len();
-        let upper = tag >> 2;
+fn decode_elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Option<()> {
+    let mut copy_offset = 0;
+    while let Some(tag) = input.read_le(1) {
+        let remaining = len - plain.len();
+        let tag_upper_bits = tag >> 2;
         // The low two bits are the element type: 0 is a literal, and 1, 2 and 3 are copies with
         // offsets of 11, 16 and 32 bits.
         let count = match tag & 3 {
             0 => {
                 // A literal stores its length minus one. The values 60 to 63 mean that it follows
                 // in 1 to 4 bytes.
-                let count = match upper {
-                    ..60 => upper,
-                    _ => input.number(upper - 59)?,
+                let count = match tag_upper_bits {
+                    ..60 => tag_upper_bits,
+                    _ => input.read_le(tag_upper_bits - 59)?,
                 } + 1;
-                plain.extend_from_slice(input.take(count).filter(|_| count <= room)?);
+                plain.extend_from_slice(input.take(count).filter(|_| count <= remaining)?);
                 continue;
             }
-            1 => match (upper >> 3) << 8 | input.number(1)? {
-                0 => input.repeated_len(upper & 7)?,
-                near => {
-                    offset = near;
-                    (upper & 7) + 4
+            1 => match (tag_upper_bits >> 3) << 8 | input.read_le(1)? {
+                0 => input.repeated_len(tag_upper_bits & 7)?,
+                short_offset => {
+                    copy_offset = short_offset;
+                    (tag_upper_bits & 7) + 4
                 }
             },
-            far => {
-                offset = input.number(if far == 2 { 2 } else { 4 })?;
-                upper + 1
+            copy_kind => {
+                copy_offset = input.read_le(if copy_kind == 2 { 2 } else { 4 })?;
+                tag_upper_bits + 1
             }
         };
-        if offset == 0 || count > room {
+        if copy_offset == 0 || count > remaining {
             return None;
         }
         // The copy may overlap its own output. Each step doubles what can be copied at once.
-        let from = plain.len().checked_sub(offset)?;
+        let source = plain.len().checked_sub(copy_offset)?;
         let end = plain.len() + count;
         while plain.len() < end {
-            let step = (plain.len() - from).min(end - plain.len());
-            plain.extend_from_within(from..from + step);
+            let step = (plain.len() - source).min(end - plain.len());
+            plain.extend_from_within(source..source + step);
         }
     }
     Some(())
@@ -77,15 +77,15 @@ impl<'a> Input<'a> {
     }
 
     /// Reads a little-endian integer of at most four bytes.
-    fn number(&mut self, bytes: usize) -> Option<usize> {
-        let digits = self.take(bytes)?.iter().rev();
+    fn read_le(&mut self, byte_count: usize) -> Option<usize> {
+        let digits = self.take(byte_count)?.iter().rev();
         Some(digits.fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
     fn varint(&mut self) -> Option<usize> {
         let mut number = 0;
         for shift in (0..35).step_by(7) {
-            let byte = self.number(1)?;
+            let byte = self.read_le(1)?;
             number |= (byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Some(number);
@@ -98,9 +98,9 @@ impl<'a> Input<'a> {
     fn repeated_len(&mut self, code: usize) -> Option<usize> {
         Some(match code {
             ..=4 => code + 4,
-            5 => self.number(1)? + 8,
-            6 => self.number(2)? + 260,
-            _ => self.number(3)? + 65_540,
+            5 => self.read_le(1)? + 8,
+            6 => self.read_le(2)? + 260,
+            _ => self.read_le(3)? + 65_540,
         })
     }
 }
@@ -125,8 +125,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_block_is_longer_than_it_says(len in 0..128u8, elements: Vec<u8>) {
-            if let Ok(plain) = decoded(&[&[len][..], &elements].concat()) {
+        fn no_block_is_longer_than_it_says(len in 0..128u8, decode_elements: Vec<u8>) {
+            if let Ok(plain) = decoded(&[&[len][..], &decode_elements].concat()) {
                 prop_assert_eq!(plain.len(), usize::from(len));
             }
         }

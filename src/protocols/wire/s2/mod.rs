@@ -16,7 +16,7 @@
 
 mod block;
 
-use super::stages::{Intake, Reader, StreamEnd};
+use super::stages::{DecodeResult, Reader, StreamEnd};
 use trunkline_base::budget::price;
 
 const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
@@ -29,18 +29,18 @@ const CHECKSUM_BYTES: usize = 4;
 /// The largest block that S2 allows.
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 /// The size of written blocks, which equals that of an outbox's send batch.
-const WRITTEN_BLOCK_BYTES: usize = 64 << 10;
+const WRITE_BLOCK_BYTES: usize = 64 << 10;
 /// Maximum buffer capacity that is retained after a chunk.
-const BUFFER_BYTES_KEPT: usize = 2 * WRITTEN_BLOCK_BYTES;
+const RETAINED_CAPACITY: usize = 2 * WRITE_BLOCK_BYTES;
 
 /// The S2 state for both directions of a connection.
 #[derive(Debug)]
 pub struct S2 {
     /// `None` if blocks are written uncompressed.
     encoder: Option<Box<snap::raw::Encoder>>,
-    has_begun: bool,
+    has_written_identifier: bool,
     /// A partially received chunk.
-    carry: Vec<u8>,
+    partial_chunk: Vec<u8>,
     plain: Vec<u8>,
 }
 
@@ -49,8 +49,8 @@ impl S2 {
     pub fn new(compresses: bool) -> S2 {
         let mut stage = S2 {
             encoder: None,
-            has_begun: false,
-            carry: Vec::new(),
+            has_written_identifier: false,
+            partial_chunk: Vec::new(),
             plain: Vec::new(),
         };
         stage.set_compression(compresses);
@@ -64,50 +64,50 @@ impl S2 {
     }
 
     /// Appends the chunks for the bytes of `slices`.
-    pub fn wrap<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, into: &mut Vec<u8>) {
-        if !std::mem::replace(&mut self.has_begun, true) {
-            into.extend_from_slice(IDENTIFIER);
+    pub fn encode<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
+        if !std::mem::replace(&mut self.has_written_identifier, true) {
+            out.extend_from_slice(IDENTIFIER);
         }
-        for plain in slices.flat_map(|slice| slice.chunks(WRITTEN_BLOCK_BYTES)) {
-            self.write_chunk(plain, into);
+        for plain in slices.flat_map(|slice| slice.chunks(WRITE_BLOCK_BYTES)) {
+            self.write_chunk(plain, out);
         }
     }
 
-    fn write_chunk(&mut self, plain: &[u8], into: &mut Vec<u8>) {
-        let head_at = into.len();
-        into.extend_from_slice(&[STORED, 0, 0, 0]);
-        into.extend_from_slice(&checksum(plain));
-        let data_at = into.len();
+    fn write_chunk(&mut self, plain: &[u8], out: &mut Vec<u8>) {
+        let head_offset = out.len();
+        out.extend_from_slice(&[STORED, 0, 0, 0]);
+        out.extend_from_slice(&checksum(plain));
+        let data_offset = out.len();
         let compressed = self.encoder.as_mut().and_then(|encoder| {
-            into.resize(data_at + snap::raw::max_compress_len(plain.len()), 0);
-            encoder.compress(plain, &mut into[data_at..]).ok()
+            out.resize(data_offset + snap::raw::max_compress_len(plain.len()), 0);
+            encoder.compress(plain, &mut out[data_offset..]).ok()
         });
         if let Some(len) = compressed.filter(|len| *len < plain.len()) {
-            into[head_at] = COMPRESSED;
-            into.truncate(data_at + len);
+            out[head_offset] = COMPRESSED;
+            out.truncate(data_offset + len);
         } else {
-            into.truncate(data_at);
-            into.extend_from_slice(plain);
+            out.truncate(data_offset);
+            out.extend_from_slice(plain);
         }
-        let len = (into.len() - head_at - HEAD_BYTES).to_le_bytes();
-        into[head_at + 1..head_at + HEAD_BYTES].copy_from_slice(&len[..3]);
+        let len = (out.len() - head_offset - HEAD_BYTES).to_le_bytes();
+        out[head_offset + 1..head_offset + HEAD_BYTES].copy_from_slice(&len[..3]);
     }
 
     /// Decodes complete chunks and passes their content to the session, as far as the budget
     /// allows. Buffers a trailing partial chunk.
-    pub fn open(&mut self, bytes: &[u8], session: &mut impl Reader) -> Intake {
-        let mut intake = Intake::default();
-        while intake.taken < bytes.len() {
-            match self.open_next(&bytes[intake.taken..], session, &mut intake) {
+    pub fn open(&mut self, bytes: &[u8], session: &mut impl Reader) -> DecodeResult {
+        let mut result = DecodeResult::default();
+        while result.consumed < bytes.len() {
+            match self.open_next(&bytes[result.consumed..], session, &mut result) {
                 Ok(true) => {}
                 Ok(false) => break,
-                Err(why) => {
-                    intake.taken = bytes.len();
-                    intake.end = Some(StreamEnd::Malformed(format!("s2: {why}")));
+                Err(reason) => {
+                    result.consumed = bytes.len();
+                    result.end = Some(StreamEnd::Malformed(format!("s2: {reason}")));
                 }
             }
         }
-        intake
+        result
     }
 
     /// Consumes bytes up to the end of the next chunk. Returns whether the budget allows more.
@@ -115,33 +115,33 @@ impl S2 {
         &mut self,
         bytes: &[u8],
         session: &mut impl Reader,
-        intake: &mut Intake,
+        result: &mut DecodeResult,
     ) -> Result<bool, &'static str> {
-        let missing = chunk_len(&self.carry)? - self.carry.len();
+        let missing = chunk_len(&self.partial_chunk)? - self.partial_chunk.len();
         let part = &bytes[..missing.min(bytes.len())];
-        self.carry.extend_from_slice(part);
-        intake.taken += part.len();
-        if self.carry.len() < chunk_len(&self.carry)? {
+        self.partial_chunk.extend_from_slice(part);
+        result.consumed += part.len();
+        if self.partial_chunk.len() < chunk_len(&self.partial_chunk)? {
             return Ok(true);
         }
         self.plain.clear();
-        decode(&self.carry, &mut self.plain)?;
+        decode(&self.partial_chunk, &mut self.plain)?;
         // An S2 block is charged like a TLS record.
-        let steps = price::RECORD + self.plain.len() / price::RECORD_BYTES;
+        let steps = price::TLS_RECORD + self.plain.len() / price::TLS_RECORD_BYTES;
         if !self.plain.is_empty() {
-            let read = session.read(&mut self.plain);
-            intake.unread.extend_from_slice(&self.plain[read..]);
+            let consumed = session.read(&mut self.plain);
+            result.unread.extend_from_slice(&self.plain[consumed..]);
         }
-        for buffer in [&mut self.carry, &mut self.plain] {
+        for buffer in [&mut self.partial_chunk, &mut self.plain] {
             buffer.clear();
-            buffer.shrink_to(BUFFER_BYTES_KEPT);
+            buffer.shrink_to(RETAINED_CAPACITY);
         }
-        Ok(session.pay(steps) && intake.unread.is_empty())
+        Ok(session.charge(steps) && result.unread.is_empty())
     }
 }
 
 /// Whether `bytes` start with the S2 stream identifier.
-pub fn begins_stream(bytes: &[u8]) -> bool {
+pub fn is_stream_start(bytes: &[u8]) -> bool {
     bytes.starts_with(IDENTIFIER)
 }
 
@@ -149,7 +149,7 @@ pub fn begins_stream(bytes: &[u8]) -> bool {
 ///
 /// # Errors
 /// If the stream is corrupt or truncated, or its content is longer than `bytes_max`.
-pub fn unpack(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
+pub fn decode_stream(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
     let mut content = Vec::new();
     let mut plain = Vec::new();
     while !stream.is_empty() {
@@ -220,24 +220,24 @@ mod tests {
             len
         }
 
-        fn pay(&mut self, _: usize) -> bool {
+        fn charge(&mut self, _: usize) -> bool {
             true
         }
 
-        fn is_known(&self) -> bool {
+        fn is_authenticated(&self) -> bool {
             true
         }
     }
 
-    fn opened(framed: &[u8], piece: usize, helping: usize) -> Result<Vec<u8>, StreamEnd> {
+    fn opened(framed: &[u8], chunk: usize, helping: usize) -> Result<Vec<u8>, StreamEnd> {
         let mut stage = S2::new(false);
         let mut session = Session(Vec::new(), helping);
-        for mut bytes in framed.chunks(piece) {
+        for mut bytes in framed.chunks(chunk) {
             while !bytes.is_empty() {
-                let mut intake = stage.open(bytes, &mut session);
-                session.0.append(&mut intake.unread);
-                intake.end.map_or(Ok(()), Err)?;
-                bytes = &bytes[intake.taken..];
+                let mut result = stage.open(bytes, &mut session);
+                session.0.append(&mut result.unread);
+                result.end.map_or(Ok(()), Err)?;
+                bytes = &bytes[result.consumed..];
             }
         }
         Ok(session.0)
@@ -245,7 +245,7 @@ mod tests {
 
     fn wrapped(plain: &[u8], compresses: bool) -> Vec<u8> {
         let mut framed = Vec::new();
-        S2::new(compresses).wrap(std::iter::once(plain), &mut framed);
+        S2::new(compresses).encode(std::iter::once(plain), &mut framed);
         framed
     }
 
@@ -253,10 +253,10 @@ mod tests {
         #[test]
         fn written_bytes_are_read_from_any_pieces(
             word in "[a-c]{1,40}", times in 1..3000usize, compresses: bool,
-            piece in 1..9000usize, helping in 1..90_000usize,
+            chunk in 1..9000usize, helping in 1..90_000usize,
         ) {
             let plain = word.repeat(times).into_bytes();
-            prop_assert_eq!(opened(&wrapped(&plain, compresses), piece, helping), Ok(plain));
+            prop_assert_eq!(opened(&wrapped(&plain, compresses), chunk, helping), Ok(plain));
         }
     }
 
@@ -277,13 +277,13 @@ mod tests {
         let mut damaged = wrapped(b"PING\r\n", false);
         *damaged.last_mut().unwrap() ^= 1;
         let bomb = b"\x00\x08\x00\x00....\x81\x80\x80\x02".to_vec();
-        for (framed, why) in [
+        for (framed, reason) in [
             (damaged, "corrupt input, crc mismatch"),
             (b"\x01\xff\xff\xff".to_vec(), "a block is too large"),
             (bomb, "a block is too large"),
             (b"\x02\x04\x00\x00....".to_vec(), "unsupported input"),
         ] {
-            let end = StreamEnd::Malformed(format!("s2: {why}"));
+            let end = StreamEnd::Malformed(format!("s2: {reason}"));
             assert_eq!(opened(&framed, 3, 100), Err(end));
         }
     }

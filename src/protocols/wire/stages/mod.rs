@@ -25,7 +25,7 @@
 use super::handshake::{Established, Handshake, HandshakeInfo, Step};
 use super::listener::ListenerPolicy;
 use super::s2::S2;
-use super::tls::stream::{Ending, KeysExhausted, Opened, Stream};
+use super::tls::stream::{CloseReason, KeysExhausted, Opened, Stream};
 use super::websocket::codec::Codec;
 use super::websocket::framing::Framing;
 use std::sync::Arc;
@@ -50,17 +50,17 @@ pub trait Reader {
     fn read(&mut self, bytes: &mut [u8]) -> usize;
 
     /// Charges a stage's work to the budget. Returns whether the budget allows more.
-    fn pay(&mut self, steps: usize) -> bool;
+    fn charge(&mut self, steps: usize) -> bool;
 
     /// Whether the client has authenticated. Until then, stages buffer very little.
-    fn is_known(&self) -> bool;
+    fn is_authenticated(&self) -> bool;
 }
 
 /// The result of passing received bytes through the stages.
 #[derive(Debug, Default)]
-pub struct Intake {
+pub struct DecodeResult {
     /// Number of bytes consumed. The remainder must be passed again, before any later input.
-    pub taken: usize,
+    pub consumed: usize,
     /// Decoded bytes that the session did not consume. It must receive them before any others.
     pub unread: Vec<u8>,
     /// Decrypted bytes that follow `unread`, to be passed to [`Stages::open_decrypted`].
@@ -105,12 +105,12 @@ impl Stages {
     }
 
     /// Enables WebSocket framing in both directions of a dialled link.
-    pub fn frame(&mut self, framing: Framing) {
+    pub fn enable_framing(&mut self, framing: Framing) {
         self.websocket = Some(Box::new(framing));
     }
 
     /// Enables S2 in both directions of a link. No decoded bytes may be pending.
-    pub fn compress(&mut self, s2: S2) {
+    pub fn enable_s2(&mut self, s2: S2) {
         self.s2 = Some(Box::new(s2));
     }
 
@@ -133,17 +133,17 @@ impl Stages {
     /// Ends the handshake and installs the negotiated stages. Returns the client information, and
     /// the bytes received after the handshake, which have not passed through those stages yet.
     pub fn establish(&mut self, established: Established) -> (HandshakeInfo, Vec<u8>) {
-        let (tls, secured) = established.secure.unzip();
-        let (websocket, introduction) = established.websocket.unzip();
+        let (tls, tls_info) = established.tls.unzip();
+        let (websocket, upgrade_info) = established.websocket.unzip();
         self.tls = tls;
         self.websocket = websocket;
         let handshake = self.handshake.take();
         let rest = handshake.map_or_else(Vec::new, |mut handshake| handshake.take_rest());
-        let facts = HandshakeInfo {
-            secured,
-            introduction,
+        let info = HandshakeInfo {
+            tls: tls_info,
+            websocket: upgrade_info,
         };
-        (facts, rest)
+        (info, rest)
     }
 
     /// Whether all slots are empty: the connection needs no stages any more.
@@ -158,35 +158,35 @@ impl Stages {
         bytes: &mut [u8],
         codec: &mut Codec,
         session: &mut impl Reader,
-    ) -> Intake {
+    ) -> DecodeResult {
         let Some(tls) = &mut self.tls else {
             return self.open_decrypted(bytes, codec, session);
         };
-        let mut intake = Intake::default();
+        let mut result = DecodeResult::default();
         let websocket = &mut self.websocket;
         let s2 = &mut self.s2;
         let opened = tls.open(bytes, &mut self.outgoing, |record| {
-            let price = record.price();
+            let cost = record.cost();
             if let Opened::Data(plain) = record {
                 let inner = open_decrypted(websocket, s2, plain, codec, session);
-                intake.decrypted.extend_from_slice(&plain[inner.taken..]);
-                intake.unread = inner.unread;
-                intake.end = inner.end;
+                result.decrypted.extend_from_slice(&plain[inner.consumed..]);
+                result.unread = inner.unread;
+                result.end = inner.end;
             }
-            let has_more = intake.unread.is_empty() && intake.decrypted.is_empty();
-            session.pay(price) && has_more && intake.end.is_none()
+            let is_all_consumed = result.unread.is_empty() && result.decrypted.is_empty();
+            session.charge(cost) && is_all_consumed && result.end.is_none()
         });
         match opened {
-            Ok(taken) => intake.taken = taken,
-            Err(ending) => {
-                intake.taken = bytes.len();
-                intake.end.get_or_insert(match ending {
-                    Ending::Closed => StreamEnd::Closed,
-                    Ending::Broken(text) => StreamEnd::Tls(text),
+            Ok(consumed) => result.consumed = consumed,
+            Err(end) => {
+                result.consumed = bytes.len();
+                result.end.get_or_insert(match end {
+                    CloseReason::Closed => StreamEnd::Closed,
+                    CloseReason::Error(text) => StreamEnd::Tls(text),
                 });
             }
         }
-        intake
+        result
     }
 
     /// Like [`Stages::open`], for bytes that are past the TLS stage.
@@ -195,7 +195,7 @@ impl Stages {
         bytes: &mut [u8],
         codec: &mut Codec,
         session: &mut impl Reader,
-    ) -> Intake {
+    ) -> DecodeResult {
         open_decrypted(&mut self.websocket, &mut self.s2, bytes, codec, session)
     }
 
@@ -207,71 +207,71 @@ impl Stages {
     }
 
     /// Returns `true` if a batch of `len` bytes can be sent unchanged after the prefix that this
-    /// call appends to `into`. Otherwise, call [`Stages::seal`] with the same `into`.
-    pub fn write_head(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
+    /// call appends to `out`. Otherwise, call [`Stages::seal`] with the same `out`.
+    pub fn write_head(&mut self, len: usize, codec: &Codec, out: &mut Vec<u8>) -> bool {
         let (None, None, Some(websocket)) = (&self.tls, &self.s2, &mut self.websocket) else {
             return false;
         };
-        into.append(&mut self.outgoing);
-        websocket.begin_batch(len, codec, into)
+        out.append(&mut self.outgoing);
+        websocket.start_batch(len, codec, out)
     }
 
-    /// Appends to `into` any pending output of the stages, followed by the encoded form of a
+    /// Appends to `out` any pending output of the stages, followed by the encoded form of a
     /// session's batch. `slices` have `len` bytes in total.
     ///
     /// # Errors
-    /// If the connection must be closed. `into` is then empty.
+    /// If the connection must be closed. `out` is then empty.
     pub fn seal<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
         len: usize,
         codec: &mut Codec,
-        into: &mut Vec<u8>,
+        out: &mut Vec<u8>,
     ) -> Result<(), KeysExhausted> {
         // Handshake output must follow the `INFO` that starts the handshake.
         if self.handshake.is_none() {
-            into.append(&mut self.outgoing);
+            out.append(&mut self.outgoing);
         }
         let Some(websocket) = &mut self.websocket else {
-            return self.pack(slices, len, codec, into);
+            return self.compress_and_encrypt(slices, len, codec, out);
         };
         let mut framed = codec.take_buffer();
-        let sealed = if websocket.begin_batch(len, codec, &mut framed) {
-            let whole = framed.len() + len;
+        let sealed = if websocket.start_batch(len, codec, &mut framed) {
+            let total_len = framed.len() + len;
             #[expect(
                 clippy::map_identity,
                 reason = "the slices get the lifetime of the head"
             )]
             let slices = slices.map(|slice| slice);
-            self.pack(
+            self.compress_and_encrypt(
                 std::iter::once(&framed[..]).chain(slices),
-                whole,
+                total_len,
                 codec,
-                into,
+                out,
             )
         } else {
             websocket.wrap(slices, codec, &mut framed);
-            self.pack(std::iter::once(&framed[..]), framed.len(), codec, into)
+            self.compress_and_encrypt(std::iter::once(&framed[..]), framed.len(), codec, out)
         };
-        codec.give_back(framed);
+        codec.return_buffer(framed);
         sealed
     }
 
     /// Passes frames through S2 and TLS.
-    fn pack<'a>(
+    fn compress_and_encrypt<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
         len: usize,
         codec: &mut Codec,
-        into: &mut Vec<u8>,
+        out: &mut Vec<u8>,
     ) -> Result<(), KeysExhausted> {
         let Some(s2) = &mut self.s2 else {
-            return self.encrypt(slices, len, into);
+            return self.encrypt(slices, len, out);
         };
-        let mut packed = codec.take_buffer();
-        s2.wrap(slices, &mut packed);
-        let sealed = self.encrypt(std::iter::once(&packed[..]), packed.len(), into);
-        codec.give_back(packed);
+        let mut compressed = codec.take_buffer();
+        s2.encode(slices, &mut compressed);
+        let sealed = self.encrypt(std::iter::once(&compressed[..]), compressed.len(), out);
+        codec.return_buffer(compressed);
         sealed
     }
 
@@ -279,34 +279,34 @@ impl Stages {
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
         len: usize,
-        into: &mut Vec<u8>,
+        out: &mut Vec<u8>,
     ) -> Result<(), KeysExhausted> {
         let Some(tls) = &mut self.tls else {
-            into.reserve(len);
-            slices.for_each(|slice| into.extend_from_slice(slice));
+            out.reserve(len);
+            slices.for_each(|slice| out.extend_from_slice(slice));
             return Ok(());
         };
-        let sealed = tls.seal(slices, len, into);
+        let sealed = tls.seal(slices, len, out);
         // Keep the bytes written so far as pending output of the stages, and leave `out` empty.
         if sealed.is_err() {
-            std::mem::swap(&mut self.outgoing, into);
+            std::mem::swap(&mut self.outgoing, out);
         }
         sealed
     }
 
     /// Records why the session ended, for the stages that report it to the peer.
-    pub fn part(&mut self, code: u16, text: &str) {
+    pub fn set_close_reason(&mut self, code: u16, text: &str) {
         if let Some(websocket) = &mut self.websocket {
-            websocket.part(code, text);
+            websocket.set_close_reason(code, text);
         }
     }
 
     /// Queues the stages' close messages. Idempotent.
-    pub fn say_goodbye(&mut self) {
+    pub fn queue_close(&mut self) {
         if let Some(websocket) = &mut self.websocket {
             let mut close = Vec::new();
-            websocket.say_goodbye(&mut close);
-            self.owe(&close);
+            websocket.write_close(&mut close);
+            self.queue_frame(&close);
         }
         if let Some(tls) = &mut self.tls {
             tls.close_notify(&mut self.outgoing);
@@ -314,14 +314,14 @@ impl Stages {
     }
 
     /// Adds a frame to `outgoing`.
-    fn owe(&mut self, frame: &[u8]) {
+    fn queue_frame(&mut self, frame: &[u8]) {
         if frame.is_empty() {
             return;
         }
-        let mut packed = Vec::new();
+        let mut compressed = Vec::new();
         let frame = self.s2.as_mut().map_or(frame, |s2| {
-            s2.wrap(std::iter::once(frame), &mut packed);
-            &packed
+            s2.encode(std::iter::once(frame), &mut compressed);
+            &compressed
         });
         match &mut self.tls {
             None => self.outgoing.extend_from_slice(frame),
@@ -343,7 +343,7 @@ impl Stages {
         if let Some(websocket) = &mut self.websocket {
             let mut pong = Vec::new();
             websocket.write_pending_pong(&mut pong);
-            self.owe(&pong);
+            self.queue_frame(&pong);
         }
         std::mem::take(&mut self.outgoing)
     }
@@ -355,17 +355,17 @@ fn open_decrypted(
     bytes: &mut [u8],
     codec: &mut Codec,
     session: &mut impl Reader,
-) -> Intake {
+) -> DecodeResult {
     match (websocket, s2) {
         (Some(websocket), None) => websocket.open(bytes, codec, session),
-        (Some(websocket), Some(s2)) => open_both(websocket, s2, bytes, codec, session),
+        (Some(websocket), Some(s2)) => open_s2_websocket(websocket, s2, bytes, codec, session),
         (None, Some(s2)) => s2.open(bytes, session),
         (None, None) => {
-            let taken = session.read(bytes);
-            Intake {
-                taken: bytes.len(),
-                unread: bytes[taken..].to_vec(),
-                ..Intake::default()
+            let consumed = session.read(bytes);
+            DecodeResult {
+                consumed: bytes.len(),
+                unread: bytes[consumed..].to_vec(),
+                ..DecodeResult::default()
             }
         }
     }
@@ -373,85 +373,85 @@ fn open_decrypted(
 
 /// Decodes WebSocket frames inside an S2 stream. nats-server compresses whole frames, not their
 /// payloads.
-fn open_both(
+fn open_s2_websocket(
     websocket: &mut Framing,
     s2: &mut S2,
     bytes: &[u8],
     codec: &mut Codec,
     session: &mut impl Reader,
-) -> Intake {
-    let mut frames = Unframing {
+) -> DecodeResult {
+    let mut frames = FrameDecoder {
         websocket,
         codec,
-        session: Keeping {
+        session: BufferingReader {
             session,
             unread: Vec::new(),
         },
         end: None,
     };
     let outer = s2.open(bytes, &mut frames);
-    Intake {
-        taken: frames.end.as_ref().map_or(outer.taken, |_| bytes.len()),
+    DecodeResult {
+        consumed: frames.end.as_ref().map_or(outer.consumed, |_| bytes.len()),
         unread: frames.session.unread,
         end: frames.end.or(outer.end),
-        ..Intake::default()
+        ..DecodeResult::default()
     }
 }
 
 /// Decodes all frames of an S2 block, so that nothing is buffered between the two stages.
-struct Unframing<'a, R> {
+struct FrameDecoder<'a, R> {
     websocket: &'a mut Framing,
     codec: &'a mut Codec,
-    session: Keeping<'a, R>,
+    session: BufferingReader<'a, R>,
     end: Option<StreamEnd>,
 }
 
-impl<R: Reader> Reader for Unframing<'_, R> {
+impl<R: Reader> Reader for FrameDecoder<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
-        let mut taken = 0;
-        while taken < bytes.len() && self.end.is_none() {
-            let rest = &mut bytes[taken..];
+        let mut consumed = 0;
+        while consumed < bytes.len() && self.end.is_none() {
+            let rest = &mut bytes[consumed..];
             let session = &mut self.session;
-            let mut intake = self.websocket.open(rest, self.codec, session);
-            session.unread.append(&mut intake.unread);
-            taken += intake.taken;
-            self.end = intake.end;
+            let mut result = self.websocket.open(rest, self.codec, session);
+            session.unread.append(&mut result.unread);
+            consumed += result.consumed;
+            self.end = result.end;
         }
         bytes.len()
     }
 
-    fn pay(&mut self, steps: usize) -> bool {
-        self.session.pay(steps) && self.session.unread.is_empty() && self.end.is_none()
+    fn charge(&mut self, steps: usize) -> bool {
+        self.session.charge(steps) && self.session.unread.is_empty() && self.end.is_none()
     }
 
-    fn is_known(&self) -> bool {
-        self.session.is_known()
+    fn is_authenticated(&self) -> bool {
+        self.session.is_authenticated()
     }
 }
 
 /// Buffers the bytes that the session has no budget for.
-struct Keeping<'a, R> {
+struct BufferingReader<'a, R> {
     session: &'a mut R,
     unread: Vec<u8>,
 }
 
-impl<R: Reader> Reader for Keeping<'_, R> {
+impl<R: Reader> Reader for BufferingReader<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
-        let taken = if self.unread.is_empty() {
+        let consumed = if self.unread.is_empty() {
             self.session.read(bytes)
         } else {
             0
         };
-        self.unread.extend_from_slice(&bytes[taken..]);
+        self.unread.extend_from_slice(&bytes[consumed..]);
         bytes.len()
     }
 
-    fn pay(&mut self, steps: usize) -> bool {
-        self.session.pay(steps)
+    fn charge(&mut self, steps: usize) -> bool {
+        self.session.charge(steps)
     }
 
-    fn is_known(&self) -> bool {
-        self.session.is_known()
+    fn is_authenticated(&self) -> bool {
+        self.session.is_authenticated()
     }
 }
 

@@ -13,11 +13,11 @@
 //!   the client's certificate was checked against.
 
 use super::algorithms;
-use super::certificates::{self, Own};
+use super::certificates::{self, CertResolver};
 use super::failure::Failure;
 use super::peer::PeerCertificate;
-use super::rate::Rate;
-use super::resumption::{Memory, Resumption};
+use super::rate::RateLimiter;
+use super::resumption::{Resumption, SessionStore};
 use super::revocation::Revocations;
 use super::trust::{Authorities, ClientVerifier};
 use rustls::client::danger::HandshakeSignatureValid;
@@ -43,13 +43,13 @@ use trunkline_configuration::config::tls::{HandshakeFirst, TlsVersion};
 /// Maximum number of sessions cached for clients without tickets.
 const SESSIONS_MAX: usize = 1024;
 /// Number of tickets sent to a TLS 1.3 client, as in Go. Each one costs time and bandwidth.
-const TICKETS: usize = 1;
+const TLS13_TICKET_COUNT: usize = 1;
 
 static ALL_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 static TLS_1_3_ONLY: &[&SupportedProtocolVersion] = &[&TLS13];
 
 /// The environment needed to build an [`Acceptor`]: files, certificate authorities and a clock.
-pub trait World {
+pub trait TlsEnv {
     /// Reads a file.
     ///
     /// # Errors
@@ -76,28 +76,28 @@ pub trait World {
 /// Creates server-side TLS handshakes.
 #[derive(Debug)]
 pub struct Acceptor {
-    pub(super) parts: Parts,
+    pub(super) parts: ConfigParts,
     /// The configuration shared by all connections, if client certificates are not required.
-    shared: Option<Arc<ServerConfig>>,
+    shared_config: Option<Arc<ServerConfig>>,
     timeout: Duration,
     handshake_first: HandshakeFirst,
-    verifies: bool,
-    pinned: Option<BTreeSet<[u8; 32]>>,
+    verifies_clients: bool,
+    pinned_keys: Option<BTreeSet<[u8; 32]>>,
     revocations: Option<Arc<Revocations>>,
-    rate: Option<Rate>,
+    rate_limiter: Option<RateLimiter>,
     not_after: Option<i64>,
     warnings: Vec<String>,
 }
 
 /// The parts of a rustls configuration.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct ConfigParts {
     pub(super) provider: Arc<CryptoProvider>,
     pub(super) versions: &'static [&'static SupportedProtocolVersion],
-    pub(super) own: Arc<Own>,
+    pub(super) certificates: Arc<CertResolver>,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     pub(super) clock: Arc<dyn TimeProvider>,
-    memory: Memory,
+    session_store: SessionStore,
 }
 
 impl Acceptor {
@@ -105,47 +105,47 @@ impl Acceptor {
     ///
     /// # Errors
     /// The first error, naming its file or option.
-    pub fn new(tls: &Tls, world: &dyn World) -> Result<Acceptor, String> {
+    pub fn new(tls: &Tls, env: &dyn TlsEnv) -> Result<Acceptor, String> {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
-        let clock = world.clock();
+        let clock = env.clock();
         let mut warnings = Vec::new();
-        let own = own_certificates(tls, world, &provider, &clock, &mut warnings)?;
-        let verifies = tls.verify || tls.map;
-        let verifier = if verifies {
-            Some(client_verifier(tls, world, &provider, &mut warnings)?)
+        let certs = load_certificates(tls, env, &provider, &clock, &mut warnings)?;
+        let verifies_clients = tls.verify || tls.map;
+        let verifier = if verifies_clients {
+            Some(client_verifier(tls, env, &provider, &mut warnings)?)
         } else {
             // The file is unused here, but an invalid one is still an error, as in nats-server.
             if let Some(path) = &tls.ca_file {
-                certificates::certificates((path, &world.read(path)?))?;
+                certificates::certificates((path, &env.read(path)?))?;
             }
             None
         };
-        let revocations = Revocations::read(tls, world, &provider, &mut warnings)?;
-        if revocations.is_some() && !verifies {
+        let revocations = Revocations::read(tls, env, &provider, &mut warnings)?;
+        if revocations.is_some() && !verifies_clients {
             let text = "crl_file has no effect without verify: clients present no certificates";
             warnings.push(text.to_owned());
         }
-        let parts = Parts {
+        let parts = ConfigParts {
             provider,
             versions: versions(tls),
-            own: Arc::new(own),
+            certificates: Arc::new(certs),
             verifier,
             clock,
-            memory: Memory {
+            session_store: SessionStore {
                 tickets: Ticketer::new().map_err(|error| format!("no session tickets: {error}"))?,
                 sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
             },
         };
-        let any = parts.config(None).map_err(|error| error.to_string())?;
+        let config = parts.config(None).map_err(|error| error.to_string())?;
         Ok(Acceptor {
-            not_after: parts.own.not_after(),
-            shared: (!verifies).then(|| Arc::new(any)),
+            not_after: parts.certificates.not_after(),
+            shared_config: (!verifies_clients).then(|| Arc::new(config)),
             timeout: tls.timeout,
             handshake_first: tls.handshake_first,
-            verifies,
-            pinned: tls.pinned_certs.clone(),
+            verifies_clients,
+            pinned_keys: tls.pinned_certs.clone(),
             revocations,
-            rate: tls.connection_rate_limit.map(Rate::new),
+            rate_limiter: tls.connection_rate_limit.map(RateLimiter::new),
             warnings,
             parts,
         })
@@ -162,8 +162,8 @@ impl Acceptor {
     }
 
     /// Whether clients must present a certificate.
-    pub fn verifies(&self) -> bool {
-        self.verifies
+    pub fn verifies_clients(&self) -> bool {
+        self.verifies_clients
     }
 
     /// The handshake timeout.
@@ -176,7 +176,7 @@ impl Acceptor {
     }
 
     pub(super) fn pinned(&self) -> Option<&BTreeSet<[u8; 32]>> {
-        self.pinned.as_ref()
+        self.pinned_keys.as_ref()
     }
 
     /// The revocation lists from `crl_file`.
@@ -185,35 +185,39 @@ impl Acceptor {
     }
 
     /// Counts a new handshake, and returns whether `connection_rate_limit` allows it.
-    pub fn allow(&self, now: Now) -> bool {
-        self.rate.as_ref().is_none_or(|rate| rate.allow(now))
+    pub fn admit_handshake(&self, now: Now) -> bool {
+        self.rate_limiter
+            .as_ref()
+            .is_none_or(|rate| rate.allow(now))
     }
 
     /// Returns the number of handshakes that the rate limit rejected since the last call.
-    pub fn take_refused(&self) -> u64 {
-        self.rate.as_ref().map_or(0, Rate::take_refused)
+    pub fn take_rejected_count(&self) -> u64 {
+        self.rate_limiter
+            .as_ref()
+            .map_or(0, RateLimiter::take_rejected)
     }
 
     /// Returns the configuration for one handshake, and the verifier that records why it rejects a
     /// certificate.
-    pub(super) fn begin(
+    pub(super) fn handshake_config(
         &self,
     ) -> Result<(Arc<ServerConfig>, Option<Arc<RecordingVerifier>>), Error> {
-        if let Some(config) = &self.shared {
+        if let Some(config) = &self.shared_config {
             return Ok((Arc::clone(config), None));
         }
         let parts = &self.parts;
-        let witness = parts.verifier.as_ref().map(|inner| {
-            let resumption = Resumption::new(parts.memory.clone(), Arc::clone(&parts.clock));
+        let recorder = parts.verifier.as_ref().map(|inner| {
+            let resumption = Resumption::new(parts.session_store.clone(), Arc::clone(&parts.clock));
             Arc::new(RecordingVerifier {
                 inner: Arc::clone(inner),
                 resumption: Arc::new(resumption),
                 revocations: self.revocations.clone(),
-                refusal: OnceLock::new(),
+                rejection: OnceLock::new(),
             })
         });
-        let config = parts.config(witness.clone())?;
-        Ok((Arc::new(config), witness))
+        let config = parts.config(recorder.clone())?;
+        Ok((Arc::new(config), recorder))
     }
 
     /// Returns the configuration for one handshake with an HTTP client, and a function that formats
@@ -222,10 +226,10 @@ impl Acceptor {
     /// # Errors
     /// If rustls rejects the configuration.
     pub fn for_http(&self) -> Result<(ServerConfig, impl Fn(&Error) -> Failure + use<>), Error> {
-        let (config, witness) = self.begin()?;
+        let (config, recorder) = self.handshake_config()?;
         let mut config = Arc::unwrap_or_clone(config);
         config.alpn_protocols = vec![super::HTTP2.to_vec(), super::HTTP1.to_vec()];
-        let explain = move |error: &Error| failure_of(error, witness.as_deref());
+        let explain = move |error: &Error| describe_failure(error, recorder.as_deref());
         Ok((config, explain))
     }
 
@@ -241,19 +245,19 @@ impl Acceptor {
     }
 }
 
-impl Parts {
-    fn config(&self, witness: Option<Arc<RecordingVerifier>>) -> Result<ServerConfig, Error> {
-        let Memory { tickets, sessions } = match &witness {
-            None => self.memory.clone(),
-            Some(witness) => Memory {
-                tickets: Arc::clone(&witness.resumption) as Arc<dyn ProducesTickets>,
-                sessions: Arc::clone(&witness.resumption) as Arc<dyn StoresServerSessions>,
+impl ConfigParts {
+    fn config(&self, recorder: Option<Arc<RecordingVerifier>>) -> Result<ServerConfig, Error> {
+        let SessionStore { tickets, sessions } = match &recorder {
+            None => self.session_store.clone(),
+            Some(recorder) => SessionStore {
+                tickets: Arc::clone(&recorder.resumption) as Arc<dyn ProducesTickets>,
+                sessions: Arc::clone(&recorder.resumption) as Arc<dyn StoresServerSessions>,
             },
         };
-        let mut config = self.config_without_sessions(witness)?;
+        let mut config = self.config_without_sessions(recorder)?;
         // After the handshake, our own record layer takes over the keys.
         config.enable_secret_extraction = true;
-        config.send_tls13_tickets = TICKETS;
+        config.send_tls13_tickets = TLS13_TICKET_COUNT;
         config.ticketer = tickets;
         config.session_storage = sessions;
         Ok(config)
@@ -261,17 +265,17 @@ impl Parts {
 
     fn config_without_sessions(
         &self,
-        witness: Option<Arc<RecordingVerifier>>,
+        recorder: Option<Arc<RecordingVerifier>>,
     ) -> Result<ServerConfig, Error> {
         let builder =
             ServerConfig::builder_with_details(Arc::clone(&self.provider), Arc::clone(&self.clock));
         let builder = builder.with_protocol_versions(self.versions)?;
-        let builder = match witness {
-            Some(witness) => builder.with_client_cert_verifier(witness),
+        let builder = match recorder {
+            Some(recorder) => builder.with_client_cert_verifier(recorder),
             None => builder.with_no_client_auth(),
         };
-        let own: Arc<Own> = Arc::clone(&self.own);
-        let mut config = builder.with_cert_resolver(own);
+        let resolver: Arc<CertResolver> = Arc::clone(&self.certificates);
+        let mut config = builder.with_cert_resolver(resolver);
         config.ignore_client_order = true;
         Ok(config)
     }
@@ -284,58 +288,59 @@ pub(super) fn versions(tls: &Tls) -> &'static [&'static SupportedProtocolVersion
     }
 }
 
-pub(super) fn own_certificates(
+pub(super) fn load_certificates(
     tls: &Tls,
-    world: &dyn World,
+    env: &dyn TlsEnv,
     provider: &CryptoProvider,
     clock: &Arc<dyn TimeProvider>,
     warnings: &mut Vec<String>,
-) -> Result<Own, String> {
+) -> Result<CertResolver, String> {
     if tls.certificates.is_empty() {
         return Err(
             "a tls block needs a certificate: cert_file and key_file are missing".to_owned(),
         );
     }
-    let mut all = Vec::new();
+    let mut key_pairs = Vec::new();
     for files in &tls.certificates {
         let certificate = &files.certificate;
         let key = &files.key;
-        let certificate_text = world.read(certificate)?;
-        let key_text = world.read(key)?;
+        let certificate_text = env.read(certificate)?;
+        let key_text = env.read(key)?;
         let files = certificates::Files {
             certificate: (certificate, &certificate_text),
             key: (key, &key_text),
         };
-        let own = certificates::read(files, provider)?;
+        let key_pair = certificates::read(files, provider)?;
         if let Some(now) = clock.current_time() {
-            warnings.extend(certificates::warning(certificate, &own, now));
+            warnings.extend(certificates::expiry_warning(certificate, &key_pair, now));
         }
-        all.push(own);
+        key_pairs.push(key_pair);
     }
-    Ok(Own::new(all))
+    Ok(CertResolver::new(key_pairs))
 }
 
 fn client_verifier(
     tls: &Tls,
-    world: &dyn World,
+    env: &dyn TlsEnv,
     provider: &Arc<CryptoProvider>,
     warnings: &mut Vec<String>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let (roots, from) = authorities(tls, world, warnings)?;
-    let verifier = ClientVerifier::new(roots, provider)
-        .map_err(|error| format!("client certificates cannot be verified with {from}: {error}"))?;
+    let (roots, source) = authorities(tls, env, warnings)?;
+    let verifier = ClientVerifier::new(roots, provider).map_err(|error| {
+        format!("client certificates cannot be verified with {source}: {error}")
+    })?;
     Ok(Arc::new(verifier))
 }
 
 /// Returns the authorities that a block trusts, and a description of their source.
 pub(super) fn authorities(
     tls: &Tls,
-    world: &dyn World,
+    env: &dyn TlsEnv,
     warnings: &mut Vec<String>,
 ) -> Result<(Authorities, String), String> {
     let mut roots = Authorities::none();
-    let from = if let Some(path) = &tls.ca_file {
-        let text = world.read(path)?;
+    let source = if let Some(path) = &tls.ca_file {
+        let text = env.read(path)?;
         for certificate in certificates::certificates((path, &text))? {
             if let Some(bits) = certificates::weak_rsa_bits(&certificate) {
                 warnings.push(format!(
@@ -350,10 +355,10 @@ pub(super) fn authorities(
         path.display().to_string()
     } else {
         // As in Go, fall back to the system's authorities if there is no `ca_file`.
-        roots = Authorities::of_readable(world.system_authorities()?);
+        roots = Authorities::from_readable(env.system_authorities()?);
         "the system".to_owned()
     };
-    Ok((roots, from))
+    Ok((roots, source))
 }
 
 /// Wraps a client certificate verifier to also reject unreadable or revoked certificates. Records
@@ -363,14 +368,14 @@ pub(super) struct RecordingVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     resumption: Arc<Resumption>,
     revocations: Option<Arc<Revocations>>,
-    refusal: OnceLock<Failure>,
+    rejection: OnceLock<Failure>,
 }
 
 /// Explains why a handshake ended with `error`, preferring the recording verifier's reason if it
 /// rejected the chain.
-pub(super) fn failure_of(error: &Error, witness: Option<&RecordingVerifier>) -> Failure {
-    let refusal = witness.and_then(|witness| witness.refusal.get().cloned());
-    refusal.unwrap_or_else(|| Failure::of(error, &[]))
+pub(super) fn describe_failure(error: &Error, recorder: Option<&RecordingVerifier>) -> Failure {
+    let rejection = recorder.and_then(|recorder| recorder.rejection.get().cloned());
+    rejection.unwrap_or_else(|| Failure::from_error(error, &[]))
 }
 
 impl ClientCertVerifier for RecordingVerifier {
@@ -381,26 +386,31 @@ impl ClientCertVerifier for RecordingVerifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let chain: Vec<_> = std::iter::once(leaf).chain(others).cloned().collect();
-        // A handshake verifies one chain, so `refusal` is set once at most.
-        let read = match PeerCertificate::read_all(&chain) {
-            Ok(read) => read,
+        let chain: Vec<_> = std::iter::once(leaf)
+            .chain(intermediates)
+            .cloned()
+            .collect();
+        // A handshake verifies one chain, so `rejection` is set once at most.
+        let parsed = match PeerCertificate::read_all(&chain) {
+            Ok(parsed) => parsed,
             Err(error) => {
-                let _ = self.refusal.set(Failure::unreadable(error));
+                let _ = self.rejection.set(Failure::unreadable(error));
                 return Err(CertificateError::BadEncoding.into());
             }
         };
-        self.resumption.show(&read);
-        let mut verdict = self.inner.verify_client_cert(leaf, others, now);
-        let both = self.revocations.as_ref().zip(read.first());
-        if verdict.is_ok() && both.is_some_and(|(revocations, own)| revocations.revokes(own)) {
+        self.resumption.record_expiry(&parsed);
+        let mut verdict = self.inner.verify_client_cert(leaf, intermediates, now);
+        let revocations_and_leaf = self.revocations.as_ref().zip(parsed.first());
+        if verdict.is_ok()
+            && revocations_and_leaf.is_some_and(|(revocations, cert)| revocations.is_revoked(cert))
+        {
             verdict = Err(CertificateError::Revoked.into());
         }
         if let Err(error) = &verdict {
-            let _ = self.refusal.set(Failure::of(error, &read));
+            let _ = self.rejection.set(Failure::from_error(error, &parsed));
         }
         verdict
     }

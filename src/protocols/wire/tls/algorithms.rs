@@ -29,7 +29,7 @@ const TLS_1_2: [SupportedCipherSuite; 6] = [
 ];
 
 /// Go's aliases for suites in [`TLS_1_2`].
-const OTHER_NAMES: [(&str, SupportedCipherSuite); 2] = [
+const ALIASES: [(&str, SupportedCipherSuite); 2] = [
     (
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
         suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
@@ -74,18 +74,18 @@ pub(super) fn provider(suites: &[String], curves: &[String]) -> Result<CryptoPro
     })
 }
 
-fn cipher_suites(wanted: &[String]) -> Result<Vec<SupportedCipherSuite>, String> {
+fn cipher_suites(requested: &[String]) -> Result<Vec<SupportedCipherSuite>, String> {
     let mut chosen = TLS_1_3.to_vec();
-    if wanted.is_empty() {
+    if requested.is_empty() {
         chosen.extend(TLS_1_2);
     }
-    for wanted in wanted {
-        let all = TLS_1_3.iter().chain(&TLS_1_2).copied();
-        let other = OTHER_NAMES.iter().copied();
-        let mut named = all.map(|suite| (name(suite), suite)).chain(other);
-        let Some((_, suite)) = named.find(|(name, _)| name == wanted) else {
-            let all = TLS_1_3.iter().chain(&TLS_1_2).map(|suite| name(*suite));
-            return Err(not_supported("cipher suite", wanted, all));
+    for requested in requested {
+        let supported = TLS_1_3.iter().chain(&TLS_1_2).copied();
+        let aliases = ALIASES.iter().copied();
+        let mut named = supported.map(|suite| (name(suite), suite)).chain(aliases);
+        let Some((_, suite)) = named.find(|(name, _)| name == requested) else {
+            let supported = TLS_1_3.iter().chain(&TLS_1_2).map(|suite| name(*suite));
+            return Err(not_supported("cipher suite", requested, supported));
         };
         if !chosen.contains(&suite) {
             chosen.push(suite);
@@ -94,25 +94,29 @@ fn cipher_suites(wanted: &[String]) -> Result<Vec<SupportedCipherSuite>, String>
     Ok(chosen)
 }
 
-fn kx_groups(wanted: &[String]) -> Result<Vec<&'static dyn SupportedKxGroup>, String> {
-    if wanted.is_empty() {
+fn kx_groups(requested: &[String]) -> Result<Vec<&'static dyn SupportedKxGroup>, String> {
+    if requested.is_empty() {
         return Ok(CURVES.iter().map(|(_, curve)| *curve).collect());
     }
-    let find = |wanted: &String| {
-        let found = CURVES.iter().find(|(name, _)| name == wanted);
+    let find = |requested: &String| {
+        let found = CURVES.iter().find(|(name, _)| name == requested);
         found.map(|(_, curve)| *curve).ok_or_else(|| {
-            let all = CURVES.iter().map(|(name, _)| *name);
-            not_supported("curve preference", wanted, all)
+            let supported = CURVES.iter().map(|(name, _)| *name);
+            not_supported("curve preference", requested, supported)
         })
     };
-    wanted.iter().map(find).collect()
+    requested.iter().map(find).collect()
 }
 
-fn not_supported<N: Display>(kind: &str, wanted: &str, all: impl Iterator<Item = N>) -> String {
-    let all: Vec<String> = all.map(|name| name.to_string()).collect();
+fn not_supported<N: Display>(
+    kind: &str,
+    requested: &str,
+    supported: impl Iterator<Item = N>,
+) -> String {
+    let supported: Vec<String> = supported.map(|name| name.to_string()).collect();
     format!(
-        "{kind} {wanted} is not supported; supported values: {}",
-        all.join(", ")
+        "{kind} {requested} is not supported; supported values: {}",
+        supported.join(", ")
     )
 }
 
@@ -120,9 +124,9 @@ fn not_supported<N: Display>(kind: &str, wanted: &str, all: impl Iterator<Item =
 mod tests {
     use super::*;
 
-    fn names(wanted: &[&str]) -> Result<Vec<&'static str>, String> {
-        let wanted: Vec<String> = wanted.iter().map(|name| (*name).to_owned()).collect();
-        let provider = provider(&wanted, &[])?;
+    fn names(requested: &[&str]) -> Result<Vec<&'static str>, String> {
+        let requested: Vec<String> = requested.iter().map(|name| (*name).to_owned()).collect();
+        let provider = provider(&requested, &[])?;
         Ok(provider
             .cipher_suites
             .iter()
@@ -160,8 +164,8 @@ mod tests {
 
     #[test]
     fn curves_keep_the_configured_order() {
-        let wanted = ["CurveP384".to_owned(), "X25519".to_owned()];
-        let provider = provider(&[], &wanted).unwrap();
+        let requested = ["CurveP384".to_owned(), "X25519".to_owned()];
+        let provider = provider(&[], &requested).unwrap();
         let groups: Vec<_> = provider
             .kx_groups
             .iter()

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// The certificates in the order of the configuration; at least one.
 #[derive(Debug)]
-pub(super) struct Own {
+pub(super) struct CertResolver {
     certificates: Vec<Arc<CertifiedKey>>,
 }
 
@@ -28,9 +28,9 @@ pub(super) struct Files<'a> {
     pub(super) key: (&'a Path, &'a [u8]),
 }
 
-impl Own {
-    pub(super) fn new(certificates: Vec<CertifiedKey>) -> Own {
-        Own {
+impl CertResolver {
+    pub(super) fn new(certificates: Vec<CertifiedKey>) -> CertResolver {
+        CertResolver {
             certificates: certificates.into_iter().map(Arc::new).collect(),
         }
     }
@@ -41,29 +41,29 @@ impl Own {
 
     /// The earliest expiry among the certificates, in Unix seconds.
     pub(super) fn not_after(&self) -> Option<i64> {
-        let ends = self.certificates.iter().filter_map(|own| {
-            let leaf = own.cert.first()?;
+        let expiries = self.certificates.iter().filter_map(|cert| {
+            let leaf = cert.cert.first()?;
             peer::not_after(leaf).ok()
         });
-        ends.min()
+        expiries.min()
     }
 }
 
-impl ResolvesServerCert for Own {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let schemes = hello.signature_schemes();
-        let is_usable = |own: &&Arc<CertifiedKey>| own.key.choose_scheme(schemes).is_some();
+        let is_usable = |cert: &&Arc<CertifiedKey>| cert.key.choose_scheme(schemes).is_some();
         let name = hello.server_name();
         let name = name.and_then(|name| ServerName::try_from(name).ok());
         let usable = || self.certificates.iter().filter(is_usable);
-        let named = name.and_then(|name| usable().find(|own| is_for(own, &name)));
-        let own = named.or_else(|| usable().next());
-        own.or_else(|| self.certificates.first()).map(Arc::clone)
+        let by_sni = name.and_then(|name| usable().find(|cert| matches_name(cert, &name)));
+        let cert = by_sni.or_else(|| usable().next());
+        cert.or_else(|| self.certificates.first()).map(Arc::clone)
     }
 }
 
-fn is_for(own: &CertifiedKey, name: &ServerName<'_>) -> bool {
-    own.cert
+fn matches_name(cert: &CertifiedKey, name: &ServerName<'_>) -> bool {
+    cert.cert
         .first()
         .and_then(|leaf| ParsedCertificate::try_from(leaf).ok())
         .is_some_and(|leaf| verify_server_name(&leaf, name).is_ok())
@@ -74,27 +74,29 @@ fn is_for(own: &CertifiedKey, name: &ServerName<'_>) -> bool {
 /// # Errors
 /// If either is unusable. The message names the file.
 pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
-    let certificate = files.certificate.0.display();
-    let key = files.key.0.display();
+    let certificate_path = files.certificate.0.display();
+    let key_path = files.key.0.display();
     let chain = certificates(files.certificate)?;
     if let Some(bits) = chain.first().and_then(|leaf| weak_rsa_bits(leaf)) {
         return Err(format!(
-            "the RSA key of the certificate in {certificate} has {bits} bits: {RSA_BITS_MIN} is the secure minimum"
+            "the RSA key of the certificate in {certificate_path} has {bits} bits: {RSA_BITS_MIN} is the secure minimum"
         ));
     }
     let der = private_key(files.key)?;
     let signer = provider
         .key_provider
         .load_private_key(der)
-        .map_err(|error| format!("the key in {key} cannot be used: {error}"))?;
-    let own = CertifiedKey::new(chain, signer);
-    match own.keys_match() {
-        Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => Ok(own),
+        .map_err(|error| format!("the key in {key_path} cannot be used: {error}"))?;
+    let key_pair = CertifiedKey::new(chain, signer);
+    match key_pair.keys_match() {
+        Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {
+            Ok(key_pair)
+        }
         Err(rustls::Error::InconsistentKeys(_)) => Err(format!(
-            "the private key in {key} does not match the public key in {certificate}"
+            "the private key in {key_path} does not match the public key in {certificate_path}"
         )),
         Err(error) => Err(format!(
-            "the certificate in {certificate} cannot be used: {error}"
+            "the certificate in {certificate_path} cannot be used: {error}"
         )),
     }
 }
@@ -116,7 +118,7 @@ pub(super) fn certificates(
     (path, text): (&Path, &[u8]),
 ) -> Result<Vec<CertificateDer<'static>>, String> {
     let path = path.display();
-    let text = pem_file::separated(text);
+    let text = pem_file::separate_sections(text);
     let chain: Result<Vec<_>, pem::Error> =
         CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let chain = chain
@@ -135,13 +137,16 @@ pub(super) fn certificates(
 fn private_key((path, text): (&Path, &[u8])) -> Result<PrivateKeyDer<'static>, String> {
     let path = path.display();
     // The error must not show the contents: this file is a secret.
-    PrivateKeyDer::from_pem_slice(pem_file::separated(text).as_bytes()).map_err(|error| match error
-    {
-        pem::Error::NoItemsFound if is_encrypted(text) => {
-            format!("the private key in {path} is encrypted: a server cannot ask for its password")
+    PrivateKeyDer::from_pem_slice(pem_file::separate_sections(text).as_bytes()).map_err(|error| {
+        match error {
+            pem::Error::NoItemsFound if is_encrypted(text) => {
+                format!(
+                    "the private key in {path} is encrypted: a server cannot ask for its password"
+                )
+            }
+            pem::Error::NoItemsFound => format!("{path} has no private key in it (PEM)"),
+            _ => format!("{path} is not in PEM format"),
         }
-        pem::Error::NoItemsFound => format!("{path} has no private key in it (PEM)"),
-        _ => format!("{path} is not in PEM format"),
     })
 }
 
@@ -151,8 +156,8 @@ fn is_encrypted(text: &[u8]) -> bool {
 }
 
 /// Returns a warning if a certificate has expired at `now`, since no client will accept it.
-pub(super) fn warning(path: &Path, own: &CertifiedKey, now: UnixTime) -> Option<String> {
-    let not_after = peer::not_after(own.cert.first()?).ok()?;
+pub(super) fn expiry_warning(path: &Path, cert: &CertifiedKey, now: UnixTime) -> Option<String> {
+    let not_after = peer::not_after(cert.cert.first()?).ok()?;
     let now = i64::try_from(now.as_secs()).ok()?;
     (not_after < now).then(|| format!("The certificate in {} has expired", path.display()))
 }

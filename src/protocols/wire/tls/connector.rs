@@ -4,7 +4,7 @@
 //! It presents the first certificate of its `tls` block, if any, and trusts the block's
 //! authorities.
 
-use super::acceptor::{World, authorities, own_certificates, versions};
+use super::acceptor::{TlsEnv, authorities, load_certificates, versions};
 use super::algorithms;
 use super::revocation::Revocations;
 use super::trust::{Authorities, ServerVerifier};
@@ -26,7 +26,7 @@ pub struct Connector {
     /// The revocation lists from `crl_file`.
     pub revocations: Option<Arc<Revocations>>,
     /// Warnings about the revocation lists, for the operator.
-    pub list_warnings: Vec<String>,
+    pub crl_warnings: Vec<String>,
     pub(super) pinned: Option<BTreeSet<[u8; 32]>>,
 }
 
@@ -40,40 +40,42 @@ impl Connector {
     pub fn new<'h>(
         tls: &Tls,
         hosts: impl Iterator<Item = &'h str>,
-        world: &dyn World,
+        env: &dyn TlsEnv,
     ) -> Result<Connector, String> {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
-        let clock = world.clock();
+        let clock = env.clock();
         // These warnings are discarded. Only those about revocation lists are reported.
         let warnings = &mut Vec::new();
-        let (roots, from) = if tls.insecure && tls.ca_file.is_none() {
+        let (roots, source) = if tls.insecure && tls.ca_file.is_none() {
             (Authorities::none(), String::new())
         } else {
-            authorities(tls, world, warnings)?
+            authorities(tls, env, warnings)?
         };
         let mut verifier = if tls.insecure {
             ServerVerifier::insecure(&provider)
         } else {
             ServerVerifier::new(roots, &provider)
-                .map_err(|error| format!("servers cannot be verified with {from}: {error}"))?
+                .map_err(|error| format!("servers cannot be verified with {source}: {error}"))?
         };
         let names = hosts.filter_map(|host| ServerName::try_from(host.to_owned()).ok());
         verifier.other_names = names.filter(|name| !is_address(name)).collect();
-        let mut list_warnings = Vec::new();
-        let revocations = Revocations::read(tls, world, &provider, &mut list_warnings)?;
+        let mut crl_warnings = Vec::new();
+        let revocations = Revocations::read(tls, env, &provider, &mut crl_warnings)?;
         verifier.revocations.clone_from(&revocations);
-        let own = if tls.certificates.is_empty() {
+        let client_cert = if tls.certificates.is_empty() {
             None
         } else {
-            own_certificates(tls, world, &provider, &clock, warnings)?.first()
+            load_certificates(tls, env, &provider, &clock, warnings)?.first()
         };
         let builder = ClientConfig::builder_with_details(provider, clock)
             .with_protocol_versions(versions(tls))
             .map_err(|error| error.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match own {
-            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        let mut config = match client_cert {
+            Some(client_cert) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)))
+            }
             None => builder.with_no_client_auth(),
         };
         // After the handshake, our own record layer takes over the keys.
@@ -83,7 +85,7 @@ impl Connector {
             config: Arc::new(config),
             timeout: tls.timeout,
             revocations,
-            list_warnings,
+            crl_warnings,
             pinned: tls.pinned_certs.clone(),
         })
     }

@@ -47,13 +47,13 @@ impl SupportedKxGroup for CurveP521 {
 }
 
 impl ActiveKeyExchange for Exchange {
-    fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
+    fn complete(self: Box<Self>, peer_public_key: &[u8]) -> Result<SharedSecret, Error> {
         let invalid = || Error::from(PeerMisbehaved::InvalidKeyShare);
-        if peer.first() != Some(&UNCOMPRESSED) {
+        if peer_public_key.first() != Some(&UNCOMPRESSED) {
             return Err(invalid());
         }
-        let peer = UnparsedPublicKey::new(ALGORITHM, peer);
-        agree_ephemeral(self.private, peer, invalid(), |secret| {
+        let peer_public_key = UnparsedPublicKey::new(ALGORITHM, peer_public_key);
+        agree_ephemeral(self.private, peer_public_key, invalid(), |secret| {
             Ok(SharedSecret::from(secret))
         })
     }

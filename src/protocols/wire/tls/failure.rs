@@ -14,7 +14,7 @@ pub struct Failure {
     /// level.
     pub is_probe: bool,
     /// An additional debug line to log first.
-    pub note: Option<String>,
+    pub debug_line: Option<String>,
 }
 
 impl Failure {
@@ -22,7 +22,7 @@ impl Failure {
         Failure {
             text: text.into(),
             is_probe: false,
-            note: None,
+            debug_line: None,
         }
     }
 
@@ -34,22 +34,22 @@ impl Failure {
     }
 
     /// The failure for a client's chain with an unreadable certificate.
-    pub(super) fn unreadable(why: String) -> Failure {
+    pub(super) fn unreadable(reason: String) -> Failure {
         Failure::new(format!(
-            "tls: failed to parse client certificate: x509: {why}"
+            "tls: failed to parse client certificate: x509: {reason}"
         ))
     }
 
     /// Converts a rustls error. For a certificate error, the text lists the certificates in
-    /// `shown`.
-    pub(super) fn of(error: &Error, shown: &[PeerCertificate]) -> Failure {
+    /// `chain`.
+    pub(super) fn from_error(error: &Error, chain: &[PeerCertificate]) -> Failure {
         let mut text = text(error);
-        if matches!(error, Error::InvalidCertificate(_)) && !shown.is_empty() {
-            let one = |peer: &PeerCertificate| {
+        if matches!(error, Error::InvalidCertificate(_)) && !chain.is_empty() {
+            let describe = |peer: &PeerCertificate| {
                 format!("{} SHA-256: {}", peer.subject_text(), hex(&peer.sha256))
             };
-            let all: Vec<String> = shown.iter().map(one).collect();
-            text = format!("{text} ({})", all.join("; "));
+            let descriptions: Vec<String> = chain.iter().map(describe).collect();
+            text = format!("{text} ({})", descriptions.join("; "));
         }
         Failure::new(text)
     }
@@ -68,12 +68,16 @@ fn text(error: &Error) -> String {
         }
         Error::DecryptError => "local error: tls: bad record MAC".to_owned(),
         Error::PeerSentOversizedRecord => "tls: oversized record received".to_owned(),
-        Error::PeerIncompatible(why) => format!("tls: {}", incompatible_text(why)),
+        Error::PeerIncompatible(reason) => format!("tls: {}", incompatible_text(reason)),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "tls: first record does not look like a TLS handshake".to_owned()
         }
-        Error::InvalidMessage(why) => format!("tls: invalid message: {}", variant_to_words(why)),
-        Error::PeerMisbehaved(why) => format!("tls: peer misbehaved: {}", variant_to_words(why)),
+        Error::InvalidMessage(reason) => {
+            format!("tls: invalid message: {}", variant_to_words(reason))
+        }
+        Error::PeerMisbehaved(reason) => {
+            format!("tls: peer misbehaved: {}", variant_to_words(reason))
+        }
         Error::InappropriateMessage { .. } | Error::InappropriateHandshakeMessage { .. } => {
             "local error: tls: unexpected message".to_owned()
         }
@@ -81,8 +85,8 @@ fn text(error: &Error) -> String {
     }
 }
 
-fn incompatible_text(why: &PeerIncompatible) -> String {
-    match why {
+fn incompatible_text(reason: &PeerIncompatible) -> String {
+    match reason {
         PeerIncompatible::NoCipherSuitesInCommon => {
             "no cipher suite supported by both client and server".to_owned()
         }
@@ -104,14 +108,14 @@ fn incompatible_text(why: &PeerIncompatible) -> String {
 /// Spells out a variant for which rustls has no text: `UnknownIssuer` becomes "unknown issuer".
 fn variant_to_words(reason: &impl Debug) -> String {
     let mut words = String::new();
-    for letter in format!("{reason:?}")
+    for ch in format!("{reason:?}")
         .chars()
         .take_while(char::is_ascii_alphanumeric)
     {
-        if letter.is_ascii_uppercase() && !words.is_empty() {
+        if ch.is_ascii_uppercase() && !words.is_empty() {
             words.push(' ');
         }
-        words.push(letter.to_ascii_lowercase());
+        words.push(ch.to_ascii_lowercase());
     }
     words
 }
@@ -134,13 +138,13 @@ fn certificate_text(error: &CertificateError) -> String {
         }
         CertificateError::Expired | CertificateError::NotValidYet => INVALID_NOW.to_owned(),
         CertificateError::ExpiredContext { time, not_after } => {
-            let now = moment(*time);
-            let end = moment(*not_after);
+            let now = format_time(*time);
+            let end = format_time(*not_after);
             format!("{INVALID_NOW}: current time {now} is after {end}")
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            let now = moment(*time);
-            let start = moment(*not_before);
+            let now = format_time(*time);
+            let start = format_time(*not_before);
             format!("{INVALID_NOW}: current time {now} is before {start}")
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
@@ -172,7 +176,7 @@ fn certificate_text(error: &CertificateError) -> String {
     }
 }
 
-fn moment(time: UnixTime) -> String {
+fn format_time(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |time| time.to_string())
 }
@@ -227,12 +231,12 @@ mod tests {
             time: at(1_700_000_000),
             not_after: at(1_600_000_000),
         });
-        let shown = PeerCertificate::default();
+        let chain = PeerCertificate::default();
         let expected = "tls: failed to verify certificate: x509: certificate has expired or is not yet valid: \
                         current time 2023-11-14T22:13:20Z is after 2020-09-13T12:26:40Z";
-        assert_eq!(Failure::of(&error, &[]).text, expected);
+        assert_eq!(Failure::from_error(&error, &[]).text, expected);
         let detail = format!("{expected} ( SHA-256: {})", "00".repeat(32));
-        assert_eq!(Failure::of(&error, &[shown]).text, detail);
+        assert_eq!(Failure::from_error(&error, &[chain]).text, detail);
     }
 
     #[test]

@@ -5,10 +5,10 @@
 //! bytes belong to the [`Stream`]. A handshake takes 0.3 ms with a 2048-bit RSA key, and 0.1 ms
 //! with a P-256 key (docs/decisions/0007). The driver decides when to schedule the handshake.
 
-use super::acceptor::{RecordingVerifier, failure_of};
+use super::acceptor::{RecordingVerifier, describe_failure};
 use super::failure::Failure;
 use super::peer::{PeerCertificate, hex};
-use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, whole_len};
+use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, record_len};
 use super::side::{Outcome, Side};
 use super::stream::Stream;
 use super::{Acceptor, Connector, TlsInfo, algorithms};
@@ -20,32 +20,32 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum number of bytes buffered during a handshake. Even a long certificate chain is smaller.
-pub const WAITING_BYTES_MAX: usize = 128 * 1024;
+pub const BUFFERED_BYTES_MAX: usize = 128 * 1024;
 
 /// The valid content types and versions of a first record. Anything else means that the peer is not
 /// using TLS.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
-const MAJOR_VERSION_MAX: u8 = 0x10;
+const MAJOR_VERSION_LIMIT: u8 = 0x10;
 /// The first byte of SSL 2.
 const SSL2: u8 = 0x80;
 
 /// A TLS handshake in progress.
 pub struct TlsHandshake {
-    block: Block,
+    config: TlsConfig,
     connection: Side,
-    witness: Option<Arc<RecordingVerifier>>,
-    has_begun: bool,
+    recorder: Option<Arc<RecordingVerifier>>,
+    has_checked_first_record: bool,
     /// Whether anything was sent, possibly already encrypted.
-    has_answered: bool,
+    has_written: bool,
     /// Number of buffered bytes that have been exposed to rustls.
-    shown: usize,
+    exposed_len: usize,
 }
 
 /// The `tls` block of a handshake.
-enum Block {
-    Accepts(Arc<Acceptor>),
-    Dials(Arc<Connector>),
+enum TlsConfig {
+    Server(Arc<Acceptor>),
+    Client(Arc<Connector>),
 }
 
 /// The state of a handshake.
@@ -64,14 +64,14 @@ impl TlsHandshake {
     /// # Errors
     /// If rustls rejects the configuration.
     pub fn new(acceptor: &Arc<Acceptor>) -> Result<TlsHandshake, Failure> {
-        let broken = |error: rustls::Error| Failure::of(&error, &[]);
-        let (config, witness) = acceptor.begin().map_err(broken)?;
-        let connection = UnbufferedServerConnection::new(config).map_err(broken)?;
+        let to_failure = |error: rustls::Error| Failure::from_error(&error, &[]);
+        let (config, recorder) = acceptor.handshake_config().map_err(to_failure)?;
+        let connection = UnbufferedServerConnection::new(config).map_err(to_failure)?;
         let connection = Side::Server(Box::new(connection));
-        Ok(TlsHandshake::begun(
-            Block::Accepts(Arc::clone(acceptor)),
+        Ok(TlsHandshake::with_connection(
+            TlsConfig::Server(Arc::clone(acceptor)),
             connection,
-            witness,
+            recorder,
         ))
     }
 
@@ -88,26 +88,29 @@ impl TlsHandshake {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|error| Failure::new(format!("tls: {error}")))?;
         let connection = UnbufferedClientConnection::new(Arc::clone(&connector.config), name)
-            .map_err(|error| Failure::of(&error, &[]))?;
+            .map_err(|error| Failure::from_error(&error, &[]))?;
         let connection = Side::Client(Box::new(connection));
-        let mut handshake =
-            TlsHandshake::begun(Block::Dials(Arc::clone(connector)), connection, None);
+        let mut handshake = TlsHandshake::with_connection(
+            TlsConfig::Client(Arc::clone(connector)),
+            connection,
+            None,
+        );
         handshake.step(&mut Vec::new(), outgoing)?;
         Ok(handshake)
     }
 
-    fn begun(
-        block: Block,
+    fn with_connection(
+        config: TlsConfig,
         connection: Side,
-        witness: Option<Arc<RecordingVerifier>>,
+        recorder: Option<Arc<RecordingVerifier>>,
     ) -> TlsHandshake {
         TlsHandshake {
-            block,
+            config,
             connection,
-            witness,
-            has_begun: false,
-            has_answered: false,
-            shown: 0,
+            recorder,
+            has_checked_first_record: false,
+            has_written: false,
+            exposed_len: 0,
         }
     }
 
@@ -127,7 +130,7 @@ impl TlsHandshake {
                 return Ok(Progress::Finished);
             }
         }
-        if incoming.len() > WAITING_BYTES_MAX {
+        if incoming.len() > BUFFERED_BYTES_MAX {
             return Err(Failure::new("tls: handshake messages are too long"));
         }
         Ok(Progress::Waiting)
@@ -142,14 +145,14 @@ impl TlsHandshake {
         let Some([kind, major, ..]) = incoming.first_chunk::<HEADER_BYTES>() else {
             return Ok(());
         };
-        if std::mem::replace(&mut self.has_begun, true) {
+        if std::mem::replace(&mut self.has_checked_first_record, true) {
             return Ok(());
         }
         if *kind == SSL2 {
             outgoing.extend(alert(AlertDescription::ProtocolVersion));
             return Err(Failure::new("tls: unsupported SSLv2 handshake received"));
         }
-        if !matches!(*kind, ALERT | HANDSHAKE) || *major >= MAJOR_VERSION_MAX {
+        if !matches!(*kind, ALERT | HANDSHAKE) || *major >= MAJOR_VERSION_LIMIT {
             let text = "tls: first record does not look like a TLS handshake";
             return Err(Failure::probe(text));
         }
@@ -162,38 +165,40 @@ impl TlsHandshake {
         incoming: &[u8],
         outgoing: &mut Vec<u8>,
     ) -> Result<bool, Failure> {
-        let rest = &incoming[self.shown..];
-        let Some(len) = whole_len(rest) else {
+        let rest = &incoming[self.exposed_len..];
+        let Some(len) = record_len(rest) else {
             return Ok(false);
         };
         if len > HEADER_BYTES + SEALED_BYTES_MAX {
-            if !self.has_answered {
+            if !self.has_written {
                 outgoing.extend(alert(AlertDescription::RecordOverflow));
             }
             let len = len - HEADER_BYTES;
             let text = format!("tls: oversized record received with length {len}");
             return Err(Failure::new(text));
         }
-        let is_whole = rest.len() >= len;
-        if is_whole {
-            self.shown += len;
+        let is_complete = rest.len() >= len;
+        if is_complete {
+            self.exposed_len += len;
         }
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
     /// Lets rustls process the exposed records. Returns `true` once the handshake is finished.
     fn step(&mut self, incoming: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
         loop {
-            let stepped = self.connection.step(&mut incoming[..self.shown], outgoing);
-            let (outcome, used) = stepped.map_err(|error| {
-                self.take_alert(outgoing);
-                failure_of(&error, self.witness.as_deref())
+            let result = self
+                .connection
+                .step(&mut incoming[..self.exposed_len], outgoing);
+            let (outcome, consumed) = result.map_err(|error| {
+                self.flush_alert(outgoing);
+                describe_failure(&error, self.recorder.as_deref())
             })?;
-            incoming.drain(..used);
-            self.shown -= used;
+            incoming.drain(..consumed);
+            self.exposed_len -= consumed;
             match outcome {
-                Outcome::Wrote => self.has_answered = true,
-                Outcome::GoesOn => {}
+                Outcome::Wrote => self.has_written = true,
+                Outcome::Continue => {}
                 Outcome::Blocked => return Ok(!self.connection.state().is_handshaking()),
                 Outcome::Closed => return Err(Failure::new("EOF")),
             }
@@ -202,14 +207,14 @@ impl TlsHandshake {
 
     /// Appends the alert for an error. rustls yields all pending output before it reads input
     /// again.
-    fn take_alert(&mut self, outgoing: &mut Vec<u8>) {
+    fn flush_alert(&mut self, outgoing: &mut Vec<u8>) {
         while self.connection.state().wants_write() {
             let Ok((Outcome::Wrote, _)) = self.connection.step(&mut [], outgoing) else {
                 return;
             };
-            self.has_answered = true;
+            self.has_written = true;
         }
-        if !self.has_answered {
+        if !self.has_written {
             // rustls sends no alert for a message that it cannot parse.
             outgoing.extend(alert(AlertDescription::DecodeError));
         }
@@ -221,22 +226,24 @@ impl TlsHandshake {
     /// # Errors
     /// If the peer's certificate is not accepted.
     pub fn into_stream(self, outgoing: &mut Vec<u8>) -> Result<(Stream, TlsInfo), Failure> {
-        let secured = secured(self.connection.state())?;
+        let info = tls_info(self.connection.state())?;
         let (secrets, keys) = self
             .connection
             .into_keys()
-            .map_err(|error| Failure::of(&error, &[]))?;
+            .map_err(|error| Failure::from_error(&error, &[]))?;
         let mut stream = Stream::new(secrets, keys)
             .ok_or_else(|| Failure::new("tls: keys of an unknown cipher suite"))?;
-        let verdict = match &self.block {
-            Block::Accepts(acceptor) => examine(acceptor, &secured.peer),
-            Block::Dials(connector) => check_pins(connector.pinned.as_ref(), secured.peer.first()),
+        let verdict = match &self.config {
+            TlsConfig::Server(acceptor) => check_client(acceptor, &info.peer),
+            TlsConfig::Client(connector) => {
+                check_pins(connector.pinned.as_ref(), info.peer.first())
+            }
         };
         if let Err(failure) = verdict {
             stream.close(AlertDescription::BadCertificate, outgoing);
             return Err(failure);
         }
-        Ok((stream, secured))
+        Ok((stream, info))
     }
 }
 
@@ -244,13 +251,16 @@ impl TlsHandshake {
 ///
 /// # Errors
 /// If the server does not accept the client's certificate.
-pub fn accepted(acceptor: &Acceptor, connection: &CommonState) -> Result<TlsInfo, Failure> {
-    let secured = secured(connection)?;
-    examine(acceptor, &secured.peer)?;
-    Ok(secured)
+pub fn validate_accepted(
+    acceptor: &Acceptor,
+    connection: &CommonState,
+) -> Result<TlsInfo, Failure> {
+    let info = tls_info(connection)?;
+    check_client(acceptor, &info.peer)?;
+    Ok(info)
 }
 
-fn secured(connection: &CommonState) -> Result<TlsInfo, Failure> {
+fn tls_info(connection: &CommonState) -> Result<TlsInfo, Failure> {
     let suite = connection.negotiated_cipher_suite();
     let chain = connection.peer_certificates().unwrap_or_default();
     Ok(TlsInfo {
@@ -259,7 +269,7 @@ fn secured(connection: &CommonState) -> Result<TlsInfo, Failure> {
             _ => "1.2",
         },
         cipher_suite: suite.map_or("unknown", algorithms::name),
-        is_first: false,
+        is_handshake_first: false,
         leaf: chain.first().map(|leaf| leaf.as_ref().into()),
         // The verifier has already parsed the chain of a full handshake, but a resumed session's
         // chain comes from a ticket.
@@ -269,9 +279,9 @@ fn secured(connection: &CommonState) -> Result<TlsInfo, Failure> {
 
 /// Checks what rustls does not: that a required client certificate is present, and that it is
 /// pinned if pins are configured.
-fn examine(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure> {
+fn check_client(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure> {
     let leaf = peer.first();
-    if acceptor.verifies() && leaf.is_none() {
+    if acceptor.verifies_clients() && leaf.is_none() {
         return Err(Failure::new("tls: client didn't provide a certificate"));
     }
     check_pins(acceptor.pinned(), leaf)
@@ -284,7 +294,7 @@ fn check_pins(
     let Some(pinned) = pinned else {
         return Ok(());
     };
-    let note = match leaf {
+    let debug_line = match leaf {
         None => "Failed pinned cert test as client did not provide a certificate".to_owned(),
         Some(leaf) if pinned.contains(&leaf.key_sha256) => return Ok(()),
         Some(leaf) => {
@@ -295,7 +305,7 @@ fn check_pins(
         }
     };
     Err(Failure {
-        note: Some(note),
+        debug_line: Some(debug_line),
         ..Failure::new("certificate not pinned")
     })
 }
@@ -309,7 +319,7 @@ fn alert(description: AlertDescription) -> [u8; HEADER_BYTES + 2] {
 impl std::fmt::Debug for TlsHandshake {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TlsHandshake")
-            .field("has_begun", &self.has_begun)
+            .field("has_begun", &self.has_checked_first_record)
             .finish_non_exhaustive()
     }
 }

@@ -60,7 +60,7 @@ pub struct TlsInfo {
     /// The IANA name.
     pub cipher_suite: &'static str,
     /// Whether TLS started before `INFO`.
-    pub is_first: bool,
+    pub is_handshake_first: bool,
     /// The client's certificate chain, leaf first. Empty if the server did not request one.
     pub peer: Vec<PeerCertificate>,
     /// The client's own certificate (DER), for an auth callout.
@@ -69,8 +69,8 @@ pub struct TlsInfo {
 
 impl TlsInfo {
     /// Memory usage in bytes.
-    pub fn bytes(&self) -> usize {
-        let peer = self.peer.iter().map(PeerCertificate::bytes);
+    pub fn memory_bytes(&self) -> usize {
+        let peer = self.peer.iter().map(PeerCertificate::memory_bytes);
         size_of::<TlsInfo>() + peer.sum::<usize>() + self.leaf.as_ref().map_or(0, |leaf| leaf.len())
     }
 }

@@ -1,6 +1,6 @@
 //! Test support: certificates, and an in-memory rustls client as the peer.
 
-use super::acceptor::World;
+use super::acceptor::TlsEnv;
 use super::{Acceptor, TlsInfo};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -28,13 +28,13 @@ pub(crate) const TODAY: u64 = 1_767_225_600;
 pub(crate) struct TestTlsEnvironment {
     files: HashMap<PathBuf, Vec<u8>>,
     pub(crate) authority: Issuer<'static, KeyPair>,
-    today: Arc<AtomicU64>,
+    now_seconds: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
-struct Stopped(Arc<AtomicU64>);
+struct FixedClock(Arc<AtomicU64>);
 
-impl TimeProvider for Stopped {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(
             self.0.load(Relaxed),
@@ -42,7 +42,7 @@ impl TimeProvider for Stopped {
     }
 }
 
-impl World for TestTlsEnvironment {
+impl TlsEnv for TestTlsEnvironment {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
         let found = self.files.get(path).cloned();
         found.ok_or_else(|| format!("open {}: no such file or directory", path.display()))
@@ -53,7 +53,7 @@ impl World for TestTlsEnvironment {
     }
 
     fn clock(&self) -> Arc<dyn TimeProvider> {
-        Arc::new(Stopped(Arc::clone(&self.today)))
+        Arc::new(FixedClock(Arc::clone(&self.now_seconds)))
     }
 }
 
@@ -69,22 +69,22 @@ impl TestTlsEnvironment {
     /// `server.pem` and `server.key`.
     pub(crate) fn new() -> TestTlsEnvironment {
         let key = KeyPair::generate().unwrap();
-        let mut params = params("test authority", &[]);
+        let mut params = certificate_params("test authority", &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap();
-        let mut world = TestTlsEnvironment {
+        let mut env = TestTlsEnvironment {
             files: HashMap::new(),
             authority: Issuer::new(params, key),
-            today: Arc::new(AtomicU64::new(TODAY)),
+            now_seconds: Arc::new(AtomicU64::new(TODAY)),
         };
-        world.put("ca.pem", &certificate.pem());
-        world.issue("server", &["localhost"], Purpose::Server);
-        world
+        env.put("ca.pem", &certificate.pem());
+        env.issue("server", &["localhost"], Purpose::Server);
+        env
     }
 
     /// Sets the clock for everything created from this environment.
     pub(crate) fn set_today(&self, today: u64) {
-        self.today.store(today, Relaxed);
+        self.now_seconds.store(today, Relaxed);
     }
 
     pub(crate) fn put(&mut self, name: &str, text: &str) {
@@ -98,7 +98,7 @@ impl TestTlsEnvironment {
     /// Issues a certificate with the alternative names `names`, and stores it as `name.pem` and
     /// `name.key`.
     pub(crate) fn issue(&mut self, name: &str, names: &[&str], purpose: Purpose) {
-        self.issue_as(name, params(name, names), purpose);
+        self.issue_as(name, certificate_params(name, names), purpose);
     }
 
     pub(crate) fn issue_as(&mut self, name: &str, mut params: CertificateParams, purpose: Purpose) {
@@ -116,19 +116,23 @@ impl TestTlsEnvironment {
         Arc::new(Acceptor::new(tls, self).unwrap())
     }
 
-    /// A client that trusts the authority, and presents the certificate `shown` if the server
+    /// A client that trusts the authority, and presents the certificate `client_cert` if the server
     /// requests one.
-    pub(crate) fn client(&self, provider: CryptoProvider, shown: Option<&str>) -> ClientConfig {
+    pub(crate) fn client(
+        &self,
+        provider: CryptoProvider,
+        client_cert: Option<&str>,
+    ) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_slice(self.text("ca.pem")).unwrap())
             .unwrap();
-        let clock = Arc::new(Stopped(Arc::clone(&self.today)));
+        let clock = Arc::new(FixedClock(Arc::clone(&self.now_seconds)));
         let builder = ClientConfig::builder_with_details(Arc::new(provider), clock)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
-        match shown {
+        match client_cert {
             None => builder.with_no_client_auth(),
             Some(name) => {
                 let chain = CertificateDer::pem_slice_iter(self.text(&format!("{name}.pem")));
@@ -140,7 +144,7 @@ impl TestTlsEnvironment {
     }
 }
 
-pub(crate) fn params(common_name: &str, names: &[&str]) -> CertificateParams {
+pub(crate) fn certificate_params(common_name: &str, names: &[&str]) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -153,7 +157,7 @@ pub(crate) fn params(common_name: &str, names: &[&str]) -> CertificateParams {
 }
 
 /// A `tls` block with the server certificate.
-pub(crate) fn block() -> Tls {
+pub(crate) fn tls_block() -> Tls {
     Tls {
         checks_known_urls: false,
         insecure: false,
@@ -180,27 +184,27 @@ pub(crate) fn block() -> Tls {
 pub(crate) struct Peer {
     pub(crate) connection: ClientConnection,
     pub(crate) error: Option<rustls::Error>,
-    pub(crate) heard: Vec<u8>,
+    pub(crate) received: Vec<u8>,
 }
 
 impl Peer {
     pub(crate) fn new(config: ClientConfig, name: &str) -> Peer {
-        Peer::of(&Arc::new(config), name)
+        Peer::with_config(&Arc::new(config), name)
     }
 
-    pub(crate) fn of(config: &Arc<ClientConfig>, name: &str) -> Peer {
+    pub(crate) fn with_config(config: &Arc<ClientConfig>, name: &str) -> Peer {
         let name = name.to_owned().try_into().unwrap();
         let mut connection = ClientConnection::new(Arc::clone(config), name).unwrap();
         connection.set_buffer_limit(None);
         Peer {
             connection,
             error: None,
-            heard: Vec::new(),
+            received: Vec::new(),
         }
     }
 
     /// Returns the client's pending output.
-    pub(crate) fn sends(&mut self) -> Vec<u8> {
+    pub(crate) fn take_output(&mut self) -> Vec<u8> {
         let mut sent = Vec::new();
         while self.connection.wants_write() {
             self.connection.write_tls(&mut sent).unwrap();
@@ -208,33 +212,34 @@ impl Peer {
         sent
     }
 
-    pub(crate) fn says(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn send(&mut self, bytes: &[u8]) -> Vec<u8> {
         self.connection.writer().write_all(bytes).unwrap();
-        self.sends()
+        self.take_output()
     }
 
-    pub(crate) fn hears(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn receive(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && self.error.is_none() {
             self.connection.read_tls(&mut bytes).unwrap();
             self.error = self.connection.process_new_packets().err();
-            let _ = self.connection.reader().read_to_end(&mut self.heard);
+            let _ = self.connection.reader().read_to_end(&mut self.received);
         }
     }
 }
 
 /// A provider for each cipher suite of rustls that works with the test certificates.
 pub(crate) fn each_suite() -> Vec<CryptoProvider> {
-    let all = aws_lc_rs::default_provider();
-    let one = |suite: &rustls::SupportedCipherSuite| CryptoProvider {
+    let provider = aws_lc_rs::default_provider();
+    let with_suite = |suite: &rustls::SupportedCipherSuite| CryptoProvider {
         cipher_suites: vec![*suite],
-        ..all.clone()
+        ..provider.clone()
     };
     let is_for_ecdsa =
         |suite: &&rustls::SupportedCipherSuite| !format!("{suite:?}").contains("_RSA_");
-    all.cipher_suites
+    provider
+        .cipher_suites
         .iter()
         .filter(is_for_ecdsa)
-        .map(one)
+        .map(with_suite)
         .collect()
 }
 
@@ -243,6 +248,6 @@ pub(crate) fn without_resumption(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-pub(crate) fn versions(secured: &TlsInfo) -> (&'static str, &'static str) {
-    (secured.version, secured.cipher_suite)
+pub(crate) fn versions(info: &TlsInfo) -> (&'static str, &'static str) {
+    (info.version, info.cipher_suite)
 }

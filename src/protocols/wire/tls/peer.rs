@@ -58,7 +58,7 @@ impl Serial {
         }
     }
 
-    pub(super) fn of(certificate: &X509Certificate<'_>) -> Serial {
+    pub(super) fn from_certificate(certificate: &X509Certificate<'_>) -> Serial {
         Serial::new(name_sha256(certificate.issuer()), certificate.raw_serial())
     }
 }
@@ -81,17 +81,17 @@ impl PeerCertificate {
     /// # Errors
     /// If the certificate or one of its names cannot be parsed.
     pub fn read(der: &[u8]) -> Result<PeerCertificate, String> {
-        let certificate = parsed(der)?;
-        let mut read = PeerCertificate {
+        let certificate = parse_der(der)?;
+        let mut peer = PeerCertificate {
             subject: attributes(certificate.subject())?,
             sha256: Sha256::digest(der).into(),
             key_sha256: Sha256::digest(certificate.public_key().raw).into(),
             not_after: certificate.validity().not_after.timestamp(),
-            chain: vec![(Serial::of(&certificate), der.into())],
+            chain: vec![(Serial::from_certificate(&certificate), der.into())],
             ..PeerCertificate::default()
         };
-        read.take_alternative_names(&certificate)?;
-        Ok(read)
+        peer.read_alternative_names(&certificate)?;
+        Ok(peer)
     }
 
     /// Reads a chain, the peer's own certificate first.
@@ -99,32 +99,32 @@ impl PeerCertificate {
     /// # Errors
     /// When one of its certificates cannot be read.
     pub(super) fn read_all(chain: &[CertificateDer<'_>]) -> Result<Vec<PeerCertificate>, String> {
-        let all = chain.iter().map(|der| PeerCertificate::read(der));
-        let mut all = all.collect::<Result<Vec<_>, _>>()?;
-        if let Some((own, others)) = all.split_first_mut() {
+        let certs = chain.iter().map(|der| PeerCertificate::read(der));
+        let mut certs = certs.collect::<Result<Vec<_>, _>>()?;
+        if let Some((leaf, others)) = certs.split_first_mut() {
             for other in others {
-                own.chain.extend_from_slice(&other.chain);
+                leaf.chain.extend_from_slice(&other.chain);
             }
         }
-        Ok(all)
+        Ok(certs)
     }
 
     /// Memory usage in bytes.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let names = [&self.emails, &self.dns_names, &self.uris];
         let names = names.into_iter().flatten();
         let names = names.map(|name| size_of::<String>() + name.len());
         let attributes = self.subject.iter().flatten();
         let attributes =
-            attributes.map(|one| size_of::<Attribute>() + one.oid.len() + one.value.len());
+            attributes.map(|item| size_of::<Attribute>() + item.oid.len() + item.value.len());
         let chain = self
             .chain
             .iter()
-            .map(|(one, der)| size_of::<Serial>() + one.number.len() + der.len());
+            .map(|(item, der)| size_of::<Serial>() + item.number.len() + der.len());
         size_of::<PeerCertificate>() + names.chain(attributes).chain(chain).sum::<usize>()
     }
 
-    fn take_alternative_names(&mut self, certificate: &X509Certificate<'_>) -> Result<(), String> {
+    fn read_alternative_names(&mut self, certificate: &X509Certificate<'_>) -> Result<(), String> {
         let extension = certificate
             .get_extension_unique(&OID_X509_EXT_SUBJECT_ALT_NAME)
             .map_err(|error| error.to_string())?;
@@ -157,24 +157,24 @@ impl PeerCertificate {
 
     /// The subject as Go prints it (`pkix.Name.String`): for logs and `connz`.
     pub fn subject_text(&self) -> String {
-        let others = self.subject.iter().flatten();
-        let others = others.filter(|attribute| attribute.name().is_none());
-        let others = others.map(|attribute| vec![attribute]);
-        join(others.chain(self.known()).collect())
+        let unknown_attributes = self.subject.iter().flatten();
+        let unknown_attributes = unknown_attributes.filter(|attribute| attribute.name().is_none());
+        let unknown_attributes = unknown_attributes.map(|attribute| vec![attribute]);
+        format_sets(unknown_attributes.chain(self.known_attributes()).collect())
     }
 
     /// The attributes that Go knows, in Go's order. Attributes of the same type form one set.
-    fn known(&self) -> impl Iterator<Item = Vec<&Attribute>> {
-        let all = || self.subject.iter().flatten();
+    fn known_attributes(&self) -> impl Iterator<Item = Vec<&Attribute>> {
+        let attributes = || self.subject.iter().flatten();
         KNOWN_ATTRIBUTES.iter().filter_map(move |(oid, name)| {
-            let mut same: Vec<&Attribute> = all().filter(|one| one.oid == *oid).collect();
+            let mut group: Vec<&Attribute> = attributes().filter(|item| item.oid == *oid).collect();
             if matches!(*name, "CN" | "SERIALNUMBER") {
                 // Go keeps only the last value of these two attributes, and omits it if it is
                 // empty.
-                same = same.pop().into_iter().collect();
-                same.retain(|one| !one.value.is_empty());
+                group = group.pop().into_iter().collect();
+                group.retain(|item| !item.value.is_empty());
             }
-            (!same.is_empty()).then_some(same)
+            (!group.is_empty()).then_some(group)
         })
     }
 }
@@ -195,7 +195,7 @@ pub const KNOWN_ATTRIBUTES: [(&str, &str); 9] = [
 ];
 
 /// Parses a certificate. No bytes may follow it.
-pub(super) fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+pub(super) fn parse_der(der: &[u8]) -> Result<X509Certificate<'_>, String> {
     let (rest, certificate) = X509Certificate::from_der(der).map_err(|error| error.to_string())?;
     if !rest.is_empty() {
         return Err("trailing data".to_owned());
@@ -209,13 +209,13 @@ pub(super) fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, String> {
 /// # Errors
 /// If the certificate cannot be parsed.
 pub(super) fn not_after(der: &[u8]) -> Result<i64, String> {
-    Ok(parsed(der)?.validity().not_after.timestamp())
+    Ok(parse_der(der)?.validity().not_after.timestamp())
 }
 
 /// The size in bits of a certificate's RSA key. `None` for other key types, or if it cannot be
 /// parsed.
 pub(super) fn rsa_bits(der: &[u8]) -> Option<usize> {
-    match parsed(der).ok()?.public_key().parsed().ok()? {
+    match parse_der(der).ok()?.public_key().parsed().ok()? {
         PublicKey::RSA(key) => Some(key.key_size()),
         _ => None,
     }
@@ -240,17 +240,17 @@ fn attributes(name: &X509Name<'_>) -> Result<Vec<Vec<Attribute>>, String> {
 
 /// Decodes an attribute value as Go does. `None` if Go would reject it.
 fn attribute_text(tag: Tag, bytes: &[u8]) -> Option<String> {
-    let only = |is_allowed: fn(&u8) -> bool| {
+    let decode_if = |is_allowed: fn(&u8) -> bool| {
         let is_clean = bytes.iter().all(is_allowed);
         is_clean.then(|| bytes.iter().copied().map(char::from).collect())
     };
     match tag {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
-        Tag::PrintableString => only(|byte| is_printable(*byte)),
-        Tag::Ia5String => only(u8::is_ascii),
-        Tag::NumericString => only(|byte| byte.is_ascii_digit() || *byte == b' '),
+        Tag::PrintableString => decode_if(|byte| is_printable(*byte)),
+        Tag::Ia5String => decode_if(u8::is_ascii),
+        Tag::NumericString => decode_if(|byte| byte.is_ascii_digit() || *byte == b' '),
         // As in other libraries, this is read as Latin-1.
-        Tag::T61String => only(|_| true),
+        Tag::T61String => decode_if(|_| true),
         Tag::BmpString => bmp_text(bytes),
         _ => None,
     }
@@ -276,7 +276,7 @@ fn is_printable(byte: u8) -> bool {
 }
 
 /// Formats the sets in reverse order (RFC 2253).
-fn join(sets: Vec<Vec<&Attribute>>) -> String {
+fn format_sets(sets: Vec<Vec<&Attribute>>) -> String {
     let set = |set: &Vec<&Attribute>| {
         let parts: Vec<String> = set.iter().map(|part| part.text()).collect();
         parts.join("+")
@@ -301,11 +301,11 @@ impl Attribute {
 pub fn escaped(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     let last = value.chars().count().saturating_sub(1);
-    for (at, character) in value.chars().enumerate() {
+    for (index, character) in value.chars().enumerate() {
         let is_special = match character {
             ',' | '+' | '"' | '\\' | '<' | '>' | ';' => true,
-            ' ' => at == 0 || at == last,
-            '#' => at == 0,
+            ' ' => index == 0 || index == last,
+            '#' => index == 0,
             _ => false,
         };
         if is_special {

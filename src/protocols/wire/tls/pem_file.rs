@@ -7,7 +7,7 @@ use rustls::pki_types::pem;
 
 /// Ensures that each section starts on its own line, even if `cat` joined files that start with a
 /// byte order mark or lack a final line feed.
-pub(super) fn separated(text: &[u8]) -> String {
+pub(super) fn separate_sections(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
     text.replace("----------BEGIN", "-----\n-----BEGIN")
 }
@@ -18,19 +18,19 @@ pub(super) fn separated(text: &[u8]) -> String {
 /// # Errors
 /// If the file has binary data or a damaged marker line. The parser would skip either, although it
 /// might be a section.
-pub(super) fn complete(text: &[u8]) -> Result<String, &'static str> {
-    let mut whole = String::new();
-    for line in separated(text).lines().map(str::trim) {
-        let begins = line.starts_with("-----BEGIN ") || line.starts_with("-----END ");
-        let is_marker = begins && line.ends_with("-----");
-        if line.contains(|it: char| it.is_control() && it != '\t') {
+pub(super) fn normalize_strict(text: &[u8]) -> Result<String, &'static str> {
+    let mut normalized = String::new();
+    for line in separate_sections(text).lines().map(str::trim) {
+        let has_marker_prefix = line.starts_with("-----BEGIN ") || line.starts_with("-----END ");
+        let is_marker = has_marker_prefix && line.ends_with("-----");
+        if line.contains(|ch: char| ch.is_control() && ch != '\t') {
             return Err("it has binary data, such as a list in DER");
         } else if !is_marker && (line.starts_with('-') || line.contains("-----BEGIN")) {
             return Err("a line that begins or ends a section is incomplete");
         }
-        whole.extend([line, "\n"]);
+        normalized.extend([line, "\n"]);
     }
-    Ok(whole)
+    Ok(normalized)
 }
 
 /// A readable reason for a PEM error. The library's own messages contain raw byte lists.
@@ -61,7 +61,7 @@ mod tests {
             ("\n-----BEG".to_owned(), None),
             (format!("\n# {LIST}"), None),
         ] {
-            let text = complete(format!("{LIST}{second}").as_bytes()).ok();
+            let text = normalize_strict(format!("{LIST}{second}").as_bytes()).ok();
             let lists = |text: String| {
                 let all = CertificateRevocationListDer::pem_slice_iter(text.as_bytes());
                 all.flatten().count()

@@ -16,49 +16,49 @@ const COUNT_MAX: u64 = (1 << COUNT_BITS) - 1;
 
 /// The counter of one `tls` block.
 #[derive(Debug)]
-pub(super) struct Rate {
+pub(super) struct RateLimiter {
     limit: u64,
     state: AtomicU64,
-    refused: AtomicU64,
+    rejected_count: AtomicU64,
 }
 
-impl Rate {
-    pub(super) fn new(limit: u32) -> Rate {
-        Rate {
+impl RateLimiter {
+    pub(super) fn new(limit: u32) -> RateLimiter {
+        RateLimiter {
             limit: u64::from(limit).min(COUNT_MAX),
             state: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            rejected_count: AtomicU64::new(0),
         }
     }
 
     /// Counts a new handshake, and returns whether it is allowed.
     pub(super) fn allow(&self, now: Now) -> bool {
         let now_ms = millis(now);
-        let next = |state: u64| {
-            let ends_ms = state >> COUNT_BITS;
+        let next_state = |state: u64| {
+            let window_end_ms = state >> COUNT_BITS;
             let count = state & COUNT_MAX;
-            if state == 0 || now_ms > ends_ms {
+            if state == 0 || now_ms > window_end_ms {
                 Some((now_ms + millis(Now::ZERO.after(WINDOW))) << COUNT_BITS | 1)
             } else {
-                Some(ends_ms << COUNT_BITS | (count + 1).min(COUNT_MAX))
+                Some(window_end_ms << COUNT_BITS | (count + 1).min(COUNT_MAX))
             }
         };
-        let before = self
+        let previous = self
             .state
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_state)
             .unwrap_or_else(|state| state);
         // `fetch_update` returns the previous state, so recompute the state that it stored.
-        let count = next(before).unwrap_or_default() & COUNT_MAX;
+        let count = next_state(previous).unwrap_or_default() & COUNT_MAX;
         let is_allowed = count <= self.limit;
         if !is_allowed {
-            self.refused.fetch_add(1, Ordering::Relaxed);
+            self.rejected_count.fetch_add(1, Ordering::Relaxed);
         }
         is_allowed
     }
 
     /// Returns the number of rejections since the last call.
-    pub(super) fn take_refused(&self) -> u64 {
-        self.refused.swap(0, Ordering::Relaxed)
+    pub(super) fn take_rejected(&self) -> u64 {
+        self.rejected_count.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -76,16 +76,16 @@ mod tests {
 
     #[test]
     fn the_limit_itself_is_allowed() {
-        let rate = Rate::new(3);
+        let rate = RateLimiter::new(3);
         let verdicts: Vec<bool> = (0..5).map(|ms| rate.allow(at(ms))).collect();
         assert_eq!(verdicts, [true, true, true, false, false]);
-        assert_eq!(rate.take_refused(), 2);
-        assert_eq!(rate.take_refused(), 0);
+        assert_eq!(rate.take_rejected(), 2);
+        assert_eq!(rate.take_rejected(), 0);
     }
 
     #[test]
     fn a_new_window_begins_after_a_second() {
-        let rate = Rate::new(1);
+        let rate = RateLimiter::new(1);
         assert!(rate.allow(at(500)));
         assert!(!rate.allow(at(1500)));
         assert!(rate.allow(at(1501)));

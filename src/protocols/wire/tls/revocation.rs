@@ -10,7 +10,7 @@
 //! - A certificate is revoked if any CRL lists it or an authority above it. An authority without a
 //!   CRL has revoked nothing, and an expired CRL still applies.
 
-use super::acceptor::World;
+use super::acceptor::TlsEnv;
 use super::peer::{self, PeerCertificate, Serial, name_sha256};
 use super::{certificates, pem_file};
 use rustls::crypto::CryptoProvider;
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::config::Tls;
-use trunkline_configuration::config::language::as_utf8;
+use trunkline_configuration::config::language::to_utf8;
 use x509_parser::asn1_rs::{Any, ParseResult};
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER_DISTRIBUTION_POINT;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
@@ -39,7 +39,7 @@ pub struct Revocations {
     /// The names and keys of revoked authorities in `ca_file`. A peer need not present an
     /// authority's certificate, and a successor authority may have the same name. So only a
     /// signature check shows which of them issued a certificate.
-    authorities: BTreeSet<([u8; 32], Vec<u8>)>,
+    revoked_authorities: BTreeSet<([u8; 32], Vec<u8>)>,
     algorithms: Algorithms,
 }
 
@@ -47,7 +47,7 @@ type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
 
 impl PartialEq for Revocations {
     fn eq(&self, other: &Revocations) -> bool {
-        self.serials == other.serials && self.authorities == other.authorities
+        self.serials == other.serials && self.revoked_authorities == other.revoked_authorities
     }
 }
 
@@ -60,7 +60,7 @@ impl Revocations {
     /// The first error, naming its file.
     pub(super) fn read(
         tls: &Tls,
-        world: &dyn World,
+        env: &dyn TlsEnv,
         provider: &CryptoProvider,
         warnings: &mut Vec<String>,
     ) -> Result<Option<Arc<Revocations>>, String> {
@@ -72,88 +72,105 @@ impl Revocations {
         };
         let file = path.display();
         let ca_file = ca_path.display();
-        let certificates = certificates::certificates((ca_path, &world.read(ca_path)?))?;
+        let certificates = certificates::certificates((ca_path, &env.read(ca_path)?))?;
         let mut authorities = Vec::new();
         for der in &certificates {
-            authorities.push(peer::parsed(der)?);
+            authorities.push(peer::parse_der(der)?);
         }
-        let now = world.clock().current_time();
+        let now = env.clock().current_time();
         let now = now.and_then(|now| i64::try_from(now.as_secs()).ok());
         let algorithms = provider.signature_verification_algorithms.all;
         let mut signers = BTreeSet::new();
         let mut revocations = Revocations {
             serials: BTreeSet::new(),
-            authorities: BTreeSet::new(),
+            revoked_authorities: BTreeSet::new(),
             algorithms,
         };
-        for der in lists(path, world.read_binary(path)?)? {
-            let list = parsed(&der)
-                .map_err(|why| format!("a revocation list in {file} cannot be read: {why}"))?;
+        for der in read_crls(path, env.read_binary(path)?)? {
+            let list = parse_crl(&der).map_err(|reason| {
+                format!("a revocation list in {file} cannot be read: {reason}")
+            })?;
             let issuer = list.issuer();
-            let what = format!("revocation list of \"{issuer}\" in {file}");
-            let signed = authorities
+            let description = format!("revocation list of \"{issuer}\" in {file}");
+            let signer_keys = authorities
                 .iter()
-                .filter(|one| has_signed(one, &list, algorithms));
-            let signed: Vec<_> = signed.map(|one| one.public_key().raw).collect();
-            if signed.is_empty() {
+                .filter(|authority| has_signed(authority, &list, algorithms));
+            let signer_keys: Vec<_> = signer_keys
+                .map(|authority| authority.public_key().raw)
+                .collect();
+            if signer_keys.is_empty() {
                 return Err(format!(
-                    "the {what} is not signed by a CA in {ca_file} that may sign lists, or is signed with a weak algorithm such as SHA-1"
+                    "the {description} is not signed by a CA in {ca_file} that may sign lists, or is signed with a weak algorithm such as SHA-1"
                 ));
             }
             if let Some(oid) = unknown_critical_extension(&list) {
                 return Err(format!(
-                    "the {what} has the critical extension {oid}: delta lists and indirect lists are not supported"
+                    "the {description} has the critical extension {oid}: delta lists and indirect lists are not supported"
                 ));
             }
-            let end = list.next_update().map(|end| end.timestamp());
-            if end.zip(now).is_some_and(|(end, now)| end < now) {
+            let next_update = list
+                .next_update()
+                .map(|next_update| next_update.timestamp());
+            if next_update
+                .zip(now)
+                .is_some_and(|(next_update, now)| next_update < now)
+            {
                 warnings.push(format!(
-                    "The {what} has expired: it stays in force, but may lack newer revocations"
+                    "The {description} has expired: it stays in force, but may lack newer revocations"
                 ));
             }
-            let name = name_sha256(issuer);
-            signers.extend(signed);
+            let issuer_hash = name_sha256(issuer);
+            signers.extend(signer_keys);
             for entry in list.iter_revoked_certificates() {
-                let serial = Serial::new(name, entry.raw_serial());
+                let serial = Serial::new(issuer_hash, entry.raw_serial());
                 revocations.serials.insert(serial);
             }
         }
-        let lacks_list = |one: &X509Certificate<'_>| !signers.contains(one.public_key().raw);
-        if let Some(one) = authorities.iter().find(|one| lacks_list(one)) {
+        let lacks_list =
+            |authority: &X509Certificate<'_>| !signers.contains(authority.public_key().raw);
+        if let Some(authority) = authorities.iter().find(|authority| lacks_list(authority)) {
             warnings.push(format!(
                 "Not every CA in {ca_file} has a list in {file}: \"{}\" has none, so its certificates are accepted",
-                one.subject()
+                authority.subject()
             ));
         }
-        while let Some(one) = revocations.next_revoked(&authorities) {
-            revocations.authorities.insert(name_and_key(one));
+        while let Some(authority) = revocations.next_revoked(&authorities) {
+            revocations
+                .revoked_authorities
+                .insert(name_and_key(authority));
             warnings.push(format!(
                 "The CA \"{}\" in {ca_file} is revoked: certificates that it signed are rejected",
-                one.subject()
+                authority.subject()
             ));
         }
         Ok(Some(Arc::new(revocations)))
     }
 
     /// Whether a peer's certificate, or any other in its chain, is revoked.
-    pub fn revokes(&self, own: &PeerCertificate) -> bool {
-        own.chain.iter().any(|(serial, der)| self.has(serial, der))
+    pub fn is_revoked(&self, cert: &PeerCertificate) -> bool {
+        cert.chain
+            .iter()
+            .any(|(serial, der)| self.is_listed(serial, der))
     }
 
     /// Whether a CRL lists the certificate, or a revoked authority signed it. A certificate that
     /// names a revoked authority as its issuer and cannot be parsed counts as revoked.
-    fn has(&self, serial: &Serial, der: &[u8]) -> bool {
-        let has_signed = |key: &[u8]| match (SubjectPublicKeyInfo::from_der(key), peer::parsed(der))
-        {
-            (Ok((_, key)), Ok(own)) => {
-                let parts = [der, own.tbs_certificate.as_ref(), &own.signature_value.data];
-                is_signed_by(&key, parts, self.algorithms)
-            }
-            _ => true,
-        };
+    fn is_listed(&self, serial: &Serial, der: &[u8]) -> bool {
+        let has_signed =
+            |key: &[u8]| match (SubjectPublicKeyInfo::from_der(key), peer::parse_der(der)) {
+                (Ok((_, key)), Ok(cert)) => {
+                    let parts = [
+                        der,
+                        cert.tbs_certificate.as_ref(),
+                        &cert.signature_value.data,
+                    ];
+                    is_signed_by(&key, parts, self.algorithms)
+                }
+                _ => true,
+            };
         self.serials.contains(serial)
             || self
-                .authorities
+                .revoked_authorities
                 .iter()
                 .any(|(name, key)| *name == serial.issuer && has_signed(key))
     }
@@ -164,13 +181,13 @@ impl Revocations {
         &self,
         authorities: &'a [X509Certificate<'b>],
     ) -> Option<&'a X509Certificate<'b>> {
-        authorities.iter().find(|one| {
-            let own = name_and_key(one);
-            let mut twins = authorities
-                .iter()
-                .filter(|it| it.public_key().raw == own.1 && it.subject() == one.subject());
-            !self.authorities.contains(&own)
-                && twins.all(|it| self.has(&Serial::of(it), it.as_raw()))
+        authorities.iter().find(|authority| {
+            let identity = name_and_key(authority);
+            let mut same_key = authorities.iter().filter(|it| {
+                it.public_key().raw == identity.1 && it.subject() == authority.subject()
+            });
+            !self.revoked_authorities.contains(&identity)
+                && same_key.all(|it| self.is_listed(&Serial::from_certificate(it), it.as_raw()))
         })
     }
 }
@@ -183,7 +200,7 @@ fn name_and_key(authority: &X509Certificate<'_>) -> ([u8; 32], Vec<u8>) {
 }
 
 /// Extracts the CRLs of a file: one in DER, or at least one in PEM.
-fn lists(
+fn read_crls(
     path: &Path,
     bytes: Vec<u8>,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
@@ -191,9 +208,9 @@ fn lists(
         return Ok(vec![CertificateRevocationListDer::from(bytes)]);
     }
     let path = path.display();
-    let text = as_utf8(bytes).map_err(|why| format!("{path}: {why}"))?;
-    let damaged = |why: &str| format!("{path} is not in PEM format: {why}");
-    let text = pem_file::complete(&text).map_err(damaged)?;
+    let text = to_utf8(bytes).map_err(|reason| format!("{path}: {reason}"))?;
+    let pem_error = |reason: &str| format!("{path} is not in PEM format: {reason}");
+    let text = pem_file::normalize_strict(&text).map_err(pem_error)?;
     // The parser skips sections with other labels, which would silently drop a CRL.
     let mut labels = text
         .split("-----BEGIN ")
@@ -206,17 +223,17 @@ fn lists(
             "{path} has a section {label:?}: convert it to a list that begins with BEGIN X509 CRL"
         ));
     }
-    let all: Result<Vec<_>, pem::Error> =
+    let crls: Result<Vec<_>, pem::Error> =
         CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).collect();
-    let all = all.map_err(|error| damaged(pem_file::reason(&error)))?;
-    if all.is_empty() {
+    let crls = crls.map_err(|error| pem_error(pem_file::reason(&error)))?;
+    if crls.is_empty() {
         return Err(format!("{path} has no revocation list in it (PEM or DER)"));
     }
-    Ok(all)
+    Ok(crls)
 }
 
 /// Parses a CRL. Trailing bytes are an error, since they could be another CRL.
-fn parsed(der: &[u8]) -> Result<CertificateRevocationList<'_>, String> {
+fn parse_crl(der: &[u8]) -> Result<CertificateRevocationList<'_>, String> {
     let (rest, list) =
         CertificateRevocationList::from_der(der).map_err(|error| error.to_string())?;
     if !rest.is_empty() {
@@ -234,8 +251,8 @@ fn unknown_critical_extension(list: &CertificateRevocationList<'_>) -> Option<St
         }
     }
     let entries = list.iter_revoked_certificates();
-    let mut of_entries = entries.flat_map(|entry| entry.extensions());
-    let critical = of_entries.find(|extension| extension.critical)?;
+    let mut entry_extensions = entries.flat_map(|entry| entry.extensions());
+    let critical = entry_extensions.find(|extension| extension.critical)?;
     Some(critical.oid.to_id_string())
 }
 
@@ -262,23 +279,25 @@ fn has_signed(
 /// signature.
 fn is_signed_by(
     key: &SubjectPublicKeyInfo<'_>,
-    [whole, signed, signature]: [&[u8]; 3],
+    [der, signed, signature]: [&[u8]; 3],
     algorithms: Algorithms,
 ) -> bool {
-    let Some((key_kind, signature_kind)) = element(key.raw, 0).zip(element(whole, 1)) else {
+    let Some((key_algorithm, signature_algorithm)) =
+        der_element(key.raw, 0).zip(der_element(der, 1))
+    else {
         return false;
     };
     let key = &*key.subject_public_key.data;
     algorithms.iter().any(|algorithm| {
-        *algorithm.public_key_alg_id() == *key_kind
-            && *algorithm.signature_alg_id() == *signature_kind
+        *algorithm.public_key_alg_id() == *key_algorithm
+            && *algorithm.signature_alg_id() == *signature_algorithm
             && algorithm.verify_signature(key, signed, signature).is_ok()
     })
 }
 
 /// Returns the contents of element `index` of a DER sequence. rustls identifies algorithms by these
 /// bytes.
-fn element(sequence: &[u8], index: usize) -> Option<&[u8]> {
+fn der_element(sequence: &[u8], index: usize) -> Option<&[u8]> {
     let (mut rest, _) = split_first(sequence)?;
     for _ in 0..index {
         rest = split_first(rest)?.1;
@@ -288,7 +307,7 @@ fn element(sequence: &[u8], index: usize) -> Option<&[u8]> {
 
 /// Returns the contents of the first DER value, and the bytes after that value.
 fn split_first(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let read: ParseResult<'_, Any<'_>> = Any::from_der(der);
-    let (rest, value) = read.ok()?;
+    let result: ParseResult<'_, Any<'_>> = Any::from_der(der);
+    let (rest, value) = result.ok()?;
     Some((value.data, rest))
 }

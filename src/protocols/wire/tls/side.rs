@@ -18,7 +18,7 @@ pub(super) enum Side {
 pub(super) enum Outcome {
     /// rustls wrote a message.
     Wrote,
-    GoesOn,
+    Continue,
     /// rustls needs more input, or the handshake is finished.
     Blocked,
     Closed,
@@ -31,7 +31,7 @@ pub(super) enum Keys {
 }
 
 /// The result of a key update: the sequence number and key for the next record.
-type Renewed = Result<(u64, ConnectionTrafficSecrets), Error>;
+type KeyUpdate = Result<(u64, ConnectionTrafficSecrets), Error>;
 
 impl Side {
     pub(super) fn state(&self) -> &CommonState {
@@ -41,15 +41,19 @@ impl Side {
         }
     }
 
-    /// Runs one rustls step. Also returns how many bytes of `seen` were consumed.
+    /// Runs one rustls step. Also returns how many bytes of `input` were consumed.
     pub(super) fn step(
         &mut self,
-        seen: &mut [u8],
+        input: &mut [u8],
         outgoing: &mut Vec<u8>,
     ) -> Result<(Outcome, usize), Error> {
         match self {
-            Side::Server(connection) => follow(connection.process_tls_records(seen), outgoing),
-            Side::Client(connection) => follow(connection.process_tls_records(seen), outgoing),
+            Side::Server(connection) => {
+                handle_status(connection.process_tls_records(input), outgoing)
+            }
+            Side::Client(connection) => {
+                handle_status(connection.process_tls_records(input), outgoing)
+            }
         }
     }
 
@@ -75,14 +79,14 @@ impl Keys {
         }
     }
 
-    pub(super) fn update_rx_secret(&mut self) -> Renewed {
+    pub(super) fn update_rx_secret(&mut self) -> KeyUpdate {
         match self {
             Keys::Server(keys) => keys.update_rx_secret(),
             Keys::Client(keys) => keys.update_rx_secret(),
         }
     }
 
-    pub(super) fn update_tx_secret(&mut self) -> Renewed {
+    pub(super) fn update_tx_secret(&mut self) -> KeyUpdate {
         match self {
             Keys::Server(keys) => keys.update_tx_secret(),
             Keys::Client(keys) => keys.update_tx_secret(),
@@ -90,7 +94,7 @@ impl Keys {
     }
 }
 
-fn follow<Data>(
+fn handle_status<Data>(
     UnbufferedStatus { discard, state }: UnbufferedStatus<'_, '_, Data>,
     outgoing: &mut Vec<u8>,
 ) -> Result<(Outcome, usize), Error> {
@@ -107,7 +111,7 @@ fn follow<Data>(
         }
         ConnectionState::TransmitTlsData(sent) => {
             sent.done();
-            Outcome::GoesOn
+            Outcome::Continue
         }
         ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) => Outcome::Blocked,
         _ => Outcome::Closed,

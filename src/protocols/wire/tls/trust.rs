@@ -35,20 +35,20 @@ pub struct Authorities {
 #[derive(Debug)]
 pub struct ServerVerifier {
     /// `None` disables chain verification. The server must still prove possession of its key.
-    chains: Option<Arc<WebPkiServerVerifier>>,
-    listed: Vec<CertificateDer<'static>>,
+    chain_verifier: Option<Arc<WebPkiServerVerifier>>,
+    trusted: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
     /// Alternative names that are accepted for a server that is dialled by IP address.
     pub(super) other_names: Vec<ServerName<'static>>,
-    /// Enforced even if `chains` is `None`.
+    /// Enforced even if `chain_verifier` is `None`.
     pub(super) revocations: Option<Arc<Revocations>>,
 }
 
 /// Verifies the certificates of clients.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    chains: Arc<dyn ClientCertVerifier>,
-    listed: Vec<CertificateDer<'static>>,
+    chain_verifier: Arc<dyn ClientCertVerifier>,
+    trusted: Vec<CertificateDer<'static>>,
 }
 
 impl Authorities {
@@ -60,7 +60,7 @@ impl Authorities {
     }
 
     /// Builds the set from `certificates`, skipping those that cannot be parsed.
-    pub fn of_readable(certificates: Vec<CertificateDer<'static>>) -> Authorities {
+    pub fn from_readable(certificates: Vec<CertificateDer<'static>>) -> Authorities {
         let mut authorities = Authorities::none();
         for certificate in certificates {
             let _ = authorities.add(certificate);
@@ -85,10 +85,11 @@ impl ServerVerifier {
         provider: &Arc<CryptoProvider>,
     ) -> Result<ServerVerifier, VerifierBuilderError> {
         let roots = Arc::new(authorities.roots);
-        let chains = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider));
+        let chain_verifier =
+            WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider));
         Ok(ServerVerifier {
-            chains: Some(chains.build()?),
-            listed: authorities.certificates,
+            chain_verifier: Some(chain_verifier.build()?),
+            trusted: authorities.certificates,
             ..ServerVerifier::insecure(provider)
         })
     }
@@ -96,8 +97,8 @@ impl ServerVerifier {
     /// Accepts any certificate.
     pub fn insecure(provider: &Arc<CryptoProvider>) -> ServerVerifier {
         ServerVerifier {
-            chains: None,
-            listed: Vec::new(),
+            chain_verifier: None,
+            trusted: Vec::new(),
             provider: Arc::clone(provider),
             other_names: Vec::new(),
             revocations: None,
@@ -119,20 +120,23 @@ impl ServerCertVerifier for ServerVerifier {
                 .chain(intermediates)
                 .cloned()
                 .collect();
-            let read = PeerCertificate::read_all(&chain);
-            let read = read.map_err(|_| CertificateError::BadEncoding)?;
-            if read.first().is_some_and(|own| revocations.revokes(own)) {
+            let certs = PeerCertificate::read_all(&chain);
+            let certs = certs.map_err(|_| CertificateError::BadEncoding)?;
+            if certs
+                .first()
+                .is_some_and(|cert| revocations.is_revoked(cert))
+            {
                 return Err(CertificateError::Revoked.into());
             }
         }
-        let Some(chains) = &self.chains else {
+        let Some(chain_verifier) = &self.chain_verifier else {
             return Ok(ServerCertVerified::assertion());
         };
         let verify = |name: &ServerName<'_>| {
-            if !is_listed(leaf, &self.listed) {
-                return chains.verify_server_cert(leaf, intermediates, name, ocsp, now);
+            if !is_trusted(leaf, &self.trusted) {
+                return chain_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now);
             }
-            let parsed = check_listed(leaf, now, |usage| usage.server_auth)?;
+            let parsed = check_trusted(leaf, now, |usage| usage.server_auth)?;
             verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
         };
         verify(dialled).or_else(|error| {
@@ -176,17 +180,18 @@ impl ClientVerifier {
         provider: &Arc<CryptoProvider>,
     ) -> Result<ClientVerifier, VerifierBuilderError> {
         let roots = Arc::new(authorities.roots);
-        let chains = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
+        let chain_verifier =
+            WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
         Ok(ClientVerifier {
-            chains: chains.build()?,
-            listed: authorities.certificates,
+            chain_verifier: chain_verifier.build()?,
+            trusted: authorities.certificates,
         })
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chains.root_hint_subjects()
+        self.chain_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -195,10 +200,12 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if !is_listed(leaf, &self.listed) {
-            return self.chains.verify_client_cert(leaf, intermediates, now);
+        if !is_trusted(leaf, &self.trusted) {
+            return self
+                .chain_verifier
+                .verify_client_cert(leaf, intermediates, now);
         }
-        check_listed(leaf, now, |usage| usage.client_auth)?;
+        check_trusted(leaf, now, |usage| usage.client_auth)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -208,7 +215,8 @@ impl ClientCertVerifier for ClientVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, leaf, signature)
+        self.chain_verifier
+            .verify_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(
@@ -217,40 +225,49 @@ impl ClientCertVerifier for ClientVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, leaf, signature)
+        self.chain_verifier
+            .verify_tls13_signature(message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        self.chain_verifier.supported_verify_schemes()
     }
 }
 
-fn is_listed(leaf: &CertificateDer<'_>, listed: &[CertificateDer<'static>]) -> bool {
-    listed.iter().any(|one| **one == **leaf)
+fn is_trusted(leaf: &CertificateDer<'_>, trusted: &[CertificateDer<'static>]) -> bool {
+    trusted.iter().any(|cert| **cert == **leaf)
 }
 
 /// Checks the validity period and key usage of a leaf that is itself a trusted authority. The
 /// caller checks its names.
-fn check_listed<'a>(
+fn check_trusted<'a>(
     leaf: &'a CertificateDer<'a>,
-    time: UnixTime,
+    now: UnixTime,
     has_role: impl Fn(&ExtendedKeyUsage<'_>) -> bool,
 ) -> Result<ParsedCertificate<'a>, Error> {
     // This rejects unknown critical extensions.
     let parsed = ParsedCertificate::try_from(leaf)?;
-    let (_, read) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
-    let validity = read.validity();
-    let [not_before, not_after] = [validity.not_before, validity.not_after].map(|end| {
-        let seconds = u64::try_from(end.timestamp()).unwrap_or(0);
+    let (_, x509) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
+    let validity = x509.validity();
+    let [not_before, not_after] = [validity.not_before, validity.not_after].map(|bound| {
+        let seconds = u64::try_from(bound.timestamp()).unwrap_or(0);
         UnixTime::since_unix_epoch(Duration::from_secs(seconds))
     });
-    if time < not_before {
-        return Err(CertificateError::NotValidYetContext { time, not_before }.into());
+    if now < not_before {
+        return Err(CertificateError::NotValidYetContext {
+            time: now,
+            not_before,
+        }
+        .into());
     }
-    if time > not_after {
-        return Err(CertificateError::ExpiredContext { time, not_after }.into());
+    if now > not_after {
+        return Err(CertificateError::ExpiredContext {
+            time: now,
+            not_after,
+        }
+        .into());
     }
-    let usage = read.extended_key_usage();
+    let usage = x509.extended_key_usage();
     let usage = usage.map_err(|_| CertificateError::BadEncoding)?;
     if usage.is_some_and(|usage| !usage.value.any && !has_role(usage.value)) {
         return Err(CertificateError::InvalidPurpose.into());

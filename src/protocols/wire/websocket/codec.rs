@@ -12,9 +12,9 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, 
 use trunkline_base::budget::{Budget, price};
 
 /// The trailer of every compressed message, which is omitted on the wire.
-const TAIL: &[u8] = &[0, 0, 0xff, 0xff];
+const DEFLATE_TRAILER: &[u8] = &[0, 0, 0xff, 0xff];
 /// The chunk size of inflated output.
-const PIECE_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 /// The deflate budget per turn: 128 KiB, or about 200 small messages.
 const DEFLATE_STEPS: u32 = 256 * 1024;
 
@@ -23,8 +23,8 @@ pub struct Codec {
     deflater: Option<Compress>,
     /// The deflate budget. Inflating is charged to the session instead.
     budget: Budget,
-    inflater: Option<Box<Decompress>>,
-    piece: Vec<u8>,
+    spare_inflater: Option<Box<Decompress>>,
+    chunk: Vec<u8>,
     /// A reusable empty buffer for assembling frames.
     spare: Vec<u8>,
 }
@@ -34,15 +34,15 @@ const SPARE_BYTES_MAX: usize = 256 * 1024;
 
 /// Why a message cannot be inflated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unreadable {
-    Damaged,
+pub enum InflateError {
+    Corrupt,
     TooLong,
 }
 
 /// The state of a partially received compressed message. Takes about 45 KiB, whatever the message's
 /// length.
 #[derive(Debug)]
-pub struct Inflation {
+pub struct InflateState {
     inflater: Box<Decompress>,
     /// A sender may end the deflate stream within a message. Any bytes after that are ignored.
     has_ended: bool,
@@ -50,8 +50,8 @@ pub struct Inflation {
 
 impl Codec {
     /// Grants the budget of a new turn.
-    pub fn begin_turn(&mut self) {
-        self.budget = Budget::of(DEFLATE_STEPS);
+    pub fn start_turn(&mut self) {
+        self.budget = Budget::with_steps(DEFLATE_STEPS);
     }
 
     /// Whether the budget of this turn allows another [`Codec::deflate`].
@@ -60,20 +60,20 @@ impl Codec {
         !self.budget.is_spent()
     }
 
-    /// Returns an empty buffer, to be returned with [`Codec::give_back`].
+    /// Returns an empty buffer, to be returned with [`Codec::return_buffer`].
     pub fn take_buffer(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.spare)
     }
 
-    pub fn give_back(&mut self, mut buffer: Vec<u8>) {
+    pub fn return_buffer(&mut self, mut buffer: Vec<u8>) {
         if buffer.capacity() <= SPARE_BYTES_MAX {
             buffer.clear();
             self.spare = buffer;
         }
     }
 
-    /// Appends the compressed `slices` to `into`.
-    pub fn deflate<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, into: &mut Vec<u8>) {
+    /// Appends the compressed `slices` to `out`.
+    pub fn deflate<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
         // `false` selects raw deflate, without a zlib header.
         let deflater = self
             .deflater
@@ -82,20 +82,20 @@ impl Codec {
         self.budget.charge(price::DEFLATION);
         for slice in slices {
             self.budget.charge(slice.len() * price::DEFLATED_BYTE);
-            deflate_some(deflater, slice, FlushCompress::None, into);
+            deflate_some(deflater, slice, FlushCompress::None, out);
         }
-        deflate_some(deflater, &[], FlushCompress::Sync, into);
-        if into.ends_with(TAIL) {
-            into.truncate(into.len() - TAIL.len());
+        deflate_some(deflater, &[], FlushCompress::Sync, out);
+        if out.ends_with(DEFLATE_TRAILER) {
+            out.truncate(out.len() - DEFLATE_TRAILER.len());
         }
     }
 
     /// Begins to inflate a message.
-    pub fn begin(&mut self) -> Inflation {
-        let spare = self.inflater.take();
+    pub fn start_inflate(&mut self) -> InflateState {
+        let spare = self.spare_inflater.take();
         let mut inflater = spare.unwrap_or_else(|| Box::new(Decompress::new(false)));
         inflater.reset(false);
-        Inflation {
+        InflateState {
             inflater,
             has_ended: false,
         }
@@ -108,31 +108,31 @@ impl Codec {
     /// already have been passed.
     pub fn inflate_part(
         &mut self,
-        message: &mut Inflation,
+        message: &mut InflateState,
         mut part: &[u8],
-        max: usize,
-        mut take: impl FnMut(&mut [u8]),
-    ) -> Result<(), Unreadable> {
+        inflated_max: usize,
+        mut on_output: impl FnMut(&mut [u8]),
+    ) -> Result<(), InflateError> {
         let inflater = &mut message.inflater;
-        let count = |before: u64, now: u64| usize::try_from(now - before).unwrap_or(0);
-        self.piece.resize(PIECE_BYTES, 0);
+        let delta = |before: u64, after: u64| usize::try_from(after - before).unwrap_or(0);
+        self.chunk.resize(CHUNK_BYTES, 0);
         while !message.has_ended {
             let read = inflater.total_in();
             let written = inflater.total_out();
-            let status = inflater.decompress(part, &mut self.piece, FlushDecompress::None);
-            message.has_ended = status.map_err(|_| Unreadable::Damaged)? == Status::StreamEnd;
-            if inflater.total_out() > max as u64 {
-                return Err(Unreadable::TooLong);
+            let status = inflater.decompress(part, &mut self.chunk, FlushDecompress::None);
+            message.has_ended = status.map_err(|_| InflateError::Corrupt)? == Status::StreamEnd;
+            if inflater.total_out() > inflated_max as u64 {
+                return Err(InflateError::TooLong);
             }
-            let read = count(read, inflater.total_in());
-            let written = count(written, inflater.total_out());
-            take(&mut self.piece[..written]);
+            let read = delta(read, inflater.total_in());
+            let written = delta(written, inflater.total_out());
+            on_output(&mut self.chunk[..written]);
             part = &part[read..];
-            if part.is_empty() && written < PIECE_BYTES {
+            if part.is_empty() && written < CHUNK_BYTES {
                 break;
             }
             if read == 0 && written == 0 && !message.has_ended {
-                return Err(Unreadable::Damaged);
+                return Err(InflateError::Corrupt);
             }
         }
         Ok(())
@@ -142,14 +142,14 @@ impl Codec {
     ///
     /// # Errors
     /// As for [`Codec::inflate_part`].
-    pub fn finish(
+    pub fn finish_inflate(
         &mut self,
-        mut message: Inflation,
+        mut message: InflateState,
         max: usize,
-        take: impl FnMut(&mut [u8]),
-    ) -> Result<(), Unreadable> {
-        let inflated = self.inflate_part(&mut message, TAIL, max, take);
-        self.inflater = Some(message.inflater);
+        on_output: impl FnMut(&mut [u8]),
+    ) -> Result<(), InflateError> {
+        let inflated = self.inflate_part(&mut message, DEFLATE_TRAILER, max, on_output);
+        self.spare_inflater = Some(message.inflater);
         inflated
     }
 
@@ -162,27 +162,27 @@ impl Codec {
         &mut self,
         message: &[u8],
         max: usize,
-        mut take: impl FnMut(&mut [u8]),
-    ) -> Result<(), Unreadable> {
-        let mut inflation = self.begin();
-        self.inflate_part(&mut inflation, message, max, &mut take)?;
-        self.finish(inflation, max, take)
+        mut on_output: impl FnMut(&mut [u8]),
+    ) -> Result<(), InflateError> {
+        let mut inflation = self.start_inflate();
+        self.inflate_part(&mut inflation, message, max, &mut on_output)?;
+        self.finish_inflate(inflation, max, on_output)
     }
 }
 
-fn deflate_some(deflater: &mut Compress, bytes: &[u8], flush: FlushCompress, into: &mut Vec<u8>) {
-    let mut left = bytes;
+fn deflate_some(deflater: &mut Compress, bytes: &[u8], flush: FlushCompress, out: &mut Vec<u8>) {
+    let mut remaining = bytes;
     loop {
-        into.reserve(left.len() / 2 + 64);
+        out.reserve(remaining.len() / 2 + 64);
         let read = deflater.total_in();
-        let room = into.capacity() - into.len();
-        let before = into.len();
-        if deflater.compress_vec(left, into, flush).is_err() {
+        let spare_capacity = out.capacity() - out.len();
+        let len_before = out.len();
+        if deflater.compress_vec(remaining, out, flush).is_err() {
             unreachable!("bytes can be compressed at any time");
         }
         let read = usize::try_from(deflater.total_in() - read).unwrap_or(0);
-        left = &left[read..];
-        if left.is_empty() && into.len() - before < room {
+        remaining = &remaining[read..];
+        if remaining.is_empty() && out.len() - len_before < spare_capacity {
             return;
         }
     }
@@ -193,9 +193,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn inflated(codec: &mut Codec, message: &[u8], max: usize) -> Result<Vec<u8>, Unreadable> {
+    fn inflated(codec: &mut Codec, message: &[u8], max: usize) -> Result<Vec<u8>, InflateError> {
         let mut plain = Vec::new();
-        codec.inflate(message, max, |piece| plain.extend_from_slice(piece))?;
+        codec.inflate(message, max, |chunk| plain.extend_from_slice(chunk))?;
         Ok(plain)
     }
 
@@ -227,8 +227,8 @@ mod tests {
         codec.deflate(std::iter::once(&vec![0; 10_000_000][..]), &mut message);
         assert!(message.len() < 100_000);
         let mut len = 0;
-        let read = codec.inflate(&message, 1_000_000, |piece| len += piece.len());
-        assert_eq!(read, Err(Unreadable::TooLong));
+        let read = codec.inflate(&message, 1_000_000, |chunk| len += chunk.len());
+        assert_eq!(read, Err(InflateError::TooLong));
         assert!(len <= 1_000_000);
         assert_eq!(
             inflated(&mut codec, &message, 10_000_000).map(|all| all.len()),

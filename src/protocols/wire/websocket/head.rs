@@ -15,7 +15,7 @@ pub enum Opcode {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct FrameHeader {
     pub opcode: Opcode,
     /// Whether this is the last frame of its message.
     pub is_final: bool,
@@ -28,7 +28,7 @@ pub struct Head {
 
 /// A partially received frame header.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PartialHead {
+pub struct PartialHeader {
     bytes: [u8; HEAD_BYTES_MAX],
     len: u8,
 }
@@ -74,34 +74,35 @@ impl Opcode {
     }
 }
 
-impl PartialHead {
+impl PartialHeader {
     /// Continues reading the header from `bytes`. Returns the number of bytes consumed, and the
     /// header once it is complete.
     ///
     /// # Errors
     /// If the header is invalid.
-    pub fn read(&mut self, bytes: &[u8]) -> Result<(usize, Option<Head>), Violation> {
-        let mut taken = 0;
+    pub fn read(&mut self, bytes: &[u8]) -> Result<(usize, Option<FrameHeader>), Violation> {
+        let mut consumed = 0;
         loop {
-            let wanted = self.wanted();
-            let have = usize::from(self.len);
-            if have == wanted {
+            let needed = self.header_len();
+            let buffered = usize::from(self.len);
+            if buffered == needed {
                 let head = self.parse()?;
                 self.len = 0;
-                return Ok((taken, Some(head)));
+                return Ok((consumed, Some(head)));
             }
-            let some = (wanted - have).min(bytes.len() - taken);
-            if some == 0 {
-                return Ok((taken, None));
+            let count = (needed - buffered).min(bytes.len() - consumed);
+            if count == 0 {
+                return Ok((consumed, None));
             }
-            self.bytes[have..have + some].copy_from_slice(&bytes[taken..taken + some]);
-            self.len += u8::try_from(some).unwrap_or(0);
-            taken += some;
+            self.bytes[buffered..buffered + count]
+                .copy_from_slice(&bytes[consumed..consumed + count]);
+            self.len += u8::try_from(count).unwrap_or(0);
+            consumed += count;
         }
     }
 
     /// The header length, as far as the bytes received so far determine it.
-    fn wanted(&self) -> usize {
+    fn header_len(&self) -> usize {
         if self.len < 2 {
             return 2;
         }
@@ -115,12 +116,12 @@ impl PartialHead {
         2 + length + mask
     }
 
-    fn parse(&self) -> Result<Head, Violation> {
+    fn parse(&self) -> Result<FrameHeader, Violation> {
         let [first, second, rest @ ..] = self.bytes;
         if first & RESERVED != 0 {
             return Err("RSV2 and RSV3 must be clear".to_owned());
         }
-        let (len, mask_at) = match second & !MASKED {
+        let (len, mask_offset) = match second & !MASKED {
             126 => (u16::from_be_bytes([rest[0], rest[1]]).into(), 2),
             127 => {
                 let [a, b, c, d, e, f, g, h, ..] = rest;
@@ -135,7 +136,7 @@ impl PartialHead {
         let is_final = first & FINAL != 0;
         let is_compressed = first & COMPRESSED != 0;
         if first & CONTROL != 0 {
-            let fault = if len > CONTROL_BYTES_MAX as u64 {
+            let error_text = if len > CONTROL_BYTES_MAX as u64 {
                 Some("control frame length bigger than maximum allowed of 125 bytes")
             } else if !is_final {
                 Some("control frame does not have final bit set")
@@ -144,17 +145,17 @@ impl PartialHead {
             } else {
                 None
             };
-            if let Some(fault) = fault {
-                return Err(fault.to_owned());
+            if let Some(error_text) = error_text {
+                return Err(error_text.to_owned());
             }
         }
         let mask = [
-            rest[mask_at],
-            rest[mask_at + 1],
-            rest[mask_at + 2],
-            rest[mask_at + 3],
+            rest[mask_offset],
+            rest[mask_offset + 1],
+            rest[mask_offset + 2],
+            rest[mask_offset + 3],
         ];
-        Ok(Head {
+        Ok(FrameHeader {
             opcode: Opcode::read(first & 0x0f)?,
             is_final,
             is_compressed,
@@ -164,10 +165,10 @@ impl PartialHead {
     }
 }
 
-impl Head {
+impl FrameHeader {
     /// The header of an unmasked frame, as a server sends it.
-    pub fn of(opcode: Opcode, len: usize) -> Head {
-        Head {
+    pub fn new(opcode: Opcode, len: usize) -> FrameHeader {
+        FrameHeader {
             opcode,
             is_final: true,
             is_compressed: false,
@@ -177,41 +178,41 @@ impl Head {
     }
 
     /// Appends the header to `out`.
-    pub fn write(&self, into: &mut Vec<u8>) {
+    pub fn write(&self, out: &mut Vec<u8>) {
         let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
-        into.push(
+        out.push(
             flag(self.is_final, FINAL)
                 | flag(self.is_compressed, COMPRESSED)
                 | self.opcode.number(),
         );
         let masked = flag(self.mask.is_some(), MASKED);
         match (u8::try_from(self.len), u16::try_from(self.len)) {
-            (Ok(short @ ..126), _) => into.push(masked | short),
+            (Ok(short @ ..126), _) => out.push(masked | short),
             (_, Ok(len)) => {
-                into.push(masked | 126);
-                into.extend_from_slice(&len.to_be_bytes());
+                out.push(masked | 126);
+                out.extend_from_slice(&len.to_be_bytes());
             }
             _ => {
-                into.push(masked | 127);
-                into.extend_from_slice(&self.len.to_be_bytes());
+                out.push(masked | 127);
+                out.extend_from_slice(&self.len.to_be_bytes());
             }
         }
-        into.extend(self.mask.iter().flatten());
+        out.extend(self.mask.iter().flatten());
     }
 }
 
 /// Masks or unmasks `bytes`, which start at `offset` in their payload.
 pub fn unmask(bytes: &mut [u8], mask: [u8; 4], offset: u64) {
-    let turn = usize::try_from(offset % 4).unwrap_or(0);
-    let at = |place: usize| mask[(place + turn) % 4];
-    let pattern: [u8; 16] = std::array::from_fn(at);
-    let mut blocks = bytes.chunks_exact_mut(pattern.len());
+    let rotation = usize::try_from(offset % 4).unwrap_or(0);
+    let mask_byte = |index: usize| mask[(index + rotation) % 4];
+    let repeated_mask: [u8; 16] = std::array::from_fn(mask_byte);
+    let mut blocks = bytes.chunks_exact_mut(repeated_mask.len());
     for block in &mut blocks {
-        for (byte, key) in block.iter_mut().zip(pattern) {
+        for (byte, key) in block.iter_mut().zip(repeated_mask) {
             *byte ^= key;
         }
     }
-    for (byte, key) in blocks.into_remainder().iter_mut().zip(pattern) {
+    for (byte, key) in blocks.into_remainder().iter_mut().zip(repeated_mask) {
         *byte ^= key;
     }
 }
@@ -220,7 +221,7 @@ pub fn unmask(bytes: &mut [u8], mask: [u8; 4], offset: u64) {
 mod tests {
     use super::*;
 
-    fn written(head: &Head) -> Vec<u8> {
+    fn written(head: &FrameHeader) -> Vec<u8> {
         let mut bytes = Vec::new();
         head.write(&mut bytes);
         bytes
@@ -230,18 +231,18 @@ mod tests {
     fn heads_survive_any_cut() {
         for len in [0, 1, 125, 126, 65_535, 65_536, i64::MAX as u64] {
             for mask in [None, Some([1, 2, 3, 4])] {
-                let head = Head {
+                let head = FrameHeader {
                     is_final: false,
                     is_compressed: true,
                     mask,
-                    ..Head::of(Opcode::Binary, 0)
+                    ..FrameHeader::new(Opcode::Binary, 0)
                 };
-                let head = Head { len, ..head };
+                let head = FrameHeader { len, ..head };
                 let mut bytes = written(&head);
                 let own = bytes.len();
                 bytes.extend_from_slice(b"payload");
                 for cut in 0..own {
-                    let mut partial = PartialHead::default();
+                    let mut partial = PartialHeader::default();
                     assert_eq!(partial.read(&bytes[..cut]), Ok((cut, None)));
                     assert_eq!(partial.read(&bytes[cut..]), Ok((own - cut, Some(head))));
                 }
@@ -265,7 +266,7 @@ mod tests {
                 "invalid 64-bit payload length",
             ),
         ] {
-            let read = PartialHead::default().read(bytes);
+            let read = PartialHeader::default().read(bytes);
             assert_eq!(read, Err(text.to_owned()), "{bytes:?}");
         }
     }

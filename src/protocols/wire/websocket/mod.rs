@@ -28,14 +28,14 @@ pub struct Policy {
     /// Maximum inflated size of a compressed message.
     pub payload_max: usize,
     /// A path that ends with `/leafnode` is for leaf nodes.
-    pub takes_leafs: bool,
+    pub accepts_leafs: bool,
     /// A path that ends with `/mqtt` is for MQTT clients.
-    pub takes_mqtt: bool,
+    pub accepts_mqtt: bool,
 }
 
 impl Policy {
     /// The combined timeout for the TLS handshake and the upgrade request.
     pub fn timeout(&self) -> Duration {
-        self.options.handshake_time()
+        self.options.effective_handshake_timeout()
     }
 }

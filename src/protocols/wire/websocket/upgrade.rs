@@ -26,7 +26,7 @@ const COMPRESSION: &str = "permessage-deflate";
 
 /// Information about the client from its upgrade request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Introduction {
+pub struct UpgradeInfo {
     /// The client's address behind a proxy. Only used for logging, because any client can forge it.
     pub forwarded_for: Option<IpAddr>,
     pub cookies: CookieCredentials,
@@ -34,7 +34,7 @@ pub struct Introduction {
     pub is_leaf: bool,
     /// The leaf node requested compressed frames, so nats-server would not offer it S2. Trunkline
     /// does not offer S2 either, because S2 hides the frames from proxies that inspect them.
-    pub keeps_frames: bool,
+    pub disable_s2: bool,
     /// The request is for MQTT.
     pub is_mqtt: bool,
 }
@@ -43,13 +43,13 @@ pub struct Introduction {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Accepted {
     pub response: Vec<u8>,
-    pub agreement: NegotiatedOptions,
-    pub introduction: Introduction,
+    pub negotiated: NegotiatedOptions,
+    pub info: UpgradeInfo,
 }
 
 /// A request that was rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct Rejected {
     pub status: u16,
     pub response: Vec<u8>,
     /// For the log.
@@ -78,26 +78,30 @@ impl<'a> Headers<'a> {
     }
 
     /// Whether a header's comma-separated list contains `word`.
-    fn lists(&self, name: &str, word: &str) -> bool {
+    fn has_token(&self, name: &str, word: &str) -> bool {
         let mut words = self.all(name).flat_map(|value| value.split(','));
-        words.any(|one| one.trim().eq_ignore_ascii_case(word))
+        words.any(|item| item.trim().eq_ignore_ascii_case(word))
     }
 }
 
-/// Whether it is worth calling [`answer`], now that the request has grown from `before` bytes. A
-/// long request that arrives in many chunks is only parsed at its end.
-pub fn may_be_complete(bytes: &[u8], before: usize) -> bool {
-    let fresh = &bytes[before.saturating_sub(2)..];
+/// Whether it is worth calling [`respond`], now that the request has grown from `previous_len`
+/// bytes. A long request that arrives in many chunks is only parsed at its end.
+pub fn may_be_complete(bytes: &[u8], previous_len: usize) -> bool {
+    let new_bytes = &bytes[previous_len.saturating_sub(2)..];
     !(SHORT_BYTES_MAX..REQUEST_BYTES_MAX).contains(&bytes.len())
-        || memmem::find(fresh, b"\n\r\n").is_some()
-        || memmem::find(fresh, b"\n\n").is_some()
+        || memmem::find(new_bytes, b"\n\r\n").is_some()
+        || memmem::find(new_bytes, b"\n\n").is_some()
 }
 
 /// Builds the response to the request in `bytes`. Returns `None` if the request is incomplete.
 ///
 /// # Errors
 /// If the request is rejected. The error contains the response.
-pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<Accepted>, Refused> {
+pub fn respond(
+    bytes: &[u8],
+    is_secure: bool,
+    policy: &Policy,
+) -> Result<Option<Accepted>, Rejected> {
     let lines = memchr::memchr_iter(b'\n', bytes).count();
     let mut headers = vec![EMPTY_HEADER; lines.min(HEADERS_MAX)];
     let mut request = Request::new(&mut headers);
@@ -105,27 +109,27 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         Ok(Status::Complete(len)) if len <= REQUEST_BYTES_MAX => len,
         Ok(Status::Partial) if bytes.len() < REQUEST_BYTES_MAX => return Ok(None),
         Ok(Status::Partial | Status::Complete(_)) | Err(httparse::Error::TooManyHeaders) => {
-            return Err(refused(431, "request header is too long"));
+            return Err(rejected(431, "request header is too long"));
         }
-        Err(error) => return Err(refused(400, &format!("malformed request: {error}"))),
+        Err(error) => return Err(rejected(400, &format!("malformed request: {error}"))),
     };
     let is_get = request.method == Some("GET");
     let path = request.path.unwrap_or_default();
     let path = path.split('?').next().unwrap_or_default().to_owned();
     let headers = Headers(request.headers);
-    let is_leaf = policy.takes_leafs && path.ends_with("/leafnode");
+    let is_leaf = policy.accepts_leafs && path.ends_with("/leafnode");
     // Many MQTT clients use a different path, but all of them name the subprotocol.
-    let names_mqtt = headers.lists("Sec-WebSocket-Protocol", "mqtt");
-    let is_mqtt = policy.takes_mqtt && !is_leaf && (names_mqtt || path.ends_with("/mqtt"));
+    let has_mqtt_protocol = headers.has_token("Sec-WebSocket-Protocol", "mqtt");
+    let is_mqtt = policy.accepts_mqtt && !is_leaf && (has_mqtt_protocol || path.ends_with("/mqtt"));
     // The path check rejects the leaf node and MQTT paths, so skip it where they are enabled.
-    check(
+    check_request(
         is_get,
         if is_leaf || is_mqtt { "" } else { &path },
         &headers,
     )?;
     check_origin(&headers, is_secure, policy)?;
     if len < bytes.len() {
-        return Err(refused(
+        return Err(rejected(
             400,
             "client sent data before handshake is complete",
         ));
@@ -133,37 +137,37 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
     let mut extensions = headers
         .all("Sec-WebSocket-Extensions")
         .flat_map(|value| value.split(','));
-    let is_compression = |one: &str| {
-        let name = one.split(';').next().unwrap_or_default();
+    let is_compression = |item: &str| {
+        let name = item.split(';').next().unwrap_or_default();
         name.trim().eq_ignore_ascii_case(COMPRESSION)
     };
-    let asks_for_deflate = policy.options.compression && extensions.any(is_compression);
-    let agreement = NegotiatedOptions {
+    let offers_deflate = policy.options.compression && extensions.any(is_compression);
+    let negotiated = NegotiatedOptions {
         // Never compress for a leaf node: one shard may serve all links, and deflate is too slow
         // for that.
-        compresses: asks_for_deflate && !is_leaf,
-        without_masks: headers
+        compresses: offers_deflate && !is_leaf,
+        no_masking: headers
             .first("Nats-No-Masking")
             .eq_ignore_ascii_case("true"),
-        names_mqtt: is_mqtt && names_mqtt,
+        has_mqtt_protocol: is_mqtt && has_mqtt_protocol,
         browser: headers.bytes("User-Agent").next().and_then(browser),
     };
     Ok(Some(Accepted {
-        response: accept(headers.first("Sec-WebSocket-Key"), agreement, policy),
-        agreement,
-        introduction: Introduction {
+        response: accept_response(headers.first("Sec-WebSocket-Key"), negotiated, policy),
+        negotiated,
+        info: UpgradeInfo {
             forwarded_for: headers.first("X-Forwarded-For").parse().ok(),
             cookies: credentials(&headers, &policy.options.cookies),
             is_leaf,
-            keeps_frames: is_leaf && asks_for_deflate,
+            disable_s2: is_leaf && offers_deflate,
             is_mqtt,
         },
     }))
 }
 
-fn check(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), Refused> {
+fn check_request(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), Rejected> {
     let key = headers.first("Sec-WebSocket-Key");
-    let is_key = BASE64
+    let is_valid_key = BASE64
         .decode(key.as_bytes())
         .is_ok_and(|key| key.len() == 16);
     let (status, reason) = if !is_get {
@@ -174,42 +178,43 @@ fn check(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), Refused>
         (404, "leafnode websocket endpoint not enabled")
     } else if headers.first("Host").is_empty() {
         (400, "'Host' missing in request")
-    } else if !headers.lists("Upgrade", "websocket") {
+    } else if !headers.has_token("Upgrade", "websocket") {
         (400, "invalid value for header 'Upgrade'")
-    } else if !headers.lists("Connection", "Upgrade") {
+    } else if !headers.has_token("Connection", "Upgrade") {
         (400, "invalid value for header 'Connection'")
     } else if key.is_empty() {
         (400, "key missing")
-    } else if !is_key {
+    } else if !is_valid_key {
         (400, "invalid websocket key")
-    } else if !headers.lists("Sec-WebSocket-Version", "13") {
+    } else if !headers.has_token("Sec-WebSocket-Version", "13") {
         (400, "invalid version")
     } else {
         return Ok(());
     };
-    Err(refused(status, reason))
+    Err(rejected(status, reason))
 }
 
 /// Checks the origin. Non-browser clients send none, and are always allowed.
-fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Result<(), Refused> {
+fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Result<(), Rejected> {
     let options = &policy.options;
-    let given = match headers.first("Origin") {
+    let origin_header = match headers.first("Origin") {
         "" => headers.first("Sec-WebSocket-Origin"),
-        given => given,
+        origin_header => origin_header,
     };
     let is_limited = options.same_origin || !options.allowed_origins.is_empty();
-    if given.is_empty() || !is_limited {
+    if origin_header.is_empty() || !is_limited {
         return Ok(());
     }
-    let origin = Origin::parse(given);
-    let origin = origin.map_err(|why| refused(403, &format!("origin not allowed: {why}")))?;
-    let own = || Origin::of_host(headers.first("Host"), is_secure);
-    if options.same_origin && own().as_ref() != Some(&origin) {
-        return Err(refused(403, "origin not allowed: not same origin"));
+    let origin = Origin::parse(origin_header);
+    let origin =
+        origin.map_err(|reason| rejected(403, &format!("origin not allowed: {reason}")))?;
+    let host_origin = || Origin::from_host(headers.first("Host"), is_secure);
+    if options.same_origin && host_origin().as_ref() != Some(&origin) {
+        return Err(rejected(403, "origin not allowed: not same origin"));
     }
     let allowed = &options.allowed_origins;
     if !allowed.is_empty() && !allowed.contains(&origin) {
-        return Err(refused(403, "origin not allowed: not in the allowed list"));
+        return Err(rejected(403, "origin not allowed: not in the allowed list"));
     }
     Ok(())
 }
@@ -233,7 +238,7 @@ fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials 
         }
         let lists = headers.bytes("Cookie");
         let cookies = lists.flat_map(|list| list.split(|byte| *byte == b';'));
-        let values = cookies.filter_map(|cookie| value_of(cookie, name));
+        let values = cookies.filter_map(|cookie| cookie_value(cookie, name));
         values.last().unwrap_or_default()
     };
     CookieCredentials {
@@ -246,19 +251,19 @@ fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials 
 
 /// The value of a cookie, if it has this name. A cookie with invalid bytes is ignored, without
 /// affecting the others.
-fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
+fn cookie_value<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
     let cookie = str::from_utf8(cookie).ok()?.trim_ascii();
-    let (own, value) = cookie.split_once('=').unwrap_or((cookie, ""));
+    let (cookie_name, value) = cookie.split_once('=').unwrap_or((cookie, ""));
     let unquoted = value
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'));
     let value = unquoted.unwrap_or(value);
     let is_allowed = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
-    (own.trim_ascii() == name && value.bytes().all(is_allowed)).then_some(value)
+    (cookie_name.trim_ascii() == name && value.bytes().all(is_allowed)).then_some(value)
 }
 
 /// Computes `Sec-WebSocket-Accept` for a request's key.
-pub fn proof_of(key: &str) -> String {
+pub fn accept_key(key: &str) -> String {
     let hash = digest(
         &SHA1_FOR_LEGACY_USE_ONLY,
         format!("{key}{KEY_SUFFIX}").as_bytes(),
@@ -267,33 +272,31 @@ pub fn proof_of(key: &str) -> String {
 }
 
 /// The response that turns the connection into a WebSocket.
-fn accept(key: &str, agreement: NegotiatedOptions, policy: &Policy) -> Vec<u8> {
+fn accept_response(key: &str, negotiated: NegotiatedOptions, policy: &Policy) -> Vec<u8> {
     let mut lines = vec![
         "HTTP/1.1 101 Switching Protocols".to_owned(),
         "Upgrade: websocket".to_owned(),
         "Connection: Upgrade".to_owned(),
-        format!("Sec-WebSocket-Accept: {}", proof_of(key)),
+        format!("Sec-WebSocket-Accept: {}", accept_key(key)),
     ];
-    let own = agreed_headers(agreement, policy);
-    lines.extend(own.map(|(name, value)| format!("{name}: {value}")));
+    let extra_headers = negotiated_headers(negotiated, policy);
+    lines.extend(extra_headers.map(|(name, value)| format!("{name}: {value}")));
     (lines.join("\r\n") + "\r\n\r\n").into_bytes()
 }
 
 /// The headers of an accepting response that do not depend on the version of HTTP.
-pub fn agreed_headers(
-    agreement: NegotiatedOptions,
+pub fn negotiated_headers(
+    negotiated: NegotiatedOptions,
     policy: &Policy,
 ) -> impl Iterator<Item = (&str, &str)> {
     let extension = "permessage-deflate; server_no_context_takeover; client_no_context_takeover";
     let agreed = [
-        agreement
+        negotiated
             .compresses
             .then_some(("Sec-WebSocket-Extensions", extension)),
-        agreement
-            .without_masks
-            .then_some(("Nats-No-Masking", "true")),
-        agreement
-            .names_mqtt
+        negotiated.no_masking.then_some(("Nats-No-Masking", "true")),
+        negotiated
+            .has_mqtt_protocol
             .then_some(("Sec-WebSocket-Protocol", "mqtt")),
     ];
     let configured = policy
@@ -304,7 +307,7 @@ pub fn agreed_headers(
     agreed.into_iter().flatten().chain(configured)
 }
 
-fn refused(status: u16, reason: &str) -> Refused {
+fn rejected(status: u16, reason: &str) -> Rejected {
     let text = match status {
         403 => "Forbidden",
         404 => "Not Found",
@@ -317,7 +320,7 @@ fn refused(status: u16, reason: &str) -> Refused {
         "HTTP/1.1 {status} {text}\r\nContent-Type: text/plain; charset=utf-8\r\nSec-Websocket-Version: 13\r\n\
          X-Content-Type-Options: nosniff\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{text}\n"
     );
-    Refused {
+    Rejected {
         status,
         response: response.into_bytes(),
         reason: reason.to_owned(),
@@ -336,8 +339,8 @@ mod tests {
         Policy {
             options,
             payload_max: 1 << 20,
-            takes_leafs: false,
-            takes_mqtt: false,
+            accepts_leafs: false,
+            accepts_mqtt: false,
         }
     }
 
@@ -347,8 +350,8 @@ mod tests {
     }
 
     fn answer_to(options: Websocket, request: &str) -> Result<Accepted, String> {
-        let answer = answer(request.as_bytes(), false, &policy(options));
-        let answer = answer.map_err(|refused| refused.reason)?;
+        let answer = respond(request.as_bytes(), false, &policy(options));
+        let answer = answer.map_err(|rejected| rejected.reason)?;
         Ok(answer.expect("the request is whole"))
     }
 
@@ -357,14 +360,14 @@ mod tests {
         let accepted = ask(Websocket::default(), "").expect("a request");
         let response = String::from_utf8(accepted.response).expect("a text");
         assert!(response.contains("\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"));
-        assert_eq!(accepted.agreement, NegotiatedOptions::default());
+        assert_eq!(accepted.negotiated, NegotiatedOptions::default());
     }
 
     #[test]
     fn a_request_may_come_in_pieces() {
         let request = format!("{REQUEST}\r\n");
         for cut in 0..request.len() {
-            let some = answer(
+            let some = respond(
                 &request.as_bytes()[..cut],
                 false,
                 &policy(Websocket::default()),
@@ -407,8 +410,8 @@ mod tests {
             ),
             ("\0".to_owned(), "malformed request: invalid token"),
         ] {
-            let refused = answer_to(Websocket::default(), &request);
-            assert_eq!(refused, Err(reason.to_owned()), "{request}");
+            let rejected = answer_to(Websocket::default(), &request);
+            assert_eq!(rejected, Err(reason.to_owned()), "{request}");
         }
     }
 
@@ -417,16 +420,16 @@ mod tests {
         let long = format!("{REQUEST}X: {}", "x".repeat(REQUEST_BYTES_MAX));
         let longest = &long.as_bytes()[..REQUEST_BYTES_MAX - 1];
         assert_eq!(
-            answer(longest, false, &policy(Websocket::default())),
+            respond(longest, false, &policy(Websocket::default())),
             Ok(None)
         );
-        let longer = answer(
+        let longer = respond(
             &long.as_bytes()[..REQUEST_BYTES_MAX],
             false,
             &policy(Websocket::default()),
         );
         assert_eq!(
-            longer.map_err(|refused| refused.reason),
+            longer.map_err(|rejected| rejected.reason),
             Err("request header is too long".to_owned())
         );
     }
@@ -437,7 +440,7 @@ mod tests {
             let request = format!("{REQUEST}X: {}{end}", "x".repeat(SHORT_BYTES_MAX));
             let bytes = request.as_bytes();
             let len = request.len();
-            assert!((0..len).all(|before| may_be_complete(bytes, before)));
+            assert!((0..len).all(|previous_len| may_be_complete(bytes, previous_len)));
             assert!(!may_be_complete(&bytes[..len - 1], 0));
         }
     }
@@ -477,22 +480,19 @@ mod tests {
         let more = "Cookie: a=1; u=\"bob\"\r\nCookie: t=x=y\r\nX-Forwarded-For: 192.0.2.7\r\nUser-Agent: Mozilla/5.0 Version/17 Safari/6\r\n\
             Sec-WebSocket-Extensions: x, permessage-deflate; client_max_window_bits\r\nNats-No-Masking: true\r\n";
         let accepted = ask(options, more).expect("a request");
-        let introduction = accepted.introduction;
-        assert_eq!(introduction.forwarded_for, "192.0.2.7".parse().ok());
+        let info = accepted.info;
+        assert_eq!(info.forwarded_for, "192.0.2.7".parse().ok());
         assert_eq!(
-            (
-                &*introduction.cookies.user,
-                introduction.cookies.token.expose()
-            ),
+            (&*info.cookies.user, info.cookies.token.expose()),
             ("bob", "x=y")
         );
-        assert!(introduction.cookies.password.is_empty());
-        let agreement = NegotiatedOptions {
-            names_mqtt: false,
+        assert!(info.cookies.password.is_empty());
+        let negotiated = NegotiatedOptions {
+            has_mqtt_protocol: false,
             compresses: true,
-            without_masks: true,
+            no_masking: true,
             browser: Some(Browser::Safari),
         };
-        assert_eq!(accepted.agreement, agreement);
+        assert_eq!(accepted.negotiated, negotiated);
     }
 }

@@ -13,7 +13,7 @@ const A: usize = 2;
 const B: usize = 3;
 
 fn two() -> Vec<model::Account> {
-    let mut list = model::predefined();
+    let mut list = model::builtin_accounts();
     for name in ["A", "B"] {
         list.push(model::Account {
             name: name.to_owned(),
@@ -46,7 +46,7 @@ fn service(subject: &str) -> Export {
 
 fn import(from: usize, subject: &str, kind: ImportKind) -> Import {
     Import {
-        from: AccountId::at(from).expect("few"),
+        from: AccountId::from_index(from).expect("few"),
         subject: subject.to_owned(),
         kind,
         allow_trace: false,
@@ -95,7 +95,7 @@ fn a_subscription_gets_the_subjects_that_it_shares_with_a_stream() {
     ] {
         let accounts = importing(stream(">"), stream_import(there, here)).expect("valid");
         let pattern = Pattern::new(wanted.as_bytes()).expect("valid");
-        let asked = b(&accounts).streams[0].pattern_there(pattern);
+        let asked = b(&accounts).stream_imports[0].translate_pattern(pattern);
         let asked = asked.map(|asked| String::from_utf8(asked).expect("text"));
         assert_eq!(asked.as_deref(), theirs, "{there} {here:?} {wanted}");
     }
@@ -111,8 +111,11 @@ fn subjects_of_streams_are_translated_for_the_importing_account() {
         ("a", Some("x.y"), "a", "x.y"),
     ] {
         let accounts = importing(stream(">"), stream_import(there, here)).expect("valid");
-        let stream = &b(&accounts).streams[0];
-        assert_eq!(&*stream.subject_here(subject.as_bytes()), called.as_bytes());
+        let stream = &b(&accounts).stream_imports[0];
+        assert_eq!(
+            &*stream.local_subject(subject.as_bytes()),
+            called.as_bytes()
+        );
         assert_eq!(stream.keeps_subjects(), here.is_none());
     }
 }
@@ -133,7 +136,7 @@ fn subjects_of_requests_are_translated_for_the_exporting_account() {
         let mut found = Vec::new();
         b(&accounts)
             .services
-            .matching(subject.as_bytes(), &mut |index, subject| {
+            .for_each_match(subject.as_bytes(), &mut |index, subject| {
                 assert_eq!(index, 0);
                 found.push(String::from_utf8(subject.to_vec()).expect("text"));
             });
@@ -260,7 +263,7 @@ fn an_account_accepts_clients_up_to_its_limit() {
     assert!(account.admit() && account.admit());
     assert!(!account.admit());
     assert_eq!(account.connections(), 2);
-    account.dismiss();
+    account.release();
     assert!(account.admit());
     assert!((0..100).all(|_| {
         accounts

@@ -71,7 +71,7 @@ fn picture(accounts: &Accounts, id: AccountId) -> String {
         let export = accounts.export(import.export).expect("the export exists");
         (
             import.from,
-            import.here(),
+            import.local_pattern(),
             export.responses == ResponseKind::Singleton,
         )
     });
@@ -80,7 +80,7 @@ fn picture(accounts: &Accounts, id: AccountId) -> String {
         "{} {:?} {:?} {:?} {:?}",
         account.name,
         account.limits,
-        account.streams,
+        account.stream_imports,
         services.collect::<Vec<_>>(),
         importers.map(|(importer, _)| importer).collect::<Vec<_>>(),
     )
@@ -91,7 +91,7 @@ proptest! {
     fn changes_one_at_a_time_equal_a_full_compilation(
         changes in prop::collection::vec(change(), 0..20)
     ) {
-        let mut list = model::predefined();
+        let mut list = model::builtin_accounts();
         list.extend((2..COUNT).map(|account| model::Account {
             name: format!("A{account}"),
             ..model::Account::default()
@@ -100,10 +100,10 @@ proptest! {
             .expect("valid")
             .with_system_services();
         for change in changes {
-            let id = AccountId::at(change.account).expect("few");
+            let id = AccountId::from_index(change.account).expect("few");
             let mut changed = list.clone();
             changed[change.account] = change.model();
-            let next = accounts.with(&[(id, &changed[change.account])]);
+            let next = accounts.with_changes(&[(id, &changed[change.account])]);
             let whole = Accounts::compile(&changed, AccountId::SYSTEM);
             prop_assert_eq!(next.is_ok(), whole.is_ok());
             let (Ok(next), Ok(whole)) = (next, whole) else {
@@ -125,7 +125,7 @@ list = changed;
 #[test]
 fn expensive_a_change_does_not_visit_the_other_accounts() {
     const MANY: usize = 100_000;
-    let mut list = model::predefined();
+    let mut list = model::builtin_accounts();
     list.extend((2..MANY).map(|index| model::Account {
         name: format!("A{index}"),
         imports: match index {
@@ -137,10 +137,10 @@ fn expensive_a_change_does_not_visit_the_other_accounts() {
     list[A].exports.push(stream("a"));
     let accounts = Accounts::compile(&list, AccountId::SYSTEM).expect("valid");
     let last = list.len() - 1;
-    let id = AccountId::at(last).expect("it has a number");
+    let id = AccountId::from_index(last).expect("it has a number");
     list[last].limits.connections_max = Some(1);
     take_visits();
-    let next = accounts.with(&[(id, &list[last])]).expect("valid");
+    let next = accounts.with_changes(&[(id, &list[last])]).expect("valid");
     let visits = take_visits();
     assert!(visits < 20, "{visits} accounts were visited");
     assert_eq!(
@@ -166,16 +166,16 @@ fn expensive_a_change_does_not_visit_the_other_accounts() {
 
 #[test]
 fn an_earlier_version_names_the_accounts_that_another_shard_has_already() {
-    let before = Accounts::compile(&model::predefined(), AccountId::SYSTEM).expect("valid");
-    let id = AccountId::at(model::predefined().len()).expect("it has a number");
+    let before = Accounts::compile(&model::builtin_accounts(), AccountId::SYSTEM).expect("valid");
+    let id = AccountId::from_index(model::builtin_accounts().len()).expect("it has a number");
     let with = |name: &str| {
         let account = model::Account {
             name: name.to_owned(),
             ..model::Account::default()
         };
-        before.with(&[(id, &account)]).expect("valid")
+        before.with_changes(&[(id, &account)]).expect("valid")
     };
-    let _refused = with("REFUSED");
+    let _rejected = with("REFUSED");
     let next = with("NEW");
     before.prepare_successor(&next);
     assert_eq!(before.name(id), "NEW");

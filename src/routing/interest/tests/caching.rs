@@ -2,22 +2,23 @@
 
 use super::*;
 use trunkline_base::limits::{
-    CACHED_AT_ONCE, CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX, SCRATCH_KEPT,
+    CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX, EAGER_CACHE_THRESHOLD,
+    SCRATCH_CAPACITY,
 };
 
-/// Enough calls of [`Interest::give_back`] to evict all unused answers.
+/// Enough calls of [`Interest::reclaim_memory`] to evict all unused answers.
 const AGES: usize = 300;
 
 /// The number of plain subscriptions that match the subject.
 fn ask(interest: &mut Interest, subject: &str) -> usize {
-    let known = interest.answer(GLOBAL, subject.as_bytes(), &mut Memo::default());
+    let known = interest.answer(GLOBAL, subject.as_bytes(), &mut CacheHint::default());
     let answer = known.expect("a subject").answer;
     assert_eq!(answer.subject(), subject.as_bytes());
     answer.width()
 }
 
 fn age(interest: &mut Interest) {
-    (0..AGES).for_each(|_| interest.give_back());
+    (0..AGES).for_each(|_| interest.reclaim_memory());
 }
 
 #[test]
@@ -84,8 +85,8 @@ fn an_answer_larger_than_the_cache_is_not_remembered() {
         &mut Vec::new(),
     );
     let Interest { cache, epochs, .. } = &mut interest;
-    let refused = cache.remember(GLOBAL, answer, 0, epochs);
-    assert!(refused.is_err_and(|answer| answer.subject() == b"crowd"));
+    let rejected = cache.insert(GLOBAL, answer, 0, epochs);
+    assert!(rejected.is_err_and(|answer| answer.subject() == b"crowd"));
     assert!(cache.bytes() <= CACHED_BYTES_MAX);
     assert_eq!(interest.cached_count(), 1000, "none gave way for nothing");
 }
@@ -93,14 +94,14 @@ fn an_answer_larger_than_the_cache_is_not_remembered() {
 #[test]
 fn what_a_wide_answer_was_made_in_is_given_back() {
     let mut interest = Interest::new(Arc::default(), 3);
-    let count = SCRATCH_KEPT + 1;
+    let count = SCRATCH_CAPACITY + 1;
     for number in 0..u32::try_from(count).expect("few") {
         subscribe(&mut interest, number, "crowd");
     }
     assert_eq!(ask(&mut interest, "crowd"), count);
     assert!(interest.scratch.plain.capacity() >= count);
     age(&mut interest);
-    assert!(interest.scratch.plain.capacity() <= SCRATCH_KEPT);
+    assert!(interest.scratch.plain.capacity() <= SCRATCH_CAPACITY);
     assert!(!interest.has_reclaimable_memory());
 }
 
@@ -112,7 +113,7 @@ fn subjects_used_once_do_not_fill_the_cache() {
         assert_eq!(ask(&mut interest, &format!("_INBOX.abc.{number}")), 1);
     }
     let count = interest.cached_count();
-    assert!(count < CACHED_AT_ONCE * 2, "{count}");
+    assert!(count < EAGER_CACHE_THRESHOLD * 2, "{count}");
 }
 
 #[test]
@@ -125,20 +126,20 @@ fn expensive_replies_leave_useful_answers_in_the_cache() {
     for number in 0..1_000_000 {
         assert_eq!(ask(&mut interest, &format!("_INBOX.abc.{number}")), 1);
         if number % 1000 == 0 {
-            let before = interest.usage().misses;
+            let before = interest.stats().misses;
             ask(&mut interest, &orders[number / 1000 % orders.len()]);
-            missed += interest.usage().misses - before;
+            missed += interest.stats().misses - before;
         }
     }
     assert!(missed <= 4 * orders.len() as u64, "{missed}");
     let count = interest.cached_count();
-    assert!(count < CACHED_AT_ONCE * 2, "{count}");
+    assert!(count < EAGER_CACHE_THRESHOLD * 2, "{count}");
     // The answer for a further reply needs no pattern matching.
     let subject = Subject::new(b"_INBOX.abc.new").expect("valid");
     let hash = interest.hash(subject.as_bytes());
     interest.take_work();
-    assert!(interest.answer_once(GLOBAL, subject, hash));
-    assert_eq!(interest.once.head_of_one(), b"HMSG _INBOX.abc.new 0 ");
+    assert!(interest.try_shared_answer(GLOBAL, subject, hash));
+    assert_eq!(interest.uncached.single_head(), b"HMSG _INBOX.abc.new 0 ");
     assert_eq!(interest.take_work(), 0);
 }
 
@@ -151,11 +152,11 @@ fn expensive_subjects_used_again_and_again_are_all_remembered() {
     let mut rounds = 0;
     let missed = loop {
         rounds += 1;
-        let before = interest.usage().misses;
+        let before = interest.stats().misses;
         for number in 0..hot {
             ask(&mut interest, &format!("hot.{number}"));
         }
-        let missed = interest.usage().misses - before;
+        let missed = interest.stats().misses - before;
         if missed <= hot as u64 / 1000 || rounds == 20 {
             break missed;
         }
@@ -168,7 +169,7 @@ fn expensive_subjects_used_again_and_again_are_all_remembered() {
     for number in 0..hot {
         ask(&mut interest, &format!("hot.{number}"));
         if number % 4000 == 0 {
-            interest.give_back();
+            interest.reclaim_memory();
         }
     }
     assert!(interest.cached_count() > hot - 5000);

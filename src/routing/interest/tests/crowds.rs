@@ -20,7 +20,7 @@ fn ask(interest: &mut Interest, text: &str, queue: &str) -> Result<SubscriptionI
 }
 
 fn answered(interest: &mut Interest, subject: &str) -> Expected {
-    actual(interest, GLOBAL, subject, &mut Memo::default())
+    actual(interest, GLOBAL, subject, &mut CacheHint::default())
 }
 
 /// Thousands of members in hundreds of groups of two patterns, compared with lists of names.
@@ -40,7 +40,7 @@ fn thousands_of_members_come_and_go_at_random() {
                 interest.apply_peer_update(
                     shard_id(1),
                     &InterestUpdate::new(
-                        Layer::own(AccountId::GLOBAL),
+                        Layer::clients(AccountId::GLOBAL),
                         b"a.b",
                         queue.as_bytes(),
                         weight,
@@ -79,14 +79,14 @@ fn thousands_of_members_come_and_go_at_random() {
         interest.unsubscribe(id, &mut |_| {});
     }
     for queue in peers.keys() {
-        let layer = Layer::own(AccountId::GLOBAL);
+        let layer = Layer::clients(AccountId::GLOBAL);
         interest.apply_peer_update(
             shard_id(1),
             &InterestUpdate::new(layer, b"a.b", queue.as_bytes(), 0),
         );
     }
     assert_eq!(interest.pattern_count(), 0);
-    assert!(interest.own.groups.is_empty(), "a group has leaked");
+    assert!(interest.local.groups.is_empty(), "a group has leaked");
 }
 
 #[test]
@@ -125,17 +125,17 @@ fn a_pattern_takes_no_more_groups_than_its_limit() {
 fn wildcards_that_make_walks_too_long_are_refused() {
     let mut interest = Interest::new(Arc::default(), 3);
     let mut ids = Vec::new();
-    let mut refused = 0;
+    let mut rejected = 0;
     for bits in 0..1u32 << 15 {
         let tokens = (0..15).map(|at| if bits >> at & 1 == 0 { "a" } else { "*" });
         let text = tokens.collect::<Vec<_>>().join(".") + ".x.*";
         match ask(&mut interest, &text, "") {
             Ok(id) => ids.push(id),
-            Err(LimitExceeded::Wildcards) => refused += 1,
+            Err(LimitExceeded::Wildcards) => rejected += 1,
             Err(other) => panic!("{other:?}"),
         }
     }
-    assert!(refused > 1000, "{refused}");
+    assert!(rejected > 1000, "{rejected}");
     let before = interest.subscription_count();
     interest.take_work();
     answered(&mut interest, &["a"; 17].join("."));
@@ -164,7 +164,7 @@ fn a_large_group_is_not_listed_and_all_its_members_are_found() {
     }
     let found = answered(&mut interest, "c");
     assert_eq!(found.groups["q"].0.len(), 2 * count);
-    let known = interest.answer(GLOBAL, b"c", &mut Memo::default());
+    let known = interest.answer(GLOBAL, b"c", &mut CacheHint::default());
     let Recipients::Many(fanout) = known.expect("a subject").answer.recipients() else {
         panic!("a group is many");
     };
@@ -181,7 +181,7 @@ fn an_answer_renders_heads_within_its_limit() {
     }
     let found = answered(&mut interest, &subject);
     assert_eq!(found.plain.len(), count);
-    let known = interest.answer(GLOBAL, subject.as_bytes(), &mut Memo::default());
+    let known = interest.answer(GLOBAL, subject.as_bytes(), &mut CacheHint::default());
     let Recipients::Many(fanout) = known.expect("a subject").answer.recipients() else {
         panic!("there are many");
     };
@@ -225,7 +225,7 @@ fn twins_are_counted_exactly_whoever_comes_and_goes() {
                     .map(|(_, _, text)| *text)
                     .collect();
                 let different: BTreeSet<&str> = of.iter().copied().collect();
-                let twins = interest.subscription_counts.twins_of(slot);
+                let twins = interest.subscription_counts.duplicate_count(slot);
                 assert_eq!(twins, of.len() - different.len());
             }
             for (text, weight) in &told {
@@ -252,8 +252,8 @@ fn a_connection_has_only_so_many_subscriptions_that_ask_for_the_same() {
         .map(|number| ask(&mut interest, ["a", "*"][number % 2], "").expect("below the limit"))
         .collect();
     ids.push(ask(&mut interest, "a", "").expect("two of them are the first of their kind"));
-    assert_eq!(ask(&mut interest, "a", ""), Err(LimitExceeded::Twins));
-    assert_eq!(ask(&mut interest, "*", ""), Err(LimitExceeded::Twins));
+    assert_eq!(ask(&mut interest, "a", ""), Err(LimitExceeded::Duplicates));
+    assert_eq!(ask(&mut interest, "*", ""), Err(LimitExceeded::Duplicates));
     // The limit does not apply to other patterns, queue groups, or other connections.
     ids.push(ask(&mut interest, "b", "").expect("another subject"));
     ids.push(ask(&mut interest, "a", "q").expect("a group"));
@@ -277,11 +277,11 @@ fn a_connection_has_only_so_many_queue_groups_on_wildcards() {
     let asked = ["*.b", "a.*", "*.*", "a.>", "*.>", ">"].into_iter();
     let mut asked = asked.flat_map(|text| (0..QUEUE_GROUPS_MAX).map(move |group| (text, group)));
     let mut ids = Vec::new();
-    let refused = asked.find_map(|(text, group)| {
+    let rejected = asked.find_map(|(text, group)| {
         let asked = ask(&mut interest, text, &format!("{text} {group}"));
         asked.map(|id| ids.push(id)).err()
     });
-    assert_eq!(refused, Some(LimitExceeded::Twins));
+    assert_eq!(rejected, Some(LimitExceeded::Duplicates));
     let patterns = IDENTICAL_SUBSCRIPTIONS_MAX / QUEUE_GROUPS_MAX + 1;
     assert_eq!(
         ids.len(),
@@ -298,9 +298,9 @@ fn a_connection_has_only_so_many_queue_groups_on_wildcards() {
 #[test]
 fn what_many_subscriptions_elsewhere_cost_is_known_here() {
     let mut interest = Interest::new(Arc::default(), 3);
-    let layer = Layer::own(AccountId::GLOBAL);
+    let layer = Layer::clients(AccountId::GLOBAL);
     let price = |interest: &mut Interest, tail_len: usize| {
-        let known = interest.answer(GLOBAL, b"a.b", &mut Memo::default());
+        let known = interest.answer(GLOBAL, b"a.b", &mut CacheHint::default());
         match known.expect("a subject").answer.recipients() {
             Recipients::Many(fanout) => fanout.remote_shard_cost(tail_len),
             _ => 0,
@@ -331,10 +331,10 @@ fn the_groups_of_a_pattern_are_listed_in_parts_while_others_go() {
         .map(|number| ask(&mut interest, "a", &number.to_string()).expect("few"))
         .collect();
     ids.reverse();
-    let mut cursor = Cursor::default();
+    let mut cursor = LedgerCursor::default();
     let mut listed = BTreeSet::new();
     let mut steps = 0;
-    let mut note = |entry: Entry<'_>, _| _ = listed.insert(entry.queue.to_vec());
+    let mut note = |entry: LedgerEntry<'_>, _| _ = listed.insert(entry.queue.to_vec());
     while interest.walk_ledger(&mut cursor, &mut note) {
         steps += 1;
         interest.unsubscribe(ids.pop().expect("more"), &mut |_| {});

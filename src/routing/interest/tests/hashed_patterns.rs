@@ -35,7 +35,7 @@ proptest! {
         let mut wanted = BTreeSet::new();
         let ends = changes.iter().map(|&(shard, is_link, text, _)| (shard, is_link, text, 0));
         for (shard, is_link, text, weight) in changes.iter().copied().chain(ends) {
-            let layer = [Layer::own, Layer::links][usize::from(is_link)](AccountId::GLOBAL);
+            let layer = [Layer::clients, Layer::links][usize::from(is_link)](AccountId::GLOBAL);
             let wants = InterestUpdate {
                 is_first: !wanted.remove(&(shard, is_link, text)),
                 ..InterestUpdate::new(layer, text.as_bytes(), b"", weight)
@@ -45,7 +45,7 @@ proptest! {
             for subject in SUBJECTS {
                 let matching = wanted.iter().filter(|(.., text)| Model::matches(text, subject));
                 let expected: BTreeSet<usize> = matching.map(|(shard, ..)| *shard).collect();
-                let found = actual(&mut interest, GLOBAL, subject, &mut Memo::default());
+                let found = actual(&mut interest, GLOBAL, subject, &mut CacheHint::default());
                 prop_assert_eq!(found.peers, expected, "{}", subject);
                 check_once(&mut interest, GLOBAL, subject);
                 prop_assert_eq!(
@@ -62,14 +62,15 @@ proptest! {
 fn subjects_and_inboxes_need_no_name_and_stay_in_their_account() {
     let mut interest = Interest::new(accounts(), 11);
     interest.use_hashed_patterns();
-    let layer = Layer::own(AccountId::GLOBAL);
+    let layer = Layer::clients(AccountId::GLOBAL);
     let other = Scope::published(AccountId(2));
     for (text, subject) in [("a.b", "a.b"), ("_INBOX.x.*", "_INBOX.x.1")] {
         interest.apply_peer_update(
             shard_id(1),
             &InterestUpdate::new(layer, text.as_bytes(), b"", 1),
         );
-        let mut peers = |scope| actual(&mut interest, scope, subject, &mut Memo::default()).peers;
+        let mut peers =
+            |scope| actual(&mut interest, scope, subject, &mut CacheHint::default()).peers;
         assert_eq!((peers(GLOBAL).len(), peers(other).len()), (1, 0));
     }
     assert!(interest.patterns.is_empty());

@@ -2,7 +2,7 @@
 //! match. Random operations are applied to both, in several accounts that import streams from each
 //! other.
 
-use super::subscription_counts::announced;
+use super::subscription_counts::announced_weight;
 use super::*;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +73,7 @@ const IMPORTS: [(u32, u32, &str, &str); 5] = [
 
 /// The accounts used by all tests in this directory.
 fn accounts() -> Arc<Accounts> {
-    let mut list = model::predefined();
+    let mut list = model::builtin_accounts();
     list.push(model::Account {
         name: "C".to_owned(),
         ..model::Account::default()
@@ -212,7 +212,7 @@ impl Model {
         let of_shard = self.wishes.iter().filter(|wish| wish.shard == shard);
         let kinds = of_shard.map(|wish| {
             let weight = if wish.queue.is_empty() {
-                announced(self.weight(wish))
+                announced_weight(self.weight(wish))
             } else {
                 self.weight(wish)
             };
@@ -229,7 +229,7 @@ impl Asked {
     fn kind(&self) -> Kind {
         let account = AccountId(self.account);
         let layer = match self.imported {
-            None => Layer::own(account),
+            None => Layer::clients(account),
             Some(_) => Layer::importers(account),
         };
         (layer.number(), self.pattern.clone(), self.queue.clone())
@@ -278,7 +278,7 @@ impl Expected {
     }
 }
 
-fn actual(interest: &mut Interest, scope: Scope, subject: &str, memo: &mut Memo) -> Expected {
+fn actual(interest: &mut Interest, scope: Scope, subject: &str, memo: &mut CacheHint) -> Expected {
     let mut found = Expected::default();
     let Some(known) = interest.answer(scope, subject.as_bytes(), memo) else {
         return found;
@@ -292,7 +292,7 @@ fn actual(interest: &mut Interest, scope: Scope, subject: &str, memo: &mut Memo)
         Recipients::None => {}
         Recipients::One { slot, subscription } => {
             claimed.push((*slot, *subscription));
-            found.plain.push(text(answer.head_of_one()));
+            found.plain.push(text(answer.single_head()));
         }
         Recipients::Shards(peers) => found.peers = peers.iter().map(ShardId::index).collect(),
         Recipients::Many(fanout) => {
@@ -319,7 +319,7 @@ fn actual(interest: &mut Interest, scope: Scope, subject: &str, memo: &mut Memo)
             for group in &fanout.groups {
                 let name = text(&group.name);
                 let mut members = Vec::new();
-                for number in 0..group.here {
+                for number in 0..group.local_count {
                     members.push(match group.members.get(number as usize) {
                         Some(member) => claim_listed(&mut claim, member),
                         None => {
@@ -329,10 +329,10 @@ fn actual(interest: &mut Interest, scope: Scope, subject: &str, memo: &mut Memo)
                         }
                     });
                 }
-                let named = subscribers.group_named(fanout, &group.name);
+                let named = subscribers.find_group(fanout, &group.name);
                 assert!(named.is_some_and(|named| std::ptr::eq(named, group)));
                 let peers: BTreeMap<_, _> = group
-                    .elsewhere
+                    .peer_weights
                     .iter()
                     .map(|(shard, weight)| (shard.index(), *weight))
                     .collect();
@@ -406,10 +406,10 @@ proptest! {
         if !has_names {
             interest.use_hashed_patterns();
         }
-        interest.hide(SHY, Some(hidden_from_the_shy()));
+        interest.set_denied_subjects(SHY, Some(hidden_from_the_shy()));
         let mut model = Model::default();
         let mut told = BTreeMap::new();
-        let mut memo = Memo::default();
+        let mut memo = CacheHint::default();
         let mut number = 0;
         for operation in operations {
             match operation {
@@ -447,7 +447,7 @@ proptest! {
             prop_assert_eq!(&told, &model.kinds(HERE));
             if number % 5 == 4 {
                 // The cache drops some answers, and moves others.
-                (0..20).for_each(|_| interest.give_back());
+                (0..20).for_each(|_| interest.reclaim_memory());
             }
         }
         for shard in 1..SHARDS {
@@ -461,7 +461,7 @@ proptest! {
         prop_assert!(told.is_empty());
         prop_assert_eq!((interest.pattern_count(), interest.subscription_count()), (0, 0));
         prop_assert!(interest.patterns.is_empty(), "a trie node has leaked");
-        prop_assert!(interest.own.imported.is_empty(), "an import subscription has leaked");
+        prop_assert!(interest.local.imported.is_empty(), "an import subscription has leaked");
         prop_assert!(interest.subscription_counts.is_empty(), "a count has leaked");
     }
 }
@@ -484,7 +484,7 @@ proptest! {
                     ids.push(interest.subscribe(&wish(&asked), &mut |_| {}).expect("not too much"));
                 }
                 Operation::Subscribe { shard, account, pattern: text, queue } => {
-                    let layer = Layer::own(AccountId(account));
+                    let layer = Layer::clients(AccountId(account));
                     interest.apply_peer_update(shard_id(shard), &InterestUpdate::new(layer, text.as_bytes(), queue.as_bytes(), 1));
                 }
                 Operation::Unsubscribe(index) if !ids.is_empty() => {
@@ -504,12 +504,12 @@ proptest! {
 fn check_once(interest: &mut Interest, scope: Scope, text: &str) -> bool {
     let subject = Subject::new(text.as_bytes()).expect("valid");
     let hash = interest.hash(text.as_bytes());
-    let is_answered = interest.answer_once(scope, subject, hash);
+    let is_answered = interest.try_shared_answer(scope, subject, hash);
     if is_answered {
         let own = interest.resolve(scope, subject, hash);
-        let [once, own] = [&interest.once, &own].map(|answer| {
+        let [once, own] = [&interest.uncached, &own].map(|answer| {
             let recipients = format!("{:?}", answer.recipients());
-            (recipients, answer.head_of_one(), answer.subject())
+            (recipients, answer.single_head(), answer.subject())
         });
         assert_eq!(once, own, "{text}");
     }
@@ -518,7 +518,7 @@ fn check_once(interest: &mut Interest, scope: Scope, text: &str) -> bool {
 
 #[test]
 fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
-    let layer = Layer::own(AccountId(0));
+    let layer = Layer::clients(AccountId(0));
     let scope = Scope::published(AccountId(0));
     let acks = ["$JS.ACK.S.c.1.2", "$JS.ACK.S.d.1.20.3", "$JS.ACK.S.c"];
     let others = [
@@ -550,7 +550,7 @@ fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
 
 #[test]
 fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
-    let layer = Layer::own(AccountId(0));
+    let layer = Layer::clients(AccountId(0));
     let scope = Scope::published(AccountId(0));
     for bucket in ["$KV.B", "$JS.API.DIRECT.GET.KV_B"] {
         let mut interest = Interest::new(accounts(), 11);
@@ -561,7 +561,7 @@ fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
         );
         let check = |interest: &mut Interest, key: &str| {
             let text = format!("{bucket}.{key}");
-            let known = interest.answer(scope, text.as_bytes(), &mut Memo::default());
+            let known = interest.answer(scope, text.as_bytes(), &mut CacheHint::default());
             let answer = known.expect("valid").answer;
             assert_eq!(answer.subject(), text.as_bytes());
             let found = format!("{:?}", answer.recipients());
@@ -589,9 +589,9 @@ fn an_inbox_that_gets_many_messages_is_remembered() {
     let mut interest = Interest::new(accounts(), 11);
     let scope = Scope::published(AccountId(0));
     let mut look_up = |subject: &str| {
-        let known = interest.answer(scope, subject.as_bytes(), &mut Memo::default());
+        let known = interest.answer(scope, subject.as_bytes(), &mut CacheHint::default());
         assert_eq!(known.expect("valid").answer.subject(), subject.as_bytes());
-        interest.usage().misses
+        interest.stats().misses
     };
     for number in 0..10_000 {
         look_up(&format!("_INBOX.a.{number}"));
@@ -664,16 +664,16 @@ fn subscribe(interest: &mut Interest, slot: u32, text: &str) -> SubscriptionId {
 #[test]
 fn nothing_is_hidden_any_more_from_the_next_tenant_of_a_slot() {
     let mut interest = Interest::new(accounts(), 3);
-    interest.hide(SHY, Some(hidden_from_the_shy()));
+    interest.set_denied_subjects(SHY, Some(hidden_from_the_shy()));
     let id = subscribe(&mut interest, SHY.0, ">");
     let hears = |interest: &mut Interest| {
-        !actual(interest, GLOBAL, "a.b", &mut Memo::default())
+        !actual(interest, GLOBAL, "a.b", &mut CacheHint::default())
             .plain
             .is_empty()
     };
     assert!(!hears(&mut interest));
     interest.unsubscribe(id, &mut |_| {});
-    interest.hide(SHY, None);
+    interest.set_denied_subjects(SHY, None);
     subscribe(&mut interest, SHY.0, ">");
     assert!(hears(&mut interest));
 }
@@ -682,7 +682,7 @@ fn nothing_is_hidden_any_more_from_the_next_tenant_of_a_slot() {
 fn a_memo_of_another_account_gives_no_answer_of_its() {
     let mut interest = Interest::new(accounts(), 3);
     subscribe(&mut interest, 1, "a");
-    let mut memo = Memo::default();
+    let mut memo = CacheHint::default();
     for _ in 0..2 {
         // The memo leads to the answer of the other account each time.
         let there = actual(

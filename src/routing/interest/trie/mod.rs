@@ -20,10 +20,10 @@
 
 use super::PatternId;
 use super::branches::Depth;
-use super::space::{LAYERS, Layer};
+use super::space::{LAYER_KINDS, Layer};
 use std::collections::BTreeMap;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
 use trunkline_base::subject::{Pattern, Subject};
@@ -36,8 +36,8 @@ pub(super) struct Trie {
     nodes: Slab<Node>,
     edges: KeyTable,
     /// Indexed by layer kind, then by account.
-    roots: [Vec<u32>; LAYERS],
-    hasher: Keyed,
+    roots: [Vec<u32>; LAYER_KINDS],
+    hasher: KeyedHasher,
 }
 
 #[derive(Debug)]
@@ -46,12 +46,12 @@ struct Node {
     /// The child for `*`. Children for literal tokens are found through `edges`.
     star: u32,
     /// The pattern that ends here, or `NONE`.
-    here: PatternId,
+    terminal: PatternId,
     /// The pattern that ends here with a `>`, or `NONE`.
-    rest: PatternId,
+    full_wildcard: PatternId,
     /// The worst-case number of nodes that a walk visits from here.
     visits: u32,
-    literals: Literals,
+    literals: LiteralVisits,
     token: SmallBytes<14>,
 }
 
@@ -62,7 +62,7 @@ struct Node {
     clippy::box_collection,
     reason = "boxed, it makes no node larger; few nodes have it"
 )]
-enum Literals {
+enum LiteralVisits {
     None,
     Equal { visits: u32, count: u32 },
     Unequal(Box<BTreeMap<u32, u32>>),
@@ -73,78 +73,80 @@ enum Literals {
 /// `current` holds the nodes at the depth being visited, and `next` those at the following depth.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
-    now: Vec<u32>,
+    current: Vec<u32>,
     next: Vec<u32>,
     /// Nodes visited and recipients found since [`super::Interest::take_work`].
     pub(super) visited: u64,
     /// Set if a node reached before the last token has literal children, so a different last token
     /// may match other patterns. Stays set until the caller clears it.
-    pub(super) names_last: bool,
+    pub(super) depends_on_last_token: bool,
     /// Set if the last token led to a node, so a longer subject may match other patterns. Also
     /// stays set.
-    pub(super) reaches_last: bool,
+    pub(super) consumed_last_token: bool,
 }
 
-impl Literals {
+impl LiteralVisits {
     fn max(&self) -> u32 {
         match self {
-            Literals::None => 0,
-            Literals::Equal { visits, .. } => *visits,
-            Literals::Unequal(counts) => counts.last_key_value().map_or(0, |(visits, _)| *visits),
+            LiteralVisits::None => 0,
+            LiteralVisits::Equal { visits, .. } => *visits,
+            LiteralVisits::Unequal(counts) => {
+                counts.last_key_value().map_or(0, |(visits, _)| *visits)
+            }
         }
     }
 
     fn is_none(&self) -> bool {
-        matches!(self, Literals::None)
+        matches!(self, LiteralVisits::None)
     }
 
     /// Updates the `visits` of one child. 0 means that the child does not exist.
-    fn change(&mut self, before: u32, now: u32) {
-        if now > 0 {
-            self.add(now);
+    fn update(&mut self, old_visits: u32, new_visits: u32) {
+        if new_visits > 0 {
+            self.add(new_visits);
         }
-        if before > 0 {
-            self.take(before);
+        if old_visits > 0 {
+            self.remove(old_visits);
         }
     }
 
     fn add(&mut self, added: u32) {
         match self {
-            Literals::None => {
-                *self = Literals::Equal {
+            LiteralVisits::None => {
+                *self = LiteralVisits::Equal {
                     visits: added,
                     count: 1,
                 }
             }
-            Literals::Equal { visits, count } if *visits == added => *count += 1,
-            Literals::Equal { visits, count } => {
+            LiteralVisits::Equal { visits, count } if *visits == added => *count += 1,
+            LiteralVisits::Equal { visits, count } => {
                 let counts = BTreeMap::from([(*visits, *count), (added, 1)]);
-                *self = Literals::Unequal(Box::new(counts));
+                *self = LiteralVisits::Unequal(Box::new(counts));
             }
-            Literals::Unequal(counts) => *counts.entry(added).or_default() += 1,
+            LiteralVisits::Unequal(counts) => *counts.entry(added).or_default() += 1,
         }
     }
 
-    fn take(&mut self, taken: u32) {
+    fn remove(&mut self, removed: u32) {
         match self {
-            Literals::None => {}
-            Literals::Equal { count, .. } => {
+            LiteralVisits::None => {}
+            LiteralVisits::Equal { count, .. } => {
                 *count -= 1;
                 if *count == 0 {
-                    *self = Literals::None;
+                    *self = LiteralVisits::None;
                 }
             }
-            Literals::Unequal(counts) => {
-                if let Some(count) = counts.get_mut(&taken) {
+            LiteralVisits::Unequal(counts) => {
+                if let Some(count) = counts.get_mut(&removed) {
                     *count -= 1;
                     if *count == 0 {
-                        counts.remove(&taken);
+                        counts.remove(&removed);
                     }
                 }
                 if let (1, Some((visits, count))) = (counts.len(), counts.first_key_value()) {
                     let visits = *visits;
                     let count = *count;
-                    *self = Literals::Equal { visits, count };
+                    *self = LiteralVisits::Equal { visits, count };
                 }
             }
         }
@@ -156,10 +158,10 @@ impl Node {
         Node {
             parent,
             star: NONE,
-            here: NONE,
-            rest: NONE,
+            terminal: NONE,
+            full_wildcard: NONE,
             visits,
-            literals: Literals::None,
+            literals: LiteralVisits::None,
             token: SmallBytes::new(token),
         }
     }
@@ -168,8 +170,11 @@ impl Node {
         self.token.as_slice() == b"*"
     }
 
-    fn is_useless(&self) -> bool {
-        self.star == NONE && self.literals.is_none() && self.here == NONE && self.rest == NONE
+    fn is_unused(&self) -> bool {
+        self.star == NONE
+            && self.literals.is_none()
+            && self.terminal == NONE
+            && self.full_wildcard == NONE
     }
 }
 
@@ -178,8 +183,8 @@ impl Trie {
         Trie {
             nodes: Slab::new(),
             edges: KeyTable::new(),
-            roots: [const { Vec::new() }; LAYERS],
-            hasher: Keyed::with_seed(seed),
+            roots: [const { Vec::new() }; LAYER_KINDS],
+            hasher: KeyedHasher::with_seed(seed),
         }
     }
 
@@ -190,21 +195,21 @@ impl Trie {
     }
 
     pub(super) fn find(&self, layer: Layer, pattern: Pattern<'_>) -> Option<PatternId> {
-        let mut at = self.root(layer);
-        if at == NONE {
+        let mut node_id = self.root(layer);
+        if node_id == NONE {
             return None;
         }
         for token in pattern.tokens() {
             match token {
-                b">" => return Some(self.nodes[at].rest).filter(|id| *id != NONE),
-                b"*" => at = self.nodes[at].star,
-                _ => at = self.child(at, token, self.token_hash(token)),
+                b">" => return Some(self.nodes[node_id].full_wildcard).filter(|id| *id != NONE),
+                b"*" => node_id = self.nodes[node_id].star,
+                _ => node_id = self.child(node_id, token, self.token_hash(token)),
             }
-            if at == NONE {
+            if node_id == NONE {
                 return None;
             }
         }
-        Some(self.nodes[at].here).filter(|id| *id != NONE)
+        Some(self.nodes[node_id].terminal).filter(|id| *id != NONE)
     }
 
     /// The worst-case number of nodes that a walk visits in a layer.
@@ -219,74 +224,74 @@ impl Trie {
     pub(super) fn insert(&mut self, layer: Layer, pattern: Pattern<'_>, id: PatternId) {
         let is_open_ended = pattern.is_open_ended();
         let depth = pattern.token_count() - usize::from(is_open_ended);
-        let mut at = self.root(layer);
-        if at == NONE {
-            at = self.nodes.insert(Node::new(NONE, b"", 1));
-            self.set_root(layer, at);
+        let mut node_id = self.root(layer);
+        if node_id == NONE {
+            node_id = self.nodes.insert(Node::new(NONE, b"", 1));
+            self.set_root(layer, node_id);
         }
         // For the first new node: its parent, whether it is a `*`, and its `visits`.
-        let mut added = None;
+        let mut first_new = None;
         for (index, token) in pattern.tokens().take(depth).enumerate() {
             let hash = self.token_hash(token);
             let child = match token {
-                b"*" => self.nodes[at].star,
-                _ => self.child(at, token, hash),
+                b"*" => self.nodes[node_id].star,
+                _ => self.child(node_id, token, hash),
             };
             if child != NONE {
-                at = child;
+                node_id = child;
                 continue;
             }
             // All nodes below a new one are new, and a walk visits each of them.
             let visits = u32::try_from(depth - index).unwrap_or(u32::MAX);
-            let child = self.nodes.insert(Node::new(at, token, visits));
+            let child = self.nodes.insert(Node::new(node_id, token, visits));
             let is_star = token == b"*";
             if is_star {
-                self.nodes[at].star = child;
+                self.nodes[node_id].star = child;
             } else {
-                self.edges.insert(edge_hash(at, hash), child);
+                self.edges.insert(edge_hash(node_id, hash), child);
             }
-            if added.is_some() {
-                let parent = &mut self.nodes[at];
-                parent.literals.change(0, if is_star { 0 } else { visits });
+            if first_new.is_some() {
+                let parent = &mut self.nodes[node_id];
+                parent.literals.update(0, if is_star { 0 } else { visits });
             } else {
-                added = Some((at, is_star, visits));
+                first_new = Some((node_id, is_star, visits));
             }
-            at = child;
+            node_id = child;
         }
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[node_id];
         if is_open_ended {
-            node.rest = id;
+            node.full_wildcard = id;
         } else {
-            node.here = id;
+            node.terminal = id;
         }
-        if let Some((parent, is_star, visits)) = added {
-            self.child_changed(parent, is_star, 0, visits);
+        if let Some((parent, is_star, visits)) = first_new {
+            self.propagate_visits(parent, is_star, 0, visits);
         }
     }
 
     /// Removes a pattern, which must be in the layer, and prunes unused nodes.
     pub(super) fn remove(&mut self, layer: Layer, pattern: Pattern<'_>) {
-        let mut at = self.root(layer);
+        let mut node_id = self.root(layer);
         assert!(
-            at != NONE,
+            node_id != NONE,
             "the layer of the pattern to remove has patterns"
         );
-        let mut open_ended = false;
+        let mut is_open_ended = false;
         for token in pattern.tokens() {
             match token {
-                b">" => open_ended = true,
-                b"*" => at = self.nodes[at].star,
-                _ => at = self.child(at, token, self.token_hash(token)),
+                b">" => is_open_ended = true,
+                b"*" => node_id = self.nodes[node_id].star,
+                _ => node_id = self.child(node_id, token, self.token_hash(token)),
             }
-            assert!(at != NONE, "the pattern to remove is in the trie");
+            assert!(node_id != NONE, "the pattern to remove is in the trie");
         }
-        let node = &mut self.nodes[at];
-        if open_ended {
-            node.rest = NONE;
+        let node = &mut self.nodes[node_id];
+        if is_open_ended {
+            node.full_wildcard = NONE;
         } else {
-            node.here = NONE;
+            node.terminal = NONE;
         }
-        self.prune(layer, at);
+        self.prune(layer, node_id);
     }
 
     /// Finds every pattern of the layer that matches.
@@ -301,71 +306,74 @@ impl Trie {
         if root == NONE {
             return;
         }
-        walk.now.clear();
-        walk.now.push(root);
+        walk.current.clear();
+        walk.current.push(root);
         let mut tokens = subject.tokens();
-        let mut names_token = false;
+        let mut has_literal_child = false;
         while let Some(token) = tokens.next() {
             let hash = self.token_hash(token);
-            names_token = false;
+            has_literal_child = false;
             walk.next.clear();
-            walk.visited += walk.now.len() as u64;
-            for at in &walk.now {
-                let node = &self.nodes[*at];
-                if node.rest != NONE {
-                    found.push(node.rest);
+            walk.visited += walk.current.len() as u64;
+            for node_id in &walk.current {
+                let node = &self.nodes[*node_id];
+                if node.full_wildcard != NONE {
+                    found.push(node.full_wildcard);
                 }
                 if node.star != NONE {
                     walk.next.push(node.star);
                 }
                 if !node.literals.is_none() {
-                    names_token = true;
-                    let child = self.child(*at, token, hash);
+                    has_literal_child = true;
+                    let child = self.child(*node_id, token, hash);
                     if child != NONE {
                         walk.next.push(child);
                     }
                 }
             }
-            std::mem::swap(&mut walk.now, &mut walk.next);
-            if walk.now.is_empty() {
-                walk.names_last |= names_token && tokens.next().is_none();
+            std::mem::swap(&mut walk.current, &mut walk.next);
+            if walk.current.is_empty() {
+                walk.depends_on_last_token |= has_literal_child && tokens.next().is_none();
                 return;
             }
         }
-        walk.names_last |= names_token;
-        walk.reaches_last = true;
-        walk.visited += walk.now.len() as u64;
-        let here = walk.now.iter().map(|at| self.nodes[*at].here);
-        found.extend(here.filter(|id| *id != NONE));
+        walk.depends_on_last_token |= has_literal_child;
+        walk.consumed_last_token = true;
+        walk.visited += walk.current.len() as u64;
+        let terminals = walk
+            .current
+            .iter()
+            .map(|node_id| self.nodes[*node_id].terminal);
+        found.extend(terminals.filter(|id| *id != NONE));
     }
 
     /// How many of a subject's tokens the patterns of a layer examine.
     pub(super) fn depth(&self, layer: Layer, subject: Subject<'_>, walk: &mut Walk) -> Depth {
         let mut depth = Depth::default();
-        walk.now.clear();
-        walk.now
-            .extend(Some(self.root(layer)).filter(|at| *at != NONE));
+        walk.current.clear();
+        walk.current
+            .extend(Some(self.root(layer)).filter(|node_id| *node_id != NONE));
         let mut tokens = subject.tokens();
-        while !walk.now.is_empty() {
+        while !walk.current.is_empty() {
             let Some(token) = tokens.next() else {
-                depth.open_from = usize::MAX;
+                depth.ignored_from = usize::MAX;
                 break;
             };
-            depth.open_from += 1;
+            depth.ignored_from += 1;
             let hash = self.token_hash(token);
             walk.next.clear();
-            walk.visited += walk.now.len() as u64;
-            for at in &walk.now {
-                let node = &self.nodes[*at];
+            walk.visited += walk.current.len() as u64;
+            for node_id in &walk.current {
+                let node = &self.nodes[*node_id];
                 let mut children = [node.star, NONE];
                 if !node.literals.is_none() {
-                    depth.named = depth.open_from;
-                    children[1] = self.child(*at, token, hash);
+                    depth.literal_tokens = depth.ignored_from;
+                    children[1] = self.child(*node_id, token, hash);
                 }
                 walk.next
-                    .extend(children.into_iter().filter(|at| *at != NONE));
+                    .extend(children.into_iter().filter(|node_id| *node_id != NONE));
             }
-            std::mem::swap(&mut walk.now, &mut walk.next);
+            std::mem::swap(&mut walk.current, &mut walk.next);
         }
         depth
     }
@@ -391,43 +399,49 @@ impl Trie {
     /// The child for a literal token, or `NONE`.
     #[inline]
     fn child(&self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
-        let is_it = |key: u32| {
+        let is_match = |key: u32| {
             let node = &self.nodes[key];
             node.parent == parent && node.token.as_slice() == token
         };
-        let found = self.edges.find(edge_hash(parent, token_hash), is_it);
+        let found = self.edges.find(edge_hash(parent, token_hash), is_match);
         found.unwrap_or(NONE)
     }
 
-    /// Propagates a change in the `visits` of a child of `at` towards the root. 0 means that the
-    /// child does not exist.
-    fn child_changed(&mut self, mut at: u32, mut is_star: bool, mut before: u32, mut now: u32) {
-        while at != NONE {
-            let star = self.nodes[at].star;
-            let behind_star = if star == NONE {
+    /// Propagates a change in the `visits` of a child of `node_id` towards the root. 0 means that
+    /// the child does not exist.
+    fn propagate_visits(
+        &mut self,
+        mut node_id: u32,
+        mut is_star: bool,
+        mut old_visits: u32,
+        mut new_visits: u32,
+    ) {
+        while node_id != NONE {
+            let star = self.nodes[node_id].star;
+            let star_visits = if star == NONE {
                 0
             } else {
                 self.nodes[star].visits
             };
-            let node = &mut self.nodes[at];
+            let node = &mut self.nodes[node_id];
             if !is_star {
-                node.literals.change(before, now);
+                node.literals.update(old_visits, new_visits);
             }
-            let sum = behind_star.saturating_add(node.literals.max());
-            before = node.visits;
-            now = sum.saturating_add(1);
-            if before == now {
+            let sum = star_visits.saturating_add(node.literals.max());
+            old_visits = node.visits;
+            new_visits = sum.saturating_add(1);
+            if old_visits == new_visits {
                 return;
             }
-            node.visits = now;
+            node.visits = new_visits;
             is_star = node.is_star();
-            at = node.parent;
+            node_id = node.parent;
         }
     }
 
-    fn prune(&mut self, layer: Layer, mut at: u32) {
-        while self.nodes[at].is_useless() {
-            let Some(node) = self.nodes.remove(at) else {
+    fn prune(&mut self, layer: Layer, mut node_id: u32) {
+        while self.nodes[node_id].is_unused() {
+            let Some(node) = self.nodes.remove(node_id) else {
                 unreachable!("the node was just looked at");
             };
             let parent = node.parent;
@@ -439,24 +453,24 @@ impl Trie {
                 self.nodes[parent].star = NONE;
             } else {
                 let hash = edge_hash(parent, self.token_hash(node.token.as_slice()));
-                self.edges.remove(hash, at);
+                self.edges.remove(hash, node_id);
             }
             // If the parent is about to be removed too, its `visits` need no update.
-            let alone = &self.nodes[parent];
-            let here = alone.here;
-            let rest = alone.rest;
-            let star = alone.star;
-            let is_last = match &alone.literals {
-                Literals::None => true,
-                Literals::Equal { count, .. } => !is_star && *count == 1,
-                Literals::Unequal(_) => false,
+            let parent_node = &self.nodes[parent];
+            let terminal = parent_node.terminal;
+            let full_wildcard = parent_node.full_wildcard;
+            let star = parent_node.star;
+            let is_last_child = match &parent_node.literals {
+                LiteralVisits::None => true,
+                LiteralVisits::Equal { count, .. } => !is_star && *count == 1,
+                LiteralVisits::Unequal(_) => false,
             };
-            if here == NONE && rest == NONE && star == NONE && is_last {
-                self.nodes[parent].literals = Literals::None;
+            if terminal == NONE && full_wildcard == NONE && star == NONE && is_last_child {
+                self.nodes[parent].literals = LiteralVisits::None;
             } else {
-                return self.child_changed(parent, is_star, node.visits, 0);
+                return self.propagate_visits(parent, is_star, node.visits, 0);
             }
-            at = parent;
+            node_id = parent;
         }
     }
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use trunkline_base::ids::AccountId;
 
-const LAYER: Layer = Layer::own(AccountId::GLOBAL);
+const LAYER: Layer = Layer::clients(AccountId::GLOBAL);
 
 fn pattern(text: &str) -> Pattern<'_> {
     Pattern::new(text.as_bytes()).expect("valid")

@@ -1,8 +1,8 @@
 //! Packs the messages of a delivery batch (messages that a stream sends in one go, see
 //! `router::delivery_batch`) into a parcel for another shard. *Hot path.*
 
-use super::head::{HEAD, MessageHead};
-use super::{IN_DELIVERY_BATCH, Parcel, Routing, narrow};
+use super::head::{HEAD_LEN, MessageHead};
+use super::{IN_DELIVERY_BATCH, Parcel, Routing, to_u32};
 use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::tail::Tail;
 
@@ -13,28 +13,30 @@ impl Parcel {
     #[inline]
     pub(in crate::lanes) fn put_in_delivery_batch(
         &mut self,
-        (subject, shown): (&[u8], Option<&[u8]>),
+        (subject, shown_subject): (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         routing: Routing,
     ) {
         let packed = &mut self.packed;
-        let shown = shown.unwrap_or_default();
-        let [first, second, third, fourth] = narrow(shown.len()).to_le_bytes();
-        let start = [IN_DELIVERY_BATCH, first, second, third, fourth];
-        packed.reserve(start.len() + shown.len() + HEAD + subject.len() + tail.len_max());
-        packed.extend_from_slice(&start);
-        if !shown.is_empty() {
-            packed.extend_from_slice(shown);
+        let shown_subject = shown_subject.unwrap_or_default();
+        let [b0, b1, b2, b3] = to_u32(shown_subject.len()).to_le_bytes();
+        let prefix = [IN_DELIVERY_BATCH, b0, b1, b2, b3];
+        packed.reserve(
+            prefix.len() + shown_subject.len() + HEAD_LEN + subject.len() + tail.len_max(),
+        );
+        packed.extend_from_slice(&prefix);
+        if !shown_subject.is_empty() {
+            packed.extend_from_slice(shown_subject);
         }
-        let head_at = packed.len();
+        let head_offset = packed.len();
         // Reserve space for the head. It holds the tail's lengths, so it is filled in after the
         // tail has been written.
-        packed.extend_from_slice(&[0; HEAD]);
+        packed.extend_from_slice(&[0; HEAD_LEN]);
         packed.extend_from_slice(subject);
-        let tail_at = packed.len();
+        let tail_offset = packed.len();
         tail.write_to(packed);
-        let uniform = UniformBatch::of_one(tail.written(subject, &packed[tail_at..]));
-        let head = MessageHead::new(&uniform, false, routing).pack();
-        packed[head_at..][..HEAD].copy_from_slice(&head);
+        let batch = UniformBatch::single(tail.to_message(subject, &packed[tail_offset..]));
+        let head = MessageHead::new(&batch, false, routing).pack();
+        packed[head_offset..][..HEAD_LEN].copy_from_slice(&head);
     }
 }

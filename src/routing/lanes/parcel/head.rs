@@ -22,7 +22,7 @@
 //!     28     4  count (low COUNT_BITS bits), then the account
 //! ```
 
-use super::{MESSAGES, Routing, Sender, narrow};
+use super::{MESSAGES, Routing, Sender, to_u32};
 use crate::interest::{Audience, Scope};
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_protocols::protocol::message::UniformBatch;
@@ -30,12 +30,12 @@ use trunkline_protocols::protocol::message::UniformBatch;
 pub(super) struct MessageHead {
     flags: u8,
     pub(super) hops: u8,
-    pub(super) picks: u16,
+    pub(super) pick_count: u16,
     pub(super) subject_len: u16,
     /// The length of the control line after the reply subject, which holds the size fields. Stored
     /// separately from `reply_len`, because their sum may not fit in a `u16`: a NATS header added
     /// by the server makes the size fields longer.
-    pub(super) lengths_len: u16,
+    pub(super) size_fields_len: u16,
     pub(super) reply_len: u16,
     header_len: u32,
     pub(super) tail_len: u32,
@@ -52,7 +52,7 @@ pub(super) const ECHO: u8 = 2;
 pub(super) const SHARED: u8 = 4;
 /// The bit position of the audience (the kinds of recipient that may get the messages) within the
 /// flags.
-const AUDIENCE_AT: u32 = 3;
+const AUDIENCE_SHIFT: u32 = 3;
 
 pub(super) const NO_HEADERS: u32 = u32::MAX;
 
@@ -65,17 +65,13 @@ const COUNT_BITS: u32 = u32::BITS - AccountId::BITS;
 /// again.
 pub(super) const PICKS_MAX: usize = u16::MAX as usize;
 
-pub(super) const HEAD: usize = 32;
-pub(super) const PICKS_AT: usize = 4;
+pub(super) const HEAD_LEN: usize = 32;
+pub(super) const PICKS_OFFSET: usize = 4;
 
 impl MessageHead {
     #[inline]
-    pub(super) fn new(
-        uniform: &UniformBatch<'_>,
-        is_shared: bool,
-        routing: Routing,
-    ) -> MessageHead {
-        let message = &uniform.first;
+    pub(super) fn new(batch: &UniformBatch<'_>, is_shared: bool, routing: Routing) -> MessageHead {
+        let message = &batch.first;
         let Routing {
             scope,
             publisher,
@@ -83,33 +79,37 @@ impl MessageHead {
             echo,
             hops,
         } = routing;
-        let short = |len: u32| u16::try_from(len).expect("each part of a control line fits in a u16");
+        let to_u16 =
+            |len: u32| u16::try_from(len).expect("each part of a control line fits in a u16");
         MessageHead {
             flags: (u8::from(plain) * PLAIN)
                 | (u8::from(echo) * ECHO)
                 | (u8::from(is_shared) * SHARED)
-                | (scope.audience().bits() << AUDIENCE_AT),
+                | (scope.audience().bits() << AUDIENCE_SHIFT),
             hops,
-            picks: 0,
-            subject_len: short(narrow(message.subject.len())),
-            lengths_len: short(message.line_len - message.reply_len),
-            reply_len: short(message.reply_len),
+            pick_count: 0,
+            subject_len: to_u16(to_u32(message.subject.len())),
+            size_fields_len: to_u16(message.line_len - message.reply_len),
+            reply_len: to_u16(message.reply_len),
             header_len: message.header_len.unwrap_or(NO_HEADERS),
-            tail_len: narrow(message.tail.len()),
-            count: narrow(uniform.count),
+            tail_len: to_u32(message.tail.len()),
+            count: to_u32(batch.count),
             account: scope.account(),
             publisher,
         }
     }
 
     #[inline]
-    pub(super) fn is(&self, flag: u8) -> bool {
+    pub(super) fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
     #[inline]
     pub(super) fn scope(&self) -> Scope {
-        Scope::new(self.account, Audience::from_bits(self.flags >> AUDIENCE_AT))
+        Scope::new(
+            self.account,
+            Audience::from_bits(self.flags >> AUDIENCE_SHIFT),
+        )
     }
 
     #[inline]
@@ -118,20 +118,20 @@ impl MessageHead {
     }
 
     #[inline]
-    pub(super) fn pack(&self) -> [u8; HEAD] {
-        let mut packed = [0; HEAD];
+    pub(super) fn pack(&self) -> [u8; HEAD_LEN] {
+        let mut packed = [0; HEAD_LEN];
         packed[0] = MESSAGES;
         packed[1] = self.flags;
         packed[2] = self.hops;
         packed[3] = self.publisher.shard.0;
-        packed[PICKS_AT..6].copy_from_slice(&self.picks.to_le_bytes());
+        packed[PICKS_OFFSET..6].copy_from_slice(&self.pick_count.to_le_bytes());
         packed[6..8].copy_from_slice(&self.subject_len.to_le_bytes());
-        packed[8..10].copy_from_slice(&self.lengths_len.to_le_bytes());
+        packed[8..10].copy_from_slice(&self.size_fields_len.to_le_bytes());
         packed[10..12].copy_from_slice(&self.reply_len.to_le_bytes());
         packed[12..16].copy_from_slice(&self.header_len.to_le_bytes());
         packed[16..20].copy_from_slice(&self.tail_len.to_le_bytes());
         packed[20..24].copy_from_slice(&self.publisher.connection.slot.0.to_le_bytes());
-        packed[24..28].copy_from_slice(&self.publisher.connection.reuse.to_le_bytes());
+        packed[24..28].copy_from_slice(&self.publisher.connection.generation.to_le_bytes());
         let count_and_account = self.count | (self.account.0 << COUNT_BITS);
         packed[28..32].copy_from_slice(&count_and_account.to_le_bytes());
         packed
@@ -139,27 +139,28 @@ impl MessageHead {
 
     /// Decodes a head whose first byte, the item kind, has already been consumed.
     #[inline]
-    pub(super) fn unpack(packed: &[u8; HEAD - 1]) -> MessageHead {
+    pub(super) fn unpack(packed: &[u8; HEAD_LEN - 1]) -> MessageHead {
         // The closures take offsets from the layout above. `packed` lacks byte 0, so each index is
         // one less than its offset.
-        let two = |at: usize| u16::from_le_bytes([packed[at - 1], packed[at]]);
-        let four = |at: usize| u32::from(two(at)) | (u32::from(two(at + 2)) << 16);
+        let read_u16 = |offset: usize| u16::from_le_bytes([packed[offset - 1], packed[offset]]);
+        let read_u32 =
+            |offset: usize| u32::from(read_u16(offset)) | (u32::from(read_u16(offset + 2)) << 16);
         MessageHead {
             flags: packed[0],
             hops: packed[1],
-            picks: two(PICKS_AT),
-            subject_len: two(6),
-            lengths_len: two(8),
-            reply_len: two(10),
-            header_len: four(12),
-            tail_len: four(16),
-            count: four(28) & ((1 << COUNT_BITS) - 1),
-            account: AccountId(four(28) >> COUNT_BITS),
+            pick_count: read_u16(PICKS_OFFSET),
+            subject_len: read_u16(6),
+            size_fields_len: read_u16(8),
+            reply_len: read_u16(10),
+            header_len: read_u32(12),
+            tail_len: read_u32(16),
+            count: read_u32(28) & ((1 << COUNT_BITS) - 1),
+            account: AccountId(read_u32(28) >> COUNT_BITS),
             publisher: Sender::new(
                 ShardId(packed[2]),
                 ConnectionId {
-                    slot: Slot(four(20)),
-                    reuse: four(24),
+                    slot: Slot(read_u32(20)),
+                    generation: read_u32(24),
                 },
             ),
         }

@@ -10,8 +10,8 @@
 //! | `Resume` | that outbox has drained | the pause times out |
 //! | `Responder` | the publisher of the following response | a measurement lacks a name |
 //! | `Traced` | a message with a trace | see below |
-//! | `Report` | the outcome of a traced message | see below |
-//! | `Move` | later messages for this connection are for its new shard | see below |
+//! | `TraceReport` | the outcome of a traced message | see below |
+//! | `Migration` | later messages for this connection are for its new shard | see below |
 //! | `HostMessage` | a value for an account's streams | see below |
 //! | `Shown` | a message that is delivered with another subject | see below |
 //! | `InDeliveryBatch` | a message that probably has the previous recipient | see below |
@@ -41,14 +41,14 @@ use trunkline_base::limits;
 use trunkline_protocols::protocol::message::UniformBatch;
 
 pub use publish_batch::ForwardedPublishBatch;
-pub use unpacking::{Items, Left};
+pub use unpacking::{Items, Remainder};
 
 /// The items for one shard.
 #[derive(Debug, Default)]
 pub struct Parcel {
     packed: Vec<u8>,
     /// Tails (the bytes after the subject) of large messages, which are shared and not copied.
-    shared: Vec<Bytes>,
+    shared_tails: Vec<Bytes>,
     shared_bytes: usize,
     /// The values of the `HostMessage` items, until they are taken.
     host_messages: Vec<Option<Box<dyn Any + Send>>>,
@@ -59,7 +59,7 @@ pub struct Parcel {
 #[derive(Debug)]
 pub enum Item<'a> {
     InterestUpdate(InterestUpdate<'a>),
-    Messages(Carried<'a>),
+    Messages(ForwardedMessages<'a>),
     PublishBatch(ForwardedPublishBatch<'a>),
     /// Identifies the publisher of the next item, which is the response to a request with latency
     /// tracking. The same item is also used to report that the account's JetStream has no responder
@@ -72,22 +72,22 @@ pub enum Item<'a> {
     },
     Pause(ConnectionId, Pause),
     Resume(ConnectionId),
-    Traced(Ticket, Carried<'a>),
-    Report(Report<'a>),
-    Move(Move),
+    Traced(TraceTicket, ForwardedMessages<'a>),
+    TraceReport(TraceReport<'a>),
+    Migration(Migration),
     /// A value for an account's streams, as an index for [`Parcel::take_host_message`].
     HostMessage(AccountId, usize),
     /// A message, and the subject that subscribers see.
-    Shown(&'a [u8], Carried<'a>),
+    Shown(&'a [u8], ForwardedMessages<'a>),
     /// One message for plain subscriptions, and the subject that they see if it differs.
-    InDeliveryBatch(Option<&'a [u8]>, Carried<'a>),
-    /// Context that applies to the later items on the lane ([`super::Lanes::set_passing`]).
-    Passing(&'a [u8]),
+    InDeliveryBatch(Option<&'a [u8]>, ForwardedMessages<'a>),
+    /// Context that applies to the later items on the lane ([`super::Lanes::set_context`]).
+    Context(&'a [u8]),
 }
 
 /// The trace context that travels with a traced message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket {
+pub struct TraceTicket {
     /// The number of the trace on the publisher's shard.
     pub number: u32,
     /// This copy's share of the trace. The trace is complete when all shares have been reported.
@@ -95,18 +95,18 @@ pub struct Ticket {
     /// The account in which the message was published.
     pub account: AccountId,
     /// Whether the message is only traced, and not delivered.
-    pub only: bool,
+    pub trace_only: bool,
 }
 
 /// The outcome of a traced message on another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Report<'a> {
+pub struct TraceReport<'a> {
     pub number: u32,
     pub weight: u32,
     /// The rendered steps, separated by commas.
     pub steps: &'a [u8],
     /// The number of steps in `steps`. `omitted` counts those that did not fit.
-    pub told: u32,
+    pub step_count: u32,
     pub omitted: u32,
     /// The number of other servers that received the message and will report on it.
     pub hops: u32,
@@ -114,7 +114,7 @@ pub struct Report<'a> {
 
 /// Messages in transit to another shard.
 #[derive(Debug)]
-pub struct Carried<'a> {
+pub struct ForwardedMessages<'a> {
     pub uniform: UniformBatch<'a>,
     pub scope: Scope,
     /// The tail as a shared buffer, if it is large. In that case `uniform` holds a single message.
@@ -134,7 +134,7 @@ pub struct Carried<'a> {
 
 /// A connection that migrates between shards, with its IDs on both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Move {
+pub struct Migration {
     pub from: ShardId,
     pub old_id: ConnectionId,
     pub to: ShardId,
@@ -161,20 +161,20 @@ pub enum Pause {
     /// The shard of the publisher's consumers is behind on sending, or the queue of a socketless
     /// session is too long.
     Long,
-    /// A stream is behind. Only [`Pause::Lifted`] ends this pause early, not a consumer that has
-    /// drained.
-    Held,
+    /// A stream is behind. Only [`Pause::Unthrottled`] ends this pause early, not a consumer that
+    /// has drained.
+    Throttled,
     /// The stream has caught up.
-    Lifted,
+    Unthrottled,
 }
 
 impl Pause {
     pub fn duration(self) -> Duration {
         match self {
-            Pause::Short => limits::PAUSE,
+            Pause::Short => limits::PUBLISHER_PAUSE,
             Pause::Stall(millis) => Duration::from_millis(millis.into()),
-            Pause::Long | Pause::Held => limits::PAUSE_LONG,
-            Pause::Lifted => Duration::ZERO,
+            Pause::Long | Pause::Throttled => limits::PUBLISHER_PAUSE_LONG,
+            Pause::Unthrottled => Duration::ZERO,
         }
     }
 }
@@ -186,21 +186,21 @@ const PAUSE: u8 = 3;
 const RESUME: u8 = 4;
 const RESPONDER: u8 = 5;
 const TRACED: u8 = 6;
-const REPORT: u8 = 7;
-const MOVE: u8 = 8;
+const TRACE_REPORT: u8 = 7;
+const MIGRATION: u8 = 8;
 const SHOWN: u8 = 9;
 const PAUSE_LONG: u8 = 10;
-const PAUSE_HELD: u8 = 11;
-const PAUSE_LIFTED: u8 = 12;
+const PAUSE_THROTTLED: u8 = 11;
+const PAUSE_UNTHROTTLED: u8 = 12;
 const HOST_MESSAGE: u8 = 13;
 const PAUSE_STALL: u8 = 14;
 const PUBLISH_BATCH: u8 = 16;
 const IN_DELIVERY_BATCH: u8 = 15;
-const PASSING: u8 = 17;
+const CONTEXT: u8 = 17;
 
 impl Parcel {
     /// Creates an empty parcel from a recycled buffer.
-    pub(super) fn reusing(mut packed: Vec<u8>) -> Parcel {
+    pub(super) fn with_buffer(mut packed: Vec<u8>) -> Parcel {
         packed.clear();
         Parcel::sealed(packed, Now::ZERO)
     }
@@ -209,7 +209,7 @@ impl Parcel {
     pub(super) fn sealed(packed: Vec<u8>, sealed_at: Now) -> Parcel {
         Parcel {
             packed,
-            shared: Vec::new(),
+            shared_tails: Vec::new(),
             shared_bytes: 0,
             host_messages: Vec::new(),
             sealed_at,
@@ -229,8 +229,8 @@ impl Parcel {
     }
 
     /// Takes the value of an [`Item::HostMessage`].
-    pub fn take_host_message(&mut self, place: usize) -> Box<dyn Any + Send> {
-        self.host_messages[place]
+    pub fn take_host_message(&mut self, index: usize) -> Box<dyn Any + Send> {
+        self.host_messages[index]
             .take()
             .expect("each host message is taken only once")
     }
@@ -248,35 +248,35 @@ impl Parcel {
     }
 
     /// The parcel's size in bytes, including shared tails.
-    pub fn weight(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.packed.len() + self.shared_bytes
     }
 
     /// Whether the parcel came from an announcement lane, in which case it holds only
     /// announcements.
     #[inline]
-    pub fn announces(&self) -> bool {
+    pub fn is_announcement(&self) -> bool {
         self.packed.first() == Some(&INTEREST_UPDATE)
     }
 }
 
-impl<'a> Carried<'a> {
+impl<'a> ForwardedMessages<'a> {
     /// Skips the first `count` messages. There must be more than `count`.
-    pub fn behind(self, count: usize) -> Carried<'a> {
-        let uniform = self.uniform.behind(count);
-        Carried { uniform, ..self }
+    pub fn skip(self, count: usize) -> ForwardedMessages<'a> {
+        let uniform = self.uniform.skip(count);
+        ForwardedMessages { uniform, ..self }
     }
 
     /// Iterates over the individual messages.
-    pub fn singly(&self) -> impl Iterator<Item = Carried<'a>> {
+    pub fn iter_single(&self) -> impl Iterator<Item = ForwardedMessages<'a>> {
         self.uniform
-            .singly()
-            .map(|uniform| Carried { uniform, ..*self })
+            .iter_single()
+            .map(|uniform| ForwardedMessages { uniform, ..*self })
     }
 }
 
 #[inline]
-fn narrow(len: usize) -> u32 {
+fn to_u32(len: usize) -> u32 {
     u32::try_from(len).expect("subjects, tails and picks fit 4 GiB")
 }
 

@@ -2,7 +2,7 @@
 //! another shard. Its bytes and its offset table are each packed with a single `memcpy`. *Hot path*
 //! of streams.
 
-use super::{Carried, Sender};
+use super::{ForwardedMessages, Sender};
 use crate::interest::Scope;
 use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::publish_batch::PublishBatch;
@@ -18,16 +18,16 @@ pub struct ForwardedPublishBatch<'a> {
 
 impl<'a> ForwardedPublishBatch<'a> {
     /// The messages after the first `count`.
-    pub fn behind(self, count: usize) -> ForwardedPublishBatch<'a> {
-        let batch = self.batch.behind(count);
+    pub fn skip(self, count: usize) -> ForwardedPublishBatch<'a> {
+        let batch = self.batch.skip(count);
         ForwardedPublishBatch { batch, ..self }
     }
 
     /// Iterates over the individual messages.
     #[inline]
-    pub fn singly(self) -> impl Iterator<Item = Carried<'a>> {
-        self.batch.messages().map(move |message| Carried {
-            uniform: UniformBatch::of_one(message),
+    pub fn iter_single(self) -> impl Iterator<Item = ForwardedMessages<'a>> {
+        self.batch.messages().map(move |message| ForwardedMessages {
+            uniform: UniformBatch::single(message),
             scope: self.scope,
             shared: None,
             publisher: self.publisher,

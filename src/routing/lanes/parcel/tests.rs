@@ -20,7 +20,7 @@ fn picks_that_a_head_cannot_count_go_with_copies() {
         ShardId(1),
         ConnectionId {
             slot: Slot(0),
-            reuse: 0,
+            generation: 0,
         },
     );
     let routing = Routing {
@@ -40,7 +40,7 @@ fn picks_that_a_head_cannot_count_go_with_copies() {
     let packed = |count: usize| {
         let mut parcel = Parcel::default();
         let picks = names[..count].iter().map(String::as_bytes);
-        parcel.put_messages(&UniformBatch::of_one(message), None, routing, picks);
+        parcel.put_messages(&UniformBatch::single(message), None, routing, picks);
         let items = parcel.items();
         let messages = items.map(|item| match item {
             Item::Messages(carried) => {
@@ -76,8 +76,8 @@ fn the_longest_reply_comes_out_with_lengths_that_a_header_has_made_longer() {
     let message = Message {
         subject: b"m",
         tail: &tail,
-        line_len: narrow(line.len()),
-        reply_len: narrow(reply.len()),
+        line_len: to_u32(line.len()),
+        reply_len: to_u32(reply.len()),
         header_len: Some(108),
     };
     assert!(line.len() > reply.len() + 8);
@@ -87,7 +87,7 @@ fn the_longest_reply_comes_out_with_lengths_that_a_header_has_made_longer() {
             ShardId(0),
             ConnectionId {
                 slot: Slot(1),
-                reuse: 2,
+                generation: 2,
             },
         ),
         plain: true,
@@ -96,7 +96,7 @@ fn the_longest_reply_comes_out_with_lengths_that_a_header_has_made_longer() {
     };
     let mut parcel = Parcel::default();
     parcel.put_messages(
-        &UniformBatch::of_one(message),
+        &UniformBatch::single(message),
         None,
         routing,
         std::iter::empty(),
@@ -115,7 +115,7 @@ proptest! {
              prop::collection::vec("[a-z]{1,9}", 0..3), any::<bool>(), 0u8..4, 1usize..4), 0..20),
         weight in any::<u32>(),
     ) {
-        let publisher = Sender::new(ShardId(3), ConnectionId { slot: Slot(9), reuse: 8 });
+        let publisher = Sender::new(ShardId(3), ConnectionId { slot: Slot(9), generation: 8 });
         let layer = Layer::importers(AccountId::MAX);
         let wants = InterestUpdate::new(layer, b"a.*", b"q", weight);
         let mut parcel = Parcel::default();
@@ -140,8 +140,8 @@ proptest! {
             let message = Message {
                 subject: subject.as_bytes(),
                 tail: &bytes[..len],
-                line_len: narrow(line.len()),
-                reply_len: narrow(reply.len()),
+                line_len: to_u32(line.len()),
+                reply_len: to_u32(reply.len()),
                 header_len: share.then_some(0),
             };
             let shared = share.then(|| Bytes::copy_from_slice(&bytes));
@@ -152,11 +152,11 @@ proptest! {
             let picks = picks.iter().map(|pick| pick.as_bytes().to_vec()).collect();
             expected.push((subject.as_bytes().to_vec(), tails, share.then_some(0), picks, *plain, *hops));
         }
-        let ticket = Ticket { number: weight, weight: 1 << 31, account: AccountId::MAX, only: weight % 2 == 0 };
+        let ticket = TraceTicket { number: weight, weight: 1 << 31, account: AccountId::MAX, trace_only: weight % 2 == 0 };
         let traced = Message { subject: b"t", tail: b"2\r\nhi\r\n", line_len: 3, reply_len: 0, header_len: None };
         let routing = Routing { scope: scopes[1], publisher, plain: true, echo: false, hops: 2 };
-        parcel.put_traced(ticket, &UniformBatch::of_one(traced), None, routing, std::iter::once(&b"q"[..]));
-        let report = Report { number: 7, weight, steps: b"{},{}", told: 2, omitted: weight, hops: 3 };
+        parcel.put_traced(ticket, &UniformBatch::single(traced), None, routing, std::iter::once(&b"q"[..]));
+        let report = TraceReport { number: 7, weight, steps: b"{},{}", step_count: 2, omitted: weight, hops: 3 };
         parcel.put_report(report);
         parcel.put_responder(AccountId::MAX, b"_R_.a.b.T", b"{}");
         parcel.put_pause(publisher.connection, Pause::Short);
@@ -170,7 +170,7 @@ proptest! {
             let Some(Item::Messages(carried)) = items.next() else { panic!("a message is missing") };
             prop_assert_eq!(carried.uniform.first.subject, subject);
             prop_assert_eq!(carried.uniform.tails().collect::<Vec<_>>(), tails.clone());
-            let singly: Vec<_> = carried.singly().map(|one| one.uniform.first.tail).collect();
+            let singly: Vec<_> = carried.iter_single().map(|one| one.uniform.first.tail).collect();
             prop_assert_eq!(singly, tails);
             prop_assert_eq!(carried.uniform.first.header_len, header_len);
             prop_assert_eq!(carried.picks().map(<[u8]>::to_vec).collect::<Vec<_>>(), picks);
@@ -180,7 +180,7 @@ proptest! {
         let Some(Item::Traced(other, carried)) = items.next() else { panic!("the traced one is missing") };
         prop_assert_eq!((other, carried.uniform.first), (ticket, traced));
         prop_assert_eq!(carried.picks().collect::<Vec<_>>(), [b"q"]);
-        prop_assert!(matches!(items.next(), Some(Item::Report(other)) if other == report));
+        prop_assert!(matches!(items.next(), Some(Item::TraceReport(other)) if other == report));
         let responder = items.next();
         let Some(Item::Responder { account: AccountId::MAX, subject: b"_R_.a.b.T", info: b"{}" }) = responder else {
             panic!("the responder came out as {responder:?}");
@@ -220,14 +220,14 @@ proptest! {
         header_len in proptest::option::of(0..NO_HEADERS),
         (number, other_number, hops) in (numbers(), numbers(), any::<u8>()),
         (count, pick_count) in counts(),
-        (is_shared, only) in any::<(bool, bool)>(),
+        (is_shared, trace_only) in any::<(bool, bool)>(),
     ) {
         let pattern = vec![b'p'; pattern_len];
         let queue = vec![b'q'; queue_len];
         let account = AccountId(number >> 12);
-        let connection = ConnectionId { slot: Slot(number), reuse: other_number };
+        let connection = ConnectionId { slot: Slot(number), generation: other_number };
         let publisher = Sender::new(ShardId(hops), connection);
-        let scope = if only { Scope::served(account) } else { Scope::published(account) };
+        let scope = if trace_only { Scope::served(account) } else { Scope::published(account) };
         let routing = Routing { scope, publisher, plain: true, echo: is_shared, hops };
         let tail_len = if count > 1 { 1 + tail_len % 8 } else { tail_len.max(1) };
         let tails: Vec<u8> = (0..=250).cycle().take(tail_len * count).collect();
@@ -246,21 +246,21 @@ proptest! {
             .collect();
         let names = || picks.iter().map(|name| &name[..]);
         let layer = Layer::importers(account);
-        let ticket = Ticket { number, weight: other_number, account, only };
-        let report = Report { number, weight: other_number, steps: &tails, told: number, omitted: other_number, hops: number };
+        let ticket = TraceTicket { number, weight: other_number, account, trace_only };
+        let report = TraceReport { number, weight: other_number, steps: &tails, step_count: number, omitted: other_number, hops: number };
 
         let mut parcel = Parcel::default();
         parcel.put_interest_update(&InterestUpdate::new(layer, &pattern, &queue, number));
         parcel.put_messages(&uniform, shared.as_ref(), routing, names());
         parcel.put_resume(connection);
-        parcel.put_traced(ticket, &UniformBatch::of_one(first), shared.as_ref(), routing, names());
+        parcel.put_traced(ticket, &UniformBatch::single(first), shared.as_ref(), routing, names());
         parcel.put_responder(account, &pattern, &tails);
         parcel.put_report(report);
         parcel.put_pause(connection, Pause::Long);
         parcel.put_pause(connection, Pause::Stall(7));
-        let moved = Move { from: ShardId(hops), old_id: connection, to: ShardId(1), new_id: connection };
-        parcel.put_move(moved);
-        parcel.put_shown(&queue, &UniformBatch::of_one(first), shared.as_ref(), routing, names());
+        let moved = Migration { from: ShardId(hops), old_id: connection, to: ShardId(1), new_id: connection };
+        parcel.put_migration(moved);
+        parcel.put_shown(&queue, &UniformBatch::single(first), shared.as_ref(), routing, names());
 
         let mut items = parcel.items();
         let wants = items.next();
@@ -305,13 +305,13 @@ proptest! {
             }
         };
         let more = pick_count.saturating_sub(PICKS_MAX);
-        prop_assert_eq!(copies, if only { 0 } else { more }, "what is only traced is not delivered");
+        prop_assert_eq!(copies, if trace_only { 0 } else { more }, "what is only traced is not delivered");
         let Some(Item::Responder { account: of, subject, info }) = responder else { panic!("the responder is missing") };
         prop_assert!(of == account && subject == pattern && info == tails);
-        prop_assert!(matches!(items.next(), Some(Item::Report(other)) if other == report));
+        prop_assert!(matches!(items.next(), Some(Item::TraceReport(other)) if other == report));
         prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Long)) if id == connection));
         prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Stall(7))) if id == connection));
-        prop_assert!(matches!(items.next(), Some(Item::Move(other)) if other == moved));
+        prop_assert!(matches!(items.next(), Some(Item::Migration(other)) if other == moved));
         let Some(Item::Shown(shown, carried)) = items.next() else { panic!("the shown one is missing") };
         prop_assert!(shown == queue && carried.uniform.first == first);
         prop_assert!(carried.picks().eq(names().take(PICKS_MAX)), "no copy shows the other subject");
@@ -332,7 +332,7 @@ fn a_run_that_a_head_cannot_count_is_packed_as_several() {
     let uniform = UniformBatch::new(first, COUNT_MAX + 2, &tails, 5);
     let connection = ConnectionId {
         slot: Slot(0),
-        reuse: 0,
+        generation: 0,
     };
     let routing = Routing {
         scope: Scope::published(AccountId::GLOBAL),

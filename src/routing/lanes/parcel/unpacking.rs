@@ -2,9 +2,10 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, ForwardedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH, INTEREST_UPDATE, Item,
-    MESSAGES, MOVE, Move, PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL,
-    PUBLISH_BATCH, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, Sender, TRACED, Ticket,
+    CONTEXT, ForwardedMessages, ForwardedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH,
+    INTEREST_UPDATE, Item, MESSAGES, MIGRATION, Migration, PAUSE, PAUSE_LONG, PAUSE_STALL,
+    PAUSE_THROTTLED, PAUSE_UNTHROTTLED, PUBLISH_BATCH, Parcel, Pause, RESPONDER, RESUME, SHOWN,
+    Sender, TRACE_REPORT, TRACED, TraceReport, TraceTicket,
 };
 use crate::interest::{Audience, InterestUpdate, Layer, Scope};
 use bytes::Bytes;
@@ -15,58 +16,60 @@ use trunkline_protocols::protocol::publish_batch::PublishBatch;
 /// An iterator over the items of a parcel, in order.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
-    left: &'a [u8],
+    rest: &'a [u8],
     shared: std::slice::Iter<'a, Bytes>,
 }
 
 /// The unconsumed remainder of a parcel, in packed bytes and shared tails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Left {
-    packed: usize,
-    shared: usize,
+pub struct Remainder {
+    packed_bytes: usize,
+    shared_tails: usize,
 }
 
-impl Left {
-    pub fn is_nothing(self) -> bool {
-        self.packed == 0
+impl Remainder {
+    pub fn is_empty(self) -> bool {
+        self.packed_bytes == 0
     }
 }
 
 impl Parcel {
     pub fn items(&self) -> Items<'_> {
         Items {
-            left: &self.packed,
-            shared: self.shared.iter(),
+            rest: &self.packed,
+            shared: self.shared_tails.iter(),
         }
     }
 
-    /// Resumes iteration at the position saved by [`Items::left`].
-    pub fn items_left(&self, left: Left) -> Items<'_> {
+    /// Resumes iteration at the position saved by [`Items::remainder`].
+    pub fn resume_items(&self, remainder: Remainder) -> Items<'_> {
         Items {
-            left: &self.packed[self.packed.len() - left.packed..],
-            shared: self.shared[self.shared.len() - left.shared..].iter(),
+            rest: &self.packed[self.packed.len() - remainder.packed_bytes..],
+            shared: self.shared_tails[self.shared_tails.len() - remainder.shared_tails..].iter(),
         }
     }
 
-    /// The layer number, pattern and queue group of the announcement at offset `place`.
-    pub(in crate::lanes) fn interest_key_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
+    /// The layer number, pattern and queue group of the announcement at offset `offset`.
+    pub(in crate::lanes) fn interest_key_at(&self, offset: usize) -> (u32, &[u8], &[u8]) {
         let mut items = self.items();
-        items.left = &items.left[place..];
+        items.rest = &items.rest[offset..];
         match items.next() {
-            Some(Item::InterestUpdate(wants)) => (wants.layer.number(), wants.pattern, wants.queue),
+            Some(Item::InterestUpdate(update)) => {
+                (update.layer.number(), update.pattern, update.queue)
+            }
             other => panic!("an announcement was packed there, not {other:?}"),
         }
     }
 }
 
-impl<'a> Carried<'a> {
+impl<'a> ForwardedMessages<'a> {
     /// The queue groups of which one member gets the messages.
     pub fn picks(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let mut left = Items {
-            left: self.picks,
+        let mut reader = Items {
+            rest: self.picks,
             shared: [].iter(),
         };
-        std::iter::from_fn(move || (!left.left.is_empty()).then(|| left.take_bytes()))
+        std::iter::from_fn(move || (!reader.rest.is_empty()).then(|| reader.take_bytes()))
     }
 }
 
@@ -75,14 +78,14 @@ impl<'a> Iterator for Items<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Item<'a>> {
-        let (kind, left) = self.left.split_first()?;
-        self.left = left;
+        let (kind, rest) = self.rest.split_first()?;
+        self.rest = rest;
         Some(match *kind {
             MESSAGES => Item::Messages(self.take_messages()),
             PUBLISH_BATCH => Item::PublishBatch(self.take_publish_batch()),
             INTEREST_UPDATE => {
-                let layer = Layer::from_number(self.take_number());
-                let weight = self.take_number();
+                let layer = Layer::from_number(self.take_u32());
+                let weight = self.take_u32();
                 let [is_first] = *self.take_array();
                 Item::InterestUpdate(InterestUpdate {
                     layer,
@@ -93,7 +96,7 @@ impl<'a> Iterator for Items<'a> {
                 })
             }
             RESPONDER => Item::Responder {
-                account: Layer::from_number(self.take_number()).account(),
+                account: Layer::from_number(self.take_u32()).account(),
                 subject: self.take_bytes(),
                 info: self.take_bytes(),
             },
@@ -103,55 +106,53 @@ impl<'a> Iterator for Items<'a> {
                 Item::Pause(self.take_connection(), Pause::Stall(millis))
             }
             PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
-            HOST_MESSAGE => {
-                Item::HostMessage(AccountId(self.take_number()), self.take_number() as usize)
-            }
-            PAUSE_HELD => Item::Pause(self.take_connection(), Pause::Held),
-            PAUSE_LIFTED => Item::Pause(self.take_connection(), Pause::Lifted),
+            HOST_MESSAGE => Item::HostMessage(AccountId(self.take_u32()), self.take_u32() as usize),
+            PAUSE_THROTTLED => Item::Pause(self.take_connection(), Pause::Throttled),
+            PAUSE_UNTHROTTLED => Item::Pause(self.take_connection(), Pause::Unthrottled),
             RESUME => Item::Resume(self.take_connection()),
             TRACED => {
                 let ticket = self.take_ticket();
                 let [_kind] = self.take_array();
-                Item::Traced(ticket, self.take_special_message())
+                Item::Traced(ticket, self.take_messages_cold())
             }
             SHOWN => {
-                let shown = self.take_bytes();
+                let shown_subject = self.take_bytes();
                 let [_kind] = self.take_array();
-                Item::Shown(shown, self.take_special_message())
+                Item::Shown(shown_subject, self.take_messages_cold())
             }
             IN_DELIVERY_BATCH => {
-                let shown = self.take_shown();
-                Item::InDeliveryBatch(shown, self.take_special_message())
+                let shown_subject = self.take_shown_subject();
+                Item::InDeliveryBatch(shown_subject, self.take_messages_cold())
             }
-            REPORT => Item::Report(Report {
-                number: self.take_number(),
-                weight: self.take_number(),
+            TRACE_REPORT => Item::TraceReport(TraceReport {
+                number: self.take_u32(),
+                weight: self.take_u32(),
                 steps: self.take_bytes(),
-                told: self.take_number(),
-                omitted: self.take_number(),
-                hops: self.take_number(),
+                step_count: self.take_u32(),
+                omitted: self.take_u32(),
+                hops: self.take_u32(),
             }),
-            MOVE => {
+            MIGRATION => {
                 let [from, to] = *self.take_array();
-                Item::Move(Move {
+                Item::Migration(Migration {
                     from: ShardId(from),
                     old_id: self.take_connection(),
                     to: ShardId(to),
                     new_id: self.take_connection(),
                 })
             }
-            PASSING => Item::Passing(self.take_bytes()),
+            CONTEXT => Item::Context(self.take_bytes()),
             other => unreachable!("no item of kind {other} is ever packed"),
         })
     }
 }
 
 impl<'a> Items<'a> {
-    /// Saves the current position, for [`Parcel::items_left`].
-    pub fn left(&self) -> Left {
-        Left {
-            packed: self.left.len(),
-            shared: self.shared.len(),
+    /// Saves the current position, for [`Parcel::resume_items`].
+    pub fn remainder(&self) -> Remainder {
+        Remainder {
+            packed_bytes: self.rest.len(),
+            shared_tails: self.shared.len(),
         }
     }
 
@@ -159,46 +160,49 @@ impl<'a> Items<'a> {
     pub fn subjects(&self) -> impl Iterator<Item = (Scope, &'a [u8])> + use<'a> {
         let mut items = self.clone();
         std::iter::from_fn(move || match items.next()? {
-            Item::Messages(carried) => Some((carried.scope, carried.uniform.first.subject)),
+            Item::Messages(messages) => Some((messages.scope, messages.uniform.first.subject)),
             Item::InterestUpdate(_) | Item::Responder { .. } => None,
             Item::Pause(..)
             | Item::Resume(_)
             | Item::Traced(..)
             | Item::PublishBatch(_)
-            | Item::Report(_)
-            | Item::Move(_)
+            | Item::TraceReport(_)
+            | Item::Migration(_)
             | Item::HostMessage(..)
             | Item::Shown(..)
-            | Item::Passing(_)
+            | Item::Context(_)
             | Item::InDeliveryBatch(..) => None,
         })
     }
 
     /// The next item, if it is an [`Item::InDeliveryBatch`].
     #[inline(always)]
-    pub fn next_in_delivery_batch(&mut self) -> Option<(Option<&'a [u8]>, Carried<'a>)> {
-        self.left = self.left.strip_prefix(&[IN_DELIVERY_BATCH])?;
-        Some((self.take_shown(), self.take_messages()))
+    pub fn next_in_delivery_batch(&mut self) -> Option<(Option<&'a [u8]>, ForwardedMessages<'a>)> {
+        self.rest = self.rest.strip_prefix(&[IN_DELIVERY_BATCH])?;
+        Some((self.take_shown_subject(), self.take_messages()))
     }
 
     /// Consumes the subject that subscribers see for a delivery batch message, and the item kind
     /// byte after it.
     #[inline(always)]
-    fn take_shown(&mut self) -> Option<&'a [u8]> {
-        let shown = self.take_bytes();
+    fn take_shown_subject(&mut self) -> Option<&'a [u8]> {
+        let shown_subject = self.take_bytes();
         let [_kind] = self.take_array();
-        Some(shown).filter(|shown| !shown.is_empty())
+        Some(shown_subject).filter(|shown_subject| !shown_subject.is_empty())
     }
 
     #[inline]
     fn take_publish_batch(&mut self) -> ForwardedPublishBatch<'a> {
         let [audience, echo, shard] = *self.take_array();
-        let account = AccountId(self.take_number());
+        let account = AccountId(self.take_u32());
         let connection = self.take_connection();
-        let places = self.take_bytes().as_chunks().0;
+        let offsets = self.take_bytes().as_chunks().0;
         let bytes = self.take_bytes();
         ForwardedPublishBatch {
-            batch: PublishBatch { bytes, places },
+            batch: PublishBatch {
+                bytes,
+                offset_table: offsets,
+            },
             scope: Scope::new(account, Audience::from_bits(audience)),
             publisher: Sender::new(ShardId(shard), connection),
             echo: echo != 0,
@@ -208,17 +212,17 @@ impl<'a> Items<'a> {
     /// A wrapper for the less common item kinds, so that `take_messages` is not inlined into each
     /// of them.
     #[inline(never)]
-    fn take_special_message(&mut self) -> Carried<'a> {
+    fn take_messages_cold(&mut self) -> ForwardedMessages<'a> {
         self.take_messages()
     }
 
     /// Always inlined, because returning this many fields through memory costs as much as decoding
     /// them.
     #[inline(always)]
-    fn take_messages(&mut self) -> Carried<'a> {
+    fn take_messages(&mut self) -> ForwardedMessages<'a> {
         let head = MessageHead::unpack(self.take_array());
         let subject = self.take_slice(usize::from(head.subject_len));
-        let shared = head.is(SHARED).then(|| {
+        let shared = head.has_flag(SHARED).then(|| {
             self.shared
                 .next()
                 .expect("a shared tail goes with its message")
@@ -232,23 +236,23 @@ impl<'a> Items<'a> {
         let first = Message {
             subject,
             tail: &tails[..tail_len],
-            line_len: u32::from(head.reply_len) + u32::from(head.lengths_len),
+            line_len: u32::from(head.reply_len) + u32::from(head.size_fields_len),
             reply_len: u32::from(head.reply_len),
             header_len: head.header_len(),
         };
         // Skip over the queue group names, and keep them as one slice.
-        let picks = self.left;
-        for _ in 0..head.picks {
+        let picks = self.rest;
+        for _ in 0..head.pick_count {
             self.take_bytes();
         }
-        let picks = &picks[..picks.len() - self.left.len()];
-        Carried {
+        let picks = &picks[..picks.len() - self.rest.len()];
+        ForwardedMessages {
             uniform: UniformBatch::new(first, count, tails, tail_len),
             scope: head.scope(),
             shared,
             publisher: head.publisher,
-            plain: head.is(PLAIN),
-            echo: head.is(ECHO),
+            plain: head.has_flag(PLAIN),
+            echo: head.has_flag(ECHO),
             hops: head.hops,
             picks,
         }
@@ -256,49 +260,49 @@ impl<'a> Items<'a> {
 
     #[inline]
     fn take_array<const N: usize>(&mut self) -> &'a [u8; N] {
-        let (array, left) = self
-            .left
+        let (array, rest) = self
+            .rest
             .split_first_chunk()
             .expect("a parcel holds only complete items");
-        self.left = left;
+        self.rest = rest;
         array
     }
 
     #[inline]
-    fn take_number(&mut self) -> u32 {
+    fn take_u32(&mut self) -> u32 {
         u32::from_le_bytes(*self.take_array())
     }
 
     #[inline]
     fn take_bytes(&mut self) -> &'a [u8] {
-        let length = self.take_number() as usize;
+        let length = self.take_u32() as usize;
         self.take_slice(length)
     }
 
     #[inline]
     fn take_slice(&mut self, length: usize) -> &'a [u8] {
-        let (bytes, left) = self.left.split_at(length);
-        self.left = left;
+        let (bytes, rest) = self.rest.split_at(length);
+        self.rest = rest;
         bytes
     }
 
-    fn take_ticket(&mut self) -> Ticket {
-        let number = self.take_number();
-        let weight = self.take_number();
-        let account = self.take_number();
-        let [only] = *self.take_array();
-        Ticket {
+    fn take_ticket(&mut self) -> TraceTicket {
+        let number = self.take_u32();
+        let weight = self.take_u32();
+        let account = self.take_u32();
+        let [trace_only] = *self.take_array();
+        TraceTicket {
             number,
             weight,
             account: AccountId(account),
-            only: only != 0,
+            trace_only: trace_only != 0,
         }
     }
 
     fn take_connection(&mut self) -> ConnectionId {
         ConnectionId {
-            slot: Slot(self.take_number()),
-            reuse: self.take_number(),
+            slot: Slot(self.take_u32()),
+            generation: self.take_u32(),
         }
     }
 }

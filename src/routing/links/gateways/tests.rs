@@ -31,8 +31,11 @@ fn setup(configured: &[&str], rejects_unknown: bool) -> GatewaySetup {
         rejects_unknown,
         ..Gateway::default()
     };
-    let own = info("east");
-    GatewaySetup { own, options }
+    let local_info = info("east");
+    GatewaySetup {
+        local_info,
+        options,
+    }
 }
 
 fn east(configured: &[&str]) -> Gateways {
@@ -45,7 +48,7 @@ fn names(gateways: &Gateways) -> Vec<String> {
 
 fn link_out(gateways: &mut Gateways) -> ClientNumber {
     let dial = gateways.next_dial(NOW).expect("a dial");
-    let facts = gateways.dialled(&dial, met(info(&dial.name)), NOW);
+    let facts = gateways.handle_dialled(&dial, met(info(&dial.name)), NOW);
     facts.expect("a link").link.number
 }
 
@@ -55,8 +58,8 @@ fn orders(gateways: &mut Gateways) -> (String, usize) {
     let mut closed = 0;
     for effect in gateways.take_effects() {
         match effect {
-            Effect::Order(_, LinkCommand::Send(line)) => lines += str::from_utf8(&line).unwrap(),
-            Effect::Order(_, LinkCommand::Close(_)) => closed += 1,
+            Effect::Command(_, LinkCommand::Send(line)) => lines += str::from_utf8(&line).unwrap(),
+            Effect::Command(_, LinkCommand::Close(_)) => closed += 1,
             Effect::Log(_) => {}
         }
     }
@@ -69,8 +72,8 @@ fn a_cluster_that_dials_is_dialled_and_hears_of_the_others() {
     link_out(&mut gateways);
     let gossip = String::from_utf8(gateways.take_gossip()).unwrap();
     assert!(gossip.contains("GWID-east") && gossip.contains("west-1:7222"));
-    assert_eq!(gateways.gossip_for_newcomer(), gossip.as_bytes());
-    gateways.accepted(met(info("north")), NOW).unwrap();
+    assert_eq!(gateways.gossip_for_new_server(), gossip.as_bytes());
+    gateways.handle_inbound(met(info("north")), NOW).unwrap();
     let (told, _) = orders(&mut gateways);
     assert!(told.contains("\"gateway\":\"west\"") && !told.contains("north"));
     assert!(!told.contains("ann"), "{told}");
@@ -82,20 +85,20 @@ fn a_cluster_that_dials_is_dialled_and_hears_of_the_others() {
 fn a_learnt_cluster_is_given_up_unless_it_has_a_link_here() {
     let mut gateways = east(&["west"]);
     gateways.learn(&info("south"), NOW);
-    gateways.accepted(met(info("north")), NOW).unwrap();
+    gateways.handle_inbound(met(info("north")), NOW).unwrap();
     while let Some(dial) = gateways.next_dial(NOW) {
-        gateways.dial_failed(&dial, "connection refused", NOW);
+        gateways.handle_dial_failure(&dial, "connection refused", NOW);
     }
     assert_eq!(names(&gateways), ["north", "west"]);
-    assert!(gateways.deadline().unwrap() >= NOW.after(PAUSE_MIN));
+    assert!(gateways.deadline().unwrap() >= NOW.after(BACKOFF_MIN));
 }
 
 #[test]
 fn a_lost_link_is_dialled_again_by_all_urls_with_the_login() {
     let mut gateways = east(&["west"]);
     let number = link_out(&mut gateways);
-    let later = NOW.after(PAUSE_MAX);
-    gateways.hear(number, &ENDED, later);
+    let later = NOW.after(BACKOFF_MAX);
+    gateways.handle_link_event(number, &ENDED, later);
     let dial = gateways.next_dial(later.after(JITTER)).expect("a dial");
     assert!(dial.urls.len() == 2 && dial.urls.iter().all(|url| url.login.is_some()));
 }
@@ -108,7 +111,7 @@ fn with_backoff_the_pause_doubles_up_to_its_limit() {
     let pauses = [(); 7].map(|()| {
         let at = gateways.deadline().unwrap();
         let dial = gateways.next_dial(at).unwrap();
-        gateways.dial_failed(&dial, "connection refused", at);
+        gateways.handle_dial_failure(&dial, "connection refused", at);
         gateways.deadline().unwrap().since(at).as_secs()
     });
     assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
@@ -117,12 +120,12 @@ fn with_backoff_the_pause_doubles_up_to_its_limit() {
 #[test]
 fn a_reload_that_rejects_unknown_clusters_closes_their_links() {
     let mut gateways = east(&[]);
-    gateways.accepted(met(info("north")), NOW).unwrap();
+    gateways.handle_inbound(met(info("north")), NOW).unwrap();
     link_out(&mut gateways);
     gateways.reload(setup(&["west"], true), NOW);
     assert_eq!(orders(&mut gateways).1, 2);
     gateways.learn(&info("south"), NOW);
-    assert!(gateways.accepted(met(info("north")), NOW).is_err());
+    assert!(gateways.handle_inbound(met(info("north")), NOW).is_err());
     assert_eq!(names(&gateways), ["west"]);
 }
 
@@ -141,18 +144,18 @@ fn a_server_is_told_why_it_gets_no_link() {
         (with(|it| it.gateway_iom = false), "2.9 or later"),
         (with(|it| it.server_name = "east-1".into()), "duplicate"),
     ] {
-        let told = gateways.greeted(&dial, &info).unwrap_err();
+        let told = gateways.handle_first_info(&dial, &info).unwrap_err();
         assert!(told.contains(why), "{told}");
     }
-    assert!(gateways.accepted(met(info("east")), NOW).is_err());
-    assert!(gateways.accepted(met(info("a b")), NOW).is_err());
+    assert!(gateways.handle_inbound(met(info("east")), NOW).is_err());
+    assert!(gateways.handle_inbound(met(info("a b")), NOW).is_err());
 }
 
 #[test]
 fn inbound_links_hear_of_new_servers_and_replace_older_ones() {
     let mut gateways = east(&[]);
     for _ in 0..2 {
-        gateways.accepted(met(info("north")), NOW).unwrap();
+        gateways.handle_inbound(met(info("north")), NOW).unwrap();
     }
     assert_eq!(orders(&mut gateways).1, 1);
     gateways.update_neighbours(Neighbours {

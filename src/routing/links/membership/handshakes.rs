@@ -2,11 +2,11 @@
 //! registers the link. Each link fills a *slot*: a position in the route pool, or a pinned account.
 //! *Control path.*
 
-use super::{Effect, Established, Membership, REMOTES_MAX, REPLACEABLE_AFTER, Remote};
+use super::{Effect, EstablishedLink, Membership, REMOTES_MAX, REPLACE_MIN_AGE, Remote};
 use crate::auth::ServerCredentials;
-use crate::links::dials::{DialFailure, DialId, Origin, Presence, State};
+use crate::links::dials::{Connectivity, DialFailure, DialId, State, TargetOrigin};
 use crate::links::link::{
-    EdgeInfo, Link, LinkCloseReason, LinkCommand, LinkInfo, RouteSlot, Share,
+    AccountShare, EdgeInfo, Link, LinkCloseReason, LinkCommand, LinkInfo, RouteSlot,
 };
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,7 @@ use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo};
 
 /// What was learnt about another server in a handshake.
 #[derive(Clone, Debug)]
-pub struct Introduction {
+pub struct Handshake {
     pub info: RouteInfo,
     pub address: SocketAddr,
     pub compression: Compression,
@@ -32,13 +32,13 @@ pub struct Introduction {
 
 /// Why a link is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// The slot already has a link, or the other server is this one.
     Duplicate,
     DuplicateName(String),
     ClusterName {
-        theirs: String,
-        ours: String,
+        remote_name: String,
+        local_name: String,
     },
     /// A protocol violation. The text is also sent to the other server.
     Violation(String),
@@ -49,30 +49,35 @@ impl Membership {
     ///
     /// # Errors
     /// If this server should not log in there.
-    pub fn greeted(&mut self, dial: DialId, info: &RouteInfo, now: Now) -> Result<(), DialFailure> {
-        let target = self.dials.get(dial).ok_or(DialFailure::NotNeeded)?;
-        if info.server_id == self.setup.own.server_id {
-            return Err(DialFailure::Itself);
+    pub fn handle_first_info(
+        &mut self,
+        dial: DialId,
+        info: &RouteInfo,
+        now: Now,
+    ) -> Result<(), DialFailure> {
+        let target = self.dials.get_mut(dial).ok_or(DialFailure::NotNeeded)?;
+        if info.server_id == self.setup.local_info.server_id {
+            return Err(DialFailure::SelfConnect);
         }
-        if target.origin != Origin::Configured && !target.is_for(&info.server_id) {
-            return Err(DialFailure::Stranger);
+        if target.origin != TargetOrigin::Configured && !target.is_for(&info.server_id) {
+            return Err(DialFailure::WrongServer);
         }
-        target.server = Some(info.server_id.clone());
+        target.server_id = Some(info.server_id.clone());
         let address = target.url.to_string();
-        self.record_if_namesake(info, address, now);
-        if self.presence_of(&info.server_id) == Presence::All {
+        self.record_name_clash(info, address, now);
+        if self.connectivity_of(&info.server_id) == Connectivity::Full {
             return Err(DialFailure::NotNeeded);
         }
         // If the other server's cluster name is generated and loses to this server's, it adopts
         // this server's name when it reads `CONNECT`.
-        let own = &self.setup.own;
-        let gives_way =
-            info.cluster_dynamic && (!own.cluster_dynamic || info.cluster < own.cluster);
-        if !gives_way {
-            self.agree_on_name(&info.cluster, info.cluster_dynamic, now)?;
+        let local = &self.setup.local_info;
+        let peer_adopts_our_name =
+            info.cluster_dynamic && (!local.cluster_dynamic || info.cluster < local.cluster);
+        if !peer_adopts_our_name {
+            self.reconcile_cluster_name(&info.cluster, info.cluster_dynamic, now)?;
         }
-        self.check(info)?;
-        self.refresh(info);
+        self.validate_peer(info)?;
+        self.update_pool_size(info);
         Ok(())
     }
 
@@ -80,27 +85,27 @@ impl Membership {
     ///
     /// # Errors
     /// If no slot is free.
-    pub fn ask_for_slot(
+    pub fn request_slot(
         &mut self,
         dial: DialId,
         info: &RouteInfo,
     ) -> Result<RouteInfo, DialFailure> {
         let server = &info.server_id;
         let missing = match self.remotes.get(server) {
-            Some(remote) => remote.missing().cloned().collect(),
+            Some(remote) => remote.missing_slots().cloned().collect(),
             None => self.slots_for(info),
         };
-        let is_free = |slot: &RouteSlot| self.dials.asking_for(server, slot).is_none();
+        let is_free = |slot: &RouteSlot| self.dials.find_requesting(server, slot).is_none();
         let slot = missing.into_iter().find(is_free);
         let slot = slot.ok_or(DialFailure::NotNeeded)?;
-        let mut request = self.own_info();
+        let mut request = self.local_info();
         match &slot {
             RouteSlot::Pooled(index) => request.route_pool_idx = i64::from(*index),
             RouteSlot::Pinned(account) => request.route_account.clone_from(account),
         }
-        let target = self.dials.get(dial).ok_or(DialFailure::NotNeeded)?;
+        let target = self.dials.get_mut(dial).ok_or(DialFailure::NotNeeded)?;
         target.state = State::Dialling(Some(slot));
-        if let Origin::Gossip(mode) = target.origin {
+        if let TargetOrigin::Gossip(mode) = target.origin {
             request.gossip_mode = mode;
         }
         Ok(request)
@@ -110,26 +115,28 @@ impl Membership {
     ///
     /// # Errors
     /// If that server's own dial took the slot in the meantime.
-    pub fn dialled(
+    pub fn handle_dialled(
         &mut self,
         dial: DialId,
-        met: Introduction,
+        handshake: Handshake,
         now: Now,
     ) -> Result<LinkInfo, DialFailure> {
-        let target = self.dials.get(dial).ok_or(DialFailure::NotNeeded)?;
+        let target = self.dials.get_mut(dial).ok_or(DialFailure::NotNeeded)?;
         let State::Dialling(Some(slot)) = target.state.clone() else {
             return Err(DialFailure::NotNeeded);
         };
         let origin = target.origin;
-        self.dials.succeeded(dial, met.address, now);
-        self.refresh(&met.info);
-        Ok(self.register(met, slot, origin, Some(dial), now))
+        self.dials.record_success(dial, handshake.address, now);
+        self.update_pool_size(&handshake.info);
+        Ok(self.register(handshake, slot, origin, Some(dial), now))
     }
 
-    pub fn dial_failed(&mut self, dial: DialId, failure: &DialFailure, now: Now) {
-        let line = self.dials.failed(dial, failure, &self.setup.options, now);
-        self.effects.extend(line.map(Effect::Log));
-        self.plan(now);
+    pub fn handle_dial_failure(&mut self, dial: DialId, failure: &DialFailure, now: Now) {
+        let log_record = self
+            .dials
+            .record_failure(dial, failure, &self.setup.options, now);
+        self.effects.extend(log_record.map(Effect::Log));
+        self.schedule_dials(now);
     }
 
     /// Reconciles another server's cluster name with this one's. A generated name yields to a
@@ -137,29 +144,38 @@ impl Membership {
     ///
     /// # Errors
     /// If the names differ, and this server keeps its own.
-    pub fn agree_on_name(
+    pub fn reconcile_cluster_name(
         &mut self,
-        theirs: &str,
+        remote_name: &str,
         is_dynamic: bool,
         now: Now,
-    ) -> Result<(), Refusal> {
-        let own = &mut self.setup.own;
-        if theirs == own.cluster {
+    ) -> Result<(), Rejection> {
+        let local = &mut self.setup.local_info;
+        if remote_name == local.cluster {
             return Ok(());
         }
-        if !own.cluster_dynamic || theirs.is_empty() || is_dynamic && *theirs < *own.cluster {
-            let theirs = theirs.to_owned();
-            let ours = own.cluster.clone();
-            return Err(Refusal::ClusterName { theirs, ours });
+        if !local.cluster_dynamic
+            || remote_name.is_empty()
+            || is_dynamic && *remote_name < *local.cluster
+        {
+            let remote_name = remote_name.to_owned();
+            let local_name = local.cluster.clone();
+            return Err(Rejection::ClusterName {
+                remote_name,
+                local_name,
+            });
         }
-        own.cluster = theirs.to_owned();
-        own.cluster_dynamic = is_dynamic;
-        self.log(Level::Info, format!("Cluster name updated to {theirs}"));
+        local.cluster = remote_name.to_owned();
+        local.cluster_dynamic = is_dynamic;
+        self.log(
+            Level::Info,
+            format!("Cluster name updated to {remote_name}"),
+        );
         // The remotes learn the name when they are dialled again.
         for server in self.remotes.keys().cloned().collect::<Vec<_>>() {
-            self.dismiss(&server, LinkCloseReason::Renamed);
+            self.close_remote(&server, LinkCloseReason::Renamed);
         }
-        self.plan(now);
+        self.schedule_dials(now);
         Ok(())
     }
 
@@ -167,45 +183,49 @@ impl Membership {
     ///
     /// # Errors
     /// If the request is rejected.
-    pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkInfo, Refusal> {
-        let info = &met.info;
-        if info.server_id == self.setup.own.server_id || self.setup.own.ldm {
-            return Err(Refusal::Duplicate);
+    pub fn handle_inbound(
+        &mut self,
+        handshake: Handshake,
+        now: Now,
+    ) -> Result<LinkInfo, Rejection> {
+        let info = &handshake.info;
+        if info.server_id == self.setup.local_info.server_id || self.setup.local_info.ldm {
+            return Err(Rejection::Duplicate);
         }
-        self.check(info)?;
-        let slot = self.slot_asked_in(info)?;
-        self.refresh(info);
+        self.validate_peer(info)?;
+        let slot = self.requested_slot(info)?;
+        self.update_pool_size(info);
         let remote = self.remotes.get(&info.server_id);
-        let taken = remote.and_then(|remote| remote.links.get(&slot));
-        if taken.is_some_and(|old| now.since(old.since) < REPLACEABLE_AFTER) {
-            return Err(Refusal::Duplicate);
+        let existing = remote.and_then(|remote| remote.links.get(&slot));
+        if existing.is_some_and(|old| now.since(old.since) < REPLACE_MIN_AGE) {
+            return Err(Rejection::Duplicate);
         }
         // Both servers are requesting this slot at once. Between two Trunkline servers, the dial of
         // the lower ID wins. Against nats-server, this server's dial gives way.
-        if let Some(crossing) = self.dials.asking_for(&info.server_id, &slot) {
-            if !info.trunkline.is_empty() && self.setup.own.server_id < info.server_id {
-                return Err(Refusal::Duplicate);
+        if let Some(crossing_dial) = self.dials.find_requesting(&info.server_id, &slot) {
+            if !info.trunkline.is_empty() && self.setup.local_info.server_id < info.server_id {
+                return Err(Rejection::Duplicate);
             }
-            crossing.state = State::Dialling(None);
+            crossing_dial.state = State::Dialling(None);
         }
-        Ok(self.register(met, slot, Origin::Accepted, None, now))
+        Ok(self.register(handshake, slot, TargetOrigin::Inbound, None, now))
     }
 
     /// Checks that the other server does not have this server's name.
     /// # Errors
     /// If another server has the same name as this one.
-    pub fn check_name(&self, info: &RouteInfo) -> Result<(), Refusal> {
-        let own = &self.setup.own;
-        if info.server_name == own.server_name && info.server_id != own.server_id {
-            Err(Refusal::DuplicateName(info.server_name.clone()))
+    pub fn check_name(&self, info: &RouteInfo) -> Result<(), Rejection> {
+        let local = &self.setup.local_info;
+        if info.server_name == local.server_name && info.server_id != local.server_id {
+            Err(Rejection::DuplicateName(info.server_name.clone()))
         } else {
             Ok(())
         }
     }
 
     /// The checks that apply to both inbound and outbound links.
-    pub(super) fn check(&self, info: &RouteInfo) -> Result<(), Refusal> {
-        let violation = |text: &str| Err(Refusal::Violation(text.to_owned()));
+    pub(super) fn validate_peer(&self, info: &RouteInfo) -> Result<(), Rejection> {
+        let violation = |text: &str| Err(Rejection::Violation(text.to_owned()));
         self.check_name(info)?;
         if info.server_id.is_empty() {
             violation("INFO has no server_id")
@@ -220,21 +240,21 @@ impl Membership {
 
     fn register(
         &mut self,
-        met: Introduction,
+        handshake: Handshake,
         slot: RouteSlot,
-        origin: Origin,
+        origin: TargetOrigin,
         dial: Option<DialId>,
         now: Now,
     ) -> LinkInfo {
-        let mut info = met.info;
+        let mut info = handshake.info;
         if info.ip.is_empty() {
-            let host = met.address.ip().to_canonical().to_string();
+            let host = handshake.address.ip().to_canonical().to_string();
             info.ip = format!("nats-route://{}/", host_port(&host, info.port));
         }
         let slots = self.slots_for(&info);
-        self.causes.note_link(&info);
-        self.links_made += 1;
-        let link = Link::numbered(self.links_made);
+        self.history.record_link(&info);
+        self.link_counter += 1;
+        let link = Link::with_number(self.link_counter);
         let remote = self.remotes.entry(info.server_id.clone());
         let remote = remote.or_insert_with(|| Remote {
             info: info.clone(),
@@ -246,40 +266,40 @@ impl Membership {
         });
         let is_pooled = |slot: &RouteSlot| matches!(slot, RouteSlot::Pooled(_));
         // Gossip once for each pinned account, and once for the whole pool.
-        let is_news = !is_pooled(&slot) || !remote.links.keys().any(is_pooled);
-        let old = remote.links.insert(
+        let should_gossip = !is_pooled(&slot) || !remote.links.keys().any(is_pooled);
+        let replaced = remote.links.insert(
             slot.clone(),
-            Established {
+            EstablishedLink {
                 link,
                 since: now,
                 dial,
-                address: met.address,
-                compression: met.compression,
+                address: handshake.address,
+                compression: handshake.compression,
                 is_synced: false,
-                credentials: met.credentials,
+                credentials: handshake.credentials,
             },
         );
-        if let Some(old) = old {
-            self.order(old.link, LinkCommand::Close(LinkCloseReason::Replaced));
+        if let Some(replaced) = replaced {
+            self.push_command(replaced.link, LinkCommand::Close(LinkCloseReason::Replaced));
         }
-        if origin == Origin::Accepted {
+        if origin == TargetOrigin::Inbound {
             self.learn(&info, origin, now);
         }
-        if is_news {
+        if should_gossip {
             self.gossip(&info, &slot, origin);
         }
-        self.plan(now);
+        self.schedule_dials(now);
         LinkInfo {
             edge: None,
             link,
-            address: met.address,
+            address: handshake.address,
             share: self.share_of(slot, &info),
-            has_headers: info.headers && self.setup.own.headers,
+            has_headers: info.headers && self.setup.local_info.headers,
             has_traces: info.proto >= ROUTE_PROTOCOL,
             is_dialled: dial.is_some(),
             is_configured: self.dials.is_configured(&info.server_id),
-            compression: met.compression,
-            round_trip: met.round_trip,
+            compression: handshake.compression,
+            round_trip: handshake.round_trip,
             is_trunkline: !info.trunkline.is_empty(),
             version: if info.trunkline.is_empty() {
                 info.version
@@ -294,7 +314,7 @@ impl Membership {
     }
 }
 
-impl Introduction {
+impl Handshake {
     /// Builds the properties of a leaf node or gateway link. The result defaults to an inbound link
     /// for all accounts.
     pub(in crate::links) fn into_edge(self, link: Link, edge: EdgeInfo) -> LinkInfo {
@@ -311,7 +331,7 @@ impl Introduction {
             } else {
                 info.version
             },
-            share: Share::everything(),
+            share: AccountShare::all_accounts(),
             has_headers: info.headers,
             has_traces: info.proto >= ROUTE_PROTOCOL,
             is_dialled: false,
@@ -325,29 +345,32 @@ impl Introduction {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Duplicate => f.write_str("Duplicate Route"),
-            Refusal::DuplicateName(name) => {
+            Rejection::Duplicate => f.write_str("Duplicate Route"),
+            Rejection::DuplicateName(name) => {
                 write!(f, "Remote server has a duplicate name: {}", go_quote(name))
             }
-            Refusal::ClusterName { theirs, ours } => write!(
+            Rejection::ClusterName {
+                remote_name,
+                local_name,
+            } => write!(
                 f,
                 "Rejecting connection, cluster name {} does not match {}",
-                go_quote(theirs),
-                go_quote(ours)
+                go_quote(remote_name),
+                go_quote(local_name)
             ),
-            Refusal::Violation(text) => f.write_str(text),
+            Rejection::Violation(text) => f.write_str(text),
         }
     }
 }
 
-impl From<Refusal> for DialFailure {
-    fn from(refusal: Refusal) -> DialFailure {
-        match refusal {
-            Refusal::Duplicate => DialFailure::NotNeeded,
-            other => DialFailure::Refused(other.to_string()),
+impl From<Rejection> for DialFailure {
+    fn from(rejection: Rejection) -> DialFailure {
+        match rejection {
+            Rejection::Duplicate => DialFailure::NotNeeded,
+            other => DialFailure::Rejected(other.to_string()),
         }
     }
 }

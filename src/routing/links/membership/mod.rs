@@ -12,7 +12,7 @@
 //! - A remote is known for as long as it has a link.
 //! - Nothing here is called for a server that has not authenticated.
 
-mod causes;
+mod diagnostics;
 mod gossip;
 mod handshakes;
 mod logins;
@@ -21,12 +21,12 @@ mod routed;
 pub(super) mod slots;
 mod views;
 
-use super::dials::{Dial, DialId, Dials, Origin, Presence};
+use super::dials::{Connectivity, Dial, DialId, Dials, TargetOrigin};
 use super::link::{Link, LinkCloseReason, LinkCommand, LinkEvent, RouteSlot};
 use crate::auth::ServerCredentials;
-use causes::Causes;
+use diagnostics::MeshHistory;
 use replicas::ReplicaLinks;
-use slots::Pins;
+use slots::PinnedAccounts;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,8 +37,8 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-pub use causes::{Departure, DuplicateName, RouteFailure};
-pub use handshakes::{Introduction, Refusal};
+pub use diagnostics::{Departure, DuplicateName, RouteFailure};
+pub use handshakes::{Handshake, Rejection};
 pub use views::MeshStatus;
 
 /// Maximum number of other servers in a cluster.
@@ -50,13 +50,13 @@ pub(super) const URL_BYTES_MAX: usize = 260;
 /// Minimum age at which a link is replaced by a new request for its slot. Such a request means that
 /// the remote lost the link, although this server has not noticed. A younger link may merely have
 /// crossed with the request.
-pub(super) const REPLACEABLE_AFTER: Duration = Duration::from_secs(2);
+pub(super) const REPLACE_MIN_AGE: Duration = Duration::from_secs(2);
 
 /// The cluster configuration.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct ClusterSetup {
     /// This server's `INFO`. `cluster` is a generated name if none is configured.
-    pub own: RouteInfo,
+    pub local_info: RouteInfo,
     pub options: Cluster,
     /// The accounts with dedicated links: the system account, and those listed in the options.
     pub pinned: Arc<[String]>,
@@ -65,24 +65,24 @@ pub struct Setup {
 /// An action for the caller to perform.
 #[derive(Debug)]
 pub enum Effect {
-    Order(Link, LinkCommand),
+    Command(Link, LinkCommand),
     Log(Record),
 }
 
 /// One server's view of the cluster.
 #[derive(Debug)]
 pub struct Membership {
-    setup: Setup,
-    pins: Pins,
+    setup: ClusterSetup,
+    pins: PinnedAccounts,
     /// Keyed by server ID.
     remotes: BTreeMap<String, Remote>,
     dials: Dials,
     replica_links: ReplicaLinks,
-    links_made: u64,
-    causes: Causes,
+    link_counter: u64,
+    history: MeshHistory,
     /// Whether the gateway mismatch warning has been logged, and still applies. It reports that
     /// only some servers of the cluster have a gateway.
-    has_told_of_gateways: bool,
+    warned_about_gateways: bool,
     effects: Vec<Effect>,
 }
 
@@ -94,7 +94,7 @@ struct Remote {
     slots: Vec<RouteSlot>,
     /// The set of pinned accounts for which its links were established.
     pinned: Arc<[String]>,
-    links: BTreeMap<RouteSlot, Established>,
+    links: BTreeMap<RouteSlot, EstablishedLink>,
     /// Whether one of its links closed because the remote stopped responding.
     was_silent: bool,
     /// Whether the last dial of a replica link to this remote failed. If so, the failure has
@@ -103,7 +103,7 @@ struct Remote {
 }
 
 #[derive(Debug)]
-struct Established {
+struct EstablishedLink {
     link: Link,
     since: Now,
     /// `None` for an inbound link.
@@ -116,31 +116,31 @@ struct Established {
 
 impl Membership {
     /// `seed` randomizes the backoff between dials.
-    pub fn new(setup: Setup, seed: u64, now: Now) -> Membership {
+    pub fn new(setup: ClusterSetup, seed: u64, now: Now) -> Membership {
         let mut dials = Dials::new(seed);
         for url in &setup.options.routes {
             dials.configure(url, now);
         }
         Membership {
-            pins: Pins::new(&setup.pinned),
+            pins: PinnedAccounts::new(&setup.pinned),
             setup,
             remotes: BTreeMap::new(),
             dials,
             replica_links: ReplicaLinks::default(),
-            links_made: 0,
-            causes: Causes::default(),
-            has_told_of_gateways: false,
+            link_counter: 0,
+            history: MeshHistory::default(),
+            warned_about_gateways: false,
             effects: Vec::new(),
         }
     }
 
-    pub fn setup(&self) -> &Setup {
+    pub fn setup(&self) -> &ClusterSetup {
         &self.setup
     }
 
     /// The `INFO` that this server sends on routes.
-    pub fn own_info(&self) -> RouteInfo {
-        let mut info = self.setup.own.clone();
+    pub fn local_info(&self) -> RouteInfo {
+        let mut info = self.setup.local_info.clone();
         if self.setup.options.no_advertise {
             info.connect_urls = Vec::new();
             info.ws_connect_urls = Vec::new();
@@ -149,16 +149,17 @@ impl Membership {
     }
 
     pub fn has_link(&self, number: ClientNumber) -> bool {
-        let mut links = self.remotes.values().flat_map(|one| one.links.values());
-        links.any(|one| one.link.number == number)
+        let mut links = self.remotes.values().flat_map(|entry| entry.links.values());
+        links.any(|entry| entry.link.number == number)
     }
 
     /// Sends lines to each remote, on one of its links.
     pub fn send_to_remotes(&mut self, lines: &[u8]) {
         let remotes = self.remotes.values().filter(|_| !lines.is_empty());
         let links = remotes.filter_map(|remote| remote.links.values().next());
-        let orders = links.map(|one| Effect::Order(one.link, LinkCommand::Send(lines.to_vec())));
-        self.effects.extend(orders);
+        let commands =
+            links.map(|entry| Effect::Command(entry.link, LinkCommand::Send(lines.to_vec())));
+        self.effects.extend(commands);
     }
 
     pub fn take_effects(&mut self) -> Vec<Effect> {
@@ -168,36 +169,38 @@ impl Membership {
 
     /// When the next dial is due ([`Membership::next_dial`]).
     pub fn deadline(&self) -> Option<Now> {
-        self.dials.next_at().filter(|_| !self.setup.own.ldm)
+        self.dials
+            .next_deadline()
+            .filter(|_| !self.setup.local_info.ldm)
     }
 
-    /// Takes a dial that is due. The caller must follow up with [`Membership::dialled`] or
-    /// [`Membership::dial_failed`].
+    /// Takes a dial that is due. The caller must follow up with [`Membership::handle_dialled`] or
+    /// [`Membership::handle_dial_failure`].
     pub fn next_dial(&mut self, now: Now) -> Option<Dial> {
         // There is no deadline in lame duck mode, so no dial starts then.
         self.deadline()?;
-        self.dials.begin_next(now)
+        self.dials.start_next(now)
     }
 
     /// Handles an event that a shard reported for a link.
-    pub fn hear(&mut self, number: ClientNumber, news: LinkEvent, now: Now) {
-        match news {
-            LinkEvent::ReplicaLinkWanted(name, shards) => {
-                return self.request_replica_link(name, shards);
+    pub fn handle_link_event(&mut self, number: ClientNumber, event: LinkEvent, now: Now) {
+        match event {
+            LinkEvent::ReplicaLinkRequested(name_hash, shards) => {
+                return self.request_replica_link(name_hash, shards);
             }
-            LinkEvent::Ended { .. } => self.replica_links.forget(number),
+            LinkEvent::Ended { .. } => self.replica_links.remove(number),
             _ => {}
         }
         let found = self.remotes.iter_mut().find_map(|(server, remote)| {
             let mut links = remote.links.iter();
-            let (slot, one) = links.find(|(_, one)| one.link.number == number)?;
-            Some((server.clone(), slot.clone(), one.link, remote))
+            let (slot, entry) = links.find(|(_, entry)| entry.link.number == number)?;
+            Some((server.clone(), slot.clone(), entry.link, remote))
         });
         let Some((server, slot, link, remote)) = found else {
             return;
         };
-        match news {
-            LinkEvent::Refused { .. } | LinkEvent::ReplicaLinkWanted(..) => {}
+        match event {
+            LinkEvent::Rejected { .. } | LinkEvent::ReplicaLinkRequested(..) => {}
             LinkEvent::Ended { was_silent } => {
                 remote.links.remove(&slot);
                 remote.was_silent |= was_silent;
@@ -206,17 +209,18 @@ impl Membership {
                     // redial.
                     let is_leaving = remote.info.ldm;
                     let is_orderly = !remote.was_silent;
-                    self.causes.record_departure(remote, now);
+                    self.history.record_departure(remote, now);
                     self.remotes.remove(&server);
-                    let is_over = |origin| is_leaving || is_orderly && origin == Origin::Accepted;
-                    self.dials.forget(&server, is_over);
+                    let should_remove =
+                        |origin| is_leaving || is_orderly && origin == TargetOrigin::Inbound;
+                    self.dials.remove_learnt(&server, should_remove);
                 }
             }
             LinkEvent::Synced => {
                 remote
                     .links
                     .entry(slot)
-                    .and_modify(|one| one.is_synced = true);
+                    .and_modify(|entry| entry.is_synced = true);
             }
             LinkEvent::Info(info) if !info.gateway.is_empty() => {}
             LinkEvent::Info(info) if !info.route_acc_add_reqid.is_empty() => {
@@ -226,125 +230,132 @@ impl Membership {
                 remote.info.ldm |= info.ldm;
                 remote.info.leafnode_urls = info.leafnode_urls;
                 remote.info.gateway_url = info.gateway_url;
-                if let Some(asked) = info.trunkline_replica_link {
-                    self.handle_replica_request(server, asked, now);
+                if let Some(shards) = info.trunkline_replica_link {
+                    self.handle_replica_request(server, shards, now);
                 }
             }
             LinkEvent::Info(info) => {
                 if !self.remotes.contains_key(&info.server_id) {
-                    self.learn(&info, Origin::Gossip(info.gossip_mode), now);
+                    self.learn(&info, TargetOrigin::Gossip(info.gossip_mode), now);
                 }
             }
         }
-        self.plan(now);
+        self.schedule_dials(now);
     }
 
     /// Applies a new configuration. The cluster name is kept.
-    pub fn reload(&mut self, mut setup: Setup, now: Now) {
-        let before = &self.setup.own;
-        setup.own.cluster.clone_from(&before.cluster);
-        setup.own.cluster_dynamic = before.cluster_dynamic;
-        setup.own.ldm = before.ldm;
+    pub fn reload(&mut self, mut setup: ClusterSetup, now: Now) {
+        let previous = &self.setup.local_info;
+        setup.local_info.cluster.clone_from(&previous.cluster);
+        setup.local_info.cluster_dynamic = previous.cluster_dynamic;
+        setup.local_info.ldm = previous.ldm;
         let has_same_permissions = setup.options.permissions == self.setup.options.permissions;
-        let has_same_ports = (&setup.own.leafnode_urls, &setup.own.gateway_url)
-            == (&before.leafnode_urls, &before.gateway_url);
-        let login = self.login();
-        let before = std::mem::replace(&mut self.setup, setup);
-        if login != self.login() {
-            self.dials.log_in_with(self.login().as_ref(), now);
+        let has_same_ports = (
+            &setup.local_info.leafnode_urls,
+            &setup.local_info.gateway_url,
+        ) == (&previous.leafnode_urls, &previous.gateway_url);
+        let old_login = self.login();
+        let previous = std::mem::replace(&mut self.setup, setup);
+        if old_login != self.login() {
+            self.dials.set_login(self.login().as_ref(), now);
         }
-        self.follow_slots(before.options.pool_size, &before.pinned);
-        self.follow_routes(now);
+        self.apply_slot_config(previous.options.pool_size, &previous.pinned);
+        self.apply_routes(now);
         if !has_same_permissions || !has_same_ports {
             // On a new `INFO`, each remote announces again the interest that its permissions had
             // excluded.
-            self.tell_all();
+            self.broadcast_info();
         }
-        self.plan(now);
+        self.schedule_dials(now);
     }
 
     /// Tells the remotes to stop directing clients to this server. Existing links stay open.
     pub fn enter_lame_duck(&mut self) {
-        self.setup.own.ldm = true;
-        self.tell_all();
+        self.setup.local_info.ldm = true;
+        self.broadcast_info();
     }
 
     /// Dials newly configured routes, and closes the links of removed ones.
-    fn follow_routes(&mut self, now: Now) {
+    fn apply_routes(&mut self, now: Now) {
         let routes = &self.setup.options.routes;
         for url in routes {
             self.dials.configure(url, now);
         }
         let removed = self.dials.targets.extract_if(.., |target| {
-            target.origin == Origin::Configured && !routes.contains(&target.url)
+            target.origin == TargetOrigin::Configured && !routes.contains(&target.url)
         });
         for target in removed.collect::<Vec<_>>() {
             // A URL that differs only in its login is the same route.
             let has_address = |url: &RouteUrl| url.to_string() == target.url.to_string();
-            let stays = self.setup.options.routes.iter().any(has_address);
-            let Some(server) = target.server.filter(|_| !stays) else {
+            let is_still_configured = self.setup.options.routes.iter().any(has_address);
+            let Some(server) = target.server_id.filter(|_| !is_still_configured) else {
                 continue;
             };
-            let links = self.remotes.get(&server).map(|one| one.links.values());
-            let has_dialled = |one: &Established| one.dial == Some(target.id);
-            if links.into_iter().flatten().any(has_dialled) && !self.dials.is_configured(&server) {
-                self.dismiss(&server, LinkCloseReason::Removed);
-                self.dials.forget(&server, |_| true);
+            let links = self.remotes.get(&server).map(|entry| entry.links.values());
+            let was_dialled = |entry: &EstablishedLink| entry.dial == Some(target.id);
+            if links.into_iter().flatten().any(was_dialled) && !self.dials.is_configured(&server) {
+                self.close_remote(&server, LinkCloseReason::Removed);
+                self.dials.remove_learnt(&server, |_| true);
             }
         }
     }
 
     /// Sends this server's `INFO` on all links.
-    fn tell_all(&mut self) {
-        let line = self.own_info().line();
-        let links = self.remotes.values().flat_map(|one| one.links.values());
-        let orders = links.map(|one| Effect::Order(one.link, LinkCommand::Send(line.clone())));
-        self.effects.extend(orders);
+    fn broadcast_info(&mut self) {
+        let line = self.local_info().line();
+        let links = self.remotes.values().flat_map(|entry| entry.links.values());
+        let commands =
+            links.map(|entry| Effect::Command(entry.link, LinkCommand::Send(line.clone())));
+        self.effects.extend(commands);
     }
 
     /// Closes all links of a remote.
-    fn dismiss(&mut self, server: &str, why: LinkCloseReason) {
+    fn close_remote(&mut self, server: &str, reason: LinkCloseReason) {
         let remote = self.remotes.remove(server);
-        for one in remote.into_iter().flat_map(|one| one.links.into_values()) {
-            self.order(one.link, LinkCommand::Close(why));
+        for entry in remote
+            .into_iter()
+            .flat_map(|entry| entry.links.into_values())
+        {
+            self.push_command(entry.link, LinkCommand::Close(reason));
         }
     }
 
-    fn presence_of(&self, server: &str) -> Presence {
-        presence(self.remotes.get(server))
+    fn connectivity_of(&self, server: &str) -> Connectivity {
+        connectivity(self.remotes.get(server))
     }
 
-    fn plan(&mut self, now: Now) {
+    fn schedule_dials(&mut self, now: Now) {
         let remotes = &self.remotes;
-        self.dials.plan(|server| presence(remotes.get(server)), now);
-        self.review_gateways();
+        self.dials
+            .schedule(|server| connectivity(remotes.get(server)), now);
+        self.check_gateway_mismatch();
     }
 
     /// Logs a warning if some servers of the cluster have a gateway and others do not. Logs only
     /// once while that lasts.
-    fn review_gateways(&mut self) {
-        let lacks = |info: &RouteInfo| info.gateway_url.is_empty();
-        let own = &self.setup.own;
-        let mut infos = self.remotes.values().map(|it| &it.info);
-        let other = infos.find(|it| lacks(it) != lacks(own));
-        let was_told = std::mem::replace(&mut self.has_told_of_gateways, other.is_some());
-        if let Some(other) = other.filter(|_| !was_told) {
-            let (with, without) = if lacks(own) {
-                (other, own)
+    fn check_gateway_mismatch(&mut self) {
+        let lacks_gateway = |info: &RouteInfo| info.gateway_url.is_empty();
+        let local = &self.setup.local_info;
+        let mut infos = self.remotes.values().map(|candidate| &candidate.info);
+        let mismatched = infos.find(|candidate| lacks_gateway(candidate) != lacks_gateway(local));
+        let was_warned = std::mem::replace(&mut self.warned_about_gateways, mismatched.is_some());
+        if let Some(mismatched) = mismatched.filter(|_| !was_warned) {
+            let (with_gateway, without_gateway) = if lacks_gateway(local) {
+                (mismatched, local)
             } else {
-                (own, other)
+                (local, mismatched)
             };
             let text = format!(
                 "Server {:.100?} has a gateway block, and {:.100?} of the same cluster has none, so \
                  its clients exchange no messages with other clusters. Give all servers the block",
-                with.server_name, without.server_name
+                with_gateway.server_name, without_gateway.server_name
             );
             self.log(Level::Warn, text);
         }
     }
 
-    fn order(&mut self, link: Link, order: LinkCommand) {
-        self.effects.push(Effect::Order(link, order));
+    fn push_command(&mut self, link: Link, command: LinkCommand) {
+        self.effects.push(Effect::Command(link, command));
     }
 
     fn log(&mut self, level: Level, text: String) {
@@ -353,16 +364,16 @@ impl Membership {
 }
 
 impl Remote {
-    fn missing(&self) -> impl Iterator<Item = &RouteSlot> {
+    fn missing_slots(&self) -> impl Iterator<Item = &RouteSlot> {
         let slots = self.slots.iter();
         slots.filter(|slot| !self.links.contains_key(slot))
     }
 }
 
-fn presence(remote: Option<&Remote>) -> Presence {
+fn connectivity(remote: Option<&Remote>) -> Connectivity {
     match remote {
-        None => Presence::None,
-        Some(remote) if remote.missing().next().is_some() => Presence::Some,
-        Some(_) => Presence::All,
+        None => Connectivity::None,
+        Some(remote) if remote.missing_slots().next().is_some() => Connectivity::Partial,
+        Some(_) => Connectivity::Full,
     }
 }

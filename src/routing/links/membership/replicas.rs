@@ -11,7 +11,7 @@
 //!   remote's last route.
 //! - Nothing is retried here. A shard repeats its request while it lacks a link.
 
-use super::{Introduction, Membership, REPLACEABLE_AFTER, Refusal, Remote};
+use super::{Handshake, Membership, REPLACE_MIN_AGE, Rejection, Remote};
 use crate::auth::ServerCredentials;
 use crate::links::link::{Link, LinkCloseReason, LinkCommand};
 use std::net::SocketAddr;
@@ -29,9 +29,9 @@ pub struct ReplicaLinkInfo {
     pub link: Link,
     pub address: SocketAddr,
     pub server_name: String,
-    /// The shard at the other end. `their_shards` is that server's shard count.
-    pub their_shard: ShardId,
-    pub their_shards: u8,
+    /// The shard at the other end. `remote_shard_count` is that server's shard count.
+    pub remote_shard: ShardId,
+    pub remote_shard_count: u8,
     pub round_trip: Duration,
 }
 
@@ -49,14 +49,14 @@ pub struct ReplicaDial {
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaLinks {
-    open: Vec<Open>,
+    open: Vec<OpenLink>,
     due: Vec<ReplicaDial>,
     /// The server ID and shards of each dial that is due or in flight.
     dialling: Vec<(String, [u8; 2])>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenLink {
     server_id: String,
     shards: [u8; 2],
     link: Link,
@@ -69,43 +69,50 @@ const DIALS_MAX: usize = 64;
 
 impl ReplicaLinks {
     pub(super) fn credentials(&self) -> impl Iterator<Item = &ServerCredentials> {
-        self.open.iter().map(|one| &one.credentials)
+        self.open.iter().map(|entry| &entry.credentials)
     }
 
-    pub(super) fn forget(&mut self, number: ClientNumber) {
-        self.open.retain(|one| one.link.number != number);
+    pub(super) fn remove(&mut self, number: ClientNumber) {
+        self.open.retain(|entry| entry.link.number != number);
     }
 
-    fn between(&self, server_id: &str, shards: [u8; 2]) -> Option<&Open> {
-        let mut all = self.open.iter();
-        all.find(|one| one.server_id == server_id && one.shards == shards)
+    fn find(&self, server_id: &str, shards: [u8; 2]) -> Option<&OpenLink> {
+        let mut links = self.open.iter();
+        links.find(|entry| entry.server_id == server_id && entry.shards == shards)
     }
 }
 
 impl Membership {
     /// Takes a replica link dial that is due. The caller must follow up with
-    /// [`Membership::replica_dial_ended`].
+    /// [`Membership::handle_replica_dial_end`].
     pub fn next_replica_dial(&mut self) -> Option<ReplicaDial> {
         self.replica_links.due.pop()
     }
 
     /// Records the end of a dial. `failure` is the reason if it produced no link.
-    pub fn replica_dial_ended(&mut self, dial: &ReplicaDial, failure: Option<&str>) {
+    pub fn handle_replica_dial_end(&mut self, dial: &ReplicaDial, failure: Option<&str>) {
         let dialling = &mut self.replica_links.dialling;
         dialling.retain(|(server, shards)| (server, shards) != (&dial.server_id, &dial.shards));
         let Some(remote) = self.remotes.get_mut(&dial.server_id) else {
             return;
         };
         let had_failed = std::mem::replace(&mut remote.has_failed_replica_dial, failure.is_some());
-        if let Some(why) = failure {
+        if let Some(reason) = failure {
             let name = &remote.info.server_name;
             let url = &dial.url;
             let text = format!(
                 "No replica link to {name:?} at {url}, so its streams are replicated over the \
-                 route: {why}"
+                 route: {reason}"
             );
-            let is_known = had_failed || remote.info.ldm;
-            self.log(if is_known { Level::Debug } else { Level::Warn }, text);
+            let is_expected = had_failed || remote.info.ldm;
+            self.log(
+                if is_expected {
+                    Level::Debug
+                } else {
+                    Level::Warn
+                },
+                text,
+            );
         }
     }
 
@@ -113,65 +120,75 @@ impl Membership {
     ///
     /// # Errors
     /// If the other server has no route, or either server has no such shard.
-    pub fn replica_link_made(
+    pub fn register_replica_link(
         &mut self,
-        met: Introduction,
+        handshake: Handshake,
         shards: [u8; 2],
         now: Now,
-    ) -> Result<ReplicaLinkInfo, Refusal> {
-        let server_id = met.info.server_id;
-        let remote = self.remotes.get(&server_id).ok_or(Refusal::Duplicate)?;
+    ) -> Result<ReplicaLinkInfo, Rejection> {
+        let server_id = handshake.info.server_id;
+        let remote = self.remotes.get(&server_id).ok_or(Rejection::Duplicate)?;
         if !self.has_shards(remote, shards) {
             let text = "Replica link for a shard that does not exist";
-            return Err(Refusal::Violation(text.to_owned()));
+            return Err(Rejection::Violation(text.to_owned()));
         }
-        self.links_made += 1;
-        let facts = ReplicaLinkInfo {
+        self.link_counter += 1;
+        let info = ReplicaLinkInfo {
             link: Link {
-                number: ClientNumber(self.links_made),
+                number: ClientNumber(self.link_counter),
                 shard: ShardId(shards[0]),
             },
-            address: met.address,
+            address: handshake.address,
             server_name: remote.info.server_name.clone(),
-            their_shard: ShardId(shards[1]),
-            their_shards: remote.info.trunkline_shards,
-            round_trip: met.round_trip,
+            remote_shard: ShardId(shards[1]),
+            remote_shard_count: remote.info.trunkline_shards,
+            round_trip: handshake.round_trip,
         };
-        let is_old = |one: &Open| one.server_id == server_id && one.shards == shards;
-        self.close_replica_links(LinkCloseReason::Replaced, |_, one| is_old(one));
-        self.replica_links.open.push(Open {
+        let is_old = |entry: &OpenLink| entry.server_id == server_id && entry.shards == shards;
+        self.close_replica_links(LinkCloseReason::Replaced, |_, entry| is_old(entry));
+        self.replica_links.open.push(OpenLink {
             server_id,
             shards,
-            link: facts.link,
+            link: info.link,
             since: now,
-            credentials: met.credentials,
+            credentials: handshake.credentials,
         });
-        Ok(facts)
+        Ok(info)
     }
 
     /// Handles a shard's request for a link to a shard of the server whose name has this hash.
-    pub(super) fn request_replica_link(&mut self, name_hash: u64, [own, theirs]: [ShardId; 2]) {
-        let is_it = |remote: &&Remote| {
+    pub(super) fn request_replica_link(
+        &mut self,
+        name_hash: u64,
+        [local_shard, remote_shard]: [ShardId; 2],
+    ) {
+        let is_match = |remote: &&Remote| {
             let info = &remote.info;
             info.trunkline_shards > 0 && fnv_1a_64(info.server_name.as_bytes()) == name_hash
         };
         // A route from before the server's restart may still linger, so pick the newest.
-        let newest = |remote: &&Remote| remote.links.values().map(|one| one.since).max();
-        let Some(remote) = self.remotes.values().filter(is_it).max_by_key(newest) else {
+        let newest_link_time =
+            |remote: &&Remote| remote.links.values().map(|entry| entry.since).max();
+        let Some(remote) = self
+            .remotes
+            .values()
+            .filter(is_match)
+            .max_by_key(newest_link_time)
+        else {
             return;
         };
         let server_id = remote.info.server_id.clone();
-        let shards = [own.0, theirs.0 % remote.info.trunkline_shards];
-        let is_missing = self.replica_links.between(&server_id, shards).is_none();
+        let shards = [local_shard.0, remote_shard.0 % remote.info.trunkline_shards];
+        let is_missing = self.replica_links.find(&server_id, shards).is_none();
         // The server that dialled the route's first link dials the replica link too. Both servers
         // see the same first link, so only one of them dials.
         match remote.links.values().next().filter(|_| is_missing) {
             Some(first) if first.dial.is_none() => {
                 let request = RouteInfo {
                     trunkline_replica_link: Some(shards),
-                    ..self.own_info()
+                    ..self.local_info()
                 };
-                self.order(first.link, LinkCommand::Send(request.line()));
+                self.push_command(first.link, LinkCommand::Send(request.line()));
             }
             Some(_) => self.dial_replica_link(server_id, shards),
             None => {}
@@ -180,11 +197,16 @@ impl Membership {
 
     /// Handles a remote's request that this server dial. If a link already exists and is not
     /// recent, the remote has lost it.
-    pub(super) fn handle_replica_request(&mut self, server_id: String, asked: [u8; 2], now: Now) {
+    pub(super) fn handle_replica_request(
+        &mut self,
+        server_id: String,
+        requested: [u8; 2],
+        now: Now,
+    ) {
         // The remote lists its own shard first, so swap the two.
-        let shards = [asked[1], asked[0]];
-        let known = self.replica_links.between(&server_id, shards);
-        if known.is_none_or(|one| now.since(one.since) >= REPLACEABLE_AFTER) {
+        let shards = [requested[1], requested[0]];
+        let existing = self.replica_links.find(&server_id, shards);
+        if existing.is_none_or(|entry| now.since(entry.since) >= REPLACE_MIN_AGE) {
             self.dial_replica_link(server_id, shards);
         }
     }
@@ -193,7 +215,7 @@ impl Membership {
         let remote = self.remotes.get(&server_id);
         let remote = remote.filter(|remote| self.has_shards(remote, shards));
         let mut routes = remote.into_iter().flat_map(|remote| remote.links.values());
-        let Some(route) = routes.find(|one| one.dial.is_some()) else {
+        let Some(route) = routes.find(|entry| entry.dial.is_some()) else {
             return;
         };
         // Fall back to any target for this server, because a reload of the login replaces the
@@ -202,22 +224,24 @@ impl Membership {
         let target = targets().find(|target| Some(target.id) == route.dial);
         let target = target.or_else(|| targets().find(|target| target.is_for(&server_id)));
         let key = (server_id, shards);
-        let links = &mut self.replica_links;
-        let may_dial = links.dialling.len() < DIALS_MAX && !links.dialling.contains(&key);
+        let replica_links = &mut self.replica_links;
+        let may_dial =
+            replica_links.dialling.len() < DIALS_MAX && !replica_links.dialling.contains(&key);
         if let Some(target) = target.filter(|_| may_dial) {
-            links.due.push(ReplicaDial {
+            replica_links.due.push(ReplicaDial {
                 server_id: key.0.clone(),
                 shards,
                 url: target.url.clone(),
                 address: route.address,
                 compression: route.compression,
             });
-            links.dialling.push(key);
+            replica_links.dialling.push(key);
         }
     }
 
-    fn has_shards(&self, remote: &Remote, [own, theirs]: [u8; 2]) -> bool {
-        own < self.setup.own.trunkline_shards && theirs < remote.info.trunkline_shards
+    fn has_shards(&self, remote: &Remote, [local_shard, remote_shard]: [u8; 2]) -> bool {
+        local_shard < self.setup.local_info.trunkline_shards
+            && remote_shard < remote.info.trunkline_shards
     }
 
     /// Closes the replica links to servers that no longer have a route.
@@ -225,22 +249,27 @@ impl Membership {
         self.close_replica_links(LinkCloseReason::Removed, |has_route, _| !has_route);
     }
 
-    pub(super) fn lock_out_replica_links(
+    pub(super) fn close_replica_links_with(
         &mut self,
-        shown: &ServerCredentials,
-        why: LinkCloseReason,
+        credentials: &ServerCredentials,
+        reason: LinkCloseReason,
     ) {
-        self.close_replica_links(why, |_, one| one.credentials == *shown);
+        self.close_replica_links(reason, |_, entry| entry.credentials == *credentials);
     }
 
-    /// Closes the links selected by `is_over`, which also receives whether the link's server has a
-    /// route.
-    fn close_replica_links(&mut self, why: LinkCloseReason, is_over: impl Fn(bool, &Open) -> bool) {
+    /// Closes the links selected by `should_close`, which also receives whether the link's server
+    /// has a route.
+    fn close_replica_links(
+        &mut self,
+        reason: LinkCloseReason,
+        should_close: impl Fn(bool, &OpenLink) -> bool,
+    ) {
         let remotes = &self.remotes;
-        let is_over = |one: &mut Open| is_over(remotes.contains_key(&one.server_id), one);
-        let over = self.replica_links.open.extract_if(.., is_over);
-        for one in over.collect::<Vec<_>>() {
-            self.order(one.link, LinkCommand::Close(why));
+        let should_close =
+            |entry: &mut OpenLink| should_close(remotes.contains_key(&entry.server_id), entry);
+        let closing = self.replica_links.open.extract_if(.., should_close);
+        for entry in closing.collect::<Vec<_>>() {
+            self.push_command(entry.link, LinkCommand::Close(reason));
         }
     }
 }

@@ -10,9 +10,9 @@
 //! Invariant: a remote's links are consistent with each other, so no account is carried on two of
 //! them.
 
-use super::{Membership, Refusal};
+use super::{Membership, Rejection};
 use crate::links::dials::State;
-use crate::links::link::{Link, LinkCloseReason, LinkCommand, RouteSlot, Share, pool_index};
+use crate::links::link::{AccountShare, Link, LinkCloseReason, LinkCommand, RouteSlot, pool_index};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::go_text::go_quote;
@@ -25,7 +25,7 @@ const NAME_BYTES_MAX: usize = 256;
 
 /// The accounts with dedicated links.
 #[derive(Debug)]
-pub(super) struct Pins {
+pub(super) struct PinnedAccounts {
     /// The configured accounts and the adopted ones.
     pub(super) all: Arc<[String]>,
     /// Accounts pinned at other servers' request. They stay pinned until this server stops, or
@@ -33,9 +33,9 @@ pub(super) struct Pins {
     adopted: BTreeSet<String>,
 }
 
-impl Pins {
-    pub(super) fn new(configured: &Arc<[String]>) -> Pins {
-        Pins {
+impl PinnedAccounts {
+    pub(super) fn new(configured: &Arc<[String]>) -> PinnedAccounts {
+        PinnedAccounts {
             all: Arc::clone(configured),
             adopted: BTreeSet::new(),
         }
@@ -65,7 +65,7 @@ impl Membership {
         (0..size).map(RouteSlot::Pooled).chain(pinned).collect()
     }
 
-    pub(super) fn slot_asked_in(&self, info: &RouteInfo) -> Result<RouteSlot, Refusal> {
+    pub(super) fn requested_slot(&self, info: &RouteInfo) -> Result<RouteSlot, Rejection> {
         let account = &info.route_account;
         let index = info.route_pool_idx;
         let quoted = go_quote(account);
@@ -76,62 +76,65 @@ impl Membership {
             )),
             (Some(size), true) => {
                 let slot = u16::try_from(index).ok().filter(|index| *index < size);
-                let wrong = || format!("Invalid route pool index: {index} - pool size is {size}");
-                slot.map(RouteSlot::Pooled).ok_or_else(wrong)
+                let invalid_index =
+                    || format!("Invalid route pool index: {index} - pool size is {size}");
+                slot.map(RouteSlot::Pooled).ok_or_else(invalid_index)
             }
             (Some(_), false) if self.pins.all.contains(account) => {
                 Ok(RouteSlot::Pinned(account.clone()))
             }
             (Some(_), false) => Err(format!("No route for account {quoted}")),
         };
-        slot.map_err(Refusal::Violation)
+        slot.map_err(Rejection::Violation)
     }
 
     /// Returns the accounts that the link in `slot` carries. nats-server distributes accounts by
     /// its own pool size, even if the actual pool is larger. Both directions of an account must use
     /// the same link, so this server uses the same divisor.
-    pub(super) fn share_of(&self, slot: RouteSlot, info: &RouteInfo) -> Share {
+    pub(super) fn share_of(&self, slot: RouteSlot, info: &RouteInfo) -> AccountShare {
         let Some(size) = self.pool_size(info) else {
-            return Share::everything();
+            return AccountShare::all_accounts();
         };
-        let theirs = u16::try_from(info.route_pool_size).ok();
-        Share {
+        let remote_size = u16::try_from(info.route_pool_size).ok();
+        AccountShare {
             slot,
-            pool_size: theirs.filter(|_| info.trunkline.is_empty()).unwrap_or(size),
+            pool_size: remote_size
+                .filter(|_| info.trunkline.is_empty())
+                .unwrap_or(size),
             pinned: Arc::clone(&self.pins.all),
         }
     }
 
     /// Applies a new configuration, given the pool size and pinned accounts of the old one.
-    pub(super) fn follow_slots(&mut self, pool_size: u16, pinned: &[String]) {
+    pub(super) fn apply_slot_config(&mut self, old_pool_size: u16, old_pinned: &[String]) {
         let configured = Arc::clone(&self.setup.pinned);
-        let has_new_pool = pool_size != self.setup.options.pool_size;
-        if !has_new_pool && *pinned == *configured {
+        let has_new_pool = old_pool_size != self.setup.options.pool_size;
+        if !has_new_pool && *old_pinned == *configured {
             return;
         }
         self.pins.update(&configured);
-        for account in configured.iter().filter(|name| !pinned.contains(name)) {
-            self.ask_to_pin(account, pool_size);
+        for account in configured.iter().filter(|name| !old_pinned.contains(name)) {
+            self.send_pin_request(account, old_pool_size);
         }
-        if has_new_pool || pinned.iter().any(|name| !configured.contains(name)) {
-            self.rearrange_all(has_new_pool);
+        if has_new_pool || old_pinned.iter().any(|name| !configured.contains(name)) {
+            self.reconcile_all_slots(has_new_pool);
         }
     }
 
     /// Asks the remotes to pin an account. nats-server uses `pool_size` to find the link that
     /// carried it.
-    fn ask_to_pin(&mut self, account: &str, pool_size: u16) {
+    fn send_pin_request(&mut self, account: &str, pool_size: u16) {
         let request = RouteInfo {
             route_account: account.to_owned(),
-            route_acc_add_reqid: self.setup.own.server_id.clone(),
+            route_acc_add_reqid: self.setup.local_info.server_id.clone(),
             route_pool_size: i64::from(pool_size),
             ..RouteInfo::default()
         };
         let remotes = self.remotes.values();
         let with_pools = remotes.filter(|remote| remote.info.route_pool_size > 0 && pool_size > 0);
         let links = with_pools.filter_map(|remote| remote.links.values().next());
-        for link in links.map(|one| one.link).collect::<Vec<_>>() {
-            self.order(link, LinkCommand::Send(request.line()));
+        for link in links.map(|entry| entry.link).collect::<Vec<_>>() {
+            self.push_command(link, LinkCommand::Send(request.line()));
         }
     }
 
@@ -140,35 +143,36 @@ impl Membership {
     pub(super) fn handle_pin_request(&mut self, server: &str, link: Link, info: RouteInfo) {
         let account = info.route_account;
         if account.is_empty() {
-            return self.rearrange(server, false);
+            return self.reconcile_slots(server, false);
         }
-        let has_room = self.pins.adopted.len() < ADOPTED_MAX && account.len() <= NAME_BYTES_MAX;
-        if !has_room && !self.pins.all.contains(&account) {
+        let has_capacity = self.pins.adopted.len() < ADOPTED_MAX && account.len() <= NAME_BYTES_MAX;
+        if !has_capacity && !self.pins.all.contains(&account) {
             let account = go_quote(&account);
             let text = format!("Account {account:.NAME_BYTES_MAX$} does not get a dedicated route");
             return self.log(Level::Warn, text);
         }
-        let consent = RouteInfo {
+        let ack = RouteInfo {
             route_acc_add_reqid: info.route_acc_add_reqid,
             ..RouteInfo::default()
         };
-        self.order(link, LinkCommand::Send(consent.line()));
+        self.push_command(link, LinkCommand::Send(ack.line()));
         if !self.pins.all.contains(&account) {
             self.pins.adopted.insert(account);
             self.pins.update(&self.setup.pinned);
-            self.rearrange_all(false);
+            self.reconcile_all_slots(false);
         }
     }
 
     /// Updates a remote's pool size from a new handshake, in case the remote has reloaded.
-    pub(super) fn refresh(&mut self, info: &RouteInfo) {
+    pub(super) fn update_pool_size(&mut self, info: &RouteInfo) {
         if let Some(remote) = self.remotes.get_mut(&info.server_id) {
-            let before = std::mem::replace(&mut remote.info.route_pool_size, info.route_pool_size);
-            self.rearrange(&info.server_id, before != info.route_pool_size);
+            let old_size =
+                std::mem::replace(&mut remote.info.route_pool_size, info.route_pool_size);
+            self.reconcile_slots(&info.server_id, old_size != info.route_pool_size);
         }
     }
 
-    fn rearrange_all(&mut self, has_new_pool: bool) {
+    fn reconcile_all_slots(&mut self, has_new_pool: bool) {
         // Forget the slots that dials in flight have requested, because those belong to the old
         // layout.
         for target in &mut self.dials.targets {
@@ -177,12 +181,12 @@ impl Membership {
             }
         }
         for server in self.remotes.keys().cloned().collect::<Vec<_>>() {
-            self.rearrange(&server, has_new_pool);
+            self.reconcile_slots(&server, has_new_pool);
         }
     }
 
     /// Closes a remote's links whose slot no longer exists or whose accounts have changed.
-    fn rearrange(&mut self, server: &str, has_new_pool: bool) {
+    fn reconcile_slots(&mut self, server: &str, has_new_pool: bool) {
         let Some(remote) = self.remotes.get(server) else {
             return;
         };
@@ -194,21 +198,24 @@ impl Membership {
         let slots = self.slots_for(&remote.info);
         let divisor = self.share_of(RouteSlot::Pooled(0), &remote.info).pool_size;
         let has_pool = self.pool_size(&remote.info).is_some();
-        let both = old.iter().chain(new.iter());
-        let moved = both.filter(|name| has_pool && old.contains(name) != new.contains(name));
-        let changed: BTreeSet<u16> = moved.map(|name| pool_index(name, divisor)).collect();
+        let all_pins = old.iter().chain(new.iter());
+        let moved_accounts =
+            all_pins.filter(|name| has_pool && old.contains(name) != new.contains(name));
+        let changed_pool_indexes: BTreeSet<u16> = moved_accounts
+            .map(|name| pool_index(name, divisor))
+            .collect();
         let is_outdated = |slot: &RouteSlot| match slot {
-            RouteSlot::Pooled(index) => has_new_pool || changed.contains(index),
+            RouteSlot::Pooled(index) => has_new_pool || changed_pool_indexes.contains(index),
             RouteSlot::Pinned(_) => !slots.contains(slot),
         };
         let Some(mut remote) = self.remotes.remove(server) else {
             return;
         };
-        for (slot, one) in std::mem::take(&mut remote.links) {
+        for (slot, entry) in std::mem::take(&mut remote.links) {
             if is_outdated(&slot) {
-                self.order(one.link, LinkCommand::Close(LinkCloseReason::Removed))
+                self.push_command(entry.link, LinkCommand::Close(LinkCloseReason::Removed))
             } else {
-                _ = remote.links.insert(slot, one);
+                _ = remote.links.insert(slot, entry);
             }
         }
         if !remote.links.is_empty() {

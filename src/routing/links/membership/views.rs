@@ -1,7 +1,7 @@
 //! Views of the cluster for clients, gateways and monitoring. *Control path.*
 
 use super::{Departure, DuplicateName, Membership, Remote, RouteFailure, URL_BYTES_MAX, URLS_MAX};
-use crate::links::dials::{Origin, Target};
+use crate::links::dials::{Target, TargetOrigin};
 use crate::links::gateways::Neighbours;
 use crate::links::retries::DialStatus;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ pub struct MeshStatus {
     /// Configured routes that reach no server, as `host:port`.
     pub unreachable: Vec<String>,
     /// The routes in `unreachable`, each with the reason for its failure.
-    pub route_faults: Vec<RouteFailure>,
+    pub route_failures: Vec<RouteFailure>,
     /// The servers that left and have not returned, oldest first.
     pub departures: Vec<Departure>,
     pub duplicate_names: Vec<DuplicateName>,
@@ -41,61 +41,72 @@ pub struct MeshStatus {
 impl Membership {
     /// The cluster topology that is advertised to clients.
     pub fn topology(&self) -> Topology {
-        let own = &self.setup.own;
+        let local = &self.setup.local_info;
         // URLs are advertised only once this server has had a link.
-        let is_told = !self.setup.options.no_advertise && self.links_made > 0;
-        let urls = |of: fn(&RouteInfo) -> &Vec<String>| {
+        let is_advertised = !self.setup.options.no_advertise && self.link_counter > 0;
+        let urls = |select_urls: fn(&RouteInfo) -> &Vec<String>| {
             let mut seen = BTreeSet::new();
-            let mut new_of = |info| {
-                let urls = of(info).iter().take(URLS_MAX).filter(|_| is_told);
+            let mut unseen_urls = |info| {
+                let urls = select_urls(info)
+                    .iter()
+                    .take(URLS_MAX)
+                    .filter(|_| is_advertised);
                 let urls = urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
                 urls.cloned().collect::<Vec<_>>()
             };
-            let mut all = new_of(own);
-            let own = all.len();
+            let mut all = unseen_urls(local);
+            let local = all.len();
             let others = self.remotes.values().map(|remote| &remote.info);
-            all.extend(others.filter(|info| !info.ldm).flat_map(new_of));
-            Urls { all, own }
+            all.extend(others.filter(|info| !info.ldm).flat_map(unseen_urls));
+            Urls {
+                all,
+                local_count: local,
+            }
         };
         let others = self.remotes.values().map(|remote| &remote.info);
-        let infos = std::iter::once(own).chain(others.filter(|info| !info.ldm));
+        let infos = std::iter::once(local).chain(others.filter(|info| !info.ldm));
         let mut seen = BTreeSet::new();
         let leaf_urls = infos.filter_map(|info| info.leafnode_urls.first());
         let leaf_urls = leaf_urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
         Topology {
             leafnode_urls: leaf_urls.take(URLS_MAX).cloned().collect(),
-            cluster: own.cluster.clone(),
-            is_dynamic: own.cluster_dynamic,
+            cluster: local.cluster.clone(),
+            is_dynamic: local.cluster_dynamic,
             connect_urls: urls(|info| &info.connect_urls),
             websocket_urls: urls(|info| &info.ws_connect_urls),
-            routed: self.routed(),
+            routed: self.routed_peers(),
         }
     }
 
     pub fn status(&self) -> MeshStatus {
         let targets = self.dials.targets.iter();
         let unreachable = targets.filter(|target| {
-            let server = target.server.as_ref();
+            let server = target.server_id.as_ref();
             let is_linked = server.is_some_and(|server| self.remotes.contains_key(server));
-            target.origin == Origin::Configured && target.is_failing() && !is_linked
+            target.origin == TargetOrigin::Configured && target.is_failing() && !is_linked
         });
-        let links = || self.remotes.values().flat_map(|one| one.links.values());
-        let is_awaited = |one: &Target| one.origin == Origin::Configured && one.is_awaited();
+        let links = || self.remotes.values().flat_map(|entry| entry.links.values());
+        let is_pending =
+            |entry: &Target| entry.origin == TargetOrigin::Configured && entry.is_pending();
         MeshStatus {
-            is_synced: !self.dials.targets.iter().any(is_awaited)
-                && links().all(|one| one.is_synced),
+            is_synced: !self.dials.targets.iter().any(is_pending)
+                && links().all(|entry| entry.is_synced),
             links: links().count(),
             server_ids: self.remotes.keys().cloned().collect(),
             configured_ids: (self.remotes.keys())
                 .filter(|id| self.dials.is_configured(id))
                 .cloned()
                 .collect(),
-            links_missing: self.remotes.values().flat_map(Remote::missing).count(),
-            route_faults: unreachable
+            links_missing: self
+                .remotes
+                .values()
+                .flat_map(Remote::missing_slots)
+                .count(),
+            route_failures: unreachable
                 .clone()
-                .map(|target| self.fault_of(target))
+                .map(|target| self.route_failure(target))
                 .collect(),
-            departures: self.causes.departures.iter().cloned().collect(),
+            departures: self.history.departures.iter().cloned().collect(),
             duplicate_names: self.duplicate_names(),
             unreachable: unreachable.map(|target| target.url.to_string()).collect(),
             ..MeshStatus::default()
@@ -105,7 +116,9 @@ impl Membership {
     /// The remotes' names and gateway URLs, for the gateway state machine.
     pub fn neighbours(&self) -> Neighbours {
         let infos = || self.remotes.values().map(|remote| &remote.info);
-        let urls = infos().filter(|info| !info.ldm).map(|it| &it.gateway_url);
+        let urls = infos()
+            .filter(|info| !info.ldm)
+            .map(|remote_info| &remote_info.gateway_url);
         let urls = urls.filter(|url| (1..=URL_BYTES_MAX).contains(&url.len()));
         Neighbours {
             names: infos().map(|info| info.server_name.clone()).collect(),

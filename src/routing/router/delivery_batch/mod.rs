@@ -19,9 +19,9 @@ mod writer;
 mod tests;
 
 use super::{Router, Sender};
-use crate::interest::{Fanout, Memo, Recipients, RemoteStream, Scope, SubscriptionId};
+use crate::interest::{CacheHint, Fanout, Recipients, RemoteStream, Scope, SubscriptionId};
 use crate::links::LinkKind;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::subject::INBOX_PREFIX;
 
@@ -37,11 +37,11 @@ pub struct DeliveryBatch {
     /// The first `subject_len` bytes hold the last subject. The first `stem_len` bytes are its
     /// *stem*, which ends with its last dot.
     subject: [u8; SUBJECT_BYTES_MAX],
-    len: usize,
+    subject_len: usize,
     stem_len: usize,
     destination: Destination,
     /// The destination of subjects with that stem, unless something matches them specifically.
-    destination_of_stem: Destination,
+    stem_destination: Destination,
 }
 
 /// Where the messages of a subject go.
@@ -49,7 +49,7 @@ pub struct DeliveryBatch {
 enum Destination {
     /// Not looked up yet.
     Unknown,
-    General,
+    SlowPath,
     NoRecipient,
     /// A subscription without a delivery limit, of a NATS client that is not being observed.
     Client(Slot, SubscriptionId),
@@ -65,83 +65,93 @@ impl DeliveryBatch {
             scope,
             sender,
             subject: [0; SUBJECT_BYTES_MAX],
-            len: 0,
+            subject_len: 0,
             stem_len: 0,
-            destination: Destination::General,
-            destination_of_stem: Destination::Unknown,
+            destination: Destination::SlowPath,
+            stem_destination: Destination::Unknown,
         }
     }
 
     /// Whether the batch is for this scope and publisher.
     #[inline]
-    pub fn is_of(&self, scope: Scope, sender: Sender) -> bool {
+    pub fn is_for(&self, scope: Scope, sender: Sender) -> bool {
         (self.scope, self.sender) == (scope, sender)
     }
 
     /// Clears the cached destination, because interest may have changed.
     #[inline]
-    pub fn forget(&mut self) {
-        self.len = 0;
+    pub fn reset(&mut self) {
+        self.subject_len = 0;
         self.stem_len = 0;
-        self.destination = Destination::General;
+        self.destination = Destination::SlowPath;
     }
 
     /// Stores `subject` as the last subject. Returns whether it has the same stem as the previous
     /// one.
     #[inline(always)]
-    fn turn_to(&mut self, subject: &[u8]) -> bool {
+    fn set_subject(&mut self, subject: &[u8]) -> bool {
         let stem = &self.subject[..self.stem_len];
-        let is_alike = subject
-            .split_at_checked(stem.len())
-            .is_some_and(|(own, last)| {
-                !stem.is_empty() && same(own, stem) && !last.is_empty() && !last.contains(&b'.')
-            });
-        if !is_alike {
+        let has_same_stem =
+            subject
+                .split_at_checked(stem.len())
+                .is_some_and(|(prefix, last_token)| {
+                    !stem.is_empty()
+                        && bytes_eq(prefix, stem)
+                        && !last_token.is_empty()
+                        && !last_token.contains(&b'.')
+                });
+        if !has_same_stem {
             let dot = memchr::memrchr(b'.', subject).filter(|dot| dot + 1 < subject.len());
             self.stem_len = dot.map_or(0, |dot| dot + 1);
-            self.destination_of_stem = Destination::Unknown;
+            self.stem_destination = Destination::Unknown;
         }
-        self.len = subject.len();
+        self.subject_len = subject.len();
         self.subject[..subject.len()].copy_from_slice(subject);
-        is_alike
+        has_same_stem
     }
 }
 
 impl Router {
     /// The destination of exactly this subject.
     #[inline(never)]
-    fn destination_of(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Destination {
-        let destination = match self.interest.answer(scope, subject, memo) {
-            Some(known) if !known.answer.is_filtered() => {
-                Destination::to(known.answer.recipients())
+    fn destination_of(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+        hint: &mut CacheHint,
+    ) -> Destination {
+        let destination = match self.interest.answer(scope, subject, hint) {
+            Some(resolved) if !resolved.answer.is_filtered() => {
+                Destination::from_recipients(resolved.answer.recipients())
             }
-            _ => Destination::General,
+            _ => Destination::SlowPath,
         };
-        self.if_fast_path(destination)
+        self.filter_fast_path(destination)
     }
 
     /// Returns `destination` if it is eligible for the fast path, or `SlowPath` if the recipient
     /// needs more than a plain write.
     #[inline]
-    fn if_fast_path(&self, destination: Destination) -> Destination {
-        let is_observed = |slot| (self.observed.as_ref()).is_some_and(|all| all.observes(slot));
-        let is_short = match destination {
+    fn filter_fast_path(&self, destination: Destination) -> Destination {
+        let is_observed =
+            |slot| (self.observer.as_ref()).is_some_and(|observed| observed.observes(slot));
+        let is_eligible = match destination {
             Destination::Client(slot, id) => !self.interest.is_limited(id) && !is_observed(slot),
             Destination::Route(slot) => self.links.get(slot).is_some_and(|link| {
-                let has_terms = link.terms.permissions.is_some() || link.terms.border.is_some();
-                let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_terms;
-                let is_settled = !self.links.moving.has(slot);
-                is_plain && is_settled && !self.links.relays() && !is_observed(slot)
+                let has_policy = link.policy.permissions.is_some() || link.policy.leaf.is_some();
+                let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_policy;
+                let is_stationary = !self.links.moving.contains(slot);
+                is_plain && is_stationary && !self.links.relays() && !is_observed(slot)
             }),
             Destination::Unknown
-            | Destination::General
+            | Destination::SlowPath
             | Destination::NoRecipient
             | Destination::Shard(_) => true,
         };
-        if is_short {
+        if is_eligible {
             destination
         } else {
-            Destination::General
+            Destination::SlowPath
         }
     }
 }
@@ -149,16 +159,16 @@ impl Router {
 impl DeliveryBatch {
     /// The destination of the next message of this batch.
     #[inline(always)]
-    fn destination_in(
+    fn next_destination(
         &mut self,
         router: &mut Router,
         subject: &[u8],
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) -> Destination {
-        if !same(subject, &self.subject[..self.len]) {
-            self.destination = self.destination_of_new(router, subject, memo);
+        if !bytes_eq(subject, &self.subject[..self.subject_len]) {
+            self.destination = self.resolve_new_subject(router, subject, hint);
         } else if self.destination == Destination::Unknown {
-            self.destination = router.destination_of(self.scope, subject, memo);
+            self.destination = router.destination_of(self.scope, subject, hint);
         }
         self.destination
     }
@@ -166,47 +176,47 @@ impl DeliveryBatch {
     /// The destination of a subject that differs from the last one. A lookup here is wasted if the
     /// fast path does not apply, because the general path repeats it. So only inboxes are looked up
     /// on their first message.
-    fn destination_of_new(
+    fn resolve_new_subject(
         &mut self,
         router: &mut Router,
         subject: &[u8],
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) -> Destination {
         if subject.len() > SUBJECT_BYTES_MAX {
-            self.forget();
-            return Destination::General;
+            self.reset();
+            return Destination::SlowPath;
         }
         let scope = self.scope;
-        let is_alike = self.turn_to(subject);
+        let has_same_stem = self.set_subject(subject);
         let is_inbox = subject.starts_with(INBOX_PREFIX);
-        let has_stem = self.stem_len > 0 && (is_alike || is_inbox);
-        if !has_stem
-            || self.destination_of_stem == Destination::General
-            || router.interest.hides_subjects()
+        let may_use_stem = self.stem_len > 0 && (has_same_stem || is_inbox);
+        if !may_use_stem
+            || self.stem_destination == Destination::SlowPath
+            || router.interest.has_denied_subjects()
         {
             return Destination::Unknown;
         }
-        if router.interest.names(scope, subject) {
+        if router.interest.has_specific_recipients(scope, subject) {
             return if is_inbox {
-                router.destination_of(scope, subject, memo)
+                router.destination_of(scope, subject, hint)
             } else {
                 Destination::Unknown
             };
         }
-        if self.destination_of_stem == Destination::Unknown {
+        if self.stem_destination == Destination::Unknown {
             let stem = &subject[..self.stem_len];
-            self.destination_of_stem = match router.interest.recipients_below(scope, stem, is_alike)
-            {
-                Some(recipients) => {
-                    let destination = Destination::to(recipients);
-                    router.if_fast_path(destination)
-                }
-                None if is_alike => Destination::General,
-                None => Destination::Unknown,
-            };
+            self.stem_destination =
+                match router.interest.stem_recipients(scope, stem, has_same_stem) {
+                    Some(recipients) => {
+                        let destination = Destination::from_recipients(recipients);
+                        router.filter_fast_path(destination)
+                    }
+                    None if has_same_stem => Destination::SlowPath,
+                    None => Destination::Unknown,
+                };
         }
-        match self.destination_of_stem {
-            Destination::General => Destination::Unknown,
+        match self.stem_destination {
+            Destination::SlowPath => Destination::Unknown,
             destination => destination,
         }
     }
@@ -214,23 +224,23 @@ impl DeliveryBatch {
 
 impl Destination {
     #[inline]
-    fn to(recipients: &Recipients) -> Destination {
+    fn from_recipients(recipients: &Recipients) -> Destination {
         match recipients {
             Recipients::None => Destination::NoRecipient,
             Recipients::One { slot, subscription } => Destination::Client(*slot, *subscription),
             Recipients::Shards(shards) => match shards.iter().next() {
                 Some(shard) if shards.len() == 1 => Destination::Shard(shard),
-                _ => Destination::General,
+                _ => Destination::SlowPath,
             },
             Recipients::Many(fanout) => {
-                only_link(fanout).map_or(Destination::General, Destination::Route)
+                sole_link(fanout).map_or(Destination::SlowPath, Destination::Route)
             }
         }
     }
 }
 
 /// The link with plain subscriptions, if there is no other recipient and no stream behind it.
-fn only_link(fanout: &Fanout) -> Option<Slot> {
+fn sole_link(fanout: &Fanout) -> Option<Slot> {
     let has_others = !fanout.targets.is_empty()
         || !fanout.groups.is_empty()
         || !fanout.shards.is_empty()

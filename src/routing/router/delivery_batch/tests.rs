@@ -7,17 +7,19 @@ use crate::interest::{LinkInterest, LinkLayer, NewSubscription, RemoteSubscripti
 use crate::lanes::{self, Item, Pause};
 use crate::router::relay::remote_subscriptions::set_link_interest;
 use crate::router::tests::route;
-use crate::router::{Counters, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched};
+use crate::router::{
+    Counters, OutboxLimits, Published, Publisher, ShownSubject, Traffic, Unwatched,
+};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
-use trunkline_configuration::model::predefined;
+use trunkline_configuration::model::builtin_accounts;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::tail::Parts;
+use trunkline_protocols::protocol::tail::TailParts;
 
 /// Clients use the slots below this one.
 const ROUTE: Slot = Slot(3);
@@ -61,15 +63,18 @@ fn pick<T: Copy>(all: &[T], rng: &mut Rng) -> T {
 }
 
 fn connection(slot: Slot) -> ConnectionId {
-    ConnectionId { slot, reuse: 0 }
+    ConnectionId {
+        slot,
+        generation: 0,
+    }
 }
 
 impl Server {
     fn new(uses_delivery_batch: bool, pending: usize) -> Server {
-        let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).unwrap());
+        let accounts = Arc::new(Accounts::compile(&builtin_accounts(), AccountId::SYSTEM).unwrap());
         let limits = OutboxLimits {
             pending,
-            stall: true,
+            may_stall_publishers: true,
         };
         let router = |lanes| {
             let accounts = Arc::clone(&accounts);
@@ -133,7 +138,7 @@ impl Server {
         let sender = Sender::stream(router.lanes.shard(), connection(STREAMS));
         let scope = Scope::published(AccountId::GLOBAL);
         let mut batch = DeliveryBatch::new(scope, sender);
-        let mut memo = Memo::default();
+        let mut memo = CacheHint::default();
         let mut stem = STEMS[0];
         let mut last = LAST_TOKENS[0];
         let mut results = Vec::new();
@@ -146,7 +151,7 @@ impl Server {
             let subject = [stem, last].concat().into_bytes();
             let shown = pick(&[None, Some(&b"orders.new"[..])], rng);
             let payload = vec![b'x'; pick(&[0, 9, 10, 99, 128, 128, 1000, 5000], rng)];
-            let parts = Parts {
+            let parts = TailParts {
                 reply: pick(&["", "reply", "$JS.ACK.S.C.1.2.3.4.5"], rng).as_bytes(),
                 headers: pick(&["", "", "NATS/1.0\r\nA: b\r\n\r\n"], rng).as_bytes(),
                 payload: &payload,
@@ -169,7 +174,7 @@ impl Server {
                 sender,
                 scope,
                 echo: true,
-                memo: &mut memo,
+                hint: &mut memo,
             };
             results
                 .push(router.publish_for_stream(publisher, message, shown) == Published::Delivered);
@@ -182,10 +187,10 @@ impl Server {
         for from in [0, 1] {
             self.shards[from].lanes.push(|| Now::ZERO);
             let router = &mut self.shards[1 - from];
-            router.lanes.begin_drain(|| Now::NEVER);
+            router.lanes.start_drain(|| Now::NEVER);
             while let Some((peer, parcel)) = router.lanes.next_arrival() {
                 let mut batch = None;
-                let mut memo = Memo::default();
+                let mut memo = CacheHint::default();
                 for item in parcel.items() {
                     let (shown, carried) = match item {
                         Item::InterestUpdate(wants) => {
@@ -206,8 +211,10 @@ impl Server {
                         other => panic!("{other:?} is never packed here"),
                     };
                     match shown {
-                        Some(shown) => router.receive_here(&carried, &mut memo, Shown(shown)),
-                        None => router.receive_here(&carried, &mut memo, Unwatched),
+                        Some(shown) => {
+                            router.receive_in_account(&carried, &mut memo, ShownSubject(shown))
+                        }
+                        None => router.receive_in_account(&carried, &mut memo, Unwatched),
                     };
                 }
             }
@@ -219,10 +226,10 @@ impl Server {
             let outboxes = &mut router.outboxes;
             let mut sent_to = |slot| {
                 let mut bytes = Vec::new();
-                while let Some(batch) = outboxes.take(slot) {
+                while let Some(batch) = outboxes.take_batch(slot) {
                     bytes.extend(batch.slices(0).flatten());
-                    outboxes.sent(slot, batch.len());
-                    outboxes.finished(slot, batch);
+                    outboxes.record_sent(slot, batch.len());
+                    outboxes.finish_batch(slot, batch);
                 }
                 (String::from_utf8(bytes).unwrap(), outboxes.traffic(slot))
             };

@@ -4,10 +4,10 @@
 //! Invariant: a function that declines a message has no side effects.
 
 use super::{DeliveryBatch, Destination};
-use crate::interest::{Memo, SubscriptionId};
+use crate::interest::{CacheHint, SubscriptionId};
 use crate::lanes::Routing;
 use crate::router::Router;
-use crate::router::outbox::{Delivered, Lengths};
+use crate::router::outbox::{Delivered, DeliveryLengths};
 use bytes::Bytes;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::SHARED_TAIL_BYTES;
@@ -15,7 +15,7 @@ use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, delivery, writer};
-use trunkline_protocols::protocol::tail::{FRAME_BYTES_MAX, Tail};
+use trunkline_protocols::protocol::tail::{TAIL_OVERHEAD_BYTES_MAX, Tail};
 
 /// The overhead of a route's protocol line: the verb, the spaces, and the marker before the shown
 /// subject.
@@ -23,9 +23,9 @@ const ROUTE_FRAME_BYTES: usize = 8;
 
 /// A message of a delivery batch. It is routed by `subject`, but subscribers see `shown_subject` if
 /// that is set. `tail` is the rest of the message.
-struct Next<'a, T> {
+struct BatchMessage<'a, T> {
     subject: &'a [u8],
-    shown: Option<&'a [u8]>,
+    shown_subject: Option<&'a [u8]>,
     tail: &'a T,
 }
 
@@ -37,24 +37,24 @@ impl Router {
     pub fn publish_in_delivery_batch(
         &mut self,
         batch: &mut DeliveryBatch,
-        (subject, shown): (&[u8], Option<&[u8]>),
+        (subject, shown_subject): (&[u8], Option<&[u8]>),
         tail: &impl Tail,
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) -> Option<bool> {
-        let next = Next {
+        let item = BatchMessage {
             subject,
-            shown,
+            shown_subject,
             tail,
         };
-        match batch.destination_in(self, subject, memo) {
-            Destination::Unknown | Destination::General => None,
+        match batch.next_destination(self, subject, hint) {
+            Destination::Unknown | Destination::SlowPath => None,
             Destination::NoRecipient => Some(false),
             Destination::Client(slot, id) => {
-                self.write_to_client(batch, slot, id, &next).then_some(true)
+                self.write_to_client(batch, slot, id, &item).then_some(true)
             }
-            Destination::Route(slot) => self.write_to_route(batch, slot, &next).then_some(true),
+            Destination::Route(slot) => self.write_to_route(batch, slot, &item).then_some(true),
             Destination::Shard(shard) => {
-                self.write_to_shard(batch, shard, &next);
+                self.write_to_shard(batch, shard, &item);
                 Some(true)
             }
         }
@@ -66,16 +66,16 @@ impl Router {
     pub fn receive_in_delivery_batch(
         &mut self,
         batch: &mut DeliveryBatch,
-        shown: Option<&[u8]>,
+        shown_subject: Option<&[u8]>,
         message: &Message<'_>,
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) -> bool {
-        let next = Next::of(message, shown);
-        match batch.destination_in(self, message.subject, memo) {
-            Destination::Client(slot, id) => self.write_to_client(batch, slot, id, &next),
-            Destination::Route(slot) => self.write_to_route(batch, slot, &next),
+        let item = BatchMessage::new(message, shown_subject);
+        match batch.next_destination(self, message.subject, hint) {
+            Destination::Client(slot, id) => self.write_to_client(batch, slot, id, &item),
+            Destination::Route(slot) => self.write_to_route(batch, slot, &item),
             Destination::Unknown
-            | Destination::General
+            | Destination::SlowPath
             | Destination::NoRecipient
             | Destination::Shard(_) => false,
         }
@@ -87,43 +87,46 @@ impl Router {
         batch: &DeliveryBatch,
         slot: Slot,
         id: SubscriptionId,
-        next: &Next<'_, impl Tail>,
+        item: &BatchMessage<'_, impl Tail>,
     ) -> bool {
         // Decline if the message needs tracking, or must be rewritten for this client's protocol.
-        let has_headers = match (self.outboxes.dialect(slot), next.tail.header_len()) {
+        let has_headers = match (self.outboxes.dialect(slot), item.tail.header_len()) {
             (Dialect::Msg | Dialect::Hmsg, None) => false,
-            _ if delivery::is_tracked(next.tail.headers(), next.tail.reply()) => return false,
+            _ if delivery::is_tracked(item.tail.headers(), item.tail.reply()) => return false,
             (Dialect::Hmsg, Some(_)) => true,
             (Dialect::Msg | Dialect::Mqtt | Dialect::Internal, _) => return false,
         };
-        if (next.shown).is_some_and(|shown| self.interest.withholds(id, shown, next.tail.reply())) {
+        if (item.shown_subject).is_some_and(|shown_subject| {
+            self.interest
+                .withholds(id, shown_subject, item.tail.reply())
+        }) {
             return false;
         }
         let unqualified;
-        let subject = match next.shown {
-            Some(shown) => shown,
-            None if user_inbox::is_qualified(next.subject) && self.interest.is_user_inbox(id) => {
-                unqualified = user_inbox::unqualified(next.subject);
-                unqualified.as_deref().unwrap_or(next.subject)
+        let subject = match item.shown_subject {
+            Some(shown_subject) => shown_subject,
+            None if user_inbox::is_qualified(item.subject) && self.interest.is_user_inbox(id) => {
+                unqualified = user_inbox::unqualified(item.subject);
+                unqualified.as_deref().unwrap_or(item.subject)
             }
-            None => next.subject,
+            None => item.subject,
         };
         let sid = self.interest.subscription(id).sid.as_slice();
-        let lengths = Lengths {
-            size: next.tail.size(),
-            written_max: client::head_len(subject, sid) + next.tail.len_max(),
+        let lengths = DeliveryLengths {
+            size: item.tail.size(),
+            written_max: client::head_len(subject, sid) + item.tail.len_max(),
         };
-        let delivered = self.outboxes.deliver_written(slot, lengths, |into| {
-            client::write_head_for(has_headers, subject, sid, into);
-            next.tail.write_to(into);
+        let delivered = self.outboxes.deliver_in_place(slot, lengths, |out| {
+            client::write_head_for(has_headers, subject, sid, out);
+            item.tail.write_to(out);
         });
-        if delivered == Delivered::No {
+        if delivered == Delivered::Rejected {
             return false;
         }
         self.interest.count_deliveries(id, 1);
         self.counters.delivered.count(lengths.size);
         if delivered == Delivered::OverShare {
-            self.outboxes.over_share(slot, batch.sender);
+            self.outboxes.apply_backpressure(slot, batch.sender);
         }
         true
     }
@@ -133,7 +136,7 @@ impl Router {
         &mut self,
         batch: &DeliveryBatch,
         shard: ShardId,
-        next: &Next<'_, impl Tail>,
+        item: &BatchMessage<'_, impl Tail>,
     ) {
         let routing = Routing {
             scope: batch.scope,
@@ -142,25 +145,32 @@ impl Router {
             echo: true,
             hops: 0,
         };
-        if next.tail.size() < SHARED_TAIL_BYTES {
-            let subjects = (next.subject, next.shown);
-            (self.lanes).send_in_delivery_batch(shard, subjects, next.tail, routing);
+        if item.tail.size() < SHARED_TAIL_BYTES {
+            let subjects = (item.subject, item.shown_subject);
+            (self.lanes).send_in_delivery_batch(shard, subjects, item.tail, routing);
         } else {
-            self.share_with_shard(shard, next, routing)
+            self.share_with_shard(shard, item, routing)
         }
     }
 
     /// Writes a large message into a buffer of its own, which the outbox on that shard will share.
     #[inline(never)]
-    fn share_with_shard(&mut self, shard: ShardId, next: &Next<'_, impl Tail>, routing: Routing) {
-        let mut tail = Vec::with_capacity(next.tail.len_max());
-        next.tail.write_to(&mut tail);
+    fn share_with_shard(
+        &mut self,
+        shard: ShardId,
+        item: &BatchMessage<'_, impl Tail>,
+        routing: Routing,
+    ) {
+        let mut tail = Vec::with_capacity(item.tail.len_max());
+        item.tail.write_to(&mut tail);
         let tail = Bytes::from(tail);
-        let uniform = UniformBatch::of_one(next.tail.written(next.subject, &tail));
+        let uniform = UniformBatch::single(item.tail.to_message(item.subject, &tail));
         let shared = Some(&tail);
         let picks = std::iter::empty();
-        match next.shown {
-            Some(shown) => (self.lanes).send_shown(shard, shown, &uniform, shared, routing, picks),
+        match item.shown_subject {
+            Some(shown_subject) => {
+                (self.lanes).send_shown(shard, shown_subject, &uniform, shared, routing, picks)
+            }
             None => self.lanes.send(shard, &uniform, shared, routing, picks),
         }
     }
@@ -170,58 +180,72 @@ impl Router {
         &mut self,
         batch: &DeliveryBatch,
         slot: Slot,
-        next: &Next<'_, impl Tail>,
+        item: &BatchMessage<'_, impl Tail>,
     ) -> bool {
         let Some(link) = self.links.get(slot) else {
             return false;
         };
         let account = batch.scope.account();
-        let tail = next.tail;
-        let name = link.name_of(account, self.interest.accounts());
-        let shown = next.shown.filter(|_| delivery::is_ack(tail.reply()));
-        let words = [next.subject, tail.reply(), shown.unwrap_or_default()];
-        let head_max = ROUTE_FRAME_BYTES + name.len() + words[0].len() + words[2].len();
-        let lengths = Lengths {
+        let tail = item.tail;
+        let account_name = link.account_name(account, self.interest.accounts());
+        let shown_subject = item
+            .shown_subject
+            .filter(|_| delivery::is_ack(tail.reply()));
+        let line_args = [
+            item.subject,
+            tail.reply(),
+            shown_subject.unwrap_or_default(),
+        ];
+        let head_len_max =
+            ROUTE_FRAME_BYTES + account_name.len() + line_args[0].len() + line_args[2].len();
+        let lengths = DeliveryLengths {
             size: tail.size(),
-            written_max: head_max + tail.len_max(),
+            written_max: head_len_max + tail.len_max(),
         };
         let pending = self.outboxes.pending(slot);
-        if head_max + tail.reply().len() + FRAME_BYTES_MAX > LINE_BYTES_MAX
-            || pending + lengths.written_max > link.terms.pending_max
-            || !writer::are_words(words)
-            || !name.is_empty() && !writer::are_words([name, b"", b""])
+        if head_len_max + tail.reply().len() + TAIL_OVERHEAD_BYTES_MAX > LINE_BYTES_MAX
+            || pending + lengths.written_max > link.policy.pending_max
+            || !writer::are_valid_args(line_args)
+            || !account_name.is_empty() && !writer::are_valid_args([account_name, b"", b""])
         {
             return false;
         }
-        let delivered = link.fill(&mut self.outboxes, |outboxes| {
-            outboxes.deliver_written(slot, lengths, |into| {
-                writer::write_whole(name, next.subject, shown, tail, into);
+        let delivered = link.with_limit(&mut self.outboxes, |outboxes| {
+            outboxes.deliver_in_place(slot, lengths, |out| {
+                writer::write_message(account_name, item.subject, shown_subject, tail, out);
             })
         });
-        if delivered == Delivered::No {
+        if delivered == Delivered::Rejected {
             return false;
         }
         let family = link.kind.family();
         self.counters.to_links.count(lengths.size);
-        let of_account = self.links.traffic_mut(account, family);
-        of_account.sent.count(lengths.size);
-        if !self.links.holds.is_empty() {
-            let from = (batch.sender, self.outboxes.pending(slot) - pending);
-            (self.links.holds).note((account, next.subject), from, &mut self.outboxes);
+        let traffic = self.links.traffic_mut(account, family);
+        traffic.sent.count(lengths.size);
+        if !self.links.throttles.is_empty() {
+            let source = (batch.sender, self.outboxes.pending(slot) - pending);
+            (self.links.throttles).record_write(
+                (account, item.subject),
+                source,
+                &mut self.outboxes,
+            );
         }
         if delivered == Delivered::OverShare {
-            self.outboxes.over_share(slot, batch.sender);
+            self.outboxes.apply_backpressure(slot, batch.sender);
         }
         true
     }
 }
 
-impl<'a, 'm> Next<'a, Message<'m>> {
+impl<'a, 'm> BatchMessage<'a, Message<'m>> {
     #[inline(always)]
-    fn of(message: &'a Message<'m>, shown: Option<&'a [u8]>) -> Next<'a, Message<'m>> {
-        Next {
+    fn new(
+        message: &'a Message<'m>,
+        shown_subject: Option<&'a [u8]>,
+    ) -> BatchMessage<'a, Message<'m>> {
+        BatchMessage {
             subject: message.subject,
-            shown,
+            shown_subject,
             tail: message,
         }
     }

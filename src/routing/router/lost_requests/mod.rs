@@ -13,13 +13,13 @@
 
 mod request_log;
 
-use super::delivery::{Copy, Delivering};
+use super::delivery::{Delivering, Envelope};
 use super::delivery_hooks::Watch;
-use super::link_delivery::HANDED_ON;
+use super::link_delivery::REDIRECTED_HOPS;
 use super::{Links, Router};
-use crate::interest::{Audience, Fanout, RemoteStream, SYSTEM_QUEUE, is_for_replicas};
+use crate::interest::{Audience, Fanout, RemoteStream, SYSTEM_QUEUE, is_direct_get};
 use crate::links::LinkKind;
-use request_log::{Event, KEPT_FOR, Matching, PAGE_ENTRIES, RequestLog, SUBJECT_BYTES_MAX};
+use request_log::{Event, Matcher, PAGE_ENTRIES, RETENTION, RequestLog, SUBJECT_BYTES_MAX};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -32,28 +32,28 @@ pub use request_log::{LostRequest, RequestKind};
 
 /// The grace period before requests count as lost. The stream's next leader may have received a
 /// request too, and its response should come first.
-const LOST_AFTER: Duration = Duration::from_millis(500);
+const LOST_GRACE: Duration = Duration::from_millis(500);
 /// Maximum number of pages shared by a shard's request logs, which is 6 MiB. Each log is guaranteed
-/// `PAGES_ASSURED`.
+/// `PAGES_MIN`.
 const PAGES_MAX: usize = 256;
-const PAGES_ASSURED: usize = 8;
+const PAGES_MIN: usize = 8;
 /// Maximum number of queued direct gets that found no replica. Further ones get no response until
 /// these have been handled.
 const UNSERVED_MAX: usize = 1024;
 const LOST_PER_SLICE: usize = 256;
-const CONGESTION_PAUSE: Duration = Duration::from_millis(2);
+const CONGESTION_BACKOFF: Duration = Duration::from_millis(2);
 
 /// The stream requests recently sent on a shard's links.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    all: Vec<LinkRequests>,
+    by_link: Vec<LinkRequests>,
     /// The page limit of each request log.
     pages_max: usize,
     /// The open links whose servers are considered down.
-    down: Vec<Slot>,
-    matchings: VecDeque<Matching>,
-    unserved: Vec<LostRequest>,
-    look_at: Option<Now>,
+    down_links: Vec<Slot>,
+    matchers: VecDeque<Matcher>,
+    unserved_gets: Vec<LostRequest>,
+    check_at: Option<Now>,
 }
 
 /// The requests sent on one link.
@@ -64,99 +64,110 @@ pub(super) struct LinkRequests {
     request_log: RequestLog,
     /// The account of the last request. Its responses are known to arrive on this link.
     account: AccountId,
-    gets: Gets,
-    asked_at: Now,
+    get_kind: GetKind,
+    last_request_at: Now,
     lost_at: Now,
 }
 
 /// The kinds of direct get in a request log, which determine what may count as a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Gets {
+enum GetKind {
     None,
     WithHeaders,
     /// Some gets requested only the payload, so their responses look like any other message.
-    Bare,
+    PayloadOnly,
 }
 
 impl OpenRequests {
-    fn place_of(&self, link: Slot) -> Option<usize> {
-        self.all.iter().position(|it| it.link == Some(link))
+    fn index_of(&self, link: Slot) -> Option<usize> {
+        self.by_link
+            .iter()
+            .position(|entry| entry.link == Some(link))
     }
 
-    fn look_by(&mut self, at: Now) {
-        self.look_at = Some(self.look_at.map_or(at, |known| known.min(at)));
+    fn schedule_check(&mut self, at: Now) {
+        self.check_at = Some(self.check_at.map_or(at, |current| current.min(at)));
     }
 
-    fn share_pages(&mut self) {
-        self.pages_max = (PAGES_MAX / self.all.len().max(1)).max(PAGES_ASSURED);
+    fn rebalance_pages(&mut self) {
+        self.pages_max = (PAGES_MAX / self.by_link.len().max(1)).max(PAGES_MIN);
     }
 
     #[cold]
-    fn begin(&mut self, link: Slot, account: AccountId, now: Now) -> usize {
-        self.all.push(LinkRequests {
+    fn start_log(&mut self, link: Slot, account: AccountId, now: Now) -> usize {
+        self.by_link.push(LinkRequests {
             link: Some(link),
             request_log: RequestLog::default(),
             account,
-            gets: Gets::None,
-            asked_at: now,
+            get_kind: GetKind::None,
+            last_request_at: now,
             lost_at: Now::NEVER,
         });
-        self.share_pages();
-        self.look_by(now.after(KEPT_FOR));
-        self.all.len() - 1
+        self.rebalance_pages();
+        self.schedule_check(now.after(RETENTION));
+        self.by_link.len() - 1
     }
 
-    fn lose_soon(&mut self, place: usize, now: Now) {
-        let at = self.all[place].lost_at.min(now.after(LOST_AFTER));
-        self.all[place].lost_at = at;
-        self.look_by(at);
+    fn schedule_loss(&mut self, index: usize, now: Now) {
+        let at = self.by_link[index].lost_at.min(now.after(LOST_GRACE));
+        self.by_link[index].lost_at = at;
+        self.schedule_check(at);
     }
 
-    pub(super) fn end_link(&mut self, link: Slot, now: Now) {
-        self.down.retain(|other| *other != link);
-        if let Some(place) = self.place_of(link) {
-            self.all[place].link = None;
-            self.lose_soon(place, now);
+    pub(super) fn handle_link_closed(&mut self, link: Slot, now: Now) {
+        self.down_links.retain(|other| *other != link);
+        if let Some(index) = self.index_of(link) {
+            self.by_link[index].link = None;
+            self.schedule_loss(index, now);
         }
     }
 
     /// Whether the server behind a link is considered down.
     pub(super) fn is_down(&self, link: Slot) -> bool {
-        self.down.contains(&link)
+        self.down_links.contains(&link)
     }
 
     /// Removes the requests of a link that migrates to another shard, where their responses will
     /// arrive.
     pub(super) fn take_link(&mut self, link: Slot) -> Option<LinkRequests> {
-        let own = self.all.swap_remove(self.place_of(link)?);
-        self.share_pages();
-        Some(own)
+        let requests = self.by_link.swap_remove(self.index_of(link)?);
+        self.rebalance_pages();
+        Some(requests)
     }
 
     /// Adopts the requests of a link that migrated from another shard.
-    pub(super) fn put_link(&mut self, link: Slot, mut own: LinkRequests) {
-        own.link = Some(link);
-        self.look_by(own.lost_at.min(own.asked_at.after(KEPT_FOR)));
-        self.all.push(own);
-        self.share_pages();
+    pub(super) fn put_link(&mut self, link: Slot, mut requests: LinkRequests) {
+        requests.link = Some(link);
+        self.schedule_check(
+            requests
+                .lost_at
+                .min(requests.last_request_at.after(RETENTION)),
+        );
+        self.by_link.push(requests);
+        self.rebalance_pages();
     }
 
     /// Handles a queue message that is dropped because its group has no members. If it is a direct
     /// get, it is lost.
     #[cold]
-    pub(super) fn miss_group(&mut self, copy: &Copy<'_>, name: &[u8], watch: &impl Watch) {
-        let message = &copy.uniform.first;
-        if is_for_replicas(message.subject, name)
+    pub(super) fn handle_group_miss(
+        &mut self,
+        envelope: &Envelope<'_>,
+        name: &[u8],
+        watch: &impl Watch,
+    ) {
+        let message = &envelope.uniform.first;
+        if is_direct_get(message.subject, name)
             && is_request(message, watch)
             && message.reply().len() <= SUBJECT_BYTES_MAX
-            && self.unserved.len() < UNSERVED_MAX
+            && self.unserved_gets.len() < UNSERVED_MAX
         {
-            self.unserved.push(LostRequest {
-                account: copy.routing.scope.account(),
+            self.unserved_gets.push(LostRequest {
+                account: envelope.routing.scope.account(),
                 reply: message.reply().into(),
                 kind: RequestKind::DirectGet,
             });
-            self.look_by(Now::ZERO);
+            self.schedule_check(Now::ZERO);
         }
     }
 }
@@ -165,41 +176,41 @@ impl<W: Watch> Delivering<'_, W> {
     /// Logs a message that was sent to links, if a stream behind one of them owes a response.
     /// `picks` are the links that were picked for queue groups.
     #[inline(never)]
-    pub(super) fn await_answer(
+    pub(super) fn record_request(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         fanout: &Fanout,
         picks: &[(Slot, usize)],
         plain: bool,
     ) {
-        let message = &copy.uniform.first;
-        let routing = &copy.routing;
+        let message = &envelope.uniform.first;
+        let routing = &envelope.routing;
         // Responses to requests from other servers and clusters do not pass through this server.
-        let is_own = matches!(routing.scope.audience(), Audience::ALL | Audience::SERVED)
-            && routing.hops < HANDED_ON;
-        if !is_own || !is_request(message, self.watch) {
+        let is_local_request = matches!(routing.scope.audience(), Audience::ALL | Audience::SERVED)
+            && routing.hops < REDIRECTED_HOPS;
+        if !is_local_request || !is_request(message, self.watch) {
             return;
         }
         let (link, kind) = match fanout.remote_stream {
-            RemoteStream::Stores(link) if plain => (link, RequestKind::Publish),
+            RemoteStream::Ingest(link) if plain => (link, RequestKind::Publish),
             // An ack that asks for the next message is a pull.
-            RemoteStream::TakesAcks(link) if plain && !message.payload().starts_with(b"+NXT") => {
+            RemoteStream::Acks(link) if plain && !message.payload().starts_with(b"+NXT") => {
                 (link, RequestKind::Ack)
             }
-            RemoteStream::Reads => {
-                let is_it =
+            RemoteStream::DirectGet => {
+                let is_system_group =
                     |(_, index): &&(Slot, usize)| *fanout.groups[*index].name == *SYSTEM_QUEUE;
-                let Some((link, _)) = picks.iter().find(is_it) else {
+                let Some((link, _)) = picks.iter().find(is_system_group) else {
                     return;
                 };
                 (*link, RequestKind::DirectGet)
             }
             _ => return,
         };
-        if self.links.moving.has_left(link) || self.is_served_elsewhere(link) {
+        if self.links.moving.has_left(link) || self.is_served_by_peer(link) {
             return;
         }
-        let is_down = self.links.awaited.is_down(link);
+        let is_down = self.links.open_requests.is_down(link);
         // The subscriptions of a server that is down linger for a while. If the subject has another
         // subscriber, that may be the stream's next leader, which will respond. The request is then
         // not logged.
@@ -210,37 +221,40 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let account = routing.scope.account();
         let now = self.outboxes.now();
-        let place = self.links.awaited.place_of(link);
-        let is_known = place.is_some_and(|it| self.links.awaited.all[it].account == account);
-        if !is_known && !self.carries_answers(link, account) {
+        let index = self.links.open_requests.index_of(link);
+        let is_known_account =
+            index.is_some_and(|entry| self.links.open_requests.by_link[entry].account == account);
+        if !is_known_account && !self.carries_responses(link, account) {
             return;
         }
-        let awaited = &mut self.links.awaited;
-        let place = place.unwrap_or_else(|| awaited.begin(link, account, now));
-        let own = &mut awaited.all[place];
-        own.account = account;
-        own.asked_at = now;
-        if kind == RequestKind::DirectGet && own.gets != Gets::Bare {
-            let is_bare = memchr::memmem::find(message.payload(), b"no_hdr").is_some();
-            own.gets = if is_bare {
-                Gets::Bare
+        let open = &mut self.links.open_requests;
+        let index = index.unwrap_or_else(|| open.start_log(link, account, now));
+        let requests = &mut open.by_link[index];
+        requests.account = account;
+        requests.last_request_at = now;
+        if kind == RequestKind::DirectGet && requests.get_kind != GetKind::PayloadOnly {
+            let is_payload_only = memchr::memmem::find(message.payload(), b"no_hdr").is_some();
+            requests.get_kind = if is_payload_only {
+                GetKind::PayloadOnly
             } else {
-                Gets::WithHeaders
+                GetKind::WithHeaders
             };
         }
-        let to = (account, message.reply());
-        own.request_log
-            .push(to, Event::Asked(kind), awaited.pages_max, now);
+        let key = (account, message.reply());
+        requests
+            .request_log
+            .push(key, Event::Request(kind), open.pages_max, now);
         if is_down {
-            awaited.lose_soon(place, now);
+            open.schedule_loss(index, now);
         }
     }
 
     /// Whether a link is a route to a Trunkline server that also carries this account's responses.
-    fn carries_answers(&self, link: Slot, account: AccountId) -> bool {
+    fn carries_responses(&self, link: Slot, account: AccountId) -> bool {
         let name = self.subscribers.accounts().name(account);
-        (self.links.get(link))
-            .is_some_and(|it| it.kind == LinkKind::Route && it.is_trunkline && it.share.has(name))
+        (self.links.get(link)).is_some_and(|entry| {
+            entry.kind == LinkKind::Route && entry.is_trunkline && entry.share.contains(name)
+        })
     }
 }
 
@@ -253,65 +267,71 @@ impl Router {
         message: &Message<'_>,
         count: usize,
     ) {
-        let awaited = &mut self.links.awaited;
-        let Some(place) = awaited.place_of(link) else {
+        let open = &mut self.links.open_requests;
+        let Some(index) = open.index_of(link) else {
             return;
         };
-        let own = &mut awaited.all[place];
-        if may_be_answer(message, own.gets) {
-            let event = Event::Answered(u16::try_from(count).unwrap_or(u16::MAX));
-            let to = (account, message.subject);
-            own.request_log.push(to, event, awaited.pages_max, self.now);
+        let requests = &mut open.by_link[index];
+        if may_be_response(message, requests.get_kind) {
+            let event = Event::Responses(u16::try_from(count).unwrap_or(u16::MAX));
+            let key = (account, message.subject);
+            requests
+                .request_log
+                .push(key, event, open.pages_max, self.now);
         }
     }
 
     /// Sets whether the server behind an open link is considered down. A server that recovers in
     /// time responds to its requests itself.
     pub fn set_link_down(&mut self, link: Slot, is_down: bool) {
-        let awaited = &mut self.links.awaited;
-        awaited.down.retain(|other| *other != link);
-        awaited.down.extend(is_down.then_some(link));
-        match awaited.place_of(link) {
-            Some(place) if is_down => awaited.lose_soon(place, self.now),
-            Some(place) => awaited.all[place].lost_at = Now::NEVER,
+        let open = &mut self.links.open_requests;
+        open.down_links.retain(|other| *other != link);
+        open.down_links.extend(is_down.then_some(link));
+        match open.index_of(link) {
+            Some(index) if is_down => open.schedule_loss(index, self.now),
+            Some(index) => open.by_link[index].lost_at = Now::NEVER,
             None => {}
         }
     }
 
     /// See [`Interest::set_leader`](crate::interest::Interest::set_leader).
-    pub fn set_leader(&mut self, account: AccountId, pattern: &[u8], link: Slot, leads: bool) {
-        self.interest.set_leader(account, pattern, link, leads);
+    pub fn set_leader(&mut self, account: AccountId, pattern: &[u8], link: Slot, is_leader: bool) {
+        self.interest.set_leader(account, pattern, link, is_leader);
     }
 
     /// Runs one slice of the search for lost requests, if it is due. The caller must respond to the
     /// returned requests.
     pub fn take_lost_requests(&mut self) -> Vec<LostRequest> {
-        let awaited = &mut self.links.awaited;
+        let open = &mut self.links.open_requests;
         let now = self.now;
-        if awaited.look_at.is_none_or(|at| at > now) {
+        if open.check_at.is_none_or(|at| at > now) {
             return Vec::new();
         }
         if self.lanes.is_congested() {
-            awaited.look_at = Some(now.after(CONGESTION_PAUSE));
+            open.check_at = Some(now.after(CONGESTION_BACKOFF));
             return Vec::new();
         }
-        let ends_at = |it: &LinkRequests| it.lost_at.min(it.asked_at.after(KEPT_FOR));
-        for own in awaited.all.extract_if(.., |it| ends_at(it) <= now) {
-            if own.lost_at <= now {
-                awaited.matchings.push_back(Matching::new(own.request_log));
+        let expires_at =
+            |entry: &LinkRequests| entry.lost_at.min(entry.last_request_at.after(RETENTION));
+        for requests in open
+            .by_link
+            .extract_if(.., |entry| expires_at(entry) <= now)
+        {
+            if requests.lost_at <= now {
+                open.matchers.push_back(Matcher::new(requests.request_log));
             }
         }
-        awaited.share_pages();
-        let mut lost = std::mem::take(&mut awaited.unserved);
-        if let Some(matching) = awaited.matchings.front_mut() {
-            lost.extend(matching.go_on(LOST_PER_SLICE, now));
+        open.rebalance_pages();
+        let mut lost = std::mem::take(&mut open.unserved_gets);
+        if let Some(matcher) = open.matchers.front_mut() {
+            lost.extend(matcher.step(LOST_PER_SLICE, now));
             self.interest.budget.charge(PAGE_ENTRIES * price::OPERATION);
-            if matching.is_done() {
-                awaited.matchings.pop_front();
+            if matcher.is_done() {
+                open.matchers.pop_front();
             }
         }
-        awaited.look_at = if awaited.matchings.is_empty() {
-            awaited.all.iter().map(ends_at).min()
+        open.check_at = if open.matchers.is_empty() {
+            open.by_link.iter().map(expires_at).min()
         } else {
             Some(now)
         };
@@ -322,35 +342,35 @@ impl Router {
 impl Links {
     /// Whether [`Router::record_responses`] has something to do.
     #[inline]
-    pub fn awaits_answers(&self) -> bool {
-        !self.awaited.all.is_empty()
+    pub fn awaits_responses(&self) -> bool {
+        !self.open_requests.by_link.is_empty()
     }
 
     /// When [`Router::take_lost_requests`] has something to do.
     pub fn lost_requests_due_at(&self) -> Option<Now> {
-        self.awaited.look_at
+        self.open_requests.check_at
     }
 }
 
 /// Whether a message's reply subject is for a response, rather than for acking a delivery.
 #[inline]
 fn is_request(message: &Message<'_>, watch: &impl Watch) -> bool {
-    !message.reply().is_empty() && watch.delivers() && watch.shown().is_none()
+    !message.reply().is_empty() && watch.delivers() && watch.shown_subject().is_none()
 }
 
 /// Whether a message looks like a stream's response. Most core messages do not, and so stay out of
 /// the request log. Statuses, confirmations and responses within a batch have no payload.
 #[inline]
-fn may_be_answer(message: &Message<'_>, gets: Gets) -> bool {
+fn may_be_response(message: &Message<'_>, get_kind: GetKind) -> bool {
     let payload = message.payload();
     payload.is_empty()
         || payload.starts_with(br#"{"stream":"#)
         || payload.starts_with(br#"{"error":"#)
-        || match gets {
-            Gets::None => false,
-            Gets::WithHeaders => {
+        || match get_kind {
+            GetKind::None => false,
+            GetKind::WithHeaders => {
                 message.header_len.is_some() && is_direct_get_response(message.headers())
             }
-            Gets::Bare => true,
+            GetKind::PayloadOnly => true,
         }
 }

@@ -12,7 +12,7 @@ use trunkline_base::ids::AccountId;
 
 /// How long entries are kept. A leader gives up on pending responses within this time, so older
 /// requests have already received their responses.
-pub(super) const KEPT_FOR: Duration = Duration::from_secs(35);
+pub(super) const RETENTION: Duration = Duration::from_secs(35);
 /// Longer reply subjects are not logged.
 pub(super) const SUBJECT_BYTES_MAX: usize = 1 << 10;
 const PAGE_BYTES: usize = 16 << 10;
@@ -37,8 +37,8 @@ pub struct LostRequest {
 /// One request, or a number of responses to one subject.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
-    Asked(RequestKind),
-    Answered(u16),
+    Request(RequestKind),
+    Responses(u16),
 }
 
 #[derive(Debug, Default)]
@@ -55,10 +55,10 @@ struct Page {
 
 /// Matches a log's responses with its requests, from the newest entry to the oldest.
 #[derive(Debug, Default)]
-pub(super) struct Matching {
+pub(super) struct Matcher {
     request_log: RequestLog,
     /// Counts of the responses whose requests have not been reached yet.
-    answers: BTreeMap<(AccountId, Box<[u8]>), usize>,
+    unmatched_responses: BTreeMap<(AccountId, Box<[u8]>), usize>,
     /// The requests found to be lost, newest first.
     lost: Vec<LostRequest>,
 }
@@ -77,22 +77,25 @@ impl RequestLog {
         let Some(len) = len.filter(|_| subject.len() <= SUBJECT_BYTES_MAX) else {
             return;
         };
-        let has_room = |page: &Page| {
+        let has_capacity = |page: &Page| {
             page.entries.len() < PAGE_ENTRIES && page.subjects.len() + subject.len() <= PAGE_BYTES
         };
-        if !self.0.back().is_some_and(has_room) {
-            self.turn_page(pages_max, now);
+        if !self.0.back().is_some_and(has_capacity) {
+            self.start_page(pages_max, now);
         }
-        let page = self.0.back_mut().expect("a page was just started if none had capacity");
+        let page = self
+            .0
+            .back_mut()
+            .expect("a page was just started if none had capacity");
         page.entries.push((account, len, event));
         page.subjects.extend_from_slice(subject);
         page.written_at = now;
     }
 
     #[cold]
-    fn turn_page(&mut self, pages_max: usize, now: Now) {
+    fn start_page(&mut self, pages_max: usize, now: Now) {
         let mut spare = None;
-        while self.0.len() >= pages_max || self.0.front().is_some_and(|it| it.is_old(now)) {
+        while self.0.len() >= pages_max || self.0.front().is_some_and(|page| page.is_expired(now)) {
             spare = self.0.pop_front();
         }
         let mut page = spare.unwrap_or_else(|| Page {
@@ -107,16 +110,16 @@ impl RequestLog {
 }
 
 impl Page {
-    fn is_old(&self, now: Now) -> bool {
-        self.written_at.after(KEPT_FOR) <= now
+    fn is_expired(&self, now: Now) -> bool {
+        self.written_at.after(RETENTION) <= now
     }
 }
 
-impl Matching {
-    pub(super) fn new(request_log: RequestLog) -> Matching {
-        Matching {
+impl Matcher {
+    pub(super) fn new(request_log: RequestLog) -> Matcher {
+        Matcher {
             request_log,
-            ..Matching::default()
+            ..Matcher::default()
         }
     }
 
@@ -126,8 +129,13 @@ impl Matching {
 
     /// Matches one page, and returns nothing. Once all pages are done, each call returns up to
     /// `max` lost requests, oldest first.
-    pub(super) fn go_on(&mut self, max: usize, now: Now) -> Vec<LostRequest> {
-        let Some(page) = self.request_log.0.pop_back().filter(|it| !it.is_old(now)) else {
+    pub(super) fn step(&mut self, max: usize, now: Now) -> Vec<LostRequest> {
+        let Some(page) = self
+            .request_log
+            .0
+            .pop_back()
+            .filter(|entry| !entry.is_expired(now))
+        else {
             self.request_log = RequestLog::default();
             let oldest = self.lost.drain(self.lost.len().saturating_sub(max)..);
             return oldest.rev().collect();
@@ -137,18 +145,19 @@ impl Matching {
             let subject;
             (rest, subject) = rest.split_at(rest.len() - usize::from(len));
             let key = (account, Box::from(subject));
-            match (event, self.answers.remove(&key).unwrap_or(0)) {
-                (Event::Answered(count), known) => {
-                    self.answers.insert(key, known + usize::from(count));
+            match (event, self.unmatched_responses.remove(&key).unwrap_or(0)) {
+                (Event::Responses(count), unmatched) => {
+                    self.unmatched_responses
+                        .insert(key, unmatched + usize::from(count));
                 }
-                (Event::Asked(kind), 0) => self.lost.push(LostRequest {
+                (Event::Request(kind), 0) => self.lost.push(LostRequest {
                     account,
                     reply: key.1,
                     kind,
                 }),
-                (Event::Asked(_), 1) => {}
-                (Event::Asked(_), known) => {
-                    self.answers.insert(key, known - 1);
+                (Event::Request(_), 1) => {}
+                (Event::Request(_), unmatched) => {
+                    self.unmatched_responses.insert(key, unmatched - 1);
                 }
             }
         }
@@ -161,7 +170,7 @@ mod tests {
     use super::*;
     use trunkline_base::rng::Rng;
 
-    const ASKED: Event = Event::Asked(RequestKind::Publish);
+    const ASKED: Event = Event::Request(RequestKind::Publish);
 
     fn push(request_log: &mut RequestLog, subject: &str, event: Event, pages_max: usize) {
         let to = (AccountId::GLOBAL, subject.as_bytes());
@@ -169,22 +178,22 @@ mod tests {
     }
 
     fn lost(request_log: RequestLog, now: Now) -> Vec<String> {
-        let mut matching = Matching::new(request_log);
+        let mut matching = Matcher::new(request_log);
         let mut all = Vec::new();
         while !matching.is_done() {
-            all.extend(matching.go_on(7, now));
+            all.extend(matching.step(7, now));
         }
-        let text = |it: &LostRequest| String::from_utf8_lossy(&it.reply).into_owned();
+        let text = |entry: &LostRequest| String::from_utf8_lossy(&entry.reply).into_owned();
         all.iter().map(text).collect()
     }
 
     #[test]
     fn a_reply_subject_that_is_used_again_gets_one_error_for_each_missing_answer() {
         let mut request_log = RequestLog::default();
-        push(&mut request_log, "same", Event::Answered(9), 4);
+        push(&mut request_log, "same", Event::Responses(9), 4);
         (0..5).for_each(|_| push(&mut request_log, "same", ASKED, 4));
-        push(&mut request_log, "same", Event::Answered(3), 4);
-        push(&mut request_log, "other", Event::Answered(1), 4);
+        push(&mut request_log, "same", Event::Responses(3), 4);
+        push(&mut request_log, "other", Event::Responses(1), 4);
         assert_eq!(lost(request_log, Now::ZERO), ["same", "same"]);
     }
 
@@ -192,7 +201,7 @@ mod tests {
     fn old_requests_are_forgotten() {
         let mut request_log = RequestLog::default();
         push(&mut request_log, "old", ASKED, 4);
-        assert!(lost(request_log, Now::ZERO.after(KEPT_FOR)).is_empty());
+        assert!(lost(request_log, Now::ZERO.after(RETENTION)).is_empty());
     }
 
     #[test]
@@ -206,7 +215,7 @@ mod tests {
                 push(&mut request_log, &open[open.len() - 1], ASKED, pages_max);
                 if rng.below(10) > 0 {
                     let answered = open.remove(rng.below(u32::MAX) as usize % open.len());
-                    push(&mut request_log, &answered, Event::Answered(1), pages_max);
+                    push(&mut request_log, &answered, Event::Responses(1), pages_max);
                 }
                 assert!(request_log.0.len() <= pages_max);
             }

@@ -13,14 +13,14 @@
 //! Invariant: an orphaned request had no recipient where it was detected, and is never orphaned
 //! twice.
 
-use super::delivery::Copy;
+use super::delivery::Envelope;
 use super::delivery_hooks::{Unwatched, Watch};
 use super::{Origin, Publisher, Router, Sender};
-use crate::interest::{Audience, Memo, Scope};
+use crate::interest::{Audience, CacheHint, Scope};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::subject::orphans::{self, LISTENING, is_for_leader};
+use trunkline_base::subject::orphans::{self, LISTENER_SUBJECT, is_for_leader};
 use trunkline_protocols::protocol::message::Message;
 
 /// How long an orphaned request waits for a listener. Most never get one, because they were not for
@@ -29,51 +29,55 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const WAITING_BYTES_MAX: usize = 512 << 10;
 /// Extra bytes charged per subject, which bounds the work of one poll.
-const SUBJECT_BYTES: usize = 1 << 10;
+const SUBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 /// The memory overhead of a reply subject.
-const REPLY_BYTES: usize = 48;
+const REPLY_OVERHEAD_BYTES: usize = 48;
 
 /// The orphaned requests for which no listener is known yet.
 #[derive(Debug, Default)]
 pub(super) struct WaitingOrphans {
-    all: Vec<Waiting>,
+    groups: Vec<OrphanGroup>,
     bytes: usize,
-    look_at: Option<Now>,
+    poll_at: Option<Now>,
 }
 
 /// Orphaned requests that arrived together. `subject` includes the prefix.
 #[derive(Debug)]
-struct Waiting {
+struct OrphanGroup {
     subject: Vec<u8>,
     replies: Vec<Box<[u8]>>,
     bytes: usize,
-    until: Now,
+    expires_at: Now,
 }
 
 impl WaitingOrphans {
     /// Queues an orphaned request, unless the queue is full.
-    fn keep(&mut self, subject: &[u8], reply: &[u8], now: Now) {
-        let until = now.after(WAIT_MAX);
-        let is_alike = |last: &Waiting| last.until == until && last.subject == subject;
-        let is_first = !self.all.last().is_some_and(is_alike);
-        let shared = usize::from(is_first) * (SUBJECT_BYTES + subject.len());
-        let bytes = shared + REPLY_BYTES + reply.len();
+    fn enqueue(&mut self, subject: &[u8], reply: &[u8], now: Now) {
+        let expires_at = now.after(WAIT_MAX);
+        let is_same_group =
+            |last: &OrphanGroup| last.expires_at == expires_at && last.subject == subject;
+        let starts_group = !self.groups.last().is_some_and(is_same_group);
+        let subject_bytes = usize::from(starts_group) * (SUBJECT_OVERHEAD_BYTES + subject.len());
+        let bytes = subject_bytes + REPLY_OVERHEAD_BYTES + reply.len();
         if self.bytes + bytes > WAITING_BYTES_MAX {
             return;
         }
-        if is_first {
-            self.all.push(Waiting {
+        if starts_group {
+            self.groups.push(OrphanGroup {
                 subject: subject.to_vec(),
                 replies: Vec::new(),
                 bytes: 0,
-                until,
+                expires_at,
             });
         }
-        let last = self.all.last_mut().expect("the last group is for this subject");
+        let last = self
+            .groups
+            .last_mut()
+            .expect("the last group is for this subject");
         last.replies.push(reply.into());
         last.bytes += bytes;
         self.bytes += bytes;
-        self.look_at = self.look_at.or_else(|| Some(now.after(POLL_INTERVAL)));
+        self.poll_at = self.poll_at.or_else(|| Some(now.after(POLL_INTERVAL)));
     }
 }
 
@@ -82,91 +86,102 @@ impl Router {
     /// server and found no recipient.
     #[cold]
     #[inline(never)]
-    pub(super) fn report_orphans(&mut self, copy: &Copy<'_>, count: usize, watch: &impl Watch) {
-        let uniform = copy.uniform.beginning(count);
-        let first = &copy.uniform.first;
-        let account = copy.routing.scope.account();
+    pub(super) fn report_orphans(
+        &mut self,
+        envelope: &Envelope<'_>,
+        count: usize,
+        watch: &impl Watch,
+    ) {
+        let uniform = envelope.uniform.take(count);
+        let first = &envelope.uniform.first;
+        let account = envelope.routing.scope.account();
         let system = self.interest.accounts().system();
         let is_request = if account == system {
             is_for_leader(first.subject)
         } else {
             matches!(
-                copy.routing.publisher.origin(),
+                envelope.routing.publisher.origin(),
                 Origin::Client | Origin::Link
             )
         };
-        let is_awaited = |one: &Message<'_>| account == system || !one.reply().is_empty();
+        let needs_response = |single: &Message<'_>| account == system || !single.reply().is_empty();
         if !is_request
             || !watch.delivers()
-            || watch.shown().is_some()
-            || !uniform.singly().any(|one| is_awaited(&one.first))
+            || watch.shown_subject().is_some()
+            || !uniform
+                .iter_single()
+                .any(|single| needs_response(&single.first))
         {
             return;
         }
         // Waiting helps only if the listener may be on another server, because only such a listener
         // can become known late.
-        let may_wait = account != system && !copy.is_routed() && self.links.has_routes();
+        let may_wait = account != system && !envelope.is_routed() && self.links.has_routes();
         if !may_wait
             && !self
                 .interest
-                .has_subscription(system, LISTENING.as_bytes(), true)
+                .has_subscription(system, LISTENER_SUBJECT.as_bytes(), true)
         {
             return;
         }
-        let name = (account != system).then(|| self.interest.accounts().name(account));
-        let subject = [orphans::prefix(name).as_bytes(), first.subject].concat();
+        let account_name = (account != system).then(|| self.interest.accounts().name(account));
+        let subject = [orphans::prefix(account_name).as_bytes(), first.subject].concat();
         let must_wait = may_wait && !self.has_orphan_listener(&subject);
         // The orphaned request of a local client may have been meant for another server, so it may
         // be routed. One that came from a route stays on this server.
-        let scope = if copy.is_routed() {
+        let scope = if envelope.is_routed() {
             Scope::new(system, Audience::ROUTED)
         } else {
             Scope::published(system)
         };
         let mut tail = Vec::new();
-        let mut memo = Memo::default();
-        for one in uniform.singly().filter(|one| is_awaited(&one.first)) {
+        let mut hint = CacheHint::default();
+        for single in uniform
+            .iter_single()
+            .filter(|single| needs_response(&single.first))
+        {
             if must_wait {
                 self.charge(price::OPERATION);
-                self.orphans.keep(&subject, one.first.reply(), self.now);
+                self.orphans
+                    .enqueue(&subject, single.first.reply(), self.now);
                 continue;
             }
             let payload = if account == system {
-                one.first.payload()
+                single.first.payload()
             } else {
                 b""
             };
             tail.clear();
-            let message = Message::write(&subject, one.first.reply(), b"", payload, &mut tail);
-            self.publish_orphan(scope, message, &mut memo);
+            let message = Message::write(&subject, single.first.reply(), b"", payload, &mut tail);
+            self.publish_orphan(scope, message, &mut hint);
         }
     }
 
     /// When [`Router::report_waiting_orphans`] has something to do.
     pub fn orphans_due_at(&self) -> Option<Now> {
-        self.orphans.look_at
+        self.orphans.poll_at
     }
 
     /// If a poll is due, forwards the orphaned requests whose listener has become known, and drops
     /// expired ones.
     pub fn report_waiting_orphans(&mut self) {
-        if self.orphans.look_at.is_none_or(|at| at > self.now) {
+        if self.orphans.poll_at.is_none_or(|at| at > self.now) {
             return;
         }
         let scope = Scope::published(self.interest.accounts().system());
         let mut tail = Vec::new();
-        let mut memo = Memo::default();
-        for waiting in std::mem::take(&mut self.orphans).all {
-            if self.has_orphan_listener(&waiting.subject) {
-                for reply in &waiting.replies {
+        let mut hint = CacheHint::default();
+        for group in std::mem::take(&mut self.orphans).groups {
+            if self.has_orphan_listener(&group.subject) {
+                for reply in &group.replies {
                     tail.clear();
-                    let message = Message::write(&waiting.subject, reply, b"", b"", &mut tail);
-                    self.publish_orphan(scope, message, &mut memo);
+                    let message = Message::write(&group.subject, reply, b"", b"", &mut tail);
+                    self.publish_orphan(scope, message, &mut hint);
                 }
-            } else if self.now < waiting.until {
-                self.orphans.bytes += waiting.bytes;
-                self.orphans.all.push(waiting);
-                self.orphans.look_at = Some(self.now.after(POLL_INTERVAL));
+            } else if self.now < group.expires_at {
+                self.orphans.bytes += group.bytes;
+                self.orphans.groups.push(group);
+                self.orphans.poll_at = Some(self.now.after(POLL_INTERVAL));
             }
         }
     }
@@ -174,23 +189,25 @@ impl Router {
     /// Whether a former leader on any server listens to `subject`, which includes the prefix.
     fn has_orphan_listener(&mut self, subject: &[u8]) -> bool {
         let system = self.interest.accounts().system();
-        self.charge(price::LOOK_UP);
+        self.charge(price::LOOKUP);
         self.interest
-            .has_subscription(system, LISTENING.as_bytes(), true)
-            && self
-                .interest
-                .is_heard(Scope::published(system), subject, &mut Memo::default())
+            .has_subscription(system, LISTENER_SUBJECT.as_bytes(), true)
+            && self.interest.has_recipients(
+                Scope::published(system),
+                subject,
+                &mut CacheHint::default(),
+            )
     }
 
-    fn publish_orphan(&mut self, scope: Scope, message: Message<'_>, memo: &mut Memo) {
-        self.charge(price::OPERATION + message.tail.len() / price::COPIED);
+    fn publish_orphan(&mut self, scope: Scope, message: Message<'_>, hint: &mut CacheHint) {
+        self.charge(price::OPERATION + message.tail.len() / price::COPIED_BYTES_PER_STEP);
         let publisher = Publisher {
             sender: Sender::server(self.lanes.shard()),
             scope,
             echo: true,
-            memo,
+            hint,
         };
-        self.publish_here(publisher, message, None, Unwatched);
+        self.publish_in_account(publisher, message, None, Unwatched);
     }
 }
 

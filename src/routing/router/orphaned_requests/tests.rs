@@ -9,7 +9,7 @@ use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
-use trunkline_configuration::model::predefined;
+use trunkline_configuration::model::builtin_accounts;
 use trunkline_protocols::protocol::message::UniformBatch;
 
 const CLIENT: Slot = Slot(0);
@@ -18,16 +18,17 @@ const ROUTE: Slot = Slot(2);
 
 fn route() -> OpenLink {
     let mut link = crate::router::tests::route(ROUTE, 1 << 20);
-    link.terms.replicates_in = Some(AccountId::SYSTEM);
+    link.policy.replication_account = Some(AccountId::SYSTEM);
     link
 }
 
 /// The shard with the route, after `count` requests from another shard found no recipient on it.
 fn with_orphans(count: usize) -> Router {
-    let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid"));
+    let accounts =
+        Arc::new(Accounts::compile(&builtin_accounts(), AccountId::SYSTEM).expect("valid"));
     let limits = OutboxLimits {
         pending: 1 << 30,
-        stall: false,
+        may_stall_publishers: false,
     };
     let mut routers = lanes::build(2, 4).into_iter().map(|lanes| {
         let accounts = Arc::clone(&accounts);
@@ -41,25 +42,31 @@ fn with_orphans(count: usize) -> Router {
     let mut from = routers.next().unwrap();
     let mut to = routers.next().unwrap();
     to.links.add(route());
-    let layer = Layer::own(AccountId::GLOBAL);
+    let layer = Layer::clients(AccountId::GLOBAL);
     from.apply_peer_update(ShardId(1), &InterestUpdate::new(layer, b"S.a", b"", 1));
     for _ in 0..count {
         let slot = CLIENT;
         let mut tail = Vec::new();
         let publisher = Publisher {
-            sender: Sender::new(ShardId(0), ConnectionId { slot, reuse: 0 }),
+            sender: Sender::new(
+                ShardId(0),
+                ConnectionId {
+                    slot,
+                    generation: 0,
+                },
+            ),
             scope: Scope::published(AccountId::GLOBAL),
             echo: true,
-            memo: &mut Memo::default(),
+            hint: &mut CacheHint::default(),
         };
         let request = Message::write(b"S.a", b"inbox", b"", b"hi", &mut tail);
-        from.publish(publisher, &UniformBatch::of_one(request), None);
+        from.publish(publisher, &UniformBatch::single(request), None);
         from.lanes.push(|| Now::ZERO);
-        to.lanes.begin_drain(|| Now::NEVER);
+        to.lanes.start_drain(|| Now::NEVER);
         while let Some((_, parcel)) = to.lanes.next_arrival() {
             for item in parcel.items() {
                 if let Item::Messages(carried) = item {
-                    to.receive(&carried, &mut Memo::default());
+                    to.receive(&carried, &mut CacheHint::default());
                 }
             }
         }
@@ -70,7 +77,7 @@ fn with_orphans(count: usize) -> Router {
 
 /// A former leader of the stream with these subjects becomes known.
 fn listen(router: &mut Router, subjects: &str) {
-    for pattern in [LISTENING, &(orphans::prefix(Some("$G")) + subjects)] {
+    for pattern in [LISTENER_SUBJECT, &(orphans::prefix(Some("$G")) + subjects)] {
         let wish = NewSubscription {
             account: AccountId::SYSTEM,
             slot: LISTENER,
@@ -116,13 +123,15 @@ fn orphans_without_a_listener_are_forgotten() {
 #[test]
 fn waiting_orphans_stay_within_their_limit() {
     let mut router = with_orphans(0);
-    let count = WAITING_BYTES_MAX / REPLY_BYTES;
+    let count = WAITING_BYTES_MAX / REPLY_OVERHEAD_BYTES;
     let subject = orphans::prefix(Some("$G")) + "S.a";
     for _ in 0..count {
-        router.orphans.keep(subject.as_bytes(), b"inbox", Now::ZERO);
+        router
+            .orphans
+            .enqueue(subject.as_bytes(), b"inbox", Now::ZERO);
     }
     assert!(router.orphans.bytes <= WAITING_BYTES_MAX);
-    let kept = router.orphans.all[0].replies.len();
+    let kept = router.orphans.groups[0].replies.len();
     assert!((count / 2..count).contains(&kept), "{kept}");
     listen(&mut router, "S.*");
     assert_eq!(wait(&mut router, POLL_INTERVAL), kept as u64);

@@ -15,22 +15,23 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{
-    PAUSE, PAUSE_EARNED_BY_BYTES, PAUSED_PUBLISHERS_MAX, STALL_BYTES_PER_MILLI, STALL_MILLIS_MAX,
+    BYTES_PER_PAUSE_CREDIT, PAUSED_PUBLISHERS_MAX, PUBLISHER_PAUSE, STALL_BYTES_PER_MILLI,
+    STALL_MILLIS_MAX,
 };
 
 /// A connection that has accepted no bytes for this long is stuck.
-pub(super) const STUCK_AFTER: Duration = Duration::from_millis(250);
+pub(super) const STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Outboxes {
     /// Slows a publisher that fills an outbox above its share (the size at which backpressure
     /// starts).
     #[cold]
     #[inline(never)]
-    pub(in crate::router) fn over_share(&mut self, slot: Slot, publisher: Sender) {
-        if self.wants_lossy_backlog(slot, publisher) {
+    pub(in crate::router) fn apply_backpressure(&mut self, slot: Slot, publisher: Sender) {
+        if self.schedule_lossy_backlog(slot, publisher) {
             return;
         }
-        let may_pause = self.limits.stall && publisher.connection().is_some();
+        let may_pause = self.limits.may_stall_publishers && publisher.connection().is_some();
         if !may_pause
             || self.pause_while_behind(slot, publisher)
             || self.pauses.iter().any(|(paused, _)| *paused == publisher)
@@ -38,31 +39,33 @@ impl Outboxes {
             return;
         }
         let share = self.share;
-        let nearly_full = self.limits.pending / 4 * 3;
+        let nearly_full_bytes = self.limits.pending / 4 * 3;
         let now = self.now;
-        let outbox = &mut self.boxes[slot.index()];
-        let is_nearly_full = outbox.pending + outbox.held > nearly_full;
-        let pause = if is_nearly_full && now.since(outbox.progress) < STUCK_AFTER {
-            outbox.resume_below = nearly_full - share / 2;
-            outbox.stall(now)
-        } else if outbox.credit >= PAUSE_EARNED_BY_BYTES {
+        let outbox = &mut self.slots[slot.index()];
+        let is_nearly_full = outbox.pending + outbox.window_bytes > nearly_full_bytes;
+        let pause = if is_nearly_full && now.since(outbox.progress_at) < STUCK_TIMEOUT {
+            outbox.resume_below = nearly_full_bytes - share / 2;
+            outbox.proportional_pause(now)
+        } else if outbox.credit >= BYTES_PER_PAUSE_CREDIT {
             outbox.resume_below = share / 2;
             Pause::Short
         } else {
             return;
         };
         // Publishers that are paused within the same pause period cost credit only once.
-        let began = match outbox.paused_at {
-            Some((began, _)) if now.since(began) < PAUSE => began,
+        let started_at = match outbox.last_pause {
+            Some((started_at, _)) if now.since(started_at) < PUBLISHER_PAUSE => started_at,
             _ => {
-                outbox.credit = outbox.credit.saturating_sub(PAUSE_EARNED_BY_BYTES);
+                outbox.credit = outbox.credit.saturating_sub(BYTES_PER_PAUSE_CREDIT);
                 now
             }
         };
-        outbox.paused_at = Some((began, outbox.traffic.bytes));
+        outbox.last_pause = Some((started_at, outbox.traffic.bytes));
         self.pauses.push_back((publisher, pause));
-        if outbox.feeders.len() < PAUSED_PUBLISHERS_MAX && !outbox.feeders.contains(&publisher) {
-            outbox.feeders.push(publisher);
+        if outbox.paused_publishers.len() < PAUSED_PUBLISHERS_MAX
+            && !outbox.paused_publishers.contains(&publisher)
+        {
+            outbox.paused_publishers.push(publisher);
         }
     }
 }
@@ -70,12 +73,13 @@ impl Outboxes {
 impl Outbox {
     /// A pause proportional to the bytes added since the last one, so a publisher that adds little
     /// hardly waits.
-    fn stall(&self, now: Now) -> Pause {
-        let recent = self
-            .paused_at
-            .filter(|(at, _)| now.since(*at) < STUCK_AFTER);
-        let added = recent.map_or(0, |(_, bytes)| self.traffic.bytes.saturating_sub(bytes));
-        match u8::try_from(added / STALL_BYTES_PER_MILLI) {
+    fn proportional_pause(&self, now: Now) -> Pause {
+        let last_pause = self
+            .last_pause
+            .filter(|(at, _)| now.since(*at) < STUCK_TIMEOUT);
+        let added_bytes =
+            last_pause.map_or(0, |(_, bytes)| self.traffic.bytes.saturating_sub(bytes));
+        match u8::try_from(added_bytes / STALL_BYTES_PER_MILLI) {
             Ok(0 | 1) => Pause::Short,
             millis => Pause::Stall(millis.unwrap_or(u8::MAX).min(STALL_MILLIS_MAX)),
         }

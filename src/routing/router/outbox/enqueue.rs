@@ -1,7 +1,7 @@
 //! Puts deliveries and other bytes into outboxes (the output buffers of connections). *Hot path.*
 
-use super::memory_limit::MemoryLimit;
-use super::{Delivered, Outbox, Outboxes, Waiting};
+use super::memory_limit::MemoryAccounting;
+use super::{Delivered, Outbox, Outboxes, WorkLists};
 use bytes::Bytes;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_START_BYTES, OUTBOX_FLUSH_BYTES, SHARED_TAIL_BYTES};
@@ -9,23 +9,23 @@ use trunkline_protocols::protocol::message::{COPY_OVERRUN_BYTES_MAX, Message, Un
 
 impl Outboxes {
     /// Appends something other than a delivery.
-    pub fn write(&mut self, slot: Slot, say: impl FnOnce(&mut Vec<u8>)) {
-        let outbox = &mut self.boxes[slot.index()];
-        if !outbox.accepts {
+    pub fn write(&mut self, slot: Slot, encode: impl FnOnce(&mut Vec<u8>)) {
+        let outbox = &mut self.slots[slot.index()];
+        if !outbox.is_accepting {
             // A migrating connection's outbox is marked as not accepting, but still takes these
             // bytes through its gate.
-            if self.has_gate(slot) && self.has_room_behind_gate(slot) {
+            if self.has_gate(slot) && self.has_gated_capacity(slot) {
                 self.open_gate(slot);
-                self.write(slot, say);
-                self.shut_gate(slot);
+                self.write(slot, encode);
+                self.close_gate(slot);
             }
             return;
         }
-        let copied = outbox.room(&mut self.spare, &mut self.pressure);
-        let before = copied.len();
-        say(copied);
-        let added = copied.len() - before;
-        outbox.added(added, slot, &mut self.waiting, self.limits.pending);
+        let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
+        let len_before = buffer.len();
+        encode(buffer);
+        let added = buffer.len() - len_before;
+        outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
     }
 
     /// Appends a delivery: its head (the start of the `MSG` line) and its tail (the rest). The tail
@@ -43,31 +43,31 @@ impl Outboxes {
         size: usize,
     ) -> Delivered {
         let Some(outbox) = self
-            .boxes
+            .slots
             .get_mut(slot.index())
-            .filter(|outbox| outbox.accepts)
+            .filter(|outbox| outbox.is_accepting)
         else {
-            return Delivered::No;
+            return Delivered::Rejected;
         };
         outbox.traffic.count(size);
-        let copied = outbox.room(&mut self.spare, &mut self.pressure);
+        let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         match shared {
             None if tail.len() < SHARED_TAIL_BYTES => {
-                copied.extend_from_slice(head);
-                copied.extend_from_slice(tail);
+                buffer.extend_from_slice(head);
+                buffer.extend_from_slice(tail);
             }
             None => {
-                copied.extend_from_slice(head);
-                self.borrowing.put(slot, outbox, tail);
+                buffer.extend_from_slice(head);
+                self.zero_copy.append(slot, outbox, tail);
             }
             Some(tail) => {
-                copied.extend_from_slice(head);
+                buffer.extend_from_slice(head);
                 outbox.open.splice(tail.clone());
             }
         }
         let added = head.len() + tail.len();
-        outbox.added(added, slot, &mut self.waiting, self.limits.pending);
-        outbox.load(self.share)
+        outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
+        outbox.delivery_status(self.share)
     }
 
     /// Appends a delivery that must be re-encoded for this connection, so that the publisher's
@@ -78,29 +78,31 @@ impl Outboxes {
         head: &[u8],
         message: &Message<'_>,
     ) -> Delivered {
-        let outbox = &mut self.boxes[slot.index()];
-        if !outbox.accepts {
-            return Delivered::No;
+        let outbox = &mut self.slots[slot.index()];
+        if !outbox.is_accepting {
+            return Delivered::Rejected;
         }
         let dialect = outbox.dialect;
-        let copied = outbox.room(&mut self.spare, &mut self.pressure);
-        let before = copied.len();
-        let size = dialect.write(head, message, copied);
-        let added = copied.len() - before;
+        let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
+        let len_before = buffer.len();
+        let size = dialect.write(head, message, buffer);
+        let added = buffer.len() - len_before;
         outbox.traffic.count(size);
-        outbox.added(added, slot, &mut self.waiting, self.limits.pending);
-        outbox.load(self.share)
+        outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
+        outbox.delivery_status(self.share)
     }
 
     /// Whether an outbox can accept `bytes` more and stay within its limit.
-    pub(in crate::router) fn has_room(&self, slot: Slot, bytes: usize) -> bool {
-        let outbox = self.boxes.get(slot.index());
-        outbox.is_some_and(|outbox| outbox.accepts && outbox.pending + bytes <= self.limits.pending)
+    pub(in crate::router) fn has_capacity(&self, slot: Slot, bytes: usize) -> bool {
+        let outbox = self.slots.get(slot.index());
+        outbox.is_some_and(|outbox| {
+            outbox.is_accepting && outbox.pending + bytes <= self.limits.pending
+        })
     }
 
     /// Appends as many deliveries with the same head as the outbox accepts, and returns their
-    /// number. `rendered` is the output of [`UniformBatch::write_behind`] for that head, if it is
-    /// shared with other outboxes.
+    /// number. `rendered` is the output of [`UniformBatch::write_with_head`] for that head, if it
+    /// is shared with other outboxes.
     pub(in crate::router) fn deliver_uniform(
         &mut self,
         slot: Slot,
@@ -109,97 +111,107 @@ impl Outboxes {
         rendered: Option<&[u8]>,
     ) -> (usize, Delivered) {
         let limit = self.limits.pending;
-        let outbox = &mut self.boxes[slot.index()];
-        let each = head.len() + uniform.first.tail.len();
-        if !outbox.accepts {
-            return (0, Delivered::No);
+        let outbox = &mut self.slots[slot.index()];
+        let message_bytes = head.len() + uniform.first.tail.len();
+        if !outbox.is_accepting {
+            return (0, Delivered::Rejected);
         }
         let mut uniform = *uniform;
-        if outbox.counted() + each * uniform.count > limit {
+        if outbox.counted_bytes() + message_bytes * uniform.count > limit {
             // Include one message more than fits, which makes the client a slow consumer.
-            let count = limit.saturating_sub(outbox.counted()) / each + 1;
-            uniform = uniform.beginning(count.min(uniform.count));
+            let count = limit.saturating_sub(outbox.counted_bytes()) / message_bytes + 1;
+            uniform = uniform.take(count.min(uniform.count));
         }
         outbox
             .traffic
             .count_many(uniform.count, uniform.first.size());
-        let mut left = uniform;
+        let mut remaining = uniform;
         loop {
-            outbox.room(&mut self.spare, &mut self.pressure);
-            let count = outbox.open.room_for(each).min(left.count);
-            outbox.open.reserve(each * count + COPY_OVERRUN_BYTES_MAX);
-            let copied = outbox.open.copied();
-            if let Some(text) = rendered {
-                let start = each * (uniform.count - left.count);
-                copied.extend_from_slice(&text[start..][..each * count]);
+            outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
+            let count = outbox
+                .open
+                .items_to_fill(message_bytes)
+                .min(remaining.count);
+            outbox
+                .open
+                .reserve(message_bytes * count + COPY_OVERRUN_BYTES_MAX);
+            let buffer = outbox.open.buffer_mut();
+            if let Some(encoded) = rendered {
+                let start = message_bytes * (uniform.count - remaining.count);
+                buffer.extend_from_slice(&encoded[start..][..message_bytes * count]);
             } else {
-                left.beginning(count).write_behind(head, copied);
+                remaining.take(count).write_with_head(head, buffer);
             }
-            if count == left.count {
+            if count == remaining.count {
                 break;
             }
-            left = left.behind(count);
+            remaining = remaining.skip(count);
         }
-        outbox.added(each * uniform.count, slot, &mut self.waiting, limit);
-        (uniform.count, outbox.load(self.share))
+        outbox.record_added_bytes(
+            message_bytes * uniform.count,
+            slot,
+            &mut self.work_lists,
+            limit,
+        );
+        (uniform.count, outbox.delivery_status(self.share))
     }
 }
 
 impl Outbox {
     /// Returns the open batch's buffer, starting a new batch if it is full.
     #[inline(always)]
-    pub(super) fn room(
+    pub(super) fn open_buffer(
         &mut self,
         spare: &mut Vec<Vec<u8>>,
-        pressure: &mut MemoryLimit,
+        memory: &mut MemoryAccounting,
     ) -> &mut Vec<u8> {
         if self.open.is_full() || self.open.has_no_buffer() {
-            self.begin_batch(spare, pressure);
+            self.start_batch(spare, memory);
         }
-        self.open.copied()
+        self.open.buffer_mut()
     }
 
     #[inline(never)]
-    fn begin_batch(&mut self, spare: &mut Vec<Vec<u8>>, pressure: &mut MemoryLimit) {
+    fn start_batch(&mut self, spare: &mut Vec<Vec<u8>>, memory: &mut MemoryAccounting) {
         if self.open.is_full() {
-            pressure.queued += self.open.len() as u64;
+            memory.queued += self.open.len() as u64;
             self.full.push_back(std::mem::take(&mut self.open));
         }
         let buffer = spare.pop();
         let buffer = buffer.unwrap_or_else(|| Vec::with_capacity(BATCH_START_BYTES));
-        self.open.begin_with(buffer);
+        self.open.set_buffer(buffer);
     }
 
     /// The result for a delivery that the outbox has just accepted.
     #[inline(always)]
-    pub(super) fn load(&self, share: usize) -> Delivered {
+    pub(super) fn delivery_status(&self, share: usize) -> Delivered {
         if self.pending > share {
             Delivered::OverShare
         } else {
-            Delivered::Yes
+            Delivered::Accepted
         }
     }
 
     /// Counts bytes that have been put into the open batch.
     #[inline(always)]
-    pub(super) fn added(
+    pub(super) fn record_added_bytes(
         &mut self,
         bytes: usize,
         slot: Slot,
-        waiting: &mut Waiting,
+        work_lists: &mut WorkLists,
         pending_max: usize,
     ) {
         self.pending += bytes;
         if !self.in_flight {
-            self.wait_for_send(slot, waiting);
+            self.mark_dirty(slot, work_lists);
             if self.pending >= OUTBOX_FLUSH_BYTES && !self.is_heavy {
                 self.is_heavy = true;
-                waiting.heavy.push(slot);
+                work_lists.heavy.push(slot);
             }
         }
-        if self.pending > pending_max && self.counted() > pending_max && self.accepts {
-            self.accepts = false;
-            waiting.overflowed.push(slot);
+        if self.pending > pending_max && self.counted_bytes() > pending_max && self.is_accepting {
+            self.is_accepting = false;
+            work_lists.overflowed.push(slot);
         }
     }
 }

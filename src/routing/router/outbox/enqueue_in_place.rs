@@ -5,7 +5,7 @@ use trunkline_base::ids::Slot;
 
 /// The lengths of a delivery.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::router) struct Lengths {
+pub(in crate::router) struct DeliveryLengths {
     /// The message size for the traffic counters.
     pub(in crate::router) size: usize,
     /// An upper bound on the bytes written to the outbox.
@@ -16,26 +16,26 @@ impl Outboxes {
     /// Appends the delivery that `write` encodes. `write` is not called if the outbox is not
     /// accepting.
     #[inline(always)]
-    pub(in crate::router) fn deliver_written(
+    pub(in crate::router) fn deliver_in_place(
         &mut self,
         slot: Slot,
-        lengths: Lengths,
+        lengths: DeliveryLengths,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> Delivered {
-        let outbox = &mut self.boxes[slot.index()];
-        if !outbox.accepts {
-            return Delivered::No;
+        let outbox = &mut self.slots[slot.index()];
+        if !outbox.is_accepting {
+            return Delivered::Rejected;
         }
         outbox.traffic.count(lengths.size);
-        let copied = outbox.room(&mut self.spare, &mut self.pressure);
+        let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
         // Reserve up front, or the few bytes that follow a large payload would make the buffer
         // double its capacity.
-        copied.reserve(lengths.written_max);
-        let before = copied.len();
-        write(copied);
-        let added = copied.len() - before;
+        buffer.reserve(lengths.written_max);
+        let len_before = buffer.len();
+        write(buffer);
+        let added = buffer.len() - len_before;
         debug_assert!(added <= lengths.written_max);
-        outbox.added(added, slot, &mut self.waiting, self.limits.pending);
-        outbox.load(self.share)
+        outbox.record_added_bytes(added, slot, &mut self.work_lists, self.limits.pending);
+        outbox.delivery_status(self.share)
     }
 }

@@ -35,10 +35,10 @@ pub(super) struct SendQueue {
     /// Whether the budget has run out, or outboxes were queued at the start of this turn.
     is_behind: bool,
     slots: VecDeque<Slot>,
-    /// The outbox most recently taken from the queue. `helping_left` is the remainder of its
+    /// The outbox most recently taken from the queue. `quantum_left` is the remainder of its
     /// quantum.
-    served: Option<Slot>,
-    helping_left: usize,
+    current: Option<Slot>,
+    quantum_left: usize,
     /// Publishers in a long pause. `paused_until` is when the first of these pauses times out.
     paused: Vec<Sender>,
     paused_until: Now,
@@ -51,8 +51,8 @@ impl Default for SendQueue {
             bytes_left: usize::MAX,
             is_behind: false,
             slots: VecDeque::new(),
-            served: None,
-            helping_left: 0,
+            current: None,
+            quantum_left: 0,
             paused: Vec::new(),
             paused_until: Now::ZERO,
         }
@@ -63,16 +63,16 @@ impl SendQueue {
     #[inline]
     fn charge(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        self.helping_left = self.helping_left.saturating_sub(bytes);
+        self.quantum_left = self.quantum_left.saturating_sub(bytes);
         self.is_behind |= self.bytes_left == 0;
     }
 
-    pub(super) fn forget(&mut self, slot: Slot) {
+    pub(super) fn remove(&mut self, slot: Slot) {
         self.slots.retain(|other| *other != slot);
     }
 
     /// Whether a publisher is paused until the shard catches up.
-    pub(super) fn has_paused(&self, publisher: Sender) -> bool {
+    pub(super) fn is_paused(&self, publisher: Sender) -> bool {
         self.paused.contains(&publisher)
     }
 
@@ -81,13 +81,13 @@ impl SendQueue {
     fn next(
         &mut self,
         dirty: &mut Vec<Slot>,
-        boxes: &[Outbox],
+        outboxes: &[Outbox],
         resumes: &mut Vec<Sender>,
     ) -> Option<Slot> {
         while let Some(slot) = dirty.pop() {
-            if !boxes[slot.index()].needs_budget() {
+            if !outboxes[slot.index()].needs_budget() {
                 return Some(slot);
-            } else if self.served == Some(slot) && self.helping_left > 0 {
+            } else if self.current == Some(slot) && self.quantum_left > 0 {
                 self.slots.push_front(slot);
             } else {
                 self.slots.push_back(slot);
@@ -97,9 +97,9 @@ impl SendQueue {
             resumes.append(&mut self.paused);
         }
         let next = (self.bytes_left > 0).then(|| self.slots.pop_front())?;
-        if self.served != next || self.helping_left == 0 {
-            self.served = next;
-            self.helping_left = SEND_QUANTUM_BYTES;
+        if self.current != next || self.quantum_left == 0 {
+            self.current = next;
+            self.quantum_left = SEND_QUANTUM_BYTES;
         }
         next
     }
@@ -108,22 +108,22 @@ impl SendQueue {
 impl Outbox {
     /// The number of shared bytes in the next batch.
     #[inline]
-    fn shared_in_next(&self) -> usize {
+    fn next_shared_bytes(&self) -> usize {
         self.next_batch().spliced_bytes()
     }
 
     /// Whether the next batch is ready to send, but subject to the budget.
     #[inline]
     fn needs_budget(&self) -> bool {
-        self.shared_in_next() > 0 && !self.in_flight
+        self.next_shared_bytes() > 0 && !self.in_flight
     }
 }
 
 impl Outboxes {
     /// Sets the budget for the sends of a new turn, in bytes.
     #[inline]
-    pub fn grant(&mut self, bytes: usize) {
-        let queue = &mut self.queue;
+    pub fn set_send_budget(&mut self, bytes: usize) {
+        let queue = &mut self.send_queue;
         queue.bytes_left = bytes;
         if queue.is_behind {
             queue.is_behind = !queue.slots.is_empty();
@@ -134,68 +134,68 @@ impl Outboxes {
     }
 
     /// Whether the shard is behind: the budget ran out, or outboxes were still queued at the last
-    /// [`Outboxes::grant`].
+    /// [`Outboxes::set_send_budget`].
     #[inline]
     pub fn is_behind(&self) -> bool {
-        self.queue.is_behind
+        self.send_queue.is_behind
     }
 
     /// Charges the rest of the batch in flight to the budget. Returns `false` if the budget was
     /// already exhausted.
-    pub fn charge_rest(&mut self, slot: Slot) -> bool {
-        let may_send = self.queue.bytes_left > 0;
-        self.queue.charge(self.boxes[slot.index()].unsent);
+    pub fn charge_unsent(&mut self, slot: Slot) -> bool {
+        let may_send = self.send_queue.bytes_left > 0;
+        self.send_queue.charge(self.slots[slot.index()].unsent);
         may_send
     }
 
     /// A slot whose outbox should be sent at the end of the turn.
     #[inline]
     pub fn next_dirty(&mut self) -> Option<Slot> {
-        let slot = if self.queue.is_behind {
-            (self.queue).next(&mut self.waiting.dirty, &self.boxes, &mut self.resumes)
+        let slot = if self.send_queue.is_behind {
+            (self.send_queue).next(&mut self.work_lists.dirty, &self.slots, &mut self.resumes)
         } else {
-            self.waiting.dirty.pop()
+            self.work_lists.dirty.pop()
         }?;
-        let outbox = &mut self.boxes[slot.index()];
+        let outbox = &mut self.slots[slot.index()];
         outbox.is_dirty = false;
-        self.queue.charge(outbox.shared_in_next());
+        self.send_queue.charge(outbox.next_shared_bytes());
         Some(slot)
     }
 
     /// The number of outboxes waiting to be sent, in this turn or a later one.
     #[inline]
     pub fn dirty_count(&self) -> usize {
-        self.waiting.dirty.len() + self.queue.slots.len()
+        self.work_lists.dirty.len() + self.send_queue.slots.len()
     }
 
     /// A slot whose outbox holds enough for a send in the middle of the turn.
     #[inline]
     pub fn next_heavy(&mut self) -> Option<Slot> {
         loop {
-            let slot = self.waiting.heavy.pop()?;
-            let queue = &mut self.queue;
-            let outbox = &mut self.boxes[slot.index()];
-            let beyond_half = outbox.pending.saturating_sub(self.limits.pending / 2);
-            if !outbox.needs_budget() || beyond_half > EXCUSED_BYTES_MAX {
+            let slot = self.work_lists.heavy.pop()?;
+            let queue = &mut self.send_queue;
+            let outbox = &mut self.slots[slot.index()];
+            let bytes_beyond_half = outbox.pending.saturating_sub(self.limits.pending / 2);
+            if !outbox.needs_budget() || bytes_beyond_half > EXCUSED_BYTES_MAX {
                 return Some(slot);
             }
             // Estimate the total for this message. The other heavy outboxes (those due for a
             // mid-turn send) probably hold the same messages.
-            let all = outbox.shared_in_next() * (1 + self.waiting.heavy.len());
-            queue.is_behind |= all > queue.bytes_left;
+            let total_shared = outbox.next_shared_bytes() * (1 + self.work_lists.heavy.len());
+            queue.is_behind |= total_shared > queue.bytes_left;
             if !queue.is_behind {
                 return Some(slot);
             }
             outbox.is_heavy = false;
-            outbox.excused = outbox.excused.max(beyond_half);
+            outbox.excused = outbox.excused.max(bytes_beyond_half);
         }
     }
 
     /// Pauses a publisher until the shard catches up, if the outbox is waiting for the shard rather
     /// than for its client. Returns whether that is the case.
     pub(super) fn pause_while_behind(&mut self, slot: Slot, publisher: Sender) -> bool {
-        let queue = &mut self.queue;
-        let outbox = &self.boxes[slot.index()];
+        let queue = &mut self.send_queue;
+        let outbox = &self.slots[slot.index()];
         let waits_for_shard = queue.is_behind && outbox.needs_budget();
         if waits_for_shard && !self.pauses.contains(&(publisher, Pause::Long)) {
             self.pauses.push_back((publisher, Pause::Long));
@@ -224,7 +224,7 @@ mod tests {
         ShardId(1),
         ConnectionId {
             slot: Slot(9),
-            reuse: 0,
+            generation: 0,
         },
     );
 
@@ -232,7 +232,7 @@ mod tests {
     fn filled() -> Outboxes {
         let mut outboxes = Outboxes::new(OutboxLimits {
             pending: LIMIT,
-            stall: true,
+            may_stall_publishers: true,
         });
         (0..6).for_each(|slot| outboxes.open(Slot(slot)));
         for slot in 0..5 {
@@ -248,12 +248,12 @@ mod tests {
 
     /// A turn with a budget for two large messages. Returns the slots that were sent.
     fn turn(outboxes: &mut Outboxes) -> Vec<u32> {
-        outboxes.grant(2 * LARGE);
+        outboxes.set_send_budget(2 * LARGE);
         let mut slots = Vec::new();
         while let Some(slot) = outboxes.next_heavy().or_else(|| outboxes.next_dirty()) {
-            if let Some(batch) = outboxes.take(slot) {
-                outboxes.sent(slot, batch.len());
-                outboxes.finished(slot, batch);
+            if let Some(batch) = outboxes.take_batch(slot) {
+                outboxes.record_sent(slot, batch.len());
+                outboxes.finish_batch(slot, batch);
                 slots.push(slot.0);
             }
         }
@@ -275,9 +275,9 @@ mod tests {
     fn sends_in_the_middle_of_a_turn_are_free_if_they_fit() {
         for (bytes, wanted) in [(5 * LARGE, Some(Slot(4))), (5 * LARGE - 1, None)] {
             let mut outboxes = filled();
-            outboxes.grant(bytes);
+            outboxes.set_send_budget(bytes);
             assert_eq!(outboxes.next_heavy(), wanted);
-            assert_eq!(outboxes.queue.bytes_left, bytes);
+            assert_eq!(outboxes.send_queue.bytes_left, bytes);
         }
     }
 
@@ -300,7 +300,7 @@ mod tests {
         let mut outboxes = filled();
         turn(&mut outboxes);
         assert_eq!(deliver(&mut outboxes, 0, 1), Delivered::OverShare);
-        outboxes.over_share(Slot(0), PUBLISHER);
+        outboxes.apply_backpressure(Slot(0), PUBLISHER);
         assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Long)));
         turn(&mut outboxes);
         assert_eq!(outboxes.next_resume(), None);
@@ -312,12 +312,12 @@ mod tests {
     fn a_client_that_does_not_read_causes_no_long_pause() {
         let mut outboxes = filled();
         turn(&mut outboxes);
-        let _in_flight = outboxes.take(Slot(0));
-        outboxes.over_share(Slot(0), PUBLISHER);
+        let _in_flight = outboxes.take_batch(Slot(0));
+        outboxes.apply_backpressure(Slot(0), PUBLISHER);
         assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Short)));
-        assert!(!outboxes.charge_rest(Slot(0)));
-        outboxes.grant(1);
-        assert!(outboxes.charge_rest(Slot(0)));
+        assert!(!outboxes.charge_unsent(Slot(0)));
+        outboxes.set_send_budget(1);
+        assert!(outboxes.charge_unsent(Slot(0)));
     }
 
     /// Fills the first outbox to three times its limit while it is queued.
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn a_client_that_does_not_read_is_excused_no_further() {
         let mut outboxes = far_behind();
-        let _in_flight = outboxes.take(Slot(0));
+        let _in_flight = outboxes.take_batch(Slot(0));
         deliver(&mut outboxes, 0, LIMIT / 2);
         assert_eq!(outboxes.next_heavy(), None);
         assert_eq!(outboxes.next_overflowed(), None);

@@ -20,7 +20,7 @@ use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
 use trunkline_base::ids::Slot;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::dialect::Dialect;
@@ -30,7 +30,7 @@ use trunkline_protocols::protocol::headers;
 /// Maximum number of entries in a lossy backlog. Each costs memory and time beyond its bytes.
 const ENTRIES_MAX: usize = 100_000;
 /// The cost of adding one message to a lossy backlog, in budget steps.
-const ENTRY_STEPS: usize = 2 * price::LOOK_UP;
+const ENTRY_STEPS: usize = 2 * price::LOOKUP;
 
 pub(super) type LossyBacklogs = BTreeMap<Slot, LossyBacklog>;
 
@@ -39,30 +39,30 @@ pub(super) struct LossyBacklog {
     policy: SlowPolicy,
     /// Protocol lines that precede all remaining entries.
     lines: Vec<u8>,
-    entries: VecDeque<Entry>,
+    entries: VecDeque<BacklogEntry>,
     /// The number of entries removed from the front so far.
-    gone: usize,
-    /// For each subject and subscription, its entry's index in `entries` plus `gone`.
-    places: HashMap<Box<[u8]>, usize, Keyed>,
+    popped: usize,
+    /// For each subject and subscription, its entry's index in `entries` plus `popped`.
+    positions: HashMap<Box<[u8]>, usize, KeyedHasher>,
     /// The total size of the entries.
-    bytes: usize,
+    entry_bytes: usize,
     dropped: u64,
     /// Whether the slot is in the overflowed list, so that [`Outboxes::move_to_lossy_backlog`] will
     /// be called.
-    is_listed: bool,
+    is_scheduled: bool,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct BacklogEntry {
     bytes: Box<[u8]>,
     is_message: bool,
-    /// Its key in `places`, if a later message may replace it.
+    /// Its key in `positions`, if a later message may replace it.
     key: Option<Box<[u8]>>,
 }
 
 /// The messages dropped and the work done by one call of [`Outboxes::move_to_lossy_backlog`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BacklogEntry {
+pub struct BacklogProgress {
     pub dropped: u64,
     pub steps: usize,
 }
@@ -79,23 +79,23 @@ impl Outboxes {
     pub fn dropped(&self, slot: Slot) -> u64 {
         self.lossy_backlogs
             .get(&slot)
-            .map_or(0, |lossy| lossy.dropped)
+            .map_or(0, |backlog| backlog.dropped)
     }
 
     /// Schedules moving an outbox's full batches into its lossy backlog, once the outbox is large
     /// enough for backpressure. Returns `false` if its policy is not lossy. The publisher waits
     /// only for that work, and never for the client.
-    pub(super) fn wants_lossy_backlog(&mut self, slot: Slot, publisher: Sender) -> bool {
-        let lossy = self.lossy_backlogs.get_mut(&slot);
-        let Some(lossy) = lossy.filter(|lossy| lossy.policy != SlowPolicy::Close) else {
+    pub(super) fn schedule_lossy_backlog(&mut self, slot: Slot, publisher: Sender) -> bool {
+        let backlog = self.lossy_backlogs.get_mut(&slot);
+        let Some(backlog) = backlog.filter(|backlog| backlog.policy != SlowPolicy::Close) else {
             return false;
         };
-        let outbox = &self.boxes[slot.index()];
+        let outbox = &self.slots[slot.index()];
         if outbox.full.back().is_some_and(|batch| !batch.is_fixed) {
-            if !std::mem::replace(&mut lossy.is_listed, true) {
-                self.waiting.overflowed.push(slot);
+            if !std::mem::replace(&mut backlog.is_scheduled, true) {
+                self.work_lists.overflowed.push(slot);
             }
-            if outbox.counted() > 2 * self.share && publisher.connection().is_some() {
+            if outbox.counted_bytes() > 2 * self.share && publisher.connection().is_some() {
                 self.pause(publisher, Pause::Short);
             }
         }
@@ -104,51 +104,54 @@ impl Outboxes {
 
     /// Moves one batch into the lossy backlog of a slot returned by [`Outboxes::next_overflowed`].
     /// Returns `None` if the slot was instead listed because its outbox exceeds its limit.
-    pub fn move_to_lossy_backlog(&mut self, slot: Slot) -> Option<BacklogEntry> {
-        let is_moving = self.has_gate(slot);
-        let lossy = self
+    pub fn move_to_lossy_backlog(&mut self, slot: Slot) -> Option<BacklogProgress> {
+        let is_migrating = self.has_gate(slot);
+        let backlog = self
             .lossy_backlogs
             .get_mut(&slot)
-            .filter(|lossy| lossy.is_listed)?;
-        let outbox = &mut self.boxes[slot.index()];
-        let place = outbox.full.partition_point(|batch| batch.is_fixed);
-        lossy.is_listed = false;
-        let Some(batch) = (!is_moving).then(|| outbox.full.remove(place)).flatten() else {
-            return Some(BacklogEntry::default());
+            .filter(|backlog| backlog.is_scheduled)?;
+        let outbox = &mut self.slots[slot.index()];
+        let position = outbox.full.partition_point(|batch| batch.is_fixed);
+        backlog.is_scheduled = false;
+        let Some(batch) = (!is_migrating)
+            .then(|| outbox.full.remove(position))
+            .flatten()
+        else {
+            return Some(BacklogProgress::default());
         };
-        let held = lossy.len() + batch.len();
-        let dropped = lossy.dropped;
-        let entries = lossy.add(&batch, outbox.dialect);
-        lossy.drop_beyond(self.limits.pending);
-        outbox.pending -= held - lossy.len();
-        if place < outbox.full.len() {
-            lossy.is_listed = true;
-            self.waiting.overflowed.push(slot);
+        let bytes_before = backlog.len() + batch.len();
+        let dropped_before = backlog.dropped;
+        let entry_count = backlog.add(&batch, outbox.dialect);
+        backlog.trim_to(self.limits.pending);
+        outbox.pending -= bytes_before - backlog.len();
+        if position < outbox.full.len() {
+            backlog.is_scheduled = true;
+            self.work_lists.overflowed.push(slot);
         }
-        let shelved = BacklogEntry {
-            dropped: lossy.dropped - dropped,
-            steps: entries * ENTRY_STEPS + batch.len() / price::COPIED,
+        let progress = BacklogProgress {
+            dropped: backlog.dropped - dropped_before,
+            steps: entry_count * ENTRY_STEPS + batch.len() / price::COPIED_BYTES_PER_STEP,
         };
-        lossy.refill(outbox);
+        backlog.refill(outbox);
         self.recycle(batch);
-        Some(shelved)
+        Some(progress)
     }
 
     /// Builds the next batch from the lossy backlog, if any, after the batch in flight has
     /// finished.
     #[cold]
     pub(super) fn refill(&mut self, slot: Slot) {
-        if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
-            lossy.refill(&mut self.boxes[slot.index()]);
+        if let Some(backlog) = self.lossy_backlogs.get_mut(&slot) {
+            backlog.refill(&mut self.slots[slot.index()]);
         }
     }
 
     /// Discards the lossy backlog of a slot that accepts nothing more.
     pub(super) fn clear_lossy_backlog(&mut self, slot: Slot) {
-        if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
-            self.boxes[slot.index()].pending -= lossy.len();
-            *lossy = LossyBacklog {
-                is_listed: lossy.is_listed,
+        if let Some(backlog) = self.lossy_backlogs.get_mut(&slot) {
+            self.slots[slot.index()].pending -= backlog.len();
+            *backlog = LossyBacklog {
+                is_scheduled: backlog.is_scheduled,
                 ..LossyBacklog::default()
             };
         }
@@ -157,29 +160,30 @@ impl Outboxes {
 
 impl LossyBacklog {
     fn len(&self) -> usize {
-        self.lines.len() + self.bytes
+        self.lines.len() + self.entry_bytes
     }
 
     /// Adds the messages and lines of a batch. Returns their number.
     fn add(&mut self, batch: &SendBatch, dialect: Dialect) -> usize {
-        let whole = batch.slices(0).collect::<Vec<_>>().concat();
-        let mut rest = &whole[..];
+        let data = batch.slices(0).collect::<Vec<_>>().concat();
+        let mut rest = &data[..];
         let mut count = 0;
-        while let Some(feed) = memchr::memchr(b'\n', rest) {
-            let message = dialect.read_line(&rest[..=feed]);
-            let body = message.map_or(0, |message| message.size + b"\r\n".len());
-            let (bytes, behind) = rest.split_at(feed + 1 + body);
+        while let Some(newline) = memchr::memchr(b'\n', rest) {
+            let message = dialect.read_line(&rest[..=newline]);
+            let body_len = message.map_or(0, |message| message.size + b"\r\n".len());
+            let (bytes, after) = rest.split_at(newline + 1 + body_len);
             let is_replaceable = self.policy == SlowPolicy::KeepLast;
-            let news = message.filter(|message| {
-                is_replaceable && is_replaceable_message(message, &bytes[feed + 1..])
+            let replaceable = message.filter(|message| {
+                is_replaceable && is_replaceable_message(message, &bytes[newline + 1..])
             });
-            let key = news.map(|message| [message.subject, b" ", message.sid].concat().into());
-            self.push(Entry {
+            let key =
+                replaceable.map(|message| [message.subject, b" ", message.sid].concat().into());
+            self.push(BacklogEntry {
                 bytes: bytes.into(),
                 is_message: message.is_some(),
                 key,
             });
-            rest = behind;
+            rest = after;
             count += 1;
         }
         assert!(rest.is_empty(), "a batch that is not fixed has whole lines");
@@ -188,35 +192,35 @@ impl LossyBacklog {
 
     /// Adds an entry. A replacing message takes over the old one's position. If it were appended, a
     /// frequently updated subject would never be sent.
-    fn push(&mut self, entry: Entry) {
-        self.bytes += entry.bytes.len();
+    fn push(&mut self, entry: BacklogEntry) {
+        self.entry_bytes += entry.bytes.len();
         if let Some(key) = &entry.key {
-            if let Some(place) = self.places.get(key) {
-                let old = std::mem::replace(&mut self.entries[place - self.gone], entry);
-                self.bytes -= old.bytes.len();
+            if let Some(position) = self.positions.get(key) {
+                let old = std::mem::replace(&mut self.entries[position - self.popped], entry);
+                self.entry_bytes -= old.bytes.len();
                 self.dropped += 1;
                 return;
             }
-            self.places
-                .insert(key.clone(), self.gone + self.entries.len());
+            self.positions
+                .insert(key.clone(), self.popped + self.entries.len());
         }
         self.entries.push_back(entry);
     }
 
-    fn pop(&mut self) -> Option<Entry> {
+    fn pop(&mut self) -> Option<BacklogEntry> {
         let entry = self.entries.pop_front()?;
-        self.gone += 1;
-        self.bytes -= entry.bytes.len();
+        self.popped += 1;
+        self.entry_bytes -= entry.bytes.len();
         if let Some(key) = &entry.key {
-            self.places.remove(key);
+            self.positions.remove(key);
         }
         Some(entry)
     }
 
     /// Drops the oldest messages until the rest fit the limits. Always keeps the newest entry.
-    fn drop_beyond(&mut self, bytes_max: usize) {
+    fn trim_to(&mut self, bytes_max: usize) {
         while self.entries.len() > 1
-            && (self.bytes > bytes_max || self.entries.len() > ENTRIES_MAX)
+            && (self.entry_bytes > bytes_max || self.entries.len() > ENTRIES_MAX)
             && let Some(entry) = self.pop()
         {
             if entry.is_message {
@@ -233,20 +237,20 @@ impl LossyBacklog {
         if !has_next && self.len() > 0 {
             let mut batch = SendBatch::default();
             batch.is_fixed = true;
-            *batch.copied() = std::mem::take(&mut self.lines);
+            *batch.buffer_mut() = std::mem::take(&mut self.lines);
             while !batch.is_full()
                 && let Some(entry) = self.pop()
             {
-                batch.copied().extend_from_slice(&entry.bytes);
+                batch.buffer_mut().extend_from_slice(&entry.bytes);
             }
             outbox.full.push_front(batch);
         }
         if self.entries.is_empty() {
-            (self.entries, self.places) = Default::default();
+            (self.entries, self.positions) = Default::default();
         }
         // Keep `excused` nonzero even if only protocol lines remain, because that is what triggers
         // the next refill.
-        outbox.excused = self.bytes.max(self.len().min(1));
+        outbox.excused = self.entry_bytes.max(self.len().min(1));
     }
 }
 
@@ -255,11 +259,11 @@ impl LossyBacklog {
 /// Responses are recognised by the inbox prefix. For clients with a custom prefix, the headers
 /// still identify a status or a batched direct get.
 fn is_replaceable_message(message: &Line<'_>, body: &[u8]) -> bool {
-    let block = &body[..message.header_len];
+    let header_block = &body[..message.header_len];
     message.reply.is_empty()
         && !message.subject.starts_with(INBOX_PREFIX)
-        && !block.starts_with(b"NATS/1.0 ")
-        && !headers::iter(block).any(|(name, _)| name == b"Nats-Num-Pending")
+        && !header_block.starts_with(b"NATS/1.0 ")
+        && !headers::iter(header_block).any(|(name, _)| name == b"Nats-Num-Pending")
 }
 
 #[cfg(test)]
@@ -283,7 +287,7 @@ mod tests {
         fn new(policy: SlowPolicy) -> Client {
             let mut outboxes = Outboxes::new(OutboxLimits {
                 pending: LIMIT,
-                stall: true,
+                may_stall_publishers: true,
             });
             outboxes.open(SLOT);
             outboxes.set_policy(SLOT, policy);
@@ -299,8 +303,10 @@ mod tests {
             let tail = format!("1000\r\n{number:<1000}\r\n");
             let outboxes = &mut self.outboxes;
             match outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), None, 1000) {
-                Delivered::OverShare => outboxes.over_share(SLOT, Sender::server(ShardId(0))),
-                delivered => assert_eq!(delivered, Delivered::Yes),
+                Delivered::OverShare => {
+                    outboxes.apply_backpressure(SLOT, Sender::server(ShardId(0)))
+                }
+                delivered => assert_eq!(delivered, Delivered::Accepted),
             }
             while let Some(slot) = outboxes.next_overflowed() {
                 assert!(
@@ -315,10 +321,10 @@ mod tests {
             match self.in_flight.take() {
                 Some(batch) => {
                     batch.slices(0).for_each(|slice| self.got.extend(slice));
-                    self.outboxes.sent(SLOT, batch.len());
-                    self.outboxes.finished(SLOT, batch);
+                    self.outboxes.record_sent(SLOT, batch.len());
+                    self.outboxes.finish_batch(SLOT, batch);
                 }
-                None => self.in_flight = self.outboxes.take(SLOT),
+                None => self.in_flight = self.outboxes.take_batch(SLOT),
             }
         }
 

@@ -20,7 +20,7 @@ use trunkline_base::ids::Slot;
 use trunkline_base::limits::BATCH_BYTES;
 
 /// A shard recounts after queueing `1 / RECOUNT_DIVISOR` of the limit.
-const STEP_PART: u64 = 32;
+const RECOUNT_DIVISOR: u64 = 32;
 
 /// The limit on all backlogs together, and the resulting bounds for one outbox.
 #[derive(Clone, Copy, Debug)]
@@ -34,11 +34,11 @@ pub struct BacklogLimits {
 
 /// A shard's state between two counts.
 #[derive(Debug, Default)]
-pub(super) struct MemoryLimit {
+pub(super) struct MemoryAccounting {
     /// Bytes of full batches queued since the last count. A recount is due when this exceeds
     /// `recount_threshold`.
     pub(super) queued: u64,
-    step: u64,
+    recount_threshold: u64,
     /// This shard's contribution to the server-wide sum.
     counted: u64,
 }
@@ -48,7 +48,7 @@ struct Backlog {
     slot: Slot,
     pending: usize,
     /// The address of the newest payload, if the outbox may share its payloads.
-    shared: Option<usize>,
+    shared_address: Option<usize>,
     /// The outbox's share of the memory.
     bytes: u64,
 }
@@ -56,8 +56,8 @@ struct Backlog {
 impl Outboxes {
     /// Whether [`Outboxes::count_backlogs`] is due.
     #[inline]
-    pub fn have_grown(&self) -> bool {
-        self.pressure.queued > self.pressure.step
+    pub fn needs_recount(&self) -> bool {
+        self.memory.queued > self.memory.recount_threshold
     }
 
     /// Updates `server_total`, and adjusts the outboxes to fit `limits`. Only outboxes for which
@@ -66,59 +66,66 @@ impl Outboxes {
     pub fn count_backlogs(
         &mut self,
         limits: BacklogLimits,
-        sum: &AtomicU64,
+        server_total: &AtomicU64,
         is_client: impl Fn(Slot) -> bool,
     ) {
         let mut backlogs = self.backlogs();
-        let mut own: u64 = backlogs.iter().map(|backlog| backlog.bytes).sum();
-        let of_others = sum.load(Relaxed).saturating_sub(self.pressure.counted);
-        let allowed = (limits.total.saturating_sub(of_others)).max(limits.total / limits.shards);
+        let mut local_bytes: u64 = backlogs.iter().map(|backlog| backlog.bytes).sum();
+        let peer_bytes = server_total
+            .load(Relaxed)
+            .saturating_sub(self.memory.counted);
+        let allowed_bytes =
+            (limits.total.saturating_sub(peer_bytes)).max(limits.total / limits.shards);
         backlogs.retain(|backlog| {
-            let outbox = &mut self.boxes[backlog.slot.index()];
-            let overflows = own > allowed && outbox.accepts && is_client(backlog.slot);
+            let outbox = &mut self.slots[backlog.slot.index()];
+            let overflows =
+                local_bytes > allowed_bytes && outbox.is_accepting && is_client(backlog.slot);
             if overflows {
-                outbox.accepts = false;
-                self.waiting.overflowed.push(backlog.slot);
-                own -= backlog.bytes;
+                outbox.is_accepting = false;
+                self.work_lists.overflowed.push(backlog.slot);
+                local_bytes -= backlog.bytes;
             }
             !overflows
         });
         // Choose the limit so that, if all backlogs grow proportionally, the largest reaches it
         // just as the allowed memory is used up.
         let largest = backlogs.first().map_or(0, |backlog| backlog.pending);
-        let fitting = (largest as u128 * u128::from(allowed)).checked_div(u128::from(own));
-        let fitting = fitting.unwrap_or_else(|| allowed.into());
-        let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
-        self.limits.pending = fitting.max(limits.pending_min).min(limits.pending_max);
-        if own != self.pressure.counted {
+        let scaled_limit =
+            (largest as u128 * u128::from(allowed_bytes)).checked_div(u128::from(local_bytes));
+        let scaled_limit = scaled_limit.unwrap_or_else(|| allowed_bytes.into());
+        let scaled_limit = usize::try_from(scaled_limit).unwrap_or(usize::MAX);
+        self.limits.pending = scaled_limit.max(limits.pending_min).min(limits.pending_max);
+        if local_bytes != self.memory.counted {
             // Wrapping arithmetic lets `fetch_add` also subtract.
-            sum.fetch_add(own.wrapping_sub(self.pressure.counted), Relaxed);
+            server_total.fetch_add(local_bytes.wrapping_sub(self.memory.counted), Relaxed);
         }
-        self.pressure = MemoryLimit {
+        self.memory = MemoryAccounting {
             queued: 0,
-            step: limits.total / STEP_PART,
-            counted: own,
+            recount_threshold: limits.total / RECOUNT_DIVISOR,
+            counted: local_bytes,
         };
     }
 
     /// The backlogs of this shard, the largest first.
     fn backlogs(&self) -> Vec<Backlog> {
-        let outboxes = (0..).map(Slot).zip(&self.boxes);
+        let outboxes = (0..).map(Slot).zip(&self.slots);
         let mut backlogs: Vec<Backlog> = outboxes
             .filter(|(_, outbox)| outbox.pending > BATCH_BYTES && outbox.has_waiting_batch())
             .map(|(slot, outbox)| Backlog {
                 slot,
                 pending: outbox.pending,
-                shared: outbox.newest_shared(),
+                shared_address: outbox.newest_shared(),
                 bytes: outbox.pending as u64,
             })
             .collect();
-        backlogs.sort_cold_by_key(|backlog| (backlog.shared, Reverse(backlog.pending)));
-        let share = |a: &Backlog, b: &Backlog| a.shared.is_some() && a.shared == b.shared;
-        for sharers in backlogs.chunk_by_mut(share) {
-            let each = (sharers[0].pending / sharers.len()) as u64;
+        backlogs.sort_cold_by_key(|backlog| (backlog.shared_address, Reverse(backlog.pending)));
+        let same_payload = |a: &Backlog, b: &Backlog| {
+            a.shared_address.is_some() && a.shared_address == b.shared_address
+        };
+        for sharers in backlogs.chunk_by_mut(same_payload) {
+            let bytes_per_outbox = (sharers[0].pending / sharers.len()) as u64;
             for backlog in sharers {
-                backlog.bytes = each;
+                backlog.bytes = bytes_per_outbox;
             }
         }
         backlogs.sort_cold_by_key(|backlog| (Reverse(backlog.pending), backlog.slot.0));

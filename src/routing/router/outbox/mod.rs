@@ -33,53 +33,55 @@ use super::send_batch::SendBatch;
 use crate::lanes::{Pause, Sender};
 use flush_scheduler::SendQueue;
 use lossy_backlog::LossyBacklogs;
-use memory_limit::MemoryLimit;
+use memory_limit::MemoryAccounting;
 use move_gate::Gate;
 use mqtt_windows::Windows;
 use sink::Sinks;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, Slot};
-use trunkline_base::limits::{OUTBOX_SHARE_BYTES, PAUSE, PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES};
+use trunkline_base::limits::{
+    BYTES_PER_PAUSE_CREDIT, OUTBOX_SHARE_BYTES, PAUSE_CREDIT_MAX, PUBLISHER_PAUSE,
+};
 use trunkline_protocols::protocol::dialect::Dialect;
 use zero_copy::ZeroCopy;
 
-pub(super) use enqueue_in_place::Lengths;
-pub use lossy_backlog::BacklogEntry;
+pub(super) use enqueue_in_place::DeliveryLengths;
+pub use lossy_backlog::BacklogProgress;
 pub use memory_limit::BacklogLimits;
 pub(super) use move_gate::GateVerdict;
 pub use move_gate::MovedOutbox;
 pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket};
-pub(super) use sink::{Incoming, sink_key};
+pub(super) use sink::{IncomingMessage, sink_key};
 pub use slow_consumer_report::BacklogSource;
 pub use traffic::Traffic;
 
 /// Maximum pause credit, measured in the drained bytes that earn it.
 const CREDIT_MAX: usize =
-    (PAUSE_CREDIT_MAX.as_micros() / PAUSE.as_micros()) as usize * PAUSE_EARNED_BY_BYTES;
+    (PAUSE_CREDIT_MAX.as_micros() / PUBLISHER_PAUSE.as_micros()) as usize * BYTES_PER_PAUSE_CREDIT;
 
 /// The outboxes of a shard, by connection slot.
 #[derive(Debug)]
 pub struct Outboxes {
-    boxes: Vec<Outbox>,
+    slots: Vec<Outbox>,
     limits: OutboxLimits,
     /// The number of pending bytes above which an outbox slows publishers.
     share: usize,
     now: Now,
-    waiting: Waiting,
-    queue: SendQueue,
+    work_lists: WorkLists,
+    send_queue: SendQueue,
     /// Pending requests to pause a publisher. The queue is FIFO, so that a throttle and its release
     /// are never reordered.
     pauses: VecDeque<(Sender, Pause)>,
     resumes: Vec<Sender>,
-    spare: Vec<Vec<u8>>,
+    spare_buffers: Vec<Vec<u8>>,
     /// The gates of connections migrating to or from this shard. A gate decides which shards'
     /// messages the outbox accepts. Usually empty.
     gates: Vec<Gate>,
     /// The shard on which the messages being delivered were published.
-    source: ShardId,
-    borrowing: ZeroCopy,
-    pressure: MemoryLimit,
+    source_shard: ShardId,
+    zero_copy: ZeroCopy,
+    memory: MemoryAccounting,
     sinks: Sinks,
     windows: Windows,
     lossy_backlogs: LossyBacklogs,
@@ -87,7 +89,7 @@ pub struct Outboxes {
 
 /// The slots whose outboxes need attention.
 #[derive(Debug, Default)]
-struct Waiting {
+struct WorkLists {
     /// Outboxes with bytes to send, and with no batch in flight.
     dirty: Vec<Slot>,
     /// The dirty outboxes that hold enough for a send in the middle of the turn.
@@ -99,10 +101,10 @@ struct Waiting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Delivered {
     /// The connection accepts no more messages.
-    No,
-    Yes,
+    Rejected,
+    Accepted,
     /// The message was accepted, and the outbox now exceeds its share. The caller must call
-    /// [`Outboxes::over_share`].
+    /// [`Outboxes::apply_backpressure`].
     OverShare,
 }
 
@@ -112,7 +114,7 @@ pub struct OutboxLimits {
     /// Maximum pending bytes (`max_pending`). Beyond it, the client is a slow consumer.
     pub pending: usize,
     /// Whether outboxes slow publishers. `no_fast_producer_stall` turns it off.
-    pub stall: bool,
+    pub may_stall_publishers: bool,
 }
 
 #[derive(Debug, Default)]
@@ -121,27 +123,27 @@ struct Outbox {
     full: VecDeque<SendBatch>,
     pending: usize,
     /// Bytes held back in an MQTT client's window.
-    held: usize,
+    window_bytes: usize,
     /// The part of `pending` that does not count against the limit, because it accumulated while
     /// the shard was behind on sending or is in a lossy backlog.
     excused: usize,
     in_flight: bool,
     /// Bytes of the batch in flight that the kernel has not accepted yet.
     unsent: usize,
-    accepts: bool,
+    is_accepting: bool,
     is_dirty: bool,
     is_heavy: bool,
     dialect: Dialect,
     /// When the kernel last accepted bytes, or was given the batch in flight.
-    progress: Now,
+    progress_at: Now,
     /// The credit that this outbox may spend on pausing publishers, measured in the drained bytes
     /// that earn it.
     credit: usize,
     /// When the outbox last paused a publisher, and the byte count of `traffic` at that time.
-    paused_at: Option<(Now, u64)>,
+    last_pause: Option<(Now, u64)>,
     /// The publishers that this outbox has paused. They resume when `pending` falls to
     /// `resume_below`.
-    feeders: Vec<Sender>,
+    paused_publishers: Vec<Sender>,
     resume_below: usize,
     traffic: Traffic,
     /// The message count of `traffic` when a batch was last taken for sending. `delivered_at` is
@@ -153,19 +155,19 @@ struct Outbox {
 impl Outboxes {
     pub fn new(limits: OutboxLimits) -> Outboxes {
         Outboxes {
-            boxes: Vec::new(),
+            slots: Vec::new(),
             limits,
             share: share(limits),
             now: Now::ZERO,
-            waiting: Waiting::default(),
-            queue: SendQueue::default(),
+            work_lists: WorkLists::default(),
+            send_queue: SendQueue::default(),
             pauses: VecDeque::new(),
             resumes: Vec::new(),
-            spare: Vec::new(),
+            spare_buffers: Vec::new(),
             gates: Vec::new(),
-            source: ShardId(0),
-            borrowing: ZeroCopy::default(),
-            pressure: MemoryLimit::default(),
+            source_shard: ShardId(0),
+            zero_copy: ZeroCopy::default(),
+            memory: MemoryAccounting::default(),
             sinks: Sinks::default(),
             windows: Windows::default(),
             lossy_backlogs: LossyBacklogs::new(),
@@ -178,16 +180,16 @@ impl Outboxes {
         self.limits = limits;
     }
 
-    /// Runs `act` with a different pending limit, for an outbox that has its own.
+    /// Runs `action` with a different pending limit, for an outbox that has its own.
     #[inline]
     pub(super) fn with_limit<T>(
         &mut self,
         pending: usize,
-        act: impl FnOnce(&mut Outboxes) -> T,
+        action: impl FnOnce(&mut Outboxes) -> T,
     ) -> T {
-        let usual = std::mem::replace(&mut self.limits.pending, pending);
-        let result = act(self);
-        self.limits.pending = usual;
+        let saved_limit = std::mem::replace(&mut self.limits.pending, pending);
+        let result = action(self);
+        self.limits.pending = saved_limit;
         result
     }
 
@@ -203,16 +205,16 @@ impl Outboxes {
     /// Opens an empty outbox for a slot that has none.
     pub fn open(&mut self, slot: Slot) {
         let index = slot.index();
-        if self.boxes.len() <= index {
-            self.boxes.resize_with(index + 1, Outbox::default);
+        if self.slots.len() <= index {
+            self.slots.resize_with(index + 1, Outbox::default);
         }
-        let outbox = &mut self.boxes[index];
+        let outbox = &mut self.slots[index];
         assert!(
-            !outbox.accepts && outbox.pending == 0,
+            !outbox.is_accepting && outbox.pending == 0,
             "slot {slot} has an outbox"
         );
-        outbox.accepts = true;
-        outbox.progress = self.now;
+        outbox.is_accepting = true;
+        outbox.progress_at = self.now;
         outbox.credit = CREDIT_MAX;
         outbox.traffic = Traffic::default();
         outbox.messages_taken = 0;
@@ -221,38 +223,38 @@ impl Outboxes {
 
     /// Drops a slot's outbox. The runtime returns any batch in flight later.
     pub fn close(&mut self, slot: Slot) {
-        self.take_out(slot);
+        self.remove_outbox(slot);
     }
 
-    fn take_out(&mut self, slot: Slot) -> Outbox {
-        self.forget(slot);
+    fn remove_outbox(&mut self, slot: Slot) -> Outbox {
+        self.unschedule(slot);
         self.remove_gate(slot);
         self.sinks.close(slot, &mut self.resumes);
         self.windows.close(slot);
         self.lossy_backlogs.remove(&slot);
-        let mut outbox = std::mem::take(&mut self.boxes[slot.index()]);
-        self.resumes.append(&mut outbox.feeders);
+        let mut outbox = std::mem::take(&mut self.slots[slot.index()]);
+        self.resumes.append(&mut outbox.paused_publishers);
         outbox
     }
 
     /// Removes a slot from all work lists.
-    fn forget(&mut self, slot: Slot) {
-        let waiting = &mut self.waiting;
+    fn unschedule(&mut self, slot: Slot) {
+        let work_lists = &mut self.work_lists;
         for slots in [
-            &mut waiting.dirty,
-            &mut waiting.heavy,
-            &mut waiting.overflowed,
+            &mut work_lists.dirty,
+            &mut work_lists.heavy,
+            &mut work_lists.overflowed,
         ] {
             slots.retain(|other| *other != slot);
         }
-        self.queue.forget(slot);
+        self.send_queue.remove(slot);
     }
 
     /// Stops accepting messages for a connection that is about to be closed. Pending bytes are
     /// still sent.
     pub fn seal(&mut self, slot: Slot) {
         self.remove_gate(slot);
-        self.boxes[slot.index()].accepts = false;
+        self.slots[slot.index()].is_accepting = false;
     }
 
     /// Discards all bytes not yet handed to the kernel, because the connection can no longer send
@@ -260,8 +262,8 @@ impl Outboxes {
     pub fn discard(&mut self, slot: Slot) {
         self.remove_gate(slot);
         self.clear_lossy_backlog(slot);
-        let outbox = &mut self.boxes[slot.index()];
-        outbox.accepts = false;
+        let outbox = &mut self.slots[slot.index()];
+        outbox.is_accepting = false;
         outbox.pending -= outbox.open.len() + outbox.full.iter().map(SendBatch::len).sum::<usize>();
         outbox.open = SendBatch::default();
         outbox.full = VecDeque::new();
@@ -269,37 +271,37 @@ impl Outboxes {
 
     /// Sets how messages are written for a connection.
     pub fn set_dialect(&mut self, slot: Slot, dialect: Dialect) {
-        self.boxes[slot.index()].dialect = dialect;
+        self.slots[slot.index()].dialect = dialect;
     }
 
     pub(super) fn dialect(&self, slot: Slot) -> Dialect {
-        self.boxes[slot.index()].dialect
+        self.slots[slot.index()].dialect
     }
 
     /// The messages that were delivered to a connection.
     pub fn traffic(&self, slot: Slot) -> Traffic {
-        self.boxes[slot.index()].traffic
+        self.slots[slot.index()].traffic
     }
 
     /// When messages were last sent to a connection. `None` if it has received none.
     pub fn delivered_at(&self, slot: Slot) -> Option<Now> {
-        self.boxes[slot.index()].delivered_at
+        self.slots[slot.index()].delivered_at
     }
 
     /// The number of bytes that the kernel has not accepted yet.
     pub fn pending(&self, slot: Slot) -> usize {
-        self.boxes[slot.index()].pending
+        self.slots[slot.index()].pending
     }
 
     /// A connection whose outbox is above its limit, or has a batch for
     /// [`Outboxes::move_to_lossy_backlog`].
     pub fn next_overflowed(&mut self) -> Option<Slot> {
-        self.waiting.overflowed.pop()
+        self.work_lists.overflowed.pop()
     }
 
     #[inline]
     pub fn has_overflowed(&self) -> bool {
-        !self.waiting.overflowed.is_empty()
+        !self.work_lists.overflowed.is_empty()
     }
 
     /// Requests a pause, or the release of a throttle, for a publisher on any shard.
@@ -326,12 +328,13 @@ impl Outboxes {
 
     /// Takes a publisher that may resume, because the outbox that paused it has drained.
     pub fn next_resume(&mut self) -> Option<Sender> {
-        std::iter::from_fn(|| self.resumes.pop()).find(|one| !self.queue.has_paused(*one))
+        std::iter::from_fn(|| self.resumes.pop())
+            .find(|publisher| !self.send_queue.is_paused(*publisher))
     }
 
     /// The numbers of pending batches and bytes, for the slow consumer log line.
     pub fn backlog(&self, slot: Slot) -> (usize, usize) {
-        let outbox = &self.boxes[slot.index()];
+        let outbox = &self.slots[slot.index()];
         let open = usize::from(!outbox.open.is_empty());
         (
             outbox.full.len() + open + usize::from(outbox.in_flight),
@@ -343,7 +346,7 @@ impl Outboxes {
 impl Outbox {
     /// The bytes that count against the limit.
     #[inline(always)]
-    fn counted(&self) -> usize {
+    fn counted_bytes(&self) -> usize {
         self.pending.saturating_sub(self.excused)
     }
 
@@ -355,10 +358,10 @@ impl Outbox {
 
     /// Marks the outbox as dirty.
     #[inline(always)]
-    fn wait_for_send(&mut self, slot: Slot, waiting: &mut Waiting) {
+    fn mark_dirty(&mut self, slot: Slot, work_lists: &mut WorkLists) {
         if !self.is_dirty {
             self.is_dirty = true;
-            waiting.dirty.push(slot);
+            work_lists.dirty.push(slot);
         }
     }
 }

@@ -18,9 +18,9 @@ use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 #[derive(Debug)]
 pub(super) struct Gate {
     id: ConnectionId,
-    lets_in: ShardSet,
-    /// The verdict for messages from shards that are not in `lets_in`.
-    otherwise: GateVerdict,
+    admitted: ShardSet,
+    /// The verdict for messages from shards that are not in `admitted`.
+    fallback: GateVerdict,
 }
 
 /// An outbox, or a part of it, in transit to another shard.
@@ -31,37 +31,42 @@ pub struct MovedOutbox(Outbox);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::router) enum GateVerdict {
     /// The connection is about to be closed.
-    None,
+    Closing,
     /// The connection gets the message from the shard that it left.
     OldShard,
     /// The connection gets the message from its new shard, given here, unless it has unsubscribed
     /// there.
     NewShard(ShardId),
-    Here,
+    Admit,
 }
 
 impl Outboxes {
     /// Sets the shard on which the following deliveries were published. Returns the previous value.
     #[inline]
     pub fn set_source(&mut self, shard: ShardId) -> ShardId {
-        std::mem::replace(&mut self.source, shard)
+        std::mem::replace(&mut self.source_shard, shard)
     }
 
     /// Starts migrating a connection to the shard `new_shard`. At first, its outbox here still
     /// accepts messages from every shard in `all_shards`. Returns an empty outbox that carries over
     /// the counters.
-    pub fn leave(&mut self, id: ConnectionId, to: ShardId, all: ShardSet) -> MovedOutbox {
-        self.forget(id.slot);
-        let outbox = &mut self.boxes[id.slot.index()];
+    pub fn start_move_out(
+        &mut self,
+        id: ConnectionId,
+        new_shard: ShardId,
+        all_shards: ShardSet,
+    ) -> MovedOutbox {
+        self.unschedule(id.slot);
+        let outbox = &mut self.slots[id.slot.index()];
         assert!(!outbox.in_flight, "a batch stays until it is sent");
-        outbox.accepts = false;
+        outbox.is_accepting = false;
         outbox.is_dirty = false;
         outbox.is_heavy = false;
         outbox.in_flight = true;
         self.gates.push(Gate {
             id,
-            lets_in: all,
-            otherwise: GateVerdict::NewShard(to),
+            admitted: all_shards,
+            fallback: GateVerdict::NewShard(new_shard),
         });
         MovedOutbox(Outbox {
             dialect: outbox.dialect,
@@ -75,73 +80,73 @@ impl Outboxes {
 
     /// Opens the outbox of a connection arriving from another shard. At first it accepts only this
     /// shard's messages.
-    pub fn enter(&mut self, id: ConnectionId, moved: MovedOutbox, this_shard: ShardId) {
+    pub fn start_move_in(&mut self, id: ConnectionId, moved: MovedOutbox, this_shard: ShardId) {
         self.open(id.slot);
-        self.boxes[id.slot.index()] = Outbox {
+        self.slots[id.slot.index()] = Outbox {
             in_flight: true,
-            progress: self.now,
+            progress_at: self.now,
             ..moved.0
         };
-        let mut lets_in = ShardSet::EMPTY;
-        lets_in.insert(this_shard);
+        let mut admitted = ShardSet::EMPTY;
+        admitted.insert(this_shard);
         self.gates.push(Gate {
             id,
-            lets_in,
-            otherwise: GateVerdict::OldShard,
+            admitted,
+            fallback: GateVerdict::OldShard,
         });
     }
 
     /// Makes the outbox also accept messages from `shard`. The gate is removed once it admits
-    /// `all`.
-    pub fn let_in(&mut self, id: ConnectionId, shard: ShardId, all: ShardSet) {
-        let Some(place) = self.gates.iter().position(|gate| gate.id == id) else {
+    /// `all_shards`.
+    pub fn admit_shard(&mut self, id: ConnectionId, shard: ShardId, all_shards: ShardSet) {
+        let Some(index) = self.gates.iter().position(|gate| gate.id == id) else {
             return;
         };
-        self.gates[place].lets_in.insert(shard);
-        if self.gates[place].lets_in == all {
-            self.gates.swap_remove(place);
-            self.boxes[id.slot.index()].accepts = true;
+        self.gates[index].admitted.insert(shard);
+        if self.gates[index].admitted == all_shards {
+            self.gates.swap_remove(index);
+            self.slots[id.slot.index()].is_accepting = true;
         }
     }
 
     /// Makes the outbox reject messages from `shard`. Returns whether it now rejects all shards.
-    pub fn keep_out(&mut self, id: ConnectionId, shard: ShardId) -> bool {
+    pub fn block_shard(&mut self, id: ConnectionId, shard: ShardId) -> bool {
         let gate = self.gates.iter_mut().find(|gate| gate.id == id);
         gate.is_none_or(|gate| {
-            gate.lets_in.remove(shard);
-            gate.lets_in.is_empty()
+            gate.admitted.remove(shard);
+            gate.admitted.is_empty()
         })
     }
 
     /// Takes the bytes that accumulated on this shard for a connection that has left.
-    pub fn take_rest(&mut self, slot: Slot) -> MovedOutbox {
-        MovedOutbox(self.take_out(slot))
+    pub fn take_moved_outbox(&mut self, slot: Slot) -> MovedOutbox {
+        MovedOutbox(self.remove_outbox(slot))
     }
 
     /// Prepends the bytes from the old shard to those queued here, and allows the outbox to be
     /// sent.
-    pub fn add_rest(&mut self, slot: Slot, rest: MovedOutbox) {
-        let outbox = &mut self.boxes[slot.index()];
-        let MovedOutbox(mut rest) = rest;
-        if !rest.open.is_empty() {
-            rest.full.push_back(rest.open);
+    pub fn prepend_moved_outbox(&mut self, slot: Slot, moved: MovedOutbox) {
+        let outbox = &mut self.slots[slot.index()];
+        let MovedOutbox(mut moved) = moved;
+        if !moved.open.is_empty() {
+            moved.full.push_back(moved.open);
         }
         // Mark the old shard's batches as fixed (sent as they are), because they are older than
         // anything in a slow client's lossy backlog.
-        for batch in &mut rest.full {
+        for batch in &mut moved.full {
             batch.is_fixed = true;
         }
-        rest.full.append(&mut outbox.full);
-        outbox.full = rest.full;
-        outbox.pending += rest.pending;
-        outbox.traffic.add(rest.traffic);
+        moved.full.append(&mut outbox.full);
+        outbox.full = moved.full;
+        outbox.pending += moved.pending;
+        outbox.traffic.add(moved.traffic);
         outbox.in_flight = false;
-        outbox.progress = self.now;
-        if outbox.pending > self.limits.pending && outbox.accepts {
-            outbox.accepts = false;
-            self.waiting.overflowed.push(slot);
+        outbox.progress_at = self.now;
+        if outbox.pending > self.limits.pending && outbox.is_accepting {
+            outbox.is_accepting = false;
+            self.work_lists.overflowed.push(slot);
         }
-        self.put_back(slot);
+        self.mark_dirty_if_pending(slot);
     }
 
     /// Whether a connection is migrating.
@@ -149,48 +154,48 @@ impl Outboxes {
         self.gates.iter().any(|gate| gate.id.slot == slot)
     }
 
-    /// Runs `act` with the outbox's gate open if it admits the current source. The caller has
+    /// Runs `action` with the outbox's gate open if it admits the current source. The caller has
     /// already checked the gate's verdict.
     #[inline]
-    pub(in crate::router) fn past_gate<T>(
+    pub(in crate::router) fn with_gate_open<T>(
         &mut self,
         slot: Slot,
-        act: impl FnOnce(&mut Outboxes) -> T,
+        action: impl FnOnce(&mut Outboxes) -> T,
     ) -> T {
-        let is_gated = !self.gates.is_empty() && self.passage(slot) == GateVerdict::Here;
-        if is_gated {
+        let must_open = !self.gates.is_empty() && self.gate_verdict(slot) == GateVerdict::Admit;
+        if must_open {
             self.open_gate(slot);
         }
-        let result = act(self);
-        if is_gated {
-            self.shut_gate(slot);
+        let result = action(self);
+        if must_open {
+            self.close_gate(slot);
         }
         result
     }
 
     /// The gate's verdict on a message that the outbox did not accept.
     #[cold]
-    pub(in crate::router) fn passage(&self, slot: Slot) -> GateVerdict {
+    pub(in crate::router) fn gate_verdict(&self, slot: Slot) -> GateVerdict {
         match self.gates.iter().find(|gate| gate.id.slot == slot) {
-            None => GateVerdict::None,
-            Some(gate) if !gate.lets_in.contains(self.source) => gate.otherwise,
-            Some(_) if self.has_room_behind_gate(slot) => GateVerdict::Here,
-            Some(_) => GateVerdict::None,
+            None => GateVerdict::Closing,
+            Some(gate) if !gate.admitted.contains(self.source_shard) => gate.fallback,
+            Some(_) if self.has_gated_capacity(slot) => GateVerdict::Admit,
+            Some(_) => GateVerdict::Closing,
         }
     }
 
     /// Whether the outbox is still within its limit.
-    pub(super) fn has_room_behind_gate(&self, slot: Slot) -> bool {
-        self.boxes[slot.index()].pending <= self.limits.pending
+    pub(super) fn has_gated_capacity(&self, slot: Slot) -> bool {
+        self.slots[slot.index()].pending <= self.limits.pending
     }
 
     /// Opens the gate for one admitted delivery or response.
     pub(in crate::router) fn open_gate(&mut self, slot: Slot) {
-        self.boxes[slot.index()].accepts = true;
+        self.slots[slot.index()].is_accepting = true;
     }
 
-    pub(in crate::router) fn shut_gate(&mut self, slot: Slot) {
-        self.boxes[slot.index()].accepts = false;
+    pub(in crate::router) fn close_gate(&mut self, slot: Slot) {
+        self.slots[slot.index()].is_accepting = false;
     }
 
     /// Removes the gate of a connection that is about to be closed.
@@ -206,14 +211,14 @@ mod tests {
 
     const ID: ConnectionId = ConnectionId {
         slot: Slot(0),
-        reuse: 0,
+        generation: 0,
     };
     const LIMIT: usize = 1000;
 
     fn outboxes() -> Outboxes {
         Outboxes::new(OutboxLimits {
             pending: LIMIT,
-            stall: true,
+            may_stall_publishers: true,
         })
     }
 
@@ -233,8 +238,8 @@ mod tests {
         let mut new = outboxes();
         old.open(ID.slot);
         write(&mut old, b"before ");
-        let moved = old.leave(ID, ShardId(1), shards(&[0, 1]));
-        new.enter(ID, moved, ShardId(1));
+        let moved = old.start_move_out(ID, ShardId(1), shards(&[0, 1]));
+        new.start_move_in(ID, moved, ShardId(1));
         (old, new)
     }
 
@@ -243,15 +248,15 @@ mod tests {
         let (mut old, mut new) = moving();
         write(&mut old, b"meanwhile ");
         write(&mut new, b"here");
-        assert!(old.take(ID.slot).is_none() && new.take(ID.slot).is_none());
-        new.let_in(ID, ShardId(0), shards(&[0, 1]));
-        new.add_rest(ID.slot, old.take_rest(ID.slot));
+        assert!(old.take_batch(ID.slot).is_none() && new.take_batch(ID.slot).is_none());
+        new.admit_shard(ID, ShardId(0), shards(&[0, 1]));
+        new.prepend_moved_outbox(ID.slot, old.take_moved_outbox(ID.slot));
         assert_eq!(new.next_dirty(), Some(ID.slot));
         let mut sent: Vec<u8> = Vec::new();
-        while let Some(batch) = new.take(ID.slot) {
+        while let Some(batch) = new.take_batch(ID.slot) {
             sent.extend(batch.slices(0).flatten());
-            new.sent(ID.slot, batch.len());
-            new.finished(ID.slot, batch);
+            new.record_sent(ID.slot, batch.len());
+            new.finish_batch(ID.slot, batch);
         }
         assert_eq!(sent, b"before meanwhile here");
         assert_eq!(old.pending(ID.slot) + new.pending(ID.slot), 0);
@@ -263,15 +268,18 @@ mod tests {
         let passages = |old: &mut Outboxes, new: &mut Outboxes, source| {
             [old, new].map(|outboxes| {
                 outboxes.set_source(ShardId(source));
-                assert_eq!(outboxes.deliver(ID.slot, b"", b"x", None, 1), Delivered::No);
-                outboxes.passage(ID.slot)
+                assert_eq!(
+                    outboxes.deliver(ID.slot, b"", b"x", None, 1),
+                    Delivered::Rejected
+                );
+                outboxes.gate_verdict(ID.slot)
             })
         };
-        let before = [GateVerdict::Here, GateVerdict::OldShard];
+        let before = [GateVerdict::Admit, GateVerdict::OldShard];
         assert_eq!(passages(&mut old, &mut new, 0), before);
-        assert!(!old.keep_out(ID, ShardId(0)));
-        assert!(old.keep_out(ID, ShardId(1)), "it has everything");
-        let after = [GateVerdict::NewShard(ShardId(1)), GateVerdict::Here];
+        assert!(!old.block_shard(ID, ShardId(0)));
+        assert!(old.block_shard(ID, ShardId(1)), "it has everything");
+        let after = [GateVerdict::NewShard(ShardId(1)), GateVerdict::Admit];
         assert_eq!(passages(&mut old, &mut new, 1), after);
     }
 
@@ -280,8 +288,8 @@ mod tests {
         for (bytes, is_slow) in [(LIMIT - 7, false), (LIMIT - 6, true)] {
             let (mut old, mut new) = moving();
             write(&mut new, &vec![b'x'; bytes]);
-            new.let_in(ID, ShardId(0), shards(&[0, 1]));
-            new.add_rest(ID.slot, old.take_rest(ID.slot));
+            new.admit_shard(ID, ShardId(0), shards(&[0, 1]));
+            new.prepend_moved_outbox(ID.slot, old.take_moved_outbox(ID.slot));
             assert_eq!(new.has_overflowed(), is_slow, "{bytes} and 7 more");
         }
     }

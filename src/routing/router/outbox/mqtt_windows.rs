@@ -9,7 +9,7 @@ use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::mqtt::delivery::Scratch;
-use trunkline_protocols::protocol::mqtt::window::{Taken, Window};
+use trunkline_protocols::protocol::mqtt::window::{PushOutcome, Window};
 
 #[derive(Debug, Default)]
 pub(super) struct Windows {
@@ -26,10 +26,10 @@ impl Windows {
 impl Outboxes {
     /// Switches a slot to MQTT, so that deliveries are encoded as MQTT packets.
     pub fn open_window(&mut self, slot: Slot, window: Window) {
-        self.boxes[slot.index()].dialect = Dialect::Mqtt;
-        let all = &mut self.windows.by_slot;
-        all.resize_with(all.len().max(slot.index() + 1), || None);
-        all[slot.index()] = Some(Box::new(window));
+        self.slots[slot.index()].dialect = Dialect::Mqtt;
+        let windows = &mut self.windows.by_slot;
+        windows.resize_with(windows.len().max(slot.index() + 1), || None);
+        windows[slot.index()] = Some(Box::new(window));
     }
 
     /// Runs `action`, which lets a slot's window append to its outbox. Returns `None` if the outbox
@@ -38,27 +38,27 @@ impl Outboxes {
     pub fn with_window<T>(
         &mut self,
         slot: Slot,
-        act: impl FnOnce(&mut Window, &mut Scratch, &mut Vec<u8>) -> T,
+        action: impl FnOnce(&mut Window, &mut Scratch, &mut Vec<u8>) -> T,
     ) -> Option<T> {
         let outbox = self
-            .boxes
+            .slots
             .get_mut(slot.index())
-            .filter(|outbox| outbox.accepts)?;
+            .filter(|outbox| outbox.is_accepting)?;
         let window = self.windows.by_slot.get_mut(slot.index())?.as_deref_mut()?;
         window.now = self.now;
-        let copied = outbox.room(&mut self.spare, &mut self.pressure);
-        let before = copied.len();
-        let result = act(window, &mut self.windows.scratch, copied);
-        let added = copied.len() - before;
-        outbox.held = window.waiting_bytes();
-        let limit = self.limits.pending.saturating_sub(outbox.held);
+        let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
+        let len_before = buffer.len();
+        let result = action(window, &mut self.windows.scratch, buffer);
+        let added = buffer.len() - len_before;
+        outbox.window_bytes = window.queued_bytes();
+        let limit = self.limits.pending.saturating_sub(outbox.window_bytes);
         if added > 0 {
-            outbox.added(added, slot, &mut self.waiting, limit);
+            outbox.record_added_bytes(added, slot, &mut self.work_lists, limit);
             return Some(result);
         }
-        if outbox.counted() + outbox.held > self.limits.pending {
-            outbox.accepts = false;
-            self.waiting.overflowed.push(slot);
+        if outbox.counted_bytes() + outbox.window_bytes > self.limits.pending {
+            outbox.is_accepting = false;
+            self.work_lists.overflowed.push(slot);
         }
         // Nothing was appended, so return the unused buffer to the pool.
         if outbox.open.is_empty() {
@@ -70,7 +70,7 @@ impl Outboxes {
 
     /// Counts a message that did not come through the router.
     pub fn count_delivery(&mut self, slot: Slot, size: usize) {
-        self.boxes[slot.index()].traffic.count(size);
+        self.slots[slot.index()].traffic.count(size);
     }
 
     /// [`Window::push_live`] explains `is_own` and `lacks_copy`.
@@ -78,20 +78,23 @@ impl Outboxes {
     pub(in crate::router) fn deliver_to_window(
         &mut self,
         slot: Slot,
-        delivery: (&[u8], &Message<'_>),
+        sid_and_message: (&[u8], &Message<'_>),
         is_own: bool,
         lacks_copy: impl FnOnce() -> bool,
-    ) -> (Delivered, Taken) {
-        let take = |window: &mut Window, scratch: &mut _, into: &mut _| {
-            window.push_live(delivery, is_own, lacks_copy, scratch, into)
+    ) -> (Delivered, PushOutcome) {
+        let push = |window: &mut Window, scratch: &mut _, out: &mut _| {
+            window.push_live(sid_and_message, is_own, lacks_copy, scratch, out)
         };
-        let Some(taken) = self.with_window(slot, take) else {
-            return (Delivered::No, Taken::Skipped);
+        let Some(outcome) = self.with_window(slot, push) else {
+            return (Delivered::Rejected, PushOutcome::Skipped);
         };
-        let outbox = &mut self.boxes[slot.index()];
-        if taken == Taken::Yes {
-            outbox.traffic.count(delivery.1.payload().len());
+        let outbox = &mut self.slots[slot.index()];
+        if outcome == PushOutcome::Accepted {
+            outbox.traffic.count(sid_and_message.1.payload().len());
         }
-        (outbox.load(self.share.saturating_sub(outbox.held)), taken)
+        (
+            outbox.delivery_status(self.share.saturating_sub(outbox.window_bytes)),
+            outcome,
+        )
     }
 }

@@ -11,21 +11,21 @@ impl Outboxes {
     pub fn write_paced(
         &mut self,
         slot: Slot,
-        say: impl FnOnce(&mut Vec<u8>),
+        encode: impl FnOnce(&mut Vec<u8>),
         shared: Option<Bytes>,
     ) {
-        let outbox = &mut self.boxes[slot.index()];
-        if !outbox.accepts {
+        let outbox = &mut self.slots[slot.index()];
+        if !outbox.is_accepting {
             return;
         }
-        let copied = outbox.room(&mut self.spare, &mut self.pressure);
-        let before = copied.len();
-        say(copied);
-        let mut added = copied.len() - before;
+        let buffer = outbox.open_buffer(&mut self.spare_buffers, &mut self.memory);
+        let len_before = buffer.len();
+        encode(buffer);
+        let mut added = buffer.len() - len_before;
         if let Some(shared) = shared {
             added += shared.len();
             outbox.open.splice(shared);
         }
-        outbox.added(added, slot, &mut self.waiting, usize::MAX);
+        outbox.record_added_bytes(added, slot, &mut self.work_lists, usize::MAX);
     }
 }

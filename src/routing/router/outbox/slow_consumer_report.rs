@@ -41,37 +41,42 @@ pub struct BacklogSource {
 
 impl Outboxes {
     /// Finds what dominates an outbox. Returns `None` if it holds no message.
-    pub fn filler(&self, slot: Slot) -> Option<BacklogSource> {
-        let outbox = self.boxes.get(slot.index())?;
+    pub fn backlog_source(&self, slot: Slot) -> Option<BacklogSource> {
+        let outbox = self.slots.get(slot.index())?;
         let dialect = outbox.dialect;
         let batches: Vec<&SendBatch> = outbox.full.iter().chain([&outbox.open]).collect();
         let step = batches.len().div_ceil(BATCHES_MAX);
-        let mut sums: HashMap<MessageKind, usize, RandomState> = HashMap::default();
+        let mut bytes_by_kind: HashMap<MessageKind, usize, RandomState> = HashMap::default();
         // Start with the newest batches, which hold what caused the overflow.
         for batch in batches.iter().rev().step_by(step) {
             let mut reader = Reader::new(batch, dialect);
             let messages = std::iter::from_fn(|| reader.next_message());
-            for (sort, bytes) in messages.take(MESSAGES_MAX) {
-                *sums.entry(sort).or_default() += bytes;
+            for (kind, bytes) in messages.take(MESSAGES_MAX) {
+                *bytes_by_kind.entry(kind).or_default() += bytes;
             }
         }
-        let whole: usize = sums.values().sum();
-        let mut of_subscriptions: HashMap<&[u8], usize, RandomState> = HashMap::default();
-        for (sort, bytes) in &sums {
-            *of_subscriptions.entry(&sort.sid).or_default() += bytes;
+        let total_bytes: usize = bytes_by_kind.values().sum();
+        let mut by_subscription: HashMap<&[u8], usize, RandomState> = HashMap::default();
+        for (kind, bytes) in &bytes_by_kind {
+            *by_subscription.entry(&kind.sid).or_default() += bytes;
         }
         // Break ties by name, so that the result is deterministic.
-        let subscriptions = of_subscriptions.into_iter();
-        let (sid, of_all) = subscriptions.max_by_key(|(sid, bytes)| (*bytes, Reverse(*sid)))?;
-        let subjects = sums.iter().filter(|(sort, _)| &*sort.sid == sid);
-        let (sort, bytes) = subjects.max_by_key(|(sort, bytes)| (**bytes, Reverse(*sort)))?;
-        let percent = |part: usize| u8::try_from(part * 100 / whole).unwrap_or(100);
-        let stands_out = bytes * DOMINANT_SUBJECT_DIVISOR >= of_all;
+        let subscriptions = by_subscription.into_iter();
+        let (sid, subscription_bytes) =
+            subscriptions.max_by_key(|(sid, bytes)| (*bytes, Reverse(*sid)))?;
+        let subjects = bytes_by_kind.iter().filter(|(kind, _)| &*kind.sid == sid);
+        let (kind, bytes) = subjects.max_by_key(|(kind, bytes)| (**bytes, Reverse(*kind)))?;
+        let percent = |part: usize| u8::try_from(part * 100 / total_bytes).unwrap_or(100);
+        let is_dominant = bytes * DOMINANT_SUBJECT_DIVISOR >= subscription_bytes;
         Some(BacklogSource {
-            subject: stands_out.then(|| sort.subject.clone()),
+            subject: is_dominant.then(|| kind.subject.clone()),
             sid: sid.into(),
-            percent: percent(if stands_out { *bytes } else { of_all }),
-            subscription_percent: percent(of_all),
+            percent: percent(if is_dominant {
+                *bytes
+            } else {
+                subscription_bytes
+            }),
+            subscription_percent: percent(subscription_bytes),
         })
     }
 }
@@ -86,17 +91,17 @@ struct MessageKind {
 /// Reads the lines of a batch, and skips payloads.
 struct Reader<'a> {
     dialect: Dialect,
-    slices: Vec<&'a [u8]>,
+    slices_reversed: Vec<&'a [u8]>,
     line: Vec<u8>,
 }
 
 impl<'a> Reader<'a> {
     fn new(batch: &'a SendBatch, dialect: Dialect) -> Reader<'a> {
-        let mut slices: Vec<&[u8]> = batch.slices(0).collect();
-        slices.reverse();
+        let mut slices_reversed: Vec<&[u8]> = batch.slices(0).collect();
+        slices_reversed.reverse();
         Reader {
             dialect,
-            slices,
+            slices_reversed,
             line: Vec::new(),
         }
     }
@@ -106,13 +111,13 @@ impl<'a> Reader<'a> {
         while self.read_line() {
             let line = std::mem::take(&mut self.line);
             if let Some(delivery) = self.dialect.read_line(&line) {
-                let body = delivery.size + b"\r\n".len();
-                self.skip(body);
-                let sort = MessageKind {
+                let body_len = delivery.size + b"\r\n".len();
+                self.skip(body_len);
+                let kind = MessageKind {
                     subject: delivery.subject.into(),
                     sid: delivery.sid.into(),
                 };
-                return Some((sort, line.len() + body));
+                return Some((kind, line.len() + body_len));
             }
         }
         None
@@ -121,13 +126,13 @@ impl<'a> Reader<'a> {
     /// Reads a line with its line feed. Returns whether there was one.
     fn read_line(&mut self) -> bool {
         self.line.clear();
-        while let Some(slice) = self.slices.last_mut() {
-            let Some(feed) = memchr::memchr(b'\n', slice) else {
+        while let Some(slice) = self.slices_reversed.last_mut() {
+            let Some(newline) = memchr::memchr(b'\n', slice) else {
                 self.line.extend_from_slice(slice);
-                self.slices.pop();
+                self.slices_reversed.pop();
                 continue;
             };
-            let (line, rest) = slice.split_at(feed + 1);
+            let (line, rest) = slice.split_at(newline + 1);
             self.line.extend_from_slice(line);
             *slice = rest;
             return true;
@@ -136,14 +141,14 @@ impl<'a> Reader<'a> {
     }
 
     fn skip(&mut self, bytes: usize) {
-        let mut left = bytes;
-        while let Some(slice) = self.slices.last_mut() {
-            if left < slice.len() {
-                *slice = &slice[left..];
+        let mut remaining = bytes;
+        while let Some(slice) = self.slices_reversed.last_mut() {
+            if remaining < slice.len() {
+                *slice = &slice[remaining..];
                 return;
             }
-            left -= slice.len();
-            self.slices.pop();
+            remaining -= slice.len();
+            self.slices_reversed.pop();
         }
     }
 }
@@ -159,7 +164,7 @@ mod tests {
     fn outboxes() -> Outboxes {
         let mut outboxes = Outboxes::new(OutboxLimits {
             pending: 1 << 30,
-            stall: false,
+            may_stall_publishers: false,
         });
         outboxes.open(SLOT);
         outboxes
@@ -170,16 +175,21 @@ mod tests {
         let _ = outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), shared.as_ref(), 0);
     }
 
-    fn filler(subject: &str, sid: &str, percent: u8) -> Option<BacklogSource> {
+    fn backlog_source(subject: &str, sid: &str, percent: u8) -> Option<BacklogSource> {
         filler_of(subject, sid, percent, percent)
     }
 
-    fn filler_of(subject: &str, sid: &str, percent: u8, of_all: u8) -> Option<BacklogSource> {
+    fn filler_of(
+        subject: &str,
+        sid: &str,
+        percent: u8,
+        subscription_bytes: u8,
+    ) -> Option<BacklogSource> {
         Some(BacklogSource {
             subject: Some(subject.as_bytes().into()),
             sid: sid.as_bytes().into(),
             percent,
-            subscription_percent: of_all,
+            subscription_percent: subscription_bytes,
         })
     }
 
@@ -200,7 +210,7 @@ mod tests {
         }
         deliver(&mut outboxes, "MSG i.4 2 ", "2\r\nab\r\n", false);
         // 3 messages of 18 bytes, and 10 of 17.
-        assert_eq!(outboxes.filler(SLOT), filler_of("i.4", "2", 15, 75));
+        assert_eq!(outboxes.backlog_source(SLOT), filler_of("i.4", "2", 15, 75));
     }
 
     #[test]
@@ -217,7 +227,7 @@ mod tests {
             percent: 97,
             subscription_percent: 97,
         };
-        assert_eq!(outboxes.filler(SLOT), Some(nothing_stands_out));
+        assert_eq!(outboxes.backlog_source(SLOT), Some(nothing_stands_out));
     }
 
     #[test]
@@ -227,15 +237,18 @@ mod tests {
             let head = format!("MSG prices.{number} {number} ");
             deliver(&mut outboxes, &head, "2\r\nab\r\n", false);
         }
-        assert_eq!(outboxes.filler(SLOT), filler("prices.100", "100", 2));
+        assert_eq!(
+            outboxes.backlog_source(SLOT),
+            backlog_source("prices.100", "100", 2)
+        );
     }
 
     #[test]
     fn whoever_has_most_bytes_fills_it() {
         let mut outboxes = outboxes();
-        assert_eq!(outboxes.filler(SLOT), None, "nothing waits");
+        assert_eq!(outboxes.backlog_source(SLOT), None, "nothing waits");
         outboxes.write(SLOT, |into| into.extend_from_slice(b"PING\r\n+OK\r\n"));
-        assert_eq!(outboxes.filler(SLOT), None, "no message waits");
+        assert_eq!(outboxes.backlog_source(SLOT), None, "no message waits");
         // Payloads that look like messages do not count as messages.
         deliver(
             &mut outboxes,
@@ -243,17 +256,17 @@ mod tests {
             "reply 12\r\nMSG b 2 99\r\n\r\n",
             false,
         );
-        assert_eq!(outboxes.filler(SLOT), filler("a", "1", 100));
+        assert_eq!(outboxes.backlog_source(SLOT), backlog_source("a", "1", 100));
         for _ in 0..3 {
             deliver(&mut outboxes, "MSG b 2 ", "2\r\nhi\r\n", false);
         }
         // 32 bytes of `a`, 45 of `b`, 17 of `b` for another subscription.
         deliver(&mut outboxes, "HMSG b 9 ", "0 1\r\nx\r\n", true);
-        assert_eq!(outboxes.filler(SLOT), filler("b", "2", 47));
+        assert_eq!(outboxes.backlog_source(SLOT), backlog_source("b", "2", 47));
         let large = format!("{}\r\n{}\r\n", 100_000, "x".repeat(100_000));
         deliver(&mut outboxes, "MSG c 3 ", &large, true);
         deliver(&mut outboxes, "MSG d 4 ", "0\r\n\r\n", false);
-        assert_eq!(outboxes.filler(SLOT), filler("c", "3", 99));
+        assert_eq!(outboxes.backlog_source(SLOT), backlog_source("c", "3", 99));
     }
 
     #[test]
@@ -270,9 +283,12 @@ mod tests {
         }
         let batches = outboxes.backlog(SLOT).0;
         assert!(batches > 10 * BATCHES_MAX);
-        let filler = outboxes.filler(SLOT).expect("messages wait");
-        assert_eq!(filler.subject.as_deref(), Some(&b"most"[..]));
-        assert_eq!(*filler.sid, *b"2");
-        assert!((85..=95).contains(&filler.percent), "{filler:?}");
+        let backlog_source = outboxes.backlog_source(SLOT).expect("messages wait");
+        assert_eq!(backlog_source.subject.as_deref(), Some(&b"most"[..]));
+        assert_eq!(*backlog_source.sid, *b"2");
+        assert!(
+            (85..=95).contains(&backlog_source.percent),
+            "{backlog_source:?}"
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Tests the order, the limits and the pauses of outboxes.
 
-use super::backpressure::STUCK_AFTER;
+use super::backpressure::STUCK_TIMEOUT;
 use super::*;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -8,13 +8,13 @@ use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 
 const LIMITS: OutboxLimits = OutboxLimits {
     pending: 8 << 20,
-    stall: true,
+    may_stall_publishers: true,
 };
 const FAST: Sender = Sender::new(
     ShardId(0),
     ConnectionId {
         slot: Slot(5),
-        reuse: 0,
+        generation: 0,
     },
 );
 const SLOT: Slot = Slot(0);
@@ -47,11 +47,11 @@ proptest! {
                     let tail = vec![u8::try_from(flat.len() % 251).expect("small"); size];
                     let shared = (kind == 1).then(|| Bytes::from(tail.clone()));
                     let delivered = outboxes.deliver(SLOT, b"MSG ", &tail, shared.as_ref(), size);
-                    prop_assert_ne!(delivered, Delivered::No);
+                    prop_assert_ne!(delivered, Delivered::Rejected);
                     flat.extend_from_slice(b"MSG ");
                     flat.extend_from_slice(&tail);
                 }
-                2 => if let Some(batch) = outboxes.take(SLOT) {
+                2 => if let Some(batch) = outboxes.take_batch(SLOT) {
                     prop_assert!(in_flight.is_none(), "two batches in flight");
                     in_flight = Some((batch, 0));
                 },
@@ -59,9 +59,9 @@ proptest! {
                     let bytes: Vec<u8> = batch.slices(done).collect::<Vec<_>>().concat();
                     let taken = size.min(bytes.len());
                     sent.extend_from_slice(&bytes[..taken]);
-                    outboxes.sent(SLOT, taken);
+                    outboxes.record_sent(SLOT, taken);
                     if taken == bytes.len() {
-                        outboxes.finished(SLOT, batch);
+                        outboxes.finish_batch(SLOT, batch);
                     } else {
                         in_flight = Some((batch, done + taken));
                     }
@@ -82,7 +82,7 @@ fn at_the_limit_it_takes_one_byte_more_and_is_done() {
     assert_eq!(outboxes.next_overflowed(), Some(SLOT));
     assert_eq!(
         outboxes.deliver(SLOT, b"MSG ", b"x", None, 1),
-        Delivered::No
+        Delivered::Rejected
     );
     assert_eq!(outboxes.pending(SLOT), LIMITS.pending + 1);
 }
@@ -92,18 +92,22 @@ fn above_its_share_it_slows_its_publisher_until_it_has_drained() {
     let mut outboxes = opened();
     let payload = vec![b'x'; OUTBOX_SHARE_BYTES];
     let delivered = outboxes.deliver(SLOT, b"", &payload, None, payload.len());
-    assert_eq!(delivered, Delivered::Yes, "the share itself is allowed");
+    assert_eq!(
+        delivered,
+        Delivered::Accepted,
+        "the share itself is allowed"
+    );
     let delivered = outboxes.deliver(SLOT, b"", b"x", None, 1);
     assert_eq!(delivered, Delivered::OverShare);
-    outboxes.over_share(SLOT, FAST);
-    outboxes.over_share(SLOT, FAST);
+    outboxes.apply_backpressure(SLOT, FAST);
+    outboxes.apply_backpressure(SLOT, FAST);
     assert_eq!(
         (outboxes.next_pause(), outboxes.next_pause()),
         (Some((FAST, Pause::Short)), None)
     );
-    let batch = outboxes.take(SLOT).expect("a batch");
-    outboxes.sent(SLOT, batch.len());
-    outboxes.finished(SLOT, batch);
+    let batch = outboxes.take_batch(SLOT).expect("a batch");
+    outboxes.record_sent(SLOT, batch.len());
+    outboxes.finish_batch(SLOT, batch);
     assert_eq!(outboxes.next_resume(), Some(FAST));
 }
 
@@ -111,12 +115,12 @@ fn above_its_share_it_slows_its_publisher_until_it_has_drained() {
 fn a_connection_that_takes_one_byte_is_not_stuck() {
     let mut outboxes = opened();
     fill(&mut outboxes, 1000);
-    let _batch = outboxes.take(SLOT).expect("a batch");
+    let _batch = outboxes.take_batch(SLOT).expect("a batch");
     assert_eq!(outboxes.stuck_since(SLOT), Some(Now::ZERO));
-    let later = Now::ZERO.after(STUCK_AFTER);
+    let later = Now::ZERO.after(STUCK_TIMEOUT);
     outboxes.set_now(later);
     assert_eq!(outboxes.stuck_since(SLOT), Some(Now::ZERO));
-    outboxes.sent(SLOT, 1);
+    outboxes.record_sent(SLOT, 1);
     assert_eq!(outboxes.stuck_since(SLOT), Some(later));
 }
 
@@ -128,22 +132,22 @@ fn the_share_of_an_outbox_follows_a_new_limit() {
         ..LIMITS
     });
     let delivered = outboxes.deliver(SLOT, b"", &[b'x'; 1000], None, 1000);
-    assert_eq!(delivered, Delivered::Yes, "a quarter of the limit");
+    assert_eq!(delivered, Delivered::Accepted, "a quarter of the limit");
     let delivered = outboxes.deliver(SLOT, b"", b"x", None, 1);
     assert_eq!(delivered, Delivered::OverShare);
 }
 
-/// Asks for a pause every [`PAUSE`] until none is granted. Returns how many were granted, and
-/// the time.
+/// Asks for a pause every [`PUBLISHER_PAUSE`] until none is granted. Returns how many were granted,
+/// and the time.
 fn pauses_granted(outboxes: &mut Outboxes, from: Now) -> (usize, Now) {
     let mut now = from;
     for granted in 0..1000 {
         outboxes.set_now(now);
-        outboxes.over_share(SLOT, FAST);
+        outboxes.apply_backpressure(SLOT, FAST);
         if outboxes.next_pause().is_none() {
             return (granted, now);
         }
-        now = now.after(PAUSE);
+        now = now.after(PUBLISHER_PAUSE);
     }
     (1000, now)
 }
@@ -155,7 +159,7 @@ fn near_its_limit_it_stalls_a_publisher_by_the_bytes_that_it_adds() {
     let mut pause_after = |bytes: usize| {
         let delivered = outboxes.deliver(SLOT, b"", &vec![0; bytes], None, bytes);
         assert_eq!(delivered, Delivered::OverShare);
-        outboxes.over_share(SLOT, FAST);
+        outboxes.apply_backpressure(SLOT, FAST);
         outboxes.next_pause().map(|(_, pause)| pause)
     };
     assert_eq!(pause_after(100), Some(Pause::Short));
@@ -169,9 +173,9 @@ fn pauses_cost_credit_that_only_draining_earns() {
     let mut outboxes = opened();
     fill(&mut outboxes, OUTBOX_SHARE_BYTES * 3);
     let (granted, now) = pauses_granted(&mut outboxes, Now::ZERO);
-    assert_eq!(granted, CREDIT_MAX / PAUSE_EARNED_BY_BYTES);
-    let _batch = outboxes.take(SLOT).expect("a batch");
-    outboxes.sent(SLOT, PAUSE_EARNED_BY_BYTES * 2);
+    assert_eq!(granted, CREDIT_MAX / BYTES_PER_PAUSE_CREDIT);
+    let _batch = outboxes.take_batch(SLOT).expect("a batch");
+    outboxes.record_sent(SLOT, BYTES_PER_PAUSE_CREDIT * 2);
     assert_eq!(pauses_granted(&mut outboxes, now).0, 2);
 }
 
@@ -180,21 +184,21 @@ fn near_the_limit_pauses_are_free_but_not_for_the_stuck() {
     let mut outboxes = opened();
     fill(&mut outboxes, LIMITS.pending / 4 * 3 + 1);
     let (granted, now) = pauses_granted(&mut outboxes, Now::ZERO);
-    let free = STUCK_AFTER.as_micros() / PAUSE.as_micros();
+    let free = STUCK_TIMEOUT.as_micros() / PUBLISHER_PAUSE.as_micros();
     assert_eq!(granted as u128, free, "until it counts as stuck");
-    assert_eq!(now.since(Now::ZERO), STUCK_AFTER);
+    assert_eq!(now.since(Now::ZERO), STUCK_TIMEOUT);
 }
 
 #[test]
 fn a_closed_slot_starts_anew() {
     let mut outboxes = opened();
     fill(&mut outboxes, 100_000);
-    let batch = outboxes.take(SLOT);
+    let batch = outboxes.take_batch(SLOT);
     outboxes.close(SLOT);
     assert!(outboxes.next_dirty().is_none() && outboxes.next_heavy().is_none());
     outboxes.open(SLOT);
     assert_eq!(
-        (outboxes.pending(SLOT), outboxes.take(SLOT).is_none()),
+        (outboxes.pending(SLOT), outboxes.take_batch(SLOT).is_none()),
         (0, true)
     );
     drop(batch);

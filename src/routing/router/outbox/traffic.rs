@@ -24,7 +24,7 @@ impl Traffic {
     }
 
     /// Subtracts `count` messages of `size` bytes each.
-    pub fn take_back(&mut self, count: usize, size: usize) {
+    pub fn subtract(&mut self, count: usize, size: usize) {
         self.messages -= count as u64;
         self.bytes -= (count * size) as u64;
     }

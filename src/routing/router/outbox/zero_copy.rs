@@ -24,16 +24,16 @@ impl Outboxes {
     /// Sets the receive buffer that holds the bytes processed from now on. With `None`, they may be
     /// anywhere, and are copied.
     pub fn set_receive_buffer(&mut self, buffer: Option<Bytes>) {
-        self.borrowing.source = buffer;
+        self.zero_copy.source = buffer;
     }
 
     /// Ends the turn by copying everything that is still borrowed from receive buffers.
     #[inline]
     pub fn end_borrowing(&mut self) {
-        while let Some(slot) = self.borrowing.borrowers.pop() {
-            let outbox = &mut self.boxes[slot.index()];
+        while let Some(slot) = self.zero_copy.borrowers.pop() {
+            let outbox = &mut self.slots[slot.index()];
             for batch in outbox.full.iter_mut().chain([&mut outbox.open]) {
-                batch.keep();
+                batch.copy_borrowed();
             }
         }
     }
@@ -43,10 +43,10 @@ impl ZeroCopy {
     /// Appends the tail of a large message (its bytes after the subject). The tail stays in its
     /// receive buffer if the outbox can be sent in this turn.
     #[inline(never)]
-    pub(super) fn put(&mut self, slot: Slot, outbox: &mut Outbox, tail: &[u8]) {
+    pub(super) fn append(&mut self, slot: Slot, outbox: &mut Outbox, tail: &[u8]) {
         let source = self.source.as_ref().filter(|_| !outbox.in_flight);
         let Some(source) = source.filter(|source| contains(source, tail)) else {
-            return outbox.open.copied().extend_from_slice(tail);
+            return outbox.open.buffer_mut().extend_from_slice(tail);
         };
         outbox.open.borrow(source.slice_ref(tail));
         if self.borrowers.last() != Some(&slot) {
@@ -72,7 +72,7 @@ mod tests {
     fn outboxes() -> Outboxes {
         let mut outboxes = Outboxes::new(OutboxLimits {
             pending: 1 << 20,
-            stall: false,
+            may_stall_publishers: false,
         });
         outboxes.open(SLOT);
         outboxes
@@ -84,14 +84,14 @@ mod tests {
 
     /// The address of the tail of the only message in the outbox.
     fn place(outboxes: &mut Outboxes) -> *const u8 {
-        let batch = outboxes.take(SLOT).expect("a message waits");
+        let batch = outboxes.take_batch(SLOT).expect("a message waits");
         let place = batch
             .slices(b"MSG a 1 ".len())
             .next()
             .expect("a tail")
             .as_ptr();
-        outboxes.sent(SLOT, batch.len());
-        outboxes.finished(SLOT, batch);
+        outboxes.record_sent(SLOT, batch.len());
+        outboxes.finish_batch(SLOT, batch);
         place
     }
 
@@ -121,7 +121,7 @@ mod tests {
         for _ in 0..100 {
             deliver(&mut outboxes, &buffer);
         }
-        let first = outboxes.take(SLOT).expect("messages wait");
+        let first = outboxes.take_batch(SLOT).expect("messages wait");
         // While a batch is in flight, later ones may have to wait a long time.
         deliver(&mut outboxes, &buffer);
         drop(first);

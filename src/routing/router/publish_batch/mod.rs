@@ -20,11 +20,11 @@ mod route_writer;
 use super::outbox::sink_key;
 use super::{OpenLink, Origin, Publisher, Router, Traffic};
 use crate::interest::{
-    Branch, Memo, Recipients, RemoteStream, Scope, SubscriptionId, is_for_publish_batch,
+    Branch, CacheHint, Recipients, RemoteStream, Scope, SubscriptionId, is_batchable,
 };
 use crate::lanes::{ForwardedPublishBatch, Routing};
 use trunkline_base::budget::{Budget, price};
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::bytes_eq;
 use trunkline_base::ids::{ShardSet, Slot};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::publish_batch::{PublishBatch, PublishBatchReader, Verbs};
@@ -40,7 +40,7 @@ const SKIPPED_MAX: usize = 64;
 
 /// The input that a batch consumed from a connection.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PublishBatchTaken {
+pub struct ConsumedBatch {
     /// The number of bytes on the wire.
     pub len: usize,
     pub traffic: Traffic,
@@ -50,39 +50,45 @@ pub struct PublishBatchTaken {
 /// traffic little.
 #[derive(Debug, Default)]
 pub struct PublishBatchBackoff {
-    from: usize,
-    skipped: usize,
+    resume_offset: usize,
+    skip_count: usize,
 }
 
 impl PublishBatchBackoff {
     /// Whether to attempt a batch at `offset` of a buffer of `buffer_len` bytes, with messages of
     /// `message_len` bytes.
     #[inline(always)]
-    pub fn is_due(&self, uniform: &UniformBatch<'_>, at: usize, len: usize, all: usize) -> bool {
+    pub fn is_due(
+        &self,
+        uniform: &UniformBatch<'_>,
+        offset: usize,
+        message_len: usize,
+        buffer_len: usize,
+    ) -> bool {
         let subject = uniform.first.subject;
         (uniform.first.reply_len > 0 || subject.first() == Some(&b'$'))
-            && all - at >= BATCH_MESSAGES_MIN * len
-            && at >= self.from
+            && buffer_len - offset >= BATCH_MESSAGES_MIN * message_len
+            && offset >= self.resume_offset
             && uniform.count == 1
-            && is_for_publish_batch(subject)
+            && is_batchable(subject)
     }
 
     /// Records an attempt at `offset`, where messages have about `message_len` bytes.
     #[inline]
-    pub fn note(&mut self, taken: &PublishBatchTaken, at: usize, len: usize) {
-        let count = usize::try_from(taken.traffic.messages).unwrap_or(usize::MAX);
-        self.from = at + self.to_skip(count) * len;
+    pub fn record_attempt(&mut self, consumed: &ConsumedBatch, offset: usize, message_len: usize) {
+        let count = usize::try_from(consumed.traffic.messages).unwrap_or(usize::MAX);
+        self.resume_offset = offset + self.next_skip_count(count) * message_len;
     }
 
     /// The number of messages to route individually after a batch of `count`.
     #[inline]
-    pub fn to_skip(&mut self, count: usize) -> usize {
-        self.skipped = if count < BATCH_MESSAGES_MIN {
-            (self.skipped * 2).clamp(SKIPPED_MIN, SKIPPED_MAX)
+    pub fn next_skip_count(&mut self, count: usize) -> usize {
+        self.skip_count = if count < BATCH_MESSAGES_MIN {
+            (self.skip_count * 2).clamp(SKIPPED_MIN, SKIPPED_MAX)
         } else {
             0
         };
-        self.skipped
+        self.skip_count
     }
 }
 
@@ -102,7 +108,7 @@ struct BatchRoute<'a> {
     subject: &'a [u8],
     /// Computed lazily, when a second subject appears.
     branch: Option<Branch<'a>>,
-    has_sought_branch: bool,
+    has_computed_branch: bool,
 }
 
 impl Router {
@@ -117,32 +123,32 @@ impl Router {
         subject: &'a [u8],
         mut reader: PublishBatchReader<'a, impl Verbs>,
         mut admits: impl FnMut(&Message<'_>, &mut Budget) -> bool,
-    ) -> PublishBatchTaken {
+    ) -> ConsumedBatch {
         let Publisher {
             sender,
             scope,
             echo,
-            memo,
+            hint,
         } = publisher;
-        let Some(mut route) = self.route(scope, subject, memo) else {
-            return PublishBatchTaken::default();
+        let Some(mut route) = self.start_batch_route(scope, subject, hint) else {
+            return ConsumedBatch::default();
         };
-        let mut places = std::mem::take(&mut self.places);
+        let mut offsets = std::mem::take(&mut self.offsets);
         let mut traffic = Traffic::default();
-        for (message, place) in reader.by_ref() {
+        for (message, offset) in reader.by_ref() {
             if !admits(&message, &mut self.interest.budget)
-                || !route.follows(self, message.subject, memo)
+                || !route.matches(self, message.subject, hint)
             {
                 break;
             }
-            places.push(place);
+            offsets.push(offset);
             traffic.count(message.size());
             self.charge(price::OPERATION);
-            if self.is_spent() || places.len() == MESSAGES_MAX {
+            if self.is_spent() || offsets.len() == MESSAGES_MAX {
                 break;
             }
         }
-        let batch = reader.batch(&places);
+        let batch = reader.batch(&offsets);
         let len = batch.bytes.len();
         let routing = Routing {
             scope,
@@ -152,37 +158,38 @@ impl Router {
             hops: 0,
         };
         if len > 0 {
-            self.send_publish_batch(&route, batch, routing, traffic, memo);
+            self.send_publish_batch(&route, batch, routing, traffic, hint);
         }
-        if sender.origin() == Origin::Link && self.links.awaits_answers() {
+        if sender.origin() == Origin::Link && self.links.awaits_responses() {
             for message in batch.messages() {
                 self.record_responses((sender.slot(), scope.account()), &message, 1);
             }
         }
-        places.clear();
-        self.places = places;
-        PublishBatchTaken { len, traffic }
+        offsets.clear();
+        self.offsets = offsets;
+        ConsumedBatch { len, traffic }
     }
 
     /// Delivers the leading messages of a batch from another shard that share one destination.
     /// Returns their number, which may be 0.
     pub fn receive_publish_batch(
         &mut self,
-        carried: &ForwardedPublishBatch<'_>,
-        memo: &mut Memo,
+        forwarded: &ForwardedPublishBatch<'_>,
+        hint: &mut CacheHint,
     ) -> usize {
-        let batch = carried.batch;
-        let scope = carried.scope;
+        let batch = forwarded.batch;
+        let scope = forwarded.scope;
         let first = batch.subjects().next();
-        let route = first.and_then(|(subject, _)| self.route(scope, subject, memo));
-        let Some(mut route) = route.filter(|it| !matches!(it.destination, Destination::Shards(_)))
+        let route = first.and_then(|(subject, _)| self.start_batch_route(scope, subject, hint));
+        let Some(mut route) =
+            route.filter(|candidate| !matches!(candidate.destination, Destination::Shards(_)))
         else {
             return 0;
         };
         let mut traffic = Traffic::default();
         let mut count = 0;
         for (subject, size) in batch.subjects() {
-            if !route.follows(self, subject, memo) {
+            if !route.matches(self, subject, hint) {
                 break;
             }
             traffic.count(size);
@@ -194,58 +201,60 @@ impl Router {
         }
         let routing = Routing {
             scope,
-            publisher: carried.publisher,
+            publisher: forwarded.publisher,
             plain: false,
-            echo: carried.echo,
+            echo: forwarded.echo,
             hops: 1,
         };
-        self.send_publish_batch(&route, batch.beginning(count), routing, traffic, memo);
+        self.send_publish_batch(&route, batch.take(count), routing, traffic, hint);
         count
     }
 
     #[inline]
-    fn route<'a>(
+    fn start_batch_route<'a>(
         &mut self,
         scope: Scope,
         subject: &'a [u8],
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) -> Option<BatchRoute<'a>> {
         Some(BatchRoute {
-            destination: self.destination_of_batch(scope, subject, memo)?,
+            destination: self.batch_destination(scope, subject, hint)?,
             scope,
             subject,
             branch: None,
-            has_sought_branch: false,
+            has_computed_branch: false,
         })
     }
 
     /// The destination of a subject, if it is eligible for batching.
-    fn destination_of_batch(
+    fn batch_destination(
         &mut self,
         scope: Scope,
         subject: &[u8],
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) -> Option<Destination> {
-        if !is_for_publish_batch(subject) {
+        if !is_batchable(subject) {
             return None;
         }
-        let known = self.interest.answer(scope, subject, memo)?;
-        match known.answer.recipients() {
-            _ if known.answer.is_filtered() => None,
+        let resolved = self.interest.answer(scope, subject, hint)?;
+        match resolved.answer.recipients() {
+            _ if resolved.answer.is_filtered() => None,
             Recipients::None => None,
             &Recipients::One { slot, subscription } => {
-                let takes_all = self.outboxes.takes_publish_batch(slot)
-                    && !known.delivery_counts.is_limited(subscription);
-                takes_all.then_some(Destination::Sink(slot, subscription))
+                let accepts_all = self.outboxes.accepts_publish_batch(slot)
+                    && !resolved.delivery_counts.is_limited(subscription);
+                accepts_all.then_some(Destination::Sink(slot, subscription))
             }
             Recipients::Shards(shards) => Some(Destination::Shards(*shards)),
             Recipients::Many(fanout) => {
-                let is_short = |link: &Slot| !self.links.relays() && !self.links.moving.has(*link);
-                let link = fanout.only_link().filter(is_short)?;
-                let exports_all =
-                    |it: &OpenLink| it.terms.permissions.is_none() && it.terms.border.is_none();
-                let takes_all = self.links.get(link).is_some_and(exports_all);
-                takes_all.then_some(Destination::Route(link, fanout.remote_stream))
+                let is_eligible =
+                    |link: &Slot| !self.links.relays() && !self.links.moving.contains(*link);
+                let link = fanout.sole_link().filter(is_eligible)?;
+                let is_unrestricted = |candidate: &OpenLink| {
+                    candidate.policy.permissions.is_none() && candidate.policy.leaf.is_none()
+                };
+                let accepts_all = self.links.get(link).is_some_and(is_unrestricted);
+                accepts_all.then_some(Destination::Route(link, fanout.remote_stream))
             }
         }
     }
@@ -256,14 +265,14 @@ impl Router {
         batch: PublishBatch<'_>,
         routing: Routing,
         traffic: Traffic,
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) {
         match route.destination {
             Destination::Sink(slot, id) => {
                 let key = sink_key(self.interest.subscription(id).sid.as_slice());
                 self.outboxes
                     .deliver_publish_batch_to_sink(slot, key, routing.publisher, batch);
-                self.interest.count_deliveries(id, batch.places.len());
+                self.interest.count_deliveries(id, batch.offset_table.len());
                 self.counters.delivered.add(traffic);
             }
             Destination::Shards(shards) => {
@@ -272,7 +281,7 @@ impl Router {
                 }
             }
             Destination::Route(link, _) => {
-                self.forward_publish_batch(route, link, batch, routing, traffic, memo)
+                self.forward_publish_batch(route, link, batch, routing, traffic, hint)
             }
         }
     }
@@ -281,24 +290,24 @@ impl Router {
 impl<'a> BatchRoute<'a> {
     /// Whether the messages of a subject have the destination of this batch.
     #[inline(always)]
-    fn follows(&mut self, router: &mut Router, subject: &'a [u8], memo: &mut Memo) -> bool {
+    fn matches(&mut self, router: &mut Router, subject: &'a [u8], hint: &mut CacheHint) -> bool {
         self.branch
             .as_ref()
             .is_some_and(|branch| branch.covers(subject))
-            || same(subject, self.subject)
-            || self.joins(router, subject, memo)
+            || bytes_eq(subject, self.subject)
+            || self.try_extend(router, subject, hint)
     }
 
     #[inline(never)]
-    fn joins(&mut self, router: &mut Router, subject: &'a [u8], memo: &mut Memo) -> bool {
-        if !std::mem::replace(&mut self.has_sought_branch, true) {
+    fn try_extend(&mut self, router: &mut Router, subject: &'a [u8], hint: &mut CacheHint) -> bool {
+        if !std::mem::replace(&mut self.has_computed_branch, true) {
             self.branch = router.interest.branch(self.scope, self.subject);
             if self.branch.is_some_and(|branch| branch.covers(subject)) {
                 return true;
             }
         }
         let is_same_destination =
-            router.destination_of_batch(self.scope, subject, memo) == Some(self.destination);
+            router.batch_destination(self.scope, subject, hint) == Some(self.destination);
         if is_same_destination {
             self.subject = subject;
         }

@@ -7,11 +7,11 @@
 //! Gain: without it, a cluster with three busy single-replica streams takes 12 % more CPU time.
 
 use super::BatchRoute;
-use crate::interest::{Memo, Recipients, RemoteStream};
+use crate::interest::{CacheHint, Recipients, RemoteStream};
 use crate::lanes::Routing;
-use crate::router::delivery::{Copy, Delivering, delivering};
+use crate::router::delivery::{Delivering, Envelope, delivering};
 use crate::router::delivery_hooks::Unwatched;
-use crate::router::outbox::{Delivered, Lengths};
+use crate::router::outbox::{Delivered, DeliveryLengths};
 use crate::router::{Router, Traffic};
 use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::message::UniformBatch;
@@ -19,7 +19,7 @@ use trunkline_protocols::protocol::publish_batch::{PUBLISH_BATCH_BYTES_MAX, Publ
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
 /// The overhead of a line: the verb, and the spaces after the verb, the account and the subject.
-const FRAME_BYTES: usize = 7;
+const LINE_OVERHEAD_BYTES: usize = 7;
 
 impl Router {
     #[inline(never)]
@@ -30,34 +30,36 @@ impl Router {
         batch: PublishBatch<'_>,
         routing: Routing,
         traffic: Traffic,
-        memo: &mut Memo,
+        hint: &mut CacheHint,
     ) {
-        let known = self.interest.answer(route.scope, route.subject, memo);
-        let known = known.expect("the subject was resolved when the batch started");
-        let Recipients::Many(fanout) = known.answer.recipients() else {
+        let resolved = self.interest.answer(route.scope, route.subject, hint);
+        let resolved = resolved.expect("the subject was resolved when the batch started");
+        let Recipients::Many(fanout) = resolved.answer.recipients() else {
             unreachable!("no interest changes during a batch");
         };
-        let each = fanout.local_cost(0);
-        known.budget.charge(each * batch.places.len());
+        let cost_per_message = fanout.local_cost(0);
+        resolved
+            .budget
+            .charge(cost_per_message * batch.offset_table.len());
         let mut watch = Unwatched;
         let mut delivering = delivering!(
             self,
-            known.delivery_counts,
-            known.subscribers,
+            resolved.delivery_counts,
+            resolved.subscribers,
             None,
             &mut watch
         );
         let is_written = delivering.write_publish_batch(link, batch, routing, traffic);
         for message in batch.messages() {
-            let copy = Copy {
-                uniform: &UniformBatch::of_one(message),
+            let envelope = Envelope {
+                uniform: &UniformBatch::single(message),
                 shared: None,
                 routing,
             };
             if !is_written {
-                delivering.deliver_to_links(&copy, fanout, true);
+                delivering.deliver_to_links(&envelope, fanout, true);
             } else if message.reply_len > 0 && fanout.remote_stream != RemoteStream::None {
-                delivering.await_answer(&copy, fanout, &[], true);
+                delivering.record_request(&envelope, fanout, &[], true);
             }
         }
     }
@@ -78,40 +80,43 @@ impl Delivering<'_, Unwatched> {
             return false;
         };
         let account = routing.scope.account();
-        let name = link.name_of(account, self.subscribers.accounts());
-        let head_max = FRAME_BYTES + name.len();
-        let bytes_max = batch.bytes.len() + batch.places.len() * head_max;
-        let takes_all = link.has_headers
-            && self.links.holds.is_empty()
-            && !self.observed.as_ref().is_some_and(|all| all.observes(slot))
+        let name = link.account_name(account, self.subscribers.accounts());
+        let head_max = LINE_OVERHEAD_BYTES + name.len();
+        let bytes_max = batch.bytes.len() + batch.offset_table.len() * head_max;
+        let accepts_all = link.has_headers
+            && self.links.throttles.is_empty()
+            && !self
+                .observed
+                .as_ref()
+                .is_some_and(|observer| observer.observes(slot))
             && head_max + PUBLISH_BATCH_BYTES_MAX <= LINE_BYTES_MAX
-            && self.outboxes.pending(slot) + bytes_max <= link.terms.pending_max
-            && writer::are_words([name, b"", b""]);
-        if !takes_all {
+            && self.outboxes.pending(slot) + bytes_max <= link.policy.pending_max
+            && writer::are_valid_args([name, b"", b""]);
+        if !accepts_all {
             return false;
         }
         // With this much free space, the outbox accepts either all messages or none.
-        let delivered = link.fill(self.outboxes, |outboxes| {
+        let delivered = link.with_limit(self.outboxes, |outboxes| {
             // Yields the last message's outcome, which stands for the whole batch.
-            batch.messages().fold(Delivered::No, |_, message| {
-                let lengths = Lengths {
+            batch.messages().fold(Delivered::Rejected, |_, message| {
+                let lengths = DeliveryLengths {
                     size: message.size(),
                     written_max: head_max + message.subject.len() + message.tail.len(),
                 };
-                outboxes.deliver_written(slot, lengths, |into| {
-                    writer::write_head(name, &message, true, into);
-                    into.extend_from_slice(message.tail);
+                outboxes.deliver_in_place(slot, lengths, |out| {
+                    writer::write_head(name, &message, true, out);
+                    out.extend_from_slice(message.tail);
                 })
             })
         });
-        if delivered == Delivered::No {
+        if delivered == Delivered::Rejected {
             return false;
         }
         let family = link.kind.family();
         self.counters.to_links.add(traffic);
         self.links.traffic_mut(account, family).sent.add(traffic);
         if delivered == Delivered::OverShare {
-            self.outboxes.over_share(slot, routing.publisher);
+            self.outboxes.apply_backpressure(slot, routing.publisher);
         }
         true
     }

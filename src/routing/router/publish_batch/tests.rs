@@ -17,8 +17,8 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
-use trunkline_configuration::model::predefined;
-use trunkline_protocols::protocol::parser::{Limits, LineMemo, next_publish};
+use trunkline_configuration::model::builtin_accounts;
+use trunkline_protocols::protocol::parser::{Limits, LineCache, next_publish};
 use trunkline_protocols::protocol::publish_batch::ClientVerbs;
 
 const CLIENT: Slot = Slot(0);
@@ -55,11 +55,11 @@ struct Server {
 
 impl Server {
     fn new(takes_publish_batches: bool) -> Server {
-        let accounts = Accounts::compile(&predefined(), AccountId::SYSTEM);
+        let accounts = Accounts::compile(&builtin_accounts(), AccountId::SYSTEM);
         let accounts = Arc::new(accounts.expect("they are valid"));
         let limits = OutboxLimits {
             pending: 1 << 30,
-            stall: false,
+            may_stall_publishers: false,
         };
         let router = |lanes| {
             let accounts = Arc::clone(&accounts);
@@ -114,10 +114,10 @@ impl Server {
         let router = &mut self.routers[shard];
         let mut bytes = Vec::new();
         let mut lost = Vec::new();
-        while let Some(batch) = router.outboxes.take(ROUTE) {
+        while let Some(batch) = router.outboxes.take_batch(ROUTE) {
             bytes.extend(batch.slices(0).flatten());
-            router.outboxes.sent(ROUTE, batch.len());
-            router.outboxes.finished(ROUTE, batch);
+            router.outboxes.record_sent(ROUTE, batch.len());
+            router.outboxes.finish_batch(ROUTE, batch);
         }
         link_directory::close_link(router, ROUTE);
         router.set_now(Now::ZERO.after(Duration::from_secs(1)));
@@ -128,20 +128,20 @@ impl Server {
     /// Publishes with a budget of `steps` for each batch.
     fn publish(&mut self, mut bytes: &[u8], steps: u32) {
         let router = &mut self.routers[0];
-        let mut memo = Memo::default();
+        let mut hint = CacheHint::default();
         let slot = CLIENT;
-        let reuse = 0;
-        let sender = Sender::new(ShardId(0), ConnectionId { slot, reuse });
-        while let Some((message, len)) = next_publish(bytes, &LIMITS, &mut LineMemo::default()) {
-            let publisher = |memo| Publisher {
+        let generation = 0;
+        let sender = Sender::new(ShardId(0), ConnectionId { slot, generation });
+        while let Some((message, len)) = next_publish(bytes, &LIMITS, &mut LineCache::default()) {
+            let publisher = |hint| Publisher {
                 sender,
                 scope: Scope::published(AccountId::GLOBAL),
                 echo: true,
-                memo,
+                hint,
             };
-            router.grant(Budget::of(steps));
+            router.set_budget(Budget::with_steps(steps));
             let reader = PublishBatchReader::new(bytes, ClientVerbs, LIMITS);
-            let mut first = memo;
+            let mut first = hint;
             let admits =
                 |one: &Message<'_>, _: &mut Budget| self.takes_publish_batches && one.size() != 7;
             let taken =
@@ -149,11 +149,11 @@ impl Server {
             self.in_publish_batches += taken.traffic.messages;
             bytes = &bytes[taken.len..];
             if taken.len == 0 {
-                let mut second = memo;
-                router.publish(publisher(&mut second), &UniformBatch::of_one(message), None);
+                let mut second = hint;
+                router.publish(publisher(&mut second), &UniformBatch::single(message), None);
                 bytes = &bytes[len..];
             }
-            memo = first;
+            hint = first;
         }
     }
 
@@ -165,7 +165,7 @@ impl Server {
             router.lanes.push(|| at(self.seconds));
         }
         for router in &mut self.routers {
-            router.lanes.begin_drain(|| at(self.seconds + 1));
+            router.lanes.start_drain(|| at(self.seconds + 1));
             while let Some((from, parcel)) = router.lanes.next_arrival() {
                 for item in parcel.items() {
                     take_in(router, from, item, steps);
@@ -181,7 +181,7 @@ impl Server {
             while let Some(batch) = router.outboxes.take_from_sink(SINK) {
                 for (index, one) in (0..).map_while(|index| Some((index, batch.get(index)?))) {
                     let parts = batch.parts(index).expect("its subject is valid");
-                    let last = batch.get(batch.end_of_run(index) - 1).expect("it is there");
+                    let last = batch.get(batch.span_end(index) - 1).expect("it is there");
                     assert_eq!((parts.payload, last.key), (one.payload, one.key));
                     all.push(format!("{one:?}"));
                 }
@@ -194,18 +194,18 @@ impl Server {
 }
 
 fn take_in(router: &mut Router, from: ShardId, item: Item<'_>, steps: u32) {
-    let mut memo = Memo::default();
+    let mut memo = CacheHint::default();
     match item {
         Item::InterestUpdate(wants) => router.apply_peer_update(from, &wants),
         Item::Messages(carried) => _ = router.receive(&carried, &mut memo),
         Item::PublishBatch(mut rest) => {
-            while let Some(first) = rest.singly().next() {
-                router.grant(Budget::of(steps));
+            while let Some(first) = rest.iter_single().next() {
+                router.set_budget(Budget::with_steps(steps));
                 let count = router.receive_publish_batch(&rest, &mut memo);
                 if count == 0 {
                     router.receive(&first, &mut memo);
                 }
-                rest = rest.behind(count.max(1));
+                rest = rest.skip(count.max(1));
             }
         }
         other => panic!("{other:?} is not sent here"),
@@ -316,7 +316,7 @@ fn acks_and_the_subjects_of_a_stream_are_not_looked_up_one_by_one() {
             server.exchange(1 << 20);
             assert_eq!(server.in_publish_batches, 500);
             assert_eq!(server.effects()[shard].0.len(), 500);
-            let misses = |router: &Router| router.interest.usage().misses;
+            let misses = |router: &Router| router.interest.stats().misses;
             assert!(server.routers.iter().all(|router| misses(router) <= 1));
         }
     }
@@ -327,10 +327,10 @@ fn a_closed_gate_keeps_a_publish_batch_out() {
     let mut server = Server::new(true);
     server.subscribe(0, SINK, "a", 3);
     let gate = SinkGate {
-        name: 1,
+        id: 1,
         keys: vec![3],
-        members: Vec::new(),
-        lets_in: ShardSet::EMPTY,
+        queue_member_keys: Vec::new(),
+        admitted: ShardSet::EMPTY,
     };
     server.routers[0].outboxes.add_sink_gate(SINK, gate);
     server.publish("PUB a r 0\r\n\r\n".repeat(9).as_bytes(), 1 << 20);

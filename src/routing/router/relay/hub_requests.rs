@@ -12,7 +12,7 @@ use crate::account::Accounts;
 use crate::interest::Audience;
 use crate::links::LinkKind;
 use crate::router::Watch;
-use crate::router::delivery::{Copy, Delivering};
+use crate::router::delivery::{Delivering, Envelope};
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
@@ -25,12 +25,18 @@ impl Links {
     fn edge_to_hub_of(&self, link: &OpenLink, account: AccountId) -> Option<&Edge> {
         let hub = link.edge.as_ref()?;
         let leafs = &self.relay.as_ref()?.leafs;
-        let here = leafs.get(&account).into_iter().flat_map(|it| &it.by_origin);
-        here.filter_map(|(_, slot)| self.get(*slot))
+        let local_links = leafs
+            .get(&account)
+            .into_iter()
+            .flat_map(|leafs_entry| &leafs_entry.by_origin);
+        local_links
+            .filter_map(|(_, slot)| self.get(*slot))
             .chain(self.directory.leafs_from(account, Arc::default()))
-            .filter(|own| own.kind == LinkKind::Hub)
-            .filter_map(|own| own.edge.as_ref())
-            .find(|own| own.origin == hub.origin || own.server_name == hub.server_name)
+            .filter(|candidate| candidate.kind == LinkKind::Hub)
+            .filter_map(|candidate| candidate.edge.as_ref())
+            .find(|candidate| {
+                candidate.origin == hub.origin || candidate.server_name == hub.server_name
+            })
     }
 
     /// Rewrites a request's headers for the hub behind `link`. Returns `None` while the hub's name
@@ -38,60 +44,67 @@ impl Links {
     fn headers_for_hub(
         &self,
         link: &OpenLink,
-        block: &[u8],
+        header_block: &[u8],
         accounts: &Accounts,
     ) -> Option<Vec<u8>> {
-        let Some(client) = ClientInfo::in_headers(block) else {
-            return Some(block.to_vec());
+        let Some(client) = ClientInfo::from_headers(header_block) else {
+            return Some(header_block.to_vec());
         };
         let mut client = client.ok()?;
         let name = client.last_account();
-        if link.terms.border.as_ref()?.bound_accounts.contains(name) {
-            let account = accounts.named(name.as_bytes())?;
-            let there = &self.edge_to_hub_of(link, account)?.remote_account;
-            if !there.is_empty() {
-                *name = there.to_string();
+        if link.policy.leaf.as_ref()?.bound_accounts.contains(name) {
+            let account = accounts.find_by_name(name.as_bytes())?;
+            let remote_name = &self.edge_to_hub_of(link, account)?.remote_account;
+            if !remote_name.is_empty() {
+                *name = remote_name.to_string();
             }
         }
         let value = serde_json::to_vec(&client).ok()?;
-        Some(headers::with(block, REQUEST_INFO, &value))
+        Some(headers::with(header_block, REQUEST_INFO, &value))
     }
 }
 
 impl<W: Watch> Delivering<'_, W> {
     /// Writes requests to the system account's link. Returns whether any was sent.
     #[cold]
-    pub(super) fn forward_to_hub(&mut self, copy: &Copy<'_>, slot: Slot, names: &[&[u8]]) -> bool {
-        let audience = copy.routing.scope.audience();
-        let may_name_account = audience == Audience::SERVED || audience.is_of_peer();
+    pub(super) fn forward_to_hub(
+        &mut self,
+        envelope: &Envelope<'_>,
+        slot: Slot,
+        queue_names: &[&[u8]],
+    ) -> bool {
+        let audience = envelope.routing.scope.audience();
+        let may_name_account = audience == Audience::SERVED || audience.is_from_peer();
         let mut is_sent = false;
-        for one in copy.uniform.singly() {
-            let message = &one.first;
+        for single in envelope.uniform.iter_single() {
+            let message = &single.first;
             let accounts = self.subscribers.accounts();
             // Search the raw bytes, because the hub may parse the lines differently, and find a
             // header that this server's parser does not.
-            let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
-            if name.is_some() && !may_name_account {
+            let info_header_offset =
+                memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
+            if info_header_offset.is_some() && !may_name_account {
                 continue;
             }
             let link = self.links.get(slot);
-            let block = link.and_then(|link| {
+            let header_block = link.and_then(|link| {
                 self.links
                     .headers_for_hub(link, message.headers(), accounts)
             });
-            let Some(block) = block else {
+            let Some(header_block) = header_block else {
                 continue;
             };
             let subject = message.subject;
             let reply = message.reply();
             let mut tail = Vec::new();
-            let renamed = Message::write(subject, reply, &block, message.payload(), &mut tail);
-            let copy = Copy {
-                uniform: &UniformBatch::of_one(renamed),
+            let rewritten =
+                Message::write(subject, reply, &header_block, message.payload(), &mut tail);
+            let envelope = Envelope {
+                uniform: &UniformBatch::single(rewritten),
                 shared: None,
-                routing: copy.routing,
+                routing: envelope.routing,
             };
-            is_sent |= self.write_to_link(&copy, slot, names.iter().copied(), b"");
+            is_sent |= self.write_to_link(&envelope, slot, queue_names.iter().copied(), b"");
         }
         is_sent
     }

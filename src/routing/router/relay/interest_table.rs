@@ -5,7 +5,7 @@
 //! from. The weight announced on a link is the sum over the sources whose interest the link
 //! receives, excluding the link's own origin. So the table needs no per-link copy.
 
-use crate::links::{LinkKind, Source};
+use crate::links::{InterestSource, LinkKind};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,28 +15,32 @@ use std::sync::Arc;
 /// cross every leaf node link.
 pub const LOOP_PREFIX: &[u8] = b"$LDS.";
 
-const INNER: [Source; 4] = [
-    Source::Clients,
-    Source::Account,
-    Source::Route,
-    Source::Gateway,
+const NON_LEAF_SOURCES: [InterestSource; 4] = [
+    InterestSource::Clients,
+    InterestSource::Account,
+    InterestSource::Route,
+    InterestSource::Gateway,
 ];
-const LEAFS: [Source; 3] = [Source::RoutedSpoke, Source::Spoke, Source::Hub];
+const LEAF_SOURCES: [InterestSource; 3] = [
+    InterestSource::RoutedSpoke,
+    InterestSource::Spoke,
+    InterestSource::Hub,
+];
 
 /// Weights by name. A name is a pattern, followed by a space and the queue group if there is one.
 /// Leaf node subscriptions are stored separately, so that listing for an isolated leaf node can
 /// skip them.
 #[derive(Debug, Default)]
 pub(super) struct InterestTable {
-    inner: BTreeMap<Box<[u8]>, [u64; INNER.len()]>,
+    non_leaf: BTreeMap<Box<[u8]>, [u64; NON_LEAF_SOURCES.len()]>,
     leafs: BTreeMap<Box<[u8]>, LeafWeights>,
 }
 
 #[derive(Debug, Default)]
 struct LeafWeights {
-    sums: [u64; LEAFS.len()],
+    sums: [u64; LEAF_SOURCES.len()],
     /// Sorted by origin.
-    origins: Vec<(Arc<[u8]>, [u64; LEAFS.len()])>,
+    origins: Vec<(Arc<[u8]>, [u64; LEAF_SOURCES.len()])>,
 }
 
 /// The properties of a link that determine which interest it receives.
@@ -51,7 +55,7 @@ pub(super) struct InterestRecipient<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WeightChange<'a> {
     pub(super) name: &'a [u8],
-    pub(super) source: Source,
+    pub(super) source: InterestSource,
     /// Set for sources that are leaf nodes.
     pub(super) origin: Option<&'a Arc<[u8]>>,
     pub(super) before: u32,
@@ -61,14 +65,14 @@ pub(super) struct WeightChange<'a> {
 /// The position of a listing of the interest table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TableCursor {
-    is_among_leafs: bool,
-    last: Box<[u8]>,
+    in_leaf_section: bool,
+    last_name: Box<[u8]>,
 }
 
 /// A pattern, followed by a space and the queue group if there is one.
-pub(in crate::router) type Name = Box<[u8]>;
+pub(in crate::router) type InterestName = Box<[u8]>;
 
-pub(in crate::router) fn name_of(pattern: &[u8], queue: &[u8]) -> Name {
+pub(in crate::router) fn interest_name(pattern: &[u8], queue: &[u8]) -> InterestName {
     match queue {
         b"" => pattern.into(),
         _ => [pattern, b" ", queue].concat().into(),
@@ -76,117 +80,133 @@ pub(in crate::router) fn name_of(pattern: &[u8], queue: &[u8]) -> Name {
 }
 
 /// The pattern and the queue group of a name.
-pub(super) fn split(name: &[u8]) -> (&[u8], &[u8]) {
-    memchr::memchr(b' ', name).map_or((name, b""), |at| (&name[..at], &name[at + 1..]))
+pub(super) fn split_name(name: &[u8]) -> (&[u8], &[u8]) {
+    memchr::memchr(b' ', name).map_or((name, b""), |position| {
+        (&name[..position], &name[position + 1..])
+    })
 }
 
-fn place_of(source: Source) -> usize {
-    let found = |all: &[Source]| all.iter().position(|one| *one == source);
-    found(&INNER).or_else(|| found(&LEAFS)).unwrap_or(0)
+fn source_index(source: InterestSource) -> usize {
+    let position_in =
+        |weights: &[InterestSource]| weights.iter().position(|candidate| *candidate == source);
+    position_in(&NON_LEAF_SOURCES)
+        .or_else(|| position_in(&LEAF_SOURCES))
+        .unwrap_or(0)
 }
 
 impl InterestRecipient<'_> {
-    fn hears(self, name: &[u8], source: Source) -> bool {
-        let finds_loops = self.kind.is_leaf() && name.starts_with(LOOP_PREFIX);
-        (self.kind.receives_interest_from(source) || finds_loops)
+    fn receives(self, name: &[u8], source: InterestSource) -> bool {
+        let is_loop_probe = self.kind.is_leaf() && name.starts_with(LOOP_PREFIX);
+        (self.kind.receives_interest_from(source) || is_loop_probe)
             && !(self.is_isolated && source.is_leaf())
     }
 
     /// Whether a change affects this link's weight.
-    pub(super) fn is_concerned_by(self, shift: &WeightChange<'_>) -> bool {
-        let is_own = |origin: &Arc<[u8]>| self.kind.is_leaf() && **origin == *self.origin;
-        self.hears(shift.name, shift.source) && !shift.origin.is_some_and(is_own)
+    pub(super) fn is_affected_by(self, change: &WeightChange<'_>) -> bool {
+        let is_own_origin = |origin: &Arc<[u8]>| self.kind.is_leaf() && **origin == *self.origin;
+        self.receives(change.name, change.source) && !change.origin.is_some_and(is_own_origin)
     }
 }
 
 impl LeafWeights {
     fn find(&self, origin: &[u8]) -> Result<usize, usize> {
         self.origins
-            .binary_search_by(|(own, _)| (**own).cmp(origin))
+            .binary_search_by(|(entry_origin, _)| (**entry_origin).cmp(origin))
     }
 
-    fn of(&self, origin: &[u8]) -> [u64; LEAFS.len()] {
+    fn for_origin(&self, origin: &[u8]) -> [u64; LEAF_SOURCES.len()] {
         self.find(origin)
-            .map_or_else(|_| Default::default(), |at| self.origins[at].1)
+            .map_or_else(|_| Default::default(), |position| self.origins[position].1)
     }
 }
 
 impl InterestTable {
     pub(super) fn is_empty(&self) -> bool {
-        self.inner.is_empty() && self.leafs.is_empty()
+        self.non_leaf.is_empty() && self.leafs.is_empty()
     }
 
     /// The weight of this server's own clients.
-    pub(super) fn of_clients(&self, name: &[u8]) -> u32 {
+    pub(super) fn client_weight(&self, name: &[u8]) -> u32 {
         let weight = self
-            .inner
+            .non_leaf
             .get(name)
-            .map_or(0, |all| all[place_of(Source::Clients)]);
+            .map_or(0, |weights| weights[source_index(InterestSource::Clients)]);
         u32::try_from(weight).unwrap_or(u32::MAX)
     }
 
     /// Applies a change. Returns `true` if the change is masked: every link that it affects also
     /// has other subscriptions to the name. This is only meaningful for plain (non-queue)
     /// subscriptions.
-    pub(super) fn note(&mut self, shift: &WeightChange<'_>) -> bool {
-        let place = place_of(shift.source);
-        let shifted =
-            |sum: &mut u64| *sum = *sum + u64::from(shift.after) - u64::from(shift.before);
-        let Some(origin) = shift.origin else {
-            let sums = self.inner.entry(shift.name.into()).or_default();
-            shifted(&mut sums[place]);
-            let is_covered = sums[place] > u64::from(shift.after);
-            if *sums == [0; INNER.len()] {
-                self.inner.remove(shift.name);
+    pub(super) fn apply(&mut self, change: &WeightChange<'_>) -> bool {
+        let index = source_index(change.source);
+        let adjust =
+            |sum: &mut u64| *sum = *sum + u64::from(change.after) - u64::from(change.before);
+        let Some(origin) = change.origin else {
+            let sums = self.non_leaf.entry(change.name.into()).or_default();
+            adjust(&mut sums[index]);
+            let is_masked = sums[index] > u64::from(change.after);
+            if *sums == [0; NON_LEAF_SOURCES.len()] {
+                self.non_leaf.remove(change.name);
             }
-            return is_covered;
+            return is_masked;
         };
-        let all = self.leafs.entry(shift.name.into()).or_default();
-        shifted(&mut all.sums[place]);
-        let at = all.find(origin).unwrap_or_else(|at| {
+        let weights = self.leafs.entry(change.name.into()).or_default();
+        adjust(&mut weights.sums[index]);
+        let position = weights.find(origin).unwrap_or_else(|position| {
             // Allocate the first origin exactly, instead of `Vec`'s minimum capacity.
-            all.origins
-                .reserve_exact(usize::from(all.origins.is_empty()));
-            all.origins
-                .insert(at, (Arc::clone(origin), Default::default()));
-            at
+            weights
+                .origins
+                .reserve_exact(usize::from(weights.origins.is_empty()));
+            weights
+                .origins
+                .insert(position, (Arc::clone(origin), Default::default()));
+            position
         });
-        shifted(&mut all.origins[at].1[place]);
-        if all.origins[at].1 == [0; LEAFS.len()] {
-            all.origins.remove(at);
+        adjust(&mut weights.origins[position].1[index]);
+        if weights.origins[position].1 == [0; LEAF_SOURCES.len()] {
+            weights.origins.remove(position);
         }
         // Each link excludes at most one origin, so two others always suffice.
-        let others = all
+        let others = weights
             .origins
             .iter()
-            .filter(|(own, sums)| own != origin && sums[place] > 0);
-        let is_covered = others.take(2).count() == 2;
-        if all.origins.is_empty() {
-            self.leafs.remove(shift.name);
+            .filter(|(entry_origin, sums)| entry_origin != origin && sums[index] > 0);
+        let is_masked = others.take(2).count() == 2;
+        if weights.origins.is_empty() {
+            self.leafs.remove(change.name);
         }
-        is_covered
+        is_masked
     }
 
     /// The number of subscriptions to `name` that are announced on a link.
-    pub(super) fn weight(&self, name: &[u8], listener: InterestRecipient<'_>) -> u64 {
-        let heard = |sources: &[Source], sums: &[u64]| -> u64 {
-            let both = sources.iter().zip(sums);
-            let heard = both.filter(|(source, _)| listener.hears(name, **source));
-            heard.map(|(_, sum)| *sum).sum()
+    pub(super) fn weight(&self, name: &[u8], recipient: InterestRecipient<'_>) -> u64 {
+        let sum_received = |sources: &[InterestSource], sums: &[u64]| -> u64 {
+            let pairs = sources.iter().zip(sums);
+            let sum_received = pairs.filter(|(source, _)| recipient.receives(name, **source));
+            sum_received.map(|(_, sum)| *sum).sum()
         };
-        let inner = self.inner.get(name).map_or(0, |sums| heard(&INNER, sums));
-        let leafs = self.leafs.get(name).map_or(0, |all| {
-            let own = listener.kind.is_leaf().then(|| all.of(listener.origin));
-            heard(&LEAFS, &all.sums) - own.map_or(0, |own| heard(&LEAFS, &own))
+        let non_leaf = self
+            .non_leaf
+            .get(name)
+            .map_or(0, |sums| sum_received(&NON_LEAF_SOURCES, sums));
+        let leafs = self.leafs.get(name).map_or(0, |weights| {
+            let excluded = recipient
+                .kind
+                .is_leaf()
+                .then(|| weights.for_origin(recipient.origin));
+            sum_received(&LEAF_SOURCES, &weights.sums)
+                - excluded.map_or(0, |excluded| sum_received(&LEAF_SOURCES, &excluded))
         });
-        inner + leafs
+        non_leaf + leafs
     }
 
     /// The weight of this server's spokes (the leaf nodes that it is the hub of) with one origin.
     /// Each origin is announced on routes separately.
-    pub(super) fn of_spokes(&self, name: &[u8], origin: &[u8]) -> u64 {
-        let all = self.leafs.get(name);
-        all.map_or(0, |all| all.of(origin)[place_of(Source::Spoke)])
+    pub(super) fn spoke_weight(&self, name: &[u8], origin: &[u8]) -> u64 {
+        let weights = self.leafs.get(name);
+        weights.map_or(0, |weights| {
+            weights.for_origin(origin)[source_index(InterestSource::Spoke)]
+        })
     }
 
     /// The weight of this server's spokes, for each origin that has any.
@@ -195,32 +215,37 @@ impl InterestTable {
             .leafs
             .get(name)
             .into_iter()
-            .flat_map(|all| &all.origins);
-        let weights = origins.map(|(origin, sums)| (&**origin, sums[place_of(Source::Spoke)]));
+            .flat_map(|weights| &weights.origins);
+        let weights =
+            origins.map(|(origin, sums)| (&**origin, sums[source_index(InterestSource::Spoke)]));
         weights.filter(|(_, weight)| *weight > 0)
     }
 
     /// The next name in a link's listing. A name may be returned twice.
-    pub(super) fn next(
+    pub(super) fn next_name(
         &self,
         cursor: &mut TableCursor,
-        listener: InterestRecipient<'_>,
+        recipient: InterestRecipient<'_>,
     ) -> Option<&[u8]> {
-        fn after<'b, T>(all: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
-            let mut later = all.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
-            later.next().map(|(name, _)| &**name)
+        fn after<'b, T>(map: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
+            let mut range = map.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
+            range.next().map(|(name, _)| &**name)
         }
         // Client subscriptions are announced on routes by `links`, not from here.
-        let has_inner = !cursor.is_among_leafs && listener.kind != LinkKind::Route;
-        let mut next = after(&self.inner, &cursor.last).filter(|_| has_inner);
-        if next.is_none() && !listener.is_isolated {
-            let was_among_leafs = std::mem::replace(&mut cursor.is_among_leafs, true);
+        let has_non_leaf = !cursor.in_leaf_section && recipient.kind != LinkKind::Route;
+        let mut next = after(&self.non_leaf, &cursor.last_name).filter(|_| has_non_leaf);
+        if next.is_none() && !recipient.is_isolated {
+            let was_in_leaf_section = std::mem::replace(&mut cursor.in_leaf_section, true);
             next = after(
                 &self.leafs,
-                if was_among_leafs { &cursor.last } else { b"" },
+                if was_in_leaf_section {
+                    &cursor.last_name
+                } else {
+                    b""
+                },
             );
         }
-        cursor.last = next?.into();
+        cursor.last_name = next?.into();
         next
     }
 }
@@ -236,48 +261,48 @@ mod tests {
 
     fn listeners() -> impl Iterator<Item = InterestRecipient<'static>> {
         let leafs = ORIGINS.into_iter().flat_map(|origin| {
-            let both = |kind| [(kind, origin, false), (kind, origin, true)];
-            [both(LinkKind::Spoke), both(LinkKind::Hub)].concat()
+            let pairs = |kind| [(kind, origin, false), (kind, origin, true)];
+            [pairs(LinkKind::Spoke), pairs(LinkKind::Hub)].concat()
         });
-        let all = leafs.chain([(LinkKind::GatewayIn, ORIGINS[0], false)]);
-        all.map(|(kind, origin, is_isolated)| InterestRecipient {
+        let weights = leafs.chain([(LinkKind::GatewayIn, ORIGINS[0], false)]);
+        weights.map(|(kind, origin, is_isolated)| InterestRecipient {
             kind,
             origin,
             is_isolated,
         })
     }
 
-    fn note(
+    fn apply(
         table: &mut InterestTable,
         name: &[u8],
-        source: Source,
+        source: InterestSource,
         origin: &[u8],
-        both: [u32; 2],
+        pairs: [u32; 2],
     ) -> bool {
         let origin = Arc::from(origin);
-        table.note(&WeightChange {
+        table.apply(&WeightChange {
             name,
             source,
             origin: Some(&origin).filter(|_| source.is_leaf()),
-            before: both[0],
-            after: both[1],
+            before: pairs[0],
+            after: pairs[1],
         })
     }
 
     #[test]
     fn a_leaf_node_hears_nothing_of_its_own_origin_and_an_isolated_one_of_none() {
         let mut table = InterestTable::default();
-        let name = name_of(b"a", b"q");
-        assert_eq!(split(&name), (&b"a"[..], &b"q"[..]));
+        let name = interest_name(b"a", b"q");
+        assert_eq!(split_name(&name), (&b"a"[..], &b"q"[..]));
         for (source, origin, weight) in [
-            (Source::Clients, "", 1),
-            (Source::Gateway, "", 2),
-            (Source::Spoke, "x", 4),
-            (Source::RoutedSpoke, "x", 8),
-            (Source::Spoke, "y", 16),
-            (Source::Hub, "z", 32),
+            (InterestSource::Clients, "", 1),
+            (InterestSource::Gateway, "", 2),
+            (InterestSource::Spoke, "x", 4),
+            (InterestSource::RoutedSpoke, "x", 8),
+            (InterestSource::Spoke, "y", 16),
+            (InterestSource::Hub, "z", 32),
         ] {
-            note(&mut table, &name, source, origin.as_bytes(), [0, weight]);
+            apply(&mut table, &name, source, origin.as_bytes(), [0, weight]);
         }
         for (kind, origin, is_isolated, weight) in [
             (LinkKind::Spoke, "x", false, 1 + 2 + 16 + 32),
@@ -285,17 +310,17 @@ mod tests {
             (LinkKind::Hub, "z", false, 1 + 4 + 16),
             (LinkKind::GatewayIn, "x", false, 1 + 4 + 8 + 16),
         ] {
-            let listener = InterestRecipient {
+            let recipient = InterestRecipient {
                 kind,
                 origin: origin.as_bytes(),
                 is_isolated,
             };
-            assert_eq!(table.weight(&name, listener), weight, "{listener:?}");
+            assert_eq!(table.weight(&name, recipient), weight, "{recipient:?}");
         }
         let spokes: Vec<_> = table.spokes(&name).collect();
         assert_eq!(spokes, [(ORIGINS[0], 4), (ORIGINS[1], 16)]);
         assert_eq!(
-            (table.of_clients(&name), table.of_spokes(&name, b"x")),
+            (table.client_weight(&name), table.spoke_weight(&name, b"x")),
             (1, 4)
         );
     }
@@ -309,27 +334,27 @@ mod tests {
         ) {
             let mut table = InterestTable::default();
             let mut held = BTreeSet::new();
-            let sources = [&INNER[..], &LEAFS[..]].concat();
-            let heard = |table: &InterestTable, name| -> Vec<bool> {
+            let sources = [&NON_LEAF_SOURCES[..], &LEAF_SOURCES[..]].concat();
+            let sum_received = |table: &InterestTable, name| -> Vec<bool> {
                 listeners().map(|it| table.weight(name, it) > 0).collect()
             };
             for change @ (name, source, origin) in changes {
-                let both = if held.remove(&change) { [1, 0] } else { [0, 1] };
-                held.extend((both[1] > 0).then_some(change));
+                let pairs = if held.remove(&change) { [1, 0] } else { [0, 1] };
+                held.extend((pairs[1] > 0).then_some(change));
                 let name = NAMES[first_name + name];
-                let before = heard(&table, name);
-                let is_covered = note(&mut table, name, sources[source], ORIGINS[origin], both);
-                prop_assert!(!is_covered || heard(&table, name) == before);
+                let before = sum_received(&table, name);
+                let is_masked = apply(&mut table, name, sources[source], ORIGINS[origin], pairs);
+                prop_assert!(!is_masked || sum_received(&table, name) == before);
             }
-            for listener in listeners() {
+            for recipient in listeners() {
                 let mut cursor = TableCursor::default();
                 let listed: Vec<_> =
-                    std::iter::from_fn(|| table.next(&mut cursor, listener)).collect();
-                let is_missing = |name| table.weight(name, listener) > 0 && !listed.contains(&name);
+                    std::iter::from_fn(|| table.next_name(&mut cursor, recipient)).collect();
+                let is_missing = |name| table.weight(name, recipient) > 0 && !listed.contains(&name);
                 prop_assert!(!NAMES.into_iter().any(is_missing));
             }
             for (name, source, origin) in held {
-                note(&mut table, NAMES[first_name + name], sources[source], ORIGINS[origin], [1, 0]);
+                apply(&mut table, NAMES[first_name + name], sources[source], ORIGINS[origin], [1, 0]);
             }
             prop_assert!(table.is_empty());
         }

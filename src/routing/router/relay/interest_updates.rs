@@ -5,11 +5,11 @@
 //! Invariant: a line is written only if it changes the other server's state. While a link is
 //! receiving its initial subscription list, a line may be duplicated.
 
-use super::interest_table::{self, InterestTable, Name, TableCursor, WeightChange};
+use super::interest_table::{self, InterestName, InterestTable, TableCursor, WeightChange};
 use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
-use crate::interest::Entry;
-use crate::links::{LinkKind, Source};
+use crate::interest::LedgerEntry;
+use crate::links::{InterestSource, LinkKind};
 use crate::router::{LinkPolicy, Outboxes, announcer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,12 +29,12 @@ pub struct RelayCursor {
 #[derive(Debug, Default)]
 pub(super) struct ImplicitInterest {
     patterns: BTreeSet<Box<[u8]>>,
-    made_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
+    compiled_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
 }
 
-pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
-    let (pattern, queue) = interest_table::split(name);
-    Entry {
+pub(super) fn entry_of(account: AccountId, name: &[u8]) -> LedgerEntry<'_> {
+    let (pattern, queue) = interest_table::split_name(name);
+    LedgerEntry {
         account,
         pattern,
         queue,
@@ -42,26 +42,37 @@ pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
 }
 
 /// Sets the weight of this server's clients for `entry`.
-pub(in crate::router) fn relay_of_clients(router: &mut Router, entry: Entry<'_>, weight: u32) {
-    let name = interest_table::name_of(entry.pattern, entry.queue);
-    relay_clients(router, entry.account, &name, weight);
+pub(in crate::router) fn relay_client_entry(
+    router: &mut Router,
+    entry: LedgerEntry<'_>,
+    weight: u32,
+) {
+    let name = interest_table::interest_name(entry.pattern, entry.queue);
+    set_client_weight(router, entry.account, &name, weight);
 }
 
-pub(super) fn relay_clients(router: &mut Router, account: AccountId, name: &[u8], after: u32) {
+pub(super) fn set_client_weight(router: &mut Router, account: AccountId, name: &[u8], after: u32) {
     let table = router
         .links
         .relay
         .as_ref()
-        .and_then(|it| it.tables.get(&account));
-    let before = table.map_or(0, |table| table.of_clients(name));
-    change_inner_weight(router, account, name, Source::Clients, before, after);
+        .and_then(|state| state.tables.get(&account));
+    let before = table.map_or(0, |table| table.client_weight(name));
+    change_non_leaf_weight(
+        router,
+        account,
+        name,
+        InterestSource::Clients,
+        before,
+        after,
+    );
 }
 
-pub(super) fn change_inner_weight(
+pub(super) fn change_non_leaf_weight(
     router: &mut Router,
     account: AccountId,
     name: &[u8],
-    source: Source,
+    source: InterestSource,
     before: u32,
     after: u32,
 ) {
@@ -72,13 +83,13 @@ pub(super) fn change_inner_weight(
         before,
         after,
     };
-    shift(router, account, &change);
+    apply_change(router, account, &change);
 }
 
 /// Announces an account's service imports and mappings to its leaf nodes, if they have changed,
 /// along with the loop detection subject. Imports of the JetStream API are announced in the queue
 /// group `api_group`, unless that is empty.
-pub fn renew_implicit_interest(
+pub fn refresh_implicit_interest(
     router: &mut Router,
     account: AccountId,
     loop_subject: &[u8],
@@ -90,27 +101,36 @@ pub fn renew_implicit_interest(
         .relay
         .as_mut()
         .and_then(|it| it.leafs.get_mut(&account));
-    let (Some(own), Some(leafs)) = (accounts.get(account), leafs) else {
+    let (Some(config), Some(leafs)) = (accounts.get(account), leafs) else {
         return;
     };
     let is_current = |(services, mappings): &(Arc<ServiceImports>, Arc<Mappings>)| {
-        Arc::ptr_eq(services, &own.services) && Arc::ptr_eq(mappings, &own.mappings)
+        Arc::ptr_eq(services, &config.services) && Arc::ptr_eq(mappings, &config.mappings)
     };
-    if leafs.implicit.made_from.as_ref().is_some_and(is_current) {
+    if leafs
+        .implicit
+        .compiled_from
+        .as_ref()
+        .is_some_and(is_current)
+    {
         return;
     }
-    let imports = own.services.iter().map(|import| {
-        if import.is_of_jetstream_api() {
-            interest_table::name_of(import.here(), api_group)
+    let imports = config.services.iter().map(|import| {
+        if import.is_jetstream_api() {
+            interest_table::interest_name(import.local_pattern(), api_group)
         } else {
-            import.here().into()
+            import.local_pattern().into()
         }
     });
-    let mappings = own.model().mappings.iter().map(|it| it.source.as_bytes());
+    let mappings = config
+        .model()
+        .mappings
+        .iter()
+        .map(|it| it.source.as_bytes());
     let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
     let after = ImplicitInterest {
         patterns: patterns.collect(),
-        made_from: Some((Arc::clone(&own.services), Arc::clone(&own.mappings))),
+        compiled_from: Some((Arc::clone(&config.services), Arc::clone(&config.mappings))),
     };
     let before = std::mem::take(&mut leafs.implicit);
     update_implicit_interest(router, account, &before, &after);
@@ -131,65 +151,84 @@ pub(super) fn update_implicit_interest(
     after: &ImplicitInterest,
 ) {
     for name in after.patterns.difference(&before.patterns) {
-        change_inner_weight(router, account, name, Source::Account, 0, 1);
+        change_non_leaf_weight(router, account, name, InterestSource::Account, 0, 1);
     }
     for name in before.patterns.difference(&after.patterns) {
-        change_inner_weight(router, account, name, Source::Account, 1, 0);
+        change_non_leaf_weight(router, account, name, InterestSource::Account, 1, 0);
     }
 }
 
 /// Applies a weight change to the interest table, and sends it to the links whose state it changes.
-pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChange<'_>) {
-    let Some(mut relay) = router.links.relay.take_if(|_| shift.before != shift.after) else {
+pub(super) fn apply_change(router: &mut Router, account: AccountId, change: &WeightChange<'_>) {
+    let Some(mut relay) = router
+        .links
+        .relay
+        .take_if(|_| change.before != change.after)
+    else {
         return;
     };
-    router.links.record_for_migrating(account, shift);
-    let entry = entry_of(account, shift.name);
+    router.links.record_for_migrating(account, change);
+    let entry = entry_of(account, change.name);
     let table = relay.tables.entry(account).or_default();
-    let is_covered = table.note(shift) && entry.queue.is_empty();
-    let is_own = matches!(shift.source, Source::Clients | Source::Spoke);
-    if is_own && shift.before == 0 && relay.gateway.is_some() {
+    let is_masked = table.apply(change) && entry.queue.is_empty();
+    let is_local = matches!(
+        change.source,
+        InterestSource::Clients | InterestSource::Spoke
+    );
+    if is_local && change.before == 0 && relay.gateway.is_some() {
         relay.subscribed_at.insert(account, router.now);
     }
     let leafs = relay.leafs.get(&account).into_iter().flat_map(|leafs| {
-        let isolated = (!shift.source.is_leaf()).then_some(&leafs.isolated);
-        leafs.open.iter().chain(isolated.into_iter().flatten())
+        let isolated = (!change.source.is_leaf()).then_some(&leafs.isolated);
+        leafs
+            .non_isolated
+            .iter()
+            .chain(isolated.into_iter().flatten())
     });
-    let mut telling = InterestLine {
+    let mut line_writer = InterestWriter {
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
-        gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
+        gateway_name: relay.gateway.as_ref().map_or("", |(name, _)| name),
         steps: price::SUBSCRIPTION,
     };
-    for slot in leafs.chain(&relay.inbound).take_while(|_| !is_covered) {
-        telling.steps += price::OPERATION;
+    for slot in leafs
+        .chain(&relay.inbound_gateways)
+        .take_while(|_| !is_masked)
+    {
+        line_writer.steps += price::OPERATION;
         let link = router.links.get_mut(*slot);
-        if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
-            let weight = table.weight(shift.name, link.listener());
+        if let Some(link) = link.filter(|link| link.as_recipient().is_affected_by(change)) {
+            let weight = table.weight(change.name, link.as_recipient());
             // Always send while the list is incomplete: a name can move from a part of the table
             // that is still to be listed into a part that has already been listed.
-            let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
+            let is_synced = link.edge.as_ref().is_some_and(|edge| edge.is_synced);
             // The list will include this name. An account's implicit interest is added before a
             // link's list starts.
-            let is_early = shift.source == Source::Account
-                && link.edge.as_ref().is_some_and(|edge| !edge.has_list_begun);
-            if is_early {
+            let is_before_list = change.source == InterestSource::Account
+                && link
+                    .edge
+                    .as_ref()
+                    .is_some_and(|edge| !edge.has_list_started);
+            if is_before_list {
                 continue;
             }
-            if !is_listed || is_news(link.kind, entry, shift, weight) {
-                telling.tell(link, entry, weight);
+            if !is_synced || should_send(link.kind, entry, change, weight) {
+                line_writer.send_to_edge(link, entry, weight);
             }
         }
     }
-    if let Some(origin) = shift.origin.filter(|_| shift.source == Source::Spoke) {
-        let weight = table.of_spokes(shift.name, origin);
-        if is_news(LinkKind::Route, entry, shift, weight) {
-            for route in router.links.iter() {
-                telling.send_to_route(route, entry, origin, weight);
+    if let Some(origin) = change
+        .origin
+        .filter(|_| change.source == InterestSource::Spoke)
+    {
+        let weight = table.spoke_weight(change.name, origin);
+        if should_send(LinkKind::Route, entry, change, weight) {
+            for route in router.links.routes() {
+                line_writer.send_to_route(route, entry, origin, weight);
             }
         }
     }
-    let steps = telling.steps;
+    let steps = line_writer.steps;
     if table.is_empty() {
         relay.tables.remove(&account);
     }
@@ -199,45 +238,45 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
 
 /// Sends a link the current weight of a name, even if it is unchanged. For a route, that is the
 /// weight of the leaf nodes with `origin`, or else of the clients. A weight of 0 is sent only if
-/// `takes_back` is set.
+/// `may_withdraw` is set.
 pub(in crate::router) fn send_weight(
     router: &mut Router,
     slot: Slot,
     account: AccountId,
     name: &[u8],
     origin: Option<&[u8]>,
-    takes_back: bool,
+    may_withdraw: bool,
 ) {
     let entry = entry_of(account, name);
-    router.links.note_listed();
-    let of_responses = u32::from(router.interest.is_for_responses(entry));
-    let of_clients = u64::from(announcer::weight_on_links(router, entry).max(of_responses));
-    let is_fading = router.links.is_fading(entry);
+    router.links.mark_list_sent();
+    let response_weight = u32::from(router.interest.is_response_pattern(entry));
+    let client_weight = u64::from(announcer::weight_on_links(router, entry).max(response_weight));
+    let is_deferred = router.links.is_withdrawal_deferred(entry);
     let relay = router.links.relay.take();
     let table = relay.as_ref().and_then(|relay| relay.tables.get(&account));
     let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
-    let mut telling = InterestLine {
+    let mut line_writer = InterestWriter {
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
-        gateway: gateway.map_or("", |(name, _)| name),
-        steps: price::LOOK_UP,
+        gateway_name: gateway.map_or("", |(name, _)| name),
+        steps: price::LOOKUP,
     };
     if let Some(link) = router.links.get_mut(slot) {
         let weight = match (link.kind, origin) {
             // The subscriber may just be migrating. The link is updated once that is settled.
-            (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
-            (_, Some(origin)) => Some(table.map_or(0, |table| table.of_spokes(name, origin))),
-            (_, None) => Some(table.map_or(0, |table| table.weight(name, link.listener()))),
+            (LinkKind::Route, None) => Some(client_weight).filter(|_| !is_deferred),
+            (_, Some(origin)) => Some(table.map_or(0, |table| table.spoke_weight(name, origin))),
+            (_, None) => Some(table.map_or(0, |table| table.weight(name, link.as_recipient()))),
         };
-        match weight.filter(|weight| *weight > 0 || takes_back) {
+        match weight.filter(|weight| *weight > 0 || may_withdraw) {
             Some(weight) if link.kind == LinkKind::Route => {
-                telling.send_to_route(link, entry, origin.unwrap_or_default(), weight);
+                line_writer.send_to_route(link, entry, origin.unwrap_or_default(), weight);
             }
-            Some(weight) => telling.tell(link, entry, weight),
+            Some(weight) => line_writer.send_to_edge(link, entry, weight),
             None => {}
         }
     }
-    let steps = telling.steps;
+    let steps = line_writer.steps;
     router.links.relay = relay;
     router.interest.budget.charge(steps);
 }
@@ -248,121 +287,143 @@ pub fn send_next_relayed_interest(
     router: &mut Router,
     slot: Slot,
     cursor: &mut RelayCursor,
-    before: Option<&LinkPolicy>,
+    old_policy: Option<&LinkPolicy>,
 ) -> bool {
     let Some(relay) = router.links.relay.take() else {
         return false;
     };
-    let mut telling = InterestLine {
+    let mut line_writer = InterestWriter {
         accounts: router.interest.accounts(),
         outboxes: &mut router.outboxes,
-        gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
-        steps: price::LOOK_UP,
+        gateway_name: relay.gateway.as_ref().map_or("", |(name, _)| name),
+        steps: price::LOOKUP,
     };
-    let has_more = telling.list_next(&relay.tables, &mut router.links, slot, cursor, before);
-    let steps = telling.steps;
+    let has_more =
+        line_writer.send_next(&relay.tables, &mut router.links, slot, cursor, old_policy);
+    let steps = line_writer.steps;
     router.links.relay = Some(relay);
     router.interest.budget.charge(steps);
-    if let Some(edge) = router.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
-        edge.has_list_begun = true;
-        edge.is_listed = has_more.is_none();
+    if let Some(edge) = router
+        .links
+        .get_mut(slot)
+        .and_then(|state| state.edge.as_mut())
+    {
+        edge.has_list_started = true;
+        edge.is_synced = has_more.is_none();
     }
     has_more.is_some()
 }
 
 impl Links {
     /// The patterns that a leaf node's account accepts from it without a subscription.
-    pub(in crate::router) fn implicit_interest_of(&self, link: &OpenLink) -> BTreeSet<Name> {
-        let both = self.relay.as_ref().zip(link.leaf_of());
-        let leafs = both.and_then(|(relay, (account, _))| relay.leafs.get(&account));
+    pub(in crate::router) fn implicit_interest_of(
+        &self,
+        link: &OpenLink,
+    ) -> BTreeSet<InterestName> {
+        let relay_and_leaf = self.relay.as_ref().zip(link.leaf_identity());
+        let leafs = relay_and_leaf.and_then(|(relay, (account, _))| relay.leafs.get(&account));
         leafs.map_or_else(BTreeSet::new, |leafs| leafs.implicit.patterns.clone())
     }
 
     /// Records a weight change for the migrating links that it affects.
     #[inline]
-    fn record_for_migrating(&mut self, account: AccountId, shift: &WeightChange<'_>) {
+    fn record_for_migrating(&mut self, account: AccountId, change: &WeightChange<'_>) {
         for slot in self.moving.slots() {
             let Some(link) = self.get(slot) else {
                 continue;
             };
             let origin = match link.kind {
-                LinkKind::Route if shift.source == Source::Spoke => shift.origin.cloned(),
+                LinkKind::Route if change.source == InterestSource::Spoke => change.origin.cloned(),
                 LinkKind::Route => continue,
-                _ if link.leaf_of().is_some_and(|(own, _)| own != account) => continue,
-                _ if link.listener().is_concerned_by(shift) => None,
+                _ if link
+                    .leaf_identity()
+                    .is_some_and(|(leaf_account, _)| leaf_account != account) =>
+                {
+                    continue;
+                }
+                _ if link.as_recipient().is_affected_by(change) => None,
                 _ => continue,
             };
-            self.moving.note(slot, (account, shift.name.into(), origin));
+            self.moving
+                .record_change(slot, (account, change.name.into(), origin));
         }
     }
 }
 
 /// Whether a change that leaves a link with `weight` must be sent to it. Gateways are not sent
 /// weights.
-fn is_news(kind: LinkKind, entry: Entry<'_>, shift: &WeightChange<'_>, weight: u64) -> bool {
+fn should_send(
+    kind: LinkKind,
+    entry: LedgerEntry<'_>,
+    change: &WeightChange<'_>,
+    weight: u64,
+) -> bool {
     let has_weight = !entry.queue.is_empty() && kind != LinkKind::GatewayIn;
     // Without weights, only the last and the first subscription change the other server's state.
-    has_weight || weight == 0 || shift.before == 0 && weight == u64::from(shift.after)
+    has_weight || weight == 0 || change.before == 0 && weight == u64::from(change.after)
 }
 
-struct InterestLine<'a> {
+struct InterestWriter<'a> {
     accounts: &'a Accounts,
     outboxes: &'a mut Outboxes,
     /// The name of this server's gateway.
-    gateway: &'a str,
+    gateway_name: &'a str,
     steps: usize,
 }
 
-impl InterestLine<'_> {
+impl InterestWriter<'_> {
     /// Advances a link's subscription list by one step. Returns `None` at the end of the list.
-    fn list_next(
+    fn send_next(
         &mut self,
         tables: &BTreeMap<AccountId, InterestTable>,
         links: &mut Links,
         slot: Slot,
         cursor: &mut RelayCursor,
-        before: Option<&LinkPolicy>,
+        old_policy: Option<&LinkPolicy>,
     ) -> Option<()> {
         let link = links
             .get_mut(slot)
-            .filter(|it| it.kind != LinkKind::GatewayOut)?;
-        let only = link.edge.as_ref().and_then(|edge| edge.account);
-        let first = only.map_or(cursor.account, |only| only.max(cursor.account));
+            .filter(|state| state.kind != LinkKind::GatewayOut)?;
+        let leaf_account = link.edge.as_ref().and_then(|edge| edge.account);
+        let first = leaf_account.map_or(cursor.account, |leaf_account| {
+            leaf_account.max(cursor.account)
+        });
         let (account, table) = tables.range(first..).next()?;
-        if only.is_some_and(|only| only != *account) {
+        if leaf_account.is_some_and(|leaf_account| leaf_account != *account) {
             return None;
         }
         if cursor.account != *account {
             cursor.account = *account;
             cursor.table = TableCursor::default();
         }
-        let Some(name) = table.next(&mut cursor.table, link.listener()) else {
+        let Some(name) = table.next_name(&mut cursor.table, link.as_recipient()) else {
             cursor.account = AccountId(account.0 + 1);
             cursor.table = TableCursor::default();
             return Some(());
         };
         let entry = entry_of(*account, name);
         if link.kind == LinkKind::Route {
-            let imports = |terms: &LinkPolicy| terms.imports(entry.account, entry.pattern);
-            let is_withdrawn = before.is_some_and(imports) && !imports(&link.terms);
+            let imports = |policy: &LinkPolicy| policy.imports(entry.account, entry.pattern);
+            let is_withdrawn = old_policy.is_some_and(imports) && !imports(&link.policy);
             for (origin, weight) in table.spokes(name) {
                 if is_withdrawn {
-                    self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
-                    link.tell(entry, origin, 0, self.accounts, self.outboxes);
+                    self.steps +=
+                        price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+                    link.send_interest(entry, origin, 0, self.accounts, self.outboxes);
                 } else {
                     self.send_to_route(link, entry, origin, weight);
                 }
             }
-        } else if let weight @ 1.. = table.weight(name, link.listener()) {
-            self.tell(link, entry, weight);
+        } else if let weight @ 1.. = table.weight(name, link.as_recipient()) {
+            self.send_to_edge(link, entry, weight);
         }
         Some(())
     }
 
     /// Sends a weight to a leaf node or gateway.
-    fn tell(&mut self, link: &mut OpenLink, entry: Entry<'_>, weight: u64) {
-        self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
-        if !link.terms.asks_for(entry.account, entry.pattern) {
+    fn send_to_edge(&mut self, link: &mut OpenLink, entry: LedgerEntry<'_>, weight: u64) {
+        self.steps += price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+        if !link.policy.should_announce(entry.account, entry.pattern) {
             return;
         }
         let mut weight = u32::try_from(weight).unwrap_or(u32::MAX);
@@ -372,22 +433,28 @@ impl InterestLine<'_> {
             if link
                 .edge
                 .as_mut()
-                .is_some_and(|edge| edge.begun.insert(entry.account))
+                .is_some_and(|edge| edge.announced_accounts.insert(entry.account))
             {
                 let name = self.accounts.name(entry.account);
-                link.write(self.outboxes, |into| {
-                    writer::write_empty_list(self.gateway, name, into);
+                link.write(self.outboxes, |out| {
+                    writer::write_empty_list(self.gateway_name, name, out);
                 });
             }
         }
-        link.tell(entry, b"", weight, self.accounts, self.outboxes);
+        link.send_interest(entry, b"", weight, self.accounts, self.outboxes);
     }
 
-    fn send_to_route(&mut self, route: &OpenLink, entry: Entry<'_>, origin: &[u8], weight: u64) {
-        self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
-        if route.terms.imports(entry.account, entry.pattern) {
+    fn send_to_route(
+        &mut self,
+        route: &OpenLink,
+        entry: LedgerEntry<'_>,
+        origin: &[u8],
+        weight: u64,
+    ) {
+        self.steps += price::LOOKUP + entry.pattern.len() / price::COPIED_BYTES_PER_STEP;
+        if route.policy.imports(entry.account, entry.pattern) {
             let weight = u32::try_from(weight).unwrap_or(u32::MAX);
-            route.tell(entry, origin, weight, self.accounts, self.outboxes);
+            route.send_interest(entry, origin, weight, self.accounts, self.outboxes);
         }
     }
 }

@@ -9,16 +9,16 @@
 
 use super::{Links, Router};
 use trunkline_base::ids::ShardId;
-use trunkline_protocols::protocol::route::marks::Mark;
+use trunkline_protocols::protocol::route::marks::ReplyMark;
 
 /// The context of the message being routed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct MessageOrigin {
+pub(super) struct MessageContext {
     /// The leaf node from which the other end of a route received the message.
     pub(super) origin: Vec<u8>,
     /// The mark that prefixed the reply subject.
-    pub(super) mark: Option<Mark>,
-    api_turn: ApiTurn,
+    pub(super) mark: Option<ReplyMark>,
+    api_role: ApiRole,
 }
 
 /// The prefix of the queue group in which a JetStream cluster's servers announce their JetStream
@@ -29,45 +29,47 @@ pub const API_GROUP_PREFIX: &[u8] = b"_sys_.";
 /// choice, every server of a cluster would execute the request. So the hub picks one server,
 /// through the queue group with [`API_GROUP_PREFIX`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ApiTurn {
+pub enum ApiRole {
     /// No other server received the message.
     #[default]
-    Alone,
-    OfAnother,
-    Own,
+    SoleReceiver,
+    NotChosen,
+    Chosen,
     /// The message has passed such an import, and is routed like a client's request.
-    Taken,
+    Imported,
 }
 
-const TURNS: [ApiTurn; 4] = [
-    ApiTurn::Alone,
-    ApiTurn::OfAnother,
-    ApiTurn::Own,
-    ApiTurn::Taken,
+const API_ROLES: [ApiRole; 4] = [
+    ApiRole::SoleReceiver,
+    ApiRole::NotChosen,
+    ApiRole::Chosen,
+    ApiRole::Imported,
 ];
 
-impl MessageOrigin {
+impl MessageContext {
     fn is_empty(&self) -> bool {
-        self.origin.is_empty() && self.mark.is_none() && self.api_turn == ApiTurn::Alone
+        self.origin.is_empty() && self.mark.is_none() && self.api_role == ApiRole::SoleReceiver
     }
 
     /// Encodes the context: the role, whether a mark follows, the mark, and the origin. An empty
     /// context takes no bytes.
-    fn pack(&self, into: &mut Vec<u8>) {
+    fn pack(&self, out: &mut Vec<u8>) {
         if self.is_empty() {
             return;
         }
-        into.extend([self.api_turn as u8, u8::from(self.mark.is_some())]);
+        out.extend([self.api_role as u8, u8::from(self.mark.is_some())]);
         if let Some(mark) = self.mark {
-            into.extend_from_slice(mark.to_bytes().as_flattened());
+            out.extend_from_slice(mark.to_bytes().as_flattened());
         }
-        into.extend_from_slice(&self.origin);
+        out.extend_from_slice(&self.origin);
     }
 
     fn unpack(&mut self, packed: &[u8]) {
-        let ([turn, has_mark], rest) = packed.split_first_chunk().unwrap_or((&[0; 2], b""));
-        let (mark, origin) = Mark::from_bytes(rest).filter(|_| *has_mark > 0).unzip();
-        self.api_turn = TURNS[usize::from(*turn)];
+        let ([role, has_mark], rest) = packed.split_first_chunk().unwrap_or((&[0; 2], b""));
+        let (mark, origin) = ReplyMark::from_bytes(rest)
+            .filter(|_| *has_mark > 0)
+            .unzip();
+        self.api_role = API_ROLES[usize::from(*role)];
         self.mark = mark;
         origin.unwrap_or(rest).clone_into(&mut self.origin);
     }
@@ -75,75 +77,75 @@ impl MessageOrigin {
 
 impl Links {
     #[inline]
-    pub fn api_turn(&self) -> ApiTurn {
+    pub fn api_role(&self) -> ApiRole {
         let relay = self.relay.as_ref();
-        relay.map_or(ApiTurn::Alone, |relay| relay.passing.api_turn)
+        relay.map_or(ApiRole::SoleReceiver, |relay| relay.context.api_role)
     }
 }
 
 /// Sets the leaf node from which the next message on a route originates.
 #[inline]
 pub fn set_origin(router: &mut Router, origin: &[u8]) {
-    change_passing(
+    update_context(
         router,
-        |passing| passing.origin != origin,
-        |passing| origin.clone_into(&mut passing.origin),
+        |context| context.origin != origin,
+        |context| origin.clone_into(&mut context.origin),
     );
 }
 
 /// Sets the mark that the next message's reply subject had.
-pub fn set_mark(router: &mut Router, mark: Option<Mark>) {
-    change_passing(
+pub fn set_mark(router: &mut Router, mark: Option<ReplyMark>) {
+    update_context(
         router,
-        |passing| passing.mark != mark,
-        |passing| passing.mark = mark,
+        |context| context.mark != mark,
+        |context| context.mark = mark,
     );
 }
 
 #[inline]
-pub fn set_api_turn(router: &mut Router, turn: ApiTurn) {
-    change_passing(
+pub fn set_api_role(router: &mut Router, role: ApiRole) {
+    update_context(
         router,
-        |passing| passing.api_turn != turn,
-        |passing| passing.api_turn = turn,
+        |context| context.api_role != role,
+        |context| context.api_role = role,
     );
 }
 
-/// Handles an [`Item::Passing`](crate::lanes::Item::Passing).
+/// Handles an [`Item::Context`](crate::lanes::Item::Context).
 #[inline(never)]
-pub fn handle_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
+pub fn handle_context(router: &mut Router, peer: ShardId, packed: &[u8]) {
     if let Some(relay) = &mut router.links.relay {
-        relay.passing_from[peer.index()].unpack(packed);
+        relay.peer_contexts[peer.index()].unpack(packed);
     }
-    pass_from(router, peer);
+    use_context_of(router, peer);
 }
 
 /// Switches to the context last received from `shard`, for the messages that follow. This shard's
 /// own context is empty.
 #[inline]
-pub fn pass_from(router: &mut Router, shard: ShardId) {
+pub fn use_context_of(router: &mut Router, shard: ShardId) {
     if let Some(relay) = &mut router.links.relay
-        && let Some(next) = relay.passing_from.get(shard.index())
-        && *next != relay.passing
+        && let Some(next) = relay.peer_contexts.get(shard.index())
+        && *next != relay.context
     {
-        let passing = &mut relay.passing;
-        passing.mark = next.mark;
-        passing.api_turn = next.api_turn;
-        passing.origin.clone_from(&next.origin);
-        router.lanes.set_passing(|into| passing.pack(into));
+        let context = &mut relay.context;
+        context.mark = next.mark;
+        context.api_role = next.api_role;
+        context.origin.clone_from(&next.origin);
+        router.lanes.set_context(|out| context.pack(out));
     }
 }
 
 #[inline]
-fn change_passing(
+fn update_context(
     router: &mut Router,
-    differs: impl FnOnce(&MessageOrigin) -> bool,
-    change: impl FnOnce(&mut MessageOrigin),
+    differs: impl FnOnce(&MessageContext) -> bool,
+    change: impl FnOnce(&mut MessageContext),
 ) {
-    let passing = router.links.relay.as_mut().map(|relay| &mut relay.passing);
-    if let Some(passing) = passing.filter(|passing| differs(passing)) {
-        change(passing);
-        router.lanes.set_passing(|into| passing.pack(into));
+    let context = router.links.relay.as_mut().map(|relay| &mut relay.context);
+    if let Some(context) = context.filter(|context| differs(context)) {
+        change(context);
+        router.lanes.set_context(|out| context.pack(out));
     }
 }
 
@@ -153,21 +155,21 @@ mod tests {
 
     #[test]
     fn facts_are_unpacked_as_they_were_packed() {
-        let mut unpacked = MessageOrigin::default();
-        for api_turn in TURNS {
-            for mark in [Some(Mark::new("east", "one")), None] {
+        let mut unpacked = MessageContext::default();
+        for api_role in API_ROLES {
+            for mark in [Some(ReplyMark::new("east", "one")), None] {
                 for origin in ["a cluster with a long name", "x", ""] {
                     let origin = origin.as_bytes().to_vec();
                     let mut packed = Vec::new();
-                    let passing = MessageOrigin {
+                    let context = MessageContext {
                         origin,
                         mark,
-                        api_turn,
+                        api_role,
                     };
-                    passing.pack(&mut packed);
+                    context.pack(&mut packed);
                     unpacked.unpack(&packed);
-                    assert_eq!(unpacked, passing);
-                    assert_eq!(packed.is_empty(), passing == MessageOrigin::default());
+                    assert_eq!(unpacked, context);
+                    assert_eq!(packed.is_empty(), context == MessageContext::default());
                 }
             }
         }

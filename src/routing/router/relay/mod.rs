@@ -29,12 +29,12 @@ mod mqtt_copies;
 pub mod remote_subscriptions;
 pub mod reply_routes;
 
-use super::{LinkName, Links, OpenLink, Router};
-use crate::interest::Cursor;
+use super::{LinkKey, Links, OpenLink, Router};
+use crate::interest::LedgerCursor;
 use crate::links::LinkKind;
 use interest_table::{InterestRecipient, InterestTable};
 use interest_updates::ImplicitInterest;
-use message_origin::MessageOrigin;
+use message_origin::MessageContext;
 use reply_routes::ReplyRoutes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,31 +42,31 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, Slot};
-use trunkline_protocols::protocol::route::marks::Mark;
+use trunkline_protocols::protocol::route::marks::ReplyMark;
 
 pub use interest_table::LOOP_PREFIX;
-pub(super) use interest_table::{Name, name_of};
+pub(super) use interest_table::{InterestName, interest_name};
 pub use interest_updates::RelayCursor;
 pub use marked_replies::MarkedReply;
-pub use message_origin::{API_GROUP_PREFIX, ApiTurn};
-pub(super) use mqtt_copies::{NotedTail, imports_copy};
-pub use remote_subscriptions::Relayed;
+pub use message_origin::{API_GROUP_PREFIX, ApiRole};
+pub(super) use mqtt_copies::{AnnotatedTail, imports_copy};
+pub use remote_subscriptions::RelayedInterest;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     tables: BTreeMap<AccountId, InterestTable>,
-    leafs: BTreeMap<AccountId, Leafs>,
-    inbound: BTreeSet<Slot>,
-    outbound: BTreeSet<Slot>,
+    leafs: BTreeMap<AccountId, AccountLeafs>,
+    inbound_gateways: BTreeSet<Slot>,
+    outbound_gateways: BTreeSet<Slot>,
     /// The name of this server's gateway, and the mark (routing prefix) for its reply subjects.
-    gateway: Option<(String, Mark)>,
+    gateway: Option<(String, ReplyMark)>,
     /// When each account last got a new subscription that is announced to gateways.
     subscribed_at: BTreeMap<AccountId, Now>,
     reply_routes: ReplyRoutes,
     /// The context of the message being routed.
-    passing: MessageOrigin,
+    context: MessageContext,
     /// The context of the next message from each shard.
-    passing_from: Vec<MessageOrigin>,
+    peer_contexts: Vec<MessageContext>,
     /// Whether the server may have leaf nodes. Only leaf nodes are sent other clusters'
     /// subscriptions.
     pub(super) may_have_leafs: bool,
@@ -74,8 +74,8 @@ pub(super) struct Relay {
 
 /// The leaf nodes of an account.
 #[derive(Debug, Default)]
-struct Leafs {
-    open: BTreeSet<Slot>,
+struct AccountLeafs {
+    non_isolated: BTreeSet<Slot>,
     isolated: BTreeSet<Slot>,
     by_origin: BTreeSet<(Arc<[u8]>, Slot)>,
     implicit: ImplicitInterest,
@@ -98,11 +98,11 @@ pub struct Edge {
     /// When the link opened. It is later than the `opened_at` of every link then known with the
     /// same account and origin.
     pub opened_at: Now,
-    pub has_list_begun: bool,
+    pub has_list_started: bool,
     /// Whether the link has been sent the whole subscription list.
-    pub is_listed: bool,
+    pub is_synced: bool,
     /// The accounts that have been announced to an inbound gateway.
-    pub begun: BTreeSet<AccountId>,
+    pub announced_accounts: BTreeSet<AccountId>,
 }
 
 impl OpenLink {
@@ -110,7 +110,7 @@ impl OpenLink {
         self.edge.as_ref().map_or(b"", |edge| &edge.origin)
     }
 
-    fn listener(&self) -> InterestRecipient<'_> {
+    fn as_recipient(&self) -> InterestRecipient<'_> {
         InterestRecipient {
             kind: self.kind,
             origin: self.origin(),
@@ -129,36 +129,36 @@ impl Relay {
                 if edge.is_isolated {
                     leafs.isolated.insert(slot)
                 } else {
-                    leafs.open.insert(slot)
+                    leafs.non_isolated.insert(slot)
                 }
             }
-            (None, LinkKind::GatewayIn) => self.inbound.insert(slot),
-            (None, _) => self.outbound.insert(slot),
+            (None, LinkKind::GatewayIn) => self.inbound_gateways.insert(slot),
+            (None, _) => self.outbound_gateways.insert(slot),
         };
     }
 
     pub(super) fn check_invariants(&self) {
         let Self {
-            leafs: own_leafs,
+            leafs: leafs_by_account,
             reply_routes,
-            passing,
+            context,
             // No invariant applies to these fields.
             tables: _,
-            inbound: _,
-            outbound: _,
+            inbound_gateways: _,
+            outbound_gateways: _,
             gateway: _,
             subscribed_at: _,
-            passing_from: _,
+            peer_contexts: _,
             may_have_leafs: _,
         } = self;
         assert_eq!(
-            *passing,
-            MessageOrigin::default(),
+            *context,
+            MessageContext::default(),
             "no message is being routed"
         );
-        for leafs in own_leafs.values() {
+        for leafs in leafs_by_account.values() {
             assert_eq!(
-                leafs.open.len() + leafs.isolated.len(),
+                leafs.non_isolated.len() + leafs.isolated.len(),
                 leafs.by_origin.len()
             );
         }
@@ -166,15 +166,15 @@ impl Relay {
     }
 
     fn remove(&mut self, slot: Slot, edge: &Edge) {
-        self.inbound.remove(&slot);
-        self.outbound.remove(&slot);
+        self.inbound_gateways.remove(&slot);
+        self.outbound_gateways.remove(&slot);
         if let Some(leafs) = edge
             .account
             .and_then(|account| self.leafs.get_mut(&account))
         {
             leafs.by_origin.remove(&(Arc::clone(&edge.origin), slot));
             leafs.isolated.remove(&slot);
-            leafs.open.remove(&slot);
+            leafs.non_isolated.remove(&slot);
         }
     }
 }
@@ -187,28 +187,32 @@ impl Links {
     }
 
     /// The mark for this server's reply subjects, if it has a gateway.
-    pub fn own_mark(&self) -> Option<Mark> {
+    pub fn local_mark(&self) -> Option<ReplyMark> {
         Some(self.relay.as_ref()?.gateway.as_ref()?.1)
     }
 
     /// An account's leaf nodes with this origin, on all shards. A migrating link may appear twice.
-    pub fn of_origin(
+    pub fn leafs_with_origin(
         &self,
         account: AccountId,
         origin: &Arc<[u8]>,
     ) -> impl Iterator<Item = &OpenLink> {
-        let elsewhere = self.directory.leafs_from(account, Arc::clone(origin));
-        let elsewhere = elsewhere.take_while(|link| *link.origin() == **origin);
-        self.own_of_origin(account, origin).chain(elsewhere)
+        let on_peers = self.directory.leafs_from(account, Arc::clone(origin));
+        let on_peers = on_peers.take_while(|link| *link.origin() == **origin);
+        self.local_leafs_with_origin(account, origin)
+            .chain(on_peers)
     }
 
     /// An account's leaf nodes with this origin, on this shard only.
-    pub fn own_of_origin(
+    pub fn local_leafs_with_origin(
         &self,
         account: AccountId,
         origin: &Arc<[u8]>,
     ) -> impl Iterator<Item = &OpenLink> {
-        let leafs = self.relay.as_ref().and_then(|it| it.leafs.get(&account));
+        let leafs = self
+            .relay
+            .as_ref()
+            .and_then(|entry| entry.leafs.get(&account));
         let range = (Arc::clone(origin), Slot(0))..=(Arc::clone(origin), Slot(u32::MAX));
         let found = leafs.map(|leafs| leafs.by_origin.range(range));
         (found.into_iter().flatten()).filter_map(|(_, slot)| self.get(*slot))
@@ -217,23 +221,36 @@ impl Links {
     /// The gateways of this shard.
     pub fn gateways(&self) -> impl Iterator<Item = &OpenLink> {
         let relay = self.relay.iter();
-        let slots = relay.flat_map(|relay| relay.outbound.iter().chain(&relay.inbound));
+        let slots = relay.flat_map(|relay| {
+            relay
+                .outbound_gateways
+                .iter()
+                .chain(&relay.inbound_gateways)
+        });
         slots.filter_map(|slot| self.get(*slot))
     }
 }
 
 impl Router {
-    /// Adds a link that received its subscription list on another shard. `renew` adds its account's
-    /// implicit interest, which is not sent to the link again.
-    pub(super) fn add_listed_link(&mut self, mut link: OpenLink, renew: impl FnOnce(&mut Router)) {
+    /// Adds a link that received its subscription list on another shard. `refresh` adds its
+    /// account's implicit interest, which is not sent to the link again.
+    pub(super) fn add_synced_link(
+        &mut self,
+        mut link: OpenLink,
+        refresh: impl FnOnce(&mut Router),
+    ) {
         let slot = link.id.slot;
         if let Some(edge) = &mut link.edge {
-            edge.has_list_begun = false;
+            edge.has_list_started = false;
         }
         self.links.add(link);
-        renew(self);
-        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
-            edge.has_list_begun = true;
+        refresh(self);
+        if let Some(edge) = self
+            .links
+            .get_mut(slot)
+            .and_then(|entry| entry.edge.as_mut())
+        {
+            edge.has_list_started = true;
         }
     }
 }
@@ -241,48 +258,52 @@ impl Router {
 /// Enables relaying for gateways and, if `may_have_leafs`, for leaf nodes. On the first call, the
 /// server must not have routes yet. `gateway` holds the name of the server's gateway and the
 /// server's ID.
-pub fn begin_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
+pub fn start_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
     if let Some(relay) = &mut router.links.relay {
         relay.may_have_leafs |= may_have_leafs;
         return;
     }
     router.links.relay = Some(Box::new(Relay {
-        gateway: gateway.map(|(name, server)| (name.to_owned(), Mark::new(name, server))),
-        passing_from: vec![MessageOrigin::default(); router.lanes.peers().count() + 1],
+        gateway: gateway.map(|(name, server)| (name.to_owned(), ReplyMark::new(name, server))),
+        peer_contexts: vec![MessageContext::default(); router.lanes.peers().count() + 1],
         may_have_leafs,
         ..Relay::default()
     }));
-    let mut cursor = Cursor::default();
-    while router.links.takes_links() && index_next_clients(router, &mut cursor) {}
+    let mut cursor = LedgerCursor::default();
+    while router.links.accepts_links() && index_next_pattern(router, &mut cursor) {}
 }
 
 /// Adds the client subscriptions of the next pattern to the interest tables. Returns `false` at the
 /// end.
-pub(super) fn index_next_clients(router: &mut Router, cursor: &mut Cursor) -> bool {
+pub(super) fn index_next_pattern(router: &mut Router, cursor: &mut LedgerCursor) -> bool {
     let mut found = Vec::new();
     let has_more = router.interest.walk_ledger(cursor, |entry, weight| {
-        found.push((entry.account, name_of(entry.pattern, entry.queue), weight));
+        found.push((
+            entry.account,
+            interest_name(entry.pattern, entry.queue),
+            weight,
+        ));
     });
     router.interest.budget.charge(price::NODE);
     for (account, name, weight) in found {
-        interest_updates::relay_clients(router, account, &name, weight);
+        interest_updates::set_client_weight(router, account, &name, weight);
     }
     has_more
 }
 
 /// Removes a link from this shard. Returns the link's key, if it was on this shard.
-pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkName> {
+pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkKey> {
     let link = router.links.remove(slot)?;
-    router.links.moving.end(slot);
+    router.links.moving.take_dirty(slot);
     let (Some(edge), Some(relay)) = (&link.edge, &mut router.links.relay) else {
-        return Some(link.name());
+        return Some(link.key());
     };
     relay.remove(slot, edge);
-    let is_deserted = |account: &AccountId| {
+    let has_no_leafs = |account: &AccountId| {
         let leafs = relay.leafs.get(account);
         leafs.is_some_and(|leafs| leafs.by_origin.is_empty())
     };
-    if let Some(account) = edge.account.filter(is_deserted) {
+    if let Some(account) = edge.account.filter(has_no_leafs) {
         let leafs = relay.leafs.remove(&account).unwrap_or_default();
         interest_updates::update_implicit_interest(
             router,
@@ -291,5 +312,5 @@ pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkName> {
             &ImplicitInterest::default(),
         );
     }
-    Some(link.name())
+    Some(link.key())
 }

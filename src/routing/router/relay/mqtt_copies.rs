@@ -5,9 +5,9 @@
 //! Invariant: a copy is reported as missing only if no session store behind the import or link
 //! receives it.
 
-use super::forwarding_rules::imported;
+use super::forwarding_rules::imported_subjects;
 use crate::account::Accounts;
-use crate::router::delivery::{Copy, Delivering};
+use crate::router::delivery::{Delivering, Envelope};
 use crate::router::delivery_hooks::Watch;
 use crate::router::link_permissions::LinkPolicy;
 use bytes::Bytes;
@@ -16,20 +16,20 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
-use trunkline_protocols::protocol::mqtt::copies::{Copied, with_subject_of_copy};
+use trunkline_protocols::protocol::mqtt::copies::{CopyState, with_copy_subject};
 
 /// The subjects by which the MQTT clients on one side of a link can use a session store on the
 /// other side.
-const OF_SESSION_STORES: &[u8] = b"$MQTT.TL.>";
+const SESSION_STORE_SUBJECTS: &[u8] = b"$MQTT.TL.>";
 
 /// An upper bound on the bytes that a note adds to a message, including its longer length fields.
-const NOTE_ROOM_BYTES: usize = 32;
+const NOTE_BYTES_MAX: usize = 32;
 
 /// A message's tail (its wire bytes after the subject) with a note added, and the matching length
 /// fields for [`Message`].
 #[derive(Clone, Debug)]
-pub(in crate::router) struct NotedTail {
-    copied: Copied,
+pub(in crate::router) struct AnnotatedTail {
+    copy_state: CopyState,
     tail: Bytes,
     line_len: u32,
     header_len: Option<u32>,
@@ -42,32 +42,34 @@ pub(in crate::router) fn imports_copy(
     exporter: AccountId,
     subject: &[u8],
 ) -> bool {
-    with_subject_of_copy(subject, |copy| {
-        imported(accounts, importer, exporter, copy).any(|here| is_copy(&here))
+    with_copy_subject(subject, |copy| {
+        imported_subjects(accounts, importer, exporter, copy)
+            .any(|local_subject| is_copy(&local_subject))
     })
 }
 
 impl LinkPolicy {
     /// What happens to the copy of a message that comes from the other server.
-    pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
-        if with_subject_of_copy(subject, |copy| self.imports(account, copy)) {
-            Copied::Along
-        } else if self.asks_for(account, OF_SESSION_STORES) {
-            Copied::Unclear
+    pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> CopyState {
+        if with_copy_subject(subject, |copy| self.imports(account, copy)) {
+            CopyState::Forwarded
+        } else if self.should_announce(account, SESSION_STORE_SUBJECTS) {
+            CopyState::Unknown
         } else {
-            Copied::Missing
+            CopyState::Missing
         }
     }
 
     /// What happens to the copy of a message that goes to the other server.
-    pub(super) fn outgoing_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
-        if with_subject_of_copy(subject, |copy| self.exports(account, copy, b"")) {
-            Copied::Along
-        } else if Pattern::new(OF_SESSION_STORES).is_some_and(|all| self.admits(account, all, b""))
+    pub(super) fn outgoing_copy(&self, account: AccountId, subject: &[u8]) -> CopyState {
+        if with_copy_subject(subject, |copy| self.exports(account, copy, b"")) {
+            CopyState::Forwarded
+        } else if Pattern::new(SESSION_STORE_SUBJECTS)
+            .is_some_and(|pattern| self.admits_subscription(account, pattern, b""))
         {
-            Copied::Unclear
+            CopyState::Unknown
         } else {
-            Copied::Missing
+            CopyState::Missing
         }
     }
 }
@@ -78,65 +80,73 @@ impl<W: Watch> Delivering<'_, W> {
     #[inline(never)]
     pub(super) fn write_with_note<'p>(
         &mut self,
-        copy: &Copy<'_>,
+        envelope: &Envelope<'_>,
         slot: Slot,
-        names: &(impl ExactSizeIterator<Item = &'p [u8]> + Clone),
-        copied: Copied,
+        queue_names: &(impl ExactSizeIterator<Item = &'p [u8]> + Clone),
+        copy_state: CopyState,
     ) -> bool {
         let link = self.links.get(slot);
-        let limit = link.and_then(|link| Some(link.terms.border.as_ref()?.size_limit));
-        let mut is_wanted = false;
-        for one in copy.uniform.singly() {
-            let kept = self.noted_tail(&one.first, copied, copy.uniform.count == 1);
-            let noted = kept.as_ref().map(|kept| Message {
-                tail: &kept.tail[..],
-                line_len: kept.line_len,
-                header_len: kept.header_len,
-                ..one.first
+        let size_limit = link.and_then(|link| Some(link.policy.leaf.as_ref()?.size_limit));
+        let mut has_recipient = false;
+        for single in envelope.uniform.iter_single() {
+            let annotation =
+                self.annotated_tail(&single.first, copy_state, envelope.uniform.count == 1);
+            let annotated = annotation.as_ref().map(|annotation| Message {
+                tail: &annotation.tail[..],
+                line_len: annotation.line_len,
+                header_len: annotation.header_len,
+                ..single.first
             });
-            let noted = noted.filter(|noted| limit.is_none_or(|it| noted.size() <= it.payload_max));
-            let tail = kept.as_ref().map(|kept| &kept.tail);
-            let copy = Copy {
-                shared: match noted {
+            let annotated = annotated.filter(|annotated| {
+                size_limit.is_none_or(|entry| annotated.size() <= entry.payload_max)
+            });
+            let tail = annotation.as_ref().map(|annotation| &annotation.tail);
+            let envelope = Envelope {
+                shared: match annotated {
                     Some(_) => tail.filter(|tail| tail.len() >= SHARED_TAIL_BYTES),
-                    None => copy.shared,
+                    None => envelope.shared,
                 },
-                uniform: &UniformBatch::of_one(noted.unwrap_or(one.first)),
-                routing: copy.routing,
+                uniform: &UniformBatch::single(annotated.unwrap_or(single.first)),
+                routing: envelope.routing,
             };
-            is_wanted |= self.write_to_link(&copy, slot, names.clone(), b"");
+            has_recipient |= self.write_to_link(&envelope, slot, queue_names.clone(), b"");
         }
-        is_wanted
+        has_recipient
     }
 
     /// A message's tail with a note, if it needs one. `is_single` means that the message is alone
     /// in its batch. The tail is then encoded once for all links.
-    fn noted_tail(
+    fn annotated_tail(
         &mut self,
         message: &Message<'_>,
-        copied: Copied,
-        is_alone: bool,
-    ) -> Option<NotedTail> {
-        if !copied.is_needed_in(message) {
+        copy_state: CopyState,
+        is_single: bool,
+    ) -> Option<AnnotatedTail> {
+        if !copy_state.is_needed_in(message) {
             return None;
         }
-        if let Some(known) = self.scratch.noted.iter().find(|it| it.copied == copied) {
-            debug_assert!(is_alone, "the tails of an earlier message are forgotten");
-            return Some(known.clone());
+        if let Some(cached) = self
+            .scratch
+            .annotated_tails
+            .iter()
+            .find(|entry| entry.copy_state == copy_state)
+        {
+            debug_assert!(is_single, "the tails of an earlier message are forgotten");
+            return Some(cached.clone());
         }
-        let mut tail = Vec::with_capacity(message.tail.len() + NOTE_ROOM_BYTES);
-        let written = copied.write_note(message, &mut tail);
+        let mut tail = Vec::with_capacity(message.tail.len() + NOTE_BYTES_MAX);
+        let written = copy_state.write_annotated(message, &mut tail);
         let line_len = written.line_len;
         let header_len = written.header_len;
-        let noted = NotedTail {
-            copied,
+        let annotated = AnnotatedTail {
+            copy_state,
             tail: Bytes::from(tail),
             line_len,
             header_len,
         };
-        if is_alone {
-            self.scratch.noted.push(noted.clone());
+        if is_single {
+            self.scratch.annotated_tails.push(annotated.clone());
         }
-        Some(noted)
+        Some(annotated)
     }
 }

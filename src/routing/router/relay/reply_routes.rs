@@ -15,18 +15,18 @@
 //! announces the reply route before it forwards the request, and all shards expire it at the same
 //! time.
 
-use super::forwarding_rules::UNKNOWN_FOR;
-use super::{LinkName, Links, OpenLink, Router, interest_updates};
-use crate::interest::{InterestUpdate, Layer, Memo, Recipients, ReplyRoute, Scope};
-use crate::links::{LinkKind, Source};
+use super::forwarding_rules::INTEREST_PROPAGATION_DELAY;
+use super::{LinkKey, Links, OpenLink, Router, interest_updates};
+use crate::interest::{CacheHint, InterestUpdate, Layer, Recipients, ReplyRoute, Scope};
+use crate::links::{InterestSource, LinkKind};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::codec::{Put, Take};
+use trunkline_base::codec::{Decode, Encode};
 use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 use trunkline_base::subject::{Pattern, is_imported_reply, matches};
-use trunkline_protocols::protocol::route::marks::Mark;
+use trunkline_protocols::protocol::route::marks::ReplyMark;
 
 /// Maximum number of reply routes. Beyond it, the oldest is removed.
 const ROUTES_MAX: usize = 4096;
@@ -34,19 +34,19 @@ const ROUTES_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct ReplyRoutes {
     /// Keyed by reply subject. Few subjects have more than one route.
-    all: BTreeMap<Box<[u8]>, Vec<PendingRoute>>,
+    by_subject: BTreeMap<Box<[u8]>, Vec<PendingRoute>>,
     /// The number of routes per link.
-    counts: BTreeMap<LinkName, usize>,
+    counts: BTreeMap<LinkKey, usize>,
     /// Expiry time, link, account and reply subject of each route, in the order of insertion. It
     /// may include routes that were already removed.
-    ends: VecDeque<(Now, LinkName, AccountId, Box<[u8]>)>,
+    expiry_queue: VecDeque<(Now, LinkKey, AccountId, Box<[u8]>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct PendingRoute {
-    link: LinkName,
+    link: LinkKey,
     account: AccountId,
-    mark: Mark,
+    mark: ReplyMark,
     /// A detour always lasts its full time. A reply that is between two shards when its detour ends
     /// would miss the subscribers on the first one.
     is_detour: bool,
@@ -56,17 +56,21 @@ struct PendingRoute {
 
 impl ReplyRoutes {
     pub(super) fn check_invariants(&self) {
-        let Self { all, counts, ends } = self;
-        let count: usize = all.values().map(Vec::len).sum();
+        let Self {
+            by_subject,
+            counts,
+            expiry_queue,
+        } = self;
+        let count: usize = by_subject.values().map(Vec::len).sum();
         assert_eq!(counts.values().sum::<usize>(), count);
         assert!(
-            (count..=ROUTES_MAX).contains(&ends.len()),
+            (count..=ROUTES_MAX).contains(&expiry_queue.len()),
             "each route has an end"
         );
     }
     #[inline]
-    fn find(&self, link: LinkName, account: AccountId, reply: &[u8]) -> Option<&PendingRoute> {
-        let mut routes = self.all.get(reply)?.iter();
+    fn find(&self, link: LinkKey, account: AccountId, reply: &[u8]) -> Option<&PendingRoute> {
+        let mut routes = self.by_subject.get(reply)?.iter();
         routes.find(|route| route.link == link && route.account == account)
     }
 }
@@ -79,28 +83,29 @@ impl Links {
         link: &OpenLink,
         account: AccountId,
         subject: &[u8],
-    ) -> Option<Mark> {
+    ) -> Option<ReplyMark> {
         let routes = self
             .reply_routes()
-            .filter(|routes| !routes.all.is_empty())?;
-        Some(routes.find(link.name(), account, subject)?.mark)
+            .filter(|routes| !routes.by_subject.is_empty())?;
+        Some(routes.find(link.key(), account, subject)?.mark)
     }
 
-    /// When `end_old_reply_routes` has something to do.
+    /// When `expire_reply_routes` has something to do.
     #[inline]
-    pub fn reply_route_ends_at(&self) -> Option<Now> {
-        Some(self.reply_routes()?.ends.front()?.0)
+    pub fn next_reply_route_expiry(&self) -> Option<Now> {
+        Some(self.reply_routes()?.expiry_queue.front()?.0)
     }
 
     /// The subjects of an account's reply routes. The interest tables of two shards may differ in
     /// these subjects.
     pub(in crate::router) fn reply_routes_in(&self, account: AccountId) -> Vec<Box<[u8]>> {
-        let all = self
+        let entries = self
             .reply_routes()
             .into_iter()
-            .flat_map(|routes| &routes.all);
-        let own = all.filter(|(_, routes)| routes.iter().any(|route| route.account == account));
-        own.map(|(reply, _)| reply.clone()).collect()
+            .flat_map(|routes| &routes.by_subject);
+        let matching =
+            entries.filter(|(_, routes)| routes.iter().any(|route| route.account == account));
+        matching.map(|(reply, _)| reply.clone()).collect()
     }
 
     #[inline]
@@ -110,77 +115,88 @@ impl Links {
 }
 
 /// Adds a reply route for a message with a marked reply subject that arrived on the link `from`.
-pub fn begin_reply_route(
+pub fn start_reply_route(
     router: &mut Router,
     from: Slot,
     account: AccountId,
     reply: &[u8],
-    mark: Mark,
+    mark: ReplyMark,
 ) {
-    let is_it = |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
-    let gateway = router.links.peers().find(is_it);
+    let is_match =
+        |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
+    let gateway = router.links.peers().find(is_match);
     // A leaf node must not be able to direct replies to a cluster of its choice.
     let leaf = router.links.get(from).filter(|link| link.kind.is_leaf());
     let is_literal = Pattern::new(reply).is_some_and(Pattern::is_literal);
     let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
         return;
     };
-    let name = link.name();
+    let link_key = link.key();
     let is_gateway = leaf.is_none();
     // nats-server does not republish the responses of service imports.
-    let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
+    let republishes = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
     // Only the link's shard knows whether the reply route has been replaced. An announcement that
     // this shard has received from it may not have been queued for the responder's shard yet.
-    let is_here = router.links.named(name).is_some();
+    let is_local = router.links.find_by_key(link_key).is_some();
     let routes = router.links.reply_routes();
-    if routes.is_none_or(|routes| is_here && routes.find(name, account, reply).is_some()) {
+    if routes.is_none_or(|routes| is_local && routes.find(link_key, account, reply).is_some()) {
         return;
     }
     // A known wildcard subscription may belong to a client other than the requester.
-    let (is_covered, has_others) = recipients_of_reply(router, name, account, reply);
-    if is_covered && (!is_gateway || router.interest.is_linked(account, reply)) {
+    let (is_covered, has_other_recipients) = recipients_of_reply(router, link_key, account, reply);
+    if is_covered && (!is_gateway || router.interest.has_remote_pattern(account, reply)) {
         return;
     }
-    let mut facts = mark.to_bytes().as_flattened().to_vec();
-    let flags = [name.is_accepted_leaf, publishes_anew && has_others].map(u64::from);
-    let ends_at = router.now.after(UNKNOWN_FOR).nanos();
-    facts.numbers(&[name.number.0, flags[0], flags[1], ends_at]);
-    let wants = InterestUpdate::new(Layer::reply_routes(account), reply, &facts, 1);
-    router.lanes.announce_change(&wants);
-    apply_reply_route(router, &wants);
+    let mut encoded = mark.to_bytes().as_flattened().to_vec();
+    let flags = [
+        link_key.is_accepted_leaf,
+        republishes && has_other_recipients,
+    ]
+    .map(u64::from);
+    let expires_at = router.now.after(INTEREST_PROPAGATION_DELAY).nanos();
+    encoded.put_varints(&[link_key.number.0, flags[0], flags[1], expires_at]);
+    let update = InterestUpdate::new(Layer::reply_routes(account), reply, &encoded, 1);
+    router.lanes.announce_change(&update);
+    apply_reply_route(router, &update);
 }
 
 /// Whether a link is known to get a reply, and whether the reply may have other recipients.
 fn recipients_of_reply(
     router: &mut Router,
-    link: LinkName,
+    link: LinkKey,
     account: AccountId,
     reply: &[u8],
 ) -> (bool, bool) {
-    let slot = router.links.named(link).map(|link| link.id.slot);
+    let slot = router.links.find_by_key(link).map(|link| link.id.slot);
     let scope = Scope::published(account);
-    let known = router.interest.answer(scope, reply, &mut Memo::default());
-    match known.map(|known| known.answer.recipients()) {
+    let resolved = router
+        .interest
+        .answer(scope, reply, &mut CacheHint::default());
+    match resolved.map(|resolved| resolved.answer.recipients()) {
         None | Some(Recipients::None) => (false, false),
-        Some(Recipients::Many(all)) if slot.is_some_and(|slot| all.links.contains(&slot)) => {
-            let is_alone = all.targets.is_empty() && all.groups.is_empty();
-            let has_others = !is_alone || !all.shards.is_empty() || all.links.len() > 1;
-            (true, has_others)
+        Some(Recipients::Many(fanout)) if slot.is_some_and(|slot| fanout.links.contains(&slot)) => {
+            let has_no_locals = fanout.targets.is_empty() && fanout.groups.is_empty();
+            let has_other_recipients =
+                !has_no_locals || !fanout.shards.is_empty() || fanout.links.len() > 1;
+            (true, has_other_recipients)
         }
         Some(_) => (false, true),
     }
 }
 
-/// Applies an announcement from `begin_reply_route`, on any shard.
-pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
-    let account = wants.layer.account();
-    let reply = wants.pattern;
+/// Applies an announcement from `start_reply_route`, on any shard.
+pub(in crate::router) fn apply_reply_route(router: &mut Router, update: &InterestUpdate<'_>) {
+    let account = update.layer.account();
+    let reply = update.pattern;
     // The update's `queue` field carries the encoded route, not a queue name.
-    let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("the announcing shard encoded a mark");
-    let numbers = facts.numbers().expect("four varints follow the mark");
-    let [number, is_accepted_leaf, is_detour, ends_at] = numbers;
-    let ends_at = Now::ZERO.after(Duration::from_nanos(ends_at));
-    let link = LinkName {
+    let (mark, mut encoded) =
+        ReplyMark::from_bytes(update.queue).expect("the announcing shard encoded a mark");
+    let numbers = encoded
+        .take_varints()
+        .expect("four varints follow the mark");
+    let [number, is_accepted_leaf, is_detour, expires_at] = numbers;
+    let expires_at = Now::ZERO.after(Duration::from_nanos(expires_at));
+    let link = LinkKey {
         number: ClientNumber(number),
         is_accepted_leaf: is_accepted_leaf > 0,
     };
@@ -191,12 +207,12 @@ pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &Interest
         .as_mut()
         .map(|relay| &mut relay.reply_routes);
     // The route may already have expired while a shard without sessions was asleep.
-    let routes = routes.filter(|_| router.now < ends_at);
+    let routes = routes.filter(|_| router.now < expires_at);
     let Some(routes) = routes.filter(|routes| routes.find(link, account, reply).is_none()) else {
         return;
     };
     routes
-        .all
+        .by_subject
         .entry(reply.into())
         .or_default()
         .push(PendingRoute {
@@ -208,48 +224,53 @@ pub(in crate::router) fn apply_reply_route(router: &mut Router, wants: &Interest
         });
     *routes.counts.entry(link).or_default() += 1;
     routes
-        .ends
-        .push_back((ends_at, link, account, reply.into()));
-    renew_reply_route(router, account, reply);
-    interest_updates::change_inner_weight(
+        .expiry_queue
+        .push_back((expires_at, link, account, reply.into()));
+    refresh_reply_route(router, account, reply);
+    interest_updates::change_non_leaf_weight(
         router,
         account,
         reply,
-        Source::Gateway,
+        InterestSource::Gateway,
         0,
         is_in_table.into(),
     );
-    end_old_reply_routes(router);
+    expire_reply_routes(router);
 }
 
-pub fn end_old_reply_routes(router: &mut Router) {
+pub fn expire_reply_routes(router: &mut Router) {
     while let Some(relay) = &mut router.links.relay {
-        let ends = &mut relay.reply_routes.ends;
-        let is_due = ends.len() > ROUTES_MAX || ends.front().is_some_and(|it| it.0 <= router.now);
-        let Some((_, link, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
+        let expiry_queue = &mut relay.reply_routes.expiry_queue;
+        let is_due = expiry_queue.len() > ROUTES_MAX
+            || expiry_queue
+                .front()
+                .is_some_and(|entry| entry.0 <= router.now);
+        let Some((_, link, account, reply)) = is_due.then(|| expiry_queue.pop_front()).flatten()
+        else {
             return;
         };
-        end_reply_route(router, link, account, &reply);
+        remove_reply_route(router, link, account, &reply);
     }
 }
 
 /// Removes the reply routes that a link's newly announced plain subscription makes unnecessary.
 #[inline]
 pub fn replace_reply_routes(router: &mut Router, slot: Slot, account: AccountId, pattern: &[u8]) {
-    if router.links.reply_route_ends_at().is_some() {
-        end_served_routes(router, slot, account, pattern);
+    if router.links.next_reply_route_expiry().is_some() {
+        remove_served_routes(router, slot, account, pattern);
     }
 }
 
 #[inline(never)]
-fn end_served_routes(router: &mut Router, slot: Slot, account: AccountId, pattern: &[u8]) {
-    let Some(link) = router.links.get(slot).map(OpenLink::name) else {
+fn remove_served_routes(router: &mut Router, slot: Slot, account: AccountId, pattern: &[u8]) {
+    let Some(link) = router.links.get(slot).map(OpenLink::key) else {
         return;
     };
     if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-        let route = (router.links.reply_routes()).and_then(|all| all.find(link, account, pattern));
+        let route =
+            (router.links.reply_routes()).and_then(|routes| routes.find(link, account, pattern));
         if route.is_some_and(|route| !route.is_detour) {
-            end_reply_route(router, link, account, pattern);
+            remove_reply_route(router, link, account, pattern);
         }
         return;
     }
@@ -257,50 +278,54 @@ fn end_served_routes(router: &mut Router, slot: Slot, account: AccountId, patter
         route.account == account && !route.is_detour && matches(pattern, reply)
     };
     for (account, reply) in reply_routes_on(router, link, is_served) {
-        end_reply_route(router, link, account, &reply);
+        remove_reply_route(router, link, account, &reply);
     }
 }
 
 /// Updates a link's reply routes after it opened, closed or migrated.
-pub(in crate::router) fn renew_reply_routes_on(router: &mut Router, link: LinkName) {
+pub(in crate::router) fn refresh_link_reply_routes(router: &mut Router, link: LinkKey) {
     for (account, reply) in reply_routes_on(router, link, |_, _| true) {
-        renew_reply_route(router, account, &reply);
+        refresh_reply_route(router, account, &reply);
     }
 }
 
-/// The accounts and subjects of a link's reply routes that satisfy `is_wanted`.
+/// The accounts and subjects of a link's reply routes that satisfy `predicate`.
 fn reply_routes_on(
     router: &mut Router,
-    link: LinkName,
-    is_wanted: impl Fn(&PendingRoute, &[u8]) -> bool,
+    link: LinkKey,
+    predicate: impl Fn(&PendingRoute, &[u8]) -> bool,
 ) -> Vec<(AccountId, Box<[u8]>)> {
     let routes = router.links.reply_routes();
     let Some(routes) = routes.filter(|routes| routes.counts.contains_key(&link)) else {
         return Vec::new();
     };
     let mut found = Vec::new();
-    for (reply, all) in &routes.all {
-        let own = all
+    for (reply, pending) in &routes.by_subject {
+        let matching = pending
             .iter()
-            .filter(|it| it.link == link && is_wanted(it, reply));
-        found.extend(own.map(|route| (route.account, reply.clone())));
+            .filter(|entry| entry.link == link && predicate(entry, reply));
+        found.extend(matching.map(|route| (route.account, reply.clone())));
     }
     router
         .interest
         .budget
-        .charge(routes.all.len() * price::NODE);
+        .charge(routes.by_subject.len() * price::NODE);
     found
 }
 
 /// Points a subject at the current locations of its reply routes' links.
-fn renew_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
+fn refresh_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
     let links = &router.links;
-    let all = links
+    let pending = links
         .reply_routes()
-        .and_then(|routes| routes.all.get(reply));
+        .and_then(|routes| routes.by_subject.get(reply));
     let mut found: Option<ReplyRoute> = None;
-    for route in all.into_iter().flatten().filter(|it| it.account == account) {
-        let slot = links.named(route.link).map(|link| link.id.slot);
+    for route in pending
+        .into_iter()
+        .flatten()
+        .filter(|entry| entry.account == account)
+    {
+        let slot = links.find_by_key(route.link).map(|link| link.id.slot);
         let shard = links.shard_of(route.link);
         if slot.is_none() && shard.is_none() {
             continue;
@@ -310,7 +335,9 @@ fn renew_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
             *found = ReplyRoute::default();
         }
         found.links.extend(slot);
-        shard.into_iter().for_each(|it| found.shards.insert(it));
+        shard
+            .into_iter()
+            .for_each(|entry| found.shards.insert(entry));
         if route.is_detour {
             found.is_detour = true;
             break;
@@ -319,29 +346,31 @@ fn renew_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
     router.interest.set_reply_route(account, reply, found);
 }
 
-fn end_reply_route(router: &mut Router, link: LinkName, account: AccountId, reply: &[u8]) {
+fn remove_reply_route(router: &mut Router, link: LinkKey, account: AccountId, reply: &[u8]) {
     let Some(relay) = &mut router.links.relay else {
         return;
     };
-    let ReplyRoutes { all, counts, .. } = &mut relay.reply_routes;
-    let Some(routes) = all.get_mut(reply) else {
+    let ReplyRoutes {
+        by_subject, counts, ..
+    } = &mut relay.reply_routes;
+    let Some(routes) = by_subject.get_mut(reply) else {
         return;
     };
-    let is_it = |route: &mut PendingRoute| route.link == link && route.account == account;
-    let Some(route) = routes.extract_if(.., is_it).next() else {
+    let is_match = |route: &mut PendingRoute| route.link == link && route.account == account;
+    let Some(route) = routes.extract_if(.., is_match).next() else {
         return;
     };
     if routes.is_empty() {
-        all.remove(reply);
+        by_subject.remove(reply);
     }
-    let left = counts.remove(&link).map_or(0, |count| count - 1);
-    counts.extend((left > 0).then_some((link, left)));
-    renew_reply_route(router, account, reply);
-    interest_updates::change_inner_weight(
+    let remaining = counts.remove(&link).map_or(0, |count| count - 1);
+    counts.extend((remaining > 0).then_some((link, remaining)));
+    refresh_reply_route(router, account, reply);
+    interest_updates::change_non_leaf_weight(
         router,
         account,
         reply,
-        Source::Gateway,
+        InterestSource::Gateway,
         route.is_in_table.into(),
         0,
     );

@@ -32,7 +32,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::SHARDS_MAX;
 
 /// The first shard that starts on standby. With fewer shards, the table would cost more than it
@@ -41,7 +41,7 @@ pub const FIRST_STANDBY_SHARD: ShardId = ShardId(4);
 
 /// The number of copy-on-write parts in the table. A part is copied in one step if it changes while
 /// a snapshot shares it.
-const PARTS: usize = 1024;
+const PART_COUNT: usize = 1024;
 /// The number of updates replayed per job slice.
 const REPLAY_BATCH: usize = 64;
 
@@ -55,15 +55,15 @@ pub struct SharedInterest {
 /// The latest update with a nonzero weight for each shard, pattern and queue group.
 #[derive(Clone, Debug)]
 struct Table {
-    parts: Vec<Arc<HashTable<Update>>>,
+    parts: Vec<Arc<HashTable<OwnedUpdate>>>,
     /// Per shard, the seal time of its last parcel that was applied to the table.
-    stamps: Vec<Now>,
-    hasher: Keyed,
+    last_sealed_at: Vec<Now>,
+    hasher: KeyedHasher,
 }
 
 /// An [`InterestUpdate`] that owns its text.
 #[derive(Clone, Debug)]
-struct Update {
+struct OwnedUpdate {
     /// The pattern, and then the queue group.
     text: Box<[u8]>,
     pattern_len: u32,
@@ -78,9 +78,9 @@ struct Update {
 pub(super) struct Standby {
     stage: Stage,
     /// The table's `last_sealed_at` when this shard took its snapshot. Empty without a snapshot.
-    stamps: Vec<Now>,
+    snapshot_sealed_at: Vec<Now>,
     /// Whether the parcel being processed is already in the table or the snapshot.
-    is_parcel_known: bool,
+    is_parcel_in_table: bool,
     /// The next shard, if it is on standby and this one has never had a session.
     successor: Option<ShardId>,
 }
@@ -96,9 +96,9 @@ enum Stage {
 /// A snapshot of the table, followed by the updates that have arrived since.
 #[derive(Debug)]
 struct Replay {
-    parts: Vec<Arc<HashTable<Update>>>,
-    current_part: Vec<Update>,
-    later: VecDeque<Update>,
+    parts: Vec<Arc<HashTable<OwnedUpdate>>>,
+    current_part: Vec<OwnedUpdate>,
+    queued: VecDeque<OwnedUpdate>,
 }
 
 impl SharedInterest {
@@ -110,9 +110,9 @@ impl SharedInterest {
             "it takes links at once"
         );
         let table = Table {
-            parts: std::iter::repeat_n(Arc::default(), PARTS).collect(),
-            stamps: vec![Now::ZERO; SHARDS_MAX],
-            hasher: Keyed::default(),
+            parts: std::iter::repeat_n(Arc::default(), PART_COUNT).collect(),
+            last_sealed_at: vec![Now::ZERO; SHARDS_MAX],
+            hasher: KeyedHasher::default(),
         };
         let table = Arc::new(Mutex::new(table));
         SharedInterest { first, table }
@@ -126,63 +126,67 @@ impl SharedInterest {
 impl Table {
     /// Applies a parcel of announcements, unless another shard already has.
     fn add(&mut self, from: ShardId, parcel: &Parcel) {
-        if parcel.sealed_at() <= self.stamps[from.index()] {
+        if parcel.sealed_at() <= self.last_sealed_at[from.index()] {
             return;
         }
-        self.stamps[from.index()] = parcel.sealed_at();
+        self.last_sealed_at[from.index()] = parcel.sealed_at();
         for item in parcel.items() {
             match item {
-                Item::InterestUpdate(wants) if is_shared(&wants) => self.set(from, &wants),
+                Item::InterestUpdate(update) if is_shared(&update) => self.set(from, &update),
                 _ => {}
             }
         }
     }
 
-    fn set(&mut self, from: ShardId, wants: &InterestUpdate<'_>) {
-        let key = key_of(from, wants);
+    fn set(&mut self, from: ShardId, update: &InterestUpdate<'_>) {
+        let key = key_of(from, update);
         let hash = self.hasher.hash_one(key);
-        let rehash = |it: &Update| self.hasher.hash_one(key_of(it.from, &it.borrowed()));
+        let rehash =
+            |entry: &OwnedUpdate| self.hasher.hash_one(key_of(entry.from, &entry.as_update()));
         // Pick the part by the middle bits, because a part's hash table uses the lowest and highest
         // ones.
-        let part = Arc::make_mut(&mut self.parts[(hash >> 32) as usize % PARTS]);
-        if let Ok(old) = part.find_entry(hash, |it| key_of(it.from, &it.borrowed()) == key) {
+        let part = Arc::make_mut(&mut self.parts[(hash >> 32) as usize % PART_COUNT]);
+        if let Ok(old) =
+            part.find_entry(hash, |entry| key_of(entry.from, &entry.as_update()) == key)
+        {
             old.remove();
         }
-        if wants.weight > 0 {
+        if update.weight > 0 {
             let first = InterestUpdate {
                 is_first: true,
-                ..*wants
+                ..*update
             };
-            part.insert_unique(hash, Update::new(from, &first), rehash);
+            part.insert_unique(hash, OwnedUpdate::new(from, &first), rehash);
         } else if part.len() < part.capacity() / 4 {
             part.shrink_to(2 * part.len(), rehash);
         }
     }
 }
 
-fn key_of<'a>(from: ShardId, wants: &InterestUpdate<'a>) -> (u8, u32, &'a [u8], &'a [u8]) {
-    (from.0, wants.layer.number(), wants.pattern, wants.queue)
+fn key_of<'a>(from: ShardId, update: &InterestUpdate<'a>) -> (u8, u32, &'a [u8], &'a [u8]) {
+    (from.0, update.layer.number(), update.pattern, update.queue)
 }
 
 /// Whether an update belongs in the shared table. A link's migration changes its queue groups
 /// without announcements, so each shard keeps those itself.
-fn is_shared(wants: &InterestUpdate<'_>) -> bool {
-    wants.layer.has_patterns() && (wants.queue.is_empty() || !wants.layer.is_links())
+fn is_shared(update: &InterestUpdate<'_>) -> bool {
+    update.layer.has_patterns() && (update.queue.is_empty() || !update.layer.is_links())
 }
 
-impl Update {
-    fn new(from: ShardId, wants: &InterestUpdate<'_>) -> Update {
-        Update {
-            text: [wants.pattern, wants.queue].concat().into(),
-            pattern_len: u32::try_from(wants.pattern.len()).expect("the length of an announced pattern fits in a u32"),
-            layer: wants.layer,
-            weight: wants.weight,
+impl OwnedUpdate {
+    fn new(from: ShardId, update: &InterestUpdate<'_>) -> OwnedUpdate {
+        OwnedUpdate {
+            text: [update.pattern, update.queue].concat().into(),
+            pattern_len: u32::try_from(update.pattern.len())
+                .expect("the length of an announced pattern fits in a u32"),
+            layer: update.layer,
+            weight: update.weight,
             from,
-            is_first: wants.is_first,
+            is_first: update.is_first,
         }
     }
 
-    fn borrowed(&self) -> InterestUpdate<'_> {
+    fn as_update(&self) -> InterestUpdate<'_> {
         let (pattern, queue) = self.text.split_at(self.pattern_len as usize);
         InterestUpdate {
             is_first: self.is_first,
@@ -192,45 +196,45 @@ impl Update {
 }
 
 impl Iterator for Replay {
-    type Item = Update;
+    type Item = OwnedUpdate;
 
-    fn next(&mut self) -> Option<Update> {
+    fn next(&mut self) -> Option<OwnedUpdate> {
         while self.current_part.is_empty()
             && let Some(part) = self.parts.pop()
         {
             self.current_part.extend(Arc::unwrap_or_clone(part));
         }
-        self.current_part.pop().or_else(|| self.later.pop_front())
+        self.current_part.pop().or_else(|| self.queued.pop_front())
     }
 }
 
 /// Called by each new shard before it first reads from its lanes. Shards below `first` only record
 /// their successor.
-pub fn begin(router: &mut Router, shared: SharedInterest) {
-    let own = router.lanes.shard();
-    let next = router.lanes.peers().find(|peer| *peer > own);
+pub fn start(router: &mut Router, shared: SharedInterest) {
+    let local_shard = router.lanes.shard();
+    let next = router.lanes.peers().find(|peer| *peer > local_shard);
     router.standby.successor = next.filter(|next| *next >= shared.first);
-    if own >= shared.first {
+    if local_shard >= shared.first {
         router.standby.stage = Stage::Sharing(shared);
-        router.interest.is_incomplete = true;
+        router.interest.is_on_standby = true;
     }
 }
 
 /// Must be called before the items of each parcel are processed.
 #[inline]
-pub fn begin_parcel(router: &mut Router, from: ShardId, parcel: &Parcel) {
+pub fn start_parcel(router: &mut Router, from: ShardId, parcel: &Parcel) {
     let standby = &mut router.standby;
     if let Stage::Sharing(shared) = &standby.stage {
         share(shared, from, parcel);
-        standby.is_parcel_known = true;
-    } else if let Some(stamp) = standby.stamps.get(from.index()) {
-        standby.is_parcel_known = parcel.sealed_at() <= *stamp;
+        standby.is_parcel_in_table = true;
+    } else if let Some(stamp) = standby.snapshot_sealed_at.get(from.index()) {
+        standby.is_parcel_in_table = parcel.sealed_at() <= *stamp;
     }
 }
 
 #[inline(never)]
 fn share(shared: &SharedInterest, from: ShardId, parcel: &Parcel) {
-    if parcel.announces() {
+    if parcel.is_announcement() {
         shared.lock().add(from, parcel);
     }
 }
@@ -238,15 +242,15 @@ fn share(shared: &SharedInterest, from: ShardId, parcel: &Parcel) {
 /// Returns `true` if the update will reach the shard's index through a replay, so that the caller
 /// must not apply it now. Queues the update if a replay is in progress.
 #[inline]
-pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<'_>) -> bool {
-    if router.standby.is_parcel_known {
-        return is_shared(wants);
+pub(super) fn try_defer(router: &mut Router, from: ShardId, update: &InterestUpdate<'_>) -> bool {
+    if router.standby.is_parcel_in_table {
+        return is_shared(update);
     }
-    let Stage::Replaying(rest) = &mut router.standby.stage else {
+    let Stage::Replaying(state) = &mut router.standby.stage else {
         return false;
     };
-    is_shared(wants) && {
-        rest.later.push_back(Update::new(from, wants));
+    is_shared(update) && {
+        state.queued.push_back(OwnedUpdate::new(from, update));
         // Replay two updates for each one queued, so that the replay ends however fast they arrive.
         replay(router, 2);
         true
@@ -254,26 +258,30 @@ pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<
 }
 
 /// Handles [`LinkControl::LeaveStandby`].
-pub fn begin_replay(router: &mut Router) {
+pub fn start_replay(router: &mut Router) {
     if let Stage::Sharing(shared) = &router.standby.stage {
-        let Table { parts, stamps, .. } = shared.lock().clone();
-        router.standby.stamps = stamps;
+        let Table {
+            parts,
+            last_sealed_at,
+            ..
+        } = shared.lock().clone();
+        router.standby.snapshot_sealed_at = last_sealed_at;
         router.standby.stage = Stage::Replaying(Replay {
             parts,
             current_part: Vec::new(),
-            later: VecDeque::new(),
+            queued: VecDeque::new(),
         });
     }
 }
 
-/// Whether [`replay_some`] has something to do.
+/// Whether [`replay_batch`] has something to do.
 #[inline]
 pub fn is_replaying(router: &Router) -> bool {
     matches!(router.standby.stage, Stage::Replaying(_))
 }
 
 #[inline]
-pub fn replay_some(router: &mut Router) {
+pub fn replay_batch(router: &mut Router) {
     if is_replaying(router) {
         replay(router, REPLAY_BATCH);
     }
@@ -282,27 +290,27 @@ pub fn replay_some(router: &mut Router) {
 /// Makes the shard ready for a session or link, and tells the next shard to get ready in the
 /// background.
 pub fn leave(router: &mut Router) {
-    begin_replay(router);
+    start_replay(router);
     replay(router, usize::MAX);
     if let Some(next) = router.standby.successor.take() {
-        link_mail::mail(router, next, LinkControl::LeaveStandby);
+        link_mail::send_control(router, next, LinkControl::LeaveStandby);
     }
 }
 
 fn replay(router: &mut Router, updates_max: usize) {
-    let Stage::Replaying(rest) = &mut router.standby.stage else {
+    let Stage::Replaying(state) = &mut router.standby.stage else {
         return;
     };
     for _ in 0..updates_max {
-        let Some(update) = rest.next() else {
+        let Some(update) = state.next() else {
             router.standby.stage = Stage::Ready;
-            router.interest.is_incomplete = false;
+            router.interest.is_on_standby = false;
             return;
         };
         router.interest.budget.charge(price::OPERATION);
         router
             .interest
-            .apply_peer_update(update.from, &update.borrowed());
+            .apply_peer_update(update.from, &update.as_update());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests that a shard that was on standby routes like one that always had its own index.
 
 use super::*;
-use crate::interest::{Memo, Scope};
+use crate::interest::{CacheHint, Scope};
 use crate::router::tests::{join, routers};
 use proptest::prelude::*;
 use std::time::Duration;
@@ -13,12 +13,12 @@ const NUMBERS: u32 = 12;
 
 /// Processes up to `parcels` parcels. `between` runs after each item.
 fn drain(router: &mut Router, parcels: u32, mut between: impl FnMut(&mut Router)) {
-    router.lanes.begin_drain(|| Now::NEVER);
+    router.lanes.start_drain(|| Now::NEVER);
     for _ in 0..parcels {
         let Some((from, parcel)) = router.lanes.next_arrival() else {
             return;
         };
-        begin_parcel(router, from, &parcel);
+        start_parcel(router, from, &parcel);
         for item in parcel.items() {
             if let Item::InterestUpdate(wants) = item {
                 router.apply_peer_update(from, &wants);
@@ -39,7 +39,7 @@ fn routes(router: &mut Router) -> Vec<(u64, bool)> {
                 .replace(['*', '>'], "x");
             let interest = &mut router.interest;
             let subject = subject.as_bytes();
-            let known = interest.answer(scope, subject, &mut Memo::default());
+            let known = interest.answer(scope, subject, &mut CacheHint::default());
             let shards = known.expect("a subject").answer.shards().bits();
             routes.push((shards, interest.has_group_interest(scope, subject, b"q")));
         }
@@ -57,7 +57,7 @@ proptest! {
         let shared = SharedInterest::new(ShardId(3));
         for router in &mut all {
             router.interest.use_hashed_patterns();
-            begin(router, shared.clone());
+            start(router, shared.clone());
         }
         let mut subscriptions = Vec::new();
         for _ in 0..600 {
@@ -77,7 +77,7 @@ proptest! {
                 }
                 3 => _ = all[owner].lanes.push(|| now),
                 _ => drain(&mut all[any], rng.below(5), |router| match rng.below(150) {
-                    0 => begin_replay(router),
+                    0 => start_replay(router),
                     1..10 => replay(router, 3),
                     _ => {}
                 }),

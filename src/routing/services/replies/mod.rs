@@ -14,18 +14,18 @@
 //!   limit, new entries are rejected and existing ones stay.
 
 use super::expired_replies::ExpiredReplies;
-use super::latency::Measured;
-use super::refusals::Asked;
+use super::latency::Measurement;
+use super::refusals::RequestOrigin;
 use crate::account::ExportId;
-use crate::router::PULL_MARK;
+use crate::router::PULL_SUFFIX;
 use std::hash::BuildHasher;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::key_table::KeyTable;
-use trunkline_base::keyed::Keyed;
+use trunkline_base::keyed::KeyedHasher;
 use trunkline_base::limits::{
-    RESPONSE_BYTES, RESPONSES_AWAITED_MAX, RESPONSES_BYTES_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX,
+    ACCOUNT_RESPONSES_BYTES_MAX, PENDING_RESPONSES_MAX, RESPONSE_BYTES, RESPONSES_BYTES_MAX,
     RESPONSES_SEARCHED_MAX,
 };
 use trunkline_base::secrets::Secrets;
@@ -37,7 +37,7 @@ use trunkline_configuration::model::ResponseKind;
 const NONE: u32 = u32::MAX;
 
 /// The last token of a measured response's subject.
-const MEASURED: &[u8] = b".T";
+const MEASURED_SUFFIX: &[u8] = b".T";
 /// The length of the number in a reply subject, in base-62 digits: a 32-bit key (`TOKEN_LEN`) and a
 /// 64-bit random tag (`TAG_LEN`). Every responder knows the prefix, and an entry may be pending for
 /// minutes, so 32 random bits could be brute-forced.
@@ -55,18 +55,18 @@ pub(super) struct Replies {
     measured_suffix: Box<[u8]>,
     entries: Slab<Entry>,
     /// One expiry list per distinct threshold. There are only a few.
-    lists: Vec<List>,
+    lists: Vec<ExpiryList>,
     /// The newest entry for each importing account and reply subject. It links to the earlier ones.
     by_reply: KeyTable,
-    hasher: Keyed,
+    hasher: KeyedHasher,
     /// The generator for the random parts of numbers.
-    numbers: Secrets,
+    tag_rng: Secrets,
     /// A separate generator for IDs that subscribers see, which must reveal nothing about
-    /// `numbers`.
+    /// `tag_rng`.
     event_ids: Secrets,
-    max: usize,
+    entries_max: usize,
     /// Bytes of the entries, by importing account.
-    bytes_of: Vec<usize>,
+    bytes_by_account: Vec<usize>,
     /// Bytes of all entries.
     bytes: usize,
     /// The subjects and importing accounts of removed pull requests whose end has not been
@@ -88,11 +88,11 @@ pub(super) struct PendingResponse {
     pub(super) kind: ResponseKind,
     pub(super) threshold: Duration,
     /// The measurement, if there is one.
-    pub(super) measured: Option<Box<Measured>>,
+    pub(super) measurement: Option<Box<Measurement>>,
     /// Whether the request is a pull from a consumer, whose requester is announced to all shards.
     pub(super) is_pull: bool,
     /// Set for a request that an account's JetStream may reject.
-    pub(super) asked: Option<Box<Asked>>,
+    pub(super) origin: Option<Box<RequestOrigin>>,
 }
 
 impl PendingResponse {
@@ -104,22 +104,22 @@ impl PendingResponse {
 
 #[derive(Debug)]
 struct Entry {
-    awaited: PendingResponse,
+    pending: PendingResponse,
     /// The size charged against the limits.
     bytes: usize,
     tag: u64,
-    since: Now,
+    timeout_started_at: Now,
     list: u32,
     next: u32,
     previous: u32,
     /// The entries before and after this one that have the same importing account and reply.
-    earlier: u32,
-    later: u32,
+    older: u32,
+    newer: u32,
 }
 
 /// Entries of one threshold, oldest first.
 #[derive(Debug)]
-struct List {
+struct ExpiryList {
     threshold: Duration,
     first: u32,
     last: u32,
@@ -132,15 +132,15 @@ impl Replies {
         prefix.push(b'.');
         Replies {
             prefix: prefix.into(),
-            measured_suffix: MEASURED.into(),
+            measured_suffix: MEASURED_SUFFIX.into(),
             entries: Slab::new(),
             lists: Vec::new(),
             by_reply: KeyTable::new(),
-            hasher: Keyed::with_seed(secrets.next_u64()),
+            hasher: KeyedHasher::with_seed(secrets.next_u64()),
             event_ids: secrets.child(),
-            numbers: secrets,
-            max: RESPONSES_AWAITED_MAX,
-            bytes_of: Vec::new(),
+            tag_rng: secrets,
+            entries_max: PENDING_RESPONSES_MAX,
+            bytes_by_account: Vec::new(),
             bytes: 0,
             ended_pulls: Vec::new(),
             expired: ExpiredReplies::default(),
@@ -148,8 +148,8 @@ impl Replies {
     }
 
     /// Includes this server's hash in the subjects of measured responses from now on.
-    pub(super) fn name_server(&mut self, hash: &str) {
-        self.measured_suffix = [b".", hash.as_bytes(), MEASURED].concat().into();
+    pub(super) fn set_server_hash(&mut self, hash: &str) {
+        self.measured_suffix = [b".", hash.as_bytes(), MEASURED_SUFFIX].concat().into();
     }
 
     /// The prefix of all of this shard's reply subjects.
@@ -159,7 +159,7 @@ impl Replies {
 
     /// Generates an event ID. Collisions are as unlikely as with nats-server's.
     pub(super) fn event_id(&mut self) -> String {
-        self.event_ids.name()
+        self.event_ids.next_name()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -169,45 +169,46 @@ impl Replies {
     /// Adds a pending response. Returns the entry's key.
     ///
     /// # Errors
-    /// Returns `awaited` if a limit is reached.
-    pub(super) fn wait_for(
+    /// Returns `pending` if a limit is reached.
+    pub(super) fn insert(
         &mut self,
-        awaited: PendingResponse,
+        pending: PendingResponse,
         now: Now,
     ) -> Result<u32, PendingResponse> {
-        let bytes = weight(&awaited);
-        let account = awaited.importer.index();
-        if self.bytes_of.len() <= account {
-            self.bytes_of.resize(account + 1, 0);
+        let bytes = entry_bytes(&pending);
+        let account = pending.importer.index();
+        if self.bytes_by_account.len() <= account {
+            self.bytes_by_account.resize(account + 1, 0);
         }
         // An account may hold at most as many bytes as are still free. So some bytes always remain
         // free, however many accounts collude.
         let free = RESPONSES_BYTES_MAX - self.bytes;
-        let share = RESPONSES_OF_ACCOUNT_BYTES_MAX.min(free);
-        if self.entries.len() >= self.max || self.bytes_of[account] + bytes > share {
-            return Err(awaited);
+        let share = ACCOUNT_RESPONSES_BYTES_MAX.min(free);
+        if self.entries.len() >= self.entries_max || self.bytes_by_account[account] + bytes > share
+        {
+            return Err(pending);
         }
         self.bytes += bytes;
-        self.bytes_of[account] += bytes;
-        let list = self.list_of(awaited.threshold);
-        let tag = self.numbers.next_u64();
-        let hash = self.hash(awaited.importer, &awaited.reply);
-        let earlier = self.last_of(awaited.importer, &awaited.reply);
+        self.bytes_by_account[account] += bytes;
+        let list = self.list_for(pending.threshold);
+        let tag = self.tag_rng.next_u64();
+        let hash = self.hash(pending.importer, &pending.reply);
+        let older = self.newest_for(pending.importer, &pending.reply);
         let key = self.entries.insert(Entry {
-            awaited,
+            pending,
             bytes,
             tag,
-            since: now,
+            timeout_started_at: now,
             list,
             next: NONE,
             previous: NONE,
-            earlier: earlier.unwrap_or(NONE),
-            later: NONE,
+            older: older.unwrap_or(NONE),
+            newer: NONE,
         });
         self.append(key);
-        if let Some(earlier) = earlier {
-            self.entries[earlier].later = key;
-            self.by_reply.remove(hash, earlier);
+        if let Some(older) = older {
+            self.entries[older].newer = key;
+            self.by_reply.remove(hash, older);
         }
         self.by_reply.insert(hash, key);
         Ok(key)
@@ -220,10 +221,10 @@ impl Replies {
         let entry = &self.entries[key];
         write_number(u64::from(key), TOKEN_LEN, &mut subject);
         write_number(entry.tag, TAG_LEN, &mut subject);
-        if entry.awaited.is_pull {
-            subject.push(PULL_MARK);
+        if entry.pending.is_pull {
+            subject.push(PULL_SUFFIX);
         }
-        if entry.awaited.measured.is_some() {
+        if entry.pending.measurement.is_some() {
             subject.extend_from_slice(&self.measured_suffix);
         }
         subject
@@ -235,66 +236,66 @@ impl Replies {
         let digits = digits
             .strip_suffix(&*self.measured_suffix)
             .unwrap_or(digits);
-        let digits = digits.strip_suffix(&[PULL_MARK]).unwrap_or(digits);
-        let (slot, tag) = digits.split_first_chunk::<TOKEN_LEN>()?;
-        let key = u32::try_from(read_number(slot)?).ok()?;
+        let digits = digits.strip_suffix(&[PULL_SUFFIX]).unwrap_or(digits);
+        let (key_digits, tag) = digits.split_first_chunk::<TOKEN_LEN>()?;
+        let key = u32::try_from(read_number(key_digits)?).ok()?;
         let tag = read_number(
             tag.first_chunk::<TAG_LEN>()
-                .filter(|all| all.len() == tag.len())?,
+                .filter(|chunk| chunk.len() == tag.len())?,
         )?;
         let entry = self.entries.get(key)?;
-        (entry.tag == tag && entry.awaited.exporter == account).then_some(key)
+        (entry.tag == tag && entry.pending.exporter == account).then_some(key)
     }
 
     pub(super) fn get(&self, key: u32) -> Option<&PendingResponse> {
-        self.entries.get(key).map(|entry| &entry.awaited)
+        self.entries.get(key).map(|entry| &entry.pending)
     }
 
     pub(super) fn get_mut(&mut self, key: u32) -> Option<&mut PendingResponse> {
-        self.entries.get_mut(key).map(|entry| &mut entry.awaited)
+        self.entries.get_mut(key).map(|entry| &mut entry.pending)
     }
 
     /// Restarts an entry's timeout, after one of several responses arrived.
     pub(super) fn refresh(&mut self, key: u32, now: Now) {
         self.unlink(key);
-        self.entries[key].since = now;
+        self.entries[key].timeout_started_at = now;
         self.append(key);
     }
 
     pub(super) fn remove(&mut self, key: u32) -> Option<PendingResponse> {
-        let awaited = self.get(key)?;
-        if awaited.is_pull {
-            let ended = (self.subject(key), awaited.importer);
+        let pending = self.get(key)?;
+        if pending.is_pull {
+            let ended = (self.subject(key), pending.importer);
             self.ended_pulls.push(ended);
         }
         self.unlink(key);
         let Entry {
-            awaited,
+            pending,
             bytes,
-            earlier,
-            later,
+            older,
+            newer,
             ..
         } = self.entries.remove(key)?;
-        if earlier != NONE {
-            self.entries[earlier].later = later;
+        if older != NONE {
+            self.entries[older].newer = newer;
         }
-        if later != NONE {
-            self.entries[later].earlier = earlier;
+        if newer != NONE {
+            self.entries[newer].older = older;
         } else {
-            let hash = self.hash(awaited.importer, &awaited.reply);
+            let hash = self.hash(pending.importer, &pending.reply);
             self.by_reply.remove(hash, key);
-            if earlier != NONE {
-                self.by_reply.insert(hash, earlier);
+            if older != NONE {
+                self.by_reply.insert(hash, older);
             }
         }
         self.bytes -= bytes;
-        self.bytes_of[awaited.importer.index()] -= bytes;
+        self.bytes_by_account[pending.importer.index()] -= bytes;
         if self.entries.is_empty() {
             // Free the tables, which may be large after a flood.
             self.by_reply = KeyTable::new();
-            self.bytes_of = Vec::new();
+            self.bytes_by_account = Vec::new();
         }
-        Some(awaited)
+        Some(pending)
     }
 
     /// Removes the entry for messages to `subject` in `account`, if there is one.
@@ -312,32 +313,32 @@ impl Replies {
     /// follows the reply subjects back towards the original requester. It stops at a pull, because
     /// other shards know the entries of pulls only.
     pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
-        let mut requester = self.entries[key].awaited.requester();
-        while let Some(earlier) = self
+        let mut requester = self.entries[key].pending.requester();
+        while let Some(earlier_hop) = self
             .find(requester.0, requester.1)
             .and_then(|key| self.get(key))
-            && !earlier.is_pull
+            && !earlier_hop.is_pull
         {
-            requester = earlier.requester();
+            requester = earlier_hop.requester();
         }
         requester
     }
 
     /// When the next entry expires.
     pub(super) fn deadline(&self) -> Option<Now> {
-        let key = self.earliest()?;
+        let key = self.next_to_expire()?;
         Some(self.expiry(key))
     }
 
     /// Removes and returns an expired entry, if there is one.
-    pub(super) fn expired(&mut self, now: Now) -> Option<PendingResponse> {
-        let key = self.earliest()?;
+    pub(super) fn pop_expired(&mut self, now: Now) -> Option<PendingResponse> {
+        let key = self.next_to_expire()?;
         if self.expiry(key) > now {
             return None;
         }
         // An expired pull is not recorded. A long pull ends with a status message, and losing that
         // is harmless.
-        if !self.entries[key].awaited.is_pull {
+        if !self.entries[key].pending.is_pull {
             self.expired.insert(self.subject(key), now);
         }
         self.remove(key)
@@ -350,24 +351,24 @@ impl Replies {
 
     /// The entries whose reply subject matches `pattern`. Returns only some of them, or none, if
     /// there are too many to search at once.
-    pub(super) fn of(&self, importer: AccountId, pattern: Pattern<'_>) -> Vec<u32> {
+    pub(super) fn find_matching(&self, importer: AccountId, pattern: Pattern<'_>) -> Vec<u32> {
         let bytes = pattern.as_bytes();
         if pattern.is_literal() {
-            let earlier = |key: &u32| Some(self.entries[*key].earlier).filter(|key| *key != NONE);
-            let found = std::iter::successors(self.last_of(importer, bytes), earlier);
+            let older = |key: &u32| Some(self.entries[*key].older).filter(|key| *key != NONE);
+            let found = std::iter::successors(self.newest_for(importer, bytes), older);
             return found.take(RESPONSES_SEARCHED_MAX).collect();
         }
         if self.entries.len() > RESPONSES_SEARCHED_MAX {
             return Vec::new();
         }
         let entries = self.entries.iter();
-        let of = entries.filter(|(_, entry)| {
-            entry.awaited.importer == importer && matches(bytes, &entry.awaited.reply)
+        let matching = entries.filter(|(_, entry)| {
+            entry.pending.importer == importer && matches(bytes, &entry.pending.reply)
         });
-        of.map(|(key, _)| key).collect()
+        matching.map(|(key, _)| key).collect()
     }
 
-    fn earliest(&self) -> Option<u32> {
+    fn next_to_expire(&self) -> Option<u32> {
         let fronts = self.lists.iter().map(|list| list.first);
         fronts
             .filter(|key| *key != NONE)
@@ -376,29 +377,29 @@ impl Replies {
 
     fn expiry(&self, key: u32) -> Now {
         let entry = &self.entries[key];
-        entry.since.after(entry.awaited.threshold)
+        entry.timeout_started_at.after(entry.pending.threshold)
     }
 
     /// The newest entry with this reply subject.
-    fn last_of(&self, importer: AccountId, reply: &[u8]) -> Option<u32> {
-        let is_it = |key: u32| {
-            let awaited = &self.entries[key].awaited;
-            awaited.importer == importer && *awaited.reply == *reply
+    fn newest_for(&self, importer: AccountId, reply: &[u8]) -> Option<u32> {
+        let is_match = |key: u32| {
+            let pending = &self.entries[key].pending;
+            pending.importer == importer && *pending.reply == *reply
         };
-        self.by_reply.find(self.hash(importer, reply), is_it)
+        self.by_reply.find(self.hash(importer, reply), is_match)
     }
 
     fn hash(&self, importer: AccountId, reply: &[u8]) -> u64 {
         self.hasher.hash_one((importer, reply))
     }
 
-    fn list_of(&mut self, threshold: Duration) -> u32 {
-        let known = self
+    fn list_for(&mut self, threshold: Duration) -> u32 {
+        let existing = self
             .lists
             .iter()
             .position(|list| list.threshold == threshold);
-        let index = known.unwrap_or_else(|| {
-            self.lists.push(List {
+        let index = existing.unwrap_or_else(|| {
+            self.lists.push(ExpiryList {
                 threshold,
                 first: NONE,
                 last: NONE,
@@ -437,23 +438,28 @@ impl Replies {
     }
 }
 
-fn weight(awaited: &PendingResponse) -> usize {
-    let measured = awaited.measured.as_deref().map_or(0, Measured::bytes);
-    let asked = awaited.asked.as_ref();
-    let asked = asked.map_or(0, |asked| size_of::<Asked>() + asked.subject.len());
-    RESPONSE_BYTES + awaited.reply.len() + measured + asked
+fn entry_bytes(pending: &PendingResponse) -> usize {
+    let measurement = pending
+        .measurement
+        .as_deref()
+        .map_or(0, Measurement::memory_bytes);
+    let origin = pending.origin.as_ref();
+    let origin = origin.map_or(0, |origin| {
+        size_of::<RequestOrigin>() + origin.subject.len()
+    });
+    RESPONSE_BYTES + pending.reply.len() + measurement + origin
 }
 
 /// Whether `subject` is the reply subject of a request that some shard measures.
 #[inline]
 pub fn is_measured(subject: &[u8]) -> bool {
-    is_imported_reply(subject) && subject.ends_with(MEASURED)
+    is_imported_reply(subject) && subject.ends_with(MEASURED_SUFFIX)
 }
 
 /// Writes the `len` lowest base-62 digits of a number, least significant first.
-fn write_number(mut number: u64, len: usize, into: &mut Vec<u8>) {
+fn write_number(mut number: u64, len: usize, out: &mut Vec<u8>) {
     for _ in 0..len {
-        into.push(DIGITS[(number % 62) as usize]);
+        out.push(DIGITS[(number % 62) as usize]);
         number /= 62;
     }
 }

@@ -12,9 +12,9 @@ fn awaited(importer: u32, reply: &str, threshold: u64) -> PendingResponse {
         export: ExportId::first_of(AccountId(9)),
         kind: ResponseKind::Stream,
         threshold: Duration::from_secs(threshold),
-        measured: None,
+        measurement: None,
         is_pull: false,
-        asked: None,
+        origin: None,
     }
 }
 
@@ -70,14 +70,14 @@ proptest! {
     #[test]
     fn they_are_what_a_list_would_be(operations in prop::collection::vec(operation(), 0..120)) {
         let mut replies = Replies::new(Secrets::from_seed(3));
-        replies.max = 8;
+        replies.entries_max = 8;
         let mut known: Vec<Known> = Vec::new();
         let mut now = 0;
         for operation in operations {
             match operation {
                 Operation::Wait { importer, reply, threshold } => {
                     let reply = REPLIES[reply];
-                    let begun = replies.wait_for(awaited(importer, reply, threshold), at(now));
+                    let begun = replies.insert(awaited(importer, reply, threshold), at(now));
                     prop_assert_eq!(begun.is_err(), known.len() == 8);
                     let Ok(key) = begun else { continue };
                     let subject = replies.subject(key);
@@ -104,7 +104,7 @@ proptest! {
                 Operation::Pass(seconds) => {
                     now += seconds;
                     let mut expired = 0;
-                    while let Some(gone) = replies.expired(at(now)) {
+                    while let Some(gone) = replies.pop_expired(at(now)) {
                         prop_assert_eq!(gone.exporter, AccountId(9));
                         expired += 1;
                     }
@@ -119,7 +119,7 @@ proptest! {
                     };
                     let mut wanted: Vec<u32> = known.iter().filter(of).map(|entry| entry.key).collect();
                     let pattern = Pattern::new(pattern.as_bytes()).expect("valid");
-                    let mut found = replies.of(AccountId(importer), pattern);
+                    let mut found = replies.find_matching(AccountId(importer), pattern);
                     wanted.sort_unstable();
                     found.sort_unstable();
                     prop_assert_eq!(found, wanted);
@@ -135,7 +135,7 @@ proptest! {
 fn a_subject_that_was_not_handed_out_finds_nothing() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let key = replies
-        .wait_for(awaited(1, "i", 120), Now::ZERO)
+        .insert(awaited(1, "i", 120), Now::ZERO)
         .expect("there is room");
     let subject = replies.subject(key);
     assert_eq!(subject.len(), "_R_.123456.".len() + NUMBER_LEN);
@@ -158,13 +158,13 @@ fn among_too_many_none_is_looked_for_by_a_wildcard() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let pattern = Pattern::new(b"i.*").expect("valid");
     for number in 0..=RESPONSES_SEARCHED_MAX {
-        assert_eq!(replies.of(AccountId(1), pattern).len(), number);
-        let begun = replies.wait_for(awaited(1, &format!("i.{number}"), 120), Now::ZERO);
+        assert_eq!(replies.find_matching(AccountId(1), pattern).len(), number);
+        let begun = replies.insert(awaited(1, &format!("i.{number}"), 120), Now::ZERO);
         begun.expect("there is room");
     }
-    assert_eq!(replies.of(AccountId(1), pattern).len(), 0);
+    assert_eq!(replies.find_matching(AccountId(1), pattern).len(), 0);
     let literal = Pattern::new(b"i.7").expect("valid");
-    assert_eq!(replies.of(AccountId(1), literal).len(), 1);
+    assert_eq!(replies.find_matching(AccountId(1), literal).len(), 1);
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn the_next_number_does_not_follow_from_those_before() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let mut tags = std::collections::HashSet::new();
     for _ in 0..2000 {
-        let begun = replies.wait_for(awaited(1, "i", 120), Now::ZERO);
+        let begun = replies.insert(awaited(1, "i", 120), Now::ZERO);
         let key = begun.expect("there is room");
         let subject = replies.subject(key);
         // The slot is always the same, so only the random part differs.
@@ -195,16 +195,16 @@ fn an_account_at_its_limit_takes_nothing_from_others() {
     let mut replies = Replies::new(Secrets::from_seed(3));
     let long = "r".repeat(4_000);
     let mut keys = Vec::new();
-    while let Ok(key) = replies.wait_for(awaited(1, &long, 5), Now::ZERO) {
+    while let Ok(key) = replies.insert(awaited(1, &long, 5), Now::ZERO) {
         keys.push(key);
     }
     let each = RESPONSE_BYTES + long.len();
-    assert_eq!(keys.len(), RESPONSES_OF_ACCOUNT_BYTES_MAX / each);
-    let others = replies.wait_for(awaited(2, &long, 1), Now::ZERO);
+    assert_eq!(keys.len(), ACCOUNT_RESPONSES_BYTES_MAX / each);
+    let others = replies.insert(awaited(2, &long, 1), Now::ZERO);
     others.expect("another account has its own room");
     assert_eq!(replies.len(), keys.len() + 1, "nothing made room");
     replies.remove(keys[0]).expect("it is waited for");
-    let again = replies.wait_for(awaited(1, &long, 5), Now::ZERO);
+    let again = replies.insert(awaited(1, &long, 5), Now::ZERO);
     again.expect("there is room again");
 }
 
@@ -216,17 +216,17 @@ fn expensive_all_accounts_together_are_bounded_and_memory_comes_back() {
     for importer in 0..12 {
         let mut begun = 0;
         while replies
-            .wait_for(awaited(importer, &long, 5), Now::ZERO)
+            .insert(awaited(importer, &long, 5), Now::ZERO)
             .is_ok()
         {
             begun += 1;
         }
         assert!(begun > 0, "account {importer} finds room");
     }
-    let half = RESPONSES_OF_ACCOUNT_BYTES_MAX / 2;
+    let half = ACCOUNT_RESPONSES_BYTES_MAX / 2;
     assert!(replies.bytes > RESPONSES_BYTES_MAX - half);
     assert!(replies.bytes + each <= RESPONSES_BYTES_MAX);
-    while replies.expired(at(6)).is_some() {}
+    while replies.pop_expired(at(6)).is_some() {}
     assert_eq!((replies.len(), replies.bytes), (0, 0));
     assert_eq!(replies.by_reply.capacity(), 0);
 }
@@ -235,10 +235,10 @@ fn expensive_all_accounts_together_are_bounded_and_memory_comes_back() {
 #[test]
 fn a_hundred_thousand_requests_with_one_reply_cost_what_others_do() {
     let mut replies = Replies::new(Secrets::from_seed(3));
-    let begun = (0..100_000).map(|_| replies.wait_for(awaited(0, "i.a", 5), at(0)).ok());
+    let begun = (0..100_000).map(|_| replies.insert(awaited(0, "i.a", 5), at(0)).ok());
     let keys: Vec<u32> = begun.map(|key| key.expect("below the limit")).collect();
     let pattern = Pattern::new(b"i.a").expect("valid");
-    let found = replies.of(AccountId(0), pattern);
+    let found = replies.find_matching(AccountId(0), pattern);
     assert_eq!(
         found.len(),
         RESPONSES_SEARCHED_MAX,
@@ -249,7 +249,7 @@ fn a_hundred_thousand_requests_with_one_reply_cost_what_others_do() {
         assert!(replies.remove(key).is_some());
     }
     assert_eq!(
-        (replies.of(AccountId(0), pattern), replies.len()),
+        (replies.find_matching(AccountId(0), pattern), replies.len()),
         (Vec::new(), 0)
     );
 }

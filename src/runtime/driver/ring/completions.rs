@@ -16,7 +16,7 @@ pub(super) enum RingOperation {
     Send = 3,
     Writable = 4,
     Cancel = 5,
-    Bell = 6,
+    Doorbell = 6,
     Write = 7,
 }
 
@@ -25,17 +25,17 @@ pub(super) enum RingOperation {
 pub(super) fn user_data(kind: RingOperation, id: ConnectionId) -> u64 {
     let slot = id.slot.0;
     assert!(slot < 1 << 28, "connections are limited far below 2^28");
-    (kind as u64) << 60 | u64::from(slot) << 32 | u64::from(id.reuse)
+    (kind as u64) << 60 | u64::from(slot) << 32 | u64::from(id.generation)
 }
 
 /// Converts a completion into an event. Returns `None` for the completion of a cancellation.
-pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
+pub(super) fn to_event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
     let data = entry.user_data();
     let slot = Slot((data >> 32) as u32 & ((1 << 28) - 1));
     #[allow(clippy::cast_possible_truncation, reason = "the low half is wanted")]
     let id = ConnectionId {
         slot,
-        reuse: data as u32,
+        generation: data as u32,
     };
     let is_last = !cqueue::more(entry.flags());
     let result =
@@ -45,7 +45,7 @@ pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
             match (result, cqueue::buffer_select(entry.flags())) {
                 (Ok(len), Some(buffer)) if len > 0 => Event::Received {
                     id,
-                    bytes: buffers.lend(buffer, len),
+                    bytes: buffers.claim(buffer, len),
                     is_last,
                 },
                 (Ok(_), _) => Event::ReceiveEnded { id, error: None },
@@ -58,7 +58,7 @@ pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
         kind if kind == RingOperation::Send as u64 => Event::Sent { id, result },
         kind if kind == RingOperation::Writable as u64 => Event::Writable { id },
         kind if kind == RingOperation::Write as u64 => Event::Written { result },
-        kind if kind == RingOperation::Bell as u64 => Event::Rung { is_last },
+        kind if kind == RingOperation::Doorbell as u64 => Event::Doorbell { is_last },
         kind if kind == RingOperation::Accept as u64 => {
             // For an accept, the slot field holds the listener's ID.
             let listener = ListenerId(u8::try_from(slot.0).ok()?);

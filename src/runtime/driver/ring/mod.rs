@@ -19,7 +19,7 @@ mod completions;
 
 use super::Event;
 use super::buffers::Buffers;
-use completions::{RingOperation, event, user_data};
+use completions::{RingOperation, to_event, user_data};
 use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode};
@@ -31,12 +31,12 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_protocols::wire::listener::ListenerId;
-use trunkline_wal::Write;
+use trunkline_wal::BatchWrite;
 
-const SUBMISSIONS: u32 = 1024;
-const COMPLETIONS: u32 = 16 * 1024;
+const SQ_ENTRIES: u32 = 1024;
+const CQ_ENTRIES: u32 = 16 * 1024;
 /// Maximum number of completions reaped per turn.
-const REAPED_MAX: usize = 1024;
+const MAX_REAPED: usize = 1024;
 /// How long an idle shard waits before resubmitting after the kernel ran out of memory.
 const SUBMIT_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// `IORING_ENTER_GETEVENTS`: run deferred work.
@@ -49,22 +49,22 @@ pub(crate) struct Ring {
     /// Whether the kernel's flag for deferred work is set although there is no work. The kernel
     /// queues work before it sets the flag. If this thread takes the work in between, the flag
     /// stays set until there is work again.
-    is_flag_stale: bool,
+    is_taskrun_flag_stale: bool,
     /// Submissions that did not fit into the submission queue, in order.
     overflow: VecDeque<Entry>,
     /// The error with which the kernel rejected the last submission attempt, if it did.
-    refusal: Option<Errno>,
+    rejection: Option<Errno>,
     /// A deferred error, which the next turn returns.
     failure: Option<io::Error>,
     /// Descriptors to be closed once nothing is queued.
-    parting: Vec<OwnedFd>,
+    pending_close: Vec<OwnedFd>,
     /// The number of sends whose completions have not been reaped.
-    sending: usize,
+    sends_in_flight: usize,
     /// The batch that the kernel is writing. It is never dropped in flight, because the kernel may
     /// read it even after the ring is closed.
-    writing: Option<ManuallyDrop<Write>>,
+    write_in_flight: Option<ManuallyDrop<BatchWrite>>,
     /// The written batch, from its completion until the event loop takes it with `take_write`.
-    written: Option<Write>,
+    completed_write: Option<BatchWrite>,
 }
 
 impl Ring {
@@ -73,7 +73,7 @@ impl Ring {
     /// # Errors
     /// If the kernel rejects either.
     pub(super) fn new() -> io::Result<(Ring, Buffers)> {
-        let uring = builder().build(SUBMISSIONS)?;
+        let uring = builder().build(SQ_ENTRIES)?;
         let buffers = Buffers::register(&uring)?;
         let mut sleep_flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         // Since Linux 6.15, a thread can declare that it is not waiting for a disk. Without that,
@@ -84,14 +84,14 @@ impl Ring {
         let mut ring = Ring {
             uring,
             sleep_flags,
-            is_flag_stale: false,
+            is_taskrun_flag_stale: false,
             overflow: VecDeque::new(),
-            refusal: None,
+            rejection: None,
             failure: None,
-            parting: Vec::new(),
-            sending: 0,
-            writing: None,
-            written: None,
+            pending_close: Vec::new(),
+            sends_in_flight: 0,
+            write_in_flight: None,
+            completed_write: None,
         };
         // A system call filter may block `io_uring_enter` alone, so test it now.
         ring.enter(0)?;
@@ -118,14 +118,15 @@ impl Ring {
     #[inline]
     pub(super) fn has_work(&mut self) -> bool {
         let submissions = self.uring.submission();
-        let deferred = submissions.taskrun() && !self.is_flag_stale || submissions.cq_overflow();
+        let has_deferred_work =
+            submissions.taskrun() && !self.is_taskrun_flag_stale || submissions.cq_overflow();
         drop(submissions);
-        deferred || !self.uring.completion().is_empty()
+        has_deferred_work || !self.uring.completion().is_empty()
     }
 
     /// Whether only a system call can detect new completions. [`Ring::sleep`] makes one.
     pub(super) fn needs_syscall_to_poll(&self) -> bool {
-        self.is_flag_stale
+        self.is_taskrun_flag_stale
     }
 
     /// Whether any submissions have not reached the kernel yet.
@@ -137,37 +138,37 @@ impl Ring {
     /// The error with which the kernel rejected submissions for lack of memory, if it did. Retrying
     /// at once is pointless.
     #[inline]
-    pub(super) fn refusal(&self) -> Option<Errno> {
-        self.refusal
+    pub(super) fn rejection(&self) -> Option<Errno> {
+        self.rejection
     }
 
     /// Closes a descriptor as soon as no queued submission can refer to it.
     pub(super) fn close(&mut self, descriptor: OwnedFd) {
         if self.has_queued() {
-            self.parting.push(descriptor);
+            self.pending_close.push(descriptor);
         }
     }
 
     /// Starts polling an eventfd. Each write to it produces an event, and its value need not be
     /// read.
-    pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
+    pub(super) fn watch_doorbell(&mut self, doorbell: BorrowedFd<'_>) {
         let interest = libc::POLLIN as u32;
-        let entry = opcode::PollAdd::new(Fd(bell.as_raw_fd()), interest)
+        let entry = opcode::PollAdd::new(Fd(doorbell.as_raw_fd()), interest)
             .multi(true)
             .build();
-        self.queue(entry.user_data(user_data(RingOperation::Bell, NO_CONNECTION)));
+        self.queue(entry.user_data(user_data(RingOperation::Doorbell, NO_CONNECTION)));
     }
 
-    /// Submits the queue, and sleeps for `at_most` or until there are `arrivals` completions other
+    /// Submits the queue, and sleeps for `max_wait` or until there are `arrivals` completions other
     /// than sends.
     ///
     /// # Errors
     /// If the ring itself fails.
-    pub(super) fn linger(&mut self, arrivals: usize, at_most: Duration) -> io::Result<()> {
-        self.sleep(arrivals + self.sending, Some(at_most))
+    pub(super) fn linger(&mut self, arrivals: usize, max_wait: Duration) -> io::Result<()> {
+        self.sleep(arrivals + self.sends_in_flight, Some(max_wait))
     }
 
-    /// Submits the queue, and sleeps for `at_most` or until there are `completions` completions.
+    /// Submits the queue, and sleeps for `max_wait` or until there are `completions` completions.
     /// After a rejection, submits nothing and sleeps only briefly.
     ///
     /// # Errors
@@ -175,29 +176,30 @@ impl Ring {
     pub(super) fn sleep(
         &mut self,
         completions: usize,
-        at_most: Option<Duration>,
+        max_wait: Option<Duration>,
     ) -> io::Result<()> {
         let mut queued = self.uring.submission().len();
-        let mut at_most = at_most;
-        if self.refusal.is_some() {
+        let mut max_wait = max_wait;
+        if self.rejection.is_some() {
             queued = 0;
-            at_most = Some(at_most.map_or(SUBMIT_RETRY_DELAY, |time| time.min(SUBMIT_RETRY_DELAY)));
+            max_wait =
+                Some(max_wait.map_or(SUBMIT_RETRY_DELAY, |time| time.min(SUBMIT_RETRY_DELAY)));
         }
-        let timespec = at_most.map(Timespec::from);
-        let mut until = SubmitArgs::new();
+        let timespec = max_wait.map(Timespec::from);
+        let mut args = SubmitArgs::new();
         if let Some(timespec) = &timespec {
-            until = until.timespec(timespec);
+            args = args.timespec(timespec);
         }
-        let queued = u32::try_from(queued).unwrap_or(SUBMISSIONS);
-        let completions = u32::try_from(completions).unwrap_or(COMPLETIONS);
-        // SAFETY: `until` and its timespec match the flags, and outlive the call. Everything that
+        let queued = u32::try_from(queued).unwrap_or(SQ_ENTRIES);
+        let completions = u32::try_from(completions).unwrap_or(CQ_ENTRIES);
+        // SAFETY: `args` and its timespec match the flags, and outlive the call. Everything that
         // the submissions refer to is kept alive, as `queue` and `send` require.
-        let slept = unsafe {
+        let result = unsafe {
             let submitter = self.uring.submitter();
-            submitter.enter(queued, completions, self.sleep_flags.bits(), Some(&until))
+            submitter.enter(queued, completions, self.sleep_flags.bits(), Some(&args))
         };
         // The next turn detects whether the kernel rejected anything.
-        tolerate(slept).map(|_| ())
+        classify_enter_result(result).map(|_| ())
     }
 
     /// Submits the queue, runs the kernel's deferred work, and appends the completed events.
@@ -214,26 +216,27 @@ impl Ring {
         }
         let submissions = self.uring.submission();
         let is_queued = !submissions.is_empty();
-        let deferred = submissions.taskrun() || submissions.cq_overflow();
+        let has_deferred_work = submissions.taskrun() || submissions.cq_overflow();
         drop(submissions);
-        if is_queued || deferred {
+        if is_queued || has_deferred_work {
             self.submit()?;
         }
-        if !self.parting.is_empty() && !self.has_queued() {
+        if !self.pending_close.is_empty() && !self.has_queued() {
             // Dropping the descriptors closes them.
-            self.parting.clear();
+            self.pending_close.clear();
         }
         let completions = self.uring.completion();
         let is_empty = completions.is_empty();
-        for entry in completions.take(REAPED_MAX) {
-            let event = event(buffers, &entry);
-            self.sending -= usize::from(matches!(event, Some(Event::Sent { .. })));
+        for entry in completions.take(MAX_REAPED) {
+            let event = to_event(buffers, &entry);
+            self.sends_in_flight -= usize::from(matches!(event, Some(Event::Sent { .. })));
             if matches!(event, Some(Event::Written { .. })) {
-                self.written = self.writing.take().map(ManuallyDrop::into_inner);
+                self.completed_write = self.write_in_flight.take().map(ManuallyDrop::into_inner);
             }
             events.extend(event);
         }
-        self.is_flag_stale = is_empty && deferred && self.uring.submission().taskrun();
+        self.is_taskrun_flag_stale =
+            is_empty && has_deferred_work && self.uring.submission().taskrun();
         Ok(())
     }
 
@@ -256,15 +259,15 @@ impl Ring {
     }
 
     fn enter(&mut self, queued: usize) -> io::Result<()> {
-        let queued = u32::try_from(queued).unwrap_or(SUBMISSIONS);
+        let queued = u32::try_from(queued).unwrap_or(SQ_ENTRIES);
         // SAFETY: no argument structure is passed. Everything that the submissions refer to is kept
         // alive, as `queue` and `send` require.
-        let entered = unsafe {
+        let result = unsafe {
             self.uring
                 .submitter()
                 .enter::<libc::sigset_t>(queued, 0, GET_EVENTS, None)
         };
-        self.refusal = tolerate(entered)?;
+        self.rejection = classify_enter_result(result)?;
         Ok(())
     }
 
@@ -273,11 +276,11 @@ impl Ring {
         let entry = opcode::AcceptMulti::new(Fd(socket.as_raw_fd()))
             .flags(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK)
             .build();
-        self.queue(entry.user_data(user_data(RingOperation::Accept, slot_of(listener))));
+        self.queue(entry.user_data(user_data(RingOperation::Accept, listener_token(listener))));
     }
 
     pub(super) fn cancel_accept(&mut self, listener: ListenerId) {
-        self.cancel(user_data(RingOperation::Accept, slot_of(listener)));
+        self.cancel(user_data(RingOperation::Accept, listener_token(listener)));
     }
 
     /// Arms a multishot receive.
@@ -291,18 +294,18 @@ impl Ring {
         self.queue(entry.user_data(user_data(RingOperation::Receive, id)));
     }
 
-    /// Arms a receive for one buffer, of which the kernel fills at most `bytes_max`.
+    /// Arms a receive for one buffer, of which the kernel fills at most `max_bytes`.
     pub(super) fn receive_once(
         &mut self,
         socket: BorrowedFd<'_>,
         id: ConnectionId,
-        bytes_max: u16,
+        max_bytes: u16,
         buffers: &mut Buffers,
     ) {
         let entry = opcode::Recv::new(
             Fd(socket.as_raw_fd()),
             std::ptr::null_mut(),
-            bytes_max.into(),
+            max_bytes.into(),
         );
         let entry = entry
             .buf_group(buffers.group())
@@ -332,13 +335,13 @@ impl Ring {
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), bytes.as_ptr(), len)
             .flags(libc::MSG_NOSIGNAL | libc::MSG_WAITALL)
             .build();
-        self.sending += 1;
+        self.sends_in_flight += 1;
         self.queue(entry.user_data(user_data(RingOperation::Send, id)));
     }
 
     /// Queues the write of a batch. The caller keeps the file open until [`Event::Written`].
-    pub(crate) fn write(&mut self, file: BorrowedFd<'_>, write: Write) {
-        assert!(self.writing.is_none(), "one batch is out at a time");
+    pub(crate) fn write(&mut self, file: BorrowedFd<'_>, write: BatchWrite) {
+        assert!(self.write_in_flight.is_none(), "one batch is out at a time");
         let bytes = write.bytes();
         let len = u32::try_from(bytes.len()).expect("a batch is far smaller than 4 GiB");
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), bytes.as_ptr(), len)
@@ -347,24 +350,24 @@ impl Ring {
             // Force a kernel worker thread. Otherwise this thread would block on a file system that
             // is frozen or whose journal is full.
             .flags(Flags::ASYNC);
-        self.writing = Some(ManuallyDrop::new(write));
+        self.write_in_flight = Some(ManuallyDrop::new(write));
         self.queue(entry.user_data(user_data(RingOperation::Write, NO_CONNECTION)));
     }
 
     /// Takes back the batch after its [`Event::Written`].
-    pub(crate) fn take_write(&mut self) -> Option<Write> {
-        self.written.take()
+    pub(crate) fn take_write(&mut self) -> Option<BatchWrite> {
+        self.completed_write.take()
     }
 
-    fn cancel(&mut self, what: u64) {
-        let entry = opcode::AsyncCancel2::new(CancelBuilder::user_data(what)).build();
+    fn cancel(&mut self, target: u64) {
+        let entry = opcode::AsyncCancel2::new(CancelBuilder::user_data(target)).build();
         self.queue(entry.user_data(user_data(RingOperation::Cancel, NO_CONNECTION)));
     }
 
     #[inline]
     fn queue(&mut self, entry: Entry) {
         if !self.overflow.is_empty() || !self.push(&entry) {
-            self.queue_last(entry);
+            self.queue_overflow(entry);
         }
     }
 
@@ -372,14 +375,15 @@ impl Ring {
     #[inline]
     fn push(&mut self, entry: &Entry) -> bool {
         // SAFETY: the descriptor stays open until the kernel has consumed the submission
-        // ([`Ring::close`]). The memory is kept alive by the caller of `send`, or by `writing`.
+        // ([`Ring::close`]). The memory is kept alive by the caller of `send`, or by
+        // `write_in_flight`.
         unsafe { self.uring.submission().push(entry) }.is_ok()
     }
 
     /// Handles a full queue by submitting it once, immediately. If the kernel rejects that, the
     /// next turn retries.
     #[cold]
-    fn queue_last(&mut self, entry: Entry) {
+    fn queue_overflow(&mut self, entry: Entry) {
         self.overflow.push_back(entry);
         if self.overflow.len() == 1
             && let Err(failure) = self.submit()
@@ -392,20 +396,20 @@ impl Ring {
 /// For submissions that belong to no connection.
 const NO_CONNECTION: ConnectionId = ConnectionId {
     slot: Slot(0),
-    reuse: 0,
+    generation: 0,
 };
 
 /// Separates fatal errors of `io_uring_enter` from transient ones. Returns `Some` if the kernel
 /// currently has no memory for submissions.
-fn tolerate(entered: io::Result<usize>) -> io::Result<Option<Errno>> {
-    let Err(error) = entered else {
+fn classify_enter_result(result: io::Result<usize>) -> io::Result<Option<Errno>> {
+    let Err(error) = result else {
         return Ok(None);
     };
     match Errno::from_io_error(&error) {
         // The completion queue is full, a signal arrived, or the timeout expired. The next turn
         // continues.
         Some(Errno::BUSY | Errno::INTR | Errno::TIME) => Ok(None),
-        Some(refusal @ (Errno::AGAIN | Errno::NOMEM)) => Ok(Some(refusal)),
+        Some(rejection @ (Errno::AGAIN | Errno::NOMEM)) => Ok(Some(rejection)),
         _ => Err(error),
     }
 }
@@ -418,22 +422,22 @@ pub(crate) fn builder() -> io_uring::Builder {
         .setup_defer_taskrun()
         .setup_coop_taskrun()
         .setup_taskrun_flag()
-        .setup_cqsize(COMPLETIONS);
+        .setup_cqsize(CQ_ENTRIES);
     builder
 }
 
 /// Encodes a listener as a connection ID, for a submission's user data.
-fn slot_of(listener: ListenerId) -> ConnectionId {
+fn listener_token(listener: ListenerId) -> ConnectionId {
     ConnectionId {
         slot: Slot(u32::from(listener.0)),
-        reuse: 0,
+        generation: 0,
     }
 }
 
 impl std::fmt::Debug for Ring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Ring")
-            .field("sending", &self.sending)
+            .field("sending", &self.sends_in_flight)
             .finish_non_exhaustive()
     }
 }
@@ -449,7 +453,10 @@ mod tests {
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);
-        ConnectionId { slot, reuse: 0 }
+        ConnectionId {
+            slot,
+            generation: 0,
+        }
     }
 
     fn pair() -> (OwnedFd, OwnedFd) {
@@ -486,7 +493,7 @@ mod tests {
 
     #[test]
     fn submissions_beyond_the_queue_keep_their_order() {
-        const COUNT: u32 = 3 * SUBMISSIONS + 7;
+        const COUNT: u32 = 3 * SQ_ENTRIES + 7;
         let (mut ring, buffers) = Ring::new().expect("a ring");
         let (near, _far) = pair();
         // Simulate the state after a rejection, when submissions wait for the next turn.
@@ -494,7 +501,7 @@ mod tests {
             let interest = libc::POLLOUT as u32;
             let entry = opcode::PollAdd::new(Fd(near.as_raw_fd()), interest).build();
             let entry = entry.user_data(user_data(RingOperation::Writable, id(slot)));
-            if slot < SUBMISSIONS {
+            if slot < SQ_ENTRIES {
                 assert!(ring.push(&entry));
             } else {
                 ring.overflow.push_back(entry);
@@ -519,25 +526,26 @@ mod tests {
 
     #[test]
     fn lingering_lasts_although_sends_complete() {
-        let at_most = Duration::from_millis(20);
+        let max_wait = Duration::from_millis(20);
         let clock = Clock::start();
         let (mut ring, buffers) = Ring::new().expect("a ring");
         let (near, _far) = pair();
         // SAFETY: the bytes are static.
         unsafe { ring.send(near.as_fd(), id(0), b"+OK\r\n") };
-        ring.linger(1, at_most).expect("the ring works");
-        assert!(clock.now().since(Now::ZERO) >= at_most);
+        ring.linger(1, max_wait).expect("the ring works");
+        assert!(clock.now().since(Now::ZERO) >= max_wait);
 
         let mut events = Vec::new();
         ring.submit_and_reap(&buffers, &mut events)
             .expect("the ring works");
         assert!(matches!(events[..], [Event::Sent { .. }]), "{events:?}");
-        assert_eq!(ring.sending, 0);
+        assert_eq!(ring.sends_in_flight, 0);
     }
 
     #[test]
     fn a_kernel_without_memory_does_not_end_the_ring() {
-        let answer = |errno: Errno| tolerate(Err(io::Error::from(errno))).map_err(|_| ());
+        let answer =
+            |errno: Errno| classify_enter_result(Err(io::Error::from(errno))).map_err(|_| ());
         for errno in [Errno::BUSY, Errno::INTR, Errno::TIME] {
             assert_eq!(answer(errno), Ok(None));
         }
@@ -547,6 +555,6 @@ mod tests {
         for errno in [Errno::BADF, Errno::FAULT, Errno::INVAL] {
             assert_eq!(answer(errno), Err(()));
         }
-        assert_eq!(tolerate(Ok(3)).ok(), Some(None));
+        assert_eq!(classify_enter_result(Ok(3)).ok(), Some(None));
     }
 }

@@ -12,7 +12,7 @@ fn importing(chain: &[(&str, &str)]) -> Vec<model::Account> {
         name: format!("A{number}"),
         ..model::Account::default()
     };
-    let mut all = predefined();
+    let mut all = builtin_accounts();
     all.push(named(all.len()));
     for (there, here) in chain {
         let exporter = all.len() - 1;
@@ -29,7 +29,7 @@ fn importing(chain: &[(&str, &str)]) -> Vec<model::Account> {
         });
         let mut importer = named(all.len());
         importer.imports.push(Import {
-            from: AccountId::at(exporter).expect("they are few"),
+            from: AccountId::from_index(exporter).expect("they are few"),
             subject: (*there).to_owned(),
             kind: ImportKind::Service {
                 to: Some((*here).to_owned()),
@@ -50,8 +50,8 @@ fn ruling_with(
     body: &str,
 ) -> Option<GrantDecision> {
     let all = importing(chain);
-    let own = AccountId::at(all.len() - 1).expect("they are few");
-    let attempt = Attempt {
+    let own = AccountId::from_index(all.len() - 1).expect("they are few");
+    let attempt = PublishAttempt {
         subject: subject.as_bytes(),
         reply: reply.as_bytes(),
         headers: b"",
@@ -98,11 +98,11 @@ fn no_message_goes_to_imported_jetstream() {
 #[test]
 fn no_pass_covers_imported_jetstream() {
     let pass = |chain: &[(&str, &str)], subject: &str| match ruling_with(chain, subject, "", "") {
-        Some(GrantDecision::Pass(pass, _)) => Some(pass),
+        Some(GrantDecision::RouteAndCache(pass, _)) => Some(pass),
         _ => None,
     };
-    let exactly = |subject: &str| Some(Pass::Exactly(subject.as_bytes().into()));
-    let below = |stem: &str| Some(Pass::Below(stem.as_bytes().into()));
+    let exactly = |subject: &str| Some(Pass::Literal(subject.as_bytes().into()));
+    let below = |stem: &str| Some(Pass::Prefix(stem.as_bytes().into()));
     for (chain, is_closed) in CHAINS {
         let expected = if is_closed {
             exactly("open.near.x")

@@ -1,7 +1,7 @@
 //! Tests the whole API, and every way in which a request can reach other data.
 
 use super::*;
-use trunkline_configuration::model::{self, predefined};
+use trunkline_configuration::model::{self, builtin_accounts};
 use trunkline_routing::auth::{InspectedConsumer, InspectedStream};
 
 mod imports;
@@ -16,13 +16,13 @@ fn ruling(
     body: &str,
 ) -> Option<GrantDecision> {
     let [subject, reply, headers, body] = [subject, reply, headers, body].map(str::as_bytes);
-    let attempt = Attempt {
+    let attempt = PublishAttempt {
         subject,
         reply,
         headers,
         body,
     };
-    ruling_in(&predefined(), AccountId::GLOBAL, tags, attempt)
+    ruling_in(&builtin_accounts(), AccountId::GLOBAL, tags, attempt)
 }
 
 /// Authorizes an attempt by a user of the account `own`, whose grants are in `tags`.
@@ -30,35 +30,35 @@ fn ruling_in(
     accounts: &[model::Account],
     own: AccountId,
     tags: &str,
-    attempt: Attempt<'_>,
+    attempt: PublishAttempt<'_>,
 ) -> Option<GrantDecision> {
     let tags: Vec<_> = tags
         .split(' ')
         .map(|it| format!("trunkline.grant:{it}"))
         .collect();
-    let grants = Grants::of_tags(&tags).expect("valid").expect("grants");
+    let grants = Grants::from_tags(&tags).expect("valid").expect("grants");
     let mut written = model::Permissions::default().with_grants(grants);
     written.publish.allow = Some(vec!["open.>".to_owned(), "$JS.>".to_owned()]);
-    let permissions = Permissions::new(&written.of_user("ann").expect("valid"));
+    let permissions = Permissions::new(&written.for_user("ann").expect("valid"));
     let accounts = Accounts::compile(accounts, AccountId::SYSTEM).expect("valid");
     let account = accounts.get(own).expect("it is there");
     let options = Options::default();
     let mut asked = Vec::new();
     loop {
-        let judge = Judge {
-            asked: &asked,
-            ..Judge::new(&permissions, account, &accounts, &options).expect("grants")
+        let judge = Authorizer {
+            lookups: &asked,
+            ..Authorizer::new(&permissions, account, &accounts, &options).expect("grants")
         };
-        match judge.judge(attempt) {
-            Err(Stop::Ask(topic)) => asked.push((topic.clone(), answer(&topic))),
+        match judge.authorize(attempt) {
+            Err(NotAllowed::NeedsLookup(topic)) => asked.push((topic.clone(), answer(&topic))),
             judged => return judged.ok(),
         }
     }
 }
 
-fn answer(topic: &Topic) -> Finding {
+fn answer(topic: &LookupTarget) -> GrantLookupResult {
     let stream = |name: &str| {
-        Finding::Stream(InspectedStream {
+        GrantLookupResult::Stream(InspectedStream {
             name: name.to_owned(),
             subjects: vec![format!("{}.>", name.to_lowercase())],
             has_other_subjects: false,
@@ -67,15 +67,17 @@ fn answer(topic: &Topic) -> Finding {
         })
     };
     match topic {
-        Topic::Stream(name) => stream(name),
-        Topic::StreamOf(subject) if subject.starts_with("open.") => {
-            Finding::Failed(404, 10059, String::new())
+        LookupTarget::Stream(name) => stream(name),
+        LookupTarget::StreamForSubject(subject) if subject.starts_with("open.") => {
+            GrantLookupResult::Failed(404, 10059, String::new())
         }
-        Topic::StreamOf(_) => stream("S"),
-        Topic::List(..) => Finding::Page(Vec::new()),
-        Topic::Consumer(_, name) if name == "new" => Finding::Failed(404, 10014, String::new()),
-        Topic::Consumer(_, name) if name == "silent" => Finding::Unknown,
-        Topic::Consumer(_, name) => Finding::Consumer(InspectedConsumer {
+        LookupTarget::StreamForSubject(_) => stream("S"),
+        LookupTarget::List(..) => GrantLookupResult::Page(Vec::new()),
+        LookupTarget::Consumer(_, name) if name == "new" => {
+            GrantLookupResult::Failed(404, 10014, String::new())
+        }
+        LookupTarget::Consumer(_, name) if name == "silent" => GrantLookupResult::NoResponse,
+        LookupTarget::Consumer(_, name) => GrantLookupResult::Consumer(InspectedConsumer {
             has_acks: false,
             is_durable: !name.contains("ephemeral"),
             filters: Vec::from_iter(name.contains("narrow").then(|| "s.ann".to_owned())),
@@ -411,10 +413,10 @@ fn a_writer_of_objects_reads_their_descriptions_and_not_their_chunks() {
         );
     }
     // The pass for one object's metadata admits that of the others, but no chunks.
-    let descriptions = Pass::Below("$JS.API.DIRECT.GET.OBJ_x.$O.x.M.".as_bytes().into());
+    let descriptions = Pass::Prefix("$JS.API.DIRECT.GET.OBJ_x.$O.x.M.".as_bytes().into());
     assert_eq!(
         ruling(WRITER, "$JS.API.DIRECT.GET.OBJ_x.$O.x.M.a", "", "", ""),
-        Some(GrantDecision::Pass(descriptions, None))
+        Some(GrantDecision::RouteAndCache(descriptions, None))
     );
 }
 

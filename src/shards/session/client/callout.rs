@@ -9,26 +9,33 @@ use trunkline_routing::auth::{Delegation, Nonce};
 
 impl Client {
     /// Describes the server and the client for the callout request.
-    pub(super) fn introduce(&self, delegation: &Delegation, settings: &Settings) -> Value {
+    pub(super) fn callout_client_info(
+        &self,
+        delegation: &Delegation,
+        settings: &Settings,
+    ) -> Value {
         let endpoint = &self.user.endpoint;
         let profile = &self.user.profile;
         let info = &settings.info;
         let options = &profile.options;
         let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
         let nonce = nonce.filter(|_| !options.signature.is_empty());
-        let shown = delegation.shown.as_deref();
-        let user = match shown {
-            Some(shown) => delegation.named_user(options).unwrap_or(&shown.key),
-            None => delegation.shown_user(options),
+        let presented_user = delegation.presented_user.as_deref();
+        let user = match presented_user {
+            Some(presented_user) => delegation.user_name(options).unwrap_or(&presented_user.key),
+            None => delegation.display_name(options),
         };
         // The service sees configured defaults as if the client had sent them.
         let jwt = delegation.sentinel.as_ref().unwrap_or(&options.jwt);
-        let (nkey, name, password) = match &delegation.default_user {
-            Some(Credentials::Password { name, password }) => (&*options.nkey, &**name, password),
+        let (nkey, login_name, password) = match &delegation.default_user {
+            Some(Credentials::Password {
+                name: login_name,
+                password,
+            }) => (&*options.nkey, &**login_name, password),
             Some(Credentials::Nkey(key)) => (&**key, &*options.user, &options.password),
             _ => (&*options.nkey, &*options.user, &options.password),
         };
-        let mut about = json!({
+        let mut request = json!({
             "server_id": without_empty(json!({
                 "name": info.server_name,
                 "host": info.host,
@@ -42,9 +49,9 @@ impl Client {
                 "id": endpoint.number.0,
                 "user": user,
                 "name": options.name,
-                "tags": shown.map(|user| &user.tags),
-                "name_tag": shown.map(|user| &user.name),
-                "kind": endpoint.role(),
+                "tags": presented_user.map(|user| &user.tags),
+                "name_tag": presented_user.map(|user| &user.name),
+                "kind": endpoint.peer_kind_name(),
                 "type": endpoint.protocol(),
                 "mqtt_id": endpoint.kind.is_mqtt().then_some(&options.name),
                 "nonce": nonce.as_ref().map(Nonce::as_str),
@@ -54,7 +61,7 @@ impl Client {
                 "nkey": nkey,
                 "sig": options.signature.expose(),
                 "auth_token": String::from_utf8_lossy(options.token.expose_bytes()),
-                "user": name,
+                "user": login_name,
                 "pass": String::from_utf8_lossy(password.expose_bytes()),
                 "name": options.name,
                 "lang": options.lang,
@@ -62,16 +69,16 @@ impl Client {
                 "protocol": options.protocol,
             })),
         });
-        if let Some(secured) = profile.secured() {
-            about["client_tls"] = without_empty(json!({
-                "version": secured.version,
-                "cipher": secured.cipher_suite,
+        if let Some(tls) = profile.tls() {
+            request["client_tls"] = without_empty(json!({
+                "version": tls.version,
+                "cipher": tls.cipher_suite,
                 // Send only the leaf: the client chooses the rest of its chain, so those
                 // certificates prove nothing.
-                "verified_chains": secured.leaf.as_deref().map(|leaf| [[pem(leaf)]]),
+                "verified_chains": tls.leaf.as_deref().map(|leaf| [[pem(leaf)]]),
             }));
         }
-        about
+        request
     }
 }
 
@@ -84,9 +91,9 @@ fn without_empty(mut object: Value) -> Value {
 
 fn pem(der: &[u8]) -> String {
     /// Number of bytes that encode to a line of 64 characters.
-    const LINE: usize = 48;
+    const BYTES_PER_LINE: usize = 48;
     let lines: String = der
-        .chunks(LINE)
+        .chunks(BYTES_PER_LINE)
         .map(|line| BASE64.encode(line) + "\n")
         .collect();
     format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")

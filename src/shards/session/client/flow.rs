@@ -4,24 +4,24 @@
 //! and the client is paused, so that TCP applies backpressure.
 
 use super::Client;
-use super::login::Stage;
+use super::login::LoginStage;
 use crate::session::role::Context;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::op::Op;
-use trunkline_protocols::protocol::parser::{self, LineMemo, Step};
+use trunkline_protocols::protocol::parser::{self, LineCache, Step};
 use trunkline_routing::lanes::{Pause, Sender};
 
 /// Maximum number of operations scanned at once.
-const AHEAD_MAX: usize = 4096;
+const MAX_SCAN_OPS: usize = 4096;
 /// Minimum length of a pause, because each pause copies the buffered bytes.
-const PAUSE_MILLIS_MIN: u8 = 25;
+const MIN_PAUSE_MILLIS: u8 = 25;
 
 /// Where a client's input is cut, and how long the rest must wait.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cut {
-    pub(super) at: usize,
+    pub(super) offset: usize,
     wait: Duration,
 }
 
@@ -33,16 +33,21 @@ impl Client {
             return;
         }
         let settings = context.settings;
-        let id = self.user.account();
+        let account_id = self.user.account();
         let user = self.user.profile.user();
-        let account = settings.accounts.name(id);
-        let is_system = settings.system == Some(id);
-        let before = self.throttle.take();
-        self.throttle = settings.limiters.throttle(user, account, is_system, before);
+        let account_name = settings.accounts.name(account_id);
+        let is_system = settings.system == Some(account_id);
+        let previous = self.throttle.take();
+        self.throttle = settings
+            .limiters
+            .build_throttle(user, account_name, is_system, previous);
         // `device` is set for an MQTT client.
         if self.device.is_none() {
-            let policy = settings.options.slow_consumers.of(user, account);
-            self.may_lose |= policy != SlowPolicy::Close;
+            let policy = settings
+                .options
+                .slow_consumers
+                .policy_for(user, account_name);
+            self.may_drop_messages |= policy != SlowPolicy::Close;
             context
                 .router
                 .outboxes
@@ -56,7 +61,7 @@ impl Client {
 
     /// Applies the flow rules at login. Input that arrived together with the login is rate-limited
     /// too.
-    pub(super) fn begin_flow_rules(&mut self, context: &mut Context<'_>) {
+    pub(super) fn apply_flow_rules_at_login(&mut self, context: &mut Context<'_>) {
         self.apply_flow_rules(context);
         if self.throttle.is_some() && self.device.is_none() {
             self.intake.fall_behind();
@@ -65,8 +70,8 @@ impl Client {
 
     /// Applies the flow rules at the start of a session or after a reload. An unauthenticated
     /// client is not charged to any bucket.
-    pub(super) fn renew_flow_rules(&mut self, context: &mut Context<'_>) {
-        if self.login.stage != Stage::Unauthorized {
+    pub(super) fn refresh_flow_rules(&mut self, context: &mut Context<'_>) {
+        if self.login.stage != LoginStage::Unauthorized {
             self.apply_flow_rules(context);
         }
     }
@@ -76,50 +81,50 @@ impl Client {
     #[inline(never)]
     pub(super) fn find_cut(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Option<Cut> {
         let limits = self.parse_limits(context);
-        let mut memo = LineMemo::default();
+        let mut line_cache = LineCache::default();
         let throttle = self.throttle.as_mut()?;
-        let mut at = 0;
-        let mut messages = 0;
-        for _ in 0..AHEAD_MAX {
-            let left = Some(&bytes[at..]).filter(|left| !left.is_empty())?;
+        let mut offset = 0;
+        let mut message_count = 0;
+        for _ in 0..MAX_SCAN_OPS {
+            let rest = Some(&bytes[offset..]).filter(|rest| !rest.is_empty())?;
             context.router.charge(price::NODE);
-            let (size, len) = match parser::next_uniform(left, &limits, &mut memo, false) {
+            let (size, len) = match parser::next_uniform(rest, &limits, &mut line_cache, false) {
                 Some((uniform, len)) => (Some(uniform.first.size()), len),
-                None => match parser::parse_other(left, &limits) {
+                None => match parser::parse_other(rest, &limits) {
                     Ok(Step::Op(Op::Publish(message), len)) => (Some(message.size()), len),
-                    Ok(Step::Op(Op::PublishLoose(loose), len)) => {
+                    Ok(Step::Op(Op::PublishNonCanonical(loose), len)) => {
                         (Some(loose.canonicalize_tail(&mut Vec::new()).size()), len)
                     }
                     // The session yields after a login, and different limits may apply then.
-                    Ok(Step::Op(Op::Connect(_), _) | Step::More(_)) | Err(_) => return None,
+                    Ok(Step::Op(Op::Connect(_), _) | Step::Incomplete(_)) | Err(_) => return None,
                     Ok(Step::Op(_, len)) => (None, len),
                 },
             };
             if let Some(size) = size {
-                if let Err(wait) = throttle.admit(messages, size, context.now) {
-                    return Some(Cut { at, wait });
+                if let Err(wait) = throttle.admit(message_count, size, context.now) {
+                    return Some(Cut { offset, wait });
                 }
-                messages += 1;
+                message_count += 1;
             }
-            at += len;
+            offset += len;
         }
         // The scan limit is reached. Cut here, with only a short pause.
         Some(Cut {
-            at,
+            offset,
             wait: Duration::ZERO,
         })
     }
 
     /// Records that `messages` were published, and pauses if the client has reached a `cut`.
     #[inline(never)]
-    pub(super) fn follow_cut(
+    pub(super) fn record_published(
         &mut self,
         messages: u64,
         cut: Option<Cut>,
         context: &mut Context<'_>,
     ) {
         if let Some(throttle) = &mut self.throttle {
-            throttle.published(usize::try_from(messages).unwrap_or(usize::MAX));
+            throttle.record_published(usize::try_from(messages).unwrap_or(usize::MAX));
         }
         if let Some(cut) = cut {
             self.wait_for_rate(cut.wait, context);
@@ -128,13 +133,13 @@ impl Client {
 
     /// Charges one message to the rate limit. Returns `false` if it must wait.
     #[inline(never)]
-    pub(super) fn admit_one(&mut self, bytes: usize, context: &mut Context<'_>) -> bool {
+    pub(super) fn admit_one(&mut self, message_size: usize, context: &mut Context<'_>) -> bool {
         let Some(throttle) = &mut self.throttle else {
             return true;
         };
-        let verdict = throttle.admit(0, bytes, context.now);
+        let verdict = throttle.admit(0, message_size, context.now);
         match verdict {
-            Ok(()) => throttle.published(1),
+            Ok(()) => throttle.record_published(1),
             Err(wait) => self.wait_for_rate(wait, context),
         }
         verdict.is_ok()
@@ -147,7 +152,7 @@ impl Client {
         let pause = if wait.is_zero() {
             Pause::Short
         } else {
-            Pause::Stall(millis.max(PAUSE_MILLIS_MIN))
+            Pause::Stall(millis.max(MIN_PAUSE_MILLIS))
         };
         self.pause_self(pause, context);
     }
@@ -155,9 +160,9 @@ impl Client {
     /// Pauses this client. Unhandled input is buffered until the pause ends.
     pub(super) fn pause_self(&mut self, pause: Pause, context: &mut Context<'_>) {
         let id = self.user.endpoint.id;
-        let own = Sender::new(context.router.lanes.shard(), id);
+        let sender = Sender::new(context.router.lanes.shard(), id);
         self.intake.fall_behind();
         context.requests.changed.push(id);
-        context.router.outboxes.pause(own, pause);
+        context.router.outboxes.pause(sender, pause);
     }
 }

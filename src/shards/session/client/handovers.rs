@@ -4,8 +4,8 @@
 
 use super::Client;
 use crate::session::role::Context;
-use trunkline_base::subject::handovers::{self, UNDER_WAY, WAIT_MAX};
-use trunkline_routing::interest::{Memo, Scope};
+use trunkline_base::subject::handovers::{self, IN_PROGRESS, WAIT_MAX};
+use trunkline_routing::interest::{CacheHint, Scope};
 use trunkline_routing::lanes::Pause;
 
 const HANDOVER_POLL_MILLIS: u8 = 5;
@@ -13,49 +13,49 @@ const HANDOVER_POLL_MILLIS: u8 = 5;
 impl Client {
     /// Whether [`Client::waits_for_leader`] must see each message.
     #[inline]
-    pub(super) fn may_meet_handover(&self, context: &Context<'_>) -> bool {
+    pub(super) fn is_handover_possible(&self, context: &Context<'_>) -> bool {
         context.settings.options.cluster.is_some()
-            && (self.awaits_leader_since.is_some() || is_any_under_way(context))
+            && (self.awaits_leader_since.is_some() || is_handover_in_progress(context))
     }
 
     /// Returns `true` if the message to `subject` must wait for a new leader. The client is then
     /// paused, and retries the same message later.
     pub(super) fn waits_for_leader(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
-        let since = self.awaits_leader_since;
-        if since.is_some_and(|since| context.now.since(since) >= WAIT_MAX) {
+        let waiting_since = self.awaits_leader_since;
+        if waiting_since.is_some_and(|waiting_since| context.now.since(waiting_since) >= WAIT_MAX) {
             // Stop waiting. Otherwise a hung server would block the client for as long as its
             // route, and so its announcement, lasts.
-            self.awaits_leader_since = since.filter(|_| is_any_under_way(context));
+            self.awaits_leader_since = waiting_since.filter(|_| is_handover_in_progress(context));
             return false;
         }
         let accounts = &context.settings.accounts;
         let account = self.user.account();
-        let announced = [
+        let announcement_subject = [
             handovers::prefix(accounts.name(account)).as_bytes(),
             subject,
         ]
         .concat();
-        let mut is_heard = |account, subject: &[u8]| {
+        let mut has_subscriber = |account, subject: &[u8]| {
             let scope = Scope::published(account);
             context
                 .router
                 .interest
-                .is_heard(scope, subject, &mut Memo::default())
+                .has_recipients(scope, subject, &mut CacheHint::default())
         };
         // The announcement may end before the new leader's subscription arrives on another route.
-        let waits = is_heard(accounts.system(), &announced)
-            || since.is_some() && !is_heard(account, subject);
-        self.awaits_leader_since = waits.then(|| since.unwrap_or(context.now));
-        if waits {
+        let must_wait = has_subscriber(accounts.system(), &announcement_subject)
+            || waiting_since.is_some() && !has_subscriber(account, subject);
+        self.awaits_leader_since = must_wait.then(|| waiting_since.unwrap_or(context.now));
+        if must_wait {
             self.pause_self(Pause::Stall(HANDOVER_POLL_MILLIS), context);
         }
-        waits
+        must_wait
     }
 }
 
-fn is_any_under_way(context: &Context<'_>) -> bool {
+fn is_handover_in_progress(context: &Context<'_>) -> bool {
     let system = context.settings.accounts.system();
     (context.router)
         .interest
-        .has_subscription(system, UNDER_WAY.as_bytes(), true)
+        .has_subscription(system, IN_PROGRESS.as_bytes(), true)
 }

@@ -10,24 +10,24 @@ use trunkline_routing::auth::Nonce;
 
 impl Client {
     /// Sends an `INFO` update.
-    pub(super) fn renew_info(
+    pub(super) fn send_info_update(
         &self,
         info: &ServerInfo,
-        occasion: InfoReason,
+        reason: InfoReason,
         context: &mut Context<'_>,
     ) {
-        let how = Greeting {
+        let greeting = Greeting {
             tls: self.tls_offer,
             ..Greeting::PLAIN
         };
-        self.write_info(info, how, occasion, context);
+        self.write_info(info, greeting, reason, context);
     }
 
     pub(super) fn write_info(
         &self,
         info: &ServerInfo,
-        how: Greeting,
-        occasion: InfoReason,
+        greeting: Greeting,
+        reason: InfoReason,
         context: &mut Context<'_>,
     ) {
         let settings = context.settings;
@@ -35,11 +35,11 @@ impl Client {
         let kind = self.user.endpoint.kind;
         let directory = settings.directory(kind);
         let mut info = Cow::Borrowed(info);
-        if kind.as_named() == ConnectionType::Websocket {
-            info = Cow::Owned(info.for_websocket(directory.wants_credentials()));
+        if kind.public_type() == ConnectionType::Websocket {
+            info = Cow::Owned(info.for_websocket(directory.requires_credentials()));
         }
         let mut nonce = None;
-        if occasion == InfoReason::Greeting {
+        if reason == InfoReason::Greeting {
             nonce = directory.nonce(self.user.endpoint.number);
             if info.auth_required && !directory.announces_credentials() {
                 info.to_mut().auth_required = false;
@@ -50,21 +50,21 @@ impl Client {
         }
         let rules = &self.user.member.rules;
         // The client of a Unix socket has no IP address.
-        let names_client = how.names_client && address.peer().is_none();
-        let addressee = InfoRecipient {
+        let includes_client_ip = greeting.include_client_ip && address.credentials().is_none();
+        let recipient = InfoRecipient {
             client_id: self.user.endpoint.number.0,
-            address: names_client.then(|| address.address().ip()),
+            address: includes_client_ip.then(|| address.address().ip()),
             nonce: nonce.as_ref().map(Nonce::as_str),
             account: settings.accounts.name(rules.account),
             is_system: rules.account == settings.accounts.system(),
             payload_max: rules.payload_max,
-            tls_required: how.tls.is_required || how.insists_on_tls,
-            tls_verify: how.tls.verifies,
-            tls_available: how.tls.is_optional,
+            tls_required: greeting.tls.is_required || greeting.force_tls_required,
+            tls_verify: greeting.tls.verifies_clients,
+            tls_available: greeting.tls.is_optional,
         };
         let slot = self.user.endpoint.id.slot;
-        context.router.outboxes.write(slot, |into| {
-            info.write_line(into, &addressee, occasion);
+        context.router.outboxes.write(slot, |out| {
+            info.write_line(out, &recipient, reason);
         });
     }
 }

@@ -13,7 +13,7 @@
 //! Invariant: the session handles nothing but one `INFO` and one `CONNECT`.
 
 use super::Client;
-use super::login::Stage;
+use super::login::LoginStage;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::liveness::round_trip;
@@ -26,14 +26,14 @@ use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL, RouteInfo};
-use trunkline_protocols::protocol::route::writer::are_words;
+use trunkline_protocols::protocol::route::writer::are_valid_args;
 use trunkline_protocols::wire::handshake::Greeting;
-use trunkline_routing::auth::{Identity, Nonce, Refusal};
-use trunkline_routing::links::{EdgeInfo, Link, LinkInfo, LinkKind, Share, SizeLimit};
+use trunkline_routing::auth::{Identity, Nonce, Rejection};
+use trunkline_routing::links::{AccountShare, EdgeInfo, Link, LinkInfo, LinkKind, SizeLimit};
 
 /// Maximum length of a leaf node's name, cluster and account, which stay in memory and appear in
 /// interest updates.
-const NAME_BYTES_MAX: usize = 1024;
+const MAX_NAME_BYTES: usize = 1024;
 
 /// What a leaf node has sent so far.
 #[derive(Debug, Default)]
@@ -45,24 +45,24 @@ pub(super) struct LeafLogin {
 
 impl Client {
     /// Creates the client that represents the user of a link that this server dialled.
-    pub(in crate::session) fn of_remote(
+    pub(in crate::session) fn for_outbound_leaf(
         id: ConnectionId,
-        facts: &LinkInfo,
+        info: &LinkInfo,
         account: AccountId,
         context: &mut Context<'_>,
     ) -> Result<Box<Client>, CloseReason> {
-        let address = PeerAddress::Network(facts.address);
+        let address = PeerAddress::Network(info.address);
         let kind = ConnectionType::Leafnode;
-        let mut client = Box::new(Client::new(id, facts.link.number, address, kind, context));
-        client.user.profile.options.name = facts.server_name.as_str().into();
-        client.user.profile.is_remote = true;
+        let mut client = Box::new(Client::new(id, info.link.number, address, kind, context));
+        client.user.profile.options.name = info.server_name.as_str().into();
+        client.user.profile.is_dialled_remote = true;
         let identity = Identity {
             account,
             ..Identity::default()
         };
-        client.user.act_as(identity, context)?;
+        client.user.set_identity(identity, context)?;
         client.user.report_connected(context);
-        client.login.stage = Stage::Connected;
+        client.login.stage = LoginStage::Connected;
         Ok(client)
     }
 
@@ -72,33 +72,35 @@ impl Client {
 
     /// Whether this is a logged-in leaf node, whose session must become a link.
     pub(in crate::session) fn is_admitted_leaf(&self) -> bool {
-        self.is_leaf() && self.login.stage == Stage::Connected
+        self.is_leaf() && self.login.stage == LoginStage::Connected
     }
 
     /// Sends the first `INFO`, or the one that starts the S2 stream.
-    pub(super) fn greet_leaf(&mut self, how: Greeting, context: &mut Context<'_>) {
+    pub(super) fn greet_leaf(&mut self, greeting: Greeting, context: &mut Context<'_>) {
         if self.leaf.is_none() {
-            if how.is_leaf {
+            if greeting.is_leaf {
                 self.user.endpoint.kind = ConnectionType::LeafnodeWebsocket;
             }
-            self.login.stage = Stage::Unauthorized;
-            self.tls_offer = how.tls;
+            self.login.stage = LoginStage::Unauthorized;
+            self.tls_offer = greeting.tls;
             self.leaf.get_or_insert_default().compression =
-                how.keeps_frames.then_some(Compression::Off);
+                greeting.disable_s2.then_some(Compression::Off);
         }
-        let agreed = self.leaf.get_or_insert_default().compression;
+        let negotiated = self.leaf.get_or_insert_default().compression;
         let settings = context.settings;
         let endpoint = &self.user.endpoint;
-        let own = own_compression(settings);
+        let configured = configured_compression(settings);
         // Advertise the negotiated mode once there is one. An `Auto` mode is advertised as
         // configured, unless compression is off.
-        let shown = agreed
-            .filter(|agreed| *agreed == Compression::Off || !matches!(own, Compression::Auto(_)))
-            .unwrap_or(own);
+        let advertised = negotiated
+            .filter(|negotiated| {
+                *negotiated == Compression::Off || !matches!(configured, Compression::Auto(_))
+            })
+            .unwrap_or(configured);
         let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
         let info = RouteInfo {
             nonce: nonce.as_ref().map_or("", Nonce::as_str).to_owned(),
-            compression: shown.name().to_owned(),
+            compression: advertised.name().to_owned(),
             ..self.leaf_info(context)
         };
         endpoint.send(&info.line(), context);
@@ -108,13 +110,13 @@ impl Client {
     pub(in crate::session) fn leaf_info(&self, context: &Context<'_>) -> RouteInfo {
         let info = &context.settings.info;
         let topology = &context.settings.info.topology;
-        let has_tls =
+        let requires_tls =
             self.tls_offer.is_required && self.user.endpoint.kind == ConnectionType::Leafnode;
-        let own_url = topology
+        let local_url = topology
             .leafnode_urls
             .first()
             .and_then(|url| url.rsplit_once(':'));
-        let (host, port) = own_url.unwrap_or_default();
+        let (host, port) = local_url.unwrap_or_default();
         RouteInfo {
             server_id: info.server_id.clone(),
             server_name: info.server_name.clone(),
@@ -126,8 +128,8 @@ impl Client {
             port: port.parse().unwrap_or(0),
             headers: info.headers,
             auth_required: true,
-            tls_required: has_tls,
-            tls_verify: has_tls && self.tls_offer.verifies,
+            tls_required: requires_tls,
+            tls_verify: requires_tls && self.tls_offer.verifies_clients,
             max_payload: i64::from(context.settings.options.max_payload),
             cluster: topology.cluster.clone(),
             client_id: self.user.endpoint.number.0,
@@ -141,41 +143,42 @@ impl Client {
     }
 
     /// Checks the first byte of an operation before the `CONNECT`.
-    pub(super) fn allow_before_leaf_connect(
+    pub(super) fn check_op_before_leaf_connect(
         &self,
-        letter: u8,
+        first_byte: u8,
         context: &mut Context<'_>,
     ) -> Handled {
-        let has_had_info = self
+        let has_received_info = self
             .leaf
             .as_ref()
             .is_some_and(|it| it.compression.is_some());
         // Only one `INFO` is allowed. A leading `-` starts an `-ERR`.
-        match letter.eq_ignore_ascii_case(&b'i') && !has_had_info {
+        match first_byte.eq_ignore_ascii_case(&b'i') && !has_received_info {
             true => Ok(()),
-            false if letter == b'-' => {
-                let why = "Got -ERR before CONNECT: has a gateway dialled the leafnode port?";
-                Err(self.refuse_leaf(why, CloseReason::WrongPort, context))
+            false if first_byte == b'-' => {
+                let message = "Got -ERR before CONNECT: has a gateway dialled the leafnode port?";
+                Err(self.reject_leaf(message, CloseReason::WrongPort, context))
             }
-            false => Err(self.user.refuse(Refusal::Credentials(""), context)),
+            false => Err(self.user.reject(Rejection::Credentials(""), context)),
         }
     }
 
     /// Handles the `INFO` by which the leaf node requests compression.
     pub(super) fn handle_leaf_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         let info = serde_json::from_slice::<RouteInfo>(json).ok();
-        let Some(theirs) = info.and_then(|info| Compression::named(&info.compression)) else {
-            let why = "unsupported leafnode compression mode";
-            return Err(self.refuse_leaf(why, CloseReason::ProtocolViolation, context));
+        let Some(requested) = info.and_then(|info| Compression::from_name(&info.compression))
+        else {
+            let message = "unsupported leafnode compression mode";
+            return Err(self.reject_leaf(message, CloseReason::ProtocolViolation, context));
         };
         let endpoint = &self.user.endpoint;
         let round_trip = round_trip(endpoint.started_at, context.now);
-        let agreed = own_compression(context.settings).agreed(theirs, round_trip);
-        self.leaf.get_or_insert_default().compression = Some(agreed);
-        if agreed != Compression::Off {
-            let is_on = agreed != Compression::Uncompressed;
+        let negotiated = configured_compression(context.settings).negotiate(requested, round_trip);
+        self.leaf.get_or_insert_default().compression = Some(negotiated);
+        if negotiated != Compression::Off {
+            let is_compressed = negotiated != Compression::Uncompressed;
             // Ask the shard to enable S2 on this connection.
-            context.requests.framings.push((endpoint.id, is_on));
+            context.requests.framings.push((endpoint.id, is_compressed));
         }
         Ok(())
     }
@@ -193,7 +196,7 @@ impl Client {
                 CloseReason::ProtocolViolation,
             )
         });
-        match connect.and_then(|connect| check(connect, context.settings)) {
+        match connect.and_then(|connect| validate_connect(connect, context.settings)) {
             Ok(connect) => {
                 // Drop the credentials, which the profile already has.
                 self.leaf.get_or_insert_default().connect = LeafConnect {
@@ -204,29 +207,29 @@ impl Client {
                 };
                 Ok(())
             }
-            Err((why, reason)) => Err(self.refuse_leaf(&why, reason, context)),
+            Err((message, reason)) => Err(self.reject_leaf(&message, reason, context)),
         }
     }
 
-    fn refuse_leaf(
+    fn reject_leaf(
         &self,
-        why: &str,
+        message: &str,
         reason: CloseReason,
         context: &mut Context<'_>,
     ) -> CloseReason {
-        let why = why.replace(['\r', '\n', '\''], " ");
-        self.user.endpoint.log_seldom(&why, context);
+        let message = message.replace(['\r', '\n', '\''], " ");
+        self.user.endpoint.log_rate_limited(&message, context);
         self.user
             .endpoint
-            .send(format!("-ERR '{why}'\r\n").as_bytes(), context);
+            .send(format!("-ERR '{message}'\r\n").as_bytes(), context);
         reason
     }
 
     /// Completes the login. Nothing more is handled until the session has become a link.
     pub(super) fn admit_leaf(&mut self, context: &mut Context<'_>) {
-        self.login.stage = Stage::Connected;
-        let party = self.user.profile.party(&context.settings.accounts);
-        self.user.endpoint.party = Some(Arc::new(party));
+        self.login.stage = LoginStage::Connected;
+        let client_info = self.user.profile.log_identity(&context.settings.accounts);
+        self.user.endpoint.identity = Some(Arc::new(client_info));
         self.intake.fall_behind();
     }
 
@@ -246,23 +249,23 @@ impl Client {
         } else {
             LinkKind::Spoke
         };
-        let isolates = settings
+        let server_isolates_leafs = settings
             .options
             .leafnodes
             .as_ref()
-            .is_some_and(|own| own.isolates);
+            .is_some_and(|config| config.isolates_interest);
         let edge = EdgeInfo {
             remote_account: connect.remote_account,
             domain: connect.domain,
             has_jetstream: connect.jetstream,
-            size_limit: SizeLimit::of_trunkline(connect.trunkline_max_payload),
-            is_isolated: isolates || connect.isolate,
+            size_limit: SizeLimit::from_trunkline(connect.trunkline_max_payload),
+            is_isolated: server_isolates_leafs || connect.isolate,
             is_websocket: endpoint.kind == ConnectionType::LeafnodeWebsocket,
             deny_exports: connect.deny_pub,
             ..EdgeInfo::new(kind, connect.cluster)
         };
         let is_trunkline = !connect.trunkline.is_empty();
-        let facts = LinkInfo {
+        let info = LinkInfo {
             link: Link {
                 number: endpoint.number,
                 shard,
@@ -276,7 +279,9 @@ impl Client {
             } else {
                 connect.version
             },
-            share: Share::only(settings.accounts.name(self.user.account()).to_owned()),
+            share: AccountShare::single_account(
+                settings.accounts.name(self.user.account()).to_owned(),
+            ),
             has_headers: connect.headers && settings.headers,
             has_traces: connect.protocol >= ROUTE_PROTOCOL,
             is_dialled: false,
@@ -287,7 +292,7 @@ impl Client {
             export: None,
             edge: Some(Box::new(edge)),
         };
-        (facts, self.carry.take())
+        (info, self.carry.take())
     }
 
     pub(in crate::session) fn user(&self) -> &ConnectedUser {
@@ -299,22 +304,23 @@ impl Client {
     }
 
     /// When the client's JWT expires, and the close reason to use then.
-    pub(in crate::session) fn login_ends(&self) -> (Now, CloseReason) {
-        self.login.ends
+    pub(in crate::session) fn login_expiry(&self) -> (Now, CloseReason) {
+        self.login.expiry
     }
 
     /// Revalidates a link's login after a reload. If its permissions changed, the link must
     /// reconnect, since the remote server only learns the permissions at login.
-    pub(in crate::session) fn confirm_leaf(
+    pub(in crate::session) fn revalidate_leaf(
         &mut self,
-        before: &Settings,
+        old_settings: &Settings,
         context: &mut Context<'_>,
     ) -> Handled {
-        let granted = |client: &Client| client.user.profile.identity.permissions.clone();
-        let old = granted(self);
-        self.take_settings(before, context)?;
-        let new = granted(self);
-        let is_same = old.as_ref().map(|it| it.written()) == new.as_ref().map(|it| it.written());
+        let permissions_of = |client: &Client| client.user.profile.identity.permissions.clone();
+        let old = permissions_of(self);
+        self.apply_settings(old_settings, context)?;
+        let new = permissions_of(self);
+        let is_same =
+            old.as_ref().map(|it| it.definition()) == new.as_ref().map(|it| it.definition());
         if is_same && !self.intake.is_checking() {
             Ok(())
         } else {
@@ -323,50 +329,56 @@ impl Client {
     }
 }
 
-fn own_compression(settings: &Settings) -> Compression {
-    let own = settings.options.leafnodes.as_ref();
-    own.map_or(Compression::Off, |own| own.compression)
+fn configured_compression(settings: &Settings) -> Compression {
+    let config = settings.options.leafnodes.as_ref();
+    config.map_or(Compression::Off, |config| config.compression)
 }
 
 /// Validates a leaf node's `CONNECT`. nats-server uses the error texts to decide how long to wait
 /// before redialling.
-fn check(connect: LeafConnect, settings: &Settings) -> Result<LeafConnect, (String, CloseReason)> {
-    let least = settings
+fn validate_connect(
+    connect: LeafConnect,
+    settings: &Settings,
+) -> Result<LeafConnect, (String, CloseReason)> {
+    let min_version = settings
         .options
         .leafnodes
         .as_ref()
-        .and_then(|own| own.min_version);
+        .and_then(|config| config.min_version);
     let names = [
         &connect.name,
         &connect.cluster,
         &connect.remote_account,
         &connect.server_id,
     ];
-    let (why, reason) = match least.filter(|least| version_of(&connect.version) < *least) {
+    let (message, reason) = match min_version
+        .filter(|min_version| parse_version(&connect.version) < *min_version)
+    {
         _ if !connect.lang.is_empty() => (
             "attempted to connect to leaf node port".to_owned(),
             CloseReason::WrongPort,
         ),
         _ if !connect.gateway.is_empty() => {
             let name = &connect.gateway;
-            let why = format!("Rejecting connection from gateway {name:.64?} on the leafnode port");
-            (why, CloseReason::WrongPort)
+            let message =
+                format!("Rejecting connection from gateway {name:.64?} on the leafnode port");
+            (message, CloseReason::WrongPort)
         }
         // A route sends neither a server ID nor a version.
         _ if connect.server_id.is_empty()
             && connect.version.is_empty()
             && !connect.cluster.is_empty() =>
         {
-            let why = "Rejecting connection from a route on the leafnode port";
-            (why.to_owned(), CloseReason::WrongPort)
+            let message = "Rejecting connection from a route on the leafnode port";
+            (message.to_owned(), CloseReason::WrongPort)
         }
-        _ if names.iter().any(|name| name.len() > NAME_BYTES_MAX) => (
-            format!("a name is longer than {NAME_BYTES_MAX} bytes"),
+        _ if names.iter().any(|name| name.len() > MAX_NAME_BYTES) => (
+            format!("a name is longer than {MAX_NAME_BYTES} bytes"),
             CloseReason::ProtocolViolation,
         ),
-        _ if !are_words([connect.cluster.as_bytes(), b"", b""]) || connect.cluster == "_" => {
-            let why = "cluster name cannot contain spaces, or be \"_\"";
-            (why.to_owned(), CloseReason::ProtocolViolation)
+        _ if !are_valid_args([connect.cluster.as_bytes(), b"", b""]) || connect.cluster == "_" => {
+            let message = "cluster name cannot contain spaces, or be \"_\"";
+            (message.to_owned(), CloseReason::ProtocolViolation)
         }
         _ if !connect.cluster.is_empty() && connect.cluster == settings.info.topology.cluster => (
             "remote leafnode has same cluster name".to_owned(),
@@ -374,16 +386,17 @@ fn check(connect: LeafConnect, settings: &Settings) -> Result<LeafConnect, (Stri
         ),
         Some([major, minor, patch]) => {
             let version = format!("\"{major}.{minor}.{patch}\"");
-            let why = format!("connection rejected since minimum version required is {version}");
-            (why, CloseReason::MinimumVersionRequired)
+            let message =
+                format!("connection rejected since minimum version required is {version}");
+            (message, CloseReason::MinimumVersionRequired)
         }
         None => return Ok(connect),
     };
-    Err((why, reason))
+    Err((message, reason))
 }
 
 /// Parses a version. Non-numeric parts count as 0.
-fn version_of(text: &str) -> [u32; 3] {
+fn parse_version(text: &str) -> [u32; 3] {
     let mut parts = text.trim_start_matches('v').split(['.', '-', '+']);
     [(); 3].map(|()| parts.next().and_then(|part| part.parse().ok()).unwrap_or(0))
 }

@@ -22,8 +22,8 @@ use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_routing::auth::{
-    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, LoginFailure,
-    Name, OIDC_TOKEN_BYTES_MAX, Refusal, ReloadVerdict, Verdict,
+    CalloutRequest, Check, CheckResult, CheckWaiter, Delegation, Directory, Identity, LoginFailure,
+    OIDC_TOKEN_BYTES_MAX, Rejection, ReloadVerdict, UserName, Verdict,
 };
 
 /// How much longer a session waits than its callout does, so that the callout reports why the login
@@ -33,21 +33,21 @@ const CALLOUT_GRACE: Duration = Duration::from_secs(1);
 /// The login state of a client.
 #[derive(Debug)]
 pub(super) struct Login {
-    pub(super) stage: Stage,
+    pub(super) stage: LoginStage,
     /// The authentication deadline.
     pub(super) deadline: Option<Now>,
     /// When a JWT that the client logged in with expires, and the close reason to use then.
-    pub(super) ends: (Now, CloseReason),
+    pub(super) expiry: (Now, CloseReason),
     /// The check in flight. No input is handled while there is one.
     check: Option<Box<PendingCheck>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum LoginStage {
     /// Before `CONNECT`, on a server that requires credentials.
     Unauthorized,
     /// Before `CONNECT`, on a server that requires none.
-    Unconnected,
+    AwaitingConnect,
     Connected,
 }
 
@@ -55,10 +55,10 @@ pub(super) enum Stage {
 #[derive(Debug)]
 struct PendingCheck {
     awaited: Awaited,
-    purpose: Purpose,
-    fault_if_late: LoginFailure,
+    purpose: CheckPurpose,
+    timeout_failure: LoginFailure,
     /// Dropping this handle cancels the check.
-    _claimant: Arc<Claimant>,
+    _claimant: Arc<CheckWaiter>,
 }
 
 /// What the session is waiting for, with the state that it needs to resume.
@@ -75,36 +75,36 @@ enum Awaited {
 }
 
 /// The result of loading this login's account, or `None` if that has not been tried.
-type Search = Option<Result<(), String>>;
+type AccountLoadResult = Option<Result<(), String>>;
 
 /// Why credentials are being checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CheckPurpose {
     /// The client is logging in.
-    Admission,
+    Login,
     /// The client is logging in without having sent `CONNECT`.
-    AdmissionWithoutConnect,
+    LoginWithoutConnect,
     /// The client is connected, but a reload changed its user's password.
-    Confirmation,
+    Revalidation,
 }
 
 impl Login {
     pub(super) fn new(directory: &Directory) -> Login {
         Login {
-            stage: if directory.wants_credentials() {
-                Stage::Unauthorized
+            stage: if directory.requires_credentials() {
+                LoginStage::Unauthorized
             } else {
-                Stage::Unconnected
+                LoginStage::AwaitingConnect
             },
             deadline: None,
-            ends: (Now::NEVER, CloseReason::UserExpired),
+            expiry: (Now::NEVER, CloseReason::UserExpired),
             check: None,
         }
     }
 }
 
 impl Client {
-    pub(super) fn connect(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
+    pub(super) fn handle_connect(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         if self.is_leaf() {
             self.handle_leaf_connect(json, context)?;
         }
@@ -116,16 +116,16 @@ impl Client {
         let options = &mut self.user.profile.options;
         if let Err(error) = options.merge(json) {
             let text = format!("invalid CONNECT: {error}");
-            self.user.endpoint.log_seldom(&text, context);
+            self.user.endpoint.log_rate_limited(&text, context);
             return Err(CloseReason::ProtocolViolation);
         }
-        if let Some(introduction) = &self.user.endpoint.introduction {
-            options.fill_in(&introduction.cookies);
+        if let Some(upgrade_request) = &self.user.endpoint.upgrade_request {
+            options.apply_cookies(&upgrade_request.cookies);
         }
         if !context
             .settings
             .directory(self.user.endpoint.kind)
-            .takes_tokens()
+            .accepts_jwts()
         {
             options.jwt = Secret::default();
         }
@@ -150,18 +150,18 @@ impl Client {
     }
 
     /// The cause to report if the login times out during a check.
-    pub(crate) fn fault_if_late(&self) -> Option<LoginFailure> {
-        self.login.check.as_ref().map(|check| check.fault_if_late)
+    pub(crate) fn timeout_failure(&self) -> Option<LoginFailure> {
+        self.login.check.as_ref().map(|check| check.timeout_failure)
     }
 
     /// Starts the login, once the client has presented its credentials.
     pub(super) fn log_in(&mut self, context: &mut Context<'_>) -> Handled {
         let deadline = self.login.deadline.take();
-        self.prove(Purpose::Admission, context)?;
+        self.authenticate_client(CheckPurpose::Login, context)?;
         if self.intake.is_checking() && self.login.deadline.is_none() {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
-            let within = || context.now.after(timeout);
-            self.login.deadline = Some(deadline.unwrap_or_else(within));
+            let default_deadline = || context.now.after(timeout);
+            self.login.deadline = Some(deadline.unwrap_or_else(default_deadline));
             context.requests.changed.push(self.user.endpoint.id);
         }
         Ok(())
@@ -171,64 +171,79 @@ impl Client {
     /// within the current work budget. If so, the session yields, and reparses the `CONNECT` when
     /// it resumes.
     pub(super) fn must_unsubscribe_first(&mut self, context: &mut Context<'_>) -> bool {
-        if self.login.stage != Stage::Connected {
+        if self.login.stage != LoginStage::Connected {
             return false;
         }
-        let traced = Some(&self.user.endpoint);
-        let have_ended = self.user.member.subscriptions.end_some(traced, context);
-        if !have_ended {
+        let traced_endpoint = Some(&self.user.endpoint);
+        let all_removed = self
+            .user
+            .member
+            .subscriptions
+            .end_some(traced_endpoint, context);
+        if !all_removed {
             self.intake.fall_behind();
         }
-        !have_ended
+        !all_removed
     }
 
     /// Authenticates the client. If that needs an asynchronous check, the result arrives later.
-    pub(super) fn prove(&mut self, purpose: Purpose, context: &mut Context<'_>) -> Handled {
-        self.examine(None, purpose, context)
+    pub(super) fn authenticate_client(
+        &mut self,
+        purpose: CheckPurpose,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        self.check_credentials(None, purpose, context)
     }
 
-    fn examine(&mut self, search: Search, purpose: Purpose, context: &mut Context<'_>) -> Handled {
+    fn check_credentials(
+        &mut self,
+        load_result: AccountLoadResult,
+        purpose: CheckPurpose,
+        context: &mut Context<'_>,
+    ) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
-        self.take_user_of_certificate(directory, context);
+        self.map_certificate_user(directory, context);
         self.charge_for_signatures(directory, context);
-        let verdict = self.user.claim(context, |claim| directory.examine(claim));
+        let verdict = self
+            .user
+            .with_login_attempt(context, |claim| directory.authenticate(claim));
         if directory.has_oidc() {
             let options = &self.user.profile.options;
             let fields = [&options.token, &options.password, &options.jwt];
             let bytes: usize = fields.iter().map(|it| it.expose_bytes().len()).sum();
             context.router.charge(bytes * price::JSON_BYTE);
         }
-        if directory.takes_tokens() && !matches!(verdict, Verdict::Granted(_)) {
+        if directory.accepts_jwts() && !matches!(verdict, Verdict::Granted(_)) {
             context.router.charge(price::TEMPLATES);
         }
         match verdict {
-            Verdict::Granted(identity) => self.proven(identity, purpose, context),
-            Verdict::Check(mut check, identity) => {
-                check.set_login_source(self.user.endpoint.address.source());
+            Verdict::Granted(identity) => self.handle_authenticated(identity, purpose, context),
+            Verdict::CheckPassword(mut check, identity) => {
+                check.set_origin(self.user.endpoint.address.origin_key());
                 let awaited = Awaited::Password(identity, Arc::clone(directory));
-                let claimant = check.claim();
-                self.wait(Check::Password(check), awaited, claimant, purpose, context)
+                let waiter = check.attach_waiter();
+                self.start_check(Check::Password(check), awaited, waiter, purpose, context)
             }
-            Verdict::Unverified(check, identity) => {
+            Verdict::CheckToken(check, identity) => {
                 let awaited = Awaited::Password(identity, Arc::clone(directory));
-                self.wait(
+                self.start_check(
                     Check::Token(check),
                     awaited,
-                    Arc::new(Claimant),
+                    Arc::new(CheckWaiter),
                     purpose,
                     context,
                 )
             }
-            Verdict::Delegated(delegation) => self.delegate(delegation, purpose, context),
-            Verdict::Refused(refusal) => match account_to_load(refusal, search) {
-                Ok(check) => self.wait(
+            Verdict::Delegated(delegation) => self.start_callout(delegation, purpose, context),
+            Verdict::Rejected(rejection) => match account_to_load(rejection, load_result) {
+                Ok(check) => self.start_check(
                     check,
                     Awaited::Account,
-                    Arc::new(Claimant),
+                    Arc::new(CheckWaiter),
                     purpose,
                     context,
                 ),
-                Err(refusal) => Err(self.user.refuse_claim(refusal, context)),
+                Err(rejection) => Err(self.user.reject_credentials(rejection, context)),
             },
         }
     }
@@ -248,200 +263,211 @@ impl Client {
     }
 
     /// Sends the login to the auth callout service, which gets the full timeout, as in nats-server.
-    fn delegate(
+    fn start_callout(
         &mut self,
         delegation: Box<Delegation>,
-        purpose: Purpose,
+        purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
-        let shown = delegation.shown.as_ref();
-        if shown.is_some_and(|user| user.subscriptions_max == Some(0)) {
-            return Err(self.user.refuse_subscriptions(context));
+        let presented_user = delegation.presented_user.as_ref();
+        if presented_user.is_some_and(|user| user.subscriptions_max == Some(0)) {
+            return Err(self.user.reject_subscriptions(context));
         }
         let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
         self.login.deadline = Some(context.now.after(timeout + CALLOUT_GRACE));
         context.requests.changed.push(self.user.endpoint.id);
-        let claimant = Arc::new(Claimant);
+        let waiter = Arc::new(CheckWaiter);
         let check = Check::Callout(Box::new(CalloutRequest {
-            about: self.introduce(&delegation, context.settings),
+            client_info: self.callout_client_info(&delegation, context.settings),
             delegation: Delegation::clone(&delegation),
             timeout,
-            claimant: Arc::downgrade(&claimant),
+            waiter: Arc::downgrade(&waiter),
         }));
-        self.wait(
+        self.start_check(
             check,
             Awaited::Callout(delegation),
-            claimant,
+            waiter,
             purpose,
             context,
         )
     }
 
     /// Handles a callout's response that admits the client.
-    fn accept(
+    fn handle_callout_grant(
         &mut self,
         delegation: Box<Delegation>,
         grant: Box<Grant>,
-        search: Search,
-        purpose: Purpose,
+        load_result: AccountLoadResult,
+        purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
         self.charge_for_signatures(directory, context);
-        let accepted = self.user.claim(context, |claim| {
-            directory.accept(&grant, &delegation, claim)
+        let accepted = self.user.with_login_attempt(context, |claim| {
+            directory.accept_callout(&grant, &delegation, claim)
         });
         // `Err(Ok(_))` means that the granted account must be loaded first.
-        match accepted.map_err(|refusal| account_to_load(refusal, search)) {
-            Ok(identity) => self.proven(identity, purpose, context),
+        match accepted.map_err(|rejection| account_to_load(rejection, load_result)) {
+            Ok(identity) => self.handle_authenticated(identity, purpose, context),
             Err(Ok(check)) => {
                 let awaited = Awaited::GrantedAccount(delegation, grant);
-                self.wait(check, awaited, Arc::new(Claimant), purpose, context)
+                self.start_check(check, awaited, Arc::new(CheckWaiter), purpose, context)
             }
-            Err(Err(refusal)) => {
+            Err(Err(rejection)) => {
                 Err(self
                     .user
-                    .refuse_delegated(refusal, delegation.account, context))
+                    .reject_by_callout(rejection, delegation.account, context))
             }
         }
     }
 
     /// If certificates are mapped to users, takes the user from the certificate, whatever `CONNECT`
     /// says.
-    fn take_user_of_certificate(&mut self, directory: &Directory, context: &mut Context<'_>) {
-        let certified = self.user.claim(context, |claim| directory.certified(claim));
-        let Some((user, lines)) = certified else {
+    fn map_certificate_user(&mut self, directory: &Directory, context: &mut Context<'_>) {
+        let cert_user = self
+            .user
+            .with_login_attempt(context, |claim| directory.certificate_user(claim));
+        let Some((user, lines)) = cert_user else {
             return;
         };
-        let secured = self.user.profile.secured();
-        if secured.is_some_and(|secured| secured.peer.len() > 1) {
+        let tls = self.user.profile.tls();
+        if tls.is_some_and(|tls| tls.peer.len() > 1) {
             let text = "Multiple peer certificates found, selecting first";
-            context.log.debug(|| self.user.endpoint.line(text));
+            context.log.debug(|| self.user.endpoint.log_line(text));
         }
         for line in lines {
-            context.log.debug(|| self.user.endpoint.line(&line));
+            context.log.debug(|| self.user.endpoint.log_line(&line));
         }
         let Some(user) = user else {
             return;
         };
-        let said = &mut self.user.profile.options.user;
-        if !said.is_empty() {
-            let said = quoted(said.as_bytes());
-            let text = format!("User {said} found in connect proto, but user required from cert");
+        let connect_user = &mut self.user.profile.options.user;
+        if !connect_user.is_empty() {
+            let connect_user = quoted(connect_user.as_bytes());
+            let text =
+                format!("User {connect_user} found in connect proto, but user required from cert");
             context.log.add(Level::Warn, text);
         }
         let user: &str = user.as_ref();
-        *said = user.into();
+        *connect_user = user.into();
     }
 
     /// Hands a check to the shard, and waits for its result.
-    fn wait(
+    fn start_check(
         &mut self,
         check: Check,
         awaited: Awaited,
-        claimant: Arc<Claimant>,
-        purpose: Purpose,
+        waiter: Arc<CheckWaiter>,
+        purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
         self.login.check = Some(Box::new(PendingCheck {
             awaited,
             purpose,
-            fault_if_late: check.fault_if_late(),
-            _claimant: claimant,
+            timeout_failure: check.timeout_failure(),
+            _claimant: waiter,
         }));
-        self.intake.begin_check();
+        self.intake.start_check();
         context.requests.checks.push((self.user.endpoint.id, check));
         Ok(())
     }
 
     /// Resumes after a check: first the `CONNECT`, then the input received in the meantime.
-    pub(super) fn end_check(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
+    pub(super) fn handle_check_result(
+        &mut self,
+        result: CheckResult,
+        context: &mut Context<'_>,
+    ) -> Handled {
         let Some(check) = self.login.check.take() else {
             return Ok(());
         };
         self.intake.end_check();
         let purpose = check.purpose;
         match (check.awaited, result) {
-            (Awaited::Password(identity, before), CheckResult::Password(is_right)) => {
-                self.conclude(&identity, &before, is_right, purpose, context)
+            (Awaited::Password(identity, old_directory), CheckResult::Password(is_correct)) => {
+                self.handle_password_result(&identity, &old_directory, is_correct, purpose, context)
             }
-            (Awaited::Password(identity, before), CheckResult::Token(Ok(()))) => {
-                self.conclude(&identity, &before, true, purpose, context)
+            (Awaited::Password(identity, old_directory), CheckResult::Token(Ok(()))) => {
+                self.handle_password_result(&identity, &old_directory, true, purpose, context)
             }
-            (Awaited::Password(..), CheckResult::Token(Err(refusal))) => {
-                Err(self.user.refuse_claim(refusal, context))
+            (Awaited::Password(..), CheckResult::Token(Err(rejection))) => {
+                Err(self.user.reject_credentials(rejection, context))
             }
-            (Awaited::Account, CheckResult::Account(found)) => {
-                self.examine(Some(found), purpose, context)
+            (Awaited::Account, CheckResult::Account(load_result)) => {
+                self.check_credentials(Some(load_result), purpose, context)
             }
             (Awaited::Callout(delegation), CheckResult::Callout(Ok(grant))) => {
-                self.accept(delegation, grant, None, purpose, context)
+                self.handle_callout_grant(delegation, grant, None, purpose, context)
             }
-            (Awaited::Callout(delegation), CheckResult::Callout(Err(refusal))) => Err(self
+            (Awaited::Callout(delegation), CheckResult::Callout(Err(rejection))) => Err(self
                 .user
-                .refuse_delegated(refusal, delegation.account, context)),
-            (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(found)) => {
-                self.accept(delegation, grant, Some(found), purpose, context)
+                .reject_by_callout(rejection, delegation.account, context)),
+            (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(load_result)) => {
+                self.handle_callout_grant(delegation, grant, Some(load_result), purpose, context)
             }
             // A result of the wrong kind proves nothing.
             _ => Err(CloseReason::AuthenticationFailure(
                 LoginFailure::Credentials,
             )),
         }?;
-        self.go_on(context)
+        self.resume_input(context)
     }
 
     /// Handles the result of a password check. If a reload has replaced the directory, the new one
     /// decides.
-    fn conclude(
+    fn handle_password_result(
         &mut self,
         identity: &Identity,
-        before: &Arc<Directory>,
-        is_right: bool,
-        purpose: Purpose,
+        old_directory: &Arc<Directory>,
+        is_correct: bool,
+        purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
-        let verdict = if Arc::ptr_eq(directory, before) {
-            ReloadVerdict::Same
+        let verdict = if Arc::ptr_eq(directory, old_directory) {
+            ReloadVerdict::Unchanged
         } else {
-            self.user.claim(context, |claim| {
-                directory.reload_verdict(before, identity, claim)
+            self.user.with_login_attempt(context, |claim| {
+                directory.reload_verdict(old_directory, identity, claim)
             })
         };
         let identity = match verdict {
-            ReloadVerdict::Unproven => return self.prove(purpose, context),
-            ReloadVerdict::Gone if purpose == Purpose::Confirmation => {
+            ReloadVerdict::Reauthenticate => return self.authenticate_client(purpose, context),
+            ReloadVerdict::UserRemoved if purpose == CheckPurpose::Revalidation => {
                 return Err(CloseReason::Reconfigured);
             }
-            ReloadVerdict::Same if is_right => identity.clone(),
-            ReloadVerdict::Changed(identity) if is_right => identity,
-            ReloadVerdict::Same
+            ReloadVerdict::Unchanged if is_correct => identity.clone(),
+            ReloadVerdict::Changed(identity) if is_correct => identity,
+            ReloadVerdict::Unchanged
             | ReloadVerdict::Changed(_)
-            | ReloadVerdict::Gone
+            | ReloadVerdict::UserRemoved
             | ReloadVerdict::Evicted(_) => {
-                return Err(self.user.refuse_claim(Refusal::Credentials(""), context));
+                return Err(self
+                    .user
+                    .reject_credentials(Rejection::Credentials(""), context));
             }
         };
-        self.proven(identity, purpose, context)
+        self.handle_authenticated(identity, purpose, context)
     }
 
-    fn proven(
+    fn handle_authenticated(
         &mut self,
         identity: Identity,
-        purpose: Purpose,
+        purpose: CheckPurpose,
         context: &mut Context<'_>,
     ) -> Handled {
-        if let (Some(Name::Token(_)), Some(permissions)) = (&identity.name, &identity.permissions) {
+        if let (Some(UserName::Token(_)), Some(permissions)) =
+            (&identity.name, &identity.permissions)
+        {
             context
                 .router
                 .charge(permissions.size() * price::PERMISSION);
         }
         self.login.deadline = None;
         match purpose {
-            Purpose::Admission => self.admit(identity, context),
-            Purpose::AdmissionWithoutConnect => self.admit_without_connect(identity, context),
-            Purpose::Confirmation => self.stay_as(identity, context),
+            CheckPurpose::Login => self.admit(identity, context),
+            CheckPurpose::LoginWithoutConnect => self.admit_without_connect(identity, context),
+            CheckPurpose::Revalidation => self.update_identity(identity, context),
         }
     }
 
@@ -449,46 +475,46 @@ impl Client {
     /// user for clients without credentials. The client passes the same checks as with an empty
     /// `CONNECT`, and may have to wait for an asynchronous check.
     #[cold]
-    pub(super) fn begin_without_connect(
+    pub(super) fn login_without_connect(
         &mut self,
-        letter: u8,
+        first_byte: u8,
         context: &mut Context<'_>,
     ) -> Handled {
         if self.is_leaf() {
-            return self.allow_before_leaf_connect(letter, context);
+            return self.check_op_before_leaf_connect(first_byte, context);
         }
         let kind = self.user.endpoint.kind;
         let directory = context.settings.directory(kind);
         if !directory.allows_clients_without_connect(kind) {
-            return Err(self.user.refuse(Refusal::Credentials(""), context));
+            return Err(self.user.reject(Rejection::Credentials(""), context));
         }
-        self.prove(Purpose::AdmissionWithoutConnect, context)
+        self.authenticate_client(CheckPurpose::LoginWithoutConnect, context)
     }
 
     fn admit_without_connect(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
-        self.login.stage = Stage::Connected;
-        self.enter(identity, context)
+        self.login.stage = LoginStage::Connected;
+        self.bind_identity(identity, context)
     }
 
     /// Binds the client to `identity`, until one of the user's JWTs expires.
-    fn enter(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
+    fn bind_identity(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if self.user.endpoint.kind.is_leaf() && identity.has_grants() {
-            let why = "A leaf node cannot be a user with grants: give them to its own clients";
-            return Err(self.user.refuse(
-                Refusal::Forbidden(LoginFailure::Restricted, why.to_owned()),
+            let reason = "A leaf node cannot be a user with grants: give them to its own clients";
+            return Err(self.user.reject(
+                Rejection::Forbidden(LoginFailure::Restricted, reason.to_owned()),
                 context,
             ));
         }
-        self.user.act_as(identity, context)?;
-        self.begin_flow_rules(context);
+        self.user.set_identity(identity, context)?;
+        self.apply_flow_rules_at_login(context);
         if self.user.member.rules.subscriptions_max == Some(0) {
-            return Err(self.user.refuse_subscriptions(context));
+            return Err(self.user.reject_subscriptions(context));
         }
-        self.login.ends = self.user.end(context);
+        self.login.expiry = self.user.login_expiry(context);
         context.requests.changed.push(self.user.endpoint.id);
         self.user.report_connected(context);
         // Check the expiry now, since buffered input would be handled before the timer fires.
-        match self.login.ends {
+        match self.login.expiry {
             (at, reason) if at <= context.now => Err(reason),
             _ => Ok(()),
         }
@@ -498,34 +524,34 @@ impl Client {
     fn admit(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         let options = &self.user.profile.options;
         if !options.account.is_empty() || options.new_account {
-            return Err(self.user.refuse(Refusal::Credentials(""), context));
+            return Err(self.user.reject(Rejection::Credentials(""), context));
         }
-        self.enter(identity, context)?;
+        self.bind_identity(identity, context)?;
         if self.is_leaf() {
             self.admit_leaf(context);
             return Ok(());
         }
 
-        if self.login.stage != Stage::Connected {
-            self.login.stage = Stage::Connected;
-            let party = self.user.profile.party(&context.settings.accounts);
-            self.user.endpoint.party = Some(Arc::new(party));
+        if self.login.stage != LoginStage::Connected {
+            self.login.stage = LoginStage::Connected;
+            let client_info = self.user.profile.log_identity(&context.settings.accounts);
+            self.user.endpoint.identity = Some(Arc::new(client_info));
         }
         if self.device.is_some() {
             return self.admit_device(context);
         }
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
-        self.liveness.expect_first_ping(context.now, interval);
+        self.liveness.schedule_first_ping(context.now, interval);
         let options = &self.user.profile.options;
         if !(0..=1).contains(&options.protocol) {
             return Err(self
                 .user
-                .refuse_options(CloseReason::BadClientProtocolVersion, context));
+                .reject_options(CloseReason::BadClientProtocolVersion, context));
         }
         if options.no_responders && !(options.headers && context.settings.headers) {
             return Err(self
                 .user
-                .refuse_options(CloseReason::NoRespondersRequiresHeaders, context));
+                .reject_options(CloseReason::NoRespondersRequiresHeaders, context));
         }
         if options.verbose {
             self.user.endpoint.send(reply::OK, context);
@@ -536,10 +562,15 @@ impl Client {
 
 /// Turns a rejection for an unknown account into a request to load it. A login tries that only
 /// once.
-fn account_to_load(refusal: Refusal, search: Search) -> Result<Check, Refusal> {
-    match (refusal, search) {
-        (Refusal::NoAccount { key: Some(key), .. }, None) => Ok(Check::Account(key)),
-        (Refusal::NoAccount { key, .. }, Some(Err(why))) => Err(Refusal::NoAccount { key, why }),
-        (refusal, _) => Err(refusal),
+fn account_to_load(
+    rejection: Rejection,
+    load_result: AccountLoadResult,
+) -> Result<Check, Rejection> {
+    match (rejection, load_result) {
+        (Rejection::NoAccount { key: Some(key), .. }, None) => Ok(Check::Account(key)),
+        (Rejection::NoAccount { key, .. }, Some(Err(reason))) => {
+            Err(Rejection::NoAccount { key, reason })
+        }
+        (rejection, _) => Err(rejection),
     }
 }

@@ -1,11 +1,11 @@
-//! The session of a NATS client. *Hot path: [`Client::handle_each`].*
+//! The session of a NATS client. *Hot path: [`Client::handle_ops`].*
 //!
 //! The order of checks, the error texts, and which errors close a connection match nats-server
 //! (`client.go`, `parser.go`).
 //!
 //! A client's identity, permissions and state in its account are in its [`ConnectedUser`]. The rest
-//! is connection state: logging in ([`Login`]), applying new permissions ([`Revision`]), waiting
-//! ([`Intake`], [`Carry`]) and pings ([`Liveness`]).
+//! is connection state: logging in ([`Login`]), applying new permissions ([`PendingPermissions`]),
+//! waiting ([`Intake`], [`Carry`]) and pings ([`Liveness`]).
 //!
 //! Invariant: a client that has not logged in can neither publish nor subscribe.
 
@@ -13,9 +13,9 @@ mod callout;
 mod flow;
 mod handovers;
 mod info;
-mod inquiries;
 mod leaf;
 mod login;
+mod lookups;
 pub(crate) mod mqtt;
 mod reload;
 mod role;
@@ -25,16 +25,16 @@ mod unacked;
 use super::carry::{self, Carry, Ingest};
 use super::close::CloseReason;
 use super::connected_user::ConnectedUser;
-use super::description::Description;
+use super::description::ClientView;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
-use super::liveness::{Liveness, Ping};
+use super::liveness::{Liveness, PingAction};
 use super::role::{Context, Handled};
 use super::subscriptions::Subscribe;
 use super::throttle::Throttle;
 use bytes::Bytes;
-use login::{Login, Stage};
-use reload::Revision;
+use login::{Login, LoginStage};
+use reload::PendingPermissions;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
@@ -45,7 +45,7 @@ use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::info::InfoReason;
 use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::op::Op;
-use trunkline_protocols::protocol::parser::{self, Limits, LineMemo, ParseError, Step};
+use trunkline_protocols::protocol::parser::{self, Limits, LineCache, ParseError, Step};
 use trunkline_protocols::protocol::refused;
 use trunkline_protocols::protocol::reply::{self, ErrorReply};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
@@ -56,7 +56,7 @@ use trunkline_routing::router::{PublishBatchBackoff, Traffic};
 #[derive(Debug)]
 pub struct Client {
     user: ConnectedUser,
-    revision: Option<Box<Revision>>,
+    pending_permissions: Option<Box<PendingPermissions>>,
     login: Login,
     carry: Carry,
     intake: Intake,
@@ -75,7 +75,7 @@ pub struct Client {
     /// Set if the client has a rate limit.
     throttle: Option<Box<Throttle>>,
     /// Whether the client has ever had a policy that drops messages, which pins it to its shard.
-    may_lose: bool,
+    may_drop_messages: bool,
     unacked: unacked::Unacked,
     /// Since when the next message has been waiting for a stream's new leader.
     awaits_leader_since: Option<Now>,
@@ -98,7 +98,7 @@ impl Client {
         };
         let client = Client {
             user: ConnectedUser::new(endpoint, settings),
-            revision: None,
+            pending_permissions: None,
             login: Login::new(settings.directory(kind)),
             carry: Carry::default(),
             intake: Intake::default(),
@@ -109,11 +109,11 @@ impl Client {
             leaf: None,
             device: kind.is_mqtt().then(|| mqtt::Device::new(now)),
             throttle: None,
-            may_lose: false,
+            may_drop_messages: false,
             unacked: unacked::Unacked::default(),
             awaits_leader_since: None,
         };
-        if kind.as_named() != ConnectionType::Websocket && !kind.is_leaf() {
+        if kind.public_type() != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_connection_created(context);
         }
         client
@@ -121,11 +121,11 @@ impl Client {
 
     fn log_connection_created(&self, context: &mut Context<'_>) {
         let text = "Client connection created";
-        context.log.debug(|| self.user.endpoint.line(text));
+        context.log.debug(|| self.user.endpoint.log_line(text));
     }
 
-    pub(super) fn description(&self) -> Description<'_> {
-        Description {
+    pub(super) fn description(&self) -> ClientView<'_> {
+        ClientView {
             user: &self.user,
             intake: &self.intake,
             active_at: &self.active_at,
@@ -136,43 +136,45 @@ impl Client {
     /// Starts the session and its timers. As in nats-server, the connection's age is that of its
     /// socket. `CONNECT` may arrive with the end of the TLS handshake, so measuring from the start
     /// of the session would not give a round-trip time.
-    pub(super) fn begin(&mut self, context: &mut Context<'_>) {
+    pub(super) fn start(&mut self, context: &mut Context<'_>) {
         self.active_at = context.now;
-        self.renew_flow_rules(context);
+        self.refresh_flow_rules(context);
 
-        if self.login.stage == Stage::Unauthorized {
+        if self.login.stage == LoginStage::Unauthorized {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
             let deadline = context.now.after(timeout);
             self.login.deadline = Some(deadline);
         }
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         match &mut self.device {
-            Some(device) => device.begin(context.now, self.login.deadline),
+            Some(device) => device.start(context.now, self.login.deadline),
             None => self.liveness.open(context.now, interval),
         }
     }
 
     #[inline]
-    fn handle_each(
+    fn handle_ops(
         &mut self,
         bytes: &[u8],
-        whole: Option<&Bytes>,
+        shared_buf: Option<&Bytes>,
         context: &mut Context<'_>,
         published: &mut Traffic,
     ) -> Result<usize, CloseReason> {
         let mut limits = self.parse_limits(context);
-        let mut memo = LineMemo::default();
+        let mut line_cache = LineCache::default();
         let mut lookahead = Lookahead::default();
-        let mut tries = PublishBatchBackoff::default();
-        let mut taken = 0;
-        let mut takes_uniform_batches = whole.is_none() && self.takes_uniform_batches(context);
-        let sees_each = self.must_see_each(context);
+        let mut backoff = PublishBatchBackoff::default();
+        let mut consumed = 0;
+        let mut allows_uniform_batches =
+            shared_buf.is_none() && self.allows_uniform_batches(context);
+        let needs_per_message_check = self.needs_per_message_check(context);
         self.user.expire_passes(context);
-        while taken < bytes.len() {
-            let left = &bytes[taken..];
+        while consumed < bytes.len() {
+            let rest = &bytes[consumed..];
             // `CONNECT` is the only operation that starts with a `C`.
-            if self.login.stage == Stage::Unauthorized && !left[0].eq_ignore_ascii_case(&b'c') {
-                self.begin_without_connect(left[0], context)?;
+            if self.login.stage == LoginStage::Unauthorized && !rest[0].eq_ignore_ascii_case(&b'c')
+            {
+                self.login_without_connect(rest[0], context)?;
                 if !self.intake.is_open() {
                     break;
                 }
@@ -180,83 +182,90 @@ impl Client {
             }
             // The fast path: canonical messages, grouped if they differ only in their payloads.
             if let Some((uniform, len)) =
-                parser::next_uniform(left, &limits, &mut memo, takes_uniform_batches)
+                parser::next_uniform(rest, &limits, &mut line_cache, allows_uniform_batches)
             {
                 // Try to route the following messages as one publish batch, with a single lookup.
-                if tries.is_due(&uniform, taken, len, bytes.len())
-                    && takes_uniform_batches
-                    && !sees_each
+                if backoff.is_due(&uniform, consumed, len, bytes.len())
+                    && allows_uniform_batches
+                    && !needs_per_message_check
                 {
-                    let start = (left, uniform.first.subject);
-                    let batch = self.user.publish_batch(start, limits, context);
-                    tries.note(&batch, taken, len);
+                    let batch_start = (rest, uniform.first.subject);
+                    let batch = self.user.publish_batch(batch_start, limits, context);
+                    backoff.record_attempt(&batch, consumed, len);
                     published.add(batch.traffic);
-                    taken += batch.len;
+                    consumed += batch.len;
                     match batch.len {
                         0 => {}
                         _ if context.router.is_spent() => break,
                         _ => continue,
                     }
                 }
-                if (sees_each || self.user.has_grants())
-                    && self.waits_for_jetstream(&uniform.first, sees_each, context)
+                if (needs_per_message_check || self.user.has_grants())
+                    && self.waits_for_jetstream(&uniform.first, needs_per_message_check, context)
                 {
                     break;
                 }
-                let shared = whole.map(|whole| whole.slice_ref(uniform.first.tail));
+                let shared = shared_buf.map(|shared_buf| shared_buf.slice_ref(uniform.first.tail));
                 if context.log.trace {
                     trace::publish(&self.user.endpoint, "PUB", &uniform.first, context);
                 }
                 published.count_many(uniform.count, uniform.first.size());
-                lookahead.hint(&mut self.user.member.memo);
+                lookahead.next_hint(&mut self.user.member.match_cache);
                 self.user.publish(&uniform, shared.as_ref(), context);
-                taken += len;
+                consumed += len;
                 context.router.charge(uniform.count * price::OPERATION);
                 if context.router.is_spent() {
-                    taken -= held_back(&uniform, len, context, published);
+                    consumed -= uncount_deferred(&uniform, len, context, published);
                     break;
                 }
                 let scope = Scope::published(self.user.account());
-                let subjects =
-                    || parser::subjects(&bytes[taken..], &limits).map(|subject| (scope, subject));
-                lookahead.look_ahead(&context.router.interest, self.user.member.memo, subjects);
+                let subjects = || {
+                    parser::subjects(&bytes[consumed..], &limits).map(|subject| (scope, subject))
+                };
+                lookahead.prefetch(
+                    &context.router.interest,
+                    self.user.member.match_cache,
+                    subjects,
+                );
                 continue;
             }
-            match parser::parse_other(left, &limits) {
+            match parser::parse_other(rest, &limits) {
                 Ok(Step::Op(Op::Connect(_), _)) if self.must_unsubscribe_first(context) => break,
                 Ok(Step::Op(op, _))
-                    if (sees_each || self.user.has_grants()) && self.op_waits(&op, context) =>
+                    if (needs_per_message_check || self.user.has_grants())
+                        && self.op_must_wait(&op, context) =>
                 {
                     break;
                 }
                 Ok(Step::Op(op, len)) => {
-                    self.handle(op, context, published)?;
+                    self.handle_op(op, context, published)?;
                     limits = self.parse_limits(context);
-                    takes_uniform_batches = whole.is_none() && self.takes_uniform_batches(context);
-                    memo = LineMemo::default();
-                    taken += len;
+                    allows_uniform_batches =
+                        shared_buf.is_none() && self.allows_uniform_batches(context);
+                    line_cache = LineCache::default();
+                    consumed += len;
                     if !self.intake.is_open() || context.router.is_spent() {
                         break;
                     }
                 }
-                Ok(Step::More(wanted)) => {
-                    self.carry.want(wanted);
+                Ok(Step::Incomplete(needed_len)) => {
+                    self.carry.set_needed_len(needed_len);
                     break;
                 }
                 Err(error) => {
                     if matches!(error, ParseError::PayloadTooLarge { .. }) {
-                        self.user.trace_oversized(left, context);
+                        self.user.trace_oversized(rest, context);
                     }
-                    return Err(self.refuse_operation(error, left, taken, context));
+                    return Err(self.reject_operation(error, rest, consumed, context));
                 }
             }
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     /// Whether messages may be handled in uniform batches, which requires that nothing is sent or
     /// logged per message.
-    fn takes_uniform_batches(&self, context: &Context<'_>) -> bool {
+    fn allows_uniform_batches(&self, context: &Context<'_>) -> bool {
         let options = &self.user.profile.options;
         !options.verbose && !context.log.trace
     }
@@ -266,7 +275,9 @@ impl Client {
         Limits {
             control_line: match self.leaf {
                 Some(_) => LINE_BYTES_MAX,
-                None if self.login.stage == Stage::Unauthorized => self.connect_line_max(context),
+                None if self.login.stage == LoginStage::Unauthorized => {
+                    self.connect_line_max(context)
+                }
                 None => context.settings.control_line_max,
             },
             payload: rules.payload_max,
@@ -275,26 +286,26 @@ impl Client {
     }
 
     #[inline(never)]
-    fn handle(
+    fn handle_op(
         &mut self,
         op: Op<'_>,
         context: &mut Context<'_>,
         published: &mut Traffic,
     ) -> Handled {
         trace::operation(&self.user.endpoint, &op, context);
-        context.router.charge(price_of(&op));
+        context.router.charge(op_cost(&op));
         match op {
             Op::Publish(message) => {
                 published.count(message.size());
                 self.user
-                    .publish(&UniformBatch::of_one(message), None, context);
+                    .publish(&UniformBatch::single(message), None, context);
             }
-            Op::PublishLoose(loose) => {
+            Op::PublishNonCanonical(loose) => {
                 let mut scratch = Vec::new();
                 let message = loose.canonicalize_tail(&mut scratch);
                 published.count(message.size());
                 self.user
-                    .publish(&UniformBatch::of_one(message), None, context);
+                    .publish(&UniformBatch::single(message), None, context);
             }
             Op::Subscribe {
                 subject,
@@ -318,19 +329,19 @@ impl Client {
                 let subscriptions = &mut self.user.member.subscriptions;
                 subscriptions.end_after(sid, max, traced, context);
             }
-            Op::Connect(json) => return self.connect(json, context),
-            Op::Ping => self.pong(context),
+            Op::Connect(json) => return self.handle_connect(json, context),
+            Op::Ping => self.handle_ping(context),
             Op::Pong => {
-                let measured = self.liveness.handle_pong(context.now);
+                let measured_rtt = self.liveness.handle_pong(context.now);
                 let round_trip = &mut self.user.endpoint.round_trip;
-                *round_trip = measured.unwrap_or(*round_trip);
+                *round_trip = measured_rtt.unwrap_or(*round_trip);
             }
             Op::Ok => {}
             Op::Err(text) => {
                 let text = format!("Client Error {}", String::from_utf8_lossy(text));
                 context
                     .log
-                    .add(Level::Error, self.user.endpoint.line(&text));
+                    .add(Level::Error, self.user.endpoint.log_line(&text));
                 return Err(CloseReason::ParseError);
             }
             Op::Info(json) if self.is_leaf() => return self.handle_leaf_info(json, context),
@@ -340,7 +351,7 @@ impl Client {
                     let text = format!("invalid INFO: {}", refused::snippet(json, 0, json.len()));
                     context
                         .log
-                        .add(Level::Error, self.user.endpoint.line(&text));
+                        .add(Level::Error, self.user.endpoint.log_line(&text));
                     return Err(CloseReason::ProtocolViolation);
                 }
             }
@@ -351,7 +362,7 @@ impl Client {
     /// Logs the error in the operation at the start of `bytes`, and reports it to the client where
     /// nats-server does. `offset` bytes of the same read preceded the operation.
     #[cold]
-    fn refuse_operation(
+    fn reject_operation(
         &self,
         error: ParseError,
         bytes: &[u8],
@@ -359,10 +370,10 @@ impl Client {
         context: &mut Context<'_>,
     ) -> CloseReason {
         if context.log.trace
-            && let Some(line) = refused::traced(error, bytes)
+            && let Some(line) = refused::trace_line(error, bytes)
         {
             let text = format!("<<- [{line}]");
-            context.log.trace(|| self.user.endpoint.line(&text));
+            context.log.trace(|| self.user.endpoint.log_line(&text));
         }
         let reason = match error {
             ParseError::UnknownOperation | ParseError::MissingLineEnd { .. } => {
@@ -379,30 +390,33 @@ impl Client {
         let text = refused::describe(error, bytes, offset);
         context
             .log
-            .add(Level::Error, self.user.endpoint.line(&text));
+            .add(Level::Error, self.user.endpoint.log_line(&text));
         reason
     }
 
-    fn pong(&mut self, context: &mut Context<'_>) {
+    fn handle_ping(&mut self, context: &mut Context<'_>) {
         self.user.endpoint.send(reply::PONG, context);
-        if self.login.stage == Stage::Connected && !self.has_pinged {
+        if self.login.stage == LoginStage::Connected && !self.has_pinged {
             self.has_pinged = true;
             if self.user.profile.options.protocol >= 1 {
                 let info = &context.settings.info;
-                self.renew_info(info, InfoReason::Connected, context);
+                self.send_info_update(info, InfoReason::Connected, context);
             }
         }
     }
 
-    fn ping(&mut self, context: &mut Context<'_>) -> Handled {
-        let line = |text| self.user.endpoint.line(text);
+    fn handle_ping_timer(&mut self, context: &mut Context<'_>) -> Handled {
+        let line = |text| self.user.endpoint.log_line(text);
         context.log.debug(|| line("Client Ping Timer"));
         let now = context.now;
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
-        let unanswered_max = context.settings.options.ping_max;
-        let is_throttled = self.throttle.as_ref().is_some_and(|own| own.is_waiting());
-        let is_waiting = self.intake.is_checking() || self.intake.is_inquiring();
-        if is_waiting || self.intake.is_held() || is_throttled {
+        let max_pings_out = context.settings.options.ping_max;
+        let is_rate_limited = self
+            .throttle
+            .as_ref()
+            .is_some_and(|throttle| throttle.is_waiting());
+        let is_waiting = self.intake.is_checking() || self.intake.is_awaiting_lookup();
+        if is_waiting || self.intake.is_throttled() || is_rate_limited {
             // Send no `PING` while the client's input is not being handled: the client must get the
             // `PONG` for its own first `PING` before it gets a `PING`. Checks, throttling and rate
             // limit waits all end by themselves.
@@ -411,11 +425,11 @@ impl Client {
         }
         let ping = self
             .liveness
-            .next_ping(self.active_at, now, interval, unanswered_max);
+            .next_ping(self.active_at, now, interval, max_pings_out);
         match ping {
-            Ping::Skip => {}
-            Ping::Send => self.user.endpoint.send(reply::PING, context),
-            Ping::GiveUp => {
+            PingAction::Skip => {}
+            PingAction::Send => self.user.endpoint.send(reply::PING, context),
+            PingAction::GiveUp => {
                 let text = "Stale Client Connection - Closing";
                 context.log.debug(|| line(text));
                 return Err(CloseReason::StaleConnection);
@@ -426,17 +440,20 @@ impl Client {
 
     /// Ends a pause, and handles the buffered input. If the budget does not suffice, the session
     /// falls behind.
-    fn go_on(&mut self, context: &mut Context<'_>) -> Handled {
-        if self.is_admitted_leaf() || !self.intake.resume() || !self.revise(context) {
+    fn resume_input(&mut self, context: &mut Context<'_>) -> Handled {
+        if self.is_admitted_leaf()
+            || !self.intake.resume()
+            || !self.apply_pending_permissions(context)
+        {
             return Ok(());
         }
         if self.device.is_some() {
             return self.resume_packets(context);
         }
-        if !carry::ingest_kept(self, context)? {
+        if !carry::ingest_buffered(self, context)? {
             self.intake.fall_behind();
         }
-        self.intake.hung_up().map_or(Ok(()), Err)
+        self.intake.hangup_reason().map_or(Ok(()), Err)
     }
 }
 
@@ -450,10 +467,10 @@ impl Ingest for Client {
         self.intake.is_open()
     }
 
-    fn handle_all(
+    fn handle_operations(
         &mut self,
         bytes: &[u8],
-        whole: Option<&Bytes>,
+        shared_buf: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason> {
         // Count locally and add once. Updating the counters per message would add two dependent
@@ -463,18 +480,18 @@ impl Ingest for Client {
             Some(_) => self.find_cut(bytes, context),
             None => None,
         };
-        let bytes = cut.map_or(bytes, |cut| &bytes[..cut.at]);
-        let taken = self.handle_each(bytes, whole, context, &mut published);
+        let bytes = cut.map_or(bytes, |cut| &bytes[..cut.offset]);
+        let consumed = self.handle_ops(bytes, shared_buf, context, &mut published);
         if self.throttle.is_some() {
-            let reached = cut.filter(|cut| taken == Ok(cut.at));
-            self.follow_cut(published.messages, reached, context);
+            let reached_cut = cut.filter(|cut| consumed == Ok(cut.offset));
+            self.record_published(published.messages, reached_cut, context);
         }
         if published.messages > 0 {
             self.active_at = context.now;
         }
         self.user.member.published.add(published);
         context.router.counters.published.add(published);
-        taken
+        consumed
     }
 
     /// Buffers input during a pause. Reading from the socket is paused too, so little accumulates
@@ -483,10 +500,12 @@ impl Ingest for Client {
     fn buffer_while_paused(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         if self.intake.is_checking() && self.carry.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {
             let text = "Too much data before the password was checked";
-            context.log.add(Level::Error, self.user.endpoint.line(text));
+            context
+                .log
+                .add(Level::Error, self.user.endpoint.log_line(text));
             return Err(CloseReason::ProtocolViolation);
         }
-        self.carry.keep_all(bytes);
+        self.carry.buffer_all(bytes);
         Ok(())
     }
 }
@@ -494,24 +513,24 @@ impl Ingest for Client {
 /// Undoes the counting of the trailing messages of a uniform batch that exceeded the budget.
 /// Returns their length in bytes.
 #[cold]
-fn held_back(
+fn uncount_deferred(
     uniform: &UniformBatch<'_>,
     len: usize,
     context: &mut Context<'_>,
     published: &mut Traffic,
 ) -> usize {
-    let held_back = context.router.take_held_back();
-    published.take_back(held_back, uniform.first.size());
-    len / uniform.count * held_back
+    let deferred = context.router.take_deferred();
+    published.subtract(deferred, uniform.first.size());
+    len / uniform.count * deferred
 }
 
 /// The base cost of an operation, excluding the work that it triggers.
-pub(super) fn price_of(op: &Op<'_>) -> usize {
+pub(super) fn op_cost(op: &Op<'_>) -> usize {
     match op {
         Op::Connect(_) => price::CONNECT,
-        Op::Publish(_) | Op::PublishLoose(_) => price::OPERATION,
+        Op::Publish(_) | Op::PublishNonCanonical(_) => price::OPERATION,
         // The sid is looked up, even if nothing changes.
-        Op::Subscribe { .. } | Op::Unsubscribe { .. } => price::LOOK_UP,
+        Op::Subscribe { .. } | Op::Unsubscribe { .. } => price::LOOKUP,
         Op::Ping | Op::Pong | Op::Ok | Op::Err(_) | Op::Info(_) => price::OPERATION,
     }
 }

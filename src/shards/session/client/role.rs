@@ -1,16 +1,16 @@
 //! The `Role` implementation of a client.
 
-use super::login::{Login, Stage};
+use super::login::{Login, LoginStage};
 use super::mqtt::Device;
 use super::mqtt::device_of;
 use super::{Client, trace};
 use crate::session::carry;
 use crate::session::close::CloseReason;
-use crate::session::description::Description;
+use crate::session::description::ClientView;
 use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
-use crate::session::role::{Context, Ending, Handled, Role};
-use crate::session::session_move::Immovable;
+use crate::session::role::{CloseInfo, Context, Handled, Role};
+use crate::session::session_move::MoveError;
 use crate::session::settings::Settings;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
@@ -19,7 +19,7 @@ use trunkline_protocols::protocol::info::{InfoReason, ServerInfo};
 use trunkline_protocols::wire::handshake::{Greeting, HandshakeInfo};
 use trunkline_routing::auth::CheckResult;
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::router::{Asked, Delivery};
+use trunkline_routing::router::{DeliveredRequest, Delivery};
 
 impl Role for Client {
     fn endpoint(&self) -> &Endpoint {
@@ -42,15 +42,15 @@ impl Role for Client {
         self.user.member.subscriptions.ids().collect()
     }
 
-    fn describe(&self) -> Option<Description<'_>> {
+    fn describe(&self) -> Option<ClientView<'_>> {
         Some(self.description())
     }
 
-    fn greet(&mut self, how: Greeting, context: &mut Context<'_>) {
-        if how.is_leaf || self.is_leaf() {
-            return self.greet_leaf(how, context);
+    fn greet(&mut self, greeting: Greeting, context: &mut Context<'_>) {
+        if greeting.is_leaf || self.is_leaf() {
+            return self.greet_leaf(greeting, context);
         }
-        if how.is_mqtt {
+        if greeting.is_mqtt {
             self.user.endpoint.kind = ConnectionType::MqttWebsocket;
             self.login = Login::new(context.settings.directory(ConnectionType::MqttWebsocket));
             self.device = Some(Device::new(context.now));
@@ -58,38 +58,38 @@ impl Role for Client {
         if self.device.is_some() {
             return;
         }
-        self.tls_offer = how.tls;
+        self.tls_offer = greeting.tls;
         let info = &context.settings.info;
-        self.write_info(info, how, InfoReason::Greeting, context);
+        self.write_info(info, greeting, InfoReason::Greeting, context);
     }
 
-    fn open(&mut self, facts: HandshakeInfo, context: &mut Context<'_>) -> Handled {
-        if let Some(introduction) = facts.introduction {
-            self.user.endpoint.introduction = Some(introduction);
+    fn open(&mut self, info: HandshakeInfo, context: &mut Context<'_>) -> Handled {
+        if let Some(upgrade_request) = info.websocket {
+            self.user.endpoint.upgrade_request = Some(upgrade_request);
             // A WebSocket client is logged only now, because its name in the log depends on the
             // upgrade request.
             self.log_connection_created(context);
         }
-        if let Some(mut secured) = facts.secured {
+        if let Some(mut tls) = info.tls {
             if !context
                 .settings
                 .directory(self.user.endpoint.kind)
-                .takes_tokens()
+                .accepts_jwts()
             {
                 // Nothing here will need the certificate's bytes, so free them.
-                secured.leaf = None;
+                tls.leaf = None;
             }
             let text = "TLS handshake complete";
-            context.log.debug(|| self.user.endpoint.line(text));
+            context.log.debug(|| self.user.endpoint.log_line(text));
             context.log.debug(|| {
-                let version = secured.version;
-                let suite = secured.cipher_suite;
+                let version = tls.version;
+                let suite = tls.cipher_suite;
                 let text = format!("TLS version {version}, cipher suite {suite}");
-                self.user.endpoint.line(&text)
+                self.user.endpoint.log_line(&text)
             });
-            self.user.profile.note_handshake(secured);
+            self.user.profile.record_handshake(tls);
         }
-        self.begin(context);
+        self.start(context);
         // A reload may have happened during the handshake.
         self.user.check_revocation(context)?;
         self.user.check_pinned_key(context)
@@ -100,39 +100,39 @@ impl Role for Client {
         if self.device.is_some() {
             return self.receive_packets(bytes, context);
         }
-        self.liveness.hear(context.now);
+        self.liveness.record_activity(context.now);
         carry::ingest(self, bytes, context)
     }
 
-    fn follow_clock(&mut self, context: &Context<'_>) {
-        if self.login.ends.0 < Now::NEVER {
-            self.login.ends = self.user.end(context);
+    fn handle_clock_step(&mut self, context: &Context<'_>) {
+        if self.login.expiry.0 < Now::NEVER {
+            self.login.expiry = self.user.login_expiry(context);
         }
     }
 
     fn deadline(&self) -> Now {
-        let (ends_at, _) = self.login.ends;
-        let own = self
+        let (expires_at, _) = self.login.expiry;
+        let timer_at = self
             .device
             .as_ref()
             .map_or_else(|| self.liveness.ping_at(), |device| device.deadline());
-        let next_at = own.min(ends_at);
-        let login = self.login.deadline;
-        login.map_or(next_at, |deadline| deadline.min(next_at))
+        let next_at = timer_at.min(expires_at);
+        let login_deadline = self.login.deadline;
+        login_deadline.map_or(next_at, |deadline| deadline.min(next_at))
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        let login = self.login.deadline;
-        if login.is_some_and(|deadline| deadline <= context.now) {
+        let login_deadline = self.login.deadline;
+        if login_deadline.is_some_and(|deadline| deadline <= context.now) {
             let text = "Authentication Timeout";
-            context.log.debug(|| self.user.endpoint.line(text));
+            context.log.debug(|| self.user.endpoint.log_line(text));
             return Err(CloseReason::AuthenticationTimeout);
         }
-        let (ends_at, reason) = self.login.ends;
-        if ends_at <= context.now {
+        let (expires_at, reason) = self.login.expiry;
+        if expires_at <= context.now {
             if let Some(error_reply) = reason.error_reply() {
                 let text = error_reply.text();
-                context.log.debug(|| self.user.endpoint.line(&text));
+                context.log.debug(|| self.user.endpoint.log_line(&text));
             }
             return Err(reason);
         }
@@ -140,7 +140,7 @@ impl Role for Client {
             return self.tick_device(context);
         }
         if self.liveness.ping_at() <= context.now {
-            return self.ping(context);
+            return self.handle_ping_timer(context);
         }
         Ok(())
     }
@@ -150,23 +150,23 @@ impl Role for Client {
     }
 
     fn resume(&mut self, context: &mut Context<'_>) -> Handled {
-        self.go_on(context)
+        self.resume_input(context)
     }
 
-    fn checked(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
+    fn handle_check_result(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
         match result {
-            CheckResult::Inquiry(answered) => self.end_inquiry(*answered, context),
-            result => self.end_check(result, context),
+            CheckResult::GrantLookup(lookup) => self.handle_lookup_result(*lookup, context),
+            result => self.handle_check_result(result, context),
         }
     }
 
-    fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {
-        self.take_settings(before, context)
+    fn reload(&mut self, old_settings: &Settings, context: &mut Context<'_>) -> Handled {
+        self.apply_settings(old_settings, context)
     }
 
     fn enforce_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
         // Do not wait for the client to resume, because it may be paused for another reason.
-        if !self.revise(context) {
+        if !self.apply_pending_permissions(context) {
             return Ok(false);
         }
         self.user.enforce_limits(context)?;
@@ -174,20 +174,20 @@ impl Role for Client {
     }
 
     fn send_info(&self, info: &ServerInfo, context: &mut Context<'_>) -> bool {
-        let is_wanted = self.user.profile.options.protocol >= 1 && self.has_pinged;
-        if is_wanted {
-            self.renew_info(info, InfoReason::Announcement, context);
+        let accepts_info = self.user.profile.options.protocol >= 1 && self.has_pinged;
+        if accepts_info {
+            self.send_info_update(info, InfoReason::Announcement, context);
         }
-        is_wanted
+        accepts_info
     }
 
-    fn note_request(&mut self, asked: &Asked, context: &mut Context<'_>) {
-        if asked.is_tracked {
+    fn record_delivered_request(&mut self, request: &DeliveredRequest, context: &mut Context<'_>) {
+        if request.is_tracked {
             if self.device.is_none() && !self.is_leaf() {
-                self.unacked.track(&asked.reply);
+                self.unacked.track(&request.reply);
             }
         } else if let Some(granted) = &mut self.user.granted {
-            granted.note_reply(&asked.reply, context.now);
+            granted.record_reply(&request.reply, context.now);
             context.router.charge(granted.take_steps());
         }
     }
@@ -201,21 +201,25 @@ impl Role for Client {
         self.user.member.subscriptions.end(id, traced, context);
     }
 
-    fn may_move(&self) -> Result<(), Immovable> {
-        if self.login.stage != Stage::Connected || self.intake.is_checking() || self.is_leaf() {
-            Err(Immovable::NotLoggedIn)
+    fn check_movable(&self) -> Result<(), MoveError> {
+        if self.login.stage != LoginStage::Connected || self.intake.is_checking() || self.is_leaf()
+        {
+            Err(MoveError::NotLoggedIn)
         } else if self.device.is_some() {
-            Err(Immovable::Mqtt)
+            Err(MoveError::Mqtt)
         } else if !self.user.profile.options.echo {
-            Err(Immovable::WithoutEcho)
-        } else if !self.intake.is_open() || self.revision.is_some() || self.may_lose {
-            Err(Immovable::Busy)
+            Err(MoveError::WithoutEcho)
+        } else if !self.intake.is_open()
+            || self.pending_permissions.is_some()
+            || self.may_drop_messages
+        {
+            Err(MoveError::Busy)
         } else {
             Ok(())
         }
     }
 
-    fn arrive(
+    fn finish_migration(
         &mut self,
         id: ConnectionId,
         subscriptions: &[SubscriptionId],
@@ -223,23 +227,23 @@ impl Role for Client {
     ) {
         // The client is no longer in its old shard's queue of sessions to resume.
         self.intake.dequeue();
-        self.user.arrive(id, subscriptions, context);
+        self.user.finish_migration(id, subscriptions, context);
     }
 
-    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, close_info: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         if self.device.is_some() {
-            device_of(&mut self.device).end_device(&mut self.user, ending.reason, context);
-        } else if let Some(error_reply) = ending.reason.error_reply() {
+            device_of(&mut self.device).end_device(&mut self.user, close_info.reason, context);
+        } else if let Some(error_reply) = close_info.reason.error_reply() {
             self.user.endpoint.send_error(&error_reply, context);
         }
-        let have_ended = self.end_subscriptions(context);
+        let all_removed = self.end_subscriptions(context);
         self.release_unacked_deliveries(context);
-        self.user.leave(ending, context);
+        self.user.leave(close_info, context);
         context.log.debug(|| {
-            let text = format!("Client connection closed: {}", ending.reason);
-            self.user.endpoint.line(&text)
+            let text = format!("Client connection closed: {}", close_info.reason);
+            self.user.endpoint.log_line(&text)
         });
-        have_ended
+        all_removed
     }
 
     fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {

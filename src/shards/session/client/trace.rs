@@ -20,7 +20,7 @@ pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<
     let args = match op {
         _ if !context.log.trace => return,
         Op::Publish(message) => return publish(endpoint, op.verb(), message, context),
-        Op::PublishLoose(loose) => {
+        Op::PublishNonCanonical(loose) => {
             let mut scratch = Vec::new();
             return publish(
                 endpoint,
@@ -51,10 +51,10 @@ pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<
         Op::Err(_) | Op::Info(_) => return,
         Op::Ping | Op::Pong | Op::Ok => String::new(),
     };
-    let gap = if args.is_empty() { "" } else { " " };
+    let separator = if args.is_empty() { "" } else { " " };
     context
         .log
-        .trace(|| endpoint.line(&format!("<<- [{}{gap}{args}]", op.verb())));
+        .trace(|| endpoint.log_line(&format!("<<- [{}{separator}{args}]", op.verb())));
 }
 
 #[cold]
@@ -73,9 +73,9 @@ pub(super) fn publish(
     let subject = String::from_utf8_lossy(message.subject);
     context
         .log
-        .trace(|| endpoint.line(&format!("<<- [{verb} {subject} {}]", line.trim_end())));
+        .trace(|| endpoint.log_line(&format!("<<- [{verb} {subject} {}]", line.trim_end())));
     let body = &message.body()[..message.size()];
-    payload(endpoint, "<<-", body, message.headers().len(), context);
+    trace_payload(endpoint, "<<-", body, message.headers().len(), context);
 }
 
 /// Traces a message that was written to the outbox.
@@ -84,40 +84,40 @@ pub(super) fn delivery(endpoint: &Endpoint, delivery: &Delivery, context: &mut C
     let line = String::from_utf8_lossy(&delivery.line);
     context
         .log
-        .trace(|| endpoint.line(&format!("->> [{}]", line.trim_end())));
+        .trace(|| endpoint.log_line(&format!("->> [{}]", line.trim_end())));
     let header_len = client::read_line(&delivery.line).map_or(0, |line| line.header_len);
-    payload(endpoint, "->>", &delivery.body, header_len, context);
+    trace_payload(endpoint, "->>", &delivery.body, header_len, context);
 }
 
-fn payload(
+fn trace_payload(
     endpoint: &Endpoint,
     arrow: &str,
     body: &[u8],
     header_len: usize,
     context: &mut Context<'_>,
 ) {
-    if let Some(payload) = shown_payload(body, header_len, context.settings) {
+    if let Some(formatted) = format_payload(body, header_len, context.settings) {
         context
             .log
-            .trace(|| endpoint.line(&format!("{arrow} {payload}")));
+            .trace(|| endpoint.log_line(&format!("{arrow} {formatted}")));
     }
 }
 
 /// Formats the headers and payload for a trace line, as far as the options allow.
-fn shown_payload(body: &[u8], header_len: usize, settings: &Settings) -> Option<String> {
-    let shown = if settings.options.trace_headers {
+fn format_payload(body: &[u8], header_len: usize, settings: &Settings) -> Option<String> {
+    let visible = if settings.options.trace_headers {
         body.get(..header_len)?.strip_suffix(b"\r\n\r\n")?
     } else {
         body
     };
     match settings.options.max_traced_msg_len {
-        _ if shown.is_empty() => None,
-        max if max > 0 && shown.len() > max => {
+        _ if visible.is_empty() => None,
+        max if max > 0 && visible.len() > max => {
             // nats-server puts the dots inside the quotes.
-            let quoted = quoted(&shown[..max]);
+            let quoted = quoted(&visible[..max]);
             Some(format!("MSG_PAYLOAD: [{}...\"]", quoted.strip_suffix('"')?))
         }
-        _ => Some(format!("MSG_PAYLOAD: [{}]", quoted(shown))),
+        _ => Some(format!("MSG_PAYLOAD: [{}]", quoted(visible))),
     }
 }
 
@@ -132,35 +132,35 @@ fn redacted(json: &[u8]) -> String {
     if !text.trim_start().starts_with('{') {
         return "[not an object]".to_owned();
     }
-    let mut shown = String::with_capacity(text.len());
+    let mut out = String::with_capacity(text.len());
     let mut rest = &*text;
     while let Some(start) = rest.find('"') {
         let end = start + value_len(&rest[start..]);
         let name: String = serde_json::from_str(&rest[start..end]).unwrap_or_default();
-        shown.push_str(&rest[..end]);
+        out.push_str(&rest[..end]);
         rest = &rest[end..];
-        let blanks = rest.len() - rest.trim_start().len();
+        let spaces_before_colon = rest.len() - rest.trim_start().len();
         // Without a colon, this string is not a field name.
-        if !rest[blanks..].starts_with(':') {
+        if !rest[spaces_before_colon..].starts_with(':') {
             continue;
         }
-        let value = &rest[blanks + 1..];
-        let blanks_too = value.len() - value.trim_start().len();
-        let start = blanks + 1 + blanks_too;
+        let value = &rest[spaces_before_colon + 1..];
+        let spaces_after_colon = value.len() - value.trim_start().len();
+        let start = spaces_before_colon + 1 + spaces_after_colon;
         let len = value_len(&rest[start..]);
         let value = &rest[start..start + len];
-        shown.push_str(&rest[..start]);
+        out.push_str(&rest[..start]);
         // A map or a list may hold anything, whatever its name.
-        let is_plain =
+        let is_harmless_value =
             !value.starts_with(['{', '[']) && !looks_like_jwt(value.trim_matches('"').as_bytes());
-        shown.push_str(if is_plain && is_shown(&name) {
+        out.push_str(if is_harmless_value && is_safe_field(&name) {
             value
         } else {
             "\"[REDACTED]\""
         });
         rest = &rest[start + len..];
     }
-    shown + rest
+    out + rest
 }
 
 /// The length of the JSON value that `text` begins with.
@@ -173,13 +173,15 @@ fn value_len(text: &str) -> usize {
 }
 
 /// Whether a field of `CONNECT` is known and holds no secret. Go ignores the case of field names.
-fn is_shown(name: &str) -> bool {
-    let known = SHOWN_FIELDS;
-    known.iter().any(|known| known.eq_ignore_ascii_case(name))
+fn is_safe_field(name: &str) -> bool {
+    let safe_name = SAFE_FIELDS;
+    safe_name
+        .iter()
+        .any(|safe_name| safe_name.eq_ignore_ascii_case(name))
 }
 
 /// The fields that nats-server knows in a client's or server's `CONNECT`, excluding credentials.
-const SHOWN_FIELDS: &[&str] = &[
+const SAFE_FIELDS: &[&str] = &[
     "verbose",
     "pedantic",
     "tls_required",

@@ -14,7 +14,7 @@ use trunkline_protocols::protocol::route::delivery::{DISCONNECTED, is_ack};
 
 /// Maximum number of ack subjects per set. When the newer set is full, it replaces the older one,
 /// whose subjects are forgotten.
-const SUBJECTS_A_SET: usize = 16 << 10;
+const MAX_SUBJECTS_PER_SET: usize = 16 << 10;
 
 /// The ack subjects, in a newer and an older set. It is `None` while both would be empty.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Unacked {
 
     pub(super) fn track(&mut self, ack_subject: &[u8]) {
         let [newer, older] = &mut **self.0.get_or_insert_default();
-        if newer.len() >= SUBJECTS_A_SET {
+        if newer.len() >= MAX_SUBJECTS_PER_SET {
             *older = std::mem::take(newer);
         }
         newer.insert(ack_subject.into());
@@ -52,13 +52,13 @@ impl Unacked {
 impl Client {
     /// Reports all unacknowledged deliveries for redelivery, because the connection is closing.
     pub(crate) fn release_unacked_deliveries(&mut self, context: &mut Context<'_>) {
-        let all = self.unacked.0.take();
+        let sets = self.unacked.0.take();
         let mut tail = Vec::new();
-        for subject in all.iter().flat_map(|it| it.iter().flatten()) {
+        for subject in sets.iter().flat_map(|it| it.iter().flatten()) {
             tail.clear();
             let message = Message::write(subject, b"", b"", DISCONNECTED, &mut tail);
             self.user
-                .route(&UniformBatch::of_one(message), None, context);
+                .route(&UniformBatch::single(message), None, context);
         }
     }
 }

@@ -9,28 +9,30 @@
 //! - A slow consumer's event describes its backlog, unlike nats-server's.
 
 use super::ConnectedUser;
-use crate::session::client_event::{Amount, CONNECT, ClientEvent, DISCONNECT, DisconnectDetails};
+use crate::session::client_event::{
+    CONNECT, ClientEvent, DISCONNECT, DisconnectDetails, TrafficStats,
+};
 use crate::session::close::CloseReason;
-use crate::session::role::{Context, Ending};
+use crate::session::role::{CloseInfo, Context};
 use crate::session::slow_consumer::SlowConsumer;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::Detail;
-use trunkline_protocols::events::{EventServer, Heading, LeafConnected, rfc3339};
-use trunkline_routing::account::Change;
+use trunkline_protocols::events::{EventHeader, EventServer, LeafConnected, rfc3339};
+use trunkline_routing::account::ConnectionChange;
 use trunkline_routing::router::Traffic;
 
 /// The subject of the event for a rejected login. It is published in the client's account, for that
 /// account's operator.
-const REFUSED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
+const REJECTED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
 /// Why a client disconnected, and the backlog of a slow consumer.
-type Why<'a> = (&'a dyn std::fmt::Display, Option<&'a SlowConsumer>);
+type DisconnectCause<'a> = (&'a dyn std::fmt::Display, Option<&'a SlowConsumer>);
 
 /// Reports that the client was admitted.
 pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) {
     let account = context.settings.accounts.name(user.account());
     let subject = format!("$SYS.ACCOUNT.{account}.CONNECT");
-    report(user, &subject, None, context);
+    publish_in_system_account(user, &subject, None, context);
     if user.member.is_leaf && context.settings.options.gateway.is_some() {
         report_leaf(account, context);
     }
@@ -44,47 +46,56 @@ fn report_leaf(account: &str, context: &mut Context<'_>) {
     let subject = LeafConnected::subject(account);
     let subject = subject.as_bytes();
     let system = settings.system;
-    if let Some(system) = system.filter(|system| context.router.is_wanted(*system, subject)) {
+    if let Some(system) = system.filter(|system| context.router.has_interest(*system, subject)) {
         let time = rfc3339(status.wall.at(context.now));
         let server = EventServer::new(&settings.info, status.events.next_number(), &time);
-        let event = serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
-        context
-            .services
-            .say(context.router, system, subject, b"", &event);
+        let encode_event =
+            serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
+        context.services.publish_server_message(
+            context.router,
+            system,
+            subject,
+            b"",
+            &encode_event,
+        );
     }
 }
 
 /// Reports that the client disconnected, whether or not it was ever admitted.
 pub(super) fn report_disconnected(
     user: &ConnectedUser,
-    ending: Ending<'_>,
+    close_info: CloseInfo<'_>,
     context: &mut Context<'_>,
 ) {
     let account = context.settings.accounts.name(user.account());
     let subject = format!("$SYS.ACCOUNT.{account}.DISCONNECT");
-    report(user, &subject, Some(ending), context);
+    publish_in_system_account(user, &subject, Some(close_info), context);
 }
 
 /// Reports that the client was rejected.
-pub(super) fn report_refused(user: &ConnectedUser, reason: CloseReason, context: &mut Context<'_>) {
+pub(super) fn report_rejected(
+    user: &ConnectedUser,
+    reason: CloseReason,
+    context: &mut Context<'_>,
+) {
     let server = &context.settings.info.server_id;
     let subject = format!("$SYS.SERVER.{server}.CLIENT.AUTH.ERR");
-    report(user, &subject, Some(reason.into()), context);
+    publish_in_system_account(user, &subject, Some(reason.into()), context);
 }
 
 /// Reports in `account` that the client was rejected for wrong credentials.
-pub(super) fn report_refused_in_account(
+pub(super) fn report_rejected_in_account(
     user: &ConnectedUser,
     account: AccountId,
-    why: &str,
+    reason: &str,
     context: &mut Context<'_>,
 ) {
     if context.settings.system.is_some() {
         publish(
             user,
             account,
-            REFUSED_IN_ACCOUNT,
-            Some((&why, None)),
+            REJECTED_IN_ACCOUNT,
+            Some((&reason, None)),
             context,
         );
     }
@@ -100,17 +111,17 @@ pub(super) fn report_account_change(
     if account == AccountId::GLOBAL {
         return;
     }
-    let is_wanted = is_count_wanted(account, context);
-    context.requests.account_changes.push(Change {
+    let has_subscriber = has_count_subscriber(account, context);
+    context.requests.account_changes.push(ConnectionChange {
         account,
         has_joined,
         is_leaf: user.member.is_leaf,
-        is_wanted,
+        has_subscribers: has_subscriber,
     });
 }
 
 /// Whether the system account has a subscriber for the connection count of `account`.
-fn is_count_wanted(account: AccountId, context: &mut Context<'_>) -> bool {
+fn has_count_subscriber(account: AccountId, context: &mut Context<'_>) -> bool {
     let Some(system) = context.settings.system else {
         return false;
     };
@@ -120,19 +131,19 @@ fn is_count_wanted(account: AccountId, context: &mut Context<'_>) -> bool {
         format!("$SYS.SERVER.ACCOUNT.{name}.CONNS"),
     ];
     let mut subjects = subjects.iter();
-    subjects.any(|subject| context.router.is_wanted(system, subject.as_bytes()))
+    subjects.any(|subject| context.router.has_interest(system, subject.as_bytes()))
 }
 
-fn report(
+fn publish_in_system_account(
     user: &ConnectedUser,
     subject: &str,
-    ending: Option<Ending<'_>>,
+    ending: Option<CloseInfo<'_>>,
     context: &mut Context<'_>,
 ) {
     if let Some(system) = context.settings.system {
         let ending = ending
             .as_ref()
-            .map(|ending| -> Why<'_> { (&ending.reason, ending.slow) });
+            .map(|ending| -> DisconnectCause<'_> { (&ending.reason, ending.slow_consumer) });
         publish(user, system, subject, ending, context);
     }
 }
@@ -141,19 +152,23 @@ fn publish(
     user: &ConnectedUser,
     account: AccountId,
     subject: &str,
-    ending: Option<Why<'_>>,
+    ending: Option<DisconnectCause<'_>>,
     context: &mut Context<'_>,
 ) {
-    if context.router.is_wanted(account, subject.as_bytes()) {
-        let event = event(user, ending, context);
+    if context.router.has_interest(account, subject.as_bytes()) {
+        let event = encode_event(user, ending, context);
         let subject = subject.as_bytes();
         context
             .services
-            .say(context.router, account, subject, b"", &event);
+            .publish_server_message(context.router, account, subject, b"", &event);
     }
 }
 
-fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_>) -> Vec<u8> {
+fn encode_event(
+    user: &ConnectedUser,
+    ending: Option<DisconnectCause<'_>>,
+    context: &mut Context<'_>,
+) -> Vec<u8> {
     let settings = context.settings;
     let status = context.status;
     let time = rfc3339(status.wall.at(context.now));
@@ -162,7 +177,7 @@ fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_
     info.cluster.clear();
     info.alternates.clear();
     let account = settings.accounts.get(user.account());
-    let name_tag = account.map_or("$G", |account| account.tag());
+    let name_tag = account.map_or("$G", |account| account.display_name());
     info.name_tag = name_tag.to_owned();
     if ending.is_some() {
         info.stop.clone_from(&time);
@@ -170,13 +185,13 @@ fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_
         info.round_trip_nanos = 0;
     }
     let reason = ending.map(|(reason, _)| reason.to_string());
-    let slow = ending.and_then(|(_, slow)| slow);
-    let slow = slow.filter(|_| !settings.options.strict_compatibility);
-    let slow = slow.map(SlowConsumer::report);
-    let sent = context.router.outboxes.traffic(user.endpoint.id.slot);
+    let slow_consumer = ending.and_then(|(_, slow_consumer)| slow_consumer);
+    let slow_consumer = slow_consumer.filter(|_| !settings.options.strict_compatibility);
+    let slow_consumer = slow_consumer.map(SlowConsumer::report);
+    let delivered = context.router.outboxes.traffic(user.endpoint.id.slot);
     let id = context.services.event_id();
-    let event = ClientEvent {
-        heading: Heading {
+    let client_event = ClientEvent {
+        heading: EventHeader {
             kind: match ending {
                 None => CONNECT,
                 Some(_) => DISCONNECT,
@@ -187,17 +202,17 @@ fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_
         server: EventServer::new(&settings.info, status.events.next_number(), &time),
         client: &info,
         details: reason.as_deref().map(|reason| DisconnectDetails {
-            sent: amount(user.member.published),
-            received: amount(sent),
+            sent: traffic_stats(user.member.published),
+            received: traffic_stats(delivered),
             reason,
-            slow_consumer: slow.as_ref(),
+            slow_consumer: slow_consumer.as_ref(),
         }),
     };
-    event.to_json()
+    client_event.to_json()
 }
 
-fn amount(traffic: Traffic) -> Amount {
-    Amount {
+fn traffic_stats(traffic: Traffic) -> TrafficStats {
+    TrafficStats {
         messages: traffic.messages,
         bytes: traffic.bytes,
     }

@@ -7,7 +7,10 @@
 //! permissions are checked, after the mappings.
 
 use super::ConnectedUser;
-use crate::grants::{Attempt, GrantDecision, Judge, Outlet, Refusal, Stop, api_of, without_domain};
+use crate::grants::{
+    Authorizer, DestinationKind, GrantDecision, NotAllowed, PublishAttempt, Rejection, api_prefix,
+    without_domain,
+};
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use bytes::Bytes;
@@ -21,16 +24,16 @@ use trunkline_jetstream::failures;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
-use trunkline_routing::auth::grants::is_of_jetstream;
-use trunkline_routing::auth::{Check, Finding, Inquiry, Purpose, Topic};
+use trunkline_routing::auth::grants::is_jetstream_subject;
+use trunkline_routing::auth::{Check, GrantLookup, GrantLookupResult, LookupPurpose, LookupTarget};
 
 /// Maximum body size of a JetStream request.
-const BODY_BYTES_MAX: usize = 256 << 10;
+const MAX_BODY_BYTES: usize = 256 << 10;
 
-impl<'a> From<&Message<'a>> for Attempt<'a> {
+impl<'a> From<&Message<'a>> for PublishAttempt<'a> {
     #[inline]
-    fn from(message: &Message<'a>) -> Attempt<'a> {
-        Attempt {
+    fn from(message: &Message<'a>) -> PublishAttempt<'a> {
+        PublishAttempt {
             subject: message.subject,
             reply: message.reply(),
             headers: message.headers(),
@@ -58,120 +61,138 @@ impl ConnectedUser {
     #[inline(never)]
     pub(in crate::session) fn needs_lookup_first(
         &mut self,
-        attempt: Attempt<'_>,
+        attempt: PublishAttempt<'_>,
         context: &mut Context<'_>,
     ) -> bool {
         let account = context.settings.accounts.get(self.account());
         let mappings = account
             .filter(|_| self.member.rules.has_mappings)
             .map(|it| &it.mappings);
-        let mapped = mappings
-            .and_then(|all| Some(all.find(attempt.subject)?.map(attempt.subject, &mut |_| 0)));
+        let mapped = mappings.and_then(|mappings| {
+            Some(
+                mappings
+                    .find(attempt.subject)?
+                    .map(attempt.subject, &mut |_| 0),
+            )
+        });
         let attempt = match &mapped {
-            Some(Mapped::To(subject)) => Attempt { subject, ..attempt },
+            Some(Mapped::To(subject)) => PublishAttempt { subject, ..attempt },
             _ => attempt,
         };
         let Some(granted) = self
             .granted
             .as_deref_mut()
-            .filter(|it| !it.is_routine(attempt))
+            .filter(|it| !it.needs_no_lookup(attempt))
         else {
             return false;
         };
         let Some(state) = &mut granted.grants else {
             return false;
         };
-        state.begin_message();
-        let topic = match self.judge(attempt, context) {
-            Err(Stop::Ask(topic)) => Some(topic),
+        state.start_message();
+        let lookup_target = match self.authorize(attempt, context) {
+            Err(NotAllowed::NeedsLookup(lookup_target)) => Some(lookup_target),
             _ => None,
         };
         let state = self.granted.as_mut().and_then(|it| it.grants.as_mut());
-        state.expect("the user has grants").is_waiting = topic.is_some();
+        state.expect("the user has grants").is_waiting = lookup_target.is_some();
         let purpose = if attempt.reply.is_empty() {
-            Purpose::Publish
+            LookupPurpose::Publish
         } else {
-            Purpose::Request
+            LookupPurpose::Request
         };
-        topic
-            .map(|topic| self.inquire(topic, purpose, context))
+        lookup_target
+            .map(|lookup_target| self.start_lookup(lookup_target, purpose, context))
             .is_some()
     }
 
     /// Stores the result of a lookup. A result for other permissions or another account is dropped.
-    pub(in crate::session) fn handle_lookup_result(&mut self, inquiry: Inquiry, finding: Finding) {
-        let is_own = inquiry.account == self.account();
-        if let Some(granted) = self.granted.as_deref_mut().filter(|_| is_own)
-            && Arc::ptr_eq(granted.shared_permissions(), &inquiry.permissions)
+    pub(in crate::session) fn handle_lookup_result(
+        &mut self,
+        lookup: GrantLookup,
+        result: GrantLookupResult,
+    ) {
+        let is_same_account = lookup.account == self.account();
+        if let Some(granted) = self.granted.as_deref_mut().filter(|_| is_same_account)
+            && Arc::ptr_eq(granted.shared_permissions(), &lookup.permissions)
             && let Some(state) = granted.grants.as_mut().filter(|it| it.is_waiting)
         {
-            state.asked.push((inquiry.topic, finding));
+            state.lookups.push((lookup.target, result));
         }
     }
 
-    fn inquire(&self, topic: Topic, purpose: Purpose, context: &mut Context<'_>) {
+    fn start_lookup(
+        &self,
+        target: LookupTarget,
+        purpose: LookupPurpose,
+        context: &mut Context<'_>,
+    ) {
         let granted = self.granted.as_ref().expect("the user has grants");
         let account = self.account();
-        let inquiry = Inquiry {
+        let lookup = GrantLookup {
             account,
-            api: context
+            api_prefix: context
                 .settings
                 .accounts
                 .get(account)
-                .map(api_of)
+                .map(api_prefix)
                 .unwrap_or_default(),
-            topic,
+            target,
             permissions: Arc::clone(granted.shared_permissions()),
             purpose,
         };
         context.router.charge(price::STREAM_REQUEST);
-        (context.requests.checks).push((self.endpoint.id, Check::Inquiry(Box::new(inquiry))));
+        (context.requests.checks).push((self.endpoint.id, Check::GrantLookup(Box::new(lookup))));
     }
 
     /// Authorizes a message, and caches any resulting pass.
-    fn judge(
+    fn authorize(
         &mut self,
-        attempt: Attempt<'_>,
+        attempt: PublishAttempt<'_>,
         context: &mut Context<'_>,
-    ) -> Result<GrantDecision, Stop> {
-        let id = self.account();
+    ) -> Result<GrantDecision, NotAllowed> {
+        let account_id = self.account();
         let now = context.now;
         let granted = self.granted.as_deref_mut().expect("the user has grants");
-        let (permissions, state) = granted.parts().expect("the user has grants");
+        let (permissions, state) = granted
+            .permissions_and_grant_state()
+            .expect("the user has grants");
         let account = context
             .settings
             .accounts
-            .get(id)
-            .ok_or(Stop::Refuse(CLUSTER_NOT_AVAILABLE))?;
+            .get(account_id)
+            .ok_or(NotAllowed::Reject(CLUSTER_NOT_AVAILABLE))?;
         let grants = permissions.grants().expect("the user has grants");
-        let is_read = attempt.subject.starts_with(b"$JS.");
-        let steps = permissions.publish_check_cost() + account.services.price() + price::ERROR;
-        let bytes = attempt.headers.len() + if is_read { attempt.body.len() } else { 0 };
+        let parses_body = attempt.subject.starts_with(b"$JS.");
+        let steps = permissions.publish_check_cost() + account.services.cost() + price::ERROR;
+        let bytes = attempt.headers.len() + if parses_body { attempt.body.len() } else { 0 };
         (context.router)
             .charge(steps + grants.entries.len() * price::NODE + bytes * price::JSON_BYTE);
-        if is_read && attempt.body.len() > BODY_BYTES_MAX {
-            return Err(Stop::Refuse(trunkline_jetstream::errors::BAD_REQUEST));
+        if parses_body && attempt.body.len() > MAX_BODY_BYTES {
+            return Err(NotAllowed::Reject(trunkline_jetstream::errors::BAD_REQUEST));
         }
         let Settings {
             accounts, options, ..
         } = context.settings;
-        let judge = Judge {
-            is_configured: self.profile.token_user().is_none(),
-            asked: &state.asked,
-            recent: Some((&context.requests.recent_facts, id, now)),
-            ..Judge::new(permissions, account, accounts, options).expect("the user has grants")
+        let authorizer = Authorizer {
+            is_configured_user: self.profile.token_user().is_none(),
+            lookups: &state.lookups,
+            cache: Some((&context.requests.asset_info, account_id, now)),
+            ..Authorizer::new(permissions, account, accounts, options).expect("the user has grants")
         };
-        let ruling = judge.judge(attempt)?;
+        let decision = authorizer.authorize(attempt)?;
         if attempt.subject.starts_with(b"$JS.ACK.") || attempt.subject.starts_with(b"$JS.FC.") {
-            state.ack_route = judge.ack_route();
+            state.ack_route = authorizer.ack_route();
         }
-        let GrantDecision::Pass(pass, topic) = ruling else {
-            return Ok(ruling);
+        let GrantDecision::RouteAndCache(pass, lookup_target) = decision else {
+            return Ok(decision);
         };
         state.passes.add(pass, now);
-        let facts = &mut context.requests.recent_facts;
-        if let Some(topic) = topic.filter(|topic| facts.take_renewal(id, topic, now)) {
-            self.inquire(topic, Purpose::Renewal, context);
+        let cache = &mut context.requests.asset_info;
+        if let Some(lookup_target) = lookup_target
+            .filter(|lookup_target| cache.claim_refresh(account_id, lookup_target, now))
+        {
+            self.start_lookup(lookup_target, LookupPurpose::Refresh, context);
         }
         Ok(GrantDecision::Route)
     }
@@ -185,22 +206,22 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
-        let attempt = Attempt::from(&uniform.first);
+        let attempt = PublishAttempt::from(&uniform.first);
         let granted = self.granted.as_deref().expect("the user has grants");
-        let are_alike = uniform.count == 1 || uniform.first.header_len.is_none();
-        if are_alike && granted.has_pass(attempt) {
+        let has_uniform_headers = uniform.count == 1 || uniform.first.header_len.is_none();
+        if has_uniform_headers && granted.has_pass(attempt) {
             return self.publish_qualified::<TRACED>(uniform, context);
         } else if uniform.count > 1 {
-            for (one, done) in uniform.singly().zip(1..) {
-                self.publish_unmapped::<false>(&one, shared, context);
-                if context.router.holds_back(uniform, done) {
+            for (single, count) in uniform.iter_single().zip(1..) {
+                self.publish_unmapped::<false>(&single, shared, context);
+                if context.router.defer_rest(uniform, count) {
                     break;
                 }
             }
             return true;
         }
         match self.decide(attempt, context) {
-            Ok(GrantDecision::Route | GrantDecision::Pass(..)) => {
+            Ok(GrantDecision::Route | GrantDecision::RouteAndCache(..)) => {
                 return self.publish_qualified::<TRACED>(uniform, context);
             }
             Ok(GrantDecision::Rewrite(body)) => {
@@ -213,17 +234,23 @@ impl ConnectedUser {
                     &body,
                     &mut tail,
                 );
-                self.publish_allowed::<TRACED>(&UniformBatch::of_one(message), None, context);
+                self.publish_allowed::<TRACED>(&UniformBatch::single(message), None, context);
             }
-            Ok(GrantDecision::Answer(body)) => _ = self.answer(attempt.reply, b"", &body, context),
-            Err(error) => self.refuse_attempt(attempt, error, context),
+            Ok(GrantDecision::Respond(body)) => {
+                _ = self.respond(attempt.reply, b"", &body, context)
+            }
+            Err(error) => self.reject_attempt(attempt, error, context),
         }
         true
     }
 
     /// Authorizes a message that may be stored but must not be a JetStream request, such as an MQTT
     /// client's. Returns whether it is allowed.
-    pub(super) fn grants_allow(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> bool {
+    pub(super) fn grants_allow(
+        &mut self,
+        attempt: PublishAttempt<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
         let granted = self.granted.as_deref().expect("the user has grants");
         !attempt.subject.starts_with(b"$JS.")
             && (granted.has_pass(attempt) || self.decide(attempt, context).is_ok())
@@ -232,7 +259,7 @@ impl ConnectedUser {
     #[inline(never)]
     fn decide(
         &mut self,
-        attempt: Attempt<'_>,
+        attempt: PublishAttempt<'_>,
         context: &mut Context<'_>,
     ) -> Result<GrantDecision, ApiError> {
         let granted = self.granted.as_deref_mut().expect("the user has grants");
@@ -243,17 +270,17 @@ impl ConnectedUser {
         {
             return Ok(GrantDecision::Route);
         }
-        let error = match self.judge(attempt, context) {
-            Ok(ruling) => {
-                self.forget_changed(attempt.subject, context);
-                return Ok(ruling);
+        let error = match self.authorize(attempt, context) {
+            Ok(decision) => {
+                self.invalidate_cache(attempt.subject, context);
+                return Ok(decision);
             }
             // The message came by a path that cannot wait, such as a weighted mapping.
-            Err(Stop::Ask(topic)) => {
-                self.inquire(topic, Purpose::Renewal, context);
+            Err(NotAllowed::NeedsLookup(lookup_target)) => {
+                self.start_lookup(lookup_target, LookupPurpose::Refresh, context);
                 CLUSTER_NOT_AVAILABLE
             }
-            Err(Stop::Refuse(error)) => error,
+            Err(NotAllowed::Reject(error)) => error,
         };
         let granted = self.granted.as_deref_mut().expect("the user has grants");
         if is_response && granted.admit_response(attempt.subject, context.now) {
@@ -268,56 +295,64 @@ impl ConnectedUser {
         let Settings {
             accounts, options, ..
         } = context.settings;
-        let judge = self.granted.as_ref().and_then(|granted| {
-            Judge::new(
+        let authorizer = self.granted.as_ref().and_then(|granted| {
+            Authorizer::new(
                 granted.permissions(),
                 accounts.get(self.account())?,
                 accounts,
                 options,
             )
         });
-        judge.is_none_or(|it| {
-            it.check_outlet(Outlet::Reply, "the trace", destination)
+        authorizer.is_none_or(|it| {
+            it.check_destination(DestinationKind::Reply, "the trace", destination)
                 .is_ok()
         })
     }
 
     /// Invalidates the cached metadata that this request may change.
-    fn forget_changed(&mut self, subject: &[u8], context: &mut Context<'_>) {
+    fn invalidate_cache(&mut self, subject: &[u8], context: &mut Context<'_>) {
         let account = context.settings.accounts.get(self.account());
-        let plain = account.and_then(|it| without_domain(subject, it));
-        let subject = plain.as_deref().unwrap_or(subject);
-        let topic = match Call::of(subject).filter(|_| is_of_jetstream(subject)) {
+        let subject_without_domain = account.and_then(|it| without_domain(subject, it));
+        let subject = subject_without_domain.as_deref().unwrap_or(subject);
+        let lookup_target = match Call::parse(subject).filter(|_| is_jetstream_subject(subject)) {
             Some(call) if call.kind == Kind::ConsumerDelete => {
-                Topic::Consumer(call.stream.to_owned(), call.consumer.to_owned())
+                LookupTarget::Consumer(call.stream.to_owned(), call.consumer.to_owned())
             }
             Some(call) if matches!(call.kind, Kind::StreamUpdate | Kind::StreamDelete) => {
-                Topic::Stream(call.stream.to_owned())
+                LookupTarget::Stream(call.stream.to_owned())
             }
             _ => return,
         };
-        context.requests.recent_facts.forget(self.account(), &topic);
+        context
+            .requests
+            .asset_info
+            .remove(self.account(), &lookup_target);
         if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
             state.passes = Default::default();
         }
     }
 
     #[cold]
-    fn refuse_attempt(&self, attempt: Attempt<'_>, error: ApiError, context: &mut Context<'_>) {
+    fn reject_attempt(
+        &self,
+        attempt: PublishAttempt<'_>,
+        error: ApiError,
+        context: &mut Context<'_>,
+    ) {
         let subject = attempt.subject;
         let is_forbidden = error.code == 403;
-        let line = ErrorReply::PublishRefused(subject);
+        let error_reply = ErrorReply::PublishRejected(subject);
         context.traces.record_rejection(&error.description);
-        let mut failure = failures::of_error(Outcome::RefusedRequest, &error);
+        let mut failure = failures::from_error(Outcome::RejectedRequest, &error);
         failure.reason = failure.reason.expected_if(error.code == 404);
         if is_forbidden {
             // Use a fixed text, because the error's description contains the subject.
             failure.text = "the user lacks a grant".into();
         }
         let failure = failure
-            .of_message(subject, b"")
+            .with_message(subject, b"")
             .with_detail(&error.description);
-        self.endpoint.count(failure, context);
+        self.endpoint.record_failure(failure, context);
         // An ack for a deleted consumer is not a violation.
         if is_forbidden || error.code >= 500 {
             let text = format!(
@@ -325,29 +360,36 @@ impl ConnectedUser {
                 quoted(subject),
                 error.description
             );
-            self.endpoint.log_seldom(&text, context);
+            self.endpoint.log_rate_limited(&text, context);
         }
         let is_unavailable = error.code >= 500 && !subject.starts_with(b"$JS.");
         let Some(account) = context.settings.accounts.get(self.account()) else {
-            return self.endpoint.write_error(&line, context);
+            return self.endpoint.write_error(&error_reply, context);
         };
-        let refusal = Refusal::new(subject, account, error);
+        let rejection = Rejection::new(subject, account, error);
         // Send the error first, or an HTTP gateway session would attribute it to its next request.
-        if refusal.needs_error_line {
-            self.endpoint.write_error(&line, context);
+        if rejection.needs_error_line {
+            self.endpoint.write_error(&error_reply, context);
         }
-        let is_answered = self.answer(attempt.reply, &refusal.headers, &refusal.body, context);
-        if !is_answered && !refusal.needs_error_line && (is_forbidden || is_unavailable) {
-            self.endpoint.write_error(&line, context);
+        let has_responded =
+            self.respond(attempt.reply, &rejection.headers, &rejection.body, context);
+        if !has_responded && !rejection.needs_error_line && (is_forbidden || is_unavailable) {
+            self.endpoint.write_error(&error_reply, context);
         }
     }
 
     /// Responds directly to the client if it has subscribed to `reply`, and returns whether it
     /// could. No other client receives the response.
-    fn answer(&self, reply: &[u8], headers: &[u8], body: &[u8], context: &mut Context<'_>) -> bool {
+    fn respond(
+        &self,
+        reply: &[u8],
+        headers: &[u8],
+        body: &[u8],
+        context: &mut Context<'_>,
+    ) -> bool {
         let slot = self.endpoint.id.slot;
-        let takes_headers = self.profile.options.headers && context.settings.headers;
-        let headers = if takes_headers { headers } else { &[] };
+        let supports_headers = self.profile.options.headers && context.settings.headers;
+        let headers = if supports_headers { headers } else { &[] };
         if reply.is_empty() || headers.is_empty() && body.is_empty() {
             return false;
         }
@@ -361,10 +403,12 @@ impl ConnectedUser {
             return false;
         };
         let sid = context.router.interest.subscription(id).sid.clone();
-        context.router.charge(body.len() / price::COPIED);
-        context.router.outboxes.write(slot, |into| {
-            client::write_head_for(!headers.is_empty(), reply, sid.as_slice(), into);
-            write_tail(into, b"", headers, body);
+        context
+            .router
+            .charge(body.len() / price::COPIED_BYTES_PER_STEP);
+        context.router.outboxes.write(slot, |out| {
+            client::write_head_for(!headers.is_empty(), reply, sid.as_slice(), out);
+            write_tail(out, b"", headers, body);
         });
         true
     }

@@ -15,29 +15,29 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::tracing::request::{DESTINATION, DISABLED, TraceRequest};
-use trunkline_routing::tracing::{Connection, Traced};
+use trunkline_routing::tracing::{Connection, TracedMessage};
 
 /// What to do with a message that may ask for a trace.
 enum TraceAction {
     /// There is no valid trace request, so deliver the message unchanged.
-    Plain,
+    Deliver,
     /// Deliver the message with a header that prevents other servers from tracing it.
-    Marked,
+    DisableTracing,
     Drop,
-    Traced(Box<Traced>),
+    Traced(Box<TracedMessage>),
 }
 
 impl ConnectedUser {
     /// Whether a message of the uniform batch may ask to be traced.
     #[inline]
-    pub(super) fn may_ask_for_trace(&self, uniform: &UniformBatch<'_>) -> bool {
+    pub(super) fn may_request_trace(&self, uniform: &UniformBatch<'_>) -> bool {
         let first = &uniform.first;
         let start = first.line_len as usize;
         let len = first.header_len.unwrap_or(0) as usize;
-        let context = self.member.rules.traces_contexts;
+        let has_context_tracing = self.member.rules.traces_contexts;
         uniform
             .tails()
-            .any(|tail| TraceRequest::may_be_in(&tail[start..start + len], context))
+            .any(|tail| TraceRequest::may_be_in(&tail[start..start + len], has_context_tracing))
     }
 
     /// Publishes messages one by one, and traces those that ask for it.
@@ -48,8 +48,8 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        for (one, done) in uniform.singly().zip(1..) {
-            let message = &one.first;
+        for (single, count) in uniform.iter_single().zip(1..) {
+            let message = &single.first;
             let header_bytes = message.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             context
                 .router
@@ -57,20 +57,20 @@ impl ConnectedUser {
             match self.trace_action_for(message.headers(), message.subject, message.size(), context)
             {
                 TraceAction::Drop => {}
-                TraceAction::Plain if !may_be_traced_elsewhere(message.headers(), context) => {
-                    self.publish_further::<false>(&one, shared, context);
+                TraceAction::Deliver if !may_be_traced_elsewhere(message.headers(), context) => {
+                    self.map_and_publish::<false>(&single, shared, context);
                 }
-                TraceAction::Plain | TraceAction::Marked => {
+                TraceAction::Deliver | TraceAction::DisableTracing => {
                     let block = headers::with(message.headers(), DESTINATION, DISABLED.as_bytes());
                     let mut tail = Vec::new();
                     let reply = message.reply();
                     let payload = message.payload();
                     let message =
                         Message::write(message.subject, reply, &block, payload, &mut tail);
-                    self.publish_further::<false>(&UniformBatch::of_one(message), None, context);
+                    self.map_and_publish::<false>(&UniformBatch::single(message), None, context);
                 }
                 TraceAction::Traced(traced) => {
-                    let mut one = one;
+                    let mut single = single;
                     let mut shared = shared;
                     let mut tail = Vec::new();
                     // The destination was rewritten to the user's qualified inbox. Put it into the
@@ -80,18 +80,18 @@ impl ConnectedUser {
                             headers::with(message.headers(), DESTINATION, &traced.destination);
                         let reply = message.reply();
                         let payload = message.payload();
-                        let own =
+                        let rewritten =
                             Message::write(message.subject, reply, &block, payload, &mut tail);
-                        one = UniformBatch::of_one(own);
+                        single = UniformBatch::single(rewritten);
                         shared = None;
                     }
-                    context.traces.begin(*traced, context.now);
-                    self.publish_further::<true>(&one, shared, context);
+                    context.traces.start(*traced, context.now);
+                    self.map_and_publish::<true>(&single, shared, context);
                     context.traces.end(context.router);
                 }
             }
             context.router.charge(price::ERROR);
-            if context.router.holds_back(uniform, done) {
+            if context.router.defer_rest(uniform, count) {
                 break;
             }
         }
@@ -101,10 +101,10 @@ impl ConnectedUser {
     /// caller then closes the connection.
     #[cold]
     pub(in crate::session) fn trace_oversized(&mut self, bytes: &[u8], context: &mut Context<'_>) {
-        let Some(feed) = memchr::memchr(b'\n', bytes) else {
+        let Some(newline) = memchr::memchr(b'\n', bytes) else {
             return;
         };
-        let (line, rest) = bytes.split_at(feed + 1);
+        let (line, rest) = bytes.split_at(newline + 1);
         let words = line.split(u8::is_ascii_whitespace);
         let words: Vec<&[u8]> = words.filter(|word| !word.is_empty()).collect();
         let ([verb, subject, header_len, size] | [verb, subject, _, header_len, size]) = words[..]
@@ -121,7 +121,7 @@ impl ConnectedUser {
         }
         let block = &rest[..header_len.min(rest.len())];
         if let TraceAction::Traced(traced) = self.trace_action_for(block, subject, size, context) {
-            context.traces.begin(*traced, context.now);
+            context.traces.start(*traced, context.now);
             context.traces.record_rejection("maximum payload exceeded");
             context.traces.end(context.router);
         }
@@ -135,8 +135,8 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
-        let mut memo = self.member.memo;
-        let publisher = self.publisher(&mut memo, context.router);
+        let mut match_cache = self.member.match_cache;
+        let publisher = self.publisher(&mut match_cache, context.router);
         let settings = context.settings;
         let status = context.status;
         let describe = |detail| self.info(detail, settings, status);
@@ -158,34 +158,34 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> TraceAction {
         let Some(request) = TraceRequest::read(block) else {
-            return TraceAction::Plain;
+            return TraceAction::Deliver;
         };
-        let only = request.is_only();
-        let untraced = if only {
+        let is_trace_only = request.is_trace_only();
+        let fallback = if is_trace_only {
             TraceAction::Drop
         } else {
-            TraceAction::Plain
+            TraceAction::Deliver
         };
         if let Some(account) = request.origin_account() {
             let text = format!(
                 "Message tracing disabled because of header \"Nats-Trace-Origin-Account\" with value={}",
                 quoted(account.as_bytes())
             );
-            self.endpoint.log_seldom(&text, context);
-            return if only {
+            self.endpoint.log_rate_limited(&text, context);
+            return if is_trace_only {
                 TraceAction::Drop
             } else {
-                TraceAction::Marked
+                TraceAction::DisableTracing
             };
         }
         let account = self.member.rules.account;
         let destination = match &request.destination {
             Some(destination) => destination.clone(),
-            None if may_be_traced_elsewhere(block, context) => return TraceAction::Marked,
-            None => match destination_of(account, context) {
-                None => return TraceAction::Plain,
-                Some((destination, sampled)) if sampled => destination,
-                Some(_) => return TraceAction::Marked,
+            None if may_be_traced_elsewhere(block, context) => return TraceAction::DisableTracing,
+            None => match account_trace_destination(account, context) {
+                None => return TraceAction::Deliver,
+                Some((destination, is_sampled)) if is_sampled => destination,
+                Some(_) => return TraceAction::DisableTracing,
             },
         };
         if !is_publishable(&destination) {
@@ -193,23 +193,23 @@ impl ConnectedUser {
                 "Destination {} is not valid, won't be able to trace events",
                 quoted(&destination)
             );
-            self.endpoint.log_seldom(&text, context);
-            return untraced;
+            self.endpoint.log_rate_limited(&text, context);
+            return fallback;
         }
         if !self.may_publish_trace(&destination, context) {
-            let error = ErrorReply::PublishRefused(&destination);
+            let error = ErrorReply::PublishRejected(&destination);
             self.endpoint.send_error(&error, context);
             let text = format!("Publish Violation - Subject {}", quoted(&destination));
-            self.endpoint.log_seldom(&text, context);
+            self.endpoint.log_rate_limited(&text, context);
             return TraceAction::Drop;
         }
-        TraceAction::Traced(Box::new(Traced {
+        TraceAction::Traced(Box::new(TracedMessage {
             account,
             destination: self.qualified_inbox(&destination).unwrap_or(destination),
             encoding: request.encoding(),
             headers: request.headers,
             size,
-            only,
+            trace_only: is_trace_only,
             connection: Connection {
                 number: self.endpoint.number.0,
                 name: self.profile.options.name.to_string(),
@@ -238,10 +238,14 @@ fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
 
 /// The account's destination for messages with a trace context, and whether this message is
 /// sampled.
-fn destination_of(account: AccountId, context: &mut Context<'_>) -> Option<(Vec<u8>, bool)> {
+fn account_trace_destination(
+    account: AccountId,
+    context: &mut Context<'_>,
+) -> Option<(Vec<u8>, bool)> {
     let account = context.settings.accounts.get(account)?;
     let trace = account.message_trace.as_ref()?;
     // Match nats-server, which draws from 0 to 99 and compares with "less or equal".
-    let sampled = trace.sampling >= 100 || context.router.draw(100) <= u32::from(trace.sampling);
-    Some((trace.destination.clone().into_bytes(), sampled))
+    let is_sampled =
+        trace.sampling >= 100 || context.router.random_below(100) <= u32::from(trace.sampling);
+    Some((trace.destination.clone().into_bytes(), is_sampled))
 }

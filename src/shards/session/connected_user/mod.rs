@@ -15,10 +15,10 @@ mod subscribe;
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
-use super::member::{Member, Rules};
-use super::permissions::Granted;
+use super::member::{Member, SessionLimits};
+use super::permissions::PermissionCache;
 use super::profile::Profile;
-use super::role::{Context, Ending, Handled};
+use super::role::{CloseInfo, Context, Handled};
 use super::settings::Settings;
 use super::status::ServerStatus;
 use std::sync::Arc;
@@ -31,10 +31,10 @@ use trunkline_base::subject::user_inbox;
 use trunkline_protocols::events::client_info::{ClientInfo, Detail};
 use trunkline_protocols::events::rfc3339;
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
-use trunkline_routing::auth::{Claim, Identity, Permissions, Refusal};
-use trunkline_routing::interest::{Memo, SubscriptionId};
+use trunkline_routing::auth::{Identity, LoginAttempt, Permissions, Rejection};
+use trunkline_routing::interest::{CacheHint, SubscriptionId};
 
-pub(super) use mqtt_publish::{Withheld, is_reserved_reply};
+pub(super) use mqtt_publish::{PublishBlocked, is_reserved_reply};
 pub(super) use stamps::needs_no_stamp;
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct ConnectedUser {
     pub(super) profile: Profile,
     pub(super) member: Member,
     /// The user's permissions, with cached decisions. `None` allows everything.
-    pub(super) granted: Option<Box<Granted>>,
+    pub(super) granted: Option<Box<PermissionCache>>,
 }
 
 impl ConnectedUser {
@@ -52,7 +52,7 @@ impl ConnectedUser {
         ConnectedUser {
             endpoint,
             profile: Profile::default(),
-            member: Member::new(Rules::new(AccountId::GLOBAL, settings)),
+            member: Member::new(SessionLimits::new(AccountId::GLOBAL, settings)),
             granted: None,
         }
     }
@@ -61,18 +61,23 @@ impl ConnectedUser {
         self.member.rules.account
     }
 
-    /// Calls `ask` with the client's credentials, for a query to the user directory.
-    pub(super) fn claim<T>(&self, context: &Context<'_>, ask: impl FnOnce(&Claim<'_>) -> T) -> T {
+    /// Calls `f` with the client's credentials, for a query to the user directory.
+    pub(super) fn with_login_attempt<T>(
+        &self,
+        context: &Context<'_>,
+        f: impl FnOnce(&LoginAttempt<'_>) -> T,
+    ) -> T {
         let directory = context.settings.directory(self.endpoint.kind);
         let now = context.status.wall.at(context.now);
-        self.profile.claim(&self.endpoint, directory, now, ask)
+        self.profile
+            .with_login_attempt(&self.endpoint, directory, now, f)
     }
 
     /// Reapplies the current limits of the account, the server and the user JWT.
-    pub(super) fn renew_rules(&mut self, settings: &Settings) {
-        self.member.rules = Rules::new(self.account(), settings);
+    pub(super) fn refresh_limits(&mut self, settings: &Settings) {
+        self.member.rules = SessionLimits::new(self.account(), settings);
         if let Some(user) = self.profile.token_user() {
-            self.member.rules.keep_to(user);
+            self.member.rules.apply_user_limits(user);
         }
         self.reserve_stamp_bytes(settings);
         // New imports and mappings may route subjects differently, so drop the passes (cached
@@ -83,25 +88,32 @@ impl ConnectedUser {
     }
 
     /// When the user must be disconnected because a JWT expires, and the close reason.
-    pub(super) fn end(&self, context: &Context<'_>) -> (Now, CloseReason) {
+    pub(super) fn login_expiry(&self, context: &Context<'_>) -> (Now, CloseReason) {
         let Some(user) = self.profile.token_user() else {
             return (Now::NEVER, CloseReason::UserExpired);
         };
         let now = context.status.wall.at(context.now);
-        let at = |end: Duration| match end {
+        let to_deadline = |end: Duration| match end {
             Duration::MAX => Now::NEVER,
             end => context.now.after(end.saturating_sub(now)),
         };
-        if user.account_ends_at < user.ends_at {
-            (at(user.account_ends_at), CloseReason::AccountExpired)
+        if user.account_expires_at < user.expires_at {
+            (
+                to_deadline(user.account_expires_at),
+                CloseReason::AccountExpired,
+            )
         } else {
-            (at(user.ends_at), CloseReason::UserExpired)
+            (to_deadline(user.expires_at), CloseReason::UserExpired)
         }
     }
 
     /// Binds the client to `identity`.
-    pub(super) fn act_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
-        self.take_permissions(identity.permissions.clone(), context);
+    pub(super) fn set_identity(
+        &mut self,
+        identity: Identity,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        self.set_permissions(identity.permissions.clone(), context);
         let account = identity.account;
         self.profile.identity = identity;
         self.join_account(account, context)
@@ -112,10 +124,10 @@ impl ConnectedUser {
         self.leave_account(context);
         self.member.is_leaf = self.endpoint.kind.is_leaf();
         if !self.member.join(account, context.settings) {
-            return Err(self.refuse_for_account(context));
+            return Err(self.reject_over_account_limit(context));
         }
         if let Some(user) = self.profile.token_user() {
-            self.member.rules.keep_to(user);
+            self.member.rules.apply_user_limits(user);
         }
         self.reserve_stamp_bytes(context.settings);
         if self.member.is_counted {
@@ -135,28 +147,28 @@ impl ConnectedUser {
     pub(super) fn enforce_limits(&mut self, context: &mut Context<'_>) -> Handled {
         // When a JWT lowers the limit, the newest clients are closed. No shard knows which those
         // are, so the system services choose them.
-        let is_chosen_elsewhere = context.settings.system.is_some()
+        let is_evicted_by_system = context.settings.system.is_some()
             && context.settings.options.trust().is_some()
             && !self.member.is_leaf;
-        if !is_chosen_elsewhere && self.member.give_way(context.settings) {
+        if !is_evicted_by_system && self.member.leave_if_over_limit(context.settings) {
             events::report_account_change(self, false, context);
-            return Err(self.refuse_for_account(context));
+            return Err(self.reject_over_account_limit(context));
         }
         let max = self.member.rules.subscriptions_max.unwrap_or(usize::MAX);
         let subscriptions = &mut self.member.subscriptions;
         if subscriptions.len() > max {
-            subscriptions.end_all_spent(&self.endpoint, context);
+            subscriptions.end_all_exhausted(&self.endpoint, context);
         }
         if subscriptions.len() > max {
-            return Err(self.refuse_subscriptions(context));
+            return Err(self.reject_subscriptions(context));
         }
         Ok(())
     }
 
     /// Logs that the client has reached or exceeded its subscription limit.
     #[cold]
-    pub(super) fn refuse_subscriptions(&self, context: &mut Context<'_>) -> CloseReason {
-        let line = self.endpoint.line("maximum subscriptions exceeded");
+    pub(super) fn reject_subscriptions(&self, context: &mut Context<'_>) -> CloseReason {
+        let line = self.endpoint.log_line("maximum subscriptions exceeded");
         context.log.add(Level::Error, line);
         CloseReason::MaximumSubscriptionsExceeded
     }
@@ -167,21 +179,21 @@ impl ConnectedUser {
     }
 
     /// Leaves the account and publishes the disconnect event, before the connection is closed.
-    pub(super) fn leave(&mut self, ending: Ending<'_>, context: &mut Context<'_>) {
+    pub(super) fn leave(&mut self, close_info: CloseInfo<'_>, context: &mut Context<'_>) {
         // A JWT's permissions are freed with their connection, and there may be thousands of them,
         // so charge for that.
         if let (Some(_), Some(granted)) = (self.profile.token_user(), &self.granted) {
             let size = granted.permissions().size();
             context.router.charge(size * price::PERMISSION_FREED);
         }
-        self.take_permissions(None, context);
+        self.set_permissions(None, context);
         self.leave_account(context);
-        events::report_disconnected(self, ending, context);
+        events::report_disconnected(self, close_info, context);
     }
 
     /// Replaces the client's permissions. If it has subscriptions, cached routing results become
     /// stale.
-    pub(super) fn take_permissions(
+    pub(super) fn set_permissions(
         &mut self,
         permissions: Option<Arc<Permissions>>,
         context: &mut Context<'_>,
@@ -189,60 +201,67 @@ impl ConnectedUser {
         if permissions.is_none() && self.granted.is_none() {
             return;
         }
-        self.limit_deliveries(permissions.as_ref(), context);
-        self.granted = permissions.map(|permissions| Box::new(Granted::new(permissions)));
+        self.set_delivery_filter(permissions.as_ref(), context);
+        self.granted = permissions.map(|permissions| Box::new(PermissionCache::new(permissions)));
     }
 
     /// Filters out stored messages with a denied subject, until the client's permissions change.
-    pub(super) fn hide_shown(&mut self, context: &mut Context<'_>) {
+    pub(super) fn filter_denied_deliveries(&mut self, context: &mut Context<'_>) {
         if let Some(granted) = &mut self.granted {
-            granted.hides_shown = true;
-            context.router.interest.hide_shown(self.endpoint.id.slot);
+            granted.overlaps_denied = true;
+            context
+                .router
+                .interest
+                .deny_shown_subjects(self.endpoint.id.slot);
         }
     }
 
     /// Configures the router's delivery filtering for these permissions.
-    fn limit_deliveries(&self, granted: Option<&Arc<Permissions>>, context: &mut Context<'_>) {
+    fn set_delivery_filter(
+        &self,
+        permissions: Option<&Arc<Permissions>>,
+        context: &mut Context<'_>,
+    ) {
         let slot = self.endpoint.id.slot;
         // Deliveries to a leaf node are filtered by its link's own rules.
-        let hidden = granted
-            .and_then(|granted| granted.hidden())
+        let denied = permissions
+            .and_then(|permissions| permissions.denied_subjects())
             .filter(|_| !self.endpoint.kind.is_leaf())
             .cloned();
-        let may_respond = granted.is_some_and(|granted| granted.responses().is_some());
-        let with_grants = granted.filter(|granted| granted.grants().is_some());
-        let had_aliases = context.router.interest.gives_aliases(slot);
+        let may_respond = permissions.is_some_and(|permissions| permissions.responses().is_some());
+        let with_grants = permissions.filter(|permissions| permissions.grants().is_some());
+        let had_aliases = context.router.interest.has_inbox_aliases(slot);
         context
             .router
             .interest
             .set_delivery_permissions(slot, with_grants.cloned());
-        if with_grants.is_some() && context.router.interest.gives_aliases(slot) != had_aliases {
+        if with_grants.is_some() && context.router.interest.has_inbox_aliases(slot) != had_aliases {
             for id in self.member.subscriptions.ids() {
-                context.router.renew(id);
+                context.router.refresh_imports(id);
             }
         }
-        context.router.interest.hide(slot, hidden);
+        context.router.interest.set_denied_subjects(slot, denied);
         context.router.watch_replies(slot, may_respond);
     }
 
     /// Reattaches the user after the client migrated to this shard, with a new ID and new
     /// subscription IDs.
-    pub(super) fn arrive(
+    pub(super) fn finish_migration(
         &mut self,
         id: ConnectionId,
         subscriptions: &[SubscriptionId],
         context: &mut Context<'_>,
     ) {
         self.endpoint.id = id;
-        self.member.memo = Memo::default();
+        self.member.match_cache = CacheHint::default();
         let interest = &context.router.interest;
         self.member.subscriptions.renumber(subscriptions, interest);
         if let Some(granted) = &self.granted {
-            self.limit_deliveries(Some(granted.shared_permissions()), context);
-            if granted.hides_shown {
-                context.router.interest.hide_shown(id.slot);
+            self.set_delivery_filter(Some(granted.shared_permissions()), context);
+            if granted.overlaps_denied {
+                context.router.interest.deny_shown_subjects(id.slot);
             }
-            if granted.permissions().hidden().is_some() {
+            if granted.permissions().denied_subjects().is_some() {
                 context.router.interest.invalidate_all_answers();
             }
         }
@@ -250,13 +269,13 @@ impl ConnectedUser {
 
     /// Rejects inconsistent `CONNECT` options, and logs the error that the client will receive.
     #[cold]
-    pub(super) fn refuse_options(
+    pub(super) fn reject_options(
         &self,
         reason: CloseReason,
         context: &mut Context<'_>,
     ) -> CloseReason {
         if let Some(error_reply) = reason.error_reply() {
-            let line = self.endpoint.line(&error_reply.text());
+            let line = self.endpoint.log_line(&error_reply.text());
             context.log.add(Level::Error, line);
         }
         reason
@@ -264,7 +283,7 @@ impl ConnectedUser {
 
     /// Rejects the client because its account has too many connections.
     #[cold]
-    fn refuse_for_account(&self, context: &mut Context<'_>) -> CloseReason {
+    fn reject_over_account_limit(&self, context: &mut Context<'_>) -> CloseReason {
         let text = "maximum account active connections exceeded";
         let account = self.account();
         self.endpoint.log_once_for_account(text, account, context);
@@ -273,49 +292,59 @@ impl ConnectedUser {
 
     /// Rejects the client for wrong credentials.
     #[cold]
-    pub(super) fn refuse_claim(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
-        let reason = reason_of(&refusal).to_string();
-        events::report_refused_in_account(self, self.account(), &reason, context);
-        self.refuse(refusal, context)
+    pub(super) fn reject_credentials(
+        &self,
+        rejection: Rejection,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        let reason = close_reason_for(&rejection).to_string();
+        events::report_rejected_in_account(self, self.account(), &reason, context);
+        self.reject(rejection, context)
     }
 
     /// Rejects a client that an auth callout did not admit. The reason is reported in the service's
     /// `account`.
     #[cold]
-    pub(super) fn refuse_delegated(
+    pub(super) fn reject_by_callout(
         &self,
-        refusal: Refusal,
+        rejection: Rejection,
         account: AccountId,
         context: &mut Context<'_>,
     ) -> CloseReason {
-        let why = format!("{:.1200}", refusal.to_string());
-        context.log.add(Level::Warn, self.endpoint.line(&why));
-        events::report_refused_in_account(self, account, &why, context);
-        match refusal {
-            Refusal::ProxyRequired => self.refuse(refusal, context),
+        let detail = format!("{:.1200}", rejection.to_string());
+        context
+            .log
+            .add(Level::Warn, self.endpoint.log_line(&detail));
+        events::report_rejected_in_account(self, account, &detail, context);
+        match rejection {
+            Rejection::ProxyRequired => self.reject(rejection, context),
             _ => {
                 // The cause has already been logged.
-                self.refuse(Refusal::Credentials(""), context);
-                CloseReason::AuthenticationFailure(refusal.fault())
+                self.reject(Rejection::Credentials(""), context);
+                CloseReason::AuthenticationFailure(rejection.failure())
             }
         }
     }
 
     /// Logs why the client is rejected. The reason is not sent to the client.
     #[cold]
-    pub(super) fn refuse(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
-        let reason = reason_of(&refusal);
-        events::report_refused(self, reason, context);
-        match &refusal {
-            Refusal::Credentials("") => {}
-            Refusal::Forbidden(_, detail) => {
-                context.log.add(Level::Error, self.endpoint.line(detail))
-            }
-            other => context.log.debug(|| self.endpoint.line(&other.to_string())),
+    pub(super) fn reject(&self, rejection: Rejection, context: &mut Context<'_>) -> CloseReason {
+        let reason = close_reason_for(&rejection);
+        events::report_rejected(self, reason, context);
+        match &rejection {
+            Rejection::Credentials("") => {}
+            Rejection::Forbidden(_, detail) => context
+                .log
+                .add(Level::Error, self.endpoint.log_line(detail)),
+            other => context
+                .log
+                .debug(|| self.endpoint.log_line(&other.to_string())),
         }
         let user = self.profile.claimed_user();
         let user = user.map_or_else(String::new, |user| format!(" - {user}"));
-        let line = self.endpoint.line(&format!("authentication error{user}"));
+        let line = self
+            .endpoint
+            .log_line(&format!("authentication error{user}"));
         context.log.add(Level::Error, line);
         reason
     }
@@ -325,16 +354,16 @@ impl ConnectedUser {
     /// nats-server intends to do this after a reload too, but compares with the old pins.
     pub(super) fn check_pinned_key(&self, context: &mut Context<'_>) -> Handled {
         let pinned = context.settings.pinned_keys(self.endpoint.kind);
-        let (Some(pinned), Some(secured)) = (pinned, self.profile.secured()) else {
+        let (Some(pinned), Some(tls)) = (pinned, self.profile.tls()) else {
             return Ok(());
         };
-        let own = secured.peer.first();
-        if own.is_some_and(|own| pinned.contains(&own.key_sha256)) {
+        let leaf_cert = tls.peer.first();
+        if leaf_cert.is_some_and(|leaf_cert| pinned.contains(&leaf_cert.key_sha256)) {
             return Ok(());
         }
         let line = self
             .endpoint
-            .line("Disconnected due to pinned certs reload");
+            .log_line("Disconnected due to pinned certs reload");
         context.log.add(Level::Info, line);
         Err(CloseReason::TlsHandshakeFailure)
     }
@@ -348,7 +377,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> bool {
         let steps = permissions.subscribe_check_cost() + permissions.overlap_check_cost();
-        context.router.charge(price::LOOK_UP + steps);
+        context.router.charge(price::LOOKUP + steps);
         let interest = &context.router.interest;
         // The subscription may have had its last delivery in the meantime, and its ID may have been
         // reused. A reused ID cannot belong to this client, because its input is not being handled.
@@ -358,10 +387,10 @@ impl ConnectedUser {
         }
         let pattern = interest.pattern_of_subscription(id).1;
         let queue = interest.queue_of(id);
-        let known = user_inbox::unqualified(pattern);
-        let pattern = known.as_deref().unwrap_or(pattern);
+        let unqualified = user_inbox::unqualified(pattern);
+        let pattern = unqualified.as_deref().unwrap_or(pattern);
         if permissions.may_subscribe(pattern, queue) {
-            let overlaps = permissions.overlaps_hidden(pattern, queue);
+            let overlaps = permissions.overlaps_denied(pattern, queue);
             if permissions.grants().is_some() != self.has_grants() && !self.endpoint.kind.is_mqtt()
             {
                 self.rename_inbox(id, permissions.grants(), context);
@@ -380,14 +409,15 @@ impl ConnectedUser {
             sid,
         };
         self.endpoint.send_error(&error, context);
-        let using = match &*queue {
+        let queue_suffix = match &*queue {
             b"" => String::new(),
             queue => format!(" using queue {}", quoted(queue)),
         };
         let subject = quoted(&subject);
         let sid = quoted(sid);
-        let user = self.profile.proven_user();
-        let text = format!("Removed sub {subject}{using} (sid {sid}) for {user} - not authorized");
+        let user = self.profile.authenticated_user();
+        let text =
+            format!("Removed sub {subject}{queue_suffix} (sid {sid}) for {user} - not authorized");
         context.log.add(Level::Info, text);
         false
     }
@@ -400,25 +430,25 @@ impl ConnectedUser {
         status: &ServerStatus,
     ) -> ClientInfo {
         let nanos = self.endpoint.round_trip.as_nanos();
-        let little = ClientInfo {
+        let basic = ClientInfo {
             account: settings.accounts.name(self.account()).to_owned(),
             round_trip_nanos: u64::try_from(nanos).unwrap_or(u64::MAX),
             ..ClientInfo::default()
         };
-        if detail == Detail::Little {
-            return little;
+        if detail == Detail::Minimal {
+            return basic;
         }
         let token_user = self.profile.token_user();
         let issuer_key = match token_user {
             Some(user) => user.issuer().to_owned(),
-            None if self.profile.has_nkey() => little.account.clone(),
+            None if self.profile.has_nkey() => basic.account.clone(),
             None => String::new(),
         };
         let endpoint = &self.endpoint;
         let options = &self.profile.options;
-        let others = settings.options.gateway.iter().flat_map(|own| {
-            let names = own.gateways.iter().map(|other| &other.name);
-            names.filter(|name| **name != own.name).cloned()
+        let alternates = settings.options.gateway.iter().flat_map(|gateway| {
+            let names = gateway.gateways.iter().map(|other| &other.name);
+            names.filter(|name| **name != gateway.name).cloned()
         });
         ClientInfo {
             start: rfc3339(status.wall.at(endpoint.started_at)),
@@ -430,30 +460,30 @@ impl ConnectedUser {
             version: options.version.to_string(),
             server: settings.info.server_name.clone(),
             cluster: settings.info.topology.cluster.clone(),
-            alternates: others.collect(),
-            jwt: self.profile.shown_token().to_owned(),
+            alternates: alternates.collect(),
+            jwt: self.profile.displayable_jwt().to_owned(),
             issuer_key,
             name_tag: token_user.map_or_else(String::new, |user| user.name.to_string()),
             tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
-            kind: endpoint.role().to_owned(),
+            kind: endpoint.peer_kind_name().to_owned(),
             client_type: endpoint.protocol().to_owned(),
             client_id: if endpoint.kind.is_mqtt() {
                 options.name.to_string()
             } else {
                 String::new()
             },
-            ..little
+            ..basic
         }
     }
 }
 
-fn reason_of(refusal: &Refusal) -> CloseReason {
-    match refusal {
-        Refusal::Credentials(_)
-        | Refusal::Token(..)
-        | Refusal::Forbidden(..)
-        | Refusal::NoAccount { .. } => CloseReason::AuthenticationFailure(refusal.fault()),
-        Refusal::ProxyNotTrusted => CloseReason::ProxyNotTrusted,
-        Refusal::ProxyRequired => CloseReason::ProxyRequired,
+fn close_reason_for(rejection: &Rejection) -> CloseReason {
+    match rejection {
+        Rejection::Credentials(_)
+        | Rejection::Token(..)
+        | Rejection::Forbidden(..)
+        | Rejection::NoAccount { .. } => CloseReason::AuthenticationFailure(rejection.failure()),
+        Rejection::ProxyNotTrusted => CloseReason::ProxyNotTrusted,
+        Rejection::ProxyRequired => CloseReason::ProxyRequired,
     }
 }

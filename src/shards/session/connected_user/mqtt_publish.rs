@@ -2,7 +2,7 @@
 //! subject, and must only get allowed messages. *Hot path* of MQTT.
 
 use super::ConnectedUser;
-use crate::grants::Attempt;
+use crate::grants::PublishAttempt;
 use crate::session::failures;
 use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
@@ -32,9 +32,9 @@ const NOT_FOR_STORE: [&[u8]; 6] = [
 
 /// Why a message is not published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::session) enum Withheld {
+pub(in crate::session) enum PublishBlocked {
     /// A mapping dropped the message.
-    Unmapped,
+    DroppedByMapping,
     Forbidden,
 }
 
@@ -50,29 +50,29 @@ pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
 impl ConnectedUser {
     /// Applies the mappings and checks the permissions. Returns the subject to publish under.
     #[inline]
-    pub(in crate::session) fn admit<'s>(
+    pub(in crate::session) fn map_and_authorize<'s>(
         &mut self,
         subject: &'s [u8],
         context: &mut Context<'_>,
-    ) -> Result<Cow<'s, [u8]>, Withheld> {
+    ) -> Result<Cow<'s, [u8]>, PublishBlocked> {
         let mut subject = Cow::Borrowed(subject);
         if self.member.rules.has_mappings
             && let Some(account) = context.settings.accounts.get(self.account())
         {
-            context.router.charge(account.mappings.price(&subject));
-            let draw = &mut |below| context.router.draw(below);
+            context.router.charge(account.mappings.cost(&subject));
+            let draw = &mut |bound| context.router.random_below(bound);
             match account
                 .mappings
                 .find(&subject)
                 .map(|it| it.map(&subject, draw))
             {
                 Some(Mapped::To(mapped)) if is_publishable(&mapped) => subject = Cow::Owned(mapped),
-                Some(_) => return Err(Withheld::Unmapped),
+                Some(_) => return Err(PublishBlocked::DroppedByMapping),
                 None => {}
             }
         }
         let is_allowed = if self.has_grants() {
-            self.admits_envelope(&subject, b"", b"", context)
+            self.allows_envelope(&subject, b"", b"", context)
         } else {
             self.granted.as_mut().is_none_or(|granted| {
                 let is_allowed = granted.admit_publish(&subject, context.now);
@@ -86,23 +86,23 @@ impl ConnectedUser {
             return Ok(subject);
         }
         let text = format!("Publish Violation - Subject {}", quoted(&subject));
-        self.endpoint.log_seldom(&text, context);
+        self.endpoint.log_rate_limited(&text, context);
         self.endpoint
-            .send_error(&ErrorReply::PublishRefused(&subject), context);
-        Err(Withheld::Forbidden)
+            .send_error(&ErrorReply::PublishRejected(&subject), context);
+        Err(PublishBlocked::Forbidden)
     }
 
     /// Whether the user's grants, if it has any, allow a message with this mapped subject, reply
     /// subject and headers.
     #[inline]
-    pub(in crate::session) fn admits_envelope(
+    pub(in crate::session) fn allows_envelope(
         &mut self,
         subject: &[u8],
         reply: &[u8],
         headers: &[u8],
         context: &mut Context<'_>,
     ) -> bool {
-        let attempt = Attempt {
+        let attempt = PublishAttempt {
             subject,
             reply,
             headers,
@@ -114,19 +114,20 @@ impl ConnectedUser {
     /// Publishes a NATS client's messages if they have MQTT headers that the server must act on.
     /// Returns whether it handled them.
     #[inline(never)]
-    pub(super) fn publish_for_devices(
+    pub(super) fn publish_with_mqtt_headers(
         &mut self,
         uniform: &UniformBatch<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let has_own =
-            |one: UniformBatch<'_>| memchr::memmem::find(one.first.headers(), b"Nmqtt-").is_some();
-        if !uniform.singly().any(has_own) {
+        let has_mqtt_headers = |single: UniformBatch<'_>| {
+            memchr::memmem::find(single.first.headers(), b"Nmqtt-").is_some()
+        };
+        if !uniform.iter_single().any(has_mqtt_headers) {
             return false;
         } else if uniform.count > 1 {
-            for (one, done) in uniform.singly().zip(1..) {
-                self.publish_checked(&one, None, context);
-                if context.router.holds_back(uniform, done) {
+            for (single, count) in uniform.iter_single().zip(1..) {
+                self.publish_with_header_checks(&single, None, context);
+                if context.router.defer_rest(uniform, count) {
                     break;
                 }
             }
@@ -137,13 +138,15 @@ impl ConnectedUser {
         let headers = message.headers();
         let payload = message.payload();
         context.router.charge(headers.len() / price::HEADER_BYTES);
-        if let Some(headers) = envelope::without_claims(headers) {
-            context.router.charge(payload.len() / price::COPIED);
+        if let Some(headers) = envelope::clear_ids(headers) {
+            context
+                .router
+                .charge(payload.len() / price::COPIED_BYTES_PER_STEP);
             let mut tail = Vec::new();
             let message = Message::write(message.subject, reply, &headers, payload, &mut tail);
-            self.publish_checked(&UniformBatch::of_one(message), None, context);
-        } else if !envelope::asks_for_store(headers)
-            || self.may_ask_for_trace(uniform)
+            self.publish_with_header_checks(&UniformBatch::single(message), None, context);
+        } else if !envelope::requests_storage(headers)
+            || self.may_request_trace(uniform)
             || NOT_FOR_STORE
                 .iter()
                 .any(|it| message.subject.starts_with(it))
@@ -152,10 +155,10 @@ impl ConnectedUser {
         } else if is_reserved_reply(reply) {
             self.endpoint
                 .send_error(&ErrorReply::ReplyReserved(reply), context);
-        } else if let Ok(subject) = self.admit(message.subject, context) {
-            if !self.admits_envelope(&subject, reply, headers, context) {
+        } else if let Ok(subject) = self.map_and_authorize(message.subject, context) {
+            if !self.allows_envelope(&subject, reply, headers, context) {
                 self.endpoint
-                    .send_error(&ErrorReply::PublishRefused(&subject), context);
+                    .send_error(&ErrorReply::PublishRejected(&subject), context);
                 return true;
             }
             let content = Content {
@@ -164,20 +167,21 @@ impl ConnectedUser {
                 payload,
             };
             let inbox = self.qualified_reply(reply, context);
-            self.inject(inbox.as_deref().unwrap_or(reply), content, context);
+            self.send_to_session_store(inbox.as_deref().unwrap_or(reply), content, context);
         }
         true
     }
 
-    fn inject(&self, reply: &[u8], content: Content<'_>, context: &mut Context<'_>) {
-        let is_unheard = !reply.is_empty()
+    fn send_to_session_store(&self, reply: &[u8], content: Content<'_>, context: &mut Context<'_>) {
+        let has_no_responders = !reply.is_empty()
             && self.profile.options.no_responders
-            && !context.router.is_wanted(self.account(), content.subject);
+            && !context.router.has_interest(self.account(), content.subject);
         if self.profile.options.verbose {
             self.endpoint.send(reply::OK, context);
         }
-        let uplink = context.requests.uplinks.touch(self.account());
-        let made_at = uplink.time_if_waiting(content.subject, context.status.wall.at(context.now));
+        let uplink = context.requests.uplinks.schedule(self.account());
+        let requested_at =
+            uplink.time_if_waiting(content.subject, context.status.wall.at(context.now));
         if uplink.is_overloaded() {
             context.router.counters.dropped_no_interest += 1;
             let failure = failures::dropped(
@@ -185,23 +189,23 @@ impl ConnectedUser {
                 "too much data is queued for the MQTT session stream",
             );
             self.endpoint
-                .count(failure.of_message(content.subject, b""), context);
+                .record_failure(failure.with_message(content.subject, b""), context);
             return self
                 .endpoint
-                .log_seldom("The MQTT session store is not accepting messages", context);
+                .log_rate_limited("The MQTT session store is not accepting messages", context);
         }
         uplink.push(
             uplink.stores_of(content.subject),
             &Request::Inject {
                 reply,
                 content,
-                is_unheard: Added(is_unheard),
-                made_at,
+                has_no_subscribers: Added(has_no_responders),
+                requested_at,
             },
         );
         if uplink.is_congested() {
-            let own = Sender::new(context.router.lanes.shard(), self.endpoint.id);
-            uplink.hold(own, context.router);
+            let sender = Sender::new(context.router.lanes.shard(), self.endpoint.id);
+            uplink.throttle(sender, context.router);
         }
     }
 }

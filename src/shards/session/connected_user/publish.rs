@@ -17,7 +17,7 @@ use trunkline_jetstream::failures;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
-use trunkline_routing::interest::Memo;
+use trunkline_routing::interest::CacheHint;
 use trunkline_routing::router::{Published, Publisher, Router};
 use trunkline_routing::services;
 use trunkline_routing::tracing::request::is_server_subject;
@@ -44,50 +44,50 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) {
         if self.profile.options.pedantic && !subject::is_pedantic_publish(uniform.first.subject) {
-            return self.publish_with_errors(uniform, shared, context);
+            return self.publish_with_pedantic_errors(uniform, shared, context);
         }
-        self.publish_checked(uniform, shared, context);
+        self.publish_with_header_checks(uniform, shared, context);
     }
 
     /// A pedantic client gets an error for each message with an invalid subject. As in nats-server,
     /// the message is published all the same.
     #[cold]
     #[inline(never)]
-    fn publish_with_errors(
+    fn publish_with_pedantic_errors(
         &mut self,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        for (one, done) in uniform.singly().zip(1..) {
+        for (single, count) in uniform.iter_single().zip(1..) {
             self.endpoint
                 .send_error(&ErrorReply::InvalidPublishSubject, context);
-            self.publish_checked(&one, shared, context);
-            if context.router.holds_back(uniform, done) {
+            self.publish_with_header_checks(&single, shared, context);
+            if context.router.defer_rest(uniform, count) {
                 break;
             }
         }
     }
 
     #[inline(always)]
-    pub(super) fn publish_checked(
+    pub(super) fn publish_with_header_checks(
         &mut self,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
         if uniform.first.header_len.is_some() {
-            if self.member.rules.has_mqtt && self.publish_for_devices(uniform, context) {
+            if self.member.rules.has_mqtt && self.publish_with_mqtt_headers(uniform, context) {
                 return;
-            } else if self.may_ask_for_trace(uniform) {
+            } else if self.may_request_trace(uniform) {
                 return self.publish_with_trace_check(uniform, shared, context);
             }
         }
-        self.publish_further::<false>(uniform, shared, context);
+        self.map_and_publish::<false>(uniform, shared, context);
     }
 
     #[inline]
-    pub(super) fn publish_further<const TRACED: bool>(
+    pub(super) fn map_and_publish<const TRACED: bool>(
         &mut self,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
@@ -109,21 +109,21 @@ impl ConnectedUser {
     ) {
         let accounts = &context.settings.accounts;
         let account = accounts.get(self.member.rules.account);
-        let steps = account.map_or(0, |account| account.mappings.price(uniform.first.subject));
+        let steps = account.map_or(0, |account| account.mappings.cost(uniform.first.subject));
         let Some(mapping) =
             account.and_then(|account| account.mappings.find(uniform.first.subject))
         else {
             context.router.charge(steps);
             return self.publish_unmapped::<TRACED>(uniform, shared, context);
         };
-        let mut map = |uniform: &UniformBatch<'_>, context: &mut Context<'_>| {
+        let mut map_and_publish_batch = |uniform: &UniformBatch<'_>, context: &mut Context<'_>| {
             context.router.charge(steps);
-            let subject = match mapping.map(uniform.first.subject, &mut |below| {
-                context.router.draw(below)
+            let subject = match mapping.map(uniform.first.subject, &mut |bound| {
+                context.router.random_below(bound)
             }) {
                 Mapped::To(subject) => subject,
                 // nats-server publishes to an empty subject, which nothing can subscribe to.
-                Mapped::Nowhere => Vec::new(),
+                Mapped::Dropped => Vec::new(),
             };
             trace_mapping(&self.endpoint, uniform.first.subject, &subject, context);
             context.traces.record_mapping(&subject);
@@ -134,14 +134,14 @@ impl ConnectedUser {
             self.publish_unmapped::<TRACED>(&uniform.with_first(first), shared, context);
         };
         if mapping.is_random() {
-            for (one, done) in uniform.singly().zip(1..) {
-                map(&one, context);
-                if context.router.holds_back(uniform, done) {
+            for (single, count) in uniform.iter_single().zip(1..) {
+                map_and_publish_batch(&single, context);
+                if context.router.defer_rest(uniform, count) {
                     break;
                 }
             }
         } else {
-            map(uniform, context);
+            map_and_publish_batch(uniform, context);
         }
     }
 
@@ -168,7 +168,7 @@ impl ConnectedUser {
         let message = &uniform.first;
         let may_be_special = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
         if (may_be_special(message.subject) || may_be_special(message.reply()))
-            && self.handle_special(uniform, context)
+            && self.handle_reserved_subjects(uniform, context)
         {
             return;
         }
@@ -176,12 +176,12 @@ impl ConnectedUser {
         if options.verbose {
             self.endpoint.send(reply::OK, context);
         }
-        let reached = if TRACED {
+        let is_delivered = if TRACED {
             self.publish_traced(message, shared, context)
         } else {
             self.route(uniform, shared, context)
         };
-        if !reached && message.reply_len > 0 {
+        if !is_delivered && message.reply_len > 0 {
             self.handle_no_responders(message, context);
         }
     }
@@ -198,7 +198,7 @@ impl ConnectedUser {
             &self.endpoint,
             self.member.rules.account,
             self.profile.options.echo,
-            &mut self.member.memo,
+            &mut self.member.match_cache,
             context.router,
         );
         match context.router.publish(publisher, uniform, shared) {
@@ -209,10 +209,14 @@ impl ConnectedUser {
     }
 
     /// Describes this user to the router, with a temporary match cache.
-    pub(super) fn publisher<'m>(&self, memo: &'m mut Memo, router: &Router) -> Publisher<'m> {
+    pub(super) fn publisher<'m>(
+        &self,
+        match_cache: &'m mut CacheHint,
+        router: &Router,
+    ) -> Publisher<'m> {
         let account = self.member.rules.account;
         let echo = self.profile.options.echo;
-        publisher(&self.endpoint, account, echo, memo, router)
+        publisher(&self.endpoint, account, echo, match_cache, router)
     }
 
     /// Publishes through the account's service imports. Returns whether a subscription was reached.
@@ -223,8 +227,8 @@ impl ConnectedUser {
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
-        let mut memo = self.member.memo;
-        let publisher = self.publisher(&mut memo, context.router);
+        let mut match_cache = self.member.match_cache;
+        let publisher = self.publisher(&mut match_cache, context.router);
         let settings = context.settings;
         let status = context.status;
         let describe = |detail| self.info(detail, settings, status);
@@ -255,9 +259,9 @@ impl ConnectedUser {
             return false;
         }
         if uniform.count > 1 && granted.may_respond() {
-            for (one, done) in uniform.singly().zip(1..) {
-                self.publish_unmapped::<false>(&one, shared, context);
-                if context.router.holds_back(uniform, done) {
+            for (single, count) in uniform.iter_single().zip(1..) {
+                self.publish_unmapped::<false>(&single, shared, context);
+                if context.router.defer_rest(uniform, count) {
                     break;
                 }
             }
@@ -266,13 +270,13 @@ impl ConnectedUser {
         if granted.admit_publish(subject, context.now) {
             return false;
         }
-        let error = ErrorReply::PublishRefused(subject);
+        let error = ErrorReply::PublishRejected(subject);
         context.traces.record_rejection(&error.text());
-        for done in 1..=uniform.count {
+        for count in 1..=uniform.count {
             self.endpoint.send_error(&error, context);
             let text = format!("Publish Violation - Subject {}", quoted(subject));
-            self.endpoint.log_seldom(&text, context);
-            if context.router.holds_back(uniform, done) {
+            self.endpoint.log_rate_limited(&text, context);
+            if context.router.defer_rest(uniform, count) {
                 break;
             }
         }
@@ -283,13 +287,17 @@ impl ConnectedUser {
     /// did. For responses whose latency is measured, and for JetStream requests, passes on the
     /// publisher's identity first.
     #[inline(never)]
-    fn handle_special(&self, uniform: &UniformBatch<'_>, context: &mut Context<'_>) -> bool {
+    fn handle_reserved_subjects(
+        &self,
+        uniform: &UniformBatch<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
         let message = &uniform.first;
         let subject = message.subject;
         if self.is_server_subject(subject, context) {
             let text = format!("Publish Violation - Subject {}", quoted(subject));
-            self.endpoint.log_seldom(&text, context);
-            let error = ErrorReply::PublishRefused(subject);
+            self.endpoint.log_rate_limited(&text, context);
+            let error = ErrorReply::PublishRejected(subject);
             context.traces.record_rejection(&error.text());
             self.endpoint.send_error(&error, context);
             return true;
@@ -298,7 +306,7 @@ impl ConnectedUser {
         let is_reserved = is_reserved_reply(reply);
         if is_reserved {
             let text = format!("Publish Violation - Reply {}", quoted(reply));
-            self.endpoint.log_seldom(&text, context);
+            self.endpoint.log_rate_limited(&text, context);
             let error = ErrorReply::ReplyReserved(reply);
             context.traces.record_rejection(&error.text());
             self.endpoint.send_error(&error, context);
@@ -319,7 +327,7 @@ impl ConnectedUser {
         let account = self.member.rules.account;
         context
             .services
-            .introduce_responder(context.router, account, subject, &describe);
+            .announce_responder(context.router, account, subject, &describe);
     }
 
     /// Whether only the server may publish to this subject.
@@ -335,13 +343,13 @@ impl ConnectedUser {
     /// Handles a request that reached no subscription.
     #[cold]
     pub(super) fn handle_no_responders(&self, message: &Message<'_>, context: &mut Context<'_>) {
-        let is_for_streams = message.subject.starts_with(b"$JS.");
-        if is_for_streams && self.refuse_without_jetstream(message, context) {
+        let is_jetstream_request = message.subject.starts_with(b"$JS.");
+        if is_jetstream_request && self.reject_without_jetstream(message, context) {
             return;
         }
-        let mut failure = failures::no_responders().of_message(message.subject, b"");
-        if let Some(call) = Call::of(message.subject) {
-            failure = failures::of_call(failure, &call);
+        let mut failure = failures::no_responders().with_message(message.subject, b"");
+        if let Some(call) = Call::parse(message.subject) {
+            failure = failures::attribute_to_call(failure, &call);
         }
         // Tools probe for services and for what a system account's servers offer, so these failures
         // are expected.
@@ -349,7 +357,7 @@ impl ConnectedUser {
             .iter()
             .any(|it| message.subject.starts_with(*it));
         failure.reason = failure.reason.expected_if(is_discovery);
-        self.endpoint.count(failure, context);
+        self.endpoint.record_failure(failure, context);
         if self.profile.options.no_responders {
             self.send_no_responders(message, context);
         }
@@ -369,10 +377,10 @@ impl ConnectedUser {
         };
         let sid = context.router.interest.subscription(id).sid.clone();
         let headers = reply::no_responders_headers(message.subject);
-        context.router.outboxes.write(slot, |into| {
-            let known = user_inbox::unqualified(reply);
-            client::write_head(known.as_deref().unwrap_or(reply), sid.as_slice(), into);
-            write_tail(into, b"", &headers, b"");
+        context.router.outboxes.write(slot, |out| {
+            let unqualified = user_inbox::unqualified(reply);
+            client::write_head(unqualified.as_deref().unwrap_or(reply), sid.as_slice(), out);
+            write_tail(out, b"", &headers, b"");
         });
     }
 }
@@ -380,6 +388,6 @@ impl ConnectedUser {
 fn trace_mapping(endpoint: &Endpoint, from: &[u8], to: &[u8], context: &mut Context<'_>) {
     context.log.trace(|| {
         let [from, to] = [from, to].map(String::from_utf8_lossy);
-        endpoint.line(&format!("<<- [MAPPING {from} -> {to}]"))
+        endpoint.log_line(&format!("<<- [MAPPING {from} -> {to}]"))
     });
 }

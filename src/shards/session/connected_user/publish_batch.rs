@@ -14,7 +14,7 @@ use trunkline_base::subject::is_pedantic_publish;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::parser::Limits;
 use trunkline_protocols::protocol::publish_batch::{ClientVerbs, PublishBatchReader};
-use trunkline_routing::router::PublishBatchTaken;
+use trunkline_routing::router::ConsumedBatch;
 use trunkline_routing::tracing::request::TraceRequest;
 
 impl ConnectedUser {
@@ -26,7 +26,7 @@ impl ConnectedUser {
         (bytes, subject): (&[u8], &[u8]),
         limits: Limits,
         context: &mut Context<'_>,
-    ) -> PublishBatchTaken {
+    ) -> ConsumedBatch {
         if self.has_grants() {
             self.publish_qualified_batch(bytes, limits, context)
         } else {
@@ -42,7 +42,7 @@ impl ConnectedUser {
         subject: &[u8],
         limits: Limits,
         context: &mut Context<'_>,
-    ) -> PublishBatchTaken {
+    ) -> ConsumedBatch {
         let rules = self.member.rules;
         let options = &self.profile.options;
         let account = context.settings.accounts.get(rules.account);
@@ -52,12 +52,12 @@ impl ConnectedUser {
         // Only plain permissions are checked here. The caller has already checked any grants.
         let mut granted = self.granted.as_deref_mut().filter(|it| it.grants.is_none());
         let is_pedantic = options.pedantic;
-        let has_rules =
+        let needs_rule_checks =
             is_pedantic || mappings.is_some() || granted.is_some() || rules.stamps_sender;
-        let mut keeps_rules = |message: &Message<'_>, budget: &mut Budget| {
+        let mut passes_rules = |message: &Message<'_>, budget: &mut Budget| {
             let subject = message.subject;
             let is_mapped = mappings.is_some_and(|mappings| {
-                budget.charge(mappings.price(subject));
+                budget.charge(mappings.cost(subject));
                 mappings.find(subject).is_some()
             });
             let is_allowed = granted.as_mut().is_none_or(|granted| {
@@ -70,19 +70,25 @@ impl ConnectedUser {
                 && (!is_pedantic || is_pedantic_publish(subject))
                 && (!rules.stamps_sender || needs_no_stamp(message))
         };
-        let asks_for_more = |headers: &[u8]| {
+        let needs_slow_path = |headers: &[u8]| {
             TraceRequest::may_be_in(headers, rules.traces_contexts)
                 || rules.has_mqtt && memchr::memmem::find(headers, b"Nmqtt-").is_some()
         };
-        let admits = |message: &Message<'_>, budget: &mut Budget| {
+        let is_batchable = |message: &Message<'_>, budget: &mut Budget| {
             !is_reserved_reply(message.reply())
-                && (message.header_len.is_none() || !asks_for_more(message.headers()))
-                && (!has_rules || keeps_rules(message, budget))
+                && (message.header_len.is_none() || !needs_slow_path(message.headers()))
+                && (!needs_rule_checks || passes_rules(message, budget))
         };
         let router = &mut *context.router;
-        let memo = &mut self.member.memo;
-        let publisher = publisher(&self.endpoint, rules.account, options.echo, memo, router);
+        let match_cache = &mut self.member.match_cache;
+        let publisher = publisher(
+            &self.endpoint,
+            rules.account,
+            options.echo,
+            match_cache,
+            router,
+        );
         let reader = PublishBatchReader::new(bytes, ClientVerbs, limits);
-        router.publish_batch(publisher, subject, reader, admits)
+        router.publish_batch(publisher, subject, reader, is_batchable)
     }
 }

@@ -7,11 +7,11 @@ use crate::grants::AckRoute;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::count_dots;
-use trunkline_jetstream::consumer::read_ack;
+use trunkline_jetstream::consumer::parse_ack;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::parser::Limits;
 use trunkline_protocols::protocol::publish_batch::{ClientVerbs, PublishBatchReader, offsets};
-use trunkline_routing::router::PublishBatchTaken;
+use trunkline_routing::router::ConsumedBatch;
 
 const ACK: &[u8] = b"$JS.ACK.";
 const NEXT: &[u8] = b"+NXT";
@@ -20,7 +20,7 @@ const PUBLISH_BATCH_BYTES: usize = 8 << 10;
 
 /// The offset at which an ack or flow control subject lacks its domain and account.
 #[inline]
-fn origin_missing_at(subject: &[u8]) -> Option<usize> {
+fn missing_domain_offset(subject: &[u8]) -> Option<usize> {
     let is_short = |(prefix, dots): &(&[u8], usize)| {
         subject.starts_with(prefix) && count_dots(subject) == *dots
     };
@@ -31,7 +31,7 @@ fn origin_missing_at(subject: &[u8]) -> Option<usize> {
         .map(|(prefix, _)| prefix.len())
 }
 
-fn asks_for_next(message: &Message<'_>) -> bool {
+fn is_ack_next(message: &Message<'_>) -> bool {
     message.subject.starts_with(ACK) && message.payload().starts_with(NEXT)
 }
 
@@ -54,7 +54,7 @@ impl ConnectedUser {
         reply: &[u8],
         context: &mut Context<'_>,
     ) -> Option<Vec<u8>> {
-        let own = self.qualified_inbox(reply)?;
+        let qualified = self.qualified_inbox(reply)?;
         let account = self.account();
         let slot = self.endpoint.id.slot;
         let granted = self.granted.as_deref_mut()?;
@@ -62,18 +62,18 @@ impl ConnectedUser {
             context
                 .router
                 .charge(granted.permissions().publish_check_cost());
-            if granted.may_answer(reply)
+            if granted.may_reply_to(reply)
                 && context
                     .router
                     .interest
-                    .subscription_for(account, slot, &own)
+                    .subscription_for(account, slot, &qualified)
                     .is_none()
             {
                 return None;
             }
-            granted.grants.as_mut()?.note_own_inbox(reply);
+            granted.grants.as_mut()?.record_own_inbox(reply);
         }
-        Some(own)
+        Some(qualified)
     }
 
     /// Publishes allowed messages if their subjects need rewriting. Returns whether it did.
@@ -87,22 +87,22 @@ impl ConnectedUser {
         let reply = self.qualified_reply(message.reply(), context);
         let state = self.granted.as_ref().and_then(|it| it.grants.as_ref());
         let subject = message.subject;
-        let mut pull = None;
-        let with_origin = match (
-            origin_missing_at(subject),
+        let mut pull_subject = None;
+        let qualified_ack = match (
+            missing_domain_offset(subject),
             &state.expect("the user has grants").ack_route,
         ) {
-            (Some(at), AckRoute::WithOrigin(origin)) => {
-                Some([&subject[..at], origin, &subject[at..]].concat())
+            (Some(offset), AckRoute::WithDomainAndAccount(origin)) => {
+                Some([&subject[..offset], origin, &subject[offset..]].concat())
             }
-            (Some(_), AckRoute::Remote(api)) if asks_for_next(message) && message.reply_len > 0 => {
-                pull = read_ack(subject).map(|(of, _)| {
+            (Some(_), AckRoute::Remote(api)) if is_ack_next(message) && message.reply_len > 0 => {
+                pull_subject = parse_ack(subject).map(|(address, _)| {
                     [
                         api.as_bytes(),
                         b"CONSUMER.MSG.NEXT.",
-                        of.stream,
+                        address.stream,
                         b".",
-                        of.consumer,
+                        address.consumer,
                     ]
                     .concat()
                 });
@@ -110,31 +110,33 @@ impl ConnectedUser {
             }
             _ => None,
         };
-        let subject = with_origin.as_deref().unwrap_or(subject);
-        if reply.is_none() && pull.is_none() {
-            if with_origin.is_some() {
+        let subject = qualified_ack.as_deref().unwrap_or(subject);
+        if reply.is_none() && pull_subject.is_none() {
+            if qualified_ack.is_some() {
                 let uniform = uniform.with_first(Message {
                     subject,
                     ..*message
                 });
                 self.publish_allowed::<TRACED>(&uniform, None, context);
             }
-            return with_origin.is_some();
+            return qualified_ack.is_some();
         }
         let mut payload = message.payload();
         let mut tail = Vec::new();
         // Split the `+NXT` into a plain ack and a pull request.
-        if pull.is_some() {
+        if pull_subject.is_some() {
             let ack = Message::write(subject, b"", b"", b"+ACK", &mut tail);
-            self.route(&UniformBatch::of_one(ack), None, context);
+            self.route(&UniformBatch::single(ack), None, context);
             payload = payload[NEXT.len()..].trim_ascii();
             tail.clear();
         }
-        context.router.charge(message.size() / price::COPIED);
-        let subject = pull.as_deref().unwrap_or(subject);
+        context
+            .router
+            .charge(message.size() / price::COPIED_BYTES_PER_STEP);
+        let subject = pull_subject.as_deref().unwrap_or(subject);
         let reply = reply.as_deref().unwrap_or_else(|| message.reply());
         let message = Message::write(subject, reply, message.headers(), payload, &mut tail);
-        self.publish_allowed::<TRACED>(&UniformBatch::of_one(message), None, context);
+        self.publish_allowed::<TRACED>(&UniformBatch::single(message), None, context);
         true
     }
 
@@ -145,29 +147,30 @@ impl ConnectedUser {
         bytes: &[u8],
         limits: Limits,
         context: &mut Context<'_>,
-    ) -> PublishBatchTaken {
+    ) -> ConsumedBatch {
         let granted = self.granted.as_deref().expect("the user has grants");
         let state = granted.grants.as_deref().expect("the user has grants");
         let mut copy = Vec::with_capacity(2 * PUBLISH_BATCH_BYTES);
         // For each message: where it ends in `copy`, and where it ends in `bytes`.
         let mut ends = Vec::new();
         let mut start = 0;
-        for (message, place) in PublishBatchReader::new(bytes, ClientVerbs, limits) {
-            let inbox = state.inbox.parts(message.reply());
+        for (message, packed_offsets) in PublishBatchReader::new(bytes, ClientVerbs, limits) {
+            let inbox = state.inbox.qualified_parts(message.reply());
             if copy.len() > PUBLISH_BATCH_BYTES
                 || !granted.has_pass((&message).into())
-                || asks_for_next(&message)
+                || is_ack_next(&message)
                 || inbox.is_some() && !state.is_own_inbox(message.reply())
             {
                 break;
             }
-            let [subject, tail, reply_end, .., payload_end] = offsets(&place).map(|it| it as usize);
-            if let AckRoute::WithOrigin(origin) = &state.ack_route
-                && let Some(at) = origin_missing_at(message.subject)
+            let [subject, tail, reply_end, .., payload_end] =
+                offsets(&packed_offsets).map(|it| it as usize);
+            if let AckRoute::WithDomainAndAccount(origin) = &state.ack_route
+                && let Some(offset) = missing_domain_offset(message.subject)
             {
-                copy.extend_from_slice(&bytes[start..subject + at]);
+                copy.extend_from_slice(&bytes[start..subject + offset]);
                 copy.extend_from_slice(origin);
-                start = subject + at;
+                start = subject + offset;
             }
             if let Some([prefix, rest]) = inbox {
                 copy.extend_from_slice(&bytes[start..tail]);
@@ -179,15 +182,17 @@ impl ConnectedUser {
             ends.push((copy.len(), end));
             start = end;
         }
-        context.router.charge(copy.len() / price::COPIED);
+        context
+            .router
+            .charge(copy.len() / price::COPIED_BYTES_PER_STEP);
         let Some((first, _)) = PublishBatchReader::new(&copy, ClientVerbs, limits).next() else {
-            return PublishBatchTaken::default();
+            return ConsumedBatch::default();
         };
-        let taken = self.route_publish_batch(&copy, first.subject, limits, context);
-        let last = ends.iter().rfind(|(in_copy, _)| *in_copy == taken.len);
-        PublishBatchTaken {
+        let routed = self.route_publish_batch(&copy, first.subject, limits, context);
+        let last = ends.iter().rfind(|(copy_end, _)| *copy_end == routed.len);
+        ConsumedBatch {
             len: last.map_or(0, |(_, end)| *end),
-            ..taken
+            ..routed
         }
     }
 }

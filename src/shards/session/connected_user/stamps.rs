@@ -18,7 +18,7 @@ use trunkline_protocols::protocol::sender;
 #[inline]
 pub(in crate::session) fn needs_no_stamp(message: &Message<'_>) -> bool {
     const NEVER_STORED: [&[u8]; 4] = [b"$JS.ACK.", b"$JS.API.", b"$JS.FC.", b"$JS.SNAPSHOT."];
-    let is_never_stored = |start: &&[u8]| message.subject.starts_with(start);
+    let is_never_stored = |prefix: &&[u8]| message.subject.starts_with(prefix);
     message.header_len.is_none() && NEVER_STORED.iter().any(is_never_stored)
 }
 
@@ -29,15 +29,15 @@ impl ConnectedUser {
         let rules = &mut self.member.rules;
         rules.stamps_sender &= !is_trusted;
         if rules.stamps_sender {
-            let growth = sender::growth(self.profile.identity.verified_name());
-            rules.payload_max = rules.payload_max.saturating_sub(growth);
+            let stamp_len = sender::max_growth(self.profile.identity.verified_name());
+            rules.payload_max = rules.payload_max.saturating_sub(stamp_len);
         }
     }
 
     /// Whether the operator explicitly configured this user as a leaf node, which may therefore
     /// name other senders. Any user can log in on a leaf node port that has no users of its own.
     fn is_configured_as_leaf(&self, settings: &Settings) -> bool {
-        let own_users = settings
+        let leaf_auth = settings
             .options
             .leafnodes
             .as_ref()
@@ -47,10 +47,10 @@ impl ConnectedUser {
         let is_listed = match self.profile.token_user() {
             Some(user) => user.has_connection_types,
             None => (settings.directory(self.endpoint.kind))
-                .configured(self.profile.identity.verified_name())
+                .configured_user(self.profile.identity.verified_name())
                 .is_some_and(|(user, _)| user.connection_types.is_some()),
         };
-        is_listed || self.profile.is_remote || own_users.is_some_and(|it| *it != Auth::None)
+        is_listed || self.profile.is_dialled_remote || leaf_auth.is_some_and(|it| *it != Auth::None)
     }
 
     /// Adds the stamp to a header block, if the account enables it.
@@ -70,21 +70,27 @@ impl ConnectedUser {
     ) {
         let mut headers = Vec::new();
         let mut tail = Vec::new();
-        for (one, done) in uniform.singly().zip(1..) {
-            let own = &one.first;
+        for (single, count) in uniform.iter_single().zip(1..) {
+            let original = &single.first;
             headers.clear();
             tail.clear();
             sender::stamp(
-                own.headers(),
+                original.headers(),
                 self.profile.identity.verified_name(),
                 &mut headers,
             );
-            let steps = headers.len() / price::HEADER_BYTES + own.size() / price::COPIED;
+            let steps = headers.len() / price::HEADER_BYTES
+                + original.size() / price::COPIED_BYTES_PER_STEP;
             context.router.charge(price::OPERATION + steps);
-            let message =
-                Message::write(own.subject, own.reply(), &headers, own.payload(), &mut tail);
-            self.publish_without_stamping(&UniformBatch::of_one(message), None, context);
-            if context.router.holds_back(uniform, done) {
+            let message = Message::write(
+                original.subject,
+                original.reply(),
+                &headers,
+                original.payload(),
+                &mut tail,
+            );
+            self.publish_without_stamping(&UniformBatch::single(message), None, context);
+            if context.router.defer_rest(uniform, count) {
                 break;
             }
         }

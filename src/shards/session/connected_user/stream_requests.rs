@@ -5,10 +5,10 @@ use super::ConnectedUser;
 use crate::session::role::Context;
 use trunkline_base::failures::Outcome;
 use trunkline_jetstream::advisory::AUDIT_SUBJECT;
-use trunkline_jetstream::api::{Call, may_be_audited, may_enter_history};
+use trunkline_jetstream::api::{Call, may_add_history, may_be_audited};
 use trunkline_jetstream::errors::NOT_ENABLED_FOR_ACCOUNT;
 use trunkline_jetstream::failures;
-use trunkline_jetstream::stream::refusal;
+use trunkline_jetstream::stream::error_response;
 use trunkline_protocols::events::client_info::Detail;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::router::Sender;
@@ -21,43 +21,46 @@ impl ConnectedUser {
         let account = self.member.rules.account;
         let router = &mut *context.router;
         if may_be_audited(subject)
-            && (may_enter_history(subject) || router.is_wanted(account, AUDIT_SUBJECT.as_bytes()))
+            && (may_add_history(subject) || router.has_interest(account, AUDIT_SUBJECT.as_bytes()))
         {
             let requester = Requester {
                 sender: Sender::new(router.lanes.shard(), self.endpoint.id),
                 info: self.info(Detail::Full, context.settings, context.status),
             };
             let services = &mut *context.services;
-            services.introduce_requester(router, account, subject, requester);
+            services.broadcast_requester(router, account, subject, requester);
         }
     }
 
     /// Responds with an error to a JetStream request in an account without JetStream. Returns
     /// whether it did.
-    pub(super) fn refuse_without_jetstream(
+    pub(super) fn reject_without_jetstream(
         &self,
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let Some(call) = Call::of(message.subject) else {
+        let Some(call) = Call::parse(message.subject) else {
             return false;
         };
         let account = self.member.rules.account;
         let accounts = &context.settings.accounts;
-        let has_streams = accounts
+        let has_jetstream = accounts
             .get(account)
             .is_some_and(|account| account.jetstream.is_some() || account.imports_jetstream());
-        if call.is_of_asset() || has_streams || context.settings.options.jetstream.is_none() {
+        if call.is_served_by_asset()
+            || has_jetstream
+            || context.settings.options.jetstream.is_none()
+        {
             return false;
         }
-        let failure = failures::of_error(Outcome::RefusedRequest, &NOT_ENABLED_FOR_ACCOUNT);
+        let failure = failures::from_error(Outcome::RejectedRequest, &NOT_ENABLED_FOR_ACCOUNT);
         self.endpoint
-            .count(failure.of_message(message.subject, b""), context);
-        let answer = refusal(&call, NOT_ENABLED_FOR_ACCOUNT);
+            .record_failure(failure.with_message(message.subject, b""), context);
+        let response = error_response(&call, NOT_ENABLED_FOR_ACCOUNT);
         let reply = message.reply();
         context
             .services
-            .say(context.router, account, reply, b"", &answer);
+            .publish_server_message(context.router, account, reply, b"", &response);
         true
     }
 }

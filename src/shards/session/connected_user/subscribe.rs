@@ -26,26 +26,30 @@ impl ConnectedUser {
             || subject.starts_with(PRIVATE_PREFIX.as_bytes())
             || granted.is_some_and(|permissions| !permissions.may_subscribe(subject, queue))
         {
-            return self.refuse_subscription(subscribe, context);
+            return self.reject_subscription(subscribe, context);
         }
         let subscriptions = &mut self.member.subscriptions;
-        subscriptions.end_if_spent(subscribe.sid, &self.endpoint, context);
+        subscriptions.end_if_exhausted(subscribe.sid, &self.endpoint, context);
         let mut added = self.try_subscribe(subscribe, context);
         let subscriptions = &mut self.member.subscriptions;
         // Subscriptions that have had their last delivery may still count against a limit. End
         // them, and retry.
-        if added.is_err() && subscriptions.end_all_spent(&self.endpoint, context) {
+        if added.is_err() && subscriptions.end_all_exhausted(&self.endpoint, context) {
             added = self.try_subscribe(subscribe, context);
         }
         if let Err(error) = added {
-            self.log_refused_subscription(&error, subscribe, context);
+            self.log_rejected_subscription(&error, subscribe, context);
             return self.endpoint.send_error(&error, context);
         }
-        if let Some(granted) = self.granted.as_ref().filter(|granted| !granted.hides_shown) {
+        if let Some(granted) = self
+            .granted
+            .as_ref()
+            .filter(|granted| !granted.overlaps_denied)
+        {
             let permissions = granted.permissions();
             context.router.charge(permissions.overlap_check_cost());
-            if permissions.overlaps_hidden(subject, queue) {
-                self.hide_shown(context);
+            if permissions.overlaps_denied(subject, queue) {
+                self.filter_denied_deliveries(context);
             }
         }
         if self.profile.options.verbose {
@@ -63,11 +67,11 @@ impl ConnectedUser {
         let rules = &member.rules;
         let subscriptions = &mut member.subscriptions;
         let subject = subscribe.subject;
-        let is_above = |max| subject::tokens(subject).count() > max;
+        let is_too_deep = |max| subject::tokens(subject).count() > max;
         if context
             .settings
             .subscription_tokens_max
-            .is_some_and(is_above)
+            .is_some_and(is_too_deep)
         {
             return Err(ErrorReply::SubscriptionTooDeep(subject));
         }
@@ -103,12 +107,12 @@ impl ConnectedUser {
             Some(grants) => user_inbox(grants).qualified(pattern),
             None => subject::user_inbox::unqualified(pattern),
         };
-        let Some(subject) = renamed.filter(|_| !interest.is_spent(id)) else {
+        let Some(subject) = renamed.filter(|_| !interest.is_exhausted(id)) else {
             return;
         };
         let queue = interest.queue_of(id).to_vec();
         let sid = interest.subscription(id).sid.clone();
-        let left = interest.deliveries_left(id);
+        let remaining = interest.deliveries_left(id);
         let subscriptions = &mut self.member.subscriptions;
         let subscribe = Subscribe {
             subject: &subject,
@@ -117,8 +121,8 @@ impl ConnectedUser {
         };
         subscriptions.end(id, None, context);
         match subscriptions.add(account, self.endpoint.id.slot, subscribe, context.router) {
-            Ok(()) if left.is_some() => {
-                subscriptions.end_after(sid.as_slice(), left, None, context)
+            Ok(()) if remaining.is_some() => {
+                subscriptions.end_after(sid.as_slice(), remaining, None, context)
             }
             Ok(()) => {}
             Err(error) => self.endpoint.send_error(&error, context),
@@ -126,7 +130,7 @@ impl ConnectedUser {
     }
 
     #[cold]
-    fn log_refused_subscription(
+    fn log_rejected_subscription(
         &self,
         error: &ErrorReply<'_>,
         subscribe: Subscribe<'_>,
@@ -139,7 +143,7 @@ impl ConnectedUser {
                 let text = format!(
                     "Subscription Violation Too Many Tokens - Subject {subject}, SID {sid}"
                 );
-                self.endpoint.log_seldom(&text, context);
+                self.endpoint.log_rate_limited(&text, context);
             }
             ErrorReply::InvalidSubject => {}
             _ => {
@@ -151,13 +155,13 @@ impl ConnectedUser {
     }
 
     #[cold]
-    fn refuse_subscription(&self, subscribe: Subscribe<'_>, context: &mut Context<'_>) {
+    fn reject_subscription(&self, subscribe: Subscribe<'_>, context: &mut Context<'_>) {
         let Subscribe {
             subject,
             queue,
             sid,
         } = subscribe;
-        let error = ErrorReply::SubscriptionRefused { subject, queue };
+        let error = ErrorReply::SubscriptionRejected { subject, queue };
         self.endpoint.send_error(&error, context);
         let queue = match queue {
             b"" => String::new(),
@@ -166,6 +170,6 @@ impl ConnectedUser {
         let subject = quoted(subject);
         let sid = String::from_utf8_lossy(sid);
         let text = format!("Subscription Violation - Subject {subject}{queue}, SID {sid}");
-        self.endpoint.log_seldom(&text, context);
+        self.endpoint.log_rate_limited(&text, context);
     }
 }

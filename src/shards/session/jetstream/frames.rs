@@ -7,14 +7,14 @@ use trunkline_jetstream::host::frame_subject;
 
 impl JetStreamSession {
     /// Consumes received frames in order, for as long as they belong to this account.
-    pub(crate) fn take_frames(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn receive_frames(&mut self, context: &mut Context<'_>) {
         let time = self.time(context);
         let arrived = &mut context.requests.replica_links.arrived;
         while arrived.front().is_some_and(|it| it.0 == self.account)
-            && let Some((_, to, frame)) = arrived.pop_front()
+            && let Some((_, target, frame)) = arrived.pop_front()
         {
-            if !self.port.is_resting() {
-                self.jetstream.take_frame(to, frame, time);
+            if !self.port.is_suspended() {
+                self.jetstream.handle_frame(target, frame, time);
             }
         }
         context.router.charge(self.jetstream.take_steps());
@@ -26,19 +26,19 @@ impl JetStreamSession {
     /// old shard arrive before the stream leaves that shard.
     #[inline]
     pub(super) fn announce_replica_placement(&mut self, context: &mut Context<'_>) {
-        while let Some((stream, is_here)) = self.jetstream.poll_placed() {
-            ReplicaLinks::place(self.account, stream, is_here, context);
+        while let Some((stream, is_local)) = self.jetstream.poll_placement_change() {
+            ReplicaLinks::announce_placement(self.account, stream, is_local, context);
         }
     }
 
     #[inline]
     pub(super) fn send_frames(&mut self, context: &mut Context<'_>) {
-        while let Some((peer, to, frame)) = self.jetstream.poll_frame() {
+        while let Some((peer, target, frame)) = self.jetstream.poll_frame() {
             // Without a replica link to that server, the frame comes back, and takes the route
             // instead.
-            let routed = ReplicaLinks::send(peer, to, frame, context);
-            if let Some(bytes) = routed.and_then(|frame| frame.write()) {
-                let subject = frame_subject(peer, to);
+            let fallback = ReplicaLinks::send(peer, target, frame, context);
+            if let Some(bytes) = fallback.and_then(|frame| frame.write()) {
+                let subject = frame_subject(peer, target);
                 self.port.publish_in_system(&subject, &bytes, context);
             }
         }

@@ -22,8 +22,10 @@ use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
 use crate::session::placement::COORDINATOR_SHARD;
-use crate::session::port::{Arrival, Port, Receiver, SinkRun, is_for_session_stores, is_reserved};
-use crate::session::role::{Context, Ending, FileDone, Handled, Role};
+use crate::session::port::{
+    Arrival, Port, Receiver, SinkRun, is_for_session_stores, is_jetstream_control_subject,
+};
+use crate::session::role::{CloseInfo, Context, FileCompletion, Handled, Role};
 use crate::session::settings::Settings;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -36,13 +38,15 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
-use trunkline_jetstream::catalog::Claimed;
+use trunkline_jetstream::catalog::ClaimStatus;
 use trunkline_jetstream::consumer::{Interest, Moment};
 use trunkline_jetstream::file_work::WalEvent;
-use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output, Purging};
+use trunkline_jetstream::host::{
+    HostMessage, JetStreamAccount, Output, PurgeProgress, RecoveredPart,
+};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
-use trunkline_log::tap::{Chunk, TapError, TapRequest, TappedStream};
+use trunkline_log::tap::{TapChunk, TapError, TapRequest, TappedStream};
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
@@ -51,8 +55,9 @@ use trunkline_routing::services::Services;
 pub(crate) use switch::Switch;
 
 /// No external connection has this number.
-pub(super) const NUMBER: ClientNumber = ClientNumber(0);
-pub(super) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+pub(super) const INTERNAL_CLIENT_NUMBER: ClientNumber = ClientNumber(0);
+pub(super) const UNSPECIFIED_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The streams of one account.
 #[derive(Debug)]
@@ -66,30 +71,30 @@ pub struct JetStreamSession {
     /// shards. Each has the number of NATS messages that the port had received before it.
     host_messages: VecDeque<(u64, HostMessage)>,
     /// The deadline that was reported to the shard.
-    wakes_at: Now,
+    wake_at: Now,
 }
 
 /// The account's streams as the port's receiver, with a fixed current time.
-struct Streams<'a> {
+struct StreamReceiver<'a> {
     jetstream: &'a mut JetStreamAccount,
     account: AccountId,
     time: Moment,
 }
 
-impl Receiver for Streams<'_> {
+impl Receiver for StreamReceiver<'_> {
     #[inline]
-    fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
+    fn handle_message(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
         let jetstream = &mut *self.jetstream;
         let id = arrival.id;
         let message = &arrival.message;
-        let mut clients = Clients {
+        let mut clients = ClientInterest {
             router: context.router,
             account: self.account,
-            taking: Some((arrival, context.services)),
+            ingesting: Some((arrival, context.services)),
         };
-        let mut step = None;
+        let mut trace_step = None;
         // `is_rejected` means that the queue was full, and the payload was discarded.
-        match (arrival.trace, arrival.is_refused) {
+        match (arrival.trace, arrival.is_rejected) {
             // A message sent by a stream may be stored, but not executed as a request, because no
             // permission was checked for its subject.
             _ if arrival.sender.origin() == Origin::Stream && !jetstream.is_for_messages(id) => {
@@ -99,43 +104,50 @@ impl Receiver for Streams<'_> {
                 failure.reason = failure.reason.expected_if(true);
                 context.requests.failures.add(failure, context.now);
             }
-            (None, false) => jetstream.take(id, message, self.time, &mut clients),
+            (None, false) => jetstream.handle_message(id, message, self.time, &mut clients),
             (Some(ticket), false) => {
-                step =
-                    jetstream.take_traced(id, message, ticket.is_only(), self.time, &mut clients);
+                trace_step = jetstream.handle_traced(
+                    id,
+                    message,
+                    ticket.is_trace_only(),
+                    self.time,
+                    &mut clients,
+                );
             }
-            (Some(ticket), true) if ticket.is_only() => {}
-            (_, true) => jetstream.refuse_busy(id, message),
+            (Some(ticket), true) if ticket.is_trace_only() => {}
+            (_, true) => jetstream.reject_busy(id, message),
         }
         context.router.charge(jetstream.take_steps());
         if let Some(ticket) = arrival.trace {
-            context.traces.report_stream(ticket, step, context.router);
+            context
+                .traces
+                .report_stream(ticket, trace_step, context.router);
         }
     }
 
     #[inline]
-    fn take_run<'a>(
+    fn handle_run<'a>(
         &mut self,
         first: &Arrival<'a>,
         rest: &mut SinkRun<'a>,
         context: &mut Context<'_>,
     ) {
         if first.sender.origin() == Origin::Stream && !self.jetstream.is_for_messages(first.id) {
-            return self.take(first, context);
+            return self.handle_message(first, context);
         }
-        let mut clients = Clients {
+        let mut clients = ClientInterest {
             router: context.router,
             account: self.account,
-            taking: Some((first, context.services)),
+            ingesting: Some((first, context.services)),
         };
         self.jetstream
-            .take_run(first.id, &first.message, rest, self.time, &mut clients);
+            .handle_batch(first.id, &first.message, rest, self.time, &mut clients);
         context.router.charge(self.jetstream.take_steps());
     }
 
     #[inline]
     fn waiting_bytes(&self, id: InterestId) -> u64 {
-        self.jetstream.waiting_bytes(id)
+        self.jetstream.queued_bytes(id)
     }
 
     fn weight(&self, id: InterestId) -> u64 {
@@ -144,41 +156,42 @@ impl Receiver for Streams<'_> {
 }
 
 /// The consumers' view of the account's clients.
-struct Clients<'a> {
+struct ClientInterest<'a> {
     router: &'a mut Router,
     account: AccountId,
     /// The message being ingested, and the services that may describe its publisher.
-    taking: Option<(&'a Arrival<'a>, &'a Services)>,
+    ingesting: Option<(&'a Arrival<'a>, &'a Services)>,
 }
 
-impl Clients<'_> {
-    fn new(router: &mut Router, account: AccountId) -> Clients<'_> {
-        Clients {
+impl ClientInterest<'_> {
+    fn new(router: &mut Router, account: AccountId) -> ClientInterest<'_> {
+        ClientInterest {
             router,
             account,
-            taking: None,
+            ingesting: None,
         }
     }
 }
 
-impl Interest for Clients<'_> {
+impl Interest for ClientInterest<'_> {
     fn requester(&self) -> Option<ClientInfo> {
-        let (arrival, services) = self.taking.filter(|(one, _)| !one.is_imported)?;
-        let known = services.requester(self.account, arrival.sender);
-        Some(known.cloned().unwrap_or_default())
+        let (arrival, services) = self.ingesting.filter(|(current, _)| !current.is_imported)?;
+        let requester = services.requester(self.account, arrival.sender);
+        Some(requester.cloned().unwrap_or_default())
     }
 
     fn is_publisher_paced(&self) -> bool {
-        self.taking.is_some_and(|(arrival, _)| arrival.is_paced)
+        self.ingesting
+            .is_some_and(|(arrival, _)| arrival.is_publisher_throttleable)
     }
 
     fn exists(&mut self, subject: &[u8]) -> bool {
         self.router
             .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
-        self.router.is_wanted(self.account, subject)
+        self.router.has_interest(self.account, subject)
     }
 
-    fn has_further_recipient(&mut self, subject: &[u8]) -> bool {
+    fn has_other_recipient(&mut self, subject: &[u8]) -> bool {
         self.router
             .interest
             .has_wide_interest(Scope::published(self.account), subject)
@@ -186,7 +199,7 @@ impl Interest for Clients<'_> {
 
     fn exists_in_system(&mut self, subject: &[u8]) -> bool {
         let system = self.router.interest.accounts().system();
-        self.router.is_wanted(system, subject)
+        self.router.has_interest(system, subject)
     }
 
     fn has_system_receiver(&mut self, subject: &[u8]) -> bool {
@@ -196,7 +209,7 @@ impl Interest for Clients<'_> {
 
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
-        !is_reserved(subject)
+        !is_jetstream_control_subject(subject)
             && !is_for_session_stores(subject)
             && self
                 .router
@@ -222,13 +235,18 @@ impl JetStreamSession {
         let mut intake = Intake::default();
         intake.fall_behind();
         JetStreamSession {
-            endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
+            endpoint: Endpoint::new(
+                id,
+                INTERNAL_CLIENT_NUMBER,
+                PeerAddress::Network(UNSPECIFIED_ADDRESS),
+                context.now,
+            ),
             account,
             jetstream,
             port: Port::open(id, account, context),
             intake,
             host_messages: VecDeque::new(),
-            wakes_at: Now::NEVER,
+            wake_at: Now::NEVER,
         }
     }
 
@@ -236,31 +254,31 @@ impl JetStreamSession {
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason.
-    pub fn inherit(
+    pub fn adopt_recovered(
         &mut self,
-        inherited: Inherited,
+        recovered: RecoveredPart,
         context: &Context<'_>,
-    ) -> Result<Claimed, &'static str> {
+    ) -> Result<ClaimStatus, &'static str> {
         self.intake.fall_behind();
-        self.jetstream.inherit(inherited, self.time(context))
+        self.jetstream.inherit(recovered, self.time(context))
     }
 
     /// Queues a host message from another shard. It is handled after the NATS messages that
     /// preceded it.
-    pub fn take_host_message(&mut self, message: HostMessage, context: &Context<'_>) {
+    pub fn queue_host_message(&mut self, message: HostMessage, context: &Context<'_>) {
         self.host_messages
-            .push_back((self.port.mark(context), message));
+            .push_back((self.port.position(context), message));
         self.intake.fall_behind();
     }
 
     /// Handles the host messages that are due, as far as the budget allows.
     fn read_host_messages(&mut self, context: &mut Context<'_>) {
-        while let Some((mark, _)) = self.host_messages.front()
-            && self.port.has_read(*mark)
+        while let Some((position, _)) = self.host_messages.front()
+            && self.port.has_read(*position)
             && let Some((_, message)) = self.host_messages.pop_front()
         {
             let time = self.time(context);
-            let mut clients = Clients::new(context.router, self.account);
+            let mut clients = ClientInterest::new(context.router, self.account);
             self.jetstream
                 .handle_host_message(message, time, &mut clients);
             let steps = price::STREAM_REQUEST + self.jetstream.take_steps();
@@ -276,14 +294,14 @@ impl JetStreamSession {
     /// Starts moving a stream to another shard. Returns whether the move started.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
         self.intake.fall_behind();
-        !self.port.is_resting() && self.jetstream.move_stream(id, to, self.time(context))
+        !self.port.is_suspended() && self.jetstream.move_stream(id, to, self.time(context))
     }
 
     /// Reports the streams that did work since the last call, each with its cost in steps.
-    pub fn take_work(&mut self, mut report: impl FnMut(AccountId, StreamId, u64)) {
+    pub fn drain_work_stats(&mut self, mut report: impl FnMut(AccountId, StreamId, u64)) {
         let account = self.account;
         self.jetstream
-            .take_work(|id, steps| report(account, id, steps));
+            .drain_work_stats(|id, steps| report(account, id, steps));
     }
 
     /// The current time on the streams' clock.
@@ -297,22 +315,22 @@ impl JetStreamSession {
 
     /// Notifies clients with pending pull requests that the server is shutting down.
     pub fn shut_down(&mut self, context: &mut Context<'_>) {
-        if !self.port.is_resting() {
+        if !self.port.is_suspended() {
             let time = self.time(context);
-            let mut clients = Clients::new(context.router, self.account);
+            let mut clients = ClientInterest::new(context.router, self.account);
             self.jetstream.shut_down(time, &mut clients);
-            self.speak(context);
+            self.flush_outputs(context);
             self.intake.fall_behind();
         }
     }
 
     /// Performs the next step of deleting all streams, even while the session is suspended.
-    pub fn purge_some(&mut self, context: &mut Context<'_>) -> Purging {
+    pub fn purge_some(&mut self, context: &mut Context<'_>) -> PurgeProgress {
         let time = self.time(context);
-        let mut clients = Clients::new(context.router, self.account);
-        let purging = self.jetstream.purge_some(time, &mut clients);
+        let mut clients = ClientInterest::new(context.router, self.account);
+        let progress = self.jetstream.purge_step(time, &mut clients);
         self.intake.fall_behind();
-        purging
+        progress
     }
 
     pub(crate) fn list_for_archive(
@@ -323,20 +341,20 @@ impl JetStreamSession {
         self.jetstream.list_for_archive(after, out)
     }
 
-    pub(crate) fn answer_tap(
+    pub(crate) fn handle_tap_request(
         &mut self,
         stream: StreamId,
         request: TapRequest,
         context: &mut Context<'_>,
-    ) -> Result<Chunk, TapError> {
+    ) -> Result<TapChunk, TapError> {
         self.intake.fall_behind();
         self.jetstream
-            .answer_tap(stream, request, self.time(context))
+            .handle_tap_request(stream, request, self.time(context))
     }
 
     /// Reads received messages, as far as the budget allows.
-    fn read_some(&mut self, context: &mut Context<'_>) {
-        let mut streams = Streams {
+    fn read_messages(&mut self, context: &mut Context<'_>) {
+        let mut streams = StreamReceiver {
             time: self.time(context),
             jetstream: &mut self.jetstream,
             account: self.account,
@@ -348,22 +366,22 @@ impl JetStreamSession {
     }
 
     /// Runs the streams, as far as the budget and the queues to other shards allow.
-    fn work(&mut self, context: &mut Context<'_>) {
-        if self.port.is_resting() {
+    fn run_streams(&mut self, context: &mut Context<'_>) {
+        if self.port.is_suspended() {
             // Even while suspended, apply the outputs, so that an account purge continues.
             let port = &mut self.port;
-            let own = (self.account, self.endpoint.id.slot);
+            let location = (self.account, self.endpoint.id.slot);
             self.jetstream
-                .poll_shard_outputs(|output| carry_out(output, port, own, context));
-            self.jetstream.rest();
-            return self.submit_file_requests(context);
+                .poll_shard_outputs(|output| apply_output(output, port, location, context));
+            self.jetstream.shrink_if_empty();
+            return self.submit_wal_requests(context);
         }
         let time = self.time(context);
         loop {
-            context.router.charge(price::LOOK_UP);
-            let mut clients = Clients::new(context.router, self.account);
+            context.router.charge(price::LOOKUP);
+            let mut clients = ClientInterest::new(context.router, self.account);
             self.jetstream.run(time, &mut clients);
-            self.speak(context);
+            self.flush_outputs(context);
             context.router.charge(self.jetstream.take_steps());
             if self.jetstream.poll_timeout() > context.now {
                 break;
@@ -374,34 +392,34 @@ impl JetStreamSession {
                 break;
             }
         }
-        self.submit_file_requests(context);
-        let streams = Streams {
+        self.submit_wal_requests(context);
+        let streams = StreamReceiver {
             jetstream: &mut self.jetstream,
             account: self.account,
             time,
         };
         // Waking too early is harmless, whereas a new timer per message would be costly.
-        let wakes_at = self
+        let wake_at = self
             .port
-            .pace(&streams, context)
+            .update_throttles(&streams, context)
             .min(self.jetstream.poll_timeout());
-        if self.intake.is_open() && wakes_at < self.wakes_at {
-            self.wakes_at = wakes_at;
+        if self.intake.is_open() && wake_at < self.wake_at {
+            self.wake_at = wake_at;
             context.requests.changed.push(self.endpoint.id);
         }
     }
 
     /// Applies subscription changes, and then sends the streams' outgoing messages.
-    fn speak(&mut self, context: &mut Context<'_>) {
+    fn flush_outputs(&mut self, context: &mut Context<'_>) {
         self.announce_replica_placement(context);
         let port = &mut self.port;
-        let own = (self.account, self.endpoint.id.slot);
+        let location = (self.account, self.endpoint.id.slot);
         let mut messages = self
             .jetstream
-            .poll_outputs(|output| carry_out(output, port, own, context));
-        let has_more = messages.ask_leaders(|subject, payload| {
-            let has_leader =
-                Clients::new(context.router, own.0).has_system_receiver(subject.as_bytes());
+            .poll_outputs(|output| apply_output(output, port, location, context));
+        let has_more = messages.send_leader_requests(|subject, payload| {
+            let has_leader = ClientInterest::new(context.router, location.0)
+                .has_system_receiver(subject.as_bytes());
             if has_leader {
                 port.publish_in_system(subject, payload, context);
             }
@@ -410,13 +428,13 @@ impl JetStreamSession {
         if has_more {
             messages = self
                 .jetstream
-                .poll_outputs(|output| carry_out(output, port, own, context));
+                .poll_outputs(|output| apply_output(output, port, location, context));
         }
         messages.drain(&mut port.outlet(context));
         self.send_frames(context);
     }
 
-    fn submit_file_requests(&mut self, context: &mut Context<'_>) {
+    fn submit_wal_requests(&mut self, context: &mut Context<'_>) {
         let id = self.endpoint.id;
         let requests = &mut context.requests.wal;
         self.jetstream
@@ -426,14 +444,14 @@ impl JetStreamSession {
 
 /// Executes one output of the account whose session is in `slot`.
 #[inline]
-fn carry_out(
+fn apply_output(
     output: Output,
     port: &mut Port,
     (account, slot): (AccountId, Slot),
     context: &mut Context<'_>,
 ) {
     match output {
-        Output::Trouble(line) => context.log.add(Level::Error, line),
+        Output::Alert(line) => context.log.add(Level::Error, line),
         Output::Warning(line) => {
             context
                 .log
@@ -448,14 +466,14 @@ fn carry_out(
             let lanes = &mut context.router.lanes;
             lanes.send_host_message(to, account, Box::new(message));
         }
-        Output::ToCoordinator(news) => {
+        Output::ToCoordinator(event) => {
             context.router.charge(price::OPERATION);
-            context.send_host_message(COORDINATOR_SHARD, account, Box::new(news));
+            context.send_host_message(COORDINATOR_SHARD, account, Box::new(event));
         }
         Output::SystemMessage(subject, payload) => {
             port.publish_in_system(&subject, &payload, context);
         }
-        Output::Outbound(message) => port.ask(&message, context),
+        Output::Outbound(message) => port.send_outbound(&message, context),
     }
 }
 
@@ -477,61 +495,62 @@ impl Role for JetStreamSession {
         Ok(bytes.len())
     }
 
-    fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
-        self.read_some(context);
+    fn handle_sink_ready(&mut self, context: &mut Context<'_>) -> Handled {
+        self.read_messages(context);
         self.intake.fall_behind();
         Ok(())
     }
 
-    fn serve_account(
+    fn configure_jetstream(
         &mut self,
-        terms: Option<(JetstreamLimits, Arc<Server>)>,
+        config: Option<(JetstreamLimits, Arc<Server>)>,
         context: &mut Context<'_>,
     ) {
-        if let Some((limits, server)) = terms {
+        if let Some((limits, server)) = config {
             self.jetstream.set_limits(limits, &server);
-            self.port.go_on(context);
-        } else if !self.port.is_resting() {
+            self.port.resume(context);
+        } else if !self.port.is_suspended() {
             self.jetstream.forget_owners();
-            self.port.rest(context);
+            self.port.suspend(context);
         }
         self.intake.fall_behind();
     }
 
-    fn follow_clock(&mut self, _context: &Context<'_>) {
+    fn handle_clock_step(&mut self, _context: &Context<'_>) {
         self.intake.fall_behind();
     }
 
-    fn clients_changed(&mut self, patterns: &[u64]) {
-        self.jetstream.look_for_receivers(patterns);
+    fn handle_interest_change(&mut self, patterns: &[u64]) {
+        self.jetstream.recheck_push_interest(patterns);
         self.intake.fall_behind();
     }
 
     fn stop(&mut self, context: &mut Context<'_>) {
         self.jetstream.stop();
         self.intake.fall_behind();
-        self.submit_file_requests(context);
+        self.submit_wal_requests(context);
     }
 
-    fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
-        self.jetstream.file_done(done.log, done.ticket, done.result);
+    fn handle_file_done(&mut self, done: FileCompletion, _context: &mut Context<'_>) -> Handled {
+        self.jetstream
+            .handle_file_result(done.log, done.ticket, done.result);
         self.intake.fall_behind();
         Ok(())
     }
 
-    fn hear_wal(&mut self, stream: StreamId, news: WalEvent) {
-        self.jetstream.hear_wal(stream, news);
+    fn handle_wal_event(&mut self, stream: StreamId, event: WalEvent) {
+        self.jetstream.handle_wal_event(stream, event);
         self.intake.fall_behind();
     }
 
     fn deadline(&self) -> Now {
-        self.wakes_at
+        self.wake_at
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        self.wakes_at = Now::NEVER;
+        self.wake_at = Now::NEVER;
         if self.intake.is_open() {
-            self.work(context);
+            self.run_streams(context);
         }
         Ok(())
     }
@@ -546,9 +565,9 @@ impl Role for JetStreamSession {
 
     fn resume(&mut self, context: &mut Context<'_>) -> Handled {
         if self.intake.resume() {
-            self.read_some(context);
+            self.read_messages(context);
             self.read_host_messages(context);
-            self.work(context);
+            self.run_streams(context);
         }
         Ok(())
     }
@@ -561,7 +580,7 @@ impl Role for JetStreamSession {
         self.port.subscription_ids()
     }
 
-    fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, _ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         self.end_subscriptions(context)
     }
 
@@ -572,5 +591,5 @@ impl Role for JetStreamSession {
 
 /// The current time on the server's own clock.
 pub(crate) fn moment(context: &Context<'_>) -> Moment {
-    Moment::on(context.status.wall, context.now)
+    Moment::from_clock(context.status.wall, context.now)
 }

@@ -23,7 +23,7 @@ pub(crate) struct Switch {
     pub(crate) stream: StreamId,
     pub(crate) from: ShardId,
     pub(crate) to: ShardId,
-    pub(crate) by: ShardId,
+    pub(crate) sender: ShardId,
 }
 
 /// Adds or removes a gate, which admits a stream's messages from some source shards only.
@@ -34,15 +34,15 @@ pub(super) fn change_gate(
     slot: Slot,
     router: &mut Router,
 ) {
-    let gate = |stream: StreamId, interests: Vec<InterestId>, lets_in| SinkGate {
-        name: stream.0,
+    let gate = |stream: StreamId, interests: Vec<InterestId>, admitted_shards| SinkGate {
+        id: stream.0,
         keys: interests.iter().map(|id| id.0).collect(),
-        members: (interests
+        queue_member_keys: (interests
             .iter()
             .filter(|id| port.is_shared(**id))
             .map(|id| id.0))
         .collect(),
-        lets_in,
+        admitted: admitted_shards,
     };
 
     match change {
@@ -58,15 +58,15 @@ pub(super) fn change_gate(
             // The new shard's queue group members have no gate.
             interests.retain(|id| !port.is_shared(*id));
             let to = router.lanes.shard();
-            let mut lets_in = ShardSet::EMPTY;
-            lets_in.insert(to);
-            let gate = gate(stream, interests, lets_in);
+            let mut admitted_shards = ShardSet::EMPTY;
+            admitted_shards.insert(to);
+            let gate = gate(stream, interests, admitted_shards);
             router.outboxes.add_sink_gate(slot, gate);
             let switch = Switch {
                 stream,
                 from,
                 to,
-                by: to,
+                sender: to,
             };
             for peer in router.lanes.peers() {
                 router
@@ -81,32 +81,32 @@ pub(super) fn change_gate(
 impl JetStreamSession {
     /// Records that a shard, possibly this one, has switched. The stream is either leaving this
     /// shard or arriving on it.
-    pub(crate) fn take_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
+    pub(crate) fn handle_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
         let stream = switch.stream;
         let lanes = &context.router.lanes;
         let outboxes = &mut context.router.outboxes;
-        let lets_in = outboxes.sink_gate(slot, stream.0);
+        let admitted_shards = outboxes.sink_gate(slot, stream.0);
         if lanes.shard() == switch.from {
-            lets_in.remove(switch.by);
-            if !lets_in.is_empty() {
+            admitted_shards.remove(switch.sender);
+            if !admitted_shards.is_empty() {
                 return;
             }
         } else {
-            lets_in.insert(switch.by);
-            if *lets_in != all_shards(lanes) {
+            admitted_shards.insert(switch.sender);
+            if *admitted_shards != all_shards(lanes) {
                 return;
             }
             outboxes.remove_sink_gate(slot, stream.0);
         }
-        self.take_host_message(HostMessage::switched(stream), context);
+        self.queue_host_message(HostMessage::switched(stream), context);
     }
 }
 
 fn all_shards(lanes: &Lanes) -> ShardSet {
-    let mut all = ShardSet::EMPTY;
+    let mut shards = ShardSet::EMPTY;
     for shard in lanes.peers().chain([lanes.shard()]) {
-        all.insert(shard);
+        shards.insert(shard);
     }
-    all
+    shards
 }

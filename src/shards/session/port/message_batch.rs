@@ -11,7 +11,7 @@ use trunkline_routing::router::SinkBatch;
 
 /// Maximum number of messages in a message batch. A full batch takes about 30 µs, and the work
 /// budget may be exceeded by that much.
-const RUN_MESSAGES_MAX: usize = 256;
+const MAX_RUN_MESSAGES: usize = 256;
 
 /// An iterator over the messages that may follow the first one of a message batch.
 #[derive(Clone, Debug)]
@@ -28,26 +28,26 @@ pub(in crate::session) struct SinkRun<'a> {
 impl<'a> SinkRun<'a> {
     /// The message batch that starts at `index` in the sink batch.
     #[inline]
-    pub(super) fn behind(batch: &'a SinkBatch, index: usize) -> SinkRun<'a> {
+    pub(super) fn starting_at(batch: &'a SinkBatch, index: usize) -> SinkRun<'a> {
         SinkRun {
             batch,
             first: index,
             next: index + 1,
-            end: batch.end_of_run(index).min(index + RUN_MESSAGES_MAX),
+            end: batch.span_end(index).min(index + MAX_RUN_MESSAGES),
             bytes: 0,
         }
     }
 
     /// Number of messages consumed, including the first.
     #[inline]
-    pub(super) fn taken(&self) -> usize {
+    pub(super) fn consumed(&self) -> usize {
         self.next - self.first
     }
 
     /// The cost in steps of the messages after the first.
     #[inline]
-    pub(super) fn price(&self) -> usize {
-        (self.taken() - 1) * price::IN_RUN + self.bytes / price::COPIED
+    pub(super) fn cost(&self) -> usize {
+        (self.consumed() - 1) * price::BATCHED_MESSAGE + self.bytes / price::COPIED_BYTES_PER_STEP
     }
 }
 
@@ -73,13 +73,13 @@ impl<'a> Iterator for SinkRun<'a> {
 
 impl<'a> MessageBatch<'a> for SinkRun<'a> {
     #[inline]
-    fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
+    fn peek_ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         self.clone()
     }
 
     #[inline]
     fn put_back(&mut self) {
-        assert!(self.taken() > 1, "the first message of a run is taken");
+        assert!(self.consumed() > 1, "the first message of a run is taken");
         self.next -= 1;
         self.end = self.next;
     }

@@ -13,16 +13,16 @@
 //! - Only the MQTT session store itself publishes to the subjects of session stores and their
 //!   agents.
 
-mod holds;
 mod message_batch;
 mod outlet;
-mod remote_holds;
+mod remote_throttles;
+mod throttles;
 
 use super::failures;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
-use holds::{Holds, is_remote_publisher};
 use std::collections::BTreeSet;
+use throttles::{Throttles, is_remote_publisher};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
@@ -32,14 +32,14 @@ use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::stream::{OutboundMessage, Outgoing, Outlet, Publication};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, SubscriptionId};
+use trunkline_routing::interest::{CacheHint, SYSTEM_QUEUE, SubscriptionId};
 use trunkline_routing::router::{
     Origin, SINK_SEES_SHOWN, Sender, SinkBatch, SinkMessage, StreamTicket,
 };
 use trunkline_routing::services::is_for_jetstream;
 
 pub(super) use message_batch::SinkRun;
-pub(super) use remote_holds::{HOLDS, handle_hold_notice};
+pub(super) use remote_throttles::{THROTTLE_NOTICES, handle_throttle_notice};
 
 /// The connection of a socketless session to its account.
 #[derive(Debug)]
@@ -48,25 +48,25 @@ pub(super) struct Port {
     account: AccountId,
     subscriptions: Subscriptions,
     /// Subscriptions in the system account, used in a cluster.
-    in_system: Subscriptions,
+    system_subscriptions: Subscriptions,
     /// The sids of the subscriptions that are in the queue group of all servers.
-    shared: BTreeSet<Box<[u8]>>,
+    shared_sids: BTreeSet<Box<[u8]>>,
     /// While the port is suspended, the subscriptions that it had.
-    resting: Option<Vec<Ended>>,
+    suspended: Option<Vec<SavedSubscription>>,
     /// A partially read batch, and the index of its next message.
-    reading: Option<(SinkBatch, usize)>,
+    partial_batch: Option<(SinkBatch, usize)>,
     /// Total number of messages read.
-    read: u64,
-    holds: Holds,
+    messages_read: u64,
+    throttles: Throttles,
     /// The cached routing result for the last subject.
-    memo: Memo,
+    match_cache: CacheHint,
     /// A scratch buffer for encoding a message.
     tail: Vec<u8>,
 }
 
 /// The kinds of [`InterestChange`] that start a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum SubscriptionKind {
     Own,
     Shared,
     InSystem,
@@ -74,10 +74,10 @@ enum Kind {
 
 /// A subscription to restore when the port resumes.
 #[derive(Debug)]
-struct Ended {
+struct SavedSubscription {
     sid: Box<[u8]>,
     pattern: Box<[u8]>,
-    kind: Kind,
+    kind: SubscriptionKind,
 }
 
 /// A message received by one of a port's subscriptions.
@@ -89,27 +89,27 @@ pub(super) struct Arrival<'a> {
     /// The message came from another account through a service import.
     pub(super) is_imported: bool,
     /// Whether the publisher would be throttled if the stream fell behind.
-    pub(super) is_paced: bool,
+    pub(super) is_publisher_throttleable: bool,
     pub(super) trace: Option<StreamTicket>,
     /// There was no capacity for the headers and payload. The publisher gets an error.
-    pub(super) is_refused: bool,
+    pub(super) is_rejected: bool,
 }
 
 /// The consumer of a port's messages, such as an account's streams.
 pub(super) trait Receiver {
     /// Handles a message, and charges any work beyond that of an ordinary one.
-    fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>);
+    fn handle_message(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>);
 
     /// Handles a message that is neither traced nor rejected, and any number of those that follow
     /// it.
     #[inline]
-    fn take_run<'a>(
+    fn handle_run<'a>(
         &mut self,
         first: &Arrival<'a>,
         _rest: &mut SinkRun<'a>,
         context: &mut Context<'_>,
     ) {
-        self.take(first, context);
+        self.handle_message(first, context);
     }
 
     /// The size of a subscription's ingested messages that are pending in memory, waiting for the
@@ -130,13 +130,13 @@ impl Port {
             id,
             account,
             subscriptions: Subscriptions::new(),
-            in_system: Subscriptions::new(),
-            shared: BTreeSet::new(),
-            resting: None,
-            reading: None,
-            read: 0,
-            holds: Holds::default(),
-            memo: Memo::default(),
+            system_subscriptions: Subscriptions::new(),
+            shared_sids: BTreeSet::new(),
+            suspended: None,
+            partial_batch: None,
+            messages_read: 0,
+            throttles: Throttles::default(),
+            match_cache: CacheHint::default(),
             tail: Vec::new(),
         }
     }
@@ -146,37 +146,43 @@ impl Port {
     /// notification.
     pub(super) fn read(&mut self, receiver: &mut impl Receiver, context: &mut Context<'_>) -> bool {
         let slot = self.id.slot;
-        let mut may_go_on = true;
+        let mut has_budget = true;
         loop {
             let outboxes = &mut context.router.outboxes;
-            let next = || Some((outboxes.take_from_sink(slot)?, 0));
-            let Some((batch, mut index)) = self.reading.take().or_else(next) else {
+            let next_batch = || Some((outboxes.take_from_sink(slot)?, 0));
+            let Some((batch, mut index)) = self.partial_batch.take().or_else(next_batch) else {
                 return false;
             };
             // The subscription of the current run of messages, and the index at which it starts.
-            let mut span: Option<(InterestId, usize)> = None;
-            while may_go_on && let Some(message) = batch.get(index) {
+            let mut current_run: Option<(InterestId, usize)> = None;
+            while has_budget && let Some(message) = batch.get(index) {
                 let id = InterestId(message.key);
                 let sender = message.sender;
-                if let Some((ended, from)) = span.take_if(|(last, _)| *last != id) {
-                    self.holds
-                        .note(ended, &batch, from..index, receiver, context);
+                if let Some((previous_id, start)) = current_run.take_if(|(last, _)| *last != id) {
+                    self.throttles.throttle_if_behind(
+                        previous_id,
+                        &batch,
+                        start..index,
+                        receiver,
+                        context,
+                    );
                 }
-                span.get_or_insert((id, index));
-                let can_be_held =
+                current_run.get_or_insert((id, index));
+                let can_throttle =
                     sender.origin() == Origin::Client || is_remote_publisher(sender, context);
-                let is_paced = can_be_held && !self.holds.is_stuck(id);
-                let mut rest = SinkRun::behind(&batch, index);
-                give(&message, &mut rest, is_paced, receiver, context);
-                index += rest.taken();
-                self.read += rest.taken() as u64;
-                may_go_on = !context.router.is_spent();
+                let is_paced = can_throttle && !self.throttles.is_stuck(id);
+                let mut rest = SinkRun::starting_at(&batch, index);
+                deliver(&message, &mut rest, is_paced, receiver, context);
+                index += rest.consumed();
+                self.messages_read += rest.consumed() as u64;
+                has_budget = !context.router.is_spent();
             }
-            if let Some((id, from)) = span {
-                self.holds.note(id, &batch, from..index, receiver, context);
+            if let Some((id, start)) = current_run {
+                self.throttles
+                    .throttle_if_behind(id, &batch, start..index, receiver, context);
             }
             if batch.get(index).is_some() {
-                self.reading = Some((batch, index));
+                self.partial_batch = Some((batch, index));
                 return true;
             }
             context.router.outboxes.finish_reading(slot, batch);
@@ -184,45 +190,55 @@ impl Port {
     }
 
     /// Returns a position that covers all messages received so far.
-    pub(super) fn mark(&self, context: &Context<'_>) -> u64 {
-        context.router.outboxes.arrived_at_sink(self.id.slot)
+    pub(super) fn position(&self, context: &Context<'_>) -> u64 {
+        context.router.outboxes.sink_message_count(self.id.slot)
     }
 
-    /// Whether the receiver has been given all messages up to a [`Port::mark`].
-    pub(super) fn has_read(&self, mark: u64) -> bool {
-        self.read >= mark
+    /// Whether the receiver has been given all messages up to a [`Port::position`].
+    pub(super) fn has_read(&self, position: u64) -> bool {
+        self.messages_read >= position
     }
 
     /// Releases publishers whose streams have caught up. Call this whenever the streams have run.
     /// Returns the deadline for the next call.
-    pub(super) fn pace(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
-        let next = self.holds.review(receiver, context);
-        while let Some(due) = self.holds.next_notice() {
-            self.send_hold(due, context);
+    pub(super) fn update_throttles(
+        &mut self,
+        receiver: &impl Receiver,
+        context: &mut Context<'_>,
+    ) -> Now {
+        let next = self.throttles.update(receiver, context);
+        while let Some(due) = self.throttles.poll_notice() {
+            self.send_throttle_notice(due, context);
         }
         next
     }
 
     /// Publishes a message for a mirror, a source or a transfer. A request to an origin (the stream
     /// that is copied from) is published as the server.
-    pub(super) fn ask(&mut self, ask: &OutboundMessage, context: &mut Context<'_>) {
-        let reply = ask.reply.as_bytes();
-        let headers = ask.headers.as_bytes();
-        if !ask.is_for_origin || is_for_session_stores(&ask.to) {
+    pub(super) fn send_outbound(&mut self, outbound: &OutboundMessage, context: &mut Context<'_>) {
+        let reply = outbound.reply.as_bytes();
+        let headers = outbound.headers.as_bytes();
+        if !outbound.is_for_origin || is_for_session_stores(&outbound.to) {
             self.outlet(context).send(&Outgoing {
-                to: &ask.to,
-                shown: None,
+                to: &outbound.to,
+                display_subject: None,
                 reply,
                 headers,
-                payload: &ask.payload,
-                is_of_service: false,
+                payload: &outbound.payload,
+                is_from_service: false,
             });
             return;
         }
         let router = &mut *context.router;
         self.tail.clear();
-        let message = Message::write(&ask.to, reply, headers, &ask.payload, &mut self.tail);
-        router.charge(price::OPERATION + message.tail.len() / price::COPIED);
+        let message = Message::write(
+            &outbound.to,
+            reply,
+            headers,
+            &outbound.payload,
+            &mut self.tail,
+        );
+        router.charge(price::OPERATION + message.tail.len() / price::COPIED_BYTES_PER_STEP);
         context
             .services
             .publish_as_server(router, self.account, &message);
@@ -238,12 +254,14 @@ impl Port {
     ) {
         let router = &mut *context.router;
         let system = context.settings.accounts.system();
-        if is_reserved(subject.as_bytes()) || is_for_session_stores(subject.as_bytes()) {
+        if is_jetstream_control_subject(subject.as_bytes())
+            || is_for_session_stores(subject.as_bytes())
+        {
             return;
         }
         self.tail.clear();
         let message = Message::write(subject.as_bytes(), b"", b"", payload, &mut self.tail);
-        router.charge(price::OPERATION + message.tail.len() / price::COPIED);
+        router.charge(price::OPERATION + message.tail.len() / price::COPIED_BYTES_PER_STEP);
         let sender = Sender::server(router.lanes.shard());
         context
             .services
@@ -255,26 +273,46 @@ impl Port {
         match change {
             InterestChange::Add { id, pattern } => {
                 let sid = id.0.to_string();
-                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Own, context);
+                self.subscribe(
+                    sid.as_bytes(),
+                    pattern.as_bytes(),
+                    SubscriptionKind::Own,
+                    context,
+                );
             }
             InterestChange::AddForDeliveries { id, pattern } => {
                 let sid = format!("{SINK_SEES_SHOWN}{}", id.0);
-                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Own, context);
+                self.subscribe(
+                    sid.as_bytes(),
+                    pattern.as_bytes(),
+                    SubscriptionKind::Own,
+                    context,
+                );
             }
             InterestChange::AddShared { id, pattern } => {
                 let sid = id.0.to_string();
-                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Shared, context);
+                self.subscribe(
+                    sid.as_bytes(),
+                    pattern.as_bytes(),
+                    SubscriptionKind::Shared,
+                    context,
+                );
             }
             InterestChange::AddInSystem { id, pattern } => {
                 let sid = id.0.to_string();
-                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::InSystem, context);
+                self.subscribe(
+                    sid.as_bytes(),
+                    pattern.as_bytes(),
+                    SubscriptionKind::InSystem,
+                    context,
+                );
             }
             InterestChange::Remove { id } => {
                 let sid = id.0.to_string();
-                for all in [&mut self.subscriptions, &mut self.in_system] {
-                    all.end_after(sid.as_bytes(), None, None, context);
+                for subscriptions in [&mut self.subscriptions, &mut self.system_subscriptions] {
+                    subscriptions.end_after(sid.as_bytes(), None, None, context);
                 }
-                self.shared.remove(sid.as_bytes());
+                self.shared_sids.remove(sid.as_bytes());
                 let sid = format!("{SINK_SEES_SHOWN}{sid}");
                 self.subscriptions
                     .end_after(sid.as_bytes(), None, None, context);
@@ -284,75 +322,94 @@ impl Port {
 
     /// Whether a subscription is a member of a queue group.
     pub(super) fn is_shared(&self, id: InterestId) -> bool {
-        self.shared.contains(id.0.to_string().as_bytes())
+        self.shared_sids.contains(id.0.to_string().as_bytes())
     }
 
-    pub(super) fn is_resting(&self) -> bool {
-        self.resting.is_some()
+    pub(super) fn is_suspended(&self) -> bool {
+        self.suspended.is_some()
     }
 
-    /// Suspends the port by ending all its subscriptions, until [`Port::go_on`].
-    pub(super) fn rest(&mut self, context: &mut Context<'_>) {
-        if self.is_resting() {
+    /// Suspends the port by ending all its subscriptions, until [`Port::resume`].
+    pub(super) fn suspend(&mut self, context: &mut Context<'_>) {
+        if self.is_suspended() {
             return;
         }
         let interest = &context.router.interest;
-        let own = self.subscriptions.ids().map(|id| (id, Kind::Own));
-        let all = own.chain(self.in_system.ids().map(|id| (id, Kind::InSystem)));
-        let known = all.map(|(id, kind)| {
+        let in_account = self
+            .subscriptions
+            .ids()
+            .map(|id| (id, SubscriptionKind::Own));
+        let ids = in_account.chain(
+            self.system_subscriptions
+                .ids()
+                .map(|id| (id, SubscriptionKind::InSystem)),
+        );
+        let saved = ids.map(|(id, kind)| {
             let sid = interest.subscription(id).sid.as_slice();
-            Ended {
+            SavedSubscription {
                 sid: sid.into(),
                 pattern: interest.pattern_of_subscription(id).1.into(),
-                kind: if self.shared.contains(sid) {
-                    Kind::Shared
+                kind: if self.shared_sids.contains(sid) {
+                    SubscriptionKind::Shared
                 } else {
                     kind
                 },
             }
         });
-        self.resting = Some(known.collect());
+        self.suspended = Some(saved.collect());
         while !self.end_some(context) {}
     }
 
-    /// Restores the subscriptions that [`Port::rest`] ended.
-    pub(super) fn go_on(&mut self, context: &mut Context<'_>) {
-        for Ended { sid, pattern, kind } in self.resting.take().unwrap_or_default() {
+    /// Restores the subscriptions that [`Port::suspend`] ended.
+    pub(super) fn resume(&mut self, context: &mut Context<'_>) {
+        for SavedSubscription { sid, pattern, kind } in self.suspended.take().unwrap_or_default() {
             self.subscribe(&sid, &pattern, kind, context);
         }
     }
 
     pub(super) fn subscription_count(&self) -> usize {
-        self.subscriptions.len() + self.in_system.len()
+        self.subscriptions.len() + self.system_subscriptions.len()
     }
 
     pub(super) fn subscription_ids(&self) -> Vec<SubscriptionId> {
         self.subscriptions
             .ids()
-            .chain(self.in_system.ids())
+            .chain(self.system_subscriptions.ids())
             .collect()
     }
 
     /// Ends subscriptions, as many as the budget allows. Returns whether all have ended.
     pub(super) fn end_some(&mut self, context: &mut Context<'_>) -> bool {
-        self.subscriptions.end_some(None, context) && self.in_system.end_some(None, context)
+        self.subscriptions.end_some(None, context)
+            && self.system_subscriptions.end_some(None, context)
     }
 
-    fn subscribe(&mut self, sid: &[u8], pattern: &[u8], kind: Kind, context: &mut Context<'_>) {
+    fn subscribe(
+        &mut self,
+        sid: &[u8],
+        pattern: &[u8],
+        kind: SubscriptionKind,
+        context: &mut Context<'_>,
+    ) {
         let mut subscribe = Subscribe {
             subject: pattern,
             queue: b"",
             sid,
         };
-        if kind == Kind::Shared {
+        if kind == SubscriptionKind::Shared {
             subscribe.queue = SYSTEM_QUEUE;
-            self.shared.insert(sid.into());
+            self.shared_sids.insert(sid.into());
         }
-        let (all, account) = match kind {
-            Kind::InSystem => (&mut self.in_system, context.settings.accounts.system()),
-            Kind::Own | Kind::Shared => (&mut self.subscriptions, self.account),
+        let (subscriptions, account) = match kind {
+            SubscriptionKind::InSystem => (
+                &mut self.system_subscriptions,
+                context.settings.accounts.system(),
+            ),
+            SubscriptionKind::Own | SubscriptionKind::Shared => {
+                (&mut self.subscriptions, self.account)
+            }
         };
-        let added = all.add(account, self.id.slot, subscribe, context.router);
+        let added = subscriptions.add(account, self.id.slot, subscribe, context.router);
         if let Err(error) = added {
             let account = context.settings.accounts.name(self.account);
             let pattern = String::from_utf8_lossy(pattern);
@@ -367,20 +424,22 @@ impl Port {
 
 /// Passes one message to the receiver, which may consume more of its run.
 #[inline]
-fn give<'a>(
+fn deliver<'a>(
     message: &SinkMessage<'a>,
     rest: &mut SinkRun<'a>,
-    is_paced: bool,
+    is_publisher_throttleable: bool,
     receiver: &mut impl Receiver,
     context: &mut Context<'_>,
 ) {
-    let price = if message.subject.starts_with(b"$JS.API.") {
+    let cost = if message.subject.starts_with(b"$JS.API.") {
         price::STREAM_REQUEST
     } else {
-        price::STORED
+        price::STORE_MESSAGE
     };
     let size = message.headers.len() + message.payload.len();
-    context.router.charge(price + size / price::COPIED);
+    context
+        .router
+        .charge(cost + size / price::COPIED_BYTES_PER_STEP);
     // An import's transform may produce an invalid subject.
     let Some(subject) = Subject::new(message.subject) else {
         context.router.counters.dropped_no_interest += 1;
@@ -401,22 +460,22 @@ fn give<'a>(
         },
         sender: message.sender,
         is_imported: message.is_imported,
-        is_paced,
+        is_publisher_throttleable,
         trace: message.trace,
-        is_refused: message.is_refused,
+        is_rejected: message.is_rejected,
     };
-    if arrival.trace.is_some() || arrival.is_refused {
-        return receiver.take(&arrival, context);
+    if arrival.trace.is_some() || arrival.is_rejected {
+        return receiver.handle_message(&arrival, context);
     }
-    receiver.take_run(&arrival, rest, context);
-    context.router.charge(rest.price());
+    receiver.handle_run(&arrival, rest, context);
+    context.router.charge(rest.cost());
 }
 
 /// Whether JetStream would treat the subject as a request, an ack or a flow control response. A
 /// port must not send to such subjects, because clients choose where responses and deliveries go,
 /// and the system services cannot see a message's origin.
 #[inline]
-pub(super) fn is_reserved(subject: &[u8]) -> bool {
+pub(super) fn is_jetstream_control_subject(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))
 }
 

@@ -1,7 +1,7 @@
 //! Publishes the outgoing messages of the streams behind a port (the socket replacement of a
 //! JetStream session). *Hot path.*
 
-use super::{Port, is_for_session_stores, is_reserved};
+use super::{Port, is_for_session_stores, is_jetstream_control_subject};
 use crate::session::client::mqtt::agent::is_api_response_subject;
 use crate::session::failures;
 use crate::session::role::Context;
@@ -10,7 +10,7 @@ use trunkline_base::failures::Failure;
 use trunkline_jetstream::history::Event;
 use trunkline_jetstream::stream::{Outgoing, Outlet};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::tail::Parts;
+use trunkline_protocols::protocol::tail::TailParts;
 use trunkline_routing::interest::Scope;
 use trunkline_routing::router::{DeliveryBatch, Published, Publisher, Sender};
 
@@ -42,41 +42,54 @@ impl Outlet for PortOutlet<'_, '_> {
         let router = &mut *self.context.router;
         let services = &mut *self.context.services;
         let port = &mut *self.port;
-        let to = message.to;
-        if is_for_session_stores(to) && !message.is_of_service && !is_api_response_subject(to) {
+        let subject = message.to;
+        if is_for_session_stores(subject)
+            && !message.is_from_service
+            && !is_api_response_subject(subject)
+        {
             router.counters.dropped_no_interest += 1;
-            self.count(failures::misaddressed(to));
+            self.count_failure(failures::misaddressed(subject));
             return false;
         }
-        let own = (port.account, port.id.slot);
-        if is_reserved(to) || services.intercepts_refusal(router, own, to, message.headers) {
+        let location = (port.account, port.id.slot);
+        if is_jetstream_control_subject(subject)
+            || services.intercepts_rejection(router, location, subject, message.headers)
+        {
             return false;
         }
-        let tail = Parts {
+        let tail = TailParts {
             reply: message.reply,
             headers: message.headers,
             payload: message.payload,
         };
-        router.charge(price::OPERATION + (tail.headers.len() + tail.payload.len()) / price::COPIED);
-        let subjects = (to, message.shown);
+        router.charge(
+            price::OPERATION
+                + (tail.headers.len() + tail.payload.len()) / price::COPIED_BYTES_PER_STEP,
+        );
+        let subjects = (subject, message.display_subject);
         // The delivery batch looks each inbox's recipient up once. `None` means that it cannot
         // handle this message.
-        match router.publish_in_delivery_batch(&mut self.batch, subjects, &tail, &mut port.memo) {
+        match router.publish_in_delivery_batch(
+            &mut self.batch,
+            subjects,
+            &tail,
+            &mut port.match_cache,
+        ) {
             Some(is_delivered) => is_delivered,
-            None => self.publish(message),
+            None => self.publish_unbatched(message),
         }
     }
 
     #[cold]
-    fn count(&mut self, mut failure: Failure) {
+    fn count_failure(&mut self, mut failure: Failure) {
         let context = &mut *self.context;
-        failure.whom.account = context.settings.accounts.name(self.port.account).to_owned();
-        context.router.charge(price::LOOK_UP);
+        failure.scope.account = context.settings.accounts.name(self.port.account).to_owned();
+        context.router.charge(price::LOOKUP);
         context.requests.failures.add(failure, context.now);
     }
 
     #[cold]
-    fn record(&mut self, event: Event) {
+    fn record_event(&mut self, event: Event) {
         self.context.requests.history.push(Box::new(event));
     }
 }
@@ -84,33 +97,33 @@ impl Outlet for PortOutlet<'_, '_> {
 impl PortOutlet<'_, '_> {
     /// Publishes a message on the general path. Returns whether it reached a subscription.
     #[inline(never)]
-    fn publish(&mut self, outgoing: &Outgoing<'_>) -> bool {
+    fn publish_unbatched(&mut self, outgoing: &Outgoing<'_>) -> bool {
         let router = &mut *self.context.router;
         let services = &mut *self.context.services;
         let port = &mut *self.port;
         let &Outgoing {
-            to,
-            shown,
+            to: subject,
+            display_subject,
             reply,
             headers,
             payload,
             ..
         } = outgoing;
         port.tail.clear();
-        let message = Message::write(to, reply, headers, payload, &mut port.tail);
+        let message = Message::write(subject, reply, headers, payload, &mut port.tail);
         let sender = Sender::stream(router.lanes.shard(), port.id);
         let publisher = Publisher {
             sender,
             scope: Scope::published(port.account),
             echo: true,
-            memo: &mut port.memo,
+            hint: &mut port.match_cache,
         };
-        match router.publish_for_stream(publisher, message, shown) {
+        match router.publish_for_stream(publisher, message, display_subject) {
             Published::Delivered => true,
             Published::Undelivered => false,
             Published::Imported => {
-                self.batch.forget();
-                services.publish_shown(router, port.account, sender, &message, shown)
+                self.batch.reset();
+                services.publish_shown(router, port.account, sender, &message, display_subject)
             }
         }
     }

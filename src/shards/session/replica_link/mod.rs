@@ -12,13 +12,13 @@
 //!
 //! The router is unaware of these links, and the monitor does not list them.
 
-mod places;
+mod placements;
 mod table;
-mod watch;
+mod watchdog;
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
-use super::role::{Context, Ending, Handled, Role};
+use super::role::{CloseInfo, Context, Handled, Role};
 use super::route::SendQueue;
 use super::settings::Settings;
 use bytes::Bytes;
@@ -30,22 +30,22 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_consensus::PeerLiveness;
 use trunkline_consensus::link::Sink;
-use trunkline_routing::links::{Family, LinkEvent, ReplicaLinkInfo};
+use trunkline_routing::links::{LinkEvent, LinkFamily, ReplicaLinkInfo};
 use trunkline_routing::router::Outboxes;
-use watch::{Finding, Timeouts, Watch};
+use watchdog::{LinkHealth, Timeouts, Watchdog};
 
-pub(crate) use places::ReplicaLinkMessage;
+pub(crate) use placements::ReplicaLinkMessage;
 pub use table::{ReplicaLinkCounts, ReplicaLinks};
 
 #[derive(Debug)]
 pub struct ReplicaLink {
     endpoint: Endpoint,
     server_name: String,
-    signs: PeerLiveness,
-    watch: Watch,
+    liveness: PeerLiveness,
+    watchdog: Watchdog,
     ping_at: Now,
     /// Number of ping intervals that have ended since the last byte was received.
-    unheard: u32,
+    silent_intervals: u32,
 }
 
 /// The outbox of a link, which is limited by its channel instead of `max_pending`.
@@ -53,11 +53,11 @@ struct Outbox<'a>(&'a mut Outboxes, Slot);
 
 impl Sink for Outbox<'_> {
     #[inline]
-    fn write(&mut self, say: impl FnOnce(&mut Vec<u8>)) {
-        self.0.write_paced(self.1, say, None);
+    fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        self.0.write_paced(self.1, write, None);
     }
 
-    fn share(&mut self, bytes: Bytes) {
+    fn write_shared(&mut self, bytes: Bytes) {
         self.0.write_paced(self.1, |_| {}, Some(bytes));
     }
 
@@ -71,39 +71,42 @@ impl ReplicaLink {
     /// Creates a link whose outbox is open. Frames use it immediately.
     pub(super) fn new(
         id: ConnectionId,
-        facts: ReplicaLinkInfo,
+        info: ReplicaLinkInfo,
         context: &mut Context<'_>,
     ) -> ReplicaLink {
         let now = context.now;
         let settings = context.settings;
-        let budget = settings.capacity.replication.limit();
-        let timer = context.requests.replica_links.add(id, &facts, budget, now);
-        let address = PeerAddress::Network(facts.address);
+        let memory_budget = settings.capacity.replication.limit();
+        let timer = context
+            .requests
+            .replica_links
+            .add(id, &info, memory_budget, now);
+        let address = PeerAddress::Network(info.address);
         let endpoint = Endpoint {
-            link: Some(Family::Routes),
-            ..Endpoint::new(id, facts.link.number, address, now)
+            link: Some(LinkFamily::Routes),
+            ..Endpoint::new(id, info.link.number, address, now)
         };
-        let name = &facts.server_name;
-        let shard = facts.their_shard.0;
+        let name = &info.server_name;
+        let shard = info.remote_shard.0;
         let text = format!("Replica link created to shard {shard} of {name:?}");
-        context.log.debug(|| endpoint.line(&text));
+        context.log.debug(|| endpoint.log_line(&text));
         ReplicaLink {
             endpoint,
-            signs: settings.capacity.signs.of(name),
-            watch: Watch::new(timer),
-            server_name: facts.server_name,
+            liveness: settings.capacity.liveness.handle_for(name),
+            watchdog: Watchdog::new(timer),
+            server_name: info.server_name,
             ping_at: now.after(settings.routes.ping_interval),
-            unheard: 0,
+            silent_intervals: 0,
         }
     }
 
-    pub(crate) fn note_send_queue(&mut self, queue: SendQueue) {
-        self.watch.note_send_queue(queue);
+    pub(crate) fn handle_send_queue(&mut self, queue: SendQueue) {
+        self.watchdog.handle_send_queue(queue);
     }
 
     /// Checks the link for silence. A firewall may drop one connection to a server, and keep the
     /// others.
-    fn look(&mut self, context: &mut Context<'_>) -> Handled {
+    fn check_silence(&mut self, context: &mut Context<'_>) -> Handled {
         let id = self.endpoint.id;
         let now = context.now;
         let options = context.settings.options.jetstream.as_ref();
@@ -111,14 +114,17 @@ impl ReplicaLink {
             unreachable: options.map_or(Duration::MAX, |it| it.unreachable_timeout),
             silent: options.map_or(Duration::MAX, |it| it.peer_timeout),
         };
-        match self.watch.look(self.signs.is_late(now), timeouts, now) {
-            Finding::Heard => {}
-            Finding::Silent => {
+        match self
+            .watchdog
+            .check(self.liveness.is_late(now), timeouts, now)
+        {
+            LinkHealth::Alive => {}
+            LinkHealth::Silent => {
                 let links = &mut context.requests.replica_links;
                 links.ping(id, &mut context.router.outboxes);
-                context.requests.measurements.push(id);
+                context.requests.send_queue_probes.push(id);
             }
-            Finding::Lost => return Err(CloseReason::StaleConnection),
+            LinkHealth::Lost => return Err(CloseReason::StaleConnection),
         }
         Ok(())
     }
@@ -139,39 +145,41 @@ impl Role for ReplicaLink {
     }
 
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
-        self.unheard = 0;
-        self.watch.note_bytes();
-        self.signs.note_bytes(context.now);
+        self.silent_intervals = 0;
+        self.watchdog.record_received();
+        self.liveness.record_bytes(context.now);
         let links = &mut context.requests.replica_links;
         let id = self.endpoint.id;
-        let taken = links.receive(id, bytes, &self.signs, context.router, context.now);
-        let taken = taken.map_err(|_| CloseReason::ProtocolViolation)?;
-        context.router.charge(taken / price::COPIED);
-        Ok(taken)
+        let consumed = links.receive(id, bytes, &self.liveness, context.router, context.now);
+        let consumed = consumed.map_err(|_| CloseReason::ProtocolViolation)?;
+        context
+            .router
+            .charge(consumed / price::COPIED_BYTES_PER_STEP);
+        Ok(consumed)
     }
 
     fn deadline(&self) -> Now {
-        self.ping_at.min(self.watch.look_at())
+        self.ping_at.min(self.watchdog.check_at())
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        if self.watch.look_at() <= context.now {
-            self.look(context)?;
+        if self.watchdog.check_at() <= context.now {
+            self.check_silence(context)?;
         }
         if self.ping_at > context.now {
             return Ok(());
         }
         let settings = &context.settings.routes;
-        if self.unheard > settings.ping_max {
+        if self.silent_intervals > settings.ping_max {
             return Err(CloseReason::StaleConnection);
         }
         // Ping only a link that has been silent for a whole interval, unless `ping_max` allows no
         // silent interval.
-        if self.unheard > 0 || settings.ping_max == 0 {
+        if self.silent_intervals > 0 || settings.ping_max == 0 {
             let links = &mut context.requests.replica_links;
             links.ping(self.endpoint.id, &mut context.router.outboxes);
         }
-        self.unheard += 1;
+        self.silent_intervals += 1;
         self.ping_at = context.now.after(settings.ping_interval);
         Ok(())
     }
@@ -181,19 +189,19 @@ impl Role for ReplicaLink {
         None
     }
 
-    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         let reason = ending.reason;
         let requests = &mut *context.requests;
         requests.replica_links.remove(self.endpoint.id, context.now);
-        let was_silent = reason.is_silence();
-        let news = LinkEvent::Ended { was_silent };
-        requests.links.push((self.endpoint.number, news));
+        let was_silent = reason.is_unresponsive();
+        let event = LinkEvent::Ended { was_silent };
+        requests.links.push((self.endpoint.number, event));
         let name = &self.server_name;
         let text = format!("Replica link closed: {reason} - Remote: {name}");
         if was_silent || reason == CloseReason::ProtocolViolation {
-            context.log.add(Level::Warn, self.endpoint.line(&text))
+            context.log.add(Level::Warn, self.endpoint.log_line(&text))
         } else {
-            context.log.debug(|| self.endpoint.line(&text))
+            context.log.debug(|| self.endpoint.log_line(&text))
         }
         true
     }

@@ -9,8 +9,8 @@
 //!   timer.
 
 use super::Outbox;
-use super::places::{Places, ReplicaLinkMessage};
-use super::watch::Timer;
+use super::placements::{Placements, ReplicaLinkMessage};
+use super::watchdog::Timer;
 use crate::session::role::Context;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -18,17 +18,17 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
-use trunkline_consensus::link::{Address, Arrival, Channel, Malformed};
+use trunkline_consensus::link::{Address, Channel, Incoming, Malformed};
 use trunkline_consensus::{Body, Frame, Peer, PeerLiveness, SnapshotStep};
 use trunkline_routing::links::{LinkEvent, ReplicaLinkInfo};
 use trunkline_routing::router::{Outboxes, Router};
 
 #[derive(Debug, Default)]
 pub struct ReplicaLinks {
-    open: Vec<Open>,
+    open: Vec<OpenReplicaLink>,
     /// The missing links, by server and remote shard.
-    missing: BTreeMap<(Peer, ShardId), Missing>,
-    places: Places,
+    missing: BTreeMap<(Peer, ShardId), MissingLink>,
+    placements: Placements,
     /// Received frames for this shard's streams. The shard dispatches them after the step.
     pub(crate) arrived: VecDeque<(AccountId, Address, Frame)>,
     /// Includes the bytes of closed links.
@@ -53,10 +53,10 @@ pub struct ReplicaLinkCounts {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenReplicaLink {
     peer: Peer,
-    their_shard: ShardId,
-    their_shards: u8,
+    remote_shard: ShardId,
+    remote_shard_count: u8,
     id: ConnectionId,
     number: ClientNumber,
     channel: Box<Channel>,
@@ -64,15 +64,15 @@ struct Open {
 }
 
 #[derive(Debug)]
-struct Missing {
+struct MissingLink {
     since: Now,
-    ask_at: Now,
+    request_at: Now,
 }
 
 /// Bounds of the backoff between requests for a link, within which the backoff equals the time for
 /// which the link has been missing.
-const ASK_PAUSE_MIN: Duration = Duration::from_millis(250);
-const ASK_PAUSE_MAX: Duration = Duration::from_secs(4);
+const MIN_REQUEST_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_REQUEST_BACKOFF: Duration = Duration::from_secs(4);
 /// How long Raft snapshots are delayed while a missing link may be about to open. A snapshot stays
 /// on the path on which it starts.
 const SNAPSHOT_LINK_WAIT: Duration = Duration::from_millis(300);
@@ -83,26 +83,33 @@ impl ReplicaLinks {
     #[inline]
     pub(in crate::session) fn send(
         peer: Peer,
-        to: Address,
+        target: Address,
         frame: Frame,
         context: &mut Context<'_>,
     ) -> Option<Frame> {
         let links = &mut context.requests.replica_links;
         let now = context.now;
-        let here = context.router.lanes.shard();
-        let wanted = links.places.named_by(peer, to.stream).unwrap_or(here);
-        let mut way = links.open.iter().position(|it| it.leads_to(peer, wanted));
-        if way.is_none() {
-            let missing = links.missing.entry((peer, wanted));
-            let missing = missing.or_insert(Missing {
+        let local_shard = context.router.lanes.shard();
+        let target_shard = links
+            .placements
+            .remote_shard(peer, target.stream)
+            .unwrap_or(local_shard);
+        let mut link_index = links
+            .open
+            .iter()
+            .position(|it| it.leads_to(peer, target_shard));
+        if link_index.is_none() {
+            let missing = links.missing.entry((peer, target_shard));
+            let missing = missing.or_insert(MissingLink {
                 since: now,
-                ask_at: now,
+                request_at: now,
             });
             let waited = now.since(missing.since);
-            if missing.ask_at <= now {
-                missing.ask_at = now.after(waited.clamp(ASK_PAUSE_MIN, ASK_PAUSE_MAX));
-                let news = LinkEvent::ReplicaLinkWanted(peer.0, [here, wanted]);
-                context.requests.links.push((ClientNumber(0), news));
+            if missing.request_at <= now {
+                missing.request_at =
+                    now.after(waited.clamp(MIN_REQUEST_BACKOFF, MAX_REQUEST_BACKOFF));
+                let event = LinkEvent::ReplicaLinkRequested(peer.0, [local_shard, target_shard]);
+                context.requests.links.push((ClientNumber(0), event));
             }
             // Drop the snapshot handshake while the link may be about to open. The leader repeats
             // its offer.
@@ -112,24 +119,27 @@ impl ReplicaLinks {
             {
                 return None;
             }
-            way = links.open.iter().position(|it| it.peer == peer);
+            link_index = links.open.iter().position(|it| it.peer == peer);
         }
-        if let Body::Snapshot(copy, SnapshotStep::Piece { .. }) = frame.body {
-            let best = way.map(|place| links.open[place].id);
-            let kept = links.places.link_for_snapshot(to.stream, peer, copy, best);
-            way = kept.and_then(|id| links.place_of(id).or(way));
+        if let Body::Snapshot(snapshot_id, SnapshotStep::Chunk { .. }) = frame.body {
+            let preferred = link_index.map(|index| links.open[index].id);
+            let pinned =
+                links
+                    .placements
+                    .link_for_snapshot(target.stream, peer, snapshot_id, preferred);
+            link_index = pinned.and_then(|id| links.index_of(id).or(link_index));
         }
-        let Some(link) = way.map(|place| &mut links.open[place]) else {
+        let Some(link) = link_index.map(|index| &mut links.open[index]) else {
             links.counts.frames_routed += 1;
             return Some(frame);
         };
-        if link.timer.note_frame(now) {
+        if link.timer.record_frame_sent(now) {
             context.requests.changed.push(link.id);
         }
-        let steps = price::OPERATION + frame.size_max() / price::COPIED;
+        let steps = price::OPERATION + frame.max_encoded_len() / price::COPIED_BYTES_PER_STEP;
         context.router.charge(steps);
         let mut outbox = Outbox(&mut context.router.outboxes, link.id.slot);
-        if link.channel.send(to, frame, &mut outbox, now) {
+        if link.channel.send(target, frame, &mut outbox, now) {
             links.counts.frames_sent += 1;
         } else {
             links.counts.frames_dropped += 1;
@@ -138,37 +148,39 @@ impl ReplicaLinks {
     }
 
     /// Notifies all shards that a stream's replica was added to or removed from this one.
-    pub(in crate::session) fn place(
+    pub(in crate::session) fn announce_placement(
         account: AccountId,
         stream: u64,
-        is_there: bool,
+        is_hosted: bool,
         context: &mut Context<'_>,
     ) {
         let shard = context.router.lanes.shard();
-        let places = &mut context.requests.replica_links.places;
-        places.set(stream, (account, shard), is_there);
-        let count = context.router.lanes.peers().count() + 1;
-        let all = (0..=u8::MAX).take(count).map(ShardId);
-        for other in all.filter(|other| *other != shard) {
-            let news = ReplicaLinkMessage::Placed {
+        let placements = &mut context.requests.replica_links.placements;
+        placements.set(stream, (account, shard), is_hosted);
+        let shard_count = context.router.lanes.peers().count() + 1;
+        let shards = (0..=u8::MAX).take(shard_count).map(ShardId);
+        for other in shards.filter(|other| *other != shard) {
+            let message = ReplicaLinkMessage::Placed {
                 stream,
                 shard,
-                is_there,
+                is_hosted,
             };
             context.router.charge(price::OPERATION);
-            context.send_host_message(other, account, Box::new(news));
+            context.send_host_message(other, account, Box::new(message));
         }
     }
 
     /// Handles a message from another shard.
-    pub(crate) fn hear(&mut self, account: AccountId, news: ReplicaLinkMessage) {
-        match news {
-            ReplicaLinkMessage::Frame(to, frame) => self.arrived.push_back((account, to, frame)),
+    pub(crate) fn handle_message(&mut self, account: AccountId, message: ReplicaLinkMessage) {
+        match message {
+            ReplicaLinkMessage::Frame(target, frame) => {
+                self.arrived.push_back((account, target, frame))
+            }
             ReplicaLinkMessage::Placed {
                 stream,
                 shard,
-                is_there,
-            } => self.places.set(stream, (account, shard), is_there),
+                is_hosted,
+            } => self.placements.set(stream, (account, shard), is_hosted),
         }
     }
 
@@ -177,35 +189,36 @@ impl ReplicaLinks {
         &mut self,
         id: ConnectionId,
         bytes: &[u8],
-        signs: &PeerLiveness,
+        liveness: &PeerLiveness,
         router: &mut Router,
         now: Now,
     ) -> Result<usize, Malformed> {
-        let place = self.place_of(id).expect("a link is listed until it ends");
-        let link = &mut self.open[place];
-        let here = router.lanes.shard();
+        let index = self.index_of(id).expect("a link is listed until it ends");
+        let link = &mut self.open[index];
+        let local_shard = router.lanes.shard();
         let mut rest = bytes;
         loop {
             let mut outbox = Outbox(&mut router.outboxes, id.slot);
             match link.channel.read(&mut rest, &mut outbox, now)? {
                 None => break,
-                Some(Arrival::Moved(_, shard)) if shard >= link.their_shards => {
+                Some(Incoming::Moved(_, shard)) if shard >= link.remote_shard_count => {
                     return Err(Malformed);
                 }
-                Some(Arrival::Moved(stream, shard)) => {
-                    self.places.hear(link.peer, stream, ShardId(shard), here);
+                Some(Incoming::Moved(stream, shard)) => {
+                    self.placements
+                        .record_remote(link.peer, stream, ShardId(shard), local_shard);
                 }
-                Some(Arrival::Frame(to, frame)) => {
+                Some(Incoming::Frame(target, frame)) => {
                     self.counts.frames_received += 1;
-                    match self.places.of(to.stream) {
-                        Some((account, shard)) if shard == here => {
-                            self.arrived.push_back((account, to, frame));
+                    match self.placements.get(target.stream) {
+                        Some((account, shard)) if shard == local_shard => {
+                            self.arrived.push_back((account, target, frame));
                         }
                         Some((account, shard)) => {
                             self.counts.frames_passed_on += 1;
-                            link.channel.redirect(to.stream, shard.0, &mut outbox);
-                            let news = Box::new(ReplicaLinkMessage::Frame(to, frame));
-                            router.lanes.send_host_message(shard, account, news);
+                            link.channel.redirect(target.stream, shard.0, &mut outbox);
+                            let message = Box::new(ReplicaLinkMessage::Frame(target, frame));
+                            router.lanes.send_host_message(shard, account, message);
                         }
                         // The local meta group does not know the stream yet. Drop the frame: the
                         // stream's leader will retry.
@@ -213,20 +226,20 @@ impl ReplicaLinks {
                     }
                 }
             }
-            router.charge(price::LOOK_UP);
+            router.charge(price::LOOKUP);
             if router.is_spent() {
                 break;
             }
         }
         let mut outbox = Outbox(&mut router.outboxes, id.slot);
         link.channel.finish_reading(&mut outbox, now);
-        signs.note_carried(link.channel.moved_at());
+        liveness.record_backlog_ack(link.channel.last_progress_at());
         Ok(bytes.len() - rest.len())
     }
 
     pub(super) fn ping(&mut self, id: ConnectionId, outboxes: &mut Outboxes) {
-        if let Some(place) = self.place_of(id) {
-            self.open[place]
+        if let Some(index) = self.index_of(id) {
+            self.open[index]
                 .channel
                 .ping(&mut Outbox(outboxes, id.slot));
         }
@@ -236,19 +249,19 @@ impl ReplicaLinks {
     pub(super) fn add(
         &mut self,
         id: ConnectionId,
-        facts: &ReplicaLinkInfo,
-        budget: u64,
+        info: &ReplicaLinkInfo,
+        memory_budget: u64,
         now: Now,
     ) -> Rc<Timer> {
         let timer = Rc::default();
-        let mut channel = Box::new(Channel::new(facts.round_trip, now));
-        channel.fit_budget(budget);
-        let link = Open {
-            peer: Peer::named(&facts.server_name),
-            their_shard: facts.their_shard,
-            their_shards: facts.their_shards,
+        let mut channel = Box::new(Channel::new(info.round_trip, now));
+        channel.set_budget(memory_budget);
+        let link = OpenReplicaLink {
+            peer: Peer::named(&info.server_name),
+            remote_shard: info.remote_shard,
+            remote_shard_count: info.remote_shard_count,
             id,
-            number: facts.link.number,
+            number: info.link.number,
             channel,
             timer: Rc::clone(&timer),
         };
@@ -260,28 +273,28 @@ impl ReplicaLinks {
     }
 
     pub(super) fn remove(&mut self, id: ConnectionId, now: Now) {
-        let Some(link) = self.place_of(id).map(|place| self.open.remove(place)) else {
+        let Some(link) = self.index_of(id).map(|index| self.open.remove(index)) else {
             return;
         };
         let (sent, received) = link.channel.traffic();
         self.counts.bytes_sent += sent;
         self.counts.bytes_received += received;
-        let missing = Missing {
+        let missing = MissingLink {
             since: now,
-            ask_at: now.after(ASK_PAUSE_MIN),
+            request_at: now.after(MIN_REQUEST_BACKOFF),
         };
-        self.missing.insert((link.peer, link.their_shard), missing);
+        self.missing.insert((link.peer, link.remote_shard), missing);
         if self.open.iter().all(|other| other.peer != link.peer) {
-            self.places.forget_server(link.peer);
+            self.placements.forget_server(link.peer);
         }
     }
 
-    pub(crate) fn numbered(&self, number: ClientNumber) -> Option<ConnectionId> {
+    pub(crate) fn find_by_number(&self, number: ClientNumber) -> Option<ConnectionId> {
         Some(self.open.iter().find(|link| link.number == number)?.id)
     }
 
     /// Total number of frames sent and received on links.
-    pub(crate) fn frames(&self) -> u64 {
+    pub(crate) fn frame_count(&self) -> u64 {
         self.counts.frames_sent + self.counts.frames_received
     }
 
@@ -298,16 +311,16 @@ impl ReplicaLinks {
     }
 
     #[inline]
-    fn place_of(&self, id: ConnectionId) -> Option<usize> {
+    fn index_of(&self, id: ConnectionId) -> Option<usize> {
         self.open.iter().position(|link| link.id == id)
     }
 }
 
-impl Open {
+impl OpenReplicaLink {
     /// Whether this link leads to `shard` of `peer`. Shard numbers wrap around if the peer has
     /// fewer shards.
     #[inline]
     fn leads_to(&self, peer: Peer, shard: ShardId) -> bool {
-        self.peer == peer && shard.0 % self.their_shards == self.their_shard.0
+        self.peer == peer && shard.0 % self.remote_shard_count == self.remote_shard.0
     }
 }

@@ -9,7 +9,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_protocols::protocol::message::UniformBatch;
-use trunkline_protocols::protocol::route::Groups;
+use trunkline_protocols::protocol::route::QueueGroups;
 use trunkline_protocols::protocol::tail::Tail;
 use trunkline_routing::interest::{Audience, Scope};
 use trunkline_routing::links::LinkKind;
@@ -21,7 +21,7 @@ impl Route {
     pub(super) fn route_in_delivery_batch(
         &mut self,
         account: AccountId,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         subjects: (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         router: &mut Router,
@@ -31,13 +31,13 @@ impl Route {
         }
         let scope = Scope::new(account, Audience::ROUTED);
         let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
-        if (self.batch.as_ref()).is_some_and(|batch| !batch.is_of(scope, sender)) {
-            self.batch = None;
+        if (self.delivery_batch.as_ref()).is_some_and(|batch| !batch.is_for(scope, sender)) {
+            self.delivery_batch = None;
         }
         let batch = self
-            .batch
+            .delivery_batch
             .get_or_insert_with(|| DeliveryBatch::new(scope, sender));
-        router.publish_in_delivery_batch(batch, subjects, tail, &mut self.memo) == Some(true)
+        router.publish_in_delivery_batch(batch, subjects, tail, &mut self.match_cache) == Some(true)
     }
 }
 

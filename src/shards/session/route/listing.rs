@@ -8,28 +8,28 @@ use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, SubjectRules};
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::interest::{Cursor, Entry};
+use trunkline_routing::interest::{LedgerCursor, LedgerEntry};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::interest_updates;
 use trunkline_routing::router::{LinkPolicy, RelayCursor, Router, announcer};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    cursor: Cursor,
+    cursor: LedgerCursor,
     /// The cursor over the subscriptions that this server relays for other links. On a route, it is
     /// `None` until the subscriptions of this server's own clients have been sent.
     relayed: Option<RelayCursor>,
     /// After a reload, the policy under which the last list was sent.
-    before: Option<LinkPolicy>,
-    wanted: Wanted,
+    old_policy: Option<LinkPolicy>,
+    scope: ListingScope,
 }
 
 /// Which subscriptions the remote server may be missing.
 #[derive(Debug, Default)]
-enum Wanted {
+enum ListingScope {
     #[default]
     All,
-    /// Those that were not imported under [`Listing::before`].
+    /// Those that were not imported under [`Listing::old_policy`].
     NewlyImported,
     /// Those that the remote server did not export under the first permissions, but does under the
     /// second.
@@ -46,20 +46,20 @@ impl Listing {
     }
 
     /// For a change of what this server imports.
-    pub(super) fn of_imports(before: LinkPolicy) -> Listing {
+    pub(super) fn for_import_change(old_policy: LinkPolicy) -> Listing {
         Listing {
-            before: Some(before),
-            wanted: Wanted::NewlyImported,
+            old_policy: Some(old_policy),
+            scope: ListingScope::NewlyImported,
             ..Listing::default()
         }
     }
 
     /// For a change of what the remote server exports.
-    pub(super) fn of_exports(before: Option<&Rules>, now: Option<&Rules>) -> Listing {
-        let both = compiled(before).zip(compiled(now));
+    pub(super) fn for_export_change(old: Option<&Rules>, new: Option<&Rules>) -> Listing {
+        let old_and_new = compile_rules(old).zip(compile_rules(new));
         Listing {
-            wanted: both.map_or(Wanted::All, |both| {
-                Wanted::NewlyExported(Box::new(both.into()))
+            scope: old_and_new.map_or(ListingScope::All, |old_and_new| {
+                ListingScope::NewlyExported(Box::new(old_and_new.into()))
             }),
             ..Listing::default()
         }
@@ -69,31 +69,31 @@ impl Listing {
     /// and keeps the older policy.
     pub(super) fn merged(self, next: Listing) -> Listing {
         Listing {
-            before: self.before.or(next.before),
+            old_policy: self.old_policy.or(next.old_policy),
             ..Listing::default()
         }
     }
 
     /// Sends the next pattern over the link. Returns `false` at the end.
-    pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
+    pub(super) fn send_next(&mut self, slot: Slot, router: &mut Router) -> bool {
         if let Some(cursor) = &mut self.relayed {
             return interest_updates::send_next_relayed_interest(
                 router,
                 slot,
                 cursor,
-                self.before.as_ref(),
+                self.old_policy.as_ref(),
             );
         }
-        let before = self.before.as_ref();
+        let old = self.old_policy.as_ref();
         let mut steps = 0;
-        let is_skipped = |entry: Entry<'_>| match &self.wanted {
-            Wanted::All => false,
-            Wanted::NewlyImported => {
-                before.is_some_and(|before| before.imports(entry.account, entry.pattern))
+        let is_skipped = |entry: LedgerEntry<'_>| match &self.scope {
+            ListingScope::All => false,
+            ListingScope::NewlyImported => {
+                old.is_some_and(|old| old.imports(entry.account, entry.pattern))
             }
-            Wanted::NewlyExported(both) => {
-                let [before, now] = &**both;
-                steps += 2 * (before.subscribe_check_cost() + now.subscribe_check_cost());
+            ListingScope::NewlyExported(permissions) => {
+                let [old, new] = &**permissions;
+                steps += 2 * (old.subscribe_check_cost() + new.subscribe_check_cost());
                 // nats-server ignores the queue group, and allows more wildcards.
                 // Each subscription is checked both without and with its queue group.
                 let verdicts = |rules: &Permissions| {
@@ -102,11 +102,11 @@ impl Listing {
                 let is_literal = Pattern::new(entry.pattern).is_some_and(Pattern::is_literal);
                 // Skip a subscription that was already exported, or a literal one that still is
                 // not.
-                verdicts(before) == [true; 2] || is_literal && verdicts(now) == [false; 2]
+                verdicts(old) == [true; 2] || is_literal && verdicts(new) == [false; 2]
             }
         };
         let has_more =
-            announcer::send_next_interest(router, slot, &mut self.cursor, before, is_skipped);
+            announcer::send_next_interest(router, slot, &mut self.cursor, old, is_skipped);
         router.charge(steps);
         self.relayed = (!has_more && router.links.relays()).then(RelayCursor::default);
         has_more || self.relayed.is_some()
@@ -114,7 +114,7 @@ impl Listing {
 }
 
 /// Compiles another server's export rules. `None` if one of the subjects is invalid.
-fn compiled(rules: Option<&Rules>) -> Option<Permissions> {
+fn compile_rules(rules: Option<&Rules>) -> Option<Permissions> {
     let Rules { allow, deny } = rules.cloned().unwrap_or_default();
     let is_valid = |entry: &String| {
         let subject = entry.split_ascii_whitespace().next();

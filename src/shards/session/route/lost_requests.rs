@@ -6,26 +6,29 @@
 
 use crate::session::port::is_for_session_stores;
 use trunkline_base::budget::price;
-use trunkline_jetstream::stream::{NO_RESPONDERS, answer_to_lost_publish};
+use trunkline_jetstream::stream::{NO_RESPONDERS, lost_publish_ack};
 use trunkline_protocols::events::client_info::FAST_BATCH_SUFFIX;
 use trunkline_routing::router::{RequestKind, Router};
 use trunkline_routing::services::Services;
 
 /// Responds to the next few lost requests, if any are due.
-pub(crate) fn answer_lost_requests(router: &mut Router, services: &mut Services) {
-    let mut unknown = None;
+pub(crate) fn respond_to_lost_requests(router: &mut Router, services: &mut Services) {
+    let mut publish_response = None;
     for lost in router.take_lost_requests() {
-        router.charge(price::LOOK_UP);
+        router.charge(price::LOOKUP);
         // Skip reply subjects on which an error could be mistaken for a request or an ack. Also
         // skip fast batches, in which most messages get no response of their own.
-        let to = &*lost.reply;
-        if to.starts_with(b"$JS.") || is_for_session_stores(to) || to.ends_with(FAST_BATCH_SUFFIX) {
+        let reply = &*lost.reply;
+        if reply.starts_with(b"$JS.")
+            || is_for_session_stores(reply)
+            || reply.ends_with(FAST_BATCH_SUFFIX)
+        {
             continue;
         }
         let (headers, payload): (&[u8], &[u8]) = match lost.kind {
-            RequestKind::Publish => (b"", unknown.get_or_insert_with(answer_to_lost_publish)),
+            RequestKind::Publish => (b"", publish_response.get_or_insert_with(lost_publish_ack)),
             RequestKind::Ack | RequestKind::DirectGet => (NO_RESPONDERS, b""),
         };
-        services.say(router, lost.account, to, headers, payload);
+        services.publish_server_message(router, lost.account, reply, headers, payload);
     }
 }

@@ -12,23 +12,23 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
-use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
+use trunkline_protocols::protocol::mqtt::copies::{CopyState, may_have_copies};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
-use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
-use trunkline_protocols::protocol::route::{Groups, delivery};
-use trunkline_protocols::protocol::tail::Parts;
-use trunkline_routing::interest::{Audience, Memo, Scope};
+use trunkline_protocols::protocol::route::marks::{ReplyMark, may_be_marked};
+use trunkline_protocols::protocol::route::{QueueGroups, delivery};
+use trunkline_protocols::protocol::tail::TailParts;
+use trunkline_routing::interest::{Audience, CacheHint, Scope};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::{message_origin, reply_routes};
-use trunkline_routing::router::{Published, Publisher, Router, Sender, Shown, Unwatched};
+use trunkline_routing::router::{Published, Publisher, Router, Sender, ShownSubject, Unwatched};
 use trunkline_routing::services::is_measured;
 
 /// The kind of a message that crosses into another account.
 #[derive(Clone, Copy)]
-pub(super) enum Way<'a> {
+pub(super) enum CrossingKind<'a> {
     Plain,
-    Shown(&'a [u8]),
+    Delivery(&'a [u8]),
     Traced,
 }
 
@@ -41,7 +41,7 @@ impl Route {
         account: &[u8],
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         let mut count = uniform.count;
@@ -54,9 +54,9 @@ impl Route {
             } else {
                 self.publish_unmarked(account, uniform, shared, groups, context)
             };
-            if context.router.links.awaits_answers() {
-                let from = (self.endpoint.id.slot, account);
-                context.router.record_responses(from, first, count);
+            if context.router.links.awaits_responses() {
+                let source = (self.endpoint.id.slot, account);
+                context.router.record_responses(source, first, count);
             }
             let traffic = context
                 .router
@@ -68,13 +68,13 @@ impl Route {
         } else {
             context.router.counters.dropped_no_interest += count as u64;
             let text = format!("Unknown account {} for a routed message", quoted(account));
-            self.endpoint.log_seldom(&text, context);
+            self.endpoint.log_rate_limited(&text, context);
             let failure = failures::dropped(
                 "unknown_account",
                 "another server sent them in an account that this server does not have",
             );
             self.endpoint
-                .count(failure.times(count as u64).with_detail(&text), context);
+                .record_failure(failure.with_count(count as u64).with_detail(&text), context);
             context.router.charge(price::ERROR);
         }
         context.router.charge(count * price::OPERATION);
@@ -96,13 +96,14 @@ impl Route {
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let marked = Mark::split(message.subject).filter(|_| self.kind == LinkKind::GatewayIn);
-        let (Some((to, subject)), Ok(account)) = (marked, std::str::from_utf8(account)) else {
+        let marked = ReplyMark::split(message.subject).filter(|_| self.kind == LinkKind::GatewayIn);
+        let (Some((reply_mark, subject)), Ok(account)) = (marked, std::str::from_utf8(account))
+        else {
             return false;
         };
-        context.router.charge(price::LOOK_UP);
+        context.router.charge(price::LOOKUP);
         // A Trunkline server has already sent the reply to the other recipients.
-        let subject = if self.facts.is_trunkline {
+        let subject = if self.info.is_trunkline {
             subject
         } else {
             message.subject
@@ -111,7 +112,9 @@ impl Route {
             subject,
             ..*message
         };
-        context.router.forward_reply(account, to, &message, None)
+        context
+            .router
+            .forward_reply(account, reply_mark, &message, None)
     }
 
     /// Publishes messages that carry no reply mark. Returns the number handled before the budget
@@ -122,22 +125,22 @@ impl Route {
         account: AccountId,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         if self.kind.is_leaf() {
-            if let Some(copied) = self.forbidden_copies(account, uniform, context.router) {
-                return self.publish_without_copies(account, uniform, copied, groups, context);
+            if let Some(copy_state) = self.forbidden_copies(account, uniform, context.router) {
+                return self.publish_without_copies(account, uniform, copy_state, groups, context);
             }
-            return self.publish_of_leaf(account, uniform, shared, groups, context);
+            return self.publish_from_leaf(account, uniform, shared, groups, context);
         }
         let router = &mut *context.router;
         let services = &mut *context.services;
         let first = &uniform.first;
         if is_measured(first.reply()) {
-            services.note_arrival(router, account, first.reply());
+            services.record_arrival(router, account, first.reply());
         }
-        if context.settings.system == Some(account) && services.is_half(first.subject) {
+        if context.settings.system == Some(account) && services.is_remote_half(first.subject) {
             services.handle_remote_half(router, first.payload());
             return 1;
         }
@@ -152,14 +155,16 @@ impl Route {
         account: AccountId,
         uniform: &UniformBatch<'_>,
         router: &Router,
-    ) -> Option<Copied> {
+    ) -> Option<CopyState> {
         // An MQTT message always has headers.
         uniform.first.header_len?;
-        let terms = &router.links.get(self.endpoint.id.slot)?.terms;
+        let policy = &router.links.get(self.endpoint.id.slot)?.policy;
         let subject = uniform.first.subject;
-        (terms.permissions.is_some() && may_have_copies(uniform) && terms.imports(account, subject))
-            .then(|| terms.incoming_copy(account, subject))
-            .filter(|copied| *copied != Copied::Along)
+        (policy.permissions.is_some()
+            && may_have_copies(uniform)
+            && policy.imports(account, subject))
+        .then(|| policy.incoming_copy(account, subject))
+        .filter(|copy_state| *copy_state != CopyState::Forwarded)
     }
 
     /// Publishes MQTT messages with a header that tells local sessions not to expect copies.
@@ -169,29 +174,31 @@ impl Route {
         &mut self,
         account: AccountId,
         uniform: &UniformBatch<'_>,
-        copied: Copied,
-        groups: Groups<'_>,
+        copy_state: CopyState,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         self.warn_of_missing_copy(account, &uniform.first, context);
         let payload_max = context.settings.payload_max;
-        let own = self.own_size_limit();
-        let mut done = 0;
-        for one in uniform.singly() {
-            context.router.charge(one.first.tail.len() / price::COPIED);
+        let limit = self.local_size_limit();
+        let mut count = 0;
+        for single in uniform.iter_single() {
+            context
+                .router
+                .charge(single.first.tail.len() / price::COPIED_BYTES_PER_STEP);
             let mut tail = Vec::new();
-            let noted = copied.note(&one.first, &mut tail);
-            let noted = noted.filter(|noted| {
-                noted.size() <= payload_max && own.is_none_or(|own| own.admits(noted))
+            let annotated = copy_state.annotate(&single.first, &mut tail);
+            let annotated = annotated.filter(|annotated| {
+                annotated.size() <= payload_max && limit.is_none_or(|limit| limit.allows(annotated))
             });
-            let one = UniformBatch::of_one(noted.unwrap_or(one.first));
-            self.publish_of_leaf(account, &one, None, groups, context);
-            done += 1;
+            let single = UniformBatch::single(annotated.unwrap_or(single.first));
+            self.publish_from_leaf(account, &single, None, groups, context);
+            count += 1;
             if context.router.is_spent() || self.failure.is_some() {
                 break;
             }
         }
-        done
+        count
     }
 
     fn warn_of_missing_copy(
@@ -205,15 +212,15 @@ impl Route {
         if options.mqtt.is_some()
             && Envelope::read(message.headers()).has_copy(message.subject)
             && !delivery::is_ack(message.reply())
-            && (self.facts.edge.as_ref()).is_some_and(|edge| edge.has_jetstream)
-            && !options.has_mqtt_elsewhere(name)
+            && (self.info.edge.as_ref()).is_some_and(|edge| edge.has_jetstream)
+            && !options.has_remote_mqtt_store(name)
         {
             let text = "Persistent MQTT sessions miss the QoS 1 and 2 messages of the other side: \
                         the permissions of this leaf node link do not allow \"$MQTT.>\"";
             context.log.add_rate_limited_for_client(
                 context.now,
                 Level::Warn,
-                self.endpoint.line(text),
+                self.endpoint.log_line(text),
             );
         }
     }
@@ -224,44 +231,48 @@ impl Route {
         &mut self,
         account: AccountId,
         message: &Message<'_>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) {
         let name = context.settings.accounts.name(account);
         let router = &mut *context.router;
         let slot = self.endpoint.id.slot;
-        router.charge(price::LOOK_UP + message.tail.len() / price::COPIED);
-        let (to, subject) = Mark::split(message.subject).unzip();
-        let own = router.links.own_mark();
+        router.charge(price::LOOKUP + message.tail.len() / price::COPIED_BYTES_PER_STEP);
+        let (reply_mark, subject) = ReplyMark::split(message.subject).unzip();
+        let local_mark = router.links.local_mark();
         let is_leaf = self.kind.is_leaf();
-        let to = to.filter(|_| !is_leaf);
+        let reply_mark = reply_mark.filter(|_| !is_leaf);
         let is_from_gateway = self.kind == LinkKind::GatewayIn;
         // A Trunkline server has already sent the reply to the other recipients.
-        let is_usual = is_from_gateway && self.facts.is_trunkline;
-        if let Some(to) = to {
-            if own.is_none_or(|own| own.cluster() != to.cluster()) {
+        let is_from_trunkline = is_from_gateway && self.info.is_trunkline;
+        if let Some(reply_mark) = reply_mark {
+            if local_mark.is_none_or(|local_mark| local_mark.cluster() != reply_mark.cluster()) {
                 // No failure: the requester is in another cluster, which gets its own copy.
                 router.counters.dropped_no_interest += 1;
                 return;
             }
-            if is_from_gateway && !is_usual && router.forward_reply(name, to, message, None) {
+            if is_from_gateway
+                && !is_from_trunkline
+                && router.forward_reply(name, reply_mark, message, None)
+            {
                 return;
             }
         }
-        let (mark, reply) = Mark::split(message.reply()).unzip();
+        let (reply_to_mark, reply) = ReplyMark::split(message.reply()).unzip();
         let subject = subject.unwrap_or(message.subject);
         let reply = reply.unwrap_or_else(|| message.reply());
         if may_be_marked(subject) || may_be_marked(reply) {
             router.counters.dropped_no_interest += 1;
             return self
                 .endpoint
-                .count(failures::misaddressed(subject), context);
+                .record_failure(failures::misaddressed(subject), context);
         }
         // Ignore a mark from an inbound leaf node. Routes would forward it, which would let the
         // leaf node direct replies to a cluster of its choice.
-        let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
-        if let Some(mark) = mark {
-            reply_routes::begin_reply_route(router, slot, account, reply, mark);
+        let reply_to_mark =
+            reply_to_mark.filter(|_| self.kind != LinkKind::Spoke || self.info.is_dialled);
+        if let Some(reply_to_mark) = reply_to_mark {
+            reply_routes::start_reply_route(router, slot, account, reply, reply_to_mark);
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let unmarked = Message::write(
@@ -271,27 +282,29 @@ impl Route {
             message.payload(),
             &mut tail,
         );
-        message_origin::set_mark(context.router, mark);
-        if to.is_some() && !is_usual {
+        message_origin::set_mark(context.router, reply_to_mark);
+        if reply_mark.is_some() && !is_from_trunkline {
             self.publish_mapped(account, subject, &unmarked, context);
         } else {
             self.publish_unmarked(
                 account,
-                &UniformBatch::of_one(unmarked),
+                &UniformBatch::single(unmarked),
                 None,
                 groups,
                 context,
             );
         }
         // The requester's server may not have announced its subscription to this one yet.
-        if let Some(to) = to.filter(|_| is_usual && self.is_plain(groups)) {
+        if let Some(reply_mark) =
+            reply_mark.filter(|_| is_from_trunkline && self.includes_plain_subs(groups))
+        {
             let message = Message {
                 subject,
                 ..*message
             };
             context
                 .router
-                .forward_reply(name, to, &message, Some(account));
+                .forward_reply(name, reply_mark, &message, Some(account));
         }
         message_origin::set_mark(context.router, None);
     }
@@ -305,9 +318,9 @@ impl Route {
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) {
-        let (reply, shown) = delivery::split_reply(message.reply()).unzip();
+        let (reply, stored_subject) = delivery::split_reply(message.reply()).unzip();
         let mut tail = Vec::new();
-        let mut memo = Memo::default();
+        let mut match_cache = CacheHint::default();
         let headers = message.headers();
         let payload = message.payload();
         let message = reply.map_or(*message, |it| {
@@ -319,11 +332,11 @@ impl Route {
             Some(_) => Sender::link(router.lanes.shard(), self.endpoint.id),
             None => Sender::server(router.lanes.shard()),
         };
-        let publisher = |memo| Publisher {
+        let publisher = |match_cache| Publisher {
             sender,
             scope: Scope::published(account),
             echo: true,
-            memo,
+            hint: match_cache,
         };
         if let Some(journal) = context.traces.journal() {
             let describe = |detail| {
@@ -331,26 +344,28 @@ impl Route {
                 let info = user.map(|it| it.info(detail, context.settings, context.status));
                 info.unwrap_or_default()
             };
-            let publisher = publisher(&mut memo);
+            let publisher = publisher(&mut match_cache);
             services.publish_traced(router, Some(journal), publisher, &message, None, &describe);
             return;
         }
-        if router.publish_for_stream(publisher(&mut memo), message, shown) != Published::Imported {
+        if router.publish_for_stream(publisher(&mut match_cache), message, stored_subject)
+            != Published::Imported
+        {
             return;
         }
-        let mut memo = Memo::default();
-        match self.leaf.as_ref().filter(|_| shown.is_none()) {
+        let mut match_cache = CacheHint::default();
+        match self.leaf.as_ref().filter(|_| stored_subject.is_none()) {
             Some(leaf) => {
                 let describe = |detail| leaf.user().info(detail, context.settings, context.status);
                 services.publish(
                     router,
-                    publisher(&mut memo),
-                    &UniformBatch::of_one(message),
+                    publisher(&mut match_cache),
+                    &UniformBatch::single(message),
                     None,
                     &describe,
                 )
             }
-            None => services.publish_shown(router, account, sender, &message, shown),
+            None => services.publish_shown(router, account, sender, &message, stored_subject),
         };
     }
 
@@ -362,14 +377,14 @@ impl Route {
         account: AccountId,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         if let Some(parts) = delivery::split_reply(uniform.first.reply()) {
             self.route_delivery(account, &uniform.first, parts, groups, context);
             1
         } else if uniform.first.header_len.is_some()
-            && traces::may_ask_for_trace(account, uniform, context)
+            && traces::may_request_trace(account, uniform, context)
         {
             self.route_with_trace_check(account, uniform, shared, groups, context)
         } else if is_small_reply(uniform)
@@ -393,24 +408,30 @@ impl Route {
         account: AccountId,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        let plain = self.is_plain(groups);
+        let includes_plain = self.includes_plain_subs(groups);
         let publisher = self.publisher(account, context.router);
-        let routed =
-            (context.router).publish_routed(publisher, uniform, shared, groups, plain, Unwatched);
-        for one in uniform
-            .singly()
+        let routed = (context.router).publish_routed(
+            publisher,
+            uniform,
+            shared,
+            groups,
+            includes_plain,
+            Unwatched,
+        );
+        for single in uniform
+            .iter_single()
             .take(routed.count)
             .take_while(|_| routed.is_response)
         {
-            self.cross(
+            self.forward_to_other_accounts(
                 account,
-                &one.first,
+                &single.first,
                 shared,
-                routed.is_reached,
-                Way::Plain,
+                routed.has_recipient,
+                CrossingKind::Plain,
                 context,
             );
         }
@@ -422,15 +443,15 @@ impl Route {
         &mut self,
         account: AccountId,
         message: &Message<'_>,
-        (reply, shown): (&[u8], &[u8]),
-        groups: Groups<'_>,
+        (reply, stored_subject): (&[u8], &[u8]),
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) {
         let router = &mut *context.router;
-        router.charge(message.tail.len() / price::COPIED);
+        router.charge(message.tail.len() / price::COPIED_BYTES_PER_STEP);
         let headers = message.headers();
         let payload = message.payload();
-        let parts = Parts {
+        let parts = TailParts {
             reply,
             headers,
             payload,
@@ -438,7 +459,7 @@ impl Route {
         if self.route_in_delivery_batch(
             account,
             groups,
-            (message.subject, Some(shown)),
+            (message.subject, Some(stored_subject)),
             &parts,
             router,
         ) {
@@ -446,17 +467,24 @@ impl Route {
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let message = Message::write(message.subject, reply, headers, payload, &mut tail);
-        let uniform = UniformBatch::of_one(message);
-        let plain = self.is_plain(groups);
+        let uniform = UniformBatch::single(message);
+        let includes_plain = self.includes_plain_subs(groups);
         let publisher = self.publisher(account, router);
-        let routed = router.publish_routed(publisher, &uniform, None, groups, plain, Shown(shown));
+        let routed = router.publish_routed(
+            publisher,
+            &uniform,
+            None,
+            groups,
+            includes_plain,
+            ShownSubject(stored_subject),
+        );
         if routed.is_response {
-            self.cross(
+            self.forward_to_other_accounts(
                 account,
                 &message,
                 None,
-                routed.is_reached,
-                Way::Shown(shown),
+                routed.has_recipient,
+                CrossingKind::Delivery(stored_subject),
                 context,
             );
         }
@@ -464,31 +492,38 @@ impl Route {
 
     /// Forwards a message that was delivered in its own account into other accounts.
     #[cold]
-    pub(super) fn cross(
+    pub(super) fn forward_to_other_accounts(
         &mut self,
         account: AccountId,
         message: &Message<'_>,
         shared: Option<&Bytes>,
-        is_reached: bool,
-        way: Way<'_>,
+        is_delivered: bool,
+        kind: CrossingKind<'_>,
         context: &mut Context<'_>,
     ) {
         let router = &mut *context.router;
         let services = &mut *context.services;
-        let (shown, journal) = match way {
-            Way::Plain => (None, None),
-            Way::Shown(shown) => (Some(shown), None),
-            Way::Traced => (None, context.traces.journal()),
+        let (stored_subject, journal) = match kind {
+            CrossingKind::Plain => (None, None),
+            CrossingKind::Delivery(stored_subject) => (Some(stored_subject), None),
+            CrossingKind::Traced => (None, context.traces.journal()),
         };
         let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
-        match (&self.leaf, shown) {
+        match (&self.leaf, stored_subject) {
             (Some(leaf), _) => {
                 let describe = |detail| leaf.user().info(detail, context.settings, context.status);
-                let from = (account, sender, is_reached);
-                services.cross_from_leaf(router, from, message, shown, &describe, journal);
+                let source = (account, sender, is_delivered);
+                services.cross_from_leaf(
+                    router,
+                    source,
+                    message,
+                    stored_subject,
+                    &describe,
+                    journal,
+                );
             }
-            (None, Some(shown)) => {
-                services.respond_shown_from_link(router, account, sender, message, shown)
+            (None, Some(stored_subject)) => {
+                services.respond_shown_from_link(router, account, sender, message, stored_subject)
             }
             (None, None) => {
                 services.respond_from_link(router, account, sender, message, shared, journal)
@@ -498,8 +533,8 @@ impl Route {
 
     /// Whether a message with these groups is also for plain subscriptions.
     #[inline]
-    pub(super) fn is_plain(&self, groups: Groups<'_>) -> bool {
-        groups.is_empty() || !self.facts.is_trunkline || groups.repetitions() == 0
+    pub(super) fn includes_plain_subs(&self, groups: QueueGroups<'_>) -> bool {
+        groups.is_empty() || !self.info.is_trunkline || groups.repetitions() == 0
     }
 
     #[inline]
@@ -513,7 +548,7 @@ impl Route {
             sender: Sender::link(router.lanes.shard(), self.endpoint.id),
             scope: Scope::new(account, audience),
             echo: true,
-            memo: &mut self.memo,
+            hint: &mut self.match_cache,
         }
     }
 
@@ -524,13 +559,16 @@ impl Route {
         name: &[u8],
         context: &mut Context<'_>,
     ) -> Option<AccountId> {
-        match &self.account {
-            Some((last, account)) if last == name => Some(*account),
+        match &self.cached_account {
+            Some((cached_name, account)) if cached_name == name => Some(*account),
             _ => {
-                context.router.charge(price::LOOK_UP);
-                let pinned = self.facts.share.pinned_account().map(str::as_bytes);
-                let account = context.settings.accounts.named(pinned.unwrap_or(name))?;
-                self.account = Some((name.to_vec(), account));
+                context.router.charge(price::LOOKUP);
+                let pinned = self.info.share.pinned_account().map(str::as_bytes);
+                let account = context
+                    .settings
+                    .accounts
+                    .find_by_name(pinned.unwrap_or(name))?;
+                self.cached_account = Some((name.to_vec(), account));
                 Some(account)
             }
         }

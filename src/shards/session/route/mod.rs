@@ -44,6 +44,7 @@ mod lost_requests;
 mod messages;
 mod monitoring;
 mod opening;
+mod peer_monitor;
 mod pings;
 mod publish_batch;
 mod remote_interest;
@@ -53,7 +54,6 @@ mod sizes;
 mod system_api;
 mod traces;
 mod twins;
-mod watch;
 
 use super::carry::{Carry, Ingest};
 use super::close::CloseReason;
@@ -64,10 +64,11 @@ use crate::session::failures;
 use bytes::Bytes;
 use leaf::Leaf;
 use listing::Listing;
-pub(crate) use lost_requests::answer_lost_requests;
+pub(crate) use lost_requests::respond_to_lost_requests;
+use peer_monitor::PeerMonitor;
 use pings::Pings;
 pub use pings::SendQueue;
-use remote_interest::{Ignored, RemoteInterest};
+use remote_interest::{IgnoreReason, RemoteInterest};
 pub(crate) use route_move::DepartedLink;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -81,34 +82,33 @@ use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_protocols::protocol::route::greeting::GATEWAY_GOSSIP;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
-use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
+use trunkline_protocols::protocol::route::{InterestOp, QueueGroups, RouteOp};
 use trunkline_protocols::wire::tls::revocation;
 use trunkline_routing::auth::LoginFailure;
-use trunkline_routing::interest::Memo;
-use trunkline_routing::links::{Family, LinkKind};
+use trunkline_routing::interest::CacheHint;
 use trunkline_routing::links::{LinkCloseReason, LinkCommand, LinkEvent, LinkInfo};
+use trunkline_routing::links::{LinkFamily, LinkKind};
 use trunkline_routing::router::relay::{message_origin, reply_routes};
 use trunkline_routing::router::{
-    DeliveryBatch, FOREIGN_VOTES, PublishBatchBackoff, Router, Touched, Traffic, link_directory,
-    link_move,
+    DeliveryBatch, DirtyInterest, NATS_META_VOTE_SUBJECT, PublishBatchBackoff, Router, Traffic,
+    link_directory, link_move,
 };
-use watch::Watch;
 
 /// Maximum `INFO` bytes that a server may send between two pings. Another thread processes them.
-const INFO_BYTES_MAX: usize = 4 << 20;
+const MAX_INFO_BYTES: usize = 4 << 20;
 /// Outbox size above which sending the subscription list pauses.
-const LISTING_BYTES_MAX: usize = 1 << 20;
+const MAX_LISTING_BACKLOG: usize = 1 << 20;
 const LISTING_PAUSE: Duration = Duration::from_millis(2);
 /// Delay of the first ping, as in nats-server. A Trunkline server is pinged immediately, since its
 /// `PONG` signals that the link is synced.
-const FIRST_PING_AFTER: Duration = Duration::from_secs(1);
+const FIRST_PING_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Route {
     endpoint: Endpoint,
-    facts: LinkInfo,
+    info: LinkInfo,
     kind: LinkKind,
-    stage: Stage,
+    state: LinkState,
     leaf: Option<Leaf>,
     /// The link must be closed for this reason.
     failure: Option<CloseReason>,
@@ -119,32 +119,32 @@ pub struct Route {
     listing: Option<Listing>,
     /// After the link has moved between shards, the subscriptions to announce to the remote server
     /// again.
-    touched: Touched,
+    changed_names: DirtyInterest,
     /// When incremental work resumes.
-    works_at: Now,
+    work_at: Now,
     pings: Pings,
-    watch: Watch,
+    monitor: PeerMonitor,
     /// Number of `PONG`s that are waiting for the end of the listing.
     pongs_owed: u64,
     /// The account name in the last control line, and the account that it resolved to.
-    account: Option<(Vec<u8>, AccountId)>,
-    memo: Memo,
+    cached_account: Option<(Vec<u8>, AccountId)>,
+    match_cache: CacheHint,
     /// The destination of the last delivery or reply in the input being handled.
-    batch: Option<DeliveryBatch>,
+    delivery_batch: Option<DeliveryBatch>,
     /// A scratch buffer for rewriting the tail (everything after the subject) of a non-canonical
     /// message.
-    tail: Vec<u8>,
+    tail_buffer: Vec<u8>,
     received: Traffic,
     active_at: Now,
     /// The `INFO` bytes received since the last ping.
     info_bytes: usize,
-    fronts: [api_subscriptions::Fronts; 2],
+    api_subscriptions: [api_subscriptions::ApiSubscriptions; 2],
     /// Number of dropped messages that have been logged.
     drops_logged: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LinkState {
     /// The shard is not prepared for links yet. The link buffers its input, and sends nothing.
     Waiting,
     Open,
@@ -157,7 +157,7 @@ enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteRecord {
     /// Includes the latest round-trip time.
-    pub facts: LinkInfo,
+    pub info: LinkInfo,
     pub started_at: Now,
     pub active_at: Now,
     pub pending: usize,
@@ -187,8 +187,8 @@ impl RemoteSubscription {
 
 impl Route {
     /// Executes a command from the cluster membership.
-    pub fn follow(&mut self, order: &LinkCommand, context: &mut Context<'_>) -> Handled {
-        match order {
+    pub fn handle_command(&mut self, command: &LinkCommand, context: &mut Context<'_>) -> Handled {
+        match command {
             LinkCommand::Send(line) => self.send(line, context),
             LinkCommand::Close(LinkCloseReason::Replaced) => {
                 return Err(CloseReason::DuplicateRoute);
@@ -225,7 +225,7 @@ impl Route {
 
     /// Applies the remote server's subscriptions that were waiting for these new or changed
     /// accounts.
-    pub fn note_accounts(
+    pub fn handle_accounts_changed(
         &mut self,
         accounts: impl Iterator<Item = AccountId>,
         context: &mut Context<'_>,
@@ -234,23 +234,26 @@ impl Route {
             let name = context.settings.accounts.name(account);
             self.remote_interest.handle_account_added(name);
         }
-        self.work(context);
+        self.run_pending_work(context);
     }
 
     /// Continues passing the link's subscriptions to shards that are preparing for links. Returns
     /// `true` if there is nothing more to pass on for now.
-    pub fn inform_readers(&mut self, context: &mut Context<'_>) -> bool {
-        self.stage != Stage::Open || self.remote_interest.inform_some(context.router)
+    pub fn sync_readers(&mut self, context: &mut Context<'_>) -> bool {
+        self.state != LinkState::Open || self.remote_interest.sync_readers(context.router)
     }
 
     /// Handles a measurement of the send queue, counting its progress as a write. The kernel only
     /// reports a socket as writable once a third of its buffer is free. On a slow link, that takes
     /// longer than the write deadline, even though bytes are flowing.
-    pub fn note_send_queue(&mut self, queue: SendQueue, context: &mut Context<'_>) {
-        self.watch.note_send_queue(queue, context.now);
-        if self.pings.note_send_queue(queue) {
+    pub fn handle_send_queue(&mut self, queue: SendQueue, context: &mut Context<'_>) {
+        self.monitor.record_send_queue(queue, context.now);
+        if self.pings.handle_send_queue(queue) {
             // An empty write counts as progress against the write deadline.
-            context.router.outboxes.sent(self.endpoint.id.slot, 0);
+            context
+                .router
+                .outboxes
+                .record_sent(self.endpoint.id.slot, 0);
         }
     }
 
@@ -259,7 +262,7 @@ impl Route {
         let outboxes = &router.outboxes;
         let sent_at = outboxes.delivered_at(slot).unwrap_or(Now::ZERO);
         RouteRecord {
-            facts: self.facts.clone(),
+            info: self.info.clone(),
             started_at: self.endpoint.started_at,
             active_at: self.active_at.max(sent_at),
             pending: outboxes.pending(slot),
@@ -267,7 +270,7 @@ impl Route {
             sent: outboxes.traffic(slot),
             dropped: router.links.get(slot).map_or(0, |link| link.dropped),
             flushed: self.pings.trips_done,
-            subscriptions: self.remote_interest.own_count(),
+            subscriptions: self.remote_interest.direct_count(),
         }
     }
 
@@ -279,31 +282,31 @@ impl Route {
         count: u32,
         router: &Router,
     ) -> (Vec<RemoteSubscription>, Option<u32>) {
-        let mut found = Vec::new();
+        let mut subscriptions = Vec::new();
         let applied = self.remote_interest.applied();
-        let next = applied.describe(&router.interest, from, count, |account, pattern, queue| {
+        let next = applied.scan(&router.interest, from, count, |account, pattern, queue| {
             let pattern = pattern.into();
             let queue = queue.into();
-            found.push(RemoteSubscription {
+            subscriptions.push(RemoteSubscription {
                 account,
                 pattern,
                 queue,
             });
         });
-        (found, next)
+        (subscriptions, next)
     }
 
-    fn handle(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
+    fn handle_op(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
         context.router.charge(price::OPERATION);
         match op {
             RouteOp::Messages { account, uniform } => {
-                self.publish(account, &uniform, None, Groups::default(), context);
+                self.publish(account, &uniform, None, QueueGroups::default(), context);
             }
             RouteOp::NonCanonicalMessage { origin, .. }
-            | RouteOp::Interest(Announced { origin, .. })
+            | RouteOp::Interest(InterestOp { origin, .. })
                 if !origin.is_empty() && self.kind != LinkKind::Route =>
             {
-                return Err(self.refuse("Unknown Protocol Operation", context));
+                return Err(self.reject("Unknown Protocol Operation", context));
             }
             RouteOp::NonCanonicalMessage {
                 origin,
@@ -311,22 +314,22 @@ impl Route {
                 groups,
                 message,
             } => {
-                let mut tail = std::mem::take(&mut self.tail);
-                let uniform = UniformBatch::of_one(message.canonicalize_tail(&mut tail));
+                let mut tail = std::mem::take(&mut self.tail_buffer);
+                let uniform = UniformBatch::single(message.canonicalize_tail(&mut tail));
                 context
                     .router
-                    .charge(uniform.first.tail.len() / price::COPIED);
+                    .charge(uniform.first.tail.len() / price::COPIED_BYTES_PER_STEP);
                 message_origin::set_origin(context.router, origin);
                 self.publish(account, &uniform, None, groups, context);
                 message_origin::set_origin(context.router, b"");
                 if tail.capacity() <= BATCH_BYTES {
-                    self.tail = tail;
+                    self.tail_buffer = tail;
                 }
             }
-            RouteOp::Interest(announced) => return self.note_interest(announced, context),
+            RouteOp::Interest(update) => return self.handle_interest(update, context),
             RouteOp::Ping => {
                 self.pongs_owed += 1;
-                self.answer_ping(context);
+                self.send_owed_pong(context);
             }
             RouteOp::Pong => self.handle_pong(context),
             RouteOp::Info(json) => return self.handle_remote_info(json, context),
@@ -335,30 +338,32 @@ impl Route {
                 return self.handle_remote_error(text, context);
             }
             RouteOp::Err(text) => {
-                let text = format!("{} Error {}", self.noun(), String::from_utf8_lossy(text));
+                let text = format!(
+                    "{} Error {}",
+                    self.kind_name(),
+                    String::from_utf8_lossy(text)
+                );
                 self.log_close_reason(&text, context);
                 return Err(CloseReason::ParseError);
             }
-            RouteOp::Connect(_) => return Err(self.refuse("CONNECT on an open route", context)),
+            RouteOp::Connect(_) => return Err(self.reject("CONNECT on an open route", context)),
         }
         Ok(())
     }
 
-    fn note_interest(&mut self, announced: Announced<'_>, context: &mut Context<'_>) -> Handled {
-        let account = self.account_named(announced.account, context);
+    fn handle_interest(&mut self, update: InterestOp<'_>, context: &mut Context<'_>) -> Handled {
+        let account = self.account_named(update.account, context);
         match account {
             // An inbound gateway is never sent messages.
             _ if self.kind == LinkKind::GatewayIn => return Ok(()),
             Some(account) if self.kind.is_leaf() => {
-                self.handle_leaf_interest(account, announced, context)?
+                self.handle_leaf_interest(account, update, context)?
             }
-            _ => self.handle_peer_interest(account, announced, context),
+            _ => self.handle_peer_interest(account, update, context),
         }
-        if let Some(account) =
-            account.filter(|_| announced.weight > 0 && announced.queue.is_empty())
-        {
+        if let Some(account) = account.filter(|_| update.weight > 0 && update.queue.is_empty()) {
             let slot = self.endpoint.id.slot;
-            reply_routes::replace_reply_routes(context.router, slot, account, announced.pattern);
+            reply_routes::replace_reply_routes(context.router, slot, account, update.pattern);
         }
         Ok(())
     }
@@ -366,78 +371,80 @@ impl Route {
     fn handle_peer_interest(
         &mut self,
         account: Option<AccountId>,
-        announced: Announced<'_>,
+        update: InterestOp<'_>,
         context: &mut Context<'_>,
     ) {
-        if !self.sets_aside(&announced, context) {
-            self.apply_interest_of_peer(account, announced, context);
+        if !self.defer_api_subscription(&update, context) {
+            self.apply_peer_interest(account, update, context);
         }
     }
 
-    fn apply_interest_of_peer(
+    fn apply_peer_interest(
         &mut self,
         account: Option<AccountId>,
-        announced: Announced<'_>,
+        update: InterestOp<'_>,
         context: &mut Context<'_>,
     ) {
-        let terms = &context.settings.links(&self.facts).terms;
+        let policy = &context.settings.link_settings(&self.info).policy;
         // The JetStream of a remote nats-server cluster is not part of this one.
-        if self.kind == LinkKind::GatewayOut && announced.pattern == FOREIGN_VOTES {
-            if announced.weight > 0 && account.is_some() && account == terms.replicates_in {
+        if self.kind == LinkKind::GatewayOut && update.pattern == NATS_META_VOTE_SUBJECT {
+            if update.weight > 0 && account.is_some() && account == policy.replication_account {
                 let text = "A nats-server with JetStream is behind this gateway. Only one \
                             implementation may run JetStream in a super-cluster: turn it off on \
                             one side";
-                self.endpoint.log_seldom(text, context);
+                self.endpoint.log_rate_limited(text, context);
             }
             return;
         }
         // An account that is not loaded yet is not the system account.
-        let judged_as = account.unwrap_or(AccountId::GLOBAL);
-        if announced.weight > 0 && !terms.exports(judged_as, announced.pattern, announced.queue) {
+        let effective_account = account.unwrap_or(AccountId::GLOBAL);
+        if update.weight > 0 && !policy.exports(effective_account, update.pattern, update.queue) {
             context.router.charge(price::PERMISSION);
             return context.log.debug(|| {
-                let pattern = quoted(announced.pattern);
+                let pattern = quoted(update.pattern);
                 let text =
                     format!("Can not export {pattern}, ignoring remote subscription request");
-                self.endpoint.line(&text)
+                self.endpoint.log_line(&text)
             });
         }
-        let pinned = self.facts.share.pinned_account();
-        let announced = Announced {
-            account: pinned.map_or(announced.account, str::as_bytes),
-            ..announced
+        let pinned = self.info.share.pinned_account();
+        let update = InterestOp {
+            account: pinned.map_or(update.account, str::as_bytes),
+            ..update
         };
-        let is_first = account.is_none() && !self.remote_interest.keeps_any_of(announced.account);
-        let noted = self
+        let is_new_unloaded_account =
+            account.is_none() && !self.remote_interest.tracks_account(update.account);
+        let result = self
             .remote_interest
-            .note(&announced, account, context.router);
-        if is_first && noted.is_ok() && announced.weight > 0 {
-            self.want_account(announced.account, context);
+            .handle_update(&update, account, context.router);
+        if is_new_unloaded_account && result.is_ok() && update.weight > 0 {
+            self.request_account_load(update.account, context);
         }
-        self.log_ignored(noted, context);
+        self.log_ignored(result, context);
     }
 
     /// Requests the loading of an account whose subscriptions a route has announced. Other clusters
     /// may dial only this server, so this server must represent the whole cluster, even in accounts
     /// where it has no client.
-    fn want_account(&self, name: &[u8], context: &mut Context<'_>) {
+    fn request_account_load(&self, name: &[u8], context: &mut Context<'_>) {
         let options = &context.settings.options;
         if self.kind == LinkKind::Route && options.gateway.is_some() && options.trust().is_some() {
             let name = String::from_utf8_lossy(name).into_owned();
-            context.requests.wanted_accounts.push(name);
+            context.requests.accounts_to_load.push(name);
         }
     }
 
-    fn log_ignored(&self, noted: Result<(), Ignored>, context: &mut Context<'_>) {
-        if let Err(why) = noted {
+    fn log_ignored(&self, result: Result<(), IgnoreReason>, context: &mut Context<'_>) {
+        if let Err(reason) = result {
             context.router.charge(price::ERROR);
-            let text = format!("A subscription of the remote server is ignored: {why}");
-            self.endpoint.log_seldom(&text, context);
-            let failure = failures::refused_subscription(
+            let text = format!("A subscription of the remote server is ignored: {reason}");
+            self.endpoint.log_rate_limited(&text, context);
+            let failure = failures::rejected_subscription(
                 "link_limit",
                 "a subscription of another server is ignored",
             );
-            self.endpoint.count(failure.with_detail(&text), context);
+            self.endpoint
+                .record_failure(failure.with_detail(&text), context);
         }
     }
 
@@ -445,32 +452,33 @@ impl Route {
         context.router.charge(price::CONNECT + json.len());
 
         let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
-            return Err(self.refuse("Invalid INFO", context));
+            return Err(self.reject("Invalid INFO", context));
         };
         // A gateway sends this command for each account, but all accounts are treated alike.
         if self.kind == LinkKind::GatewayOut && info.gateway_cmd > GATEWAY_GOSSIP {
             return Ok(());
         }
         self.info_bytes += size_of::<RouteInfo>() + json.len();
-        if self.info_bytes > INFO_BYTES_MAX {
-            return Err(self.refuse("Too many INFO protocols", context));
+        if self.info_bytes > MAX_INFO_BYTES {
+            return Err(self.reject("Too many INFO protocols", context));
         }
         self.handle_size_limit(&info, context);
-        let is_own = self.kind == LinkKind::Route && info.server_id == self.facts.server_id;
-        if is_own && info.route_acc_add_reqid.is_empty() && info.gateway_cmd == 0 {
-            self.facts.import.clone_from(&info.import);
-            if self.facts.export != info.export {
+        let is_from_peer = self.kind == LinkKind::Route && info.server_id == self.info.server_id;
+        if is_from_peer && info.route_acc_add_reqid.is_empty() && info.gateway_cmd == 0 {
+            self.info.import.clone_from(&info.import);
+            if self.info.export != info.export {
                 // The remote server ignored the subscriptions that it did not export before.
-                let listing = Listing::of_exports(self.facts.export.as_ref(), info.export.as_ref());
-                self.facts.export.clone_from(&info.export);
-                self.list_again(listing, context);
+                let listing =
+                    Listing::for_export_change(self.info.export.as_ref(), info.export.as_ref());
+                self.info.export.clone_from(&info.export);
+                self.restart_listing(listing, context);
             }
         }
         self.report(LinkEvent::Info(info), context);
         Ok(())
     }
 
-    fn answer_ping(&mut self, context: &mut Context<'_>) {
+    fn send_owed_pong(&mut self, context: &mut Context<'_>) {
         if self.listing.is_none() {
             self.pongs_owed -= 1;
             context.router.charge(price::OPERATION);
@@ -480,18 +488,18 @@ impl Route {
 
     fn handle_pong(&mut self, context: &mut Context<'_>) {
         if let Some(sent_at) = self.pings.sent_at.take() {
-            self.facts.round_trip = round_trip(sent_at, context.now);
+            self.info.round_trip = round_trip(sent_at, context.now);
             let link = context.router.links.get_mut(self.endpoint.id.slot);
             if let Some(edge) = link.and_then(|link| link.edge.as_mut()) {
-                edge.round_trip = self.facts.round_trip;
+                edge.round_trip = self.info.round_trip;
             }
             // Each shard picks the nearest gateway for a queue group.
             if self.kind == LinkKind::GatewayOut {
-                link_directory::share_link(context.router, self.endpoint.id.slot);
+                link_directory::publish_link(context.router, self.endpoint.id.slot);
             }
             self.choose_compression(context);
         }
-        if self.pings.note_pong() && self.pings.answered == 1 {
+        if self.pings.record_pong() && self.pings.pongs == 1 {
             self.report(LinkEvent::Synced, context);
         }
         self.advance_flush(context);
@@ -500,23 +508,29 @@ impl Route {
     /// Chooses the compression level again, from the round-trip time (with `s2_auto`) and the
     /// current configuration. Only a new link can gain or lose S2 framing.
     fn choose_compression(&mut self, context: &mut Context<'_>) {
-        let facts = &mut self.facts;
+        let info = &mut self.info;
         let options = &context.settings.options;
-        let own = match self.kind {
-            LinkKind::Route => options.cluster.as_ref().map(|own| own.compression),
-            _ if facts.is_dialled => None,
-            _ => options.leafnodes.as_ref().map(|own| own.compression),
+        let configured = match self.kind {
+            LinkKind::Route => options
+                .cluster
+                .as_ref()
+                .map(|configured| configured.compression),
+            _ if info.is_dialled => None,
+            _ => options
+                .leafnodes
+                .as_ref()
+                .map(|configured| configured.compression),
         };
-        let chosen = own.map_or(Compression::Off, |own| {
-            own.agreed(facts.compression, facts.round_trip)
+        let chosen = configured.map_or(Compression::Off, |configured| {
+            configured.negotiate(info.compression, info.round_trip)
         });
-        if chosen != facts.compression && chosen != Compression::Off {
-            facts.compression = chosen;
-            let is_on = chosen != Compression::Uncompressed;
+        if chosen != info.compression && chosen != Compression::Off {
+            info.compression = chosen;
+            let is_compressed = chosen != Compression::Uncompressed;
             context
                 .requests
                 .compressions
-                .push((self.endpoint.id, is_on));
+                .push((self.endpoint.id, is_compressed));
         }
     }
 
@@ -529,56 +543,60 @@ impl Route {
     }
 
     fn advance_flush(&mut self, context: &mut Context<'_>) {
-        if self.listing.is_none() && self.pings.begin_trip() {
+        if self.listing.is_none() && self.pings.start_trip() {
             self.send_ping(context);
         }
     }
 
     fn send_ping(&mut self, context: &mut Context<'_>) {
-        self.pings.note_ping(context.now);
+        self.pings.record_ping(context.now);
         self.send(reply::PING, context);
     }
 
-    fn list_again(&mut self, listing: Listing, context: &mut Context<'_>) {
+    fn restart_listing(&mut self, listing: Listing, context: &mut Context<'_>) {
         self.listing = Some(match self.listing.take() {
             Some(unfinished) => unfinished.merged(listing),
             None => listing,
         });
-        self.work_soon(context);
+        self.schedule_work(context);
     }
 
-    fn work_soon(&mut self, context: &mut Context<'_>) {
-        self.works_at = context.now;
+    fn schedule_work(&mut self, context: &mut Context<'_>) {
+        self.work_at = context.now;
         context.requests.changed.push(self.endpoint.id);
     }
 
     /// Continues incremental work, as far as the budget, the lanes and the outbox allow.
-    fn work(&mut self, context: &mut Context<'_>) {
+    fn run_pending_work(&mut self, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
-        self.works_at = loop {
+        self.work_at = loop {
             let router = &mut *context.router;
-            if self.stage != Stage::Open {
+            if self.state != LinkState::Open {
                 break Now::NEVER;
-            } else if !self.touched.is_empty() {
-                link_move::resend_changed_interest(router, slot, &mut self.touched);
-            } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_imported) {
-                self.renew_imported(context);
-            } else if self.remote_interest.has_to_apply(router) {
+            } else if !self.changed_names.is_empty() {
+                link_move::resend_changed_interest(router, slot, &mut self.changed_names);
+            } else if self
+                .leaf
+                .as_ref()
+                .is_some_and(|leaf| leaf.has_stale_imports)
+            {
+                self.refresh_imported(context);
+            } else if self.remote_interest.has_pending_work(router) {
                 if router.lanes.is_congested() {
                     break context.now.after(LISTING_PAUSE);
                 }
                 let applied = self.remote_interest.apply_next(router);
                 self.log_ignored(applied, context);
             } else if let Some(listing) = &mut self.listing {
-                if router.outboxes.pending(slot) > LISTING_BYTES_MAX {
+                if router.outboxes.pending(slot) > MAX_LISTING_BACKLOG {
                     break context.now.after(LISTING_PAUSE);
                 }
-                if !listing.tell_next(slot, router) {
+                if !listing.send_next(slot, router) {
                     self.listing = None;
                     self.advance_flush(context);
                 }
             } else if self.pongs_owed > 0 {
-                self.answer_ping(context);
+                self.send_owed_pong(context);
             } else {
                 break Now::NEVER;
             }
@@ -590,26 +608,26 @@ impl Route {
 
     /// Logs why the link is being closed, and sends the reason to the remote server.
     #[cold]
-    fn refuse(&self, why: &str, context: &mut Context<'_>) -> CloseReason {
-        self.log_close_reason(why, context);
-        self.send(format!("-ERR '{why}'\r\n").as_bytes(), context);
+    fn reject(&self, reason: &str, context: &mut Context<'_>) -> CloseReason {
+        self.log_close_reason(reason, context);
+        self.send(format!("-ERR '{reason}'\r\n").as_bytes(), context);
         CloseReason::ProtocolViolation
     }
 
     /// Logs an error that ends the link.
-    fn log_close_reason(&self, why: &str, context: &mut Context<'_>) {
+    fn log_close_reason(&self, reason: &str, context: &mut Context<'_>) {
         match self.kind {
-            LinkKind::Route => self.log(Level::Error, why, context),
-            _ => self.give_up(why, leaf::pause_after(why), context),
+            LinkKind::Route => self.log(Level::Error, reason, context),
+            _ => self.abandon_dial(reason, leaf::redial_delay(reason), context),
         }
     }
 
     /// The name of this kind of link in the log.
-    fn noun(&self) -> &'static str {
+    fn kind_name(&self) -> &'static str {
         match self.kind.family() {
-            Family::Routes => "Route",
-            Family::Leafs => "Leafnode",
-            Family::Gateways => "Gateway",
+            LinkFamily::Routes => "Route",
+            LinkFamily::Leafs => "Leafnode",
+            LinkFamily::Gateways => "Gateway",
         }
     }
 
@@ -620,22 +638,22 @@ impl Route {
         }
     }
 
-    fn report(&self, news: LinkEvent, context: &mut Context<'_>) {
+    fn report(&self, event: LinkEvent, context: &mut Context<'_>) {
         // The thread that creates links does not know about inbound leaf nodes.
-        if self.facts.is_dialled || !self.kind.is_leaf() {
-            context.requests.links.push((self.endpoint.number, news));
+        if self.info.is_dialled || !self.kind.is_leaf() {
+            context.requests.links.push((self.endpoint.number, event));
         }
     }
 
     fn log(&self, level: Level, text: &str, context: &mut Context<'_>) {
-        context.log.add(level, self.endpoint.line(text));
+        context.log.add(level, self.endpoint.log_line(text));
     }
 
     #[cold]
     fn trace(&self, op: &[u8], context: &mut Context<'_>) {
         let line = op.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let text = format!("<<- [{}]", String::from_utf8_lossy(line.trim_ascii_end()));
-        context.log.trace(|| self.endpoint.line(&text));
+        context.log.trace(|| self.endpoint.log_line(&text));
     }
 }
 
@@ -645,77 +663,84 @@ impl Ingest for Route {
     }
 
     fn is_open(&self) -> bool {
-        self.stage != Stage::Waiting
+        self.state != LinkState::Waiting
     }
 
     fn buffer_while_paused(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
-        self.keep_early(bytes, context)
+        self.buffer_early(bytes, context)
     }
 
-    fn handle_all(
+    fn handle_operations(
         &mut self,
         bytes: &[u8],
-        whole: Option<&Bytes>,
+        shared_buf: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason> {
         let limits = RouteLimits {
-            names_accounts: self.facts.share.pinned_account().is_none(),
-            payload: match self.own_size_limit() {
+            has_account_field: self.info.share.pinned_account().is_none(),
+            payload_max: match self.local_size_limit() {
                 Some(limit) => limit.size_max(),
                 // An outbound gateway carries no incoming messages.
                 None if self.kind == LinkKind::GatewayOut => 0,
-                None => context.settings.links(&self.facts).terms.pending_max,
+                None => {
+                    context
+                        .settings
+                        .link_settings(&self.info)
+                        .policy
+                        .pending_max
+                }
             },
-            takes_uniform_batches: whole.is_none() && !context.log.trace,
+            uniform_batches: shared_buf.is_none() && !context.log.trace,
         };
-        let mut tries = PublishBatchBackoff::default();
-        let mut taken = 0;
+        let mut backoff = PublishBatchBackoff::default();
+        let mut consumed = 0;
         let received_before = self.received.messages;
-        self.batch = None;
-        while taken < bytes.len() {
-            let (op, len) = match parser::parse_as(&bytes[taken..], &limits, self.kind.is_leaf()) {
+        self.delivery_batch = None;
+        while consumed < bytes.len() {
+            let (op, len) = match parser::parse_as(&bytes[consumed..], &limits, self.kind.is_leaf())
+            {
                 Ok(RouteStep::Op(op, len)) => (op, len),
-                Ok(RouteStep::More(wanted)) => {
-                    self.carry.want(wanted);
+                Ok(RouteStep::Incomplete(needed_len)) => {
+                    self.carry.set_needed_len(needed_len);
                     break;
                 }
-                Err(error) => return Err(self.refuse(&error.to_string(), context)),
+                Err(error) => return Err(self.reject(&error.to_string(), context)),
             };
             if context.log.trace && !matches!(op, RouteOp::Connect(_)) {
-                self.trace(&bytes[taken..], context);
+                self.trace(&bytes[consumed..], context);
             }
             if let RouteOp::Messages { account, uniform } = op {
-                if tries.is_due(&uniform, taken, len, bytes.len()) && limits.takes_uniform_batches {
-                    let start = (&bytes[taken..], account, uniform.first.subject);
-                    let batch = self.publish_batch(start, limits.payload, context);
-                    tries.note(&batch, taken, len);
-                    taken += batch.len;
+                if backoff.is_due(&uniform, consumed, len, bytes.len()) && limits.uniform_batches {
+                    let start = (&bytes[consumed..], account, uniform.first.subject);
+                    let batch = self.publish_batch(start, limits.payload_max, context);
+                    backoff.record_attempt(&batch, consumed, len);
+                    consumed += batch.len;
                     match batch.len {
                         0 => {}
                         _ if context.router.is_spent() => break,
                         _ => continue,
                     }
                 }
-                let shared = whole.map(|whole| whole.slice_ref(uniform.first.tail));
+                let shared = shared_buf.map(|shared_buf| shared_buf.slice_ref(uniform.first.tail));
                 let count = self.publish(
                     account,
                     &uniform,
                     shared.as_ref(),
-                    Groups::default(),
+                    QueueGroups::default(),
                     context,
                 );
-                taken += if count == uniform.count {
+                consumed += if count == uniform.count {
                     len
                 } else {
                     // All messages of a uniform batch have the same length.
                     len / uniform.count * count
                 };
             } else {
-                self.handle(op, context)?;
-                self.batch = None;
-                taken += len;
+                self.handle_op(op, context)?;
+                self.delivery_batch = None;
+                consumed += len;
             }
-            self.check()?;
+            self.take_failure()?;
             if context.router.is_spent() {
                 break;
             }
@@ -723,6 +748,6 @@ impl Ingest for Route {
         if self.received.messages != received_before {
             self.active_at = context.now;
         }
-        Ok(taken)
+        Ok(consumed)
     }
 }

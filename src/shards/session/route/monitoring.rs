@@ -2,24 +2,24 @@
 //! *Control path.*
 
 use super::Route;
-use crate::session::description::Description;
+use crate::session::description::ClientView;
 use std::time::Duration;
 use trunkline_base::ids::ConnectionId;
-use trunkline_routing::interest::Entry;
-use trunkline_routing::router::{LinkName, Traffic};
+use trunkline_routing::interest::LedgerEntry;
+use trunkline_routing::router::{LinkKey, Traffic};
 
 impl Route {
     pub fn id(&self) -> ConnectionId {
         self.endpoint.id
     }
 
-    pub fn name(&self) -> LinkName {
-        self.facts.name()
+    pub fn name(&self) -> LinkKey {
+        self.info.key()
     }
 
     /// Describes a leaf node as a connection with a user.
-    pub fn describe_leaf(&self) -> Option<Description<'_>> {
-        Some(Description {
+    pub fn describe_leaf(&self) -> Option<ClientView<'_>> {
+        Some(ClientView {
             active_at: &self.active_at,
             link: Some(self),
             ..self.leaf.as_ref()?.description()
@@ -30,13 +30,13 @@ impl Route {
     /// leaf node's subscriptions in other accounts come from stream imports.
     pub fn subscriptions_from(
         &self,
-        first: Entry<'_>,
-    ) -> impl Iterator<Item = Entry<'_>> + use<'_> {
+        first: LedgerEntry<'_>,
+    ) -> impl Iterator<Item = LedgerEntry<'_>> + use<'_> {
         self.remote_interest.relayed().iter_from(first)
     }
 
     pub(in crate::session) fn round_trip(&self) -> Duration {
-        self.facts.round_trip
+        self.info.round_trip
     }
 
     pub(in crate::session) fn received(&self) -> Traffic {
@@ -44,6 +44,6 @@ impl Route {
     }
 
     pub(in crate::session) fn subscription_count(&self) -> usize {
-        self.remote_interest.own_count()
+        self.remote_interest.direct_count()
     }
 }

@@ -19,7 +19,7 @@ pub struct SendQueue {
     pub silence: Duration,
     /// The kernel has retransmitted a packet, and is still waiting for the acknowledgement. A zero
     /// window whose probes are answered does not count.
-    pub is_unanswered: bool,
+    pub is_unacked: bool,
 }
 
 #[derive(Debug)]
@@ -30,30 +30,30 @@ pub(super) struct Pings {
     /// When the oldest unanswered `PING` was sent.
     pub(super) sent_at: Option<Now>,
     /// Number of pings that were due since the last byte was received.
-    pub(super) unheard: u32,
+    pub(super) pings_out: u32,
     sent: u64,
-    pub(super) answered: u64,
+    pub(super) pongs: u64,
     /// The numbers of flush round trips requested and completed.
-    trips_wanted: u64,
+    trips_requested: u64,
     pub(super) trips_done: u64,
     /// The number of the `PING` whose flush round trip is in flight.
-    trip: Option<u64>,
+    flush_ping: Option<u64>,
 }
 
 impl Pings {
     /// `has_pinged` is set if this server dialled the route, and so already sent one `PING` in the
     /// handshake.
-    pub(super) fn new(is_dialled: bool, first_at: Now) -> Pings {
+    pub(super) fn new(has_pinged: bool, first_at: Now) -> Pings {
         Pings {
             send_queue: SendQueue::default(),
             next_at: first_at,
             sent_at: None,
-            unheard: 0,
-            sent: u64::from(is_dialled),
-            answered: 0,
-            trips_wanted: 0,
+            pings_out: 0,
+            sent: u64::from(has_pinged),
+            pongs: 0,
+            trips_requested: 0,
             trips_done: 0,
-            trip: None,
+            flush_ping: None,
         }
     }
 
@@ -61,44 +61,47 @@ impl Pings {
     /// sign of life, because the `PING`s are queued behind the backlog and cannot be answered yet.
     /// Without a backlog, acknowledged bytes prove nothing, since the kernel of a stopped process
     /// acknowledges them too.
-    pub(super) fn note_send_queue(&mut self, queue: SendQueue) -> bool {
-        let before = std::mem::replace(&mut self.send_queue, queue);
-        let has_moved = before.unsent > 0 && queue.acked > before.acked;
-        if has_moved {
-            self.unheard = 0;
+    pub(super) fn handle_send_queue(&mut self, queue: SendQueue) -> bool {
+        let previous = std::mem::replace(&mut self.send_queue, queue);
+        let has_progressed = previous.unsent > 0 && queue.acked > previous.acked;
+        if has_progressed {
+            self.pings_out = 0;
         }
-        has_moved
+        has_progressed
     }
 
-    pub(super) fn note_ping(&mut self, now: Now) {
+    pub(super) fn record_ping(&mut self, now: Now) {
         self.sent += 1;
         self.sent_at.get_or_insert(now);
     }
 
     /// Returns whether the `PONG` answers a `PING`.
-    pub(super) fn note_pong(&mut self) -> bool {
-        let is_answer = self.answered < self.sent;
-        self.answered += u64::from(is_answer);
-        let has_ended = self.trip.take_if(|ping| *ping == self.answered).is_some();
-        self.trips_done += u64::from(has_ended);
-        is_answer
+    pub(super) fn record_pong(&mut self) -> bool {
+        let is_response = self.pongs < self.sent;
+        self.pongs += u64::from(is_response);
+        let completes_trip = self
+            .flush_ping
+            .take_if(|ping| *ping == self.pongs)
+            .is_some();
+        self.trips_done += u64::from(completes_trip);
+        is_response
     }
 
     /// Starts a flush, which is complete when `trips_done` reaches the returned value.
     pub(super) fn flush(&mut self) -> u64 {
         // A round trip that is already in flight began too early, so it does not count as one of
         // the two.
-        self.trips_wanted = self.trips_done + u64::from(self.trip.is_some()) + 2;
-        self.trips_wanted
+        self.trips_requested = self.trips_done + u64::from(self.flush_ping.is_some()) + 2;
+        self.trips_requested
     }
 
     /// Starts the next flush round trip if one is due. Returns `true` if the caller must now send a
     /// `PING`.
-    pub(super) fn begin_trip(&mut self) -> bool {
-        let begins = self.trip.is_none() && self.trips_done < self.trips_wanted;
-        if begins {
-            self.trip = Some(self.sent + 1);
+    pub(super) fn start_trip(&mut self) -> bool {
+        let should_ping = self.flush_ping.is_none() && self.trips_done < self.trips_requested;
+        if should_ping {
+            self.flush_ping = Some(self.sent + 1);
         }
-        begins
+        should_ping
     }
 }

@@ -13,7 +13,7 @@ use trunkline_protocols::protocol::parser::Limits;
 use trunkline_protocols::protocol::publish_batch::{PublishBatchReader, RouteVerbs};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::PublishBatchTaken;
+use trunkline_routing::router::ConsumedBatch;
 use trunkline_routing::tracing::request::TraceRequest;
 
 /// The size of the verb, two spaces and the line end.
@@ -25,38 +25,38 @@ impl Route {
     #[inline(never)]
     pub(super) fn publish_batch(
         &mut self,
-        (bytes, name, subject): (&[u8], &[u8], &[u8]),
+        (bytes, account_name, subject): (&[u8], &[u8], &[u8]),
         payload_max: usize,
         context: &mut Context<'_>,
-    ) -> PublishBatchTaken {
+    ) -> ConsumedBatch {
         let settings = context.settings;
-        let account = self.account_named(name, context);
-        let is_plain = |id: &_| self.kind == LinkKind::Route && settings.system != Some(*id);
-        let Some(account) = account.filter(is_plain) else {
-            return PublishBatchTaken::default();
+        let account = self.account_named(account_name, context);
+        let allows_batches = |id: &_| self.kind == LinkKind::Route && settings.system != Some(*id);
+        let Some(account) = account.filter(allows_batches) else {
+            return ConsumedBatch::default();
         };
-        let traces_contexts =
+        let account_traces =
             (settings.accounts.get(account)).is_some_and(|it| it.message_trace.is_some());
         // Deliveries, measured requests and requests from other clusters have reserved reply
         // subjects.
-        let admits = |message: &Message<'_>, _: &mut Budget| {
+        let is_batchable = |message: &Message<'_>, _: &mut Budget| {
             !is_reserved_reply(message.reply())
                 && (message.header_len.is_none()
-                    || !TraceRequest::may_be_in(message.headers(), traces_contexts))
+                    || !TraceRequest::may_be_in(message.headers(), account_traces))
         };
         let limits = Limits {
-            control_line: LINE_BYTES_MAX.saturating_sub(name.len() + FRAME_BYTES),
+            control_line: LINE_BYTES_MAX.saturating_sub(account_name.len() + FRAME_BYTES),
             payload: payload_max,
             headers: true,
         };
-        let reader = PublishBatchReader::new(bytes, RouteVerbs(name), limits);
+        let reader = PublishBatchReader::new(bytes, RouteVerbs(account_name), limits);
         let router = &mut *context.router;
         let publisher = self.publisher(account, router);
-        let taken = router.publish_batch(publisher, subject, reader, admits);
-        let of_account = router.links.traffic_mut(account, self.kind.family());
-        of_account.received.add(taken.traffic);
-        router.counters.from_links.add(taken.traffic);
-        self.received.add(taken.traffic);
-        taken
+        let consumed = router.publish_batch(publisher, subject, reader, is_batchable);
+        let account_traffic = router.links.traffic_mut(account, self.kind.family());
+        account_traffic.received.add(consumed.traffic);
+        router.counters.from_links.add(consumed.traffic);
+        self.received.add(consumed.traffic);
+        consumed
     }
 }

@@ -19,14 +19,14 @@ use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
-use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
+use trunkline_protocols::protocol::route::{InterestOp, WEIGHT_MAX};
 use trunkline_routing::interest::{
-    Entry, FAR, Interest, LinkInterest, RemoteSubscription, led_subject,
+    FAR, Interest, LedgerEntry, LinkInterest, RemoteSubscription, marker_subject,
 };
-use trunkline_routing::lanes::Move;
+use trunkline_routing::lanes::Migration;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::remote_subscriptions;
-use trunkline_routing::router::{LinkMoveRemainder, Relayed, Router, layer_of, link_move};
+use trunkline_routing::router::{LinkMoveRemainder, RelayedInterest, Router, layer_of, link_move};
 
 /// The memory overhead of one pattern or kept weight, excluding its names. `TOKEN_BYTES` is that of
 /// one token in the trie.
@@ -34,10 +34,10 @@ const ENTRY_BYTES: usize = 128;
 const TOKEN_BYTES: usize = 64;
 
 /// Number of patterns checked against new exports in one step.
-const CHECKED_AT_ONCE: u32 = 64;
+const CHECK_BATCH_SIZE: u32 = 64;
 
 /// Each account is guaranteed `max_interest` divided by this, even on a full link.
-const ASSURED_PART: usize = 1024;
+const GUARANTEED_SHARE_DIVISOR: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct RemoteInterest {
@@ -45,32 +45,32 @@ pub(super) struct RemoteInterest {
     kind: LinkKind,
     applied: LinkInterest,
     /// The part of the interest that was relayed to other links.
-    relayed: Relayed,
+    relayed: RelayedInterest,
     /// The interest that is kept by name, as described in the module documentation.
-    kept: BTreeMap<Name, Origins>,
+    by_name: BTreeMap<InterestKey, OriginWeights>,
     /// The subjects of the streams that the remote server leads.
-    led: Led,
+    led_subjects: LedSubjects,
     /// For each newly added account, the last key of `by_name` that has been applied.
-    to_apply: Vec<Name>,
+    apply_cursors: Vec<InterestKey>,
     /// After a change of the exports, the index of the next pattern to check against them.
-    to_check: Option<u32>,
+    check_cursor: Option<u32>,
     bytes: usize,
     /// The size of the applied interest, by account.
-    bytes_of: BTreeMap<AccountId, usize>,
-    pub(super) bytes_max: usize,
+    bytes_by_account: BTreeMap<AccountId, usize>,
+    pub(super) max_bytes: usize,
 }
 
-type Led = BTreeSet<(AccountId, Box<[u8]>)>;
+type LedSubjects = BTreeSet<(AccountId, Box<[u8]>)>;
 
 /// The interest that the old shard of a link keeps until the move is over.
 #[derive(Debug)]
-pub(super) struct LeftBehind {
+pub(super) struct DepartedInterest {
     applied: LinkInterest,
-    led: Led,
+    led_subjects: LedSubjects,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Name {
+struct InterestKey {
     account: Box<[u8]>,
     pattern: Box<[u8]>,
     queue: Box<[u8]>,
@@ -78,35 +78,35 @@ struct Name {
 
 /// Weights by origin. The remote server's own clients have the empty origin.
 #[derive(Debug, Default)]
-struct Origins {
+struct OriginWeights {
     weights: BTreeMap<Box<[u8]>, u32>,
     sum: u64,
 }
 
 /// Why interest is ignored, for the log.
-pub(super) type Ignored = &'static str;
+pub(super) type IgnoreReason = &'static str;
 
-const TOO_MANY_BYTES: Ignored = "the link exceeds max_interest";
+const TOO_MANY_BYTES: IgnoreReason = "the link exceeds max_interest";
 
 impl RemoteInterest {
     pub(super) fn new(
         link: Slot,
         kind: LinkKind,
         origin: Arc<[u8]>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> RemoteInterest {
         RemoteInterest {
             link,
             kind,
             applied: LinkInterest::new(link, layer_of(kind)),
-            relayed: Relayed::new(kind, origin),
-            to_check: None,
-            kept: BTreeMap::new(),
-            led: BTreeSet::new(),
-            to_apply: Vec::new(),
+            relayed: RelayedInterest::new(kind, origin),
+            check_cursor: None,
+            by_name: BTreeMap::new(),
+            led_subjects: BTreeSet::new(),
+            apply_cursors: Vec::new(),
             bytes: 0,
-            bytes_of: BTreeMap::new(),
-            bytes_max,
+            bytes_by_account: BTreeMap::new(),
+            max_bytes,
         }
     }
 
@@ -114,15 +114,15 @@ impl RemoteInterest {
         &self.applied
     }
 
-    pub(super) fn relayed(&self) -> &Relayed {
+    pub(super) fn relayed(&self) -> &RelayedInterest {
         &self.relayed
     }
 
     /// Number of patterns and queue groups, excluding those that stream imports derived for a leaf
     /// node.
-    pub(super) fn own_count(&self) -> usize {
+    pub(super) fn direct_count(&self) -> usize {
         if self.kind.is_leaf() {
-            self.applied.len().saturating_sub(self.kept.len())
+            self.applied.len().saturating_sub(self.by_name.len())
         } else {
             self.applied.len()
         }
@@ -135,221 +135,236 @@ impl RemoteInterest {
         queue: &[u8],
         router: &Router,
     ) -> bool {
-        let wish = RemoteSubscription {
+        let subscription = RemoteSubscription {
             account,
             pattern,
             queue,
         };
-        self.applied.weight(&router.interest, &wish) > 0
+        self.applied.weight(&router.interest, &subscription) > 0
     }
 
     /// Handles one interest update. `account` is `None` if this server has no account of that name.
-    pub(super) fn note(
+    pub(super) fn handle_update(
         &mut self,
-        announced: &Announced<'_>,
+        update: &InterestOp<'_>,
         account: Option<AccountId>,
         router: &mut Router,
-    ) -> Result<(), Ignored> {
-        let pattern = Pattern::new(announced.pattern).ok_or("its subject is invalid")?;
-        let queue = announced.queue;
-        let wish = account.map(|account| RemoteSubscription {
+    ) -> Result<(), IgnoreReason> {
+        let pattern = Pattern::new(update.pattern).ok_or("its subject is invalid")?;
+        let queue = update.queue;
+        let subscription = account.map(|account| RemoteSubscription {
             account,
             pattern,
             queue,
         });
-        let name = || Name {
-            account: announced.account.into(),
-            pattern: announced.pattern.into(),
+        let name = || InterestKey {
+            account: update.account.into(),
+            pattern: update.pattern.into(),
             queue: queue.into(),
         };
-        let is_kept = !self.kept.is_empty() && self.kept.contains_key(&name());
-        let weight = match wish {
-            Some(_) if announced.origin.is_empty() && !is_kept => announced.weight,
+        let is_tracked = !self.by_name.is_empty() && self.by_name.contains_key(&name());
+        let weight = match subscription {
+            Some(_) if update.origin.is_empty() && !is_tracked => update.weight,
             _ => {
                 router.charge(price::SUBSCRIPTION);
-                self.keep(name(), announced, wish.as_ref(), &router.interest)?
+                self.track_by_name(name(), update, subscription.as_ref(), &router.interest)?
             }
         };
-        let Some(wish) = wish else {
+        let Some(subscription) = subscription else {
             return Ok(());
         };
-        self.apply(&wish, weight, router)?;
+        self.apply(&subscription, weight, router)?;
         remote_subscriptions::relay(
             router,
             &mut self.relayed,
-            entry_of(&wish),
-            announced.origin,
-            announced.weight,
+            entry_of(&subscription),
+            update.origin,
+            update.weight,
         );
         Ok(())
     }
 
     /// Records the weight of one origin. Returns the key's effective weight: that of the remote
     /// server's own clients if they have one, and otherwise the sum over its leaf nodes.
-    fn keep(
+    fn track_by_name(
         &mut self,
-        name: Name,
-        announced: &Announced<'_>,
-        wish: Option<&RemoteSubscription<'_>>,
+        name: InterestKey,
+        update: &InterestOp<'_>,
+        subscription: Option<&RemoteSubscription<'_>>,
         interest: &Interest,
-    ) -> Result<u32, Ignored> {
-        let names = ENTRY_BYTES + name.account.len() + name.pattern.len() + name.queue.len();
-        let mut origins = self.kept.remove(&name).unwrap_or_else(|| {
-            let mut origins = Origins::default();
-            let own = wish.map_or(0, |wish| self.applied.weight(interest, wish));
-            self.bytes += names * usize::from(origins.set(b"", own));
+    ) -> Result<u32, IgnoreReason> {
+        let name_bytes = ENTRY_BYTES + name.account.len() + name.pattern.len() + name.queue.len();
+        let mut origins = self.by_name.remove(&name).unwrap_or_else(|| {
+            let mut origins = OriginWeights::default();
+            let direct_weight = subscription.map_or(0, |subscription| {
+                self.applied.weight(interest, subscription)
+            });
+            self.bytes += name_bytes * usize::from(origins.set(b"", direct_weight));
             origins
         });
-        let bytes = names + announced.origin.len();
-        let was_there = origins.weights.contains_key(announced.origin);
-        let has_room = was_there || announced.weight == 0 || self.bytes + bytes <= self.bytes_max;
-        if has_room {
-            self.bytes += bytes * usize::from(origins.set(announced.origin, announced.weight));
-            self.bytes -= bytes * usize::from(was_there);
+        let bytes = name_bytes + update.origin.len();
+        let existed = origins.weights.contains_key(update.origin);
+        let has_capacity = existed || update.weight == 0 || self.bytes + bytes <= self.max_bytes;
+        if has_capacity {
+            self.bytes += bytes * usize::from(origins.set(update.origin, update.weight));
+            self.bytes -= bytes * usize::from(existed);
         }
-        let sum = origins.weight();
+        let weight = origins.weight();
         if origins.sum > 0 {
-            self.kept.insert(name, origins);
+            self.by_name.insert(name, origins);
         }
-        has_room.then_some(sum).ok_or(TOO_MANY_BYTES)
+        has_capacity.then_some(weight).ok_or(TOO_MANY_BYTES)
     }
 
     fn apply(
         &mut self,
-        wish: &RemoteSubscription<'_>,
+        subscription: &RemoteSubscription<'_>,
         weight: u32,
         router: &mut Router,
-    ) -> Result<(), Ignored> {
-        if let Some(subject) = led_subject(wish.pattern.as_bytes(), wish.queue) {
-            return self.apply_badge(wish.account, subject, weight > 0, router);
+    ) -> Result<(), IgnoreReason> {
+        if let Some(subject) = marker_subject(subscription.pattern.as_bytes(), subscription.queue) {
+            return self.apply_leader_marker(subscription.account, subject, weight > 0, router);
         }
-        let is_exported = self.exports(wish.account, wish.pattern.as_bytes(), wish.queue, router);
+        let is_exported = self.exports(
+            subscription.account,
+            subscription.pattern.as_bytes(),
+            subscription.queue,
+            router,
+        );
         let weight = match weight {
             1.. if !is_exported => 0,
             // `FAR` gives queue members behind a leaf node or gateway a lower priority.
             1.. if self.kind != LinkKind::Route => weight | FAR,
             _ => weight,
         };
-        let tokens = if wish.pattern.is_literal() {
+        let tokens = if subscription.pattern.is_literal() {
             0
         } else {
-            wish.pattern.token_count()
+            subscription.pattern.token_count()
         };
-        let names = wish.pattern.as_bytes().len() + wish.queue.len();
-        let bytes = ENTRY_BYTES + names + tokens * TOKEN_BYTES;
-        let own = self.bytes_of.entry(wish.account).or_default();
-        let is_assured = *own + bytes <= self.bytes_max / ASSURED_PART;
-        let is_full = weight > 0 && self.bytes + bytes > self.bytes_max && !is_assured;
-        if is_full && self.applied.weight(&router.interest, wish) == 0 {
+        let name_bytes = subscription.pattern.as_bytes().len() + subscription.queue.len();
+        let bytes = ENTRY_BYTES + name_bytes + tokens * TOKEN_BYTES;
+        let account_bytes = self
+            .bytes_by_account
+            .entry(subscription.account)
+            .or_default();
+        let is_guaranteed = *account_bytes + bytes <= self.max_bytes / GUARANTEED_SHARE_DIVISOR;
+        let is_full = weight > 0 && self.bytes + bytes > self.max_bytes && !is_guaranteed;
+        if is_full && self.applied.weight(&router.interest, subscription) == 0 {
             return Err(TOO_MANY_BYTES);
         }
-        let was_there =
-            remote_subscriptions::set_link_interest(router, &mut self.applied, wish, weight);
-        let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
-        for sum in [own, &mut self.bytes] {
+        let existed = remote_subscriptions::set_link_interest(
+            router,
+            &mut self.applied,
+            subscription,
+            weight,
+        );
+        let existed = existed.map_err(|_| "there are too many wildcards or queue groups")?;
+        for sum in [account_bytes, &mut self.bytes] {
             *sum += bytes * usize::from(weight > 0);
-            *sum -= bytes * usize::from(was_there);
+            *sum -= bytes * usize::from(existed);
         }
         Ok(())
     }
 
     /// Records whether the remote server leads a stream with this subject. This does not route any
     /// message.
-    fn apply_badge(
+    fn apply_leader_marker(
         &mut self,
         account: AccountId,
         subject: &[u8],
-        leads: bool,
+        is_leader: bool,
         router: &mut Router,
-    ) -> Result<(), Ignored> {
+    ) -> Result<(), IgnoreReason> {
         let key = (account, subject.into());
         let bytes = ENTRY_BYTES + 2 * subject.len();
-        if self.kind != LinkKind::Route || self.led.contains(&key) == leads {
+        if self.kind != LinkKind::Route || self.led_subjects.contains(&key) == is_leader {
             return Ok(());
         }
-        if !leads {
-            self.led.remove(&key);
+        if !is_leader {
+            self.led_subjects.remove(&key);
             self.bytes -= bytes;
-        } else if self.bytes + bytes <= self.bytes_max {
-            self.led.insert(key);
+        } else if self.bytes + bytes <= self.max_bytes {
+            self.led_subjects.insert(key);
             self.bytes += bytes;
         } else {
             return Err(TOO_MANY_BYTES);
         }
-        router.set_leader(account, subject, self.link, leads);
+        router.set_leader(account, subject, self.link, is_leader);
         Ok(())
     }
 
     fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
         let link = router.links.get(self.link);
         // The session has already checked a leaf node's pattern.
-        self.kind.is_leaf() || link.is_none_or(|link| link.terms.exports(account, pattern, queue))
+        self.kind.is_leaf() || link.is_none_or(|link| link.policy.exports(account, pattern, queue))
     }
 
     /// Schedules a recheck after this server's exports have changed. Interest in subjects that are
     /// no longer exported will be removed. The remote server announces it again if they are
     /// exported again.
-    pub(super) fn check_again(&mut self) {
-        self.to_check = Some(0);
+    pub(super) fn schedule_export_check(&mut self) {
+        self.check_cursor = Some(0);
     }
 
     /// Checks a few patterns starting at index `from`, and removes the interest that is not
     /// exported.
-    fn check_some(&mut self, from: u32, router: &mut Router) -> Result<(), Ignored> {
-        let mut refused = Vec::new();
-        let mut steps = CHECKED_AT_ONCE as usize * price::PICK;
+    fn check_exports_from(&mut self, from: u32, router: &mut Router) -> Result<(), IgnoreReason> {
+        let mut rejected = Vec::new();
+        let mut steps = CHECK_BATCH_SIZE as usize * price::QUEUE_PICK;
         let check = |account, pattern: &[u8], queue: &[u8]| {
             steps += price::PERMISSION;
             if !self.exports(account, pattern, queue, router) {
-                refused.push((account, pattern.to_vec(), queue.to_vec()));
+                rejected.push((account, pattern.to_vec(), queue.to_vec()));
             }
         };
-        self.to_check = self
+        self.check_cursor = self
             .applied
-            .describe(&router.interest, from, CHECKED_AT_ONCE, check);
+            .scan(&router.interest, from, CHECK_BATCH_SIZE, check);
         router.charge(steps);
-        for (account, pattern, queue) in &refused {
-            let wish = RemoteSubscription {
+        for (account, pattern, queue) in &rejected {
+            let subscription = RemoteSubscription {
                 account: *account,
-                pattern: Pattern::new(pattern).expect("the pattern was validated when it was announced"),
+                pattern: Pattern::new(pattern)
+                    .expect("the pattern was validated when it was announced"),
                 queue,
             };
-            self.apply(&wish, 0, router)?;
+            self.apply(&subscription, 0, router)?;
         }
         Ok(())
     }
 
     /// Whether any interest is kept by name for this account.
-    pub(super) fn keeps_any_of(&self, account: &[u8]) -> bool {
-        let before_all = Name {
+    pub(super) fn tracks_account(&self, account: &[u8]) -> bool {
+        let first_key = InterestKey {
             account: account.into(),
-            ..Name::default()
+            ..InterestKey::default()
         };
-        self.next_kept(&before_all).is_some()
+        self.next_tracked(&first_key).is_some()
     }
 
     /// Schedules the kept interest of a newly added account to be applied.
     pub(super) fn handle_account_added(&mut self, account: &str) {
-        let before_all = Name {
+        let first_key = InterestKey {
             account: account.as_bytes().into(),
-            ..Name::default()
+            ..InterestKey::default()
         };
-        if self.next_kept(&before_all).is_some() {
-            self.to_apply.push(before_all);
+        if self.next_tracked(&first_key).is_some() {
+            self.apply_cursors.push(first_key);
         }
     }
 
     /// Whether [`RemoteInterest::apply_next`] has something to do.
-    pub(super) fn has_to_apply(&self, router: &Router) -> bool {
-        let owes_readers = router.links.owes_readers(&self.relayed);
-        !self.to_apply.is_empty() || self.to_check.is_some() || owes_readers
+    pub(super) fn has_pending_work(&self, router: &Router) -> bool {
+        let has_unsynced_readers = router.links.has_unsynced_readers(&self.relayed);
+        !self.apply_cursors.is_empty() || self.check_cursor.is_some() || has_unsynced_readers
     }
 
     /// Passes some of the relayed interest to shards that have just started reading it. Returns
     /// `true` once they have all of it.
-    pub(super) fn inform_some(&mut self, router: &mut Router) -> bool {
-        while router.links.owes_readers(&self.relayed) {
-            remote_subscriptions::inform_readers(router, &mut self.relayed);
+    pub(super) fn sync_readers(&mut self, router: &mut Router) -> bool {
+        while router.links.has_unsynced_readers(&self.relayed) {
+            remote_subscriptions::sync_readers(router, &mut self.relayed);
             if router.is_spent() {
                 return false;
             }
@@ -359,70 +374,70 @@ impl RemoteInterest {
 
     /// Performs one step of pending work: passes one name to new readers, checks some patterns
     /// against new exports, or applies one kept name of a new account.
-    pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
-        if router.links.owes_readers(&self.relayed) {
-            remote_subscriptions::inform_readers(router, &mut self.relayed);
+    pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), IgnoreReason> {
+        if router.links.has_unsynced_readers(&self.relayed) {
+            remote_subscriptions::sync_readers(router, &mut self.relayed);
             return Ok(());
         }
-        if let Some(from) = self.to_check {
-            return self.check_some(from, router);
+        if let Some(from) = self.check_cursor {
+            return self.check_exports_from(from, router);
         }
         router.charge(price::SUBSCRIPTION);
-        let last = self.to_apply.pop();
-        let Some((name, origins)) = last.and_then(|last| self.next_kept(&last)) else {
+        let last = self.apply_cursors.pop();
+        let Some((name, origins)) = last.and_then(|last| self.next_tracked(&last)) else {
             return Ok(());
         };
         let name = name.clone();
         let weight = origins.weight();
         let origins = origins.weights.clone();
-        let account = router.interest.accounts().named(&name.account);
-        let mut applied = Ok(());
+        let account = router.interest.accounts().find_by_name(&name.account);
+        let mut result = Ok(());
         if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
-            let wish = RemoteSubscription {
+            let subscription = RemoteSubscription {
                 account,
                 pattern,
                 queue: &name.queue,
             };
-            applied = self.apply(&wish, weight, router);
-            for (origin, weight) in origins.iter().filter(|_| applied.is_ok()) {
+            result = self.apply(&subscription, weight, router);
+            for (origin, weight) in origins.iter().filter(|_| result.is_ok()) {
                 remote_subscriptions::relay(
                     router,
                     &mut self.relayed,
-                    entry_of(&wish),
+                    entry_of(&subscription),
                     origin,
                     *weight,
                 );
             }
         }
-        self.to_apply.push(name);
-        applied
+        self.apply_cursors.push(name);
+        result
     }
 
     /// The kept name that follows `last` in the same account.
-    fn next_kept(&self, last: &Name) -> Option<(&Name, &Origins)> {
-        let mut later = self.kept.range((Bound::Excluded(last), Bound::Unbounded));
-        later
-            .next()
-            .filter(|(name, _)| name.account == last.account)
+    fn next_tracked(&self, last: &InterestKey) -> Option<(&InterestKey, &OriginWeights)> {
+        let mut rest = self
+            .by_name
+            .range((Bound::Excluded(last), Bound::Unbounded));
+        rest.next().filter(|(name, _)| name.account == last.account)
     }
 
     /// Removes interest, as far as the budget allows. Returns whether all of it is gone.
     pub(super) fn end_some(&mut self, router: &mut Router) -> bool {
         while !router.is_spent()
-            && let Some((_, origins)) = self.kept.pop_first()
+            && let Some((_, origins)) = self.by_name.pop_first()
         {
             router.charge(price::OPERATION * origins.weights.len());
         }
         while !router.is_spent()
-            && let Some((account, subject)) = self.led.pop_first()
+            && let Some((account, subject)) = self.led_subjects.pop_first()
         {
             router.set_leader(account, &subject, self.link, false);
         }
-        let has_ended = remote_subscriptions::end_some_link_interest(router, &mut self.applied)
-            && self.led.is_empty();
-        remote_subscriptions::end_some_relayed(router, &mut self.relayed)
+        let has_ended = remote_subscriptions::remove_link_interest(router, &mut self.applied)
+            && self.led_subjects.is_empty();
+        remote_subscriptions::withdraw_relayed(router, &mut self.relayed)
             && has_ended
-            && self.kept.is_empty()
+            && self.by_name.is_empty()
     }
 }
 
@@ -430,44 +445,44 @@ impl RemoteInterest {
 impl RemoteInterest {
     /// Number of entries that a move must recreate.
     pub(super) fn moved_count(&self) -> usize {
-        self.applied.len() + self.led.len()
+        self.applied.len() + self.led_subjects.len()
     }
 
-    pub(super) fn leave(&mut self) -> LeftBehind {
-        let none = LinkInterest::new(self.link, layer_of(self.kind));
-        LeftBehind {
-            applied: std::mem::replace(&mut self.applied, none),
-            led: self.led.clone(),
+    pub(super) fn leave(&mut self) -> DepartedInterest {
+        let empty = LinkInterest::new(self.link, layer_of(self.kind));
+        DepartedInterest {
+            applied: std::mem::replace(&mut self.applied, empty),
+            led_subjects: self.led_subjects.clone(),
         }
     }
 
     pub(super) fn arrive(&mut self, link: Slot, applied: LinkInterest, router: &mut Router) {
         self.link = link;
         self.applied = applied;
-        for (account, subject) in &self.led {
+        for (account, subject) in &self.led_subjects {
             router.set_leader(*account, subject, link, true);
         }
     }
 }
 
-impl LeftBehind {
-    pub(super) fn end(self, moved: Move, router: &mut Router) -> LinkMoveRemainder {
-        for (account, subject) in &self.led {
+impl DepartedInterest {
+    pub(super) fn end(self, moved: Migration, router: &mut Router) -> LinkMoveRemainder {
+        for (account, subject) in &self.led_subjects {
             router.set_leader(*account, subject, moved.old_id.slot, false);
         }
         link_move::finish_link_move(router, moved, self.applied)
     }
 }
 
-fn entry_of<'a>(wish: &RemoteSubscription<'a>) -> Entry<'a> {
-    Entry {
-        account: wish.account,
-        pattern: wish.pattern.as_bytes(),
-        queue: wish.queue,
+fn entry_of<'a>(subscription: &RemoteSubscription<'a>) -> LedgerEntry<'a> {
+    LedgerEntry {
+        account: subscription.account,
+        pattern: subscription.pattern.as_bytes(),
+        queue: subscription.queue,
     }
 }
 
-impl Origins {
+impl OriginWeights {
     /// Sets an origin's weight. Returns whether it is nonzero.
     fn set(&mut self, origin: &[u8], weight: u32) -> bool {
         self.sum -= u64::from(self.weights.remove(origin).unwrap_or(0));
@@ -482,7 +497,7 @@ impl Origins {
     /// which have lower priority.
     fn weight(&self) -> u32 {
         let sum = u32::try_from(self.sum).unwrap_or(u32::MAX).min(WEIGHT_MAX);
-        let of_leafs = if sum > 0 { sum | FAR } else { 0 };
-        self.weights.get(&b""[..]).copied().unwrap_or(of_leafs)
+        let leaf_weight = if sum > 0 { sum | FAR } else { 0 };
+        self.weights.get(&b""[..]).copied().unwrap_or(leaf_weight)
     }
 }

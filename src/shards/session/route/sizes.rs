@@ -21,30 +21,31 @@ use trunkline_routing::router::Oversized;
 impl Route {
     /// This end's limit. `None` for a route or a gateway.
     #[inline]
-    pub(super) fn own_size_limit(&self) -> Option<SizeLimit> {
+    pub(super) fn local_size_limit(&self) -> Option<SizeLimit> {
         let payload_max = self.leaf.as_ref()?.user().member.rules.payload_max;
-        let theirs = self.facts.edge.as_ref()?.size_limit;
+        let remote = self.info.edge.as_ref()?.size_limit;
         Some(SizeLimit {
             payload_max,
-            has_room_to_grow: theirs.is_some_and(|theirs| theirs.has_room_to_grow),
+            allows_header_growth: remote.is_some_and(|remote| remote.allows_header_growth),
         })
     }
 
     /// The remote end's limit. A nats-server leaf node does not report its limit, so this server's
     /// is assumed.
-    pub(super) fn their_size_limit(&self, settings: &Settings) -> SizeLimit {
-        let told = self.facts.edge.as_ref().and_then(|edge| edge.size_limit);
-        told.unwrap_or_else(|| SizeLimit::strict(settings.payload_max))
+    pub(super) fn remote_size_limit(&self, settings: &Settings) -> SizeLimit {
+        let reported = self.info.edge.as_ref().and_then(|edge| edge.size_limit);
+        reported.unwrap_or_else(|| SizeLimit::strict(settings.payload_max))
     }
 
     /// Sends this end's limit to a Trunkline server, unless it equals `last_sent`.
-    pub(super) fn send_size_limit(&mut self, told: usize, context: &mut Context<'_>) {
-        let own = self.own_size_limit();
+    pub(super) fn send_size_limit(&mut self, last_sent: usize, context: &mut Context<'_>) {
+        let local = self.local_size_limit();
         // Only a Trunkline server allows header growth.
-        let own = own.filter(|own| own.has_room_to_grow && own.payload_max != told);
-        if let Some((own, leaf)) = own.zip(self.leaf.as_mut()) {
+        let local =
+            local.filter(|local| local.allows_header_growth && local.payload_max != last_sent);
+        if let Some((local, leaf)) = local.zip(self.leaf.as_mut()) {
             let info = RouteInfo {
-                trunkline_max_payload: own.payload_max,
+                trunkline_max_payload: local.payload_max,
                 ..leaf.client().leaf_info(context)
             };
             self.send(&info.line(), context);
@@ -53,11 +54,13 @@ impl Route {
 
     /// Handles an `INFO` from [`Route::send_size_limit`].
     pub(super) fn handle_size_limit(&mut self, info: &RouteInfo, context: &mut Context<'_>) {
-        let limit = SizeLimit::of_trunkline(info.trunkline_max_payload);
+        let limit = SizeLimit::from_trunkline(info.trunkline_max_payload);
         let link = context.router.links.get_mut(self.endpoint.id.slot);
-        let border = link.and_then(|link| link.terms.border.as_mut());
-        if let (Some(limit), Some(border), Some(edge)) = (limit, border, &mut self.facts.edge) {
-            border.size_limit = limit;
+        let leaf_policy = link.and_then(|link| link.policy.leaf.as_mut());
+        if let (Some(limit), Some(leaf_policy), Some(edge)) =
+            (limit, leaf_policy, &mut self.info.edge)
+        {
+            leaf_policy.size_limit = limit;
             edge.size_limit = Some(limit);
         }
     }
@@ -70,18 +73,18 @@ impl Route {
             quoted(&oversized.subject),
             oversized.payload_max
         );
-        let why = "they exceed the max_payload of a leaf node or a hub";
+        let reason = "they exceed the max_payload of a leaf node or a hub";
         let detail = format!(
             "It has {} bytes, and {} accepts {}",
-            oversized.size, self.facts.server_name, oversized.payload_max
+            oversized.size, self.info.server_name, oversized.payload_max
         );
-        let failure = failures::dropped("link_max_payload", why).times(oversized.count);
+        let failure = failures::dropped("link_max_payload", reason).with_count(oversized.count);
         let failure = failure
-            .of_message(&oversized.subject, b"")
+            .with_message(&oversized.subject, b"")
             .with_detail(&detail);
-        self.endpoint.count(failure, context);
+        self.endpoint.record_failure(failure, context);
         let key = "Dropped a message for max_payload";
-        let line = self.endpoint.line(&text);
+        let line = self.endpoint.log_line(&text);
         context
             .log
             .add_rate_limited(context.now, Level::Error, key, line);

@@ -11,10 +11,10 @@ use trunkline_base::budget::price;
 use trunkline_base::failures::Outcome;
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, NOT_ENABLED_FOR_ACCOUNT};
-use trunkline_jetstream::failures::of_error;
-use trunkline_jetstream::stream::refusal;
+use trunkline_jetstream::failures::from_error;
+use trunkline_jetstream::stream::error_response;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
-use trunkline_protocols::protocol::route::Groups;
+use trunkline_protocols::protocol::route::QueueGroups;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{Sender, SystemApi};
 use trunkline_routing::services::{NamedAccount, is_for_jetstream};
@@ -24,7 +24,7 @@ impl Route {
     /// both sides need the same domain. If any `default_js_domain` is empty, requests use each
     /// account's own link instead.
     pub(super) fn system_api(&self, settings: &Settings) -> SystemApi {
-        let (Some(leaf), Some(edge)) = (&self.leaf, &self.facts.edge) else {
+        let (Some(leaf), Some(edge)) = (&self.leaf, &self.info.edge) else {
             return SystemApi::Closed;
         };
         let options = &settings.options;
@@ -32,41 +32,43 @@ impl Route {
             && edge.domain == settings.info.domain
             && !options.default_js_domains.values().any(String::is_empty);
         match self.kind {
-            LinkKind::Hub if is_shared && options.asks_hub => SystemApi::Asks,
-            LinkKind::Spoke if is_shared && options.jetstream.is_some() => SystemApi::Answers,
+            LinkKind::Hub if is_shared && options.asks_hub => SystemApi::Sends,
+            LinkKind::Spoke if is_shared && options.jetstream.is_some() => SystemApi::Serves,
             _ => SystemApi::Closed,
         }
     }
 
     /// Passes a leaf node's request to the JetStream of the account that it names.
     #[cold]
-    pub(super) fn take_system_request(
+    pub(super) fn handle_system_request(
         &mut self,
         message: &Message<'_>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) {
         let settings = context.settings;
         let system = settings.accounts.system();
-        let block = message.headers();
-        let steps = price::LOOK_UP + block.len() * price::JSON_BYTE;
+        let headers = message.headers();
+        let steps = price::LOOKUP + headers.len() * price::JSON_BYTE;
         context.router.charge(steps);
         // A leaf node that is a nats-server with JetStream also executes the request itself, so
         // this server drops it.
-        let is_of_other = self.leaf.as_ref().is_none_or(|leaf| leaf.answers_itself);
-        let call = Call::of(message.subject);
-        let is_dropped = is_of_other
-            || !self.is_plain(groups)
+        let is_served_remotely = self.leaf.as_ref().is_none_or(|leaf| leaf.serves_system_api);
+        let call = Call::parse(message.subject);
+        let is_dropped = is_served_remotely
+            || !self.includes_plain_subs(groups)
             || is_for_jetstream(message.reply())
-            || call.as_ref().is_some_and(Call::is_of_asset);
-        let name = match NamedAccount::of(block) {
-            NamedAccount::Name(name) if !is_dropped && name != settings.accounts.name(system) => {
-                name
+            || call.as_ref().is_some_and(Call::is_served_by_asset);
+        let account_name = match NamedAccount::from_headers(headers) {
+            NamedAccount::Name(account_name)
+                if !is_dropped && account_name != settings.accounts.name(system) =>
+            {
+                account_name
             }
             NamedAccount::Name(_) | NamedAccount::None if !is_dropped => {
                 self.dispatch(
                     system,
-                    &UniformBatch::of_one(*message),
+                    &UniformBatch::single(*message),
                     None,
                     groups,
                     context,
@@ -75,29 +77,29 @@ impl Route {
             }
             _ => {
                 context.router.counters.dropped_no_interest += 1;
-                if !is_of_other {
+                if !is_served_remotely {
                     let failure = failures::filtered_by_link(Outcome::Dropped, message.subject);
-                    self.endpoint.count(failure, context);
+                    self.endpoint.record_failure(failure, context);
                 }
                 return;
             }
         };
-        let account = settings.accounts.named(name.as_bytes());
-        let has_streams = |id| {
-            let own = settings.accounts.get(id);
-            own.is_some_and(|own| own.jetstream.is_some())
+        let account = settings.accounts.find_by_name(account_name.as_bytes());
+        let has_jetstream = |id| {
+            let config = settings.accounts.get(id);
+            config.is_some_and(|config| config.jetstream.is_some())
         };
-        let is_loaded_on_demand = settings.options.trust().is_some() && !name.is_empty();
+        let is_loaded_on_demand = settings.options.trust().is_some() && !account_name.is_empty();
         if is_loaded_on_demand {
             // Request the account even if it is already loaded, so that it stays loaded.
-            context.requests.wanted_accounts.push(name);
+            context.requests.accounts_to_load.push(account_name);
         }
         let router = &mut *context.router;
         let services = &mut *context.services;
         let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
         let error = match account {
-            Some(id) if has_streams(id) => {
-                if services.request_in_named(router, id, sender, message) {
+            Some(id) if has_jetstream(id) => {
+                if services.request_in_account(router, id, sender, message) {
                     return;
                 }
                 CLUSTER_NOT_AVAILABLE
@@ -105,13 +107,18 @@ impl Route {
             None if is_loaded_on_demand => CLUSTER_NOT_AVAILABLE,
             _ => NOT_ENABLED_FOR_ACCOUNT,
         };
-        let failure = of_error(Outcome::RefusedRequest, &error).of_message(message.subject, b"");
+        let failure =
+            from_error(Outcome::RejectedRequest, &error).with_message(message.subject, b"");
         match call.filter(|_| !message.reply().is_empty()) {
-            Some(call) => {
-                services.say(router, system, message.reply(), b"", &refusal(&call, error))
-            }
+            Some(call) => services.publish_server_message(
+                router,
+                system,
+                message.reply(),
+                b"",
+                &error_response(&call, error),
+            ),
             None => router.counters.dropped_no_interest += 1,
         }
-        self.endpoint.count(failure, context);
+        self.endpoint.record_failure(failure, context);
     }
 }

@@ -4,7 +4,7 @@
 //! server checks it against the cluster's import permissions (nats-server's `initMsgTrace`).
 
 use super::Route;
-use super::messages::Way;
+use super::messages::CrossingKind;
 use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
@@ -15,38 +15,38 @@ use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::subject::is_publishable;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::quoted;
-use trunkline_protocols::protocol::route::Groups;
+use trunkline_protocols::protocol::route::QueueGroups;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 use trunkline_routing::router::Unwatched;
 use trunkline_routing::tracing::request::{TraceRequest, is_server_subject};
-use trunkline_routing::tracing::{Connection, Traced};
+use trunkline_routing::tracing::{Connection, TracedMessage};
 
 /// What to do with a message that may ask for a trace.
 enum TraceAction {
-    Plain,
+    Untraced,
     Drop,
-    Traced(Box<Traced>),
+    Traced(Box<TracedMessage>),
 }
 
 /// Whether any message of a uniform batch (messages that differ only in their payloads) may ask to
 /// be traced. The batch must have headers.
-pub(super) fn may_ask_for_trace(
+pub(super) fn may_request_trace(
     account: AccountId,
     uniform: &UniformBatch<'_>,
     context: &Context<'_>,
 ) -> bool {
     let account = context.settings.accounts.get(account);
-    let has_context = account.is_some_and(|account| account.message_trace.is_some());
-    let mut all = uniform.singly();
-    all.any(|one| TraceRequest::may_be_in(one.first.headers(), has_context))
+    let account_traces = account.is_some_and(|account| account.message_trace.is_some());
+    let mut messages = uniform.iter_single();
+    messages.any(|single| TraceRequest::may_be_in(single.first.headers(), account_traces))
 }
 
 impl Route {
     /// Describes the link for a trace event.
-    pub fn in_trace(&self) -> Connection {
+    pub fn trace_connection(&self) -> Connection {
         Connection {
             number: self.endpoint.number.0,
-            name: self.facts.server_name.clone(),
+            name: self.info.server_name.clone(),
             link: Some(self.kind.family()),
         }
     }
@@ -59,26 +59,26 @@ impl Route {
         account: AccountId,
         uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        for (one, done) in uniform.singly().zip(1..) {
-            let header_bytes = one.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
+        for (single, count) in uniform.iter_single().zip(1..) {
+            let header_bytes = single.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             let steps = price::ERROR + price::TRACE_HEADER_BYTE * header_bytes;
             context.router.charge(steps);
-            match self.trace_action_for(account, &one.first, context) {
+            match self.trace_action_for(account, &single.first, context) {
                 TraceAction::Drop => {}
-                TraceAction::Plain => {
-                    self.route(account, &one, shared, groups, context);
+                TraceAction::Untraced => {
+                    self.route(account, &single, shared, groups, context);
                 }
                 TraceAction::Traced(traced) => {
-                    context.traces.begin(*traced, context.now);
-                    self.route_traced(account, &one, shared, groups, context);
+                    context.traces.start(*traced, context.now);
+                    self.route_traced(account, &single, shared, groups, context);
                     context.traces.end(context.router);
                 }
             }
             if context.router.is_spent() {
-                return done;
+                return count;
             }
         }
         uniform.count
@@ -92,19 +92,19 @@ impl Route {
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) {
-        let sent = UniformBatch::of_one(Message {
+        let original = UniformBatch::single(Message {
             subject,
             ..*message
         });
-        if is_ack(message.reply()) || !may_ask_for_trace(account, &sent, context) {
+        if is_ack(message.reply()) || !may_request_trace(account, &original, context) {
             return self.publish_to_all(account, message, context);
         }
         context.router.charge(price::ERROR);
-        match self.trace_action_for(account, &sent.first, context) {
+        match self.trace_action_for(account, &original.first, context) {
             TraceAction::Drop => {}
-            TraceAction::Plain => self.publish_to_all(account, message, context),
+            TraceAction::Untraced => self.publish_to_all(account, message, context),
             TraceAction::Traced(traced) => {
-                context.traces.begin(*traced, context.now);
+                context.traces.start(*traced, context.now);
                 if message.subject != subject {
                     context.traces.record_mapping(message.subject);
                 }
@@ -117,28 +117,35 @@ impl Route {
     fn route_traced(
         &mut self,
         account: AccountId,
-        one: &UniformBatch<'_>,
+        single: &UniformBatch<'_>,
         shared: Option<&Bytes>,
-        groups: Groups<'_>,
+        groups: QueueGroups<'_>,
         context: &mut Context<'_>,
     ) {
         let router = &mut *context.router;
         let mut journal = context.traces.journal();
-        let plain = self.is_plain(groups);
+        let includes_plain = self.includes_plain_subs(groups);
         let publisher = self.publisher(account, router);
         let routed = match &mut journal {
-            Some(journal) => {
-                router.publish_routed(publisher, one, shared, groups, plain, &mut **journal)
+            Some(journal) => router.publish_routed(
+                publisher,
+                single,
+                shared,
+                groups,
+                includes_plain,
+                &mut **journal,
+            ),
+            None => {
+                router.publish_routed(publisher, single, shared, groups, includes_plain, Unwatched)
             }
-            None => router.publish_routed(publisher, one, shared, groups, plain, Unwatched),
         };
         if routed.is_response {
-            self.cross(
+            self.forward_to_other_accounts(
                 account,
-                &one.first,
+                &single.first,
                 shared,
-                routed.is_reached,
-                Way::Traced,
+                routed.has_recipient,
+                CrossingKind::Traced,
                 context,
             );
         }
@@ -151,9 +158,9 @@ impl Route {
         context: &mut Context<'_>,
     ) -> TraceAction {
         let Some(request) = TraceRequest::read(message.headers()) else {
-            return TraceAction::Plain;
+            return TraceAction::Untraced;
         };
-        let only = request.is_only();
+        let is_trace_only = request.is_trace_only();
         let accounts = &context.settings.accounts;
         // Without a destination in the request, the account's applies. No sampling is needed here,
         // because the publisher's server has already marked any message that it did not sample.
@@ -161,32 +168,34 @@ impl Route {
             let trace = accounts.get(account)?.message_trace.as_ref()?;
             Some(trace.destination.clone().into_bytes())
         });
-        let is_valid = |to: &Vec<u8>| request.origin_account().is_none() && is_publishable(to);
-        let Some(destination) = destination.filter(is_valid) else {
-            return if only {
+        let is_usable_destination = |subject_bytes: &Vec<u8>| {
+            request.origin_account().is_none() && is_publishable(subject_bytes)
+        };
+        let Some(destination) = destination.filter(is_usable_destination) else {
+            return if is_trace_only {
                 TraceAction::Drop
             } else {
-                TraceAction::Plain
+                TraceAction::Untraced
             };
         };
         let link = context.router.links.get(self.endpoint.id.slot);
         if is_server_subject(&destination, account == accounts.system())
-            || !link.is_some_and(|link| link.terms.imports(account, &destination))
+            || !link.is_some_and(|link| link.policy.imports(account, &destination))
         {
             let text = format!("Publish Violation - Subject {}", quoted(&destination));
-            self.endpoint.log_seldom(&text, context);
-            let failure = failures::forbidden(Outcome::RefusedPublish, &destination);
-            self.endpoint.count(failure, context);
+            self.endpoint.log_rate_limited(&text, context);
+            let failure = failures::forbidden(Outcome::RejectedPublish, &destination);
+            self.endpoint.record_failure(failure, context);
             return TraceAction::Drop;
         }
-        TraceAction::Traced(Box::new(Traced {
+        TraceAction::Traced(Box::new(TracedMessage {
             account,
             destination,
             encoding: request.encoding(),
             headers: request.headers,
             size: message.size(),
-            only,
-            connection: self.in_trace(),
+            trace_only: is_trace_only,
+            connection: self.trace_connection(),
             subject: String::from_utf8_lossy(message.subject).into_owned(),
         }))
     }

@@ -9,7 +9,7 @@
 //! link is newer.
 
 use super::Route;
-use super::leaf::REDIAL_AFTER_CONFIG_ERROR;
+use super::leaf::CONFIG_ERROR_REDIAL_DELAY;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use trunkline_routing::router::OpenLink;
 
 /// The properties that decide between twins.
 #[derive(Clone, Copy, Debug)]
-struct Twin<'a> {
+struct TwinInfo<'a> {
     kind: LinkKind,
     server_name: &'a str,
     remote_account: &'a str,
@@ -31,17 +31,17 @@ struct Twin<'a> {
 
 /// The outcome for the newer of two links. A later variant takes precedence over an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Verdict {
-    Joins,
-    Replaces,
-    Repeats,
-    Loops,
+enum TwinVerdict {
+    Coexist,
+    Replace,
+    Duplicate,
+    Loop,
 }
 
-impl<'a> Twin<'a> {
-    fn of(link: &'a OpenLink) -> Option<Twin<'a>> {
+impl<'a> TwinInfo<'a> {
+    fn from_link(link: &'a OpenLink) -> Option<TwinInfo<'a>> {
         let edge = link.edge.as_ref()?;
-        Some(Twin {
+        Some(TwinInfo {
             kind: link.kind,
             server_name: &edge.server_name,
             remote_account: &edge.remote_account,
@@ -49,21 +49,21 @@ impl<'a> Twin<'a> {
         })
     }
 
-    fn after(self, older: Twin<'_>) -> Verdict {
+    fn verdict_against(self, older: TwinInfo<'_>) -> TwinVerdict {
         // Two links to the same hub cluster are duplicates even if they reach different servers,
         // since both would deliver each message. Links from different spoke servers are not, since
         // each spoke needs its own.
         let is_same_server = older.server_name == self.server_name;
-        let is_alike = older.remote_account == self.remote_account
+        let is_same_target = older.remote_account == self.remote_account
             && !self.remote_account.is_empty()
             && (self.kind == LinkKind::Hub || is_same_server);
         // The old connection may be dead without this server having noticed.
-        let has_dialled_again = is_same_server && !older.is_dialled && !self.is_dialled;
-        match is_alike {
-            _ if older.kind != self.kind => Verdict::Loops,
-            true if has_dialled_again => Verdict::Replaces,
-            true => Verdict::Repeats,
-            false => Verdict::Joins,
+        let has_redialled = is_same_server && !older.is_dialled && !self.is_dialled;
+        match is_same_target {
+            _ if older.kind != self.kind => TwinVerdict::Loop,
+            true if has_redialled => TwinVerdict::Replace,
+            true => TwinVerdict::Duplicate,
+            false => TwinVerdict::Coexist,
         }
     }
 }
@@ -76,18 +76,18 @@ fn opened_at(link: &OpenLink) -> Now {
 ///
 /// # Errors
 /// If `other` replaces `link`.
-fn beside(link: &OpenLink, other: &OpenLink) -> Result<Verdict, CloseReason> {
-    let both = Twin::of(link).zip(Twin::of(other));
-    let Some((own, twin)) = both.filter(|_| other.name() != link.name()) else {
-        return Ok(Verdict::Joins);
+fn compare_links(link: &OpenLink, other: &OpenLink) -> Result<TwinVerdict, CloseReason> {
+    let pair = TwinInfo::from_link(link).zip(TwinInfo::from_link(other));
+    let Some((this, twin)) = pair.filter(|_| other.key() != link.key()) else {
+        return Ok(TwinVerdict::Coexist);
     };
     // `link` is the newer one. The names break a tie.
-    if (opened_at(other), other.name()) < (opened_at(link), link.name()) {
-        return Ok(own.after(twin));
+    if (opened_at(other), other.key()) < (opened_at(link), link.key()) {
+        return Ok(this.verdict_against(twin));
     }
-    match twin.after(own) {
-        Verdict::Replaces => Err(CloseReason::DuplicateLeafnode),
-        _ => Ok(Verdict::Joins),
+    match twin.verdict_against(this) {
+        TwinVerdict::Replace => Err(CloseReason::DuplicateLeafnode),
+        _ => Ok(TwinVerdict::Coexist),
     }
 }
 
@@ -100,61 +100,62 @@ impl Route {
         origin: &Arc<[u8]>,
         context: &mut Context<'_>,
     ) -> Result<Now, CloseReason> {
-        let edge = self.facts.edge.as_ref();
-        let own = Twin {
+        let edge = self.info.edge.as_ref();
+        let this = TwinInfo {
             kind: self.kind,
-            server_name: &self.facts.server_name,
+            server_name: &self.info.server_name,
             remote_account: edge.map_or("", |edge| &edge.remote_account),
-            is_dialled: self.facts.is_dialled,
+            is_dialled: self.info.is_dialled,
         };
-        let mut worst = Verdict::Joins;
-        let mut now = context.now;
+        let mut worst_verdict = TwinVerdict::Coexist;
+        let mut opening_time = context.now;
         let mut replaced = Vec::new();
         let links = &context.router.links;
-        for other in links.of_origin(account, origin) {
-            let verdict = Twin::of(other).map_or(Verdict::Joins, |other| own.after(other));
-            worst = worst.max(verdict);
-            now = now.max(opened_at(other).after(Duration::from_nanos(1)));
-            let here = links.named(other.name());
-            let here = here.filter(|_| verdict == Verdict::Replaces);
-            replaced.extend(here.map(|link| (link.id, CloseReason::DuplicateLeafnode)));
+        for other in links.leafs_with_origin(account, origin) {
+            let verdict = TwinInfo::from_link(other)
+                .map_or(TwinVerdict::Coexist, |other| this.verdict_against(other));
+            worst_verdict = worst_verdict.max(verdict);
+            opening_time = opening_time.max(opened_at(other).after(Duration::from_nanos(1)));
+            let local = links.find_by_key(other.key());
+            let local = local.filter(|_| verdict == TwinVerdict::Replace);
+            replaced.extend(local.map(|link| (link.id, CloseReason::DuplicateLeafnode)));
         }
-        self.follow_verdict(worst, context)?;
-        context.requests.dismissed.extend(replaced);
-        Ok(now)
+        self.apply_verdict(worst_verdict, context)?;
+        context.requests.to_close.extend(replaced);
+        Ok(opening_time)
     }
 
     /// Checks an open link against a twin that opened on another shard.
-    pub fn judge_twin(&self, twin: &OpenLink, context: &mut Context<'_>) -> Handled {
+    pub fn check_twin(&self, twin: &OpenLink, context: &mut Context<'_>) -> Handled {
         let link = context.router.links.get(self.endpoint.id.slot);
-        let verdict = link.map_or(Ok(Verdict::Joins), |link| beside(link, twin))?;
-        self.follow_verdict(verdict, context)
+        let verdict = link.map_or(Ok(TwinVerdict::Coexist), |link| compare_links(link, twin))?;
+        self.apply_verdict(verdict, context)
     }
 
     /// Checks a link against all its twins, since it may have missed some while it was moving.
-    pub(super) fn judge_twins(&self, context: &mut Context<'_>) -> Handled {
+    pub(super) fn check_twins(&self, context: &mut Context<'_>) -> Handled {
         let links = &context.router.links;
         let link = links.get(self.endpoint.id.slot);
-        let mut worst = Verdict::Joins;
+        let mut worst_verdict = TwinVerdict::Coexist;
         let mut steps = 0;
-        if let Some((link, (account, origin))) = link.zip(link.and_then(OpenLink::leaf_of)) {
-            for twin in links.of_origin(account, origin) {
-                worst = worst.max(beside(link, twin)?);
+        if let Some((link, (account, origin))) = link.zip(link.and_then(OpenLink::leaf_identity)) {
+            for twin in links.leafs_with_origin(account, origin) {
+                worst_verdict = worst_verdict.max(compare_links(link, twin)?);
                 steps += price::OPERATION;
             }
         }
         context.router.charge(steps);
-        self.follow_verdict(worst, context)
+        self.apply_verdict(worst_verdict, context)
     }
 
-    fn follow_verdict(&self, verdict: Verdict, context: &mut Context<'_>) -> Handled {
+    fn apply_verdict(&self, verdict: TwinVerdict, context: &mut Context<'_>) -> Handled {
         match verdict {
-            Verdict::Joins | Verdict::Replaces => Ok(()),
-            Verdict::Loops => Err(self.refuse_loop(context)),
-            Verdict::Repeats => {
-                let why = "Another remote already connects this account to the same \
+            TwinVerdict::Coexist | TwinVerdict::Replace => Ok(()),
+            TwinVerdict::Loop => Err(self.reject_loop(context)),
+            TwinVerdict::Duplicate => {
+                let reason = "Another remote already connects this account to the same \
                            account of that cluster";
-                self.give_up(why, REDIAL_AFTER_CONFIG_ERROR, context);
+                self.abandon_dial(reason, CONFIG_ERROR_REDIAL_DELAY, context);
                 Err(CloseReason::DuplicateLeafnode)
             }
         }

@@ -1,7 +1,7 @@
 //! Hosts the server's JetStream cluster coordinator (the part that keeps the server in the
 //! cluster), and passes messages between it and the JetStream sessions. *Control path.*
 
-use super::server_of;
+use super::server_settings;
 use crate::session::Session;
 use crate::session::jetstream::moment;
 use crate::session::placement::COORDINATOR_SHARD;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use trunkline_coordinator::{Coordinator, Setup};
 use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::ToCoordinator;
-use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, LetterSubjects};
+use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, DeadLetterSubjects};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
 use trunkline_wal::Replay;
@@ -23,7 +23,11 @@ impl crate::shard::Shard {
     ///
     /// [`place`]: super::place
     /// [`Shard::inherit`]: crate::shard::Shard::inherit
-    pub fn coordinate(&mut self, found: Vec<(Arc<StreamDirectory>, Restored)>, replay: Replay) {
+    pub fn start_coordinator(
+        &mut self,
+        recovered: Vec<(Arc<StreamDirectory>, Restored)>,
+        replay: Replay,
+    ) {
         let sessions = &mut self.sessions;
         assert_eq!(sessions.router.lanes.shard(), COORDINATOR_SHARD);
         let setup = sessions
@@ -35,11 +39,11 @@ impl crate::shard::Shard {
             .expect("a clustered server has a system account");
         let seed = sessions.members.jetstream_accounts.secrets.next_u64();
         let id = sessions.add(|id, context| {
-            let coordinator = Coordinator::new(setup, found, replay, seed, moment(context));
+            let coordinator = Coordinator::new(setup, recovered, replay, seed, moment(context));
             Session::coordinator(id, system, coordinator, context)
         });
         sessions.members.jetstream_accounts.coordinator = Some(id);
-        sessions.router.interest.watches.set(system, true);
+        sessions.router.interest.watches.set_watched(system, true);
         sessions.enqueue(id);
     }
 }
@@ -50,12 +54,15 @@ impl Sessions {
         let options = &self.settings.options;
         let jetstream = options.jetstream.as_ref()?;
         let cluster = options.cluster.as_ref()?;
-        let gateways = options.gateway.iter().flat_map(|own| {
-            let others = own.gateways.iter().filter(|other| other.name != own.name);
+        let gateways = options.gateway.iter().flat_map(|config| {
+            let others = config
+                .gateways
+                .iter()
+                .filter(|other| other.name != config.name);
             others.map(|other| (other.name.clone(), other.urls.len()))
         });
         Some(Setup {
-            server: Arc::new(server_of(settings)?),
+            server: Arc::new(server_settings(settings)?),
             server_id: settings.info.server_id.clone(),
             cluster_name: cluster.name.clone().unwrap_or_default(),
             system_account: settings.accounts.name(settings.system?).to_owned(),
@@ -67,10 +74,10 @@ impl Sessions {
             max_ha_assets: u64::try_from(jetstream.max_ha_assets).unwrap_or(0),
             peer_timeout: jetstream.peer_timeout,
             continues_without_majority: jetstream.continues_without_majority,
-            rebalances: jetstream.rebalances,
+            auto_rebalance: jetstream.rebalances,
             rebalance_rate: jetstream.rebalance_rate,
             unreachable_timeout: jetstream.unreachable_timeout,
-            capacity: [jetstream.memory_store(), jetstream.file_store()],
+            capacity: [jetstream.memory_store_limit(), jetstream.file_store_limit()],
             shards: self.router.lanes.peers().count() + 1,
             is_leaving: self.status.is_lame_duck || self.members.jetstream_accounts.is_leaving,
         })
@@ -87,7 +94,7 @@ impl Sessions {
             let Session::Coordinator(session) = session else {
                 unreachable!("the coordinator keeps its slot");
             };
-            call(session.get_mut(), context);
+            call(session.coordinator_mut(), context);
             Ok(())
         });
         self.enqueue(id);
@@ -106,7 +113,7 @@ impl Sessions {
         }
     }
 
-    pub(super) fn give_to_coordinator(&mut self, message: ToCoordinator) {
+    pub(super) fn send_to_coordinator(&mut self, message: ToCoordinator) {
         self.with_coordinator(|coordinator, context| {
             coordinator.handle_host_message(message, moment(context))
         });
@@ -117,8 +124,8 @@ impl Sessions {
         Some(self.running_coordinator()?.report(self.now))
     }
 
-    pub(in crate::shard) fn letter_subjects(&self, from: &[u8]) -> Option<LetterSubjects> {
-        Some(self.running_coordinator()?.letter_subjects(from))
+    pub(in crate::shard) fn dead_letter_subjects(&self, from: &[u8]) -> Option<DeadLetterSubjects> {
+        Some(self.running_coordinator()?.dead_letter_subjects(from))
     }
 
     pub(in crate::shard) fn usage_in_cluster(
@@ -135,7 +142,7 @@ impl Sessions {
             .slots
             .get(self.members.jetstream_accounts.coordinator?)?
         {
-            Session::Coordinator(session) => Some(session.get()),
+            Session::Coordinator(session) => Some(session.coordinator()),
             _ => None,
         }
     }

@@ -13,9 +13,9 @@ use trunkline_routing::links::ReplicaLinkInfo;
 
 impl Shard {
     /// Adopts a replica link whose handshake is complete.
-    pub fn adopt_replica_link(&mut self, facts: ReplicaLinkInfo) -> ConnectionId {
+    pub fn adopt_replica_link(&mut self, info: ReplicaLinkInfo) -> ConnectionId {
         self.sessions
-            .add(|id, context| Session::replica_link(id, facts, context))
+            .add(|id, context| Session::replica_link(id, info, context))
     }
 }
 
@@ -23,16 +23,16 @@ impl Sessions {
     /// Dispatches received frames to the sessions of their accounts.
     pub(in crate::shard) fn dispatch_received_frames(&mut self) {
         while let Some(&(account, ..)) = self.requests.replica_links.arrived.front() {
-            let all = &mut self.members.jetstream_accounts;
-            let id = all.by_account.get(&account).copied();
-            let before = self.requests.replica_links.arrived.len();
+            let accounts = &mut self.members.jetstream_accounts;
+            let id = accounts.by_account.get(&account).copied();
+            let old_len = self.requests.replica_links.arrived.len();
             if let Some(id) = id {
-                all.active.insert(id.slot);
-                self.with_jetstream_session(id, |session, context| session.take_frames(context));
+                accounts.active.insert(id.slot);
+                self.with_jetstream_session(id, |session, context| session.receive_frames(context));
             }
             let arrived = &mut self.requests.replica_links.arrived;
             // No session consumed the frame, so drop it.
-            if arrived.len() == before {
+            if arrived.len() == old_len {
                 arrived.pop_front();
             }
         }

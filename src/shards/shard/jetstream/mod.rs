@@ -15,7 +15,7 @@ mod wal;
 use crate::session::Session;
 use crate::session::jetstream::JetStreamSession;
 use crate::session::replica_link::ReplicaLinkMessage;
-use crate::session::role::{Context, FileDone, WalRequest};
+use crate::session::role::{Context, FileCompletion, WalRequest};
 use crate::session::settings::Settings;
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
@@ -29,21 +29,21 @@ use trunkline_base::log::Level;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::api::Server;
-use trunkline_jetstream::catalog::Claimed;
+use trunkline_jetstream::catalog::ClaimStatus;
 use trunkline_jetstream::config::ServerLimits;
-use trunkline_jetstream::consumer::AckForm;
+use trunkline_jetstream::consumer::AckFormat;
 use trunkline_jetstream::host::{
-    HostMessage, Inherited, JetStreamAccount, Location, Purging, spread,
+    HostMessage, JetStreamAccount, Location, PurgeProgress, RecoveredPart, distribute,
 };
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, StreamDirectory};
 use trunkline_wal::Deferral;
-use trunkline_wal::Note;
+use trunkline_wal::WalMessage;
 use wal::ShardWal;
 
-pub use crate::session::placement::front_shard_of;
+pub use crate::session::placement::frontend_shard;
 pub use stream_moves::HostedStream;
 pub use tapping::{TapCursor, TapPage};
 
@@ -52,11 +52,11 @@ pub use tapping::{TapCursor, TapPage};
 pub(super) struct JetStreamAccounts {
     by_account: BTreeMap<AccountId, ConnectionId>,
     /// Stored streams whose accounts have no session yet, by account name.
-    waiting: BTreeMap<String, Vec<Inherited>>,
+    waiting: BTreeMap<String, Vec<RecoveredPart>>,
     /// Messages that arrived before the settings that enable JetStream for their account.
     early_messages: BTreeMap<AccountId, Vec<HostMessage>>,
     /// Sessionless streams whose files are being removed, by ID.
-    purged: BTreeMap<StreamId, Inherited>,
+    purging: BTreeMap<StreamId, RecoveredPart>,
     /// The accounts for which such a removal failed. An entry stays until the next purge step
     /// reports the failure.
     failed_purges: BTreeSet<String>,
@@ -76,11 +76,11 @@ pub(super) struct JetStreamAccounts {
 /// A placeholder connection that owns the file operations of streams without a session.
 const NO_SESSION: ConnectionId = ConnectionId {
     slot: Slot(u32::MAX),
-    reuse: 0,
+    generation: 0,
 };
 
 /// Maximum number of sessionless streams whose files are removed concurrently.
-const PURGED_MAX: usize = 8;
+const MAX_CONCURRENT_PURGES: usize = 8;
 
 impl JetStreamAccounts {
     pub(super) fn new(shard: ShardId, secrets: Secrets) -> JetStreamAccounts {
@@ -88,7 +88,7 @@ impl JetStreamAccounts {
             by_account: BTreeMap::new(),
             waiting: BTreeMap::new(),
             early_messages: BTreeMap::new(),
-            purged: BTreeMap::new(),
+            purging: BTreeMap::new(),
             failed_purges: BTreeSet::new(),
             wal: ShardWal::unopened(shard),
             active: BTreeSet::new(),
@@ -100,7 +100,7 @@ impl JetStreamAccounts {
     }
 
     /// The JetStream sessions on this shard, starting at `account`.
-    pub(super) fn all_from<'a>(
+    pub(super) fn iter_from<'a>(
         &'a self,
         account: AccountId,
         slots: &'a Slots,
@@ -114,14 +114,14 @@ impl JetStreamAccounts {
     pub(super) fn waiting_after(
         &self,
         account: &str,
-    ) -> impl Iterator<Item = (&str, &[Inherited])> {
-        let later = (Bound::Excluded(account), Bound::Unbounded);
-        let waiting = self.waiting.range::<str, _>(later);
+    ) -> impl Iterator<Item = (&str, &[RecoveredPart])> {
+        let range = (Bound::Excluded(account), Bound::Unbounded);
+        let waiting = self.waiting.range::<str, _>(range);
         waiting.map(|(name, streams)| (&**name, &**streams))
     }
 
     /// The JetStream of an account, if it has a session on this shard.
-    pub(super) fn of<'a>(
+    pub(super) fn get<'a>(
         &self,
         account: AccountId,
         slots: &'a Slots,
@@ -138,75 +138,80 @@ impl Shard {
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason. Its files are left untouched.
-    pub fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
-        self.sessions.inherit(inherited)
+    pub fn inherit(&mut self, recovered: RecoveredPart) -> Result<ClaimStatus, &'static str> {
+        self.sessions.inherit(recovered)
     }
 
     /// Like [`Shard::inherit`], but logs any problem.
-    pub fn inherit_or_warn(&mut self, inherited: Inherited) {
-        self.sessions.inherit_or_warn(inherited);
+    pub fn inherit_or_warn(&mut self, recovered: RecoveredPart) {
+        self.sessions.inherit_or_warn(recovered);
     }
 
     /// Performs the next step of deleting all streams of an account. The account need not have
     /// JetStream, or even exist.
-    pub fn purge_some_streams(&mut self, account: &str) -> Purging {
-        let id = self.sessions.settings.accounts.named(account.as_bytes());
+    pub fn purge_some_streams(&mut self, account: &str) -> PurgeProgress {
+        let id = self
+            .sessions
+            .settings
+            .accounts
+            .find_by_name(account.as_bytes());
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let jetstream = id.and_then(|id| jetstream_accounts.by_account.get(&id).copied());
-        let mut purging = self.purge_waiting(account);
-        if let (Purging::Done, Some(jetstream)) = (purging, jetstream) {
+        let mut progress = self.purge_waiting(account);
+        if let (PurgeProgress::Done, Some(jetstream)) = (progress, jetstream) {
             self.sessions
                 .with_jetstream_session(jetstream, |jetstream, context| {
-                    purging = jetstream.purge_some(context)
+                    progress = jetstream.purge_some(context)
                 });
         }
         self.sessions.settle();
-        purging
+        progress
     }
 
     /// Performs the next purge step for the streams that are waiting for a session.
-    fn purge_waiting(&mut self, account: &str) -> Purging {
+    fn purge_waiting(&mut self, account: &str) -> PurgeProgress {
         let jetstream_accounts = &mut self.sessions.members.jetstream_accounts;
         if jetstream_accounts.failed_purges.remove(account) {
-            return Purging::Failed;
+            return PurgeProgress::Failed;
         }
-        if jetstream_accounts.purged.len() >= PURGED_MAX {
-            return Purging::Waiting;
+        if jetstream_accounts.purging.len() >= MAX_CONCURRENT_PURGES {
+            return PurgeProgress::Waiting;
         }
         let waiting = jetstream_accounts.waiting.get_mut(account);
-        let has_files = |one: &mut Inherited| one.has_files();
+        let has_files = |entry: &mut RecoveredPart| entry.has_files();
         let Some(next) = waiting.and_then(|waiting| waiting.extract_if(.., has_files).next())
         else {
-            if (jetstream_accounts.purged.values()).any(|one| one.directory.account == account) {
-                return Purging::Waiting;
+            if (jetstream_accounts.purging.values()).any(|entry| entry.directory.account == account)
+            {
+                return PurgeProgress::Waiting;
             }
-            let mut left = jetstream_accounts
+            let mut remaining = jetstream_accounts
                 .waiting
                 .get(account)
                 .into_iter()
                 .flatten();
-            return if left.any(Inherited::is_unlisted) {
-                Purging::Failed
+            return if remaining.any(RecoveredPart::is_unlisted) {
+                PurgeProgress::Failed
             } else {
-                Purging::Done
+                PurgeProgress::Done
             };
         };
         let stream = StreamId(next.directory.number);
         let mut log = Log::in_files(Arc::clone(&next.directory), 1, 0);
-        let mut orders = Vec::new();
+        let mut file_ops = Vec::new();
         log.delete();
-        log.take_orders(&mut orders);
-        debug_assert_eq!(orders.len(), 1, "one order removes a stream");
-        jetstream_accounts.purged.insert(stream, next.purge());
+        log.take_requests(&mut file_ops);
+        debug_assert_eq!(file_ops.len(), 1, "one order removes a stream");
+        jetstream_accounts.purging.insert(stream, next.purge());
 
-        let works = orders.into_iter().map(|order| WalRequest::File {
+        let wal_requests = file_ops.into_iter().map(|op| WalRequest::File {
             log: LogId::Stream(stream),
-            order,
+            op,
             deferral: Deferral::None,
         });
         let requests = &mut self.sessions.requests.wal;
-        requests.extend(works.map(|request| (NO_SESSION, request)));
-        Purging::More
+        requests.extend(wal_requests.map(|request| (NO_SESSION, request)));
+        PurgeProgress::More
     }
 
     /// Starts transferring the leadership of this server's streams, because it will stop. Returns
@@ -217,9 +222,9 @@ impl Shard {
             sessions.update_coordinator();
         }
         let jetstream_accounts = &sessions.members.jetstream_accounts;
-        let mut all = jetstream_accounts.all_from(AccountId::default(), &sessions.slots);
+        let mut hosts = jetstream_accounts.iter_from(AccountId::default(), &sessions.slots);
         sessions.settings.options.jetstream.is_some()
-            && all.any(|(_, jetstream)| jetstream.has_to_hand_over(sessions.now))
+            && hosts.any(|(_, jetstream)| jetstream.needs_leader_transfer(sessions.now))
     }
 
     /// Has the JetStream sessions respond to pending pull requests, because the server is about to
@@ -248,8 +253,8 @@ impl Shard {
     /// Has the JetStream sessions write out data that would otherwise wait to be batched, because
     /// the server is stopping.
     pub(super) fn stop_jetstream(&mut self) {
-        let all = &self.sessions.members.jetstream_accounts;
-        let jetstream_accounts = all.by_account.values().chain(&all.coordinator);
+        let accounts = &self.sessions.members.jetstream_accounts;
+        let jetstream_accounts = accounts.by_account.values().chain(&accounts.coordinator);
         for jetstream in jetstream_accounts.copied().collect::<Vec<_>>() {
             self.sessions.step(jetstream, |session, context| {
                 session.stop(context);
@@ -266,10 +271,10 @@ impl Shard {
             sessions,
             // No invariants for these fields.
             lane_times: _,
-            lane_memos: _,
+            lane_match_caches: _,
             unpacking: _,
             stuck_check_at: _,
-            chores: _,
+            jobs: _,
             rng: _,
         } = self;
         sessions.members.jetstream_accounts.wal.check_invariants();
@@ -277,9 +282,9 @@ impl Shard {
         let slots = &sessions.slots;
         for session in (0..slots.bound()).filter_map(|slot| slots.in_slot(Slot(slot))) {
             match session {
-                Session::JetStream(own) => own.streams().check_invariants(),
-                Session::Client(own) => own.check_invariants(),
-                Session::Coordinator(own) => own.get().check_invariants(),
+                Session::JetStream(inner) => inner.streams().check_invariants(),
+                Session::Client(inner) => inner.check_invariants(),
+                Session::Coordinator(inner) => inner.coordinator().check_invariants(),
                 _ => {}
             }
         }
@@ -288,41 +293,41 @@ impl Shard {
 
 impl Sessions {
     /// Handles the completed removal of a stream without a session.
-    fn handle_purged(&mut self, done: &FileDone) {
+    fn handle_purged(&mut self, done: &FileCompletion) {
         let jetstream_accounts = &mut self.members.jetstream_accounts;
-        let purged = jetstream_accounts.purged.remove(&done.log.stream());
-        if let Some(left) = purged.filter(|_| done.result.is_err()) {
-            let account = left.directory.account.clone();
+        let purged = jetstream_accounts.purging.remove(&done.log.stream());
+        if let Some(stream) = purged.filter(|_| done.result.is_err()) {
+            let account = stream.directory.account.clone();
             jetstream_accounts.failed_purges.insert(account);
             // The stream waits for its account again, or goes to a session that has started in the
             // meantime.
-            self.inherit_or_warn(left);
+            self.inherit_or_warn(stream);
         }
     }
 
-    fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
-        let name = &inherited.directory.account;
-        let account = self.settings.accounts.named(name.as_bytes());
+    fn inherit(&mut self, recovered: RecoveredPart) -> Result<ClaimStatus, &'static str> {
+        let name = &recovered.directory.account;
+        let account = self.settings.accounts.find_by_name(name.as_bytes());
         let Some(jetstream) = account.and_then(|account| self.jetstream_session_for(account))
         else {
-            let has_files = inherited.has_files() || inherited.is_unlisted();
+            let has_files = recovered.has_files() || recovered.is_unlisted();
             let waiting = self.members.jetstream_accounts.waiting.entry(name.clone());
-            if inherited.is_end_of_listing() {
-                waiting.or_default().retain(|one| !one.is_unlisted())
+            if recovered.is_end_of_listing() {
+                waiting.or_default().retain(|entry| !entry.is_unlisted())
             } else {
-                waiting.or_default().push(inherited)
+                waiting.or_default().push(recovered)
             }
             // A stream is recovered in several parts. Only the part with the files reports the
             // error, so that it is reported once.
             return if has_files {
                 Err("its account has no JetStream")
             } else {
-                Ok(Claimed::Alone)
+                Ok(ClaimStatus::Exclusive)
             };
         };
-        let mut result = Ok(Claimed::Alone);
+        let mut result = Ok(ClaimStatus::Exclusive);
         self.with_jetstream_session(jetstream, |jetstream, context| {
-            result = jetstream.inherit(inherited, context)
+            result = jetstream.adopt_recovered(recovered, context)
         });
         result
     }
@@ -346,35 +351,43 @@ impl Sessions {
     /// Dispatches a message from another shard by its type: to the WAL, a replica link, a JetStream
     /// session or the coordinator.
     #[cold]
-    pub(super) fn take_host_message(&mut self, account: AccountId, message: Box<dyn Any + Send>) {
-        if let Some(note) = message.downcast_ref::<Note>() {
-            return self.handle_wal_note(*note);
+    pub(super) fn dispatch_host_message(
+        &mut self,
+        account: AccountId,
+        message: Box<dyn Any + Send>,
+    ) {
+        if let Some(wal_message) = message.downcast_ref::<WalMessage>() {
+            return self.handle_wal_message(*wal_message);
         }
         let message = match message.downcast::<ReplicaLinkMessage>() {
-            Ok(news) => return self.requests.replica_links.hear(account, *news),
+            Ok(event) => return self.requests.replica_links.handle_message(account, *event),
             Err(other) => other,
         };
         match message.downcast() {
-            Ok(message) => self.give_host_message(account, *message),
+            Ok(message) => self.deliver_host_message(account, *message),
             Err(other) => match other.downcast() {
-                Ok(switch) => self.take_switch(account, *switch),
+                Ok(switch) => self.handle_switch(account, *switch),
                 Err(other) => self
                     // Any other message is for the coordinator.
-                    .give_to_coordinator(*other.downcast().expect("any other message is for the coordinator")),
+                    .send_to_coordinator(
+                        *other
+                            .downcast()
+                            .expect("any other message is for the coordinator"),
+                    ),
             },
         }
     }
 
-    fn give_host_message(&mut self, account: AccountId, message: HostMessage) {
+    fn deliver_host_message(&mut self, account: AccountId, message: HostMessage) {
         let jetstream = self.jetstream_session_for(account);
         let jetstream_accounts = &mut self.members.jetstream_accounts;
         if (jetstream.is_none() || jetstream_accounts.is_closing)
-            && let Some((to, refusal)) = message.refusal()
+            && let Some((to, rejection)) = message.decline_move()
         {
             return self
                 .router
                 .lanes
-                .send_host_message(to, account, Box::new(refusal));
+                .send_host_message(to, account, Box::new(rejection));
         }
         let Some(jetstream) = jetstream else {
             return jetstream_accounts
@@ -385,22 +398,22 @@ impl Sessions {
         };
         jetstream_accounts.active.insert(jetstream.slot);
         self.with_jetstream_session(jetstream, |jetstream, context| {
-            jetstream.take_host_message(message, context)
+            jetstream.queue_host_message(message, context)
         });
     }
 
-    fn inherit_or_warn(&mut self, inherited: Inherited) {
-        let directory = Arc::clone(&inherited.directory);
-        let what = match self.inherit(inherited) {
-            Ok(Claimed::Alone) => return,
-            Ok(Claimed::Shared) => {
+    fn inherit_or_warn(&mut self, recovered: RecoveredPart) {
+        let directory = Arc::clone(&recovered.directory);
+        let problem = match self.inherit(recovered) {
+            Ok(ClaimStatus::Exclusive) => return,
+            Ok(ClaimStatus::Shared) => {
                 "shares subjects with another stream: update or delete one of them".to_owned()
             }
-            Err(why) => format!("is not loaded, and its files are kept: {why}"),
+            Err(reason) => format!("is not loaded, and its files are kept: {reason}"),
         };
         let stream = &directory.stream;
         let account = &directory.account;
-        let text = format!("Stream {stream:?} of account {account:?} {what}");
+        let text = format!("Stream {stream:?} of account {account:?} {problem}");
         self.log.add(Level::Warn, text);
     }
 
@@ -409,22 +422,23 @@ impl Sessions {
     pub(super) fn update_jetstream(&mut self, changed: Option<&BTreeSet<AccountId>>) {
         self.update_coordinator();
         let accounts = &self.settings.accounts;
-        let server = server_of(&self.settings).map(Arc::new);
-        let all = || accounts.iter().map(|(id, _)| id).collect();
-        let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
+        let server = server_settings(&self.settings).map(Arc::new);
+        let all_ids = || accounts.iter().map(|(id, _)| id).collect();
+        let ids: Vec<AccountId> = changed.map_or_else(all_ids, |ids| ids.iter().copied().collect());
         for id in ids {
             let account = self.settings.accounts.get(id);
             let jetstream_accounts = &self.members.jetstream_accounts;
             if let Some(jetstream) = jetstream_accounts.by_account.get(&id).copied() {
-                let terms = account.and_then(|account| Some((account.jetstream?, server.clone()?)));
+                let config =
+                    account.and_then(|account| Some((account.jetstream?, server.clone()?)));
                 self.step(jetstream, |session, context| {
-                    session.serve_account(terms, context);
+                    session.configure_jetstream(config, context);
                     Ok(())
                 });
                 self.enqueue(jetstream);
             } else if account.is_some_and(|account| {
                 let location = self.location_of(&account.name);
-                location.shard == location.front
+                location.shard == location.frontend
                     || jetstream_accounts.waiting.contains_key(&*account.name)
                     || jetstream_accounts.early_messages.contains_key(&id)
             }) {
@@ -439,11 +453,11 @@ impl Sessions {
         if let Some(id) = self.members.jetstream_accounts.by_account.get(&account) {
             return Some(*id);
         }
-        let known = self.settings.accounts.get(account)?;
-        let limits = known.jetstream?;
-        let server = Arc::new(server_of(&self.settings)?);
-        let name = known.name.to_string();
-        let location = self.location_of(&known.name);
+        let config = self.settings.accounts.get(account)?;
+        let limits = config.jetstream?;
+        let server = Arc::new(server_settings(&self.settings)?);
+        let name = config.name.to_string();
+        let location = self.location_of(&config.name);
         let seed = self.members.jetstream_accounts.secrets.next_u64();
         let jetstream = if self.settings.options.is_replicated() {
             JetStreamAccount::in_cluster(account, &name, server, limits, location, seed)
@@ -456,16 +470,16 @@ impl Sessions {
             .jetstream_accounts
             .by_account
             .insert(account, id);
-        self.router.interest.watches.set(account, true);
+        self.router.interest.watches.set_watched(account, true);
         self.enqueue(id);
-        for inherited in self
+        for recovered in self
             .members
             .jetstream_accounts
             .waiting
             .remove(&name)
             .unwrap_or_default()
         {
-            self.inherit_or_warn(inherited);
+            self.inherit_or_warn(recovered);
         }
         let early = self
             .members
@@ -473,7 +487,7 @@ impl Sessions {
             .early_messages
             .remove(&account);
         for message in early.unwrap_or_default() {
-            self.give_host_message(account, message);
+            self.deliver_host_message(account, message);
         }
         Some(id)
     }
@@ -482,7 +496,7 @@ impl Sessions {
         let shards = self.router.lanes.peers().count() + 1;
         Location {
             shard: self.router.lanes.shard(),
-            front: front_shard_of(account, shards),
+            frontend: frontend_shard(account, shards),
             shards,
         }
     }
@@ -498,7 +512,7 @@ impl Sessions {
                 coordinator.or_else(|| jetstream_accounts.by_account.get(&account).copied())
             {
                 self.step(id, |session, _| {
-                    session.clients_changed(&patterns);
+                    session.handle_interest_change(&patterns);
                     Ok(())
                 });
                 self.enqueue(id);
@@ -507,7 +521,7 @@ impl Sessions {
     }
 
     /// Lets a socketless session read its sink, the queue that it has instead of a socket.
-    pub(super) fn hand_in(&mut self, slot: Slot) {
+    pub(super) fn read_sink(&mut self, slot: Slot) {
         let id = self.slots.id_of(slot);
         if self
             .slots
@@ -516,31 +530,31 @@ impl Sessions {
         {
             self.members.jetstream_accounts.active.insert(slot);
         }
-        self.step(id, |session, context| session.take_in(context));
+        self.step(id, |session, context| session.handle_sink_ready(context));
         self.enqueue(id);
     }
 }
 
 /// The JetStream part of the settings. `None` if JetStream is disabled.
-fn server_of(settings: &Settings) -> Option<Server> {
+fn server_settings(settings: &Settings) -> Option<Server> {
     let options = settings.options.jetstream.as_ref()?;
-    let window = i64::try_from(options.duplicate_window.as_nanos()).unwrap_or(i64::MAX);
+    let duplicate_window = i64::try_from(options.duplicate_window.as_nanos()).unwrap_or(i64::MAX);
     Some(Server {
         name: settings.info.server_name.clone(),
         version: settings.info.version.clone(),
         domain: options.domain.clone(),
-        ack_form: AckForm::new(settings.options.writes_v2_acks),
+        ack_format: AckFormat::new(settings.options.writes_v2_acks),
         owners: settings.owners(),
         site: settings.options.mqtt_site(&settings.info.server_name),
         streaming: settings.options.streaming.clone(),
         unknown_fields: if options.strict {
-            UnknownFields::Refuse
+            UnknownFields::Reject
         } else {
             UnknownFields::Ignore
         },
         is_strict: settings.options.strict_compatibility,
         limits: ServerLimits {
-            duplicate_window: Nanos(window),
+            duplicate_window: Nanos(duplicate_window),
             max_ack_pending: options.max_ack_pending,
             max_request_batch: options.max_request_batch,
             default_max_consumers: options.default_max_consumers,
@@ -557,6 +571,9 @@ fn server_of(settings: &Settings) -> Option<Server> {
 }
 
 /// Distributes a store's streams over the shards, for [`Shard::inherit`].
-pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec<Vec<Inherited>> {
-    spread(found, shards, |account| front_shard_of(account, shards))
+pub fn distribute_streams(
+    recovered: Vec<(Arc<StreamDirectory>, Restored)>,
+    shards: usize,
+) -> Vec<Vec<RecoveredPart>> {
+    distribute(recovered, shards, |account| frontend_shard(account, shards))
 }

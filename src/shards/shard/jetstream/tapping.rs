@@ -5,7 +5,7 @@ use crate::shard::Shard;
 use trunkline_base::ids::AccountId;
 use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::ids::StreamId;
-use trunkline_log::tap::{Chunk, TapError, TapRequest, TappedStream};
+use trunkline_log::tap::{TapChunk, TapError, TapRequest, TappedStream};
 
 /// A cursor in the list of streams: the account, and the last of its streams listed so far.
 pub type TapCursor = (AccountId, Option<StreamId>);
@@ -21,8 +21,8 @@ pub struct TapPage {
 impl Shard {
     /// Lists the next page of streams. Returns `None` after the last account.
     pub fn list_for_archive(&mut self, (from, after): TapCursor) -> Option<TapPage> {
-        let all = &self.sessions.members.jetstream_accounts.by_account;
-        let (account, id) = all
+        let accounts = &self.sessions.members.jetstream_accounts.by_account;
+        let (account, id) = accounts
             .range(from..)
             .next()
             .map(|(account, id)| (*account, *id))?;
@@ -44,13 +44,13 @@ impl Shard {
     ///
     /// # Errors
     /// If the request cannot be served now.
-    pub fn answer_tap(
+    pub fn handle_tap_request(
         &mut self,
         account: AccountId,
         stream: StreamId,
         request: TapRequest,
-    ) -> Result<Chunk, TapError> {
-        let mut answer = Err(TapError::Elsewhere);
+    ) -> Result<TapChunk, TapError> {
+        let mut response = Err(TapError::NotServedHere);
         if let Some(id) = self
             .sessions
             .members
@@ -60,11 +60,11 @@ impl Shard {
         {
             self.sessions
                 .with_jetstream_session(*id, |session, context| {
-                    answer = session.answer_tap(stream, request, context);
+                    response = session.handle_tap_request(stream, request, context);
                 });
             self.sessions.settle();
         }
-        answer
+        response
     }
 
     /// The coordinator, which only the first shard of a clustered server has.

@@ -9,7 +9,7 @@
 //! so they resume in that turn's jobs.
 
 use super::NO_SESSION;
-use crate::session::role::{FileDone, FileWork, WalRequest};
+use crate::session::role::{FileCompletion, FileRequest, WalRequest};
 use crate::shard::sessions::Sessions;
 use crate::shard::{Effect, Shard};
 use bytes::Bytes;
@@ -19,19 +19,21 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_jetstream::file_work::WalEvent;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_log::FileError;
-use trunkline_wal::{ChoreId, Figures, Inheritance, Note, Output, Settings, Wal, Write};
+use trunkline_wal::{
+    BatchWrite, Output, RecoveredState, Wal, WalJobId, WalMessage, WalMetrics, WalSettings,
+};
 
 #[derive(Debug)]
 pub(in crate::shard) struct ShardWal {
     wal: Wal<Owner>,
     outputs: Vec<Output<Owner>>,
     /// The next batch for the driver.
-    write: Option<Write>,
+    next_write: Option<BatchWrite>,
     /// Number of file operations that have not completed, including those that the driver has yet
     /// to take.
-    orders_out: usize,
+    in_flight: usize,
     /// A session has received a result, and may not have run since.
-    pub(in crate::shard) has_woken: bool,
+    pub(in crate::shard) has_woken_session: bool,
     is_stopping: bool,
 }
 
@@ -39,34 +41,40 @@ pub(in crate::shard) struct ShardWal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Owner {
     slot: Slot,
-    reuse: u32,
+    generation: u32,
     log: LogId,
 }
 
 impl Owner {
-    fn new(ConnectionId { slot, reuse }: ConnectionId, log: LogId) -> Owner {
-        Owner { slot, reuse, log }
+    fn new(ConnectionId { slot, generation }: ConnectionId, log: LogId) -> Owner {
+        Owner {
+            slot,
+            generation,
+            log,
+        }
     }
 
     fn session(self) -> ConnectionId {
-        let Owner { slot, reuse, .. } = self;
-        ConnectionId { slot, reuse }
+        let Owner {
+            slot, generation, ..
+        } = self;
+        ConnectionId { slot, generation }
     }
 }
 
 impl ShardWal {
     /// The WAL of a shard without a store, which passes all file operations through.
     pub(in crate::shard) fn unopened(shard: ShardId) -> ShardWal {
-        let settings = Settings {
+        let settings = WalSettings {
             busy_commit_batches: None,
-            ..Settings::new(shard, 1, 0)
+            ..WalSettings::new(shard, 1, 0)
         };
         ShardWal {
-            wal: Wal::new(settings, Inheritance::default()),
+            wal: Wal::new(settings, RecoveredState::default()),
             outputs: Vec::new(),
-            write: None,
-            orders_out: 0,
-            has_woken: false,
+            next_write: None,
+            in_flight: 0,
+            has_woken_session: false,
             is_stopping: false,
         }
     }
@@ -82,9 +90,9 @@ impl ShardWal {
             wal,
             // No invariants for these fields.
             outputs: _,
-            write: _,
-            orders_out: _,
-            has_woken: _,
+            next_write: _,
+            in_flight: _,
+            has_woken_session: _,
             is_stopping: _,
         } = self;
         wal.check_invariants();
@@ -93,76 +101,78 @@ impl ShardWal {
 
 impl Shard {
     /// Opens the shard's WAL, before its first turn. Only the first shard is given recovered state.
-    pub fn open_wal(&mut self, settings: Settings, inheritance: Inheritance) {
+    pub fn open_wal(&mut self, settings: WalSettings, recovered: RecoveredState) {
         assert_eq!(settings.shard, self.id());
-        let own = self.sessions.wal();
-        assert_eq!(own.orders_out, 0, "the shard has had no turn");
-        own.wal = Wal::new(settings, inheritance);
+        let state = self.sessions.wal();
+        assert_eq!(state.in_flight, 0, "the shard has had no turn");
+        state.wal = Wal::new(settings, recovered);
     }
 
     /// Takes the batch with this turn's updates, if one is due. A driver calls this before it
     /// sends, so that the disk write starts early. Otherwise the batch is emitted as an
     /// [`Effect::WalWrite`].
     #[inline]
-    pub fn take_wal_write(&mut self) -> Option<Write> {
+    pub fn take_wal_write(&mut self) -> Option<BatchWrite> {
         self.sessions.run_wal();
-        self.sessions.wal().write.take()
+        self.sessions.wal().next_write.take()
     }
 
     /// Reports that a batch is durable, or that its write failed.
-    pub fn wal_written(&mut self, write: Write, result: Result<(), FileError>) {
+    pub fn handle_wal_written(&mut self, write: BatchWrite, result: Result<(), FileError>) {
         let now = self.sessions.now;
-        let own = self.sessions.wal();
-        own.orders_out -= 1;
-        own.wal.written(write, result, now);
-        own.wal.take_results(&mut own.outputs);
+        let state = self.sessions.wal();
+        state.in_flight -= 1;
+        state.wal.handle_write_result(write, result, now);
+        state.wal.take_results(&mut state.outputs);
         self.sessions.execute_wal_outputs();
     }
 
-    /// Reports the completion of an [`Effect::WalChore`].
-    pub fn wal_chore_done(&mut self, id: ChoreId, result: Result<(), FileError>) {
+    /// Reports the completion of an [`Effect::WalJob`].
+    pub fn handle_wal_job_done(&mut self, id: WalJobId, result: Result<(), FileError>) {
         let now = self.sessions.now;
-        let own = self.sessions.wal();
-        own.orders_out -= 1;
-        own.wal.chore_done(id, result, now);
-        own.wal.take_results(&mut own.outputs);
+        let state = self.sessions.wal();
+        state.in_flight -= 1;
+        state.wal.handle_job_result(id, result, now);
+        state.wal.take_results(&mut state.outputs);
         self.sessions.execute_wal_outputs();
     }
 
     /// Reports the completion of an [`Effect::File`].
-    pub fn file_done(&mut self, mut done: FileDone) {
+    pub fn handle_file_done(&mut self, mut done: FileCompletion) {
         let now = self.sessions.now;
-        let own = self.sessions.wal();
-        own.orders_out -= 1;
+        let state = self.sessions.wal();
+        state.in_flight -= 1;
         let owner = Owner::new(done.session, done.log);
-        own.wal.file_done(owner, done.ticket, &mut done.result, now);
-        self.sessions.give_file_result(done);
+        state
+            .wal
+            .handle_file_result(owner, done.ticket, &mut done.result, now);
+        self.sessions.deliver_file_result(done);
         self.sessions.settle();
     }
 
     /// Sets the free space of the WAL's disk.
-    pub fn set_wal_disk_room(&mut self, bytes: u64) {
-        self.sessions.wal().wal.set_disk_room(bytes);
+    pub fn set_wal_free_space(&mut self, bytes: u64) {
+        self.sessions.wal().wal.set_free_space(bytes);
     }
 
-    pub fn wal_stats(&self) -> Figures {
-        let own = &self.sessions.members.jetstream_accounts.wal;
-        own.wal.figures()
+    pub fn wal_stats(&self) -> WalMetrics {
+        let state = &self.sessions.members.jetstream_accounts.wal;
+        state.wal.metrics()
     }
 
     /// The error that currently prevents the WAL from writing, if any.
-    pub fn wal_fault(&self) -> Option<FileError> {
-        let own = &self.sessions.members.jetstream_accounts.wal;
-        own.wal.fault()
+    pub fn wal_error(&self) -> Option<FileError> {
+        let state = &self.sessions.members.jetstream_accounts.wal;
+        state.wal.write_error()
     }
 
     /// Whether the driver has file operations in flight. During shutdown, also whether more will
     /// follow.
     pub fn has_file_io_in_flight(&self) -> bool {
-        let own = &self.sessions.members.jetstream_accounts.wal;
+        let state = &self.sessions.members.jetstream_accounts.wal;
         // A woken session counts only while jobs are pending, since it may have ended.
-        let has_woken = || own.has_woken && self.has_chores();
-        own.orders_out > 0 || own.is_stopping && (has_woken() || !own.wal.is_stopped())
+        let has_woken = || state.has_woken_session && self.has_jobs();
+        state.in_flight > 0 || state.is_stopping && (has_woken() || !state.wal.is_stopped())
     }
 }
 
@@ -175,62 +185,60 @@ impl Sessions {
     /// Whether [`Sessions::take_wal_effects`] has work to do.
     #[inline]
     pub(in crate::shard) fn has_wal_work(&self) -> bool {
-        let own = &self.members.jetstream_accounts.wal;
-        let has_outputs = own.write.is_some() || !own.outputs.is_empty();
-        has_outputs || !self.requests.wal.is_empty() || own.wal.next_time() <= self.now
+        let state = &self.members.jetstream_accounts.wal;
+        let has_outputs = state.next_write.is_some() || !state.outputs.is_empty();
+        has_outputs || !self.requests.wal.is_empty() || state.wal.next_time() <= self.now
     }
 
     /// Adds the pending disk operations to the effects.
     #[inline]
     pub(in crate::shard) fn take_wal_effects(&mut self) {
         self.run_wal();
-        if let Some(write) = self.wal().write.take() {
+        if let Some(write) = self.wal().next_write.take() {
             self.effects.push(Effect::WalWrite(write));
         }
     }
 
     /// Stops the WAL at shutdown, after the sessions have submitted their last operations.
     pub(in crate::shard) fn stop_wal(&mut self) {
-        self.feed_wal();
+        self.submit_wal_requests();
         let now = self.now;
-        let own = self.wal();
-        own.is_stopping = true;
-        own.wal.stop(now);
+        let state = self.wal();
+        state.is_stopping = true;
+        state.wal.stop(now);
     }
 
-    pub(super) fn handle_wal_note(&mut self, note: Note) {
+    pub(super) fn handle_wal_message(&mut self, message: WalMessage) {
         let now = self.now;
-        self.wal().wal.hear(note, now);
+        self.wal().wal.handle_message(message, now);
     }
 
     #[inline]
     fn run_wal(&mut self) {
         if self.has_wal_work() {
-            self.feed_wal();
+            self.submit_wal_requests();
             let now = self.now;
-            let own = self.wal();
-            own.wal.take_outputs(now, &mut own.outputs);
+            let state = self.wal();
+            state.wal.take_outputs(now, &mut state.outputs);
             self.execute_wal_outputs();
         }
     }
 
     /// Submits the sessions' queued requests to the WAL.
-    fn feed_wal(&mut self) {
+    fn submit_wal_requests(&mut self) {
         let now = self.now;
-        let own = &mut self.members.jetstream_accounts.wal;
+        let state = &mut self.members.jetstream_accounts.wal;
         for (session, request) in self.requests.wal.drain(..) {
-            self.router.charge(price::LOOK_UP);
+            self.router.charge(price::LOOKUP);
             let owner = |stream| Owner::new(session, LogId::Stream(StreamId(stream)));
             match request {
-                WalRequest::File {
-                    log,
-                    order,
-                    deferral,
-                } => (own.wal).submit(Owner::new(session, log), order, deferral, now),
-                WalRequest::Update(update) => own.wal.update(owner(update.stream), update, now),
+                WalRequest::File { log, op, deferral } => {
+                    (state.wal).submit(Owner::new(session, log), op, deferral, now)
+                }
+                WalRequest::Update(update) => state.wal.update(owner(update.stream), update, now),
                 WalRequest::Leave(StreamId(stream)) => {
-                    if own.wal.leave(owner(stream), stream, now) {
-                        own.outputs.push(Output::Left(owner(stream), stream));
+                    if state.wal.detach_stream(owner(stream), stream, now) {
+                        state.outputs.push(Output::Detached(owner(stream), stream));
                     }
                 }
             }
@@ -242,63 +250,64 @@ impl Sessions {
         let mut outputs = std::mem::take(&mut self.wal().outputs);
         for output in outputs.drain(..) {
             match output {
-                Output::File(owner, order) => {
+                Output::File(owner, op) => {
                     let session = owner.session();
                     let log = owner.log;
-                    self.wal().orders_out += 1;
-                    self.effects.push(Effect::File(FileWork {
-                        session,
-                        log,
-                        order,
-                    }));
+                    self.wal().in_flight += 1;
+                    self.effects
+                        .push(Effect::File(FileRequest { session, log, op }));
                 }
-                Output::FileDone(owner, ticket, result) => self.give_file_result(FileDone {
-                    session: owner.session(),
-                    log: owner.log,
-                    ticket,
-                    result: result.map(|()| Bytes::new()),
-                }),
-                Output::Write(write) if write.file.is_early_log() => {
-                    self.wal().orders_out += 1;
+                Output::FileDone(owner, ticket, result) => {
+                    self.deliver_file_result(FileCompletion {
+                        session: owner.session(),
+                        log: owner.log,
+                        ticket,
+                        result: result.map(|()| Bytes::new()),
+                    })
+                }
+                Output::BatchWrite(write) if write.file.is_early_log() => {
+                    self.wal().in_flight += 1;
                     self.effects.push(Effect::WalWrite(write));
                 }
-                Output::Write(write) => {
-                    let own = self.wal();
-                    own.orders_out += 1;
-                    let before = own.write.replace(write);
-                    assert!(before.is_none(), "one batch is out at a time");
+                Output::BatchWrite(write) => {
+                    let state = self.wal();
+                    state.in_flight += 1;
+                    let previous = state.next_write.replace(write);
+                    assert!(previous.is_none(), "one batch is out at a time");
                 }
-                Output::Chore(id, chore) => {
-                    self.wal().orders_out += 1;
-                    self.effects.push(Effect::WalChore(id, chore));
+                Output::Job(id, job) => {
+                    self.wal().in_flight += 1;
+                    self.effects.push(Effect::WalJob(id, job));
                 }
-                Output::MemberEvent(owner, stream, news) => {
-                    self.deliver_wal_event(owner, stream, WalEvent::Member(news));
+                Output::MemberEvent(owner, stream, event) => {
+                    self.deliver_wal_event(owner, stream, WalEvent::Member(event));
                 }
-                Output::Left(owner, stream) => {
+                Output::Detached(owner, stream) => {
                     self.deliver_wal_event(owner, stream, WalEvent::Left)
                 }
-                Output::Note(to, note) => {
+                Output::Message(to, message) => {
                     let lanes = &mut self.router.lanes;
-                    lanes.send_host_message(to, AccountId::default(), Box::new(note));
+                    lanes.send_host_message(to, AccountId::default(), Box::new(message));
                 }
             }
         }
         self.wal().outputs = outputs;
     }
 
-    fn give_file_result(&mut self, done: FileDone) {
+    fn deliver_file_result(&mut self, done: FileCompletion) {
         let id = done.session;
         if id == NO_SESSION {
             return self.handle_purged(&done);
         }
-        self.step(id, |session, context| session.file_done(done, context));
+        self.step(id, |session, context| {
+            session.handle_file_done(done, context)
+        });
         self.wake_owner(id);
     }
 
-    fn deliver_wal_event(&mut self, owner: Owner, stream: u64, news: WalEvent) {
+    fn deliver_wal_event(&mut self, owner: Owner, stream: u64, event: WalEvent) {
         self.step(owner.session(), |session, _| {
-            session.hear_wal(StreamId(stream), news);
+            session.handle_wal_event(StreamId(stream), event);
             Ok(())
         });
         self.wake_owner(owner.session());
@@ -306,6 +315,6 @@ impl Sessions {
 
     fn wake_owner(&mut self, id: ConnectionId) {
         self.enqueue(id);
-        self.wal().has_woken = true;
+        self.wal().has_woken_session = true;
     }
 }

@@ -1,30 +1,31 @@
 //! Lists a shard's edges (its leaf node and gateway links), a page at a time. *Control path,
 //! between the steps of a turn.*
 
-use super::{Survey, SurveyPage};
+use super::{StatsPage, StatsView};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord};
 use std::collections::{BTreeMap, HashSet};
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 use trunkline_base::limits::{
-    SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES, SURVEYED_SUBSCRIPTIONS,
+    MONITOR_CONNECTIONS_PER_TURN, MONITOR_RECORDS_PER_TURN, MONITOR_SUBSCRIPTION_BYTES,
+    MONITOR_SUBSCRIPTIONS_PER_TURN,
 };
-use trunkline_routing::interest::Entry;
-use trunkline_routing::links::Family;
+use trunkline_routing::interest::LedgerEntry;
+use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::OpenLink;
 
 /// The work limit of a page, in units of scanned subscriptions, and the cost of other steps in
 /// those units.
-const WORK_MAX: usize = SURVEYED_SUBSCRIPTIONS as usize;
-const WORK_OF_RECORD: usize = WORK_MAX / SURVEYED_RECORDS;
-const WORK_OF_UNWANTED: usize = WORK_MAX / SURVEYED_CONNECTIONS as usize;
-const WORK_OF_LISTED: usize = 4;
-const BYTES_PER_WORK: usize = SURVEYED_SUBSCRIPTION_BYTES / WORK_MAX;
+const MAX_PAGE_COST: usize = MONITOR_SUBSCRIPTIONS_PER_TURN as usize;
+const RECORD_COST: usize = MAX_PAGE_COST / MONITOR_RECORDS_PER_TURN;
+const SKIPPED_LINK_COST: usize = MAX_PAGE_COST / MONITOR_CONNECTIONS_PER_TURN as usize;
+const LISTED_COST: usize = 4;
+const BYTES_PER_COST: usize = MONITOR_SUBSCRIPTION_BYTES / MAX_PAGE_COST;
 
 /// Selects the links to list, and the level of detail.
 #[derive(Clone, Debug)]
 pub struct EdgeFilter {
-    pub family: Family,
+    pub family: LinkFamily,
     /// For leaf nodes, selects the links of this account. For gateways, selects the subscriptions
     /// in this account.
     pub account: Option<AccountId>,
@@ -46,7 +47,7 @@ pub enum EdgeDetail {
 pub struct EdgeCursor {
     slot: u32,
     /// If the last page ended within the link in `slot`: that link, and its next subscription.
-    within: Option<(ClientNumber, RemoteSubscription)>,
+    resume_at: Option<(ClientNumber, RemoteSubscription)>,
 }
 
 /// A link, and some of its subscriptions.
@@ -69,7 +70,7 @@ pub struct AccountInterest {
 
 impl EdgeFilter {
     /// Selects all links of a family, without their subscriptions.
-    pub fn all(family: Family) -> EdgeFilter {
+    pub fn all(family: LinkFamily) -> EdgeFilter {
         EdgeFilter {
             family,
             account: None,
@@ -78,31 +79,31 @@ impl EdgeFilter {
         }
     }
 
-    fn takes(&self, link: &OpenLink) -> bool {
-        link.kind.family() == self.family && self.takes_link(link.number, account_of(link))
+    fn matches(&self, link: &OpenLink) -> bool {
+        link.kind.family() == self.family && self.matches_link(link.number, account_of(link))
     }
 
     /// Whether the filter matches a link. `account` is that of a leaf node.
-    fn takes_link(&self, number: ClientNumber, account: Option<AccountId>) -> bool {
+    fn matches_link(&self, number: ClientNumber, account: Option<AccountId>) -> bool {
         let accounts = account.zip(self.account);
-        accounts.is_none_or(|(own, wanted)| own == wanted)
+        accounts.is_none_or(|(actual, expected)| actual == expected)
             && (self.numbers.as_ref()).is_none_or(|numbers| numbers.contains(&number))
     }
 }
 
 impl EdgeRecord {
     /// Merges in the next page of the same link.
-    pub fn extend(&mut self, rest: EdgeRecord) {
-        for (account, more) in rest.accounts {
-            let own = self.accounts.entry(account).or_default();
-            own.count += more.count;
-            own.groups += more.groups;
-            own.listed.extend(more.listed);
+    pub fn merge_page(&mut self, rest: EdgeRecord) {
+        for (account, next_page) in rest.accounts {
+            let merged = self.accounts.entry(account).or_default();
+            merged.count += next_page.count;
+            merged.groups += next_page.groups;
+            merged.listed.extend(next_page.listed);
         }
     }
 
     pub fn subscriptions(&self) -> impl Iterator<Item = &RemoteSubscription> {
-        self.accounts.values().flat_map(|one| &one.listed)
+        self.accounts.values().flat_map(|interest| &interest.listed)
     }
 
     /// Adds the subscriptions from `first` on, until the page is full. Returns the first one that
@@ -110,91 +111,100 @@ impl EdgeRecord {
     fn add_subscriptions(
         &mut self,
         route: &Route,
-        first: Entry<'_>,
-        wanted: (Option<AccountId>, EdgeDetail),
-        work: &mut usize,
+        first: LedgerEntry<'_>,
+        filter: (Option<AccountId>, EdgeDetail),
+        cost: &mut usize,
     ) -> Option<RemoteSubscription> {
-        let (account, detail) = wanted;
-        let is_wanted = |entry: &Entry<'_>| account.is_none_or(|own| own == entry.account);
-        for entry in route.subscriptions_from(first).take_while(is_wanted) {
+        let (account, detail) = filter;
+        let is_match = |entry: &LedgerEntry<'_>| account.is_none_or(|id| id == entry.account);
+        for entry in route.subscriptions_from(first).take_while(is_match) {
             let owned = || RemoteSubscription {
                 account: entry.account,
                 pattern: entry.pattern.into(),
                 queue: entry.queue.into(),
             };
-            if *work >= WORK_MAX {
+            if *cost >= MAX_PAGE_COST {
                 return Some(owned());
             }
             let interest = self.accounts.entry(entry.account).or_default();
             interest.count += 1;
             interest.groups += usize::from(!entry.queue.is_empty());
-            *work += 1 + (entry.pattern.len() + entry.queue.len()) / BYTES_PER_WORK;
+            *cost += 1 + (entry.pattern.len() + entry.queue.len()) / BYTES_PER_COST;
             if detail == EdgeDetail::Listed {
                 interest.listed.push(owned());
-                *work += WORK_OF_LISTED;
+                *cost += LISTED_COST;
             }
         }
         None
     }
 }
 
-impl Survey<'_> {
-    pub(super) fn edges(&self, from: &EdgeCursor, wanted: &EdgeFilter) -> SurveyPage {
+impl StatsView<'_> {
+    pub(super) fn edges(&self, from: &EdgeCursor, filter: &EdgeFilter) -> StatsPage {
         let links = &self.sessions.router.links;
         let first = Slot(from.slot);
-        if wanted.family == Family::Leafs {
-            return self.edges_among(links.edges_from(first), from, wanted);
+        if filter.family == LinkFamily::Leafs {
+            return self.edges_among(links.edges_from(first), from, filter);
         }
         // Find the few gateways without scanning the many leaf nodes.
         let gateways = links.gateways().filter(|link| link.id.slot >= first);
         let mut gateways: Vec<&OpenLink> = gateways.collect();
         gateways.sort_cold_by_key(|link| link.id.slot);
-        self.edges_among(gateways.into_iter(), from, wanted)
+        self.edges_among(gateways.into_iter(), from, filter)
     }
 
     fn edges_among<'l>(
         &self,
         links: impl Iterator<Item = &'l OpenLink>,
         from: &EdgeCursor,
-        wanted: &EdgeFilter,
-    ) -> SurveyPage {
+        filter: &EdgeFilter,
+    ) -> StatsPage {
         let mut edges = Vec::new();
         let mut next = None;
-        let mut work = 0;
+        let mut cost = 0;
         for link in links {
             let slot = link.id.slot.0;
-            if work >= WORK_MAX {
-                next = Some(EdgeCursor { slot, within: None });
+            if cost >= MAX_PAGE_COST {
+                next = Some(EdgeCursor {
+                    slot,
+                    resume_at: None,
+                });
                 break;
             }
-            let Some(route) = self.sessions.route(link.id).filter(|_| wanted.takes(link)) else {
-                work += WORK_OF_UNWANTED;
+            let Some(route) = self
+                .sessions
+                .route(link.id)
+                .filter(|_| filter.matches(link))
+            else {
+                cost += SKIPPED_LINK_COST;
                 continue;
             };
             let mut record = EdgeRecord {
                 link: route.record(&self.sessions.router),
                 accounts: BTreeMap::new(),
             };
-            work += WORK_OF_RECORD;
-            if wanted.detail != EdgeDetail::None {
-                let account = account_of(link).or(wanted.account);
-                let within = from.within.as_ref().filter(|(it, _)| *it == link.number);
-                let first = within.map(|(_, first)| first);
-                let first = Entry {
+            cost += RECORD_COST;
+            if filter.detail != EdgeDetail::None {
+                let account = account_of(link).or(filter.account);
+                let resume_at = from.resume_at.as_ref().filter(|(it, _)| *it == link.number);
+                let first = resume_at.map(|(_, first)| first);
+                let first = LedgerEntry {
                     account: first.map(|it| it.account).or(account).unwrap_or_default(),
                     pattern: first.map_or(b"", |it| &it.pattern),
                     queue: first.map_or(b"", |it| &it.queue),
                 };
-                let rest =
-                    record.add_subscriptions(route, first, (account, wanted.detail), &mut work);
-                next = rest.map(|rest| EdgeCursor {
+                let next_subscription =
+                    record.add_subscriptions(route, first, (account, filter.detail), &mut cost);
+                next = next_subscription.map(|next_subscription| EdgeCursor {
                     slot,
-                    within: Some((link.number, rest)),
+                    resume_at: Some((link.number, next_subscription)),
                 });
-                let heard_of = link.edge.iter().flat_map(|edge| &edge.begun);
-                for heard in heard_of.filter(|heard| account.is_none_or(|own| own == **heard)) {
-                    record.accounts.entry(*heard).or_default();
-                    work += 1;
+                let announced = link.edge.iter().flat_map(|edge| &edge.announced_accounts);
+                for announced_account in announced
+                    .filter(|announced_account| account.is_none_or(|id| id == **announced_account))
+                {
+                    record.accounts.entry(*announced_account).or_default();
+                    cost += 1;
                 }
             }
             edges.push(record);
@@ -202,16 +212,20 @@ impl Survey<'_> {
                 break;
             }
         }
-        let left = self.sessions.links_just_left(wanted.family);
-        let is_wanted = |record: &&RouteRecord| {
-            let named = record.facts.share.pinned_account();
+        let departed = self.sessions.recently_departed_links(filter.family);
+        let is_match = |record: &&RouteRecord| {
+            let pinned = record.info.share.pinned_account();
             let accounts = &self.sessions.settings.accounts;
-            let account = named.and_then(|name| accounts.named(name.as_bytes()));
+            let account = pinned.and_then(|name| accounts.find_by_name(name.as_bytes()));
             // Links that have just moved away are only reported on the last page.
-            next.is_none() && wanted.takes_link(record.facts.link.number, account)
+            next.is_none() && filter.matches_link(record.info.link.number, account)
         };
-        let left = left.filter(is_wanted).cloned().collect();
-        SurveyPage::Edges { edges, left, next }
+        let departed = departed.filter(is_match).cloned().collect();
+        StatsPage::Edges {
+            edges,
+            departed,
+            next,
+        }
     }
 }
 

@@ -5,23 +5,23 @@
 //! either to such a subject itself, or with a wildcard in place of the last token, as in
 //! `_INBOX.abc.*`. Broader subscriptions belong to observers, and do not count.
 
-use super::{Survey, SurveyPage};
+use super::{StatsPage, StatsView};
 use std::collections::BTreeSet;
 use trunkline_base::ids::AccountId;
-use trunkline_base::limits::{SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
+use trunkline_base::limits::{MONITOR_CONNECTIONS_PER_TURN, MONITOR_RECORDS_PER_TURN};
 
 /// A set of inboxes, or of a client's subscriptions to inboxes.
 #[derive(Clone, Debug, Default)]
 pub struct Inboxes {
     subjects: BTreeSet<Box<[u8]>>,
     /// The subjects without their last tokens.
-    stems: BTreeSet<Box<[u8]>>,
+    prefixes: BTreeSet<Box<[u8]>>,
 }
 
 /// Strips the last token from a subject. Returns `None` if it has fewer than three tokens.
-fn stem(subject: &[u8]) -> Option<&[u8]> {
-    let stem = &subject[..memchr::memrchr(b'.', subject)?];
-    stem.contains(&b'.').then_some(stem)
+fn parent_prefix(subject: &[u8]) -> Option<&[u8]> {
+    let parent_prefix = &subject[..memchr::memrchr(b'.', subject)?];
+    parent_prefix.contains(&b'.').then_some(parent_prefix)
 }
 
 fn ends_in_wildcard(pattern: &[u8]) -> bool {
@@ -30,39 +30,43 @@ fn ends_in_wildcard(pattern: &[u8]) -> bool {
 
 impl Inboxes {
     /// The inboxes of a consumer.
-    pub fn of_consumer<'a>(subjects: impl Iterator<Item = &'a [u8]> + Clone) -> Inboxes {
+    pub fn for_consumer<'a>(subjects: impl Iterator<Item = &'a [u8]> + Clone) -> Inboxes {
         Inboxes {
-            stems: subjects.clone().filter_map(stem).map(Box::from).collect(),
+            prefixes: subjects
+                .clone()
+                .filter_map(parent_prefix)
+                .map(Box::from)
+                .collect(),
             subjects: subjects.map(Box::from).collect(),
         }
     }
 
     /// The inboxes of a client with these subscriptions.
-    pub fn of_client<'a>(patterns: impl Iterator<Item = &'a [u8]> + Clone) -> Inboxes {
-        let wide = patterns.clone().filter(|pattern| ends_in_wildcard(pattern));
+    pub fn for_client<'a>(patterns: impl Iterator<Item = &'a [u8]> + Clone) -> Inboxes {
+        let wildcards = patterns.clone().filter(|pattern| ends_in_wildcard(pattern));
         Inboxes {
-            stems: wide.filter_map(stem).map(Box::from).collect(),
+            prefixes: wildcards.filter_map(parent_prefix).map(Box::from).collect(),
             subjects: patterns.map(Box::from).collect(),
         }
     }
 
     /// Whether the subscription `pattern` is for one of these inboxes. For a set built by
     /// `for_consumer`.
-    pub(super) fn are_read_by(&self, pattern: &[u8]) -> bool {
-        self.subjects.contains(pattern) || ends_in_wildcard(pattern) && self.has_stem_of(pattern)
+    pub(super) fn matches_subscription(&self, pattern: &[u8]) -> bool {
+        self.subjects.contains(pattern) || ends_in_wildcard(pattern) && self.has_parent_of(pattern)
     }
 
     /// Whether the client subscribes to `inbox`. For a set built by `for_client`.
-    fn include(&self, inbox: &[u8]) -> bool {
-        self.subjects.contains(inbox) || self.has_stem_of(inbox)
+    fn contains(&self, inbox: &[u8]) -> bool {
+        self.subjects.contains(inbox) || self.has_parent_of(inbox)
     }
 
-    fn has_stem_of(&self, subject: &[u8]) -> bool {
-        stem(subject).is_some_and(|stem| self.stems.contains(stem))
+    fn has_parent_of(&self, subject: &[u8]) -> bool {
+        parent_prefix(subject).is_some_and(|parent_prefix| self.prefixes.contains(parent_prefix))
     }
 }
 
-impl Survey<'_> {
+impl StatsView<'_> {
     /// The consumers that deliver to a client with these inboxes, starting after consumer `after`
     /// of `stream`.
     pub(super) fn consumers_of_client(
@@ -70,37 +74,37 @@ impl Survey<'_> {
         account: AccountId,
         [stream, after]: &[Box<str>; 2],
         inboxes: &Inboxes,
-    ) -> SurveyPage {
+    ) -> StatsPage {
         let mut found = Vec::new();
-        let mut looks = 0;
+        let mut scanned = 0;
         let Some(jetstream) = self.jetstream_of(account) else {
-            return SurveyPage::ConsumersOfClient { found, next: None };
+            return StatsPage::ConsumersOfClient { found, next: None };
         };
         for (name, _) in jetstream.stream_names_from(stream) {
             let mut last = if name == &**stream { &**after } else { "" };
             let consumers = jetstream.running_consumers(name, last);
-            let mut is_cut = consumers.len() == SURVEYED_RECORDS;
+            let mut is_truncated = consumers.len() == MONITOR_RECORDS_PER_TURN;
             for consumer in consumers {
-                let mut is_own = false;
+                let mut is_match = false;
                 jetstream.visit_inboxes(name, consumer, |inbox| {
-                    is_own |= inboxes.include(inbox);
-                    looks += 1;
+                    is_match |= inboxes.contains(inbox);
+                    scanned += 1;
                 });
-                found.extend(is_own.then(|| [name.to_owned(), consumer.to_owned()]));
+                found.extend(is_match.then(|| [name.to_owned(), consumer.to_owned()]));
                 last = consumer;
-                looks += 1;
-                if looks >= SURVEYED_CONNECTIONS {
-                    is_cut = true;
+                scanned += 1;
+                if scanned >= MONITOR_CONNECTIONS_PER_TURN {
+                    is_truncated = true;
                     break;
                 }
             }
-            looks += 1;
-            if is_cut || looks > SURVEYED_CONNECTIONS {
+            scanned += 1;
+            if is_truncated || scanned > MONITOR_CONNECTIONS_PER_TURN {
                 let next = Some([name.into(), last.into()]);
-                return SurveyPage::ConsumersOfClient { found, next };
+                return StatsPage::ConsumersOfClient { found, next };
             }
         }
-        SurveyPage::ConsumersOfClient { found, next: None }
+        StatsPage::ConsumersOfClient { found, next: None }
     }
 }
 
@@ -120,14 +124,14 @@ mod tests {
             ("_INBOX.>", false),
             (">", false),
         ] {
-            let of_consumer = Inboxes::of_consumer([inbox].into_iter());
-            let of_client = Inboxes::of_client([pattern.as_bytes()].into_iter());
+            let for_consumer = Inboxes::for_consumer([inbox].into_iter());
+            let for_client = Inboxes::for_client([pattern.as_bytes()].into_iter());
             assert_eq!(
-                of_consumer.are_read_by(pattern.as_bytes()),
+                for_consumer.matches_subscription(pattern.as_bytes()),
                 is_client,
                 "{pattern}"
             );
-            assert_eq!(of_client.include(inbox), is_client, "{pattern}");
+            assert_eq!(for_client.contains(inbox), is_client, "{pattern}");
         }
     }
 }

@@ -14,12 +14,14 @@ mod replicas;
 mod streams;
 mod subjects;
 
-use super::ended::Ended;
+use super::ended::ClosedTraffic;
 use super::sessions::Sessions;
 use super::slots::Slots;
 use super::{Shard, Snapshot};
-use crate::session::description::Description;
-use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord, mentions};
+use crate::session::description::ClientView;
+use crate::session::record::{
+    ClosedConnection, ConnectionRecord, SubscriptionRecord, matches_search,
+};
 use crate::session::route::RouteRecord;
 use crate::session::slow_consumer::SlowConsumer;
 use crate::session::throttle::Limiters;
@@ -28,62 +30,63 @@ pub use inboxes::Inboxes;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 pub use streams::{AccountStreams, StreamCursor, UnservedStreams};
-pub use subjects::{Below, Branch};
+pub use subjects::{Branch, SubjectLevel};
 use trunkline_base::clock::Now;
-use trunkline_base::failures::{Reason, Recent, RowKey};
+use trunkline_base::failures::{Reason, RecentFailure, RowKey};
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
-use trunkline_base::limits::SURVEYED_COMPARED_BYTES;
+use trunkline_base::limits::MONITOR_COMPARED_BYTES;
 use trunkline_base::limits::{
-    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_FAILURES, SURVEYED_RECORDS,
-    SURVEYED_SUBSCRIPTION_BYTES, SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
+    MONITOR_ACCOUNTS_PER_TURN, MONITOR_CONNECTIONS_PER_TURN, MONITOR_FAILURES_PER_PAGE,
+    MONITOR_RECORDS_PER_TURN, MONITOR_SUBSCRIPTION_BYTES, MONITOR_SUBSCRIPTION_RECORDS,
+    MONITOR_SUBSCRIPTIONS_PER_TURN,
 };
 use trunkline_base::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use trunkline_jetstream::cluster::report::{
-    AccountUsage, CatalogReport, LetterSubjects, ReplicaReport,
+    AccountUsage, CatalogReport, DeadLetterSubjects, ReplicaReport,
 };
 use trunkline_jetstream::host::{InFlight, StoredSubject, StreamTotals};
-use trunkline_routing::interest::{Listed, SubscriptionId};
-use trunkline_routing::links::Family;
+use trunkline_routing::interest::{SubscriptionId, SubscriptionView};
+use trunkline_routing::links::LinkFamily;
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 use trunkline_stan::report as streaming;
 
 /// A monitoring query to a shard. `from` is where to start: zero, or the previous page's cursor.
 #[derive(Clone, Debug)]
-pub enum SurveyQuery {
+pub enum StatsQuery {
     /// The shard's counters.
     Counts,
     /// Totals over connections.
-    Sums { from: u32 },
+    ConnectionTotals { from: u32 },
     /// The shard's counters for each account.
     Accounts { from: u32 },
     /// Connections, each with its sort key.
     Connections {
         from: u32,
-        wanted: Arc<ConnectionFilter>,
+        filter: Arc<ConnectionFilter>,
     },
-    /// The full records of these connections, at most [`SURVEYED_RECORDS`].
-    Records { of: Vec<ConnectionId> },
+    /// The full records of these connections, at most [`MONITOR_RECORDS_PER_TURN`].
+    Records { keys: Vec<ConnectionId> },
     /// Closed connections, oldest first.
     Closed { from: u64 },
     /// Matching subscriptions, skipping the first `skip`.
     Subscriptions {
         from: SubscriptionId,
-        wanted: Arc<SubscriptionFilter>,
+        filter: Arc<SubscriptionFilter>,
         skip: usize,
         take: usize,
     },
     /// The next tokens of subscribed subjects below a prefix.
     Subjects {
         from: SubscriptionId,
-        below: Arc<Below>,
+        level: Arc<SubjectLevel>,
     },
     /// Leaf nodes or gateways.
     Edges {
         from: EdgeCursor,
-        wanted: Arc<EdgeFilter>,
+        filter: Arc<EdgeFilter>,
     },
     /// Recent slow consumers.
     SlowConsumers,
@@ -102,7 +105,7 @@ pub enum SurveyQuery {
     /// One stream.
     Stream { account: AccountId, name: Box<str> },
     /// The state of a cluster's meta group.
-    Catalog,
+    MetaGroup,
     /// In a cluster, the streams that are placed on this shard, by account and name.
     Replicas { from: StreamCursor },
     /// A stream's consumers by name, starting after `after`.
@@ -134,10 +137,10 @@ pub enum SurveyQuery {
     /// `MONITOR_STREAMS_PER_TURN`.
     StoredSubjects {
         account: AccountId,
-        of: Vec<[String; 2]>,
+        keys: Vec<[String; 2]>,
     },
     /// The dead letter subjects in a cluster's meta group.
-    LetterSubjects { from: Box<[u8]> },
+    DeadLetterSubjects { from: Box<[u8]> },
     /// The usage of an account in a cluster, with the requests that this server has counted.
     UsageInCluster {
         account: Box<str>,
@@ -151,12 +154,12 @@ pub enum SurveyQuery {
 
 /// One page of a response. `next` is the cursor of the next page.
 #[derive(Debug)]
-pub enum SurveyPage {
+pub enum StatsPage {
     Counts(Box<Counts>),
     /// `ended` is the sequence number of the next closed connection. The connections that closed
     /// before it are not in any of the sums.
-    Sums {
-        sums: BTreeMap<AccountId, Sums>,
+    ConnectionTotals {
+        sums: BTreeMap<AccountId, ConnectionTotals>,
         ended: u64,
         next: Option<u32>,
     },
@@ -167,8 +170,8 @@ pub enum SurveyPage {
         next: Option<u32>,
     },
     Connections {
-        ranked: Vec<Ranked>,
-        of_account: usize,
+        ranked: Vec<RankedConnection>,
+        account_total: usize,
         next: Option<u32>,
     },
     Records(Vec<ConnectionRecord>),
@@ -186,21 +189,21 @@ pub enum SurveyPage {
     Subjects {
         branches: Vec<Branch>,
         /// Some of the subscriptions to the prefix itself, and their total number.
-        here: Vec<SubscriptionRecord>,
-        ending_here: usize,
+        exact: Vec<SubscriptionRecord>,
+        exact_count: usize,
         next: Option<SubscriptionId>,
     },
     /// A link with many subscriptions spans several consecutive pages.
     Edges {
         edges: Vec<EdgeRecord>,
         /// On the last page, the links that have just moved to another shard.
-        left: Vec<RouteRecord>,
+        departed: Vec<RouteRecord>,
         next: Option<EdgeCursor>,
     },
     /// Oldest first.
     SlowConsumers(Vec<SlowConsumer>),
-    /// A page with fewer than `SURVEYED_FAILURES` rows is the last.
-    Failures(Vec<(RowKey, Recent)>),
+    /// A page with fewer than `MONITOR_FAILURES_PER_PAGE` rows is the last.
+    Failures(Vec<(RowKey, RecentFailure)>),
     StreamTotals {
         totals: StreamTotals,
         next: Option<AccountId>,
@@ -216,12 +219,12 @@ pub enum SurveyPage {
     /// `None` on a shard that does not host the stream.
     Stream(Option<Box<StreamInfo>>),
     /// `None` on a shard without the coordinator.
-    Catalog(Option<Box<CatalogReport>>),
+    MetaGroup(Option<Box<CatalogReport>>),
     Replicas {
         replicas: Vec<(AccountId, ReplicaReport)>,
         next: Option<StreamCursor>,
     },
-    /// A page with fewer than `SURVEYED_CONSUMERS` entries is the last.
+    /// A page with fewer than `MONITOR_CONSUMERS_PER_TURN` entries is the last.
     Consumers(Vec<ConsumerInfo>),
     /// `next` is the stream and consumer to continue after.
     AllConsumers {
@@ -237,10 +240,10 @@ pub enum SurveyPage {
     },
     /// In the order of the query.
     StoredSubjects(Vec<Option<StoredSubject>>),
-    LetterSubjects(LetterSubjects),
+    DeadLetterSubjects(DeadLetterSubjects),
     UsageInCluster(Option<AccountUsage>),
     StreamingCounts(Option<streaming::Counts>),
-    /// A page with fewer than `SURVEYED_RECORDS` entries is the last.
+    /// A page with fewer than `MONITOR_RECORDS_PER_TURN` entries is the last.
     StreamingClients(Vec<streaming::ClientReport>),
 }
 
@@ -274,26 +277,27 @@ pub struct LaneDepth {
 pub struct AccountCounts {
     pub account: AccountId,
     pub subscriptions: usize,
-    pub ended: Ended,
-    /// By [`Family`].
-    pub routed: [LinkTraffic; 3],
+    pub closed_traffic: ClosedTraffic,
+    /// By [`LinkFamily`].
+    pub link_traffic: [LinkTraffic; 3],
 }
 
 /// Totals over connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct ConnectionTotals {
     pub connections: u64,
     pub subscriptions: u64,
     pub pending_bytes: u64,
     pub received: Traffic,
     pub sent: Traffic,
-    /// A histogram of connections by pending bytes, with the buckets of [`PENDING_STEPS`] and an
+    /// A histogram of connections by pending bytes, with the buckets of [`PENDING_BUCKETS`] and an
     /// overflow bucket.
-    pub pending: [u64; PENDING_STEPS.len() + 1],
+    pub pending: [u64; PENDING_BUCKETS.len() + 1],
 }
 
-/// The upper bounds of the buckets in [`Sums::pending`].
-pub const PENDING_STEPS: [usize; 7] = [0, 1 << 10, 16 << 10, 128 << 10, 1 << 20, 8 << 20, 64 << 20];
+/// The upper bounds of the buckets in [`ConnectionTotals::pending`].
+pub const PENDING_BUCKETS: [usize; 7] =
+    [0, 1 << 10, 16 << 10, 128 << 10, 1 << 20, 8 << 20, 64 << 20];
 
 /// A filter for connections. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -301,15 +305,15 @@ pub struct ConnectionFilter {
     pub number: Option<ClientNumber>,
     pub account: Option<AccountId>,
     pub user: Option<Box<str>>,
-    /// Lower-case search text that the connection must match ([`mentions`]).
-    pub mentioning: Option<Box<str>>,
+    /// Lower-case search text that the connection must match ([`matches_search`]).
+    pub search_text: Option<Box<str>>,
     pub mqtt_client: Option<Box<str>>,
-    pub rank: Rank,
+    pub sort_key: SortKey,
 }
 
 /// The sort key for connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Rank {
+pub enum SortKey {
     #[default]
     Number,
     Subscriptions,
@@ -323,30 +327,30 @@ pub enum Rank {
     RoundTrip,
 }
 
-impl Rank {
+impl SortKey {
     /// Extracts the sort key from a connection's record.
-    pub fn of(self, record: &ConnectionRecord) -> u64 {
+    pub fn extract(self, record: &ConnectionRecord) -> u64 {
         match self {
-            Rank::Number => record.number.0,
-            Rank::Subscriptions => record.subscriptions as u64,
-            Rank::Pending => record.pending_bytes as u64,
-            Rank::MessagesTo => record.sent.messages,
-            Rank::MessagesFrom => record.received.messages,
-            Rank::BytesTo => record.sent.bytes,
-            Rank::BytesFrom => record.received.bytes,
-            Rank::ActiveAt => record.active_at.nanos(),
-            Rank::StartedAt => record.started_at.nanos(),
-            Rank::RoundTrip => u64::try_from(record.rtt.as_nanos()).unwrap_or(u64::MAX),
+            SortKey::Number => record.number.0,
+            SortKey::Subscriptions => record.subscriptions as u64,
+            SortKey::Pending => record.pending_bytes as u64,
+            SortKey::MessagesTo => record.sent.messages,
+            SortKey::MessagesFrom => record.received.messages,
+            SortKey::BytesTo => record.sent.bytes,
+            SortKey::BytesFrom => record.received.bytes,
+            SortKey::ActiveAt => record.active_at.nanos(),
+            SortKey::StartedAt => record.started_at.nanos(),
+            SortKey::RoundTrip => u64::try_from(record.rtt.as_nanos()).unwrap_or(u64::MAX),
         }
     }
 }
 
 /// A matching connection, and its sort key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ranked {
+pub struct RankedConnection {
     pub id: ConnectionId,
     pub number: ClientNumber,
-    pub figure: u64,
+    pub sort_value: u64,
 }
 
 /// A filter for subscriptions. All conditions must hold.
@@ -358,9 +362,9 @@ pub struct SubscriptionFilter {
     /// Only those that match this subject.
     pub subject: Option<Box<[u8]>>,
     /// Only those whose pattern is a subset of this one.
-    pub within: Option<Box<[u8]>>,
+    pub subset_of: Option<Box<[u8]>>,
     /// Only those whose pattern overlaps this one.
-    pub meeting: Option<Box<[u8]>>,
+    pub overlapping: Option<Box<[u8]>>,
     /// Only members of this queue group.
     pub queue: Option<Box<[u8]>>,
     /// Only those for one of these consumer inboxes.
@@ -369,131 +373,131 @@ pub struct SubscriptionFilter {
 
 impl SubscriptionFilter {
     /// Whether the conditions on the pattern and the queue group hold.
-    pub fn takes(&self, pattern: &[u8], queue: &[u8]) -> bool {
-        let holds = |wanted: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
-            wanted.as_ref().is_none_or(|wanted| relation(wanted))
+    pub fn matches(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let check = |expected: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
+            expected.as_ref().is_none_or(|expected| relation(expected))
         };
-        holds(&self.subject, &|subject| reaches(pattern, subject))
-            && holds(&self.within, &|outer| covers(outer, pattern))
-            && holds(&self.meeting, &|other| {
+        check(&self.subject, &|subject| pattern_matches(pattern, subject))
+            && check(&self.subset_of, &|outer| covers(outer, pattern))
+            && check(&self.overlapping, &|other| {
                 intersection(other, pattern).is_some()
             })
-            && holds(&self.queue, &|wanted| wanted == queue)
+            && check(&self.queue, &|expected| expected == queue)
             && self
                 .inboxes
                 .as_ref()
-                .is_none_or(|inboxes| inboxes.are_read_by(pattern))
+                .is_none_or(|inboxes| inboxes.matches_subscription(pattern))
     }
 
     /// Number of bytes read to compare a subscription's `pattern` with the filter.
     fn compared_bytes(&self, pattern: &[u8]) -> usize {
-        let texts = [&self.subject, &self.within, &self.meeting].into_iter();
+        let texts = [&self.subject, &self.subset_of, &self.overlapping].into_iter();
         texts.flatten().map(|text| text.len() + pattern.len()).sum()
     }
 }
 
 impl Shard {
     /// Responds to a query with one page.
-    pub fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
-        let survey = Survey {
+    pub fn query_stats(&self, query: &StatsQuery) -> StatsPage {
+        let view = StatsView {
             shard: self,
             sessions: &self.sessions,
         };
-        survey.answer(survey_query)
+        view.respond(query)
     }
 }
 
 /// A read-only view of a shard for monitoring.
-struct Survey<'a> {
+struct StatsView<'a> {
     shard: &'a Shard,
     sessions: &'a Sessions,
 }
 
-impl<'a> Survey<'a> {
-    fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
-        match survey_query {
-            SurveyQuery::Counts => SurveyPage::Counts(Box::new(self.counts())),
-            SurveyQuery::Sums { from } => self.sums(*from),
-            SurveyQuery::Accounts { from } => self.account_counts(*from),
-            SurveyQuery::Connections { from, wanted } => self.ranked(*from, wanted),
-            SurveyQuery::Records { of } => {
-                let ids = of.iter().take(SURVEYED_RECORDS);
+impl<'a> StatsView<'a> {
+    fn respond(&self, query: &StatsQuery) -> StatsPage {
+        match query {
+            StatsQuery::Counts => StatsPage::Counts(Box::new(self.counts())),
+            StatsQuery::ConnectionTotals { from } => self.connection_totals(*from),
+            StatsQuery::Accounts { from } => self.account_counts(*from),
+            StatsQuery::Connections { from, filter } => self.ranked_connections(*from, filter),
+            StatsQuery::Records { keys } => {
+                let ids = keys.iter().take(MONITOR_RECORDS_PER_TURN);
                 let slots = &self.sessions.slots;
                 let open = ids.filter(|id| slots.is_current(**id));
-                let clients = open.filter_map(|id| slots.listed_in(id.slot));
-                let records = clients.map(|client| client.record(&self.sessions.router.outboxes));
-                SurveyPage::Records(records.collect())
+                let clients = open.filter_map(|id| slots.client_or_leaf_in(id.slot));
+                let records = clients.map(|client| client.snapshot(&self.sessions.router.outboxes));
+                StatsPage::Records(records.collect())
             }
-            SurveyQuery::Closed { from } => {
-                let first = self.sessions.history.closed.first_from(*from);
+            StatsQuery::Closed { from } => {
+                let first = self.sessions.history.closed.first_seq_from(*from);
                 let (connections, next) = self
                     .sessions
                     .history
                     .closed
-                    .from(first, SURVEYED_CONNECTIONS as usize);
-                SurveyPage::Closed {
+                    .page(first, MONITOR_CONNECTIONS_PER_TURN as usize);
+                StatsPage::Closed {
                     connections,
                     first,
                     next,
                 }
             }
-            SurveyQuery::Subscriptions {
+            StatsQuery::Subscriptions {
                 from,
-                wanted,
+                filter,
                 skip,
                 take,
-            } => self.subscriptions(*from, wanted, *skip, *take),
-            SurveyQuery::Subjects { from, below } => self.subjects(*from, below),
-            SurveyQuery::Edges { from, wanted } => self.edges(from, wanted),
-            SurveyQuery::SlowConsumers => {
-                SurveyPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
+            } => self.subscriptions(*from, filter, *skip, *take),
+            StatsQuery::Subjects { from, level } => self.subjects(*from, level),
+            StatsQuery::Edges { from, filter } => self.edges(from, filter),
+            StatsQuery::SlowConsumers => {
+                StatsPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
             }
-            SurveyQuery::Failures { after, now } => {
+            StatsQuery::Failures { after, now } => {
                 let rows = self
                     .sessions
                     .requests
                     .failures
                     .recent(after.as_deref(), *now);
                 let rows = rows.map(|(key, row)| (key.clone(), row));
-                SurveyPage::Failures(rows.take(SURVEYED_FAILURES).collect())
+                StatsPage::Failures(rows.take(MONITOR_FAILURES_PER_PAGE).collect())
             }
-            SurveyQuery::StreamTotals { from } => self.stream_totals(*from),
-            SurveyQuery::Streams { from } => self.streams(from),
-            SurveyQuery::UnservedStreams { after } => self.unserved_streams(after),
-            SurveyQuery::Stream { account, name } => self.stream(*account, name),
-            SurveyQuery::Catalog => {
-                SurveyPage::Catalog(self.sessions.catalog_report().map(Box::new))
+            StatsQuery::StreamTotals { from } => self.stream_totals(*from),
+            StatsQuery::Streams { from } => self.streams(from),
+            StatsQuery::UnservedStreams { after } => self.unserved_streams(after),
+            StatsQuery::Stream { account, name } => self.stream(*account, name),
+            StatsQuery::MetaGroup => {
+                StatsPage::MetaGroup(self.sessions.catalog_report().map(Box::new))
             }
-            SurveyQuery::Replicas { from } => self.replicas(from),
-            SurveyQuery::Consumers {
+            StatsQuery::Replicas { from } => self.replicas(from),
+            StatsQuery::Consumers {
                 account,
                 stream,
                 after,
             } => self.consumers(*account, stream, after),
-            SurveyQuery::AllConsumers {
+            StatsQuery::AllConsumers {
                 account,
                 stream,
                 after,
             } => self.all_consumers(*account, stream, after),
-            SurveyQuery::InFlight {
+            StatsQuery::InFlight {
                 account,
                 stream,
                 consumer,
             } => self.in_flight(*account, stream, consumer),
-            SurveyQuery::ConsumersOfClient {
+            StatsQuery::ConsumersOfClient {
                 account,
                 after,
                 inboxes,
             } => self.consumers_of_client(*account, after, inboxes),
-            SurveyQuery::StoredSubjects { account, of } => self.stored_subjects(*account, of),
-            SurveyQuery::LetterSubjects { from } => {
-                SurveyPage::LetterSubjects(self.sessions.letter_subjects(from).unwrap_or_default())
+            StatsQuery::StoredSubjects { account, keys } => self.stored_subjects(*account, keys),
+            StatsQuery::DeadLetterSubjects { from } => StatsPage::DeadLetterSubjects(
+                self.sessions.dead_letter_subjects(from).unwrap_or_default(),
+            ),
+            StatsQuery::UsageInCluster { account, requests } => {
+                StatsPage::UsageInCluster(self.sessions.usage_in_cluster(account, *requests))
             }
-            SurveyQuery::UsageInCluster { account, requests } => {
-                SurveyPage::UsageInCluster(self.sessions.usage_in_cluster(account, *requests))
-            }
-            SurveyQuery::StreamingCounts { account } => self.streaming_counts(*account),
-            SurveyQuery::StreamingClients { account, after } => {
+            StatsQuery::StreamingCounts { account } => self.streaming_counts(*account),
+            StatsQuery::StreamingClients { account, after } => {
                 self.streaming_clients(*account, after)
             }
         }
@@ -503,21 +507,21 @@ impl<'a> Survey<'a> {
         let lanes = &self.sessions.router.lanes;
         let lane = |peer| LaneDepth {
             peer,
-            arrived: lanes.arrived(peer),
-            waiting: lanes.waiting_for(peer),
+            arrived: lanes.queued_from(peer),
+            waiting: lanes.backlog_len_for(peer),
         };
         Counts {
             snapshot: self.shard.snapshot(),
             lanes: lanes.peers().map(lane).collect(),
             lane_times: self.shard.lane_times,
-            in_lame_duck: self.shard.chores.lame_duck.is_some(),
+            in_lame_duck: self.shard.jobs.lame_duck.is_some(),
             limiters: Arc::clone(&self.sessions.settings.limiters),
             failures: self.sessions.requests.failures.totals().clone(),
         }
     }
 
-    fn sums(&self, from: u32) -> SurveyPage {
-        let mut by_account: BTreeMap<AccountId, Sums> = BTreeMap::new();
+    fn connection_totals(&self, from: u32) -> StatsPage {
+        let mut by_account: BTreeMap<AccountId, ConnectionTotals> = BTreeMap::new();
         let (clients, next) = self.clients_from(from, Slots::client_in);
         for client in clients {
             let slot = client.id().slot;
@@ -528,91 +532,93 @@ impl<'a> Survey<'a> {
             sums.pending_bytes += pending as u64;
             sums.received.add(client.received());
             sums.sent.add(self.sessions.router.outboxes.traffic(slot));
-            sums.pending[PENDING_STEPS.partition_point(|step| *step < pending)] += 1;
+            sums.pending[PENDING_BUCKETS.partition_point(|step| *step < pending)] += 1;
         }
-        SurveyPage::Sums {
+        StatsPage::ConnectionTotals {
             sums: by_account,
-            ended: self.sessions.history.closed.next_number(),
+            ended: self.sessions.history.closed.next_seq(),
             next,
         }
     }
 
-    fn account_counts(&self, from: u32) -> SurveyPage {
+    fn account_counts(&self, from: u32) -> StatsPage {
         let accounts = &self.sessions.settings.accounts;
         let accounts = accounts.iter_from(AccountId(from));
         let ids = accounts.map(|(account, _)| account);
-        let counts = ids.take(SURVEYED_ACCOUNTS).map(|account| AccountCounts {
-            account,
-            subscriptions: self.sessions.subscriptions_of(account),
-            ended: self.sessions.history.ended.of(account),
-            routed: [Family::Routes, Family::Leafs, Family::Gateways]
-                .map(|family| self.sessions.router.links.traffic_by(account, family)),
-        });
+        let counts = ids
+            .take(MONITOR_ACCOUNTS_PER_TURN)
+            .map(|account| AccountCounts {
+                account,
+                subscriptions: self.sessions.subscription_count_of(account),
+                closed_traffic: self.sessions.history.closed_traffic.get(account),
+                link_traffic: [LinkFamily::Routes, LinkFamily::Leafs, LinkFamily::Gateways]
+                    .map(|family| self.sessions.router.links.traffic_for(account, family)),
+            });
         let counts: Vec<AccountCounts> = counts.collect();
-        let is_full = counts.len() == SURVEYED_ACCOUNTS;
+        let is_full = counts.len() == MONITOR_ACCOUNTS_PER_TURN;
         let last = counts.last().filter(|_| is_full);
         let next = last.and_then(|last| last.account.0.checked_add(1));
-        SurveyPage::Accounts {
+        StatsPage::Accounts {
             counts,
-            ended: self.sessions.history.closed.next_number(),
+            ended: self.sessions.history.closed.next_seq(),
             next,
         }
     }
 
-    fn ranked(&self, from: u32, wanted: &ConnectionFilter) -> SurveyPage {
-        let mut of_account = 0;
+    fn ranked_connections(&self, from: u32, filter: &ConnectionFilter) -> StatsPage {
+        let mut account_total = 0;
         let mut ranked = Vec::new();
-        let (clients, next) = self.clients_from(from, Slots::listed_in);
+        let (clients, next) = self.clients_from(from, Slots::client_or_leaf_in);
         for client in clients {
-            if wanted
+            if filter
                 .account
                 .is_some_and(|account| account != client.account())
             {
                 continue;
             }
-            of_account += 1;
-            let is_number = wanted.number.is_none_or(|number| number == client.number());
-            let is_user = wanted
+            account_total += 1;
+            let matches_number = filter.number.is_none_or(|number| number == client.number());
+            let matches_user = filter
                 .user
                 .as_deref()
                 .is_none_or(|user| user == client.user());
-            let is_meant = wanted.mentioning.as_deref().is_none_or(|text| {
+            let matches_text = filter.search_text.as_deref().is_none_or(|text| {
                 let names = [client.name(), client.user()];
-                mentions(text, client.number(), &names, client.address())
+                matches_search(text, client.number(), &names, client.address())
             });
-            let is_device = wanted
+            let matches_mqtt_id = filter
                 .mqtt_client
                 .as_deref()
                 .is_none_or(|id| client.mqtt_client() == Some(id));
-            if is_number && is_user && is_meant && is_device {
-                ranked.push(Ranked {
+            if matches_number && matches_user && matches_text && matches_mqtt_id {
+                ranked.push(RankedConnection {
                     id: client.id(),
                     number: client.number(),
-                    figure: self.figure(client, wanted.rank),
+                    sort_value: self.sort_value(client, filter.sort_key),
                 });
             }
         }
-        SurveyPage::Connections {
+        StatsPage::Connections {
             ranked,
-            of_account,
+            account_total,
             next,
         }
     }
 
-    fn figure(&self, client: Description<'_>, rank: Rank) -> u64 {
+    fn sort_value(&self, client: ClientView<'_>, sort_key: SortKey) -> u64 {
         let outboxes = &self.sessions.router.outboxes;
         let slot = client.id().slot;
-        match rank {
-            Rank::Number => client.number().0,
-            Rank::Subscriptions => client.subscription_count() as u64,
-            Rank::Pending => outboxes.pending(slot) as u64,
-            Rank::MessagesTo => outboxes.traffic(slot).messages,
-            Rank::MessagesFrom => client.received().messages,
-            Rank::BytesTo => outboxes.traffic(slot).bytes,
-            Rank::BytesFrom => client.received().bytes,
-            Rank::ActiveAt => client.active_at(outboxes).nanos(),
-            Rank::StartedAt => client.started_at().nanos(),
-            Rank::RoundTrip => u64::try_from(client.round_trip().as_nanos()).unwrap_or(u64::MAX),
+        match sort_key {
+            SortKey::Number => client.number().0,
+            SortKey::Subscriptions => client.subscription_count() as u64,
+            SortKey::Pending => outboxes.pending(slot) as u64,
+            SortKey::MessagesTo => outboxes.traffic(slot).messages,
+            SortKey::MessagesFrom => client.received().messages,
+            SortKey::BytesTo => outboxes.traffic(slot).bytes,
+            SortKey::BytesFrom => client.received().bytes,
+            SortKey::ActiveAt => client.active_at(outboxes).nanos(),
+            SortKey::StartedAt => client.started_at().nanos(),
+            SortKey::RoundTrip => u64::try_from(client.round_trip().as_nanos()).unwrap_or(u64::MAX),
         }
     }
 
@@ -620,9 +626,9 @@ impl<'a> Survey<'a> {
     fn clients_from(
         &self,
         from: u32,
-        find: fn(&'a Slots, Slot) -> Option<Description<'a>>,
-    ) -> (impl Iterator<Item = Description<'a>>, Option<u32>) {
-        let end = from.saturating_add(SURVEYED_CONNECTIONS);
+        find: fn(&'a Slots, Slot) -> Option<ClientView<'a>>,
+    ) -> (impl Iterator<Item = ClientView<'a>>, Option<u32>) {
+        let end = from.saturating_add(MONITOR_CONNECTIONS_PER_TURN);
         let sessions = self.sessions;
         let slots = &sessions.slots;
         let bound = slots.bound();
@@ -633,25 +639,27 @@ impl<'a> Survey<'a> {
     fn subscriptions(
         &self,
         from: SubscriptionId,
-        wanted: &SubscriptionFilter,
+        filter: &SubscriptionFilter,
         skip: usize,
         take: usize,
-    ) -> SurveyPage {
+    ) -> StatsPage {
         let interest = &self.sessions.router.interest;
         let bound = interest.subscription_bound();
-        let end = from.saturating_add(SURVEYED_SUBSCRIPTIONS).min(bound);
+        let end = from
+            .saturating_add(MONITOR_SUBSCRIPTIONS_PER_TURN)
+            .min(bound);
         let mut matching = 0;
         let mut bytes = 0;
-        let mut compared = 0;
+        let mut compared_bytes = 0;
         let mut found = Vec::new();
         let mut next = (end < bound).then_some(end);
         for (id, slot) in interest.subscriptions_in(from..end) {
-            if compared >= SURVEYED_COMPARED_BYTES {
+            if compared_bytes >= MONITOR_COMPARED_BYTES {
                 next = Some(id);
                 break;
             }
-            compared += wanted.compared_bytes(interest.pattern_of_subscription(id).1);
-            if !self.is_wanted(id, slot, wanted) {
+            compared_bytes += filter.compared_bytes(interest.pattern_of_subscription(id).1);
+            if !self.matches_filter(id, slot, filter) {
                 continue;
             }
             matching += 1;
@@ -660,31 +668,34 @@ impl<'a> Survey<'a> {
             }
             found.push(id);
             bytes += interest.text_bytes(id);
-            if found.len() == SURVEYED_SUBSCRIPTION_RECORDS || bytes >= SURVEYED_SUBSCRIPTION_BYTES
-            {
+            if found.len() == MONITOR_SUBSCRIPTION_RECORDS || bytes >= MONITOR_SUBSCRIPTION_BYTES {
                 next = (id + 1 < bound).then_some(id + 1);
                 break;
             }
         }
-        SurveyPage::Subscriptions {
+        StatsPage::Subscriptions {
             matching,
             records: self.sessions.subscription_records(found),
             next,
         }
     }
 
-    fn is_wanted(&self, id: SubscriptionId, slot: Slot, wanted: &SubscriptionFilter) -> bool {
+    fn matches_filter(&self, id: SubscriptionId, slot: Slot, filter: &SubscriptionFilter) -> bool {
         let interest = &self.sessions.router.interest;
-        let is_of = |owner: Description<'_>| {
-            let account = wanted.account;
+        let is_in_account = |owner: ClientView<'_>| {
+            let account = filter.account;
             account.is_none_or(|account| account == owner.account())
         };
-        wanted
+        filter
             .slots
             .as_ref()
             .is_none_or(|slots| slots.contains(&slot))
-            && self.sessions.slots.client_in(slot).is_some_and(is_of)
-            && wanted.takes(
+            && self
+                .sessions
+                .slots
+                .client_in(slot)
+                .is_some_and(is_in_account)
+            && filter.matches(
                 interest.pattern_of_subscription(id).1,
                 interest.queue_of(id),
             )
@@ -703,27 +714,27 @@ impl Sessions {
     }
 }
 
-impl Sums {
-    pub fn add(&mut self, other: &Sums) {
+impl ConnectionTotals {
+    pub fn add(&mut self, other: &ConnectionTotals) {
         self.connections += other.connections;
         self.subscriptions += other.subscriptions;
         self.pending_bytes += other.pending_bytes;
         self.received.add(other.received);
         self.sent.add(other.sent);
-        for (sum, more) in self.pending.iter_mut().zip(other.pending) {
-            *sum += more;
+        for (sum, count) in self.pending.iter_mut().zip(other.pending) {
+            *sum += count;
         }
     }
 }
 
-fn reaches(pattern: &[u8], subject: &[u8]) -> bool {
+fn pattern_matches(pattern: &[u8], subject: &[u8]) -> bool {
     match (Pattern::new(pattern), Subject::new(subject)) {
         (Some(pattern), Some(subject)) => pattern.matches(subject),
         _ => false,
     }
 }
 
-fn record_of(listed: &Listed<'_>, owner: Description<'_>) -> SubscriptionRecord {
+fn record_of(listed: &SubscriptionView<'_>, owner: ClientView<'_>) -> SubscriptionRecord {
     SubscriptionRecord {
         client: owner.number(),
         account: owner.account(),
@@ -731,7 +742,7 @@ fn record_of(listed: &Listed<'_>, owner: Description<'_>) -> SubscriptionRecord 
         queue: listed.queue.into(),
         sid: listed.sid.into(),
         delivered: listed.delivered,
-        imported: listed.imported,
+        imported: listed.imported_deliveries,
         limit: listed.limit,
     }
 }

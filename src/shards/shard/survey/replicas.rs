@@ -1,19 +1,19 @@
 //! Lists the replicas on a shard, a page at a time. *Control path, between the steps of a turn.*
 
-use super::{StreamCursor, Survey, SurveyPage};
-use trunkline_base::limits::SURVEYED_STREAMS;
+use super::{StatsPage, StatsView, StreamCursor};
+use trunkline_base::limits::MONITOR_STREAMS_PER_TURN;
 
-impl Survey<'_> {
+impl StatsView<'_> {
     /// Lists one page. An account without replicas counts as one entry, which bounds the work per
     /// page.
-    pub(super) fn replicas(&self, from: &StreamCursor) -> SurveyPage {
+    pub(super) fn replicas(&self, from: &StreamCursor) -> StatsPage {
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;
         let mut replicas = Vec::new();
         let mut next = None;
-        let mut room = SURVEYED_STREAMS;
-        for (account, jetstream) in jetstream_accounts.all_from(from.account, slots) {
-            if room == 0 {
+        let mut remaining = MONITOR_STREAMS_PER_TURN;
+        for (account, jetstream) in jetstream_accounts.iter_from(from.account, slots) {
+            if remaining == 0 {
                 let after = String::new();
                 next = Some(StreamCursor { account, after });
                 break;
@@ -23,19 +23,19 @@ impl Survey<'_> {
             } else {
                 ""
             };
-            let found = jetstream.replicas_after(after, room, self.moment(jetstream));
+            let found = jetstream.replicas_after(after, remaining, self.moment(jetstream));
             // If the page is now full, the next one continues after this replica.
-            let last = found.last().filter(|_| found.len() == room);
+            let last = found.last().filter(|_| found.len() == remaining);
             next = last.map(|last| StreamCursor {
                 account,
                 after: last.stream.clone(),
             });
-            room -= found.len().max(1);
+            remaining -= found.len().max(1);
             replicas.extend(found.into_iter().map(|replica| (account, replica)));
             if next.is_some() {
                 break;
             }
         }
-        SurveyPage::Replicas { replicas, next }
+        StatsPage::Replicas { replicas, next }
     }
 }

@@ -1,15 +1,16 @@
 //! Lists the streams and consumers on a shard, a page at a time. *Control path, between the steps
 //! of a turn.*
 
-use super::{Survey, SurveyPage};
+use super::{StatsPage, StatsView};
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{
-    SURVEYED_ACCOUNTS, SURVEYED_CONSUMERS, SURVEYED_ENTRIES, SURVEYED_RECORDS, SURVEYED_STREAMS,
+    MONITOR_ACCOUNTS_PER_TURN, MONITOR_CONSUMERS_PER_TURN, MONITOR_ENTRIES_PER_STREAM,
+    MONITOR_RECORDS_PER_TURN, MONITOR_STREAMS_PER_TURN,
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::host::{JetStreamAccount, StreamTotals, Unhealthy};
-use trunkline_stan::{Adapter, adapter_in};
+use trunkline_stan::{Adapter, find_adapter};
 
 /// A cursor in a list of streams.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,10 +41,10 @@ pub struct UnservedStreams {
     pub account: String,
     pub count: u64,
     /// The lexicographically first stream name.
-    pub first: String,
+    pub first_name: String,
 }
 
-impl Survey<'_> {
+impl StatsView<'_> {
     /// Whether an account currently has JetStream. Its session alone does not show that, since it
     /// survives the account's removal.
     fn has_jetstream(&self, account: AccountId) -> bool {
@@ -51,124 +52,126 @@ impl Survey<'_> {
         account.is_some_and(|it| it.jetstream.is_some())
     }
 
-    pub(super) fn stream_totals(&self, from: AccountId) -> SurveyPage {
+    pub(super) fn stream_totals(&self, from: AccountId) -> StatsPage {
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;
-        let mut jetstream_accounts = jetstream_accounts.all_from(from, slots);
+        let mut jetstream_accounts = jetstream_accounts.iter_from(from, slots);
         let mut totals = StreamTotals::default();
-        for (account, jetstream) in jetstream_accounts.by_ref().take(SURVEYED_ACCOUNTS) {
-            let mut own = jetstream.totals();
+        for (account, jetstream) in jetstream_accounts.by_ref().take(MONITOR_ACCOUNTS_PER_TURN) {
+            let mut account_totals = jetstream.totals();
             // An account that has lost JetStream is not counted, though its streams are.
-            own.accounts *= usize::from(self.has_jetstream(account));
-            totals.add(&own);
+            account_totals.accounts *= usize::from(self.has_jetstream(account));
+            totals.add(&account_totals);
         }
         let next = jetstream_accounts.next().map(|(account, _)| account);
-        SurveyPage::StreamTotals { totals, next }
+        StatsPage::StreamTotals { totals, next }
     }
 
     /// Lists one page. An account without streams counts as one entry, which bounds the work per
     /// page.
-    pub(super) fn streams(&self, from: &StreamCursor) -> SurveyPage {
-        let mut room = SURVEYED_STREAMS;
+    pub(super) fn streams(&self, from: &StreamCursor) -> StatsPage {
+        let mut remaining = MONITOR_STREAMS_PER_TURN;
         let mut accounts = Vec::new();
         let mut after = from.after.as_str();
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;
-        for (account, jetstream) in jetstream_accounts.all_from(from.account, slots) {
-            if room == 0 {
+        for (account, jetstream) in jetstream_accounts.iter_from(from.account, slots) {
+            if remaining == 0 {
                 let after = String::new();
                 let next = Some(StreamCursor { account, after });
-                return SurveyPage::Streams { accounts, next };
+                return StatsPage::Streams { accounts, next };
             }
             let mut streams = Vec::new();
             for info in jetstream.streams_after(after, self.moment(jetstream)) {
-                room = room.saturating_sub(room_for(&info));
+                remaining = remaining.saturating_sub(page_weight(&info));
                 streams.push(info);
-                if room == 0 {
+                if remaining == 0 {
                     break;
                 }
             }
             // An account without streams counts as one entry.
-            room -= usize::from(streams.is_empty());
+            remaining -= usize::from(streams.is_empty());
             if streams.is_empty() && !self.has_jetstream(account) {
                 after = "";
                 continue;
             }
-            let last = streams.last().filter(|_| room == 0);
+            let last = streams.last().filter(|_| remaining == 0);
             let next = last.map(|last| StreamCursor {
                 account,
                 after: last.config.name.clone(),
             });
-            let unhealthy = jetstream.unhealthy_streams().take(SURVEYED_STREAMS);
+            let unhealthy = jetstream.unhealthy_streams().take(MONITOR_STREAMS_PER_TURN);
             accounts.push(AccountStreams {
                 account,
                 is_unserved: !self.has_jetstream(account),
                 requests: jetstream.requests(),
                 is_restoring: jetstream.is_restoring(),
                 unhealthy: unhealthy
-                    .map(|(name, why)| (name.to_owned(), why))
+                    .map(|(name, reason)| (name.to_owned(), reason))
                     .collect(),
                 streams,
             });
             if next.is_some() {
-                return SurveyPage::Streams { accounts, next };
+                return StatsPage::Streams { accounts, next };
             }
             after = "";
         }
         let next = None;
-        SurveyPage::Streams { accounts, next }
+        StatsPage::Streams { accounts, next }
     }
 
-    pub(super) fn unserved_streams(&self, after: &str) -> SurveyPage {
+    pub(super) fn unserved_streams(&self, after: &str) -> StatsPage {
         let settings = &self.sessions.settings;
         let waiting = self
             .sessions
             .members
             .jetstream_accounts
             .waiting_after(after);
-        let page: Vec<_> = waiting.take(SURVEYED_ACCOUNTS).collect();
-        let next = page.get(SURVEYED_ACCOUNTS - 1).map(|it| it.0.into());
+        let page: Vec<_> = waiting.take(MONITOR_ACCOUNTS_PER_TURN).collect();
+        let next = page
+            .get(MONITOR_ACCOUNTS_PER_TURN - 1)
+            .map(|it| it.0.into());
 
         let mut accounts = Vec::new();
         for (account, streams) in page {
             // In operator mode, an account is only loaded when its first client connects.
-            let may_come = settings.options.trust().is_some()
-                && settings.accounts.named(account.as_bytes()).is_none();
+            let may_load_later = settings.options.trust().is_some()
+                && settings.accounts.find_by_name(account.as_bytes()).is_none();
             let streams = streams.iter().filter(|it| it.has_files());
             let names = streams.map(|it| &it.directory.stream);
-            if let Some(first) = names.clone().min().filter(|_| !may_come) {
+            if let Some(first) = names.clone().min().filter(|_| !may_load_later) {
                 accounts.push(UnservedStreams {
                     account: account.to_owned(),
                     count: names.count() as u64,
-                    first: first.clone(),
+                    first_name: first.clone(),
                 });
             }
         }
-        SurveyPage::UnservedStreams { accounts, next }
+        StatsPage::UnservedStreams { accounts, next }
     }
 
-    pub(super) fn stream(&self, account: AccountId, name: &str) -> SurveyPage {
+    pub(super) fn stream(&self, account: AccountId, name: &str) -> StatsPage {
         let info = self
             .jetstream_of(account)
             .and_then(|jetstream| jetstream.stream_info(name, self.moment(jetstream)));
-        SurveyPage::Stream(info.map(Box::new))
+        StatsPage::Stream(info.map(Box::new))
     }
 
-    pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> SurveyPage {
+    pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> StatsPage {
         let consumers = self
             .jetstream_of(account)
             .map_or_else(Vec::new, |jetstream| {
-                jetstream.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment(jetstream))
+                jetstream.consumers_after(
+                    stream,
+                    after,
+                    MONITOR_CONSUMERS_PER_TURN,
+                    self.moment(jetstream),
+                )
             });
-        SurveyPage::Consumers(consumers)
+        StatsPage::Consumers(consumers)
     }
 
-    pub(super) fn all_consumers(
-        &self,
-        account: AccountId,
-        stream: &str,
-        after: &str,
-    ) -> SurveyPage {
+    pub(super) fn all_consumers(&self, account: AccountId, stream: &str, after: &str) -> StatsPage {
         let mut consumers = Vec::new();
         let mut next = None;
         let jetstream = self.jetstream_of(account);
@@ -177,67 +180,75 @@ impl Survey<'_> {
                 .stream_names_from(stream)
                 .map(move |found| (jetstream, found))
         });
-        for (passed, (jetstream, (name, has_consumers))) in streams.enumerate() {
-            if passed == SURVEYED_RECORDS {
+        for (scanned, (jetstream, (name, has_consumers))) in streams.enumerate() {
+            if scanned == MONITOR_RECORDS_PER_TURN {
                 next = Some([name.into(), Box::default()]);
                 break;
             }
             if has_consumers {
                 let after = if name == stream { after } else { "" };
-                let room = SURVEYED_CONSUMERS - consumers.len();
+                let remaining = MONITOR_CONSUMERS_PER_TURN - consumers.len();
                 consumers.extend(jetstream.consumers_after(
                     name,
                     after,
-                    room,
+                    remaining,
                     self.moment(jetstream),
                 ));
             }
-            if let Some(last) = consumers.get(SURVEYED_CONSUMERS - 1) {
+            if let Some(last) = consumers.get(MONITOR_CONSUMERS_PER_TURN - 1) {
                 next = Some([name.into(), last.name.as_str().into()]);
                 break;
             }
         }
-        SurveyPage::AllConsumers { consumers, next }
+        StatsPage::AllConsumers { consumers, next }
     }
 
-    pub(super) fn in_flight(&self, account: AccountId, stream: &str, name: &str) -> SurveyPage {
+    pub(super) fn in_flight(&self, account: AccountId, stream: &str, name: &str) -> StatsPage {
         let jetstream = self.jetstream_of(account);
-        SurveyPage::InFlight(jetstream.and_then(|it| it.in_flight(stream, name, self.moment(it))))
+        StatsPage::InFlight(jetstream.and_then(|it| it.in_flight(stream, name, self.moment(it))))
     }
 
-    pub(super) fn stored_subjects(&self, account: AccountId, of: &[[String; 2]]) -> SurveyPage {
+    pub(super) fn stored_subjects(&self, account: AccountId, pairs: &[[String; 2]]) -> StatsPage {
         let jetstream = self.jetstream_of(account);
         let stored = |[stream, subject]: &[String; 2]| jetstream?.stored_subject(stream, subject);
-        SurveyPage::StoredSubjects(of.iter().take(SURVEYED_STREAMS).map(stored).collect())
+        StatsPage::StoredSubjects(
+            pairs
+                .iter()
+                .take(MONITOR_STREAMS_PER_TURN)
+                .map(stored)
+                .collect(),
+        )
     }
 
-    pub(super) fn streaming_counts(&self, account: AccountId) -> SurveyPage {
-        let adapter = self.jetstream_of(account).and_then(adapter_in);
-        SurveyPage::StreamingCounts(adapter.map(Adapter::counts))
+    pub(super) fn streaming_counts(&self, account: AccountId) -> StatsPage {
+        let adapter = self.jetstream_of(account).and_then(find_adapter);
+        StatsPage::StreamingCounts(adapter.map(Adapter::counts))
     }
 
-    pub(super) fn streaming_clients(&self, account: AccountId, after: &str) -> SurveyPage {
+    pub(super) fn streaming_clients(&self, account: AccountId, after: &str) -> StatsPage {
         let clients = |jetstream: &JetStreamAccount| {
-            adapter_in(jetstream)
-                .map_or_else(Vec::new, |it| it.clients_after(after, SURVEYED_RECORDS))
+            find_adapter(jetstream).map_or_else(Vec::new, |it| {
+                it.clients_after(after, MONITOR_RECORDS_PER_TURN)
+            })
         };
-        SurveyPage::StreamingClients(self.jetstream_of(account).map_or_else(Vec::new, clients))
+        StatsPage::StreamingClients(self.jetstream_of(account).map_or_else(Vec::new, clients))
     }
 
     pub(super) fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;
-        jetstream_accounts.of(account, slots)
+        jetstream_accounts.get(account, slots)
     }
 
-    pub(super) fn moment(&self, of: &JetStreamAccount) -> Moment {
-        of.time(self.sessions.status.wall, self.sessions.now)
+    pub(super) fn moment(&self, jetstream: &JetStreamAccount) -> Moment {
+        jetstream.time(self.sessions.status.wall, self.sessions.now)
     }
 }
 
 /// A stream's weight in a page. A stream whose configuration has long lists counts as several,
 /// since it takes longer to copy.
-fn room_for(info: &StreamInfo) -> usize {
+fn page_weight(info: &StreamInfo) -> usize {
     let config = &info.config;
-    1 + (config.metadata.len() + config.subjects.len() + config.sources.len()) / SURVEYED_ENTRIES
+    1 + (config.metadata.len() + config.subjects.len() + config.sources.len())
+        / MONITOR_ENTRIES_PER_STREAM
 }

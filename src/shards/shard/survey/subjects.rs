@@ -3,17 +3,17 @@
 //!
 //! The shard keeps no such tree. For each level, it scans all subscriptions, a page at a time.
 
-use super::{Survey, SurveyPage};
+use super::{StatsPage, StatsView};
 use std::collections::BTreeMap;
 use trunkline_base::ids::AccountId;
-use trunkline_base::limits::{SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS};
+use trunkline_base::limits::{MONITOR_SUBJECTS_PER_TURN, MONITOR_SUBSCRIBERS_PER_SUBJECT};
 use trunkline_routing::interest::SubscriptionId;
 
 /// Selects a level of the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Below {
+pub struct SubjectLevel {
     /// A prefix of whole tokens. Empty for the root.
-    pub beginning: Box<[u8]>,
+    pub prefix: Box<[u8]>,
     pub account: Option<AccountId>,
 }
 
@@ -22,7 +22,7 @@ pub struct Below {
 pub struct Branch {
     pub token: Box<[u8]>,
     /// Number of subscriptions whose subject ends with this token.
-    pub ending: usize,
+    pub ending_here: usize,
     /// Number of subscriptions whose subject continues after this token.
     pub below: usize,
 }
@@ -31,17 +31,17 @@ pub struct Branch {
 #[derive(Debug, PartialEq, Eq)]
 enum RelativePosition<'a> {
     Elsewhere,
-    Here,
+    Exact,
     /// Below the prefix: the next token, and whether more follow.
     Under(&'a [u8], bool),
 }
 
-impl Below {
+impl SubjectLevel {
     fn locate<'a>(&self, subject: &'a [u8]) -> RelativePosition<'a> {
-        let rest = match self.beginning.len() {
+        let rest = match self.prefix.len() {
             0 => subject,
-            len => match subject.strip_prefix(&*self.beginning) {
-                Some([]) => return RelativePosition::Here,
+            len => match subject.strip_prefix(&*self.prefix) {
+                Some([]) => return RelativePosition::Exact,
                 Some([b'.', ..]) => &subject[len + 1..],
                 _ => return RelativePosition::Elsewhere,
             },
@@ -51,46 +51,46 @@ impl Below {
     }
 }
 
-impl Survey<'_> {
-    pub(super) fn subjects(&self, from: SubscriptionId, below: &Below) -> SurveyPage {
+impl StatsView<'_> {
+    pub(super) fn subjects(&self, from: SubscriptionId, below: &SubjectLevel) -> StatsPage {
         let interest = &self.sessions.router.interest;
         let bound = interest.subscription_bound();
-        let end = from.saturating_add(SURVEYED_SUBJECTS).min(bound);
+        let end = from.saturating_add(MONITOR_SUBJECTS_PER_TURN).min(bound);
         let mut branches: BTreeMap<&[u8], (usize, usize)> = BTreeMap::new();
-        let mut here = Vec::new();
-        let mut ending_here = 0;
+        let mut exact = Vec::new();
+        let mut exact_count = 0;
         for (id, slot) in interest.subscriptions_in(from..end) {
             let (account, subject) = interest.pattern_of_subscription(id);
-            let is_elsewhere = below.account.is_some_and(|wanted| wanted != account);
-            if is_elsewhere || self.sessions.slots.client_in(slot).is_none() {
+            let is_other_account = below.account.is_some_and(|expected| expected != account);
+            if is_other_account || self.sessions.slots.client_in(slot).is_none() {
                 continue;
             }
             match below.locate(subject) {
                 RelativePosition::Elsewhere => {}
-                RelativePosition::Here => {
-                    ending_here += 1;
-                    if here.len() < SURVEYED_SUBSCRIBERS {
-                        here.push(id);
+                RelativePosition::Exact => {
+                    exact_count += 1;
+                    if exact.len() < MONITOR_SUBSCRIBERS_PER_SUBJECT {
+                        exact.push(id);
                     }
                 }
-                RelativePosition::Under(token, goes_on) => {
-                    let (ending, below) = branches.entry(token).or_default();
-                    *ending += usize::from(!goes_on);
-                    *below += usize::from(goes_on);
+                RelativePosition::Under(token, has_more_tokens) => {
+                    let (ending_here, below) = branches.entry(token).or_default();
+                    *ending_here += usize::from(!has_more_tokens);
+                    *below += usize::from(has_more_tokens);
                 }
             }
         }
         let branches = branches.into_iter();
-        SurveyPage::Subjects {
+        StatsPage::Subjects {
             branches: branches
-                .map(|(token, (ending, below))| Branch {
+                .map(|(token, (ending_here, below))| Branch {
                     token: token.into(),
-                    ending,
+                    ending_here,
                     below,
                 })
                 .collect(),
-            here: self.sessions.subscription_records(here),
-            ending_here,
+            exact: self.sessions.subscription_records(exact),
+            exact_count,
             next: (end < bound).then_some(end),
         }
     }
@@ -102,16 +102,16 @@ mod tests {
 
     #[test]
     fn a_level_begins_with_whole_tokens() {
-        let locate = |beginning: &str, subject: &'static str| {
-            let below = Below {
-                beginning: beginning.as_bytes().into(),
+        let locate = |prefix: &str, subject: &'static str| {
+            let below = SubjectLevel {
+                prefix: prefix.as_bytes().into(),
                 account: None,
             };
             below.locate(subject.as_bytes())
         };
         assert_eq!(locate("", "a"), RelativePosition::Under(b"a", false));
         assert_eq!(locate("", "a.b"), RelativePosition::Under(b"a", true));
-        assert_eq!(locate("a", "a"), RelativePosition::Here);
+        assert_eq!(locate("a", "a"), RelativePosition::Exact);
         assert_eq!(locate("a", "a.*.>"), RelativePosition::Under(b"*", true));
         assert_eq!(locate("a.*", "a.*.>"), RelativePosition::Under(b">", false));
         assert_eq!(locate("a", "ab.c"), RelativePosition::Elsewhere);

@@ -7,7 +7,9 @@ use crate::shard::Effect;
 use std::net::SocketAddr;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::limits::{CLOSED_SUBSCRIPTIONS_MAX, SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS};
+use trunkline_base::limits::{
+    CLOSED_SUBSCRIPTIONS_MAX, MONITOR_SUBJECTS_PER_TURN, MONITOR_SUBSCRIBERS_PER_SUBJECT,
+};
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
@@ -65,28 +67,28 @@ fn flush(shard: &mut Shard) {
     }
 }
 
-fn all_ranked(shard: &Shard, wanted: &ConnectionFilter) -> (Vec<Ranked>, usize, usize) {
-    let wanted = Arc::new(wanted.clone());
+fn all_ranked(shard: &Shard, filter: &ConnectionFilter) -> (Vec<RankedConnection>, usize, usize) {
+    let filter = Arc::new(filter.clone());
     let mut all = Vec::new();
     let mut of_account = 0;
-    let mut pieces = 0;
+    let mut chunks = 0;
     let mut from = Some(0);
     while let Some(next) = from {
-        let wanted = Arc::clone(&wanted);
-        let SurveyPage::Connections {
+        let filter = Arc::clone(&filter);
+        let StatsPage::Connections {
             ranked,
-            of_account: more,
+            account_total: more,
             next,
-        } = shard.answer(&SurveyQuery::Connections { from: next, wanted })
+        } = shard.query_stats(&StatsQuery::Connections { from: next, filter })
         else {
             panic!("connections were asked for");
         };
         all.extend(ranked);
         of_account += more;
-        pieces += 1;
+        chunks += 1;
         from = next;
     }
-    (all, of_account, pieces)
+    (all, of_account, chunks)
 }
 
 fn all_subscriptions(
@@ -98,21 +100,21 @@ fn all_subscriptions(
     let mut matching = 0;
     let mut from = Some(0);
     while let Some(next) = from {
-        let survey_query = SurveyQuery::Subscriptions {
+        let survey_query = StatsQuery::Subscriptions {
             from: next,
-            wanted: Arc::clone(&wanted),
+            filter: Arc::clone(&wanted),
             skip: 0,
             take: usize::MAX,
         };
-        let SurveyPage::Subscriptions {
+        let StatsPage::Subscriptions {
             matching: more,
             records,
             next,
-        } = shard.answer(&survey_query)
+        } = shard.query_stats(&survey_query)
         else {
             panic!("subscriptions were asked for");
         };
-        assert!(records.len() <= SURVEYED_SUBSCRIPTION_RECORDS);
+        assert!(records.len() <= MONITOR_SUBSCRIPTION_RECORDS);
         all.extend(records);
         matching += more;
         from = next;
@@ -121,11 +123,11 @@ fn all_subscriptions(
 }
 
 fn closed(shard: &Shard) -> Vec<Arc<ClosedConnection>> {
-    let SurveyPage::Closed {
+    let StatsPage::Closed {
         connections,
         next: None,
         ..
-    } = shard.answer(&SurveyQuery::Closed { from: 0 })
+    } = shard.query_stats(&StatsQuery::Closed { from: 0 })
     else {
         panic!("closed connections were asked for, and there are few");
     };
@@ -133,7 +135,8 @@ fn closed(shard: &Shard) -> Vec<Arc<ClosedConnection>> {
 }
 
 fn record(shard: &Shard, id: ConnectionId) -> ConnectionRecord {
-    let SurveyPage::Records(mut records) = shard.answer(&SurveyQuery::Records { of: vec![id] })
+    let StatsPage::Records(mut records) =
+        shard.query_stats(&StatsQuery::Records { keys: vec![id] })
     else {
         panic!("a record was asked for");
     };
@@ -143,17 +146,23 @@ fn record(shard: &Shard, id: ConnectionId) -> ConnectionRecord {
 #[test]
 fn every_connection_is_on_one_page() {
     let mut shard = monitored();
-    for count in [SURVEYED_CONNECTIONS, SURVEYED_CONNECTIONS + 1] {
+    for count in [
+        MONITOR_CONNECTIONS_PER_TURN,
+        MONITOR_CONNECTIONS_PER_TURN + 1,
+    ] {
         while shard.snapshot().connections < count as usize {
-            let number = shard.snapshot().tally.connected + 1;
+            let number = shard.snapshot().counters.connected + 1;
             join(&mut shard, number);
         }
-        let (ranked, of_account, pieces) = all_ranked(&shard, &ConnectionFilter::default());
+        let (ranked, of_account, chunks) = all_ranked(&shard, &ConnectionFilter::default());
         let mut numbers: Vec<u64> = ranked.iter().map(|ranked| ranked.number.0).collect();
         numbers.sort_unstable();
         assert_eq!(numbers, (1..=u64::from(count)).collect::<Vec<_>>());
         assert_eq!(of_account, count as usize);
-        assert_eq!(pieces, count.div_ceil(SURVEYED_CONNECTIONS) as usize);
+        assert_eq!(
+            chunks,
+            count.div_ceil(MONITOR_CONNECTIONS_PER_TURN) as usize
+        );
     }
 }
 
@@ -287,28 +296,32 @@ fn connections_are_ranked_by_any_figure_of_their_records() {
         "PUB a 10\r\n0123456789\r\nPUB b 1\r\nx\r\n",
     );
     let ranks = [
-        Rank::Number,
-        Rank::Subscriptions,
-        Rank::Pending,
-        Rank::MessagesTo,
-        Rank::MessagesFrom,
-        Rank::BytesTo,
-        Rank::BytesFrom,
-        Rank::ActiveAt,
-        Rank::StartedAt,
-        Rank::RoundTrip,
+        SortKey::Number,
+        SortKey::Subscriptions,
+        SortKey::Pending,
+        SortKey::MessagesTo,
+        SortKey::MessagesFrom,
+        SortKey::BytesTo,
+        SortKey::BytesFrom,
+        SortKey::ActiveAt,
+        SortKey::StartedAt,
+        SortKey::RoundTrip,
     ];
-    for rank in ranks {
+    for sort_key in ranks {
         let (ranked, ..) = all_ranked(
             &shard,
             &ConnectionFilter {
-                rank,
+                sort_key,
                 ..Default::default()
             },
         );
         assert_eq!(ranked.len(), 3);
         for one in ranked {
-            assert_eq!(one.figure, rank.of(&record(&shard, one.id)), "{rank:?}");
+            assert_eq!(
+                one.sort_value,
+                sort_key.extract(&record(&shard, one.id)),
+                "{sort_key:?}"
+            );
         }
     }
 }
@@ -322,12 +335,12 @@ fn sums_agree_with_the_records() {
         say(&mut shard, *id, "SUB a 1\r\n");
     }
     say(&mut shard, ids[0], "PUB a 5\r\nhello\r\n");
-    let mut sums = Sums::default();
+    let mut sums = ConnectionTotals::default();
     let mut from = Some(0);
     while let Some(next) = from {
-        let SurveyPage::Sums {
+        let StatsPage::ConnectionTotals {
             sums: more, next, ..
-        } = shard.answer(&SurveyQuery::Sums { from: next })
+        } = shard.query_stats(&StatsQuery::ConnectionTotals { from: next })
         else {
             panic!("sums were asked for");
         };
@@ -425,17 +438,17 @@ fn skip_and_take_count_matching_subscriptions() {
     for sid in 0..20 {
         say(&mut shard, id, &format!("SUB a.{sid} {sid}\r\n"));
     }
-    let survey_query = SurveyQuery::Subscriptions {
+    let survey_query = StatsQuery::Subscriptions {
         from: 0,
-        wanted: Arc::default(),
+        filter: Arc::default(),
         skip: 5,
         take: 3,
     };
-    let SurveyPage::Subscriptions {
+    let StatsPage::Subscriptions {
         matching,
         records,
         next,
-    } = shard.answer(&survey_query)
+    } = shard.query_stats(&survey_query)
     else {
         panic!("subscriptions were asked for");
     };
@@ -455,7 +468,7 @@ fn closed_connections_are_remembered_with_reason_and_subscriptions() {
     }
     shard.set_now(Now::ZERO.after(Duration::from_secs(4)));
     shard.hang_up(id, CloseReason::ClientClosed);
-    let refused = shard.reject_over_limit(
+    let rejected = shard.reject_over_limit(
         ClientNumber(10),
         SocketAddr::from(([127, 0, 0, 1], 1)),
         ConnectionType::Standard,
@@ -486,8 +499,8 @@ fn closed_connections_are_remembered_with_reason_and_subscriptions() {
     );
     assert_eq!(closed[1].reason, CloseReason::MaximumConnectionsExceeded);
     assert_eq!(shard.snapshot().connections, 0);
-    let SurveyPage::Records(records) = shard.answer(&SurveyQuery::Records {
-        of: vec![id, refused],
+    let StatsPage::Records(records) = shard.query_stats(&StatsQuery::Records {
+        keys: vec![id, rejected],
     }) else {
         panic!("records were asked for");
     };
@@ -504,11 +517,14 @@ fn without_a_monitor_no_closed_connections_are_remembered() {
 
 #[test]
 fn accounts_count_messages_of_closed_connections() {
-    let accounts = (0..=SURVEYED_ACCOUNTS).map(|number| Account {
+    let accounts = (0..=MONITOR_ACCOUNTS_PER_TURN).map(|number| Account {
         name: format!("A{number}"),
         ..Account::default()
     });
-    let accounts: Vec<Account> = model::predefined().into_iter().chain(accounts).collect();
+    let accounts: Vec<Account> = model::builtin_accounts()
+        .into_iter()
+        .chain(accounts)
+        .collect();
     let last = AccountId(u32::try_from(accounts.len() - 1).expect("few"));
     let user = User {
         credentials: Credentials::Password {
@@ -536,8 +552,8 @@ fn accounts_count_messages_of_closed_connections() {
         let mut all = Vec::new();
         let mut from = Some(0);
         while let Some(next) = from {
-            let SurveyPage::Accounts { counts, next, .. } =
-                shard.answer(&SurveyQuery::Accounts { from: next })
+            let StatsPage::Accounts { counts, next, .. } =
+                shard.query_stats(&StatsQuery::Accounts { from: next })
             else {
                 panic!("accounts were asked for");
             };
@@ -551,16 +567,22 @@ fn accounts_count_messages_of_closed_connections() {
         all[all.len() - 1]
     };
     let living = of_last(&shard);
-    assert_eq!((living.subscriptions, living.ended), (2, Ended::default()));
+    assert_eq!(
+        (living.subscriptions, living.closed_traffic),
+        (2, ClosedTraffic::default())
+    );
     shard.hang_up(id, CloseReason::SlowConsumerPendingBytes);
     let traffic = |messages, bytes| Traffic { messages, bytes };
-    let ended = Ended {
+    let ended = ClosedTraffic {
         received: traffic(2, 5),
         sent: traffic(1, 3),
         slow_consumers: 1,
     };
     assert_eq!(
-        (of_last(&shard).subscriptions, of_last(&shard).ended),
+        (
+            of_last(&shard).subscriptions,
+            of_last(&shard).closed_traffic
+        ),
         (0, ended)
     );
     assert_eq!(closed(&shard)[0].record.account, last);
@@ -571,28 +593,28 @@ fn level(
     beginning: &str,
     account: Option<AccountId>,
 ) -> Vec<(String, usize, usize)> {
-    let below = Arc::new(Below {
-        beginning: beginning.as_bytes().into(),
+    let level = Arc::new(SubjectLevel {
+        prefix: beginning.as_bytes().into(),
         account,
     });
     let mut all: BTreeMap<String, (usize, usize)> = BTreeMap::new();
     let mut from = Some(0);
     while let Some(next) = from {
-        let below = Arc::clone(&below);
-        let survey_query = SurveyQuery::Subjects { from: next, below };
-        let SurveyPage::Subjects { branches, next, .. } = shard.answer(&survey_query) else {
+        let level = Arc::clone(&level);
+        let survey_query = StatsQuery::Subjects { from: next, level };
+        let StatsPage::Subjects { branches, next, .. } = shard.query_stats(&survey_query) else {
             panic!("subjects were asked for");
         };
         for branch in branches {
             let token = String::from_utf8_lossy(&branch.token).into_owned();
             let sums = all.entry(token).or_default();
-            sums.0 += branch.ending;
+            sums.0 += branch.ending_here;
             sums.1 += branch.below;
         }
         from = next;
     }
     all.into_iter()
-        .map(|(token, (ending, below))| (token, ending, below))
+        .map(|(token, (ending, level))| (token, ending, level))
         .collect()
 }
 
@@ -601,7 +623,7 @@ fn pages_of_subjects_add_up_to_a_tree() {
     let mut shard = monitored();
     let id = join(&mut shard, 1);
     let other = join(&mut shard, 2);
-    for sid in 0..SURVEYED_SUBJECTS + 1 {
+    for sid in 0..MONITOR_SUBJECTS_PER_TURN + 1 {
         say(&mut shard, id, &format!("SUB a.{} {sid}\r\n", sid % 3));
     }
     say(
@@ -610,7 +632,7 @@ fn pages_of_subjects_add_up_to_a_tree() {
         "SUB a 1\r\nSUB a.> q 2\r\nSUB a.1.x 3\r\nSUB ab 4\r\n",
     );
     let text = str::to_owned;
-    let third = SURVEYED_SUBJECTS as usize / 3;
+    let third = MONITOR_SUBJECTS_PER_TURN as usize / 3;
     assert_eq!(
         level(&shard, "", None),
         [(text("a"), 1, 3 * third + 2 + 2), (text("ab"), 1, 0)]
@@ -625,20 +647,24 @@ fn pages_of_subjects_add_up_to_a_tree() {
         ]
     );
     assert_eq!(level(&shard, "a", Some(AccountId::SYSTEM)), []);
-    let below = Arc::new(Below {
-        beginning: (*b"a.1").into(),
+    let level = Arc::new(SubjectLevel {
+        prefix: (*b"a.1").into(),
         account: Some(AccountId::GLOBAL),
     });
-    let survey_query = SurveyQuery::Subjects { from: 0, below };
-    let SurveyPage::Subjects {
-        here, ending_here, ..
-    } = shard.answer(&survey_query)
+    let survey_query = StatsQuery::Subjects { from: 0, level };
+    let StatsPage::Subjects {
+        exact, exact_count, ..
+    } = shard.query_stats(&survey_query)
     else {
         panic!("subjects were asked for");
     };
-    assert_eq!(here.len(), SURVEYED_SUBSCRIBERS, "no more are described");
-    assert_eq!(ending_here, third, "of the first piece");
-    assert!(here.iter().all(|one| *one.subject == *b"a.1"));
+    assert_eq!(
+        exact.len(),
+        MONITOR_SUBSCRIBERS_PER_SUBJECT,
+        "no more are described"
+    );
+    assert_eq!(exact_count, third, "of the first piece");
+    assert!(exact.iter().all(|one| *one.subject == *b"a.1"));
 }
 
 #[test]
@@ -654,7 +680,7 @@ fn slow_consumers_are_reported_with_their_backlog() {
     say(&mut shard, slow, "SUB news.* 9\r\n");
     let message = format!("PUB news.x 1000\r\n{}\r\n", "x".repeat(1000));
     say(&mut shard, publisher, &message.repeat(5));
-    let SurveyPage::SlowConsumers(told) = shard.answer(&SurveyQuery::SlowConsumers) else {
+    let StatsPage::SlowConsumers(told) = shard.query_stats(&StatsQuery::SlowConsumers) else {
         panic!("slow consumers were asked for");
     };
     assert_eq!(told.len(), 1);
@@ -682,7 +708,7 @@ fn the_internal_connection_has_no_write_deadline() {
         max_pending: 1 << 20,
         ..Options::default()
     });
-    let own = shard.host(AccountId::SYSTEM);
+    let own = shard.add_internal_client(AccountId::SYSTEM);
     let client = join(&mut shard, 1);
     flush(&mut shard);
     for id in [own, client] {
@@ -700,5 +726,5 @@ fn the_internal_connection_has_no_write_deadline() {
         .map(|id| shard.sessions.slots.get(id).is_some())
         .collect();
     assert_eq!(survivors, [true, false]);
-    assert_eq!(shard.sessions.history.tally.slow_consumers_deadline, 1);
+    assert_eq!(shard.sessions.history.counters.slow_consumers_deadline, 1);
 }

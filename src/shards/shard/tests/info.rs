@@ -29,7 +29,7 @@ fn clients_learn_what_their_own_listener_needs() {
         .admit(ClientNumber(2), address, ConnectionType::Standard);
     let tls = TlsOffer {
         is_required: true,
-        verifies: true,
+        verifies_clients: true,
         ..TlsOffer::NONE
     };
     driven.shard.greet(

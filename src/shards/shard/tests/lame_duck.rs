@@ -3,11 +3,11 @@
 use super::{Driven, QUIET};
 use crate::shard::Effect;
 use std::time::Duration;
-use trunkline_base::limits::CHORE_STEPS;
+use trunkline_base::limits::JOB_STEPS;
 use trunkline_configuration::config::Options;
 
 fn is_deserted(driven: &mut Driven) -> bool {
-    let is_it = |effect: &Effect| matches!(effect, Effect::Deserted);
+    let is_it = |effect: &Effect| matches!(effect, Effect::LameDuckDone);
     let found = driven.effects.iter().any(is_it);
     driven.effects.clear();
     found
@@ -32,15 +32,15 @@ fn many_clients_are_told_in_slices_and_closed_one_by_one() {
         .collect();
     driven.shard.enter_lame_duck();
     let mut turns = 0;
-    while driven.shard.has_chores() {
-        driven.shard.grant(CHORE_STEPS);
-        driven.shard.run_chores();
-        let used = driven.shard.budget().used_of(CHORE_STEPS);
-        assert!(used < 2 * u64::from(CHORE_STEPS), "{used}");
+    while driven.shard.has_jobs() {
+        driven.shard.set_budget(JOB_STEPS);
+        driven.shard.run_jobs();
+        let used = driven.shard.budget().used_out_of(JOB_STEPS);
+        assert!(used < 2 * u64::from(JOB_STEPS), "{used}");
         turns += 1;
     }
     assert!(turns > 10, "{turns}");
-    driven.shard.grant(u32::MAX);
+    driven.shard.set_budget(u32::MAX);
     for id in clients {
         assert_eq!(driven.heard(id).matches("\"ldm\":true").count(), 1);
     }
@@ -71,7 +71,7 @@ fn clients_in_slots_that_were_passed_are_closed_too() {
     let first = driven.connect();
     let _ = driven.connect();
     driven.shard.enter_lame_duck();
-    driven.shard.run_chores();
+    driven.shard.run_jobs();
     while driven.shard.sessions.slots.client(first).is_some() {
         driven.wait(Duration::from_millis(100));
     }

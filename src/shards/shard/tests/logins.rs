@@ -22,7 +22,7 @@ fn a_second_connect_has_the_time_limit_too() {
     driven.say(id, connect);
     driven
         .shard
-        .checked(id, trunkline_routing::auth::CheckResult::Password(true));
+        .handle_check_result(id, trunkline_routing::auth::CheckResult::Password(true));
     driven.wait(3 * SECOND);
     assert_eq!(driven.heard(id), "PING\r\n");
     driven.say(id, connect);

@@ -105,7 +105,7 @@ impl Driven {
     /// Returns what the client has received since the last call.
     fn heard(&mut self, id: ConnectionId) -> String {
         let mut bytes = Vec::new();
-        while !self.shard.holds_back(id)
+        while !self.shard.must_defer_send(id)
             && let Some(batch) = self.shard.take_batch(id)
         {
             bytes.extend(batch.slices(0).flatten());

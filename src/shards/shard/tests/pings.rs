@@ -117,5 +117,5 @@ fn a_client_that_does_not_answer_is_closed_as_stale() {
     let id = driven.join(QUIET);
     driven.wait(60 * SECOND);
     assert!(driven.shard.sessions.slots.client(id).is_none());
-    assert_eq!(driven.shard.snapshot().tally.stale, 1);
+    assert_eq!(driven.shard.snapshot().counters.stale, 1);
 }

@@ -5,12 +5,12 @@ use crate::session::close::CloseReason;
 use std::net::SocketAddr;
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_base::limits::CHORE_STEPS;
+use trunkline_base::limits::JOB_STEPS;
 use trunkline_configuration::config::{Options, Tls};
 use trunkline_configuration::model::ConnectionType;
 use trunkline_configuration::model::{
     Account, Auth, Credentials, Export, ExportKind, Import, ImportKind, Permissions, Secret,
-    SubjectRules, User, predefined,
+    SubjectRules, User, builtin_accounts,
 };
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::HandshakeInfo;
@@ -60,7 +60,7 @@ fn options(rules: &Rules) -> Options {
         },
         ..Permissions::default()
     };
-    let mut accounts = predefined();
+    let mut accounts = builtin_accounts();
     accounts.push(Account {
         name: "B".to_owned(),
         exports: vec![Export {
@@ -95,16 +95,16 @@ impl Driven {
     fn reload(&mut self, options: &Options) {
         let settings = &self.shard.sessions.settings;
         let key = NonceKey::new([0; 32]);
-        let renewed = settings.renewed(options, ServerInfo::new(options, "TEST"), key);
+        let renewed = settings.reloaded(options, ServerInfo::new(options, "TEST"), key);
         self.shard.reload(renewed.expect("valid accounts"));
     }
 
     /// Runs chores with a budget, and returns their cost.
-    fn run_chores(&mut self, steps: u32) -> u64 {
-        self.shard.grant(steps);
-        self.shard.run_chores();
-        let used = self.shard.budget().used_of(steps);
-        self.shard.grant(u32::MAX);
+    fn run_jobs(&mut self, steps: u32) -> u64 {
+        self.shard.set_budget(steps);
+        self.shard.run_jobs();
+        let used = self.shard.budget().used_out_of(steps);
+        self.shard.set_budget(u32::MAX);
         self.finish_turn();
         used
     }
@@ -125,7 +125,7 @@ fn a_client_takes_over_new_permissions_before_it_publishes() {
     let heard = driven.heard(ann);
     assert!(heard.starts_with("-ERR 'Permissions Violation for Publish"));
     while driven.shard.is_reloading() {
-        driven.run_chores(1);
+        driven.run_jobs(1);
     }
     driven.say(ann, "PUB secret 1\r\nx\r\nPING\r\n");
     let heard = driven.heard(ann);
@@ -192,7 +192,7 @@ fn a_client_never_hears_what_both_configurations_forbid() {
     driven.reload(&options(&after));
     let mut turns = 0;
     while driven.shard.is_reloading() {
-        driven.run_chores(1);
+        driven.run_jobs(1);
         driven.say(carl, "PUB a.secret 1\r\nx\r\n");
         driven.say(bob, "PUB a.stream 1\r\nx\r\n");
         turns += 1;
@@ -223,7 +223,7 @@ fn the_login_deadline_follows_a_reload() {
         let id = driven.connect();
         driven.reload(&after);
         while driven.shard.is_reloading() {
-            driven.run_chores(1);
+            driven.run_jobs(1);
         }
         driven.wait(Duration::from_secs(3));
         assert_eq!(driven.shard.sessions.slots.client(id).is_some(), stays);
@@ -241,7 +241,7 @@ fn a_client_with_more_subscriptions_than_the_new_limit_is_closed() {
             ..Options::default()
         });
         while driven.shard.is_reloading() {
-            driven.run_chores(1);
+            driven.run_jobs(1);
         }
         assert_eq!(driven.shard.sessions.slots.client(id).is_some(), stays);
     }
@@ -266,14 +266,14 @@ fn newly_pinned_keys_close_other_clients() {
             leaf: None,
             version: "1.3",
             cipher_suite: "any",
-            is_first: false,
+            is_handshake_first: false,
             peer: shown.into_iter().collect(),
         };
-        let facts = HandshakeInfo {
-            secured: Some(Box::new(secured)),
+        let info = HandshakeInfo {
+            tls: Some(Box::new(secured)),
             ..HandshakeInfo::default()
         };
-        driven.shard.open(id, facts);
+        driven.shard.open(id, info);
         id
     };
     let clients = [Some(1), Some(2), None].map(&mut join_with);
@@ -285,7 +285,7 @@ fn newly_pinned_keys_close_other_clients() {
         ..Options::default()
     });
     while driven.shard.is_reloading() {
-        driven.run_chores(1);
+        driven.run_jobs(1);
     }
     let stay = clients.map(|id| driven.shard.sessions.slots.client(id).is_some());
     assert_eq!(stay, [true, false, false]);
@@ -316,8 +316,8 @@ fn a_reload_with_many_clients_takes_many_turns() {
     });
     let mut turns = 0;
     while driven.shard.is_reloading() {
-        let used = driven.run_chores(CHORE_STEPS / 4);
-        assert!(used < u64::from(CHORE_STEPS / 2), "{used}");
+        let used = driven.run_jobs(JOB_STEPS / 4);
+        assert!(used < u64::from(JOB_STEPS / 2), "{used}");
         turns += 1;
     }
     assert!(turns >= 40, "{turns}");
@@ -356,7 +356,7 @@ fn price_of_one_changed_account(others: u32) -> u64 {
     driven.reload(&options);
     let mut price = 0;
     while driven.shard.is_reloading() {
-        price += driven.run_chores(1_000_000);
+        price += driven.run_jobs(1_000_000);
     }
     // One client of the changed account is too many.
     assert_eq!(driven.shard.snapshot().connections, others as usize + 1);
@@ -375,13 +375,13 @@ fn a_changed_account_costs_its_own_clients_only() {
 fn connections_above_a_new_limit_are_closed_in_slices_newest_first() {
     let mut driven = Driven::new(&Options::default());
     let clients: Vec<ConnectionId> = (0..500).map(|_| driven.connect()).collect();
-    driven.shard.keep_at_most(500);
+    driven.shard.limit_clients(500);
     assert!(!driven.shard.is_reloading());
-    driven.shard.keep_at_most(100);
+    driven.shard.limit_clients(100);
     let mut last = 500;
     let mut turns = 0;
     while driven.shard.is_reloading() {
-        driven.run_chores(10_000);
+        driven.run_jobs(10_000);
         let now = driven.shard.snapshot().connections;
         assert!(now + 20 > last, "{last} and then {now}");
         last = now;
@@ -415,7 +415,7 @@ fn a_second_reload_finishes_the_first() {
     let intake = driven.shard.sessions.intake(ann);
     let is_paused = intake.is_some_and(|intake| !intake.is_open());
     assert!(is_paused, "until its consumer has read");
-    driven.shard.grant(0);
+    driven.shard.set_budget(0);
     for rules in [
         Rules {
             subscribe_allow: Some(&["a"]),
@@ -426,7 +426,7 @@ fn a_second_reload_finishes_the_first() {
         driven.reload(&options(&rules));
     }
     while driven.shard.is_reloading() {
-        driven.run_chores(1);
+        driven.run_jobs(1);
     }
     assert_eq!(driven.heard(ann).matches("-ERR").count(), 200);
     driven.wait(Duration::from_secs(1));

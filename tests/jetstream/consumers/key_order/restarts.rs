@@ -60,10 +60,10 @@ fn a_store_with_such_a_consumer_is_not_downgraded() {
         launch.command().output().expect("the program runs")
     };
     server.stop("KILL");
-    let refusal = downgrade();
-    assert!(!refusal.status.success(), "{refusal:?}");
-    let is_named = format!("{refusal:?}").contains("trunkline.order_by");
-    assert!(is_named, "{refusal:?}");
+    let rejection = downgrade();
+    assert!(!rejection.status.success(), "{rejection:?}");
+    let is_named = format!("{rejection:?}").contains("trunkline.order_by");
+    assert!(is_named, "{rejection:?}");
     let format = server.store().join("jetstream/trunkline");
     let features = std::fs::read_to_string(&format)
         .unwrap()

@@ -19,7 +19,7 @@ fn keeps_streams(image: &Image, arguments: &[&str]) {
     }
 }
 
-fn refusal(image: &Image, arguments: &[&str]) -> String {
+fn rejection(image: &Image, arguments: &[&str]) -> String {
     let mut container = image.run(arguments);
     assert_eq!(container.exit_code(), Some(1), "{}", container.log());
     container.log()
@@ -79,8 +79,8 @@ fn the_service_of_the_compose_file_keeps_its_streams() {
     let container = image.run(&arguments).ready();
     WebSocket::join(local(8280), "", r#"{"verbose":false}"#);
     drop(container);
-    let refused = refusal(&image, &["-js"]);
-    assert!(refused.contains("Mount a writable volume"), "{refused}");
+    let rejected = rejection(&image, &["-js"]);
+    assert!(rejected.contains("Mount a writable volume"), "{rejected}");
 }
 
 #[test]
@@ -146,26 +146,26 @@ fn a_directory_of_another_owner_gets_advice() {
     image.volume("/data", 0, 0o755);
     let arguments = ["-js", "-sd", "/data"];
     for arguments in [&arguments[..], &["-P", "/data/pid"]] {
-        let refused = refusal(&image, arguments);
+        let rejected = rejection(&image, arguments);
         for text in [
             "runs as user 65532, but /data belongs to user 0",
             "chown -R 65532:65532",
             "--user 0",
             "fsGroup: 65532",
         ] {
-            assert!(refused.contains(text), "{refused}");
+            assert!(rejected.contains(text), "{rejected}");
         }
     }
-    let refused = refusal(&image, &["-P", "pid"]);
-    assert!(refused.contains("but / belongs to user 0"), "{refused}");
+    let rejected = rejection(&image, &["-P", "pid"]);
+    assert!(rejected.contains("but / belongs to user 0"), "{rejected}");
     let own = std::mem::replace(&mut image.user, "0:0".to_owned());
     keeps_streams(&image, &arguments);
     // The store now belongs to root.
     image.user = own;
-    let refused = refusal(&image, &arguments);
+    let rejected = rejection(&image, &arguments);
     assert!(
-        refused.contains("/data/jetstream belongs to user 0"),
-        "{refused}"
+        rejected.contains("/data/jetstream belongs to user 0"),
+        "{rejected}"
     );
 }
 
@@ -258,8 +258,8 @@ fn the_health_check_fails_with_the_reason() {
     let _client = client();
     container.signal(Signal::USR2);
     container.await_log("lame duck mode");
-    let is_refused = || matches!(container.health(), (1, text) if text.contains("status 500"));
-    assert!(wait_until(PATIENCE, is_refused));
+    let is_rejected = || matches!(container.health(), (1, text) if text.contains("status 500"));
+    assert!(wait_until(PATIENCE, is_rejected));
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl Workers {
             let answer = answer.map(|it| it.json()).unwrap_or_default();
             let record = &mut *app.record(&stream);
             let consumer = &mut record.consumers[index];
-            consumer.is_refused = answer["error"].is_object() && app.plan.is_single();
+            consumer.is_rejected = answer["error"].is_object() && app.plan.is_single();
             consumer.created = answer["name"].is_string().then_some(record.context.tick);
             consumer.created.is_some()
         }

@@ -145,7 +145,7 @@ impl App {
             let ack = answer.json();
             let Some(mut sequence) = ack["seq"].as_u64().filter(|_| ack["error"].is_null()) else {
                 app.count("refusals");
-                app.record(&stream).messages[number].refusals += 1;
+                app.record(&stream).messages[number].rejections += 1;
                 return Ok(None);
             };
 

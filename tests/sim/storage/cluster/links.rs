@@ -14,7 +14,7 @@ use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::config::cluster::Compression;
-use trunkline::links::{Link, LinkInfo, RouteSlot, Share};
+use trunkline::links::{AccountShare, Link, LinkInfo, RouteSlot};
 
 #[derive(Debug)]
 pub(in crate::storage) struct Links {
@@ -297,14 +297,14 @@ impl Cable {
             end.plug = Some((server.boot, socket));
             end.partial = Vec::new();
             end.whole = VecDeque::new();
-            let facts = LinkInfo {
+            let info = LinkInfo {
                 edge: None,
                 link: Link { number, shard },
                 address: ([127, 0, 0, 1], 6222).into(),
                 server_id: format!("SIM{other}"),
                 server_name: other,
                 version: String::new(),
-                share: Share {
+                share: AccountShare {
                     slot: self.slot.clone(),
                     pool_size: 1,
                     pinned: [SYSTEM.to_owned()].into(),
@@ -319,7 +319,7 @@ impl Cable {
                 import: None,
                 export: None,
             };
-            server.host.adopt(socket, facts);
+            server.host.adopt(socket, info);
             // A server closes a route that is silent for too long.
             server.host.sockets[socket].may_be_closed = true;
         }

@@ -140,23 +140,23 @@ impl ReplicaLinks {
         self.made += 1;
         let ends = [0, 1].map(|side| {
             let (server, shard) = ends[side];
-            let (other, their_shard) = ends[1 - side];
-            let facts = ReplicaLinkInfo {
+            let (other, remote_shard) = ends[1 - side];
+            let info = ReplicaLinkInfo {
                 link: Link {
                     number: ClientNumber(u64::MAX / 2 - self.made),
                     shard,
                 },
                 address: ([127, 0, 0, 1], 6222).into(),
                 server_name: servers[other].name.clone(),
-                their_shard,
-                their_shards: shards_of(&servers[other]),
+                remote_shard,
+                remote_shard_count: shards_of(&servers[other]),
                 round_trip: Duration::ZERO,
             };
             End {
                 server,
                 shard,
                 boot: servers[server].boot,
-                socket: servers[server].host.adopt_replica_link(facts),
+                socket: servers[server].host.adopt_replica_link(info),
                 tap: Tap::default(),
                 delayed: VecDeque::new(),
                 sent: VecDeque::new(),

@@ -79,10 +79,10 @@ pub(super) fn as_message(receiver: Peer, to: Address, frame: &Frame) -> Vec<u8> 
 
 /// Changes the last message in a piece of a copy.
 pub(super) fn falsify_copy(sent: &mut [u8]) {
-    let is_piece = |(_, _, frame): (_, _, Frame)| {
-        matches!(frame.body, Body::Snapshot(_, SnapshotStep::Piece { .. }))
+    let is_chunk = |(_, _, frame): (_, _, Frame)| {
+        matches!(frame.body, Body::Snapshot(_, SnapshotStep::Chunk { .. }))
     };
-    if frame_in(sent).is_some_and(is_piece)
+    if frame_in(sent).is_some_and(is_chunk)
         && let Some(at) = sent.windows(3).rposition(|it| it == b"abc")
     {
         sent[at] = b'A';
@@ -97,7 +97,12 @@ pub(super) fn without_checks(sent: &[u8]) -> Option<Vec<u8>> {
             it.commit_term = 0;
             it.reject_hint = 0;
         }
-        Body::Snapshot(_, SnapshotStep::Accept { takes_checks, .. }) => *takes_checks = false,
+        Body::Snapshot(
+            _,
+            SnapshotStep::Accept {
+                supports_checks, ..
+            },
+        ) => *supports_checks = false,
         _ => return None,
     }
     Some(on_route(
@@ -124,11 +129,11 @@ pub(super) fn confirmation(sent: &[u8]) -> Option<Vec<u8>> {
 /// An answer to a question for the read index, with an index that each member has.
 pub(super) fn old_read_index(sent: &[u8]) -> Option<Vec<u8>> {
     let (tokens, _, frame) = frame_in(sent)?;
-    let Body::ReadQuestion { round, term } = frame.body else {
+    let Body::ReadIndexRequest { round, term } = frame.body else {
         return None;
     };
-    let answer = ReadIndex { round, index: 1 };
-    let body = Body::ReadAnswer { answer, term };
+    let read_index = ReadIndex { round, index: 1 };
+    let body = Body::ReadIndexResponse { read_index, term };
     let (subject, bytes) = turned_back(&tokens, Frame { body, ..frame })?;
     Some(on_route(&subject, &bytes))
 }
@@ -178,7 +183,7 @@ impl Wiretap {
                 self.seen.count("written entries");
                 return Ok(());
             }
-            Body::Snapshot(_, SnapshotStep::Piece { number: 1, .. }) => {
+            Body::Snapshot(_, SnapshotStep::Chunk { number: 1, .. }) => {
                 self.seen.count("copies");
                 return Ok(());
             }

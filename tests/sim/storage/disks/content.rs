@@ -4,7 +4,7 @@ use super::recovery::{STEPS_MAX, SimFiles};
 use super::{Disks, Folder};
 use std::collections::BTreeMap;
 use trunkline::jetstream::recovery::read_log;
-use trunkline::log::{Change, Copied, Fit, Losses, MARK_STATE, Opened};
+use trunkline::log::{APPLIED_STATE, Change, CheckpointMatch, CopyStatus, Losses, OpenedLog};
 
 #[derive(Debug)]
 pub(crate) struct Content {
@@ -25,7 +25,9 @@ impl Disks {
         let files = folder.disk.list();
         let seed = self.rng.next_u64();
         let mut stream = SimFiles::new(self, &mut folder, STEPS_MAX);
-        let opened = read_log(&mut stream, files, seed, |it| it.with_fit(Fit::Behind));
+        let opened = read_log(&mut stream, files, seed, |it| {
+            it.with_checkpoint_match(CheckpointMatch::Behind)
+        });
         let content = Content::read(*opened.expect("the log opens"), &mut folder);
         self.folders.insert(number, folder);
         Some(content)
@@ -33,8 +35,8 @@ impl Disks {
 }
 
 impl Content {
-    fn read(opened: Opened, folder: &mut Folder) -> Result<Content, String> {
-        let Opened {
+    fn read(opened: OpenedLog, folder: &mut Folder) -> Result<Content, String> {
+        let OpenedLog {
             mut log,
             states,
             report,
@@ -46,15 +48,15 @@ impl Content {
             assert!(steps < 100_000, "{from} is never read: {log:?}");
             log.flush();
             match log.copy_messages(&mut from, next, usize::MAX, &mut bytes) {
-                Copied::All => break,
-                Copied::Damaged => return Err(format!("{from} is damaged: {report:?}")),
-                Copied::More | Copied::Reading => {}
+                CopyStatus::Done => break,
+                CopyStatus::Damaged => return Err(format!("{from} is damaged: {report:?}")),
+                CopyStatus::More | CopyStatus::Reading => {}
             }
             let mut orders = Vec::new();
-            log.take_orders(&mut orders);
+            log.take_requests(&mut orders);
             folder.disk.submit(orders);
-            while let Some((ticket, result)) = folder.disk.work() {
-                log.completed(ticket, result);
+            while let Some((ticket, result)) = folder.disk.step() {
+                log.handle_completion(ticket, result);
             }
         }
 
@@ -64,8 +66,10 @@ impl Content {
             Change::Append(sequence, message) => Some((sequence, message.payload.to_vec())),
             _ => None,
         });
-        let losses = Losses::among(&states);
-        let shared = states.into_iter().filter(|(name, _)| **name != *MARK_STATE);
+        let losses = Losses::from_states(&states);
+        let shared = states
+            .into_iter()
+            .filter(|(name, _)| **name != *APPLIED_STATE);
         let states = shared.map(|(name, state)| {
             let name = String::from_utf8_lossy(&name).into_owned();
             (name, [vec![state.value], state.changes].concat())
@@ -75,7 +79,7 @@ impl Content {
             losses,
             next,
             states: states.collect(),
-            has_doubts: !report.doubts.is_empty(),
+            has_doubts: !report.suspect_states.is_empty(),
         })
     }
 

@@ -73,7 +73,7 @@ impl Disks {
         for folder in self.folders.values_mut() {
             for (file, _) in folder.disk.list() {
                 if let Some(at) = memchr::memmem::find(folder.disk.content(file)?, bytes) {
-                    folder.disk.flip_at(file, at);
+                    folder.disk.flip_bit_at(file, at);
                     return Some(format!("{} has a wrong bit at {at}", file.name()));
                 }
             }
@@ -114,20 +114,20 @@ impl Disks {
             return folder.disk.misdirect(ignores_salt);
         }
         for _ in 0..bits {
-            if let Some((file, at)) = folder.disk.flip_used()
+            if let Some((file, at)) = folder.disk.flip_used_bit()
                 && self.mutant == Mutant::CutAtDamage
             {
-                folder.disk.cut(file, at);
+                folder.disk.truncate(file, at);
             }
         }
     }
 
-    /// Changes a record of one of the streams, as [`Disk::forge`] does.
+    /// Changes a record of one of the streams, as [`Disk::forge_record`] does.
     #[allow(dead_code, reason = "for the fuzz target")]
     pub(crate) fn forge(&mut self, stream: usize, record: usize, at: usize, bytes: &[u8]) {
         let stream = stream % self.folders.len().max(1);
         if let Some(folder) = self.folders.values_mut().nth(stream) {
-            folder.disk.forge(record, at, bytes);
+            folder.disk.forge_record(record, at, bytes);
         }
     }
 
@@ -145,7 +145,7 @@ impl Disks {
             0 => {
                 let end = u32::try_from(bytes).expect("small").clamp(1, 4_000);
                 let at = self.rng.below(end);
-                folder.disk.cut(file, at as usize);
+                folder.disk.truncate(file, at as usize);
                 format!("{} is cut at {at}", file.name())
             }
             1 => {
@@ -160,7 +160,7 @@ impl Disks {
                 let at = self.rng.below(u32::try_from(bytes).expect("small").max(1));
                 lose_block(&mut folder.disk, file, at as usize)?
             }
-            _ => format!("a bit changes at {:?}", folder.disk.flip_used()?),
+            _ => format!("a bit changes at {:?}", folder.disk.flip_used_bit()?),
         };
         Some(format!("{:?}: {what}", folder.directory))
     }

@@ -28,9 +28,9 @@ use trunkline::base::rng::Rng;
 use trunkline::config::RAFT_ACCOUNT;
 use trunkline::jetstream::ids::{LogId, StreamId};
 use trunkline::log::testing::Disk;
-use trunkline::log::{FileNumber, FileOp, Report, StreamDirectory, Work};
-use trunkline::session::role::{FileDone, FileWork};
-use trunkline::wal::{Chore, Member};
+use trunkline::log::{DamageReport, FileNumber, FileOp, FileOpKind, StreamDirectory};
+use trunkline::session::role::{FileCompletion, FileRequest};
+use trunkline::wal::{Member, WalJob};
 use wal::{BatchSyncs, Segments, WalDisk};
 
 pub(crate) use damage::Backup;
@@ -46,7 +46,7 @@ pub(crate) struct Disks {
     pub(crate) lies: u32,
     stall: Option<Stall>,
     /// What the last start has found to be damaged, by stream.
-    reports: Vec<(String, Report)>,
+    reports: Vec<(String, DamageReport)>,
     versions: Versions,
     /// The streams whose directories have been removed. The owner takes them out.
     pub(crate) removed: Vec<String>,
@@ -137,13 +137,15 @@ impl Disks {
         self.wal.submit(host);
     }
 
-    fn submit_order(&mut self, shard: usize, work: FileWork) {
-        let mut order = work.order;
+    fn submit_order(&mut self, shard: usize, work: FileRequest) {
+        let mut order = work.op;
         trace(&order);
-        match (&order.work, self.mutant) {
-            (Work::SyncDirectory, Mutant::NoDirectorySync)
-            | (Work::RemoveStream, Mutant::KeepFiles) => order.work = Work::Allocate { bytes: 0 },
-            (Work::RemoveStream, _) => self.removed.push(order.directory.stream.clone()),
+        match (&order.kind, self.mutant) {
+            (FileOpKind::SyncDirectory, Mutant::NoDirectorySync)
+            | (FileOpKind::RemoveStream, Mutant::KeepFiles) => {
+                order.kind = FileOpKind::Allocate { bytes: 0 }
+            }
+            (FileOpKind::RemoveStream, _) => self.removed.push(order.directory.stream.clone()),
             _ => {}
         }
 
@@ -153,16 +155,16 @@ impl Disks {
         folder.batch_syncs.note(&order);
         folder.first_segment.note(&order);
         folder.has_grown |= order.is_append;
-        if let Work::Write { pieces, .. } = &order.work
+        if let FileOpKind::Write { chunks, .. } = &order.kind
             && order.file.is_segment()
             && !order.is_append
-            && pieces.first().and_then(|piece| piece.get(KIND_AT)) == Some(&ERASED)
+            && chunks.first().and_then(|chunk| chunk.get(KIND_AT)) == Some(&ERASED)
         {
             folder.erased.insert(order.file);
         }
         self.versions.note(folder, &order);
         let is_spoiled = folder.spoiled.contains(&order.file);
-        let reads_index = matches!(order.work, Work::ReadIndex { .. });
+        let reads_index = matches!(order.kind, FileOpKind::ReadIndex { .. });
         self.seen
             .count_if(reads_index && is_spoiled, "reads of spoiled indexes");
 
@@ -218,19 +220,19 @@ impl Disks {
         }
     }
 
-    fn work_in_folder(&mut self) -> Option<(usize, FileDone)> {
+    fn work_in_folder(&mut self) -> Option<(usize, FileCompletion)> {
         let all = self.folders.values_mut();
         let mut busy: Vec<_> = all.filter(|it| it.disk.is_busy()).collect();
         let count = u32::try_from(busy.len()).expect("few");
         let folder = busy.get_mut(self.rng.below(count.max(1)) as usize)?;
 
         let always_lies = matches!(self.mutant, Mutant::AckAtWritten | Mutant::EarlyCompaction);
-        folder.disk.failures = self.failures;
-        folder.disk.lies = self.lies.max((always_lies && !folder.is_of_raft()).into());
-        let (ticket, result) = folder.disk.work()?;
+        folder.disk.failure_one_in = self.failures;
+        folder.disk.fake_sync_one_in = self.lies.max((always_lies && !folder.is_of_raft()).into());
+        let (ticket, result) = folder.disk.step()?;
         folder.first_segment.complete(ticket, &result);
         let (shard, session, log) = folder.owner?;
-        let done = FileDone {
+        let done = FileCompletion {
             session,
             log,
             ticket,
@@ -303,7 +305,10 @@ impl Segments for BTreeMap<u64, Folder> {
 impl Stall {
     fn holds(self, order: &FileOp) -> bool {
         match self {
-            Stall::Reads => matches!(order.work, Work::Read { .. } | Work::ReadIndex { .. }),
+            Stall::Reads => matches!(
+                order.kind,
+                FileOpKind::Read { .. } | FileOpKind::ReadIndex { .. }
+            ),
             Stall::Stream(name) => order.directory.stream == name,
             Stall::All => true,
         }
@@ -312,7 +317,7 @@ impl Stall {
 
 fn may_begin(stall: Option<Stall>, work: &WalWork) -> bool {
     match (stall, work) {
-        (Some(Stall::Stream(name)), WalWork::Chore(_, Chore::Append { directory, .. })) => {
+        (Some(Stall::Stream(name)), WalWork::Job(_, WalJob::Append { directory, .. })) => {
             directory.stream != name
         }
         _ => stall != Some(Stall::All),
@@ -322,7 +327,7 @@ fn may_begin(stall: Option<Stall>, work: &WalWork) -> bool {
 /// Shows an order, with `SIM_TRACE=3`.
 fn trace(order: &FileOp) {
     if trace_level() > 2 {
-        let work = format!("{:?}", order.work);
+        let work = format!("{:?}", order.kind);
         println!(
             "disk: {} {} {work:.300}",
             order.directory.stream,

@@ -1,8 +1,8 @@
 //! The first segment of a stream gets its name when its first commit batch is durable, as in
-//! `disk::work`. So the end of a server leaves no torn one, which would look like damage.
+//! `disk::kind`. So the end of a server leaves no torn one, which would look like damage.
 
 use trunkline::log::testing::Disk;
-use trunkline::log::{FileNumber, FileOp, FileResult, Ticket, Work};
+use trunkline::log::{FileNumber, FileOp, FileOpKind, FileResult, Ticket};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum FirstSegment {
@@ -18,9 +18,9 @@ impl FirstSegment {
         if !order.is_append || order.file != FileNumber::FIRST {
             return;
         }
-        match (&order.work, *self) {
-            (Work::Make, _) => *self = FirstSegment::Unnamed(None),
-            (Work::Sync, FirstSegment::Unnamed(None)) => {
+        match (&order.kind, *self) {
+            (FileOpKind::Create, _) => *self = FirstSegment::Unnamed(None),
+            (FileOpKind::Sync, FirstSegment::Unnamed(None)) => {
                 *self = FirstSegment::Unnamed(Some(order.ticket));
             }
             _ => {}

@@ -9,7 +9,9 @@ use trunkline::jetstream::recovery::{
     Listing, StreamFiles, recover_catalog, recover_stream, retain_members,
 };
 use trunkline::jetstream::restored::Restored;
-use trunkline::log::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
+use trunkline::log::{
+    Checkpoint, FileNumber, FileOpKind, LogOpener, OpenStep, OpenedLog, StreamDirectory,
+};
 use trunkline::wal::Replay;
 
 /// A stream that was found on its disk.
@@ -113,8 +115,8 @@ impl Disks {
 
 impl<'a> SimFiles<'a> {
     pub(super) fn new(disks: &'a mut Disks, folder: &'a mut Folder, steps: u32) -> SimFiles<'a> {
-        folder.disk.failures = 0;
-        folder.disk.lies = 0;
+        folder.disk.failure_one_in = 0;
+        folder.disk.fake_sync_one_in = 0;
         SimFiles {
             is_large: chance(&mut disks.rng, 50),
             disks,
@@ -142,7 +144,7 @@ impl StreamFiles for SimFiles<'_> {
     fn list(&self) -> Option<Listing> {
         Some(Listing {
             files: self.folder.disk.list(),
-            has_others: false,
+            has_other_files: false,
         })
     }
 
@@ -154,7 +156,7 @@ impl StreamFiles for SimFiles<'_> {
         self.folder.disk.put(FileNumber::CHECKPOINT, Some(bytes));
     }
 
-    fn is_touched(&self, _: &[(FileNumber, u64)]) -> bool {
+    fn is_modified(&self, _: &[(FileNumber, u64)]) -> bool {
         self.folder.is_touched
     }
 
@@ -162,7 +164,7 @@ impl StreamFiles for SimFiles<'_> {
         self.is_large
     }
 
-    fn open(&mut self, mut opening: Opening) -> Option<Box<Opened>> {
+    fn open(&mut self, mut opening: LogOpener) -> Option<Box<OpenedLog>> {
         if !self.folder.is_of_raft() && chance(&mut self.disks.rng, 50) {
             opening = opening.evicting_eagerly();
         }
@@ -170,27 +172,29 @@ impl StreamFiles for SimFiles<'_> {
         loop {
             self.steps_left = self.steps_left.checked_sub(1)?;
             let mut orders = Vec::new();
-            opening.take_orders(&mut orders);
+            opening.take_requests(&mut orders);
             for order in &orders {
-                if let (Work::Read { bytes, .. }, true) = (&order.work, order.file.is_segment()) {
+                if let (FileOpKind::Read { bytes, .. }, true) =
+                    (&order.kind, order.file.is_segment())
+                {
                     read += u64::from(*bytes);
                 }
                 trace(order);
             }
             self.folder.disk.submit(orders);
-            if let Some((ticket, result)) = self.folder.disk.work() {
-                opening.completed(ticket, result);
+            if let Some((ticket, result)) = self.folder.disk.step() {
+                opening.handle_completion(ticket, result);
             }
             match opening.step() {
-                Step::More | Step::Waiting => {}
-                Step::Done(opened) => {
+                OpenStep::More | OpenStep::Waiting => {}
+                OpenStep::Done(opened) => {
                     let is_short = read < opened.log.bytes() / 2;
                     (self.disks.seen).count_if(is_short, "starts from checkpoints");
                     let name = self.folder.directory.stream.clone();
                     self.disks.reports.push((name, opened.report.clone()));
                     return Some(opened);
                 }
-                Step::Failed(error) => panic!("a sound disk cannot be read: {error:?}"),
+                OpenStep::Failed(error) => panic!("a sound disk cannot be read: {error:?}"),
             }
         }
     }
@@ -221,7 +225,7 @@ impl Folder {
     }
 
     fn matches_checkpoint(&self) -> bool {
-        let fits = |checkpoint: Checkpoint| checkpoint.fits(&self.disk.list());
+        let fits = |checkpoint: Checkpoint| checkpoint.matches_files(&self.disk.list());
         !self.is_touched && self.checkpoint().is_some_and(fits)
     }
 
@@ -232,7 +236,9 @@ impl Folder {
         };
         for (file, _) in self.disk.list() {
             match checkpoint.files.iter().find(|(known, _)| *known == file) {
-                Some((_, bytes)) => self.disk.cut(file, usize::try_from(*bytes).expect("small")),
+                Some((_, bytes)) => self
+                    .disk
+                    .truncate(file, usize::try_from(*bytes).expect("small")),
                 None if file == FileNumber::CHECKPOINT => {}
                 None => self.disk.put(file, None),
             }

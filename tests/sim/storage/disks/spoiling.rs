@@ -4,7 +4,7 @@
 use super::{Disks, Folder};
 use crate::chance::{chance, pick};
 use trunkline::base::rng::Rng;
-use trunkline::log::{FileNumber, FileOp, Work};
+use trunkline::log::{FileNumber, FileOp, FileOpKind};
 
 /// What these files have held during the run.
 #[derive(Debug, Default)]
@@ -21,12 +21,14 @@ struct Version {
 impl Versions {
     /// Keeps an index file that is written, or a checkpoint that is about to be replaced.
     pub(super) fn note(&mut self, stream: &mut Folder, order: &FileOp) {
-        let bytes = match &order.work {
-            Work::WriteIndex { bytes } => {
+        let bytes = match &order.kind {
+            FileOpKind::WriteIndex { bytes } => {
                 stream.spoiled.remove(&order.file);
                 Some(&bytes[..])
             }
-            Work::Make | Work::Replace { .. } if order.file == FileNumber::CHECKPOINT => {
+            FileOpKind::Create | FileOpKind::Replace { .. }
+                if order.file == FileNumber::CHECKPOINT =>
+            {
                 stream.disk.content(order.file)
             }
             _ => None,

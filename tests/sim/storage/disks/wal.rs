@@ -8,10 +8,11 @@ use crate::host::{Host, WalWork};
 use std::collections::BTreeMap;
 use trunkline::base::rng::Rng;
 use trunkline::log::testing::Disk;
-use trunkline::log::{FileError, FileOp, FileResult, Ticket, Work};
+use trunkline::log::{FileError, FileOp, FileOpKind, FileResult, Ticket};
 use trunkline::wal::testing::blank;
 use trunkline::wal::{
-    ANCHOR_BYTES, BLOCK, Chore, Extent, FileName, Inheritance, Reader, Replay, Settings, eligible,
+    ANCHOR_BYTES, BLOCK, Extent, FileName, RecoveredState, Replay, ReplayReader, WalJob,
+    WalSettings, eligible_sync_result,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -57,7 +58,7 @@ const SECTOR: usize = 512;
 
 impl BatchSyncs {
     pub(crate) fn note(&mut self, order: &FileOp) {
-        if order.is_append && matches!(order.work, Work::Sync) {
+        if order.is_append && matches!(order.kind, FileOpKind::Sync) {
             self.0.push(order.ticket);
         }
     }
@@ -67,7 +68,7 @@ impl BatchSyncs {
         match self.0.iter().position(|own| *own == ticket) {
             Some(place) => {
                 self.0.swap_remove(place);
-                result.map(|_| eligible(1))
+                result.map(|_| eligible_sync_result(1))
             }
             None => result,
         }
@@ -144,7 +145,8 @@ impl WalDisk {
         Some(self.waiting.remove(*places.get(chosen)?))
     }
 
-    /// One piece of work in `failures` fails, and one write in `lies` is not durable. 0: none.
+    /// One piece of work in `failures` fails, and one write in `fake_sync_one_in` is not durable.
+    /// 0: none.
     pub(crate) fn perform(
         &mut self,
         work: &WalWork,
@@ -180,7 +182,8 @@ impl WalDisk {
             let before = &self.stored.files[&write.file][at..][..write.bytes().len()];
             self.last_write = Some((write.file, at, before.to_vec()));
             let end = at + write.bytes().len();
-            self.last_writes.insert(write.file.wal, (write.file, end));
+            self.last_writes
+                .insert(write.file.wal_id, (write.file, end));
         }
         let files = &mut self.stored.files;
         let rng = &mut self.rng;
@@ -200,36 +203,36 @@ impl WalDisk {
 
         match work {
             WalWork::Write(write) => put(write.file, write.offset, write.bytes()),
-            WalWork::Chore(_, Chore::Zero { file, bytes }) => put(*file, 0, &blank(*bytes)),
-            WalWork::Chore(_, Chore::Make { file, .. }) if is_whole => {
+            WalWork::Job(_, WalJob::Zero { file, bytes }) => put(*file, 0, &blank(*bytes)),
+            WalWork::Job(_, WalJob::Create { file, .. }) if is_whole => {
                 files.insert(*file, blank(file.bytes()));
             }
-            WalWork::Chore(_, Chore::Make { .. }) => {}
-            WalWork::Chore(_, Chore::Put { file, bytes }) => {
+            WalWork::Job(_, WalJob::Create { .. }) => {}
+            WalWork::Job(_, WalJob::Put { file, bytes }) => {
                 files.extend(chance(rng, percent).then(|| (*file, bytes.clone())));
             }
-            WalWork::Chore(_, Chore::Shorten(name)) => {
+            WalWork::Job(_, WalJob::TruncateEarlyLog(name)) => {
                 if let Some(file) = files.get_mut(name).filter(|_| chance(rng, percent)) {
                     let bytes = usize::try_from(name.bytes()).expect("a small file");
                     file.truncate(bytes - trunkline::wal::BLOCK);
                 }
             }
-            WalWork::Chore(_, Chore::Remove(file)) => {
+            WalWork::Job(_, WalJob::Remove(file)) => {
                 files.retain(|name, _| name != file || !chance(rng, percent));
             }
-            WalWork::Chore(_, Chore::RemoveEarlier { run }) => {
+            WalWork::Job(_, WalJob::RemoveEarlier { run }) => {
                 files.retain(|name, _| name.run >= *run || !chance(rng, percent));
             }
-            WalWork::Chore(
+            WalWork::Job(
                 _,
-                Chore::Append {
+                WalJob::Append {
                     directory,
                     file,
                     offset,
-                    pieces,
+                    chunks,
                 },
             ) => {
-                let bytes = pieces.concat();
+                let bytes = chunks.concat();
                 let bytes = &bytes[..bytes.len() * percent as usize / 100];
                 let disk = segments.disk(directory.number);
                 return disk.is_some_and(|disk| disk.write_at(*file, *offset, bytes, is_whole));
@@ -268,7 +271,7 @@ impl WalDisk {
 
     /// Reads all files.
     pub(crate) fn read(&self) -> Replay {
-        let mut reader = Reader::new(self.stored.marker, None);
+        let mut reader = ReplayReader::new(self.stored.marker, None);
         reader.set_page_cache(self.page_cache);
         for (name, bytes) in &self.stored.files {
             reader.add_file(*name, bytes).expect("there is no key");
@@ -303,17 +306,17 @@ impl WalDisk {
         let bytes_max = file_bytes_min * *pick(&mut self.rng, &[2, 4, 16]);
         let busy_commit_batches = *pick(&mut self.rng, &[None, Some(1), Some(1), Some(5)]);
         for (index, shard) in host.shards.iter_mut().enumerate() {
-            let settings = Settings {
+            let settings = WalSettings {
                 bytes_max,
                 file_bytes_min,
                 busy_commit_batches,
                 early_log_kib: u32::try_from(file_bytes_min >> 10).expect("small"),
                 page_cache: self.page_cache,
-                ..Settings::new(shard.id(), replay.run, self.rng.next_u64())
+                ..WalSettings::new(shard.id(), replay.run, self.rng.next_u64())
             };
             let inheritance = match index {
-                0 => replay.inheritance(),
-                _ => Inheritance::default(),
+                0 => replay.recovered_state(),
+                _ => RecoveredState::default(),
             };
             shard.open_wal(settings, inheritance);
         }
@@ -395,8 +398,8 @@ fn restore(extent: &Extent, disk: &mut Disk) {
         let start = end.checked_sub(ANCHOR_BYTES as usize)?;
         content.get(start..end)
     });
-    if before.is_some_and(|before| extent.anchor.follows(before)) {
-        disk.lies = 0;
+    if before.is_some_and(|before| extent.anchor.matches(before)) {
+        disk.fake_sync_one_in = 0;
         disk.write_at(extent.file, extent.offset, &extent.data, true);
     }
 }

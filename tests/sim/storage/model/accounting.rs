@@ -142,9 +142,9 @@ impl Record {
         }
 
         for cause in Cause::ALL.into_iter().filter(|it| !self.may_remove(*it)) {
-            exactly(cause, shown.removed.of(cause), 0)?;
+            exactly(cause, shown.removed.get(cause), 0)?;
         }
-        for lost in shown.lost.all() {
+        for lost in shown.lost.entries() {
             // Other streams lose only what their deleted consumers have lost.
             let is_possible = match (self.limits.retention, lost.cause) {
                 (_, Cause::Origin) => self.context.may_skip,
@@ -187,9 +187,9 @@ impl Record {
         }
 
         for cause in Cause::ALL.into_iter().filter(|it| !self.may_remove(*it)) {
-            exactly(cause, shown.removed.of(cause), 0)?;
+            exactly(cause, shown.removed.get(cause), 0)?;
         }
-        for lost in shown.lost.all() {
+        for lost in shown.lost.entries() {
             let is_given_up =
                 lost.cause == Cause::MaxDeliver && plan.max_deliver > 0 && !plan.has_dead_letters;
             if !(is_given_up || self.may_lose(lost.cause)) {
@@ -305,8 +305,8 @@ impl Record {
                 shown.duplicates,
                 tally.duplicates..=tally.duplicates + tally.silent,
             )?;
-            exactly("purged", shown.removed.of(Cause::Purged), tally.purged)?;
-            exactly("deleted", shown.removed.of(Cause::Deleted), tally.deleted)?;
+            exactly("purged", shown.removed.get(Cause::Purged), tally.purged)?;
+            exactly("deleted", shown.removed.get(Cause::Deleted), tally.deleted)?;
         }
         if self.limits.retention != Retention::WorkQueue {
             return Ok(());
@@ -403,7 +403,7 @@ impl Record {
         }
         let removed = shown
             .lost
-            .all()
+            .entries()
             .iter()
             .filter(|it| it.cause != Cause::MaxDeliver);
         within(

@@ -17,7 +17,7 @@ pub(in crate::storage) struct Consumer {
     pub(in crate::storage) plan: ConsumerPlan,
     /// The tick at which its creation was answered.
     pub(in crate::storage) created: Option<u64>,
-    pub(in crate::storage) is_refused: bool,
+    pub(in crate::storage) is_rejected: bool,
     pub(in crate::storage) deletion: Deletion,
     pub(in crate::storage) losses: Losses,
     pub(super) tally: ConsumerTally,
@@ -116,7 +116,7 @@ impl Consumer {
             name: config["durable_name"].as_str().expect("a name").to_owned(),
             plan,
             created: None,
-            is_refused: false,
+            is_rejected: false,
             deletion: Deletion::No,
             losses: Losses::default(),
             tally: ConsumerTally::default(),
@@ -145,7 +145,7 @@ impl Consumer {
     }
 
     pub(super) fn may_exist(&self) -> bool {
-        !self.is_refused && self.deletion != Deletion::Done
+        !self.is_rejected && self.deletion != Deletion::Done
     }
 
     pub(in crate::storage) fn has_acked(&self, sequence: u64) -> bool {

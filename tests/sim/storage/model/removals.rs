@@ -65,7 +65,7 @@ impl Record {
             matches(&removal.filter, &it.subject) && removal.over.is_none_or(|at| it.tick <= at)
         };
         let sent = self.messages.iter().filter(counts);
-        let most: u64 = sent.map(|it| u64::from(it.attempts - it.refusals)).sum();
+        let most: u64 = sent.map(|it| u64::from(it.attempts - it.rejections)).sum();
         let earlier = self.seen.range(..=sequence);
         let earlier = earlier.map(|(_, it)| &self.messages[it.message]);
         most < keep + earlier.filter(counts).count() as u64

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::ops::RangeBounds;
 use trunkline::base::ids::AccountId;
 use trunkline::jetstream::ledger::{ConsumerLedger, LostWork, StreamLedger};
-use trunkline::shard::survey::{SurveyPage, SurveyQuery};
+use trunkline::shard::survey::{StatsPage, StatsQuery};
 
 #[derive(Clone, Debug)]
 pub(in crate::storage) struct Shown {
@@ -21,22 +21,22 @@ impl Shown {
     /// `None` unless the server has loaded the stream, and leads it.
     pub(in crate::storage) fn of(host: &Host, name: &str) -> Option<Shown> {
         let account = AccountId::GLOBAL;
-        let of_stream = SurveyQuery::Stream {
+        let of_stream = StatsQuery::Stream {
             account,
             name: name.into(),
         };
         host.shards.iter().find_map(|shard| {
-            let SurveyPage::Stream(info) = shard.answer(&of_stream) else {
+            let StatsPage::Stream(info) = shard.query_stats(&of_stream) else {
                 unreachable!("a page fits its query");
             };
             let stream = *info?.ledger?;
 
-            let of_consumers = SurveyQuery::Consumers {
+            let of_consumers = StatsQuery::Consumers {
                 account,
                 stream: name.into(),
                 after: "".into(),
             };
-            let SurveyPage::Consumers(infos) = shard.answer(&of_consumers) else {
+            let StatsPage::Consumers(infos) = shard.query_stats(&of_consumers) else {
                 unreachable!("a page fits its query");
             };
             let ledgers = infos
@@ -51,7 +51,7 @@ impl Shown {
 }
 
 pub(super) fn total(lost: &LostWork) -> u64 {
-    lost.all().iter().map(|it| it.messages).sum()
+    lost.entries().iter().map(|it| it.messages).sum()
 }
 
 pub(super) fn within(

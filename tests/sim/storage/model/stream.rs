@@ -89,7 +89,7 @@ pub(in crate::storage) struct Message {
     pub(in crate::storage) life: u32,
     /// How often it was sent, and how often the answer said that it is not stored.
     pub(in crate::storage) attempts: u32,
-    pub(in crate::storage) refusals: u32,
+    pub(in crate::storage) rejections: u32,
     /// It is a copy, and its origin may have stored it twice.
     pub(in crate::storage) may_repeat: bool,
     /// The life in which it was stored, and its sequence.
@@ -252,8 +252,8 @@ impl Record {
             format!("{name} has the messages {first} and {number} at {sequence}")
         })?;
         let message = &self.messages[number];
-        let is_refused = message.attempts > 0 && message.refusals == message.attempts;
-        Rule::TrueRefusals.check(!is_refused, || {
+        let is_rejected = message.attempts > 0 && message.rejections == message.attempts;
+        Rule::TrueRejections.check(!is_rejected, || {
             format!("{name} has refused message {number}, and has it at {sequence}")
         })
     }
@@ -282,7 +282,7 @@ impl Record {
                 format!("{name} has stored message {number} at {stored} and at {sequence}")
             })?;
         }
-        Rule::TrueRefusals.check(is_new || message.refusals + 1 < message.attempts, || {
+        Rule::TrueRejections.check(is_new || message.rejections + 1 < message.attempts, || {
             format!("{name} has refused message {number}, and calls it a duplicate")
         })?;
 

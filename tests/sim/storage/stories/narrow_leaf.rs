@@ -14,7 +14,7 @@ use trunkline::base::clock::Now;
 use trunkline::base::ids::ClientNumber;
 use trunkline::base::keyed;
 use trunkline::config::cluster::Compression;
-use trunkline::links::{EdgeInfo, FIRST_LINK_SHARD, Link, LinkInfo, LinkKind, Share};
+use trunkline::links::{AccountShare, EdgeInfo, FIRST_LINK_SHARD, Link, LinkInfo, LinkKind};
 use trunkline::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL};
 
 /// Seeds of the quick run: each kind of traffic three times.
@@ -285,7 +285,7 @@ impl World {
             };
             bytes = rest.to_vec();
             self.greeting = None;
-            to.adopt(LINK, facts_of_hub());
+            to.adopt(LINK, info_of_hub());
             to.sockets[LINK].room = SOCKET_BYTES;
         }
         to.sockets[LINK].to_server.extend(bytes);
@@ -300,7 +300,7 @@ fn link() -> Link {
     }
 }
 
-fn facts_of_hub() -> LinkInfo {
+fn info_of_hub() -> LinkInfo {
     let edge = EdgeInfo {
         remote_account: "$G".to_owned(),
         domain: NAMES[HUB].to_owned(),
@@ -313,7 +313,7 @@ fn facts_of_hub() -> LinkInfo {
         server_id: "HUB".to_owned(),
         server_name: NAMES[HUB].to_owned(),
         version: String::new(),
-        share: Share::only("$G".to_owned()),
+        share: AccountShare::single_account("$G".to_owned()),
         has_headers: true,
         has_traces: true,
         is_trunkline: true,

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::jetstream::cluster::report::ReplicaReport;
-use trunkline::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
+use trunkline::shard::survey::{StatsPage, StatsQuery, StreamCursor};
 
 pub(super) fn name(place: usize) -> String {
     format!("n{place}")
@@ -55,8 +55,8 @@ pub(super) fn replica(app: &App, place: usize) -> Option<ReplicaReport> {
     let stage = app.stage();
     let mut shards = stage.cluster.servers[place].host.shards.iter();
     shards.find_map(|shard| {
-        let query = SurveyQuery::Replicas { from: from.clone() };
-        let SurveyPage::Replicas { replicas, .. } = shard.answer(&query) else {
+        let query = StatsQuery::Replicas { from: from.clone() };
+        let StatsPage::Replicas { replicas, .. } = shard.query_stats(&query) else {
             unreachable!("a page fits its query");
         };
         let mut all = replicas.into_iter().map(|(_, it)| it);

@@ -12,7 +12,7 @@ use crate::storage::server::End;
 use serde_json::{Value, json};
 use std::time::Duration;
 use trunkline::base::clock::Now;
-use trunkline::log::EARLY_SEQUENCES_MAX;
+use trunkline::log::RELEASED_SEQUENCES_MAX;
 
 #[test]
 fn a_power_cut_of_all_is_reported_and_no_sequence_is_given_again() {
@@ -167,14 +167,15 @@ async fn judge(app: &App, flushed: Option<u64>) -> Checked {
     let may_lose = flushed.is_some();
     let is_reported = !picture.lost.is_empty();
     Rule::LossIsReported.check(
-        is_reported == may_lose && (next > EARLY_SEQUENCES_MAX) == may_lose,
+        is_reported == may_lose && (next > RELEASED_SEQUENCES_MAX) == may_lose,
         || format!("it goes on at {next}, and reports a loss: {is_reported}"),
     )?;
 
     let mut has_lost = false;
     for sequence in app.record("S").seen.keys() {
         let is_there = picture.messages.contains_key(sequence);
-        let is_at_risk = flushed.is_some_and(|it| (it + 1..EARLY_SEQUENCES_MAX).contains(sequence));
+        let is_at_risk =
+            flushed.is_some_and(|it| (it + 1..RELEASED_SEQUENCES_MAX).contains(sequence));
         let is_right = if is_at_risk {
             !(is_there && has_lost)
         } else {

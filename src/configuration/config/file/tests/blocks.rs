@@ -1,12 +1,12 @@
 //! Blocks of users, permissions, accounts and proxies.
 
-use super::{OneFile, configure, noted, options, refused};
+use super::{OneFile, configure, noted, options, rejected};
 use crate::config::file::FileRequest;
 use crate::config::table::{OptionKind, rows};
 use crate::config::{Action, Identity, Options, parse_command_line};
 use crate::model::{
     AccountLimits, AllowResponses, Auth, ConnectionType, Credentials, MessageTrace, Permissions,
-    Secret, SubjectRules, User, predefined,
+    Secret, SubjectRules, User, builtin_accounts,
 };
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
@@ -38,11 +38,7 @@ fn texts(texts: &[&str]) -> Vec<String> {
 /// The request for `a.conf`.
 fn request() -> FileRequest {
     let words = ["-c", "a.conf"].map(Into::into);
-    match parse_command_line(
-        &Identity::from_argument_zero(None),
-        &words,
-        &super::OneFile(""),
-    ) {
+    match parse_command_line(&Identity::from_argv0(None), &words, &super::OneFile("")) {
         Ok(Action::Configure(request)) => *request,
         other => panic!("{other:?}"),
     }
@@ -138,7 +134,7 @@ fn a_user_needs_a_name_or_a_key_of_its_own() {
         ),
     ] {
         let text = format!("authorization {{ users: {users} }}");
-        assert_eq!(refused(&text), reason, "{text}");
+        assert_eq!(rejected(&text), reason, "{text}");
     }
 }
 
@@ -175,7 +171,7 @@ fn permissions_are_read_in_every_form() {
         ),
     ] {
         let expected = Permissions {
-            places: Default::default(),
+            locations: Default::default(),
             grants: None,
             publish,
             subscribe,
@@ -221,7 +217,7 @@ fn permissions_are_read_in_every_form() {
         ),
     ] {
         let text = format!("authorization {{ users: [{{user: u, permissions: {text}}}] }}");
-        assert_eq!(refused(&text), reason, "{text}");
+        assert_eq!(rejected(&text), reason, "{text}");
     }
 }
 
@@ -255,7 +251,7 @@ fn allow_responses_alone_forbids_other_publishing() {
     let wrong =
         "authorization { users: [{user: u, permissions {allow_responses: {expires: '5'}}}] }";
     assert_eq!(
-        refused(wrong),
+        rejected(wrong),
         "error parsing expires: \"5\" is not a duration such as 2m or 500ms"
     );
 }
@@ -329,7 +325,7 @@ fn a_single_user_or_token_excludes_other_users() {
             "Duplicate user \"c\" detected",
         ),
     ] {
-        assert_eq!(refused(text), reason, "{text}");
+        assert_eq!(rejected(text), reason, "{text}");
     }
     let with_flag = configure(
         &["-c", "a.conf", "--user", "x"],
@@ -353,7 +349,7 @@ fn no_auth_user_must_be_a_user_of_the_file() {
         format!("no_auth_user: {USER_KEY}, accounts {{ A {{ users: [{{nkey: {USER_KEY}}}] }} }}");
     assert_eq!(options(&text).no_auth_user.as_deref(), Some(USER_KEY));
     assert_eq!(
-        refused("no_auth_user: b, authorization { users: [{user: a}] }"),
+        rejected("no_auth_user: b, authorization { users: [{user: a}] }"),
         "no_auth_user: \"b\" not present as user or nkey in authorization block or account configuration"
     );
     for text in [
@@ -361,7 +357,7 @@ fn no_auth_user_must_be_a_user_of_the_file() {
         "no_auth_user: b, authorization { user: b, password: c }",
     ] {
         assert_eq!(
-            refused(text),
+            rejected(text),
             "no_auth_user: \"b\" present, but users/nkeys are not defined"
         );
     }
@@ -460,7 +456,7 @@ fn invalid_accounts_are_refused() {
             "sampling must be 1 to 100, or 1% to 100% in quotes",
         ),
     ] {
-        assert_eq!(refused(&format!("accounts: {text}")), reason, "{text}");
+        assert_eq!(rejected(&format!("accounts: {text}")), reason, "{text}");
     }
     let text = "accounts { A { msg_trace { sampling: 5 } } }";
     let warned = configure(&["-c", "a.conf"], text).expect("options");
@@ -474,9 +470,9 @@ fn invalid_accounts_are_refused() {
 #[test]
 fn one_account_is_the_system_account() {
     assert_eq!(options("").system_account, AccountId::SYSTEM);
-    assert_eq!(options("").accounts, predefined());
+    assert_eq!(options("").accounts, builtin_accounts());
     assert_eq!(
-        refused("system_account: B, accounts: [A]"),
+        rejected("system_account: B, accounts: [A]"),
         "error resolving system account: \"B\" is not defined"
     );
     let named = options("system: A, accounts { A {}, '$SYS' {} }, no_sys_acc: true");
@@ -491,7 +487,7 @@ fn one_account_is_the_system_account() {
         .no_auth_user
         .as_deref()
         .expect("clients without credentials have a user");
-    let default_user = users(&protected).iter().find(|user| user.is_called(name));
+    let default_user = users(&protected).iter().find(|user| user.has_name(name));
     assert_eq!(default_user.expect("it exists").account, AccountId::GLOBAL);
     assert_eq!(users(&protected)[0].account, AccountId::SYSTEM);
     for text in [
@@ -547,11 +543,11 @@ fn trusted_proxies_are_read() {
         texts(&[USER_KEY, ACCOUNT_KEY])
     );
     assert_eq!(
-        refused("proxies { trusted: [{key: x}] }"),
+        rejected("proxies { trusted: [{key: x}] }"),
         "invalid proxy key …"
     );
     assert_eq!(
-        refused("proxies { trusted: [{}] }"),
+        rejected("proxies { trusted: [{}] }"),
         "a trusted proxy needs a key"
     );
 }
@@ -576,7 +572,7 @@ fn an_account_keeps_its_number() {
     assert_eq!(second.accounts[2].limits, AccountLimits::default());
     let former = |options: &Options| -> Vec<bool> {
         let accounts = options.accounts.iter();
-        accounts.map(|account| account.is_former).collect()
+        accounts.map(|account| account.is_removed).collect()
     };
     assert_eq!(former(&second), [false, false, true, false, false]);
     // An account that was removed from the file is undefined, although it keeps its ID.
@@ -597,7 +593,7 @@ fn expensive_the_number_of_accounts_is_limited() {
     };
     assert_eq!(options(&names(65_534)).accounts.len(), 65_536);
     assert_eq!(
-        refused(&names(65_535)),
+        rejected(&names(65_535)),
         "there are more than 65536 accounts, including those of earlier configurations"
     );
 }

@@ -1,6 +1,6 @@
 //! The `console` key, and the flag that overrides it.
 
-use super::{configure, options, refused};
+use super::{configure, options, rejected};
 use crate::config::reload::changes;
 use crate::model::ConnectionType;
 
@@ -22,7 +22,7 @@ fn the_console_is_for_this_machine_unless_a_host_is_named() {
         let console = options.console.expect("a console");
         assert_eq!((&*console.host, console.port), (host, 8280), "{text}");
     }
-    assert_eq!(refused("console {}"), "console needs a port in listen");
+    assert_eq!(rejected("console {}"), "console needs a port in listen");
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn the_flag_replaces_only_the_address() {
 fn the_console_is_no_way_around_client_certificates() {
     let clients = format!("tls {{ {TLS}, verify: true }}");
     for users in ["", "accounts { $SYS { users: [{user: a, password: b}] } }"] {
-        let reason = refused(&format!("{clients}\n{users}\nconsole: 1"));
+        let reason = rejected(&format!("{clients}\n{users}\nconsole: 1"));
         assert!(reason.contains("console needs tls"), "{reason}");
         let own = options(&format!(
             "{clients}\n{users}\nconsole {{ listen: 1, {clients} }}"

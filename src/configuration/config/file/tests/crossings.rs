@@ -1,6 +1,6 @@
 //! Exports, imports and mappings.
 
-use super::{options, refused};
+use super::{options, rejected};
 use crate::model::{
     Account, Destination, Export, ExportKind, Import, ImportKind, Mapping, ResponseKind, Sampling,
     ServiceLatency,
@@ -213,10 +213,10 @@ fn invalid_exports_are_refused() {
         ),
     ] {
         let text = format!("accounts {{ A {{ exports: [{export}] }} }}");
-        assert_eq!(refused(&text), reason, "{text}");
+        assert_eq!(rejected(&text), reason, "{text}");
     }
     assert_eq!(
-        refused("no_system_account: true, accounts { A { exports: [{service: a, latency: b}] } }"),
+        rejected("no_system_account: true, accounts { A { exports: [{service: a, latency: b}] } }"),
         "Error adding service latency sampling for \"a\": system account not setup"
     );
 }
@@ -387,7 +387,7 @@ fn invalid_imports_are_refused() {
                C {{}}
              }}"
         );
-        assert_eq!(refused(&text), reason, "{text}");
+        assert_eq!(rejected(&text), reason, "{text}");
     }
 }
 
@@ -402,7 +402,7 @@ fn a_numbered_token_of_a_service_import_needs_a_wildcard_in_the_export() {
         )
     };
     assert_eq!(account(&text("a.*"), B).imports.len(), 1);
-    assert!(refused(&text("a.$1")).ends_with("service import not authorized"));
+    assert!(rejected(&text("a.$1")).ends_with("service import not authorized"));
 }
 
 #[test]
@@ -424,7 +424,7 @@ fn the_most_specific_export_decides() {
         assert_eq!(account(&text(import), B).imports.len(), 1, "{import}");
     }
     for import in ["a.secret.x", "'a.secret.>'", "b.y.c", "d.B"] {
-        let told = refused(&text(import));
+        let told = rejected(&text(import));
         assert!(told.ends_with("stream import not authorized"), "{import}");
     }
 }
@@ -432,7 +432,7 @@ fn the_most_specific_export_decides() {
 #[test]
 fn import_cycles_are_refused() {
     let cyclic = |text: &str| {
-        let told = refused(text);
+        let told = rejected(text);
         assert!(told.ends_with("import forms a cycle"), "{text}: {told}");
         assert_eq!(told.lines().count(), 1, "{told}");
     };
@@ -495,7 +495,7 @@ fn the_search_for_cycles_is_bounded() {
             )
         })
         .collect();
-    let told = refused(&format!("accounts {{\n{chain}}}"));
+    let told = rejected(&format!("accounts {{\n{chain}}}"));
     assert!(told.ends_with("search cycle depth exhausted"), "{told}");
 }
 
@@ -621,8 +621,8 @@ fn invalid_mappings_are_refused() {
         ),
     ] {
         let text = format!("mappings {{ {mapping} }}");
-        assert_eq!(refused(&text), reason, "{text}");
+        assert_eq!(rejected(&text), reason, "{text}");
         let of_account = format!("accounts {{ A {{ mappings {{ {mapping} }} }} }}");
-        assert_eq!(refused(&of_account), reason, "{of_account}");
+        assert_eq!(rejected(&of_account), reason, "{of_account}");
     }
 }

@@ -1,6 +1,6 @@
 //! The blocks `leafnodes` and `gateway`, and `default_js_domain`.
 
-use super::{noted, options, refused};
+use super::{noted, options, rejected};
 use crate::config::cluster::Compression;
 use crate::config::reload::changes;
 use crate::model::{Auth, ConnectionType};
@@ -37,7 +37,7 @@ fn the_users_of_the_block_replace_those_of_clients() {
         "accounts { A { users: [{user: client, password: x}] } }\n\
          leafnodes { port: -1, authorization { user: leaf, password: y, account: A } }",
     );
-    let others: Vec<_> = options.other_accesses().collect();
+    let others: Vec<_> = options.listener_accesses().collect();
     let kinds: Vec<_> = others.iter().map(|(kind, _)| *kind).collect();
     use ConnectionType::{Leafnode, LeafnodeWebsocket};
     assert_eq!(kinds, [Leafnode, LeafnodeWebsocket]);
@@ -58,7 +58,7 @@ fn a_gateway_names_the_cluster() {
     assert_eq!(west.urls[0].to_string(), "w:7222");
     let member = options(&format!("{gateway}, cluster {{ port: -1 }}"));
     assert_eq!(member.cluster_name(), Some("east"));
-    let other = refused(&format!("{gateway}, cluster {{ port: -1, name: x }}"));
+    let other = rejected(&format!("{gateway}, cluster {{ port: -1, name: x }}"));
     assert!(other.starts_with("cluster name conflicts"), "{other}");
 }
 
@@ -88,7 +88,7 @@ fn mistakes_are_named() {
         ("gateway { name: _, port: -1 }".into(), "is reserved"),
         ("default_js_domain { B: x }".into(), "non existing account"),
     ] {
-        let told = refused(&text);
+        let told = rejected(&text);
         assert!(told.contains(reason), "{text}: {told}");
     }
 }
@@ -97,8 +97,8 @@ fn mistakes_are_named() {
 fn a_block_without_connections_is_only_noted() {
     let text = "leafnodes { tls { nonsense: 1 }, authorization { account: B } }, gateway {}";
     assert_eq!(noted(text).matches("has no effect").count(), 2);
-    assert!(!options(text).has_edges());
-    assert!(options("leafnodes { remotes: [] }").has_edges());
+    assert!(!options(text).has_leafs_or_gateways());
+    assert!(options("leafnodes { remotes: [] }").has_leafs_or_gateways());
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_reload_changes_remotes_but_no_port() {
     let reload = |old: &str, new: &str| {
         let [old, mut new] = [old, new].map(|text| options(&format!("server_name: a\n{text}")));
         new.carry_over_leafnodes(&old);
-        changes(&old, &new).map(|_| new.has_edges())
+        changes(&old, &new).map(|_| new.has_leafs_or_gateways())
     };
     assert_eq!(reload("", REMOTE), Ok(true));
     assert_eq!(reload(REMOTE, ""), Ok(true));

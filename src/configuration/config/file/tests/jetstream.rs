@@ -1,6 +1,6 @@
 //! The `jetstream` blocks of the server and of accounts.
 
-use super::{configure, options, refused};
+use super::{configure, options, rejected};
 use crate::config::Jetstream;
 use crate::config::jetstream::SyncInterval;
 use crate::model::JetstreamLimits;
@@ -19,7 +19,7 @@ fn jetstream_is_a_switch_or_a_map() {
         assert_eq!(options.accounts[0].jetstream, None, "{text}");
     }
     assert_eq!(
-        refused("jetstream: maybe"),
+        rejected("jetstream: maybe"),
         "jetstream must be enabled, disabled or a map, not …"
     );
 }
@@ -65,7 +65,7 @@ fn stores_have_sizes_of_two_kinds() {
     }
     for text in ["10GB", "10", "K", "1é", "99999999999T"] {
         assert_eq!(
-            refused(&format!("jetstream {{ max_mem: '{text}' }}")),
+            rejected(&format!("jetstream {{ max_mem: '{text}' }}")),
             format!(
                 "invalid value \"{text}\" for max_mem: a size in quotes must end in K, M, G or T"
             )
@@ -108,7 +108,7 @@ fn the_store_directory_has_one_place() {
         assert_eq!(jetstream.directory(), Path::new(expected), "{text}");
     }
     assert_eq!(
-        refused("store_dir: /a, jetstream { store_dir: /a }"),
+        rejected("store_dir: /a, jetstream { store_dir: /a }"),
         "Duplicate \"store_dir\" configuration"
     );
 }
@@ -165,7 +165,7 @@ fn the_global_account_has_jetstream_if_it_is_the_only_one() {
 fn the_system_account_has_no_jetstream() {
     let accounts = "accounts { S { jetstream: enabled } }, system_account: S";
     assert_eq!(
-        refused(&format!("jetstream: enabled, {accounts}")),
+        rejected(&format!("jetstream: enabled, {accounts}")),
         "Not allowed to enable JetStream on the system account"
     );
     // nats-server reports this only when it starts JetStream.
@@ -174,12 +174,12 @@ fn the_system_account_has_no_jetstream() {
 
 #[test]
 fn settings_that_are_missing_here_are_refused_by_name() {
-    let reason = refused("jetstream { tpm { keys_file: secret } }");
+    let reason = rejected("jetstream { tpm { keys_file: secret } }");
     assert!(reason.ends_with(" is not supported yet"), "{reason}");
     assert!(!reason.contains("secret"), "{reason}");
-    assert!(refused("jetstream { cipher: des }").starts_with("Unknown cipher type"));
+    assert!(rejected("jetstream { cipher: des }").starts_with("Unknown cipher type"));
     assert_eq!(
-        refused("jetstream { domain: 'a.b' }"),
+        rejected("jetstream { domain: 'a.b' }"),
         "invalid domain name: may not contain ., * or >"
     );
 }
@@ -213,7 +213,7 @@ fn the_timeouts_for_other_servers_are_at_least_a_second() {
     assert_eq!(seconds(block), [9, 2]);
     let block = "jetstream { peer_timeout: 9, unreachable_timeout: 2.5 }";
     assert_eq!(seconds(block), [9, 2]);
-    let fault = refused("jetstream { peer_timeout: '900ms' }");
+    let fault = rejected("jetstream { peer_timeout: '900ms' }");
     assert!(fault.contains("must be at least 1s"), "{fault}");
 }
 
@@ -265,7 +265,7 @@ fn a_cluster_needs_names_routes_and_a_system_account() {
         ),
     ] {
         assert!(!options(&text).is_replicated());
-        let why = refused(&format!("{text}\njetstream: true"));
+        let why = rejected(&format!("{text}\njetstream: true"));
         assert!(why.contains(expected), "{why}");
     }
 }

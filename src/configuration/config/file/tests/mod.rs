@@ -21,7 +21,7 @@ mod tls;
 /// One file, `a.conf`, and an empty environment.
 pub(super) struct OneFile<'a>(&'a str);
 
-impl Surroundings for OneFile<'_> {
+impl ConfigEnv for OneFile<'_> {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         match path {
             "a.conf" => Ok(self.0.as_bytes().to_vec()),
@@ -34,9 +34,9 @@ impl Surroundings for OneFile<'_> {
     }
 }
 
-pub(super) fn configure(words: &[&str], text: &str) -> Result<Configured, String> {
+pub(super) fn configure(words: &[&str], text: &str) -> Result<LoadedConfig, String> {
     let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-    let identity = Identity::from_argument_zero(Some(OsStr::new("trunkline")));
+    let identity = Identity::from_argv0(Some(OsStr::new("trunkline")));
     match parse_command_line(&identity, &words, &OneFile(text)) {
         Ok(Action::Configure(request)) => request.configure(&OneFile(text)).map_err(|faults| {
             let reasons: Vec<String> = faults.into_iter().map(|fault| fault.reason).collect();
@@ -60,7 +60,7 @@ pub(super) fn noted(text: &str) -> String {
     file.notes.join("\n")
 }
 
-pub(super) fn refused(text: &str) -> String {
+pub(super) fn rejected(text: &str) -> String {
     configure(&["-c", "a.conf"], text).expect_err("a refusal")
 }
 
@@ -272,15 +272,15 @@ fn a_fault_says_which_values_are_right() {
         ),
         ("authorization { password: x }", "a password needs a user"),
     ] {
-        assert_eq!(refused(text), reason, "{text}");
+        assert_eq!(rejected(text), reason, "{text}");
     }
 }
 
 #[test]
 fn all_mistakes_are_reported_at_once_up_to_a_limit() {
-    assert_eq!(refused("a: 1\nb: 2\nport: x").lines().count(), 3);
+    assert_eq!(rejected("a: 1\nb: 2\nport: x").lines().count(), 3);
     let text: String = (0..100).map(|key| format!("k{key}: 1\n")).collect();
-    let reasons = refused(&text);
+    let reasons = rejected(&text);
     assert_eq!(reasons.lines().count(), ERRORS_MAX + 1);
     assert!(reasons.ends_with("and more"));
 }
@@ -289,7 +289,7 @@ fn all_mistakes_are_reported_at_once_up_to_a_limit() {
 fn keys_that_variables_refer_to_need_not_be_options() {
     let options = options("P: 5\nauthorization { S: x, user: $S, password: $S }\nport: $P");
     assert_eq!(options.port, 5);
-    assert_eq!(refused("P: 5"), "unknown field \"P\"");
+    assert_eq!(rejected("P: 5"), "unknown field \"P\"");
 }
 
 #[test]

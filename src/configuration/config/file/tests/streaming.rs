@@ -1,10 +1,10 @@
 //! The block `streaming`, the file of `-sc`, and the flags of nats-streaming-server.
 
-use super::{noted, options, refused};
-use crate::config::language::Surroundings;
+use super::{noted, options, rejected};
+use crate::config::language::ConfigEnv;
 use crate::config::reload::{changes, changes_accounts_only};
 use crate::config::streaming::{ChannelLimits, Streaming};
-use crate::config::table::{Draft, Group, STREAMING};
+use crate::config::table::{Group, OptionsBuilder, STREAMING};
 use crate::config::{Action, Identity, Options, StoreCipher, StoreKeys, parse_command_line};
 use std::ffi::OsString;
 use std::path::Path;
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Fake files and environment variables, by name.
 struct Machine<'a>(&'a [(&'a str, &'a str)]);
 
-impl Surroundings for Machine<'_> {
+impl ConfigEnv for Machine<'_> {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         let text = self.variable(path).ok_or_else(|| format!("open {path}"))?;
         Ok(text.into_bytes())
@@ -86,8 +86,8 @@ fn max_subs_limits_a_channel_on_a_command_line_of_streaming() {
 
 #[test]
 fn the_shown_defaults_are_the_real_ones() {
-    let mut draft = Draft::default();
-    draft.streaming.is_on = true;
+    let mut draft = OptionsBuilder::default();
+    draft.streaming.is_enabled = true;
     for row in STREAMING {
         row.apply_default(&mut draft);
     }
@@ -203,7 +203,7 @@ fn the_account_gets_jetstream() {
         ("account: C", "its jetstream is turned off"),
         ("account: '$SYS'", "it is the system account"),
     ] {
-        let why = refused(&format!("{accounts}\nstreaming {{ {keys} }}"));
+        let why = rejected(&format!("{accounts}\nstreaming {{ {keys} }}"));
         assert!(why.contains(reason), "{why}");
     }
 }
@@ -268,7 +268,7 @@ fn mistakes_are_refused_with_their_cause() {
         ("}, jetstream { enabled: false", "which is turned off"),
         ("encryption_key: a }, jetstream { key: b", "one encryption"),
     ] {
-        let why = refused(&format!("streaming {{ {keys} }}"));
+        let why = rejected(&format!("streaming {{ {keys} }}"));
         assert!(why.contains(reason), "{keys}: {why}");
     }
     let flat = [("s", "cluster { node_id: a }")];

@@ -1,6 +1,6 @@
 //! The `tls` block, and the TLS flags.
 
-use super::{configure, options, refused};
+use super::{configure, options, rejected};
 use crate::config::tls::{
     CIPHER_SUITES, CURVES, CertificateFiles, HandshakeFirst, Tls, TlsVersion, available,
 };
@@ -14,8 +14,8 @@ fn tls(parts: &str) -> Tls {
         .expect("TLS")
 }
 
-fn refused_part(parts: &str) -> String {
-    refused(&format!("tls {{ {PAIR}, {parts} }}"))
+fn rejected_part(parts: &str) -> String {
+    rejected(&format!("tls {{ {PAIR}, {parts} }}"))
 }
 
 fn pair(certificate: &str, key: &str) -> CertificateFiles {
@@ -119,7 +119,7 @@ fn several_certificates_may_be_given() {
             "missing 'cert_file' and 'key_file' in TLS configuration",
         ),
     ] {
-        assert_eq!(refused(&format!("tls {{ {text} }}")), reason, "{text}");
+        assert_eq!(rejected(&format!("tls {{ {text} }}")), reason, "{text}");
     }
 }
 
@@ -142,7 +142,7 @@ fn handshake_first_is_read() {
         }
     }
     for text in ["soon", "'5'", "'-5s'", "'2h'"] {
-        let told = refused_part(&format!("first: {text}"));
+        let told = rejected_part(&format!("first: {text}"));
         assert!(
             told.contains("is invalid: expected true, false, auto"),
             "{told}"
@@ -240,7 +240,7 @@ fn a_fault_lists_the_names_to_choose_from() {
             "unknown field \"verfy\"; did you mean \"verify\"?",
         ),
     ] {
-        let told = refused_part(text);
+        let told = rejected_part(text);
         assert!(told.starts_with(reason), "{text}: {told}");
     }
     let curves: Vec<&str> = available(CURVES).collect();

@@ -11,17 +11,17 @@ use super::value::{Position, Value};
 use crate::config::size::parse_size;
 use std::rc::Rc;
 
-pub(super) use typography::with_cause;
+pub(super) use typography::add_quote_hint;
 
 /// The lexer for one file or environment variable.
 pub(super) struct Lexer<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
     line: u32,
     column: u32,
     source: u16,
     /// When lexing the value of a variable, the position of the reference to it.
-    referred_to_at: Option<Position>,
+    reference_position: Option<Position>,
 }
 
 /// A syntax error and its position.
@@ -39,53 +39,53 @@ pub(super) enum Scalar {
     Variable(String),
 }
 
-pub(super) type Lexed<T> = Result<T, SyntaxError>;
+pub(super) type LexResult<T> = Result<T, SyntaxError>;
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(bytes: &'a [u8], source: u16) -> Lexer<'a> {
         Lexer {
             bytes,
-            at: 0,
+            offset: 0,
             line: 1,
             column: 1,
             source,
-            referred_to_at: None,
+            reference_position: None,
         }
     }
 
     /// Creates a lexer for the value of a variable. All its tokens report the position of the
     /// reference.
-    pub(super) fn of_variable(text: &'a [u8], named_at: Position) -> Lexer<'a> {
+    pub(super) fn for_variable(text: &'a [u8], reference: Position) -> Lexer<'a> {
         Lexer {
-            referred_to_at: Some(named_at),
-            ..Lexer::new(text, named_at.source)
+            reference_position: Some(reference),
+            ..Lexer::new(text, reference.source)
         }
     }
 
     pub(super) fn position(&self) -> Position {
-        self.referred_to_at.unwrap_or(Position {
+        self.reference_position.unwrap_or(Position {
             source: self.source,
             line: self.line,
             column: self.column,
         })
     }
 
-    pub(super) fn mistake(&self, reason: impl Into<String>) -> SyntaxError {
+    pub(super) fn error(&self, reason: impl Into<String>) -> SyntaxError {
         syntax_error_at(self.position(), reason)
     }
 
     /// The remaining input.
-    pub(super) fn unread(&self) -> &'a [u8] {
-        self.bytes.get(self.at..).unwrap_or_default()
+    pub(super) fn remaining(&self) -> &'a [u8] {
+        self.bytes.get(self.offset..).unwrap_or_default()
     }
 
     pub(super) fn peek(&self) -> Option<u8> {
-        self.bytes.get(self.at).copied()
+        self.bytes.get(self.offset).copied()
     }
 
     /// Consumes the next byte if it is `expected`.
-    pub(super) fn take(&mut self, wanted: u8) -> bool {
-        let found = self.peek() == Some(wanted);
+    pub(super) fn eat(&mut self, expected: u8) -> bool {
+        let found = self.peek() == Some(expected);
         if found {
             self.bump();
         }
@@ -93,14 +93,14 @@ impl<'a> Lexer<'a> {
     }
 
     /// Describes the next character, for an error message.
-    pub(super) fn found(&self) -> String {
-        let rest = &self.bytes[self.at..];
+    pub(super) fn describe_next(&self) -> String {
+        let rest = &self.bytes[self.offset..];
         match rest.first() {
             None => "the end of the file".to_owned(),
             Some(b'\n' | b'\r') => "the end of the line".to_owned(),
             Some(_) => {
-                let some = String::from_utf8_lossy(&rest[..rest.len().min(4)]).into_owned();
-                format!("{:?}", some.chars().next().unwrap_or_default())
+                let prefix = String::from_utf8_lossy(&rest[..rest.len().min(4)]).into_owned();
+                format!("{:?}", prefix.chars().next().unwrap_or_default())
             }
         }
     }
@@ -130,7 +130,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn is_in_file(&self) -> bool {
-        self.referred_to_at.is_none()
+        self.reference_position.is_none()
     }
 
     /// Whether the value of a key is missing. nats-server treats that as an empty string.
@@ -140,7 +140,7 @@ impl<'a> Lexer<'a> {
 
     /// Skips a comment up to the end of its line. Returns whether there was one.
     pub(super) fn skip_comment(&mut self) -> bool {
-        let rest = &self.bytes[self.at..];
+        let rest = &self.bytes[self.offset..];
         let is_comment = rest.starts_with(b"#") || rest.starts_with(b"//");
         if is_comment {
             while self.peek().is_some_and(|byte| !is_line_end(byte)) {
@@ -152,12 +152,12 @@ impl<'a> Lexer<'a> {
 
     /// Reads a quoted or bare key. The returned boolean is `true` for the bare word `include`
     /// followed by whitespace.
-    pub(super) fn key(&mut self) -> Lexed<(Rc<str>, bool)> {
+    pub(super) fn key(&mut self) -> LexResult<(Rc<str>, bool)> {
         let start = self.position();
         if let Some(quote @ (b'"' | b'\'')) = self.peek() {
             self.bump();
-            let key = self.until(start, |byte| byte == quote)?;
-            if !self.take(quote) {
+            let key = self.take_until(start, |byte| byte == quote)?;
+            if !self.eat(quote) {
                 return Err(syntax_error_at(
                     start,
                     "the quotes of this key are not closed",
@@ -165,29 +165,29 @@ impl<'a> Lexer<'a> {
             }
             return Ok((key.into(), false));
         }
-        let from = self.at;
+        let start_offset = self.offset;
         while !matches!(self.peek(), None | Some(b'=' | b':')) && self.space_length().is_none() {
             // nats-server makes the brace part of the key, and then reports an unknown field.
-            if self.peek() == Some(b'{') && self.at > from {
-                return Err(self.mistake("a space is missing between the key and '{'"));
+            if self.peek() == Some(b'{') && self.offset > start_offset {
+                return Err(self.error("a space is missing between the key and '{'"));
             }
             self.bump();
         }
-        let key = self.text(start, &self.bytes[from..self.at])?;
+        let key = self.text(start, &self.bytes[start_offset..self.offset])?;
         self.check_word(start, &key)?;
         let is_include = self.space_length().is_some() && key.eq_ignore_ascii_case("include");
         Ok((key.into(), is_include))
     }
 
     /// Reads the path after `include`.
-    pub(super) fn include_path(&mut self) -> Lexed<String> {
+    pub(super) fn include_path(&mut self) -> LexResult<String> {
         self.skip_blanks();
         let start = self.position();
         match self.peek() {
             Some(quote @ (b'"' | b'\'')) => {
                 self.bump();
-                let path = self.until(start, |byte| byte == quote)?;
-                if !self.take(quote) {
+                let path = self.take_until(start, |byte| byte == quote)?;
+                if !self.eat(quote) {
                     return Err(syntax_error_at(
                         start,
                         "the quotes of this path are not closed",
@@ -196,30 +196,30 @@ impl<'a> Lexer<'a> {
                 Ok(path)
             }
             None | Some(b'[' | b'{' | b'(' | b'-' | b'\\' | b'\n' | b'\r' | b'0'..=b'9') => {
-                Err(self.mistake(format!(
+                Err(self.error(format!(
                     "expected the path of a file to include, but found {}",
-                    self.found()
+                    self.describe_next()
                 )))
             }
             Some(_) => {
-                let ends = |byte| is_line_end(byte) || b";}' \t".contains(&byte);
-                let path = self.until(start, ends)?;
+                let is_end = |byte| is_line_end(byte) || b";}' \t".contains(&byte);
+                let path = self.take_until(start, is_end)?;
                 self.check_word(start, &path)?;
-                self.take(b'\'');
+                self.eat(b'\'');
                 Ok(path.trim_end().to_owned())
             }
         }
     }
 
-    fn until(&mut self, start: Position, ends: impl Fn(u8) -> bool) -> Lexed<String> {
-        let from = self.at;
-        while self.peek().is_some_and(|byte| !ends(byte)) {
+    fn take_until(&mut self, start: Position, is_end: impl Fn(u8) -> bool) -> LexResult<String> {
+        let start_offset = self.offset;
+        while self.peek().is_some_and(|byte| !is_end(byte)) {
             self.bump();
         }
-        self.text(start, &self.bytes[from..self.at])
+        self.text(start, &self.bytes[start_offset..self.offset])
     }
 
-    fn text(&self, start: Position, bytes: &[u8]) -> Lexed<String> {
+    fn text(&self, start: Position, bytes: &[u8]) -> LexResult<String> {
         match std::str::from_utf8(bytes) {
             Ok(text) => Ok(text.to_owned()),
             Err(_) => Err(syntax_error_at(start, "this text is not UTF-8")),
@@ -228,18 +228,18 @@ impl<'a> Lexer<'a> {
 
     /// The length in bytes of the next character, if it is whitespace, including a newline.
     fn space_length(&self) -> Option<usize> {
-        let rest = &self.bytes[self.at..];
+        let rest = &self.bytes[self.offset..];
         let first = *rest.first()?;
         if first.is_ascii() {
             return matches!(first, b'\t'..=b'\r' | b' ').then_some(1);
         }
         // Every non-ASCII whitespace character has two or three bytes in UTF-8.
-        let letter = (2..=3).find_map(|length| {
+        let c = (2..=3).find_map(|length| {
             let bytes = rest.get(..length)?;
             std::str::from_utf8(bytes).ok()?.chars().next()
         })?;
         // Concatenated files can have byte order marks in the middle.
-        (letter.is_whitespace() || letter == '\u{feff}').then_some(letter.len_utf8())
+        (c.is_whitespace() || c == '\u{feff}').then_some(c.len_utf8())
     }
 
     fn skip(&mut self, count: usize) {
@@ -252,7 +252,7 @@ impl<'a> Lexer<'a> {
         let Some(byte) = self.peek() else {
             return;
         };
-        self.at += 1;
+        self.offset += 1;
         if byte == b'\n' {
             self.line = self.line.saturating_add(1);
             self.column = 1;

@@ -4,18 +4,18 @@
 //! or a minus sign starts a number, which may still turn out to be an address, a date or a bare
 //! word.
 
-use super::{Lexed, Lexer, Position, Scalar, Value, is_line_end, parse_size, syntax_error_at};
+use super::{LexResult, Lexer, Position, Scalar, Value, is_line_end, parse_size, syntax_error_at};
 use crate::config::size::advice_for_fraction;
 
 impl Lexer<'_> {
     /// Reads a value that is neither a map nor a list.
-    pub(in crate::config::language) fn scalar(&mut self) -> Lexed<Scalar> {
+    pub(in crate::config::language) fn scalar(&mut self) -> LexResult<Scalar> {
         let start = self.position();
         match self.peek() {
             Some(b'\'') => {
                 self.bump();
-                let text = self.until(start, |byte| byte == b'\'')?;
-                if !self.take(b'\'') {
+                let text = self.take_until(start, |byte| byte == b'\'')?;
+                if !self.eat(b'\'') {
                     return Err(syntax_error_at(
                         start,
                         "the quotes of this string are not closed",
@@ -23,21 +23,22 @@ impl Lexer<'_> {
                 }
                 Ok(text_value(text))
             }
-            Some(b'"') => self.quoted(start),
-            Some(b'(') => self.block(start),
+            Some(b'"') => self.quoted_string(start),
+            Some(b'(') => self.block_string(start),
             Some(b'-' | b'0'..=b'9') => self.number(start),
-            Some(b'.') => Err(self.mistake(
+            Some(b'.') => Err(self.error(
                 "a number must begin with a digit; strings that begin with a dot need quotes",
             )),
-            None | Some(b'\n' | b'\r') => {
-                Err(self.mistake(format!("expected a value, but found {}", self.found())))
-            }
-            Some(_) => self.bare(start, self.at),
+            None | Some(b'\n' | b'\r') => Err(self.error(format!(
+                "expected a value, but found {}",
+                self.describe_next()
+            ))),
+            Some(_) => self.bare_word(start, self.offset),
         }
     }
 
     /// Reads a double-quoted string, starting at the opening quote.
-    fn quoted(&mut self, start: Position) -> Lexed<Scalar> {
+    fn quoted_string(&mut self, start: Position) -> LexResult<Scalar> {
         self.bump();
         let mut bytes = Vec::new();
         loop {
@@ -63,17 +64,17 @@ impl Lexer<'_> {
 
     /// Reads a block string in parentheses. The closing parenthesis is on a line of its own, and
     /// the newline before it is part of the string.
-    fn block(&mut self, start: Position) -> Lexed<Scalar> {
+    fn block_string(&mut self, start: Position) -> LexResult<Scalar> {
         self.bump();
-        let from = self.at;
+        let start_offset = self.offset;
         loop {
             match self.peek() {
                 None => {
                     let reason = "this string is not closed: a ')' on a line of its own is missing";
                     return Err(syntax_error_at(start, reason));
                 }
-                Some(b')') if self.stands_alone() => {
-                    let text = self.text(start, &self.bytes[from..self.at])?;
+                Some(b')') if self.is_alone_on_line() => {
+                    let text = self.text(start, &self.bytes[start_offset..self.offset])?;
                     self.bump();
                     return Ok(text_value(text));
                 }
@@ -82,27 +83,27 @@ impl Lexer<'_> {
         }
     }
 
-    fn stands_alone(&self) -> bool {
-        let before = self.at.checked_sub(1).map(|at| self.bytes[at]);
-        let after = self.bytes.get(self.at + 1);
+    fn is_alone_on_line(&self) -> bool {
+        let before = self.offset.checked_sub(1).map(|at| self.bytes[at]);
+        let after = self.bytes.get(self.offset + 1);
         before == Some(b'\n') && after.is_none_or(|byte| is_line_end(*byte))
     }
 
     /// Reads a value that begins with a digit or a minus: a number, size, date, address, or a word
     /// such as `5s`.
-    fn number(&mut self, start: Position) -> Lexed<Scalar> {
-        let from = self.at;
-        let is_negative = self.take(b'-');
+    fn number(&mut self, start: Position) -> LexResult<Scalar> {
+        let start_offset = self.offset;
+        let is_negative = self.eat(b'-');
         let digits = self.skip_digits();
         if digits == 0 {
-            return Err(self.mistake(format!(
+            return Err(self.error(format!(
                 "expected a digit after '-', but found {}; strings that begin with '-' need quotes",
-                self.found()
+                self.describe_next()
             )));
         }
         match self.peek() {
-            Some(b'.') => return self.float_or_address(start, from),
-            Some(b'-') if !is_negative && digits == 4 => return self.date(start, from),
+            Some(b'.') => return self.float_or_address(start, start_offset),
+            Some(b'-') if !is_negative && digits == 4 => return self.date(start, start_offset),
             Some(b'-') if !is_negative => {
                 return Err(syntax_error_at(start, NOT_A_DATE));
             }
@@ -112,16 +113,16 @@ impl Lexer<'_> {
                     self.bump();
                 }
                 if !self.is_at_end_of_number() {
-                    return self.bare(start, from);
+                    return self.bare_word(start, start_offset);
                 }
             }
             Some(_) if !is_negative && !self.is_at_end_of_number() => {
                 self.bump();
-                return self.bare(start, from);
+                return self.bare_word(start, start_offset);
             }
             _ => {}
         }
-        let text = self.text(start, &self.bytes[from..self.at])?;
+        let text = self.text(start, &self.bytes[start_offset..self.offset])?;
         match parse_size(&text) {
             Some(number) => Ok(Scalar::Value(Value::Integer(number))),
             None => Err(syntax_error_at(
@@ -133,11 +134,11 @@ impl Lexer<'_> {
         }
     }
 
-    fn float_or_address(&mut self, start: Position, from: usize) -> Lexed<Scalar> {
+    fn float_or_address(&mut self, start: Position, start_offset: usize) -> LexResult<Scalar> {
         self.bump();
         if self.skip_digits() == 0 {
-            let found = self.found();
-            return Err(self.mistake(format!("expected a digit after '.', but found {found}")));
+            let found = self.describe_next();
+            return Err(self.error(format!("expected a digit after '.', but found {found}")));
         }
         let is_address = self.peek() == Some(b'.');
         if is_address {
@@ -145,11 +146,11 @@ impl Lexer<'_> {
                 self.bump();
             }
         }
-        let text = self.text(start, &self.bytes[from..self.at])?;
+        let text = self.text(start, &self.bytes[start_offset..self.offset])?;
         if is_address {
             return Ok(text_value(text));
         }
-        let unit = self.bytes[self.at..].iter().take(4);
+        let unit = self.bytes[self.offset..].iter().take(4);
         let unit = unit.take_while(|byte| byte.is_ascii_alphabetic());
         let unit: String = unit.map(|byte| char::from(*byte)).collect();
         let size = format!("{text}{unit}");
@@ -165,9 +166,9 @@ impl Lexer<'_> {
         }
     }
 
-    fn date(&mut self, start: Position, from: usize) -> Lexed<Scalar> {
-        let end = (from + DATE_LENGTH).min(self.bytes.len());
-        let text = String::from_utf8_lossy(&self.bytes[from..end]).into_owned();
+    fn date(&mut self, start: Position, start_offset: usize) -> LexResult<Scalar> {
+        let end = (start_offset + DATE_LENGTH).min(self.bytes.len());
+        let text = String::from_utf8_lossy(&self.bytes[start_offset..end]).into_owned();
         let is_date = text.ends_with('Z')
             && text.as_bytes().get(10) == Some(&b'T')
             && text.bytes().filter(|byte| *byte == b':').count() == 2
@@ -175,26 +176,26 @@ impl Lexer<'_> {
         if !is_date {
             return Err(syntax_error_at(start, NOT_A_DATE));
         }
-        self.skip(end - self.at);
+        self.skip(end - self.offset);
         Ok(Scalar::Value(Value::Date(text.into())))
     }
 
-    /// Reads the rest of a bare word that starts at `from`.
-    fn bare(&mut self, start: Position, from: usize) -> Lexed<Scalar> {
-        let mut bytes = self.bytes[from..self.at].to_vec();
+    /// Reads the rest of a bare word that starts at `start_offset`.
+    fn bare_word(&mut self, start: Position, start_offset: usize) -> LexResult<Scalar> {
+        let mut bytes = self.bytes[start_offset..self.offset].to_vec();
         // After an escape or a quote, the text is always a string, never a boolean or a variable.
-        let mut is_word = true;
+        let mut may_be_keyword = true;
         loop {
             match self.peek() {
                 None | Some(b'\n' | b'\r' | b';' | b',' | b']' | b'}') => break,
                 Some(_) if self.blank_length().is_some() => break,
                 Some(b'\\') => {
                     self.escape(&mut bytes)?;
-                    is_word = false;
+                    may_be_keyword = false;
                 }
                 Some(b'\'') => {
                     self.bump();
-                    is_word = false;
+                    may_be_keyword = false;
                     break;
                 }
                 Some(byte) => {
@@ -205,11 +206,11 @@ impl Lexer<'_> {
         }
         let text = self.text(start, &bytes)?;
         self.check_word(start, &text)?;
-        if !is_word {
+        if !may_be_keyword {
             return Ok(text_value(text));
         }
         if text.is_empty() {
-            let found = self.found();
+            let found = self.describe_next();
             return Err(syntax_error_at(
                 start,
                 format!("expected a value, but found {found}"),
@@ -226,7 +227,7 @@ impl Lexer<'_> {
     }
 
     /// Reads an escape sequence, starting at the backslash.
-    fn escape(&mut self, bytes: &mut Vec<u8>) -> Lexed<()> {
+    fn escape(&mut self, bytes: &mut Vec<u8>) -> LexResult<()> {
         let start = self.position();
         self.bump();
         let byte = match self.peek() {
@@ -235,7 +236,10 @@ impl Lexer<'_> {
             Some(b'r') => b'\r',
             Some(letter @ (b'"' | b'\\')) => letter,
             Some(b'x') => {
-                let digits = self.bytes.get(self.at + 1..self.at + 3).unwrap_or_default();
+                let digits = self
+                    .bytes
+                    .get(self.offset + 1..self.offset + 3)
+                    .unwrap_or_default();
                 let digits = std::str::from_utf8(digits).unwrap_or_default();
                 let is_hexadecimal =
                     digits.len() == 2 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -261,11 +265,11 @@ impl Lexer<'_> {
     }
 
     fn skip_digits(&mut self) -> usize {
-        let from = self.at;
+        let start_offset = self.offset;
         while matches!(self.peek(), Some(b'0'..=b'9')) {
             self.bump();
         }
-        self.at - from
+        self.offset - start_offset
     }
 
     /// Whether the next character ends a number. Here `]` does. In nats-server it does not, so

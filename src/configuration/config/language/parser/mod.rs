@@ -10,13 +10,13 @@
 
 mod reference;
 
-use super::encoding::as_utf8;
-use super::fault::ConfigError;
-use super::lexer::{Lexed, Lexer, Scalar, SyntaxError, syntax_error_at, with_cause};
-use super::value::{List, Map, MapEntry, Position, VALUE_WEIGHT, Value};
+use super::encoding::to_utf8;
+use super::error::ConfigError;
+use super::lexer::{LexResult, Lexer, Scalar, SyntaxError, add_quote_hint, syntax_error_at};
+use super::value::{List, Map, MapEntry, Position, VALUE_OVERHEAD_BYTES, Value};
 use super::{
-    DEPTH_MAX, Document, EXPANDED_BYTES_MAX, FILES_BYTES_MAX, INCLUDE_DEPTH_MAX, INCLUDES_MAX,
-    Source, Surroundings, Unwritten,
+    ConfigEnv, DEPTH_MAX, Document, EXPANDED_BYTES_MAX, EmptyReason, FILES_BYTES_MAX,
+    INCLUDE_DEPTH_MAX, INCLUDES_MAX, Source,
 };
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,109 +27,109 @@ use std::rc::Rc;
 /// # Errors
 /// The first error found. If the file cannot be read, the error has no position and uses Go's
 /// wording.
-pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, ConfigError> {
-    let mut reading = DocumentState {
-        surroundings,
+pub fn parse(path: &str, environment: &dyn ConfigEnv) -> Result<Document, ConfigError> {
+    let mut state = DocumentState {
+        environment,
         sources: Vec::new(),
-        bytes: 0,
+        file_bytes: 0,
         expanded_bytes: 0,
-        entries: 0,
+        entry_count: 0,
         open_files: Vec::new(),
         open_variables: Vec::new(),
-        unwritten: BTreeMap::new(),
+        empty_reasons: BTreeMap::new(),
     };
     let path = path.to_owned();
-    let bytes = reading.read(&path).map_err(ConfigError::general)?;
-    let root = reading.file(path.clone(), bytes)?;
+    let bytes = state.read(&path).map_err(ConfigError::general)?;
+    let root = state.parse_file(path.clone(), bytes)?;
     Ok(Document {
         path,
         root,
-        sources: reading.sources,
-        unwritten: reading.unwritten,
+        sources: state.sources,
+        empty_reasons: state.empty_reasons,
     })
 }
 
 /// Parser state shared by all files of a document.
 struct DocumentState<'a> {
-    surroundings: &'a dyn Surroundings,
+    environment: &'a dyn ConfigEnv,
     sources: Vec<Source>,
-    bytes: usize,
+    file_bytes: usize,
     /// The total size of the values so far, with variables expanded.
     expanded_bytes: usize,
     /// The number of entries in all maps so far.
-    entries: usize,
+    entry_count: usize,
     /// The stack of files being parsed, outermost first.
     open_files: Vec<String>,
     /// The stack of environment variables being parsed, outermost first.
     open_variables: Vec<String>,
     /// Keys whose value is empty without being a literal `""`, and the reason.
-    unwritten: BTreeMap<Position, Unwritten>,
+    empty_reasons: BTreeMap<Position, EmptyReason>,
 }
 
 impl DocumentState<'_> {
     fn read(&mut self, path: &str) -> Result<Vec<u8>, String> {
-        let bytes = self.surroundings.read(path)?;
-        self.bytes += bytes.len();
-        if self.bytes > FILES_BYTES_MAX {
+        let bytes = self.environment.read(path)?;
+        self.file_bytes += bytes.len();
+        if self.file_bytes > FILES_BYTES_MAX {
             return Err(format!(
                 "{path}: the configuration is longer than {} MiB, all included files together",
                 FILES_BYTES_MAX >> 20
             ));
         }
-        as_utf8(bytes).map_err(|why| format!("{path}: {why}"))
+        to_utf8(bytes).map_err(|reason| format!("{path}: {reason}"))
     }
 
-    fn file(&mut self, path: String, bytes: Vec<u8>) -> Result<Map, ConfigError> {
+    fn parse_file(&mut self, path: String, bytes: Vec<u8>) -> Result<Map, ConfigError> {
         let source = self.sources.len();
-        let number = u16::try_from(source).unwrap_or(u16::MAX);
+        let source_id = u16::try_from(source).unwrap_or(u16::MAX);
         self.sources.push(Source {
             path: path.clone(),
             bytes: Vec::new(),
         });
         self.open_files.push(path);
-        let parsed = Parser::new(Lexer::new(&bytes, number), self).run();
+        let parsed = Parser::new(Lexer::new(&bytes, source_id), self).run();
         self.open_files.pop();
         self.sources[source].bytes = bytes;
-        parsed.map_err(|trouble| match trouble {
-            ParseFailure::Here(mistake) => {
+        parsed.map_err(|failure| match failure {
+            ParseFailure::Syntax(error) => {
                 let source = &self.sources[source];
-                let SyntaxError { position, reason } = with_cause(mistake, &source.bytes);
+                let SyntaxError { position, reason } = add_quote_hint(error, &source.bytes);
                 ConfigError::at(&source.path, &source.bytes, position, reason)
             }
-            ParseFailure::Elsewhere(fault) => fault,
+            ParseFailure::Included(error) => error,
         })
     }
 }
 
 /// An error in the current file, or an already located error from an included file.
 enum ParseFailure {
-    Here(SyntaxError),
-    Elsewhere(ConfigError),
+    Syntax(SyntaxError),
+    Included(ConfigError),
 }
 
 impl From<SyntaxError> for ParseFailure {
-    fn from(mistake: SyntaxError) -> ParseFailure {
-        ParseFailure::Here(mistake)
+    fn from(error: SyntaxError) -> ParseFailure {
+        ParseFailure::Syntax(error)
     }
 }
 
 /// The parser for one file or environment variable.
 struct Parser<'a, 'b> {
     lexer: Lexer<'a>,
-    reading: &'a mut DocumentState<'b>,
+    state: &'a mut DocumentState<'b>,
     /// The stack of open maps and lists. The first is the file's root map.
-    open: Vec<Open>,
+    stack: Vec<OpenContainer>,
     /// The number of open braces around the whole file. They do not create a map.
     braces: usize,
-    /// The value of [`MapEntry::is_respelled`] for the entry being parsed.
-    is_respelled: bool,
+    /// The value of [`MapEntry::is_noncanonical`] for the entry being parsed.
+    is_noncanonical: bool,
 }
 
-struct Open {
+struct OpenContainer {
     container: Container,
     /// The position of the opening bracket.
     position: Position,
-    weight: usize,
+    expanded_bytes: usize,
     depth: usize,
     /// In a map, the key whose value is being parsed.
     key: Option<(Rc<str>, Position)>,
@@ -142,62 +142,62 @@ enum Container {
 
 /// The kind of input that the parser expects next.
 #[derive(Clone, Copy)]
-enum Next {
+enum Expecting {
     Item,
     EndOfItem,
     Done,
 }
 
 impl<'a, 'b> Parser<'a, 'b> {
-    fn new(lexer: Lexer<'a>, reading: &'a mut DocumentState<'b>) -> Parser<'a, 'b> {
-        let root = Open::new(Container::Map(BTreeMap::new()), lexer.position());
+    fn new(lexer: Lexer<'a>, state: &'a mut DocumentState<'b>) -> Parser<'a, 'b> {
+        let root = OpenContainer::new(Container::Map(BTreeMap::new()), lexer.position());
         Parser {
             lexer,
-            reading,
-            open: vec![root],
+            state,
+            stack: vec![root],
             braces: 0,
-            is_respelled: false,
+            is_noncanonical: false,
         }
     }
 
     fn run(mut self) -> Result<Map, ParseFailure> {
-        let mut next = Next::Item;
+        let mut next = Expecting::Item;
         loop {
             let is_list = matches!(self.innermost().container, Container::List(_));
             next = match next {
-                Next::Item if is_list => self.element()?,
-                Next::Item => self.entry()?,
-                Next::EndOfItem => self.end_of_item()?,
-                Next::Done => break,
+                Expecting::Item if is_list => self.element()?,
+                Expecting::Item => self.entry()?,
+                Expecting::EndOfItem => self.end_of_item()?,
+                Expecting::Done => break,
             };
         }
-        match self.open.swap_remove(0).close() {
+        match self.stack.swap_remove(0).close() {
             Value::Map(map) => Ok(Rc::into_inner(map).unwrap_or_default()),
             _ => unreachable!("the file's own container is a map"),
         }
     }
 
     /// Reads a key and the beginning of its value, or the end of a map or the file.
-    fn entry(&mut self) -> Result<Next, ParseFailure> {
+    fn entry(&mut self) -> Result<Expecting, ParseFailure> {
         self.skip_spaces_and_comments();
-        let is_root = self.open.len() == 1;
+        let is_root = self.stack.len() == 1;
         let position = self.lexer.position();
         match self.lexer.peek() {
             // If the whole file is wrapped in braces, nats-server does not require the closing one.
-            None if is_root => return Ok(Next::Done),
+            None if is_root => return Ok(Expecting::Done),
             None => return Err(self.unclosed("map").into()),
             Some(b'{') if is_root => {
-                self.lexer.take(b'{');
+                self.lexer.eat(b'{');
                 self.braces += 1;
                 self.check_depth(position, 0)?;
-                return Ok(Next::Item);
+                return Ok(Expecting::Item);
             }
             Some(b'}') if is_root => return Ok(self.close_brace(position)?),
             Some(b'}') => return Ok(self.close()?),
             Some(b'=' | b':' | b']' | b'/') => {
-                let found = self.lexer.found();
+                let found = self.lexer.describe_next();
                 let reason = format!("expected a key, but found {found}");
-                return Err(self.lexer.mistake(reason).into());
+                return Err(self.lexer.error(reason).into());
             }
             Some(_) => {}
         }
@@ -208,7 +208,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         self.charge(position, key.len())?;
         self.innermost().key = Some((key.clone(), position));
         self.lexer.skip_spaces();
-        let has_separator = self.lexer.take(b'=') || self.lexer.take(b':');
+        let has_separator = self.lexer.eat(b'=') || self.lexer.eat(b':');
         if has_separator {
             if is_root {
                 self.lexer.skip_blanks();
@@ -224,25 +224,32 @@ impl<'a, 'b> Parser<'a, 'b> {
 
     /// Handles a key without a value. At the top level, nats-server treats it as an empty string.
     /// Inside a map, it does so only before a `;`.
-    fn empty_value(&mut self, position: Position, key: &str, has_separator: bool) -> Lexed<Next> {
-        let is_root = self.open.len() == 1;
+    fn empty_value(
+        &mut self,
+        position: Position,
+        key: &str,
+        has_separator: bool,
+    ) -> LexResult<Expecting> {
+        let is_root = self.stack.len() == 1;
         let may_be_empty = match self.lexer.peek() {
             None => is_root && has_separator,
             Some(b';') => true,
             Some(_) => is_root,
         };
         if !may_be_empty {
-            let found = self.lexer.found();
+            let found = self.lexer.describe_next();
             let reason = format!("expected a value for {key:?}, but found {found}");
             return Err(syntax_error_at(position, reason));
         }
-        self.reading.unwritten.insert(position, Unwritten::Value);
-        self.put(position, Value::Text("".into()))?;
-        Ok(Next::EndOfItem)
+        self.state
+            .empty_reasons
+            .insert(position, EmptyReason::MissingValue);
+        self.push_value(position, Value::Text("".into()))?;
+        Ok(Expecting::EndOfItem)
     }
 
     /// Reads a value of a list, or the end of the list.
-    fn element(&mut self) -> Result<Next, ParseFailure> {
+    fn element(&mut self) -> Result<Expecting, ParseFailure> {
         self.skip_spaces_and_comments();
         match self.lexer.peek() {
             None => Err(self.unclosed("list").into()),
@@ -251,17 +258,17 @@ impl<'a, 'b> Parser<'a, 'b> {
         }
     }
 
-    fn value(&mut self) -> Result<Next, ParseFailure> {
+    fn value(&mut self) -> Result<Expecting, ParseFailure> {
         let position = self.lexer.position();
         let container = match self.lexer.peek() {
             Some(b'{') => Container::Map(BTreeMap::new()),
             Some(b'[') => Container::List(Vec::new()),
             _ => {
-                let before = self.lexer.unread();
+                let input = self.lexer.remaining();
                 let value = match self.lexer.scalar()? {
                     Scalar::Value(value) => {
-                        let typed = &before[..before.len() - self.lexer.unread().len()];
-                        self.is_respelled |= value.is_respelling_of(typed.trim_ascii());
+                        let source_text = &input[..input.len() - self.lexer.remaining().len()];
+                        self.is_noncanonical |= value.is_noncanonical_in(source_text.trim_ascii());
                         value
                     }
                     Scalar::Variable(name) => {
@@ -270,15 +277,15 @@ impl<'a, 'b> Parser<'a, 'b> {
                         value
                     }
                 };
-                self.put(position, value)?;
-                return Ok(Next::EndOfItem);
+                self.push_value(position, value)?;
+                return Ok(Expecting::EndOfItem);
             }
         };
-        let _ = self.lexer.take(b'{') || self.lexer.take(b'[');
-        self.open.push(Open::new(container, position));
+        let _ = self.lexer.eat(b'{') || self.lexer.eat(b'[');
+        self.stack.push(OpenContainer::new(container, position));
         self.check_depth(position, 0)?;
-        self.charge(position, VALUE_WEIGHT)?;
-        Ok(Next::Item)
+        self.charge(position, VALUE_OVERHEAD_BYTES)?;
+        Ok(Expecting::Item)
     }
 
     /// Records that the current key's value comes from an empty variable, which is a serious error
@@ -286,18 +293,18 @@ impl<'a, 'b> Parser<'a, 'b> {
     fn record_if_empty(&mut self, variable: String, value: &Value) {
         let is_empty = matches!(value, Value::Text(text) if text.is_empty());
         if is_empty && let Some((_, position)) = self.innermost().key {
-            let variable = Unwritten::Variable(variable);
-            self.reading.unwritten.insert(position, variable);
+            let variable = EmptyReason::Variable(variable);
+            self.state.empty_reasons.insert(position, variable);
         }
     }
 
     /// Reads the separator after a value, or the bracket that closes a map or list.
-    fn end_of_item(&mut self) -> Lexed<Next> {
+    fn end_of_item(&mut self) -> LexResult<Expecting> {
         self.lexer.skip_blanks();
         if self.lexer.skip_comment() {
-            return Ok(Next::Item);
+            return Ok(Expecting::Item);
         }
-        let is_root = self.open.len() == 1;
+        let is_root = self.stack.len() == 1;
         let is_list = matches!(self.innermost().container, Container::List(_));
         let position = self.lexer.position();
         match self.lexer.peek() {
@@ -306,7 +313,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             Some(b']') if is_list => return self.close(),
             Some(b'}') if is_root => return self.close_brace(position),
             Some(b'}') if !is_list => return self.close(),
-            None if is_root && self.braces == 0 => return Ok(Next::Done),
+            None if is_root && self.braces == 0 => return Ok(Expecting::Done),
             None if is_root => {
                 return Err(syntax_error_at(
                     position,
@@ -320,18 +327,18 @@ impl<'a, 'b> Parser<'a, 'b> {
                     (_, true) => "',', the end of the line or ']'",
                     _ => "',', the end of the line or '}'",
                 };
-                return Err(self.lexer.mistake(format!(
+                return Err(self.lexer.error(format!(
                     "expected {expected} after a value, but found {}; strings with spaces need quotes",
-                    self.lexer.found()
+                    self.lexer.describe_next()
                 )));
             }
         }
         for separator in [b',', b';'] {
-            if self.lexer.take(separator) {
+            if self.lexer.eat(separator) {
                 break;
             }
         }
-        Ok(Next::Item)
+        Ok(Expecting::Item)
     }
 
     fn skip_spaces_and_comments(&mut self) {
@@ -345,8 +352,8 @@ impl<'a, 'b> Parser<'a, 'b> {
 
     /// Handles a `}` at the top level. nats-server accepts one after a value even without a
     /// matching `{`.
-    fn close_brace(&mut self, position: Position) -> Lexed<Next> {
-        self.lexer.take(b'}');
+    fn close_brace(&mut self, position: Position) -> LexResult<Expecting> {
+        self.lexer.eat(b'}');
         match self.braces.checked_sub(1) {
             Some(braces) => self.braces = braces,
             None => {
@@ -357,47 +364,47 @@ impl<'a, 'b> Parser<'a, 'b> {
                 }
             }
         }
-        Ok(Next::Item)
+        Ok(Expecting::Item)
     }
 
     /// Consumes the closing bracket of the innermost map or list.
-    fn close(&mut self) -> Lexed<Next> {
-        let _ = self.lexer.take(b'}') || self.lexer.take(b']');
-        if let Some(open) = self.open.pop() {
+    fn close(&mut self) -> LexResult<Expecting> {
+        let _ = self.lexer.eat(b'}') || self.lexer.eat(b']');
+        if let Some(open) = self.stack.pop() {
             let position = open.position;
-            self.put_closed(position, open.close());
+            self.push_charged(position, open.close());
         }
-        Ok(Next::EndOfItem)
+        Ok(Expecting::EndOfItem)
     }
 
-    fn unclosed(&mut self, what: &str) -> SyntaxError {
+    fn unclosed(&mut self, kind: &str) -> SyntaxError {
         let position = self.innermost().position;
-        let sign = if what == "map" { '}' } else { ']' };
+        let bracket = if kind == "map" { '}' } else { ']' };
         syntax_error_at(
             position,
-            format!("this {what} is not closed: the file ends without its '{sign}'"),
+            format!("this {kind} is not closed: the file ends without its '{bracket}'"),
         )
     }
 
-    fn innermost(&mut self) -> &mut Open {
-        let last = self.open.len() - 1;
-        &mut self.open[last]
+    fn innermost(&mut self) -> &mut OpenContainer {
+        let last = self.stack.len() - 1;
+        &mut self.stack[last]
     }
 
     /// Stores a value and charges its size against `EXPANDED_BYTES_MAX`.
-    fn put(&mut self, position: Position, value: Value) -> Lexed<()> {
+    fn push_value(&mut self, position: Position, value: Value) -> LexResult<()> {
         self.check_depth(position, value.depth())?;
-        self.charge(position, value.weight())?;
-        self.put_closed(position, value);
+        self.charge(position, value.expanded_bytes())?;
+        self.push_charged(position, value);
         Ok(())
     }
 
     /// Stores a value whose contents have already been charged.
-    fn put_closed(&mut self, position: Position, value: Value) {
-        let order = self.reading.entries;
-        let is_respelled = self.is_respelled;
+    fn push_charged(&mut self, position: Position, value: Value) {
+        let order = self.state.entry_count;
+        let is_noncanonical = self.is_noncanonical;
         let open = self.innermost();
-        open.weight = open.weight.saturating_add(value.weight());
+        open.expanded_bytes = open.expanded_bytes.saturating_add(value.expanded_bytes());
         open.depth = open.depth.max(value.depth() + 1);
         match &mut open.container {
             Container::List(elements) => elements.push((position, value)),
@@ -405,32 +412,32 @@ impl<'a, 'b> Parser<'a, 'b> {
                 let Some((key, position)) = open.key.take() else {
                     unreachable!("a value in a map follows its key");
                 };
-                open.weight = open.weight.saturating_add(key.len());
+                open.expanded_bytes = open.expanded_bytes.saturating_add(key.len());
                 let entry = MapEntry {
                     position,
                     value,
                     is_repeated: entries.contains_key(&key),
-                    is_respelled,
+                    is_noncanonical,
                     order,
                     is_referenced: Cell::new(false),
                 };
                 entries.insert(key, entry);
-                self.reading.entries += 1;
-                self.is_respelled = false;
+                self.state.entry_count += 1;
+                self.is_noncanonical = false;
             }
         }
     }
 
-    fn check_depth(&self, position: Position, more: usize) -> Lexed<()> {
-        if self.open.len() + self.braces + more <= DEPTH_MAX + 1 {
+    fn check_depth(&self, position: Position, extra_depth: usize) -> LexResult<()> {
+        if self.stack.len() + self.braces + extra_depth <= DEPTH_MAX + 1 {
             return Ok(());
         }
         let reason = format!("maps and lists are nested more than {DEPTH_MAX} levels deep");
         Err(syntax_error_at(position, reason))
     }
 
-    fn charge(&mut self, position: Position, bytes: usize) -> Lexed<()> {
-        let spent = &mut self.reading.expanded_bytes;
+    fn charge(&mut self, position: Position, bytes: usize) -> LexResult<()> {
+        let spent = &mut self.state.expanded_bytes;
         *spent = spent.saturating_add(bytes);
         if *spent <= EXPANDED_BYTES_MAX {
             return Ok(());
@@ -443,29 +450,29 @@ impl<'a, 'b> Parser<'a, 'b> {
     }
 }
 
-impl Open {
-    fn new(container: Container, position: Position) -> Open {
-        Open {
+impl OpenContainer {
+    fn new(container: Container, position: Position) -> OpenContainer {
+        OpenContainer {
             container,
             position,
-            weight: 0,
+            expanded_bytes: 0,
             depth: 1,
             key: None,
         }
     }
 
     fn close(self) -> Value {
-        let weight = self.weight;
+        let expanded_bytes = self.expanded_bytes;
         let depth = self.depth;
         match self.container {
             Container::Map(entries) => Value::Map(Rc::new(Map {
                 entries,
-                weight,
+                expanded_bytes,
                 depth,
             })),
             Container::List(elements) => Value::List(Rc::new(List {
                 elements,
-                weight,
+                expanded_bytes,
                 depth,
             })),
         }

@@ -4,50 +4,50 @@
 mod lasts;
 
 use super::Reader;
-use super::get::{Search, filter, nanos};
+use super::get::{Search, filter, to_timestamp};
 use crate::api::MessageRequest;
 use crate::json::write_time;
-use crate::stream::Rest;
+use crate::stream::SliceStatus;
 use lasts::MultiLast;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
-use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, ViewId};
+use trunkline_log::{CountCursor, Filter, Log, Lookup, SearchResult, Sequence, Stored, ViewId};
 
 #[derive(Debug)]
 pub(in crate::stream) struct DirectGet {
-    pub(in crate::stream) to: Box<[u8]>,
+    pub(in crate::stream) reply: Box<[u8]>,
     no_headers: bool,
-    wanted: Wanted,
+    query: GetQuery,
 }
 
 #[derive(Debug)]
-enum Wanted {
+enum GetQuery {
     One(Search),
-    Batch(Batch),
+    BatchGet(BatchGet),
     MultiLast(Box<MultiLast>),
 }
 
 /// A request for the matching messages from a sequence on.
 #[derive(Debug)]
-struct Batch {
+struct BatchGet {
     filter: Filter,
     /// The request's start time. Cleared once it has been resolved to the sequence `next`.
     since: Option<u64>,
     next: Sequence,
-    left: u64,
-    count: Count,
+    remaining: u64,
+    count: CountCursor,
     /// The number of remaining messages, once they are counted.
     pending: Option<u64>,
     /// The stream's last sequence at the time of the request. The batch stops there, because later
     /// messages may be its own responses, stored back into the stream.
     last: Sequence,
-    is_counted_again: bool,
-    sent: Sent,
+    has_recounted: bool,
+    sent: SendProgress,
 }
 
 /// Tracks what has been sent to the client.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SendProgress {
     bytes_left: u64,
     last: Sequence,
 }
@@ -65,15 +65,19 @@ const UNREADABLE: &[u8] = b"NATS/1.0 500 Message Cannot Be Read\r\n\r\n";
 const DAMAGED: &[u8] = b"NATS/1.0 500 Message Is Damaged\r\n\r\n";
 
 impl DirectGet {
-    pub(in crate::stream) fn new(to: &[u8], request: &MessageRequest, log: &Log) -> DirectGet {
-        let bytes = u64::try_from(request.max_bytes).unwrap_or(0);
-        let sent = Sent {
-            bytes_left: if bytes == 0 { BATCH_BYTES_MAX } else { bytes },
+    pub(in crate::stream) fn new(reply: &[u8], request: &MessageRequest, log: &Log) -> DirectGet {
+        let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0);
+        let sent = SendProgress {
+            bytes_left: if max_bytes == 0 {
+                BATCH_BYTES_MAX
+            } else {
+                max_bytes
+            },
             last: 0,
         };
         let batch = u64::try_from(request.batch).unwrap_or(0);
-        let wanted = if !request.multi_last.is_empty() {
-            Wanted::MultiLast(Box::new(MultiLast::new(request, log, batch, sent)))
+        let query = if !request.multi_last.is_empty() {
+            GetQuery::MultiLast(Box::new(MultiLast::new(request, log, batch, sent)))
         } else if batch > 0 {
             let from = request.sequence;
             let filter = match &*request.next {
@@ -81,63 +85,65 @@ impl DirectGet {
                 next => filter(next),
             };
             match filter {
-                None => Wanted::One(Search::Nothing),
-                Some(filter) => Wanted::Batch(Batch {
+                None => GetQuery::One(Search::Invalid),
+                Some(filter) => GetQuery::BatchGet(BatchGet {
                     filter,
-                    since: request.start_time.map(nanos),
+                    since: request.start_time.map(to_timestamp),
                     next: from,
-                    left: batch,
-                    count: Count::new(from),
+                    remaining: batch,
+                    count: CountCursor::new(from),
                     pending: None,
                     last: log.state().last,
-                    is_counted_again: false,
+                    has_recounted: false,
                     sent,
                 }),
             }
         } else {
-            Wanted::One(Search::new(request))
+            GetQuery::One(Search::new(request))
         };
         DirectGet {
-            to: to.into(),
+            reply: reply.into(),
             no_headers: request.no_headers,
-            wanted,
+            query,
         }
     }
 
     /// Creates a get for the last message of a literal subject.
-    pub(in crate::stream) fn of_last(to: &[u8], subject: &[u8]) -> DirectGet {
+    pub(in crate::stream) fn last_for_subject(reply: &[u8], subject: &[u8]) -> DirectGet {
         DirectGet {
-            to: to.into(),
+            reply: reply.into(),
             no_headers: false,
-            wanted: Wanted::One(Search::last(Filter::only(subject))),
+            query: GetQuery::One(Search::last(Filter::exact(subject))),
         }
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
+    pub(in crate::stream) fn run(&mut self, reader: &mut Reader<'_>) -> SliceStatus {
         let DirectGet {
-            to,
+            reply,
             no_headers,
-            wanted,
+            query,
         } = self;
-        match wanted {
-            Wanted::One(search) => {
-                let sequence = match search.run(stream.log) {
-                    Found::More(_) if search.is_in_index() => return stream.pause(to),
-                    Found::More(_) => return Rest::More,
-                    Found::End => 0,
-                    Found::Message(sequence) => sequence,
+        match query {
+            GetQuery::One(search) => {
+                let sequence = match search.run(reader.log) {
+                    SearchResult::More(_) if search.is_in_index() => {
+                        return reader.yield_search(reply);
+                    }
+                    SearchResult::More(_) => return SliceStatus::More,
+                    SearchResult::End => 0,
+                    SearchResult::Message(sequence) => sequence,
                 };
-                let may_pass = || sequence > 0 && search.pass(sequence);
-                stream.send_found(to, sequence, *no_headers, may_pass)
+                let may_skip = || sequence > 0 && search.skip(sequence);
+                reader.send_found(reply, sequence, *no_headers, may_skip)
             }
-            Wanted::Batch(batch) => batch.run(stream, to, *no_headers),
-            Wanted::MultiLast(lasts) => lasts.run(stream, to, *no_headers),
+            GetQuery::BatchGet(batch) => batch.run(reader, reply, *no_headers),
+            GetQuery::MultiLast(multi_last) => multi_last.run(reader, reply, *no_headers),
         }
     }
 }
 
 /// The result of trying to send a message.
-enum Outcome {
+enum SendOutcome {
     /// Holds the size that counts towards the byte limit.
     Sent(u64),
     Reading,
@@ -148,12 +154,12 @@ enum Outcome {
 }
 
 impl Reader<'_> {
-    /// Equivalent to the first slice of [`DirectGet::of_last`].
+    /// Equivalent to the first slice of [`DirectGet::last_for_subject`].
     #[inline]
-    pub(in crate::stream) fn send_last(&mut self, to: &[u8], subject: &[u8]) -> Rest {
+    pub(in crate::stream) fn send_last(&mut self, reply: &[u8], subject: &[u8]) -> SliceStatus {
         let sequence = self.log.subject(subject).map_or(0, |(_, state)| state.last);
         // Send with headers, and do not search further if the message is gone.
-        self.send_found(to, sequence, false, || false)
+        self.send_found(reply, sequence, false, || false)
     }
 
     /// Responds to a get for one message with the result of its search, which is 0 if nothing was
@@ -161,37 +167,37 @@ impl Reader<'_> {
     #[inline]
     fn send_found(
         &mut self,
-        to: &[u8],
+        reply: &[u8],
         sequence: Sequence,
         no_headers: bool,
-        may_pass: impl FnOnce() -> bool,
-    ) -> Rest {
+        may_skip: impl FnOnce() -> bool,
+    ) -> SliceStatus {
         if self
             .replies
-            .is_copy_limit_reached(self.log, self.awaited(sequence))
+            .is_copy_limit_reached(self.log, self.required_sequence(sequence))
         {
-            return Rest::Reading;
+            return SliceStatus::Reading;
         }
-        match self.send(to, sequence, None, no_headers, None) {
-            Outcome::Reading => return Rest::Reading,
-            Outcome::Unreadable => self.inform(to, UNREADABLE, b""),
-            Outcome::Damaged => self.inform(to, DAMAGED, b""),
-            Outcome::Gone => {
-                if may_pass() {
-                    return Rest::More;
+        match self.send(reply, sequence, None, no_headers, None) {
+            SendOutcome::Reading => return SliceStatus::Reading,
+            SendOutcome::Unreadable => self.respond_informational(reply, UNREADABLE, b""),
+            SendOutcome::Damaged => self.respond_informational(reply, DAMAGED, b""),
+            SendOutcome::Gone => {
+                if may_skip() {
+                    return SliceStatus::More;
                 } else {
-                    self.respond_not_found(to, NOT_FOUND)
+                    self.respond_not_found(reply, NOT_FOUND)
                 }
             }
-            Outcome::Sent(_) => {}
+            SendOutcome::Sent(_) => {}
         }
-        Rest::Idle
+        SliceStatus::Idle
     }
 
     /// Returns the sequence up to which the log must be durable before this message may be sent.
     #[inline]
-    fn awaited(&self, sequence: Sequence) -> Sequence {
-        if self.awaits_all {
+    fn required_sequence(&self, sequence: Sequence) -> Sequence {
+        if self.waits_for_all_changes {
             Sequence::MAX
         } else {
             sequence
@@ -199,19 +205,19 @@ impl Reader<'_> {
     }
 
     /// Responds with a status that says that no message matches.
-    fn respond_not_found(&mut self, to: &[u8], status: &[u8]) {
-        if self.awaits_all {
-            self.answer(to, status, b"")
+    fn respond_not_found(&mut self, reply: &[u8], status: &[u8]) {
+        if self.waits_for_all_changes {
+            self.respond(reply, status, b"")
         } else {
-            self.inform(to, status, b"")
+            self.respond_informational(reply, status, b"")
         }
     }
 
     /// Pauses a search of the index, or fails the request if the index is unreadable.
-    fn pause(&mut self, to: &[u8]) -> Rest {
-        self.rest_of_search().unwrap_or_else(|| {
-            self.answer(to, UNREADABLE, b"");
-            Rest::Idle
+    fn yield_search(&mut self, reply: &[u8]) -> SliceStatus {
+        self.search_status().unwrap_or_else(|| {
+            self.respond(reply, UNREADABLE, b"");
+            SliceStatus::Idle
         })
     }
 
@@ -219,22 +225,22 @@ impl Reader<'_> {
     /// `batch_progress` holds the number of remaining messages and the previous sequence.
     fn send(
         &mut self,
-        to: &[u8],
+        reply: &[u8],
         sequence: Sequence,
         view: Option<ViewId>,
         no_headers: bool,
-        batch: Option<(u64, Sequence)>,
-    ) -> Outcome {
+        batch_progress: Option<(u64, Sequence)>,
+    ) -> SendOutcome {
         if self.log.files().is_unreadable(sequence)
             || view.is_some_and(|view| self.log.views().is_unreadable(view, sequence))
         {
-            return Outcome::Unreadable;
+            return SendOutcome::Unreadable;
         }
         // A single message can be sent once it is durable. A message of a batch always waits for
         // the end of the log, because the batch must stay in order, and its end marker reports the
         // stream's state.
-        let is_alone =
-            batch.is_none() && self.log.position_of(self.awaited(sequence)) <= self.log.durable();
+        let can_send_now = batch_progress.is_none()
+            && self.log.position_of(self.required_sequence(sequence)) <= self.log.durable();
         let end = self.log.end();
         let found = match view {
             Some(view) => self.log.views().get(view, sequence),
@@ -242,117 +248,126 @@ impl Reader<'_> {
         };
         let stored = match found {
             Lookup::Ready(stored) => stored,
-            Lookup::Reading => return Outcome::Reading,
-            Lookup::Damaged => return Outcome::Damaged,
-            Lookup::Gone => return Outcome::Gone,
+            Lookup::Reading => return SendOutcome::Reading,
+            Lookup::Damaged => return SendOutcome::Damaged,
+            Lookup::NotFound => return SendOutcome::Gone,
         };
-        if self.expiry.hides(&stored) {
-            self.log.meter.count(price::LOOK_UP);
-            return Outcome::Gone;
+        if self.expiry.is_expired(&stored) {
+            self.log.meter.count(price::LOOKUP);
+            return SendOutcome::Gone;
         }
         let size = stored.subject.len() + stored.headers().len() + stored.payload().len();
-        let write = |bytes: &mut Vec<u8>| {
+        let append_headers = |bytes: &mut Vec<u8>| {
             if !no_headers {
-                describe(self.name, &stored, batch, bytes);
+                write_headers(self.name, &stored, batch_progress, bytes);
             }
         };
-        let waits_for = (!is_alone).then_some(end);
-        self.replies.copy(waits_for, to, write, stored.payload());
-        if !is_alone && batch.is_none() {
-            self.replies.note_copy(size);
+        let waits_for = (!can_send_now).then_some(end);
+        self.replies
+            .push_copy(waits_for, reply, append_headers, stored.payload());
+        if !can_send_now && batch_progress.is_none() {
+            self.replies.record_copy(size);
         }
-        self.log.meter.count(price::LOOK_UP + size / price::COPIED);
-        Outcome::Sent(size as u64)
+        self.log
+            .meter
+            .count(price::LOOKUP + size / price::COPIED_BYTES_PER_STEP);
+        SendOutcome::Sent(size as u64)
     }
 }
 
 /// Appends a message's own headers, followed by those that identify it.
-fn describe(stream: &str, stored: &Stored<'_>, batch: Option<(u64, Sequence)>, into: &mut Vec<u8>) {
+fn write_headers(
+    stream: &str,
+    stored: &Stored<'_>,
+    batch_progress: Option<(u64, Sequence)>,
+    out: &mut Vec<u8>,
+) {
     match stored.headers().strip_suffix(b"\r\n") {
-        Some(own) => into.extend_from_slice(own),
-        None => into.extend_from_slice(b"NATS/1.0\r\n"),
+        Some(stored_headers) => out.extend_from_slice(stored_headers),
+        None => out.extend_from_slice(b"NATS/1.0\r\n"),
     }
-    into.extend_from_slice(b"Nats-Stream: ");
-    into.extend_from_slice(stream.as_bytes());
-    into.extend_from_slice(b"\r\nNats-Subject: ");
-    into.extend_from_slice(stored.subject);
-    into.extend_from_slice(b"\r\nNats-Sequence: ");
-    write_decimal(stored.sequence, into);
-    into.extend_from_slice(b"\r\nNats-Time-Stamp: ");
-    write_time(stored.time, into);
-    if let Some((pending, last)) = batch {
-        into.extend_from_slice(b"\r\nNats-Num-Pending: ");
-        write_decimal(pending, into);
-        into.extend_from_slice(b"\r\nNats-Last-Sequence: ");
-        write_decimal(last, into);
+    out.extend_from_slice(b"Nats-Stream: ");
+    out.extend_from_slice(stream.as_bytes());
+    out.extend_from_slice(b"\r\nNats-Subject: ");
+    out.extend_from_slice(stored.subject);
+    out.extend_from_slice(b"\r\nNats-Sequence: ");
+    write_decimal(stored.sequence, out);
+    out.extend_from_slice(b"\r\nNats-Time-Stamp: ");
+    write_time(stored.time, out);
+    if let Some((pending, last)) = batch_progress {
+        out.extend_from_slice(b"\r\nNats-Num-Pending: ");
+        write_decimal(pending, out);
+        out.extend_from_slice(b"\r\nNats-Last-Sequence: ");
+        write_decimal(last, out);
     }
-    into.extend_from_slice(b"\r\n\r\n");
+    out.extend_from_slice(b"\r\n\r\n");
 }
 
-impl Sent {
+impl SendProgress {
     /// Records a sent message. Returns whether the client's byte limit is reached.
-    fn note(&mut self, sequence: Sequence, bytes: u64) -> bool {
+    fn record(&mut self, sequence: Sequence, bytes: u64) -> bool {
         self.last = sequence;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.bytes_left == 0
     }
 }
 
-impl Batch {
-    fn run(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
+impl BatchGet {
+    fn run(&mut self, reader: &mut Reader<'_>, reply: &[u8], no_headers: bool) -> SliceStatus {
         if let Some(time) = self.since {
-            let Some(from) = stream.log.find_time(time) else {
-                return stream.pause(to);
+            let Some(from) = reader.log.find_time(time) else {
+                return reader.yield_search(reply);
             };
             self.since = None;
             self.next = from;
-            self.count = Count::new(from);
+            self.count = CountCursor::new(from);
         }
-        let slice = stream.log.slice();
+        let slice_end = reader.log.slice_end();
         loop {
-            if stream.replies.bytes() > WAITING_BYTES_MAX || stream.log.meter.has_reached(slice) {
-                return Rest::More;
+            if reader.replies.bytes() > WAITING_BYTES_MAX || reader.log.meter.has_reached(slice_end)
+            {
+                return SliceStatus::More;
             }
             let Some(pending) = self.pending else {
-                self.pending = stream.log.count(&mut self.count, &self.filter);
+                self.pending = reader.log.count(&mut self.count, &self.filter);
                 if self.pending.is_none() {
-                    return stream.pause(to);
+                    return reader.yield_search(reply);
                 }
                 continue;
             };
-            if self.left == 0 {
-                return self.end(stream, to, pending);
+            if self.remaining == 0 {
+                return self.finish(reader, reply, pending);
             }
-            let sequence = match stream.log.next(self.next, &self.filter) {
-                Found::Message(sequence) if sequence > self.last && self.sent.last > 0 => {
-                    return self.end(stream, to, pending);
+            let sequence = match reader.log.next(self.next, &self.filter) {
+                SearchResult::Message(sequence) if sequence > self.last && self.sent.last > 0 => {
+                    return self.finish(reader, reply, pending);
                 }
-                Found::Message(sequence) => sequence,
-                Found::More(next) => {
+                SearchResult::Message(sequence) => sequence,
+                SearchResult::More(next) => {
                     self.next = next;
-                    return stream.pause(to);
+                    return reader.yield_search(reply);
                 }
-                Found::End if self.sent.last == 0 => {
-                    stream.respond_not_found(to, NOT_FOUND);
-                    return Rest::Idle;
+                SearchResult::End if self.sent.last == 0 => {
+                    reader.respond_not_found(reply, NOT_FOUND);
+                    return SliceStatus::Idle;
                 }
-                Found::End => return self.end(stream, to, pending),
+                SearchResult::End => return self.finish(reader, reply, pending),
             };
             self.next = sequence;
             let pending = pending.saturating_sub(1);
             let batch = Some((pending, self.sent.last));
-            match stream.send(to, sequence, None, no_headers, batch) {
-                Outcome::Reading => return Rest::Reading,
-                Outcome::Unreadable => {
-                    stream.answer(to, UNREADABLE, b"");
-                    return Rest::Idle;
+            match reader.send(reply, sequence, None, no_headers, batch) {
+                SendOutcome::Reading => return SliceStatus::Reading,
+                SendOutcome::Unreadable => {
+                    reader.respond(reply, UNREADABLE, b"");
+                    return SliceStatus::Idle;
                 }
-                Outcome::Gone | Outcome::Damaged => {}
-                Outcome::Sent(bytes) => {
+                SendOutcome::Gone | SendOutcome::Damaged => {}
+                SendOutcome::Sent(bytes) => {
                     self.pending = Some(pending);
-                    self.left -= 1;
-                    if self.sent.note(sequence, bytes) {
-                        self.left = 0;
+                    self.remaining -= 1;
+                    if self.sent.record(sequence, bytes) {
+                        self.remaining = 0;
                     }
                 }
             }
@@ -360,21 +375,21 @@ impl Batch {
         }
     }
 
-    fn end(&mut self, stream: &mut Reader<'_>, to: &[u8], pending: u64) -> Rest {
-        if stream.log.state().last > self.last && !self.is_counted_again {
+    fn finish(&mut self, reader: &mut Reader<'_>, reply: &[u8], pending: u64) -> SliceStatus {
+        if reader.log.state().last > self.last && !self.has_recounted {
             // Messages have arrived in the meantime. More may arrive in every slice, so recount
             // only once.
-            self.is_counted_again = true;
-            self.left = 0;
-            self.count = Count::new(self.next);
+            self.has_recounted = true;
+            self.remaining = 0;
+            self.count = CountCursor::new(self.next);
             self.pending = None;
-            return Rest::More;
+            return SliceStatus::More;
         }
         let headers = format!(
             "NATS/1.0 204 EOB\r\nNats-Num-Pending: {pending}\r\nNats-Last-Sequence: {}\r\n\r\n",
             self.sent.last
         );
-        stream.answer(to, headers.as_bytes(), b"");
-        Rest::Idle
+        reader.respond(reply, headers.as_bytes(), b"");
+        SliceStatus::Idle
     }
 }

@@ -2,7 +2,7 @@
 //! in batches, and to another one by one as API requests.
 
 use super::*;
-use trunkline_log::Shortage;
+use trunkline_log::EvictionReason;
 
 const PREFIX: &str = "$JS.API.DIRECT.GET.S";
 
@@ -50,12 +50,13 @@ fn random_get(rng: &mut Rng) -> Message {
 impl World {
     fn get_singly(&mut self, [subject, reply, headers, body]: &Message, now: u64) {
         let request = Request {
-            call: Call::of(subject.as_bytes()).expect("a request"),
+            call: Call::parse(subject.as_bytes()).expect("a request"),
             reply: reply.as_bytes(),
             headers: headers.as_bytes(),
             body: body.as_bytes(),
         };
-        self.stream.request(&request, at(now), &mut Everybody);
+        self.stream
+            .handle_request(&request, at(now), &mut Everybody);
     }
 
     /// Returns how many gets were batched behind a first one.
@@ -65,7 +66,7 @@ impl World {
             let mut rest = Listed { all, next: 0 };
             match self
                 .stream
-                .get_batch(&publication(first), &mut rest, at(now))
+                .handle_get_batch(&publication(first), &mut rest, at(now))
             {
                 Some(further) => assert_eq!(further, rest.next),
                 None => self.get_singly(first, now),
@@ -109,7 +110,11 @@ fn runs_of_gets_change_no_answer() {
             // The next gets wait for reads, if two passes have evicted a chunk from the cache.
             for _ in 0..rng.below(3) {
                 for world in [&mut single, &mut in_runs] {
-                    world.stream.log_mut().cache().free(Shortage::None);
+                    world
+                        .stream
+                        .log_mut()
+                        .cache()
+                        .evict(EvictionReason::Periodic);
                 }
             }
             keys = (0..rng.below(100)).map(|_| rng.below(KEYS)).collect();

@@ -60,7 +60,7 @@ impl<'a> Iterator for Listed<'a> {
 }
 
 impl<'a> MessageBatch<'a> for Listed<'a> {
-    fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
+    fn peek_ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         self.clone()
     }
 
@@ -130,16 +130,17 @@ impl World {
 
     fn request(&mut self, subject: &str, reply: &str, body: &str, now: u64) {
         let request = Request {
-            call: Call::of(subject.as_bytes()).expect("a request"),
+            call: Call::parse(subject.as_bytes()).expect("a request"),
             reply: reply.as_bytes(),
             headers: b"",
             body: body.as_bytes(),
         };
         if subject.contains("MSG.NEXT") {
             let mut dispatcher = self.stream.dispatcher();
-            dispatcher.next_messages(&request, at(now), &mut Everybody);
+            dispatcher.handle_pull_request(&request, at(now), &mut Everybody);
         } else {
-            self.stream.request(&request, at(now), &mut Everybody);
+            self.stream
+                .handle_request(&request, at(now), &mut Everybody);
         }
     }
 
@@ -148,23 +149,24 @@ impl World {
         let stream = &mut self.stream;
         let mut heard = Vec::new();
         for _ in 0..100_000 {
-            let mut has_more = stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
-            has_more |= stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More;
+            let mut has_more = stream.run(&Quota::UNLIMITED, at(now)) == SliceStatus::More;
+            has_more |=
+                stream.dispatcher().run_consumers(at(now), &mut Everybody) == SliceStatus::More;
             stream.drain(&mut |message: &Outgoing<'_>| {
                 let parts = [message.to, message.reply, message.headers, message.payload];
                 heard.push(parts.map(|part| String::from_utf8_lossy(part).into_owned()));
                 true
             });
-            has_more |= stream.catch_up();
+            has_more |= stream.after_drain();
             let log = stream.log_mut();
             let mut orders = Vec::new();
             if log.durable() < log.end() {
                 log.flush();
             }
-            log.take_orders(&mut orders);
+            log.take_requests(&mut orders);
             self.disk.submit(orders);
-            match self.disk.work() {
-                Some((ticket, result)) => log.completed(ticket, result),
+            match self.disk.step() {
+                Some((ticket, result)) => log.handle_completion(ticket, result),
                 None if has_more || log.durable() < log.end() => {}
                 None => {
                     heard.sort_by_key(|[to, ..]| to.split('.').next().map(str::to_owned));

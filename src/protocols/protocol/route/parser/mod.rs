@@ -6,9 +6,9 @@
 //! - An error is final, and no input makes the parser panic.
 //! - The parser requests at most [`LINE_BYTES_MAX`] bytes before it knows a message's size.
 
-use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
-use crate::protocol::message::{Message, NonCanonicalMessage, UniformBatch, narrow};
-use crate::protocol::parser::{is_blank, parse_number, repetitions};
+use super::{InterestOp, LINE_BYTES_MAX, QueueGroups, RouteOp, WEIGHT_MAX};
+use crate::protocol::message::{Message, NonCanonicalMessage, UniformBatch, to_u32};
+use crate::protocol::parser::{count_repeats, is_blank, parse_number};
 use std::fmt;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
@@ -16,11 +16,11 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 #[derive(Clone, Copy, Debug)]
 pub struct RouteLimits {
     /// Whether control lines include an account. They do not on a pinned account's connection.
-    pub names_accounts: bool,
+    pub has_account_field: bool,
     /// Maximum combined size of headers and payload.
-    pub payload: usize,
+    pub payload_max: usize,
     /// Whether messages with identical control lines are returned as one uniform batch.
-    pub takes_uniform_batches: bool,
+    pub uniform_batches: bool,
 }
 
 /// The result of parsing.
@@ -29,7 +29,7 @@ pub enum RouteStep<'a> {
     /// An operation, and its length in bytes.
     Op(RouteOp<'a>, usize),
     /// The operation is incomplete, and needs at least this many bytes in total.
-    More(usize),
+    Incomplete(usize),
 }
 
 /// An error in a remote server's input. Every one of them closes the connection.
@@ -72,33 +72,33 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
 #[inline]
 pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Parsed<'a> {
     let searched = &bytes[..bytes.len().min(LINE_BYTES_MAX)];
-    let Some(feed) = memchr::memchr(b'\n', searched) else {
+    let Some(newline) = memchr::memchr(b'\n', searched) else {
         return if bytes.len() < LINE_BYTES_MAX {
-            Ok(RouteStep::More(bytes.len() + 1))
+            Ok(RouteStep::Incomplete(bytes.len() + 1))
         } else {
             Err(RouteError::LineTooLong)
         };
     };
-    let line = &bytes[..=feed];
-    let text = &line[..feed];
-    let mut words = Words(without_last_blanks(
-        text.strip_suffix(b"\r").unwrap_or(text),
-    ));
+    let line = &bytes[..=newline];
+    let text = &line[..newline];
+    let mut words = Words(trim_end(text.strip_suffix(b"\r").unwrap_or(text)));
     // The boolean is `has_header_len` for messages, and `is_subscribe` for interest.
-    let op = match &words.verb() {
-        b"RMSG\0\0\0\0" if !is_leaf => return message(bytes, line, words, b"", false, limits),
-        b"LMSG\0\0\0\0" if is_leaf => return message(bytes, line, words, b"", false, limits),
-        b"HMSG\0\0\0\0" => return message(bytes, line, words, b"", true, limits),
-        b"LMSG\0\0\0\0" => {
-            let origin = words.first()?;
-            return message(bytes, line, words, origin, true, limits);
+    let op = match &words.take_verb() {
+        b"RMSG\0\0\0\0" if !is_leaf => {
+            return parse_message(bytes, line, words, b"", false, limits);
         }
-        b"LS+\0\0\0\0\0" if is_leaf => interest(b"", words, true, limits)?,
-        b"LS-\0\0\0\0\0" if is_leaf => interest(b"", words, false, limits)?,
-        b"RS+\0\0\0\0\0" if !is_leaf => interest(b"", words, true, limits)?,
-        b"RS-\0\0\0\0\0" if !is_leaf => interest(b"", words, false, limits)?,
-        b"LS+\0\0\0\0\0" => interest(words.first()?, words, true, limits)?,
-        b"LS-\0\0\0\0\0" => interest(words.first()?, words, false, limits)?,
+        b"LMSG\0\0\0\0" if is_leaf => return parse_message(bytes, line, words, b"", false, limits),
+        b"HMSG\0\0\0\0" => return parse_message(bytes, line, words, b"", true, limits),
+        b"LMSG\0\0\0\0" => {
+            let origin = words.pop_front()?;
+            return parse_message(bytes, line, words, origin, true, limits);
+        }
+        b"LS+\0\0\0\0\0" if is_leaf => parse_interest(b"", words, true, limits)?,
+        b"LS-\0\0\0\0\0" if is_leaf => parse_interest(b"", words, false, limits)?,
+        b"RS+\0\0\0\0\0" if !is_leaf => parse_interest(b"", words, true, limits)?,
+        b"RS-\0\0\0\0\0" if !is_leaf => parse_interest(b"", words, false, limits)?,
+        b"LS+\0\0\0\0\0" => parse_interest(words.pop_front()?, words, true, limits)?,
+        b"LS-\0\0\0\0\0" => parse_interest(words.pop_front()?, words, false, limits)?,
         b"PING\0\0\0\0" => RouteOp::Ping,
         b"PONG\0\0\0\0" => RouteOp::Pong,
         b"INFO\0\0\0\0" => RouteOp::Info(words.0),
@@ -110,19 +110,19 @@ pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Par
     Ok(RouteStep::Op(op, line.len()))
 }
 
-fn interest<'a>(
+fn parse_interest<'a>(
     origin: &'a [u8],
     mut words: Words<'a>,
-    is_wanted: bool,
+    is_subscribe: bool,
     limits: &RouteLimits,
 ) -> Result<RouteOp<'a>, RouteError> {
-    let account = words.account(limits)?;
-    let pattern = words.first()?;
-    let queue = words.first().unwrap_or_default();
-    let weight = if is_wanted {
+    let account = words.take_account(limits)?;
+    let pattern = words.pop_front()?;
+    let queue = words.pop_front().unwrap_or_default();
+    let weight = if is_subscribe {
         // A missing or non-numeric weight counts as 1, as in nats-server 2.15.2.
         words
-            .first()
+            .pop_front()
             .ok()
             .and_then(parse_number)
             .unwrap_or(1)
@@ -133,18 +133,18 @@ fn interest<'a>(
     if !words.0.is_empty() {
         return Err(RouteError::BadArguments);
     }
-    Ok(RouteOp::Interest(Announced {
+    Ok(RouteOp::Interest(InterestOp {
         origin,
         account,
         pattern,
         queue,
-        weight: narrow(weight).min(WEIGHT_MAX),
+        weight: to_u32(weight).min(WEIGHT_MAX),
     }))
 }
 
 /// Parses a message. `words` are the arguments of its control line `line`.
 #[inline]
-fn message<'a>(
+fn parse_message<'a>(
     bytes: &'a [u8],
     line: &'a [u8],
     mut words: Words<'a>,
@@ -152,41 +152,41 @@ fn message<'a>(
     has_header_len: bool,
     limits: &RouteLimits,
 ) -> Parsed<'a> {
-    let account = words.account(limits)?;
-    let subject = words.first()?;
-    let written_len = words.0.len();
-    let size_text = words.last()?;
+    let account = words.take_account(limits)?;
+    let subject = words.pop_front()?;
+    let args_len = words.0.len();
+    let size_text = words.pop_back()?;
     let size = parse_number(size_text).ok_or(RouteError::BadArguments)?;
     let mut header_text = &b""[..];
     let mut header_len = 0;
     if has_header_len {
-        header_text = words.last()?;
+        header_text = words.pop_back()?;
         let len = parse_number(header_text).filter(|len| *len <= size);
         header_len = len.ok_or(RouteError::BadArguments)?;
     }
     let (reply, groups) = reply_and_groups(words)?;
-    if size > limits.payload {
+    if size > limits.payload_max {
         return Err(RouteError::PayloadTooLarge);
     }
     let len = line.len() + size + 2;
     match bytes.get(len - 2..len) {
-        None => return Ok(RouteStep::More(len)),
+        None => return Ok(RouteStep::Incomplete(len)),
         Some(b"\r\n") => {}
         Some(_) => return Err(RouteError::MissingLineEnd),
     }
-    let header_len = (header_len > 0).then_some(narrow(header_len));
+    let header_len = (header_len > 0).then_some(to_u32(header_len));
     // The offset of the tail, assuming that CRLF directly follows the size.
-    let tail_at = line.len().saturating_sub(written_len + 2);
-    let mut usual = &line[tail_at..];
+    let tail_offset = line.len().saturating_sub(args_len + 2);
+    let mut canonical = &line[tail_offset..];
     // In a canonical message, the tail (the bytes after the subject) has single spaces and CRLF,
     // and can be forwarded verbatim.
-    let is_usual = groups.is_empty()
+    let is_canonical = groups.is_empty()
         && origin.is_empty()
         && header_len.is_some() == has_header_len
-        && skip_word(&mut usual, reply)
-        && skip_word(&mut usual, header_text)
-        && usual.strip_suffix(b"\r\n") == Some(size_text);
-    if !is_usual {
+        && skip_word(&mut canonical, reply)
+        && skip_word(&mut canonical, header_text)
+        && canonical.strip_suffix(b"\r\n") == Some(size_text);
+    if !is_canonical {
         let message = NonCanonicalMessage {
             subject,
             reply,
@@ -204,16 +204,16 @@ fn message<'a>(
     }
     let first = Message {
         subject,
-        tail: &bytes[tail_at..len],
-        line_len: narrow(line.len() - tail_at),
-        reply_len: narrow(reply.len()),
+        tail: &bytes[tail_offset..len],
+        line_len: to_u32(line.len() - tail_offset),
+        reply_len: to_u32(reply.len()),
         header_len,
     };
     let mut count = 1;
-    if limits.takes_uniform_batches && reply.is_empty() && first.tail.len() < SHARED_TAIL_BYTES {
-        count += repetitions(&bytes[len..], len, line);
+    if limits.uniform_batches && reply.is_empty() && first.tail.len() < SHARED_TAIL_BYTES {
+        count += count_repeats(&bytes[len..], len, line);
     }
-    let uniform = UniformBatch::new(first, count, &bytes[tail_at..count * len], len);
+    let uniform = UniformBatch::new(first, count, &bytes[tail_offset..count * len], len);
     Ok(RouteStep::Op(
         RouteOp::Messages { account, uniform },
         count * len,
@@ -235,12 +235,12 @@ fn skip_word(text: &mut &[u8], word: &[u8]) -> bool {
 /// Parses the arguments between the subject and the lengths. A lone argument is the reply subject,
 /// even if it is `+` or `|`.
 #[inline]
-fn reply_and_groups(mut words: Words<'_>) -> Result<(&[u8], Groups<'_>), RouteError> {
-    let first = words.first().unwrap_or_default();
+fn reply_and_groups(mut words: Words<'_>) -> Result<(&[u8], QueueGroups<'_>), RouteError> {
+    let first = words.pop_front().unwrap_or_default();
     match first {
-        _ if words.0.is_empty() => Ok((first, Groups::default())),
-        b"|" => Ok((b"", Groups(words.0))),
-        b"+" => Ok((words.first()?, Groups(words.0))),
+        _ if words.0.is_empty() => Ok((first, QueueGroups::default())),
+        b"|" => Ok((b"", QueueGroups(words.0))),
+        b"+" => Ok((words.pop_front()?, QueueGroups(words.0))),
         _ => Err(RouteError::BadArguments),
     }
 }
@@ -256,47 +256,47 @@ impl<'a> Words<'a> {
     /// Consumes the verb, and returns it in upper case, padded with zeros. JSON and quoted texts
     /// may follow it without a blank.
     #[inline]
-    fn verb(&mut self) -> [u8; 8] {
+    fn take_verb(&mut self) -> [u8; 8] {
         let mut verb = [0; 8];
-        let ends = |byte: u8| byte <= b' ' || matches!(byte, b'{' | b'\'');
-        let letters = self.0.iter().take_while(|byte| !ends(**byte));
+        let is_terminator = |byte: u8| byte <= b' ' || matches!(byte, b'{' | b'\'');
+        let letters = self.0.iter().take_while(|byte| !is_terminator(**byte));
         let mut len = 0;
-        for (place, letter) in verb.iter_mut().zip(letters) {
-            *place = letter.to_ascii_uppercase();
+        for (slot, letter) in verb.iter_mut().zip(letters) {
+            *slot = letter.to_ascii_uppercase();
             len += 1;
         }
-        self.0 = without_blanks(&self.0[len..]);
+        self.0 = trim_start(&self.0[len..]);
         verb
     }
 
     #[inline]
-    fn account(&mut self, limits: &RouteLimits) -> Result<&'a [u8], RouteError> {
-        if limits.names_accounts {
-            self.first()
+    fn take_account(&mut self, limits: &RouteLimits) -> Result<&'a [u8], RouteError> {
+        if limits.has_account_field {
+            self.pop_front()
         } else {
             Ok(b"")
         }
     }
 
     #[inline]
-    fn first(&mut self) -> Result<&'a [u8], RouteError> {
+    fn pop_front(&mut self) -> Result<&'a [u8], RouteError> {
         let end = self.0.iter().position(|byte| is_blank(*byte));
         let (word, rest) = self.0.split_at(end.unwrap_or(self.0.len()));
-        self.0 = without_blanks(rest);
-        present(word)
+        self.0 = trim_start(rest);
+        non_empty(word)
     }
 
     #[inline]
-    fn last(&mut self) -> Result<&'a [u8], RouteError> {
+    fn pop_back(&mut self) -> Result<&'a [u8], RouteError> {
         let blank = self.0.iter().rposition(|byte| is_blank(*byte));
         let (rest, word) = self.0.split_at(blank.map_or(0, |blank| blank + 1));
-        self.0 = without_last_blanks(rest);
-        present(word)
+        self.0 = trim_end(rest);
+        non_empty(word)
     }
 }
 
 #[inline]
-fn present(word: &[u8]) -> Result<&[u8], RouteError> {
+fn non_empty(word: &[u8]) -> Result<&[u8], RouteError> {
     match word {
         [] => Err(RouteError::BadArguments),
         _ => Ok(word),
@@ -304,7 +304,7 @@ fn present(word: &[u8]) -> Result<&[u8], RouteError> {
 }
 
 #[inline]
-fn without_blanks(mut text: &[u8]) -> &[u8] {
+fn trim_start(mut text: &[u8]) -> &[u8] {
     while let [first, rest @ ..] = text
         && is_blank(*first)
     {
@@ -314,7 +314,7 @@ fn without_blanks(mut text: &[u8]) -> &[u8] {
 }
 
 #[inline]
-fn without_last_blanks(mut text: &[u8]) -> &[u8] {
+fn trim_end(mut text: &[u8]) -> &[u8] {
     while let [rest @ .., last] = text
         && is_blank(*last)
     {

@@ -6,12 +6,12 @@ use crate::protocol::route::writer;
 use proptest::prelude::*;
 
 const POOLED: RouteLimits = RouteLimits {
-    names_accounts: true,
-    payload: 1000,
-    takes_uniform_batches: true,
+    has_account_field: true,
+    payload_max: 1000,
+    uniform_batches: true,
 };
 const PINNED: RouteLimits = RouteLimits {
-    names_accounts: false,
+    has_account_field: false,
     ..POOLED
 };
 
@@ -26,7 +26,7 @@ fn op<'a>(bytes: &'a [u8], limits: &RouteLimits) -> RouteOp<'a> {
 fn shown(bytes: &[u8], limits: &RouteLimits) -> String {
     let mut scratch = Vec::new();
     let (account, groups, message) = match op(bytes, limits) {
-        RouteOp::Messages { account, uniform } => (account, Groups::default(), uniform.first),
+        RouteOp::Messages { account, uniform } => (account, QueueGroups::default(), uniform.first),
         RouteOp::NonCanonicalMessage {
             origin: _,
             account,
@@ -89,7 +89,7 @@ fn interest_has_an_origin_and_a_weight() {
         ("LS+ leaf A s q 2\r\n", "leaf", "q", 2),
         ("LS- leaf A s\r\n", "leaf", "", 0),
     ] {
-        let announced = Announced {
+        let announced = InterestOp {
             origin: origin.as_bytes(),
             account: b"A",
             pattern: b"s",
@@ -136,7 +136,7 @@ fn shown_as(bytes: &[u8], limits: &RouteLimits, is_leaf: bool) -> Result<String,
     let mut scratch = Vec::new();
     let (origin, account, groups, message) = match op {
         RouteOp::Messages { account, uniform } => {
-            (&b""[..], account, Groups::default(), uniform.first)
+            (&b""[..], account, QueueGroups::default(), uniform.first)
         }
         RouteOp::NonCanonicalMessage {
             origin,
@@ -267,7 +267,7 @@ proptest! {
         prop_assert_eq!(shown(&bytes, &POOLED), format!("A s [{}] {tail}", groups.join(",")));
         for cut in 0..bytes.len() {
             let step = parse(&bytes[..cut], &POOLED);
-            prop_assert!(matches!(step, Ok(RouteStep::More(len)) if len > cut && len <= bytes.len()));
+            prop_assert!(matches!(step, Ok(RouteStep::Incomplete(len)) if len > cut && len <= bytes.len()));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests that startup errors explain what is wrong with the server's certificates and keys.
 
 use super::super::Acceptor;
-use super::super::pair::{Purpose, TODAY, TestTlsEnvironment, block};
+use super::super::pair::{Purpose, TODAY, TestTlsEnvironment, tls_block};
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::CertificateFiles;
 
@@ -19,7 +19,7 @@ fn errors_name_the_faulty_file() {
     );
     world.issue("other", &["other"], Purpose::Server);
     let error = |certificate: &str, key: &str| {
-        let mut tls = block();
+        let mut tls = tls_block();
         tls.certificates = vec![CertificateFiles {
             certificate: certificate.into(),
             key: key.into(),
@@ -50,7 +50,7 @@ fn errors_name_the_faulty_file() {
         let tls = Tls {
             verify,
             ca_file: ca_file.map(Into::into),
-            ..block()
+            ..tls_block()
         };
         Acceptor::new(&tls, &world).unwrap_err()
     };
@@ -68,7 +68,7 @@ fn errors_name_the_faulty_file() {
     let none = Acceptor::new(
         &Tls {
             certificates: Vec::new(),
-            ..block()
+            ..tls_block()
         },
         &world,
     );
@@ -80,7 +80,7 @@ fn a_short_rsa_key_is_an_error_with_its_length() {
     let mut world = TestTlsEnvironment::new();
     world.put("short.pem", SHORT_RSA_CERTIFICATE);
     world.put("short.key", SHORT_RSA_KEY);
-    let mut tls = block();
+    let mut tls = tls_block();
     tls.certificates = vec![CertificateFiles {
         certificate: "short.pem".into(),
         key: "short.key".into(),
@@ -92,7 +92,7 @@ fn a_short_rsa_key_is_an_error_with_its_length() {
     let tls = Tls {
         verify: true,
         ca_file: Some("short.pem".into()),
-        ..block()
+        ..tls_block()
     };
     assert_eq!(
         world.acceptor(&tls).warnings(),
@@ -135,11 +135,14 @@ ngSgrQbD3XXYrKd8PqtOolATL61xDz7BFdo5oiGCxwAdGtSKFV4Rg5EJazYCGmsy\n\
 #[test]
 fn an_expired_own_certificate_is_a_warning() {
     let world = TestTlsEnvironment::new();
-    assert!(world.acceptor(&block()).warnings().is_empty());
+    assert!(world.acceptor(&tls_block()).warnings().is_empty());
     world.set_today(TODAY + 366 * 86_400);
     assert_eq!(
-        world.acceptor(&block()).warnings(),
+        world.acceptor(&tls_block()).warnings(),
         ["The certificate in server.pem has expired"]
     );
-    assert_eq!(world.acceptor(&block()).not_after(), Some(1_798_761_600));
+    assert_eq!(
+        world.acceptor(&tls_block()).not_after(),
+        Some(1_798_761_600)
+    );
 }

@@ -2,13 +2,13 @@
 
 mod files;
 
-use super::handshake::{Progress, TlsHandshake, WAITING_BYTES_MAX};
+use super::handshake::{BUFFERED_BYTES_MAX, Progress, TlsHandshake};
 use super::pair::{
-    Peer, Purpose, TODAY, TestTlsEnvironment, block, each_suite, params, versions,
+    Peer, Purpose, TODAY, TestTlsEnvironment, certificate_params, each_suite, tls_block, versions,
     without_resumption,
 };
 use super::peer::PeerCertificate;
-use super::stream::{Ending, Opened, Stream};
+use super::stream::{CloseReason, Opened, Stream};
 use super::{Acceptor, Failure, TlsInfo, algorithms};
 use proptest::prelude::*;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
@@ -50,10 +50,10 @@ fn join(
     let mut outgoing = Vec::new();
     let mut said_early = false;
     loop {
-        let mut sent = peer.sends();
+        let mut sent = peer.take_output();
         if !peer.connection.is_handshaking() && !said_early {
             said_early = true;
-            sent.extend(peer.says(early));
+            sent.extend(peer.send(early));
         }
         assert!(!sent.is_empty(), "both sides wait for each other");
         let mut left = &sent[..];
@@ -68,15 +68,15 @@ fn join(
         }
         let joined = match verdict {
             Ok(Progress::Waiting) => {
-                peer.hears(&std::mem::take(&mut outgoing));
+                peer.receive(&std::mem::take(&mut outgoing));
                 continue;
             }
             Ok(Progress::Finished) => handshake.into_stream(&mut outgoing),
             Err(failure) => Err(failure),
         };
-        peer.hears(&outgoing);
+        peer.receive(&outgoing);
         if joined.is_ok() && !said_early {
-            incoming.extend(peer.says(early));
+            incoming.extend(peer.send(early));
         }
         return joined.map(|(stream, secured)| Joined {
             stream,
@@ -101,7 +101,7 @@ fn open(
     stream: &mut Stream,
     sealed: &[u8],
     chance: &mut Rng,
-) -> (Vec<u8>, Vec<u8>, Result<(), Ending>) {
+) -> (Vec<u8>, Vec<u8>, Result<(), CloseReason>) {
     let mut plain = Vec::new();
     let mut outgoing = Vec::new();
     let mut left = sealed.to_vec();
@@ -138,7 +138,7 @@ fn seal(stream: &mut Stream, slices: &[&[u8]]) -> Vec<u8> {
 #[test]
 fn every_suite_works_in_both_directions() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     for (seed, provider) in (0..).zip(each_suite()) {
         let chance = &mut Rng::from_seed(seed);
         let mut peer = Peer::new(world.client(provider, None), "localhost");
@@ -150,22 +150,22 @@ fn every_suite_works_in_both_directions() {
         assert_eq!(open(&mut stream, &rest, chance).0, b"early", "{secured:?}");
         for size in [1, 1000, 16_383, 16_384, 16_385, 200_000] {
             let there: Vec<u8> = (0..=250u8).cycle().take(size).collect();
-            let sealed = peer.says(&there);
+            let sealed = peer.send(&there);
             assert!(
                 open(&mut stream, &sealed, chance).0 == there,
                 "{size} {secured:?}"
             );
             let (first, second) = there.split_at(size / 3);
-            peer.heard.clear();
+            peer.received.clear();
             let sealed = seal(&mut stream, &[first, b"", second]);
             let records = size.div_ceil(16_384);
             assert!(
                 sealed.len() <= size + records * 30,
                 "{records} records are enough"
             );
-            peer.hears(&sealed);
+            peer.receive(&sealed);
             assert_eq!(peer.error, None);
-            assert!(peer.heard == there, "{size} {secured:?}");
+            assert!(peer.received == there, "{size} {secured:?}");
         }
     }
 }
@@ -174,21 +174,21 @@ fn every_suite_works_in_both_directions() {
 fn the_server_prefers_its_own_order_in_both_versions() {
     let world = TestTlsEnvironment::new();
     let of = |tls: &Tls, client| joined(tls, &world, client).map(|secured| versions(&secured));
-    let any = of(&block(), any_client(&world, None)).unwrap();
+    let any = of(&tls_block(), any_client(&world, None)).unwrap();
     assert_eq!(any, ("1.3", "TLS_AES_128_GCM_SHA256"));
     let mut old = aws_lc_rs::default_provider();
     old.cipher_suites.retain(|suite| suite.tls13().is_none());
     let old = || world.client(old.clone(), None);
     let expected = ("1.2", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256");
-    assert_eq!(of(&block(), old()).unwrap(), expected);
-    let mut tls = block();
+    assert_eq!(of(&tls_block(), old()).unwrap(), expected);
+    let mut tls = tls_block();
     tls.cipher_suites = vec!["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256".to_owned()];
     let expected = ("1.2", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256");
     assert_eq!(of(&tls, old()).unwrap(), expected);
     tls.min_version = TlsVersion::V1_3;
-    let refused = of(&tls, old()).unwrap_err();
+    let rejected = of(&tls, old()).unwrap_err();
     assert_eq!(
-        refused.text,
+        rejected.text,
         "tls: client offered only unsupported versions"
     );
 }
@@ -198,12 +198,12 @@ fn a_client_may_know_one_curve_only() {
     let world = TestTlsEnvironment::new();
     for curve in available(CURVES) {
         let mut provider = algorithms::provider(&[], &[curve.to_owned()]).unwrap();
-        let secured = joined(&block(), &world, world.client(provider.clone(), None));
+        let secured = joined(&tls_block(), &world, world.client(provider.clone(), None));
         assert_eq!(secured.unwrap().version, "1.3", "{curve}");
         provider
             .cipher_suites
             .retain(|suite| suite.tls13().is_none());
-        let secured = joined(&block(), &world, world.client(provider, None));
+        let secured = joined(&tls_block(), &world, world.client(provider, None));
         // ML-KEM needs TLS 1.3.
         assert_eq!(secured.is_ok(), !curve.contains("MLKEM"), "{curve}");
     }
@@ -214,7 +214,7 @@ fn a_client_certificate_is_required_and_verified() {
     let mut world = TestTlsEnvironment::new();
     world.issue("alice", &["alice.acme.de"], Purpose::Client);
     world.issue("server-only", &["x"], Purpose::Server);
-    let mut past = params("late", &["late"]);
+    let mut past = certificate_params("late", &["late"]);
     past.not_after = rcgen::date_time_ymd(2025, 6, 1);
     world.issue_as("late", past, Purpose::Client);
     let mut stranger = TestTlsEnvironment::new();
@@ -225,7 +225,7 @@ fn a_client_certificate_is_required_and_verified() {
     }
     let tls = Tls {
         verify: true,
-        ..block()
+        ..tls_block()
     };
     let of = |shown| joined(&tls, &world, any_client(&world, shown));
 
@@ -260,7 +260,7 @@ fn a_refused_client_gets_an_alert_with_the_reason() {
     world.issue("server-only", &["x"], Purpose::Server);
     let tls = Tls {
         verify: true,
-        ..block()
+        ..tls_block()
     };
     let acceptor = world.acceptor(&tls);
     for provider in each_suite() {
@@ -281,7 +281,7 @@ fn only_pinned_keys_are_accepted() {
     world.issue("bob", &["bob"], Purpose::Client);
     let mut tls = Tls {
         verify: true,
-        ..block()
+        ..tls_block()
     };
     let alice = joined(&tls, &world, any_client(&world, Some("alice"))).unwrap();
     tls.pinned_certs = Some(BTreeSet::from([alice.peer[0].key_sha256]));
@@ -289,7 +289,7 @@ fn only_pinned_keys_are_accepted() {
     let bob = joined(&tls, &world, any_client(&world, Some("bob"))).unwrap_err();
     assert_eq!(bob.text, "certificate not pinned");
     assert!(
-        bob.note
+        bob.debug_line
             .unwrap()
             .starts_with("Failed pinned cert test for key id: ")
     );
@@ -304,7 +304,7 @@ fn only_pinned_keys_are_accepted() {
     tls.verify = false;
     let nobody = joined(&tls, &world, any_client(&world, Some("alice"))).unwrap_err();
     assert_eq!(
-        nobody.note.unwrap(),
+        nobody.debug_line.unwrap(),
         "Failed pinned cert test as client did not provide a certificate"
     );
 }
@@ -314,7 +314,7 @@ fn only_pinned_keys_are_accepted() {
 const UNREADABLE_NAMES: [u8; 8] = [0x30, 0x06, 0xa4, 0x80, 0x30, 0x00, 0x00, 0x00];
 
 fn with_unreadable_names(common_name: &str) -> CertificateParams {
-    let mut params = params(common_name, &[]);
+    let mut params = certificate_params(common_name, &[]);
     let names = CustomExtension::from_oid_content(&[2, 5, 29, 17], UNREADABLE_NAMES.to_vec());
     params.custom_extensions = vec![names];
     params
@@ -326,7 +326,7 @@ fn an_unreadable_certificate_is_not_replaced_by_the_next() {
     world.issue("low", &["low"], Purpose::Client);
     world.issue_as("forged", with_unreadable_names("low"), Purpose::Client);
     // Every client can make such a certificate, or have a copy of the real one.
-    let admin = params("admin", &["admin"])
+    let admin = certificate_params("admin", &["admin"])
         .self_signed(&KeyPair::generate().unwrap())
         .unwrap();
     let unreadable = with_unreadable_names("admin")
@@ -349,7 +349,7 @@ fn an_unreadable_certificate_is_not_replaced_by_the_next() {
         let acceptor = world.acceptor(&Tls {
             verify: true,
             pinned_certs,
-            ..block()
+            ..tls_block()
         });
         for provider in each_suite() {
             let shake = |shown: &str| {
@@ -360,9 +360,9 @@ fn an_unreadable_certificate_is_not_replaced_by_the_next() {
                 verdict.map(|joined| joined.secured.peer)
             };
             for shown in ["forged", "forged, admin", "low, unreadable"] {
-                let refused = shake(shown).unwrap_err();
+                let rejected = shake(shown).unwrap_err();
                 let start = "tls: failed to parse client certificate: x509: ";
-                assert!(refused.text.starts_with(start), "{shown}: {refused:?}");
+                assert!(rejected.text.starts_with(start), "{shown}: {rejected:?}");
             }
             // Further certificates after a good one change nothing.
             let low = shake("low, admin");
@@ -380,7 +380,7 @@ fn an_unreadable_certificate_is_not_replaced_by_the_next() {
 fn a_client_gets_the_certificate_with_the_name_it_asks_for() {
     let mut world = TestTlsEnvironment::new();
     world.issue("other", &["other.acme.de", "*.wild.de"], Purpose::Server);
-    let mut tls = block();
+    let mut tls = tls_block();
     tls.certificates.push(CertificateFiles {
         certificate: "other.pem".into(),
         key: "other.key".into(),
@@ -402,12 +402,15 @@ fn any_shard_resumes_a_session() {
     let mut world = TestTlsEnvironment::new();
     world.issue("alice", &["alice"], Purpose::Client);
     for (verify, shown) in [(false, None), (true, Some("alice"))] {
-        let acceptor = world.acceptor(&Tls { verify, ..block() });
+        let acceptor = world.acceptor(&Tls {
+            verify,
+            ..tls_block()
+        });
         for provider in each_suite() {
             let client = Arc::new(world.client(provider, shown));
             let kinds: Vec<_> = (0..2)
                 .map(|_| {
-                    let mut peer = Peer::of(&client, "localhost");
+                    let mut peer = Peer::with_config(&client, "localhost");
                     let joined = join(&acceptor, &mut peer, b"", 9).unwrap();
                     assert_eq!(joined.secured.peer.len(), usize::from(verify));
                     peer.connection.handshake_kind()
@@ -425,12 +428,12 @@ fn any_shard_resumes_a_session() {
 #[test]
 fn a_session_is_not_resumed_once_its_certificate_has_expired() {
     let mut world = TestTlsEnvironment::new();
-    let mut soon = params("soon", &["soon"]);
+    let mut soon = certificate_params("soon", &["soon"]);
     soon.not_after = rcgen::date_time_ymd(2026, 1, 1);
     world.issue_as("soon", soon, Purpose::Client);
     let acceptor = world.acceptor(&Tls {
         verify: true,
-        ..block()
+        ..tls_block()
     });
     for provider in each_suite() {
         for without_tickets in [false, true] {
@@ -442,7 +445,7 @@ fn a_session_is_not_resumed_once_its_certificate_has_expired() {
             let client = Arc::new(client);
             let join_at = |today: u64| {
                 world.set_today(today);
-                let mut peer = Peer::of(&client, "localhost");
+                let mut peer = Peer::with_config(&client, "localhost");
                 let verdict = join(&acceptor, &mut peer, b"", 1).map(|joined| joined.secured);
                 (peer.connection.handshake_kind(), verdict, peer.error)
             };
@@ -458,10 +461,10 @@ fn a_session_is_not_resumed_once_its_certificate_has_expired() {
             }
             let (kind, verdict, told) = join_at(TODAY + 1);
             assert_eq!(kind, Some(HandshakeKind::Full));
-            let refused = verdict.unwrap_err();
+            let rejected = verdict.unwrap_err();
             assert!(
-                refused.text.contains("certificate has expired"),
-                "{refused:?}"
+                rejected.text.contains("certificate has expired"),
+                "{rejected:?}"
             );
             let expired = rustls::Error::AlertReceived(AlertDescription::CertificateExpired);
             assert_eq!(told, Some(expired));
@@ -472,25 +475,25 @@ fn a_session_is_not_resumed_once_its_certificate_has_expired() {
 #[test]
 fn a_peer_without_tls_gets_no_alert() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
-    let refuse = |bytes: &[u8]| {
+    let acceptor = world.acceptor(&tls_block());
+    let reject = |bytes: &[u8]| {
         let mut handshake = TlsHandshake::new(&acceptor).unwrap();
         let mut outgoing = Vec::new();
         let verdict = handshake.advance(&mut bytes.to_vec(), &mut outgoing);
         (verdict.unwrap_err(), outgoing)
     };
-    let (failure, said) = refuse(b"CONNECT {}\r\n");
+    let (failure, said) = reject(b"CONNECT {}\r\n");
     assert_eq!(
         failure,
         Failure::probe("tls: first record does not look like a TLS handshake")
     );
     assert!(said.is_empty());
-    let (failure, said) = refuse(b"\x80\x2e\x01\x00\x02");
+    let (failure, said) = reject(b"\x80\x2e\x01\x00\x02");
     assert!(!failure.is_probe && said == [21, 3, 1, 0, 2, 2, 70]);
-    let (failure, said) = refuse(b"\x16\x03\x01\x00\x05hello");
+    let (failure, said) = reject(b"\x16\x03\x01\x00\x05hello");
     assert!(!failure.is_probe && said[0] == 21, "{failure:?} {said:?}");
     // A record that is too long, and a message that never ends.
-    let (failure, said) = refuse(b"\x16\x03\x01\xff\xff");
+    let (failure, said) = reject(b"\x16\x03\x01\xff\xff");
     assert_eq!(
         failure.text,
         "tls: oversized record received with length 65535"
@@ -500,34 +503,34 @@ fn a_peer_without_tls_gets_no_alert() {
         .into_iter()
         .chain([11; 16_384])
         .collect();
-    let (failure, _) = refuse(&endless.repeat(WAITING_BYTES_MAX / endless.len() + 2));
+    let (failure, _) = reject(&endless.repeat(BUFFERED_BYTES_MAX / endless.len() + 2));
     assert!(!failure.is_probe);
 }
 
 #[test]
 fn keys_are_updated_by_either_side() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     let mut peer = Peer::new(any_client(&world, None), "localhost");
     let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
     let chance = &mut Rng::from_seed(2);
     for round in 0..5u8 {
         peer.connection.refresh_traffic_keys().unwrap();
-        let sealed = peer.says(&[round; 100]);
+        let sealed = peer.send(&[round; 100]);
         let (plain, outgoing, verdict) = open(&mut stream, &sealed, chance);
         assert_eq!((plain, verdict), (vec![round; 100], Ok(())));
         assert!(!outgoing.is_empty(), "the request is answered");
-        peer.heard.clear();
-        peer.hears(&outgoing);
-        peer.hears(&seal(&mut stream, &[&[round; 50]]));
-        assert_eq!((&peer.error, &peer.heard[..]), (&None, &[round; 50][..]));
+        peer.received.clear();
+        peer.receive(&outgoing);
+        peer.receive(&seal(&mut stream, &[&[round; 50]]));
+        assert_eq!((&peer.error, &peer.received[..]), (&None, &[round; 50][..]));
     }
 }
 
 #[test]
 fn a_worn_key_is_updated_or_the_connection_ends() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     for provider in each_suite() {
         let mut peer = Peer::new(world.client(provider, None), "localhost");
         let Joined {
@@ -556,7 +559,7 @@ fn a_worn_key_is_updated_or_the_connection_ends() {
 #[test]
 fn both_sides_can_close_in_order() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     for provider in each_suite() {
         let mut peer = Peer::new(
             without_resumption(world.client(provider, None)),
@@ -568,33 +571,39 @@ fn both_sides_can_close_in_order() {
         let len = farewell.len();
         stream.close_notify(&mut farewell);
         assert_eq!(farewell.len(), len, "once is enough");
-        peer.hears(&farewell);
-        assert_eq!((&peer.error, &peer.heard[..]), (&None, &b"last words"[..]));
+        peer.receive(&farewell);
+        assert_eq!(
+            (&peer.error, &peer.received[..]),
+            (&None, &b"last words"[..])
+        );
 
         let mut peer = Peer::new(
             without_resumption(world.client(aws_lc_rs::default_provider(), None)),
             "localhost",
         );
         let mut stream = join(&acceptor, &mut peer, b"", 4).unwrap().stream;
-        let mut sent = peer.says(b"bye");
+        let mut sent = peer.send(b"bye");
         peer.connection.send_close_notify();
-        sent.extend(peer.sends());
+        sent.extend(peer.take_output());
         sent.extend(b"what comes later is not looked at");
         let (plain, _, verdict) = open(&mut stream, &sent, &mut Rng::from_seed(7));
-        assert_eq!((&plain[..], verdict), (&b"bye"[..], Err(Ending::Closed)));
+        assert_eq!(
+            (&plain[..], verdict),
+            (&b"bye"[..], Err(CloseReason::Closed))
+        );
     }
 }
 
 #[test]
 fn a_flipped_bit_ends_the_connection_and_gives_no_bytes() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     for (seed, provider) in (0..).zip(each_suite()) {
         let chance = &mut Rng::from_seed(seed);
         for _ in 0..20 {
             let mut peer = Peer::new(world.client(provider.clone(), None), "localhost");
             let mut stream = join(&acceptor, &mut peer, b"", seed).unwrap().stream;
-            let mut sealed = peer.says(b"thirty-two bytes of secret text.");
+            let mut sealed = peer.send(b"thirty-two bytes of secret text.");
             let at = chance.below(u32::try_from(sealed.len()).unwrap()) as usize;
             sealed[at] ^= 1 << chance.below(8);
             let (plain, outgoing, verdict) = open(&mut stream, &sealed, chance);
@@ -606,7 +615,7 @@ fn a_flipped_bit_ends_the_connection_and_gives_no_bytes() {
                 );
                 continue;
             }
-            peer.hears(&outgoing);
+            peer.receive(&outgoing);
             assert!(
                 matches!(peer.error, Some(rustls::Error::AlertReceived(_))),
                 "{:?}",
@@ -619,7 +628,7 @@ fn a_flipped_bit_ends_the_connection_and_gives_no_bytes() {
 #[test]
 fn a_record_that_is_a_byte_too_long_ends_the_connection() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     for provider in each_suite() {
         let announce = |more: u16| {
             let mut peer = Peer::new(world.client(provider.clone(), None), "localhost");
@@ -642,8 +651,8 @@ fn a_record_that_is_a_byte_too_long_ends_the_connection() {
         assert_eq!((verdict, outgoing), (Ok(5), Vec::new()));
         let (verdict, outgoing, mut peer, secured, max) = announce(1);
         let text = format!("tls: oversized record received with length {}", max + 1);
-        assert_eq!(verdict, Err(Ending::Broken(text)), "{secured:?}");
-        peer.hears(&outgoing);
+        assert_eq!(verdict, Err(CloseReason::Error(text)), "{secured:?}");
+        peer.receive(&outgoing);
         let alert = rustls::Error::AlertReceived(AlertDescription::RecordOverflow);
         assert_eq!(peer.error, Some(alert), "{secured:?}");
     }
@@ -652,17 +661,17 @@ fn a_record_that_is_a_byte_too_long_ends_the_connection() {
 #[test]
 fn records_without_data_are_limited() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     let mut peer = Peer::new(any_client(&world, None), "localhost");
     let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
     let chance = &mut Rng::from_seed(2);
     let update = |peer: &mut Peer| {
         peer.connection.refresh_traffic_keys().unwrap();
-        peer.sends()
+        peer.take_output()
     };
     for _ in 0..40 {
         let mut sealed = update(&mut peer);
-        sealed.extend(peer.says(b"something"));
+        sealed.extend(peer.send(b"something"));
         assert_eq!(open(&mut stream, &sealed, chance).2, Ok(()));
     }
     let verdicts: Vec<bool> = (0..33)
@@ -675,7 +684,7 @@ fn records_without_data_are_limited() {
 #[test]
 fn tiny_records_use_up_a_budget() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     for (is_updated, records_max) in [(true, 64), (false, 512)] {
         let mut peer = Peer::new(any_client(&world, None), "localhost");
         let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
@@ -684,13 +693,13 @@ fn tiny_records_use_up_a_budget() {
             if is_updated {
                 peer.connection.refresh_traffic_keys().unwrap();
             }
-            sealed.extend(peer.says(b"+"));
+            sealed.extend(peer.send(b"+"));
         }
-        let mut budget = Budget::of(TIME_SLICE_STEPS);
+        let mut budget = Budget::with_steps(TIME_SLICE_STEPS);
         let mut records = 0;
         let opened = stream.open(&mut sealed, &mut Vec::new(), |opened| {
             records += 1;
-            budget.charge(opened.price());
+            budget.charge(opened.cost());
             !budget.is_spent()
         });
         assert!(records <= records_max, "{records}");
@@ -701,21 +710,21 @@ fn tiny_records_use_up_a_budget() {
 #[test]
 fn many_key_update_requests_get_one_answer() {
     let world = TestTlsEnvironment::new();
-    let acceptor = world.acceptor(&block());
+    let acceptor = world.acceptor(&tls_block());
     let mut peer = Peer::new(any_client(&world, None), "localhost");
     let mut stream = join(&acceptor, &mut peer, b"", 2).unwrap().stream;
     let mut outgoing = Vec::new();
     for _ in 0..10 {
         peer.connection.refresh_traffic_keys().unwrap();
-        let mut sealed = peer.says(b"x");
+        let mut sealed = peer.send(b"x");
         stream.open(&mut sealed, &mut outgoing, |_| true).unwrap();
     }
     let one = 5 + 5 + 1 + 16;
     assert_eq!(outgoing.len(), one);
-    peer.hears(&outgoing);
-    peer.hears(&seal(&mut stream, &[b"still in step"]));
+    peer.receive(&outgoing);
+    peer.receive(&seal(&mut stream, &[b"still in step"]));
     assert_eq!(
-        (&peer.error, &peer.heard[..]),
+        (&peer.error, &peer.received[..]),
         (&None, &b"still in step"[..])
     );
 }
@@ -725,7 +734,7 @@ proptest! {
     #[test]
     fn a_handshake_takes_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..2000), looks_right: bool) {
         let world = TestTlsEnvironment::new();
-        let mut handshake = TlsHandshake::new(&world.acceptor(&block())).unwrap();
+        let mut handshake = TlsHandshake::new(&world.acceptor(&tls_block())).unwrap();
         let mut incoming = if looks_right { vec![0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3] } else { Vec::new() };
         incoming.extend(bytes);
         let verdict = handshake.advance(&mut incoming, &mut Vec::new());

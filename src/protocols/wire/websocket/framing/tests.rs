@@ -35,12 +35,12 @@ impl Reader for Session {
         taken
     }
 
-    fn pay(&mut self, steps: usize) -> bool {
+    fn charge(&mut self, steps: usize) -> bool {
         self.paid += steps;
         self.budget > 0 && self.steps_max.is_none_or(|max| self.paid < max)
     }
 
-    fn is_known(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         self.is_known
     }
 }
@@ -49,8 +49,8 @@ fn framing(agreement: NegotiatedOptions) -> Framing {
     let policy = Policy {
         options: Websocket::default(),
         payload_max: 100_000,
-        takes_leafs: false,
-        takes_mqtt: false,
+        accepts_leafs: false,
+        accepts_mqtt: false,
     };
     Framing::new(Arc::new(policy), agreement)
 }
@@ -64,11 +64,11 @@ fn compressing() -> Framing {
 
 /// A frame as a client sends it.
 fn frame(opcode: Opcode, is_final: bool, is_compressed: bool, payload: &[u8]) -> Vec<u8> {
-    let head = Head {
+    let head = FrameHeader {
         is_final,
         is_compressed,
         mask: Some(MASK),
-        ..Head::of(opcode, payload.len())
+        ..FrameHeader::new(opcode, payload.len())
     };
     let mut bytes = Vec::new();
     head.write(&mut bytes);
@@ -88,7 +88,7 @@ fn message(payload: &[u8]) -> Vec<u8> {
     frame(Opcode::Binary, true, false, payload)
 }
 
-fn open(framing: &mut Framing, mut bytes: Vec<u8>, session: &mut Session) -> Intake {
+fn open(framing: &mut Framing, mut bytes: Vec<u8>, session: &mut Session) -> DecodeResult {
     framing.open(&mut bytes, &mut Codec::default(), session)
 }
 
@@ -96,9 +96,9 @@ fn open(framing: &mut Framing, mut bytes: Vec<u8>, session: &mut Session) -> Int
 fn end_of(framing: &mut Framing, bytes: Vec<u8>) -> (Option<StreamEnd>, Vec<u8>) {
     let intake = open(framing, bytes, &mut Session::with(usize::MAX));
     let mut close_payload = Vec::new();
-    framing.say_goodbye(&mut close_payload);
+    framing.write_close(&mut close_payload);
     let said = close_payload.len();
-    framing.say_goodbye(&mut close_payload);
+    framing.write_close(&mut close_payload);
     assert_eq!(close_payload.len(), said, "once is enough");
     (intake.end, close_payload)
 }
@@ -146,7 +146,7 @@ proptest! {
             let intake = framing.open(&mut left[..len], &mut codec, &mut session);
             prop_assert_eq!(intake.end, None);
             session.read.extend(intake.unread);
-            left = &mut left[intake.taken..];
+            left = &mut left[intake.consumed..];
         }
         prop_assert_eq!(session.read, expected);
     }
@@ -189,7 +189,7 @@ fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
         assert_eq!(&close_payload[4..], text.as_bytes());
     }
     let mut without_masks = framing(NegotiatedOptions {
-        without_masks: true,
+        no_masking: true,
         ..NegotiatedOptions::default()
     });
     let mut session = Session::with(10);
@@ -218,9 +218,9 @@ fn a_client_that_closes_hears_its_own_words() {
 #[test]
 fn a_session_that_ends_says_why() {
     let mut framing = framing(NegotiatedOptions::default());
-    framing.part(1008, &"ö".repeat(100));
+    framing.set_close_reason(1008, &"ö".repeat(100));
     let mut close_payload = Vec::new();
-    framing.say_goodbye(&mut close_payload);
+    framing.write_close(&mut close_payload);
     assert_eq!(
         close_payload[..4],
         [0x88, 124, 3, 240],
@@ -248,14 +248,14 @@ fn compressed_messages_have_limits_before_and_after_the_login() {
         Codec::default().deflate(std::iter::once(&vec![b'x'; len][..]), &mut deflated);
         frame(Opcode::Binary, true, true, &deflated)
     };
-    let is_refused = |bytes: Vec<u8>, is_known: bool| {
+    let is_rejected = |bytes: Vec<u8>, is_known: bool| {
         let mut session = Session::with(usize::MAX);
         session.is_known = is_known;
         open(&mut compressing(), bytes, &mut session).end.is_some()
     };
-    assert!(!is_refused(bomb(100_000), true) && is_refused(bomb(100_001), true));
-    assert!(!is_refused(bomb(UNAUTHENTICATED_BYTES_MAX), false));
-    assert!(is_refused(bomb(UNAUTHENTICATED_BYTES_MAX + 1), false));
+    assert!(!is_rejected(bomb(100_000), true) && is_rejected(bomb(100_001), true));
+    assert!(!is_rejected(bomb(UNAUTHENTICATED_BYTES_MAX), false));
+    assert!(is_rejected(bomb(UNAUTHENTICATED_BYTES_MAX + 1), false));
 }
 
 #[test]
@@ -268,14 +268,14 @@ fn compressed_bytes_that_give_nothing_are_charged_for() {
     };
     let intake = compressing().open(&mut bytes, &mut Codec::default(), &mut session);
     assert!(intake.end.is_none());
-    assert!(intake.taken < 2 * COMPRESSED_PART_MAX);
+    assert!(intake.consumed < 2 * COMPRESSED_PART_MAX);
 }
 
 /// What a client reads from the frames of one batch: the payloads, and the frames' sizes.
 fn wrapped(agreement: NegotiatedOptions, batch: &[u8], codec: &mut Codec) -> (Vec<u8>, Vec<usize>) {
     let mut framing = framing(agreement);
     let mut bytes = Vec::new();
-    if framing.begin_batch(batch.len(), codec, &mut bytes) {
+    if framing.start_batch(batch.len(), codec, &mut bytes) {
         bytes.extend_from_slice(batch)
     } else {
         framing.wrap(batch.chunks(1_000), codec, &mut bytes)
@@ -286,7 +286,7 @@ fn wrapped(agreement: NegotiatedOptions, batch: &[u8], codec: &mut Codec) -> (Ve
     let mut left = &bytes[..];
     let mut is_compressed = false;
     while !left.is_empty() {
-        let (taken, head) = PartialHead::default().read(left).expect("a head");
+        let (taken, head) = PartialHeader::default().read(left).expect("a head");
         let head = head.expect("a whole head");
         let len = usize::try_from(head.len).expect("a size");
         is_compressed |= head.is_compressed;
@@ -347,7 +347,7 @@ fn batches_beyond_the_budget_of_a_turn_leave_uncompressed() {
             browser,
             ..NegotiatedOptions::default()
         };
-        codec.begin_turn();
+        codec.start_turn();
         let are_compressed = [(); 3].map(|()| {
             let (plain, sizes) = wrapped(agreement, &batch, &mut codec);
             assert!(plain == batch, "{agreement:?}");

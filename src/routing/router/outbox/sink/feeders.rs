@@ -13,7 +13,7 @@ const ALLOWANCE_BYTES: usize = 16 << 10;
 /// The clients that have fed a queue since it became too long.
 #[derive(Debug, Default)]
 pub struct Feeders {
-    added: BTreeMap<Sender, usize>,
+    bytes_by_sender: BTreeMap<Sender, usize>,
     /// The clients over their allowance, in the order in which they exceeded it.
     paused: VecDeque<Sender>,
 }
@@ -25,7 +25,7 @@ impl Feeders {
         if sender.origin() != Origin::Client {
             return false;
         }
-        let added = self.added.entry(sender).or_default();
+        let added = self.bytes_by_sender.entry(sender).or_default();
         let was_paused = *added > ALLOWANCE_BYTES;
         *added += bytes;
         let must_pause = *added > ALLOWANCE_BYTES;
@@ -40,27 +40,31 @@ impl Feeders {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.added.is_empty()
+        self.bytes_by_sender.is_empty()
     }
 
     /// Resumes the longest-paused clients, until they are expected to send `bytes` in total.
     /// Clients that were not paused get a new allowance.
-    pub fn release(&mut self, bytes: usize, mut go_on: impl FnMut(Sender)) {
-        let mut expected = 0;
-        while expected < bytes
+    pub fn release(&mut self, bytes: usize, mut resume: impl FnMut(Sender)) {
+        let mut expected_bytes = 0;
+        while expected_bytes < bytes
             && let Some(sender) = self.paused.pop_front()
         {
-            expected += self.added.remove(&sender).expect("a paused client has a byte count");
-            go_on(sender);
+            expected_bytes += self
+                .bytes_by_sender
+                .remove(&sender)
+                .expect("a paused client has a byte count");
+            resume(sender);
         }
-        self.added.retain(|_, added| *added > ALLOWANCE_BYTES);
+        self.bytes_by_sender
+            .retain(|_, added| *added > ALLOWANCE_BYTES);
     }
 
     /// Resumes all clients.
     #[inline]
-    pub fn release_all(&mut self, go_on: impl FnMut(Sender)) {
+    pub fn release_all(&mut self, resume: impl FnMut(Sender)) {
         if !self.is_empty() {
-            self.release(usize::MAX, go_on);
+            self.release(usize::MAX, resume);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A message's *tail* is its wire bytes after the subject: the rest of the control line, the
 //! headers and the payload.
 
-use crate::lanes::{Origin, Sender, Ticket};
+use crate::lanes::{Origin, Sender, TraceTicket};
 use bytes::Bytes;
 use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BATCH_BYTES;
@@ -20,19 +20,19 @@ pub struct StreamTicket {
     /// The publisher's shard.
     pub(crate) origin: ShardId,
     /// If its weight is 0, no report is expected.
-    pub(crate) ticket: Ticket,
+    pub(crate) ticket: TraceTicket,
 }
 
 impl StreamTicket {
     /// Whether the message is trace-only, and must have no effect.
-    pub fn is_only(&self) -> bool {
-        self.ticket.only
+    pub fn is_trace_only(&self) -> bool {
+        self.ticket.trace_only
     }
 }
 
 /// A message to be queued in a sink.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::router) struct Incoming<'a> {
+pub(in crate::router) struct IncomingMessage<'a> {
     pub(in crate::router) key: u64,
     /// The subject as the subscription sees it, which an import may have changed.
     pub(in crate::router) subject: &'a [u8],
@@ -60,7 +60,7 @@ pub struct SinkMessage<'a> {
     pub trace: Option<StreamTicket>,
     /// Whether the sink was full. Headers and payload were then discarded, and the publisher gets
     /// an error.
-    pub is_refused: bool,
+    pub is_rejected: bool,
 }
 
 /// The parts of a message that vary within its span (a run of messages for one subscription).
@@ -76,7 +76,7 @@ pub struct SinkParts<'a> {
 #[derive(Debug, Default)]
 pub struct SinkBatch {
     entries: Vec<Entry>,
-    runs: Vec<Span>,
+    spans: Vec<Span>,
     rare: Vec<RareFields>,
     /// Subjects and tails, separated by one byte as on the wire.
     copied: Vec<u8>,
@@ -88,19 +88,19 @@ pub struct SinkBatch {
 struct Entry {
     sender: Sender,
     /// The offsets of the subject and the tail in `copied`.
-    subject_at: u32,
-    tail_at: u32,
+    subject_offset: u32,
+    tail_offset: u32,
     /// Offsets within the tail: the end of the reply subject, the starts of the headers and the
     /// payload, and the end of the payload.
     reply_len: u32,
-    headers_at: u32,
-    payload_at: u32,
+    headers_offset: u32,
+    payload_offset: u32,
     end: u32,
-    /// Indices into the batch's `runs` and `rare`. `rare` may be [`NOT_RARE`].
-    uniform: u16,
+    /// Indices into the batch's `spans` and `rare`. `rare` may be [`NOT_RARE`].
+    span: u16,
     rare: u16,
     /// Whether the router has validated the subject. A delivery's displayed subject may be invalid.
-    is_checked: bool,
+    is_subject_valid: bool,
 }
 
 const NOT_RARE: u16 = u16::MAX;
@@ -122,7 +122,7 @@ struct RareFields {
     /// The tail, if it is not copied.
     shared: Option<Bytes>,
     trace: Option<StreamTicket>,
-    is_refused: bool,
+    is_rejected: bool,
 }
 
 impl SinkBatch {
@@ -132,97 +132,105 @@ impl SinkBatch {
 
     /// Appends a message, and returns the memory that it uses.
     #[inline]
-    pub(super) fn push(&mut self, incoming: Incoming<'_>, is_refused: bool) -> usize {
-        let Incoming { message, trace, .. } = incoming;
-        let shared = incoming.shared.filter(|_| !is_refused);
-        let (tail, headers_at, header_len, size) = if is_refused {
+    pub(super) fn push(&mut self, incoming: IncomingMessage<'_>, is_rejected: bool) -> usize {
+        let IncomingMessage { message, trace, .. } = incoming;
+        let shared = incoming.shared.filter(|_| !is_rejected);
+        let (tail, headers_offset, header_len, size) = if is_rejected {
             (message.reply(), message.reply_len, 0, 0)
         } else {
             let header_len = message.header_len.unwrap_or(0);
             (message.tail, message.line_len, header_len, message.size())
         };
-        let before = self.bytes;
-        let subject_at = narrow(self.copied.len());
+        let bytes_before = self.bytes;
+        let subject_offset = to_u32(self.copied.len());
         self.copied.extend_from_slice(incoming.subject);
         self.copied.push(b' ');
-        let tail_at = narrow(self.copied.len());
+        let tail_offset = to_u32(self.copied.len());
         if shared.is_none() {
             self.copied.extend_from_slice(tail);
         }
-        let is_ordinary = trace.is_none() && !is_refused;
+        let is_ordinary = trace.is_none() && !is_rejected;
         let mut rare = NOT_RARE;
         if shared.is_some() || !is_ordinary {
-            rare = short(self.rare.len());
+            rare = to_u16(self.rare.len());
             self.rare.push(RareFields {
                 shared: shared.cloned(),
                 trace,
-                is_refused,
+                is_rejected,
             });
             self.bytes += size_of::<RareFields>();
         }
-        let alike = (incoming.key, incoming.sender.origin(), incoming.is_imported);
-        let uniform = self.join_run(alike, is_ordinary, 1);
+        let span_key = (incoming.key, incoming.sender.origin(), incoming.is_imported);
+        let span = self.extend_span(span_key, is_ordinary, 1);
         self.entries.push(Entry {
             sender: incoming.sender,
-            subject_at,
-            tail_at,
+            subject_offset,
+            tail_offset,
             reply_len: message.reply_len,
-            headers_at,
-            payload_at: headers_at + header_len,
-            end: headers_at + narrow(size),
-            uniform,
+            headers_offset,
+            payload_offset: headers_offset + header_len,
+            end: headers_offset + to_u32(size),
+            span,
             rare,
-            is_checked: false,
+            is_subject_valid: false,
         });
         self.bytes += size_of::<Entry>() + incoming.subject.len() + 1 + tail.len();
-        self.bytes - before
+        self.bytes - bytes_before
     }
 
     /// Appends messages with valid subjects, and returns the memory that they use.
     pub(super) fn extend(&mut self, key: u64, sender: Sender, batch: PublishBatch<'_>) -> usize {
-        let (Some(first), Some(last)) = (batch.places.first(), batch.places.last()) else {
+        let (Some(first), Some(last)) = (batch.offset_table.first(), batch.offset_table.last())
+        else {
             return 0;
         };
         // The range from the first message's subject to the end of the last message's payload.
-        let from = offsets(first)[0];
-        let to = offsets(last)[5];
-        let before = self.bytes;
-        let base = narrow(self.copied.len());
-        let wire = &batch.bytes[from as usize..to as usize];
+        let start = offsets(first)[0];
+        let end_offset = offsets(last)[5];
+        let bytes_before = self.bytes;
+        let base = to_u32(self.copied.len());
+        let wire = &batch.bytes[start as usize..end_offset as usize];
         self.copied.extend_from_slice(wire);
-        let uniform = self.join_run((key, sender.origin(), false), true, batch.places.len());
-        self.entries.extend(batch.places.iter().map(|place| {
-            let [subject, tail, reply_end, headers, payload, end] = offsets(place);
+        let span = self.extend_span(
+            (key, sender.origin(), false),
+            true,
+            batch.offset_table.len(),
+        );
+        self.entries.extend(batch.offset_table.iter().map(|packed| {
+            let [subject, tail, reply_end, headers, payload, end] = offsets(packed);
             Entry {
                 sender,
-                subject_at: base + (subject - from),
-                tail_at: base + (tail - from),
+                subject_offset: base + (subject - start),
+                tail_offset: base + (tail - start),
                 reply_len: reply_end - tail,
-                headers_at: headers - tail,
-                payload_at: payload - tail,
+                headers_offset: headers - tail,
+                payload_offset: payload - tail,
                 end: end - tail,
-                uniform,
+                span,
                 rare: NOT_RARE,
-                is_checked: true,
+                is_subject_valid: true,
             }
         }));
-        self.bytes += wire.len() + batch.places.len() * size_of::<Entry>();
-        self.bytes - before
+        self.bytes += wire.len() + batch.offset_table.len() * size_of::<Entry>();
+        self.bytes - bytes_before
     }
 
     /// Extends the last span, or starts a new one, for the next `count` entries. Returns its index.
     #[inline]
-    fn join_run(&mut self, alike: (u64, Origin, bool), may_follow: bool, count: usize) -> u16 {
+    fn extend_span(
+        &mut self,
+        span_key: (u64, Origin, bool),
+        may_extend: bool,
+        count: usize,
+    ) -> u16 {
         let end = self.entries.len() + count;
-        match self.runs.last_mut() {
-            Some(uniform)
-                if may_follow && (uniform.key, uniform.origin, uniform.is_imported) == alike =>
-            {
-                uniform.end = end;
+        match self.spans.last_mut() {
+            Some(span) if may_extend && (span.key, span.origin, span.is_imported) == span_key => {
+                span.end = end;
             }
             _ => {
-                let (key, origin, is_imported) = alike;
-                self.runs.push(Span {
+                let (key, origin, is_imported) = span_key;
+                self.spans.push(Span {
                     key,
                     origin,
                     is_imported,
@@ -231,26 +239,26 @@ impl SinkBatch {
                 self.bytes += size_of::<Span>();
             }
         }
-        short(self.runs.len() - 1)
+        to_u16(self.spans.len() - 1)
     }
 
     /// The message at `index`, or `None` past the end.
     #[inline]
     pub fn get(&self, index: usize) -> Option<SinkMessage<'_>> {
         let entry = self.entries.get(index)?;
-        let uniform = &self.runs[usize::from(entry.uniform)];
+        let span = &self.spans[usize::from(entry.span)];
         let rare = self.rare.get(usize::from(entry.rare));
         let [subject, reply, headers, payload] = self.slices(entry);
         Some(SinkMessage {
-            key: uniform.key,
+            key: span.key,
             subject,
             reply,
             headers,
             payload,
             sender: entry.sender,
-            is_imported: uniform.is_imported,
+            is_imported: span.is_imported,
             trace: rare.and_then(|rare| rare.trace),
-            is_refused: rare.is_some_and(|rare| rare.is_refused),
+            is_rejected: rare.is_some_and(|rare| rare.is_rejected),
         })
     }
 
@@ -258,8 +266,8 @@ impl SinkBatch {
     /// are for the same subscription, come from the same kind of publisher, and are neither traced
     /// nor rejected.
     #[inline]
-    pub fn end_of_run(&self, index: usize) -> usize {
-        self.runs[usize::from(self.entries[index].uniform)].end
+    pub fn span_end(&self, index: usize) -> usize {
+        self.spans[usize::from(self.entries[index].span)].end
     }
 
     /// The parts of the message at `index`, if it exists and its subject is valid.
@@ -267,7 +275,7 @@ impl SinkBatch {
     pub fn parts(&self, index: usize) -> Option<SinkParts<'_>> {
         let entry = self.entries.get(index)?;
         let [subject, reply, headers, payload] = self.slices(entry);
-        let subject = if entry.is_checked {
+        let subject = if entry.is_subject_valid {
             Subject::already_checked(subject)
         } else {
             Subject::new(subject)?
@@ -283,15 +291,15 @@ impl SinkBatch {
     /// The subject, the reply subject, the headers and the payload.
     #[inline(always)]
     fn slices(&self, entry: &Entry) -> [&[u8]; 4] {
-        let (start, copied) = self.copied.split_at(entry.tail_at as usize);
+        let (before_tail, copied) = self.copied.split_at(entry.tail_offset as usize);
         let rare = self.rare.get(usize::from(entry.rare));
         let shared = rare.and_then(|rare| rare.shared.as_deref());
         let tail = &shared.unwrap_or(copied)[..entry.end as usize];
-        let (before, payload) = tail.split_at(entry.payload_at as usize);
+        let (head, payload) = tail.split_at(entry.payload_offset as usize);
         [
-            &start[entry.subject_at as usize..start.len() - 1],
-            &before[..entry.reply_len as usize],
-            &before[entry.headers_at as usize..],
+            &before_tail[entry.subject_offset as usize..before_tail.len() - 1],
+            &head[..entry.reply_len as usize],
+            &head[entry.headers_offset as usize..],
             payload,
         ]
     }
@@ -300,7 +308,7 @@ impl SinkBatch {
     /// message has inflated its buffer.
     pub(super) fn clear(&mut self) -> bool {
         self.entries.clear();
-        self.runs.clear();
+        self.spans.clear();
         self.rare.clear();
         self.copied.clear();
         self.bytes = 0;
@@ -308,14 +316,14 @@ impl SinkBatch {
     }
 }
 
-const IS_BOUNDED: &str = "a batch ends with the messages that fill it";
+const BATCH_IS_BOUNDED: &str = "a batch ends with the messages that fill it";
 
 #[inline]
-fn narrow(len: usize) -> u32 {
-    u32::try_from(len).expect(IS_BOUNDED)
+fn to_u32(len: usize) -> u32 {
+    u32::try_from(len).expect(BATCH_IS_BOUNDED)
 }
 
 #[inline]
-fn short(len: usize) -> u16 {
-    u16::try_from(len).expect(IS_BOUNDED)
+fn to_u16(len: usize) -> u16 {
+    u16::try_from(len).expect(BATCH_IS_BOUNDED)
 }

@@ -29,7 +29,7 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::publish_batch::{PUBLISH_BATCH_BYTES_MAX, PublishBatch};
 
 pub use feeders::Feeders;
-pub(in crate::router) use messages::Incoming;
+pub(in crate::router) use messages::IncomingMessage;
 pub use messages::{SinkBatch, SinkMessage, SinkParts, StreamTicket};
 pub use move_gate::SinkGate;
 
@@ -47,7 +47,7 @@ pub(super) struct Sinks {
     unread: Vec<Slot>,
     spare: Vec<SinkBatch>,
     /// The total number of messages that all sinks have received.
-    arrived: u64,
+    received: u64,
 }
 
 #[derive(Debug, Default)]
@@ -55,13 +55,13 @@ struct Sink {
     /// New messages are appended to the last batch.
     batches: VecDeque<SinkBatch>,
     /// The size of `batches` plus the batch that the session is reading.
-    pending: usize,
+    pending_bytes: usize,
     /// The total number of messages received.
-    arrived: u64,
+    received: u64,
     /// Budget steps for reading the messages, which are charged to their publishers.
     credit: usize,
     /// Whether the session has been notified of pending messages, or is about to be.
-    is_announced: bool,
+    is_notified: bool,
     /// Whether the sink is on the `heavy` work list, because it holds at least a full batch.
     is_heavy: bool,
     feeders: Feeders,
@@ -73,7 +73,7 @@ impl Sinks {
         self.by_slot.get(slot.index())?.as_deref()
     }
 
-    fn of(&mut self, slot: Slot) -> &mut Sink {
+    fn get_mut(&mut self, slot: Slot) -> &mut Sink {
         let sink = self.by_slot[slot.index()].as_deref_mut();
         sink.expect("the slot has a sink")
     }
@@ -102,9 +102,9 @@ impl Sinks {
 impl Outboxes {
     /// Redirects a slot's messages into a sink. Its outbox must be open and empty.
     pub fn open_sink(&mut self, slot: Slot) {
-        let outbox = &mut self.boxes[slot.index()];
+        let outbox = &mut self.slots[slot.index()];
         assert_eq!(outbox.pending, 0, "nothing was said to slot {slot}");
-        outbox.accepts = false;
+        outbox.is_accepting = false;
         outbox.dialect = Dialect::Internal;
         let sinks = &mut self.sinks.by_slot;
         if sinks.len() <= slot.index() {
@@ -121,33 +121,39 @@ impl Outboxes {
 
     /// Queues a message in a sink. Returns whether the sink accepted it.
     #[inline]
-    pub(in crate::router) fn deliver_to_sink(&mut self, slot: Slot, message: Incoming<'_>) -> bool {
-        let sink = self.sinks.of(slot);
+    pub(in crate::router) fn deliver_to_sink(
+        &mut self,
+        slot: Slot,
+        message: IncomingMessage<'_>,
+    ) -> bool {
+        let sink = self.sinks.get_mut(slot);
         if !sink.gates.is_empty()
-            && let Some(has_copy) = move_gate::keeps_out(&sink.gates, message.key, self.source)
+            && let Some(has_copy) =
+                move_gate::check_gates(&sink.gates, message.key, self.source_shard)
         {
             return has_copy;
         }
-        let before = sink.pending;
+        let pending_before = sink.pending_bytes;
         let sender = message.sender;
-        if before > 2 * BYTES_MAX {
+        if pending_before > 2 * BYTES_MAX {
             return false;
         }
-        let is_refused = before > BYTES_MAX && !has_reply_in_payload(message.subject);
-        let bytes = self.sinks.open_batch(slot).push(message, is_refused);
+        let is_rejected = pending_before > BYTES_MAX && !has_reply_in_payload(message.subject);
+        let bytes = self.sinks.open_batch(slot).push(message, is_rejected);
         self.record_sink_arrivals(slot, sender, 1, bytes);
         true
     }
 
     /// Whether the slot has a sink that can accept any publish batch in full.
     #[inline]
-    pub(in crate::router) fn takes_publish_batch(&self, slot: Slot) -> bool {
+    pub(in crate::router) fn accepts_publish_batch(&self, slot: Slot) -> bool {
         // Including its entries, a batch of minimal messages takes several times its wire size.
-        let has_room = |sink: &Sink| sink.pending + 4 * PUBLISH_BATCH_BYTES_MAX <= BYTES_MAX;
-        (self.sinks.get(slot)).is_some_and(|sink| sink.gates.is_empty() && has_room(sink))
+        let has_capacity =
+            |sink: &Sink| sink.pending_bytes + 4 * PUBLISH_BATCH_BYTES_MAX <= BYTES_MAX;
+        (self.sinks.get(slot)).is_some_and(|sink| sink.gates.is_empty() && has_capacity(sink))
     }
 
-    /// Queues messages for the subscription `key`. [`Outboxes::takes_publish_batch`] must be true
+    /// Queues messages for the subscription `key`. [`Outboxes::accepts_publish_batch`] must be true
     /// for the slot.
     pub(in crate::router) fn deliver_publish_batch_to_sink(
         &mut self,
@@ -157,36 +163,36 @@ impl Outboxes {
         batch: PublishBatch<'_>,
     ) {
         let bytes = self.sinks.open_batch(slot).extend(key, sender, batch);
-        self.record_sink_arrivals(slot, sender, batch.places.len(), bytes);
+        self.record_sink_arrivals(slot, sender, batch.offset_table.len(), bytes);
     }
 
     /// Accounts for messages queued in a sink, and schedules its session.
     #[inline]
     fn record_sink_arrivals(&mut self, slot: Slot, sender: Sender, count: usize, bytes: usize) {
-        self.sinks.arrived += count as u64;
+        self.sinks.received += count as u64;
         let Sinks {
             by_slot, unread, ..
         } = &mut self.sinks;
         let sink = by_slot[slot.index()].as_deref_mut();
         let sink = sink.expect("the slot has a sink");
-        let before = sink.pending;
-        sink.pending += bytes;
-        sink.arrived += count as u64;
-        sink.credit += 2 * (count * price::STORED + bytes / price::COPIED);
-        if !std::mem::replace(&mut sink.is_announced, true) {
+        let pending_before = sink.pending_bytes;
+        sink.pending_bytes += bytes;
+        sink.received += count as u64;
+        sink.credit += 2 * (count * price::STORE_MESSAGE + bytes / price::COPIED_BYTES_PER_STEP);
+        if !std::mem::replace(&mut sink.is_notified, true) {
             unread.push(slot);
         }
-        if sink.pending >= BATCH_BYTES && !std::mem::replace(&mut sink.is_heavy, true) {
-            self.waiting.heavy.push(slot);
+        if sink.pending_bytes >= BATCH_BYTES && !std::mem::replace(&mut sink.is_heavy, true) {
+            self.work_lists.heavy.push(slot);
         }
-        if before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
+        if pending_before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
             self.pause(sender, Pause::Long);
         }
     }
 
     /// The total number of messages that this shard's sinks have received.
-    pub fn arrived_at_sinks(&self) -> u64 {
-        self.sinks.arrived
+    pub fn total_sink_messages(&self) -> u64 {
+        self.sinks.received
     }
 
     /// Takes a slot whose sink has new messages. Its session must keep reading, without further
@@ -204,24 +210,24 @@ impl Outboxes {
     /// Takes the budget steps that a sink's session may spend immediately, once the sink holds a
     /// full batch. The steps are charged to the work that filled the sink.
     pub fn take_credit(&mut self, slot: Slot) -> u32 {
-        let sink = self.sinks.of(slot);
+        let sink = self.sinks.get_mut(slot);
         sink.is_heavy = false;
         u32::try_from(std::mem::take(&mut sink.credit)).unwrap_or(u32::MAX)
     }
 
     /// The total number of messages that a sink has received.
-    pub fn arrived_at_sink(&self, slot: Slot) -> u64 {
-        self.sinks.get(slot).map_or(0, |sink| sink.arrived)
+    pub fn sink_message_count(&self, slot: Slot) -> u64 {
+        self.sinks.get(slot).map_or(0, |sink| sink.received)
     }
 
     /// Takes a sink's oldest batch. The session must return it through [`Outboxes::finish_reading`]
     /// before taking another.
     pub fn take_from_sink(&mut self, slot: Slot) -> Option<SinkBatch> {
-        let sink = self.sinks.of(slot);
+        let sink = self.sinks.get_mut(slot);
         let batch = sink.batches.pop_front();
         if batch.is_none() {
-            assert_eq!(sink.pending, 0, "pending bytes are in a batch");
-            sink.is_announced = false;
+            assert_eq!(sink.pending_bytes, 0, "pending bytes are in a batch");
+            sink.is_notified = false;
             sink.credit = 0;
         }
         batch
@@ -229,9 +235,9 @@ impl Outboxes {
 
     /// Returns a batch that the session has fully read.
     pub fn finish_reading(&mut self, slot: Slot, mut batch: SinkBatch) {
-        let sink = self.sinks.of(slot);
-        sink.pending -= batch.bytes();
-        if sink.pending <= OUTBOX_SHARE_BYTES / 2 {
+        let sink = self.sinks.get_mut(slot);
+        sink.pending_bytes -= batch.bytes();
+        if sink.pending_bytes <= OUTBOX_SHARE_BYTES / 2 {
             sink.feeders.release_all(|sender| self.resumes.push(sender));
         }
         if self.sinks.spare.len() < SPARE_MAX && batch.clear() {
@@ -243,15 +249,15 @@ impl Outboxes {
 /// Parses a sink subscription's key from its SID, which is the key in decimal.
 #[inline]
 pub(in crate::router) fn sink_key(sid: &[u8]) -> u64 {
-    let add = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
-    sid.iter().fold(0, add)
+    let add_digit = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
+    sid.iter().fold(0, add_digit)
 }
 
 /// Whether a message wraps a client's request in a server's request. The client's reply subject is
 /// then in the payload, so an error could not reach the client.
 #[cold]
 fn has_reply_in_payload(subject: &[u8]) -> bool {
-    orphans::is_for_leader(orphans::original(subject).unwrap_or(subject))
+    orphans::is_for_leader(orphans::original_subject(subject).unwrap_or(subject))
 }
 
 #[cfg(test)]

@@ -15,13 +15,13 @@ use trunkline_base::ids::{ShardId, ShardSet, Slot};
 #[derive(Debug)]
 pub struct SinkGate {
     /// An identifier chosen by the session.
-    pub name: u64,
+    pub id: u64,
     /// The keys of the gated subscriptions.
     pub keys: Vec<u64>,
     /// The subset of `keys` that are queue group members.
-    pub members: Vec<u64>,
+    pub queue_member_keys: Vec<u64>,
     /// The source shards whose messages pass the gate.
-    pub lets_in: ShardSet,
+    pub admitted: ShardSet,
 }
 
 /// Returns `None` if the subscription `key` accepts a message from `source`.
@@ -29,33 +29,35 @@ pub struct SinkGate {
 /// means that the counterpart gets its own copy. `Some(false)` means that the queue group must
 /// redirect this one.
 #[cold]
-pub(super) fn keeps_out(gates: &[SinkGate], key: u64, source: ShardId) -> Option<bool> {
-    let mut closed = gates.iter().filter(|gate| !gate.lets_in.contains(source));
+pub(super) fn check_gates(gates: &[SinkGate], key: u64, source: ShardId) -> Option<bool> {
+    let mut closed = gates.iter().filter(|gate| !gate.admitted.contains(source));
     let gate = closed.find(|gate| gate.keys.contains(&key))?;
-    Some(!gate.members.contains(&key))
+    Some(!gate.queue_member_keys.contains(&key))
 }
 
 impl Outboxes {
     pub fn add_sink_gate(&mut self, slot: Slot, gate: SinkGate) {
-        let gates = &mut self.sinks.of(slot).gates;
-        let is_new = gates.iter().all(|other| other.name != gate.name);
+        let gates = &mut self.sinks.get_mut(slot).gates;
+        let is_new = gates.iter().all(|other| other.id != gate.id);
         assert!(is_new, "a stream has two gates on one shard");
         gates.push(gate);
     }
 
     /// The set of shards that a gate admits, for modification.
-    pub fn sink_gate(&mut self, slot: Slot, name: u64) -> &mut ShardSet {
-        let mut gates = self.sinks.of(slot).gates.iter_mut();
-        let gate = gates.find(|gate| gate.name == name);
-        &mut gate.expect("a gate exists until its migration ends").lets_in
+    pub fn sink_gate(&mut self, slot: Slot, id: u64) -> &mut ShardSet {
+        let mut gates = self.sinks.get_mut(slot).gates.iter_mut();
+        let gate = gates.find(|gate| gate.id == id);
+        &mut gate
+            .expect("a gate exists until its migration ends")
+            .admitted
     }
 
-    pub fn remove_sink_gate(&mut self, slot: Slot, name: u64) {
-        self.sinks.of(slot).gates.retain(|gate| gate.name != name);
+    pub fn remove_sink_gate(&mut self, slot: Slot, id: u64) {
+        self.sinks.get_mut(slot).gates.retain(|gate| gate.id != id);
     }
 
-    /// Applies [`keeps_out`] to the current message and one of a sink's subscriptions.
-    pub(in crate::router) fn sink_keeps_out(&self, slot: Slot, key: u64) -> Option<bool> {
-        keeps_out(&self.sinks.get(slot)?.gates, key, self.source)
+    /// Applies [`check_gates`] to the current message and one of a sink's subscriptions.
+    pub(in crate::router) fn check_sink_gates(&self, slot: Slot, key: u64) -> Option<bool> {
+        check_gates(&self.sinks.get(slot)?.gates, key, self.source_shard)
     }
 }

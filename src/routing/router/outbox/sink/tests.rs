@@ -11,7 +11,10 @@ const HEADERS: &[u8] = b"NATS/1.0\r\nA: b\r\n\r\n";
 
 fn connection(slot: u32) -> ConnectionId {
     let slot = Slot(slot);
-    ConnectionId { slot, reuse: 0 }
+    ConnectionId {
+        slot,
+        generation: 0,
+    }
 }
 
 fn client(slot: u32) -> Sender {
@@ -21,7 +24,7 @@ fn client(slot: u32) -> Sender {
 fn opened() -> Outboxes {
     let mut outboxes = Outboxes::new(OutboxLimits {
         pending: 64 << 20,
-        stall: true,
+        may_stall_publishers: true,
     });
     outboxes.open(SLOT);
     outboxes.open_sink(SLOT);
@@ -33,7 +36,7 @@ fn deliver(outboxes: &mut Outboxes, sender: Sender, parts: [&[u8]; 3], is_shared
     let mut tail = Vec::new();
     let message = Message::write(b"routed", parts[0], parts[1], parts[2], &mut tail);
     let shared = is_shared.then(|| Bytes::copy_from_slice(message.tail));
-    let incoming = Incoming {
+    let incoming = IncomingMessage {
         key: 7,
         subject: b"seen",
         message: &message,
@@ -69,7 +72,7 @@ fn messages_come_out_with_their_parts_and_in_order() {
         for parts in all {
             assert!(deliver(&mut outboxes, client(1), parts, is_shared));
         }
-        assert_eq!(outboxes.arrived_at_sink(SLOT), 5);
+        assert_eq!(outboxes.sink_message_count(SLOT), 5);
         assert_eq!(outboxes.next_unread(), Some(SLOT));
         assert_eq!(outboxes.next_unread(), None);
         let mut expected = all.iter();
@@ -77,7 +80,7 @@ fn messages_come_out_with_their_parts_and_in_order() {
             let parts = [one.reply, one.headers, one.payload];
             assert_eq!(Some(&parts), expected.next());
             assert_eq!((one.key, one.subject), (7, &b"seen"[..]));
-            assert_eq!((one.sender, one.is_refused), (client(1), false));
+            assert_eq!((one.sender, one.is_rejected), (client(1), false));
         });
         assert_eq!(expected.next(), None);
     }
@@ -106,22 +109,22 @@ fn a_full_sink_keeps_what_an_error_needs() {
     let link = Sender::link(ShardId(0), connection(3));
     deliver(&mut outboxes, link, [b"", b"", &vec![0; BYTES_MAX]], true);
     let reply = vec![b'r'; 4000];
-    let mut refused = 0;
+    let mut rejected = 0;
     while deliver(&mut outboxes, link, [&reply, HEADERS, b"hi"], true) {
-        refused += 1;
-        assert!(refused * reply.len() <= BYTES_MAX);
+        rejected += 1;
+        assert!(rejected * reply.len() <= BYTES_MAX);
     }
-    assert!(refused > 0);
+    assert!(rejected > 0);
     read_all(&mut outboxes, |one| {
-        if one.is_refused {
+        if one.is_rejected {
             assert_eq!(
                 [one.reply, one.headers, one.payload],
                 [&reply[..], b"", b""]
             );
-            refused -= 1;
+            rejected -= 1;
         }
     });
-    assert_eq!(refused, 0);
+    assert_eq!(rejected, 0);
     assert!(deliver(&mut outboxes, link, [b"", b"", b"hi"], false));
 }
 
@@ -141,13 +144,13 @@ fn feeders_go_on_in_turn() {
 
 #[test]
 fn a_closed_gate_refuses_the_message_of_a_queue_group() {
-    for (members, has_copy) in [(vec![], true), (vec![7], false)] {
+    for (queue_member_keys, has_copy) in [(vec![], true), (vec![7], false)] {
         let mut outboxes = opened();
         let gate = SinkGate {
-            name: 1,
+            id: 1,
             keys: vec![7],
-            members,
-            lets_in: trunkline_base::ids::ShardSet::EMPTY,
+            queue_member_keys,
+            admitted: trunkline_base::ids::ShardSet::EMPTY,
         };
         outboxes.add_sink_gate(SLOT, gate);
         let is_taken = deliver(&mut outboxes, client(1), [b"reply", b"", b"get"], false);

@@ -9,11 +9,11 @@
 //! request on a channel.
 
 use super::cut_off;
-use super::uplink::{BEATS_EVERY_BYTES, StoreChannel, Uplink};
+use super::uplink::{HEARTBEAT_INTERVAL_BYTES, StoreChannel, Uplink};
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
-use crate::session::jetstream::{NOWHERE, NUMBER};
-use crate::session::role::{Context, Ending, Handled, Role};
+use crate::session::jetstream::{INTERNAL_CLIENT_NUMBER, UNSPECIFIED_ADDRESS};
+use crate::session::role::{CloseInfo, Context, Handled, Role};
 use crate::session::settings::Settings;
 use crate::session::subscriptions::{Subscribe, Subscriptions};
 use serde_json::Value;
@@ -25,55 +25,55 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
 use trunkline_mqtt::channel::{
-    Frame, Kind, agent_subject, answers_subject, store_of_generation, subject_of_store,
+    Frame, FrameKind, agent_subject, api_reply_subject, indexed_store_subject, store_of_generation,
 };
-use trunkline_mqtt::layout::{each, stream_of};
-use trunkline_mqtt::lease::CUT_OFF_SILENCE_MIN;
+use trunkline_mqtt::indexed_stream_config;
+use trunkline_mqtt::layout::{store_indexes, stream_name};
+use trunkline_mqtt::lease::PARTITION_TIMEOUT;
 use trunkline_mqtt::records::{Layout, Notice, Request};
-use trunkline_mqtt::stream_config_of;
 use trunkline_protocols::protocol::message::Message;
-use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
+use trunkline_routing::interest::{CacheHint, Scope, SubscriptionId};
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Origin, Publisher, Router, Sender, Unwatched};
 
-const BEAT_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum and maximum of the exponential backoff between attempts to open a channel.
-const OPEN_EVERY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
-const CREATE_EVERY: Duration = Duration::from_secs(1);
+const OPEN_BACKOFF: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+const CREATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle timeout of an agent without connections.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle timeout if the server can be cut off from the store, so that the agent keeps its copy of
 /// the store's topic filters for longer.
-const IDLE_MAX_BEHIND_LINK: Duration = Duration::from_secs(3600);
+const REMOTE_STORE_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// JetStream's code for a stream that exists with another configuration.
 const NAME_IN_USE: u64 = 10_058;
 /// JetStream's code while it has no leader.
 const NOT_AVAILABLE: u64 = 10_008;
 
 /// The reason that is logged until JetStream responds to the request to create the stream.
-const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
+const NO_RESPONSE_REASON: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
     leaf node's link that is down, or lacks js_domain or default_js_domain";
 
 /// The subscription IDs of the agent's subscriptions.
-const FRAMES: u64 = 1;
-const ANSWERS: u64 = 2;
-const NOTICES: u64 = 3;
-const OWN_NOTICES: u64 = 4;
+const FRAMES_SID: u64 = 1;
+const RESPONSES_SID: u64 = 2;
+const NOTICES_SID: u64 = 3;
+const DIRECT_NOTICES_SID: u64 = 4;
 
 #[derive(Debug)]
 pub struct Agent {
     endpoint: Endpoint,
     account: AccountId,
     subscriptions: Subscriptions,
-    /// The earliest [`StoreChannel::next_at`].
-    next_at: Now,
-    used_at: Now,
+    /// The earliest [`StoreChannel::next_tick_at`].
+    next_tick_at: Now,
+    last_used_at: Now,
     ticked_at: Now,
 }
 
 /// Returns a nonzero random number.
-pub(in crate::session) fn draw(router: &mut Router) -> u64 {
-    u64::from(router.draw(u32::MAX)) << 32 | u64::from(router.draw(u32::MAX) + 1)
+pub(in crate::session) fn random_id(router: &mut Router) -> u64 {
+    u64::from(router.random_below(u32::MAX)) << 32 | u64::from(router.random_below(u32::MAX) + 1)
 }
 
 /// Publishes to a private subject of session stores or agents. Returns whether there appears to be
@@ -81,19 +81,19 @@ pub(in crate::session) fn draw(router: &mut Router) -> u64 {
 pub(super) fn publish_privately(
     (account, subject): (AccountId, &[u8]),
     payload: &[u8],
-    memo: &mut Memo,
+    match_cache: &mut CacheHint,
     router: &mut Router,
 ) -> bool {
     let mut tail = Vec::with_capacity(payload.len() + 16);
     let message = Message::write(subject, b"", b"", payload, &mut tail);
-    router.charge(price::STORED + payload.len() / price::COPIED);
+    router.charge(price::STORE_MESSAGE + payload.len() / price::COPIED_BYTES_PER_STEP);
     let publisher = Publisher {
         sender: Sender::server(router.lanes.shard()),
         scope: Scope::published(account),
         echo: true,
-        memo,
+        hint: match_cache,
     };
-    router.publish_here(publisher, message, None, Unwatched)
+    router.publish_in_account(publisher, message, None, Unwatched)
 }
 
 impl Agent {
@@ -104,21 +104,30 @@ impl Agent {
         context: &mut Context<'_>,
     ) -> Agent {
         context.router.outboxes.open_sink(id.slot);
-        let number = draw(context.router);
+        let agent_id = random_id(context.router);
         let now = context.now;
-        context.requests.uplinks.of(account).store(0).channel.agent = number;
+        context
+            .requests
+            .uplinks
+            .get_or_create(account)
+            .store(0)
+            .channel
+            .agent = agent_id;
         let mut subscriptions = Subscriptions::new();
-        let own = [
-            (FRAMES, agent_subject(number)),
-            (ANSWERS, answers_subject(number)),
+        let subjects = [
+            (FRAMES_SID, agent_subject(agent_id)),
+            (RESPONSES_SID, api_reply_subject(agent_id)),
         ];
         let notices = cut_off::can_be_cut_off(account, context).then(|| {
             [
-                (NOTICES, cut_off::subject_of_notices(account, context)),
-                (OWN_NOTICES, cut_off::subject_of_own_notices(number)),
+                (NOTICES_SID, cut_off::notices_subject(account, context)),
+                (
+                    DIRECT_NOTICES_SID,
+                    cut_off::direct_notices_subject(agent_id),
+                ),
             ]
         });
-        for (key, subject) in own.into_iter().chain(notices.into_iter().flatten()) {
+        for (key, subject) in subjects.into_iter().chain(notices.into_iter().flatten()) {
             let sid = key.to_string();
             let subscribe = Subscribe {
                 subject: subject.as_bytes(),
@@ -129,41 +138,46 @@ impl Agent {
             added.expect("no limit applies to a literal subject");
         }
         Agent {
-            endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), now),
+            endpoint: Endpoint::new(
+                id,
+                INTERNAL_CLIENT_NUMBER,
+                PeerAddress::Network(UNSPECIFIED_ADDRESS),
+                now,
+            ),
             account,
             subscriptions,
-            next_at: now,
-            used_at: now,
+            next_tick_at: now,
+            last_used_at: now,
             ticked_at: now,
         }
     }
 
     fn uplink<'a>(&self, context: &'a mut Context<'_>) -> &'a mut Uplink {
-        context.requests.uplinks.of(self.account)
+        context.requests.uplinks.get_or_create(self.account)
     }
 
     /// Sends the queued requests, and resumes throttled connections.
     pub fn send(&mut self, context: &mut Context<'_>) {
-        let uplink = context.requests.uplinks.of(self.account);
+        let uplink = context.requests.uplinks.get_or_create(self.account);
         if !uplink.is_congested() {
             let outboxes = &mut context.router.outboxes;
             uplink
-                .held
+                .throttled
                 .drain(..)
-                .for_each(|one| outboxes.pause(one, Pause::Lifted));
+                .for_each(|sender| outboxes.pause(sender, Pause::Unthrottled));
         }
         if uplink.lease.owes_confirmation() {
             uplink.renew_lease(context.now);
         }
         let is_cut_off = uplink.outage.is_cut_off;
-        for index in each(uplink.layout.all()) {
+        for index in store_indexes(uplink.layout.all_stores()) {
             let store = self.uplink(context).store(index);
-            if store.is_open && store.channel.has_news() {
+            if store.is_open && store.channel.needs_flush() {
                 // The response to a heartbeat confirms a leave request.
                 let kind = if store.leave_requests.is_empty() {
-                    Kind::Data
+                    FrameKind::Data
                 } else {
-                    Kind::Beat
+                    FrameKind::Heartbeat
                 };
                 self.flush(index, kind, context);
             } else if is_cut_off && !store.is_open {
@@ -172,117 +186,128 @@ impl Agent {
         }
     }
 
-    fn flush(&mut self, index: u8, kind: Kind, context: &mut Context<'_>) {
-        let has_links = context.settings.options.has_peers();
-        let uplink = context.requests.uplinks.of(self.account);
+    fn flush(&mut self, index: u8, kind: FrameKind, context: &mut Context<'_>) {
+        let has_peers = context.settings.options.has_peers();
+        let uplink = context.requests.uplinks.get_or_create(self.account);
         // A long flush to one store is interleaved with heartbeats to the others.
-        let beats = if has_links {
+        let heartbeats = if has_peers {
             uplink.heartbeats_for_other_stores(index)
         } else {
             Vec::new()
         };
         let store = uplink.store(index);
-        let to = (self.account, store.subject.as_bytes());
-        let mut is_heard = true;
+        let target = (self.account, store.subject.as_bytes());
+        let mut has_subscriber = true;
         let send = |frame: &[u8]| {
-            is_heard &= publish_privately(to, frame, &mut store.memo, context.router);
-            store.sent_since_beats += frame.len() as u64;
-            if store.sent_since_beats >= BEATS_EVERY_BYTES && !beats.is_empty() {
-                store.sent_since_beats = 0;
-                for (subject, beat) in &beats {
-                    let to = (self.account, subject.as_bytes());
-                    publish_privately(to, beat, &mut Memo::default(), context.router);
+            has_subscriber &=
+                publish_privately(target, frame, &mut store.match_cache, context.router);
+            store.bytes_since_heartbeats += frame.len() as u64;
+            if store.bytes_since_heartbeats >= HEARTBEAT_INTERVAL_BYTES && !heartbeats.is_empty() {
+                store.bytes_since_heartbeats = 0;
+                for (subject, heartbeat) in &heartbeats {
+                    let target = (self.account, subject.as_bytes());
+                    publish_privately(target, heartbeat, &mut CacheHint::default(), context.router);
                 }
             }
         };
         store
             .channel
             .flush(kind, context.settings.payload_max, send);
-        if !is_heard {
+        if !has_subscriber {
             self.reset(index, context);
         }
     }
 
     /// Publishes a control frame, which carries no channel data. Returns whether the session store
     /// appears to be subscribed.
-    fn signal(&self, index: u8, frame: &[u8], context: &mut Context<'_>) -> bool {
-        let store = context.requests.uplinks.of(self.account).store(index);
+    fn send_control_frame(&self, index: u8, frame: &[u8], context: &mut Context<'_>) -> bool {
+        let store = context
+            .requests
+            .uplinks
+            .get_or_create(self.account)
+            .store(index);
         if store.subject.is_empty() {
             let name = context.settings.accounts.name(self.account);
-            store.subject = subject_of_store(context.settings.options.mqtt_domain(name), index);
+            store.subject =
+                indexed_store_subject(context.settings.options.mqtt_domain(name), index);
         }
-        let to = (self.account, store.subject.as_bytes());
-        publish_privately(to, frame, &mut store.memo, context.router)
+        let target = (self.account, store.subject.as_bytes());
+        publish_privately(target, frame, &mut store.match_cache, context.router)
     }
 
     /// Asks the first store to grow the number of stores to the configured one.
-    fn wish(&self, context: &mut Context<'_>) {
-        let wanted = wanted_stores(context);
+    fn request_more_stores(&self, context: &mut Context<'_>) {
+        let configured = configured_store_count(context);
         let uplink = self.uplink(context);
-        if wanted > uplink.layout.count {
-            let frame = uplink.store(0).channel.signal_with(Kind::Wish, &wanted);
-            self.signal(0, &frame, context);
+        if configured > uplink.layout.count {
+            let frame = uplink
+                .store(0)
+                .channel
+                .control_frame_with(FrameKind::SpreadRequest, &configured);
+            self.send_control_frame(0, &frame, context);
         }
     }
 
     #[cold]
     fn reset(&mut self, index: u8, context: &mut Context<'_>) {
-        context.requests.uplinks.touch(self.account).reset(index);
+        context.requests.uplinks.schedule(self.account).reset(index);
         self.tick_soon(context);
     }
 
     fn tick_soon(&mut self, context: &mut Context<'_>) {
-        self.next_at = context.now;
+        self.next_tick_at = context.now;
         context.requests.changed.push(self.endpoint.id);
     }
 
     fn try_to_open(&mut self, index: u8, context: &mut Context<'_>) {
         if index == 0 {
-            self.wish(context);
+            self.request_more_stores(context);
         }
         let now = context.now;
         let uplink = self.uplink(context);
         let layout = uplink.layout;
-        let number = uplink.number();
+        let agent_id = uplink.agent_id();
         // Only the first store knows whether the account still has the others.
         let may_create = index == 0 || uplink.store(0).is_open;
-        let lacks_filters = index == 0 && !uplink.lease.knows_filters();
+        let lacks_filters = index == 0 && !uplink.lease.has_filters();
         let store = uplink.store(index);
-        store.pause = (store.pause * 2).clamp(OPEN_EVERY[0], OPEN_EVERY[1]);
-        store.next_at = now.after(store.pause);
-        let is_late = store.pause == OPEN_EVERY[1];
+        store.backoff = (store.backoff * 2).clamp(OPEN_BACKOFF[0], OPEN_BACKOFF[1]);
+        store.next_tick_at = now.after(store.backoff);
+        let is_backoff_maxed = store.backoff == OPEN_BACKOFF[1];
         let frame = if layout.is_spread() {
-            store.channel.signal_with(Kind::OpenSpread, &layout)
+            store
+                .channel
+                .control_frame_with(FrameKind::OpenSpread, &layout)
         } else {
-            store.channel.signal(Kind::Open)
+            store.channel.control_frame(FrameKind::Open)
         };
-        let is_heard = self.signal(index, &frame, context);
+        let has_subscriber = self.send_control_frame(index, &frame, context);
         let store = self.uplink(context).store(index);
-        if may_create && store.may_create_at <= now && (!is_heard || is_late) {
-            store.may_create_at = now.after(CREATE_EVERY);
-            self.create_stream(index, &answers_subject(number), context);
+        if may_create && store.may_create_at <= now && (!has_subscriber || is_backoff_maxed) {
+            store.may_create_at = now.after(CREATE_RETRY_INTERVAL);
+            self.create_stream(index, &api_reply_subject(agent_id), context);
         }
-        if is_late && lacks_filters && cut_off::can_be_cut_off(self.account, context) {
+        if is_backoff_maxed && lacks_filters && cut_off::can_be_cut_off(self.account, context) {
             cut_off::announce(
                 self.account,
-                &Notice::LacksFilters { agent: number },
+                &Notice::LacksFilters { agent: agent_id },
                 context,
             );
         }
     }
 
     fn create_stream(&self, index: u8, reply: &str, context: &mut Context<'_>) {
-        let trouble = &mut self.uplink(context).trouble;
-        if trouble.is_empty() {
-            UNANSWERED.clone_into(trouble);
+        let last_error = &mut self.uplink(context).last_error;
+        if last_error.is_empty() {
+            NO_RESPONSE_REASON.clone_into(last_error);
         }
         let options = &context.settings.options;
-        let stream = stream_of(index);
+        let stream = stream_name(index);
         let subject = match options.mqtt_domain(context.settings.accounts.name(self.account)) {
             "" => format!("$JS.API.STREAM.CREATE.{stream}"),
             domain => format!("$JS.{domain}.API.STREAM.CREATE.{stream}"),
         };
-        let config = stream_config_of(index, options.mqtt_replicas());
+        let config = indexed_stream_config(index, options.mqtt_replicas());
         let body = config.to_string();
         let mut tail = Vec::new();
         let request = Message::write(
@@ -297,27 +322,29 @@ impl Agent {
             .publish_as_server(context.router, self.account, &request);
     }
 
-    fn hear_answer(&self, payload: &[u8], context: &mut Context<'_>) {
-        let answer: Value = serde_json::from_slice(payload).unwrap_or_default();
-        let error = Some(&answer["error"]).filter(|error| error["err_code"] != NAME_IN_USE);
-        let why = error
+    fn handle_api_response(&self, payload: &[u8], context: &mut Context<'_>) {
+        let response: Value = serde_json::from_slice(payload).unwrap_or_default();
+        let error = Some(&response["error"]).filter(|error| error["err_code"] != NAME_IN_USE);
+        let description = error
             .and_then(|error| error["description"].as_str())
             .unwrap_or_default();
-        let uplink = context.requests.uplinks.touch(self.account);
-        uplink.trouble = format!("{why:.200}");
-        let is_refusal = !why.is_empty() && answer["error"]["err_code"] != NOT_AVAILABLE;
-        uplink.refusals = if is_refusal && !uplink.is_open() {
-            uplink.refusals.saturating_add(1)
+        let uplink = context.requests.uplinks.schedule(self.account);
+        uplink.last_error = format!("{description:.200}");
+        let is_rejection =
+            !description.is_empty() && response["error"]["err_code"] != NOT_AVAILABLE;
+        uplink.create_rejections = if is_rejection && !uplink.is_open() {
+            uplink.create_rejections.saturating_add(1)
         } else {
             0
         };
-        if uplink.is_refused() {
-            uplink.renews_from.get_or_insert(Slot(0));
+        if uplink.is_stream_rejected() {
+            uplink.notify_cursor.get_or_insert(Slot(0));
         }
-        if !why.is_empty() {
+        if !description.is_empty() {
             let account = context.settings.accounts.name(self.account);
-            let text =
-                format!("Could not create the MQTT stream of account {account:?}: {why:.200}");
+            let text = format!(
+                "Could not create the MQTT stream of account {account:?}: {description:.200}"
+            );
             context
                 .log
                 .add_rate_limited(context.now, Level::Error, &text, text.clone());
@@ -326,7 +353,7 @@ impl Agent {
 
     fn handle_store_frame(&mut self, frame: &Frame<'_>, context: &mut Context<'_>) {
         let index = store_of_generation(frame.generation);
-        let uplink = context.requests.uplinks.touch(self.account);
+        let uplink = context.requests.uplinks.schedule(self.account);
         let store = uplink.stores.get_mut(usize::from(index));
         let Some(store) = store.filter(|it| it.channel.generation == frame.generation) else {
             return;
@@ -334,12 +361,12 @@ impl Agent {
         store.silence = Duration::ZERO;
         store.leave_requests_seen = 0;
         if uplink.outage.is_cut_off {
-            uplink.outage.is_cut_off = uplink.longest_silence() >= CUT_OFF_SILENCE_MIN;
+            uplink.outage.is_cut_off = uplink.longest_silence() >= PARTITION_TIMEOUT;
         }
         if frame.is_large() {
             uplink.credit_large_frame(context.now);
         }
-        if frame.kind == Kind::Layout {
+        if frame.kind == FrameKind::Layout {
             return self.handle_layout(frame.record(), context);
         } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
             // Cleared again if this frame contains the store's welcome (its first event, which
@@ -347,29 +374,29 @@ impl Agent {
             uplink.outage.has_old_store = true;
         }
         let store = uplink.store(index);
-        if frame.kind == Kind::Reset || !store.channel.receive(frame) {
+        if frame.kind == FrameKind::Reset || !store.channel.receive(frame) {
             return self.reset(index, context);
         }
-        store.has_news = true;
-        store.heard_at = context.now;
-        store.excused = 0;
+        store.has_events = true;
+        store.received_at = context.now;
+        store.credited_frames = 0;
         let confirmed = store.channel.confirmed();
-        let done = store
+        let confirmed_count = store
             .leave_requests
             .partition_point(|(end, _)| *end <= confirmed);
-        store.leave_requests.drain(..done);
+        store.leave_requests.drain(..confirmed_count);
         if !std::mem::replace(&mut store.is_open, true) {
             // The store sends its welcome in response to the first heartbeat.
-            store.next_at = context.now;
+            store.next_tick_at = context.now;
             let name = context.settings.accounts.name(self.account);
             if !context.settings.options.can_lose_mqtt_session_store(name) {
                 store.channel.push(&Request::PassBarrier {});
             }
             if uplink.is_open() {
-                uplink.refusals = 0;
-                uplink.trouble.clear();
+                uplink.create_rejections = 0;
+                uplink.last_error.clear();
                 // Clean sessions may have deferred their claims.
-                uplink.visit_connections();
+                uplink.notify_connections();
             }
             self.tick_soon(context);
         }
@@ -380,8 +407,11 @@ impl Agent {
     #[cold]
     fn handle_layout(&mut self, layout: Option<Layout>, context: &mut Context<'_>) {
         let uplink = self.uplink(context);
-        let is_news = |it: &Layout| it.is_valid() && *it != uplink.layout;
-        let Some(layout) = layout.filter(is_news).filter(|_| !uplink.stores[0].is_open) else {
+        let is_new_layout = |it: &Layout| it.is_valid() && *it != uplink.layout;
+        let Some(layout) = layout
+            .filter(is_new_layout)
+            .filter(|_| !uplink.stores[0].is_open)
+        else {
             return;
         };
         let bytes = uplink.change_layout(layout);
@@ -389,9 +419,9 @@ impl Agent {
         uplink.outage.has_old_store = false;
         context
             .router
-            .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / price::COPIED);
+            .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / price::COPIED_BYTES_PER_STEP);
         self.tick_soon(context);
-        if (1..layout.count).contains(&wanted_stores(context)) {
+        if (1..layout.count).contains(&configured_store_count(context)) {
             let text = format!(
                 "Account {:?} keeps its {} MQTT session stores: session_stores cannot be lowered",
                 context.settings.accounts.name(self.account),
@@ -408,31 +438,31 @@ impl Agent {
         let uplink = self.uplink(context);
         let StoreChannel {
             is_open,
-            heard_at,
-            next_at,
+            received_at,
+            next_tick_at,
             ..
         } = *uplink.store(index);
-        if next_at > now {
+        if next_tick_at > now {
             // The timer fired for another store.
         } else if !is_open {
             self.try_to_open(index, context);
             cut_off::check_store_timeout(self.account, timeout, context);
-        } else if now.since(heard_at) > BEAT_EVERY + timeout {
+        } else if now.since(received_at) > HEARTBEAT_INTERVAL + timeout {
             self.reset(index, context);
         } else {
-            uplink.store(index).next_at = now.after(BEAT_EVERY);
+            uplink.store(index).next_tick_at = now.after(HEARTBEAT_INTERVAL);
             if index == 0 {
-                if uplink.lease.is_offered() && uplink.connections > 0 {
+                if uplink.lease.is_offered() && uplink.connection_count > 0 {
                     uplink.renew_lease(now);
                 }
-                self.wish(context);
+                self.request_more_stores(context);
             }
-            self.flush(index, Kind::Beat, context);
+            self.flush(index, FrameKind::Heartbeat, context);
         }
     }
 }
 
-fn wanted_stores(context: &Context<'_>) -> u8 {
+fn configured_store_count(context: &Context<'_>) -> u8 {
     (context.settings.options.mqtt.as_ref()).map_or(0, |mqtt| mqtt.session_stores)
 }
 
@@ -463,17 +493,19 @@ impl Role for Agent {
 
     /// Drains the session store's frames from the sink. The channel's flow control bounds this
     /// work.
-    fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
+    fn handle_sink_ready(&mut self, context: &mut Context<'_>) -> Handled {
         let slot = self.endpoint.id.slot;
         while let Some(batch) = context.router.outboxes.take_from_sink(slot) {
             for message in (0..).map_while(|index| batch.get(index)) {
-                context
-                    .router
-                    .charge(price::STORED + message.payload.len() / price::COPIED);
+                context.router.charge(
+                    price::STORE_MESSAGE + message.payload.len() / price::COPIED_BYTES_PER_STEP,
+                );
                 match Frame::read(message.payload) {
-                    _ if message.key == ANSWERS => self.hear_answer(message.payload, context),
+                    _ if message.key == RESPONSES_SID => {
+                        self.handle_api_response(message.payload, context)
+                    }
                     _ if message.sender.origin() == Origin::Client => {}
-                    _ if matches!(message.key, NOTICES | OWN_NOTICES) => {
+                    _ if matches!(message.key, NOTICES_SID | DIRECT_NOTICES_SID) => {
                         cut_off::handle_notice(self.account, message.payload, context)
                     }
                     Some(frame) => self.handle_store_frame(&frame, context),
@@ -486,34 +518,36 @@ impl Role for Agent {
     }
 
     fn deadline(&self) -> Now {
-        self.next_at
+        self.next_tick_at
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
         let now = context.now;
-        let is_behind_link = cut_off::can_be_cut_off(self.account, context);
-        let uplink = context.requests.uplinks.of(self.account);
-        let keeps_filters = is_behind_link && uplink.lease.knows_filters();
-        let idle_max = if keeps_filters {
-            IDLE_MAX_BEHIND_LINK
+        let is_store_remote = cut_off::can_be_cut_off(self.account, context);
+        let uplink = context.requests.uplinks.get_or_create(self.account);
+        let keeps_filters = is_store_remote && uplink.lease.has_filters();
+        let idle_timeout = if keeps_filters {
+            REMOTE_STORE_IDLE_TIMEOUT
         } else {
-            IDLE_MAX
+            IDLE_TIMEOUT
         };
         let is_cut_off = uplink.outage.is_cut_off;
         let has_work = |store: &StoreChannel| {
-            store.is_open && store.waiting_bytes() > 0
+            store.is_open && store.unconfirmed_bytes() > 0
                 || is_cut_off && (keeps_filters || !store.leave_requests.is_empty())
         };
-        if uplink.connections > 0 || uplink.stores.iter().any(has_work) {
-            self.used_at = now;
-        } else if now.since(self.used_at) >= idle_max {
+        if uplink.connection_count > 0 || uplink.stores.iter().any(has_work) {
+            self.last_used_at = now;
+        } else if now.since(self.last_used_at) >= idle_timeout {
             // No failure: the agent has no MQTT clients and no work.
             return Err(CloseReason::ClientClosed);
         }
         // A pause of this server does not count as silence from the session store.
         let ticked_at = std::mem::replace(&mut self.ticked_at, now);
         for store in &mut uplink.stores {
-            store.silence += now.since(ticked_at.max(store.heard_at)).min(BEAT_EVERY);
+            store.silence += now
+                .since(ticked_at.max(store.received_at))
+                .min(HEARTBEAT_INTERVAL);
         }
         let timeout = context
             .settings
@@ -521,15 +555,18 @@ impl Role for Agent {
             .mqtt
             .as_ref()
             .map(Mqtt::session_store_timeout);
-        for index in each(uplink.layout.all()) {
+        for index in store_indexes(uplink.layout.all_stores()) {
             self.tick_store(index, timeout.unwrap_or_default(), context);
         }
-        let times = self
+        let deadlines = self
             .uplink(context)
             .stores
             .iter()
-            .map(|store| store.next_at);
-        self.next_at = times.min().expect("an uplink has at least one store").max(now);
+            .map(|store| store.next_tick_at);
+        self.next_tick_at = deadlines
+            .min()
+            .expect("an uplink has at least one store")
+            .max(now);
         Ok(())
     }
 
@@ -545,7 +582,7 @@ impl Role for Agent {
         self.subscriptions.ids().collect()
     }
 
-    fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+    fn end(&mut self, _ending: CloseInfo<'_>, context: &mut Context<'_>) -> bool {
         context.requests.uplinks.by_account.remove(&self.account);
         self.end_subscriptions(context)
     }

@@ -6,11 +6,11 @@
 
 use super::cut_off::{can_be_cut_off, id_entry};
 use super::output::send_packet;
-use super::publish::{ALIASES_MAX, TOO_LARGE};
-use super::retainers::with_retainer;
-use super::session_store::NO_ANSWER;
-use super::{Device, PENDING_MAX, Stage, agent, device_of, options_of};
-use crate::grants::Attempt;
+use super::publish::{MAX_TOPIC_ALIASES, TOO_LARGE};
+use super::retainers::with_publisher_header;
+use super::session_store::STORE_TIMEOUT;
+use super::{Device, MAX_PENDING, Stage, agent, device_of, mqtt_options};
+use crate::grants::PublishAttempt;
 use crate::session::client::Client;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
@@ -18,42 +18,46 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_configuration::model::Secret;
-use trunkline_mqtt::from_of;
-use trunkline_mqtt::records::{Content, NEVER, Record, SessionSettings, Will, packed};
+use trunkline_mqtt::client_id_hash;
+use trunkline_mqtt::records::{Content, NEVER, Record, SessionSettings, Will, to_bytes};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::packet::{self, Connect, Publish};
 use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties, Value};
-use trunkline_protocols::protocol::mqtt::window::{self, KEPT_ID_MAX, Window};
-use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, topic, write};
+use trunkline_protocols::protocol::mqtt::window::{self, STORED_ID_MAX, Window};
+use trunkline_protocols::protocol::mqtt::{MqttError, Reason, Version, topic, write};
 use trunkline_routing::auth::Nonce;
 
 /// Space reserved for the headers that the server adds to a message, which count against
 /// `max_payload`.
-const OWN_HEADER_BYTES: u32 = 128;
+const SERVER_HEADER_BYTES: u32 = 128;
 /// Space reserved for the headers that the session store adds when it publishes a will.
-const WILL_GROWTH_BYTES: usize = 96;
+const WILL_HEADER_BYTES: usize = 96;
 const NKEY_METHOD: &[u8] = b"nats-nkey";
 /// Maximum length of a client ID, which appears in log lines, pages and the session store's log.
-const CLIENT_ID_BYTES_MAX: usize = 1024;
+const MAX_CLIENT_ID_BYTES: usize = 1024;
 
-pub(super) const QOS_2_REJECTED: Fault = Fault(
+pub(super) const QOS_2_REJECTED: MqttError = MqttError(
     Reason::UNSUPPORTED_QOS,
     "QoS=2 is disabled for PUBLISH messages",
 );
 
-pub(super) fn expiry_max(options: &Mqtt) -> u32 {
+pub(super) fn max_expiry_seconds(options: &Mqtt) -> u32 {
     let seconds = options.max_session_expiry.map(|span| span.as_secs().max(1));
     seconds.and_then(|it| it.try_into().ok()).unwrap_or(NEVER)
 }
 
 impl Client {
-    pub(super) fn connect_device(&mut self, body: &[u8], context: &mut Context<'_>) -> Handled {
+    pub(super) fn handle_mqtt_connect(
+        &mut self,
+        body: &[u8],
+        context: &mut Context<'_>,
+    ) -> Handled {
         context.router.charge(price::CONNECT);
         self.active_at = context.now;
-        let read = device_of(&mut self.device).read_connect(&mut self.user, body, context);
+        let parsed = device_of(&mut self.device).read_connect(&mut self.user, body, context);
         // `parsed` is `true` if the client wants to sign a nonce. Otherwise, log in at once.
-        if !read
-            .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context))?
+        if !parsed
+            .map_err(|error| device_of(&mut self.device).fail(&mut self.user, error, context))?
         {
             return self.log_in_device(context);
         }
@@ -75,8 +79,8 @@ impl Client {
             &mut properties,
         );
         let reason = Reason::CONTINUE_AUTHENTICATION;
-        send_packet(&self.user, context, |into| {
-            write::with_reason(write::AUTH, reason, &properties, into)
+        send_packet(&self.user, context, |out| {
+            write::with_reason(write::AUTH, reason, &properties, out)
         });
         self.device().stage = Stage::Challenged;
         self.device().rare().signs_nonce = true;
@@ -84,22 +88,22 @@ impl Client {
     }
 
     /// Handles `AUTH`, which carries the signature of the nonce.
-    pub(super) fn authenticate(
+    pub(super) fn handle_auth(
         &mut self,
         reason: Reason,
         properties: Properties<'_>,
         context: &mut Context<'_>,
     ) -> Handled {
-        let is_awaited = self.device().stage == Stage::Challenged
+        let is_expected = self.device().stage == Stage::Challenged
             && reason == Reason::CONTINUE_AUTHENTICATION
             && properties.bytes(kind::AUTHENTICATION_METHOD) == Some(NKEY_METHOD);
         let Some(signature) = properties
             .bytes(kind::AUTHENTICATION_DATA)
-            .filter(|_| is_awaited)
+            .filter(|_| is_expected)
         else {
             return Err(device_of(&mut self.device).fail(
                 &mut self.user,
-                Fault(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
+                MqttError(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
                 context,
             ));
         };
@@ -127,41 +131,44 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Handled {
         if lacks_jetstream(&self.user, context) {
-            let fault = Fault(
+            let error = MqttError(
                 Reason::UNAVAILABLE,
                 "JetStream is not enabled for the account, and MQTT needs it",
             );
-            return Err(device_of(&mut self.device).fail(&mut self.user, fault, context));
+            return Err(device_of(&mut self.device).fail(&mut self.user, error, context));
         }
-        let written = self.device().will.take();
-        if let Some(will) = written
+        let encoded_will = self.device().will.take();
+        if let Some(will) = encoded_will
             .as_deref()
             .and_then(|mut bytes| Will::read(&mut bytes))
         {
-            if !has_room_for(&self.user, &will) {
+            if !will_fits(&self.user, &will) {
                 return Err(device_of(&mut self.device).fail(&mut self.user, TOO_LARGE, context));
             }
-            let attempt = Attempt {
+            let attempt = PublishAttempt {
                 subject: will.content.subject,
                 headers: will.content.headers,
-                ..Attempt::default()
+                ..PublishAttempt::default()
             };
-            if self.user.has_grants() && self.attempt_waits(attempt, context) {
-                self.device().will = written;
+            if self.user.has_grants() && self.publish_must_wait(attempt, context) {
+                self.device().will = encoded_will;
                 return Ok(());
             }
             let mut headers = will.content.headers.to_vec();
-            let subject = self.user.admit(will.content.subject, context).ok();
+            let subject = self
+                .user
+                .map_and_authorize(will.content.subject, context)
+                .ok();
             let subject =
-                subject.filter(|it| self.user.admits_envelope(it, b"", &headers, context));
+                subject.filter(|it| self.user.allows_envelope(it, b"", &headers, context));
             self.user.stamp(&mut headers);
             if Envelope::read(&headers).is_retained {
-                let other_bytes = WILL_GROWTH_BYTES + will.content.payload.len();
-                headers =
-                    with_retainer(&self.user, &headers, other_bytes, context).unwrap_or(headers);
+                let other_bytes = WILL_HEADER_BYTES + will.content.payload.len();
+                headers = with_publisher_header(&self.user, &headers, other_bytes, context)
+                    .unwrap_or(headers);
             }
-            let with = |subject| {
-                packed(&Will {
+            let encode_with_subject = |subject| {
+                to_bytes(&Will {
                     content: Content {
                         subject,
                         headers: &headers,
@@ -170,15 +177,15 @@ impl Client {
                     ..will
                 })
             };
-            self.device().will = subject.as_deref().map(with);
+            self.device().will = subject.as_deref().map(encode_with_subject);
         }
         let account = self.user.account();
-        let is_behind_link = can_be_cut_off(self.user.account(), context);
-        let uplink = context.requests.uplinks.touch(account);
+        let is_store_remote = can_be_cut_off(self.user.account(), context);
+        let uplink = context.requests.uplinks.schedule(account);
         if uplink.is_overloaded() {
             return Err(device_of(&mut self.device).fail(
                 &mut self.user,
-                Fault(
+                MqttError(
                     Reason::BUSY,
                     "too much data is queued for the MQTT session store",
                 ),
@@ -187,77 +194,77 @@ impl Client {
         } else if uplink.outage.is_cut_off && !self.device().is_clean() {
             // The store is unreachable. A queued claim would arrive late, and displace any
             // connection that the client has since made elsewhere.
-            return Err(device_of(&mut self.device).fail(&mut self.user, NO_ANSWER, context));
+            return Err(device_of(&mut self.device).fail(&mut self.user, STORE_TIMEOUT, context));
         }
-        uplink.connections += 1;
-        (uplink.outage.by_id).extend(is_behind_link.then(|| id_entry(&self.user)));
+        uplink.connection_count += 1;
+        (uplink.outage.connections_by_id).extend(is_store_remote.then(|| id_entry(&self.user)));
         let device = self.device();
         device.stage = Stage::Claiming;
-        device.token = agent::draw(context.router);
+        device.token = agent::random_id(context.router);
         device.check_at = Now::NEVER;
         // A server-assigned ID is unique, so this claim cannot fail.
-        let is_certain = device.has_assigned_id
+        let cannot_fail = device.has_assigned_id
             && device.is_clean()
-            && !is_behind_link
+            && !is_store_remote
             && uplink.has_lease(account, context.router);
-        if is_certain {
+        if cannot_fail {
             device.store_id = uplink.lease.store_id;
             device.can_queue = true;
-            device.begin_layout(uplink.layout);
-            let all = uplink.layout.all();
+            device.switch_layout(uplink.layout);
+            let all_stores = uplink.layout.all_stores();
             device_of(&mut self.device).accept_device(&mut self.user, false, context);
-            device_of(&mut self.device).claim_at(&mut self.user, all, false, context);
+            device_of(&mut self.device).send_claim(&mut self.user, all_stores, false, context);
             return Ok(());
         }
-        device_of(&mut self.device).begin_to_wait(&mut self.user, context);
+        device_of(&mut self.device).start_store_timeout(&mut self.user, context);
         device_of(&mut self.device)
-            .seek_session(&mut self.user, context)
-            .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context))
+            .acquire_session(&mut self.user, context)
+            .map_err(|error| device_of(&mut self.device).fail(&mut self.user, error, context))
     }
 }
 
-fn take_credentials(
+fn set_credentials(
     user: &mut ConnectedUser,
     connect: &Connect<'_>,
-    signs: bool,
+    signs_nonce: bool,
     context: &mut Context<'_>,
 ) {
     let password = connect.password;
     let endpoint = &user.endpoint;
     let options = &mut user.profile.options;
-    let takes_tokens = context.settings.directory(endpoint.kind).takes_tokens();
+    let accepts_jwts = context.settings.directory(endpoint.kind).accepts_jwts();
     options.verbose = false;
     options.pedantic = false;
     options.name = match connect.client_id {
         "" => context.services.event_id().into(),
         id => id.into(),
     };
-    if signs && !takes_tokens {
+    if signs_nonce && !accepts_jwts {
         options.nkey = connect.user.into();
     } else {
         options.user = connect.user.into();
     }
     // Every JWT starts with `eyJ`, the Base64 of its opening `{"`.
-    if takes_tokens && password.starts_with(b"eyJ") {
-        options.jwt = Secret::of_bytes(password.to_vec());
+    if accepts_jwts && password.starts_with(b"eyJ") {
+        options.jwt = Secret::from_bytes(password.to_vec());
     } else if !password.is_empty() {
-        options.password = Secret::of_bytes(password.to_vec());
+        options.password = Secret::from_bytes(password.to_vec());
         // Also try the password as a token, unless it equals the user name, which would then be
         // treated as a secret.
         if password != connect.user.as_bytes() {
             options.token = options.password.clone();
         }
     }
-    if let Some(introduction) = &endpoint.introduction {
-        options.fill_in(&introduction.cookies);
+    if let Some(upgrade_request) = &endpoint.upgrade_request {
+        options.apply_cookies(&upgrade_request.cookies);
     }
-    if !takes_tokens {
+    if !accepts_jwts {
         options.jwt = Secret::default();
     }
 }
 
-fn has_room_for(user: &ConnectedUser, will: &Will<'_>) -> bool {
-    WILL_GROWTH_BYTES + will.content.headers.len() + will.content.payload.len()
+fn will_fits(user: &ConnectedUser, will: &Will<'_>) -> bool {
+    WILL_HEADER_BYTES + will.content.headers.len() + will.content.payload.len()
         <= user.member.rules.payload_max
 }
 
@@ -266,7 +273,7 @@ fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
     let options = &context.settings.options;
     let accounts = &context.settings.accounts;
     let id = user.account();
-    !options.has_mqtt_elsewhere(accounts.name(id))
+    !options.has_remote_mqtt_store(accounts.name(id))
         && accounts
             .get(id)
             .is_some_and(|account| account.jetstream.is_none())
@@ -279,30 +286,31 @@ impl Device {
         user: &mut ConnectedUser,
         body: &[u8],
         context: &mut Context<'_>,
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, MqttError> {
         let version = packet::version(body)?;
-        let options = options_of(context);
+        let options = mqtt_options(context);
         self.version = version;
         let connect = packet::connect(body, version)?;
         let properties = connect.properties;
-        let wanted_expiry = match version {
+        let requested_expiry = match version {
             Version::V5 => properties.number(kind::SESSION_EXPIRY).unwrap_or(0),
             Version::V311 if connect.is_clean_start => 0,
             Version::V311 => NEVER,
         };
-        let window = properties
+        let client_receive_max = properties
             .number(kind::RECEIVE_MAXIMUM)
             .and_then(|it| it.try_into().ok());
-        let resend = Some(options.resend_after().as_millis()).filter(|_| version == Version::V311);
-        self.receive_max = window.unwrap_or(u16::MAX).min(KEPT_ID_MAX);
-        self.terms = SessionSettings {
-            expiry_seconds: wanted_expiry.min(expiry_max(options)),
+        let resend_millis =
+            Some(options.resend_interval().as_millis()).filter(|_| version == Version::V311);
+        self.receive_max = client_receive_max.unwrap_or(u16::MAX).min(STORED_ID_MAX);
+        self.settings = SessionSettings {
+            expiry_seconds: requested_expiry.min(max_expiry_seconds(options)),
             in_flight_max: self.receive_max.min(options.in_flight_max()),
-            resend_millis: resend.map_or(0, |it| it.try_into().unwrap_or(u32::MAX).max(1)),
+            resend_millis: resend_millis.map_or(0, |it| it.try_into().unwrap_or(u32::MAX).max(1)),
             queue_bytes_max: options.max_session_bytes,
         };
-        if wanted_expiry > self.terms.expiry_seconds {
-            self.rare().is_expiry_cut = true;
+        if requested_expiry > self.settings.expiry_seconds {
+            self.rare().is_expiry_capped = true;
         }
         self.packet_bytes_max = properties
             .number(kind::MAXIMUM_PACKET_SIZE)
@@ -311,45 +319,45 @@ impl Device {
         self.is_bridge = connect.is_bridge;
         self.is_clean_start = connect.is_clean_start;
         self.has_assigned_id = connect.client_id.is_empty();
-        if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
-            return Err(Fault(
+        if connect.client_id.len() > MAX_CLIENT_ID_BYTES {
+            return Err(MqttError(
                 Reason::INVALID_CLIENT_ID,
                 "the client id has more than 1,024 bytes",
             ));
         } else if self.has_assigned_id && version == Version::V311 && !connect.is_clean_start {
             let text = "when client ID is empty, clean session flag must be set to 1";
-            return Err(Fault(Reason::INVALID_CLIENT_ID, text));
+            return Err(MqttError(Reason::INVALID_CLIENT_ID, text));
         }
-        let from = if wanted_expiry > 0 {
-            from_of(connect.client_id.as_bytes())
+        let publisher_hash = if requested_expiry > 0 {
+            client_id_hash(connect.client_id.as_bytes())
         } else {
             0
         };
         self.will = connect
             .will
-            .map(|will| read_will(&will, from, options))
+            .map(|will| read_will(&will, publisher_hash, options))
             .transpose()?;
-        let signs = match (
+        let signs_nonce = match (
             properties.bytes(kind::AUTHENTICATION_METHOD),
             properties.bytes(kind::AUTHENTICATION_DATA),
         ) {
             (None, None) => false,
             (Some(NKEY_METHOD), _) => true,
             (None, Some(_)) => {
-                return Err(Fault(
+                return Err(MqttError(
                     Reason::PROTOCOL_ERROR,
                     "authentication data need a method",
                 ));
             }
             _ => {
-                return Err(Fault(
+                return Err(MqttError(
                     Reason::BAD_AUTHENTICATION_METHOD,
                     "the only authentication method is nats-nkey",
                 ));
             }
         };
-        take_credentials(user, &connect, signs, context);
-        Ok(signs)
+        set_credentials(user, &connect, signs_nonce, context);
+        Ok(signs_nonce)
     }
 
     /// Adds the sender header to the will after the account has enabled stamping. A will without
@@ -358,16 +366,16 @@ impl Device {
         if !matches!(self.stage, Stage::Claiming | Stage::Connected) {
             return;
         }
-        let written = self.will.take();
-        let will = (written.as_deref()).and_then(|mut bytes| Will::read(&mut bytes));
-        if let Some(will) = will.filter(|will| has_room_for(user, will)) {
+        let encoded_will = self.will.take();
+        let will = (encoded_will.as_deref()).and_then(|mut bytes| Will::read(&mut bytes));
+        if let Some(will) = will.filter(|will| will_fits(user, will)) {
             let mut headers = will.content.headers.to_vec();
             user.stamp(&mut headers);
             let content = Content {
                 headers: &headers,
                 ..will.content
             };
-            self.will = Some(packed(&Will { content, ..will }));
+            self.will = Some(to_bytes(&Will { content, ..will }));
         }
     }
 
@@ -382,33 +390,41 @@ impl Device {
         let payload_max = user.member.rules.payload_max;
         let id = user.profile.options.name.as_bytes();
         let has_session = has_session && !self.is_clean_start;
-        self.is_persistent = has_session || self.terms.expiry_seconds > 0;
-        (self.stage, self.is_kept) = (Stage::Connected, self.is_persistent);
+        self.is_persistent = has_session || self.settings.expiry_seconds > 0;
+        (self.stage, self.is_tracked) = (Stage::Connected, self.is_persistent);
         let window = Window::new(window::WindowSettings {
             version: self.version,
-            in_flight_max: self.terms.in_flight_max,
+            in_flight_max: self.settings.in_flight_max,
             packet_bytes_max: self.packet_bytes_max,
             store_id: self.store_id,
-            own: if self.is_persistent { from_of(id) } else { 0 },
+            publisher_hash: if self.is_persistent {
+                client_id_hash(id)
+            } else {
+                0
+            },
         });
         context.router.outboxes.open_window(slot, window);
         let mut properties = Vec::new();
         let rare = self.rare.take().unwrap_or_default();
         let payload_max = u32::try_from(payload_max).unwrap_or(u32::MAX);
-        for (is_told, kind, value) in [
+        for (is_included, kind, value) in [
             (
                 true,
                 kind::RECEIVE_MAXIMUM,
-                Value::Number(PENDING_MAX.into()),
+                Value::Number(MAX_PENDING.into()),
             ),
-            (true, kind::TOPIC_ALIAS_MAXIMUM, Value::Number(ALIASES_MAX)),
+            (
+                true,
+                kind::TOPIC_ALIAS_MAXIMUM,
+                Value::Number(MAX_TOPIC_ALIASES),
+            ),
             (
                 true,
                 kind::MAXIMUM_PACKET_SIZE,
-                Value::Number(payload_max.saturating_sub(OWN_HEADER_BYTES).max(1)),
+                Value::Number(payload_max.saturating_sub(SERVER_HEADER_BYTES).max(1)),
             ),
             (
-                options_of(context).rejects_qos2,
+                mqtt_options(context).rejects_qos2,
                 kind::MAXIMUM_QOS,
                 Value::Number(1),
             ),
@@ -418,9 +434,9 @@ impl Device {
                 Value::Bytes(id),
             ),
             (
-                rare.is_expiry_cut,
+                rare.is_expiry_capped,
                 kind::SESSION_EXPIRY,
-                Value::Number(self.terms.expiry_seconds),
+                Value::Number(self.settings.expiry_seconds),
             ),
             (
                 rare.signs_nonce,
@@ -428,19 +444,23 @@ impl Device {
                 Value::Bytes(NKEY_METHOD),
             ),
         ] {
-            if is_told && self.version == Version::V5 {
+            if is_included && self.version == Version::V5 {
                 kind::put(kind, value, &mut properties);
             }
         }
         let version = self.version;
-        send_packet(user, context, |into| {
-            write::connack(version, has_session, Reason::SUCCESS, &properties, into)
+        send_packet(user, context, |out| {
+            write::connack(version, has_session, Reason::SUCCESS, &properties, out)
         });
         context.requests.changed.push(user.endpoint.id);
     }
 }
 
-fn read_will(will: &Publish<'_>, from: u64, options: &Mqtt) -> Result<Box<[u8]>, Fault> {
+fn read_will(
+    will: &Publish<'_>,
+    publisher_hash: u64,
+    options: &Mqtt,
+) -> Result<Box<[u8]>, MqttError> {
     if will.qos == 2 && options.rejects_qos2 {
         return Err(QOS_2_REJECTED);
     }
@@ -450,12 +470,12 @@ fn read_will(will: &Publish<'_>, from: u64, options: &Mqtt) -> Result<Box<[u8]>,
     let envelope = Envelope {
         qos: will.qos,
         is_retained: will.is_retained,
-        from,
+        publisher_hash,
         expiry: will.properties.number(kind::MESSAGE_EXPIRY),
         ..Envelope::default()
     };
     envelope.write(will.properties, &mut headers);
-    Ok(packed(&Will {
+    Ok(to_bytes(&Will {
         content: Content {
             subject: &subject,
             headers: &headers,

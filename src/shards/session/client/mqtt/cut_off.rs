@@ -23,22 +23,22 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_mqtt::channel::{agent_subject, notice_subject, store_subject};
-use trunkline_mqtt::lease::CUT_OFF_SILENCE_MIN;
-use trunkline_mqtt::records::{Added, Content, Notice, Record, Request, packed};
-use trunkline_mqtt::{from_of, headers_of_local_will};
+use trunkline_mqtt::lease::PARTITION_TIMEOUT;
+use trunkline_mqtt::records::{Added, Content, Notice, Record, Request, to_bytes};
+use trunkline_mqtt::{client_id_hash, local_will_headers};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::mqtt::Fault;
-use trunkline_routing::interest::Memo;
+use trunkline_protocols::protocol::mqtt::MqttError;
+use trunkline_routing::interest::CacheHint;
 
 /// The delay between announcing a client ID and sending `CONNACK`, during which an older connection
 /// is closed and its will is published.
-pub(super) const ANNOUNCEMENT_WAIT: Duration = Duration::from_millis(25);
+pub(super) const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(25);
 /// Maximum number of pending announcements. Beyond it, ID conflicts are left to the session store.
-const RIVALS_MAX: usize = 1 << 16;
+const MAX_CONFLICTS: usize = 1 << 16;
 /// While more than this many bytes are queued for the session store, transient connections (those
 /// that opened and closed during the outage) are not reported to it. This leaves capacity for
 /// retained messages.
-const VISITS_BYTES_MAX: u64 = 1 << 20;
+const MAX_TRANSIENT_BACKLOG_BYTES: u64 = 1 << 20;
 
 /// The outage state of an uplink (an agent's channels to its session stores) whose session store
 /// may become unreachable.
@@ -48,10 +48,10 @@ pub(crate) struct Outage {
     /// Whether the last session store ran an earlier release, which does not send its filters.
     pub(super) has_old_store: bool,
     /// The client ID hash and handle of each connection.
-    pub(super) by_id: BTreeSet<(u64, u64)>,
+    pub(super) connections_by_id: BTreeSet<(u64, u64)>,
     /// Connections whose client ID another connection has announced: the local connection's handle,
     /// and the other one's rank.
-    pub(crate) rivals: VecDeque<(u64, Rank)>,
+    pub(crate) conflicts: VecDeque<(u64, Rank)>,
 }
 
 /// Orders the connections of one client id: the time of the announcement, then the connection's
@@ -65,29 +65,29 @@ pub(super) fn can_be_cut_off(account: AccountId, context: &Context<'_>) -> bool 
 }
 
 /// The subject for notices among all agents of one session store.
-pub(super) fn subject_of_notices(account: AccountId, context: &Context<'_>) -> String {
+pub(super) fn notices_subject(account: AccountId, context: &Context<'_>) -> String {
     let name = context.settings.accounts.name(account);
     notice_subject(&store_subject(context.settings.options.mqtt_domain(name)))
 }
 
 /// The subject for notices to one agent.
-pub(super) fn subject_of_own_notices(agent: u64) -> String {
+pub(super) fn direct_notices_subject(agent: u64) -> String {
     agent_subject(agent) + ".notices"
 }
 
 pub(super) fn announce(account: AccountId, notice: &Notice<'_>, context: &mut Context<'_>) {
     let subject = match notice {
-        Notice::Filters { agent, .. } => subject_of_own_notices(*agent),
-        _ => subject_of_notices(account, context),
+        Notice::Filters { agent, .. } => direct_notices_subject(*agent),
+        _ => notices_subject(account, context),
     };
-    let payload = packed(notice);
+    let payload = to_bytes(notice);
     if payload.len() <= context.settings.payload_max {
-        let to = (account, subject.as_bytes());
-        publish_privately(to, &payload, &mut Memo::default(), context.router);
+        let target = (account, subject.as_bytes());
+        publish_privately(target, &payload, &mut CacheHint::default(), context.router);
     }
 }
 
-pub(super) fn wall_of(context: &Context<'_>) -> u64 {
+pub(super) fn wall_nanos(context: &Context<'_>) -> u64 {
     u64::try_from(context.status.wall.at(context.now).as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -105,16 +105,17 @@ impl Uplink {
 
     /// Whether the session store's silence can still lead to a cut-off.
     pub(super) fn may_become_cut_off(&self) -> bool {
-        !self.outage.is_cut_off && !self.outage.has_old_store && !self.is_refused()
+        !self.outage.is_cut_off && !self.outage.has_old_store && !self.is_stream_rejected()
     }
 
     /// Whether there is capacity to tell the session store of a connection that it never saw, so
     /// that the store discards any earlier session of that client ID, and stores the will.
-    pub(super) fn has_room_for_visit(&self, has_will: bool) -> bool {
+    pub(super) fn can_report_transient(&self, has_will: bool) -> bool {
         if has_will {
             !self.is_congested()
         } else {
-            (self.stores.iter()).all(|store| store.waiting_bytes() <= VISITS_BYTES_MAX)
+            (self.stores.iter())
+                .all(|store| store.unconfirmed_bytes() <= MAX_TRANSIENT_BACKLOG_BYTES)
         }
     }
 
@@ -131,15 +132,21 @@ pub(super) fn check_store_timeout(
     timeout: Duration,
     context: &mut Context<'_>,
 ) {
-    if context.requests.uplinks.of(account).longest_silence() >= timeout.max(CUT_OFF_SILENCE_MIN) {
-        begin(account, context);
+    if context
+        .requests
+        .uplinks
+        .get_or_create(account)
+        .longest_silence()
+        >= timeout.max(PARTITION_TIMEOUT)
+    {
+        enter_cut_off(account, context);
     }
 }
 
-fn begin(account: AccountId, context: &mut Context<'_>) {
-    let is_possible = can_be_cut_off(account, context);
-    let uplink = context.requests.uplinks.of(account);
-    if !is_possible || uplink.is_open() || !uplink.may_become_cut_off() {
+fn enter_cut_off(account: AccountId, context: &mut Context<'_>) {
+    let can_lose_store = can_be_cut_off(account, context);
+    let uplink = context.requests.uplinks.get_or_create(account);
+    if !can_lose_store || uplink.is_open() || !uplink.may_become_cut_off() {
         return;
     }
     uplink.outage.is_cut_off = true;
@@ -147,33 +154,45 @@ fn begin(account: AccountId, context: &mut Context<'_>) {
         "The MQTT session stream of account {:?} is not responding, so this server is serving \
          clean sessions on its own: {}",
         context.settings.accounts.name(account),
-        match uplink.trouble.as_str() {
+        match uplink.last_error.as_str() {
             "" => "its server is unreachable",
-            trouble => trouble,
+            last_error => last_error,
         }
     );
-    context.requests.uplinks.touch(account).visit_connections();
+    context
+        .requests
+        .uplinks
+        .schedule(account)
+        .notify_connections();
     (context.log).add_rate_limited(context.now, Level::Warn, &text, text.clone());
 }
 
 pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mut Context<'_>) {
-    let uplink = context.requests.uplinks.touch(account);
+    let uplink = context.requests.uplinks.schedule(account);
     match Notice::read(&mut payload) {
         Some(Notice::Connected { id, since, token }) => {
-            let Outage { by_id, rivals, .. } = &mut uplink.outage;
-            let same = by_id.range((id, 0)..=(id, u64::MAX));
-            let room = RIVALS_MAX.saturating_sub(rivals.len());
-            rivals.extend(same.take(room).map(|(_, handle)| (*handle, (since, token))));
+            let Outage {
+                connections_by_id,
+                conflicts,
+                ..
+            } = &mut uplink.outage;
+            let same_id = connections_by_id.range((id, 0)..=(id, u64::MAX));
+            let capacity = MAX_CONFLICTS.saturating_sub(conflicts.len());
+            conflicts.extend(
+                same_id
+                    .take(capacity)
+                    .map(|(_, handle)| (*handle, (since, token))),
+            );
         }
         Some(Notice::LacksFilters { agent }) if uplink.outage.is_cut_off => {
             let store_id = uplink.lease.store_id;
-            let all = uplink.lease.lasting_filters();
-            if let Some(all) = &all {
-                context.router.charge(all.len() / 4);
+            let encoded_filters = uplink.lease.persistent_filters();
+            if let Some(encoded_filters) = &encoded_filters {
+                context.router.charge(encoded_filters.len() / 4);
                 let filters = Notice::Filters {
                     agent,
                     store_id,
-                    all,
+                    all: encoded_filters,
                 };
                 announce(account, &filters, context);
             }
@@ -181,11 +200,11 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
         Some(Notice::Filters {
             agent,
             store_id,
-            all,
-        }) if agent == uplink.number() && !uplink.stores[0].is_open => {
-            context.router.charge(all.len());
-            uplink.lease.adopt(store_id, all);
-            begin(account, context);
+            all: encoded_filters,
+        }) if agent == uplink.agent_id() && !uplink.stores[0].is_open => {
+            context.router.charge(encoded_filters.len());
+            uplink.lease.adopt(store_id, encoded_filters);
+            enter_cut_off(account, context);
         }
         _ => {}
     }
@@ -193,7 +212,7 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
 
 /// Publishes a will without the session store.
 pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut Context<'_>) {
-    let headers = headers_of_local_will(will, wall_of(context));
+    let headers = local_will_headers(will, wall_nanos(context));
     let mut tail = Vec::new();
     let will = Message::write(will.subject, b"", &headers, will.payload, &mut tail);
     (context.services).publish_as_server(context.router, account, &will);
@@ -203,7 +222,7 @@ pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut 
 /// the store with this index.
 pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context<'_>) {
     loop {
-        let uplink = context.requests.uplinks.of(account);
+        let uplink = context.requests.uplinks.get_or_create(account);
         let layout = uplink.layout;
         let store = uplink.store(index);
         let Some((end, bytes)) = store.leave_requests.get_mut(store.leave_requests_seen) else {
@@ -211,30 +230,30 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
         };
         store.leave_requests_seen += 1;
         context.router.charge(price::OPERATION);
-        let written = bytes.clone();
+        let encoded = bytes.clone();
         if let Some(Request::Leave {
             token,
             id,
             expiry_seconds: 0,
             will: Some(will),
             is_published: Added(false),
-            made_at,
-        }) = Request::read(&mut &written[..])
+            requested_at,
+        }) = Request::read(&mut &encoded[..])
             && layout.store_of(will.content.subject) == index
         {
-            *bytes = packed(&Request::Leave {
+            *bytes = to_bytes(&Request::Leave {
                 token,
                 id,
                 expiry_seconds: 0,
                 will: Some(will),
                 is_published: Added(true),
-                made_at,
+                requested_at,
             });
-            store.channel.amend(*end, bytes);
+            store.channel.overwrite(*end, bytes);
             publish_will(account, will.content, context);
         }
         if context.router.is_spent() {
-            context.requests.uplinks.touch(account);
+            context.requests.uplinks.schedule(account);
             return;
         }
     }
@@ -243,50 +262,54 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
 impl Device {
     /// Whether the session begins and ends with this connection.
     pub(super) fn is_clean(&self) -> bool {
-        self.is_clean_start && self.terms.expiry_seconds == 0
+        self.is_clean_start && self.settings.expiry_seconds == 0
     }
 }
 
-/// The connection's entry in [`Outage::by_id`].
+/// The connection's entry in [`Outage::connections_by_id`].
 pub(super) fn id_entry(user: &ConnectedUser) -> (u64, u64) {
     let id = user.profile.options.name.as_bytes();
-    (from_of(id), agent_handle(user))
+    (client_id_hash(id), agent_handle(user))
 }
 
 impl Device {
     /// Whether this is a clean session on a server that is cut off.
-    pub(super) fn is_served_alone(
+    pub(super) fn is_served_without_store(
         &mut self,
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> bool {
-        let uplink = context.requests.uplinks.of(user.account());
+        let uplink = context.requests.uplinks.get_or_create(user.account());
         uplink.outage.is_cut_off && self.is_clean()
     }
 
-    /// Announces a new connection to the other agents. It is accepted after [`ANNOUNCEMENT_WAIT`].
-    pub(super) fn connect_alone(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
-        let store_id = (context.requests.uplinks.of(user.account()).lease).store_id;
-        self.alone_since = wall_of(context).max(1);
-        self.waits_since = context.now;
+    /// Announces a new connection to the other agents. It is accepted after [`ANNOUNCEMENT_DELAY`].
+    pub(super) fn connect_without_store(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) {
+        let store_id = (context.requests.uplinks.get_or_create(user.account()).lease).store_id;
+        self.cut_off_connect_time = wall_nanos(context).max(1);
+        self.waiting_since = context.now;
         self.store_id = store_id;
-        if let Some(spread) = &mut self.spread {
+        if let Some(spread) = &mut self.multi_store {
             spread.joining = None;
             if self.generation != UNCLAIMED {
                 // Some stores may already know the session, and the others would wait for it to
                 // join.
-                let all = self.layout().all();
-                self.claim_session(user, all, context);
+                let all_stores = self.layout().all_stores();
+                self.claim_session(user, all_stores, context);
             }
         }
         self.announce_id(user, context);
-        self.check_within(user, ANNOUNCEMENT_WAIT, context);
+        self.schedule_check(user, ANNOUNCEMENT_DELAY, context);
     }
 
     fn announce_id(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let notice = Notice::Connected {
             id: id_entry(user).0,
-            since: self.alone_since,
+            since: self.cut_off_connect_time,
             token: self.token,
         };
         if !self.has_assigned_id {
@@ -295,19 +318,19 @@ impl Device {
     }
 
     /// Handles another connection's announcement of the same client ID.
-    pub(super) fn handle_rival_announcement(
+    pub(super) fn handle_conflicting_announcement(
         &mut self,
         user: &mut ConnectedUser,
-        rival: Rank,
+        other_rank: Rank,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        let own = (self.alone_since, self.token);
-        if own.1 == rival.1 || self.stage == Stage::Claiming && own.0 == 0 {
+    ) -> Result<(), MqttError> {
+        let local_rank = (self.cut_off_connect_time, self.token);
+        if local_rank.1 == other_rank.1 || self.stage == Stage::Claiming && local_rank.0 == 0 {
             // Ignore this connection's own announcement. Also ignore the conflict if this
             // connection has not announced itself yet, because it will be the later one.
             return Ok(());
-        } else if own < rival {
-            return self.give_way(user, context);
+        } else if local_rank < other_rank {
+            return self.close_for_takeover(user, context);
         }
         // Announce again: the other server's clock may be behind, and the other connection may have
         // been made after our first announcement.

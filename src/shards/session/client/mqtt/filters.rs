@@ -8,17 +8,17 @@ use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
 use trunkline_mqtt::records::Subscription;
-use trunkline_protocols::protocol::mqtt::delivery::{self, Queued};
+use trunkline_protocols::protocol::mqtt::delivery::{self, QueueMode};
 use trunkline_protocols::protocol::mqtt::{Reason, SubscriptionOptions, topic};
 use trunkline_routing::auth::Permissions;
 
-const FILTERS_MAX: usize = 16_384;
+const MAX_FILTERS: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub(super) struct FilterSet {
-    all: Vec<Filter>,
+    filters: Vec<Filter>,
     /// The number of the next filter. Numbers make the sids of a client's filters unique.
-    made: u32,
+    next_number: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -26,14 +26,14 @@ pub(super) struct Filter {
     /// The pattern, followed by a space and the group if there is one.
     pub(super) name: Box<[u8]>,
     pub(super) options: SubscriptionOptions,
-    pub(super) queued: Queued,
+    pub(super) queue_mode: QueueMode,
     pub(super) identifier: u32,
     pub(super) number: u32,
     /// While the filter is suspended, the number that it had when the suspension began.
-    pub(super) suspended_as: Option<u32>,
+    pub(super) suspended_number: Option<u32>,
     /// The filter was added while the server was cut off from the session store, and has yet to
     /// receive its retained messages.
-    pub(super) misses_retained: bool,
+    pub(super) needs_retained: bool,
 }
 
 impl Filter {
@@ -49,13 +49,13 @@ impl Filter {
     }
 
     /// The patterns of the filter's subscriptions, each with its sid.
-    fn parts(&self) -> impl Iterator<Item = (&[u8], Vec<u8>)> {
+    fn patterns_with_sids(&self) -> impl Iterator<Item = (&[u8], Vec<u8>)> {
         let pattern = self.subscription().pattern;
         let sid = move |is_parent| {
             delivery::sid(
                 pattern,
                 self.options,
-                self.queued,
+                self.queue_mode,
                 self.identifier,
                 self.number,
                 is_parent,
@@ -65,7 +65,7 @@ impl Filter {
     }
 
     fn unsubscribe(&self, user: &mut ConnectedUser, context: &mut Context<'_>) {
-        for (_, sid) in self.parts() {
+        for (_, sid) in self.patterns_with_sids() {
             user.member
                 .subscriptions
                 .end_after(&sid, None, None, context);
@@ -74,69 +74,74 @@ impl Filter {
 }
 
 impl FilterSet {
-    pub(super) fn place_of(&self, group: &[u8], pattern: &[u8]) -> Option<usize> {
-        let name = name_of(group, pattern);
-        self.all.binary_search_by(|own| own.name.cmp(&name)).ok()
+    pub(super) fn index_of(&self, group: &[u8], pattern: &[u8]) -> Option<usize> {
+        let name = filter_name(group, pattern);
+        self.filters
+            .binary_search_by(|entry| entry.name.cmp(&name))
+            .ok()
     }
 
     pub(super) fn get(&self, group: &[u8], pattern: &[u8]) -> Option<&Filter> {
-        self.place_of(group, pattern).map(|place| &self.all[place])
+        self.index_of(group, pattern)
+            .map(|index| &self.filters[index])
     }
 
     pub(super) fn iter(&self) -> std::slice::Iter<'_, Filter> {
-        self.all.iter()
+        self.filters.iter()
     }
 
     /// Adds a filter, or replaces its options. Returns its number, and whether it is new.
     pub(super) fn add(
         &mut self,
         user: &mut ConnectedUser,
-        wanted: Subscription<'_>,
+        subscription: Subscription<'_>,
         is_persistent: bool,
         context: &mut Context<'_>,
     ) -> Result<(u32, bool), Reason> {
-        if wanted.pattern.starts_with(RESERVED_PREFIX.as_bytes()) {
+        if subscription.pattern.starts_with(RESERVED_PREFIX.as_bytes()) {
             let text = "Topic filters under $MQTT/ are reserved for the server";
-            user.endpoint.log_seldom(text, context);
-            let failure = failures::refused_subscription("reserved_subject", text);
+            user.endpoint.log_rate_limited(text, context);
+            let failure = failures::rejected_subscription("reserved_subject", text);
             user.endpoint
-                .count(failure.of_message(wanted.pattern, b""), context);
+                .record_failure(failure.with_message(subscription.pattern, b""), context);
             return Err(Reason::NOT_AUTHORIZED);
         }
-        let group = wanted.group;
-        let options = SubscriptionOptions(wanted.options);
+        let group = subscription.group;
+        let options = SubscriptionOptions(subscription.options);
         let filter = Filter {
-            name: name_of(group, wanted.pattern),
+            name: filter_name(group, subscription.pattern),
             options,
-            queued: match options.asks_for_queue() {
-                true if group.is_empty() => Queued::Own,
-                false if options.qos() == 0 || !is_persistent => Queued::None,
-                _ => Queued::All,
+            queue_mode: match options.requests_queue() {
+                true if group.is_empty() => QueueMode::Local,
+                false if options.qos() == 0 || !is_persistent => QueueMode::None,
+                _ => QueueMode::All,
             },
-            identifier: wanted.identifier,
-            number: self.made,
-            suspended_as: None,
-            misses_retained: false,
+            identifier: subscription.identifier,
+            number: self.next_number,
+            suspended_number: None,
+            needs_retained: false,
         };
-        self.made = self.made.wrapping_add(1);
-        let place = self.all.binary_search_by(|own| own.name.cmp(&filter.name));
-        if place.is_err() && self.all.len() >= FILTERS_MAX {
+        self.next_number = self.next_number.wrapping_add(1);
+        let index = self
+            .filters
+            .binary_search_by(|entry| entry.name.cmp(&filter.name));
+        if index.is_err() && self.filters.len() >= MAX_FILTERS {
             let text = "maximum subscriptions exceeded";
-            user.endpoint.log_seldom(text, context);
-            user.endpoint.count(
-                failures::refused_subscription("max_subscriptions", text),
+            user.endpoint.log_rate_limited(text, context);
+            user.endpoint.record_failure(
+                failures::rejected_subscription("max_subscriptions", text),
                 context,
             );
             return Err(Reason::QUOTA_EXCEEDED);
         }
         // Remove the old subscriptions first to free their quota. No message can arrive in between.
-        if let Ok(place) = place {
-            self.remove(user, place, context);
+        if let Ok(index) = index {
+            self.remove(user, index, context);
         }
-        let queue = topic::queue_group(group, wanted.pattern);
-        for (part, (subject, sid)) in filter.parts().enumerate() {
-            let is_allowed = may_get(user, subject, group, context);
-            if part > 0 && !is_allowed {
+        let queue = topic::queue_group(group, subscription.pattern);
+        for (pattern_index, (subject, sid)) in filter.patterns_with_sids().enumerate() {
+            let is_allowed = may_receive(user, subject, group, context);
+            if pattern_index > 0 && !is_allowed {
                 // Skip the parent pattern `a` if it is forbidden: a permission for `a.>` is enough
                 // for `a/#`.
                 continue;
@@ -164,20 +169,20 @@ impl FilterSet {
             }
         }
         let number = filter.number;
-        let filters = &mut self.all;
+        let filters = &mut self.filters;
         // Allocate the first filter exactly, instead of `Vec`'s minimum capacity.
         filters.reserve_exact(usize::from(filters.is_empty()));
-        filters.insert(place.unwrap_or_else(|free| free), filter);
-        Ok((number, place.is_err()))
+        filters.insert(index.unwrap_or_else(|insert_at| insert_at), filter);
+        Ok((number, index.is_err()))
     }
 
     pub(super) fn remove(
         &mut self,
         user: &mut ConnectedUser,
-        place: usize,
+        index: usize,
         context: &mut Context<'_>,
     ) -> Filter {
-        let filter = self.all.remove(place);
+        let filter = self.filters.remove(index);
         filter.unsubscribe(user, context);
         filter
     }
@@ -193,29 +198,30 @@ impl FilterSet {
         first_number: u32,
         context: &mut Context<'_>,
     ) -> bool {
-        let place = self.place_of(group, pattern).expect("the filter was added");
-        let own = &mut self.all[place];
-        if own.queued != Queued::None {
+        let index = self.index_of(group, pattern).expect("the filter was added");
+        let entry = &mut self.filters[index];
+        if entry.queue_mode != QueueMode::None {
             return false;
         }
-        own.suspended_as = Some(first_number);
-        own.unsubscribe(user, context);
+        entry.suspended_number = Some(first_number);
+        entry.unsubscribe(user, context);
         true
     }
 
-    pub(super) fn misses_retained(&self) -> bool {
-        self.iter().any(|own| own.misses_retained)
+    pub(super) fn needs_retained(&self) -> bool {
+        self.iter().any(|entry| entry.needs_retained)
     }
 
-    pub(super) fn set_misses_retained(&mut self, group: &[u8], pattern: &[u8]) {
-        let place = self.place_of(group, pattern).expect("the filter was added");
-        self.all[place].misses_retained = true;
+    pub(super) fn mark_needs_retained(&mut self, group: &[u8], pattern: &[u8]) {
+        let index = self.index_of(group, pattern).expect("the filter was added");
+        self.filters[index].needs_retained = true;
     }
 
     /// Takes the filters that have yet to receive their retained messages. Each is returned once.
     pub(super) fn take_missing_retained(&mut self) -> Vec<Filter> {
-        let take = |own: &mut Filter| std::mem::take(&mut own.misses_retained).then(|| own.clone());
-        self.all.iter_mut().filter_map(take).collect()
+        let take =
+            |entry: &mut Filter| std::mem::take(&mut entry.needs_retained).then(|| entry.clone());
+        self.filters.iter_mut().filter_map(take).collect()
     }
 
     /// Whether these permissions forbid one of the filters.
@@ -227,12 +233,12 @@ impl FilterSet {
         self.iter().any(|filter| {
             let Subscription { group, pattern, .. } = filter.subscription();
             context.router.charge(permissions.subscribe_check_cost());
-            !permissions.device_may_subscribe(pattern, group)
+            !permissions.mqtt_may_subscribe(pattern, group)
         })
     }
 }
 
-fn name_of(group: &[u8], pattern: &[u8]) -> Box<[u8]> {
+fn filter_name(group: &[u8], pattern: &[u8]) -> Box<[u8]> {
     match group {
         b"" => pattern.into(),
         _ => [pattern, b" ", group].concat().into(),
@@ -241,7 +247,7 @@ fn name_of(group: &[u8], pattern: &[u8]) -> Box<[u8]> {
 
 /// Whether the user may receive the messages of a pattern or subject.
 #[inline]
-pub(super) fn may_get(
+pub(super) fn may_receive(
     user: &ConnectedUser,
     subject: &[u8],
     group: &[u8],
@@ -251,6 +257,6 @@ pub(super) fn may_get(
         context
             .router
             .charge(granted.permissions().subscribe_check_cost());
-        granted.permissions().device_may_subscribe(subject, group)
+        granted.permissions().mqtt_may_subscribe(subject, group)
     })
 }

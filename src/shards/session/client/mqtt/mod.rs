@@ -34,12 +34,12 @@ pub(crate) mod agent;
 mod connect;
 pub(in crate::session) mod cut_off;
 mod filters;
+mod multi_store;
 mod output;
 mod publish;
 mod requests;
 mod retainers;
 mod session_store;
-mod spread;
 mod subscribe;
 pub(crate) mod uplink;
 
@@ -49,9 +49,9 @@ use crate::session::connected_user::ConnectedUser;
 use crate::session::failures;
 use crate::session::role::{Context, Handled};
 use filters::FilterSet;
+use multi_store::MultiStoreState;
 use output::send_packet;
-use requests::Pending;
-use spread::Spread;
+use requests::PendingResponse;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -59,21 +59,21 @@ use trunkline_base::clock::Now;
 use trunkline_base::limits::UNAUTHENTICATED_BYTES_MAX;
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_mqtt::records::SessionSettings;
-use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
+use trunkline_protocols::protocol::mqtt::packet::{self, FixedHeader, Packet};
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
-use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};
+use trunkline_protocols::protocol::mqtt::{MqttError, Reason, Version, write};
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::router::Sender;
 use uplink::StoreChannel;
 
 /// Timeout for `CONNECT` if no credentials are required. Otherwise the authentication timeout
 /// applies.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
-const CONNECT_BYTES_MAX: usize = 256 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_CONNECT_BYTES: usize = 256 << 10;
 /// How much a packet may exceed `max_payload`.
 const PACKET_EXTRA_BYTES: usize = 4096;
 /// Maximum number of packets awaiting a response. Advertised to MQTT 5 clients as Receive Maximum.
-const PENDING_MAX: u16 = 1024;
+const MAX_PENDING: u16 = 1024;
 /// The packet type of `PUBLISH`, in the high nibble of the first byte.
 const PUBLISH_TYPE: u8 = 3;
 /// The value of `Device::generation` while the session is not claimed.
@@ -85,14 +85,14 @@ pub(crate) struct Device {
     version: Version,
     /// Input that could not be handled yet.
     buffer: Vec<u8>,
-    heard_at: Now,
+    received_at: Now,
     /// The keep-alive time in seconds, or 0 for none.
     keep_alive: u16,
     /// When the device next checks its timeouts, and since when it has been waiting for the session
     /// store.
     check_at: Now,
-    waits_since: Now,
-    is_held: bool,
+    waiting_since: Now,
+    is_throttled: bool,
     /// Another connection has claimed the session. The device closes at its next check.
     is_taken_over: bool,
     is_bridge: bool,
@@ -100,7 +100,7 @@ pub(crate) struct Device {
     is_persistent: bool,
     /// Whether the session store tracks the device's subscriptions, because it is persistent or
     /// requested a queue.
-    is_kept: bool,
+    is_tracked: bool,
     /// Whether the session store supports queues for clean sessions. Older releases of the store do
     /// not.
     can_queue: bool,
@@ -108,7 +108,7 @@ pub(crate) struct Device {
     packet_bytes_max: u32,
     /// The client's limit on unacknowledged messages.
     receive_max: u16,
-    terms: SessionSettings,
+    settings: SessionSettings,
     /// A random number that identifies this connection to the session store.
     token: u64,
     /// The generation of the agent's channels to the store in which the session was claimed, or
@@ -116,36 +116,36 @@ pub(crate) struct Device {
     generation: u64,
     /// The wall-clock time at which the device connected to a server that was cut off from the
     /// session store. Otherwise 0. It is reset to 0 once the session store grants the session.
-    alone_since: u64,
+    cut_off_connect_time: u64,
     /// When to request the retained messages that the device missed during an outage.
-    catches_up_at: Now,
+    catch_up_at: Now,
     store_id: u64,
     will: Option<Box<[u8]>>,
     filters: FilterSet,
     /// Number of outstanding lookups of retained messages.
-    scans: u32,
-    pending: VecDeque<Pending>,
-    /// Number of entries in `pending` that are [`Pending::is_awaited`].
-    awaited: u32,
-    rare: Option<Box<Rare>>,
+    retained_scans: u32,
+    pending: VecDeque<PendingResponse>,
+    /// Number of entries in `pending` that are [`PendingResponse::is_awaited`].
+    awaited_count: u32,
+    rare: Option<Box<RareState>>,
     /// `None` if the account has a single session store.
-    spread: Option<Box<Spread>>,
+    multi_store: Option<Box<MultiStoreState>>,
 }
 
 /// The fields that few devices need. They are boxed to keep an idle device small.
 #[derive(Debug, Default)]
-struct Rare {
+struct RareState {
     /// The identifiers of QoS 2 messages that the client has yet to release.
-    accepted: BTreeSet<u16>,
+    unreleased_ids: BTreeSet<u16>,
     aliases: Vec<Vec<u8>>,
     /// The reason codes for the next `SUBACK` or `UNSUBACK`.
-    codes: Vec<u8>,
+    reason_codes: Vec<u8>,
     awaits_drain: bool,
     signs_nonce: bool,
     /// Whether the session expiry is shorter than the client requested.
-    is_expiry_cut: bool,
+    is_expiry_capped: bool,
     /// Why the connection ends.
-    fault: Option<Fault>,
+    error: Option<MqttError>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,33 +164,33 @@ impl Device {
             stage: Stage::New,
             version: Version::V311,
             buffer: Vec::new(),
-            heard_at: now,
+            received_at: now,
             keep_alive: 0,
             check_at: Now::NEVER,
-            waits_since: now,
-            is_held: false,
+            waiting_since: now,
+            is_throttled: false,
             is_taken_over: false,
             is_bridge: false,
             is_clean_start: true,
             is_persistent: false,
-            is_kept: false,
+            is_tracked: false,
             can_queue: false,
             has_assigned_id: false,
             packet_bytes_max: u32::MAX,
             receive_max: 1,
-            terms: SessionSettings::default(),
+            settings: SessionSettings::default(),
             token: 0,
             generation: UNCLAIMED,
-            alone_since: 0,
-            catches_up_at: Now::NEVER,
+            cut_off_connect_time: 0,
+            catch_up_at: Now::NEVER,
             store_id: 0,
             will: None,
             filters: FilterSet::default(),
-            scans: 0,
+            retained_scans: 0,
             pending: VecDeque::new(),
-            awaited: 0,
+            awaited_count: 0,
             rare: None,
-            spread: None,
+            multi_store: None,
         })
     }
 
@@ -198,70 +198,70 @@ impl Device {
         let Self {
             stage,
             pending,
-            awaited: own_awaited,
+            awaited_count,
             // No invariants for these fields.
             version: _,
             buffer: _,
-            heard_at: _,
+            received_at: _,
             keep_alive: _,
             check_at: _,
-            waits_since: _,
-            is_held: _,
+            waiting_since: _,
+            is_throttled: _,
             is_taken_over: _,
             is_bridge: _,
             is_clean_start: _,
             is_persistent: _,
-            is_kept: _,
+            is_tracked: _,
             can_queue: _,
             has_assigned_id: _,
             packet_bytes_max: _,
             receive_max: _,
-            terms: _,
+            settings: _,
             token: _,
             generation: _,
-            alone_since: _,
-            catches_up_at: _,
+            cut_off_connect_time: _,
+            catch_up_at: _,
             store_id: _,
             will: _,
             filters: _,
-            scans: _,
+            retained_scans: _,
             rare: _,
-            spread: _,
+            multi_store: _,
         } = self;
         let awaited = pending.iter().filter(|it| it.is_awaited()).count();
-        assert_eq!(*own_awaited as usize, awaited);
+        assert_eq!(*awaited_count as usize, awaited);
         assert!(
             *stage >= Stage::Claiming || pending.is_empty(),
             "a device asks nothing of a store before its login"
         );
     }
 
-    fn rare(&mut self) -> &mut Rare {
+    fn rare(&mut self) -> &mut RareState {
         self.rare.get_or_insert_default()
     }
 
     /// Starts the `CONNECT` timeout once the connection is open.
-    pub(super) fn begin(&mut self, now: Now, login_deadline: Option<Now>) {
-        self.heard_at = now;
-        self.check_at = login_deadline.unwrap_or_else(|| now.after(CONNECT_WITHIN));
+    pub(super) fn start(&mut self, now: Now, login_deadline: Option<Now>) {
+        self.received_at = now;
+        self.check_at = login_deadline.unwrap_or_else(|| now.after(CONNECT_TIMEOUT));
     }
 
     pub(super) fn deadline(&self) -> Now {
-        self.check_at.min(self.silence_ends_at())
+        self.check_at.min(self.keep_alive_deadline())
     }
 
-    fn silence_ends_at(&self) -> Now {
+    fn keep_alive_deadline(&self) -> Now {
         match self.keep_alive {
             // MQTT allows one and a half times the keep-alive time.
             1.. if self.stage == Stage::Connected => self
-                .heard_at
+                .received_at
                 .after(Duration::from_millis(u64::from(self.keep_alive) * 1500)),
             _ => Now::NEVER,
         }
     }
 }
 
-fn options_of<'a>(context: &Context<'a>) -> &'a Mqtt {
+fn mqtt_options<'a>(context: &Context<'a>) -> &'a Mqtt {
     let options = context.settings.options.mqtt.as_ref();
     options.expect("a reload does not remove the listener")
 }
@@ -282,7 +282,7 @@ impl Client {
             device,
             // No invariants for these fields.
             user: _,
-            revision: _,
+            pending_permissions: _,
             login: _,
             carry: _,
             intake: _,
@@ -292,7 +292,7 @@ impl Client {
             tls_offer: _,
             leaf: _,
             throttle: _,
-            may_lose: _,
+            may_drop_messages: _,
             unacked: _,
             awaits_leader_since: _,
         } = self;
@@ -312,11 +312,11 @@ impl Client {
     ) -> Result<usize, CloseReason> {
         let is_checking = self.intake.is_checking();
         let device = self.device();
-        device.heard_at = context.now;
+        device.received_at = context.now;
         if is_checking && device.buffer.len() + bytes.len() > UNAUTHENTICATED_BYTES_MAX {
             return Err(device_of(&mut self.device).fail(
                 &mut self.user,
-                Fault(
+                MqttError(
                     Reason::QUOTA_EXCEEDED,
                     "too much data before the password was checked",
                 ),
@@ -324,9 +324,9 @@ impl Client {
             ));
         }
         if device.buffer.is_empty() {
-            let taken = self.handle_packets(bytes, context)?;
-            self.device().buffer.extend_from_slice(&bytes[taken..]);
-            self.await_rest(context);
+            let consumed = self.handle_packets(bytes, context)?;
+            self.device().buffer.extend_from_slice(&bytes[consumed..]);
+            self.defer_buffered_input(context);
         } else {
             device.buffer.extend_from_slice(bytes);
             self.handle_buffer(context)?;
@@ -337,38 +337,38 @@ impl Client {
     /// Resumes after a pause.
     pub(super) fn resume_packets(&mut self, context: &mut Context<'_>) -> Handled {
         let device = self.device();
-        device.is_held = false;
-        device.heard_at = context.now;
+        device.is_throttled = false;
+        device.received_at = context.now;
         self.handle_buffer(context)?;
-        let is_held = self.device().is_held;
+        let is_throttled = self.device().is_throttled;
         self.intake
-            .hung_up()
-            .filter(|_| !is_held)
+            .hangup_reason()
+            .filter(|_| !is_throttled)
             .map_or(Ok(()), Err)
     }
 
     fn handle_buffer(&mut self, context: &mut Context<'_>) -> Handled {
         let mut buffer = std::mem::take(&mut self.device().buffer);
-        let taken = self.handle_packets(&buffer, context)?;
-        match taken {
+        let consumed = self.handle_packets(&buffer, context)?;
+        match consumed {
             0 => {}
-            _ => buffer = buffer[taken..].to_vec(),
+            _ => buffer = buffer[consumed..].to_vec(),
         }
         self.device().buffer = buffer;
-        self.await_rest(context);
+        self.defer_buffered_input(context);
         Ok(())
     }
 
     /// Arranges for the buffered input to be handled later, and applies backpressure until then.
-    fn await_rest(&mut self, context: &mut Context<'_>) {
+    fn defer_buffered_input(&mut self, context: &mut Context<'_>) {
         if self.device().buffer.is_empty() || !self.intake.is_open() {
             return;
         }
         if device_of(&mut self.device).must_wait(&mut self.user, context) {
-            self.device().is_held = true;
-            let own = as_sender(&self.user, context);
-            let uplink = context.requests.uplinks.of(self.user.account());
-            uplink.hold(own, context.router);
+            self.device().is_throttled = true;
+            let sender = as_sender(&self.user, context);
+            let uplink = context.requests.uplinks.get_or_create(self.user.account());
+            uplink.throttle(sender, context.router);
         } else if context.router.is_spent() {
             self.intake.fall_behind();
             context.requests.changed.push(self.user.endpoint.id);
@@ -381,49 +381,50 @@ impl Client {
         bytes: &[u8],
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason> {
-        let mut taken = 0;
+        let mut consumed = 0;
         self.user.expire_passes(context);
-        while taken < bytes.len()
+        while consumed < bytes.len()
             && self.intake.is_open()
             && !device_of(&mut self.device).must_wait(&mut self.user, context)
         {
-            let rest = &bytes[taken..];
+            let rest = &bytes[consumed..];
             let head = device_of(&mut self.device)
-                .check_head(&mut self.user, rest)
-                .map_err(|fault| {
-                    device_of(&mut self.device).fail(&mut self.user, fault, context)
+                .parse_fixed_header(&mut self.user, rest)
+                .map_err(|error| {
+                    device_of(&mut self.device).fail(&mut self.user, error, context)
                 })?;
-            let Some((head, body)) = head.and_then(|it| Some((it, rest.get(it.body_at..it.end)?)))
+            let Some((head, body)) =
+                head.and_then(|it| Some((it, rest.get(it.body_offset..it.end)?)))
             else {
                 break;
             };
-            if self.user.has_grants() && self.packet_waits(head.first, body, context) {
+            if self.user.has_grants() && self.packet_must_wait(head.first_byte, body, context) {
                 break;
             }
-            let is_limited = self.throttle.is_some() && head.first >> 4 == PUBLISH_TYPE;
+            let is_limited = self.throttle.is_some() && head.first_byte >> 4 == PUBLISH_TYPE;
             if is_limited && !self.admit_one(body.len(), context) {
                 break;
             }
             context
                 .router
-                .charge(2 * price::OPERATION + body.len() / price::COPIED);
+                .charge(2 * price::OPERATION + body.len() / price::COPIED_BYTES_PER_STEP);
             match self.device().stage {
-                Stage::New => self.connect_device(body, context)?,
-                _ => self.handle_packet(head.first, body, context)?,
+                Stage::New => self.handle_mqtt_connect(body, context)?,
+                _ => self.handle_packet(head.first_byte, body, context)?,
             }
-            taken += head.end;
+            consumed += head.end;
             if context.router.is_spent() {
                 break;
             }
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     #[inline]
-    fn handle_packet(&mut self, first: u8, body: &[u8], context: &mut Context<'_>) -> Handled {
+    fn handle_packet(&mut self, first_byte: u8, body: &[u8], context: &mut Context<'_>) -> Handled {
         let version = self.device().version;
         let stage = self.device().stage;
-        let packet = packet::parse(first, body, version)
+        let packet = packet::parse(first_byte, body, version)
             .map_err(|it| device_of(&mut self.device).fail(&mut self.user, it, context))?;
         if context.log.trace && !matches!(packet, Packet::Auth(..)) {
             trace_packet(&self.user, &packet, context);
@@ -432,42 +433,40 @@ impl Client {
         let user = &mut self.user;
         let handled = match packet {
             Packet::Auth(reason, properties) => {
-                return self.authenticate(reason, properties, context);
+                return self.handle_auth(reason, properties, context);
             }
             Packet::Disconnect(reason, properties) => {
                 return Err(device.disconnect(user, reason, properties, context));
             }
             _ if stage != Stage::Connected => {
-                Err(Fault(Reason::PROTOCOL_ERROR, "AUTH must come first"))
+                Err(MqttError(Reason::PROTOCOL_ERROR, "AUTH must come first"))
             }
             Packet::Publish(publish) => {
                 self.active_at = context.now;
-                device.publish_packet(user, publish, context)
+                device.handle_publish(user, publish, context)
             }
-            Packet::Ack(ack, id, reason) => device.acknowledge(user, ack, id, reason, context),
+            Packet::Ack(ack, id, reason) => device.handle_ack(user, ack, id, reason, context),
             Packet::Subscribe(id, properties, filters) => {
                 self.active_at = context.now;
-                device.subscribe_all(user, id, properties, filters, context)
+                device.handle_subscribe(user, id, properties, filters, context)
             }
             Packet::Unsubscribe(id, filters) => {
                 self.active_at = context.now;
-                device.unsubscribe_all(user, id, filters, context)
+                device.handle_unsubscribe(user, id, filters, context)
             }
             Packet::Ping => {
-                send_packet(user, context, |into| {
-                    into.extend_from_slice(write::PINGRESP)
-                });
+                send_packet(user, context, |out| out.extend_from_slice(write::PINGRESP));
                 Ok(())
             }
         };
-        handled.map_err(|fault| device.fail(user, fault, context))
+        handled.map_err(|error| device.fail(user, error, context))
     }
 
     /// Closes a connection whose login or permission a reload revoked. Only an MQTT client is sent
     /// `message`.
-    pub(super) fn dismiss(&mut self, why: &'static str) -> CloseReason {
+    pub(super) fn close_revoked(&mut self, message: &'static str) -> CloseReason {
         if let Some(device) = &mut self.device {
-            device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, why));
+            device.rare().error = Some(MqttError(Reason::NOT_AUTHORIZED, message));
         }
         CloseReason::Reconfigured
     }
@@ -475,13 +474,13 @@ impl Client {
     /// Handles expired timers.
     pub(super) fn tick_device(&mut self, context: &mut Context<'_>) -> Handled {
         let now = context.now;
-        let is_read = self.intake.is_open();
+        let is_reading = self.intake.is_open();
         let device = self.device();
-        if device.silence_ends_at() <= now {
-            if is_read {
+        if device.keep_alive_deadline() <= now {
+            if is_reading {
                 return Err(CloseReason::StaleConnection);
             }
-            device.heard_at = now;
+            device.received_at = now;
         }
         if device.check_at > now {
             return Ok(());
@@ -492,13 +491,13 @@ impl Client {
             // The login has its own timeout.
             Stage::LoggingIn => Ok(()),
             Stage::Claiming | Stage::Connected => device_of(&mut self.device)
-                .check_waits(&mut self.user, context)
-                .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context)),
+                .check_timeouts(&mut self.user, context)
+                .map_err(|error| device_of(&mut self.device).fail(&mut self.user, error, context)),
         }
     }
 
     /// Whether this is a device with a filter that `permissions` forbid.
-    pub(super) fn loses_filter(
+    pub(super) fn has_forbidden_filter(
         &self,
         permissions: &Permissions,
         context: &mut Context<'_>,
@@ -513,32 +512,36 @@ fn as_sender(user: &ConnectedUser, context: &Context<'_>) -> Sender {
 
 #[cold]
 fn trace_packet(user: &ConnectedUser, packet: &Packet<'_>, context: &mut Context<'_>) {
-    let shown = |bytes: &[u8]| format!("{:.200?}", String::from_utf8_lossy(bytes));
-    let all = |filters: packet::Filters<'_>| {
+    let quote = |bytes: &[u8]| format!("{:.200?}", String::from_utf8_lossy(bytes));
+    let format_filters = |filters: packet::Filters<'_>| {
         filters
             .take(16)
-            .map(|it| shown(it.0))
+            .map(|it| quote(it.0))
             .collect::<Vec<_>>()
             .join(" ")
     };
     let text = match *packet {
         Packet::Publish(it) => format!(
             "PUBLISH {} QoS={} retain={} size={} pi={}",
-            shown(it.topic),
+            quote(it.topic),
             it.qos,
             it.is_retained,
             it.payload.len(),
             it.id
         ),
         Packet::Ack(ack, id, _) => format!("{} pi={id}", format!("{ack:?}").to_uppercase()),
-        Packet::Subscribe(id, _, filters) => format!("SUBSCRIBE {} pi={id}", all(filters)),
-        Packet::Unsubscribe(id, filters) => format!("UNSUBSCRIBE {} pi={id}", all(filters)),
+        Packet::Subscribe(id, _, filters) => {
+            format!("SUBSCRIBE {} pi={id}", format_filters(filters))
+        }
+        Packet::Unsubscribe(id, filters) => {
+            format!("UNSUBSCRIBE {} pi={id}", format_filters(filters))
+        }
         Packet::Ping => "PINGREQ".to_owned(),
         Packet::Disconnect(..) | Packet::Auth(..) => "DISCONNECT".to_owned(),
     };
     context
         .log
-        .trace(|| user.endpoint.line(&format!("<<- [{text}]")));
+        .trace(|| user.endpoint.log_line(&format!("<<- [{text}]")));
 }
 
 impl Device {
@@ -549,25 +552,26 @@ impl Device {
         if self.pending.is_empty() || self.stage == Stage::Claiming {
             return self.stage == Stage::Claiming;
         }
-        let uplink = context.requests.uplinks.of(account);
+        let uplink = context.requests.uplinks.get_or_create(account);
         // QoS 0 messages keep flowing while the session store is unavailable.
-        let counts = |store: &StoreChannel| store.is_open || self.awaited > 0;
-        self.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
-            || (uplink.stores.iter()).any(|store| store.channel.is_congested() && counts(store))
+        let applies_backpressure = |store: &StoreChannel| store.is_open || self.awaited_count > 0;
+        self.pending.len() >= MAX_PENDING.into() && uplink.stores.iter().all(applies_backpressure)
+            || (uplink.stores.iter())
+                .any(|store| store.channel.is_congested() && applies_backpressure(store))
     }
 
     #[inline]
-    fn check_head(
+    fn parse_fixed_header(
         &mut self,
         user: &mut ConnectedUser,
         bytes: &[u8],
-    ) -> Result<Option<Head>, Fault> {
-        let mut bytes_max = user.member.rules.payload_max + PACKET_EXTRA_BYTES;
+    ) -> Result<Option<FixedHeader>, MqttError> {
+        let mut max_bytes = user.member.rules.payload_max + PACKET_EXTRA_BYTES;
         if self.stage < Stage::Connected {
-            bytes_max = bytes_max.min(CONNECT_BYTES_MAX);
+            max_bytes = max_bytes.min(MAX_CONNECT_BYTES);
         }
         // `G` starts an HTTP `GET`, and 0x16 a TLS handshake.
-        let why = match bytes[0] {
+        let error_text = match bytes[0] {
             _ if self.stage != Stage::New => "",
             packet::CONNECT => "",
             b'G' => {
@@ -576,11 +580,11 @@ impl Device {
             0x16 => "the client started a TLS handshake, but this port does not use TLS",
             _ => "the first packet should be a CONNECT",
         };
-        if !why.is_empty() {
-            return Err(Fault(Reason::PROTOCOL_ERROR, why));
+        if !error_text.is_empty() {
+            return Err(MqttError(Reason::PROTOCOL_ERROR, error_text));
         }
         match packet::head(bytes)? {
-            Some(head) if head.end > bytes_max => Err(publish::TOO_LARGE),
+            Some(head) if head.end > max_bytes => Err(publish::TOO_LARGE),
             head => Ok(head),
         }
     }
@@ -593,11 +597,12 @@ impl Device {
         context: &mut Context<'_>,
     ) -> CloseReason {
         if let Some(seconds) = properties.number(properties::SESSION_EXPIRY) {
-            if seconds > 0 && self.terms.expiry_seconds == 0 {
+            if seconds > 0 && self.settings.expiry_seconds == 0 {
                 let text = "DISCONNECT cannot set an expiry on a session that had none";
-                return self.fail(user, Fault(Reason::PROTOCOL_ERROR, text), context);
+                return self.fail(user, MqttError(Reason::PROTOCOL_ERROR, text), context);
             }
-            self.terms.expiry_seconds = seconds.min(connect::expiry_max(options_of(context)));
+            self.settings.expiry_seconds =
+                seconds.min(connect::max_expiry_seconds(mqtt_options(context)));
         }
         // A normal disconnect discards the will.
         self.will.take_if(|_| reason == Reason::SUCCESS);
@@ -610,11 +615,11 @@ impl Device {
     fn fail(
         &mut self,
         user: &mut ConnectedUser,
-        fault: Fault,
+        error: MqttError,
         context: &mut Context<'_>,
     ) -> CloseReason {
-        self.rare().fault = Some(fault);
-        let reason = match fault.0 {
+        self.rare().error = Some(error);
+        let reason = match error.0 {
             Reason::TAKEN_OVER => return CloseReason::DuplicateClientId,
             Reason::TOO_LARGE => CloseReason::MaximumPayloadExceeded,
             Reason::UNAVAILABLE | Reason::BUSY | Reason::QUOTA_EXCEEDED => {
@@ -624,14 +629,14 @@ impl Device {
         };
         let uplink = context.requests.uplinks.by_account.get(&user.account());
         let text =
-            match uplink.filter(|it| fault.0 == Reason::UNAVAILABLE && !it.trouble.is_empty()) {
-                Some(uplink) => format!("{}: {}", fault.1, uplink.trouble),
-                None => fault.1.to_owned(),
+            match uplink.filter(|it| error.0 == Reason::UNAVAILABLE && !it.last_error.is_empty()) {
+                Some(uplink) => format!("{}: {}", error.1, uplink.last_error),
+                None => error.1.to_owned(),
             };
-        user.endpoint.log_seldom(&text, context);
+        user.endpoint.log_rate_limited(&text, context);
         if reason == CloseReason::ProtocolViolation {
-            let failure = failures::of_mqtt_fault(&user.endpoint, fault.1);
-            user.endpoint.count(failure, context);
+            let failure = failures::from_mqtt_fault(&user.endpoint, error.1);
+            user.endpoint.record_failure(failure, context);
         }
         reason
     }
@@ -640,21 +645,21 @@ impl Device {
     pub(super) fn end_device(
         &mut self,
         user: &mut ConnectedUser,
-        why: CloseReason,
+        close_reason: CloseReason,
         context: &mut Context<'_>,
     ) {
-        let fault = self.rare.as_ref().and_then(|rare| rare.fault);
+        let error = self.rare.as_ref().and_then(|rare| rare.error);
         let Device {
             stage,
             version,
             packet_bytes_max,
             ..
         } = *self;
-        if let Some(reason) = fault
+        if let Some(reason) = error
             .map(|it| it.0)
-            .or_else(|| code_of(why, context.status.is_lame_duck))
+            .or_else(|| reason_code(close_reason, context.status.is_lame_duck))
         {
-            let text = fault.map_or_else(|| why.to_string(), |it| it.1.to_owned());
+            let text = error.map_or_else(|| close_reason.to_string(), |it| it.1.to_owned());
             let mut properties = Vec::new();
             if text.len() + 16 <= packet_bytes_max as usize {
                 properties::put(
@@ -663,17 +668,17 @@ impl Device {
                     &mut properties,
                 );
             }
-            send_packet(user, context, |into| match stage {
+            send_packet(user, context, |out| match stage {
                 Stage::Connected if version == Version::V5 => {
                     // This code is not valid in `DISCONNECT`, and clients check that.
                     let reason = match reason {
                         Reason::UNAVAILABLE => Reason::BUSY,
                         reason => reason,
                     };
-                    write::with_reason(write::DISCONNECT, reason, &properties, into)
+                    write::with_reason(write::DISCONNECT, reason, &properties, out)
                 }
                 Stage::Connected => {}
-                Stage::New if fault.is_none() => {}
+                Stage::New if error.is_none() => {}
                 // Some codes are not valid in `CONNACK`.
                 _ => {
                     let reason = match reason {
@@ -683,7 +688,7 @@ impl Device {
                         Reason::MAXIMUM_CONNECT_TIME => Reason::NOT_AUTHORIZED,
                         reason => reason,
                     };
-                    write::connack(version, false, reason, &properties, into);
+                    write::connack(version, false, reason, &properties, out);
                 }
             });
         }
@@ -694,16 +699,16 @@ impl Device {
 }
 
 /// The reason code for a close. `None` if the client closed the connection, or is not reading.
-fn code_of(why: CloseReason, is_lame_duck: bool) -> Option<Reason> {
-    Some(match why {
+fn reason_code(close_reason: CloseReason, is_lame_duck: bool) -> Option<Reason> {
+    Some(match close_reason {
         CloseReason::ClientClosed | CloseReason::Reconfigured => return None,
-        _ if why.prevents_sending() => return None,
+        _ if close_reason.prevents_sending() => return None,
         CloseReason::AuthenticationTimeout
         | CloseReason::AuthenticationFailure(_)
         | CloseReason::ProxyNotTrusted
         | CloseReason::ProxyRequired
         | CloseReason::CredentialsRevoked
-        | CloseReason::SignerGone => Reason::NOT_AUTHORIZED,
+        | CloseReason::SigningKeyRemoved => Reason::NOT_AUTHORIZED,
         CloseReason::UserExpired | CloseReason::AccountExpired => Reason::MAXIMUM_CONNECT_TIME,
         CloseReason::MaximumConnectionsExceeded
         | CloseReason::MaximumAccountConnectionsExceeded

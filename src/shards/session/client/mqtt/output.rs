@@ -14,31 +14,31 @@ pub(super) fn send_packet(
 }
 
 /// Ends the pause of both stored and live messages that lasts until `SUBACK` is sent.
-pub(super) fn release_for_suback(user: &ConnectedUser, context: &mut Context<'_>) {
+pub(super) fn resume_after_suback(user: &ConnectedUser, context: &mut Context<'_>) {
     context
         .router
         .outboxes
         .with_window(user.endpoint.id.slot, |window, _, _| {
-            window.kept_holds = window.kept_holds.saturating_sub(1);
+            window.stored_pauses = window.stored_pauses.saturating_sub(1);
         });
-    release_deliveries(user, context);
+    resume_live_deliveries(user, context);
 }
 
 /// Queues live messages (those from the router) until `resume_live_deliveries` is called.
-pub(super) fn hold_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
+pub(super) fn pause_live_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
     let slot = user.endpoint.id.slot;
     context
         .router
         .outboxes
-        .with_window(slot, |window, _, _| window.holds += 1);
+        .with_window(slot, |window, _, _| window.live_pauses += 1);
 }
 
-pub(super) fn release_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
+pub(super) fn resume_live_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
     context
         .router
         .outboxes
-        .with_window(user.endpoint.id.slot, |window, _, into| {
-            window.holds = window.holds.saturating_sub(1);
-            window.send_waiting(into);
+        .with_window(user.endpoint.id.slot, |window, _, out| {
+            window.live_pauses = window.live_pauses.saturating_sub(1);
+            window.send_queued(out);
         });
 }

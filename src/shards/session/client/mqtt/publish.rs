@@ -9,46 +9,49 @@
 //! it once it is durable. No subscriber therefore receives it twice, even after a crash.
 
 use super::connect::QOS_2_REJECTED;
-use super::filters::may_get;
-use super::requests::{Answer, Pending, To};
-use super::retainers::with_retainer;
-use super::session_store::NO_ANSWER;
-use super::{Device, PENDING_MAX, options_of};
-use crate::grants::Attempt;
+use super::filters::may_receive;
+use super::requests::{PendingResponse, ResponseKind, StoreTarget};
+use super::retainers::with_publisher_header;
+use super::session_store::STORE_TIMEOUT;
+use super::{Device, MAX_PENDING, mqtt_options};
+use crate::grants::PublishAttempt;
 use crate::session::client::Client;
-use crate::session::connected_user::{ConnectedUser, Withheld, is_reserved_reply};
+use crate::session::connected_user::{ConnectedUser, PublishBlocked, is_reserved_reply};
 use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
-use trunkline_mqtt::layout::Stores;
+use trunkline_mqtt::layout::StoreSet;
 use trunkline_mqtt::records::{Added, Content, Request};
-use trunkline_mqtt::{StoreFailure, from_of};
+use trunkline_mqtt::{StoreFailure, client_id_hash};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::delivery::{self, RESPONSES_SID};
-use trunkline_protocols::protocol::mqtt::envelope::{Envelope, hash_of, site_of};
+use trunkline_protocols::protocol::mqtt::envelope::{Envelope, site_of, subject_hash};
 use trunkline_protocols::protocol::mqtt::packet::{self, Packet, Publish};
 use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties};
-use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
-use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, copies, sparkplug, topic};
+use trunkline_protocols::protocol::mqtt::window::STORED_ID_MAX;
+use trunkline_protocols::protocol::mqtt::{
+    Ack, MqttError, Reason, Version, copies, sparkplug, topic,
+};
 
-pub(super) const ALIASES_MAX: u32 = 32;
-pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload exceeded");
+pub(super) const MAX_TOPIC_ALIASES: u32 = 32;
+pub(super) const TOO_LARGE: MqttError = MqttError(Reason::TOO_LARGE, "maximum payload exceeded");
 
 /// Maximum capacity that a scratch buffer retains between messages.
-const SCRATCH_BYTES_KEPT: usize = 128 << 10;
+const MAX_SCRATCH_CAPACITY: usize = 128 << 10;
 
 impl Client {
     /// Whether a packet from a device with grants must wait for a JetStream lookup. An invalid
     /// packet does not wait, and fails later when it is handled.
     #[inline(never)]
-    pub(super) fn packet_waits(
+    pub(super) fn packet_must_wait(
         &mut self,
-        first: u8,
+        first_byte: u8,
         body: &[u8],
         context: &mut Context<'_>,
     ) -> bool {
-        let Ok(Packet::Publish(publish)) = packet::parse(first, body, self.device().version) else {
+        let Ok(Packet::Publish(publish)) = packet::parse(first_byte, body, self.device().version)
+        else {
             return false;
         };
         let mut subject = Vec::new();
@@ -57,28 +60,28 @@ impl Client {
         {
             return false;
         }
-        let attempt = Attempt {
+        let attempt = PublishAttempt {
             subject: &subject,
-            ..Attempt::default()
+            ..PublishAttempt::default()
         };
-        self.attempt_waits(attempt, context)
+        self.publish_must_wait(attempt, context)
     }
 }
 
 /// Whether the session store is unavailable, and no more QoS 0 messages can be queued for it.
 fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>) -> bool {
-    let uplink = context.requests.uplinks.of(user.account());
+    let uplink = context.requests.uplinks.get_or_create(user.account());
     let store = uplink.store(uplink.layout.store_of(subject));
     let is_full = !store.is_open && store.channel.is_congested();
     if is_full {
         let text = "A QoS 0 message was not retained: the MQTT session stream is unavailable";
-        user.endpoint.log_seldom(text, context);
+        user.endpoint.log_rate_limited(text, context);
         let failure = failures::dropped(
             "mqtt_not_retained",
             "they cannot be retained while the MQTT session stream is unavailable",
         );
         user.endpoint
-            .count(failure.of_message(subject, b""), context);
+            .record_failure(failure.with_message(subject, b""), context);
     }
     is_full
 }
@@ -90,24 +93,24 @@ impl Device {
         &mut self,
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), MqttError> {
         let slot = user.endpoint.id.slot;
         let token = self.token;
-        while let Some((kept, count)) = context
-            .router
-            .outboxes
-            .with_window(slot, |window, _, into| {
-                (window.drop_expired(into), window.take_expired())
+        while let Some((stored_id, count)) =
+            context.router.outboxes.with_window(slot, |window, _, out| {
+                (window.drop_expired(out), window.take_expired())
             })
         {
             if count > 0 {
-                let failure = StoreFailure::Expired.of(b"").times(count.into());
-                user.endpoint.count(failure, context);
+                let failure = StoreFailure::Expired
+                    .to_failure(b"")
+                    .with_count(count.into());
+                user.endpoint.record_failure(failure, context);
             }
-            let Some(id) = kept else { break };
+            let Some(id) = stored_id else { break };
             self.send_to_store(
                 user,
-                To::SenderOf(id),
+                StoreTarget::SenderOf(id),
                 &Request::Done { token, id },
                 context,
             )?;
@@ -118,30 +121,30 @@ impl Device {
 
 impl Device {
     #[inline]
-    pub(super) fn publish_packet(
+    pub(super) fn handle_publish(
         &mut self,
         user: &mut ConnectedUser,
         publish: Publish<'_>,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), MqttError> {
         let mut scratch = std::mem::take(&mut context.requests.uplinks.scratch);
-        let published = self.publish_with(user, publish, &mut scratch, context);
+        let result = self.publish_with_scratch(user, publish, &mut scratch, context);
         for buffer in &mut scratch {
             buffer.clear();
-            buffer.shrink_to(SCRATCH_BYTES_KEPT);
+            buffer.shrink_to(MAX_SCRATCH_CAPACITY);
         }
         context.requests.uplinks.scratch = scratch;
-        published
+        result
     }
 
     #[inline]
-    fn publish_with(
+    fn publish_with_scratch(
         &mut self,
         user: &mut ConnectedUser,
         publish: Publish<'_>,
         [subject, headers, tail]: &mut [Vec<u8>; 3],
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), MqttError> {
         let Publish {
             qos,
             id,
@@ -157,56 +160,59 @@ impl Device {
         }
         user.member.published.count(payload.len());
         context.router.counters.published.count(payload.len());
-        let answer = [
-            Answer::None,
-            Answer::Ack(Ack::Puback),
-            Answer::Ack(Ack::Pubrec),
+        let response_kind = [
+            ResponseKind::None,
+            ResponseKind::Ack(Ack::Puback),
+            ResponseKind::Ack(Ack::Pubrec),
         ][usize::from(qos)];
-        let pending = Pending::now(answer, id, Reason::SUCCESS);
-        let is_once = qos == 2 && is_persistent;
+        let pending = PendingResponse::ready(response_kind, id, Reason::SUCCESS);
+        let is_exactly_once = qos == 2 && is_persistent;
         // A duplicate QoS 2 message is acknowledged, but not published again.
-        if qos == 2 && !self.accept_id(id, context)? && !is_persistent
-            || is_once && self.holders_of(user, id, context)? != 0
+        if qos == 2 && !self.record_qos2_id(id, context)? && !is_persistent
+            || is_exactly_once && self.stores_holding(user, id, context)? != 0
         {
             return self.respond_in_order(user, pending, context);
         }
-        let subject = match user.admit(subject, context) {
+        let subject = match user.map_and_authorize(subject, context) {
             Ok(subject) => subject,
-            Err(Withheld::Unmapped) => return self.respond_in_order(user, pending, context),
-            Err(Withheld::Forbidden) => {
-                let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.respond_in_order(user, refusal, context);
+            Err(PublishBlocked::DroppedByMapping) => {
+                return self.respond_in_order(user, pending, context);
+            }
+            Err(PublishBlocked::Forbidden) => {
+                let rejection = PendingResponse::ready(response_kind, id, Reason::NOT_AUTHORIZED);
+                return self.respond_in_order(user, rejection, context);
             }
         };
-        let mut is_for_store = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
-        let mut names_store = publish.is_retained;
+        let mut needs_store =
+            publish.is_retained || sparkplug::certificate_subject(&subject).is_some();
+        let mut includes_store_id = publish.is_retained;
         if qos > 0 {
             let account = user.account();
-            let uplink = context.requests.uplinks.of(account);
-            is_for_store = is_for_store
-                || is_once
+            let uplink = context.requests.uplinks.get_or_create(account);
+            needs_store = needs_store
+                || is_exactly_once
                 || self.is_taken_over
                 || uplink.needs_store(account, &subject, context.router);
             // During an outage, clean sessions with a queue must receive the message from the
             // router.
-            names_store = is_for_store || !uplink.outage.is_cut_off;
+            includes_store_id = needs_store || !uplink.outage.is_cut_off;
             // The headers must name the session store, whose ID this device may never have learned.
             // Also, a message that the client will resend must not be queued through an outage.
-            if is_for_store
+            if needs_store
                 && (store_id == 0
                     || uplink.outage.is_cut_off
                         && !uplink.store(uplink.layout.store_of(&subject)).is_open)
             {
-                return Err(NO_ANSWER);
+                return Err(STORE_TIMEOUT);
             }
         }
         let envelope = Envelope {
             qos,
             is_retained: publish.is_retained,
-            store_id: if names_store { store_id } else { 0 },
-            subject: if qos > 0 { hash_of(&subject) } else { 0 },
-            from: if qos > 0 && self.is_kept {
-                from_of(user.profile.options.name.as_bytes())
+            store_id: if includes_store_id { store_id } else { 0 },
+            subject_hash: if qos > 0 { subject_hash(&subject) } else { 0 },
+            publisher_hash: if qos > 0 && self.is_tracked {
+                client_id_hash(user.profile.options.name.as_bytes())
             } else {
                 0
             },
@@ -214,10 +220,10 @@ impl Device {
             properties: None,
         };
         envelope.write(properties, headers);
-        if qos > 0 && !is_for_store && site_of(envelope.store_id) != 0 {
+        if qos > 0 && !needs_store && site_of(envelope.store_id) != 0 {
             // No store will copy this message, so record that in its headers. The session store may
             // not have noticed a JetStream behind a link yet.
-            copies::note_missing(headers);
+            copies::mark_missing(headers);
         }
         if headers.len() + payload.len() > user.member.rules.payload_max {
             return Err(TOO_LARGE);
@@ -226,94 +232,104 @@ impl Device {
         context.router.charge(headers.len() / price::HEADER_BYTES);
         let reply = match properties.is_empty() {
             true => None,
-            false if !user.admits_envelope(&subject, b"", headers, context) => {
-                let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.respond_in_order(user, refusal, context);
+            false if !user.allows_envelope(&subject, b"", headers, context) => {
+                let rejection = PendingResponse::ready(response_kind, id, Reason::NOT_AUTHORIZED);
+                return self.respond_in_order(user, rejection, context);
             }
             false => (self.reply_subject(user, properties, context))
-                .filter(|reply| user.admits_envelope(&subject, reply, b"", context)),
+                .filter(|reply| user.allows_envelope(&subject, reply, b"", context)),
         };
         let reply = reply.as_deref().unwrap_or_default();
-        if !is_once {
+        if !is_exactly_once {
             let message = Message::write(&subject, reply, headers, payload, tail);
-            user.route(&UniformBatch::of_one(message), None, context);
+            user.route(&UniformBatch::single(message), None, context);
         }
-        if qos == 0 && (!is_for_store || cannot_retain(user, &subject, context)) {
+        if qos == 0 && (!needs_store || cannot_retain(user, &subject, context)) {
             return Ok(());
-        } else if !is_for_store {
+        } else if !needs_store {
             return self.respond_in_order(user, pending, context);
         }
         if publish.is_retained
-            && let Some(named) = with_retainer(user, headers, payload.len(), context)
+            && let Some(with_publisher) =
+                with_publisher_header(user, headers, payload.len(), context)
         {
-            *headers = named;
+            *headers = with_publisher;
         }
-        let uplink = context.requests.uplinks.of(user.account());
-        let made_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
+        let uplink = context.requests.uplinks.get_or_create(user.account());
+        let requested_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
         let request = Request::Publish {
             token: self.token,
-            id: if is_once { id } else { 0 },
+            id: if is_exactly_once { id } else { 0 },
             content: Content {
                 subject: &subject,
                 headers,
                 payload,
             },
-            reply: Added(if is_once { reply } else { &[] }),
-            made_at,
+            reply: Added(if is_exactly_once { reply } else { &[] }),
+            requested_at,
         };
-        let store = self.ask(user, To::Topic(&subject), &request, pending, context)?;
-        if is_once && let Some(spread) = &mut self.spread {
-            spread.hold_id(id, store);
+        let store = self.send_and_await_response(
+            user,
+            StoreTarget::Topic(&subject),
+            &request,
+            pending,
+            context,
+        )?;
+        if is_exactly_once && let Some(spread) = &mut self.multi_store {
+            spread.record_id(id, store);
         }
         Ok(())
     }
 
     /// With several session stores, returns those that hold this identifier of a client's QoS 2
     /// message.
-    fn holders_of(
+    fn stores_holding(
         &mut self,
         user: &mut ConnectedUser,
         id: u16,
         context: &mut Context<'_>,
-    ) -> Result<Stores, Fault> {
-        self.renew(user, context)?;
-        (self.spread.as_ref()).map_or(Ok(0), |spread| spread.holders_of(id))
+    ) -> Result<StoreSet, MqttError> {
+        self.renew_claim(user, context)?;
+        (self.multi_store.as_ref()).map_or(Ok(0), |spread| spread.stores_holding(id))
     }
 
     /// Writes the subject of a message, from its topic or its alias.
     #[inline]
-    fn write_subject(&mut self, publish: &Publish<'_>, into: &mut Vec<u8>) -> Result<(), Fault> {
+    fn write_subject(&mut self, publish: &Publish<'_>, out: &mut Vec<u8>) -> Result<(), MqttError> {
         let Some(alias) = publish.properties.number(kind::TOPIC_ALIAS) else {
-            return topic::to_subject(publish.topic, into);
+            return topic::to_subject(publish.topic, out);
         };
-        if !(1..=ALIASES_MAX).contains(&alias) {
-            return Err(Fault(
+        if !(1..=MAX_TOPIC_ALIASES).contains(&alias) {
+            return Err(MqttError(
                 Reason::INVALID_ALIAS,
                 "a topic alias must be 1 to 32",
             ));
         }
         let aliases = &mut self.rare().aliases;
         aliases.resize(aliases.len().max(alias as usize), Vec::new());
-        let known = &mut aliases[alias as usize - 1];
+        let aliased_subject = &mut aliases[alias as usize - 1];
         if !publish.topic.is_empty() {
-            topic::to_subject(publish.topic, into)?;
-            known.clone_from(into);
-        } else if known.is_empty() {
-            return Err(Fault(Reason::PROTOCOL_ERROR, "the topic alias is unknown"));
+            topic::to_subject(publish.topic, out)?;
+            aliased_subject.clone_from(out);
+        } else if aliased_subject.is_empty() {
+            return Err(MqttError(
+                Reason::PROTOCOL_ERROR,
+                "the topic alias is unknown",
+            ));
         } else {
-            into.extend_from_slice(known);
+            out.extend_from_slice(aliased_subject);
         }
         Ok(())
     }
 
     /// Records the identifier of a QoS 2 message. Returns whether it is new on this connection.
-    fn accept_id(&mut self, id: u16, context: &Context<'_>) -> Result<bool, Fault> {
-        if options_of(context).rejects_qos2 {
+    fn record_qos2_id(&mut self, id: u16, context: &Context<'_>) -> Result<bool, MqttError> {
+        if mqtt_options(context).rejects_qos2 {
             return Err(QOS_2_REJECTED);
         }
-        let is_new = self.rare().accepted.insert(id);
-        if self.version == Version::V5 && self.rare().accepted.len() > PENDING_MAX.into() {
-            Err(Fault(
+        let is_new = self.rare().unreleased_ids.insert(id);
+        if self.version == Version::V5 && self.rare().unreleased_ids.len() > MAX_PENDING.into() {
+            Err(MqttError(
                 Reason::RECEIVE_MAXIMUM_EXCEEDED,
                 "more than 1,024 messages are not released",
             ))
@@ -329,23 +345,27 @@ impl Device {
         properties: Properties<'_>,
         context: &mut Context<'_>,
     ) -> Option<Vec<u8>> {
-        let mut response = Vec::new();
-        topic::to_subject(properties.bytes(kind::RESPONSE_TOPIC)?, &mut response).ok()?;
+        let mut response_subject = Vec::new();
+        topic::to_subject(
+            properties.bytes(kind::RESPONSE_TOPIC)?,
+            &mut response_subject,
+        )
+        .ok()?;
         let Some(correlation) = properties.bytes(kind::CORRELATION_DATA) else {
-            let is_reserved =
-                is_reserved_reply(&response) || user.is_server_subject(&response, context);
-            let is_closed =
-                user.has_grants() && response.starts_with(trunkline_base::subject::INBOX_PREFIX);
-            return (!is_reserved && !is_closed).then_some(response);
+            let is_reserved = is_reserved_reply(&response_subject)
+                || user.is_server_subject(&response_subject, context);
+            let is_forbidden = user.has_grants()
+                && response_subject.starts_with(trunkline_base::subject::INBOX_PREFIX);
+            return (!is_reserved && !is_forbidden).then_some(response_subject);
         };
-        may_get(user, &response, b"", context).then_some(())?;
+        may_receive(user, &response_subject, b"", context).then_some(())?;
         // Use a hash, because the token itself is secret.
-        let inbox = format!("_INBOX.mqtt{:x}", from_of(&self.token.to_le_bytes()));
-        let all = format!("{inbox}.>");
+        let inbox = format!("_INBOX.mqtt{:x}", client_id_hash(&self.token.to_le_bytes()));
+        let pattern = format!("{inbox}.>");
         let slot = user.endpoint.id.slot;
         let account = user.account();
         let subscribe = Subscribe {
-            subject: all.as_bytes(),
+            subject: pattern.as_bytes(),
             queue: b"",
             sid: RESPONSES_SID,
         };
@@ -353,47 +373,48 @@ impl Device {
             .subscriptions
             .add(account, slot, subscribe, context.router)
             .ok()?;
-        delivery::reply_subject(&inbox, correlation, &response)
+        delivery::reply_subject(&inbox, correlation, &response_subject)
     }
 
     #[inline]
-    pub(super) fn acknowledge(
+    pub(super) fn handle_ack(
         &mut self,
         user: &mut ConnectedUser,
         ack: Ack,
         id: u16,
         reason: Reason,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), MqttError> {
         let token = self.token;
         let slot = user.endpoint.id.slot;
         // A session that was imported from nats-server may wait for `PUBCOMP` with any identifier.
-        let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.is_persistent;
+        let is_stored_id = id <= STORED_ID_MAX || ack == Ack::Pubcomp && self.is_persistent;
         let outboxes = &mut context.router.outboxes;
         match ack {
-            Ack::Pubrel => self.release_id(user, id, context),
-            Ack::Pubrec if !reason.is_failure() && is_kept => {
-                outboxes.with_window(slot, |window, _, _| window.note_received(id));
+            Ack::Pubrel => self.handle_pubrel(user, id, context),
+            Ack::Pubrec if !reason.is_failure() && is_stored_id => {
+                outboxes.with_window(slot, |window, _, _| window.record_pubrec(id));
                 self.send_to_store(
                     user,
-                    To::SenderOf(id),
+                    StoreTarget::SenderOf(id),
                     &Request::Received { token, id },
                     context,
                 )
                 .map(drop)
             }
             Ack::Pubrec if !reason.is_failure() => {
-                outboxes.with_window(slot, |window, _, into| window.release(id, into));
+                outboxes.with_window(slot, |window, _, out| window.send_pubrel(id, out));
                 Ok(())
             }
             Ack::Puback | Ack::Pubrec | Ack::Pubcomp => {
-                let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
+                let scanned =
+                    outboxes.with_window(slot, |window, _, out| window.handle_ack(id, out));
                 // Scanning eight in-flight entries costs one budget step.
-                context.router.charge(passed.unwrap_or(0) / 8);
-                if is_kept {
+                context.router.charge(scanned.unwrap_or(0) / 8);
+                if is_stored_id {
                     self.send_to_store(
                         user,
-                        To::SenderOf(id),
+                        StoreTarget::SenderOf(id),
                         &Request::Done { token, id },
                         context,
                     )?;
@@ -403,27 +424,27 @@ impl Device {
         }
     }
 
-    fn release_id(
+    fn handle_pubrel(
         &mut self,
         user: &mut ConnectedUser,
         id: u16,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        let was_accepted = self.rare().accepted.remove(&id);
+    ) -> Result<(), MqttError> {
+        let was_accepted = self.rare().unreleased_ids.remove(&id);
         let reason = if was_accepted || self.is_persistent {
             Reason::SUCCESS
         } else {
             Reason::ID_NOT_FOUND
         };
         let token = self.token;
-        let pending = Pending::now(Answer::Ack(Ack::Pubcomp), id, reason);
+        let pending = PendingResponse::ready(ResponseKind::Ack(Ack::Pubcomp), id, reason);
         if !self.is_persistent {
             return self.respond_in_order(user, pending, context);
         }
         // If no store holds the identifier, the first store responds (bit 0 of the set).
-        let holders = To::Stores(self.holders_of(user, id, context)?.max(1));
-        (self.spread.iter_mut()).for_each(|spread| spread.free_id(id));
-        self.ask(
+        let holders = StoreTarget::Stores(self.stores_holding(user, id, context)?.max(1));
+        (self.multi_store.iter_mut()).for_each(|spread| spread.free_id(id));
+        self.send_and_await_response(
             user,
             holders,
             &Request::Release { token, id },

@@ -15,7 +15,7 @@ const RETAINED_BY: &str = "Nmqtt-By";
 
 /// Adds the user's name to the headers, if the user is defined in the configuration, and the result
 /// fits in `max_payload` together with `other_bytes`.
-pub(super) fn with_retainer(
+pub(super) fn with_publisher_header(
     user: &ConnectedUser,
     block: &[u8],
     other_bytes: usize,
@@ -23,25 +23,26 @@ pub(super) fn with_retainer(
 ) -> Option<Vec<u8>> {
     let directory = context.settings.directory(user.endpoint.kind);
     let name = user.profile.user();
-    let is_plain = user.profile.token_user().is_none() && !name.contains(char::is_control);
+    let is_header_safe_name =
+        user.profile.token_user().is_none() && !name.contains(char::is_control);
     directory
-        .configured(name)
-        .filter(|_| is_plain && name.trim() == name)?;
-    let value = realm(user, context) + name;
+        .configured_user(name)
+        .filter(|_| is_header_safe_name && name.trim() == name)?;
+    let value = realm_prefix(user, context) + name;
     let block = headers::with(block, RETAINED_BY, value.as_bytes());
     Some(block).filter(|it| it.len() + other_bytes <= user.member.rules.payload_max)
 }
 
 /// Whether the publisher of a retained message was removed, or has lost its permission.
-pub(super) fn is_withdrawn(
+pub(super) fn is_publisher_revoked(
     user: &ConnectedUser,
     content: &Content<'_>,
     context: &Context<'_>,
 ) -> bool {
-    let mut all = headers::iter(content.headers);
-    let value = all.find(|(name, _)| *name == RETAINED_BY.as_bytes());
+    let mut entries = headers::iter(content.headers);
+    let value = entries.find(|(name, _)| *name == RETAINED_BY.as_bytes());
     let value = value.and_then(|(_, value)| std::str::from_utf8(value).ok());
-    let Some(name) = value.and_then(|it| it.strip_prefix(&realm(user, context))) else {
+    let Some(name) = value.and_then(|it| it.strip_prefix(&realm_prefix(user, context))) else {
         return false;
     };
     let subject = content
@@ -49,7 +50,7 @@ pub(super) fn is_withdrawn(
         .strip_prefix(CERTIFICATES)
         .unwrap_or(content.subject);
     let directory = context.settings.directory(user.endpoint.kind);
-    directory.configured(name).is_none_or(|(_, identity)| {
+    directory.configured_user(name).is_none_or(|(_, identity)| {
         // A grant may be for a whole stream, whose subjects are not known here. So for a user with
         // grants, only `publish.deny` counts.
         identity
@@ -63,7 +64,7 @@ pub(super) fn is_withdrawn(
 }
 
 /// A hash that identifies the cluster and the account.
-fn realm(user: &ConnectedUser, context: &Context<'_>) -> String {
+fn realm_prefix(user: &ConnectedUser, context: &Context<'_>) -> String {
     let cluster = &context.settings.info.topology.cluster;
     let account = context.settings.accounts.name(user.account());
     format!(

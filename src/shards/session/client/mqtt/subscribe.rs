@@ -16,26 +16,26 @@
 //! whether they will arrive.
 
 use super::filters::Filter;
-use super::requests::{Answer, Pending, To};
-use super::{Device, options_of};
+use super::requests::{PendingResponse, ResponseKind, StoreTarget};
+use super::{Device, mqtt_options};
 use crate::session::connected_user::ConnectedUser;
 use crate::session::failures;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
-use trunkline_mqtt::layout::Stores;
-use trunkline_mqtt::records::{Record, Request, Subscription, packed};
-use trunkline_protocols::protocol::mqtt::delivery::Queued;
+use trunkline_mqtt::layout::StoreSet;
+use trunkline_mqtt::records::{Record, Request, Subscription, to_bytes};
+use trunkline_protocols::protocol::mqtt::delivery::QueueMode;
 use trunkline_protocols::protocol::mqtt::packet::Filters;
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties};
-use trunkline_protocols::protocol::mqtt::{Fault, Reason, SubscriptionOptions, topic, write};
+use trunkline_protocols::protocol::mqtt::{MqttError, Reason, SubscriptionOptions, topic, write};
 use trunkline_routing::interest::Scope;
 
 /// Maximum number of filters in one packet, which is handled without yielding.
-const FILTERS_OF_PACKET_MAX: usize = 4096;
+const MAX_FILTERS_PER_PACKET: usize = 4096;
 
-fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
-    match { filters }.nth(FILTERS_OF_PACKET_MAX) {
-        Some(_) => Err(Fault(
+fn check_filter_count(filters: Filters<'_>) -> Result<(), MqttError> {
+    match { filters }.nth(MAX_FILTERS_PER_PACKET) {
+        Some(_) => Err(MqttError(
             Reason::QUOTA_EXCEEDED,
             "a packet has more than 4,096 topic filters",
         )),
@@ -51,29 +51,41 @@ impl Device {
         &mut self,
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        if !context.requests.uplinks.of(user.account()).is_open() {
+    ) -> Result<(), MqttError> {
+        if !context
+            .requests
+            .uplinks
+            .get_or_create(user.account())
+            .is_open()
+        {
             // The grant on the next channel reschedules this.
             return Ok(());
         }
-        let missed = self.filters.take_missing_retained();
+        let filters = self.filters.take_missing_retained();
         // Request QoS 0 for a tracked session. With a higher QoS, the session store would give it a
         // queue.
-        let qos_max = if self.is_kept { 0 } else { 2 };
-        for own in missed {
-            context.router.charge(price::LOOK_UP);
+        let max_qos = if self.is_tracked { 0 } else { 2 };
+        for entry in filters {
+            context.router.charge(price::LOOKUP);
             let subscription = Subscription {
-                options: own.options.granted(qos_max).0,
-                ..own.subscription()
+                options: entry.options.granted(max_qos).0,
+                ..entry.subscription()
             };
-            let pending = Pending::now(Answer::CaughtUp, 0, Reason::SUCCESS);
-            self.ask_to_subscribe(user, To::ALL, subscription, true, pending, context)?;
+            let pending = PendingResponse::ready(ResponseKind::CaughtUp, 0, Reason::SUCCESS);
+            self.request_subscription(
+                user,
+                StoreTarget::ALL,
+                subscription,
+                true,
+                pending,
+                context,
+            )?;
         }
         Ok(())
     }
 
     /// Undoes `FilterSet::suspend`, unless the filter was already resumed or removed.
-    pub(super) fn wake_filter(
+    pub(super) fn resume_filter(
         &mut self,
         user: &mut ConnectedUser,
         number: u32,
@@ -81,24 +93,27 @@ impl Device {
     ) -> Result<(), Reason> {
         let filters = &self.filters;
         context.router.charge(filters.iter().len() / 8);
-        let is_it = |own: &&Filter| own.number == number || own.suspended_as == Some(number);
-        match filters.iter().find(is_it).cloned() {
-            Some(own) => self.add_filter(user, own.subscription(), context).map(drop),
+        let is_match =
+            |entry: &&Filter| entry.number == number || entry.suspended_number == Some(number);
+        match filters.iter().find(is_match).cloned() {
+            Some(entry) => self
+                .add_filter(user, entry.subscription(), context)
+                .map(drop),
             None => Ok(()),
         }
     }
 
-    fn ask_to_subscribe(
+    fn request_subscription(
         &mut self,
         user: &mut ConnectedUser,
-        to: To<'_>,
+        target: StoreTarget<'_>,
         mut subscription: Subscription<'_>,
         wants_retained: bool,
-        pending: Pending,
+        pending: PendingResponse,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), MqttError> {
         let options = SubscriptionOptions(subscription.options);
-        if !options.asks_for_queue() && self.awaits_invitation(subscription.group, context) {
+        if !options.requests_queue() && self.awaits_invitation(subscription.group, context) {
             // Report QoS 0. With a higher QoS, the session store would give a queue to any session
             // that is in its log.
             subscription.options = options.granted(0).0;
@@ -108,11 +123,11 @@ impl Device {
             subscription,
             wants_retained,
         };
-        let stores = self.ask(user, to, &request, pending, context)?;
+        let stores = self.send_and_await_response(user, target, &request, pending, context)?;
         if wants_retained {
-            self.expect_scans(user, stores.count_ones(), context);
+            self.expect_retained_scans(user, stores.count_ones(), context);
         }
-        self.is_kept |= options.asks_for_queue();
+        self.is_tracked |= options.requests_queue();
         Ok(())
     }
 
@@ -130,21 +145,28 @@ impl Device {
         group: &[u8],
         pattern: &[u8],
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        let own = self.filters.get(group, pattern);
-        let Some(own) = own.filter(|own| own.queued == Queued::None) else {
+    ) -> Result<(), MqttError> {
+        let entry = self.filters.get(group, pattern);
+        let Some(entry) = entry.filter(|entry| entry.queue_mode == QueueMode::None) else {
             return Ok(());
         };
         let subscription = Subscription {
             group,
             pattern,
-            options: own.options.0 | SubscriptionOptions::QUEUED,
-            identifier: own.identifier,
+            options: entry.options.0 | SubscriptionOptions::QUEUED,
+            identifier: entry.identifier,
         };
         let added = self.add_filter(user, subscription, context);
-        added.map_err(|reason| Fault(reason, "a shared subscription cannot be renewed"))?;
-        let pending = Pending::now(Answer::Joined, 0, Reason::SUCCESS);
-        self.ask_to_subscribe(user, To::ALL, subscription, false, pending, context)
+        added.map_err(|reason| MqttError(reason, "a shared subscription cannot be renewed"))?;
+        let pending = PendingResponse::ready(ResponseKind::Joined, 0, Reason::SUCCESS);
+        self.request_subscription(
+            user,
+            StoreTarget::ALL,
+            subscription,
+            false,
+            pending,
+            context,
+        )
     }
 
     /// Reports the shared subscriptions without a queue to these session stores. Repeated on each
@@ -152,25 +174,36 @@ impl Device {
     pub(super) fn report_shared_filters(
         &mut self,
         user: &mut ConnectedUser,
-        stores: Stores,
+        stores: StoreSet,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), MqttError> {
         // A space in the name separates the pattern from the group of a shared subscription.
-        let is_unqueued = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
+        let is_unqueued =
+            |entry: &&Filter| entry.queue_mode == QueueMode::None && entry.name.contains(&b' ');
         let unqueued = self.filters.iter().filter(is_unqueued);
-        let unqueued: Vec<_> = unqueued.map(|own| packed(&own.subscription())).collect();
+        let unqueued: Vec<_> = unqueued
+            .map(|entry| to_bytes(&entry.subscription()))
+            .collect();
         for bytes in unqueued {
-            context.router.charge(price::LOOK_UP);
-            let own = Subscription::read(&mut &bytes[..]).expect("the subscription was just encoded");
-            if self.is_kept
-                && SubscriptionOptions(own.options).qos() > 0
-                && !self.awaits_invitation(own.group, context)
+            context.router.charge(price::LOOKUP);
+            let entry =
+                Subscription::read(&mut &bytes[..]).expect("the subscription was just encoded");
+            if self.is_tracked
+                && SubscriptionOptions(entry.options).qos() > 0
+                && !self.awaits_invitation(entry.group, context)
             {
                 // The session store would give the subscription a queue without being asked.
-                self.join_queue(user, own.group, own.pattern, context)?;
+                self.join_queue(user, entry.group, entry.pattern, context)?;
             } else {
-                let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask_to_subscribe(user, To::Stores(stores), own, false, pending, context)?;
+                let pending = PendingResponse::ready(ResponseKind::None, 0, Reason::SUCCESS);
+                self.request_subscription(
+                    user,
+                    StoreTarget::Stores(stores),
+                    entry,
+                    false,
+                    pending,
+                    context,
+                )?;
             }
         }
         Ok(())
@@ -183,24 +216,24 @@ impl Device {
         user: &mut ConnectedUser,
         number: u32,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        let Some(place) = self.filters.iter().position(|own| own.number == number) else {
+    ) -> Result<(), MqttError> {
+        let Some(index) = self.filters.iter().position(|entry| entry.number == number) else {
             return Ok(());
         };
         let token = self.token;
-        let own = self.filters.remove(user, place, context);
-        if self.spread.is_some() {
-            let Subscription { group, pattern, .. } = own.subscription();
-            let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
-            self.ask(
+        let entry = self.filters.remove(user, index, context);
+        if self.multi_store.is_some() {
+            let Subscription { group, pattern, .. } = entry.subscription();
+            let no_response = PendingResponse::ready(ResponseKind::None, 0, Reason::SUCCESS);
+            self.send_and_await_response(
                 user,
-                To::ALL,
+                StoreTarget::ALL,
                 &Request::Unsubscribe {
                     token,
                     group,
                     pattern,
                 },
-                unanswered,
+                no_response,
                 context,
             )?;
         }
@@ -212,10 +245,10 @@ impl Device {
     pub(super) fn restore_filters(
         &mut self,
         user: &mut ConnectedUser,
-        mut all: &[u8],
+        mut encoded: &[u8],
         context: &mut Context<'_>,
     ) {
-        while let Some(subscription) = Subscription::read(&mut all) {
+        while let Some(subscription) = Subscription::read(&mut encoded) {
             // A failure has already been logged.
             let _ = self.add_filter(user, subscription, context);
         }
@@ -225,32 +258,32 @@ impl Device {
     fn add_filter(
         &mut self,
         user: &mut ConnectedUser,
-        wanted: Subscription<'_>,
+        subscription: Subscription<'_>,
         context: &mut Context<'_>,
     ) -> Result<(u32, bool), Reason> {
         let is_persistent = self.is_persistent;
-        self.filters.add(user, wanted, is_persistent, context)
+        self.filters.add(user, subscription, is_persistent, context)
     }
 }
 
 impl Device {
-    pub(super) fn subscribe_all(
+    pub(super) fn handle_subscribe(
         &mut self,
         user: &mut ConnectedUser,
         id: u16,
         properties: Properties<'_>,
         filters: Filters<'_>,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        check_count(filters)?;
-        self.hold_for_suback(user, context);
+    ) -> Result<(), MqttError> {
+        check_filter_count(filters)?;
+        self.pause_for_suback(user, context);
         let identifier = properties.number(properties::SUBSCRIPTION_ID).unwrap_or(0);
         for (filter, options) in filters {
             self.subscribe_one(user, filter, options, identifier, context)?;
         }
         self.respond_in_order(
             user,
-            Pending::now(Answer::Filters(write::SUBACK), id, Reason::SUCCESS),
+            PendingResponse::ready(ResponseKind::FiltersAck(write::SUBACK), id, Reason::SUCCESS),
             context,
         )
     }
@@ -258,46 +291,48 @@ impl Device {
     fn subscribe_one(
         &mut self,
         user: &mut ConnectedUser,
-        text: &[u8],
-        mut wanted: SubscriptionOptions,
+        filter_text: &[u8],
+        mut requested: SubscriptionOptions,
         identifier: u32,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        context.router.charge(price::LOOK_UP + text.len());
-        let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
-            let shown = format!(
+    ) -> Result<(), MqttError> {
+        context.router.charge(price::LOOKUP + filter_text.len());
+        let Some(topic::Filter { group, pattern }) = topic::to_filter(filter_text) else {
+            let message = format!(
                 "Invalid topic filter {:.200?}",
-                String::from_utf8_lossy(text)
+                String::from_utf8_lossy(filter_text)
             );
-            user.endpoint.log_seldom(&shown, context);
-            let failure = failures::refused_subscription("invalid_subject", "invalid topic filter");
-            user.endpoint.count(failure.of_message(text, b""), context);
+            user.endpoint.log_rate_limited(&message, context);
+            let failure =
+                failures::rejected_subscription("invalid_subject", "invalid topic filter");
+            user.endpoint
+                .record_failure(failure.with_message(filter_text, b""), context);
             return self.respond_in_order(
                 user,
-                Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
+                PendingResponse::ready(ResponseKind::FilterCode, 0, Reason::INVALID_FILTER),
                 context,
             );
         };
-        if !group.is_empty() && wanted.is_no_local() {
-            return Err(Fault(
+        if !group.is_empty() && requested.is_no_local() {
+            return Err(MqttError(
                 Reason::PROTOCOL_ERROR,
                 "a shared subscription cannot be \"no local\"",
             ));
         } else if self.is_bridge && group.is_empty() {
-            wanted.0 |= SubscriptionOptions::OF_BRIDGE;
+            requested.0 |= SubscriptionOptions::BRIDGE_DEFAULTS;
         }
-        let mut options = wanted.granted(if options_of(context).downgrades_qos2 {
+        let mut options = requested.granted(if mqtt_options(context).downgrades_qos2 {
             1
         } else {
             2
         });
-        let before = self.filters.get(group, &pattern);
-        let (had_queue, has_missed) = before.map_or((false, false), |own| {
-            (own.queued != Queued::None, own.misses_retained)
+        let existing = self.filters.get(group, &pattern);
+        let (had_queue, needs_retained) = existing.map_or((false, false), |entry| {
+            (entry.queue_mode != QueueMode::None, entry.needs_retained)
         });
-        let suspended_as = before.and_then(|own| own.suspended_as);
-        let is_alone = !had_queue && self.is_served_alone(user, context);
-        if !is_alone && self.wants_queue(user, group, &pattern, options.qos(), context) {
+        let suspended_number = existing.and_then(|entry| entry.suspended_number);
+        let is_without_store = !had_queue && self.is_served_without_store(user, context);
+        if !is_without_store && self.wants_queue(user, group, &pattern, options.qos(), context) {
             options.0 |= SubscriptionOptions::QUEUED;
         }
         let subscription = Subscription {
@@ -309,37 +344,42 @@ impl Device {
         let (number, is_new) = match self.add_filter(user, subscription, context) {
             Ok(added) => added,
             Err(reason) => {
-                return self.respond_in_order(user, Pending::now(Answer::Code, 0, reason), context);
+                return self.respond_in_order(
+                    user,
+                    PendingResponse::ready(ResponseKind::FilterCode, 0, reason),
+                    context,
+                );
             }
         };
-        let wants_retained = group.is_empty() && wanted.wants_retained(is_new);
-        if is_alone {
-            if wants_retained || has_missed {
-                self.filters.set_misses_retained(group, &pattern);
+        let wants_retained = group.is_empty() && requested.wants_retained(is_new);
+        if is_without_store {
+            if wants_retained || needs_retained {
+                self.filters.mark_needs_retained(group, &pattern);
             }
-            let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
+            let granted =
+                PendingResponse::ready(ResponseKind::FilterCode, 0, Reason(options.qos()));
             return self.respond_in_order(user, granted, context);
         }
         // A repeated `SUBSCRIBE` must not resume the filter before the first one has been answered.
-        let is_dormant = (is_new && !group.is_empty())
+        let is_suspended = (is_new && !group.is_empty())
             .then_some(number)
-            .or(suspended_as)
+            .or(suspended_number)
             .is_some_and(|it| self.filters.suspend(user, group, &pattern, it, context));
-        let pending = Pending::now(
-            Answer::Subscribed {
+        let pending = PendingResponse::ready(
+            ResponseKind::Subscribed {
                 number,
                 wants_retained,
-                is_dormant,
+                is_suspended,
             },
             0,
             Reason(options.qos()),
         );
-        if !wants_retained && !self.is_kept && !options.asks_for_queue() && group.is_empty() {
+        if !wants_retained && !self.is_tracked && !options.requests_queue() && group.is_empty() {
             return self.respond_in_order(user, pending, context);
         }
-        self.ask_to_subscribe(
+        self.request_subscription(
             user,
-            To::ALL,
+            StoreTarget::ALL,
             subscription,
             wants_retained,
             pending,
@@ -361,17 +401,18 @@ impl Device {
         let awaits_invitation = self.awaits_invitation(group, context);
         if qos == 0 || awaits_invitation {
             // A member keeps its queue, which may hold messages for it.
-            let before = self
+            let existing = self
                 .filters
                 .get(group, pattern)
                 .filter(|_| !group.is_empty());
-            return self.can_queue && before.is_some_and(|own| own.queued != Queued::None);
-        } else if self.is_kept {
+            return self.can_queue
+                && existing.is_some_and(|entry| entry.queue_mode != QueueMode::None);
+        } else if self.is_tracked {
             return !self.is_persistent;
         }
         // The other members may be NATS clients, which cannot use a queue. If they are devices with
         // a queue, the session store reports that.
-        let mut has_members = || {
+        let mut may_have_nats_members = || {
             let scope = Scope::published(account);
             let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
             is_open_to_nats
@@ -381,66 +422,78 @@ impl Device {
                     .has_group_interest(scope, pattern, group)
         };
         let name = settings.accounts.name(account);
-        self.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
+        self.can_queue
+            && settings.options.shares_mqtt_session_store(name)
+            && !may_have_nats_members()
     }
 
-    pub(super) fn unsubscribe_all(
+    pub(super) fn handle_unsubscribe(
         &mut self,
         user: &mut ConnectedUser,
         id: u16,
         filters: Filters<'_>,
         context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        check_count(filters)?;
+    ) -> Result<(), MqttError> {
+        check_filter_count(filters)?;
         for (text, _) in filters {
-            context.router.charge(price::LOOK_UP + text.len());
+            context.router.charge(price::LOOKUP + text.len());
             let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
                 self.respond_in_order(
                     user,
-                    Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
+                    PendingResponse::ready(ResponseKind::FilterCode, 0, Reason::INVALID_FILTER),
                     context,
                 )?;
                 continue;
             };
-            let place = self.filters.place_of(group, &pattern);
+            let index = self.filters.index_of(group, &pattern);
             let token = self.token;
-            let removed = place.map(|at| self.filters.remove(user, at, context));
-            let had_queue = removed.is_some_and(|it| it.queued != Queued::None);
-            let pending = Pending::now(
-                Answer::Code,
+            let removed = index.map(|position| self.filters.remove(user, position, context));
+            let had_queue = removed.is_some_and(|it| it.queue_mode != QueueMode::None);
+            let pending = PendingResponse::ready(
+                ResponseKind::FilterCode,
                 0,
-                place.map_or(Reason::NO_SUBSCRIPTION, |_| Reason::SUCCESS),
+                index.map_or(Reason::NO_SUBSCRIPTION, |_| Reason::SUCCESS),
             );
             let request = Request::Unsubscribe {
                 token,
                 group,
                 pattern: &pattern,
             };
-            let is_known = self.is_kept || !group.is_empty();
-            if is_known && !self.is_served_alone(user, context) {
-                self.ask(user, To::ALL, &request, pending, context)?;
+            let is_tracked = self.is_tracked || !group.is_empty();
+            if is_tracked && !self.is_served_without_store(user, context) {
+                self.send_and_await_response(user, StoreTarget::ALL, &request, pending, context)?;
                 continue;
             } else if had_queue {
-                let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask(user, To::ALL, &request, unanswered, context)?;
+                let no_response = PendingResponse::ready(ResponseKind::None, 0, Reason::SUCCESS);
+                self.send_and_await_response(
+                    user,
+                    StoreTarget::ALL,
+                    &request,
+                    no_response,
+                    context,
+                )?;
             }
             self.respond_in_order(user, pending, context)?;
         }
         self.respond_in_order(
             user,
-            Pending::now(Answer::Filters(write::UNSUBACK), id, Reason::SUCCESS),
+            PendingResponse::ready(
+                ResponseKind::FiltersAck(write::UNSUBACK),
+                id,
+                Reason::SUCCESS,
+            ),
             context,
         )
     }
 
     /// Pauses deliveries until `resume_after_suback`. With several session stores, stored messages
     /// are paused too, because one store may send before another has responded.
-    fn hold_for_suback(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+    fn pause_for_suback(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let slot = user.endpoint.id.slot;
-        let is_spread = self.spread.is_some();
+        let is_spread = self.multi_store.is_some();
         context.router.outboxes.with_window(slot, |window, _, _| {
-            window.holds += 1;
-            window.kept_holds = window.kept_holds.saturating_add(is_spread.into());
+            window.live_pauses += 1;
+            window.stored_pauses = window.stored_pauses.saturating_add(is_spread.into());
         });
     }
 }

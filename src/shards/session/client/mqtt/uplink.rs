@@ -13,24 +13,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
-use trunkline_mqtt::channel::{Channel, Kind, generation_of};
-use trunkline_mqtt::layout::{Stores, before, each};
-use trunkline_mqtt::lease::{Lease, Takers};
-use trunkline_mqtt::records::{Added, AgentUpdate, Layout, Record, Request, packed};
+use trunkline_mqtt::channel::{Channel, FrameKind, generation_of};
+use trunkline_mqtt::layout::{StoreSet, store_indexes, stores_below};
+use trunkline_mqtt::lease::{Lease, QueueMatch};
+use trunkline_mqtt::records::{Added, AgentUpdate, Layout, Record, Request, to_bytes};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
-use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::interest::{CacheHint, Scope};
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Router, Sender};
 
 /// Number of bytes sent to one store after which the others get a heartbeat. On a slow link, they
 /// would otherwise receive nothing from the agent until all those bytes had passed.
-pub(super) const BEATS_EVERY_BYTES: u64 = 64 << 10;
+pub(super) const HEARTBEAT_INTERVAL_BYTES: u64 = 64 << 10;
 /// The approximate number of large frames that one store can have in flight.
-const EXCUSES_A_STORE: usize = 64;
+const MAX_LARGE_FRAMES_PER_STORE: usize = 64;
 
 /// Number of rejected attempts to create the stream after which devices stop waiting for it. A
 /// cluster that is still starting may reject one.
-const REFUSALS_MAX: u32 = 2;
+const MAX_CREATE_REJECTIONS: u32 = 2;
 
 /// The uplinks of a shard.
 #[derive(Debug, Default)]
@@ -57,44 +57,44 @@ pub(crate) struct Uplink {
     pub(crate) lease: Lease,
     /// Caches the router's last lookup of the lease's liveness subject. A subscriber there shows
     /// that the granting store is running.
-    witness_memo: Memo,
+    lease_match_cache: CacheHint,
     pub(crate) outage: Outage,
     pub(crate) is_due: bool,
     /// A cursor over the connections that must be notified of a new generation, a rejection or a
     /// cut-off.
-    pub(crate) renews_from: Option<Slot>,
-    pub(in crate::session) connections: usize,
+    pub(crate) notify_cursor: Option<Slot>,
+    pub(in crate::session) connection_count: usize,
     /// Number of consecutive times that JetStream rejected the creation of a stream.
-    pub(super) refusals: u32,
+    pub(super) create_rejections: u32,
     /// The connections that are not read from until no channel is congested.
-    pub(super) held: Vec<Sender>,
+    pub(super) throttled: Vec<Sender>,
     /// Why a stream could not be created.
-    pub(in crate::session) trouble: String,
+    pub(in crate::session) last_error: String,
 }
 
 /// The agent's end of the channel to one session store.
 #[derive(Debug, Default)]
 pub(crate) struct StoreChannel {
     pub(crate) channel: Channel,
-    pub(crate) has_news: bool,
+    pub(crate) has_events: bool,
     /// Whether the store has responded on this channel, and when it last did.
     pub(super) is_open: bool,
-    pub(super) heard_at: Now,
+    pub(super) received_at: Now,
     /// How long the agent has run without receiving anything from the store.
     pub(super) silence: Duration,
     /// Number of large frames that were credited to this store as signs of life since its own last
     /// frame.
-    pub(super) excused: usize,
-    /// See [`BEATS_EVERY_BYTES`].
-    pub(super) sent_since_beats: u64,
+    pub(super) credited_frames: usize,
+    /// See [`HEARTBEAT_INTERVAL_BYTES`].
+    pub(super) bytes_since_heartbeats: u64,
     /// When the agent next sends a heartbeat, or tries to open the channel.
-    pub(super) next_at: Now,
+    pub(super) next_tick_at: Now,
     /// The backoff after the last attempt to open the channel.
-    pub(super) pause: Duration,
+    pub(super) backoff: Duration,
     pub(super) may_create_at: Now,
     /// The store's subject. Empty until the first frame is sent.
     pub(super) subject: String,
-    pub(super) memo: Memo,
+    pub(super) match_cache: CacheHint,
     /// The unconfirmed `Leave` requests, each with the channel offset at which it ends.
     pub(super) leave_requests: VecDeque<(u64, Box<[u8]>)>,
     /// While the server is cut off, the number of leave requests whose wills have been handled.
@@ -103,17 +103,20 @@ pub(crate) struct StoreChannel {
 
 impl Uplinks {
     pub(crate) fn connections(&self) -> usize {
-        self.by_account.values().map(|one| one.connections).sum()
+        self.by_account
+            .values()
+            .map(|uplink| uplink.connection_count)
+            .sum()
     }
 
     #[inline]
-    pub(in crate::session) fn of(&mut self, account: AccountId) -> &mut Uplink {
+    pub(in crate::session) fn get_or_create(&mut self, account: AccountId) -> &mut Uplink {
         self.by_account.entry(account).or_default()
     }
 
     /// Returns the uplink of an account, and schedules it for processing.
     #[inline]
-    pub(crate) fn touch(&mut self, account: AccountId) -> &mut Uplink {
+    pub(crate) fn schedule(&mut self, account: AccountId) -> &mut Uplink {
         let uplink = self.by_account.entry(account).or_default();
         if !std::mem::replace(&mut uplink.is_due, true) {
             self.due.push_back(account);
@@ -124,21 +127,21 @@ impl Uplinks {
 
 impl StoreChannel {
     /// Number of bytes that the store has not confirmed yet.
-    pub(super) fn waiting_bytes(&self) -> u64 {
-        self.channel.end() - self.channel.confirmed()
+    pub(super) fn unconfirmed_bytes(&self) -> u64 {
+        self.channel.end_offset() - self.channel.confirmed()
     }
 
     fn send_leave(&mut self, request: &Request<'_>) {
         let mut sent = *request;
         if self.is_open
-            && let Request::Leave { made_at, .. } = &mut sent
+            && let Request::Leave { requested_at, .. } = &mut sent
         {
             // This server's timestamp is only used if the leave request has to wait.
-            *made_at = Added(0);
+            *requested_at = Added(0);
         }
         self.channel.push(&sent);
         self.leave_requests
-            .push_back((self.channel.end(), packed(request)));
+            .push_back((self.channel.end_offset(), to_bytes(request)));
     }
 }
 
@@ -150,21 +153,21 @@ impl Default for Uplink {
             stores: vec![StoreChannel::default()],
             generation: 0,
             lease: Lease::default(),
-            witness_memo: Memo::default(),
+            lease_match_cache: CacheHint::default(),
             outage: Outage::default(),
             is_due: false,
-            renews_from: None,
-            connections: 0,
-            refusals: 0,
-            held: Vec::new(),
-            trouble: String::new(),
+            notify_cursor: None,
+            connection_count: 0,
+            create_rejections: 0,
+            throttled: Vec::new(),
+            last_error: String::new(),
         }
     }
 }
 
 impl Uplink {
     /// The ID by which session stores identify the agent.
-    pub(super) fn number(&self) -> u64 {
+    pub(super) fn agent_id(&self) -> u64 {
         self.stores[0].channel.agent
     }
 
@@ -175,13 +178,13 @@ impl Uplink {
 
     /// The store of a topic, as a set.
     #[inline]
-    pub(in crate::session) fn stores_of(&self, subject: &[u8]) -> Stores {
+    pub(in crate::session) fn stores_of(&self, subject: &[u8]) -> StoreSet {
         1 << self.layout.store_of(subject)
     }
 
     #[inline]
-    pub(in crate::session) fn push(&mut self, to: Stores, request: &Request<'_>) {
-        each(to).for_each(|index| self.store(index).channel.push(request));
+    pub(in crate::session) fn push(&mut self, stores: StoreSet, request: &Request<'_>) {
+        store_indexes(stores).for_each(|index| self.store(index).channel.push(request));
     }
 
     /// Sends a connection's final request to all stores, and again on later channels until it is
@@ -204,36 +207,46 @@ impl Uplink {
     /// The subjects and heartbeats of the other open stores, if heartbeats may become due while the
     /// queued bytes are sent to the store with this index.
     pub(super) fn heartbeats_for_other_stores(&self, index: u8) -> Vec<(String, Vec<u8>)> {
-        let own = &self.stores[usize::from(index)];
-        if own.sent_since_beats + own.waiting_bytes() < BEATS_EVERY_BYTES {
+        let target = &self.stores[usize::from(index)];
+        if target.bytes_since_heartbeats + target.unconfirmed_bytes() < HEARTBEAT_INTERVAL_BYTES {
             return Vec::new();
         }
-        let others = (self.stores.iter().zip(0..)).filter(|(it, at)| it.is_open && *at != index);
-        let beat = |it: &StoreChannel| (it.subject.clone(), it.channel.signal(Kind::Beat));
-        others.map(|(store, _)| beat(store)).collect()
+        let others = (self.stores.iter().zip(0..))
+            .filter(|(it, store_index)| it.is_open && *store_index != index);
+        let heartbeat = |it: &StoreChannel| {
+            (
+                it.subject.clone(),
+                it.channel.control_frame(FrameKind::Heartbeat),
+            )
+        };
+        others.map(|(store, _)| heartbeat(store)).collect()
     }
 
     /// Counts a large frame as a sign of life from all stores. On a slow link, their responses
     /// queue behind such frames.
     pub(super) fn credit_large_frame(&mut self, now: Now) {
-        let most = EXCUSES_A_STORE * self.stores.len();
-        for store in self.stores.iter_mut().filter(|it| it.excused < most) {
-            (store.heard_at, store.excused) = (now, store.excused + 1);
+        let max_frames = MAX_LARGE_FRAMES_PER_STORE * self.stores.len();
+        for store in self
+            .stores
+            .iter_mut()
+            .filter(|it| it.credited_frames < max_frames)
+        {
+            (store.received_at, store.credited_frames) = (now, store.credited_frames + 1);
         }
     }
 
     /// The earliest of the times at which each store last sent something.
-    pub(super) fn heard_at(&self) -> Now {
-        let all = self.stores.iter().map(|store| store.heard_at);
-        all.min().expect("an uplink has at least one store")
+    pub(super) fn oldest_received_at(&self) -> Now {
+        let times = self.stores.iter().map(|store| store.received_at);
+        times.min().expect("an uplink has at least one store")
     }
 
     /// The stores whose channels are newer than this generation.
-    pub(super) fn reset_since(&self, generation: u64) -> Stores {
+    pub(super) fn reset_since(&self, generation: u64) -> StoreSet {
         let is_newer = |index: &u8| {
             self.stores[usize::from(*index)].channel.generation > generation_of(generation, *index)
         };
-        each(self.layout.all())
+        store_indexes(self.layout.all_stores())
             .filter(is_newer)
             .map(|index| 1 << index)
             .sum()
@@ -242,64 +255,66 @@ impl Uplink {
     /// Abandons the channel to a store, and starts its next generation.
     pub(super) fn reset(&mut self, index: u8) {
         self.generation += 1;
-        let channel = Channel::new(self.number(), generation_of(self.generation, index));
+        let channel = Channel::new(self.agent_id(), generation_of(self.generation, index));
         let store = self.store(index);
         store.channel = channel;
         store.is_open = false;
         store.leave_requests_seen = 0;
-        store.pause = Duration::ZERO;
-        store.next_at = Now::ZERO;
+        store.backoff = Duration::ZERO;
+        store.next_tick_at = Now::ZERO;
         for (_, bytes) in std::mem::take(&mut store.leave_requests) {
-            store.send_leave(&Request::read(&mut &bytes[..]).expect("this agent encoded the request"));
+            store.send_leave(
+                &Request::read(&mut &bytes[..]).expect("this agent encoded the request"),
+            );
         }
         if index == 0 {
             self.lease.end();
         }
-        self.visit_connections();
+        self.notify_connections();
     }
 
     /// Creates channels to the stores of a new layout. Queued requests that no connection will
     /// repeat are migrated. Returns the number of bytes scanned.
     pub(super) fn change_layout(&mut self, layout: Layout) -> u64 {
-        for index in each(self.layout.all()) {
+        for index in store_indexes(self.layout.all_stores()) {
             if self.store(index).is_open {
                 self.reset(index);
             }
         }
         self.generation += 1;
-        let number = self.number();
+        let agent_id = self.agent_id();
         let generation = self.generation;
-        let new = each(layout.all()).map(|index| StoreChannel {
-            channel: Channel::new(number, generation_of(generation, index)),
+        let new = store_indexes(layout.all_stores()).map(|index| StoreChannel {
+            channel: Channel::new(agent_id, generation_of(generation, index)),
             ..StoreChannel::default()
         });
         let old_stores = std::mem::replace(&mut self.stores, new.collect());
         let old_layout = std::mem::replace(&mut self.layout, layout);
-        let bytes = old_stores.iter().map(StoreChannel::waiting_bytes).sum();
+        let bytes = old_stores.iter().map(StoreChannel::unconfirmed_bytes).sum();
         for (store, index) in old_stores.into_iter().zip(0..) {
-            self.take_along(store, old_layout, index);
+            self.migrate_requests(store, old_layout, index);
         }
-        self.visit_connections();
+        self.notify_connections();
         bytes
     }
 
-    fn take_along(&mut self, store: StoreChannel, old_layout: Layout, index: u8) {
+    fn migrate_requests(&mut self, store: StoreChannel, old_layout: Layout, index: u8) {
         let token_of = |(_, bytes): &(u64, Box<[u8]>)| match Request::read(&mut &bytes[..]) {
             Some(Request::Leave { token, .. }) => token,
             _ => unreachable!("only farewells are kept"),
         };
-        let gone: BTreeSet<u64> = store.leave_requests.iter().map(token_of).collect();
+        let departed_tokens: BTreeSet<u64> = store.leave_requests.iter().map(token_of).collect();
         let layout = self.layout;
         // Every old store got its own copy of a claim or leave request. The added stores get the
         // copy that was queued for the will's store, because only that copy records whether the
         // will was published.
-        let heirs = |will: Option<&[u8]>| {
-            let further = if will.map_or(0, |it| old_layout.store_of(it)) == index {
-                !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it))
+        let successor_stores = |will: Option<&[u8]>| {
+            let extra_stores = if will.map_or(0, |it| old_layout.store_of(it)) == index {
+                !stores_below(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it))
             } else {
                 0
             };
-            (further | 1 << index) & layout.all()
+            (extra_stores | 1 << index) & layout.all_stores()
         };
         let mut unsent = store.channel.into_unsent();
         while let Some(mut bytes) = unsent.next_record() {
@@ -309,25 +324,36 @@ impl Uplink {
                     self.push(self.stores_of(content.subject), &request);
                 }
                 Request::Publish {
-                    content, made_at, ..
+                    content,
+                    requested_at,
+                    ..
                 } if Envelope::read(content.headers).qos == 0 => {
                     self.push(
                         self.stores_of(content.subject),
-                        &Request::Retain { content, made_at },
+                        &Request::Retain {
+                            content,
+                            requested_at,
+                        },
                     );
                 }
                 // A connection that came and went while the server was cut off.
-                Request::Claim { claim, alone_since }
-                    if alone_since.0 != 0 && gone.contains(&claim.token) =>
-                {
-                    self.push(heirs(claim.will.map(|it| it.content.subject)), &request);
+                Request::Claim {
+                    claim,
+                    partitioned_since,
+                } if partitioned_since.0 != 0 && departed_tokens.contains(&claim.token) => {
+                    self.push(
+                        successor_stores(claim.will.map(|it| it.content.subject)),
+                        &request,
+                    );
                 }
                 Request::Leave { will, .. } => {
                     // A leave request that cancels a will does not say which store held that will.
-                    let new_stores = !before(old_layout.count) & layout.all();
-                    let cancels = will.map_or(new_stores, |_| 0);
-                    for heir in each(heirs(will.map(|it| it.content.subject)) | cancels) {
-                        self.store(heir).send_leave(&request);
+                    let new_stores = !stores_below(old_layout.count) & layout.all_stores();
+                    let cancel_stores = will.map_or(new_stores, |_| 0);
+                    for successor in store_indexes(
+                        successor_stores(will.map(|it| it.content.subject)) | cancel_stores,
+                    ) {
+                        self.store(successor).send_leave(&request);
                     }
                 }
                 _ => {}
@@ -337,25 +363,25 @@ impl Uplink {
 
     /// Stops reading from a connection, until it lifts the throttle itself or the channels are no
     /// longer congested.
-    pub(in crate::session) fn hold(&mut self, sender: Sender, router: &mut Router) {
-        router.outboxes.pause(sender, Pause::Held);
-        if self.is_congested() && self.held.last() != Some(&sender) {
-            self.held.push(sender);
+    pub(in crate::session) fn throttle(&mut self, sender: Sender, router: &mut Router) {
+        router.outboxes.pause(sender, Pause::Throttled);
+        if self.is_congested() && self.throttled.last() != Some(&sender) {
+            self.throttled.push(sender);
         }
     }
 
-    pub(crate) fn handle_briefing(&mut self, index: u8, briefing: AgentUpdate<'_>) {
-        if matches!(briefing, AgentUpdate::Barrier {}) {
+    pub(crate) fn handle_agent_update(&mut self, index: u8, update: AgentUpdate<'_>) {
+        if matches!(update, AgentUpdate::Barrier {}) {
             self.store(index).channel.push(&Request::PassBarrier {});
         } else if index == 0 {
             self.outage.has_old_store = false;
-            self.lease.handle_briefing(briefing);
+            self.lease.handle_update(update);
         }
     }
 
     /// Schedules every connection to recheck the state of the uplink.
-    pub(super) fn visit_connections(&mut self) {
-        self.renews_from = Some(Slot(0));
+    pub(super) fn notify_connections(&mut self) {
+        self.notify_cursor = Some(Slot(0));
     }
 
     /// Whether the session store is running, and waits for this agent before it confirms a new
@@ -363,9 +389,10 @@ impl Uplink {
     #[inline]
     pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
         let scope = Scope::published(account);
-        let memo = &mut self.witness_memo;
-        let witness = self.lease.witness_at(router.now());
-        witness.is_some_and(|subject| router.interest.is_heard(scope, subject, memo))
+        let match_cache = &mut self.lease_match_cache;
+        let lease_subject = self.lease.liveness_subject_at(router.now());
+        lease_subject
+            .is_some_and(|subject| router.interest.has_recipients(scope, subject, match_cache))
     }
 
     /// Whether a non-retained QoS 1 or 2 message must go to the session store.
@@ -376,33 +403,35 @@ impl Uplink {
         subject: &[u8],
         router: &mut Router,
     ) -> bool {
-        let takers = self.lease.takers_of(subject);
+        let interested_queues = self.lease.match_queues(subject);
         router.charge(self.lease.meter.take());
-        match takers {
-            Takers::Lasting => true,
+        match interested_queues {
+            QueueMatch::Persistent => true,
             _ if self.outage.is_cut_off => false,
-            Takers::Transient => true,
-            Takers::None => !self.has_lease(account, router),
+            QueueMatch::Transient => true,
+            QueueMatch::None => !self.has_lease(account, router),
         }
     }
 
     /// Confirms the filters. Only an agent with connections requests a lease, because new
     /// subscriptions wait for every agent that holds one.
     pub(super) fn renew_lease(&mut self, now: Now) {
-        let request = self.lease.renewal((self.connections > 0).then_some(now));
+        let request = self
+            .lease
+            .renew_request((self.connection_count > 0).then_some(now));
         self.store(0).channel.push(&request);
     }
 
     /// Whether a stream does not exist, and cannot be created.
-    pub(in crate::session) fn is_refused(&self) -> bool {
-        self.refusals >= REFUSALS_MAX
+    pub(in crate::session) fn is_stream_rejected(&self) -> bool {
+        self.create_rejections >= MAX_CREATE_REJECTIONS
     }
 
     /// Whether the backlog is so large that new connections are rejected.
     pub(in crate::session) fn is_overloaded(&self) -> bool {
-        const WAITING_BYTES_MAX: u64 = 32 << 20;
+        const MAX_UNCONFIRMED_BYTES: u64 = 32 << 20;
         self.stores
             .iter()
-            .any(|store| store.waiting_bytes() > WAITING_BYTES_MAX)
+            .any(|store| store.unconfirmed_bytes() > MAX_UNCONFIRMED_BYTES)
     }
 }

@@ -3,7 +3,7 @@
 mod stream_moves;
 
 use crate::session::settings::Settings;
-use crate::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
+use crate::shard::survey::{StatsPage, StatsQuery, StreamCursor};
 use crate::shard::tests::{Driven, QUIET};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ fn run(shards: &mut [Driven]) {
             driven.shard.set_now(now);
             driven.shard.drain_lanes(|| now);
             driven.shard.run_timers();
-            driven.shard.run_chores();
+            driven.shard.run_jobs();
             driven.finish_turn();
         }
     }
@@ -141,8 +141,8 @@ fn streams_with_much_metadata_are_listed_a_few_at_a_time() {
     let mut pages = Vec::new();
     let mut cursor = Some(StreamCursor::default());
     while let Some(from) = cursor {
-        let page = shards[0].shard.answer(&SurveyQuery::Streams { from });
-        let SurveyPage::Streams { accounts, next } = page else {
+        let page = shards[0].shard.query_stats(&StatsQuery::Streams { from });
+        let StatsPage::Streams { accounts, next } = page else {
             panic!("a page of streams");
         };
         let streams = accounts.into_iter().flat_map(|account| account.streams);
@@ -156,7 +156,7 @@ fn streams_with_much_metadata_are_listed_a_few_at_a_time() {
 fn an_idle_host_has_nothing_to_do() {
     let shards = shards(2);
     for driven in &shards {
-        assert!(!driven.shard.has_chores());
+        assert!(!driven.shard.has_jobs());
         let soon = driven.now.after(Duration::from_secs(1));
         assert!(driven.shard.deadline().is_none_or(|at: Now| at >= soon));
     }

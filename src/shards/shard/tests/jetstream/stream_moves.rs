@@ -45,7 +45,7 @@ impl World {
             .drain_lanes(|| now.after(Duration::from_nanos(1)));
         driven.shard.receive(self.clients[index], text.as_bytes());
         driven.shard.run_timers();
-        driven.shard.run_chores();
+        driven.shard.run_jobs();
         driven.finish_turn();
     }
 

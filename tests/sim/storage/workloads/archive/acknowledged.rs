@@ -10,7 +10,7 @@ use crate::storage::rules::{Checked, Rule};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline::archive::Error;
 use trunkline::archive::format::names::ManifestKind;
-use trunkline::archive::survey::Survey;
+use trunkline::archive::survey::CheckpointScan;
 
 /// By stream: its last sequence, and the messages that the archive has and no verdict leads to.
 type Hidden = BTreeMap<String, (u64, BTreeSet<u64>)>;
@@ -42,7 +42,7 @@ fn hidden_messages(objects: &Objects) -> Result<Hidden, Error> {
         return Ok(hidden);
     };
     let mut reader = reader_of(&deployment)?;
-    let survey = Survey::read(&deployment, u64::MAX, &mut reader.faults)?;
+    let survey = CheckpointScan::read(&deployment, u64::MAX, &mut reader.problems)?;
     let findings = survey.all_streams(&mut reader, true)?;
     for one in findings
         .iter()
@@ -54,15 +54,15 @@ fn hidden_messages(objects: &Objects) -> Result<Hidden, Error> {
             .iter()
             .filter(|it| it.kind != ManifestKind::End)
         {
-            reader.each_point(name, u64::MAX, &mut |it| {
+            reader.for_each_point(name, u64::MAX, &mut |it| {
                 sequences.extend(&it.inventory.alive)
             })?;
         }
-        for time in one.losses.iter().map(|it| it.before).chain([u64::MAX]) {
+        for time in one.losses.iter().map(|it| it.point_time).chain([u64::MAX]) {
             let point = reader.point(&one.manifests, time)?.unwrap_or_default();
             sequences.retain(|it| !point.inventory.alive.contains(*it));
         }
-        let last = one.reached.as_ref().map_or(0, |it| it.last);
+        let last = one.last_point.as_ref().map_or(0, |it| it.last_sequence);
         hidden.insert(one.name.clone(), (last, sequences));
     }
     Ok(hidden)

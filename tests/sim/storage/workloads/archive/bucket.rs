@@ -1,7 +1,7 @@
 //! The objects of a bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline::archive::{Bucket, Error, Listed};
+use trunkline::archive::{Bucket, Error, ListedObject};
 
 /// By name: the bytes, and the time of the upload. As a [`Bucket`], it can only be read.
 #[derive(Clone, Debug, Default)]
@@ -17,12 +17,12 @@ impl Bucket for Objects {
         found.ok_or_else(|| Error::Missing(name.to_owned()))
     }
 
-    fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error> {
+    fn list(&self, folder: &str, enough: usize) -> Result<Vec<ListedObject>, Error> {
         let below = self
             .0
             .range(folder.to_owned()..)
             .map_while(|(name, (_, modified))| {
-                Some(Listed {
+                Some(ListedObject {
                     name: name.strip_prefix(folder)?.to_owned(),
                     modified: *modified,
                 })

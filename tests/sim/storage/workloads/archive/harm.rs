@@ -10,7 +10,7 @@ use crate::storage::app::App;
 use crate::storage::rules::{Checked, Rule};
 use std::collections::BTreeMap;
 use trunkline::archive::Error;
-use trunkline::archive::survey::{ArchiveStatus, Survey, whole_until};
+use trunkline::archive::survey::{ArchiveStatus, CheckpointScan, complete_until};
 
 const ROUNDS: usize = 4;
 
@@ -113,10 +113,10 @@ fn restore(objects: &Objects) -> Result<Outcome, Error> {
         return Ok(outcome);
     };
     let mut reader = reader_of(&deployment)?;
-    let survey = Survey::read(&deployment, u64::MAX, &mut reader.faults)?;
+    let survey = CheckpointScan::read(&deployment, u64::MAX, &mut reader.problems)?;
     let findings = survey.all_streams(&mut reader, true)?;
     for one in &findings {
-        match one.standing {
+        match one.status {
             ArchiveStatus::Deleted(time) => drop(outcome.deleted.insert(one.number, time)),
             // A server that is killed just after a deletion may never tell of it.
             ArchiveStatus::Gone(_) => {}
@@ -126,7 +126,7 @@ fn restore(objects: &Objects) -> Result<Outcome, Error> {
             other if other.is_gap() => outcome.gaps.push(format!("{one:?}")),
             _ => {}
         }
-        if one.standing.is_restored() {
+        if one.status.is_restorable() {
             let point = reader.point_to_restore(&one.manifests, u64::MAX)?;
             let own = outcome.messages.entry(one.number).or_default();
             reader.messages(
@@ -139,7 +139,7 @@ fn restore(objects: &Objects) -> Result<Outcome, Error> {
             )?;
         }
     }
-    let is_known = survey.newest().is_some() && reader.faults.is_empty();
-    outcome.whole_until = whole_until(&findings).filter(|_| is_known);
+    let is_known = survey.newest().is_some() && reader.problems.is_empty();
+    outcome.whole_until = complete_until(&findings).filter(|_| is_known);
     Ok(outcome)
 }

@@ -113,7 +113,7 @@ async fn await_level(app: &App, sites: &[Latest]) -> Checked {
 }
 
 fn open(objects: &Objects) -> Result<Option<Deployment>, Error> {
-    let ids = Deployment::all(objects)?;
+    let ids = Deployment::list_ids(objects)?;
     assert!(ids.len() <= 1, "a run has one deployment: {ids:x?}");
     let open = |id: &u64| Deployment::open(Arc::new(objects.clone()), *id, None);
     ids.first().map(open).transpose()
@@ -136,9 +136,9 @@ fn check_claims(shared: &Shared) -> Checked {
             let mut reader = reader_of(deployment)?;
             let point = reader.point(&manifests, u64::MAX)?.unwrap_or_default();
             let lost = reader.messages(*stream, &point, &mut |_, _| Ok(()))?;
-            if point.next <= *claimed || lost > 0 {
+            if point.next_sequence <= *claimed || lost > 0 {
                 let name = point.inventory.stream;
-                let next = point.next;
+                let next = point.next_sequence;
                 return Err(format!(
                     "{name} calls {claimed} archived, and the archive has {lost} gaps before {next}"
                 ));
@@ -180,7 +180,7 @@ fn restore(objects: &Objects, numbers: &[u64]) -> Result<Restored, String> {
     }
 
     let mut faults = verify(&deployment, &mut |_| {})?;
-    faults.append(&mut reader.faults);
+    faults.append(&mut reader.problems);
     faults.pop_first().map_or(Ok(restored), Err)
 }
 

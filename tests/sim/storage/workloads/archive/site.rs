@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline::archive::archiver::{Archiver, Deletions, Setup};
+use trunkline::archive::archiver::{Archiver, ArchiverConfig, Deletions};
 use trunkline::archive::{Error, Settings, StreamListing};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::AccountId;
 use trunkline::jetstream::ids::StreamId;
-use trunkline::log::tap::{Chunk, TapError, TapRequest, TappedStream};
+use trunkline::log::tap::{TapChunk, TapError, TapRequest, TappedStream};
 use trunkline::shard::TapCursor;
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ const SETTINGS: Settings = Settings {
     interval: Duration::from_secs(1),
     history: Duration::from_secs(24 * 3600),
     object_bytes: 6_000,
-    uploads: 2,
+    max_uploads: 2,
 };
 
 impl Site {
@@ -121,7 +121,7 @@ impl Site {
             .coordinator()
             .and_then(|it| it.cluster_number());
         if self.archiver.is_none() && (is_single || cluster.is_some()) {
-            let mut archiver = Archiver::new(Setup {
+            let mut archiver = Archiver::new(ArchiverConfig {
                 bucket: Arc::new(Remote),
                 key: None,
                 cluster,
@@ -134,13 +134,13 @@ impl Site {
         if self.archiver.is_none() {
             return;
         }
-        let census = self.census();
+        let snapshot = self.snapshot();
         self.listed.1 = now;
         let archiver = self.archiver.as_mut().expect("it is made");
-        archiver.follow_list(census, now);
+        archiver.start_round(snapshot, now);
     }
 
-    fn census(&mut self) -> StreamListing {
+    fn snapshot(&mut self) -> StreamListing {
         let time = self.time_of_day();
         let mut all = Vec::new();
         for shard in &mut self.server().host.shards {
@@ -180,7 +180,7 @@ impl Site {
         }
     }
 
-    pub(super) fn ask(&mut self, stream: u64, request: TapRequest) -> Result<Chunk, TapError> {
+    pub(super) fn ask(&mut self, stream: u64, request: TapRequest) -> Result<TapChunk, TapError> {
         if let TapRequest::Stored {
             archived: Some(archived),
             ..
@@ -193,9 +193,9 @@ impl Site {
         let mut server = self.server();
         let shards = server.host.shards.iter_mut();
         let mut answers =
-            shards.map(|it| it.answer_tap(AccountId::GLOBAL, StreamId(stream), request));
-        let answer = answers.find(|it| !matches!(it, Err(TapError::Elsewhere)));
-        answer.unwrap_or(Err(TapError::Elsewhere))
+            shards.map(|it| it.handle_tap_request(AccountId::GLOBAL, StreamId(stream), request));
+        let answer = answers.find(|it| !matches!(it, Err(TapError::NotServedHere)));
+        answer.unwrap_or(Err(TapError::NotServedHere))
     }
 
     pub(super) fn time_of_day(&self) -> u64 {
@@ -267,15 +267,17 @@ async fn drive(app: App, latest: Latest) -> Checked {
 
 fn begin_jobs(app: &App, site: &Rc<RefCell<Site>>) {
     let own = &mut *site.borrow_mut();
-    let wants_list = own.archiver.as_ref().is_some_and(Archiver::wants_list);
-    let census = (wants_list && own.is_running() && !own.is_paused()).then(|| own.census());
+    let wants_list = own.archiver.as_ref().is_some_and(Archiver::needs_list);
+    let snapshot = (wants_list && own.is_running() && !own.is_paused()).then(|| own.snapshot());
     let Some(archiver) = &mut own.archiver else {
         return;
     };
-    census.into_iter().for_each(|it| archiver.close_round(it));
+    snapshot
+        .into_iter()
+        .for_each(|it| archiver.finish_round(it));
     archiver.check_invariants();
     own.deletions = archiver.deletions();
-    for record in archiver.records.drain(..) {
+    for record in archiver.log_records.drain(..) {
         trace(app.now(), || format!("n{}: {}", own.place, record.text));
     }
 

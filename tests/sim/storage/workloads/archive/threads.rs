@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use trunkline::archive::archiver::Job;
-use trunkline::archive::{Bucket, Error, Host, Listed};
+use trunkline::archive::{Bucket, Error, Host, ListedObject};
 use trunkline::base::clock::Now;
-use trunkline::log::tap::{Chunk, TapError, TapRequest};
+use trunkline::log::tap::{TapChunk, TapError, TapRequest};
 
 /// The server and the bucket, as the thread of a job reaches them.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ impl Bucket for Remote {
         request(move |site| site.reach()?.get(&name))
     }
 
-    fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error> {
+    fn list(&self, folder: &str, enough: usize) -> Result<Vec<ListedObject>, Error> {
         let folder = folder.to_owned();
         request(move |site| site.reach()?.list(&folder, enough))
     }
@@ -100,12 +100,12 @@ impl Bucket for Remote {
 }
 
 impl Host for Remote {
-    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapError> {
+    fn request_tap(&self, stream: u64, request: TapRequest) -> Result<TapChunk, TapError> {
         let answer = call(Some(Duration::ZERO), move |site| site.ask(stream, request));
-        answer.unwrap_or(Err(TapError::Elsewhere))
+        answer.unwrap_or(Err(TapError::NotServedHere))
     }
 
-    fn pause(&self) {
+    fn sleep_before_retry(&self) {
         call(Some(Duration::from_millis(20)), |_| ());
     }
 
@@ -113,7 +113,7 @@ impl Host for Remote {
         call(None, |site| site.app.now()).unwrap_or_default()
     }
 
-    fn time_of_day(&self) -> u64 {
+    fn wall_clock(&self) -> u64 {
         call(None, |site| site.time_of_day()).unwrap_or_default()
     }
 

@@ -126,7 +126,7 @@ impl Devices {
         let is_new = qos < 2 || session.received.insert(id, number).is_none();
         session.taken.extend(number.filter(|_| qos != 1));
         // A store without room does not queue a will.
-        let may_be_live = self.excuses.may_refuse && publish.topic.starts_with("will/");
+        let may_be_live = self.excuses.may_reject && publish.topic.starts_with("will/");
         if qos == 1 && publish.topic != SECRET && !is_shared(&publish.topic) && !may_be_live {
             let is_open = |number: &usize| !session.taken.contains(number);
             session.unanswered.extend(number.filter(is_open));
@@ -171,7 +171,7 @@ impl Devices {
         let place = place.expect("it was checked");
         let message = &mut self.messages[session.outgoing[place].number];
         if first != PUBCOMP {
-            let may_fail = message.is_forbidden || self.excuses.may_refuse;
+            let may_fail = message.is_forbidden || self.excuses.may_reject;
             require(code < 0x80 || may_fail, Rule::Answered, text)?;
             message.acked_at = (code < 0x80).then_some(now);
         }
@@ -192,7 +192,7 @@ impl Devices {
         require(change.is_some(), Rule::Answered, text)?;
         let (filter, said_at) = change.expect("it was checked");
         if code >= 0x80 {
-            let may_fail = own.is_restricted && filter == SECRET || self.excuses.may_refuse;
+            let may_fail = own.is_restricted && filter == SECRET || self.excuses.may_reject;
             return require(may_fail, Rule::Answered, text);
         }
         let all = self.devices[own.device].session.subscriptions.iter_mut();

@@ -66,7 +66,7 @@ struct Excuses {
     /// The server may close connections that have done no wrong.
     is_rough: bool,
     /// It may refuse requests, and drop wills.
-    may_refuse: bool,
+    may_reject: bool,
     /// Messages without a queue may be lost between servers.
     may_drop: bool,
 }
@@ -257,10 +257,10 @@ impl Devices {
         let is_slow =
             run.pace >= Duration::from_millis(20) && has_any(&[Fault::Pause, Fault::StalledDisk]);
         // The time also passes for all at once at the end of a run, which only a cluster notices.
-        let may_refuse = has_any(&[Fault::FailingDisk, Fault::FullStore]);
+        let may_reject = has_any(&[Fault::FailingDisk, Fault::FullStore]);
         let is_spread = run.has(Fault::Reload) && plan.stores.len() > 1;
         let is_rough =
-            may_refuse || is_slow || is_spread || run.has(Fault::Suspend) || !run.is_single();
+            may_reject || is_slow || is_spread || run.has(Fault::Suspend) || !run.is_single();
         let seed = app.rng().next_u64();
         Devices {
             app: app.clone(),
@@ -275,7 +275,7 @@ impl Devices {
             is_resting: true,
             excuses: Excuses {
                 is_rough,
-                may_refuse,
+                may_reject,
                 may_drop: run.loses_bytes(),
             },
             ends: 0,

@@ -184,7 +184,7 @@ impl Devices {
 
     /// All devices are gone, and all delays are over.
     pub(super) fn judge_missing_wills(&self) -> Checked {
-        let may_be_dropped = self.excuses.may_refuse || self.plan.has_short_queues;
+        let may_be_dropped = self.excuses.may_reject || self.plan.has_short_queues;
         for (connection, own) in self.connections.iter().enumerate() {
             let Some(will) = own.will.as_ref().filter(|_| !may_be_dropped) else {
                 continue;

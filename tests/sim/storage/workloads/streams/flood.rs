@@ -32,7 +32,10 @@ pub(super) async fn run(app: &App) -> Checked {
     let began = app.now();
     {
         let server = &mut app.stage().cluster.servers[0];
-        server.capacity().disk.set_waiting_max(WAITING_BYTES_MAX);
+        server
+            .capacity()
+            .disk
+            .set_pending_bytes_max(WAITING_BYTES_MAX);
         let stall = match app.plan.mutant {
             Mutant::OneQueue => Stall::All,
             _ => Stall::Stream(STREAM),
@@ -54,19 +57,19 @@ pub(super) async fn run(app: &App) -> Checked {
     })
     .await?;
 
-    let refused: u32 = app
+    let rejected: u32 = app
         .record(STREAM)
         .messages
         .iter()
-        .map(|it| it.refusals)
+        .map(|it| it.rejections)
         .sum();
-    app.count(if refused > 0 {
+    app.count(if rejected > 0 {
         "refused floods"
     } else {
         "floods"
     });
-    Rule::Slowed.check(refused == 0 || is_stuck, || {
-        format!("{refused} messages were refused")
+    Rule::Slowed.check(rejected == 0 || is_stuck, || {
+        format!("{rejected} messages were refused")
     })?;
     if !app.plan.streams.in_memory {
         app.stage().cluster.end(0, End::PowerCut, Now::ZERO);

@@ -1,0 +1,100 @@
+//! Counts the dead letters in the streams that this server reports on (see `census`).
+//!
+//! A dead letter is any message on a subject that some consumer uses as its dead letter subject.
+//! Consumers that share a subject are not distinguished.
+
+use crate::reply::Rejection;
+use crate::surveyor::{AccountStreams, Scan};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::budget::Meter;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::subject::matches;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::host::StoredSubject;
+use trunkline_jetstream::patterns::Patterns;
+
+/// The dead letters on one subject.
+#[derive(Clone, Debug, Serialize)]
+pub struct DeadLetters {
+    pub account: String,
+    pub(crate) stream: String,
+    pub subject: String,
+    #[serde(flatten)]
+    pub stored: StoredSubject,
+    /// Whether a durable consumer of their stream has acknowledged all of them.
+    pub(super) is_handled: bool,
+}
+
+/// Counts the dead letters on `subjects` in one account, keyed by stream. Only the streams in
+/// `counted`, which this server reports on, are searched.
+pub(super) async fn count(
+    scan: &Scan<'_>,
+    id: AccountId,
+    account: &str,
+    subjects: BTreeSet<&str>,
+    account_streams: &AccountStreams,
+    counted: &[&StreamInfo],
+    consumers: &BTreeMap<String, Vec<ConsumerInfo>>,
+) -> Result<BTreeMap<String, Vec<DeadLetters>>, Rejection> {
+    let mut by_stream: BTreeMap<String, Vec<DeadLetters>> = BTreeMap::new();
+    for (shard, pairs) in candidates_by_shard(&subjects, account_streams, counted) {
+        let stored = scan.stored_subjects(shard, id, &pairs).await?;
+        for ([stream, subject], stored) in pairs.into_iter().zip(stored) {
+            let Some(stored) = stored else {
+                continue;
+            };
+            let mut stream_consumers = consumers.get(&stream).into_iter().flatten();
+            let letters = DeadLetters {
+                is_handled: stream_consumers
+                    .any(|consumer| has_handled(consumer, &subject, stored.last_seq)),
+                account: account.to_owned(),
+                stream: stream.clone(),
+                subject,
+                stored,
+            };
+            by_stream.entry(stream).or_default().push(letters);
+        }
+    }
+    Ok(by_stream)
+}
+
+/// The `[stream, subject]` pairs that may hold dead letters, grouped by shard.
+fn candidates_by_shard(
+    subjects: &BTreeSet<&str>,
+    account_streams: &AccountStreams,
+    counted: &[&StreamInfo],
+) -> BTreeMap<ShardId, Vec<[String; 2]>> {
+    let mut by_shard: BTreeMap<ShardId, Vec<[String; 2]>> = BTreeMap::new();
+    if subjects.is_empty() {
+        return by_shard;
+    }
+    let mut patterns = Patterns::default();
+    let meter = Meter::default();
+    for (index, info) in (0..)
+        .zip(counted)
+        .filter(|(_, info)| info.state.messages > 0)
+    {
+        for pattern in &info.config.subjects {
+            patterns.insert(pattern.as_bytes(), index);
+        }
+    }
+    for subject in subjects {
+        if let Some(index) = patterns.matching(subject.as_bytes(), &meter).first() {
+            let name = &counted[*index as usize].config.name;
+            let pairs = by_shard.entry(account_streams.shards[name]).or_default();
+            pairs.push([name.clone(), (*subject).to_owned()]);
+        }
+    }
+    by_shard
+}
+
+fn has_handled(consumer: &ConsumerInfo, subject: &str, last_seq: u64) -> bool {
+    let matches_subject = |filter: &str| matches(filter.as_bytes(), subject.as_bytes());
+    let mut filters = consumer.config.filters();
+    consumer.config.is_durable()
+        && consumer.last_acked() >= last_seq
+        // A consumer that started after the dead letters has never seen them.
+        && consumer.has_delivered()
+        && (filters.clone().next().is_none() || filters.any(matches_subject))
+}

@@ -1,0 +1,199 @@
+//! Stream and consumer metadata fetched from JetStream, and each shard's cache of it. *Control
+//! path.*
+//!
+//! A cache entry that is in use is refreshed in the background. Publishes, pulls and acks therefore
+//! only wait for JetStream after an idle period, and an election does not block them.
+
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_jetstream::errors::{ApiError, CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
+use trunkline_jetstream::owners::OWNER_KEY;
+use trunkline_routing::auth::{
+    GrantLookup, GrantLookupResult, InspectedConsumer, InspectedStream, LookupTarget,
+};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(30);
+/// Maximum number of cache entries per shard, and maximum total size of each entry's subjects.
+const MAX_ENTRIES: usize = 8192;
+const MAX_SUBJECT_BYTES: usize = 2048;
+
+/// A cache of the streams and consumers that a shard's users have recently used.
+#[derive(Debug, Default)]
+pub struct AssetInfoCache(BTreeMap<(AccountId, LookupTarget), CacheEntry>);
+
+#[derive(Debug)]
+struct CacheEntry {
+    result: GrantLookupResult,
+    fetched_at: Now,
+    refresh_requested_at: Now,
+}
+
+impl CacheEntry {
+    fn get_if_fresh(&self, now: Now) -> Option<&GrantLookupResult> {
+        (now.since(self.fetched_at) < CACHE_TTL).then_some(&self.result)
+    }
+}
+
+impl AssetInfoCache {
+    pub(super) fn get(
+        &self,
+        account: AccountId,
+        lookup_target: &LookupTarget,
+        now: Now,
+    ) -> Option<&GrantLookupResult> {
+        self.0
+            .get(&(account, lookup_target.clone()))?
+            .get_if_fresh(now)
+    }
+
+    pub(super) fn streams(
+        &self,
+        account: AccountId,
+        now: Now,
+    ) -> impl Iterator<Item = &InspectedStream> {
+        // Keys sort by variant, so this range holds exactly the account's `Stream` entries.
+        let [first, end] = [LookupTarget::Stream, LookupTarget::StreamForSubject]
+            .map(|lookup_target| (account, lookup_target(String::new())));
+        self.0
+            .range(first..end)
+            .filter_map(move |(_, entry)| match entry.get_if_fresh(now)? {
+                GrantLookupResult::Stream(info) => Some(info),
+                _ => None,
+            })
+    }
+
+    /// Returns `true` if an entry is due for a refresh. The caller must then start one, because no
+    /// other caller will until the next interval.
+    pub fn claim_refresh(
+        &mut self,
+        account: AccountId,
+        lookup_target: &LookupTarget,
+        now: Now,
+    ) -> bool {
+        let entry = self.0.get_mut(&(account, lookup_target.clone()));
+        let due = entry.filter(|entry| now.since(entry.refresh_requested_at) >= REFRESH_INTERVAL);
+        due.map(|entry| entry.refresh_requested_at = now).is_some()
+    }
+
+    pub fn insert(&mut self, lookup: &GrantLookup, result: &GrantLookupResult, now: Now) {
+        let (lookup_target, subjects) = match (&lookup.target, result) {
+            (_, GrantLookupResult::Stream(info)) => {
+                (LookupTarget::Stream(info.name.clone()), &info.subjects)
+            }
+            (lookup_target, GrantLookupResult::Consumer(info)) => {
+                (lookup_target.clone(), &info.filters)
+            }
+            (lookup_target, absent) if is_absent(absent) => {
+                return self.remove(lookup.account, lookup_target);
+            }
+            _ => return,
+        };
+        self.remove(lookup.account, &lookup_target);
+        let bytes = subjects.iter().map(|text| size_of::<String>() + text.len());
+        if bytes.sum::<usize>() > MAX_SUBJECT_BYTES {
+            return;
+        }
+        if self.0.len() >= MAX_ENTRIES {
+            self.0.retain(|_, entry| entry.get_if_fresh(now).is_some());
+            if self.0.len() > MAX_ENTRIES / 2 {
+                self.0.clear();
+            }
+        }
+        let entry = CacheEntry {
+            result: result.clone(),
+            fetched_at: now,
+            refresh_requested_at: now,
+        };
+        self.0.insert((lookup.account, lookup_target), entry);
+    }
+
+    pub fn remove(&mut self, account: AccountId, lookup_target: &LookupTarget) {
+        self.0.remove(&(account, lookup_target.clone()));
+    }
+}
+
+pub(super) fn is_absent(result: &GrantLookupResult) -> bool {
+    let codes = [STREAM_NOT_FOUND.err_code, CONSUMER_NOT_FOUND.err_code];
+    matches!(result, GrantLookupResult::Failed(_, code, _) if codes.contains(code))
+}
+
+pub(super) fn failure(error: ApiError) -> GrantLookupResult {
+    GrantLookupResult::Failed(error.code, error.err_code, error.description.into_owned())
+}
+
+/// Parses a JetStream response. An error response becomes the corresponding lookup result.
+pub(super) fn parse_response(bytes: &[u8]) -> Result<Value, GrantLookupResult> {
+    let mut response: Value =
+        serde_json::from_slice(bytes).map_err(|_| GrantLookupResult::NoResponse)?;
+    match response.get_mut("error").map(Value::take) {
+        Some(error) => {
+            Err(serde_json::from_value(error).map_or(GrantLookupResult::NoResponse, failure))
+        }
+        None if response.is_object() => Ok(response),
+        None => Err(GrantLookupResult::NoResponse),
+    }
+}
+
+fn strings(list: &Value) -> impl Iterator<Item = String> {
+    let strings = list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    strings.map(str::to_owned)
+}
+
+/// Extracts the metadata from a `STREAM.INFO` or `CONSUMER.INFO` response.
+pub fn parse_lookup_result(lookup_target: &LookupTarget, bytes: &[u8]) -> GrantLookupResult {
+    let info = match parse_response(bytes) {
+        Ok(info) if info["config"].is_object() => info,
+        Ok(_) => return GrantLookupResult::NoResponse,
+        Err(failure) => return failure,
+    };
+    if matches!(lookup_target, LookupTarget::Consumer(..)) {
+        return GrantLookupResult::Consumer(parse_consumer(&info));
+    }
+    let config = &info["config"];
+    let foreign_subject_keys = ["mirror", "sources", "subject_transform"];
+    GrantLookupResult::Stream(InspectedStream {
+        name: config["name"].as_str().unwrap_or_default().to_owned(),
+        subjects: strings(&config["subjects"]).collect(),
+        has_other_subjects: foreign_subject_keys
+            .iter()
+            .any(|key| !config[*key].is_null()),
+        is_work_queue: config["retention"] == "workqueue",
+        owner: config["metadata"][OWNER_KEY].as_str().map(str::to_owned),
+    })
+}
+
+pub(super) fn parse_consumer(info: &Value) -> InspectedConsumer {
+    let config = &info["config"];
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .filter(|it| !it.is_empty())
+            .map(str::to_owned)
+    };
+    let filter = text(&config["filter_subject"]);
+    InspectedConsumer {
+        is_durable: text(&config["durable_name"]).is_some(),
+        has_acks: config["ack_policy"] != "none",
+        filters: strings(&config["filter_subjects"]).chain(filter).collect(),
+        deliver_subject: text(&config["deliver_subject"]).unwrap_or_default(),
+        owner: text(&config["metadata"][OWNER_KEY]),
+    }
+}
+
+/// The first stream in a `STREAM.NAMES` response.
+///
+/// # Errors
+/// If there is none, or the response is an error.
+pub fn parse_first_stream(bytes: &[u8]) -> Result<String, GrantLookupResult> {
+    let response = parse_response(bytes)?;
+    let found = strings(&response["streams"]).next();
+    found.ok_or_else(|| failure(STREAM_NOT_FOUND))
+}
